@@ -1,18 +1,21 @@
 //! A broker that is killed again and again under load, confirmed event by confirmed event.
 
-use std::collections::HashSet;
-use std::num::NonZeroUsize;
+use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use futures_util::StreamExt;
-use mesh_core::port::{Connection, ConsumeOptions, Deliveries, ReceiveError};
-use mesh_core::topology::StreamName;
+use mesh_core::event::{Event, EventId};
+use mesh_core::json::JsonText;
+use mesh_core::message::{HeaderName, HeaderValue, Headers, Message};
+use mesh_core::port::Connection;
+use mesh_sdk::{Broker, HandlerError, ReceivedEvent};
 use mesh_testkit::fixtures;
 use mesh_testkit::servers::rabbit::RabbitServer;
+use parking_lot::Mutex;
 
-use crate::bed::{self, LONG};
+use crate::bed::{self, LONG, QUEUE, VHOST};
 
 const EVENTS: u64 = 50_000;
 const KILLS: u64 = 10;
@@ -22,31 +25,16 @@ const PIPELINE: usize = 64;
 /// The bound of the whole. A start takes seconds, and a machine that is busy more of them.
 const BOUND: Duration = Duration::from_secs(300);
 
-/// What a reader saw.
-#[derive(Default, Debug)]
-struct Read {
-    handled: HashSet<String>,
-    /// Deliveries that were not the first try.
-    redelivered: u64,
-    /// Deliveries of an event that was handled before.
-    duplicates: u64,
-    /// Acknowledgements that could not be said.
-    unsaid: u64,
-    /// How often the reader was told of an interruption.
-    told: u64,
-}
+/// How often the handler ran, by the id of the event.
+type Runs = Arc<Mutex<HashMap<EventId, u32>>>;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn ten_kills_under_load_lose_nothing_and_nothing_is_handled_twice() {
     let began = Instant::now();
     let modules = ["mail", "p0", "p1", "p2", "p3"];
     let server = Arc::new(bed::lasting_broker(&modules).await);
-    let reader = bed::dial(&server, "mail").await;
-    let mail = fixtures::consumer(StreamName::Events, "n1_mail");
-    let options =
-        ConsumeOptions { in_flight: NonZeroUsize::new(256).unwrap(), ..ConsumeOptions::default() };
-    let deliveries = reader.streams().unwrap().consume(mail, options).await.unwrap();
-    let reading = tokio::spawn(read(deliveries));
+    let runs = Runs::default();
+    let reader = read(bed::dial(&server, "mail").await, Arc::clone(&runs)).await;
 
     let appended = Arc::new(AtomicU64::new(0));
     let mut publishing = Vec::new();
@@ -62,38 +50,60 @@ async fn ten_kills_under_load_lose_nothing_and_nothing_is_handled_twice() {
     }
     let appended_in = began.elapsed();
     killing.await.unwrap();
-    let left = BOUND.saturating_sub(began.elapsed());
-    let read = tokio::time::timeout(left, reading).await.expect("all within the bound").unwrap();
+    // One copy for certain, whatever the kills have made; and a last event behind all copies.
+    for event in [0, EVENTS] {
+        append(&publishers[0], 0, event).await;
+    }
+    while runs.lock().len() as u64 <= EVENTS {
+        assert!(began.elapsed() < BOUND, "only {} were handled", runs.lock().len());
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
+    bed::until_async("a queue with nothing left to deliver or settle", async || {
+        let queue = server.management().get(&["queues", VHOST, QUEUE]).await.ok()?;
+        (queue["messages"] == 0).then_some(())
+    })
+    .await;
+    reader.close(LONG).await;
+
     let resent: u64 = publishers.iter().map(|publisher| bed::figure(publisher, "resent")).sum();
     println!(
-        "{KILLS} kills: appended {}, sent again by the adapter {resent}; handled {}, redelivered {}, \
-         copies passed over {}, acks unsaid {}, told {} times; appended in {appended_in:.1?}, all in {:.1?}",
-        appended.load(Ordering::Relaxed),
-        read.handled.len(),
-        read.redelivered,
-        read.duplicates,
-        read.unsaid,
-        read.told,
+        "{KILLS} kills: {resent} sent again by the adapter; appended in {appended_in:.1?}, all in {:.1?}",
         began.elapsed(),
     );
-    assert_eq!(appended.load(Ordering::Relaxed), EVENTS);
-    assert_eq!(read.handled.len() as u64, EVENTS, "each event is handled");
+    let runs = runs.lock();
+    for event in 0..=EVENTS {
+        assert_eq!(runs.get(&id_of(event)), Some(&1), "runs of the handler on event {event}");
+    }
 }
 
 /// Appends this publisher's share, each event once: the adapter itself tries again.
 async fn publish(connection: Connection, number: u64, appended: Arc<AtomicU64>) {
     let share = EVENTS / PUBLISHERS;
-    let streams = connection.streams().unwrap();
+    let (connection, appended) = (&connection, &appended);
     futures_util::stream::iter(number * share..(number + 1) * share)
-        .for_each_concurrent(PIPELINE, |event| {
-            let appended = &appended;
-            async move {
-                let id = format!("event-{event}");
-                streams.append(bed::event(&id), bed::appending(&id, LONG)).await.unwrap();
-                appended.fetch_add(1, Ordering::Relaxed);
-            }
+        .for_each_concurrent(PIPELINE, |event| async move {
+            append(connection, number, event).await;
+            appended.fetch_add(1, Ordering::Relaxed);
         })
         .await;
+}
+
+fn id_of(event: u64) -> EventId {
+    EventId::new(format!("event-{event}")).unwrap()
+}
+
+async fn append(connection: &Connection, publisher: u64, event: u64) {
+    let (module, node) = (fixtures::module_name(&format!("p{publisher}")), fixtures::node("n1"));
+    let subject = fixtures::event(module.as_str(), "sent");
+    let body = JsonText::from_value(&event).unwrap();
+    let event = Event::new(id_of(event), module, node, connection.clock().now(), body);
+    let mut headers = Headers::default();
+    for (name, value) in event.headers() {
+        headers.append(HeaderName::new(name).unwrap(), HeaderValue::new(value).unwrap());
+    }
+    let message = Message::new(subject, event.data().as_bytes().clone()).with_headers(headers);
+    let options = bed::appending(event.id().as_str(), LONG);
+    connection.streams().unwrap().append(message, options).await.unwrap();
 }
 
 /// Kills and starts the broker whenever another share of the events was appended.
@@ -109,20 +119,14 @@ async fn kill(server: Arc<RabbitServer>, appended: Arc<AtomicU64>) {
     }
 }
 
-/// Handles each event once, as a runtime does that knows ids: until all were handled.
-async fn read(mut deliveries: Deliveries) -> Read {
-    let mut read = Read::default();
-    while (read.handled.len() as u64) < EVENTS {
-        match deliveries.next().await.expect("it goes on") {
-            Ok(delivery) => {
-                read.redelivered += u64::from(delivery.info().attempt > 1);
-                let id = delivery.message().headers().value("x-event-id").unwrap().to_owned();
-                read.duplicates += u64::from(!read.handled.insert(id));
-                read.unsaid += u64::from(delivery.ack().await.is_err());
-            }
-            Err(ReceiveError::Ended(error)) => panic!("reading ended: {error}: {error:?}"),
-            Err(_) => read.told += 1,
-        }
-    }
-    read
+/// A module whose handler counts every run: passing over copies is left to the SDK.
+async fn read(connection: Connection, runs: Runs) -> Broker {
+    let sent = fixtures::filter("*.sent");
+    let reader = Broker::builder(connection).consumes([sent.clone()]).build().unwrap();
+    let count = move |received: ReceivedEvent| {
+        *runs.lock().entry(received.event.id().clone()).or_default() += 1;
+        std::future::ready(Ok::<(), HandlerError>(()))
+    };
+    reader.subscribe(sent, count).await.unwrap();
+    reader
 }
