@@ -61,7 +61,7 @@ async fn outlives_a_reload(answers: Answers) -> bool {
     let mut owed = Owed::at(&bed).await;
     bed.write(with(&base, "late"));
     bed.admitted("late").await;
-    assert!(bed.reloads() > 0, "{}", bed.log());
+    bed.reloaded().await;
     owed.answer().await
 }
 

@@ -203,6 +203,15 @@ impl Bed {
         move || log.lock().matches(RELOADED).count()
     }
 
+    /// Waits until the log tells of a reload, which may be after a new user was let in.
+    pub async fn reloaded(&self) {
+        let deadline = Instant::now() + PATIENCE;
+        while self.reloads() == 0 {
+            assert!(Instant::now() < deadline, "no reload:\n{}", self.log());
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+    }
+
     /// A raw client that tries to log in.
     pub async fn raw(&self, user: &str) -> Result<RawNats, ServerError> {
         let user = self.layout.user(user).unwrap();
