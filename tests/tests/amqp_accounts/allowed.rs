@@ -10,7 +10,15 @@ use crate::bed::{
 
 #[tokio::test]
 async fn an_event_reaches_whoever_consumes_it_and_what_a_wide_binding_adds_is_refused() {
-    let bed = Bed::new().await;
+    events(&Bed::new().await).await;
+}
+
+#[tokio::test]
+async fn events_flow_with_the_rights_written_by_hand() {
+    events(&Bed::by_hand().await).await;
+}
+
+async fn events(bed: &Bed) {
     let (m1, m2) = (bed.module("n1", "m1").await, bed.module("n1", "m2").await);
     let mut first = try_read(&m1, events_of("n1_m1"), &["mesh.events.m2.happened"]).await.unwrap();
     let mut second = try_read(&m2, events_of("n1_m2"), &["mesh.events.m1.happened"]).await.unwrap();
@@ -29,7 +37,15 @@ async fn an_event_reaches_whoever_consumes_it_and_what_a_wide_binding_adds_is_re
 
 #[tokio::test]
 async fn a_call_is_answered_over_the_callers_own_queue_and_proves_who_asks() {
-    let bed = Bed::new().await;
+    tools(&Bed::new().await).await;
+}
+
+#[tokio::test]
+async fn calls_are_answered_with_the_rights_written_by_hand() {
+    tools(&Bed::by_hand().await).await;
+}
+
+async fn tools(bed: &Bed) {
     let (one, other) = (bed.module("n1", "m1").await, bed.module("n2", "m1").await);
     let mut calls = try_serve(&one, "m1", "echo").await.unwrap();
     let mut beside = try_serve(&other, "m1", "echo").await.unwrap();
@@ -53,14 +69,22 @@ async fn a_call_is_answered_over_the_callers_own_queue_and_proves_who_asks() {
 
 #[tokio::test]
 async fn what_is_tried_as_often_as_the_bus_lets_it_is_a_dead_letter_for_the_owner_of_the_bus() {
-    let bed = Bed::new().await;
+    dead_letters(&Bed::new().await, 5).await;
+}
+
+#[tokio::test]
+async fn a_limit_of_three_returns_written_by_hand_makes_a_dead_letter_after_four_tries() {
+    dead_letters(&Bed::by_hand().await, 4).await;
+}
+
+async fn dead_letters(bed: &Bed, tries: u32) {
     let (m1, m2) = (bed.module("n1", "m1").await, bed.module("n1", "m2").await);
     let controller = bed.controller().await;
     let of_dead = consumer(StreamName::EventsDead, "controller");
     let mut dead = try_read(&controller, of_dead, &[]).await.unwrap();
     let mut deliveries = try_read(&m2, events_of("n1_m2"), &[]).await.unwrap();
     append(&m1, "mesh.events.m1.happened", "poison").await;
-    for attempt in 1..=5 {
+    for attempt in 1..=tries {
         let delivery = next(&mut deliveries, "poison").await;
         assert_eq!(delivery.info().attempt, attempt);
         come(delivery.nak(None)).await.unwrap();

@@ -23,8 +23,16 @@ impl Healthy {
 
 #[tokio::test]
 async fn each_refused_act_is_told_on_its_call_and_healthy_consumers_go_on() {
-    let bed = Bed::new().await;
-    let Healthy { m1, m2, alice } = Healthy::of(&bed).await;
+    refusals(&Bed::new().await).await;
+}
+
+#[tokio::test]
+async fn the_same_acts_are_refused_with_the_rights_written_by_hand() {
+    refusals(&Bed::by_hand().await).await;
+}
+
+async fn refusals(bed: &Bed) {
+    let Healthy { m1, m2, alice } = Healthy::of(bed).await;
     let mut deliveries = try_read(&m2, events_of("n1_m2"), &[]).await.unwrap();
     // Whom it may ask is not there yet.
     refused(try_ask(&m2, ("m1", "echo"), "?", LONG).await, ErrorKind::NoResponders);
