@@ -102,6 +102,9 @@ pub struct BrokerBuilder {
 }
 
 impl Broker {
+    /// How many handlers run at a time unless [told](BrokerBuilder::concurrency).
+    pub const DEFAULT_CONCURRENCY: usize = 16;
+
     /// A broker over `connection`, with what may be changed left as it is: no events consumed, 16
     /// handlers at a time, the default [`RetryPolicy`], 10 s to publish.
     #[must_use]
@@ -113,7 +116,7 @@ impl Broker {
                 provides: Vec::new(),
                 requires: Vec::new(),
                 retry: RetryPolicy::default(),
-                concurrency: 16,
+                concurrency: Self::DEFAULT_CONCURRENCY,
                 publish_timeout: Duration::from_secs(10),
             },
             handled: None,

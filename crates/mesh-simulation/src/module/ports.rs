@@ -13,7 +13,7 @@ use mesh_core::port::{
 };
 use mesh_core::subject::Filter;
 use mesh_core::topology::{ConsumerRef, MeshSubject, StreamName};
-use mesh_sdk::RetryPolicy;
+use mesh_sdk::{Broker, RetryPolicy};
 use parking_lot::Mutex;
 use tokio::task::JoinSet;
 
@@ -30,8 +30,6 @@ const PATIENCE: Duration = Duration::from_secs(10);
 const ATTEMPT: Duration = Duration::from_secs(2);
 /// The pause between two tries.
 const PAUSE: Duration = Duration::from_millis(100);
-/// How many handlers run at a time.
-const AT_ONCE: usize = 64;
 
 /// What was handled, each by 64 bits, for as long as a store of the SDK must remember it: as in a file, crashes
 /// don't touch it.
@@ -168,7 +166,7 @@ impl Process {
                         running
                             .spawn(async move { process.handle(delivery, Some(behaviour)).await });
                         while running.try_join_next().is_some() {}
-                        if running.len() >= AT_ONCE {
+                        if running.len() >= Broker::DEFAULT_CONCURRENCY {
                             running.join_next().await;
                         }
                     }

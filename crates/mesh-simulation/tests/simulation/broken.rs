@@ -33,7 +33,7 @@ pub(crate) fn mesh() -> Composition {
     Composition::of(file, &[shop, mail], &More::default()).unwrap()
 }
 
-fn seconds(count: u64) -> Duration {
+pub(crate) fn seconds(count: u64) -> Duration {
     Duration::from_secs(count)
 }
 

@@ -11,5 +11,6 @@
 mod breaking;
 mod broken;
 mod corpus;
+mod drives;
 mod same;
 mod worlds;
