@@ -3,6 +3,7 @@
 pub mod binding;
 pub mod credential;
 pub mod dead_letter;
+pub mod declaration;
 pub mod event;
 pub mod guard;
 pub mod identity;

@@ -76,6 +76,8 @@ pub enum Blow {
     },
     /// The broker is restarted: what is durable stays, connections and live messages are gone.
     RestartBroker,
+    /// The controller is restored from a backup: its epoch is greater, and its versions begin again.
+    RestoreController,
     /// That node reaches the broker no more, for that long.
     Partition {
         /// Which.

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use mesh_core::declaration::{Edition, Standing};
 use mesh_core::identity::Principal;
 use mesh_core::message::Message;
 use mesh_core::name::{ConsumerName, InstanceName, NameError, NodeName};
@@ -22,7 +23,7 @@ use crate::world::World;
 
 const AGAIN: Duration = Duration::from_secs(1);
 
-/// A declaration's body, as far as it matters here. In production it is signed.
+/// A declaration's body, as far as it matters here. The signature of protocol §2 is not played.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Declaration {
     /// With `version`, which declaration counts (protocol §2).
@@ -33,7 +34,7 @@ pub(crate) struct Declaration {
 }
 
 /// What a node has applied last, as in a file: crashes don't touch it.
-type Mark = Mutex<Option<(u64, u64)>>;
+type Mark = Mutex<Option<Edition>>;
 
 /// The host of `node`, for as long as the world lasts.
 pub(crate) fn keep_host(world: &Arc<World>, node: NodeName) -> JoinHandle<()> {
@@ -78,8 +79,9 @@ fn apply(world: &World, node: &NodeName, mark: &Mark, delivery: &Delivery) {
     };
     let (node, made) = (node.clone(), said.made);
     let mut mark = mark.lock();
-    if mark.is_none_or(|last| (said.epoch, said.version) > last) {
-        *mark = Some((said.epoch, said.version));
+    let edition = Edition { epoch: said.epoch, version: said.version };
+    if edition.against(*mark) == Standing::Newer {
+        *mark = Some(edition);
         world.tell(Happening::Applied { node, made });
     } else {
         world.tell(Happening::Stale { node, made });
@@ -90,13 +92,15 @@ fn apply(world: &World, node: &NodeName, mark: &Mark, delivery: &Delivery) {
 pub(crate) struct Controller {
     world: Arc<World>,
     wire: Mutex<Arc<Wire>>,
-    made: Mutex<BTreeMap<NodeName, u64>>,
+    epoch: Mutex<u64>,
+    /// Of each node the last but one, and the last.
+    made: Mutex<BTreeMap<NodeName, [Option<Declaration>; 2]>>,
 }
 
 impl Controller {
     pub(crate) fn new(world: &Arc<World>) -> Result<Self, TransportError> {
         let wire = Mutex::new(Self::lay(world)?);
-        Ok(Self { world: Arc::clone(world), wire, made: Mutex::default() })
+        Ok(Self { world: Arc::clone(world), wire, epoch: Mutex::new(1), made: Mutex::default() })
     }
 
     fn lay(world: &Arc<World>) -> Result<Arc<Wire>, TransportError> {
@@ -115,21 +119,28 @@ impl Controller {
         Ok(Arc::clone(&wire))
     }
 
+    /// Begins another epoch, in which versions begin again.
+    pub(crate) fn restore(&self) {
+        *self.epoch.lock() += 1;
+    }
+
+    /// The next declaration of `node`, or else the last but one.
+    fn declaration(&self, node: &NodeName, anew: bool) -> Option<Declaration> {
+        let mut all = self.made.lock();
+        let [before, last] = all.entry(node.clone()).or_default();
+        if !anew {
+            return *before;
+        }
+        let epoch = *self.epoch.lock();
+        let version = last.filter(|last| last.epoch == epoch).map_or(1, |last| last.version + 1);
+        let made = last.map_or(1, |last| last.made + 1);
+        *before = last.replace(Declaration { epoch, version, made });
+        *last
+    }
+
     /// Says what `node` is to be: something new, or an old thing once more.
     pub(crate) async fn declare(&self, node: NodeName, anew: bool) {
-        let made = {
-            let mut made = self.made.lock();
-            let made = made.entry(node.clone()).or_default();
-            if anew {
-                *made += 1;
-            }
-            let of = *made;
-            if anew { of } else { of.saturating_sub(1) }
-        };
-        if made == 0 {
-            return;
-        }
-        let said = Declaration { epoch: 1, version: made, made };
+        let Some(said) = self.declaration(&node, anew) else { return };
         let Ok(body) = serde_json::to_vec(&said) else { return };
         let Ok(subject) = (MeshSubject::Declare { node: node.clone() }).to_subject() else {
             return;
@@ -144,7 +155,7 @@ impl Controller {
             match appended {
                 Ok(_) => {
                     if anew {
-                        self.world.tell(Happening::Declared { node, made });
+                        self.world.tell(Happening::Declared { node, made: said.made });
                     }
                     return;
                 }

@@ -177,7 +177,7 @@ impl Simulation {
                     return Err(SimulationError::UnknownNode(node.clone()));
                 }
             }
-            Blow::RestartBroker => {}
+            Blow::RestartBroker | Blow::RestoreController => {}
         }
         let (world, controller) = (Arc::clone(&self.world), Arc::clone(&self.controller));
         self.executor.run(async {
@@ -359,6 +359,7 @@ async fn struck(world: &Arc<World>, controller: &Controller, blow: Blow) {
             world.parted.lock().remove(&node);
             world.tell(Happening::Healed { node });
         }
+        Blow::RestoreController => controller.restore(),
         Blow::Declare { node } => controller.declare(node, true).await,
         Blow::DeclareAgain { node } => controller.declare(node, false).await,
     }

@@ -104,6 +104,11 @@ impl Bed {
         self.connect(&format!("{node}.{name}"), &module(node, name)).await
     }
 
+    pub(crate) async fn host_of(&self, node: &str) -> Connection {
+        let host = fixtures::host(node);
+        self.connect(&host.amqp_user(), &host).await
+    }
+
     pub(crate) async fn alice(&self) -> Connection {
         self.connect("person.alice", &person("alice")).await
     }

@@ -8,6 +8,7 @@
 mod allowed;
 mod bed;
 mod beside;
+mod declarations;
 mod exact;
 mod refused;
 #[path = "../support/amqp/target.rs"]

@@ -12,5 +12,6 @@ mod breaking;
 mod broken;
 mod corpus;
 mod drives;
+mod epochs;
 mod same;
 mod worlds;
