@@ -1,16 +1,22 @@
 use std::time::Duration;
 
 use mesh_control::compose::{Composition, More, Source};
-use mesh_core::identity::Principal;
+use mesh_core::dead_letter::DeadReason;
+use mesh_core::identity::{Instance, Principal};
+use mesh_core::name::ConsumerName;
+use mesh_core::port::ErrorKind;
 use mesh_core::subject::Subject;
 use mesh_testkit::faults::{At, Fault};
 
 use super::*;
-use crate::{Ended, EventKey, Outcome};
+use crate::{Ended, EventKey, Outcome, Settled};
 
 fn mesh() -> Composition {
     let text = "nodes = [{ name = 'n1' }]\nassignments = [{ module = 'mail', manifest = 'mail.toml', nodes = ['n1'] }]";
-    let mail = Source { file: "mail.toml", text: "name = 'mail'\nversion = '1'" };
+    let mail = Source {
+        file: "mail.toml",
+        text: "name = 'mail'\nversion = '1'\nemits = ['sent']\nconsumes = ['mail.sent']",
+    };
     Composition::of(Source { file: "mesh.toml", text }, &[mail], &More::default()).unwrap()
 }
 
@@ -180,8 +186,7 @@ fn that_nothing_is_pending_is_tested_by_what_could_be_and_only_in_the_end() {
     pending.see(0, &Happening::Started { by: shop() });
     pending.see(0, &Happening::Said { by: shop(), subject: send() });
     assert_eq!((pending.end(), pending.invariant.exercised()), (0, 0));
-    let consumer: mesh_core::name::ConsumerName =
-        mesh_core::name::ConsumerName::new("n1_mail").unwrap();
+    let consumer = ConsumerName::new("n1_mail").unwrap();
     for attempt in 1..3 {
         let (consumer, key) = (consumer.clone(), key.clone());
         pending.see(0, &Happening::Given { consumer, key, attempt });
@@ -191,4 +196,45 @@ fn that_nothing_is_pending_is_tested_by_what_could_be_and_only_in_the_end() {
     // Nobody has looked yet.
     assert_eq!(pending.invariant.exercised(), 0);
     assert_eq!((pending.end(), pending.invariant.exercised()), (0, 3));
+}
+
+#[test]
+fn a_letter_repeated_within_a_realm_is_not_taken_for_one_let_in_twice() {
+    let edge = Principal::Gateway { name: "edge0".parse().unwrap() };
+    for (of, breaches) in [(gateway(), 0), (edge, 1)] {
+        let mut letters = Shown::<EveryQuestionEndsOnce>::new();
+        let told = [repeated(At::Message, of), handled(1), handled(1)];
+        assert_eq!(told.map(|what| letters.see(0, &what)), [0, 0, breaches]);
+    }
+}
+
+/// An event that is kept, and who owes it.
+fn owed() -> (Shown<NothingKeptIsLost>, ConsumerName, EventKey) {
+    let mut kept = Shown::new();
+    let by = Instance { node: "n1".parse().unwrap(), module: "mail".parse().unwrap() };
+    let (consumer, key) = (by.consumer(), EventKey::new(by.module.clone(), "1".parse().unwrap()));
+    kept.see(0, &Happening::Emitting { by, event: "sent".parse().unwrap(), key: key.clone() });
+    kept.see(0, &Happening::Kept { key: key.clone(), again: false });
+    (kept, consumer, key)
+}
+
+#[test]
+fn an_acknowledgement_that_nobody_confirmed_is_not_taken_for_lost() {
+    for (why, breaches) in [(ErrorKind::TimedOut, 0), (ErrorKind::Disconnected, 1)] {
+        let (mut kept, consumer, key) = owed();
+        kept.see(1, &Happening::Unsettled { consumer, key, how: Settled::Acked, why });
+        assert_eq!(kept.end(), breaches, "{why}");
+    }
+}
+
+#[test]
+fn what_is_given_up_twice_needs_one_dead_letter() {
+    let (mut kept, consumer, key) = owed();
+    let given_up =
+        Happening::Settled { consumer: consumer.clone(), key: key.clone(), how: Settled::GivenUp };
+    kept.see(1, &given_up);
+    assert_eq!(kept.end(), 1);
+    kept.see(2, &Happening::Dead { consumer, key: Some(key), reason: DeadReason::MaxDeliver });
+    kept.see(3, &given_up);
+    assert_eq!(kept.end(), 0);
 }

@@ -10,8 +10,9 @@ use mesh_core::identity::Responder;
 use mesh_core::message::Message;
 use mesh_core::port::{
     AppendOptions, Appended, Calls, Capabilities, Clock, CloseReport, Connection, ConnectionStates,
-    ConsumeOptions, Deliveries, Delivery, Incoming, PublishOptions, Requests, ServeOptions,
-    Settlement, Streams, SubscribeOptions, Subscription, Transport, TransportError, Verdict,
+    ConsumeOptions, Deliveries, Delivery, ErrorKind, Incoming, Operation, PublishOptions, Requests,
+    ServeOptions, Settlement, Streams, SubscribeOptions, Subscription, Transport, TransportError,
+    Verdict,
 };
 use mesh_core::store::{Handled, HandledKey, HandledStore, StoreError};
 use mesh_core::subject::{Filter, Subject};
@@ -38,6 +39,8 @@ pub(crate) enum Breaking {
     Questions,
     /// Some deliveries are held for ever.
     Acks,
+    /// The first tool can't be served, which is told a second later.
+    Start,
 }
 
 pub(crate) fn around(how: Breaking) -> Around {
@@ -233,6 +236,10 @@ impl Requests for Broken {
     }
 
     async fn serve(&self, filter: Filter, options: ServeOptions) -> Result<Calls, TransportError> {
+        if self.how == Breaking::Start && self.count.fetch_add(1, Ordering::Relaxed) == 0 {
+            self.inner.clock().sleep(Duration::from_secs(1)).await;
+            return Err(TransportError::new(ErrorKind::Denied, Operation::Serve));
+        }
         self.inner.requests()?.serve(filter, options).await
     }
 }

@@ -8,7 +8,7 @@ use crate::worlds::{Tally, play};
 /// How many worlds are played unless told.
 const SEEDS: u64 = 200;
 
-/// Seeds that have found something, each with what.
+/// Seeds that have found something, each with the digest of its world and the test of its finding.
 const CORPUS: &str = include_str!("seeds.txt");
 
 fn failed(seed: u64, report: &mesh_simulation::Report) -> Option<String> {
@@ -69,12 +69,20 @@ fn worlds_of_many_seeds_keep_every_promise_and_test_each() {
 }
 
 #[test]
-fn what_once_was_found_stays_mended() {
+fn seeds_of_the_corpus_play_the_worlds_noted_with_them_and_keep_every_promise() {
+    let mut changed = Vec::new();
     for line in CORPUS.lines().filter(|line| !line.is_empty() && !line.starts_with('#')) {
-        let (seed, why) = line.split_once(' ').expect("<seed> <why>");
+        let words: Vec<&str> = line.split(' ').collect();
+        let [seed, digest, test] = words.try_into().expect("<seed> <digest> <test>");
         let seed = seed.parse().expect("a number");
-        if let Some(failure) = failed(seed, &play(seed)) {
-            panic!("{why}, once more: {failure}");
+        let report = play(seed);
+        if let Some(failure) = failed(seed, &report) {
+            panic!("the seed of {test}: {failure}");
+        }
+        if report.digest.to_string() != digest {
+            changed.push(format!("{seed} {} {test}\n", report.digest));
         }
     }
+    let changed = changed.concat();
+    assert!(changed.is_empty(), "other worlds now; seeds.txt says what to do:\n{changed}");
 }

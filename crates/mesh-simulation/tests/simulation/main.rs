@@ -13,5 +13,6 @@ mod broken;
 mod corpus;
 mod drives;
 mod epochs;
+mod found;
 mod same;
 mod worlds;
