@@ -71,3 +71,17 @@ impl fmt::Display for Claim {
         write!(f, "{module} on {node} of the mesh {mesh}, since {since}")
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn what_a_damaged_claim_says_is_told_in_print() {
+        let told = Claim::read(r#"{"seat": "a\u001b[2J\nb"}"#).unwrap_err().to_string();
+        assert!(!told.contains(char::is_control), "{told:?}");
+        // Also where the reader of JSON repeats something as it came.
+        let told = ClaimError("a\u{1b}[2J\nb".to_owned()).to_string();
+        assert_eq!(told, r"no claim of a seat: a\u{1b}[2J\nb");
+    }
+}

@@ -22,6 +22,16 @@ fn a_grant_reads_back_with_its_contribution_untouched() {
 }
 
 #[test]
+fn a_field_that_was_not_promised_is_named_in_print() {
+    let field = ("a\u{1b}[2J\nb".to_owned(), crate::json::JsonText::from_value(&1).unwrap());
+    let error = Granted::new([field].into(), &[""; 0]).unwrap_err();
+    assert_eq!(
+        error.to_string(),
+        r"provision: credential.a\u{1b}[2J\nb: not among the promised fields"
+    );
+}
+
+#[test]
 fn a_bad_request_names_the_field_and_the_offset() {
     assert_eq!(refused("[]"), "provision: body: JSON: expected an object at offset 0");
     assert_eq!(refused("{}"), "provision: consumer: missing");

@@ -8,6 +8,7 @@ use bytes::Bytes;
 use mesh_core::event::EventId;
 use mesh_core::json::{JsonText, RawJson};
 use mesh_core::name::{EventName, ModuleName, NodeName};
+use mesh_core::text::Printable;
 use mesh_core::time::Timestamp;
 use serde::Deserialize;
 use serde_json::value::RawValue;
@@ -103,7 +104,7 @@ pub enum LineProblem {
         max: usize,
     },
     /// It is no JSON object of this shape.
-    #[error("column {column}: {what}")]
+    #[error("column {column}: {}", Printable(.what))]
     Json {
         /// Where, in bytes from 1.
         column: usize,

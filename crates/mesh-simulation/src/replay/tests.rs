@@ -375,3 +375,9 @@ fn what_is_owed_is_told_after_the_last_event_too() {
     let between = &steps[emitted..acked];
     assert!(between.len() > 100 && between.iter().all(|step| step.most_lag == 50));
 }
+
+#[test]
+fn an_unknown_key_of_a_line_is_told_in_print() {
+    let error = Recording::new(&br#"{"a\u001b\nb": 1}"#[..]).next().unwrap().unwrap_err();
+    assert!(error.to_string().contains(r"`a\u{1b}\nb`"), "{error:?}");
+}
