@@ -21,6 +21,8 @@ mod terms;
 #[cfg(test)]
 pub(crate) mod tests;
 
+use crate::Remote;
+
 pub(crate) use desk::LeaseDesk;
 pub(crate) use request::bad_request;
 

@@ -7,8 +7,7 @@ use mesh_core::name::RealmName;
 use serde::{Deserialize, Serialize};
 
 use super::source::path_of_topic;
-use super::{BadSource, Lease, LeaseAsk, LeaseId, LeaseRefusal, check_source, notice_path};
-use crate::Remote;
+use super::{BadSource, Lease, LeaseAsk, LeaseId, LeaseRefusal, Remote, check_source, notice_path};
 
 /// Codes of answers to what is asked about leases.
 pub mod codes {

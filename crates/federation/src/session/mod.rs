@@ -14,6 +14,9 @@ mod terms;
 #[cfg(test)]
 mod tests;
 
+use crate::lease::bad_request;
+use crate::{Call, Remote};
+
 pub use directory::{DirectoryStatus, SessionDirectory, SessionError};
 pub use facade::{PushError, Pushed, SessionsFacade};
 pub use request::codes;

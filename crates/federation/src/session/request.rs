@@ -3,9 +3,7 @@ use mesh_core::json::RawJson;
 use mesh_core::mx::{EdgeCode, Fault};
 use serde::{Deserialize, Serialize};
 
-use super::{Session, SessionRefusal};
-use crate::Call;
-use crate::lease::bad_request;
+use super::{Call, Remote, Session, SessionRefusal, bad_request};
 
 /// Codes of answers to what is asked about sessions.
 pub mod codes {
@@ -38,7 +36,7 @@ struct Tabs<'s> {
 type Refused = Fault<'static>;
 
 /// Whose tab is meant by `register` and `heartbeat`: what the gateway says of the request.
-pub(super) fn present(call: &Call) -> Result<(&crate::Remote, &str), Refused> {
+pub(super) fn present(call: &Call) -> Result<(&Remote, &str), Refused> {
     let remote = call.remote.as_ref().ok_or_else(|| bad_request("only another realm is a tab"))?;
     let principal = remote.principal_key.as_deref();
     Ok((remote, principal.ok_or_else(|| bad_request("the request names no principal"))?))

@@ -4,6 +4,7 @@ mod failure;
 mod farewell;
 mod legible;
 mod outlet;
+mod reactor;
 mod sift;
 #[cfg(test)]
 mod tests;
@@ -29,7 +30,8 @@ use crate::{AmqpOptions, Target};
 
 use failure::{Attempt, Failure};
 pub(crate) use farewell::Farewell;
-use sift::{Sift, Sifting};
+use reactor::Sifting;
+use sift::Sift;
 
 type Stream = AsyncTcpStream<Compat<TcpStream>>;
 

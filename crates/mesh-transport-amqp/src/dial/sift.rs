@@ -2,25 +2,15 @@
 //! what goes out but for what the broker could not [take](super::outlet).
 
 use std::io;
-use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
-use std::time::{Duration, Instant};
 
-use async_compat::Compat;
-use async_rs::Tokio;
-use async_rs::traits::Reactor;
-use async_rs::util::DummyIO;
-use futures_core::Stream;
 use futures_util::io::{AsyncRead, AsyncWrite};
-use lapin::AsyncTcpStream;
-use tokio::net::TcpStream;
 
 use super::farewell::Farewell;
-use super::legible;
 use super::outlet::{Outlet, Step};
-use crate::publish::Returned;
+use super::{Returned, legible};
 
 pub(super) const METHOD: u8 = 1;
 const HEADER: u8 = 2;
@@ -236,36 +226,5 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Sift<S> {
 
     fn poll_close(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         Pin::new(&mut self.stream).poll_close(context)
-    }
-}
-
-/// Tokio, with streams that are sifted. It opens none itself.
-#[derive(Debug, Clone)]
-pub(super) struct Sifting(pub(super) Tokio);
-
-impl Reactor for Sifting {
-    type TcpStream = Sift<AsyncTcpStream<Compat<TcpStream>>>;
-    type Sleep = <Tokio as Reactor>::Sleep;
-
-    fn register<H: io::Read + io::Write + Send + 'static>(
-        &self,
-        _socket: H,
-    ) -> io::Result<impl AsyncRead + AsyncWrite + Send + Unpin + 'static> {
-        Err::<DummyIO, _>(io::ErrorKind::Unsupported.into())
-    }
-
-    fn sleep(&self, duration: Duration) -> Self::Sleep {
-        self.0.sleep(duration)
-    }
-
-    fn interval(&self, duration: Duration) -> impl Stream<Item = Instant> + Send + 'static {
-        self.0.interval(duration)
-    }
-
-    fn tcp_connect_addr(
-        &self,
-        _address: SocketAddr,
-    ) -> impl Future<Output = io::Result<Self::TcpStream>> + Send + 'static {
-        std::future::ready(Err(io::ErrorKind::Unsupported.into()))
     }
 }

@@ -117,7 +117,7 @@ impl World {
         let inner = self.gateways[gateway].0.desk().0;
         let mut call =
             crate::Call::new(path(&format!("_federation.accepts.{command}")), json(body));
-        call.remote = Some(crate::Remote::new(realm(name), Profile::MxEnv1));
+        call.remote = Some(Remote::new(realm(name), Profile::MxEnv1));
         let which = command.to_owned();
         let asking = tokio::spawn(async move {
             match &*which {

@@ -118,7 +118,7 @@ async fn a_lease_is_not_given_anew_while_its_former_keeper_may_still_forward() {
     first.set(true);
     let call = |command: &str, body: &str| {
         let mut call = crate::Call::new(path(command), json(body));
-        call.remote = Some(crate::Remote::new(realm("shop"), Profile::MxEnv1));
+        call.remote = Some(Remote::new(realm("shop"), Profile::MxEnv1));
         call
     };
     two.desk().0.unsubscribe(call(UNSUBSCRIBE, &by_id(&id))).await.unwrap();

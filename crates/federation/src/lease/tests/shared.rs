@@ -37,7 +37,7 @@ pub(super) async fn subscribed(ground: &Ground, from: From<'_>) -> String {
 /// Through this very gateway, whoever's turn it is.
 pub(super) async fn subscribed_at(facade: &FederationFacade, name: &str) -> String {
     let mut call = crate::Call::new(path(SUBSCRIBE), json(STOCK));
-    call.remote = Some(crate::Remote::new(realm(name), Profile::MxEnv1));
+    call.remote = Some(Remote::new(realm(name), Profile::MxEnv1));
     let answer = facade.desk().0.subscribe(call).await.unwrap();
     settle().await;
     answer.to::<serde_json::Value>().unwrap()["id"].as_str().unwrap().to_owned()

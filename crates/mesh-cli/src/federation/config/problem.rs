@@ -2,8 +2,7 @@ use std::ops::Range;
 
 use serde::Serialize;
 
-use crate::explain::Place;
-use crate::shell::snippet::{Mark, render};
+use super::Place;
 
 /// A mistake in a gateway's file, in its place.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
@@ -15,7 +14,7 @@ pub(crate) struct Problem {
     pub(super) message: String,
     pub(super) hint: String,
     #[serde(skip)]
-    span: Range<usize>,
+    pub(super) span: Range<usize>,
 }
 
 impl Problem {
@@ -35,21 +34,5 @@ impl Problem {
             hint: hint.into(),
             span,
         }
-    }
-
-    /// As a compiler shows it.
-    pub(super) fn shown(&self, file: &str, text: &str) -> String {
-        render(&Mark {
-            is_error: true,
-            code: self.code,
-            what: &self.message,
-            file,
-            line: self.line,
-            column: self.column,
-            text: Some(text),
-            span: self.span.clone(),
-            label: "",
-            hint: &self.hint,
-        })
     }
 }

@@ -10,7 +10,8 @@ use mesh_core::mx::MsgType;
 use mesh_federation::edge::{AsyncGuard, EdgeRules};
 use toml::Spanned;
 
-use super::{Config, Others, StageName};
+use super::shape::{self, Config, Others};
+use super::values::StageName;
 
 /// A guard that waits, with its stage.
 pub(crate) type Waits = (StageName, Arc<dyn AsyncGuard>);
@@ -48,7 +49,7 @@ pub(crate) fn edge_guards(config: &Config) -> EdgeGuards {
 
 fn rate(config: &Config) -> RateLimits {
     let mut limits = RateLimits::default();
-    let quota = |quota: super::Quota| Quota { burst: quota.burst, per_second: quota.per_second };
+    let quota = |quota: shape::Quota| Quota { burst: quota.burst, per_second: quota.per_second };
     if let Some(each) = config.rate.per_realm {
         limits.per_realm = quota(each);
     }

@@ -2,7 +2,7 @@ use std::collections::BTreeSet;
 
 use serde_json::Value;
 
-use super::read::{parse, unknown};
+use super::parse::{parse, unknown};
 use super::*;
 
 const LEAST: &str = "realm = 'acme.com'\nbackbone = 'memory'\nlocal = 'memory'\n";
