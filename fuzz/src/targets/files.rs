@@ -1,4 +1,5 @@
-//! The files of a mesh: what is read of them, and what is composed from them for a server.
+//! The files of a mesh: what is read of them, and what is composed from them for a server; and the other
+//! files that people write.
 
 use mesh_control::compose::rabbit::{Definitions, PasswordHash};
 use mesh_control::compose::{Composition, More, Place, Source, Verifier, Verifiers};
@@ -8,13 +9,24 @@ use mesh_core::manifest::{
 };
 
 use super::check::{comes_back, legible, texts};
+use super::{gateway, replays};
 
-/// The first text of an input is the mesh's file, all others are manifests.
+/// A first byte with which no TOML begins says what the rest is. Any other input is the files of a mesh.
 ///
 /// # Panics
 /// Where a mistake is told outside of its file, something that was read is not TOML, or what is composed
 /// can't be read by who reads it.
 pub fn files(input: &[u8]) {
+    match input {
+        [1, rest @ ..] => texts(rest).for_each(gateway::file),
+        [2, rest @ ..] => replays::recording(rest),
+        [3, rest @ ..] => texts(rest).for_each(replays::faults),
+        _ => of_mesh(input),
+    }
+}
+
+/// The first text is the mesh's file, all others are manifests.
+fn of_mesh(input: &[u8]) {
     let texts: Vec<&str> = texts(input).take(6).collect();
     let Some((mesh, manifests)) = texts.split_first() else { return };
     let file = mesh_file(mesh);

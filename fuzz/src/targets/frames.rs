@@ -1,22 +1,30 @@
-//! What stands before the AMQP client: whatever a publisher wrote, the client is handed what it can read.
+//! What brokers send. Whatever a publisher wrote, the AMQP client is handed what it can read.
 
 use amq_protocol::protocol::basic::parse_properties;
 
-use super::check::CUT;
+use super::nats;
 
+mod amqp;
 #[path = "../../../crates/mesh-transport-amqp/src/dial/legible.rs"]
 mod legible;
 
 /// Before the properties: the class, a weight, and the size of the body.
 const BEFORE: usize = 12;
 
-/// The first byte says whether the rest is the payload of a header frame or of a method frame.
+/// The first byte says what the rest is: of AMQP the payload of a header frame or of a method frame, or a stream
+/// of frames; of NATS stored headers, or the text of an `-ERR`.
 ///
 /// # Panics
 /// Where the client's own reader refuses what it is handed, or something was changed that it would have read.
 pub fn frames(input: &[u8]) {
     let Some((what, rest)) = input.split_first() else { return };
-    if *what == CUT || what % 2 == 1 { method(rest) } else { header(rest) }
+    match what % 5 {
+        0 => header(rest),
+        1 => method(rest),
+        2 => amqp::stream(rest),
+        3 => nats::headers(rest),
+        _ => nats::error(&String::from_utf8_lossy(rest)),
+    }
 }
 
 fn header(payload: &[u8]) {
@@ -34,6 +42,7 @@ fn header(payload: &[u8]) {
     let read = parse_properties(properties);
     let (rest, read) = read.unwrap_or_else(|error| panic!("{properties:?}: {error:?}"));
     assert!(rest.is_empty(), "{properties:?} leaves {rest:?}");
+    amqp::converted(&read);
     let own = legible::correlation_id(&handed);
     let theirs = read.correlation_id().as_ref().map(|id| id.as_str().as_bytes());
     assert_eq!(own, theirs);
@@ -57,6 +66,7 @@ fn was_illegible(properties: &[u8]) {
 }
 
 fn method(payload: &[u8]) {
+    amqp::last_words(payload);
     let mut handed = payload.to_vec();
     legible::method(&mut handed);
     assert_eq!(handed.len(), payload.len());

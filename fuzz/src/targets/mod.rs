@@ -5,17 +5,23 @@ mod check;
 mod conf;
 mod credentials;
 mod events;
+mod facades;
 mod files;
 mod frames;
+mod gateway;
 mod inbound;
 mod json;
 mod names;
+mod nats;
 mod realms;
 mod records;
+mod replays;
 mod subjects;
 mod trust;
 
 pub use check::CUT;
+pub use facades::notices;
+pub use nats::{block, quoted};
 pub use trust::{Document, sealed};
 
 /// What a target is: its name, and what must hold.

@@ -11,16 +11,17 @@ use serde::de::IgnoredAny;
 
 use super::check::{comes_back, inside, legible};
 
-/// An input is a document, or a text of a line: the first byte says which.
+/// An input is a document, a text of a line, or a facade's body: the first byte says which.
 ///
 /// # Panics
 /// Where something is taken that can't be written again, or is written as something else; where an error
 /// lies outside of what is wrong; where an answer does not name what was asked.
 pub fn realms(input: &[u8]) {
     let Some((what, rest)) = input.split_first() else { return };
-    match what % 3 {
+    match what % 4 {
         0 => document(rest),
         1 => asked(rest),
+        3 => super::facades::body(rest),
         _ => {
             let Ok(text) = std::str::from_utf8(rest) else { return };
             realm(text);

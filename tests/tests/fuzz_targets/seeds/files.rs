@@ -28,6 +28,20 @@ pub(super) fn files() -> Vec<Vec<u8>> {
     seeds
 }
 
+/// Nothing of ours writes one: the example, which has every key, and each part of it as toml writes it.
+pub(super) fn gateways() -> Seeds {
+    let example = include_str!("../../../../crates/mesh-cli/example/gateway.toml");
+    let least = "realm = 'acme.example'\nbackbone = 'memory'\nlocal = 'memory'\n";
+    let kept = format!("{least}state.nats.credential = 'state.json'");
+    let mut seeds = vec![kind(1, example), kind(1, kept)];
+    for (key, value) in example.parse::<toml::Table>()? {
+        let mut file: toml::Table = least.parse()?;
+        file.insert(key, value);
+        seeds.push(kind(1, file.to_string()));
+    }
+    Ok(seeds)
+}
+
 struct Anybody(SecretKind);
 
 impl Verifiers for Anybody {

@@ -1,6 +1,7 @@
 //! What a publisher writes, and what the broker says of it, as the client's own writer has it.
 
 use amq_protocol::protocol::basic::{AMQPProperties, gen_properties};
+use amq_protocol::protocol::connection::{Close, gen_close};
 use amq_protocol::types::{AMQPValue, FieldArray, FieldTable};
 
 use super::{Seeds, kind};
@@ -11,7 +12,11 @@ pub(super) fn frames() -> Seeds {
         let mut table = FieldTable::default();
         table.insert("deep".into(), nested(depth));
         table.insert("n".into(), AMQPValue::LongLongInt(7));
+        table.insert("x-event-id".into(), AMQPValue::LongString("e-1".into()));
+        table.insert("x-delivery-count".into(), AMQPValue::LongInt(2));
         let properties = AMQPProperties::default()
+            .with_content_type("application/json".into())
+            .with_reply_to("reply.n1.mail".into())
             .with_headers(table)
             .with_correlation_id("c-1".into())
             .with_timestamp(depth)
@@ -28,7 +33,24 @@ pub(super) fn frames() -> Seeds {
         let all = [&[0, 60, 0, 60], &short(consumer)[..], &tag, &short(exchange), &short(key)];
         seeds.push(kind(1, all.concat()));
     }
+    for reply_code in [200, 320, 541] {
+        let close = Close { reply_code, reply_text: "forced".into(), class_id: 0, method_id: 0 };
+        let (bytes, _) = gen_close(&close)(vec![0, 10].into())?.into_inner();
+        assert!(bytes.starts_with(&[0, 10, 0, 50]));
+        seeds.push(kind(1, bytes));
+    }
+    // Each of these in a stream, which comes and is read in pieces of other sizes.
+    for (piece, seed) in (0_u8..).zip(seeds.clone()) {
+        let looked = frame(if seed[0] == 0 { 2 } else { 1 }, &seed[1..])?;
+        let sizes = vec![piece * 8, 255 - piece * 8];
+        seeds.push(kind(2, [sizes, frame(8, b"")?, looked, frame(3, b"abc")?].concat()));
+    }
     Ok(seeds)
+}
+
+fn frame(kind: u8, payload: &[u8]) -> Result<Vec<u8>, std::num::TryFromIntError> {
+    let size = u32::try_from(payload.len())?.to_be_bytes();
+    Ok([&[kind, 0, 1], &size[..], payload, &[0xce]].concat())
 }
 
 /// Arrays and tables in each other.

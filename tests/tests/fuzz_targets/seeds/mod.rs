@@ -1,9 +1,12 @@
 //! Inputs to begin with: what the encoders write of what the strategies make.
 
+mod facades;
 mod files;
 mod frames;
 mod inbound;
 mod messages;
+mod nats;
+mod replays;
 mod texts;
 
 use std::error::Error;
@@ -21,12 +24,12 @@ pub(crate) fn of(target: &str) -> Seeds {
         "conf" => files::conf(),
         "credentials" => messages::credentials(),
         "events" => messages::events(),
-        "files" => Ok(files::files()),
-        "frames" => frames::frames(),
+        "files" => Ok([files::files(), files::gateways()?, replays::replays()?].concat()),
+        "frames" => Ok([frames::frames()?, nats::nats()].concat()),
         "inbound" => inbound::inbound(),
         "json" => Ok(messages::json()),
         "names" => Ok(texts::names()),
-        "realms" => Ok(messages::realms()),
+        "realms" => Ok([messages::realms(), facades::facades()?].concat()),
         "records" => files::records(),
         "subjects" => Ok(texts::subjects()),
         "trust" => messages::trust(),
