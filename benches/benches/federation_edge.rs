@@ -52,11 +52,16 @@ fn in_memory() {
     let clock = Arc::new(SystemClock::new());
     let (exact, filter) =
         (InMemoryExactBroker::new(clock.clone()), InMemoryFilterBroker::new(clock));
+    let connect = || (exact.connect(someone()), filter.connect(someone()));
     let buses = Buses {
         runtime: &runtime,
         backbone: Bus::Port(exact.connect(someone())),
         local: Bus::Port(filter.connect(someone())),
-        gateway: Box::new(move || (exact.connect(someone()), filter.connect(someone()))),
+        gateway: Box::new(connect),
+        rival: Box::new(|| {
+            let (backbone, local) = connect();
+            (Bus::Port(backbone), Bus::Port(local))
+        }),
     };
     buses.race(["memory, legacy, 1", "memory, legacy, 64"], Profile::Legacy, None, false);
     buses.race(["memory, MXENV/1, 1", "memory, MXENV/1, 64"], Profile::MxEnv1, None, false);
@@ -75,6 +80,7 @@ fn on_nats() {
         backbone: Bus::Nats(ground.theirs()),
         local: Bus::Nats(ground.theirs()),
         gateway: Box::new(|| (ground.ours("edge"), ground.ours("edge"))),
+        rival: Box::new(|| (Bus::Nats(ground.theirs()), Bus::Nats(ground.theirs()))),
     };
     buses.race(["NATS, legacy, 1", "NATS, legacy, 64"], Profile::Legacy, None, true);
     buses.race(["NATS, MXENV/1, 1", "NATS, MXENV/1, 64"], Profile::MxEnv1, None, true);
@@ -86,6 +92,8 @@ struct Buses<'a> {
     local: Bus,
     /// Connections of our gateway's own.
     gateway: Box<dyn Fn() -> (Connection, Connection) + 'a>,
+    /// The same for a gateway by hand: none shares a socket with another realm's asker.
+    rival: Box<dyn Fn() -> (Bus, Bus) + 'a>,
 }
 
 impl Buses<'_> {
@@ -105,8 +113,10 @@ impl Buses<'_> {
             tasks.push(self.start(component(local.clone(), realm, reply.clone())));
         }
         let pattern = self.pattern(profile, proofs);
-        tasks.push(self.start(bare(backbone.clone(), local.clone(), BARE, profile, pattern)));
-        tasks.push(self.start(by_hand(backbone.clone(), local.clone(), HAND, profile)));
+        let (outside, inside) = (self.rival)();
+        tasks.push(self.start(bare(outside, inside, BARE, profile, pattern)));
+        let (outside, inside) = (self.rival)();
+        tasks.push(self.start(by_hand(outside, inside, HAND, profile)));
         let answers = self.runtime.block_on(backbone.listen(&mailbox(ASKER, profile)));
         let answers = std::cell::RefCell::new(answers);
 
