@@ -80,6 +80,11 @@ impl Home {
         assert_eq!(self.refused(guard), count, "{guard}");
     }
 
+    /// Returns once its gateway hears all that it should.
+    pub(crate) async fn hears_all(&self) {
+        until("it hears all", || async { self.gateway.status().is_healthy() }).await;
+    }
+
     /// Returns once so many requests wait for a component.
     pub(crate) async fn pends(&self, count: usize) {
         until("requests that wait", || async { self.gateway.status().pending == count }).await;

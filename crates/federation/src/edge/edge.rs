@@ -240,31 +240,39 @@ impl Edge {
 
     /// An event that is not let in is missing to who hears it here; one that is refused as a copy may be.
     fn missed(&self, passage: &Passage<'_>, outcome: &Outcome, now: Now) {
-        let arrival = &passage.arrival;
-        let (Outcome::Drop { guard, .. }, Some(event)) = (outcome, arrival.envelope()) else {
+        let Outcome::Drop { guard, .. } = outcome else { return };
+        let is_open = losses::is_loss(guard).then_some(|| passage.is_open(now));
+        self.missing(&passage.arrival, u64::from(*guard == "rate"), is_open);
+    }
+
+    /// Where `arrival` is an event, tells its watch that so many are missing. Any other sink gets a notice,
+    /// if there is an `is_open` and that says that it may be reached.
+    pub(super) fn missing(
+        &self,
+        arrival: &Arrival<'_>,
+        at_least: u64,
+        is_open: Option<impl FnOnce() -> bool>,
+    ) {
+        let Some(event) = arrival.envelope().filter(|event| event.kind == MsgType::Evt) else {
             return;
         };
-        if event.kind != MsgType::Evt {
-            return;
-        }
-        let at_least = u64::from(*guard == "rate");
         let watched =
             |questions: &Answers| questions.sinks().missed(event.to.path.as_str(), at_least);
-        if self.questions.as_ref().is_some_and(watched) || !losses::is_loss(guard) {
+        if self.questions.as_ref().is_some_and(watched) {
             return;
         }
         let source = event.from.path.as_ref();
-        let is_open = || passage.is_open(now);
+        let Some(is_open) = is_open else { return };
         if !source.is_some_and(|source| self.losses.note(source, &event.to.path, at_least, is_open))
         {
             count(&self.tally.unnoticed);
         }
     }
 
-    /// Notices (protocol §8) to sinks of this realm whose events its own guards refused since the last call:
-    /// over the rate, without room for a mark, or as copies. At most 256 of them; each is to be published on
-    /// the realm's own bus, beside what comes from the other realm's gateway. A sink that a
-    /// [`Watch`](crate::Watch) made is told by that. To be called every few seconds.
+    /// Notices (protocol §8) to sinks of this realm whose events were [not published](Self::untold) since the last
+    /// call, or refused by its own guards: over the rate, without room for a mark, or as copies. At most 256 of them;
+    /// each is to be published on the realm's own bus, beside what comes from the other realm's gateway.
+    /// A sink that a [`Watch`](crate::Watch) made is told by that. To be called every few seconds.
     #[must_use]
     pub fn notices(&self) -> Vec<mesh_core::message::Message> {
         self.losses.take(&self.realm)

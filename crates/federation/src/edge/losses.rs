@@ -1,4 +1,4 @@
-//! Events for sinks of this realm that its own guards refused, until each sink is told how many.
+//! Events for sinks of this realm that its own guards refused or its bus did not take, until each sink is told how many.
 
 use std::collections::HashMap;
 

@@ -196,9 +196,11 @@ impl Edge {
     }
 
     /// What is to be undone when the event `tell` could not be published, for this reason. Nothing where
-    /// it may have been.
+    /// it may have been. Its sink is told that it is missing, or may be.
     pub fn untold<'a>(&self, tell: Tell<'a>, why: ErrorKind) -> Option<Release<'a>> {
         count(&self.tally.untold);
+        // It has passed the policy.
+        self.missing(&tell.passage.arrival, u64::from(is_certain(why)), Some(|| true));
         is_certain(why).then(|| tell.passage.into_release())
     }
 

@@ -1,14 +1,17 @@
 //! Brokers that are killed amid steady traffic: what was under way may be lost, nothing comes twice, nothing
 //! is left behind, and what may be missing is told.
 
+use std::cell::Cell;
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::Duration;
 
 use mesh_clock::SystemClock;
+use mesh_core::guard::Quota;
 use mesh_core::json::RawJson;
 use mesh_core::mx::Profile;
+use mesh_federation::edge::EdgeRules;
 use mesh_federation::lease::{FederationFacade, FederationOptions};
 use mesh_federation::{Call, CallOptions, ComponentHost, HostOptions, RemoteError, Seen};
 use parking_lot::Mutex;
@@ -37,7 +40,11 @@ pub(super) async fn a_watch_goes_on_after_a_kill_and_tells_the_gap(ground: Groun
     let backbone = field.realm(0).between.clone();
     let facade =
         FederationFacade::start(&host, backbone, FederationOptions::default()).await.unwrap();
-    let sink = Home::start(field.realm(1)).await;
+    // What has piled up during a kill comes at once.
+    let mut rules = EdgeRules::default();
+    rules.rate.per_realm = Quota::new(1_000_000, 1_000_000).unwrap();
+    rules.rate.total = None;
+    let sink = Home::ruled(field.realm(1), rules).await;
     let mut watch = sink.client.watch(&format!("matrix://acme.com/{SOURCE}")).await.unwrap();
 
     let said = Arc::new(AtomicU32::new(0));
@@ -58,34 +65,48 @@ pub(super) async fn a_watch_goes_on_after_a_kill_and_tells_the_gap(ground: Groun
     let mut told = false;
     let mut gaps = 0;
     for crash in 0..3 {
-        let from = said.load(Ordering::SeqCst);
-        let mut more = 0;
-        while more < 10 {
-            match tokio::time::timeout(PATIENCE, watch.next()).await.expect("nothing is seen") {
-                Seen::Event(body) => {
-                    let number: u32 = body.to().unwrap();
-                    assert!(number > last, "{number} came after {last}");
-                    assert!(number == last + 1 || told, "{last} and then {number}, and no word");
-                    (last, told) = (number, false);
-                    more += u32::from(number > from);
-                }
-                Seen::Missed { .. } => {
-                    told = true;
-                    gaps += 1;
-                }
-                Seen::Ended(end) => panic!("after crash {crash}: {end:?}"),
+        let from = Cell::new(u32::MAX);
+        let killing = async {
+            if crash > 0 {
+                field.crash().await;
             }
-        }
-        if crash < 2 {
-            field.crash().await;
-        }
+            from.set(said.load(Ordering::SeqCst));
+        };
+        // Also during the kill: who reads late is given the events that have come before the word.
+        let reading = async {
+            let mut more = 0;
+            while more < 10 {
+                let Ok(seen) = tokio::time::timeout(PATIENCE, watch.next()).await else {
+                    assert_eq!(from.get(), u32::MAX, "nothing is seen");
+                    continue;
+                };
+                match seen {
+                    Seen::Event(body) => {
+                        let number: u32 = body.to().unwrap();
+                        assert!(number > last, "{number} came after {last}");
+                        assert!(
+                            number == last + 1 || told,
+                            "{last} and then {number}, and no word"
+                        );
+                        (last, told) = (number, false);
+                        more += u32::from(number > from.get());
+                    }
+                    Seen::Missed { .. } => {
+                        told = true;
+                        gaps += 1;
+                    }
+                    Seen::Ended(end) => panic!("after crash {crash}: {end:?}"),
+                }
+            }
+        };
+        tokio::join!(killing, reading);
     }
     over.store(true, Ordering::SeqCst);
     while let Some(done) = talking.join_next().await {
         done.unwrap();
     }
     assert!(gaps > 0);
-    assert!(home.gateway.status().is_healthy() && sink.gateway.status().is_healthy());
+    tokio::join!(home.hears_all(), sink.hears_all());
     watch.stop().await;
     until("no lease", || async { facade.status().leases == 0 }).await;
     facade.close(PATIENCE).await;
@@ -158,7 +179,10 @@ pub(super) async fn a_bus_that_is_killed_leaves_no_question_open(ground: Ground)
     };
     goes_on().await;
     for _ in 0..2 {
-        inside.crash().await;
+        let deaf = until("it says that it does not hear", || async {
+            !home.gateway.status().is_healthy()
+        });
+        inside.crash_until(deaf).await;
         goes_on().await;
     }
     over.store(true, Ordering::SeqCst);
@@ -173,7 +197,7 @@ pub(super) async fn a_bus_that_is_killed_leaves_no_question_open(ground: Ground)
         assert!(once, "{:?}", seen.answered);
     });
     assert!(handled.lock().values().all(|times| *times == 1));
-    assert!(home.gateway.status().is_healthy());
+    home.hears_all().await;
     home.close().await;
 }
 
@@ -232,10 +256,14 @@ pub(super) async fn each_question_ends_once_though_the_backbone_is_killed(ground
         goes_on().await;
     }
     over.store(true, Ordering::SeqCst);
+    let (mut answered, mut doubtful) = (0, 0);
     while let Some(done) = asking.join_next().await {
         for (id, end) in done.unwrap() {
             let times = handled.lock().get(&id).copied().unwrap_or_default();
             assert!(times <= 1, "{id} was handled {times} times");
+            answered += u64::from(matches!(end, Ok(()) | Err(RemoteError::Refused { .. })));
+            // Its answer may have come while the broker's word on the question was still waited for.
+            doubtful += u64::from(end.is_err() && times == 1);
             match end {
                 Ok(()) => assert_eq!(times, 1, "{id} was answered, and nobody handled it"),
                 // What a broker that is away comes to, and nothing that is said of other things.
@@ -252,10 +280,10 @@ pub(super) async fn each_question_ends_once_though_the_backbone_is_killed(ground
             }
         }
     }
-    assert!(home.gateway.status().is_healthy() && asker.gateway.status().is_healthy());
+    tokio::join!(home.hears_all(), asker.hears_all());
     let counts = asker.client.answers().counts();
     assert_eq!((counts.pending, counts.foreign), (0, 0), "{counts:?}");
-    assert_eq!(counts.matched, u64::from(good.load(Ordering::SeqCst)), "{counts:?}");
+    assert!((answered..=answered + doubtful).contains(&counts.matched), "{answered}: {counts:?}");
     for home in [home, asker] {
         until("nothing pends", || async { home.gateway.status().under_way == 0 }).await;
         home.client.close(PATIENCE).await;

@@ -146,18 +146,18 @@ impl Traffic {
         }
     }
 
-    /// Kills the server, and starts it again. RabbitMQ confirms an event before it hands it on, so one that was not
-    /// seen by then may be lost; nats-server hands it on first.
+    /// Kills the server, and starts it again. Either broker may confirm an event before it has written it to its
+    /// reader, so one that was not seen by then may be lost; on RabbitMQ also one of the time until it is back.
     async fn crash(&self, field: &Field, ground: Ground) {
         let events = &self.links[EVENTS];
         let begun = events.next.load(Ordering::SeqCst);
         let unseen = (0..begun).map(event).filter(|id| !self.is_told(id)).collect::<Vec<_>>();
         field.crash().await;
-        if ground != Ground::AmqpToKill {
-            return;
+        let mut under_way = self.under_way.lock();
+        under_way.extend(unseen);
+        if ground == Ground::AmqpToKill {
+            under_way.extend((begun..events.next.load(Ordering::SeqCst)).map(event));
         }
-        let begun_since = (begun..events.next.load(Ordering::SeqCst)).map(event);
-        self.under_way.lock().extend(unseen.into_iter().chain(begun_since));
     }
 
     /// Whether that event has come.
@@ -260,14 +260,14 @@ pub(super) async fn a_server_that_is_killed_meanwhile_loses_and_doubles_nothing_
 ) {
     let field = raise(ground).await;
     let traffic = Traffic::start(&field).await;
-    for crash in 0..2 {
+    for _ in 0..2 {
         for profile in [Profile::Legacy, Profile::MxEnv1] {
             traffic.home.client.set_profile(realm(DUAL), profile);
             traffic.goes_on(5).await;
         }
         traffic.crash(&field, ground).await;
         traffic.goes_on(5).await;
-        assert!(traffic.home.gateway.status().is_healthy(), "after crash {crash}");
+        traffic.home.hears_all().await;
     }
     traffic.end(true).await;
 }

@@ -52,9 +52,10 @@ impl Amqp {
         amqp
     }
 
-    pub(super) async fn crash(&self) {
+    pub(super) async fn crash(&self, until: impl Future<Output = ()>) {
         let Server::Own(server) = &self.server else { panic!("others use this node, too") };
         server.kill().unwrap();
+        until.await;
         server.start().await.unwrap();
     }
 

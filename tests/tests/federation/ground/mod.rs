@@ -194,9 +194,14 @@ impl Field {
 
     /// Kills the backbone's server and starts it again where it was.
     pub(crate) async fn crash(&self) {
+        self.crash_until(async {}).await;
+    }
+
+    /// The same, and it stays away until that is over.
+    pub(crate) async fn crash_until(&self, until: impl Future<Output = ()>) {
         match &self.backbone {
-            Backbone::Nats(nats) => nats.crash().await,
-            Backbone::Amqp(amqp) => amqp.crash().await,
+            Backbone::Nats(nats) => nats.crash(until).await,
+            Backbone::Amqp(amqp) => amqp.crash(until).await,
             Backbone::Memory(_) => panic!("not a test's own server"),
         }
     }

@@ -47,8 +47,9 @@ impl Nats {
         Held { subscriptions: subjects.len(), filters: Some(subjects.into_iter().collect()) }
     }
 
-    pub(super) async fn crash(&self) {
+    pub(super) async fn crash(&self, until: impl Future<Output = ()>) {
         self.0.server().kill().unwrap();
+        until.await;
         self.0.server().start().await.unwrap();
     }
 }

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use futures_util::Stream;
 use futures_util::stream::unfold;
 use mesh_core::message::Message;
-use mesh_core::port::{Connection, SubscribeOptions, TransportError};
+use mesh_core::port::{Connection, ConnectionState, SubscribeOptions, TransportError};
 use mesh_core::subject::Filter;
 use parking_lot::Mutex;
 
@@ -46,7 +46,7 @@ pub struct EarStatus {
     pub filter: Filter,
     /// On which connection.
     pub on: On,
-    /// Whether it does now. Where not, it is being made anew, unless the connection was closed.
+    /// Whether it does now. Where not, it or its connection is being made anew, unless that was closed.
     pub listening: bool,
     /// Messages that it brought.
     pub heard: u64,
@@ -56,7 +56,7 @@ pub struct EarStatus {
     pub interrupted: u64,
     /// How often it ended against the gateway's will, or could not be made anew.
     pub ended: u64,
-    /// Why, the last time.
+    /// Why, the last time; or why its connection is away now.
     pub why: Option<TransportError>,
 }
 
@@ -72,17 +72,23 @@ impl EarState {
         self.listening.load(Ordering::Acquire)
     }
 
-    pub(super) fn status(&self) -> EarStatus {
+    /// How it is, where `state` tells how a connection is: a subscription outlives the loss of its
+    /// connection, and hears nothing meanwhile.
+    pub(super) fn status(&self, state: impl Fn(On) -> Option<ConnectionState>) -> EarStatus {
+        let (connected, away) = match state(self.on) {
+            Some(ConnectionState::Disconnected(why)) => (false, Some(why)),
+            state => (state.is_none_or(|state| state.is_connected()), None),
+        };
         let count = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         EarStatus {
             filter: self.filter.clone(),
             on: self.on,
-            listening: self.is_listening(),
+            listening: connected && self.is_listening(),
             heard: count(&self.heard),
             lost: count(&self.lost),
             interrupted: count(&self.interrupted),
             ended: count(&self.ended),
-            why: self.why.lock().clone(),
+            why: away.or_else(|| self.why.lock().clone()),
         }
     }
 

@@ -4,7 +4,9 @@ use std::sync::Arc;
 
 use mesh_core::message::Message;
 use mesh_core::mx::{MailboxKind, ReplyId, Topic};
-use mesh_core::port::{PublishOptions, SubscribeOptions, Subscription};
+use mesh_core::port::{
+    ErrorKind, Operation, PublishOptions, SubscribeOptions, Subscription, TransportError,
+};
 
 use super::super::tally::count;
 use super::super::{Ask, Dropped, Reaction, Tell};
@@ -12,6 +14,7 @@ use super::lane::Work;
 use super::outbound::{answer, send, send_from_lane};
 use super::shared::Shared;
 use super::siblings;
+use super::turns::Turn;
 use crate::Settled;
 
 /// Decides about one message, and does what follows. What is rare is put apart, so that what is made for
@@ -21,6 +24,7 @@ pub(super) fn receive(shared: &Arc<Shared>, mailbox: MailboxKind, message: Messa
     Box::pin(async move {
         let edge = &shared.edge;
         let mut reaction = edge.receive(message.payload(), mailbox, shared.now());
+        let turn = shared.turns.take(&reaction);
         loop {
             reaction = match reaction {
                 Reaction::Wait(waiting) => {
@@ -34,7 +38,7 @@ pub(super) fn receive(shared: &Arc<Shared>, mailbox: MailboxKind, message: Messa
                     return Box::pin(send_from_lane(&shared, answer)).await;
                 }
                 Reaction::Ask(asked) => return ask(&shared, asked).await,
-                Reaction::Tell(told) => return Box::pin(tell(&shared, told)).await,
+                Reaction::Tell(told) => return Box::pin(tell(&shared, told, turn)).await,
                 Reaction::Settle(answer) => {
                     let settled = shared.options.answers.as_ref().map(|all| all.settle(&answer));
                     if matches!(settled, None | Some(Settled::Unknown)) {
@@ -85,7 +89,7 @@ async fn publish(shared: &Shared, ask: Ask<'_>) -> bool {
     }
 }
 
-async fn unsent(shared: &Shared, ask: Ask<'_>, error: &mesh_core::port::TransportError) {
+async fn unsent(shared: &Shared, ask: Ask<'_>, error: &TransportError) {
     let path = ask.message.subject().clone();
     tracing::debug!(%path, %error, "a request did not get to a component");
     let unsent = shared.edge.unsent(ask, error.kind(), shared.now());
@@ -123,10 +127,8 @@ async fn reply(shared: &Shared, id: ReplyId, mut replies: Subscription) {
     }
 }
 
-async fn tell(shared: &Shared, tell: Tell<'_>) {
-    let message = tell.message.clone();
-    let published = shared.local.transport().publish(message, PublishOptions::default()).await;
-    match published {
+async fn tell(shared: &Shared, tell: Tell<'_>, turn: Option<Turn<'_>>) {
+    match in_turn(shared, tell.message.clone(), turn).await {
         Ok(()) => count(&shared.edge.tally.told),
         Err(error) => {
             let path = tell.message.subject().clone();
@@ -136,4 +138,23 @@ async fn tell(shared: &Shared, tell: Tell<'_>) {
             }
         }
     }
+}
+
+/// Publishes an event after those that came before it, or not at all.
+async fn in_turn(
+    shared: &Shared,
+    event: Message,
+    turn: Option<Turn<'_>>,
+) -> Result<(), TransportError> {
+    if let Some(turn) = &turn {
+        tokio::select! {
+            biased;
+            () = turn.comes() => {}
+            () = async { shared.backbone.clock().sleep(shared.options.patience).await } => {
+                let error = TransportError::new(ErrorKind::Full, Operation::Publish);
+                return Err(error.detail("the events before it are still under way"));
+            }
+        }
+    }
+    shared.local.transport().publish(event, PublishOptions::default()).await
 }

@@ -13,6 +13,7 @@ mod shared;
 mod siblings;
 mod start;
 mod status;
+mod turns;
 
 use std::fmt;
 use std::sync::Arc;

@@ -30,8 +30,8 @@ pub struct GatewayOptions {
     /// of them may have asked. Yes unless told.
     pub hand_over: bool,
     /// Whether sinks of this realm are told, by a [`Notice`](crate::lease::Notice) on its own bus, of events
-    /// that a guard here refused: over the rate, without room for a mark, or as copies. What they are told
-    /// is gathered for [`tidy_every`](Self::tidy_every), and sent to no path that the policy closes. Yes
+    /// that this bus did not take or that a guard here refused: over the rate, without room for a mark, or as copies.
+    /// What they are told is gathered for [`tidy_every`](Self::tidy_every), and sent to no path that the policy closes. Yes
     /// unless told; the gateway's user has to have the right to say `<component>.emits.lease-notice`, as for
     /// notices that come from other realms.
     pub tell_sinks: bool,
@@ -43,7 +43,8 @@ pub struct GatewayOptions {
     /// How many messages of each mailbox are worked on at a time: decided, published inside, refused.
     /// 256 unless told. More wait in the mailbox.
     pub at_once: NonZeroUsize,
-    /// How long to try to bring an answer to its realm's mailbox. 5 s unless told.
+    /// How long to try to bring an answer to its realm's mailbox, and how long an event waits for those that
+    /// came before it. 5 s unless told.
     pub patience: Duration,
     /// The pauses between two tries.
     pub pauses: Backoff,

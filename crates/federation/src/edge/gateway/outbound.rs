@@ -144,11 +144,12 @@ pub(super) async fn expired(shared: Arc<Shared>) -> Option<(Outgoing, Arc<Shared
 /// Frees what guards no longer need, and tells what was counted, now and then and at the end.
 pub(super) async fn tidy(shared: Arc<Shared>, every: Duration) {
     let clock = Arc::clone(shared.backbone.clock());
+    let mut owed = Vec::new();
     let again = async {
         loop {
             clock.sleep(every).await;
             shared.edge.reclaim(shared.now());
-            notify(&shared).await;
+            notify(&shared, &mut owed).await;
             shared.observer.tell(&shared.status());
         }
     };
@@ -157,25 +158,38 @@ pub(super) async fn tidy(shared: Arc<Shared>, every: Duration) {
         () = shared.reached(Phase::Over) => {}
         () = again => {}
     }
-    notify(&shared).await;
+    notify(&shared, &mut owed).await;
+    for _ in owed.into_iter().chain(shared.edge.notices()) {
+        count(&shared.edge.tally.unnoticed);
+    }
     shared.observer.tell(&shared.status());
 }
 
-/// Tells sinks of this realm, on its own bus, of events that a guard here refused.
-async fn notify(shared: &Shared) {
-    for notice in shared.edge.notices() {
-        if !shared.options.tell_sinks {
-            count(&shared.edge.tally.unnoticed);
-            continue;
-        }
-        let subject = notice.subject().clone();
-        let published = shared.local.transport().publish(notice, PublishOptions::default()).await;
-        match published {
-            Ok(()) => count(&shared.edge.tally.notices),
+/// Tells sinks of this realm, on its own bus, of events that were lost here. While that bus is away the
+/// notices stay `owed`, and further losses go on being gathered.
+async fn notify(shared: &Shared, owed: &mut Vec<Message>) {
+    hand_out(shared, owed).await;
+    if owed.is_empty() {
+        *owed = shared.edge.notices();
+        hand_out(shared, owed).await;
+    }
+}
+
+async fn hand_out(shared: &Shared, owed: &mut Vec<Message>) {
+    let tally = &shared.edge.tally;
+    if !shared.options.tell_sinks {
+        owed.drain(..).for_each(|_| count(&tally.unnoticed));
+    }
+    while let Some(notice) = owed.last() {
+        match shared.local.transport().publish(notice.clone(), PublishOptions::default()).await {
+            Ok(()) => count(&tally.notices),
+            Err(error) if error.kind() == ErrorKind::Disconnected => return,
             Err(error) => {
-                count(&shared.edge.tally.unnoticed);
+                count(&tally.unnoticed);
+                let subject = notice.subject();
                 tracing::warn!(%subject, %error, "a sink was not told that events are missing");
             }
         }
+        owed.pop();
     }
 }

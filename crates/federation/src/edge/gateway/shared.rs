@@ -10,6 +10,7 @@ use super::super::pending::Pending;
 use super::GatewayOptions;
 use super::ear::EarState;
 use super::observe::Observer;
+use super::turns::Turns;
 
 /// What the tasks of a gateway have in common.
 #[derive(Debug)]
@@ -26,6 +27,7 @@ pub(super) struct Shared {
     pub(super) replies_together: bool,
     /// The places of answers that wait in a mailbox's lane, since a mailbox takes nothing.
     pub(super) stuck: Pending,
+    pub(super) turns: Turns,
     pub(super) timer: Timer,
     pub(super) observer: Observer,
     pub(super) ears: Vec<Arc<EarState>>,
@@ -66,6 +68,7 @@ impl Shared {
                 (options.at_once.get() / 2).max(1),
                 (options.at_once.get() / 8).max(1),
             ),
+            turns: Turns::default(),
             timer: Timer::default(),
             observer: Observer::new(backbone.system(), edge.realm.as_str()),
             phase: watch::Sender::new(Phase::Open),

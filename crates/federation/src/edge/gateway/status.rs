@@ -1,3 +1,4 @@
+use futures_util::FutureExt as _;
 use mesh_core::guard::ChainCounters;
 use mesh_core::name::RealmName;
 
@@ -58,9 +59,13 @@ impl Shared {
     pub(super) fn status(&self) -> EdgeStatus {
         let edge = &self.edge;
         let (under_way, realms) = edge.under_way();
+        let state = |on| {
+            let connection = if on == On::Backbone { &self.backbone } else { &self.local };
+            connection.transport().states().next().now_or_never().flatten()
+        };
         EdgeStatus {
             realm: edge.realm().clone(),
-            ears: self.ears.iter().map(|ear| ear.status()).collect(),
+            ears: self.ears.iter().map(|ear| ear.status(state)).collect(),
             guards: edge.guards(),
             counters: edge.counters(),
             pending: edge.pending(),

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use mesh_core::guard::{Mode, Now, Stage, Verdict};
+use mesh_core::mx::MsgType;
 use tokio::sync::Semaphore;
 
 use super::super::*;
@@ -72,4 +73,41 @@ async fn closing_does_not_wait_for_ever_for_a_guard() {
     assert_eq!(gateway.status().waiting, 0);
     assert!(peer.hears_nothing().await);
     assert_eq!((world.backbone.subscriptions(), world.local.subscriptions()), (1, 1));
+}
+
+#[tokio::test]
+async fn no_event_overtakes_an_earlier_one_for_its_component() {
+    let world = World::new();
+    let (_gateway, told) = hanging(&world).await;
+    let mut events = world.listen("mx/1/acme.com/stock.emits.changed").await;
+    let mut others = world.listen("mx/1/acme.com/till.emits.sold").await;
+    let peer = world.peer("shop", MX).await;
+    // The copy is refused, and leaves the line from its middle.
+    for (id, body) in [("slow", "1"), ("b", "2"), ("b", "0"), ("c", "3")] {
+        peer.send(MX, &event(id, body)).await;
+    }
+    peer.send(MX, &request(MsgType::Evt, "till.emits.sold", "d").encode().unwrap()).await;
+    next(&mut others).await;
+    told.add_permits(1);
+    for body in ["1", "2", "3"] {
+        assert_eq!(next(&mut events).await.payload(), body);
+    }
+}
+
+#[tokio::test]
+async fn an_event_whose_turn_does_not_come_is_given_up_and_may_come_again() {
+    let world = World::new();
+    let (gateway, told) = hanging(&world).await;
+    let mut events = world.listen("mx/1/acme.com/stock.emits.changed").await;
+    let peer = world.peer("shop", MX).await;
+    peer.send(MX, &event("slow", "1")).await;
+    peer.send(MX, &event("b", "2")).await;
+    settle().await;
+    world.clock.advance(options().patience).await;
+    until(|| gateway.edge().counters().untold == 1).await;
+    told.add_permits(1);
+    peer.send(MX, &event("b", "3")).await;
+    for body in ["1", "3"] {
+        assert_eq!(next(&mut events).await.payload(), body);
+    }
 }

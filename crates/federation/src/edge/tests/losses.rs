@@ -4,10 +4,12 @@ use futures_util::FutureExt as _;
 use mesh_core::guard::{PrefixDeny, Quota};
 use mesh_core::json::RawJson;
 use mesh_core::mx::{MsgType, Party};
+use mesh_core::port::ErrorKind;
 
+use super::faulty::Faulty;
 use super::support::*;
 use super::world::*;
-use crate::edge::{EdgeConfig, GatewayOptions};
+use crate::edge::{EdgeConfig, EdgeGateway, GatewayOptions};
 use crate::lease::{Notice, NoticeKind};
 
 /// An event of the lease that `window` has of what is sold at another realm's till.
@@ -125,4 +127,27 @@ async fn a_gateway_that_is_to_tell_no_sinks_counts_what_it_would_have_told() {
     settle().await;
     assert!(notices.next().now_or_never().is_none());
     assert_eq!(gateway.edge().counters().unnoticed, 1);
+}
+
+#[tokio::test]
+async fn a_sink_is_told_of_events_that_the_bus_did_not_take_once_that_is_back() {
+    let world = World::new();
+    let (bus, local) = Faulty::on(&world.local.connect());
+    let gateway =
+        EdgeGateway::start(config(), world.backbone.connect(), local, options()).await.unwrap();
+    let mut notices = world.listen("mx/1/acme.com/window.emits.lease-notice").await;
+    let peer = world.peer("shop", MX).await;
+    // One is missing, one may be, and the first notice fails too.
+    bus.fail_publishes([ErrorKind::TooLarge, ErrorKind::Disconnected, ErrorKind::Disconnected]);
+    for id in ["1", "2"] {
+        peer.send(MX, &sold(id, "window.emits.stock")).await;
+    }
+    for _ in 0..2 {
+        settle().await;
+        assert!(notices.next().now_or_never().is_none());
+        world.clock.advance(Duration::from_secs(5)).await;
+    }
+    assert_eq!(notice(next(&mut notices).await.payload()).kind, NoticeKind::Missed(1));
+    let counters = gateway.edge().counters();
+    assert_eq!((counters.untold, counters.notices, counters.unnoticed), (2, 1, 0));
 }
