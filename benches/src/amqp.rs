@@ -65,7 +65,9 @@ impl Ground {
             .enable_all()
             .build()
             .unwrap();
-        let server = runtime.block_on(RabbitServer::launch(RabbitConfig::new())).unwrap();
+        // A quorum queue's log stays in memory up to 512 MB, purged or not: a test's node would stop taking more.
+        let config = RabbitConfig::new().with("vm_memory_high_watermark.absolute = 4GB");
+        let server = runtime.block_on(RabbitServer::launch(config)).unwrap();
         crate::race::beside(server.pid().unwrap_or_default());
         #[cfg(feature = "ruststream")]
         trust::tell(server.certificate().cert_pem());
