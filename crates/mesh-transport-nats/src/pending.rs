@@ -26,11 +26,13 @@ use crate::events::Denial;
 
 mod answers;
 mod echoes;
+mod lingering;
 mod probes;
 
 use answers::Answers;
 pub(crate) use answers::{OnItsWay, Waits};
 use echoes::Echoes;
+use lingering::Lingering;
 use probes::{Probes, Proof};
 
 /// Identifies an operation: the random part of its reply address, where it has one.
@@ -113,24 +115,18 @@ struct State {
     probes: Probes,
     echoes: Echoes,
     waiting: VecDeque<Waiting>,
+    lingering: Lingering,
     answers: Answers,
     /// Subjects that were answered in this session: nothing is to be learnt from a probe.
     known: HashMap<Box<str>, Subject>,
     ended: Option<TransportError>,
 }
 
-impl State {
-    /// Whether somebody waits whom no probe covers, or many answers do.
-    fn is_left(&self) -> bool {
-        (!self.waiting.is_empty() || self.answers.are_many()) && self.probes.is_wanting()
-    }
-}
-
 /// The operations of one session.
 #[derive(Default)]
 pub(crate) struct Pending {
     state: Mutex<State>,
-    /// Woken when somebody waits and no probe is on its way.
+    /// Woken when somebody waits and no probe is on its way, or begins to linger.
     pub(crate) wanted: tokio::sync::Notify,
 }
 
@@ -202,6 +198,7 @@ impl Pending {
         &self,
         key: Option<Key>,
         echoed: bool,
+        lingers: Option<Instant>,
         permit: Option<OwnedSemaphorePermit>,
     ) -> bool {
         let mut state = self.state.lock();
@@ -215,7 +212,10 @@ impl Pending {
             state.echoes.want(index);
         }
         state.waiting.push_back(Waiting { index, key, echoed, _permit: permit });
-        state.probes.is_wanting()
+        if state.lingering.note(index, lingers) {
+            self.wanted.notify_one();
+        }
+        state.is_left()
     }
 
     /// Says that a probe is about to be handed to the client.

@@ -53,6 +53,7 @@ impl Prober {
             let mut all = false;
             tokio::select! {
                 () = pending.wanted.notified() => {}
+                () = pending.lingered() => {}
                 now = look.tick() => {
                     all = true;
                     if self.is_overdue(now) {

@@ -1,61 +1,43 @@
 //! Live publishing: proven, so that a refusal fails the call that caused it.
 
-use std::sync::Arc;
-
 use async_nats::StatusCode;
 use mesh_core::message::Message;
-use mesh_core::port::{ErrorKind, Operation, TransportError};
-use tokio::time::Instant;
+use mesh_core::port::{ErrorKind, Operation, PublishOptions, TransportError};
 
 use crate::convert;
-use crate::link::Link;
+use crate::link::{Link, deadline};
 use crate::pending::{Kind, Outcome, Reply};
 use crate::session::{Op, denied, disconnected};
 
-/// Publishes `message` and returns when the server has handled it.
+/// Publishes `message` and returns when the server has handled it; with `require_receiver`, when it is known
+/// that somebody has heard it.
 pub(crate) async fn live(
-    link: &Arc<Link>,
-    message: Message,
-    due: Instant,
+    link: &Link,
+    message: &Message,
+    options: &PublishOptions,
 ) -> Result<(), TransportError> {
-    let under_way = link.line.accepted().begin();
-    under_way.end(proven(link, message, due).await)
-}
-
-async fn proven(link: &Arc<Link>, message: Message, due: Instant) -> Result<(), TransportError> {
     let operation = Operation::Publish;
+    let due = deadline(options.timeout);
     let session = link.line.session_for(operation, message.subject().as_str(), due).await?;
     let subject = async_nats::Subject::from(message.subject().as_str());
-    let reply = message.reply().map(|reply| async_nats::Subject::from(reply.as_str()));
-    let named = reply.clone().map_or(Reply::None, |reply| Reply::Given(Box::new(reply)));
-    let op = Op { reply: named, ..Op::new(operation, Kind::Publish, &subject) };
-    let message = convert::message_out(&message, &subject, reply);
-    let hand = || session.send(operation, &subject, message);
-    match session.operate(op, due, hand).await? {
-        Outcome::Denied(words) => Err(denied(operation, &subject, words)),
-        Outcome::Lost(error) => Err(lost(operation, &subject, error)),
-        Outcome::Handled | Outcome::Answer(_) => Ok(()),
-    }
-}
-
-/// Publishes `message`, and fails with `NoResponders` if nobody hears it.
-pub(crate) async fn to_somebody(
-    link: &Arc<Link>,
-    message: Message,
-    due: Instant,
-) -> Result<(), TransportError> {
-    let under_way = link.line.accepted().begin();
-    under_way.end(heard(link, message, due).await)
-}
-
-async fn heard(link: &Arc<Link>, message: Message, due: Instant) -> Result<(), TransportError> {
-    let operation = Operation::Publish;
-    let session = link.line.session_for(operation, message.subject().as_str(), due).await?;
-    let subject = async_nats::Subject::from(message.subject().as_str());
-    let (op, asked) = Op::asking(operation, &subject, session.echoes());
-    let message = convert::message_out(&message, &subject, Some(asked));
-    let op = Op { heard: true, ..op };
-    match session.operate(op, due, || session.send(operation, &subject, message)).await? {
+    // In a block, so that this future keeps no room for what it is made of.
+    let outcome = {
+        let (op, reply) = if options.require_receiver {
+            let (op, asked) = Op::asking(operation, &subject, session.echoes());
+            (Op { heard: true, ..op }, Some(asked))
+        } else {
+            let reply = message.reply().map(|reply| async_nats::Subject::from(reply.as_str()));
+            let named = reply.clone().map_or(Reply::None, |reply| Reply::Given(Box::new(reply)));
+            (Op { reply: named, ..Op::new(operation, Kind::Publish, &subject) }, reply)
+        };
+        // Counted from the call on: who had to wait for a session has lingered enough.
+        let linger = options.linger.min(options.timeout / 2);
+        let lingers = due.checked_sub(options.timeout - linger).filter(|_| !linger.is_zero());
+        let hand =
+            || session.send(operation, &subject, convert::message_out(message, &subject, reply));
+        session.operate(Op { lingers, ..op }, due, hand)
+    };
+    match outcome.await? {
         Outcome::Answer(answer) if answer.status == Some(StatusCode::NO_RESPONDERS) => {
             Err(TransportError::new(ErrorKind::NoResponders, operation).about(&subject))
         }

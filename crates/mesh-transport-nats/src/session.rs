@@ -2,6 +2,7 @@
 //! supervisor makes a new one, so nothing that was queued for one session is sent in the next.
 
 mod ending;
+mod op;
 mod seen;
 
 use std::collections::HashMap;
@@ -25,9 +26,11 @@ use crate::dial::{self, Lost, ServerFacts};
 use crate::error;
 use crate::hearing::Hearing;
 use crate::outlet::Outlet;
-use crate::pending::{Key, Kind, OnItsWay, Outcome, Pending, Reply, Waits};
+use crate::pending::{Kind, OnItsWay, Outcome, Pending, Waits};
 use crate::probe::Prober;
 use crate::{NatsOptions, Target};
+
+pub(crate) use op::Op;
 
 /// The most operations whose refusals may be on their way. The client's side channel holds 128 and
 /// drops beyond (protocol §4 allows 100).
@@ -57,51 +60,6 @@ pub(crate) struct Session {
 /// What handing something to the client came to: it has it, or will when this is over.
 pub(crate) type Handed<'a> = Result<Option<Handing<'a>>, TransportError>;
 pub(crate) type Handing<'a> = BoxFuture<'a, Result<(), TransportError>>;
-
-/// What is about to be sent.
-pub(crate) struct Op<'a> {
-    pub(crate) operation: Operation,
-    pub(crate) kind: Kind,
-    /// The subject or filter, by which a refusal names it.
-    pub(crate) subject: &'a Subject,
-    /// The reply address that it brings.
-    pub(crate) reply: Reply,
-    /// The random end of that address, if it is the session's.
-    pub(crate) key: Key,
-    /// Whether an answer is waited for.
-    pub(crate) asks: bool,
-    /// Whether it is enough that somebody heard it: the answer may be that nobody did.
-    pub(crate) heard: bool,
-    /// Whether the server is known to let this session publish there.
-    pub(crate) known: bool,
-}
-
-impl<'a> Op<'a> {
-    pub(crate) fn new(operation: Operation, kind: Kind, subject: &'a Subject) -> Self {
-        let key = rand::random();
-        Self {
-            operation,
-            kind,
-            subject,
-            reply: Reply::None,
-            key,
-            asks: false,
-            heard: false,
-            known: false,
-        }
-    }
-
-    /// A publish that is answered, and the address for its answer.
-    pub(crate) fn asking(
-        operation: Operation,
-        subject: &'a Subject,
-        branch: &Branch,
-    ) -> (Self, Subject) {
-        let op = Self::new(operation, Kind::Publish, subject);
-        let address = branch.address(op.key);
-        (Self { reply: Reply::Own(branch.clone()), asks: true, ..op }, address)
-    }
-}
 
 impl Session {
     /// Dials, and returns when the inbox is open.
@@ -211,7 +169,7 @@ impl Session {
             };
             handed.inspect_err(|error| self.ends_with(error))?;
             let proven = (!asks || heard).then_some(key);
-            if !known && self.pending.sent(proven, heard, permit) {
+            if !known && self.pending.sent(proven, heard, op.lingers, permit) {
                 // Its future is large, and most operations wait for a probe that another has sent.
                 Box::pin(self.prober.probe()).await?;
             }

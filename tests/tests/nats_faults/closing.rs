@@ -243,7 +243,11 @@ async fn calls_under_way_when_the_runtime_of_their_connection_ends_say_so_at_onc
         // Nothing is answered any more.
         proxy.stall(Direction::ToClient);
         let (transport, streams) = (connection.transport(), connection.streams().unwrap());
-        let options = |require_receiver| PublishOptions { require_receiver, timeout: bed::LONG };
+        let options = |require_receiver| PublishOptions {
+            require_receiver,
+            timeout: bed::LONG,
+            ..PublishOptions::default()
+        };
         let asked = message("mesh.tools.crm.find", "");
         let crm = Responder::Module(module_name("crm"));
         let asking = connection.requests().unwrap().request(crm, asked, bed::LONG);

@@ -23,6 +23,7 @@ mod gone;
 mod health;
 mod hostile;
 mod kills;
+mod lingering;
 mod meanwhile;
 mod paused;
 mod retiring;

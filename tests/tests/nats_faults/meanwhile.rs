@@ -115,7 +115,8 @@ async fn what_loses_its_connection_for_good_fails_when_its_time_is_over() {
     let listening = SubscribeOptions { timeout: time, ..SubscribeOptions::default() };
     let serving = ServeOptions { timeout: time, ..ServeOptions::default() };
     let reading = ConsumeOptions { timeout: time, ..<_>::default() };
-    let to_somebody = PublishOptions { timeout: time, require_receiver: true };
+    let to_somebody =
+        PublishOptions { timeout: time, require_receiver: true, ..PublishOptions::default() };
     let responder = Responder::Module(module_name("crm"));
     let failures = tokio::join!(
         async { transport.subscribe(filter(FIND), listening).await.unwrap_err() },

@@ -46,7 +46,8 @@ fn calls(connection: &Connection) -> Vec<Calling<'_>> {
     let transport = connection.transport();
     let (requests, streams) = (connection.requests().unwrap(), connection.streams().unwrap());
     let says = |place: &str, require_receiver| {
-        let options = PublishOptions { require_receiver, timeout: TIME };
+        let options =
+            PublishOptions { require_receiver, timeout: TIME, ..PublishOptions::default() };
         transport.publish(message(place, ""), options).boxed()
     };
     let asks = |place: &str| {

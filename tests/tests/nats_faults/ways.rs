@@ -106,7 +106,8 @@ impl Scene {
         let requests = self.connection.requests().unwrap();
         let said = || message(FIND, "");
         let publish = PublishOptions { timeout: TIME, ..<_>::default() };
-        let insist = PublishOptions { require_receiver: true, timeout: TIME };
+        let insist =
+            PublishOptions { require_receiver: true, timeout: TIME, ..PublishOptions::default() };
         let subscribe = SubscribeOptions { timeout: TIME, ..<_>::default() };
         let consume = ConsumeOptions { timeout: TIME, ..<_>::default() };
         let crm = Responder::Module(module_name("crm"));

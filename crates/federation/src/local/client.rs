@@ -187,7 +187,11 @@ impl Inner {
     ) -> Result<Message, LocalError> {
         let subject = message.subject().clone();
         let mut reply = self.replies.expect(&self.realm, &self.local, id).await?;
-        let options = PublishOptions { require_receiver: self.require_receiver, timeout };
+        let options = PublishOptions {
+            require_receiver: self.require_receiver,
+            timeout,
+            ..PublishOptions::default()
+        };
         let sent = self.local.transport().publish(message, options).await;
         sent.map_err(|error| match error.kind() {
             ErrorKind::NoResponders => LocalError::NoResponders { subject },

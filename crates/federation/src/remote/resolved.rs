@@ -179,7 +179,11 @@ impl ResolvedClient {
     ) -> Result<Sent, SendError> {
         let Inner { backbone, counts, require_receiver, .. } = &*self.0;
         let message = Message::new(kind.subject(realm), envelope);
-        let options = PublishOptions { require_receiver: *require_receiver, timeout };
+        let options = PublishOptions {
+            require_receiver: *require_receiver,
+            timeout,
+            ..PublishOptions::default()
+        };
         match backbone.transport().publish(message, options).await {
             Ok(()) => Ok(counted(&counts.backbone, Sent::Backbone)),
             // The broker did not say that it has it: it may.

@@ -108,7 +108,7 @@ impl Links {
         let transport = self.backbone.transport();
         let timeout = self.options.timeout;
         let require_receiver = transport.capabilities().has(Capability::ReceiverCheck);
-        let options = PublishOptions { require_receiver, timeout };
+        let options = PublishOptions { require_receiver, timeout, ..PublishOptions::default() };
         let message = Message::new(subject.clone(), bytes);
         tokio::select! {
             biased;

@@ -13,8 +13,6 @@ use super::Pending;
 use crate::events::Denial;
 use crate::session::{Handed, Handing, denied, disconnected};
 
-/// So many are proven at a time.
-const MANY: usize = 40;
 /// The index of one that the client does not have yet.
 const WAITS: u64 = u64::MAX;
 
@@ -48,10 +46,6 @@ pub(crate) struct Waits<'a> {
 impl Answers {
     pub(super) fn is_empty(&self) -> bool {
         self.0.is_empty()
-    }
-
-    pub(super) fn are_many(&self) -> bool {
-        self.0.len() >= MANY
     }
 
     pub(super) fn len(&self) -> usize {

@@ -38,12 +38,8 @@ impl Transport for Port {
         options.check(&message).map_err(|problem| {
             TransportError::of_message(problem, Operation::Publish, message.subject().as_str())
         })?;
-        let due = link::deadline(options.timeout);
-        if options.require_receiver {
-            publish::to_somebody(link, message, due).await
-        } else {
-            publish::live(link, message, due).await
-        }
+        let under_way = link.line.accepted().begin();
+        under_way.end(publish::live(link, &message, &options).await)
     }
 
     async fn subscribe(

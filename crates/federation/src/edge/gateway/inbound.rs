@@ -78,8 +78,8 @@ async fn ask_apart(shared: &Shared, ask: Ask<'_>) {
 
 /// Whether a reply may come.
 async fn publish(shared: &Shared, ask: Ask<'_>) -> bool {
-    let options =
-        PublishOptions { require_receiver: shared.require_receiver, ..PublishOptions::default() };
+    let Shared { require_receiver, linger, .. } = *shared;
+    let options = PublishOptions { require_receiver, linger, ..PublishOptions::default() };
     match shared.local.transport().publish(ask.message.clone(), options).await {
         Ok(()) => true,
         Err(error) => {

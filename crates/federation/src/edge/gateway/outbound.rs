@@ -35,7 +35,8 @@ async fn again_and_again(shared: &Shared, answer: Outgoing, stuck: Option<&Pendi
 /// Says how it failed; one that can't be proven is given up, as if it were sent.
 async fn once(shared: &Shared, answer: &Outgoing) -> Result<(), TransportError> {
     let Some(message) = proven(shared, answer) else { return Ok(()) };
-    shared.backbone.transport().publish(message, PublishOptions::default()).await?;
+    let options = PublishOptions { linger: shared.linger, ..PublishOptions::default() };
+    shared.backbone.transport().publish(message, options).await?;
     count(&shared.edge.tally.sent);
     Ok(())
 }

@@ -1,5 +1,6 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 use mesh_core::guard::Now;
 use mesh_core::port::{Capability, Connection};
@@ -11,6 +12,12 @@ use super::GatewayOptions;
 use super::ear::EarState;
 use super::observe::Observer;
 use super::turns::Turns;
+
+/// How long a request or an answer, which is on its way meanwhile, may wait for others to share its
+/// confirmation. It keeps its place in the limits so long.
+const LINGER: Duration = Duration::from_millis(5);
+/// With fewer places than this in any limit, none is kept so.
+const ROOM_TO_LINGER: usize = 256;
 
 /// What the tasks of a gateway have in common.
 #[derive(Debug)]
@@ -25,6 +32,8 @@ pub(super) struct Shared {
     pub(super) require_receiver: bool,
     /// Whether one subscription hears all replies.
     pub(super) replies_together: bool,
+    /// Of requests and answers: [`LINGER`], or none.
+    pub(super) linger: Duration,
     /// The places of answers that wait in a mailbox's lane, since a mailbox takes nothing.
     pub(super) stuck: Pending,
     pub(super) turns: Turns,
@@ -60,10 +69,16 @@ impl Shared {
         ears: Vec<Arc<EarState>>,
     ) -> Self {
         let can = |capability| local.transport().capabilities().has(capability);
+        let replies_together = replies_together(&local, &options);
+        let limits = edge.limits();
+        let room = options.at_once.get().min(limits.pending).min(limits.pending_per_realm);
+        // A reply on a subscription of its own is read once its request is confirmed.
+        let lingers = replies_together && room >= ROOM_TO_LINGER;
         Self {
             id: options.random.id(),
             require_receiver: options.check_receiver && can(Capability::ReceiverCheck),
-            replies_together: replies_together(&local, &options),
+            replies_together,
+            linger: if lingers { LINGER } else { Duration::ZERO },
             stuck: Pending::new(
                 (options.at_once.get() / 2).max(1),
                 (options.at_once.get() / 8).max(1),
