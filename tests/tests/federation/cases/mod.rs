@@ -20,7 +20,8 @@ use std::time::Duration;
 use crate::ground::Ground;
 
 /// How long a case may take on a busy machine, with the start of its brokers.
-const PATIENCE: Duration = Duration::from_secs(120);
+/// A flood takes a minute of CPU, and a node that is killed starts four times.
+const PATIENCE: Duration = Duration::from_secs(480);
 
 pub(crate) type Case = fn(Ground) -> Pin<Box<dyn Future<Output = ()>>>;
 
@@ -115,10 +116,8 @@ fn with_kills() -> Vec<(&'static str, Case)> {
 
 /// Runs one on a thread of its own.
 pub(crate) fn run(ground: Ground, case: Case) {
-    // Its node starts four times.
-    let patience = if ground == Ground::AmqpToKill { PATIENCE * 4 } else { PATIENCE };
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     runtime.block_on(async {
-        tokio::time::timeout(patience, case(ground)).await.expect("not over in time");
+        tokio::time::timeout(PATIENCE, case(ground)).await.expect("not over in time");
     });
 }
