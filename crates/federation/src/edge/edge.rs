@@ -261,16 +261,17 @@ impl Edge {
         if self.questions.as_ref().is_some_and(watched) {
             return;
         }
-        let source = event.from.path.as_ref();
+        let (from, source) = (event.from.realm.to_name(), event.from.path.as_ref());
         let Some(is_open) = is_open else { return };
-        if !source.is_some_and(|source| self.losses.note(source, &event.to.path, at_least, is_open))
-        {
+        if !source.is_some_and(|source| {
+            self.losses.note(&from, source, &event.to.path, at_least, is_open)
+        }) {
             count(&self.tally.unnoticed);
         }
     }
 
     /// Notices (protocol §8) to sinks of this realm whose events were [not published](Self::untold) since the last
-    /// call, or refused by its own guards: over the rate, without room for a mark, or as copies. At most 256 of them;
+    /// call, or refused by its own guards: over the rate, without room for a mark, or as copies. At most 1,024;
     /// each is to be published on the realm's own bus, beside what comes from the other realm's gateway.
     /// A sink that a [`Watch`](crate::Watch) made is told by that. To be called every few seconds.
     #[must_use]

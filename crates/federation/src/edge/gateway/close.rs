@@ -1,4 +1,5 @@
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures_util::StreamExt as _;
@@ -58,6 +59,8 @@ impl EdgeGateway {
         mailboxes.shutdown().await;
         others.shutdown().await;
         let after = shared.edge.counters();
+        let events = shared.admitted.load(Ordering::Relaxed);
+        report.abandoned += events.saturating_sub(after.told + before.untold);
         report.finished = (after.replied - before.replied) + (after.timed_out - before.timed_out);
         report.finished = report.finished.saturating_sub(report.given_up);
         report

@@ -128,11 +128,13 @@ async fn reply(shared: &Shared, id: ReplyId, mut replies: Subscription) {
 }
 
 async fn tell(shared: &Shared, tell: Tell<'_>, turn: Option<Turn<'_>>) {
-    match in_turn(shared, tell.message.clone(), turn).await {
+    count(&shared.admitted);
+    match in_turn(shared, &tell, turn).await {
         Ok(()) => count(&shared.edge.tally.told),
         Err(error) => {
-            let path = tell.message.subject().clone();
-            tracing::warn!(%path, %error, "an event of another realm was not published");
+            // The error names the path, which is a stranger's.
+            tracing::warn!(why = %error.kind(), "an event of another realm was not published");
+            tracing::debug!(path = %tell.message.subject(), %error, "which event, and why");
             if let Some(release) = shared.edge.untold(tell, error.kind()) {
                 release.finish().await;
             }
@@ -143,18 +145,23 @@ async fn tell(shared: &Shared, tell: Tell<'_>, turn: Option<Turn<'_>>) {
 /// Publishes an event after those that came before it, or not at all.
 async fn in_turn(
     shared: &Shared,
-    event: Message,
+    tell: &Tell<'_>,
     turn: Option<Turn<'_>>,
 ) -> Result<(), TransportError> {
-    if let Some(turn) = &turn {
+    if let (Some(turn), Some(event)) = (&turn, tell.passage.arrival.envelope()) {
+        let waited = async {
+            if let Ok(_place) = shared.queued.take(&event.from.realm.to_name()) {
+                shared.backbone.clock().sleep(shared.options.patience).await;
+            }
+        };
         tokio::select! {
             biased;
             () = turn.comes() => {}
-            () = async { shared.backbone.clock().sleep(shared.options.patience).await } => {
+            () = waited => {
                 let error = TransportError::new(ErrorKind::Full, Operation::Publish);
                 return Err(error.detail("the events before it are still under way"));
             }
         }
     }
-    shared.local.transport().publish(event, PublishOptions::default()).await
+    shared.local.transport().publish(tell.message.clone(), PublishOptions::default()).await
 }

@@ -30,11 +30,17 @@ pub(super) async fn drive<S: Stream + Unpin>(
     let mut stopped = pin!(shared.reached(until));
     let mut under_way = FuturesUnordered::new();
     loop {
+        let begun = under_way.len();
+        let next = poll_fn(|context| {
+            // Events that wait for their turn have places of their own, and keep nobody from being read.
+            let has_room = begun < at_once || begun - at_once < shared.queued.taken().0;
+            if has_room { source.poll_next_unpin(context) } else { Poll::Pending }
+        });
         tokio::select! {
             biased;
             Some(()) = under_way.next(), if !under_way.is_empty() => {}
             () = &mut stopped => break,
-            item = source.next(), if under_way.len() < at_once => match item {
+            item = next => match item {
                 Some(item) => under_way.extend(begin(&shared, work(item)).await),
                 None => break,
             },

@@ -38,7 +38,8 @@ pub struct GatewayOptions {
     /// What proves this realm to those it answers (MXSEC/1). Answers in the legacy profile have no place
     /// for a proof. None unless told.
     pub signer: Option<Arc<dyn Sign>>,
-    /// How many messages may wait in each mailbox for this gateway. 1,024 unless told.
+    /// How many messages may wait in each mailbox for this gateway, and how many events of one realm for
+    /// their turn; of all realms four times as many. 1,024 unless told.
     pub buffer: NonZeroUsize,
     /// How many messages of each mailbox are worked on at a time: decided, published inside, refused.
     /// 256 unless told. More wait in the mailbox.

@@ -184,11 +184,13 @@ async fn hand_out(shared: &Shared, owed: &mut Vec<Message>) {
     while let Some(notice) = owed.last() {
         match shared.local.transport().publish(notice.clone(), PublishOptions::default()).await {
             Ok(()) => count(&tally.notices),
-            Err(error) if error.kind() == ErrorKind::Disconnected => return,
+            Err(error) if matches!(error.kind(), ErrorKind::Disconnected | ErrorKind::TimedOut) => {
+                return;
+            }
             Err(error) => {
                 count(&tally.unnoticed);
-                let subject = notice.subject();
-                tracing::warn!(%subject, %error, "a sink was not told that events are missing");
+                tracing::warn!(why = %error.kind(), "a sink was not told that events are missing");
+                tracing::debug!(path = %notice.subject(), %error, "which sink, and why");
             }
         }
         owed.pop();

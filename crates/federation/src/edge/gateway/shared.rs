@@ -1,5 +1,5 @@
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use mesh_core::guard::Now;
@@ -37,6 +37,10 @@ pub(super) struct Shared {
     /// The places of answers that wait in a mailbox's lane, since a mailbox takes nothing.
     pub(super) stuck: Pending,
     pub(super) turns: Turns,
+    /// The places of events that wait for their turn: a mailbox's worth for each realm, and four in all.
+    pub(super) queued: Pending,
+    /// Events that all guards have let in: each is `told` or `untold` in the end.
+    pub(super) admitted: AtomicU64,
     pub(super) timer: Timer,
     pub(super) observer: Observer,
     pub(super) ears: Vec<Arc<EarState>>,
@@ -84,6 +88,8 @@ impl Shared {
                 (options.at_once.get() / 8).max(1),
             ),
             turns: Turns::default(),
+            queued: Pending::new(options.buffer.get().saturating_mul(4), options.buffer.get()),
+            admitted: AtomicU64::new(0),
             timer: Timer::default(),
             observer: Observer::new(backbone.system(), edge.realm.as_str()),
             phase: watch::Sender::new(Phase::Open),

@@ -111,3 +111,22 @@ async fn an_event_whose_turn_does_not_come_is_given_up_and_may_come_again() {
         assert_eq!(next(&mut events).await.payload(), body);
     }
 }
+
+#[tokio::test]
+async fn events_that_wait_for_their_turn_are_bounded_hold_up_no_request_and_count_at_a_close() {
+    let world = World::new();
+    let mut config = config();
+    config.rules = config.rules.waiting(Mode::Enforce, Hanging(Arc::new(Semaphore::new(0))));
+    let (at_once, buffer) = (2.try_into().unwrap(), 8.try_into().unwrap());
+    let gateway = world.gateway(config, GatewayOptions { at_once, buffer, ..options() }).await;
+    world.component("stock.accepts.count", "[2]").await;
+    let mut peer = world.peer("shop", MX).await;
+    peer.send(MX, &event("slow", "1")).await;
+    for number in 0..10 {
+        peer.send(MX, &event(&format!("e-{number}"), "2")).await;
+        peer.send(MX, &cmd(&format!("c-{number}"))).await;
+        assert_eq!(peer.hear().await, "mxenv1 [2]");
+    }
+    assert_eq!(gateway.edge().counters().untold, 2);
+    assert_eq!(gateway.close(Duration::ZERO).await.abandoned, 1 + 8);
+}

@@ -107,7 +107,14 @@ async fn a_realm_that_invents_sinks_has_no_more_of_them_told_than_there_is_room_
         event.to.path = format!("window-{number}.emits.stock").parse().unwrap();
         let _ = edge.receive(&event.encode().unwrap(), MX, at(0));
     }
-    assert_eq!(edge.notices().len(), 256);
+    // Another realm's sink still finds room.
+    let mut other = request(MsgType::Evt, "door.emits.b", "twice");
+    other.from = Party::new(&realm("bank"), Some(path("till.emits.sold"))).into_owned();
+    other.reply_to = None;
+    for _ in 0..2 {
+        let _ = edge.receive(&other.encode().unwrap(), MX, at(0));
+    }
+    assert_eq!(edge.notices().len(), 256 + 1);
     assert_eq!(edge.counters().unnoticed, 400 - 2 - 256);
     assert!(edge.notices().is_empty());
 }
@@ -137,12 +144,13 @@ async fn a_sink_is_told_of_events_that_the_bus_did_not_take_once_that_is_back() 
         EdgeGateway::start(config(), world.backbone.connect(), local, options()).await.unwrap();
     let mut notices = world.listen("mx/1/acme.com/window.emits.lease-notice").await;
     let peer = world.peer("shop", MX).await;
-    // One is missing, one may be, and the first notice fails too.
-    bus.fail_publishes([ErrorKind::TooLarge, ErrorKind::Disconnected, ErrorKind::Disconnected]);
+    // One is missing, one may be, and the notice finds the bus hanging and then away.
+    bus.fail_publishes([ErrorKind::TooLarge, ErrorKind::Disconnected]);
+    bus.fail_publishes([ErrorKind::TimedOut, ErrorKind::Disconnected]);
     for id in ["1", "2"] {
         peer.send(MX, &sold(id, "window.emits.stock")).await;
     }
-    for _ in 0..2 {
+    for _ in 0..3 {
         settle().await;
         assert!(notices.next().now_or_never().is_none());
         world.clock.advance(Duration::from_secs(5)).await;

@@ -43,7 +43,8 @@ pub struct Watch {
 pub enum Seen {
     /// An event: its exact body.
     Event(RawJson<'static>),
-    /// Events are missing somewhere since the last thing that was told, or may be. More will come.
+    /// Events are missing, or may be. This does not keep their order: the gap may lie before or after
+    /// events that were under way by then. More will come.
     Missed {
         /// At least this many; 0 where nobody knows whether there were any.
         at_least: u64,
