@@ -207,12 +207,22 @@ impl<A: Api> Admin<A> {
     }
 
     /// Updates it in place, and gives its configuration as the server has it.
+    ///
+    /// A consumer is asked about once more. The server notes how one is when it starts it, and answers the
+    /// next creation or update with that note: after a restart, the first update with what was before it.
     pub(super) async fn update(
         &self,
         object: Object<'_>,
         config: &Config,
     ) -> Result<Result<Config, ApiError>, TransportError> {
-        self.configure(object, &object.update(), object.body("update", config)).await
+        let answer =
+            self.configure(object, &object.update(), object.body("update", config)).await?;
+        if let (Object::Consumer(consumer), Ok(_)) = (object, &answer)
+            && let Some(info) = self.consumer_info(Operation::Assert, consumer).await?
+        {
+            return Ok(Ok(info.config));
+        }
+        Ok(answer)
     }
 
     async fn configure(
