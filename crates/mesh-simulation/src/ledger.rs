@@ -117,6 +117,13 @@ impl Ledger {
         self.tell(at, Happening::Kept { key, again });
     }
 
+    /// An event that is under way should have been since then.
+    pub(crate) fn was_due(&mut self, at: Duration, key: &EventKey) {
+        if let Some(flight) = self.flights.get_mut(&key.number()) {
+            flight.at = flight.at.min(at);
+        }
+    }
+
     fn count(&mut self, at: Duration, what: &Happening) {
         match what {
             Happening::Asked { .. } | Happening::Question { .. } => self.open += 1,

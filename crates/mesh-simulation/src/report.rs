@@ -98,7 +98,8 @@ pub struct ConsumerReport {
     pub acked: u64,
     /// Events that it, or the broker for it, gave up.
     pub dead: u64,
-    /// How long events took from their emission until they were acknowledged.
+    /// How long events took until they were acknowledged: from the time of their input, however long they
+    /// waited at their publisher; from their emission where a handler emits them or the SDK makes their id.
     pub latency: Spread,
     /// The most that it owed at a time.
     pub most_lag: u64,

@@ -24,7 +24,7 @@ use rustc_hash::FxHashMap;
 use crate::draw::seed_of;
 use crate::executor::give_way;
 use crate::ledger::Ledger;
-use crate::wire::Wire;
+use crate::wire::{Emitted, Wire};
 use crate::{Draw, EventKey, Happening, Settings};
 
 /// How many subjects are remembered with what they mean: more than most meshes have.
@@ -96,6 +96,17 @@ impl World {
     pub(crate) fn tell(&self, what: Happening) {
         let now = self.now();
         self.ledger.lock().tell(now, what);
+    }
+
+    /// An event goes to the broker. What it has waited at its publisher is part of its latency.
+    pub(crate) fn emitting(&self, Emitted { by, event, key, due }: &Emitted) {
+        let now = self.now();
+        let what = Happening::Emitting { by: by.clone(), event: event.clone(), key: key.clone() };
+        let mut ledger = self.ledger.lock();
+        ledger.tell(now, what);
+        if let Some(due) = due.filter(|due| *due < now) {
+            ledger.was_due(due, key);
+        }
     }
 
     /// The broker has said that it keeps that event, and whether it knew it.

@@ -33,7 +33,7 @@ The recording is one JSON object a line, in the order of their times:
   at_ms    when, in milliseconds since the beginning; or `time`, as RFC 3339
   module   who emits it; or `source`
   event    what happened
-  node     on which node; the module's first, unless told
+  node     on which node; the module's first by name, unless told
   id       the event's id; one of its line, unless told
   body     its data; null, unless told
 

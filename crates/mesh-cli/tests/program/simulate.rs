@@ -336,3 +336,46 @@ fn what_the_page_shows_is_played_and_every_key_is_on_it() {
         assert!(row(key), "{key} is not on the page");
     }
 }
+
+#[test]
+fn the_wait_at_a_publisher_that_is_cut_off_is_part_of_the_latency() {
+    let folder = folder("simulate-waiting");
+    folder
+        .write("f.toml", "[[rule]]\nfault = 'partition'\nof = 'shop.*'\nfrom_ms = 5\nto_ms = 4000");
+    let (code, answer) = json(&folder, &format!("{PLAIN} --faults f.toml"));
+    assert_eq!(code, Some(0), "{answer}");
+    assert!(answer["consumers"][0]["latency_ms"]["p50"].as_f64().unwrap() > 3000.0, "{answer}");
+}
+
+#[test]
+fn a_rule_that_means_nobody_is_refused() {
+    let folder = folder("simulate-nobody");
+    for (of, expected) in [("no.where", 2), ("shop.south", 2), ("*.south", 0), ("host.*", 0)] {
+        folder.write("f.toml", format!("[[rule]]\nfault = 'partition'\nof = '{of}'\nto_ms = 9"));
+        let (code, _, told) = run(&folder, &format!("{PLAIN} --faults f.toml"));
+        assert_eq!((code, told.contains(of)), (Some(expected), expected == 2), "{of}: {told}");
+    }
+}
+
+#[test]
+fn an_event_without_a_node_is_emitted_on_the_first_by_name() {
+    let folder = folder("simulate-first");
+    let file = fs::read_to_string(folder.0.join("mesh.toml")).unwrap();
+    folder.write("mesh.toml", file.replace("['north']", "['south', 'north']"));
+    folder.write("f.toml", "[[rule]]\nfault = 'unconfirmed'\nof = 'shop.north'\ntimes = 1");
+    assert_eq!(json(&folder, &format!("{PLAIN} --faults f.toml")).1["faults"]["unconfirmed"], 1);
+}
+
+#[test]
+fn a_time_decades_after_the_beginning_is_refused() {
+    let folder = folder("simulate-decades");
+    let line = |when| format!("{{{when},\"module\":\"stock\",\"event\":\"gone\"}}\n");
+    let dates = [r#""time":"1970-01-01T00:00:00Z""#, r#""time":"2026-01-01T00:00:00Z""#];
+    for (lines, expected) in
+        [(line(r#""at_ms":1798159684400"#), "use `time`"), (dates.map(line).concat(), "ten years")]
+    {
+        folder.write("events.ndjson", lines);
+        let (code, _, told) = run(&folder, PLAIN);
+        assert!(code == Some(2) && told.contains(expected), "{told}");
+    }
+}

@@ -81,7 +81,7 @@ pub(super) async fn run(
                 random.iter_mut().zip(bits.concat()).for_each(|(to, from)| *to = from);
                 EventId::v7(module.world.clock.now(), random)
             });
-            let said = emit(module, wire, input.event, id, input.body).await;
+            let said = emit(module, wire, input.event, id, input.body, Some(input.at)).await;
             told.end(said.map_err(|error| (error.kind(), error.to_string())));
         }
     }
@@ -94,6 +94,7 @@ pub(super) async fn emit(
     event: EventName,
     id: EventId,
     body: JsonText,
+    due: Option<Duration>,
 ) -> Result<(), TransportError> {
     let key = EventKey::new(module.instance.module.clone(), id.clone());
     let (message, publish_id) = message(module, &event, id, body)?;
@@ -103,7 +104,7 @@ pub(super) async fn emit(
         let options = AppendOptions { id: Some(publish_id.clone()), ..AppendOptions::default() };
         let (by, event, key) = (module.instance.clone(), event.clone(), key.clone());
         let appending =
-            wire.append_known(message.clone(), options, Some(Emitted { by, event, key }));
+            wire.append_known(message.clone(), options, Some(Emitted { by, event, key, due }));
         let appended = tokio::select! {
             biased;
             appended = appending => appended,
@@ -248,7 +249,8 @@ impl Process {
             let id =
                 format!("{:016x}-{number}", seed_of(key.number(), self.module.consumer.as_str()));
             let id = EventId::new(id).map_err(|error| error.to_string())?;
-            if emit(&self.module, &self.wire, event.clone(), id, body.clone()).await.is_err() {
+            if emit(&self.module, &self.wire, event.clone(), id, body.clone(), None).await.is_err()
+            {
                 return Ok(Ends::Failing);
             }
         }

@@ -101,8 +101,14 @@ impl Process {
         let said = match (input.id, self.broker()) {
             // An id of its own is nothing that the SDK takes.
             (Some(id), _) => {
-                let emitting =
-                    super::ports::emit(&self.module, &self.wire, input.event, id, input.body);
+                let emitting = super::ports::emit(
+                    &self.module,
+                    &self.wire,
+                    input.event,
+                    id,
+                    input.body,
+                    Some(input.at),
+                );
                 emitting.await.map_err(|error| (error.kind(), error.to_string()))
             }
             (None, Some(broker)) => {

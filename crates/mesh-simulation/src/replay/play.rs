@@ -54,7 +54,7 @@ pub struct RefusedLine {
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum ReplayError {
-    /// The world can't be made, or the scenario names a module that the mesh doesn't have.
+    /// The world can't be made, or the scenario names somebody whom the mesh doesn't have.
     #[error(transparent)]
     Simulation(#[from] SimulationError),
     /// A line can't be read.

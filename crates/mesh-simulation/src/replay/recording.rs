@@ -23,7 +23,7 @@ use crate::Input;
 /// | `time` | or: when, as RFC 3339; the first one is the beginning |
 /// | `module` | who emits it; `source` is the same |
 /// | `event` | what happened |
-/// | `node` | on which node; the first of the module's, unless told |
+/// | `node` | on which node; the first by name of the module's, unless told |
 /// | `id` | the event's id; one that follows from the number of its line, unless told |
 /// | `body` | its data: any JSON; `null` unless told |
 ///
@@ -268,17 +268,21 @@ fn without_place(error: &serde_json::Error) -> String {
 }
 
 fn at(line: &Line<'_>, begin: &mut Option<Timestamp>) -> Result<Duration, LineProblem> {
+    // Ten years. The clock goes through all the time before an event: since 1970, for many minutes.
+    const LATEST: Duration = Duration::from_hours(3653 * 24);
     let wrong = |what: &str| Err(LineProblem::Time(what.to_owned()));
     match (line.at_ms, &line.time) {
         (Some(millis), None) => {
-            const MOST: f64 = 9_007_199_254_740_992.0 / 1e3;
-            if !(0.0..=MOST).contains(&millis) {
-                return wrong("`at_ms` is no time from 0 on, or too large");
+            if !(0.0..=LATEST.as_secs_f64() * 1e3).contains(&millis) {
+                return wrong(
+                    "`at_ms` is no time from 0 to ten years after the beginning; \
+                     for a date, such as Unix milliseconds, use `time` (RFC 3339)",
+                );
             }
             #[expect(
                 clippy::cast_possible_truncation,
                 clippy::cast_sign_loss,
-                reason = "from 0 to 2^53"
+                reason = "from 0 to ten years"
             )]
             Ok(Duration::from_micros((millis * 1e3).round() as u64))
         }
@@ -290,7 +294,10 @@ fn at(line: &Line<'_>, begin: &mut Option<Timestamp>) -> Result<Duration, LinePr
                 let by = begin.saturating_since(time);
                 return Err(LineProblem::Back { by });
             }
-            Ok(time.saturating_since(begin))
+            match time.saturating_since(begin) {
+                at if at > LATEST => wrong("`time` is more than ten years after the first"),
+                at => Ok(at),
+            }
         }
         (None, None) => wrong("missing field `at_ms` or `time`"),
         (Some(_), Some(_)) => wrong("both `at_ms` and `time`: one of them says when"),

@@ -1,5 +1,6 @@
 use std::time::Duration;
 
+use mesh_core::identity::Principal;
 use mesh_core::name::ModuleName;
 use mesh_testkit::faults::{Plan, PlanError, Rule};
 use serde::{Deserialize, Serialize};
@@ -140,8 +141,16 @@ impl Scenario {
         without.chain(plans.map(|plan| Self { plan, modules: self.modules.clone() }))
     }
 
-    /// Has the modules behave like that.
+    /// Has the modules behave like that, and sees that each rule is about somebody.
     pub(crate) fn apply(&self, world: &mut Simulation) -> Result<(), SimulationError> {
+        let mesh = world.mesh();
+        let hosts = mesh.nodes().iter().map(|node| Principal::Host { node: node.clone() });
+        let all: Vec<_> = mesh.instances().map(Principal::from).chain(hosts).collect();
+        if let Some(of) = self.plan.rules().iter().find_map(|rule| rule.unmatched(&all)) {
+            return Err(SimulationError::Plan(format!(
+                "`of = \"{of}\"` means no <module>.<node> and no host.<node> of the mesh"
+            )));
+        }
         for (module, rates) in &self.modules {
             world.behave(module, Behaviour::try_from(*rates)?)?;
         }

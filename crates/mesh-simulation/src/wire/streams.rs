@@ -1,3 +1,5 @@
+use std::time::Duration;
+
 use async_trait::async_trait;
 use mesh_core::event::EventId;
 use mesh_core::identity::{Instance, Principal};
@@ -38,6 +40,8 @@ pub(crate) struct Emitted {
     pub(crate) by: Instance,
     pub(crate) event: EventName,
     pub(crate) key: EventKey,
+    /// When it should have been sent, where an input says so.
+    pub(crate) due: Option<Duration>,
 }
 
 impl Wire {
@@ -50,9 +54,8 @@ impl Wire {
     ) -> Result<Appended, TransportError> {
         let way = self.go(Operation::Append).await?;
         let subject = message.subject().clone();
-        if let Some(Emitted { by, event, key }) = &emitted {
-            let (by, event, key) = (by.clone(), event.clone(), key.clone());
-            self.world.tell(Happening::Emitting { by, event, key });
+        if let Some(emitted) = &emitted {
+            self.world.emitting(emitted);
         }
         let appended = way.connection.streams()?.append(message, options).await;
         match &appended {
@@ -102,7 +105,7 @@ impl Wire {
         };
         let id = id_of(message)?;
         let by = Instance { node: node.clone(), module: module.clone() };
-        Some(Emitted { by, event, key: EventKey::new(module.clone(), id) })
+        Some(Emitted { by, event, key: EventKey::new(module.clone(), id), due: None })
     }
 }
 

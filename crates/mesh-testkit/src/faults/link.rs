@@ -290,7 +290,7 @@ impl Link {
 }
 
 /// Whether `of` means `principal`.
-fn is(principal: &Principal, of: &Filter) -> bool {
+pub(super) fn is(principal: &Principal, of: &Filter) -> bool {
     let (kind, name) = principal.inbox_tokens();
     Subject::new(format!("{kind}.{name}")).is_ok_and(|tokens| of.matches(&tokens))
 }

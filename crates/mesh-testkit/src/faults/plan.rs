@@ -1,6 +1,7 @@
 use std::fmt;
 use std::time::Duration;
 
+use mesh_core::identity::Principal;
 use mesh_core::subject::Filter;
 use serde::{Deserialize, Serialize};
 
@@ -166,12 +167,18 @@ impl Rule {
     }
 
     /// Only connections of principals whose two inbox tokens are in `filter`
-    /// ([`Principal::inbox_tokens`](mesh_core::identity::Principal::inbox_tokens)): `mail.*` is the
+    /// ([`Principal::inbox_tokens`]): `mail.*` is the
     /// module mail on each node, `*.n1` everything on node n1, `host.n1` its host.
     #[must_use]
     pub fn of(mut self, filter: Filter) -> Self {
         self.of = Some(filter);
         self
+    }
+
+    /// What was given to [`of`](Self::of), if that means none of `principals`.
+    #[must_use]
+    pub fn unmatched(&self, principals: &[Principal]) -> Option<&Filter> {
+        self.of.as_ref().filter(|of| !principals.iter().any(|one| super::link::is(one, of)))
     }
 
     /// Not before this time of the clock, counted from the first connection that was wrapped.
