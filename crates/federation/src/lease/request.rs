@@ -122,9 +122,10 @@ pub(super) fn refused(refusal: LeaseRefusal) -> Refused {
     Fault::new(code, refusal.to_string())
 }
 
-#[expect(clippy::needless_pass_by_value, reason = "it stands in `map_err`")]
-pub(super) fn unavailable(why: impl ToString) -> Refused {
-    Fault::new(codes::UNAVAILABLE, why.to_string())
+/// Why is for the log alone: a broker's or a store's words name subjects, users and files of this realm.
+pub(super) fn unavailable(why: impl std::fmt::Display) -> Refused {
+    tracing::warn!(%why, "what was asked about a lease can't be done");
+    Fault::new(codes::UNAVAILABLE, "it can't be done now; trying again may help")
 }
 
 #[expect(clippy::needless_pass_by_value, reason = "it stands in `map_err`")]

@@ -78,13 +78,24 @@ impl fmt::Display for Report {
                 0 => String::new(),
                 lost => format!(", {lost} lost"),
             };
-            writeln!(
+            write!(
                 f,
                 "  {style}{word}{style:#} {} on {}: {} messages{lost}",
                 Printable(&ear.topic),
                 Printable(&ear.on),
                 ear.heard
             )?;
+            for (what, times) in [("interrupted", ear.interrupted), ("ended", ear.ended)] {
+                match times {
+                    0 => {}
+                    1 => write!(f, ", {what} once")?,
+                    _ => write!(f, ", {what} {times} times")?,
+                }
+            }
+            writeln!(f)?;
+            if let Some(why) = &ear.why {
+                writeln!(f, "    why: {}", Printable(why))?;
+            }
         }
         let shadow: u64 = status.guards.iter().map(|guard| guard.shadow_refused).sum();
         if shadow > 0 {

@@ -21,7 +21,7 @@ use crate::shell::{Answer, Exit, Failure, Shell, json};
 
 /// Watch events of another realm, through the gateway of one's own: a line of JSON each.
 ///
-/// Ends with the reason when the other realm ends it, on Ctrl-C, or after --count events. Where events
+/// Ends with the reason when the other realm ends it, on Ctrl-C, or after --count events. If events
 /// are or may be missing a line says so. Exits 1 where the other realm refuses it or ends it, and 2 where
 /// nobody answered.
 #[derive(Debug, Args)]
@@ -167,10 +167,10 @@ impl fmt::Display for Seen {
             Seen::Refused { refused, .. } => write!(f, "{refused}"),
             Seen::Event { body } => writeln!(f, "{}", body.get()),
             Seen::Missed { at_least: 0 } => {
-                writeln!(f, "{FAINT}# events may be missing here{FAINT:#}")
+                writeln!(f, "{FAINT}# events may be missing{FAINT:#}")
             }
             Seen::Missed { at_least } => {
-                writeln!(f, "{FAINT}# missing here: {at_least} at least{FAINT:#}")
+                writeln!(f, "{FAINT}# missing: {at_least} at least{FAINT:#}")
             }
             Seen::Ended { reason } => writeln!(f, "{FAINT}# ended:{FAINT:#} {}", Printable(reason)),
         }

@@ -48,6 +48,14 @@ pub(crate) struct Ear {
     pub(crate) listening: bool,
     pub(crate) heard: u64,
     pub(crate) lost: u64,
+    /// How often its connection was away.
+    #[serde(default)]
+    pub(crate) interrupted: u64,
+    /// How often it ended against the gateway's will, or could not be made anew.
+    #[serde(default)]
+    pub(crate) ended: u64,
+    /// Why, the last time; or why its connection is away now.
+    pub(crate) why: Option<String>,
 }
 
 impl Status {
@@ -76,6 +84,9 @@ impl Status {
             listening: ear.listening,
             heard: ear.heard,
             lost: ear.lost,
+            interrupted: ear.interrupted,
+            ended: ear.ended,
+            why: ear.why.as_ref().map(ToString::to_string),
         });
         Self {
             realm: status.realm.as_str().to_owned(),

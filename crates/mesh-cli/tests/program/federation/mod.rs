@@ -6,6 +6,7 @@ mod documented;
 mod files;
 mod process;
 mod router;
+mod words;
 
 use std::net::TcpListener;
 

@@ -18,8 +18,12 @@ pub(super) struct Process {
 impl Process {
     /// Starts `mesh --json …`.
     pub(super) fn start(arguments: &[&str]) -> Self {
+        Self::plain(&[&["--json"], arguments].concat())
+    }
+
+    /// Starts `mesh …`.
+    pub(super) fn plain(arguments: &[&str]) -> Self {
         let mut child = program()
-            .arg("--json")
             .args(arguments)
             .stdout(Stdio::piped())
             .stderr(Stdio::piped())
@@ -39,13 +43,18 @@ impl Process {
 
     /// The next line. Fails the test where there is none.
     pub(super) fn line(&mut self) -> Value {
+        serde_json::from_str(&self.text()).unwrap()
+    }
+
+    /// The same, as it was written.
+    pub(super) fn text(&mut self) -> String {
         let mut line = String::new();
         if self.lines.read_line(&mut line).unwrap() == 0 {
             let mut told = String::new();
             self.stderr.take().unwrap().read_to_string(&mut told).unwrap();
             assert!(!line.is_empty(), "it ended: {:?}: {told}", self.child.wait().unwrap());
         }
-        serde_json::from_str(&line).unwrap()
+        line
     }
 
     /// The next line of this kind.
