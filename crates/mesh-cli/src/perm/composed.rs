@@ -70,7 +70,9 @@ impl fmt::Display for Composed {
             )?;
         }
         for warning in &self.warnings {
-            writeln!(f, "{WARNING}warning{WARNING:#}: {}", Printable(warning))?;
+            // It says what it is behind its place; here that stands in front.
+            let warning = warning.replacen(": warning: ", ": ", 1);
+            writeln!(f, "{WARNING}warning{WARNING:#}: {}", Printable(&warning))?;
         }
         left_out(f, &self.left_out)
     }

@@ -6,12 +6,13 @@ use std::path::PathBuf;
 use clap::Args;
 use mesh_control::perm::{Diff, How, Presence, Setting, Step, UserDiff};
 use mesh_core::permissions::Responses;
+use mesh_core::subject::Filter;
 use mesh_core::text::Printable;
 use serde::Serialize;
 
 use super::files::Read;
 use super::shown::Right;
-use crate::shell::style::{ERROR, FAINT, GOOD, STRONG};
+use crate::shell::style::{ERROR, FAINT, GOOD, HINT, STRONG};
 use crate::shell::{Answer, Exit, Failure, Shell};
 
 const AFTER_HELP: &str = "\
@@ -48,6 +49,9 @@ struct Report {
     widens: bool,
     settings: Vec<Changed>,
     users: Vec<Somebody>,
+    /// Consumers that are to select other events, or are new: that takes genesis.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    needs_genesis: Vec<String>,
     /// Modules without an account in the old files, and why.
     left_out_before: Vec<String>,
     /// And in the new ones.
@@ -102,10 +106,22 @@ impl Report {
             widens: diff.widens(),
             settings: diff.settings.iter().map(Changed::of).collect(),
             users: diff.users.iter().map(Somebody::of).collect(),
+            needs_genesis: changed_consumers(old, new),
             left_out_before: old.left_out(),
             left_out: new.left_out(),
         }
     }
+}
+
+fn changed_consumers(old: &Read, new: &Read) -> Vec<String> {
+    let (old, new) = (old.mesh.topology(), new.mesh.topology());
+    let within = |some: &[Filter], all: &[Filter]| some.iter().all(|one| all.contains(one));
+    let changed = new.consumers().iter().filter(|now| {
+        !old.consumer(&now.reference).is_some_and(|was| {
+            within(&was.filters, &now.filters) && within(&now.filters, &was.filters)
+        })
+    });
+    changed.map(|consumer| consumer.reference.to_string()).collect()
 }
 
 impl Changed {
@@ -198,6 +214,13 @@ impl fmt::Display for Report {
             for line in all {
                 writeln!(f, "{FAINT}left out of the {when} ones{FAINT:#}: {}", Printable(line))?;
             }
+        }
+        if !self.needs_genesis.is_empty() {
+            writeln!(
+                f,
+                "{HINT}hint{HINT:#}: what is delivered changes only with `mesh bus genesis --mend`, not by composing: {}",
+                self.needs_genesis.join(", ")
+            )?;
         }
         let nothing = self.users.is_empty() && self.settings.is_empty();
         match (self.widens, nothing) {

@@ -12,6 +12,7 @@ mod bus;
 mod bus_run;
 #[cfg(unix)]
 mod captured;
+mod changes;
 mod check;
 #[cfg(unix)]
 mod composed;

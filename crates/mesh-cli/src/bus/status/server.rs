@@ -185,5 +185,12 @@ impl Reload {
 }
 
 fn unread(error: &FolderError) -> Failure {
-    Failure::new(error.to_string(), "let this user read in the bus's folder")
+    let hint = match error {
+        FolderError::Io { .. } => "let this user read in the bus's folder",
+        _ => {
+            "the file is damaged: take it away; `mesh bus run` writes its report anew when it starts, \
+              `mesh perm compose` the composed file"
+        }
+    };
+    Failure::new(error.to_string(), hint)
 }
