@@ -78,7 +78,7 @@ async fn stored(
                 count(&link.counters.resent);
                 // The client may know of a loss before the session does: who tried at once would try in
                 // vain, and keep the news from coming.
-                let _ = timeout(AGAIN, session.over()).await;
+                let _ = Box::pin(timeout(AGAIN, session.over())).await;
             }
             Err(error) => return Err(error),
         }

@@ -43,12 +43,11 @@ impl Fate {
 
     /// Waits for a place among those whose confirmation is waited for. Nothing once it is over.
     pub(crate) async fn place(&self) -> Option<OwnedSemaphorePermit> {
-        let places = Arc::clone(&self.places);
         // Whoever waits for a place has it before this one can.
-        if let Ok(place) = Arc::clone(&places).try_acquire_owned() {
+        if let Ok(place) = Arc::clone(&self.places).try_acquire_owned() {
             return Some(place);
         }
-        places.acquire_owned().await.ok()
+        Box::pin(Arc::clone(&self.places).acquire_owned()).await.ok()
     }
 
     /// Whether no message waits for its confirmation.

@@ -4,7 +4,6 @@ use std::task::{Context, Poll};
 
 use futures_util::future::BoxFuture;
 use lapin::options::BasicPublishOptions;
-use lapin::types::ShortString;
 use lapin::{Channel, Confirmation};
 use mesh_core::topology::AmqpExchange;
 use parking_lot::Mutex;
@@ -73,8 +72,21 @@ impl Flight {
     ) -> Self {
         let way = Arc::clone(line);
         let (exchange, key) = (route.exchange, route.key.clone());
+        let Outgoing { mandatory, properties, payload } = outgoing;
+        // No function of its own: each one's future would have room for the properties once more.
         let work = Box::pin(async move {
-            let said = sent(&way, exchange, key, outgoing).await;
+            let watched = mandatory.map(|id| way.returned.watch(id));
+            let options = BasicPublishOptions { mandatory: watched.is_some(), immediate: false };
+            let name = exchange.as_str().into();
+            // It fails before anything is sent, or not at all: what it waits for is that it was written.
+            let written = way.channel.basic_publish(name, key, options, &payload, properties).await;
+            let said = match written {
+                Ok(confirmation) => confirmation.await.map_err(Unconfirmed::Sent),
+                Err(error) => Err(Unconfirmed::Unsent(error)),
+            };
+            // What the client attaches may be another's.
+            let came_back = watched.is_some_and(|watched| watched.came_back());
+            let said = said.and_then(|said| confirmed(&said, exchange, came_back));
             landed(said.is_ok());
             said
         });
@@ -82,21 +94,12 @@ impl Flight {
     }
 }
 
-async fn sent(
-    line: &Line,
+fn confirmed(
+    said: &Confirmation,
     exchange: AmqpExchange,
-    key: ShortString,
-    outgoing: Outgoing,
+    came_back: bool,
 ) -> Result<Confirmed, Unconfirmed> {
-    let Outgoing { mandatory, properties, payload } = outgoing;
-    let watched = mandatory.map(|id| line.returned.watch(id));
-    let options = BasicPublishOptions { mandatory: watched.is_some(), immediate: false };
-    let name = exchange.as_str().into();
-    // It fails before anything is sent, or not at all: what it waits for is that it was written.
-    let written = line.channel.basic_publish(name, key, options, &payload, properties).await;
-    let said = written.map_err(Unconfirmed::Unsent)?.await.map_err(Unconfirmed::Sent)?;
-    // What the client attaches may be another's.
-    if watched.is_some_and(|watched| watched.came_back()) {
+    if came_back {
         tracing::debug!(exchange = exchange.as_str(), "a message came back: no queue takes it");
         return Ok(Confirmed::Unroutable);
     }

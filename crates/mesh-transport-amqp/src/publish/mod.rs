@@ -18,6 +18,7 @@ mod tests;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use futures_util::FutureExt as _;
 use lapin::options::ConfirmSelectOptions;
 use lapin::{BasicProperties, Channel};
 use mesh_core::message::Message;
@@ -145,15 +146,15 @@ impl Session {
     /// # Errors
     /// `Denied`, `NotFound` for an absent exchange, `TooLarge`, `Broker`, and without the broker's word
     /// `TimedOut` and `Disconnected`.
-    pub(crate) async fn publish(
+    pub(crate) fn publish(
         &self,
         operation: Operation,
         route: &Route,
         make: impl Fn() -> Outgoing,
         due: Instant,
-    ) -> Result<Confirmed, TransportError> {
+    ) -> impl Future<Output = Result<Confirmed, TransportError>> {
         let sending = self.sent(operation, &self.publisher.together, route, make, due);
-        self.in_time(operation, due, sending).await
+        self.in_time(operation, due, sending)
     }
 
     /// Publishes a question, which is there once at most. Whoever calls keeps the time.
@@ -191,7 +192,8 @@ impl Session {
             drop(room.take());
             let line = line.or_made(operation, due, || self.open_line(operation, due)).await?;
             let place = self.place(operation).await?;
-            match Flight::new(&line, route, make(), move |_| drop(place)).await {
+            let flight = Flight::new(&line, route, make(), move |_| drop(place));
+            match flight.await {
                 Ok(confirmed) => return Ok(confirmed),
                 // The client fails it when the connection is lost.
                 Err(_) if !self.stands() => return Err(lost(operation, self.why())),
@@ -307,17 +309,18 @@ impl Session {
 
     /// What `sending` comes to until `due`. Whatever it was that took too long, a channel or the confirmation:
     /// where the broker takes no messages, the error says so.
-    pub(crate) async fn in_time<T>(
+    // Not `async`: its future would have room for `sending` twice.
+    pub(crate) fn in_time<T>(
         &self,
         operation: Operation,
         due: Instant,
         sending: impl Future<Output = Result<T, TransportError>>,
-    ) -> Result<T, TransportError> {
-        match timeout_at(due, sending).await {
+    ) -> impl Future<Output = Result<T, TransportError>> {
+        timeout_at(due, sending).map(move |done| match done {
             Ok(Err(error)) if error.kind() == ErrorKind::TimedOut => Err(self.late(error)),
             Ok(done) => done,
             Err(_) => Err(self.late(timed_out(operation))),
-        }
+        })
     }
 
     fn late(&self, error: TransportError) -> TransportError {
