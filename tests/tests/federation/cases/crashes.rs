@@ -1,7 +1,6 @@
 //! Brokers that are killed amid steady traffic: what was under way may be lost, nothing comes twice, nothing
 //! is left behind, and what may be missing is told.
 
-use std::cell::Cell;
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
@@ -65,19 +64,19 @@ pub(super) async fn a_watch_goes_on_after_a_kill_and_tells_the_gap(ground: Groun
     let mut told = false;
     let mut gaps = 0;
     for crash in 0..3 {
-        let from = Cell::new(u32::MAX);
+        let from = AtomicU32::new(u32::MAX);
         let killing = async {
             if crash > 0 {
                 field.crash().await;
             }
-            from.set(said.load(Ordering::SeqCst));
+            from.store(said.load(Ordering::SeqCst), Ordering::SeqCst);
         };
         // Also during the kill: who reads late is given the events that have come before the word.
         let reading = async {
             let mut more = 0;
             while more < 10 {
                 let Ok(seen) = tokio::time::timeout(PATIENCE, watch.next()).await else {
-                    assert_eq!(from.get(), u32::MAX, "nothing is seen");
+                    assert_eq!(from.load(Ordering::SeqCst), u32::MAX, "nothing is seen");
                     continue;
                 };
                 match seen {
@@ -89,7 +88,7 @@ pub(super) async fn a_watch_goes_on_after_a_kill_and_tells_the_gap(ground: Groun
                             "{last} and then {number}, and no word"
                         );
                         (last, told) = (number, false);
-                        more += u32::from(number > from.get());
+                        more += u32::from(number > from.load(Ordering::SeqCst));
                     }
                     Seen::Missed { .. } => {
                         told = true;
