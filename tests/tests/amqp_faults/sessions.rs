@@ -128,7 +128,8 @@ async fn a_virtual_host_that_is_deleted_is_told_at_once_in_the_brokers_words() {
     let deleted = begun.elapsed();
     for (states, ..) in &open {
         // The broker closes each connection twice, and the second time without waiting: its words count.
-        states.lost("vhost 'mesh' is deleted").await;
+        // Once they end in "deleted" and once in "down", and either may come first.
+        states.lost("CONNECTION_FORCED - vhost 'mesh' is ").await;
     }
     println!("deleted in {deleted:?}, all were told after {:?}", begun.elapsed());
     for (states, ..) in &open {
