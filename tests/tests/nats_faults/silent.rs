@@ -56,7 +56,9 @@ async fn calls_without_an_answer() {
                 // Each has a subject of its own, or all have one.
                 let tool = if number % 2 == 0 { number } else { 1 };
                 let asked = message(&format!("mesh.tools.silent.t{tool}"), "");
-                let mut asking = requests.request(silent(), asked, TIME);
+                // On a busy machine a short time may be over before the first look at the call is.
+                let time = if number % DROPPED == 0 { bed::LONG } else { TIME };
+                let mut asking = requests.request(silent(), asked, time);
                 if number % DROPPED == 0 {
                     assert!((&mut asking).now_or_never().is_none());
                     tokio::task::yield_now().await;
