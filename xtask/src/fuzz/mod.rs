@@ -30,7 +30,7 @@ pub(crate) fn run(workspace: &Workspace, arguments: &[String]) -> Result<(), Fai
     let cargo_fuzz = tools::bring(workspace)?;
     let seeds = workspace.root().join("fuzz/corpus");
     let seeds = seeds.to_str().ok_or_else(|| Failure::new("the folder's name is no text"))?;
-    let tests = ["test", "--locked", "-p", "mesh-tests", "--test", "fuzz_targets", "--", "seeds_"];
+    let tests = ["test", "--locked", "--workspace", "--test", "fuzz_targets", "--", "seeds_"];
     workspace.cargo_with(&tests, &[("MESH_FUZZ_SEEDS", seeds)])?;
     tools::build(workspace, &cargo_fuzz, &toolchain)?;
     run::all(workspace, &toolchain, &wanted.targets, wanted.seconds)
