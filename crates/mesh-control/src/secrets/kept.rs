@@ -1,7 +1,6 @@
 use std::fmt;
 
-use base64::Engine as _;
-use base64::prelude::BASE64_STANDARD;
+use super::{PasswordHash, Verifier};
 
 /// What a broker checks a log-in against. The secret can't be had from it.
 ///
@@ -49,20 +48,17 @@ impl Kept {
         }
     }
 
-    /// Nothing, where the text is none of that kind.
+    /// Nothing, where the text is none of that kind, or none that the composer takes.
     pub(super) fn read(kind: &str, text: &str) -> Option<Self> {
         let text = text.to_owned();
         match kind {
-            "bcrypt" if text.len() == 60 => {
+            "bcrypt" if Verifier::bcrypt(&text).is_ok() => {
                 text.parse::<bcrypt::HashParts>().is_ok().then_some(Self::Bcrypt(text))
             }
-            "nkey" if text.starts_with('U') => {
+            "nkey" if Verifier::nkey(&text).is_ok() => {
                 nkeys::KeyPair::from_public_key(&text).is_ok().then_some(Self::NKey(text))
             }
-            "rabbit" => {
-                let bytes = BASE64_STANDARD.decode(&text).ok()?;
-                (bytes.len() == 36).then_some(Self::Rabbit(text))
-            }
+            "rabbit" => PasswordHash::new(&*text).is_ok().then_some(Self::Rabbit(text)),
             "none" if text.is_empty() => Some(Self::Nothing),
             _ => None,
         }

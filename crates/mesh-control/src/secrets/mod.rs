@@ -52,6 +52,9 @@ mod whose;
 #[cfg(test)]
 mod tests;
 
+use crate::compose::Verifier;
+use crate::compose::rabbit::PasswordHash;
+
 pub use document::{Overwrite, Wrote, may_write, swap_document, write_document};
 pub use endpoint::{Endpoint, certificate_fingerprint};
 pub use error::{

@@ -226,3 +226,13 @@ fn a_cost_that_bcrypt_has_not_is_refused_and_nothing_is_kept() {
     }
     assert_eq!(store.records().len(), 0);
 }
+
+#[test]
+fn a_hash_that_the_composer_would_refuse_is_not_read() {
+    let rest = "EgcJGzFHQy0BvbkZVsYpHOFH8JqRTPu3ZGcJk7nRYG8/wqCYxyGsi";
+    let is_read = |front| Kept::read("bcrypt", &format!("{front}{rest}")).is_some();
+    assert_eq!(
+        ["$2b$04$", "$2b$01$", "$2b$32$", "$2x$04$"].map(is_read),
+        [true, false, false, false]
+    );
+}
