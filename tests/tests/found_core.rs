@@ -5,7 +5,7 @@ use mesh_core::event::{Event, EventId};
 use mesh_core::identity::Instance;
 use mesh_core::json::JsonText;
 use mesh_core::message::{
-    HeaderName, HeaderValue, Headers, Message, PublishId, PublishIdError, names,
+    HeaderName, HeaderValue, Headers, Message, PublishIdError, names,
 };
 use mesh_core::mx::{
     Address, AnswerRoute, DEFAULT_MAX_BYTES, Decoded, Envelope, MsgType, MxPath, Party, Profile,
@@ -115,9 +115,17 @@ fn an_id_too_long_for_the_broker_is_a_typed_error() {
             Timestamp::UNIX_EPOCH,
             JsonText::new("1").unwrap(),
         );
-        let error = PublishId::new(event.publish_id()).unwrap_err();
+        let error = event.publish_id().unwrap_err();
         assert!(matches!(error, PublishIdError::Length { .. }), "{error}");
     }
+}
+
+#[test]
+fn a_uuid_is_not_too_long_for_the_broker_behind_the_longest_names() {
+    let (time, name) = (Timestamp::UNIX_EPOCH, "m".repeat(63));
+    let (module, node) = (ModuleName::new(&name).unwrap(), NodeName::new(&name).unwrap());
+    let id = EventId::v7(time, [0xff; 10]);
+    Event::new(id, module, node, time, JsonText::new("1").unwrap()).publish_id().unwrap();
 }
 
 #[test]

@@ -109,7 +109,7 @@ impl<S: Has<Events>> Broker<S> {
         if let Some(schema) = emission.schema {
             event = event.with_schema(schema);
         }
-        let publish_id = PublishId::new(event.publish_id())?;
+        let publish_id = event.publish_id()?;
         let body = event.data().as_bytes().clone();
         let sending = self.0.publishing.begin(&emission.event, &subject, &id, body.len());
         let message = Message::new(subject, body).with_headers(headers(&event)?);

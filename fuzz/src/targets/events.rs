@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use mesh_core::dead_letter::DeadLetter;
-use mesh_core::event::{Event, TraceContext};
+use mesh_core::event::{Event, TraceContext, encode_header};
 use mesh_core::message::{HeaderName, HeaderValue, Headers, Message};
 use mesh_core::port::Limits;
 use mesh_core::subject::Subject;
@@ -60,7 +60,10 @@ fn event(pairs: &[(&str, &str)], body: &Bytes, input: &[u8]) {
     let (headers, body) = read.structured();
     assert_eq!(Event::decode(borrowed(&headers), body), Ok(read));
     assert!(event.verify_source(event.source()).is_ok());
-    assert!(event.publish_id().len() <= 255, "{}", event.publish_id());
+    // The broker is given all three as they are on the wire, and never a part of them.
+    let id = format!("{}.{}.{}", event.node(), event.source(), encode_header(event.id().as_str()));
+    let given = event.publish_id().ok().map(|given| given.to_string());
+    assert_eq!(given, (id.len() <= 255).then_some(id));
 }
 
 /// What is passed on of a trace is passed on again as it is.

@@ -37,6 +37,7 @@ mod value;
 mod tests;
 
 use crate::json::JsonText;
+use crate::message::{PublishId, PublishIdError};
 use crate::name::{ModuleName, NodeName};
 use crate::time::Timestamp;
 
@@ -178,10 +179,13 @@ impl Event {
 
     /// The id given to the broker, `<node>.<module>.<event id>`: brokers look for duplicates over
     /// a whole stream, so a bare id would let one module suppress another's event.
-    #[must_use]
-    pub fn publish_id(&self) -> String {
+    ///
+    /// # Errors
+    /// `Length` where the three are legal each, and together, percent-encoded, more than a broker takes. A UUID
+    /// always fits.
+    pub fn publish_id(&self) -> Result<PublishId, PublishIdError> {
         let id = encode_header(self.id.as_str());
-        [self.node.as_str(), self.source.as_str(), &id].join(".")
+        PublishId::new([self.node.as_str(), self.source.as_str(), &id].join("."))
     }
 
     /// Compares the claimed source with the module of the subject, which the broker enforced.

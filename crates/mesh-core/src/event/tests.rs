@@ -176,7 +176,7 @@ fn a_structured_body_is_read_and_its_data_kept_byte_for_byte() {
     let event = decode(&headers, body).unwrap();
     assert_eq!(event.data().as_str(), r#"{"b": 1.50, "a":[ ]}"#);
     assert_eq!((event.id().as_str(), event.schema(), event.causation()), ("e 1", Some("2"), None));
-    assert_eq!(event.publish_id(), "n1.mail.e%201");
+    assert_eq!(event.publish_id().unwrap().as_str(), "n1.mail.e%201");
     assert_eq!(again(&event), event);
     let (headers, body) = event.structured();
     let pairs = headers.iter().map(|(name, value)| (&**name, &**value));

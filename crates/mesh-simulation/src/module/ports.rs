@@ -138,8 +138,7 @@ fn message(
     let subject = module.subject_of(event).map_err(|error| invalid(error.to_string()))?;
     let now = module.world.clock_on(Some(&me.node)).now();
     let event = Event::new(id, me.module.clone(), me.node.clone(), now, body);
-    let publish_id = PublishId::new(event.publish_id());
-    let publish_id = publish_id.map_err(|error| invalid(error.to_string()))?;
+    let publish_id = event.publish_id().map_err(|error| invalid(error.to_string()))?;
     let mut headers = Headers::default();
     for (name, value) in event.headers() {
         let header = HeaderName::new(name).and_then(|name| Ok((name, HeaderValue::new(value)?)));

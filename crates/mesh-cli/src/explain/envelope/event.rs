@@ -119,8 +119,10 @@ fn of(
         .collect();
     explained.replay =
         Some(Replay { from: event.source().to_string(), id: event.id().as_str().to_owned() });
-    let id = event.publish_id();
-    explained.notes.push(format!("the broker knows it by the id {id}, and refuses a second one"));
+    explained.notes.push(match event.publish_id() {
+        Ok(id) => format!("the broker knows it by the id {id}, and refuses a second one"),
+        Err(error) => format!("node, module and id make no id for the broker: {error}"),
+    });
     let subject = capture.subject.as_deref().and_then(|text| Subject::new(text).ok());
     match subject.as_ref().map(MeshSubject::parse) {
         Some(Ok(MeshSubject::Event { module, .. } | MeshSubject::Replay { module, .. })) => {
