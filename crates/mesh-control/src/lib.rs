@@ -13,6 +13,8 @@ pub mod graph;
 pub mod perm;
 #[cfg(all(feature = "secrets", unix))]
 pub mod secrets;
+#[cfg(feature = "signed")]
+pub mod signed;
 #[cfg(all(feature = "supervisor", unix))]
 pub mod supervisor;
 mod version;

@@ -3,7 +3,7 @@
 /// Where a declaration stands among those of its node: ordered by epoch, and within one by version.
 ///
 /// Both are to be taken from a body whose signature holds, never from a header or the broker's sequence.
-/// Nothing here checks a signature.
+/// `mesh_control::signed` checks that; nothing here does.
 ///
 /// ```
 /// use mesh_core::declaration::{Edition, Standing};

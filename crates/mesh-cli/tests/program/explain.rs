@@ -176,6 +176,13 @@ fn an_event_in_structured_mode_and_a_request_inside_a_realm() {
 }
 
 #[test]
+fn an_id_too_long_for_the_broker_is_not_said_to_be_known_there() {
+    let event = r#"{"id":"?","source":"mail","node":"n1","time":"2026-01-01T00:00:00Z","contentType":"application/json","data":1}"#;
+    let shown = captured("explain-long-id", event.replace('?', &"%".repeat(90)), &[]);
+    assert!(shown.contains("make no id for the broker: publish id: 278 bytes long"), "{shown}");
+}
+
+#[test]
 fn envelopes_that_cant_be_read() {
     let capture = [
         r#"{"fromRealm":"shop","fromRealm":"evil","toPath":"stock.accepts.count","correlationId":"c"}"#,
