@@ -38,6 +38,7 @@ mod checker;
 mod compose;
 mod enrolments;
 mod events;
+mod keyed;
 mod kind;
 mod mend;
 mod mesh;
@@ -60,6 +61,7 @@ mod tests;
 
 pub use bus::{Bus, ConfigText, Events, Isolation, Limits, ONE_ACCOUNT_SENTENCE, SecretKind, Tls};
 pub use enrolments::Enrolment;
+pub use keyed::Keyed;
 pub use kind::ProblemKind;
 pub use mesh::{AssignedModule, Mesh};
 pub use mesh_file::{Access, Assignment, MeshFile, Person};

@@ -11,7 +11,7 @@ use toml::de::{DeTable, Deserializer};
 use super::mend::{kind_of, mend};
 use super::outline::Outline;
 use super::place::Places;
-use super::{MAX_FILE_BYTES, Problem, ProblemKind, Problems, Severity};
+use super::{Keyed, MAX_FILE_BYTES, Problem, ProblemKind, Problems, Severity};
 
 /// The most mistakes of shape that are reported: each costs a reading of the file.
 const MAX_MISSHAPEN: usize = 32;
@@ -63,7 +63,7 @@ impl Source {
             return Err(Problems::new(problems));
         }
         // Most files have nothing to mend: only the others are parsed again.
-        let (read, problems) = match T::deserialize(Deserializer::from(table)) {
+        let (read, problems) = match T::deserialize(Keyed(Deserializer::from(table))) {
             Ok(read) => (read, Vec::new()),
             Err(first) => {
                 let told = |kind: &ProblemKind, span: &Range<usize>| {
@@ -140,7 +140,7 @@ fn mended<T: DeserializeOwned>(
             problems.sort_by_key(|problem| problem.span.start);
             return Err(Unfinished { problems, span });
         }
-        match T::deserialize(Deserializer::from(left.clone())) {
+        match T::deserialize(Keyed(Deserializer::from(left.clone()))) {
             Ok(read) => return Ok((read, problems)),
             Err(another) => error = another,
         }

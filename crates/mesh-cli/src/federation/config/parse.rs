@@ -2,7 +2,9 @@
 
 use std::collections::BTreeSet;
 
+use mesh_core::manifest::Keyed;
 use mesh_federation::router::Routes;
+use serde::Deserialize as _;
 use toml::Spanned;
 
 use super::Egress;
@@ -15,7 +17,7 @@ use super::values::{Mailbox, Required as RequiredOf};
 /// # Errors
 /// Its mistakes: the first of its shape, or else all of what it says.
 pub(super) fn parse(text: &str) -> Result<Config, Vec<Problem>> {
-    match toml::from_str::<Config>(text) {
+    match toml::Deserializer::parse(text).map(Keyed).and_then(Config::deserialize) {
         Ok(config) => match sense(&config, text) {
             problems if problems.is_empty() => Ok(config),
             problems => Err(problems),

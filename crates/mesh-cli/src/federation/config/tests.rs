@@ -70,6 +70,12 @@ fn a_mistake_is_told_at_its_line_and_column() {
 }
 
 #[test]
+fn a_list_is_not_taken_for_a_table() {
+    assert_eq!(mistakes(&format!("{LEAST}policy = []\n")), ["wrong-type at 4:10"]);
+    assert_eq!(mistakes(&format!("{LEAST}[rate]\ntotal = [1, 2, 3]\n")), ["wrong-type at 5:9"]);
+}
+
+#[test]
 fn all_that_makes_no_sense_is_told_at_once() {
     let text = format!("{LEAST}mailboxes = []\n[policy]\ndeny = ['a b', 'c d']\n");
     assert_eq!(mistakes(&text), ["mailboxes at 4:13", "bad-path at 6:9", "bad-path at 6:16"]);

@@ -127,3 +127,15 @@ fn two_manifests_of_one_name_are_a_mistake_on_one_node_too() {
         ["b.toml:1:8: error: name: a.toml has the name a already (give one of them another name)"]
     );
 }
+
+#[test]
+fn a_list_is_not_taken_for_a_table() {
+    for (text, field) in [
+        ("assignments = [['a', 'a.toml', []]]\nnodes = []", "assignments[0]"),
+        ("nodes = [['n1', 'n2']]", "nodes[0]"),
+        ("bus = { tls = ['cert', 'key'] }\nnodes = []", "bus.tls"),
+    ] {
+        let problems = MeshFile::parse("mesh.toml", text).unwrap_err();
+        assert_eq!(found(&problems)[0], (1, field, "wrong-type"));
+    }
+}
