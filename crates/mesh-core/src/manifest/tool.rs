@@ -115,6 +115,10 @@ fn text(schema: &Value) -> Result<JsonText, SchemaError> {
 }
 
 fn object(table: toml::Table) -> Result<Map<String, Value>, SchemaError> {
+    // Asked for a table, toml gives a date as one with this key.
+    if table.contains_key("$__toml_private_datetime") {
+        return Err(SchemaError::Date);
+    }
     table.into_iter().map(|(key, value)| Ok((key, json_value(value)?))).collect()
 }
 

@@ -139,3 +139,16 @@ fn a_list_is_not_taken_for_a_table() {
         assert_eq!(found(&problems)[0], (1, field, "wrong-type"));
     }
 }
+
+/// A manifest that contributes this, on line 5.
+fn contributing(value: &str) -> String {
+    format!("name = 'a'\nversion = '1'\n[[requires]]\nprovision = 'p'\ncontributes = {value}")
+}
+
+#[test]
+fn a_date_is_not_taken_for_a_table() {
+    for date in ["1979-05-27", "{ '$__toml_private_datetime' = 'x' }"] {
+        let problems = ModuleManifest::parse("m.toml", &contributing(date)).unwrap_err();
+        assert_eq!(found(&problems), [(5, "requires[0].contributes", "bad-schema")]);
+    }
+}
