@@ -36,6 +36,7 @@ mod advice;
 mod bus;
 mod checker;
 mod compose;
+mod depth;
 mod enrolments;
 mod events;
 mod keyed;

@@ -2,6 +2,7 @@
 
 use toml::de::{DeTable, DeValue};
 
+use super::depth::prune;
 use super::{MAX_FILE_BYTES, MeshFile, ModuleManifest};
 
 /// Which of the two files a text is. Exhaustive on purpose: a mesh has no third kind.
@@ -72,5 +73,7 @@ impl ModuleManifest {
 /// What is at the top, as far as it is TOML.
 fn sketch(text: &str) -> DeTable<'_> {
     let (table, _) = DeTable::parse_recoverable(&text[..text.floor_char_boundary(MAX_FILE_BYTES)]);
-    table.into_inner()
+    let mut table = table.into_inner();
+    prune(&mut table);
+    table
 }

@@ -8,6 +8,7 @@ use serde::de::DeserializeOwned;
 use toml::Spanned;
 use toml::de::{DeTable, Deserializer};
 
+use super::depth::{MAX_DEPTH, prune};
 use super::mend::{kind_of, mend};
 use super::outline::Outline;
 use super::place::Places;
@@ -50,7 +51,11 @@ impl Source {
             let too_large = problem("", 0..0, ProblemKind::TooLarge(text.len()));
             return Err(Problems::new(vec![too_large]));
         }
-        let (table, errors) = DeTable::parse_recoverable(text);
+        let (mut table, errors) = DeTable::parse_recoverable(text);
+        if let Some(span) = prune(table.get_mut()) {
+            let words = format!("lists and tables lie in each other more than {MAX_DEPTH} deep");
+            return Err(problem("", span, ProblemKind::Syntax(words)).into());
+        }
         let outline = Outline::of(table.get_ref());
         if !errors.is_empty() {
             // Text that is not TOML has no sure fields, only places.

@@ -152,3 +152,15 @@ fn a_date_is_not_taken_for_a_table() {
         assert_eq!(found(&problems), [(5, "requires[0].contributes", "bad-schema")]);
     }
 }
+
+#[test]
+fn dotted_keys_within_braces_do_not_overflow_the_stack() {
+    let deep = |braces: usize| {
+        let open = format!("{{ {} = ", ["a"; 60].join("."));
+        contributing(&format!("{}1{}", open.repeat(braces), "}".repeat(braces)))
+    };
+    assert!(ModuleManifest::parse("m.toml", &deep(2)).is_ok());
+    let problems = ModuleManifest::parse("m.toml", &deep(79)).unwrap_err();
+    assert_eq!(found(&problems), [(5, "", "not-toml")]);
+    assert_eq!(ModuleManifest::name_in(&deep(79)).as_deref(), Some("a"));
+}
