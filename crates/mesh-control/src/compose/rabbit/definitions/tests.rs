@@ -80,3 +80,11 @@ fn rows_move_to_another_virtual_host() {
         assert_eq!(moved.rows(section)[0]["vhost"], "w", "{section}");
     }
 }
+
+#[test]
+fn a_number_is_not_read_as_its_neighbour() {
+    let number = "2.0859241792569507e+243";
+    let json = format!(r#"{{"users": [{{"name": "a", "x": {number}}}]}}"#);
+    let read = Definitions::parse(&json).unwrap();
+    assert_eq!(read.rows("users")[0]["x"].as_f64(), number.parse().ok());
+}
