@@ -72,7 +72,12 @@ fn stored(bytes: &[u8]) {
             let written = record.written(&user).expect("it can be written");
             assert_eq!(Record::read(&user, &written).as_ref(), Ok(&record));
             let kept = record.kept.as_str();
-            assert!(kept.is_empty() || !format!("{record:?}").contains(kept));
+            let blank = Record {
+                kept: emptied(&record.kept),
+                next: record.next.as_ref().map(emptied),
+                ..record.clone()
+            };
+            assert_eq!(format!("{record:?}"), format!("{blank:?}"));
             let verifier = match &record.kept {
                 Kept::Bcrypt(text) => Verifier::bcrypt(text).is_ok(),
                 Kept::NKey(text) => Verifier::nkey(text).is_ok(),
@@ -86,6 +91,15 @@ fn stored(bytes: &[u8]) {
         }
         Err(why) => legible(&why, bytes),
     }
+}
+
+/// The same kind without its text, which is to be shown as the same. Another field may hold that text too.
+fn emptied(kept: &Kept) -> Kept {
+    let mut kept = kept.clone();
+    if let Kept::Bcrypt(text) | Kept::NKey(text) | Kept::Rabbit(text) = &mut kept {
+        text.clear();
+    }
+    kept
 }
 
 /// A folder in memory, where there is one.

@@ -91,3 +91,12 @@ fn seeds_are_the_same_each_time_and_go_where_they_are_asked_for() -> Result<(), 
     }
     Ok(())
 }
+
+#[test]
+fn a_hash_that_another_field_holds_too_is_no_finding() {
+    let record = serde_json::json!({
+        "format": 1, "user": "mail.n1", "kind": "rabbit", "verifier": "a".repeat(48),
+        "made": "2026-11-30T12:00:00Z", "sealedTo": [], "state": "live", "document": "a".repeat(64),
+    });
+    targets::run("records", format!("\0{record}\n").as_bytes());
+}
