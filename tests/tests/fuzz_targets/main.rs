@@ -100,3 +100,9 @@ fn a_hash_that_another_field_holds_too_is_no_finding() {
     });
     targets::run("records", format!("\0{record}\n").as_bytes());
 }
+
+#[test]
+fn a_key_of_serde_jsons_own_in_definitions_is_no_finding() {
+    let json = r#"{"users": [{"name": "a", "$serde_json::private::RawValue": 1}]}"#;
+    targets::run("records", format!("\x02{json}").as_bytes());
+}
