@@ -183,7 +183,9 @@ fn escaped(scan: &mut Scan<'_>) -> Result<char, ConfError> {
         Some('r') => Ok('\r'),
         Some(c @ ('"' | '\\')) => Ok(c),
         Some('x') => {
-            let digits = scan.rest().get(..2).ok_or_else(|| here.expected(wrong))?;
+            // Rust would take a sign for the first.
+            let digits = scan.rest().get(..2).filter(|digits| !digits.starts_with('+'));
+            let digits = digits.ok_or_else(|| here.expected(wrong))?;
             let code = u8::from_str_radix(digits, 16).map_err(|_| here.expected(wrong))?;
             let c = char::from(code);
             // Bytes from 128 on need not be text, and control characters are written in several ways.

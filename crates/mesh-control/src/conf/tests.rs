@@ -88,3 +88,8 @@ fn nothing_that_is_in_a_file_is_shown() {
     assert!(!shown.contains("hunter2") && !shown.contains("ada"), "{shown}");
     assert!(!refused("password: \"hunter2\" x").contains("hunter2"));
 }
+
+#[test]
+fn a_sign_is_no_digit_of_an_escape() {
+    assert!(refused(r#"a: "\x+9""#).contains("two digits of hex"));
+}
