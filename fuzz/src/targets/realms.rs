@@ -4,7 +4,7 @@
 use mesh_core::json::RawJson;
 use mesh_core::mx::{
     AnswerRoute, Decoded, Fault, InternalRequest, LocalMeta, MailboxKind, MxPath, MxRealm, MxUri,
-    Passage, PathError, Profile, Shard, Stamp, Topic, decode, decode_reply,
+    Passage, PathError, Profile, Shard, Stamp, Topic, decode, decode_reply, without_mx,
 };
 use mesh_core::name::RealmName;
 use serde::de::IgnoredAny;
@@ -118,7 +118,10 @@ fn asked(bytes: &[u8]) {
         Ok(request) => {
             let again = request.encode();
             let again = InternalRequest::decode(&again, usize::MAX).expect("a request");
-            assert_eq!(again, request);
+            // What a remote wrote as `_mx` is never written (protocol §8).
+            let mut expected = request.clone();
+            expected.envelope = request.envelope.as_ref().map(without_mx);
+            assert_eq!(again, expected);
         }
         Err(error) => {
             inside(&error, error.offset, bytes);

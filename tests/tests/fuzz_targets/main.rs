@@ -106,3 +106,9 @@ fn a_key_of_serde_jsons_own_in_definitions_is_no_finding() {
     let json = r#"{"users": [{"name": "a", "$serde_json::private::RawValue": 1}]}"#;
     targets::run("records", format!("\x02{json}").as_bytes());
 }
+
+#[test]
+fn a_request_comes_back_without_the_mx_inside_its_envelope() {
+    let request = r#"{"correlationId":"c","replyTo":"a","envelope":{"_mx":1}}"#;
+    targets::run("realms", format!("\u{1}{request}").as_bytes());
+}
