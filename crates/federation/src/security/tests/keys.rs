@@ -76,6 +76,19 @@ fn keys_that_are_not_understood_are_left_out() {
 }
 
 #[test]
+fn json_nested_inside_texts_of_a_key_does_not_overflow_the_stack() {
+    let (open, close) = ("[".repeat(120), "]".repeat(120));
+    let nested = (0..100).fold("0".to_owned(), |inner, _| {
+        let inner = inner.replace('\\', r"\u005c").replace('"', r"\u0022");
+        format!(r#"{open}{{"$serde_json::private::RawValue":"{inner}"}}{close}"#)
+    });
+    let text = format!(r#"{{"keys":[{nested},{{"a":{nested}}},{}]}}"#, EDDSA.jwk);
+    assert_eq!(Keys::from_jwks(&text).unwrap().ids().collect::<Vec<_>>(), [EDDSA.kid.as_str()]);
+    assert!(usable(|k| k["more"] = json!({"a": [1]})));
+    assert!(!usable(|k| k["use"] = json!({"a": [1]})));
+}
+
+#[test]
 fn sets_that_can_not_be_right_are_refused() {
     assert_eq!(read(&[jwk(&EDDSA), jwk(&EDDSA)]), Err(KeysError::Duplicate));
     let mut same = jwk(&ES256);
