@@ -10,6 +10,7 @@ use mesh_core::port::{Operation, TransportError};
 use mesh_session::Session as _;
 use tokio::time::Instant;
 
+use crate::dial::Confirms;
 use crate::error::lost;
 use crate::fate::Fate;
 use crate::kept::{Kept, Lasts};
@@ -72,15 +73,16 @@ impl Beside {
         }
     }
 
-    /// A channel there, and nothing where there is none, or no channel left.
+    /// A channel there, and where its messages are confirmed. Nothing where there is none, or no channel left.
     pub(crate) async fn channel(
         &self,
         session: &Session,
         operation: Operation,
         due: Instant,
-    ) -> Option<Channel> {
+    ) -> Option<(Channel, Arc<Confirms>)> {
         let scout = self.scout(session, operation, due).await?;
-        scout.wire.channel(operation, due).await.ok()
+        let channel = scout.wire.channel(operation, due).await.ok()?;
+        Some((channel, Arc::clone(&scout.wire.confirms)))
     }
 }
 

@@ -52,7 +52,12 @@ impl Fate {
 
     /// Whether no message waits for its confirmation.
     pub(crate) fn is_idle(&self) -> bool {
-        self.places.available_permits() == self.most
+        self.unconfirmed() == 0
+    }
+
+    /// How many do.
+    pub(crate) fn unconfirmed(&self) -> usize {
+        self.most.saturating_sub(self.places.available_permits())
     }
 
     /// Whether it is not over.

@@ -140,8 +140,8 @@ impl Session {
             TransportError::new(ErrorKind::Closed, Operation::Connect).detail("it was closed"),
         );
         self.beside.end();
-        // After a goodbye the client forgets what it has not sent yet, and whoever waits for that. Where the
-        // connection is lost it tells them all.
+        // After a goodbye the client forgets what it has not sent yet. Whoever waits for that is to hear
+        // of the end at once.
         if !self.fate.is_idle() {
             self.publishing.pull();
         }
@@ -173,7 +173,7 @@ impl Session {
         F: Future<Output = lapin::Result<T>>,
     {
         let channel = match self.beside.channel(self, operation, due).await {
-            Some(channel) => channel,
+            Some((channel, _)) => channel,
             None => self.reading.channel(operation, due).await?,
         };
         let done = self.answered(operation, due, act(channel)).await;

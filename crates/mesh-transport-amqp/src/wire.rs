@@ -10,7 +10,7 @@ use mesh_core::port::{ErrorKind, Operation, TransportError};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout, timeout_at};
 
-use crate::dial::{self, Farewell, Plug};
+use crate::dial::{self, Confirms, Dialled, Farewell, Plug};
 use crate::error::{clipped, failed, lost, timed_out};
 use crate::fate::Fate;
 use crate::publish::Returned;
@@ -27,6 +27,7 @@ const STALE: u32 = 64;
 pub(crate) struct Wire {
     connection: Connection,
     plug: Plug,
+    pub(crate) confirms: Arc<Confirms>,
     fate: Arc<Fate>,
     /// How many were met.
     stale: AtomicU32,
@@ -42,11 +43,18 @@ impl Wire {
         fate: &Arc<Fate>,
         returned: Option<Arc<Returned>>,
     ) -> Result<Self, TransportError> {
-        let dialled = dial::dial(target, options, name, returned).await?;
-        let events = dialled.connection.events_listener();
-        tokio::spawn(listen(events, dialled.ended, Arc::clone(fate), dialled.farewell));
+        let publishes = returned.map(|returned| (returned, Arc::clone(fate)));
+        let Dialled { connection, plug, ended, farewell, confirms } =
+            dial::dial(target, options, name, publishes).await?;
+        let events = connection.events_listener();
+        let (told, waiting) = (Arc::clone(fate), Arc::clone(&confirms));
+        tokio::spawn(async move {
+            listen(events, ended, &told, farewell).await;
+            // The client's thread may outlast its connection.
+            waiting.end(std::io::Error::other(told.why()).into());
+        });
         let (fate, stale) = (Arc::clone(fate), AtomicU32::new(0));
-        Ok(Self { connection: dialled.connection, plug: dialled.plug, fate, stale })
+        Ok(Self { connection, plug, confirms, fate, stale })
     }
 
     /// A new channel.
@@ -105,7 +113,7 @@ impl Wire {
 async fn listen(
     events: impl futures_core::Stream<Item = Event>,
     mut ended: oneshot::Receiver<()>,
-    fate: Arc<Fate>,
+    fate: &Fate,
     farewell: Farewell,
 ) {
     let mut events = std::pin::pin!(events);
@@ -116,12 +124,12 @@ async fn listen(
             // Nothing is ever sent: the other end is dropped.
             _ = &mut ended => break,
         };
-        if !hear(event, &fate, &farewell) {
+        if !hear(event, fate, &farewell) {
             return;
         }
     }
     // The thread may be gone before its last words have come.
-    let last = async { while hear(events.next().await, &fate, &farewell) {} };
+    let last = async { while hear(events.next().await, fate, &farewell) {} };
     let _ = timeout(REASON, last).await;
     fate.end(match farewell.said() {
         Some(said) => ended_by(said),

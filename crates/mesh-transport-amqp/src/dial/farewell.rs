@@ -18,7 +18,7 @@ pub(crate) struct Farewell(Arc<OnceLock<lapin::Error>>);
 impl Farewell {
     /// Looks at the payload of a method frame.
     pub(super) fn note(&self, payload: &[u8]) {
-        let Some(said) = payload.strip_prefix(&CLOSE).and_then(error) else { return };
+        let Some(said) = payload.strip_prefix(&CLOSE).and_then(reason) else { return };
         // Whatever it says afterwards is about the same end.
         let _ = self.0.set(said);
     }
@@ -29,8 +29,8 @@ impl Farewell {
     }
 }
 
-/// A code, and a short text.
-fn error(words: &[u8]) -> Option<lapin::Error> {
+/// Why a connection or a channel is closed: a code, and a short text.
+pub(super) fn reason(words: &[u8]) -> Option<lapin::Error> {
     let (code, rest) = words.split_first_chunk()?;
     let (length, rest) = rest.split_first()?;
     // One that takes more room as text than it came in is cut.

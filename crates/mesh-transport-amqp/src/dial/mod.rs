@@ -1,18 +1,20 @@
 //! One attempt to open one connection to the broker.
 
+mod confirms;
 mod failure;
 mod farewell;
+mod gather;
 mod legible;
 mod outlet;
 mod reactor;
 mod sift;
+mod socket;
 #[cfg(test)]
 mod tests;
 
 use std::net::{Shutdown, SocketAddr};
 use std::sync::Arc;
 
-use async_compat::Compat;
 use async_rs::util::RuntimeParts;
 use async_rs::{Runtime, Tokio};
 use lapin::uri::{AMQPAuthority, AMQPQueryString, AMQPScheme, AMQPUri, AMQPUserInfo};
@@ -25,15 +27,19 @@ use tokio::net::TcpStream;
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 
+use crate::fate::Fate;
 use crate::publish::Returned;
 use crate::{AmqpOptions, Target};
 
+pub(crate) use confirms::{Confirms, Ledger, Verdict, unexplained};
 use failure::{Attempt, Failure};
 pub(crate) use farewell::Farewell;
+use gather::Gather;
 use reactor::Sifting;
 use sift::Sift;
+use socket::Socket;
 
-type Stream = AsyncTcpStream<Compat<TcpStream>>;
+type Stream = AsyncTcpStream<Socket>;
 
 /// A connection that was opened.
 pub(crate) struct Dialled {
@@ -43,6 +49,7 @@ pub(crate) struct Dialled {
     pub(crate) ended: oneshot::Receiver<()>,
     /// What the broker says when it ends it.
     pub(crate) farewell: Farewell,
+    pub(crate) confirms: Arc<Confirms>,
 }
 
 /// The socket below the client's own. Dropped, the connection is over at once, and with it the client's
@@ -67,7 +74,8 @@ impl Drop for Plug {
 /// Tries once to reach the broker. The client's own recovery is off: a connection that is lost stays so.
 ///
 /// The password leaves this machine only after the broker has proven that it holds the key of a pinned
-/// certificate. Of a connection that only publishes, what comes back is noted in `returned`.
+/// certificate. A connection that only `publishes` is told where to note what comes back, and who counts the
+/// unconfirmed.
 ///
 /// # Errors
 /// Of [`Operation::Connect`](mesh_core::port::Operation::Connect), about the broker's address: `Invalid` for options without sense, `Denied` for
@@ -77,7 +85,7 @@ pub(crate) async fn dial(
     target: &Target,
     options: &AmqpOptions,
     name: &str,
-    returned: Option<Arc<Returned>>,
+    publishes: Option<(Arc<Returned>, Arc<Fate>)>,
 ) -> Result<Dialled, TransportError> {
     let attempt = Attempt { target, options, refusals: Refusals::default() };
     options.check().map_err(|error| attempt.failed(Failure::Options(error)))?;
@@ -86,12 +94,13 @@ pub(crate) async fn dial(
     let attempt = Attempt { refusals: pinned.refusals.clone(), ..attempt };
     let opening = async {
         let (stream, plug) = reach(target, pinned).await?;
-        let stream = Sift::new(stream, returned);
-        let farewell = stream.farewell();
+        let (returned, fate) = publishes.unzip();
+        let stream = Sift::new(Gather::new(stream, fate), returned);
+        let (farewell, confirms) = (stream.farewell(), stream.confirms());
         let (connection, ended) = log_in(target, options, name, stream)
             .await
             .map_err(|error| Failure::Client(farewell.said().cloned().unwrap_or(error)))?;
-        Ok(Dialled { connection, plug, ended, farewell })
+        Ok(Dialled { connection, plug, ended, farewell, confirms })
     };
     let opened = timeout(options.connect_timeout, opening).await.unwrap_or(Err(Failure::TimedOut));
     opened.map_err(|failure| attempt.failed(failure))
@@ -114,7 +123,7 @@ async fn reach(target: &Target, pinned: Pinned) -> Result<(Stream, Plug), Failur
     let plug = Plug(stream.try_clone().map_err(Failure::Reach)?);
     let stream = TcpStream::from_std(stream).map_err(Failure::Reach)?;
     let connector = RustlsConnector::from(pinned.config);
-    let stream = AsyncTcpStream::Plain(Compat::new(stream));
+    let stream = AsyncTcpStream::Plain(Socket(stream));
     let stream = stream.into_rustls(&connector, host).await.map_err(Failure::Tls)?;
     Ok((stream, plug))
 }
@@ -124,7 +133,7 @@ async fn log_in(
     target: &Target,
     options: &AmqpOptions,
     name: &str,
-    stream: Sift<Stream>,
+    stream: Sift<Gather<Stream>>,
 ) -> lapin::Result<(Connection, oneshot::Receiver<()>)> {
     let uri = AMQPUri {
         scheme: AMQPScheme::AMQPS,
@@ -142,11 +151,12 @@ async fn log_in(
     let tokio = Tokio::current();
     let runtime = Runtime::new(RuntimeParts::new(tokio.clone(), Sifting(tokio)));
     let properties = ConnectionProperties::default().with_connection_name(name.into());
+    let ending = Ending(stream.confirms(), stream.farewell());
     let stream = Mutex::new(Some(stream));
     let (alive, ended) = oneshot::channel::<()>();
     // The client keeps the closure on its thread, and drops it when that ends.
     let handing = async move |_uri: AMQPUri, _runtime: _| {
-        let _ = &alive;
+        let _ = (&ending, &alive);
         hush();
         stream.lock().take().map(AsyncTcpStream::Plain).ok_or_else(|| {
             let once = std::io::Error::other("a connection is made once");
@@ -155,6 +165,15 @@ async fn log_in(
     };
     let connection = Connection::connector(uri, runtime, handing, properties).await?;
     Ok((connection, ended))
+}
+
+/// Dropped with the client's thread, it fails all that waits for a confirmation, also where no runtime is left.
+struct Ending(Arc<Confirms>, Farewell);
+
+impl Drop for Ending {
+    fn drop(&mut self) {
+        self.0.end(self.1.said().cloned().unwrap_or_else(unexplained));
+    }
 }
 
 /// Keeps the client's thread, which this runs on, from logging: it logs whole messages that came back, and

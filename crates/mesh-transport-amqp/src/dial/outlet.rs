@@ -15,7 +15,7 @@ use super::sift::{HEAD, METHOD};
 
 /// Class and method, at the beginning of a method frame's payload.
 const OPEN: [u8; 4] = [0, 20, 0, 10];
-const CLOSE_OK: [u8; 4] = [0, 20, 0, 41];
+pub(super) const CLOSE_OK: [u8; 4] = [0, 20, 0, 41];
 
 /// As much of a frame as says what becomes of it.
 const LOOKED: usize = HEAD + 4;

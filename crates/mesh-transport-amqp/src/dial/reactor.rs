@@ -4,23 +4,20 @@ use std::io;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
-use async_compat::Compat;
 use async_rs::Tokio;
 use async_rs::traits::Reactor;
 use async_rs::util::DummyIO;
 use futures_core::Stream;
 use futures_util::io::{AsyncRead, AsyncWrite};
-use lapin::AsyncTcpStream;
-use tokio::net::TcpStream;
 
-use super::sift::Sift;
+use super::{Gather, Sift, Stream as Secured};
 
 /// Tokio, with streams that are sifted. It opens none itself.
 #[derive(Debug, Clone)]
 pub(super) struct Sifting(pub(super) Tokio);
 
 impl Reactor for Sifting {
-    type TcpStream = Sift<AsyncTcpStream<Compat<TcpStream>>>;
+    type TcpStream = Sift<Gather<Secured>>;
     type Sleep = <Tokio as Reactor>::Sleep;
 
     fn register<H: io::Read + io::Write + Send + 'static>(

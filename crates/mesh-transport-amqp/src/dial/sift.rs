@@ -8,6 +8,7 @@ use std::task::{Context, Poll, ready};
 
 use futures_util::io::{AsyncRead, AsyncWrite};
 
+use super::confirms::Confirms;
 use super::farewell::Farewell;
 use super::outlet::{Outlet, Step};
 use super::{Returned, legible};
@@ -16,10 +17,12 @@ pub(super) const METHOD: u8 = 1;
 const HEADER: u8 = 2;
 const BODY: u8 = 3;
 const HEARTBEAT: u8 = 8;
+/// The last byte of every frame.
+const END: u8 = 0xce;
 /// Kind, channel and size of a frame.
 pub(super) const HEAD: usize = 7;
 /// Class and method of `channel.close`.
-const CLOSE: [u8; 4] = [0, 20, 0, 40];
+pub(super) const CLOSE: [u8; 4] = [0, 20, 0, 40];
 /// The longest frame that is looked at: a broker takes 128 KiB.
 const MOST: usize = 16 * 1024 * 1024;
 
@@ -36,13 +39,32 @@ pub(super) struct Sift<S> {
     given: usize,
     outlet: Outlet,
     farewell: Farewell,
+    confirms: Arc<Confirms>,
+    /// Whether something was noted there since the last flush.
+    untold: bool,
 }
 
 impl<S> Sift<S> {
     pub(super) fn new(stream: S, returned: Option<Arc<Returned>>) -> Self {
         let (held, outlet) = (Vec::new(), Outlet::default());
         let farewell = Farewell::default();
-        Self { stream, returned, pass: 0, held, whole: false, given: 0, outlet, farewell }
+        Self {
+            stream,
+            returned,
+            pass: 0,
+            held,
+            whole: false,
+            given: 0,
+            outlet,
+            farewell,
+            confirms: Arc::default(),
+            untold: false,
+        }
+    }
+
+    /// Where confirmations are waited for.
+    pub(super) fn confirms(&self) -> Arc<Confirms> {
+        Arc::clone(&self.confirms)
     }
 
     /// Where it is noted why the broker ends the connection.
@@ -69,8 +91,7 @@ impl<S> Sift<S> {
             match frame(rest) {
                 Frame::Passes(length) => self.pass = length,
                 Frame::Looked(length) if length <= rest.len() => {
-                    let noted = (self.returned.as_deref(), &self.farewell);
-                    read(&mut rest[..length], noted, &mut self.outlet);
+                    self.note(&mut rest[..length]);
                     at += length;
                 }
                 Frame::Looked(_) | Frame::Unknown => {
@@ -79,6 +100,37 @@ impl<S> Sift<S> {
                 }
             }
         }
+    }
+
+    /// Makes a whole frame legible, and notes what it says of what is confirmed or came back, and of a channel or
+    /// the connection that is closed.
+    fn note(&mut self, frame: &mut [u8]) {
+        let (kind, channel, end) =
+            (frame[0], u16::from_be_bytes([frame[1], frame[2]]), frame.len() - 1);
+        let is_sound = frame[end] == END;
+        let payload = &mut frame[HEAD..end];
+        if kind == METHOD {
+            if payload.starts_with(&CLOSE) {
+                self.outlet.alert();
+            }
+            self.farewell.note(payload);
+            self.untold |= is_sound && self.confirms.note(channel, payload);
+            return legible::method(payload);
+        }
+        legible::header(payload);
+        if let Some(returned) = &self.returned
+            && let Some(id) = legible::correlation_id(payload)
+        {
+            returned.note(id);
+        }
+    }
+
+    /// The client is given so many bytes. Where there is something to tell of them, it is to come again.
+    fn handed(&self, count: usize, context: &Context<'_>) -> Poll<io::Result<usize>> {
+        if self.untold {
+            context.waker().wake_by_ref();
+        }
+        Poll::Ready(Ok(count))
     }
 }
 
@@ -109,30 +161,6 @@ fn frame(bytes: &[u8]) -> Frame {
     }
 }
 
-/// Makes a whole frame legible, and notes what it says of what came back, and of a channel or the connection
-/// that is closed.
-fn read(
-    frame: &mut [u8],
-    (returned, farewell): (Option<&Returned>, &Farewell),
-    outlet: &mut Outlet,
-) {
-    let (kind, end) = (frame[0], frame.len() - 1);
-    let payload = &mut frame[HEAD..end];
-    if kind == METHOD {
-        if payload.starts_with(&CLOSE) {
-            outlet.alert();
-        }
-        farewell.note(payload);
-        return legible::method(payload);
-    }
-    legible::header(payload);
-    if let Some(returned) = returned
-        && let Some(id) = legible::correlation_id(payload)
-    {
-        returned.note(id);
-    }
-}
-
 impl<S: AsyncRead + Unpin> AsyncRead for Sift<S> {
     fn poll_read(
         self: Pin<&mut Self>,
@@ -153,13 +181,13 @@ impl<S: AsyncRead + Unpin> AsyncRead for Sift<S> {
                     this.held.clear();
                     (this.whole, this.given) = (false, 0);
                 }
-                return Poll::Ready(Ok(taken));
+                return this.handed(taken, context);
             }
             if this.held.is_empty() {
                 let came = ready!(Pin::new(&mut this.stream).poll_read(context, buffer))?;
                 let handed = this.look(&mut buffer[..came]);
                 if came == 0 || handed > 0 {
-                    return Poll::Ready(Ok(handed));
+                    return this.handed(handed, context);
                 }
                 continue;
             }
@@ -176,9 +204,9 @@ impl<S: AsyncRead + Unpin> AsyncRead for Sift<S> {
                 }
             };
             if this.held.len() >= wanted {
-                let noted = (this.returned.as_deref(), &this.farewell);
-                read(&mut this.held, noted, &mut this.outlet);
-                this.whole = true;
+                let mut held = std::mem::take(&mut this.held);
+                this.note(&mut held);
+                (this.held, this.whole) = (held, true);
                 continue;
             }
             let mut chunk = [0; 4096];
@@ -221,6 +249,10 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Sift<S> {
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        // Each of the client's rounds begins with this, and ends by handling all that it has read.
+        if !self.whole && std::mem::take(&mut self.untold) {
+            self.confirms.tell();
+        }
         Pin::new(&mut self.stream).poll_flush(context)
     }
 

@@ -1,31 +1,71 @@
+//! One message, from when the client has it to its confirmation.
+
 use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 
-use futures_util::future::BoxFuture;
+use futures_util::FutureExt as _;
+use lapin::Channel;
 use lapin::options::BasicPublishOptions;
-use lapin::{Channel, Confirmation};
-use mesh_core::topology::AmqpExchange;
-use parking_lot::Mutex;
+use tokio::sync::oneshot;
+use tokio::task::coop::unconstrained;
 
-use super::returned::Returned;
+use super::returned::{Returned, Watched};
 use super::{Confirmed, Outgoing, Route};
+use crate::dial::{Confirms, Ledger, Verdict, unexplained};
 use crate::kept::Lasts;
 
-/// A channel in confirm mode. Two messages that are handed over on it take turns: the client numbers a
-/// message before it queues it, and would mix up the confirmations of two that come between each other.
+/// After so many messages the client is made to forget them.
+const TIDY: u64 = 128;
+
+/// A channel in confirm mode.
 #[derive(Debug)]
 pub(super) struct Line {
-    channel: Channel,
-    turn: Mutex<()>,
+    pub(super) channel: Channel,
+    ledger: Arc<Ledger>,
     returned: Arc<Returned>,
     runtime: tokio::runtime::Handle,
 }
 
 impl Line {
-    pub(super) fn new(channel: Channel, returned: &Arc<Returned>) -> Arc<Self> {
+    /// Of a new channel, and the `confirms` of its connection.
+    pub(super) fn new(
+        channel: Channel,
+        confirms: &Confirms,
+        returned: &Arc<Returned>,
+    ) -> Arc<Self> {
         let (returned, runtime) = (Arc::clone(returned), tokio::runtime::Handle::current());
-        Arc::new(Self { channel, turn: Mutex::new(()), returned, runtime })
+        Arc::new(Self { ledger: confirms.open(channel.id()), channel, returned, runtime })
+    }
+
+    /// Hands a message to the client, at once. When it has landed, `landed` is told whether the broker said
+    /// something of it.
+    pub(super) fn publish<L: Landed>(
+        self: Arc<Self>,
+        route: &Route,
+        outgoing: Outgoing,
+        landed: L,
+    ) -> Flight<L> {
+        let Outgoing { mandatory, properties, payload } = outgoing;
+        let watched = mandatory.map(|id| self.returned.watch(id));
+        let options = BasicPublishOptions { mandatory: watched.is_some(), immediate: false };
+        let (exchange, key) = (route.exchange.as_str().into(), route.key.clone());
+        let verdict = self.ledger.enter(|number| {
+            if number.is_multiple_of(TIDY) {
+                self.tidy();
+            }
+            // Before its first pause it fails or queues the message. What it then waits for is that it was written.
+            let written = self.channel.basic_publish(exchange, key, options, &payload, properties);
+            written.now_or_never().transpose().map(drop)
+        });
+        Flight(Some(Awaited { line: self, verdict, watched, landed }))
+    }
+
+    /// The client keeps the confirmations that nobody took from it, and the messages that came back, until it is
+    /// asked for them. The first time it may want to wait for the latest; the second time it does not.
+    fn tidy(&self) {
+        let asked = || self.channel.wait_for_confirms().now_or_never();
+        drop(asked().or_else(asked));
     }
 }
 
@@ -45,7 +85,7 @@ pub(super) enum Unconfirmed {
 }
 
 impl Unconfirmed {
-    /// What the client says.
+    /// What the broker or the client says.
     pub(super) fn error(&self) -> &lapin::Error {
         match self {
             Self::Unsent(error) | Self::Sent(error) => error,
@@ -53,97 +93,60 @@ impl Unconfirmed {
     }
 }
 
-/// A message on its way to its confirmation. Once it was looked at it goes on, also when nobody waits for it
-/// any more: the client keeps a confirmation that is dropped for as long as the channel lives.
-pub(super) struct Flight {
-    /// Nothing once it is over.
-    work: Option<BoxFuture<'static, Result<Confirmed, Unconfirmed>>>,
+/// What gives back all that a message holds while it is on its way.
+pub(super) trait Landed: FnOnce(bool) + Send + Unpin + 'static {}
+
+impl<L: FnOnce(bool) + Send + Unpin + 'static> Landed for L {}
+
+/// A message on its way to its confirmation. It holds its place until then, also when nobody waits for it any more.
+pub(super) struct Flight<L: Landed>(Option<Awaited<L>>);
+
+struct Awaited<L> {
     line: Arc<Line>,
-    begun: bool,
+    /// Or why it was not sent.
+    verdict: lapin::Result<oneshot::Receiver<Verdict>>,
+    watched: Option<Watched>,
+    landed: L,
 }
 
-impl Flight {
-    /// Goes on `line`. When it has landed, `landed` is told whether the broker said something of it.
-    pub(super) fn new(
-        line: &Arc<Line>,
-        route: &Route,
-        outgoing: Outgoing,
-        landed: impl FnOnce(bool) + Send + 'static,
-    ) -> Self {
-        let way = Arc::clone(line);
-        let (exchange, key) = (route.exchange, route.key.clone());
-        let Outgoing { mandatory, properties, payload } = outgoing;
-        // No function of its own: each one's future would have room for the properties once more.
-        let work = Box::pin(async move {
-            let watched = mandatory.map(|id| way.returned.watch(id));
-            let options = BasicPublishOptions { mandatory: watched.is_some(), immediate: false };
-            let name = exchange.as_str().into();
-            // It fails before anything is sent, or not at all: what it waits for is that it was written.
-            let written = way.channel.basic_publish(name, key, options, &payload, properties).await;
-            let said = match written {
-                Ok(confirmation) => confirmation.await.map_err(Unconfirmed::Sent),
-                Err(error) => Err(Unconfirmed::Unsent(error)),
-            };
-            // What the client attaches may be another's.
-            let came_back = watched.is_some_and(|watched| watched.came_back());
-            let said = said.and_then(|said| confirmed(&said, exchange, came_back));
-            landed(said.is_ok());
-            said
-        });
-        Self { work: Some(work), line: Arc::clone(line), begun: false }
+impl<L: Landed> Awaited<L> {
+    fn poll_said(&mut self, context: &mut Context<'_>) -> Poll<Result<Confirmed, Unconfirmed>> {
+        let verdict = self.verdict.as_mut().map_err(|why| Unconfirmed::Unsent(why.clone()))?;
+        // A task with many of them would be told that those behind its budget have not come.
+        let verdict = ready!(unconstrained(verdict).poll_unpin(context));
+        let verdict = verdict.unwrap_or_else(|_| Err(unexplained()));
+        let came_back = self.watched.take().is_some_and(|watched| watched.came_back());
+        Poll::Ready(Ok(match verdict.map_err(Unconfirmed::Sent)? {
+            _ if came_back => {
+                tracing::debug!("a message came back: no queue takes it");
+                self.line.tidy();
+                Confirmed::Unroutable
+            }
+            true => Confirmed::Taken,
+            false => Confirmed::Refused,
+        }))
     }
 }
 
-fn confirmed(
-    said: &Confirmation,
-    exchange: AmqpExchange,
-    came_back: bool,
-) -> Result<Confirmed, Unconfirmed> {
-    if came_back {
-        tracing::debug!(exchange = exchange.as_str(), "a message came back: no queue takes it");
-        return Ok(Confirmed::Unroutable);
-    }
-    match said {
-        Confirmation::Ack(_) => Ok(Confirmed::Taken),
-        Confirmation::Nack(_) => Ok(Confirmed::Refused),
-        Confirmation::NotRequested => {
-            let error = std::io::Error::other("the channel is in no confirm mode");
-            Err(Unconfirmed::Sent(error.into()))
-        }
-    }
-}
-
-impl Future for Flight {
+impl<L: Landed> Future for Flight<L> {
     type Output = Result<Confirmed, Unconfirmed>;
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
-        let Self { work, line, begun } = &mut *self;
-        let Some(flying) = work else {
-            let over = std::io::Error::other("it is over");
-            return Poll::Ready(Err(Unconfirmed::Sent(over.into())));
-        };
-        let polled = if *begun {
-            flying.as_mut().poll(context)
-        } else {
-            *begun = true;
-            // All that comes before the first pause is the handing over.
-            let _turn = line.turn.lock();
-            flying.as_mut().poll(context)
-        };
-        if polled.is_ready() {
-            *work = None;
+        let awaited = self.0.as_mut().ok_or_else(|| Unconfirmed::Sent(unexplained()))?;
+        let said = ready!(awaited.poll_said(context));
+        if let Some(awaited) = self.0.take() {
+            (awaited.landed)(said.is_ok());
         }
-        polled
+        Poll::Ready(said)
     }
 }
 
-impl Drop for Flight {
+impl<L: Landed> Drop for Flight<L> {
     fn drop(&mut self) {
-        if let Some(work) = self.work.take().filter(|_| self.begun) {
-            self.line.runtime.spawn(async {
-                // Whoever wanted to know is gone.
-                let _ = work.await;
-            });
-        }
+        let Some(mut awaited) = self.0.take() else { return };
+        awaited.line.runtime.clone().spawn(async move {
+            let said = std::future::poll_fn(|context| awaited.poll_said(context)).await;
+            (awaited.landed)(said.is_ok());
+        });
     }
 }

@@ -4,7 +4,7 @@ use mesh_core::port::{ErrorKind, Operation, TransportError};
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use super::flight::{Flight, Line, Unconfirmed};
+use super::flight::{Line, Unconfirmed};
 use super::{Confirmed, Outgoing, Route};
 use crate::kept::Lasts;
 
@@ -72,7 +72,7 @@ impl Lanes {
             lanes.give_back(spoke.then_some(lane));
             drop((room, place));
         };
-        Ok(Flight::new(&line, route, outgoing, landed).await)
+        Ok(line.publish(route, outgoing, landed).await)
     }
 
     fn taken(&self) -> Option<Arc<Line>> {

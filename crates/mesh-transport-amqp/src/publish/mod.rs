@@ -29,12 +29,13 @@ use tokio::time::{Instant, timeout_at};
 
 use crate::convert;
 use crate::correlation::CorrelationId;
+use crate::dial::Confirms;
 use crate::error::{failed, lost, timed_out};
 use crate::kept::Kept;
 use crate::link::Link;
 use crate::session::{Session, is_refusal};
 
-use flight::{Flight, Line, Unconfirmed};
+use flight::{Line, Unconfirmed};
 use lanes::{Lanes, Room};
 pub(crate) use returned::Returned;
 use routes::Passing;
@@ -192,10 +193,10 @@ impl Session {
             drop(room.take());
             let line = line.or_made(operation, due, || self.open_line(operation, due)).await?;
             let place = self.place(operation).await?;
-            let flight = Flight::new(&line, route, make(), move |_| drop(place));
+            let flight = line.publish(route, make(), move |_| drop(place));
             match flight.await {
                 Ok(confirmed) => return Ok(confirmed),
-                // The client fails it when the connection is lost.
+                // All fail when the connection is lost.
                 Err(_) if !self.stands() => return Err(lost(operation, self.why())),
                 // The message that the broker refused may be any of those that waited there.
                 Err(unconfirmed) => {
@@ -266,7 +267,7 @@ impl Session {
         due: Instant,
     ) -> Result<Arc<Line>, TransportError> {
         let channel = self.publishing.channel(operation, due).await?;
-        self.line_on(channel, operation, due).await
+        self.line_on(channel, &self.publishing.confirms, operation, due).await
     }
 
     /// The same, for one message that may be refused.
@@ -275,31 +276,33 @@ impl Session {
         operation: Operation,
         due: Instant,
     ) -> Result<Arc<Line>, TransportError> {
-        let channel = self.lone_channel(operation, due).await?;
-        self.line_on(channel, operation, due).await
+        let (channel, confirms) = self.lone_channel(operation, due).await?;
+        self.line_on(channel, &confirms, operation, due).await
     }
 
-    /// A channel to publish one message on that may be refused.
+    /// A channel to publish one message on that may be refused, and where that is confirmed.
     pub(crate) async fn lone_channel(
         &self,
         operation: Operation,
         due: Instant,
-    ) -> Result<Channel, TransportError> {
-        match self.beside.channel(self, operation, due).await {
-            Some(channel) => Ok(channel),
-            None => self.publishing.channel(operation, due).await,
+    ) -> Result<(Channel, Arc<Confirms>), TransportError> {
+        if let Some(beside) = self.beside.channel(self, operation, due).await {
+            return Ok(beside);
         }
+        let channel = self.publishing.channel(operation, due).await?;
+        Ok((channel, Arc::clone(&self.publishing.confirms)))
     }
 
     async fn line_on(
         &self,
         channel: Channel,
+        confirms: &Confirms,
         operation: Operation,
         due: Instant,
     ) -> Result<Arc<Line>, TransportError> {
         let selecting = channel.confirm_select(ConfirmSelectOptions::default());
         self.answered(operation, due, selecting).await?;
-        Ok(Line::new(channel, &self.publisher.returned))
+        Ok(Line::new(channel, confirms, &self.publisher.returned))
     }
 
     /// Waits for a place among those whose confirmation is waited for.

@@ -153,7 +153,7 @@ pub(super) async fn permitted(
     if session.lets_through(route) {
         return Ok(());
     }
-    let channel = session.lone_channel(OPERATION, due).await?;
+    let (channel, _) = session.lone_channel(OPERATION, due).await?;
     let properties = outgoing.properties.with_expiration(NO_EXPIRATION.into());
     let publishing = async {
         channel.confirm_select(ConfirmSelectOptions::default()).await?;

@@ -22,6 +22,8 @@ use super::legible;
 mod adapter {
     pub(super) mod convert;
 }
+#[path = "../../../../crates/mesh-transport-amqp/src/dial/confirms.rs"]
+mod confirms;
 #[path = "../../../../crates/mesh-transport-amqp/src/dial/farewell.rs"]
 mod farewell;
 #[path = "../../../../crates/mesh-transport-amqp/src/dial/outlet.rs"]
@@ -65,6 +67,8 @@ pub(super) fn stream(input: &[u8]) {
     let returned = Arc::new(Returned::default());
     let pieces = Pieces(bytes, usize::from(*piece) + 1);
     let mut sift = Sift::new(pieces, Some(Arc::clone(&returned)));
+    let ledger = sift.confirms().open(1);
+    let waiting = [(); 3].map(|()| ledger.enter(|_| Ok(())).expect("it is open"));
     let (mut handed, mut buffer) = (Vec::new(), vec![0; usize::from(*room) + 1]);
     while let Some(Ok(count @ 1..)) = sift.read(&mut buffer).now_or_never() {
         handed.extend_from_slice(&buffer[..count]);
@@ -73,6 +77,9 @@ pub(super) fn stream(input: &[u8]) {
     assert_eq!(handed, frame_by_frame(bytes, &ids, &farewell));
     assert_eq!(returned.noted(), ids.noted());
     assert_eq!(said(&sift.farewell()), said(&farewell));
+    // Whatever was said, each message hears something by the end.
+    sift.confirms().end(confirms::unexplained());
+    assert!(waiting.into_iter().all(|mut verdict| verdict.try_recv().is_ok()));
 }
 
 fn frame_by_frame(mut rest: &[u8], returned: &Returned, farewell: &Farewell) -> Vec<u8> {

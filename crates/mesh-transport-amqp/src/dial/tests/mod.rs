@@ -1,5 +1,6 @@
 //! Dialling brokers of all kinds: a real one, and peers that do what no real one does.
 
+mod confirming;
 mod hostile;
 mod outgoing;
 mod peer;

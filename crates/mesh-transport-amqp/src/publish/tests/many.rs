@@ -94,3 +94,38 @@ async fn no_id_that_a_caller_may_say_is_taken_for_that_of_what_came_back() {
     }
     assert!(!watched.came_back());
 }
+
+#[tokio::test]
+async fn the_client_keeps_no_message_that_came_back() {
+    let bed = Bed::new().await;
+    let session = session(&bed, "n1.mail", &AmqpOptions::default()).await;
+    let absent = Route::to_queue("absent");
+    for _ in 0..3 {
+        assert_eq!(to_queue(&session, &absent, true).await.unwrap(), Confirmed::Unroutable);
+    }
+    let line = session.publisher.together.lasting().unwrap();
+    assert_eq!(come(line.channel.wait_for_confirms()).await.unwrap().len(), 0);
+}
+
+/// Our numbers are the broker's only while the client sends each message that it was shown once.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn taken_and_refused_are_not_mixed_up_when_more_is_under_way_than_the_clients_buffer_holds() {
+    let bed = Bed::new().await;
+    bed.queue("there", json!({ "x-max-length": 1 })).await;
+    bed.queue("full", json!({ "x-max-length": 0, "x-overflow": "reject-publish" })).await;
+    let session = session(&bed, "n1.mail", &AmqpOptions::default()).await;
+    let queues = [("there", Confirmed::Taken), ("full", Confirmed::Refused)];
+    let queues = queues.map(|(name, wanted)| (Arc::new(Route::to_queue(name)), wanted));
+    let payload = Bytes::from(vec![7; 64 * 1024]);
+    let outgoing = Outgoing { mandatory: None, properties: BasicProperties::default(), payload };
+    let all = (0..400_u32).map(|number| {
+        let (route, wanted) = queues[number.count_ones() as usize % 2].clone();
+        let (session, outgoing) = (Arc::clone(&session), outgoing.clone());
+        tokio::spawn(async move {
+            let said =
+                session.publish(Operation::Append, &route, || outgoing.clone(), soon()).await;
+            assert_eq!(said.unwrap(), wanted, "{number}");
+        })
+    });
+    come(join_all(all)).await.into_iter().for_each(Result::unwrap);
+}
