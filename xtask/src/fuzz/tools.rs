@@ -77,7 +77,8 @@ pub(super) fn bring(workspace: &Workspace) -> Result<PathBuf, Failure> {
     }
     let root = root.to_str().ok_or_else(|| Failure::new("the target folder's name is no text"))?;
     let version = ["--version", CARGO_FUZZ, "--root", root, "--force"];
-    let what = ["install", "--locked", "cargo-fuzz"];
+    // Unoptimised: all it does is to call cargo.
+    let what = ["install", "--debug", "--locked", "cargo-fuzz"];
     workspace.cargo(&[&what[..], &version].concat())?;
     Ok(program)
 }
