@@ -18,6 +18,7 @@ use mesh_core::port::ErrorKind;
 use mesh_core::tool::ToolFailure;
 use mesh_sdk::{Broker, PublishError, RequestError, ToolCall, ToolRequest};
 use mesh_transport_mem::InMemoryMesh;
+use serde_json::value::RawValue;
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
@@ -53,7 +54,7 @@ async fn health(State(shop): State<Broker>) -> Response {
 }
 
 /// Answers once the broker has the event: whatever happens to this process then, it is not lost.
-async fn order(State(shop): State<Broker>, Json(order): Json<Value>) -> Response {
+async fn order(State(shop): State<Broker>, Json(order): Json<Box<RawValue>>) -> Response {
     match shop.publish("order.placed", &order).await {
         Ok(_) => StatusCode::ACCEPTED.into_response(),
         Err(error) => refusal(publish_status(&error), &error),

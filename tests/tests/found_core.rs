@@ -127,6 +127,15 @@ fn a_uuid_is_not_too_long_for_the_broker_behind_the_longest_names() {
 }
 
 #[test]
+fn a_failure_brings_no_json_nested_inside_a_text() {
+    let mut headers = Headers::default();
+    headers.set(names::SERVICE_ERROR_CODE, HeaderValue::new("X").unwrap());
+    let body =
+        br#"{"error":{"code":"X","message":"","details":{"$serde_json::private::RawValue":"1"}}}"#;
+    assert_eq!(ToolFailure::decode(&headers, body), Some(ToolFailure::new("X", "")));
+}
+
+#[test]
 fn a_failures_code_from_the_wire_is_a_code() {
     let mut headers = Headers::default();
     headers.set(names::SERVICE_ERROR_CODE, HeaderValue::new("X").unwrap());

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use mesh_core::dead_letter::DeadLetter;
 use mesh_core::event::{Event, TraceContext, encode_header};
-use mesh_core::message::{HeaderName, HeaderValue, Headers, Message};
+use mesh_core::message::{HeaderName, HeaderProblem, HeaderValue, Headers, Message};
 use mesh_core::port::Limits;
 use mesh_core::subject::Subject;
 use mesh_core::tool::ToolFailure;
@@ -45,9 +45,12 @@ fn event(pairs: &[(&str, &str)], body: &Bytes, input: &[u8]) {
         let value = HeaderValue::new(value.to_owned()).is_ok();
         value && HeaderName::new(name.to_owned()).is_ok()
     };
-    // What could be sent to us can be sent on.
+    // What could be sent to us can be sent on, unless escaping or joining makes it too long.
     if pairs.iter().all(|(name, value)| sent(name, value)) {
-        let unsent = headers.iter().find(|(name, value)| !sent(name, value));
+        let unsent = headers.iter().find(|(_, value)| {
+            HeaderValue::new(value.clone())
+                .is_err_and(|error| !matches!(error.problem, HeaderProblem::TooLong { .. }))
+        });
         assert!(unsent.is_none(), "{unsent:?}");
     }
     assert!(headers.iter().all(|(name, _)| HeaderName::new(name.to_string()).is_ok()));

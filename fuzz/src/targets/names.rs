@@ -185,7 +185,7 @@ fn spelt(text: &str) {
 fn escaped(text: &str) {
     let header = encode_header(text);
     assert_eq!(decode_header(&header), text);
-    assert!(HeaderValue::new(header.clone()).is_ok() && header.is_ascii());
+    assert!(header.len() <= 3 * text.len() && header.bytes().all(|byte| byte.is_ascii_graphic()));
     let _ = decode_header(text);
     let written = escape::encode(text);
     let plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-_~%".contains(&byte);

@@ -126,13 +126,7 @@ fn report(bytes: &[u8]) {
 
 /// What a node of RabbitMQ takes or exports.
 fn definitions(text: &str) {
-    // Where this key comes first, serde_json reads the JSON within its text in place of the object.
-    let is_serdes = |part: &str| {
-        serde_json::from_str::<String>(&format!("\"{part}\""))
-            .is_ok_and(|key| key == "$serde_json::private::RawValue")
-    };
     match Definitions::parse(text) {
-        Ok(_) if text.split('"').any(is_serdes) => {}
         Ok(read) => {
             let again = Definitions::parse(&read.text()).expect("definitions");
             assert_eq!(again.text(), read.text());

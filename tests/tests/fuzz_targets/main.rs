@@ -6,6 +6,7 @@
 #[allow(clippy::expect_used, clippy::panic, unreachable_pub, reason = "it fails loudly")]
 mod targets;
 
+mod found;
 mod seeds;
 
 use std::error::Error;
@@ -90,25 +91,4 @@ fn seeds_are_the_same_each_time_and_go_where_they_are_asked_for() -> Result<(), 
         }
     }
     Ok(())
-}
-
-#[test]
-fn a_hash_that_another_field_holds_too_is_no_finding() {
-    let record = serde_json::json!({
-        "format": 1, "user": "mail.n1", "kind": "rabbit", "verifier": "a".repeat(48),
-        "made": "2026-11-30T12:00:00Z", "sealedTo": [], "state": "live", "document": "a".repeat(64),
-    });
-    targets::run("records", format!("\0{record}\n").as_bytes());
-}
-
-#[test]
-fn a_key_of_serde_jsons_own_in_definitions_is_no_finding() {
-    let json = r#"{"users": [{"name": "a", "$serde_json::private::RawValue": 1}]}"#;
-    targets::run("records", format!("\x02{json}").as_bytes());
-}
-
-#[test]
-fn a_request_comes_back_without_the_mx_inside_its_envelope() {
-    let request = r#"{"correlationId":"c","replyTo":"a","envelope":{"_mx":1}}"#;
-    targets::run("realms", format!("\u{1}{request}").as_bytes());
 }

@@ -1,4 +1,3 @@
-use std::collections::BTreeMap;
 use std::fmt;
 
 use base64::Engine as _;
@@ -6,7 +5,6 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use jsonwebtoken::jwk::{AlgorithmParameters, EllipticCurve, Jwk, KeyOperations, PublicKeyUse};
 use serde::Deserialize;
 use serde_json::Value;
-use serde_json::value::RawValue;
 
 use super::Algorithm;
 
@@ -59,7 +57,7 @@ pub enum KeysError {
 
 #[derive(Deserialize)]
 struct Set {
-    keys: Vec<Box<RawValue>>,
+    keys: Vec<Value>,
 }
 
 impl Keys {
@@ -68,13 +66,13 @@ impl Keys {
     /// # Errors
     /// [`KeysError`].
     pub fn from_jwks(text: &str) -> Result<Self, KeysError> {
-        let set: Set = serde_json::from_str(text).map_err(|_| KeysError::Shape)?;
+        let set: Set =
+            mesh_core::json::from_slice(text.as_bytes()).map_err(|_| KeysError::Shape)?;
         if set.keys.len() > MAX_KEYS {
             return Err(KeysError::TooMany);
         }
         let mut keys: Vec<Key> = Vec::with_capacity(set.keys.len());
-        for key in set.keys {
-            let Some(value) = flat(&key) else { continue };
+        for value in set.keys {
             // `d` of every private kind, `k` of a shared one.
             if value.get("d").is_some() || value.get("k").is_some() {
                 return Err(KeysError::Secret);
@@ -99,21 +97,6 @@ impl Keys {
     pub(super) fn find(&self, kid: &str) -> Option<&Key> {
         self.0.iter().find(|key| key.kid == kid)
     }
-}
-
-/// A key's members as far as they are texts, lists of texts or `null`; any other is `false`.
-///
-/// A stranger's objects never become a [`Value`], here or inside a [`Jwk`]: that reads the text under
-/// `$serde_json::private::RawValue` as JSON and counts its depth anew, until the stack is at its end.
-fn flat(key: &RawValue) -> Option<Value> {
-    let members: BTreeMap<String, &RawValue> = serde_json::from_str(key.get()).ok()?;
-    let plain = |member: &str| {
-        serde_json::from_str::<Option<String>>(member)
-            .map(Value::from)
-            .or_else(|_| serde_json::from_str::<Vec<String>>(member).map(Value::from))
-            .unwrap_or(Value::Bool(false))
-    };
-    Some(members.into_iter().map(|(name, member)| (name, plain(member.get()))).collect())
 }
 
 impl Key {

@@ -45,7 +45,8 @@ impl<'t> Token<'t> {
         let text = auth.as_string().ok_or(Refused::Malformed)?;
         let (header, _) = text.split_once('.').ok_or(Refused::Malformed)?;
         let header = decoded(header)?;
-        let Alg { alg } = serde_json::from_slice(&header).map_err(|_| Refused::Malformed)?;
+        // The library reads what it does not know of a header as `Value`s.
+        let Alg { alg } = mesh_core::json::from_slice(&header).map_err(|_| Refused::Malformed)?;
         let algorithm = Algorithm::from_name(&alg).ok_or(Refused::Algorithm)?;
         let header = decode_header(text.as_bytes()).map_err(|_| Refused::Malformed)?;
         let kid = checked(header)?;

@@ -39,7 +39,7 @@ impl Declaration {
     /// [`SignError`] if subject, body or header can't be written; no legal name or content is known to cause it.
     pub fn sign(&self, key: &SigningKey) -> Result<Message, SignError> {
         let Edition { epoch, version } = self.edition;
-        let content = self.content.decode().map_err(SignError::of)?;
+        let content = serde_json::from_str(self.content.as_str()).map_err(SignError::of)?;
         let body = Body { node: self.node.clone(), epoch, version, content };
         let body = serde_json::to_vec(&body).map_err(SignError::of)?;
         let subject = MeshSubject::Declare { node: self.node.clone() }.to_subject();

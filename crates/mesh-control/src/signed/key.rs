@@ -11,6 +11,8 @@ use mesh_core::message::{HeaderValue, Message, names};
 use super::{SignError, Unverifiable};
 
 /// The secret half of an Ed25519 key. `Debug` shows the public half; dropped, it is overwritten.
+///
+/// Each mesh needs one of its own: what is signed does not name the mesh.
 pub struct SigningKey(ed25519_dalek::SigningKey);
 
 /// The public half. As text it is 43 characters of base64url without padding, which are also its key id.

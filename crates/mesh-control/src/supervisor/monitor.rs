@@ -171,7 +171,7 @@ impl Monitor {
         if status != StatusCode::OK {
             return Err(wrong(status.to_string()));
         }
-        serde_json::from_slice(&body).map_err(|error| wrong(error.to_string()))
+        mesh_core::json::from_slice(&body).map_err(|error| wrong(error.to_string()))
     }
 
     async fn answer(&self, path: &str) -> Result<(StatusCode, Bytes), MonitorError> {

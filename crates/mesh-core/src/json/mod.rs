@@ -24,6 +24,7 @@ mod raw;
 mod scan;
 mod string;
 mod text;
+mod typed;
 mod write;
 
 #[cfg(test)]
@@ -37,6 +38,7 @@ pub use raw::{JsonKind, RawJson};
 pub(crate) use scan::Scanner;
 pub(crate) use string::token_offset;
 pub use text::JsonText;
+pub use typed::{RESERVED_KEY_PREFIX, from_slice};
 pub(crate) use write::ObjectWriter;
 
 /// The most containers that may be open at once.

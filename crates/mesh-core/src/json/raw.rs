@@ -126,9 +126,9 @@ impl<'a> RawJson<'a> {
     /// The value as a type of the caller's.
     ///
     /// # Errors
-    /// Whatever that type's `Deserialize` refuses.
+    /// Whatever that type's `Deserialize` refuses, or [`from_slice`](super::from_slice).
     pub fn to<'de, T: serde::Deserialize<'de>>(&'de self) -> Result<T, serde_json::Error> {
-        serde_json::from_str(&self.0)
+        super::from_slice(self.0.as_bytes())
     }
 
     /// The same value, borrowed from this one.

@@ -56,9 +56,9 @@ impl JsonText {
     /// Reads the value as a `T`.
     ///
     /// # Errors
-    /// serde_json's, with line and column.
+    /// Those of [`from_slice`](super::from_slice).
     pub fn decode<'de, T: Deserialize<'de>>(&'de self) -> Result<T, serde_json::Error> {
-        serde_json::from_slice(&self.0)
+        super::from_slice(&self.0)
     }
 
     /// The value, borrowed, without white space around it.

@@ -8,7 +8,12 @@ use toml::Spanned;
 use toml::de::{DeTable, DeValue};
 
 /// How many lists and tables a value may lie in.
-pub(super) const MAX_DEPTH: usize = 128;
+const MAX_DEPTH: usize = 128;
+
+/// What is said of a file that had to be pruned.
+pub(super) fn too_deep() -> String {
+    format!("lists and tables lie in each other more than {MAX_DEPTH} deep")
+}
 
 /// Takes out all that lies deeper, and says where some of it stood.
 pub(super) fn prune(table: &mut DeTable<'_>) -> Option<Range<usize>> {

@@ -7,10 +7,7 @@ use serde::de::{DeserializeSeed, Deserializer, Error, MapAccess, SeqAccess, Visi
 /// A reader of TOML that takes no list for a struct, at any depth but within an enum. By itself serde takes a
 /// list's items for the fields in their order, and toml passes over those that are left.
 #[derive(Debug)]
-pub struct Keyed<D>(
-    /// The reader.
-    pub D,
-);
+pub(super) struct Keyed<D>(pub(super) D);
 
 /// What hands [`Keyed`] on to the values within.
 struct Within<T>(T);

@@ -39,6 +39,7 @@ mod compose;
 mod depth;
 mod enrolments;
 mod events;
+mod from_toml;
 mod keyed;
 mod kind;
 mod mend;
@@ -62,7 +63,7 @@ mod tests;
 
 pub use bus::{Bus, ConfigText, Events, Isolation, Limits, ONE_ACCOUNT_SENTENCE, SecretKind, Tls};
 pub use enrolments::Enrolment;
-pub use keyed::Keyed;
+pub use from_toml::from_toml;
 pub use kind::ProblemKind;
 pub use mesh::{AssignedModule, Mesh};
 pub use mesh_file::{Access, Assignment, MeshFile, Person};

@@ -8,11 +8,12 @@ use serde::de::DeserializeOwned;
 use toml::Spanned;
 use toml::de::{DeTable, Deserializer};
 
-use super::depth::{MAX_DEPTH, prune};
+use super::depth::{prune, too_deep};
+use super::keyed::Keyed;
 use super::mend::{kind_of, mend};
 use super::outline::Outline;
 use super::place::Places;
-use super::{Keyed, MAX_FILE_BYTES, Problem, ProblemKind, Problems, Severity};
+use super::{MAX_FILE_BYTES, Problem, ProblemKind, Problems, Severity};
 
 /// The most mistakes of shape that are reported: each costs a reading of the file.
 const MAX_MISSHAPEN: usize = 32;
@@ -53,8 +54,7 @@ impl Source {
         }
         let (mut table, errors) = DeTable::parse_recoverable(text);
         if let Some(span) = prune(table.get_mut()) {
-            let words = format!("lists and tables lie in each other more than {MAX_DEPTH} deep");
-            return Err(problem("", span, ProblemKind::Syntax(words)).into());
+            return Err(problem("", span, ProblemKind::Syntax(too_deep())).into());
         }
         let outline = Outline::of(table.get_ref());
         if !errors.is_empty() {

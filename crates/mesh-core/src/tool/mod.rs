@@ -111,7 +111,7 @@ impl ToolFailure {
         if code.is_none() && line.is_none() {
             return None;
         }
-        if let Ok(Body { error }) = serde_json::from_slice::<Body<Self>>(body) {
+        if let Ok(Body { error }) = crate::json::from_slice::<Body<Self>>(body) {
             // The body is a stranger's: its code is held to what a code may be.
             return Some(Self { details: error.details, ..Self::new(error.code, error.message) });
         }

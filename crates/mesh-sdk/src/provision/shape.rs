@@ -3,7 +3,7 @@
 
 use std::fmt;
 
-use mesh_core::json::JsonText;
+use mesh_core::json::{JsonText, RESERVED_KEY_PREFIX};
 use mesh_core::provision::Granted;
 use serde::de::value::BorrowedStrDeserializer;
 use serde::de::{self, DeserializeOwned, DeserializeSeed, Deserializer, MapAccess, Visitor};
@@ -87,6 +87,9 @@ where
     ) -> Result<Option<K::Value>, ShapeError> {
         self.value = self.rest.next();
         match self.value {
+            Some((name, _)) if name.starts_with(RESERVED_KEY_PREFIX) => {
+                Err(ShapeError::Unexpected { field: name.to_owned() })
+            }
             Some((name, _)) => seed.deserialize(BorrowedStrDeserializer::new(name)).map(Some),
             None => Ok(None),
         }
@@ -97,9 +100,10 @@ where
         seed: V,
     ) -> Result<V::Value, ShapeError> {
         let (field, value) = self.value.take().ok_or(ShapeError::Whole)?;
-        let mut value = serde_json::Deserializer::from_slice(value.as_bytes());
         let wrong = |_| ShapeError::Type { field: field.to_owned() };
-        seed.deserialize(&mut value).map_err(wrong)
+        // What no type is given is not given to a seed either.
+        value.decode::<de::IgnoredAny>().map_err(wrong)?;
+        seed.deserialize(&mut serde_json::Deserializer::from_slice(value.as_bytes())).map_err(wrong)
     }
 }
 
@@ -114,5 +118,23 @@ impl de::Error for ShapeError {
 
     fn unknown_field(field: &str, _: &'static [&'static str]) -> Self {
         Self::Unexpected { field: field.to_owned() }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn json_nested_inside_a_text_is_read_neither_of_a_field_nor_of_the_whole() {
+        let key = "$serde_json::private::RawValue";
+        let refused = |field: &str, value| {
+            let body = serde_json::json!({ "credential": { field: value } }).to_string();
+            let granted = Granted::decode(body.as_bytes(), &[field]).unwrap();
+            decode::<serde_json::Value>(&granted).unwrap_err()
+        };
+        let (text, nested) = (serde_json::json!("1"), serde_json::json!({ key: "1" }));
+        assert_eq!(refused(key, text), ShapeError::Unexpected { field: key.to_owned() });
+        assert_eq!(refused("a", nested), ShapeError::Type { field: "a".to_owned() });
     }
 }

@@ -184,13 +184,13 @@ impl Verbs for Process {
 }
 
 async fn publish(broker: &Broker, event: EventName, body: &JsonText) -> Result<(), PublishError> {
-    let data: &RawValue = body.decode().map_err(mesh_core::json::EmitError::Serialize)?;
+    let data: &RawValue =
+        serde_json::from_str(body.as_str()).map_err(mesh_core::json::EmitError::Serialize)?;
     broker.publish(Emission::new(event), data).await.map(drop)
 }
 
 async fn ask(broker: &Broker, request: ToolRequest, body: &JsonText) -> Result<(), RequestError> {
-    let input: &RawValue = body
-        .decode()
+    let input: &RawValue = serde_json::from_str(body.as_str())
         .map_err(|error| RequestError::Input(mesh_core::json::EmitError::Serialize(error)))?;
     broker.request::<_, _, IgnoredAny>(request, input).await.map(drop)
 }

@@ -103,7 +103,7 @@ impl Scenario {
     /// What is wrong, with line and field.
     pub fn from_toml(text: &str) -> Result<Self, PlanError> {
         let wrong = |error: toml::de::Error| PlanError::new(error.to_string().trim_end());
-        let text: Text = toml::from_str(text).map_err(wrong)?;
+        let text: Text = mesh_core::manifest::from_toml(text).map_err(wrong)?;
         let seed = match &text.seed {
             Seed::Number(number) => u64::try_from(*number).ok(),
             Seed::Text(text) => text.parse().ok(),

@@ -93,7 +93,8 @@ impl Plan {
     /// # Errors
     /// What is wrong, with line and field.
     pub fn from_toml(text: &str) -> Result<Self, PlanError> {
-        toml::from_str(text).map_err(|error| PlanError::new(error.to_string().trim_end()))
+        mesh_core::manifest::from_toml(text)
+            .map_err(|error| PlanError::new(error.to_string().trim_end()))
     }
 
     /// Reads JSON.

@@ -250,6 +250,6 @@ fn read<T: DeserializeOwned>(answer: &[u8]) -> Result<Result<T, ApiError>, Malfo
     let outcome: Outcome = serde_json::from_slice(answer)?;
     match outcome.error {
         Some(refused) => Ok(Err(refused)),
-        None => Ok(Ok(serde_json::from_slice(answer)?)),
+        None => Ok(Ok(mesh_core::json::from_slice(answer)?)),
     }
 }

@@ -197,6 +197,6 @@ pub(crate) fn read<T: serde::de::DeserializeOwned>(
     let outcome: Outcome = serde_json::from_slice(answer)?;
     match outcome.error {
         Some(refused) => Ok(Err(refused)),
-        None => Ok(Ok(serde_json::from_slice(answer)?)),
+        None => Ok(Ok(mesh_core::json::from_slice(answer)?)),
     }
 }

@@ -128,6 +128,12 @@ async fn a_header_that_asks_for_more_is_refused() {
 }
 
 #[tokio::test]
+async fn json_nested_inside_a_text_of_the_header_is_not_read() {
+    let nested = json!({"$serde_json::private::RawValue": "[1]"});
+    assert_eq!(header(|h| h["x-more"] = nested).await, Err(Refused::Malformed));
+}
+
+#[tokio::test]
 async fn a_token_of_another_type_or_without_a_key_is_refused() {
     for typ in [json!("JWT"), json!("at+jwt"), json!("MX+JWT"), json!(null)] {
         assert_eq!(header(|h| h["typ"] = typ).await, Err(Refused::Type));

@@ -83,9 +83,7 @@ fn json_nested_inside_texts_of_a_key_does_not_overflow_the_stack() {
         format!(r#"{open}{{"$serde_json::private::RawValue":"{inner}"}}{close}"#)
     });
     let text = format!(r#"{{"keys":[{nested},{{"a":{nested}}},{}]}}"#, EDDSA.jwk);
-    assert_eq!(Keys::from_jwks(&text).unwrap().ids().collect::<Vec<_>>(), [EDDSA.kid.as_str()]);
-    assert!(usable(|k| k["more"] = json!({"a": [1]})));
-    assert!(!usable(|k| k["use"] = json!({"a": [1]})));
+    assert_eq!(Keys::from_jwks(&text).err(), Some(KeysError::Shape));
 }
 
 #[test]

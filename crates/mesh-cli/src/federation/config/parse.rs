@@ -2,9 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use mesh_core::manifest::Keyed;
+use mesh_core::manifest::from_toml;
 use mesh_federation::router::Routes;
-use serde::Deserialize as _;
 use toml::Spanned;
 
 use super::Egress;
@@ -17,7 +16,7 @@ use super::values::{Mailbox, Required as RequiredOf};
 /// # Errors
 /// Its mistakes: the first of its shape, or else all of what it says.
 pub(super) fn parse(text: &str) -> Result<Config, Vec<Problem>> {
-    match toml::Deserializer::parse(text).map(Keyed).and_then(Config::deserialize) {
+    match from_toml::<Config>(text) {
         Ok(config) => match sense(&config, text) {
             problems if problems.is_empty() => Ok(config),
             problems => Err(problems),
@@ -44,7 +43,7 @@ fn shape(error: &toml::de::Error, text: &str) -> Problem {
         ("wrong-type", "write what is expected there".to_owned())
     } else if message.contains("duplicate key") {
         ("duplicate", "leave one of the two".to_owned())
-    } else if toml::from_str::<toml::Table>(text).is_err() {
+    } else if from_toml::<toml::Table>(text).is_err() {
         ("not-toml", "see that brackets and quotes are closed".to_owned())
     } else {
         ("bad-value", "docs/schema/gateway.schema.json says what may stand there".to_owned())

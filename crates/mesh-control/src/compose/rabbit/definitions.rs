@@ -42,7 +42,7 @@ impl Definitions {
     /// [`DefinitionsError`] for what is no JSON object, for a section that is no list of rows or not known
     /// here, and for a row that does not say which it is.
     pub fn parse(json: &str) -> Result<Self, DefinitionsError> {
-        let all: Map<String, Value> = serde_json::from_str(json)
+        let all: Map<String, Value> = mesh_core::json::from_slice(json.as_bytes())
             .map_err(|error| DefinitionsError::Json(error.to_string()))?;
         let mut read = Self::new();
         for (section, rows) in all {

@@ -162,5 +162,6 @@ fn dotted_keys_within_braces_do_not_overflow_the_stack() {
     assert!(ModuleManifest::parse("m.toml", &deep(2)).is_ok());
     let problems = ModuleManifest::parse("m.toml", &deep(79)).unwrap_err();
     assert_eq!(found(&problems), [(5, "", "not-toml")]);
+    assert!(from_toml::<toml::Table>(&deep(79)).is_err());
     assert_eq!(ModuleManifest::name_in(&deep(79)).as_deref(), Some("a"));
 }
