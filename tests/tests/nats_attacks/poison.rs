@@ -15,7 +15,7 @@ use serde_json::Value;
 use crate::attack::{Attack, Outcome, Verdict, attack, bed};
 use crate::split::{Bed, Mode, PATIENCE, Setup, Started};
 use crate::steps::{Witness, in_time, quick, until};
-use crate::victim::{emit, emit_as, given, handling, header_of};
+use crate::victim::{emit, emit_as, given, handling, handling_on, header_of};
 
 pub const ATTACKS: &[Attack] = &[
     attack!(emit_headers_that_are_no_text, by "a module",
@@ -137,8 +137,10 @@ async fn emit_in_front_of_another(mode: Mode) -> Verdict {
     poison(&mut raw, "mesh.events.evil.x", "", COLON).await?;
     let mut proper = bed.raw("mute.n1").await?;
     emit_as(&mut proper, "mesh.events.mute.y", "mute", "proper", &[]).await?;
-    let (svc, mut handled) = handling(&bed).await?;
-    let lost = losses(&svc.connection);
+    // Watched before it reads: it may be lost and back before the second handler has its place.
+    let connection = bed.connect("svc.n1").await?;
+    let lost = losses(&connection);
+    let (_svc, mut handled) = handling_on(connection).await?;
     let mut witness = Witness::of(&bed).await?;
     let mut given = false;
     let settled = until("an end of both", async || {

@@ -18,8 +18,14 @@ pub struct Victim {
 
 /// `svc` with a handler of `evil`'s events: what it was given.
 pub async fn handling(bed: &Bed) -> Started<(Victim, UnboundedReceiver<ReceivedEvent>)> {
+    handling_on(bed.connect("svc.n1").await?).await
+}
+
+/// The same, on a connection of that module's.
+pub async fn handling_on(
+    connection: Connection,
+) -> Started<(Victim, UnboundedReceiver<ReceivedEvent>)> {
     let (sender, handled) = unbounded_channel();
-    let connection = bed.connect("svc.n1").await?;
     let broker = Broker::builder(connection.clone())
         .consumes([filter("evil.>"), filter("mute.y")])
         .build()?;

@@ -57,6 +57,9 @@ impl Changing for Amqp {
     async fn cut(&self, name: &str) {
         let user = format!("n1.{name}");
         let asked = ["close_all_user_connections", &user, "a test ends them"];
-        self.server.server().control(&asked).await.unwrap();
+        // It fails where a connection ends under its hands, as the second of a session may with the first.
+        if self.server.server().control(&asked).await.is_err() {
+            self.server.server().control(&asked).await.unwrap();
+        }
     }
 }
