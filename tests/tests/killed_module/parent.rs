@@ -8,6 +8,7 @@ use futures_util::StreamExt as _;
 use mesh_clock::SystemClock;
 use mesh_sdk::{Broker, Events};
 use mesh_store::{OpenError, Store, StoreOptions};
+use tokio::sync::watch;
 
 use crate::child::{self, Told};
 use crate::ground::{Ground, mail, owed};
@@ -39,7 +40,9 @@ async fn play<G: Ground>(plan: Plan) -> Vec<String> {
     let journal = folder.path().join("journal");
     std::fs::write(&journal, "").unwrap();
     let mut journal = Journal::of(std::fs::File::open(journal).unwrap());
-    let publishing = tokio::spawn(publish::<G>(folder.path().join("mail"), events));
+    let (release, released) = watch::channel(0_u64);
+    let publishing = tokio::spawn(publish::<G>(folder.path().join("mail"), events, released));
+    let share_of = |life: u64| events / (kills + 1) + life * 7 % 13;
 
     let start = |life, stuck| {
         let folder = folder.path().to_owned();
@@ -50,7 +53,9 @@ async fn play<G: Ground>(plan: Plan) -> Vec<String> {
         // Each has its share of the events. Every other is killed when one of its runs waits for it, the
         // others wherever they are by then.
         let before = journal.runs();
-        let share = events / (kills + 1) + life * 7 % 13;
+        let share = share_of(life);
+        // The shares of later lives are held back: one that is killed late would use them up.
+        release.send_replace(events - (life + 1..=kills).map(share_of).sum::<u64>());
         let stuck = (life % 2 == 1).then_some(share);
         let mut module = start(life, stuck);
         until("the share of a life", async || {
@@ -97,13 +102,20 @@ async fn play<G: Ground>(plan: Plan) -> Vec<String> {
     judge(&entries, events, kills, concurrency)
 }
 
-async fn publish<G: Ground>(credential: std::path::PathBuf, events: u64) {
+async fn publish<G: Ground>(
+    credential: std::path::PathBuf,
+    events: u64,
+    released: watch::Receiver<u64>,
+) {
     let mail = Broker::builder(G::dial(&credential).await).manifest(&mail());
     let mail = mail.publish_timeout(PATIENCE).build_only::<Events>().unwrap();
     futures_util::stream::iter(0..events)
         .map(|number| {
-            let mail = mail.clone();
-            async move { mail.publish("sent", &number).await.unwrap() }
+            let (mail, mut released) = (mail.clone(), released.clone());
+            async move {
+                released.wait_for(move |count| number < *count).await.map(drop).unwrap();
+                mail.publish("sent", &number).await.unwrap()
+            }
         })
         .buffer_unordered(32)
         .for_each(|_| async {})

@@ -97,6 +97,8 @@ async fn streams_that_are_switched_off_under_their_users_are_told_as_gone_and_us
     let mut events = bed::consume(&mail, bed::mail(), bed::reading(rules, 10)).await;
     append(&mail, "before", TIME).await.unwrap();
     events.next().await.unwrap().unwrap().ack().await.unwrap();
+    // Settled before the streams end, or it may come again.
+    mail.transport().flush(TIME).await.unwrap();
 
     server.reload(jetstream("")).await.unwrap();
     let short = Duration::from_secs(2);

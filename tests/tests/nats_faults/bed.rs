@@ -5,6 +5,7 @@ use std::num::NonZeroUsize;
 use std::time::{Duration, Instant};
 
 use async_nats::jetstream;
+use futures_util::FutureExt;
 use mesh_core::credential::{Credential, Login, Secret};
 use mesh_core::identity::Principal;
 use mesh_core::message::{Message, PublishId};
@@ -220,6 +221,9 @@ impl States {
     pub(crate) fn of(connection: &Connection) -> Self {
         let told = Self(std::sync::Arc::default());
         let (mut states, list) = (connection.transport().states(), told.0.clone());
+        // Here, since the task may begin when a loss is over.
+        let first = states.next().now_or_never().flatten();
+        list.lock().extend(first);
         tokio::spawn(async move {
             while let Some(state) = states.next().await {
                 list.lock().push(state);
@@ -249,7 +253,11 @@ impl States {
             let told = self.0.lock();
             let mut news = told.iter().skip(count);
             let lost = news.any(|state| !state.is_connected());
-            (lost && told.last().is_some_and(ConnectionState::is_connected)).then_some(())
+            // Only changes are told: `Connected` twice is a loss that was over before it was read.
+            let mut pairs = told.windows(2).skip(count.saturating_sub(1));
+            let missed = pairs.any(|pair| pair.iter().all(ConnectionState::is_connected));
+            ((lost || missed) && told.last().is_some_and(ConnectionState::is_connected))
+                .then_some(())
         })
         .await;
     }

@@ -98,6 +98,7 @@ async fn a_reader_whose_connection_is_lost_meanwhile_reads_in_the_next() {
     let delivery = read.next().await.unwrap().unwrap();
     assert_eq!(bed::id_of(delivery.message()), "event-1");
     delivery.ack().await.unwrap();
+    connection.transport().flush(PATIENCE).await.unwrap();
     assert_eq!(bed::owed(server.address(), &bed::mail()).await, 0);
 }
 

@@ -29,6 +29,8 @@ async fn a_server_that_retires_ends_no_reader_and_fails_no_append() {
     let states = States::of(&reader);
     append(publisher.clone(), "before").await.unwrap();
     events.next().await.unwrap().unwrap().ack().await.unwrap();
+    // Settled before the streams end, or it may come again.
+    reader.transport().flush(TIME).await.unwrap();
 
     server.retire().unwrap();
     bed::until_async("the streams' end", async || {

@@ -54,8 +54,11 @@ async fn a_dropped_connection_leaves_the_server_after_what_it_sent() {
     }
     drop((connection, deliveries));
     bed::connections(&server, 0).await;
-    let owed = bed::owed(server.address(), &bed::mail()).await;
-    assert_eq!(owed, 0, "every acknowledgement reached the server");
+    // The consumer works them off apart from the connection that brought them.
+    bed::until_async("every acknowledgement reached the server", async || {
+        (bed::owed(server.address(), &bed::mail()).await == 0).then_some(())
+    })
+    .await;
 }
 
 #[tokio::test]

@@ -151,5 +151,6 @@ async fn a_slow_durable_reader_burns_no_attempt() {
     let waited = began.elapsed();
     println!("{EVENTS} events, the last after {waited:.1?}, each at its first attempt");
     assert!(waited > rules.ack_wait * 3);
+    connection.transport().flush(bed::LONG).await.unwrap();
     assert_eq!(bed::owed(server.address(), &bed::mail()).await, 0);
 }
