@@ -18,6 +18,10 @@ const OPERATION: Operation = Operation::Append;
 /// Before a queue that may have no leader is asked again, or a session that seems to stand.
 const AGAIN: Duration = Duration::from_millis(50);
 
+/// What is left for the answer to the last try after a refusal, or a quarter of the whole time if that is less.
+/// Without it the caller would hear `TimedOut` by chance, and not what the broker said.
+const ANSWER: Duration = Duration::from_millis(500);
+
 /// Appends `message`; returns when the broker has it.
 pub(crate) async fn append(
     link: &Arc<Link>,
@@ -66,7 +70,8 @@ async fn stored(
                 );
             }
             Ok(Confirmed::Refused) => {
-                if session.may_lack_leaders() && Instant::now() + AGAIN < due {
+                let needed = AGAIN + ANSWER.min(options.timeout / 4);
+                if session.may_lack_leaders() && Instant::now() + needed < due {
                     tokio::time::sleep(AGAIN).await;
                     count(&link.counters.resent);
                     continue;

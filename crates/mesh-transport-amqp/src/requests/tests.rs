@@ -122,10 +122,11 @@ async fn only_the_controller_grants_and_only_a_nodes_host_asks_for_it() {
     let bed = bed().await;
     let (mail, crm) = (bed.connect("n1.mail").await, crm(&bed).await);
     let mut grants = serving(&mail, "mesh.tools.mail.provision_grant").await;
-    let short = Duration::from_millis(300);
-    let error = ask(&crm, "mesh.tools.mail.provision_grant", short).await.unwrap_err();
-    assert_eq!(error.kind(), ErrorKind::TimedOut, "{error}");
-    assert_eq!(refused(&mut grants).await, RefusalReason::ForeignReply);
+    // With little time it might be over before it is sent.
+    tokio::select! {
+        asked = ask(&crm, "mesh.tools.mail.provision_grant", LONG) => panic!("{asked:?}"),
+        reason = refused(&mut grants) => assert_eq!(reason, RefusalReason::ForeignReply),
+    }
     bed.account(Account::new("substrate", PASSWORD).all_rights()).await;
     bed.account(Account::new("host.n1", PASSWORD).all_rights()).await;
     let (_session, substrate) = raw(&bed.target_of("substrate")).await;
@@ -136,6 +137,10 @@ async fn only_the_controller_grants_and_only_a_nodes_host_asks_for_it() {
     send(&substrate, "mesh.rpc", "serve.mail.provision_grant", call("substrate")).await;
     let call_of_it = come(grants.next()).await.unwrap().unwrap();
     assert!(matches!(call_of_it.caller(), Some(mesh_core::identity::Principal::Controller { .. })));
+    // Who is refused hears nothing.
+    let short = Duration::from_millis(300);
+    let error = ask(&crm, "mesh.tools.mail.provision_grant", short).await.unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::TimedOut, "{error}");
 
     let mut asks = serving(&mail, "mesh.ask.*.*").await;
     let (_session, host) = raw(&bed.target_of("host.n1")).await;

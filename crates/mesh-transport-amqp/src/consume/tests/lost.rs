@@ -45,18 +45,19 @@ async fn a_queue_that_is_gone_ends_its_reader_by_name_and_one_that_is_back_is_re
     assert!(come(deliveries.next()).await.is_none());
 }
 
-/// Ends all connections of the user.
+/// Ends both connections of the user's one session.
 async fn kick(bed: &Bed, user: &str) {
     let management = bed.host.management();
-    let mut kicked = 0;
     // The node lists a connection some seconds after it was made.
-    while kicked < 2 {
+    loop {
         let all = management.get(&["vhosts", bed.host.name(), "connections"]).await.unwrap();
-        for connection in all.as_array().unwrap() {
-            if connection["user"] == user {
-                let name = connection["name"].as_str().unwrap();
-                kicked += usize::from(management.delete(&["connections", name]).await.is_ok());
-            }
+        let own = all.as_array().unwrap().iter().filter(|one| one["user"] == user);
+        let names: Vec<&str> = own.map(|one| one["name"].as_str().unwrap()).collect();
+        if let [first, second] = names[..] {
+            management.delete(&["connections", first]).await.unwrap();
+            // It may have ended with the first. Another try would hit the next session.
+            let _ = management.delete(&["connections", second]).await;
+            return;
         }
         tokio::time::sleep(Duration::from_millis(50)).await;
     }

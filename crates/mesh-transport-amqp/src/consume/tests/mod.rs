@@ -92,7 +92,7 @@ impl Bare {
         Self { session, channel }
     }
 
-    /// Publishes an event, whatever its headers.
+    /// Publishes an event, whatever its headers. Unconfirmed: keep the client until it has arrived.
     async fn event(&self, key: &str, body: &str, headers: &[(&str, AMQPValue)], user: bool) {
         let mut table = FieldTable::default();
         for (name, value) in headers {

@@ -20,7 +20,8 @@ async fn what_no_sender_is_proven_of_is_refused_counted_and_a_dead_letter() {
     let of_dead = consumer(StreamName::EventsDead, "controller");
     let mut dead = read(&controller, of_dead, ConsumeOptions::default()).await;
     let mut deliveries = read(&mail, of_mail(), ConsumeOptions::default()).await;
-    Bare::connect(&bed).await.event("shop.sold", "whose?", &[], false).await;
+    let bare = Bare::connect(&bed).await;
+    bare.event("shop.sold", "whose?", &[], false).await;
     let word = told(&mut deliveries).await;
     assert_eq!(refused(&word), ("shop.sold", RefusalReason::Unproven));
     let letter = next(&mut dead, "whose?").await;
@@ -106,7 +107,8 @@ async fn a_classic_queue_is_read_and_what_a_publisher_counts_is_not_believed() {
     let mail = bed.connect("n1.mail").await;
     let mut deliveries = read(&mail, of_mail(), ConsumeOptions::default()).await;
     let forged = ("x-delivery-count", AMQPValue::LongLongInt(77));
-    Bare::connect(&bed).await.event("shop.sold", "1", &[forged], true).await;
+    let bare = Bare::connect(&bed).await;
+    bare.event("shop.sold", "1", &[forged], true).await;
     for attempt in [1, 2, 2] {
         let delivery = next(&mut deliveries, "1").await;
         assert_eq!(delivery.info().attempt, attempt);
