@@ -49,7 +49,11 @@ impl Wire {
         let events = connection.events_listener();
         let (told, waiting) = (Arc::clone(fate), Arc::clone(&confirms));
         tokio::spawn(async move {
-            listen(events, ended, &told, farewell).await;
+            tokio::select! {
+                () = listen(events, ended, &told, farewell) => {}
+                // With the session's other connection.
+                _ = told.over() => {}
+            }
             // The client's thread may outlast its connection.
             waiting.end(std::io::Error::other(told.why()).into());
         });

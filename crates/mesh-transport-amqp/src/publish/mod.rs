@@ -336,6 +336,10 @@ impl Session {
 
 /// The error of a question that may have been asked.
 fn in_doubt(error: &lapin::Error) -> TransportError {
+    // The client may know of a loss before the session does.
+    if !error.is_amqp_soft_error() {
+        return lost(Operation::Request, failed(error, Operation::Request));
+    }
     TransportError::new(ErrorKind::Disconnected, Operation::Request)
         .detail("the broker refused another question before it confirmed this one, or this one")
         .caused_by(failed(error, Operation::Request))

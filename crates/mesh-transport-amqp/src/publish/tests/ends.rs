@@ -74,3 +74,19 @@ async fn whatever_is_under_way_when_a_session_ends_is_told_at_once() {
         come(idle(&session)).await;
     }
 }
+
+#[tokio::test]
+async fn who_waits_on_a_silent_connection_hears_that_the_other_is_lost() {
+    let bed = Bed::new().await;
+    let session = session(&bed, "n1.mail", &AmqpOptions::default()).await;
+    let ledger = session.publishing.confirms.open(7);
+    let never_confirmed = ledger.enter(|_| Ok(())).unwrap();
+    session.reading.pull();
+    assert!(come(never_confirmed).await.unwrap().is_err());
+}
+
+#[test]
+fn a_lost_connection_is_not_told_as_another_questions_refusal() {
+    let told = in_doubt(&crate::dial::unexplained()).to_string();
+    assert!(told.contains("the connection was lost") && !told.contains("refused"), "{told}");
+}
