@@ -11,7 +11,7 @@ use lapin::types::{AMQPValue, FieldTable, LongString};
 use lapin::{BasicProperties, Channel, Connection, ConnectionProperties};
 use mesh_core::credential::Credential;
 use mesh_core::port;
-use mesh_testkit::servers::rabbit::{Account, RabbitConfig, RabbitServer, VirtualHost};
+use mesh_tests::servers::rabbit::{Account, RabbitConfig, RabbitServer, VirtualHost};
 use mesh_transport_amqp::{AmqpOptions, Target, connect};
 use serde_json::json;
 use tokio::runtime::Runtime;

@@ -15,7 +15,6 @@
 pub mod amqp;
 mod comparison;
 pub mod envelope;
-pub mod hops;
 pub mod nats;
 pub mod race;
 

@@ -11,7 +11,7 @@ use mesh_core::credential::{Login, Secret};
 use mesh_core::identity::Principal;
 use mesh_core::port::Connection;
 use mesh_core::topology::{ConsumerRef, ConsumerRules, DeliverySubject, StreamName};
-use mesh_testkit::servers::nats::{NatsConfig, NatsServer};
+use mesh_tests::servers::nats::{NatsConfig, NatsServer};
 use mesh_transport_nats::{NatsOptions, Target, connect};
 use tokio::runtime::Runtime;
 

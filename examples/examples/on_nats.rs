@@ -11,7 +11,7 @@ use mesh_core::manifest::{Mesh, ModuleManifest};
 use mesh_core::port::{Connection, DriftMode, TransportError};
 use mesh_core::tool::ToolFailure;
 use mesh_sdk::{Broker, RequestError};
-use mesh_testkit::servers::nats::{Layout, MeshServer};
+use mesh_tests::servers::nats::{Layout, MeshServer};
 use mesh_transport_nats::{DeadLetterKeeper, NatsOptions, Source, connect};
 
 type Failure = Box<dyn std::error::Error>;

@@ -5,7 +5,6 @@
 
 use std::sync::Arc;
 
-use mesh_clock::SystemClock;
 use mesh_core::guard::PrefixDeny;
 use mesh_core::identity::Principal;
 use mesh_core::json::RawJson;
@@ -13,6 +12,7 @@ use mesh_core::name::RealmName;
 use mesh_federation::edge::EdgeConfig;
 use mesh_federation::{Call, RealmClient, RealmOptions, ResolvedClient, Seen};
 use mesh_transport_mem::{InMemoryExactBroker, InMemoryFilterBroker};
+use mesh_transport_util::SystemClock;
 
 /// A realm with a bus of its own, whose component `till` is nobody else's business.
 async fn realm(

@@ -11,13 +11,13 @@ use std::future::{Ready, ready};
 use std::sync::Arc;
 use std::time::Duration;
 
-use mesh_clock::SystemClock;
 use mesh_core::identity::Principal;
 use mesh_core::manifest::{Mesh, ModuleManifest};
 use mesh_sdk::{Broker, HandlerError, ReceivedEvent, RetryPolicy, SubscribeError, Subscription};
 use mesh_store::{Store, StoreOptions};
 use mesh_testkit::clock::ManualClock;
 use mesh_transport_mem::{InMemoryDurableBroker, InMemoryMesh};
+use mesh_transport_util::SystemClock;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use serde_json::json;

@@ -1,2 +1,23 @@
-//! Tests over several crates: golden vectors, the transport suite on each transport, properties, and the
-//! example mesh. They stand in `tests/`; there is nothing here.
+//! Shared fixtures for the workspace's tests, examples and benchmarks. Not published.
+#![cfg(unix)]
+#![allow(
+    clippy::unwrap_used,
+    clippy::expect_used,
+    clippy::panic,
+    reason = "a fixture that cannot be set up fails the test"
+)]
+#![allow(missing_docs, reason = "not a published API")]
+
+pub mod amqp_target;
+pub mod harness;
+pub mod health;
+pub mod servers;
+pub mod split;
+pub mod stepped;
+
+/// Returns `full` under `cargo xtask test --full` and `default` otherwise.
+///
+/// Use it to scale seed counts, case counts and the list of layouts under test.
+pub fn by_tier<T>(default: T, full: T) -> T {
+    if std::env::var_os("MESH_TEST_FULL").is_some() { full } else { default }
+}

@@ -18,10 +18,8 @@ use mesh_core::subject::Subject;
 use mesh_core::tool::ToolFailure;
 use mesh_core::topology::StreamName;
 use mesh_sdk::{Broker, RequestError};
-use mesh_testkit::servers::Certificate;
-use mesh_testkit::servers::nats::{
-    Account, Layout, MeshServer, NatsConfig, NatsServer, Place, User,
-};
+use mesh_tests::servers::Certificate;
+use mesh_tests::servers::nats::{Account, Layout, MeshServer, NatsConfig, NatsServer, Place, User};
 use mesh_transport_nats::{NatsOptions, Target, connect};
 
 const FILE: &str = include_str!("../../docs/nats-server.conf");

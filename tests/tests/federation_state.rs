@@ -11,7 +11,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use mesh_clock::SystemClock;
 use mesh_core::credential::Login;
 use mesh_core::guard::{Mode, Now};
 use mesh_core::manifest::Mesh;
@@ -24,8 +23,9 @@ use mesh_federation::session::{SessionDirectory, SessionError, SessionLimits};
 use mesh_federation::{OsRandom, SharedReplay, SharedReplayOptions};
 use mesh_store::{BucketBounds, Store, StoreOptions};
 use mesh_testkit::fixtures::node;
-use mesh_testkit::servers::nats::{Layout, NatsConfig, NatsServer};
+use mesh_tests::servers::nats::{Layout, NatsConfig, NatsServer};
 use mesh_transport_nats::{BucketSettings, NatsOptions, NatsState, Target};
+use mesh_transport_util::SystemClock;
 
 const MX: MailboxKind = MailboxKind::Mx(Shard(0));
 const SEEN: &str = "dropped by shared-replay: seen before";

@@ -7,7 +7,7 @@ use mesh_core::credential::{BrokerUrl, Document};
 use mesh_core::identity::Principal;
 use mesh_core::name::{ModuleName, NodeName};
 use mesh_core::port::{Connection, ErrorKind, Operation, TransportError};
-use mesh_session::{document, unreadable};
+use mesh_transport_util::{document, unreadable};
 
 /// Names the file that holds this process's credential.
 const CREDENTIAL: &str = "MESH_CREDENTIAL";

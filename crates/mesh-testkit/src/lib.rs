@@ -20,8 +20,6 @@ pub mod fixtures;
 pub mod mesh;
 #[cfg(feature = "suite")]
 pub mod model;
-#[cfg(all(unix, feature = "servers"))]
-pub mod servers;
 #[cfg(feature = "suite")]
 pub mod state;
 #[cfg(feature = "suite")]

@@ -1,7 +1,7 @@
 //! The transport suite on the three brokers in the process, their time moved by hand.
 #![allow(missing_docs, unreachable_pub, reason = "a test")]
 
-#[path = "../../../tests/tests/support/never.rs"]
+#[path = "suite/never.rs"]
 mod never;
 
 use std::process::ExitCode;

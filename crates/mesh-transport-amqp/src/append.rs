@@ -6,7 +6,7 @@ use std::time::Duration;
 use lapin::types::ShortString;
 use mesh_core::message::Message;
 use mesh_core::port::{AppendOptions, Appended, ErrorKind, Operation, TransportError};
-use mesh_session::Session as _;
+use mesh_transport_util::Session as _;
 use tokio::time::{Instant, timeout};
 
 use crate::counters::count;

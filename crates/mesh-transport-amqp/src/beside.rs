@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 
 use lapin::Channel;
 use mesh_core::port::{Operation, TransportError};
-use mesh_session::Session as _;
+use mesh_transport_util::Session as _;
 use tokio::time::Instant;
 
 use crate::dial::Confirms;

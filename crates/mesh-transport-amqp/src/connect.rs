@@ -38,7 +38,7 @@ const CAPABILITIES: [Capability; 9] = [
 /// # Ok(())
 /// # }
 /// ```
-pub type Source = mesh_session::Source<Target>;
+pub type Source = mesh_transport_util::Source<Target>;
 
 /// Connects, once. A connection that is lost afterwards is made again, until it is closed.
 ///

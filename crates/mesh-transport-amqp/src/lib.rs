@@ -27,6 +27,6 @@ mod testing;
 mod wire;
 
 pub use connect::{Source, connect};
-pub use mesh_session::unreadable;
+pub use mesh_transport_util::unreadable;
 pub use options::{AmqpOptions, OptionsError};
 pub use target::{Target, TargetError};

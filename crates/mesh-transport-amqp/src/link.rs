@@ -4,11 +4,11 @@ use std::fmt;
 use std::sync::{Arc, Weak};
 
 use async_trait::async_trait;
-use mesh_clock::SystemClock;
 use mesh_core::identity::Principal;
 use mesh_core::message::Message;
 use mesh_core::port::{Capabilities, Clock, Limits, Operation, TransportError};
-use mesh_session::Line;
+use mesh_transport_util::Line;
+use mesh_transport_util::SystemClock;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
@@ -18,7 +18,7 @@ use crate::live::Hearing;
 use crate::publish::Routes;
 use crate::session::Session;
 
-pub(crate) use mesh_session::{Stage, closed, deadline, runtime_ended};
+pub(crate) use mesh_transport_util::{Stage, closed, deadline, runtime_ended};
 
 /// A durable reader, as the connection's own calls know it.
 #[async_trait]

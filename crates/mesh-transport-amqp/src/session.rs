@@ -8,7 +8,7 @@ use std::time::Duration;
 use lapin::Channel;
 use lapin::types::ShortString;
 use mesh_core::port::{ErrorKind, Operation, TransportError};
-use mesh_session::Session as _;
+use mesh_transport_util::Session as _;
 use tokio::time::{Instant, timeout_at};
 
 use crate::beside::Beside;
@@ -44,7 +44,7 @@ pub(crate) struct Session {
     options: AmqpOptions,
 }
 
-impl mesh_session::Session for Session {
+impl mesh_transport_util::Session for Session {
     fn id(&self) -> u64 {
         self.id
     }

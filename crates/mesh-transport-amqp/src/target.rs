@@ -5,7 +5,7 @@ use std::fmt;
 use mesh_core::credential::{BrokerUrl, Credential, Fingerprints, Host, Login, VirtualHost};
 use mesh_core::identity::Principal;
 use mesh_core::port::{ErrorKind, Operation, TransportError};
-use mesh_session::Destination;
+use mesh_transport_util::Destination;
 
 /// Where to connect, as whom, and whom to trust there. There is always TLS with a pinned certificate, and
 /// nothing takes that away; no CA bundle is needed or read.

@@ -6,7 +6,7 @@ use mesh_core::credential::Credential;
 use mesh_core::message::Message;
 use mesh_core::port::Connection;
 use mesh_core::subject::Subject;
-use mesh_testkit::servers::rabbit::{self, Account, RabbitServer, VirtualHost};
+use mesh_tests::servers::rabbit::{self, Account, RabbitServer, VirtualHost};
 use serde_json::{Value, json};
 use tokio::time::{Instant, timeout};
 

@@ -12,7 +12,7 @@ use mesh_core::message::Message;
 use mesh_core::port::{Connection, ErrorKind, PublishOptions};
 use mesh_core::subject::Subject;
 use mesh_testkit::expect::expect_soon;
-use mesh_testkit::servers::rabbit::{self, Account, VirtualHost};
+use mesh_tests::servers::rabbit::{self, Account, VirtualHost};
 use mesh_transport_amqp::{AmqpOptions, Target, connect};
 use tracing::level_filters::LevelFilter;
 

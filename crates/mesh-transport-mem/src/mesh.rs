@@ -1,13 +1,13 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use mesh_clock::SystemClock;
 use mesh_core::identity::Principal;
 use mesh_core::manifest::Mesh;
 use mesh_core::name::{InstanceName, ModuleName, NodeName};
 use mesh_core::permissions::Permissions;
 use mesh_core::port::{Connection, DriftMode, ErrorKind, Operation, TransportError};
 use mesh_core::subject::SubjectError;
+use mesh_transport_util::SystemClock;
 use parking_lot::RwLock;
 
 use crate::InMemoryDurableBroker;

@@ -8,7 +8,7 @@ use mesh_core::message::{Headers, Message};
 use mesh_core::port::{Answer, Call, ErrorKind, Operation, TransportError};
 use mesh_core::subject::Subject;
 use mesh_core::topology::ReplyAddress;
-use mesh_session::Queue;
+use mesh_transport_util::Queue;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::{Instant, timeout_at};
 

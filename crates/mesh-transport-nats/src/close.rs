@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mesh_core::port::{CloseReport, Operation};
-use mesh_session::Tally;
+use mesh_transport_util::Tally;
 use tokio::time::{Instant, timeout_at};
 
 use crate::link::{Link, closed};

@@ -28,7 +28,7 @@ const CAPABILITIES: [Capability; Capability::ALL.len()] = Capability::ALL;
 /// # Ok(())
 /// # }
 /// ```
-pub type Source = mesh_session::Source<Target>;
+pub type Source = mesh_transport_util::Source<Target>;
 
 /// Connects, once. A connection that is lost afterwards is made again, until it is closed.
 ///
@@ -87,7 +87,7 @@ mod tests {
     use mesh_core::credential::MAX_DOCUMENT_BYTES;
     use mesh_core::manifest::{Mesh, ModuleManifest};
     use mesh_core::port::ErrorKind;
-    use mesh_testkit::servers::nats::{Layout, MeshServer};
+    use mesh_tests::servers::nats::{Layout, MeshServer};
 
     use super::*;
 

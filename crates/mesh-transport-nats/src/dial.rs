@@ -13,7 +13,7 @@ use async_nats::{Client, ConnectOptions, Event, ServerAddr};
 use futures_util::FutureExt;
 use mesh_core::port::TransportError;
 use mesh_core::topology::Inbox;
-use mesh_tls::Refusals;
+use mesh_transport_util::tls::Refusals;
 use tokio::time::timeout;
 
 pub(crate) use once::Lost;
@@ -63,7 +63,7 @@ pub(crate) async fn dial(
 ) -> Result<Dialled, TransportError> {
     let attempt = Attempt { target, options, refusals: Refusals::default() };
     options.check().map_err(|error| attempt.failed(Failure::Options(error)))?;
-    let pinned = target.pinned().map(mesh_tls::client_config).transpose();
+    let pinned = target.pinned().map(mesh_transport_util::tls::client_config).transpose();
     let pinned = pinned.map_err(|error| attempt.failed(Failure::Tls(error)))?;
     let refusals = pinned.as_ref().map(|pinned| pinned.refusals.clone()).unwrap_or_default();
     let attempt = Attempt { refusals, ..attempt };

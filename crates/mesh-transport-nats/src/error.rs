@@ -8,7 +8,7 @@ use async_nats::{
     SubscribeErrorKind,
 };
 use mesh_core::port::{ErrorKind, Operation, TransportError};
-use mesh_tls::{Refusals, TlsError};
+use mesh_transport_util::tls::{Refusals, TlsError};
 
 use crate::dial::VersionError;
 use crate::events::Notice;
@@ -102,7 +102,9 @@ impl Attempt<'_> {
                 let who = self.target.principal();
                 self.error(ErrorKind::Denied, format!("the server refused the log-in of {who}"))
             }
-            ConnectErrorKind::ServerParse => self.error(ErrorKind::Invalid, error.to_string()),
+            ConnectErrorKind::ServerParse | ConnectErrorKind::Configuration => {
+                self.error(ErrorKind::Invalid, error.to_string())
+            }
             ConnectErrorKind::Tls => self.no_tls(&error),
             ConnectErrorKind::Dns | ConnectErrorKind::Io | ConnectErrorKind::MaxReconnects => {
                 self.broken(&error)

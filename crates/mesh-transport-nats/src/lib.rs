@@ -37,7 +37,7 @@ mod target;
 pub use administration::StreamSettings;
 pub use connect::{Source, connect};
 pub use dead_letters::DeadLetterKeeper;
-pub use mesh_session::unreadable;
+pub use mesh_transport_util::unreadable;
 pub use options::{NatsOptions, OptionsError};
 pub use seats::{NatsSeats, Released, Taken};
 pub use state::{BucketSettings, BucketStorage, NatsBucket, NatsState};

@@ -4,12 +4,12 @@ use std::collections::BTreeSet;
 use std::fmt;
 use std::sync::{Arc, Weak};
 
-use mesh_clock::SystemClock;
 use mesh_core::identity::Principal;
 use mesh_core::message::Message;
 use mesh_core::port::{Capabilities, Clock, Limits, Operation, TransportError};
 use mesh_core::topology::{Inbox, StreamName};
-use mesh_session::Line;
+use mesh_transport_util::Line;
+use mesh_transport_util::SystemClock;
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
@@ -18,7 +18,7 @@ use crate::consume::Reading;
 use crate::counters::Counters;
 use crate::session::Session;
 
-pub(crate) use mesh_session::{Stage, closed, deadline, runtime_ended};
+pub(crate) use mesh_transport_util::{Stage, closed, deadline, runtime_ended};
 
 /// See the module.
 pub(crate) struct Link {

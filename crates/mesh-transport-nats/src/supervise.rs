@@ -13,7 +13,7 @@ use crate::session::Session;
 pub(crate) async fn supervise(link: Arc<Link>, source: Source, first: Arc<Session>) {
     let backoff = Backoff { min: link.options.reconnect_min, max: link.options.reconnect_max };
     let line = Arc::clone(&link.line);
-    mesh_session::supervise(line, backoff, first, |id| reopen(&link, &source, id)).await;
+    mesh_transport_util::supervise(line, backoff, first, |id| reopen(&link, &source, id)).await;
 }
 
 async fn reopen(link: &Link, source: &Source, id: u64) -> Result<Arc<Session>, TransportError> {

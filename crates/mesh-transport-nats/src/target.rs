@@ -8,7 +8,7 @@ use mesh_core::credential::{
 };
 use mesh_core::identity::Principal;
 use mesh_core::port::{ErrorKind, Operation, TransportError};
-use mesh_session::Destination;
+use mesh_transport_util::Destination;
 
 use crate::proof::Proof;
 

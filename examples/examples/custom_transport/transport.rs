@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use futures_util::stream;
-use mesh_clock::SystemClock;
 use mesh_core::identity::Principal;
 use mesh_core::message::Message;
 use mesh_core::port::{
@@ -14,6 +13,7 @@ use mesh_core::port::{
     Limits, Operation, PublishOptions, SubscribeOptions, Subscription, Transport, TransportError,
 };
 use mesh_core::subject::Filter;
+use mesh_transport_util::SystemClock;
 use tokio::net::TcpStream;
 
 use super::link::{Link, Place};

@@ -6,7 +6,7 @@ use mesh_control::compose::{Composition, More, Source};
 use mesh_core::identity::Principal;
 use mesh_core::port::{Connection, ErrorKind, TransportError};
 use mesh_testkit::fixtures::{module, person};
-use mesh_testkit::servers::rabbit::{
+use mesh_tests::servers::rabbit::{
     Account, Definitions as Others, RabbitConfig, RabbitServer, password_hash,
 };
 use mesh_transport_amqp::{AmqpOptions, connect};

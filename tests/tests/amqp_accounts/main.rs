@@ -3,7 +3,6 @@
 
 #![allow(clippy::unwrap_used, clippy::panic, reason = "helpers of tests fail the test")]
 #![allow(clippy::future_not_send, reason = "looks of a test stay on its task")]
-#![expect(unreachable_pub, reason = "a test")]
 
 mod allowed;
 mod bed;
@@ -11,8 +10,7 @@ mod beside;
 mod declarations;
 mod exact;
 mod refused;
-#[path = "../support/amqp/target.rs"]
-mod target;
+use mesh_tests::amqp_target as target;
 
 /// How long a call may take on a busy machine.
 const LONG: std::time::Duration = std::time::Duration::from_secs(30);

@@ -8,7 +8,7 @@ use mesh_core::credential::Credential;
 use mesh_core::message::{Headers, Message, PublishId};
 use mesh_core::port::{AppendOptions, Connection, ConnectionState};
 use mesh_testkit::fixtures;
-use mesh_testkit::servers::rabbit::{Account, Definitions, Management, RabbitConfig, RabbitServer};
+use mesh_tests::servers::rabbit::{Account, Definitions, Management, RabbitConfig, RabbitServer};
 use mesh_transport_amqp::{AmqpOptions, Target, connect};
 use parking_lot::Mutex;
 use serde_json::{Value, json};

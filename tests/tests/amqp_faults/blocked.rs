@@ -8,7 +8,7 @@ use mesh_core::name::ConsumerName;
 use mesh_core::port::{ConsumeOptions, ErrorKind, PublishOptions, Streams};
 use mesh_core::topology::{ConsumerRef, StreamName};
 use mesh_testkit::fixtures::message;
-use mesh_testkit::servers::rabbit::RabbitServer;
+use mesh_tests::servers::rabbit::RabbitServer;
 
 use crate::bed::{self, LONG, States};
 

@@ -1,12 +1,11 @@
 //! What the SDK's health says of a connection that goes and comes back.
 
-use mesh_testkit::servers::Proxy;
+use mesh_tests::servers::Proxy;
 use mesh_transport_amqp::connect;
 
 use crate::bed;
 
-#[path = "../support/health.rs"]
-mod told;
+use mesh_tests::health as told;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_broker_says_how_it_stands() {

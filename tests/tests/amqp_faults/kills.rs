@@ -12,7 +12,7 @@ use mesh_core::message::{HeaderName, HeaderValue, Headers, Message};
 use mesh_core::port::Connection;
 use mesh_sdk::{Broker, HandlerError, ReceivedEvent};
 use mesh_testkit::fixtures;
-use mesh_testkit::servers::rabbit::RabbitServer;
+use mesh_tests::servers::rabbit::RabbitServer;
 use parking_lot::Mutex;
 
 use crate::bed::{self, LONG, QUEUE, VHOST};

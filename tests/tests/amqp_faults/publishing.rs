@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use futures_util::StreamExt;
 use mesh_core::port::{Connection, ErrorKind};
-use mesh_testkit::servers::{Direction, Proxy};
+use mesh_tests::servers::{Direction, Proxy};
 use mesh_transport_amqp::connect;
 
 use crate::bed::{self, LONG, States};

@@ -7,7 +7,7 @@ use mesh_core::message::Message;
 use mesh_core::port::{Calls, Connection, ErrorKind, ServeOptions, TransportError};
 use mesh_core::subject::Subject;
 use mesh_testkit::fixtures::{module_name, tool};
-use mesh_testkit::servers::rabbit::RabbitServer;
+use mesh_tests::servers::rabbit::RabbitServer;
 use mesh_transport_amqp::{AmqpOptions, connect};
 
 use crate::bed::{self, LONG};

@@ -7,7 +7,7 @@ use mesh_core::name::ConsumerName;
 use mesh_core::port::{ConsumeOptions, SubscribeOptions};
 use mesh_core::subject::Filter;
 use mesh_core::topology::{ConsumerRef, StreamName};
-use mesh_testkit::servers::rabbit::{Account, RabbitServer};
+use mesh_tests::servers::rabbit::{Account, RabbitServer};
 use mesh_transport_amqp::{Source, connect};
 use parking_lot::Mutex;
 use serde_json::json;

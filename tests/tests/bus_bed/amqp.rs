@@ -2,7 +2,7 @@
 
 use mesh_control::genesis::{Genesis, Mode, Owed, RetireError, Status, Verdict, retire};
 use mesh_core::port::{Connection, Held};
-use mesh_testkit::servers::rabbit::{Layout, MeshServer};
+use mesh_tests::servers::rabbit::{Layout, MeshServer};
 use mesh_transport_amqp::{AmqpOptions, Target, connect};
 
 use crate::bed::{mesh, of_module, topology};

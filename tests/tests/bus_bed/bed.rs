@@ -5,7 +5,7 @@ use mesh_core::manifest::{Mesh, MeshFile, ModuleManifest};
 use mesh_core::port::{AppendOptions, Connection, ConsumeOptions, TransportError};
 use mesh_core::topology::{ConsumerRef, StreamName, Topology};
 use mesh_testkit::fixtures::{consumer, message};
-use mesh_testkit::servers::nats::{Layout, MeshServer, RawNats};
+use mesh_tests::servers::nats::{Layout, MeshServer, RawNats};
 use mesh_transport_nats::{NatsOptions, Target, connect};
 use serde_json::{Value, json};
 

@@ -7,7 +7,7 @@ use mesh_control::compose::{Because, Composition, More, Source};
 use mesh_control::conf::{Conf, Map};
 use mesh_core::permissions::{Effect, Side};
 use mesh_core::topology::{StreamName, Topology};
-use mesh_testkit::servers::nats::RawNats;
+use mesh_tests::servers::nats::RawNats;
 use serde_json::Value;
 
 use crate::ground::Ground;

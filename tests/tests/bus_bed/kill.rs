@@ -7,7 +7,7 @@ use std::sync::Arc;
 use mesh_control::genesis::{Genesis, Mode};
 use mesh_core::port::Held;
 use mesh_core::topology::StreamName;
-use mesh_testkit::servers::nats::{Layout, MeshServer};
+use mesh_tests::servers::nats::{Layout, MeshServer};
 use serde_json::Value;
 
 use crate::bed::{Hand, dial, emit, mesh, of_module, read, topology};

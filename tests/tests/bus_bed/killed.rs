@@ -12,7 +12,7 @@ use mesh_core::port::{
     Position, Stored, StreamState, TransportError,
 };
 use mesh_core::topology::{ConsumerRef, StreamName, Topology};
-use mesh_testkit::servers::nats::MeshServer;
+use mesh_tests::servers::nats::MeshServer;
 use tokio::time::timeout;
 
 /// Where the kill is, seen from the call that it meets.

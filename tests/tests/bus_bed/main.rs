@@ -22,8 +22,7 @@ mod provocations;
 mod raise;
 mod standing;
 mod status;
-#[path = "../support/stepped.rs"]
-mod stepped;
+use mesh_tests::stepped;
 mod strangers;
 
 use std::future::Future;

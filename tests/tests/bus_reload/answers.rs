@@ -4,7 +4,7 @@
 use std::time::{Duration, Instant};
 
 use mesh_core::permissions::{Answers, Responses};
-use mesh_testkit::servers::nats::RawNats;
+use mesh_tests::servers::nats::RawNats;
 
 use crate::bed::Bed;
 use crate::people::{answering, with};

@@ -5,16 +5,16 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use mesh_clock::SystemClock;
 use mesh_control::folder::{BusFolder, Digest, Outcome, ReloadReport};
 use mesh_control::supervisor::{
     Ended, LogSink, Monitor, Order, Program, Settings, StartError, Supervisor, Varz,
 };
 use mesh_core::credential::{Credential, Fingerprint, Fingerprints};
 use mesh_core::port::{Clock, Connection};
-use mesh_testkit::servers::nats::{Layout, RawNats, find_program};
-use mesh_testkit::servers::{Certificate, Port, ServerError};
+use mesh_tests::servers::nats::{Layout, RawNats, find_program};
+use mesh_tests::servers::{Certificate, Port, ServerError};
 use mesh_transport_nats::{NatsOptions, Target, connect};
+use mesh_transport_util::SystemClock;
 use parking_lot::Mutex;
 use tempfile::TempDir;
 use tokio::sync::mpsc;

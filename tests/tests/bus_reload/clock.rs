@@ -3,9 +3,9 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use mesh_clock::SystemClock;
 use mesh_control::folder::Outcome;
 use mesh_core::port::Clock as _;
+use mesh_transport_util::SystemClock;
 
 use crate::bed::Site;
 use crate::people::{layout, with};

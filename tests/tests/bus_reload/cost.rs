@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use std::{env, fs};
 
 use mesh_control::folder::Outcome;
-use mesh_testkit::servers::nats::Layout;
+use mesh_tests::servers::nats::Layout;
 
 use crate::bed::Site;
 

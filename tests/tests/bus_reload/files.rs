@@ -129,6 +129,6 @@ async fn a_folder_in_the_place_of_the_one_before_is_the_bus_now() {
     assert_eq!(fs::read(bed.file("running.conf")).unwrap(), fs::read(bed.site.composed()).unwrap());
 }
 
-fn layout_of(bed: &Bed) -> mesh_testkit::servers::nats::Layout {
+fn layout_of(bed: &Bed) -> mesh_tests::servers::nats::Layout {
     bed.layout.clone()
 }

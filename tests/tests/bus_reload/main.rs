@@ -18,5 +18,4 @@ mod load;
 mod people;
 mod refused;
 mod starts;
-#[path = "../support/stepped.rs"]
-mod stepped;
+use mesh_tests::stepped;

@@ -3,7 +3,7 @@
 use mesh_core::manifest::{Bus, Mesh, MeshFile, ModuleManifest};
 use mesh_core::permissions::{Answers, Permissions};
 use mesh_testkit::fixtures::{permissions, person};
-use mesh_testkit::servers::nats::{Account, Layout, User};
+use mesh_tests::servers::nats::{Account, Layout, User};
 
 const TOOL: &str = "name = 'tool'
 version = '1'

@@ -5,11 +5,11 @@ use std::net::TcpListener;
 use std::sync::Arc;
 use std::time::Duration;
 
-use mesh_clock::SystemClock;
 use mesh_control::conf::Conf;
 use mesh_control::folder::{Awaited, BusFolder, Outcome};
 use mesh_control::genesis::{Genesis, Mode};
 use mesh_control::supervisor::{Ending, Health, Order, StartError, Supervisor, judge};
+use mesh_transport_util::SystemClock;
 
 use crate::bed::{Bed, Site};
 use crate::people::{layout, mesh, with};

@@ -13,8 +13,8 @@ use mesh_core::name::UserName;
 use mesh_core::port::{Connection, ErrorKind, TransportError};
 use mesh_core::time::Timestamp;
 use mesh_sdk::{Broker, ToolCall};
-use mesh_testkit::servers::Certificate;
-use mesh_testkit::servers::nats::{NatsConfig, NatsServer};
+use mesh_tests::servers::Certificate;
+use mesh_tests::servers::nats::{NatsConfig, NatsServer};
 use mesh_transport_nats::{NatsOptions, Target, TargetError, connect};
 use serde_json::{Value, json};
 

@@ -7,8 +7,8 @@ use mesh_control::compose::{self, Composition, More, Source, Verifier};
 use mesh_control::conf::Conf;
 use mesh_control::supervisor::judge;
 use mesh_core::manifest::ONE_ACCOUNT_SENTENCE;
-use mesh_testkit::servers::nats::{NatsConfig, NatsServer, Place, RawNats};
-use mesh_testkit::servers::{Certificate, ServerError};
+use mesh_tests::servers::nats::{NatsConfig, NatsServer, Place, RawNats};
+use mesh_tests::servers::{Certificate, ServerError};
 use serde_json::{Value, json};
 
 const MESH: &str = "

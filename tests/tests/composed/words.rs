@@ -4,8 +4,8 @@
 use mesh_control::compose::{Account, Accounts, ComposeError, Verifier, VerifierError};
 use mesh_core::manifest::Bus;
 use mesh_core::permissions::Permissions;
-use mesh_testkit::servers::Certificate;
-use mesh_testkit::servers::nats::{NatsConfig, NatsServer, RawNats};
+use mesh_tests::servers::Certificate;
+use mesh_tests::servers::nats::{NatsConfig, NatsServer, RawNats};
 
 use crate::served::{HASH, PASSWORD};
 

@@ -1,9 +1,7 @@
 //! Those faults that matter, on a real nats-server and a real RabbitMQ.
 
-#[path = "../support/amqp.rs"]
-mod amqp;
-#[path = "../support/nats.rs"]
-mod nats;
+use mesh_tests::harness::amqp;
+use mesh_tests::harness::nats;
 
 use crate::scenes;
 

@@ -7,15 +7,13 @@
     clippy::panic,
     reason = "helpers of tests fail the test"
 )]
-#![expect(unreachable_pub, reason = "a test")]
 
 mod cases;
 mod document;
 mod ground;
 mod home;
 mod peer;
-#[path = "../support/amqp/target.rs"]
-mod target;
+use mesh_tests::amqp_target as target;
 
 use std::process::ExitCode;
 

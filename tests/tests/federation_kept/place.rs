@@ -7,7 +7,7 @@ use mesh_core::manifest::Mesh;
 use mesh_core::name::InstanceName;
 use mesh_core::store::BucketName;
 use mesh_testkit::fixtures::node;
-use mesh_testkit::servers::nats::{Layout, NatsConfig, NatsServer};
+use mesh_tests::servers::nats::{Layout, NatsConfig, NatsServer};
 use mesh_transport_nats::{BucketSettings, NatsBucket, NatsOptions, NatsState, Target};
 
 pub struct Server {

@@ -4,7 +4,6 @@ use std::future::Future;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use mesh_clock::SystemClock;
 use mesh_core::identity::Principal;
 use mesh_core::json::RawJson;
 use mesh_core::message::Message;
@@ -18,6 +17,7 @@ use mesh_core::store::KeyValue;
 use mesh_federation::lease::{FederationFacade, FederationOptions, SharedOptions};
 use mesh_federation::{ComponentHost, HostOptions, OsRandom, Random as _};
 use mesh_transport_mem::{InMemoryExactBroker, InMemoryFilterBroker};
+use mesh_transport_util::SystemClock;
 use serde_json::{Value, json};
 
 pub const PATIENCE: Duration = Duration::from_secs(60);

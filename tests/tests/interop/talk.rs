@@ -4,7 +4,6 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use mesh_clock::SystemClock;
 use mesh_core::guard::PrefixDeny;
 use mesh_core::identity::Principal;
 use mesh_core::json::RawJson;
@@ -18,9 +17,10 @@ use mesh_federation::{
     AnswerLimits, Answers, Call, ComponentHost, HostOptions, RealmClient, RealmOptions,
     Registration, RemoteError, ResolvedClient,
 };
-use mesh_testkit::servers::nats::{Account, Layout, MeshServer, User};
+use mesh_tests::servers::nats::{Account, Layout, MeshServer, User};
 use mesh_transport_mem::InMemoryFilterBroker;
 use mesh_transport_nats::{NatsOptions, Target, connect};
+use mesh_transport_util::SystemClock;
 use serde_json::{Value, json};
 
 use crate::foreign::Foreign;

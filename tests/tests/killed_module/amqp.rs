@@ -4,7 +4,7 @@ use std::path::Path;
 
 use async_trait::async_trait;
 use mesh_core::port::{Connection, DriftMode};
-use mesh_testkit::servers::rabbit::{Layout, MeshServer};
+use mesh_tests::servers::rabbit::{Layout, MeshServer};
 use mesh_transport_amqp::{AmqpOptions, Source, connect};
 
 use crate::ground::{Ground, mesh};

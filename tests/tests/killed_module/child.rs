@@ -8,9 +8,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use mesh_clock::SystemClock;
 use mesh_sdk::{Broker, Events, ReceivedEvent};
 use mesh_store::{Store, StoreOptions};
+use mesh_transport_util::SystemClock;
 use serde::{Deserialize, Serialize};
 
 use crate::amqp::Amqp;

@@ -12,7 +12,7 @@ use mesh_core::port::{
     TransportError,
 };
 use mesh_core::topology::{ConsumerRef, ConsumerRules, ConsumerSpec, StreamName};
-use mesh_testkit::servers::nats::{Layout, MeshServer};
+use mesh_tests::servers::nats::{Layout, MeshServer};
 use mesh_transport_nats::{NatsOptions, Source, connect};
 
 use crate::ground::{Ground, consumer, mesh};

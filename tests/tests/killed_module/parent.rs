@@ -5,9 +5,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures_util::StreamExt as _;
-use mesh_clock::SystemClock;
 use mesh_sdk::{Broker, Events};
 use mesh_store::{OpenError, Store, StoreOptions};
+use mesh_transport_util::SystemClock;
 use tokio::sync::watch;
 
 use crate::child::{self, Told};

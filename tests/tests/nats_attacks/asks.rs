@@ -1,7 +1,7 @@
 //! What hosts ask the controller, and where they would have it answer.
 
 use mesh_core::port::{Calls, ReceiveError, RefusalReason};
-use mesh_testkit::servers::nats::RawNats;
+use mesh_tests::servers::nats::RawNats;
 
 use crate::attack::{Attack, Outcome, Verdict, attack, bed};
 use crate::calls::{GRANT, refused, serve};

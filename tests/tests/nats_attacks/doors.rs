@@ -1,6 +1,6 @@
 //! Coming in: as somebody else, and without TLS.
 
-use mesh_testkit::servers::nats::RawNats;
+use mesh_tests::servers::nats::RawNats;
 
 use crate::attack::{Attack, Outcome, Verdict, attack, bed};
 use crate::split::{Bed, Mode, Started};

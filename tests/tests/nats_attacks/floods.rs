@@ -2,7 +2,7 @@
 
 use mesh_core::topology::StreamName;
 use mesh_testkit::fixtures::with_stream;
-use mesh_testkit::servers::nats::RawNats;
+use mesh_tests::servers::nats::RawNats;
 use serde_json::Value;
 
 use crate::attack::{Attack, Outcome, Verdict, attack, bed};

@@ -2,7 +2,7 @@
 //! somebody who asks.
 
 use mesh_core::message::Headers;
-use mesh_testkit::servers::nats::RawNats;
+use mesh_tests::servers::nats::RawNats;
 
 use crate::attack::{Attack, Outcome, Verdict, attack, bed};
 use crate::calls::{GRANT, serve};

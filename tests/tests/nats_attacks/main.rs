@@ -23,9 +23,7 @@ mod others;
 mod poison;
 mod relays;
 mod revoked;
-#[path = "../support/split/mod.rs"]
-#[allow(dead_code, unused_imports, reason = "another binary uses the rest")]
-mod split;
+use mesh_tests::split;
 mod steps;
 mod table;
 mod verbs;
@@ -147,7 +145,7 @@ fn compare(table: &Table, attack: Attack, mode: Mode, outcome: Outcome) -> Resul
 
 /// What the server that all this is tried on says of itself.
 fn server_version() -> Started<String> {
-    use mesh_testkit::servers::nats::{NatsConfig, NatsServer};
+    use mesh_tests::servers::nats::{NatsConfig, NatsServer};
     let version = async {
         let server = NatsServer::launch(NatsConfig::new()).await?;
         Started::Ok(server.varz().await?["version"].as_str().ok_or("it does not say")?.to_owned())

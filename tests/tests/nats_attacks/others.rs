@@ -2,7 +2,7 @@
 
 use mesh_core::permissions::Rules;
 use mesh_core::subject::{Filter, Subject};
-use mesh_testkit::servers::nats::RawNats;
+use mesh_tests::servers::nats::RawNats;
 
 use crate::attack::{Attack, Outcome, Verdict, attack, bed};
 use crate::split::{Bed, Mode, Started, TAP};

@@ -9,7 +9,7 @@ use mesh_core::identity::Responder;
 use mesh_core::port::{Connection, ConnectionState, ConsumeOptions, ErrorKind, ReceiveError};
 use mesh_core::topology::StreamName;
 use mesh_testkit::fixtures::{consumer, filter, message, module_name};
-use mesh_testkit::servers::nats::RawNats;
+use mesh_tests::servers::nats::RawNats;
 use serde_json::Value;
 
 use crate::attack::{Attack, Outcome, Verdict, attack, bed};

@@ -1,6 +1,6 @@
 //! Credentials that were taken back: the server is given a configuration without them, and goes on.
 
-use mesh_testkit::servers::nats::User;
+use mesh_tests::servers::nats::User;
 
 use crate::attack::{Attack, Outcome, Verdict, attack, bed};
 use crate::split::{Bed, Mode, Setup, Started};
@@ -45,7 +45,7 @@ async fn stay_after_a_revocation(mode: Mode) -> Verdict {
 }
 
 /// The user's own log-in is refused now.
-fn locked_out(came: Started<mesh_testkit::servers::nats::RawNats>) -> Verdict {
+fn locked_out(came: Started<mesh_tests::servers::nats::RawNats>) -> Verdict {
     match came {
         Err(error) if error.to_string().contains("Authorization Violation") => Ok(Outcome::Refused),
         Err(error) => Err(error),

@@ -4,7 +4,7 @@
 use std::time::{Duration, Instant};
 
 use mesh_core::topology::Topology;
-use mesh_testkit::servers::nats::{RawMessage, RawNats};
+use mesh_tests::servers::nats::{RawMessage, RawNats};
 use serde_json::{Value, json};
 
 use crate::attack::{Outcome, Verdict, bed};

@@ -1,7 +1,7 @@
 //! Acknowledgements: of others' deliveries, and with a reply address, which the server answers there
 //! with an empty message.
 
-use mesh_testkit::servers::nats::RawNats;
+use mesh_tests::servers::nats::RawNats;
 
 use crate::attack::{Attack, Outcome, Verdict, attack, bed};
 use crate::split::{Bed, Mode, Started};

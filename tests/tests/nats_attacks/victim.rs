@@ -3,7 +3,7 @@
 use mesh_core::port::Connection;
 use mesh_sdk::{Broker, ReceivedEvent, SubscribeError, ToolCall};
 use mesh_testkit::fixtures::filter;
-use mesh_testkit::servers::nats::RawNats;
+use mesh_tests::servers::nats::RawNats;
 use serde_json::Value;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 

@@ -6,8 +6,7 @@
 #![allow(clippy::unwrap_used, clippy::panic, reason = "helpers of tests fail the test")]
 
 mod mutated;
-#[path = "../support/nats.rs"]
-mod nats;
+use mesh_tests::harness::nats;
 mod runs;
 
 use mesh_testkit::differential::{compare, compare_live};

@@ -7,7 +7,7 @@ use mesh_core::message::{Message, MessageParts};
 use mesh_core::port::{Administration, Connection, ConnectionState, ErrorKind, ReceiveError};
 use mesh_core::topology::StreamName;
 use mesh_testkit::fixtures::{controller, module};
-use mesh_testkit::servers::nats::{NatsConfig, NatsServer};
+use mesh_tests::servers::nats::{NatsConfig, NatsServer};
 use mesh_transport_nats::{Source, Target, connect};
 use parking_lot::Mutex;
 

@@ -6,7 +6,7 @@ use futures_util::StreamExt;
 use futures_util::future::join_all;
 use mesh_core::port::{Call, Calls, Connection, ErrorKind, ReceiveError, ServeOptions};
 use mesh_testkit::fixtures::{filter, message, module, subject};
-use mesh_testkit::servers::nats::NatsServer;
+use mesh_tests::servers::nats::NatsServer;
 use mesh_transport_nats::connect;
 
 use crate::bed::{self, States};

@@ -15,7 +15,7 @@ use mesh_core::port::{
 };
 use mesh_core::topology::{ConsumerRef, ConsumerRules, ConsumerSpec, StreamName, Topology};
 use mesh_testkit::fixtures;
-use mesh_testkit::servers::nats::{NatsConfig, NatsServer};
+use mesh_tests::servers::nats::{NatsConfig, NatsServer};
 use mesh_transport_nats::{NatsOptions, StreamSettings, Target, connect};
 use parking_lot::Mutex;
 

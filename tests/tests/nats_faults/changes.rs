@@ -6,8 +6,8 @@ use std::time::Duration;
 use mesh_core::message::{Headers, Message, MessageParts};
 use mesh_core::port::{ConnectionState, ErrorKind, PublishOptions, ReceiveError};
 use mesh_testkit::fixtures::{filter, header, message, module, subject};
-use mesh_testkit::servers::Certificate;
-use mesh_testkit::servers::nats::{NatsConfig, NatsServer};
+use mesh_tests::servers::Certificate;
+use mesh_tests::servers::nats::{NatsConfig, NatsServer};
 use mesh_transport_nats::{Source, connect};
 use parking_lot::Mutex;
 

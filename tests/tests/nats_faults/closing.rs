@@ -12,8 +12,8 @@ use mesh_core::port::{
     TransportError,
 };
 use mesh_testkit::fixtures::{event, filter, message, module, module_name};
-use mesh_testkit::servers::nats::NatsServer;
-use mesh_testkit::servers::{Direction, Proxy};
+use mesh_tests::servers::nats::NatsServer;
+use mesh_tests::servers::{Direction, Proxy};
 use tokio::runtime::{Builder, Runtime};
 
 use crate::bed::{self, States};

@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 use futures_util::StreamExt;
 use mesh_core::port::{Connection, Deliveries, ErrorKind, ReceiveError};
 use mesh_testkit::fixtures::module;
-use mesh_testkit::servers::Proxy;
-use mesh_testkit::servers::nats::{Cluster, NatsServer};
+use mesh_tests::servers::Proxy;
+use mesh_tests::servers::nats::{Cluster, NatsServer};
 use parking_lot::Mutex;
 
 use crate::bed;

@@ -10,8 +10,8 @@ use futures_util::future::BoxFuture;
 use mesh_core::identity::Responder;
 use mesh_core::port::{Connection, PublishOptions};
 use mesh_testkit::fixtures::{filter, message, module, module_name};
-use mesh_testkit::servers::nats::{NatsConfig, NatsServer};
-use mesh_testkit::servers::{Certificate, Proxy};
+use mesh_tests::servers::nats::{NatsConfig, NatsServer};
+use mesh_tests::servers::{Certificate, Proxy};
 use mesh_transport_nats::{NatsOptions, connect};
 
 use crate::bed::{self, States};

@@ -6,7 +6,7 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use mesh_core::port::{Deliveries, ReceiveError, RefusalReason};
 use mesh_testkit::fixtures::module;
-use mesh_testkit::servers::nats::{NatsServer, RawMessage, RawNats};
+use mesh_tests::servers::nats::{NatsServer, RawMessage, RawNats};
 
 use crate::bed;
 

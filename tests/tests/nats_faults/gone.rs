@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use mesh_core::port::{Connection, Deliveries, Delivery, ErrorKind, ReceiveError};
 use mesh_core::topology::ConsumerRules;
 use mesh_testkit::fixtures::{controller, module};
-use mesh_testkit::servers::nats::NatsServer;
+use mesh_tests::servers::nats::NatsServer;
 use parking_lot::Mutex;
 
 use crate::bed;
@@ -193,7 +193,7 @@ async fn a_consumer_that_is_deleted_while_its_server_is_away_is_noticed_when_it_
     let mut scene = Scene::set().await;
     let away = scene.server.address();
     // The reader alone loses its way to the server.
-    let proxy = mesh_testkit::servers::Proxy::before(away).await.unwrap();
+    let proxy = mesh_tests::servers::Proxy::before(away).await.unwrap();
     let through = bed::dial(proxy.address(), module("n1", "mail")).await;
     scene.events = bed::consume(&through, bed::mail(), bed::reading(scene.rules, 10)).await;
     let states = bed::States::of(&through);

@@ -3,13 +3,12 @@
 use std::time::Duration;
 
 use mesh_testkit::fixtures::module;
-use mesh_testkit::servers::Proxy;
+use mesh_tests::servers::Proxy;
 use mesh_transport_nats::connect;
 
 use crate::bed;
 
-#[path = "../support/health.rs"]
-mod told;
+use mesh_tests::health as told;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_broker_says_how_it_stands() {

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use futures_util::StreamExt;
 use mesh_core::port::{Connection, Deliveries, ReceiveError};
 use mesh_testkit::fixtures::module;
-use mesh_testkit::servers::nats::NatsServer;
+use mesh_tests::servers::nats::NatsServer;
 
 use crate::bed;
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use mesh_core::port::{Connection, ErrorKind, PublishOptions, Subscription};
 use mesh_testkit::fixtures::{filter, message, module};
-use mesh_testkit::servers::nats::NatsServer;
+use mesh_tests::servers::nats::NatsServer;
 use mesh_transport_nats::{NatsOptions, connect};
 use tokio::task::JoinHandle;
 

@@ -9,8 +9,8 @@ use mesh_core::port::{
     SubscribeOptions,
 };
 use mesh_testkit::fixtures::{filter, message, module, module_name};
-use mesh_testkit::servers::nats::NatsServer;
-use mesh_testkit::servers::{Direction, Proxy};
+use mesh_tests::servers::nats::NatsServer;
+use mesh_tests::servers::{Direction, Proxy};
 use mesh_transport_nats::connect;
 use tokio::time::timeout;
 

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use mesh_core::port::{Appended, Connection, TransportError};
 use mesh_testkit::fixtures::{filter, message, module};
-use mesh_testkit::servers::nats::NatsServer;
+use mesh_tests::servers::nats::NatsServer;
 
 use crate::bed::{self, States};
 

@@ -7,8 +7,8 @@ use std::time::{Duration, Instant};
 
 use mesh_core::port::{ErrorKind, PublishOptions, ReceiveError};
 use mesh_testkit::fixtures::{filter, message, module};
-use mesh_testkit::servers::Proxy;
-use mesh_testkit::servers::nats::{FakeConfig, FakeNats, Heard, NatsServer};
+use mesh_tests::servers::Proxy;
+use mesh_tests::servers::nats::{FakeConfig, FakeNats, Heard, NatsServer};
 use mesh_transport_nats::{NatsOptions, Source, connect};
 use parking_lot::Mutex;
 

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use mesh_core::port::{ReceiveError, SubscribeOptions, Subscription};
 use mesh_core::topology::ConsumerRules;
 use mesh_testkit::fixtures::{filter, message, module};
-use mesh_testkit::servers::nats::{NatsServer, RawNats};
+use mesh_tests::servers::nats::{NatsServer, RawNats};
 use mesh_transport_nats::{NatsOptions, connect};
 
 use crate::bed;

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use mesh_core::port::{ReceiveError, RefusalReason};
 use mesh_testkit::fixtures::{filter, message, module};
-use mesh_testkit::servers::nats::{NatsServer, RawNats};
+use mesh_tests::servers::nats::{NatsServer, RawNats};
 
 use crate::bed::{self, States};
 

@@ -10,7 +10,7 @@ use futures_util::future::BoxFuture;
 use mesh_core::identity::Responder;
 use mesh_core::port::{Connection, ErrorKind, PublishOptions, TransportError};
 use mesh_testkit::fixtures::{filter, message, module, module_name};
-use mesh_testkit::servers::nats::NatsServer;
+use mesh_tests::servers::nats::NatsServer;
 use mesh_transport_nats::connect;
 
 use crate::bed;

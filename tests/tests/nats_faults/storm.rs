@@ -7,8 +7,8 @@ use std::time::{Duration, Instant};
 use futures_util::StreamExt;
 use futures_util::future::join_all;
 use mesh_core::port::Connection;
-use mesh_testkit::servers::nats::{NatsConfig, NatsServer};
-use mesh_testkit::servers::{Certificate, Proxy};
+use mesh_tests::servers::nats::{NatsConfig, NatsServer};
+use mesh_tests::servers::{Certificate, Proxy};
 use mesh_transport_nats::{NatsOptions, connect};
 use tokio::net::TcpListener;
 

@@ -7,8 +7,8 @@ use futures_util::FutureExt;
 use mesh_core::port::{Connection, Deliveries, Delivery, ErrorKind, Reason};
 use mesh_core::topology::ConsumerRules;
 use mesh_testkit::fixtures::module;
-use mesh_testkit::servers::nats::NatsServer;
-use mesh_testkit::servers::{Direction, Proxy};
+use mesh_tests::servers::nats::NatsServer;
+use mesh_tests::servers::{Direction, Proxy};
 use mesh_transport_nats::{NatsOptions, connect};
 
 use crate::bed::{self, States};

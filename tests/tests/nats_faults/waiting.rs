@@ -7,8 +7,8 @@ use futures_util::StreamExt;
 use mesh_core::port::{Connection, Deliveries};
 use mesh_core::topology::{AckAddress, ConsumerRules};
 use mesh_testkit::fixtures::{module, subject};
-use mesh_testkit::servers::Proxy;
-use mesh_testkit::servers::nats::{NatsServer, RawNats};
+use mesh_tests::servers::Proxy;
+use mesh_tests::servers::nats::{NatsServer, RawNats};
 use mesh_transport_nats::{NatsOptions, connect};
 
 use crate::bed::{self, States};

@@ -10,8 +10,8 @@ use mesh_core::port::{
     ReceiveError, SubscribeOptions, Subscription, TransportError,
 };
 use mesh_testkit::fixtures::{filter, message, module, module_name};
-use mesh_testkit::servers::nats::NatsServer;
-use mesh_testkit::servers::{Direction, Proxy};
+use mesh_tests::servers::nats::NatsServer;
+use mesh_tests::servers::{Direction, Proxy};
 use mesh_transport_nats::{NatsOptions, connect};
 
 use crate::bed::{self, States};

@@ -12,9 +12,7 @@ mod events;
 mod inboxes;
 mod nodes;
 mod people;
-#[path = "../support/split/mod.rs"]
-#[allow(dead_code, unused_imports, reason = "another binary uses the rest")]
-mod split;
+use mesh_tests::split;
 mod tools;
 
 use std::future::Future;

@@ -7,7 +7,7 @@ use base64::engine::general_purpose::STANDARD;
 use mesh_core::manifest::Mesh;
 use mesh_core::port::{Connection, DriftMode};
 use mesh_testkit::fixtures::module;
-use mesh_testkit::servers::rabbit::{self, Layout, RabbitServer, User, VirtualHost};
+use mesh_tests::servers::rabbit::{self, Layout, RabbitServer, User, VirtualHost};
 use mesh_transport_amqp::{AmqpOptions, Target, connect};
 use serde_json::{Value, json};
 

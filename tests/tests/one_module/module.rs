@@ -5,7 +5,6 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use mesh_clock::SystemClock;
 use mesh_core::event::TraceContext;
 use mesh_core::manifest::{Mesh, ModuleManifest};
 use mesh_core::port::{Clock, Connection};
@@ -15,6 +14,7 @@ use mesh_sdk::{
     Broker, Emission, HandlerError, ReceivedEvent, RequestError, ToolCall, ToolRequest,
 };
 use mesh_testkit::fixtures::{event_name, module_name, node, tool_name};
+use mesh_transport_util::SystemClock;
 use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc::unbounded_channel;
 

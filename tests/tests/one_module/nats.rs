@@ -6,7 +6,7 @@ use mesh_core::permissions::Permissions;
 use mesh_core::port::{Connection, DriftMode};
 use mesh_core::topology::{StreamName, Topology};
 use mesh_testkit::fixtures::controller;
-use mesh_testkit::servers::nats::{Account, Layout, MeshServer, RawMessage, RawNats, User};
+use mesh_tests::servers::nats::{Account, Layout, MeshServer, RawMessage, RawNats, User};
 use mesh_transport_nats::{NatsOptions, Target, connect};
 use tokio::sync::Mutex;
 

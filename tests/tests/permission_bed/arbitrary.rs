@@ -4,7 +4,6 @@
 
 use std::sync::Arc;
 
-use mesh_clock::SystemClock;
 use mesh_control::compose::{Account, Accounts, Composition, More, Source};
 use mesh_control::perm::Act;
 use mesh_core::identity::Principal;
@@ -14,6 +13,7 @@ use mesh_core::subject::{Filter, Subject};
 use mesh_testkit::expect::expect_soon;
 use mesh_testkit::strategies::{few_filters, few_subjects, permissions};
 use mesh_transport_mem::InMemoryDurableBroker;
+use mesh_transport_util::SystemClock;
 use proptest::prelude::*;
 use proptest::strategy::ValueTree;
 use proptest::test_runner::{Config, RngAlgorithm, TestRng, TestRunner};

@@ -10,8 +10,8 @@ use mesh_core::message::Message;
 use mesh_core::permissions::{Permissions, Verdict};
 use mesh_core::port::{Connection, ErrorKind, SubscribeOptions, Subscription, TransportError};
 pub use mesh_testkit::mesh::user;
-use mesh_testkit::servers::Certificate;
-use mesh_testkit::servers::nats::{NatsConfig, NatsServer, Place, RawNats, Settled};
+use mesh_tests::servers::Certificate;
+use mesh_tests::servers::nats::{NatsConfig, NatsServer, Place, RawNats, Settled};
 use mesh_transport_mem::InMemoryMesh;
 
 /// What somebody is told.

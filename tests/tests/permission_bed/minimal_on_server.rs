@@ -8,7 +8,7 @@ use mesh_core::manifest::Isolation;
 use mesh_core::permissions::Permissions;
 use mesh_core::port::{Connection, DriftMode, TransportError};
 use mesh_core::topology::{Account, ConsumerRef, Topology};
-use mesh_testkit::servers::nats::{NatsConfig, NatsServer};
+use mesh_tests::servers::nats::{NatsConfig, NatsServer};
 use mesh_transport_nats::{NatsOptions, Target, connect};
 
 use super::doing::Stage;

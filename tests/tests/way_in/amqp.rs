@@ -6,7 +6,7 @@ use async_trait::async_trait;
 use mesh_core::credential::Credential;
 use mesh_core::port::DriftMode;
 use mesh_testkit::fixtures::module;
-use mesh_testkit::servers::rabbit::{Layout, MeshServer};
+use mesh_tests::servers::rabbit::{Layout, MeshServer};
 use mesh_transport_amqp::{AmqpOptions, Target, connect};
 use serde_json::json;
 

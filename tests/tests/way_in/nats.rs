@@ -4,7 +4,7 @@ use async_trait::async_trait;
 use mesh_core::credential::Credential;
 use mesh_core::port::DriftMode;
 use mesh_testkit::fixtures::module;
-use mesh_testkit::servers::nats::{Layout, MeshServer, User};
+use mesh_tests::servers::nats::{Layout, MeshServer, User};
 use mesh_transport_nats::{NatsOptions, Target, connect};
 
 use crate::{Changing, Ground, mesh};

@@ -13,7 +13,7 @@ use crate::run::{Failure, Workspace};
 use policy::Forbidden;
 
 // The one rule on versions and places stands where the tests look for it.
-#[path = "../../../crates/mesh-testkit/src/servers/rabbit/home.rs"]
+#[path = "../../../tests/src/servers/rabbit/home.rs"]
 mod home;
 
 use home::{Search, VARIABLE};

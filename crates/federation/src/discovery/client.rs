@@ -34,7 +34,7 @@ use crate::cache::{Budget, Busy, Cache, Limits};
 /// let mut options = DiscoveryOptions::default().known(document);
 /// options.roots = Roots::pem(authority);
 ///
-/// let discovery = Discovery::new(options, Arc::new(mesh_clock::SystemClock::new()))?;
+/// let discovery = Discovery::new(options, Arc::new(mesh_transport_util::SystemClock::new()))?;
 /// let document = discovery.document(&shop, Freshness::Kept).await?;
 /// let endpoint = document.endpoints(EndpointKind::Https).next();
 /// assert_eq!(endpoint, Some("https://shop.example/mx/1/in"));

@@ -34,7 +34,7 @@ use crate::{OsRandom, Random};
 /// };
 ///
 /// # tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
-/// # let clock = Arc::new(mesh_clock::SystemClock::new());
+/// # let clock = Arc::new(mesh_transport_util::SystemClock::new());
 /// # let broker = mesh_transport_mem::InMemoryFilterBroker::new(clock);
 /// # let connection = broker.connect(Principal::Gateway { name: InstanceName::new("g1")? });
 /// let realm = RealmName::new("shop")?;

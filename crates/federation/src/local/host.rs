@@ -34,7 +34,7 @@ use super::{Handler, HostError, Listening, Registration};
 /// use mesh_federation::{Call, ComponentHost, HostOptions};
 ///
 /// # tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
-/// # let clock = Arc::new(mesh_clock::SystemClock::new());
+/// # let clock = Arc::new(mesh_transport_util::SystemClock::new());
 /// # let broker = mesh_transport_mem::InMemoryFilterBroker::new(clock);
 /// # let connection = broker.connect(Principal::Gateway { name: InstanceName::new("g1")? });
 /// let host = ComponentHost::new(RealmName::new("shop")?, connection, HostOptions::default());

@@ -40,7 +40,7 @@ use crate::{
 ///
 /// # let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
 /// # runtime.block_on(async {
-/// # let clock = Arc::new(mesh_clock::SystemClock::new());
+/// # let clock = Arc::new(mesh_transport_util::SystemClock::new());
 /// # let backbone = InMemoryExactBroker::new(clock.clone());
 /// # let connections = || -> Result<_, mesh_core::name::NameError> {
 /// #     let gateway = Principal::Gateway { name: InstanceName::new("g1")? };

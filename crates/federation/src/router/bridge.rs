@@ -32,7 +32,7 @@ const AGAIN: [Duration; 2] = [Duration::from_millis(250), Duration::from_secs(30
 /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
 /// use std::sync::Arc;
 /// use std::time::Duration;
-/// use mesh_clock::SystemClock;
+/// use mesh_transport_util::SystemClock;
 /// use mesh_core::identity::Principal;
 /// use mesh_core::message::Message;
 /// use mesh_core::mx::{MailboxKind, Shard, Topic};

@@ -4,7 +4,6 @@ use std::fmt;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
-use mesh_clock::SystemClock;
 use mesh_control::compose::{Composition, More};
 use mesh_control::secrets::{Overwrite, SecretStore, State, document_name};
 use mesh_core::credential::{Credential, MAX_DOCUMENT_BYTES};
@@ -12,6 +11,7 @@ use mesh_core::identity::Principal;
 use mesh_core::name::{NodeName, UserName};
 use mesh_core::port::Clock as _;
 use mesh_core::text::Printable;
+use mesh_transport_util::SystemClock;
 use serde::Serialize;
 
 use super::chosen::{Chosen, node_of};

@@ -2,7 +2,6 @@
 
 use std::path::{Path, PathBuf};
 
-use mesh_clock::SystemClock;
 use mesh_control::secrets::{
     Begun, DocumentError, Endpoint, Method, Minted, Overwrite, Recipient, SecretStore, StoreError,
     beside, document_mark, may_write, swap_document, write_document,
@@ -11,6 +10,7 @@ use mesh_core::credential::{MAX_DOCUMENT_BYTES, Secret};
 use mesh_core::identity::Principal;
 use mesh_core::name::UserName;
 use mesh_core::port::Clock as _;
+use mesh_transport_util::SystemClock;
 
 use super::bus::Reached;
 use super::failure::{document_failure, hand_over_failure, store_failure};

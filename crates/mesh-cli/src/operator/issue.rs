@@ -4,12 +4,12 @@ use std::fmt;
 use std::path::{Path, PathBuf};
 
 use clap::{ArgGroup, Args};
-use mesh_clock::SystemClock;
 use mesh_control::secrets::{Method, Overwrite, SecretStore, StoreError};
 use mesh_core::identity::Principal;
 use mesh_core::name::PersonName;
 use mesh_core::port::Clock as _;
 use mesh_core::text::Printable;
+use mesh_transport_util::SystemClock;
 use serde::Serialize;
 
 use super::arguments::Places;

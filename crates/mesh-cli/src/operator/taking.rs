@@ -3,12 +3,12 @@
 use std::collections::BTreeSet;
 use std::fmt;
 
-use mesh_clock::SystemClock;
 use mesh_control::folder::{BusFolder, FolderError, TakenOut};
 use mesh_control::secrets::{SecretStore, StoreError};
 use mesh_core::identity::Principal;
 use mesh_core::name::{NodeName, UserName};
 use mesh_core::port::Clock as _;
+use mesh_transport_util::SystemClock;
 use serde::Serialize;
 
 use super::arguments::Kept;

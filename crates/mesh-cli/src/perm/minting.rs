@@ -5,7 +5,6 @@ use std::io;
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 
-use mesh_clock::SystemClock;
 use mesh_control::secrets::{
     Endpoint, Method, Minted, Overwrite, Recipient, SecretStore, State, document_name, may_write,
     token_name,
@@ -13,6 +12,7 @@ use mesh_control::secrets::{
 use mesh_core::manifest::Bus;
 use mesh_core::name::UserName;
 use mesh_core::port::Clock as _;
+use mesh_transport_util::SystemClock;
 
 use super::broker::Account;
 use super::token;

@@ -5,8 +5,8 @@ use mesh_control::compose::Place;
 use mesh_core::message::Message;
 use mesh_core::port::{AppendOptions, Connection, DriftMode};
 use mesh_core::subject::Subject;
-use mesh_testkit::servers::Certificate;
-use mesh_testkit::servers::nats::{NatsConfig, NatsServer};
+use mesh_tests::servers::Certificate;
+use mesh_tests::servers::nats::{NatsConfig, NatsServer};
 use mesh_transport_nats::{NatsOptions, Source, connect};
 use serde_json::json;
 
@@ -18,7 +18,7 @@ const LONG: Duration = Duration::from_secs(30);
 /// The mesh's own server, from what is composed of its files.
 async fn raised(files: &Files) -> NatsServer {
     let (composition, verifiers) = (files.composition(), files.verifiers().clone());
-    let compose = move |place: &mesh_testkit::servers::nats::Place| {
+    let compose = move |place: &mesh_tests::servers::nats::Place| {
         let (cert, key) = place.certificate.clone().unwrap();
         let shown = |path: std::path::PathBuf| path.display().to_string();
         let place = Place {

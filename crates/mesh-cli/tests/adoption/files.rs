@@ -12,7 +12,7 @@ use mesh_core::credential::Fingerprint;
 use mesh_core::identity::Principal;
 use mesh_core::name::UserName;
 use mesh_core::time::Timestamp;
-use mesh_testkit::servers::nats::NatsServer;
+use mesh_tests::servers::nats::NatsServer;
 use serde_json::Value;
 use tempfile::TempDir;
 

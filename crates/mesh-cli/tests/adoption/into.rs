@@ -1,8 +1,8 @@
 use std::fs;
 
 use mesh_core::port::DriftMode;
-use mesh_testkit::servers::Certificate;
-use mesh_testkit::servers::nats::{NatsConfig, NatsServer, RawNats};
+use mesh_tests::servers::Certificate;
+use mesh_tests::servers::nats::{NatsConfig, NatsServer, RawNats};
 use mesh_transport_nats::{NatsOptions, Source, connect};
 use serde_json::{Value, json};
 

@@ -12,7 +12,7 @@ use mesh_core::name::ConsumerName;
 use mesh_core::port::{AppendOptions, Connection, ConsumeOptions, DriftMode, ServeOptions};
 use mesh_core::subject::Subject;
 use mesh_core::topology::{ConsumerRef, StreamName};
-use mesh_testkit::servers::rabbit::{Layout, MeshServer};
+use mesh_tests::servers::rabbit::{Layout, MeshServer};
 use mesh_transport_amqp::{AmqpOptions, Target, connect};
 use tokio::task::JoinHandle;
 use tokio::time::timeout;

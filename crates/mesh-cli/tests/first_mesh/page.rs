@@ -117,7 +117,7 @@ fn programs(bin: &Path) {
         write(module, format!("#!/bin/sh\n{PLAYS}={module} exec '{}'\n", this.display()));
     }
     write("mesh", format!("#!/bin/sh\nexec '{}' \"$@\"\n", env!("CARGO_BIN_EXE_mesh")));
-    let server = mesh_testkit::servers::nats::find_program().unwrap();
+    let server = mesh_tests::servers::nats::find_program().unwrap();
     write("nats-server", format!("#!/bin/sh\nexec '{}' \"$@\"\n", server.display()));
 }
 

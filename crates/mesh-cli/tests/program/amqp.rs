@@ -4,7 +4,7 @@ use std::net::TcpStream;
 use std::process::Command;
 
 use mesh_core::identity::Principal;
-use mesh_testkit::servers::rabbit::{Layout, MeshServer};
+use mesh_tests::servers::rabbit::{Layout, MeshServer};
 
 use super::given::example;
 use super::{Folder, mesh, text};

@@ -1,6 +1,6 @@
 //! `mesh bus genesis` and `mesh bus status`, as far as they are understood and refused.
 
-use mesh_testkit::servers::nats::{Layout, MeshServer};
+use mesh_tests::servers::nats::{Layout, MeshServer};
 
 use super::given::example;
 use super::{Folder, mesh, text};

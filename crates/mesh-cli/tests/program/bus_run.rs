@@ -11,8 +11,8 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use mesh_control::folder::BusFolder;
-use mesh_testkit::servers::Certificate;
-use mesh_testkit::servers::nats::find_program;
+use mesh_tests::servers::Certificate;
+use mesh_tests::servers::nats::find_program;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 

@@ -11,7 +11,7 @@ use mesh_core::permissions::Permissions;
 use mesh_core::port::{Connection, DriftMode};
 use mesh_core::time::Timestamp;
 use mesh_sdk::{Broker, HandlerError, ReceivedEvent, RequestError, ToolCall};
-use mesh_testkit::servers::nats::{Account, Layout, MeshServer, RawMessage, RawNats, User};
+use mesh_tests::servers::nats::{Account, Layout, MeshServer, RawMessage, RawNats, User};
 use mesh_transport_nats::{DeadLetterKeeper, NatsOptions, Target, connect};
 use serde_json::Value;
 use tokio::time::timeout;

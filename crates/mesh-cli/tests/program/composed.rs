@@ -4,8 +4,8 @@ use std::fs::{self, DirBuilder};
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::Path;
 
-use mesh_testkit::servers::Certificate;
-use mesh_testkit::servers::nats::{NatsConfig, NatsServer, Place};
+use mesh_tests::servers::Certificate;
+use mesh_tests::servers::nats::{NatsConfig, NatsServer, Place};
 
 use super::{Folder, program, text};
 

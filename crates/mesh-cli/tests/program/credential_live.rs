@@ -175,7 +175,7 @@ async fn a_server_takes_no_two_passwords_of_one_user() {
     let second = line.replace(&hash(line), &hash(host));
     fs::write(folder.0.join("two.conf"), composed.replace(line, &format!("{line}\n{second}")))
         .unwrap();
-    let server = mesh_testkit::servers::nats::find_program().unwrap();
+    let server = mesh_tests::servers::nats::find_program().unwrap();
     let check = |file: &str| {
         let mut check = std::process::Command::new(&server);
         check

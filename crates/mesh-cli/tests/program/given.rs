@@ -5,7 +5,7 @@ use std::path::Path;
 
 use mesh_core::identity::Principal;
 use mesh_core::manifest::{Mesh, MeshFile, ModuleManifest};
-use mesh_testkit::servers::nats::{Layout, MeshServer};
+use mesh_tests::servers::nats::{Layout, MeshServer};
 
 use super::{Folder, mesh, text};
 

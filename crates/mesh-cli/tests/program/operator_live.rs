@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use mesh_control::folder::{BusFolder, Outcome};
 use mesh_core::credential::Credential;
 use mesh_core::port::{Connection, ErrorKind, TransportError};
-use mesh_testkit::servers::Certificate;
+use mesh_tests::servers::Certificate;
 use mesh_transport_nats::{NatsOptions, Target, connect};
 use serde_json::Value;
 
@@ -87,7 +87,7 @@ pub(crate) fn raised(name: &str, bus: &str) -> (Running, Folder) {
 
 /// Its bus, which runs.
 fn started(folder: &Folder) -> Running {
-    let server = mesh_testkit::servers::nats::find_program().unwrap();
+    let server = mesh_tests::servers::nats::find_program().unwrap();
     let server = server.display().to_string();
     let running = program()
         .current_dir(&folder.0)
@@ -219,7 +219,7 @@ async fn no_second_server_is_started_beside_one_whose_supervisor_was_killed_what
         let run = program().current_dir(&folder.0).args(command.split(' ')).output().unwrap();
         (run.status.code(), text(&run.stderr))
     };
-    let server = mesh_testkit::servers::nats::find_program().unwrap();
+    let server = mesh_tests::servers::nats::find_program().unwrap();
     let start = format!("bus run --dir bus --server {}", server.display());
     // Also where nothing tells of it any more.
     for forgotten in [false, true] {
@@ -276,7 +276,7 @@ async fn no_second_server_is_started_on_the_streams_of_another_bus() {
     let (_running, one) = raised("live-streams-one", &store);
     let other = composed("live-streams-other", &store);
     let start = |folder: &Folder| {
-        let server = mesh_testkit::servers::nats::find_program().unwrap();
+        let server = mesh_tests::servers::nats::find_program().unwrap();
         let mut program = program();
         program.current_dir(&folder.0).args(["bus", "run", "--dir", "bus", "--server"]);
         program.arg(server).stdout(Stdio::null());

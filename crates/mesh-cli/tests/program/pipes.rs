@@ -6,7 +6,7 @@ use std::os::unix::fs::{DirBuilderExt as _, PermissionsExt as _};
 use std::process::{Command, Output, Stdio};
 use std::time::{Duration, Instant};
 
-use mesh_testkit::servers::Certificate;
+use mesh_tests::servers::Certificate;
 
 use super::{Folder, program, text};
 

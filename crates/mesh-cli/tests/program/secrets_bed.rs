@@ -10,7 +10,7 @@ use mesh_control::secrets::{Method, SecretStore, State};
 use mesh_core::credential::Credential;
 use mesh_core::name::UserName;
 use mesh_core::time::Timestamp;
-use mesh_testkit::servers::Certificate;
+use mesh_tests::servers::Certificate;
 
 use super::{Folder, program, text};
 

@@ -22,7 +22,7 @@ use super::stranger::{Stranger, is_unsupported};
 /// ```
 /// use std::sync::Arc;
 ///
-/// use mesh_clock::SystemClock;
+/// use mesh_transport_util::SystemClock;
 /// use mesh_control::genesis::{Genesis, Mode};
 /// use mesh_core::identity::Principal;
 /// use mesh_core::permissions::Permissions;

@@ -12,6 +12,7 @@
 //! ```
 
 mod backoff;
+mod duration;
 mod rfc3339;
 
 #[cfg(test)]
@@ -20,6 +21,7 @@ mod tests;
 use std::time::Duration;
 
 pub use backoff::Backoff;
+pub use duration::{ParseDurationError, parse_duration};
 pub use rfc3339::{TimestampError, TimestampProblem};
 
 /// A moment: milliseconds since 1970-01-01T00:00:00Z, within the years 0000–9999 that RFC 3339

@@ -220,7 +220,7 @@ async fn a_closed_broker_takes_no_further_handler() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 3)]
 async fn close_keeps_its_time_though_a_handler_never_gives_way() {
-    let clock = Arc::new(mesh_clock::SystemClock::new());
+    let clock = Arc::new(mesh_transport_util::SystemClock::new());
     let broker = InMemoryDurableBroker::new(clock);
     let files = Topology::new();
     let topology =

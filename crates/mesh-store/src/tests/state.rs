@@ -4,12 +4,12 @@ use std::io::{BufRead as _, BufReader, Write as _};
 use std::process::{Command, Stdio};
 
 use async_trait::async_trait;
-use mesh_clock::SystemClock;
 use mesh_core::store::{
     BucketName, Expected, KeyValue, Removed, Revision, StoreErrorKind, StoreKey, Written,
 };
 use mesh_testkit::state::{self, StateBed, StateHarness, StateHook};
 use mesh_testkit::suite::StartError;
+use mesh_transport_util::SystemClock;
 
 use super::*;
 use crate::{BucketBounds, StoreBucket};

@@ -4,7 +4,7 @@ use mesh_core::port::{
 };
 use mesh_core::subject::Filter;
 use mesh_core::topology::{ConsumerRef, StreamName, Topology};
-use mesh_testkit::servers::rabbit::Account;
+use mesh_tests::servers::rabbit::Account;
 use serde_json::json;
 
 use crate::testing::{Bed, PASSWORD, come, message};

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use mesh_core::port::{ErrorKind, Operation, TransportError};
 use mesh_core::time::Backoff;
-use mesh_session::Session as _;
+use mesh_transport_util::Session as _;
 use tokio::sync::{oneshot, watch};
 use tokio::time::{Instant, sleep_until};
 

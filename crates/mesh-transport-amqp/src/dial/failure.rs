@@ -5,7 +5,7 @@ use std::io;
 
 use lapin::protocol::{AMQPErrorKind, AMQPHardError, AMQPSoftError};
 use mesh_core::port::{ErrorKind, Operation, TransportError};
-use mesh_tls::{Refusals, TlsError};
+use mesh_transport_util::tls::{Refusals, TlsError};
 
 use crate::error::{clipped, failed};
 use crate::{AmqpOptions, OptionsError, Target};

@@ -20,7 +20,7 @@ use async_rs::{Runtime, Tokio};
 use lapin::uri::{AMQPAuthority, AMQPQueryString, AMQPScheme, AMQPUri, AMQPUserInfo};
 use lapin::{AsyncTcpStream, Connection, ConnectionProperties};
 use mesh_core::port::TransportError;
-use mesh_tls::{Pinned, Refusals};
+use mesh_transport_util::tls::{Pinned, Refusals};
 use parking_lot::Mutex;
 use tcp_stream::RustlsConnector;
 use tokio::net::TcpStream;
@@ -89,7 +89,7 @@ pub(crate) async fn dial(
 ) -> Result<Dialled, TransportError> {
     let attempt = Attempt { target, options, refusals: Refusals::default() };
     options.check().map_err(|error| attempt.failed(Failure::Options(error)))?;
-    let pinned = mesh_tls::client_config(target.pinned());
+    let pinned = mesh_transport_util::tls::client_config(target.pinned());
     let pinned = pinned.map_err(|error| attempt.failed(Failure::Crypto(error)))?;
     let attempt = Attempt { refusals: pinned.refusals.clone(), ..attempt };
     let opening = async {

@@ -21,7 +21,7 @@ use mesh_core::port::{
 };
 use mesh_core::subject::{Filter, Subject};
 use mesh_core::topology::AmqpRoute;
-use mesh_session::Queue;
+use mesh_transport_util::Queue;
 use tokio::sync::{oneshot, watch};
 use tokio::time::Instant;
 

@@ -7,7 +7,7 @@ use futures_util::{FutureExt, StreamExt};
 use lapin::message::Delivery;
 use mesh_core::port::{ErrorKind, TransportError};
 use mesh_core::time::Backoff;
-use mesh_session::Session as _;
+use mesh_transport_util::Session as _;
 use tokio::sync::{oneshot, watch};
 use tokio::task::coop::unconstrained;
 use tokio::time::Instant;

@@ -4,7 +4,7 @@ use lapin::options::BasicPublishOptions;
 use lapin::types::{AMQPValue, FieldArray, FieldTable};
 use lapin::{BasicProperties, Channel};
 use mesh_core::port::{Connection, PublishOptions};
-use mesh_testkit::servers::rabbit::Account;
+use mesh_tests::servers::rabbit::Account;
 use serde_json::json;
 
 use super::*;

@@ -23,7 +23,7 @@ use lapin::options::ConfirmSelectOptions;
 use lapin::{BasicProperties, Channel};
 use mesh_core::message::Message;
 use mesh_core::port::{ErrorKind, Operation, TransportError};
-use mesh_session::Session as _;
+use mesh_transport_util::Session as _;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::{Instant, timeout_at};
 

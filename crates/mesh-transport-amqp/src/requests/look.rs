@@ -183,7 +183,7 @@ mod tests {
     use futures_util::FutureExt;
     use futures_util::future::join_all;
 
-    use mesh_session::Session as _;
+    use mesh_transport_util::Session as _;
 
     use super::*;
     use crate::AmqpOptions;

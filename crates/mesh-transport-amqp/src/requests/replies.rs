@@ -7,7 +7,7 @@ use lapin::message::Delivery;
 use lapin::types::ShortString;
 use mesh_core::identity::{Principal, Responder};
 use mesh_core::port::{ErrorKind, TransportError};
-use mesh_session::Session as _;
+use mesh_transport_util::Session as _;
 use parking_lot::Mutex;
 use rustc_hash::FxHashMap;
 use tokio::sync::oneshot;

@@ -11,7 +11,7 @@ use mesh_core::message::Headers;
 use mesh_core::name::ModuleName;
 use mesh_core::port::{Calls, Connection, ReceiveError, RefusalReason, ServeOptions};
 use mesh_core::subject::Filter;
-use mesh_testkit::servers::rabbit::Account;
+use mesh_tests::servers::rabbit::Account;
 use serde_json::json;
 
 use super::*;

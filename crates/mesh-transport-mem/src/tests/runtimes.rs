@@ -4,9 +4,9 @@ use std::sync::mpsc;
 use std::thread;
 use std::time::Duration;
 
-use mesh_clock::SystemClock;
 use mesh_core::identity::Responder;
 use mesh_core::port::{ErrorKind, ServeOptions};
+use mesh_transport_util::SystemClock;
 use tokio::runtime::{Builder, Runtime};
 
 use super::*;

@@ -5,9 +5,9 @@ use std::num::NonZeroUsize;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use mesh_clock::SystemClock;
 use mesh_core::identity::Responder;
 use mesh_core::port::{ErrorKind, ReceiveError, ServeOptions, SubscribeOptions};
+use mesh_transport_util::SystemClock;
 use tokio::task::JoinSet;
 
 use super::*;

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use mesh_core::port::{ErrorKind, Operation, TransportError};
-use mesh_session::Session as _;
+use mesh_transport_util::Session as _;
 use tokio::sync::watch;
 use tokio::time::{Instant, MissedTickBehavior};
 

@@ -6,7 +6,7 @@ use std::sync::{Arc, Weak};
 
 use async_nats::Subject;
 use mesh_core::port::{Call, Operation, ReceiveError, TransportError};
-use mesh_session::{Accepted, Queue, UnderWay};
+use mesh_transport_util::{Accepted, Queue, UnderWay};
 use tokio::sync::OwnedSemaphorePermit;
 
 use super::Pending;

@@ -10,7 +10,7 @@ use mesh_core::port::{
 };
 use mesh_core::subject::Filter;
 use mesh_core::topology::ReplyAddress;
-use mesh_session::Queue;
+use mesh_transport_util::Queue;
 
 use super::{Owner, Port, malformed};
 use crate::answer::Owed;

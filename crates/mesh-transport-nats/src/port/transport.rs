@@ -10,7 +10,7 @@ use mesh_core::port::{
 };
 use mesh_core::subject::{Filter, Subject};
 use mesh_core::topology::Inbox;
-use mesh_session::Queue;
+use mesh_transport_util::Queue;
 use tokio::time::timeout_at;
 
 use super::Port;

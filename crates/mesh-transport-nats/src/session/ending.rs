@@ -4,7 +4,7 @@ use mesh_core::port::TransportError;
 
 use super::Session;
 
-impl mesh_session::Session for Session {
+impl mesh_transport_util::Session for Session {
     fn id(&self) -> u64 {
         self.id
     }

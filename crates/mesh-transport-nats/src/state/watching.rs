@@ -10,7 +10,7 @@ use futures_util::{StreamExt as _, TryStreamExt as _};
 use mesh_core::port::{Operation, ReceiveError};
 use mesh_core::store::{Change, Changes, Entry, Revision, StoreError, StoreKey};
 use mesh_core::topology::BucketAddress;
-use mesh_session::Queue;
+use mesh_transport_util::Queue;
 use tokio::time::Instant;
 
 use super::bucket::NatsBucket;

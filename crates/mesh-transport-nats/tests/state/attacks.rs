@@ -7,7 +7,7 @@ use mesh_core::mx::{MailboxKind, Shard};
 use mesh_core::name::RealmName;
 use mesh_core::permissions::Permissions;
 use mesh_core::store::{Change, Expected, KeyValue as _, StoreKey, Written};
-use mesh_testkit::servers::nats::{Account, RawNats, User};
+use mesh_tests::servers::nats::{Account, RawNats, User};
 use mesh_transport_nats::{BucketSettings, NatsBucket};
 use std::time::Duration;
 

@@ -9,9 +9,9 @@ use mesh_core::manifest::Mesh;
 use mesh_core::name::InstanceName;
 use mesh_core::store::{BucketName, KeyValue, StoreError};
 use mesh_testkit::fixtures::node;
-use mesh_testkit::servers::nats::{Layout, NatsConfig, NatsServer, RawNats};
 use mesh_testkit::state::{StateBed, StateHarness, StateHook};
 use mesh_testkit::suite::StartError;
+use mesh_tests::servers::nats::{Layout, NatsConfig, NatsServer, RawNats};
 use mesh_transport_nats::{BucketSettings, NatsBucket, NatsOptions, NatsState, Target};
 
 pub const BUCKETS: [&str; 3] = ["one", "two", "small"];

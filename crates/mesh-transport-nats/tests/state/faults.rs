@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use mesh_core::store::{Expected, KeyValue, Removed, StoreErrorKind, StoreKey, Written};
-use mesh_testkit::servers::Direction;
-use mesh_testkit::servers::Proxy;
+use mesh_tests::servers::Direction;
+use mesh_tests::servers::Proxy;
 use mesh_transport_nats::NatsBucket;
 
 use crate::bed::{Server, bucket};

@@ -2,7 +2,7 @@
 
 use mesh_core::manifest::{Mesh, ModuleManifest};
 use mesh_core::name::SeatName;
-use mesh_testkit::servers::nats::{Layout, MeshServer};
+use mesh_tests::servers::nats::{Layout, MeshServer};
 use mesh_transport_nats::{NatsOptions, NatsSeats, Released, Taken, Target};
 
 async fn server() -> MeshServer {

@@ -6,13 +6,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::Duration;
 
-use mesh_clock::SystemClock;
 use mesh_core::guard::Quota;
 use mesh_core::json::RawJson;
 use mesh_core::mx::Profile;
 use mesh_federation::edge::EdgeRules;
 use mesh_federation::lease::{FederationFacade, FederationOptions};
 use mesh_federation::{Call, CallOptions, ComponentHost, HostOptions, RemoteError, Seen};
+use mesh_transport_util::SystemClock;
 use parking_lot::Mutex;
 use tokio::task::JoinSet;
 

@@ -5,8 +5,8 @@ use std::fmt::Write as _;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use mesh_clock::SystemClock;
 use mesh_core::mx::Profile;
+use mesh_transport_util::SystemClock;
 
 use crate::ground::{BOTH, Field, Ground, RealmPlan};
 use crate::home::{Home, realm, until};

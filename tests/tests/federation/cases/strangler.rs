@@ -7,12 +7,12 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
-use mesh_clock::SystemClock;
 use mesh_core::guard::Quota;
 use mesh_core::json::RawJson;
 use mesh_core::mx::{MxUri, Profile};
 use mesh_federation::edge::EdgeRules;
 use mesh_federation::{Call, CallOptions, RealmClient};
+use mesh_transport_util::SystemClock;
 use parking_lot::Mutex;
 use tokio::task::JoinSet;
 

@@ -7,7 +7,7 @@ use std::ops::Deref;
 use mesh_core::identity::Principal;
 use mesh_core::port::Connection;
 use mesh_core::topology::{AmqpExchange, AmqpQueue};
-use mesh_testkit::servers::rabbit::{
+use mesh_tests::servers::rabbit::{
     Account, Declares, Definitions, RabbitConfig, RabbitServer, VirtualHost, shared,
 };
 use mesh_transport_amqp::{AmqpOptions, connect};

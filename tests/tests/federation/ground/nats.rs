@@ -3,7 +3,7 @@
 
 use mesh_core::identity::Principal;
 use mesh_core::port::Connection;
-use mesh_testkit::servers::nats::{Account, Layout, MeshServer, User};
+use mesh_tests::servers::nats::{Account, Layout, MeshServer, User};
 use mesh_transport_nats::{NatsOptions, Target, connect};
 
 use super::{Held, Placed};

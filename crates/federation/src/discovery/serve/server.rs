@@ -74,7 +74,7 @@ impl Default for ServerOptions {
 /// let shown = Published::new(&document);
 ///
 /// let router = routes(shown, Some(Arc::new(inlet)), &RoutesOptions::default());
-/// let clock = Arc::new(mesh_clock::SystemClock::new());
+/// let clock = Arc::new(mesh_transport_util::SystemClock::new());
 /// let address = "127.0.0.1:0".parse()?;
 /// let server = HttpsServer::bind(address, files, router, ServerOptions::default(), clock).await?;
 /// assert_ne!(server.local_addr().port(), 0);

@@ -46,7 +46,7 @@ pub use status::EdgeStatus;
 /// use mesh_federation::{Call, ComponentHost, HostOptions};
 ///
 /// # tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
-/// # let clock = Arc::new(mesh_clock::SystemClock::new());
+/// # let clock = Arc::new(mesh_transport_util::SystemClock::new());
 /// # let gateway = |name| InstanceName::new(name).map(|name| Principal::Gateway { name });
 /// // What realms share has exact subjects only; the realm's own bus may have wildcards.
 /// let backbone = mesh_transport_mem::InMemoryExactBroker::new(clock.clone());

@@ -5,11 +5,11 @@ use std::num::NonZeroUsize;
 use std::sync::Arc;
 use std::time::Duration;
 
-use mesh_clock::SystemClock;
 use mesh_core::message::Message;
 use mesh_core::mx::MailboxKind;
 use mesh_core::port::{Connection, PublishOptions, SubscribeOptions};
 use mesh_transport_mem::InMemoryFilterBroker;
+use mesh_transport_util::SystemClock;
 
 use super::super::*;
 use super::support::*;

@@ -63,7 +63,7 @@ async fn calls_from_several_threads_end_once_each_and_leave_nothing() {
     const ALL: usize = 2_000;
     /// Each third has no answer.
     const ANSWERS: u64 = (ALL - ALL.div_ceil(3)) as u64;
-    let clock = Arc::new(mesh_clock::SystemClock::new());
+    let clock = Arc::new(mesh_transport_util::SystemClock::new());
     let backbone = InMemoryExactBroker::new(clock.clone());
     let local = InMemoryFilterBroker::new(clock);
     let deadline = Duration::from_secs(60);

@@ -66,7 +66,7 @@ pub struct MemoryUsage {
 /// use mesh_federation::{InMemoryState, StateLimits};
 ///
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), Box<dyn std::error::Error>> {
-/// let clock = Arc::new(mesh_clock::SystemClock::new());
+/// let clock = Arc::new(mesh_transport_util::SystemClock::new());
 /// let leases = InMemoryState::new(clock, StateLimits::default());
 /// let (key, minute) = (StoreKey::new("lease.1")?, Duration::from_secs(60));
 /// let Written::Done(revision) = leases.write(&key, "a".into(), minute, Expected::Absent).await?

@@ -1,6 +1,5 @@
 //! What all phases look at: the mesh's files, the server, and what it was before.
 
-use mesh_clock::SystemClock;
 use mesh_control::adoption::{AdoptionFolder, Ours, Survey, seated};
 use mesh_control::compose::{Composition, More, Verifiers as _};
 use mesh_control::folder::FolderError;
@@ -11,6 +10,7 @@ use mesh_core::manifest::SecretKind;
 use mesh_core::name::SeatName;
 use mesh_core::port::Clock as _;
 use mesh_core::time::Timestamp;
+use mesh_transport_util::SystemClock;
 
 use super::Adopt;
 use crate::mesh_files::MeshFiles;

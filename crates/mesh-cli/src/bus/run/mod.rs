@@ -8,11 +8,11 @@ use std::pin::pin;
 use std::sync::Arc;
 
 use clap::Args;
-use mesh_clock::SystemClock;
 use mesh_control::folder::BusFolder;
 use mesh_control::supervisor::{
     Ended, Event, Program, ProgramError, Settings, StartError, Supervisor,
 };
+use mesh_transport_util::SystemClock;
 use tokio::sync::mpsc;
 
 use crate::federation::Span;

@@ -1,13 +1,13 @@
 use std::sync::Arc;
 
 use async_trait::async_trait;
-use mesh_clock::SystemClock;
 use mesh_core::identity::Principal;
 use mesh_core::manifest::Mesh;
 use mesh_core::name::InstanceName;
 use mesh_core::permissions::Permissions;
 use mesh_core::port::Connection;
 use mesh_transport_mem::{InMemoryExactBroker, InMemoryMesh};
+use mesh_transport_util::SystemClock;
 
 use super::Ground;
 use crate::demo::federation::GATEWAYS;

@@ -5,9 +5,9 @@ use mesh_core::manifest::Mesh;
 use mesh_core::mx::MailboxKind;
 use mesh_core::name::{InstanceName, RealmName};
 use mesh_core::permissions::Permissions;
-use mesh_testkit::servers::ServerError;
-use mesh_testkit::servers::nats::{Account, Layout, MeshServer, User};
-use mesh_testkit::servers::rabbit;
+use mesh_tests::servers::ServerError;
+use mesh_tests::servers::nats::{Account, Layout, MeshServer, User};
+use mesh_tests::servers::rabbit;
 
 use super::credentials::{BESIDE_MODULES, Credentials};
 use super::server::Server;

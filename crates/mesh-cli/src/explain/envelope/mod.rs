@@ -19,7 +19,6 @@ mod tests;
 use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand};
-use mesh_clock::SystemClock;
 use mesh_core::guard::ChainBuilder;
 use mesh_core::mx::DEFAULT_MAX_BYTES;
 use mesh_core::name::RealmName;
@@ -27,6 +26,7 @@ use mesh_core::port::Clock as _;
 use mesh_core::subject::Subject;
 use mesh_core::time::Timestamp;
 use mesh_core::topology::MeshSubject;
+use mesh_transport_util::SystemClock;
 use serde::Serialize;
 
 use super::Fault;

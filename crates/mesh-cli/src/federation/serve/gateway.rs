@@ -4,7 +4,6 @@ use std::num::NonZeroUsize;
 use std::sync::Arc;
 use std::time::Duration;
 
-use mesh_clock::SystemClock;
 use mesh_core::guard::Policy;
 use mesh_core::identity::Principal;
 use mesh_core::mx::Profile;
@@ -20,6 +19,7 @@ use mesh_federation::{
     RealmOptions, ResolvedClient, Sign,
 };
 use mesh_transport_mem::{InMemoryExactBroker, InMemoryFilterBroker};
+use mesh_transport_util::SystemClock;
 
 use super::super::config::{Bus, Config, GatewayFile, Mailbox, Waits, edge_rules};
 use super::super::desk::{Desk, LONGEST, Watches};

@@ -51,7 +51,7 @@ fn a_credential_that_others_may_use_is_used_and_warned_of() {
     );
     assert!(!out.contains("may use it"), "{out}");
     // A program of one's own says it in its log.
-    let (_, _, told) = status("mesh_session=warn");
+    let (_, _, told) = status("mesh_transport_util=warn");
     assert_eq!(
         told.matches("the credential's file is open: others may use it").count(),
         1,

@@ -3,7 +3,7 @@
 use mesh_core::identity::Principal;
 use mesh_core::topology::{AmqpExchange, AmqpQueue};
 use mesh_federation::{Call, ComponentHost, HostOptions};
-use mesh_testkit::servers::rabbit::{
+use mesh_tests::servers::rabbit::{
     Account, Declares, Definitions, RabbitServer, VirtualHost, shared,
 };
 use serde_json::json;

@@ -8,7 +8,7 @@ use mesh_core::port::{Connection, QueueGroup};
 use mesh_core::store::BucketName;
 use mesh_core::subject::Filter;
 use mesh_federation::{ComponentHost, HostOptions};
-use mesh_testkit::servers::nats::{Account, Layout, MeshServer, User};
+use mesh_tests::servers::nats::{Account, Layout, MeshServer, User};
 use mesh_transport_nats::{BucketSettings, NatsOptions, NatsState, Target, connect};
 
 use super::super::Folder;

@@ -6,8 +6,8 @@ use std::process::Command;
 use mesh_core::credential::Credential;
 use mesh_core::json::RawJson;
 use mesh_federation::{Call, ComponentHost, HostOptions};
-use mesh_testkit::servers::Certificate;
-use mesh_testkit::servers::nats::{NatsConfig, NatsServer, Place};
+use mesh_tests::servers::Certificate;
+use mesh_tests::servers::nats::{NatsConfig, NatsServer, Place};
 use mesh_transport_nats::{NatsOptions, Target, connect};
 
 use super::super::{Folder, composed, program, text};

@@ -13,7 +13,7 @@ use std::net::TcpListener;
 use mesh_core::json::RawJson;
 use mesh_core::mx::Fault;
 use mesh_federation::Call;
-use mesh_testkit::servers::Certificate;
+use mesh_tests::servers::Certificate;
 use rustix::process::Signal;
 use serde_json::{Value, json};
 

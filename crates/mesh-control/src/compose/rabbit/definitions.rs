@@ -254,8 +254,22 @@ fn has(section: &str, there: &Value, ours: &Value) -> bool {
     match section {
         "users" => same("name") && same("password_hash"),
         "vhosts" => same("name"),
+        "queues" => ours.as_object().is_some_and(|fields| {
+            fields.keys().all(|field| match field.as_str() {
+                "arguments" => queue_arguments(there) == queue_arguments(ours),
+                field => same(field),
+            })
+        }),
         _ => ours.as_object().is_some_and(|ours| ours.keys().all(|field| same(field))),
     }
+}
+
+/// Returns a queue's arguments with an explicit queue type. RabbitMQ 4 exports `x-queue-type` for a
+/// classic queue that was declared without it, and RabbitMQ 3 does not.
+fn queue_arguments(queue: &Value) -> Map<String, Value> {
+    let mut arguments = queue["arguments"].as_object().cloned().unwrap_or_default();
+    arguments.entry("x-queue-type").or_insert_with(|| "classic".into());
+    arguments
 }
 
 /// How many rows; they hold hashes of passwords.

@@ -16,7 +16,6 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use mesh_clock::SystemClock;
 use mesh_core::identity::Principal;
 use mesh_core::permissions::Permissions;
 use mesh_core::port::{
@@ -25,6 +24,7 @@ use mesh_core::port::{
 use mesh_core::topology::Topology;
 use mesh_testkit::clock::ManualClock;
 use mesh_testkit::suite::{Bed, Harness, Hook, HookError, StartError};
+use mesh_transport_util::SystemClock;
 use parking_lot::{Mutex, MutexGuard};
 
 use link::Link;

@@ -37,7 +37,7 @@ fn nested(depth: usize) -> Vec<u8> {
 
 impl Hostile {
     async fn log_in(target: &Target, user: &str, host: &str) -> Self {
-        let pinned = mesh_tls::client_config(target.pinned()).unwrap();
+        let pinned = mesh_transport_util::tls::client_config(target.pinned()).unwrap();
         let (stream, plug) = reach(target, pinned).await.unwrap_or_else(|_| panic!("no stream"));
         let mut this = Self(stream, plug);
         this.0.write_all(b"AMQP\0\0\x09\x01").await.unwrap();

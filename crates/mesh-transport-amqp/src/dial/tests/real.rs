@@ -1,7 +1,7 @@
 //! A real broker: what it says to whom it does not let in.
 
 use mesh_core::port::ErrorKind;
-use mesh_testkit::servers::rabbit::Account;
+use mesh_tests::servers::rabbit::Account;
 use serde_json::json;
 
 use super::{dialled, of_url, refused};

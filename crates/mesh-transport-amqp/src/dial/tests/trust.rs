@@ -1,7 +1,7 @@
 //! Whom the password is told.
 
 use mesh_core::port::ErrorKind;
-use mesh_testkit::servers::{Certificate, Validity};
+use mesh_tests::servers::{Certificate, Validity};
 
 use super::peer::{Peer, Play};
 use super::{impatient, refused, target};

@@ -2,8 +2,8 @@
 
 use mesh_core::credential::Credential;
 use mesh_core::port::ErrorKind;
-use mesh_testkit::servers::Certificate;
-use mesh_testkit::servers::rabbit::Account;
+use mesh_tests::servers::Certificate;
+use mesh_tests::servers::rabbit::Account;
 
 use super::peer::{Peer, Play};
 use super::{dialled, of_url, refused, target};

@@ -12,8 +12,8 @@ use futures_util::future::join_all;
 use lapin::options::BasicGetOptions;
 use mesh_core::port::{AppendOptions, Capabilities, Limits, PublishOptions};
 use mesh_core::subject::Subject;
-use mesh_session::Session as _;
-use mesh_testkit::servers::rabbit::Account;
+use mesh_tests::servers::rabbit::Account;
+use mesh_transport_util::Session as _;
 use serde_json::json;
 
 use super::*;

@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use mesh_core::port::{Administration as _, Drift, DriftMode};
 use mesh_core::topology::{StreamName, Topology};
-use mesh_testkit::servers::nats::{Cluster, NatsConfig};
+use mesh_tests::servers::nats::{Cluster, NatsConfig};
 
 use super::server::{Hand, Plain, client};
 use super::{fields, only, topology, with_module};

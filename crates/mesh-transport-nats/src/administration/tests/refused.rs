@@ -1,6 +1,6 @@
 use mesh_core::port::{Administration as _, DriftMode, ErrorKind};
 use mesh_core::topology::{Retention, StreamName, Topology};
-use mesh_testkit::servers::nats::{NatsConfig, NatsServer};
+use mesh_tests::servers::nats::{NatsConfig, NatsServer};
 use serde_json::json;
 
 use super::look::small_events;

@@ -7,7 +7,7 @@ use async_nats::{Client, ConnectOptions, HeaderMap, Request, RequestErrorKind};
 use async_trait::async_trait;
 use bytes::Bytes;
 use mesh_core::port::{ErrorKind, Operation, TransportError};
-use mesh_testkit::servers::nats::{NatsConfig, NatsServer};
+use mesh_tests::servers::nats::{NatsConfig, NatsServer};
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 

@@ -3,7 +3,7 @@
 use mesh_core::credential::{Login, Secret};
 use mesh_core::identity::Principal;
 use mesh_core::port::ErrorKind;
-use mesh_testkit::servers::nats::{FakeConfig, Heard};
+use mesh_tests::servers::nats::{FakeConfig, Heard};
 use tokio::net::TcpSocket;
 
 use super::super::ServerFacts;

@@ -13,8 +13,8 @@ use std::time::Duration;
 use async_nats::Event;
 use mesh_core::credential::Credential;
 use mesh_core::port::{ErrorKind, TransportError};
-use mesh_testkit::servers::Certificate;
-use mesh_testkit::servers::nats::{FakeConfig, FakeNats, Heard};
+use mesh_tests::servers::Certificate;
+use mesh_tests::servers::nats::{FakeConfig, FakeNats, Heard};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 

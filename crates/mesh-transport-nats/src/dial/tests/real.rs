@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use async_nats::{Event, ServerError};
 use mesh_core::port::ErrorKind;
-use mesh_testkit::servers::Certificate;
-use mesh_testkit::servers::nats::{HandshakeFirst, NatsConfig, NatsServer};
+use mesh_tests::servers::Certificate;
+use mesh_tests::servers::nats::{HandshakeFirst, NatsConfig, NatsServer};
 use tokio::sync::mpsc::UnboundedReceiver;
 
 use super::super::dial;

@@ -5,7 +5,7 @@ use std::time::Duration;
 use async_nats::{Event, connection::State};
 use futures_util::StreamExt as _;
 use mesh_core::port::{ErrorKind, Operation};
-use mesh_testkit::servers::nats::{FakeNats, Heard};
+use mesh_tests::servers::nats::{FakeNats, Heard};
 use tokio::net::TcpStream;
 use tokio::sync::mpsc::UnboundedReceiver;
 

@@ -1,8 +1,8 @@
 //! Whom the password is told.
 
 use mesh_core::port::ErrorKind;
-use mesh_testkit::servers::Certificate;
-use mesh_testkit::servers::nats::{FakeConfig, Heard};
+use mesh_tests::servers::Certificate;
+use mesh_tests::servers::nats::{FakeConfig, Heard};
 
 use super::super::dial;
 use super::{

@@ -88,3 +88,12 @@ fn a_number_is_not_read_as_its_neighbour() {
     let read = Definitions::parse(&json).unwrap();
     assert_eq!(read.rows("users")[0]["x"].as_f64(), number.parse().ok());
 }
+
+#[test]
+fn exported_default_queue_type_is_not_a_difference() {
+    let queue = |arguments| Definitions::new().queue("v", "q", &arguments);
+    let wanted = queue(json!({}));
+    let exported = |kind| queue(json!({ "x-queue-type": kind })).to_json();
+    assert!(wanted.missing_in(&exported("classic"), ALL).is_empty());
+    assert_eq!(wanted.missing_in(&exported("quorum"), ALL).len(), 1);
+}
