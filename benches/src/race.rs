@@ -7,8 +7,6 @@ use std::{fmt, fs};
 
 use rustix::time::{ClockId, clock_gettime};
 
-use crate::median;
-
 /// The server's process; 0 for none.
 static BESIDE: AtomicU32 = AtomicU32::new(0);
 
@@ -65,6 +63,11 @@ fn server_cpu() -> Duration {
         told.split(' ').next()?.parse::<u64>().ok()
     });
     Duration::from_nanos(spent.sum())
+}
+
+fn median(mut values: Vec<f64>) -> f64 {
+    values.sort_by(f64::total_cmp);
+    values.get(values.len() / 2).copied().unwrap_or(f64::NAN)
 }
 
 fn cpu() -> Duration {

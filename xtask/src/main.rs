@@ -1,88 +1,58 @@
-//! Tasks of this workspace: `cargo xtask <verb>`. Without a verb it lists them.
-#![expect(clippy::print_stdout, clippy::print_stderr, reason = "what a task prints is its result")]
+//! Development tasks for this workspace. Run `cargo xtask` to list them.
+#![expect(clippy::print_stderr, reason = "a command-line program")]
 
-mod bench;
-mod checks;
-mod debian;
 mod fuzz;
-mod instructions;
-mod mutations;
-mod run;
+mod lint;
+mod process;
 mod test;
 
 use std::process::ExitCode;
 
-use run::{Failure, Workspace};
+use process::{cargo, run};
 
-type Task = fn(&Workspace, &[String]) -> Result<(), Failure>;
+type Result<T = ()> = std::result::Result<T, Box<dyn std::error::Error>>;
 
-/// Every verb, with what it is for.
-const VERBS: &[(&str, &str, Task)] = &[
-    (
-        "test",
-        "set up what the tests need, then run them all: suites, documentation, examples",
-        test::run,
-    ),
-    ("examples", "run each example and compare what it prints", test::examples::run),
-    (
-        "oldest",
-        "try what rests on the server's own doing on the oldest nats-server that serves a mesh",
-        test::oldest::run,
-    ),
-    ("fuzz", "run each fuzz target for a while: [TARGET…] [--seconds N]", fuzz::run),
-    ("fmt", "check the formatting (cargo fmt --all mends it)", checks::cargo::fmt),
-    ("clippy", "lint every target, warnings denied", checks::cargo::clippy),
-    ("docs", "build the documentation, warnings denied", checks::cargo::docs),
-    ("deny", "check bans, licences and sources of every dependency", checks::cargo::deny),
-    ("lines", "find source files of more than 400 lines", checks::lines::run),
-    (
-        "purity",
-        "check that mesh-core is pure and that crates depend inwards only",
-        checks::purity::run,
-    ),
-    ("features", "lint mesh-sdk with none and with each of its features", checks::features::run),
-    ("metadata", "check that each crate can be published", checks::publishing::run),
-    (
-        "bench",
-        "run the benchmarks: all, or those named; --table: the core against its peers, as a table",
-        bench::run,
-    ),
-    (
-        "instructions",
-        "count the instructions of the core's paths against the baseline; --bless renews it",
-        instructions::run,
-    ),
-    (
-        "mutations",
-        "break the product on purpose, and see that the test kit notices",
-        mutations::run,
-    ),
-];
+const USAGE: &str = "\
+Usage: cargo xtask <TASK>
+
+Tasks:
+  test [FILTER]...           Install the brokers and run the default test tier
+  test --full [FILTER]...    Also run the slow tests; without a filter, also the oldest
+                             brokers, the feature matrix and cargo-deny
+  lint                       Check formatting, clippy, documentation and crate dependencies
+  bench [ARG]...             Compare the adapters with hand-written code (arguments: cargo bench)
+  fuzz [SECONDS] [TARGET]... Run fuzz targets (default: all, 30 seconds each)";
 
 fn main() -> ExitCode {
-    let mut arguments = std::env::args().skip(1);
-    let Some(verb) = arguments.next() else {
-        print!("{}", usage());
-        return ExitCode::SUCCESS;
+    let arguments: Vec<String> = std::env::args().skip(1).collect();
+    let arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
+    let is_filter = |argument: &&str| !argument.starts_with('-');
+    let result = match arguments.as_slice() {
+        ["test", "--full", filters @ ..] if filters.iter().all(is_filter) => test::full(filters),
+        ["test", filters @ ..] if filters.iter().all(is_filter) => test::default(filters),
+        ["lint"] => lint::all(),
+        ["bench", arguments @ ..] => bench(arguments),
+        ["fuzz", arguments @ ..] if arguments.iter().all(is_filter) => fuzz::fuzz(arguments),
+        [] | ["-h" | "--help" | "help"] => {
+            eprintln!("{USAGE}");
+            Ok(())
+        }
+        _ => {
+            eprintln!("error: invalid arguments: {}\n\n{USAGE}", arguments.join(" "));
+            return ExitCode::from(2);
+        }
     };
-    let Some((_, _, task)) = VERBS.iter().find(|(name, _, _)| *name == verb) else {
-        eprint!("xtask: no verb {verb:?}\n{}", usage());
-        return ExitCode::from(2);
-    };
-    let rest: Vec<String> = arguments.collect();
-    match Workspace::find().and_then(|workspace| task(&workspace, &rest)) {
+    match result {
         Ok(()) => ExitCode::SUCCESS,
-        Err(failure) => {
-            eprintln!("xtask {verb}: {failure}");
+        Err(error) => {
+            eprintln!("error: {error}");
             ExitCode::FAILURE
         }
     }
 }
 
-fn usage() -> String {
-    let mut text = String::from("usage: cargo xtask <verb>\n");
-    for (name, purpose, _) in VERBS {
-        text.push_str(&format!("  {name:<14}{purpose}\n"));
-    }
-    text
+fn bench(arguments: &[&str]) -> Result {
+    // The benchmarks start their own brokers, so this only installs them.
+    run(&mut cargo("run --locked --package mesh-tests --bin with-brokers -- true"))?;
+    run(cargo("bench --locked --package mesh-benches").args(arguments))
 }

@@ -1,7 +1,9 @@
-//! What must not compile, and what its author is told. The texts beside the cases are those of the
-//! toolchain that CI has; `TRYBUILD=overwrite cargo test -p mesh-refused` writes them anew.
+//! Checks that using a capability outside a broker's scope does not compile.
+//!
+//! `TRYBUILD=overwrite cargo test -p mesh-refused -- --ignored` updates the expected compiler output.
 
 #[test]
-fn what_there_is_no_right_to_does_not_compile() {
+#[ignore = "full tier"]
+fn full_tier_out_of_scope_calls_do_not_compile() {
     trybuild::TestCases::new().compile_fail("tests/cases/*.rs");
 }

@@ -1,7 +1,10 @@
-use std::fmt;
+use std::path::Path;
+use std::{fmt, fs};
 
 use rcgen::{CertificateParams, KeyPair, PKCS_ECDSA_P256_SHA256, date_time_ymd};
 use ring::digest::{SHA256, digest};
+use tokio_rustls::rustls::pki_types::CertificateDer;
+use tokio_rustls::rustls::pki_types::pem::PemObject;
 
 use super::ServerError;
 
@@ -51,6 +54,15 @@ impl Certificate {
         let key = new_key()?;
         let made = params.self_signed(&key).map_err(told)?;
         Ok(Self { cert_pem: made.pem(), key_pem: key.serialize_pem(), der: made.der().to_vec() })
+    }
+
+    /// Reads a certificate and its key from PEM files.
+    pub(crate) fn read(certificate: &Path, key: &Path) -> Result<Self, ServerError> {
+        let read = |path| fs::read_to_string(path).map_err(ServerError::io("reading a PEM file"));
+        let cert_pem = read(certificate)?;
+        let der = CertificateDer::from_pem_slice(cert_pem.as_bytes())
+            .map_err(|error| ServerError::Certificate(error.to_string()))?;
+        Ok(Self { cert_pem, key_pem: read(key)?, der: der.to_vec() })
     }
 
     /// This very certificate with a key that is not its own: all that an impostor can show who copied

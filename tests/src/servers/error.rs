@@ -21,15 +21,15 @@ pub enum ServerError {
     #[error("the server answers: {0}")]
     Answer(String),
 
-    /// A question over HTTP was answered with a status that says no.
-    #[error("{asked}: {status}: {told}")]
+    /// An HTTP request returned an error status.
+    #[error("{request}: {status}: {body}")]
     Status {
-        /// Method and path.
-        asked: String,
-        /// The status.
+        /// The method and path.
+        request: String,
+        /// The status code.
         status: u16,
-        /// The answer's body.
-        told: String,
+        /// The response body.
+        body: String,
     },
 
     /// The server is in a state in which this can't be asked: stopped, or running already.

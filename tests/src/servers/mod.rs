@@ -3,6 +3,7 @@
 mod certificate;
 mod error;
 mod http;
+pub mod install;
 mod members;
 pub mod nats;
 mod port;

@@ -113,3 +113,41 @@ impl Drop for Guarded {
         let _ = self.end();
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::thread::sleep;
+    use std::time::{Duration, Instant};
+
+    use rustix::process::test_kill_process;
+
+    use super::*;
+
+    fn sleeper(directory: &Path) -> Guarded {
+        let log = tempfile::tempfile().unwrap();
+        Guarded::start(Path::new("sleep"), &[OsStr::new("600")], &log, directory).unwrap()
+    }
+
+    #[test]
+    fn drop_kills_a_paused_process() {
+        let directory = tempfile::tempdir().unwrap();
+        let process = sleeper(directory.path());
+        let pid = process.pid;
+        process.pause().unwrap();
+        drop(process);
+        assert!(test_kill_process(pid).is_err());
+    }
+
+    #[test]
+    fn watchdog_cleans_up_when_the_test_process_dies() {
+        let directory = tempfile::tempdir().unwrap();
+        let mut process = sleeper(directory.path());
+        // The kernel closes this pipe when the test process is killed.
+        drop(process.watchdog.stdin.take());
+        let deadline = Instant::now() + Duration::from_secs(60);
+        while process.ended().unwrap().is_none() || directory.path().exists() {
+            assert!(Instant::now() < deadline, "the process or its directory still exists");
+            sleep(Duration::from_millis(10));
+        }
+    }
+}

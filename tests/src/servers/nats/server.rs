@@ -10,7 +10,7 @@ use rustix::process::Signal;
 use tokio::time::sleep;
 
 use super::place::Site;
-use super::{NatsConfig, program};
+use super::{NatsConfig, find_program};
 use crate::servers::process::Guarded;
 use crate::servers::{Certificate, ServerError};
 
@@ -64,7 +64,7 @@ impl NatsServer {
     /// One that does not run yet, with its file written.
     pub(super) fn at(site: Site, config: &NatsConfig) -> Result<Self, ServerError> {
         let state = Mutex::new(State { process: None, config: config.clone() });
-        let server = Self { state, program: program::find()?, site };
+        let server = Self { state, program: find_program()?, site };
         server.write(config)?;
         Ok(server)
     }

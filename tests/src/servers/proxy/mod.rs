@@ -232,3 +232,6 @@ fn reset(stream: &TcpStream) {
     // Where this can't be set, an end is all that the peer sees.
     let _ = stream.set_zero_linger();
 }
+
+#[cfg(test)]
+mod tests;

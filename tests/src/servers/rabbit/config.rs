@@ -1,7 +1,7 @@
 use std::fmt::{self, Write as _};
 
 use super::Definitions;
-use super::place::Site;
+use super::paths::NodePaths;
 use crate::servers::Certificate;
 
 /// What a node is to run with. Ports, folders and the management API are the harness's. Without more
@@ -52,8 +52,8 @@ impl RabbitConfig {
     }
 
     /// The whole `rabbitmq.conf`, with or without the definitions.
-    pub(super) fn text(&self, site: &Site, load: bool) -> String {
-        let (certificate, key) = site.certificate_files();
+    pub(super) fn text(&self, paths: &NodePaths, load: bool) -> String {
+        let (certificate, key) = paths.certificate_files();
         let mut text = format!(
             "listeners.tcp = none\n\
              listeners.ssl.1 = {}\n\
@@ -68,16 +68,16 @@ impl RabbitConfig {
              management.tcp.port = {}\n\
              collect_statistics_interval = 1000\n\
              disk_free_limit.absolute = 50MB\n\
-             vm_memory_high_watermark.absolute = 512MB\n\
+             vm_memory_high_watermark.absolute = 2GB\n\
              log.file.level = info\n",
-            site.amqp(),
+            paths.ports.amqp,
             certificate.display(),
             key.display(),
-            site.management().ip(),
-            site.management().port(),
+            paths.ports.management.ip(),
+            paths.ports.management.port(),
         );
         if load {
-            _ = writeln!(text, "load_definitions = {}", site.definitions_file().display());
+            _ = writeln!(text, "load_definitions = {}", paths.definitions_file().display());
         }
         text + &self.lines
     }

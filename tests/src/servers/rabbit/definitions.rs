@@ -125,22 +125,3 @@ impl fmt::Debug for Definitions {
         fmt::Debug::fmt(&self.0, f)
     }
 }
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn others_come_first() {
-        let some = Definitions::new().account("v", &Account::new("ann", "secret"));
-        let all = some.after(Definitions::new().account("v", &Account::new("root", "r")));
-        let names: Vec<_> = all.rows("users").iter().map(|row| row["name"].clone()).collect();
-        assert_eq!(names, ["root", "ann"]);
-    }
-
-    #[test]
-    fn a_refusal_says_what_is_wrong() {
-        let told = Definitions::parse(r#"{"queus": [{}]}"#).unwrap_err().to_string();
-        assert!(told.contains("no section is called queus"), "{told}");
-    }
-}

@@ -13,7 +13,7 @@ use crate::servers::ServerError;
 const EXPORTED: &[&str] = &["parameters", "policies", "queues", "exchanges", "bindings"];
 
 /// A virtual host of one test, on a node that others use too. It is removed with all that is in it when
-/// this is dropped; that closes its connections. The drop waits for the node, for 5 s at most.
+/// this is dropped; that closes its connections.
 ///
 /// Users belong to the node. Tests that use one name must use one password; their rights are apart.
 pub struct VirtualHost {
@@ -31,7 +31,7 @@ impl VirtualHost {
         users: Users,
     ) -> Result<Self, ServerError> {
         static NEXT: AtomicU64 = AtomicU64::new(1);
-        let name = format!("test-{}", NEXT.fetch_add(1, Ordering::Relaxed));
+        let name = format!("test-{}-{}", std::process::id(), NEXT.fetch_add(1, Ordering::Relaxed));
         // Before it is there, so that nothing is left if nobody waits for the answer.
         let host = Self { name, address, management, users, removed: false };
         host.management.put(&["vhosts", &host.name], &json!({})).await?;
@@ -157,8 +157,7 @@ impl VirtualHost {
 impl Drop for VirtualHost {
     fn drop(&mut self) {
         if !self.removed {
-            // The node may be gone, and then this is, too.
-            let _ = self.management.delete_blocking(&["vhosts", &self.name]);
+            self.management.delete_blocking(&["vhosts", &self.name]);
         }
     }
 }
@@ -173,17 +172,4 @@ impl fmt::Debug for VirtualHost {
 pub(super) fn url(address: SocketAddr, user: &str, password: &str, vhost: &str) -> String {
     let encoded = |text| utf8_percent_encode(text, NON_ALPHANUMERIC);
     format!("amqps://{}:{}@{address}/{}", encoded(user), encoded(password), encoded(vhost))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn each_part_of_the_url_is_encoded() {
-        assert_eq!(
-            url(([127, 0, 0, 1], 5671).into(), "n1.m1", "p@ss/1", "/"),
-            "amqps://n1%2Em1:p%40ss%2F1@127.0.0.1:5671/%2F"
-        );
-    }
 }

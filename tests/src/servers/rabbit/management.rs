@@ -1,51 +1,40 @@
-use std::fmt;
-use std::net::SocketAddr;
-use std::sync::Arc;
-use std::time::Duration;
+//! A client for RabbitMQ's management API.
 
-use base64::Engine;
-use base64::engine::general_purpose::STANDARD;
+use std::net::SocketAddr;
+use std::{fmt, thread};
+
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
+use reqwest::Method;
+use reqwest::header::CONTENT_TYPE;
 use serde_json::Value;
 
-use crate::servers::ServerError;
-use crate::servers::http::{self, Request};
+use crate::servers::{ServerError, http};
 
-/// How long one question may take: an import that makes quorum queues on a busy machine does.
-const PATIENCE: Duration = Duration::from_secs(30);
+/// The name of the administrator that every test node has.
+pub(super) const ADMINISTRATOR: &str = "mesh-test";
 
-/// How long a test may be held up by what is dropped.
-const LAST_PATIENCE: Duration = Duration::from_secs(5);
-
-/// A node's HTTP API, as its administrator. A path is given as its segments, which are encoded:
-/// `["queues", "a/b", "q 1"]` is `/api/queues/a%2Fb/q%201`.
+/// A node's management API, authenticated as its administrator.
 ///
-/// What it tells of rates and of counts in queues may be a second old.
+/// Paths are lists of segments, which are percent-encoded: `["queues", "a/b"]` is
+/// `/api/queues/a%2Fb`. Rates and queue depths can be one second old. A status other than 2xx is a
+/// [`ServerError::Status`].
 #[derive(Clone)]
 pub struct Management {
     address: SocketAddr,
-    authorization: Arc<str>,
+    pub(super) password: String,
 }
 
 impl Management {
-    pub(super) fn new(address: SocketAddr, user: &str, password: &str) -> Self {
-        let encoded = STANDARD.encode(format!("{user}:{password}"));
-        Self { address, authorization: format!("Basic {encoded}").into() }
+    pub(super) fn new(address: SocketAddr, password: String) -> Self {
+        Self { address, password }
     }
 
-    /// What is there.
-    ///
-    /// # Errors
-    /// [`ServerError::Status`] for any status but 2xx; [`ServerError::Io`], if the node is down or
-    /// gives no answer in 30 s, or one that is no JSON.
+    /// Reads a resource.
     pub async fn get(&self, path: &[&str]) -> Result<Value, ServerError> {
-        self.ask("GET", path, None).await
+        self.request(Method::GET, path, None).await
     }
 
-    /// The same, or nothing if it is not there: status 404.
-    ///
-    /// # Errors
-    /// As [`get`](Self::get), but for that.
+    /// Reads a resource, or returns `None` if it does not exist.
     pub async fn find(&self, path: &[&str]) -> Result<Option<Value>, ServerError> {
         match self.get(path).await {
             Err(ServerError::Status { status: 404, .. }) => Ok(None),
@@ -53,116 +42,63 @@ impl Management {
         }
     }
 
-    /// Makes it so, and answers what the node answers: mostly null.
-    ///
-    /// # Errors
-    /// As [`get`](Self::get).
+    /// Creates or replaces a resource.
     pub async fn put(&self, path: &[&str], body: &Value) -> Result<Value, ServerError> {
-        self.ask("PUT", path, Some(body)).await
+        self.request(Method::PUT, path, Some(body)).await
     }
 
-    /// Asks for something to be done, and answers what the node answers.
-    ///
-    /// # Errors
-    /// As [`get`](Self::get).
+    /// Sends a `POST` request.
     pub async fn post(&self, path: &[&str], body: &Value) -> Result<Value, ServerError> {
-        self.ask("POST", path, Some(body)).await
+        self.request(Method::POST, path, Some(body)).await
     }
 
-    /// Removes it.
-    ///
-    /// # Errors
-    /// As [`get`](Self::get): with status 404 if it is not there.
+    /// Deletes a resource.
     pub async fn delete(&self, path: &[&str]) -> Result<(), ServerError> {
-        self.ask("DELETE", path, None).await.map(drop)
+        self.request(Method::DELETE, path, None).await.map(drop)
     }
 
-    /// Removes it without a runtime.
-    pub(super) fn delete_blocking(&self, path: &[&str]) -> Result<(), ServerError> {
-        let path = encoded(path);
-        let request = self.request("DELETE", &path, None, LAST_PATIENCE);
-        let answer = http::ask_blocking(self.address, request);
-        read("DELETE", &path, answer).map(drop)
+    /// Deletes a resource from a destructor, on a temporary runtime. Errors are ignored because the
+    /// node may already have stopped.
+    pub(super) fn delete_blocking(&self, path: &[&str]) {
+        thread::scope(|scope| {
+            scope.spawn(|| {
+                let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+                runtime.map(|runtime| runtime.block_on(self.delete(path)))
+            });
+        });
     }
 
-    async fn ask(
+    async fn request(
         &self,
-        method: &'static str,
-        path: &[&str],
+        method: Method,
+        segments: &[&str],
         body: Option<&Value>,
     ) -> Result<Value, ServerError> {
-        let path = encoded(path);
-        let body = body.map(Value::to_string);
-        let body = body.as_ref().map(String::as_bytes);
-        let answer = http::ask(self.address, self.request(method, &path, body, PATIENCE)).await;
-        read(method, &path, answer)
-    }
-
-    fn request<'a>(
-        &'a self,
-        method: &'a str,
-        path: &'a str,
-        body: Option<&'a [u8]>,
-        patience: Duration,
-    ) -> Request<'a> {
-        Request { method, path, authorization: Some(&self.authorization), body, patience }
+        let path: String = segments
+            .iter()
+            .map(|segment| format!("/{}", utf8_percent_encode(segment, NON_ALPHANUMERIC)))
+            .collect();
+        let description = format!("{method} /api{path}");
+        let mut request = http::client()
+            .request(method, format!("http://{}/api{path}", self.address))
+            .basic_auth(ADMINISTRATOR, Some(&self.password));
+        if let Some(body) = body {
+            request = request.header(CONTENT_TYPE, "application/json").body(body.to_string());
+        }
+        let (status, body) = http::send(request).await.map_err(ServerError::io(&description))?;
+        if !(200..300).contains(&status) {
+            let body = String::from_utf8_lossy(&body).into_owned();
+            return Err(ServerError::Status { request: description, status, body });
+        }
+        if body.is_empty() {
+            return Ok(Value::Null);
+        }
+        serde_json::from_slice(&body).map_err(|error| ServerError::io(description)(error.into()))
     }
 }
 
-/// Its administrator's password is not shown.
 impl fmt::Debug for Management {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Management").field("address", &self.address).finish_non_exhaustive()
-    }
-}
-
-fn encoded(segments: &[&str]) -> String {
-    let mut path = "/api".to_owned();
-    for segment in segments {
-        path.push('/');
-        path.extend(utf8_percent_encode(segment, NON_ALPHANUMERIC));
-    }
-    path
-}
-
-fn read(
-    method: &str,
-    path: &str,
-    answer: std::io::Result<(u16, Vec<u8>)>,
-) -> Result<Value, ServerError> {
-    let asked = || format!("{method} {path}");
-    let (status, body) = answer.map_err(ServerError::io(asked()))?;
-    if !(200..300).contains(&status) {
-        let told = String::from_utf8_lossy(&body).into_owned();
-        return Err(ServerError::Status { asked: asked(), status, told });
-    }
-    if body.is_empty() {
-        return Ok(Value::Null);
-    }
-    serde_json::from_slice(&body).map_err(|error| ServerError::io(asked())(error.into()))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn segments_are_encoded_each() {
-        assert_eq!(encoded(&["queues", "a/b", "q 1.é"]), "/api/queues/a%2Fb/q%201%2E%C3%A9");
-    }
-
-    #[test]
-    fn a_refusal_is_an_error_with_status_and_reason_and_nothing_is_null() {
-        let refused =
-            read("PUT", "/api/x", Ok((400, b"{\"reason\":\"no\"}".to_vec()))).unwrap_err();
-        assert_eq!(refused.to_string(), "PUT /api/x: 400: {\"reason\":\"no\"}");
-        assert_eq!(read("PUT", "/api/x", Ok((204, Vec::new()))).unwrap(), Value::Null);
-        assert!(matches!(read("GET", "/", Ok((200, b"<".to_vec()))), Err(ServerError::Io { .. })));
-    }
-
-    #[test]
-    fn the_password_is_not_shown() {
-        let management = Management::new(([127, 0, 0, 1], 1).into(), "a", "secret");
-        assert!(!format!("{management:?}").contains(&*management.authorization));
     }
 }

@@ -2,17 +2,14 @@
 
 mod account;
 mod config;
-mod control;
 mod definitions;
-mod home;
 mod hosts;
 mod layout;
 mod management;
 mod mesh_server;
-mod place;
+mod paths;
 mod plugins;
 mod server;
-mod start;
 mod users;
 
 pub use account::{Account, password_hash};
@@ -23,4 +20,4 @@ pub use layout::{Layout, User};
 pub use management::Management;
 pub use mesh_control::compose::rabbit::Declares;
 pub use mesh_server::MeshServer;
-pub use server::{RabbitServer, shared};
+pub use server::{RabbitServer, SHARED_NODE_VARIABLE, shared};

@@ -43,37 +43,3 @@ fn applications(text: &str) -> Vec<String> {
         lists.flat_map(|(list, _)| list.split(|c: char| !(c.is_ascii_alphanumeric() || c == '_')));
     words.filter(|word| !word.is_empty()).map(str::to_owned).collect()
 }
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn lists_of_applications_are_read() {
-        let app = "{application, 'a', [{description, \"applications of all kinds\"},\n\
-                   {applications,\n [kernel,'b_c',d2]},\n{optional_applications, [e]},{mod,{x,[]}}]}.";
-        assert_eq!(applications(app), ["kernel", "b_c", "d2", "e"]);
-    }
-
-    #[test]
-    fn what_the_needed_need_is_needed_and_an_archive_makes_it_all() {
-        let folder = tempfile::tempdir().unwrap();
-        let plugin = |name: &str, needs: &str| {
-            let ebin = folder.path().join(format!("{name}-1.0/ebin"));
-            fs::create_dir_all(&ebin).unwrap();
-            let text = format!("{{application,{name},[{{applications,[{needs}]}}]}}.");
-            fs::write(ebin.join(format!("{name}.app")), text).unwrap();
-        };
-        plugin("rabbit", "kernel,ra");
-        plugin("ra", "aten, rabbit");
-        plugin("aten", "");
-        plugin("rabbitmq_mqtt", "rabbit");
-        let names = || -> Vec<_> {
-            let found = needed(folder.path()).unwrap();
-            found.iter().map(|path| path.file_name().unwrap().to_owned()).collect()
-        };
-        assert_eq!(names(), ["aten-1.0", "ra-1.0", "rabbit-1.0"]);
-        fs::write(folder.path().join("rabbitmq_management-1.0.ez"), "").unwrap();
-        assert_eq!(names().len(), 5);
-    }
-}

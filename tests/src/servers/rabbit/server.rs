@@ -1,253 +1,371 @@
-use std::fmt;
+//! The lifecycle of a RabbitMQ test node.
+
+use std::ffi::OsStr;
 use std::net::SocketAddr;
-use std::process::ExitStatus;
-use std::sync::OnceLock;
+use std::path::Path;
+use std::process::{Command, ExitStatus};
 use std::time::{Duration, Instant};
+use std::{env, fmt, fs};
 
 use parking_lot::Mutex;
 use rustix::process::Signal;
+use tokio::net::TcpStream;
 use tokio::sync::OnceCell;
 use tokio::time::sleep;
 
 use super::account::secret;
-use super::home::{Home, Search};
 use super::hosts::url;
-use super::place::Site;
+use super::management::ADMINISTRATOR;
+use super::paths::{NodePaths, write_private};
 use super::users::Users;
 use super::{Account, Definitions, Management, RabbitConfig, VirtualHost};
+use crate::servers::install::RabbitInstallation;
 use crate::servers::process::Guarded;
-use crate::servers::{Certificate, ServerError};
+use crate::servers::{Certificate, Port, ServerError};
 
-/// How long a start or a stop may take, on a busy machine; idle, a start takes 7 s.
-pub(super) const PATIENCE: Duration = Duration::from_secs(120);
+/// The environment variable that names the directory of a node that another process has
+/// [shared](RabbitServer::share).
+pub const SHARED_NODE_VARIABLE: &str = "MESH_TEST_RABBITMQ_NODE";
 
-/// How often other ports are tried where they can't be held.
-const TRIES: usize = 5;
+/// The time limit for starting or stopping a node. An idle machine needs about 7 s.
+const TIMEOUT: Duration = Duration::from_secs(120);
+const POLL_INTERVAL: Duration = Duration::from_millis(25);
+/// How often a launch is attempted if another process takes one of the ports.
+const LAUNCH_ATTEMPTS: usize = 5;
+/// The file in a shared node's directory that holds its addresses and administrator password.
+const SHARE_FILE: &str = "shared.json";
 
-/// Who asks the management API.
-const ADMINISTRATOR: &str = "mesh-test";
+const NOT_RUNNING: ServerError =
+    ServerError::State("the node is not running, or another process owns it");
 
-const DOWN: ServerError = ServerError::State("the node does not run");
-
-/// A real RabbitMQ node with TLS alone, on loopback alone, with an Erlang port mapper, ports, folders
-/// and a certificate of its own. It is gone when this is dropped, and so is what it stored; if the
-/// test's process is killed, too.
+/// Returns the node that tests share. Each test creates its own [`VirtualHost`] on it.
 ///
-/// A start takes some seconds. A test that does not stop or kill the node takes a [`VirtualHost`] of
-/// the [`shared`] one instead.
+/// Under `cargo xtask test`, all test binaries use the same node, one binary at a time. Otherwise
+/// the first caller launches a node that ends with the process. Do not stop or pause it.
+pub async fn shared() -> Result<&'static RabbitServer, ServerError> {
+    static SHARED: OnceCell<RabbitServer> = OnceCell::const_new();
+    let connect = async || match env::var_os(SHARED_NODE_VARIABLE) {
+        Some(directory) => RabbitServer::attach(Path::new(&directory)),
+        None => RabbitServer::launch(RabbitConfig::new()).await,
+    };
+    SHARED.get_or_try_init(connect).await
+}
+
+/// A RabbitMQ node that listens on loopback with TLS, and has its own ports, directory, certificate
+/// and Erlang port mapper.
 ///
-/// It stays at its ports when it starts again. Methods take `&self`: one task may stop the node that
-/// others use. All of them need a tokio runtime whose time is not paused.
+/// The node and its data are removed when this value is dropped or the process is killed. Ports stay
+/// the same across restarts. Launching takes seconds, so tests that do not stop the node should use
+/// [`shared`].
 pub struct RabbitServer {
-    // Dropped first: the processes end before their folder goes.
-    pub(super) state: Mutex<State>,
-    pub(super) home: Home,
+    // Declared first so that the processes end before their directory is removed.
+    state: Mutex<State>,
+    installation: RabbitInstallation,
     certificate: Certificate,
-    pub(super) config: RabbitConfig,
-    /// The configuration's, and the administrator.
-    pub(super) definitions: Definitions,
+    config: RabbitConfig,
+    /// The configured definitions and the administrator.
+    definitions: Definitions,
     management: Management,
     users: Users,
-    pub(super) site: Site,
+    paths: NodePaths,
 }
 
 #[derive(Default)]
-pub(super) struct State {
-    pub(super) node: Option<Guarded>,
-    pub(super) epmd: Option<Guarded>,
-    /// Whether the definitions are in.
-    pub(super) loaded: bool,
-}
-
-/// The one node of this process, for tests that share it: each makes a [`VirtualHost`] of its own. It
-/// is started by the first who asks, and ends with the process.
-///
-/// # Errors
-/// As [`RabbitServer::launch`]; the next who asks tries again.
-pub async fn shared() -> Result<&'static RabbitServer, ServerError> {
-    static SHARED: OnceCell<RabbitServer> = OnceCell::const_new();
-    SHARED.get_or_try_init(|| RabbitServer::launch(RabbitConfig::new())).await
+struct State {
+    node: Option<Guarded>,
+    epmd: Option<Guarded>,
+    definitions_loaded: bool,
 }
 
 impl RabbitServer {
-    /// Starts one, and returns when it serves and each row of the definitions is there.
-    ///
-    /// # Errors
-    /// [`ServerError::NoProgram`] if the machine has no RabbitMQ, never a silent skip;
-    /// [`ServerError::Failed`], with the log, if it ends, does not serve within 120 s, or lacks rows of
-    /// the definitions, which it does not tell by itself.
+    /// Launches a node and waits until it accepts connections and has all of its definitions.
     pub async fn launch(config: RabbitConfig) -> Result<Self, ServerError> {
-        let home = find()?;
-        let mut tries = 1;
+        Self::launch_from(RabbitInstallation::find()?, config).await
+    }
+
+    /// Like [`launch`](Self::launch), with a specific installation.
+    pub async fn launch_from(
+        installation: RabbitInstallation,
+        config: RabbitConfig,
+    ) -> Result<Self, ServerError> {
+        let mut attempt = 1;
         loop {
-            let server = Self::laid_out(home.clone(), config.clone())?;
+            let server = Self::prepare(installation.clone(), config.clone())?;
             match server.start().await {
                 Err(ServerError::Failed { log, .. })
-                    if tries < TRIES && log.contains("eaddrinuse") =>
+                    if attempt < LAUNCH_ATTEMPTS && log.contains("eaddrinuse") =>
                 {
-                    tries += 1;
+                    attempt += 1;
                 }
                 started => return started.map(|()| server),
             }
         }
     }
 
-    fn laid_out(home: Home, config: RabbitConfig) -> Result<Self, ServerError> {
-        let site = Site::reserve()?;
+    fn prepare(
+        installation: RabbitInstallation,
+        config: RabbitConfig,
+    ) -> Result<Self, ServerError> {
+        let paths = NodePaths::reserve()?;
         let certificate = config.certificate().cloned().map_or_else(Certificate::local, Ok)?;
         let password = secret()?;
         let administrator = Account::new(ADMINISTRATOR, &password).tags("administrator");
-        // First, so that it is there even if the node stops at a row.
+        // The administrator comes first so that it exists even if a later row is rejected.
         let definitions = config.wanted().after(Definitions::new().account("", &administrator));
-        site.lay_out(&home, &certificate)?;
-        site.write_definitions(&definitions.to_json())?;
-        site.write_config(&config.text(&site, true))?;
+        paths.populate(&installation, &certificate)?;
+        paths.write_definitions(&definitions.to_json())?;
+        paths.write_config(&config.text(&paths, true))?;
         Ok(Self {
             state: Mutex::default(),
-            home,
+            installation,
             certificate,
-            management: Management::new(site.management(), ADMINISTRATOR, &password),
+            management: Management::new(paths.ports.management, password),
             users: Users::of(&definitions),
             config,
             definitions,
-            site,
+            paths,
         })
     }
 
-    /// Asks it to end in good order, and returns when it has.
-    ///
-    /// # Errors
-    /// [`ServerError::State`] if it does not run; [`ServerError::Failed`] if it takes over 120 s, after
-    /// which it is killed.
+    /// Lets other processes use this node. Returns the value for [`SHARED_NODE_VARIABLE`].
+    pub fn share(&self) -> Result<&Path, ServerError> {
+        let details = serde_json::json!([self.paths.ports, self.management.password]);
+        write_private(&self.folder().join(SHARE_FILE), &details.to_string())
+            .map_err(ServerError::io("sharing the RabbitMQ node"))?;
+        Ok(self.folder())
+    }
+
+    fn attach(directory: &Path) -> Result<Self, ServerError> {
+        let (ports, password) = fs::read(directory.join(SHARE_FILE))
+            .and_then(|bytes| Ok(serde_json::from_slice(&bytes)?))
+            .map_err(ServerError::io(format!("reading the node in {SHARED_NODE_VARIABLE}")))?;
+        let paths = NodePaths::borrowed(directory, ports);
+        let (certificate, key) = paths.certificate_files();
+        Ok(Self {
+            state: Mutex::default(),
+            installation: RabbitInstallation::find()?,
+            certificate: Certificate::read(&certificate, &key)?,
+            config: RabbitConfig::new(),
+            definitions: Definitions::new(),
+            management: Management::new(paths.ports.management, password),
+            users: Users::default(),
+            paths,
+        })
+    }
+
+    /// Starts a stopped node with its stored data and waits until it accepts connections.
+    pub async fn start(&self) -> Result<(), ServerError> {
+        let deadline = Instant::now() + TIMEOUT;
+        self.start_epmd(deadline).await?;
+        {
+            let mut state = self.state.lock();
+            if state.node.is_some() {
+                return Err(ServerError::State("the node is already running"));
+            }
+            state.node = Some(self.spawn(&self.paths.program(), &[], self.folder())?);
+        }
+        self.wait_until_ready(deadline).await?;
+        if !self.state.lock().definitions_loaded {
+            self.verify_definitions().await?;
+            // Load the definitions only once, or a restart would restore what a test has deleted.
+            self.paths.write_config(&self.config.text(&self.paths, false))?;
+            self.state.lock().definitions_loaded = true;
+        }
+        Ok(())
+    }
+
+    async fn start_epmd(&self, deadline: Instant) -> Result<(), ServerError> {
+        let address = self.paths.ports.epmd;
+        if self.state.lock().epmd.is_none() {
+            let (port, ip) = (address.port().to_string(), address.ip().to_string());
+            let arguments = ["-port", &port, "-address", &ip].map(OsStr::new);
+            let program = self.installation.erlang.join("epmd");
+            let epmd = self.spawn(&program, &arguments, &self.paths.epmd_directory())?;
+            self.state.lock().epmd = Some(epmd);
+        }
+        while TcpStream::connect(address).await.is_err() {
+            if Instant::now() > deadline {
+                return Err(self.failed("epmd did not start".to_owned()));
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+        Ok(())
+    }
+
+    /// Spawns a program whose watchdog removes `cleanup` if the test process is killed.
+    fn spawn(
+        &self,
+        program: &Path,
+        arguments: &[&OsStr],
+        cleanup: &Path,
+    ) -> Result<Guarded, ServerError> {
+        let environment = self.paths.environment(&self.installation);
+        Guarded::start_in(program, arguments, &self.paths.open_log()?, cleanup, |command| {
+            command.env_clear().envs(environment).current_dir(self.folder());
+        })
+        .map_err(ServerError::io(format!("starting {}", program.display())))
+    }
+
+    async fn wait_until_ready(&self, deadline: Instant) -> Result<(), ServerError> {
+        let port = self.address().port().to_string();
+        loop {
+            if let Some(status) = self.exit_status()? {
+                self.state.lock().node = None;
+                return Err(self.failed(format!("RabbitMQ exited during startup: {status}")));
+            }
+            // The AMQP listener starts last, after the definitions are loaded.
+            let health = async {
+                self.management.get(&["health", "checks", "port-listener", &port]).await?;
+                self.management.get(&["health", "checks", "virtual-hosts"]).await
+            };
+            match health.await {
+                Ok(_) => return Ok(()),
+                Err(error) if Instant::now() > deadline => {
+                    return Err(self.failed(format!("not ready after {TIMEOUT:?}: {error}")));
+                }
+                Err(_) => sleep(POLL_INTERVAL).await,
+            }
+        }
+    }
+
+    /// RabbitMQ stops importing at the first invalid row without reporting an error.
+    async fn verify_definitions(&self) -> Result<(), ServerError> {
+        let exported = self.management.get(&["definitions"]).await?;
+        let missing = self.definitions.missing_in(&exported, &Definitions::sections());
+        if missing.is_empty() {
+            return Ok(());
+        }
+        Err(self.failed(format!("definitions were not imported: {}", missing.join("; "))))
+    }
+
+    /// Shuts the node down cleanly, or kills it after 120 s.
     pub async fn stop(&self) -> Result<(), ServerError> {
         self.signal(Signal::TERM)?;
-        // One that is paused would not hear of it.
+        // A paused process handles no signals.
         self.signal(Signal::CONT)?;
-        let deadline = Instant::now() + PATIENCE;
-        let mut ended = self.ended()?;
-        while ended.is_none() && Instant::now() < deadline {
-            pause().await;
-            ended = self.ended()?;
+        let deadline = Instant::now() + TIMEOUT;
+        while self.exit_status()?.is_none() {
+            if Instant::now() > deadline {
+                self.kill()?;
+                return Err(self.failed(format!("RabbitMQ did not stop within {TIMEOUT:?}")));
+            }
+            sleep(POLL_INTERVAL).await;
         }
-        self.state.lock().node = None;
-        match ended {
-            Some(_) => Ok(()),
-            None => Err(self.failed(format!("RabbitMQ did not stop in {PATIENCE:?}"))),
-        }
+        self.kill()
     }
 
-    /// Kills it, as a crash would, and returns when it is gone. What it had not written is lost.
-    ///
-    /// # Errors
-    /// [`ServerError::State`] if it does not run.
+    /// Kills the node with `SIGKILL` and waits until it has exited.
     pub fn kill(&self) -> Result<(), ServerError> {
-        self.state.lock().node.take().map(drop).ok_or(DOWN)
+        self.state.lock().node.take().map(drop).ok_or(NOT_RUNNING)
     }
 
-    /// [`stop`](Self::stop) and [`start`](Self::start).
-    ///
-    /// # Errors
-    /// As those.
+    /// Stops and starts the node.
     pub async fn restart(&self) -> Result<(), ServerError> {
         self.stop().await?;
         self.start().await
     }
 
-    /// Stops time for it: its connections stay open, and nothing is answered. Returns when no thread
-    /// of it runs any more.
-    ///
-    /// # Errors
-    /// [`ServerError::State`] if it does not run.
+    /// Suspends the node with `SIGSTOP`. Connections stay open but receive no responses.
     pub fn pause(&self) -> Result<(), ServerError> {
         let state = self.state.lock();
-        let node = state.node.as_ref().ok_or(DOWN)?;
-        node.pause().map_err(ServerError::io("pausing RabbitMQ"))
+        state.node.as_ref().ok_or(NOT_RUNNING)?.pause().map_err(ServerError::io("pausing RabbitMQ"))
     }
 
-    /// Lets it go on after [`pause`](Self::pause).
-    ///
-    /// # Errors
-    /// [`ServerError::State`] if it does not run.
+    /// Resumes a paused node.
     pub fn resume(&self) -> Result<(), ServerError> {
         self.signal(Signal::CONT)
     }
 
-    /// A new virtual host with nothing in it, for one test.
-    ///
-    /// # Errors
-    /// [`ServerError::Io`] if the node is down; [`ServerError::Status`] if it refuses.
+    /// Runs `rabbitmqctl` and returns its output. This takes about a second, so prefer
+    /// [`management`](Self::management).
+    pub async fn control(&self, arguments: &[&str]) -> Result<String, ServerError> {
+        let failed = || ServerError::io(format!("running rabbitmqctl {}", arguments.join(" ")));
+        let port = Port::reserve().map_err(failed())?;
+        let number = port.address().port().to_string();
+        let mut command = Command::new(self.installation.root.join("sbin/rabbitmqctl"));
+        command
+            .env_clear()
+            .envs(self.paths.environment(&self.installation))
+            .env("RABBITMQ_CTL_DIST_PORT_MIN", &number)
+            .env("RABBITMQ_CTL_DIST_PORT_MAX", &number)
+            .env(
+                "RABBITMQ_CTL_ERL_ARGS",
+                "-start_epmd false -kernel inet_dist_use_interface {127,0,0,1}",
+            )
+            .current_dir(self.folder())
+            .args(arguments);
+        let output = tokio::process::Command::from(command).output().await.map_err(failed())?;
+        let stdout = String::from_utf8_lossy(&output.stdout).into_owned();
+        if output.status.success() {
+            return Ok(stdout);
+        }
+        Err(ServerError::Refused(stdout + &String::from_utf8_lossy(&output.stderr)))
+    }
+
+    /// Creates an empty virtual host for one test.
     pub async fn virtual_host(&self) -> Result<VirtualHost, ServerError> {
         VirtualHost::make(self.address(), self.management.clone(), self.users.clone()).await
     }
 
-    /// Its HTTP API, as its administrator.
-    #[must_use]
+    /// Returns the management API client.
     pub fn management(&self) -> &Management {
         &self.management
     }
 
-    /// Where AMQP clients reach it, with TLS.
-    #[must_use]
+    /// Returns the address of the AMQP TLS listener.
     pub fn address(&self) -> SocketAddr {
-        self.site.amqp()
+        self.paths.ports.amqp
     }
 
-    /// `amqps://`, the account, the address and the virtual host, percent-encoded.
-    #[must_use]
+    /// Returns the `amqps://` URL for an account and virtual host.
     pub fn url_of(&self, user: &str, password: &str, vhost: &str) -> String {
         url(self.address(), user, password, vhost)
     }
 
-    /// The node's process, if it runs.
-    #[must_use]
+    /// Returns the process ID if this process started the node and it is running.
     pub fn pid(&self) -> Option<u32> {
         self.state.lock().node.as_ref().map(Guarded::pid)
     }
 
-    /// The version that runs, `3.10.8`.
-    #[must_use]
+    /// Returns the server version, such as `4.2.5`.
     pub fn version(&self) -> String {
-        self.home.version.to_string()
+        self.installation.version.clone()
     }
 
-    /// All that it has logged, over all its starts.
-    #[must_use]
+    /// Returns the log of all runs of the node.
     pub fn log(&self) -> String {
-        self.site.log()
+        self.paths.log()
     }
 
-    /// The certificate that it shows, with its key.
-    #[must_use]
+    /// Returns the node's certificate and key.
     pub fn certificate(&self) -> &Certificate {
         &self.certificate
     }
 
-    /// What a credential is to pin.
-    #[must_use]
+    /// Returns the certificate fingerprint for a credential to pin.
     pub fn fingerprint(&self) -> String {
         self.certificate.fingerprint()
     }
 
-    /// Where all its files are.
-    #[must_use]
-    pub fn folder(&self) -> &std::path::Path {
-        self.site.folder()
+    /// Returns the directory that holds the node's files.
+    pub fn folder(&self) -> &Path {
+        &self.paths.directory
     }
 
     fn signal(&self, signal: Signal) -> Result<(), ServerError> {
         let state = self.state.lock();
-        let node = state.node.as_ref().ok_or(DOWN)?;
-        node.signal(signal).map_err(ServerError::io("sending RabbitMQ a signal"))
+        let node = state.node.as_ref().ok_or(NOT_RUNNING)?;
+        node.signal(signal).map_err(ServerError::io("signalling RabbitMQ"))
     }
 
-    pub(super) fn failed(&self, what: String) -> ServerError {
+    fn failed(&self, what: String) -> ServerError {
         ServerError::Failed { what, log: self.log() }
     }
 
-    pub(super) fn ended(&self) -> Result<Option<ExitStatus>, ServerError> {
+    fn exit_status(&self) -> Result<Option<ExitStatus>, ServerError> {
         let mut state = self.state.lock();
-        let node = state.node.as_mut().ok_or(DOWN)?;
-        node.ended().map_err(ServerError::io("looking after RabbitMQ"))
+        let node = state.node.as_mut().ok_or(NOT_RUNNING)?;
+        node.ended().map_err(ServerError::io("polling RabbitMQ"))
     }
 }
 
@@ -258,19 +376,4 @@ impl fmt::Debug for RabbitServer {
             .field("pid", &self.pid())
             .finish_non_exhaustive()
     }
-}
-
-/// The installation to test with, looked for once.
-fn find() -> Result<Home, ServerError> {
-    static FOUND: OnceLock<Home> = OnceLock::new();
-    if let Some(found) = FOUND.get() {
-        return Ok(found.clone());
-    }
-    let found = Search::of_this_process().find().map_err(ServerError::NoProgram)?;
-    Ok(FOUND.get_or_init(|| found).clone())
-}
-
-/// Between two looks at something that will come.
-pub(super) async fn pause() {
-    sleep(Duration::from_millis(25)).await;
 }

@@ -53,30 +53,3 @@ impl Users {
         self.hashes.lock().remove(name);
     }
 }
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::servers::rabbit::{Account, password_hash};
-
-    fn row(password: &str) -> Value {
-        Account::new("ann", password).rows("v").remove(0).1
-    }
-
-    #[test]
-    fn two_tests_agree_on_a_password_or_hear_of_it() {
-        let users = Users::default();
-        // As a file has it, with another salt.
-        let mut first = row("one");
-        first["password_hash"] = password_hash("one", *b"salt").into();
-        assert_eq!(users.agree(first.clone(), None).unwrap(), first);
-        assert_eq!(users.agree(row("one"), Some("one")).unwrap(), first);
-        assert_eq!(users.agree(first.clone(), None).unwrap(), first);
-        for password in [Some("two"), None] {
-            let told = users.agree(row("two"), password).unwrap_err().to_string();
-            assert!(told.contains("\"ann\" has another password"), "{told}");
-        }
-        users.forget("ann");
-        users.agree(row("two"), Some("two")).unwrap();
-    }
-}

@@ -1,0 +1,67 @@
+//! Usage: `with-brokers [--oldest] COMMAND...`
+//!
+//! Installs missing brokers, starts one RabbitMQ node for all test binaries to share, and runs the
+//! command. With `--oldest`, the command uses the oldest supported broker versions.
+#![expect(clippy::print_stderr, reason = "a command-line program")]
+
+use std::env;
+use std::error::Error;
+use std::process::{Command, ExitCode};
+
+use mesh_tests::servers::ServerError;
+use mesh_tests::servers::install::{self, RabbitInstallation};
+use mesh_tests::servers::rabbit::{RabbitConfig, RabbitServer, SHARED_NODE_VARIABLE};
+
+#[tokio::main(flavor = "current_thread")]
+async fn main() -> ExitCode {
+    run().await.unwrap_or_else(|error| {
+        eprintln!("error: {error}");
+        ExitCode::FAILURE
+    })
+}
+
+async fn run() -> Result<ExitCode, Box<dyn Error>> {
+    let mut arguments = env::args_os().skip(1).peekable();
+    let oldest = arguments.next_if(|argument| argument == "--oldest").is_some();
+    let program = arguments.next().ok_or("usage: with-brokers [--oldest] COMMAND...")?;
+
+    let (nats, rabbitmq) = if oldest {
+        (
+            install::install_nats_server(install::NATS_OLDEST)?,
+            RabbitInstallation::install(install::RABBITMQ_OLDEST)?,
+        )
+    } else {
+        (
+            or_install(install::find_nats_server(), install::NATS_VARIABLE, || {
+                install::install_nats_server(install::NATS_CURRENT)
+            })?,
+            or_install(RabbitInstallation::find(), install::RABBITMQ_VARIABLE, || {
+                RabbitInstallation::install(install::RABBITMQ_CURRENT)
+            })?,
+        )
+    };
+    let python =
+        or_install(install::find_python(), install::PYTHON_VARIABLE, install::install_python)?;
+
+    eprintln!("using {} and RabbitMQ {}", nats.display(), rabbitmq.version);
+    let sbin = rabbitmq.root.join("sbin");
+    let node = RabbitServer::launch_from(rabbitmq, RabbitConfig::new()).await?;
+    let status = Command::new(&program)
+        .args(arguments)
+        .env(install::NATS_VARIABLE, nats)
+        .env(install::RABBITMQ_VARIABLE, sbin)
+        .env(install::PYTHON_VARIABLE, python)
+        .env(SHARED_NODE_VARIABLE, node.share()?)
+        .status()
+        .map_err(|error| format!("cannot run {}: {error}", program.display()))?;
+    Ok(if status.success() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+}
+
+/// Installs a program that was not found. A program selected by `variable` is never replaced.
+fn or_install<T>(
+    found: Result<T, ServerError>,
+    variable: &str,
+    install: impl FnOnce() -> Result<T, ServerError>,
+) -> Result<T, ServerError> {
+    if found.is_err() && env::var_os(variable).is_none() { install() } else { found }
+}

@@ -1,0 +1,40 @@
+//! Static checks.
+
+use crate::Result;
+use crate::process::{cargo, output, run};
+
+/// Crates and what they must not depend on with their default features, directly or indirectly.
+/// `crates/mesh-core/clippy.toml` covers the standard library's clock and I/O.
+const FORBIDDEN_DEPENDENCIES: &[(&str, &[&str])] = &[
+    (
+        "mesh-core",
+        &["tokio", "async-std", "smol", "mio", "rand", "getrandom", "fastrand", "quanta"],
+    ),
+    ("mesh-sdk", &["async-nats", "lapin", "rusqlite", "rustls", "mesh-transport-mem"]),
+    ("mesh-control", &["async-nats", "lapin", "mesh-transport-mem"]),
+    ("mesh-federation", &["async-nats", "lapin", "mesh-transport-mem"]),
+    ("mesh-transport-mem", &["async-nats", "lapin"]),
+    ("mesh-transport-nats", &["lapin", "mesh-transport-mem"]),
+    ("mesh-transport-amqp", &["async-nats", "mesh-transport-mem"]),
+    ("mesh-cli", &["mesh-testkit", "mesh-tests"]),
+];
+
+/// Runs the checks, fastest first.
+pub(crate) fn all() -> Result {
+    run(&mut cargo("fmt --all --check"))?;
+    dependencies()?;
+    run(&mut cargo("clippy --workspace --all-targets --locked -- -D warnings"))?;
+    let doc = "doc --workspace --no-deps --locked";
+    run(cargo(doc).env("RUSTDOCFLAGS", "-D warnings"))
+}
+
+fn dependencies() -> Result {
+    for (package, forbidden) in FORBIDDEN_DEPENDENCIES {
+        let tree = output(cargo("tree --locked --edges normal --prefix none -p").arg(package))?;
+        let mut names = tree.lines().filter_map(|line| line.split(' ').next());
+        if let Some(name) = names.find(|name| forbidden.contains(name)) {
+            return Err(format!("{package} must not depend on {name}").into());
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,74 @@
+//! Runs cargo and other programs at the workspace root.
+
+use std::env;
+use std::ffi::OsStr;
+use std::path::Path;
+use std::process::{Command, Stdio};
+
+use crate::Result;
+
+/// Returns the workspace root.
+pub(crate) fn root() -> &'static Path {
+    let xtask = Path::new(env!("CARGO_MANIFEST_DIR"));
+    xtask.parent().unwrap_or(xtask)
+}
+
+/// Returns a command with space-separated `arguments` that runs at the workspace root.
+pub(crate) fn command(program: impl AsRef<OsStr>, arguments: &str) -> Command {
+    let mut command = Command::new(program);
+    command.args(arguments.split_whitespace()).current_dir(root()).stdin(Stdio::null());
+    // These describe the xtask package. Inheriting them would make cargo rerun build scripts.
+    for (name, _) in env::vars_os() {
+        let text = name.to_string_lossy();
+        if text.starts_with("CARGO_PKG_") || text.starts_with("CARGO_MANIFEST_") {
+            command.env_remove(&name);
+        }
+    }
+    command
+}
+
+/// Returns a cargo command with space-separated `arguments`.
+pub(crate) fn cargo(arguments: &str) -> Command {
+    command(env!("CARGO"), arguments)
+}
+
+/// Returns a command for the cargo subcommand `name`. Installs `version` under `target/tools` if
+/// the subcommand is not available.
+pub(crate) fn cargo_tool(name: &str, version: &str, arguments: &str) -> Result<Command> {
+    let subcommand = format!("{name} {arguments}");
+    if cargo(&format!("{name} --version")).output()?.status.success() {
+        return Ok(cargo(&subcommand));
+    }
+    let tools = root().join("target/tools");
+    let program = tools.join(format!("bin/cargo-{name}"));
+    if !program.exists() {
+        // These tools run for seconds, so optimizing them would cost more than it saves.
+        let install = format!("install --debug --locked cargo-{name}@{version} --root");
+        run(cargo(&install).arg(tools).env("CARGO_PROFILE_DEV_DEBUG", "false"))?;
+    }
+    Ok(command(program, &subcommand))
+}
+
+/// Prints and runs a command. Fails if the command does.
+pub(crate) fn run(command: &mut Command) -> Result {
+    let line = describe(command);
+    eprintln!("$ {line}");
+    let status = command.status().map_err(|error| format!("cannot run `{line}`: {error}"))?;
+    if status.success() { Ok(()) } else { Err(format!("`{line}` failed: {status}").into()) }
+}
+
+/// Runs a command and returns its standard output.
+pub(crate) fn output(command: &mut Command) -> Result<String> {
+    let output = command.stderr(Stdio::inherit()).output()?;
+    if !output.status.success() {
+        return Err(format!("`{}` failed: {}", describe(command), output.status).into());
+    }
+    Ok(String::from_utf8(output.stdout)?)
+}
+
+fn describe(command: &Command) -> String {
+    let program = Path::new(command.get_program()).file_name();
+    let words: Vec<_> =
+        program.into_iter().chain(command.get_args()).map(OsStr::to_string_lossy).collect();
+    words.join(" ")
+}
