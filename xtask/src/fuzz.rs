@@ -25,7 +25,9 @@ pub(crate) fn fuzz(arguments: &[&str]) -> Result {
             "run --sanitizer none --features libfuzzer {target} -- \
              -max_total_time={seconds} -timeout=30 -rss_limit_mb=1024"
         );
-        run(&mut cargo_tool("fuzz", CARGO_FUZZ_VERSION, &arguments)?)?;
+        let mut fuzz = cargo_tool("fuzz", CARGO_FUZZ_VERSION, &arguments)?;
+        // Link-time optimization discards the coverage counters.
+        run(fuzz.env("CARGO_PROFILE_RELEASE_LTO", "off"))?;
     }
     Ok(())
 }
