@@ -18,6 +18,8 @@ mod remote;
 pub mod router;
 #[cfg(feature = "security")]
 pub mod security;
+#[cfg(feature = "service")]
+pub mod service;
 pub mod session;
 mod state;
 mod tables;

@@ -3,11 +3,11 @@
 use clap::{Parser, Subcommand};
 
 use crate::shell::{EXIT_CODES, Output};
-use crate::{bus, check, completions, demo, explain, federation, graph, man, perm, simulate};
+use crate::{bus, check, demo, explain, federation, graph, manual, perm, simulate};
 #[cfg(unix)]
 use crate::{credential, operator};
 
-/// Checks a service mesh's files, raises it, and explains what travels on it.
+/// Validate, inspect, simulate and operate a service mesh.
 #[derive(Debug, Parser)]
 #[command(name = "mesh", version, propagate_version = true, after_help = EXIT_CODES)]
 pub(crate) struct Cli {
@@ -22,7 +22,7 @@ pub(crate) struct Cli {
 pub(crate) enum Command {
     Bus(bus::Bus),
     Check(check::Check),
-    Demo(demo::command::Demo),
+    Demo(demo::Demo),
     Uri(explain::uri::Uri),
     Envelope(explain::envelope::Envelope),
     Topic(explain::topic::Topic),
@@ -34,6 +34,6 @@ pub(crate) enum Command {
     Perm(perm::Perm),
     Graph(graph::Draw),
     Simulate(simulate::Simulate),
-    Completions(completions::Completions),
-    Man(man::Man),
+    Completions(manual::Completions),
+    Man(manual::Man),
 }

@@ -3,7 +3,6 @@
 mod bus;
 mod check;
 mod cli;
-mod completions;
 #[cfg(unix)]
 mod credential;
 mod demo;
@@ -11,7 +10,7 @@ mod explain;
 mod federation;
 mod graph;
 mod log;
-mod man;
+mod manual;
 mod mesh_files;
 #[cfg(unix)]
 mod operator;
@@ -22,22 +21,21 @@ mod simulate;
 
 use std::process::ExitCode;
 
-use clap::Parser as _;
+use clap::{CommandFactory as _, Parser as _};
 
 use cli::{Cli, Command};
 use shell::{Shell, usage};
 
 fn main() -> ExitCode {
-    let asked = usage::asked(std::env::args_os());
     let cli = match Cli::try_parse() {
         Ok(cli) => cli,
-        Err(told) => return usage::tell(&told, asked),
+        Err(error) => return usage::report(&error),
     };
     let mut shell = Shell::new(cli.output);
     let done = log::init().and_then(|()| match cli.command {
         Command::Bus(asked) => bus::run(&asked, &mut shell),
         Command::Check(asked) => check::run(&asked, &mut shell),
-        Command::Demo(asked) => demo::command::run(&asked, &mut shell),
+        Command::Demo(asked) => demo::run(&asked, &mut shell),
         Command::Uri(asked) => explain::uri::run(&asked, &mut shell),
         Command::Envelope(asked) => explain::envelope::run(&asked, &mut shell),
         Command::Topic(asked) => explain::topic::run(&asked, &mut shell),
@@ -49,8 +47,8 @@ fn main() -> ExitCode {
         Command::Perm(asked) => perm::run(&asked, &mut shell),
         Command::Graph(asked) => graph::run(&asked, &mut shell),
         Command::Simulate(asked) => simulate::run(&asked, &mut shell),
-        Command::Completions(asked) => completions::run(&asked, &mut shell),
-        Command::Man(asked) => man::run(&asked, &mut shell),
+        Command::Completions(args) => manual::completions(&args, Cli::command(), &mut shell),
+        Command::Man(args) => manual::man(&args, Cli::command(), &mut shell),
     });
     shell.end(done)
 }

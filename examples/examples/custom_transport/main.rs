@@ -3,7 +3,8 @@
 //! `broker.rs` and `wire.rs` are the stranger that it is written for, `transport.rs` and `link.rs` are the
 //! adapter, `harness.rs` is what the suite needs. `docs/adding-a-transport.md` goes through it step by step.
 //!
-//! Run it with `cargo run -p mesh-examples --example custom_transport`.
+//! Run it with `cargo run -p mesh-examples --example custom_transport`. With arguments, such as
+//! `-- publish_`, it runs the matching conformance cases like a test binary.
 #![expect(clippy::print_stdout, reason = "an example shows what it does")]
 
 mod broker;
@@ -14,6 +15,7 @@ mod wire;
 
 use std::error::Error;
 use std::process::ExitCode;
+use std::sync::Arc;
 use std::time::Duration;
 
 use mesh_core::identity::Principal;
@@ -28,8 +30,18 @@ use broker::TinyBroker;
 use harness::Tiny;
 use transport::connect;
 
+fn main() -> ExitCode {
+    if std::env::args().len() == 1 {
+        return demonstrate().unwrap_or_else(|error| {
+            println!("error: {error}");
+            ExitCode::FAILURE
+        });
+    }
+    suite::main(vec![("tiny", Arc::new(Tiny))])
+}
+
 #[tokio::main]
-async fn main() -> Result<ExitCode, Box<dyn Error>> {
+async fn demonstrate() -> Result<ExitCode, Box<dyn Error>> {
     work().await?;
 
     let report = suite::run(&Tiny).await;

@@ -1,51 +1,202 @@
-//! `mesh federation`: a realm's gateway from a file, and what its operator asks it.
+//! `mesh federation`: runs a realm's gateway and administers it.
 
-mod call;
-mod config;
-mod desk;
-mod explain;
-mod guards;
-mod keygen;
-mod listing;
-mod operator;
+mod admin;
 mod serve;
-mod watch;
 
-use clap::{Args, Subcommand};
+use std::fmt;
+use std::fs::OpenOptions;
+use std::io::{self, Write as _};
+use std::path::{Path, PathBuf};
 
-pub(crate) use config::Span;
+use clap::{Args, Subcommand, ValueEnum};
+use mesh_core::guard::{EdgeGuards, GuardChain, Mode};
+use mesh_core::manifest::MAX_FILE_BYTES;
+use mesh_core::name::RealmName;
+use mesh_federation::edge::Closed;
+use mesh_federation::security::{Algorithm, generate};
+use mesh_federation::service::GatewayConfig;
+use serde::Serialize;
+use serde_json::value::RawValue;
 
-use crate::runtime;
-use crate::shell::{Exit, Failure, Shell};
+use crate::explain::envelope::{self, CaptureArgs, OFFLINE_SECRET};
+use crate::shell::snippet::Diagnostic;
+use crate::shell::{Answer, Exit, Failure, Shell, input};
 
-/// A realm's gateway: serve one, and ask it.
+/// Run and administer a realm's gateway.
 #[derive(Debug, Args)]
 pub(crate) struct Federation {
     #[command(subcommand)]
-    verb: Verb,
+    command: Command,
 }
 
 #[derive(Debug, Subcommand)]
-enum Verb {
+enum Command {
     Serve(serve::Serve),
-    Call(call::Call),
-    Watch(watch::Watch),
-    Leases(listing::Leases),
-    Sessions(listing::Sessions),
-    Guards(guards::Guards),
-    Explain(explain::Explain),
-    Keygen(keygen::Keygen),
+    #[command(flatten)]
+    Admin(admin::Command),
+    Explain(Explain),
+    Keygen(Keygen),
 }
 
-pub(crate) fn run(asked: &Federation, shell: &mut Shell) -> Result<Exit, Failure> {
-    match &asked.verb {
-        Verb::Serve(asked) => serve::run(asked, shell),
-        Verb::Call(asked) => call::run(asked, shell),
-        Verb::Watch(asked) => watch::run(asked, shell),
-        Verb::Leases(asked) => listing::leases(asked, shell),
-        Verb::Sessions(asked) => listing::sessions(asked, shell),
-        Verb::Guards(asked) => guards::run(asked, shell),
-        Verb::Explain(asked) => explain::run(asked, shell),
-        Verb::Keygen(asked) => keygen::run(asked, shell),
+/// Show which guard of a gateway would reject captured envelopes.
+///
+/// Accepts the same input as `mesh envelope explain`. Authentication (MXSEC) and the shared replay
+/// store are not evaluated.
+#[derive(Debug, Args)]
+struct Explain {
+    #[command(flatten)]
+    capture: CaptureArgs,
+    /// The gateway's configuration file, with its policy and rate limits.
+    #[arg(long, value_name = "FILE")]
+    config: Option<PathBuf>,
+    /// Use the default guards of this realm instead of --config.
+    #[arg(
+        long,
+        value_name = "REALM",
+        required_unless_present = "config",
+        conflicts_with = "config"
+    )]
+    realm: Option<RealmName>,
+}
+
+/// Generate a signing key for a realm (MXSEC/1) and print its public JWKS.
+#[derive(Debug, Args)]
+struct Keygen {
+    /// The file for the private key. It must not exist.
+    #[arg(value_name = "FILE")]
+    file: PathBuf,
+    /// The signature algorithm.
+    #[arg(long, value_enum, default_value_t = KeyAlgorithm::EdDsa)]
+    algorithm: KeyAlgorithm,
+}
+
+#[derive(Debug, Clone, Copy, ValueEnum)]
+enum KeyAlgorithm {
+    /// Ed25519
+    #[value(name = "EdDSA")]
+    EdDsa,
+    /// ECDSA with P-256
+    #[value(name = "ES256")]
+    Es256,
+}
+
+pub(crate) fn run(args: &Federation, shell: &mut Shell) -> Result<Exit, Failure> {
+    match &args.command {
+        Command::Serve(args) => serve::run(args, shell),
+        Command::Admin(command) => admin::run(command, shell),
+        Command::Explain(args) => explain(args, shell),
+        Command::Keygen(args) => keygen(args, shell),
     }
+}
+
+/// The errors in a configuration file.
+#[derive(Debug, Serialize)]
+struct ConfigErrors {
+    good: bool,
+    file: String,
+    problems: Vec<Diagnostic>,
+}
+
+impl Answer for ConfigErrors {
+    const SCHEMA: &'static str = "mesh.federation.config/1";
+}
+
+impl fmt::Display for ConfigErrors {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.problems.iter().try_for_each(|problem| writeln!(f, "{problem}\n"))
+    }
+}
+
+/// Parses the contents of a configuration file. Prints its errors and returns `None` if it is invalid.
+fn parse_config(
+    path: &Path,
+    bytes: &[u8],
+    shell: &mut Shell,
+) -> Result<Option<GatewayConfig>, Failure> {
+    let file = input::name(path);
+    let text = std::str::from_utf8(bytes)
+        .map_err(|_| Failure::new("not UTF-8", "save the file as UTF-8").at(&file))?;
+    let errors = match GatewayConfig::parse(text, path.parent().unwrap_or(Path::new(""))) {
+        Ok(config) => return Ok(Some(config)),
+        Err(errors) => errors.into_iter(),
+    };
+    let problems = errors
+        .map(|error| {
+            Diagnostic::new(error.code, error.message, error.hint).at(&file, 1, text, error.span)
+        })
+        .collect();
+    shell.answer(&ConfigErrors { good: false, file, problems })?;
+    Ok(None)
+}
+
+/// Reads the file of a `--config` option.
+fn load_config(path: &Path, shell: &mut Shell) -> Result<GatewayConfig, Failure> {
+    parse_config(path, &input::bytes(path, MAX_FILE_BYTES)?, shell)?.ok_or_else(|| {
+        Failure::new("invalid gateway configuration", "fix the file, or use --realm instead")
+            .at(path.display())
+    })
+}
+
+fn missing_realm() -> Failure {
+    Failure::new("no realm specified", "use --realm or --config")
+}
+
+fn explain(args: &Explain, shell: &mut Shell) -> Result<Exit, Failure> {
+    let (realm, guards) = match (&args.config, &args.realm) {
+        (Some(path), _) => {
+            let config = load_config(path, shell)?;
+            (config.realm().clone(), config.guards(OFFLINE_SECRET))
+        }
+        (None, Some(realm)) => (realm.clone(), EdgeGuards::new(realm.clone(), OFFLINE_SECRET)),
+        (None, None) => return Err(missing_realm()),
+    };
+    // A gateway closes its realm's internal paths regardless of the policy.
+    let chain = GuardChain::standard(guards).guard(Mode::Enforce, Closed).build();
+    envelope::explain_capture(&args.capture, Some((realm, chain)), shell)
+}
+
+#[derive(Debug, Serialize)]
+struct GeneratedKey {
+    file: String,
+    kid: String,
+    jwks: Box<RawValue>,
+}
+
+impl Answer for GeneratedKey {
+    const SCHEMA: &'static str = "mesh.federation.key/1";
+}
+
+/// Prints only the JWKS, so that the output can be redirected to a file.
+impl fmt::Display for GeneratedKey {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        writeln!(f, "{}", self.jwks)
+    }
+}
+
+fn keygen(args: &Keygen, shell: &mut Shell) -> Result<Exit, Failure> {
+    let algorithm = match args.algorithm {
+        KeyAlgorithm::EdDsa => Algorithm::EdDsa,
+        KeyAlgorithm::Es256 => Algorithm::Es256,
+    };
+    let key = generate(algorithm).map_err(|error| Failure::new(error.to_string(), "try again"))?;
+    let jwks = RawValue::from_string(format!("{{\"keys\":[{}]}}", key.jwk()))
+        .map_err(|error| Failure::new(error.to_string(), "this is a bug; please report it"))?;
+    let file = args.file.display().to_string();
+    create_private(&args.file, key.pem()).map_err(|error| {
+        let hint = "name a new file in a writable directory; existing keys are never overwritten";
+        Failure::new(format!("cannot write the key: {error}"), hint).at(&file)
+    })?;
+    shell.answer(&GeneratedKey { file, kid: key.kid().to_owned(), jwks })?;
+    Ok(Exit::Good)
+}
+
+/// Creates a file that only its owner can read.
+fn create_private(path: &Path, contents: &str) -> io::Result<()> {
+    let mut options = OpenOptions::new();
+    options.write(true).create_new(true);
+    #[cfg(unix)]
+    std::os::unix::fs::OpenOptionsExt::mode(&mut options, 0o600);
+    let mut file = options.open(path)?;
+    file.write_all(contents.as_bytes())?;
+    file.sync_all()
 }

@@ -83,3 +83,30 @@ pub(crate) fn printed(text: &RawValue) -> Box<RawValue> {
     }
     RawValue::from_string(shown).unwrap_or_else(|_| text.to_owned())
 }
+
+#[cfg(test)]
+mod tests {
+    use std::collections::HashMap;
+
+    use super::*;
+
+    #[test]
+    fn control_characters_in_strings_are_escaped_and_round_trip() {
+        let name = "é\u{9b}31m\u{7f}\u{202e}\"\\\n\u{1b}[0m😀";
+        let line = line("test/1", &HashMap::from([("name", name)])).unwrap();
+        let escaped = r#"é\u009b31m\u007f\u202e\"\\\n\u001b[0m😀"#;
+        assert_eq!(line, format!("{{\"schema\":\"test/1\",\"name\":\"{escaped}\"}}\n"));
+    }
+
+    #[test]
+    fn control_characters_in_raw_json_are_escaped_and_round_trip() {
+        let text = "{ \"a\\\\\" :\n[1.50,\t\"x \u{202e}\u{7f}\\\" ]\",  1e400 ] }";
+        let body = RawValue::from_string(text.to_owned()).unwrap();
+        let expected = r#"{"a\\":[1.50,"x \u202e\u007f\" ]",1e400]}"#;
+        assert_eq!(printed(&body).get(), expected);
+        let line = line("test/1", &HashMap::from([("body", body)])).unwrap();
+        assert!(!line.trim_end().contains(is_steering), "{line}");
+        let parsed: HashMap<String, Box<RawValue>> = serde_json::from_str(&line).unwrap();
+        assert_eq!(printed(&parsed["body"]).get(), expected);
+    }
+}

@@ -1,20 +1,210 @@
-//! What every command shares: how it answers, how it fails, and with which code it ends.
+//! Input, output, errors and exit codes, shared by all commands.
 
-mod exit;
-mod failure;
 pub(crate) mod input;
 pub(crate) mod json;
-mod output;
 pub(crate) mod private;
-#[cfg(unix)]
 pub(crate) mod signals;
 pub(crate) mod snippet;
 pub(crate) mod style;
 pub(crate) mod usage;
 
-#[cfg(test)]
-mod tests;
+use std::fmt::{self, Display};
+use std::io::{self, ErrorKind, Stdout, Write as _};
+use std::process::ExitCode;
 
-pub(crate) use exit::{EXIT_CODES, Exit};
-pub(crate) use failure::Failure;
-pub(crate) use output::{Answer, Output, Shell};
+use anstream::{AutoStream, ColorChoice};
+use clap::Args;
+use mesh_core::text::Printable;
+use serde::Serialize;
+
+use style::{ERROR, HINT};
+
+pub(crate) const EXIT_CODES: &str = "\
+Exit codes:
+  0    success
+  1    the command found a problem and printed it
+  2    the command could not run; stderr has the cause and a hint
+  130  interrupted by Ctrl-C
+
+Environment:
+  MESH_LOG  log to stderr at a level (`debug`) or per module (`mesh_sdk=trace,warn`)
+  NO_COLOR, CLICOLOR, CLICOLOR_FORCE, TERM=dumb  control colours unless --color is given";
+
+/// The exit status of a command.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Exit {
+    Good,
+    /// The command ran and found a problem.
+    Fault,
+    /// The command could not run. See [`Failure`].
+    Refused,
+    Interrupted,
+    /// The exit code of a child process.
+    #[cfg_attr(not(unix), expect(dead_code, reason = "child processes are started only on Unix"))]
+    As(u8),
+}
+
+impl From<Exit> for ExitCode {
+    fn from(exit: Exit) -> Self {
+        Self::from(match exit {
+            Exit::Good => 0,
+            Exit::Fault => 1,
+            Exit::Refused => 2,
+            Exit::Interrupted => 130,
+            Exit::As(code) => code,
+        })
+    }
+}
+
+/// The output of a command: JSON through `Serialize`, and newline-terminated text through `Display`.
+pub(crate) trait Answer: Serialize + Display {
+    /// The value of the `schema` key, such as `mesh.check/1`. Removing or changing a key requires a
+    /// new version; adding one does not.
+    const SCHEMA: &'static str;
+}
+
+/// An error that stops a command, with at least one hint.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub(crate) struct Failure {
+    error: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    at: Option<String>,
+    hints: Vec<String>,
+}
+
+impl Failure {
+    pub(crate) fn new(error: impl Into<String>, hint: impl Into<String>) -> Self {
+        Self { error: error.into(), at: None, hints: vec![hint.into()] }
+    }
+
+    /// Sets the location, such as a file or `file:line:column`.
+    #[must_use]
+    pub(crate) fn at(self, location: impl Display) -> Self {
+        Self { at: Some(location.to_string()), ..self }
+    }
+
+    /// Adds another hint.
+    #[must_use]
+    pub(crate) fn or(mut self, hint: impl Into<String>) -> Self {
+        self.hints.push(hint.into());
+        self
+    }
+
+    /// Reports a failed write to stdout.
+    #[expect(clippy::needless_pass_by_value, reason = "passed to `map_err`")]
+    pub(crate) fn unwritten(error: io::Error) -> Self {
+        let hint = "check that the destination is writable and has free space";
+        Self::new(format!("cannot write the output: {error}"), hint)
+    }
+}
+
+impl Answer for Failure {
+    const SCHEMA: &'static str = "mesh.failure/1";
+}
+
+impl Display for Failure {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{ERROR}error{ERROR:#}: ")?;
+        if let Some(location) = &self.at {
+            write!(f, "{}: ", Printable(location))?;
+        }
+        self.error.lines().try_for_each(|line| writeln!(f, "{}", Printable(line)))?;
+        self.hints
+            .iter()
+            .try_for_each(|hint| writeln!(f, "{HINT}hint{HINT:#}: {}", Printable(hint)))
+    }
+}
+
+#[derive(Debug, Serialize)]
+struct Note<'a> {
+    note: &'a str,
+}
+
+impl Answer for Note<'_> {
+    const SCHEMA: &'static str = "mesh.note/1";
+}
+
+impl Display for Note<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        writeln!(f, "{HINT}note{HINT:#}: {}", Printable(self.note))
+    }
+}
+
+/// The global output options.
+#[derive(Debug, Clone, Copy, Default, Args)]
+pub(crate) struct Output {
+    /// Print one JSON object per line. Errors go to stderr, also as JSON.
+    #[arg(long, global = true)]
+    json: bool,
+    /// When to use colours.
+    #[arg(long, global = true, value_name = "WHEN", value_enum, default_value_t)]
+    color: clap::ColorChoice,
+}
+
+impl Output {
+    fn color(self) -> ColorChoice {
+        match self.color {
+            clap::ColorChoice::Auto => ColorChoice::Auto,
+            clap::ColorChoice::Always => ColorChoice::Always,
+            clap::ColorChoice::Never => ColorChoice::Never,
+        }
+    }
+}
+
+/// Writes to stdout and stderr in the selected format.
+#[derive(Debug)]
+pub(crate) struct Shell {
+    options: Output,
+    stdout: AutoStream<Stdout>,
+}
+
+impl Shell {
+    pub(crate) fn new(options: Output) -> Self {
+        Self { options, stdout: AutoStream::new(io::stdout(), options.color()) }
+    }
+
+    pub(crate) fn is_json(&self) -> bool {
+        self.options.json
+    }
+
+    /// Prints a command's output to stdout.
+    pub(crate) fn answer(&mut self, answer: &impl Answer) -> Result<(), Failure> {
+        let text = self.format(answer).map_err(Failure::unwritten)?;
+        self.script(text.as_bytes()).map(drop)
+    }
+
+    /// Prints an error to stderr without ending the command.
+    pub(crate) fn tell(&mut self, failure: &Failure) {
+        self.write_stderr(&self.format(failure).unwrap_or_else(|_| failure.to_string()));
+    }
+
+    /// Prints a progress note to stderr.
+    pub(crate) fn note(&mut self, text: &str) {
+        let note = Note { note: text };
+        self.write_stderr(&self.format(&note).unwrap_or_else(|_| note.to_string()));
+    }
+
+    /// Prints text to stdout regardless of `--json`.
+    ///
+    /// A closed pipe is not an error, so the exit code still reflects the command's result.
+    pub(crate) fn script(&mut self, text: &[u8]) -> Result<Exit, Failure> {
+        match self.stdout.write_all(text).and_then(|()| self.stdout.flush()) {
+            Err(error) if error.kind() != ErrorKind::BrokenPipe => Err(Failure::unwritten(error)),
+            _ => Ok(Exit::Good),
+        }
+    }
+
+    /// Prints the command's error, if any, and returns the exit code.
+    pub(crate) fn end(mut self, result: Result<Exit, Failure>) -> ExitCode {
+        result.inspect_err(|failure| self.tell(failure)).unwrap_or(Exit::Refused).into()
+    }
+
+    fn format<A: Answer>(&self, answer: &A) -> io::Result<String> {
+        if self.options.json { json::line(A::SCHEMA, answer) } else { Ok(answer.to_string()) }
+    }
+
+    fn write_stderr(&self, text: &str) {
+        // A failed write to stderr cannot be reported anywhere.
+        drop(AutoStream::new(io::stderr(), self.options.color()).write_all(text.as_bytes()));
+    }
+}

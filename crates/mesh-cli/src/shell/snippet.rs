@@ -1,9 +1,11 @@
 //! A problem in its place, as a compiler shows it.
 
+use std::fmt;
 use std::ops::Range;
 
 use annotate_snippets::{AnnotationKind, Group, Level, Origin, Renderer, Snippet};
 use mesh_core::text::Printable;
+use serde::Serialize;
 
 use super::style::{ERROR, HINT, WARNING};
 
@@ -26,6 +28,60 @@ pub(crate) struct Mark<'a> {
     /// What they are; may be empty.
     pub(crate) label: &'a str,
     pub(crate) hint: &'a str,
+}
+
+/// An error in an input other than a mesh file or manifest. `Display` shows the source line.
+#[derive(Debug, Default, Serialize)]
+pub(crate) struct Diagnostic {
+    code: &'static str,
+    line: usize,
+    column: usize,
+    message: String,
+    hint: &'static str,
+    #[serde(skip)]
+    file: String,
+    #[serde(skip)]
+    source: Option<(String, Range<usize>)>,
+}
+
+impl Diagnostic {
+    pub(crate) fn new(code: &'static str, message: String, hint: &'static str) -> Self {
+        Self { code, message, hint, ..Self::default() }
+    }
+
+    /// Locates the error at the bytes `span` of `text`, which starts at `first_line` of `file`.
+    pub(crate) fn at(self, file: &str, first_line: usize, text: &str, span: Range<usize>) -> Self {
+        let before = &text[..text.floor_char_boundary(span.start)];
+        let line = first_line + before.matches('\n').count();
+        let column = 1 + before.chars().rev().take_while(|c| *c != '\n').count();
+        Self { line, column, file: file.to_owned(), source: Some((text.to_owned(), span)), ..self }
+    }
+
+    /// Shows only the location, for a source line that may contain a secret.
+    pub(crate) fn without_source(self) -> Self {
+        Self { source: None, ..self }
+    }
+}
+
+impl fmt::Display for Diagnostic {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { code, line, column, hint, .. } = *self;
+        let (text, span) =
+            self.source.as_ref().map(|(text, span)| (text.as_str(), span.clone())).unzip();
+        let (what, file, span) = (&self.message, &self.file, span.unwrap_or_default());
+        f.write_str(&render(&Mark {
+            is_error: true,
+            code,
+            what,
+            file,
+            line,
+            column,
+            text,
+            span,
+            label: "",
+            hint,
+        }))
+    }
 }
 
 /// A line of a file that somebody is shown, without anything being wrong with it.

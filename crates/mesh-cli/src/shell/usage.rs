@@ -1,69 +1,76 @@
-//! Arguments that were not understood.
+//! Help output and argument errors.
 
 use std::ffi::OsString;
-use std::io::{self, Write as _};
 use std::process::ExitCode;
 
-use anstream::AutoStream;
 use clap::error::ErrorKind;
+use clap::{ColorChoice, ValueEnum as _};
 
-use super::output::{Color, Output, refuse};
-use super::{Exit, Failure};
+use super::{Exit, Failure, Output, Shell};
 
-/// What the arguments seem to ask for, whether or not the rest of them can be understood.
-pub(crate) fn asked(arguments: impl IntoIterator<Item = OsString>) -> Output {
-    let mut asked = Output::default();
-    let mut before = OsString::new();
-    for argument in arguments.into_iter().take_while(|argument| argument != "--") {
-        let joined = argument.to_str().and_then(|text| text.strip_prefix("--color="));
-        let color = if before == "--color" { argument.to_str() } else { joined };
-        match color {
-            Some("always") => asked.color = Color::Always,
-            Some("never") => asked.color = Color::Never,
-            _ => {}
+/// Prints clap's help, version or error in the format that the arguments select.
+pub(crate) fn report(error: &clap::Error) -> ExitCode {
+    let mut shell = Shell::new(output_options(std::env::args_os()));
+    let text = error.render();
+    let result = match error.kind() {
+        _ if !error.use_stderr() => shell.script(text.ansi().to_string().as_bytes()),
+        ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand if shell.is_json() => {
+            Err(Failure::new("missing command", "use --help to list the commands"))
         }
-        asked.json |= argument == "--json";
-        before = argument;
-    }
-    asked
+        ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand => {
+            shell.write_stderr(&text.ansi().to_string());
+            Ok(Exit::Refused)
+        }
+        _ => Err(failure(&text.to_string())),
+    };
+    shell.end(result)
 }
 
-/// Tells what clap found, or the help and the version that were asked for.
-pub(crate) fn tell(told: &clap::Error, asked: Output) -> ExitCode {
-    let text = told.render();
-    let failed = told.use_stderr();
-    if !failed {
-        let mut out = AutoStream::new(io::stdout(), asked.color.into());
-        return match write!(out, "{}", text.ansi()).and_then(|()| out.flush()) {
-            Err(error) if error.kind() != io::ErrorKind::BrokenPipe => {
-                refuse(&Failure::unwritten(error), asked)
-            }
-            _ => Exit::Good.into(),
-        };
+/// Extracts `--json` and `--color` from arguments that clap may have rejected.
+fn output_options(arguments: impl IntoIterator<Item = OsString>) -> Output {
+    let mut options = Output::default();
+    let mut previous = OsString::new();
+    for argument in arguments.into_iter().take_while(|argument| argument != "--") {
+        let text = argument.to_str().unwrap_or_default();
+        let color = if previous == "--color" { Some(text) } else { text.strip_prefix("--color=") };
+        options.color =
+            color.and_then(|name| ColorChoice::from_str(name, false).ok()).unwrap_or(options.color);
+        options.json |= text == "--json";
+        previous = argument;
     }
-    if told.kind() == ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand && !asked.json {
-        // Who asks for nothing is shown what there is.
-        drop(write!(AutoStream::new(io::stderr(), asked.color.into()), "{}", text.ansi()));
-        return Exit::Refused.into();
-    }
-    refuse(&failure(told.kind(), &text.to_string()), asked)
+    options
 }
 
-/// The same as every other failure: clap's words, its tips as hints, and where to read more.
-fn failure(kind: ErrorKind, text: &str) -> Failure {
-    let what = match kind {
-        ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand => "a command is missing",
-        _ => text.strip_prefix("error: ").unwrap_or(text),
+/// Converts clap's message to a [`Failure`], with its tips and usage line as hints.
+fn failure(text: &str) -> Failure {
+    let message = text.strip_prefix("error: ").unwrap_or(text).lines().map(str::trim);
+    let message: Vec<_> = message.take_while(|line| !line.is_empty()).collect();
+    let tips = text.lines().filter_map(|line| line.trim_start().strip_prefix("tip: "));
+    let help = match text.lines().find_map(|line| line.strip_prefix("Usage: ")) {
+        Some(usage) => format!("usage: {usage}; use --help for details"),
+        None => "use --help for details".to_owned(),
     };
-    let what: Vec<&str> = what.lines().map(str::trim).take_while(|line| !line.is_empty()).collect();
-    let mut tips = text.lines().filter_map(|line| line.trim_start().strip_prefix("tip: "));
-    let usage = text.lines().find_map(|line| line.strip_prefix("Usage: "));
-    let more = match usage {
-        Some(usage) => format!("usage: {usage}; `--help` says what each is"),
-        None => "`--help` behind the command says what there is".to_owned(),
-    };
-    let Some(first) = tips.next() else {
-        return Failure::new(what.join(" "), more);
-    };
-    tips.fold(Failure::new(what.join(" "), first), Failure::or).or(more)
+    Failure {
+        error: message.join(" "),
+        at: None,
+        hints: tips.map(str::to_owned).chain([help]).collect(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn output_options_are_found_in_invalid_arguments() {
+        for (line, expected) in [
+            ("mesh what --color never --json", (true, ColorChoice::Never)),
+            ("mesh --color=always what", (false, ColorChoice::Always)),
+            ("mesh --color sometimes", (false, ColorChoice::Auto)),
+            ("mesh check -- --json --color=always", (false, ColorChoice::Auto)),
+        ] {
+            let options = output_options(line.split(' ').map(Into::into));
+            assert_eq!((options.json, options.color), expected, "{line}");
+        }
+    }
 }

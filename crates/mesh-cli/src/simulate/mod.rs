@@ -1,43 +1,41 @@
 //! `mesh simulate`.
 
-mod answer;
-mod latency;
 mod plot;
-mod progress;
-mod reduced;
-#[cfg(test)]
-mod tests;
-mod words;
+mod report;
 
-use std::fs::File;
+use std::fs::{self, File};
 use std::io::{self, BufReader, Read};
 use std::path::{Path, PathBuf};
 
 use clap::Args;
+use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
 use mesh_control::compose::{Composition, More};
 use mesh_simulation::replay::{
-    Failing, LineError, LineProblem, Recorded, Recording, Replay, ReplayError, Replayed, Scenario,
+    Failing, LineError, LineProblem, Recording, Replay, ReplayError, Replayed, Scenario, reduce,
 };
 
 use crate::mesh_files::MeshAt;
 use crate::shell::{Exit, Failure, Shell, input};
-use answer::Simulated;
-use progress::Progress;
+use report::{Repro, SimulationReport};
 
-/// The most bytes of a file of faults.
 const MAX_FAULTS_BYTES: usize = 1024 * 1024;
+/// Shrinking holds the recording in memory, so it uses only this many events.
+const MAX_SHRINK_EVENTS: usize = 500_000;
+const MAX_SHRINK_RUNS: u32 = 2_000;
+const EVENTS_FILE: &str = "events.ndjson";
+const FAULTS_FILE: &str = "faults.toml";
 
 const AFTER_HELP: &str = "\
-The recording is one JSON object a line, in the order of their times:
+The recording has one JSON object per line, in time order:
   {\"at_ms\": 12, \"module\": \"shop\", \"event\": \"sold\", \"body\": {\"of\": 1}}
-  at_ms    when, in milliseconds since the beginning; or `time`, as RFC 3339
-  module   who emits it; or `source`
-  event    what happened
-  node     on which node; the module's first by name, unless told
-  id       the event's id; one of its line, unless told
-  body     its data; null, unless told
+  at_ms    milliseconds since the start; alternatively `time`, in RFC 3339
+  module   the publisher; alternatively `source`
+  event    the event name
+  node     default: the module's first node by name
+  id       default: derived from the line number
+  body     default: null
 
-The file of faults is TOML: a seed, and rules; and modules that are slow or fail.
+The fault file is TOML, with a seed, fault rules, and modules that are slow or fail:
   seed = 7
   [[rule]]
   fault = \"drop\"   # drop, unconfirmed, duplicate, delay, reorder, slow, partition, restart, crash
@@ -50,217 +48,260 @@ The file of faults is TOML: a seed, and rules; and modules that are slow or fail
   fails = 0.05
 
 Exit codes:
-  0  every event was handled, or given up as a dead letter, by each that consumes it; none was refused
-  1  an event was refused, or a promise was broken: something kept was lost or is still pending, an event was
-     handled twice, something was done without a grant; the output says which
-  2  nothing to say: the files can't be read or have mistakes; stderr says where";
+  0  every consumer handled or dead-lettered every event
+  1  an event was refused, or an invariant was violated
+  2  an input file is unreadable or invalid";
 
-/// Play recorded events through a mesh, and say what becomes of each.
+/// Replay recorded events through a simulated mesh and report the outcome.
 ///
-/// The mesh runs in this process, on a clock of its own: its broker with the grants that the files give, and each
-/// module as a reader that does what the SDK does. Nothing is connected to. The same files and the same seed come to
-/// the same, on any machine.
+/// The mesh runs in this process on a virtual clock, with the permissions that its files define. The
+/// same files and seed produce the same result on any machine.
 #[derive(Debug, Args)]
 #[command(after_help = AFTER_HELP)]
 pub(crate) struct Simulate {
     #[command(flatten)]
     at: MeshAt,
-    /// The recording; `-` reads stdin, for a single run.
+    /// The recording. `-` reads stdin, which allows only one run.
     #[arg(long, value_name = "FILE")]
     events: PathBuf,
-    /// What goes wrong; nothing, unless given.
+    /// The faults to inject. Default: none.
     #[arg(long, value_name = "FILE")]
     faults: Option<PathBuf>,
-    /// What all chance follows from; the seed of the faults, unless given.
+    /// The random seed. Default: the seed in the fault file.
     #[arg(long, value_name = "N")]
     seed: Option<u64>,
-    /// How many seeds are tried, from the first on; the first that fails is made as small as it can be.
+    /// Try this many consecutive seeds, and shrink the first run that fails.
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..))]
     runs: u32,
-    /// Pass over lines that can't be read, and list them.
+    /// Skip invalid lines of the recording and list them.
     #[arg(long)]
     keep_going: bool,
-    /// Draw how late events were handled, and how many were owed, as SVG.
+    /// Write an SVG plot of latency and backlog over time.
     #[arg(long, value_name = "FILE")]
     plot: Option<PathBuf>,
-    /// Write what is left of a run that fails into this folder: events.ndjson and faults.toml. For --runs.
+    /// With --runs: write the shrunk failure to this directory as events.ndjson and faults.toml.
     #[arg(long, value_name = "DIR")]
-    reduced: Option<PathBuf>,
+    repro_dir: Option<PathBuf>,
 }
 
-pub(crate) fn run(asked: &Simulate, shell: &mut Shell) -> Result<Exit, Failure> {
-    if asked.runs > 1
-        && let Some(what) = read_once(&asked.events)
-    {
-        let hint = "write the recording to a file, and name that";
-        return Err(Failure::new(format!("{what} can be read once, and each run reads it"), hint));
+pub(crate) fn run(args: &Simulate, shell: &mut Shell) -> Result<Exit, Failure> {
+    let is_stream = args.events.as_os_str() == input::STDIN
+        || fs::metadata(&args.events).is_ok_and(|file| !file.is_file() && !file.is_dir());
+    if is_stream && args.runs > 1 {
+        let hint = "save the recording to a file";
+        return Err(Failure::new("--runs cannot reread stdin or a pipe", hint));
     }
-    let files = asked.at.read()?;
+    let files = args.at.read()?;
     let mesh = files.compose(&More::default())?;
-    let scenario = scenario(asked.faults.as_deref())?;
-    let first = asked.seed.unwrap_or(scenario.plan.seed());
-    let play = Play { asked, mesh: &mesh, scenario: &scenario, most_events: reduced::MOST_EVENTS };
-    let mut runs = 0;
-    let (seed, replayed) = loop {
-        let seed = first.wrapping_add(runs.into());
-        runs += 1;
-        let replayed = play.run(seed, runs)?;
-        if replayed.failing().is_some() || runs == asked.runs {
-            break (seed, replayed);
-        }
-    };
-    if let Some(plot) = &asked.plot {
-        write(plot, plot::draw(&replayed.report).as_bytes())?;
+    let scenario = args.faults.as_deref().map(read_scenario).transpose()?.unwrap_or_default();
+    let simulator = Simulator { args, mesh: &mesh, scenario: &scenario };
+    let mut seed = args.seed.unwrap_or(scenario.plan.seed());
+    let mut runs = 1;
+    let mut replayed = simulator.replay(seed, runs)?;
+    while replayed.failing().is_none() && runs < args.runs {
+        (seed, runs) = (seed.wrapping_add(1), runs + 1);
+        replayed = simulator.replay(seed, runs)?;
     }
-    let reduced = match replayed.failing().filter(|_| asked.runs > 1) {
-        Some(how) => Some(play.reduce(seed, how)?),
-        None => None,
-    };
-    let (reduced, not_reduced) = match reduced {
-        Some(Ok(least)) => (Some(least), None),
-        Some(Err(why)) => (None, Some(why)),
+    if let Some(path) = &args.plot {
+        let svg = plot::draw(&replayed.report).map_err(io::Error::other);
+        svg.and_then(|svg| fs::write(path, svg)).map_err(|error| write_failure(path, &error))?;
+    }
+    let (repro, shrink_error) = match replayed.failing().filter(|_| args.runs > 1) {
         None => (None, None),
+        Some(failure) => match simulator.shrink(seed, failure, MAX_SHRINK_EVENTS)? {
+            Some(repro) => (Some(repro), None),
+            None => (
+                None,
+                Some(format!("{failure}: not reproduced by the first {MAX_SHRINK_EVENTS} events")),
+            ),
+        },
     };
-    let left_out = files.left_out(&mesh);
-    let failed = replayed.failing().is_some() || !left_out.is_empty();
-    let again = words::command(asked, seed, reduced.as_ref());
-    let answer = Simulated::new(&mesh, (seed, runs), &replayed, reduced, left_out, again);
-    shell.answer(&answer.not_reduced(not_reduced))?;
-    Ok(if failed { Exit::Fault } else { Exit::Good })
+    let report = SimulationReport {
+        mesh: mesh.mesh(),
+        replayed: &replayed,
+        runs,
+        skipped_modules: files.left_out(&mesh),
+        command: rerun_command(args, seed, repro.is_some()),
+        repro,
+        shrink_error,
+    };
+    shell.answer(&report)?;
+    Ok(if report.is_ok() { Exit::Good } else { Exit::Fault })
 }
 
-/// What there is no second reading of, in words: stdin, a pipe, a device.
-fn read_once(events: &Path) -> Option<&'static str> {
-    if events.as_os_str() == input::STDIN {
-        return Some("stdin");
-    }
-    // What is not there is told where it is read.
-    let is_stream = std::fs::metadata(events).is_ok_and(|of| !of.is_file() && !of.is_dir());
-    is_stream.then_some("what is no plain file")
-}
-
-fn scenario(path: Option<&Path>) -> Result<Scenario, Failure> {
-    let Some(path) = path else { return Ok(Scenario::default()) };
-    let bad = |what: String| {
-        let hint = "`mesh simulate --help` shows what such a file says";
-        Failure::new(what, hint).at(input::name(path))
+fn read_scenario(path: &Path) -> Result<Scenario, Failure> {
+    let invalid = |error: String| {
+        Failure::new(error, "`mesh simulate --help` describes the fault file").at(input::name(path))
     };
     let text = String::from_utf8(input::bytes(path, MAX_FAULTS_BYTES)?);
-    let text = text.map_err(|_| bad("not UTF-8".to_owned()))?;
-    Scenario::from_toml(&text).map_err(|error| bad(error.to_string()))
+    let text = text.map_err(|_| invalid("not UTF-8".to_owned()))?;
+    Scenario::from_toml(&text).map_err(|error| invalid(error.to_string()))
 }
 
-struct Play<'a> {
-    asked: &'a Simulate,
+struct Simulator<'a> {
+    args: &'a Simulate,
     mesh: &'a Composition,
     scenario: &'a Scenario,
-    /// The most events that a reduction begins with.
-    most_events: usize,
 }
 
-impl Play<'_> {
-    /// One run over the whole recording.
-    fn run(&self, seed: u64, number: u32) -> Result<Replayed, Failure> {
-        let (read, size) = self.open()?;
-        let mut progress = Progress::new(size);
-        let label = match self.asked.runs {
-            1 => String::new(),
-            runs => format!("run {number} of {runs}, "),
-        };
-        let read = progress.reading(read);
-        let lines = Recording::new(BufReader::with_capacity(1 << 16, read));
-        let replay = Replay::new(self.mesh, self.scenario).lenient(self.asked.keep_going);
-        let played = replay.play(seed, lines, &mut |events| {
-            progress.show(format_args!("{label}{events} events"));
+impl Simulator<'_> {
+    fn replay(&self, seed: u64, run: u32) -> Result<Replayed, Failure> {
+        let (reader, size) = self.open()?;
+        let progress = progress_bar(size);
+        let recording = Recording::new(BufReader::new(progress.wrap_read(reader)));
+        let replay = Replay::new(self.mesh, self.scenario).lenient(self.args.keep_going);
+        let mut on_progress = |events| {
+            progress.set_message(format!("run {run} of {}, {events} events", self.args.runs));
             true
-        });
-        progress.clear();
-        played.map_err(|error| self.failure(&error))
-    }
-
-    /// What is left of a run that fails; or why nothing is.
-    fn reduce(&self, seed: u64, how: Failing) -> Result<Result<reduced::Least, String>, Failure> {
-        let mut events = Vec::new();
-        let (read, _) = self.open()?;
-        for line in Recording::new(BufReader::new(read)) {
-            match line {
-                Ok(recorded) if events.len() < self.most_events => events.push(recorded),
-                Ok(_) => break,
-                Err(error) if self.is_passed_over(&error) => {}
-                Err(error) => return Err(self.failure(&error.into())),
-            }
-        }
-        let count = events.len();
-        let Some(least) = self.least(seed, how, events)? else {
-            return Ok(Err(format!("{how}: not within the first {count} events")));
         };
-        if let Some(folder) = &self.asked.reduced {
-            std::fs::create_dir_all(folder).map_err(|error| unwritten(folder, &error))?;
-            write(&folder.join(reduced::EVENTS), least.events().as_bytes())?;
-            write(&folder.join(reduced::FAULTS), least.faults().as_bytes())?;
-        }
-        Ok(Ok(least))
+        replay.play(seed, recording, &mut on_progress).map_err(|error| self.failure(&error))
     }
 
-    fn is_passed_over(&self, error: &LineError) -> bool {
-        self.asked.keep_going && !matches!(error.problem, LineProblem::Read(_))
-    }
-
-    fn least(
+    /// Shrinks a failing run. Returns `None` if the first `max_events` events do not reproduce it.
+    fn shrink(
         &self,
         seed: u64,
-        how: Failing,
-        events: Vec<Recorded>,
-    ) -> Result<Option<reduced::Least>, Failure> {
-        let mut progress = Progress::new(None);
-        let mut watch = |events: usize, rules: usize| {
-            progress.show(format_args!("{how}: {events} events and {rules} rules are left"));
+        failure: Failing,
+        max_events: usize,
+    ) -> Result<Option<Repro>, Failure> {
+        let is_skipped = |error: &LineError| {
+            self.args.keep_going && !matches!(error.problem, LineProblem::Read(_))
+        };
+        let events = Recording::new(BufReader::new(self.open()?.0))
+            .filter(|line| !line.as_ref().is_err_and(is_skipped))
+            .take(max_events)
+            .collect::<Result<_, _>>()
+            .map_err(|error| self.failure(&error.into()))?;
+        let progress = progress_bar(None);
+        let mut on_progress = |events: usize, rules: usize| {
+            progress.set_message(format!("shrinking: {events} events, {rules} rules"));
             true
         };
-        let least = reduced::least(self.mesh, self.scenario, seed, how, events, &mut watch);
-        progress.clear();
-        least.map_err(|error| self.failure(&error))
+        let shrunk = reduce(
+            self.mesh,
+            self.scenario,
+            seed,
+            failure,
+            events,
+            MAX_SHRINK_RUNS,
+            &mut on_progress,
+        );
+        let Some(mut shrunk) = shrunk.map_err(|error| self.failure(&error))? else {
+            return Ok(None);
+        };
+        shrunk.scenario.plan = shrunk.scenario.plan.with_seed(seed);
+        let repro = Repro {
+            failure: shrunk.how.to_string(),
+            events: shrunk.events.iter().map(ToString::to_string).collect(),
+            faults: shrunk.scenario.to_string(),
+            runs: shrunk.runs,
+            minimal: shrunk.is_least,
+        };
+        if let Some(directory) = &self.args.repro_dir {
+            fs::create_dir_all(directory)
+                .and_then(|()| {
+                    fs::write(directory.join(EVENTS_FILE), repro.events.join("\n") + "\n")
+                })
+                .and_then(|()| {
+                    fs::write(directory.join(FAULTS_FILE), format!("{}\n", repro.faults))
+                })
+                .map_err(|error| write_failure(directory, &error))?;
+        }
+        Ok(Some(repro))
     }
 
+    /// Opens the recording, and returns its size if that is known.
     fn open(&self) -> Result<(Box<dyn Read>, Option<u64>), Failure> {
-        let path = &self.asked.events;
+        let path = &self.args.events;
         if path.as_os_str() == input::STDIN {
             return Ok((Box::new(io::stdin()), None));
         }
-        let unread = |error| input::unread(&input::name(path), &error);
-        let file = File::open(path).map_err(unread)?;
-        let size = file.metadata().map_err(unread)?.len();
-        Ok((Box::new(file), Some(size).filter(|size| *size > 0)))
+        let file = File::open(path).map_err(|error| input::unread(&input::name(path), &error))?;
+        let size = file.metadata().ok().map(|metadata| metadata.len()).filter(|size| *size > 0);
+        Ok((Box::new(file), size))
     }
 
     fn failure(&self, error: &ReplayError) -> Failure {
-        let events = input::name(&self.asked.events);
-        match error {
-            ReplayError::Line(LineError {
-                line, problem: problem @ LineProblem::Read(_), ..
-            }) => {
-                let hint = "see that it is a file, and all of it can be read";
-                Failure::new(problem.to_string(), hint).at(format!("{events}:{line}"))
-            }
-            ReplayError::Line(error) => {
-                let hint =
-                    "`mesh simulate --help` shows what a line says; --keep-going passes over it";
-                let at = format!("{events}:{}", error.line);
-                Failure::new(error.problem.to_string(), hint).at(at)
-            }
-            error => {
-                let hint = "see that the file of faults names modules of this mesh";
-                Failure::new(error.to_string(), hint)
-            }
-        }
+        let ReplayError::Line(LineError { line, problem, .. }) = error else {
+            return Failure::new(
+                error.to_string(),
+                "the fault file must name modules of this mesh",
+            );
+        };
+        let hint = match problem {
+            LineProblem::Read(_) => "check that the recording is a readable file",
+            _ => "`mesh simulate --help` describes the format; --keep-going skips invalid lines",
+        };
+        Failure::new(problem.to_string(), hint)
+            .at(format!("{}:{line}", input::name(&self.args.events)))
     }
 }
 
-fn write(path: &Path, bytes: &[u8]) -> Result<(), Failure> {
-    std::fs::write(path, bytes).map_err(|error| unwritten(path, &error))
+/// Returns a progress bar that is drawn on stderr, if that is a terminal, until it is dropped.
+fn progress_bar(bytes: Option<u64>) -> ProgressBar {
+    let (bar, template) = match bytes {
+        Some(bytes) => (ProgressBar::new(bytes), "[{bar:24}] {percent:>3}% {elapsed} {wide_msg}"),
+        None => (ProgressBar::no_length(), "{elapsed} {wide_msg}"),
+    };
+    let style =
+        ProgressStyle::with_template(template).unwrap_or_else(|_| ProgressStyle::default_bar());
+    bar.with_style(style).with_finish(ProgressFinish::AndClear)
 }
 
-fn unwritten(path: &Path, error: &io::Error) -> Failure {
-    let hint = "see that its folder is there and may be written";
-    Failure::new(format!("can't write it: {error}"), hint).at(path.display())
+fn write_failure(path: &Path, error: &io::Error) -> Failure {
+    let hint = "check that the directory exists and is writable";
+    Failure::new(format!("cannot write: {error}"), hint).at(path.display())
+}
+
+/// Returns the command that repeats the run, using the shrunk files if they were written.
+fn rerun_command(args: &Simulate, seed: u64, shrunk: bool) -> String {
+    let (events, faults) = match args.repro_dir.as_ref().filter(|_| shrunk) {
+        Some(directory) => (directory.join(EVENTS_FILE), Some(directory.join(FAULTS_FILE))),
+        None => (args.events.clone(), args.faults.clone()),
+    };
+    let (mesh, events) = (shell_quote(&args.at.mesh), shell_quote(&events));
+    let faults = faults.map(|path| format!(" --faults {}", shell_quote(&path))).unwrap_or_default();
+    let keep_going = if args.keep_going { " --keep-going" } else { "" };
+    format!("mesh simulate --mesh {mesh} --events {events}{faults} --seed {seed}{keep_going}")
+}
+
+fn shell_quote(path: &Path) -> String {
+    let word = path.display().to_string();
+    let is_safe = |c: char| c.is_ascii_alphanumeric() || "-_./=:,@%+".contains(c);
+    if !word.is_empty() && word.chars().all(is_safe) {
+        return word;
+    }
+    format!("'{}'", word.replace('\'', r"'\''"))
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::{Command, FromArgMatches as _};
+
+    use super::*;
+
+    #[test]
+    fn paths_are_quoted_for_the_shell() {
+        let quoted = ["a/b-1.toml", "$(x) y", "it's"].map(|path| shell_quote(Path::new(path)));
+        assert_eq!(quoted, ["a/b-1.toml", "'$(x) y'", r"'it'\''s'"]);
+    }
+
+    #[test]
+    fn failure_beyond_the_event_limit_is_not_shrunk() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = |name: &str| directory.path().join(name).display().to_string();
+        let line = |event| format!("{{\"at_ms\":0,\"module\":\"mail\",\"event\":\"{event}\"}}\n");
+        fs::write(path("events"), [line("letter.sent"), line("undeclared")].concat()).unwrap();
+        let mesh = concat!(env!("CARGO_MANIFEST_DIR"), "/example");
+        let argv = ["", "--mesh", mesh, "--events", &path("events"), "--repro-dir", &path("repro")];
+        let matches = Simulate::augment_args(Command::new("simulate")).get_matches_from(argv);
+        let args = Simulate::from_arg_matches(&matches).unwrap();
+        let mesh = args.at.read().unwrap().compose(&More::default()).unwrap();
+        let simulator = Simulator { args: &args, mesh: &mesh, scenario: &Scenario::default() };
+        let failure = simulator.replay(0, 1).unwrap().failing().unwrap();
+        for (max_events, reproduced) in [(1, false), (2, true)] {
+            assert_eq!(simulator.shrink(0, failure, max_events).unwrap().is_some(), reproduced);
+            assert_eq!(directory.path().join("repro").exists(), reproduced);
+        }
+    }
 }

@@ -2,8 +2,7 @@
 
 use mesh_tests::servers::nats::{Layout, MeshServer};
 
-use super::given::example;
-use super::{Folder, mesh, text};
+use super::{Folder, example, mesh, text};
 
 /// A mesh of one module.
 fn files(folder: &Folder) -> String {

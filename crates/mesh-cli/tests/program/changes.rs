@@ -20,6 +20,7 @@ fn said(folder: &Folder, command: &str, code: i32) -> String {
 }
 
 #[tokio::test]
+#[ignore = "requires a broker"]
 async fn the_first_mend_after_a_restart_of_the_server_is_not_stuck() {
     let folder = Folder::new("changes-restart");
     folder.write("a.toml", module("'a.x'"));
@@ -49,6 +50,7 @@ fn a_diff_of_consumes_says_that_it_needs_genesis() {
 }
 
 #[tokio::test]
+#[ignore = "requires a broker"]
 async fn a_warning_of_compose_is_called_so_once() {
     let folder = Folder::new("changes-warning");
     folder.write("a.toml", module("'a.x'"));
@@ -58,6 +60,7 @@ async fn a_warning_of_compose_is_called_so_once() {
 }
 
 #[tokio::test]
+#[ignore = "requires a broker"]
 async fn a_damaged_reload_report_is_not_blamed_on_permissions() {
     let folder = Folder::new("changes-report");
     folder.write("a.toml", module("'a.x'"));

@@ -6,16 +6,17 @@ mod told;
 use std::path::PathBuf;
 use std::pin::pin;
 use std::sync::Arc;
+use std::time::Duration;
 
 use clap::Args;
 use mesh_control::folder::BusFolder;
 use mesh_control::supervisor::{
     Ended, Event, Program, ProgramError, Settings, StartError, Supervisor,
 };
+use mesh_core::time::parse_duration;
 use mesh_transport_util::SystemClock;
 use tokio::sync::mpsc;
 
-use crate::federation::Span;
 use crate::runtime;
 use crate::shell::{Exit, Failure, Shell};
 use signals::Signals;
@@ -52,22 +53,22 @@ pub(super) struct Run {
     #[arg(long, value_name = "PATH")]
     server: Option<PathBuf>,
     /// The shortest time between two reloads, and the longest time that a change is not seen.
-    #[arg(long, value_name = "TIME", default_value = "2s")]
-    interval: Span,
+    #[arg(long, value_name = "DURATION", default_value = "2s", value_parser = parse_duration)]
+    interval: Duration,
     /// How long calls under way may go on at the end, without new clients.
-    #[arg(long, value_name = "TIME", default_value = "0s")]
-    lame_duck: Span,
+    #[arg(long, value_name = "DURATION", default_value = "0s", value_parser = parse_duration)]
+    lame_duck: Duration,
 }
 
 pub(super) fn run(asked: &Run, shell: &mut Shell) -> Result<Exit, Failure> {
-    if asked.interval.0.is_zero() {
+    if asked.interval.is_zero() {
         let hint = "give it some time, such as 2s: a reload goes through all who are connected";
         return Err(Failure::new("--interval 0: the server would do nothing else", hint));
     }
     let program = Program::find(asked.server.as_deref()).map_err(|error| no_program(&error))?;
     let mut settings = Settings::new(BusFolder::at(&asked.dir), program);
-    settings.interval = asked.interval.0;
-    settings.lame_duck = asked.lame_duck.0;
+    settings.interval = asked.interval;
+    settings.lame_duck = asked.lame_duck;
     runtime::new()?.block_on(supervise(settings, shell))
 }
 

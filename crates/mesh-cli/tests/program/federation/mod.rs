@@ -1,394 +1,324 @@
-//! Gateways that are served by processes of their own, and asked by others.
+//! `mesh federation` with gateway processes on real brokers.
 
-mod amqp;
-mod bed;
-mod documented;
-mod files;
-mod process;
-mod router;
-mod words;
+mod fixture;
+mod guide;
+mod offline;
 
 use std::net::TcpListener;
 
 use mesh_core::json::RawJson;
-use mesh_core::mx::Fault;
-use mesh_federation::Call;
+use mesh_core::message::Message;
+use mesh_core::mx::{Address, Envelope, Fault, MsgType, Party, Shard, Topic};
+use mesh_core::name::RealmName;
+use mesh_core::port::PublishOptions;
+use mesh_federation::{Call, ComponentHost};
 use mesh_tests::servers::Certificate;
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
-use super::{mesh, text};
-use bed::Bed;
-use process::Process;
-
-/// `mesh --json federation …` of a realm's operator: its exit code, what it said, and its failure.
-fn ask(bed: &Bed, which: usize, arguments: &[&str]) -> (Option<i32>, Vec<Value>, String) {
-    let reach = bed.reach(which);
-    let mut all = vec!["--json", "federation"];
-    all.extend(arguments);
-    all.extend(reach.iter().map(String::as_str));
-    let run = mesh(&all);
-    let lines = text(&run.stdout);
-    let lines = lines.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
-    (run.status.code(), lines, text(&run.stderr))
-}
+use super::{program, text};
+use fixture::{ACME, Realms, SHOP};
 
 const COUNT: &str = "matrix://shop.example/stock.accepts.count";
 const GONE: &str = "matrix://shop.example/stock.emits.gone";
 
+fn call(realms: &Realms, arguments: &str) -> (i32, Value) {
+    realms.admin(ACME, &format!("call {COUNT} {arguments}"))
+}
+
+async fn emit(stock: &ComponentHost, body: &str) {
+    stock.emit(&"stock.emits.gone".parse().unwrap(), &RawJson::new(body).unwrap()).await.unwrap();
+}
+
+/// Returns the first entry of `status[list]` whose `key` has this value.
+fn find<'a>(status: &'a Value, list: &str, key: &str, value: &str) -> &'a Value {
+    status[list].as_array().unwrap().iter().find(|entry| entry[key] == value).unwrap()
+}
+
+/// Generates acme's signing key, gives shop the JWKS, and returns acme's `[security]` table.
+fn generate_key(realms: &Realms, algorithm: &str) -> String {
+    let (_, jwks, _) =
+        realms.0.run(&format!("federation keygen acme/key.pem --algorithm {algorithm}"));
+    realms.0.write("shop/acme.jwks", &jwks);
+    let kid = &serde_json::from_str::<Value>(&jwks).unwrap()["keys"][0]["kid"];
+    format!(
+        "[security]\nrequired = 'none'\nkey = 'key.pem'\nkid = {kid}\nalgorithm = '{algorithm}'"
+    )
+}
+
 #[tokio::test(flavor = "multi_thread")]
-async fn a_realm_calls_another_through_two_processes() {
-    let bed = Bed::raise("federation-call").await;
-    let host = bed.host(1).await;
-    let counts = |call: Call| async move {
+#[ignore = "requires a broker"]
+async fn call_reports_replies_refusals_and_failures() {
+    let (realms, _server) = Realms::on_nats("federation-call").await;
+    let handler = |call: Call| async move {
         match call.params.as_str() {
-            "\"none\"" => Err(Fault::new("SOLD_OUT", "no \u{1b}[2Jarticle")),
-            "\"profile\"" => Ok(RawJson::string(call.remote.unwrap().profile.name())),
+            "0" => Err(Fault::new("SOLD_OUT", "no \u{1b}[2Jarticle")),
+            "1" => Ok(RawJson::string(call.remote.unwrap().profile.name())),
             _ => Ok(call.params),
         }
     };
-    let _counts = host.accept("stock.accepts.count".parse().unwrap(), counts).await.unwrap();
-    let (acme, listening) = Process::serve(&bed.file(0, "gateway.toml"));
-    assert_eq!(listening["realm"], "acme.com");
-    let (shop, _) = Process::serve(&bed.file(1, "gateway.toml"));
-
-    // The very text of the answer comes, in both profiles; what steers a terminal is escaped.
-    let body = r#"{"b": 1.50, "a": "x\u001b[2J"}"#;
-    for profile in ["legacy", "mxenv1"] {
-        let reach = bed.reach(0);
-        let mut all = vec!["federation", "call", COUNT, body, "--profile", profile];
-        all.extend(reach.iter().map(String::as_str));
-        let run = mesh(&all);
-        assert_eq!(run.status.code(), Some(0), "{}", text(&run.stderr));
-        assert_eq!(text(&run.stdout), "{\"b\":1.50,\"a\":\"x\\u001b[2J\"}\n");
-    }
-    for profile in ["legacy", "mxenv1"] {
-        let (_, lines, _) = ask(&bed, 0, &["call", COUNT, "\"profile\"", "--profile", profile]);
-        assert_eq!(lines[0]["answer"], profile);
-    }
-    let (code, lines, _) = ask(&bed, 0, &["call", COUNT, "\"none\""]);
-    assert_eq!((code, &lines[0]["good"]), (Some(1), &json!(false)));
-    assert_eq!(lines[0]["refused"]["code"], "SOLD_OUT");
-    let reach = bed.reach(0);
-    let mut all = vec!["federation", "call", COUNT, "\"none\""];
-    all.extend(reach.iter().map(String::as_str));
-    let run = mesh(&all);
-    assert_eq!(text(&run.stdout), "refused: SOLD_OUT: no \\u{1b}[2Jarticle\n");
-
-    // What is the realm's own is closed, and nobody reads the mailbox of a realm that isn't there.
-    let operator = "matrix://shop.example/_operator.accepts.guards";
-    let (code, lines, _) = ask(&bed, 0, &["call", operator]);
-    assert_eq!((code, &lines[0]["refused"]["code"]), (Some(1), &json!("MX.EDGE.POLICY_DENIED")));
-    let (code, lines, told) = ask(&bed, 0, &["call", "matrix://nobody.example/a.accepts.b"]);
-    assert_eq!((code, lines.len()), (Some(2), 0), "{told}");
-    assert!(told.contains("mesh.failure/1") && told.contains("the backbone"), "{told}");
-    let (code, _, told) = ask(&bed, 0, &["call", "matrix://shop.example/stock.emits.gone"]);
-    assert_eq!(code, Some(2), "{told}");
-
-    let (code, lines, _) = ask(&bed, 1, &["guards"]);
-    let guards = &lines[0];
-    assert_eq!((code, &guards["listening"]), (Some(0), &json!(true)));
-    let of = |name: &str| {
-        let all = guards["guards"].as_array().unwrap();
-        all.iter().find(|guard| guard["guard"] == name).unwrap().clone()
+    let stock = realms.stock().await;
+    let _count = stock.accept("stock.accepts.count".parse().unwrap(), handler).await.unwrap();
+    let [(mut acme, _), (mut shop, _)] = [ACME, SHOP].map(|realm| realms.serve(realm));
+    let text_output = |arguments: &str| {
+        realms.0.run(&Realms::command(ACME, &format!("call {COUNT} {arguments}"))).1
     };
-    assert_eq!((&of("closed")["refused"], &of("relay")["refused"]), (&json!(1), &json!(0)));
-    assert_eq!(guards["counters"]["replied"], json!(6));
 
-    // Each ends in order, and says so.
-    acme.signal(Signal::TERM);
-    let (status, last) = acme.end();
-    let last = last.unwrap();
-    assert_eq!((status.code(), &last["kind"]), (Some(0), &json!("closed")));
-    assert_eq!((&last["given_up"], &last["abandoned"]), (&json!(0), &json!(0)));
-    shop.signal(Signal::INT);
-    assert_eq!(shop.end().0.code(), Some(130));
-    let (code, _, told) = ask(&bed, 0, &["guards"]);
-    assert_eq!(code, Some(2));
-    assert!(told.contains("mesh federation serve"), "{told}");
+    // The reply keeps its key order and number format, and control characters stay escaped.
+    let body = r#"{"b":1.50,"a":"x\u001b[2J"}"#;
+    for profile in ["legacy", "mxenv1"] {
+        assert_eq!(text_output(&format!("{body} --profile {profile}")), format!("{body}\n"));
+        assert_eq!(call(&realms, &format!("1 --profile {profile}")).1["answer"], profile);
+    }
+    let (code, output) = call(&realms, "0");
+    assert_eq!((code, &output["refused"]["code"]), (1, &json!("SOLD_OUT")));
+    assert_eq!(text_output("0"), "refused: SOLD_OUT: no \\u{1b}[2Jarticle\n");
+
+    let (code, output) = realms.admin(ACME, "call matrix://shop.example/_operator.accepts.guards");
+    assert_eq!((code, &output["refused"]["code"]), (1, &json!("MX.EDGE.POLICY_DENIED")));
+    assert_eq!(realms.admin(ACME, "call matrix://unknown.example/a.accepts.b").0, 2);
+    assert_eq!(realms.admin(ACME, &format!("call {GONE}")).0, 2);
+
+    let (code, status) = realms.admin(SHOP, "guards");
+    assert_eq!((code, &find(&status, "guards", "guard", "closed")["refused"]), (0, &json!(1)));
+    assert_eq!(status["counters"]["replied"], 6);
+
+    let closed = acme.signal(Signal::TERM).wait_for("closed");
+    assert_eq!((&closed["timed_out"], &closed["abandoned"]), (&json!(0), &json!(0)));
+    assert_eq!((acme.exit_code(), shop.signal(Signal::INT).exit_code()), (Some(0), Some(130)));
+    let (code, failure) = realms.admin(ACME, "guards");
+    assert!(code == 2 && failure.to_string().contains("mesh federation serve"), "{failure}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn events_of_another_realm_are_watched_and_a_lease_is_kept_meanwhile() {
-    let bed = Bed::raise("federation-watch").await;
-    let (acme, _) = Process::serve(&bed.file(0, "gateway.toml"));
-    let (_shop, _) = Process::serve(&bed.file(1, "gateway.toml"));
-    let host = bed.host(1).await;
-    let reach = bed.reach(0);
-    let mut all = vec!["federation", "watch", GONE, "--count", "2"];
-    all.extend(reach.iter().map(String::as_str));
-    let mut watch = Process::start(&all);
-    assert_eq!(watch.until("watching")["uri"], GONE);
+#[ignore = "requires a broker"]
+async fn call_works_on_rabbitmq() {
+    let (realms, _hosts) = Realms::on_amqp("federation-amqp").await;
+    let (_gateways, _echo) = ([ACME, SHOP].map(|realm| realms.serve(realm)), realms.echo().await);
+    assert_eq!(call(&realms, "[7]").1["answer"], json!([7]));
+    assert_eq!(realms.admin(ACME, "guards").0, 0);
+}
 
-    let (code, lines, _) = ask(&bed, 1, &["leases"]);
-    assert_eq!((code, lines.len()), (Some(0), 2));
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "requires a broker"]
+async fn watch_holds_a_lease_until_it_ends() {
+    let (realms, _server) = Realms::on_nats("federation-watch").await;
+    let [(mut acme, _), _shop] = [ACME, SHOP].map(|realm| realms.serve(realm));
+    let wait_for_no_leases = || realms.wait_for(SHOP, "leases", |line| line["total"] == 0);
+    let stock = realms.stock().await;
+
+    let mut watch = realms.watch("--count 2");
+    let (_, lease) = realms.admin(SHOP, "leases");
     assert_eq!(
-        (&lines[0]["sink_realm"], &lines[0]["source_path"]),
+        (&lease["sink_realm"], &lease["source_path"]),
         (&json!("acme.com"), &json!("stock.emits.gone"))
     );
-    assert_eq!(lines[1]["total"], 1);
     for number in [1, 2] {
-        let body = RawJson::from_serialize(&json!({ "article": number })).unwrap();
-        host.emit(&"stock.emits.gone".parse().unwrap(), &body).await.unwrap();
-        assert_eq!(watch.until("event")["body"], json!({ "article": number }));
+        emit(&stock, &number.to_string()).await;
+        assert_eq!(watch.wait_for("event")["body"], number);
     }
-    let (status, _) = watch.end();
-    assert_eq!(status.code(), Some(0));
-    // Whoever watches no more has said so when it ends.
-    until_no_lease(&bed);
+    assert_eq!(watch.exit_code(), Some(0));
+    wait_for_no_leases();
 
-    // An operator ends a lease, and its owner is told.
-    let (code, lines, _) = ask(&bed, 1, &["leases", "--evict", "0000"]);
-    assert_eq!((code, &lines[0]["ended"]), (Some(1), &json!(false)));
-    let without_count: Vec<&str> =
-        all.iter().filter(|word| !["--count", "2"].contains(word)).copied().collect();
-    let mut watch = Process::start(&without_count);
-    watch.until("watching");
-    let lease = ask(&bed, 1, &["leases"]).1[0]["id"].as_str().unwrap().to_owned();
-    let (code, lines, _) = ask(&bed, 1, &["leases", "--evict", &lease]);
-    assert_eq!((code, &lines[0]["ended"]), (Some(0), &json!(true)));
-    watch.until("missed");
-    watch.signal(Signal::INT);
-    assert_eq!(watch.end().0.code(), Some(130));
-    until_no_lease(&bed);
-    let (code, lines, _) = ask(&bed, 1, &["sessions"]);
-    assert_eq!((code, &lines[0]["total"]), (Some(0), &json!(0)));
-
-    // Whose own gateway ends is told so.
-    let mut watch = Process::start(&without_count);
-    watch.until("watching");
-    acme.signal(Signal::TERM);
-    assert_eq!(watch.until("ended")["reason"], "the gateway ends");
-    assert_eq!(watch.end().0.code(), Some(1));
-    assert_eq!(acme.end().0.code(), Some(0));
-    until_no_lease(&bed);
-}
-
-fn until_no_lease(bed: &Bed) {
-    let due = std::time::Instant::now() + std::time::Duration::from_secs(60);
-    while ask(bed, 1, &["leases"]).1.last().unwrap()["total"] != 0 {
-        assert!(std::time::Instant::now() < due, "a lease is left");
-    }
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_watch_of_what_is_refused_says_why() {
-    let bed = Bed::raise("federation-refused").await;
-    bed.say(1, "[peers.'acme.com']\nallow = ['stock']");
-    let (_acme, _) = Process::serve(&bed.file(0, "gateway.toml"));
-    let (_shop, _) = Process::serve(&bed.file(1, "gateway.toml"));
-    let (code, lines, told) = ask(&bed, 0, &["watch", GONE]);
-    // As with a call: what was answered is an answer, and no failure.
-    assert_eq!((code, lines.len(), &*told), (Some(1), 1, ""));
-    let refused = &lines[0]["refused"];
+    let mut watch = realms.watch("");
+    let (_, lease) = realms.admin(SHOP, "leases");
+    assert_eq!(realms.admin(SHOP, "leases --evict 0000").0, 1);
     assert_eq!(
-        (&lines[0]["kind"], &refused["code"]),
-        (&json!("refused"), &json!("MX.EDGE.POLICY_DENIED"))
+        realms.admin(SHOP, &format!("leases --evict {}", lease["id"].as_str().unwrap())).0,
+        0
     );
-    assert!(refused["message"].as_str().unwrap().contains("not open to this realm"), "{refused}");
-    let (code, lines, told) = ask(&bed, 0, &["watch", "matrix://nobody.example/a.emits.b"]);
-    assert_eq!((code, lines.len()), (Some(2), 0), "{told}");
-}
+    assert_eq!(watch.wait_for("missed")["at_least"], 0);
+    assert_eq!(watch.signal(Signal::INT).exit_code(), Some(130));
+    wait_for_no_leases();
+    assert_eq!(realms.admin(SHOP, "sessions").1["total"], 0);
 
-#[tokio::test(flavor = "multi_thread")]
-async fn events_of_what_is_denied_are_not_watched_either() {
-    let bed = Bed::raise("federation-denied").await;
-    let (_acme, _) = Process::serve(&bed.file(0, "gateway.toml"));
-    let (mut shop, _) = Process::serve(&bed.file(1, "gateway.toml"));
-    let reach = bed.reach(0);
-    let mut all = vec!["federation", "watch", GONE];
-    all.extend(reach.iter().map(String::as_str));
-    let mut watch = Process::start(&all);
-    watch.until("watching");
-    // Who has a lease loses it with the right to it.
-    bed.say(1, "[policy]\ndeny = ['stock']");
-    shop.signal(Signal::HUP);
-    assert_eq!(shop.until("reloaded")["leases_ended"], 1);
-    let ended = watch.until("ended");
-    assert!(ended["reason"].as_str().unwrap().contains("closed to other realms"), "{ended}");
-    assert_eq!(watch.end().0.code(), Some(1));
-    let (code, lines, _) = ask(&bed, 0, &["watch", GONE, "--count", "1"]);
-    assert_eq!(code, Some(1));
-    assert!(lines[0]["refused"]["message"].as_str().unwrap().contains("closed to other realms"));
-    // A realm reaches what it is allowed, and hears no more than that.
-    bed.say(1, "[peers.'acme.com']\nallow = ['mail', '_federation']");
-    shop.signal(Signal::HUP);
-    shop.until("reloaded");
-    let (_, lines, _) = ask(&bed, 0, &["watch", GONE, "--count", "1"]);
-    assert!(lines[0]["refused"]["message"].as_str().unwrap().contains("not open to this realm"));
-    // No guard sees these: they are counted with the leases.
-    let (_, lines, _) = ask(&bed, 1, &["guards"]);
-    let leases = &lines[0]["leases"];
-    assert_eq!((&leases["granted"], &leases["ended"]), (&json!(1), &json!(1)));
-    let denied = leases["denied"].as_u64().unwrap();
-    assert!(denied >= 3 && leases["refused"] == denied, "{leases}");
-}
+    // The broker denies this subscription, and its error text must not reach the other realm.
+    let (code, output) = realms.admin(ACME, "watch matrix://shop.example/stock.emits.secret");
+    assert_eq!((code, &output["refused"]["code"]), (1, &json!("MX.SUB.UNAVAILABLE")));
+    assert!(!output["refused"].to_string().contains("mx/1/"), "{output}");
+    assert_eq!(realms.admin(ACME, "watch matrix://unknown.example/a.emits.b").0, 2);
 
-#[tokio::test(flavor = "multi_thread")]
-async fn what_is_no_uri_is_told_before_anybody_is_asked() {
-    for verb in ["call", "watch"] {
-        let run =
-            mesh(&["federation", verb, "shop.example/a.b", "--realm", "x", "--credential", "none"]);
-        assert_eq!(run.status.code(), Some(2));
-        let told = text(&run.stderr);
-        assert!(told.contains("matrix://") && told.contains("mesh uri explain"), "{told}");
-    }
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_policy_changes_while_the_gateway_works_and_a_bad_file_changes_nothing() {
-    let bed = Bed::raise("federation-reload").await;
-    let host = bed.host(1).await;
-    let echo = |call: Call| async move { Ok(call.params) };
-    let _counts = host.accept("stock.accepts.count".parse().unwrap(), echo).await.unwrap();
-    let (_acme, _) = Process::serve(&bed.file(0, "gateway.toml"));
-    let (mut shop, _) = Process::serve(&bed.file(1, "gateway.toml"));
-    assert_eq!(ask(&bed, 0, &["call", COUNT]).0, Some(0));
-
-    let denies = "[policy]\ndeny = ['stock']";
-    bed.say(1, denies);
-    shop.signal(Signal::HUP);
-    assert_eq!(shop.until("reloaded")["restart"], json!([]));
-    let (code, lines, _) = ask(&bed, 0, &["call", COUNT]);
-    assert_eq!((code, &lines[0]["refused"]["code"]), (Some(1), &json!("MX.EDGE.POLICY_DENIED")));
-
-    bed.say(1, "[policy]\ndeny = [");
-    shop.signal(Signal::HUP);
-    shop.until("kept");
-    assert_eq!(ask(&bed, 0, &["call", COUNT]).0, Some(1));
-
-    // Without a signal too; in shadow it is counted, and passes.
-    bed.say(1, &format!("shadow = ['policy']\nprofile = 'legacy'\n{denies}"));
-    assert_eq!(shop.until("reloaded")["restart"], json!(["profile"]));
-    assert_eq!(ask(&bed, 0, &["call", COUNT]).0, Some(0));
-    let (_, lines, _) = ask(&bed, 1, &["guards"]);
-    let guards = lines[0]["guards"].as_array().unwrap();
-    let policy = guards.iter().find(|guard| guard["guard"] == "policy").unwrap();
-    assert_eq!(policy["mode"], "shadow");
-    assert!(policy["shadow_refused"].as_u64() >= Some(1), "{policy}");
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_gateway_that_is_killed_comes_back_with_its_leases() {
-    for (place, state) in [
-        ("in a file", "{ file = 'gateway.db' }"),
-        ("in buckets of a nats-server", "{ nats = { credential = 'state.json' } }"),
-    ] {
-        let bed = Bed::raise("federation-killed").await;
-        bed.with_state(1).await;
-        bed.say(1, &format!("state = {state}"));
-        let host = bed.host(1).await;
-        let (_acme, _) = Process::serve(&bed.file(0, "gateway.toml"));
-        let (shop, listening) = Process::serve(&bed.file(1, "gateway.toml"));
-        assert_eq!((&listening["leases"], &listening["state"]), (&json!(0), &json!(place)));
-        let reach = bed.reach(0);
-        let mut all = vec!["federation", "watch", GONE, "--count", "1"];
-        all.extend(reach.iter().map(String::as_str));
-        let mut watch = Process::start(&all);
-        watch.until("watching");
-        shop.signal(Signal::KILL);
-        assert_eq!(shop.end().0.code(), None);
-
-        let (_shop, listening) = Process::serve(&bed.file(1, "gateway.toml"));
-        assert_eq!(listening["leases"], 1, "{place}");
-        let body = RawJson::new("{\"article\":3}").unwrap();
-        host.emit(&"stock.emits.gone".parse().unwrap(), &body).await.unwrap();
-        assert_eq!(watch.until("event")["body"], json!({ "article": 3 }));
-        assert_eq!(watch.end().0.code(), Some(0));
-    }
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_realm_that_proves_itself_is_let_in_and_one_that_does_not_is_not_answered() {
-    let bed = Bed::raise("federation-proven").await;
-    let key = mesh(&["federation", "keygen", &bed.file(0, "acme.pem")]);
-    let jwks: Value = serde_json::from_slice(&key.stdout).unwrap();
-    bed.folder.write("shop/acme.jwks", &key.stdout);
-    bed.say(1, "[security]\n[peers.'acme.com']\njwks = 'acme.jwks'");
-    let kid = jwks["keys"][0]["kid"].as_str().unwrap();
-    let security = format!("[security]\nrequired = 'none'\nkey = 'acme.pem'\nkid = '{kid}'");
-    let host = bed.host(1).await;
-    let echo = |call: Call| async move { Ok(call.params) };
-    let _counts = host.accept("stock.accepts.count".parse().unwrap(), echo).await.unwrap();
-    let (_shop, _) = Process::serve(&bed.file(1, "gateway.toml"));
-
-    let (acme, _) = Process::serve(&bed.file(0, "gateway.toml"));
-    let (code, _, told) = ask(&bed, 0, &["call", COUNT, "--deadline", "500ms"]);
-    assert_eq!(code, Some(2));
-    assert!(told.contains("no answer within 500 ms"), "{told}");
-    let (_, lines, _) = ask(&bed, 1, &["guards"]);
-    let guards = lines[0]["guards"].as_array().unwrap();
-    let proof = guards.iter().find(|guard| guard["stage"] == "security").unwrap();
-    assert_eq!(proof["refused"], 1);
+    let mut watch = realms.watch("");
     acme.signal(Signal::TERM);
-    acme.end();
-
-    bed.say(0, &security);
-    let (_acme, _) = Process::serve(&bed.file(0, "gateway.toml"));
-    let (code, lines, told) = ask(&bed, 0, &["call", COUNT, "7"]);
-    assert_eq!((code, &lines[0]["answer"]), (Some(0), &json!(7)), "{told}");
+    assert_eq!(watch.wait_for("ended")["reason"], "the gateway is shutting down");
+    assert_eq!((watch.exit_code(), acme.exit_code()), (Some(1), Some(0)));
+    wait_for_no_leases();
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_is_asked_goes_over_https_to_a_realm_that_says_where() {
-    let bed = Bed::raise("federation-https").await;
-    let certificate = Certificate::local().unwrap();
-    bed.folder.write("shop/tls.pem", certificate.cert_pem());
-    bed.folder.write("shop/tls.key", certificate.key_pem());
-    bed.folder.write("acme/roots.pem", certificate.cert_pem());
-    let key = mesh(&["federation", "keygen", &bed.file(0, "acme.pem"), "--algorithm", "ES256"]);
-    let jwks: Value = serde_json::from_slice(&key.stdout).unwrap();
-    bed.folder.write("shop/acme.jwks", &key.stdout);
-    let kid = jwks["keys"][0]["kid"].as_str().unwrap();
-    let port = free_port();
-    bed.say(
-        1,
-        &format!(
-            "[security]\n[discovery]\nread = false\n[discovery.serve]\nlisten = '127.0.0.1:{port}'
-             certificate = 'tls.pem'\nkey = 'tls.key'\nendpoint = 'https://localhost:{port}/mx/1/in'
-             [peers.'acme.com']\njwks = 'acme.jwks'"
-        ),
-    );
-    bed.say(
-        0,
-        &format!(
-            "[security]\nrequired = 'none'\nkey = 'acme.pem'\nkid = '{kid}'\nalgorithm = 'ES256'
-             [discovery]\ndirect = true\nhosts = ['localhost']\nports = [{port}]\nroots = 'roots.pem'
-             [peers.'shop.example']\ndocument = 'https://localhost:{port}/.well-known/mx'"
-        ),
-    );
-    let host = bed.host(1).await;
-    let echo = |call: Call| async move { Ok(call.params) };
-    let _counts = host.accept("stock.accepts.count".parse().unwrap(), echo).await.unwrap();
-    let (_shop, listening) = Process::serve(&bed.file(1, "gateway.toml"));
-    assert_eq!(listening["https"], format!("127.0.0.1:{port}"));
-    let (_acme, _) = Process::serve(&bed.file(0, "gateway.toml"));
-    let (code, lines, told) = ask(&bed, 0, &["call", COUNT, "7"]);
-    assert_eq!((code, &lines[0]["answer"]), (Some(0), &json!(7)), "{told}");
-    let (_, lines, _) = ask(&bed, 1, &["guards"]);
-    assert_eq!(lines[0]["counters"]["replied"], 1);
-    let ears = lines[0]["ears"].as_array().unwrap();
-    assert!(ears.iter().all(|ear| ear["on"] != "backbone" || ear["heard"] == 0), "{ears:?}");
-}
+#[ignore = "requires a broker"]
+async fn reload_applies_the_policy_to_calls_and_leases() {
+    let (realms, _server) = Realms::on_nats("federation-reload").await;
+    let [_acme, (mut shop, _)] = [ACME, SHOP].map(|realm| realms.serve(realm));
+    let (_echo, mut watch) = (realms.echo().await, realms.watch(""));
+    let watch_refusal = || realms.admin(ACME, &format!("watch {GONE}")).1["refused"]["code"].take();
+    assert_eq!(call(&realms, "").0, 0);
 
-/// A port that nobody has now.
-fn free_port() -> u16 {
-    TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port()
+    let deny = "[policy]\ndeny = ['stock']";
+    realms.configure(SHOP, deny);
+    let reloaded = shop.wait_for("reloaded");
+    assert_eq!((&reloaded["restart"], &reloaded["leases_ended"]), (&json!([]), &json!(1)));
+    assert!(watch.wait_for("ended")["reason"].as_str().unwrap().starts_with("refused"));
+    assert_eq!(call(&realms, "").1["refused"]["code"], "MX.EDGE.POLICY_DENIED");
+    assert_eq!(watch_refusal(), "MX.EDGE.POLICY_DENIED");
+
+    // SIGHUP reloads an unchanged file too.
+    assert_eq!(shop.signal(Signal::HUP).wait_for("reloaded")["leases_ended"], 0);
+
+    realms.configure(SHOP, "[policy]\ndeny = [");
+    shop.wait_for("unchanged");
+    assert_eq!(call(&realms, "").0, 1);
+
+    // A peer may lease only events on its allow list.
+    realms.configure(SHOP, "[peers.'acme.com']\nallow = ['mail', '_federation']");
+    shop.wait_for("reloaded");
+    assert_eq!(watch_refusal(), "MX.EDGE.POLICY_DENIED");
+    assert!(realms.admin(SHOP, "guards").1["leases"]["denied"].as_u64() >= Some(3));
+
+    realms.configure(SHOP, &format!("shadow = ['policy']\nprofile = 'legacy'\n{deny}"));
+    assert_eq!(shop.wait_for("reloaded")["restart"], json!(["profile"]));
+    assert_eq!(call(&realms, "").0, 0);
+    let (_, status) = realms.admin(SHOP, "guards");
+    let policy = find(&status, "guards", "guard", "policy");
+    assert!(policy["mode"] == "shadow" && policy["shadow_refused"].as_u64() >= Some(1), "{policy}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn no_password_is_told_whatever_goes_wrong() {
-    let bed = Bed::raise("federation-secrets").await;
-    let file = bed.file(0, "gateway.toml");
-    bed.server.server().kill().unwrap();
-    for arguments in
-        [&["federation", "serve", &file][..], &["federation", "guards", "--config", &file]]
-    {
-        let run = super::program().args(arguments).env("MESH_LOG", "trace").output().unwrap();
-        assert_eq!(run.status.code(), Some(2));
-        let told = format!("{}{}", text(&run.stdout), text(&run.stderr));
-        for user in bed.server.layout().users() {
-            assert!(!told.contains(user.password().expose()), "{told}");
-        }
+#[ignore = "requires a broker"]
+async fn killed_gateway_restores_its_leases() {
+    for (kind, state) in [("file", "'gateway.db'"), ("nats", "{ credential = 'state.json' }")] {
+        let (realms, _server) = Realms::on_nats("federation-killed").await;
+        realms.configure(SHOP, &format!("state = {{ {kind} = {state} }}"));
+        let [_acme, (mut shop, listening)] = [ACME, SHOP].map(|realm| realms.serve(realm));
+        assert_eq!((&listening["leases"], &listening["state"]), (&json!(0), &json!(kind)));
+        let mut watch = realms.watch("--count 1");
+        assert_eq!(shop.signal(Signal::KILL).exit_code(), None);
+
+        let (_shop, listening) = realms.serve(SHOP);
+        assert_eq!(listening["leases"], 1, "{kind}");
+        emit(&realms.stock().await, "3").await;
+        assert_eq!(watch.wait_for("event")["body"], 3);
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "requires a broker"]
+async fn only_authenticated_realms_get_a_reply() {
+    let (realms, _server) = Realms::on_nats("federation-security").await;
+    let security = generate_key(&realms, "EdDSA");
+    realms.configure(SHOP, "[security]\n[peers.'acme.com']\njwks = 'acme.jwks'");
+    let ([acme, _shop], _echo) =
+        ([ACME, SHOP].map(|realm| realms.serve(realm)), realms.echo().await);
+    assert_eq!(call(&realms, "--deadline 500ms").0, 2);
+    realms.wait_for(SHOP, "guards", |status| {
+        find(status, "guards", "stage", "security")["refused"] == 1
+    });
+    drop(acme);
+
+    realms.configure(ACME, &security);
+    let _acme = realms.serve(ACME);
+    assert_eq!(call(&realms, "7").1["answer"], 7);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "requires a broker"]
+async fn call_uses_https_when_the_realm_publishes_an_endpoint() {
+    let (realms, _server) = Realms::on_nats("federation-https").await;
+    let certificate = Certificate::local().unwrap();
+    realms.0.write("tls.pem", certificate.cert_pem());
+    realms.0.write("tls.key", certificate.key_pem());
+    let port = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
+    let shop = format!(
+        "[security]\n[discovery]\nread = false\n[discovery.serve]\nlisten = '127.0.0.1:{port}'
+         certificate = '../tls.pem'\nkey = '../tls.key'\nendpoint = 'https://localhost:{port}/mx/1/in'
+         [peers.'acme.com']\njwks = 'acme.jwks'"
+    );
+    let acme = format!(
+        "{}\n[discovery]\ndirect = true\nhosts = ['localhost']\nports = [{port}]\nroots = '../tls.pem'
+         [peers.'shop.example']\ndocument = 'https://localhost:{port}/.well-known/mx'",
+        generate_key(&realms, "ES256")
+    );
+    realms.configure(SHOP, &shop);
+    realms.configure(ACME, &acme);
+    let [(_shop, listening), _acme] = [SHOP, ACME].map(|realm| realms.serve(realm));
+    assert_eq!(listening["https"], format!("127.0.0.1:{port}"));
+    let _echo = realms.echo().await;
+    assert_eq!(call(&realms, "7").1["answer"], 7);
+    let (_, status) = realms.admin(SHOP, "guards");
+    let mut subscriptions = status["ears"].as_array().unwrap().iter();
+    assert!(
+        subscriptions.all(|entry| entry["on"] != "backbone" || entry["heard"] == 0),
+        "{status}"
+    );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "requires a broker"]
+async fn routed_envelopes_pass_the_destination_guards() {
+    let (realms, _server) = Realms::on_nats("federation-router").await;
+    realms.configure(ACME, "[router]\nparent = 'shop.example'");
+    realms.configure(SHOP, "[router]\nchildren = ['acme.com']");
+    let (gateways, _echo) = ([ACME, SHOP].map(|realm| realms.serve(realm)), realms.echo().await);
+    let backbone = mesh_sdk::connect(realms.0.0.join("acme/backbone.json")).await.unwrap();
+    let [acme, shop]: [RealmName; 2] =
+        ["acme.com", "shop.example"].map(|name| name.parse().unwrap());
+    let to = Address::new(&shop, "stock.accepts.count".parse().unwrap());
+    let mut envelope = Envelope::new(MsgType::Cmd, Party::new(&acme, None), to);
+    (envelope.msg_id, envelope.correlation_id) = (Some("1".into()), Some("1".into()));
+    envelope.reply_to = Some(Party::new(&acme, Some("app.accepts.reply".parse().unwrap())));
+    envelope.ttl = Some(2);
+    for _ in 0..2 {
+        let message =
+            Message::new(Topic::route_inbox(&acme, Shard::default()), envelope.encode().unwrap());
+        backbone.transport().publish(message, PublishOptions::default()).await.unwrap();
+    }
+    realms.wait_for(SHOP, "guards", |status| {
+        status["counters"]["replied"] == 1
+            && find(status, "guards", "guard", "replay")["refused"] == 1
+    });
+    for (mut gateway, listening) in gateways {
+        assert_eq!(listening["router"], true);
+        assert_eq!(gateway.signal(Signal::TERM).wait_for("closed")["router_lost"], 0);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "requires a broker"]
+async fn guards_reports_a_backbone_outage() {
+    let (realms, _local) = Realms::on_nats("federation-local").await;
+    let (other, backbone) = Realms::on_nats("federation-backbone").await;
+    std::fs::copy(other.0.0.join("acme/backbone.json"), realms.0.0.join("acme/backbone.json"))
+        .unwrap();
+    let _acme = realms.serve(ACME);
+    backbone.server().stop().await.unwrap();
+    realms.wait_for(ACME, "guards", |status| {
+        find(status, "ears", "on", "backbone")["why"].is_string()
+    });
+    let (code, stdout, _) = realms.0.run(&Realms::command(ACME, "guards"));
+    assert!(code == 1 && stdout.contains("last error: "), "{stdout}");
+    backbone.server().start().await.unwrap();
+    realms.wait_for(ACME, "guards", |status| {
+        status["listening"] == true && find(status, "ears", "on", "backbone")["interrupted"] == 1
+    });
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "requires a broker"]
+async fn passwords_are_never_logged() {
+    let (realms, server) = Realms::on_nats("federation-passwords").await;
+    let run = |command: &str| {
+        let mut program = program();
+        program.current_dir(&realms.0.0).args(command.split(' '));
+        let run = program.env("MESH_LOG", "trace,async_nats=trace").output().unwrap();
+        let output = text(&run.stdout) + &text(&run.stderr);
+        for user in server.layout().users() {
+            assert!(!output.contains(user.password().expose()), "{output}");
+        }
+        assert_eq!(run.status.code(), Some(2));
+        output
+    };
+    // This logs in, and then fails because no gateway is running.
+    assert!(run(&Realms::command(ACME, "guards")).contains("TRACE async_nats"));
+    server.server().kill().unwrap();
+    run("federation serve acme/gateway.toml");
 }

@@ -1,0 +1,791 @@
+//! The admin API of a [`GatewayService`](super::GatewayService), and its client.
+//!
+//! The commands are served on the realm's local bus at `_operator.accepts.<command>`, where other
+//! realms cannot reach them. [`OperatorDesk`](crate::OperatorDesk) documents `leases`, `evict` and
+//! `sessions`.
+//!
+//! | Command | Request | Reply |
+//! |---|---|---|
+//! | `guards` | | [`GatewayStatus`] |
+//! | `call` | `{uri, body?, deadlineMs?, profile?}` | `{answer}` or `{failed}` |
+//! | `watch` | `{uri, to}` | `{failed?}`; items follow on `watch.<to>.emits.line` |
+//! | `watching` | `{to}` | `{known}`; renews the watch |
+//! | `unwatch` | `{to}` | `{known}` |
+
+use std::collections::{BTreeMap, HashMap};
+use std::error::Error;
+use std::sync::Arc;
+use std::time::Duration;
+
+use mesh_core::guard::Mode;
+use mesh_core::json::RawJson;
+use mesh_core::mx::{EdgeCode, Fault, MxPath, MxUri, Profile, Topic};
+use mesh_core::name::RealmName;
+use mesh_core::port::{Connection, ReceiveError, SubscribeOptions, Subscription};
+use parking_lot::Mutex;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+use serde_json::value::RawValue;
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, Interval};
+
+use crate::edge::{EdgeGateway, EdgeStatus, On};
+use crate::lease::{FederationCounts, FederationFacade};
+use crate::{
+    Call, CallOptions, ComponentHost, HostError, LocalError, LocalOptions, LocalRequestReplyClient,
+    OsRandom, Random as _, RealmClient, Registration, RemoteError, Seen, Watch, WatchEnd,
+};
+
+/// The maximum timeout of [`AdminClient::call`].
+pub const MAX_CALL_TIMEOUT: Duration = Duration::from_secs(600);
+/// The timeout of commands that the gateway handles without contacting another realm.
+pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+/// The time that another realm has to grant the lease for a watch.
+const WATCH_START_TIMEOUT: Duration = Duration::from_secs(15);
+/// The gateway ends a watch that is not renewed within this time.
+const WATCH_LIFETIME: Duration = Duration::from_secs(30);
+const MAX_WATCHES: usize = 64;
+const PAGE_SIZE: usize = 500;
+
+/// The counters and subscriptions of a gateway.
+#[derive(Debug, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct GatewayStatus {
+    /// The gateway's realm.
+    pub realm: String,
+    /// Whether all subscriptions are active.
+    #[serde(rename = "listening")]
+    pub healthy: bool,
+    /// The number of messages that the guards checked.
+    pub checked: u64,
+    /// The number of messages that were not valid envelopes.
+    pub undecodable: u64,
+    /// The guards, in evaluation order.
+    pub guards: Vec<GuardStatus>,
+    /// Gateway counters by name.
+    pub counters: BTreeMap<String, u64>,
+    /// Lease counters by name.
+    pub leases: BTreeMap<String, u64>,
+    /// The subscriptions on the backbone and on the local bus.
+    #[serde(rename = "ears")]
+    pub subscriptions: Vec<SubscriptionStatus>,
+    /// Requests that wait for a component's reply.
+    pub pending: usize,
+    /// Pending requests, and requests whose reply is being sent.
+    #[serde(rename = "under_way")]
+    pub in_flight: usize,
+    /// Messages that wait for an asynchronous guard.
+    pub waiting: usize,
+}
+
+/// The counters of one guard.
+#[derive(Debug, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct GuardStatus {
+    /// The guard's name.
+    pub guard: String,
+    /// The stage in which the guard runs.
+    pub stage: String,
+    /// `enforce` or `shadow`.
+    pub mode: String,
+    /// Accepted messages.
+    pub passed: u64,
+    /// Rejected messages.
+    pub refused: u64,
+    /// Messages that passed only because the guard is in shadow mode.
+    pub shadow_refused: u64,
+    /// Counters that are specific to the guard.
+    #[serde(rename = "figures")]
+    pub counters: BTreeMap<String, u64>,
+}
+
+/// The state of one subscription of a gateway.
+#[derive(Debug, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct SubscriptionStatus {
+    /// The subscribed topic or filter.
+    pub topic: String,
+    /// `backbone` or `local`.
+    #[serde(rename = "on")]
+    pub side: String,
+    /// Whether the subscription is active.
+    #[serde(rename = "listening")]
+    pub active: bool,
+    /// Received messages.
+    #[serde(rename = "heard")]
+    pub received: u64,
+    /// Messages that are known to be lost.
+    pub lost: u64,
+    /// The number of disconnections.
+    pub interrupted: u64,
+    /// How often the subscription ended unexpectedly or could not be restored.
+    pub ended: u64,
+    /// The cause of the last end or of the current disconnection.
+    #[serde(rename = "why")]
+    pub last_error: Option<String>,
+}
+
+impl GatewayStatus {
+    fn new(status: &EdgeStatus, leases: &FederationCounts) -> Self {
+        let owned = |(name, value): (&str, u64)| (name.to_owned(), value);
+        let guards = status.guards.guards.iter().map(|guard| GuardStatus {
+            guard: guard.guard.to_owned(),
+            stage: format!("{:?}", guard.stage).to_lowercase(),
+            mode: if guard.mode == Mode::Shadow { "shadow" } else { "enforce" }.to_owned(),
+            passed: guard.passed,
+            refused: guard.refused,
+            shadow_refused: guard.shadow_refused,
+            counters: guard.figures.iter().copied().map(owned).collect(),
+        });
+        let subscriptions = status.ears.iter().map(|status| SubscriptionStatus {
+            topic: status.filter.to_string(),
+            side: if status.on == On::Backbone { "backbone" } else { "local" }.to_owned(),
+            active: status.listening,
+            received: status.heard,
+            lost: status.lost,
+            interrupted: status.interrupted,
+            ended: status.ended,
+            last_error: status.why.as_ref().map(ToString::to_string),
+        });
+        Self {
+            realm: status.realm.as_str().to_owned(),
+            healthy: status.is_healthy(),
+            checked: status.guards.checked,
+            undecodable: status.guards.undecodable,
+            guards: guards.collect(),
+            counters: status.counters.iter().map(owned).collect(),
+            leases: leases.iter().map(owned).collect(),
+            subscriptions: subscriptions.collect(),
+            pending: status.pending,
+            in_flight: status.under_way,
+            waiting: status.waiting,
+        }
+    }
+}
+
+/// One page of a listing.
+#[derive(Debug, Deserialize)]
+#[non_exhaustive]
+pub struct Page<T> {
+    /// The entries of this page.
+    #[serde(alias = "leases", alias = "sessions")]
+    pub entries: Vec<T>,
+    /// The cursor of the next page, or `None` after the last page.
+    pub next: Option<u32>,
+    /// The number of entries on all pages.
+    pub total: usize,
+}
+
+/// A lease that another realm holds on this realm's events.
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(rename_all(deserialize = "camelCase"))]
+#[non_exhaustive]
+pub struct LeaseInfo {
+    /// The lease ID.
+    pub id: String,
+    /// The path of the leased events.
+    pub source_path: String,
+    /// The realm that receives the events.
+    pub sink_realm: String,
+    /// The path that receives the events.
+    pub sink_path: String,
+    /// The envelope profile of forwarded events.
+    pub profile: String,
+    /// The expiry time in Unix milliseconds.
+    pub expires_at_ms: i64,
+    /// The gateway that forwards the events.
+    #[serde(rename = "keeper")]
+    pub forwarder: String,
+}
+
+/// An entry of the session directory.
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(rename_all(deserialize = "camelCase"))]
+#[non_exhaustive]
+pub struct SessionInfo {
+    /// The principal of the session.
+    pub principal_key: String,
+    /// The realm in which the principal is present.
+    pub tab_realm: String,
+    /// The envelope profile of that realm.
+    pub profile: String,
+    /// The expiry time in Unix milliseconds.
+    pub expires_at_ms: i64,
+}
+
+/// A failed call or watch that the gateway made for an admin client.
+#[derive(Debug, Serialize, Deserialize, thiserror::Error)]
+#[serde(rename_all = "camelCase")]
+#[error("{message}")]
+#[non_exhaustive]
+pub struct RemoteFailure {
+    /// The category of the failure.
+    pub kind: FailureKind,
+    /// The error code of the other realm, if it refused the request.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub code: Option<String>,
+    /// The cause.
+    pub message: String,
+    /// Error details from the other realm.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub details: Option<Box<RawValue>>,
+    /// Whether the same request may succeed later.
+    #[serde(rename = "mayRetry")]
+    pub retryable: bool,
+}
+
+/// The category of a [`RemoteFailure`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+#[non_exhaustive]
+pub enum FailureKind {
+    /// The other realm refused the request, or its component failed.
+    Refused,
+    /// The backbone denied publishing to the other realm's mailbox.
+    Denied,
+    /// The other realm is not reachable.
+    Unavailable,
+    /// No reply arrived in time. The request may have been handled.
+    TimedOut,
+    /// The request exceeds the size limit.
+    TooLarge,
+    /// The gateway has too many pending requests.
+    Busy,
+    /// The URI is not valid for the operation.
+    #[serde(rename = "asked")]
+    InvalidUri,
+    /// Any other failure.
+    Other,
+}
+
+impl From<RemoteError> for RemoteFailure {
+    fn from(error: RemoteError) -> Self {
+        let kind = match error {
+            RemoteError::Refused { .. } => FailureKind::Refused,
+            RemoteError::Denied(_) => FailureKind::Denied,
+            RemoteError::Unavailable(_) => FailureKind::Unavailable,
+            RemoteError::TimedOut => FailureKind::TimedOut,
+            RemoteError::TooLarge(_) => FailureKind::TooLarge,
+            RemoteError::Busy(_) => FailureKind::Busy,
+            RemoteError::Uri(_) | RemoteError::Plane { .. } | RemoteError::Topic(_) => {
+                FailureKind::InvalidUri
+            }
+            _ => FailureKind::Other,
+        };
+        let retryable = error.may_retry();
+        let (code, message, details) = match error {
+            RemoteError::Refused { code, message, details } => {
+                (Some(code), message, details.and_then(|details| raw_value(&details).ok()))
+            }
+            error => (None, error_chain(&error), None),
+        };
+        Self { kind, code, message, details, retryable }
+    }
+}
+
+/// An item of a [`RemoteWatch`].
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum WatchItem {
+    /// The body of an event.
+    Event(Box<RawValue>),
+    /// At least this many events were lost. Zero means that the number is unknown.
+    Missed(u64),
+    /// The watch ended for this reason.
+    Ended(String),
+}
+
+/// A watch item with its sequence number, starting at 1.
+#[derive(Serialize, Deserialize)]
+struct NumberedItem {
+    number: u64,
+    #[serde(rename = "line")]
+    item: WatchItem,
+}
+
+#[derive(Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct CallRequest {
+    uri: String,
+    #[serde(default)]
+    body: Option<Box<RawValue>>,
+    deadline_ms: Option<u64>,
+    profile: Option<String>,
+}
+
+#[derive(Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+enum CallReply {
+    #[serde(rename = "answer")]
+    Body(Box<RawValue>),
+    Failed(RemoteFailure),
+}
+
+#[derive(Serialize, Deserialize)]
+struct WatchRequest {
+    uri: String,
+    #[serde(rename = "to")]
+    id: String,
+}
+
+#[derive(Serialize, Deserialize)]
+struct WatchReply {
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    failed: Option<RemoteFailure>,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+struct WatchId {
+    #[serde(rename = "to")]
+    id: String,
+}
+
+#[derive(Serialize, Deserialize)]
+struct WatchKnown {
+    known: bool,
+}
+
+#[expect(clippy::expect_used, reason = "command names are literals of this module")]
+fn command_path(command: &str) -> MxPath<'static> {
+    MxPath::new(format!("_operator.accepts.{command}")).expect("a valid path")
+}
+
+/// Returns the path for the items of a watch, or `None` if `id` is not 32 lowercase hex digits.
+fn watch_path(id: &str) -> Option<MxPath<'static>> {
+    let is_valid = id.len() == 32 && id.bytes().all(|b| matches!(b, b'0'..=b'9' | b'a'..=b'f'));
+    MxPath::new(format!("watch.{id}.emits.line")).ok().filter(|_| is_valid)
+}
+
+fn raw_value(json: &RawJson<'_>) -> serde_json::Result<Box<RawValue>> {
+    RawValue::from_string(json.as_str().to_owned())
+}
+
+/// Formats an error with the causes that its message does not already contain.
+fn error_chain(error: &(dyn Error + 'static)) -> String {
+    let causes = std::iter::successors(error.source(), |&cause| cause.source());
+    causes.map(ToString::to_string).fold(error.to_string(), |text, cause| {
+        if text.contains(&cause) { text } else { format!("{text}: {cause}") }
+    })
+}
+
+/// An error from an [`AdminClient`].
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum AdminError {
+    /// The request to the gateway failed.
+    #[error(transparent)]
+    Request(#[from] LocalError),
+    /// The gateway's request to the other realm failed.
+    #[error(transparent)]
+    Remote(#[from] RemoteFailure),
+    /// The request or the reply is not valid.
+    #[error("invalid admin message: {0}")]
+    Codec(String),
+    /// The subscription for replies or watch items failed or ended.
+    #[error("cannot subscribe on the local bus: {0}")]
+    Subscription(String),
+}
+
+/// A client for the admin API of a running gateway.
+///
+/// The connection must be allowed to publish to `mx/1/<realm>/_operator.accepts.*`, and to subscribe
+/// to `mx/1/<realm>/_reply.*` and `mx/1/<realm>/watch.*.emits.*`.
+#[derive(Debug)]
+pub struct AdminClient {
+    realm: RealmName,
+    local: Connection,
+    requests: LocalRequestReplyClient,
+}
+
+impl AdminClient {
+    /// Creates a client on the local bus of `realm`.
+    ///
+    /// # Errors
+    /// Returns [`AdminError::Subscription`] if the client cannot subscribe to its replies.
+    pub async fn new(realm: RealmName, local: Connection) -> Result<Self, AdminError> {
+        let requests =
+            LocalRequestReplyClient::new(realm.clone(), local.clone(), LocalOptions::default())
+                .await
+                .map_err(|error| AdminError::Subscription(error_chain(&error)))?;
+        Ok(Self { realm, local, requests })
+    }
+
+    /// Returns the realm of the gateway.
+    #[must_use]
+    pub fn realm(&self) -> &RealmName {
+        &self.realm
+    }
+
+    /// Returns the gateway's counters and subscriptions.
+    pub async fn status(&self) -> Result<GatewayStatus, AdminError> {
+        self.request("guards", &(), REQUEST_TIMEOUT).await
+    }
+
+    /// Returns a page of leases. `from` is `None` or the [`Page::next`] of the previous page.
+    pub async fn leases(&self, from: Option<u32>) -> Result<Page<LeaseInfo>, AdminError> {
+        self.request("leases", &json!({ "from": from, "most": PAGE_SIZE }), REQUEST_TIMEOUT).await
+    }
+
+    /// Returns a page of sessions. `from` is `None` or the [`Page::next`] of the previous page.
+    pub async fn sessions(&self, from: Option<u32>) -> Result<Page<SessionInfo>, AdminError> {
+        self.request("sessions", &json!({ "from": from, "most": PAGE_SIZE }), REQUEST_TIMEOUT).await
+    }
+
+    /// Ends a lease and notifies its holder. Returns whether the lease existed.
+    pub async fn evict(&self, id: &str) -> Result<bool, AdminError> {
+        #[derive(Deserialize)]
+        struct Evicted {
+            ended: bool,
+        }
+        let reply: Evicted = self.request("evict", &json!({ "id": id }), REQUEST_TIMEOUT).await?;
+        Ok(reply.ended)
+    }
+
+    /// Calls a command of another realm through the gateway and returns the reply's body.
+    ///
+    /// `timeout` is capped at [`MAX_CALL_TIMEOUT`]. `profile` overrides the configured profile.
+    ///
+    /// # Errors
+    /// Returns [`AdminError::Remote`] if the other realm refuses the call or does not reply.
+    pub async fn call(
+        &self,
+        uri: &str,
+        body: Box<RawValue>,
+        timeout: Duration,
+        profile: Option<Profile>,
+    ) -> Result<Box<RawValue>, AdminError> {
+        let timeout = timeout.min(MAX_CALL_TIMEOUT);
+        let request = CallRequest {
+            uri: uri.to_owned(),
+            body: Some(body),
+            deadline_ms: u64::try_from(timeout.as_millis()).ok(),
+            profile: profile.map(|profile| profile.name().to_owned()),
+        };
+        match self.request("call", &request, timeout + REQUEST_TIMEOUT).await? {
+            CallReply::Body(body) => Ok(body),
+            CallReply::Failed(failure) => Err(failure.into()),
+        }
+    }
+
+    /// Watches events of another realm through the gateway.
+    ///
+    /// # Errors
+    /// Returns [`AdminError::Remote`] if the other realm refuses the lease or does not reply.
+    pub async fn watch(&self, uri: &str) -> Result<RemoteWatch<'_>, AdminError> {
+        let id = OsRandom::new().id();
+        let topic = watch_path(&id).and_then(|path| Topic::internal(&self.realm, &path).ok());
+        let topic =
+            topic.ok_or_else(|| AdminError::Subscription("the realm name is too long".into()))?;
+        let items =
+            self.local.transport().subscribe(topic.into(), SubscribeOptions::default()).await;
+        let items = items.map_err(|error| AdminError::Subscription(error_chain(&error)))?;
+        let request = WatchRequest { uri: uri.to_owned(), id };
+        let reply: WatchReply = self.request("watch", &request, WATCH_START_TIMEOUT).await?;
+        if let Some(failure) = reply.failed {
+            return Err(failure.into());
+        }
+        // An immediate renewal would mistake a gateway that is shutting down for a restarted one.
+        let period = WATCH_LIFETIME / 3;
+        let renewal = tokio::time::interval_at(Instant::now() + period, period);
+        let id = WatchId { id: request.id };
+        Ok(RemoteWatch { client: self, id, items, renewal, last_number: 0, after_gap: None })
+    }
+
+    async fn request<T: DeserializeOwned>(
+        &self,
+        command: &str,
+        body: &(impl Serialize + Sync),
+        timeout: Duration,
+    ) -> Result<T, AdminError> {
+        let body =
+            RawJson::from_serialize(body).map_err(|error| AdminError::Codec(error.to_string()))?;
+        let reply = self.requests.request_within(&command_path(command), &body, timeout).await?;
+        serde_json::from_str(reply.as_str()).map_err(|error| AdminError::Codec(error.to_string()))
+    }
+}
+
+/// A watch that the gateway holds for an [`AdminClient`].
+///
+/// The gateway ends the watch if [`next`](Self::next) is not polled for 30 seconds.
+#[derive(Debug)]
+pub struct RemoteWatch<'a> {
+    client: &'a AdminClient,
+    id: WatchId,
+    items: Subscription,
+    renewal: Interval,
+    last_number: u64,
+    /// The item to return after the gap before it has been reported.
+    after_gap: Option<WatchItem>,
+}
+
+impl RemoteWatch<'_> {
+    /// Returns the next item. Nothing follows [`WatchItem::Ended`].
+    ///
+    /// # Errors
+    /// Returns an error if the subscription ends or the watch cannot be renewed.
+    pub async fn next(&mut self) -> Result<WatchItem, AdminError> {
+        if let Some(item) = self.after_gap.take() {
+            return Ok(item);
+        }
+        loop {
+            let received = tokio::select! {
+                received = self.items.next() => received,
+                _ = self.renewal.tick() => {
+                    let reply: WatchKnown =
+                        self.client.request("watching", &self.id, REQUEST_TIMEOUT).await?;
+                    if !reply.known {
+                        return Ok(WatchItem::Ended("the gateway restarted".to_owned()));
+                    }
+                    continue;
+                }
+            };
+            // A lost or malformed item is reported as a gap in the sequence numbers.
+            let message = match received {
+                Some(Ok(message)) => message,
+                Some(Err(ReceiveError::Ended(error))) => {
+                    return Err(AdminError::Subscription(error_chain(&error)));
+                }
+                Some(Err(_)) => continue,
+                None => return Err(AdminError::Subscription("the connection is closed".into())),
+            };
+            let json = RawJson::from_slice(message.payload(), usize::MAX).ok();
+            let parsed = json.and_then(|json| serde_json::from_str(json.as_str()).ok());
+            let Some(NumberedItem { number, item }) = parsed else { continue };
+            let missed = number.saturating_sub(self.last_number).saturating_sub(1);
+            self.last_number = self.last_number.max(number);
+            if missed == 0 {
+                return Ok(item);
+            }
+            self.after_gap = Some(item);
+            return Ok(WatchItem::Missed(missed));
+        }
+    }
+
+    /// Ends the watch. If the gateway is unreachable, the watch expires there instead.
+    pub async fn stop(self) {
+        let reply = self.client.request::<WatchKnown>("unwatch", &self.id, REQUEST_TIMEOUT).await;
+        if let Err(error) = reply {
+            tracing::debug!(%error, "cannot stop the watch");
+        }
+    }
+}
+
+type Reply = Result<RawJson<'static>, Fault<'static>>;
+
+/// Serves the admin commands until it is dropped.
+pub(super) struct AdminServer {
+    state: Arc<ServerState>,
+    _registrations: Vec<Registration>,
+}
+
+struct ServerState {
+    client: RealmClient,
+    host: ComponentHost,
+    /// The expiry of each watch on the monotonic clock.
+    watches: Mutex<HashMap<String, watch::Sender<Duration>>>,
+    relays: Mutex<JoinSet<()>>,
+}
+
+/// Removes a watch from the table when dropped.
+struct WatchSlot {
+    state: Arc<ServerState>,
+    id: String,
+}
+
+impl Drop for WatchSlot {
+    fn drop(&mut self) {
+        self.state.watches.lock().remove(&self.id);
+    }
+}
+
+impl AdminServer {
+    pub(super) async fn start(
+        host: &ComponentHost,
+        gateway: &Arc<EdgeGateway>,
+        facade: &FederationFacade,
+        client: &RealmClient,
+    ) -> Result<Self, HostError> {
+        let (gateway, leases) = (Arc::clone(gateway), facade.statuses());
+        let status = move |call: Call| {
+            let status = || reply(&GatewayStatus::new(&gateway.status(), &leases().counts));
+            std::future::ready(require_local(&call).and_then(|()| status()))
+        };
+        let mut registrations = vec![host.accept(command_path("guards"), status).await?];
+        let state = Arc::new(ServerState {
+            client: client.clone(),
+            host: host.clone(),
+            watches: Mutex::default(),
+            relays: Mutex::default(),
+        });
+        for command in ["call", "watch", "watching", "unwatch"] {
+            let state = Arc::clone(&state);
+            let handler = move |call: Call| Arc::clone(&state).handle(command, call);
+            registrations.push(host.accept(command_path(command), handler).await?);
+        }
+        Ok(Self { state, _registrations: registrations })
+    }
+
+    /// Waits up to `timeout` for the watches to publish their last item. Close the client first.
+    pub(super) async fn drain(&self, timeout: Duration) {
+        let mut relays = std::mem::take(&mut *self.state.relays.lock());
+        tokio::select! {
+            () = async { while relays.join_next().await.is_some() {} } => {}
+            () = self.state.host.local().clock().sleep(timeout) => {}
+        }
+    }
+}
+
+impl ServerState {
+    async fn handle(self: Arc<Self>, command: &'static str, call: Call) -> Reply {
+        require_local(&call)?;
+        match command {
+            "call" => self.call(decode(&call)?).await,
+            "watch" => self.start_watch(decode(&call)?).await,
+            "watching" => self.set_expiry(&decode(&call)?, self.next_expiry()),
+            _ => self.set_expiry(&decode(&call)?, Duration::ZERO),
+        }
+    }
+
+    async fn call(&self, request: CallRequest) -> Reply {
+        let uri = MxUri::parse(&request.uri).map_err(bad_request)?;
+        let profile = request.profile.as_deref().map(|name| {
+            Profile::from_name(name).ok_or_else(|| bad_request(format!("unknown profile {name:?}")))
+        });
+        let options = CallOptions {
+            deadline: request.deadline_ms.map(|ms| Duration::from_millis(ms).min(MAX_CALL_TIMEOUT)),
+            profile: profile.transpose()?,
+            ..CallOptions::default()
+        };
+        let body = request.body.as_deref().map_or("null", RawValue::get);
+        let body = RawJson::new(body).map_err(bad_request)?;
+        reply(&match self.client.call_with(&uri, &body, &options).await {
+            Ok(body) => CallReply::Body(raw_value(&body).map_err(handler_error)?),
+            Err(error) => CallReply::Failed(error.into()),
+        })
+    }
+
+    async fn start_watch(self: Arc<Self>, WatchRequest { uri, id }: WatchRequest) -> Reply {
+        let path = watch_path(&id).ok_or_else(|| bad_request("`to` must be 32 hex digits"))?;
+        let (sender, expiry) = watch::channel(self.next_expiry());
+        {
+            let mut watches = self.watches.lock();
+            if watches.len() >= MAX_WATCHES {
+                return Err(Fault::edge(EdgeCode::RateLimited, "watch limit reached"));
+            }
+            if watches.contains_key(&id) {
+                return Err(bad_request("a watch with this ID exists"));
+            }
+            watches.insert(id.clone(), sender);
+        }
+        let slot = WatchSlot { state: Arc::clone(&self), id };
+        let failed = match self.client.watch(&uri).await {
+            Ok(watch) => {
+                let mut relays = self.relays.lock();
+                while relays.try_join_next().is_some() {}
+                relays.spawn(async move {
+                    slot.state.relay(watch, &path, expiry).await;
+                    drop(slot);
+                });
+                None
+            }
+            Err(error) => Some(error.into()),
+        };
+        reply(&WatchReply { failed })
+    }
+
+    fn set_expiry(&self, watch: &WatchId, expiry: Duration) -> Reply {
+        let previous = self.watches.lock().get(&watch.id).map(|sender| sender.send_replace(expiry));
+        reply(&WatchKnown { known: previous.is_some() })
+    }
+
+    fn next_expiry(&self) -> Duration {
+        self.host.local().clock().monotonic().saturating_add(WATCH_LIFETIME)
+    }
+
+    /// Publishes the items of a watch on `path` until the watch ends or expires.
+    async fn relay(
+        &self,
+        mut watch: Watch,
+        path: &MxPath<'static>,
+        mut expiry: watch::Receiver<Duration>,
+    ) {
+        for number in 1.. {
+            let event = tokio::select! {
+                event = watch.next() => event,
+                () = self.expired(&mut expiry) => return watch.stop().await,
+            };
+            let item = match event {
+                Seen::Event(body) => {
+                    raw_value(&body).map_or(WatchItem::Missed(1), WatchItem::Event)
+                }
+                Seen::Missed { at_least } => WatchItem::Missed(at_least),
+                Seen::Ended(end) => WatchItem::Ended(end_reason(&end)),
+            };
+            let is_last = matches!(item, WatchItem::Ended(_));
+            let error = match RawJson::from_serialize(&NumberedItem { number, item }) {
+                Ok(json) => {
+                    self.host.emit(path, &json).await.err().map(|error| error_chain(&error))
+                }
+                Err(error) => Some(error.to_string()),
+            };
+            if let Some(error) = error {
+                // The client detects the loss from the sequence numbers.
+                tracing::warn!(error, "cannot publish a watch item");
+            }
+            if is_last {
+                return;
+            }
+        }
+    }
+
+    async fn expired(&self, expiry: &mut watch::Receiver<Duration>) {
+        let clock = self.host.local().clock();
+        loop {
+            let remaining = expiry.borrow_and_update().saturating_sub(clock.monotonic());
+            if remaining.is_zero() {
+                return;
+            }
+            tokio::select! {
+                () = clock.sleep(remaining) => {}
+                changed = expiry.changed() => if changed.is_err() { return },
+            }
+        }
+    }
+}
+
+fn end_reason(end: &WatchEnd) -> String {
+    match end {
+        WatchEnd::Stopped => "the gateway is shutting down".to_owned(),
+        WatchEnd::BusClosed => "the connection to the local bus is closed".to_owned(),
+        WatchEnd::Refused(error) => format!("refused: {}", error_chain(&**error)),
+        WatchEnd::Lost(error) => format!("the lease was lost: {}", error_chain(&**error)),
+    }
+}
+
+/// Rejects calls that arrived through a gateway, in case a guard let one pass.
+fn require_local(call: &Call) -> Result<(), Fault<'static>> {
+    if call.is_local() {
+        return Ok(());
+    }
+    Err(Fault::edge(EdgeCode::PolicyDenied, "the admin API is available only inside the realm"))
+}
+
+fn decode<T: DeserializeOwned>(call: &Call) -> Result<T, Fault<'static>> {
+    serde_json::from_str(call.params.as_str()).map_err(bad_request)
+}
+
+fn reply(value: &impl Serialize) -> Reply {
+    RawJson::from_serialize(value).map_err(handler_error)
+}
+
+#[expect(clippy::needless_pass_by_value, reason = "passed to `map_err`")]
+fn handler_error(error: impl ToString) -> Fault<'static> {
+    Fault::edge(EdgeCode::HandlerError, error.to_string())
+}
+
+#[expect(clippy::needless_pass_by_value, reason = "passed to `map_err`")]
+fn bad_request(error: impl ToString) -> Fault<'static> {
+    Fault::edge(EdgeCode::BadRequest, error.to_string())
+}

@@ -1,0 +1,669 @@
+//! The gateway configuration file: its model, its validation and the guard rules that it defines.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::net::SocketAddr;
+use std::num::{NonZeroU32, NonZeroUsize};
+use std::ops::Range;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use mesh_core::guard::{
+    self, EdgeGuards, HashSecret, Inbound, Mode, PrefixDeny, RateLimits, Ruling, Stage,
+};
+use mesh_core::manifest::from_toml;
+use mesh_core::mx::{MsgType, Profile};
+use mesh_core::name::RealmName;
+use mesh_core::store::BucketName;
+use mesh_core::time::parse_duration;
+use serde::de::Error as _;
+use serde::{Deserialize, Deserializer};
+use thiserror::Error;
+use toml::Spanned;
+
+use crate::discovery::Egress;
+use crate::edge::{AsyncGuard, EdgeRules};
+use crate::router::Routes;
+
+#[cfg(test)]
+mod tests;
+
+const DEFAULT_CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Keeps every deadline far from overflow.
+const MAX_DURATION: Duration = Duration::from_secs(366 * 24 * 3600);
+
+/// A validated gateway configuration. `docs/schema/gateway.schema.json` documents every key.
+///
+/// The file contains no secrets: credentials and keys are separate files.
+#[derive(Debug, Clone)]
+pub struct GatewayConfig {
+    pub(super) file: ConfigFile,
+    directory: PathBuf,
+}
+
+/// An error in a gateway configuration file.
+#[derive(Debug, Clone, PartialEq, Eq, Error)]
+#[error("{message}")]
+#[non_exhaustive]
+pub struct ConfigError {
+    /// A stable identifier, such as `bad-route`.
+    pub code: &'static str,
+    /// The byte range of the error in the file.
+    pub span: Range<usize>,
+    /// The cause.
+    pub message: String,
+    /// How to fix the error.
+    pub hint: &'static str,
+}
+
+#[derive(Debug, Clone, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct ConfigFile {
+    pub(super) realm: RealmName,
+    /// The name of this gateway among the gateways of its realm.
+    pub(super) gateway: Option<String>,
+    #[serde(default = "default_mailboxes")]
+    pub(super) mailboxes: Spanned<BTreeSet<Mailbox>>,
+    #[serde(deserialize_with = "bus")]
+    backbone: Bus,
+    #[serde(deserialize_with = "bus")]
+    local: Bus,
+    #[serde(default, deserialize_with = "state")]
+    state: State,
+    /// The profile for peers that have none of their own.
+    #[serde(default)]
+    pub(super) profile: ProfileName,
+    #[serde(default)]
+    pub(super) limits: Limits,
+    #[serde(default)]
+    rate: Rate,
+    #[serde(default)]
+    policy: Policy,
+    /// Guards that count violations but reject nothing.
+    #[serde(default)]
+    shadow: Vec<StageName>,
+    #[serde(default)]
+    pub(super) leases: Leases,
+    #[serde(default)]
+    pub(super) sessions: Sessions,
+    router: Option<Router>,
+    pub(super) security: Option<Security>,
+    pub(super) discovery: Option<Discovery>,
+    #[serde(default)]
+    pub(super) peers: BTreeMap<RealmName, Peer>,
+}
+
+/// The broker of the backbone or of the realm's local bus.
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Bus {
+    /// An in-process broker.
+    Memory,
+    /// The broker of a credential file. See [`GatewayConfig::resolve`].
+    Credential(PathBuf),
+}
+
+/// The storage for leases, sessions and replay entries.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum State {
+    /// State is lost when the gateway stops.
+    #[default]
+    Memory,
+    /// A SQLite file. See [`GatewayConfig::resolve`].
+    File(PathBuf),
+    /// Existing key-value buckets on a NATS server.
+    Nats(NatsBuckets),
+}
+
+/// The NATS buckets that store a gateway's state.
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
+#[serde(deny_unknown_fields)]
+#[non_exhaustive]
+pub struct NatsBuckets {
+    /// The credential file for the server.
+    pub credential: PathBuf,
+    /// Default: `leases`.
+    #[serde(default, deserialize_with = "bucket")]
+    pub leases: Option<BucketName>,
+    /// Default: `sessions`.
+    #[serde(default, deserialize_with = "bucket")]
+    pub sessions: Option<BucketName>,
+    /// The bucket of replay entries. Default: `marks`.
+    #[serde(default, rename = "marks", deserialize_with = "bucket")]
+    pub replay: Option<BucketName>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum Mailbox {
+    Legacy,
+    Mx,
+    LegacyRaw,
+}
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub(super) enum ProfileName {
+    Legacy,
+    #[default]
+    MxEnv1,
+}
+
+/// The guard stages that support shadow mode.
+#[derive(Debug, Clone, Copy, PartialEq, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub(super) enum StageName {
+    Expiry,
+    Security,
+    Replay,
+    Rate,
+    Policy,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+pub(super) struct Limits {
+    pub(super) pending: Option<NonZeroUsize>,
+    pub(super) pending_per_realm: Option<NonZeroUsize>,
+    pub(super) max_bytes: Option<NonZeroUsize>,
+    pub(super) max_id_bytes: Option<NonZeroUsize>,
+    /// The time that a component has to reply.
+    #[serde(deserialize_with = "duration")]
+    pub(super) timeout: Option<Duration>,
+    /// The time that in-flight requests have to finish at shutdown.
+    #[serde(deserialize_with = "duration")]
+    close: Option<Duration>,
+    pub(super) include_envelope: bool,
+}
+
+#[derive(Debug, Clone, Default, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+struct Rate {
+    per_realm: Option<Quota>,
+    total: Option<Quota>,
+    max_realms: Option<NonZeroUsize>,
+}
+
+#[derive(Debug, Clone, Copy, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Quota {
+    burst: NonZeroU32,
+    per_second: NonZeroU32,
+}
+
+#[derive(Debug, Clone, Default, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+struct Policy {
+    /// The tolerated clock skew of senders.
+    #[serde(deserialize_with = "duration")]
+    leeway: Option<Duration>,
+    /// Path prefixes that no other realm may reach.
+    deny: Vec<Spanned<String>>,
+    /// The access of realms without an `allow` list.
+    others: DefaultAccess,
+}
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Deserialize)]
+#[serde(rename_all = "lowercase")]
+enum DefaultAccess {
+    #[default]
+    Allow,
+    Deny,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+pub(super) struct Leases {
+    #[serde(deserialize_with = "duration")]
+    pub(super) lifetime: Option<Duration>,
+    #[serde(deserialize_with = "duration")]
+    pub(super) longest: Option<Duration>,
+    pub(super) per_realm: Option<NonZeroUsize>,
+    pub(super) total: Option<NonZeroUsize>,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+pub(super) struct Sessions {
+    #[serde(deserialize_with = "duration")]
+    pub(super) lifetime: Option<Duration>,
+    pub(super) per_principal: Option<NonZeroUsize>,
+    pub(super) per_realm: Option<NonZeroUsize>,
+    pub(super) total: Option<NonZeroUsize>,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+struct Router {
+    parent: Option<Spanned<RealmName>>,
+    children: Vec<Spanned<RealmName>>,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+pub(super) struct Security {
+    required: Option<Spanned<RequiredRealms>>,
+    /// Realms whose legacy messages are accepted without authentication.
+    pub(super) legacy: Vec<RealmName>,
+    /// The PEM file with this realm's private key.
+    pub(super) key: Option<Spanned<PathBuf>>,
+    pub(super) kid: Option<String>,
+    pub(super) algorithm: AlgorithmName,
+}
+
+/// The realms that must authenticate.
+#[derive(Debug, Clone, PartialEq, Deserialize)]
+#[serde(rename_all = "lowercase", expecting = "expected \"all\", \"none\" or a list of realms")]
+pub(super) enum RequiredRealms {
+    All,
+    None,
+    #[serde(untagged)]
+    Listed(BTreeSet<RealmName>),
+}
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Deserialize)]
+pub(super) enum AlgorithmName {
+    #[default]
+    #[serde(rename = "EdDSA")]
+    EdDsa,
+    #[serde(rename = "ES256")]
+    Es256,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+pub(super) struct Discovery {
+    /// Whether to fetch the documents of other realms. Default: true.
+    read: Option<bool>,
+    /// Whether to post envelopes directly to realms that publish an endpoint.
+    pub(super) direct: bool,
+    /// Private networks that the gateway may connect to.
+    networks: Vec<Spanned<String>>,
+    hosts: Vec<String>,
+    ports: Vec<u16>,
+    /// A PEM file that replaces the system's root certificates.
+    pub(super) roots: Option<PathBuf>,
+    pub(super) serve: Option<Serve>,
+}
+
+#[derive(Debug, Clone, PartialEq, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct Serve {
+    pub(super) listen: SocketAddr,
+    pub(super) certificate: PathBuf,
+    pub(super) key: PathBuf,
+    /// The public URL for posted envelopes. Without it, only the document is served.
+    pub(super) endpoint: Option<Spanned<String>>,
+    pub(super) jwks: Option<PathBuf>,
+}
+
+#[derive(Debug, Clone, Default, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+pub(super) struct Peer {
+    pub(super) profile: Option<ProfileName>,
+    /// The only path prefixes that the peer may reach.
+    allow: Option<Vec<Spanned<String>>>,
+    rate: Option<Quota>,
+    pub(super) jwks: Option<PathBuf>,
+    /// Overrides the URL of the peer's discovery document.
+    pub(super) document: Option<Spanned<String>>,
+}
+
+fn default_mailboxes() -> Spanned<BTreeSet<Mailbox>> {
+    Spanned::new(0..0, [Mailbox::Legacy, Mailbox::Mx].into())
+}
+
+// `bus` and `state` replace serde's error, which would echo a URL that contains a password.
+fn bus<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Bus, D::Error> {
+    Bus::deserialize(deserializer)
+        .map_err(|_| D::Error::custom(r#"expected "memory" or { credential = "FILE" }"#))
+}
+
+fn state<'de, D: Deserializer<'de>>(deserializer: D) -> Result<State, D::Error> {
+    let expected = r#"expected "memory", { file = "FILE" } or { nats = { credential = "FILE" } } with optional bucket names `leases`, `sessions` and `marks`"#;
+    State::deserialize(deserializer).map_err(|_| D::Error::custom(expected))
+}
+
+fn bucket<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<BucketName>, D::Error> {
+    BucketName::new(String::deserialize(deserializer)?).map(Some).map_err(D::Error::custom)
+}
+
+fn duration<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Duration>, D::Error> {
+    let duration = parse_duration(&String::deserialize(deserializer)?).map_err(D::Error::custom)?;
+    if duration > MAX_DURATION {
+        return Err(D::Error::custom("the duration is longer than one year"));
+    }
+    Ok(Some(duration))
+}
+
+impl From<ProfileName> for Profile {
+    fn from(name: ProfileName) -> Self {
+        match name {
+            ProfileName::Legacy => Self::Legacy,
+            ProfileName::MxEnv1 => Self::MxEnv1,
+        }
+    }
+}
+
+impl From<Quota> for guard::Quota {
+    fn from(Quota { burst, per_second }: Quota) -> Self {
+        Self { burst, per_second }
+    }
+}
+
+impl Security {
+    pub(super) fn required(&self) -> &RequiredRealms {
+        self.required.as_ref().map_or(&RequiredRealms::All, Spanned::get_ref)
+    }
+}
+
+impl ConfigError {
+    fn at<T>(
+        value: &Spanned<T>,
+        code: &'static str,
+        message: &(impl ToString + ?Sized),
+        hint: &'static str,
+    ) -> Self {
+        Self { code, span: value.span(), message: message.to_string(), hint }
+    }
+}
+
+impl GatewayConfig {
+    /// Parses and validates a configuration file. Paths in the file are relative to `directory`.
+    ///
+    /// ```
+    /// use mesh_federation::service::GatewayConfig;
+    ///
+    /// let text = "realm = 'acme.com'\nbackbone = 'memory'\nlocal = 'memory'";
+    /// let config = GatewayConfig::parse(text, "/etc/mesh").unwrap();
+    /// assert_eq!(config.realm().as_str(), "acme.com");
+    /// ```
+    ///
+    /// # Errors
+    /// Returns the first syntax or type error, or otherwise all validation errors.
+    pub fn parse(text: &str, directory: impl Into<PathBuf>) -> Result<Self, Vec<ConfigError>> {
+        let file: ConfigFile = from_toml(text).map_err(|error| {
+            vec![ConfigError {
+                code: "invalid",
+                span: error.span().unwrap_or_default(),
+                message: error.message().to_owned(),
+                hint: "docs/schema/gateway.schema.json describes every key",
+            }]
+        })?;
+        let errors = file.validate();
+        if errors.is_empty() { Ok(Self { file, directory: directory.into() }) } else { Err(errors) }
+    }
+
+    /// Returns the realm of the gateway.
+    #[must_use]
+    pub fn realm(&self) -> &RealmName {
+        &self.file.realm
+    }
+
+    /// Returns the name of the gateway within its realm, if the file sets one.
+    #[must_use]
+    pub fn name(&self) -> Option<&str> {
+        self.file.gateway.as_deref()
+    }
+
+    /// Returns the broker that connects the realms.
+    #[must_use]
+    pub fn backbone(&self) -> &Bus {
+        &self.file.backbone
+    }
+
+    /// Returns the broker of the realm's own components.
+    #[must_use]
+    pub fn local(&self) -> &Bus {
+        &self.file.local
+    }
+
+    /// Returns the storage for the gateway's state.
+    #[must_use]
+    pub fn state(&self) -> &State {
+        &self.file.state
+    }
+
+    /// Returns the time that in-flight work has to finish at shutdown. Default: 10 seconds.
+    #[must_use]
+    pub fn close_timeout(&self) -> Duration {
+        self.file.limits.close.unwrap_or(DEFAULT_CLOSE_TIMEOUT)
+    }
+
+    /// Resolves a path from the file against the file's directory.
+    #[must_use]
+    pub fn resolve(&self, path: &Path) -> PathBuf {
+        self.directory.join(path)
+    }
+
+    /// Returns the resolved paths of the signing key and the TLS key, if configured.
+    pub fn private_keys(&self) -> impl Iterator<Item = PathBuf> {
+        let signing = self.file.security.as_ref().and_then(|security| security.key.as_ref());
+        let tls = self.file.serve().map(|serve| &serve.key);
+        signing.map(Spanned::get_ref).into_iter().chain(tls).map(|path| self.resolve(path))
+    }
+
+    /// Returns the synchronous guards of the gateway, to evaluate captured envelopes offline.
+    #[must_use]
+    pub fn guards(&self, secret: HashSecret) -> EdgeGuards {
+        let rules = self.file.rules(&[]);
+        let mut guards = EdgeGuards::new(self.file.realm.clone(), secret);
+        guards.leeway = rules.leeway;
+        guards.rate = rules.rate;
+        guards.policy = rules.policy;
+        guards.shadow = rules.shadow;
+        guards
+    }
+}
+
+/// An asynchronous guard and its stage. These guards keep their state across reloads.
+pub(super) type StagedGuard = (StageName, Arc<dyn AsyncGuard>);
+
+impl ConfigFile {
+    fn validate(&self) -> Vec<ConfigError> {
+        let mut errors = Vec::new();
+        if !self.mailboxes.get_ref().is_superset(default_mailboxes().get_ref()) {
+            let message = "`mailboxes` must contain `legacy` and `mx`";
+            let hint = "list both, and use a policy to reject messages";
+            errors.push(ConfigError::at(&self.mailboxes, "mailboxes", message, hint));
+        }
+        let allowed = self.peers.values().filter_map(|peer| peer.allow.as_ref()).flatten();
+        for prefix in self.policy.deny.iter().chain(allowed) {
+            if !prefix.get_ref().bytes().all(|byte| byte.is_ascii_graphic()) {
+                let message = format!("invalid path prefix {:?}", prefix.get_ref());
+                let hint = "use a prefix such as \"admin\" or \"mail.accepts.send\"";
+                errors.push(ConfigError::at(prefix, "bad-path", &message, hint));
+            }
+        }
+        self.routes(&mut errors);
+        self.validate_security(&mut errors);
+        let egress = self.egress(&mut errors);
+        for document in self.peers.values().filter_map(|peer| peer.document.as_ref()) {
+            if let Err(error) = egress.check(document.get_ref()) {
+                let hint =
+                    "use a public HTTPS URL, or extend `discovery.networks`, `hosts` or `ports`";
+                errors.push(ConfigError::at(document, "bad-url", &error, hint));
+            }
+        }
+        errors
+    }
+
+    fn validate_security(&self, errors: &mut Vec<ConfigError>) {
+        if let Some(endpoint) = self.serve().and_then(|serve| serve.endpoint.as_ref())
+            && self.security.as_ref().map(Security::required) != Some(&RequiredRealms::All)
+        {
+            let message = "an HTTPS endpoint without authentication lets callers claim any realm";
+            let hint = "set `security.required = \"all\"`";
+            errors.push(ConfigError::at(endpoint, "unauthenticated", message, hint));
+        }
+        let Some(security) = &self.security else { return };
+        if let (Some(key), None) = (&security.key, &security.kid) {
+            let hint = "`mesh federation keygen` prints the `kid` with the public key";
+            errors.push(ConfigError::at(key, "missing-key", "`key` requires `kid`", hint));
+        }
+        let has_jwks = |realm| self.peers.get(realm).is_some_and(|peer| peer.jwks.is_some());
+        let has_static_keys = match security.required() {
+            RequiredRealms::None => true,
+            RequiredRealms::All => self.peers.keys().any(has_jwks),
+            RequiredRealms::Listed(realms) => realms.iter().all(has_jwks),
+        };
+        if !has_static_keys && !self.reads_discovery() {
+            errors.push(ConfigError {
+                code: "no-keys",
+                span: security.required.as_ref().map(Spanned::span).unwrap_or_default(),
+                message: "no public keys are configured for realms that must authenticate".into(),
+                hint: "set `jwks` for the peers, enable `discovery`, or set `required = \"none\"`",
+            });
+        }
+    }
+
+    pub(super) fn reads_discovery(&self) -> bool {
+        self.discovery.as_ref().is_some_and(|discovery| discovery.read.unwrap_or(true))
+    }
+
+    pub(super) fn serve(&self) -> Option<&Serve> {
+        self.discovery.as_ref()?.serve.as_ref()
+    }
+
+    /// Builds the routing table, if a router is configured. Invalid routes are added to `errors`.
+    pub(super) fn routes(&self, errors: &mut Vec<ConfigError>) -> Option<Routes> {
+        let router = self.router.as_ref()?;
+        let mut routes = Routes::new(self.realm.clone());
+        if let Some(parent) = &router.parent
+            && let Err(error) = routes.set_parent(Some(parent.get_ref().clone()))
+        {
+            errors.push(ConfigError::at(parent, "bad-route", &error, "name the direct parent"));
+        }
+        for child in &router.children {
+            if let Err(error) = routes.add_child(child.get_ref().clone()) {
+                errors.push(ConfigError::at(child, "bad-route", &error, "list direct children"));
+            }
+        }
+        Some(routes)
+    }
+
+    /// Builds the filter for outbound HTTPS. Invalid networks are added to `errors`.
+    pub(super) fn egress(&self, errors: &mut Vec<ConfigError>) -> Egress {
+        let mut egress = Egress::public();
+        let Some(discovery) = &self.discovery else { return egress };
+        for network in &discovery.networks {
+            match egress.clone().allow_network(network.get_ref()) {
+                Ok(extended) => egress = extended,
+                Err(error) => {
+                    let hint = "use an IP address or a network such as \"10.1.0.0/16\"";
+                    errors.push(ConfigError::at(network, "bad-network", &error, hint));
+                }
+            }
+        }
+        let egress = discovery.hosts.iter().fold(egress, |egress, host| egress.allow_host(host));
+        discovery.ports.iter().fold(egress, |egress, port| egress.allow_port(*port))
+    }
+
+    /// Builds the rules that can change while the gateway runs.
+    pub(super) fn rules(&self, async_guards: &[StagedGuard]) -> EdgeRules {
+        let mut rules = EdgeRules::default();
+        rules.leeway = self.policy.leeway.unwrap_or_default();
+        rules.rate = self.rate_limits();
+        rules.policy = Some(Arc::new(PathPolicy::new(self)));
+        let standard_stage = |name: &StageName| match name {
+            StageName::Expiry => Some(Stage::Expiry),
+            StageName::Replay => Some(Stage::Replay),
+            StageName::Rate => Some(Stage::Rate),
+            StageName::Policy => Some(Stage::Policy),
+            // This stage has only an asynchronous guard.
+            StageName::Security => None,
+        };
+        rules.shadow = self.shadow.iter().filter_map(standard_stage).collect();
+        let with_mode = |(stage, guard): &StagedGuard| {
+            let mode = if self.shadow.contains(stage) { Mode::Shadow } else { Mode::Enforce };
+            (mode, Arc::clone(guard))
+        };
+        rules.waiting = async_guards.iter().map(with_mode).collect();
+        rules
+    }
+
+    fn rate_limits(&self) -> RateLimits {
+        let mut limits = RateLimits::default();
+        limits.per_realm = self.rate.per_realm.map_or(limits.per_realm, Into::into);
+        limits.total = self.rate.total.map(Into::into).or(limits.total);
+        limits.max_realms = self.rate.max_realms.map_or(limits.max_realms, NonZeroUsize::get);
+        let quota = |(realm, peer): (&RealmName, &Peer)| Some((realm.clone(), peer.rate?.into()));
+        limits.listed = self.peers.iter().filter_map(quota).collect();
+        limits
+    }
+
+    /// Returns the top-level keys that differ in `new` and take effect only after a restart.
+    pub(super) fn restart_required(&self, new: &Self) -> Vec<&'static str> {
+        let peers = |file: &Self| -> Vec<_> {
+            let fixed = |peer: &Peer| (peer.profile, peer.jwks.clone(), peer.document.clone());
+            let peers = file.peers.iter().map(|(realm, peer)| (realm.clone(), fixed(peer)));
+            peers.filter(|(_, settings)| *settings != (None, None, None)).collect()
+        };
+        let keys = [
+            ("realm", self.realm != new.realm),
+            ("gateway", self.gateway != new.gateway),
+            ("mailboxes", self.mailboxes != new.mailboxes),
+            ("backbone", self.backbone != new.backbone),
+            ("local", self.local != new.local),
+            ("state", self.state != new.state),
+            ("profile", self.profile != new.profile),
+            ("limits", self.limits != new.limits),
+            ("leases", self.leases != new.leases),
+            ("sessions", self.sessions != new.sessions),
+            ("router", self.router != new.router),
+            ("security", self.security != new.security),
+            ("discovery", self.discovery != new.discovery),
+            ("peers", peers(self) != peers(new)),
+        ];
+        keys.into_iter().filter_map(|(key, changed)| changed.then_some(key)).collect()
+    }
+}
+
+/// The global deny list and the allow lists of peers.
+#[derive(Debug)]
+struct PathPolicy {
+    denied: PrefixDeny,
+    /// `PrefixDeny` serves as a prefix matcher here: a match means that the path is allowed.
+    allowed: HashMap<String, PrefixDeny>,
+    others: DefaultAccess,
+}
+
+impl PathPolicy {
+    fn new(file: &ConfigFile) -> Self {
+        let matcher = |prefixes: &[Spanned<String>]| {
+            PrefixDeny::new(prefixes.iter().map(|prefix| prefix.get_ref().clone()))
+        };
+        let allowed = file.peers.iter().filter_map(|(realm, peer)| {
+            Some((realm.as_str().to_owned(), matcher(peer.allow.as_ref()?)))
+        });
+        Self {
+            denied: matcher(&file.policy.deny),
+            allowed: allowed.collect(),
+            others: file.policy.others,
+        }
+    }
+}
+
+impl guard::Policy for PathPolicy {
+    fn rule(&self, inbound: &Inbound<'_>) -> Ruling {
+        // Replies reach only their caller, and watched events only a path that cannot be guessed.
+        let watched = inbound.kind == MsgType::Evt
+            && inbound.to_path.is_some_and(|path| path.starts_with("watch."));
+        if inbound.kind.is_answer() || watched {
+            return Ruling::Allow;
+        }
+        if let denied @ Ruling::Deny(_) = self.denied.rule(inbound) {
+            return denied;
+        }
+        let allowed = match inbound.from_realm.and_then(|realm| self.allowed.get(realm)) {
+            Some(prefixes) => matches!(prefixes.rule(inbound), Ruling::Deny(_)),
+            None => self.others == DefaultAccess::Allow,
+        };
+        if allowed {
+            Ruling::Allow
+        } else {
+            Ruling::Deny("this path is not open to this realm".into())
+        }
+    }
+}

@@ -1,0 +1,479 @@
+//! A complete gateway, assembled from a configuration file. Requires the `service` feature.
+//!
+//! [`GatewayService`] runs the edge gateway, leases, sessions and the [admin API](admin), and
+//! optionally a router, authentication (MXSEC/1) and discovery (MXDISC/1). The caller connects to the
+//! brokers and opens the stores that the [`GatewayConfig`] names, so this crate depends on no
+//! transport. `mesh federation serve` is such a caller.
+
+pub mod admin;
+mod config;
+
+use std::error::Error;
+use std::net::SocketAddr;
+use std::num::NonZeroUsize;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+use std::{fmt, fs};
+
+use mesh_core::guard::{Inbound, Policy, Ruling};
+use mesh_core::identity::Principal;
+use mesh_core::json::RawJson;
+use mesh_core::mx::Profile;
+use mesh_core::port::{Clock, Connection};
+use mesh_core::store::KeyValue;
+use parking_lot::RwLock;
+use serde::Serialize;
+
+use crate::discovery::{
+    Discovery, DiscoveryOptions, Document, HttpsDirect, HttpsServer, Published, Roots,
+    RoutesOptions, ServerOptions, TlsFiles, routes,
+};
+use crate::edge::{EdgeConfig, EdgeGateway, EdgeRules, GatewayOptions};
+use crate::lease::{FederationFacade, FederationOptions};
+use crate::router::{RouterBridge, RouterOptions};
+use crate::security::{DiscoveredKeys, KeySource, Keys, MxSec, Required, Signer, StaticKeys};
+use crate::session::{SessionDirectory, SessionLimits, SessionsFacade};
+use crate::{
+    AnswerLimits, Answers, ComponentHost, HostOptions, OperatorDesk, OsRandom, RealmClient,
+    RealmOptions, ResolvedClient, SharedReplay, SharedReplayOptions, Sign,
+};
+use admin::{AdminServer, MAX_CALL_TIMEOUT, REQUEST_TIMEOUT};
+use config::{AlgorithmName, ConfigFile, Mailbox, RequiredRealms, StageName, StagedGuard};
+pub use config::{Bus, ConfigError, GatewayConfig, NatsBuckets, State};
+
+/// The number of envelopes posted over HTTPS that may wait for the gateway.
+const INGRESS_CAPACITY: NonZeroUsize = NonZeroUsize::MIN.saturating_add(1_023);
+const MAX_KEY_FILE_BYTES: u64 = 1 << 20;
+
+const PERMISSIONS_HINT: &str = "check that `local` and `backbone` are not swapped, that `realm` \
+    matches them, and that both users have the permissions shown in docs/federation-server.conf";
+const JWKS_HINT: &str = "`mesh federation keygen` prints a JWKS";
+
+/// Persistent storage for a gateway's state.
+#[derive(Clone)]
+pub struct Stores {
+    /// Leases that other realms hold on this realm's events.
+    pub leases: Arc<dyn KeyValue>,
+    /// The session directory.
+    pub sessions: Arc<dyn KeyValue>,
+    /// Replay entries, shared between the gateways of a realm.
+    pub replay: Arc<dyn KeyValue>,
+}
+
+impl fmt::Debug for Stores {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Stores").finish_non_exhaustive()
+    }
+}
+
+/// An error from starting or reloading a [`GatewayService`].
+#[derive(Debug, thiserror::Error)]
+#[error("{context}: {source}")]
+#[non_exhaustive]
+pub struct ServiceError {
+    /// The component, file or address that failed.
+    pub context: String,
+    /// The cause.
+    pub source: Box<dyn Error + Send + Sync>,
+    /// What to check.
+    pub hint: &'static str,
+}
+
+/// Returns a `map_err` closure that wraps an error in a [`ServiceError`].
+fn failed<E: Into<Box<dyn Error + Send + Sync>>>(
+    context: impl fmt::Display,
+    hint: &'static str,
+) -> impl FnOnce(E) -> ServiceError {
+    move |error| ServiceError { context: context.to_string(), source: error.into(), hint }
+}
+
+/// The result of [`GatewayService::reload`].
+#[derive(Debug, Serialize)]
+#[non_exhaustive]
+pub struct ReloadReport {
+    /// Changed keys that take effect only after a restart.
+    pub restart: Vec<&'static str>,
+    /// The number of leases that the new policy ended.
+    pub leases_ended: usize,
+}
+
+/// The result of [`GatewayService::close`].
+#[derive(Debug, Serialize)]
+#[non_exhaustive]
+pub struct ShutdownReport {
+    /// Requests that completed during shutdown.
+    pub finished: u64,
+    /// Requests whose component did not reply before the timeout.
+    pub timed_out: u64,
+    /// Messages that were dropped without a reply.
+    pub abandoned: u64,
+    /// Leased events that were not sent.
+    pub events_dropped: usize,
+    /// Messages that the router did not forward, if there is a router.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub router_lost: Option<u64>,
+}
+
+/// A running gateway. See the [module documentation](self).
+pub struct GatewayService {
+    /// The configuration at startup.
+    config: ConfigFile,
+    gateway: Arc<EdgeGateway>,
+    client: RealmClient,
+    facade: FederationFacade,
+    admin: AdminServer,
+    router: Option<RouterBridge>,
+    https: Option<HttpsServer>,
+    async_guards: Vec<StagedGuard>,
+    lease_policy: Arc<LeasePolicy>,
+    // Both serve their commands until they are dropped.
+    _sessions: SessionsFacade,
+    _listings: OperatorDesk,
+}
+
+impl GatewayService {
+    /// Starts a gateway and returns when it is subscribed. Without `stores`, state is in memory.
+    ///
+    /// # Errors
+    /// Returns an error if a key file or store cannot be read, a broker denies a subscription, or
+    /// the HTTPS address cannot be bound.
+    pub async fn start(
+        config: &GatewayConfig,
+        backbone: Connection,
+        local: Connection,
+        stores: Option<Stores>,
+        clock: Arc<dyn Clock>,
+    ) -> Result<Self, ServiceError> {
+        let (file, realm, stores) = (&config.file, config.realm(), stores.as_ref());
+        let discovery = discovery(config, &clock)?;
+        let signer = signer(config)?;
+        let async_guards = async_guards(config, discovery.as_ref(), stores, &clock)?;
+        let rules = file.rules(&async_guards);
+
+        // Leases and sessions start before the gateway admits requests for them.
+        let host = ComponentHost::new(realm.clone(), local.clone(), HostOptions::default());
+        let lease_policy = Arc::new(LeasePolicy(RwLock::new(rules.enforced_policy())));
+        let mut options = lease_options(file, &backbone);
+        options.store = stores.map(|stores| Arc::clone(&stores.leases));
+        options.sign.clone_from(&signer);
+        options.policy = Some(Arc::clone(&lease_policy) as Arc<dyn Policy>);
+        let facade = FederationFacade::start(&host, backbone.clone(), options)
+            .await
+            .map_err(failed("leases", PERMISSIONS_HINT))?;
+        let store = stores.map(|stores| Arc::clone(&stores.sessions));
+        let directory = SessionDirectory::open(Arc::clone(&clock), session_limits(file), store)
+            .await
+            .map(Arc::new)
+            .map_err(failed("sessions", "check the `state` setting"))?;
+        let (shared, random) = (Arc::clone(&directory), Arc::new(OsRandom::new()));
+        let sessions =
+            SessionsFacade::start(&host, backbone.clone(), shared, signer.clone(), random)
+                .await
+                .map_err(failed("sessions", PERMISSIONS_HINT))?;
+
+        let pending = Answers::new(AnswerLimits::default());
+        let options = GatewayOptions {
+            answers: Some(pending.clone()),
+            signer: signer.clone(),
+            legacy_raw_mailbox: file.mailboxes.get_ref().contains(&Mailbox::LegacyRaw),
+            ..GatewayOptions::default()
+        };
+        let edge = edge_config(file, rules);
+        let gateway = EdgeGateway::start(edge, backbone.clone(), local.clone(), options)
+            .await
+            .map(Arc::new)
+            .map_err(failed("gateway", PERMISSIONS_HINT))?;
+
+        let mut outbound = ResolvedClient::new(backbone.clone());
+        if let Some(signer) = signer {
+            outbound = outbound.with_signer(signer);
+        }
+        let direct = file.discovery.as_ref().is_some_and(|discovery| discovery.direct);
+        if let Some(discovery) = discovery.filter(|_| direct) {
+            outbound = outbound.with_direct(Arc::new(HttpsDirect::new(discovery)));
+        }
+        let options = RealmOptions { profile: file.profile.into(), ..RealmOptions::default() };
+        let client = RealmClient::new(realm.clone(), outbound, local.clone(), pending, options)
+            .await
+            .map_err(failed("client", PERMISSIONS_HINT))?;
+        for (realm, peer) in &file.peers {
+            if let Some(profile) = peer.profile {
+                client.set_profile(realm.clone(), profile.into());
+            }
+        }
+
+        // An admin call lasts as long as the remote call that it makes.
+        let time = MAX_CALL_TIMEOUT + REQUEST_TIMEOUT;
+        let host = ComponentHost::new(
+            realm.clone(),
+            local,
+            HostOptions { time, ..HostOptions::default() },
+        );
+        let listings = OperatorDesk::start(&host, &facade, &directory)
+            .await
+            .map_err(failed("admin API", PERMISSIONS_HINT))?;
+        let admin = AdminServer::start(&host, &gateway, &facade, &client)
+            .await
+            .map_err(failed("admin API", PERMISSIONS_HINT))?;
+
+        let mut router = None;
+        if let Some(routes) = file.routes(&mut Vec::new()) {
+            let hint = "the backbone user must be allowed to subscribe to mx/route/1/<realm>/00";
+            let started = RouterBridge::start(backbone, routes, RouterOptions::default()).await;
+            router = Some(started.map_err(failed("router", hint))?);
+        }
+        let https = serve_https(config, &gateway, clock).await?;
+        Ok(Self {
+            config: file.clone(),
+            gateway,
+            client,
+            facade,
+            admin,
+            router,
+            https,
+            async_guards,
+            lease_policy,
+            _sessions: sessions,
+            _listings: listings,
+        })
+    }
+
+    /// Applies the policy, rate limits and shadow modes of `config`, and ends the leases that the
+    /// new policy denies.
+    ///
+    /// # Errors
+    /// Returns an error if the gateway rejects the rules. The previous rules then stay in effect.
+    pub async fn reload(&self, config: &GatewayConfig) -> Result<ReloadReport, ServiceError> {
+        let rules = config.file.rules(&self.async_guards);
+        let policy = rules.enforced_policy();
+        self.gateway
+            .reload(rules)
+            .map_err(failed("rules", "check `rate`, `policy` and `shadow`"))?;
+        *self.lease_policy.0.write() = policy;
+        let leases_ended = self.facade.review().await;
+        Ok(ReloadReport { restart: self.config.restart_required(&config.file), leases_ended })
+    }
+
+    /// Returns the topics that the gateway subscribes to.
+    #[must_use]
+    pub fn topics(&self) -> Vec<String> {
+        self.gateway.status().ears.iter().map(|status| status.filter.to_string()).collect()
+    }
+
+    /// Returns the address of the HTTPS server, if there is one.
+    #[must_use]
+    pub fn https_addr(&self) -> Option<SocketAddr> {
+        self.https.as_ref().map(HttpsServer::local_addr)
+    }
+
+    /// Returns whether the gateway also runs a router.
+    #[must_use]
+    pub fn has_router(&self) -> bool {
+        self.router.is_some()
+    }
+
+    /// Returns the number of active leases, including those restored from the store.
+    #[must_use]
+    pub fn lease_count(&self) -> usize {
+        self.facade.status().leases
+    }
+
+    /// Stops accepting messages and gives each component up to `timeout` to finish in-flight work.
+    pub async fn close(self, timeout: Duration) -> ShutdownReport {
+        if let Some(https) = self.https {
+            https.close().await;
+        }
+        // Watches end first, while the gateway still receives the replies of other realms.
+        self.client.close(timeout).await;
+        self.admin.drain(timeout).await;
+        let leases = self.facade.close(timeout).await;
+        let router_lost = match self.router {
+            Some(router) => Some(router.close(timeout).await.lost),
+            None => None,
+        };
+        let edge = self.gateway.close(timeout).await;
+        ShutdownReport {
+            finished: edge.finished,
+            timed_out: edge.given_up,
+            abandoned: edge.abandoned,
+            events_dropped: leases.given_up,
+            router_lost,
+        }
+    }
+}
+
+impl fmt::Debug for GatewayService {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("GatewayService").field("realm", &self.config.realm).finish_non_exhaustive()
+    }
+}
+
+/// Applies the gateway's current policy to leases.
+#[derive(Debug)]
+struct LeasePolicy(RwLock<Option<Arc<dyn Policy>>>);
+
+impl Policy for LeasePolicy {
+    fn rule(&self, inbound: &Inbound<'_>) -> Ruling {
+        self.0.read().as_ref().map_or(Ruling::Allow, |policy| policy.rule(inbound))
+    }
+}
+
+fn override_limit(limit: &mut usize, configured: Option<NonZeroUsize>) {
+    *limit = configured.map_or(*limit, NonZeroUsize::get);
+}
+
+fn edge_config(file: &ConfigFile, rules: EdgeRules) -> EdgeConfig {
+    let mut edge = EdgeConfig::new(file.realm.clone());
+    // The replay cache must hold every message that the rate limits admit within its window.
+    edge.replay = edge.replay.room_for(&rules.rate);
+    edge.rules = rules;
+    override_limit(&mut edge.limits.pending, file.limits.pending);
+    override_limit(&mut edge.limits.pending_per_realm, file.limits.pending_per_realm);
+    override_limit(&mut edge.limits.max_bytes, file.limits.max_bytes);
+    override_limit(&mut edge.limits.max_id_bytes, file.limits.max_id_bytes);
+    edge.timeout = file.limits.timeout.unwrap_or(edge.timeout);
+    edge.include_envelope = file.limits.include_envelope;
+    edge
+}
+
+fn lease_options(file: &ConfigFile, backbone: &Connection) -> FederationOptions {
+    let mut options = FederationOptions::default();
+    let limits = &mut options.limits;
+    limits.lifetime = file.leases.lifetime.unwrap_or(limits.lifetime);
+    limits.longest = file.leases.longest.unwrap_or(limits.longest);
+    override_limit(&mut limits.per_realm, file.leases.per_realm);
+    override_limit(&mut limits.total, file.leases.total);
+    options.shared.gateway = file.gateway.clone().or_else(|| match backbone.principal() {
+        Principal::Gateway { name } => Some(name.as_str().to_owned()),
+        _ => None,
+    });
+    options
+}
+
+fn session_limits(file: &ConfigFile) -> SessionLimits {
+    let mut limits = SessionLimits::default();
+    limits.lifetime = file.sessions.lifetime.unwrap_or(limits.lifetime);
+    override_limit(&mut limits.per_principal, file.sessions.per_principal);
+    override_limit(&mut limits.per_realm, file.sessions.per_realm);
+    override_limit(&mut limits.total, file.sessions.total);
+    limits
+}
+
+fn async_guards(
+    config: &GatewayConfig,
+    discovery: Option<&Arc<Discovery>>,
+    stores: Option<&Stores>,
+    clock: &Arc<dyn Clock>,
+) -> Result<Vec<StagedGuard>, ServiceError> {
+    let mut guards: Vec<StagedGuard> = Vec::new();
+    if let Some(security) = &config.file.security {
+        let mut known = StaticKeys::new();
+        for (realm, peer) in &config.file.peers {
+            let Some(path) = peer.jwks.as_ref().map(|path| config.resolve(path)) else { continue };
+            let keys = Keys::from_jwks(&read_key_file(&path)?);
+            known = known.with(realm.clone(), keys.map_err(failed(path.display(), JWKS_HINT))?);
+        }
+        let keys: Arc<dyn KeySource> = match discovery {
+            Some(discovery) => Arc::new((known, DiscoveredKeys::new(Arc::clone(discovery)))),
+            None => Arc::new(known),
+        };
+        let required = match security.required() {
+            RequiredRealms::All => Required::All,
+            RequiredRealms::None => Required::Off,
+            RequiredRealms::Listed(realms) => Required::Realms(realms.iter().cloned().collect()),
+        };
+        let guard = MxSec::new(config.realm().clone(), keys).required(required);
+        let guard = security.legacy.iter().cloned().fold(guard, MxSec::allow_legacy);
+        guards.push((StageName::Security, Arc::new(guard)));
+    }
+    if let Some(stores) = stores {
+        let guard = SharedReplay::new(
+            Arc::clone(&stores.replay),
+            config.realm().clone(),
+            Arc::clone(clock),
+            &OsRandom::new(),
+            SharedReplayOptions::default(),
+        );
+        guards.push((StageName::Replay, Arc::new(guard)));
+    }
+    Ok(guards)
+}
+
+fn signer(config: &GatewayConfig) -> Result<Option<Arc<dyn Sign>>, ServiceError> {
+    let Some(security) = &config.file.security else { return Ok(None) };
+    let (Some(key), Some(kid)) = (&security.key, &security.kid) else { return Ok(None) };
+    let path = config.resolve(key.get_ref());
+    let (realm, pem) = (config.realm().clone(), read_key_file(&path)?);
+    let signer = match security.algorithm {
+        AlgorithmName::EdDsa => Signer::eddsa_pem(realm, kid, &pem),
+        AlgorithmName::Es256 => Signer::es256_pem(realm, kid, &pem),
+    };
+    let hint = "use a key from `mesh federation keygen` that matches `security.algorithm`";
+    Ok(Some(Arc::new(signer.map_err(failed(path.display(), hint))?)))
+}
+
+fn discovery(
+    config: &GatewayConfig,
+    clock: &Arc<dyn Clock>,
+) -> Result<Option<Arc<Discovery>>, ServiceError> {
+    let file = &config.file;
+    if !file.reads_discovery() {
+        return Ok(None);
+    }
+    let mut options = DiscoveryOptions::default();
+    options.egress = file.egress(&mut Vec::new());
+    if let Some(roots) = file.discovery.as_ref().and_then(|discovery| discovery.roots.as_ref()) {
+        options.roots = Roots::pem(read_key_file(&config.resolve(roots))?);
+    }
+    for (realm, peer) in &file.peers {
+        if let Some(document) = &peer.document {
+            options = options.at(realm.clone(), document.get_ref().as_str());
+        }
+    }
+    let hint = "`discovery.roots` must name a PEM file of root certificates";
+    let discovery =
+        Discovery::new(options, Arc::clone(clock)).map_err(failed("discovery", hint))?;
+    Ok(Some(Arc::new(discovery)))
+}
+
+/// Serves the realm's discovery document and its envelope endpoint, if configured.
+async fn serve_https(
+    config: &GatewayConfig,
+    gateway: &EdgeGateway,
+    clock: Arc<dyn Clock>,
+) -> Result<Option<HttpsServer>, ServiceError> {
+    let Some(serve) = config.file.serve() else { return Ok(None) };
+    let mut document =
+        Document::new(config.realm().clone()).with_profiles(&[Profile::MxEnv1, Profile::Legacy]);
+    if let Some(endpoint) = &serve.endpoint {
+        document = document.with_endpoint(endpoint.get_ref().as_str());
+    }
+    if let Some(path) = serve.jwks.as_ref().map(|path| config.resolve(path)) {
+        let text = read_key_file(&path)?;
+        let jwks = RawJson::new(text.trim()).map_err(failed(path.display(), JWKS_HINT))?;
+        document = document.with_jwks(&jwks);
+    }
+    let ingress = serve.endpoint.as_ref().map(|_| gateway.inlet(INGRESS_CAPACITY));
+    let router = routes(Published::new(&document), ingress, &RoutesOptions::default());
+    let tls = TlsFiles {
+        certificate: config.resolve(&serve.certificate),
+        key: config.resolve(&serve.key),
+    };
+    let server =
+        HttpsServer::bind(serve.listen, tls, router, ServerOptions::default(), clock).await;
+    let hint = "check that the address is free and that the certificate and key are PEM files";
+    server.map(Some).map_err(failed(serve.listen, hint))
+}
+
+/// Reads a PEM or JWKS file. Rejects pipes and devices, which could block forever.
+fn read_key_file(path: &Path) -> Result<String, ServiceError> {
+    let text = fs::metadata(path).and_then(|metadata| {
+        if metadata.is_file() && metadata.len() <= MAX_KEY_FILE_BYTES {
+            fs::read_to_string(path)
+        } else {
+            Err(std::io::Error::other("not a regular file of at most 1 MiB"))
+        }
+    });
+    text.map_err(failed(path.display(), "paths are relative to the configuration file"))
+}

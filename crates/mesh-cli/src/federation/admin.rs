@@ -1,0 +1,471 @@
+//! The commands that use the admin API of a running gateway.
+
+use std::fmt;
+use std::num::NonZeroU64;
+use std::path::PathBuf;
+use std::pin::pin;
+use std::time::Duration;
+
+use clap::builder::{PossibleValuesParser, TypedValueParser as _};
+use clap::{Args, Subcommand};
+use mesh_core::mx::{MxUri, Profile};
+use mesh_core::name::RealmName;
+use mesh_core::text::Printable;
+use mesh_core::time::{Timestamp, parse_duration};
+use mesh_federation::LocalError;
+use mesh_federation::service::Bus;
+use mesh_federation::service::admin::{
+    AdminClient, AdminError, FailureKind, GatewayStatus, LeaseInfo, Page, RemoteFailure,
+    RemoteWatch, SessionInfo, WatchItem,
+};
+use serde::Serialize;
+use serde_json::value::RawValue;
+
+use super::{load_config, missing_realm};
+use crate::runtime::{self, dial, until_interrupted, words};
+use crate::shell::style::{ERROR, FAINT, GOOD, STRONG, WARNING};
+use crate::shell::{Answer, Exit, Failure, Shell, input, json};
+
+const MAX_BODY_BYTES: usize = 1 << 20;
+
+#[derive(Debug, Subcommand)]
+pub(super) enum Command {
+    Call(Call),
+    Watch(Watch),
+    /// List the leases that other realms hold on this realm's events.
+    Leases {
+        /// End the lease with this ID and notify its holder.
+        #[arg(long, value_name = "ID")]
+        evict: Option<String>,
+        #[command(flatten)]
+        gateway: GatewayArgs,
+    },
+    /// List this realm's session directory.
+    Sessions {
+        #[command(flatten)]
+        gateway: GatewayArgs,
+    },
+    /// Show a gateway's guard counters and subscriptions. Exits 1 if a subscription is inactive.
+    Guards {
+        #[command(flatten)]
+        gateway: GatewayArgs,
+    },
+}
+
+/// Call a command of another realm through this realm's gateway, and print the reply.
+///
+/// Exits 1 if the other realm refuses the call.
+#[derive(Debug, Args)]
+pub(super) struct Call {
+    /// The command, such as `matrix://shop.example/stock.accepts.count`.
+    #[arg(value_name = "URI")]
+    uri: String,
+    /// The request body, or `-` for stdin.
+    #[arg(value_name = "JSON", default_value = "null")]
+    body: String,
+    /// The timeout, up to 10 minutes.
+    #[arg(long, value_name = "DURATION", default_value = "10s", value_parser = parse_duration)]
+    deadline: Duration,
+    /// The envelope profile. Default: the profile in the gateway's configuration.
+    #[arg(long, value_parser = PossibleValuesParser::new(["legacy", "mxenv1"])
+        .try_map(|name| Profile::from_name(&name).ok_or("unknown profile")))]
+    profile: Option<Profile>,
+    #[command(flatten)]
+    gateway: GatewayArgs,
+}
+
+/// Watch events of another realm through this realm's gateway, and print each as a line of JSON.
+///
+/// Status lines start with `#`. Exits 1 if the other realm refuses or ends the watch.
+#[derive(Debug, Args)]
+pub(super) struct Watch {
+    /// The events, such as `matrix://shop.example/stock.emits.gone`.
+    #[arg(value_name = "URI")]
+    uri: String,
+    /// Exit after this many events.
+    #[arg(long, value_name = "NUMBER")]
+    count: Option<NonZeroU64>,
+    #[command(flatten)]
+    gateway: GatewayArgs,
+}
+
+#[derive(Debug, Args)]
+pub(super) struct GatewayArgs {
+    /// The gateway's configuration file, which provides the realm and the credential.
+    #[arg(long, value_name = "FILE")]
+    config: Option<PathBuf>,
+    /// The realm. Default: the realm in --config.
+    #[arg(long, value_name = "REALM")]
+    realm: Option<RealmName>,
+    /// A credential for the realm's local bus. Default: `local` in --config, then MESH_CREDENTIAL.
+    #[arg(long, value_name = "FILE")]
+    credential: Option<PathBuf>,
+}
+
+impl GatewayArgs {
+    async fn connect(&self, shell: &mut Shell) -> Result<AdminClient, Failure> {
+        let config = self.config.as_deref().map(|path| load_config(path, shell)).transpose()?;
+        let realm = self.realm.as_ref().or(config.as_ref().map(|config| config.realm()));
+        let realm = realm.ok_or_else(missing_realm)?;
+        let credential = match (&self.credential, &config) {
+            (Some(path), _) => path.clone(),
+            (None, Some(config)) => match config.local() {
+                Bus::Credential(path) => config.resolve(path),
+                Bus::Memory => {
+                    let hint = "set `local` to a credential in the gateway's configuration";
+                    return Err(Failure::new("the local bus is in the gateway's memory", hint));
+                }
+            },
+            (None, None) => mesh_sdk::credential_path().map_err(|error| {
+                Failure::new(error.to_string(), "set it, or use --credential or --config")
+            })?,
+        };
+        Ok(AdminClient::new(realm.clone(), dial(&credential).await?).await?)
+    }
+}
+
+impl From<AdminError> for Failure {
+    fn from(error: AdminError) -> Self {
+        let hint = match &error {
+            AdminError::Request(LocalError::NoResponders { .. } | LocalError::TimedOut) => {
+                "check that `mesh federation serve` is running for this realm on this bus"
+            }
+            AdminError::Request(LocalError::Denied(_)) => {
+                "allow this user to publish to mx/1/<realm>/_operator.accepts.*"
+            }
+            AdminError::Subscription(_) => {
+                "allow this user to subscribe to mx/1/<realm>/_reply.* and mx/1/<realm>/watch.*.emits.*"
+            }
+            AdminError::Codec(_) => {
+                "check the JSON body, and that the gateway has the same version"
+            }
+            AdminError::Remote(failure) => match failure.kind {
+                FailureKind::Denied => "allow the gateway to publish to that realm on the backbone",
+                FailureKind::Unavailable => "check that the realm's gateway is on the backbone",
+                FailureKind::TimedOut => {
+                    "the request may have been handled; `mesh federation guards` in the other realm counts dropped messages"
+                }
+                FailureKind::TooLarge => "send a smaller body",
+                FailureKind::Busy => "retry later",
+                FailureKind::InvalidUri => {
+                    "`call` needs an `accepts` URI, and `watch` an `emits` URI"
+                }
+                _ => "run the gateway with MESH_LOG=debug for details",
+            },
+            _ => "set MESH_LOG=debug for details",
+        };
+        Self::new(words(&error), hint)
+    }
+}
+
+pub(super) fn run(command: &Command, shell: &mut Shell) -> Result<Exit, Failure> {
+    match command {
+        Command::Call(args) => call(args, shell),
+        Command::Watch(args) => runtime::new()?.block_on(watch(args, shell)),
+        Command::Leases { evict: Some(id), gateway } => until_interrupted(async {
+            let ended = gateway.connect(shell).await?.evict(id).await?;
+            shell.answer(&Evicted { ended })?;
+            Ok(if ended { Exit::Good } else { Exit::Fault })
+        }),
+        Command::Leases { evict: None, gateway } => {
+            until_interrupted(list(gateway, "lease", AdminClient::leases, shell))
+        }
+        Command::Sessions { gateway } => {
+            until_interrupted(list(gateway, "session", AdminClient::sessions, shell))
+        }
+        Command::Guards { gateway } => until_interrupted(async {
+            let status = Output(gateway.connect(shell).await?.status().await?);
+            shell.answer(&status)?;
+            Ok(if status.0.healthy { Exit::Good } else { Exit::Fault })
+        }),
+    }
+}
+
+fn validate_uri(text: &str) -> Result<(), Failure> {
+    let hint = "`mesh uri explain` shows the position of the error";
+    MxUri::parse(text).map(drop).map_err(|error| Failure::new(error.to_string(), hint).at(text))
+}
+
+fn call(args: &Call, shell: &mut Shell) -> Result<Exit, Failure> {
+    validate_uri(&args.uri)?;
+    let body = match args.body.as_str() {
+        input::STDIN => input::bytes(input::STDIN.as_ref(), MAX_BODY_BYTES)?,
+        text => text.into(),
+    };
+    let body = serde_json::from_slice(&body).map_err(|error| {
+        Failure::new(format!("invalid JSON: {error}"), "quote it for the shell: '{\"article\": 7}'")
+    })?;
+    until_interrupted(async {
+        let (client, uri) = (args.gateway.connect(shell).await?, args.uri.as_str());
+        let (answer, refused) = match client.call(uri, body, args.deadline, args.profile).await {
+            Ok(reply) => (Some(json::printed(&reply)), None),
+            Err(error) => (None, Some(refusal(error, uri)?)),
+        };
+        let good = refused.is_none();
+        shell.answer(&CallOutput { uri, good, answer, refused })?;
+        Ok(if good { Exit::Good } else { Exit::Fault })
+    })
+}
+
+/// Returns a refusal by the other realm as regular output, and any other error as a failure.
+fn refusal(error: AdminError, uri: &str) -> Result<Output<RemoteFailure>, Failure> {
+    match error {
+        AdminError::Remote(failure) if failure.kind == FailureKind::Refused => Ok(Output(failure)),
+        error => Err(Failure::from(error).at(uri)),
+    }
+}
+
+async fn watch(args: &Watch, shell: &mut Shell) -> Result<Exit, Failure> {
+    let uri = args.uri.as_str();
+    validate_uri(uri)?;
+    let client = args.gateway.connect(shell).await?;
+    let mut interrupt = pin!(async {
+        if tokio::signal::ctrl_c().await.is_err() {
+            std::future::pending::<()>().await;
+        }
+    });
+    let mut watch = tokio::select! {
+        biased;
+        () = &mut interrupt => return Ok(Exit::Interrupted),
+        started = client.watch(uri) => match started {
+            Ok(watch) => watch,
+            Err(error) => {
+                shell.answer(&WatchOutput::Refused { uri, refused: refusal(error, uri)? })?;
+                return Ok(Exit::Fault);
+            }
+        },
+    };
+    let result = tokio::select! {
+        () = interrupt => Ok(Exit::Interrupted),
+        result = print_events(args, &mut watch, shell) => result,
+    };
+    watch.stop().await;
+    result
+}
+
+async fn print_events(
+    args: &Watch,
+    watch: &mut RemoteWatch<'_>,
+    shell: &mut Shell,
+) -> Result<Exit, Failure> {
+    shell.answer(&WatchOutput::Watching { uri: &args.uri })?;
+    let mut events = 0;
+    while args.count.is_none_or(|count| events < count.get()) {
+        match watch.next().await? {
+            WatchItem::Event(body) => {
+                shell.answer(&WatchOutput::Event { body: json::printed(&body) })?;
+                events += 1;
+            }
+            WatchItem::Missed(at_least) => shell.answer(&WatchOutput::Missed { at_least })?,
+            WatchItem::Ended(reason) => {
+                shell.answer(&WatchOutput::Ended { reason })?;
+                return Ok(Exit::Fault);
+            }
+        }
+    }
+    Ok(Exit::Good)
+}
+
+/// Prints every entry of a paginated listing, then the total.
+async fn list<T>(
+    gateway: &GatewayArgs,
+    what: &'static str,
+    fetch: impl AsyncFn(&AdminClient, Option<u32>) -> Result<Page<T>, AdminError>,
+    shell: &mut Shell,
+) -> Result<Exit, Failure>
+where
+    Output<T>: Answer,
+{
+    let client = gateway.connect(shell).await?;
+    let mut total = Total { realm: client.realm().to_string(), what, listed: 0, total: 0 };
+    let mut cursor = None;
+    loop {
+        let page = fetch(&client, cursor).await?;
+        total.total = total.total.max(page.total);
+        total.listed += page.entries.len();
+        page.entries.into_iter().try_for_each(|entry| shell.answer(&Output(entry)))?;
+        cursor = page.next;
+        if cursor.is_none() {
+            return shell.answer(&total).map(|()| Exit::Good);
+        }
+    }
+}
+
+/// Adds a text form to a type of the admin API.
+#[derive(Debug, Serialize)]
+#[serde(transparent)]
+struct Output<T>(T);
+
+impl fmt::Display for Output<RemoteFailure> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let code = Printable(self.0.code.as_deref().unwrap_or("refused"));
+        writeln!(f, "{ERROR}refused{ERROR:#}: {code}: {}", Printable(&self.0.message))?;
+        self.0.details.iter().try_for_each(|details| writeln!(f, "{}", json::printed(details)))
+    }
+}
+
+#[derive(Debug, Serialize)]
+struct CallOutput<'a> {
+    uri: &'a str,
+    good: bool,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    answer: Option<Box<RawValue>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    refused: Option<Output<RemoteFailure>>,
+}
+
+impl Answer for CallOutput<'_> {
+    const SCHEMA: &'static str = "mesh.federation.call/1";
+}
+
+impl fmt::Display for CallOutput<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.answer.iter().try_for_each(|reply| writeln!(f, "{reply}"))?;
+        self.refused.iter().try_for_each(|refused| refused.fmt(f))
+    }
+}
+
+#[derive(Debug, Serialize)]
+#[serde(tag = "kind", rename_all = "lowercase")]
+enum WatchOutput<'a> {
+    Watching { uri: &'a str },
+    Refused { uri: &'a str, refused: Output<RemoteFailure> },
+    Event { body: Box<RawValue> },
+    Missed { at_least: u64 },
+    Ended { reason: String },
+}
+
+impl Answer for WatchOutput<'_> {
+    const SCHEMA: &'static str = "mesh.federation.watch/1";
+}
+
+impl fmt::Display for WatchOutput<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let status = match self {
+            Self::Event { body } => return writeln!(f, "{body}"),
+            Self::Refused { refused, .. } => return refused.fmt(f),
+            Self::Watching { uri } => format!("watching {uri}"),
+            Self::Missed { at_least: 0 } => "events may be missing".to_owned(),
+            Self::Missed { at_least } => format!("at least {at_least} events are missing"),
+            Self::Ended { reason } => format!("ended: {reason}"),
+        };
+        writeln!(f, "{FAINT}# {}{FAINT:#}", Printable(&status))
+    }
+}
+
+fn format_time(unix_millis: i64) -> String {
+    Timestamp::try_from(unix_millis)
+        .map_or_else(|_| unix_millis.to_string(), |time| time.to_string())
+}
+
+impl Answer for Output<LeaseInfo> {
+    const SCHEMA: &'static str = "mesh.federation.lease/1";
+}
+
+impl fmt::Display for Output<LeaseInfo> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let LeaseInfo { id, source_path, sink_realm, sink_path, profile, forwarder, .. } = &self.0;
+        let route = format!("{source_path} -> {sink_realm}/{sink_path}");
+        let expires = format_time(self.0.expires_at_ms);
+        let details = format!("expires {expires}, profile {profile}, forwarded by {forwarder}");
+        writeln!(f, "{STRONG}{}{STRONG:#}", Printable(id))?;
+        writeln!(f, "  {}\n  {}", Printable(&route), Printable(&details))
+    }
+}
+
+impl Answer for Output<SessionInfo> {
+    const SCHEMA: &'static str = "mesh.federation.session/1";
+}
+
+impl fmt::Display for Output<SessionInfo> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let SessionInfo { principal_key, tab_realm, profile, expires_at_ms, .. } = &self.0;
+        let details =
+            format!("in {tab_realm}, expires {}, profile {profile}", format_time(*expires_at_ms));
+        writeln!(f, "{STRONG}{}{STRONG:#} {}", Printable(principal_key), Printable(&details))
+    }
+}
+
+#[derive(Debug, Serialize)]
+struct Evicted {
+    ended: bool,
+}
+
+impl Answer for Evicted {
+    const SCHEMA: &'static str = "mesh.federation.evicted/1";
+}
+
+impl fmt::Display for Evicted {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(if self.ended { "lease ended\n" } else { "no such lease\n" })
+    }
+}
+
+#[derive(Debug, Serialize)]
+struct Total {
+    realm: String,
+    what: &'static str,
+    listed: usize,
+    total: usize,
+}
+
+impl Answer for Total {
+    const SCHEMA: &'static str = "mesh.federation.total/1";
+}
+
+impl fmt::Display for Total {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let plural = if self.total == 1 { "" } else { "s" };
+        writeln!(f, "{} {}{plural} in {}", self.total, self.what, Printable(&self.realm))
+    }
+}
+
+impl Answer for Output<GatewayStatus> {
+    const SCHEMA: &'static str = "mesh.federation.guards/1";
+}
+
+impl fmt::Display for Output<GatewayStatus> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let status = &self.0;
+        let escaped = |text: &str| Printable(text).to_string();
+        let nonzero = |(_, value): &(&String, &u64)| **value > 0;
+        writeln!(f, "{STRONG}{}{STRONG:#}\n", Printable(&status.realm))?;
+        writeln!(f, "  guard            mode          passed    refused  in shadow")?;
+        for guard in &status.guards {
+            let (name, mode) = (escaped(&guard.guard), escaped(&guard.mode));
+            let style = if guard.shadow_refused > 0 { WARNING } else { anstyle::Style::new() };
+            write!(f, "  {name:<16} {mode:<9} {:>10} {:>10}", guard.passed, guard.refused)?;
+            writeln!(f, " {style}{:>10}{style:#}", guard.shadow_refused)?;
+            for (name, value) in guard.counters.iter().filter(nonzero) {
+                writeln!(f, "    {:<24} {value:>10}", escaped(name))?;
+            }
+        }
+        writeln!(f, "\n  {:<26} {:>10}", "checked", status.checked)?;
+        writeln!(f, "  {:<26} {:>10}", "undecodable", status.undecodable)?;
+        writeln!(f, "  {:<26} {:>10}", "pending", status.pending)?;
+        for (prefix, counters) in [("", &status.counters), ("leases.", &status.leases)] {
+            for (name, value) in counters.iter().filter(nonzero) {
+                writeln!(f, "  {:<26} {value:>10}", escaped(&format!("{prefix}{name}")))?;
+            }
+        }
+        writeln!(f)?;
+        for subscription in &status.subscriptions {
+            let (style, state) =
+                if subscription.active { (GOOD, "active") } else { (ERROR, "inactive") };
+            writeln!(
+                f,
+                "  {style}{state}{style:#} {} on {}: {} received, {} lost, {} interruptions, {} restarts",
+                Printable(&subscription.topic),
+                Printable(&subscription.side),
+                subscription.received,
+                subscription.lost,
+                subscription.interrupted,
+                subscription.ended,
+            )?;
+            if let Some(error) = &subscription.last_error {
+                writeln!(f, "    last error: {}", Printable(error))?;
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,7 @@
+//! Checks the output of the examples, and runs the code that the guides show.
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "test helpers")]
+
+mod embedding;
+mod output;
+mod snippets;
+mod testing;

@@ -1,0 +1,71 @@
+//! Each Rust block in a guide must appear, line for line, in a source file of this package.
+//!
+//! Indentation and blank lines may differ. A line `// …` in a block marks omitted code.
+
+use std::fs;
+
+fn read(path: &str) -> String {
+    fs::read_to_string(format!("{}/{path}", env!("CARGO_MANIFEST_DIR"))).expect(path)
+}
+
+fn trimmed_lines(text: &str) -> Vec<&str> {
+    text.lines().map(str::trim).filter(|line| !line.is_empty()).collect()
+}
+
+#[track_caller]
+fn assert_snippets(guide: &str, sources: &[&str]) {
+    let text = read(&format!("../docs/{guide}"));
+    let sources: String = sources.iter().map(|path| read(path)).collect();
+    let sources = trimmed_lines(&sources);
+    let blocks = text.split("\n```rust\n").skip(1);
+    let blocks: Vec<_> =
+        blocks.map(|rest| trimmed_lines(rest.split("\n```\n").next().unwrap())).collect();
+    assert!(blocks.len() > 3, "{guide} shows too little code");
+    for snippet in blocks.iter().flat_map(|block| block.split(|line| *line == "// …")) {
+        let found =
+            snippet.is_empty() || sources.windows(snippet.len()).any(|lines| lines == snippet);
+        assert!(found, "{guide} shows code that is in no source file:\n{}", snippet.join("\n"));
+    }
+}
+
+/// Asserts that a guide shows the part of an example's output that follows `marker`.
+#[track_caller]
+fn assert_shows_output(guide: &str, example: &str, marker: &str) {
+    let output = read(&format!("expected/{example}.txt"));
+    let (_, shown) = output.split_once(marker).unwrap();
+    let block = format!("```text\n{shown}```");
+    assert!(read(&format!("../docs/{guide}")).contains(&block), "{guide} must show:\n{shown}");
+}
+
+#[test]
+fn adding_a_transport() {
+    let files = ["broker", "harness", "link", "main", "transport", "wire"];
+    let paths = files.map(|file| format!("examples/custom_transport/{file}.rs"));
+    assert_snippets("adding-a-transport.md", &paths.each_ref().map(String::as_str));
+    assert_shows_output("adding-a-transport.md", "custom_transport", "the suite: ");
+}
+
+#[test]
+fn embedding() {
+    let sources = [
+        "examples/embed_in_axum.rs",
+        "examples/on_nats.rs",
+        "examples/one_dependency.rs",
+        "examples/tool_with_schema.rs",
+        "examples/two_modules.rs",
+        "tests/guides/embedding.rs",
+    ];
+    assert_snippets("embedding.md", &sources);
+}
+
+#[test]
+fn testing_your_mesh() {
+    let sources = ["examples/property_test_routing/main.rs", "tests/guides/testing.rs"];
+    assert_snippets("testing-your-mesh.md", &sources);
+    assert_shows_output("testing-your-mesh.md", "property_test_routing", "order.placed\n");
+}
+
+#[test]
+fn federation() {
+    assert_snippets("federation.md", &["examples/two_realms.rs"]);
+}
