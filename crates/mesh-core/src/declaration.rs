@@ -1,9 +1,8 @@
-//! Which declaration counts (protocol §2), in whatever order a broker delivers them, and however often.
+//! The ordering of node declarations (protocol §2), independent of delivery order and duplicates.
 
-/// Where a declaration stands among those of its node: ordered by epoch, and within one by version.
+/// The revision of a node's declaration, ordered by epoch and then by version.
 ///
-/// Both are to be taken from a body whose signature holds, never from a header or the broker's sequence.
-/// `mesh_control::signed` checks that; nothing here does.
+/// Take both from a body verified with `mesh_control::signed`, never from a header or a sequence.
 ///
 /// ```
 /// use mesh_core::declaration::{Edition, Standing};
@@ -15,25 +14,25 @@
 /// ```
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Edition {
-    /// In Unix milliseconds; greater whenever the stream is made again or a controller is restored.
+    /// Unix milliseconds. Increases when the stream is recreated or a controller is restored.
     pub epoch: u64,
-    /// Greater with each declaration of an epoch.
+    /// Increases with each declaration in an epoch.
     pub version: u64,
 }
 
-/// What a declaration is to a node. Exhaustive: an order has no fourth answer.
+/// The freshness of a declaration relative to the last applied one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Standing {
-    /// It is to be applied.
+    /// The declaration should be applied.
     Newer,
-    /// It is the one that was applied last.
+    /// The declaration is the last applied one.
     AppliedAlready,
     /// A later one was applied.
     Stale,
 }
 
 impl Edition {
-    /// What it is to a node that has applied `last`, or nothing yet.
+    /// Compares this revision with the last applied one, if any.
     #[must_use]
     pub fn against(self, last: Option<Self>) -> Standing {
         match last {

@@ -1,16 +1,15 @@
-//! `%HH` both ways. The crate `percent-encoding` reads a bad escape as plain text; a name that
-//! comes from outside needs a refusal, so the reading half is here and strict.
+//! Percent-encoding with strict decoding. The `percent-encoding` crate accepts invalid escapes.
 
 use std::borrow::Cow;
 
-/// Why a text is not percent-encoded.
+/// A decoding error.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum PercentError {
     BadEscape { offset: usize },
     NotUtf8 { offset: usize },
 }
 
-/// Escapes every byte that `keeps` does not keep, upper-case.
+/// Escapes every byte for which `keeps` is false, with uppercase digits.
 pub(crate) fn encode(text: &str, keeps: impl Fn(u8) -> bool) -> Cow<'_, str> {
     if text.bytes().all(&keeps) {
         return Cow::Borrowed(text);
@@ -26,15 +25,14 @@ pub(crate) fn encode(text: &str, keeps: impl Fn(u8) -> bool) -> Cow<'_, str> {
     Cow::Owned(escaped)
 }
 
-/// Reads escapes of either case; borrowed where there are none.
+/// Decodes escapes in either case, borrowing `text` if it has none.
 pub(crate) fn decode(text: &str) -> Result<Cow<'_, str>, PercentError> {
     let bytes = text.as_bytes();
-    let Some(first) = memchr::memchr(b'%', bytes) else {
+    if !text.contains('%') {
         return Ok(Cow::Borrowed(text));
-    };
+    }
     let mut decoded = Vec::with_capacity(bytes.len());
-    decoded.extend_from_slice(&bytes[..first]);
-    let mut offset = first;
+    let mut offset = 0;
     while let Some(&byte) = bytes.get(offset) {
         if byte == b'%' {
             let digit = |at: usize| char::from(*bytes.get(at)?).to_digit(16);
@@ -56,7 +54,7 @@ pub(crate) fn decode(text: &str) -> Result<Cow<'_, str>, PercentError> {
     }
 }
 
-/// Where in `text` the byte stands that is byte `decoded` once the escapes are read.
+/// Maps an offset in the decoded text to the offset in the encoded `text`.
 pub(crate) fn raw_offset(text: &str, decoded: usize) -> usize {
     let bytes = text.as_bytes();
     let mut offset = 0;
@@ -66,12 +64,22 @@ pub(crate) fn raw_offset(text: &str, decoded: usize) -> usize {
     offset.min(bytes.len())
 }
 
+/// Returns `true` if mxesc1 leaves this byte unescaped (protocol §8).
+pub(crate) fn is_mxesc1_literal(byte: u8) -> bool {
+    byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_' | b'~')
+}
+
+/// Returns the length of `text` after mxesc1 encoding.
+pub(crate) fn mxesc1_len(text: &str) -> usize {
+    text.bytes().map(|byte| if is_mxesc1_literal(byte) { 1 } else { 3 }).sum()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn a_bad_escape_and_bad_utf8_say_where() {
+    fn invalid_escapes_and_utf8_have_offsets() {
         assert_eq!(decode("p%40ss%c3%A9").unwrap(), "p@ssé");
         assert_eq!(decode("a%zz"), Err(PercentError::BadEscape { offset: 1 }));
         assert_eq!(decode("a%4"), Err(PercentError::BadEscape { offset: 1 }));

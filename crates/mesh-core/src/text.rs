@@ -1,8 +1,8 @@
-//! Text of others, shown to people.
+//! Safe display of untrusted text.
 
 use std::fmt;
 
-/// A text with everything escaped that would steer a terminal or begin a line of its own.
+/// Displays text with terminal control characters and line breaks escaped.
 ///
 /// ```
 /// use mesh_core::text::Printable;
@@ -12,7 +12,7 @@ use std::fmt;
 /// ```
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Printable<'a>(
-    /// The text.
+    /// The text to display.
     pub &'a str,
 );
 
@@ -27,9 +27,8 @@ impl fmt::Display for Printable<'_> {
     }
 }
 
-/// Whether a terminal may obey this instead of showing it: control characters, the ends of lines,
-/// what turns the direction of writing, and what has no width, so that two texts look like one. All
-/// of them are below U+10000.
+/// Returns `true` for control, line separator, bidirectional and zero-width characters, all below
+/// U+10000.
 #[must_use]
 pub fn is_steering(c: char) -> bool {
     c.is_control()
@@ -44,3 +43,81 @@ pub fn is_steering(c: char) -> bool {
                 | '\u{feff}'
         )
 }
+
+/// Parses exactly `digits` lowercase hexadecimal digits.
+pub(crate) fn parse_hex(text: &str, digits: usize) -> Option<u128> {
+    let valid =
+        text.len() == digits && text.bytes().all(|b| matches!(b, b'0'..=b'9' | b'a'..=b'f'));
+    u128::from_str_radix(text, 16).ok().filter(|_| valid)
+}
+
+/// Implements `Display` for types with an `as_str` method.
+macro_rules! impl_display {
+    ($($type:ty),+) => {$(
+        impl std::fmt::Display for $type {
+            fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+                f.pad(self.as_str())
+            }
+        }
+    )+};
+}
+
+/// Implements `AsRef<str>`, `Display` and `Debug` for a string newtype with an `as_str` method.
+///
+/// With an error type, also implements parsing and serde through the validating `new`.
+macro_rules! impl_text {
+    ($name:ident $(<$lifetime:lifetime>)?) => {
+        $crate::text::impl_display!($name$(<$lifetime>)?);
+
+        impl AsRef<str> for $name$(<$lifetime>)? {
+            fn as_ref(&self) -> &str {
+                self.as_str()
+            }
+        }
+
+        impl std::fmt::Debug for $name$(<$lifetime>)? {
+            fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+                write!(f, concat!(stringify!($name), "({:?})"), self.as_str())
+            }
+        }
+    };
+    ($name:ident, $error:ty) => {
+        $crate::text::impl_text!($name);
+
+        impl std::str::FromStr for $name {
+            type Err = $error;
+            fn from_str(text: &str) -> Result<Self, $error> {
+                Self::new(text)
+            }
+        }
+
+        impl TryFrom<&str> for $name {
+            type Error = $error;
+            fn try_from(text: &str) -> Result<Self, $error> {
+                Self::new(text)
+            }
+        }
+
+        impl TryFrom<String> for $name {
+            type Error = $error;
+            fn try_from(text: String) -> Result<Self, $error> {
+                Self::new(text.as_str())
+            }
+        }
+
+        impl serde::Serialize for $name {
+            fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+                serializer.serialize_str(self.as_str())
+            }
+        }
+
+        impl<'de> serde::Deserialize<'de> for $name {
+            fn deserialize<D: serde::Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+                let text = <String as serde::Deserialize>::deserialize(deserializer)?;
+                Self::try_from(text).map_err(serde::de::Error::custom)
+            }
+        }
+    };
+}
+
+pub(crate) use {impl_display, impl_text};

@@ -1,54 +1,38 @@
+//! Certificate fingerprints.
+
 use std::fmt;
 use std::str::FromStr;
 
-/// The sha256 of a broker's leaf certificate, in DER.
+/// The SHA-256 hash of a broker's DER-encoded leaf certificate.
 ///
-/// Read as 64 hexadecimal digits of either case, with an optional `sha256:` in front and optional
-/// colons between the bytes; written as 64 lower-case digits.
+/// Parsed from 64 hexadecimal digits in either case, with an optional `sha256:` prefix and optional
+/// colons between bytes. Displayed in lowercase.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Fingerprint([u8; 32]);
 
-/// Why a text is not a fingerprint.
+/// The error returned for an invalid [`Fingerprint`]. Each variant holds a byte offset.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("fingerprint: {problem} at offset {offset}")]
 #[non_exhaustive]
-pub struct FingerprintError {
-    /// What is wrong.
-    pub problem: FingerprintProblem,
-    /// Byte offset of it.
-    pub offset: usize,
-}
-
-/// What is wrong with a text that should have been a fingerprint.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
-pub enum FingerprintProblem {
-    /// Another character where a hexadecimal digit, or a colon between two bytes, was wanted.
-    Character,
-    /// Fewer than 64 digits.
-    TooShort,
-    /// Something after the 64th digit.
-    TooLong,
-}
-
-impl fmt::Display for FingerprintProblem {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Character => "not a hexadecimal digit",
-            Self::TooShort => "fewer than 64 digits: the text ends",
-            Self::TooLong => "more than 64 digits:",
-        })
-    }
+pub enum FingerprintError {
+    /// A character is neither a hexadecimal digit nor a colon between two bytes.
+    #[error("fingerprint: not a hexadecimal digit at offset {0}")]
+    Character(usize),
+    /// The text has fewer than 64 digits.
+    #[error("fingerprint: fewer than 64 digits: the text ends at offset {0}")]
+    TooShort(usize),
+    /// The text continues after the 64th digit.
+    #[error("fingerprint: more than 64 digits: at offset {0}")]
+    TooLong(usize),
 }
 
 impl Fingerprint {
-    /// The hash itself.
+    /// Converts to or from the raw hash.
     #[must_use]
     pub const fn from_bytes(hash: [u8; 32]) -> Self {
         Self(hash)
     }
 
-    /// The hash itself.
+    /// Converts to or from the raw hash.
     #[must_use]
     pub const fn as_bytes(&self) -> &[u8; 32] {
         &self.0
@@ -71,26 +55,18 @@ impl FromStr for Fingerprint {
                 at += 1;
             }
             for _ in 0..2 {
-                *byte = *byte << 4 | digit(bytes, at)?;
+                let found = *bytes.get(at).ok_or(FingerprintError::TooShort(at))?;
+                let digit =
+                    char::from(found).to_digit(16).ok_or(FingerprintError::Character(at))?;
+                *byte = *byte << 4 | digit as u8;
                 at += 1;
             }
         }
         if at < bytes.len() {
-            return Err(FingerprintError { problem: FingerprintProblem::TooLong, offset: at });
+            return Err(FingerprintError::TooLong(at));
         }
         Ok(Self(hash))
     }
-}
-
-fn digit(bytes: &[u8], offset: usize) -> Result<u8, FingerprintError> {
-    let problem = match bytes.get(offset) {
-        None => FingerprintProblem::TooShort,
-        Some(digit @ b'0'..=b'9') => return Ok(digit - b'0'),
-        Some(digit @ b'a'..=b'f') => return Ok(digit - b'a' + 10),
-        Some(digit @ b'A'..=b'F') => return Ok(digit - b'A' + 10),
-        Some(_) => FingerprintProblem::Character,
-    };
-    Err(FingerprintError { problem, offset })
 }
 
 impl fmt::Display for Fingerprint {
@@ -105,28 +81,27 @@ impl fmt::Debug for Fingerprint {
     }
 }
 
-/// The certificates that a broker may present: 1 to 8, usually the current one and, while it is
-/// being replaced, the next.
+/// The 1 to 8 pinned certificates of a broker. During rotation, the current and the next one.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Fingerprints(Vec<Fingerprint>);
 
 impl Fingerprints {
-    /// The most that are read.
+    /// The maximum number of fingerprints.
     pub const MAX: usize = 8;
 
-    /// `None` where there are none, or more than [`MAX`](Self::MAX).
+    /// Returns `None` if the list is empty or longer than [`MAX`](Self::MAX).
     #[must_use]
     pub fn new(fingerprints: Vec<Fingerprint>) -> Option<Self> {
         (1..=Self::MAX).contains(&fingerprints.len()).then_some(Self(fingerprints))
     }
 
-    /// Whether a certificate with this hash is accepted.
+    /// Returns `true` if a certificate with this hash is accepted.
     #[must_use]
     pub fn contains(&self, presented: &Fingerprint) -> bool {
         self.0.contains(presented)
     }
 
-    /// Each of them, at least one.
+    /// Iterates over the fingerprints.
     pub fn iter(&self) -> impl ExactSizeIterator<Item = &Fingerprint> {
         self.0.iter()
     }

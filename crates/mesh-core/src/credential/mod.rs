@@ -1,12 +1,11 @@
-//! Who a process is and how it reaches its broker (protocol §5).
+//! Credentials and broker URLs (protocol §5).
 //!
-//! A [`Credential`] is scoped: it names its principal, and nothing else does. A [`Bootstrap`] is a
-//! bare URL for the moment before a mesh can issue anything: another type, with no principal, so
-//! nothing that needs an identity can be made from it. [`Document`] reads either; an
-//! [`EnrolmentToken`] is what a new node is handed.
+//! A [`Credential`] is scoped to one principal. A [`Bootstrap`] is a plain URL without a principal,
+//! used before the mesh can issue credentials. [`Document`] parses either. A new node joins with an
+//! [`EnrolmentToken`].
 //!
-//! Reading the file that `MESH_CREDENTIAL` names is the caller's. No password is ever shown by
-//! `Debug`, `Display` or an error.
+//! The caller reads the file named by `MESH_CREDENTIAL`. Passwords never appear in `Debug` or
+//! `Display` output or in errors.
 //!
 //! ```
 //! use mesh_core::credential::{BrokerUrl, Credential};
@@ -24,27 +23,592 @@
 //! # Ok::<(), mesh_core::credential::CredentialError>(())
 //! ```
 
-mod document;
-mod error;
-mod exposure;
 mod fingerprint;
-mod reader;
 mod secret;
-mod server;
-mod token;
 mod url;
 
 #[cfg(test)]
 mod tests;
 
-pub use document::{Bootstrap, Credential, Document};
-pub use error::{CredentialError, CredentialProblem};
-pub use exposure::Exposure;
-pub use fingerprint::{Fingerprint, FingerprintError, FingerprintProblem, Fingerprints};
-pub use secret::Secret;
-pub use server::{Host, Login, Server, VirtualHost};
-pub use token::{ControllerKey, EnrolmentToken};
-pub use url::{BrokerUrl, UrlError, UrlProblem};
+use std::fmt;
+use std::str::FromStr;
 
-/// The largest credential document or enrolment token that is read, in bytes.
+use base64::engine::general_purpose::{GeneralPurpose, GeneralPurposeConfig};
+use base64::engine::{DecodePaddingMode, Engine};
+use base64::{DecodeError, alphabet};
+use bytes::Bytes;
+use serde::Serialize;
+
+use crate::identity::Principal;
+use crate::json::{JsonError, JsonProblem, JsonText, Members, ValueError, text_of};
+use crate::name::{NameError, NodeName, TokenId};
+
+pub use fingerprint::{Fingerprint, FingerprintError, Fingerprints};
+pub use secret::{Exposure, Secret};
+pub use url::{BrokerUrl, Host, Login, Server, UrlError, UrlProblem, VirtualHost};
+
+/// The maximum size of a credential document or enrolment token, in bytes.
 pub const MAX_DOCUMENT_BYTES: usize = 64 * 1024;
+
+/// A scoped credential: a principal, a broker URL and the pinned certificates.
+///
+/// A document with any of `fingerprint`, `node`, `module`, `name` or `kind` must contain every
+/// field that its kind requires. Unknown fields are ignored.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Credential {
+    principal: Principal,
+    url: BrokerUrl,
+    fingerprints: Fingerprints,
+}
+
+/// An unscoped broker URL, used before the mesh can issue credentials. It has no principal.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Bootstrap {
+    url: BrokerUrl,
+}
+
+/// The contents of the file named by `MESH_CREDENTIAL`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Document {
+    /// A document that names its principal.
+    Scoped(Credential),
+    /// A plain URL, a JSON string containing a URL, or an object with only `url`.
+    Bootstrap(Bootstrap),
+}
+
+impl Document {
+    /// Parses either form, ignoring surrounding whitespace.
+    ///
+    /// # Errors
+    /// Returns [`CredentialError`] with the field and, if known, the offset.
+    pub fn parse(document: impl AsRef<[u8]>) -> Result<Self, CredentialError> {
+        let document = document.as_ref();
+        within_size(document)?;
+        let start = document.iter().position(|b| !b.is_ascii_whitespace());
+        match start.map(|start| document[start]) {
+            Some(b'{') => {}
+            Some(b'"') => {
+                let text = JsonText::new(Bytes::copy_from_slice(document))
+                    .map_err(|found| error(DOCUMENT, CredentialProblem::Json(found)))?;
+                let text: String = text
+                    .decode()
+                    .map_err(|_| error(DOCUMENT, not_text(JsonProblem::Unexpected, 0)))?;
+                return Bootstrap::of(&text).map(Self::Bootstrap);
+            }
+            _ => {
+                let text = std::str::from_utf8(document).map_err(|found| {
+                    error(DOCUMENT, not_text(JsonProblem::NotUtf8, found.valid_up_to()))
+                })?;
+                return Bootstrap::of(text.trim_ascii()).map(Self::Bootstrap);
+            }
+        }
+        let fields = Reader::new(document)?;
+        let scoped = ["kind", "fingerprint", "node", "module", "name"];
+        if scoped.iter().any(|field| fields.has(field)) {
+            Credential::read(&fields).map(Self::Scoped)
+        } else {
+            Bootstrap::of(&fields.required("url")?).map(Self::Bootstrap)
+        }
+    }
+}
+
+impl Credential {
+    /// # Errors
+    /// Returns [`CredentialProblem::Url`] if a remote `url` lacks a user and password.
+    pub fn new(
+        principal: Principal,
+        url: BrokerUrl,
+        fingerprints: Fingerprints,
+    ) -> Result<Self, CredentialError> {
+        Ok(Self { principal, url: with_login(url)?, fingerprints })
+    }
+
+    /// Parses a scoped credential document.
+    ///
+    /// # Errors
+    /// Returns [`CredentialError`], with [`CredentialProblem::Unscoped`] for a bootstrap URL.
+    pub fn parse(document: impl AsRef<[u8]>) -> Result<Self, CredentialError> {
+        match Document::parse(document)? {
+            Document::Scoped(credential) => Ok(credential),
+            Document::Bootstrap(_) => Err(error(DOCUMENT, CredentialProblem::Unscoped)),
+        }
+    }
+
+    fn read(fields: &Reader<'_>) -> Result<Self, CredentialError> {
+        let kind = fields.optional("kind")?;
+        let principal = match kind.as_deref() {
+            None | Some("module") => {
+                Principal::Module { node: fields.name("node")?, module: fields.name("module")? }
+            }
+            Some("host") => Principal::Host { node: fields.name("node")? },
+            Some("builder") => Principal::Builder { node: fields.name("node")? },
+            Some("person") => Principal::Person { name: fields.name("name")? },
+            // A controller may be identified by its node.
+            Some("controller") if !fields.has("name") && fields.has("node") => {
+                Principal::Controller { name: fields.name("node")? }
+            }
+            Some("controller") => Principal::Controller { name: fields.name("name")? },
+            Some("gateway") => Principal::Gateway { name: fields.name("name")? },
+            Some(_) => {
+                let kinds = "module, host, builder, person, controller or gateway";
+                return Err(fields.expected("kind", kinds));
+            }
+        };
+        Self::new(principal, fields.url()?, fields.fingerprints()?)
+    }
+
+    /// Returns the principal.
+    #[must_use]
+    pub fn principal(&self) -> &Principal {
+        &self.principal
+    }
+
+    /// Returns the broker URL. A remote URL always has a user and password.
+    #[must_use]
+    pub fn url(&self) -> &BrokerUrl {
+        &self.url
+    }
+
+    /// Returns the pinned certificates.
+    #[must_use]
+    pub fn fingerprints(&self) -> &Fingerprints {
+        &self.fingerprints
+    }
+
+    /// Serializes the credential, including the password.
+    ///
+    /// # Errors
+    /// Returns [`CredentialProblem::Expected`] for an enrolment principal, which uses a token
+    /// instead.
+    pub fn to_document(&self) -> Result<Secret, CredentialError> {
+        #[derive(Serialize, Default)]
+        struct Written<'a> {
+            #[serde(skip_serializing_if = "Option::is_none")]
+            kind: Option<&'a str>,
+            url: String,
+            fingerprint: Vec<String>,
+            #[serde(skip_serializing_if = "Option::is_none")]
+            node: Option<&'a str>,
+            #[serde(skip_serializing_if = "Option::is_none")]
+            module: Option<&'a str>,
+            #[serde(skip_serializing_if = "Option::is_none")]
+            name: Option<&'a str>,
+        }
+        let (kind, which) = self.principal.inbox_tokens();
+        let mut written = Written {
+            kind: Some(kind),
+            url: self.url.expose(),
+            fingerprint: self.fingerprints.iter().map(ToString::to_string).collect(),
+            ..Written::default()
+        };
+        match &self.principal {
+            Principal::Module { node, module } => {
+                written.kind = None;
+                written.node = Some(node.as_str());
+                written.module = Some(module.as_str());
+            }
+            Principal::Host { .. } | Principal::Builder { .. } => written.node = Some(which),
+            Principal::Person { .. } | Principal::Controller { .. } | Principal::Gateway { .. } => {
+                written.name = Some(which);
+            }
+            Principal::Enrolment { .. } => {
+                let what = "a principal other than an enrolment";
+                return Err(error("kind", CredentialProblem::Expected { what, offset: 0 }));
+            }
+        }
+        // Serializing strings cannot fail.
+        Ok(Secret::new(serde_json::to_string(&written).unwrap_or_default()))
+    }
+}
+
+impl Bootstrap {
+    /// Parses a plain URL, a JSON string containing a URL, or an object with only `url`.
+    ///
+    /// # Errors
+    /// Returns [`CredentialError`], with [`CredentialProblem::Scoped`] for a scoped credential.
+    pub fn parse(document: impl AsRef<[u8]>) -> Result<Self, CredentialError> {
+        match Document::parse(document)? {
+            Document::Bootstrap(bootstrap) => Ok(bootstrap),
+            Document::Scoped(_) => Err(error(DOCUMENT, CredentialProblem::Scoped)),
+        }
+    }
+
+    fn of(text: &str) -> Result<Self, CredentialError> {
+        with_login(url(text)?).map(|url| Self { url })
+    }
+
+    /// Returns the broker URL. A remote URL always has a user and password.
+    #[must_use]
+    pub fn url(&self) -> &BrokerUrl {
+        &self.url
+    }
+}
+
+fn not_text(problem: JsonProblem, offset: usize) -> CredentialProblem {
+    CredentialProblem::Json(JsonError { problem, offset })
+}
+
+impl From<&Credential> for Principal {
+    fn from(credential: &Credential) -> Self {
+        credential.principal().clone()
+    }
+}
+
+/// base64url that is encoded without padding and decoded with or without.
+const BASE64URL: GeneralPurpose = GeneralPurpose::new(
+    &alphabet::URL_SAFE,
+    GeneralPurposeConfig::new()
+        .with_encode_padding(false)
+        .with_decode_padding_mode(DecodePaddingMode::Indifferent),
+);
+
+/// The token with which a node joins the mesh: the base64url encoding of `{url, fingerprint, id,
+/// secret, node, controllerKey}`. Unknown fields are ignored.
+///
+/// The fingerprint and the controller's key let the node authenticate the reply.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct EnrolmentToken {
+    url: BrokerUrl,
+    fingerprints: Fingerprints,
+    id: TokenId,
+    /// `enrol.<id>` and the secret.
+    own: Login,
+    node: NodeName,
+    controller_key: ControllerKey,
+}
+
+/// The controller's Ed25519 public key. The text form is base64url.
+#[derive(Clone, Copy, PartialEq, Eq, Hash)]
+pub struct ControllerKey([u8; 32]);
+
+impl EnrolmentToken {
+    /// Creates a token for `node`.
+    ///
+    /// # Errors
+    /// Returns [`CredentialProblem::Missing`] if `secret` is empty, and
+    /// [`CredentialProblem::Expected`] if it contains a control character.
+    pub fn new(
+        id: TokenId,
+        secret: Secret,
+        node: NodeName,
+        url: BrokerUrl,
+        fingerprints: Fingerprints,
+        controller_key: ControllerKey,
+    ) -> Result<Self, CredentialError> {
+        // An enrolment user has the same name on every broker.
+        let user = Principal::Enrolment { token: id.clone() }.amqp_user();
+        let own = Login::new(user, secret).map_err(|problem| {
+            let missing = matches!(problem, UrlProblem::Password);
+            let expected =
+                CredentialProblem::Expected { what: "text without control characters", offset: 0 };
+            error("secret", if missing { CredentialProblem::Missing } else { expected })
+        })?;
+        Ok(Self { url, fingerprints, id, own, node, controller_key })
+    }
+
+    /// Parses the base64url text, ignoring surrounding whitespace.
+    ///
+    /// # Errors
+    /// Returns [`CredentialError`] with the field and, if known, the offset.
+    pub fn parse(text: &str) -> Result<Self, CredentialError> {
+        within_size(text.as_bytes())?;
+        let document = BASE64URL
+            .decode(text.trim_ascii())
+            .map_err(|found| error(DOCUMENT, base64_problem(&found)))?;
+        let fields = Reader::new(&document)?;
+        let key: ControllerKey = fields
+            .required("controllerKey")?
+            .parse()
+            .map_err(|problem| error("controllerKey", problem))?;
+        Self::new(
+            fields.name("id")?,
+            Secret::new(fields.required("secret")?),
+            fields.name("node")?,
+            fields.url()?,
+            fields.fingerprints()?,
+            key,
+        )
+    }
+
+    /// Encodes the token as base64url, including the secret.
+    ///
+    /// # Errors
+    /// Does not fail in practice, since all fields are strings.
+    pub fn to_text(&self) -> Result<Secret, CredentialError> {
+        #[derive(Serialize)]
+        #[serde(rename_all = "camelCase")]
+        struct Written<'a> {
+            url: String,
+            fingerprint: Vec<String>,
+            id: &'a TokenId,
+            secret: &'a str,
+            node: &'a NodeName,
+            controller_key: String,
+        }
+        let written = Written {
+            url: self.url.expose(),
+            fingerprint: self.fingerprints.iter().map(ToString::to_string).collect(),
+            id: &self.id,
+            secret: self.secret().expose(),
+            node: &self.node,
+            controller_key: self.controller_key.to_string(),
+        };
+        match serde_json::to_vec(&written) {
+            Ok(document) => Ok(Secret::new(BASE64URL.encode(document))),
+            Err(_) => Err(error(DOCUMENT, CredentialProblem::Missing)),
+        }
+    }
+
+    /// Returns the token ID.
+    #[must_use]
+    pub fn id(&self) -> &TokenId {
+        &self.id
+    }
+
+    /// Returns the secret.
+    #[must_use]
+    pub fn secret(&self) -> &Secret {
+        self.own.password()
+    }
+
+    /// Returns the login from the URL if present, and otherwise `enrol.<id>` with the secret.
+    #[must_use]
+    pub fn login(&self) -> &Login {
+        self.url.server().and_then(Server::login).unwrap_or(&self.own)
+    }
+
+    /// Returns the node that the token enrols.
+    #[must_use]
+    pub fn node(&self) -> &NodeName {
+        &self.node
+    }
+
+    /// Returns the broker URL, which need not contain a login.
+    #[must_use]
+    pub fn url(&self) -> &BrokerUrl {
+        &self.url
+    }
+
+    /// Returns the pinned certificates.
+    #[must_use]
+    pub fn fingerprints(&self) -> &Fingerprints {
+        &self.fingerprints
+    }
+
+    /// Returns the key that must sign the controller's reply.
+    #[must_use]
+    pub fn controller_key(&self) -> &ControllerKey {
+        &self.controller_key
+    }
+}
+
+impl ControllerKey {
+    /// Converts to or from the raw key.
+    #[must_use]
+    pub const fn from_bytes(key: [u8; 32]) -> Self {
+        Self(key)
+    }
+
+    /// Converts to or from the raw key.
+    #[must_use]
+    pub const fn as_bytes(&self) -> &[u8; 32] {
+        &self.0
+    }
+}
+
+impl FromStr for ControllerKey {
+    type Err = CredentialProblem;
+
+    fn from_str(text: &str) -> Result<Self, CredentialProblem> {
+        let bytes = BASE64URL.decode(text).map_err(|found| base64_problem(&found))?;
+        let what = "32 bytes in base64url";
+        match bytes.try_into() {
+            Ok(key) => Ok(Self(key)),
+            Err(_) => Err(CredentialProblem::Expected { what, offset: 0 }),
+        }
+    }
+}
+
+impl fmt::Display for ControllerKey {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&BASE64URL.encode(self.0))
+    }
+}
+
+impl fmt::Debug for ControllerKey {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "ControllerKey({self})")
+    }
+}
+
+/// Keeps only the offset, because base64's own message would quote part of the secret.
+fn base64_problem(found: &DecodeError) -> CredentialProblem {
+    let offset = match *found {
+        DecodeError::InvalidByte(offset, _) | DecodeError::InvalidLastSymbol(offset, _) => offset,
+        DecodeError::InvalidLength(length) => length,
+        DecodeError::InvalidPadding => 0,
+    };
+    CredentialProblem::Base64 { offset }
+}
+
+impl From<&EnrolmentToken> for Principal {
+    fn from(token: &EnrolmentToken) -> Self {
+        Self::Enrolment { token: token.id().clone() }
+    }
+}
+
+/// The field name for errors that concern the whole document.
+const DOCUMENT: &str = "document";
+
+struct Reader<'a>(Members<'a>);
+
+impl<'a> Reader<'a> {
+    fn new(document: &'a [u8]) -> Result<Self, CredentialError> {
+        match Members::parse(document) {
+            Ok(fields) => Ok(Self(fields)),
+            Err(found) => Err(error(DOCUMENT, CredentialProblem::Json(found))),
+        }
+    }
+
+    fn has(&self, field: &str) -> bool {
+        self.0.value(field).is_some()
+    }
+
+    fn optional(&self, field: &'static str) -> Result<Option<String>, CredentialError> {
+        match self.0.text(field) {
+            Ok(text) => Ok(text.map(Into::into)),
+            Err(found) => Err(expected(field, found)),
+        }
+    }
+
+    fn required(&self, field: &'static str) -> Result<String, CredentialError> {
+        self.optional(field)?.ok_or_else(|| error(field, CredentialProblem::Missing))
+    }
+
+    fn name<T>(&self, field: &'static str) -> Result<T, CredentialError>
+    where
+        T: TryFrom<String, Error = NameError>,
+    {
+        T::try_from(self.required(field)?)
+            .map_err(|found| error(field, CredentialProblem::Name(found)))
+    }
+
+    fn url(&self) -> Result<BrokerUrl, CredentialError> {
+        url(&self.required("url")?)
+    }
+
+    /// Reads one fingerprint or a list.
+    fn fingerprints(&self) -> Result<Fingerprints, CredentialError> {
+        const FIELD: &str = "fingerprint";
+        let Some(value) = self.0.value(FIELD) else {
+            return Err(error(FIELD, CredentialProblem::Missing));
+        };
+        let texts: Vec<String> = if value.text.starts_with('[') {
+            serde_json::from_str(value.text).map_err(|_| ())
+        } else {
+            text_of(value).map(|one| vec![one.into()]).map_err(|_| ())
+        }
+        .map_err(|()| self.expected(FIELD, "a fingerprint or a list of them"))?;
+        let fingerprints: Result<Vec<Fingerprint>, _> =
+            texts.iter().map(|text| text.parse()).collect();
+        let fingerprints =
+            fingerprints.map_err(|found| error(FIELD, CredentialProblem::Fingerprint(found)))?;
+        Fingerprints::new(fingerprints).ok_or_else(|| self.expected(FIELD, "1 to 8 fingerprints"))
+    }
+
+    /// Returns the error for a field with an unexpected value.
+    fn expected(&self, field: &'static str, what: &'static str) -> CredentialError {
+        let offset = self.0.value(field).map_or(0, |value| value.offset);
+        error(field, CredentialProblem::Expected { what, offset })
+    }
+}
+
+fn url(text: &str) -> Result<BrokerUrl, CredentialError> {
+    text.parse().map_err(|found| error("url", CredentialProblem::Url(found)))
+}
+
+/// Requires a login for remote brokers, so that a client library's default is never used.
+fn with_login(url: BrokerUrl) -> Result<BrokerUrl, CredentialError> {
+    match url.server() {
+        Some(server) if server.login().is_none() => {
+            let found = UrlError { problem: UrlProblem::User, offset: 0 };
+            Err(error("url", CredentialProblem::Url(found)))
+        }
+        _ => Ok(url),
+    }
+}
+
+fn within_size(document: &[u8]) -> Result<(), CredentialError> {
+    let found = document.len();
+    if found > MAX_DOCUMENT_BYTES {
+        return Err(error(DOCUMENT, CredentialProblem::TooLarge { found }));
+    }
+    Ok(())
+}
+
+fn error(field: &'static str, problem: CredentialProblem) -> CredentialError {
+    CredentialError { field, problem }
+}
+
+fn expected(field: &'static str, found: ValueError) -> CredentialError {
+    let ValueError { expected: what, offset } = found;
+    error(field, CredentialProblem::Expected { what, offset })
+}
+
+/// The error returned for an invalid credential, bootstrap URL or token. Never contains the input.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("credential: {field}: {problem}")]
+#[non_exhaustive]
+pub struct CredentialError {
+    /// The invalid field, or `"document"`.
+    pub field: &'static str,
+    /// The kind of error.
+    pub problem: CredentialProblem,
+}
+
+/// The kinds of [`CredentialError`].
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum CredentialProblem {
+    /// The input is longer than [`MAX_DOCUMENT_BYTES`].
+    #[error("{found} bytes long, at most {MAX_DOCUMENT_BYTES} are allowed")]
+    TooLarge {
+        /// The actual length in bytes.
+        found: usize,
+    },
+    /// The input is invalid JSON or has a duplicate key.
+    #[error("{0}")]
+    Json(JsonError),
+    /// The token is not valid base64url.
+    #[error("not base64url at offset {offset}")]
+    Base64 {
+        /// Byte offset in the token.
+        offset: usize,
+    },
+    /// A required field is missing.
+    #[error("missing")]
+    Missing,
+    /// A value has the wrong type or format.
+    #[error("expected {what} at offset {offset}")]
+    Expected {
+        /// A description of the expected value.
+        what: &'static str,
+        /// Byte offset of the value in the document.
+        offset: usize,
+    },
+    /// A name is invalid.
+    #[error("{0}")]
+    Name(NameError),
+    /// The URL is invalid. The offset is relative to the URL.
+    #[error("{0}")]
+    Url(UrlError),
+    /// A fingerprint is invalid. The offset is relative to the fingerprint.
+    #[error("{0}")]
+    Fingerprint(FingerprintError),
+    /// Expected a scoped credential but found a bootstrap URL.
+    #[error("a bootstrap URL has no node or module")]
+    Unscoped,
+    /// Expected a bootstrap URL but found a scoped credential.
+    #[error("a scoped credential is not a bootstrap URL")]
+    Scoped,
+}

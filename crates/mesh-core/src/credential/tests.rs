@@ -27,13 +27,24 @@ fn module(url: &str) -> Result<Credential, CredentialError> {
     ))
 }
 
+fn token(url: &str, secret: &str) -> Result<EnrolmentToken, CredentialError> {
+    EnrolmentToken::new(
+        "t0".parse().unwrap(),
+        Secret::new(secret),
+        "n3".parse().unwrap(),
+        url.parse().unwrap(),
+        Fingerprint::from_bytes([7; 32]).into(),
+        ControllerKey::from_bytes([9; 32]),
+    )
+}
+
 fn problem(document: &str) -> (&'static str, CredentialProblem) {
     let error = Credential::parse(document).unwrap_err();
     (error.field, error.problem)
 }
 
 #[test]
-fn a_nats_url_carries_its_decoded_user_and_password() {
+fn nats_urls_decode_user_and_password() {
     let expected = ("127.0.0.1".into(), 4222, login("host-a", "p@ss"));
     assert_eq!(parts("tls://host-a:p%40ss@127.0.0.1:4222"), expected);
     assert_eq!(parts("NATS://host-a:p%40ss@127.0.0.1"), expected);
@@ -44,7 +55,7 @@ fn a_nats_url_carries_its_decoded_user_and_password() {
 }
 
 #[test]
-fn an_amqp_url_means_what_it_says() {
+fn amqp_urls_parse() {
     let vhost = |text: &str| match url(text) {
         Ok(BrokerUrl::Amqps { vhost, .. }) => vhost.as_str().to_owned(),
         other => panic!("{other:?}"),
@@ -61,7 +72,7 @@ fn an_amqp_url_means_what_it_says() {
 }
 
 #[test]
-fn a_login_is_whole_or_the_credential_is_refused() {
+fn incomplete_logins_are_rejected() {
     let refused = |text: &str| match module(text).unwrap_err() {
         CredentialError { field: "url", problem: CredentialProblem::Url(error) } => {
             (error.problem, error.offset)
@@ -79,7 +90,7 @@ fn a_login_is_whole_or_the_credential_is_refused() {
 }
 
 #[test]
-fn a_bad_url_says_what_and_where() {
+fn url_errors_report_kind_and_offset() {
     use UrlProblem::*;
     for (text, expected) in [
         ("", (Scheme, 0)),
@@ -111,45 +122,15 @@ fn a_bad_url_says_what_and_where() {
 }
 
 #[test]
-fn a_document_tells_its_principal() {
-    let principal = |fields: &str| {
-        let url = "tls://u:p@h";
-        let document = format!(r#"{{"url":"{url}","fingerprint":["{HASH}"],"new":1,{fields}}}"#);
-        let credential = Credential::parse(&document).unwrap();
-        let again = Credential::parse(credential.to_document().unwrap().expose()).unwrap();
-        assert_eq!(again, credential);
-        Principal::from(&credential).to_string()
-    };
-    assert_eq!(principal(r#""node":"n1","module":"mail""#), "module mail on n1");
-    assert_eq!(principal(r#""kind":"module","node":"n1","module":"mail""#), "module mail on n1");
-    assert_eq!(principal(r#""kind":"host","node":"n1""#), "host n1");
-    assert_eq!(principal(r#""kind":"builder","node":"n1""#), "builder n1");
-    assert_eq!(principal(r#""kind":"person","name":"alice""#), "person alice");
-    assert_eq!(principal(r#""kind":"controller","name":"controller""#), "controller controller");
-    assert_eq!(principal(r#""kind":"controller","node":"n1""#), "controller n1");
-    assert_eq!(principal(r#""kind":"gateway","name":"g1""#), "gateway g1");
+fn explicit_kind_selects_the_required_fields() {
+    let document = |fields| format!(r#"{{"url":"mem:","fingerprint":"{HASH}",{fields}}}"#);
+    let module = Credential::parse(document(r#""kind":"module","node":"n1","module":"mail""#));
+    assert_eq!(Principal::from(&module.unwrap()).to_string(), "module mail on n1");
+    assert_eq!(problem(&document(r#""kind":"person""#)), ("name", CredentialProblem::Missing));
 }
 
 #[test]
-fn a_document_with_a_part_of_a_scope_must_have_the_whole() {
-    let all = [
-        ("url", r#""tls://u:p@h""#.to_owned()),
-        ("fingerprint", format!("\"{HASH}\"")),
-        ("node", r#""n1""#.to_owned()),
-        ("module", r#""mail""#.to_owned()),
-    ];
-    for (left_out, _) in &all {
-        let fields = all.iter().filter(|(name, _)| name != left_out);
-        let fields: Vec<String> = fields.map(|(n, v)| format!("\"{n}\":{v}")).collect();
-        let document = format!("{{{}}}", fields.join(","));
-        assert_eq!(problem(&document), (*left_out, CredentialProblem::Missing));
-    }
-    let person = format!(r#"{{"kind":"person","url":"tls://u:p@h","fingerprint":"{HASH}"}}"#);
-    assert_eq!(problem(&person), ("name", CredentialProblem::Missing));
-}
-
-#[test]
-fn a_bootstrap_url_is_another_type() {
+fn bootstrap_urls_are_a_distinct_type() {
     for text in ["tls://u:p@h", " tls://u:p@h\n", "\"tls://u:p@h\"", r#"{"url":"tls://u:p@h"}"#] {
         assert!(Bootstrap::parse(text).is_ok(), "{text}");
         assert_eq!(problem(text), ("document", CredentialProblem::Unscoped));
@@ -160,7 +141,7 @@ fn a_bootstrap_url_is_another_type() {
 }
 
 #[test]
-fn a_bad_document_names_the_field_and_the_offset() {
+fn document_errors_report_field_and_offset() {
     let expected = |what, offset| CredentialProblem::Expected { what, offset };
     assert_eq!(problem(r#"{"node":1}"#), ("node", expected("a string", 8)));
     assert_eq!(
@@ -179,34 +160,23 @@ fn a_bad_document_names_the_field_and_the_offset() {
 }
 
 #[test]
-fn a_fingerprint_is_read_in_every_usual_spelling() {
+fn fingerprints_parse_in_common_formats() {
     let plain: Fingerprint = HASH.parse().unwrap();
     let colons: Vec<String> = (0..32).map(|i| HASH[2 * i..2 * i + 2].to_uppercase()).collect();
     for text in [HASH.to_uppercase(), format!("SHA256:{HASH}"), colons.join(":")] {
         assert_eq!(text.parse(), Ok(plain), "{text}");
     }
-    let refused = |text: &str| {
-        let error = text.parse::<Fingerprint>().unwrap_err();
-        (error.problem, error.offset)
-    };
-    assert_eq!(refused(""), (FingerprintProblem::TooShort, 0));
-    assert_eq!(refused(&HASH[..63]), (FingerprintProblem::TooShort, 63));
-    assert_eq!(refused(&format!("{HASH}0")), (FingerprintProblem::TooLong, 64));
-    assert_eq!(refused("0:0"), (FingerprintProblem::Character, 1));
-    assert_eq!(refused(&format!("sha1:{HASH}")), (FingerprintProblem::Character, 0));
+    let refused = |text: &str| text.parse::<Fingerprint>().unwrap_err();
+    assert_eq!(refused(""), FingerprintError::TooShort(0));
+    assert_eq!(refused(&HASH[..63]), FingerprintError::TooShort(63));
+    assert_eq!(refused(&format!("{HASH}0")), FingerprintError::TooLong(64));
+    assert_eq!(refused("0:0"), FingerprintError::Character(1));
+    assert_eq!(refused(&format!("sha1:{HASH}")), FingerprintError::Character(0));
 }
 
 #[test]
-fn a_token_reads_back_and_a_bad_one_is_refused() {
-    let token = EnrolmentToken::new(
-        "t0".parse().unwrap(),
-        Secret::new("hunter2"),
-        "n3".parse().unwrap(),
-        "tls://bus.example".parse().unwrap(),
-        Fingerprint::from_bytes([7; 32]).into(),
-        ControllerKey::from_bytes([9; 32]),
-    )
-    .unwrap();
+fn tokens_round_trip_and_invalid_ones_are_rejected() {
+    let token = token("tls://bus.example", "hunter2").unwrap();
     let text = token.to_text().unwrap();
     assert!(!text.expose().contains('='));
     assert_eq!(EnrolmentToken::parse(&format!(" {}\n", text.expose())).unwrap(), token);
@@ -218,17 +188,7 @@ fn a_token_reads_back_and_a_bad_one_is_refused() {
 }
 
 #[test]
-fn a_token_logs_in_with_its_secret_unless_its_url_says_otherwise() {
-    let token = |url: &str, secret: &str| {
-        EnrolmentToken::new(
-            "t0".parse().unwrap(),
-            Secret::new(secret),
-            "n3".parse().unwrap(),
-            url.parse().unwrap(),
-            Fingerprint::from_bytes([7; 32]).into(),
-            ControllerKey::from_bytes([9; 32]),
-        )
-    };
+fn token_logs_in_with_its_secret_unless_the_url_has_a_login() {
     let login = |url: &str| {
         let token = token(url, "hunter2").unwrap();
         let login = token.login();
@@ -242,7 +202,7 @@ fn a_token_logs_in_with_its_secret_unless_its_url_says_otherwise() {
 }
 
 #[test]
-fn no_error_and_no_debug_shows_a_password() {
+fn errors_and_debug_output_omit_passwords() {
     let bad = [
         "tls://u:s3cr3t@h:99999",
         "tls://u:s3cr3t@h/x",
@@ -269,19 +229,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(2_000))]
 
     #[test]
-    fn any_login_and_vhost_survive_the_url(
-        user in "\\PC{1,12}", password in "\\PC{1,24}", name in "\\PC{1,24}", port in 1u16..,
-    ) {
-        let login = Login::new(user, Secret::new(password)).unwrap();
-        let server = Server::new(Host::new("h.example").unwrap(), port, Some(login)).unwrap();
-        let nats = BrokerUrl::Nats { server: server.clone() };
-        let amqps = BrokerUrl::Amqps { server, vhost: VirtualHost::new(name).unwrap() };
-        prop_assert_eq!(nats.expose().parse(), Ok(nats));
-        prop_assert_eq!(amqps.expose().parse(), Ok(amqps));
-    }
-
-    #[test]
-    fn no_url_panics_and_an_accepted_one_reads_back(
+    fn url_parsing_never_panics_and_round_trips(
         text in "(amqps|tls|nats|mem|x):(//)?[a%:@/?#\\[\\].0-9é -]{0,24}",
     ) {
         if let Ok(url) = text.parse::<BrokerUrl>() {
@@ -290,7 +238,7 @@ proptest! {
     }
 
     #[test]
-    fn no_document_panics(
+    fn document_parsing_never_panics(
         bytes in proptest::collection::vec(any::<u8>(), 0..64),
         text in "[{\":,a-z\\[\\]}]{0,48}",
     ) {

@@ -1,4 +1,4 @@
-//! A broker's URL, read without a fallback for anything that is missing.
+//! A strict parser for broker URLs. Missing logins get no defaults, and errors never quote input.
 //!
 //! ```text
 //! amqps :// m : a%23b @ [::1] : 5671 / v%2Fw
@@ -7,103 +7,97 @@
 //! ```
 
 use std::fmt;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::str::FromStr;
 
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 
-use super::{Host, Login, Secret, Server, VirtualHost};
+use super::Secret;
 use crate::name::InstanceName;
 use crate::percent::{self, PercentError};
 
-/// Where a broker is and as whom to log in.
+/// A broker address and login.
 ///
-/// `Display` and `Debug` leave the password out; [`expose`](Self::expose) writes it.
+/// `Display` and `Debug` redact the password. Use [`expose`](Self::expose) to include it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum BrokerUrl {
-    /// `amqps://`: RabbitMQ over TLS, port 5671 unless told.
+    /// `amqps://`: RabbitMQ over TLS. The default port is 5671.
     Amqps {
         /// The broker.
         server: Server,
-        /// `/` where the URL has no path or only a `/`.
+        /// The virtual host. Default: `/`.
         vhost: VirtualHost,
     },
-    /// `tls://` or `nats://`: NATS, with TLS either way, port 4222 unless told.
+    /// `tls://` or `nats://`: NATS, always over TLS. The default port is 4222.
     Nats {
         /// The broker.
         server: Server,
     },
     /// `mem:` or `mem:<name>`: a broker in this process.
     Memory {
-        /// Which, where there are several.
+        /// The instance name.
         name: Option<InstanceName>,
     },
 }
 
-/// Why a text is not a broker's URL. Never holds any of the text.
+/// The error returned for an invalid [`BrokerUrl`]. Never contains the input.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("broker URL: {problem} at offset {offset}")]
 #[non_exhaustive]
 pub struct UrlError {
-    /// What is wrong.
+    /// The kind of error.
     pub problem: UrlProblem,
-    /// Byte offset of the part that is wrong.
+    /// The byte offset of the error.
     pub offset: usize,
 }
 
-/// What is wrong with a text that should have been a broker's URL.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+/// The kinds of [`UrlError`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum UrlProblem {
-    /// Not `amqps://`, `tls://`, `nats://` or `mem:`. There is no scheme without TLS.
+    /// The scheme is not `amqps://`, `tls://`, `nats://` or `mem:`. TLS is mandatory.
+    #[error("the scheme is none of amqps://, tls://, nats://, mem:")]
     Scheme,
-    /// A space, a control character or one outside ASCII.
+    /// A space, control character or non-ASCII character.
+    #[error("a character that must be percent-encoded")]
     Character,
     /// A `/ ? # @` in the user or password that is not percent-encoded.
+    #[error("a reserved character before the host must be percent-encoded")]
     Reserved,
     /// A `%` without two hexadecimal digits.
+    #[error("a `%` without two hexadecimal digits")]
     Escape,
     /// Percent-decoded bytes that are not UTF-8.
+    #[error("percent-encoded bytes that are not UTF-8")]
     Utf8,
     /// A control character in the user, password or virtual host.
+    #[error("a control character")]
     Control,
-    /// No user, or an empty one.
+    /// The user is missing or empty.
+    #[error("no user")]
     User,
-    /// No password, or an empty one.
+    /// The password is missing or empty.
+    #[error("no password")]
     Password,
-    /// Not a host's name or address.
+    /// An invalid host name or address.
+    #[error("not a host")]
     Host,
-    /// Not a number from 1 to 65535.
+    /// The port is not a number from 1 to 65535.
+    #[error("not a port")]
     Port,
-    /// A path where the scheme has none.
+    /// A path in a NATS URL.
+    #[error("this scheme has no path")]
     Path,
-    /// Not one path segment of 1 to 255 bytes; a `/` inside a virtual host is written `%2F`.
+    /// The virtual host is not one path segment of 1 to 255 bytes. Write a `/` inside it as `%2F`.
+    #[error("not a virtual host (one segment, `/` inside it is `%2F`)")]
     VirtualHost,
     /// A query or a fragment.
+    #[error("a query or fragment")]
     Query,
-    /// Not the name of a broker in the process.
+    /// An invalid name for an in-process broker.
+    #[error("not a broker's name")]
     Name,
-}
-
-impl fmt::Display for UrlProblem {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Scheme => "the scheme is none of amqps://, tls://, nats://, mem:",
-            Self::Character => "a character that must be percent-encoded",
-            Self::Reserved => "a reserved character before the host must be percent-encoded",
-            Self::Escape => "a `%` without two hexadecimal digits",
-            Self::Utf8 => "percent-encoded bytes that are not UTF-8",
-            Self::Control => "a control character",
-            Self::User => "no user",
-            Self::Password => "no password",
-            Self::Host => "not a host",
-            Self::Port => "not a port",
-            Self::Path => "this scheme has no path",
-            Self::VirtualHost => "not a virtual host (one segment, `/` inside it is `%2F`)",
-            Self::Query => "a query or fragment",
-            Self::Name => "not a broker's name",
-        })
-    }
 }
 
 impl FromStr for BrokerUrl {
@@ -111,7 +105,7 @@ impl FromStr for BrokerUrl {
 
     fn from_str(text: &str) -> Result<Self, UrlError> {
         if let Some(offset) = text.bytes().position(|b| !b.is_ascii_graphic()) {
-            return refused(UrlProblem::Character, offset);
+            return fail_at(UrlProblem::Character, offset);
         }
         let (scheme, rest) = text.split_once(':').unwrap_or((text, ""));
         let scheme = scheme.to_ascii_lowercase();
@@ -120,34 +114,34 @@ impl FromStr for BrokerUrl {
             ("mem", _) if rest.is_empty() => Ok(Self::Memory { name: None }),
             ("mem", _) => match InstanceName::new(rest) {
                 Ok(name) => Ok(Self::Memory { name: Some(name) }),
-                Err(_) => refused(UrlProblem::Name, after),
+                Err(_) => fail_at(UrlProblem::Name, after),
             },
             ("amqps", Some(rest)) => {
                 let (server, path, at) = server(rest, after + 2, 5671)?;
-                let vhost = match decoded(path, at)?.as_str() {
-                    // RabbitMQ reads `amqps://host/` as the virtual host with the empty name, which
-                    // nobody has: whoever writes the slash means the default one.
+                let vhost = match decode_part(path, at)?.as_str() {
+                    // RabbitMQ reads `amqps://host/` as the empty virtual host. Users mean the
+                    // default one.
                     "" => VirtualHost::new("/"),
                     _ if path.contains('/') => Err(UrlProblem::VirtualHost),
                     name => VirtualHost::new(name),
                 };
-                let vhost = vhost.or_else(|problem| refused(problem, at))?;
+                let vhost = vhost.or_else(|problem| fail_at(problem, at))?;
                 Ok(Self::Amqps { server, vhost })
             }
             ("tls" | "nats", Some(rest)) => {
                 let (server, path, at) = server(rest, after + 2, 4222)?;
                 if !path.is_empty() {
-                    return refused(UrlProblem::Path, at);
+                    return fail_at(UrlProblem::Path, at);
                 }
                 Ok(Self::Nats { server })
             }
-            _ => refused(UrlProblem::Scheme, 0),
+            _ => fail_at(UrlProblem::Scheme, 0),
         }
     }
 }
 
 impl BrokerUrl {
-    /// The server, where it is not in this process.
+    /// Returns the server, or `None` for an in-process broker.
     #[must_use]
     pub fn server(&self) -> Option<&Server> {
         match self {
@@ -156,7 +150,7 @@ impl BrokerUrl {
         }
     }
 
-    /// The same broker with this log-in; one in this process has none.
+    /// Replaces the login. Has no effect on an in-process broker.
     #[must_use]
     pub fn with_login(mut self, login: Login) -> Self {
         if let Self::Amqps { server, .. } | Self::Nats { server } = &mut self {
@@ -165,13 +159,13 @@ impl BrokerUrl {
         self
     }
 
-    /// The URL with the password in it, in canonical form: NATS as `tls://`, port always written.
+    /// Returns the canonical URL, including the password and the port. NATS URLs use `tls://`.
     #[must_use]
     pub fn expose(&self) -> String {
-        self.written(|login| encode(login.password().expose()))
+        self.format_with(|login| encode(login.password().expose()))
     }
 
-    fn written(&self, password: impl Fn(&Login) -> String) -> String {
+    fn format_with(&self, password: impl Fn(&Login) -> String) -> String {
         let authority = |server: &Server| {
             let login = server
                 .login()
@@ -192,24 +186,24 @@ impl BrokerUrl {
 
 impl fmt::Display for BrokerUrl {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.written(|_| "[redacted]".into()))
+        f.write_str(&self.format_with(|_| "[redacted]".into()))
     }
 }
 
-/// Reads `[user:password@]host[:port]`; answers the path without its `/`, and its offset.
+/// Parses `[user:password@]host[:port]`. Also returns the path, without its `/`, and its offset.
 fn server(rest: &str, start: usize, default_port: u16) -> Result<(Server, &str, usize), UrlError> {
     let end = rest.find(['/', '?', '#']).unwrap_or(rest.len());
     let (authority, tail) = rest.split_at(end);
     if !authority.contains('@') && tail.contains('@') {
-        return refused(UrlProblem::Reserved, start + end);
+        return fail_at(UrlProblem::Reserved, start + end);
     }
     if let Some(query) = tail.find(['?', '#']) {
-        return refused(UrlProblem::Query, start + end + query);
+        return fail_at(UrlProblem::Query, start + end + query);
     }
     let (login, host_at) = match authority.split_once('@') {
         None => (None, 0),
         Some((_, host)) if host.contains('@') => {
-            return refused(UrlProblem::Reserved, start + authority.len() - host.len() - 1);
+            return fail_at(UrlProblem::Reserved, start + authority.len() - host.len() - 1);
         }
         Some((userinfo, _)) => (Some(login(userinfo, start)?), userinfo.len() + 1),
     };
@@ -222,16 +216,16 @@ fn server(rest: &str, start: usize, default_port: u16) -> Result<(Server, &str, 
             host.split_at_checked(name_end + colon).map_or((host, None), |(h, p)| (h, Some(p)))
         }
     };
-    let named = Host::new(host).or_else(|problem| refused(problem, start + host_at))?;
+    let named = Host::new(host).or_else(|problem| fail_at(problem, start + host_at))?;
     let port_at = start + host_at + host.len() + 1;
     let port = match port.map(|text| &text[1..]) {
         None => default_port,
         Some(text) if text.bytes().all(|b| b.is_ascii_digit()) => {
-            text.parse().or_else(|_| refused(UrlProblem::Port, port_at))?
+            text.parse().or_else(|_| fail_at(UrlProblem::Port, port_at))?
         }
-        Some(_) => return refused(UrlProblem::Port, port_at),
+        Some(_) => return fail_at(UrlProblem::Port, port_at),
     };
-    let server = Server::new(named, port, login).or_else(|problem| refused(problem, port_at))?;
+    let server = Server::new(named, port, login).or_else(|problem| fail_at(problem, port_at))?;
     let path = tail.strip_prefix('/').unwrap_or(tail);
     Ok((server, path, start + rest.len() - path.len()))
 }
@@ -239,32 +233,223 @@ fn server(rest: &str, start: usize, default_port: u16) -> Result<(Server, &str, 
 fn login(userinfo: &str, start: usize) -> Result<Login, UrlError> {
     let Some((user, password)) = userinfo.split_once(':') else {
         let missing = if userinfo.is_empty() { UrlProblem::User } else { UrlProblem::Password };
-        return refused(missing, start + userinfo.len());
+        return fail_at(missing, start + userinfo.len());
     };
     let password_at = start + user.len() + 1;
-    let user = decoded(user, start)?;
-    let password = Secret::new(decoded(password, password_at)?);
+    let user = decode_part(user, start)?;
+    let password = Secret::new(decode_part(password, password_at)?);
     Login::new(user, password).or_else(|problem| match problem {
-        UrlProblem::Password => refused(problem, password_at),
-        _ => refused(problem, start),
+        UrlProblem::Password => fail_at(problem, password_at),
+        _ => fail_at(problem, start),
     })
 }
 
-fn decoded(text: &str, start: usize) -> Result<String, UrlError> {
+fn decode_part(text: &str, start: usize) -> Result<String, UrlError> {
     match percent::decode(text) {
         Ok(decoded) => Ok(decoded.into_owned()),
-        Err(PercentError::BadEscape { offset }) => refused(UrlProblem::Escape, start + offset),
-        Err(PercentError::NotUtf8 { offset }) => refused(UrlProblem::Utf8, start + offset),
+        Err(PercentError::BadEscape { offset }) => fail_at(UrlProblem::Escape, start + offset),
+        Err(PercentError::NotUtf8 { offset }) => fail_at(UrlProblem::Utf8, start + offset),
     }
 }
 
-/// Keeps RFC 3986's unreserved characters.
+/// Percent-encodes everything but RFC 3986 unreserved characters.
 fn encode(text: &str) -> String {
     const RESERVED: &AsciiSet =
         &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
     utf8_percent_encode(text, RESERVED).to_string()
 }
 
-fn refused<T>(problem: UrlProblem, offset: usize) -> Result<T, UrlError> {
+fn fail_at<T>(problem: UrlProblem, offset: usize) -> Result<T, UrlError> {
     Err(UrlError { problem, offset })
+}
+
+/// The host, port and login of a remote broker.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Server {
+    host: Host,
+    port: u16,
+    login: Option<Login>,
+}
+
+impl Server {
+    /// Creates a server address.
+    ///
+    /// # Errors
+    /// Returns [`UrlProblem::Port`] if `port` is 0.
+    pub fn new(host: Host, port: u16, login: Option<Login>) -> Result<Self, UrlProblem> {
+        if port == 0 {
+            return Err(UrlProblem::Port);
+        }
+        Ok(Self { host, port, login })
+    }
+
+    /// Replaces the login.
+    #[must_use]
+    pub fn with_login(self, login: Login) -> Self {
+        Self { login: Some(login), ..self }
+    }
+
+    /// Returns the host.
+    #[must_use]
+    pub fn host(&self) -> &Host {
+        &self.host
+    }
+
+    /// Returns the TCP port.
+    #[must_use]
+    pub fn port(&self) -> u16 {
+        self.port
+    }
+
+    /// Returns the login, which is always present in a [`Credential`](super::Credential).
+    #[must_use]
+    pub fn login(&self) -> Option<&Login> {
+        self.login.as_ref()
+    }
+}
+
+/// A non-empty user and password. Control characters are rejected, since NUL ends an AMQP user
+/// name.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Login {
+    user: String,
+    password: Secret,
+}
+
+impl Login {
+    /// Validates the user and password.
+    ///
+    /// # Errors
+    /// Returns [`UrlProblem::User`], [`UrlProblem::Password`] or [`UrlProblem::Control`].
+    pub fn new(user: impl Into<String>, password: Secret) -> Result<Self, UrlProblem> {
+        let user = user.into();
+        if user.is_empty() {
+            return Err(UrlProblem::User);
+        }
+        if password.expose().is_empty() {
+            return Err(UrlProblem::Password);
+        }
+        if user.chars().chain(password.expose().chars()).any(char::is_control) {
+            return Err(UrlProblem::Control);
+        }
+        Ok(Self { user, password })
+    }
+
+    /// Returns the user name.
+    #[must_use]
+    pub fn user(&self) -> &str {
+        &self.user
+    }
+
+    /// Returns the password.
+    #[must_use]
+    pub fn password(&self) -> &Secret {
+        &self.password
+    }
+}
+
+/// An IP address or a lowercased host name of ASCII letters, digits, `-`, `_` and `.`.
+#[derive(Clone, PartialEq, Eq, Hash)]
+pub struct Host(Kind);
+
+#[derive(Clone, PartialEq, Eq, Hash)]
+enum Kind {
+    Name(Box<str>),
+    Address(IpAddr),
+}
+
+impl Host {
+    /// Parses a name, an IPv4 address, or an IPv6 address with or without brackets.
+    ///
+    /// # Errors
+    /// Returns [`UrlProblem::Host`] for any other text.
+    pub fn new(text: &str) -> Result<Self, UrlProblem> {
+        let bracketed = text.strip_prefix('[').map(|rest| rest.strip_suffix(']'));
+        if let Some(inside) = bracketed {
+            let address = inside.and_then(|inside| inside.parse::<Ipv6Addr>().ok());
+            return address.map(Self::from).ok_or(UrlProblem::Host);
+        }
+        if let Ok(address) = text.parse::<IpAddr>() {
+            return Ok(Self(Kind::Address(address)));
+        }
+        let label = |label: &str| {
+            (1..=63).contains(&label.len())
+                && label.bytes().all(|b| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'_'))
+        };
+        // Resolvers treat a name that ends in a number as an address, and disagree on which.
+        let number = |label: &str| match label.strip_prefix("0x").or(label.strip_prefix("0X")) {
+            Some(hex) => hex.bytes().all(|b| b.is_ascii_hexdigit()),
+            None => label.bytes().all(|b| b.is_ascii_digit()),
+        };
+        let last = text.rsplit('.').next().unwrap_or_default();
+        if text.len() > 253 || !text.split('.').all(label) || number(last) {
+            return Err(UrlProblem::Host);
+        }
+        Ok(Self(Kind::Name(text.to_ascii_lowercase().into())))
+    }
+
+    /// Returns the IP address, or `None` for a host name.
+    #[must_use]
+    pub fn address(&self) -> Option<IpAddr> {
+        match self.0 {
+            Kind::Address(address) => Some(address),
+            Kind::Name(_) => None,
+        }
+    }
+}
+
+impl From<Ipv4Addr> for Host {
+    fn from(address: Ipv4Addr) -> Self {
+        Self(Kind::Address(address.into()))
+    }
+}
+
+impl From<Ipv6Addr> for Host {
+    fn from(address: Ipv6Addr) -> Self {
+        Self(Kind::Address(address.into()))
+    }
+}
+
+impl fmt::Display for Host {
+    /// Formats the host for a URL, with brackets around an IPv6 address.
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match &self.0 {
+            Kind::Name(name) => f.write_str(name),
+            Kind::Address(IpAddr::V4(address)) => address.fmt(f),
+            Kind::Address(IpAddr::V6(address)) => write!(f, "[{address}]"),
+        }
+    }
+}
+
+impl fmt::Debug for Host {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "Host({self})")
+    }
+}
+
+/// A RabbitMQ virtual host: 1 to 255 bytes without control characters.
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+pub struct VirtualHost(Box<str>);
+
+impl VirtualHost {
+    /// Validates a name that is not percent-encoded.
+    ///
+    /// # Errors
+    /// Returns [`UrlProblem::VirtualHost`] or [`UrlProblem::Control`].
+    pub fn new(name: impl Into<Box<str>>) -> Result<Self, UrlProblem> {
+        let name = name.into();
+        if !(1..=255).contains(&name.len()) {
+            return Err(UrlProblem::VirtualHost);
+        }
+        if name.chars().any(char::is_control) {
+            return Err(UrlProblem::Control);
+        }
+        Ok(Self(name))
+    }
+
+    /// Returns the decoded name.
+    #[must_use]
+    pub fn as_str(&self) -> &str {
+        &self.0
+    }
 }

@@ -1,5 +1,4 @@
-//! Dead letters: what a consumer could not handle, kept with the reason, and sent back to it when
-//! somebody asks for that (protocol §2).
+//! Dead letters: messages that a consumer failed to process, stored for replay (protocol §2).
 //!
 //! ```
 //! use mesh_core::dead_letter::{DeadLetter, DeadReason};
@@ -35,58 +34,56 @@
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
 
-mod headers;
-mod parse;
-mod replay;
-
 #[cfg(test)]
 mod tests;
 
-use std::fmt;
+use std::collections::HashSet;
 
-use crate::message::{Headers, Message, MessageParts, PublishId};
+use crate::event::encode_header;
+use crate::message::{
+    HeaderName, HeaderValue, Headers, Message, MessageParts, PublishId, belongs_to_broker, names,
+};
+use crate::name::ConsumerName;
+use crate::percent;
 use crate::port::{Limits, Reason};
-use crate::subject::Subject;
+use crate::subject::{Subject, SubjectError};
+use crate::text::impl_display;
 use crate::time::Timestamp;
-use crate::topology::ConsumerRef;
+use crate::topology::{ConsumerRef, MeshSubject, StreamName};
 
-pub use parse::DeadLetterError;
-pub use replay::ReplayError;
-
-/// What is known of a delivery that was given up.
+/// The metadata of a dead-lettered delivery.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[expect(clippy::exhaustive_structs, reason = "adapters build it")]
 pub struct DeadLetter {
-    /// The subject that the message was first published to; nothing where the stream has let the
-    /// message go. Of a replay it is the event's own.
+    /// The original subject, or `None` if the stream no longer has the message. For a replayed
+    /// message, this is the event's own subject.
     pub subject: Option<Subject>,
-    /// Who could not handle it.
+    /// The consumer that failed.
     pub consumer: ConsumerRef,
-    /// The message's number in its stream, where messages are numbered.
+    /// The stream sequence, if the broker assigns one.
     pub sequence: Option<u64>,
-    /// How often it was delivered, where the broker tells.
+    /// The delivery count, if the broker reports one.
     pub deliveries: Option<u64>,
-    /// Why it was given up.
+    /// The reason for dead-lettering.
     pub reason: DeadReason,
-    /// What the handler said.
+    /// The handler's error message.
     pub error: Option<Reason>,
-    /// When it was given up.
+    /// The time of dead-lettering.
     pub time: Timestamp,
 }
 
-/// Why a delivery was given up.
+/// The reason for dead-lettering.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum DeadReason {
-    /// It was tried as often as its consumer allows.
+    /// The consumer's maximum number of attempts was reached.
     MaxDeliver,
-    /// Its handler gave it up.
+    /// The handler terminated the delivery.
     Terminated,
-    /// Its body can't be read.
+    /// The message could not be decoded.
     Undecodable,
-    /// It is not from whom it says (protocol §3).
+    /// The claimed source does not match the subject (protocol §3).
     Unverifiable,
-    /// Its stream had let it go before it could be read.
+    /// The stream removed the message before it could be read.
     AgedOut,
 }
 
@@ -94,7 +91,7 @@ impl DeadReason {
     const ALL: [Self; 5] =
         [Self::MaxDeliver, Self::Terminated, Self::Undecodable, Self::Unverifiable, Self::AgedOut];
 
-    /// As `x-dead-reason` says it.
+    /// Returns the value of the `x-dead-reason` header.
     #[must_use]
     pub const fn as_str(self) -> &'static str {
         match self {
@@ -107,15 +104,10 @@ impl DeadReason {
     }
 }
 
-impl fmt::Display for DeadReason {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.pad(self.as_str())
-    }
-}
+impl_display!(DeadReason);
 
 impl DeadLetter {
-    /// The id that keeps it from being appended twice: `<epoch>.<consumer>.<sequence>`, the epoch
-    /// in milliseconds. None without a sequence; the names of this crate are short enough for one.
+    /// Returns the deduplication ID `<epoch in ms>.<consumer>.<sequence>`, if there is a sequence.
     #[must_use]
     pub fn publish_id(&self, epoch: Timestamp) -> Option<PublishId> {
         let epoch = epoch.as_millis();
@@ -124,11 +116,11 @@ impl DeadLetter {
         PublishId::new(format!("{epoch}.{consumer}.{sequence}")).ok()
     }
 
-    /// The message to append to the dead letters: body and application headers of `original`
-    /// unchanged, without those that steer a broker or a replay, plus the `x-dead-*` ones.
+    /// Builds the dead-letter message: the body and application headers of `original` plus
+    /// `x-dead-*`.
     ///
-    /// What exceeds `limits` loses its optional headers first; if that does not do, or `original`
-    /// is gone, only a reference is left: no body, and none of its headers.
+    /// If the result exceeds `limits`, optional headers are dropped. If it is still too large, or
+    /// `original` is `None`, the result is a reference with only the `x-dead-*` headers.
     #[must_use]
     pub fn to_message(&self, original: Option<&Message>, limits: &Limits) -> Message {
         let reference = || self.assemble(Headers::default(), bytes::Bytes::new(), true);
@@ -136,11 +128,11 @@ impl DeadLetter {
             return reference();
         };
         let body = original.payload();
-        let whole = self.assemble(headers::application(original), body.clone(), true);
+        let whole = self.assemble(application_headers(original), body.clone(), true);
         if whole.check(limits).is_ok() {
             return whole;
         }
-        let required = self.assemble(headers::required(original), body.clone(), false);
+        let required = self.assemble(required_headers(original), body.clone(), false);
         if required.check(limits).is_ok() {
             return required;
         }
@@ -156,5 +148,185 @@ impl DeadLetter {
             payload,
         }
         .into()
+    }
+}
+
+/// The headers that every event has (protocol §3).
+const REQUIRED: [HeaderName; 5] =
+    [names::EVENT_ID, names::SOURCE, names::NODE, names::TIME, names::CONTENT_TYPE];
+
+/// Returns the headers without duplicates, broker headers and earlier `x-dead-*` headers.
+fn application_headers(message: &Message) -> Headers {
+    filter_headers(message, |_| true)
+}
+
+/// Returns only the headers in [`REQUIRED`].
+fn required_headers(message: &Message) -> Headers {
+    filter_headers(message, |name| {
+        REQUIRED.iter().any(|required| name.eq_ignore_ascii_case(required.as_str()))
+    })
+}
+
+fn filter_headers(message: &Message, keep: impl Fn(&str) -> bool) -> Headers {
+    let mut headers = message.headers().clone();
+    let mut seen = HashSet::new();
+    headers
+        .retain(|name, _| seen.insert(name.to_owned()) && keep(name) && !is_control_header(name));
+    headers
+}
+
+/// Returns `true` for `x-dead-*` and broker headers, ignoring case.
+fn is_control_header(name: &str) -> bool {
+    let dead = name.get(..7).is_some_and(|start| start.eq_ignore_ascii_case("x-dead-"));
+    dead || belongs_to_broker(name)
+}
+
+impl DeadLetter {
+    /// Sets the `x-dead-*` headers.
+    fn describe(&self, headers: &mut Headers, with_error: bool) {
+        let subject = self.subject.as_ref().map(original_subject);
+        if let Some(subject) = subject {
+            set_encoded(headers, names::DEAD_SUBJECT, subject.as_str());
+        }
+        set_encoded(headers, names::DEAD_CONSUMER, self.consumer.consumer.as_str());
+        let numbers =
+            [(names::DEAD_SEQUENCE, self.sequence), (names::DEAD_DELIVERIES, self.deliveries)];
+        for (name, number) in numbers {
+            if let Some(number) = number {
+                headers.set(name, number.into());
+            }
+        }
+        set_encoded(headers, names::DEAD_REASON, self.reason.as_str());
+        if let (Some(error), true) = (&self.error, with_error) {
+            set_encoded(headers, names::DEAD_ERROR, error.as_str());
+        }
+        set_encoded(headers, names::DEAD_TIME, &self.time.to_string());
+    }
+}
+
+/// Maps a replay subject back to the event's subject.
+fn original_subject(subject: &Subject) -> Subject {
+    let event = match MeshSubject::parse(subject) {
+        Ok(MeshSubject::Replay { module, event, .. }) => {
+            MeshSubject::Event { module, event }.to_subject().ok()
+        }
+        _ => None,
+    };
+    event.unwrap_or_else(|| subject.clone())
+}
+
+/// Sets a percent-encoded header. The encoded text is always a valid value.
+fn set_encoded(headers: &mut Headers, name: HeaderName, text: &str) {
+    let value = encode_header(text);
+    if let Ok(value) = HeaderValue::new(value) {
+        headers.set(name, value);
+    }
+}
+
+/// The error returned by [`DeadLetter::parse`].
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum DeadLetterError {
+    /// A required header is missing.
+    #[error("header {0} is missing")]
+    Missing(HeaderName),
+    /// A header has an invalid value.
+    #[error("header {0} can't be read")]
+    Unreadable(HeaderName),
+}
+
+impl DeadLetter {
+    /// Parses the `x-dead-*` headers. Only events are dead-lettered, so the stream is always
+    /// EVENTS.
+    ///
+    /// # Errors
+    /// Returns [`DeadLetterError`] for the first missing or invalid header.
+    pub fn parse(message: &Message) -> Result<Self, DeadLetterError> {
+        let text = |name: HeaderName| match message.headers().value(name.as_str()) {
+            None => Err(DeadLetterError::Missing(name)),
+            Some(value) => match percent::decode(value) {
+                Ok(text) => Ok((name, text.into_owned())),
+                Err(_) => Err(DeadLetterError::Unreadable(name)),
+            },
+        };
+        let optional = |name: HeaderName| match text(name) {
+            Ok(found) => Ok(Some(found)),
+            Err(DeadLetterError::Missing(_)) => Ok(None),
+            Err(error) => Err(error),
+        };
+        let number = |name| match optional(name)? {
+            None => Ok(None),
+            Some((name, text)) => {
+                text.parse::<u64>().map(Some).map_err(|_| DeadLetterError::Unreadable(name))
+            }
+        };
+        let subject = match optional(names::DEAD_SUBJECT)? {
+            None => None,
+            Some((name, text)) => {
+                Some(Subject::new(text).map_err(|_| DeadLetterError::Unreadable(name))?)
+            }
+        };
+        let (name, consumer) = text(names::DEAD_CONSUMER)?;
+        let consumer =
+            ConsumerName::new(consumer).map_err(|_| DeadLetterError::Unreadable(name))?;
+        let (name, reason) = text(names::DEAD_REASON)?;
+        let reason = DeadReason::ALL
+            .into_iter()
+            .find(|known| known.as_str() == reason)
+            .ok_or(DeadLetterError::Unreadable(name))?;
+        let (name, time) = text(names::DEAD_TIME)?;
+        let time = time.parse().map_err(|_| DeadLetterError::Unreadable(name))?;
+        Ok(Self {
+            subject,
+            consumer: ConsumerRef::new(StreamName::Events, consumer),
+            sequence: number(names::DEAD_SEQUENCE)?,
+            deliveries: number(names::DEAD_DELIVERIES)?,
+            reason,
+            error: optional(names::DEAD_ERROR)?.map(|(_, text)| Reason::new(text)),
+            time,
+        })
+    }
+}
+
+/// The error returned by [`DeadLetter::replay`].
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum ReplayError {
+    /// The message is not a dead letter.
+    #[error(transparent)]
+    NotADeadLetter(#[from] DeadLetterError),
+    /// The original message is not an event.
+    #[error("{0} is not an event's subject")]
+    NotAnEvent(Subject),
+    /// The dead letter is only a reference, without the event's body and headers.
+    #[error("only a reference to the event is left")]
+    Reference,
+    /// The replay subject would be too long.
+    #[error(transparent)]
+    Subject(#[from] SubjectError),
+}
+
+impl DeadLetter {
+    /// Builds a message that redelivers the event to the failed consumer only, on
+    /// `mesh.replay.<consumer>.<module>.<event>`. The event's ID, body and headers are unchanged.
+    ///
+    /// # Errors
+    /// Returns [`ReplayError`] if `dead` does not contain a complete event.
+    pub fn replay(dead: &Message) -> Result<Message, ReplayError> {
+        let letter = Self::parse(dead)?;
+        let Some(subject) = letter.subject else {
+            return Err(ReplayError::Reference);
+        };
+        let Ok(MeshSubject::Event { module, event }) = MeshSubject::parse(&subject) else {
+            return Err(ReplayError::NotAnEvent(subject));
+        };
+        let id = names::EVENT_ID;
+        let has_id = |(name, _): (&str, &str)| name.eq_ignore_ascii_case(id.as_str());
+        if !dead.headers().iter().any(has_id) {
+            return Err(ReplayError::Reference);
+        }
+        let replay = MeshSubject::Replay { consumer: letter.consumer.consumer, module, event };
+        Ok(Message::new(replay.to_subject()?, dead.payload().clone())
+            .with_headers(application_headers(dead)))
     }
 }

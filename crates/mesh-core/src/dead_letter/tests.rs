@@ -44,7 +44,7 @@ fn body_and_application_headers_are_unchanged() {
 }
 
 #[test]
-fn what_would_steer_a_replay_or_a_broker_is_dropped_in_any_case() {
+fn control_headers_are_dropped_case_insensitively() {
     let event = event(&[
         ("x-dead-reason", "forged"),
         ("X-DEAD-Consumer", "forged"),
@@ -65,7 +65,7 @@ fn what_would_steer_a_replay_or_a_broker_is_dropped_in_any_case() {
 }
 
 #[test]
-fn its_headers_say_what_happened() {
+fn headers_describe_the_failure() {
     let dead = letter().to_message(Some(&event(&[])), &Limits::default());
     let headers: Vec<_> = dead.headers().iter().collect();
     assert_eq!(
@@ -84,7 +84,7 @@ fn its_headers_say_what_happened() {
 }
 
 #[test]
-fn what_exceeds_a_limit_loses_optional_headers_first_and_then_everything() {
+fn oversized_letters_drop_optional_headers_first() {
     let long = "v".repeat(3000);
     let event = event(&[("x-event-id", "e-1"), ("x-long", &long)]);
     let limits = |max_payload, max_header_bytes| Limits { max_payload, max_header_bytes };
@@ -104,7 +104,7 @@ fn what_exceeds_a_limit_loses_optional_headers_first_and_then_everything() {
 }
 
 #[test]
-fn an_event_that_is_gone_leaves_a_reference() {
+fn expired_events_leave_a_reference() {
     let gone = DeadLetter { subject: None, reason: DeadReason::AgedOut, error: None, ..letter() };
     let dead = gone.to_message(None, &Limits::default());
     assert_eq!(DeadLetter::parse(&dead), Ok(gone));
@@ -112,7 +112,7 @@ fn an_event_that_is_gone_leaves_a_reference() {
 }
 
 #[test]
-fn a_replay_goes_to_the_consumer_that_failed_and_carries_no_trace_of_its_death() {
+fn replays_target_the_failed_consumer_without_dead_letter_headers() {
     let event = event(&[("x-event-id", "e-1"), ("x-mine", "m")]);
     let dead = letter().to_message(Some(&event), &Limits::default());
     let replay = DeadLetter::replay(&dead).unwrap();
@@ -120,7 +120,7 @@ fn a_replay_goes_to_the_consumer_that_failed_and_carries_no_trace_of_its_death()
     assert_eq!(replay.headers(), event.headers());
     assert_eq!(replay.payload(), event.payload());
 
-    // It fails again: its dead letter names the event's own subject, so it can be sent back again.
+    // A failed replay records the event's own subject, so it can be replayed again.
     let again = DeadLetter { subject: Some(replay.subject().clone()), ..letter() };
     let dead = again.to_message(Some(&replay), &Limits::default());
     assert_eq!(DeadLetter::parse(&dead), Ok(letter()));
@@ -128,7 +128,7 @@ fn a_replay_goes_to_the_consumer_that_failed_and_carries_no_trace_of_its_death()
 }
 
 #[test]
-fn only_an_events_dead_letter_is_sent_back() {
+fn only_events_can_be_replayed() {
     let other = DeadLetter { subject: Some(subject("mesh.control.built")), ..letter() };
     let dead = other.to_message(Some(&event(&[("x-event-id", "1")])), &Limits::default());
     let found = subject("mesh.control.built");
@@ -136,7 +136,7 @@ fn only_an_events_dead_letter_is_sent_back() {
 }
 
 #[test]
-fn a_header_that_is_missing_or_wrong_is_named() {
+fn missing_or_invalid_headers_are_named() {
     let dead = letter().to_message(Some(&event(&[])), &Limits::default());
     for name in [
         names::DEAD_CONSUMER,
@@ -166,7 +166,7 @@ fn a_header_that_is_missing_or_wrong_is_named() {
 }
 
 #[test]
-fn what_a_broker_does_not_count_is_not_made_up() {
+fn unknown_delivery_counts_stay_absent() {
     let letter = DeadLetter { sequence: None, deliveries: None, ..letter() };
     let event =
         event(&[("x-event-id", "e-1"), ("x-dead-sequence", "9"), ("x-dead-deliveries", "9")]);
@@ -177,7 +177,7 @@ fn what_a_broker_does_not_count_is_not_made_up() {
 }
 
 #[test]
-fn the_longest_names_make_a_publish_id_and_every_time_can_be_told() {
+fn longest_names_and_extreme_times_are_encodable() {
     let consumer = format!("{}_{}", "n".repeat(63), "m".repeat(63));
     for millis in [i64::MIN, -1, i64::MAX] {
         let time = Timestamp::from_millis(millis);

@@ -1,6 +1,12 @@
-//! The headers' names, and which header of several counts.
+//! Event header names, lookup and encoding.
+
+use std::borrow::Cow;
+
+use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
 
 use super::{EventError, EventProblem};
+use crate::message::{HeaderName, HeaderProblem, HeaderValue, belongs_to_broker};
+use crate::percent::{self, PercentError};
 
 /// The event's id; required.
 pub const EVENT_ID: &str = "x-event-id";
@@ -8,13 +14,13 @@ pub const EVENT_ID: &str = "x-event-id";
 pub const SOURCE: &str = "x-source";
 /// The emitting node; required.
 pub const NODE: &str = "x-node";
-/// When it was emitted; required.
+/// The emission time; required.
 pub const TIME: &str = "x-time";
-/// The body's type; required. On AMQP it is the basic property of that name.
+/// The content type; required. On AMQP, this is a basic property.
 pub const CONTENT_TYPE: &str = "content-type";
-/// What caused the event.
+/// The ID of the event or command that caused the event.
 pub const CAUSATION_ID: &str = "x-causation-id";
-/// The version of the data's shape.
+/// The schema version of the data.
 pub const SCHEMA: &str = "x-schema";
 /// W3C trace context.
 pub const TRACEPARENT: &str = "traceparent";
@@ -28,7 +34,7 @@ pub const JSON: &str = "application/json";
 /// The content type of structured mode.
 pub const STRUCTURED: &str = "application/vnd.mesh.event+json";
 
-/// The headers that become facts of an event; all others are extra.
+/// The headers that map to fields of an event. All others are [`ExtraHeaders`].
 pub(super) const KNOWN: [&str; 10] = [
     EVENT_ID,
     SOURCE,
@@ -42,11 +48,11 @@ pub(super) const KNOWN: [&str; 10] = [
     BAGGAGE,
 ];
 
-/// The headers of one message, as they came.
+/// The headers of a received message.
 pub(super) struct Headers<'a>(pub(super) Vec<(&'a str, &'a str)>);
 
 impl<'a> Headers<'a> {
-    /// The values of `name` that count: those spelt in lower case, else those in any case.
+    /// Returns the values of `name`. Lowercase spellings take precedence over all others.
     fn of(&self, name: &str) -> impl Iterator<Item = &'a str> {
         let exact = self.0.iter().any(|(found, _)| *found == name);
         self.0.iter().filter_map(move |(found, value)| {
@@ -55,7 +61,7 @@ impl<'a> Headers<'a> {
         })
     }
 
-    /// The one value of `name`; two that differ are refused, as two readers could each take one.
+    /// Returns the value of `name`. Conflicting values are an error, since readers could disagree.
     pub(super) fn one(&self, name: &'static str) -> Result<Option<&'a str>, EventError> {
         let mut values = self.of(name);
         let first = values.next();
@@ -65,9 +71,160 @@ impl<'a> Headers<'a> {
         Ok(first)
     }
 
-    /// All values of `name`, joined as HTTP joins a list.
+    /// Joins all values of `name` with commas, as HTTP does.
     pub(super) fn joined(&self, name: &str) -> Option<String> {
         let values: Vec<&str> = self.of(name).collect();
         (!values.is_empty()).then(|| values.join(","))
+    }
+}
+
+/// The bytes that are always encoded. Non-ASCII bytes are implied.
+const WIRE: &AsciiSet = &CONTROLS.add(b' ').add(b'"');
+const TEXT: &AsciiSet = &WIRE.add(b'%');
+
+/// Returns `true` for `x-` headers, whose values are percent-encoded.
+fn is_encoded(name: &str) -> bool {
+    name.get(..2).is_some_and(|prefix| prefix.eq_ignore_ascii_case("x-"))
+}
+
+/// Percent-encodes `"`, `%` and everything outside U+0021–U+007E for an `x-` header (protocol §3).
+#[must_use]
+pub fn encode_header(text: &str) -> String {
+    Cow::from(utf8_percent_encode(text, TEXT)).into_owned()
+}
+
+/// Decodes the value of an `x-` header for display. An invalid value is returned unchanged.
+#[must_use]
+pub fn decode_header(value: &str) -> Cow<'_, str> {
+    percent::decode(value).unwrap_or(Cow::Borrowed(value))
+}
+
+/// Encodes the bytes that a foreign sender left unencoded, keeping existing escapes.
+fn encode_unsafe_bytes(value: &str) -> String {
+    Cow::from(utf8_percent_encode(value, WIRE)).into_owned()
+}
+
+/// Decodes the value of an `x-` header strictly.
+pub(super) fn decode_value<'a>(
+    name: &'static str,
+    value: &'a str,
+) -> Result<Cow<'a, str>, EventError> {
+    percent::decode(value).map_err(|error| {
+        let problem = match error {
+            PercentError::BadEscape { offset } => EventProblem::Escape { offset },
+            PercentError::NotUtf8 { offset } => EventProblem::Utf8 { offset },
+        };
+        EventError::new(name, problem)
+    })
+}
+
+/// Returns the offset of the first CR, LF or NUL.
+pub(super) fn line_break(value: &str) -> Option<usize> {
+    value.bytes().position(|b| matches!(b, b'\r' | b'\n' | 0))
+}
+
+/// Rejects a value that contains CR, LF or NUL.
+pub(super) fn check_line(name: &str, value: &str) -> Result<(), EventError> {
+    match line_break(value) {
+        None => Ok(()),
+        Some(offset) => Err(EventError::new(name.to_owned(), EventProblem::LineBreak { offset })),
+    }
+}
+
+/// Event headers that the protocol does not define. They are forwarded in order, in wire form.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct ExtraHeaders(Vec<(String, String)>);
+
+/// The error returned by [`ExtraHeaders::insert`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum ExtraProblem {
+    /// The name is empty, too long or not an RFC 9110 token.
+    #[error("header name: not allowed at offset {offset}")]
+    Name {
+        /// The byte offset of the error.
+        offset: usize,
+    },
+    /// The name is reserved for an event field or for the broker.
+    #[error("header name: reserved")]
+    Reserved,
+    /// An unencoded value contains CR, LF or NUL.
+    #[error("header value: line break or NUL at offset {offset}")]
+    LineBreak {
+        /// The byte offset of the error.
+        offset: usize,
+    },
+    /// The encoded value is not a valid [`HeaderValue`].
+    #[error("header value: {0}")]
+    Value(HeaderProblem),
+}
+
+impl ExtraHeaders {
+    /// Adds a header. The value is percent-encoded if the name starts with `x-`.
+    ///
+    /// # Errors
+    /// Returns [`ExtraProblem`] if the name or the value is invalid.
+    pub fn insert(&mut self, name: &str, text: &str) -> Result<(), ExtraProblem> {
+        check_name(name)?;
+        if belongs_to_broker(name) || KNOWN.iter().any(|known| known.eq_ignore_ascii_case(name)) {
+            return Err(ExtraProblem::Reserved);
+        }
+        self.push(name, text, encode_header)?;
+        let fits = self.0.last().map_or(Ok(()), |(_, value)| HeaderValue::check(value));
+        fits.map_err(|problem| {
+            self.0.pop();
+            ExtraProblem::Value(problem)
+        })
+    }
+
+    /// Stores a received header. Any valid message header name is accepted.
+    pub(super) fn keep(&mut self, name: &str, value: &str) -> Result<(), ExtraProblem> {
+        check_bytes(name, |b| b.is_ascii_graphic() && b != b':')?;
+        self.push(name, value, encode_unsafe_bytes)
+    }
+
+    fn push(
+        &mut self,
+        name: &str,
+        value: &str,
+        encode: fn(&str) -> String,
+    ) -> Result<(), ExtraProblem> {
+        let value = if is_encoded(name) { encode(value) } else { value.to_owned() };
+        if let Some(offset) = line_break(&value) {
+            return Err(ExtraProblem::LineBreak { offset });
+        }
+        self.0.push((name.to_owned(), value));
+        Ok(())
+    }
+
+    /// Returns the first value of `name`, ignoring case. The value is decoded if its escapes are
+    /// valid.
+    #[must_use]
+    pub fn text(&self, name: &str) -> Option<Cow<'_, str>> {
+        let (found, value) = self.iter().find(|(found, _)| found.eq_ignore_ascii_case(name))?;
+        if !is_encoded(found) {
+            return Some(value.into());
+        }
+        Some(percent::decode(value).unwrap_or(value.into()))
+    }
+
+    /// Iterates over the names and values in wire form.
+    pub fn iter(&self) -> impl ExactSizeIterator<Item = (&str, &str)> {
+        self.0.iter().map(|(name, value)| (&**name, &**value))
+    }
+}
+
+/// Checks that `name` is an RFC 9110 token.
+fn check_name(name: &str) -> Result<(), ExtraProblem> {
+    check_bytes(name, |b| b.is_ascii_alphanumeric() || b"!#$%&'*+-.^_`|~".contains(&b))
+}
+
+/// Checks the length of `name` and that every byte is `allowed`.
+fn check_bytes(name: &str, allowed: impl Fn(u8) -> bool) -> Result<(), ExtraProblem> {
+    match name.bytes().position(|b| !allowed(b)) {
+        Some(offset) => Err(ExtraProblem::Name { offset }),
+        None if name.is_empty() => Err(ExtraProblem::Name { offset: 0 }),
+        None if name.len() > HeaderName::MAX => Err(ExtraProblem::Name { offset: HeaderName::MAX }),
+        None => Ok(()),
     }
 }

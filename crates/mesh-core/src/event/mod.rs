@@ -1,10 +1,8 @@
-//! Events: what a module says has happened (protocol §3).
+//! The event wire format (protocol §3).
 //!
-//! An event travels in one of two shapes. In header mode its facts are headers (`x-event-id`,
-//! `x-source`, …) and the body is its data alone, byte for byte what the emitter wrote. In
-//! structured mode the body is one JSON object of content type
-//! `application/vnd.mesh.event+json` that holds the facts and the data. [`Event::decode`] reads
-//! either; what is emitted is header mode unless asked.
+//! In header mode, the default, the metadata is in headers (`x-event-id`, `x-source`, …) and the
+//! body is the emitter's exact data. In structured mode, the body is a JSON object with both, of
+//! content type `application/vnd.mesh.event+json`. [`Event::decode`] accepts either.
 //!
 //! ```
 //! use mesh_core::event::{Event, EventId};
@@ -23,36 +21,31 @@
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
 
-mod decode;
-mod encode;
-mod error;
-mod extra;
 mod headers;
-mod id;
 mod trace;
-mod trace_parent;
-mod value;
 
 #[cfg(test)]
 mod tests;
 
-use crate::json::JsonText;
-use crate::message::{PublishId, PublishIdError};
-use crate::name::{ModuleName, NodeName};
-use crate::time::Timestamp;
+use std::borrow::Cow;
+use std::sync::Arc;
 
-pub use error::{EventError, EventProblem, Unverifiable};
-pub use extra::{ExtraHeaders, ExtraProblem};
+use bytes::Bytes;
+
+use self::headers::{Headers, KNOWN, check_line, decode_value};
+use crate::json::{JsonError, JsonText, Members, ObjectWriter};
+use crate::message::{PublishId, PublishIdError, belongs_to_broker};
+use crate::name::{ModuleName, NameError, NodeName};
+use crate::text::{Printable, impl_text};
+use crate::time::{Timestamp, TimestampError};
+
 pub use headers::{
-    BAGGAGE, CAUSATION_ID, CONTENT_TYPE, EVENT_ID, JSON, NODE, SCHEMA, SOURCE, STRUCTURED, TIME,
-    TRACEPARENT, TRACESTATE,
+    BAGGAGE, CAUSATION_ID, CONTENT_TYPE, EVENT_ID, ExtraHeaders, ExtraProblem, JSON, NODE, SCHEMA,
+    SOURCE, STRUCTURED, TIME, TRACEPARENT, TRACESTATE, decode_header, encode_header,
 };
-pub use id::{EventId, EventIdError};
-pub use trace::TraceContext;
-pub use trace_parent::{TraceParent, TraceParentError};
-pub use value::{decode_header, encode_header};
+pub use trace::{TraceContext, TraceParent, TraceParentError};
 
-/// One event: its facts and its data. The event's name is in the subject, not here.
+/// An event's metadata and data. The event name is part of the subject.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Event {
     id: EventId,
@@ -67,7 +60,7 @@ pub struct Event {
 }
 
 impl Event {
-    /// An event of module `source` on `node`, both from the credential.
+    /// Creates an event. `source` and `node` come from the emitter's credential.
     #[must_use]
     pub fn new(
         id: EventId,
@@ -89,113 +82,466 @@ impl Event {
         }
     }
 
-    /// With the id of the event or command that caused this one.
+    /// Sets the ID of the event or command that caused this event.
     #[must_use]
     pub fn caused_by(mut self, cause: EventId) -> Self {
         self.causation = Some(cause);
         self
     }
 
-    /// With the version of the data's shape; any text.
+    /// Sets the schema version of the data.
     #[must_use]
     pub fn with_schema(mut self, schema: impl Into<String>) -> Self {
         self.schema = Some(schema.into());
         self
     }
 
-    /// With the W3C trace context, which travels as it is.
+    /// Sets the W3C trace context, which is sent unencoded.
     ///
     /// # Errors
-    /// [`EventProblem::LineBreak`], naming the header.
+    /// Returns [`EventProblem::LineBreak`] if a value contains CR, LF or NUL.
     pub fn with_trace(mut self, trace: TraceContext) -> Result<Self, EventError> {
         for (name, value) in trace.headers() {
-            value::check_line(name, value)?;
+            check_line(name, value)?;
         }
         self.trace = trace;
         Ok(self)
     }
 
-    /// With further headers, which are passed on.
+    /// Sets the extra headers.
     #[must_use]
     pub fn with_extra(mut self, extra: ExtraHeaders) -> Self {
         self.extra = extra;
         self
     }
 
-    /// Its id, made by the emitter.
+    /// Returns the ID assigned by the emitter.
     #[must_use]
     pub fn id(&self) -> &EventId {
         &self.id
     }
 
-    /// The module that says it emitted the event: a claim until
-    /// [`verify_source`](Self::verify_source) has compared it with the subject.
+    /// Returns the claimed source module. Check it with [`verify_source`](Self::verify_source).
     #[must_use]
     pub fn source(&self) -> &ModuleName {
         &self.source
     }
 
-    /// The node that it says it was emitted on. A claim.
+    /// Returns the claimed source node, which is not verified.
     #[must_use]
     pub fn node(&self) -> &NodeName {
         &self.node
     }
 
-    /// When it was emitted, by the emitter's clock.
+    /// Returns the emission time by the emitter's clock.
     #[must_use]
     pub fn time(&self) -> Timestamp {
         self.time
     }
 
-    /// The event or command that caused it.
+    /// Returns the ID of the event or command that caused this event.
     #[must_use]
     pub fn causation(&self) -> Option<&EventId> {
         self.causation.as_ref()
     }
 
-    /// The version of the data's shape.
+    /// The schema version of the data.
     #[must_use]
     pub fn schema(&self) -> Option<&str> {
         self.schema.as_deref()
     }
 
-    /// The trace context.
+    /// Returns the trace context.
     #[must_use]
     pub fn trace(&self) -> &TraceContext {
         &self.trace
     }
 
-    /// Headers that this crate gives no meaning to.
+    /// Returns the headers that the protocol does not define.
     #[must_use]
     pub fn extra(&self) -> &ExtraHeaders {
         &self.extra
     }
 
-    /// The data, as the emitter wrote it.
+    /// Returns the data exactly as emitted.
     #[must_use]
     pub fn data(&self) -> &JsonText {
         &self.data
     }
 
-    /// The id given to the broker, `<node>.<module>.<event id>`: brokers look for duplicates over
-    /// a whole stream, so a bare id would let one module suppress another's event.
+    /// Returns the deduplication ID `<node>.<module>.<event id>`. Brokers deduplicate per stream,
+    /// so a bare event ID would let one module suppress another's events.
     ///
     /// # Errors
-    /// `Length` where the three are legal each, and together, percent-encoded, more than a broker takes. A UUID
-    /// always fits.
+    /// Returns `Length` if the encoded ID exceeds 255 bytes. A UUID always fits.
     pub fn publish_id(&self) -> Result<PublishId, PublishIdError> {
         let id = encode_header(self.id.as_str());
         PublishId::new([self.node.as_str(), self.source.as_str(), &id].join("."))
     }
 
-    /// Compares the claimed source with the module of the subject, which the broker enforced.
+    /// Checks the claimed source against the module in the subject, which the broker enforces.
     ///
     /// # Errors
-    /// [`Unverifiable`]: the event goes to the dead letters and is not handled.
+    /// Returns [`Unverifiable`] if they differ.
     pub fn verify_source(&self, proven: &ModuleName) -> Result<(), Unverifiable> {
         if self.source == *proven {
             return Ok(());
         }
         Err(Unverifiable { claimed: self.source.clone(), proven: proven.clone() })
     }
+}
+
+/// Header names and values in wire form.
+type Pairs = Vec<(Cow<'static, str>, String)>;
+
+impl Event {
+    /// Returns the headers for header mode. The body is [`data`](Self::data).
+    #[must_use]
+    pub fn headers(&self) -> Pairs {
+        let mut headers: Pairs = vec![
+            (EVENT_ID.into(), encode_header(self.id().as_str())),
+            (SOURCE.into(), self.source().as_str().to_owned()),
+            (NODE.into(), self.node().as_str().to_owned()),
+            (TIME.into(), self.time().to_string()),
+            (CONTENT_TYPE.into(), JSON.into()),
+        ];
+        if let Some(cause) = self.causation() {
+            headers.push((CAUSATION_ID.into(), encode_header(cause.as_str())));
+        }
+        if let Some(schema) = self.schema() {
+            headers.push((SCHEMA.into(), encode_header(schema)));
+        }
+        self.others(headers)
+    }
+
+    /// Returns the headers and the body for structured mode.
+    #[must_use]
+    pub fn structured(&self) -> (Pairs, Bytes) {
+        let mut body = Vec::new();
+        ObjectWriter::write(&mut body, |object| {
+            object.string("id", self.id().as_str());
+            object.string("source", self.source().as_str());
+            object.string("node", self.node().as_str());
+            object.string("time", &self.time().to_string());
+            object.string("contentType", JSON);
+            if let Some(cause) = self.causation() {
+                object.string("causationId", cause.as_str());
+            }
+            if let Some(schema) = self.schema() {
+                object.string("schema", schema);
+            }
+            object.raw("data", &self.data().raw());
+        });
+        let headers = vec![(CONTENT_TYPE.into(), STRUCTURED.into())];
+        (self.others(headers), body.into())
+    }
+
+    fn others(&self, mut headers: Pairs) -> Pairs {
+        let trace = self.trace().headers();
+        headers.extend(trace.map(|(name, value)| (name.into(), value.to_owned())));
+        let extra = self.extra().iter();
+        headers.extend(extra.map(|(name, value)| (name.to_owned().into(), value.to_owned())));
+        headers
+    }
+}
+
+impl Event {
+    /// Decodes a message in header or structured mode, depending on its content type.
+    ///
+    /// Header names are case-insensitive, and lowercase takes precedence. Unknown headers become
+    /// [`ExtraHeaders`]. Broker headers (`Nats-*`, `Status`) are ignored.
+    ///
+    /// # Errors
+    /// Returns [`EventError`] with the header or key and the offset.
+    pub fn decode<'a>(
+        headers: impl IntoIterator<Item = (&'a str, &'a str)>,
+        body: Bytes,
+    ) -> Result<Self, EventError> {
+        let headers = Headers(headers.into_iter().collect());
+        let Some(content_type) = headers.one(CONTENT_TYPE)? else {
+            return Err(EventError::new(CONTENT_TYPE, EventProblem::Missing));
+        };
+        if is_type(content_type, STRUCTURED) {
+            return structured(&headers, &body);
+        }
+        if !is_type(content_type, JSON) {
+            return Err(EventError::new(CONTENT_TYPE, EventProblem::ContentType));
+        }
+        let data = JsonText::new(body)
+            .map_err(|error| EventError::new("body", EventProblem::Json(error)))?;
+        let text = |name| match headers.one(name)? {
+            None => Ok(None),
+            Some(found) => decode_value(name, found).map(Some),
+        };
+        let facts = [EVENT_ID, SOURCE, NODE, TIME, CAUSATION_ID, SCHEMA];
+        event(facts, text, &headers, data)
+    }
+}
+
+/// Decodes structured mode. A header that contradicts the body is an error.
+fn structured(headers: &Headers<'_>, body: &Bytes) -> Result<Event, EventError> {
+    let json = |error| EventError::new("body", EventProblem::Json(error));
+    let fields = Members::parse(body).map_err(json)?;
+    let text = |key: &'static str| {
+        let found = fields.text(key).map_err(|error| {
+            let offset = error.offset;
+            EventError::new(key, EventProblem::NotText { offset })
+        })?;
+        let header = match key {
+            "id" => EVENT_ID,
+            "source" => SOURCE,
+            "node" => NODE,
+            "time" => TIME,
+            "causationId" => CAUSATION_ID,
+            _ => SCHEMA,
+        };
+        match headers.one(header)? {
+            Some(said) if Some(decode_value(header, said)?) != found => {
+                Err(EventError::new(header, EventProblem::Conflict))
+            }
+            _ => Ok(found),
+        }
+    };
+    match fields.text("contentType") {
+        Ok(None) => {}
+        Ok(Some(found)) if is_type(&found, JSON) => {}
+        _ => return Err(EventError::new("contentType", EventProblem::ContentType)),
+    }
+    // `null` is valid data.
+    let Some(data) = fields.any("data") else {
+        return Err(EventError::new("data", EventProblem::Missing));
+    };
+    let data = JsonText::new(body.slice_ref(data.text.as_bytes())).map_err(json)?;
+    let facts = ["id", "source", "node", "time", "causationId", "schema"];
+    event(facts, text, headers, data)
+}
+
+fn event<'a>(
+    [id, source, node, time, causation, schema]: [&'static str; 6],
+    text: impl Fn(&'static str) -> Result<Option<Cow<'a, str>>, EventError>,
+    headers: &Headers<'_>,
+    data: JsonText,
+) -> Result<Event, EventError> {
+    let required =
+        |field| text(field)?.ok_or_else(|| EventError::new(field, EventProblem::Missing));
+    let event_id = |field, found: Cow<'_, str>| {
+        EventId::new(found).map_err(|error| EventError::new(field, EventProblem::Id(error)))
+    };
+    let moment = required(time)?
+        .parse()
+        .map_err(|error| EventError::new(time, EventProblem::Time(error)))?;
+    let mut read = Event::new(
+        event_id(id, required(id)?)?,
+        name(source, &required(source)?)?,
+        name(node, &required(node)?)?,
+        moment,
+        data,
+    );
+    if let Some(found) = text(causation)? {
+        read = read.caused_by(event_id(causation, found)?);
+    }
+    if let Some(found) = text(schema)? {
+        read = read.with_schema(found);
+    }
+    let trace = TraceContext::of(headers);
+    Ok(read.with_trace(trace)?.with_extra(extra(headers)?))
+}
+
+fn name<'a, T>(field: &'static str, text: &'a str) -> Result<T, EventError>
+where
+    T: TryFrom<&'a str, Error = NameError>,
+{
+    T::try_from(text).map_err(|error| EventError::new(field, EventProblem::Name(error)))
+}
+
+fn extra(headers: &Headers<'_>) -> Result<ExtraHeaders, EventError> {
+    let mut extra = ExtraHeaders::default();
+    for &(name, value) in &headers.0 {
+        if belongs_to_broker(name) || KNOWN.iter().any(|known| known.eq_ignore_ascii_case(name)) {
+            continue;
+        }
+        extra.keep(name, value).map_err(|problem| {
+            let problem = match problem {
+                ExtraProblem::LineBreak { offset } => EventProblem::LineBreak { offset },
+                ExtraProblem::Name { offset } => EventProblem::HeaderName { offset },
+                // Only `insert` returns these.
+                ExtraProblem::Reserved | ExtraProblem::Value(_) => EventProblem::Conflict,
+            };
+            EventError::new(name.to_owned(), problem)
+        })?;
+    }
+    Ok(extra)
+}
+
+/// Compares content types, ignoring parameters.
+fn is_type(found: &str, wanted: &str) -> bool {
+    let bare = found.split(';').next().unwrap_or_default();
+    bare.trim_ascii().eq_ignore_ascii_case(wanted)
+}
+
+/// An event or causation ID: 1 to 128 printable ASCII bytes. Cheap to clone.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct EventId(Arc<str>);
+
+/// The error returned for an invalid [`EventId`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum EventIdError {
+    /// The text is empty.
+    #[error("empty")]
+    Empty,
+    /// More than 128 bytes.
+    #[error("{found} bytes long, at most {} are allowed", EventId::MAX_BYTES)]
+    TooLong {
+        /// The actual length in bytes.
+        found: usize,
+    },
+    /// A byte that is not printable ASCII.
+    #[error("not printable at offset {offset}")]
+    NotPrintable {
+        /// The byte offset of the error.
+        offset: usize,
+    },
+}
+
+impl EventId {
+    /// The maximum length in bytes.
+    pub const MAX_BYTES: usize = 128;
+
+    /// Validates `text`.
+    ///
+    /// # Errors
+    /// Returns [`EventIdError`] if the text is empty, too long or not printable ASCII.
+    pub fn new(text: impl AsRef<str>) -> Result<Self, EventIdError> {
+        let text = text.as_ref();
+        if text.is_empty() {
+            return Err(EventIdError::Empty);
+        }
+        if text.len() > Self::MAX_BYTES {
+            return Err(EventIdError::TooLong { found: text.len() });
+        }
+        let printable = |byte: u8| matches!(byte, b' '..=b'~');
+        match text.bytes().position(|byte| !printable(byte)) {
+            Some(offset) => Err(EventIdError::NotPrintable { offset }),
+            None => Ok(Self(text.into())),
+        }
+    }
+
+    /// Creates a UUIDv7 from `time` and 80 random bits.
+    #[must_use]
+    pub fn v7(time: Timestamp, random: [u8; 10]) -> Self {
+        let millis = u64::try_from(time.as_millis()).unwrap_or(0);
+        let uuid = uuid::Builder::from_unix_timestamp_millis(millis, &random).into_uuid();
+        let mut text = uuid::Uuid::encode_buffer();
+        Self((&*uuid.hyphenated().encode_lower(&mut text)).into())
+    }
+
+    /// Returns the text.
+    #[must_use]
+    pub fn as_str(&self) -> &str {
+        &self.0
+    }
+
+    /// Encodes the ID for an `x-` header.
+    #[must_use]
+    pub fn to_header(&self) -> String {
+        encode_header(&self.0)
+    }
+
+    /// Decodes an ID from the value of an `x-` header.
+    ///
+    /// # Errors
+    /// Returns [`EventError`] for the header `name`.
+    pub fn from_header(name: &'static str, value: &str) -> Result<Self, EventError> {
+        let text = decode_value(name, value)?;
+        Self::new(text).map_err(|error| EventError::new(name, EventProblem::Id(error)))
+    }
+}
+
+impl_text!(EventId, EventIdError);
+
+/// The error returned for an invalid event. The message is dead-lettered without a retry.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("event: {}: {problem}", Printable(.field))]
+#[non_exhaustive]
+pub struct EventError {
+    /// The header, the key of a structured body, or `"body"`.
+    pub field: Cow<'static, str>,
+    /// The kind of error. Offsets are relative to the field's value.
+    pub problem: EventProblem,
+}
+
+/// The kinds of [`EventError`].
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum EventProblem {
+    /// A required field is missing.
+    #[error("missing")]
+    Missing,
+    /// The field occurs with conflicting values.
+    #[error("given twice with different values")]
+    Conflict,
+    /// A `%` without two hexadecimal digits.
+    #[error("bad percent-encoding at offset {offset}")]
+    Escape {
+        /// Byte offset of the `%`.
+        offset: usize,
+    },
+    /// Percent-encoded bytes that are not UTF-8.
+    #[error("not UTF-8 at offset {offset}")]
+    Utf8 {
+        /// Byte offset of the first invalid byte.
+        offset: usize,
+    },
+    /// A header value contains CR, LF or NUL.
+    #[error("line break or NUL at offset {offset}")]
+    LineBreak {
+        /// The byte offset of the error.
+        offset: usize,
+    },
+    /// A header name is invalid.
+    #[error("not a header's name at offset {offset}")]
+    HeaderName {
+        /// The byte offset of the error.
+        offset: usize,
+    },
+    /// An event ID is invalid.
+    #[error("{0}")]
+    Id(EventIdError),
+    /// A name is invalid.
+    #[error("{0}")]
+    Name(NameError),
+    /// The timestamp is invalid.
+    #[error("{0}")]
+    Time(TimestampError),
+    /// The content type is neither [`JSON`] nor [`STRUCTURED`].
+    #[error("not the content type of an event")]
+    ContentType,
+    /// A field of a structured body is not a string.
+    #[error("not a string, at offset {offset}")]
+    NotText {
+        /// Byte offset in the body.
+        offset: usize,
+    },
+    /// The body is invalid JSON.
+    #[error("{0}")]
+    Json(JsonError),
+}
+
+impl EventError {
+    fn new(field: impl Into<Cow<'static, str>>, problem: EventProblem) -> Self {
+        let field = field.into();
+        Self { field, problem }
+    }
+}
+
+/// The error returned when an event's source differs from its subject. The event is dead-lettered.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("unverifiable: x-source says {claimed}, the subject says {proven}")]
+#[non_exhaustive]
+pub struct Unverifiable {
+    /// The module in the event's metadata.
+    pub claimed: ModuleName,
+    /// The module in the subject.
+    pub proven: ModuleName,
 }

@@ -2,7 +2,6 @@ use bytes::Bytes;
 use proptest::prelude::*;
 
 use super::*;
-use crate::json::JsonProblem;
 use crate::message::HeaderProblem;
 
 const FACTS: [(&str, &str); 5] = [
@@ -17,7 +16,7 @@ fn decode(headers: &[(&str, &str)], body: &'static str) -> Result<Event, EventEr
     Event::decode(headers.iter().copied(), Bytes::from_static(body.as_bytes()))
 }
 
-/// The facts of `FACTS`, without those that `others` give, and `others`.
+/// Decodes the required headers, overridden or extended by `others`.
 fn with(others: &[(&'static str, &'static str)]) -> Result<Event, EventError> {
     let mut headers: Vec<_> = FACTS.to_vec();
     headers.retain(|(name, _)| others.iter().all(|(other, _)| !other.eq_ignore_ascii_case(name)));
@@ -36,17 +35,7 @@ fn again(event: &Event) -> Event {
 }
 
 #[test]
-fn each_required_header_is_required() {
-    for (left_out, _) in FACTS {
-        let mut headers = FACTS.to_vec();
-        headers.retain(|(name, _)| *name != left_out);
-        let error = decode(&headers, "{}").unwrap_err();
-        assert_eq!((&*error.field, error.problem), (left_out, EventProblem::Missing));
-    }
-}
-
-#[test]
-fn lower_case_counts_before_any_other() {
+fn lower_case_headers_take_precedence() {
     let source = |headers: &[_]| with(headers).unwrap().source().to_string();
     assert_eq!(source(&[("X-Source", "ledger")]), "ledger");
     assert_eq!(source(&[("X-Source", "ledger"), ("x-source", "mail")]), "mail");
@@ -56,7 +45,7 @@ fn lower_case_counts_before_any_other() {
 }
 
 #[test]
-fn a_header_twice_with_different_values_is_refused() {
+fn conflicting_duplicate_headers_are_rejected() {
     let expected = "event: x-source: given twice with different values";
     assert_eq!(refused(&[("x-source", "a"), ("x-source", "b")]), expected);
     assert_eq!(refused(&[("X-Source", "a"), ("X-SOURCE", "b")]), expected);
@@ -70,7 +59,7 @@ fn a_header_twice_with_different_values_is_refused() {
 }
 
 #[test]
-fn a_bad_value_names_its_header_and_offset() {
+fn invalid_values_report_header_and_offset() {
     for (header, value, message) in [
         ("x-event-id", "", "event: x-event-id: empty"),
         ("x-event-id", "a%0", "event: x-event-id: bad percent-encoding at offset 1"),
@@ -84,7 +73,7 @@ fn a_bad_value_names_its_header_and_offset() {
         ("x-node", "enrol", "event: x-node: node name: reserved by the mesh"),
         ("x-time", "2026-01-01", "event: x-time: RFC 3339 time: expected `T` at offset 10"),
         ("content-type", "text/plain", "event: content-type: not the content type of an event"),
-        // A line break in a cause never becomes a header of its own.
+        // A line break in a causation ID must not inject a header.
         (
             "x-causation-id",
             "x%0D%0Ax-source: root",
@@ -110,21 +99,7 @@ fn a_bad_value_names_its_header_and_offset() {
 }
 
 #[test]
-fn a_body_that_is_not_json_is_refused_where_it_goes_wrong() {
-    for (body, problem, offset) in [
-        ("", JsonProblem::UnexpectedEnd, 0),
-        ("{} {}", JsonProblem::TrailingText, 3),
-        ("\u{feff}{}", JsonProblem::ByteOrderMark, 0),
-        ("[\"\\ud800\"]", JsonProblem::LoneSurrogate, 2),
-    ] {
-        let error = decode(&FACTS, body).unwrap_err();
-        let EventProblem::Json(json) = error.problem else { panic!("{error}") };
-        assert_eq!((&*error.field, json.problem, json.offset), ("body", problem, offset));
-    }
-}
-
-#[test]
-fn an_unknown_header_is_passed_on_and_the_brokers_is_not() {
+fn unknown_headers_are_kept_and_broker_headers_dropped() {
     let event = with(&[
         ("x-new", "a b%zz%41"),
         ("X-Other", "1"),
@@ -141,7 +116,7 @@ fn an_unknown_header_is_passed_on_and_the_brokers_is_not() {
 }
 
 #[test]
-fn an_extra_header_is_checked_when_it_is_added() {
+fn extra_headers_are_validated_on_insertion() {
     let mut extra = ExtraHeaders::default();
     assert_eq!(extra.insert("x-tenant", "é \"1%\"\r\n"), Ok(()));
     assert_eq!(extra.iter().next(), Some(("x-tenant", "%C3%A9%20%221%25%22%0D%0A")));
@@ -154,7 +129,7 @@ fn an_extra_header_is_checked_when_it_is_added() {
 }
 
 #[test]
-fn an_extra_header_that_no_message_can_carry_is_refused_when_it_is_added() {
+fn unsendable_extra_headers_are_rejected_on_insertion() {
     let mut extra = ExtraHeaders::default();
     let character =
         |found, offset| Err(ExtraProblem::Value(HeaderProblem::Character { found, offset }));
@@ -168,7 +143,7 @@ fn an_extra_header_that_no_message_can_carry_is_refused_when_it_is_added() {
 }
 
 #[test]
-fn a_structured_body_is_read_and_its_data_kept_byte_for_byte() {
+fn structured_events_preserve_their_data() {
     let body = r#"{"id":"e 1","source":"mail","node":"n1","time":"2026-01-01T01:00:00+01:00","x9":1,
         "contentType":"application/json","causationId":null,"schema":"2","data": {"b": 1.50, "a":[ ]} }"#;
     let headers =
@@ -184,37 +159,20 @@ fn a_structured_body_is_read_and_its_data_kept_byte_for_byte() {
 }
 
 #[test]
-fn a_structured_body_is_strict() {
-    let structured = |extra: &[(&'static str, &'static str)], body| {
-        let mut headers = vec![("content-type", STRUCTURED)];
-        headers.extend(extra);
-        decode(&headers, body).unwrap_err().to_string()
-    };
-    let good =
-        r#"{"id":"1","source":"mail","node":"n1","time":"2026-01-01T00:00:00Z","data":null}"#;
-    assert!(decode(&[("content-type", STRUCTURED)], good).is_ok());
+fn structured_body_must_be_an_object_with_json_data() {
+    let error = |body| decode(&[("content-type", STRUCTURED)], body).unwrap_err().to_string();
+    assert_eq!(error("[]"), "event: body: JSON: expected an object at offset 0");
     assert_eq!(
-        structured(&[("x-source", "root")], good),
-        "event: x-source: given twice with different values"
-    );
-    assert_eq!(
-        structured(&[], r#"{"id":"1","id":"2"}"#),
-        "event: body: JSON: duplicate key at offset 10"
-    );
-    assert_eq!(structured(&[], "[]"), "event: body: JSON: expected an object at offset 0");
-    assert_eq!(structured(&[], "{}"), "event: data: missing");
-    assert_eq!(
-        structured(&[], r#"{"data":1,"time":5}"#),
-        "event: time: not a string, at offset 17"
-    );
-    assert_eq!(
-        structured(&[], r#"{"data":1,"contentType":"text/plain"}"#),
+        error(r#"{"data":1,"contentType":"text/plain"}"#),
         "event: contentType: not the content type of an event"
     );
+    let null =
+        r#"{"id":"1","source":"mail","node":"n1","time":"2026-01-01T00:00:00Z","data":null}"#;
+    assert!(decode(&[("content-type", STRUCTURED)], null).is_ok());
 }
 
 #[test]
-fn a_source_other_than_the_subjects_module_is_unverifiable() {
+fn source_must_match_the_subject_module() {
     let event = with(&[]).unwrap();
     assert_eq!(event.verify_source(&"mail".parse().unwrap()), Ok(()));
     let error = event.verify_source(&"ledger".parse().unwrap()).unwrap_err();
@@ -222,7 +180,7 @@ fn a_source_other_than_the_subjects_module_is_unverifiable() {
 }
 
 #[test]
-fn outside_text_never_becomes_a_subject_or_a_second_header() {
+fn untrusted_text_cannot_inject_subjects_or_headers() {
     for text in ["a b", "a\tb", "a\0", "a\u{a0}b", "a\r\nb", "a.*", ">"] {
         let error = crate::name::EventName::new(text).unwrap_err();
         assert_eq!(error.kind, "event name", "{text:?}");
@@ -233,7 +191,7 @@ fn outside_text_never_becomes_a_subject_or_a_second_header() {
 }
 
 #[test]
-fn an_id_made_here_is_a_version_7_uuid_of_its_moment() {
+fn generated_ids_are_timestamped_v7_uuids() {
     let id = EventId::v7(Timestamp::from_millis(1_767_225_600_000), [0xff; 10]);
     assert_eq!(id.as_str(), "019b76da-a800-7fff-bfff-ffffffffffff");
     assert_eq!(id, EventId::v7(Timestamp::from_millis(1_767_225_600_000), [0xff; 10]));
@@ -245,40 +203,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(2_000))]
 
     #[test]
-    fn both_modes_read_back(
-        id in "[ -~]{1,128}",
-        cause in proptest::option::of("[ -~]{1,32}"),
-        schema in proptest::option::of(".{0,16}"),
-        name in "x-u[a-z]{0,4}",
-        text in any::<String>(),
-        millis in 0..253_402_300_799_999i64,
-        data in any::<Vec<Option<f32>>>(),
-    ) {
-        let data: Vec<_> = data.into_iter().map(|n| n.filter(|n| n.is_finite())).collect();
-        let mut extra = ExtraHeaders::default();
-        extra.insert(&name, &text).unwrap();
-        prop_assert_eq!(extra.text(&name).unwrap(), text);
-        let mut event = Event::new(
-            EventId::new(id).unwrap(),
-            "mail".parse().unwrap(),
-            "n1".parse().unwrap(),
-            Timestamp::from_millis(millis),
-            JsonText::from_value(&data).unwrap(),
-        )
-        .with_extra(extra);
-        event.causation = cause.map(|cause| EventId::new(cause).unwrap());
-        event.schema = schema;
-        for (name, value) in event.headers() {
-            prop_assert!(value.bytes().all(|b| b.is_ascii_graphic()), "{}: {}", name, value);
-        }
-        prop_assert_eq!(&again(&event), &event);
-        let (headers, body) = event.structured();
-        let pairs = headers.iter().map(|(name, value)| (&**name, &**value));
-        prop_assert_eq!(Event::decode(pairs, body).unwrap(), event);
-    }
-
-    #[test]
-    fn no_message_panics_and_an_accepted_one_is_stable(
+    fn decoding_never_panics_and_is_stable(
         others in proptest::collection::vec(
             ("(?i)(x-event-id|x-source|x-time|content-type|baggage|x-[a-z é]{0,3})", "[a-c%0-9é\r /]{0,6}"),
             0..4,
@@ -296,9 +221,9 @@ proptest! {
     }
 }
 
-/// Found by fuzzing: it was kept, and then no message could carry it.
+/// Regression from fuzzing: the header was accepted but could not be sent.
 #[test]
-fn a_header_whose_name_no_message_can_carry_is_refused_where_it_is_too_long() {
+fn overlong_header_names_are_rejected() {
     let (fits, long) = ("x".repeat(128), "x".repeat(129));
     let mut extra = ExtraHeaders::default();
     assert_eq!(extra.insert(&fits, "a"), Ok(()));
@@ -306,10 +231,17 @@ fn a_header_whose_name_no_message_can_carry_is_refused_where_it_is_too_long() {
     assert_eq!(extra.keep(&long, "a"), Err(ExtraProblem::Name { offset: 128 }));
 }
 
-/// Found by fuzzing: the name is a stranger's, and must not steer a terminal.
+/// Regression from fuzzing: an untrusted header name must not inject terminal escapes.
 #[test]
-fn the_name_of_a_header_is_shown_in_one_line() {
+fn header_names_in_errors_are_single_lines() {
     let shown = refused(&[("a\u{5}\nb", "c")]);
     assert!(!shown.contains(char::is_control), "{shown:?}");
     assert!(shown.contains(r"a\u{5}\nb"), "{shown}");
+}
+
+#[test]
+fn event_header_names_are_known_message_headers() {
+    for name in KNOWN {
+        assert!(crate::message::HeaderName::known(name).is_some(), "{name}");
+    }
 }

@@ -1,12 +1,15 @@
-//! What a message carries of a trace, and what of it may be passed on.
+//! W3C trace context.
 
-use std::num::NonZeroU64;
+use std::fmt;
+use std::num::{NonZeroU64, NonZeroU128};
+use std::str::FromStr;
 
-use super::headers::{BAGGAGE, Headers, TRACEPARENT, TRACESTATE};
-use super::{TraceParent, value};
+use super::headers::{Headers, line_break};
+use super::{BAGGAGE, TRACEPARENT, TRACESTATE};
+use crate::text::parse_hex;
 
-/// The W3C trace context that a message carries, as text. What came is kept as it came, whatever it is:
-/// a broken trace is no reason to refuse an event. What is passed on is [`accepted`](Self::accepted).
+/// The W3C trace context of a message, as received. An invalid context never invalidates an event.
+/// Call [`accepted`](Self::accepted) before propagating it.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct TraceContext {
@@ -19,43 +22,42 @@ pub struct TraceContext {
 }
 
 impl TraceContext {
-    /// The most bytes of a `tracestate` that is passed on, with at most 32 members.
+    /// The maximum size of a propagated `tracestate`, which may have 32 members.
     pub const MAX_STATE_BYTES: usize = 512;
-    /// The most bytes of a `baggage` that is passed on, with at most 64 members.
+    /// The maximum size of a propagated `baggage`, which may have 64 members.
     pub const MAX_BAGGAGE_BYTES: usize = 8192;
 
-    /// Reads it from the headers of any message. A header counts in lower case first, else in any case. A
-    /// `traceparent` that is there twice with different values is lost, and so is a value that would end
-    /// its line.
+    /// Extracts the context from message headers. Lowercase names take precedence. Conflicting
+    /// `traceparent` values and values with line breaks are discarded.
     #[must_use]
     pub fn read<'a>(headers: impl IntoIterator<Item = (&'a str, &'a str)>) -> Self {
         Self::of(&Headers(headers.into_iter().collect()))
     }
 
     pub(super) fn of(headers: &Headers<'_>) -> Self {
-        let one_line = |text: &String| value::line_break(text).is_none();
+        let one_line = |text: &String| line_break(text).is_none();
         Self {
-            // W3C: with two that differ the trace is lost, not the message.
+            // W3C: conflicting values discard the trace, not the message.
             traceparent: headers.one(TRACEPARENT).unwrap_or(None).map(Into::into).filter(one_line),
             tracestate: headers.joined(TRACESTATE).filter(one_line),
             baggage: headers.joined(BAGGAGE).filter(one_line),
         }
     }
 
-    /// The trace and the span that it came from, where `traceparent` is one.
+    /// Returns the parsed `traceparent`, if valid.
     #[must_use]
     pub fn parent(&self) -> Option<TraceParent> {
         self.traceparent.as_deref()?.parse().ok()
     }
 
-    /// What of it W3C lets pass: a `traceparent` of this or a later version, the `tracestate` that
-    /// belongs to it, and the `baggage`, each whole or not at all; tabs between its parts as spaces.
+    /// Returns the parts that W3C allows to propagate: a valid `traceparent`, its `tracestate`, and
+    /// a valid `baggage`. Each is kept or discarded whole.
     #[must_use]
     pub fn accepted(self) -> Self {
         let parent = self.parent();
         let state = self.tracestate.filter(|state| parent.is_some() && is_state(state));
         let baggage = self.baggage.filter(|baggage| is_baggage(baggage));
-        // A tab may stand where a space may, and no header of a message can carry one.
+        // W3C allows tabs as whitespace, but message headers do not.
         let trim = |text: String| trimmed(&text).replace('\t', " ");
         Self {
             traceparent: parent.map(|parent| parent.to_string()),
@@ -64,20 +66,20 @@ impl TraceContext {
         }
     }
 
-    /// What another span of the same trace sends on: with an id of its own, all else the same.
+    /// Returns a copy with a new span ID.
     #[must_use]
     pub fn child(&self, span: NonZeroU64) -> Self {
         let parent = self.parent().map(|parent| parent.child(span).to_string());
         Self { traceparent: parent, ..self.clone() }
     }
 
-    /// Whether there is none.
+    /// Returns `true` if no part is present.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.headers().next().is_none()
     }
 
-    /// Names and values, as headers.
+    /// Returns the parts as header names and values.
     pub fn headers(&self) -> impl Iterator<Item = (&'static str, &str)> {
         let all = [
             (TRACEPARENT, &self.traceparent),
@@ -88,11 +90,11 @@ impl TraceContext {
     }
 }
 
-/// Members of the form `key=value`. An empty one is allowed.
+/// Validates `tracestate` members of the form `key=value`. Empty members are allowed.
 fn is_state(state: &str) -> bool {
     let key =
         |byte: u8| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'_' | b'-' | b'*' | b'/' | b'@');
-    let sound = |member: &str| {
+    let is_valid = |member: &str| {
         let Some((name, value)) = member.split_once('=') else {
             return false;
         };
@@ -103,12 +105,12 @@ fn is_state(state: &str) -> bool {
             && (1..=256).contains(&value.len())
             && value.bytes().all(|byte| matches!(byte, b' '..=b'~') && byte != b'=')
     };
-    are_members(state, TraceContext::MAX_STATE_BYTES, 32, sound)
+    are_members(state, TraceContext::MAX_STATE_BYTES, 32, is_valid)
 }
 
-/// Members of the form `name=value`, each with properties after `;` or without.
+/// Validates `baggage` members of the form `name=value`, with optional properties after `;`.
 fn is_baggage(baggage: &str) -> bool {
-    let sound = |member: &str| {
+    let is_valid = |member: &str| {
         let mut parts = member.split(';');
         let pair = parts.next().and_then(|first| first.split_once('='));
         pair.is_some_and(|(name, value)| is_token(trimmed(name)) && are_octets(trimmed(value)))
@@ -117,34 +119,170 @@ fn is_baggage(baggage: &str) -> bool {
                 Some((name, value)) => is_token(trimmed(name)) && are_octets(trimmed(value)),
             })
     };
-    are_members(baggage, TraceContext::MAX_BAGGAGE_BYTES, 64, sound)
+    are_members(baggage, TraceContext::MAX_BAGGAGE_BYTES, 64, is_valid)
 }
 
-fn are_members(text: &str, bytes: usize, most: usize, sound: impl Fn(&str) -> bool) -> bool {
+fn are_members(text: &str, bytes: usize, most: usize, is_valid: impl Fn(&str) -> bool) -> bool {
     let members = || text.split(',').map(trimmed).filter(|member| !member.is_empty());
-    text.len() <= bytes && (1..=most).contains(&members().count()) && members().all(sound)
+    text.len() <= bytes && (1..=most).contains(&members().count()) && members().all(is_valid)
 }
 
-/// Without spaces and tabs around it.
+/// Trims spaces and tabs.
 fn trimmed(text: &str) -> &str {
     text.trim_matches([' ', '\t'])
 }
 
-/// A token of HTTP.
+/// Returns `true` for an HTTP token.
 fn is_token(text: &str) -> bool {
     let mark = |byte: u8| b"!#$%&'*+-.^_`|~".contains(&byte);
     !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || mark(byte))
 }
 
-/// What a value of the baggage may have: visible ASCII but for `"`, `,`, `;` and `\`.
+/// Returns `true` for a valid baggage value: visible ASCII except `"`, `,`, `;` and `\`.
 fn are_octets(text: &str) -> bool {
     text.bytes().all(|byte| byte.is_ascii_graphic() && !b"\",;\\".contains(&byte))
+}
+
+/// A W3C `traceparent`: a trace ID and the ID of the sending span.
+///
+/// ```
+/// use mesh_core::event::TraceParent;
+/// use std::num::NonZeroU64;
+///
+/// let came: TraceParent = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01".parse()?;
+/// let sent = came.child(NonZeroU64::MIN);
+/// assert_eq!(sent.to_string(), "00-4bf92f3577b34da6a3ce929d0e0e4736-0000000000000001-01");
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub struct TraceParent {
+    trace: NonZeroU128,
+    span: NonZeroU64,
+    flags: u8,
+}
+
+/// The error returned for an invalid [`TraceParent`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum TraceParentError {
+    /// The length is not 55 bytes, or 55 to 256 bytes for a later version.
+    #[error("traceparent: {found} bytes long")]
+    Length {
+        /// The actual length in bytes.
+        found: usize,
+    },
+    /// A character is not the expected lowercase hexadecimal digit or `-`.
+    #[error("traceparent: character not allowed at offset {offset}")]
+    Character {
+        /// The byte offset of the error.
+        offset: usize,
+    },
+    /// The version is `ff`, which is forbidden.
+    #[error("traceparent: version ff")]
+    Version,
+    /// An id that is all zeros.
+    #[error("traceparent: an id that is zero at offset {offset}")]
+    Zero {
+        /// The byte offset of the id.
+        offset: usize,
+    },
+}
+
+/// The flags defined in version 00: sampled and random trace ID.
+const KNOWN_FLAGS: u8 = 0b11;
+const SAMPLED: u8 = 0b01;
+
+const LENGTH: usize = 55;
+const TRACE: usize = 3;
+const SPAN: usize = 36;
+const FLAGS: usize = 53;
+
+impl TraceParent {
+    /// The maximum length accepted for a later version.
+    pub const MAX_BYTES: usize = 256;
+
+    /// Creates a parent, clearing flags that version 00 does not define.
+    #[must_use]
+    pub fn new(trace: NonZeroU128, span: NonZeroU64, flags: u8) -> Self {
+        Self { trace, span, flags: flags & KNOWN_FLAGS }
+    }
+
+    /// Returns the trace ID.
+    #[must_use]
+    pub fn trace_id(&self) -> NonZeroU128 {
+        self.trace
+    }
+
+    /// Returns the ID of the sending span.
+    #[must_use]
+    pub fn span_id(&self) -> NonZeroU64 {
+        self.span
+    }
+
+    /// Returns the version 00 flags.
+    #[must_use]
+    pub fn flags(&self) -> u8 {
+        self.flags
+    }
+
+    /// Returns `true` if the sender may have recorded the trace.
+    #[must_use]
+    pub fn is_sampled(&self) -> bool {
+        self.flags & SAMPLED != 0
+    }
+
+    /// Returns a copy with a new span ID.
+    #[must_use]
+    pub fn child(&self, span: NonZeroU64) -> Self {
+        Self { span, ..*self }
+    }
+}
+
+impl FromStr for TraceParent {
+    type Err = TraceParentError;
+
+    /// Parses version 00 strictly. A later version is reduced to its version 00 fields, as W3C
+    /// requires.
+    fn from_str(text: &str) -> Result<Self, TraceParentError> {
+        let bytes = text.as_bytes();
+        let length = TraceParentError::Length { found: bytes.len() };
+        if !(LENGTH..=Self::MAX_BYTES).contains(&bytes.len()) {
+            return Err(length);
+        }
+        for (offset, byte) in bytes.iter().enumerate().take(LENGTH) {
+            let fits = match offset {
+                2 | 35 | 52 => *byte == b'-',
+                _ => matches!(byte, b'0'..=b'9' | b'a'..=b'f'),
+            };
+            if !fits {
+                return Err(TraceParentError::Character { offset });
+            }
+        }
+        let known = match (&bytes[..2], bytes.get(LENGTH)) {
+            (b"ff", _) => return Err(TraceParentError::Version),
+            (b"00", None) => KNOWN_FLAGS,
+            (b"00", Some(_)) => return Err(length),
+            (_, None | Some(b'-')) => SAMPLED,
+            (_, Some(_)) => return Err(TraceParentError::Character { offset: LENGTH }),
+        };
+        let zero = |offset| TraceParentError::Zero { offset };
+        let field = |start, digits| parse_hex(&text[start..start + digits], digits).unwrap_or(0);
+        let trace = NonZeroU128::new(field(TRACE, 32)).ok_or(zero(TRACE))?;
+        let span = NonZeroU64::new(field(SPAN, 16) as u64).ok_or(zero(SPAN))?;
+        let flags = field(FLAGS, 2) as u8;
+        Ok(Self { trace, span, flags: flags & known })
+    }
+}
+
+impl fmt::Display for TraceParent {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "00-{:032x}-{:016x}-{:02x}", self.trace, self.span, self.flags)
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::event::TraceParentError;
 
     const PARENT: &str = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01";
 
@@ -157,7 +295,7 @@ mod tests {
     }
 
     #[test]
-    fn a_parent_is_read_strictly() {
+    fn traceparent_is_parsed_strictly() {
         let read = |text: &str| text.parse::<TraceParent>();
         let parent = read(PARENT).unwrap();
         assert_eq!(parent.trace_id().get(), 0x4bf9_2f35_77b3_4da6_a3ce_929d_0e0e_4736);
@@ -184,7 +322,7 @@ mod tests {
     }
 
     #[test]
-    fn a_later_version_is_passed_on_as_this_one() {
+    fn later_versions_are_forwarded_as_version_zero() {
         let later: TraceParent = format!("cc{}-what-else", &PARENT[2..]).parse().unwrap();
         assert_eq!(later.to_string(), PARENT);
         let flags: TraceParent = PARENT.replace("-01", "-ff").parse().unwrap();
@@ -194,7 +332,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_sound_is_passed_on_byte_for_byte() {
+    fn valid_tracestate_is_forwarded_unchanged() {
         let state = "rojo=00f067aa0ba902b7,congo=t61rcWkgMzE , 1t@vendor=a b";
         let baggage = "user%20id = caf%C3%A9;a;b = 1 , k=v=w,k2=";
         let came = context(PARENT, state, baggage);
@@ -206,7 +344,7 @@ mod tests {
     }
 
     #[test]
-    fn a_tab_which_no_header_can_carry_is_passed_on_as_a_space() {
+    fn tabs_are_forwarded_as_spaces() {
         let read = context(PARENT, "a=1,\tb=2", "a\t=1 ,\tb=2").accepted();
         assert_eq!(read.tracestate.as_deref(), Some("a=1, b=2"));
         assert_eq!(read.baggage.as_deref(), Some("a =1 , b=2"));
@@ -216,7 +354,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_sound_is_left_out() {
+    fn invalid_tracestate_is_dropped() {
         let long = |bytes: usize| format!("k={}", "v".repeat(bytes - 2));
         let many = |count| vec!["k=v"; count].join(",");
         for state in ["", ",", "k", "=v", "K=v", "k=", "k=é", "k=a=b", &long(513), &many(33)] {
@@ -234,7 +372,7 @@ mod tests {
     }
 
     #[test]
-    fn what_would_end_a_line_is_lost_and_lower_case_counts_first() {
+    fn line_breaks_are_dropped_and_lower_case_takes_precedence() {
         let read = TraceContext::read([
             ("Traceparent", "other"),
             ("traceparent", PARENT),

@@ -1,15 +1,21 @@
+//! The guard chain, its builder, decisions and counters.
+
+use std::borrow::Cow;
+use std::fmt;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
 use smallvec::SmallVec;
 
 use super::{
-    ChainBuilder, ChainCounters, Decision, EdgeGuards, Finding, Guard, GuardCounters, Inbound,
-    Mode, Now, Outcome, Reservation, Step, Trace, Verdict,
+    Addressed, Expiry, Guard, HashSecret, Inbound, Now, Policy, PolicyGuard, Rate, RateLimits,
+    Refusal, Relay, Replay, ReplayLimits, Reservation, Verdict,
 };
-use crate::mx::DecodeError;
+use crate::mx::{DecodeError, MsgType};
+use crate::name::RealmName;
 
-/// The guards of a gateway, in the order of protocol §8. `Send + Sync`: one chain serves any
-/// number of tasks at once.
+/// A gateway's guards in the order of protocol §8. One chain can be shared between tasks.
 ///
 /// ```
 /// use std::time::Duration;
@@ -35,31 +41,30 @@ use crate::mx::DecodeError;
 /// ```
 #[derive(Debug)]
 pub struct GuardChain {
-    links: Box<[Link]>,
+    links: Box<[ChainEntry]>,
     checked: AtomicU64,
     undecodable: AtomicU64,
 }
 
-/// A guard in its place.
+/// A guard with its mode and counters.
 #[derive(Debug)]
-struct Link {
+struct ChainEntry {
     guard: Box<dyn Guard>,
     mode: Mode,
     refused: AtomicU64,
     shadow_refused: AtomicU64,
 }
 
-/// What a decision names as its guard where an arrival is no envelope.
+/// The guard name reported for undecodable messages.
 const DECODE: &str = "decode";
 
-/// What the guards of a chain have reserved for one message that passed it
-/// ([`GuardChain::admit`]). Dropped where the message was handled, and handed to
-/// [`GuardChain::release`] where it was not.
+/// The reservations made for a message by [`GuardChain::admit`]. Drop them once the message is
+/// handled, or pass them to [`GuardChain::release`] if it is not.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Held(SmallVec<[(usize, Reservation); 4]>); // inline for four guards that reserve
 
 impl Held {
-    /// Whether there is nothing to release.
+    /// Returns `true` if there is nothing to release.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
@@ -67,12 +72,12 @@ impl Held {
 }
 
 impl GuardChain {
-    /// An empty chain to put guards into, in any order.
+    /// Returns a builder without guards.
     pub fn builder() -> ChainBuilder {
         ChainBuilder::default()
     }
 
-    /// The guards of protocol §8, to which more can be added.
+    /// Returns a builder with the standard guards of protocol §8.
     pub fn standard(guards: EdgeGuards) -> ChainBuilder {
         guards.into_builder()
     }
@@ -81,7 +86,7 @@ impl GuardChain {
         Self {
             links: guards
                 .into_iter()
-                .map(|(mode, guard)| Link {
+                .map(|(mode, guard)| ChainEntry {
                     guard,
                     mode,
                     refused: AtomicU64::new(0),
@@ -93,28 +98,26 @@ impl GuardChain {
         }
     }
 
-    /// Decides about one message. What was reserved for a message that is refused is released
-    /// before this returns.
+    /// Checks a message. If it is rejected, its reservations are released before this returns.
     pub fn check(&self, inbound: &Inbound<'_>, now: Now) -> Decision {
         Decision { outcome: self.admit(inbound, now).0, trace: None }
     }
 
-    /// As [`check`](Self::check), and tells how each guard came to it.
+    /// Like [`check`](Self::check), but records each guard's result.
     pub fn check_traced(&self, inbound: &Inbound<'_>, now: Now) -> Decision {
         let mut trace = Trace(Vec::with_capacity(self.links.len()));
         let (outcome, _) = self.admit_traced(inbound, now, &mut trace);
         Decision { outcome, trace: Some(trace) }
     }
 
-    /// As [`check`](Self::check), for who may find out later that a message which passed is not
-    /// handled after all: what was reserved for it comes back to be kept until then. It is empty
-    /// unless the outcome is `Pass`.
+    /// Like [`check`](Self::check), but returns the reservations so that they can be released
+    /// later. They are empty unless the outcome is `Pass`.
     #[must_use]
     pub fn admit(&self, inbound: &Inbound<'_>, now: Now) -> (Outcome, Held) {
         self.run(inbound, now, |_, _| {})
     }
 
-    /// As [`admit`](Self::admit), and appends the steps to `trace`.
+    /// Like [`admit`](Self::admit), but appends the steps to `trace`.
     #[must_use]
     pub fn admit_traced(
         &self,
@@ -125,18 +128,18 @@ impl GuardChain {
         self.run(inbound, now, |link, finding| trace.push(link.step(finding())))
     }
 
-    /// Forgets what was reserved for `inbound`, the last first: it was not handled, and may come
-    /// again. `held` must be what this very chain gave out for this very message.
+    /// Releases reservations in reverse order, so that the message can be retried. `held` must come
+    /// from this chain and this message.
     pub fn release(&self, inbound: &Inbound<'_>, held: Held) {
         self.undo(inbound, held, |_| {});
     }
 
-    /// As [`release`](Self::release), and appends the steps to `trace`.
+    /// Like [`release`](Self::release), but appends the steps to `trace`.
     pub fn release_traced(&self, inbound: &Inbound<'_>, held: Held, trace: &mut Trace) {
         self.undo(inbound, held, |link| trace.push(link.step(Finding::Released)));
     }
 
-    fn undo(&self, inbound: &Inbound<'_>, held: Held, mut trace: impl FnMut(&Link)) {
+    fn undo(&self, inbound: &Inbound<'_>, held: Held, mut trace: impl FnMut(&ChainEntry)) {
         for (holder, reservation) in held.0.into_iter().rev() {
             if let Some(link) = self.links.get(holder) {
                 link.guard.release(inbound, reservation);
@@ -145,25 +148,23 @@ impl GuardChain {
         }
     }
 
-    /// Counts an arrival that is no envelope, and decides about it: decoding is the first guard of
-    /// protocol §8, before any that needs an [`Inbound`]. It is dropped, since nobody is known who could
-    /// be answered; the reason is the error's, which holds no text from outside.
+    /// Counts and drops a message that failed to decode, the first step of protocol §8. No reply is
+    /// possible, since the sender is unknown. The reason contains no untrusted text.
     pub fn undecodable(&self, error: &DecodeError) -> Decision {
         self.undecodable.fetch_add(1, Ordering::Relaxed);
         let reason = error.to_string().into();
         Decision { outcome: Outcome::Drop { guard: DECODE, reason }, trace: None }
     }
 
-    /// Frees what the guards no longer need, and tells how many entries that were. Call it from a
-    /// timer, every few seconds: memory then shrinks without new traffic.
+    /// Frees expired entries and returns their number. Call this every few seconds.
     pub fn reclaim(&self, now: Now) -> usize {
         self.links.iter().map(|link| link.guard.reclaim(now)).sum()
     }
 
-    /// What every guard has counted so far.
+    /// Returns a snapshot of the counters.
     #[must_use]
     pub fn counters(&self) -> ChainCounters {
-        // Refusals are read before the total, so that no message is counted as refused only.
+        // Read the rejections first, so that every rejected message is included in the total.
         let refusals: Vec<(u64, u64)> = self
             .links
             .iter()
@@ -199,7 +200,7 @@ impl GuardChain {
         &self,
         inbound: &Inbound<'_>,
         now: Now,
-        mut trace: impl FnMut(&Link, &dyn Fn() -> Finding),
+        mut trace: impl FnMut(&ChainEntry, &dyn Fn() -> Finding),
     ) -> (Outcome, Held) {
         self.checked.fetch_add(1, Ordering::Relaxed);
         let mut held = Held::default();
@@ -227,8 +228,344 @@ impl GuardChain {
     }
 }
 
-impl Link {
+impl ChainEntry {
     fn step(&self, finding: Finding) -> Step {
         Step { guard: self.guard.name(), mode: self.mode, finding }
+    }
+}
+
+/// A guard's position in the order of protocol §8. The chain sorts by stage, and guards of the same
+/// stage keep their insertion order.
+///
+/// A custom guard runs after the standard guard of its stage.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[non_exhaustive]
+pub enum Stage {
+    /// 1. Checks the destination realm.
+    Addressed,
+    /// 2. Checks the expiry time.
+    Expiry,
+    /// 3. Checks that the reply goes to the sender's realm.
+    Relay,
+    /// 4. Authenticates the sender.
+    Security,
+    /// 5. Detects duplicates.
+    Replay,
+    /// 6. Applies rate limits.
+    Rate,
+    /// 7. Applies the access policy.
+    Policy,
+}
+
+/// The effect of a guard's rejection.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub enum Mode {
+    /// The message is rejected.
+    Enforce,
+    /// The rejection is counted and traced, but the message continues. The guard still updates its
+    /// state.
+    Shadow,
+}
+
+/// Builds a [`GuardChain`].
+///
+/// ```
+/// use mesh_core::guard::{Addressed, Expiry, GuardChain, PolicyGuard, PrefixDeny, Relay};
+/// use mesh_core::name::RealmName;
+///
+/// let chain = GuardChain::builder()
+///     .shadow(PolicyGuard::new(PrefixDeny::new(["admin"])))
+///     .enforce(Relay)
+///     .enforce(Expiry::default())
+///     .enforce(Addressed::to(RealmName::new("acme.com")?))
+///     .build();
+/// let names: Vec<_> = chain.counters().guards.iter().map(|g| g.guard).collect();
+/// assert_eq!(names, ["addressed", "expiry", "relay", "policy"]);
+/// # Ok::<(), mesh_core::name::NameError>(())
+/// ```
+#[derive(Debug, Default)]
+#[must_use]
+pub struct ChainBuilder {
+    guards: Vec<(Mode, Box<dyn Guard>)>,
+}
+
+impl ChainBuilder {
+    /// Adds a guard in [`Mode::Enforce`].
+    pub fn enforce(self, guard: impl Guard + 'static) -> Self {
+        self.guard(Mode::Enforce, guard)
+    }
+
+    /// Adds a guard in [`Mode::Shadow`].
+    pub fn shadow(self, guard: impl Guard + 'static) -> Self {
+        self.guard(Mode::Shadow, guard)
+    }
+
+    /// Adds a guard in this mode.
+    pub fn guard(mut self, mode: Mode, guard: impl Guard + 'static) -> Self {
+        self.guards.push((mode, Box::new(guard)));
+        self
+    }
+
+    /// Builds the chain, sorting the guards by stage.
+    #[must_use]
+    pub fn build(mut self) -> GuardChain {
+        self.guards.sort_by_key(|(_, guard)| guard.stage());
+        GuardChain::new(self.guards)
+    }
+}
+
+/// The configuration for [`GuardChain::standard`] (protocol §8).
+#[derive(Debug)]
+#[non_exhaustive]
+pub struct EdgeGuards {
+    /// The gateway's realm.
+    pub realm: RealmName,
+    /// The key that prevents attackers from choosing hash collisions.
+    pub secret: HashSecret,
+    /// The tolerated clock skew. See [`Expiry::with_leeway`].
+    pub leeway: Duration,
+    /// Capacity limits for replay protection.
+    pub replay: ReplayLimits,
+    /// Rate limits for inbound messages.
+    pub rate: RateLimits,
+    /// The access policy. Default: allow everything.
+    pub policy: Option<Arc<dyn Policy>>,
+    /// The stages whose standard guards run in [`Mode::Shadow`].
+    pub shadow: Vec<Stage>,
+}
+
+impl EdgeGuards {
+    /// Creates a configuration with default limits, all guards enforced and no policy.
+    #[must_use]
+    pub fn new(realm: RealmName, secret: HashSecret) -> Self {
+        Self {
+            realm,
+            secret,
+            leeway: Duration::ZERO,
+            replay: ReplayLimits::default(),
+            rate: RateLimits::default(),
+            policy: None,
+            shadow: Vec::new(),
+        }
+    }
+
+    fn into_builder(self) -> ChainBuilder {
+        let shadow = self.shadow;
+        let add = |builder: ChainBuilder, guard: Arc<dyn Guard>| {
+            let mode = if shadow.contains(&guard.stage()) { Mode::Shadow } else { Mode::Enforce };
+            builder.guard(mode, guard)
+        };
+        let mut guards: Vec<Arc<dyn Guard>> = vec![
+            Arc::new(Addressed::to(self.realm)),
+            Arc::new(Expiry::with_leeway(self.leeway)),
+            Arc::new(Relay),
+            Arc::new(Replay::new(self.replay, self.secret.clone())),
+            Arc::new(Rate::new(&self.rate, self.secret)),
+        ];
+        if let Some(policy) = self.policy {
+            guards.push(Arc::new(PolicyGuard::new(policy)));
+        }
+        guards.into_iter().fold(GuardChain::builder(), add)
+    }
+}
+
+/// The result of checking a message.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[must_use]
+#[non_exhaustive]
+pub struct Decision {
+    /// The action to take for a message.
+    pub outcome: Outcome,
+    /// The result of each guard, if tracing was requested.
+    pub trace: Option<Trace>,
+}
+
+/// The action to take for a message.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Outcome {
+    /// Route the message.
+    Pass,
+    /// Discard the message without a reply.
+    Drop {
+        /// The name of the rejecting guard.
+        guard: &'static str,
+        /// The reason for the rejection.
+        reason: Cow<'static, str>,
+    },
+    /// Discard the message and send an error reply in the sender's profile.
+    Nack {
+        /// The name of the rejecting guard.
+        guard: &'static str,
+        /// The error code, `MX.…` for standard guards.
+        code: &'static str,
+        /// The error message.
+        message: Cow<'static, str>,
+    },
+}
+
+impl Outcome {
+    /// Converts a rejection to an outcome. Only requests receive a `Nack`.
+    #[must_use]
+    pub fn of_refusal(guard: &'static str, refusal: Refusal, kind: MsgType) -> Self {
+        match refusal.code() {
+            Some(code) if kind.is_answered() => {
+                Self::Nack { guard, code, message: refusal.into_reason() }
+            }
+            _ => Self::Drop { guard, reason: refusal.into_reason() },
+        }
+    }
+
+    /// Returns `true` if the message is accepted.
+    #[must_use]
+    pub const fn is_pass(&self) -> bool {
+        matches!(self, Self::Pass)
+    }
+}
+
+impl fmt::Display for Outcome {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Pass => f.write_str("pass"),
+            Self::Drop { guard, reason } => write!(f, "drop by {guard}: {reason}"),
+            Self::Nack { guard, code, message } => write!(f, "nack {code} by {guard}: {message}"),
+        }
+    }
+}
+
+/// One step for each guard reached, followed by the releases. Displayed as one line per step.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Trace(pub(super) Vec<Step>);
+
+impl Trace {
+    /// Returns the steps in order.
+    #[must_use]
+    pub fn steps(&self) -> &[Step] {
+        &self.0
+    }
+
+    /// Appends a step for a guard outside the chain.
+    pub fn push(&mut self, step: Step) {
+        self.0.push(step);
+    }
+}
+
+impl fmt::Display for Trace {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        for (position, step) in self.0.iter().enumerate() {
+            if position > 0 {
+                f.write_str("\n")?;
+            }
+            write!(f, "{step}")?;
+        }
+        Ok(())
+    }
+}
+
+/// One step of a [`Trace`].
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Step {
+    /// The guard's name.
+    pub guard: &'static str,
+    /// The guard's mode.
+    pub mode: Mode,
+    /// The guard's result.
+    pub finding: Finding,
+}
+
+impl Step {
+    /// Creates a step.
+    #[must_use]
+    pub const fn new(guard: &'static str, mode: Mode, finding: Finding) -> Self {
+        Self { guard, mode, finding }
+    }
+}
+
+/// A guard's result in a [`Step`].
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Finding {
+    /// The guard accepted the message.
+    Passed,
+    /// The guard accepted the message and made a reservation.
+    Reserved,
+    /// The guard rejected the message. In shadow mode, the message continues.
+    Refused(Refusal),
+    /// The guard released its reservation after a later rejection.
+    Released,
+}
+
+impl fmt::Display for Step {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.guard)?;
+        if self.mode == Mode::Shadow {
+            f.write_str(" (shadow)")?;
+        }
+        match &self.finding {
+            Finding::Passed => f.write_str(": passed"),
+            Finding::Reserved => f.write_str(": passed, reserved"),
+            Finding::Released => f.write_str(": released"),
+            Finding::Refused(refusal) => {
+                f.write_str(": refused")?;
+                if let Some(code) = refusal.code() {
+                    write!(f, " {code}")?;
+                }
+                write!(f, ", {}", refusal.reason())
+            }
+        }
+    }
+}
+
+/// A snapshot of a chain's counters.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct ChainCounters {
+    /// The number of messages checked.
+    pub checked: u64,
+    /// The number of calls to [`GuardChain::undecodable`]. Not included in `checked`.
+    pub undecodable: u64,
+    /// The counters of each guard, in chain order.
+    pub guards: Vec<GuardCounters>,
+}
+
+impl ChainCounters {
+    /// Returns empty counters.
+    #[must_use]
+    pub const fn none() -> Self {
+        Self { checked: 0, undecodable: 0, guards: Vec::new() }
+    }
+
+    /// Returns the counters of the named guard.
+    #[must_use]
+    pub fn of(&self, guard: &str) -> Option<&GuardCounters> {
+        self.guards.iter().find(|counters| counters.guard == guard)
+    }
+}
+
+/// The counters of one guard. A message that is being checked counts as passed by later guards.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct GuardCounters {
+    /// The name.
+    pub guard: &'static str,
+    /// The guard's stage.
+    pub stage: Stage,
+    /// The guard's mode.
+    pub mode: Mode,
+    /// The number of messages accepted.
+    pub passed: u64,
+    /// The number of messages rejected.
+    pub refused: u64,
+    /// The number of rejections in shadow mode.
+    pub shadow_refused: u64,
+    /// Guard-specific metrics, by name.
+    pub figures: Vec<(&'static str, u64)>,
+}
+
+impl GuardCounters {
+    /// Creates zeroed counters.
+    #[must_use]
+    pub const fn new(guard: &'static str, stage: Stage, mode: Mode) -> Self {
+        Self { guard, stage, mode, passed: 0, refused: 0, shadow_refused: 0, figures: Vec::new() }
     }
 }

@@ -1,34 +1,321 @@
 #![doc = include_str!("README.md")]
 
-mod addressed;
-mod builder;
 mod chain;
-mod counters;
-mod decision;
-mod edge;
-mod expiry;
-mod inbound;
-mod keyed;
-mod policy;
+mod hash;
 mod rate;
-mod relay;
 mod replay;
-mod verdict;
+mod stateless;
 
 #[cfg(test)]
 mod tests;
 
-pub use addressed::Addressed;
-pub use builder::{ChainBuilder, Mode, Stage};
-pub use chain::{GuardChain, Held};
-pub use counters::{ChainCounters, GuardCounters};
-pub use decision::{Decision, Finding, Outcome, Step, Trace};
-pub use edge::EdgeGuards;
-pub use expiry::Expiry;
-pub use inbound::{Inbound, Now, ReplayId};
-pub use keyed::HashSecret;
-pub use policy::{Policy, PolicyGuard, PrefixDeny, Ruling};
+use std::borrow::Cow;
+use std::fmt;
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::mx::{Envelope, LegacyReply, MsgType, Profile};
+use crate::port::Clock;
+use crate::time::Timestamp;
+
+pub use chain::{
+    ChainBuilder, ChainCounters, Decision, EdgeGuards, Finding, GuardChain, GuardCounters, Held,
+    Mode, Outcome, Stage, Step, Trace,
+};
+pub use hash::HashSecret;
 pub use rate::{Quota, Rate, RateLimits};
-pub use relay::Relay;
 pub use replay::{Replay, ReplayLimits, ReplayUsage};
-pub use verdict::{Guard, Refusal, Reservation, Verdict};
+pub use stateless::{Addressed, Expiry, Policy, PolicyGuard, PrefixDeny, Relay, Ruling};
+
+/// One check in a [`GuardChain`].
+///
+/// An implementation must:
+/// - not block or perform I/O;
+/// - keep its memory bounded for any input;
+/// - use the time that is passed in;
+/// - return [`Verdict::Reserved`] if it records the message, and undo that in
+///   [`release`](Self::release), so that a message rejected by a later guard can be retried;
+/// - behave the same in enforcing and shadow mode.
+pub trait Guard: Send + Sync + fmt::Debug {
+    /// Returns the name used in decisions, traces and counters. It must be unique within a chain.
+    fn name(&self) -> &'static str;
+
+    /// The guard's stage.
+    fn stage(&self) -> Stage;
+
+    /// Checks a message.
+    fn check(&self, inbound: &Inbound<'_>, now: Now) -> Verdict;
+
+    /// Undoes a reservation. Called at most once per reservation, with the same message.
+    fn release(&self, inbound: &Inbound<'_>, reservation: Reservation) {
+        let _ = (inbound, reservation);
+    }
+
+    /// Frees entries that have expired at `now` and returns their number. Called periodically.
+    fn reclaim(&self, now: Now) -> usize {
+        let _ = now;
+        0
+    }
+
+    /// Returns guard-specific metrics, such as table sizes and rejections by reason.
+    fn figures(&self) -> Vec<(&'static str, u64)> {
+        Vec::new()
+    }
+}
+
+impl<G: Guard + ?Sized> Guard for Arc<G> {
+    fn name(&self) -> &'static str {
+        (**self).name()
+    }
+
+    fn stage(&self) -> Stage {
+        (**self).stage()
+    }
+
+    fn check(&self, inbound: &Inbound<'_>, now: Now) -> Verdict {
+        (**self).check(inbound, now)
+    }
+
+    fn release(&self, inbound: &Inbound<'_>, reservation: Reservation) {
+        (**self).release(inbound, reservation);
+    }
+
+    fn reclaim(&self, now: Now) -> usize {
+        (**self).reclaim(now)
+    }
+
+    fn figures(&self) -> Vec<(&'static str, u64)> {
+        (**self).figures()
+    }
+}
+
+/// The result of [`Guard::check`].
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[must_use]
+pub enum Verdict {
+    /// The guard accepted the message.
+    Pass,
+    /// The guard accepted and recorded the message. The reservation is released on a later
+    /// rejection.
+    Reserved(Reservation),
+    /// The guard rejected the message.
+    Refuse(Refusal),
+}
+
+/// An opaque handle with which a guard identifies a reservation.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Reservation(u64);
+
+impl Reservation {
+    /// Creates a handle.
+    #[must_use]
+    pub const fn new(id: u64) -> Self {
+        Self(id)
+    }
+
+    /// Returns the guard-defined ID.
+    #[must_use]
+    pub const fn id(self) -> u64 {
+        self.0
+    }
+}
+
+/// The reason for a rejection, with an error code if the sender should receive a reply.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Refusal {
+    reason: Cow<'static, str>,
+    code: Option<&'static str>,
+}
+
+impl Refusal {
+    /// Rejects without a reply. Use this for forged, misdirected or expired messages.
+    #[must_use]
+    pub fn silent(reason: impl Into<Cow<'static, str>>) -> Self {
+        Self { reason: reason.into(), code: None }
+    }
+
+    /// Rejects with an error reply if the message is a request.
+    #[must_use]
+    pub fn answered(code: &'static str, message: impl Into<Cow<'static, str>>) -> Self {
+        Self { reason: message.into(), code: Some(code) }
+    }
+
+    /// Returns the reason, which may be sent to the sender.
+    #[must_use]
+    pub fn reason(&self) -> &str {
+        &self.reason
+    }
+
+    /// Returns the error code, or `None` for a silent rejection.
+    #[must_use]
+    pub const fn code(&self) -> Option<&'static str> {
+        self.code
+    }
+
+    fn into_reason(self) -> Cow<'static, str> {
+        self.reason
+    }
+}
+
+/// A borrowed, profile-independent view of an envelope from another realm.
+///
+/// The fields are untrusted. [`from_realm`](Self::from_realm) is only a claim unless
+/// [`proven`](Self::proven) is set or the backbone authenticates it.
+///
+/// ```
+/// use mesh_core::guard::Inbound;
+/// use mesh_core::mx::MsgType;
+///
+/// let mut inbound = Inbound::new(MsgType::Cmd);
+/// inbound.from_realm = Some("acme.com");
+/// inbound.to_path = Some("mail.accepts.send");
+/// inbound.msg_id = Some("m-1");
+/// assert!(inbound.kind.is_answered());
+/// ```
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Inbound<'a> {
+    /// The message type.
+    pub kind: MsgType,
+    /// The profile name, such as `mxenv1`. Empty if unknown.
+    pub profile: &'a str,
+    /// The claimed source realm. Some legacy replies omit it.
+    pub from_realm: Option<&'a str>,
+    /// The destination realm.
+    pub to_realm: Option<&'a str>,
+    /// The destination path, in the form used for routing.
+    pub to_path: Option<&'a str>,
+    /// The realm that should receive the reply.
+    pub reply_to_realm: Option<&'a str>,
+    /// The message ID.
+    pub msg_id: Option<&'a str>,
+    /// The ID that correlates a reply with its request.
+    pub correlation_id: Option<&'a str>,
+    /// The key of the principal on whose behalf the message was sent (protocol §8).
+    pub principal_key: Option<&'a str>,
+    /// The send time by the sender's clock.
+    pub timestamp: Option<Timestamp>,
+    /// The lifetime after [`timestamp`](Self::timestamp), in milliseconds. Not a hop count.
+    pub ttl_ms: Option<u64>,
+    /// The size of the encoded envelope.
+    pub encoded_bytes: usize,
+    /// Whether a security guard has authenticated [`from_realm`](Self::from_realm).
+    pub proven: bool,
+    /// Set by the gateway for the first reply to a pending request. Such replies bypass rate
+    /// limiting and replay protection, since this realm's own requests bound their number.
+    pub awaited: bool,
+}
+
+impl Inbound<'_> {
+    /// Creates a view with all optional fields unset.
+    #[must_use]
+    pub const fn new(kind: MsgType) -> Self {
+        Self {
+            kind,
+            profile: "",
+            from_realm: None,
+            to_realm: None,
+            to_path: None,
+            reply_to_realm: None,
+            msg_id: None,
+            correlation_id: None,
+            principal_key: None,
+            timestamp: None,
+            ttl_ms: None,
+            encoded_bytes: 0,
+            proven: false,
+            awaited: false,
+        }
+    }
+}
+
+impl<'a> Inbound<'a> {
+    /// Creates a view of `envelope`. Get the key from [`principal_key`](crate::mx::principal_key).
+    #[must_use]
+    pub fn of(
+        envelope: &'a Envelope<'_>,
+        profile: Profile,
+        principal_key: Option<&'a str>,
+        encoded_bytes: usize,
+    ) -> Self {
+        Self {
+            kind: envelope.kind,
+            profile: profile.name(),
+            from_realm: Some(envelope.from.realm.as_str()),
+            to_realm: Some(envelope.to.realm.as_str()),
+            to_path: Some(envelope.to.path.as_str()),
+            reply_to_realm: envelope.reply_to.as_ref().map(|reply| reply.realm.as_str()),
+            msg_id: envelope.msg_id.as_deref(),
+            correlation_id: envelope.correlation_id.as_deref(),
+            principal_key,
+            timestamp: envelope.timestamp.map(moment),
+            ttl_ms: envelope.ttl_ms,
+            encoded_bytes,
+            proven: false,
+            awaited: false,
+        }
+    }
+
+    /// Creates a view of a legacy reply, which has no destination realm or path.
+    #[must_use]
+    pub fn of_reply(reply: &'a LegacyReply<'_>, encoded_bytes: usize) -> Self {
+        Self {
+            profile: Profile::Legacy.name(),
+            from_realm: reply.from_realm.as_ref().map(AsRef::as_ref),
+            correlation_id: Some(&reply.correlation_id),
+            timestamp: reply.timestamp.map(moment),
+            encoded_bytes,
+            ..Self::new(if reply.ok { MsgType::Result } else { MsgType::Nack })
+        }
+    }
+
+    /// Returns the ID used for replay detection: `msgId`, or else `correlationId` (protocol §8).
+    #[must_use]
+    pub fn replay_id(&self) -> Option<ReplayId<'a>> {
+        let present = |id: &&str| !id.is_empty();
+        match (self.msg_id.filter(present), self.correlation_id.filter(present)) {
+            (Some(id), _) => Some(ReplayId::Message(id)),
+            (None, Some(id)) if self.kind.is_answer() => Some(ReplayId::Answer(id)),
+            (None, Some(id)) => Some(ReplayId::Message(id)),
+            (None, None) => None,
+        }
+    }
+}
+
+/// An ID used for replay detection. The two namespaces are separate, because the local realm chose
+/// a reply's correlation ID and the remote realm may use the same ID for a request.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub enum ReplayId<'a> {
+    /// A message ID chosen by the sender.
+    Message(&'a str),
+    /// The correlation ID of a reply without a message ID.
+    Answer(&'a str),
+}
+
+/// The current time by the wall clock and the monotonic clock.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Now {
+    /// The wall-clock time, used for comparison with sender timestamps. It may jump.
+    pub wall: Timestamp,
+    /// The time since an arbitrary start. Replay entries and token buckets use this clock.
+    pub monotonic: Duration,
+}
+
+impl Now {
+    /// Reads `clock`.
+    #[must_use]
+    pub fn of(clock: &(impl Clock + ?Sized)) -> Self {
+        Self { wall: clock.now(), monotonic: clock.monotonic() }
+    }
+
+    /// Returns the monotonic time in nanoseconds, capped at 146 years so that sums cannot overflow.
+    fn nanos(self) -> u64 {
+        const MOST: u64 = u64::MAX / 4;
+        u64::try_from(self.monotonic.as_nanos()).map_or(MOST, |nanos| nanos.min(MOST))
+    }
+}
+
+/// Converts a sender's milliseconds, saturating at [`Timestamp::MAX`].
+fn moment(millis: u64) -> Timestamp {
+    i64::try_from(millis).map_or(Timestamp::MAX, Timestamp::from_millis)
+}

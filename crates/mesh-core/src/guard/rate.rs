@@ -1,70 +1,66 @@
-mod buckets;
-mod clock;
-mod limits;
+//! Rate limiting.
 
+use std::collections::BTreeMap;
 use std::fmt;
+use std::num::NonZeroU32;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use governor::clock::Clock;
 use governor::middleware::NoOpMiddleware;
 use governor::nanos::Nanos;
-use governor::state::{InMemoryState, NotKeyed};
+use governor::state::{InMemoryState, NotKeyed, StateStore};
 use governor::{NotUntil, RateLimiter};
+use parking_lot::Mutex;
 use rustc_hash::FxHashMap;
 
-use self::buckets::Buckets;
-use self::clock::PassedIn;
-use super::keyed::HashSecret;
-use super::{Guard, Inbound, Now, Refusal, Stage, Verdict};
+use super::{Guard, HashSecret, Inbound, Now, Refusal, Stage, Verdict};
 use crate::mx::EdgeCode;
 use crate::name::RealmName;
 
-pub use limits::{Quota, RateLimits};
-
-/// Refuses what comes too fast: a token bucket a realm, then one for everything together.
+/// A rate limiter with one token bucket per realm and one for all realms together.
 ///
-/// - A realm over its own limit takes nothing from the common bucket, so it can't shut out others.
-///   A message that the common bucket refuses has taken its realm's token.
-/// - A refusal later in the chain gives no token back: what is denied costs as much as what is let
-///   through.
-/// - A realm's name is a claim, and an attacker invents as many as it likes. The table of realms
-///   has a fixed number of places; where all are taken by buckets that have not refilled, a new
-///   realm is refused. [Listed](RateLimits::listed) realms have buckets of their own beside it.
-/// - An answer that is [awaited](Inbound::awaited) takes no token.
-/// - A check that passes allocates nothing; a refusal makes the text of its answer.
+/// - A realm over its own limit takes no shared token, so it cannot starve other realms. A message
+///   rejected by the shared bucket still uses its realm's token.
+/// - Tokens are not refunded when a later guard rejects the message.
+/// - Attackers can invent realm names, so the table is bounded. When it is full, new realms are
+///   rejected until a bucket refills. [Listed](RateLimits::listed) realms are not affected.
+/// - An [awaited](Inbound::awaited) reply takes no token.
 pub struct Rate {
-    clock: PassedIn,
+    clock: ManualClock,
     secret: HashSecret,
-    listed: FxHashMap<RealmName, One>,
-    others: RateLimiter<u64, Buckets, PassedIn, NoOpMiddleware<Nanos>>,
-    places: Buckets,
-    total: Option<One>,
+    listed: FxHashMap<RealmName, Limiter>,
+    others: RateLimiter<u64, Buckets, ManualClock, NoOpMiddleware<Nanos>>,
+    buckets: Buckets,
+    total: Option<Limiter>,
     realm_refused: AtomicU64,
     total_refused: AtomicU64,
     table_full: AtomicU64,
 }
 
-type One = RateLimiter<NotKeyed, InMemoryState, PassedIn, NoOpMiddleware<Nanos>>;
+type Limiter = RateLimiter<NotKeyed, InMemoryState, ManualClock, NoOpMiddleware<Nanos>>;
 
-/// A realm never waits longer than a second for its next token, so a longer wait is the answer of
-/// a table without a place.
+/// A token arrives at least every second, so a longer wait means that the table is full.
 const LONGEST_WAIT: Duration = Duration::from_secs(3_600);
 
 impl Rate {
-    /// Refuses what is over these limits.
+    /// Creates a guard with the given limits.
     #[must_use]
     pub fn new(limits: &RateLimits, secret: HashSecret) -> Self {
-        let clock = PassedIn::default();
-        let places = Buckets::new(limits.max_realms, clock.clone());
-        let one = |quota: Quota| One::new(governed(quota), InMemoryState::default(), clock.clone());
+        let clock = ManualClock::default();
+        let buckets =
+            Buckets { table: Arc::default(), capacity: limits.max_realms, clock: clock.clone() };
+        let one =
+            |quota: Quota| Limiter::new(governed(quota), InMemoryState::default(), clock.clone());
         Self {
             listed: limits
                 .listed
                 .iter()
                 .map(|(realm, quota)| (realm.clone(), one(*quota)))
                 .collect(),
-            others: RateLimiter::new(governed(limits.per_realm), places.clone(), clock.clone()),
-            places,
+            others: RateLimiter::new(governed(limits.per_realm), buckets.clone(), clock.clone()),
+            buckets,
             total: limits.total.map(one),
             realm_refused: AtomicU64::new(0),
             total_refused: AtomicU64::new(0),
@@ -74,7 +70,7 @@ impl Rate {
         }
     }
 
-    /// Takes a token of the realm, then one of all, or tells why not.
+    /// Takes a token from the realm's bucket and then from the shared bucket.
     fn take(&self, realm: &str) -> Result<(), (&AtomicU64, &'static str, NotUntil<Nanos>)> {
         let own = match self.listed.get(realm) {
             Some(bucket) => bucket.check(),
@@ -108,7 +104,7 @@ impl Guard for Rate {
             return Verdict::Pass;
         }
         self.clock.advance(now.nanos());
-        // No realm has an empty name: what names none shares one bucket.
+        // Messages without a realm share the empty name, which is not a valid realm.
         let Err((counter, reason, until)) = self.take(inbound.from_realm.unwrap_or("")) else {
             return Verdict::Pass;
         };
@@ -119,7 +115,7 @@ impl Guard for Rate {
             return Verdict::Refuse(Refusal::answered(EdgeCode::RateLimited.as_str(), message));
         }
         counter.fetch_add(1, Ordering::Relaxed);
-        // Rounded up: after that many milliseconds there is a token.
+        // Round up, so that a token is available after the reported wait.
         let millis = wait.as_nanos().div_ceil(1_000_000);
         Verdict::Refuse(Refusal::answered(
             EdgeCode::RateLimited.as_str(),
@@ -129,13 +125,13 @@ impl Guard for Rate {
 
     fn reclaim(&self, now: Now) -> usize {
         self.clock.advance(now.nanos());
-        self.places.sweep()
+        self.buckets.table.lock().sweep(self.clock.now().as_u64())
     }
 
     fn figures(&self) -> Vec<(&'static str, u64)> {
         let count = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         vec![
-            ("realms", self.places.len() as u64),
+            ("realms", self.buckets.table.lock().refilled_at.len() as u64),
             ("realm_refused", count(&self.realm_refused)),
             ("total_refused", count(&self.total_refused)),
             ("table_full", count(&self.table_full)),
@@ -146,5 +142,132 @@ impl Guard for Rate {
 impl fmt::Debug for Rate {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Rate").field("figures", &self.figures()).finish_non_exhaustive()
+    }
+}
+
+/// The size and refill rate of a token bucket.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Quota {
+    /// The maximum burst size.
+    pub burst: NonZeroU32,
+    /// The sustained rate in messages per second.
+    pub per_second: NonZeroU32,
+}
+
+impl Quota {
+    /// Returns `None` if either number is zero.
+    #[must_use]
+    pub const fn new(burst: u32, per_second: u32) -> Option<Self> {
+        match (NonZeroU32::new(burst), NonZeroU32::new(per_second)) {
+            (Some(burst), Some(per_second)) => Some(Self { burst, per_second }),
+            _ => None,
+        }
+    }
+
+    /// Creates a quota from non-zero constants.
+    const fn of(burst: u32, per_second: u32) -> Self {
+        match Self::new(burst, per_second) {
+            Some(quota) => quota,
+            None => Self { burst: NonZeroU32::MIN, per_second: NonZeroU32::MIN },
+        }
+    }
+}
+
+/// Rate limits for inbound messages.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct RateLimits {
+    /// The quota of each unlisted realm. Default: a burst of 100 and 50 per second.
+    pub per_realm: Quota,
+    /// The quota of all realms together. Default: a burst of 1,000 and 500 per second.
+    pub total: Option<Quota>,
+    /// Realms with their own quotas. They do not count towards `max_realms`.
+    pub listed: BTreeMap<RealmName, Quota>,
+    /// The maximum number of unlisted realms tracked at once. Default: 4,096.
+    pub max_realms: usize,
+}
+
+impl Default for RateLimits {
+    fn default() -> Self {
+        Self {
+            per_realm: Quota::of(100, 50),
+            total: Some(Quota::of(1_000, 500)),
+            listed: BTreeMap::new(),
+            max_realms: 4_096,
+        }
+    }
+}
+
+/// A bounded table of token buckets for unlisted realms. Clones share the table.
+///
+/// Only full buckets are removed, since a full bucket is equivalent to a missing one.
+#[derive(Debug, Clone)]
+struct Buckets {
+    table: Arc<Mutex<BucketTable>>,
+    capacity: usize,
+    clock: ManualClock,
+}
+
+#[derive(Debug, Default)]
+struct BucketTable {
+    /// The time in nanoseconds at which each realm's bucket is full again.
+    refilled_at: FxHashMap<u64, u64>,
+    swept_at: Option<u64>,
+}
+
+/// The minimum interval between sweeps of a full table, in nanoseconds per entry. A sweep takes
+/// about 1 ns per entry, so a flood of new realms spends at most 0.1% of the time sweeping.
+const SWEEP_INTERVAL_PER_ENTRY: u64 = 1_000;
+
+impl BucketTable {
+    /// Removes full buckets and returns their number.
+    fn sweep(&mut self, now: u64) -> usize {
+        self.swept_at = Some(now);
+        let before = self.refilled_at.len();
+        self.refilled_at.retain(|_, refilled_at| *refilled_at > now);
+        before - self.refilled_at.len()
+    }
+
+    fn has_capacity(&mut self, capacity: usize, now: u64) -> bool {
+        let interval = SWEEP_INTERVAL_PER_ENTRY.saturating_mul(capacity as u64);
+        let due = self.swept_at.is_none_or(|swept_at| now.saturating_sub(swept_at) >= interval);
+        self.refilled_at.len() < capacity || (due && self.sweep(now) > 0)
+    }
+}
+
+impl StateStore for Buckets {
+    type Key = u64;
+
+    fn measure_and_replace<T, F, E>(&self, realm: &u64, decide: F) -> Result<T, E>
+    where
+        F: Fn(Option<Nanos>) -> Result<(T, Nanos), E>,
+    {
+        let mut table = self.table.lock();
+        let known = table.refilled_at.get(realm).copied();
+        if known.is_none() && !table.has_capacity(self.capacity, self.clock.now().as_u64()) {
+            // Treat a realm that does not fit as a bucket that never refills.
+            return decide(Some(u64::MAX.into())).map(|(pass, _)| pass);
+        }
+        let (pass, refilled_at) = decide(known.map(Into::into))?;
+        table.refilled_at.insert(*realm, refilled_at.into());
+        Ok(pass)
+    }
+}
+
+/// A clock for `governor` that shows the latest time passed to the guard.
+#[derive(Debug, Clone, Default)]
+struct ManualClock(Arc<AtomicU64>);
+
+impl ManualClock {
+    fn advance(&self, nanos: u64) {
+        self.0.fetch_max(nanos, Ordering::Relaxed);
+    }
+}
+
+impl Clock for ManualClock {
+    type Instant = Nanos;
+
+    fn now(&self) -> Nanos {
+        self.0.load(Ordering::Relaxed).into()
     }
 }

@@ -1,173 +1,120 @@
-mod limits;
-mod marks;
-mod pool;
+//! Replay protection.
 
+use std::collections::VecDeque;
 use std::fmt;
+use std::hash::Hash;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
+use hashbrown::HashMap;
 use parking_lot::Mutex;
+use rustc_hash::FxBuildHasher;
 
-use self::marks::{Claim, Marks, NoMark};
-use self::pool::Pool;
-use super::keyed::{HashSecret, MarkKey};
-use super::{Guard, Inbound, Now, Refusal, ReplayId, Reservation, Stage, Verdict};
+use super::hash::EntryKey;
+use super::{
+    Guard, HashSecret, Inbound, Now, Quota, RateLimits, Refusal, ReplayId, Reservation, Stage,
+    Verdict,
+};
+use crate::name::RealmName;
 
-pub use limits::ReplayLimits;
-
-/// Drops what has come before (protocol §8). The key of a message is the realm it says it comes
-/// from and its `msgId`, else its `correlationId`.
+/// Drops duplicates (protocol §8), keyed by the claimed realm and `msgId`, or else `correlationId`.
 ///
-/// - A message is marked when it is checked. If a later guard refuses it, the mark is released, so
-///   that a sender may try again after a Nack.
-/// - Marks are never evicted: a mark goes when its lifetime is over, or is released. Where a realm
-///   or the pool is full, *new* ids are refused and counted, so that no flood re-opens an old one.
-/// - A realm's name is a claim, and an attacker invents as many as it likes. All of them share one
-///   pool, so memory stays bounded; realms that are [listed](ReplayLimits::listed) have shares of
-///   their own, which invented ones can't fill. Who *claims* to be a listed realm can fill its
-///   share: only a security guard before this one keeps that out.
-/// - An id over [`max_id_bytes`](ReplayLimits::max_id_bytes) is refused, and so is a message
-///   without an id.
-/// - A mark is a keyed 128-bit hash, not the text: with `n` marks held, a new id is taken for an
-///   old one with probability `n / 2¹²⁸`, and without the secret nobody can bring that about.
-///   Realms are counted by 64 bits: two share a count with probability `1 / 2⁶⁴`.
-/// - A reply without `msgId` is marked by its `correlationId` in a space of its own: we chose that
-///   id, and the realm may have chosen the same one for a request.
-/// - An answer that is [awaited](Inbound::awaited) takes no mark: it is taken once without one.
-/// - It knows nothing older than a lifetime: a message that is held back for longer passes, unless
-///   its `ttlMs` ends earlier.
+/// - The entry is released if a later guard rejects the message, so the sender can retry.
+/// - Entries are never evicted before they expire. When a realm or the pool is full, *new* IDs are
+///   rejected, so a flood cannot make an old ID valid again.
+/// - Attackers can invent realm names, so unlisted realms share one bounded pool.
+///   [Listed](ReplayLimits::listed) realms have reserved capacity, but only a security guard can
+///   stop an impersonator from filling it.
+/// - Messages without an ID or with one over [`max_id_bytes`](ReplayLimits::max_id_bytes) are
+///   rejected.
+/// - Entries are keyed 128-bit hashes: with `n` entries, the false-positive probability is `n /
+///   2¹²⁸`. Two realms share a count with probability `1 / 2⁶⁴`.
+/// - Replies without a `msgId` use a separate namespace. See [`ReplayId`].
+/// - An [awaited](Inbound::awaited) reply needs no entry, since it is accepted only once.
+/// - A duplicate that arrives after the lifetime passes, unless its `ttlMs` has expired.
 pub struct Replay {
     secret: HashSecret,
     limits: ReplayLimits,
-    lifetime: u64,
-    shards: Box<[Mutex<Marks>]>,
-    pool: Pool,
-    /// When all shards were last reclaimed because the pool was full.
-    swept_at: AtomicU64,
-    refused: Counts,
+    table: Mutex<ReplayTable>,
+    /// Rejection counts, indexed by [`Rejection`].
+    rejected: [AtomicU64; 5],
 }
 
-/// What a [`Replay`] holds and has refused.
+/// The size and rejection counts of a [`Replay`] guard.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct ReplayUsage {
-    /// Marks held.
+    /// The number of entries.
     pub marks: usize,
-    /// Realms that hold marks.
+    /// The number of realms with entries.
     pub realms: usize,
-    /// Bytes that the tables take.
+    /// The memory allocated for the tables, in bytes.
     pub bytes: usize,
-    /// Refused: seen before.
+    /// Messages rejected as duplicates.
     pub replayed: u64,
-    /// Refused: its realm holds as many marks as it may.
+    /// Messages rejected because their realm was full.
     pub realm_full: u64,
-    /// Refused: the realms that are not listed hold as many marks as they may.
+    /// Messages rejected because the pool was full.
     pub pool_full: u64,
-    /// Refused: an id that is too long.
+    /// Messages rejected because their ID was too long.
     pub id_too_long: u64,
-    /// Refused: no id.
+    /// Messages rejected because they had no ID.
     pub no_id: u64,
 }
 
-#[derive(Debug, Default)]
-struct Counts {
-    replayed: AtomicU64,
-    realm_full: AtomicU64,
-    pool_full: AtomicU64,
-    id_too_long: AtomicU64,
-    no_id: AtomicU64,
+/// The reason why an ID was not recorded.
+#[derive(Debug, Clone, Copy)]
+enum Rejection {
+    Replayed,
+    RealmFull,
+    PoolFull,
+    IdTooLong,
+    NoId,
 }
 
-const SHARDS: usize = 16;
-
 impl Replay {
-    /// Remembers within these limits.
+    /// Creates a guard with the given limits.
     #[must_use]
     pub fn new(limits: ReplayLimits, secret: HashSecret) -> Self {
-        let replay = Self {
-            lifetime: u64::try_from(limits.lifetime.as_nanos()).unwrap_or(u64::MAX),
-            shards: (0..SHARDS).map(|_| Mutex::default()).collect(),
-            pool: Pool::new(limits.pool),
-            swept_at: AtomicU64::new(0),
-            refused: Counts::default(),
-            secret,
-            limits,
-        };
-        for realm in &replay.limits.listed {
-            let realm = replay.secret.realm(realm.as_str());
-            replay.shard(realm).lock().list(realm);
+        let mut table = ReplayTable::default();
+        for realm in &limits.listed {
+            table.realms.insert(secret.realm(realm.as_str()), RealmShare { live: 0, listed: true });
         }
-        replay
+        Self { secret, limits, table: Mutex::new(table), rejected: Default::default() }
     }
 
-    /// What it holds now, and what it has refused so far.
+    /// Returns the current size and rejection counts.
     #[must_use]
     pub fn usage(&self) -> ReplayUsage {
-        let (mut marks, mut realms, mut bytes) = (0, 0, 0);
-        for shard in &self.shards {
-            let shard = shard.lock();
-            let (held, holding) = shard.len();
-            marks += held;
-            realms += holding;
-            bytes += shard.bytes();
-        }
-        let count = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
+        let table = self.table.lock();
+        let count = |reason: Rejection| self.rejected[reason as usize].load(Ordering::Relaxed);
         ReplayUsage {
-            marks,
-            realms,
-            bytes,
-            replayed: count(&self.refused.replayed),
-            realm_full: count(&self.refused.realm_full),
-            pool_full: count(&self.refused.pool_full),
-            id_too_long: count(&self.refused.id_too_long),
-            no_id: count(&self.refused.no_id),
+            marks: table.live.len(),
+            realms: table.realms.values().filter(|realm| realm.live > 0).count(),
+            bytes: table.live.allocation_size()
+                + table.realms.allocation_size()
+                + table.order.capacity() * size_of::<(EntryKey, u64)>(),
+            replayed: count(Rejection::Replayed),
+            realm_full: count(Rejection::RealmFull),
+            pool_full: count(Rejection::PoolFull),
+            id_too_long: count(Rejection::IdTooLong),
+            no_id: count(Rejection::NoId),
         }
     }
 
-    fn shard(&self, realm: u64) -> &Mutex<Marks> {
-        // The table of a shard uses the low and the high bits.
-        &self.shards[(realm >> 32) as usize % SHARDS]
-    }
-
-    fn reserve(&self, claim: Claim) -> Result<u64, NoMark> {
-        let shard = self.shard(claim.realm);
-        let first = shard.lock().reserve(claim, &self.pool);
-        if first != Err(NoMark::PoolFull) || !self.is_sweep_due(claim.now) {
-            return first;
-        }
-        // Expired marks of other shards may hold the places. No lock is held meanwhile.
-        self.reclaim_at(claim.now);
-        shard.lock().reserve(claim, &self.pool)
-    }
-
-    /// Whether this caller is to reclaim all shards: one caller a millisecond, so that a flood
-    /// against a full pool does not take every lock each time.
-    fn is_sweep_due(&self, now: u64) -> bool {
-        const PAUSE: u64 = 1_000_000;
-        let last = self.swept_at.load(Ordering::Relaxed);
-        now.saturating_sub(last) >= PAUSE
-            && self
-                .swept_at
-                .compare_exchange(last, now, Ordering::Relaxed, Ordering::Relaxed)
-                .is_ok()
-    }
-
-    fn reclaim_at(&self, now: u64) -> usize {
-        self.shards.iter().map(|shard| shard.lock().reclaim(now, &self.pool)).sum()
-    }
-
-    /// The realm and the key of a message that has a usable id.
-    fn key(&self, inbound: &Inbound<'_>) -> Result<(u64, MarkKey), (&AtomicU64, &'static str)> {
+    /// Returns the realm hash and the entry key of a message.
+    fn key(&self, inbound: &Inbound<'_>) -> Result<(u64, EntryKey), Rejection> {
         let (space, id) = match inbound.replay_id() {
             Some(ReplayId::Message(id)) => (0, id),
             Some(ReplayId::Answer(id)) => (1, id),
-            None => return Err((&self.refused.no_id, "no id")),
+            None => return Err(Rejection::NoId),
         };
         if id.len() > self.limits.max_id_bytes {
-            return Err((&self.refused.id_too_long, "the id is too long"));
+            return Err(Rejection::IdTooLong);
         }
-        // No realm has an empty name: what names none is counted as one realm.
+        // Messages without a realm share the empty name, which is not a valid realm.
         let realm = inbound.from_realm.unwrap_or("");
-        Ok((self.secret.realm(realm), self.secret.mark(space, realm, id)))
+        Ok((self.secret.realm(realm), self.secret.entry(space, realm, id)))
     }
 }
 
@@ -184,38 +131,30 @@ impl Guard for Replay {
         if inbound.awaited {
             return Verdict::Pass;
         }
-        let found = self.key(inbound).and_then(|(realm, key)| {
-            self.reserve(Claim {
-                key,
-                realm,
-                now: now.nanos(),
-                lifetime: self.lifetime,
-                per_realm: self.limits.per_realm,
-            })
-            .map_err(|why| match why {
-                NoMark::Replayed => (&self.refused.replayed, "seen before"),
-                NoMark::RealmFull => (&self.refused.realm_full, "too many ids of this realm"),
-                NoMark::PoolFull => (&self.refused.pool_full, "too many ids of all realms"),
-            })
-        });
-        match found {
-            Ok(number) => Verdict::Reserved(Reservation::new(number)),
-            Err((counter, reason)) => {
-                counter.fetch_add(1, Ordering::Relaxed);
-                Verdict::Refuse(Refusal::silent(reason))
-            }
-        }
+        let reserve =
+            |(realm, key)| self.table.lock().reserve(realm, key, now.nanos(), &self.limits);
+        let rejection = match self.key(inbound).and_then(reserve) {
+            Ok(number) => return Verdict::Reserved(Reservation::new(number)),
+            Err(rejection) => rejection,
+        };
+        self.rejected[rejection as usize].fetch_add(1, Ordering::Relaxed);
+        Verdict::Refuse(Refusal::silent(match rejection {
+            Rejection::Replayed => "seen before",
+            Rejection::RealmFull => "too many ids of this realm",
+            Rejection::PoolFull => "too many ids of all realms",
+            Rejection::IdTooLong => "the id is too long",
+            Rejection::NoId => "no id",
+        }))
     }
 
     fn release(&self, inbound: &Inbound<'_>, reservation: Reservation) {
-        if let Ok((realm, key)) = self.key(inbound) {
-            let mut shard = self.shard(realm).lock();
-            shard.release(key, reservation.id(), &self.pool);
+        if let Ok((_, key)) = self.key(inbound) {
+            self.table.lock().release(key, reservation.id());
         }
     }
 
     fn reclaim(&self, now: Now) -> usize {
-        self.reclaim_at(now.nanos())
+        self.table.lock().reclaim(now.nanos())
     }
 
     fn figures(&self) -> Vec<(&'static str, u64)> {
@@ -239,5 +178,258 @@ impl fmt::Debug for Replay {
             .field("limits", &self.limits)
             .field("usage", &self.usage())
             .finish_non_exhaustive()
+    }
+}
+
+/// Capacity limits for replay protection.
+///
+/// Each listed realm has reserved capacity, and all other realms share the pool.
+/// [`marks`](Self::marks) and [`bytes`](Self::bytes) give the resulting bounds.
+///
+/// A rate of `r` per second with burst `b` creates at most `r × 300 + b` entries in five minutes.
+/// The defaults exceed that for the default [`RateLimits`], so the rate guard rejects first. For
+/// other rates, use [`room_for`](Self::room_for).
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct ReplayLimits {
+    /// The lifetime of an entry. Default: 5 minutes (protocol §8).
+    pub lifetime: Duration,
+    /// The maximum number of entries per realm. Default: 16,384.
+    pub per_realm: usize,
+    /// The maximum number of entries for all unlisted realms. Default: 163,840.
+    pub pool: usize,
+    /// Realms with a reserved capacity of `per_realm` entries. Default: none.
+    pub listed: Vec<RealmName>,
+    /// The maximum ID length in bytes. Default: 256.
+    pub max_id_bytes: usize,
+}
+
+impl Default for ReplayLimits {
+    fn default() -> Self {
+        Self {
+            lifetime: Duration::from_secs(300),
+            per_realm: 16_384,
+            pool: 163_840,
+            listed: Vec::new(),
+            max_id_bytes: 256,
+        }
+    }
+}
+
+impl ReplayLimits {
+    /// Raises the limits to hold all that `rates` admit within a lifetime, and lists the same
+    /// realms.
+    ///
+    /// ```
+    /// use mesh_core::guard::{Quota, RateLimits, ReplayLimits};
+    ///
+    /// let mut rates = RateLimits::default();
+    /// rates.listed.insert("shop.example".parse()?, Quota::new(100, 200).unwrap());
+    /// let limits = ReplayLimits::default().room_for(&rates);
+    /// assert_eq!(limits.per_realm, 200 * 300 + 100);
+    /// assert_eq!(limits.listed.len(), 1);
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    #[must_use]
+    pub fn room_for(mut self, rates: &RateLimits) -> Self {
+        let total = rates.total.map_or(usize::MAX, |quota| self.marks_of(quota));
+        let quotas = rates.listed.values().chain([&rates.per_realm]);
+        let most = quotas.map(|quota| self.marks_of(*quota)).max().unwrap_or_default();
+        self.per_realm = self.per_realm.max(most.min(total));
+        if rates.total.is_some() {
+            self.pool = self.pool.max(total);
+        }
+        for realm in rates.listed.keys() {
+            if !self.listed.contains(realm) {
+                self.listed.push(realm.clone());
+            }
+        }
+        self
+    }
+
+    /// Returns the number of entries that `quota` can create within a lifetime.
+    fn marks_of(&self, quota: Quota) -> usize {
+        let seconds =
+            self.lifetime.as_secs().saturating_add(u64::from(self.lifetime.subsec_nanos() > 0));
+        let marks = seconds.saturating_mul(u64::from(quota.per_second.get()));
+        usize::try_from(marks.saturating_add(u64::from(quota.burst.get()))).unwrap_or(usize::MAX)
+    }
+
+    /// Returns the maximum number of entries.
+    #[must_use]
+    pub fn marks(&self) -> usize {
+        self.listed.len().saturating_mul(self.per_realm).saturating_add(self.pool)
+    }
+
+    /// Returns an upper bound for memory use: 450 bytes per entry, 150 per listed realm, and 160
+    /// KiB. Full tables with few realms use about 150 bytes per entry.
+    #[must_use]
+    pub fn bytes(&self) -> usize {
+        self.marks()
+            .saturating_mul(450)
+            .saturating_add(self.listed.len().saturating_mul(150))
+            .saturating_add(160 * 1024)
+    }
+}
+
+/// The recorded IDs of all realms.
+///
+/// All entries have the same lifetime, so `order` is also the expiry order. Released entries stay
+/// in `order` until it exceeds `2 × live + 32` items.
+#[derive(Debug, Default)]
+struct ReplayTable {
+    live: HashMap<EntryKey, ReplayEntry, FxBuildHasher>,
+    order: VecDeque<(EntryKey, u64)>,
+    realms: HashMap<u64, RealmShare, FxBuildHasher>,
+    /// The next entry number, which distinguishes an entry from an earlier one with the same key.
+    next: u64,
+    /// The latest time seen. Concurrent callers may arrive out of order.
+    latest: u64,
+    /// The number of entries held by realms that are not listed.
+    pool_used: usize,
+}
+
+#[derive(Debug, Clone, Copy)]
+struct ReplayEntry {
+    number: u64,
+    expires: u64,
+    realm: u64,
+}
+
+#[derive(Debug, Clone, Copy)]
+struct RealmShare {
+    live: usize,
+    /// A listed realm does not use the pool and is kept when it has no entries.
+    listed: bool,
+}
+
+/// The number of queue items examined per insertion. More than one, so that a backlog shrinks.
+const RECLAIMED_PER_INSERT: usize = 4;
+
+impl ReplayTable {
+    /// Records an ID and returns the entry's number. Live entries are never evicted.
+    fn reserve(
+        &mut self,
+        realm: u64,
+        key: EntryKey,
+        now: u64,
+        limits: &ReplayLimits,
+    ) -> Result<u64, Rejection> {
+        self.latest = self.latest.max(now);
+        self.reclaim_some(RECLAIMED_PER_INSERT);
+        if self.live.get(&key).is_some_and(|entry| entry.expires > self.latest) {
+            return Err(Rejection::Replayed);
+        }
+        if self.live.contains_key(&key) || self.check_capacity(realm, limits).is_err() {
+            self.reclaim_some(usize::MAX);
+            self.check_capacity(realm, limits)?;
+        }
+        let share = self.realms.entry(realm).or_insert(RealmShare { live: 0, listed: false });
+        share.live += 1;
+        self.pool_used += usize::from(!share.listed);
+        let lifetime = u64::try_from(limits.lifetime.as_nanos()).unwrap_or(u64::MAX);
+        let (number, expires) = (self.next, self.latest.saturating_add(lifetime));
+        self.next += 1;
+        self.live.insert(key, ReplayEntry { number, expires, realm });
+        self.order.push_back((key, number));
+        Ok(number)
+    }
+
+    fn check_capacity(&self, realm: u64, limits: &ReplayLimits) -> Result<(), Rejection> {
+        let share =
+            self.realms.get(&realm).copied().unwrap_or(RealmShare { live: 0, listed: false });
+        if share.live >= limits.per_realm {
+            Err(Rejection::RealmFull)
+        } else if !share.listed && self.pool_used >= limits.pool {
+            Err(Rejection::PoolFull)
+        } else {
+            Ok(())
+        }
+    }
+
+    /// Removes the entry for `key` if it still has this number.
+    pub(super) fn release(&mut self, key: EntryKey, number: u64) {
+        if self.is_live(key, number) {
+            self.remove(key);
+            while let Some(&(key, number)) = self.order.back()
+                && !self.is_live(key, number)
+            {
+                self.order.pop_back();
+            }
+            self.tidy();
+        }
+    }
+
+    /// Removes all expired entries and returns their number.
+    pub(super) fn reclaim(&mut self, now: u64) -> usize {
+        self.latest = self.latest.max(now);
+        self.reclaim_some(usize::MAX)
+    }
+
+    fn reclaim_some(&mut self, at_most: usize) -> usize {
+        let mut reclaimed = 0;
+        for _ in 0..at_most {
+            let Some(&(key, number)) = self.order.front() else {
+                break;
+            };
+            match self.live.get(&key) {
+                Some(entry) if entry.number == number => {
+                    if entry.expires > self.latest {
+                        break;
+                    }
+                    self.remove(key);
+                    reclaimed += 1;
+                }
+                _ => {}
+            }
+            self.order.pop_front();
+        }
+        if reclaimed > 0 {
+            self.tidy();
+        }
+        reclaimed
+    }
+
+    fn is_live(&self, key: EntryKey, number: u64) -> bool {
+        self.live.get(&key).is_some_and(|entry| entry.number == number)
+    }
+
+    fn remove(&mut self, key: EntryKey) {
+        let Some(entry) = self.live.remove(&key) else {
+            return;
+        };
+        let Some(realm) = self.realms.get_mut(&entry.realm) else {
+            return;
+        };
+        realm.live -= 1;
+        if !realm.listed {
+            self.pool_used -= 1;
+            if realm.live == 0 {
+                self.realms.remove(&entry.realm);
+            }
+        }
+    }
+
+    /// Shrinks the tables to a multiple of their contents, in amortized constant time.
+    fn tidy(&mut self) {
+        let marks = self.live.len();
+        if self.order.len() > 2 * marks + 32 {
+            let live = &self.live;
+            self.order
+                .retain(|(key, number)| live.get(key).is_some_and(|entry| entry.number == *number));
+        }
+        if self.order.capacity() > 4 * marks + 64 {
+            self.order.shrink_to(2 * marks + 32);
+        }
+        shrink(&mut self.live);
+        shrink(&mut self.realms);
+    }
+}
+
+/// Shrinks a table with more than 5 buckets per entry to fewer than 4.6. Growth stays below 2.3.
+fn shrink<K: Eq + Hash, V>(table: &mut HashMap<K, V, FxBuildHasher>) {
+    let bucket = size_of::<(K, V)>() + 1;
+    if table.allocation_size() > 5 * bucket * table.len() + 4_096 {
+        table.shrink_to(2 * table.len());
     }
 }

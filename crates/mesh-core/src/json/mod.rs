@@ -1,9 +1,7 @@
-//! Strict JSON that keeps what it does not own as exact text (protocol §8).
+//! A strict JSON parser that preserves the exact text of values (protocol §8).
 //!
-//! One pass checks a whole document: the grammar of RFC 8259, at most [`MAX_DEPTH`] nested
-//! containers, no lone surrogates, no byte-order mark, nothing after the value. A refusal is a
-//! [`JsonError`] with what is wrong and the byte offset. A [`RawJson`] is one checked value that
-//! still has its own spelling: big numbers, key order and white space inside it are not touched.
+//! The parser enforces RFC 8259 and a depth of [`MAX_DEPTH`], and rejects lone surrogates, byte
+//! order marks and trailing text. A [`RawJson`] keeps big numbers, key order and whitespace.
 //!
 //! ```
 //! use mesh_core::json::{JsonProblem, RawJson};
@@ -16,33 +14,110 @@
 //! # Ok::<(), mesh_core::json::JsonError>(())
 //! ```
 
-mod error;
-mod finite;
-mod members;
 mod object;
-mod raw;
 mod scan;
-mod string;
-mod text;
 mod typed;
-mod write;
+mod value;
 
 #[cfg(test)]
 mod tests;
 
-pub use error::{EmitError, JsonError, JsonProblem};
-pub(crate) use members::{Members, ValueError, text_of};
 pub use object::UnknownFields;
-pub(crate) use object::{Fields, Value};
-pub use raw::{JsonKind, RawJson};
-pub(crate) use scan::Scanner;
-pub(crate) use string::token_offset;
-pub use text::JsonText;
+pub(crate) use object::{Fields, Members, ObjectWriter, Value, ValueError, text_of};
+pub(crate) use scan::{Scanner, token_offset};
 pub use typed::{RESERVED_KEY_PREFIX, from_slice};
-pub(crate) use write::ObjectWriter;
+pub use value::{JsonKind, JsonText, RawJson};
 
-/// The most containers that may be open at once.
+/// The maximum nesting depth of arrays and objects.
 pub const MAX_DEPTH: usize = 128;
 
-/// The most unknown fields one object of an envelope may have: they are kept, so they are bounded.
+/// The maximum number of unknown fields retained per envelope object.
 pub const MAX_UNKNOWN_FIELDS: usize = 128;
+
+/// The error returned for invalid JSON. Never contains the input.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[error("JSON: {problem} at offset {offset}")]
+#[non_exhaustive]
+pub struct JsonError {
+    /// The kind of error.
+    pub problem: JsonProblem,
+    /// The byte offset of the error in the document.
+    pub offset: usize,
+}
+
+impl JsonError {
+    pub(crate) fn new(problem: JsonProblem, offset: usize) -> Self {
+        Self { problem, offset }
+    }
+}
+
+/// The kinds of [`JsonError`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum JsonProblem {
+    /// The document exceeds the size limit.
+    #[error("too large ({found} bytes, at most {max})")]
+    TooLarge {
+        /// The limit in bytes.
+        max: usize,
+        /// The actual length in bytes.
+        found: usize,
+    },
+    /// Not UTF-8.
+    #[error("not UTF-8")]
+    NotUtf8,
+    /// A byte-order mark before the document.
+    #[error("byte-order mark")]
+    ByteOrderMark,
+    /// The document ends inside a value, or before one.
+    #[error("unexpected end")]
+    UnexpectedEnd,
+    /// An unexpected character.
+    #[error("unexpected character")]
+    Unexpected,
+    /// Text after the value.
+    #[error("text after the value")]
+    TrailingText,
+    /// More than [`MAX_DEPTH`] containers open.
+    #[error("nested deeper than {MAX_DEPTH}")]
+    TooDeep,
+    /// A control character inside a string.
+    #[error("control character in a string")]
+    ControlCharacter,
+    /// An invalid escape sequence.
+    #[error("bad escape")]
+    BadEscape,
+    /// Half of a surrogate pair.
+    #[error("lone surrogate")]
+    LoneSurrogate,
+    /// Digits that are not a JSON number: `01`, `1.`, `.5`, `1e`.
+    #[error("bad number")]
+    BadNumber,
+    /// `NaN` or an infinity, which JSON does not have.
+    #[error("number that is not finite")]
+    NotFinite,
+    /// The value is not an object.
+    #[error("expected an object")]
+    NotAnObject,
+    /// A duplicate key.
+    #[error("duplicate key")]
+    DuplicateKey,
+    /// More than [`MAX_UNKNOWN_FIELDS`] unknown fields.
+    #[error("more than {MAX_UNKNOWN_FIELDS} unknown fields")]
+    TooManyFields,
+}
+
+/// The error returned when a value cannot be serialized as JSON.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum EmitError {
+    /// A float is NaN or infinite. Writing `null` instead would change the value.
+    #[error("a float that is not finite can't be written as JSON")]
+    NotFinite,
+    /// The output fails strict validation, for example because it is nested too deeply.
+    #[error(transparent)]
+    Refused(#[from] JsonError),
+    /// The type's own `Serialize` failed.
+    #[error("the value can't be written as JSON")]
+    Serialize(#[source] serde_json::Error),
+}

@@ -1,30 +1,32 @@
-//! Objects with fields we know: each at most once, and the rest kept.
+//! Reading and writing JSON objects.
 
 use std::borrow::Cow;
+use std::collections::HashSet;
 
-use super::{JsonError, JsonProblem, MAX_UNKNOWN_FIELDS, ObjectWriter, RawJson, Scanner, string};
+use super::scan::{unescape, write_string};
+use super::{JsonError, JsonProblem, MAX_UNKNOWN_FIELDS, RawJson, Scanner};
 
-/// A checked value where it stands in its document.
+/// A validated value and its position in the document.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Value<'a> {
-    /// Its exact text, without white space around it.
+    /// The exact text, without surrounding whitespace.
     pub(crate) text: &'a str,
     /// Byte offset in the document.
     pub(crate) offset: usize,
 }
 
 impl<'a> Value<'a> {
-    /// The text of what is known to be a string token.
+    /// Unescapes a value that is known to be a string.
     pub(crate) fn string(self) -> Cow<'a, str> {
-        string::unescape(self.text)
+        unescape(self.text)
     }
 
-    /// The text, where this is a string.
+    /// Returns the unescaped text if the value is a string.
     pub(crate) fn as_string(self) -> Option<Cow<'a, str>> {
         self.text.starts_with('"').then(|| self.string())
     }
 
-    /// The value on its own.
+    /// Converts to a [`RawJson`].
     pub(crate) fn raw(self) -> RawJson<'a> {
         RawJson::from_checked(Cow::Borrowed(self.text))
     }
@@ -34,17 +36,15 @@ impl<'a> Value<'a> {
     }
 }
 
-/// The members of one object: `N` known ones by index, and the unknown ones in order.
+/// The members of an object: `N` known ones by index, and the unknown ones in order.
 #[derive(Debug)]
 pub(crate) struct Fields<'a, const N: usize> {
     known: [Option<Value<'a>>; N],
-    /// The members that `index` did not know.
     pub(crate) unknown: UnknownFields<'a>,
 }
 
 impl<'a, const N: usize> Fields<'a, N> {
-    /// Reads the object at `scanner`. `index` gives the place of a known key, below `N`.
-    /// A key that comes twice is refused, known or not, however it is escaped.
+    /// Reads an object. `index` maps a known key to its slot. Duplicate keys are rejected.
     pub(crate) fn read(
         scanner: &mut Scanner<'a>,
         index: impl Fn(&str) -> Option<usize>,
@@ -71,51 +71,48 @@ impl<'a, const N: usize> Fields<'a, N> {
         Ok(Self { known, unknown })
     }
 
-    /// The known members in their places, and the unknown ones.
     pub(crate) fn into_parts(self) -> ([Option<Value<'a>>; N], UnknownFields<'a>) {
         (self.known, self.unknown)
     }
 
-    /// The value at a known place, left where it is.
     pub(crate) fn at(&self, index: usize) -> Option<Value<'a>> {
         self.known.get(index).copied().flatten()
     }
 
-    /// The value at a known place, taken out.
     pub(crate) fn take(&mut self, index: usize) -> Option<Value<'a>> {
         self.known.get_mut(index).and_then(Option::take)
     }
 }
 
-/// Fields of an object that its reader does not know: kept, and written again on a forward.
+/// Unrecognized fields of an object, retained so that they can be forwarded.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct UnknownFields<'a>(Vec<(Cow<'a, str>, RawJson<'a>)>);
 
 impl<'a> UnknownFields<'a> {
-    /// The value of `key`.
+    /// Returns the value of `key`.
     #[must_use]
     pub fn get(&self, key: &str) -> Option<&RawJson<'a>> {
         self.iter().find(|(k, _)| *k == key).map(|(_, value)| value)
     }
 
-    /// The fields in the order they came.
+    /// Iterates over the fields in their original order.
     pub fn iter(&self) -> impl Iterator<Item = (&str, &RawJson<'a>)> {
         self.0.iter().map(|(key, value)| (key.as_ref(), value))
     }
 
-    /// Whether there are none.
+    /// Returns `true` if empty.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// Takes a field away.
+    /// Removes a field and returns its value.
     pub fn remove(&mut self, key: &str) -> Option<RawJson<'a>> {
         let at = self.0.iter().position(|(k, _)| k == key)?;
         Some(self.0.remove(at).1)
     }
 
-    /// The fields without a borrow of the document.
+    /// Converts to an owned value.
     #[must_use]
     pub fn into_owned(self) -> UnknownFields<'static> {
         UnknownFields(
@@ -134,5 +131,142 @@ impl<'a> UnknownFields<'a> {
         for (key, value) in self.iter() {
             out.raw(key, value);
         }
+    }
+}
+
+/// The members of an object, looked up by name. Unlike [`Fields`], their number is not limited.
+#[derive(Debug)]
+pub(crate) struct Members<'a>(Vec<(Cow<'a, str>, Value<'a>)>);
+
+/// A type mismatch.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct ValueError {
+    pub(crate) expected: &'static str,
+    pub(crate) offset: usize,
+}
+
+impl<'a> Members<'a> {
+    /// Parses a document that is a single object without duplicate keys.
+    pub(crate) fn parse(bytes: &'a [u8]) -> Result<Self, JsonError> {
+        let mut scanner = Scanner::new(bytes, usize::MAX)?;
+        let members = Self::read(&mut scanner)?;
+        scanner.end()?;
+        Ok(members)
+    }
+
+    /// Parses a nested object.
+    pub(crate) fn object(&self, value: Value<'a>) -> Result<Self, JsonError> {
+        Self::read(&mut Scanner::inside(value))
+    }
+
+    fn read(scanner: &mut Scanner<'a>) -> Result<Self, JsonError> {
+        if scanner.peek() != Some(b'{') {
+            return Err(JsonError::new(JsonProblem::NotAnObject, scanner.offset()));
+        }
+        let mut members = Vec::new();
+        let (mut keys, mut duplicate) = (HashSet::new(), None);
+        scanner.object(|key, offset, value| {
+            if !keys.insert(key.clone()) {
+                duplicate.get_or_insert(offset);
+            }
+            members.push((key, value));
+            Ok::<_, JsonError>(())
+        })?;
+        match duplicate {
+            Some(offset) => Err(JsonError::new(JsonProblem::DuplicateKey, offset)),
+            None => Ok(Self(members)),
+        }
+    }
+
+    /// Returns the value unless it is absent or `null`.
+    pub(crate) fn value(&self, name: &str) -> Option<Value<'a>> {
+        self.any(name).filter(|value| !value.is_null())
+    }
+
+    /// Returns the value, including `null`.
+    pub(crate) fn any(&self, name: &str) -> Option<Value<'a>> {
+        self.0.iter().find(|(key, _)| key == name).map(|(_, value)| *value)
+    }
+
+    /// Returns a string value unless it is absent or `null`.
+    pub(crate) fn text(&self, name: &str) -> Result<Option<Cow<'a, str>>, ValueError> {
+        self.value(name).map(text_of).transpose()
+    }
+
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (&str, Value<'a>)> {
+        self.0.iter().map(|(key, value)| (&**key, *value))
+    }
+}
+
+pub(crate) fn text_of(value: Value<'_>) -> Result<Cow<'_, str>, ValueError> {
+    value.as_string().ok_or(ValueError { expected: "a string", offset: value.offset })
+}
+
+/// Writes a JSON object. The caller must not repeat a key.
+#[derive(Debug)]
+pub(crate) struct ObjectWriter<'o> {
+    out: &'o mut Vec<u8>,
+    first: bool,
+}
+
+impl<'o> ObjectWriter<'o> {
+    pub(crate) fn write(out: &'o mut Vec<u8>, members: impl FnOnce(&mut Self)) {
+        out.push(b'{');
+        let mut writer = Self { out, first: true };
+        members(&mut writer);
+        writer.out.push(b'}');
+    }
+
+    pub(crate) fn string(&mut self, key: &str, value: &str) {
+        self.key(key);
+        write_string(self.out, value);
+    }
+
+    pub(crate) fn raw(&mut self, key: &str, value: &RawJson<'_>) {
+        self.key(key);
+        self.out.extend_from_slice(value.as_str().as_bytes());
+    }
+
+    pub(crate) fn number(&mut self, key: &str, value: u64) {
+        self.key(key);
+        self.out.extend_from_slice(value.to_string().as_bytes());
+    }
+
+    pub(crate) fn bool(&mut self, key: &str, value: bool) {
+        self.key(key);
+        let word: &[u8] = if value { b"true" } else { b"false" };
+        self.out.extend_from_slice(word);
+    }
+
+    pub(crate) fn object(&mut self, key: &str, members: impl FnOnce(&mut ObjectWriter<'_>)) {
+        self.key(key);
+        ObjectWriter::write(self.out, members);
+    }
+
+    pub(crate) fn opt_string(&mut self, key: &str, value: Option<&str>) {
+        if let Some(value) = value {
+            self.string(key, value);
+        }
+    }
+
+    pub(crate) fn opt_raw(&mut self, key: &str, value: Option<&RawJson<'_>>) {
+        if let Some(value) = value {
+            self.raw(key, value);
+        }
+    }
+
+    pub(crate) fn opt_number(&mut self, key: &str, value: Option<u64>) {
+        if let Some(value) = value {
+            self.number(key, value);
+        }
+    }
+
+    fn key(&mut self, key: &str) {
+        if !self.first {
+            self.out.push(b',');
+        }
+        self.first = false;
+        write_string(self.out, key);
+        self.out.push(b':');
     }
 }

@@ -1,21 +1,21 @@
-//! One pass over a document, without recursion and without building anything.
+//! A single-pass, non-recursive JSON validator, and string escaping.
 
 use std::borrow::Cow;
 
-use super::{JsonError, JsonProblem, MAX_DEPTH, Value, string};
+use super::{JsonError, JsonProblem, MAX_DEPTH, Value};
 
-/// A reading position in a UTF-8 document.
+/// A cursor in a UTF-8 document.
 #[derive(Debug)]
 pub(crate) struct Scanner<'a> {
     text: &'a str,
     at: usize,
     depth: usize,
-    /// Where `text` begins in its document.
+    /// The offset of `text` in its document.
     base: usize,
 }
 
 impl<'a> Scanner<'a> {
-    /// A scanner at the start of `bytes`: at most `max_bytes` of them, UTF-8, no byte-order mark.
+    /// Checks the size and encoding of `bytes` and returns a scanner at their start.
     pub(crate) fn new(bytes: &'a [u8], max_bytes: usize) -> Result<Self, JsonError> {
         if bytes.len() > max_bytes {
             let problem = JsonProblem::TooLarge { max: max_bytes, found: bytes.len() };
@@ -30,12 +30,12 @@ impl<'a> Scanner<'a> {
         }
     }
 
-    /// The same for a value that is to stand inside that many containers more.
+    /// Returns a scanner for a value that will be embedded in `levels` containers.
     pub(crate) fn nested(bytes: &'a [u8], levels: usize) -> Result<Self, JsonError> {
         Ok(Self { depth: levels, ..Self::new(bytes, usize::MAX)? })
     }
 
-    /// A scanner of a value that was checked already; offsets still count from the document's start.
+    /// Returns a scanner for a validated value. Offsets stay relative to the document.
     pub(crate) fn inside(value: Value<'a>) -> Self {
         Self::over(value.text, value.offset)
     }
@@ -44,13 +44,12 @@ impl<'a> Scanner<'a> {
         Self { text, at: 0, depth: 0, base }
     }
 
-    /// Where the next byte stands in the document.
+    /// Returns the document offset of the next byte.
     pub(crate) fn offset(&self) -> usize {
         self.base + self.at
     }
 
-    /// The byte after white space, which it skips.
-    #[inline]
+    /// Skips whitespace and returns the next byte.
     pub(crate) fn peek(&mut self) -> Option<u8> {
         loop {
             match self.byte()? {
@@ -60,7 +59,7 @@ impl<'a> Scanner<'a> {
         }
     }
 
-    /// Refuses anything but white space up to the end.
+    /// Checks that only whitespace remains.
     pub(crate) fn end(&mut self) -> Result<(), JsonError> {
         match self.peek() {
             None => Ok(()),
@@ -68,7 +67,7 @@ impl<'a> Scanner<'a> {
         }
     }
 
-    /// Checks the value here and moves behind it.
+    /// Validates and consumes one value.
     pub(crate) fn value(&mut self) -> Result<Value<'a>, JsonError> {
         let first = self.peek();
         let start = self.at;
@@ -79,7 +78,7 @@ impl<'a> Scanner<'a> {
         Ok(self.between(start, self.at))
     }
 
-    /// Checks the object here; each member goes to `member` as key, offset of the key, value.
+    /// Validates an object and calls `member` with each key, key offset and value.
     pub(crate) fn object<E: From<JsonError>>(
         &mut self,
         mut member: impl FnMut(Cow<'a, str>, usize, Value<'a>) -> Result<(), E>,
@@ -109,8 +108,7 @@ impl<'a> Scanner<'a> {
         Ok(())
     }
 
-    /// A tree of containers. The bits of `objects` say which open ones are objects, the innermost
-    /// lowest; their number is bounded by [`MAX_DEPTH`], which is the width of that word.
+    /// Validates nested containers. `objects` is a bit stack: a set bit marks an open object.
     fn containers(&mut self) -> Result<(), JsonError> {
         const _: () = assert!(MAX_DEPTH <= u128::BITS as usize);
         let outside = self.depth;
@@ -176,8 +174,7 @@ impl<'a> Scanner<'a> {
         self.at += 1;
     }
 
-    /// A string and the colon behind it; tells where the string ends.
-    #[inline]
+    /// Consumes a key and its colon. Returns the end offset of the key.
     fn key(&mut self) -> Result<usize, JsonError> {
         if self.peek() != Some(b'"') {
             return Err(self.unexpected());
@@ -191,7 +188,6 @@ impl<'a> Scanner<'a> {
         Ok(end)
     }
 
-    #[inline]
     fn scalar(&mut self, first: Option<u8>) -> Result<(), JsonError> {
         match first {
             Some(b'"') => self.string(),
@@ -206,18 +202,17 @@ impl<'a> Scanner<'a> {
         }
     }
 
-    #[inline]
     fn string(&mut self) -> Result<(), JsonError> {
         let bytes = self.text.as_bytes();
         self.at += 1;
         loop {
-            self.at = string::plain_end(bytes, self.at);
+            self.at = plain_end(bytes, self.at);
             match bytes.get(self.at) {
                 Some(b'"') => {
                     self.at += 1;
                     return Ok(());
                 }
-                Some(b'\\') => self.at = string::escape(bytes, self.at)?.1,
+                Some(b'\\') => self.at = escape(bytes, self.at)?.1,
                 Some(_) => return self.refuse(JsonProblem::ControlCharacter),
                 None => return self.refuse(JsonProblem::UnexpectedEnd),
             }
@@ -277,7 +272,6 @@ impl<'a> Scanner<'a> {
         self.text.as_bytes()[self.at..].starts_with(word.as_bytes())
     }
 
-    #[inline]
     fn byte(&self) -> Option<u8> {
         self.text.as_bytes().get(self.at).copied()
     }
@@ -286,7 +280,6 @@ impl<'a> Scanner<'a> {
         Value { text: &self.text[start..end], offset: self.base + start }
     }
 
-    #[cold]
     fn unexpected(&self) -> JsonError {
         let problem = match self.byte() {
             Some(_) => JsonProblem::Unexpected,
@@ -298,4 +291,127 @@ impl<'a> Scanner<'a> {
     fn refuse<T>(&self, problem: JsonProblem) -> Result<T, JsonError> {
         Err(JsonError::new(problem, self.base + self.at))
     }
+}
+
+/// Returns the offset of the first `"`, `\` or control character at or after `at`, or the length.
+fn plain_end(bytes: &[u8], at: usize) -> usize {
+    let special = bytes[at..].iter().position(|byte| matches!(byte, b'"' | b'\\' | ..0x20));
+    special.map_or(bytes.len(), |length| at + length)
+}
+
+/// Decodes the escape whose backslash is at `at`. Returns the character and the next offset.
+pub(super) fn escape(bytes: &[u8], at: usize) -> Result<(char, usize), JsonError> {
+    let refused = |problem| Err(JsonError::new(problem, at));
+    let c = match bytes.get(at + 1) {
+        Some(b'"') => '"',
+        Some(b'\\') => '\\',
+        Some(b'/') => '/',
+        Some(b'b') => '\u{8}',
+        Some(b'f') => '\u{c}',
+        Some(b'n') => '\n',
+        Some(b'r') => '\r',
+        Some(b't') => '\t',
+        Some(b'u') => {
+            let high = match hex4(bytes, at + 2) {
+                Some(unit) => unit,
+                None => return refused(JsonProblem::BadEscape),
+            };
+            if let Some(c) = char::from_u32(high) {
+                return Ok((c, at + 6));
+            }
+            let low = match bytes.get(at + 6..at + 8) {
+                Some(br"\u") => hex4(bytes, at + 8),
+                _ => None,
+            };
+            // Two low surrogates give a code point above the maximum.
+            return low
+                .filter(|low| (0xdc00..=0xdfff).contains(low))
+                .and_then(|low| char::from_u32(0x1_0000 + ((high - 0xd800) << 10) + (low - 0xdc00)))
+                .map_or_else(|| refused(JsonProblem::LoneSurrogate), |c| Ok((c, at + 12)));
+        }
+        Some(_) => return refused(JsonProblem::BadEscape),
+        None => return Err(JsonError::new(JsonProblem::UnexpectedEnd, bytes.len())),
+    };
+    Ok((c, at + 2))
+}
+
+fn hex4(bytes: &[u8], at: usize) -> Option<u32> {
+    bytes
+        .get(at..at + 4)?
+        .iter()
+        .try_fold(0, |unit, &byte| Some(unit << 4 | char::from(byte).to_digit(16)?))
+}
+
+/// Returns the text of a validated, quoted string token.
+pub(super) fn unescape(token: &str) -> Cow<'_, str> {
+    let inner = token.get(1..token.len() - 1).unwrap_or_default();
+    let bytes = inner.as_bytes();
+    let mut next = plain_end(bytes, 0);
+    if next == inner.len() {
+        return Cow::Borrowed(inner);
+    }
+    let mut text = String::with_capacity(inner.len());
+    let mut start = 0;
+    while next < inner.len() {
+        text.push_str(&inner[start..next]);
+        // The token is validated, so this cannot fail.
+        start = match escape(bytes, next) {
+            Ok((c, after)) => {
+                text.push(c);
+                after
+            }
+            Err(_) => next + 1,
+        };
+        next = plain_end(bytes, start);
+    }
+    text.push_str(&inner[start..]);
+    Cow::Owned(text)
+}
+
+/// Maps byte offset `decoded` in a string's text to the offset in its validated token.
+pub(crate) fn token_offset(token: &[u8], decoded: usize) -> usize {
+    let (mut at, mut passed) = (1, 0);
+    while passed < decoded {
+        let (c, after) = match token.get(at) {
+            None | Some(b'"') => break,
+            Some(b'\\') => match escape(token, at) {
+                Ok((c, after)) => (c.len_utf8(), after),
+                Err(_) => break,
+            },
+            Some(_) => (1, at + 1),
+        };
+        passed += c;
+        // The offset lies inside an escaped multi-byte character.
+        if passed > decoded {
+            break;
+        }
+        at = after;
+    }
+    at.min(token.len())
+}
+
+/// Appends `text` as a string token.
+pub(super) fn write_string(out: &mut Vec<u8>, text: &str) {
+    let bytes = text.as_bytes();
+    out.push(b'"');
+    let mut start = 0;
+    loop {
+        let end = plain_end(bytes, start);
+        out.extend_from_slice(&bytes[start..end]);
+        let Some(&byte) = bytes.get(end) else { break };
+        match byte {
+            b'"' | b'\\' => out.extend_from_slice(&[b'\\', byte]),
+            b'\n' => out.extend_from_slice(br"\n"),
+            b'\r' => out.extend_from_slice(br"\r"),
+            b'\t' => out.extend_from_slice(br"\t"),
+            _ => {
+                const HEX: &[u8; 16] = b"0123456789abcdef";
+                out.extend_from_slice(br"\u00");
+                out.push(HEX[usize::from(byte >> 4)]);
+                out.push(HEX[usize::from(byte & 15)]);
+            }
+        }
+        start = end + 1;
+    }
+    out.push(b'"');
 }

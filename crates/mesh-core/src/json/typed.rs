@@ -1,19 +1,22 @@
-//! The one way from a stranger's JSON to a type that is, or may hold, a `serde_json::Value`.
+//! Safe conversion between JSON and serde types.
 //!
-//! serde_json keeps some keys for itself. Under one of them a `Value` reads a *text* as JSON, in place of the
-//! object, and counts its depth anew: it sees something else than every other reader, and a few dozen kilobytes
-//! bring any stack to its end.
+//! Under a reserved key, `serde_json::Value` parses a *string* as JSON and resets its depth count.
+//! Untrusted input could use that to disagree with other parsers or to overflow the stack.
+
+use std::fmt;
 
 use memchr::{memchr_iter, memchr2};
 use serde::Deserialize;
 use serde::de::Error as _;
+use serde::ser::{self, Serialize};
 
-use super::string::escape;
+use super::EmitError;
+use super::scan::escape;
 
-/// What the keys begin with that serde_json keeps for itself.
+/// The prefix of the keys that serde_json reserves.
 pub const RESERVED_KEY_PREFIX: &str = "$serde_json::private::";
 
-/// Reads `json` as serde_json does, unless it has a key that serde_json keeps for itself.
+/// Deserializes `json` with serde_json, but rejects reserved keys.
 ///
 /// ```
 /// use mesh_core::json::from_slice;
@@ -25,8 +28,7 @@ pub const RESERVED_KEY_PREFIX: &str = "$serde_json::private::";
 /// ```
 ///
 /// # Errors
-/// serde_json's, with line and column; and one with the byte offset of a key, at any depth and however it is
-/// escaped, that begins with `$serde_json::private::`.
+/// Returns serde_json's error, or the offset of a key that starts with [`RESERVED_KEY_PREFIX`].
 pub fn from_slice<'de, T: Deserialize<'de>>(json: &'de [u8]) -> Result<T, serde_json::Error> {
     match reserved_key(json) {
         None => serde_json::from_slice(json),
@@ -36,9 +38,9 @@ pub fn from_slice<'de, T: Deserialize<'de>>(json: &'de [u8]) -> Result<T, serde_
     }
 }
 
-/// Where the first begins. Of what is no JSON it says anything, from where serde_json stops too.
+/// Returns the offset of the first reserved key. The result is arbitrary after a syntax error.
 fn reserved_key(json: &[u8]) -> Option<usize> {
-    // Most have neither way to write its first character.
+    // A reserved key starts with a literal or escaped `$`.
     memchr2(b'$', b'\\', json)?;
     let is_escaped =
         |at: usize| json[..at].iter().rev().take_while(|b| **b == b'\\').count() % 2 == 1;
@@ -52,7 +54,7 @@ fn reserved_key(json: &[u8]) -> Option<usize> {
     }
 }
 
-/// Of what stands between a string's quotes.
+/// Checks the text between a string's quotes.
 fn is_reserved(inside: &[u8]) -> bool {
     let end = RESERVED_KEY_PREFIX.chars().try_fold(0, |at, wanted| {
         let (found, after) = match *inside.get(at)? {
@@ -62,6 +64,146 @@ fn is_reserved(inside: &[u8]) -> bool {
         (found == wanted).then_some(after)
     });
     end.is_some()
+}
+
+pub(super) fn check_finite<T: Serialize + ?Sized>(value: &T) -> Result<(), EmitError> {
+    match value.serialize(Finite) {
+        // Other errors are reported when the value is serialized.
+        Ok(()) | Err(FiniteError::Other) => Ok(()),
+        Err(FiniteError::NotFinite) => Err(EmitError::NotFinite),
+    }
+}
+
+#[derive(Debug, Clone, Copy)]
+struct Finite;
+
+#[derive(Debug, thiserror::Error)]
+enum FiniteError {
+    #[error("not finite")]
+    NotFinite,
+    #[error("refused by the type")]
+    Other,
+}
+
+impl ser::Error for FiniteError {
+    fn custom<T: fmt::Display>(_: T) -> Self {
+        Self::Other
+    }
+}
+
+macro_rules! passes {
+    ($($method:ident($($argument:ty),*))*) => {
+        $(fn $method(self, $(_: $argument),*) -> Result<(), FiniteError> { Ok(()) })*
+    };
+}
+
+macro_rules! compounds {
+    ($($method:ident($($argument:ty),*) as $assoc:ident)*) => {
+        $(fn $method(self, $(_: $argument),*) -> Result<Self::$assoc, FiniteError> { Ok(self) })*
+    };
+}
+
+impl ser::Serializer for Finite {
+    type Ok = ();
+    type Error = FiniteError;
+    type SerializeSeq = Self;
+    type SerializeTuple = Self;
+    type SerializeTupleStruct = Self;
+    type SerializeTupleVariant = Self;
+    type SerializeMap = Self;
+    type SerializeStruct = Self;
+    type SerializeStructVariant = Self;
+
+    passes! {
+        serialize_bool(bool)
+        serialize_i8(i8) serialize_i16(i16) serialize_i32(i32) serialize_i64(i64) serialize_i128(i128)
+        serialize_u8(u8) serialize_u16(u16) serialize_u32(u32) serialize_u64(u64) serialize_u128(u128)
+        serialize_char(char) serialize_str(&str) serialize_bytes(&[u8])
+        serialize_none() serialize_unit() serialize_unit_struct(&'static str)
+        serialize_unit_variant(&'static str, u32, &'static str)
+    }
+
+    compounds! {
+        serialize_seq(Option<usize>) as SerializeSeq
+        serialize_tuple(usize) as SerializeTuple
+        serialize_tuple_struct(&'static str, usize) as SerializeTupleStruct
+        serialize_tuple_variant(&'static str, u32, &'static str, usize) as SerializeTupleVariant
+        serialize_map(Option<usize>) as SerializeMap
+        serialize_struct(&'static str, usize) as SerializeStruct
+        serialize_struct_variant(&'static str, u32, &'static str, usize) as SerializeStructVariant
+    }
+
+    fn serialize_f32(self, value: f32) -> Result<(), FiniteError> {
+        self.serialize_f64(value.into())
+    }
+
+    fn serialize_f64(self, value: f64) -> Result<(), FiniteError> {
+        if value.is_finite() { Ok(()) } else { Err(FiniteError::NotFinite) }
+    }
+
+    fn serialize_some<T: Serialize + ?Sized>(self, value: &T) -> Result<(), FiniteError> {
+        value.serialize(self)
+    }
+
+    fn serialize_newtype_struct<T: Serialize + ?Sized>(
+        self,
+        _: &'static str,
+        value: &T,
+    ) -> Result<(), FiniteError> {
+        value.serialize(self)
+    }
+
+    fn serialize_newtype_variant<T: Serialize + ?Sized>(
+        self,
+        _: &'static str,
+        _: u32,
+        _: &'static str,
+        value: &T,
+    ) -> Result<(), FiniteError> {
+        value.serialize(self)
+    }
+}
+
+macro_rules! elements {
+    ($($of:ident :: $method:ident($($key:ty)?))*) => {
+        $(impl ser::$of for Finite {
+            type Ok = ();
+            type Error = FiniteError;
+            fn $method<T: Serialize + ?Sized>(&mut self, $(_: $key,)? value: &T) -> Result<(), FiniteError> {
+                value.serialize(*self)
+            }
+            fn end(self) -> Result<(), FiniteError> {
+                Ok(())
+            }
+        })*
+    };
+}
+
+elements! {
+    SerializeSeq::serialize_element()
+    SerializeTuple::serialize_element()
+    SerializeTupleStruct::serialize_field()
+    SerializeTupleVariant::serialize_field()
+    SerializeStruct::serialize_field(&'static str)
+    SerializeStructVariant::serialize_field(&'static str)
+}
+
+impl ser::SerializeMap for Finite {
+    type Ok = ();
+    type Error = FiniteError;
+
+    // The real serializer rejects float keys.
+    fn serialize_key<T: Serialize + ?Sized>(&mut self, _: &T) -> Result<(), FiniteError> {
+        Ok(())
+    }
+
+    fn serialize_value<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<(), FiniteError> {
+        value.serialize(*self)
+    }
+
+    fn end(self) -> Result<(), FiniteError> {
+        Ok(())
+    }
 }
 
 #[cfg(test)]
@@ -75,7 +217,7 @@ mod tests {
     const KEY: &str = "$serde_json::private::RawValue";
 
     #[test]
-    fn json_nested_inside_texts_does_not_overflow_the_stack() {
+    fn json_nested_inside_strings_does_not_overflow_the_stack() {
         let (open, close) = ("[".repeat(120), "]".repeat(120));
         let nested = (0..100).fold("0".to_owned(), |inner, _| {
             let inner = inner.replace('\\', r"\u005c").replace('"', r"\u0022");
@@ -88,14 +230,14 @@ mod tests {
     }
 
     #[test]
-    fn the_same_words_are_taken_where_they_begin_no_key() {
+    fn private_serde_prefix_is_allowed_outside_keys() {
         let value = json!({ "a": KEY, "b": format!(r#"{{"{KEY}":1}}"#), format!("\"{KEY}"): 1 });
         assert_eq!(from_slice::<Value>(value.to_string().as_bytes()).unwrap(), value);
     }
 
     proptest! {
         #[test]
-        fn no_spelling_hides_it_and_nothing_before_it(
+        fn private_serde_key_is_rejected_in_any_escaping(
             before in r#"["\\:a$]{0,8}"#,
             escaped in any::<[bool; 30]>(),
             space in "[ \n\r\t]{0,2}",

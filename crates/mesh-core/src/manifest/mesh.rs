@@ -1,76 +1,82 @@
-use std::collections::BTreeMap;
+//! A resolved mesh, its topology and its permissions.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::Display;
 
 use super::{
-    Access, Bus, MeshFile, ModuleManifest, Problem, Provision, Requirement, Tool, ToolRef,
+    Access, Bus, EventPattern, MeshFile, ModuleManifest, Problem, Problems, Provision, Requirement,
+    Tool, ToolRef,
 };
-use crate::identity::Instance;
-use crate::identity::Principal;
-use crate::name::{EventName, ModuleName, NodeName, PersonName, ProvisionName};
+use crate::identity::{Instance, Principal};
+use crate::name::{EventName, ModuleName, NodeName, PersonName, ProvisionName, ToolName};
+use crate::permissions::{Answers, ModuleGrants, Permissions, PersonGrants, Responses, Rights};
 use crate::provision::is_reserved_tool;
+use crate::subject::{Filter, Subject, SubjectError};
+use crate::topology::{ConsumerRef, MeshSubject, StreamName, Topology};
 
-/// A mesh whose files agree with each other.
+/// A mesh whose files are consistent with each other.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Mesh {
     pub(super) file: MeshFile,
-    pub(super) nodes: Vec<NodeName>,
+
     pub(super) modules: BTreeMap<ModuleName, AssignedModule>,
     pub(super) people: BTreeMap<PersonName, Access>,
-    pub(super) bus: Bus,
+
     pub(super) warnings: Vec<Problem>,
 }
 
-/// A module and where it runs.
+/// A module and the nodes that run it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct AssignedModule {
-    /// What it says about itself.
+    /// The module's manifest.
     pub manifest: ModuleManifest,
-    /// The nodes that run it; none, where it runs nowhere.
+    /// The nodes that run the module. May be empty.
     pub nodes: Vec<NodeName>,
 }
 
 impl Mesh {
-    /// The file that it was made of.
+    /// Returns the mesh file.
     #[must_use]
     pub fn file(&self) -> &MeshFile {
         &self.file
     }
 
-    /// The nodes, in the file's order.
+    /// Returns the nodes in file order.
     #[must_use]
     pub fn nodes(&self) -> &[NodeName] {
-        &self.nodes
+        &self.file.nodes
     }
 
-    /// The modules, by name; those that run nowhere too.
+    /// Iterates over all modules in name order, including those without nodes.
     pub fn modules(&self) -> impl ExactSizeIterator<Item = &AssignedModule> {
         self.modules.values()
     }
 
-    /// The module of this name.
+    /// Returns the named module.
     #[must_use]
     pub fn module(&self, name: &ModuleName) -> Option<&AssignedModule> {
         self.modules.get(name)
     }
 
-    /// The people, by name.
+    /// Iterates over the people in name order.
     pub fn people(&self) -> impl ExactSizeIterator<Item = (&PersonName, &Access)> {
         self.people.iter()
     }
 
-    /// The server that carries it, and how its accounts are made.
+    /// Returns the server configuration.
     #[must_use]
     pub fn bus(&self) -> &Bus {
-        &self.bus
+        &self.file.bus
     }
 
-    /// What may not be meant.
+    /// Returns the warnings found during resolution.
     #[must_use]
     pub fn warnings(&self) -> &[Problem] {
         &self.warnings
     }
 
-    /// Everything that runs: each module on each of its nodes.
+    /// Iterates over every module on each of its nodes.
     pub fn instances(&self) -> impl Iterator<Item = Instance> {
         self.modules.values().flat_map(|module| {
             module
@@ -80,7 +86,7 @@ impl Mesh {
         })
     }
 
-    /// Who gets this event of `module`: one copy for each of them.
+    /// Returns the instances that receive a copy of this event.
     pub fn consumers_of<'a>(
         &'a self,
         module: &'a ModuleName,
@@ -95,21 +101,21 @@ impl Mesh {
         })
     }
 
-    /// The tool, whether or not it is served anywhere.
+    /// Returns the tool, even if no node serves it.
     #[must_use]
     pub fn tool(&self, tool: &ToolRef) -> Option<&Tool> {
         self.module(&tool.module)?.manifest.tool(&tool.tool)
     }
 
-    /// Whether some node runs the module with this tool.
+    /// Returns `true` if the tool exists and its module runs on a node.
     #[must_use]
     pub fn is_served(&self, tool: &ToolRef) -> bool {
         let runs = self.module(&tool.module).is_some_and(|found| !found.nodes.is_empty());
         runs && self.tool(tool).is_some()
     }
 
-    /// Whether `caller` is granted a call of `tool`: a module what its `calls` lists, a person what
-    /// their access says, the controller the two tools of a provider, nobody else anything.
+    /// Returns `true` if `caller` may call `tool`. Modules need an entry in `calls`, people need
+    /// matching access, and the controller may call only the provisioning tools.
     #[must_use]
     pub fn may_call(&self, caller: &Principal, tool: &ToolRef) -> bool {
         let controllers = is_reserved_tool(tool.tool.as_str());
@@ -130,7 +136,7 @@ impl Mesh {
         }
     }
 
-    /// The modules that provide this.
+    /// Returns the modules that offer `provision`.
     pub fn providers<'a>(
         &'a self,
         provision: &'a ProvisionName,
@@ -141,8 +147,8 @@ impl Mesh {
         })
     }
 
-    /// Who gives a module what it requires, and what that promises. Nothing, where the requirement is
-    /// none of this mesh's: one of its own has exactly one provider.
+    /// Returns the module and provision that satisfy a requirement. Every requirement of this mesh
+    /// has exactly one.
     #[must_use]
     pub fn provider_of(&self, required: &Requirement) -> Option<(&AssignedModule, &Provision)> {
         let mut providers = self.modules.values().filter(|module| {
@@ -153,5 +159,332 @@ impl Mesh {
             let found = provides.find(|provision| provision.name == required.provision)?;
             Some((module, found))
         })
+    }
+}
+
+impl Mesh {
+    /// Builds a mesh in which one node runs all `manifests`. Intended for tests and examples.
+    ///
+    /// # Errors
+    /// Returns the errors of [`resolve`](Self::resolve).
+    ///
+    /// ```
+    /// use mesh_core::manifest::{Mesh, ModuleManifest};
+    ///
+    /// let mail = "name = 'mail'\nversion = '1'\nemits = ['sent']";
+    /// let mail = ModuleManifest::parse("mail.toml", mail)?;
+    /// let mesh = Mesh::on_one_node(&"n1".parse()?, [mail])?;
+    /// assert_eq!(mesh.instances().count(), 1);
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    pub fn on_one_node(
+        node: &NodeName,
+        manifests: impl IntoIterator<Item = ModuleManifest>,
+    ) -> Result<Self, Problems> {
+        let manifests: Vec<ModuleManifest> = manifests.into_iter().collect();
+        let mut file = format!("[[nodes]]\nname = \"{node}\"\n");
+        // Assign each name once, so that a duplicate is reported in its manifest.
+        let names: BTreeSet<&ModuleName> =
+            manifests.iter().map(|manifest| &manifest.name).collect();
+        for name in names {
+            file.push_str(&format!(
+                "[[assignments]]\nmodule = \"{name}\"\nmanifest = \"{name}.toml\"\nnodes = [\"{node}\"]\n"
+            ));
+        }
+        Self::resolve(&MeshFile::parse("(one node)", &file)?, &manifests)
+    }
+
+    /// Returns the streams and the consumers of all nodes and consuming modules.
+    ///
+    /// # Errors
+    /// Returns `TooLong` if a filter with the `mesh.events` prefix exceeds the subject length.
+    pub fn topology(&self) -> Result<Topology, SubjectError> {
+        let modules = self
+            .modules()
+            .map(|module| (module, EventPattern::minimal_filters(&module.manifest.consumes)));
+        let modules: Vec<(&AssignedModule, Vec<Filter>)> = modules.collect();
+        let instances = modules.iter().flat_map(|(module, filters)| {
+            let name = &module.manifest.name;
+            module.nodes.iter().map(move |node| (node, name, filters.as_slice()))
+        });
+        Ok(Topology::of(self.nodes(), instances)?.with_events(self.bus().events.max_bytes))
+    }
+
+    /// Returns the permissions of `principal`. An unknown principal has none.
+    ///
+    /// # Errors
+    /// Returns `TooLong` if the names together exceed the subject length.
+    pub fn permissions(&self, principal: &Principal) -> Result<Permissions, SubjectError> {
+        match principal {
+            Principal::Module { node, module } => match self.module(module) {
+                Some(found) if found.nodes.contains(node) => {
+                    let answers = found.manifest.answers(self.bus().answers);
+                    let grants = found.manifest.grants();
+                    Ok(Rights::of_module(node, module, &grants, answers)?.permissions())
+                }
+                _ => Ok(Permissions::default()),
+            },
+            Principal::Host { node } if self.nodes().contains(node) => Permissions::of_host(node),
+            Principal::Builder { node } if self.nodes().contains(node) => {
+                Permissions::of_builder(node)
+            }
+            Principal::Person { name } => match self.people.get(name) {
+                Some(access) => Permissions::of_person(name, &access.grants()),
+                None => Ok(Permissions::default()),
+            },
+            Principal::Controller { .. } => Ok(Permissions::of_controller()),
+            Principal::Enrolment { token } => Ok(Permissions::of_enrolment(token)),
+            Principal::Host { .. } | Principal::Builder { .. } | Principal::Gateway { .. } => {
+                Ok(Permissions::default())
+            }
+        }
+    }
+}
+
+impl ModuleManifest {
+    /// Returns the module's reply mode: `answers`, with a budget that covers its slowest tool
+    /// (protocol §4).
+    #[must_use]
+    pub fn answers(&self, answers: Answers) -> Answers {
+        let Answers::AllowResponses(budget) = answers else {
+            return answers;
+        };
+        let slowest = self.tools.iter().map(|tool| tool.timeout).max().unwrap_or_default();
+        let expires = budget.expires.max(slowest);
+        Answers::AllowResponses(Responses { expires, ..budget })
+    }
+
+    /// Returns the inputs for composing the account.
+    #[must_use]
+    pub fn grants(&self) -> ModuleGrants {
+        ModuleGrants {
+            emits: self.emits.clone(),
+            consumes: !self.consumes.is_empty(),
+            calls: pairs(&self.calls),
+            tools: self.tools.iter().map(|tool| tool.name.clone()).collect(),
+            provides: !self.provides.is_empty(),
+        }
+    }
+}
+
+impl Access {
+    /// Returns the inputs for composing the account.
+    #[must_use]
+    pub fn grants(&self) -> PersonGrants {
+        match self {
+            Self::Administrator => PersonGrants::Administrator,
+            Self::Tools(tools) => PersonGrants::Tools(pairs(tools)),
+        }
+    }
+}
+
+fn pairs(tools: &[ToolRef]) -> Vec<(ModuleName, ToolName)> {
+    tools.iter().map(|tool| (tool.module.clone(), tool.tool.clone())).collect()
+}
+
+impl Mesh {
+    /// Suggests the file change that would let `principal` publish to `subject`. Returns `None` if
+    /// there is none, as for another module's event.
+    ///
+    /// ```
+    /// use mesh_core::identity::Principal;
+    /// use mesh_core::manifest::{Mesh, ModuleManifest};
+    /// use mesh_core::subject::Subject;
+    ///
+    /// let mail = "name = 'mail'\nversion = '1'\nemits = ['sent']";
+    /// let mesh = Mesh::on_one_node(&"n1".parse()?, [ModuleManifest::parse("mail.toml", mail)?])?;
+    /// let mail = Principal::Module { node: "n1".parse()?, module: "mail".parse()? };
+    /// let remedy = mesh.remedy_for_publish(&mail, &Subject::new("mesh.events.mail.lost")?);
+    /// assert_eq!(remedy.as_deref(), Some(r#"mail.toml:3 lacks it: emits = ["sent", "lost"]"#));
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    #[must_use]
+    pub fn remedy_for_publish(&self, principal: &Principal, subject: &Subject) -> Option<String> {
+        let about = MeshSubject::parse(subject).ok()?;
+        match (principal, about) {
+            (Principal::Module { node, module }, about) => match about {
+                MeshSubject::Event { module: of, event } if of == *module => {
+                    self.if_assigned(node, module, |found| {
+                        let emits = found.manifest.emits.iter();
+                        lacks(found, "emits", emits.chain([&event]))
+                    })
+                }
+                MeshSubject::Tool { module: of, tool } if of != *module => {
+                    let tool = called(of, tool)?;
+                    self.if_assigned(node, module, |found| {
+                        let calls = found.manifest.calls.iter();
+                        lacks(found, "calls", calls.chain([&tool]))
+                    })
+                }
+                _ => None,
+            },
+            (Principal::Person { name }, MeshSubject::Tool { module, tool }) => {
+                let tool = called(module, tool)?;
+                let tools = match self.people.get(name) {
+                    None => return Some(format!("the mesh file has no person {name}")),
+                    Some(Access::Administrator) => return None,
+                    Some(Access::Tools(tools)) => list(tools.iter().chain([&tool])),
+                };
+                Some(format!("the person {name} of the mesh file lacks it: tools = {tools}"))
+            }
+            _ => None,
+        }
+    }
+
+    /// Suggests the file change that would let `principal` subscribe to `filter`.
+    #[must_use]
+    pub fn remedy_for_subscribe(&self, principal: &Principal, filter: &Filter) -> Option<String> {
+        let Principal::Module { node, module } = principal else {
+            return None;
+        };
+        self.module(module)?;
+        match MeshSubject::parse(&filter.as_subject()?).ok()? {
+            MeshSubject::Tool { module: of, tool } if of == *module => {
+                self.if_assigned(node, module, |found| {
+                    let file = found.manifest.file();
+                    if is_reserved_tool(tool.as_str()) {
+                        return format!("{file} has nothing that it provides: [[provides]]");
+                    }
+                    format!("{file} lacks it: [[tools]] with name = \"{tool}\"")
+                })
+            }
+            MeshSubject::Event { .. } => {
+                let what = "events are read through the module's consumer and are not listened to";
+                Some(what.to_owned())
+            }
+            _ => None,
+        }
+    }
+
+    /// Suggests the file change that would let `principal` read `consumer`.
+    #[must_use]
+    pub fn remedy_for_consume(
+        &self,
+        principal: &Principal,
+        consumer: &ConsumerRef,
+    ) -> Option<String> {
+        let Principal::Module { node, module } = principal else {
+            return None;
+        };
+        let own = crate::name::ConsumerName::of_module(node, module);
+        if *consumer != ConsumerRef::new(StreamName::Events, own) {
+            return None;
+        }
+
+        self.if_assigned(node, module, |found| {
+            format!("{} lacks it: consumes = [\"…\"]", found.manifest.file())
+        })
+    }
+
+    /// Returns `remedy` if the module runs on `node`, and otherwise says that it is not assigned there.
+    fn if_assigned(
+        &self,
+        node: &NodeName,
+        module: &ModuleName,
+        remedy: impl FnOnce(&AssignedModule) -> String,
+    ) -> Option<String> {
+        let found = self.module(module)?;
+        Some(if found.nodes.contains(node) {
+            remedy(found)
+        } else {
+            format!("the mesh file does not assign {module} to {node}")
+        })
+    }
+}
+
+/// Returns a reference to the tool unless it is reserved for the controller.
+fn called(module: ModuleName, tool: ToolName) -> Option<ToolRef> {
+    (!is_reserved_tool(tool.as_str())).then_some(ToolRef { module, tool })
+}
+
+/// Formats the location of a manifest's list and its suggested contents.
+fn lacks<T: Display>(found: &AssignedModule, field: &str, all: impl Iterator<Item = T>) -> String {
+    let all: Vec<String> = all.map(|item| item.to_string()).collect();
+    let file = found.manifest.file();
+    let line = match all.len() {
+        1 => String::new(),
+        _ => format!(":{}", found.manifest.place(field).0),
+    };
+    format!("{file}{line} lacks it: {field} = {}", list(&all))
+}
+
+/// Formats the items as a TOML array.
+fn list<T: Display>(all: impl IntoIterator<Item = T>) -> String {
+    let all: Vec<String> = all.into_iter().map(|item| format!("\"{item}\"")).collect();
+    format!("[{}]", all.join(", "))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::manifest::{MeshFile, ModuleManifest};
+
+    fn mesh() -> Mesh {
+        let file = "nodes = [{ name = 'n1' }, { name = 'n2' }]\n\
+            assignments = [{ module = 'mail', manifest = 'mail.toml', nodes = ['n1'] },\n\
+            { module = 'vault', manifest = 'vault.toml', nodes = ['n1'] }]\n\
+            people = [{ name = 'ada', tools = ['vault.open'] }]";
+        let mail = "name = 'mail'\nversion = '1'\nemits = ['sent']\n";
+        let vault = "name = 'vault'\nversion = '1'\n[[tools]]\nname = 'open'\ndescription = 'Opens.'\n\
+            [[tools]]\nname = 'shut'\ndescription = 'Shuts.'\n";
+        let manifests = [("mail.toml", mail), ("vault.toml", vault)]
+            .map(|(file, text)| ModuleManifest::parse(file, text).unwrap());
+        Mesh::resolve(&MeshFile::parse("mesh.toml", file).unwrap(), &manifests).unwrap()
+    }
+
+    fn module(name: &str, node: &str) -> Principal {
+        Principal::Module { node: node.parse().unwrap(), module: name.parse().unwrap() }
+    }
+
+    #[test]
+    fn denied_publish_suggests_a_manifest_line() {
+        let mesh = mesh();
+        let ada = Principal::Person { name: "ada".parse().unwrap() };
+        let publish = |who: &Principal, text: &str| {
+            mesh.remedy_for_publish(who, &Subject::new(text).unwrap())
+        };
+        let (mail, away) = (module("mail", "n1"), module("mail", "n2"));
+        for (who, subject, remedy) in [
+            (&mail, "mesh.events.mail.lost", r#"mail.toml:3 lacks it: emits = ["sent", "lost"]"#),
+            (&mail, "mesh.tools.vault.open", r#"mail.toml lacks it: calls = ["vault.open"]"#),
+            (&away, "mesh.events.mail.sent", "the mesh file does not assign mail to n2"),
+            (
+                &ada,
+                "mesh.tools.vault.shut",
+                r#"the person ada of the mesh file lacks it: tools = ["vault.open", "vault.shut"]"#,
+            ),
+        ] {
+            assert_eq!(publish(who, subject).as_deref(), Some(remedy), "{subject}");
+        }
+        for subject in [
+            "mesh.events.vault.opened",
+            "mesh.tools.vault.provision_grant",
+            "mesh.node.n1.declare",
+            "$JS.API.INFO",
+        ] {
+            assert_eq!(publish(&mail, subject), None, "{subject}");
+        }
+    }
+
+    #[test]
+    fn denied_subscription_suggests_a_manifest_line() {
+        let mesh = mesh();
+        let listen = |who: &Principal, text: &str| {
+            mesh.remedy_for_subscribe(who, &Filter::new(text).unwrap())
+        };
+        let mail = module("mail", "n1");
+        let remedy = listen(&mail, "mesh.tools.mail.send").unwrap();
+        assert_eq!(remedy, "mail.toml lacks it: [[tools]] with name = \"send\"");
+        let remedy = listen(&mail, "mesh.tools.mail.provision_grant").unwrap();
+        assert_eq!(remedy, "mail.toml has nothing that it provides: [[provides]]");
+        assert!(listen(&mail, "mesh.events.vault.opened").unwrap().contains("not listened to"));
+        assert_eq!(listen(&mail, "mesh.tools.vault.open"), None);
+        assert_eq!(listen(&mail, ">"), None);
+        let read = |consumer: &str| {
+            let consumer = ConsumerRef::new(StreamName::Events, consumer.parse().unwrap());
+            mesh.remedy_for_consume(&mail, &consumer)
+        };
+        assert_eq!(read("n1_mail").as_deref(), Some("mail.toml lacks it: consumes = [\"…\"]"));
+        assert_eq!(read("n1_vault"), None);
     }
 }

@@ -1,29 +1,29 @@
-use serde::Deserialize;
+//! The mesh file: nodes, assignments, people and enrolments.
 
-use super::bus::{Bus, RawBus, bus};
-use super::checker::Checker;
-use super::enrolments::{Enrolment, RawEnrolment, enrolments};
-use super::module::called_tools;
-use super::realms::{RawRealm, Realm, realms};
+use super::bus::read_bus;
+use super::field::{Field, column, expect_distinct_when_folded, expect_unique, read_file, strings};
+use super::module::read_tool_ref;
+use super::realms::read_realms;
 use super::source::Source;
-use super::{Problem, ProblemKind, Problems, Severity, ToolRef};
-use crate::name::{ModuleName, NodeName, PersonName};
+use super::{Bus, Problem, ProblemKind, Problems, Realm, Severity, ToolRef};
+use crate::credential::ControllerKey;
+use crate::name::{ModuleName, NodeName, PersonName, TokenId};
 
-/// What a mesh file says: the nodes, which module runs where, and the people.
+/// A parsed mesh file.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct MeshFile {
     /// The nodes.
     pub nodes: Vec<NodeName>,
-    /// Which module runs where.
+    /// The assignments of modules to nodes.
     pub assignments: Vec<Assignment>,
-    /// Who may call tools.
+    /// The people who may call tools.
     pub people: Vec<Person>,
-    /// Realms of the federation whose backbone and bus are on that server.
+    /// The federation realms hosted on the mesh's server.
     pub realms: Vec<Realm>,
-    /// Enrolment tokens that may be spent.
+    /// The valid enrolment tokens.
     pub enrolments: Vec<Enrolment>,
-    /// The server that carries the mesh.
+    /// The server configuration.
     pub bus: Bus,
     pub(super) source: Source,
 }
@@ -34,123 +34,60 @@ pub struct MeshFile {
 pub struct Assignment {
     /// The module.
     pub module: ModuleName,
-    /// The path of its manifest, relative to the mesh file.
+    /// The manifest path, relative to the mesh file.
     pub manifest: String,
-    /// Where it runs; nowhere, where there are none.
+    /// The nodes that run the module. May be empty.
     pub nodes: Vec<NodeName>,
 }
 
-/// Somebody and what they may call.
+/// A person and their access.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Person {
-    /// Who.
+    /// The person's name.
     pub name: PersonName,
-    /// What they may call.
+    /// The tools that a person may call.
     pub access: Access,
 }
 
-/// What a person may call. Exhaustive on purpose: an account is composed for each.
+/// The tools that a person may call.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Access {
-    /// Every tool, except the two that only the controller calls.
+    /// All tools except the two provisioning tools.
     Administrator,
-    /// These tools and no other; none, where the list is empty.
+    /// Only the listed tools.
     Tools(Vec<ToolRef>),
 }
 
-/// The file as it is written.
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-pub(super) struct RawMesh {
-    nodes: Vec<RawNode>,
-    #[serde(default)]
-    assignments: Vec<RawAssignment>,
-    #[serde(default)]
-    people: Vec<RawPerson>,
-    #[serde(default)]
-    realms: Vec<RawRealm>,
-    #[serde(default)]
-    enrolments: Vec<RawEnrolment>,
-    bus: Option<RawBus>,
-}
-
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-pub(super) struct RawNode {
-    name: String,
-}
-
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-pub(super) struct RawAssignment {
-    module: String,
-    manifest: String,
-    nodes: Vec<String>,
-}
-
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-pub(super) struct RawPerson {
-    name: String,
-    #[serde(default)]
-    administrator: bool,
-    tools: Option<Vec<String>>,
-}
-
 impl MeshFile {
-    /// Reads a mesh file; `file` is what problems call it.
+    /// Parses a mesh file. `file` is the name used in diagnostics.
     ///
     /// # Errors
-    /// Every [`Problem`](super::Problem) that could be found, in the file's order.
+    /// Returns every [`Problem`] found, in file order.
     pub fn parse(file: &str, text: &str) -> Result<Self, Problems> {
-        let (mut checker, raw) = Checker::read::<RawMesh>(file, text)?;
-        let nodes = raw.nodes.iter().enumerate();
-        let nodes = nodes
-            .filter_map(|(index, node)| checker.parsed(&format!("nodes[{index}].name"), &node.name))
-            .collect();
-        let names = |path: &'static str, names: Vec<String>| {
-            let names = names.into_iter().enumerate();
-            names.map(move |(index, name)| (path.replace("[]", &format!("[{index}]")), name))
-        };
-        let node_names = raw.nodes.iter().map(|node| node.name.clone()).collect();
-        checker.no_duplicates(names("nodes[].name", node_names));
-        let modules = raw.assignments.iter().map(|a| a.module.clone()).collect();
-        checker.no_duplicates(names("assignments[].module", modules));
-        let people_names = raw.people.iter().map(|person| person.name.clone()).collect();
-        checker.no_duplicates(names("people[].name", people_names));
-        checker.no_folds(consumers(&raw.assignments));
-        let assignments = assignments(&mut checker, raw.assignments);
-        let people = people(&mut checker, &raw.people);
-        let realms = realms(&mut checker, raw.realms);
-        let enrolments = enrolments(&mut checker, raw.enrolments);
-        let bus = bus(&mut checker, raw.bus);
-        let source = checker.finish()?;
-        Ok(Self { nodes, assignments, people, realms, enrolments, bus, source })
+        read_file(file, text, read_mesh_file)
     }
 
-    /// The file's name, as it was given to [`parse`](Self::parse).
+    /// Returns the file name given to [`parse`](Self::parse).
     #[must_use]
     pub fn file(&self) -> &str {
-        self.source.file()
+        &self.source.file
     }
 
-    /// Line and column, in characters, both from 1, of the field at `path`, such as `people[0].tools[1]`;
-    /// of the nearest around it, where the file does not have it.
+    /// Returns the line and column, from 1, of the field at `path` or of its closest ancestor.
     #[must_use]
     pub fn place(&self, path: &str) -> (usize, usize) {
-        let place = self.source.place(path);
-        (place.line, place.column)
+        let location = self.source.locate(path);
+        (location.line, location.column)
     }
 
-    /// A problem of the field at `path`, for whoever finds more wrong with it than the file itself shows.
+    /// Creates a diagnostic for the field at `path`.
     #[must_use]
     pub fn problem(&self, severity: Severity, path: &str, kind: ProblemKind) -> Problem {
         self.source.problem(severity, path, kind)
     }
 
-    /// That the manifest of the assignment number `index` can't be read: `file` is what its reader
-    /// calls it, `why` the reader's words.
+    /// Creates the diagnostic for an unreadable manifest `file` of the assignment at `index`.
     #[must_use]
     pub fn unreadable_manifest(&self, index: usize, file: &str, why: &str) -> Problem {
         let kind = ProblemKind::Unreadable { file: file.to_owned(), why: why.to_owned() };
@@ -158,46 +95,73 @@ impl MeshFile {
     }
 }
 
-/// The consumer of each module on each of its nodes, `<node>_<module>`.
-fn consumers(assignments: &[RawAssignment]) -> impl Iterator<Item = (String, String)> {
-    assignments.iter().enumerate().flat_map(|(index, assignment)| {
-        assignment.nodes.iter().enumerate().map(move |(number, node)| {
-            let path = format!("assignments[{index}].nodes[{number}]");
-            (path, format!("{node}_{}", assignment.module))
-        })
+fn read_mesh_file(root: &Field<'_>) -> Option<MeshFile> {
+    root.expect_keys(&["nodes"], &["assignments", "people", "realms", "enrolments", "bus"]);
+    let nodes = root.get("nodes").tables(&["name"], &[]);
+    let assignments = root.get("assignments").tables(&["module", "manifest", "nodes"], &[]);
+    let people = root.get("people").tables(&["name"], &["administrator", "tools"]);
+    let enrolments = root.get("enrolments").tables(&["token", "node", "controller_key"], &[]);
+    for (tables, key) in [
+        (&nodes, "name"),
+        (&assignments, "module"),
+        (&people, "name"),
+        (&enrolments, "token"),
+        (&enrolments, "node"),
+    ] {
+        expect_unique(column(tables, key));
+    }
+    expect_distinct_when_folded(assignments.iter().flat_map(|table| {
+        let module = table.get("module").peek().unwrap_or_default();
+        let nodes = strings(&table.get("nodes")).into_iter();
+        nodes.map(move |(node, field)| (format!("{node}_{module}"), field))
+    }));
+    Some(MeshFile {
+        nodes: nodes.iter().filter_map(|table| table.get("name").parse()).collect(),
+        assignments: assignments.iter().filter_map(read_assignment).collect(),
+        people: people.iter().filter_map(read_person).collect(),
+        realms: read_realms(&root.get("realms")),
+        enrolments: enrolments.iter().filter_map(read_enrolment).collect(),
+        bus: read_bus(&root.get("bus")),
+        source: root.source(),
     })
 }
 
-fn assignments(checker: &mut Checker, raw: Vec<RawAssignment>) -> Vec<Assignment> {
-    let assignments = raw.into_iter().enumerate();
-    assignments
-        .filter_map(|(index, raw)| {
-            let at = |field: &str| format!("assignments[{index}].{field}");
-            let module = checker.parsed(&at("module"), &raw.module);
-            checker.not_empty(&at("manifest"), &raw.manifest);
-            let nodes = checker.all_parsed(&at("nodes"), &raw.nodes);
-            Some(Assignment { module: module?, manifest: raw.manifest, nodes })
-        })
-        .collect()
+fn read_assignment(table: &Field<'_>) -> Option<Assignment> {
+    let (module, manifest) = (table.get("module").parse(), table.get("manifest").text());
+    let nodes = table.get("nodes").list(Field::parse);
+    Some(Assignment { module: module?, manifest: manifest?, nodes })
 }
 
-fn people(checker: &mut Checker, raw: &[RawPerson]) -> Vec<Person> {
-    let people = raw.iter().enumerate();
-    people
-        .filter_map(|(index, raw)| {
-            let name = checker.parsed(&format!("people[{index}].name"), &raw.name);
-            let access = match (raw.administrator, &raw.tools) {
-                (true, None) => Access::Administrator,
-                (false, Some(tools)) => {
-                    let path = format!("people[{index}].tools");
-                    Access::Tools(called_tools(checker, &path, tools))
-                }
-                _ => {
-                    checker.error(&format!("people[{index}]"), ProblemKind::Access);
-                    return None;
-                }
-            };
-            Some(Person { name: name?, access })
-        })
-        .collect()
+fn read_person(table: &Field<'_>) -> Option<Person> {
+    table.value?.as_table()?;
+    let (name, tools) = (table.get("name").parse(), table.get("tools"));
+    let access = match (table.get("administrator").bool(), tools.value) {
+        (Some(true), None) => Access::Administrator,
+        (Some(false) | None, Some(_)) => Access::Tools(tools.list(read_tool_ref)),
+        _ => return table.check(Err(ProblemKind::Access)),
+    };
+    Some(Person { name: name?, access })
+}
+
+fn read_enrolment(table: &Field<'_>) -> Option<Enrolment> {
+    let (token, node) = (table.get("token").parse::<TokenId>(), table.get("node").parse());
+    let key =
+        table.get("controller_key").convert(|text| text.parse().map_err(|_| ProblemKind::Key));
+    let (token, node) = (token?, node?);
+    if !token.names(&node) {
+        table.get("token").error(ProblemKind::Token { node: node.clone() });
+    }
+    Some(Enrolment { token, node, controller_key: key? })
+}
+
+/// An enrolment token whose holder may join as a node (protocol §6).
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Enrolment {
+    /// The unguessable token ID, which starts with the node name.
+    pub token: TokenId,
+    /// The node.
+    pub node: NodeName,
+    /// The key that authenticates the controller's reply.
+    pub controller_key: ControllerKey,
 }

@@ -1,11 +1,11 @@
-//! What a mesh is made of, declared in TOML: one file a module, and one for the mesh.
+//! Module manifests and mesh files, written in TOML.
 //!
-//! A [`ModuleManifest`] says what a module emits, consumes, calls, serves, provides and requires.
-//! A [`MeshFile`] names the nodes, which module runs where, the people, and the [`Bus`] that carries it. [`Mesh::resolve`] puts
-//! them together and finds what no single file can show. Unknown keys are refused, and all mistakes
-//! that can be found are reported at once, each with file, line, column and field.
+//! A [`ModuleManifest`] declares what a module emits, consumes, calls, serves, provides and
+//! requires. A [`MeshFile`] lists the nodes, assignments, people and [`Bus`]. [`Mesh::resolve`]
+//! checks them against each other. Unknown keys are errors. All errors are reported together, each
+//! with its file, line, column and field.
 //!
-//! JSON Schemas of both files, for editors, are in the repository under `docs/schema`.
+//! JSON Schemas for both files are in the repository's `docs/schema` directory.
 //!
 //! ```
 //! use mesh_core::manifest::{MeshFile, Mesh, ModuleManifest};
@@ -32,47 +32,32 @@
 //! );
 //! ```
 
-mod advice;
 mod bus;
-mod checker;
-mod compose;
-mod depth;
-mod enrolments;
-mod events;
-mod from_toml;
-mod keyed;
-mod kind;
-mod mend;
+mod document;
+mod field;
 mod mesh;
 mod mesh_file;
 mod module;
-mod outline;
 mod pattern;
-mod place;
 mod problem;
 mod realms;
-mod remedy;
 mod resolve;
-mod seats;
-mod sketch;
 mod source;
-mod tool;
 
 #[cfg(test)]
 mod tests;
 
 pub use bus::{Bus, ConfigText, Events, Isolation, Limits, ONE_ACCOUNT_SENTENCE, SecretKind, Tls};
-pub use enrolments::Enrolment;
-pub use from_toml::from_toml;
-pub use kind::ProblemKind;
+pub use document::{FileKind, from_toml};
 pub use mesh::{AssignedModule, Mesh};
-pub use mesh_file::{Access, Assignment, MeshFile, Person};
-pub use module::{ModuleManifest, Provision, Requirement};
+pub use mesh_file::{Access, Assignment, Enrolment, MeshFile, Person};
+pub use module::{
+    DEFAULT_TIMEOUT, MAX_TIMEOUT, ModuleManifest, Provision, Requirement, SchemaError, Tool,
+    ToolRef, ToolRefError,
+};
 pub use pattern::{EventPattern, PatternError};
-pub use problem::{Problem, Problems, Severity};
+pub use problem::{Problem, ProblemKind, Problems, Severity};
 pub use realms::{Component, Realm};
-pub use sketch::FileKind;
-pub use tool::{DEFAULT_TIMEOUT, MAX_TIMEOUT, SchemaError, Tool, ToolRef, ToolRefError};
 
-/// The largest manifest or mesh file that is read, in bytes.
+/// The maximum size of a manifest or mesh file, in bytes.
 pub const MAX_FILE_BYTES: usize = 1024 * 1024;

@@ -1,155 +1,86 @@
-use serde::Deserialize;
+//! Module manifests.
 
-use super::checker::Checker;
+use std::fmt;
+use std::str::FromStr;
+use std::time::Duration;
+
+use serde_json::{Map, Number, Value, json};
+use toml::de::{DeTable, DeValue};
+
+use super::field::{
+    Field, as_i64, column, expect_distinct_when_folded, expect_unique, read_file, strings,
+};
 use super::source::Source;
-use super::{EventPattern, Problem, ProblemKind, Problems, Severity, Tool, ToolRef, tool};
+use super::{EventPattern, Problem, ProblemKind, Problems, Severity};
 use crate::json::JsonText;
-use crate::name::{EventName, ModuleName, ProvisionName, SeatName, ToolName};
+use crate::name::{EventName, ModuleName, NameError, ProvisionName, SeatName, ToolName};
 use crate::provision::is_reserved_tool;
 use crate::subject::MAX_SUBJECT_BYTES;
+use crate::time::parse_duration;
 
-/// What a module says about itself.
+/// A parsed module manifest.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct ModuleManifest {
-    /// Its name.
+    /// The name.
     pub name: ModuleName,
-    /// Its version; any text.
+    /// The version, in any format.
     pub version: String,
-    /// The events it emits, under its own name.
+    /// The events that the module emits.
     pub emits: Vec<EventName>,
-    /// The events it consumes.
+    /// The events that the module consumes.
     pub consumes: Vec<EventPattern>,
-    /// The tools it calls.
+    /// The tools that the module calls.
     pub calls: Vec<ToolRef>,
-    /// The tools it serves.
+    /// The tools that the module serves.
     pub tools: Vec<Tool>,
-    /// What it gives others instances of.
+    /// The resources that the module provides.
     pub provides: Vec<Provision>,
-    /// What it needs an instance of.
+    /// The resources that the module requires.
     pub requires: Vec<Requirement>,
-    /// The seats of the mesh that it takes; each has one holder in a mesh.
+    /// The seats that the module claims. Each seat has one holder per mesh.
     pub claims: Vec<SeatName>,
     pub(super) source: Source,
 }
 
-/// Something that a module provides to each consumer that requires it.
+/// A resource of which a module provides an instance to each consumer.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Provision {
-    /// What.
+    /// The provision name.
     pub name: ProvisionName,
-    /// The fields that a consumer's credential has, exactly.
+    /// The exact fields of a consumer's credential.
     pub credential: Vec<String>,
 }
 
-/// Something that a module requires an instance of.
+/// A resource that a module requires.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Requirement {
-    /// What.
+    /// The provision name.
     pub provision: ProvisionName,
-    /// Whose, where several modules provide it.
+    /// The provider, if specified. Required when several modules offer the provision.
     pub from: Option<ModuleName>,
-    /// What the module adds for the provider to read, a JSON object.
+    /// The JSON object that the consumer passes to the provider.
     pub contributes: JsonText,
 }
 
-/// The file as it is written.
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-pub(super) struct RawModule {
-    name: String,
-    version: String,
-    #[serde(default)]
-    emits: Vec<String>,
-    #[serde(default)]
-    consumes: Vec<String>,
-    #[serde(default)]
-    calls: Vec<String>,
-    #[serde(default)]
-    tools: Vec<RawTool>,
-    #[serde(default)]
-    provides: Vec<RawProvision>,
-    #[serde(default)]
-    requires: Vec<RawRequirement>,
-    #[serde(default)]
-    claims: Vec<String>,
-}
-
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-pub(super) struct RawTool {
-    name: String,
-    description: String,
-    input: Option<toml::Table>,
-    output: Option<toml::Table>,
-    #[serde(default)]
-    repeatable: bool,
-    timeout: Option<String>,
-}
-
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-pub(super) struct RawProvision {
-    name: String,
-    credential: Vec<String>,
-}
-
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-pub(super) struct RawRequirement {
-    provision: String,
-    from: Option<String>,
-    #[serde(default)]
-    contributes: toml::Table,
-}
-
 impl ModuleManifest {
-    /// Reads a manifest; `file` is what problems call it.
+    /// Parses a manifest. `file` is the name used in diagnostics.
     ///
     /// # Errors
-    /// Every [`Problem`](super::Problem) that could be found, in the file's order.
+    /// Returns every [`Problem`] found, in file order.
     pub fn parse(file: &str, text: &str) -> Result<Self, Problems> {
-        let (mut checker, raw) = Checker::read::<RawModule>(file, text)?;
-        let name: Option<ModuleName> = checker.parsed("name", &raw.name);
-        checker.not_empty("version", &raw.version);
-        let emits = checker.all_parsed("emits", &raw.emits);
-        emitted_subjects_fit(&mut checker, &raw);
-        let events = raw.emits.iter().enumerate();
-        checker.no_folds(events.map(|(index, name)| (format!("emits[{index}]"), name.clone())));
-        let consumes = checker.all_parsed("consumes", &raw.consumes);
-        let calls = called_tools(&mut checker, "calls", &raw.calls);
-        no_own_tools(&mut checker, &raw);
-        let tools = tools(&mut checker, raw.tools);
-        let provides = provides(&mut checker, &raw.provides);
-        let requires = requires(&mut checker, raw.requires);
-        let claims = checker.all_parsed("claims", &raw.claims);
-        let source = checker.finish()?;
-        // A name that is a mistake has been reported, so `finish` has returned.
-        let name = name.ok_or_else(|| Problems::new(Vec::new()))?;
-        Ok(Self {
-            name,
-            version: raw.version,
-            emits,
-            consumes,
-            calls,
-            tools,
-            provides,
-            requires,
-            claims,
-            source,
-        })
+        read_file(file, text, read_manifest)
     }
 
-    /// The file's name, as it was given to [`parse`](Self::parse).
+    /// Returns the file name given to [`parse`](Self::parse).
     #[must_use]
     pub fn file(&self) -> &str {
-        self.source.file()
+        &self.source.file
     }
 
-    /// Line and column, in characters, both from 1, of the field at `path`, such as `emits[0]`; of the
-    /// nearest around it, where the file does not have it.
+    /// Returns the line and column, from 1, of the field at `path` or of its closest ancestor.
     ///
     /// ```
     /// use mesh_core::manifest::ModuleManifest;
@@ -161,121 +92,241 @@ impl ModuleManifest {
     /// ```
     #[must_use]
     pub fn place(&self, path: &str) -> (usize, usize) {
-        let place = self.source.place(path);
-        (place.line, place.column)
+        let location = self.source.locate(path);
+        (location.line, location.column)
     }
 
-    /// A problem of the field at `path`, for whoever finds more wrong with it than the file itself shows.
+    /// Creates a diagnostic for the field at `path`.
     #[must_use]
     pub fn problem(&self, severity: Severity, path: &str, kind: ProblemKind) -> Problem {
         self.source.problem(severity, path, kind)
     }
 
-    /// The tool of this name.
+    /// Returns the named tool.
     #[must_use]
     pub fn tool(&self, name: &ToolName) -> Option<&Tool> {
         self.tools.iter().find(|tool| tool.name == *name)
     }
 }
 
-/// A module's and an event's name can each be legal and their subject too long.
-fn emitted_subjects_fit(checker: &mut Checker, raw: &RawModule) {
-    for (index, event) in raw.emits.iter().enumerate() {
-        let length = "mesh.events.".len() + raw.name.len() + 1 + event.len();
-        if length > MAX_SUBJECT_BYTES && EventName::new(event).is_ok() {
-            checker.error(&format!("emits[{index}]"), ProblemKind::SubjectTooLong(length));
+fn read_manifest(root: &Field<'_>) -> Option<ModuleManifest> {
+    root.expect_keys(
+        &["name", "version"],
+        &["emits", "consumes", "calls", "tools", "provides", "requires", "claims"],
+    );
+    let name: Option<ModuleName> = root.get("name").parse();
+    let version = root.get("version").text();
+    let module = root.get("name").peek().unwrap_or_default();
+
+    let emits = root.get("emits").list(|field| {
+        let event: EventName = field.parse()?;
+        let length = format!("mesh.events.{module}.{event}").len();
+        if length > MAX_SUBJECT_BYTES {
+            field.error(ProblemKind::SubjectTooLong(length));
         }
+        Some(event)
+    });
+    expect_distinct_when_folded(strings(&root.get("emits")));
+    let calls = root.get("calls").list(|field| {
+        let tool = read_tool_ref(field)?;
+        if tool.module.as_str() == module {
+            field.error(ProblemKind::OwnTool(tool.clone()));
+        }
+        Some(tool)
+    });
+
+    let tools = root
+        .get("tools")
+        .tables(&["name", "description"], &["input", "output", "repeatable", "timeout"]);
+    let provides = root.get("provides").tables(&["name", "credential"], &[]);
+    let requires = root.get("requires").tables(&["provision"], &["from", "contributes"]);
+    expect_unique(column(&tools, "name"));
+    expect_distinct_when_folded(column(&tools, "name"));
+    expect_unique(column(&provides, "name"));
+    expect_unique(column(&requires, "provision"));
+
+    // `?` comes last, so that every field is checked.
+    Some(ModuleManifest {
+        emits,
+        calls,
+        consumes: root.get("consumes").list(Field::parse),
+        tools: tools.iter().filter_map(read_tool).collect(),
+        provides: provides.iter().filter_map(read_provision).collect(),
+        requires: requires.iter().filter_map(read_requirement).collect(),
+        claims: root.get("claims").list(Field::parse),
+        source: root.source(),
+        name: name?,
+        version: version?,
+    })
+}
+
+/// Reads a reference to a tool that a module or a person may call.
+pub(super) fn read_tool_ref(field: &Field<'_>) -> Option<ToolRef> {
+    let reference: ToolRef = field.parse()?;
+    reject_reserved(field, &reference.tool);
+    Some(reference)
+}
+
+fn reject_reserved(field: &Field<'_>, tool: &ToolName) {
+    if is_reserved_tool(tool.as_str()) {
+        field.error(ProblemKind::ControllersTool(tool.to_string()));
     }
 }
 
-/// References to tools that a module or a person calls.
-pub(super) fn called_tools(checker: &mut Checker, path: &str, texts: &[String]) -> Vec<ToolRef> {
-    let calls: Vec<ToolRef> = checker.all_parsed(path, texts);
-    for (index, text) in texts.iter().enumerate() {
-        let tool = text.split_once('.').map_or("", |(_, tool)| tool);
-        if is_reserved_tool(tool) {
-            let kind = ProblemKind::ControllersTool(tool.to_owned());
-            checker.error(&format!("{path}[{index}]"), kind);
-        }
+fn read_tool(table: &Field<'_>) -> Option<Tool> {
+    let name = table.get("name").parse().inspect(|name| reject_reserved(&table.get("name"), name));
+    let description = table.get("description").text();
+    let output = table.get("output");
+    let output = output.value.and_then(|_| read_json(&output, Ok));
+    let repeatable = table.get("repeatable").bool().unwrap_or(false);
+    let timeout = table.get("timeout").convert(parse_timeout).unwrap_or(DEFAULT_TIMEOUT);
+    let input = read_json(&table.get("input"), complete_input_schema)?;
+    Some(Tool { name: name?, description: description?, input, output, repeatable, timeout })
+}
+
+fn read_provision(table: &Field<'_>) -> Option<Provision> {
+    let credential = table.get("credential").list(Field::text);
+    Some(Provision { name: table.get("name").parse()?, credential })
+}
+
+fn read_requirement(table: &Field<'_>) -> Option<Requirement> {
+    let (provision, from) = (table.get("provision").parse(), table.get("from").parse());
+    let contributes = read_json(&table.get("contributes"), Ok)?;
+    Some(Requirement { provision: provision?, from, contributes })
+}
+
+/// The tool timeout if the manifest sets none.
+pub const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
+/// The maximum tool timeout.
+pub const MAX_TIMEOUT: Duration = Duration::from_secs(60 * 60);
+
+/// A tool that a module serves.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Tool {
+    /// The name, unique within the module.
+    pub name: ToolName,
+    /// A description for callers.
+    pub description: String,
+    /// The JSON Schema of the input, always an object with `properties`.
+    pub input: JsonText,
+    /// The JSON Schema of the output.
+    pub output: Option<JsonText>,
+    /// Whether the tool is idempotent.
+    pub repeatable: bool,
+    /// The timeout, from 1 ms to [`MAX_TIMEOUT`].
+    pub timeout: Duration,
+}
+
+/// A reference to a tool, written `<module>.<tool>`.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct ToolRef {
+    /// The module that serves the tool.
+    pub module: ModuleName,
+    /// The tool.
+    pub tool: ToolName,
+}
+
+/// The error returned for an invalid [`ToolRef`].
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum ToolRefError {
+    /// The `.` is missing.
+    #[error("expected <module>.<tool>")]
+    NoDot,
+    /// The module name is invalid.
+    #[error("{0}")]
+    Module(NameError),
+    /// The tool name is invalid. The offset is relative to that name.
+    #[error("{0}")]
+    Tool(NameError),
+}
+
+impl FromStr for ToolRef {
+    type Err = ToolRefError;
+
+    fn from_str(text: &str) -> Result<Self, ToolRefError> {
+        let (module, tool) = text.split_once('.').ok_or(ToolRefError::NoDot)?;
+        Ok(Self {
+            module: ModuleName::new(module).map_err(ToolRefError::Module)?,
+            tool: ToolName::new(tool).map_err(ToolRefError::Tool)?,
+        })
     }
-    calls
 }
 
-/// What a module does itself it needs no call for, and no grant.
-fn no_own_tools(checker: &mut Checker, raw: &RawModule) {
-    for (index, text) in raw.calls.iter().enumerate() {
-        let tool: Option<ToolRef> = text.parse().ok();
-        if let Some(own) = tool.filter(|tool| tool.module.as_str() == raw.name) {
-            checker.error(&format!("calls[{index}]"), ProblemKind::OwnTool(own));
-        }
+impl fmt::Display for ToolRef {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}.{}", self.module, self.tool)
     }
 }
 
-fn tools(checker: &mut Checker, raw: Vec<RawTool>) -> Vec<Tool> {
-    let names = raw.iter().map(|tool| tool.name.clone()).enumerate();
-    let names: Vec<_> = names.map(|(index, name)| (format!("tools[{index}].name"), name)).collect();
-    checker.no_duplicates(names.iter().map(|(path, name)| (path, name)));
-    checker.no_folds(names);
-    let tools = raw.into_iter().enumerate();
-    tools
-        .filter_map(|(index, raw)| {
-            let at = |field: &str| format!("tools[{index}].{field}");
-            let name: Option<ToolName> = checker.parsed(&at("name"), &raw.name);
-            if is_reserved_tool(&raw.name) {
-                checker.error(&at("name"), ProblemKind::ControllersTool(raw.name.clone()));
-            }
-            checker.not_empty(&at("description"), &raw.description);
-            let input = checker.ok(&at("input"), tool::input_schema(raw.input));
-            let output = raw.output.map(tool::json_text).transpose();
-            let output = checker.ok(&at("output"), output);
-            let timeout = raw.timeout.as_deref().map(tool::timeout).transpose();
-            let timeout = checker.ok(&at("timeout"), timeout);
-            Some(Tool {
-                name: name?,
-                description: raw.description,
-                input: input?,
-                output: output?,
-                repeatable: raw.repeatable,
-                timeout: timeout?.unwrap_or(tool::DEFAULT_TIMEOUT),
-            })
-        })
+/// The error for a table that is not valid JSON or not a valid tool schema.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum SchemaError {
+    /// A TOML date or time, which JSON cannot represent.
+    #[error("JSON has no dates: write a string")]
+    Date,
+    /// `nan` or `inf`.
+    #[error("JSON has no such number")]
+    NotFinite,
+    /// An input that is not an object.
+    #[error("the schema of an input says `type = \"object\"`")]
+    NotAnObject,
+    /// `properties` that is not a table.
+    #[error("`properties` is a table")]
+    Properties,
+}
+
+type JsonObject = Map<String, Value>;
+
+/// Converts a table to JSON and applies `adjust`. An absent table is an empty object.
+fn read_json(
+    field: &Field<'_>,
+    adjust: fn(JsonObject) -> Result<JsonObject, SchemaError>,
+) -> Option<JsonText> {
+    let object = match field.value {
+        None => Ok(Map::new()),
+        Some(_) => json_object(field.table()?),
+    };
+    let encode = |object| JsonText::from_value(&object).map_err(|_| SchemaError::NotFinite);
+    field.check(object.and_then(adjust).and_then(encode))
+}
+
+/// Adds `type = "object"` and empty `properties` to an input schema that omits them.
+fn complete_input_schema(mut schema: JsonObject) -> Result<JsonObject, SchemaError> {
+    if *schema.entry("type").or_insert_with(|| json!("object")) != "object" {
+        return Err(SchemaError::NotAnObject);
+    }
+    if !schema.entry("properties").or_insert_with(|| json!({})).is_object() {
+        return Err(SchemaError::Properties);
+    }
+    Ok(schema)
+}
+
+fn json_object(table: &DeTable<'_>) -> Result<JsonObject, SchemaError> {
+    table
+        .iter()
+        .map(|(key, value)| Ok((key.get_ref().to_string(), json_value(value.get_ref())?)))
         .collect()
 }
 
-fn provides(checker: &mut Checker, raw: &[RawProvision]) -> Vec<Provision> {
-    let names = raw.iter().map(|provision| &provision.name).enumerate();
-    checker.no_duplicates(names.map(|(index, name)| (format!("provides[{index}].name"), name)));
-    let provisions = raw.iter().enumerate();
-    provisions
-        .filter_map(|(index, raw)| {
-            let name = checker.parsed(&format!("provides[{index}].name"), &raw.name);
-            let fields = || raw.credential.iter().enumerate();
-            let at = |field: usize| format!("provides[{index}].credential[{field}]");
-            checker.no_duplicates(fields().map(|(field, name)| (at(field), name)));
-            for (field, name) in fields() {
-                checker.not_empty(&at(field), name);
-            }
-            Some(Provision { name: name?, credential: raw.credential.clone() })
-        })
-        .collect()
+fn json_value(value: &DeValue<'_>) -> Result<Value, SchemaError> {
+    match value {
+        DeValue::String(text) => Ok(text.as_ref().into()),
+        DeValue::Boolean(flag) => Ok((*flag).into()),
+        DeValue::Integer(_) => as_i64(value).map(Value::from).ok_or(SchemaError::NotFinite),
+        DeValue::Float(float) => {
+            let number = float.as_str().parse().ok().and_then(Number::from_f64);
+            number.map(Value::Number).ok_or(SchemaError::NotFinite)
+        }
+        DeValue::Datetime(_) => Err(SchemaError::Date),
+        DeValue::Array(items) => items.iter().map(|item| json_value(item.get_ref())).collect(),
+        DeValue::Table(table) => json_object(table).map(Value::Object),
+    }
 }
 
-fn requires(checker: &mut Checker, raw: Vec<RawRequirement>) -> Vec<Requirement> {
-    let names: Vec<String> = raw.iter().map(|r| r.provision.clone()).collect();
-    let names = names.into_iter().enumerate();
-    let at = |index: usize, field: &str| format!("requires[{index}].{field}");
-    checker.no_duplicates(names.map(|(index, name)| (at(index, "provision"), name)));
-    let requirements = raw.into_iter().enumerate();
-    requirements
-        .filter_map(|(index, raw)| {
-            let provision = checker.parsed(&at(index, "provision"), &raw.provision);
-            let from = match &raw.from {
-                None => Some(None),
-                Some(from) => checker.parsed(&at(index, "from"), from).map(Some),
-            };
-            let contributes = tool::json_text(raw.contributes);
-            let contributes = checker.ok(&at(index, "contributes"), contributes);
-            Some(Requirement { provision: provision?, from: from?, contributes: contributes? })
-        })
-        .collect()
+fn parse_timeout(text: &str) -> Result<Duration, ProblemKind> {
+    let in_range = |timeout: &Duration| (Duration::from_millis(1)..=MAX_TIMEOUT).contains(timeout);
+    parse_duration(text).ok().filter(in_range).ok_or_else(|| ProblemKind::Timeout(text.to_owned()))
 }

@@ -1,54 +1,48 @@
-use std::fmt;
-use std::str::FromStr;
-
 use smallvec::{SmallVec, smallvec};
 
 use crate::binding::BindingPattern;
 use crate::name::{EventName, ModuleName, NameError};
 use crate::subject::{Filter, MAX_SUBJECT_BYTES, Subject, SubjectError, normalise};
+use crate::text::impl_text;
 
-/// A set of events, relative to `mesh.events.`: `<module>.<event>` where `*` stands for one whole
-/// token and a last `>` for one or more.
+/// A set of events, written `<module>.<event>`. `*` matches one token and a final `>` one or more.
 ///
-/// An event has a module and at least one more token, so a pattern never reaches anything but
-/// events: `>` means `*.>`. AMQP's `#` is read where it is last, and means what
-/// [`BindingPattern::to_filters`] says of events: `a.b.#` is `a.b` and `a.b.>`, `a.#` and `a.*.#` are
-/// `a.>`, and `#` is `*.>`.
-#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+/// Every event has at least two tokens, so `>` means `*.>`. A final AMQP `#` is translated by
+/// [`BindingPattern::to_filters`]: `a.b.#` means `a.b` and `a.b.>`, and `a.#` means `a.>`.
+#[derive(Clone, PartialEq, Eq, Hash)]
 pub struct EventPattern {
     text: String,
     filters: SmallVec<[Filter; 2]>,
 }
 
-/// Why a text is not a pattern of events.
+/// The error returned for an invalid [`EventPattern`].
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum PatternError {
-    /// Not a filter.
+    /// The text is not a valid filter.
     #[error("{0}")]
     Filter(#[from] SubjectError),
-    /// Its subject would be too long.
+    /// The resulting subject would be too long.
     #[error("{found} bytes long, at most {} are allowed", EventPattern::MAX_BYTES)]
     TooLong {
-        /// The bytes found.
+        /// The actual length in bytes.
         found: usize,
     },
-    /// A `#` that is not the last token: its translation would not be exact. `a.#.b` covers both
-    /// `a.b` and `a.x.y.b`, which no set of NATS filters does.
+    /// A `#` is not the last token. No set of NATS filters is equivalent to `a.#.b`.
     #[error("`#` at offset {offset} is not last")]
     HashNotLast {
         /// Byte offset of the `#`.
         offset: usize,
     },
-    /// One token, which no event has.
+    /// The pattern has a single token and so matches no event.
     #[error("matches no event")]
     OneToken,
-    /// A token that is neither a wildcard nor part of a module's or an event's name.
+    /// A token is neither a wildcard nor valid in a module or event name.
     #[error("{error}, in the token at offset {offset}")]
     Token {
         /// Byte offset of the token.
         offset: usize,
-        /// What is wrong within the token.
+        /// The underlying error.
         error: NameError,
     },
 }
@@ -56,13 +50,13 @@ pub enum PatternError {
 impl EventPattern {
     const PREFIX: &str = "mesh.events.";
 
-    /// The most bytes of a pattern: its subject has the prefix `mesh.events.` too.
+    /// The maximum length in bytes.
     pub const MAX_BYTES: usize = MAX_SUBJECT_BYTES - Self::PREFIX.len();
 
-    /// Checks `text`.
+    /// Validates `text`.
     ///
     /// # Errors
-    /// [`PatternError`], with the byte offset.
+    /// Returns [`PatternError`] with the byte offset of the error.
     pub fn new(text: &str) -> Result<Self, PatternError> {
         if text.len() > Self::MAX_BYTES {
             return Err(PatternError::TooLong { found: text.len() });
@@ -73,7 +67,7 @@ impl EventPattern {
         for (index, token) in filter.tokens().enumerate() {
             let checked = match token {
                 "#" if index == last => Ok(()),
-                // Before stars it would be exact, and is refused all the same (protocol §1).
+                // Protocol §1 also rejects `#` before `*`, although that could be translated.
                 "#" => return Err(PatternError::HashNotLast { offset }),
                 "*" | ">" => Ok(()),
                 _ if index == 0 => ModuleName::new(token).map(drop),
@@ -98,8 +92,7 @@ impl EventPattern {
         Ok(Self { text, filters })
     }
 
-    /// `filter` as far as it reaches events, which have two tokens or more: `>` is `*.>`, and a filter of one other
-    /// token reaches none.
+    /// Restricts `filter` to events: `>` becomes `*.>`, and any other single token gives `None`.
     #[must_use]
     pub fn of_events(filter: Filter) -> Option<Filter> {
         match filter.as_str() {
@@ -109,33 +102,32 @@ impl EventPattern {
         }
     }
 
-    /// The pattern of exactly one event.
+    /// Returns the pattern that matches only this event.
     #[must_use]
     pub fn of_event(module: &ModuleName, event: &EventName) -> Option<Self> {
         Self::new(&format!("{module}.{event}")).ok()
     }
 
-    /// The text as it was written.
+    /// Returns the original text.
     #[must_use]
     pub fn as_str(&self) -> &str {
         &self.text
     }
 
-    /// The filters it stands for, one or two, relative to `mesh.events.`; each has two tokens or
-    /// more.
+    /// Returns the one or two equivalent filters, relative to `mesh.events.`.
     #[must_use]
     pub fn filters(&self) -> &[Filter] {
         &self.filters
     }
 
-    /// Whether this event is in the set.
+    /// Returns `true` if the pattern matches this event.
     #[must_use]
     pub fn matches(&self, module: &ModuleName, event: &EventName) -> bool {
         Subject::new(format!("{module}.{event}"))
             .is_ok_and(|subject| self.filters.iter().any(|filter| filter.matches(&subject)))
     }
 
-    /// Whether each event of this set is in one of `declared`.
+    /// Returns `true` if each of this pattern's filters is contained in one of `declared`.
     #[must_use]
     pub fn is_covered_by(&self, declared: &[Self]) -> bool {
         self.filters.iter().all(|mine| {
@@ -144,23 +136,11 @@ impl EventPattern {
         })
     }
 
-    /// The filters of all `patterns` without those inside another, which a server refuses beside it.
+    /// Returns the filters of all `patterns`, [normalised](normalise) for use in a consumer.
     #[must_use]
     pub fn minimal_filters(patterns: &[Self]) -> Vec<Filter> {
         normalise(patterns.iter().flat_map(|pattern| pattern.filters.iter().cloned()))
     }
 }
 
-impl FromStr for EventPattern {
-    type Err = PatternError;
-
-    fn from_str(text: &str) -> Result<Self, PatternError> {
-        Self::new(text)
-    }
-}
-
-impl fmt::Display for EventPattern {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.pad(&self.text)
-    }
-}
+impl_text!(EventPattern, PatternError);

@@ -1,52 +1,53 @@
-//! `[[realms]]` of a mesh file: who has an account on its server without being part of the mesh.
+//! The `[[realms]]` tables of a mesh file.
 
-use serde::Deserialize;
+use toml::de::DeValue;
 
 use super::ProblemKind;
-use super::checker::Checker;
+use super::field::{Field, column, expect_unique, strings};
 use crate::mx::{MailboxKind, MxPath, Plane, Shard, Topic, TopicError};
 use crate::name::{
     InstanceName, ModuleName, NameError, NameProblem, NodeName, PersonName, RealmName,
 };
 use crate::permissions::RealmGrants;
+use crate::text::parse_hex;
 
-/// A realm of the federation that has its backbone, and a bus of its own, on the mesh's server (protocol §8): each
-/// in an account where nothing else is.
+/// A federation realm whose backbone and bus are separate accounts on the mesh's server (protocol
+/// §8).
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Realm {
     /// The realm.
     pub name: RealmName,
-    /// Its gateways, which share its mailboxes. Each has two users: one on the backbone, one inside.
+    /// The gateways that share the mailboxes. Each has one backbone user and one internal user.
     pub gateways: Vec<InstanceName>,
-    /// The realms that they write to.
+    /// The realms that the gateways may send to.
     pub peers: Vec<RealmName>,
-    /// The parts of its mailbox.
+    /// The mailbox shards.
     pub shards: Vec<Shard>,
-    /// Whether it has a legacy mailbox, too.
+    /// Whether the realm also has a legacy mailbox.
     pub legacy: bool,
-    /// What other realms may reach of it: what its gateways may do inside.
+    /// The paths open to other realms, which determine the gateways' internal permissions.
     pub open: RealmGrants,
-    /// Its components.
+    /// The components.
     pub components: Vec<Component>,
-    /// Who may ask its gateways: calls, watches, figures.
+    /// The people who may use the gateways' admin API.
     pub operators: Vec<PersonName>,
 }
 
-/// A component of a realm, on the realm's own bus.
+/// A component on a realm's internal bus.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Component {
-    /// Which.
+    /// The name.
     pub module: ModuleName,
-    /// Where it runs. Each has a user.
+    /// The nodes that run the component, each with its own user.
     pub nodes: Vec<NodeName>,
-    /// What it does on the bus.
+    /// The paths that the component uses.
     pub grants: RealmGrants,
 }
 
 impl Realm {
-    /// The kinds of its mailboxes.
+    /// Returns the realm's mailbox kinds.
     #[must_use]
     pub fn mailboxes(&self) -> Vec<MailboxKind> {
         let legacy = self.legacy.then_some(MailboxKind::Legacy);
@@ -54,224 +55,137 @@ impl Realm {
     }
 }
 
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-pub(super) struct RawRealm {
-    name: String,
-    gateways: Vec<String>,
-    #[serde(default)]
-    peers: Vec<String>,
-    shards: Option<Vec<String>>,
-    legacy: Option<bool>,
-    #[serde(default)]
-    calls: Vec<String>,
-    #[serde(default)]
-    emits: Vec<String>,
-    #[serde(default)]
-    hears: Vec<String>,
-    #[serde(default)]
-    components: Vec<RawComponent>,
-    #[serde(default)]
-    operators: Vec<String>,
-}
+/// The longest component name. Its user name has the suffix `-inside`, as in `stock-inside.n1`.
+const MAX_COMPONENT_NAME: usize = 63 - "-inside".len();
 
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-pub(super) struct RawComponent {
-    module: String,
-    nodes: Vec<String>,
-    #[serde(default)]
-    accepts: Vec<String>,
-    #[serde(default)]
-    calls: Vec<String>,
-    #[serde(default)]
-    emits: Vec<String>,
-    #[serde(default)]
-    hears: Vec<String>,
-    #[serde(default)]
-    watches: bool,
-}
+/// The number of accounts that can be allocated to realms.
+const MAX_REALMS: usize = 256;
 
-/// Behind what a user inside a realm is called, which the mesh may have a user of as well: `stock-inside.n1`.
-const INSIDE: usize = "-inside".len();
-
-/// As many accounts as there are numbers for.
-const MOST: usize = 256;
-
-pub(super) fn realms(checker: &mut Checker, raw: Vec<RawRealm>) -> Vec<Realm> {
-    if raw.len() > MOST {
-        checker.error(&format!("realms[{MOST}]"), ProblemKind::TooMany(MOST));
+pub(super) fn read_realms(array: &Field<'_>) -> Vec<Realm> {
+    let tables = array.tables(
+        &["name", "gateways"],
+        &["peers", "shards", "legacy", "calls", "emits", "hears", "components", "operators"],
+    );
+    if let Some(excess) = tables.get(MAX_REALMS) {
+        excess.error(ProblemKind::TooMany(MAX_REALMS));
     }
-    let names = raw.iter().enumerate();
-    checker.no_duplicates(names.map(|(index, raw)| (format!("realms[{index}].name"), &raw.name)));
-    checker.no_duplicates(each(&raw, |raw| &raw.gateways, "gateways"));
-    checker.no_duplicates(each(&raw, |raw| &raw.operators, "operators"));
-    checker.no_duplicates(components_of(&raw));
-    raw.into_iter().enumerate().filter_map(|(index, raw)| realm(checker, index, raw)).collect()
-}
-
-/// The texts of a list of each realm, with their places.
-fn each<'r>(
-    raw: &'r [RawRealm],
-    list: impl Fn(&'r RawRealm) -> &'r Vec<String>,
-    field: &'static str,
-) -> Vec<(String, &'r String)> {
-    let realms = raw.iter().enumerate();
-    let texts = realms.flat_map(|(index, raw)| {
-        let texts = list(raw).iter().enumerate();
-        texts.map(move |(number, text)| (format!("realms[{index}].{field}[{number}]"), text))
-    });
-    texts.collect()
-}
-
-/// Each component on each of its nodes: of two realms' it would be the same user.
-fn components_of(raw: &[RawRealm]) -> Vec<(String, String)> {
-    let mut all = Vec::new();
-    for (index, realm) in raw.iter().enumerate() {
-        for (number, component) in realm.components.iter().enumerate() {
-            for (at, node) in component.nodes.iter().enumerate() {
-                let path = format!("realms[{index}].components[{number}].nodes[{at}]");
-                all.push((path, format!("{} on {node}", component.module)));
-            }
-        }
+    expect_unique(column(&tables, "name"));
+    // Gateways, operators and component instances become users, so they are unique across realms.
+    for key in ["gateways", "operators"] {
+        expect_unique(tables.iter().flat_map(|table| strings(&table.get(key))));
     }
-    all
-}
-
-fn realm(checker: &mut Checker, index: usize, raw: RawRealm) -> Option<Realm> {
-    let at = |field: &str| format!("realms[{index}].{field}");
-    let name = checker.parsed(&at("name"), &raw.name);
-    let gateways: Vec<InstanceName> = checker.all_parsed(&at("gateways"), &raw.gateways);
-    if raw.gateways.is_empty() {
-        checker.error(&at("gateways"), ProblemKind::Empty);
-    }
-    let peers: Vec<RealmName> = checker.all_parsed(&at("peers"), &raw.peers);
-    if let Some(own) = raw.peers.iter().position(|peer| *peer == raw.name) {
-        let kind = ProblemKind::Duplicate { value: raw.name.clone(), earlier: at("name") };
-        checker.error(&at(&format!("peers[{own}]")), kind);
-    }
-    let shards = raw.shards.unwrap_or_else(|| vec![Shard::default().to_string()]);
-    let shards = shards_of(checker, &at("shards"), &shards);
-    let legacy = raw.legacy.unwrap_or(true);
-    if shards.is_empty() && !legacy {
-        checker.error(&at("shards"), ProblemKind::Empty);
-    }
-    let open = RealmGrants {
-        calls: paths(checker, &at("calls"), &raw.calls, Plane::Accepts),
-        emits: paths(checker, &at("emits"), &raw.emits, Plane::Emits),
-        hears: paths(checker, &at("hears"), &raw.hears, Plane::Emits),
-        ..RealmGrants::default()
-    };
-    let components = raw.components.into_iter().enumerate();
-    let placed: Vec<(String, Component)> = components
-        .filter_map(|(number, raw)| {
-            let path = at(&format!("components[{number}]"));
-            let component = component(checker, &path, &raw)?;
-            Some((path, component))
+    let components: Vec<_> = tables
+        .iter()
+        .map(|table| {
+            table
+                .get("components")
+                .tables(&["module", "nodes"], &["accepts", "calls", "emits", "hears", "watches"])
         })
         .collect();
-    let operators: Vec<PersonName> = checker.all_parsed(&at("operators"), &raw.operators);
-    let name = name?;
-    let lists: Vec<(String, &RealmGrants)> = std::iter::once((format!("realms[{index}]"), &open))
-        .chain(placed.iter().map(|(path, component)| (path.clone(), &component.grants)))
-        .collect();
-    for (path, grants) in lists {
-        fits(checker, &path, &name, grants);
-    }
-    let components = placed.into_iter().map(|(_, component)| component).collect();
-    Some(Realm { name, gateways, peers, shards, legacy, open, components, operators })
+    expect_unique(components.iter().flatten().flat_map(|table| {
+        let module = table.get("module").peek().unwrap_or_default();
+        let nodes = strings(&table.get("nodes")).into_iter();
+        nodes.map(move |(node, field)| (format!("{module} on {node}"), field))
+    }));
+    tables
+        .iter()
+        .zip(&components)
+        .filter_map(|(table, components)| read_realm(table, components))
+        .collect()
 }
 
-/// A realm's name and a path may each be legal and their topic too long.
-fn fits(checker: &mut Checker, path: &str, realm: &RealmName, grants: &RealmGrants) {
-    let RealmGrants { accepts, calls, emits, hears, .. } = grants;
-    let lists = [("accepts", accepts), ("calls", calls), ("emits", emits), ("hears", hears)];
-    for (field, list) in lists {
-        for (index, it) in list.iter().enumerate() {
-            if let Err(TopicError::TooLong { found }) = Topic::internal(realm, it) {
-                let path = format!("{path}.{field}[{index}]");
-                checker.error(&path, ProblemKind::SubjectTooLong(found));
-            }
-        }
-    }
-}
-
-fn component(checker: &mut Checker, path: &str, raw: &RawComponent) -> Option<Component> {
-    let at = |field: &str| format!("{path}.{field}");
-    let module: Option<ModuleName> = checker.parsed(&at("module"), &raw.module);
-    let max = 63 - INSIDE;
-    if module.is_some() && raw.module.len() > max {
-        let problem = NameProblem::TooLong { max, found: raw.module.len() };
-        let error = NameError { kind: "module name", problem };
-        checker.error(&at("module"), ProblemKind::Name { found: raw.module.clone(), error });
-    }
-    let nodes = checker.all_parsed(&at("nodes"), &raw.nodes);
-    let grants = RealmGrants {
-        accepts: own_paths(checker, &at("accepts"), &raw.accepts, Plane::Accepts),
-        calls: paths(checker, &at("calls"), &raw.calls, Plane::Accepts),
-        emits: own_paths(checker, &at("emits"), &raw.emits, Plane::Emits),
-        hears: paths(checker, &at("hears"), &raw.hears, Plane::Emits),
-        watches: raw.watches,
-        serves_watches: false,
+fn read_realm(table: &Field<'_>, components: &[Field<'_>]) -> Option<Realm> {
+    let name: Option<RealmName> = table.get("name").parse();
+    let is_empty = |key| {
+        table.get(key).value.and_then(DeValue::as_array).is_some_and(|items| items.is_empty())
     };
-    Some(Component { module: module?, nodes, grants })
+    if is_empty("gateways") {
+        table.get("gateways").error(ProblemKind::Empty);
+    }
+    let legacy = table.get("legacy").bool().unwrap_or(true);
+    if is_empty("shards") && !legacy {
+        table.get("shards").error(ProblemKind::Empty);
+    }
+    let shards = match table.get("shards").value {
+        None => vec![Shard::default()],
+        Some(_) => table.get("shards").list(|field| field.convert(parse_shard)),
+    };
+    let peers = table.get("peers").list(|field| {
+        let peer: RealmName = field.parse()?;
+        if name.as_ref() == Some(&peer) {
+            field.error(ProblemKind::Duplicate {
+                value: peer.to_string(),
+                earlier: table.get("name").path,
+            });
+        }
+        Some(peer)
+    });
+    Some(Realm {
+        gateways: table.get("gateways").items().iter().filter_map(Field::parse).collect(),
+        operators: table.get("operators").items().iter().filter_map(Field::parse).collect(),
+        peers,
+        shards,
+        legacy,
+        open: read_grants(table, name.as_ref()),
+        components: components
+            .iter()
+            .filter_map(|table| read_component(table, name.as_ref()))
+            .collect(),
+        name: name?,
+    })
 }
 
-/// What a component takes or says, which is none of what the gateways do.
-fn own_paths(
-    checker: &mut Checker,
-    path: &str,
-    texts: &[String],
-    plane: Plane,
-) -> Vec<MxPath<'static>> {
-    for (index, text) in texts.iter().enumerate() {
-        let gateways = ["sessions.", "watch."].iter().any(|own| text.starts_with(own));
-        if gateways || text.starts_with('_') {
-            checker.error(&format!("{path}[{index}]"), ProblemKind::GatewaysPath(text.clone()));
+fn read_component(table: &Field<'_>, realm: Option<&RealmName>) -> Option<Component> {
+    let module: Option<ModuleName> = table.get("module").parse();
+    if let Some(module) = module.as_ref().filter(|name| name.as_str().len() > MAX_COMPONENT_NAME) {
+        let problem =
+            NameProblem::TooLong { max: MAX_COMPONENT_NAME, found: module.as_str().len() };
+        let error = NameError { kind: "module name", problem };
+        table.get("module").error(ProblemKind::Name { found: module.to_string(), error });
+    }
+    for (path, field) in ["accepts", "emits"].into_iter().flat_map(|key| strings(&table.get(key))) {
+        if ["sessions.", "watch.", "_"].iter().any(|reserved| path.starts_with(reserved)) {
+            field.error(ProblemKind::GatewaysPath(path));
         }
     }
-    paths(checker, path, texts, plane)
+    Some(Component {
+        nodes: table.get("nodes").items().iter().filter_map(Field::parse).collect(),
+        grants: RealmGrants {
+            accepts: read_paths(&table.get("accepts"), Plane::Accepts, realm),
+            watches: table.get("watches").bool().unwrap_or(false),
+            ..read_grants(table, realm)
+        },
+        module: module?,
+    })
 }
 
-fn paths(
-    checker: &mut Checker,
-    path: &str,
-    texts: &[String],
-    plane: Plane,
-) -> Vec<MxPath<'static>> {
-    checker.no_duplicates(
-        texts.iter().enumerate().map(|(index, text)| (format!("{path}[{index}]"), text)),
-    );
-    let texts = texts.iter().enumerate();
-    let read = texts.filter_map(|(index, text)| {
-        let path = format!("{path}[{index}]");
-        let found = || text.clone();
-        match MxPath::new(text.clone()) {
-            Ok(read) if read.plane() == plane => Some(read),
-            Ok(_) => {
-                checker.error(&path, ProblemKind::Plane { found: found(), wanted: plane });
-                None
-            }
-            Err(error) => {
-                checker.error(&path, ProblemKind::MxPath { found: found(), error });
-                None
-            }
-        }
-    });
-    read.collect()
+/// Reads the keys that realms and components have in common.
+fn read_grants(table: &Field<'_>, realm: Option<&RealmName>) -> RealmGrants {
+    RealmGrants {
+        calls: read_paths(&table.get("calls"), Plane::Accepts, realm),
+        emits: read_paths(&table.get("emits"), Plane::Emits, realm),
+        hears: read_paths(&table.get("hears"), Plane::Emits, realm),
+        ..RealmGrants::default()
+    }
 }
 
-fn shards_of(checker: &mut Checker, path: &str, texts: &[String]) -> Vec<Shard> {
-    let at = |index: usize| format!("{path}[{index}]");
-    checker.no_duplicates(texts.iter().enumerate().map(|(index, text)| (at(index), text)));
-    let texts = texts.iter().enumerate();
-    let read = texts.filter_map(|(index, text)| {
-        let shard = u8::from_str_radix(text, 16).ok().map(Shard);
-        let shard = shard.filter(|shard| shard.to_string() == *text);
-        if shard.is_none() {
-            checker.error(&at(index), ProblemKind::Shard(text.clone()));
+fn read_paths(array: &Field<'_>, plane: Plane, realm: Option<&RealmName>) -> Vec<MxPath<'static>> {
+    let parse = |text: &str| {
+        let found = text.to_owned();
+        match MxPath::new(found.clone()) {
+            Err(error) => Err(ProblemKind::MxPath { found, error }),
+            Ok(path) if path.plane() != plane => Err(ProblemKind::Plane { found, wanted: plane }),
+            Ok(path) => match realm.map(|realm| Topic::internal(realm, &path)) {
+                Some(Err(TopicError::TooLong { found })) => Err(ProblemKind::SubjectTooLong(found)),
+                _ => Ok(path),
+            },
         }
-        shard
-    });
-    read.collect()
+    };
+    array.list(|field| field.convert(parse))
+}
+
+fn parse_shard(text: &str) -> Result<Shard, ProblemKind> {
+    parse_hex(text, 2)
+        .map(|shard| Shard(shard as u8))
+        .ok_or_else(|| ProblemKind::Shard(text.to_owned()))
 }

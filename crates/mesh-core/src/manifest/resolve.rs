@@ -1,44 +1,47 @@
-//! What no single file can show.
+//! Checks across a mesh file and its manifests.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
 
-use super::advice::near_name;
+use super::problem::near_name;
+use super::source::Source;
 use super::{
-    Access, AssignedModule, Mesh, MeshFile, ModuleManifest, Problem, ProblemKind, Problems,
-    Severity, Tool, ToolRef,
+    Access, AssignedModule, EventPattern, Mesh, MeshFile, ModuleManifest, Problem, ProblemKind,
+    Problems, Severity, Tool, ToolRef,
 };
-use crate::name::{ModuleName, NodeName, ProvisionName};
+use crate::identity::Instance;
+use crate::index::FilterIndex;
+use crate::name::{ModuleName, NodeName, ProvisionName, SeatName};
+use crate::subject::{Filter, MAX_SUBJECT_BYTES, Subject};
 
 impl Mesh {
-    /// Puts a mesh file and its modules' manifests together. An assignment finds its manifest by
-    /// the module's name; `manifests` are those at the paths that the assignments give.
+    /// Combines a mesh file with its manifests, which are matched to assignments by module name.
     ///
     /// # Errors
-    /// Every [`Problem`], warnings included, where at least one of them is an error.
+    /// Returns every [`Problem`], including warnings, if at least one is an error.
     pub fn resolve(file: &MeshFile, manifests: &[ModuleManifest]) -> Result<Self, Problems> {
-        let (mesh, problems) = Self::put_together(file, manifests, Near::Told);
+        let (mesh, problems) = Self::assemble(file, manifests, true);
         if problems.iter().any(|p| p.severity == Severity::Error) {
-            return Err(Problems::new(problems));
+            return Err(Problems(problems));
         }
         Ok(Self { warnings: problems, ..mesh })
     }
 
-    /// The same as far as the files agree, with everything that is wrong between them: assignments
-    /// without a manifest, and to nodes that there are not, are left out; of several manifests of one
-    /// name only the first counts. A call of what nobody serves, or a requirement that nobody meets,
-    /// stays as it is written. Names that are much alike are not looked for.
+    /// Like [`resolve`](Self::resolve), but returns the consistent part of the mesh with all
+    /// problems. Assignments without a manifest, unknown nodes and repeated manifests are omitted.
+    /// Unserved calls and unmet requirements are kept. No similar names are suggested.
     ///
-    /// For whoever must go on with what is right: accounts are composed of it.
+    /// Account composition uses this, so that one invalid manifest does not affect the others.
     #[must_use]
     pub fn resolve_as_far(file: &MeshFile, manifests: &[ModuleManifest]) -> (Self, Vec<Problem>) {
-        Self::put_together(file, manifests, Near::NotLookedFor)
+        Self::assemble(file, manifests, false)
     }
 
-    fn put_together(
+    /// Resolves the files. With `suggest`, each unknown name costs a scan for similar names.
+    fn assemble(
         file: &MeshFile,
         manifests: &[ModuleManifest],
-        near: Near,
+        suggest: bool,
     ) -> (Self, Vec<Problem>) {
         let mut problems = Vec::new();
         let by_name = by_name(manifests, &mut problems);
@@ -52,23 +55,21 @@ impl Mesh {
         }
         let mesh = Self {
             file: file.clone(),
-            nodes: file.nodes.clone(),
-            modules: modules(file, &by_name, near, &mut problems),
+            modules: modules(file, &by_name, suggest, &mut problems),
             people: file
                 .people
                 .iter()
                 .map(|person| (person.name.clone(), person.access.clone()))
                 .collect(),
-            bus: file.bus.clone(),
             warnings: Vec::new(),
         };
         let providers = mesh.all_providers();
         for module in mesh.modules() {
-            mesh.check_calls(&module.manifest, near, &mut problems);
-            mesh.check_requirements(&module.manifest, &providers, near, &mut problems);
+            mesh.check_calls(&module.manifest, suggest, &mut problems);
+            mesh.check_requirements(&module.manifest, &providers, suggest, &mut problems);
         }
         mesh.check_events(&mut problems);
-        mesh.check_people(file, near, &mut problems);
+        mesh.check_people(file, suggest, &mut problems);
         mesh.check_seats(file, &mut problems);
         problems.sort_by(|a, b| {
             let key = |p: &Problem| (p.severity, Arc::clone(&p.file), p.line, p.column);
@@ -77,22 +78,22 @@ impl Mesh {
         (mesh, problems)
     }
 
-    fn check_calls(&self, manifest: &ModuleManifest, near: Near, problems: &mut Vec<Problem>) {
+    fn check_calls(&self, manifest: &ModuleManifest, suggest: bool, problems: &mut Vec<Problem>) {
         for (index, call) in manifest.calls.iter().enumerate() {
-            if let Some((severity, kind)) = self.unserved(call, Some(&manifest.name), near) {
+            if let Some((severity, kind)) = self.unserved(call, Some(&manifest.name), suggest) {
                 let field = format!("calls[{index}]");
                 problems.push(manifest.source.problem(severity, &field, kind));
             }
         }
     }
 
-    fn check_people(&self, file: &MeshFile, near: Near, problems: &mut Vec<Problem>) {
+    fn check_people(&self, file: &MeshFile, suggest: bool, problems: &mut Vec<Problem>) {
         for (person, who) in file.people.iter().enumerate() {
             let Access::Tools(tools) = &who.access else {
                 continue;
             };
             for (index, tool) in tools.iter().enumerate() {
-                if let Some((severity, kind)) = self.unserved(tool, None, near) {
+                if let Some((severity, kind)) = self.unserved(tool, None, suggest) {
                     let field = format!("people[{person}].tools[{index}]");
                     problems.push(file.source.problem(severity, &field, kind));
                 }
@@ -100,15 +101,16 @@ impl Mesh {
         }
     }
 
-    /// What is wrong with a call of `tool` by a module, or by a person.
+    /// Returns the problem with a call of `tool` by the module `caller` or by a person.
     fn unserved(
         &self,
         tool: &ToolRef,
         caller: Option<&ModuleName>,
-        near: Near,
+        suggest: bool,
     ) -> Option<(Severity, ProblemKind)> {
         if self.tool(tool).is_none() {
-            let near = near.of(&tool.to_string(), || self.tools_beside(caller));
+            let near =
+                suggest.then(|| near_name(&tool.to_string(), self.tools_except(caller))).flatten();
             Some((Severity::Error, ProblemKind::UnknownTool { tool: tool.clone(), near }))
         } else if !self.is_served(tool) {
             Some((Severity::Warning, ProblemKind::NobodyServes(tool.clone())))
@@ -117,8 +119,8 @@ impl Mesh {
         }
     }
 
-    /// The tools of all modules but the caller.
-    fn tools_beside(&self, caller: Option<&ModuleName>) -> impl Iterator<Item = ToolRef> {
+    /// Returns the tools of all modules except `caller`.
+    fn tools_except(&self, caller: Option<&ModuleName>) -> impl Iterator<Item = ToolRef> {
         let modules = self.modules().map(|module| &module.manifest);
         let others = modules.filter(move |manifest| Some(&manifest.name) != caller);
         others.flat_map(|manifest| {
@@ -128,14 +130,14 @@ impl Mesh {
         })
     }
 
-    /// What the module provides, or all do.
+    /// Returns the provisions of the module `from`, or of all modules.
     fn provided_by(&self, from: Option<&ModuleName>) -> impl Iterator<Item = &ProvisionName> {
         let modules = self.modules().map(|module| &module.manifest);
         let asked = modules.filter(move |m| from.is_none_or(|from| m.name == *from));
         asked.flat_map(|manifest| manifest.provides.iter().map(|provided| &provided.name))
     }
 
-    /// Who provides what.
+    /// Maps each provision to its providers.
     fn all_providers(&self) -> HashMap<&ProvisionName, Vec<&ModuleName>> {
         let mut all: HashMap<&ProvisionName, Vec<&ModuleName>> = HashMap::new();
         for manifest in self.modules().map(|module| &module.manifest) {
@@ -150,7 +152,7 @@ impl Mesh {
         &self,
         manifest: &ModuleManifest,
         providers: &HashMap<&ProvisionName, Vec<&ModuleName>>,
-        near: Near,
+        suggest: bool,
         problems: &mut Vec<Problem>,
     ) {
         for (index, requirement) in manifest.requires.iter().enumerate() {
@@ -161,7 +163,9 @@ impl Mesh {
                 (Some(from), _) if all.contains(&from) => continue,
                 (None, [_]) => continue,
                 (Some(_), _) | (None, []) => {
-                    let near = near.of(provision.as_str(), || self.provided_by(from.as_ref()));
+                    let near = suggest
+                        .then(|| near_name(provision.as_str(), self.provided_by(from.as_ref())))
+                        .flatten();
                     ProblemKind::NobodyProvides { near: near.cloned(), provision, from }
                 }
                 (None, several) => {
@@ -174,27 +178,6 @@ impl Mesh {
     }
 }
 
-/// Whether names that are much like one that is not there are told.
-#[derive(Clone, Copy)]
-enum Near {
-    Told,
-    /// Each costs a look at all names: too much where a module that many call has gone.
-    NotLookedFor,
-}
-
-impl Near {
-    fn of<T: ToString, I: IntoIterator<Item = T>>(
-        self,
-        found: &str,
-        known: impl FnOnce() -> I,
-    ) -> Option<T> {
-        match self {
-            Self::Told => near_name(found, known()),
-            Self::NotLookedFor => None,
-        }
-    }
-}
-
 fn by_name<'a>(
     manifests: &'a [ModuleManifest],
     problems: &mut Vec<Problem>,
@@ -203,7 +186,7 @@ fn by_name<'a>(
     for manifest in manifests {
         match by_name.get(&manifest.name) {
             Some(first) => {
-                let (module, earlier) = (manifest.name.clone(), Arc::clone(first.source.file()));
+                let (module, earlier) = (manifest.name.clone(), Arc::clone(&first.source.file));
                 let kind = ProblemKind::ModuleTwice { module, earlier };
                 problems.push(error(manifest, "name", kind));
             }
@@ -218,7 +201,7 @@ fn by_name<'a>(
 fn modules(
     file: &MeshFile,
     manifests: &BTreeMap<&ModuleName, &ModuleManifest>,
-    near: Near,
+    suggest: bool,
     problems: &mut Vec<Problem>,
 ) -> BTreeMap<ModuleName, AssignedModule> {
     let mut modules = BTreeMap::new();
@@ -231,7 +214,8 @@ fn modules(
         };
         for (node, name) in assignment.nodes.iter().enumerate() {
             if !there.contains(name) {
-                let near = near.of(name.as_str(), || &file.nodes).cloned();
+                let near =
+                    suggest.then(|| near_name(name.as_str(), &file.nodes)).flatten().cloned();
                 let kind = ProblemKind::UnknownNode { node: name.clone(), near };
                 push(Severity::Error, &format!("nodes[{node}]"), kind);
             }
@@ -242,7 +226,10 @@ fn modules(
         match manifests.get(&assignment.module) {
             None => {
                 let module = assignment.module.clone();
-                let near = near.of(module.as_str(), || manifests.keys().copied()).cloned();
+                let near = suggest
+                    .then(|| near_name(module.as_str(), manifests.keys().copied()))
+                    .flatten()
+                    .cloned();
                 push(Severity::Error, "module", ProblemKind::UnknownModule { module, near });
             }
             Some(&manifest) => {
@@ -261,4 +248,156 @@ pub(super) fn error(manifest: &ModuleManifest, field: &str, kind: ProblemKind) -
 
 pub(super) fn warning(manifest: &ModuleManifest, field: &str, kind: ProblemKind) -> Problem {
     manifest.source.problem(Severity::Warning, field, kind)
+}
+
+/// The consumers that share a filter, so that each event is matched once per distinct filter.
+#[derive(Default)]
+struct Wanted {
+    met: bool,
+    /// The length of the longest consumer name, `<node>_<module>`, if any instance runs.
+    longest: Option<usize>,
+}
+
+impl Mesh {
+    /// Matches events against patterns through an index, since there can be tens of thousands of
+    /// each.
+    fn check_events(&self, problems: &mut Vec<Problem>) {
+        let mut numbers: HashMap<&Filter, usize> = HashMap::new();
+        let mut wanted: Vec<Wanted> = Vec::new();
+        for module in self.modules() {
+            let longest = longest(module);
+            for filter in module.manifest.consumes.iter().flat_map(EventPattern::filters) {
+                let number = *numbers.entry(filter).or_insert(wanted.len());
+                if number == wanted.len() {
+                    wanted.push(Wanted::default());
+                }
+                wanted[number].longest = wanted[number].longest.max(longest);
+            }
+        }
+        let mut index = FilterIndex::new();
+        for (filter, number) in &numbers {
+            // A file cannot exhaust the entry IDs.
+            let _ = index.add(filter, *number);
+        }
+        for module in self.modules() {
+            let manifest = &module.manifest;
+            for (number, event) in manifest.emits.iter().enumerate() {
+                let Ok(subject) = Subject::new(format!("{}.{event}", manifest.name)) else {
+                    continue;
+                };
+                let (mut consumed, mut longest) = (false, None);
+                index.for_each_match(&subject, |&number| {
+                    consumed = true;
+                    wanted[number].met = true;
+                    longest = longest.max(wanted[number].longest);
+                });
+                let field = || format!("emits[{number}]");
+                // The replay subject is `mesh.replay.<consumer>.<module>.<event>`.
+                let length = longest.map(|consumer| {
+                    "mesh.replay.".len() + consumer + ".".len() + subject.as_str().len()
+                });
+                if let Some(length) = length.filter(|length| *length > MAX_SUBJECT_BYTES) {
+                    problems.push(error(manifest, &field(), ProblemKind::SubjectTooLong(length)));
+                }
+                if !consumed {
+                    let kind = ProblemKind::NobodyConsumes(event.clone());
+                    problems.push(warning(manifest, &field(), kind));
+                }
+            }
+        }
+        for manifest in self.modules().map(|module| &module.manifest) {
+            for (number, pattern) in manifest.consumes.iter().enumerate() {
+                let met = |filter| numbers.get(filter).is_some_and(|at| wanted[*at].met);
+                if !pattern.filters().iter().any(met) {
+                    let kind = ProblemKind::NobodyEmits(pattern.clone());
+                    problems.push(warning(manifest, &format!("consumes[{number}]"), kind));
+                }
+            }
+        }
+    }
+}
+
+/// The length of the longest consumer name, `<node>_<module>`, if any instance runs.
+fn longest(module: &AssignedModule) -> Option<usize> {
+    let node = module.nodes.iter().map(|node| node.as_str().len()).max();
+    node.map(|node| node + "_".len() + module.manifest.name.as_str().len())
+}
+
+impl Mesh {
+    /// Returns the instance that holds `seat`, if a running module claims it.
+    ///
+    /// ```
+    /// use mesh_core::manifest::{Mesh, ModuleManifest};
+    /// use mesh_core::name::SeatName;
+    ///
+    /// let nats = "name = 'nats'\nversion = '1'\nclaims = ['mesh-broker']";
+    /// let mesh = Mesh::on_one_node(&"n1".parse()?, [ModuleManifest::parse("nats.toml", nats)?])?;
+    /// let holder = mesh.holder_of(&SeatName::broker()).unwrap();
+    /// assert_eq!((holder.module.as_str(), holder.node.as_str()), ("nats", "n1"));
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    #[must_use]
+    pub fn holder_of(&self, seat: &SeatName) -> Option<Instance> {
+        let claiming = self.modules().filter(|module| module.manifest.claims.contains(seat));
+        let mut holders = claiming.filter_map(|module| {
+            let node = module.nodes.first()?.clone();
+            Some(Instance { node, module: module.manifest.name.clone() })
+        });
+        holders.next()
+    }
+
+    /// Checks seat claims. The first module in name order wins, on its first node.
+    fn check_seats(&self, file: &MeshFile, problems: &mut Vec<Problem>) {
+        let mut holders: BTreeMap<SeatName, (String, String)> = BTreeMap::new();
+        for module in self.modules() {
+            let manifest = &module.manifest;
+            let Some(node) = module.nodes.first() else { continue };
+            for (index, seat) in manifest.claims.iter().enumerate() {
+                let field = format!("claims[{index}]");
+                if let Some((by, at)) = holders.get(seat) {
+                    let (by, earlier) = (by.clone(), at.clone());
+                    let kind = ProblemKind::SeatTaken { seat: seat.clone(), by, earlier };
+                    problems.push(manifest.source.problem(Severity::Error, &field, kind));
+                    continue;
+                }
+                let by = format!("{} on {node}", manifest.name);
+                holders.insert(seat.clone(), (by, location_of(&manifest.source, &field)));
+            }
+        }
+        self.check_nodes_of_seats(file, problems);
+        for manifest in self.modules().map(|module| &module.manifest) {
+            for (index, seat) in manifest.claims.iter().enumerate() {
+                if !SeatName::KNOWN.contains(&seat.as_str()) {
+                    let known =
+                        SeatName::KNOWN.iter().filter_map(|known| SeatName::new(known).ok());
+                    let near = near_name(seat.as_str(), known);
+                    let kind = ProblemKind::UnknownSeat { seat: seat.clone(), near };
+                    problems.push(warning(manifest, &format!("claims[{index}]"), kind));
+                }
+            }
+        }
+    }
+
+    /// Checks that a module with a seat runs on only one node.
+    fn check_nodes_of_seats(&self, file: &MeshFile, problems: &mut Vec<Problem>) {
+        for (index, assignment) in file.assignments.iter().enumerate() {
+            let Some(module) = self.module(&assignment.module) else { continue };
+            let Some(seat) = module.manifest.claims.first() else { continue };
+            for (number, _) in assignment.nodes.iter().enumerate().skip(1) {
+                let at = |number: usize| format!("assignments[{index}].nodes[{number}]");
+                let kind = ProblemKind::SeatTaken {
+                    seat: seat.clone(),
+                    by: format!("{} on {}", assignment.module, assignment.nodes[0]),
+                    earlier: location_of(&file.source, &at(0)),
+                };
+                problems.push(file.source.problem(Severity::Error, &at(number), kind));
+            }
+        }
+    }
+}
+
+/// Formats the location of a field as `file:line:column`.
+fn location_of(source: &Source, field: &str) -> String {
+    let location = source.locate(field);
+    format!("{}:{}:{}", source.file, location.line, location.column)
 }

@@ -1,18 +1,17 @@
+//! Message headers.
+
+use std::borrow::Cow;
 use std::collections::HashSet;
 use std::fmt;
 
-use super::{HeaderName, HeaderValue};
+use crate::text::impl_display;
 
-/// Headers in the order they were set. A name may stand twice in what was received from a
-/// stranger; a message that repeats a name is refused when it is sent.
+/// Message headers in insertion order. Received messages may repeat a name, but sent ones may not.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub struct Headers(Vec<(HeaderName, HeaderValue)>);
 
-/// Up to so many, comparing all pairs is cheaper than a set.
-const FEW: usize = 16;
-
 impl Headers {
-    /// Sets `name` to `value`, in place of every value of this very name.
+    /// Sets a header, replacing all values with exactly this name.
     pub fn set(&mut self, name: HeaderName, value: HeaderValue) {
         match self.0.iter().position(|(n, _)| *n == name) {
             None => self.0.push((name, value)),
@@ -27,73 +26,68 @@ impl Headers {
         }
     }
 
-    /// Adds a header even where the name is there already, as received.
+    /// Appends a header, even if the name is already present.
     pub fn append(&mut self, name: HeaderName, value: HeaderValue) {
         self.0.push((name, value));
     }
 
-    /// The first value of this very name.
+    /// Returns the first value of `name`, which is case-sensitive.
     #[must_use]
     pub fn value(&self, name: &str) -> Option<&str> {
         self.iter().find(|(n, _)| *n == name).map(|(_, value)| value)
     }
 
-    /// Every value of this very name.
+    /// Iterates over the values of `name`, which is case-sensitive.
     pub fn values<'a>(&'a self, name: &'a str) -> impl Iterator<Item = &'a str> {
         self.iter().filter(move |(n, _)| *n == name).map(|(_, value)| value)
     }
 
-    /// Names and values in order, as they are held.
+    /// Iterates over the typed names and values.
     pub fn entries(
         &self,
     ) -> impl DoubleEndedIterator<Item = &(HeaderName, HeaderValue)> + ExactSizeIterator {
         self.0.iter()
     }
 
-    /// Names and values in order.
+    /// Iterates over the names and values as strings.
     pub fn iter(&self) -> impl DoubleEndedIterator<Item = (&str, &str)> + ExactSizeIterator {
         self.0.iter().map(|(name, value)| (name.as_str(), value.as_str()))
     }
 
-    /// Removes each header that `keep` says no to.
+    /// Keeps only the headers for which `keep` returns `true`.
     pub fn retain(&mut self, mut keep: impl FnMut(&str, &str) -> bool) {
         self.0.retain(|(name, value)| keep(name.as_str(), value.as_str()));
     }
 
-    /// How many there are.
+    /// Returns the number of headers.
     #[must_use]
     pub fn len(&self) -> usize {
         self.0.len()
     }
 
-    /// Whether there are none.
+    /// Returns `true` if empty.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// Their size as text lines `name: value\r\n`, in bytes: what a broker's limit counts.
+    /// Returns the size in bytes as `name: value\r\n` lines, which is what broker limits count.
     #[must_use]
     pub fn wire_bytes(&self) -> usize {
         self.iter().map(|(name, value)| name.len() + value.len() + 4).sum()
     }
 
-    /// None, with room for so many.
+    /// Creates an empty list with capacity for `count` headers.
     #[must_use]
     pub fn with_capacity(count: usize) -> Self {
         Self(Vec::with_capacity(count))
     }
 
-    /// A name that stands more than once.
+    /// Returns the first repeated name.
     #[must_use]
     pub fn repeated(&self) -> Option<&HeaderName> {
-        let mut names = self.0.iter().map(|(name, _)| name);
-        if self.0.len() <= FEW {
-            let before = |at: usize, name: &HeaderName| self.0[..at].iter().any(|(n, _)| n == name);
-            return names.enumerate().find(|(at, name)| before(*at, name)).map(|(_, name)| name);
-        }
         let mut seen = HashSet::with_capacity(self.0.len());
-        names.find(|name| !seen.insert(*name))
+        self.0.iter().map(|(name, _)| name).find(|name| !seen.insert(*name))
     }
 }
 
@@ -111,9 +105,262 @@ impl IntoIterator for Headers {
     }
 }
 
-/// Shows the names only: values may be secret.
+/// Prints only the names, since values may be confidential.
 impl fmt::Debug for Headers {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_set().entries(self.iter().map(|(name, _)| name)).finish()
+    }
+}
+
+/// The names of the headers that the mesh uses.
+pub mod names {
+    use super::HeaderName;
+
+    macro_rules! header_names {
+        ($($(#[$doc:meta])* $constant:ident = $text:expr;)*) => {
+            $($(#[$doc])* pub const $constant: HeaderName = HeaderName::from_static($text);)*
+
+            #[cfg(test)]
+            pub(crate) const ALL: &[HeaderName] = &[$($constant),*];
+
+            /// Returns the constant with exactly this text.
+            pub(crate) fn find(text: &str) -> Option<HeaderName> {
+                $(if text == $text {
+                    return Some($constant);
+                })*
+                None
+            }
+        };
+    }
+
+    header_names! {
+        /// Unique id of an event (protocol §3).
+        EVENT_ID = "x-event-id";
+        /// Module that emitted an event.
+        SOURCE = "x-source";
+        /// Node that an event was emitted on.
+        NODE = "x-node";
+        /// When an event was emitted, RFC 3339.
+        TIME = "x-time";
+        /// Media type of the body.
+        CONTENT_TYPE = "content-type";
+        /// The event or command that caused this one.
+        CAUSATION_ID = "x-causation-id";
+        /// Version of the body's shape.
+        SCHEMA = "x-schema";
+        /// W3C trace context.
+        TRACEPARENT = "traceparent";
+        /// W3C trace state.
+        TRACESTATE = "tracestate";
+        /// W3C baggage.
+        BAGGAGE = "baggage";
+        /// The caller's timeout in milliseconds, counted from sending.
+        TIMEOUT_MS = "x-timeout-ms";
+        /// Signature over a body: `<key id>.<base64url>` (protocol §6).
+        SIGNATURE = "x-signature";
+        /// The epoch of a declaration, a hint (protocol §2).
+        EPOCH = "x-epoch";
+        /// Text of a failed tool's error (protocol §6).
+        SERVICE_ERROR = "Nats-Service-Error";
+        /// Code of a failed tool's error (protocol §6).
+        SERVICE_ERROR_CODE = "Nats-Service-Error-Code";
+        /// The subject that a dead letter was first published to.
+        DEAD_SUBJECT = "x-dead-subject";
+        /// The consumer that failed.
+        DEAD_CONSUMER = "x-dead-consumer";
+        /// The dead letter's original stream sequence.
+        DEAD_SEQUENCE = "x-dead-sequence";
+        /// The number of delivery attempts.
+        DEAD_DELIVERIES = "x-dead-deliveries";
+        /// `max-deliver`, `terminated`, `undecodable`, `unverifiable` or `aged-out`.
+        DEAD_REASON = "x-dead-reason";
+        /// The handler's error message, truncated.
+        DEAD_ERROR = "x-dead-error";
+        /// The time of dead-lettering, RFC 3339.
+        DEAD_TIME = "x-dead-time";
+    }
+}
+
+/// A case-sensitive header name: 1 to 128 bytes of U+0021–U+007E except `:`.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct HeaderName(Cow<'static, str>);
+
+/// A header value: up to 16 KiB of UTF-8 without control characters or surrounding whitespace.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct HeaderValue(Cow<'static, str>);
+
+/// The error returned for an invalid header name or value.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("header {part}: {problem}")]
+#[non_exhaustive]
+pub struct HeaderError {
+    /// `"name"` or `"value"`.
+    pub part: &'static str,
+    /// The kind of error.
+    pub problem: HeaderProblem,
+}
+
+/// The kinds of [`HeaderError`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum HeaderProblem {
+    /// The name is empty.
+    #[error("empty")]
+    Empty,
+    /// The text is too long.
+    #[error("{found} bytes long, at most {max} are allowed")]
+    TooLong {
+        /// The limit in bytes.
+        max: usize,
+        /// The actual length in bytes.
+        found: usize,
+    },
+    /// A character is not allowed at this position.
+    #[error("character {found:?} at offset {offset} is not allowed")]
+    Character {
+        /// The character.
+        found: char,
+        /// The byte offset of the error.
+        offset: usize,
+    },
+}
+
+impl HeaderName {
+    pub(crate) const MAX: usize = 128;
+
+    /// Validates `text`.
+    ///
+    /// # Errors
+    /// Returns [`HeaderError`] with the byte offset of the error.
+    pub fn new(text: impl Into<Cow<'static, str>>) -> Result<Self, HeaderError> {
+        let text = text.into();
+        let refused = |problem| Err(HeaderError { part: "name", problem });
+
+        if text.is_empty() {
+            return refused(HeaderProblem::Empty);
+        }
+        if let Some((offset, found)) =
+            text.char_indices().find(|(_, c)| !matches!(c, '!'..='~') || *c == ':')
+        {
+            return refused(HeaderProblem::Character { found, offset });
+        }
+        if text.len() > Self::MAX {
+            return refused(HeaderProblem::TooLong { max: Self::MAX, found: text.len() });
+        }
+        Ok(Self(text))
+    }
+
+    /// Returns the matching constant from [`names`] without allocating.
+    #[must_use]
+    pub fn known(text: &str) -> Option<Self> {
+        names::find(text)
+    }
+
+    /// Returns the text if it is `'static`, as for the constants in [`names`].
+    #[must_use]
+    pub fn as_static(&self) -> Option<&'static str> {
+        match self.0 {
+            Cow::Borrowed(text) => Some(text),
+            Cow::Owned(_) => None,
+        }
+    }
+
+    /// Wraps a literal from [`names`], which a test validates.
+    const fn from_static(text: &'static str) -> Self {
+        Self(Cow::Borrowed(text))
+    }
+
+    /// Returns the text.
+    #[must_use]
+    pub fn as_str(&self) -> &str {
+        &self.0
+    }
+}
+
+impl HeaderValue {
+    const MAX: usize = 16 * 1024;
+
+    /// `application/json`.
+    #[must_use]
+    pub const fn json() -> Self {
+        Self(Cow::Borrowed("application/json"))
+    }
+
+    /// Validates `text`.
+    ///
+    /// # Errors
+    /// Returns [`HeaderError`] with the byte offset of the error.
+    pub fn new(text: impl Into<Cow<'static, str>>) -> Result<Self, HeaderError> {
+        let text = text.into();
+        match Self::check(&text) {
+            Ok(()) => Ok(Self(text)),
+            Err(problem) => Err(HeaderError { part: "value", problem }),
+        }
+    }
+
+    /// Validates a header value.
+    pub(crate) fn check(text: &str) -> Result<(), HeaderProblem> {
+        let last = text.char_indices().next_back().map_or(0, |(offset, _)| offset);
+        let bad = |&(offset, c): &(usize, char)| {
+            c.is_control() || ((offset == 0 || offset == last) && c.is_whitespace())
+        };
+        if let Some((offset, found)) = text.char_indices().find(bad) {
+            return Err(HeaderProblem::Character { found, offset });
+        }
+        if text.len() > Self::MAX {
+            return Err(HeaderProblem::TooLong { max: Self::MAX, found: text.len() });
+        }
+        Ok(())
+    }
+
+    /// Returns the text.
+    #[must_use]
+    pub fn as_str(&self) -> &str {
+        &self.0
+    }
+}
+
+impl From<u64> for HeaderValue {
+    fn from(number: u64) -> Self {
+        Self(Cow::Owned(number.to_string()))
+    }
+}
+
+macro_rules! header_impls {
+    ($name:ident) => {
+        impl AsRef<str> for $name {
+            fn as_ref(&self) -> &str {
+                &self.0
+            }
+        }
+        impl std::str::FromStr for $name {
+            type Err = HeaderError;
+            fn from_str(text: &str) -> Result<Self, HeaderError> {
+                Self::new(text.to_owned())
+            }
+        }
+        impl TryFrom<String> for $name {
+            type Error = HeaderError;
+            fn try_from(text: String) -> Result<Self, HeaderError> {
+                Self::new(text)
+            }
+        }
+    };
+}
+
+impl_display!(HeaderName, HeaderValue);
+header_impls!(HeaderName);
+header_impls!(HeaderValue);
+
+impl fmt::Debug for HeaderName {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "HeaderName({:?})", &*self.0)
+    }
+}
+
+/// Prints only the length, since the contents may be confidential.
+impl fmt::Debug for HeaderValue {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "HeaderValue({} bytes)", self.0.len())
     }
 }

@@ -1,9 +1,6 @@
-//! What travels: a subject, a reply address, headers and bytes.
+//! Messages: a subject, a reply address, headers and a payload.
 
-mod check;
-mod header;
 mod headers;
-mod publish_id;
 
 #[cfg(test)]
 mod tests;
@@ -13,16 +10,13 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
+use crate::port::Limits;
 use crate::subject::Subject;
+use crate::text::impl_text;
 
-pub(crate) use check::belongs_to_broker;
-pub use check::{MessageProblem, is_reserved};
-pub use header::{HeaderError, HeaderName, HeaderProblem, HeaderValue, names};
-pub use headers::Headers;
-pub use publish_id::{PublishId, PublishIdError};
+pub use headers::{HeaderError, HeaderName, HeaderProblem, HeaderValue, Headers, names};
 
-/// One message. A handle: cloning shares subject, headers and payload, so one message can be
-/// given to many readers for the price of a reference count.
+/// A reference-counted message. Cloning shares the subject, headers and payload.
 ///
 /// ```
 /// use mesh_core::message::{HeaderName, HeaderValue, Message};
@@ -38,72 +32,71 @@ pub struct Message(Arc<MessageParts>);
 
 /// The parts of a [`Message`].
 #[derive(Clone, PartialEq, Eq)]
-#[expect(clippy::exhaustive_structs, reason = "a message has these four parts and no more")]
 pub struct MessageParts {
-    /// Where it goes.
+    /// The destination.
     pub subject: Subject,
-    /// Where an answer goes, if one is wanted. Never an identity.
+    /// The reply address, if any. It does not identify the sender.
     pub reply: Option<Subject>,
-    /// Headers, in the order they were set.
+    /// The headers in insertion order.
     pub headers: Headers,
     /// The body.
     pub payload: Bytes,
 }
 
 impl Message {
-    /// A message without headers and without a reply address.
+    /// Creates a message without headers or a reply address.
     #[must_use]
     pub fn new(subject: Subject, payload: impl Into<Bytes>) -> Self {
         MessageParts { subject, reply: None, headers: Headers::default(), payload: payload.into() }
             .into()
     }
 
-    /// The same message with this reply address.
+    /// Sets the reply address.
     #[must_use]
     pub fn with_reply(mut self, reply: Subject) -> Self {
         Arc::make_mut(&mut self.0).reply = Some(reply);
         self
     }
 
-    /// The same message with one header more; a header of this very name is replaced.
+    /// Sets a header, replacing any with exactly this name.
     #[must_use]
     pub fn with_header(mut self, name: HeaderName, value: HeaderValue) -> Self {
         Arc::make_mut(&mut self.0).headers.set(name, value);
         self
     }
 
-    /// The same message with these headers in place of its own.
+    /// Replaces all headers.
     #[must_use]
     pub fn with_headers(mut self, headers: Headers) -> Self {
         Arc::make_mut(&mut self.0).headers = headers;
         self
     }
 
-    /// Where it goes.
+    /// The destination.
     #[must_use]
     pub fn subject(&self) -> &Subject {
         &self.0.subject
     }
 
-    /// Where an answer goes, if one is wanted.
+    /// Returns the reply address.
     #[must_use]
     pub fn reply(&self) -> Option<&Subject> {
         self.0.reply.as_ref()
     }
 
-    /// Its headers.
+    /// Returns the headers.
     #[must_use]
     pub fn headers(&self) -> &Headers {
         &self.0.headers
     }
 
-    /// Its body.
+    /// Returns the payload.
     #[must_use]
     pub fn payload(&self) -> &Bytes {
         &self.0.payload
     }
 
-    /// The parts, without a copy where nobody else holds the message.
+    /// Converts to the parts, cloning them only if the message is shared.
     #[must_use]
     pub fn into_parts(self) -> MessageParts {
         Arc::unwrap_or_clone(self.0)
@@ -116,7 +109,7 @@ impl From<MessageParts> for Message {
     }
 }
 
-/// Shows subject, reply, header names and the payload's length: values and bodies may be secret.
+/// Omits header values and the payload, which may be confidential.
 impl fmt::Debug for Message {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.0.fmt(f)
@@ -133,3 +126,145 @@ impl fmt::Debug for MessageParts {
             .finish()
     }
 }
+
+/// The error returned by [`Message::check`].
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum MessageProblem {
+    /// The payload exceeds the broker's limit.
+    #[error("payload of {found} bytes, at most {max} are allowed")]
+    Payload {
+        /// The limit in bytes.
+        max: usize,
+        /// The actual length in bytes.
+        found: usize,
+    },
+    /// The headers together exceed the broker's limit.
+    #[error("headers of {found} bytes, at most {max} are allowed")]
+    Headers {
+        /// The limit in bytes.
+        max: usize,
+        /// The actual length in bytes.
+        found: usize,
+    },
+    /// A header name is repeated, which AMQP cannot represent.
+    #[error("header {name:?} stands more than once")]
+    RepeatedHeader {
+        /// The header's name.
+        name: String,
+    },
+    /// A message that requires a receiver has a reply address.
+    #[error("a message that must have a receiver brings no reply address")]
+    ReplyAddress,
+    /// A header is reserved for the broker.
+    #[error("header {name:?} belongs to the broker")]
+    BrokerHeader {
+        /// The header's name.
+        name: String,
+    },
+}
+
+impl MessageProblem {
+    /// Returns `true` for a size error, which maps to `TooLarge` rather than `Invalid`.
+    #[must_use]
+    pub fn is_size(&self) -> bool {
+        matches!(self, Self::Payload { .. } | Self::Headers { .. })
+    }
+}
+
+/// Returns `true` for headers that JetStream or RabbitMQ set or interpret, ignoring case.
+pub(crate) fn belongs_to_broker(name: &str) -> bool {
+    let prefixed = |prefix: &str| {
+        name.get(..prefix.len()).is_some_and(|start| start.eq_ignore_ascii_case(prefix))
+    };
+    let is = |whole: &str| name.eq_ignore_ascii_case(whole);
+    ["status", "cc", "bcc", "x-death", "x-delivery-count"].into_iter().any(is)
+        || ["nats-", "x-first-death-", "x-last-death-"].into_iter().any(prefixed)
+}
+
+/// Returns `true` for the two headers that report a tool failure (protocol §6).
+fn is_service_error(name: &str) -> bool {
+    let is = |own: &HeaderName| name.eq_ignore_ascii_case(own.as_str());
+    is(&names::SERVICE_ERROR) || is(&names::SERVICE_ERROR_CODE)
+}
+
+/// Returns `true` if senders may not set this header. The tool failure headers are allowed.
+#[must_use]
+pub fn is_reserved(name: &str) -> bool {
+    belongs_to_broker(name) && !is_service_error(name)
+}
+
+impl Message {
+    /// Checks the rules that all transports enforce before sending.
+    ///
+    /// # Errors
+    /// Returns the first [`MessageProblem`] found.
+
+    pub fn check(&self, limits: &Limits) -> Result<(), MessageProblem> {
+        let found = self.payload().len();
+        if found > limits.max_payload {
+            return Err(MessageProblem::Payload { max: limits.max_payload, found });
+        }
+
+        let found = self.headers().wire_bytes();
+        if found > limits.max_header_bytes {
+            return Err(MessageProblem::Headers { max: limits.max_header_bytes, found });
+        }
+        if let Some(name) = self.headers().repeated() {
+            return Err(MessageProblem::RepeatedHeader { name: name.to_string() });
+        }
+        match self.headers().iter().find(|(name, _)| is_reserved(name)) {
+            Some((name, _)) => Err(MessageProblem::BrokerHeader { name: name.to_owned() }),
+            None => Ok(()),
+        }
+    }
+}
+
+/// A deduplication ID (`Nats-Msg-Id`, AMQP `message-id`): 1 to 255 bytes of U+0021–U+007E.
+#[derive(Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
+pub struct PublishId(Arc<str>);
+
+/// The error returned for an invalid [`PublishId`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum PublishIdError {
+    /// The text is empty or longer than 255 bytes.
+    #[error("publish id: {found} bytes long, 1 to 255 are allowed")]
+    Length {
+        /// The actual length in bytes.
+        found: usize,
+    },
+    /// A character is outside U+0021–U+007E.
+    #[error("publish id: character {found:?} at offset {offset} is not allowed")]
+    Character {
+        /// The character.
+        found: char,
+        /// The byte offset of the error.
+        offset: usize,
+    },
+}
+
+impl PublishId {
+    /// Validates `text`.
+    ///
+    /// # Errors
+    /// Returns [`PublishIdError`] for an invalid length or character.
+    pub fn new(text: impl AsRef<str>) -> Result<Self, PublishIdError> {
+        let text = text.as_ref();
+        if text.is_empty() || text.len() > 255 {
+            return Err(PublishIdError::Length { found: text.len() });
+        }
+        match text.char_indices().find(|(_, c)| !matches!(c, '!'..='~')) {
+            Some((offset, found)) => Err(PublishIdError::Character { found, offset }),
+            None => Ok(Self(Arc::from(text))),
+        }
+    }
+
+    /// Returns the text.
+    #[must_use]
+    pub fn as_str(&self) -> &str {
+        &self.0
+    }
+}
+
+impl_text!(PublishId);

@@ -10,7 +10,7 @@ fn header(name: &str, value: &str) -> (HeaderName, HeaderValue) {
 }
 
 #[test]
-fn a_header_name_has_no_space_colon_or_non_ascii() {
+fn header_names_reject_spaces_colons_and_non_ascii() {
     for (bad, offset) in [("x id", 1), ("x:id", 1), ("é", 0), ("a\r\nb", 1), ("a\0", 1)] {
         let error = HeaderName::new(bad).unwrap_err();
         assert!(
@@ -22,7 +22,7 @@ fn a_header_name_has_no_space_colon_or_non_ascii() {
 }
 
 #[test]
-fn a_header_value_never_carries_a_line_break() {
+fn header_values_reject_line_breaks() {
     let error = HeaderValue::new("x\r\nx-source: root").unwrap_err();
     assert_eq!(error.problem, HeaderProblem::Character { found: '\r', offset: 1 });
     assert!(HeaderValue::new(" a").is_err());
@@ -33,14 +33,7 @@ fn a_header_value_never_carries_a_line_break() {
 }
 
 #[test]
-fn the_named_headers_are_valid_names() {
-    for name in [names::EVENT_ID, names::SERVICE_ERROR_CODE, names::DEAD_TIME, names::BAGGAGE] {
-        assert_eq!(HeaderName::new(name.to_string()), Ok(name));
-    }
-}
-
-#[test]
-fn setting_replaces_every_value_of_that_name_and_keeps_its_place() {
+fn set_replaces_all_values_in_place() {
     let mut headers: Headers =
         [header("a", "1"), header("b", "2"), header("a", "3"), header("A", "4")]
             .into_iter()
@@ -50,8 +43,9 @@ fn setting_replaces_every_value_of_that_name_and_keeps_its_place() {
 }
 
 #[test]
-fn a_name_of_the_mesh_is_known_and_is_no_brokers() {
+fn known_header_names_are_not_broker_headers() {
     for name in names::ALL {
+        assert_eq!(HeaderName::new(name.to_string()).as_ref(), Ok(name));
         assert_eq!(HeaderName::known(name.as_str()).as_ref(), Some(name));
         assert_eq!(name.as_static(), Some(name.as_str()));
         assert!(!is_reserved(name.as_str()), "{name}");
@@ -63,7 +57,7 @@ fn a_name_of_the_mesh_is_known_and_is_no_brokers() {
 }
 
 #[test]
-fn a_broker_header_is_refused_in_any_case() {
+fn broker_headers_are_rejected_case_insensitively() {
     for name in [
         "Nats-Rollup",
         "nats-msg-id",
@@ -83,7 +77,7 @@ fn a_broker_header_is_refused_in_any_case() {
 }
 
 #[test]
-fn size_and_repetition_are_told_apart() {
+fn size_and_repetition_errors_differ() {
     let limits = Limits { max_payload: 3, max_header_bytes: 10 };
     assert!(message().check(&limits).is_ok());
     let large = Message::new(Subject::new("a").unwrap(), "1234").check(&limits).unwrap_err();
@@ -106,7 +100,7 @@ fn size_and_repetition_are_told_apart() {
 }
 
 #[test]
-fn debug_shows_no_value_and_no_body() {
+fn debug_output_omits_values_and_body() {
     let (name, value) = header("authorization", "hunter2");
     let text = format!(
         "{:?}",
@@ -117,7 +111,7 @@ fn debug_shows_no_value_and_no_body() {
 }
 
 #[test]
-fn a_clone_shares_until_it_is_changed() {
+fn clones_are_copy_on_write() {
     let first = message();
     let second = first.clone().with_reply(Subject::new("r").unwrap());
     assert_eq!(first.reply(), None);

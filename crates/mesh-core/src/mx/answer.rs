@@ -7,20 +7,19 @@ use super::{
 use crate::json::RawJson;
 use crate::name::RealmName;
 
-/// What an answer carries that is made when it is sent: time and randomness are passed in.
+/// The ID and send time of a reply, supplied by the caller.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Stamp {
     /// A fresh `msgId`.
     pub msg_id: String,
-    /// Now, ms since 1970.
+    /// The current time in Unix milliseconds.
     pub timestamp: u64,
 }
 
-/// The way back to who sent a request, in the profile that it came in. Held while a component
-/// works; owns all it needs.
+/// The data needed to reply to a request in the profile in which it arrived.
 ///
-/// The caller sends to the mailbox of [`realm`](Self::realm), of the kind the request came in by.
+/// Send the reply to the same kind of mailbox in [`realm`](Self::realm).
 #[derive(Debug, Clone, PartialEq)]
 pub struct AnswerRoute {
     profile: Profile,
@@ -31,20 +30,20 @@ pub struct AnswerRoute {
     trace_id: Option<String>,
 }
 
-/// An answer that came in: matched with its request on `correlation_id` and `from_realm`.
+/// A received reply. Match it to its request by `correlation_id` and `from_realm`.
 #[derive(Debug, Clone, PartialEq)]
 #[non_exhaustive]
 pub struct Answer<'a> {
-    /// Which request it answers.
+    /// The ID of the request.
     pub correlation_id: Cow<'a, str>,
-    /// Who says that they answer; a legacy reply may leave it out.
+    /// The claimed source realm. A legacy reply may omit it.
     pub from_realm: Option<MxRealm<'a>>,
-    /// The body, or why there is none.
+    /// The body or the remote error.
     pub outcome: Result<RawJson<'a>, Fault<'a>>,
 }
 
 impl Stamp {
-    /// A stamp of these two.
+    /// Creates a stamp.
     #[must_use]
     pub fn new(msg_id: impl Into<String>, timestamp: u64) -> Self {
         Self { msg_id: msg_id.into(), timestamp }
@@ -52,11 +51,11 @@ impl Stamp {
 }
 
 impl AnswerRoute {
-    /// The way back from `request`, which came in `profile`. `None` where nobody is answered: an
-    /// event or an answer, or an MXENV/1 request without `replyTo` whose sender has no path.
+    /// Returns the reply route of `request`. Returns `None` for events, replies, and MXENV/1
+    /// requests with neither `replyTo` nor a sender path.
     ///
-    /// `replyTo` is answered where it is set, else the sender; that the two are of one realm is a
-    /// guard's to see to. Without a `correlationId` the request's `msgId` takes its place.
+    /// The reply goes to `replyTo` if set, and otherwise to the sender. The relay guard checks that
+    /// their realms match. A missing `correlationId` defaults to the `msgId`.
     #[must_use]
     pub fn of(request: &Envelope<'_>, profile: Profile) -> Option<Self> {
         if !request.kind.is_answered() {
@@ -79,31 +78,31 @@ impl AnswerRoute {
         })
     }
 
-    /// The realm whose mailbox the answer goes to.
+    /// Returns the destination realm.
     #[must_use]
     pub fn realm(&self) -> &RealmName {
         &self.to
     }
 
-    /// The request's id, which the answer repeats.
+    /// Returns the correlation ID of the reply.
     #[must_use]
     pub fn correlation_id(&self) -> &str {
         &self.correlation_id
     }
 
-    /// The profile that the answer is written in.
+    /// Returns the profile of the reply.
     #[must_use]
     pub fn profile(&self) -> Profile {
         self.profile
     }
 
-    /// A success: `Result`, or a legacy reply with `ok: true`.
+    /// Encodes a `Result`, or a legacy reply with `ok: true`.
     #[must_use]
     pub fn ok(&self, stamp: &Stamp, body: &RawJson<'_>) -> Vec<u8> {
         self.write(stamp, Ok(body))
     }
 
-    /// A failure: `Nack`, or a legacy reply with `ok: false`.
+    /// Encodes a `Nack`, or a legacy reply with `ok: false`.
     #[must_use]
     pub fn failed(&self, stamp: &Stamp, fault: &Fault<'_>) -> Vec<u8> {
         self.write(stamp, Err(fault))
@@ -112,7 +111,7 @@ impl AnswerRoute {
     fn write(&self, stamp: &Stamp, outcome: Result<&RawJson<'_>, &Fault<'_>>) -> Vec<u8> {
         let body = outcome.ok().map(RawJson::borrowed);
         let error = outcome.err().cloned();
-        // A route in MXENV/1 has a path; without one it could only have been legacy.
+        // An MXENV/1 route always has a path.
         if let (Profile::MxEnv1, Some(path)) = (self.profile, &self.to_path) {
             let kind = match outcome {
                 Ok(_) => MsgType::Result,
@@ -138,9 +137,8 @@ impl AnswerRoute {
 }
 
 impl<'a> Decoded<'a> {
-    /// The answer that this is, if it is one: a legacy reply, or a `Result` or `Nack` with a
-    /// `correlationId`. A missing body is `null`; a refusal without a reason has the code
-    /// `MX.EDGE.HANDLER_ERROR`.
+    /// Interprets a legacy reply, or a `Result` or `Nack` with a `correlationId`, as a reply. A
+    /// missing body is `null`, and a missing error is `MX.EDGE.HANDLER_ERROR`.
     #[must_use]
     pub fn as_answer(&self) -> Option<Answer<'a>> {
         let (correlation_id, from_realm, ok, body, error) = match self {

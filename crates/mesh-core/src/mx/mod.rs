@@ -1,11 +1,10 @@
-//! The federation's wire: names, topics, URIs and envelopes between realms (protocol §8).
+//! The federation wire format: names, topics, URIs and envelopes (protocol §8).
 //!
-//! Nothing here sends or waits. A gateway reads what a mailbox brings with [`decode`], looks at it
-//! as an [`Envelope`] whatever profile it came in, passes an [`InternalRequest`] to its realm,
-//! reads the component's answer with [`decode_reply`], and sends that back along an
-//! [`AnswerRoute`].
+//! A gateway [decodes](decode) a mailbox message into an [`Envelope`] and publishes an
+//! [`InternalRequest`] in its realm. It then reads the component's reply with [`decode_reply`] and
+//! returns it along an [`AnswerRoute`].
 //!
-//! `fromRealm` is a claim of the sender's, unless the backbone or a signature proves it.
+//! `fromRealm` is only a claim unless the backbone or a signature authenticates it.
 //!
 //! ```
 //! use mesh_core::json::RawJson;
@@ -30,31 +29,27 @@
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
 
+mod address;
 mod answer;
-mod code;
 mod envelope;
 pub mod escape;
 mod internal;
-mod path;
-mod principal;
-mod profile;
-mod realm;
+mod legacy;
+mod parse;
 mod topic;
 mod uri;
 
 #[cfg(test)]
 mod tests;
 
+pub use address::{MxPath, MxRealm, PathError, Plane};
 pub use answer::{Answer, AnswerRoute, Stamp};
-pub use code::EdgeCode;
 pub use envelope::{
-    Address, DEFAULT_MAX_BYTES, DecodeError, DecodeProblem, Decoded, EncodeError, Envelope, Fault,
-    LegacyReply, LegacyRequest, MsgType, Party, Passage, ReplayKey, decode,
+    Address, DEFAULT_MAX_BYTES, EdgeCode, Envelope, Fault, MsgType, Party, Passage, Profile,
+    ReplayKey,
 };
 pub use internal::{InternalRequest, LocalMeta, decode_reply, without_mx};
-pub use path::{MxPath, PathError, Plane};
-pub use principal::principal_key;
-pub use profile::Profile;
-pub use realm::MxRealm;
+pub use legacy::{LegacyReply, LegacyRequest};
+pub use parse::{DecodeError, DecodeProblem, Decoded, EncodeError, decode, principal_key};
 pub use topic::{MailboxKind, ReplyId, Shard, Topic, TopicError};
 pub use uri::{MxUri, UriError, UriProblem};

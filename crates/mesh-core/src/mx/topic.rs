@@ -1,11 +1,12 @@
-use std::fmt::{self, Write as _};
+use std::fmt;
 
 use super::escape::{self, EscapeError};
 use super::{MxPath, PathError};
 use crate::name::{NameError, RealmName};
 use crate::subject::{Filter, MAX_SUBJECT_BYTES, Subject};
+use crate::text::parse_hex;
 
-/// A topic of the federation, typed (protocol §8).
+/// A federation topic (protocol §8).
 ///
 /// ```text
 /// public.ingress.<mxesc1(realm)>      Mailbox, Legacy
@@ -28,51 +29,50 @@ use crate::subject::{Filter, MAX_SUBJECT_BYTES, Subject};
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum Topic {
-    /// Where other realms put what is for this realm.
+    /// A realm's mailbox for messages from other realms.
     Mailbox(MailboxKind, RealmName),
-    /// Where a component of the realm takes commands or says events.
+    /// A component's command or event topic.
     Internal(RealmName, MxPath<'static>),
-    /// Where the answer to one internal request goes.
+    /// The reply topic of one internal request.
     InternalReply(RealmName, ReplyId),
-    /// Where a router takes envelopes to pass on.
+    /// A router's inbox.
     RouteInbox(RealmName, Shard),
 }
 
-/// Which of a realm's mailboxes: an answer goes to the kind that the request came in by.
+/// The kind of a mailbox. Replies use the same kind as the request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum MailboxKind {
     /// `public.ingress.<mxesc1(realm)>`
     Legacy,
-    /// `public.ingress.<realm>`, unescaped. For a realm that mxesc1 leaves as it is, this is the
-    /// same topic as [`Legacy`](Self::Legacy), and is read as that.
+    /// `public.ingress.<realm>`, unescaped. Parsed as [`Legacy`](Self::Legacy) if both are equal.
     LegacyRaw,
     /// `mx/in/1/<realm>/<shard>`
     Mx(Shard),
 }
 
-/// A part of a realm's mailbox: two lower-case hex digits, `00` unless told.
+/// A mailbox shard, written as two lowercase hexadecimal digits. Default: `00`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Shard(pub u8);
 
-/// What tells one internal reply topic from all others: 128 random bits, passed in.
+/// The 128 random bits that identify an internal reply topic.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct ReplyId(pub [u8; 16]);
 
-/// Why a text is not a topic of the federation, or a topic can't be made.
+/// The error returned when a [`Topic`] cannot be parsed or built.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum TopicError {
-    /// It begins like none of them.
+    /// The prefix is unknown.
     #[error("topic: not one of the federation's")]
     Unknown,
-    /// The realm is not one; offsets count from the realm's first byte.
+    /// An invalid realm. The offset is relative to the realm.
     #[error("topic: {0}")]
     Realm(#[from] NameError),
     /// The realm of a legacy mailbox is not canonical mxesc1.
     #[error("topic: {0}")]
     Escape(#[from] EscapeError),
-    /// The path is not one; offsets count from the path's first byte.
+    /// An invalid path. The offset is relative to the path.
     #[error("topic: {0}")]
     Path(#[from] PathError),
     /// The shard is not two lower-case hex digits.
@@ -84,13 +84,13 @@ pub enum TopicError {
     /// Realm and path together are too long for a subject.
     #[error("topic: {found} bytes long, at most {MAX_SUBJECT_BYTES} are allowed")]
     TooLong {
-        /// The bytes found.
+        /// The actual length in bytes.
         found: usize,
     },
 }
 
 impl TopicError {
-    /// Byte offset in `text`, which was refused with this error, of what is wrong.
+    /// Returns the byte offset of the error in the rejected `text`.
     #[must_use]
     pub fn offset_in(&self, text: &str) -> usize {
         let realm = [LEGACY, MAILBOX, ROUTE, INTERNAL].iter().find(|p| text.starts_with(**p));
@@ -98,10 +98,10 @@ impl TopicError {
         let rest = text.get(realm..).unwrap_or_default();
         let path = rest.find('/').map_or(text.len(), |slash| realm + slash + 1);
         match self {
-            // A prefix that stands, and nothing behind the realm.
+            // The prefix is valid, but nothing follows the realm.
             Self::Unknown if realm > 0 => text.len(),
             Self::Unknown => 0,
-            Self::Realm(error) => realm + spelt(text, rest, error.problem.offset()),
+            Self::Realm(error) => realm + encoded_offset(text, rest, error.problem.offset()),
             Self::Escape(error) => realm + error.offset(),
             Self::Path(error) => path + error.offset(),
             Self::Shard => path,
@@ -111,11 +111,11 @@ impl TopicError {
     }
 }
 
-/// Where in what a topic says of a realm an offset in the realm is: a legacy mailbox has escapes.
-fn spelt(topic: &str, rest: &str, offset: usize) -> usize {
+/// Maps an offset in a realm to its offset in the topic, allowing for legacy escapes.
+fn encoded_offset(topic: &str, rest: &str, offset: usize) -> usize {
     match escape::decode_canonical(rest) {
         Ok(realm) if topic.starts_with(LEGACY) => {
-            realm.get(..offset).map_or(rest.len(), escape::encoded_len)
+            realm.get(..offset).map_or(rest.len(), crate::percent::mxesc1_len)
         }
         _ => offset,
     }
@@ -128,7 +128,7 @@ const INTERNAL: &str = "mx/1/";
 const REPLY: &str = "_reply.";
 
 impl MailboxKind {
-    /// The topic of `realm`'s mailbox of this kind. A [`RealmName`] is short enough for each.
+    /// Returns the subject of this mailbox of `realm`.
     #[must_use]
     pub fn subject(self, realm: &RealmName) -> Subject {
         Subject::from_checked(match self {
@@ -146,66 +146,56 @@ impl Default for MailboxKind {
 }
 
 impl Topic {
-    /// The topic `mx/1/<realm>/<path>`.
+    /// Returns `mx/1/<realm>/<path>`.
     ///
     /// # Errors
-    /// [`TopicError::TooLong`] where realm and path together don't fit a subject.
+    /// Returns [`TopicError::TooLong`] if the realm and a path together exceed the subject length.
     pub fn internal(realm: &RealmName, path: &MxPath<'_>) -> Result<Subject, TopicError> {
-        // At once in its length: one is made for each request.
-        fitting([INTERNAL, realm.as_str(), "/", path.as_str()].concat())
+        let text = format!("{INTERNAL}{realm}/{path}");
+        if text.len() > MAX_SUBJECT_BYTES {
+            return Err(TopicError::TooLong { found: text.len() });
+        }
+        Ok(Subject::from_checked(text))
     }
 
-    /// The topic `mx/1/<realm>/_reply.<id>`.
+    /// Returns `mx/1/<realm>/_reply.<id>`.
     #[must_use]
     pub fn internal_reply(realm: &RealmName, id: ReplyId) -> Subject {
-        let mut topic =
-            String::with_capacity(INTERNAL.len() + realm.as_str().len() + REPLY.len() + 33);
-        topic.extend([INTERNAL, realm.as_str(), "/", REPLY]);
-        // A `String` takes whatever is written.
-        let _ = write!(topic, "{id}");
-        Subject::from_checked(topic)
+        Subject::from_checked(format!("{INTERNAL}{realm}/{REPLY}{id}"))
     }
 
-    /// All topics of answers inside `realm`, `mx/1/<realm>/_reply.*`: for rights, and for a bus that has
-    /// wildcards.
-    #[must_use]
-    pub fn internal_replies(realm: &RealmName) -> Filter {
+    /// Returns the filter for all internal reply topics.
+    pub(crate) fn internal_replies(realm: &RealmName) -> Filter {
         Filter::from_checked(format!("{INTERNAL}{realm}/{REPLY}*"))
     }
 
-    /// All topics inside `realm` that what is watched in other realms comes to,
-    /// `mx/1/<realm>/watch.<random>.emits.*`.
-    #[must_use]
-    pub fn internal_watches(realm: &RealmName) -> Filter {
+    /// Returns the filter for the topics that deliver watched remote events.
+    pub(crate) fn internal_watches(realm: &RealmName) -> Filter {
         Filter::from_checked(format!("{INTERNAL}{realm}/watch.*.emits.*"))
     }
 
-    /// All topics inside `realm` on which its gateways take commands themselves: those of leases,
-    /// `mx/1/<realm>/_federation.accepts.*`, of sessions, and of their operators.
-    #[must_use]
-    pub fn gateways_own(realm: &RealmName) -> [Filter; 3] {
+    /// Returns the filters for the gateways' lease, session and operator commands.
+    pub(crate) fn gateways_own(realm: &RealmName) -> [Filter; 3] {
         ["_federation", "sessions", "_operator"].map(|component| {
             Filter::from_checked(format!("{INTERNAL}{realm}/{component}.accepts.*"))
         })
     }
 
-    /// The topic on which the gateways of `realm` pass each other the answers to what another of them asked,
-    /// `mx/1/<realm>/_edge.emits.answer`.
-    #[must_use]
-    pub fn gateways_answers(realm: &RealmName) -> Subject {
+    /// Returns the topic on which gateway replicas forward replies to each other.
+    pub(crate) fn gateways_answers(realm: &RealmName) -> Subject {
         Subject::from_checked(format!("{INTERNAL}{realm}/_edge.emits.answer"))
     }
 
-    /// The topic `mx/route/1/<realm>/<shard>`.
+    /// Returns `mx/route/1/<realm>/<shard>`.
     #[must_use]
     pub fn route_inbox(realm: &RealmName, shard: Shard) -> Subject {
         Subject::from_checked(format!("{ROUTE}{realm}/{shard}"))
     }
 
-    /// The topic as a subject.
+    /// Converts to a subject.
     ///
     /// # Errors
-    /// [`TopicError::TooLong`] for an internal topic that does not fit.
+    /// Returns [`TopicError::TooLong`] if the realm and a path together exceed the subject length.
     pub fn subject(&self) -> Result<Subject, TopicError> {
         match self {
             Self::Mailbox(kind, realm) => Ok(kind.subject(realm)),
@@ -238,14 +228,17 @@ impl std::str::FromStr for Topic {
         let (realm, path) = rest.split_once('/').ok_or(TopicError::Unknown)?;
         let realm = RealmName::new(realm)?;
         match path.strip_prefix(REPLY) {
-            // A component may be called `_reply` too: that has more than one dot.
-            Some(id) if !id.contains('.') => Ok(Self::InternalReply(realm, reply_id(id)?)),
+            // A component named `_reply` has further dots in its path.
+            Some(id) if !id.contains('.') => {
+                let id = parse_hex(id, 32).ok_or(TopicError::ReplyId)?;
+                Ok(Self::InternalReply(realm, ReplyId(id.to_be_bytes())))
+            }
             _ => Ok(Self::Internal(realm, path.parse()?)),
         }
     }
 }
 
-/// Escaped where it is canonical; else unescaped, where it is a realm that would need an escape.
+/// Parses the realm of a legacy mailbox as canonical mxesc1, or else as unescaped text.
 fn legacy(text: &str) -> Result<Topic, TopicError> {
     match escape::decode_canonical(text) {
         Ok(realm) => Ok(Topic::Mailbox(MailboxKind::Legacy, RealmName::new(realm)?)),
@@ -256,39 +249,8 @@ fn legacy(text: &str) -> Result<Topic, TopicError> {
 
 fn sharded(text: &str) -> Result<(RealmName, Shard), TopicError> {
     let (realm, shard) = text.split_once('/').ok_or(TopicError::Unknown)?;
-    let [shard] = hex(shard).ok_or(TopicError::Shard)?;
+    let shard = parse_hex(shard, 2).ok_or(TopicError::Shard)? as u8;
     Ok((RealmName::new(realm)?, Shard(shard)))
-}
-
-fn reply_id(text: &str) -> Result<ReplyId, TopicError> {
-    hex(text).map(ReplyId).ok_or(TopicError::ReplyId)
-}
-
-/// Exactly `N` bytes as lower-case hex.
-fn hex<const N: usize>(text: &str) -> Option<[u8; N]> {
-    let digit = |b: u8| match b {
-        b'0'..=b'9' => Some(b - b'0'),
-        b'a'..=b'f' => Some(b - b'a' + 10),
-        _ => None,
-    };
-    let mut bytes = [0; N];
-    let (pairs, []) = text.as_bytes().as_chunks::<2>() else {
-        return None;
-    };
-    if pairs.len() != N {
-        return None;
-    }
-    for (byte, [high, low]) in bytes.iter_mut().zip(pairs) {
-        *byte = digit(*high)? << 4 | digit(*low)?;
-    }
-    Some(bytes)
-}
-
-fn fitting(text: String) -> Result<Subject, TopicError> {
-    if text.len() > MAX_SUBJECT_BYTES {
-        return Err(TopicError::TooLong { found: text.len() });
-    }
-    Ok(Subject::from_checked(text))
 }
 
 impl fmt::Display for Shard {

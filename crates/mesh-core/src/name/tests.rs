@@ -5,7 +5,7 @@ fn problem<T: std::fmt::Debug>(result: Result<T, NameError>) -> NameProblem {
 }
 
 #[test]
-fn a_label_is_lower_case_and_starts_with_a_letter_or_digit() {
+fn labels_are_lower_case_and_start_alphanumeric() {
     for good in ["a", "0", "n1", "edge-1", &"a".repeat(63)] {
         assert_eq!(NodeName::new(good).unwrap().as_str(), good);
     }
@@ -18,11 +18,11 @@ fn a_label_is_lower_case_and_starts_with_a_letter_or_digit() {
 }
 
 #[test]
-fn reserved_names_are_refused_where_they_collide() {
+fn reserved_names_are_rejected() {
     assert_eq!(problem(ModuleName::new("events")), NameProblem::Reserved);
     assert_eq!(problem(NodeName::new("enrol")), NameProblem::Reserved);
     assert_eq!(problem(ToolName::new("events")), NameProblem::Reserved);
-    // Its inbox and its user, `gateway.n1`, would be those of the gateway `n1`.
+    // The inbox and user `gateway.n1` would collide with those of the gateway `n1`.
     assert_eq!(problem(ModuleName::new("gateway")), NameProblem::Reserved);
     assert_eq!(problem(NodeName::new("gateway")), NameProblem::Reserved);
     assert!(PersonName::new("events").is_ok());
@@ -30,7 +30,7 @@ fn reserved_names_are_refused_where_they_collide() {
 }
 
 #[test]
-fn an_event_name_says_where_in_the_whole_text_it_is_wrong() {
+fn event_name_error_offsets_are_absolute() {
     assert!(EventName::new("letter.sent").is_ok());
     assert_eq!(problem(EventName::new("a..b")), NameProblem::Empty { offset: 2 });
     assert_eq!(problem(EventName::new("a.")), NameProblem::Empty { offset: 2 });
@@ -41,7 +41,7 @@ fn an_event_name_says_where_in_the_whole_text_it_is_wrong() {
 }
 
 #[test]
-fn a_realm_keeps_its_text_and_fits_its_topics() {
+fn realm_names_preserve_their_text_and_fit_in_topics() {
     for good in ["acme.com", "Acme", "flowpad-demo.tab-01", "日本", "a_b~c"] {
         assert_eq!(RealmName::new(good).unwrap().as_str(), good);
     }
@@ -64,7 +64,7 @@ fn a_realm_keeps_its_text_and_fits_its_topics() {
 }
 
 #[test]
-fn a_consumer_name_tells_its_module() {
+fn consumer_names_identify_their_module() {
     let name =
         ConsumerName::of_module(&NodeName::new("n1").unwrap(), &ModuleName::new("mail").unwrap());
     assert_eq!(name.as_str(), "n1_mail");
@@ -79,7 +79,7 @@ fn a_consumer_name_tells_its_module() {
 }
 
 #[test]
-fn a_user_has_one_or_two_labels_and_is_no_path() {
+fn user_names_have_one_or_two_labels() {
     for good in ["controller", "mail.n1", "person.ada", "enrol.t0k3n-1"] {
         assert_eq!(UserName::new(good).unwrap().as_str(), good);
     }
@@ -91,14 +91,14 @@ fn a_user_has_one_or_two_labels_and_is_no_path() {
 }
 
 #[test]
-fn deserialising_does_not_go_round_the_check() {
+fn deserialisation_validates_names() {
     assert!(serde_json::from_str::<ModuleName>("\"mail\"").is_ok());
     let error = serde_json::from_str::<ModuleName>("\"ma*il\"").unwrap_err();
     assert!(error.to_string().contains("'*' at offset 2"), "{error}");
 }
 
 #[test]
-fn a_token_id_names_its_node_and_holds_128_random_bits() {
+fn token_ids_contain_the_node_and_128_random_bits() {
     let id = TokenId::from_random(&NodeName::new("edge-1").unwrap(), 7);
     assert_eq!(id.as_str(), "edge-1-00000000000000000000000000000007");
     let long = TokenId::from_random(&NodeName::new("n".repeat(63)).unwrap(), u128::MAX);

@@ -1,7 +1,6 @@
-//! What a connection may publish and subscribe to, and the rows of protocol §4 that say so.
+//! Publish and subscribe permissions (protocol §4).
 //!
-//! To a nats-server an empty list allows everything. Here it can't be written: a side allows
-//! nothing, everything, or at least one filter.
+//! Unlike in a nats-server configuration, an empty allow list here allows nothing.
 //!
 //! ```
 //! use mesh_core::permissions::Rules;
@@ -15,21 +14,13 @@
 //! # Ok::<(), mesh_core::subject::SubjectError>(())
 //! ```
 
-mod heard;
 mod principals;
-mod realm;
-mod responses;
 mod rights;
-mod rows;
 mod rules;
-mod verdict;
 
 #[cfg(test)]
 mod tests;
 
-pub use principals::{ModuleGrants, PersonGrants};
-pub use realm::RealmGrants;
-pub use responses::{Answers, Responses};
+pub use principals::{ModuleGrants, PersonGrants, RealmGrants};
 pub use rights::{Effect, Origin, Right, Rights, Side};
-pub use rules::{Permissions, Rule, Rules};
-pub use verdict::Verdict;
+pub use rules::{Answers, Permissions, Responses, Rule, Rules, Verdict};

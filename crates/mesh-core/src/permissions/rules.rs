@@ -1,27 +1,31 @@
-use super::{Effect, Responses, Side};
-use crate::port::QueueGroup;
-use crate::subject::{Filter, Subject};
+//! Allow and deny rules, evaluated as nats-server does.
 
-/// What one connection may do. Each side starts as nothing.
+use std::time::Duration;
+
+use super::{Effect, Side};
+use crate::port::QueueGroup;
+use crate::subject::{Filter, Subject, normalise};
+use crate::topology::Inbox;
+
+/// The permissions of a connection. The default allows nothing.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-#[expect(clippy::exhaustive_structs, reason = "two sides and what it may answer")]
 pub struct Permissions {
-    /// Subjects it may publish to.
+    /// The subjects allowed for publishing.
     pub publish: Rules,
-    /// Filters it may subscribe to.
+    /// The filters allowed for subscribing.
     pub subscribe: Rules,
-    /// What it may send besides, where it is asked to answer; nothing, where answers are scoped.
+    /// The `allow_responses` budget, or `None` if replies are scoped.
     pub responses: Option<Responses>,
 }
 
 impl Permissions {
-    /// Everything, both ways: the bootstrap account and brokers that enforce nothing.
+    /// Allows everything, as for the bootstrap account.
     #[must_use]
     pub fn everything() -> Self {
         Self { publish: Rules::everything(), subscribe: Rules::everything(), responses: None }
     }
 
-    /// Both of these together: what either allows and neither denies.
+    /// Combines the allow and deny rules of both.
     #[must_use]
     pub fn and(mut self, other: Self) -> Self {
         self.publish = self.publish.and(other.publish);
@@ -30,7 +34,7 @@ impl Permissions {
         self
     }
 
-    /// What a broker holds of these rights, and of what may be sent where one is asked to answer.
+    /// Builds permissions from rules and an `allow_responses` budget.
     #[must_use]
     pub fn of_rights(
         rights: impl IntoIterator<Item = (Side, Effect, Rule)>,
@@ -43,7 +47,7 @@ impl Permissions {
         permissions
     }
 
-    /// Adds one rule. A denied one counts for every group.
+    /// Adds a rule. A denial applies to every queue group.
     pub fn put(&mut self, side: Side, effect: Effect, rule: Rule) {
         let rules = match side {
             Side::Publish => &mut self.publish,
@@ -56,30 +60,28 @@ impl Permissions {
     }
 }
 
-/// One side of [`Permissions`]: allowed filters less denied ones. Without an allowed filter it
-/// allows nothing.
+/// The allowed and denied filters for one operation. An empty allow list allows nothing.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Rules {
     allow: Vec<Rule>,
     deny: Vec<Filter>,
 }
 
-/// One allowed filter; with a group, for members of that queue group only.
+/// An allowed filter, optionally restricted to a queue group.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-#[expect(clippy::exhaustive_structs, reason = "a filter and perhaps a group")]
 pub struct Rule {
-    /// What is allowed.
+    /// The allowed filter.
     pub filter: Filter,
-    /// Only in this queue group.
+    /// The required queue group.
     pub group: Option<QueueGroup>,
 }
 
 impl Rule {
-    /// Whether it has to say something about a subscription to `filter`, in whatever group. As a nats-server
-    /// sees it: token by token, each of the subscription's as it is written.
+    /// Returns `true` if the rule applies to a subscription to `filter`, ignoring groups. As in
+    /// nats-server, the subscription's wildcards are compared as literal tokens.
     #[must_use]
     pub fn holds_for(&self, filter: &Filter) -> bool {
-        holds_for(&self.filter, filter)
+        self.filter.matches_tokens(filter.as_str())
     }
 }
 
@@ -90,32 +92,32 @@ impl From<Filter> for Rule {
 }
 
 impl Rules {
-    /// Nothing at all.
+    /// Allows nothing.
     #[must_use]
     pub fn nothing() -> Self {
         Self::default()
     }
 
-    /// Everything.
+    /// Allows everything.
     #[must_use]
     pub fn everything() -> Self {
         Self::allow([Filter::from_checked(">".to_owned())])
     }
 
-    /// These, and nothing else.
+    /// Allows only `rules`.
     #[must_use]
     pub fn allow<R: Into<Rule>>(rules: impl IntoIterator<Item = R>) -> Self {
         Self { allow: rules.into_iter().map(Into::into).collect(), deny: Vec::new() }
     }
 
-    /// The same with these allowed too.
+    /// Adds allow rules.
     #[must_use]
     pub fn also<R: Into<Rule>>(mut self, rules: impl IntoIterator<Item = R>) -> Self {
         self.allow.extend(rules.into_iter().map(Into::into));
         self
     }
 
-    /// The same less these.
+    /// Adds deny rules.
     #[must_use]
     pub fn except(mut self, filters: impl IntoIterator<Item = Filter>) -> Self {
         self.deny.extend(filters);
@@ -132,45 +134,43 @@ impl Rules {
         self
     }
 
-    /// The allowed filters. None: nothing is allowed.
+    /// Returns the allow rules.
     #[must_use]
     pub fn allowed(&self) -> &[Rule] {
         &self.allow
     }
 
-    /// The denied filters.
+    /// Returns the denied filters.
     #[must_use]
     pub fn denied(&self) -> &[Filter] {
         &self.deny
     }
 
-    /// Whether one subject may be published to.
+    /// Returns `true` if publishing to `subject` is permitted.
     #[must_use]
     pub fn permits(&self, subject: &Subject) -> bool {
         self.allows(subject) && !self.hides(subject)
     }
 
-    /// Whether some rule allows one subject, whatever is denied.
-    pub(super) fn allows(&self, subject: &Subject) -> bool {
+    /// Returns `true` if an allow rule matches, ignoring denials.
+    fn allows(&self, subject: &Subject) -> bool {
         self.allow.iter().any(|rule| rule.filter.matches(subject))
     }
 
-    /// Whether a filter may be subscribed to, in this group or in none. A filter that is denied in
-    /// part may be, and then does not hear that part ([`hides`](Self::hides)), as on a nats-server.
+    /// Returns `true` if subscribing to `filter` in `group` is permitted. A partly denied filter is
+    /// permitted, but does not receive the [denied subjects](Self::hides).
     ///
-    /// Where a rule with a group holds for the filter, groups are only those that such rules name, whatever
-    /// rules without one allow. To a rule's last `*` a subscription's `>` is a token like any other, so `a.*`
-    /// lets one subscribe to `a.>`. Nobody listens in the group `_sys_`. All as on a nats-server, measured on
-    /// 2.15.1.
+    /// This matches nats-server 2.15.1: if a rule with a group applies, only the groups named by
+    /// such rules are allowed. The rule `a.*` permits a subscription to `a.>`. The group `_sys_` is
+    /// never allowed.
     #[must_use]
     pub fn permits_filter(&self, filter: &Filter, group: Option<&QueueGroup>) -> bool {
-        !is_servers(group) && self.admits(filter, group) && !self.denies_filter(filter)
+        !is_system_group(group) && self.admits(filter, group) && !self.denies_filter(filter)
     }
 
-    /// Whether all of a filter is denied, so that it may not be subscribed to whatever is allowed.
-    #[must_use]
-    pub fn denies_filter(&self, filter: &Filter) -> bool {
-        self.deny.iter().any(|denied| holds_for(denied, filter))
+    /// Returns `true` if a deny rule covers the whole filter.
+    fn denies_filter(&self, filter: &Filter) -> bool {
+        self.deny.iter().any(|denied| denied.matches_tokens(filter.as_str()))
     }
 
     fn admits(&self, filter: &Filter, group: Option<&QueueGroup>) -> bool {
@@ -187,29 +187,174 @@ impl Rules {
         plain && !(grouped && group.is_some())
     }
 
-    /// Whether a subject is denied, though a filter around it may be allowed.
+    /// Returns `true` if a deny rule matches `subject`.
     #[must_use]
     pub fn hides(&self, subject: &Subject) -> bool {
         self.deny.iter().any(|denied| denied.matches(subject))
     }
 }
 
-/// The group that a nats-server keeps to itself: nobody listens in it.
-const SERVERS_GROUP: &str = "_sys_";
+/// The queue group that nats-server reserves.
+const SYSTEM_GROUP: &str = "_sys_";
 
-pub(super) fn is_servers(group: Option<&QueueGroup>) -> bool {
-    group.is_some_and(|group| group.as_str() == SERVERS_GROUP)
+fn is_system_group(group: Option<&QueueGroup>) -> bool {
+    group.is_some_and(|group| group.as_str() == SYSTEM_GROUP)
 }
 
-fn holds_for(rule: &Filter, subscription: &Filter) -> bool {
-    let mut theirs = subscription.tokens();
-    for mine in rule.tokens() {
-        match (mine, theirs.next()) {
-            (">", Some(_)) => return true,
-            ("*", Some(_)) => {}
-            (mine, Some(their)) if mine == their => {}
-            _ => return false,
+impl Rule {
+    /// Returns the widest subscription that the rule applies to: `a.>` for `a.*`.
+    #[must_use]
+    pub fn widest(&self) -> Filter {
+        match before_last(&self.filter, "*") {
+            Some(before) => Filter::from_checked(format!("{before}>")),
+            None => self.filter.clone(),
         }
     }
-    theirs.next().is_none()
+}
+
+impl Rules {
+    /// Returns filters for all that permitted subscriptions in `group` can receive, before
+    /// [denials](Self::denied).
+    ///
+    /// ```
+    /// use mesh_core::permissions::Rules;
+    /// use mesh_core::subject::Filter;
+    ///
+    /// let rules = Rules::allow([Filter::new("a.*")?, Filter::new("b")?]);
+    /// // By a subscription to `a.>`.
+    /// assert_eq!(rules.heard_in(None), [Filter::new("a.>")?, Filter::new("b")?]);
+    /// # Ok::<(), mesh_core::subject::SubjectError>(())
+    /// ```
+    #[must_use]
+    pub fn heard_in(&self, group: Option<&QueueGroup>) -> Vec<Filter> {
+        // Without denials and groups the rules are independent, which avoids quadratic work.
+        let is_plain = self.denied().is_empty()
+            && self.allowed().iter().all(|rule| rule.group.is_none())
+            && !is_system_group(group);
+        if is_plain {
+            return normalise(self.allowed().iter().map(Rule::widest));
+        }
+        normalise(self.allowed().iter().flat_map(|rule| self.permitted_filters(rule, group)))
+    }
+
+    /// Returns `true` if any permitted subscription can receive `subject`.
+    #[must_use]
+    pub fn hears(&self, subject: &Subject) -> bool {
+        let near = self.allowed().iter().filter(|rule| rule.widest().matches(subject));
+        let mut heard = near.flat_map(|rule| self.permitted_filters(rule, rule.group.as_ref()));
+        heard.any(|filter| filter.matches(subject)) && !self.hides(subject)
+    }
+
+    /// Returns the widest permitted subscriptions that `rule` applies to.
+    ///
+    /// Fewer other rules apply to a wider subscription, except for rules ending in `*`: `a.*`
+    /// applies to `a.>` but not to `a.*.>`.
+    fn permitted_filters(&self, rule: &Rule, group: Option<&QueueGroup>) -> Vec<Filter> {
+        let permitted = |filter: &Filter| self.permits_filter(filter, group);
+        let widest = rule.widest();
+        if permitted(&widest) {
+            return vec![widest];
+        }
+        let Some(before) = before_last(&rule.filter, ">") else {
+            return [rule.filter.clone()].into_iter().filter(permitted).collect();
+        };
+        let all = self.allowed().iter().map(|rule| &rule.filter).chain(self.denied());
+        // Subscriptions longer than the longest filter all behave alike.
+        let longest = all.map(|filter| filter.tokens().count()).max().unwrap_or_default();
+        let ends = (0..=longest).flat_map(|stars| {
+            let stars = "*.".repeat(stars);
+            [format!("{before}{stars}*"), format!("{before}{stars}>")]
+        });
+        ends.filter_map(|text| Filter::new(text).ok()).filter(permitted).collect()
+    }
+}
+
+/// Strips the filter's last token if it equals `last`.
+fn before_last<'f>(filter: &'f Filter, last: &str) -> Option<&'f str> {
+    let before = filter.as_str().strip_suffix(last)?;
+    (before.is_empty() || before.ends_with('.')).then_some(before)
+}
+
+/// The broker's access decision for a publication or a subscription.
+///
+/// ```
+/// use mesh_core::permissions::{Permissions, Rules, Verdict};
+/// use mesh_core::subject::{Filter, Subject};
+///
+/// let publish = Rules::allow([Filter::new("a.>")?]).except([Filter::new("a.secret")?]);
+/// let may = Permissions { publish, ..Permissions::default() };
+/// assert_eq!(may.on_publish(&Subject::new("a.b")?, None), Verdict::Allowed);
+/// assert_eq!(may.on_publish(&Subject::new("a.secret")?, None), Verdict::Denied);
+/// assert_eq!(may.on_publish(&Subject::new("b")?, None), Verdict::NotAllowed);
+/// let reply = Subject::new("$JS.ACK.EVENTS.n1_mail.1.1.1.0.0")?;
+/// assert_eq!(may.on_publish(&Subject::new("a.b")?, Some(&reply)), Verdict::BrokersReply);
+/// # Ok::<(), mesh_core::subject::SubjectError>(())
+/// ```
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub enum Verdict {
+    /// The operation is allowed.
+    Allowed,
+    /// No rule allows the operation.
+    NotAllowed,
+    /// A rule denies the operation.
+    Denied,
+    /// The reply address is reserved for the broker (protocol §4).
+    BrokersReply,
+}
+
+impl Verdict {
+    /// Returns `true` if the operation is allowed.
+    #[must_use]
+    pub fn is_allowed(self) -> bool {
+        self == Self::Allowed
+    }
+}
+
+impl Permissions {
+    /// Decides a publication. The reply address needs no permission but must not be reserved
+    /// (protocol §4).
+    #[must_use]
+    pub fn on_publish(&self, subject: &Subject, reply: Option<&Subject>) -> Verdict {
+        if self.publish.hides(subject) {
+            Verdict::Denied
+        } else if !self.publish.allows(subject) || Inbox::is_between_clusters(subject) {
+            Verdict::NotAllowed
+        } else if reply.is_some_and(Inbox::is_brokers) {
+            Verdict::BrokersReply
+        } else {
+            Verdict::Allowed
+        }
+    }
+
+    /// Decides a subscription. See [`Rules::permits_filter`].
+    #[must_use]
+    pub fn on_subscribe(&self, filter: &Filter, group: Option<&QueueGroup>) -> Verdict {
+        if self.subscribe.denies_filter(filter) {
+            Verdict::Denied
+        } else if self.subscribe.permits_filter(filter, group) {
+            Verdict::Allowed
+        } else {
+            Verdict::NotAllowed
+        }
+    }
+}
+
+/// The `allow_responses` setting of nats-server: a reply budget per received message, which
+/// overrides the allow and deny lists (protocol §4).
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub struct Responses {
+    /// The maximum number of replies per message.
+    pub max: u32,
+    /// The time allowed for replying.
+    pub expires: Duration,
+}
+
+/// The way in which a responder is permitted to reply (protocol §4).
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]
+pub enum Answers {
+    /// Only to inboxes that name the responder: `_INBOX.*.*.<responder>.>`.
+    #[default]
+    Scoped,
+    /// To any received reply address, within a budget. For callers that cannot choose their inbox.
+    AllowResponses(Responses),
 }

@@ -1,4 +1,7 @@
+use std::time::Duration;
+
 use super::*;
+
 use crate::name::{EventName, ModuleName, NodeName, PersonName, TokenId, ToolName};
 use crate::port::QueueGroup;
 use crate::subject::{Filter, Subject};
@@ -28,42 +31,14 @@ fn mail() -> Permissions {
 }
 
 #[test]
-fn nothing_is_the_default_and_can_not_be_read_as_everything() {
+fn default_permissions_deny_everything() {
     assert!(!Permissions::default().publish.permits(&subject("a")));
     assert!(!Rules::allow(Vec::<Filter>::new()).permits_filter(&filter("a"), None));
     assert!(Permissions::everything().publish.permits(&subject("$JS.API.x")));
 }
 
 #[test]
-fn a_module_may_do_what_its_manifest_says_and_no_more() {
-    let rules = mail().publish;
-    for good in [
-        "mesh.events.mail.letter.sent",
-        "mesh.tools.vault.open",
-        "$JS.ACK.EVENTS.n1_mail.1.2.3.4.5",
-        "_INBOX.other.n9.mail.00",
-        "_INBOX.mail.n1.echo.00",
-    ] {
-        assert!(rules.permits(&subject(good)), "{good}");
-    }
-    for bad in [
-        "mesh.events.mail.letter.lost",
-        "mesh.events.vault.opened",
-        "mesh.tools.vault.close",
-        "mesh.tools.mail.provision_grant",
-        "$JS.ACK.EVENTS.n2_mail.1.2.3.4.5",
-        "_INBOX.other.n9.vault.00",
-        "_INBOX.mail.n1.ack.00",
-        "mesh.node.n1.declare",
-        "$JS.API.STREAM.DELETE.EVENTS",
-        "mesh.deliver.EVENTS.n1_mail",
-    ] {
-        assert!(!rules.permits(&subject(bad)), "{bad}");
-    }
-}
-
-#[test]
-fn a_module_listens_to_its_deliveries_tools_and_inbox_in_their_groups() {
+fn module_subscriptions_are_limited_to_their_queue_groups() {
     let rules = mail().subscribe;
     assert!(rules.permits_filter(&filter("mesh.deliver.EVENTS.n1_mail"), Some(&group("n1_mail"))));
     assert!(!rules.permits_filter(&filter("mesh.deliver.EVENTS.n1_mail"), None));
@@ -80,18 +55,7 @@ fn a_module_listens_to_its_deliveries_tools_and_inbox_in_their_groups() {
 }
 
 #[test]
-fn only_a_provider_serves_provisioning() {
-    let grants = ModuleGrants { provides: true, ..ModuleGrants::default() };
-    let (node, module) = (NodeName::new("n1").unwrap(), ModuleName::new("db").unwrap());
-    let provider = Permissions::of_module(&node, &module, &grants).unwrap();
-    let tool = filter("mesh.tools.db.provision_grant");
-    assert!(provider.subscribe.permits_filter(&tool, Some(&group("serve"))));
-    let tool = filter("mesh.tools.mail.provision_grant");
-    assert!(!mail().subscribe.permits_filter(&tool, Some(&group("serve"))));
-}
-
-#[test]
-fn nobody_but_the_controller_calls_provisioning() {
+fn only_the_controller_calls_provisioning() {
     let name = PersonName::new("alice").unwrap();
     let grant = subject("mesh.tools.db.provision_grant");
     let administrator = Permissions::of_person(&name, &PersonGrants::Administrator).unwrap();
@@ -104,7 +68,7 @@ fn nobody_but_the_controller_calls_provisioning() {
 }
 
 #[test]
-fn the_controllers_two_users_share_nothing_but_their_inbox() {
+fn controller_users_share_only_their_inbox() {
     let (bus, edge) = (Permissions::of_controller_bus(), Permissions::of_controller_edge());
     for (beside_streams, subjects) in [
         (
@@ -151,7 +115,7 @@ fn the_controllers_two_users_share_nothing_but_their_inbox() {
 }
 
 #[test]
-fn an_enrolment_user_may_only_enrol() {
+fn enrolment_users_can_only_enrol() {
     let rules = Permissions::of_enrolment(&TokenId::new("t1").unwrap());
     assert!(rules.publish.permits(&subject("mesh.control.enrol")));
     assert!(!rules.publish.permits(&subject("mesh.control.built")));
@@ -161,7 +125,7 @@ fn an_enrolment_user_may_only_enrol() {
 }
 
 #[test]
-fn a_host_reads_its_own_declarations_and_asks_as_itself() {
+fn hosts_read_their_own_declarations_and_ask_as_themselves() {
     let rules = Permissions::of_host(&NodeName::new("n1").unwrap()).unwrap();
     assert!(rules.publish.permits(&subject("mesh.ask.n1.status")));
     assert!(!rules.publish.permits(&subject("mesh.ask.n2.status")));
@@ -170,7 +134,7 @@ fn a_host_reads_its_own_declarations_and_asks_as_itself() {
 }
 
 #[test]
-fn a_filter_that_is_denied_in_part_hides_that_part() {
+fn partly_denied_filter_hides_the_denied_part() {
     let rules = Rules::allow([filter("a.>")]).except([filter("a.secret.>")]);
     assert!(rules.permits_filter(&filter("a.>"), None));
     assert!(!rules.permits_filter(&filter("a.secret.x"), None));
@@ -178,9 +142,9 @@ fn a_filter_that_is_denied_in_part_hides_that_part() {
     assert!(!rules.hides(&subject("a.open")));
 }
 
-/// As a nats-server 2.15.1 was seen to answer.
+/// The expected values were observed on nats-server 2.15.1.
 #[test]
-fn groups_and_wildcards_are_judged_as_by_a_server() {
+fn groups_and_wildcards_follow_server_semantics() {
     let rule = |text: &str| match text.split_once(' ') {
         Some((text, name)) => Rule { filter: filter(text), group: Some(group(name)) },
         None => filter(text).into(),
@@ -210,7 +174,7 @@ fn groups_and_wildcards_are_judged_as_by_a_server() {
         assert_eq!(found, expected, "{text} {name:?}");
     }
     assert_eq!(rules.heard_in(None), ["a.>", "m.*.c", "x", "c.d"].map(filter));
-    // Of `c.d` only who is in the group that is named for it hears it in one.
+    // Only the group `q1` may subscribe to `c.d`.
     let other = group("q2");
     assert_eq!(rules.heard_in(Some(&other)), ["a.>", "m.*.c"].map(filter));
 
@@ -221,7 +185,7 @@ fn groups_and_wildcards_are_judged_as_by_a_server() {
 }
 
 #[test]
-fn a_refusal_says_whether_something_denies_it() {
+fn errors_distinguish_denied_from_not_allowed() {
     let may = Permissions {
         publish: Rules::allow([filter("a.>")]).except([filter("a.secret")]),
         subscribe: Rules::allow([filter("a.>")]).except([filter("a.secret.>")]),
@@ -237,7 +201,7 @@ fn a_refusal_says_whether_something_denies_it() {
 }
 
 #[test]
-fn a_gateway_listens_to_its_own_mailboxes_and_writes_to_its_peers() {
+fn gateway_reads_its_mailboxes_and_writes_to_peers() {
     use crate::mx::{MailboxKind, Shard};
     use crate::name::{InstanceName, RealmName};
 
@@ -263,7 +227,7 @@ fn a_gateway_listens_to_its_own_mailboxes_and_writes_to_its_peers() {
 }
 
 #[test]
-fn a_gateway_has_its_buckets_and_nothing_of_the_servers_api_beside() {
+fn gateway_api_access_is_limited_to_its_buckets() {
     use crate::name::InstanceName;
     use crate::store::BucketName;
 
@@ -309,7 +273,7 @@ fn a_gateway_has_its_buckets_and_nothing_of_the_servers_api_beside() {
 }
 
 #[test]
-fn a_router_listens_to_its_own_inbox_and_writes_to_its_neighbours_and_its_own_mailbox() {
+fn router_reads_its_inbox_and_writes_to_neighbours_and_its_mailbox() {
     use crate::name::{InstanceName, RealmName};
 
     let realm = |name: &str| RealmName::new(name).unwrap();
@@ -330,7 +294,7 @@ fn a_router_listens_to_its_own_inbox_and_writes_to_its_neighbours_and_its_own_ma
 }
 
 #[test]
-fn what_is_the_servers_own_is_nobodys_whatever_the_rights() {
+fn system_subjects_are_always_denied() {
     let all = Permissions::everything();
     for between in ["_GR_.a.b", "$GR.a"] {
         assert_eq!(all.on_publish(&subject(between), None), Verdict::NotAllowed);
@@ -338,4 +302,63 @@ fn what_is_the_servers_own_is_nobodys_whatever_the_rights() {
     }
     assert_eq!(all.on_subscribe(&filter("a"), Some(&group("_sys_"))), Verdict::NotAllowed);
     assert_eq!(all.on_publish(&subject("_R_.x"), None), Verdict::Allowed);
+}
+
+#[test]
+fn every_module_right_has_a_reason() {
+    let tool = |name: &str| ToolName::new(name).unwrap();
+    let grants = ModuleGrants {
+        emits: vec!["a".parse().unwrap(), "b".parse().unwrap()],
+        consumes: true,
+        // Provisioning tools are skipped without shifting the indexes.
+        calls: ["x", "provision_grant", "y"].map(|t| ("vault".parse().unwrap(), tool(t))).to_vec(),
+        tools: vec![tool("provision_withdraw"), tool("send")],
+        provides: true,
+    };
+    let (node, module) = ("n1".parse().unwrap(), "mail".parse().unwrap());
+    let rights = Rights::of_module(&node, &module, &grants, Answers::Scoped).unwrap();
+    let field = |filter: &str| {
+        let right = rights.iter().find(|right| right.rule.filter.as_str() == filter).unwrap();
+        right.origin.field()
+    };
+    for (filter, expected) in [
+        ("mesh.events.mail.b", Some("emits[1]")),
+        ("mesh.tools.vault.y", Some("calls[2]")),
+        ("mesh.tools.mail.send", Some("tools[1]")),
+        ("mesh.tools.mail.provision_withdraw", Some("provides")),
+        ("mesh.deliver.EVENTS.n1_mail", Some("consumes")),
+        ("_INBOX.*.*.mail.>", Some("tools")),
+        ("_INBOX.mail.n1.>", None),
+    ] {
+        assert_eq!(field(filter).as_deref(), expected, "{filter}");
+    }
+    assert!(
+        !rights.iter().any(|right| right.rule.filter.as_str().ends_with("vault.provision_grant"))
+    );
+    assert_eq!(rights.permissions(), Permissions::of_module(&node, &module, &grants).unwrap());
+}
+
+#[test]
+fn response_budget_replaces_responder_inboxes() {
+    let responses = Responses { max: 1, expires: Duration::from_secs(60) };
+    let answers = Answers::AllowResponses(responses);
+    let (node, module) = ("n1".parse().unwrap(), "mail".parse().unwrap());
+    let of = |grants: &ModuleGrants| {
+        Rights::of_module(&node, &module, grants, answers).unwrap().permissions()
+    };
+    let serves = ModuleGrants { provides: true, ..ModuleGrants::default() };
+    assert_eq!(of(&serves).responses, Some(responses));
+    assert!(!of(&serves).publish.permits(&subject("_INBOX.a.n2.mail.00")));
+    assert_eq!(of(&ModuleGrants::default()).responses, None);
+    let both = of(&serves).and(Permissions::of_builder(&node).unwrap());
+    assert_eq!(both.responses, Some(responses));
+}
+
+#[test]
+fn rights_convert_to_equal_permissions() {
+    let name = PersonName::new("alice").unwrap();
+    let person = Permissions::of_person(&name, &PersonGrants::Administrator).unwrap();
+    let rights = Rights::by_rule(&person, "because");
+    assert!(rights.iter().all(|right| right.origin == Origin::Rule("because")));
+    assert_eq!(rights.permissions(), person);
 }

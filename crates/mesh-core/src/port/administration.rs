@@ -31,7 +31,7 @@ pub trait Administration: Send + Sync + fmt::Debug {
     /// Puts right in place exactly those differences that were `chosen` from what
     /// [`assert`](Self::assert) told, and creates nothing. Answers every difference that there was, as
     /// `assert` does: who asked before, judges, and mends what is harmless
-    /// ([decision 0091](https://github.com/mesh-rs/mesh/blob/main/docs/decisions/0091-what-genesis-mends.md)).
+    /// (decision 0091).
     ///
     /// - `mend_puts_right_what_is_chosen`: others in the same object and elsewhere are named and left.
     ///   \[`Mending`, else all are named as not mended, and left]

@@ -11,7 +11,7 @@ fn refused(body: &str) -> String {
 }
 
 #[test]
-fn a_grant_reads_back_with_its_contribution_untouched() {
+fn grants_round_trip_with_their_contribution() {
     let request = GrantRequest::decode(NEW.as_bytes()).unwrap();
     assert_eq!(request.contributed().as_str(), r#"{"a":1.50}"#);
     assert_eq!(request.encode().as_str(), NEW);
@@ -22,8 +22,8 @@ fn a_grant_reads_back_with_its_contribution_untouched() {
 }
 
 #[test]
-fn a_field_that_was_not_promised_is_named_in_print() {
-    let field = ("a\u{1b}[2J\nb".to_owned(), crate::json::JsonText::from_value(&1).unwrap());
+fn unpromised_field_names_are_escaped() {
+    let field = ("a\u{1b}[2J\nb".to_owned(), JsonText::from_value(&1).unwrap());
     let error = Granted::new([field].into(), &[""; 0]).unwrap_err();
     assert_eq!(
         error.to_string(),
@@ -32,7 +32,7 @@ fn a_field_that_was_not_promised_is_named_in_print() {
 }
 
 #[test]
-fn a_bad_request_names_the_field_and_the_offset() {
+fn request_errors_report_field_and_offset() {
     assert_eq!(refused("[]"), "provision: body: JSON: expected an object at offset 0");
     assert_eq!(refused("{}"), "provision: consumer: missing");
     assert_eq!(
@@ -59,7 +59,7 @@ fn a_bad_request_names_the_field_and_the_offset() {
 }
 
 #[test]
-fn the_older_shapes_name_the_same_consumer_and_are_never_written() {
+fn legacy_shapes_are_read_but_never_written() {
     let n1: NodeName = "n1".parse().unwrap();
     let expected = GrantRequest::decode(NEW.as_bytes()).unwrap();
     let object = r#""consumer":{"node":"n1","module":"mail"}"#;
@@ -83,7 +83,7 @@ fn the_older_shapes_name_the_same_consumer_and_are_never_written() {
 }
 
 #[test]
-fn an_answer_has_exactly_the_promised_fields() {
+fn answers_have_exactly_the_promised_fields() {
     let answer = br#"{"credential":{"user":"u","password":"s3cr3t"},"x":1}"#;
     let granted = Granted::decode(answer, &["password", "user"]).unwrap();
     assert_eq!(format!("{granted:?}"), r#"{"password": [redacted], "user": [redacted]}"#);

@@ -3,19 +3,19 @@ use std::error::Error as _;
 use super::*;
 
 #[test]
-fn an_error_says_its_kind_and_whether_to_try_again_and_keeps_its_cause() {
-    let cause = std::fmt::Error;
+fn errors_expose_kind_retryability_and_source() {
+    let cause = fmt::Error;
     let full = StoreError::new(StoreErrorKind::Full, "the disk").caused_by(cause);
     assert_eq!(full.to_string(), "store: no room (the disk)");
     assert!(full.may_retry());
-    assert!(full.source().unwrap().is::<std::fmt::Error>());
+    assert!(full.source().unwrap().is::<fmt::Error>());
     let damaged = StoreError::new(StoreErrorKind::Corrupt, "");
     assert_eq!(damaged.to_string(), "store: damaged");
     assert!(!damaged.may_retry() && damaged.source().is_none());
 }
 
 #[test]
-fn a_key_is_text_that_every_store_takes_as_it_is() {
+fn keys_are_valid_in_every_store() {
     for text in ["a", "A-Z_0=9", "marks.0af3", &"k".repeat(180)] {
         assert_eq!(StoreKey::new(text).unwrap().as_str(), text);
     }
@@ -32,7 +32,7 @@ fn a_key_is_text_that_every_store_takes_as_it_is() {
 }
 
 #[test]
-fn a_bucket_is_one_token() {
+fn bucket_names_are_single_tokens() {
     for text in ["a", "acme-marks", &"k".repeat(63)] {
         assert_eq!(BucketName::new(text).unwrap().as_str(), text);
     }

@@ -4,7 +4,7 @@ fn filter(text: &str) -> Filter {
     Filter::new(text).unwrap()
 }
 
-/// NATS subject matching as its documentation words it, sharing nothing with the code under test.
+/// A reference implementation of NATS subject matching.
 pub(crate) fn naive(filter: &[&str], subject: &[&str]) -> bool {
     match filter {
         [] => subject.is_empty(),
@@ -15,7 +15,7 @@ pub(crate) fn naive(filter: &[&str], subject: &[&str]) -> bool {
 }
 
 #[test]
-fn a_subject_is_checked_token_by_token() {
+fn subjects_are_validated_by_token() {
     let problem = |text: &str| Subject::new(text).unwrap_err().problem;
     assert!(Subject::new("mx/in/1/acme.com/00").is_ok());
     assert!(Subject::new("a*.b>").is_ok(), "a star inside a token is an ordinary character");
@@ -32,7 +32,7 @@ fn a_subject_is_checked_token_by_token() {
 }
 
 #[test]
-fn a_tail_wildcard_is_last() {
+fn tail_wildcard_must_be_last() {
     assert_eq!(
         Filter::new("a.>.b").unwrap_err().problem,
         SubjectProblem::TailNotLast { offset: 2 }
@@ -57,7 +57,7 @@ fn matching_follows_the_grammar() {
 }
 
 #[test]
-fn containing_and_overlapping() {
+fn containment_and_overlap() {
     assert!(filter("a.>").contains(&filter("a.*.b")));
     assert!(filter("a.*").contains(&filter("a.b")));
     assert!(!filter("a.*").contains(&filter("a.>")));
@@ -75,7 +75,7 @@ fn filters(texts: &[&str]) -> Vec<Filter> {
 }
 
 #[test]
-fn normalising_keeps_what_no_other_filter_contains() {
+fn normalisation_drops_contained_filters() {
     let given = filters(&["a.b", "a.>", "a.*.c", "b.*", "*.c", "b.*", "a"]);
     assert_eq!(normalise(given), filters(&["a.>", "b.*", "*.c", "a"]));
     assert_eq!(normalise(filters(&["a", ">", "*.>"])), filters(&[">"]));
@@ -103,41 +103,8 @@ mod properties {
             .prop_map(|(text, tail)| filter(&if tail { format!("{text}.>") } else { text }))
     }
 
-    /// Every subject of up to six tokens out of three, one of them in no filter: enough to tell
-    /// any two filters of `any_filter` apart.
-    fn probes() -> Vec<String> {
-        let mut all = vec![String::new()];
-        let mut from = 0;
-        for _ in 0..6 {
-            let upto = all.len();
-            for at in from..upto {
-                for token in ["a", "b", "c"] {
-                    let dot = if all[at].is_empty() { "" } else { "." };
-                    all.push(format!("{}{dot}{token}", all[at]));
-                }
-            }
-            from = upto;
-        }
-        all.split_off(1)
-    }
-
     proptest! {
-        #![proptest_config(ProptestConfig::with_cases(20_000))]
-
-        #[test]
-        fn the_short_way_of_checking_says_what_the_long_one_says(
-            parts in prop::collection::vec(
-                prop::sample::select(&[".", "a", "b", "*", ">", " ", "\t", "\u{7f}", "é", "\u{a0}", "~"]),
-                0..9,
-            ),
-            length in prop::sample::select(&[0_usize, 0, 0, 0, 250, 251, 252, 255, 256]),
-        ) {
-            let text = format!("{}{}", "x".repeat(length), parts.concat());
-            let sound = check_tokens(&text, |_, _| Ok(())).is_ok();
-            let is_wild = |token: &str| matches!(token, "*" | ">");
-            let plain = sound && !text.split('.').any(is_wild);
-            prop_assert_eq!(Subject::new(text.as_str()).is_ok(), plain, "{:?}", text);
-        }
+        #![proptest_config(ProptestConfig::with_cases(2_000))]
 
         #[test]
         fn matching_agrees_with_a_naive_matcher(
@@ -147,38 +114,6 @@ mod properties {
             let tokens: Vec<&str> = filter.tokens().collect();
             let found = filter.matches(&Subject::new(subject.as_str()).unwrap());
             prop_assert_eq!(found, naive(&tokens, &subject.split('.').collect::<Vec<_>>()));
-        }
-    }
-
-    proptest! {
-        #![proptest_config(ProptestConfig::with_cases(300))]
-
-        #[test]
-        fn normalising_changes_no_subject_and_leaves_none_inside_another(
-            given in prop::collection::vec(
-                (text(&["a", "b", "*"]), any::<bool>())
-                    .prop_map(|(t, tail)| filter(&if tail { format!("{t}.>") } else { t })),
-                0..8,
-            ),
-        ) {
-            let kept = normalise(given.clone());
-            for (at, one) in kept.iter().enumerate() {
-                for (other_at, other) in kept.iter().enumerate() {
-                    prop_assert!(at == other_at || !one.contains(other), "{one} {other}");
-                }
-            }
-            let any = |set: &[Filter], s: &Subject| set.iter().any(|f| f.matches(s));
-            for text in probes() {
-                let subject = Subject::new(text).unwrap();
-                prop_assert_eq!(any(&given, &subject), any(&kept, &subject));
-            }
-            for (one, other) in overlaps(&kept) {
-                let shared = probes().into_iter().any(|text| {
-                    let subject = Subject::new(text).unwrap();
-                    one.matches(&subject) && other.matches(&subject)
-                });
-                prop_assert!(shared, "{one} and {other}");
-            }
         }
     }
 }

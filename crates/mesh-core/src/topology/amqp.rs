@@ -1,16 +1,23 @@
-use std::fmt;
+//! The mapping of subjects, streams and consumers to AMQP (protocol §7).
 
-use super::shape::{BadName, name};
-use super::{MeshSubject, MeshSubjectError};
+use std::collections::BTreeMap;
+
+use super::subject::{BadName, branch_shape, name};
+use super::{
+    ConsumerRef, ConsumerRules, ConsumerSpec, DeliverFrom, MeshSubject, MeshSubjectError,
+    StreamName, StreamSpec, Topology,
+};
+use crate::binding::{BindingPattern, Untranslatable};
 use crate::identity::Principal;
-use crate::name::{CommandName, ConsumerName, EventName, ModuleName, NodeName, ToolName};
-use crate::subject::Subject;
+use crate::name::{ConsumerName, ModuleName, NodeName, ToolName};
+use crate::port::QueueGroup;
+use crate::subject::{Filter, MAX_SUBJECT_BYTES, Subject};
+use crate::text::impl_display;
 
-/// The exchanges of the wire that is being left (protocol §7). The substrate owns them.
+/// The exchanges of the AMQP bus, owned by the substrate user (protocol §7).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-#[expect(clippy::exhaustive_enums, reason = "the legacy wire gets no new exchange")]
 pub enum AmqpExchange {
-    /// The default exchange: the key is a queue's name.
+    /// The default exchange, which routes by queue name.
     Default,
     /// `mesh.events`, a topic exchange.
     Events,
@@ -20,13 +27,12 @@ pub enum AmqpExchange {
     Rpc,
     /// `mesh.alive`, a topic exchange.
     Alive,
-    /// `mesh.live`, a topic exchange: every subject that is none of the mesh's own, with the subject as
-    /// its key. Federation's topics, above all.
+    /// `mesh.live`, a topic exchange for all other subjects, such as federation topics.
     Live,
 }
 
 impl AmqpExchange {
-    /// Its name.
+    /// The name.
     #[must_use]
     pub const fn as_str(self) -> &'static str {
         match self {
@@ -39,11 +45,11 @@ impl AmqpExchange {
         }
     }
 
-    /// Every exchange that has a name, and that the substrate declares.
+    /// All exchanges except the default one.
     pub const NAMED: [Self; 5] =
         [Self::Events, Self::EventsDead, Self::Rpc, Self::Alive, Self::Live];
 
-    /// The exchange of that name.
+    /// Parses an exchange name.
     #[must_use]
     pub fn from_name(name: &str) -> Option<Self> {
         let all = [Self::Default].into_iter().chain(Self::NAMED);
@@ -51,15 +57,10 @@ impl AmqpExchange {
     }
 }
 
-impl fmt::Display for AmqpExchange {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.pad(self.as_str())
-    }
-}
+impl_display!(AmqpExchange);
 
-/// How a subject of the mesh travels on AMQP.
+/// The AMQP route of a subject.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[expect(clippy::exhaustive_structs, reason = "it is data that the adapter interprets whole")]
 pub struct AmqpRoute {
     /// The exchange.
     pub exchange: AmqpExchange,
@@ -67,13 +68,12 @@ pub struct AmqpRoute {
     pub key: String,
     /// Whether an unroutable message is an error.
     pub mandatory: bool,
-    /// Whether the broker writes it to disk.
+    /// Whether the message is persistent.
     pub persistent: bool,
 }
 
 impl AmqpRoute {
-    /// The route of any subject: that of the mesh's own, else `mesh.live` with the subject as its key,
-    /// where nobody has to listen and nothing is written to disk.
+    /// Returns the route of `subject`. Non-mesh subjects are transient and go to `mesh.live`.
     #[must_use]
     pub fn of(subject: &Subject) -> Self {
         match MeshSubject::parse(subject) {
@@ -89,7 +89,7 @@ impl AmqpRoute {
 }
 
 impl MeshSubject {
-    /// Its route on AMQP.
+    /// Returns the AMQP route.
     #[must_use]
     pub fn to_amqp(&self) -> AmqpRoute {
         let (exchange, key) = match self {
@@ -111,11 +111,11 @@ impl MeshSubject {
         AmqpRoute { exchange, key, mandatory: !optional, persistent: lasting }
     }
 
-    /// What a routing key means. Reports and enrolments share a queue and have no key of their own:
-    /// which it is follows from `sender`, the account that the broker proves by `user_id`.
+    /// Parses a routing key. Reports and enrolments share a key and are distinguished by `sender`,
+    /// which the broker verifies through `user_id`.
     ///
     /// # Errors
-    /// [`MeshSubjectError`] where it is none of the mesh's, or a name in it is none.
+    /// Returns [`MeshSubjectError`] for an unknown shape or an invalid name.
     pub fn from_amqp(
         exchange: AmqpExchange,
         key: &Subject,
@@ -126,7 +126,7 @@ impl MeshSubject {
             Ok(None) => Err(MeshSubjectError::Unknown { subject: key.clone() }),
             Err(bad) => Err(MeshSubjectError::Name {
                 subject: key.clone(),
-                at: bad.place_in(key.as_str()),
+                at: bad.offset_in(key.as_str()),
                 error: bad.error,
             }),
         }
@@ -139,7 +139,7 @@ fn read<'k>(
     sender: Option<&Principal>,
 ) -> Result<Option<MeshSubject>, BadName<'k>> {
     let (head, rest) = key.split_once('.').unwrap_or((key, ""));
-    let two = || rest.split_once('.');
+    let of_branch = |branch| branch_shape(branch, rest).map(|shape| shape.named()).transpose();
     Ok(Some(match (exchange, head) {
         (AmqpExchange::Default, "builds") if rest.is_empty() => MeshSubject::BuildRequest,
         (AmqpExchange::Default, "control") if rest == "upgrades" => MeshSubject::Built,
@@ -148,41 +148,604 @@ fn read<'k>(
             Some(Principal::Enrolment { .. }) => MeshSubject::Enrol,
             _ => return Ok(None),
         },
-        (AmqpExchange::Default, "node") => MeshSubject::Declare { node: name::<NodeName>(rest)? },
-        (AmqpExchange::Alive, _) => MeshSubject::Alive { node: name::<NodeName>(key)? },
+        (AmqpExchange::Default, "node") => MeshSubject::Declare { node: name(rest)? },
+        (AmqpExchange::Alive, _) => MeshSubject::Alive { node: name(key)? },
         (AmqpExchange::EventsDead, _) => MeshSubject::DeadLetter,
-        (AmqpExchange::Events, "replay") => {
-            let Some((consumer, rest)) = two() else {
-                return Ok(None);
-            };
-            let Some((module, event)) = rest.split_once('.') else {
-                return Ok(None);
-            };
-            MeshSubject::Replay {
-                consumer: name::<ConsumerName>(consumer)?,
-                module: name::<ModuleName>(module)?,
-                event: name::<EventName>(event)?,
-            }
+        (AmqpExchange::Events, "replay") => return of_branch("replay"),
+        (AmqpExchange::Events, module) => {
+            MeshSubject::Event { module: name(module)?, event: name(rest)? }
         }
-        (AmqpExchange::Events, module) => MeshSubject::Event {
-            module: name::<ModuleName>(module)?,
-            event: name::<EventName>(rest)?,
-        },
-        (AmqpExchange::Rpc, "serve") => {
-            let Some((module, tool)) = two() else {
-                return Ok(None);
-            };
-            MeshSubject::Tool { module: name::<ModuleName>(module)?, tool: name::<ToolName>(tool)? }
-        }
-        (AmqpExchange::Rpc, "ask") => {
-            let Some((node, command)) = two() else {
-                return Ok(None);
-            };
-            MeshSubject::Ask {
-                node: name::<NodeName>(node)?,
-                command: name::<CommandName>(command)?,
-            }
-        }
+        (AmqpExchange::Rpc, "serve") => return of_branch("tools"),
+        (AmqpExchange::Rpc, "ask") => return of_branch("ask"),
         _ => return Ok(None),
     }))
+}
+
+/// A queue of the AMQP bus and its bindings (protocol §7).
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct AmqpQueue {
+    /// The name.
+    pub name: String,
+    /// The queue type.
+    pub kind: AmqpQueueKind,
+    /// The bindings. Empty for a queue that is addressed by name.
+    pub bindings: Vec<(AmqpExchange, BindingPattern)>,
+}
+
+/// The queue type.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub enum AmqpQueueKind {
+    /// A quorum queue, the only type that counts deliveries.
+    Quorum {
+        /// The redelivery limit, one less than the number of attempts.
+        delivery_limit: Option<u32>,
+    },
+    /// A classic durable queue with a single active consumer, the only type that preserves order.
+    SingleActive,
+    /// A classic durable queue that keeps the newest message.
+    Newest,
+    /// A classic durable queue for requests and replies.
+    Calls,
+}
+
+impl ConsumerSpec {
+    /// Returns the consumer's queues, primary first. See [`ConsumerRef::amqp_queues`].
+    ///
+    /// # Errors
+    /// Returns [`Untranslatable`] if a filter has no equivalent binding pattern.
+    pub fn to_amqp(&self) -> Result<Vec<AmqpQueue>, Untranslatable> {
+        let mut bindings = Vec::new();
+        let kind = match self.reference.stream {
+            StreamName::Control | StreamName::Builds | StreamName::Advisories => {
+                AmqpQueueKind::SingleActive
+            }
+            StreamName::Nodes => AmqpQueueKind::Newest,
+            StreamName::EventsDead => {
+                bindings.push((AmqpExchange::EventsDead, all()?));
+                AmqpQueueKind::Quorum { delivery_limit: None }
+            }
+            StreamName::Events => {
+                for filter in &self.filters {
+                    bindings.push((AmqpExchange::Events, event_binding(filter)?));
+                }
+                let limit = self.rules.max_deliver.map(|tries| tries.saturating_sub(1));
+                AmqpQueueKind::Quorum { delivery_limit: limit }
+            }
+        };
+        let queue = |name| AmqpQueue { name, kind, bindings: bindings.clone() };
+        Ok(self.reference.amqp_queues().into_iter().map(queue).collect())
+    }
+}
+
+/// The name prefix of reply queues.
+const ANSWERS: &str = "reply.";
+
+/// The name suffix of module event queues.
+const EVENTS: &str = ".events";
+
+impl ConsumerRef {
+    /// Returns the queue names, primary first. CONTROL has three queues and ADVISORIES has none.
+    ///
+    /// ```
+    /// use mesh_core::name::ConsumerName;
+    /// use mesh_core::topology::{ConsumerRef, StreamName};
+    ///
+    /// let audit = ConsumerRef::new(StreamName::Events, ConsumerName::new("n1_audit")?);
+    /// assert_eq!(audit.amqp_queues(), ["n1.audit.events"]);
+    /// assert_eq!(ConsumerRef::of_amqp_events("n1.audit.events"), Some(audit));
+    /// # Ok::<(), mesh_core::name::NameError>(())
+    /// ```
+    #[must_use]
+    pub fn amqp_queues(&self) -> Vec<String> {
+        let name = self.consumer.as_str();
+        match self.stream {
+            StreamName::Advisories => Vec::new(),
+            StreamName::Control => {
+                ["control", "control.upgrades", "control.catchup"].map(String::from).to_vec()
+            }
+            StreamName::Builds => vec!["builds".into()],
+            StreamName::Nodes => vec![format!("node.{name}")],
+            StreamName::EventsDead => vec!["mesh.events.dead".into()],
+            StreamName::Events => vec![format!("{}{EVENTS}", name.replacen('_', ".", 1))],
+        }
+    }
+
+    /// Returns the consumer of a module's event queue.
+    #[must_use]
+    pub fn of_amqp_events(queue: &str) -> Option<Self> {
+        let (node, module) = queue.strip_suffix(EVENTS)?.split_once('.')?;
+        let node = NodeName::new(node).ok()?;
+        let module = ModuleName::new(module).ok()?;
+        Some(Self::new(StreamName::Events, ConsumerName::of_module(&node, &module)))
+    }
+}
+
+impl AmqpQueue {
+    /// Returns the request queue `serve.<module>.<tool>`, shared by all instances.
+    ///
+    /// # Errors
+    /// Does not fail in practice, since names contain no wildcards.
+    pub fn of_tool(module: &ModuleName, tool: &ToolName) -> Result<Self, Untranslatable> {
+        let subject = MeshSubject::Tool { module: module.clone(), tool: tool.clone() };
+        Self::called(subject.to_amqp().key)
+    }
+
+    /// Returns a caller's reply queue, `reply.<user>`.
+    ///
+    /// # Errors
+    /// Does not fail in practice, since names contain no wildcards.
+    pub fn of_answers(caller: &Principal) -> Result<Self, Untranslatable> {
+        Self::called(format!("{ANSWERS}{}", caller.amqp_user()))
+    }
+
+    /// Returns the owner of a reply queue or reply routing key.
+    ///
+    /// ```
+    /// use mesh_core::topology::AmqpQueue;
+    ///
+    /// let caller = AmqpQueue::caller_of_answers("reply.n1.mail");
+    /// assert_eq!(caller.map(|caller| caller.to_string()).as_deref(), Some("module mail on n1"));
+    /// ```
+    #[must_use]
+    pub fn caller_of_answers(queue: &str) -> Option<Principal> {
+        Principal::from_amqp_user(queue.strip_prefix(ANSWERS)?)
+    }
+
+    fn called(name: String) -> Result<Self, Untranslatable> {
+        let binding = BindingPattern::from_filter(&Filter::from_checked(name.clone()))?;
+        let bindings = vec![(AmqpExchange::Rpc, binding)];
+        Ok(Self { name, kind: AmqpQueueKind::Calls, bindings })
+    }
+}
+
+/// Converts an event or replay filter to a binding on the events exchange.
+fn event_binding(filter: &Filter) -> Result<BindingPattern, Untranslatable> {
+    let text = filter.as_str();
+    let key = text.strip_prefix("mesh.events.").or_else(|| text.strip_prefix("mesh."));
+    BindingPattern::from_filter(&Filter::from_checked(key.unwrap_or(text).to_owned()))
+}
+
+fn all() -> Result<BindingPattern, Untranslatable> {
+    BindingPattern::from_filter(&Filter::from_checked(">".to_owned()))
+}
+
+/// The declaration of a consumer's queue.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct DurableQueue {
+    /// Name, kind and bindings.
+    pub queue: AmqpQueue,
+    /// The declaration arguments, such as `x-queue-type`.
+    pub arguments: BTreeMap<&'static str, AmqpArgument>,
+    /// The consumer that reads the queue.
+    pub consumer: ConsumerRef,
+}
+
+/// The value of a queue argument.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum AmqpArgument {
+    /// A string.
+    Text(&'static str),
+    /// A count of messages, bytes or milliseconds.
+    Number(u64),
+    /// A boolean.
+    Flag(bool),
+}
+
+impl AmqpArgument {
+    /// The queue type, such as `quorum`.
+    pub const TYPE: &'static str = "x-queue-type";
+    /// The redelivery limit, one less than the number of attempts.
+    pub const DELIVERY_LIMIT: &'static str = "x-delivery-limit";
+    /// The dead-letter exchange.
+    pub const DEAD_LETTERS: &'static str = "x-dead-letter-exchange";
+    /// The delivery guarantee for dead-lettering.
+    pub const STRATEGY: &'static str = "x-dead-letter-strategy";
+    /// Whether the queue has a single active consumer.
+    pub const SINGLE_ACTIVE: &'static str = "x-single-active-consumer";
+    /// The maximum size in bytes.
+    pub const MAX_BYTES: &'static str = "x-max-length-bytes";
+    /// The maximum number of messages.
+    pub const MAX_LENGTH: &'static str = "x-max-length";
+    /// The behaviour of a full queue.
+    pub const OVERFLOW: &'static str = "x-overflow";
+    /// The maximum message age in milliseconds.
+    pub const TTL: &'static str = "x-message-ttl";
+}
+
+/// The error returned when a topology cannot be mapped to AMQP.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum DurableQueueError {
+    /// A filter has no equivalent binding pattern.
+    #[error("{consumer}: {error}")]
+    Untranslatable {
+        /// The consumer.
+        consumer: ConsumerRef,
+        /// The translation error.
+        error: Untranslatable,
+    },
+    /// The consumer's stream is not in the topology.
+    #[error("{consumer}: its stream is not in the topology")]
+    NoStream {
+        /// The consumer.
+        consumer: ConsumerRef,
+    },
+}
+
+impl Topology {
+    /// Returns the topic exchanges to declare.
+    pub fn amqp_exchanges(&self) -> impl Iterator<Item = AmqpExchange> + '_ {
+        AmqpExchange::NAMED.into_iter().filter(|exchange| match exchange {
+            AmqpExchange::Events => self.stream(StreamName::Events).is_some(),
+            AmqpExchange::EventsDead => self.stream(StreamName::EventsDead).is_some(),
+            _ => true,
+        })
+    }
+
+    /// Returns the durable queues to declare, including the dead-letter queue.
+    ///
+    /// ```
+    /// use mesh_core::topology::{AmqpArgument, Topology};
+    ///
+    /// let queues = Topology::new().with_node(&"n1".parse()?).amqp_queues()?;
+    /// let names: Vec<&str> = queues.iter().map(|one| one.queue.name.as_str()).collect();
+    /// assert_eq!(
+    ///     names,
+    ///     ["control", "control.upgrades", "control.catchup", "builds", "node.n1", "mesh.events.dead"]
+    /// );
+    /// let newest = queues[4].arguments[AmqpArgument::MAX_LENGTH];
+    /// assert_eq!(newest, AmqpArgument::Number(1));
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    ///
+    /// # Errors
+    /// Returns [`DurableQueueError`] if a consumer cannot be mapped to AMQP.
+    pub fn amqp_queues(&self) -> Result<Vec<DurableQueue>, DurableQueueError> {
+        let mut all: Vec<DurableQueue> = Vec::new();
+        let dead = self.stream(StreamName::EventsDead).map(|stream| ConsumerSpec {
+            reference: ConsumerRef::new(stream.name, ConsumerName::fixed("controller")),
+            filters: stream.subjects.clone(),
+            rules: ConsumerRules::of(stream.name),
+            deliver_from: DeliverFrom::All,
+        });
+        let mut known = std::collections::HashSet::new();
+        for spec in self.consumers().iter().chain(&dead) {
+            let consumer = || spec.reference.clone();
+            let queues = spec.to_amqp().map_err(|error| DurableQueueError::Untranslatable {
+                consumer: consumer(),
+                error,
+            })?;
+            if queues.is_empty() {
+                continue;
+            }
+            let stream = self.stream(spec.reference.stream);
+            let stream =
+                stream.ok_or_else(|| DurableQueueError::NoStream { consumer: consumer() })?;
+            for queue in queues {
+                if known.insert(queue.name.clone()) {
+                    let arguments = queue.arguments(stream);
+                    all.push(DurableQueue { queue, arguments, consumer: consumer() });
+                }
+            }
+        }
+        Ok(all)
+    }
+}
+
+impl AmqpQueue {
+    /// Returns the declaration arguments for a consumer of `stream`.
+    fn arguments(&self, stream: &StreamSpec) -> BTreeMap<&'static str, AmqpArgument> {
+        use AmqpArgument::{Flag, Number, Text};
+        let mut arguments = BTreeMap::new();
+        match self.kind {
+            AmqpQueueKind::Quorum { delivery_limit } => {
+                arguments.insert(AmqpArgument::TYPE, Text("quorum"));
+                if let Some(limit) = delivery_limit {
+                    arguments.insert(AmqpArgument::DELIVERY_LIMIT, Number(limit.into()));
+                }
+                if stream.name == StreamName::Events {
+                    // Keep a message in its queue until the dead-letter queue confirms it.
+                    let dead = AmqpExchange::EventsDead.as_str();
+                    arguments.insert(AmqpArgument::DEAD_LETTERS, Text(dead));
+                    arguments.insert(AmqpArgument::STRATEGY, Text("at-least-once"));
+                }
+            }
+            AmqpQueueKind::SingleActive => {
+                arguments.insert(AmqpArgument::SINGLE_ACTIVE, Flag(true));
+            }
+            AmqpQueueKind::Newest => {
+                arguments.insert(AmqpArgument::MAX_LENGTH, Number(1));
+                arguments.insert(AmqpArgument::OVERFLOW, Text("drop-head"));
+            }
+            AmqpQueueKind::Calls => {}
+        }
+        if self.kind != AmqpQueueKind::Newest {
+            arguments.insert(AmqpArgument::MAX_BYTES, Number(stream.max_bytes));
+            // A full queue rejects the publisher instead of dropping messages.
+            arguments.insert(AmqpArgument::OVERFLOW, Text("reject-publish"));
+            if let Some(age) = stream.max_age {
+                let millis = u64::try_from(age.as_millis()).unwrap_or(u64::MAX);
+                arguments.insert(AmqpArgument::TTL, Number(millis));
+            }
+        }
+        arguments
+    }
+}
+
+/// Mesh subjects routed through one exchange. The key replaces the first `drops` tokens with
+/// `adds`.
+struct Family {
+    exchange: AmqpExchange,
+    subjects: &'static str,
+    drops: usize,
+    adds: &'static str,
+}
+
+const fn family(
+    exchange: AmqpExchange,
+    subjects: &'static str,
+    drops: usize,
+    adds: &'static str,
+) -> Family {
+    Family { exchange, subjects, drops, adds }
+}
+
+const FAMILIES: [Family; 5] = [
+    family(AmqpExchange::Events, "mesh.events.*.>", 2, ""),
+    family(AmqpExchange::Events, "mesh.replay.*.*.>", 1, ""),
+    family(AmqpExchange::Rpc, "mesh.tools.*.*", 2, "serve."),
+    family(AmqpExchange::Rpc, "mesh.ask.*.*", 1, ""),
+    // The key is only the node name.
+    family(AmqpExchange::Alive, "mesh.control.*.alive", 2, ""),
+];
+
+/// Subjects that are sent to a queue by name and cannot be subscribed to.
+const BY_NAME: [&str; 5] = [
+    "mesh.control.*.report",
+    "mesh.control.enrol",
+    "mesh.control.built",
+    "mesh.node.*.declare",
+    "mesh.build.request",
+];
+
+/// The name prefix of live subscription queues.
+const LIVE: &str = "live.";
+/// Matches any key. Dead letters keep their original keys.
+const ANY: &str = "*.#";
+
+impl AmqpExchange {
+    /// Returns the bindings that receive what `filter` matches. This includes `mesh.live` unless
+    /// the filter matches only mesh subjects. Subjects sent to a queue by name have no binding.
+    ///
+    /// The bindings may match more than `filter`, so subscribers must filter again. A mesh-shaped
+    /// subject with an invalid name travels through `mesh.live` and is missed by wildcards within
+    /// one mesh shape.
+    #[must_use]
+    pub fn bindings(filter: &Filter) -> Vec<(Self, BindingPattern)> {
+        let wanted: Vec<&str> = filter.tokens().collect();
+        let mut found: Vec<(Self, BindingPattern)> = Vec::new();
+        // A mesh-shaped subject with an invalid name also travels through `mesh.live`.
+        let exact = filter.as_subject().is_some_and(|s| AmqpRoute::of(&s).exchange == Self::Live);
+        if exact {
+            return binding(filter.as_str()).map(|key| (Self::Live, key)).into_iter().collect();
+        }
+        let mut inside = BY_NAME.iter().any(|subjects| is_inside(&wanted, subjects));
+        let mut add = |exchange, key: &str| found.extend(binding(key).map(|key| (exchange, key)));
+        if common(&wanted, "mesh.events.dead").is_some() {
+            inside |= is_inside(&wanted, "mesh.events.dead");
+            add(Self::EventsDead, ANY);
+        }
+        for family in &FAMILIES {
+            let Some(tokens) = common(&wanted, family.subjects) else { continue };
+            inside |= is_inside(&wanted, family.subjects);
+            let mut rest = tokens.get(family.drops..).unwrap_or_default();
+            if family.exchange == Self::Alive {
+                rest = rest.get(..1).unwrap_or_default();
+            }
+            add(family.exchange, &format!("{}{}", family.adds, rest.join(".")));
+        }
+        if !inside {
+            add(Self::Live, filter.as_str());
+        }
+        found
+    }
+}
+
+impl AmqpRoute {
+    /// Returns the subject of a received message. Mesh subjects on `mesh.live` are rejected as
+    /// forged.
+    #[must_use]
+    pub fn subject(
+        exchange: AmqpExchange,
+        key: &Subject,
+        sender: Option<&Principal>,
+    ) -> Option<Subject> {
+        if exchange == AmqpExchange::Live {
+            return (Self::of(key).exchange == AmqpExchange::Live).then(|| key.clone());
+        }
+        MeshSubject::from_amqp(exchange, key, sender).ok()?.to_subject().ok()
+    }
+}
+
+impl AmqpQueue {
+    /// Returns the predeclared queue `live.<user>.<filter>`, for users who may not declare queues.
+    #[must_use]
+    pub fn of_subscription(user: &str, filter: &Filter) -> Self {
+        let bindings = AmqpExchange::bindings(filter);
+        Self { name: format!("{LIVE}{user}.{filter}"), kind: AmqpQueueKind::Calls, bindings }
+    }
+
+    /// Returns the predeclared group queue `live.@<group>.<filter>`, or `None` if the name is too
+    /// long.
+    #[must_use]
+    pub fn of_group(group: &QueueGroup, filter: &Filter) -> Option<Self> {
+        let name = format!("{LIVE}@{group}.{filter}");
+        let bindings = AmqpExchange::bindings(filter);
+        (name.len() <= MAX_SUBJECT_BYTES).then_some(Self {
+            name,
+            kind: AmqpQueueKind::Calls,
+            bindings,
+        })
+    }
+
+    /// Returns the owner and filter of a subscription queue. See [`Principal::amqp_user`].
+    #[must_use]
+    pub fn subscription_of(queue: &str) -> Option<(Principal, Filter)> {
+        let mut tokens = queue.strip_prefix(LIVE)?.splitn(3, '.');
+        let user = format!("{}.{}", tokens.next()?, tokens.next()?);
+        let filter = Filter::new(tokens.next()?).ok()?;
+        Some((Principal::from_amqp_user(&user)?, filter))
+    }
+}
+
+/// Converts a filter to a binding. A literal `#` token becomes a wildcard and matches more.
+fn binding(text: &str) -> Option<BindingPattern> {
+    let filter = Filter::new(text).ok()?;
+    BindingPattern::from_filter(&filter)
+        .or_else(|refused| BindingPattern::new(refused.nearest))
+        .ok()
+}
+
+/// Returns the intersection of two filters.
+fn common<'a>(wanted: &[&'a str], subjects: &'a str) -> Option<Vec<&'a str>> {
+    let mut tokens = Vec::new();
+    let (mut ours, mut theirs) = (wanted.iter().copied(), subjects.split('.'));
+    loop {
+        match (ours.next(), theirs.next()) {
+            (None, None) => return Some(tokens),
+            (Some(">"), Some(token)) => {
+                tokens.push(token);
+                tokens.extend(theirs);
+                return Some(tokens);
+            }
+            (Some(token), Some(">")) => {
+                tokens.push(token);
+                tokens.extend(ours);
+                return Some(tokens);
+            }
+            (Some("*"), Some(token)) => tokens.push(token),
+            (Some(token), Some(other)) if other == "*" || other == token => tokens.push(token),
+            _ => return None,
+        }
+    }
+}
+
+/// Returns `true` if `subjects` contains the filter `wanted`.
+fn is_inside(wanted: &[&str], subjects: &str) -> bool {
+    common(wanted, subjects).is_some_and(|common| common == wanted)
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    fn bindings(filter: &str) -> Vec<String> {
+        AmqpExchange::bindings(&Filter::new(filter).unwrap())
+            .iter()
+            .map(|(exchange, key)| format!("{exchange} {key}"))
+            .collect()
+    }
+
+    #[test]
+    fn filters_bind_to_the_exchanges_of_their_subjects() {
+        assert_eq!(bindings("test.a"), ["mesh.live test.a"]);
+        assert_eq!(bindings("test.>"), ["mesh.live test.*.#"]);
+        assert_eq!(bindings("a.#.b"), ["mesh.live a.#.b"]);
+        assert_eq!(bindings("mesh.events.mail.sent"), ["mesh.events mail.sent"]);
+        assert_eq!(bindings("mesh.events.*.letter.>"), ["mesh.events *.letter.*.#"]);
+        assert_eq!(bindings("mesh.replay.n1_mail.*.>"), ["mesh.events replay.n1_mail.*.*.#"]);
+        assert_eq!(bindings("mesh.tools.mail.*"), ["mesh.rpc serve.mail.*"]);
+        assert_eq!(bindings("mesh.ask.*.*"), ["mesh.rpc ask.*.*"]);
+        assert_eq!(bindings("mesh.control.*.alive"), ["mesh.alive *"]);
+        assert_eq!(bindings("mesh.events.dead"), ["mesh.events.dead *.#"]);
+        assert_eq!(
+            bindings("mesh.events.>"),
+            ["mesh.events.dead *.#", "mesh.events *.*.#", "mesh.live mesh.events.*.#"]
+        );
+    }
+
+    #[test]
+    fn invalid_names_bind_to_the_exchange_they_are_routed_to() {
+        assert_eq!(bindings("mesh.events.Mail.sent"), ["mesh.live mesh.events.Mail.sent"]);
+    }
+
+    #[test]
+    fn directly_routed_subjects_have_no_bindings() {
+        for filter in ["mesh.control.n1.report", "mesh.control.enrol", "mesh.node.*.declare"] {
+            assert_eq!(bindings(filter), [""; 0], "{filter}");
+        }
+        assert_eq!(bindings("mesh.control.*.*"), ["mesh.alive *", "mesh.live mesh.control.*.*"]);
+    }
+
+    #[test]
+    fn subscription_queues_can_be_provisioned() {
+        let filter = Filter::new("public.ingress.b").unwrap();
+        let queue = AmqpQueue::of_subscription("gateway.a", &filter);
+        assert_eq!(queue.name, "live.gateway.a.public.ingress.b");
+        assert_eq!(queue.bindings, AmqpExchange::bindings(&filter));
+        let user = "n1.mail";
+        let owner = Principal::from_amqp_user(user).unwrap();
+        let queue = AmqpQueue::of_subscription(user, &filter);
+        assert_eq!(AmqpQueue::subscription_of(&queue.name), Some((owner, filter)));
+        for other in ["live.n1.mail", "live.n1", "n1.mail.events", "live.n1.mail..x"] {
+            assert_eq!(AmqpQueue::subscription_of(other), None, "{other}");
+        }
+    }
+
+    #[test]
+    fn fallback_exchange_carries_no_mesh_subjects() {
+        let read = |exchange, key| {
+            AmqpRoute::subject(exchange, &Subject::new(key).unwrap(), None)
+                .map(|subject| subject.to_string())
+        };
+        assert_eq!(read(AmqpExchange::Live, "test.a").as_deref(), Some("test.a"));
+        assert_eq!(read(AmqpExchange::Live, "mesh.events.mail.sent"), None);
+        let event = read(AmqpExchange::Events, "mail.sent");
+        assert_eq!(event.as_deref(), Some("mesh.events.mail.sent"));
+        assert_eq!(read(AmqpExchange::Default, "live.n1.mail.0a"), None);
+    }
+
+    fn token() -> impl Strategy<Value = &'static str> {
+        prop::sample::select(vec![
+            "mesh", "events", "mail", "dead", "tools", "ask", "n1", "control", "alive", "replay",
+            "n1_mail", "test", "node", "declare",
+        ])
+    }
+
+    proptest! {
+        /// Subjects sent to a queue by name are the only exception.
+        #[test]
+        fn bindings_deliver_every_matching_subject(
+            subject in prop::collection::vec(token(), 1..6),
+            stars in prop::collection::vec(any::<bool>(), 6),
+            tail in prop::option::of(1_usize..6),
+        ) {
+            let mut tokens = subject.clone();
+            for (token, star) in tokens.iter_mut().zip(stars) {
+                if star { *token = "*"; }
+            }
+            if let Some(tail) = tail.filter(|tail| *tail <= tokens.len()) {
+                tokens.truncate(tail - 1);
+                tokens.push(">");
+            }
+            let subject = Subject::new(subject.join(".")).unwrap();
+            let filter = Filter::new(tokens.join(".")).unwrap();
+            prop_assert!(filter.matches(&subject));
+            let route = AmqpRoute::of(&subject);
+            let key = Subject::new(route.key).unwrap();
+            let bindings = AmqpExchange::bindings(&filter);
+            let heard = bindings
+                .iter()
+                .any(|(exchange, pattern)| *exchange == route.exchange && pattern.matches(&key));
+            let unnamed = route.exchange == AmqpExchange::Live
+                && bindings.iter().all(|(exchange, _)| *exchange != AmqpExchange::Live);
+            if route.exchange != AmqpExchange::Default && !unnamed {
+                prop_assert!(heard, "{filter} of {subject}");
+                let back = AmqpRoute::subject(route.exchange, &key, None);
+                prop_assert_eq!(back, Some(subject));
+            }
+        }
+    }
 }

@@ -1,5 +1,5 @@
-//! The mesh's subjects, streams and consumers as data (protocol §2, §4, §7). Every adapter
-//! interprets this; none spells a subject of its own.
+//! The mesh's subjects, streams and consumers, and their NATS and AMQP forms (protocol §2, §4, §7).
+//! Adapters take all subjects from here.
 //!
 //! ```
 //! use mesh_core::name::{EventName, ModuleName};
@@ -16,41 +16,29 @@
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
 
-mod ack;
-mod address;
-mod advisory;
 mod amqp;
-mod amqp_durable;
-mod amqp_live;
-mod amqp_queue;
-mod bucket;
-mod consumer;
-mod families;
-mod inbox_address;
-mod mesh;
-mod mesh_subject;
-mod passage;
-mod seat;
-mod shape;
-mod stream;
-mod stream_name;
+mod inbox;
+mod nats;
+mod streams;
+mod subject;
 
 #[cfg(test)]
 mod tests;
 
-pub use ack::{AckAddress, AckNumbers, AckPrefix};
-pub use address::{AddressError, DeliverySubject, Inbox, ReplyAddress, api_filter};
-pub use advisory::{Advisory, AdvisoryKind};
-pub use amqp::{AmqpExchange, AmqpRoute};
-pub use amqp_durable::{AmqpArgument, DurableQueue, DurableQueueError};
-pub use amqp_queue::{AmqpQueue, AmqpQueueKind};
-pub use bucket::BucketAddress;
-pub use consumer::{ConsumerRef, ConsumerRules, ConsumerSpec, DeliverFrom};
-pub use inbox_address::{InboxAddress, InboxPurpose};
-pub(crate) use mesh::EVENTS_BYTES;
-pub use mesh::Topology;
-pub use mesh_subject::{MeshSubject, MeshSubjectError};
-pub use passage::{Account, Passage};
-pub use seat::SeatAddress;
-pub use stream::{Retention, StreamSpec};
-pub use stream_name::StreamName;
+pub use amqp::{
+    AmqpArgument, AmqpExchange, AmqpQueue, AmqpQueueKind, AmqpRoute, DurableQueue,
+    DurableQueueError,
+};
+pub use inbox::{
+    AddressError, DeliverySubject, Inbox, InboxAddress, InboxPurpose, ReplyAddress, api_filter,
+};
+pub use nats::{
+    Account, AckAddress, AckNumbers, AckPrefix, Advisory, AdvisoryKind, BucketAddress, Passage,
+    SeatAddress,
+};
+pub(crate) use streams::EVENTS_BYTES;
+pub use streams::{
+    ConsumerRef, ConsumerRules, ConsumerSpec, DeliverFrom, Retention, StreamName, StreamSpec,
+    Topology,
+};
+pub use subject::{MeshSubject, MeshSubjectError};

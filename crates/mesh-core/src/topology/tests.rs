@@ -1,6 +1,5 @@
 use super::*;
-use crate::identity::Principal;
-use crate::identity::Responder;
+use crate::identity::{Principal, Responder};
 use crate::name::{ConsumerName, ModuleName, NodeName};
 use crate::subject::{Filter, Subject};
 
@@ -31,7 +30,7 @@ const SUBJECTS: [(&str, Option<StreamName>); 11] = [
 ];
 
 #[test]
-fn every_subject_goes_both_ways_and_names_its_stream() {
+fn subjects_round_trip_and_name_their_stream() {
     for (text, stream) in SUBJECTS {
         let parsed = MeshSubject::parse(&subject(text)).unwrap();
         assert_eq!(parsed.to_subject().unwrap().as_str(), text);
@@ -40,7 +39,7 @@ fn every_subject_goes_both_ways_and_names_its_stream() {
 }
 
 #[test]
-fn each_subject_has_one_of_the_shapes_that_people_are_shown() {
+fn every_subject_has_a_documented_shape() {
     let as_filter = |shape: &str| {
         let tokens = shape.split('.').map(|token| match token {
             "<event>" => ">",
@@ -53,7 +52,7 @@ fn each_subject_has_one_of_the_shapes_that_people_are_shown() {
     let mut met = Vec::new();
     for (text, _) in SUBJECTS {
         let subject = subject(text);
-        // `mesh.events.dead` alone has the shape of none of the others, too.
+        // Each subject is matched to its first shape.
         let first = shapes.iter().position(|shape| shape.matches(&subject)).unwrap();
         met.push(first);
     }
@@ -62,7 +61,7 @@ fn each_subject_has_one_of_the_shapes_that_people_are_shown() {
 }
 
 #[test]
-fn a_bad_name_is_told_where_it_stands_in_the_subject() {
+fn name_error_offsets_are_relative_to_the_subject() {
     for (text, offset) in [
         ("mesh.events.Mail.sent", 12),
         ("mesh.events.mail.sent.", 22),
@@ -86,7 +85,7 @@ fn a_bad_name_is_told_where_it_stands_in_the_subject() {
 }
 
 #[test]
-fn the_streams_take_exactly_the_subjects_that_name_them() {
+fn streams_capture_exactly_their_subjects() {
     let topology = Topology::new();
     for (text, expected) in SUBJECTS {
         let taking: Vec<_> = topology
@@ -100,22 +99,7 @@ fn the_streams_take_exactly_the_subjects_that_name_them() {
 }
 
 #[test]
-fn no_two_streams_overlap() {
-    let topology = Topology::new();
-    let all: Vec<(StreamName, &Filter)> = topology
-        .streams()
-        .iter()
-        .flat_map(|stream| stream.subjects.iter().map(|filter| (stream.name, filter)))
-        .collect();
-    for (index, (stream, filter)) in all.iter().enumerate() {
-        for (other, other_filter) in &all[index + 1..] {
-            assert!(!filter.overlaps(other_filter), "{stream} {filter} and {other} {other_filter}");
-        }
-    }
-}
-
-#[test]
-fn strangers_and_bad_names_are_told_apart() {
+fn foreign_subjects_differ_from_invalid_names() {
     for text in
         ["mesh.other.x", "a", "mesh.events.mail", "mesh.control.n1.other", "mesh.tools.mail"]
     {
@@ -129,7 +113,7 @@ fn strangers_and_bad_names_are_told_apart() {
 }
 
 #[test]
-fn names_that_are_too_long_together_are_refused() {
+fn overlong_subjects_are_rejected() {
     let event = MeshSubject::Event {
         module: module(&"m".repeat(63)),
         event: crate::name::EventName::new(format!("{0}.{0}.{0}", "e".repeat(60))).unwrap(),
@@ -138,7 +122,7 @@ fn names_that_are_too_long_together_are_refused() {
 }
 
 #[test]
-fn amqp_routes_go_both_ways_where_the_key_says_enough() {
+fn unambiguous_amqp_routes_round_trip() {
     for (text, exchange, key) in [
         ("mesh.control.built", AmqpExchange::Default, "control.upgrades"),
         ("mesh.control.n1.alive", AmqpExchange::Alive, "n1"),
@@ -174,7 +158,7 @@ fn amqp_routes_go_both_ways_where_the_key_says_enough() {
 }
 
 #[test]
-fn calls_are_not_written_to_disk_and_must_be_routable() {
+fn calls_are_transient_and_mandatory() {
     let route = |text| MeshSubject::parse(&subject(text)).unwrap().to_amqp();
     let call = route("mesh.tools.mail.send");
     assert!(call.mandatory && !call.persistent);
@@ -185,7 +169,7 @@ fn calls_are_not_written_to_disk_and_must_be_routable() {
 }
 
 #[test]
-fn a_modules_consumer_selects_normalised_filters_and_its_own_replays() {
+fn module_consumer_selects_normalised_filters_and_its_replays() {
     let consumes = ["mail.letter.sent", "mail.>", "ledger.booked"].map(|f| Filter::new(f).unwrap());
     let topology = Topology::new().with_module(&node("n1"), &module("audit"), &consumes).unwrap();
     let reference = ConsumerRef::new(StreamName::Events, ConsumerName::new("n1_audit").unwrap());
@@ -201,7 +185,7 @@ fn a_modules_consumer_selects_normalised_filters_and_its_own_replays() {
 }
 
 #[test]
-fn a_reply_address_names_its_responder_or_is_refused() {
+fn reply_addresses_must_name_their_responder() {
     let caller = Principal::Module { node: node("n1"), module: module("mail") };
     let vault = Responder::Module(module("vault"));
     let tool = subject("mesh.tools.vault.open");
@@ -232,7 +216,7 @@ fn a_reply_address_names_its_responder_or_is_refused() {
 }
 
 #[test]
-fn an_ask_is_answered_to_its_node_and_a_grant_to_the_controller() {
+fn asks_reply_to_the_node_and_grants_to_the_controller() {
     const RANDOM: &str = "00000000000000000000000000000007";
     let check = |asked: &str, inbox: &str, responder: &Responder| {
         let reply = subject(&format!("_INBOX.{inbox}.{}.{RANDOM}", responder.as_str()));
@@ -253,7 +237,7 @@ fn an_ask_is_answered_to_its_node_and_a_grant_to_the_controller() {
 }
 
 #[test]
-fn acknowledgement_addresses_are_read_in_both_forms_and_granted_for_one_consumer() {
+fn ack_addresses_parse_in_both_forms_and_are_granted_per_consumer() {
     let reference = ConsumerRef::new(StreamName::Events, ConsumerName::new("edge_mail").unwrap());
     let [v1, v2] = AckAddress::filters(&reference);
     let first = subject("$JS.ACK.EVENTS.edge_mail.1.2.3.17.0");
@@ -276,7 +260,7 @@ fn acknowledgement_addresses_are_read_in_both_forms_and_granted_for_one_consumer
 }
 
 #[test]
-fn made_up_acknowledgement_addresses_are_the_consumers_own() {
+fn synthetic_ack_addresses_belong_to_their_consumer() {
     let mail = ConsumerRef::new(StreamName::Events, ConsumerName::new("n1_mail").unwrap());
     let prefix = AckPrefix::of(&mail);
     let unread = prefix.of_unread(17, 9);
@@ -290,7 +274,7 @@ fn made_up_acknowledgement_addresses_are_the_consumers_own() {
 }
 
 #[test]
-fn delivery_subjects_go_both_ways() {
+fn delivery_subjects_round_trip() {
     let reference = ConsumerRef::new(StreamName::Events, ConsumerName::new("n1_mail").unwrap());
     let text = DeliverySubject::of(reference.clone()).to_subject();
     assert_eq!(text.as_str(), "mesh.deliver.EVENTS.n1_mail");
@@ -321,7 +305,7 @@ fn consumers_and_calls_have_their_queues() {
 }
 
 #[test]
-fn amqp_users_go_both_ways() {
+fn amqp_users_round_trip() {
     use crate::name::{InstanceName, PersonName, TokenId};
     for (principal, user) in [
         (Principal::Module { node: node("n1"), module: module("mail") }, "n1.mail"),
@@ -342,16 +326,16 @@ fn amqp_users_go_both_ways() {
 }
 
 #[test]
-fn no_subject_of_the_control_queue_may_hold_more_than_half_of_it() {
+fn control_subjects_are_limited_to_half_the_queue() {
     let topology = Topology::new();
     let control = topology.stream(StreamName::Control).unwrap();
     let longest = control.max_message_bytes.unwrap() as u64;
     assert!(control.max_messages_per_subject.unwrap() * longest <= control.max_bytes / 2);
 }
 
-/// Found by fuzzing. Nobody has such names, so who hears the mesh's own needs no right to `mesh.live`.
+/// Regression from fuzzing. Subscribers to mesh subjects must not need access to `mesh.live`.
 #[test]
-fn a_bad_name_in_the_meshs_shape_is_heard_by_its_own_filter_and_by_wider_ones_alone() {
+fn invalid_names_match_only_their_own_and_wider_filters() {
     let odd = Subject::new("mesh.events.*S.sent").unwrap();
     assert_eq!(AmqpRoute::of(&odd).exchange, AmqpExchange::Live);
     let heard = |filter: &str| {

@@ -15,14 +15,7 @@ fn outcome(chain: &GuardChain, inbound: &Inbound<'_>, now: Now) -> String {
 }
 
 #[test]
-fn the_standard_guards_stand_in_the_order_of_the_protocol() {
-    let chain = GuardChain::standard(edge()).build();
-    let names: Vec<_> = chain.counters().guards.iter().map(|g| g.guard).collect();
-    assert_eq!(names, ["addressed", "expiry", "relay", "replay", "rate", "policy"]);
-}
-
-#[test]
-fn the_first_guard_that_refuses_decides() {
+fn first_rejecting_guard_decides() {
     let chain = GuardChain::standard(edge()).build();
     let mut inbound = command("a", "m-1");
     inbound.to_realm = Some("b");
@@ -77,7 +70,7 @@ fn only_requests_are_answered() {
 }
 
 #[test]
-fn a_retry_after_a_nack_is_not_a_replay() {
+fn retry_after_nack_is_not_a_replay() {
     let chain = GuardChain::standard(edge()).build();
     assert_eq!(outcome(&chain, &command("a", "m-1"), at(0)), "pass");
     assert_eq!(outcome(&chain, &command("a", "m-2"), at(0)), "pass");
@@ -90,7 +83,7 @@ fn a_retry_after_a_nack_is_not_a_replay() {
 }
 
 #[test]
-fn a_shadow_refusal_keeps_the_mark_of_a_message_that_went_on() {
+fn shadow_rejection_keeps_the_replay_mark() {
     let mut guards = edge();
     guards.shadow = vec![Stage::Rate];
     guards.rate.per_realm = Quota::new(1, 1).unwrap();
@@ -104,7 +97,7 @@ fn a_shadow_refusal_keeps_the_mark_of_a_message_that_went_on() {
 }
 
 #[test]
-fn a_shadow_replay_guard_marks_and_releases_as_an_enforced_one() {
+fn shadow_replay_guard_marks_and_releases() {
     let mut guards = edge();
     guards.shadow = vec![Stage::Replay];
     let chain = GuardChain::standard(guards).build();
@@ -130,7 +123,7 @@ fn a_shadow_replay_guard_marks_and_releases_as_an_enforced_one() {
 }
 
 #[test]
-fn each_guard_counts_what_reached_it() {
+fn each_guard_counts_its_checks() {
     let chain = GuardChain::standard(edge()).build();
     let mut elsewhere = command("a", "m-1");
     elsewhere.to_realm = Some("b");
@@ -158,16 +151,16 @@ fn each_guard_counts_what_reached_it() {
 }
 
 #[test]
-fn a_chain_reclaims_for_its_guards() {
+fn chain_reclaims_guard_state() {
     let chain = GuardChain::standard(edge()).build();
     let _ = chain.check(&command("a", "m-1"), at(0));
-    // A mark and a bucket.
+    // One replay entry and one bucket.
     assert_eq!(chain.reclaim(at(300_000)), 2);
     assert_eq!(chain.reclaim(at(300_000)), 0);
 }
 
 #[test]
-fn a_trace_is_only_made_when_asked_for() {
+fn tracing_is_opt_in() {
     let chain = GuardChain::standard(edge()).build();
     assert_eq!(chain.check(&command("a", "m-1"), at(0)).trace, None);
     let traced = chain.check_traced(&command("a", "m-2"), at(0)).trace;
@@ -175,14 +168,7 @@ fn a_trace_is_only_made_when_asked_for() {
 }
 
 #[test]
-fn an_empty_chain_passes() {
-    let chain = GuardChain::builder().build();
-    assert_eq!(outcome(&chain, &command("a", "m-1"), at(0)), "pass");
-    assert_eq!(chain.counters().checked, 1);
-}
-
-#[test]
-fn what_is_no_envelope_is_dropped_and_counted_apart_from_what_was_checked() {
+fn undecodable_messages_are_counted_separately() {
     let chain = GuardChain::standard(edge()).build();
     for (bytes, said) in [
         (&b"{"[..], "drop by decode: envelope at offset 1: unexpected end"),

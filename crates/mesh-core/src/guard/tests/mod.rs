@@ -2,8 +2,6 @@ mod chain;
 mod properties;
 mod rate;
 mod replay;
-mod stateless;
-mod threads;
 
 use std::time::Duration;
 
@@ -18,7 +16,7 @@ fn realm(name: &str) -> RealmName {
     RealmName::new(name).unwrap()
 }
 
-/// Both clocks at this many milliseconds.
+/// Returns the time `millis` on both clocks.
 fn at(millis: u64) -> Now {
     Now {
         wall: Timestamp::from_millis(i64::try_from(millis).unwrap()),
@@ -26,7 +24,7 @@ fn at(millis: u64) -> Now {
     }
 }
 
-/// A command of this realm with this id, to `acme.com`.
+/// Returns a command to `acme.com`.
 fn command<'a>(from: &'a str, id: &'a str) -> Inbound<'a> {
     Inbound {
         from_realm: Some(from),
@@ -48,4 +46,106 @@ fn refusal(verdict: Verdict) -> Refusal {
         Verdict::Refuse(refusal) => refusal,
         other => panic!("{other:?}"),
     }
+}
+
+#[test]
+fn messages_for_other_realms_are_rejected() {
+    let guard = Addressed::to(realm("acme.com"));
+    let mut inbound = command("a", "m-1");
+    assert_eq!(guard.check(&inbound, at(0)), Verdict::Pass);
+    for other in ["acme.org", "Acme.com", "acme.com.", ""] {
+        inbound.to_realm = Some(other);
+        let refusal = refusal(guard.check(&inbound, at(0)));
+        assert_eq!(refusal.reason(), "meant for another realm");
+        assert_eq!(refusal.code(), None);
+    }
+}
+
+#[test]
+fn messages_without_a_target_realm_pass() {
+    let guard = Addressed::to(realm("acme.com"));
+    let mut inbound = command("a", "m-1");
+    inbound.to_realm = None;
+    assert_eq!(guard.check(&inbound, at(0)), Verdict::Pass);
+}
+
+#[test]
+fn messages_expire_at_timestamp_plus_ttl() {
+    let guard = Expiry::default();
+    let mut inbound = command("a", "m-1");
+    inbound.timestamp = Some(Timestamp::from_millis(1_000));
+    inbound.ttl_ms = Some(500);
+    assert_eq!(guard.check(&inbound, at(0)), Verdict::Pass);
+    assert_eq!(guard.check(&inbound, at(1_499)), Verdict::Pass);
+    assert_eq!(refusal(guard.check(&inbound, at(1_500))).reason(), "expired");
+    let lenient = Expiry::with_leeway(Duration::from_millis(100));
+    assert_eq!(lenient.check(&inbound, at(1_599)), Verdict::Pass);
+    assert_eq!(refusal(lenient.check(&inbound, at(1_600))).code(), None);
+}
+
+#[test]
+fn expiry_needs_both_timestamp_and_ttl() {
+    let guard = Expiry::default();
+    let mut inbound = command("a", "m-1");
+    inbound.ttl_ms = Some(0);
+    assert_eq!(guard.check(&inbound, at(9_999)), Verdict::Pass);
+    inbound.ttl_ms = None;
+    inbound.timestamp = Some(Timestamp::from_millis(0));
+    assert_eq!(guard.check(&inbound, at(9_999)), Verdict::Pass);
+}
+
+#[test]
+fn extreme_times_do_not_overflow() {
+    let guard = Expiry::with_leeway(Duration::MAX);
+    let mut inbound = command("a", "m-1");
+    inbound.timestamp = Some(Timestamp::from_millis(i64::MAX));
+    inbound.ttl_ms = Some(u64::MAX);
+    assert_eq!(guard.check(&inbound, at(0)), Verdict::Pass);
+    inbound.timestamp = Some(Timestamp::from_millis(i64::MIN));
+    inbound.ttl_ms = Some(0);
+    let refused = Expiry::default().check(&inbound, at(0));
+    assert_eq!(refusal(refused).reason(), "expired");
+}
+
+#[test]
+fn replies_must_target_the_sending_realm() {
+    let mut inbound = command("a", "m-1");
+    assert_eq!(Relay.check(&inbound, at(0)), Verdict::Pass);
+    inbound.reply_to_realm = None;
+    assert_eq!(Relay.check(&inbound, at(0)), Verdict::Pass);
+    for victim in ["b", "A", ""] {
+        inbound.reply_to_realm = Some(victim);
+        let refusal = refusal(Relay.check(&inbound, at(0)));
+        assert_eq!(refusal.reason(), "the answer would go to another realm");
+        assert_eq!(refusal.code(), None);
+    }
+    inbound.from_realm = None;
+    inbound.reply_to_realm = Some("b");
+    assert_eq!(refusal(Relay.check(&inbound, at(0))).code(), None);
+}
+
+#[test]
+fn denied_prefixes_match_whole_segments() {
+    let policy = PrefixDeny::new(["admin", "sys/"]);
+    let denied = |path| {
+        let mut inbound = command("a", "m-1");
+        inbound.to_path = Some(path);
+        policy.rule(&inbound) != Ruling::Allow
+    };
+    for path in ["admin", "admin.accepts.stop", "admin/x.accepts.y", "sys/x.accepts.y"] {
+        assert!(denied(path), "{path}");
+    }
+    for path in ["administration.accepts.x", "mail.accepts.admin", "system.accepts.x", "", "Admin"]
+    {
+        assert!(!denied(path), "{path}");
+    }
+    assert!(matches!(PrefixDeny::new([""]).rule(&command("a", "m")), Ruling::Deny(_)));
+}
+
+#[test]
+fn debug_output_omits_the_secret() {
+    assert_eq!(format!("{SECRET:?}"), "HashSecret(..)");
+    let replay = Replay::new(ReplayLimits::default(), SECRET);
+    let rate = Rate::new(&RateLimits::default(), SECRET);
+    assert!(!format!("{replay:?}{rate:?}").contains("42, 42"));
 }

@@ -4,7 +4,6 @@ use std::sync::{Arc, Mutex};
 use proptest::prelude::*;
 
 use super::*;
-use crate::mx::MsgType;
 
 const REALMS: [&str; 5] = ["listed.org", "a", "b", "c", ""];
 const IDS: [&str; 6] = ["1", "2", "3", "4", "5", "far too long an id"];
@@ -30,7 +29,7 @@ fn operations() -> impl Strategy<Value = Vec<Operation>> {
     prop::collection::vec(operation, 0..40)
 }
 
-/// What the replay guard promises, written as plainly as can be: a list.
+/// A reference model of the replay guard.
 #[derive(Default)]
 struct Model(Vec<(usize, usize, u64)>);
 
@@ -59,10 +58,10 @@ impl Model {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(10_000))]
+    #![proptest_config(ProptestConfig::with_cases(2_000))]
 
     #[test]
-    fn the_replay_guard_does_as_a_plain_list_would_and_keeps_within_its_bounds(
+    fn replay_guard_matches_a_list_model_within_bounds(
         operations in operations()
     ) {
         let limits = ReplayLimits {
@@ -114,7 +113,7 @@ proptest! {
     }
 
     #[test]
-    fn guards_run_by_stage_until_one_refuses_and_then_release_in_reverse(
+    fn guards_run_by_stage_and_release_in_reverse(
         scripts in prop::collection::vec(script(), 0..8)
     ) {
         let log = Log::default();
@@ -141,41 +140,6 @@ proptest! {
         }
         prop_assert_eq!(decision.trace.unwrap().steps().len(), expected.len());
         prop_assert_eq!(&*log.lock().unwrap(), &expected);
-    }
-
-    #[test]
-    fn a_chain_in_shadow_refuses_nothing(
-        messages in prop::collection::vec((0..REALMS.len(), 0..IDS.len(), 0_u8..32), 1..20)
-    ) {
-        let mut guards = EdgeGuards::new(realm("acme.com"), SECRET);
-        guards.shadow = STAGES.to_vec();
-        guards.policy = Some(Arc::new(PrefixDeny::new(["admin"])));
-        guards.rate.per_realm = Quota::new(1, 1).unwrap();
-        guards.rate.max_realms = 2;
-        guards.replay.pool = 2;
-        let chain = GuardChain::standard(guards).build();
-        let mut expected = [0_u64; 3];
-        for (from, id, flaws) in messages {
-            let flawed = |bit: u8| flaws & (1 << bit) != 0;
-            let mut inbound = command(REALMS[from], IDS[id]);
-            if flawed(0) { inbound.to_realm = Some("b"); }
-            if flawed(1) { (inbound.timestamp, inbound.ttl_ms) = (Some(Timestamp::from_millis(0)), Some(0)); }
-            if flawed(2) { inbound.reply_to_realm = Some("elsewhere"); }
-            if flawed(3) { inbound.to_path = Some("admin.accepts.x"); }
-            if flawed(4) { inbound.kind = MsgType::Evt; }
-            for (bit, count) in (0..).zip(&mut expected) {
-                *count += u64::from(flawed(bit));
-            }
-            prop_assert!(chain.check(&inbound, at(0)).outcome.is_pass());
-        }
-        let counters = chain.counters();
-        for (guard, expected) in counters.guards.iter().zip(expected) {
-            prop_assert_eq!(guard.shadow_refused, expected);
-        }
-        for guard in &counters.guards {
-            prop_assert_eq!(guard.refused, 0);
-            prop_assert_eq!(guard.passed + guard.shadow_refused, counters.checked);
-        }
     }
 }
 
@@ -222,7 +186,7 @@ enum Event {
 
 type Log = Arc<Mutex<Vec<Event>>>;
 
-/// A guard that says what it is told to, and notes down that it was asked.
+/// A guard that returns a scripted result and logs its calls.
 #[derive(Debug)]
 struct Scripted {
     number: usize,

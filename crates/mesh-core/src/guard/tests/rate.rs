@@ -10,13 +10,13 @@ fn passed(guard: &Rate, from: &str, times: usize, now: Now) -> usize {
 }
 
 #[test]
-fn a_quota_of_nothing_is_none() {
+fn zero_quota_is_rejected() {
     assert_eq!(Quota::new(0, 1), None);
     assert_eq!(Quota::new(1, 0), None);
 }
 
 #[test]
-fn a_burst_passes_and_then_so_many_a_second() {
+fn burst_passes_then_the_rate_applies() {
     let guard = Rate::new(&limits((5, 10), None), SECRET);
     assert_eq!(passed(&guard, "a", 9, at(1_000)), 5);
     assert_eq!(passed(&guard, "a", 9, at(1_099)), 0);
@@ -27,7 +27,7 @@ fn a_burst_passes_and_then_so_many_a_second() {
 }
 
 #[test]
-fn an_awaited_answer_takes_neither_token_nor_mark() {
+fn awaited_answers_use_no_token_or_mark() {
     let rate = Rate::new(&limits((1, 1), Some((1, 1))), SECRET);
     let replay = Replay::new(ReplayLimits { per_realm: 1, pool: 1, ..<_>::default() }, SECRET);
     let answer = Inbound { kind: MsgType::Result, awaited: true, ..command("a", "m") };
@@ -35,7 +35,7 @@ fn an_awaited_answer_takes_neither_token_nor_mark() {
         assert_eq!(rate.check(&answer, at(0)), Verdict::Pass);
         assert_eq!(replay.check(&answer, at(0)), Verdict::Pass);
     }
-    // Another that nobody waits for is held to all limits, and what it takes is still there.
+    // An unexpected reply is subject to the limits, which are still unused.
     let other = Inbound { awaited: false, ..answer };
     assert_eq!(rate.check(&other, at(0)), Verdict::Pass);
     assert!(matches!(replay.check(&other, at(0)), Verdict::Reserved(_)));
@@ -44,7 +44,7 @@ fn an_awaited_answer_takes_neither_token_nor_mark() {
 }
 
 #[test]
-fn a_refusal_has_its_code_and_says_when_to_come_again() {
+fn rejection_has_a_code_and_retry_delay() {
     let guard = Rate::new(&limits((1, 3), None), SECRET);
     assert_eq!(passed(&guard, "a", 1, at(0)), 1);
     let refusal = refusal(guard.check(&command("a", "m"), at(100)));
@@ -55,7 +55,7 @@ fn a_refusal_has_its_code_and_says_when_to_come_again() {
 }
 
 #[test]
-fn a_listed_realm_has_its_own_limit() {
+fn listed_realms_have_their_own_limit() {
     let mut limits = limits((1, 1), None);
     limits.listed.insert(realm("partner.org"), Quota::new(7, 1).unwrap());
     let guard = Rate::new(&limits, SECRET);
@@ -64,7 +64,7 @@ fn a_listed_realm_has_its_own_limit() {
 }
 
 #[test]
-fn all_realms_together_have_a_limit_that_a_flooding_realm_cannot_use_up() {
+fn flooding_realm_cannot_exhaust_the_global_limit() {
     let guard = Rate::new(&limits((3, 1), Some((5, 1))), SECRET);
     assert_eq!(passed(&guard, "flooder", 1_000, at(0)), 3);
     assert_eq!(passed(&guard, "a", 2, at(0)), 2);
@@ -75,7 +75,7 @@ fn all_realms_together_have_a_limit_that_a_flooding_realm_cannot_use_up() {
 }
 
 #[test]
-fn a_full_table_refuses_new_realms_and_evicts_none() {
+fn full_table_rejects_new_realms_without_eviction() {
     let mut limits = limits((2, 1), None);
     limits.max_realms = 100;
     limits.listed.insert(realm("partner.org"), Quota::new(1, 1).unwrap());
@@ -90,7 +90,7 @@ fn a_full_table_refuses_new_realms_and_evicts_none() {
     assert_eq!(figure(&guard, "realms"), 100);
     assert_eq!(figure(&guard, "table_full"), 4_902);
     assert_eq!(passed(&guard, "partner.org", 1, at(1)), 1);
-    // All but the victim have refilled, and make room.
+    // All buckets except the victim's have refilled and can be removed.
     assert_eq!(passed(&guard, "new", 1, at(1_001)), 1);
     assert_eq!(passed(&guard, "victim", 9, at(1_001)), 1);
 }
@@ -107,7 +107,7 @@ fn refilled_buckets_are_reclaimed_without_traffic() {
 }
 
 #[test]
-fn time_that_goes_back_or_to_the_end_refills_nothing_and_does_not_overflow() {
+fn clock_extremes_do_not_refill_or_overflow() {
     let guard = Rate::new(&limits((1, 1), Some((u32::MAX, 1))), SECRET);
     assert_eq!(passed(&guard, "a", 9, at(5_000)), 1);
     assert_eq!(passed(&guard, "a", 9, at(0)), 0);
@@ -117,7 +117,7 @@ fn time_that_goes_back_or_to_the_end_refills_nothing_and_does_not_overflow() {
 }
 
 #[test]
-fn a_table_without_places_refuses_all_but_the_listed() {
+fn zero_capacity_table_admits_only_listed_realms() {
     let mut limits = limits((1, 1), None);
     limits.max_realms = 0;
     let guard = Rate::new(&limits, SECRET);

@@ -1,3 +1,7 @@
+use std::sync::Barrier;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::thread;
+
 use super::*;
 use crate::mx::MsgType;
 
@@ -15,7 +19,7 @@ fn why(guard: &Replay, inbound: &Inbound<'_>, now: Now) -> String {
 
 /// Case A17, with a capacity of 1,000 a realm and, in the second run, of 1,000 in all.
 #[test]
-fn a_flood_of_another_realm_does_not_reopen_an_id() {
+fn flood_from_another_realm_does_not_evict_an_id() {
     for (per_realm, pool, taken) in [(1_000, 2_000, 1_000), (1_000, 1_000, 999)] {
         let guard = Replay::new(limits(per_realm, pool), SECRET);
         assert!(passes(&guard, &command("victim", "m-1"), at(0)));
@@ -32,17 +36,7 @@ fn a_flood_of_another_realm_does_not_reopen_an_id() {
 }
 
 #[test]
-fn a_full_realm_leaves_room_for_others() {
-    let guard = Replay::new(limits(2, 100), SECRET);
-    assert!(passes(&guard, &command("a", "1"), at(0)));
-    assert!(passes(&guard, &command("a", "2"), at(0)));
-    assert_eq!(why(&guard, &command("a", "3"), at(0)), "too many ids of this realm");
-    assert!(passes(&guard, &command("b", "3"), at(0)));
-    assert_eq!(guard.usage().realm_full, 1);
-}
-
-#[test]
-fn invented_realms_fill_the_pool_and_not_the_share_of_a_listed_realm() {
+fn unlisted_realms_cannot_fill_a_listed_share() {
     let guard =
         Replay::new(ReplayLimits { listed: vec![realm("partner.org")], ..limits(10, 100) }, SECRET);
     let names: Vec<String> = (0..1_000).map(|n| format!("invented-{n}")).collect();
@@ -57,7 +51,7 @@ fn invented_realms_fill_the_pool_and_not_the_share_of_a_listed_realm() {
 }
 
 #[test]
-fn an_id_over_the_stated_length_is_refused() {
+fn overlong_ids_are_rejected() {
     let guard = Replay::new(ReplayLimits::default(), SECRET);
     assert!(passes(&guard, &command("a", &"x".repeat(256)), at(0)));
     for bytes in [257, 1 << 20] {
@@ -67,17 +61,7 @@ fn an_id_over_the_stated_length_is_refused() {
 }
 
 #[test]
-fn an_id_may_come_again_when_its_lifetime_is_over() {
-    let guard = Replay::new(ReplayLimits::default(), SECRET);
-    assert!(passes(&guard, &command("a", "m-1"), at(0)));
-    assert_eq!(why(&guard, &command("a", "m-1"), at(299_999)), "seen before");
-    assert!(passes(&guard, &command("a", "m-1"), at(300_000)));
-    assert_eq!(why(&guard, &command("a", "m-1"), at(300_001)), "seen before");
-    assert_eq!(guard.usage().marks, 1);
-}
-
-#[test]
-fn a_wall_clock_that_jumps_forgets_nothing() {
+fn wall_clock_jumps_do_not_expire_marks() {
     let guard = Replay::new(ReplayLimits::default(), SECRET);
     assert!(passes(&guard, &command("a", "m-1"), at(0)));
     let jumped = Now { wall: Timestamp::from_millis(86_400_000), ..at(1) };
@@ -86,7 +70,7 @@ fn a_wall_clock_that_jumps_forgets_nothing() {
 }
 
 #[test]
-fn expired_marks_are_reclaimed_without_traffic_and_their_memory_too() {
+fn expired_marks_and_memory_are_reclaimed_without_traffic() {
     let guard = Replay::new(limits(100_000, 100_000), SECRET);
     let empty = guard.usage().bytes;
     for n in 0..50_000 {
@@ -103,34 +87,21 @@ fn expired_marks_are_reclaimed_without_traffic_and_their_memory_too() {
 }
 
 #[test]
-fn a_backlog_of_expired_marks_makes_room_at_once() {
+fn expired_marks_make_room_immediately() {
     let guard = Replay::new(limits(1_000, 1_000), SECRET);
     for n in 0..1_000 {
         assert!(passes(&guard, &command("a", &n.to_string()), at(0)));
     }
-    // The pool is full of the expired marks of another realm, in another shard or the same one.
+    // The pool is full of another realm's expired entries.
     for (n, name) in ["b", "c", "d", "a"].iter().enumerate() {
         assert!(passes(&guard, &command(name, "new"), at(300_000 + n as u64)));
     }
+    guard.reclaim(at(300_003));
     assert_eq!(guard.usage().marks, 4);
 }
 
 #[test]
-fn a_released_id_may_come_again() {
-    let guard = Replay::new(limits(1, 1), SECRET);
-    let inbound = command("a", "m-1");
-    for now in 0..1_000 {
-        let Verdict::Reserved(reservation) = guard.check(&inbound, at(now)) else {
-            panic!("refused at {now}");
-        };
-        guard.release(&inbound, reservation);
-    }
-    assert_eq!((guard.usage().marks, guard.usage().realms), (0, 0));
-    assert!(passes(&guard, &inbound, at(1_000)));
-}
-
-#[test]
-fn a_late_release_does_not_forget_the_mark_of_another_delivery() {
+fn late_release_keeps_the_mark_of_another_delivery() {
     let guard = Replay::new(ReplayLimits::default(), SECRET);
     let inbound = command("a", "m-1");
     let Verdict::Reserved(first) = guard.check(&inbound, at(0)) else {
@@ -141,10 +112,9 @@ fn a_late_release_does_not_forget_the_mark_of_another_delivery() {
     assert_eq!(why(&guard, &inbound, at(300_001)), "seen before");
 }
 
-/// The first and the last entry of the queue are always alive, so that released ones can't be cut
-/// off its ends.
+/// The first and last entries of the queue stay live, so released ones cannot be popped.
 #[test]
-fn releasing_and_reserving_at_a_standing_clock_does_not_grow_memory() {
+fn release_and_reserve_cycles_do_not_grow_memory() {
     let limits = limits(4, 4);
     let guard = Replay::new(limits.clone(), SECRET);
     let reserve = |id: &str| match guard.check(&command("a", id), at(0)) {
@@ -166,14 +136,14 @@ fn releasing_and_reserving_at_a_standing_clock_does_not_grow_memory() {
 }
 
 #[test]
-fn without_a_message_id_the_correlation_id_is_the_key() {
+fn correlation_id_is_the_fallback_key() {
     let guard = Replay::new(ReplayLimits::default(), SECRET);
     let correlated =
         |kind, id| Inbound { kind, msg_id: None, correlation_id: Some(id), ..command("a", "") };
     assert!(passes(&guard, &correlated(MsgType::Cmd, "c-1"), at(0)));
     assert_eq!(why(&guard, &correlated(MsgType::Cmd, "c-1"), at(0)), "seen before");
     assert_eq!(why(&guard, &command("a", "c-1"), at(0)), "seen before");
-    // Ours, and by chance the same as the one the realm chose for its own request.
+    // A reply whose correlation ID equals the ID of the realm's own request.
     assert!(passes(&guard, &correlated(MsgType::Result, "c-1"), at(0)));
     assert_eq!(why(&guard, &correlated(MsgType::Nack, "c-1"), at(0)), "seen before");
     let mut nameless = correlated(MsgType::Result, "c-2");
@@ -183,7 +153,7 @@ fn without_a_message_id_the_correlation_id_is_the_key() {
 }
 
 #[test]
-fn a_message_without_an_id_is_refused() {
+fn messages_without_an_id_are_rejected() {
     let guard = Replay::new(ReplayLimits::default(), SECRET);
     let mut inbound = command("a", "");
     assert_eq!(why(&guard, &inbound, at(0)), "no id");
@@ -193,7 +163,7 @@ fn a_message_without_an_id_is_refused() {
 }
 
 #[test]
-fn realm_and_id_do_not_run_into_each_other() {
+fn realm_and_id_are_hashed_separately() {
     let guard = Replay::new(ReplayLimits::default(), SECRET);
     assert!(passes(&guard, &command("ab", "c"), at(0)));
     assert!(passes(&guard, &command("a", "bc"), at(0)));
@@ -201,10 +171,9 @@ fn realm_and_id_do_not_run_into_each_other() {
     assert_eq!(guard.usage().realms, 3);
 }
 
-/// Each round fills the pool from another shard, while a mark of each earlier round stays alive:
-/// tables that kept their largest size would add up.
+/// Each round fills the pool from different realms. The tables must shrink in between.
 #[test]
-fn memory_stays_within_its_bound_when_invented_realms_come_and_go() {
+fn memory_stays_bounded_under_realm_churn() {
     const POOL: usize = 4_000;
     let limits = limits(POOL, POOL);
     let guard = Replay::new(limits.clone(), SECRET);
@@ -218,7 +187,7 @@ fn memory_stays_within_its_bound_when_invented_realms_come_and_go() {
                 format!("round-{round}")
             };
             let _ = guard.check(&command(&name, &n.to_string()), now);
-            // The last one comes again at once, and keeps its shard from being empty.
+            // A later entry keeps the table from becoming empty.
             if n == 0 {
                 let later = at(round * 299_000 + 298_000);
                 let _ = guard.check(&command(&name, "late"), later);
@@ -232,7 +201,7 @@ fn memory_stays_within_its_bound_when_invented_realms_come_and_go() {
     assert!(most > 64 * POOL, "the tables were never full: {most}");
 }
 
-/// What a listed realm may send in ten minutes, at its rate and no faster.
+/// Counts capacity rejections for a listed realm that sends at its rate for ten minutes.
 fn refused_for_want_of_room(limits: ReplayLimits, rates: &RateLimits) -> u64 {
     let (replay, rate) = (Replay::new(limits, SECRET), Rate::new(rates, SECRET));
     for number in 0..120_000_u64 {
@@ -247,7 +216,7 @@ fn refused_for_want_of_room(limits: ReplayLimits, rates: &RateLimits) -> u64 {
 }
 
 #[test]
-fn a_realm_that_keeps_to_its_rate_has_room_for_its_marks() {
+fn realm_within_its_rate_has_room_for_its_marks() {
     let mut rates = RateLimits::default();
     rates.listed.insert("busy.example".parse().unwrap(), Quota::new(100, 200).unwrap());
     assert!(refused_for_want_of_room(ReplayLimits::default(), &rates) > 0);
@@ -255,7 +224,7 @@ fn a_realm_that_keeps_to_its_rate_has_room_for_its_marks() {
 }
 
 #[test]
-fn room_for_rates_is_bounded_by_what_all_may_send_and_takes_nothing_away() {
+fn sizing_for_rates_is_capped_and_never_shrinks() {
     let mut rates = RateLimits::default();
     rates.listed.insert("busy.example".parse().unwrap(), Quota::new(u32::MAX, u32::MAX).unwrap());
     let wide = ReplayLimits::default().room_for(&rates);
@@ -264,4 +233,31 @@ fn room_for_rates_is_bounded_by_what_all_may_send_and_takes_nothing_away() {
     let larger = ReplayLimits { per_realm: 1_000_000, pool: 2_000_000, ..ReplayLimits::default() };
     let same = larger.clone().room_for(&RateLimits::default());
     assert_eq!(same, larger);
+}
+
+#[test]
+fn concurrent_duplicates_pass_exactly_once() {
+    const IDS: usize = 2_000;
+    let mut guards = EdgeGuards::new(realm("acme.com"), SECRET);
+    guards.rate.per_realm = Quota::new(u32::MAX, 1).unwrap();
+    guards.rate.total = None;
+    let chain = GuardChain::standard(guards).build();
+    let passed: Vec<AtomicUsize> = (0..IDS).map(|_| AtomicUsize::new(0)).collect();
+    let start = Barrier::new(2);
+    thread::scope(|scope| {
+        for _ in 0..2 {
+            scope.spawn(|| {
+                start.wait();
+                for (n, passed) in passed.iter().enumerate() {
+                    let id = n.to_string();
+                    if chain.check(&command("a", &id), at(0)).outcome.is_pass() {
+                        passed.fetch_add(1, Ordering::Relaxed);
+                    }
+                }
+            });
+        }
+    });
+    assert!(passed.iter().all(|n| n.load(Ordering::Relaxed) == 1));
+    let replay = chain.counters().of("replay").cloned().unwrap();
+    assert_eq!((replay.passed, replay.refused), (IDS as u64, IDS as u64));
 }

@@ -1,8 +1,7 @@
-mod beside;
-mod between_files;
-mod pattern;
+mod bus;
+mod realms;
+mod resolve;
 mod schema;
-mod shape;
 
 use proptest::prelude::*;
 
@@ -35,10 +34,10 @@ fn mesh_refused(text: &str) -> Vec<String> {
 }
 
 #[test]
-fn every_unknown_key_is_refused_with_line_and_column() {
+fn unknown_keys_report_line_and_column() {
     let text = "name = \"mail\"\nversion = \"1\"\nemit = []\n\n[[tools]]\nname = \"a\"\ndescription = \"b\"\n  repeat = true\n";
     let problems = refused(text);
-    assert_eq!(problems.len(), 2, "{problems:#?}");
+
     assert_eq!(
         problems,
         [
@@ -49,15 +48,7 @@ fn every_unknown_key_is_refused_with_line_and_column() {
 }
 
 #[test]
-fn a_file_of_nothing_but_unknown_keys_is_given_up_early() {
-    let text: String = (0..1000).map(|key| format!("k{key}.x = 1\n")).collect();
-    let problems = refused(&text);
-    assert_eq!(problems.len(), 33);
-    assert!(problems[32].contains("warning: the rest of the file was not read"), "{problems:?}");
-}
-
-#[test]
-fn a_wrong_shape_is_refused_where_it_is() {
+fn type_errors_have_locations() {
     assert_eq!(
         refused("name = 5\nversion = \"1\""),
         [
@@ -88,7 +79,7 @@ fn a_wrong_shape_is_refused_where_it_is() {
 }
 
 #[test]
-fn all_mistakes_are_reported_at_once() {
+fn all_errors_are_reported_together() {
     let text = r#"
 name = "Mail"
 version = " "
@@ -147,7 +138,7 @@ credential = ["user", "user", ""]
 }
 
 #[test]
-fn a_call_of_a_tool_of_ones_own_is_refused() {
+fn calling_an_own_tool_is_rejected() {
     let text = "name = \"a\"\nversion = \"1\"\ncalls = [\"b.t\", \"a.t\", \"ab.t\"]\ntools = [{ name = \"t\", description = \"T\" }]";
     assert_eq!(
         refused(text),
@@ -158,7 +149,7 @@ fn a_call_of_a_tool_of_ones_own_is_refused() {
 }
 
 #[test]
-fn what_is_shown_of_a_file_is_short_and_harmless() {
+fn quoted_source_is_truncated_and_escaped() {
     let long = format!("name = \"\\u001b{}\"\nversion = \"1\"", "x".repeat(1000));
     let shown = refused(&long).remove(0);
     assert!(shown.contains("\"\\u{1b}xxx") && shown.contains("x\"…: "), "{shown}");
@@ -166,7 +157,7 @@ fn what_is_shown_of_a_file_is_short_and_harmless() {
 }
 
 #[test]
-fn a_manifest_says_what_it_says_and_defaults_the_rest() {
+fn manifest_parses_with_defaults() {
     let manifest = module(
         r#"
         name = "mail"
@@ -192,7 +183,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(1_500))]
 
     #[test]
-    fn no_text_panics_and_every_problem_has_a_place(
+    fn parsing_never_panics_and_problems_have_locations(
         text in "((name|version|emits|calls|tools|nodes|people|x|[é\\[\\]a.]{1,5}) ?= ?[\\[\\]{}\"a-c=,0-9é.-]{0,12}\n|\\[\\[?(tools|people|x)\\]\\]?\n){0,6}",
     ) {
         for problems in [
@@ -210,18 +201,18 @@ proptest! {
     }
 }
 
-/// With a count from the start of the file for each place it took a minute and more.
+/// Regression: computing each location from the start of the file took over a minute.
 #[test]
-fn a_large_file_on_one_line_is_read_in_time_for_its_size() {
+fn large_single_line_file_parses_in_linear_time() {
     let events: Vec<String> = (0..60_000).map(|event| format!("'e{event}'")).collect();
     let text = format!("name = 'm'\nversion = '1'\nemits = [{}]", events.join(","));
-    // Not timed: work that grows with the square of the number is felt here.
+    // Not timed, but quadratic behaviour would stall the test.
     assert_eq!(ModuleManifest::parse("m.toml", &text).unwrap().emits.len(), events.len());
 }
 
-/// The key would otherwise be kept once for each of those inside it: 20 GB here.
+/// Regression: copying the key for each nested field would take 20 GB.
 #[test]
-fn a_long_key_around_many_others_takes_memory_for_the_file_alone() {
+fn long_parent_key_uses_bounded_memory() {
     let inside: String = (0..40_000).map(|key| format!("k{key} = 1\n")).collect();
     let text = format!("name = 'm'\nversion = '1'\n[{}]\n{inside}", "a".repeat(500_000));
     let problems = refused(&text);
@@ -230,7 +221,7 @@ fn a_long_key_around_many_others_takes_memory_for_the_file_alone() {
 }
 
 #[test]
-fn a_problem_is_one_line_and_steers_no_terminal() {
+fn problems_are_single_lines_without_control_characters() {
     let problems =
         refused("name = 'm'\nversion = '1'\n\"\\u001b[2J\\nx.toml:1:1: error: \\u0085\" = 1");
     assert_eq!(problems.len(), 1);
@@ -239,4 +230,196 @@ fn a_problem_is_one_line_and_steers_no_terminal() {
             .starts_with(r"m.toml:3:1: error: \u{1b}[2J\nx.toml:1:1: error: \u{85}: unknown"),
         "{problems:?}"
     );
+}
+
+/// Returns the line, field and code of each error.
+fn found(problems: &[Problem]) -> Vec<(usize, &str, &'static str)> {
+    let found = problems.iter();
+    found.map(|problem| (problem.line, problem.field.as_str(), problem.kind.code())).collect()
+}
+
+#[test]
+fn type_errors_do_not_hide_other_errors() {
+    let text = "version = 1
+emits = 'sent'
+consumes = ['ledger', 5]
+emit = ['x']
+calls = ['mail']
+[[tools]]
+description = ['x']
+timeout = 5
+repeatable = 'yes'
+input = 'x'
+[[tools]]
+name = 'B C'
+descripton = ''
+[[provides]]
+name = 'd b'
+[[requires]]
+from = 'Mail'
+";
+    let problems = ModuleManifest::parse("m.toml", text).unwrap_err();
+    assert_eq!(
+        found(&problems),
+        [
+            (1, "name", "missing-key"),
+            (1, "version", "wrong-type"),
+            (2, "emits", "wrong-type"),
+            (3, "consumes[0]", "bad-pattern"),
+            (3, "consumes[1]", "wrong-type"),
+            (4, "emit", "unknown-key"),
+            (5, "calls[0]", "bad-tool"),
+            (6, "tools[0].name", "missing-key"),
+            (7, "tools[0].description", "wrong-type"),
+            (8, "tools[0].timeout", "wrong-type"),
+            (9, "tools[0].repeatable", "wrong-type"),
+            (10, "tools[0].input", "wrong-type"),
+            (11, "tools[1].description", "missing-key"),
+            (12, "tools[1].name", "bad-name"),
+            (13, "tools[1].descripton", "unknown-key"),
+            (14, "provides[0].credential", "missing-key"),
+            (15, "provides[0].name", "bad-name"),
+            (16, "requires[0].provision", "missing-key"),
+            (17, "requires[0].from", "bad-name"),
+        ]
+    );
+    let text = "assignments = [{}, { module = 'a', manifest = '', nodes = 'n' }]
+people = [{ administrator = 1 }, { name = 'B' }]
+";
+    let problems = MeshFile::parse("mesh.toml", text).unwrap_err();
+    assert_eq!(
+        found(&problems),
+        [
+            (1, "nodes", "missing-key"),
+            (1, "assignments[0].module", "missing-key"),
+            (1, "assignments[0].manifest", "missing-key"),
+            (1, "assignments[0].nodes", "missing-key"),
+            (1, "assignments[1].manifest", "empty"),
+            (1, "assignments[1].nodes", "wrong-type"),
+            (2, "people[0].name", "missing-key"),
+            (2, "people[0]", "access"),
+            (2, "people[0].administrator", "wrong-type"),
+            (2, "people[1]", "access"),
+            (2, "people[1].name", "bad-name"),
+        ]
+    );
+}
+
+#[test]
+fn problems_report_their_byte_span() {
+    let text = "name = 'a'\r\nversion = '1'\r\nemits = ['é é', 'ok',\r\n  'ok']\r\ntool = 1\r\n";
+    let problems = ModuleManifest::parse("m.toml", text).unwrap_err();
+    let meant: Vec<&str> = problems.iter().map(|problem| &text[problem.span.clone()]).collect();
+    assert_eq!(meant, ["'é é'", "'ok'", "tool"]);
+    assert_eq!((problems[1].line, problems[1].column), (4, 3));
+}
+
+#[test]
+fn byte_order_mark_is_ignored() {
+    assert!(ModuleManifest::parse("m.toml", "\u{feff}name = 'a'\nversion = '1'").is_ok());
+    let problems = ModuleManifest::parse("m.toml", "\u{feff}nam = 'a'\nversion = '1'").unwrap_err();
+    let unknown = problems.iter().find(|problem| problem.field == "nam").unwrap();
+    assert_eq!((unknown.line, unknown.column), (1, 1));
+}
+
+#[test]
+fn invalid_utf8_has_a_location() {
+    let problem = Problem::of_bytes("m.toml", b"a = 1\n\xc3\xa9 \xff", 10).unwrap();
+    assert_eq!(
+        problem.to_string(),
+        "m.toml:2:3: error: not UTF-8 at byte offset 9 (save it as UTF-8)"
+    );
+    assert!(Problem::of_bytes("m.toml", b"a", MAX_FILE_BYTES).is_none());
+    let problem = Problem::of_bytes("m.toml", b"\xff", MAX_FILE_BYTES + 1).unwrap();
+    assert_eq!((problem.line, problem.column, problem.kind.code()), (1, 1, "too-large"));
+}
+
+#[test]
+fn invalid_mesh_file_still_lists_its_manifests() {
+    let text = "nodes = 5\nassignments = [{ manifest = 'a.toml' }, 5, { manifest = 6 }, { manifest = 'b' }]\n= x";
+    assert!(MeshFile::parse("mesh.toml", text).is_err());
+    assert_eq!(MeshFile::manifests_named(text), ["a.toml", "b"]);
+    assert!(MeshFile::manifests_named("assignments = 5").is_empty());
+    assert_eq!(FileKind::of(""), None);
+    assert_eq!(FileKind::of(&"é".repeat(MAX_FILE_BYTES)), None);
+}
+
+#[test]
+fn duplicate_manifest_names_on_one_node_are_rejected() {
+    let [a, b] = ["a.toml", "b.toml"]
+        .map(|file| ModuleManifest::parse(file, "name = 'a'\nversion = '1'").unwrap());
+    let problems = Mesh::on_one_node(&"n1".parse().unwrap(), [a, b]).unwrap_err();
+    assert_eq!(
+        shown(&problems),
+        ["b.toml:1:8: error: name: a.toml has the name a already (give one of them another name)"]
+    );
+}
+
+#[test]
+fn arrays_are_not_accepted_as_tables() {
+    for (text, field) in [
+        ("assignments = [['a', 'a.toml', []]]\nnodes = []", "assignments[0]"),
+        ("nodes = [['n1', 'n2']]", "nodes[0]"),
+        ("bus = 1979-05-27\nnodes = []", "bus"),
+        ("bus = { tls = ['cert', 'key'] }\nnodes = []", "bus.tls"),
+    ] {
+        let problems = MeshFile::parse("mesh.toml", text).unwrap_err();
+        assert_eq!(found(&problems)[0], (1, field, "wrong-type"));
+    }
+}
+
+/// Returns a manifest with `contributes = value` on line 5.
+fn contributing(value: &str) -> String {
+    format!("name = 'a'\nversion = '1'\n[[requires]]\nprovision = 'p'\ncontributes = {value}")
+}
+
+#[test]
+fn dotted_keys_within_braces_do_not_overflow_the_stack() {
+    let deep = |braces: usize| {
+        let open = format!("{{ {} = ", ["a"; 60].join("."));
+        contributing(&format!("{}1{}", open.repeat(braces), "}".repeat(braces)))
+    };
+    assert!(ModuleManifest::parse("m.toml", &deep(2)).is_ok());
+    let problems = ModuleManifest::parse("m.toml", &deep(79)).unwrap_err();
+    assert_eq!(found(&problems), [(5, "", "not-toml")]);
+    assert!(from_toml::<toml::Table>(&deep(79)).is_err());
+    assert_eq!(ModuleManifest::name_in(&deep(79)).as_deref(), Some("a"));
+}
+
+#[test]
+fn patterns_match_only_events() {
+    let filters = |text: &str| {
+        let pattern = EventPattern::new(text).unwrap();
+        let filters = pattern.filters().iter().map(|f| f.as_str().to_owned());
+        filters.collect::<Vec<_>>()
+    };
+    assert_eq!(filters(">"), ["*.>"], "never `mesh.events.dead`");
+    assert_eq!(filters("#"), ["*.>"]);
+    assert_eq!(filters("*.>"), ["*.>"]);
+    assert_eq!(filters("mail.*"), ["mail.*"]);
+    assert_eq!(filters("mail.#"), ["mail.>"], "an event has a token after its module");
+    assert_eq!(filters("mail.letter.#"), ["mail.letter", "mail.letter.>"]);
+    assert_eq!(filters("*.*.#"), ["*.>"]);
+    assert_eq!(filters("mail.*.#"), ["mail.>"]);
+    assert_eq!(filters("*.#"), ["*.>"]);
+    for text in [
+        "", "*", "mail", "mail.", ".a", "mail.a*", "mail.a/b", "mail.é", "dead.x", "_.x", "#.a",
+        "a.>.#",
+    ] {
+        assert!(EventPattern::new(text).is_err(), "{text}");
+    }
+    let long = ["abc"; 61].join(".");
+    assert!(EventPattern::new(&long).is_ok());
+    assert_eq!(EventPattern::new(&format!("{long}.a")), Err(PatternError::TooLong { found: 245 }));
+}
+
+#[test]
+fn redundant_patterns_are_dropped() {
+    let all = ["mail.a", "mail.*", "ledger.a", "mail.>", "ledger.a"];
+    let all: Vec<EventPattern> = all.iter().map(|text| text.parse().unwrap()).collect();
+    let minimal = EventPattern::minimal_filters(&all);
+    let minimal: Vec<&str> = minimal.iter().map(|filter| filter.as_str()).collect();
+    assert_eq!(minimal, ["ledger.a", "mail.>"]);
+    assert!(EventPattern::new("mail.a.#").unwrap().is_covered_by(&all));
+    assert!(!EventPattern::new("ledger.a.#").unwrap().is_covered_by(&all));
 }

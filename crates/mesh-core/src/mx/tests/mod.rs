@@ -1,70 +1,26 @@
-mod props;
+mod envelope;
+mod internal;
+mod uri;
+
+use proptest::prelude::*;
 
 use super::*;
-use crate::json::RawJson;
 use crate::name::{NameProblem, RealmName};
+use crate::percent;
+use crate::subject::Subject;
 
 fn realm_name(text: &str) -> RealmName {
     RealmName::new(text).unwrap()
 }
 
 #[test]
-fn mxesc1_keeps_what_it_should_and_refuses_the_rest() {
-    use escape::{EscapeError, decode, decode_canonical, encode};
-    assert_eq!(encode("AZaz09-_~"), "AZaz09-_~");
-    assert_eq!(encode("a.b/é*"), "a%2Eb%2F%C3%A9%2A");
-    for (text, decoded) in [("a%2eb", "a.b"), ("a.b", "a.b"), ("%41", "A"), ("é", "é")] {
-        assert_eq!(decode(text).unwrap(), decoded);
-        assert!(decode_canonical(text).is_err());
-    }
-    assert_eq!(decode(""), Err(EscapeError::Empty));
-    for (text, offset) in [("%", 0), ("a%2", 1), ("a%2g", 1), ("ab%%41", 2), ("%+1", 0)] {
-        assert_eq!(decode(text), Err(EscapeError::BadEscape { offset }), "{text}");
-    }
-    for (text, offset) in [("%ff", 0), ("a%C3", 1), ("%41%C3%A9%80x", 9)] {
-        assert_eq!(decode(text), Err(EscapeError::NotUtf8 { offset }), "{text}");
-    }
-    for (text, offset) in [("a%2eb", 3), ("a.b", 1), ("ab%41", 2)] {
-        assert_eq!(decode_canonical(text), Err(EscapeError::NotCanonical { offset }), "{text}");
-    }
+fn component_named_reply_is_not_a_reply_topic() {
+    let expected = Topic::Internal(realm_name("acme"), "_reply.accepts.m".parse().unwrap());
+    assert_eq!("mx/1/acme/_reply.accepts.m".parse(), Ok(expected));
 }
 
 #[test]
-fn a_topic_is_read_and_written() {
-    let reply = ReplyId([0xab; 16]);
-    let path: MxPath<'static> = "x/a.b.accepts.m".parse().unwrap();
-    let dotted = realm_name("acme.com");
-    let id = "abababababababababababababababab";
-    for (text, topic) in [
-        (
-            "public.ingress.acme%2Ecom".to_owned(),
-            Topic::Mailbox(MailboxKind::Legacy, dotted.clone()),
-        ),
-        (
-            "public.ingress.acme.com".to_owned(),
-            Topic::Mailbox(MailboxKind::LegacyRaw, dotted.clone()),
-        ),
-        ("public.ingress.acme".to_owned(), Topic::Mailbox(MailboxKind::Legacy, realm_name("acme"))),
-        ("mx/in/1/acme.com/00".to_owned(), Topic::Mailbox(MailboxKind::default(), dotted.clone())),
-        (
-            "mx/in/1/acme.com/fe".to_owned(),
-            Topic::Mailbox(MailboxKind::Mx(Shard(0xfe)), dotted.clone()),
-        ),
-        ("mx/route/1/acme.com/00".to_owned(), Topic::RouteInbox(dotted.clone(), Shard::default())),
-        ("mx/1/acme.com/x/a.b.accepts.m".to_owned(), Topic::Internal(dotted.clone(), path)),
-        (format!("mx/1/acme.com/_reply.{id}"), Topic::InternalReply(dotted.clone(), reply)),
-        (
-            "mx/1/acme.com/_reply.accepts.m".to_owned(),
-            Topic::Internal(dotted, "_reply.accepts.m".parse().unwrap()),
-        ),
-    ] {
-        assert_eq!(text.parse(), Ok(topic.clone()), "{text}");
-        assert_eq!(topic.subject().unwrap().as_str(), text);
-    }
-}
-
-#[test]
-fn a_text_that_is_no_topic_is_refused_with_a_reason() {
+fn invalid_topics_are_rejected_with_a_reason() {
     for (text, message) in [
         ("mesh.events.a", "topic: not one of the federation's"),
         ("mx/1/acme", "topic: not one of the federation's"),
@@ -88,7 +44,7 @@ fn a_text_that_is_no_topic_is_refused_with_a_reason() {
 }
 
 #[test]
-fn an_internal_topic_that_does_not_fit_is_refused() {
+fn overlong_internal_topics_are_rejected() {
     let path = MxPath::new(format!("{}.accepts.m", "a".repeat(238))).unwrap();
     assert_eq!(path.as_str().len(), 248);
     let topic = Topic::internal(&realm_name("r"), &path).unwrap();
@@ -103,7 +59,7 @@ fn an_internal_topic_that_does_not_fit_is_refused() {
 }
 
 #[test]
-fn a_mount_may_hold_dots_where_a_subject_may() {
+fn mounts_may_contain_dots() {
     for good in [".a/c.emits.m", "a./c.emits.m", "a.b/c.emits.m", "./c.emits.m", "-/-.emits.-"] {
         let path = MxPath::new(good).unwrap();
         assert!(Topic::internal(&realm_name("r"), &path).is_ok(), "{good}");
@@ -125,30 +81,7 @@ fn a_mount_may_hold_dots_where_a_subject_may() {
 }
 
 #[test]
-fn a_principals_key_is_what_the_protocol_says() {
-    for (principal, key) in [
-        (r#""ada""#, Some("ada")),
-        (r#""a|b%""#, Some("a|b%")),
-        (r#""""#, None),
-        (
-            r#"{"iss":"https://id.example","sub":"ada|x"}"#,
-            Some("https%3A%2F%2Fid%2Eexample|ada%7Cx"),
-        ),
-        (r#"{"sub":"ada","iss":"i","more":1}"#, Some("i|ada")),
-        (r#"{"iss":"i"}"#, None),
-        (r#"{"iss":"i","sub":7}"#, None),
-        (r#"{"iss":"","sub":"s"}"#, None),
-        (r#"{"iss":"i","sub":"s","sub":"t"}"#, None),
-        ("7", None),
-        ("[]", None),
-    ] {
-        let principal = RawJson::new(principal).unwrap();
-        assert_eq!(principal_key(&principal).as_deref(), key);
-    }
-}
-
-#[test]
-fn names_on_the_wire_are_pinned() {
+fn wire_names_are_stable() {
     let codes: Vec<_> = EdgeCode::ALL.iter().map(|code| code.as_str()).collect();
     assert_eq!(
         codes,
@@ -167,7 +100,7 @@ fn names_on_the_wire_are_pinned() {
 }
 
 #[test]
-fn a_refused_topic_is_told_where_it_is_wrong() {
+fn topic_errors_have_offsets() {
     for (text, offset) in [
         ("mesh.events.mail.sent", 0),
         ("mx/1/acme.com", 13),
@@ -188,7 +121,7 @@ fn a_refused_topic_is_told_where_it_is_wrong() {
 }
 
 #[test]
-fn a_realm_that_only_its_escapes_make_too_long_is_told_inside_of_its_topic() {
+fn overlong_escaped_realm_error_points_inside_the_topic() {
     let realm = format!("a{}", "{".repeat(90));
     for before in ["mx/1/", "mx/in/1/", "public.ingress."] {
         let text = format!("{before}{realm}/00");
@@ -201,7 +134,100 @@ fn a_realm_that_only_its_escapes_make_too_long_is_told_inside_of_its_topic() {
 }
 
 #[test]
-fn an_offset_in_a_legacy_mailbox_counts_its_escapes() {
+fn legacy_mailbox_offsets_count_escapes() {
     let text = "public.ingress.%C3%A9%2A";
     assert_eq!(text.parse::<Topic>().unwrap_err().offset_in(text), 21);
+}
+
+fn realm() -> impl Strategy<Value = RealmName> {
+    let label = prop_oneof![4 => "[a-zA-Z0-9_~-]{1,8}", 1 => "[!-~¡-ÿ]{1,5}"];
+    prop::collection::vec(label, 1..4)
+        .prop_filter_map("a realm", |labels| RealmName::new(labels.join(".")).ok())
+}
+
+fn path() -> impl Strategy<Value = MxPath<'static>> {
+    let label = || prop_oneof![4 => "[a-zA-Z0-9_-]{1,8}", 1 => "[!-~¡-ÿ]{1,4}"];
+    let plane = prop_oneof![Just("accepts"), Just("emits")];
+    (
+        prop::collection::vec(prop_oneof![4 => label().boxed(), 1 => "[a.-]{1,3}".boxed()], 0..3),
+        prop::collection::vec(label(), 1..4),
+        plane,
+        label(),
+    )
+        .prop_filter_map("a path", |(mounts, component, plane, message)| {
+            let mounts: String = mounts.iter().map(|mount| format!("{mount}/")).collect();
+            let text = format!("{mounts}{}.{plane}.{message}", component.join("."));
+            MxPath::new(text).ok()
+        })
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(1_000))]
+
+    #[test]
+    fn mxesc1_round_trips(text in "\\PC{1,20}") {
+        let escaped = escape::encode(&text);
+        prop_assert!(escaped.bytes().all(|b| b == b'%' || percent::is_mxesc1_literal(b)));
+        prop_assert_eq!(escaped.len(), percent::mxesc1_len(&text));
+        prop_assert_eq!(escape::decode_canonical(&escaped).unwrap(), text.as_str());
+        let lower = escaped.to_lowercase();
+        prop_assert_eq!(escape::decode(&lower).is_ok(), true);
+    }
+
+    #[test]
+    fn topics_round_trip(realm in realm(), path in path(), shard: u8, id: [u8; 16]) {
+        let topics = [
+            Topic::Mailbox(MailboxKind::Legacy, realm.clone()),
+            Topic::Mailbox(MailboxKind::Mx(Shard(shard)), realm.clone()),
+            Topic::RouteInbox(realm.clone(), Shard(shard)),
+            Topic::Internal(realm.clone(), path),
+            Topic::InternalReply(realm.clone(), ReplyId(id)),
+        ];
+        for topic in topics {
+            let subject = topic.subject().unwrap();
+            // Revalidate the subject, which was built without checks.
+            prop_assert_eq!(&Subject::new(subject.as_str()).unwrap(), &subject);
+            prop_assert_eq!(subject.as_str().parse::<Topic>().unwrap(), topic);
+        }
+        let raw = MailboxKind::LegacyRaw.subject(&realm);
+        let Ok(Topic::Mailbox(_, read)) = raw.as_str().parse::<Topic>() else {
+            return Err(TestCaseError::fail("a mailbox"));
+        };
+        prop_assert_eq!(read, realm);
+    }
+
+    #[test]
+    fn uri_error_offsets_are_in_range(
+        realm in "[a-z.:@%?#é-]{0,6}",
+        rest in prop::collection::vec("[a.%/ -]{0,4}|accepts|emits|-|%2D|%C3%A9|%ff", 0..7),
+        dotted: bool,
+    ) {
+        let text = format!("matrix://{realm}/{}", rest.join(if dotted { "." } else { "/" }));
+        match MxUri::parse(&text) {
+            Ok(uri) => {
+                let printed = uri.to_string();
+                let again = MxUri::parse(&printed).unwrap();
+                prop_assert_eq!(&again, &uri);
+                prop_assert_eq!(again.to_string(), printed);
+            }
+            Err(error) => prop_assert!(
+                error.offset <= text.len() && text.is_char_boundary(error.offset),
+                "{}: {}", text, error
+            ),
+        }
+    }
+
+    #[test]
+    fn path_parsing_follows_the_grammar(text in "[a./*é -]{0,6}(a|b\\.)?\\.?(accepts|emits|)\\.?[a/.]{0,2}") {
+        // A reference implementation of the rules.
+        let segments: Vec<&str> = text.split('/').collect();
+        let (atom, mounts) = segments.split_last().unwrap();
+        let labels: Vec<&str> = atom.split('.').collect();
+        let good = mounts.iter().all(|m| !m.is_empty() && !m.contains(".."))
+            && labels.len() >= 3
+            && labels.iter().all(|l| !l.is_empty())
+            && ["accepts", "emits"].contains(&labels[labels.len() - 2])
+            && !text.contains(['*', ' ']);
+        prop_assert_eq!(MxPath::new(text.as_str()).is_ok(), good, "{}", text);
+    }
 }

@@ -1,0 +1,217 @@
+//! Guards that keep no state.
+
+use std::borrow::Cow;
+use std::fmt;
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::{Guard, Inbound, Now, Refusal, Stage, Verdict};
+use crate::mx::EdgeCode;
+use crate::name::RealmName;
+
+/// Drops messages addressed to another realm. A legacy message without a destination realm passes.
+///
+/// Realms are compared byte for byte (protocol §1).
+#[derive(Debug, Clone)]
+pub struct Addressed {
+    realm: RealmName,
+}
+
+impl Addressed {
+    /// Creates a guard that accepts messages for `realm`.
+    #[must_use]
+    pub const fn to(realm: RealmName) -> Self {
+        Self { realm }
+    }
+}
+
+impl Guard for Addressed {
+    fn name(&self) -> &'static str {
+        "addressed"
+    }
+
+    fn stage(&self) -> Stage {
+        Stage::Addressed
+    }
+
+    fn check(&self, inbound: &Inbound<'_>, _now: Now) -> Verdict {
+        match inbound.to_realm {
+            Some(realm) if realm != self.realm.as_str() => {
+                Verdict::Refuse(Refusal::silent("meant for another realm"))
+            }
+            _ => Verdict::Pass,
+        }
+    }
+}
+
+/// Drops messages at or after `timestamp + ttlMs` by the wall clock (protocol §8).
+///
+/// A message without a timestamp or `ttlMs` does not expire.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Expiry {
+    leeway_ms: i64,
+}
+
+impl Expiry {
+    /// Extends every lifetime by `leeway` to tolerate clock skew.
+    #[must_use]
+    pub fn with_leeway(leeway: Duration) -> Self {
+        Self { leeway_ms: i64::try_from(leeway.as_millis()).unwrap_or(i64::MAX) }
+    }
+}
+
+impl Guard for Expiry {
+    fn name(&self) -> &'static str {
+        "expiry"
+    }
+
+    fn stage(&self) -> Stage {
+        Stage::Expiry
+    }
+
+    fn check(&self, inbound: &Inbound<'_>, now: Now) -> Verdict {
+        let (Some(sent), Some(ttl_ms)) = (inbound.timestamp, inbound.ttl_ms) else {
+            return Verdict::Pass;
+        };
+        let end = sent
+            .as_millis()
+            .saturating_add(i64::try_from(ttl_ms).unwrap_or(i64::MAX))
+            .saturating_add(self.leeway_ms);
+        if now.wall.as_millis() >= end {
+            Verdict::Refuse(Refusal::silent("expired"))
+        } else {
+            Verdict::Pass
+        }
+    }
+}
+
+/// Drops messages whose `replyTo.realm` differs from `from.realm` (protocol §8).
+///
+/// This prevents replies to a third realm. A message without a reply realm passes.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Relay;
+
+impl Guard for Relay {
+    fn name(&self) -> &'static str {
+        "relay"
+    }
+
+    fn stage(&self) -> Stage {
+        Stage::Relay
+    }
+
+    fn check(&self, inbound: &Inbound<'_>, _now: Now) -> Verdict {
+        match inbound.reply_to_realm {
+            Some(answer_to) if inbound.from_realm != Some(answer_to) => {
+                Verdict::Refuse(Refusal::silent("the answer would go to another realm"))
+            }
+            _ => Verdict::Pass,
+        }
+    }
+}
+
+/// A custom access policy for messages from other realms.
+///
+/// The sender is only a claim unless the message is [`proven`](Inbound::proven). Require that
+/// before granting access by realm.
+pub trait Policy: Send + Sync + fmt::Debug {
+    /// Decides whether the message is allowed.
+    fn rule(&self, inbound: &Inbound<'_>) -> Ruling;
+}
+
+impl<P: Policy + ?Sized> Policy for Arc<P> {
+    fn rule(&self, inbound: &Inbound<'_>) -> Ruling {
+        (**self).rule(inbound)
+    }
+}
+
+/// The decision of a [`Policy`].
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[must_use]
+pub enum Ruling {
+    /// The message is allowed.
+    Allow,
+    /// The message is denied. The text is sent in the error reply to a request.
+    Deny(Cow<'static, str>),
+}
+
+/// Applies a [`Policy`] and reports denials as [`EdgeCode::PolicyDenied`].
+#[derive(Debug, Clone)]
+pub struct PolicyGuard<P> {
+    policy: P,
+}
+
+impl<P: Policy> PolicyGuard<P> {
+    /// Creates a guard for `policy`.
+    #[must_use]
+    pub const fn new(policy: P) -> Self {
+        Self { policy }
+    }
+}
+
+impl<P: Policy> Guard for PolicyGuard<P> {
+    fn name(&self) -> &'static str {
+        "policy"
+    }
+
+    fn stage(&self) -> Stage {
+        Stage::Policy
+    }
+
+    fn check(&self, inbound: &Inbound<'_>, _now: Now) -> Verdict {
+        match self.policy.rule(inbound) {
+            Ruling::Allow => Verdict::Pass,
+            Ruling::Deny(message) => {
+                Verdict::Refuse(Refusal::answered(EdgeCode::PolicyDenied.as_str(), message))
+            }
+        }
+    }
+}
+
+/// A policy that denies paths with any of the given prefixes and allows all others.
+///
+/// Prefixes match whole path parts: `admin` denies `admin.accepts.stop` and
+/// `admin/users.accepts.list`, but not `administration.accepts.list`. An empty prefix denies all.
+///
+/// ```
+/// use mesh_core::guard::{Inbound, Policy, PrefixDeny, Ruling};
+/// use mesh_core::mx::MsgType;
+///
+/// let policy = PrefixDeny::new(["admin"]);
+/// let mut inbound = Inbound::new(MsgType::Cmd);
+/// inbound.to_path = Some("admin.accepts.stop");
+/// assert!(matches!(policy.rule(&inbound), Ruling::Deny(_)));
+/// inbound.to_path = Some("mail.accepts.send");
+/// assert_eq!(policy.rule(&inbound), Ruling::Allow);
+/// ```
+#[derive(Debug, Clone)]
+pub struct PrefixDeny {
+    prefixes: Vec<String>,
+}
+
+impl PrefixDeny {
+    /// Creates a policy that denies these prefixes.
+    #[must_use]
+    pub fn new(prefixes: impl IntoIterator<Item = impl Into<String>>) -> Self {
+        Self { prefixes: prefixes.into_iter().map(Into::into).collect() }
+    }
+}
+
+impl Policy for PrefixDeny {
+    fn rule(&self, inbound: &Inbound<'_>) -> Ruling {
+        let path = inbound.to_path.unwrap_or("");
+        let denied = self.prefixes.iter().any(|prefix| {
+            path.strip_prefix(prefix.as_str()).is_some_and(|rest| {
+                rest.is_empty()
+                    || rest.starts_with(['.', '/'])
+                    || prefix.is_empty()
+                    || prefix.ends_with(['.', '/'])
+            })
+        });
+        if denied {
+            Ruling::Deny(Cow::Borrowed("this path is closed to other realms"))
+        } else {
+            Ruling::Allow
+        }
+    }
+}

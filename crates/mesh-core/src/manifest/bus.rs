@@ -1,0 +1,420 @@
+//! The `[bus]` table of a mesh file.
+
+use std::net::{Ipv4Addr, SocketAddr};
+use std::time::Duration;
+
+use super::field::Field;
+use super::{MAX_TIMEOUT, ProblemKind};
+use crate::name::InstanceName;
+use crate::permissions::{Answers, Responses};
+use crate::text::impl_text;
+use crate::time::parse_duration;
+use crate::topology::{EVENTS_BYTES, Topology};
+
+/// The exact text that `accept_one_account` must have if `isolation` is `one-account`.
+pub const ONE_ACCOUNT_SENTENCE: &str =
+    "any user who may acknowledge a message can delete every stream of this mesh";
+
+/// The configuration of the mesh's NATS server and its accounts (protocol §4). All keys are
+/// optional.
+///
+/// ```
+/// use mesh_core::manifest::{Isolation, MeshFile};
+///
+/// let file = MeshFile::parse("mesh.toml", "nodes = []\n[bus]\nlisten = '10.0.0.1:4222'")?;
+/// assert_eq!(file.bus.isolation, Isolation::Split);
+/// assert_eq!(file.bus.listen.port(), 4222);
+/// # Ok::<(), mesh_core::manifest::Problems>(())
+/// ```
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Bus {
+    /// The server name: lowercase letters, digits and `-`. Default: `bus`.
+    pub name: ConfigText,
+    /// A prefix for account names on a shared server: uppercase letters, digits and `_`. Default:
+    /// none.
+    pub account_prefix: ConfigText,
+    /// The account layout.
+    pub isolation: Isolation,
+    /// The reply permission mode. A reply budget lasts at least as long as the module's slowest
+    /// tool.
+    pub answers: Answers,
+    /// The authentication method.
+    pub secrets: SecretKind,
+    /// The bcrypt cost. Default: 4, which suffices for 128-bit random passwords. Every connection
+    /// and reload pays this cost.
+    pub bcrypt_cost: u8,
+    /// The client address, which always requires TLS. Default: `127.0.0.1:4222`.
+    pub listen: SocketAddr,
+    /// The HTTP monitoring address, which must be on loopback. Default: `127.0.0.1:8222`.
+    pub monitor: SocketAddr,
+    /// The server certificate.
+    pub tls: Tls,
+    /// The stream directory, relative to the bus directory. Default: `jetstream`.
+    pub store_dir: ConfigText,
+    /// The limits of the EVENTS stream.
+    pub events: Events,
+    /// Server and account limits.
+    pub limits: Limits,
+    /// The login timeout. Default: 30 s, enough for bcrypt when all clients reconnect at once.
+    pub authorization_timeout: Duration,
+}
+
+/// The account layout, which isolates users from the streams (protocol §4).
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]
+pub enum Isolation {
+    /// The streams and the controller are in the account BUS. All other users are in EDGE.
+    #[default]
+    Split,
+    /// All users share the account MESH. Any user who may acknowledge can delete any stream.
+    OneAccount,
+}
+
+/// The authentication method for users (protocol §4).
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]
+pub enum SecretKind {
+    /// A password, stored as a bcrypt hash.
+    #[default]
+    Bcrypt,
+    /// An NKey signature. The server stores the public key.
+    NKey,
+}
+
+/// The server certificate. Paths are relative to the bus directory.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Tls {
+    /// The PEM certificate chain. Default: `tls/cert.pem`.
+    pub cert: ConfigText,
+    /// The PEM private key. Default: `tls/key.pem`.
+    pub key: ConfigText,
+}
+
+/// The limits of the EVENTS stream. The protocol fixes its maximum age at 7 days (§2).
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Events {
+    /// The stream size in bytes, at least [`MIN_BYTES`](Self::MIN_BYTES). Default: 1 GiB. A full
+    /// stream rejects new events. [`Limits::file_store`] must cover all streams together.
+    pub max_bytes: u64,
+}
+
+impl Events {
+    /// The minimum stream size, which holds several dozen of the largest events.
+    pub const MIN_BYTES: u64 = 64 * 1024 * 1024;
+}
+
+/// Server and account limits.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Limits {
+    /// The maximum number of connections. Default: 65,536.
+    pub connections: u32,
+    /// The maximum number of EDGE connections in the split layout. Always below `connections`, so
+    /// that the controller can connect. Default: 60,000.
+    pub edge_connections: u32,
+    /// The maximum number of subscriptions per connection. Default: 2,000,000.
+    pub subscriptions: u32,
+    /// The same limit for EDGE, always below `subscriptions`. Default: 1,000,000.
+    pub edge_subscriptions: u32,
+    /// The maximum message size in bytes, including headers. Default and minimum: 1 MiB.
+    pub max_payload: u32,
+    /// The disk storage for streams in bytes. Default: 8 GiB.
+    pub file_store: u64,
+    /// The memory storage for streams in bytes, which the mesh does not use. Default: 64 MiB.
+    pub memory_store: u64,
+}
+
+impl Bus {
+    /// Returns `true` for a loopback address with a port. Monitoring is unauthenticated.
+    #[must_use]
+    pub fn may_monitor_at(address: SocketAddr) -> bool {
+        address.ip().is_loopback() && address.port() != 0
+    }
+}
+
+impl Default for Bus {
+    fn default() -> Self {
+        let local = |port| SocketAddr::from((Ipv4Addr::LOCALHOST, port));
+        Self {
+            name: ConfigText::fixed("bus"),
+            account_prefix: ConfigText::fixed(""),
+            isolation: Isolation::default(),
+            answers: Answers::default(),
+            secrets: SecretKind::default(),
+            bcrypt_cost: 4,
+            listen: local(4222),
+            monitor: local(8222),
+            tls: Tls::default(),
+            store_dir: ConfigText::fixed("jetstream"),
+            events: Events::default(),
+            limits: Limits::default(),
+            authorization_timeout: Duration::from_secs(30),
+        }
+    }
+}
+
+impl Default for Tls {
+    fn default() -> Self {
+        Self { cert: ConfigText::fixed("tls/cert.pem"), key: ConfigText::fixed("tls/key.pem") }
+    }
+}
+
+impl Default for Events {
+    fn default() -> Self {
+        Self { max_bytes: EVENTS_BYTES }
+    }
+}
+
+impl Default for Limits {
+    fn default() -> Self {
+        Self {
+            connections: 65_536,
+            edge_connections: 60_000,
+            subscriptions: 2_000_000,
+            edge_subscriptions: 1_000_000,
+            max_payload: 1024 * 1024,
+            file_store: 8 * 1024 * 1024 * 1024,
+            memory_store: 64 * 1024 * 1024,
+        }
+    }
+}
+
+/// A string for the server configuration: one line without control characters.
+///
+/// Quotes and backslashes are allowed. The configuration writer escapes them.
+///
+/// ```
+/// use mesh_core::manifest::ConfigText;
+///
+/// assert_eq!(ConfigText::new("a \"b\"").unwrap().as_str(), "a \"b\"");
+/// assert!(ConfigText::new("a\nb").is_none());
+/// ```
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct ConfigText(Box<str>);
+
+impl ConfigText {
+    /// The maximum length in bytes.
+    pub const MAX_BYTES: usize = 1024;
+
+    /// Returns `None` if `text` is too long or contains a control character.
+    #[must_use]
+    pub fn new(text: &str) -> Option<Self> {
+        let fits = text.len() <= Self::MAX_BYTES && !text.chars().any(char::is_control);
+        fits.then(|| Self(text.into()))
+    }
+
+    /// Returns the text.
+    #[must_use]
+    pub fn as_str(&self) -> &str {
+        &self.0
+    }
+
+    fn fixed(text: &str) -> Self {
+        Self(text.into())
+    }
+
+    pub(super) fn read(text: &str) -> Result<Self, ProblemKind> {
+        if text.is_empty() {
+            return Err(ProblemKind::Empty);
+        }
+        Self::new(text).ok_or_else(|| ProblemKind::NotConfigurable(text.to_owned()))
+    }
+}
+
+impl_text!(ConfigText);
+
+const MIB: i64 = 1024 * 1024;
+
+/// One pebibyte: more than any disk, yet the sum over all streams cannot overflow.
+const MAX_EVENTS_BYTES: i64 = MIB * MIB * 1024;
+
+pub(super) fn read_bus(table: &Field<'_>) -> Bus {
+    table.expect_keys(
+        &[],
+        &[
+            "name",
+            "account_prefix",
+            "isolation",
+            "accept_one_account",
+            "answers",
+            "responses",
+            "secrets",
+            "bcrypt_cost",
+            "listen",
+            "monitor",
+            "tls",
+            "store_dir",
+            "events",
+            "limits",
+            "authorization_timeout",
+        ],
+    );
+    let (tls, events) = (table.get("tls"), table.get("events"));
+    tls.expect_keys(&[], &["cert", "key"]);
+    events.expect_keys(&[], &["max_bytes"]);
+
+    let default = Bus::default();
+    let max_bytes = events
+        .get("max_bytes")
+        .integer(Events::MIN_BYTES.cast_signed()..=MAX_EVENTS_BYTES)
+        .unwrap_or(default.events.max_bytes);
+    let secrets = [("bcrypt", SecretKind::Bcrypt), ("nkey", SecretKind::NKey)];
+    let bus = Bus {
+        name: table.get("name").convert(server_name).unwrap_or(default.name),
+        account_prefix: table
+            .get("account_prefix")
+            .convert(account_prefix)
+            .unwrap_or(default.account_prefix),
+        isolation: read_isolation(table),
+        answers: read_reply_mode(table).unwrap_or_default(),
+        secrets: read_choice(&table.get("secrets"), secrets).unwrap_or_default(),
+        bcrypt_cost: table.get("bcrypt_cost").integer(4..=14).unwrap_or(default.bcrypt_cost),
+        listen: table.get("listen").convert(address).unwrap_or(default.listen),
+        monitor: table.get("monitor").convert(loopback).unwrap_or(default.monitor),
+        tls: Tls {
+            cert: tls.get("cert").convert(ConfigText::read).unwrap_or(default.tls.cert),
+            key: tls.get("key").convert(ConfigText::read).unwrap_or(default.tls.key),
+        },
+        store_dir: table.get("store_dir").convert(ConfigText::read).unwrap_or(default.store_dir),
+        events: Events { max_bytes },
+        limits: read_limits(&table.get("limits"), max_bytes),
+        authorization_timeout: read_duration(
+            &table.get("authorization_timeout"),
+            Duration::from_secs(120),
+        )
+        .unwrap_or(default.authorization_timeout),
+    };
+    if bus.listen.port() == bus.monitor.port() {
+        table.get("monitor").error(ProblemKind::SamePort(bus.monitor.port()));
+    }
+    bus
+}
+
+/// Reads `isolation`. The unsafe single-account layout requires an explicit acknowledgement.
+fn read_isolation(table: &Field<'_>) -> Isolation {
+    let (field, accept) = (table.get("isolation"), table.get("accept_one_account"));
+    let choices = [("split", Isolation::Split), ("one-account", Isolation::OneAccount)];
+    let isolation = read_choice(&field, choices).unwrap_or_default();
+    match (isolation, accept.convert(Ok)) {
+        (Isolation::Split, None) | (Isolation::OneAccount, Some(ONE_ACCOUNT_SENTENCE)) => {}
+        (Isolation::Split, Some(_)) => {
+            accept.error(ProblemKind::Idle { unless: "isolation = \"one-account\"" })
+        }
+        (Isolation::OneAccount, None) => field.error(ProblemKind::OneAccount),
+        (Isolation::OneAccount, Some(_)) => accept.error(ProblemKind::OneAccount),
+    }
+    isolation
+}
+
+fn read_reply_mode(table: &Field<'_>) -> Option<Answers> {
+    let responses = table.get("responses");
+    responses.expect_keys(&["max", "expires"], &[]);
+    let choices = [("scoped", false), ("allow_responses", true)];
+    responses.check(
+        match (read_choice(&table.get("answers"), choices).unwrap_or(false), responses.value) {
+            (false, None) => Ok(Answers::Scoped),
+            (false, Some(_)) => Err(ProblemKind::Idle { unless: "answers = \"allow_responses\"" }),
+            (true, None) => Err(ProblemKind::MissingKey("responses".to_owned())),
+            (true, Some(_)) => {
+                let max = responses.get("max").integer(1..=1000);
+                let expires = read_duration(&responses.get("expires"), MAX_TIMEOUT)?;
+                Ok(Answers::AllowResponses(Responses { max: max?, expires }))
+            }
+        },
+    )
+}
+
+fn read_limits(table: &Field<'_>, events_bytes: u64) -> Limits {
+    table.expect_keys(
+        &[],
+        &[
+            "connections",
+            "edge_connections",
+            "subscriptions",
+            "edge_subscriptions",
+            "max_payload",
+            "file_store",
+            "memory_store",
+        ],
+    );
+    let default = Limits::default();
+    // Each EDGE limit, including its default, stays below the corresponding server limit.
+    let pair = |key: &str, server: u32, edge: u32| {
+        let server = table.get(key).integer(2..=u32::MAX.into()).unwrap_or(server);
+        let configured = table.get(&format!("edge_{key}")).integer(1..=(server - 1).into());
+        (server, configured.unwrap_or(edge.min(server - 1)))
+    };
+    let (connections, edge_connections) =
+        pair("connections", default.connections, default.edge_connections);
+    let (subscriptions, edge_subscriptions) =
+        pair("subscriptions", default.subscriptions, default.edge_subscriptions);
+    // The server reserves the maximum size of every stream.
+    let topology = Topology::new().with_events(events_bytes);
+    let reserved: u64 = topology.streams().iter().map(|stream| stream.max_bytes).sum();
+    let file_store = table.get("file_store").integer(reserved.cast_signed()..=i64::MAX);
+    Limits {
+        connections,
+        edge_connections,
+        subscriptions,
+        edge_subscriptions,
+        max_payload: table
+            .get("max_payload")
+            .integer(MIB..=64 * MIB)
+            .unwrap_or(default.max_payload),
+        file_store: file_store.unwrap_or(default.file_store.max(reserved)),
+        memory_store: table
+            .get("memory_store")
+            .integer(0..=i64::MAX)
+            .unwrap_or(default.memory_store),
+    }
+}
+
+fn read_choice<T: Copy>(field: &Field<'_>, choices: [(&'static str, T); 2]) -> Option<T> {
+    field.convert(|text| match choices.iter().find(|(name, _)| *name == text) {
+        Some(&(_, value)) => Ok(value),
+        None => Err(ProblemKind::Choice {
+            found: text.to_owned(),
+            choices: choices.map(|(name, _)| name).to_vec(),
+        }),
+    })
+}
+
+/// Reads a duration between one second and `most`.
+fn read_duration(field: &Field<'_>, most: Duration) -> Option<Duration> {
+    let least = Duration::from_secs(1);
+    field.convert(|text| {
+        let duration = parse_duration(text).ok().filter(|found| (least..=most).contains(found));
+        duration.ok_or_else(|| ProblemKind::Span { found: text.to_owned(), least, most })
+    })
+}
+
+fn server_name(text: &str) -> Result<ConfigText, ProblemKind> {
+    match InstanceName::new(text) {
+        Ok(_) => ConfigText::read(text),
+        Err(error) => Err(ProblemKind::Name { found: text.to_owned(), error }),
+    }
+}
+
+fn account_prefix(text: &str) -> Result<ConfigText, ProblemKind> {
+    let begins = text.starts_with(|c: char| c.is_ascii_uppercase());
+    let fits = |c: char| c.is_ascii_uppercase() || c.is_ascii_digit() || c == '_';
+    if !begins || text.len() > 32 || !text.chars().all(fits) {
+        return Err(ProblemKind::AccountPrefix(text.to_owned()));
+    }
+    ConfigText::read(text)
+}
+
+fn address(text: &str) -> Result<SocketAddr, ProblemKind> {
+    let read = text.parse().ok().filter(|address: &SocketAddr| address.port() != 0);
+    read.ok_or_else(|| ProblemKind::Address(text.to_owned()))
+}
+
+fn loopback(text: &str) -> Result<SocketAddr, ProblemKind> {
+    let address = address(text)?;
+    if Bus::may_monitor_at(address) {
+        Ok(address)
+    } else {
+        Err(ProblemKind::NotLoopback(text.to_owned()))
+    }
+}

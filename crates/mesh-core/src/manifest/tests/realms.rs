@@ -1,0 +1,83 @@
+//! Realms and enrolments in a mesh file.
+
+use crate::manifest::MeshFile;
+use crate::mx::{MailboxKind, Shard};
+
+const REALMS: &str = "nodes = []
+[[realms]]
+name = 'acme.example'
+gateways = ['acme']
+peers = ['shop.example']
+operators = ['ann']
+[[realms]]
+name = 'shop.example'
+gateways = ['shop-1', 'shop-2']
+shards = ['00', '0a']
+legacy = false
+calls = ['stock.accepts.count']
+[[realms.components]]
+module = 'stock'
+nodes = ['n1']
+accepts = ['stock.accepts.count']
+emits = ['stock.emits.gone']
+";
+
+/// Returns the line, field and code of each error.
+fn told(text: &str) -> Vec<(usize, String, &'static str)> {
+    let problems = MeshFile::parse("mesh.toml", text).unwrap_err();
+    problems.iter().map(|p| (p.line, p.field.clone(), p.kind.code())).collect()
+}
+
+#[test]
+fn realms_parse_with_defaults() {
+    let file = MeshFile::parse("mesh.toml", REALMS).unwrap();
+    let [acme, shop] = &file.realms[..] else { panic!("{file:?}") };
+    let both = [MailboxKind::Legacy, MailboxKind::Mx(Shard(0))];
+    assert_eq!((acme.mailboxes(), acme.operators.len()), (both.to_vec(), 1));
+    assert_eq!(shop.mailboxes(), [MailboxKind::Mx(Shard(0)), MailboxKind::Mx(Shard(10))]);
+    assert_eq!(shop.components[0].grants.accepts[0].as_str(), "stock.accepts.count");
+    assert_eq!((shop.open.calls.len(), shop.open.hears.len()), (1, 0));
+}
+
+#[test]
+fn realm_errors_name_their_field() {
+    for (from, to, field, code) in [
+        ("['acme']", "[]", "realms[0].gateways", "empty"),
+        ("gateways = ['acme']\n", "", "realms[0].gateways", "missing-key"),
+        ("'shop-1', ", "'acme', ", "realms[1].gateways[0]", "duplicate"),
+        ("peers = ['shop", "peers = ['acme", "realms[0].peers[0]", "duplicate"),
+        ("peers = ['shop", "peers = ['sh*p", "realms[0].peers[0]", "bad-name"),
+        ("'0a'", "'0A'", "realms[1].shards[1]", "bad-shard"),
+        ("'00', '0a'", "", "realms[1].shards", "empty"),
+        ("name = 'shop", "name = 'acme", "realms[1].name", "duplicate"),
+        ("stock.emits.gone", "stock.gone", "realms[1].components[0].emits[0]", "bad-path"),
+        ("emits.gone", "accepts.gone", "realms[1].components[0].emits[0]", "other-plane"),
+        ("stock.emits", "_edge.emits", "realms[1].components[0].emits[0]", "gateways-path"),
+        ("'stock'", "'gateway'", "realms[1].components[0].module", "bad-name"),
+    ] {
+        let text = REALMS.replacen(from, to, 1);
+        let found = told(&text);
+        assert!(found.iter().any(|(_, f, c)| f == field && *c == code), "{field}: {found:?}");
+    }
+}
+
+#[test]
+fn tokens_name_their_node_and_are_unguessable() {
+    let key = "A".repeat(43);
+    let file = |token: &str, node: &str| {
+        format!(
+            "nodes = []\n[[enrolments]]\ntoken = '{token}'\nnode = '{node}'\ncontroller_key = '{key}'"
+        )
+    };
+    let random = "0123456789abcdef0123456789abcdef";
+    let good = MeshFile::parse("mesh.toml", &file(&format!("n3-{random}"), "n3")).unwrap();
+    assert!(good.enrolments[0].token.names(&good.enrolments[0].node));
+    for token in [format!("n4-{random}"), "n3-0123".to_owned(), random.to_owned()] {
+        assert_eq!(told(&file(&token, "n3")), [(3, "enrolments[0].token".to_owned(), "bad-token")]);
+    }
+    let long = "n".repeat(63);
+    let of_long = crate::name::TokenId::from_random(&long.parse().unwrap(), 7);
+    assert!(of_long.names(&long.parse().unwrap()) && !of_long.names(&"n3".parse().unwrap()));
+    let other = file(&format!("n3-{random}"), "n3").replace(&key, "short");
+    assert_eq!(told(&other), [(5, "enrolments[0].controller_key".to_owned(), "bad-key")]);
+}

@@ -1,0 +1,309 @@
+//! Requests from a gateway to a local component, and the component's replies (protocol §8).
+
+use std::borrow::Cow;
+
+use super::parse::Entry;
+use super::{
+    DecodeError, DecodeProblem, EdgeCode, Envelope, Fault, MxRealm, Profile, principal_key,
+};
+use crate::json::{
+    Fields, JsonError, JsonKind, JsonProblem, ObjectWriter, RawJson, Scanner, Value,
+};
+use crate::subject::Subject;
+
+/// A request to a component, published to `mx/1/<local>/<toPath>`.
+#[derive(Debug, Clone, PartialEq)]
+#[non_exhaustive]
+pub struct InternalRequest<'a> {
+    /// The ID that correlates a reply with its request.
+    pub correlation_id: Cow<'a, str>,
+    /// The subject for the reply.
+    pub reply_to: Subject,
+    /// The envelope's body, or `null` if it had none.
+    pub params: RawJson<'a>,
+    /// Metadata added by the gateway.
+    pub mx: Option<LocalMeta<'a>>,
+    /// The complete inbound envelope, for adapters and debugging.
+    pub envelope: Option<RawJson<'a>>,
+}
+
+/// The `_mx` metadata of a request. Only a local gateway sets it, and it is removed from remote
+/// input.
+#[derive(Debug, Clone, PartialEq)]
+#[non_exhaustive]
+pub struct LocalMeta<'a> {
+    /// The source realm.
+    pub from_realm: MxRealm<'a>,
+    /// The profile of the inbound envelope.
+    pub incoming_profile: Profile,
+    /// The envelope's `msgId`.
+    pub msg_id: Option<Cow<'a, str>>,
+    /// The [`principal_key`] of the envelope.
+    pub principal_key: Option<Cow<'a, str>>,
+    /// The envelope's `traceId`.
+    pub trace_id: Option<Cow<'a, str>>,
+}
+
+impl<'a> InternalRequest<'a> {
+    /// Creates a local request without gateway metadata.
+    #[must_use]
+    pub fn new(
+        correlation_id: impl Into<Cow<'a, str>>,
+        reply_to: Subject,
+        params: RawJson<'a>,
+    ) -> Self {
+        let correlation_id = correlation_id.into();
+        Self { correlation_id, reply_to, params, mx: None, envelope: None }
+    }
+
+    /// Creates the request for an envelope received in `profile`.
+    #[must_use]
+    pub fn of(
+        envelope: &'a Envelope<'_>,
+        profile: Profile,
+        correlation_id: impl Into<Cow<'a, str>>,
+        reply_to: Subject,
+    ) -> Self {
+        Self {
+            correlation_id: correlation_id.into(),
+            reply_to,
+            params: envelope.body.as_ref().map_or(RawJson::NULL, RawJson::borrowed),
+            mx: Some(LocalMeta::of(envelope, profile)),
+            envelope: None,
+        }
+    }
+
+    /// Encodes the request. [`envelope`](Self::envelope) loses its `_mx`, and is omitted if too
+    /// deep.
+    #[must_use]
+    pub fn encode(&self) -> Vec<u8> {
+        let mut out = Vec::with_capacity(512 + self.params.as_str().len());
+        ObjectWriter::write(&mut out, |out| {
+            out.string("correlationId", &self.correlation_id);
+            out.string("replyTo", self.reply_to.as_str());
+            out.raw("params", &self.params);
+            if let Some(mx) = &self.mx {
+                out.object("_mx", |out| mx.write(out));
+            }
+            if let Some(envelope) = self.envelope.as_ref().filter(|e| e.fits_inside(1)) {
+                out.raw("envelope", &without_mx(envelope));
+            }
+        });
+        out
+    }
+
+    /// Decodes a request, ignoring unknown fields.
+    ///
+    /// # Errors
+    /// Returns [`DecodeError`] with the field and the byte offset.
+    pub fn decode(bytes: &'a [u8], max_bytes: usize) -> Result<Self, DecodeError> {
+        let refused = DecodeError::json("request");
+        let mut scanner = Scanner::new(bytes, max_bytes).map_err(&refused)?;
+        let names = ["correlationId", "replyTo", "params", "_mx", "envelope"];
+        let fields = Fields::read(&mut scanner, |key| names.iter().position(|n| *n == key));
+        let ([id, reply_to, params, mx, envelope], _) = fields.map_err(&refused)?.into_parts();
+        scanner.end().map_err(&refused)?;
+        let id = Entry::new("correlationId", id);
+        let reply_to = Entry::new("replyTo", reply_to);
+        let subject = reply_to.required(reply_to.string()?, 0)?;
+        Ok(Self {
+            correlation_id: id.required(id.id()?, 0)?,
+            reply_to: Subject::new(subject.as_ref())
+                .map_err(|_| reply_to.refused(DecodeProblem::Subject))?,
+            params: params.map_or(RawJson::NULL, Value::raw),
+            mx: LocalMeta::read(Entry::new("_mx", mx))?,
+            envelope: Entry::new("envelope", envelope).raw(),
+        })
+    }
+}
+
+impl<'a> LocalMeta<'a> {
+    /// Extracts the metadata of an envelope received in `profile`.
+    #[must_use]
+    pub fn of(envelope: &'a Envelope<'_>, profile: Profile) -> Self {
+        Self {
+            from_realm: envelope.from.realm.borrowed(),
+            incoming_profile: profile,
+            msg_id: envelope.msg_id.as_deref().map(Cow::Borrowed),
+            principal_key: envelope.principal.as_ref().and_then(principal_key),
+            trace_id: envelope.trace_id.as_deref().map(Cow::Borrowed),
+        }
+    }
+
+    fn write(&self, out: &mut ObjectWriter<'_>) {
+        out.string("fromRealm", self.from_realm.as_str());
+        out.string("incomingProfile", self.incoming_profile.name());
+        out.opt_string("msgId", self.msg_id.as_deref());
+        out.opt_string("principalKey", self.principal_key.as_deref());
+        out.opt_string("traceId", self.trace_id.as_deref());
+    }
+
+    fn read(entry: Entry<'a>) -> Result<Option<Self>, DecodeError> {
+        let Some((mut scanner, at)) = entry.object()? else {
+            return Ok(None);
+        };
+        let names = ["fromRealm", "incomingProfile", "msgId", "principalKey", "traceId"];
+        let fields = Fields::read(&mut scanner, |key| names.iter().position(|n| *n == key));
+        let ([realm, profile, msg_id, key, trace_id], _) =
+            fields.map_err(DecodeError::json("_mx"))?.into_parts();
+        let realm = Entry::new("_mx.fromRealm", realm);
+        let profile = Entry::new("_mx.incomingProfile", profile);
+        let name = profile.required(profile.string()?, at)?;
+        let unknown = DecodeProblem::Type { expected: "a profile's name" };
+        Ok(Some(Self {
+            from_realm: realm.required(realm.realm()?, at)?,
+            incoming_profile: Profile::from_name(&name).ok_or_else(|| profile.refused(unknown))?,
+            msg_id: Entry::new("_mx.msgId", msg_id).string()?,
+            principal_key: Entry::new("_mx.principalKey", key).string()?,
+            trace_id: Entry::new("_mx.traceId", trace_id).string()?,
+        }))
+    }
+}
+
+/// Decodes a component's reply by the first rule that applies:
+///
+/// 1. not JSON → the raw text, as a string;
+/// 2. not an object → the value;
+/// 3. a boolean `ok` → `body`, else `result`, else `null`; or the failure in `error`;
+/// 4. an object `error` with a string `code` → that failure;
+/// 5. `result` → its value;
+/// 6. `body` and no key but `correlationId body result error ok` → its value;
+/// 7. anything else → the whole object.
+///
+/// The reply's `correlationId` is ignored. A reply that is too large or too deep, or that has a
+/// lone surrogate or repeats one of these keys, becomes `MX.EDGE.HANDLER_ERROR`. So does `ok:
+/// false` without a usable `error`, with the body as its details.
+///
+/// # Errors
+/// Returns the error to forward to the caller.
+pub fn decode_reply(bytes: &[u8], max_bytes: usize) -> Result<RawJson<'_>, Fault<'_>> {
+    let too_deep = || handler_error("reply: too deep for the envelope that carries it");
+    match interpret_reply(bytes, max_bytes) {
+        // `{"body": …}`, and `{"error": {"details": …}}`.
+        Ok(body) if !body.fits_inside(1) => Err(too_deep()),
+        Err(Fault { details: Some(details), .. }) if !details.fits_inside(2) => Err(too_deep()),
+        reply => reply,
+    }
+}
+
+fn interpret_reply(bytes: &[u8], max_bytes: usize) -> Result<RawJson<'_>, Fault<'_>> {
+    let value = match RawJson::from_slice(bytes, max_bytes) {
+        Ok(value) => value,
+        Err(error) => match error.problem {
+            JsonProblem::TooLarge { .. } | JsonProblem::TooDeep | JsonProblem::LoneSurrogate => {
+                return Err(unusable(error));
+            }
+            _ => return Ok(RawJson::string(&String::from_utf8_lossy(bytes))),
+        },
+    };
+    if value.kind() != JsonKind::Object {
+        return Ok(value);
+    }
+    let reply = Reply::read(bytes, max_bytes).map_err(unusable)?;
+    let fault = match reply.error.map(Fault::read_lenient) {
+        None => None,
+        Some(Ok(fault)) => fault,
+        Some(Err(error)) => return Err(handler_error(format!("reply: {error}"))),
+    };
+    match reply.ok.map(|ok| ok.text) {
+        Some("true") => {
+            let body = reply.body.or(reply.result);
+            return Ok(body.map_or(RawJson::NULL, Value::raw));
+        }
+        Some("false") => return Err(fault.unwrap_or_else(|| reply.fault_without_code())),
+        _ => {}
+    }
+    if let Some(fault) = fault {
+        return Err(fault);
+    }
+    match (reply.result, reply.body) {
+        (Some(result), _) => Ok(result.raw()),
+        (None, Some(body)) if !reply.more => Ok(body.raw()),
+        _ => Ok(value),
+    }
+}
+
+/// The recognized keys of a reply.
+#[derive(Debug, Default)]
+struct Reply<'a> {
+    ok: Option<Value<'a>>,
+    body: Option<Value<'a>>,
+    result: Option<Value<'a>>,
+    error: Option<Value<'a>>,
+    correlation_id: Option<Value<'a>>,
+    /// Whether there are other keys.
+    more: bool,
+}
+
+impl<'a> Reply<'a> {
+    fn read(bytes: &'a [u8], max_bytes: usize) -> Result<Self, JsonError> {
+        let mut reply = Self::default();
+        Scanner::new(bytes, max_bytes)?.object(|key, offset, value| {
+            let place = match &*key {
+                "ok" => &mut reply.ok,
+                "body" => &mut reply.body,
+                "result" => &mut reply.result,
+                "error" => &mut reply.error,
+                "correlationId" => &mut reply.correlation_id,
+                _ => {
+                    reply.more = true;
+                    return Ok(());
+                }
+            };
+            match place.replace(value) {
+                None => Ok(()),
+                Some(_) => Err(JsonError::new(JsonProblem::DuplicateKey, offset)),
+            }
+        })?;
+        Ok(reply)
+    }
+
+    /// Returns the error for `ok: false` without a code.
+    fn fault_without_code(&self) -> Fault<'a> {
+        let message = self.error.and_then(Value::as_string);
+        let mut fault = handler_error(message.unwrap_or_default());
+        fault.details = self.body.or(self.result).map(Value::raw);
+        fault
+    }
+}
+
+fn handler_error<'a>(message: impl Into<Cow<'a, str>>) -> Fault<'a> {
+    Fault::edge(EdgeCode::HandlerError, message)
+}
+
+fn unusable<'a>(error: JsonError) -> Fault<'a> {
+    handler_error(format!("reply: {error}"))
+}
+
+/// Removes top-level `_mx` members, however the key is escaped. Other members keep their text.
+///
+/// Apply this to remote data before publishing it locally. Otherwise an event body could
+/// impersonate a request from the gateway.
+///
+/// ```
+/// use mesh_core::{json::RawJson, mx::without_mx};
+///
+/// let body = RawJson::new(r#"{"a": 1e400, "_mx": {"fromRealm": "boss"}, "b": 2}"#)?;
+/// assert_eq!(without_mx(&body).as_str(), r#"{"a": 1e400,"b": 2}"#);
+/// # Ok::<(), mesh_core::json::JsonError>(())
+/// ```
+#[must_use]
+pub fn without_mx<'v>(value: &'v RawJson<'_>) -> RawJson<'v> {
+    let text = value.as_str();
+    let mut kept = Vec::new();
+    let mut found = false;
+    let whole = Value { text, offset: 0 };
+    let read: Result<(), JsonError> = Scanner::inside(whole).object(|key, offset, member| {
+        if key == "_mx" {
+            found = true;
+        } else {
+            kept.push(&text[offset..member.offset + member.text.len()]);
+        }
+        Ok(())
+    });
+    match read {
+        // A value that is not an object is returned unchanged.
+        Ok(()) if found => RawJson::from_checked(Cow::Owned(format!("{{{}}}", kept.join(",")))),
+        _ => value.borrowed(),
+    }
+}

@@ -1,0 +1,307 @@
+//! MXURI/1, the URI of a command or event in a realm (protocol §8).
+//!
+//! ```text
+//! matrix://acme.com/project/daemon.project.accepts.scan      compact
+//! matrix://acme.com/project/-/daemon/project/accepts/scan    segmented
+//! ──┬───   ───┬──── ───┬─── ──────┬─────── ───┬─── ──┬─
+//!  scheme    realm   mounts   component     plane  message
+//! ```
+//!
+//! A bare `-` segment selects the segmented form, so a mount named `-` is written `%2D`. Escapes
+//! are decoded after splitting. Both forms parse to the same value.
+//!
+//! ```
+//! use mesh_core::mx::MxUri;
+//!
+//! let compact = MxUri::parse("matrix://acme.com/project/daemon.project.accepts.scan")?;
+//! let segmented = MxUri::parse("MATRIX://acme.com/project/-/daemon/project/accepts/scan")?;
+//! assert_eq!(compact, segmented);
+//! assert_eq!(segmented.to_string(), "matrix://acme.com/project/daemon.project.accepts.scan");
+//!
+//! let error = MxUri::parse("matrix://acme.com:80/a.accepts.b").unwrap_err();
+//! assert_eq!(error.to_string(), "MXURI: port at offset 17");
+//! # Ok::<(), mesh_core::mx::UriError>(())
+//! ```
+
+use std::borrow::Cow;
+use std::fmt;
+
+use super::{MxPath, MxRealm, PathError};
+use crate::name::NameProblem;
+use crate::percent::{self, PercentError};
+
+/// A parsed MXURI.
+///
+/// Equality compares the decoded parts. `Display` prints the compact form.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct MxUri<'a> {
+    realm: MxRealm<'a>,
+    path: MxPath<'a>,
+}
+
+impl<'a> MxUri<'a> {
+    /// Creates a URI.
+    #[must_use]
+    pub fn new(realm: impl Into<MxRealm<'a>>, path: MxPath<'a>) -> Self {
+        let realm = realm.into();
+        Self { realm, path }
+    }
+
+    /// Parses the compact or the segmented form.
+    ///
+    /// # Errors
+    /// Returns [`UriError`] with the byte offset in `text`.
+    pub fn parse(text: &'a str) -> Result<Self, UriError> {
+        if !text.get(..SCHEME.len()).is_some_and(|scheme| scheme.eq_ignore_ascii_case(SCHEME)) {
+            return Err(UriError::new(UriProblem::Scheme, 0));
+        }
+        let (realm, path_start) = parse_realm(text)?;
+        Ok(Self { realm, path: parse_path(text, path_start)? })
+    }
+
+    /// The realm.
+    #[must_use]
+    pub fn realm(&self) -> &MxRealm<'a> {
+        &self.realm
+    }
+
+    /// Returns the path.
+    #[must_use]
+    pub fn path(&self) -> &MxPath<'a> {
+        &self.path
+    }
+
+    /// Converts to an owned value.
+    #[must_use]
+    pub fn into_owned(self) -> MxUri<'static> {
+        MxUri { realm: self.realm.into_owned(), path: self.path.into_owned() }
+    }
+}
+
+impl std::str::FromStr for MxUri<'static> {
+    type Err = UriError;
+    fn from_str(text: &str) -> Result<Self, UriError> {
+        MxUri::parse(text).map(MxUri::into_owned)
+    }
+}
+
+const SCHEME: &str = "matrix://";
+
+/// Parses the authority. Returns the realm and the offset of the path.
+fn parse_realm(uri: &str) -> Result<(MxRealm<'_>, usize), UriError> {
+    let start = SCHEME.len();
+    let end = uri[start..].find(['/', '?', '#']).map_or(uri.len(), |length| start + length);
+    let raw = &uri[start..end];
+    if let Some(offset) = raw.find(['@', ':']) {
+        let problem = if raw.contains('@') { UriProblem::UserInfo } else { UriProblem::Port };
+        return Err(UriError::new(problem, start + offset));
+    }
+    reject_query(uri, end)?;
+    let realm = MxRealm::new(decode_part(raw, start)?).map_err(|error| {
+        UriError::of_name(error.problem, |offset| start + percent::raw_offset(raw, offset))
+    })?;
+    if end == uri.len() {
+        return Err(UriError::new(UriProblem::Empty, end));
+    }
+    Ok((realm, end + 1))
+}
+
+/// Parses the compact or segmented path that begins at offset `start`.
+fn parse_path(uri: &str, start: usize) -> Result<MxPath<'static>, UriError> {
+    if let Some(offset) = uri[start..].find(['?', '#']) {
+        reject_query(uri, start + offset)?;
+    }
+    let (mounts, labels_start, separator) = match uri[start..].split('/').position(|s| s == "-") {
+        Some(count) => {
+            let length: usize = uri[start..].split('/').take(count).map(|s| s.len() + 1).sum();
+            (&uri[start..start + length], start + length + "-/".len(), '/')
+        }
+        None => {
+            let length = uri[start..].rfind('/').map_or(0, |slash| slash + 1);
+            (&uri[start..start + length], start + length, '.')
+        }
+    };
+    let labels = uri.get(labels_start..).ok_or(UriError::new(UriProblem::Empty, uri.len()))?;
+
+    let mut path = String::with_capacity(uri.len());
+    // The offset of each part in `path` and in `uri`, for error reporting.
+    let mut offsets = Vec::new();
+    for (mut at, parts, joiner) in [
+        (start, mounts.split_terminator('/').collect::<Vec<_>>(), '/'),
+        (labels_start, labels.split(separator).collect(), '.'),
+    ] {
+        for raw in parts {
+            let part = decode_part(raw, at)?;
+            if part.is_empty() {
+                return Err(UriError::new(UriProblem::Empty, at));
+            }
+            // An escape must not introduce a separator.
+            if let Some((offset, found)) =
+                part.char_indices().find(|&(_, c)| c == '/' || c == joiner)
+            {
+                let offset = at + percent::raw_offset(raw, offset);
+                return Err(UriError::new(UriProblem::Character(found), offset));
+            }
+            offsets.push((path.len(), at));
+            path.push_str(&part);
+            path.push(joiner);
+            at += raw.len() + 1;
+        }
+    }
+    path.pop();
+    MxPath::new(path).map_err(|error| {
+        UriError::of_path(error, |offset| {
+            let part = offsets.iter().rfind(|(in_path, _)| *in_path <= offset);
+            let (in_path, in_uri) = part.copied().unwrap_or((0, start));
+            in_uri + percent::raw_offset(&uri[in_uri..], offset - in_path)
+        })
+    })
+}
+
+/// Fails if a query or a fragment begins at `offset`.
+fn reject_query(uri: &str, offset: usize) -> Result<(), UriError> {
+    match uri.as_bytes().get(offset) {
+        Some(b'?') => Err(UriError::new(UriProblem::Query, offset)),
+        Some(b'#') => Err(UriError::new(UriProblem::Fragment, offset)),
+        _ => Ok(()),
+    }
+}
+
+/// Percent-decodes a part of a URI that begins at offset `start`.
+fn decode_part(raw: &str, start: usize) -> Result<Cow<'_, str>, UriError> {
+    percent::decode(raw).map_err(|error| match error {
+        PercentError::BadEscape { offset } => UriError::new(UriProblem::BadEscape, start + offset),
+        PercentError::NotUtf8 { offset } => UriError::new(UriProblem::NotUtf8, start + offset),
+    })
+}
+
+impl fmt::Display for MxUri<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.front(f)?;
+        let atom = self.path.as_str().rsplit('/').next().unwrap_or_default();
+        f.write_str(&percent::encode(atom, keeps_in_path))
+    }
+}
+
+impl MxUri<'_> {
+    /// Formats as `matrix://<realm>/<mount…>/-/<component/…>/<plane>/<message>`.
+    #[must_use]
+    pub fn segmented(&self) -> impl fmt::Display {
+        fmt::from_fn(|f| {
+            self.front(f)?;
+            f.write_str("-")?;
+            let path = &self.path;
+            for label in path.component().split('.').chain([path.plane().as_str(), path.message()])
+            {
+                write!(f, "/{}", percent::encode(label, keeps_in_path))?;
+            }
+            Ok(())
+        })
+    }
+
+    fn front(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "matrix://{}/", percent::encode(self.realm.as_str(), keeps_in_realm))?;
+        for mount in self.path.mounts() {
+            match mount {
+                "-" => f.write_str("%2D/")?,
+                mount => write!(f, "{}/", percent::encode(mount, keeps_in_path))?,
+            }
+        }
+        Ok(())
+    }
+}
+
+/// RFC 3986 `unreserved` and `sub-delims`.
+fn keeps_in_realm(byte: u8) -> bool {
+    byte.is_ascii_alphanumeric() || b"-._~!$&'()+,;=".contains(&byte)
+}
+
+/// RFC 3986 `pchar`, except `*`, which no path contains.
+fn keeps_in_path(byte: u8) -> bool {
+    keeps_in_realm(byte) || matches!(byte, b':' | b'@')
+}
+
+/// The error returned for an invalid [`MxUri`]. Never contains the input.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[error("MXURI: {problem} at offset {offset}")]
+#[non_exhaustive]
+pub struct UriError {
+    /// The kind of error.
+    pub problem: UriProblem,
+    /// The byte offset of the error in the URI.
+    pub offset: usize,
+}
+
+/// The kinds of [`UriError`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum UriProblem {
+    /// The scheme is not `matrix://`.
+    #[error("no `matrix://`")]
+    Scheme,
+    /// The authority contains `@`.
+    #[error("user information")]
+    UserInfo,
+    /// The authority contains `:`.
+    #[error("port")]
+    Port,
+    /// A `?`.
+    #[error("query")]
+    Query,
+    /// A `#`.
+    #[error("fragment")]
+    Fragment,
+    /// A segment, label, plane or message is empty or missing.
+    #[error("nothing")]
+    Empty,
+    /// A `%` is not followed by two hexadecimal digits.
+    #[error("bad escape")]
+    BadEscape,
+    /// The decoded bytes are not UTF-8.
+    #[error("escapes that are not UTF-8")]
+    NotUtf8,
+    /// A forbidden character, escaped or not.
+    #[error("character {0:?} not allowed")]
+    Character(char),
+    /// The plane is neither `accepts` nor `emits`.
+    #[error("no `accepts` or `emits`")]
+    Plane,
+    /// The realm or the path is too long.
+    #[error("too long ({found} bytes, at most {max})")]
+    TooLong {
+        /// The limit in bytes.
+        max: usize,
+        /// The actual length in bytes.
+        found: usize,
+    },
+}
+
+impl UriError {
+    pub(super) fn new(problem: UriProblem, offset: usize) -> Self {
+        Self { problem, offset }
+    }
+
+    /// Converts an error. `place` maps its offset to an offset in the URI.
+    fn of_name(problem: NameProblem, place: impl Fn(usize) -> usize) -> Self {
+        match problem {
+            NameProblem::Character { found, offset } => {
+                Self::new(UriProblem::Character(found), place(offset))
+            }
+            NameProblem::TooLong { max, found }
+            | NameProblem::TooLongEscaped { max, found, .. } => {
+                Self::new(UriProblem::TooLong { max, found }, place(0))
+            }
+            NameProblem::Empty { offset } => Self::new(UriProblem::Empty, place(offset)),
+            // No realm or path is reserved.
+            NameProblem::Reserved => Self::new(UriProblem::Empty, place(0)),
+        }
+    }
+
+    /// Converts an error. `place` maps its offset to an offset in the URI.
+    fn of_path(error: PathError, place: impl Fn(usize) -> usize) -> Self {
+        match error {
+            PathError::Text(problem) => Self::of_name(problem, place),
+            PathError::Plane { offset } => Self::new(UriProblem::Plane, place(offset)),
+        }
+    }
+}

@@ -1,0 +1,177 @@
+//! The wire format of a tool failure: two headers and a JSON body (protocol §6).
+//!
+//! ```
+//! use mesh_core::message::Headers;
+//! use mesh_core::tool::ToolFailure;
+//!
+//! let failure = ToolFailure::new("NO_SUCH_ACCOUNT", "there is no account 7");
+//! let mut headers = Headers::default();
+//! let body = failure.encode(&mut headers);
+//! assert_eq!(headers.value("Nats-Service-Error-Code"), Some("NO_SUCH_ACCOUNT"));
+//! assert_eq!(ToolFailure::decode(&headers, &body), Some(failure));
+//! ```
+
+use std::fmt;
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+use serde_json::value::RawValue;
+
+use crate::message::{HeaderValue, Headers, names};
+use crate::port::Reason;
+
+/// Error codes returned by the runtime.
+pub mod codes {
+    /// The input could not be decoded.
+    pub const BAD_REQUEST: &str = "MESH.BAD_REQUEST";
+    /// The handler panicked.
+    pub const PANICKED: &str = "MESH.HANDLER_PANICKED";
+    /// The handler failed without an error code.
+    pub const FAILED: &str = "MESH.HANDLER_FAILED";
+    /// The caller's timeout expired before the handler started.
+    pub const TIMED_OUT: &str = "MESH.TIMED_OUT";
+    /// The provider's manifest does not declare the provision.
+    pub const NOT_PROVIDED: &str = "MESH.NOT_PROVIDED";
+    /// The provider's credential does not have the declared fields.
+    pub const BAD_CREDENTIAL: &str = "MESH.BAD_CREDENTIAL";
+    /// The provider's grant store is unavailable.
+    pub const GRANTS_AWAY: &str = "MESH.GRANTS_AWAY";
+}
+
+/// An error returned by a tool.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct ToolFailure {
+    /// A machine-readable code: 1 to 100 of `A–Z a–z 0–9 . _ -`.
+    pub code: String,
+    /// A human-readable message.
+    #[serde(default)]
+    pub message: String,
+    /// Additional details as JSON.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub details: Option<Box<RawValue>>,
+}
+
+#[derive(Serialize, Deserialize)]
+struct Body<T> {
+    error: T,
+}
+
+impl ToolFailure {
+    /// Creates a failure. Invalid characters in `code` become `_`, and an empty code
+    /// [`codes::FAILED`].
+    #[must_use]
+    pub fn new(code: impl AsRef<str>, message: impl Into<String>) -> Self {
+        let legal = |c: char| {
+            if c.is_ascii_alphanumeric() || "._-".contains(c) { c } else { '_' }
+        };
+        let mut code: String = code.as_ref().chars().take(100).map(legal).collect();
+        if code.is_empty() {
+            code = codes::FAILED.to_owned();
+        }
+        Self { code, message: message.into(), details: None }
+    }
+
+    /// Sets the details.
+    #[must_use]
+    pub fn with_details(mut self, details: Box<RawValue>) -> Self {
+        self.details = Some(details);
+        self
+    }
+
+    /// Sets the error headers and returns the reply body.
+    #[must_use]
+    pub fn encode(&self, headers: &mut Headers) -> Bytes {
+        let line = Reason::new(&self.message);
+        for (name, text) in
+            [(names::SERVICE_ERROR, line.as_str()), (names::SERVICE_ERROR_CODE, &self.code)]
+        {
+            // Both values are always valid, and the body repeats them.
+            if let Ok(value) = HeaderValue::new(text.to_owned()) {
+                headers.set(name, value);
+            }
+        }
+        headers.set(names::CONTENT_TYPE, HeaderValue::json());
+        // Serializing strings and raw JSON cannot fail.
+        serde_json::to_vec(&Body { error: self }).unwrap_or_default().into()
+    }
+
+    /// Decodes a reply that has an error header. A well-formed body takes precedence over the
+    /// headers.
+    #[must_use]
+    pub fn decode(headers: &Headers, body: &[u8]) -> Option<Self> {
+        let code = headers.value(names::SERVICE_ERROR_CODE.as_str());
+        let line = headers.value(names::SERVICE_ERROR.as_str());
+        if code.is_none() && line.is_none() {
+            return None;
+        }
+        if let Ok(Body { error }) = crate::json::from_slice::<Body<Self>>(body) {
+            // The body is untrusted, so sanitize its code.
+            return Some(Self { details: error.details, ..Self::new(error.code, error.message) });
+        }
+        Some(Self::new(code.unwrap_or_default(), line.unwrap_or_default()))
+    }
+}
+
+impl PartialEq for ToolFailure {
+    fn eq(&self, other: &Self) -> bool {
+        let text = |failure: &Self| failure.details.as_ref().map(|d| d.get().to_owned());
+        self.code == other.code && self.message == other.message && text(self) == text(other)
+    }
+}
+
+impl Eq for ToolFailure {}
+
+impl fmt::Display for ToolFailure {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}: {}", self.code, self.message)
+    }
+}
+
+impl std::error::Error for ToolFailure {}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn round_trip(failure: &ToolFailure) -> (Headers, Bytes, ToolFailure) {
+        let mut headers = Headers::default();
+        let body = failure.encode(&mut headers);
+        let read = ToolFailure::decode(&headers, &body).unwrap();
+        (headers, body, read)
+    }
+
+    #[test]
+    fn failures_round_trip_with_details() {
+        let details = RawValue::from_string(r#"{"n":12345678901234567890123}"#.to_owned()).unwrap();
+        let failure = ToolFailure::new("X.Y", "two\nlines \u{7}").with_details(details);
+        let (headers, body, read) = round_trip(&failure);
+        assert_eq!(read, failure);
+        assert_eq!(headers.value("Nats-Service-Error"), Some("two lines"));
+        assert!(std::str::from_utf8(&body).unwrap().contains("12345678901234567890123"));
+    }
+
+    #[test]
+    fn codes_are_sanitised_and_non_empty() {
+        assert_eq!(ToolFailure::new("a b\r\n", "").code, "a_b__");
+        assert_eq!(ToolFailure::new("", "").code, codes::FAILED);
+        assert_eq!(ToolFailure::new("é".repeat(300), "").code.len(), 100);
+        let (headers, _, read) = round_trip(&ToolFailure::new("", ""));
+        assert_eq!(headers.value("Nats-Service-Error-Code"), Some(codes::FAILED));
+        assert_eq!(read.code, codes::FAILED);
+    }
+
+    #[test]
+    fn reply_without_error_headers_is_not_a_failure() {
+        let body = br#"{"error":{"code":"X","message":"y"}}"#;
+        assert_eq!(ToolFailure::decode(&Headers::default(), body), None);
+    }
+
+    #[test]
+    fn error_headers_suffice_without_a_body() {
+        let mut headers = Headers::default();
+        headers.set(names::SERVICE_ERROR, HeaderValue::new("gone").unwrap());
+        let failure = ToolFailure::decode(&headers, b"not json").unwrap();
+        assert_eq!((failure.code.as_str(), failure.message.as_str()), (codes::FAILED, "gone"));
+    }
+}

@@ -1,0 +1,480 @@
+//! Streams and consumers.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::time::Duration;
+
+use crate::name::{ConsumerName, ModuleName, NodeName};
+use crate::subject::{Filter, SubjectError, normalise};
+use crate::text::impl_display;
+
+const MIB: u64 = 1024 * 1024;
+/// The default size of the EVENTS stream.
+pub(crate) const EVENTS_BYTES: u64 = 1024 * MIB;
+const DAY: Duration = Duration::from_secs(24 * 60 * 60);
+const DEDUPLICATION_WINDOW: Duration = Duration::from_secs(120);
+/// The part of `max_payload` reserved for headers and broker metadata.
+const HEADER_ROOM: usize = 64 * 1024;
+
+/// The streams and durable consumers that the controller maintains on the broker.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Topology {
+    streams: Vec<StreamSpec>,
+    consumers: Vec<ConsumerSpec>,
+}
+
+impl Topology {
+    /// Returns the six streams and the controller's and builder's consumers, for a 1 MiB
+    /// `max_payload`.
+    #[must_use]
+    pub fn new() -> Self {
+        let streams = StreamName::ALL.into_iter().map(stream).collect();
+        let mut topology = Self { streams, consumers: Vec::new() };
+        for (stream, name) in [
+            (StreamName::Control, "controller"),
+            (StreamName::Builds, "builder"),
+            (StreamName::Advisories, "controller"),
+        ] {
+            let consumer = work_consumer(&topology, stream, name);
+            topology = topology.with_consumer(consumer);
+        }
+        topology
+    }
+
+    /// Adds the declaration consumer of `node`.
+    #[must_use]
+    pub fn with_node(self, node: &NodeName) -> Self {
+        self.with_consumer(Self::of_node(node))
+    }
+
+    /// Adds a module's event consumer unless `consumes` is empty. See [`arriving`](Self::arriving).
+    ///
+    /// # Errors
+    /// Returns `TooLong` if a filter with the `mesh.events` prefix exceeds the subject length.
+    pub fn with_module(
+        self,
+        node: &NodeName,
+        module: &ModuleName,
+        consumes: &[Filter],
+    ) -> Result<Self, SubjectError> {
+        match Self::of_module(node, module, consumes)? {
+            Some(consumer) => Ok(self.with_consumer(consumer)),
+            None => Ok(self),
+        }
+    }
+
+    fn of_module(
+        node: &NodeName,
+        module: &ModuleName,
+        consumes: &[Filter],
+    ) -> Result<Option<ConsumerSpec>, SubjectError> {
+        if consumes.is_empty() {
+            return Ok(None);
+        }
+        let name = ConsumerName::of_module(node, module);
+        let filters = Self::arriving(&name, consumes)?;
+        Ok(Some(ConsumerSpec {
+            reference: ConsumerRef::new(StreamName::Events, name),
+            filters,
+            rules: ConsumerRules::of(StreamName::Events),
+            deliver_from: DeliverFrom::New,
+        }))
+    }
+
+    fn of_node(node: &NodeName) -> ConsumerSpec {
+        ConsumerSpec {
+            reference: ConsumerRef::new(StreamName::Nodes, ConsumerName::of_node(node)),
+            filters: vec![Filter::from_checked(format!("mesh.node.{node}.declare"))],
+            rules: ConsumerRules::of(StreamName::Nodes),
+            deliver_from: DeliverFrom::LastPerSubject,
+        }
+    }
+
+    /// Builds a topology in linear time from nodes and instances that are known to be distinct.
+    pub(crate) fn of<'a>(
+        nodes: &[NodeName],
+        modules: impl Iterator<Item = (&'a NodeName, &'a ModuleName, &'a [Filter])>,
+    ) -> Result<Self, SubjectError> {
+        let mut topology = Self::new();
+        topology.consumers.extend(nodes.iter().map(Self::of_node));
+        for (node, module, consumes) in modules {
+            topology.consumers.extend(Self::of_module(node, module, consumes)?);
+        }
+        Ok(topology)
+    }
+
+    /// Adds or replaces a consumer.
+    #[must_use]
+    pub fn with_consumer(mut self, consumer: ConsumerSpec) -> Self {
+        self.consumers.retain(|other| other.reference != consumer.reference);
+        self.consumers.push(consumer);
+        self
+    }
+
+    /// Adds or replaces several consumers.
+    #[must_use]
+    pub fn with_consumers(mut self, consumers: impl IntoIterator<Item = ConsumerSpec>) -> Self {
+        let new: BTreeMap<ConsumerRef, ConsumerSpec> =
+            consumers.into_iter().map(|consumer| (consumer.reference.clone(), consumer)).collect();
+        self.consumers.retain(|other| !new.contains_key(&other.reference));
+        self.consumers.extend(new.into_values());
+        self
+    }
+
+    /// Adds or replaces a stream.
+    #[must_use]
+    pub fn with_stream(mut self, stream: StreamSpec) -> Self {
+        self.streams.retain(|other| other.name != stream.name);
+        self.streams.push(stream);
+        self
+    }
+
+    /// Sets the size of the EVENTS stream.
+    #[must_use]
+    pub fn with_events(mut self, max_bytes: u64) -> Self {
+        for stream in &mut self.streams {
+            if stream.name == StreamName::Events {
+                stream.max_bytes = max_bytes;
+            }
+        }
+        self
+    }
+
+    /// Removes a stream and its consumers.
+    #[must_use]
+    pub fn without_stream(mut self, name: StreamName) -> Self {
+        self.streams.retain(|stream| stream.name != name);
+        self.consumers.retain(|consumer| consumer.reference.stream != name);
+        self
+    }
+
+    /// Returns the streams.
+    #[must_use]
+    pub fn streams(&self) -> &[StreamSpec] {
+        &self.streams
+    }
+
+    /// Returns the consumers.
+    #[must_use]
+    pub fn consumers(&self) -> &[ConsumerSpec] {
+        &self.consumers
+    }
+
+    /// Returns the named stream.
+    #[must_use]
+    pub fn stream(&self, name: StreamName) -> Option<&StreamSpec> {
+        self.streams.iter().find(|stream| stream.name == name)
+    }
+
+    /// Returns the named consumer.
+    #[must_use]
+    pub fn consumer(&self, reference: &ConsumerRef) -> Option<&ConsumerSpec> {
+        self.consumers.iter().find(|consumer| consumer.reference == *reference)
+    }
+}
+
+impl Default for Topology {
+    fn default() -> Self {
+        Self::new()
+    }
+}
+
+fn stream(name: StreamName) -> StreamSpec {
+    let subjects = stream_subjects(name);
+    let spec = StreamSpec {
+        name,
+        subjects: subjects.iter().map(|text| Filter::from_checked((*text).to_owned())).collect(),
+        retention: Retention::Log,
+        max_age: None,
+        max_bytes: 64 * MIB,
+        max_messages_per_subject: None,
+        max_message_bytes: Some(1024 * 1024 - HEADER_ROOM),
+        max_consumers: 1,
+        deduplication_window: DEDUPLICATION_WINDOW,
+    };
+    match name {
+        // The per-subject limits keep one node or token from filling more than half the queue.
+        StreamName::Control => StreamSpec {
+            retention: Retention::WorkQueue,
+            max_messages_per_subject: Some(250),
+            max_message_bytes: Some(128 * 1024),
+            ..spec
+        },
+        StreamName::Nodes => StreamSpec {
+            retention: Retention::NewestPerSubject,
+            max_messages_per_subject: Some(1),
+            max_consumers: 100_000,
+            ..spec
+        },
+        StreamName::Builds => StreamSpec { retention: Retention::WorkQueue, ..spec },
+        StreamName::Events => StreamSpec {
+            max_age: Some(7 * DAY),
+            max_bytes: EVENTS_BYTES,
+            max_messages_per_subject: Some(1_000_000),
+            max_consumers: 100_000,
+            ..spec
+        },
+        // A dead letter holds a whole event plus its own headers.
+        StreamName::EventsDead => {
+            StreamSpec { max_age: Some(30 * DAY), max_message_bytes: None, ..spec }
+        }
+        StreamName::Advisories => StreamSpec { max_age: Some(7 * DAY), ..spec },
+    }
+}
+
+/// Returns a stream's subjects. CONTROL lists each one, since a stream cannot exclude `alive`.
+const fn stream_subjects(name: StreamName) -> &'static [&'static str] {
+    match name {
+        StreamName::Control => {
+            &["mesh.control.*.report", "mesh.control.enrol", "mesh.control.built"]
+        }
+        StreamName::Nodes => &["mesh.node.*.declare"],
+        StreamName::Builds => &["mesh.build.request"],
+        StreamName::Events => &["mesh.events.*.>", "mesh.replay.*.>"],
+        StreamName::EventsDead => &["mesh.events.dead"],
+        StreamName::Advisories => &[
+            "$JS.EVENT.ADVISORY.CONSUMER.MAX_DELIVERIES.EVENTS.*",
+            "$JS.EVENT.ADVISORY.CONSUMER.MSG_TERMINATED.EVENTS.*",
+        ],
+    }
+}
+
+fn work_consumer(topology: &Topology, stream: StreamName, name: &str) -> ConsumerSpec {
+    let filters = topology.stream(stream).map(|spec| spec.subjects.clone()).unwrap_or_default();
+    ConsumerSpec {
+        reference: ConsumerRef::new(stream, ConsumerName::fixed(name)),
+        filters,
+        rules: ConsumerRules::of(stream),
+        deliver_from: DeliverFrom::All,
+    }
+}
+
+impl Topology {
+    /// The filter for all tool calls.
+    pub const TOOLS: &'static str = "mesh.tools.*.*";
+
+    /// Prefixes `<module>.<event>`, or a filter of that form, with `mesh.events.`.
+    ///
+    /// ```
+    /// use mesh_core::topology::Topology;
+    ///
+    /// assert_eq!(Topology::events("mail.>").to_string(), "mesh.events.mail.>");
+    /// ```
+    pub fn events(of: impl fmt::Display) -> impl fmt::Display {
+        fmt::from_fn(move |f| write!(f, "mesh.events.{of}"))
+    }
+
+    /// Returns an event consumer's filters: `consumes` with the event prefix, and its own replays.
+    ///
+    /// # Errors
+    /// Returns `TooLong` if a filter with the `mesh.events` prefix exceeds the subject length.
+    pub fn arriving(
+        consumer: &ConsumerName,
+        consumes: &[Filter],
+    ) -> Result<Vec<Filter>, SubjectError> {
+        let consumed = consumes.iter().map(|filter| Filter::new(Self::events(filter).to_string()));
+        let mut filters = normalise(consumed.collect::<Result<Vec<_>, _>>()?);
+        filters.push(Filter::from_checked(format!("mesh.replay.{consumer}.>")));
+        Ok(filters)
+    }
+}
+
+/// The streams of the mesh, which only the controller creates.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[non_exhaustive]
+pub enum StreamName {
+    /// Reports, enrolments and build results: a work queue with one consumer.
+    Control,
+    /// Declarations: the newest per node.
+    Nodes,
+    /// Build requests: a work queue with one consumer.
+    Builds,
+    /// Events: a log with limits, one durable consumer per node and module.
+    Events,
+    /// Dead letters: a small log.
+    EventsDead,
+    /// The server's advisories for terminated and exhausted deliveries.
+    Advisories,
+}
+
+impl StreamName {
+    /// Every stream.
+    pub const ALL: [Self; 6] = [
+        Self::Control,
+        Self::Nodes,
+        Self::Builds,
+        Self::Events,
+        Self::EventsDead,
+        Self::Advisories,
+    ];
+
+    /// Returns the name on the broker.
+    #[must_use]
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Control => "CONTROL",
+            Self::Nodes => "NODES",
+            Self::Builds => "BUILDS",
+            Self::Events => "EVENTS",
+            Self::EventsDead => "EVENTS_DEAD",
+            Self::Advisories => "ADVISORIES",
+        }
+    }
+
+    /// Parses the name on the broker.
+    #[must_use]
+    pub fn from_name(name: &str) -> Option<Self> {
+        Self::ALL.into_iter().find(|stream| stream.as_str() == name)
+    }
+}
+
+impl_display!(StreamName);
+
+/// The subjects, retention and limits of a stream.
+///
+/// A full stream rejects new messages. Discarding old ones would lose pending events (protocol §2).
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct StreamSpec {
+    /// The stream name.
+    pub name: StreamName,
+    /// The subjects, which do not overlap with those of other streams.
+    pub subjects: Vec<Filter>,
+    /// The retention policy.
+    pub retention: Retention,
+    /// The maximum message age.
+    pub max_age: Option<Duration>,
+    /// The maximum size in bytes, including headers.
+    pub max_bytes: u64,
+    /// The maximum number of messages per subject.
+    pub max_messages_per_subject: Option<u64>,
+    /// The maximum message size including headers, or `None` for the broker's limit.
+    pub max_message_bytes: Option<usize>,
+    /// The maximum number of consumers.
+    pub max_consumers: u32,
+    /// The time for which publish IDs are deduplicated.
+    pub deduplication_window: Duration,
+}
+
+/// The retention policy.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub enum Retention {
+    /// Keeps messages until they reach the maximum age.
+    Log,
+    /// Removes a message once the single consumer settles it.
+    WorkQueue,
+    /// Keeps only the newest message of each subject.
+    NewestPerSubject,
+}
+
+/// A durable consumer of a stream.
+#[derive(Debug, Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
+pub struct ConsumerRef {
+    /// The stream.
+    pub stream: StreamName,
+    /// The consumer name.
+    pub consumer: ConsumerName,
+}
+
+impl ConsumerRef {
+    /// Creates a reference.
+    #[must_use]
+    pub fn new(stream: StreamName, consumer: ConsumerName) -> Self {
+        Self { stream, consumer }
+    }
+}
+
+impl fmt::Display for ConsumerRef {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}/{}", self.stream, self.consumer)
+    }
+}
+
+/// The configuration of a durable consumer.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ConsumerSpec {
+    /// The stream and the consumer name.
+    pub reference: ConsumerRef,
+    /// At least one filter, none contained in another.
+    pub filters: Vec<Filter>,
+    /// The acknowledgement and retry settings.
+    pub rules: ConsumerRules,
+    /// The start position of a new consumer.
+    pub deliver_from: DeliverFrom,
+}
+
+/// A consumer's acknowledgement and retry settings. Clients derive them from the stream name, since
+/// they may not query the broker.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct ConsumerRules {
+    /// The time after which an unsettled message is redelivered.
+    pub ack_wait: Duration,
+    /// The maximum number of attempts, or `None` for no limit.
+    pub max_deliver: Option<u32>,
+    /// The maximum number of unsettled deliveries across all subscribers.
+    pub max_ack_pending: usize,
+    /// Whether subscribers share a queue group named after the consumer.
+    pub shared: bool,
+}
+
+impl ConsumerRules {
+    /// Returns the settings of protocol §2. Events get five attempts. Other streams deliver one
+    /// message at a time to preserve order, and retry without limit to outlast store outages.
+    #[must_use]
+    pub const fn of(stream: StreamName) -> Self {
+        let work = Self {
+            ack_wait: Duration::from_secs(30),
+            max_deliver: None,
+            max_ack_pending: 1,
+            shared: true,
+        };
+        match stream {
+            StreamName::Events => Self { max_deliver: Some(5), max_ack_pending: 1000, ..work },
+            StreamName::Nodes => Self { shared: false, ..work },
+            StreamName::Control
+            | StreamName::Builds
+            | StreamName::EventsDead
+            | StreamName::Advisories => work,
+        }
+    }
+}
+
+/// The start position of a new consumer.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub enum DeliverFrom {
+    /// The oldest stored message.
+    All,
+    /// The next published message.
+    New,
+    /// The newest message of each subject.
+    LastPerSubject,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::topology::MeshSubject;
+
+    #[test]
+    fn families_contain_exactly_their_subjects() {
+        let consumer = ConsumerName::new("n1_mail").unwrap();
+        let consumes = ["crm.>", "crm.made", "shop.*"].map(|text| Filter::new(text).unwrap());
+        let filters = Topology::arriving(&consumer, &consumes).unwrap();
+        let texts: Vec<_> = filters.iter().map(Filter::as_str).collect();
+        assert_eq!(texts, ["mesh.events.crm.>", "mesh.events.shop.*", "mesh.replay.n1_mail.>"]);
+        let tools = Filter::new(Topology::TOOLS).unwrap();
+        for (text, wanted) in [
+            ("mesh.tools.mail.send", [true, false]),
+            ("mesh.events.crm.made", [false, true]),
+            ("mesh.events.mail.sent", [false, false]),
+            ("mesh.replay.n1_mail.shop.sold", [false, true]),
+            ("mesh.replay.n2_mail.shop.sold", [false, false]),
+        ] {
+            let subject = crate::subject::Subject::new(text).unwrap();
+            MeshSubject::parse(&subject).unwrap();
+            let arrives = filters.iter().any(|filter| filter.matches(&subject));
+            assert_eq!([tools.matches(&subject), arrives], wanted, "{text}");
+        }
+        let long = Filter::new("a.".repeat(125) + "b").unwrap();
+        assert!(Topology::arriving(&consumer, &[long]).is_err());
+    }
+}

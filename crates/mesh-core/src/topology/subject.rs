@@ -1,0 +1,286 @@
+//! Typed mesh subjects.
+
+use super::StreamName;
+use crate::name::{
+    CommandName, ConsumerName, EventName, ModuleName, NameError, NodeName, ToolName,
+};
+use crate::subject::{Subject, SubjectError};
+
+/// A parsed mesh subject (protocol §2).
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+#[non_exhaustive]
+pub enum MeshSubject {
+    /// `mesh.control.<node>.report`: a node's report.
+    Report {
+        /// The node.
+        node: NodeName,
+    },
+    /// `mesh.control.enrol`: a request to join.
+    Enrol,
+    /// `mesh.control.built`: a build result.
+    Built,
+    /// `mesh.control.<node>.alive`: a heartbeat, never stored.
+    Alive {
+        /// The node.
+        node: NodeName,
+    },
+    /// `mesh.node.<node>.declare`: a node's desired state.
+    Declare {
+        /// The node.
+        node: NodeName,
+    },
+    /// `mesh.build.request`: work for a builder.
+    BuildRequest,
+    /// `mesh.events.<module>.<event>`: an event.
+    Event {
+        /// The emitting module, enforced by the broker.
+        module: ModuleName,
+        /// The event name.
+        event: EventName,
+    },
+    /// `mesh.events.dead`: dead letters.
+    DeadLetter,
+    /// `mesh.replay.<consumer>.<module>.<event>`: a dead letter replayed to one consumer.
+    Replay {
+        /// The consumer that failed.
+        consumer: ConsumerName,
+        /// The emitting module.
+        module: ModuleName,
+        /// The event name.
+        event: EventName,
+    },
+    /// `mesh.tools.<module>.<tool>`: a call.
+    Tool {
+        /// The module that serves the tool.
+        module: ModuleName,
+        /// The tool name.
+        tool: ToolName,
+    },
+    /// `mesh.ask.<node>.<command>`: a request from a node to the controller.
+    Ask {
+        /// The requesting node.
+        node: NodeName,
+        /// The command name.
+        command: CommandName,
+    },
+}
+
+/// The error returned for an invalid [`MeshSubject`].
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum MeshSubjectError {
+    /// The subject has no known shape.
+    #[error("{subject} is not a subject of the mesh")]
+    Unknown {
+        /// The subject.
+        subject: Subject,
+    },
+    /// The shape is known, but a name in it is invalid.
+    #[error("in {subject}: {error}")]
+    Name {
+        /// The subject.
+        subject: Subject,
+        /// Byte offset in the subject where the name begins.
+        at: usize,
+        /// The underlying error.
+        error: NameError,
+    },
+}
+
+impl MeshSubjectError {
+    /// Returns the byte offset of an invalid name.
+    #[must_use]
+    pub fn offset(&self) -> Option<usize> {
+        match self {
+            Self::Unknown { .. } => None,
+            Self::Name { at, error, .. } => Some(at + error.problem.offset()),
+        }
+    }
+}
+
+impl MeshSubject {
+    /// The subject shapes for display. `<event>` is one or more tokens and other placeholders are
+    /// one.
+    pub const SHAPES: [&'static str; 11] = [
+        "mesh.control.<node>.report",
+        "mesh.control.enrol",
+        "mesh.control.built",
+        "mesh.control.<node>.alive",
+        "mesh.node.<node>.declare",
+        "mesh.build.request",
+        "mesh.events.<module>.<event>",
+        "mesh.events.dead",
+        "mesh.replay.<consumer>.<module>.<event>",
+        "mesh.tools.<module>.<tool>",
+        "mesh.ask.<node>.<command>",
+    ];
+
+    /// Parses `subject`.
+    ///
+    /// # Errors
+    /// Returns [`MeshSubjectError`] for an unknown shape or an invalid name.
+    pub fn parse(subject: &Subject) -> Result<Self, MeshSubjectError> {
+        let Some(shape) = shape(subject.as_str()) else {
+            return Err(MeshSubjectError::Unknown { subject: subject.clone() });
+        };
+        shape.named().map_err(|bad| MeshSubjectError::Name {
+            subject: subject.clone(),
+            at: bad.offset_in(subject.as_str()),
+            error: bad.error,
+        })
+    }
+
+    /// Returns the stream that stores subjects of this shape, without validating the names.
+    #[must_use]
+    pub fn stream_of(subject: &Subject) -> Option<StreamName> {
+        shape(subject.as_str())?.stream()
+    }
+
+    /// Converts to a subject.
+    ///
+    /// # Errors
+    /// Returns `TooLong` if the names together exceed the subject length.
+    pub fn to_subject(&self) -> Result<Subject, SubjectError> {
+        Subject::new(self.text())
+    }
+
+    /// Returns the stream that stores this subject, if any.
+    #[must_use]
+    pub fn stream(&self) -> Option<StreamName> {
+        match self {
+            Self::Report { .. } | Self::Enrol | Self::Built => Some(StreamName::Control),
+            Self::Declare { .. } => Some(StreamName::Nodes),
+            Self::BuildRequest => Some(StreamName::Builds),
+            Self::Event { .. } | Self::Replay { .. } => Some(StreamName::Events),
+            Self::DeadLetter => Some(StreamName::EventsDead),
+            Self::Alive { .. } | Self::Tool { .. } | Self::Ask { .. } => None,
+        }
+    }
+
+    fn text(&self) -> String {
+        match self {
+            Self::Report { node } => format!("mesh.control.{node}.report"),
+            Self::Enrol => "mesh.control.enrol".into(),
+            Self::Built => "mesh.control.built".into(),
+            Self::Alive { node } => format!("mesh.control.{node}.alive"),
+            Self::Declare { node } => format!("mesh.node.{node}.declare"),
+            Self::BuildRequest => "mesh.build.request".into(),
+            Self::Event { module, event } => format!("mesh.events.{module}.{event}"),
+            Self::DeadLetter => "mesh.events.dead".into(),
+            Self::Replay { consumer, module, event } => {
+                format!("mesh.replay.{consumer}.{module}.{event}")
+            }
+            Self::Tool { module, tool } => format!("mesh.tools.{module}.{tool}"),
+            Self::Ask { node, command } => format!("mesh.ask.{node}.{command}"),
+        }
+    }
+}
+
+/// The shape of a subject, with unvalidated names.
+pub(super) enum Shape<'a> {
+    Report(&'a str),
+    Enrol,
+    Built,
+    Alive(&'a str),
+    Declare(&'a str),
+    BuildRequest,
+    Event(&'a str, &'a str),
+    DeadLetter,
+    Replay(&'a str, &'a str, &'a str),
+    Tool(&'a str, &'a str),
+    Ask(&'a str, &'a str),
+}
+
+pub(super) fn shape(text: &str) -> Option<Shape<'_>> {
+    let (branch, rest) = text.strip_prefix("mesh.")?.split_once('.')?;
+    branch_shape(branch, rest)
+}
+
+/// Returns the shape of `mesh.<branch>.<rest>`.
+pub(super) fn branch_shape<'a>(branch: &str, rest: &'a str) -> Option<Shape<'a>> {
+    let pair = || rest.split_once('.');
+    Some(match (branch, rest) {
+        ("control", "enrol") => Shape::Enrol,
+        ("control", "built") => Shape::Built,
+        ("control", _) => match pair()? {
+            (node, "report") => Shape::Report(node),
+            (node, "alive") => Shape::Alive(node),
+            _ => return None,
+        },
+        ("node", _) => match pair()? {
+            (node, "declare") => Shape::Declare(node),
+            _ => return None,
+        },
+        ("build", "request") => Shape::BuildRequest,
+        ("events", "dead") => Shape::DeadLetter,
+        ("events", _) => pair().map(|(module, event)| Shape::Event(module, event))?,
+        ("replay", _) => {
+            let (consumer, rest) = pair()?;
+            let (module, event) = rest.split_once('.')?;
+            Shape::Replay(consumer, module, event)
+        }
+        ("tools", _) => pair().map(|(module, tool)| Shape::Tool(module, tool))?,
+        ("ask", _) => pair().map(|(node, command)| Shape::Ask(node, command))?,
+        _ => return None,
+    })
+}
+
+/// An invalid name in a subject or routing key.
+pub(super) struct BadName<'a> {
+    part: &'a str,
+    pub(super) error: NameError,
+}
+
+impl BadName<'_> {
+    /// Returns the offset of the name in `whole`, of which it must be a slice.
+    pub(super) fn offset_in(&self, whole: &str) -> usize {
+        self.part.as_ptr().addr().saturating_sub(whole.as_ptr().addr())
+    }
+}
+
+/// Validates a name.
+pub(super) fn name<'a, N>(part: &'a str) -> Result<N, BadName<'a>>
+where
+    N: TryFrom<&'a str, Error = NameError>,
+{
+    N::try_from(part).map_err(|error| BadName { part, error })
+}
+
+impl<'a> Shape<'a> {
+    pub(super) fn stream(&self) -> Option<StreamName> {
+        match self {
+            Self::Report(_) | Self::Enrol | Self::Built => Some(StreamName::Control),
+            Self::Declare(_) => Some(StreamName::Nodes),
+            Self::BuildRequest => Some(StreamName::Builds),
+            Self::Event(..) | Self::Replay(..) => Some(StreamName::Events),
+            Self::DeadLetter => Some(StreamName::EventsDead),
+            Self::Alive(_) | Self::Tool(..) | Self::Ask(..) => None,
+        }
+    }
+
+    pub(super) fn named(&self) -> Result<MeshSubject, BadName<'a>> {
+        Ok(match *self {
+            Self::Report(node) => MeshSubject::Report { node: name(node)? },
+            Self::Enrol => MeshSubject::Enrol,
+            Self::Built => MeshSubject::Built,
+            Self::Alive(node) => MeshSubject::Alive { node: name(node)? },
+            Self::Declare(node) => MeshSubject::Declare { node: name(node)? },
+            Self::BuildRequest => MeshSubject::BuildRequest,
+            Self::Event(module, event) => {
+                MeshSubject::Event { module: name(module)?, event: name(event)? }
+            }
+            Self::DeadLetter => MeshSubject::DeadLetter,
+            Self::Replay(consumer, module, event) => MeshSubject::Replay {
+                consumer: name(consumer)?,
+                module: name(module)?,
+                event: name(event)?,
+            },
+            Self::Tool(module, tool) => {
+                MeshSubject::Tool { module: name(module)?, tool: name(tool)? }
+            }
+            Self::Ask(node, command) => {
+                MeshSubject::Ask { node: name(node)?, command: name(command)? }
+            }
+        })
+    }
+}
