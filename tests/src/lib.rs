@@ -8,6 +8,7 @@
 )]
 #![allow(missing_docs, reason = "not a published API")]
 
+pub mod amqp;
 pub mod amqp_target;
 pub mod harness;
 pub mod health;

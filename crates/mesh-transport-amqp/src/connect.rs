@@ -1,20 +1,34 @@
-//! The way in.
+//! Connecting, the port implementations, and closing.
 
 use std::sync::Arc;
+use std::time::Duration;
 
-use futures_util::FutureExt;
-use mesh_core::identity::Principal;
-use mesh_core::port::{Capabilities, Capability, Connection, TransportError};
+use async_trait::async_trait;
+use futures_util::FutureExt as _;
+use mesh_core::identity::{Principal, Responder};
+use mesh_core::message::Message;
+use mesh_core::port::{
+    AppendOptions, Appended, Calls, Capabilities, Capability, CloseReport, Connection,
+    ConnectionStates, ConsumeOptions, Deliveries, Limits, Operation, PublishOptions, Requests,
+    ServeOptions, Streams, SubscribeOptions, Subscription, Transport, TransportError,
+};
+use mesh_core::subject::Filter;
+use mesh_core::topology::ConsumerRef;
+use mesh_transport_util::{Line, SystemClock, Tally, deadline, supervise};
+use tokio::time::{Instant, timeout, timeout_at};
 
-use crate::administration::Admin;
-use crate::link::{self, Link};
-use crate::port::{Owner, Port};
+use crate::admin::Admin;
+use crate::client::{Client, Counter, Handle};
+use crate::consumer::{Consumer, Consumers};
+use crate::error::timed_out;
+use crate::options::AmqpOptions;
+use crate::request::Requester;
 use crate::session::Session;
-use crate::supervise::supervise;
-use crate::{AmqpOptions, Target};
+use crate::subscribe::Subscriptions;
+use crate::target::Target;
+use crate::{publish, request};
 
-/// What a connection to RabbitMQ guarantees. It knows no message again, numbers none, gives no claim away
-/// while its holder is connected, and lets whoever may answer anything answer everything.
+/// RabbitMQ has no deduplication, sequence numbers, ack timeout or scoped replies.
 const CAPABILITIES: [Capability; 9] = [
     Capability::Wildcards,
     Capability::QueueGroups,
@@ -27,8 +41,11 @@ const CAPABILITIES: [Capability; 9] = [
     Capability::Permissions,
 ];
 
-/// Where to connect, asked anew for each attempt, so that a credential whose file was replaced is the one
-/// that is used when the connection is next lost.
+/// How long `close` waits for failed publishes to be counted.
+const CLOSE_GRACE: Duration = Duration::from_millis(200);
+
+/// Provides the broker address and credential. It is read again for every connection attempt, so a
+/// replaced credential file takes effect at the next reconnect.
 ///
 /// ```no_run
 /// # async fn mail() -> Result<(), Box<dyn std::error::Error>> {
@@ -40,13 +57,15 @@ const CAPABILITIES: [Capability; 9] = [
 /// ```
 pub type Source = mesh_transport_util::Source<Target>;
 
-/// Connects, once. A connection that is lost afterwards is made again, until it is closed.
+/// Connects to RabbitMQ. The first attempt is not retried; after it succeeds, the connection
+/// reconnects automatically until it is closed.
 ///
-/// Must be called in a tokio runtime with its timer and I/O, which the connection goes on using.
+/// Must be called in a tokio runtime with timers and I/O enabled, which then runs the background
+/// tasks.
 ///
 /// # Errors
-/// `Denied` for another certificate than the pinned or a refused log-in, `NotFound` for an unknown virtual
-/// host, `TimedOut`, `Disconnected`, `Invalid` for options or a target without sense.
+/// `Denied` for a certificate that is not pinned or a refused login, `NotFound` for an unknown
+/// virtual host, `Invalid` for invalid options or credentials, `TimedOut` or `Disconnected`.
 pub async fn connect(
     source: impl Into<Source>,
     options: AmqpOptions,
@@ -54,81 +73,184 @@ pub async fn connect(
     let source = source.into();
     let target = source.read()?;
     let principal = target.principal().clone();
-    // Boxed: whoever awaits this need not carry the client library's types in their own future's.
+    // Boxed to keep lapin's types out of the caller's future.
     let session = Session::open(1, &target, &options).boxed().await?;
-    let capabilities = Capabilities::new(link::limits(&session), CAPABILITIES);
-    let first = Arc::clone(&session);
-    let link = Link::new(principal.clone(), options, capabilities, first);
-    tokio::spawn(supervise(Arc::clone(&link), source, session));
-    let clock = Arc::clone(&link.clock);
-    let port = Arc::new(Port { owner: Owner::new(link) });
-    let connection = Connection::new(principal.clone(), clock, Arc::clone(&port) as _)
+    // All headers of a message must fit in one frame, together with its other properties.
+    let mut limits = Limits::default();
+    limits.max_header_bytes = limits.max_header_bytes.min(session.publishing.frame_max() / 4);
+    let client = Arc::new(Client {
+        line: Line::new(Arc::clone(&session)),
+        principal: principal.clone(),
+        options,
+        clock: Arc::new(SystemClock::new()),
+        capabilities: Capabilities::new(limits, CAPABILITIES),
+        late: Counter::default(),
+        refused: Counter::default(),
+        resent: Counter::default(),
+    });
+    tokio::spawn(reconnect(Arc::clone(&client), source, session));
+
+    let clock = Arc::clone(&client.clock);
+    let handle = Arc::new(Handle { client });
+    let ports = Arc::new(Ports {
+        handle: Arc::clone(&handle),
+        subscriptions: Subscriptions::default(),
+        consumers: Consumers::default(),
+        requester: Requester::default(),
+    });
+    let connection = Connection::new(principal.clone(), clock, Arc::clone(&ports) as _)
         .with_system("rabbitmq")
-        .with_streams(Arc::clone(&port) as _)
-        .with_requests(Arc::clone(&port) as _);
+        .with_streams(Arc::clone(&ports) as _)
+        .with_requests(ports);
     Ok(match principal {
-        Principal::Controller { .. } => {
-            let owner = Arc::clone(&port.owner);
-            connection.with_administration(Arc::new(Admin { owner }))
-        }
+        Principal::Controller { .. } => connection.with_administration(Arc::new(Admin(handle))),
         _ => connection,
     })
 }
 
-#[cfg(test)]
-mod tests {
-    use mesh_core::credential::MAX_DOCUMENT_BYTES;
-    use mesh_core::port::ErrorKind;
-    use std::time::Duration;
+/// Replaces lost sessions until the client is closed.
+async fn reconnect(client: Arc<Client>, source: Source, first: Arc<Session>) {
+    let (client, source) = (&client, &source);
+    let open = |id| async move {
+        Session::open(id, &source.read_for(&client.principal)?, &client.options).await
+    };
+    supervise(Arc::clone(&client.line), client.backoff(), first, open).await;
+}
 
-    use mesh_core::port::{AppendOptions, ConnectionState};
+struct Ports {
+    handle: Arc<Handle>,
+    subscriptions: Subscriptions,
+    consumers: Consumers,
+    requester: Requester,
+}
 
-    use super::*;
-    use crate::testing::{Bed, message};
+impl std::fmt::Debug for Ports {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        self.handle.client.fmt(f)
+    }
+}
 
-    #[test]
-    fn a_file_is_read_each_time_and_what_is_wrong_with_it_is_said_with_its_name() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("mail.json");
-        let source = Source::file(&path);
-        let wrong = |what: &str| {
-            let error = source.read().unwrap_err();
-            assert_eq!(error.kind(), ErrorKind::Invalid);
-            assert_eq!(error.subject(), Some(&*path.to_string_lossy()));
-            let text = format!("{error} {error:?}");
-            assert!(text.contains(what) && !text.contains("s3cr3t"), "{text}");
+#[async_trait]
+impl Transport for Ports {
+    fn capabilities(&self) -> &Capabilities {
+        &self.handle.client.capabilities
+    }
+
+    fn states(&self) -> ConnectionStates {
+        self.handle.client.line.states()
+    }
+
+    async fn publish(
+        &self,
+        message: Message,
+        options: PublishOptions,
+    ) -> Result<(), TransportError> {
+        publish::publish(&self.handle.client, &message, &options).await
+    }
+
+    async fn subscribe(
+        &self,
+        filter: Filter,
+        options: SubscribeOptions,
+    ) -> Result<Subscription, TransportError> {
+        self.subscriptions.subscribe(&self.handle, filter, options).await
+    }
+
+    /// Publishes are confirmed before they return, so only the receiving side needs flushing.
+    async fn flush(&self, timeout: Duration) -> Result<(), TransportError> {
+        let line = &self.handle.client.line;
+        line.check_open(Operation::Flush)?;
+        let deadline = deadline(timeout);
+        let subscriptions = async {
+            line.places().left().await;
+            self.subscriptions.flush().await;
         };
-        wrong("No such file");
-        let document = |host: &str| {
-            let pin = "ab".repeat(32);
-            format!(
-                r#"{{"url": "amqps://u:s3cr3t@{host}/v", "fingerprint": "{pin}", "node": "n1", "module": "mail"}}"#
-            )
-        };
-        for host in ["one.example", "two.example"] {
-            std::fs::write(&path, document(host)).unwrap();
-            let shown = format!("amqps://{host}:5671 (virtual host \"v\")");
-            assert_eq!(source.read().unwrap().to_string(), shown);
+        timeout_at(deadline, subscriptions).await.map_err(|_| timed_out(Operation::Flush))?;
+        for consumer in self.consumers.active() {
+            consumer.flush(Operation::Flush, deadline).await?;
         }
-        std::fs::write(&path, document("h").replace("amqps:", "tls:").replace("/v", "")).unwrap();
-        wrong("not amqps://");
-        std::fs::write(&path, &document("h")[..40]).unwrap();
-        wrong("the credential can't be read");
-        std::fs::write(&path, " ".repeat(MAX_DOCUMENT_BYTES) + &document("h")).unwrap();
-        wrong("bytes long");
+        Ok(())
     }
 
-    #[tokio::test]
-    async fn a_connection_is_told_when_it_is_closed_and_does_nothing_more() {
-        let bed = Bed::new().await;
-        let connection = bed.connect("n1.mail").await;
-        let mut states = connection.transport().states();
-        assert!(states.next().await.unwrap().is_connected());
-        assert_eq!(connection.transport().close(Duration::from_secs(5)).await.lost, 0);
-        assert!(matches!(states.next().await, Some(ConnectionState::Closed)));
-        assert!(states.next().await.is_none());
-        let event = message("mesh.events.mail.sent", "{}");
-        let refused = connection.streams().unwrap().append(event, AppendOptions::default()).await;
-        assert_eq!(refused.unwrap_err().kind(), ErrorKind::Closed);
+    async fn close(&self, timeout: Duration) -> CloseReport {
+        let client = &self.handle.client;
+        let closing = close(Arc::clone(client), self.consumers.active(), deadline(timeout));
+        // Spawned so that it finishes even if the caller stops waiting. If the runtime has shut
+        // down, the connection is closed already.
+        client.line.runtime().spawn(closing).await.unwrap_or_default()
     }
+}
+
+#[async_trait]
+impl Streams for Ports {
+    async fn append(
+        &self,
+        message: Message,
+        options: AppendOptions,
+    ) -> Result<Appended, TransportError> {
+        publish::append(&self.handle.client, &message, &options).await
+    }
+
+    async fn consume(
+        &self,
+        consumer: ConsumerRef,
+        options: ConsumeOptions,
+    ) -> Result<Deliveries, TransportError> {
+        self.consumers.consume(&self.handle, consumer, options).await
+    }
+}
+
+#[async_trait]
+impl Requests for Ports {
+    async fn request(
+        &self,
+        responder: Responder,
+        message: Message,
+        timeout: Duration,
+    ) -> Result<Message, TransportError> {
+        let client = &self.handle.client;
+        let reply = self.requester.request(client, responder, &message, deadline(timeout)).await;
+        reply.map_err(|error| error.about(message.subject()))
+    }
+
+    async fn serve(&self, filter: Filter, options: ServeOptions) -> Result<Calls, TransportError> {
+        request::serve(&self.handle, &self.subscriptions, filter, options).await
+    }
+}
+
+/// Requeues unsettled deliveries, waits for outstanding confirms and acknowledgements, and closes
+/// the session.
+async fn close(
+    client: Arc<Client>,
+    consumers: Vec<Arc<Consumer>>,
+    deadline: Instant,
+) -> CloseReport {
+    let line = &client.line;
+    if !line.begin_close(deadline).await {
+        return CloseReport::default();
+    }
+    let before = line.accepted().ended();
+    let mut released = 0;
+    for consumer in &consumers {
+        released += consumer.release(deadline).await;
+    }
+    let mut complete = timeout_at(deadline, line.accepted().idle()).await.is_ok();
+    let mut unconfirmed_acks = 0;
+    for consumer in &consumers {
+        complete &= consumer.flush(Operation::Close, deadline).await.is_ok();
+        unconfirmed_acks += consumer.unconfirmed_acks();
+    }
+    line.drain(deadline).await;
+    if let Some(session) = line.close() {
+        session.close(deadline).await;
+    }
+    // Remaining publishes have failed by now, but are counted only when their tasks run.
+    let _ = timeout(CLOSE_GRACE, line.accepted().idle()).await;
+    let Tally { brought: finished, lost } = line.accepted().tally().since(before);
+    let lost = lost + unconfirmed_acks;
+    if !complete || lost > 0 {
+        tracing::warn!(lost, "connection closed with unconfirmed messages or acknowledgements");
+    }
+    line.tell_closed();
+    CloseReport { finished, released, lost }
 }

@@ -1,30 +1,19 @@
 #![doc = include_str!("../README.md")]
 
-mod administration;
-mod append;
-mod beside;
-mod close;
+mod admin;
+mod client;
 mod connect;
-mod consume;
+mod consumer;
 mod convert;
-mod correlation;
-mod counters;
-mod dial;
 mod error;
-mod fate;
-mod kept;
-mod link;
-mod live;
 mod options;
-mod port;
 mod publish;
-mod requests;
+mod request;
 mod session;
-mod supervise;
+mod subscribe;
 mod target;
 #[cfg(test)]
-mod testing;
-mod wire;
+mod tests;
 
 pub use connect::{Source, connect};
 pub use mesh_transport_util::unreadable;

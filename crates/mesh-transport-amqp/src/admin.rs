@@ -1,0 +1,427 @@
+//! Topology administration, as far as AMQP allows. Anything else is `Unsupported`.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use lapin::options::{ExchangeDeclareOptions, QueueDeclareOptions, QueueDeleteOptions};
+use lapin::types::{AMQPValue, FieldTable};
+use lapin::{Channel, ExchangeKind, Queue};
+use mesh_core::name::ConsumerName;
+use mesh_core::port::{
+    Administration, ConsumerState, Drift, DriftMode, ErrorKind, Held, Operation, Position, Stored,
+    StreamState, TransportError,
+};
+use mesh_core::topology::{
+    AmqpArgument, AmqpExchange, ConsumerRef, DurableQueue, DurableQueueError, StreamName, Topology,
+};
+use mesh_transport_util::deadline;
+
+use crate::client::Handle;
+use crate::error::optional;
+use crate::session::{Session, bind};
+
+/// The timeout of each broker call. Creating a replicated queue can take a while.
+const TIMEOUT: Duration = Duration::from_secs(30);
+
+const ASSERT: Operation = Operation::Assert;
+const INSPECT: Operation = Operation::Inspect;
+
+/// Queue arguments that come from the stream's configuration rather than the consumer's.
+const STREAM_ARGUMENTS: [&str; 4] =
+    [AmqpArgument::MAX_BYTES, AmqpArgument::MAX_LENGTH, AmqpArgument::OVERFLOW, AmqpArgument::TTL];
+
+/// The other properties and arguments in which a queue or exchange can differ.
+const OTHER_ARGUMENTS: [&str; 19] = [
+    AmqpArgument::TYPE,
+    AmqpArgument::DELIVERY_LIMIT,
+    AmqpArgument::DEAD_LETTERS,
+    AmqpArgument::STRATEGY,
+    AmqpArgument::SINGLE_ACTIVE,
+    "durable",
+    "auto_delete",
+    "exclusive",
+    "internal",
+    "type",
+    "x-expires",
+    "x-max-priority",
+    "x-queue-mode",
+    "x-queue-version",
+    "x-queue-master-locator",
+    "x-dead-letter-routing-key",
+    "x-max-in-memory-length",
+    "x-quorum-initial-group-size",
+    "x-queue-leader-locator",
+];
+
+#[derive(Debug)]
+pub(crate) struct Admin(pub(crate) Arc<Handle>);
+
+impl Admin {
+    async fn session(&self, operation: Operation) -> Result<Arc<Session>, TransportError> {
+        self.0.client.session(operation, deadline(TIMEOUT)).await
+    }
+
+    /// Compares the broker with `topology`, and declares what is missing if `create` is set.
+    /// Existing queues and exchanges cannot be changed.
+    async fn compare(
+        &self,
+        topology: &Topology,
+        create: bool,
+    ) -> Result<Vec<Drift>, TransportError> {
+        let session = self.session(ASSERT).await?;
+        let queues = topology.amqp_queues().map_err(|error| invalid_topology(&error))?;
+        let mut drift = Vec::new();
+        for exchange in topology.amqp_exchanges() {
+            if create || exchange_exists(&session, ASSERT, exchange).await? {
+                drift.extend(assert_exchange(&session, exchange).await?);
+            }
+        }
+        for durable in &queues {
+            let (name, bindings) = (&durable.queue.name, &durable.queue.bindings);
+            if !create && session.queue_info(ASSERT, deadline(TIMEOUT), name).await?.is_none() {
+                continue;
+            }
+            for found in assert_queue(&session, durable).await? {
+                // The queues of one stream report the same stream-level drift.
+                if !drift.contains(&found) {
+                    drift.push(found);
+                }
+            }
+            if create {
+                let bind = |channel| async move { bind(&channel, name, bindings).await };
+                let bound = session.isolated(ASSERT, deadline(TIMEOUT), bind).await;
+                bound.map_err(|error| error.about(name))?;
+            }
+        }
+        Ok(drift)
+    }
+
+    /// Returns those queues of `consumer` that exist.
+    async fn queues(
+        &self,
+        operation: Operation,
+        consumer: &ConsumerRef,
+    ) -> Result<Vec<Queue>, TransportError> {
+        let session = self.session(operation).await?;
+        let mut queues = Vec::new();
+        for name in consumer.amqp_queues() {
+            let queue = session.queue_info(operation, deadline(TIMEOUT), &name).await;
+            queues.extend(queue.map_err(|error| error.about(consumer.to_string()))?);
+        }
+        Ok(queues)
+    }
+
+    /// Returns an `Unsupported` error, or `Closed` if the client is closed.
+    fn unsupported(&self, operation: Operation, detail: &'static str) -> TransportError {
+        let closed = self.0.client.line.check_open(operation).err();
+        closed.unwrap_or_else(|| {
+            TransportError::new(ErrorKind::Unsupported, operation).detail(detail)
+        })
+    }
+}
+
+#[async_trait]
+impl Administration for Admin {
+    async fn assert(
+        &self,
+        topology: &Topology,
+        _: DriftMode,
+    ) -> Result<Vec<Drift>, TransportError> {
+        self.compare(topology, true).await
+    }
+
+    async fn mend(&self, topology: &Topology, _: &[Drift]) -> Result<Vec<Drift>, TransportError> {
+        self.compare(topology, false).await
+    }
+
+    async fn list(&self) -> Result<Vec<Held>, TransportError> {
+        Err(self.unsupported(INSPECT, "AMQP cannot list queues; inspect each by name"))
+    }
+
+    async fn read(
+        &self,
+        stream: StreamName,
+        _: Position,
+    ) -> Result<Option<Stored>, TransportError> {
+        let detail = "RabbitMQ does not support sequence numbers";
+        Err(self.unsupported(Operation::Read, detail).about(stream.as_str()))
+    }
+
+    async fn inspect(&self, stream: StreamName) -> Result<Option<StreamState>, TransportError> {
+        const PER_CONSUMER: &str = "messages are stored per consumer; inspect each consumer";
+        let about = |error: TransportError| error.about(stream.as_str());
+        let unsupported = |detail| about(self.unsupported(INSPECT, detail));
+        // These streams consist of the queues of their only consumer.
+        let consumer = match stream {
+            StreamName::Builds => ConsumerName::new("builder").ok(),
+            StreamName::Control | StreamName::EventsDead => ConsumerName::new("controller").ok(),
+            StreamName::Events => {
+                let session = self.session(INSPECT).await?;
+                let exists = exchange_exists(&session, INSPECT, AmqpExchange::Events).await;
+                return if exists.map_err(about)? {
+                    Err(unsupported(PER_CONSUMER))
+                } else {
+                    Ok(None)
+                };
+            }
+            StreamName::Nodes => return Err(unsupported(PER_CONSUMER)),
+            _ => None,
+        };
+        let consumer = consumer.ok_or_else(|| unsupported("RabbitMQ has no such stream"))?;
+        let queues =
+            self.queues(INSPECT, &ConsumerRef::new(stream, consumer)).await.map_err(about)?;
+        Ok(message_count(&queues).map(|messages| StreamState {
+            messages,
+            bytes: None,
+            max_bytes: None,
+            first_sequence: None,
+            last_sequence: None,
+            consumers: 1,
+            created: None,
+        }))
+    }
+
+    async fn inspect_consumer(
+        &self,
+        consumer: &ConsumerRef,
+    ) -> Result<Option<ConsumerState>, TransportError> {
+        if consumer.amqp_queues().is_empty() {
+            let error = self.unsupported(INSPECT, "RabbitMQ has no such consumer");
+            return Err(error.about(consumer.to_string()));
+        }
+        let queues = self.queues(INSPECT, consumer).await?;
+        Ok(message_count(&queues).map(|pending| ConsumerState {
+            pending,
+            in_flight: None,
+            redelivered: None,
+            is_read: Some(queues.iter().any(|queue| queue.consumer_count() > 0)),
+        }))
+    }
+
+    async fn retire(&self, consumer: &ConsumerRef) -> Result<bool, TransportError> {
+        let operation = Operation::Retire;
+        let about = |error: TransportError| error.about(consumer.to_string());
+        if !matches!(consumer.stream, StreamName::Events | StreamName::Nodes) {
+            let detail = "deleting this consumer's queue would delete the whole stream";
+            return Err(about(self.unsupported(operation, detail)));
+        }
+        let queues = self.queues(operation, consumer).await?;
+        let session = self.session(operation).await?;
+        for queue in &queues {
+            let delete = |channel: Channel| async move {
+                channel.queue_delete(queue.name().clone(), QueueDeleteOptions::default()).await
+            };
+            session.isolated(operation, deadline(TIMEOUT), delete).await.map_err(about)?;
+        }
+        Ok(!queues.is_empty())
+    }
+}
+
+/// Returns the number of ready messages, or `None` if there are no queues.
+fn message_count(queues: &[Queue]) -> Option<u64> {
+    queues.iter().map(|queue| u64::from(queue.message_count())).reduce(|sum, count| sum + count)
+}
+
+fn invalid_topology(error: &DurableQueueError) -> TransportError {
+    let (kind, consumer, detail) = match error {
+        DurableQueueError::NoStream { consumer } => {
+            (ErrorKind::NotFound, consumer, "its stream is not in the topology".to_owned())
+        }
+        DurableQueueError::Untranslatable { consumer, error } => {
+            (ErrorKind::Invalid, consumer, error.to_string())
+        }
+        other => return TransportError::new(ErrorKind::Invalid, ASSERT).detail(other.to_string()),
+    };
+    TransportError::new(kind, ASSERT).about(consumer.to_string()).detail(detail)
+}
+
+async fn declare_exchange(
+    session: &Session,
+    operation: Operation,
+    exchange: AmqpExchange,
+    passive: bool,
+) -> Result<(), TransportError> {
+    let options = ExchangeDeclareOptions { passive, durable: true, ..Default::default() };
+    let declare = |channel: Channel| async move {
+        let name = exchange.as_str().into();
+        channel.exchange_declare(name, ExchangeKind::Topic, options, FieldTable::default()).await
+    };
+    session.isolated(operation, deadline(TIMEOUT), declare).await
+}
+
+async fn exchange_exists(
+    session: &Session,
+    operation: Operation,
+    exchange: AmqpExchange,
+) -> Result<bool, TransportError> {
+    Ok(optional(declare_exchange(session, operation, exchange, true).await)?.is_some())
+}
+
+async fn assert_exchange(
+    session: &Session,
+    exchange: AmqpExchange,
+) -> Result<Option<Drift>, TransportError> {
+    let Err(error) = declare_exchange(session, ASSERT, exchange, false).await else {
+        return Ok(None);
+    };
+    let mismatch = Mismatch::of(&error).ok_or_else(|| error.about(exchange.as_str()))?;
+    let object = match exchange {
+        AmqpExchange::Events => StreamName::Events.as_str(),
+        AmqpExchange::EventsDead => StreamName::EventsDead.as_str(),
+        other => other.as_str(),
+    };
+    let expected = if mismatch.field == "type" { "topic" } else { "true" };
+    Ok(Some(mismatch.to_drift(object.to_owned(), expected.to_owned())))
+}
+
+/// Declares a queue and reports the arguments in which an existing queue differs.
+///
+/// AMQP cannot read a queue's arguments, and a failed declaration names only the first mismatch. So
+/// the queue is declared again with each reported value until the broker accepts.
+async fn assert_queue(
+    session: &Session,
+    queue: &DurableQueue,
+) -> Result<Vec<Drift>, TransportError> {
+    let name = queue.queue.name.as_str();
+    let mut arguments: BTreeMap<_, _> =
+        queue.arguments.iter().map(|(name, value)| (*name, to_amqp(value))).collect();
+    // Without an explicit type, the virtual host's default would apply.
+    arguments.entry(AmqpArgument::TYPE).or_insert_with(|| AMQPValue::LongString("classic".into()));
+    let mut drift: Vec<Drift> = Vec::new();
+    loop {
+        let mut table = FieldTable::default();
+        for (name, value) in &arguments {
+            table.insert((*name).into(), value.clone());
+        }
+        let declare = |channel: Channel| async move {
+            channel.queue_declare(name.into(), QueueDeclareOptions::durable(), table).await
+        };
+        let Err(error) = session.isolated(ASSERT, deadline(TIMEOUT), declare).await else {
+            return Ok(drift);
+        };
+        let mismatch = Mismatch::of(&error).ok_or_else(|| error.about(name))?;
+        let field = mismatch.field;
+        if drift.iter().any(|known| known.field == field) {
+            return Ok(drift);
+        }
+        let object = match STREAM_ARGUMENTS.contains(&field) {
+            true => queue.consumer.stream.to_string(),
+            false => queue.consumer.to_string(),
+        };
+        let expected = arguments.remove(field);
+        drift.push(mismatch.to_drift(object, display(expected.as_ref())));
+        // Properties such as `durable` are not arguments, so the search ends there.
+        if !field.starts_with("x-") {
+            return Ok(drift);
+        }
+        arguments.extend(mismatch.value(expected.as_ref()).map(|value| (field, value)));
+    }
+}
+
+fn to_amqp(argument: &AmqpArgument) -> AMQPValue {
+    match *argument {
+        AmqpArgument::Text(text) => AMQPValue::LongString(text.into()),
+        AmqpArgument::Flag(flag) => AMQPValue::Boolean(flag),
+        AmqpArgument::Number(number) => {
+            AMQPValue::LongLongInt(number.try_into().unwrap_or(i64::MAX))
+        }
+    }
+}
+
+fn display(value: Option<&AMQPValue>) -> String {
+    match value {
+        None => "none".to_owned(),
+        Some(AMQPValue::LongString(text)) => text.to_string(),
+        Some(AMQPValue::Boolean(value)) => value.to_string(),
+        Some(AMQPValue::LongLongInt(value)) => value.to_string(),
+        Some(other) => format!("{other:?}"),
+    }
+}
+
+/// An "inequivalent arg" error from RabbitMQ.
+#[derive(Debug)]
+struct Mismatch {
+    field: &'static str,
+    /// The broker's value, or `None` if the argument is not set there.
+    current: Option<String>,
+    /// The AMQP type of that value, if the error states it.
+    value_type: Option<String>,
+}
+
+impl Mismatch {
+    fn of(error: &TransportError) -> Option<Self> {
+        match std::error::Error::source(error)?.downcast_ref::<lapin::Error>()?.kind() {
+            lapin::ErrorKind::ProtocolError(reply) if error.kind() == ErrorKind::Broker => {
+                Self::parse(reply.get_message().as_str())
+            }
+            _ => None,
+        }
+    }
+
+    /// Parses `… inequivalent arg 'x-max-length' for queue 'q' …: received … but current is …`.
+    fn parse(text: &str) -> Option<Self> {
+        let (name, rest) = text.split_once("inequivalent arg '")?.1.split_once('\'')?;
+        let mut known = STREAM_ARGUMENTS.into_iter().chain(OTHER_ARGUMENTS);
+        let field = known.find(|known| *known == name).unwrap_or("another argument");
+        let (_, current) = rest.rsplit_once("but current is ")?;
+        if current.starts_with("none") {
+            return Some(Self { field, current: None, value_type: None });
+        }
+        let (_, value) = current.split_once('\'')?;
+        let (value, value_type) = match value.rsplit_once("' of type '") {
+            Some((value, value_type)) => (value, value_type.strip_suffix('\'').map(str::to_owned)),
+            None => (value.rsplit_once('\'')?.0, None),
+        };
+        Some(Self { field, current: Some(value.to_owned()), value_type })
+    }
+
+    /// Returns the broker's value. If the error states no type, it is the type of `expected`.
+    fn value(&self, expected: Option<&AMQPValue>) -> Option<AMQPValue> {
+        let current = self.current.as_deref()?;
+        let text = || Some(AMQPValue::LongString(current.into()));
+        let number = || current.parse().ok().map(AMQPValue::LongLongInt);
+        match (self.value_type.as_deref(), expected) {
+            (Some("longstr"), _) | (None, Some(AMQPValue::LongString(_))) => text(),
+            (Some("bool"), _) | (None, Some(AMQPValue::Boolean(_))) => {
+                current.parse().ok().map(AMQPValue::Boolean)
+            }
+            (Some(_), _) => number(),
+            (None, _) => number().or_else(text),
+        }
+    }
+
+    fn to_drift(&self, object: String, expected: String) -> Drift {
+        let found = self.current.clone().unwrap_or_else(|| "none".to_owned());
+        Drift { object, field: self.field, expected, found, mended: false }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn inequivalent_arg_errors_are_parsed() {
+        let (yes, no) = (AMQPValue::Boolean(true), AMQPValue::Boolean(false));
+        let text = AMQPValue::LongString("it's".into());
+        for (field, current, expected, value) in [
+            ("x-delivery-limit", "'2'", None, Some(AMQPValue::LongLongInt(2))),
+            ("x-max-length-bytes", "none", None, None),
+            ("x-dead-letter-exchange", "the value 'it's' of type 'longstr'", None, Some(text)),
+            ("durable", "'false'", Some(&yes), Some(no)),
+        ] {
+            let mismatch = Mismatch::parse(&format!(
+                "PRECONDITION_FAILED - inequivalent arg '{field}' for queue 'q' in vhost '/': \
+                 received '3' but current is {current}"
+            ));
+            let mismatch = mismatch.unwrap();
+            assert_eq!((mismatch.field, mismatch.value(expected)), (field, value));
+        }
+        for other in ["", "RESOURCE_LOCKED - 'q'", "inequivalent arg 'x", "inequivalent arg 'x' y"]
+        {
+            assert!(Mismatch::parse(other).is_none(), "{other}");
+        }
+    }
+}

@@ -1,0 +1,142 @@
+//! The channel on which a durable consumer receives and settles deliveries.
+
+use std::sync::Arc;
+use std::task::{Context, Poll};
+
+use futures_util::{FutureExt as _, StreamExt as _};
+use lapin::message::Delivery;
+use lapin::options::{
+    BasicAckOptions, BasicConsumeOptions, BasicNackOptions, BasicQosOptions, BasicRejectOptions,
+};
+use lapin::types::FieldTable;
+use lapin::{Channel, Consumer};
+use mesh_core::port::{ErrorKind, Operation, TransportError};
+use tokio::time::Instant;
+
+use super::acks::AckBatch;
+use crate::session::{Session, declare_passive};
+
+/// Deliveries can be settled only on the channel that received them.
+///
+/// lapin queues a frame on the first poll of its future, and then waits until it is written.
+/// Settling polls once and does not wait; a frame that is never written causes a redelivery.
+pub(super) struct ConsumerChannel {
+    pub(super) session: Arc<Session>,
+    pub(super) channel: Channel,
+    /// One lapin consumer for each queue.
+    pub(super) sources: Vec<Consumer>,
+    next_source: usize,
+    /// Whether the broker has cancelled a consumer or closed the channel.
+    pub(super) cancelled: bool,
+    pub(super) acks: AckBatch,
+    /// Tags to requeue later. RabbitMQ has no delayed nak, so they stay unacknowledged until then.
+    pub(super) delayed: Vec<(u64, Instant)>,
+    pub(super) newest_tag: u64,
+}
+
+impl ConsumerChannel {
+    /// Starts consuming from `queues`. Only the first of them must exist.
+    pub(super) async fn open(
+        session: Arc<Session>,
+        deadline: Instant,
+        queues: &[String],
+        prefetch: u16,
+    ) -> Result<Self, TransportError> {
+        const OPERATION: Operation = Operation::Consume;
+        let mut existing = Vec::new();
+        for queue in queues {
+            let declare = |channel| async move { declare_passive(&channel, queue).await };
+            match session.isolated(OPERATION, deadline, declare).await {
+                Ok(_) => existing.push(queue.as_str()),
+                Err(error) if error.kind() == ErrorKind::NotFound && !existing.is_empty() => {}
+                Err(error) => return Err(error),
+            }
+        }
+        if existing.is_empty() {
+            return Err(TransportError::new(ErrorKind::NotFound, OPERATION)
+                .detail("this consumer has no queue on RabbitMQ"));
+        }
+        let channel = session.consuming.channel(OPERATION, deadline).await?;
+        let consume = async {
+            channel.basic_qos(prefetch, BasicQosOptions::default()).await?;
+            let mut sources = Vec::new();
+            for queue in existing {
+                let (options, arguments) = (BasicConsumeOptions::default(), FieldTable::default());
+                sources.push(
+                    channel.basic_consume(queue.into(), "".into(), options, arguments).await?,
+                );
+            }
+            Ok(sources)
+        };
+        let sources = session.call(OPERATION, deadline, consume).await?;
+        Ok(Self {
+            acks: AckBatch::new(prefetch.into(), sources.len() == 1),
+            session,
+            channel,
+            sources,
+            next_source: 0,
+            cancelled: false,
+            delayed: Vec::new(),
+            newest_tag: 0,
+        })
+    }
+
+    /// Returns a delivery if one is ready, polling the queues in rotation.
+    pub(super) fn poll_delivery(&mut self, cx: &mut Context<'_>) -> Option<Delivery> {
+        for offset in 0..self.sources.len() {
+            let index = (self.next_source + offset) % self.sources.len();
+            match self.sources[index].poll_next_unpin(cx) {
+                Poll::Ready(Some(Ok(delivery))) => {
+                    self.next_source = index + 1;
+                    self.newest_tag = delivery.delivery_tag;
+                    self.acks.received(delivery.delivery_tag);
+                    return Some(delivery);
+                }
+                Poll::Ready(_) => {
+                    self.cancelled = true;
+                    return None;
+                }
+                Poll::Pending => {}
+            }
+        }
+        None
+    }
+
+    pub(super) fn send_acks(&mut self) {
+        for (tag, multiple) in self.acks.take() {
+            let _ = self.channel.basic_ack(tag, BasicAckOptions { multiple }).now_or_never();
+        }
+    }
+
+    /// Returns a delivery to its queue. Returns `false` if the channel is closed.
+    pub(super) fn requeue(&mut self, tag: u64) -> bool {
+        self.send_acks();
+        self.acks.rejected(tag);
+        let options = BasicNackOptions { requeue: true, multiple: false };
+        !matches!(self.channel.basic_nack(tag, options).now_or_never(), Some(Err(_)))
+    }
+
+    /// Discards a delivery, which dead-letters it if its queue is configured for that.
+    pub(super) fn reject(&mut self, tag: u64) {
+        self.send_acks();
+        self.acks.rejected(tag);
+        let _ =
+            self.channel.basic_reject(tag, BasicRejectOptions { requeue: false }).now_or_never();
+    }
+
+    /// Returns when the next batch of acknowledgements or delayed nak is due.
+    pub(super) fn next_deadline(&self) -> Option<Instant> {
+        self.delayed.iter().map(|(_, due)| *due).chain(self.acks.deadline).min()
+    }
+
+    /// Sends the acknowledgements and delayed naks that are due.
+    pub(super) fn send_due(&mut self, now: Instant) {
+        if self.acks.deadline.take_if(|deadline| *deadline <= now).is_some() {
+            self.send_acks();
+        }
+        let due: Vec<_> = self.delayed.extract_if(.., |(_, due)| *due <= now).collect();
+        for (tag, _) in due {
+            self.requeue(tag);
+        }
+    }
+}

@@ -1,0 +1,138 @@
+//! Validation and decoding of durable deliveries.
+
+use lapin::BasicProperties;
+use lapin::message::Delivery;
+use lapin::types::AMQPValue;
+use mesh_core::dead_letter::{DeadLetter, DeadReason};
+use mesh_core::identity::Principal;
+use mesh_core::message::Message;
+use mesh_core::port::{ReceiveError, RefusalReason};
+use mesh_core::subject::Subject;
+use mesh_core::time::Timestamp;
+use mesh_core::topology::{AmqpExchange, AmqpRoute, ConsumerRef, MeshSubject, StreamName};
+
+use crate::client::Client;
+use crate::convert;
+
+/// The routing key of messages that are published directly to the dead-letter stream.
+const DIRECT_DEAD_LETTER_KEY: &str = "dead";
+
+/// Decodes a delivery. Returns `Ok(None)` for a replay that is addressed to another consumer, and an
+/// error for a message that no consumer could accept.
+pub(super) fn message(
+    client: &Client,
+    consumer: &ConsumerRef,
+    delivery: Delivery,
+) -> Result<Option<Message>, ReceiveError> {
+    let Delivery { exchange, routing_key, properties, data, .. } = delivery;
+    // Without a valid subject, the message can only be reported as lost.
+    let key = Subject::new(routing_key.as_str()).map_err(|_| ReceiveError::Lagged { lost: 1 })?;
+    let refuse = |reason| ReceiveError::Refused { subject: key.clone(), reason };
+    let malformed = || refuse(RefusalReason::Malformed);
+    let exchange = AmqpExchange::from_name(exchange.as_str()).ok_or_else(malformed)?;
+    let subject = |sender: Option<Principal>| {
+        AmqpRoute::subject(exchange, &key, sender.as_ref())
+            .filter(|subject| MeshSubject::stream_of(subject) == Some(consumer.stream))
+            .ok_or_else(malformed)
+    };
+    if consumer.stream == StreamName::EventsDead {
+        let message = Message::new(subject(None)?, data);
+        return Ok(Some(dead_letter(client, message, &key, &properties)));
+    }
+    let user = properties.user_id().as_ref().ok_or_else(|| refuse(RefusalReason::Unproven))?;
+    // The subject of a report includes its node, which only the sender's user name carries.
+    let subject = subject(match consumer.stream {
+        StreamName::Control => Principal::from_amqp_user(user.as_str()),
+        _ => None,
+    })?;
+    // Replays share an exchange with events, so a wide binding also matches those of other consumers.
+    if let Ok(MeshSubject::Replay { consumer: addressee, .. }) = MeshSubject::parse(&subject)
+        && addressee != consumer.consumer
+    {
+        return Ok(None);
+    }
+    convert::message_in(subject, &properties, data, false).map(Some).ok_or_else(malformed)
+}
+
+/// Returns the attempt number of a delivery.
+///
+/// A quorum queue overwrites `x-delivery-count`. A classic queue only sets the `redelivered` flag
+/// and passes a publisher's header through. A count on a first delivery reveals such a queue, and
+/// sets `ignore_count` for later deliveries.
+pub(super) fn attempt(delivery: &Delivery, ignore_count: &mut bool) -> u32 {
+    let count = match header(&delivery.properties, "x-delivery-count") {
+        Some(AMQPValue::LongLongInt(count)) => u32::try_from(*count).unwrap_or(0),
+        Some(AMQPValue::LongInt(count)) => u32::try_from(*count).unwrap_or(0),
+        _ => 0,
+    };
+    *ignore_count |= !delivery.redelivered && count > 0;
+    match delivery.redelivered {
+        false => 1,
+        true if *ignore_count => 2,
+        true => count.max(1).saturating_add(1),
+    }
+}
+
+/// Adds dead-letter headers to `message`, using only what the broker recorded.
+fn dead_letter(
+    client: &Client,
+    message: Message,
+    key: &Subject,
+    properties: &BasicProperties,
+) -> Message {
+    let mut headers = convert::headers_in(properties);
+    if let Some(letter) = latest_death(properties, key, client.clock.now())
+        && let Some(subject) = letter.subject.clone()
+    {
+        let original = Message::new(subject, message.payload().clone()).with_headers(headers);
+        return letter.to_message(Some(&original), client.capabilities.limits());
+    }
+    if key.as_str() != DIRECT_DEAD_LETTER_KEY {
+        // These headers were written by the original publisher.
+        headers.retain(|name, _| !name.get(..7).is_some_and(|p| p.eq_ignore_ascii_case("x-dead-")));
+    }
+    message.with_headers(headers)
+}
+
+/// Reads the first entry of `x-death`, if it describes an event that died in a module's queue.
+///
+/// A publisher can supply its own entry, which the broker then updates instead of replacing. The
+/// broker finds the entry by queue and reason, so those two fields are trusted. The time is used
+/// only if the entry has the message's own routing key.
+fn latest_death(properties: &BasicProperties, key: &Subject, now: Timestamp) -> Option<DeadLetter> {
+    let entry = header(properties, "x-death")?.as_array()?.as_slice().first()?.as_field_table()?;
+    let field = |name: &str| entry.inner().get(name);
+    let reason = match text(field("reason")?)? {
+        "delivery_limit" => DeadReason::MaxDeliver,
+        "rejected" => DeadReason::Terminated,
+        "expired" | "maxlen" => DeadReason::AgedOut,
+        _ => return None,
+    };
+    let time = || {
+        let recorded_key = text(field("routing-keys")?.as_array()?.as_slice().first()?)?;
+        let seconds = i64::try_from(field("time")?.as_timestamp()?).ok()?;
+        let time = Timestamp::from_millis(seconds.checked_mul(1000)?);
+        (recorded_key == key.as_str() && time <= now).then_some(time)
+    };
+    Some(DeadLetter {
+        subject: AmqpRoute::subject(AmqpExchange::Events, key, None),
+        consumer: ConsumerRef::of_amqp_events(text(field("queue")?)?)?,
+        sequence: None,
+        deliveries: None,
+        reason,
+        error: None,
+        time: time().unwrap_or(now),
+    })
+}
+
+fn header<'a>(properties: &'a BasicProperties, name: &str) -> Option<&'a AMQPValue> {
+    properties.headers().as_ref()?.inner().get(name)
+}
+
+fn text(value: &AMQPValue) -> Option<&str> {
+    match value {
+        AMQPValue::LongString(text) => str::from_utf8(text.as_bytes()).ok(),
+        AMQPValue::ShortString(text) => Some(text.as_str()),
+        _ => None,
+    }
+}

@@ -1,0 +1,553 @@
+//! Durable consumers.
+//!
+//! The stream polls lapin directly. A background task sends batched acknowledgements and delayed
+//! naks, and opens a new channel when the current one is lost. The broker then redelivers everything
+//! that was unsettled, and settling an old delivery fails with `Disconnected`.
+
+mod acks;
+mod channel;
+mod decode;
+
+use std::collections::HashSet;
+use std::pin::Pin;
+use std::sync::{Arc, Weak};
+use std::task::{Context, Poll, Waker};
+use std::time::Duration;
+
+use async_trait::async_trait;
+use futures_util::{FutureExt as _, Stream, StreamExt as _};
+use lapin::options::{BasicCancelOptions, BasicQosOptions};
+use mesh_core::port::{
+    ConsumeOptions, Deliveries, Delivery, DeliveryInfo, ErrorKind, Incoming, Operation,
+    ReceiveError, RefusalReason, Settlement, TransportError, Verdict,
+};
+use mesh_core::subject::Filter;
+use mesh_core::topology::{ConsumerRef, ConsumerRules, StreamName};
+use mesh_transport_util::{Stage, closed, deadline, runtime_ended};
+use parking_lot::Mutex;
+use tokio::sync::{Notify, oneshot};
+use tokio::time::{Instant, sleep_until};
+
+use crate::client::{Client, Handle, Registration, StreamGuard, register};
+use crate::session::{IsOpen as _, Session};
+
+use acks::AckCounter;
+use channel::ConsumerChannel;
+
+const CONSUME: Operation = Operation::Consume;
+
+/// The timeout of each broker call after the stream has been dropped.
+const CANCEL_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The durable consumers of a client.
+#[derive(Default)]
+pub(crate) struct Consumers(Mutex<Vec<Weak<Consumer>>>);
+
+impl Consumers {
+    /// Starts a consumer and waits until the broker delivers to it. If the future is dropped, the
+    /// task cancels the consumer again.
+    pub(crate) async fn consume(
+        &self,
+        handle: &Arc<Handle>,
+        reference: ConsumerRef,
+        options: ConsumeOptions,
+    ) -> Result<Deliveries, TransportError> {
+        let (client, deadline) = (&handle.client, deadline(options.timeout));
+        let session = client.session(CONSUME, deadline).await?;
+        let rules = options.rules.unwrap_or_else(|| ConsumerRules::of(reference.stream));
+        let max_in_flight = match reference.stream {
+            // A newer declaration must be delivered while an older one is still unsettled.
+            StreamName::Nodes => options.in_flight.get(),
+            _ => options.in_flight.get().min(rules.max_ack_pending.max(1)),
+        };
+        let consumer = Arc::new(Consumer {
+            client: Arc::clone(client),
+            reference,
+            rules,
+            patterns: options.patterns,
+            max_in_flight,
+            state: Mutex::default(),
+            cancelling: tokio::sync::Mutex::default(),
+            changed: Notify::new(),
+        });
+        {
+            let mut all = self.0.lock();
+            all.retain(|consumer| consumer.strong_count() > 0);
+            all.push(Arc::downgrade(&consumer));
+        }
+        let (guard, registration) = register(handle, &session);
+        let task = Task { consumer: Arc::clone(&consumer), registration };
+        let (ready, started) = oneshot::channel();
+        client.line.runtime().spawn(task.run(session, deadline, ready));
+        started.await.unwrap_or_else(|_| Err(runtime_ended(CONSUME)))?;
+        Ok(Incoming::new(DeliveryStream { consumer, _guard: guard }))
+    }
+
+    pub(crate) fn active(&self) -> Vec<Arc<Consumer>> {
+        self.0.lock().iter().filter_map(Weak::upgrade).collect()
+    }
+}
+
+/// The state shared by a delivery stream, its deliveries and its background task.
+pub(crate) struct Consumer {
+    client: Arc<Client>,
+    reference: ConsumerRef,
+    rules: ConsumerRules,
+    patterns: Vec<Filter>,
+    max_in_flight: usize,
+    state: Mutex<State>,
+    /// Makes `close` wait for a cancellation that is already in progress.
+    cancelling: tokio::sync::Mutex<()>,
+    /// Wakes the background task.
+    changed: Notify,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+struct DeliveryId {
+    /// The value of [`State::generation`] when the delivery was received.
+    generation: u64,
+    tag: u64,
+}
+
+#[derive(Default)]
+struct State {
+    channel: Option<ConsumerChannel>,
+    /// Incremented for each new channel.
+    generation: u64,
+    /// Deliveries that the application holds, including those from lost channels.
+    in_flight: HashSet<DeliveryId>,
+    ack_counter: AckCounter,
+    ignore_delivery_count: bool,
+    /// Set when the stream has ended. Holds the error until the stream has yielded it.
+    end: Option<Option<TransportError>>,
+    waker: Option<Waker>,
+}
+
+impl State {
+    /// Replaces the channel. The broker redelivers whatever was unsettled on the old one.
+    fn set_channel(&mut self, channel: Option<ConsumerChannel>) {
+        if let Some(mut old) = std::mem::replace(&mut self.channel, channel) {
+            old.send_acks();
+        }
+        self.generation += 1;
+        self.ack_counter.channel_lost();
+        self.wake();
+    }
+
+    /// Returns the channel on which `id` can be settled, if it is still open.
+    fn channel_of(&mut self, id: DeliveryId) -> Option<&mut ConsumerChannel> {
+        let is_current = id.generation == self.generation;
+        self.channel.as_mut().filter(|current| is_current && current.channel.is_open())
+    }
+
+    fn wake(&mut self) {
+        if let Some(waker) = self.waker.take() {
+            waker.wake();
+        }
+    }
+}
+
+impl Consumer {
+    fn prefetch(&self) -> u16 {
+        u16::try_from(self.max_in_flight).unwrap_or(u16::MAX)
+    }
+
+    async fn open(&self, session: Arc<Session>, deadline: Instant) -> Result<(), TransportError> {
+        let queues = self.reference.amqp_queues();
+        let channel = ConsumerChannel::open(session, deadline, &queues, self.prefetch()).await;
+        let channel = channel.map_err(|error| error.about(self.reference.to_string()))?;
+        self.state.lock().set_channel(Some(channel));
+        Ok(())
+    }
+
+    /// Validates a delivery. Returns `Ok(None)` if it is not meant for this consumer.
+    fn accept(
+        self: &Arc<Self>,
+        state: &mut State,
+        delivery: lapin::message::Delivery,
+    ) -> Result<Option<Delivery>, ReceiveError> {
+        let id = DeliveryId { generation: state.generation, tag: delivery.delivery_tag };
+        let received_at = Instant::now();
+        let attempt = decode::attempt(&delivery, &mut state.ignore_delivery_count);
+        let message = match decode::message(&self.client, &self.reference, delivery) {
+            Ok(Some(message)) => message,
+            Ok(None) => {
+                self.send(state, id, Action::Ack);
+                return Ok(None);
+            }
+            Err(error) => {
+                self.send(state, id, Action::Reject);
+                return Err(error);
+            }
+        };
+        let subject = message.subject();
+        if !self.patterns.is_empty() && !self.patterns.iter().any(|filter| filter.matches(subject))
+        {
+            // Another instance of this consumer may have a pattern for it.
+            self.send(state, id, Action::RequeueAt(received_at + self.rules.ack_wait));
+            let reason = RefusalReason::UnexpectedSubject;
+            return Err(ReceiveError::Refused { subject: subject.clone(), reason });
+        }
+        let max_attempts = self.rules.max_deliver;
+        let info = DeliveryInfo { attempt, max_attempts, ack_wait: None, sequence: None };
+        state.in_flight.insert(id);
+        let acker = Acker { consumer: Arc::clone(self), id, received_at };
+        Ok(Some(Delivery::new(message, info, Box::new(acker))))
+    }
+
+    /// Settles a delivery on its channel. Returns `false` if that channel is lost.
+    fn send(&self, state: &mut State, id: DeliveryId, action: Action) -> bool {
+        let Some(channel) = state.channel_of(id) else { return false };
+        match action {
+            Action::Ack => {
+                channel.acks.push(id.tag);
+                if channel.acks.is_full() {
+                    channel.send_acks();
+                } else if channel.acks.start_timer() {
+                    self.changed.notify_one();
+                }
+            }
+            Action::Reject => channel.reject(id.tag),
+            // A lost nak has the same effect as a delivered one, so naks are not counted.
+            Action::Requeue => return channel.requeue(id.tag),
+            Action::RequeueAt(due) => {
+                channel.delayed.push((id.tag, due));
+                self.changed.notify_one();
+                return true;
+            }
+        }
+        state.ack_counter.sent += 1;
+        true
+    }
+
+    /// Stops deliveries and requeues those that the application has not received. Returns their
+    /// number.
+    async fn cancel(&self, deadline: Instant) -> u64 {
+        let _guard = self.cancelling.lock().await;
+        let (generation, session, channel, sources) = {
+            let state = &mut *self.state.lock();
+            let Some(current) = &mut state.channel else { return 0 };
+            current.send_acks();
+            let sources = std::mem::take(&mut current.sources);
+            (state.generation, Arc::clone(&current.session), current.channel.clone(), sources)
+        };
+        let mut tags = Vec::new();
+        for mut source in sources {
+            // If this fails, the broker requeues the deliveries when the channel closes.
+            let cancel = channel.basic_cancel(source.tag(), BasicCancelOptions::default());
+            let _ = session.call(CONSUME, deadline, cancel).await;
+            while let Some(Some(Ok(delivery))) = source.next().now_or_never() {
+                tags.push(delivery.delivery_tag);
+            }
+        }
+        let requeued = tags.len() as u64;
+        {
+            let state = &mut *self.state.lock();
+            if let Some(current) = state.channel.as_mut().filter(|_| state.generation == generation)
+            {
+                tags.extend(current.delayed.drain(..).map(|(tag, _)| tag));
+                for tag in tags {
+                    current.requeue(tag);
+                }
+            }
+        }
+        let _ = self.round_trip(&session, &channel, CONSUME, deadline).await;
+        requeued
+    }
+
+    /// Cancels the consumer and requeues all unsettled deliveries. Returns their number.
+    pub(crate) async fn release(&self, deadline: Instant) -> u64 {
+        if self.client.line.session_now().is_none() {
+            return 0;
+        }
+        let mut released = self.cancel(deadline).await;
+        let state = &mut *self.state.lock();
+        let mut in_flight = Vec::from_iter(state.in_flight.drain());
+        in_flight.sort_unstable_by_key(|id| id.tag);
+        for id in in_flight {
+            released += u64::from(self.send(state, id, Action::Requeue));
+        }
+        released
+    }
+
+    /// Waits until the broker has processed all earlier acknowledgements.
+    pub(crate) async fn flush(
+        &self,
+        operation: Operation,
+        deadline: Instant,
+    ) -> Result<(), TransportError> {
+        let (session, channel, sent) = {
+            let state = &mut *self.state.lock();
+            // `close` includes these in its report instead.
+            if operation == Operation::Flush && state.ack_counter.lost > 0 {
+                let lost = std::mem::take(&mut state.ack_counter.lost);
+                return Err(TransportError::new(ErrorKind::Disconnected, operation)
+                    .about(self.reference.to_string())
+                    .detail(format!(
+                        "{lost} acknowledgements may have been lost with their channel"
+                    )));
+            }
+            let Some(current) = &mut state.channel else { return Ok(()) };
+            if !current.session.is_open() && state.ack_counter.unconfirmed() == 0 {
+                return Ok(());
+            }
+            current.send_acks();
+            (Arc::clone(&current.session), current.channel.clone(), state.ack_counter.sent)
+        };
+        let result = self.round_trip(&session, &channel, operation, deadline).await;
+        result.map_err(|error| error.about(self.reference.to_string()))?;
+        self.state.lock().ack_counter.confirm(sent);
+        Ok(())
+    }
+
+    /// Returns the number of acknowledgements that may not have reached the broker.
+    pub(crate) fn unconfirmed_acks(&self) -> u64 {
+        self.state.lock().ack_counter.unconfirmed()
+    }
+
+    /// Waits until the broker has processed all earlier frames on `channel`.
+    async fn round_trip(
+        &self,
+        session: &Session,
+        channel: &lapin::Channel,
+        operation: Operation,
+        deadline: Instant,
+    ) -> Result<(), TransportError> {
+        let qos = channel.basic_qos(self.prefetch(), BasicQosOptions::default());
+        session.call(operation, deadline, qos).await
+    }
+
+    fn channel_lost(&self, operation: Operation) -> TransportError {
+        if self.client.line.is_closing() {
+            return closed(operation);
+        }
+        TransportError::new(ErrorKind::Disconnected, operation)
+            .detail("the delivery's channel was lost; the message will be redelivered")
+    }
+}
+
+#[derive(Clone, Copy)]
+enum Action {
+    Ack,
+    Reject,
+    Requeue,
+    RequeueAt(Instant),
+}
+
+struct DeliveryStream {
+    consumer: Arc<Consumer>,
+    _guard: StreamGuard,
+}
+
+impl Stream for DeliveryStream {
+    type Item = Result<Delivery, ReceiveError>;
+
+    fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        let consumer = &self.consumer;
+        let state = &mut *consumer.state.lock();
+        if let Some(end) = &mut state.end {
+            return Poll::Ready(end.take().map(|error| Err(ReceiveError::Ended(error))));
+        }
+        while state.in_flight.len() < consumer.max_in_flight
+            && let Some(delivery) =
+                state.channel.as_mut().and_then(|current| current.poll_delivery(cx))
+        {
+            let accepted = consumer.accept(state, delivery);
+            if let Some(item) =
+                accepted.inspect_err(|_| consumer.client.refused.increment()).transpose()
+            {
+                return Poll::Ready(Some(item));
+            }
+        }
+        state.waker = Some(cx.waker().clone());
+        if let Some(current) = &mut state.channel {
+            // The application is idle, so the batch would not grow.
+            current.send_acks();
+            if current.cancelled {
+                consumer.changed.notify_one();
+            }
+        }
+        Poll::Pending
+    }
+}
+
+/// Settles one delivery.
+struct Acker {
+    consumer: Arc<Consumer>,
+    id: DeliveryId,
+    received_at: Instant,
+}
+
+impl Acker {
+    fn apply(&self, verdict: &Verdict) -> Result<(), TransportError> {
+        let consumer = &self.consumer;
+        let state = &mut *consumer.state.lock();
+        if state.in_flight.len() >= consumer.max_in_flight {
+            state.wake();
+        }
+        if !state.in_flight.remove(&self.id) {
+            return Err(closed(Operation::Settle));
+        }
+        if state.in_flight.is_empty() {
+            consumer.changed.notify_one();
+        }
+        let superseded = consumer.reference.stream == StreamName::Nodes
+            && state.channel.as_ref().is_some_and(|current| self.id.tag < current.newest_tag);
+        let mut result = Ok(());
+        let action = match verdict {
+            Verdict::Ack => Action::Ack,
+            Verdict::Terminate(_) => Action::Reject,
+            // A declaration that a newer one has replaced must not come back.
+            Verdict::Nak { .. } if superseded => Action::Ack,
+            Verdict::Nak { delay: Some(delay) } if !delay.is_zero() => {
+                // The broker closes a channel that holds a delivery for longer than this.
+                let limit = consumer.client.options.consumer_timeout;
+                if self.received_at.elapsed().saturating_add(*delay) < limit {
+                    Action::RequeueAt(Instant::now() + *delay)
+                } else {
+                    let detail = format!(
+                        "a delay of {delay:?} plus the handling time exceeds consumer_timeout \
+                         ({limit:?}); the message was requeued immediately"
+                    );
+                    result =
+                        Err(TransportError::new(ErrorKind::Invalid, Operation::Settle)
+                            .detail(detail));
+                    Action::Requeue
+                }
+            }
+            Verdict::Nak { .. } => Action::Requeue,
+        };
+        if !consumer.send(state, self.id, action) {
+            return Err(consumer.channel_lost(Operation::Settle));
+        }
+        result
+    }
+}
+
+#[async_trait]
+impl Settlement for Acker {
+    async fn settle(self: Box<Self>, verdict: Verdict) -> Result<(), TransportError> {
+        self.apply(&verdict).map_err(|error| error.about(self.consumer.reference.to_string()))
+    }
+
+    /// RabbitMQ has no ack deadline to extend, so this only checks that the channel is open.
+    async fn progress(&self) -> Result<(), TransportError> {
+        let mut state = self.consumer.state.lock();
+        if state.in_flight.contains(&self.id) && state.channel_of(self.id).is_some() {
+            return Ok(());
+        }
+        Err(self.consumer.channel_lost(Operation::Progress))
+    }
+
+    fn release(self: Box<Self>) {
+        // If the channel is lost, the broker has requeued the message already.
+        let _ = self.apply(&Verdict::Nak { delay: None });
+    }
+}
+
+/// The background task of a consumer.
+struct Task {
+    consumer: Arc<Consumer>,
+    registration: Registration,
+}
+
+impl Task {
+    async fn run(
+        mut self,
+        session: Arc<Session>,
+        deadline: Instant,
+        ready: oneshot::Sender<Result<(), TransportError>>,
+    ) {
+        if let Err(error) = self.consumer.open(Arc::clone(&session), deadline).await {
+            drop(self);
+            let _ = ready.send(Err(error));
+            return;
+        }
+        let _ = ready.send(Ok(()));
+        let result = self.maintain(session).await;
+        self.consumer.state.lock().end = Some(result.err());
+    }
+
+    /// Runs until the client closes, the queue is gone, or the stream has been dropped and all its
+    /// deliveries are settled.
+    async fn maintain(&mut self, mut session: Arc<Session>) -> Result<(), TransportError> {
+        let consumer = &*Arc::clone(&self.consumer);
+        let mut stream_dropped = false;
+        loop {
+            let (next_deadline, cancelled, settled) = {
+                let state = &mut *consumer.state.lock();
+                let Some(current) = &mut state.channel else { return Ok(()) };
+                current.send_due(Instant::now());
+                let settled = state.in_flight.is_empty() && current.delayed.is_empty();
+                (current.next_deadline(), current.cancelled, settled)
+            };
+            if stream_dropped && settled {
+                self.confirm_acks(&session).await;
+                return Ok(());
+            }
+            if !session.is_open() || cancelled && !stream_dropped {
+                if session.is_open() {
+                    tracing::warn!(consumer = %consumer.reference, "consumer cancelled by the broker");
+                }
+                consumer.state.lock().set_channel(None);
+                let open = |session: Arc<Session>, deadline| async move {
+                    consumer.open(Arc::clone(&session), deadline).await.map(|()| session)
+                };
+                match self.registration.resubscribe(session, open, is_fatal).await? {
+                    Some(next) => session = next,
+                    None => return Ok(()),
+                }
+                continue;
+            }
+            let timer = async {
+                match next_deadline {
+                    Some(deadline) => sleep_until(deadline).await,
+                    None => std::future::pending().await,
+                }
+            };
+            tokio::select! {
+                () = consumer.client.line.reached(Stage::Draining) => return Ok(()),
+                () = self.registration.stream_dropped(), if !stream_dropped => {
+                    stream_dropped = true;
+                    consumer.cancel(deadline(CANCEL_TIMEOUT)).await;
+                    self.registration.unregister();
+                }
+                _ = session.status.closed() => {}
+                () = consumer.changed.notified() => {}
+                () = timer => {}
+            }
+        }
+    }
+
+    /// Keeps the consumer visible to `flush` and `close` until the broker has its acknowledgements.
+    async fn confirm_acks(&self, session: &Session) {
+        let consumer = &self.consumer;
+        while consumer.unconfirmed_acks() > 0 && session.is_open() {
+            let result = tokio::select! {
+                result = consumer.flush(CONSUME, deadline(CANCEL_TIMEOUT)) => result,
+                () = consumer.client.line.reached(Stage::Draining) => return,
+            };
+            if !result.is_err_and(|error| error.kind() == ErrorKind::TimedOut) {
+                return;
+            }
+        }
+    }
+}
+
+impl Drop for Task {
+    /// Ends the stream. This also runs when the runtime shuts down.
+    fn drop(&mut self) {
+        let mut state = self.consumer.state.lock();
+        state.end.get_or_insert_with(|| Some(runtime_ended(CONSUME)));
+        state.set_channel(None);
+    }
+}
+
+/// Returns whether retrying cannot help. A queue on a stopped node is reported as "inaccessible".
+fn is_fatal(error: &TransportError) -> bool {
+    match error.kind() {
+        ErrorKind::Denied => true,
+        ErrorKind::NotFound => !error.to_string().contains("inaccessible"),
+        _ => false,
+    }
+}

@@ -1,0 +1,139 @@
+//! At-most-once publishing and durable appends.
+
+use std::time::Duration;
+
+use lapin::types::ShortString;
+use mesh_core::message::Message;
+use mesh_core::port::{
+    AppendOptions, Appended, ErrorKind, Operation, PublishOptions, TransportError,
+};
+use mesh_core::topology::{AmqpRoute, Inbox, MeshSubject};
+use mesh_transport_util::deadline;
+use tokio::time::{Instant, timeout};
+
+use crate::client::Client;
+use crate::convert;
+use crate::session::{Confirmation, Publication, Session, correlation_id};
+
+const RETRY_DELAY: Duration = Duration::from_millis(50);
+
+/// The time reserved for the confirm of the last retry, at most a quarter of the timeout. Without
+/// it a full queue would sometimes be reported as `TimedOut`.
+const CONFIRM_RESERVE: Duration = Duration::from_millis(500);
+
+/// Builds the AMQP form of `message`. It is not mandatory, whatever `route` says.
+pub(crate) fn publication(
+    operation: Operation,
+    session: &Session,
+    route: &AmqpRoute,
+    message: &Message,
+) -> Result<Publication, TransportError> {
+    let key = ShortString::try_new(route.key.as_str()).map_err(|error| {
+        TransportError::new(ErrorKind::Invalid, operation).detail(error.to_string())
+    })?;
+    Ok(Publication {
+        route: (route.exchange, key),
+        properties: convert::properties(message, &session.user, route.persistent),
+        payload: message.payload().clone(),
+        mandatory: false,
+    })
+}
+
+/// Publishes to current subscribers and waits for the broker's confirm.
+pub(crate) async fn publish(
+    client: &Client,
+    message: &Message,
+    options: &PublishOptions,
+) -> Result<(), TransportError> {
+    const OPERATION: Operation = Operation::Publish;
+    client.validate(message, OPERATION)?;
+    options.check(message).map_err(|problem| {
+        TransportError::of_message(problem, OPERATION, message.subject().as_str())
+    })?;
+    let publishing = async {
+        if message.reply().is_some_and(Inbox::is_brokers) {
+            return Err(TransportError::new(ErrorKind::Denied, OPERATION)
+                .detail("the reply subject is reserved for the broker"));
+        }
+        let deadline = deadline(options.timeout);
+        let session = client.line.session(OPERATION, deadline).await?;
+        let route = AmqpRoute::of(message.subject());
+        let mut publication = publication(OPERATION, &session, &route, message)?;
+        if options.require_receiver {
+            publication = publication.mandatory(correlation_id());
+        }
+        match session.publish(OPERATION, deadline, &publication).await? {
+            // A full durable queue does not prevent delivery to subscribers.
+            Confirmation::Ack | Confirmation::Nack => Ok(()),
+            Confirmation::Unroutable => {
+                Err(TransportError::new(ErrorKind::NoResponders, OPERATION))
+            }
+        }
+    };
+    let in_flight = client.line.accepted().begin();
+    in_flight.end(publishing.await.map_err(|error| error.about(message.subject())))
+}
+
+/// Stores `message` durably, resending it after a lost connection until the timeout.
+pub(crate) async fn append(
+    client: &Client,
+    message: &Message,
+    options: &AppendOptions,
+) -> Result<Appended, TransportError> {
+    client.validate(message, Operation::Append)?;
+    let in_flight = client.line.accepted().begin();
+    let result = append_with_retries(client, message, options).await;
+    in_flight.end(result.map_err(|error| error.about(message.subject())))
+}
+
+async fn append_with_retries(
+    client: &Client,
+    message: &Message,
+    options: &AppendOptions,
+) -> Result<Appended, TransportError> {
+    const OPERATION: Operation = Operation::Append;
+    let fail = |kind, detail| Err(TransportError::new(kind, OPERATION).detail(detail));
+    if options.require_deduplication {
+        return fail(ErrorKind::Unsupported, "RabbitMQ does not support deduplication");
+    }
+    if options.expected_last.is_some() {
+        return fail(ErrorKind::Unsupported, "RabbitMQ does not support sequence numbers");
+    }
+    let Some(stream) = MeshSubject::stream_of(message.subject()) else {
+        return fail(ErrorKind::NotFound, "no stream matches this subject");
+    };
+    let route = AmqpRoute::of(message.subject());
+    let deadline = deadline(options.timeout);
+    loop {
+        let session = client.line.session(OPERATION, deadline).await?;
+        let mut publication = publication(OPERATION, &session, &route, message)?;
+        // The message ID is only for operators. Receivers ignore it because anyone can set it.
+        if let Some(Ok(id)) = options.id.as_ref().map(|id| ShortString::try_new(id.as_str())) {
+            publication.properties = publication.properties.with_message_id(id);
+        }
+        if route.mandatory {
+            publication = publication.mandatory(correlation_id());
+        }
+        match session.publish(OPERATION, deadline, &publication).await {
+            Ok(Confirmation::Ack) => {
+                return Ok(Appended { stream, sequence: None, duplicate: false });
+            }
+            Ok(Confirmation::Unroutable) => {
+                return fail(ErrorKind::NotFound, "no queue is bound to this subject");
+            }
+            Ok(Confirmation::Nack) => {
+                let needed = RETRY_DELAY + CONFIRM_RESERVE.min(options.timeout / 4);
+                if !session.may_lack_leaders() || Instant::now() + needed >= deadline {
+                    return fail(ErrorKind::Full, "a queue is full or failed to store the message");
+                }
+                tokio::time::sleep(RETRY_DELAY).await;
+            }
+            Err(error) if error.kind() == ErrorKind::Disconnected && Instant::now() < deadline => {
+                // lapin can report the loss before the session is marked as closed.
+                let _ = Box::pin(timeout(RETRY_DELAY, session.status.closed())).await;
+            }
+            Err(error) => return Err(error),
+        }
+        client.resent.increment();
+    }
+}

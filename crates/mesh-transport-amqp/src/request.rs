@@ -1,0 +1,312 @@
+//! Request/reply (protocol §6 and §7).
+
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use futures_util::StreamExt as _;
+use lapin::message::Delivery;
+use lapin::types::ShortString;
+use mesh_core::identity::{Principal, Responder};
+use mesh_core::message::{Headers, Message};
+use mesh_core::port::{
+    Answer, Call, Calls, ErrorKind, Operation, QueueGroup, RefusalReason, ServeOptions,
+    TransportError,
+};
+use mesh_core::provision::is_reserved_tool;
+use mesh_core::subject::{Filter, Subject};
+use mesh_core::topology::{AmqpExchange, AmqpRoute, MeshSubject};
+use mesh_transport_util::{deadline, runtime_ended};
+use parking_lot::Mutex;
+use tokio::sync::oneshot;
+use tokio::time::Instant;
+
+use crate::client::{Client, Handle};
+use crate::convert;
+use crate::error::session_lost;
+use crate::publish::publication;
+use crate::session::{Cached, Confirmation, IsOpen, Session, Status, correlation_id};
+use crate::subscribe::{ActiveQueue, Config, QueueKind, Received, Subscriptions};
+
+const REQUEST: Operation = Operation::Request;
+
+/// The longest message expiration that RabbitMQ accepts, in milliseconds.
+const MAX_EXPIRATION: u128 = u32::MAX as u128 - 1;
+
+/// Sends requests. The reply queue is opened by the first request of each session.
+#[derive(Default)]
+pub(crate) struct Requester(Cached<ReplyQueue>);
+
+impl Requester {
+    /// Sends a request at most once and waits for the first reply from `responder`.
+    pub(crate) async fn request(
+        &self,
+        client: &Arc<Client>,
+        responder: Responder,
+        message: &Message,
+        deadline: Instant,
+    ) -> Result<Message, TransportError> {
+        client.validate(message, REQUEST)?;
+        if message.reply().is_some() {
+            return Err(TransportError::new(ErrorKind::Invalid, REQUEST)
+                .detail("the message already has a reply subject"));
+        }
+        let session = client.line.session(REQUEST, deadline).await?;
+        let exchange = async {
+            let no_responders = || TransportError::new(ErrorKind::NoResponders, REQUEST);
+            let route = AmqpRoute::of(message.subject());
+            let publication = publication(REQUEST, &session, &route, message)?;
+            // A tool's queue would hold the request until a consumer appears. If the queue does not
+            // exist, the broker returns the request instead.
+            if is_tool(message.subject())
+                && let Some(queue) = session.queue_info_fast(REQUEST, deadline, &route.key).await?
+                && queue.consumer_count() == 0
+            {
+                Box::pin(session.check_permission(REQUEST, deadline, publication)).await?;
+                return Err(no_responders());
+            }
+            let open = || ReplyQueue::open(client, &session, deadline);
+            let replies = self.0.get_or_create(REQUEST, deadline, open).await?;
+            let mut pending = replies.register(responder)?;
+            let remaining = deadline.saturating_duration_since(Instant::now()).as_millis();
+            let mut publication = publication.mandatory(pending.id.clone());
+            publication.properties = publication
+                .properties
+                .with_reply_to(replies.name.clone())
+                .with_expiration(remaining.clamp(1, MAX_EXPIRATION).to_string().into());
+            match session.publish(REQUEST, deadline, &publication).await? {
+                Confirmation::Ack => {}
+                Confirmation::Unroutable => return Err(no_responders()),
+                Confirmation::Nack => {
+                    return Err(TransportError::new(ErrorKind::Full, REQUEST)
+                        .detail("the responder's queue rejected the request"));
+                }
+            }
+            let reply = pending.reply().await?;
+            Subject::new(replies.name.as_str())
+                .ok()
+                .and_then(|name| convert::message_in(name, &reply.properties, reply.data, false))
+                .ok_or_else(|| {
+                    TransportError::new(ErrorKind::Broker, REQUEST).detail("malformed reply")
+                })
+        };
+        session.with_deadline(REQUEST, deadline, exchange).await
+    }
+}
+
+fn is_tool(subject: &Subject) -> bool {
+    matches!(MeshSubject::parse(subject), Ok(MeshSubject::Tool { .. }))
+}
+
+/// Requests that await a reply, by correlation ID; or the reason why no more replies can arrive.
+type PendingRequests =
+    Mutex<Result<HashMap<ShortString, (Responder, oneshot::Sender<Delivery>)>, TransportError>>;
+
+struct ReplyQueue {
+    name: ShortString,
+    status: Arc<Status>,
+    pending: Arc<PendingRequests>,
+}
+
+impl IsOpen for ReplyQueue {
+    fn is_open(&self) -> bool {
+        self.status.is_open() && self.pending.lock().is_ok()
+    }
+}
+
+impl ReplyQueue {
+    async fn open(
+        client: &Arc<Client>,
+        session: &Arc<Session>,
+        deadline: Instant,
+    ) -> Result<Self, TransportError> {
+        let queue =
+            ActiveQueue::open(Arc::clone(session), REQUEST, deadline, &QueueKind::Replies, &[])
+                .await?;
+        let (name, pending) = (queue.name.clone(), Arc::new(Mutex::new(Ok(HashMap::new()))));
+        let task = ReplyTask { client: Arc::clone(client), pending: Arc::clone(&pending) };
+        // The caller's runtime may shut down before the client's.
+        client.line.runtime().spawn(task.run(queue));
+        Ok(Self { name, status: Arc::clone(&session.status), pending })
+    }
+
+    fn register(&self, responder: Responder) -> Result<PendingReply<'_>, TransportError> {
+        let (id, (sender, receiver)) = (correlation_id(), oneshot::channel());
+        let mut pending = self.pending.lock();
+        pending.as_mut().map_err(|error| error.clone())?.insert(id.clone(), (responder, sender));
+        Ok(PendingReply { pending: &self.pending, id, receiver })
+    }
+}
+
+/// An entry in [`PendingRequests`], removed on drop.
+struct PendingReply<'a> {
+    pending: &'a PendingRequests,
+    id: ShortString,
+    receiver: oneshot::Receiver<Delivery>,
+}
+
+impl PendingReply<'_> {
+    async fn reply(&mut self) -> Result<Delivery, TransportError> {
+        (&mut self.receiver).await.map_err(|_| {
+            self.pending.lock().as_ref().err().cloned().unwrap_or_else(|| runtime_ended(REQUEST))
+        })
+    }
+}
+
+impl Drop for PendingReply<'_> {
+    fn drop(&mut self) {
+        if let Ok(pending) = &mut *self.pending.lock() {
+            pending.remove(&self.id);
+        }
+    }
+}
+
+/// Routes replies to their requests until the session ends or the queue is deleted.
+struct ReplyTask {
+    client: Arc<Client>,
+    pending: Arc<PendingRequests>,
+}
+
+impl ReplyTask {
+    async fn run(self, mut queue: ActiveQueue) {
+        let status = &queue.session.status;
+        let mut deliveries = std::pin::pin!((&mut queue.deliveries).take_until(status.closed()));
+        while let Some(Ok(delivery)) = deliveries.next().await {
+            self.dispatch(delivery);
+        }
+        let error = if status.is_open() {
+            tracing::warn!(queue = %queue.name, "reply queue lost");
+            TransportError::new(ErrorKind::Disconnected, REQUEST)
+                .detail("the reply queue was deleted or the connection was lost")
+        } else {
+            session_lost(REQUEST, status.closed().await)
+        };
+        *self.pending.lock() = Err(error);
+    }
+
+    /// Completes a request if the reply has its correlation ID and comes from its responder.
+    fn dispatch(&self, reply: Delivery) {
+        let Ok(pending) = &mut *self.pending.lock() else { return };
+        let id = reply.properties.correlation_id().as_ref();
+        let Some((id, (responder, _))) = id.and_then(|id| Some((id, pending.get(id)?))) else {
+            return self.client.late.increment();
+        };
+        let user = reply.properties.user_id().as_ref().map(ShortString::as_str);
+        let sender = user.and_then(Principal::from_amqp_user);
+        if sender.and_then(|sender| sender.responder()).as_ref() != Some(responder) {
+            tracing::warn!(user, "refused a reply from an unexpected user");
+            return self.client.refused.increment();
+        }
+        if pending.remove(id).is_none_or(|(_, sender)| sender.send(reply).is_err()) {
+            self.client.late.increment();
+        }
+    }
+}
+
+impl Drop for ReplyTask {
+    /// Fails pending requests if the runtime shuts down.
+    fn drop(&mut self) {
+        let mut pending = self.pending.lock();
+        if pending.is_ok() {
+            *pending = Err(runtime_ended(REQUEST));
+        }
+    }
+}
+
+/// Subscribes to requests.
+pub(crate) async fn serve(
+    handle: &Arc<Handle>,
+    subscriptions: &Subscriptions,
+    filter: Filter,
+    options: ServeOptions,
+) -> Result<Calls, TransportError> {
+    let operation = Operation::Serve;
+    handle.client.line.check_open(operation)?;
+    if handle.client.principal.responder().is_none() {
+        return Err(TransportError::new(ErrorKind::Denied, operation)
+            .about(&filter)
+            .detail("only modules and the controller may serve requests"));
+    }
+    // Callers look a tool's queue up by name, which is the same as its routing key.
+    let queue = match filter.as_subject().filter(is_tool) {
+        Some(tool) if options.group == QueueGroup::serve() => {
+            QueueKind::Tool(AmqpRoute::of(&tool).key)
+        }
+        _ => QueueKind::group(&options.group, &filter),
+    };
+    let weak = Arc::downgrade(handle);
+    let decode = Box::new(move |received: Received| {
+        let (reply_to, correlation_id) = reply_address(&received)?;
+        Ok(weak.upgrade().map(|handle| {
+            let now = handle.client.clock.monotonic();
+            let replier = Box::new(Replier { handle, reply_to, correlation_id });
+            Call::new(received.message, received.sender, replier).arrived_at(now)
+        }))
+    });
+    let (buffer, deadline) = (options.buffer.get(), deadline(options.timeout));
+    subscriptions.start(handle, Config { operation, filter, queue, buffer, deadline }, decode).await
+}
+
+/// Validates a request and returns its reply queue and correlation ID. A reply only ever goes to a
+/// queue of the user whom the broker verified as the sender.
+fn reply_address(request: &Received) -> Result<(Subject, ShortString), RefusalReason> {
+    let reply_to = request.message.reply().ok_or(RefusalReason::NoReply)?;
+    if !is_reply_queue_of(reply_to, &request.user)
+        || !may_call(request.message.subject(), request.sender.as_ref())
+    {
+        return Err(RefusalReason::ForeignReply);
+    }
+    let id = request.correlation_id.clone().filter(|id| !id.as_str().is_empty());
+    Ok((reply_to.clone(), id.ok_or(RefusalReason::Malformed)?))
+}
+
+/// Returns whether `queue` is `reply.<user>` or `reply.<user>.<token>`.
+fn is_reply_queue_of(queue: &Subject, user: &str) -> bool {
+    let rest = queue.as_str().strip_prefix("reply.").and_then(|rest| rest.strip_prefix(user));
+    rest.is_some_and(|rest| {
+        rest.is_empty() || rest.strip_prefix('.').is_some_and(|token| !token.contains('.'))
+    })
+}
+
+/// Applies protocol §4: a node's requests must come from its host, and calls to reserved tools from
+/// the controller.
+fn may_call(subject: &Subject, caller: Option<&Principal>) -> bool {
+    match MeshSubject::parse(subject) {
+        Ok(MeshSubject::Ask { node, .. }) => caller == Some(&Principal::Host { node }),
+        Ok(MeshSubject::Tool { tool, .. }) if is_reserved_tool(tool.as_str()) => {
+            matches!(caller, Some(Principal::Controller { .. }))
+        }
+        _ => true,
+    }
+}
+
+struct Replier {
+    handle: Arc<Handle>,
+    reply_to: Subject,
+    correlation_id: ShortString,
+}
+
+#[async_trait]
+impl Answer for Replier {
+    async fn send(self: Box<Self>, headers: Headers, payload: Bytes) -> Result<(), TransportError> {
+        const OPERATION: Operation = Operation::Answer;
+        let Self { handle, reply_to, correlation_id } = *self;
+        let client = &handle.client;
+        let key = reply_to.to_string();
+        let route =
+            AmqpRoute { exchange: AmqpExchange::Rpc, key, mandatory: false, persistent: false };
+        let reply = Message::new(reply_to, payload).with_headers(headers);
+        client.validate(&reply, OPERATION)?;
+        let sending = async {
+            let deadline = client.default_deadline();
+            let session = client.line.session(OPERATION, deadline).await?;
+            let mut publication = publication(OPERATION, &session, &route, &reply)?;
+            publication.properties = publication.properties.with_correlation_id(correlation_id);
+            // If the reply queue is full or gone, the caller times out.
+            session.publish(OPERATION, deadline, &publication).await.map(drop)
+        };
+        let in_flight = client.line.accepted().begin();
+        in_flight.end(sending.await.map_err(|error| error.about(reply.subject())))
+    }
+}

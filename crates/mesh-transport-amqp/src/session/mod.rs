@@ -1,0 +1,293 @@
+//! A session: one connection for publishing and one for consuming.
+//!
+//! A broker that is short of memory or disk blocks a publishing connection completely, so
+//! acknowledgements need their own. When either connection is lost the session ends, and the
+//! supervisor opens a new one.
+
+mod connection;
+mod frame;
+mod publisher;
+mod status;
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::time::Duration;
+
+use lapin::options::{QueueBindOptions, QueueDeclareOptions};
+use lapin::types::{FieldTable, ShortString};
+use lapin::{Channel, Queue};
+use mesh_core::binding::BindingPattern;
+use mesh_core::port::{ErrorKind, Operation, TransportError};
+use mesh_core::topology::AmqpExchange;
+use mesh_transport_util::closed;
+use tokio::time::{Instant, timeout_at};
+
+use crate::error::{disconnected, is_channel_error, optional, session_lost, timed_out};
+use crate::options::AmqpOptions;
+use crate::target::Target;
+
+pub(crate) use connection::Connection;
+#[cfg(test)]
+pub(crate) use connection::connect_tls;
+use publisher::Publisher;
+pub(crate) use publisher::{Confirmation, Publication, correlation_id};
+pub(crate) use status::{Cached, IsOpen, Status};
+
+/// How long after a reconnect a queue may still be electing its leader.
+const ELECTION_WINDOW: Duration = Duration::from_secs(30);
+
+/// The number of channel errors after which the auxiliary connection is opened.
+const AUXILIARY_THRESHOLD: u32 = 128;
+
+pub(crate) type Binding = (AmqpExchange, BindingPattern);
+
+#[derive(Debug)]
+pub(crate) struct Session {
+    pub(crate) id: u64,
+    opened_at: Instant,
+    /// The login name, which the broker compares with the `user_id` of every message.
+    pub(crate) user: ShortString,
+    pub(crate) status: Arc<Status>,
+    pub(crate) publishing: Connection,
+    pub(crate) consuming: Connection,
+    publisher: Publisher,
+    /// Every channel error costs its connection a channel ID (see [`Connection::channel`]). After
+    /// many errors, calls that may fail move to this third connection, which can be replaced
+    /// without interrupting consumers.
+    auxiliary: Cached<Connection>,
+    channel_errors: AtomicU32,
+    target: Target,
+    options: AmqpOptions,
+}
+
+impl IsOpen for Connection {
+    fn is_open(&self) -> bool {
+        self.status.is_open()
+    }
+}
+
+impl mesh_transport_util::Session for Session {
+    fn id(&self) -> u64 {
+        self.id
+    }
+
+    fn stands(&self) -> bool {
+        self.is_open()
+    }
+
+    async fn over(&self) -> TransportError {
+        self.status.closed().await
+    }
+
+    fn end(&self, reason: &TransportError) {
+        self.status.close(reason.clone());
+        self.auxiliary.clear();
+        self.publishing.abort();
+        self.consuming.abort();
+    }
+}
+
+impl Session {
+    /// Opens both connections.
+    pub(crate) async fn open(
+        id: u64,
+        target: &Target,
+        options: &AmqpOptions,
+    ) -> Result<Arc<Self>, TransportError> {
+        let invalid = |detail: String| {
+            let error = TransportError::new(ErrorKind::Invalid, Operation::Connect);
+            error.about(target.to_string()).detail(detail)
+        };
+        options.check().map_err(|error| invalid(error.to_string()).caused_by(error))?;
+        let user = ShortString::try_new(target.login().user());
+        let user = user.map_err(|error| invalid(error.to_string()))?;
+        let status = Arc::default();
+        let publisher = Publisher::new(options.publish_window.get());
+        let returns = Some(Arc::clone(&publisher.returns));
+        let (consuming, publishing) = tokio::try_join!(
+            Connection::open(target, options, "consuming", &status, None),
+            Connection::open(target, options, "publishing", &status, returns),
+        )
+        .map_err(|error| error.about(target.to_string()))?;
+        Ok(Arc::new(Self {
+            id,
+            opened_at: Instant::now(),
+            user,
+            status,
+            publishing,
+            consuming,
+            publisher,
+            auxiliary: Cached::default(),
+            channel_errors: AtomicU32::new(0),
+            target: target.clone(),
+            options: options.clone(),
+        }))
+    }
+
+    pub(crate) fn is_open(&self) -> bool {
+        self.status.is_open()
+    }
+
+    /// Returns whether queues may lack a leader. A restarted broker accepts connections before all
+    /// its queues work, and rejects their messages with the same `basic.nack` as a full queue.
+    pub(crate) fn may_lack_leaders(&self) -> bool {
+        self.id > 1 && self.opened_at.elapsed() < ELECTION_WINDOW
+    }
+
+    /// Ends the session abruptly, so that the supervisor opens a new one.
+    pub(crate) fn abort(&self, reason: &'static str) {
+        mesh_transport_util::Session::end(self, &disconnected(reason));
+    }
+
+    /// Closes both connections with the AMQP handshake.
+    pub(crate) async fn close(&self, deadline: Instant) {
+        let idle = self.publisher.is_idle();
+        self.status.close(closed(Operation::Connect));
+        self.auxiliary.clear();
+        // Outstanding confirms suggest a blocked connection, which cannot complete a handshake.
+        if !idle {
+            self.publishing.abort();
+        }
+        tokio::join!(self.publishing.close(deadline), self.consuming.close(deadline));
+    }
+
+    /// Awaits a lapin call until it completes, the session ends or `deadline` passes.
+    pub(crate) async fn call<T>(
+        &self,
+        operation: Operation,
+        deadline: Instant,
+        call: impl Future<Output = lapin::Result<T>>,
+    ) -> Result<T, TransportError> {
+        self.status.call(operation, deadline, call).await
+    }
+
+    /// Applies `deadline` to a future that publishes. A timeout says whether the broker has blocked
+    /// the connection.
+    pub(crate) async fn with_deadline<T>(
+        &self,
+        operation: Operation,
+        deadline: Instant,
+        future: impl Future<Output = Result<T, TransportError>>,
+    ) -> Result<T, TransportError> {
+        let error = match timeout_at(deadline, future).await {
+            Ok(Err(error)) if error.kind() == ErrorKind::TimedOut => error,
+            Ok(result) => return result,
+            Err(_) => timed_out(operation),
+        };
+        let blocked = self.status.blocked.lock().clone();
+        Err(match blocked.or_else(|| self.auxiliary.get()?.status.blocked.lock().clone()) {
+            Some(reason) => error.detail(format!("connection blocked by the broker: {reason}")),
+            None => error,
+        })
+    }
+
+    /// Runs `call` on a new channel, so that a channel error affects no other operation (case A7).
+    pub(crate) async fn isolated<T, F>(
+        &self,
+        operation: Operation,
+        deadline: Instant,
+        call: impl FnOnce(Channel) -> F,
+    ) -> Result<T, TransportError>
+    where
+        F: Future<Output = lapin::Result<T>>,
+    {
+        let channel = self.expendable_channel(&self.consuming, operation, deadline).await?;
+        let result = self.call(operation, deadline, call(channel)).await;
+        result.inspect_err(|error| self.record_error(error))
+    }
+
+    /// Returns the message and consumer counts of a queue, or `None` if it does not exist.
+    pub(crate) async fn queue_info(
+        &self,
+        operation: Operation,
+        deadline: Instant,
+        name: &str,
+    ) -> Result<Option<Queue>, TransportError> {
+        let declare = |channel| async move { declare_passive(&channel, name).await };
+        optional(self.isolated(operation, deadline, declare).await)
+    }
+
+    /// Like [`queue_info`](Self::queue_info), but takes one round trip if the queue exists.
+    pub(crate) async fn queue_info_fast(
+        &self,
+        operation: Operation,
+        deadline: Instant,
+        name: &str,
+    ) -> Result<Option<Queue>, TransportError> {
+        let auxiliary = self.auxiliary(operation, deadline).await;
+        let connection = auxiliary.as_deref().unwrap_or(&self.consuming);
+        let open = || connection.channel(operation, deadline);
+        if let Ok(channel) =
+            connection.lookup_channel.get_or_create(operation, deadline, open).await
+            && let Ok(queue) = self.call(operation, deadline, declare_passive(&channel, name)).await
+        {
+            return Ok(Some(queue));
+        }
+        // Another caller's missing queue may have closed the shared channel.
+        Box::pin(self.queue_info(operation, deadline, name)).await
+    }
+
+    /// Opens a channel for a call that the broker may reject: on the auxiliary connection if that
+    /// is in use, otherwise on `fallback`.
+    async fn expendable_channel(
+        &self,
+        fallback: &Connection,
+        operation: Operation,
+        deadline: Instant,
+    ) -> Result<Channel, TransportError> {
+        if let Some(auxiliary) = self.auxiliary(operation, deadline).await
+            && let Ok(channel) = auxiliary.channel(operation, deadline).await
+        {
+            return Ok(channel);
+        }
+        fallback.channel(operation, deadline).await
+    }
+
+    fn record_error(&self, error: &TransportError) {
+        if is_channel_error(error) {
+            self.channel_errors.fetch_add(1, Ordering::Relaxed);
+        }
+    }
+
+    /// Returns the auxiliary connection, unless channel errors are rare or it cannot be opened.
+    async fn auxiliary(&self, operation: Operation, deadline: Instant) -> Option<Arc<Connection>> {
+        if self.channel_errors.load(Ordering::Relaxed) < AUXILIARY_THRESHOLD {
+            return None;
+        }
+        let open = || async {
+            let (status, returns) = (Arc::default(), Some(Arc::clone(&self.publisher.returns)));
+            tokio::select! {
+                biased;
+                reason = self.status.closed() => Err(session_lost(operation, reason)),
+                opened = Connection::open(&self.target, &self.options, "auxiliary", &status, returns) => opened,
+            }
+        };
+        let opened = self.auxiliary.get_or_create(operation, deadline, open).await;
+        if let Err(error) = &opened {
+            tracing::debug!(%error, "cannot open the auxiliary connection");
+            // Wait for another batch of errors before trying again.
+            self.channel_errors.store(0, Ordering::Relaxed);
+        }
+        opened.ok()
+    }
+}
+
+/// Looks a queue up without changing it. The broker closes `channel` if the queue does not exist.
+pub(crate) async fn declare_passive(channel: &Channel, name: &str) -> lapin::Result<Queue> {
+    let options = QueueDeclareOptions { passive: true, ..Default::default() };
+    channel.queue_declare(name.into(), options, FieldTable::default()).await
+}
+
+/// Adds `bindings` to a queue. Existing bindings are unaffected.
+pub(crate) async fn bind(
+    channel: &Channel,
+    queue: &str,
+    bindings: &[Binding],
+) -> lapin::Result<()> {
+    for (exchange, pattern) in bindings {
+        let (exchange, pattern) = (exchange.as_str().into(), pattern.as_str().into());
+        let options = QueueBindOptions::default();
+        channel.queue_bind(queue.into(), exchange, pattern, options, FieldTable::default()).await?;
+    }
+    Ok(())
+}

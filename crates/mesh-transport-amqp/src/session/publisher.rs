@@ -1,0 +1,315 @@
+//! Publishing with publisher confirms.
+//!
+//! The broker rejects a message by closing its channel, which fails every other unconfirmed message
+//! there. So the first message with a routing key is sent alone on a *trial* channel, and later ones
+//! are pipelined on a *shared* channel. If the shared channel is closed anyway, its unconfirmed
+//! messages are resent one by one on the trial channel, where each gets its own result. Requests
+//! must never be sent twice, so they have a separate shared channel and are not resent.
+
+use std::collections::HashSet;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use lapin::options::{BasicPublishOptions, ConfirmSelectOptions};
+use lapin::types::ShortString;
+use lapin::{BasicProperties, Channel};
+use mesh_core::port::{ErrorKind, Operation, TransportError};
+use mesh_core::topology::AmqpExchange;
+use mesh_transport_util::closed;
+use parking_lot::RwLock;
+use tokio::runtime::Handle;
+use tokio::sync::{Mutex, Semaphore};
+use tokio::time::Instant;
+
+use super::Session;
+use super::frame::Returns;
+use super::status::{Cached, IsOpen as _};
+use crate::error::{is_channel_error, session_lost};
+
+/// The maximum number of routes that a session remembers as accepted.
+const MAX_ROUTES: usize = 4096;
+
+/// An exchange and a routing key.
+type Route = (AmqpExchange, ShortString);
+
+/// An outgoing AMQP message.
+#[derive(Debug, Clone)]
+pub(crate) struct Publication {
+    pub(crate) route: Route,
+    pub(crate) properties: BasicProperties,
+    pub(crate) payload: Bytes,
+    /// Whether to report an unroutable message. Requires a unique correlation ID.
+    pub(crate) mandatory: bool,
+}
+
+impl Publication {
+    /// Makes the message mandatory, with `id` as its correlation ID.
+    pub(crate) fn mandatory(self, id: ShortString) -> Self {
+        Self { mandatory: true, properties: self.properties.with_correlation_id(id), ..self }
+    }
+}
+
+/// Returns 128 random bits in hexadecimal.
+pub(crate) fn correlation_id() -> ShortString {
+    format!("{:032x}", rand::random::<u128>()).into()
+}
+
+/// The broker's response to a published message.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Confirmation {
+    /// Every matching queue accepted the message.
+    Ack,
+    /// A queue rejected the message or failed to store it.
+    Nack,
+    /// The message was mandatory and matched no queue.
+    Unroutable,
+}
+
+/// The publishing state of a session.
+#[derive(Debug)]
+pub(super) struct Publisher {
+    accepted_routes: RwLock<HashSet<Route>>,
+    shared: Cached<Channel>,
+    requests: Cached<Channel>,
+    /// Locked during a trial. The channel is put back only after a confirm.
+    trial: Mutex<Option<Arc<Channel>>>,
+    /// One permit for each unconfirmed message.
+    window: Arc<Semaphore>,
+    window_size: usize,
+    pub(super) returns: Arc<Returns>,
+    runtime: Handle,
+}
+
+impl Publisher {
+    pub(super) fn new(window_size: usize) -> Self {
+        Self {
+            accepted_routes: RwLock::default(),
+            shared: Cached::default(),
+            requests: Cached::default(),
+            trial: Mutex::default(),
+            window: Arc::new(Semaphore::new(window_size)),
+            window_size,
+            returns: Arc::default(),
+            runtime: Handle::current(),
+        }
+    }
+
+    /// Returns whether no message is waiting for its confirm.
+    pub(super) fn is_idle(&self) -> bool {
+        self.window.available_permits() == self.window_size
+    }
+
+    fn is_accepted(&self, route: &Route) -> bool {
+        self.accepted_routes.read().contains(route)
+    }
+
+    fn accept(&self, route: &Route) {
+        let mut routes = self.accepted_routes.write();
+        if routes.len() >= MAX_ROUTES {
+            routes.clear();
+        }
+        routes.insert(route.clone());
+    }
+}
+
+impl Session {
+    /// Publishes a message and waits for its confirm.
+    ///
+    /// Unless `operation` is a request, the message may be delivered twice. If the future is
+    /// dropped, it may still be delivered.
+    ///
+    /// # Errors
+    /// `Denied`, `NotFound` for a missing exchange, `TooLarge` or `Broker` if the message was
+    /// rejected. `TimedOut` or `Disconnected` if the outcome is unknown.
+    pub(crate) async fn publish(
+        &self,
+        operation: Operation,
+        deadline: Instant,
+        publication: &Publication,
+    ) -> Result<Confirmation, TransportError> {
+        // Confirms can stay pending on one connection after the other was lost.
+        let publishing = async {
+            tokio::select! {
+                biased;
+                result = self.publish_on_any_channel(operation, deadline, publication) => result,
+                reason = self.status.closed() => Err(session_lost(operation, reason)),
+            }
+        };
+        self.with_deadline(operation, deadline, publishing).await
+    }
+
+    async fn publish_on_any_channel(
+        &self,
+        operation: Operation,
+        deadline: Instant,
+        publication: &Publication,
+    ) -> Result<Confirmation, TransportError> {
+        let publisher = &self.publisher;
+        if !publisher.is_accepted(&publication.route) {
+            let mut slot = publisher.trial.lock().await;
+            // An earlier trial may have used the same route.
+            if !publisher.is_accepted(&publication.route) {
+                return Box::pin(self.trial(&mut slot, operation, deadline, publication)).await;
+            }
+        }
+        let is_request = operation == Operation::Request;
+        let shared = if is_request { &publisher.requests } else { &publisher.shared };
+        let open = || async {
+            let channel = self.publishing.channel(operation, deadline).await?;
+            self.enable_confirms(channel, operation, deadline).await
+        };
+        let channel = shared.get_or_create(operation, deadline, open).await?;
+        let error = match self.send(channel, operation, publication).await? {
+            Ok(confirmation) => return Ok(confirmation),
+            Err(error) => error,
+        };
+        let cause = self.status.convert(&error, operation);
+        // `InvalidChannelState` means that the channel was closed before the message was sent.
+        let unsent =
+            matches!(error.kind(), lapin::ErrorKind::InvalidChannelState(_, "basic.publish"));
+        if !self.is_open() || !(unsent || is_channel_error(&cause)) {
+            return Err(cause);
+        }
+        // Any message on the channel may have caused the error.
+        publisher.accepted_routes.write().clear();
+        if is_request && !unsent {
+            return Err(TransportError::new(ErrorKind::Disconnected, operation)
+                .detail("the broker closed the request channel before confirming this request")
+                .caused_by(cause));
+        }
+        let mut slot = publisher.trial.lock().await;
+        Box::pin(self.trial(&mut slot, operation, deadline, publication)).await
+    }
+
+    /// Publishes on a channel without other unconfirmed messages.
+    async fn trial(
+        &self,
+        slot: &mut Option<Arc<Channel>>,
+        operation: Operation,
+        deadline: Instant,
+        publication: &Publication,
+    ) -> Result<Confirmation, TransportError> {
+        let channel = match slot.take().filter(|channel| channel.is_open()) {
+            Some(channel) => channel,
+            None => {
+                let channel =
+                    self.expendable_channel(&self.publishing, operation, deadline).await?;
+                Arc::new(self.enable_confirms(channel, operation, deadline).await?)
+            }
+        };
+        let confirmation = self
+            .send(Arc::clone(&channel), operation, publication)
+            .await?
+            .map_err(|error| self.status.convert(&error, operation))
+            .inspect_err(|error| self.record_error(error))?;
+        self.publisher.accept(&publication.route);
+        *slot = Some(channel);
+        Ok(confirmation)
+    }
+
+    /// Checks that the account may publish on the route of `publication`, without delivering it.
+    ///
+    /// The broker validates `user_id` after permissions, so a wrong one turns success into a
+    /// `PRECONDITION_FAILED` error. An account with the `impersonator` tag passes that validation;
+    /// its empty probe then expires at once.
+    pub(crate) async fn check_permission(
+        &self,
+        operation: Operation,
+        deadline: Instant,
+        publication: Publication,
+    ) -> Result<(), TransportError> {
+        let mut slot = self.publisher.trial.lock().await;
+        if self.publisher.is_accepted(&publication.route) {
+            return Ok(());
+        }
+        let properties = BasicProperties::default()
+            .with_user_id("mesh permission check".into())
+            .with_expiration("0".into());
+        let probe = Publication { properties, payload: Bytes::new(), ..publication };
+        match self.trial(&mut slot, operation, deadline, &probe).await {
+            Err(error) if error.kind() == ErrorKind::Broker => {
+                self.publisher.accept(&probe.route);
+                Ok(())
+            }
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
+            result => result.map(drop),
+        }
+    }
+
+    async fn enable_confirms(
+        &self,
+        channel: Channel,
+        operation: Operation,
+        deadline: Instant,
+    ) -> Result<Channel, TransportError> {
+        let select = channel.confirm_select(ConfirmSelectOptions::default());
+        self.call(operation, deadline, select).await?;
+        Ok(channel)
+    }
+
+    /// Waits for room in the publish window, sends the message and waits for its confirm.
+    async fn send(
+        &self,
+        channel: Arc<Channel>,
+        operation: Operation,
+        publication: &Publication,
+    ) -> Result<lapin::Result<Confirmation>, TransportError> {
+        let permit = Arc::clone(&self.publisher.window).acquire_owned().await;
+        let permit = permit.map_err(|_| closed(operation))?;
+        let Publication { route: (exchange, key), properties, payload, mandatory } =
+            publication.clone();
+        let watched = mandatory.then(|| properties.correlation_id().clone()).flatten();
+        let returns = Arc::clone(&self.publisher.returns);
+        let future = async move {
+            let _permit = permit;
+            if let Some(id) = &watched {
+                returns.watch(id.as_str());
+            }
+            let options = BasicPublishOptions { mandatory, immediate: false };
+            let exchange = exchange.as_str().into();
+            let confirm = async {
+                channel.basic_publish(exchange, key, options, &payload, properties).await?.await
+            };
+            let confirm = confirm.await;
+            let returned = watched.is_some_and(|id| returns.take(id.as_str()));
+            Ok(match confirm?.is_ack() {
+                _ if returned => Confirmation::Unroutable,
+                true => Confirmation::Ack,
+                false => Confirmation::Nack,
+            })
+        };
+        Ok(PendingConfirm { future: Some(Box::pin(future)), runtime: &self.publisher.runtime }
+            .await)
+    }
+}
+
+/// A publish that continues in the background when dropped.
+///
+/// A cancelled message therefore counts against the window until it is confirmed. This also avoids
+/// dropping lapin's `PublisherConfirm`, which lapin would retain for the life of the channel.
+struct PendingConfirm<'a> {
+    future: Option<BoxFuture<'static, lapin::Result<Confirmation>>>,
+    runtime: &'a Handle,
+}
+
+impl Future for PendingConfirm<'_> {
+    type Output = lapin::Result<Confirmation>;
+
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
+        let Some(future) = &mut self.future else { return Poll::Pending };
+        let result = ready!(future.as_mut().poll(cx));
+        self.future = None;
+        Poll::Ready(result)
+    }
+}
+
+impl Drop for PendingConfirm<'_> {
+    fn drop(&mut self) {
+        if let Some(future) = self.future.take() {
+            self.runtime.spawn(future);
+        }
+    }
+}

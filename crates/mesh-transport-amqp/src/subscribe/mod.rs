@@ -1,0 +1,326 @@
+//! At-most-once subscriptions. Each has a task that moves deliveries into a bounded buffer.
+
+mod queue;
+
+use std::pin::{Pin, pin};
+use std::sync::Arc;
+use std::task::{Context, Poll};
+
+use futures_util::future::{Fuse, FusedFuture as _, join_all};
+use futures_util::{FutureExt as _, Stream, StreamExt as _};
+use lapin::Channel;
+use lapin::message::Delivery;
+use lapin::types::ShortString;
+use mesh_core::identity::Principal;
+use mesh_core::message::Message;
+use mesh_core::port::{
+    ErrorKind, Incoming, Operation, ReceiveError, RefusalReason, SubscribeOptions, Subscription,
+    TransportError,
+};
+use mesh_core::subject::{Filter, Subject};
+use mesh_core::topology::{AmqpExchange, AmqpRoute};
+use mesh_transport_util::{Queue, Stage, deadline, runtime_ended};
+use parking_lot::Mutex;
+use tokio::sync::{mpsc, oneshot};
+use tokio::time::Instant;
+
+use crate::client::{Handle, Registration, StreamGuard, register};
+use crate::convert;
+use crate::session::{Binding, IsOpen as _, Session, declare_passive};
+
+pub(crate) use queue::{ActiveQueue, QueueKind};
+
+/// Completed when a subscription has buffered everything that the broker held for it.
+type FlushRequest = oneshot::Sender<()>;
+
+/// Converts a validated message to a stream item. `Ok(None)` discards it during shutdown.
+type Decode<T> = Box<dyn Fn(Received) -> Result<Option<T>, RefusalReason> + Send + Sync>;
+
+/// A message that matches its subscription's filter.
+pub(crate) struct Received {
+    pub(crate) message: Message,
+    /// The sender's login name, verified by the broker.
+    pub(crate) user: String,
+    /// The sender, if it is a member of the mesh.
+    pub(crate) sender: Option<Principal>,
+    pub(crate) correlation_id: Option<ShortString>,
+}
+
+/// What to subscribe to.
+pub(crate) struct Config {
+    pub(crate) operation: Operation,
+    pub(crate) filter: Filter,
+    pub(crate) queue: QueueKind,
+    pub(crate) buffer: usize,
+    pub(crate) deadline: Instant,
+}
+
+/// The subscriptions of a client.
+#[derive(Default)]
+pub(crate) struct Subscriptions(Mutex<Vec<mpsc::Sender<FlushRequest>>>);
+
+impl Subscriptions {
+    pub(crate) async fn subscribe(
+        &self,
+        handle: &Arc<Handle>,
+        filter: Filter,
+        options: SubscribeOptions,
+    ) -> Result<Subscription, TransportError> {
+        let queue = match &options.group {
+            Some(group) => QueueKind::group(group, &filter),
+            None => QueueKind::Subscriber(filter.clone()),
+        };
+        let (buffer, deadline) = (options.buffer.get(), deadline(options.timeout));
+        let config = Config { operation: Operation::Subscribe, filter, queue, buffer, deadline };
+        self.start(handle, config, Box::new(|received| Ok(Some(received.message)))).await
+    }
+
+    /// Starts a subscription and waits until the broker delivers to it. If the future is dropped,
+    /// the task unsubscribes again.
+    pub(crate) async fn start<T: Send + 'static>(
+        &self,
+        handle: &Arc<Handle>,
+        config: Config,
+        decode: Decode<T>,
+    ) -> Result<Incoming<T>, TransportError> {
+        let operation = config.operation;
+        let bindings = AmqpExchange::bindings(&config.filter);
+        if bindings.is_empty() {
+            return Err(TransportError::new(ErrorKind::Unsupported, operation)
+                .about(&config.filter)
+                .detail("this subject is routed directly to a queue and cannot be subscribed to"));
+        }
+        let session = handle.client.session(operation, config.deadline).await?;
+        let (guard, registration) = register(handle, &session);
+        let (flush, flush_requests) = mpsc::channel(1);
+        {
+            let mut all = self.0.lock();
+            all.retain(|flush| !flush.is_closed());
+            all.push(flush);
+        }
+        let buffer = Arc::new(Queue::new(config.buffer));
+        let task = Task {
+            router: Router { config, bindings, decode, buffer: Arc::clone(&buffer) },
+            registration,
+            flush_requests,
+            pending_flush: None,
+        };
+        let (ready, subscribed) = oneshot::channel();
+        handle.client.line.runtime().spawn(task.run(session, ready));
+        subscribed.await.unwrap_or_else(|_| Err(runtime_ended(operation)))?;
+        Ok(Incoming::new(Subscriber { buffer, _guard: guard }))
+    }
+
+    /// Waits until every subscription has buffered what the broker holds for it now, or has ended.
+    pub(crate) async fn flush(&self) {
+        let all = self.0.lock().clone();
+        let flush_one = |flush: mpsc::Sender<_>| async move {
+            let (request, done) = oneshot::channel();
+            let _ = flush.send(request).await;
+            let _ = done.await;
+        };
+        join_all(all.into_iter().map(flush_one)).await;
+    }
+}
+
+struct Subscriber<T> {
+    buffer: Arc<Queue<T>>,
+    _guard: StreamGuard,
+}
+
+impl<T> Stream for Subscriber<T> {
+    type Item = Result<T, ReceiveError>;
+
+    fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        self.buffer.poll(cx)
+    }
+}
+
+/// Routes the deliveries of one subscription to its buffer.
+struct Router<T> {
+    config: Config,
+    bindings: Vec<Binding>,
+    decode: Decode<T>,
+    buffer: Arc<Queue<T>>,
+}
+
+impl<T: Send> Router<T> {
+    async fn open(
+        &self,
+        session: Arc<Session>,
+        deadline: Instant,
+    ) -> Result<ActiveQueue, TransportError> {
+        let Config { operation, filter, queue, .. } = &self.config;
+        let opened = ActiveQueue::open(session, *operation, deadline, queue, &self.bindings).await;
+        opened.map_err(|error| error.about(filter))
+    }
+
+    /// Validates a delivery. Returns `Ok(None)` if a binding matches it but the filter does not.
+    fn validate(&self, key: &Subject, delivery: Delivery) -> Result<Option<T>, ReceiveError> {
+        let Delivery { exchange, properties, data, .. } = delivery;
+        let refuse =
+            |subject: &Subject, reason| ReceiveError::Refused { subject: subject.clone(), reason };
+        let unexpected = || refuse(key, RefusalReason::UnexpectedSubject);
+        let user = properties.user_id().as_ref().map(ToString::to_string);
+        let user = user.ok_or_else(|| refuse(key, RefusalReason::Unproven))?;
+        let sender = Principal::from_amqp_user(&user);
+        let exchange =
+            AmqpExchange::NAMED.into_iter().find(|named| named.as_str() == exchange.as_str());
+        let exchange = exchange.ok_or_else(unexpected)?;
+        let subject = AmqpRoute::subject(exchange, key, sender.as_ref()).ok_or_else(unexpected)?;
+        if !self.config.filter.matches(&subject) {
+            // A binding can be wider than the filter. A key that no binding matches has bypassed
+            // the broker's permission check through a CC or BCC header.
+            let matches = |(bound, pattern): &Binding| *bound == exchange && pattern.matches(key);
+            return if self.bindings.iter().any(matches) { Ok(None) } else { Err(unexpected()) };
+        }
+        let message = convert::message_in(subject.clone(), &properties, data, true);
+        let message = message.ok_or_else(|| refuse(&subject, RefusalReason::Malformed))?;
+        let correlation_id = properties.correlation_id().clone();
+        (self.decode)(Received { message, user, sender, correlation_id })
+            .map_err(|reason| refuse(&subject, reason))
+    }
+}
+
+impl<T> Drop for Router<T> {
+    /// Ends the stream if the runtime shuts down. Has no effect if the stream has already ended.
+    fn drop(&mut self) {
+        self.buffer.end(Some(runtime_ended(self.config.operation)));
+    }
+}
+
+/// The background task of a subscription.
+struct Task<T> {
+    router: Router<T>,
+    registration: Registration,
+    flush_requests: mpsc::Receiver<FlushRequest>,
+    /// Stays pending across a resubscribe.
+    pending_flush: Option<FlushRequest>,
+}
+
+/// Why a task stopped reading its queue.
+enum Exit {
+    /// The stream was dropped or the client is closing.
+    Stopped,
+    /// The session ended or the broker cancelled the consumer.
+    Lost,
+}
+
+impl<T: Send> Task<T> {
+    async fn run(
+        mut self,
+        session: Arc<Session>,
+        ready: oneshot::Sender<Result<(), TransportError>>,
+    ) {
+        let mut queue = match self.router.open(session, self.router.config.deadline).await {
+            Ok(queue) => queue,
+            Err(error) => {
+                self.registration.unregister();
+                let _ = ready.send(Err(error));
+                return;
+            }
+        };
+        let _ = ready.send(Ok(()));
+        let error = loop {
+            if let Exit::Stopped = self.read(&mut queue).await {
+                break None;
+            }
+            let (router, session) = (&self.router, Arc::clone(&queue.session));
+            drop(queue);
+            router.buffer.interrupt();
+            let open = |session: Arc<Session>, deadline| async move {
+                let opened = router.open(Arc::clone(&session), deadline).await;
+                // The broker may be left with a half-configured exclusive queue.
+                if opened.as_ref().is_err_and(|error| error.kind() == ErrorKind::TimedOut) {
+                    session.abort("the broker did not respond to a subscription");
+                }
+                opened
+            };
+            match self.registration.resubscribe(session, open, |error| !error.may_retry()).await {
+                Ok(Some(reopened)) => queue = reopened,
+                ended => break ended.err(),
+            }
+        };
+        self.router.buffer.end(error);
+    }
+
+    async fn read(&mut self, queue: &mut ActiveQueue) -> Exit {
+        let operation = self.router.config.operation;
+        let (client, session) = (Arc::clone(&self.registration.client), Arc::clone(&queue.session));
+        let mut draining = pin!(client.line.reached(Stage::Draining));
+        let mut closed = pin!(session.status.closed());
+        let mut barrier = pin!(Fuse::terminated());
+        loop {
+            if self.pending_flush.is_some() && barrier.is_terminated() {
+                let empty = wait_until_empty(queue.channel.clone(), queue.name.clone());
+                barrier.set(session.call(operation, client.default_deadline(), empty).fuse());
+            }
+            tokio::select! {
+                biased;
+                next = queue.deliveries.next() => match next {
+                    Some(Ok(delivery)) => self.push(delivery),
+                    _ if client.line.is_closing() => return Exit::Stopped,
+                    ended => {
+                        if session.is_open() {
+                            let error = ended.and_then(Result::err).map(tracing::field::display);
+                            tracing::warn!(error, queue = %queue.name, "subscription lost");
+                        }
+                        return Exit::Lost;
+                    }
+                },
+                () = self.registration.stream_dropped() => break,
+                () = &mut draining => break,
+                _ = &mut closed => {
+                    self.drain(queue);
+                    return Exit::Lost;
+                }
+                result = &mut barrier => {
+                    if !self.drain(queue) || !queue.channel.is_open() {
+                        return Exit::Lost;
+                    }
+                    // After a timeout, start another barrier if the caller is still waiting.
+                    let finished = self.pending_flush.take_if(|done| result.is_ok() || done.is_closed());
+                    let _ = finished.map(|done| done.send(()));
+                }
+                Some(request) = self.flush_requests.recv(), if self.pending_flush.is_none() => {
+                    self.pending_flush = Some(request);
+                }
+            }
+        }
+        queue.cancel(operation, client.default_deadline()).await;
+        self.drain(queue);
+        Exit::Stopped
+    }
+
+    /// Buffers the deliveries that have already arrived. Returns `false` if the consumer has ended.
+    fn drain(&self, queue: &mut ActiveQueue) -> bool {
+        while let Some(next) = queue.deliveries.next().now_or_never() {
+            let Some(Ok(delivery)) = next else { return false };
+            self.push(delivery);
+        }
+        true
+    }
+
+    fn push(&self, delivery: Delivery) {
+        let refused = &self.registration.client.refused;
+        let Ok(key) = Subject::new(delivery.routing_key.as_str()) else {
+            tracing::warn!("refused a message whose routing key is not a valid subject");
+            return refused.increment();
+        };
+        match self.router.validate(&key, delivery) {
+            Ok(Some(item)) => self.router.buffer.push(item),
+            Ok(None) => {}
+            Err(error) => {
+                refused.increment();
+                self.router.buffer.tell(error);
+            }
+        }
+    }
+}
+
+/// Waits until everything that the queue holds now has been delivered on `channel`.
+async fn wait_until_empty(channel: Channel, queue: ShortString) -> lapin::Result<()> {
+    while declare_passive(&channel, queue.as_str()).await?.message_count() > 0 {}
+    // The queue has handed its messages to the channel, which sends them before its next reply.
+    declare_passive(&channel, queue.as_str()).await.map(drop)
+}

@@ -1,0 +1,114 @@
+use mesh_core::port::{Connection, Drift, Position};
+
+use super::*;
+
+async fn assert_topology(controller: &Connection, topology: &Topology) -> Vec<Drift> {
+    wait(controller.administration().unwrap().assert(topology, DriftMode::Mend)).await.unwrap()
+}
+
+/// Case A7.
+#[tokio::test]
+#[ignore = "requires a broker"]
+async fn queue_drift_is_reported_in_full_without_disturbing_consumers() {
+    let fixture = Fixture::new().await;
+    let controller = fixture.connect_new("substrate").await;
+    assert_eq!(assert_topology(&controller, &topology(&["mail"], "shop.>")).await, []);
+    let mut deliveries = consume(&controller, events_of("n1_mail")).await;
+    fixture
+        .queue("n1.edge.events", json!({ "x-queue-type": "quorum", "x-delivery-limit": 9 }))
+        .await;
+    for _ in 0..2 {
+        let drift = assert_topology(&controller, &topology(&["mail", "edge"], "shop.>")).await;
+        let mut of_consumer: Vec<_> = drift
+            .iter()
+            .filter(|drift| drift.object != "EVENTS")
+            .map(|drift| {
+                (&*drift.object, drift.field, &*drift.expected, &*drift.found, drift.mended)
+            })
+            .collect();
+        of_consumer.sort_unstable();
+        let expected = [
+            ("EVENTS/n1_edge", "x-dead-letter-exchange", "mesh.events.dead", "none", false),
+            ("EVENTS/n1_edge", "x-dead-letter-strategy", "at-least-once", "none", false),
+            ("EVENTS/n1_edge", "x-delivery-limit", "4", "9", false),
+        ];
+        assert_eq!(of_consumer, expected);
+    }
+    append(&controller, "mesh.events.shop.sold", "1").await;
+    ack(next(&mut deliveries, "1").await).await;
+}
+
+#[tokio::test]
+#[ignore = "requires a broker"]
+async fn exchange_of_another_type_is_reported() {
+    let fixture = Fixture::new().await;
+    fixture.put("exchanges", "mesh.rpc", json!({ "type": "direct", "durable": true })).await;
+    let drift = assert_topology(&fixture.connect_new("substrate").await, &Topology::new()).await;
+    let (object, expected, found) = ("mesh.rpc".into(), "topic".into(), "direct".into());
+    assert_eq!(drift, [Drift { object, field: "type", expected, found, mended: false }]);
+}
+
+#[tokio::test]
+#[ignore = "requires a broker"]
+async fn denied_declaration_names_the_object() {
+    let fixture = Fixture::new().await;
+    fixture.add(account("substrate").rights("", "", "")).await;
+    let controller = fixture.connect("substrate").await;
+    let result =
+        controller.administration().unwrap().assert(&Topology::new(), DriftMode::Report).await;
+    assert_eq!(expect_error(result, ErrorKind::Denied).subject(), Some("mesh.events"));
+}
+
+#[tokio::test]
+#[ignore = "requires a broker"]
+async fn retiring_a_work_queue_and_reading_by_sequence_are_unsupported() {
+    let fixture = Fixture::new().await;
+    let controller = fixture.connect_new("substrate").await;
+    assert_eq!(assert_topology(&controller, &Topology::new()).await, []);
+    let admin = controller.administration().unwrap();
+    for stream in [StreamName::Control, StreamName::Builds, StreamName::EventsDead] {
+        let retired = admin.retire(&fixtures::consumer(stream, "controller")).await;
+        expect_error(retired, ErrorKind::Unsupported);
+        assert_eq!(admin.inspect(stream).await.unwrap().unwrap().messages, 0);
+    }
+    expect_error(
+        admin.read(StreamName::Events, Position::Sequence(1)).await,
+        ErrorKind::Unsupported,
+    );
+}
+
+#[tokio::test]
+#[ignore = "requires a broker"]
+async fn full_queue_rejects_appends_and_keeps_its_messages() {
+    let fixture = Fixture::new().await;
+    let mut topology = topology(&["mail"], "shop.>");
+    for stream in [StreamName::Control, StreamName::Events] {
+        let mut spec = topology.stream(stream).unwrap().clone();
+        spec.max_bytes = 8 * 1024;
+        topology = topology.with_stream(spec);
+    }
+    let controller = fixture.connect_new("substrate").await;
+    assert_eq!(assert_topology(&controller, &topology).await, []);
+    let host = fixture.connect_new("host.n1").await;
+    for (subject, consumer) in [
+        ("mesh.control.n1.report", fixtures::consumer(StreamName::Control, "controller")),
+        ("mesh.events.shop.sold", events_of("n1_mail")),
+    ] {
+        let mut stored = 0;
+        let result = loop {
+            match try_append(&host, subject, &format!("{stored:01000}")).await {
+                // A quorum queue can overshoot its limit.
+                Ok(()) if stored < 10_000 => stored += 1,
+                other => break other,
+            }
+        };
+        assert!(expect_error(result, ErrorKind::Full).may_retry() && stored > 2, "{stored}");
+        publish(&host, subject, "a publish succeeds although the queue is full").await;
+        let mut deliveries = consume(&controller, consumer).await;
+        for number in 0..stored {
+            ack(next(&mut deliveries, &format!("{number:01000}")).await).await;
+        }
+        // The publisher's channel learns asynchronously that there is room.
+        wait(async { while try_append(&host, subject, "fits").await.is_err() {} }).await;
+    }
+}

@@ -1,0 +1,317 @@
+//! Trust, URLs and login errors.
+
+use std::fmt::Display;
+use std::net::SocketAddr;
+
+use mesh_core::port::ConnectionState;
+use mesh_tests::servers::rabbit::Account;
+use mesh_tests::servers::{Certificate, Validity};
+use rustls::ServerConfig;
+use rustls::pki_types::PrivateKeyDer;
+use rustls::pki_types::pem::PemObject as _;
+use rustls::sign::{CertifiedKey, SingleCertAndKey};
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
+use tokio::net::TcpListener;
+use tokio::task::JoinHandle;
+use tokio_rustls::TlsAcceptor;
+
+use super::*;
+use crate::connect;
+
+const PROTOCOL_HEADER: &[u8] = b"AMQP\x00\x00\x09\x01";
+
+/// A fake broker that accepts one connection and records what it receives.
+struct Peer {
+    address: SocketAddr,
+    received: JoinHandle<Vec<u8>>,
+}
+
+impl Peer {
+    /// Uses TLS if there is a `certificate`, and answers the first bytes with `response`.
+    async fn start(host: &str, certificate: Option<&Certificate>, response: &'static [u8]) -> Self {
+        let listener = TcpListener::bind(format!("{host}:0")).await.unwrap();
+        let (address, acceptor) = (listener.local_addr().unwrap(), certificate.map(acceptor));
+        let received = tokio::spawn(async move {
+            let (stream, _) = listener.accept().await.unwrap();
+            let Some(acceptor) = acceptor else { return record(stream, response).await };
+            match acceptor.accept(stream).await {
+                Ok(stream) => record(stream, response).await,
+                Err(_) => Vec::new(),
+            }
+        });
+        Self { address, received }
+    }
+
+    /// Waits until the client has disconnected.
+    async fn received(self) -> Vec<u8> {
+        wait(self.received).await.unwrap()
+    }
+}
+
+async fn record(mut stream: impl AsyncRead + AsyncWrite + Unpin, mut response: &[u8]) -> Vec<u8> {
+    let mut received = Vec::new();
+    while let Ok(1..) = stream.read_buf(&mut received).await {
+        let _ = stream.write_all(std::mem::take(&mut response)).await;
+        let _ = stream.flush().await;
+    }
+    received
+}
+
+/// Presents the certificate and signs with the key, even if they do not match.
+fn acceptor(certificate: &Certificate) -> TlsAcceptor {
+    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let key = PrivateKeyDer::from_pem_slice(certificate.key_pem().as_bytes()).unwrap();
+    let key = provider.key_provider.load_private_key(key).unwrap();
+    let certified = CertifiedKey::new(vec![certificate.der().to_vec().into()], key);
+    let config = ServerConfig::builder_with_provider(provider)
+        .with_safe_default_protocol_versions()
+        .unwrap()
+        .with_no_client_auth()
+        .with_cert_resolver(Arc::new(SingleCertAndKey::from(certified)));
+    TlsAcceptor::from(Arc::new(config))
+}
+
+fn target(url: &str, pin: &str) -> Target {
+    Target::of(&credential(url, pin, "n1.mail")).unwrap()
+}
+
+fn target_at(address: impl Display, pin: &str) -> Target {
+    target(&format!("amqps://n1.mail:hunter2@{address}/mesh"), pin)
+}
+
+/// Opens one connection, which must fail without revealing the password. Returns the error text.
+async fn failure(target: &Target, kind: ErrorKind, retryable: bool) -> String {
+    let connect_timeout =
+        if kind == ErrorKind::TimedOut { Duration::from_secs(5) } else { TIMEOUT };
+    let options = AmqpOptions { connect_timeout, ..AmqpOptions::default() };
+    let opened =
+        crate::session::Connection::open(target, &options, "test", &Arc::default(), None).await;
+    let error = expect_error(opened, kind);
+    assert_eq!(error.may_retry(), retryable, "{error}");
+    assert!(!format!("{error:?} {error}").contains(target.login().password().expose()), "{error}");
+    error.to_string()
+}
+
+#[tokio::test]
+async fn untrusted_certificate_is_rejected_before_login() {
+    let (other, pin) = (Certificate::local().unwrap(), "07".repeat(32));
+    let stolen = other.clone().with_wrong_key().unwrap();
+    for (certificate, pin, expected) in
+        [(&other, pin, other.fingerprint()), (&stolen, stolen.fingerprint(), "key".to_owned())]
+    {
+        let peer = Peer::start("127.0.0.1", Some(certificate), b"").await;
+        let error = failure(&target_at(peer.address, &pin), ErrorKind::Denied, false).await;
+        assert_contains(&error, &expected);
+        assert_eq!(peer.received().await, b"");
+    }
+}
+
+#[tokio::test]
+async fn pinned_certificate_is_trusted_whatever_its_name_and_validity() {
+    let cases = [
+        ("127.0.0.1", "elsewhere.example", Validity::Current),
+        ("[::1]", "localhost", Validity::Expired),
+    ];
+    join_all(cases.map(async |(host, name, validity)| {
+        let certificate = Certificate::new(&[name], validity).unwrap();
+        let peer = Peer::start(host, Some(&certificate), b"").await;
+        let target = target_at(peer.address, &certificate.fingerprint());
+        assert_contains(&failure(&target, ErrorKind::TimedOut, true).await, "complete the login");
+        assert_eq!(peer.received().await, PROTOCOL_HEADER);
+    }))
+    .await;
+}
+
+#[tokio::test]
+async fn peer_without_tls_never_receives_the_password() {
+    for (response, kind, expected) in [
+        (&b""[..], ErrorKind::TimedOut, "complete the TLS handshake"),
+        (PROTOCOL_HEADER, ErrorKind::Denied, "does not use TLS; no password was sent"),
+    ] {
+        let peer = Peer::start("127.0.0.1", None, response).await;
+        let target = target_at(peer.address, &"07".repeat(32));
+        assert_contains(&failure(&target, kind, kind == ErrorKind::TimedOut).await, expected);
+        assert!(!String::from_utf8_lossy(&peer.received().await).contains("hunter2"));
+    }
+}
+
+#[tokio::test]
+async fn peer_with_another_protocol_is_reported() {
+    let certificate = Certificate::local().unwrap();
+    for response in [b"HTTP/1.1 400 Bad Request\r\n\r\n".as_slice(), b"AMQP\x03\x01\x00\x00"] {
+        let peer = Peer::start("127.0.0.1", Some(&certificate), response).await;
+        let target = target_at(peer.address, &certificate.fingerprint());
+        assert_contains(&failure(&target, ErrorKind::Invalid, false).await, "not use AMQP 0-9-1");
+    }
+}
+
+/// Case A2: no part of a URL falls back to `guest`, `localhost` or an empty name.
+#[tokio::test]
+async fn incomplete_url_has_no_fallback() {
+    let pin = "07".repeat(32);
+    for url in ["m:@h/x", "m@h/x", ":p@h/x", "h/x", "m:p@h/%zz"] {
+        let url = format!("amqps://{url}");
+        let document = json!({ "url": url, "fingerprint": pin, "node": "n1", "module": "mail" });
+        assert!(mesh_core::credential::Credential::parse(document.to_string()).is_err(), "{url}");
+    }
+    let error = failure(&target_at("nowhere.invalid", &pin), ErrorKind::Disconnected, true).await;
+    assert_contains(&error, "cannot resolve the host name");
+}
+
+#[test]
+fn credential_file_is_reread_and_errors_hide_the_password() {
+    let folder = tempfile::tempdir().unwrap();
+    let path = folder.path().join("mail.json");
+    let source = crate::Source::file(&path);
+    let document = |url: &str| {
+        json!({ "url": url, "fingerprint": "ab".repeat(32), "node": "n1", "module": "mail" })
+            .to_string()
+    };
+    let expect_invalid = || {
+        let error = expect_error(source.read(), ErrorKind::Invalid);
+        assert_eq!(error.subject(), Some(&*path.to_string_lossy()));
+        assert!(!format!("{error} {error:?}").contains("s3cr3t"), "{error}");
+    };
+    expect_invalid();
+    for host in ["one.example", "two.example"] {
+        std::fs::write(&path, document(&format!("amqps://u:s3cr3t@{host}/v"))).unwrap();
+        assert_contains(&source.read().unwrap(), host);
+    }
+    let valid = document("amqps://u:s3cr3t@h/v");
+    let too_long = " ".repeat(mesh_core::credential::MAX_DOCUMENT_BYTES) + &valid;
+    for invalid in [&document("tls://u:s3cr3t@h"), &valid[..valid.len() - 1], &too_long] {
+        std::fs::write(&path, invalid).unwrap();
+        expect_invalid();
+    }
+}
+
+#[tokio::test]
+#[ignore = "requires a broker"]
+async fn login_errors_are_classified() {
+    let fixture = Fixture::new().await;
+    let pin = &fixture.fingerprint;
+    let wrong_password = target(&fixture.host.url_of("n1.mail", "hunter2"), pin);
+    let error = failure(&wrong_password, ErrorKind::Denied, false).await;
+    assert_contains(&error, "refused the log-in of \"n1.mail\"");
+
+    fixture.add(account("n1.outsider")).await;
+    let outsider = Target::of(&fixture.credential("n1.outsider")).unwrap();
+    assert_contains(&failure(&outsider, ErrorKind::Denied, false).await, "access to vhost");
+
+    // The test node has no default virtual host.
+    let url = fixture.host.url_of("n1.mail", &password("n1.mail"));
+    let (server, _) = url.rsplit_once('/').unwrap();
+    for (path, name) in [("/", "/"), ("", "/"), ("/%2F", "/"), ("/no%2Fwhere", "no/where")] {
+        let result = connect(target(&format!("{server}{path}"), pin), AmqpOptions::default()).await;
+        let error = expect_error(result, ErrorKind::NotFound);
+        assert_contains(&error, &format!("(virtual host {name:?})"));
+        assert_contains(&error, &format!("vhost {name} not found"));
+    }
+
+    fixture.put("vhost-limits", "max-connections", json!({ "value": 0 })).await;
+    assert_contains(&failure(&target(&url, pin), ErrorKind::Broker, true).await, "limit");
+}
+
+#[tokio::test]
+#[ignore = "requires a broker"]
+async fn reserved_characters_in_a_login_reach_the_broker() {
+    let fixture = Fixture::new().await;
+    let password = "a#b/c:d@e%f g?é";
+    fixture.add(Account::new("m@x", password).all_rights()).await;
+    let target = target(&fixture.host.url_of("m@x", password), &fixture.fingerprint);
+    let connection = connect(target, AmqpOptions::default()).await.unwrap();
+    let mut states = connection.transport().states();
+    assert!(states.next().await.unwrap().is_connected());
+    assert_eq!(connection.transport().close(TIMEOUT).await.lost, 0);
+    assert!(matches!(states.next().await, Some(ConnectionState::Closed)));
+}
+
+/// Publishes frames that no client library would produce.
+struct HostilePublisher<S>(S);
+
+fn short_string(bytes: &[u8]) -> Vec<u8> {
+    [&[u8::try_from(bytes.len()).unwrap()], bytes].concat()
+}
+
+fn long_string(bytes: &[u8]) -> Vec<u8> {
+    [&u32::try_from(bytes.len()).unwrap().to_be_bytes(), bytes].concat()
+}
+
+impl<S: AsyncRead + AsyncWrite + Unpin + Send> HostilePublisher<S> {
+    async fn log_in(&mut self, vhost: &str) {
+        self.0.write_all(PROTOCOL_HEADER).await.unwrap();
+        self.expect([10, 10]).await;
+        let login = long_string(format!("\0n1.mail\0{}", password("n1.mail")).as_bytes());
+        let start_ok = [long_string(b""), short_string(b"PLAIN"), login, short_string(b"en_US")];
+        self.method(0, [10, 11], &start_ok.concat()).await;
+        self.expect([10, 30]).await;
+        self.method(0, [10, 31], &[7, 255, 0, 2, 0, 0, 0, 0]).await;
+        self.method(0, [10, 40], &[short_string(vhost.as_bytes()), vec![0, 0]].concat()).await;
+        self.expect([10, 41]).await;
+        self.method(1, [20, 10], &[0]).await;
+        self.expect([20, 11]).await;
+    }
+
+    async fn frame(&mut self, kind: u8, channel: u8, payload: &[u8]) {
+        let frame = [&[kind, 0, channel], &long_string(payload)[..], &[0xce]].concat();
+        self.0.write_all(&frame).await.unwrap();
+        self.0.flush().await.unwrap();
+    }
+
+    async fn method(&mut self, channel: u8, [class, method]: [u8; 2], arguments: &[u8]) {
+        self.frame(1, channel, &[&[0, class, 0, method], arguments].concat()).await;
+    }
+
+    async fn expect(&mut self, [class, method]: [u8; 2]) {
+        wait(self.0.read_exact(&mut [0; 3])).await.unwrap();
+        let mut payload = vec![0; self.0.read_u32().await.unwrap() as usize + 1];
+        self.0.read_exact(&mut payload).await.unwrap();
+        assert_eq!(payload[..4], [0, class, 0, method], "{}", String::from_utf8_lossy(&payload));
+    }
+
+    async fn publish(&mut self, key: &[u8], properties: &[u8]) {
+        let arguments = [vec![0, 0], short_string(b"mesh.events"), short_string(key), vec![0]];
+        self.method(1, [60, 40], &arguments.concat()).await;
+        self.frame(2, 1, &[&[0, 60], &[0; 10][..], properties].concat()).await;
+    }
+}
+
+#[tokio::test]
+#[ignore = "requires a broker"]
+async fn receivers_survive_frames_that_lapin_cannot_parse() {
+    let fixture = Fixture::new().await.with_exchanges().await;
+    fixture.event_queue(json!({ "x-queue-type": "quorum" })).await;
+    let mail = fixture.connect("n1.mail").await;
+    let mut deliveries = consume(&mail, events_of("n1_mail")).await;
+    let mut subscription = subscribe(&mail, "mesh.events.mail.>").await.unwrap();
+
+    let target = Target::of(&fixture.credential("n1.mail")).unwrap();
+    let tls = mesh_transport_util::tls::client_config(target.pinned()).unwrap();
+    let (stream, _socket) = crate::session::connect_tls(&target, tls.config).await.unwrap();
+    let mut hostile = HostilePublisher(stream);
+    hostile.log_in(fixture.host.name()).await;
+    let header = |name: &[u8], value: &[u8]| {
+        [&[0x20, 0][..], &long_string(&[&short_string(name), value].concat())].concat()
+    };
+    let nested_arrays: Vec<u8> = (0..20_000_u32)
+        .rev()
+        .flat_map(|remaining| [&b"A"[..], &(remaining * 5).to_be_bytes()].concat())
+        .collect();
+    let user_id = [&[0, 0x10][..], &short_string(b"n1.mail")].concat();
+    hostile.publish(b"mail.sent", &header(b"x", &nested_arrays)).await;
+    hostile.publish(b"mail.sent", &header(b"\xff\xfe", b"V")).await;
+    hostile.publish(b"mail.sent", &[0x80, 0, 1, 0xff]).await;
+    hostile.publish(b"mail.sent\xff", &user_id).await;
+    hostile.publish(b"mail.sent", &user_id).await;
+    hostile.method(1, [20, 40], &[0, 200, 0, 0, 0, 0, 0]).await;
+    hostile.expect([20, 41]).await;
+
+    for _ in 0..3 {
+        expect_refused(&mut deliveries, "mail.sent", RefusalReason::Unproven).await;
+        expect_refused(&mut subscription, "mail.sent", RefusalReason::Unproven).await;
+    }
+    // A subscription only counts a message without a valid subject.
+    assert!(matches!(receive_error(&mut deliveries).await, ReceiveError::Lagged { lost: 1 }));
+    assert_eq!(receive(&mut deliveries).await.info().attempt, 1);
+    assert_eq!(receive(&mut subscription).await.subject().as_str(), "mesh.events.mail.sent");
+}

@@ -1,0 +1,251 @@
+use mesh_core::dead_letter::{DeadLetter, DeadReason};
+use mesh_core::port::{AppendOptions, Connection, Deliveries, Reason};
+use mesh_tests::servers::Proxy;
+
+use super::*;
+
+const SOLD: &str = "mesh.events.shop.sold";
+
+/// Declares a topology in which `n1.mail` consumes `pattern`, and returns the controller.
+async fn set_up(pattern: &str) -> (Fixture, Connection) {
+    let fixture = Fixture::new().await;
+    let controller = fixture.connect_new("substrate").await;
+    let topology = topology(&["mail"], pattern).with_node(&fixtures::node("n1"));
+    let drift = controller.administration().unwrap().assert(&topology, DriftMode::Report).await;
+    assert_eq!(drift.unwrap(), []);
+    (fixture, controller)
+}
+
+async fn mail_consumer(fixture: &Fixture) -> (Connection, Deliveries) {
+    let mail = fixture.connect("n1.mail").await;
+    let deliveries = consume(&mail, events_of("n1_mail")).await;
+    (mail, deliveries)
+}
+
+async fn dead_letters(controller: &Connection) -> Deliveries {
+    consume(controller, fixtures::consumer(StreamName::EventsDead, "controller")).await
+}
+
+fn forged_death(queue: &str, reason: &str) -> AMQPValue {
+    array(AMQPValue::FieldTable(table([
+        ("queue", text(queue)),
+        ("reason", text(reason)),
+        ("exchange", text("mesh.events")),
+        ("count", AMQPValue::LongLongInt(7)),
+        ("time", AMQPValue::Timestamp(1)),
+        ("routing-keys", array(text("vault.opened"))),
+    ])))
+}
+
+#[tokio::test]
+#[ignore = "requires a broker"]
+async fn dead_letter_ignores_forged_headers() {
+    let (fixture, controller) = set_up("shop.>").await;
+    let mut dead = dead_letters(&controller).await;
+    let (mail, mut deliveries) = mail_consumer(&fixture).await;
+    let raw = RawClient::connect(&fixture, "n1.mail").await;
+    let start = mail.clock().now();
+    for death in [
+        forged_death("n1.crm.events", "delivery_limit"),
+        forged_death("n1.mail.events", "rejected"),
+        text("not an array"),
+    ] {
+        let headers = table([
+            ("x-event-id", text("e-1")),
+            ("x-death", death),
+            ("x-first-death-queue", text("n1.vault.events")),
+            ("x-first-death-reason", text("expired")),
+            ("X-Dead-Consumer", text("n1_vault")),
+            ("x-dead-error", text("forged")),
+        ]);
+        raw.publish("mesh.events", "shop.sold", from("n1.mail").with_headers(headers)).await;
+        next(&mut deliveries, "raw").await.terminate(Reason::new("invalid")).await.unwrap();
+        let delivery = next(&mut dead, "raw").await;
+        let letter = DeadLetter::parse(delivery.message()).unwrap();
+        assert_eq!(letter.subject.unwrap().as_str(), SOLD);
+        assert_eq!(
+            (letter.consumer, letter.reason),
+            (events_of("n1_mail"), DeadReason::Terminated)
+        );
+        assert_eq!((letter.sequence, letter.deliveries, letter.error), (None, None, None));
+        // The broker records whole seconds.
+        assert!(letter.time.as_millis() >= start.as_millis() - 1000);
+        let replay = DeadLetter::replay(delivery.message()).unwrap();
+        assert_eq!(replay.subject().as_str(), "mesh.replay.n1_mail.shop.sold");
+        assert_eq!(Vec::from_iter(replay.headers().iter()), [("x-event-id", "e-1")]);
+        ack(delivery).await;
+    }
+
+    // A message that is appended to the dead-letter stream directly keeps its headers.
+    let (name, value) = fixtures::header("x-dead-reason", "undecodable");
+    let direct = message("mesh.events.dead", "direct").with_header(name, value);
+    controller.streams().unwrap().append(direct, AppendOptions::default()).await.unwrap();
+    let delivery = next(&mut dead, "direct").await;
+    assert_eq!(delivery.message().subject().as_str(), "mesh.events.dead");
+    assert_eq!(delivery.message().headers().value("x-dead-reason"), Some("undecodable"));
+}
+
+#[tokio::test]
+#[ignore = "requires a broker"]
+async fn message_without_user_id_is_refused_and_dead_lettered() {
+    let (fixture, controller) = set_up("shop.>").await;
+    let mut dead = dead_letters(&controller).await;
+    let (mail, mut deliveries) = mail_consumer(&fixture).await;
+    let raw = RawClient::connect(&fixture, "n1.mail").await;
+    raw.publish("mesh.events", "shop.sold", BasicProperties::default()).await;
+    expect_refused(&mut deliveries, "shop.sold", RefusalReason::Unproven).await;
+    let letter = next(&mut dead, "raw").await;
+    assert_eq!(letter.message().headers().value("x-dead-reason"), Some("terminated"));
+    assert_eq!(letter.message().headers().value("x-dead-consumer"), Some("n1_mail"));
+    assert_contains(&format!("{:?}", mail.transport()), "refused: 1");
+}
+
+#[tokio::test]
+#[ignore = "requires a broker"]
+async fn key_routed_by_cc_is_refused_and_requeued() {
+    let (fixture, _controller) = set_up("shop.>").await;
+    let mail = fixture.connect("n1.mail").await;
+    let mut deliveries =
+        try_consume(&mail, events_of("n1_mail"), &["mesh.events.shop.>"]).await.unwrap();
+    let raw = RawClient::connect(&fixture, "n1.mail").await;
+    let copied = from("n1.mail").with_headers(table([("CC", array(text("shop.sold")))]));
+    raw.publish("mesh.events", "vault.opened", copied).await;
+    append(&mail, SOLD, "genuine").await;
+    expect_refused(&mut deliveries, "mesh.events.vault.opened", RefusalReason::UnexpectedSubject)
+        .await;
+    ack(next(&mut deliveries, "genuine").await).await;
+    drop(deliveries);
+    flush(&mail).await;
+    ack(next(&mut consume(&mail, events_of("n1_mail")).await, "raw").await).await;
+}
+
+#[tokio::test]
+#[ignore = "requires a broker"]
+async fn wide_binding_discards_replays_for_other_consumers() {
+    let (fixture, _controller) = set_up("*.>").await;
+    let (mail, mut deliveries) = mail_consumer(&fixture).await;
+    append(&mail, "mesh.replay.n1_crm.shop.sold", "other").await;
+    append(&mail, "mesh.replay.n1_mail.shop.sold", "own").await;
+    let own = next(&mut deliveries, "own").await;
+    assert_eq!(own.message().subject().as_str(), "mesh.replay.n1_mail.shop.sold");
+    ack(own).await;
+    assert_eq!(mail.transport().close(TIMEOUT).await.lost, 0);
+    assert_eq!(fixture.drain("n1.mail.events").await, [""; 0]);
+}
+
+#[tokio::test]
+#[ignore = "requires a broker"]
+async fn control_consumer_reads_all_its_queues() {
+    let (fixture, controller) = set_up("shop.>").await;
+    let host = fixture.connect_new("host.n1").await;
+    let mut deliveries =
+        consume(&controller, fixtures::consumer(StreamName::Control, "controller")).await;
+    // The controller's user name identifies no node, so its report has no subject.
+    append(&controller, "mesh.control.enrol", "?").await;
+    expect_refused(&mut deliveries, "control", RefusalReason::Malformed).await;
+    for subject in ["mesh.control.n1.report", "mesh.control.built"] {
+        append(&host, subject, "1").await;
+        let delivery = receive(&mut deliveries).await;
+        assert_eq!(delivery.message().subject().as_str(), subject);
+        ack(delivery).await;
+    }
+}
+
+#[tokio::test]
+#[ignore = "requires a broker"]
+async fn classic_queue_ignores_a_forged_delivery_count() {
+    let fixture = Fixture::new().await.with_exchanges().await;
+    fixture.event_queue(json!({})).await;
+    let (_mail, mut deliveries) = mail_consumer(&fixture).await;
+    let forged =
+        from("n1.mail").with_headers(table([("x-delivery-count", AMQPValue::LongLongInt(77))]));
+    RawClient::connect(&fixture, "n1.mail").await.publish("mesh.events", "shop.sold", forged).await;
+    for attempt in [1, 2, 2] {
+        let delivery = next(&mut deliveries, "raw").await;
+        assert_eq!(delivery.info().attempt, attempt);
+        delivery.nak(None).await.unwrap();
+    }
+}
+
+#[tokio::test]
+#[ignore = "requires a broker"]
+async fn consumer_follows_a_recreated_queue_and_ends_with_a_deleted_one() {
+    // RabbitMQ 3.10 does not notify the consumer of a quorum queue that is recreated quickly.
+    let fixture = Fixture::new().await.with_exchanges().await;
+    fixture.event_queue(json!({})).await;
+    let (mail, mut deliveries) = mail_consumer(&fixture).await;
+    append(&mail, SOLD, "1").await;
+    let stale = next(&mut deliveries, "1").await;
+    fixture.delete("queues", "n1.mail.events").await;
+    fixture.event_queue(json!({})).await;
+    append(&mail, SOLD, "2").await;
+    ack(next(&mut deliveries, "2").await).await;
+    expect_error(stale.ack().await, ErrorKind::Disconnected);
+
+    fixture.delete("queues", "n1.mail.events").await;
+    let ReceiveError::Ended(error) = receive_error(&mut deliveries).await else { panic!() };
+    assert_eq!((error.kind(), error.subject()), (ErrorKind::NotFound, Some("EVENTS/n1_mail")));
+    assert_contains(&error, "n1.mail.events");
+    assert!(wait(deliveries.next()).await.is_none());
+}
+
+#[tokio::test]
+#[ignore = "requires a broker"]
+async fn lost_session_redelivers_and_close_reports_unconfirmed_acks() {
+    let (fixture, _controller) = set_up("shop.>").await;
+    let proxy = Proxy::before(fixture.address).await.unwrap();
+    let mail = connect_with(&fixture, proxy.address(), AmqpOptions::default()).await;
+    let mut deliveries = consume(&mail, events_of("n1_mail")).await;
+    for body in ["confirmed", "unconfirmed", "held"] {
+        append(&mail, SOLD, body).await;
+    }
+    ack(next(&mut deliveries, "confirmed").await).await;
+    flush(&mail).await;
+    ack(next(&mut deliveries, "unconfirmed").await).await;
+    let stale = next(&mut deliveries, "held").await;
+    proxy.cut().await;
+    let mut redelivered = receive(&mut deliveries).await;
+    if redelivered.message().payload() == "unconfirmed" {
+        ack(redelivered).await;
+        redelivered = receive(&mut deliveries).await;
+    }
+    assert_eq!(
+        (&redelivered.message().payload()[..], redelivered.info().attempt),
+        (&b"held"[..], 2)
+    );
+    expect_error(stale.ack().await, ErrorKind::Disconnected);
+    ack(redelivered).await;
+    assert_eq!(mail.transport().close(TIMEOUT).await.lost, 1);
+}
+
+#[tokio::test]
+#[ignore = "requires a broker"]
+async fn nak_delay_beyond_consumer_timeout_requeues_at_once() {
+    let (fixture, _controller) = set_up("shop.>").await;
+    let consumer_timeout = Duration::from_secs(600);
+    let options = AmqpOptions { consumer_timeout, ..AmqpOptions::default() };
+    let mail = connect_with(&fixture, fixture.address, options).await;
+    let mut deliveries = consume(&mail, events_of("n1_mail")).await;
+    append(&mail, SOLD, "1").await;
+    for delay in [consumer_timeout, Duration::MAX] {
+        expect_error(next(&mut deliveries, "1").await.nak(Some(delay)).await, ErrorKind::Invalid);
+    }
+    assert_eq!(next(&mut deliveries, "1").await.info().attempt, 3);
+}
+
+#[tokio::test]
+#[ignore = "requires a broker"]
+async fn nak_does_not_requeue_a_superseded_declaration() {
+    let (fixture, controller) = set_up("shop.>").await;
+    let host = fixture.connect_new("host.n1").await;
+    let mut deliveries = consume(&host, fixtures::consumer(StreamName::Nodes, "n1")).await;
+    append(&controller, "mesh.node.n1.declare", "old").await;
+    let old = next(&mut deliveries, "old").await;
+    append(&controller, "mesh.node.n1.declare", "new").await;
+    let new = next(&mut deliveries, "new").await;
+    old.nak(None).await.unwrap();
+    new.nak(None).await.unwrap();
+    ack(next(&mut deliveries, "new").await).await;
+    host.transport().close(TIMEOUT).await;
+    assert_eq!(fixture.drain("node.n1").await, [""; 0]);
+}

@@ -1,0 +1,99 @@
+//! Tests against RabbitMQ and fake peers. The conformance suite covers the port contracts.
+
+mod admin;
+mod connect;
+mod consumer;
+mod publish;
+mod request;
+mod subscribe;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::FutureExt as _;
+use futures_util::future::join_all;
+use lapin::options::{BasicPublishOptions, ConfirmSelectOptions};
+use lapin::types::{AMQPValue, FieldArray, FieldTable};
+use lapin::{BasicProperties, Channel};
+use mesh_core::port::{DriftMode, ErrorKind, Operation, ReceiveError, RefusalReason};
+use mesh_core::topology::{StreamName, Topology};
+use mesh_testkit::fixtures::{self, filter, message};
+use mesh_tests::amqp::*;
+use serde_json::json;
+use tokio::time::Instant;
+
+use crate::session::Session;
+use crate::{AmqpOptions, Target};
+
+fn deadline() -> Instant {
+    Instant::now() + TIMEOUT
+}
+
+async fn session_with(fixture: &Fixture, user: &str, options: &AmqpOptions) -> Arc<Session> {
+    Session::open(1, &Target::of(&fixture.credential(user)).unwrap(), options).await.unwrap()
+}
+
+async fn session(fixture: &Fixture, user: &str) -> Arc<Session> {
+    session_with(fixture, user, &AmqpOptions::default()).await
+}
+
+/// Returns a topology in which `modules` on `n1` consume `pattern`.
+fn topology(modules: &[&str], pattern: &str) -> Topology {
+    modules.iter().fold(Topology::new(), |topology, module| {
+        let (node, module) = (fixtures::node("n1"), fixtures::module_name(module));
+        topology.with_module(&node, &module, &[filter(pattern)]).unwrap()
+    })
+}
+
+/// A plain lapin channel, for messages that the adapter would never send.
+struct RawClient {
+    channel: Channel,
+    _session: Arc<Session>,
+}
+
+impl RawClient {
+    async fn connect(fixture: &Fixture, user: &str) -> Self {
+        fixture.add(account(user).all_rights()).await;
+        let session = session(fixture, user).await;
+        let channel = session.consuming.channel(Operation::Publish, deadline()).await.unwrap();
+        channel.confirm_select(ConfirmSelectOptions::default()).await.unwrap();
+        Self { channel, _session: session }
+    }
+
+    /// Publishes the body `raw` and waits for the confirm.
+    async fn publish(&self, exchange: &str, key: &str, properties: BasicProperties) {
+        let (exchange, options) = (exchange.into(), BasicPublishOptions::default());
+        let sent = self.channel.basic_publish(exchange, key.into(), options, b"raw", properties);
+        wait(sent.await.unwrap()).await.unwrap();
+    }
+}
+
+fn from(user: &str) -> BasicProperties {
+    BasicProperties::default().with_user_id(user.into())
+}
+
+fn text(text: &str) -> AMQPValue {
+    AMQPValue::LongString(text.into())
+}
+
+fn array(value: AMQPValue) -> AMQPValue {
+    AMQPValue::FieldArray(FieldArray::from(vec![value]))
+}
+
+fn table<const N: usize>(entries: [(&str, AMQPValue); N]) -> FieldTable {
+    let mut table = FieldTable::default();
+    for (name, value) in entries {
+        table.insert(name.into(), value);
+    }
+    table
+}
+
+/// Connects as `n1.mail`. The fixture links another build of this crate, with its own options type.
+async fn connect_with(
+    fixture: &Fixture,
+    address: std::net::SocketAddr,
+    options: AmqpOptions,
+) -> mesh_core::port::Connection {
+    let target = Target::of(&fixture.credential_at("n1.mail", address)).unwrap();
+    crate::connect(target, options).await.unwrap()
+}

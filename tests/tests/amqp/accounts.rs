@@ -1,0 +1,377 @@
+//! RabbitMQ accounts (protocol §7). Each can do what its manifest declares and nothing else, and a
+//! denial fails only the call that caused it.
+
+use mesh_control::compose::{Composition, More, Source, rabbit as compose};
+use mesh_control::signed::{Declaration, SigningKey, Unverifiable};
+use mesh_core::dead_letter::{DeadLetter, DeadReason};
+use mesh_core::declaration::{Edition, Standing};
+use mesh_core::identity::Principal;
+use mesh_core::json::JsonText;
+use mesh_core::manifest::{Mesh, MeshFile, ModuleManifest};
+use mesh_core::message::{Headers, Message, MessageParts, names};
+use mesh_core::port::{AppendOptions, DriftMode, ErrorKind, RefusalReason};
+use mesh_core::topology::{StreamName, Topology};
+use mesh_testkit::fixtures::{consumer, filter, module, module_name, node, person};
+use mesh_tests::amqp::*;
+use mesh_tests::servers::rabbit::{
+    self, Definitions, Layout, RabbitConfig, RabbitServer, password_hash,
+};
+use mesh_transport_amqp::{AmqpOptions, Target, connect};
+use serde_json::{Value, json};
+
+const MESH: &str = r#"
+nodes = [{ name = "n1" }, { name = "n2" }]
+assignments = [
+  { module = "m1", manifest = "m1.toml", nodes = ["n1", "n2"] },
+  { module = "m2", manifest = "m2.toml", nodes = ["n1"] },
+]
+people = [{ name = "alice", tools = ["m1.echo"] }]
+"#;
+const M1: &str = r#"
+name = "m1"
+version = "1"
+emits = ["happened", "done"]
+consumes = ["m2.happened", "m3.*"]
+tools = [{ name = "echo", description = "Replies with the request." }]
+"#;
+const M2: &str = r#"
+name = "m2"
+version = "1"
+emits = ["happened"]
+consumes = ["m1.happened"]
+calls = ["m1.echo"]
+tools = [{ name = "boom", description = "Fails." }]
+"#;
+
+const ECHO: &str = "mesh.tools.m1.echo";
+const HAPPENED: &str = "mesh.events.m1.happened";
+
+fn mesh() -> Mesh {
+    let manifests = [("m1.toml", M1), ("m2.toml", M2)];
+    let manifests = manifests.map(|(file, text)| ModuleManifest::parse(file, text).unwrap());
+    Mesh::resolve(&MeshFile::parse("mesh.toml", MESH).unwrap(), &manifests).unwrap()
+}
+
+pub(crate) fn definitions_of(mesh: &Mesh) -> Definitions {
+    let layout = Layout::of(mesh).unwrap().with_passwords(password);
+    layout.definitions_with(&mesh.topology().unwrap()).unwrap()
+}
+
+async fn import(definitions: &Definitions) -> Fixture {
+    let fixture = Fixture::empty(rabbit::shared().await.unwrap()).await;
+    fixture.host.import(definitions).await.unwrap();
+    fixture
+}
+
+/// Imports the composed definitions, plus a binding that gives `m2` every event.
+async fn composed() -> Fixture {
+    import(&definitions_of(&mesh()).binding(Layout::MESH, "mesh.events", "n1.m2.events", "#")).await
+}
+
+/// Imports hand-written definitions, which set limits through policies and have no password hashes.
+async fn hand_written() -> Fixture {
+    let mut definitions: Value = serde_json::from_str(include_str!("definitions.json")).unwrap();
+    let composed = definitions_of(&mesh()).to_json();
+    let known = composed["users"].as_array().unwrap();
+    for user in definitions["users"].as_array_mut().unwrap() {
+        let same = known.iter().find(|other| other["name"] == user["name"]).unwrap();
+        user["password_hash"] = same["password_hash"].clone();
+    }
+    import(&Definitions::parse(&definitions.to_string()).unwrap()).await
+}
+
+#[tokio::test]
+async fn events_reach_consumers_and_a_wide_binding_is_refused() {
+    for fixture in [composed().await, hand_written().await] {
+        let (m1, m2) = (fixture.connect("n1.m1").await, fixture.connect("n1.m2").await);
+        let mut of_m1 =
+            try_consume(&m1, events_of("n1_m1"), &["mesh.events.m2.happened"]).await.unwrap();
+        let mut of_m2 = try_consume(&m2, events_of("n1_m2"), &[HAPPENED]).await.unwrap();
+        append(&m1, HAPPENED, "1").await;
+        ack(next(&mut of_m2, "1").await).await;
+        append(&m1, "mesh.events.m1.done", "2").await;
+        expect_refused(&mut of_m2, "mesh.events.m1.done", RefusalReason::UnexpectedSubject).await;
+        append(&m2, "mesh.events.m2.happened", "3").await;
+        ack(next(&mut of_m1, "3").await).await;
+    }
+}
+
+#[tokio::test]
+async fn requests_are_served_and_identify_the_caller() {
+    for fixture in [composed().await, hand_written().await] {
+        let mut first = serve(&fixture.connect("n1.m1").await, ECHO).await.unwrap();
+        let mut second = serve(&fixture.connect("n2.m1").await, ECHO).await.unwrap();
+        for (user, expected) in [("n1.m2", module("n1", "m2")), ("person.alice", person("alice"))] {
+            let connection = fixture.connect(user).await;
+            for _ in 0..3 {
+                let (reply, caller) = tokio::join!(request(&connection, ECHO), async {
+                    tokio::select! {
+                        caller = echo(&mut first) => caller,
+                        caller = echo(&mut second) => caller,
+                    }
+                });
+                assert_eq!(reply.unwrap().payload(), "ping");
+                assert_eq!(caller.as_ref(), Some(&expected));
+            }
+        }
+    }
+}
+
+#[tokio::test]
+async fn delivery_limit_produces_a_dead_letter() {
+    // The hand-written policy allows three redeliveries.
+    for (fixture, attempts) in [(composed().await, 5), (hand_written().await, 4)] {
+        let controller = fixture.connect("substrate").await;
+        let mut dead = consume(&controller, consumer(StreamName::EventsDead, "controller")).await;
+        let mut deliveries = consume(&fixture.connect("n1.m2").await, events_of("n1_m2")).await;
+        append(&fixture.connect("n1.m1").await, HAPPENED, "poison").await;
+        for attempt in 1..=attempts {
+            let delivery = next(&mut deliveries, "poison").await;
+            assert_eq!(delivery.info().attempt, attempt);
+            delivery.nak(None).await.unwrap();
+        }
+        let letter = DeadLetter::parse(next(&mut dead, "poison").await.message()).unwrap();
+        assert_eq!((letter.consumer, letter.reason), (events_of("n1_m2"), DeadReason::MaxDeliver));
+        assert_eq!(letter.subject.unwrap().as_str(), HAPPENED);
+    }
+}
+
+#[tokio::test]
+async fn hand_written_queues_are_reported_as_drift_and_left_unchanged() {
+    let fixture = hand_written().await;
+    let mut deliveries = consume(&fixture.connect("n1.m2").await, events_of("n1_m2")).await;
+    let controller = fixture.connect("substrate").await;
+    let admin = controller.administration().unwrap();
+    let consumes = [filter("m1.happened")];
+    let topology = Topology::new().with_module(&node("n1"), &module_name("m2"), &consumes).unwrap();
+    for mode in [DriftMode::Report, DriftMode::Mend] {
+        let drift = admin.assert(&topology, mode).await.unwrap();
+        assert!(drift.iter().all(|drift| !drift.mended), "{drift:?}");
+        let of_m2 = drift.iter().filter(|drift| drift.object == "EVENTS/n1_m2");
+        let mut fields: Vec<_> = of_m2.map(|drift| drift.field).collect();
+        fields.sort_unstable();
+        // Settings that come from a policy are invisible to AMQP.
+        assert_eq!(
+            fields,
+            ["x-dead-letter-exchange", "x-dead-letter-strategy", "x-delivery-limit"]
+        );
+    }
+    assert_eq!(admin.inspect_consumer(&events_of("n1_m1")).await.unwrap().unwrap().pending, 0);
+    append(&fixture.connect("n1.m1").await, HAPPENED, "1").await;
+    ack(next(&mut deliveries, "1").await).await;
+}
+
+#[tokio::test]
+async fn composed_queues_have_no_drift() {
+    let fixture = composed().await;
+    let (controller, topology) = (fixture.connect("substrate").await, mesh().topology().unwrap());
+    let drift = controller.administration().unwrap().assert(&topology, DriftMode::Report).await;
+    assert_eq!(drift.unwrap(), []);
+}
+
+#[tokio::test]
+async fn denied_operations_fail_without_affecting_others() {
+    for fixture in [composed().await, hand_written().await] {
+        let (m1, m2) = (fixture.connect("n1.m1").await, fixture.connect("n1.m2").await);
+        let alice = fixture.connect("person.alice").await;
+        let mut deliveries = consume(&m2, events_of("n1_m2")).await;
+        expect_error(request(&m2, ECHO).await, ErrorKind::NoResponders);
+        let mut calls = serve(&m1, ECHO).await.unwrap();
+
+        for (publisher, subject) in [
+            (&m1, "mesh.events.m2.happened"),
+            (&m1, "mesh.events.m1.undeclared"),
+            (&m2, HAPPENED),
+            (&alice, HAPPENED),
+            (&m1, "mesh.node.n1.declare"),
+            (&m1, "mesh.events.dead"),
+            (&m1, "mesh.control.built"),
+        ] {
+            let error =
+                expect_error(try_append(publisher, subject, "forged").await, ErrorKind::Denied);
+            assert_eq!(error.subject(), Some(subject));
+        }
+        for (name, kind) in [("n1_m2", ErrorKind::Denied), ("n1_m9", ErrorKind::NotFound)] {
+            let error = expect_error(try_consume(&m1, events_of(name), &[]).await, kind);
+            assert_eq!(error.subject(), Some(&*format!("EVENTS/{name}")));
+        }
+        expect_error(serve(&m1, "mesh.tools.m2.boom").await, ErrorKind::Denied);
+        for (caller, tool) in [(&alice, "mesh.tools.m2.boom"), (&m2, "mesh.tools.m9.echo")] {
+            assert_eq!(
+                expect_error(request(caller, tool).await, ErrorKind::Denied).subject(),
+                Some(tool)
+            );
+        }
+
+        append(&m1, HAPPENED, "genuine").await;
+        ack(next(&mut deliveries, "genuine").await).await;
+        for caller in [&m2, &alice] {
+            round_trip(caller, ECHO, &mut calls).await;
+        }
+    }
+}
+
+#[tokio::test]
+async fn account_cannot_declare_a_missing_queue() {
+    let fixture = composed().await;
+    let (m1, m2) = (fixture.connect("n1.m1").await, fixture.connect("n1.m2").await);
+    let _calls = serve(&m1, ECHO).await.unwrap();
+    fixture.delete("queues", "reply.n1.m2").await;
+    assert_contains(&expect_error(request(&m2, ECHO).await, ErrorKind::Denied), "reply.n1.m2");
+    let subscribed = subscribe(&m1, "mesh.events.m2.happened").await;
+    assert_contains(&expect_error(subscribed, ErrorKind::Denied), "live.n1.m1");
+}
+
+#[tokio::test]
+async fn reply_queue_has_one_consumer() {
+    let fixture = composed().await;
+    let mut calls = serve(&fixture.connect("n1.m1").await, ECHO).await.unwrap();
+    let (first, second) =
+        (fixture.connect("person.alice").await, fixture.connect("person.alice").await);
+    round_trip(&first, ECHO, &mut calls).await;
+    let error = expect_error(request(&second, ECHO).await, ErrorKind::Broker);
+    assert!(error.may_retry() && error.to_string().contains("reply.person.alice"), "{error}");
+    first.transport().close(TIMEOUT).await;
+    round_trip(&second, ECHO, &mut calls).await;
+}
+
+fn signed(key: &SigningKey, to: &str, epoch: u64, version: u64) -> Message {
+    let content = JsonText::new(r#"{"modules": ["zoë"]}"#).unwrap();
+    Declaration { node: node(to), edition: Edition { epoch, version }, content }.sign(key).unwrap()
+}
+
+/// Sends each declaration from the controller's account to `n1`, which trusts `key`.
+async fn check_declarations(
+    key: &SigningKey,
+    steps: Vec<(Message, Result<Standing, Unverifiable>)>,
+) {
+    let fixture = composed().await;
+    let (controller, host) = (fixture.connect("substrate").await, fixture.connect("host.n1").await);
+    let mut deliveries = consume(&host, consumer(StreamName::Nodes, "n1")).await;
+    let mut newest = None;
+    // One at a time, because the queue keeps only its last message.
+    for (step, (message, expected)) in steps.into_iter().enumerate() {
+        controller.streams().unwrap().append(message, AppendOptions::default()).await.unwrap();
+        let delivery = receive(&mut deliveries).await;
+        let verified = Declaration::verify(delivery.message(), &node("n1"), &[key.verifying_key()]);
+        let edition = verified.map(|declaration| declaration.edition);
+        assert_eq!(edition.clone().map(|edition| edition.against(newest)), expected, "step {step}");
+        newest = newest.max(edition.ok());
+        ack(delivery).await;
+    }
+}
+
+/// RabbitMQ has no sequence numbers or deduplication, so the signed body determines the order.
+#[tokio::test]
+async fn declarations_are_ordered_by_epoch_and_version() {
+    let key = SigningKey::generate();
+    let steps = [
+        (1000, 2, Standing::Newer),
+        (1000, 1, Standing::Stale),
+        (1000, 2, Standing::AppliedAlready),
+        (1000, 3, Standing::Newer),
+        (2000, 1, Standing::Newer),
+        (1000, 4, Standing::Stale),
+        (2000, 1, Standing::AppliedAlready),
+    ];
+    let steps = steps.map(|(epoch, version, is)| (signed(&key, "n1", epoch, version), Ok(is)));
+    check_declarations(&key, steps.into()).await;
+}
+
+#[tokio::test]
+async fn controller_account_without_the_signing_key_cannot_change_a_node() {
+    let (key, attacker_key) = (SigningKey::generate(), SigningKey::generate());
+    let (old, forged) = (signed(&key, "n1", 1000, 1), signed(&attacker_key, "n1", 9000, 1));
+    let for_n2 = signed(&key, "n2", 9000, 1).into_parts();
+    let redirected = MessageParts { subject: old.subject().clone(), ..for_n2 };
+    let steps = vec![
+        (signed(&key, "n1", 1000, 2), Ok(Standing::Newer)),
+        (forged.clone(), Err(Unverifiable::UnknownKey)),
+        (forged.clone().with_headers(Headers::default()), Err(Unverifiable::Unsigned)),
+        (forged.with_headers(old.headers().clone()), Err(Unverifiable::BadSignature)),
+        (redirected.into(), Err(Unverifiable::OtherNode(node("n2")))),
+        (old.with_header(names::EPOCH, 9000.into()), Ok(Standing::Stale)),
+        (signed(&key, "n1", 1000, 3), Ok(Standing::Newer)),
+    ];
+    check_declarations(&key, steps).await;
+}
+
+/// Composes definitions for `vhost` the way `mesh perm compose` does.
+fn compose_for(vhost: &str) -> compose::Definitions {
+    let source = |file, text| Source { file, text };
+    let manifests = [source("m1.toml", M1), source("m2.toml", M2)];
+    let composition =
+        Composition::of(source("mesh.toml", MESH), &manifests, &More::default()).unwrap();
+    assert!(composition.refused().is_empty(), "{:?}", composition.refused());
+    let hash = |user: &str| {
+        let login = match composition.user(user)?.principal() {
+            Principal::Controller { .. } => "substrate".to_owned(),
+            principal => principal.amqp_user(),
+        };
+        compose::PasswordHash::new(password_hash(&password(&login), [1, 2, 3, 4])).ok()
+    };
+    composition.rabbit(vhost, &hash).unwrap()
+}
+
+#[tokio::test]
+async fn full_tier_import_preserves_other_tenants_and_grants_only_declared_permissions() {
+    const OURS: &str = "mesh";
+    const THEIRS: &str = "shop";
+    let existing = Definitions::new()
+        .vhost(THEIRS)
+        .account(THEIRS, &account("clerk").all_rights())
+        .exchange(THEIRS, "orders", "topic")
+        .queue(THEIRS, "orders.in", &json!({ "x-max-length": 10 }))
+        .binding(THEIRS, "orders", "orders.in", "order.#")
+        .policy(THEIRS, "limits", "^orders", &json!({ "max-length": 9 }));
+    let server = RabbitServer::launch(RabbitConfig::new().definitions(existing)).await.unwrap();
+    let management = server.management();
+    let admin = management.get(&["whoami"]).await.unwrap();
+    let all = json!({ "configure": ".*", "write": ".*", "read": ".*" });
+    management.put(&["permissions", THEIRS, admin["name"].as_str().unwrap()], &all).await.unwrap();
+    let order = json!({ "properties": {}, "routing_key": "order.1", "payload": "kept", "payload_encoding": "string" });
+    management.post(&["exchanges", THEIRS, "orders", "publish"], &order).await.unwrap();
+
+    let (definitions, sections) = (compose_for(OURS), compose::Definitions::sections());
+    assert_eq!(definitions.findings(), []);
+    let before = management.get(&["definitions"]).await.unwrap();
+    assert!(!definitions.missing_in(&before, &sections).is_empty());
+    management.post(&["definitions"], &definitions.to_json()).await.unwrap();
+    let after = management.get(&["definitions"]).await.unwrap();
+    assert_eq!(definitions.missing_in(&after, &sections), [""; 0]);
+    for (section, rows) in before.as_object().unwrap() {
+        for row in rows.as_array().into_iter().flatten() {
+            assert!(after[section].as_array().unwrap().contains(row), "{section} lost {row}");
+        }
+    }
+    let get = json!({ "count": 9, "ackmode": "ack_requeue_true", "encoding": "auto" });
+    let orders = management.post(&["queues", THEIRS, "orders.in", "get"], &get).await.unwrap();
+    assert_eq!((orders.as_array().unwrap().len(), &orders[0]["payload"]), (1, &json!("kept")));
+
+    let log_in = async |user: &str, vhost: &str| {
+        let url = server.url_of(user, &password(user), vhost);
+        let target = Target::of(&credential(&url, &server.fingerprint(), user)).unwrap();
+        connect(target, AmqpOptions::default()).await
+    };
+    let (m1, m2) = (log_in("n1.m1", OURS).await.unwrap(), log_in("n1.m2", OURS).await.unwrap());
+    let alice = log_in("person.alice", OURS).await.unwrap();
+    append(&m1, HAPPENED, "1").await;
+    ack(next(&mut consume(&m2, events_of("n1_m2")).await, "1").await).await;
+    let mut calls = serve(&m1, ECHO).await.unwrap();
+    for (connection, caller) in [(&m2, module("n1", "m2")), (&alice, person("alice"))] {
+        assert_eq!(round_trip(connection, ECHO, &mut calls).await, Some(caller));
+    }
+    for (publisher, subject) in [
+        (&m1, "mesh.events.m2.happened"),
+        (&m1, "mesh.events.m1.undeclared"),
+        (&alice, HAPPENED),
+        (&m2, "mesh.node.n1.declare"),
+    ] {
+        expect_error(try_append(publisher, subject, "forged").await, ErrorKind::Denied);
+    }
+    expect_error(try_consume(&m1, events_of("n1_m2"), &[]).await, ErrorKind::Denied);
+    expect_error(serve(&m2, ECHO).await, ErrorKind::Denied);
+    for (user, vhost) in [("n1.m1", THEIRS), ("clerk", OURS), ("nobody", OURS)] {
+        expect_error(log_in(user, vhost).await, ErrorKind::Denied);
+    }
+}

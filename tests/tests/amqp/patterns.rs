@@ -1,0 +1,242 @@
+//! The permission patterns of composed accounts match exactly the names that the grants allow. The
+//! broker's own access control evaluates thousands of names.
+
+use std::collections::BTreeSet;
+use std::fmt::Write as _;
+
+use mesh_control::compose::rabbit::Definitions;
+use mesh_core::identity::Principal;
+use mesh_core::permissions::Permissions;
+use mesh_core::subject::Subject;
+use mesh_core::topology::{AmqpExchange, AmqpQueue, ConsumerRef, Inbox, MeshSubject};
+use mesh_testkit::strategies::{MeshText, mesh as meshes};
+use mesh_tests::amqp::Fixture;
+use mesh_tests::servers::rabbit::{RabbitConfig, RabbitServer};
+use proptest::strategy::{Strategy, ValueTree};
+use proptest::test_runner::{Config, RngSeed, TestRunner};
+
+use crate::accounts::definitions_of;
+
+const MIN_CHECKS: usize = 1000;
+/// Larger batches trigger the node's memory alarm.
+const BATCH_SIZE: usize = 500;
+
+struct Check {
+    user: String,
+    access: Access,
+    /// The result according to the grants.
+    may: bool,
+}
+
+#[derive(Debug)]
+enum Access {
+    /// Needs both an exchange permission and a topic permission.
+    Publish(AmqpExchange, String),
+    Read(String),
+    Declare(String),
+}
+
+#[tokio::test]
+async fn full_tier_permission_patterns_match_the_grants() {
+    let server = RabbitServer::launch(RabbitConfig::new()).await.unwrap();
+    let seed = RngSeed::Fixed(7);
+    let mut runner = TestRunner::new(Config { rng_seed: seed, ..Config::default() });
+    let (mut total, mut allowed) = (0, 0);
+    // Generate more meshes until enough checks are allowed.
+    while total < MIN_CHECKS || (allowed <= 50 && total < 10 * MIN_CHECKS) {
+        let text = meshes().new_tree(&mut runner).unwrap().current();
+        let (fixture, checks) = (Fixture::empty(&server).await, checks_of(&text));
+        fixture.host.import(&definitions_of(&text.mesh)).await.unwrap();
+        for batch in checks.chunks(BATCH_SIZE) {
+            for (one, may) in batch.iter().zip(decisions(&server, fixture.host.name(), batch).await)
+            {
+                assert_eq!(may, one.may, "{} {:?}\n{}", one.user, one.access, text.file.text);
+                allowed += usize::from(may);
+            }
+        }
+        total += checks.len();
+    }
+    // Most checks are denied, because most names belong to other accounts.
+    assert!(allowed > 50, "{allowed} of {total} are allowed");
+}
+
+fn checks_of(text: &MeshText) -> Vec<Check> {
+    let mesh = &text.mesh;
+    let modules =
+        mesh.instances().map(|one| Principal::Module { node: one.node, module: one.module });
+    let hosts = mesh.nodes().iter().map(|node| Principal::Host { node: node.clone() });
+    let builders = mesh.nodes().iter().map(|node| Principal::Builder { node: node.clone() });
+    let people = mesh.people().map(|(name, _)| Principal::Person { name: name.clone() });
+    let principals: Vec<Principal> = modules.chain(hosts).chain(builders).chain(people).collect();
+    let definitions = definitions_of(mesh);
+    let read = Definitions::parse(&definitions.to_json().to_string()).unwrap();
+    assert_eq!(read.findings(), []);
+    let (keys, queues) = names(text, &principals);
+    let mut checks = Vec::new();
+    for principal in &principals {
+        let permissions = mesh.permissions(principal).unwrap();
+        let user = principal.amqp_user();
+        let mut add = |access, may| checks.push(Check { user: user.clone(), access, may });
+        for (exchange, key) in &keys {
+            let exchange = AmqpExchange::from_name(exchange).unwrap();
+            let may = may_publish(exchange, key, &permissions, principal);
+            add(Access::Publish(exchange, key.clone()), may);
+        }
+        for queue in &queues {
+            add(Access::Read(queue.clone()), may_read(queue, &permissions, principal));
+            add(Access::Declare(queue.clone()), false);
+        }
+    }
+    checks
+}
+
+/// Returns the routing keys and queue names of the mesh, and near misses.
+fn names(
+    text: &MeshText,
+    principals: &[Principal],
+) -> (BTreeSet<(&'static str, String)>, BTreeSet<String>) {
+    let mesh = &text.mesh;
+    let mut keys = BTreeSet::new();
+    let mut queues: BTreeSet<String> =
+        ["control", "control.catchup", "builds", "mesh.events.dead"].map(String::from).into();
+    for module in mesh.modules() {
+        let name = &module.manifest.name;
+        for event in &module.manifest.emits {
+            let subject = MeshSubject::Event { module: name.clone(), event: event.clone() };
+            keys.insert((AmqpExchange::Events.as_str(), subject.to_amqp().key));
+        }
+        for tool in &module.manifest.tools {
+            let queue = AmqpQueue::of_tool(name, &tool.name).unwrap().name;
+            keys.insert((AmqpExchange::Rpc.as_str(), queue.clone()));
+            queues.insert(queue);
+        }
+        for tool in ["provision_grant", "provision_withdraw"] {
+            keys.insert((AmqpExchange::Rpc.as_str(), format!("serve.{name}.{tool}")));
+            queues.insert(format!("serve.{name}.{tool}"));
+        }
+    }
+    for principal in principals {
+        let replies = AmqpQueue::of_answers(principal).unwrap().name;
+        keys.insert((AmqpExchange::Rpc.as_str(), replies.clone()));
+        queues.insert(replies);
+        if let Principal::Module { node, module } = principal {
+            queues.insert(format!("{node}.{module}.events"));
+        }
+        if let Principal::Host { node } = principal {
+            queues.insert(format!("node.{node}"));
+            keys.insert((AmqpExchange::Alive.as_str(), node.to_string()));
+            keys.insert((AmqpExchange::Rpc.as_str(), format!("ask.{node}.status")));
+        }
+    }
+    keys.insert((AmqpExchange::EventsDead.as_str(), "dead".to_owned()));
+    keys.insert((AmqpExchange::Live.as_str(), "some.where".to_owned()));
+    let near: Vec<_> =
+        keys.iter().flat_map(|(of, key)| near_misses(key).map(|key| (*of, key))).collect();
+    keys.extend(near);
+    let near: Vec<_> = queues.iter().flat_map(|queue| near_misses(queue)).collect();
+    queues.extend(near);
+    (keys, queues)
+}
+
+/// Returns names that an unanchored or unescaped pattern for `name` would match.
+fn near_misses(name: &str) -> [String; 4] {
+    [name.replacen('.', "x", 1), format!("{name}\n"), format!("x{name}"), format!("{name}.x")]
+}
+
+/// Returns whether the grants allow publishing to the subject that `key` encodes.
+fn may_publish(
+    exchange: AmqpExchange,
+    key: &str,
+    permissions: &Permissions,
+    principal: &Principal,
+) -> bool {
+    if exchange == AmqpExchange::Rpc && key.starts_with("reply.") {
+        let replies = permissions.publish.allowed().iter().any(|rule| {
+            rule.filter.as_str().starts_with("_INBOX.")
+                && !Inbox::of(principal).filter().contains(&rule.filter)
+        });
+        let tokens: Vec<&str> = key.split('.').collect();
+        let word = |token: &&str| {
+            let letter = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-';
+            !token.is_empty() && token.chars().all(letter)
+        };
+        return replies && tokens.len() == 3 && tokens.iter().all(word);
+    }
+    // A grant may also cover subjects that no module serves.
+    let subject = match (exchange, key.split_once('.')) {
+        (AmqpExchange::Events, Some(("replay", _))) => format!("mesh.{key}"),
+        (AmqpExchange::Events, _) => format!("mesh.events.{key}"),
+        (AmqpExchange::Rpc, Some(("serve", rest))) => format!("mesh.tools.{rest}"),
+        (AmqpExchange::Rpc, Some(("ask", _))) => format!("mesh.{key}"),
+        (AmqpExchange::Alive, None) => format!("mesh.control.{key}.alive"),
+        (AmqpExchange::Live, _) => key.to_owned(),
+        _ => return false,
+    };
+    Subject::new(subject).is_ok_and(|subject| permissions.publish.permits(&subject))
+}
+
+/// Returns whether the grants allow subscribing to the consumer, tool or inbox behind `queue`.
+fn may_read(queue: &str, permissions: &Permissions, principal: &Principal) -> bool {
+    if Some(queue) == AmqpQueue::of_answers(principal).ok().as_ref().map(|own| own.name.as_str()) {
+        return true;
+    }
+    permissions.subscribe.allowed().iter().any(|rule| {
+        let tokens: Vec<&str> = rule.filter.as_str().split('.').collect();
+        match tokens.as_slice() {
+            ["mesh", "tools", module, tool] => queue == format!("serve.{module}.{tool}"),
+            ["mesh", "deliver", stream, consumer] => {
+                let stream = mesh_core::topology::StreamName::from_name(stream).unwrap();
+                let consumer = ConsumerRef::new(stream, consumer.parse().unwrap());
+                consumer.amqp_queues().iter().any(|own| own == queue)
+            }
+            _ => false,
+        }
+    })
+}
+
+/// Evaluates `checks` on the node with one `rabbitmqctl` call.
+async fn decisions(server: &RabbitServer, vhost: &str, checks: &[Check]) -> Vec<bool> {
+    let mut list = String::new();
+    for one in checks {
+        let (kind, right, name, key) = match &one.access {
+            Access::Publish(exchange, key) => ("exchange", "write", exchange.as_str(), Some(key)),
+            Access::Read(queue) => ("queue", "read", queue.as_str(), None),
+            Access::Declare(name) => ("queue", "configure", name.as_str(), None),
+        };
+        let key = key.map_or("none".to_owned(), |key| binary(key));
+        let comma = if list.is_empty() { "" } else { "," };
+        let user = binary(&one.user);
+        write!(list, "{comma}{{{user},{kind},{right},{},{key}}}", binary(name)).unwrap();
+    }
+    let expression = format!(
+        "Host = {host}, \
+         Logged = fun(Name) -> {{ok, User}} = rabbit_access_control:check_user_login(Name, []), User end, \
+         May = fun(Check) -> try Check() of ok -> $y catch _:_ -> $n end end, \
+         One = fun({{Name, Kind, Right, Access, Key}}) -> \
+           User = Logged(Name), \
+           Of = fun(As) -> rabbit_misc:r(Host, As, Access) end, \
+           May(fun() -> \
+             ok = rabbit_access_control:check_resource_access(User, Of(Kind), Right, #{{}}), \
+             case Key of \
+               none -> ok; \
+               _ -> ok = rabbit_access_control:check_topic_access(User, Of(topic), Right, \
+                 #{{routing_key => Key, variable_map => #{{}}}}) \
+             end end) end, \
+         lists:map(One, [{list}]).",
+        host = binary(vhost),
+    );
+    // The expression is too long for a command-line argument.
+    let file = server.folder().join(format!("{vhost}.erl"));
+    std::fs::write(&file, expression).unwrap();
+    let printed = server.control(&["eval_file", file.to_str().unwrap()]).await.unwrap();
+    let results: Vec<bool> =
+        printed.chars().filter(|c| matches!(c, 'y' | 'n')).map(|c| c == 'y').collect();
+    assert_eq!(results.len(), checks.len(), "{printed}");
+    results
+}
+
+/// Formats `text` as an Erlang binary literal.
+fn binary(text: &str) -> String {
+    let bytes: Vec<String> = text.bytes().map(|byte| byte.to_string()).collect();
+    format!("<<{}>>", bytes.join(","))
+}
