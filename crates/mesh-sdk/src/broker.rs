@@ -1,26 +1,27 @@
-use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use mesh_core::identity::Principal;
 use mesh_core::manifest::{EventPattern, ModuleManifest, Provision, ToolRef};
-use mesh_core::name::{EventName, ProvisionName, ToolName};
-use mesh_core::port::{Connection, ErrorKind, Operation, TransportError};
+use mesh_core::name::{EventName, ProvisionName};
+use mesh_core::port::{Connection, ErrorKind, Operation, TransportError, limited};
 use mesh_core::store::HandledStore;
 use mesh_core::subject::Filter;
 use parking_lot::Mutex;
-use tokio::sync::Semaphore;
+use tokio::runtime::Handle;
+use tokio::sync::{OnceCell, Semaphore};
+use tracing::Instrument as _;
 
-use crate::binding::Line;
+use crate::dispatch::Dispatcher;
 use crate::error::BuildError;
 use crate::handled::MemoryHandled;
-use crate::ids::Ids;
-use crate::observe::{Counts, Observer, Propagator, Publishing, Requests, describe_metrics};
-use crate::retry::RetryPolicy;
+use crate::observe::{Observer, Propagator, describe_metrics, operation_span};
+use crate::retry::{MARGIN, RetryPolicy};
 use crate::scope::{Has, Scope, Whole};
-use crate::subscribe::Consuming;
-use crate::workers::Workers;
+use crate::serve::ServedTools;
+use crate::worker::{Status, Worker};
 
 /// A place on the mesh: five verbs over one connection. Cheap to clone; every clone is the same place.
 ///
@@ -58,27 +59,32 @@ pub struct Broker<S: Scope = Whole>(pub(crate) Arc<Inner>, S);
 pub(crate) struct Inner {
     pub(crate) connection: Connection,
     pub(crate) settings: Settings,
-    pub(crate) ids: Arc<Ids>,
     pub(crate) observer: Arc<Observer>,
-    pub(crate) publishing: Publishing,
-    pub(crate) asking: Requests,
     pub(crate) handled: Arc<dyn HandledStore>,
-    /// Reads the module's consumer from the first `subscribe` on.
-    pub(crate) consuming: tokio::sync::OnceCell<Consuming>,
-    /// The tools that it serves; without a line while that begins.
-    pub(crate) serving: Mutex<BTreeMap<ToolName, Option<Line>>>,
-    pub(crate) counts: Arc<Counts>,
-    pub(crate) life: Mutex<Life>,
+    /// The module's consumer, which the first `subscribe` starts.
+    pub(crate) consumer: OnceCell<(Arc<Dispatcher>, Arc<Status>)>,
+    pub(crate) tools: ServedTools,
+    pub(crate) state: Mutex<State>,
 }
 
-/// How far a broker has come.
-pub(crate) enum Life {
-    /// With what reads for it.
-    Open(Vec<Workers>),
-    /// It was told to close.
+pub(crate) enum State {
+    Open(Vec<Worker>),
     Draining,
-    /// It has closed.
     Closed,
+}
+
+/// The outcome of the work that was in flight when a broker was closed.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Closed {
+    /// Handlers that finished, and buffered messages that reached the broker.
+    pub finished: u64,
+    /// Events and calls that were released unhandled. The events will be redelivered.
+    pub released: u64,
+    /// Accepted messages that did not reach the broker.
+    pub lost: u64,
+    /// Whether the transport failed to close in time, in which case the counts may be too low.
+    pub overdue: bool,
 }
 
 pub(crate) struct Settings {
@@ -145,6 +151,28 @@ impl<S: Scope> Broker<S> {
         Broker(Arc::clone(&self.0), self.part().clone())
     }
 
+    /// Stops receiving, waits up to `timeout` for running handlers, releases the rest, and closes
+    /// the connection. Events waiting for a retry or a handler are requeued immediately.
+    ///
+    /// Closing completes even if this future is dropped. A handler that closes its own broker is
+    /// aborted at the timeout. Later calls on any clone return an empty report.
+    pub async fn close(&self, timeout: Duration) -> Closed {
+        let workers = {
+            let mut state = self.0.state.lock();
+            let State::Open(workers) = &mut *state else { return Closed::default() };
+            let workers = std::mem::take(workers);
+            *state = State::Draining;
+            workers
+        };
+        let deadline = self.0.connection.clock().monotonic().saturating_add(timeout);
+        let span = operation_span!("close", kind: "internal", self.0.observer,);
+        let close = Arc::clone(&self.0).close(workers, deadline).instrument(span);
+        match Handle::try_current() {
+            Ok(runtime) => runtime.spawn(close).await.unwrap_or_default(),
+            Err(_) => close.await,
+        }
+    }
+
     /// The part of the connection that a verb is about.
     pub(crate) fn part<T: Scope>(&self) -> &T
     where
@@ -155,19 +183,43 @@ impl<S: Scope> Broker<S> {
 }
 
 impl Inner {
-    /// Keeps workers until the close; where that has begun they stop at once.
-    pub(crate) fn keep(
+    /// Keeps `worker` until `close`. If closing has begun, the worker is dropped, which stops it.
+    pub(crate) fn add_worker(
         &self,
-        workers: Workers,
+        worker: Worker,
         operation: Operation,
-    ) -> Result<(), TransportError> {
-        match &mut *self.life.lock() {
-            Life::Open(kept) => {
-                kept.push(workers);
-                Ok(())
-            }
-            Life::Draining | Life::Closed => Err(TransportError::new(ErrorKind::Closed, operation)),
+    ) -> Result<Arc<Status>, TransportError> {
+        let State::Open(workers) = &mut *self.state.lock() else {
+            return Err(TransportError::new(ErrorKind::Closed, operation));
+        };
+        let status = Arc::clone(&worker.status);
+        workers.push(worker);
+        Ok(status)
+    }
+
+    async fn close(self: Arc<Self>, workers: Vec<Worker>, deadline: Duration) -> Closed {
+        let mut closed = Closed::default();
+        for report in join_all(workers.into_iter().map(|worker| worker.stop(deadline))).await {
+            closed.finished += report.finished;
+            closed.released += report.released;
         }
+        if let Some((dispatcher, _)) = self.consumer.get() {
+            dispatcher.close();
+        }
+        let clock = self.connection.clock();
+        let timeout = deadline.saturating_sub(clock.monotonic()).max(Duration::from_millis(100));
+        let close = self.connection.transport().close(timeout);
+        match limited(&**clock, timeout.saturating_add(MARGIN), close).await {
+            Some(report) => {
+                closed.finished += report.finished;
+                closed.released += report.released;
+                closed.lost = report.lost;
+            }
+            None => closed.overdue = true,
+        }
+        self.tools.lock().clear();
+        *self.state.lock() = State::Closed;
+        closed
     }
 }
 
@@ -285,25 +337,16 @@ impl BrokerBuilder {
             return Err(BuildError::WindowTooShort { window, needed });
         }
         describe_metrics();
-        let ids = Arc::new(Ids::new(self.seed));
-        let observer = Observer::new(&self.connection, Arc::clone(&ids), self.propagator);
-        let observer = Arc::new(observer);
-        let module = match self.connection.principal() {
-            Principal::Module { module, .. } => Some(module),
-            _ => None,
-        };
+        let observer =
+            Observer::new(&self.connection, self.emits, self.calls, self.propagator, self.seed);
         let inner = Inner {
-            handled,
-            publishing: Publishing::new(&observer, module, self.emits),
-            asking: Requests::new(&observer, self.calls),
-            ids,
-            observer,
             connection: self.connection,
             settings: self.settings,
-            consuming: tokio::sync::OnceCell::new(),
-            serving: Mutex::default(),
-            counts: Arc::default(),
-            life: Mutex::new(Life::Open(Vec::new())),
+            observer: Arc::new(observer),
+            handled,
+            consumer: OnceCell::new(),
+            tools: Mutex::default(),
+            state: Mutex::new(State::Open(Vec::new())),
         };
         Ok(Broker(Arc::new(inner), scope))
     }

@@ -1,255 +1,574 @@
-//! From a delivery to the handlers that match it, and from their results to its settlement.
+//! Runs the handlers that match a delivery, and settles it according to their results.
+//!
+//! An event is acknowledged only after every matching handler has succeeded. An event without a
+//! handler waits for one to be registered, and is requeued if none is.
 
-mod runs;
-mod turns;
-
+use std::collections::{BTreeMap, HashSet};
+use std::convert::Infallible;
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
+use mesh_core::event::Event;
 use mesh_core::name::ConsumerName;
-use mesh_core::port::{Capabilities, Clock, Delivery, DeliveryInfo, Reason, Verdict};
-use mesh_core::store::{HandledKey, HandledStore};
+use mesh_core::port::{
+    Capability, Clock, Delivery, DeliveryInfo, Operation, Reason, Verdict, limited,
+};
+use mesh_core::store::{Handled, HandledKey, HandledStore, StoreError};
 use mesh_core::subject::{Filter, Subject};
+use mesh_core::topology::{MeshSubject, Topology};
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+use tracing::field::Empty;
 
-use self::turns::Due;
-use crate::claim::Claims;
+use crate::broker::Inner;
 use crate::event::{HandlerError, ReceivedEvent};
-use crate::handlers::{Arrival, Handler, Handlers, Matched, Unmatched};
-use crate::in_hand::InHand;
-use crate::lanes::Turn;
-use crate::observe::{Arriving, Consumption, Gauge};
-use crate::places::Place;
-use crate::received::received;
-use crate::rejected::Rejections;
-use crate::retry::RetryPolicy;
+use crate::handled::Cache;
+use crate::keyed::{KeyedQueue, Ticket};
+use crate::observe::{self, Gauge, Labels, Observer, Origin, operation_span};
+use crate::retry::{DEFAULT_TIMEOUT, RetryPolicy, within};
 use crate::subscription::Subscription;
-use crate::workers::Outcome;
+use crate::worker::{Outcome, Slot, Stopped, Waiting};
 
-/// A delivery in hand.
-pub(crate) struct Arrived {
-    /// The event, or why it is none.
-    received: Result<(Arrival, Arc<ReceivedEvent>), Reason>,
-    info: DeliveryInfo,
-    measured: Arc<Arriving>,
-    /// Its handlers, once they are known, with the turns that it holds on to.
-    matched: Vec<Matched>,
+/// How long an event waits for a handler to be registered (protocol §3).
+const HANDLER_TIMEOUT: Duration = Duration::from_secs(30);
+const STORE_TIMEOUT: Duration = Duration::from_secs(10);
+/// The interval between progress reports if the transport gives no acknowledgement timeout.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
+const MIN_PROGRESS_INTERVAL: Duration = Duration::from_millis(10);
+/// How many rejections are cached. After an eviction the handler runs, and rejects, again.
+const MAX_REJECTIONS: usize = 10_000;
+/// How many distinct event names get a "no handler" warning. Publishers choose the names.
+const MAX_WARNINGS: usize = 100;
+const REQUEUE: Verdict = Verdict::Nak { delay: None };
+
+pub(crate) type Callback =
+    Box<dyn Fn(ReceivedEvent) -> BoxFuture<'static, Result<(), HandlerError>> + Send + Sync>;
+
+/// A handler's pattern and the ordering key of an event.
+type OrderKey = (Filter, String);
+
+struct Handler {
+    subscription: Subscription,
+    callback: Callback,
+    labels: Labels,
+    process_labels: Labels,
 }
 
-impl Arrived {
-    fn turns(&self) -> impl Iterator<Item = &Turn> {
-        self.matched.iter().filter_map(|matched| matched.turn.as_ref()?.as_ref().ok())
+/// A handler that matches an event.
+struct Match {
+    handler: Arc<Handler>,
+    /// The event's position among those with its key, if the subscription is ordered.
+    ticket: Option<Result<Ticket<OrderKey>, HandlerError>>,
+}
+
+/// Events that have arrived but not started, in arrival order. A handler registered in the
+/// meantime is added to their matches, so ordering also covers events that precede `subscribe`.
+#[derive(Default)]
+struct Pending {
+    events: BTreeMap<u64, (Arc<Decoded>, Vec<Match>)>,
+    next: u64,
+}
+
+struct Decoded {
+    /// `<module>.<event>`
+    name: Subject,
+    event: ReceivedEvent,
+}
+
+/// The guard of an entry in [`Pending`].
+struct Arrival {
+    dispatcher: Arc<Dispatcher>,
+    number: u64,
+    decoded: Arc<Decoded>,
+}
+
+impl Arrival {
+    fn has_handler(&self) -> bool {
+        let pending = self.dispatcher.pending.lock();
+        pending.events.get(&self.number).is_some_and(|(_, matches)| !matches.is_empty())
+    }
+
+    /// Removes the entry and returns its matches, unordered handlers first.
+    fn take_matches(&self) -> Vec<Match> {
+        let entry = self.dispatcher.pending.lock().events.remove(&self.number);
+        let mut matches = entry.map(|(_, matches)| matches).unwrap_or_default();
+        matches.sort_by_key(|matched| matched.ticket.is_some());
+        matches
     }
 }
 
-/// Why a handler has not handled an event.
-enum Undone {
-    /// It failed.
-    Failed(HandlerError),
-    /// It did not come to it, or not again: the broker leaves.
-    Stopped,
-}
-
-impl From<HandlerError> for Undone {
-    fn from(error: HandlerError) -> Self {
-        Self::Failed(error)
+impl Drop for Arrival {
+    fn drop(&mut self) {
+        self.take_matches();
     }
 }
 
-/// Knows the handlers, and settles each delivery by what they say.
+/// The metric labels of one consumed pattern.
+struct Destination {
+    labels: Labels,
+    receive_labels: Labels,
+}
+
 pub(crate) struct Dispatcher {
     consumer: ConsumerName,
     clock: Arc<dyn Clock>,
-    handled: Arc<dyn HandledStore>,
+    store: Arc<dyn HandledStore>,
     retry: RetryPolicy,
-    rejections: Rejections,
-    handlers: Arc<Handlers>,
-    observed: Consumption,
-    claims: Claims,
-    in_hand: InHand<HandledKey>,
-    /// Runs on events that an earlier run was cut off at.
-    interrupted: AtomicU64,
+    /// Whether the broker redelivers an event unless progress is reported.
+    claims_expire: bool,
+    /// Whether the broker can delay a redelivery.
+    broker_delays: bool,
+
+    /// `None` after `close`. Never locked during user code, which may call `Broker::health`.
+    handlers: Mutex<Option<Vec<Arc<Handler>>>>,
+    /// Locked before `handlers`, and while key functions run, so tickets follow arrival order.
+    pending: Mutex<Pending>,
+    registered: Notify,
+    order: KeyedQueue<OrderKey>,
+    /// Keeps two copies of an event from running in the same handler concurrently.
+    running: KeyedQueue<HandledKey>,
+    /// Keeps a handler that rejected an event from running when another handler retries it.
+    rejections: Mutex<Cache<Reason>>,
+    warned: Mutex<HashSet<String>>,
+
+    observer: Arc<Observer>,
+    pub(crate) labels: Labels,
+    destinations: Vec<(Filter, Destination)>,
+    other_destination: Destination,
+    in_flight: Gauge,
+    pub(crate) unhandled: Gauge,
+    pub(crate) held_back: Gauge,
 }
 
 impl Dispatcher {
-    pub(crate) fn new(
-        consumer: ConsumerName,
-        clock: Arc<dyn Clock>,
-        handled: Arc<dyn HandledStore>,
-        retry: RetryPolicy,
-        capabilities: &Capabilities,
-        observed: Consumption,
-    ) -> Self {
+    pub(crate) fn new(consumer: ConsumerName, broker: &Inner) -> Self {
+        let clock = broker.connection.clock();
+        let capabilities = broker.connection.transport().capabilities();
+        let labels = broker.observer.labels.consumer(&consumer);
+        let destination = |pattern: &str| {
+            let labels = labels.destination(Topology::events(pattern));
+            Destination { receive_labels: labels.operation("subscribe", "receive"), labels }
+        };
+        let consumes = broker.settings.consumes.iter();
         Self {
-            claims: Claims::new(Arc::clone(&clock), capabilities),
-            rejections: Rejections::new(Arc::clone(&clock)),
             consumer,
-            clock,
-            handled,
-            retry,
-            handlers: Arc::new(Handlers::new(observed.unhandled())),
-            observed,
-            in_hand: InHand::default(),
-            interrupted: AtomicU64::new(0),
+            clock: Arc::clone(clock),
+            store: Arc::clone(&broker.handled),
+            retry: broker.settings.retry,
+            claims_expire: capabilities.has(Capability::ClaimTimeout),
+            broker_delays: capabilities.has(Capability::DelayedNak),
+            handlers: Mutex::new(Some(Vec::new())),
+            pending: Mutex::default(),
+            registered: Notify::new(),
+            order: KeyedQueue::new(),
+            running: KeyedQueue::new(),
+            rejections: Mutex::new(Cache::new(
+                Arc::clone(clock),
+                MAX_REJECTIONS,
+                RetryPolicy::SPAN,
+            )),
+            warned: Mutex::default(),
+            observer: Arc::clone(&broker.observer),
+            destinations: consumes.map(|to| (to.clone(), destination(to.as_str()))).collect(),
+            other_destination: destination(">"),
+            in_flight: Gauge::new(observe::EVENTS_IN_FLIGHT, &labels),
+            unhandled: Gauge::new(observe::UNHANDLED, &labels),
+            held_back: Gauge::new(observe::HELD_BACK, &labels),
+            labels,
         }
     }
 
-    /// How many runs were told that an earlier one had been cut off.
-    pub(crate) fn interrupted(&self) -> u64 {
-        self.interrupted.load(Ordering::Relaxed)
+    /// Adds a handler, replacing any with the same pattern. Returns `false` after `close`.
+    pub(crate) fn register(&self, subscription: Subscription, callback: Callback) -> bool {
+        let pattern = subscription.pattern.clone();
+        let labels = self.labels.destination(Topology::events(&pattern));
+        let process_labels = labels.operation("process", "process");
+        let handler = Arc::new(Handler { subscription, callback, labels, process_labels });
+        let mut pending = self.pending.lock();
+        match &mut *self.handlers.lock() {
+            Some(handlers) => {
+                handlers.retain(|other| other.subscription.pattern != pattern);
+                handlers.push(Arc::clone(&handler));
+            }
+            None => return false,
+        }
+        for (decoded, matches) in pending.events.values_mut() {
+            matches.retain(|other| other.handler.subscription.pattern != pattern);
+            matches.extend(self.try_match(&handler, decoded));
+        }
+        self.registered.notify_waiters();
+        true
     }
 
-    pub(crate) fn handlers(&self) -> &Handlers {
-        &self.handlers
+    pub(crate) fn patterns(&self) -> Vec<Filter> {
+        let handlers = self.handlers.lock();
+        handlers.iter().flatten().map(|handler| handler.subscription.pattern.clone()).collect()
     }
 
-    /// Takes a handler; says whether it is not too late for one.
-    pub(crate) fn register(&self, subscription: Subscription, handler: Handler) -> bool {
-        let observed = self.observed.handling(&subscription.pattern);
-        self.handlers.register(subscription, handler, observed)
+    /// Drops the handlers, which may hold clones of the broker.
+    pub(crate) fn close(&self) {
+        let handlers = self.handlers.lock().take();
+        drop(handlers);
     }
 
-    /// What waits for its turn.
-    pub(crate) fn held_back(&self) -> &Gauge {
-        &self.observed.held_back
+    /// Fixes the delivery's position in the order, and returns the future that processes it.
+    pub(crate) fn dispatch(
+        self: &Arc<Self>,
+        delivery: Delivery,
+        slot: Slot,
+    ) -> impl Future<Output = Outcome> + Send + use<> {
+        let arrival = decode(&delivery).map(|decoded| self.enqueue(Arc::new(decoded)));
+        if let Err(reason) = &arrival {
+            tracing::warn!(subject = %delivery.message().subject(), %reason, "invalid event");
+        }
+        let dispatcher = Arc::clone(self);
+        async move { dispatcher.process(delivery, arrival, slot).await }
     }
 
-    /// Takes in what has arrived. To be called in the order of arrival, and quick.
-    pub(crate) fn arrive(&self, delivery: &Delivery) -> Arrived {
-        let received = received(delivery).and_then(|received| {
-            let key = Subject::new(format!("{}.{}", received.module, received.name))
-                .map_err(|error| Reason::undecodable(error.to_string()))?;
-            let received = Arc::new(received);
-            Ok((self.handlers.arrive(key, Arc::clone(&received)), received))
+    fn enqueue(self: &Arc<Self>, decoded: Arc<Decoded>) -> Arrival {
+        let mut pending = self.pending.lock();
+        let handlers = self.handlers.lock().clone().unwrap_or_default();
+        let matches = handlers.iter().filter_map(|handler| self.try_match(handler, &decoded));
+        let number = pending.next;
+        pending.next += 1;
+        pending.events.insert(number, (Arc::clone(&decoded), matches.collect()));
+        Arrival { dispatcher: Arc::clone(self), number, decoded }
+    }
+
+    fn try_match(&self, handler: &Arc<Handler>, decoded: &Decoded) -> Option<Match> {
+        let Subscription { pattern, order } = &handler.subscription;
+        if !pattern.matches(&decoded.name) {
+            return None;
+        }
+        let ticket = order.as_ref().map(|key_of| {
+            catch_unwind(AssertUnwindSafe(|| key_of(&decoded.event)))
+                .map(|key| self.order.join((pattern.clone(), key)))
+                .map_err(|_| HandlerError::reject("the ordering key function panicked"))
         });
-        if let Err(reason) = &received {
-            tracing::warn!(subject = %delivery.message().subject(), %reason, "given up");
-        }
-        let (key, info) =
-            (received.as_ref().ok().map(|(arrival, _)| arrival.key()), *delivery.info());
-        let measured = self.observed.arrived(key, info.attempt);
-        Arrived { received, info, measured, matched: Vec::new() }
+        Some(Match { handler: Arc::clone(handler), ticket })
     }
 
-    /// Handles and settles what has arrived, renewing its claim meanwhile.
-    pub(crate) async fn dispatch(
+    async fn process(
         &self,
         delivery: Delivery,
-        mut arrived: Arrived,
-        place: Place,
+        arrival: Result<Arrival, Reason>,
+        slot: Slot,
     ) -> Outcome {
-        let _in_flight = self.observed.in_flight.enter();
-        let deciding = async {
-            let verdict = self.verdict(&mut arrived, &place).await;
-            arrived.measured.decided(&verdict);
-            if verdict == (Verdict::Nak { delay: None }) {
-                // It goes back in its turn, before what came after it.
-                for turn in arrived.turns() {
-                    turn.come().await;
-                }
-            } else {
-                arrived.matched.clear();
+        let _in_flight = self.in_flight.enter();
+        let info = *delivery.info();
+        let destination = self.destinations.iter().find(|(pattern, _)| {
+            arrival.as_ref().is_ok_and(|arrival| pattern.matches(&arrival.decoded.name))
+        });
+        let Destination { labels, receive_labels } =
+            destination.map_or(&self.other_destination, |(_, destination)| destination);
+        receive_labels.increment(observe::CONSUMED);
+        if info.attempt > 1 {
+            labels.increment(observe::REDELIVERED);
+        }
+        // A requeued event keeps its tickets until it is settled, so its key is requeued in order.
+        let mut matches = Vec::new();
+        let work = async {
+            let verdict = match &arrival {
+                Ok(arrival) => self.decide(arrival, &mut matches, info, labels, &slot).await,
+                Err(reason) => Ok(Verdict::Terminate(reason.clone())),
+            };
+            if let Ok(verdict) = verdict {
+                matches.clear();
+                return self.conclude(verdict, labels, &slot).await;
             }
-            verdict
+            for matched in &matches {
+                if let Some(Ok(ticket)) = &matched.ticket {
+                    ticket.wait().await;
+                }
+            }
+            (REQUEUE, Outcome::Released)
         };
-        self.claims.settle(delivery, &place, deciding).await
+        let (verdict, outcome) = tokio::select! {
+            biased;
+            result = work => result,
+            never = self.report_progress(&delivery), if self.claims_expire => match never {},
+        };
+        let settle = delivery.settle(verdict);
+        if let Err(error) = within(&*self.clock, DEFAULT_TIMEOUT, Operation::Settle, settle).await {
+            tracing::warn!(%error, "failed to settle a delivery; it will be redelivered");
+        }
+        outcome
     }
 
-    async fn verdict(&self, arrived: &mut Arrived, place: &Place) -> Verdict {
-        let Arrived { received, info, measured, matched } = arrived;
-        let (arrival, received) = match received {
-            Ok(received) => received,
-            Err(reason) => return Verdict::Terminate(reason.clone()),
-        };
-        match arrival.handlers(&*self.clock, place).await {
-            Ok(()) => {}
-            Err(Unmatched::Nobody) => return self.nobody(arrival.key(), *info),
-            Err(Unmatched::Stopped) => {
-                *matched = arrival.begin();
-                return Verdict::Nak { delay: None };
+    /// Counts the verdict, and waits out its delay if the broker cannot (protocol §7).
+    async fn conclude(&self, verdict: Verdict, labels: &Labels, slot: &Slot) -> (Verdict, Outcome) {
+        match &verdict {
+            Verdict::Terminate(reason) => {
+                labels.with("mesh.reason", reason.kind().as_str()).increment(observe::GIVEN_UP);
+            }
+            Verdict::Nak { delay: Some(delay) } => {
+                labels.increment(observe::RETRIES);
+                if !self.broker_delays {
+                    let waited = slot.park(Waiting::Retry, self.clock.sleep(*delay)).await;
+                    return (REQUEUE, waited.map_or(Outcome::Released, |()| Outcome::Finished));
+                }
+            }
+            Verdict::Ack | Verdict::Nak { delay: None } => {}
+        }
+        (verdict, Outcome::Finished)
+    }
+
+    async fn report_progress(&self, delivery: &Delivery) -> Infallible {
+        let interval = delivery.info().ack_wait.map_or(PROGRESS_INTERVAL, |wait| wait / 3);
+        let interval = interval.max(MIN_PROGRESS_INTERVAL);
+        loop {
+            self.clock.sleep(interval).await;
+            let report = delivery.progress();
+            if let Err(error) = within(&*self.clock, interval, Operation::Progress, report).await {
+                tracing::debug!(%error, "failed to report progress");
             }
         }
-        *matched = arrival.begin();
-        let (mut done, mut failures, mut stopped) = (Vec::new(), Vec::new(), false);
-        for Matched { registered, turn } in matched.iter() {
-            let key = self.key(registered.pattern.clone(), received);
-            let result = match turn {
-                None => self
-                    .run(key.clone(), registered, (**received).clone())
-                    .await
-                    .map_err(Undone::from),
-                Some(Err(error)) => Err(Undone::Failed(error.clone())),
-                Some(Ok(turn)) => {
-                    let due = Due { turn, registered, measured, info: *info };
-                    self.in_turn(due, &key, received, place).await
-                }
+    }
+
+    /// Waits for a handler, moves the event's matches into `matches`, and runs them.
+    async fn decide(
+        &self,
+        arrival: &Arrival,
+        matches: &mut Vec<Match>,
+        info: DeliveryInfo,
+        labels: &Labels,
+        slot: &Slot,
+    ) -> Result<Verdict, Stopped> {
+        let found = self.wait_for_handler(arrival, slot).await;
+        if matches!(found, Ok(false)) {
+            return Ok(self.no_handler(&arrival.decoded.name, info));
+        }
+        *matches = arrival.take_matches();
+        found?;
+
+        let event = &arrival.decoded.event;
+        let (mut succeeded, mut failed, mut stopped) = (Vec::new(), Vec::new(), false);
+        for Match { handler, ticket } in matches.iter() {
+            let key = HandledKey {
+                consumer: self.consumer.clone(),
+                handler: handler.subscription.pattern.clone(),
+                module: event.module.clone(),
+                event: event.event.id().clone(),
+            };
+            let run = |attempt| self.run(handler, &key, ReceivedEvent { attempt, ..event.clone() });
+            let result = match ticket {
+                None => Ok(run(info.attempt).await),
+                Some(Ok(ticket)) => self.run_in_order(run, ticket, info, labels, slot).await,
+                Some(Err(error)) => Ok(Err(error.clone())),
             };
             match result {
-                Ok(()) => done.push(key),
-                Err(Undone::Failed(error)) => failures.push((key, error)),
-                Err(Undone::Stopped) => {
+                Ok(Ok(())) => succeeded.push(key),
+                Ok(Err(error)) => failed.push((key, error)),
+                Err(Stopped) => {
                     stopped = true;
                     break;
                 }
             }
         }
-        let verdict = match stopped {
-            true => Verdict::Nak { delay: None },
-            false => self.conclude(*info, &failures),
+
+        let errors = || failed.iter().map(|(_, error)| error);
+        let verdict = match errors().find(|error| error.is_retry()).or_else(|| errors().next()) {
+            _ if stopped => REQUEUE,
+            None => Verdict::Ack,
+            Some(error) if error.is_retry() && !info.is_last_attempt() => {
+                Verdict::Nak { delay: Some(self.retry_delay(error, info.attempt)) }
+            }
+            Some(error) => Verdict::Terminate(Reason::new(error.to_string())),
         };
-        let again = matches!(verdict, Verdict::Nak { .. });
-        for (key, error) in failures {
-            if again && !error.is_retry() {
-                self.rejections.note(key, &error);
+        // Refresh the entries that the next attempt needs: another handler may have run for long.
+        let redelivered = matches!(verdict, Verdict::Nak { .. });
+        for (key, error) in failed {
+            if redelivered && !error.is_retry() {
+                self.rejections.lock().insert(key, Reason::new(error.to_string()));
             } else {
-                self.rejections.forget(&key);
+                self.rejections.lock().remove(&key);
             }
         }
-        if again {
-            self.remember(done).await;
+        if !redelivered {
+            return Ok(verdict);
         }
-        verdict
+        for key in succeeded {
+            if let Err(error) = self.call_store(self.store.record(key)).await {
+                tracing::warn!(consumer = %self.consumer, %error, "an event may be handled twice");
+            }
+        }
+        if stopped { Err(Stopped) } else { Ok(verdict) }
     }
 
-    fn key(&self, handler: Filter, received: &ReceivedEvent) -> HandledKey {
-        HandledKey {
-            consumer: self.consumer.clone(),
-            handler,
-            module: received.module.clone(),
-            event: received.event.id().clone(),
+    /// Returns whether a matching handler was registered within [`HANDLER_TIMEOUT`].
+    async fn wait_for_handler(&self, arrival: &Arrival, slot: &Slot) -> Result<bool, Stopped> {
+        if arrival.has_handler() {
+            return Ok(true);
         }
+        let registered = async {
+            let _unhandled = self.unhandled.enter();
+            loop {
+                let registered = self.registered.notified();
+                if arrival.has_handler() {
+                    return;
+                }
+                registered.await;
+            }
+        };
+        let registered = limited(&*self.clock, HANDLER_TIMEOUT, registered);
+        if slot.park(Waiting::Handler, registered).await?.is_none() {
+            return Ok(false);
+        }
+        slot.resume().await.map(|()| true)
     }
 
-    /// An event that nobody handles is put back, for longer each time, so that it does not come before
-    /// all others at once.
-    fn nobody(&self, key: &Subject, info: DeliveryInfo) -> Verdict {
-        self.handlers.tell(key, &self.consumer);
+    /// Requeues with backoff, so that the event does not crowd out those that have a handler.
+    fn no_handler(&self, name: &Subject, info: DeliveryInfo) -> Verdict {
+        let mut warned = self.warned.lock();
+        if warned.len() < MAX_WARNINGS && warned.insert(name.to_string()) {
+            tracing::warn!(consumer = %self.consumer, "no handler for {name}: each event is held \
+                for {HANDLER_TIMEOUT:?}, requeued, and dead-lettered after its last attempt");
+        }
         if info.is_last_attempt() {
-            return Verdict::Terminate(Reason::new(format!("no handler for {key}")));
+            return Verdict::Terminate(Reason::new(format!("no handler for {name}")));
         }
         Verdict::Nak { delay: Some(self.retry.after(info.attempt)) }
     }
 
-    fn conclude(&self, info: DeliveryInfo, failures: &[(HandledKey, HandlerError)]) -> Verdict {
-        let mut failures = failures.iter().map(|(_, failure)| failure);
-        let Some(first) = failures.clone().next() else {
-            return Verdict::Ack;
-        };
-        let again = failures.find(|failure| failure.is_retry());
-        match again {
-            Some(failure) if !info.is_last_attempt() => {
-                Verdict::Nak { delay: Some(self.wait(failure, info.attempt)) }
+    /// Calls `run` once the ticket is first. Retries happen here, because after a nak the broker
+    /// would deliver later events of the same key first.
+    async fn run_in_order<W: Future<Output = Result<(), HandlerError>> + Send>(
+        &self,
+        run: impl Fn(u32) -> W + Send,
+        ticket: &Ticket<OrderKey>,
+        info: DeliveryInfo,
+        labels: &Labels,
+        slot: &Slot,
+    ) -> Result<Result<(), HandlerError>, Stopped> {
+        if !ticket.is_first() {
+            let _held_back = self.held_back.enter();
+            slot.suspend(ticket.wait()).await?;
+        }
+        let mut attempt = info.attempt;
+        loop {
+            let running = run(attempt);
+            let error = match running.await {
+                Err(error) if error.is_retry() => error,
+                result => return Ok(result),
+            };
+            if info.max_attempts.is_some_and(|max| attempt >= max) {
+                return Ok(Err(HandlerError::reject(error.to_string())));
             }
-            _ => Verdict::Terminate(Reason::new(again.unwrap_or(first).to_string())),
+            labels.increment(observe::RETRIES);
+            slot.suspend(self.clock.sleep(self.retry_delay(&error, attempt))).await?;
+            attempt += 1;
         }
     }
 
-    /// How long to wait after try number `attempt` has failed.
-    fn wait(&self, failure: &HandlerError, attempt: u32) -> Duration {
-        let wait = failure.wait().unwrap_or_else(|| self.retry.after(attempt));
-        if wait > RetryPolicy::LONGEST {
-            tracing::warn!(consumer = %self.consumer, ?wait, "a wait is cut to the longest");
+    /// Runs one handler unless it has already handled or rejected the event, and records the result.
+    async fn run(
+        &self,
+        handler: &Handler,
+        key: &HandledKey,
+        mut event: ReceivedEvent,
+    ) -> Result<(), HandlerError> {
+        let _running = self.running.lock(key.clone()).await;
+        if event.attempt <= 1 {
+            // This may be a replayed dead letter, which deserves a new run.
+            self.rejections.lock().remove(key);
+        } else if let Some(reason) = self.rejections.lock().get(key) {
+            return Err(HandlerError::reject(reason.as_str()));
         }
-        wait.min(RetryPolicy::LONGEST)
+        match self.call_store(self.store.begin(key)).await? {
+            Handled::Yes => {
+                handler.labels.increment(observe::DUPLICATES);
+                return Ok(());
+            }
+            Handled::No => {}
+            Handled::Interrupted => {
+                event.interrupted = true;
+                self.observer.interrupted_events.fetch_add(1, Ordering::Relaxed);
+                let HandledKey { consumer, handler, module, event } = key;
+                tracing::warn!(%consumer, %handler, %module, %event, "rerunning an interrupted handler");
+            }
+        }
+        let Err(error) = self.call_handler(handler, event).await else {
+            return self.call_store(self.store.record(key.clone())).await;
+        };
+        if let Err(error) = self.call_store(self.store.forget(key)).await {
+            tracing::warn!(consumer = %self.consumer, %error,
+                "a failed run may later be reported as interrupted");
+        }
+        if !error.is_retry() {
+            // Store this before another copy of the event takes the lock.
+            self.rejections.lock().insert(key.clone(), Reason::new(error.to_string()));
+        }
+        Err(error)
     }
+
+    async fn call_handler(
+        &self,
+        handler: &Handler,
+        received: ReceivedEvent,
+    ) -> Result<(), HandlerError> {
+        let ReceivedEvent { module, name, event, attempt, .. } = &received;
+        let span = operation_span!(
+            "process",
+            parent: None,
+            kind: "consumer",
+            self.observer,
+            otel.name = format_args!("process {}", Topology::events(format_args!("{module}.{name}"))),
+            messaging.operation.type = "process",
+            messaging.destination.name = %Topology::events(format_args!("{module}.{name}")),
+            messaging.destination.template = %Topology::events(&handler.subscription.pattern),
+            messaging.consumer.group.name = %self.consumer,
+            messaging.message.id = %event.id(),
+            messaging.message.body.size = event.data().as_bytes().len(),
+            mesh.attempt = *attempt,
+            trace_id = Empty,
+            span_id = Empty,
+        );
+        let origin = Origin { cause: Some(event.id().clone()), trace: event.trace().clone() };
+        let call = async move { (handler.callback)(received).await };
+        self.observer.process(span, &handler.process_labels, origin, call).await
+    }
+
+    /// A store failure affects every event and tends to last, so it gets the longest retry delay.
+    async fn call_store<T>(
+        &self,
+        call: impl Future<Output = Result<T, StoreError>> + Send,
+    ) -> Result<T, HandlerError> {
+        let message = match limited(&*self.clock, STORE_TIMEOUT, call).await {
+            Some(Ok(value)) => return Ok(value),
+            Some(Err(error)) => error.to_string(),
+            None => "the store of handled events timed out".to_owned(),
+        };
+        Err(HandlerError::retry_after(message, self.retry.longest))
+    }
+
+    fn retry_delay(&self, error: &HandlerError, attempt: u32) -> Duration {
+        let delay = error.wait().unwrap_or_else(|| self.retry.after(attempt));
+        if delay > RetryPolicy::LONGEST {
+            tracing::warn!(consumer = %self.consumer, ?delay, "retry delay capped at the maximum");
+        }
+        delay.min(RetryPolicy::LONGEST)
+    }
+}
+
+/// Decodes the event in a delivery and verifies its source.
+fn decode(delivery: &Delivery) -> Result<Decoded, Reason> {
+    let message = delivery.message();
+    let undecodable = |error: &dyn std::fmt::Display| Reason::undecodable(error.to_string());
+    let (module, name, replayed) = match MeshSubject::parse(message.subject()) {
+        Ok(MeshSubject::Event { module, event }) => (module, event, false),
+        Ok(MeshSubject::Replay { module, event, .. }) => (module, event, true),
+        Ok(_) => return Err(Reason::undecodable("not the subject of an event")),
+        Err(error) => return Err(undecodable(&error)),
+    };
+    let event = Event::decode(message.headers().iter(), message.payload().clone())
+        .map_err(|error| undecodable(&error))?;
+    event.verify_source(&module).map_err(|error| Reason::unverifiable(error.to_string()))?;
+    let attempt = delivery.info().attempt;
+    Ok(Decoded {
+        name: Subject::new(format!("{module}.{name}")).map_err(|error| undecodable(&error))?,
+        event: ReceivedEvent { module, name, event, attempt, replayed, interrupted: false },
+    })
 }

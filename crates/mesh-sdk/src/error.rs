@@ -209,16 +209,6 @@ impl SubscribeError {
     }
 }
 
-impl HandleError {
-    /// For spans: the kind, as OpenTelemetry's `error.type` has it.
-    pub(crate) fn kind(&self) -> &'static str {
-        match self {
-            Self::Transport(error) => error.kind().as_str(),
-            _ => ErrorKind::Invalid.as_str(),
-        }
-    }
-}
-
 impl RequestError {
     /// For metrics and spans: the kind, as OpenTelemetry's `error.type` has it.
     pub(crate) fn kind(&self) -> &'static str {

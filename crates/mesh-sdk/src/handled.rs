@@ -1,5 +1,6 @@
-//! What was handled, remembered in memory.
+//! The in-memory store of handled events.
 
+use std::collections::{BTreeMap, HashMap};
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,44 +10,37 @@ use mesh_core::port::Clock;
 use mesh_core::store::{Handled, HandledKey, HandledStore, StoreError};
 use parking_lot::Mutex;
 
-use crate::marks::Marks;
 use crate::retry::RetryPolicy;
 
-/// Remembers in memory: the last 100,000 keys, one for each handler of each event, each for
-/// [`RetryPolicy::SPAN`]. "Once" holds while the process lives, and no run is called interrupted.
-/// `mesh-store` has one that outlives it.
-pub struct MemoryHandled {
-    clock: Arc<dyn Clock>,
-    window: Duration,
-    marks: Mutex<Marks<HandledKey, ()>>,
-}
+/// A bounded in-memory [`HandledStore`] with one entry per handler and event.
+///
+/// It deduplicates for the lifetime of the process and never reports a run as interrupted.
+/// `mesh-store` provides a durable store.
+pub struct MemoryHandled(Mutex<Cache<()>>);
 
 impl MemoryHandled {
-    /// Room for 100,000 keys, each remembered for [`RetryPolicy::SPAN`].
+    /// Creates a store that keeps 100,000 entries for [`RetryPolicy::SPAN`].
     #[must_use]
     pub fn new(clock: Arc<dyn Clock>) -> Self {
         Self::with_bounds(clock, 100_000, RetryPolicy::SPAN)
     }
 
-    /// Room for `capacity` keys, each remembered for `window`. When it is full the oldest goes:
-    /// an event that then came again would be handled again, as at-least-once allows.
+    /// Creates a store that keeps `capacity` entries for `window`. A full store evicts its oldest
+    /// entry, and that event is handled again if it is redelivered.
     #[must_use]
     pub fn with_bounds(clock: Arc<dyn Clock>, capacity: usize, window: Duration) -> Self {
-        Self { clock, window, marks: Mutex::new(Marks::new(capacity)) }
+        Self(Mutex::new(Cache::new(clock, capacity, window)))
     }
 
-    /// How many it remembers now.
+    /// Returns the number of entries.
     #[must_use]
     pub fn len(&self) -> usize {
-        self.marks.lock().len(self.clock.monotonic())
+        let mut cache = self.0.lock();
+        cache.evict();
+        cache.entries.len()
     }
 
-    #[cfg(test)]
-    pub(crate) fn places(&self) -> usize {
-        self.marks.lock().places()
-    }
-
-    /// Whether it remembers none.
+    /// Returns whether the store has no entries.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.len() == 0
@@ -56,32 +50,82 @@ impl MemoryHandled {
 #[async_trait]
 impl HandledStore for MemoryHandled {
     async fn begin(&self, key: &HandledKey) -> Result<Handled, StoreError> {
-        let now = self.clock.monotonic();
-        let known = self.marks.lock().get(key, now).is_some();
-        Ok(if known { Handled::Yes } else { Handled::No })
+        Ok(if self.0.lock().get(key).is_some() { Handled::Yes } else { Handled::No })
     }
 
     async fn record(&self, key: HandledKey) -> Result<(), StoreError> {
-        let now = self.clock.monotonic();
-        self.marks.lock().put(key, (), now, now.saturating_add(self.window));
+        self.0.lock().insert(key, ());
         Ok(())
     }
 
-    /// Nothing was noted when it began.
+    /// Does nothing, because `begin` stores nothing.
     async fn forget(&self, _key: &HandledKey) -> Result<(), StoreError> {
         Ok(())
     }
 
     fn window(&self) -> Duration {
-        self.window
+        self.0.lock().ttl
     }
 }
 
 impl fmt::Debug for MemoryHandled {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let cache = self.0.lock();
         f.debug_struct("MemoryHandled")
-            .field("capacity", &self.marks.lock().capacity())
-            .field("window", &self.window)
+            .field("capacity", &cache.capacity)
+            .field("window", &cache.ttl)
             .finish_non_exhaustive()
+    }
+}
+
+/// An entry's expiry time, and a sequence number that makes it unique.
+type Expiry = (Duration, u64);
+
+/// A bounded map whose entries expire after a fixed time. The oldest entry is evicted first.
+pub(crate) struct Cache<V> {
+    clock: Arc<dyn Clock>,
+    capacity: usize,
+    ttl: Duration,
+    entries: HashMap<Arc<HandledKey>, (Expiry, V)>,
+    by_expiry: BTreeMap<Expiry, Arc<HandledKey>>,
+    sequence: u64,
+}
+
+impl<V> Cache<V> {
+    pub(crate) fn new(clock: Arc<dyn Clock>, capacity: usize, ttl: Duration) -> Self {
+        let (entries, by_expiry) = (HashMap::new(), BTreeMap::new());
+        Self { clock, capacity: capacity.max(1), ttl, entries, by_expiry, sequence: 0 }
+    }
+
+    pub(crate) fn insert(&mut self, key: HandledKey, value: V) {
+        self.sequence += 1;
+        let expiry = (self.clock.monotonic().saturating_add(self.ttl), self.sequence);
+        let key = Arc::new(key);
+        if let Some((replaced, _)) = self.entries.insert(Arc::clone(&key), (expiry, value)) {
+            self.by_expiry.remove(&replaced);
+        }
+        self.by_expiry.insert(expiry, key);
+        self.evict();
+    }
+
+    pub(crate) fn get(&self, key: &HandledKey) -> Option<&V> {
+        let ((expires, _), value) = self.entries.get(key)?;
+        (*expires > self.clock.monotonic()).then_some(value)
+    }
+
+    pub(crate) fn remove(&mut self, key: &HandledKey) {
+        if let Some((expiry, _)) = self.entries.remove(key) {
+            self.by_expiry.remove(&expiry);
+        }
+    }
+
+    fn evict(&mut self) {
+        let now = self.clock.monotonic();
+        while let Some(oldest) = self.by_expiry.first_entry() {
+            if oldest.key().0 > now && self.entries.len() <= self.capacity {
+                break;
+            }
+            self.entries.remove(&oldest.remove());
+        }
     }
 }

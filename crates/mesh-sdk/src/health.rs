@@ -1,54 +1,83 @@
+//! The state of a broker and of its subscriptions and tools.
+
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
 
 use futures_util::FutureExt as _;
 use mesh_core::name::ToolName;
-use mesh_core::port::ConnectionState;
+use mesh_core::port::{ConnectionState, TransportError};
 use mesh_core::subject::Filter;
 
-use crate::binding::Binding;
-use crate::broker::{Broker, Life};
+use crate::broker::{Broker, State};
 use crate::scope::Scope;
 
-/// How a broker stands at one moment. One that has closed has no subscriptions and no tools.
+/// Whether a subscription or a served tool is receiving messages.
+///
+/// The error's [kind](TransportError::kind) gives the reason if it is not: `NotFound` for a retired
+/// consumer, `Denied` for a revoked permission, `Disconnected`, or `Closed`.
+#[derive(Debug, Clone)]
+#[non_exhaustive]
+pub enum Binding {
+    /// The broker is delivering messages.
+    Bound,
+    /// Delivery has stopped, and the SDK is trying to restore it.
+    Lost(TransportError),
+    /// Delivery has stopped permanently.
+    Over(TransportError),
+}
+
+impl Binding {
+    /// Returns whether the broker is delivering messages.
+    #[must_use]
+    pub fn is_bound(&self) -> bool {
+        matches!(self, Self::Bound)
+    }
+
+    /// Returns the reason why delivery has stopped.
+    #[must_use]
+    pub fn error(&self) -> Option<&TransportError> {
+        match self {
+            Self::Bound => None,
+            Self::Lost(error) | Self::Over(error) => Some(error),
+        }
+    }
+}
+
+/// A snapshot of a broker's state. A closed broker has no subscriptions and no tools.
 #[derive(Debug, Clone)]
 #[non_exhaustive]
 pub struct Health {
-    /// The connection, as the transport tells it; nothing where it does not say at once.
+    /// The connection state, or `None` if the transport does not report it immediately.
     pub connection: Option<ConnectionState>,
-    /// Each pattern that was subscribed to. One consumer is read for all, so they stand alike.
+    /// The subscribed patterns. They share one consumer and therefore one binding.
     pub subscriptions: BTreeMap<Filter, Binding>,
-    /// Each tool that is served.
+    /// The served tools.
     pub tools: BTreeMap<ToolName, Binding>,
-    /// It was told to close and has not left yet: nothing more is taken, what was begun is finished.
+    /// Whether `close` has been called and is waiting for running handlers.
     pub draining: bool,
-    /// Calls whose time was over before a handler could run, since the broker was built. Where this
-    /// grows, more is asked than its handlers can answer.
+    /// The total number of calls that timed out before a handler was free. Growth means overload.
     pub expired_calls: u64,
-    /// Answers of handlers that did not reach their callers, as far as the transport tells, since the
-    /// broker was built: the right to answer was missing, or the connection.
+    /// The total number of replies that the transport reported as undeliverable.
     pub lost_answers: u64,
-    /// Events that are held here because no handler is registered for them. Where it stays above none
-    /// the manifest consumes more than is subscribed to; the log names the events.
+    /// The number of events waiting for a handler to be registered. If it stays above zero, the
+    /// manifest consumes events that the module does not subscribe to; the log names them.
     pub unhandled_events: usize,
-    /// Events that are held here until an earlier one of their key is done
-    /// ([`Subscription::ordered_by`](crate::Subscription::ordered_by)).
+    /// The number of events waiting for an earlier event with the same
+    /// [key](crate::Subscription::ordered_by).
     pub held_back_events: usize,
-    /// Runs of handlers, since the broker was built, on events that an earlier run was cut off at: each
-    /// was told to its handler ([`ReceivedEvent::interrupted`](crate::ReceivedEvent::interrupted)) and
-    /// logged.
+    /// The total number of handler runs marked [`interrupted`](crate::ReceivedEvent::interrupted).
     pub interrupted_events: u64,
 }
 
 impl Health {
-    /// Whether calls can reach the broker now.
+    /// Returns whether the transport is connected.
     #[must_use]
     pub fn is_connected(&self) -> bool {
         self.connection.as_ref().is_some_and(ConnectionState::is_connected)
     }
 
-    /// Whether it does all that it was told to: it is connected, every subscription and every tool is
-    /// bound, and it is not about to leave.
+    /// Returns whether the broker is connected and not draining, and every subscription and tool
+    /// is bound.
     #[must_use]
     pub fn is_well(&self) -> bool {
         let mut bindings = self.subscriptions.values().chain(self.tools.values());
@@ -57,39 +86,30 @@ impl Health {
 }
 
 impl<S: Scope> Broker<S> {
-    /// How it stands now. Nothing is asked of the broker for it, so it can be called as often as one
-    /// likes.
+    /// Returns the current state. This causes no network traffic.
     #[must_use]
     pub fn health(&self) -> Health {
         let inner = &self.0;
-        let mut states = inner.connection.transport().states();
-        let mut subscriptions = BTreeMap::new();
-        let (mut unhandled_events, mut held_back_events, mut interrupted_events) = (0, 0, 0);
-        if let Some(consuming) = inner.consuming.get() {
-            let binding = consuming.line.binding();
-            let patterns = consuming.dispatcher.handlers().patterns().into_iter();
-            subscriptions.extend(patterns.map(|pattern| (pattern, binding.clone())));
-            unhandled_events = consuming.dispatcher.handlers().waiting();
-            held_back_events = consuming.dispatcher.held_back().count();
-            interrupted_events = consuming.dispatcher.interrupted();
-        }
-        let serving = inner.serving.lock();
-        let tools = serving
-            .iter()
-            .filter_map(|(tool, line)| Some((tool.clone(), line.as_ref()?.binding())))
+        let tools = (inner.tools.lock().iter())
+            .filter_map(|(tool, status)| Some((tool.clone(), status.as_ref()?.binding())))
             .collect();
-        drop(serving);
-        Health {
-            // The first is the current one, and it is there.
-            connection: states.next().now_or_never().flatten(),
-            subscriptions,
+        let mut health = Health {
+            connection: inner.connection.transport().states().next().now_or_never().flatten(),
+            subscriptions: BTreeMap::new(),
             tools,
-            draining: matches!(*inner.life.lock(), Life::Draining),
-            expired_calls: inner.counts.expired.load(Ordering::Relaxed),
-            lost_answers: inner.counts.lost.load(Ordering::Relaxed),
-            unhandled_events,
-            held_back_events,
-            interrupted_events,
+            draining: matches!(*inner.state.lock(), State::Draining),
+            expired_calls: inner.observer.expired_calls.load(Ordering::Relaxed),
+            lost_answers: inner.observer.lost_answers.load(Ordering::Relaxed),
+            unhandled_events: 0,
+            held_back_events: 0,
+            interrupted_events: inner.observer.interrupted_events.load(Ordering::Relaxed),
+        };
+        if let Some((dispatcher, status)) = inner.consumer.get() {
+            let (patterns, binding) = (dispatcher.patterns().into_iter(), status.binding());
+            health.subscriptions = patterns.map(|pattern| (pattern, binding.clone())).collect();
+            health.unhandled_events = dispatcher.unhandled.get();
+            health.held_back_events = dispatcher.held_back.get();
         }
+        health
     }
 }

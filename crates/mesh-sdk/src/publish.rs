@@ -11,9 +11,9 @@ use serde::Serialize;
 use tracing::Instrument as _;
 
 use crate::broker::Broker;
-use crate::causation::cause;
 use crate::error::PublishError;
-use crate::limit::within;
+use crate::observe::{current_cause, operation_span};
+use crate::retry::{PUBLISH_BACKOFF, within};
 use crate::scope::{Events, Has};
 
 /// What is published: an event's name, and what else is said about it.
@@ -98,12 +98,13 @@ impl<S: Has<Events>> Broker<S> {
         let emission = event.try_into()?;
         let data = JsonText::from_value(data)?;
         let Instance { node, module } = &self.part::<Events>().here;
-        let subject = MeshSubject::Event { module: module.clone(), event: emission.event.clone() }
-            .to_subject()?;
+        let subject =
+            MeshSubject::Event { module: module.clone(), event: emission.event }.to_subject()?;
         let now = self.0.connection.clock().now();
-        let id = self.0.ids.next(now);
+        let observer = &self.0.observer;
+        let id = observer.event_id(now);
         let mut event = Event::new(id.clone(), module.clone(), node.clone(), now, data);
-        if let Some(cause) = emission.causation.or_else(cause) {
+        if let Some(cause) = emission.causation.or_else(current_cause) {
             event = event.caused_by(cause);
         }
         if let Some(schema) = emission.schema {
@@ -111,11 +112,21 @@ impl<S: Has<Events>> Broker<S> {
         }
         let publish_id = event.publish_id()?;
         let body = event.data().as_bytes().clone();
-        let sending = self.0.publishing.begin(&emission.event, &subject, &id, body.len());
+        let span = operation_span!(
+            "publish",
+            kind: "producer",
+            observer,
+            otel.name = format_args!("publish {subject}"),
+            messaging.operation.type = "send",
+            messaging.destination.name = %subject,
+            messaging.message.id = %id,
+            messaging.message.body.size = body.len(),
+        );
+        let sending = observer.send(&subject, &observer.other_events, span.clone());
         let message = Message::new(subject, body).with_headers(headers(&event)?);
-        let message = traced(message, &sending.trace(emission.trace))?;
-        let appended = self.append(message, publish_id).instrument(sending.span()).await;
-        sending.end(appended.as_ref().err().map(PublishError::kind));
+        let message = traced(message, &observer.outgoing(emission.trace, &span))?;
+        let appended = self.append(message, publish_id).instrument(span).await;
+        sending.finish(appended.as_ref().err().map(PublishError::kind));
         Ok(Published { id, sequence: appended?.sequence })
     }
 
@@ -123,57 +134,46 @@ impl<S: Has<Events>> Broker<S> {
         let streams = &self.part::<Events>().streams;
         let clock = self.0.connection.clock();
         let deadline = clock.monotonic().saturating_add(self.0.settings.publish_timeout);
-        let mut attempt = 0;
-        let mut unsure: Option<TransportError> = None;
+        let (mut attempt, mut uncertain) = (0, None::<TransportError>);
         loop {
-            attempt += 1;
-            let left = deadline.saturating_sub(clock.monotonic()).min(ATTEMPT);
+            let timeout = deadline.saturating_sub(clock.monotonic()).min(ATTEMPT_TIMEOUT);
             let options =
-                AppendOptions { id: Some(id.clone()), timeout: left, ..AppendOptions::default() };
-            let appending = streams.append(message.clone(), options);
-            match within(&**clock, left, Operation::Append, appending).await {
-                Ok(appended) if appended.duplicate && attempt == 1 => {
+                AppendOptions { id: Some(id.clone()), timeout, ..AppendOptions::default() };
+            let append = streams.append(message.clone(), options);
+            let error = match within(&**clock, timeout, Operation::Append, append).await {
+                Ok(appended) if appended.duplicate && attempt == 0 => {
                     return Err(PublishError::IdTaken { id: id.to_string() });
                 }
                 Ok(appended) => return Ok(appended),
-                Err(error) if !worth_another_try(&error) => {
-                    // An earlier try may have stored it all the same: then that is what is known.
-                    return Err(match unsure {
-                        Some(unsure) => unsure.caused_by(error),
-                        None => error,
-                    }
-                    .into());
-                }
-                Err(error) => {
-                    let pause = pause(attempt);
-                    if clock.monotonic().saturating_add(pause) >= deadline {
-                        return Err(error.into());
-                    }
-                    clock.sleep(pause).await;
-                    unsure = Some(error);
-                }
+                Err(error) if is_retryable(&error) => error,
+                // An earlier attempt may have stored the event, so its error takes precedence.
+                Err(error) => match uncertain {
+                    Some(earlier) => return Err(earlier.caused_by(error).into()),
+                    None => return Err(error.into()),
+                },
+            };
+            let delay = PUBLISH_BACKOFF.longest(attempt);
+            if clock.monotonic().saturating_add(delay) >= deadline {
+                return Err(error.into());
             }
+            clock.sleep(delay).await;
+            (attempt, uncertain) = (attempt + 1, Some(error));
         }
     }
 }
 
-/// How long one try waits for the broker's word, so that one that got lost leaves time for another.
-const ATTEMPT: Duration = Duration::from_secs(2);
+/// The timeout of one attempt, which leaves time to retry after a lost confirmation.
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// A broker that was away may have the event or not: the same id makes another try harmless, to the
-/// broker or to who consumes it. One
-/// that answered is believed, and so is a transport that says that the connection won't be back.
-fn worth_another_try(error: &TransportError) -> bool {
+/// Returns whether the outcome is unknown and the connection may recover. Retrying is safe because
+/// the broker or the consumer deduplicates by ID.
+fn is_retryable(error: &TransportError) -> bool {
     error.operation() == Operation::Append
         && error.may_retry()
         && matches!(error.kind(), ErrorKind::Disconnected | ErrorKind::TimedOut)
 }
 
-fn pause(attempt: u32) -> Duration {
-    Duration::from_millis(50) * (1 << attempt.min(5))
-}
-
-/// With the headers of a trace.
+/// Adds the trace context headers to `message`.
 pub(crate) fn traced(mut message: Message, trace: &TraceContext) -> Result<Message, HeaderError> {
     for (name, value) in trace.headers() {
         message = message.with_header(HeaderName::new(name)?, HeaderValue::new(value.to_owned())?);

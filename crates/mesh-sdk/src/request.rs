@@ -15,10 +15,10 @@ use serde::de::DeserializeOwned;
 use tracing::Instrument as _;
 
 use crate::broker::Broker;
-use crate::causation::cause;
 use crate::error::RequestError;
-use crate::limit::within;
+use crate::observe::{current_cause, operation_span};
 use crate::publish::traced;
+use crate::retry::within;
 use crate::scope::{Asking, Has};
 
 /// Which tool is asked, and for how long. A pair `("mail", "send")` is one with 30 s.
@@ -84,22 +84,32 @@ impl<S: Has<Asking>> Broker<S> {
         ToolRequest { tool, timeout, trace }: ToolRequest,
         input: JsonText,
     ) -> Result<JsonText, RequestError> {
-        let subject = MeshSubject::Tool { module: tool.module.clone(), tool: tool.tool.clone() }
-            .to_subject()?;
+        let subject =
+            MeshSubject::Tool { module: tool.module.clone(), tool: tool.tool }.to_subject()?;
         let millis = u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX);
         let mut message = Message::new(subject.clone(), input.into_bytes())
             .with_header(names::CONTENT_TYPE, HeaderValue::json())
             .with_header(names::TIMEOUT_MS, HeaderValue::from(millis));
-        if let Some(cause) = cause() {
+        if let Some(cause) = current_cause() {
             message =
                 message.with_header(names::CAUSATION_ID, HeaderValue::new(cause.to_header())?);
         }
-        let sending = self.0.asking.begin(&tool, &subject, message.payload().len());
-        let message = traced(message, &sending.trace(trace))?;
-        let asking = self.answer(Responder::Module(tool.module), subject, message, timeout);
-        let answered = asking.instrument(sending.span()).await;
-        sending.end(answered.as_ref().err().map(RequestError::kind));
-        answered
+        let observer = &self.0.observer;
+        let span = operation_span!(
+            "request",
+            kind: "client",
+            observer,
+            otel.name = format_args!("request {subject}"),
+            messaging.operation.type = "send",
+            messaging.destination.name = %subject,
+            messaging.message.body.size = message.payload().len(),
+        );
+        let sending = observer.send(&subject, &observer.other_tools, span.clone());
+        let message = traced(message, &observer.outgoing(trace, &span))?;
+        let reply = self.answer(Responder::Module(tool.module), subject, message, timeout);
+        let reply = reply.instrument(span).await;
+        sending.finish(reply.as_ref().err().map(RequestError::kind));
+        reply
     }
 
     async fn answer(

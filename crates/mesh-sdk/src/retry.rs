@@ -1,18 +1,33 @@
+//! Retry delays and timeouts.
+
+use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::time::Duration;
 
+use mesh_core::port::{Clock, ErrorKind, Operation, TransportError, limited};
+use mesh_core::time::Backoff;
 use mesh_core::topology::{ConsumerRules, StreamName};
 
-/// How long to wait before a failed event is tried again: `first` after the first try, twice as
-/// long after each further one, never longer than `longest`. How many tries there are is the
-/// consumer's setting on the broker.
+/// The timeout of transport calls for which the caller gives none.
+pub(crate) const DEFAULT_TIMEOUT: Duration = Duration::from_secs(5);
+/// How far a transport may overrun a timeout before the SDK abandons the call.
+pub(crate) const MARGIN: Duration = Duration::from_millis(250);
+
+/// Delays between attempts to publish one event.
+pub(crate) const PUBLISH_BACKOFF: Backoff =
+    Backoff { min: Duration::from_millis(100), max: Duration::from_millis(1600) };
+/// Delays between attempts to reopen a lost subscription.
+pub(crate) const REOPEN_BACKOFF: Backoff =
+    Backoff { min: Duration::from_millis(100), max: Duration::from_secs(10) };
+
+/// Exponential backoff between the attempts of a failed event.
 ///
-/// No wait is longer than [`LONGEST`](Self::LONGEST), whoever asks for it.
+/// The number of attempts is a setting of the consumer on the broker.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[expect(clippy::exhaustive_structs, reason = "two spans")]
+#[expect(clippy::exhaustive_structs, reason = "a backoff has two bounds")]
 pub struct RetryPolicy {
-    /// After the first try. 1 s unless told.
+    /// The delay after the first attempt. Default: 1 s.
     pub first: Duration,
-    /// The longest. 60 s unless told; at most [`LONGEST`](Self::LONGEST).
+    /// The maximum delay, at most [`LONGEST`](Self::LONGEST). Default: 60 s.
     pub longest: Duration,
 }
 
@@ -23,25 +38,26 @@ impl Default for RetryPolicy {
 }
 
 impl RetryPolicy {
-    /// The longest wait before another try, 15 minutes. A broker that can't wait itself has the event
-    /// held for that time, and RabbitMQ takes a channel away whose delivery is held for 30; and what
-    /// was handled must be remembered until the last try ([`SPAN`](Self::SPAN)).
+    /// The upper limit of any retry delay: 15 minutes.
+    ///
+    /// Without delayed redelivery the SDK holds the event for the whole delay, and RabbitMQ closes
+    /// a channel that holds a delivery for 30 minutes.
     pub const LONGEST: Duration = Duration::from_secs(15 * 60);
 
-    /// The longest that all tries of an event can take, each with its claim and its wait: 77.5
-    /// minutes. A [`HandledStore`](mesh_core::store::HandledStore) must remember at least that long (protocol §3).
-    /// Where a handler runs for longer than a claim, what another has handled is recorded anew.
+    /// The longest time that all attempts of an event can take, including acknowledgement timeouts
+    /// and delays: 77.5 minutes. A [`HandledStore`](mesh_core::store::HandledStore) must keep its
+    /// entries at least this long (protocol §3).
     pub const SPAN: Duration = {
         let rules = ConsumerRules::of(StreamName::Events);
-        let tries = match rules.max_deliver {
-            Some(tries) => tries,
-            // Without a last try there is no span; two tries then are what is remembered for.
+        let attempts = match rules.max_deliver {
+            Some(attempts) => attempts,
+            // Unlimited attempts have no finite span; cover one redelivery.
             None => 2,
         };
-        Self::LONGEST.saturating_add(rules.ack_wait).saturating_mul(tries)
+        Self::LONGEST.saturating_add(rules.ack_wait).saturating_mul(attempts)
     };
 
-    /// The wait after try number `attempt`, which counts from 1.
+    /// Returns the delay after attempt number `attempt`, counted from 1.
     ///
     /// ```
     /// use mesh_sdk::RetryPolicy;
@@ -54,7 +70,27 @@ impl RetryPolicy {
     /// ```
     #[must_use]
     pub fn after(&self, attempt: u32) -> Duration {
-        let doublings = attempt.saturating_sub(1).min(31);
-        self.first.saturating_mul(1 << doublings).min(self.longest)
+        Backoff { min: self.first, max: self.longest }.longest(attempt.saturating_sub(1))
     }
+}
+
+/// Returns between half of `delay` and `delay`, so that modules do not all retry at once. The
+/// result is a function of the arguments, which keeps simulations reproducible.
+pub(crate) fn jitter(delay: Duration, name: &str, attempt: u32) -> Duration {
+    let mut hasher = DefaultHasher::new();
+    (name, attempt).hash(&mut hasher);
+    delay / 2 + delay * u32::try_from(hasher.finish() % 1024).unwrap_or_default() / 2048
+}
+
+/// Awaits a transport call that was given `timeout`, and fails if it overruns by [`MARGIN`].
+pub(crate) async fn within<T>(
+    clock: &dyn Clock,
+    timeout: Duration,
+    operation: Operation,
+    call: impl Future<Output = Result<T, TransportError>> + Send,
+) -> Result<T, TransportError> {
+    limited(clock, timeout.saturating_add(MARGIN), call).await.unwrap_or_else(|| {
+        let error = TransportError::new(ErrorKind::TimedOut, operation);
+        Err(error.detail("the transport exceeded its timeout"))
+    })
 }

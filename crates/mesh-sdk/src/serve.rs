@@ -1,52 +1,88 @@
-use std::collections::BTreeMap;
-use std::future::Future;
-use std::sync::Arc;
+//! Serving tools.
 
-use futures_util::FutureExt as _;
+use std::collections::BTreeMap;
+use std::future::ready;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use futures_util::future::BoxFuture;
+use futures_util::{FutureExt as _, StreamExt as _};
+use mesh_core::event::{self, EventId, TraceContext};
+use mesh_core::identity::Principal;
 use mesh_core::json::JsonText;
+use mesh_core::message::{HeaderValue, Headers, names};
 use mesh_core::name::ToolName;
 use mesh_core::port::{
-    Call, Capability, Clock, ErrorKind, Operation, Requests, ServeOptions, TransportError,
+    Call, Capability, Clock, ErrorKind, Incoming, Operation, Reason, ReceiveError, ServeOptions,
+    TransportError,
 };
+use mesh_core::provision::is_reserved_tool;
 use mesh_core::subject::{Filter, Subject};
 use mesh_core::tool::{ToolFailure, codes};
 use mesh_core::topology::MeshSubject;
 use parking_lot::Mutex;
 use serde::Serialize;
+use serde::de::DeserializeOwned;
 use tracing::Instrument as _;
+use tracing::field::Empty;
 
-use crate::binding::{Binding, Line};
 use crate::broker::Broker;
-use crate::counter::{Counter, Handler};
 use crate::error::HandleError;
-use crate::limit::within;
-use crate::observe::{Serving, noted};
-use crate::places::Room;
-use crate::reading::{Opener, Source};
-use crate::reserved::controllers;
+use crate::health::Binding;
+use crate::observe::{self, Gauge, Labels, Observer, Origin, operation_span, record_error};
+use crate::retry::{DEFAULT_TIMEOUT, within};
 use crate::scope::{Has, Tools};
-use crate::tool::ToolCall;
-use crate::workers::Workers;
+use crate::worker::{Limits, Outcome, Slot, Source, Status, Worker};
 
-impl<S: Has<Tools>> Broker<S> {
-    /// Answers for a tool of this module, sharing its calls with every other process that serves it.
-    ///
-    /// What the handler gives is the answer; a [`ToolFailure`], a panic or an output that is no
-    /// JSON or too large is answered as a failure, so the caller always hears something. A call
-    /// without a proper reply address never reaches the handler, and neither does one whose time was
-    /// over before a handler was free: that is answered as timed out, and counted in
-    /// [`Health::expired_calls`](crate::Health::expired_calls). An answer that did not reach its caller,
-    /// because the broker refused it, is logged and counted in
-    /// [`Health::lost_answers`](crate::Health::lost_answers). The manifest's `input`, `output` and
-    /// `timeout` are not enforced: the handler checks what it is given.
-    ///
-    /// The tool is served until the broker is closed or its last clone is dropped. Where that is
-    /// interrupted, because the right was taken, it is served again as soon as that can be;
-    /// [`health`](Self::health) tells of it.
+/// A call passed to a tool's handler.
+#[derive(Debug, Clone)]
+#[non_exhaustive]
+pub struct ToolCall {
+    /// The input.
+    pub input: JsonText,
+    /// The caller, if the broker authenticates it. This is never taken from the message itself.
+    pub caller: Option<Principal>,
+    /// The remainder of the caller's timeout, if it sent one. Never zero, because an expired call
+    /// does not reach the handler.
+    pub timeout: Option<Duration>,
+}
+
+impl ToolCall {
+    /// Deserializes the input.
     ///
     /// # Errors
-    /// [`HandleError`]; `Denied` where the manifest has no such tool. A second handler of one tool is
-    /// refused: both would get some of the calls.
+    /// A [`ToolFailure`] with the code [`codes::BAD_REQUEST`].
+    pub fn decode<T: DeserializeOwned>(&self) -> Result<T, ToolFailure> {
+        self.input
+            .decode()
+            .map_err(|error| ToolFailure::new(codes::BAD_REQUEST, format!("input: {error}")))
+    }
+}
+
+pub(crate) type ToolHandler =
+    Box<dyn Fn(ToolCall) -> BoxFuture<'static, Result<JsonText, ToolFailure>> + Send + Sync>;
+
+/// The tools of a broker. A tool has no status while it is starting.
+pub(crate) type ServedTools = Mutex<BTreeMap<ToolName, Option<Arc<Status>>>>;
+
+impl<S: Has<Tools>> Broker<S> {
+    /// Serves a tool of this module. Calls are shared among all processes that serve it.
+    ///
+    /// The handler's output is the reply. A [`ToolFailure`], a panic, or output that is too large or
+    /// not JSON is sent as a failure. The handler must validate its input: the manifest's `input`,
+    /// `output` and `timeout` are not enforced.
+    ///
+    /// A call without a valid reply address is dropped. A call that expires before a handler is free
+    /// is answered as timed out and counted in [`Health::expired_calls`](crate::Health::expired_calls).
+    /// A reply that the broker refuses is logged and counted in
+    /// [`Health::lost_answers`](crate::Health::lost_answers).
+    ///
+    /// The tool is served until the broker is closed or its last clone is dropped. If its permission
+    /// is revoked, the SDK keeps trying to serve it, and [`health`](Self::health) reports the loss.
+    ///
+    /// # Errors
+    /// `Denied` if the manifest has no such tool, or [`HandleError::AlreadyServed`].
     pub async fn handle<N, F, W, O>(&self, tool: N, handler: F) -> Result<(), HandleError>
     where
         N: TryInto<ToolName>,
@@ -55,108 +91,217 @@ impl<S: Has<Tools>> Broker<S> {
         W: Future<Output = Result<O, ToolFailure>> + Send + 'static,
         O: Serialize + Send + Sync,
     {
-        let handler: Arc<Handler> = Arc::new(move |call| {
-            let work = handler(call);
-            async move {
-                let output = work.await?;
-                JsonText::from_value(&output)
+        let handler: ToolHandler = Box::new(move |call| {
+            let output = handler(call);
+            Box::pin(async move {
+                JsonText::from_value(&output.await?)
                     .map_err(|error| ToolFailure::new(codes::FAILED, format!("output: {error}")))
-            }
-            .boxed()
+            })
         });
         self.serve_all([(tool.try_into()?, handler)]).await
     }
 
-    /// Serves all of these tools, or none of them.
+    /// Serves either all of these tools or none.
     pub(crate) async fn serve_all<const N: usize>(
         &self,
-        tools: [(ToolName, Arc<Handler>); N],
+        tools: [(ToolName, ToolHandler); N],
     ) -> Result<(), HandleError> {
         let module = &self.part::<Tools>().here.module;
-        let mut served = Vec::with_capacity(N);
+        let mut started = Vec::with_capacity(N);
         for (tool, handler) in tools {
-            let named = MeshSubject::Tool { module: module.clone(), tool: tool.clone() };
-            let reserved = Reserved::take(&self.0.serving, tool)?;
-            let subject = named.to_subject()?;
-            let span = self.0.observer.offering(&subject);
-            let serving = self.serve(subject, handler).instrument(span.clone()).await;
-            let (workers, line) = noted(&span, serving, HandleError::kind)?;
-            served.push((reserved, workers, line));
+            let reservation = Reservation::new(&self.0.tools, tool.clone())?;
+            let subject = MeshSubject::Tool { module: module.clone(), tool }.to_subject()?;
+            let span = operation_span!(
+                "serve",
+                kind: "internal",
+                self.0.observer,
+                messaging.destination.name = %subject,
+            );
+            let worker = self.start_server(subject, handler).instrument(span.clone()).await;
+            record_error(&span, worker.as_ref().err().map(|error| error.kind().as_str()));
+            started.push((reservation, worker?));
         }
-        for (reserved, workers, line) in served {
-            self.0.keep(workers, Operation::Serve)?;
-            if !reserved.fill(line) {
-                return Err(TransportError::new(ErrorKind::Closed, Operation::Serve).into());
-            }
+        for (reservation, worker) in started {
+            reservation.commit(self.0.add_worker(worker, Operation::Serve)?)?;
         }
         Ok(())
     }
 
-    async fn serve(
+    async fn start_server(
         &self,
         subject: Subject,
-        handler: Arc<Handler>,
-    ) -> Result<(Workers, Line), HandleError> {
+        handler: ToolHandler,
+    ) -> Result<Worker, TransportError> {
         let connection = &self.0.connection;
-        let clock = connection.clock();
-        let (observer, counts) = (Arc::clone(&self.0.observer), Arc::clone(&self.0.counts));
-        let observed = Arc::new(Serving::new(observer, subject.clone(), counts));
-        let name = subject.to_string();
-        let requests = Arc::clone(&self.part::<Tools>().asking.requests);
-        let scoped = connection.transport().capabilities().has(Capability::ScopedReplies);
-        let open = opener(Arc::clone(clock), requests, subject, scoped, Arc::clone(&observed));
-        let source = Source::open(name, Operation::Serve, open, observed.bound()).await?;
-        let counter = Arc::new(Counter {
+        let capabilities = connection.transport().capabilities();
+        let labels = self.0.observer.labels.destination(&subject);
+        let server = Arc::new(Server {
+            subject,
             handler,
-            clock: Arc::clone(clock),
-            most: connection.transport().capabilities().limits().max_payload,
-            observed,
+            clock: Arc::clone(connection.clock()),
+            max_payload: capabilities.limits().max_payload,
+            scoped_replies: capabilities.has(Capability::ScopedReplies),
+            observer: Arc::clone(&self.0.observer),
+            in_flight: Gauge::new(observe::CALLS_IN_FLIGHT, &labels),
+            receive_labels: labels.operation("handle", "receive"),
+            process_labels: labels.operation("process", "process"),
+            labels: labels.clone(),
         });
-        let handlers = self.0.settings.concurrency;
-        let room = Room { handlers, retries: 0, unhandled: 0, holds: false };
-        Ok(Workers::start(source, Arc::clone(clock), room, move |call, place| {
-            let (counter, taken) = (Arc::clone(&counter), counter.clock.monotonic());
-            async move { counter.serve(call, taken, place).await }
-        }))
+        let requests = Arc::clone(&self.part::<Tools>().asking.requests);
+        let shared = Arc::clone(&server);
+        let source = Source {
+            name: server.subject.to_string(),
+            labels,
+            operation: Operation::Serve,
+            clock: Arc::clone(connection.clock()),
+            timeout: ServeOptions::default().timeout,
+            open: Box::new(move || {
+                let (requests, server) = (Arc::clone(&requests), Arc::clone(&shared));
+                async move {
+                    let filter = Filter::from(server.subject.clone());
+                    let calls = requests.serve(filter, ServeOptions::default()).await?;
+                    Ok(Incoming::new(calls.filter(move |item| ready(server.admit(item)))))
+                }
+                .boxed()
+            }),
+        };
+        let limits = Limits { running: self.0.settings.concurrency, retrying: 0, unhandled: 0 };
+        let serve = move |call: Call, slot| {
+            let arrived = call.arrived().unwrap_or_else(|| server.clock.monotonic());
+            Arc::clone(&server).serve(call, arrived, slot)
+        };
+        Worker::start(source, limits, serve).await
     }
 }
 
-fn opener(
-    clock: Arc<dyn Clock>,
-    requests: Arc<dyn Requests>,
+/// Answers the calls of one tool.
+struct Server {
     subject: Subject,
-    scoped: bool,
-    observed: Arc<Serving>,
-) -> Opener<Call> {
-    let filter = Filter::from(subject);
-    Box::new(move || {
-        let (clock, requests) = (Arc::clone(&clock), Arc::clone(&requests));
-        let (filter, observed) = (filter.clone(), Arc::clone(&observed));
-        async move {
-            let options = ServeOptions::default();
-            let span = options.timeout;
-            let serving = requests.serve(filter, options);
-            let calls = within(&*clock, span, Operation::Serve, serving).await?;
-            Ok(controllers(Counter::heed(calls, observed), scoped))
-        }
-        .boxed()
-    })
+    handler: ToolHandler,
+    clock: Arc<dyn Clock>,
+    max_payload: usize,
+    scoped_replies: bool,
+    observer: Arc<Observer>,
+    in_flight: Gauge,
+    labels: Labels,
+    receive_labels: Labels,
+    process_labels: Labels,
 }
 
-type Places = Mutex<BTreeMap<ToolName, Option<Line>>>;
+impl Server {
+    /// Filters out reports of lost replies, and unauthorized calls, which get no reply (protocol §4).
+    fn admit(&self, item: &Result<Call, ReceiveError>) -> bool {
+        match item {
+            Err(ReceiveError::AnswerLost { error, .. }) => self.report_lost_reply(error),
+            Ok(call) if !is_authorized(&self.subject, call.caller(), self.scoped_replies) => {
+                let (tool, caller) = (&self.subject, call.caller());
+                tracing::warn!(%tool, ?caller, "dropped a call that only the controller may make");
+            }
+            _ => return true,
+        }
+        false
+    }
 
-/// The place of a tool that is about to be served; free again when it is dropped without a line.
-struct Reserved<'a> {
-    tools: &'a Places,
+    async fn serve(self: Arc<Self>, call: Call, arrived: Duration, _slot: Slot) -> Outcome {
+        let _in_flight = self.in_flight.enter();
+        self.receive_labels.increment(observe::CONSUMED);
+        // An oversized reply could not be sent, and the caller would wait for its whole timeout.
+        let max = self.max_payload;
+        let result = self.run(&call, arrived).await.and_then(|output| {
+            let size = output.as_bytes().len();
+            if size > max {
+                let message = format!("output: {size} bytes exceed the limit of {max}");
+                return Err(ToolFailure::new(codes::FAILED, message));
+            }
+            Ok(output)
+        });
+        let mut headers = Headers::default();
+        let payload = match result {
+            Ok(output) => {
+                headers.set(names::CONTENT_TYPE, HeaderValue::json());
+                output.into_bytes()
+            }
+            Err(failure) => match failure.encode(&mut headers) {
+                payload if payload.len() <= max => payload,
+                _ => {
+                    let truncated = Reason::new(&failure.message);
+                    ToolFailure::new(failure.code, truncated.as_str()).encode(&mut headers)
+                }
+            },
+        };
+        let reply = call.answer(headers, payload);
+        if let Err(error) = within(&*self.clock, DEFAULT_TIMEOUT, Operation::Answer, reply).await {
+            self.report_lost_reply(&error);
+        }
+        Outcome::Finished
+    }
+
+    async fn run(&self, call: &Call, arrived: Duration) -> Result<JsonText, ToolFailure> {
+        let headers = call.message().headers();
+        let timeout = headers.value(names::TIMEOUT_MS.as_str()).and_then(|ms| ms.parse().ok());
+        let timeout = timeout.map(|ms| self.remaining(Duration::from_millis(ms), arrived));
+        let timeout = timeout.transpose()?;
+        let input = JsonText::new(call.message().payload().clone())
+            .map_err(|error| ToolFailure::new(codes::BAD_REQUEST, format!("input: {error}")))?;
+        let name = event::CAUSATION_ID;
+        let cause = headers.value(name).and_then(|value| EventId::from_header(name, value).ok());
+        let origin = Origin { cause, trace: TraceContext::read(headers.iter()) };
+        let span = operation_span!(
+            "handle",
+            parent: None,
+            kind: "server",
+            self.observer,
+            otel.name = format_args!("handle {}", self.subject),
+            messaging.operation.type = "process",
+            messaging.destination.name = %self.subject,
+            messaging.message.body.size = input.as_bytes().len(),
+            trace_id = Empty,
+            span_id = Empty,
+        );
+        let call = ToolCall { input, caller: call.caller().cloned(), timeout };
+        let call = async move { (self.handler)(call).await };
+        self.observer.process(span, &self.process_labels, origin, call).await
+    }
+
+    /// Returns what is left of the caller's timeout, or a failure if nothing is.
+    fn remaining(&self, timeout: Duration, arrived: Duration) -> Result<Duration, ToolFailure> {
+        let waited = self.clock.monotonic().saturating_sub(arrived);
+        if waited < timeout {
+            return Ok(timeout.saturating_sub(waited));
+        }
+        self.observer.expired_calls.fetch_add(1, Ordering::Relaxed);
+        self.labels.increment(observe::EXPIRED_CALLS);
+        tracing::debug!(tool = %self.subject, ?timeout, ?waited, "call expired");
+        let message = format!("the timeout of {timeout:?} expired before a handler was free");
+        Err(ToolFailure::new(codes::TIMED_OUT, message))
+    }
+
+    fn report_lost_reply(&self, error: &TransportError) {
+        self.observer.lost_answers.fetch_add(1, Ordering::Relaxed);
+        self.labels.increment(observe::LOST_ANSWERS);
+        tracing::warn!(tool = %self.subject, %error, "a reply did not reach its caller");
+    }
+}
+
+/// Only the controller may call the provisioning tools. The proof is either the authenticated
+/// caller or a reply address that the transport has checked.
+pub(crate) fn is_authorized(tool: &Subject, caller: Option<&Principal>, scoped: bool) -> bool {
+    !tool.tokens().last().is_some_and(is_reserved_tool)
+        || caller.map_or(scoped, |caller| matches!(caller, Principal::Controller { .. }))
+}
+
+/// Reserves a tool's name while its server starts. Dropping it releases the name.
+struct Reservation<'a> {
+    tools: &'a ServedTools,
     tool: Option<ToolName>,
 }
 
-impl<'a> Reserved<'a> {
-    fn take(tools: &'a Places, tool: ToolName) -> Result<Self, HandleError> {
-        let mut known = tools.lock();
-        match known.get(&tool).map(|line| line.as_ref().map(Line::binding)) {
+impl<'a> Reservation<'a> {
+    fn new(tools: &'a ServedTools, tool: ToolName) -> Result<Self, HandleError> {
+        let mut served = tools.lock();
+        match served.get(&tool).map(|status| status.as_deref().map(Status::binding)) {
             None => {
-                known.insert(tool.clone(), None);
+                served.insert(tool.clone(), None);
                 Ok(Self { tools, tool: Some(tool) })
             }
             Some(Some(Binding::Over(error))) => Err(error.into()),
@@ -164,39 +309,21 @@ impl<'a> Reserved<'a> {
         }
     }
 
-    /// Says whether it was still there: a broker that has closed meanwhile has no tools any more.
-    fn fill(mut self, line: Line) -> bool {
-        let mut tools = self.tools.lock();
-        let place = self.tool.take().and_then(|tool| tools.get_mut(&tool));
-        place.map(|place| *place = Some(line)).is_some()
+    /// Fails if the broker has closed in the meantime, which clears its tools.
+    fn commit(mut self, status: Arc<Status>) -> Result<(), TransportError> {
+        let mut served = self.tools.lock();
+        let entry = self.tool.take().and_then(|tool| served.get_mut(&tool));
+        let entry =
+            entry.ok_or_else(|| TransportError::new(ErrorKind::Closed, Operation::Serve))?;
+        *entry = Some(status);
+        Ok(())
     }
 }
 
-impl Drop for Reserved<'_> {
+impl Drop for Reservation<'_> {
     fn drop(&mut self) {
         if let Some(tool) = self.tool.take() {
             self.tools.lock().remove(&tool);
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::observe::Metric;
-
-    fn line() -> Line {
-        Line::new(Metric::from_name("mesh.bound"))
-    }
-
-    #[test]
-    fn a_tool_whose_broker_has_closed_before_it_was_listed_is_not_listed() {
-        let (tools, tool) = (Places::default(), mesh_testkit::fixtures::tool_name("send"));
-        let reserved = Reserved::take(&tools, tool.clone()).unwrap();
-        tools.lock().clear();
-        assert!(!reserved.fill(line()));
-        assert!(tools.lock().is_empty());
-        assert!(Reserved::take(&tools, tool).unwrap().fill(line()));
-        assert_eq!(tools.lock().len(), 1);
     }
 }

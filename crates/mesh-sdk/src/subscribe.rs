@@ -1,63 +1,46 @@
-use std::future::Future;
+//! Subscribing to events.
+
 use std::num::NonZeroUsize;
 use std::sync::Arc;
 
 use futures_util::FutureExt as _;
-use mesh_core::name::ConsumerName;
-use mesh_core::port::{
-    Capability, Clock, ConsumeOptions, Delivery, ErrorKind, Operation, Streams, TransportError,
-};
+use mesh_core::port::{Capability, ConsumeOptions, ErrorKind, Operation, TransportError};
 use mesh_core::subject::Filter;
 use mesh_core::topology::{ConsumerRef, ConsumerRules, StreamName, Topology};
 use tracing::Instrument as _;
 
-use crate::binding::Line;
 use crate::broker::Broker;
-use crate::dispatch::Dispatcher;
+use crate::dispatch::{Callback, Dispatcher};
 use crate::error::SubscribeError;
 use crate::event::{HandlerError, ReceivedEvent};
-use crate::handlers::Handler;
-use crate::limit::{MARGIN, PATIENCE, limited, overdue, within};
-use crate::observe::{Consumption, noted};
-use crate::places::Room;
-use crate::reading::{Opener, Source};
+use crate::observe::{operation_span, record_error};
+use crate::retry::{DEFAULT_TIMEOUT, within};
 use crate::scope::{Events, Has};
 use crate::subscription::Subscription;
-use crate::workers::Workers;
+use crate::worker::{Limits, Source, Status, Worker};
 
-/// How many deliveries may wait here for their next try, beside those whose handlers run, where the
-/// broker can't wait itself. A broker counts a try for each that a reader holds when it dies, so it is
-/// not many.
-const RETRIES: usize = 16;
-/// How many may wait here for a handler, there: for the same reason not many.
-const UNHANDLED: usize = 64;
-
-/// The module's consumer, being read.
-pub(crate) struct Consuming {
-    pub(crate) dispatcher: Arc<Dispatcher>,
-    pub(crate) line: Line,
-}
+/// How many events may wait locally for a retry, and for a handler, if the broker cannot delay
+/// redelivery. Both are small because each held event loses an attempt if the process dies.
+const MAX_RETRYING: usize = 16;
+const MAX_UNHANDLED: usize = 64;
 
 impl<S: Has<Events>> Broker<S> {
-    /// Handles events that match a filter over `<module>.<event>`: `mail.letter.sent`, `mail.*`,
-    /// `ledger.>`. With a [`Subscription`] those of a key come one after the other.
+    /// Handles the events that match a filter over `<module>.<event>`, such as `mail.letter.sent`,
+    /// `mail.*` or `ledger.>`. Pass a [`Subscription`] to order events by key.
     ///
-    /// Each event is handled once by each handler whose pattern it matches, also when it is
-    /// delivered again. A handler that fails is tried again after a wait, until the consumer's tries
-    /// are used up; then, or when it rejects, the event goes to the dead letters with its reason. A
-    /// panic is a failure like any other. Several handlers of one pattern count as one: the last
-    /// one given stands.
+    /// Each matching handler handles an event once, even if it is redelivered. A handler that fails
+    /// or panics is retried after a delay. The event is dead-lettered when the handler rejects it or
+    /// the consumer's attempts are used up. A second handler for a pattern replaces the first.
     ///
-    /// Events are handled until the broker is closed or its last clone is dropped; those that come later
-    /// wait for this module's next reader. Where the consumer is lost meanwhile, because the
-    /// controller retired it or the right to it was taken, it is read again as soon as that can be;
-    /// [`health`](Self::health) tells of it.
+    /// The subscription lasts until the broker is closed or its last clone is dropped. If the
+    /// consumer is retired or its permission is revoked, the SDK keeps trying to read it, and
+    /// [`health`](Self::health) reports the loss.
     ///
     /// # Errors
-    /// [`SubscribeError::NotConsumed`] before any traffic where the manifest does not cover it. Where
-    /// the consumer can't be read now, why; the handler is then not taken. The consumer may come to be
-    /// read all the same, also where this is given up midway: what arrives then waits 30 s for a handler
-    /// and goes back (`health` counts it), so call it again.
+    /// [`SubscribeError::NotConsumed`] if the manifest does not cover the pattern, or the
+    /// transport's error if the consumer cannot be read. The handler is then not registered. The
+    /// consumer may still start after a failed or cancelled call; its events wait 30 s for a handler
+    /// and are requeued, so call `subscribe` again.
     pub async fn subscribe<P, F, W>(&self, to: P, handler: F) -> Result<(), SubscribeError>
     where
         P: TryInto<Subscription>,
@@ -66,101 +49,72 @@ impl<S: Has<Events>> Broker<S> {
         W: Future<Output = Result<(), HandlerError>> + Send + 'static,
     {
         let subscription = to.try_into()?;
-        let span = self.0.observer.subscribing(&subscription.pattern);
-        let taken = self.take(subscription, Arc::new(move |event| handler(event).boxed()));
-        noted(&span, taken.instrument(span.clone()).await, SubscribeError::kind)
+        let span = operation_span!(
+            "subscribe",
+            kind: "internal",
+            self.0.observer,
+            messaging.destination.template = %Topology::events(&subscription.pattern),
+        );
+        let callback: Callback = Box::new(move |event| handler(event).boxed());
+        let result = self.register(subscription, callback).instrument(span.clone()).await;
+        record_error(&span, result.as_ref().err().map(SubscribeError::kind));
+        result
     }
 
-    async fn take(
-        &self,
-        subscription: Subscription,
-        handler: Handler,
-    ) -> Result<(), SubscribeError> {
-        let pattern = &subscription.pattern;
-        if !self.0.settings.consumes.iter().any(|consumed| consumed.contains(pattern)) {
-            return Err(SubscribeError::NotConsumed { pattern: subscription.pattern });
-        }
-        // Also who waits for another's first try is back in its own time.
-        let bound = limited(&**self.0.connection.clock(), PATIENCE + MARGIN, self.bound()).await;
-        let consuming = bound.unwrap_or_else(|| Err(overdue(Operation::Subscribe).into()))?;
-        if consuming.dispatcher.register(subscription, handler) {
-            Ok(())
-        } else {
-            Err(TransportError::new(ErrorKind::Closed, Operation::Subscribe).into())
-        }
-    }
-
-    /// The consumer, once the broker delivers.
-    async fn bound(&self) -> Result<&Consuming, SubscribeError> {
-        let consuming = self.0.consuming.get_or_try_init(|| self.start_consuming()).await?;
-        consuming.line.bound().await?;
-        Ok(consuming)
-    }
-
-    async fn start_consuming(&self) -> Result<Consuming, SubscribeError> {
-        let Events { here, streams } = self.part();
-        let name = here.consumer();
-        let connection = &self.0.connection;
-        let (clock, capabilities) = (connection.clock(), connection.transport().capabilities());
-        let handlers = self.0.settings.concurrency;
-        // What can be neither handled nor held is left to other readers.
-        let (retries, unhandled) = match capabilities.has(Capability::DelayedNak) {
-            // All that the broker has out at a time, so that no hold stops what is handled.
-            true => (0, ConsumerRules::of(StreamName::Events).max_ack_pending),
-            false => (RETRIES, UNHANDLED),
-        };
-        let room = Room { handlers, retries, unhandled, holds: true };
-        let options = ConsumeOptions {
-            patterns: self.arriving(&name)?,
-            in_flight: NonZeroUsize::new(room.total()).unwrap_or(NonZeroUsize::MIN),
-            ..ConsumeOptions::default()
-        };
-        let open = opener(Arc::clone(clock), Arc::clone(streams), name.clone(), options);
-        let observer = &self.0.observer;
-        let bound = observer.consumer_bound(&name);
-        let source = Source::open(name.to_string(), Operation::Consume, open, bound).await?;
+    async fn register(&self, to: Subscription, callback: Callback) -> Result<(), SubscribeError> {
         let consumes = &self.0.settings.consumes;
-        let observed = Consumption::new(Arc::clone(observer), name.clone(), consumes);
-        let dispatcher = Arc::new(Dispatcher::new(
-            name,
-            Arc::clone(clock),
-            Arc::clone(&self.0.handled),
-            self.0.settings.retry,
-            capabilities,
-            observed,
-        ));
-        let handling = Arc::clone(&dispatcher);
-        let (workers, line) =
-            Workers::start(source, Arc::clone(clock), room, move |delivery, place| {
-                let dispatcher = Arc::clone(&handling);
-                let arrived = dispatcher.arrive(&delivery);
-                async move { dispatcher.dispatch(delivery, arrived, place).await }
-            });
-        self.0.keep(workers, Operation::Subscribe)?;
-        Ok(Consuming { dispatcher, line })
-    }
-
-    /// The subjects that may arrive: what is consumed, and what is sent back to this consumer.
-    fn arriving(&self, name: &ConsumerName) -> Result<Vec<Filter>, SubscribeError> {
-        Ok(Topology::arriving(name, &self.0.settings.consumes)?)
-    }
-}
-
-fn opener(
-    clock: Arc<dyn Clock>,
-    streams: Arc<dyn Streams>,
-    consumer: ConsumerName,
-    options: ConsumeOptions,
-) -> Opener<Delivery> {
-    let consumer = ConsumerRef::new(StreamName::Events, consumer);
-    Box::new(move || {
-        let (clock, streams) = (Arc::clone(&clock), Arc::clone(&streams));
-        let (consumer, options) = (consumer.clone(), options.clone());
-        async move {
-            let span = options.timeout;
-            let consuming = streams.consume(consumer, options);
-            within(&*clock, span, Operation::Consume, consuming).await
+        if !consumes.iter().any(|consumed| consumed.contains(&to.pattern)) {
+            return Err(SubscribeError::NotConsumed { pattern: to.pattern });
         }
-        .boxed()
-    })
+        let patterns = Topology::arriving(&self.part::<Events>().here.consumer(), consumes)?;
+        let bound = async {
+            let consumer = self.0.consumer.get_or_try_init(|| self.start_consumer(patterns));
+            let (dispatcher, status) = consumer.await?;
+            status.ensure_bound().await.map(|()| dispatcher)
+        };
+        // This timeout also covers waiting for a concurrent call that is starting the consumer.
+        let clock = self.0.connection.clock();
+        let dispatcher = within(&**clock, DEFAULT_TIMEOUT, Operation::Subscribe, bound).await?;
+        if !dispatcher.register(to, callback) {
+            return Err(TransportError::new(ErrorKind::Closed, Operation::Subscribe).into());
+        }
+        Ok(())
+    }
+
+    async fn start_consumer(
+        &self,
+        patterns: Vec<Filter>,
+    ) -> Result<(Arc<Dispatcher>, Arc<Status>), TransportError> {
+        let Events { here, streams } = self.part();
+        let connection = &self.0.connection;
+        let running = self.0.settings.concurrency;
+        let limits = if connection.transport().capabilities().has(Capability::DelayedNak) {
+            // Hold everything the broker delivers, so unhandled events cannot block the others.
+            let unhandled = ConsumerRules::of(StreamName::Events).max_ack_pending;
+            Limits { running, retrying: 0, unhandled }
+        } else {
+            Limits { running, retrying: MAX_RETRYING, unhandled: MAX_UNHANDLED }
+        };
+        let in_flight = NonZeroUsize::new(limits.total()).unwrap_or(NonZeroUsize::MIN);
+        let options = ConsumeOptions { patterns, in_flight, ..ConsumeOptions::default() };
+        let name = here.consumer();
+        let dispatcher = Arc::new(Dispatcher::new(name.clone(), &self.0));
+        let streams = Arc::clone(streams);
+        let source = Source {
+            name: name.to_string(),
+            labels: dispatcher.labels.clone(),
+            operation: Operation::Consume,
+            clock: Arc::clone(connection.clock()),
+            timeout: options.timeout,
+            open: Box::new(move || {
+                let consumer = ConsumerRef::new(StreamName::Events, name.clone());
+                let (streams, options) = (Arc::clone(&streams), options.clone());
+                async move { streams.consume(consumer, options).await }.boxed()
+            }),
+        };
+        let shared = Arc::clone(&dispatcher);
+        let dispatch = move |delivery, slot| shared.dispatch(delivery, slot);
+        let worker = Worker::start(source, limits, dispatch).await?;
+        Ok((dispatcher, self.0.add_worker(worker, Operation::Subscribe)?))
+    }
 }

@@ -2,7 +2,6 @@
 
 mod asking;
 mod consumer;
-mod desk;
 mod error;
 mod folder;
 mod provider;

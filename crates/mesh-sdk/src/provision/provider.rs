@@ -1,23 +1,27 @@
 use std::fmt;
-use std::future::Future;
+use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use mesh_core::json::JsonText;
+use mesh_core::manifest::Provision;
 use mesh_core::name::ToolName;
-use mesh_core::provision::{GRANT_TOOL, ProvisionKey, WITHDRAW_TOOL};
+use mesh_core::port::{Clock, limited};
+use mesh_core::provision::{
+    GRANT_TOOL, GrantRequest, Granted, Handover, MAX_HANDOVER_BYTES, ProvisionKey, WITHDRAW_TOOL,
+    WithdrawRequest,
+};
 use mesh_core::tool::{ToolFailure, codes};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::desk::{Desk, quietly};
 use super::{GrantStore, MemoryGrants, ProvideError};
 use crate::broker::Broker;
-use crate::counter::Handler;
 use crate::error::HandleError;
+use crate::keyed::{KeyedQueue, Ticket};
 use crate::scope::{Has, Tools};
-use crate::tool::ToolCall;
+use crate::serve::{ToolCall, ToolHandler};
 
 /// Makes instances of what a module provides, and takes them away. What it must be able to do is told in
 /// [`provision`](super).
@@ -100,16 +104,16 @@ impl<P: Provisioner> Provider<P> {
             return Err(ProvideError::NothingProvided);
         }
         let clock = Arc::clone(broker.0.connection.clock());
-        let desk = Arc::new(Desk::new(self.provisioner, promised, self.grants, clock));
-        let granting = Arc::clone(&desk);
-        // The provisioner's own panics are told apart before; else only the store is another's code.
-        let grant = handler(move |call| {
-            let desk = Arc::clone(&granting);
-            async move { quietly("the store of grants", desk.grant(call)).await }
+        let Self { provisioner, grants } = self;
+        let service =
+            Arc::new(Service { provisioner, promised, grants, locks: KeyedQueue::new(), clock });
+        // The service catches the provisioner's panics itself, so any other panic is the store's.
+        let shared = Arc::clone(&service);
+        let grant: ToolHandler = Box::new(move |call| {
+            catch_panic("the store of grants", Arc::clone(&shared).grant(call)).boxed()
         });
-        let withdraw = handler(move |call| {
-            let desk = Arc::clone(&desk);
-            async move { quietly("the store of grants", desk.withdraw(call)).await }
+        let withdraw: ToolHandler = Box::new(move |call| {
+            catch_panic("the store of grants", Arc::clone(&service).withdraw(call)).boxed()
         });
         let tool = |name| ToolName::new(name).map_err(HandleError::from);
         let tools = [(tool(GRANT_TOOL)?, grant), (tool(WITHDRAW_TOOL)?, withdraw)];
@@ -117,12 +121,105 @@ impl<P: Provisioner> Provider<P> {
     }
 }
 
-fn handler<F, W>(handle: F) -> Arc<Handler>
-where
-    F: Fn(ToolCall) -> W + Send + Sync + 'static,
-    W: Future<Output = Result<JsonText, ToolFailure>> + Send + 'static,
-{
-    Arc::new(move |call| handle(call).boxed())
+/// Answers grant and withdraw calls, one at a time per key.
+struct Service<P> {
+    provisioner: P,
+    promised: Vec<Provision>,
+    grants: Arc<dyn GrantStore>,
+    locks: KeyedQueue<ProvisionKey>,
+    clock: Arc<dyn Clock>,
+}
+
+impl<P: Provisioner> Service<P> {
+    /// Returns the stored grant, or creates one and stores it before replying.
+    async fn grant(self: Arc<Self>, call: ToolCall) -> Result<JsonText, ToolFailure> {
+        let request =
+            GrantRequest::decode_legacy(call.input.as_bytes(), None).map_err(bad_request)?;
+        let (key, fields) = (request.key(), self.promised_fields(request.key())?);
+        let (_lock, timeout) = self.lock(key, call.timeout).await?;
+        match self.grants.look_up(key).await.map_err(store_error)? {
+            Some(granted) if granted.check(fields).is_ok() => return Ok(granted.encode()),
+            // The manifest has changed since this was granted.
+            Some(_) => self.grants.forget(key).await.map_err(store_error)?,
+            None => {}
+        }
+        let wanted =
+            Wanted { key: key.clone(), contributed: request.contributed().clone(), timeout };
+        let credential = catch_panic("the provisioner", async {
+            // A serialization error may quote the secret, so its message is discarded.
+            JsonText::from_value(&self.provisioner.grant(wanted).await?)
+                .map_err(|_| bad_credential("cannot be serialized as JSON"))
+        });
+        let granted = Granted::of(&credential.await?, fields).map_err(bad_credential)?;
+        let size = Handover::new(key.clone(), granted.clone()).encode().as_bytes().len();
+        if size > MAX_HANDOVER_BYTES {
+            let message = format!("{size} bytes exceed the limit of {MAX_HANDOVER_BYTES}");
+            return Err(bad_credential(message));
+        }
+        let granted = self.grants.record(key, granted).await.map_err(store_error)?;
+        granted.check(fields).map_err(bad_credential)?;
+        tracing::info!(%key, "granted");
+        Ok(granted.encode())
+    }
+
+    /// Removes the stored grant first, so that a partial withdrawal cannot leave it valid.
+    async fn withdraw(self: Arc<Self>, call: ToolCall) -> Result<JsonText, ToolFailure> {
+        let request =
+            WithdrawRequest::decode_legacy(call.input.as_bytes(), None).map_err(bad_request)?;
+        let key = request.key();
+        self.promised_fields(key)?;
+        let _lock = self.lock(key, call.timeout).await?;
+        self.grants.forget(key).await.map_err(store_error)?;
+        let withdraw = async { self.provisioner.withdraw(key.clone()).await };
+        catch_panic("the provisioner", withdraw).await?;
+        tracing::info!(%key, "withdrawn");
+        JsonText::new("{}").map_err(|error| ToolFailure::new(codes::FAILED, error.to_string()))
+    }
+
+    fn promised_fields(&self, key: &ProvisionKey) -> Result<&[String], ToolFailure> {
+        let name = &key.provision;
+        let provision = self.promised.iter().find(|provision| provision.name == *name);
+        provision.map(|provision| &*provision.credential).ok_or_else(|| {
+            ToolFailure::new(codes::NOT_PROVIDED, format!("{name} is not provided here"))
+        })
+    }
+
+    /// Locks `key` within the caller's timeout, and returns the remainder of the timeout.
+    async fn lock(
+        &self,
+        key: &ProvisionKey,
+        timeout: Option<Duration>,
+    ) -> Result<(Ticket<ProvisionKey>, Option<Duration>), ToolFailure> {
+        let (start, lock) = (self.clock.monotonic(), self.locks.lock(key.clone()));
+        let Some(timeout) = timeout else { return Ok((lock.await, None)) };
+        let lock = limited(&*self.clock, timeout, lock).await;
+        let remaining = timeout.saturating_sub(self.clock.monotonic().saturating_sub(start));
+        lock.filter(|_| !remaining.is_zero()).map(|lock| (lock, Some(remaining))).ok_or_else(|| {
+            let message = format!("timed out after {timeout:?} behind another call for {key}");
+            ToolFailure::new(codes::TIMED_OUT, message)
+        })
+    }
+}
+
+/// Converts a panic into a failure. The panic message is discarded because it may hold a secret.
+async fn catch_panic<T>(
+    source: &str,
+    future: impl Future<Output = Result<T, ToolFailure>> + Send,
+) -> Result<T, ToolFailure> {
+    let result = AssertUnwindSafe(future).catch_unwind().await;
+    result.unwrap_or_else(|_| Err(ToolFailure::new(codes::PANICKED, format!("{source} panicked"))))
+}
+
+fn bad_request(error: impl fmt::Display) -> ToolFailure {
+    ToolFailure::new(codes::BAD_REQUEST, error.to_string())
+}
+
+fn bad_credential(error: impl fmt::Display) -> ToolFailure {
+    ToolFailure::new(codes::BAD_CREDENTIAL, error.to_string())
+}
+
+fn store_error(message: String) -> ToolFailure {
+    ToolFailure::new(codes::GRANTS_AWAY, message)
 }
 
 impl<P> fmt::Debug for Provider<P> {

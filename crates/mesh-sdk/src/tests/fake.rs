@@ -1,16 +1,15 @@
-//! A transport over another one: it declares less, notes how deliveries are settled, and forgets its
-//! time where it is told to.
+//! A transport wrapper that hides capabilities, injects faults and records calls.
+
+use std::collections::VecDeque;
 
 use async_trait::async_trait;
 use bytes::Bytes;
 use futures_util::StreamExt as _;
-use mesh_core::identity::Responder;
 use mesh_core::message::Headers;
 use mesh_core::port::{
-    Answer, Appended, Call, Calls, Capabilities, Capability, CloseReport, ConnectionStates,
-    ConsumeOptions, Deliveries, Delivery, ErrorKind, Incoming, Operation, PublishOptions, Requests,
-    ServeOptions, Settlement, Streams, SubscribeOptions, Subscription, Transport, TransportError,
-    Verdict,
+    self, Answer, Appended, Call, Calls, Capabilities, CloseReport, ConnectionStates,
+    ConsumeOptions, Deliveries, Delivery, Incoming, PublishOptions, Requests, ServeOptions,
+    Settlement, Streams, SubscribeOptions, Transport, TransportError, Verdict,
 };
 use mesh_core::topology::ConsumerRef;
 
@@ -20,56 +19,44 @@ use super::*;
 pub(super) struct Fake {
     inner: Connection,
     capabilities: Capabilities,
-    deaf: Arc<Mutex<Vec<Operation>>>,
-    panics: bool,
-    notes: Notes,
+    pub(super) faults: Arc<Mutex<Faults>>,
+    /// Appends, settlements, progress reports, and the opening and dropping of consumers.
+    pub(super) calls: Recorder,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Faults {
+    /// This operation never returns.
+    pub(super) hang: Option<Operation>,
+    pub(super) panic_on_delivery: bool,
+    /// Errors for the next appends. With `TimedOut` the message is stored first.
+    pub(super) append_errors: VecDeque<ErrorKind>,
 }
 
 impl Fake {
-    pub(super) fn over(inner: Connection) -> Self {
+    pub(super) fn new(inner: Connection) -> Self {
         let capabilities = inner.transport().capabilities().clone();
-        Self { inner, capabilities, deaf: Arc::default(), panics: false, notes: Notes::default() }
+        Self { inner, capabilities, faults: Arc::default(), calls: Recorder::default() }
     }
 
-    /// It gives this guarantee no more.
-    pub(super) fn without(mut self, capability: Capability) -> Self {
-        let others = self.capabilities.iter().filter(|other| *other != capability);
+    pub(super) fn without(mut self, hidden: &[Capability]) -> Self {
+        let others = self.capabilities.iter().filter(|other| !hidden.contains(other));
         self.capabilities = Capabilities::new(*self.capabilities.limits(), others);
         self
     }
 
-    /// It never comes back from this.
-    pub(super) fn deaf(self, to: Operation) -> Self {
-        self.deaf.lock().push(to);
-        self
-    }
-
-    /// What it delivers makes it panic.
-    pub(super) fn panicking(mut self) -> Self {
-        self.panics = true;
-        self
-    }
-
-    /// What was done: `progress`, `ack`, `nak`, each `consume`, and `left` when its reader is gone.
-    pub(super) fn notes(&self) -> &Notes {
-        &self.notes
-    }
-
-    pub(super) fn count(&self, what: &str) -> usize {
-        self.notes.read().iter().filter(|note| *note == what).count()
-    }
-
-    pub(super) fn connection(&self) -> Connection {
-        let me = Arc::new(self.clone());
+    pub(super) fn builder(&self) -> BrokerBuilder {
+        let fake = Arc::new(self.clone());
         let (principal, clock) = (self.inner.principal().clone(), Arc::clone(self.inner.clock()));
-        Connection::new(principal, clock, Arc::clone(&me) as _)
-            .with_streams(Arc::clone(&me) as _)
-            .with_requests(me)
+        let connection = Connection::new(principal, clock, Arc::clone(&fake) as _)
+            .with_streams(Arc::clone(&fake) as _)
+            .with_requests(fake);
+        Broker::builder(connection).consumes([filter("mail.>")])
     }
 
     async fn begin(&self, operation: Operation) {
-        if self.deaf.lock().contains(&operation) {
-            std::future::pending::<()>().await;
+        if self.faults.lock().hang == Some(operation) {
+            pending::<()>().await;
         }
     }
 }
@@ -92,7 +79,7 @@ impl Transport for Fake {
         &self,
         filter: Filter,
         options: SubscribeOptions,
-    ) -> Result<Subscription, TransportError> {
+    ) -> Result<port::Subscription, TransportError> {
         self.inner.transport().subscribe(filter, options).await
     }
 
@@ -113,8 +100,14 @@ impl Streams for Fake {
         message: Message,
         options: AppendOptions,
     ) -> Result<Appended, TransportError> {
+        self.calls.push(format!("append {:?}", options.id));
         self.begin(Operation::Append).await;
-        self.inner.streams()?.append(message, options).await
+        let error = self.faults.lock().append_errors.pop_front();
+        let Some(kind) = error else { return self.inner.streams()?.append(message, options).await };
+        if kind == ErrorKind::TimedOut {
+            self.inner.streams()?.append(message, options).await?;
+        }
+        Err(TransportError::new(kind, Operation::Append))
     }
 
     async fn consume(
@@ -122,60 +115,17 @@ impl Streams for Fake {
         consumer: ConsumerRef,
         options: ConsumeOptions,
     ) -> Result<Deliveries, TransportError> {
-        self.notes.write("consume");
+        self.calls.push("consume");
         self.begin(Operation::Consume).await;
         let deliveries = self.inner.streams()?.consume(consumer, options).await?;
-        let (fake, reader) = (self.clone(), Reader(self.notes.clone()));
-        Ok(Incoming::new(deliveries.map(move |arrival| {
-            let (inner, _) = (arrival?, &reader);
-            assert!(!fake.panics, "as told");
+        let guard = ConsumerGuard(self.clone());
+        Ok(Incoming::new(deliveries.map(move |delivery| {
+            let (inner, guard) = (delivery?, &guard);
+            let fake = &guard.0;
+            assert!(!fake.faults.lock().panic_on_delivery, "injected panic");
             let (message, info) = (inner.message().clone(), *inner.info());
-            Ok(Delivery::new(message, info, Box::new(Held { inner, fake: fake.clone() })))
+            Ok(Delivery::new(message, info, Box::new(Wrapped(inner, fake.clone()))))
         })))
-    }
-}
-
-/// Notes that its reader has left.
-struct Reader(Notes);
-
-impl Drop for Reader {
-    fn drop(&mut self) {
-        self.0.write("left");
-    }
-}
-
-struct Held {
-    inner: Delivery,
-    fake: Fake,
-}
-
-#[async_trait]
-impl Settlement for Held {
-    async fn settle(self: Box<Self>, verdict: Verdict) -> Result<(), TransportError> {
-        let Self { inner, fake } = *self;
-        let note = match &verdict {
-            Verdict::Ack => "ack",
-            Verdict::Nak { delay: None } => "nak",
-            Verdict::Nak { delay: Some(_) } => "nak with a delay",
-            Verdict::Terminate(_) => "terminate",
-        };
-        fake.notes.write(note);
-        fake.begin(Operation::Settle).await;
-        let delays = matches!(verdict, Verdict::Nak { delay: Some(_) });
-        if delays && !fake.capabilities.has(Capability::DelayedNak) {
-            return Err(TransportError::new(ErrorKind::Unsupported, Operation::Settle));
-        }
-        inner.settle(verdict).await
-    }
-
-    async fn progress(&self) -> Result<(), TransportError> {
-        self.fake.notes.write("progress");
-        self.fake.begin(Operation::Progress).await;
-        self.inner.progress().await
-    }
-
-    fn release(self: Box<Self>) {
-        self.fake.notes.write("release");
     }
 }
 
@@ -191,30 +141,58 @@ impl Requests for Fake {
         self.inner.requests()?.request(responder, message, timeout).await
     }
 
+    /// The calls have no arrival time, and no caller unless replies are scoped.
     async fn serve(&self, filter: Filter, options: ServeOptions) -> Result<Calls, TransportError> {
         self.begin(Operation::Serve).await;
-        let calls = self.inner.requests()?.serve(filter, options).await?;
-        let fake = self.clone();
-        let proves = self.capabilities.has(Capability::ScopedReplies);
-        // It does not say when they arrived, and proves nobody where it has checked no reply address.
-        Ok(Incoming::new(calls.map(move |arrival| {
-            let inner = arrival?;
-            let (message, caller) = (inner.message().clone(), inner.caller().cloned());
-            let caller = caller.filter(|_| proves);
-            Ok(Call::new(message, caller, Box::new(Owed { inner, fake: fake.clone() })))
+        let (calls, fake) = (self.inner.requests()?.serve(filter, options).await?, self.clone());
+        let scoped = self.capabilities.has(Capability::ScopedReplies);
+        Ok(Incoming::new(calls.map(move |call| {
+            let call = call?;
+            let (message, caller) =
+                (call.message().clone(), call.caller().filter(|_| scoped).cloned());
+            Ok(Call::new(message, caller, Box::new(Wrapped(call, fake.clone()))))
         })))
     }
 }
 
-struct Owed {
-    inner: Call,
-    fake: Fake,
+struct ConsumerGuard(Fake);
+
+impl Drop for ConsumerGuard {
+    fn drop(&mut self) {
+        self.0.calls.push("dropped");
+    }
+}
+
+struct Wrapped<T>(T, Fake);
+
+#[async_trait]
+impl Settlement for Wrapped<Delivery> {
+    async fn settle(self: Box<Self>, verdict: Verdict) -> Result<(), TransportError> {
+        self.1.calls.push(match &verdict {
+            Verdict::Ack => "ack",
+            Verdict::Nak { delay: None } => "nak",
+            Verdict::Nak { delay: Some(_) } => "delayed nak",
+            Verdict::Terminate(_) => "terminate",
+        });
+        self.1.begin(Operation::Settle).await;
+        self.0.settle(verdict).await
+    }
+
+    async fn progress(&self) -> Result<(), TransportError> {
+        self.1.calls.push("progress");
+        self.1.begin(Operation::Progress).await;
+        self.0.progress().await
+    }
+
+    fn release(self: Box<Self>) {
+        self.1.calls.push("release");
+    }
 }
 
 #[async_trait]
-impl Answer for Owed {
+impl Answer for Wrapped<Call> {
     async fn send(self: Box<Self>, headers: Headers, payload: Bytes) -> Result<(), TransportError> {
-        self.fake.begin(Operation::Answer).await;
-        self.inner.answer(headers, payload).await
+        self.1.begin(Operation::Answer).await;
+        self.0.answer(headers, payload).await
     }
 }

@@ -1,167 +1,343 @@
-mod bounds;
+//! Tests against the in-memory broker on a manual clock.
+
 mod close;
-mod deadlines;
-mod events;
+mod dedup;
 mod fake;
 mod health;
-mod interrupted;
 mod log;
 mod observed;
-mod once;
 mod order;
-mod order_at_random;
-mod rejections;
-mod retries;
+mod publish;
+mod retry;
 mod scopes;
-mod time_left;
+mod subscribe;
+mod timeouts;
 mod tools;
 mod traces;
-mod unhandled;
-mod verify;
-mod waits;
 
+use std::fmt::Debug;
+use std::future::{Pending, Ready, pending, ready};
 use std::sync::Arc;
 use std::time::Duration;
 
-use mesh_core::dead_letter::DeadLetter;
+use futures_util::future::BoxFuture;
+use mesh_core::dead_letter::{DeadLetter, DeadReason};
 use mesh_core::event::{Event, EventId};
-use mesh_core::identity::Principal;
+use mesh_core::identity::{Principal, Responder};
 use mesh_core::json::JsonText;
 use mesh_core::message::Message;
 use mesh_core::permissions::{ModuleGrants, Permissions};
-use mesh_core::port::{AppendOptions, Clock, Connection, DriftMode, Position};
+use mesh_core::port::{
+    AppendOptions, Capability, Clock, Connection, DriftMode, ErrorKind, Operation, Position,
+};
 use mesh_core::subject::Filter;
+use mesh_core::tool::ToolFailure;
 use mesh_core::topology::{StreamName, Topology};
 use mesh_testkit::clock::ManualClock;
 use mesh_testkit::fixtures::{
-    controller, event, event_name, filter, module, module_name, node, subject, tool_name,
+    consumer, controller, event, event_name, filter, module, module_name, node, subject, tool,
+    tool_name,
 };
 use mesh_transport_mem::InMemoryDurableBroker;
 use parking_lot::Mutex;
-use tokio::sync::Notify;
+use serde::Serialize;
+use tokio::sync::{Notify, watch};
+use tokio::task::JoinHandle;
 
-use crate::{Broker, BrokerBuilder};
+use self::fake::Fake;
+use crate::{
+    Broker, BrokerBuilder, Closed, Emission, HandlerError, ReceivedEvent, RequestError,
+    RetryPolicy, Subscription, ToolCall, ToolRequest,
+};
 
-/// A broker whose time is moved by hand; `mail` emits `sent`, serves `send` and consumes nothing;
-/// `audit` consumes everything of `mail`, and may call `mail.send` and `vault.open`.
-struct Bed {
+const SECOND: Duration = Duration::from_secs(1);
+const MILLISECOND: Duration = Duration::from_millis(1);
+
+type Handled = Result<(), HandlerError>;
+
+/// `mail` may emit `sent` and `lost` and serve `send`. `audit` consumes `mail.>` and may call
+/// `mail.send` and `vault.open`.
+struct Fixture {
     clock: ManualClock,
     broker: InMemoryDurableBroker,
     controller: Connection,
+    mail: Broker,
 }
 
-impl Bed {
+impl Fixture {
     async fn new() -> Self {
         let clock = ManualClock::new();
         let broker = InMemoryDurableBroker::builder(Arc::new(clock.clone())).seed(1).build();
         let controller = broker.connect(controller(), Permissions::everything()).unwrap();
-        let topology = Topology::new()
-            .with_module(&node("n1"), &module_name("audit"), &[filter("mail.>")])
-            .unwrap();
-        controller.administration().unwrap().assert(&topology, DriftMode::Report).await.unwrap();
-        Self { clock, broker, controller }
+        let mail = mail_builder(&broker).build().unwrap();
+        let fixture = Self { clock, broker, controller, mail };
+        fixture.create_consumer().await;
+        fixture
     }
 
-    fn connect(&self, principal: Principal, permissions: Permissions) -> BrokerBuilder {
-        Broker::builder(self.broker.connect(principal, permissions).unwrap()).seed(2)
+    async fn with_audit() -> (Self, Broker) {
+        let fixture = Self::new().await;
+        let audit = fixture.audit().build().unwrap();
+        (fixture, audit)
     }
 
-    fn mail(&self) -> Broker {
-        let grants = ModuleGrants {
-            emits: vec![event_name("sent"), event_name("lost")],
-            tools: vec![tool_name("send")],
-            ..ModuleGrants::default()
-        };
-        self.module("mail", &grants).build().unwrap()
+    /// Runs `audit` on a [`Fake`] transport that lacks the given capabilities.
+    async fn with_fake(without: &[Capability], concurrency: usize) -> (Self, Broker, Fake) {
+        let fixture = Self::new().await;
+        let fake = fixture.fake("audit").without(without);
+        (fixture, fake.builder().concurrency(concurrency).build().unwrap(), fake)
     }
 
     fn audit(&self) -> BrokerBuilder {
-        let grants = ModuleGrants {
-            consumes: true,
-            calls: vec![
-                (module_name("mail"), tool_name("send")),
-                (module_name("vault"), tool_name("open")),
-            ],
-            ..ModuleGrants::default()
-        };
-        self.module("audit", &grants).consumes([filter("mail.>")])
+        let calls = [("mail", "send"), ("vault", "open")];
+        let calls = calls.map(|(module, tool)| (module_name(module), tool_name(tool))).into();
+        let grants = ModuleGrants { consumes: true, calls, ..ModuleGrants::default() };
+        builder(&self.broker, "audit", &grants).consumes([filter("mail.>")])
     }
 
-    /// A connection of a module that may do everything, to be made worse.
-    fn fake(&self, name: &str) -> fake::Fake {
-        let everything = Permissions::everything();
-        fake::Fake::over(self.broker.connect(module("n1", name), everything).unwrap())
+    /// Connects a module with all permissions.
+    fn connect(&self, name: &str) -> Connection {
+        self.broker.connect(module("n1", name), Permissions::everything()).unwrap()
     }
 
-    fn module(&self, name: &str, grants: &ModuleGrants) -> BrokerBuilder {
-        let permissions = Permissions::of_module(&node("n1"), &module_name(name), grants).unwrap();
-        self.connect(module("n1", name), permissions)
+    fn fake(&self, name: &str) -> Fake {
+        Fake::new(self.connect(name))
     }
 
-    /// Appends a message as no SDK would write it.
+    async fn advance(&self, duration: Duration) {
+        self.clock.advance(duration).await;
+    }
+
+    /// Lets all ready tasks run without advancing the clock.
+    async fn settle(&self) {
+        self.advance(Duration::ZERO).await;
+    }
+
+    async fn publish(&self, data: impl Serialize + Send + Sync) {
+        self.mail.publish("sent", &data).await.unwrap();
+    }
+
+    /// Appends a message without going through the SDK.
     async fn append(&self, message: Message) {
-        let streams = self.controller.streams().unwrap();
-        streams.append(message, AppendOptions::default()).await.unwrap();
+        self.controller.streams().unwrap().append(message, AppendOptions::default()).await.unwrap();
     }
 
-    /// An event as `source` writes it, on `mail`'s subject.
-    fn written_by(&self, source: &str, id: &str) -> Message {
-        let data = JsonText::new("{}").unwrap();
-        let id = EventId::new(id).unwrap();
-        let event_ = Event::new(id, module_name(source), node("n1"), self.clock.now(), data);
-        Message::new(event("mail", "sent"), "{}")
-            .with_headers(crate::publish::headers(&event_).unwrap())
+    /// Returns a `mail.sent` event that names `source` as its origin.
+    fn event(&self, source: &str, id: &str) -> Message {
+        let (id, data) = (EventId::new(id).unwrap(), JsonText::new("{}").unwrap());
+        let sent = Event::new(id, module_name(source), node("n1"), self.clock.now(), data);
+        let headers = crate::publish::headers(&sent).unwrap();
+        Message::new(event("mail", "sent"), "{}").with_headers(headers)
     }
 
-    /// The last dead letter, once there is one.
-    async fn dead_letter(&self) -> DeadLetter {
-        let administration = self.controller.administration().unwrap();
-        loop {
-            let position = Position::LastOf(subject("mesh.events.dead"));
-            match administration.read(StreamName::EventsDead, position).await.unwrap() {
-                Some(stored) => return DeadLetter::parse(&stored.message).unwrap(),
-                None => tokio::task::yield_now().await,
-            }
-        }
+    /// Appends an event as a replayed dead letter.
+    async fn replay(&self, id: &str) {
+        let headers = self.event("mail", id).headers().clone();
+        let message = Message::new(subject("mesh.replay.n1_audit.mail.sent"), "{}");
+        self.append(message.with_headers(headers)).await;
+    }
+
+    /// Calls `mail` without going through the SDK.
+    fn raw_request(&self, message: Message) -> JoinHandle<Message> {
+        let requests = Arc::clone(self.connect("audit").requests().unwrap());
+        let responder = Responder::Module(module_name("mail"));
+        tokio::spawn(
+            async move { requests.request(responder, message, 60 * SECOND).await.unwrap() },
+        )
+    }
+
+    async fn create_consumer(&self) {
+        let consumes = [filter("mail.>")];
+        let topology = Topology::new().with_module(&node("n1"), &module_name("audit"), &consumes);
+        let admin = self.controller.administration().unwrap();
+        admin.assert(&topology.unwrap(), DriftMode::Report).await.unwrap();
+    }
+
+    async fn retire_consumer(&self) {
+        let admin = self.controller.administration().unwrap();
+        assert!(admin.retire(&consumer(StreamName::Events, "n1_audit")).await.unwrap());
+        self.settle().await;
+    }
+
+    /// Returns the numbers of events in flight and not yet delivered.
+    async fn backlog(&self) -> (u64, u64) {
+        self.settle().await;
+        let admin = self.controller.administration().unwrap();
+        let state = admin.inspect_consumer(&consumer(StreamName::Events, "n1_audit")).await;
+        let state = state.unwrap().unwrap();
+        (state.in_flight.unwrap(), state.pending)
+    }
+
+    async fn stored_events(&self) -> u64 {
+        let admin = self.controller.administration().unwrap();
+        admin.inspect(StreamName::Events).await.unwrap().unwrap().messages
+    }
+
+    /// Returns the last message on a subject, once all ready tasks have run.
+    async fn last(&self, stream: StreamName, on: &str) -> Message {
+        self.settle().await;
+        let admin = self.controller.administration().unwrap();
+        admin.read(stream, Position::LastOf(subject(on))).await.unwrap().unwrap().message
+    }
+
+    /// Checks the last dead letter.
+    async fn expect_dead(&self, reason: DeadReason, deliveries: u64, error: &str) {
+        let message = self.last(StreamName::EventsDead, "mesh.events.dead").await;
+        let letter = DeadLetter::parse(&message).unwrap();
+        assert_eq!(letter.consumer.consumer.as_str(), "n1_audit");
+        assert_eq!((letter.reason, letter.deliveries), (reason, Some(deliveries)));
+        assert!(letter.error.as_ref().unwrap().as_str().contains(error), "{:?}", letter.error);
+    }
+
+    /// Checks that a new reader receives one event, as its second attempt.
+    async fn expect_redelivery(&self) {
+        let audit = self.audit().build().unwrap();
+        assert_eq!(listen(&audit, "mail.sent", attempt, ok).await.wait(1).await, ["#2"]);
     }
 }
 
-/// What handlers did, to be waited for.
-#[derive(Debug, Clone, Default)]
-struct Notes(Arc<(Mutex<Vec<String>>, Notify)>);
+fn builder(broker: &InMemoryDurableBroker, name: &str, grants: &ModuleGrants) -> BrokerBuilder {
+    let permissions = Permissions::of_module(&node("n1"), &module_name(name), grants).unwrap();
+    Broker::builder(broker.connect(module("n1", name), permissions).unwrap()).seed(2)
+}
 
-impl Notes {
-    fn write(&self, note: impl Into<String>) {
-        self.0.0.lock().push(note.into());
-        self.0.1.notify_waiters();
+fn mail_builder(broker: &InMemoryDurableBroker) -> BrokerBuilder {
+    let (emits, tools) = (vec![event_name("sent"), event_name("lost")], vec![tool_name("send")]);
+    builder(broker, "mail", &ModuleGrants { emits, tools, ..ModuleGrants::default() })
+}
+
+/// A list of observations that a test can wait for.
+#[derive(Debug, Clone, Default)]
+struct Recorder(watch::Sender<Vec<String>>);
+
+impl Recorder {
+    fn push(&self, entry: impl Into<String>) {
+        self.0.send_modify(|entries| entries.push(entry.into()));
     }
 
     fn read(&self) -> Vec<String> {
-        self.0.0.lock().clone()
+        self.0.borrow().clone()
     }
 
-    /// Returns when there are at least `count`; fails where they don't come.
+    fn count(&self, entry: &str) -> usize {
+        self.0.borrow().iter().filter(|other| *other == entry).count()
+    }
+
+    /// Waits for at least `count` entries and returns all of them.
     async fn wait(&self, count: usize) -> Vec<String> {
-        let written = async {
-            loop {
-                let written = self.0.1.notified();
-                tokio::pin!(written);
-                written.as_mut().enable();
-                if self.read().len() >= count {
-                    return self.read();
-                }
-                written.await;
-            }
+        let mut receiver = self.0.subscribe();
+        let wait = receiver.wait_for(|entries| entries.len() >= count);
+        let arrived = tokio::time::timeout(30 * SECOND, wait).await.is_ok();
+        assert!(arrived, "expected {count} entries, found {:?}", self.read());
+        self.read()
+    }
+
+    /// Subscribes `handler`, and records `describe(event)` before each of its runs.
+    async fn listen<W: Future<Output = Handled> + Send + 'static>(
+        &self,
+        broker: &Broker,
+        to: impl TryInto<Subscription, Error: Debug>,
+        describe: impl Fn(&ReceivedEvent) -> String + Send + Sync + 'static,
+        handler: impl Fn(ReceivedEvent) -> W + Send + Sync + 'static,
+    ) {
+        let (recorder, to): (Self, Subscription) = (self.clone(), to.try_into().unwrap());
+        let handler = move |event: ReceivedEvent| {
+            recorder.push(describe(&event));
+            handler(event)
         };
-        match tokio::time::timeout(Duration::from_secs(30), written).await {
-            Ok(notes) => notes,
-            Err(_) => panic!("{count} were to come, and these are there: {:?}", self.read()),
+        broker.subscribe(to, handler).await.unwrap();
+    }
+}
+
+/// Calls [`Recorder::listen`] on a new recorder.
+async fn listen<W: Future<Output = Handled> + Send + 'static>(
+    broker: &Broker,
+    to: impl TryInto<Subscription, Error: Debug>,
+    describe: impl Fn(&ReceivedEvent) -> String + Send + Sync + 'static,
+    handler: impl Fn(ReceivedEvent) -> W + Send + Sync + 'static,
+) -> Recorder {
+    let recorder = Recorder::default();
+    recorder.listen(broker, to, describe, handler).await;
+    recorder
+}
+
+fn attempt(event: &ReceivedEvent) -> String {
+    format!("#{}{}", event.attempt, if event.interrupted { " interrupted" } else { "" })
+}
+
+fn named(name: &'static str) -> impl Fn(&ReceivedEvent) -> String {
+    move |event| format!("{name} {}", attempt(event))
+}
+
+fn data(event: &ReceivedEvent) -> String {
+    format!("{} {}", event.event.data().as_str(), attempt(event))
+}
+
+fn ok<T, E>(_: T) -> Ready<Result<(), E>> {
+    ready(Ok(()))
+}
+
+fn stuck(_: ReceivedEvent) -> Pending<Handled> {
+    pending()
+}
+
+/// Returns a handler that fails with `error` on the first `attempts` attempts.
+fn failing(attempts: u32, error: HandlerError) -> impl Fn(ReceivedEvent) -> Ready<Handled> {
+    move |event| ready(if event.attempt <= attempts { Err(error.clone()) } else { Ok(()) })
+}
+
+fn retry() -> HandlerError {
+    HandlerError::retry("not yet")
+}
+
+/// Blocks handlers until the test opens it.
+#[derive(Clone, Default)]
+struct Gate(Arc<Notify>);
+
+impl Gate {
+    /// Lets one handler run finish.
+    fn open(&self) {
+        self.0.notify_one();
+    }
+
+    fn handler<T: 'static, E: 'static>(
+        &self,
+    ) -> impl Fn(T) -> BoxFuture<'static, Result<(), E>> + use<T, E> {
+        let gate = self.clone();
+        move |_| {
+            let gate = gate.clone();
+            Box::pin(async move {
+                gate.0.notified().await;
+                Ok(())
+            })
         }
     }
 }
 
-const SECOND: Duration = Duration::from_secs(1);
+fn spawn_close(broker: &Broker, timeout: Duration) -> JoinHandle<Closed> {
+    let broker = broker.clone();
+    tokio::spawn(async move { broker.close(timeout).await })
+}
 
-fn no_filters() -> [Filter; 0] {
-    []
+/// Calls a tool of `mail`.
+fn spawn_request<I: Serialize + Send + Sync + 'static>(
+    broker: &Broker<impl crate::Has<crate::Asking>>,
+    tool: &str,
+    input: I,
+    timeout: Duration,
+) -> JoinHandle<Result<serde_json::Value, RequestError>> {
+    let broker = broker.clone();
+    let tool = ToolRequest::new(module_name("mail"), tool_name(tool)).timeout(timeout);
+    tokio::spawn(async move { broker.request(tool, &input).await })
+}
+
+#[track_caller]
+fn assert_error<T: Debug>(result: Result<T, impl ToString>, part: &str) {
+    let error = result.unwrap_err().to_string();
+    assert!(error.contains(part), "expected {part:?} in {error:?}");
+}
+
+#[track_caller]
+fn assert_closed(closed: Closed, finished: u64, released: u64) {
+    assert_eq!(closed, Closed { finished, released, ..Closed::default() });
 }

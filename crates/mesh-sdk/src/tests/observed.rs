@@ -2,12 +2,10 @@
 
 use mesh_core::event::TraceContext;
 use mesh_core::manifest::ModuleManifest;
-use mesh_core::tool::ToolFailure;
 use metrics_util::debugging::{DebugValue, DebuggingRecorder, Snapshotter};
 
 use super::log::{Fields, Log};
 use super::*;
-use crate::{Emission, HandlerError, ReceivedEvent, Subscription, ToolCall, ToolRequest};
 
 /// In every body, every failure, every input and output, and the baggage.
 const SECRET: &str = "hunter2";
@@ -50,22 +48,17 @@ fn manifest(text: &str) -> ModuleManifest {
 }
 
 /// One of everything, on a clock that is moved by hand.
-async fn script() -> Bed {
-    let bed = Bed::new().await;
+async fn script() {
+    let fixture = Fixture::new().await;
     let mail = manifest("name = 'mail'\nversion = '1'\nemits = ['sent', 'lost']");
-    let grants = ModuleGrants {
-        emits: vec![event_name("sent"), event_name("lost")],
-        tools: vec![tool_name("send")],
-        ..ModuleGrants::default()
-    };
-    let mail = bed.module("mail", &grants).manifest(&mail).concurrency(1).build().unwrap();
+    let mail = mail_builder(&fixture.broker).manifest(&mail).concurrency(1).build().unwrap();
     let audit =
         manifest("name = 'audit'\nversion = '1'\nconsumes = ['mail.>']\ncalls = ['mail.send']");
-    let audit = bed.audit().manifest(&audit).build().unwrap();
+    let audit = fixture.audit().manifest(&audit).build().unwrap();
 
     // Of two handlers one fails once, so the other is passed over; an event that is rejected.
     let by_data = Subscription::new(filter("mail.sent")).ordered_by(|_| "all");
-    let clock = bed.clock.clone();
+    let clock = fixture.clock.clone();
     audit
         .subscribe(by_data, move |event: ReceivedEvent| {
             let clock = clock.clone();
@@ -79,27 +72,19 @@ async fn script() -> Bed {
         })
         .await
         .unwrap();
-    audit
-        .subscribe("mail.*", |event: ReceivedEvent| async move {
-            match event.attempt {
-                1 => Err(HandlerError::retry(SECRET)),
-                _ => Ok(()),
-            }
-        })
-        .await
-        .unwrap();
+    audit.subscribe("mail.*", failing(1, HandlerError::retry(SECRET))).await.unwrap();
     let mut trace = TraceContext::read([("traceparent", TRACE)]);
     trace.baggage = Some(format!("password={SECRET}"));
     let sent = Emission::new(event_name("sent")).traced(trace);
     mail.publish(sent.clone(), &(0, SECRET)).await.unwrap();
     mail.publish(sent, &(1, SECRET)).await.unwrap();
-    bed.clock.advance(5 * SECOND).await;
+    fixture.advance(5 * SECOND).await;
     assert!(mail.publish("other", SECRET).await.is_err(), "it may not emit that");
-    bed.append(bed.written_by("ledger", "forged")).await;
-    bed.clock.advance(SECOND).await;
+    fixture.append(fixture.event("ledger", "forged")).await;
+    fixture.advance(SECOND).await;
 
     // Calls that are answered, that fail, that come too late and that go nowhere.
-    let clock = bed.clock.clone();
+    let clock = fixture.clock.clone();
     mail.handle("send", move |call: ToolCall| {
         let clock = clock.clone();
         async move {
@@ -115,33 +100,25 @@ async fn script() -> Bed {
     .unwrap();
     let mut asked = Vec::new();
     for (number, seconds) in [(0, 30), (1, 30), (2, 30), (0, 2)] {
-        let audit = audit.clone();
-        let tool = ToolRequest::new(module_name("mail"), tool_name("send"));
-        asked.push(tokio::spawn(async move {
-            let tool = tool.timeout(seconds * SECOND);
-            audit.request::<_, _, String>(tool, &(number, SECRET)).await.is_ok()
-        }));
-        bed.clock.advance(Duration::ZERO).await;
+        asked.push(spawn_request(&audit, "send", (number, SECRET), seconds * SECOND));
+        fixture.settle().await;
     }
-    bed.clock.advance(10 * SECOND).await;
-    let answers = futures_util::future::join_all(asked).await;
-    assert_eq!(
-        answers.into_iter().map(Result::unwrap).collect::<Vec<_>>(),
-        [true, false, false, false]
-    );
+    fixture.advance(10 * SECOND).await;
+    for (reply, succeeds) in asked.into_iter().zip([true, false, false, false]) {
+        assert_eq!(reply.await.unwrap().is_ok(), succeeds);
+    }
     assert!(audit.request::<_, _, String>((SECRET, SECRET), SECRET).await.is_err());
     audit.close(SECOND).await;
     mail.close(SECOND).await;
-    bed.clock.advance(SECOND).await;
-    bed
+    fixture.advance(SECOND).await;
 }
 
 #[tokio::test]
-async fn metrics_of_a_run_are_these_and_no_others() {
+async fn metrics_match_the_snapshot_and_the_documentation() {
     let recorder = DebuggingRecorder::new();
     let snapshotter = recorder.snapshotter();
     let _local = ::metrics::set_default_local_recorder(&recorder);
-    let _bed = script().await;
+    script().await;
     let lines = lines(&snapshotter).join("\n");
     assert_eq!(lines.trim(), include_str!("metrics.txt").trim(), "\n{lines}\n");
     assert!(!lines.contains(SECRET));
@@ -153,9 +130,9 @@ async fn metrics_of_a_run_are_these_and_no_others() {
 }
 
 #[tokio::test]
-async fn spans_of_a_run_say_what_is_done_and_nothing_of_what_is_said() {
+async fn spans_match_the_snapshot_and_contain_no_payload() {
     Log::begin();
-    let _bed = script().await;
+    script().await;
     let log = Log::read();
     let lines = spans(&log).join("\n");
     assert_eq!(lines.trim(), include_str!("spans.txt").trim(), "\n{lines}\n");
@@ -165,32 +142,19 @@ async fn spans_of_a_run_say_what_is_done_and_nothing_of_what_is_said() {
 }
 
 #[tokio::test]
-async fn a_recorder_that_comes_later_hears_what_is_then() {
-    let bed = Bed::new().await;
-    let (mail, audit, notes) = (bed.mail(), bed.audit().build().unwrap(), Notes::default());
-    let (seen, go) = (notes.clone(), Arc::new(Notify::new()));
-    let wait = Arc::clone(&go);
-    audit
-        .subscribe("mail.sent", move |_| {
-            seen.write("begun");
-            let wait = Arc::clone(&wait);
-            async move {
-                wait.notified().await;
-                Ok(())
-            }
-        })
-        .await
-        .unwrap();
+async fn late_recorder_receives_current_gauge_values() {
+    let ((fixture, audit), gate) = (Fixture::with_audit().await, Gate::default());
+    audit.subscribe("mail.sent", gate.handler()).await.unwrap();
     for _ in 0..3 {
-        mail.publish("sent", &()).await.unwrap();
+        fixture.publish(()).await;
     }
-    notes.wait(3).await;
+    fixture.settle().await;
     let recorder = DebuggingRecorder::new();
     let snapshotter = recorder.snapshotter();
     let _local = ::metrics::set_default_local_recorder(&recorder);
     crate::describe_metrics();
-    go.notify_one();
-    bed.clock.advance(Duration::ZERO).await;
+    gate.open();
+    fixture.advance(Duration::ZERO).await;
     let lines = lines(&snapshotter);
     let in_flight = "mesh.events.in_flight count 2 messaging.system=mesh_memory \
         messaging.consumer.group.name=n1_audit";

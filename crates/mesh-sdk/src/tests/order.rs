@@ -1,264 +1,179 @@
-//! Events of a key, one after the other.
+//! Ordering by key.
 
-use mesh_core::dead_letter::DeadReason;
-use mesh_core::port::Capability;
+use std::collections::BTreeMap;
 
-use super::fake::Fake;
+use rand::rngs::StdRng;
+use rand::{Rng as _, SeedableRng as _};
+
 use super::*;
-use crate::{HandlerError, ReceivedEvent, Subscription};
 
-/// `mail` emits, and `audit` handles by key: data is `[key, number, how often it fails]`.
-pub(super) struct Ordered {
-    pub(super) bed: Bed,
-    pub(super) mail: Broker,
-    pub(super) fake: Fake,
-    pub(super) audit: Broker,
-    pub(super) notes: Notes,
+/// An event's key, its number, and how many of its attempts fail.
+type Data = (char, u32, u32);
+
+const TRANSPORTS: [&[Capability]; 2] = [&[], &[Capability::DelayedNak]];
+
+fn by_key() -> Subscription {
+    Subscription::new(filter("mail.sent")).ordered_by(|event| event.decode::<Data>().unwrap().0)
 }
 
-type Data = (String, u32, u32);
-
-fn by_key(pattern: &str) -> Subscription {
-    Subscription::new(filter(pattern)).ordered_by(|event| event.decode::<Data>().unwrap().0)
+fn describe(event: &ReceivedEvent) -> String {
+    let (key, number, _) = event.decode::<Data>().unwrap();
+    format!("{key}{number} #{}", event.attempt)
 }
 
-impl Ordered {
-    pub(super) async fn on(fake: impl FnOnce(Fake) -> Fake, handlers: usize) -> Self {
-        let bed = Bed::new().await;
-        let fake = fake(bed.fake("audit"));
-        let audit = Broker::builder(fake.connection()).consumes([filter("mail.>")]);
-        let audit = audit.concurrency(handlers).build().unwrap();
-        let (mail, notes) = (bed.mail(), Notes::default());
-        Self { mail, audit, bed, fake, notes }
-    }
+async fn listen_in_order(audit: &Broker) -> Recorder {
+    let handler = |event: ReceivedEvent| failing(event.decode::<Data>().unwrap().2, retry())(event);
+    listen(audit, by_key(), describe, handler).await
+}
 
-    async fn listen(&self, to: Subscription) {
-        let notes = self.notes.clone();
-        self.audit.subscribe(to, move |event| fails_so_often(event, notes.clone())).await.unwrap();
-    }
-
-    async fn publish(&self, key: &str, number: u32, failures: u32) {
-        self.mail.publish("sent", &(key, number, failures)).await.unwrap();
-    }
-
-    async fn settle(&self) {
-        self.bed.clock.advance(Duration::ZERO).await;
-    }
-
-    /// Another reader of the same consumer, whose notes are its own.
-    async fn another(&self) -> (Broker, Notes) {
-        let (bed, notes) = (&self.bed, Notes::default());
-        let audit = bed.audit().concurrency(1).build().unwrap();
-        let seen = notes.clone();
-        let handler = move |event| fails_so_often(event, seen.clone());
-        audit.subscribe(by_key("mail.sent"), handler).await.unwrap();
-        (audit, notes)
+/// Publishes `count` events with key `a`, of which the first fails once.
+async fn publish_series(fixture: &Fixture, count: u32) {
+    for number in 0..count {
+        fixture.publish(('a', number, u32::from(number == 0))).await;
     }
 }
 
-async fn fails_so_often(event: ReceivedEvent, notes: Notes) -> Result<(), HandlerError> {
+#[tokio::test]
+async fn retry_holds_back_later_events_of_its_key_only() {
+    for without in TRANSPORTS {
+        let (fixture, audit, fake) = Fixture::with_fake(without, 1).await;
+        let seen = listen_in_order(&audit).await;
+        for data in [('a', 1, 2), ('a', 2, 0), ('b', 1, 0), ('a', 3, 1)] {
+            fixture.publish(data).await;
+        }
+        assert_eq!(seen.wait(2).await, ["a1 #1", "b1 #1"]);
+        assert_eq!(audit.health().held_back_events, 2);
+        fixture.advance(3 * SECOND).await;
+        assert_eq!(seen.read()[2..], ["a1 #2", "a1 #3", "a2 #1", "a3 #1"]);
+        fixture.advance(SECOND).await;
+        assert_eq!(fake.calls.read(), ["consume", "ack", "ack", "ack", "ack"]);
+        assert_eq!(audit.health().held_back_events, 0);
+    }
+}
+
+#[tokio::test]
+async fn dead_lettered_event_unblocks_its_key() {
+    let (fixture, audit) = Fixture::with_audit().await;
+    let seen = listen_in_order(&audit).await;
+    fixture.publish("has no key").await;
+    fixture.expect_dead(DeadReason::Terminated, 1, "the ordering key function panicked").await;
+    fixture.publish(('a', 1, 99)).await;
+    fixture.publish(('a', 2, 0)).await;
+    fixture.advance(15 * SECOND).await;
+    assert_eq!(seen.read(), ["a1 #1", "a1 #2", "a1 #3", "a1 #4", "a1 #5", "a2 #1"]);
+    fixture.expect_dead(DeadReason::Terminated, 1, "not yet").await;
+}
+
+#[tokio::test]
+async fn held_back_events_are_bounded_by_the_in_flight_limit() {
+    let (fixture, audit, _) = Fixture::with_fake(&[Capability::DelayedNak], 1).await;
+    let seen = listen_in_order(&audit).await;
+    publish_series(&fixture, 200).await;
+    assert_eq!((fixture.backlog().await, audit.health().held_back_events), ((81, 119), 80));
+    fixture.advance(SECOND).await;
+    let expected: Vec<_> = (1..200).map(|number| format!("a{number} #1")).collect();
+    assert_eq!(seen.wait(201).await[2..], expected);
+}
+
+#[tokio::test]
+async fn failing_unordered_handler_does_not_rerun_an_ordered_one() {
+    let (fixture, audit) = Fixture::with_audit().await;
+    let ordered = listen_in_order(&audit).await;
+    let unordered = listen(&audit, "mail.*", attempt, failing(1, retry())).await;
+    publish_series(&fixture, 2).await;
+    fixture.advance(5 * SECOND).await;
+    assert_eq!(ordered.read(), ["a0 #1", "a0 #2", "a1 #1"]);
+    assert_eq!(unordered.read(), ["#1", "#1", "#2", "#2"]);
+}
+
+#[tokio::test]
+async fn close_requeues_in_order_after_dropping_the_consumer() {
+    let (fixture, audit, fake) = Fixture::with_fake(&[], 1).await;
+    listen_in_order(&audit).await;
+    publish_series(&fixture, 4).await;
+    fixture.settle().await;
+    assert_closed(audit.close(10 * SECOND).await, 0, 4);
+    assert_eq!(fake.calls.read(), ["consume", "dropped", "nak", "nak", "nak", "nak"]);
+    let other = fixture.audit().concurrency(1).build().unwrap();
+    assert_eq!(listen_in_order(&other).await.wait(4).await, ["a0 #2", "a1 #2", "a2 #2", "a3 #2"]);
+}
+
+#[tokio::test]
+async fn close_keeps_later_events_while_an_earlier_one_runs() {
+    let ((fixture, audit), gate) = (Fixture::with_audit().await, Gate::default());
+    let seen = listen(&audit, by_key(), describe, gate.handler()).await;
+    publish_series(&fixture, 2).await;
+    fixture.settle().await;
+    let other = fixture.audit().build().unwrap();
+    let seen_by_other = listen_in_order(&other).await;
+    let close = spawn_close(&audit, 10 * SECOND);
+    fixture.advance(SECOND).await;
+    assert!(seen_by_other.read().is_empty());
+    gate.open();
+    assert_closed(close.await.unwrap(), 1, 1);
+    assert_eq!([seen.read(), seen_by_other.wait(1).await], [["a0 #1"], ["a1 #2"]]);
+}
+
+#[derive(Default)]
+struct History {
+    running: BTreeMap<char, u32>,
+    max_running: usize,
+    /// The number and attempt of each run, by key.
+    runs: BTreeMap<char, Vec<(u32, u32)>>,
+}
+
+/// Takes a time that depends on the event, and then fails, rejects or succeeds.
+async fn run(event: ReceivedEvent, clock: ManualClock, history: Arc<Mutex<History>>) -> Handled {
     let (key, number, failures) = event.decode::<Data>()?;
-    notes.write(format!("{key}{number} #{}", event.attempt));
-    match event.attempt <= failures {
-        true => Err(HandlerError::retry("as told")),
-        false => Ok(()),
+    {
+        let mut history = history.lock();
+        assert_eq!(history.running.insert(key, number), None, "concurrent runs of one key");
+        history.max_running = history.max_running.max(history.running.len());
+        history.runs.entry(key).or_default().push((number, event.attempt));
     }
-}
-
-fn as_it_is(fake: Fake) -> Fake {
-    fake
-}
-
-fn without_delays(fake: Fake) -> Fake {
-    fake.without(Capability::DelayedNak)
+    clock.sleep(number * 151 % 400 * MILLISECOND).await;
+    history.lock().running.remove(&key);
+    failing(failures, retry())(event).await?;
+    if number % 10 == 3 { Err(HandlerError::reject("rejected")) } else { Ok(()) }
 }
 
 #[tokio::test]
-async fn one_that_is_to_be_tried_again_holds_back_the_later_ones_of_its_key() {
-    for transport in [as_it_is, without_delays] {
-        let ordered = Ordered::on(transport, 16).await;
-        ordered.listen(by_key("mail.sent")).await;
-        for (key, number, failures) in [("a", 1, 2), ("a", 2, 0), ("b", 1, 0), ("a", 3, 1)] {
-            ordered.publish(key, number, failures).await;
+async fn order_holds_under_random_keys_failures_and_timing() {
+    const EVENTS: u32 = 80;
+    let mut max_running = 0;
+    for seed in 0..40 {
+        let mut random = StdRng::seed_from_u64(seed);
+        let (without, concurrency) =
+            (TRANSPORTS[random.random_range(0..2)], random.random_range(1..9));
+        let (fixture, audit, _) = Fixture::with_fake(without, concurrency).await;
+        if random.random() {
+            // Start the consumer, so that early events wait in the SDK for their handler.
+            audit.subscribe("mail.lost", ok).await.unwrap();
         }
-        assert_eq!(ordered.notes.wait(2).await, ["a1 #1", "b1 #1"], "no time has passed");
-        assert_eq!(ordered.audit.health().held_back_events, 2);
-        ordered.bed.clock.advance(SECOND).await;
-        assert_eq!(ordered.notes.read().len(), 3);
-        ordered.bed.clock.advance(2 * SECOND).await;
-        let expected = ["a1 #1", "b1 #1", "a1 #2", "a1 #3", "a2 #1", "a3 #1"];
-        assert_eq!(ordered.notes.read(), expected);
-        ordered.bed.clock.advance(SECOND).await;
-        assert_eq!(ordered.notes.wait(7).await[6], "a3 #2");
-        ordered.settle().await;
-        assert_eq!(ordered.fake.count("ack"), 4);
-        assert_eq!(ordered.fake.notes().read().iter().filter(|n| n.starts_with("nak")).count(), 0);
-        assert_eq!(ordered.audit.health().held_back_events, 0);
-    }
-}
-
-#[tokio::test]
-async fn one_whose_tries_are_used_up_or_that_is_rejected_lets_the_next_one_go_on() {
-    let ordered = Ordered::on(as_it_is, 16).await;
-    ordered.listen(by_key("mail.sent")).await;
-    ordered.publish("a", 1, 99).await;
-    ordered.publish("a", 2, 0).await;
-    ordered.mail.publish("sent", "no data of this kind").await.unwrap();
-    ordered.bed.clock.advance(15 * SECOND).await;
-    let seen = ordered.notes.wait(6).await;
-    assert_eq!(seen, ["a1 #1", "a1 #2", "a1 #3", "a1 #4", "a1 #5", "a2 #1"]);
-    let letter = ordered.bed.dead_letter().await;
-    assert_eq!(letter.reason, DeadReason::Terminated);
-    assert_eq!(letter.error.unwrap().as_str(), "as told");
-}
-
-#[tokio::test]
-async fn an_event_whose_key_can_not_be_told_is_given_up() {
-    let ordered = Ordered::on(as_it_is, 16).await;
-    ordered.listen(by_key("mail.sent")).await;
-    ordered.mail.publish("sent", "no data of this kind").await.unwrap();
-    ordered.publish("a", 1, 0).await;
-    assert_eq!(ordered.notes.wait(1).await, ["a1 #1"], "the reader goes on");
-    let letter = ordered.bed.dead_letter().await;
-    let said = letter.error.unwrap();
-    assert_eq!(said.as_str(), "the function that tells the event's key panicked");
-}
-
-#[tokio::test]
-async fn the_wait_for_another_try_takes_no_handlers_place() {
-    for transport in [as_it_is, without_delays] {
-        let ordered = Ordered::on(transport, 1).await;
-        ordered.listen(by_key("mail.sent")).await;
-        for number in 0..50 {
-            ordered.publish("a", number, u32::from(number == 0)).await;
+        let history = Arc::new(Mutex::new(History::default()));
+        let mut expected: BTreeMap<char, Vec<(u32, u32)>> = BTreeMap::new();
+        let subscribe_at = random.random_range(0..EVENTS);
+        for number in 0..EVENTS {
+            if number == subscribe_at {
+                let (clock, history) = (fixture.clock.clone(), Arc::clone(&history));
+                let handler = move |event| run(event, clock.clone(), Arc::clone(&history));
+                audit.subscribe(by_key(), handler).await.unwrap();
+            }
+            let key = random.random_range('a'..='e');
+            let failures: u32 =
+                if random.random_ratio(1, 4) { random.random_range(1..7) } else { 0 };
+            fixture.publish((key, number, failures)).await;
+            let attempts = 1..=(failures + 1).min(5);
+            expected.entry(key).or_default().extend(attempts.map(|attempt| (number, attempt)));
+            if random.random_ratio(1, 5) {
+                fixture.advance(Duration::from_millis(random.random_range(0..700))).await;
+            }
         }
-        ordered.publish("b", 1, 0).await;
-        assert_eq!(ordered.notes.wait(2).await, ["a0 #1", "b1 #1"], "no time has passed");
-        ordered.bed.clock.advance(SECOND).await;
-        assert_eq!(ordered.notes.wait(52).await[51], "a49 #1");
+        fixture.advance(16 * SECOND * EVENTS).await;
+        let history = history.lock();
+        assert_eq!(history.runs, expected, "seed {seed}");
+        assert!(history.max_running <= concurrency, "seed {seed}");
+        max_running = max_running.max(history.max_running);
     }
-}
-
-#[tokio::test]
-async fn with_more_of_a_key_than_may_be_in_hand_others_wait_and_none_is_lost() {
-    let ordered = Ordered::on(without_delays, 1).await;
-    ordered.listen(by_key("mail.sent")).await;
-    for number in 0..200 {
-        ordered.publish("a", number, u32::from(number == 0)).await;
-    }
-    ordered.publish("b", 1, 0).await;
-    ordered.settle().await;
-    assert_eq!(ordered.notes.read(), ["a0 #1"]);
-    assert_eq!(
-        ordered.audit.health().held_back_events,
-        80,
-        "with the one that waits 81 are in hand"
-    );
-    ordered.bed.clock.advance(SECOND).await;
-    let seen = ordered.notes.wait(202).await;
-    let of_a: Vec<_> = seen.iter().skip(1).filter(|note| note.starts_with('a')).collect();
-    let expected: Vec<_> =
-        (0..200).map(|n| format!("a{n} #{}", if n == 0 { 2 } else { 1 })).collect();
-    assert_eq!(of_a, expected.iter().collect::<Vec<_>>());
-}
-
-#[tokio::test]
-async fn what_came_before_the_subscription_has_its_order_too() {
-    let ordered = Ordered::on(as_it_is, 16).await;
-    ordered.audit.subscribe("mail.lost", |_| async { Ok(()) }).await.unwrap();
-    for number in 0..30 {
-        ordered.publish("a", number, u32::from(number % 10 == 0)).await;
-    }
-    ordered.settle().await;
-    assert_eq!(ordered.audit.health().unhandled_events, 30);
-    ordered.listen(by_key("mail.*")).await;
-    for number in 30..40 {
-        ordered.publish("a", number, 0).await;
-    }
-    ordered.bed.clock.advance(10 * SECOND).await;
-    let seen = ordered.notes.wait(43).await;
-    let first: Vec<_> = seen.iter().filter(|note| !note.ends_with("#2")).cloned().collect();
-    assert_eq!(first, (0..40).map(|number| format!("a{number} #1")).collect::<Vec<_>>());
-}
-
-#[tokio::test]
-async fn two_handlers_of_an_event_are_each_in_order_and_one_fails_alone() {
-    let ordered = Ordered::on(as_it_is, 16).await;
-    ordered.listen(by_key("mail.sent")).await;
-    let seen = ordered.notes.clone();
-    ordered
-        .audit
-        .subscribe("mail.*", move |event| {
-            seen.write(format!("any {}", event.attempt));
-            async move {
-                match event.attempt {
-                    1 => Err(HandlerError::retry("once")),
-                    _ => Ok(()),
-                }
-            }
-        })
-        .await
-        .unwrap();
-    ordered.publish("a", 1, 1).await;
-    ordered.publish("a", 2, 0).await;
-    ordered.bed.clock.advance(5 * SECOND).await;
-    let mut seen = ordered.notes.wait(7).await;
-    let by_key: Vec<_> =
-        seen.iter().filter(|note| note.starts_with('a') && note.contains('#')).collect();
-    assert_eq!(by_key, ["a1 #1", "a1 #2", "a2 #1"]);
-    seen.sort();
-    assert_eq!(seen[3..], ["any 1", "any 1", "any 2", "any 2"]);
-}
-
-#[tokio::test]
-async fn what_is_given_back_at_a_close_goes_back_in_order() {
-    let ordered = Ordered::on(as_it_is, 1).await;
-    ordered.listen(by_key("mail.sent")).await;
-    for number in 1..6 {
-        ordered.publish("a", number, u32::from(number == 1)).await;
-    }
-    ordered.notes.wait(1).await;
-    let closed = ordered.audit.close(10 * SECOND).await;
-    assert_eq!((closed.finished, closed.released), (0, 5));
-    let notes = ordered.fake.notes().read();
-    assert_eq!(
-        notes,
-        ["consume", "left", "nak", "nak", "nak", "nak", "nak"],
-        "to others, not here"
-    );
-    let (_other, notes) = ordered.another().await;
-    let seen = notes.wait(5).await;
-    assert_eq!(seen, ["a1 #2", "a2 #2", "a3 #2", "a4 #2", "a5 #2"]);
-}
-
-#[tokio::test]
-async fn at_a_close_none_of_a_key_goes_to_another_reader_while_an_earlier_one_runs() {
-    let ordered = Ordered::on(as_it_is, 16).await;
-    let (go, seen) = (Arc::new(Notify::new()), ordered.notes.clone());
-    let wait = Arc::clone(&go);
-    ordered
-        .audit
-        .subscribe(by_key("mail.sent"), move |event| {
-            let (wait, noted) = (Arc::clone(&wait), fails_so_often(event, seen.clone()));
-            async move {
-                noted.await?;
-                wait.notified().await;
-                Ok(())
-            }
-        })
-        .await
-        .unwrap();
-    ordered.publish("a", 1, 0).await;
-    ordered.publish("a", 2, 0).await;
-    ordered.notes.wait(1).await;
-    let (_other, notes) = ordered.another().await;
-    let audit = ordered.audit.clone();
-    let closing = tokio::spawn(async move { audit.close(10 * SECOND).await });
-    ordered.bed.clock.advance(SECOND).await;
-    assert!(notes.read().is_empty(), "the first still runs: {:?}", notes.read());
-    go.notify_one();
-    let closed = closing.await.unwrap();
-    assert_eq!((closed.finished, closed.released), (1, 1));
-    assert_eq!(notes.wait(1).await, ["a2 #2"]);
-    assert_eq!(ordered.notes.read(), ["a1 #1"]);
+    assert!(max_running > 1, "different keys must run concurrently");
 }

@@ -1,6 +1,5 @@
 //! A broker is built for what its connection has, and says what is missing.
 
-use mesh_core::tool::ToolFailure;
 use mesh_testkit::fixtures::{host, person};
 use mesh_transport_mem::{InMemoryExactBroker, InMemoryFilterBroker};
 
@@ -25,8 +24,8 @@ fn refusal<S: Scope>(connection: &Connection) -> String {
 
 #[tokio::test]
 async fn only_a_module_has_events_and_tools_and_who_may_ask_is_told_of_it() {
-    let bed = Bed::new().await;
-    let connect = |who| bed.broker.connect(who, Permissions::everything()).unwrap();
+    let fixture = Fixture::new().await;
+    let connect = |who| fixture.broker.connect(who, Permissions::everything()).unwrap();
     let ann = connect(person("ann"));
     for refused in [refusal::<Whole>(&ann), refusal::<Events>(&ann), refusal::<Tools>(&ann)] {
         assert_eq!(
@@ -36,7 +35,7 @@ async fn only_a_module_has_events_and_tools_and_who_may_ask_is_told_of_it() {
         );
     }
     assert_eq!(refusal::<Asking>(&ann), "");
-    assert_eq!(refusal::<Asking>(&bed.controller), "");
+    assert_eq!(refusal::<Asking>(&fixture.controller), "");
     let host = connect(host("n1"));
     assert_eq!(
         refusal::<Whole>(&host),
@@ -69,8 +68,8 @@ async fn what_a_transport_lacks_is_named_when_a_broker_is_built() {
 
 #[tokio::test]
 async fn a_port_that_its_transport_does_not_vouch_for_does_not_count() {
-    let bed = Bed::new().await;
-    let mail = bed.fake("mail").connection();
+    let fixture = Fixture::new().await;
+    let mail = fixture.connect("mail");
     let (streams, requests) = (mail.streams().unwrap(), mail.requests().unwrap());
     let least = exact(module("n1", "mail"))
         .with_streams(Arc::clone(streams))
@@ -101,19 +100,14 @@ async fn tools_are_served_and_asked_on_a_transport_without_streams() {
 }
 
 #[tokio::test]
-async fn a_narrower_broker_is_the_same_place() {
-    let bed = Bed::new().await;
-    let (mail, audit, notes) = (bed.mail(), bed.audit().build().unwrap(), Notes::default());
-    let (events, seen): (Broker<Events>, _) = (audit.only(), notes.clone());
-    let handler = move |_| {
-        seen.write("handled");
-        async { Ok(()) }
-    };
-    events.subscribe("mail.sent", handler).await.unwrap();
+async fn narrowed_broker_shares_the_connection() {
+    let ((fixture, audit), gate) = (Fixture::with_audit().await, Gate::default());
+    let events: Broker<Events> = audit.only();
+    events.subscribe("mail.sent", gate.handler()).await.unwrap();
     drop(audit);
-    mail.only::<Events>().publish("sent", &()).await.unwrap();
-    assert_eq!(notes.wait(1).await, ["handled"]);
+    fixture.mail.only::<Events>().publish("sent", &()).await.unwrap();
+    assert_eq!(fixture.backlog().await, (1, 0));
     assert_eq!(events.principal(), &module("n1", "audit"));
-    mail.only::<Asking>().close(SECOND).await;
-    assert!(!mail.health().is_connected());
+    fixture.mail.only::<Asking>().close(SECOND).await;
+    assert!(!fixture.mail.health().is_connected());
 }

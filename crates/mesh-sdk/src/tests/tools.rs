@@ -1,211 +1,189 @@
+use mesh_core::message::{HeaderValue, names};
 use mesh_core::port::PublishOptions;
-use mesh_core::tool::{ToolFailure, codes};
-use mesh_testkit::fixtures::permissions;
+use mesh_core::tool::codes;
+use mesh_testkit::fixtures::{host, permissions, person};
 use serde_json::{Value, json};
 
 use super::*;
-use crate::{Asking, RequestError, ToolCall, ToolRequest};
+use crate::serve::is_authorized;
+use crate::{Asking, HandleError};
 
-async fn serving(bed: &Bed) -> (Broker, Notes) {
-    let (mail, notes) = (bed.mail(), Notes::default());
-    let seen = notes.clone();
-    mail.handle("send", move |call: ToolCall| {
-        seen.write(format!(
-            "{:?} {:?}",
-            call.caller.as_ref().map(ToString::to_string),
-            call.timeout
-        ));
+/// Serves `mail.send`, whose input names its behaviour, and records each caller.
+async fn serve(fixture: &Fixture) -> Recorder {
+    let callers = Recorder::default();
+    let recorder = callers.clone();
+    let handler = move |call: ToolCall| {
+        recorder.push(call.caller.as_ref().unwrap().to_string());
+        assert_ne!(call.input.as_str(), r#""panic early""#);
         async move {
-            let input: Value = call.decode()?;
-            match input["do"].as_str() {
-                Some("fail") => Err(ToolFailure::new("NO_SUCH_BOX", "there is no box 7")),
-                Some("panic") => panic!("as asked"),
-                Some("hang") => std::future::pending().await,
-                _ => Ok(json!({"done": input})),
+            match call.decode::<String>()?.as_str() {
+                "fail" => Err(ToolFailure::new("NO_SUCH_BOX", "there is no box 7")),
+                "fail at length" => Err(ToolFailure::new("LONG", "x".repeat(2 << 20))),
+                "time out" => Err(ToolFailure::new(codes::TIMED_OUT, "too late")),
+                "reply at length" => Ok("x".repeat(2 << 20)),
+                "panic" => panic!("injected panic"),
+                "hang" => pending().await,
+                other => Ok(other.to_owned()),
             }
         }
-    })
-    .await
-    .unwrap();
-    (mail, notes)
-}
-
-async fn ask(audit: &Broker, what: &str) -> Result<Value, RequestError> {
-    audit.request(("mail", "send"), &json!({ "do": what })).await
-}
-
-#[tokio::test]
-async fn a_tool_answers_and_knows_who_asks_and_how_long_they_wait() {
-    let bed = Bed::new().await;
-    let (_mail, notes) = serving(&bed).await;
-    let answer = ask(&bed.audit().build().unwrap(), "it").await.unwrap();
-    assert_eq!(answer, json!({"done": {"do": "it"}}));
-    assert_eq!(notes.read(), [r#"Some("module audit on n1") Some(30s)"#]);
-}
-
-#[tokio::test]
-async fn a_failing_tool_a_panic_and_a_bad_input_are_answers() {
-    let bed = Bed::new().await;
-    let (_mail, _notes) = serving(&bed).await;
-    let audit = bed.audit().build().unwrap();
-    let code = |answer: Result<Value, RequestError>| match answer {
-        Err(RequestError::Tool(failure)) => failure.code,
-        other => panic!("{other:?}"),
     };
-    assert_eq!(code(ask(&audit, "fail").await), "NO_SUCH_BOX");
-    assert_eq!(code(ask(&audit, "panic").await), codes::PANICKED);
-    let wrong: Result<Value, _> = audit.request(("mail", "send"), &json!({"do": "it"})).await;
-    assert!(wrong.is_ok(), "the tool still lives");
-    let requests = audit.0.connection.requests().unwrap();
-    let bad = Message::new(mesh_testkit::fixtures::tool("mail", "send"), "{");
-    let responder = mesh_core::identity::Responder::Module(module_name("mail"));
-    let answer = requests.request(responder, bad, SECOND).await.unwrap();
-    let failure = ToolFailure::decode(answer.headers(), answer.payload()).unwrap();
-    assert_eq!(failure.code, codes::BAD_REQUEST);
+    fixture.mail.handle("send", handler).await.unwrap();
+    callers
+}
+
+async fn send(audit: &Broker, input: &str) -> Result<Value, RequestError> {
+    audit.request(("mail", "send"), input).await
+}
+
+fn failure(reply: &Message) -> ToolFailure {
+    ToolFailure::decode(reply.headers(), reply.payload()).unwrap()
 }
 
 #[tokio::test]
-async fn denied_unavailable_timed_out_and_too_large_are_four_errors() {
-    let bed = Bed::new().await;
-    let (_mail, _notes) = serving(&bed).await;
-    let audit = bed.audit().build().unwrap();
-    let denied: Result<Value, _> = audit.request(("mail", "delete"), &()).await;
-    assert!(matches!(denied, Err(RequestError::Denied(_))), "{denied:?}");
-    let away: Result<Value, _> = audit.request(("vault", "open"), &()).await;
-    assert!(matches!(away, Err(RequestError::Unavailable(_))), "{away:?}");
-    let large = "x".repeat(2 * 1024 * 1024);
-    let large: Result<Value, _> = audit.request(("mail", "send"), &large).await;
-    assert!(matches!(large, Err(RequestError::TooLarge(_))), "{large:?}");
-
-    let asking = tokio::spawn(async move {
-        let tool = ToolRequest::new(module_name("mail"), tool_name("send")).timeout(SECOND);
-        let late: Result<Value, _> = audit.request(tool, &json!({"do": "hang"})).await;
-        late
-    });
-    bed.clock.sleepers(1).await;
-    bed.clock.advance(SECOND).await;
-    let late = asking.await.unwrap();
-    assert!(matches!(late, Err(RequestError::TimedOut(_))), "{late:?}");
-}
-
-#[tokio::test]
-async fn an_answer_that_the_broker_refuses_is_counted_and_the_tool_is_served_on() {
-    let bed = Bed::new().await;
-    let mute = permissions(&module("n1", "mail"), &[], &["mesh.tools.mail.send"]);
-    let mail = bed.connect(module("n1", "mail"), mute).build().unwrap();
-    mail.handle("send", |_| async { Ok::<_, ToolFailure>(1) }).await.unwrap();
-    let audit = bed.audit().build().unwrap();
-    for lost in 1..=2 {
-        let audit = audit.clone();
-        let asking = tokio::spawn(async move { ask(&audit, "it").await });
-        let counted = async {
-            while mail.health().lost_answers < lost {
-                tokio::task::yield_now().await;
-            }
-        };
-        tokio::time::timeout(SECOND * 30, counted).await.unwrap();
-        assert!(mail.health().is_well());
-        bed.clock.advance(SECOND * 30).await;
-        let asked = asking.await.unwrap();
-        assert!(matches!(asked, Err(RequestError::TimedOut(_))), "{asked:?}");
-    }
-    assert_eq!(bed.broker.statistics().lost_answers, 2);
-}
-
-#[tokio::test]
-async fn a_call_without_a_reply_address_of_the_mesh_never_reaches_the_handler() {
-    let bed = Bed::new().await;
-    let (_mail, notes) = serving(&bed).await;
-    let call = || Message::new(mesh_testkit::fixtures::tool("mail", "send"), "{}");
-    let transport = bed.controller.transport();
-    for reply in [
-        None,
-        Some("mesh.node.n2.declare"),
-        Some("_INBOX.audit.n1.vault.00000000000000000000000000000000"),
-    ] {
-        let message = match reply {
-            None => call(),
-            Some(reply) => call().with_reply(subject(reply)),
-        };
-        transport.publish(message, PublishOptions::default()).await.unwrap();
-    }
-    ask(&bed.audit().build().unwrap(), "it").await.unwrap();
-    assert_eq!(notes.read().len(), 1, "only the proper call");
-}
-
-#[tokio::test]
-async fn an_answer_of_another_shape_is_an_error_and_not_a_panic() {
-    let bed = Bed::new().await;
-    let (_mail, _notes) = serving(&bed).await;
-    let answer: Result<u64, _> =
-        bed.audit().build().unwrap().request(("mail", "send"), &json!({})).await;
-    assert!(matches!(answer, Err(RequestError::OutputShape(_))), "{answer:?}");
-}
-
-#[tokio::test]
-async fn a_tool_that_the_manifest_does_not_have_is_denied() {
-    let bed = Bed::new().await;
-    let error = bed.mail().handle("steal", |_| async { Ok(()) }).await.unwrap_err();
-    assert!(error.to_string().contains("denied"), "{error}");
-}
-
-#[tokio::test]
-async fn a_panic_before_a_handler_gives_its_future_is_an_answer() {
-    let bed = Bed::new().await;
-    let (mail, audit) = (bed.mail(), bed.audit().build().unwrap());
-    mail.handle("send", |call: ToolCall| {
-        let input: Value = call.decode().unwrap();
-        assert!(input["do"] != "panic", "as asked");
-        async move { Ok(input) }
-    })
-    .await
-    .unwrap();
-    match ask(&audit, "panic").await {
-        Err(RequestError::Tool(failure)) => assert_eq!(failure.code, codes::PANICKED),
-        other => panic!("{other:?}"),
-    }
-}
-
-#[tokio::test]
-async fn a_second_handler_of_one_tool_is_refused_and_the_first_goes_on() {
-    let bed = Bed::new().await;
-    let (mail, _notes) = serving(&bed).await;
-    let again = mail.handle("send", |_| async { Ok(1) }).await.unwrap_err();
-    assert!(matches!(again, crate::HandleError::AlreadyServed { .. }), "{again}");
-    let answer = ask(&bed.audit().build().unwrap(), "it").await.unwrap();
-    assert_eq!(answer, json!({"done": {"do": "it"}}));
+async fn tool_replies_and_knows_its_caller() {
+    let (fixture, audit) = Fixture::with_audit().await;
+    let callers = serve(&fixture).await;
+    let second = fixture.mail.handle("send", ok).await;
+    assert!(matches!(second, Err(HandleError::AlreadyServed { .. })), "{second:?}");
+    assert_eq!(send(&audit, "echo").await.unwrap(), json!("echo"));
+    assert_eq!(callers.read(), ["module audit on n1"]);
     for _ in 0..2 {
-        let denied = mail.handle("steal", |_| async { Ok(()) }).await.unwrap_err();
-        assert!(denied.to_string().contains("denied"), "not taken for served: {denied}");
+        assert_error(fixture.mail.handle("steal", ok).await, "denied");
     }
 }
 
 #[tokio::test]
-async fn the_controllers_tools_are_not_run_for_whom_nobody_proves_to_be_the_controller() {
-    let bed = Bed::new().await;
-    let fake = bed.fake("mail").without(mesh_core::port::Capability::ScopedReplies);
-    let (mail, notes) = (Broker::builder(fake.connection()).build().unwrap(), Notes::default());
+async fn handler_failures_are_sent_to_the_caller() {
+    let (fixture, audit) = Fixture::with_audit().await;
+    serve(&fixture).await;
+    for (input, code) in [
+        ("fail", "NO_SUCH_BOX"),
+        ("panic", codes::PANICKED),
+        ("panic early", codes::PANICKED),
+        ("reply at length", codes::FAILED),
+        ("fail at length", "LONG"),
+    ] {
+        let reply = send(&audit, input).await;
+        assert!(matches!(&reply, Err(RequestError::Tool(it)) if it.code == code), "{reply:?}");
+    }
+    let reply = fixture.raw_request(Message::new(tool("mail", "send"), "{")).await.unwrap();
+    assert_eq!(failure(&reply).code, codes::BAD_REQUEST);
+}
+
+#[tokio::test]
+async fn request_errors_are_distinguished() {
+    let (fixture, audit) = Fixture::with_audit().await;
+    serve(&fixture).await;
+    let call = async |tool: (&str, &str)| audit.request::<_, _, u64>(tool, "echo").await;
+    assert!(matches!(call(("mail", "delete")).await, Err(RequestError::Denied(_))));
+    assert!(matches!(call(("vault", "open")).await, Err(RequestError::Unavailable(_))));
+    assert!(matches!(call(("mail", "send")).await, Err(RequestError::OutputShape(_))));
+    assert!(matches!(send(&audit, &"x".repeat(2 << 20)).await, Err(RequestError::TooLarge(_))));
+    assert!(matches!(send(&audit, "time out").await, Err(RequestError::TimedOut(_))));
+    let hanging = spawn_request(&audit, "send", "hang", SECOND);
+    fixture.advance(SECOND).await;
+    assert!(matches!(hanging.await.unwrap(), Err(RequestError::TimedOut(_))));
+}
+
+#[tokio::test]
+async fn refused_reply_is_counted_and_the_tool_stays_bound() {
+    let (fixture, audit) = Fixture::with_audit().await;
+    let no_replies = permissions(&module("n1", "mail"), &[], &["mesh.tools.mail.send"]);
+    let mail = fixture.broker.connect(module("n1", "mail"), no_replies).unwrap();
+    let mail = Broker::builder(mail).build().unwrap();
+    mail.handle("send", ok).await.unwrap();
+    for lost in 1..=2 {
+        let call = spawn_request(&audit, "send", (), SECOND);
+        fixture.advance(SECOND).await;
+        assert!(matches!(call.await.unwrap(), Err(RequestError::TimedOut(_))));
+        assert_eq!((mail.health().lost_answers, mail.health().is_well()), (lost, true));
+    }
+}
+
+#[tokio::test]
+async fn call_without_a_valid_reply_address_is_dropped() {
+    let (fixture, audit) = Fixture::with_audit().await;
+    let callers = serve(&fixture).await;
+    let call = Message::new(tool("mail", "send"), "{}");
+    let foreign = format!("_INBOX.audit.n1.vault.{}", "0".repeat(32));
+    let misdirected =
+        ["mesh.node.n2.declare", &foreign].map(|to| call.clone().with_reply(subject(to)));
+    for message in misdirected.into_iter().chain([call]) {
+        fixture.controller.transport().publish(message, PublishOptions::default()).await.unwrap();
+    }
+    send(&audit, "echo").await.unwrap();
+    assert_eq!(callers.read().len(), 1);
+}
+
+#[test]
+fn only_the_controller_is_authorized_for_provisioning_tools() {
+    for name in ["provision_grant", "provision_withdraw"] {
+        let reserved = tool("ledger", name);
+        for scoped in [false, true] {
+            assert!(is_authorized(&reserved, Some(&controller()), scoped));
+            assert_eq!(is_authorized(&reserved, None, scoped), scoped);
+            for other in [module("n1", "mail"), host("n1"), person("alice")] {
+                assert!(!is_authorized(&reserved, Some(&other), scoped));
+            }
+        }
+    }
+}
+
+#[tokio::test]
+async fn provisioning_call_from_an_unproven_caller_gets_no_reply() {
+    let fixture = Fixture::new().await;
+    let mail =
+        fixture.fake("mail").without(&[Capability::ScopedReplies]).builder().build().unwrap();
+    let controller = Broker::builder(fixture.controller.clone()).build_only::<Asking>().unwrap();
     for tool in ["send", "provision_grant", "provision_withdraw"] {
-        let seen = notes.clone();
-        let handler = move |_| {
-            seen.write(tool);
-            async { Ok::<_, ToolFailure>(1) }
-        };
-        mail.handle(tool, handler).await.unwrap();
+        mail.handle(tool, ok).await.unwrap();
+        let call = spawn_request(&controller, tool, (), SECOND);
+        fixture.advance(SECOND).await;
+        assert_eq!(call.await.unwrap().is_ok(), tool == "send");
     }
-    let controller = Broker::builder(bed.controller.clone()).build_only::<Asking>().unwrap();
-    for tool in ["provision_grant", "provision_withdraw"] {
-        let controller = controller.clone();
-        let asking = tokio::spawn(async move {
-            let asked = ToolRequest::new(module_name("mail"), tool_name(tool)).timeout(SECOND);
-            let answer: Result<u32, _> = controller.request(asked, &()).await;
-            answer
-        });
-        tokio::time::timeout(SECOND * 30, bed.clock.sleepers(1)).await.unwrap();
-        bed.clock.advance(SECOND).await;
-        let asked = asking.await.unwrap();
-        assert!(matches!(asked, Err(RequestError::TimedOut(_))), "{asked:?}");
+}
+
+/// Serves `mail.send` one call at a time, and records each call's input and remaining timeout.
+async fn serve_gated(mail: BrokerBuilder, gate: &Gate) -> (Broker, Recorder) {
+    let (mail, calls) = (mail.concurrency(1).build().unwrap(), Recorder::default());
+    let (recorder, wait) = (calls.clone(), gate.handler());
+    let handler = move |call: ToolCall| {
+        recorder.push(format!("{} {:?}", call.input.as_str(), call.timeout));
+        wait(call)
+    };
+    mail.handle("send", handler).await.unwrap();
+    (mail, calls)
+}
+
+fn call_with_timeout(input: &'static str, millis: &str) -> Message {
+    let millis = HeaderValue::new(millis.to_owned()).unwrap();
+    Message::new(tool("mail", "send"), input).with_header(names::TIMEOUT_MS, millis)
+}
+
+#[tokio::test]
+async fn queueing_time_is_deducted_and_an_expired_call_is_not_run() {
+    let ((fixture, audit), gate) = (Fixture::with_audit().await, Gate::default());
+    let (mail, calls) = serve_gated(mail_builder(&fixture.broker), &gate).await;
+    let _first = spawn_request(&audit, "send", 1, 60 * SECOND);
+    let expired = fixture.raw_request(call_with_timeout("2", "10000"));
+    let _third = spawn_request(&audit, "send", 3, 60 * SECOND);
+    fixture.advance(10 * SECOND).await;
+    gate.open();
+    assert_eq!(failure(&expired.await.unwrap()).code, codes::TIMED_OUT);
+    assert_eq!(calls.wait(2).await, ["1 Some(60s)", "3 Some(50s)"]);
+    assert_eq!(mail.health().expired_calls, 1);
+}
+
+#[tokio::test]
+async fn timeout_is_unchanged_without_an_arrival_time_and_absent_without_a_header() {
+    let (fixture, gate) = (Fixture::new().await, Gate::default());
+    let (_mail, calls) = serve_gated(fixture.fake("mail").builder(), &gate).await;
+    let plain = Message::new(tool("mail", "send"), "1");
+    let messages = [plain, call_with_timeout("2", "soon"), call_with_timeout("3", "30000")];
+    let _replies = messages.map(|message| fixture.raw_request(message));
+    for _ in 0..2 {
+        fixture.advance(10 * SECOND).await;
+        gate.open();
     }
-    let answer: u32 = controller.request(("mail", "send"), &()).await.unwrap();
-    assert_eq!((answer, notes.read()), (1, vec!["send".to_owned()]));
+    assert_eq!(calls.wait(3).await, ["1 None", "2 None", "3 Some(30s)"]);
 }

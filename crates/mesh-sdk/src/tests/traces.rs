@@ -1,251 +1,155 @@
-//! The trace that goes from message to message.
-
-use std::collections::HashMap;
+//! Trace context propagation.
 
 use mesh_core::event::TraceContext;
-use mesh_core::identity::Responder;
-use mesh_core::json::JsonText;
 use mesh_core::message::{HeaderName, HeaderValue};
-use mesh_core::tool::ToolFailure;
-use mesh_core::topology::MeshSubject;
+use tracing::Span;
 
 use super::*;
-use crate::{Emission, Propagator, ReceivedEvent, ToolCall, ToolRequest};
+use crate::Propagator;
 
-const TRACE: &str = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01";
+const PARENT: &str = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01";
 const STATE: &str = "rojo=00f067aa0ba902b7,congo=t61rcWkgMzE";
 const BAGGAGE: &str = "tenant=a%20b;ttl=1";
 
-fn came() -> TraceContext {
-    TraceContext::read([("traceparent", TRACE), ("tracestate", STATE), ("baggage", BAGGAGE)])
+fn trace() -> TraceContext {
+    TraceContext::read([("traceparent", PARENT), ("tracestate", STATE), ("baggage", BAGGAGE)])
 }
 
-fn shown(trace: &TraceContext) -> String {
-    let shown = |of: &Option<String>| of.clone().unwrap_or_else(|| "-".to_owned());
-    format!("{} {} {}", shown(&trace.traceparent), shown(&trace.tracestate), shown(&trace.baggage))
+fn traced(trace: TraceContext) -> Emission {
+    Emission::new(event_name("sent")).traced(trace)
 }
 
-/// `mail` serves `send`, and writes down the trace of what it is asked; `audit` publishes and asks when it
-/// hears of `mail.sent`.
-struct Scene {
-    bed: Bed,
-    mail: Broker,
-    notes: Notes,
-}
-
-impl Scene {
-    async fn set(propagator: Option<Arc<dyn Propagator>>) -> Self {
-        let bed = Bed::new().await;
-        let mail = bed.connect(module("n1", "mail"), Permissions::everything());
-        let mut audit = bed
-            .connect(module("n1", "audit"), Permissions::everything())
-            .consumes([filter("mail.>")]);
-        if let Some(propagator) = propagator {
-            audit = audit.propagator(propagator);
-        }
-        let (mail, audit, notes) =
-            (mail.build().unwrap(), audit.build().unwrap(), Notes::default());
-        let (speaker, heard) = (audit.clone(), notes.clone());
-        let handler = move |event: ReceivedEvent| {
-            let (speaker, heard) = (speaker.clone(), heard.clone());
-            async move {
-                heard.write(format!("handled {}", shown(event.event.trace())));
-                if event.name.as_str() == "sent" {
-                    speaker.publish("seen", &()).await?;
-                    speaker.request::<_, _, ()>(("mail", "send"), &()).await?;
-                }
-                Ok(())
-            }
-        };
-        audit.subscribe("mail.>", handler).await.unwrap();
-        let speaker = mail.clone();
-        let answer = move |_: ToolCall| {
-            let speaker = speaker.clone();
-            async move {
-                let told = speaker.publish("done", &()).await;
-                told.map_err(|error| ToolFailure::new("PUBLISH", error.to_string()))?;
-                Ok(())
-            }
-        };
-        mail.handle("send", answer).await.unwrap();
-        Self { bed, mail, notes }
+/// On `mail.sent`, `audit` publishes `seen` and calls `mail.send`, which publishes `lost`.
+async fn start(propagator: Option<Arc<dyn Propagator>>) -> Fixture {
+    let fixture = Fixture::new().await;
+    let mut audit = Broker::builder(fixture.connect("audit")).consumes([filter("mail.>")]);
+    if let Some(propagator) = propagator {
+        audit = audit.propagator(propagator);
     }
-
-    /// What `audit` said when it had heard of it.
-    async fn said(&self) -> TraceContext {
-        let administration = self.bed.controller.administration().unwrap();
-        loop {
-            let position = Position::LastOf(event("audit", "seen"));
-            match administration.read(StreamName::Events, position).await.unwrap() {
-                Some(stored) => return TraceContext::read(stored.message.headers().iter()),
-                None => tokio::task::yield_now().await,
-            }
+    let (audit, mail) = (audit.build().unwrap(), fixture.mail.clone());
+    // The handler's clone keeps the broker alive.
+    let sender = audit.clone();
+    let handler = move |_| {
+        let audit = sender.clone();
+        async move {
+            audit.publish("seen", &()).await?;
+            Ok(audit.request::<_, _, bool>(("mail", "send"), &()).await.map(drop)?)
         }
-    }
-}
-
-#[tokio::test]
-async fn what_a_handler_sends_continues_the_trace_that_it_handles() {
-    let scene = Scene::set(None).await;
-    scene.mail.publish(Emission::new(event_name("sent")).traced(came()), &()).await.unwrap();
-    let notes = scene.notes.wait(2).await;
-    let ids = |trace: &TraceContext| {
-        let parent = trace.parent().unwrap();
-        assert_eq!(parent.trace_id(), came().parent().unwrap().trace_id());
-        assert!(parent.is_sampled());
-        assert_eq!(
-            (trace.tracestate.as_deref(), trace.baggage.as_deref()),
-            (Some(STATE), Some(BAGGAGE))
-        );
-        parent.span_id()
     };
-    // Each message has a span of its own: as it was given, as it came, as it went on, by way of the tool.
-    let said = scene.said().await;
-    let mut spans = vec![ids(&came()), ids(&said)];
-    for note in &notes {
-        let mut parts = note.split(' ').skip(1);
-        let headers =
-            ["traceparent", "tracestate", "baggage"].map(|name| (name, parts.next().unwrap()));
-        spans.push(ids(&TraceContext::read(headers)));
-    }
-    spans.sort();
-    spans.dedup();
-    assert_eq!(spans.len(), 4, "{notes:?}");
+    audit.subscribe("mail.sent", handler).await.unwrap();
+    let send = move |_| {
+        let mail = mail.clone();
+        async move { Ok(mail.publish("lost", &()).await.is_ok()) }
+    };
+    fixture.mail.handle("send", send).await.unwrap();
+    fixture
+}
+
+async fn trace_of(fixture: &Fixture, event: &str) -> TraceContext {
+    let message = fixture.last(StreamName::Events, &format!("mesh.events.{event}")).await;
+    TraceContext::read(message.headers().iter())
+}
+
+/// Checks that the last `event` continues [`trace`], and returns its `traceparent`.
+async fn expect_continued(fixture: &Fixture, event: &str) -> String {
+    let found = trace_of(fixture, event).await;
+    assert_eq!(
+        (found.tracestate.as_deref(), found.baggage.as_deref()),
+        (Some(STATE), Some(BAGGAGE))
+    );
+    let parent = found.traceparent.unwrap();
+    assert!(parent.starts_with(&PARENT[..36]) && parent.ends_with("-01"), "{parent}");
+    parent
+}
+
+fn with_headers(message: Message, headers: &[(&'static str, &str)]) -> Message {
+    headers.iter().fold(message, |message, (name, value)| {
+        let value = HeaderValue::new((*value).to_owned()).unwrap();
+        message.with_header(HeaderName::new(*name).unwrap(), value)
+    })
 }
 
 #[tokio::test]
-async fn without_a_trace_none_is_begun_and_outside_a_handler_none_is_known() {
-    let scene = Scene::set(None).await;
-    scene.mail.publish("sent", &()).await.unwrap();
-    assert_eq!(scene.notes.wait(2).await, ["handled - - -"; 2]);
-    assert!(scene.said().await.is_empty());
-}
-
-/// An event with any headers beside its own.
-fn with(bed: &Bed, id: &str, headers: &[(&'static str, String)]) -> Message {
-    let mut message = bed.written_by("mail", id);
-    for (name, value) in headers {
-        let value = HeaderValue::new(value.clone()).unwrap();
-        message = message.with_header(HeaderName::new(*name).unwrap(), value);
+async fn each_message_continues_the_trace_with_a_new_span_id() {
+    let fixture = start(None).await;
+    fixture.mail.publish(traced(trace()), &()).await.unwrap();
+    let mut parents = std::collections::BTreeSet::from([PARENT.to_owned()]);
+    for event in ["mail.sent", "audit.seen", "mail.lost"] {
+        assert!(parents.insert(expect_continued(&fixture, event).await));
     }
-    message
+    fixture.publish(()).await;
+    assert!(trace_of(&fixture, "mail.lost").await.is_empty(), "no trace is started");
 }
 
 #[tokio::test]
-async fn a_trace_that_is_none_refuses_no_event_and_goes_no_further() {
-    let scene = Scene::set(None).await;
-    for (number, headers) in [
-        vec![("traceparent", "00-0-0-00".to_owned()), ("tracestate", STATE.to_owned())],
-        vec![("traceparent", TRACE.to_uppercase())],
-        vec![("traceparent", TRACE.replace("00f067aa0ba902b7", &"0".repeat(16)))],
-        vec![("tracestate", STATE.to_owned()), ("baggage", "no pair".to_owned())],
-        vec![("baggage", format!("k={}", "v".repeat(9000)))],
-    ]
-    .into_iter()
-    .enumerate()
-    {
-        scene.bed.append(with(&scene.bed, &format!("e{number}"), &headers)).await;
-        scene.notes.wait(2 * number + 2).await;
-        assert!(scene.said().await.is_empty(), "{headers:?}");
+async fn invalid_trace_headers_are_dropped_and_the_event_is_handled() {
+    let fixture = start(None).await;
+    let (upper, zero) =
+        (PARENT.to_uppercase(), PARENT.replace("00f067aa0ba902b7", &"0".repeat(16)));
+    let long = format!("k={}", "v".repeat(9000));
+    let cases: [&[(&str, &str)]; 6] = [
+        &[("traceparent", "00-0-0-00"), ("tracestate", STATE)],
+        &[("traceparent", &upper)],
+        &[("traceparent", &zero)],
+        &[("tracestate", STATE), ("baggage", "no pair")],
+        &[("baggage", &long)],
+        &[("traceparent", PARENT), ("tracestate", "a=b=c")],
+    ];
+    for (count, headers) in (1..).zip(cases) {
+        fixture.append(with_headers(fixture.event("mail", &format!("e{count}")), headers)).await;
+        let sent = trace_of(&fixture, "audit.seen").await;
+        assert_eq!(fixture.stored_events().await, 3 * count);
+        assert_eq!(sent.traceparent.is_some(), headers[0].1 == PARENT, "{headers:?}");
+        assert_eq!((sent.tracestate, sent.baggage), (None, None));
     }
-    // What is sound goes on without the rest.
-    let headers = [("traceparent", TRACE.to_owned()), ("tracestate", "a=b=c".to_owned())];
-    scene.bed.append(with(&scene.bed, "last", &headers)).await;
-    scene.notes.wait(12).await;
-    let said = scene.said().await;
-    assert_eq!(said.parent().unwrap().trace_id(), came().parent().unwrap().trace_id());
-    assert_eq!(said.tracestate, None);
+    let invalid = [("traceparent", "x"), ("tracestate", "é"), ("baggage", " a=b\t")];
+    fixture.mail.publish(traced(TraceContext::read(invalid)), &()).await.unwrap();
+    assert_eq!(trace_of(&fixture, "mail.sent").await, TraceContext::read([("baggage", "a=b")]));
 }
 
 #[tokio::test]
-async fn a_call_carries_the_trace_that_it_is_given_and_a_broken_one_fails_none() {
-    let scene = Scene::set(None).await;
-    let request = ToolRequest::new(module_name("mail"), tool_name("send"));
-    let () = scene.mail.request(request.clone().traced(came()), &()).await.unwrap();
-    let notes = scene.notes.wait(1).await;
-    assert!(notes[0].contains("4bf92f3577b34da6a3ce929d0e0e4736"), "{notes:?}");
-    assert!(notes[0].ends_with(&format!("{STATE} {BAGGAGE}")), "{notes:?}");
-    let requests = scene.bed.controller.requests().unwrap();
-    let tool = MeshSubject::Tool { module: module_name("mail"), tool: tool_name("send") };
-    let broken =
-        Message::new(tool.to_subject().unwrap(), JsonText::new("null").unwrap().into_bytes())
-            .with_header(
-                HeaderName::new("traceparent").unwrap(),
-                HeaderValue::new("00-x").unwrap(),
-            );
-    let responder = Responder::Module(module_name("mail"));
-    let answer = requests.request(responder, broken, SECOND).await.unwrap();
-    assert_eq!(answer.payload().as_ref(), b"null");
-    assert_eq!(scene.notes.wait(2).await[1], "handled - - -");
+async fn request_carries_an_explicit_trace_and_survives_an_invalid_one() {
+    let fixture = start(None).await;
+    let request = ToolRequest::new(module_name("mail"), tool_name("send")).traced(trace());
+    let audit = fixture.audit().build().unwrap();
+    assert!(audit.request::<_, _, bool>(request, &()).await.unwrap());
+    expect_continued(&fixture, "mail.lost").await;
+    let invalid = with_headers(Message::new(tool("mail", "send"), "0"), &[("traceparent", "00-x")]);
+    assert_eq!(fixture.raw_request(invalid).await.unwrap().payload(), "true");
+    assert!(trace_of(&fixture, "mail.lost").await.is_empty());
 }
 
-#[tokio::test]
-async fn a_trace_that_is_given_and_is_none_fails_no_publish() {
-    let scene = Scene::set(None).await;
-    let bad =
-        TraceContext::read([("traceparent", "x"), ("tracestate", "é"), ("baggage", " a=b\t")]);
-    scene.mail.publish(Emission::new(event_name("sent")).traced(bad), &()).await.unwrap();
-    assert_eq!(scene.notes.wait(1).await[0], "handled - - a=b");
-}
+/// Records what it extracts and injects a fixed context. Without one it panics.
+struct FixedPropagator(Option<TraceContext>, Recorder);
 
-/// A tracer that notes what it is told, and has a trace of its own where it says so.
-#[derive(Default)]
-struct Tracer {
-    notes: Notes,
-    own: HashMap<&'static str, &'static str>,
-}
-
-impl Propagator for Tracer {
-    fn extract(&self, came: &TraceContext, _: &tracing::Span) {
-        self.notes.write(shown(came));
+impl Propagator for FixedPropagator {
+    fn extract(&self, trace: &TraceContext, _: &Span) {
+        assert!(self.0.is_some(), "injected panic");
+        self.1.push(trace.tracestate.clone().unwrap());
     }
 
-    fn inject(&self, _: &tracing::Span) -> TraceContext {
-        TraceContext::read(self.own.iter().map(|(name, value)| (*name, *value)))
+    fn inject(&self, _: &Span) -> TraceContext {
+        self.0.clone().expect("injected panic")
     }
 }
 
 #[tokio::test]
-async fn a_tracers_trace_goes_before_that_of_the_sdk() {
-    let own = "00-0000000000000000000000000000000a-000000000000000b-00";
-    let tracer = Tracer { own: HashMap::from([("traceparent", own)]), ..Tracer::default() };
-    let heard = tracer.notes.clone();
-    let scene = Scene::set(Some(Arc::new(tracer))).await;
-    scene.mail.publish(Emission::new(event_name("sent")).traced(came()), &()).await.unwrap();
-    let said = scene.said().await;
-    assert_eq!(shown(&said), format!("{own} - {BAGGAGE}"), "baggage that it does not have goes on");
-    let extracted = heard.wait(1).await;
-    assert!(extracted[0].contains("4bf92f3577b34da6a3ce929d0e0e4736"), "{extracted:?}");
-    assert!(extracted[0].ends_with(&format!("{STATE} {BAGGAGE}")));
+async fn propagators_context_takes_precedence_and_keeps_the_baggage() {
+    let own = ("traceparent", "00-0000000000000000000000000000000a-000000000000000b-00");
+    let extracted = Recorder::default();
+    let propagator = FixedPropagator(Some(TraceContext::read([own])), extracted.clone());
+    let fixture = start(Some(Arc::new(propagator))).await;
+    fixture.mail.publish(traced(trace()), &()).await.unwrap();
+    let expected = TraceContext::read([own, ("baggage", BAGGAGE)]);
+    assert_eq!(trace_of(&fixture, "audit.seen").await, expected);
+    assert_eq!(extracted.read(), [STATE]);
 }
 
 #[tokio::test]
-async fn where_a_tracer_has_no_trace_the_sdk_passes_it_on() {
-    let scene = Scene::set(Some(Arc::new(Tracer::default()))).await;
-    scene.mail.publish(Emission::new(event_name("sent")).traced(came()), &()).await.unwrap();
-    let said = scene.said().await;
-    assert_eq!(said.parent().unwrap().trace_id(), came().parent().unwrap().trace_id());
-}
-
-/// A tracer that panics at all that it is asked.
-struct Panicking;
-
-impl Propagator for Panicking {
-    fn extract(&self, _: &TraceContext, _: &tracing::Span) {
-        panic!("no tracer is installed");
+async fn sdk_propagates_if_the_propagator_is_empty_or_panics() {
+    for context in [Some(TraceContext::default()), None] {
+        let fixture = start(Some(Arc::new(FixedPropagator(context, Recorder::default())))).await;
+        fixture.mail.publish(traced(trace()), &()).await.unwrap();
+        expect_continued(&fixture, "audit.seen").await;
     }
-
-    fn inject(&self, _: &tracing::Span) -> TraceContext {
-        panic!("no tracer is installed");
-    }
-}
-
-#[tokio::test]
-async fn a_tracer_that_panics_keeps_no_event_from_its_handler_and_no_trace_from_going_on() {
-    let scene = Scene::set(Some(Arc::new(Panicking))).await;
-    scene.mail.publish(Emission::new(event_name("sent")).traced(came()), &()).await.unwrap();
-    let heard = tokio::time::timeout(Duration::from_secs(30), scene.notes.wait(1)).await;
-    assert!(heard.is_ok(), "its handler does not run");
-    let said = scene.said().await;
-    assert_eq!(said.parent().unwrap().trace_id(), came().parent().unwrap().trace_id());
 }

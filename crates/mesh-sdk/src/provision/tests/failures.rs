@@ -51,7 +51,7 @@ async fn a_credential_that_is_not_what_was_promised_is_not_sent_and_names_the_fi
     }
     bank.answer(Answer::NoJson);
     let wrong = failure(grant(&controller, "mail").await);
-    assert_eq!(wrong.to_string(), "MESH.BAD_CREDENTIAL: it can't be written as JSON");
+    assert_eq!(wrong.to_string(), "MESH.BAD_CREDENTIAL: cannot be serialized as JSON");
     grant(&controller, "mail").await.unwrap();
 }
 
@@ -63,7 +63,7 @@ async fn a_credential_that_can_not_be_handed_over_is_not_granted() {
     bank.answer(Answer::Gives(json!({ "user": long, "password": SECRET })));
     let wrong = failure(grant(&controller, "mail").await);
     assert_eq!(wrong.code, codes::BAD_CREDENTIAL);
-    assert!(wrong.message.ends_with("bytes, and at most 65536 can be handed over"), "{wrong}");
+    assert!(wrong.message.ends_with("bytes exceed the limit of 65536"), "{wrong}");
     grant(&controller, "mail").await.unwrap();
     assert_eq!(bank.asked().len(), 2, "it was not remembered");
 }
@@ -114,11 +114,10 @@ async fn where_nobody_provides_it_is_unavailable() {
 
 #[tokio::test]
 async fn nothing_that_is_logged_or_shown_has_a_credential_in_it() {
-    let log = Log::default();
-    let (sink, bank) = (log.clone(), Bank::default());
+    let (log, bank) = (tempfile::NamedTempFile::new().unwrap(), Bank::default());
     let subscriber = tracing_subscriber::fmt()
         .with_max_level(tracing::Level::TRACE)
-        .with_writer(move || sink.clone())
+        .with_writer(log.reopen().unwrap())
         .finish();
     let _guard = tracing::subscriber::set_default(subscriber);
     // While there is one alone, whether a place in the code is of interest is asked of the thread that first
@@ -137,28 +136,7 @@ async fn nothing_that_is_logged_or_shown_has_a_credential_in_it() {
     store.record(&key("account", "mail"), granted.clone()).await.unwrap();
     let shown = format!("{granted:?} {store:?} {ledger:?} {controller:?}");
     assert!(!shown.contains(SECRET), "{shown}");
-    let logged = log.text();
+    let logged = std::fs::read_to_string(log.path()).unwrap();
     assert!(logged.contains("granted") && logged.contains("withdrawn"), "{logged}");
     assert!(!logged.contains(SECRET), "{logged}");
-}
-
-/// What was logged.
-#[derive(Clone, Default)]
-struct Log(Arc<Mutex<Vec<u8>>>);
-
-impl Log {
-    fn text(&self) -> String {
-        String::from_utf8_lossy(&self.0.lock()).into_owned()
-    }
-}
-
-impl std::io::Write for Log {
-    fn write(&mut self, bytes: &[u8]) -> std::io::Result<usize> {
-        self.0.lock().extend_from_slice(bytes);
-        Ok(bytes.len())
-    }
-
-    fn flush(&mut self) -> std::io::Result<()> {
-        Ok(())
-    }
 }

@@ -1,0 +1,409 @@
+//! Spans, metrics, and the propagation of trace context and causation.
+
+use std::any::Any;
+use std::collections::HashMap;
+use std::fmt::Display;
+use std::num::NonZeroU64;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
+use std::time::Duration;
+
+use futures_util::FutureExt as _;
+use mesh_core::event::{EventId, TraceContext};
+use mesh_core::identity::Principal;
+use mesh_core::manifest::ToolRef;
+use mesh_core::name::EventName;
+use mesh_core::port::{Clock, Connection};
+use mesh_core::subject::Subject;
+use mesh_core::time::Timestamp;
+use mesh_core::tool::{ToolFailure, codes};
+use mesh_core::topology::{MeshSubject, Topology};
+use metrics::{Label, SharedString, Unit, counter, gauge, histogram};
+use metrics::{describe_counter, describe_gauge, describe_histogram};
+use parking_lot::Mutex;
+use rand::rngs::StdRng;
+use rand::{RngCore as _, SeedableRng as _};
+use tracing::{Instrument as _, Span};
+
+use crate::event::HandlerError;
+
+const SENT: &str = "messaging.client.sent.messages";
+const OPERATION_DURATION: &str = "messaging.client.operation.duration";
+const PROCESS_DURATION: &str = "messaging.process.duration";
+pub(crate) const CONSUMED: &str = "messaging.client.consumed.messages";
+pub(crate) const REDELIVERED: &str = "mesh.events.redelivered";
+pub(crate) const DUPLICATES: &str = "mesh.events.duplicates";
+pub(crate) const RETRIES: &str = "mesh.events.retries";
+pub(crate) const GIVEN_UP: &str = "mesh.events.given_up";
+pub(crate) const EVENTS_IN_FLIGHT: &str = "mesh.events.in_flight";
+pub(crate) const UNHANDLED: &str = "mesh.events.unhandled";
+pub(crate) const HELD_BACK: &str = "mesh.events.held_back";
+pub(crate) const CALLS_IN_FLIGHT: &str = "mesh.calls.in_flight";
+pub(crate) const EXPIRED_CALLS: &str = "mesh.calls.expired";
+pub(crate) const LOST_ANSWERS: &str = "mesh.answers.lost";
+pub(crate) const BOUND: &str = "mesh.bound";
+
+/// Registers the unit and description of each SDK metric with the [`metrics`] recorder.
+///
+/// Building a broker does this. Call it only if the recorder is installed later.
+pub fn describe_metrics() {
+    describe_counter!(SENT, Unit::Count, "Attempted publishes and requests.");
+    describe_counter!(CONSUMED, Unit::Count, "Received events and calls.");
+    describe_counter!(REDELIVERED, Unit::Count, "Events received for another attempt.");
+    describe_counter!(DUPLICATES, Unit::Count, "Handler runs skipped as duplicates.");
+    describe_counter!(RETRIES, Unit::Count, "Failed attempts that are retried.");
+    describe_counter!(GIVEN_UP, Unit::Count, "Dead-lettered events.");
+    describe_counter!(EXPIRED_CALLS, Unit::Count, "Calls that expired before a handler was free.");
+    describe_counter!(LOST_ANSWERS, Unit::Count, "Replies that did not reach the caller.");
+    describe_gauge!(EVENTS_IN_FLIGHT, Unit::Count, "Events received and not yet settled.");
+    describe_gauge!(UNHANDLED, Unit::Count, "Events waiting for a handler to be registered.");
+    describe_gauge!(HELD_BACK, Unit::Count, "Events waiting for an earlier one with their key.");
+    describe_gauge!(CALLS_IN_FLIGHT, Unit::Count, "Calls received and not yet answered.");
+    describe_gauge!(BOUND, Unit::Count, "1 while the broker is delivering, otherwise 0.");
+    describe_histogram!(OPERATION_DURATION, Unit::Seconds, "Duration of a publish or request.");
+    describe_histogram!(PROCESS_DURATION, Unit::Seconds, "Duration of a handler run.");
+}
+
+/// A set of metric labels. Metric handles are not cached, so a recorder can be installed late.
+#[derive(Debug, Clone)]
+pub(crate) struct Labels(Vec<Label>);
+
+impl Labels {
+    pub(crate) fn with(&self, key: &'static str, value: impl Into<SharedString>) -> Self {
+        Self(self.0.iter().cloned().chain([Label::new(key, value)]).collect())
+    }
+
+    pub(crate) fn consumer(&self, name: impl Display) -> Self {
+        self.with("messaging.consumer.group.name", Arc::<str>::from(name.to_string()))
+    }
+
+    pub(crate) fn destination(&self, name: impl Display) -> Self {
+        self.with("messaging.destination.name", Arc::<str>::from(name.to_string()))
+    }
+
+    pub(crate) fn operation(&self, name: &'static str, kind: &'static str) -> Self {
+        self.with("messaging.operation.name", name).with("messaging.operation.type", kind)
+    }
+
+    pub(crate) fn increment(&self, name: &'static str) {
+        counter!(name, self.0.clone()).increment(1);
+    }
+
+    pub(crate) fn set(&self, name: &'static str, value: usize) {
+        gauge!(name, self.0.clone()).set(value as f64);
+    }
+
+    fn with_error(&self, error: Option<&'static str>) -> Vec<Label> {
+        self.0.iter().cloned().chain(error.map(|kind| Label::new("error.type", kind))).collect()
+    }
+}
+
+/// A gauge that keeps its own value, for `Health` and for a recorder that is installed late.
+pub(crate) struct Gauge {
+    name: &'static str,
+    labels: Labels,
+    value: Mutex<usize>,
+}
+
+impl Gauge {
+    pub(crate) fn new(name: &'static str, labels: &Labels) -> Self {
+        labels.set(name, 0);
+        Self { name, labels: labels.clone(), value: Mutex::new(0) }
+    }
+
+    pub(crate) fn get(&self) -> usize {
+        *self.value.lock()
+    }
+
+    /// Increments the gauge until the guard is dropped.
+    pub(crate) fn enter(&self) -> GaugeGuard<'_> {
+        self.add(1);
+        GaugeGuard(self)
+    }
+
+    fn add(&self, delta: isize) {
+        // Recording under the lock keeps concurrent updates in order.
+        let mut value = self.value.lock();
+        *value = value.saturating_add_signed(delta);
+        self.labels.set(self.name, *value);
+    }
+}
+
+pub(crate) struct GaugeGuard<'a>(&'a Gauge);
+
+impl Drop for GaugeGuard<'_> {
+    fn drop(&mut self) {
+        self.0.add(-1);
+    }
+}
+
+/// Creates a span with the OpenTelemetry messaging fields that all operations share.
+macro_rules! operation_span {
+    ($name:literal, $(parent: $parent:expr,)? kind: $kind:literal, $observer:expr, $($field:tt)*) => {
+        tracing::info_span!(
+            target: "mesh_sdk",
+            $(parent: $parent,)?
+            $name,
+            otel.kind = $kind,
+            otel.status_code = tracing::field::Empty,
+            error.type = tracing::field::Empty,
+            messaging.system = $observer.system,
+            messaging.operation.name = $name,
+            $($field)*
+        )
+    };
+}
+pub(crate) use operation_span;
+
+/// Marks `span` as failed. Only the kind is recorded, because a message may contain secrets.
+pub(crate) fn record_error(span: &Span, kind: Option<&'static str>) {
+    if let Some(kind) = kind {
+        span.record("error.type", kind);
+        span.record("otel.status_code", "ERROR");
+    }
+}
+
+/// Connects the trace context in messages to a tracer such as `tracing-opentelemetry`. Install it
+/// with [`BrokerBuilder::propagator`](crate::BrokerBuilder::propagator).
+///
+/// Without a propagator, or if it panics, the SDK propagates the trace itself: messages sent by a
+/// handler continue the trace of the handled message under a new span ID.
+///
+/// This example is taken from `tests/tests/sdk/opentelemetry.rs`:
+///
+/// ```text
+/// impl Propagator for OpenTelemetry {
+///     fn extract(&self, trace: &TraceContext, span: &Span) {
+///         let carrier = trace.headers().map(|(name, value)| (name.to_owned(), value.to_owned()));
+///         let _ = span.set_parent(self.0.extract(&carrier.collect::<HashMap<_, _>>()));
+///     }
+///     fn inject(&self, span: &Span) -> TraceContext {
+///         let mut carrier = HashMap::<String, String>::new();
+///         self.0.inject_context(&span.context(), &mut carrier);
+///         TraceContext::read(carrier.iter().map(|(name, value)| (&**name, &**value)))
+///     }
+/// }
+/// ```
+pub trait Propagator: Send + Sync {
+    /// Called before a handler enters `span`, with the trace context of the received message.
+    /// Values that are invalid under W3C rules have been removed, so `trace` may be empty.
+    fn extract(&self, trace: &TraceContext, span: &Span);
+
+    /// Returns the trace context for a message sent in `span`. Invalid values are removed. If the
+    /// result has no `traceparent`, the SDK uses its own context.
+    fn inject(&self, span: &Span) -> TraceContext;
+}
+
+/// The message that a handler is processing. Messages sent by the handler inherit it.
+#[derive(Debug)]
+pub(crate) struct Origin {
+    pub(crate) cause: Option<EventId>,
+    pub(crate) trace: TraceContext,
+}
+
+tokio::task_local! {
+    static ORIGIN: Origin;
+}
+
+/// Returns the ID of the event that caused the running handler, if there is one.
+pub(crate) fn current_cause() -> Option<EventId> {
+    ORIGIN.try_with(|origin| origin.cause.clone()).ok().flatten()
+}
+
+/// The error type of a handler.
+pub(crate) trait Failure {
+    fn from_panic(message: String) -> Self;
+
+    /// Returns the value of the `error.type` attribute.
+    fn kind(&self) -> &'static str;
+}
+
+impl Failure for HandlerError {
+    fn from_panic(message: String) -> Self {
+        Self::retry(message)
+    }
+
+    fn kind(&self) -> &'static str {
+        if self.is_retry() { "retry" } else { "reject" }
+    }
+}
+
+impl Failure for ToolFailure {
+    fn from_panic(message: String) -> Self {
+        Self::new(codes::PANICKED, message)
+    }
+
+    fn kind(&self) -> &'static str {
+        "tool_failed"
+    }
+}
+
+/// The telemetry state of one broker, and its source of event and span IDs.
+pub(crate) struct Observer {
+    pub(crate) system: &'static str,
+    pub(crate) labels: Labels,
+    pub(crate) expired_calls: AtomicU64,
+    pub(crate) lost_answers: AtomicU64,
+    pub(crate) interrupted_events: AtomicU64,
+    /// Labels of the subjects that the manifest names. All other subjects share the two sets
+    /// below, which bounds the cardinality.
+    destinations: HashMap<Subject, Labels>,
+    pub(crate) other_events: Labels,
+    pub(crate) other_tools: Labels,
+    clock: Arc<dyn Clock>,
+    random: Mutex<StdRng>,
+    propagator: Option<Arc<dyn Propagator>>,
+}
+
+impl Observer {
+    pub(crate) fn new(
+        connection: &Connection,
+        emits: Vec<EventName>,
+        calls: Vec<ToolRef>,
+        propagator: Option<Arc<dyn Propagator>>,
+        seed: Option<u64>,
+    ) -> Self {
+        let system = connection.system();
+        let labels = Labels(vec![Label::new("messaging.system", system)]);
+        let publish = labels.operation("publish", "send");
+        let request = labels.operation("request", "send");
+        let module = match connection.principal() {
+            Principal::Module { module, .. } => Some(module),
+            _ => None,
+        };
+        let events = emits.into_iter().filter_map(|event| {
+            Some((MeshSubject::Event { module: module?.clone(), event }, &publish))
+        });
+        let tools = (calls.into_iter())
+            .map(|ToolRef { module, tool }| (MeshSubject::Tool { module, tool }, &request));
+        let destinations = events.chain(tools).filter_map(|(subject, labels)| {
+            let subject = subject.to_subject().ok()?;
+            Some((subject.clone(), labels.destination(subject)))
+        });
+        let own_events = format!("{}.>", module.map_or("*", |module| module.as_str()));
+        Self {
+            system,
+            destinations: destinations.collect(),
+            other_events: publish.destination(Topology::events(own_events)),
+            other_tools: request.destination(Topology::TOOLS),
+            labels,
+            expired_calls: AtomicU64::new(0),
+            lost_answers: AtomicU64::new(0),
+            interrupted_events: AtomicU64::new(0),
+            clock: Arc::clone(connection.clock()),
+            random: Mutex::new(seed.map_or_else(StdRng::from_os_rng, StdRng::seed_from_u64)),
+            propagator,
+        }
+    }
+
+    /// Generates a UUIDv7.
+    pub(crate) fn event_id(&self, now: Timestamp) -> EventId {
+        let mut random = [0; 10];
+        self.random.lock().fill_bytes(&mut random);
+        EventId::v7(now, random)
+    }
+
+    /// Starts measuring a publish or request. `other` labels a subject outside the manifest.
+    pub(crate) fn send<'a>(&'a self, to: &Subject, other: &'a Labels, span: Span) -> Sending<'a> {
+        Sending {
+            clock: &*self.clock,
+            labels: self.destinations.get(to).unwrap_or(other),
+            span,
+            start: self.clock.monotonic(),
+            error: Some("cancelled"),
+        }
+    }
+
+    /// Returns the trace context for a message sent in `span`. An explicit context takes precedence
+    /// over the propagator's, and that over the running handler's.
+    pub(crate) fn outgoing(&self, explicit: Option<TraceContext>, span: &Span) -> TraceContext {
+        if let Some(explicit) = explicit {
+            return self.child(explicit.accepted());
+        }
+        let current = ORIGIN.try_with(|origin| origin.trace.clone()).unwrap_or_default();
+        let mut injected = self.propagate(|propagator| propagator.inject(span)).accepted();
+        if injected.traceparent.is_none() {
+            return self.child(current);
+        }
+        injected.baggage = injected.baggage.or(current.baggage);
+        injected
+    }
+
+    /// Runs a handler in `span`, records its duration, and converts a panic into an error.
+    ///
+    /// `handler` must call the user's function lazily, so that its synchronous part is covered too.
+    pub(crate) async fn process<T, E: Failure>(
+        &self,
+        span: Span,
+        labels: &Labels,
+        origin: Origin,
+        handler: impl Future<Output = Result<T, E>> + Send,
+    ) -> Result<T, E> {
+        let received = origin.trace.accepted();
+        self.propagate(|propagator| propagator.extract(&received, &span));
+        let origin = Origin { cause: origin.cause, trace: self.child(received) };
+        if let Some(parent) = origin.trace.parent() {
+            span.record("trace_id", format_args!("{:032x}", parent.trace_id()));
+            span.record("span_id", format_args!("{:016x}", parent.span_id()));
+        }
+        let start = self.clock.monotonic();
+        let handler = ORIGIN.scope(origin, handler).instrument(span.clone());
+        let (error, result) = match AssertUnwindSafe(handler).catch_unwind().await {
+            Ok(result) => (result.as_ref().err().map(E::kind), result),
+            Err(panic) => (Some("panic"), Err(E::from_panic(panic_message(&*panic)))),
+        };
+        let elapsed = self.clock.monotonic().saturating_sub(start);
+        histogram!(PROCESS_DURATION, labels.with_error(error)).record(elapsed);
+        record_error(&span, error);
+        result
+    }
+
+    /// Gives `trace` a new span ID, unless it has no parent.
+    fn child(&self, trace: TraceContext) -> TraceContext {
+        if trace.traceparent.is_none() {
+            return trace;
+        }
+        trace.child(NonZeroU64::new(self.random.lock().next_u64()).unwrap_or(NonZeroU64::MIN))
+    }
+
+    /// Calls the propagator. Returns the default value if there is none or if it panics.
+    fn propagate<T: Default>(&self, call: impl FnOnce(&dyn Propagator) -> T) -> T {
+        let Some(propagator) = &self.propagator else { return T::default() };
+        catch_unwind(AssertUnwindSafe(|| call(&**propagator))).unwrap_or_else(|_| {
+            tracing::error!("the propagator panicked; continuing without it");
+            T::default()
+        })
+    }
+}
+
+/// Records the metrics of a publish or request when dropped.
+pub(crate) struct Sending<'a> {
+    clock: &'a dyn Clock,
+    labels: &'a Labels,
+    span: Span,
+    start: Duration,
+    error: Option<&'static str>,
+}
+
+impl Sending<'_> {
+    /// Records the outcome. Without this call the operation counts as cancelled.
+    pub(crate) fn finish(mut self, error: Option<&'static str>) {
+        self.error = error;
+    }
+}
+
+impl Drop for Sending<'_> {
+    fn drop(&mut self) {
+        let elapsed = self.clock.monotonic().saturating_sub(self.start);
+        counter!(SENT, self.labels.with_error(self.error)).increment(1);
+        histogram!(OPERATION_DURATION, self.labels.with_error(self.error)).record(elapsed);
+        record_error(&self.span, self.error);
+    }
+}
+
+fn panic_message(panic: &(dyn Any + Send)) -> String {
+    let text = panic.downcast_ref::<String>().map(String::as_str);
+    let text = text.or_else(|| panic.downcast_ref::<&str>().copied());
+    format!("the handler panicked: {}", text.unwrap_or("no message"))
+}

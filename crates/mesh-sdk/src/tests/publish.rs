@@ -1,0 +1,78 @@
+use super::*;
+use crate::PublishError;
+
+#[tokio::test]
+async fn handler_receives_the_event_and_its_metadata() {
+    let (fixture, audit) = Fixture::with_audit().await;
+    let describe = |ReceivedEvent { module, name, event, .. }: &ReceivedEvent| {
+        let (id, node, time, data) =
+            (event.id(), event.node(), event.time(), event.data().as_str());
+        let (schema, cause) = (event.schema().unwrap(), event.causation().unwrap());
+        format!("{module}.{name} {id} {node} {time} {schema} {cause} {data}")
+    };
+    let seen = listen(&audit, "mail.sent", describe, ok).await;
+    let sent = Emission::new(event_name("sent")).schema("2").caused_by(EventId::new("e7").unwrap());
+    let published = fixture.mail.publish(sent, &[7]).await.unwrap();
+    assert_eq!(published.sequence, Some(1));
+    let expected = format!("mail.sent {} n1 {} 2 e7 [7]", published.id, fixture.clock.now());
+    assert_eq!(seen.wait(1).await, [expected]);
+}
+
+#[tokio::test]
+async fn event_published_by_a_handler_names_its_cause() {
+    let (fixture, audit) = Fixture::with_audit().await;
+    let cause = |event: &ReceivedEvent| {
+        event.event.causation().map_or_else(String::new, EventId::to_string)
+    };
+    let mail = fixture.mail.clone();
+    let publish = move |_| {
+        let mail = mail.clone();
+        async move { Ok(mail.publish("lost", &()).await.map(drop)?) }
+    };
+    let seen = listen(&audit, "mail.sent", cause, publish).await;
+    seen.listen(&audit, "mail.lost", cause, ok).await;
+    let root = fixture.mail.publish("sent", &()).await.unwrap();
+    assert_eq!(seen.wait(2).await, ["", root.id.as_str()]);
+}
+
+#[tokio::test]
+async fn invalid_publish_fails_and_stores_nothing() {
+    let fixture = Fixture::new().await;
+    let mail = &fixture.mail;
+    assert_error(mail.publish("stolen", &()).await, "denied");
+    assert!(matches!(mail.publish("a b", &()).await, Err(PublishError::Name(_))));
+    assert!(matches!(mail.publish("sent", &f64::NAN).await, Err(PublishError::Data(_))));
+    assert_error(mail.publish("sent", &"x".repeat(2 << 20)).await, "too large");
+    assert_eq!(fixture.stored_events().await, 0);
+}
+
+#[tokio::test]
+async fn permanent_disconnect_is_not_retried() {
+    let Fixture { clock, broker, mail, .. } = Fixture::new().await;
+    broker.sever(mail.principal());
+    let publish = tokio::spawn(async move { mail.publish("sent", &()).await });
+    clock.advance(Duration::ZERO).await;
+    assert!(publish.is_finished());
+}
+
+#[tokio::test]
+async fn failed_append_is_retried_with_the_same_id() {
+    use ErrorKind::{Closed, Disconnected, TimedOut};
+    for (errors, expected, stored) in [
+        (vec![Disconnected, TimedOut, TimedOut], None, 1),
+        // The event may have been stored, so the error must not claim otherwise.
+        (vec![TimedOut, Closed], Some(TimedOut), 1),
+        (vec![Disconnected; 100], Some(Disconnected), 0),
+    ] {
+        let (fixture, audit, fake) = Fixture::with_fake(&[], 1).await;
+        fake.faults.lock().append_errors = errors.into();
+        let publish = tokio::spawn(async move { audit.publish("seen", &()).await });
+        fixture.advance(10 * SECOND).await;
+        assert!(publish.is_finished());
+        let kind = publish.await.unwrap().err().map(|error| error.kind());
+        assert_eq!(kind, expected.map(|kind| kind.as_str()));
+        assert_eq!(fixture.stored_events().await, stored);
+        let appends = fake.calls.read();
+        assert!(appends.len() > 1 && appends.iter().all(|id| *id == appends[0]), "{appends:?}");
+    }
+}

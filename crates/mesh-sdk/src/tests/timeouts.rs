@@ -1,0 +1,83 @@
+//! A transport that ignores its timeout cannot block the SDK.
+
+use futures_util::FutureExt as _;
+
+use super::*;
+use crate::retry::{DEFAULT_TIMEOUT, MARGIN};
+
+async fn hanging(operation: Operation) -> (Fixture, Broker) {
+    let (fixture, audit, fake) = Fixture::with_fake(&[], 1).await;
+    fake.faults.lock().hang = Some(operation);
+    (fixture, audit)
+}
+
+/// Returns the output of `future`, which must complete within `timeout` and the margin.
+async fn within<T>(fixture: &Fixture, timeout: Duration, future: impl Future<Output = T>) -> T {
+    tokio::select! {
+        biased;
+        output = future => output,
+        () = fixture.advance(timeout + MARGIN + MILLISECOND) => panic!("the call did not return"),
+    }
+}
+
+#[tokio::test]
+async fn publish_request_and_close_time_out() {
+    let (fixture, audit) = hanging(Operation::Append).await;
+    assert_error(within(&fixture, 10 * SECOND, audit.publish("seen", &())).await, "timed out");
+
+    let (fixture, audit) = hanging(Operation::Request).await;
+    let reply = within(&fixture, SECOND, spawn_request(&audit, "send", (), SECOND)).await.unwrap();
+    assert!(matches!(reply, Err(RequestError::TimedOut(_))), "{reply:?}");
+
+    let (fixture, audit) = hanging(Operation::Close).await;
+    assert!(within(&fixture, SECOND, audit.close(SECOND)).await.overdue);
+}
+
+#[tokio::test]
+async fn concurrent_subscribes_time_out_together() {
+    let (fixture, audit) = hanging(Operation::Consume).await;
+    let both =
+        async { tokio::join!(audit.subscribe("mail.sent", ok), audit.subscribe("mail.*", ok)) };
+    let (first, second) = within(&fixture, DEFAULT_TIMEOUT, both).await;
+    assert_error(first, "timed out");
+    assert_error(second, "timed out");
+}
+
+#[tokio::test]
+async fn cancelled_or_timed_out_handle_releases_the_tool() {
+    let (fixture, audit) = hanging(Operation::Serve).await;
+    for _ in 0..2 {
+        assert!(audit.handle("count", ok).now_or_never().is_none());
+        assert_error(
+            within(&fixture, DEFAULT_TIMEOUT, audit.handle("count", ok)).await,
+            "timed out",
+        );
+    }
+    assert!(audit.health().tools.is_empty());
+}
+
+#[tokio::test]
+async fn hanging_settlement_or_progress_report_does_not_block_handlers() {
+    for operation in [Operation::Settle, Operation::Progress] {
+        let ((fixture, audit), gate) = (hanging(operation).await, Gate::default());
+        let seen = listen(&audit, "mail.sent", data, gate.handler()).await;
+        fixture.publish(1).await;
+        fixture.publish(2).await;
+        fixture.advance(10 * SECOND).await;
+        gate.open();
+        fixture.advance(5 * (DEFAULT_TIMEOUT + MARGIN)).await;
+        assert!(seen.wait(2).await[1].starts_with("2 "), "{seen:?}");
+    }
+}
+
+#[tokio::test]
+async fn hanging_reply_does_not_block_the_next_call() {
+    let (fixture, audit) = Fixture::with_audit().await;
+    let fake = fixture.fake("mail");
+    fake.faults.lock().hang = Some(Operation::Answer);
+    let mail = fake.builder().concurrency(1).build().unwrap();
+    mail.handle("send", ok).await.unwrap();
+    let _calls = [(); 2].map(|()| spawn_request(&audit, "send", (), 30 * SECOND));
+    fixture.advance(2 * (DEFAULT_TIMEOUT + MARGIN)).await;
+    assert_eq!(mail.health().lost_answers, 2);
+}

@@ -1,0 +1,432 @@
+//! Reads one subscription, runs a bounded number of tasks for its messages, and reopens it when it
+//! is lost.
+//!
+//! Every `select!` here and in the dispatcher is biased, so that simulations are reproducible.
+
+use std::future::{pending, poll_fn};
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::BoxFuture;
+use mesh_core::port::{Clock, ErrorKind, Incoming, Operation, ReceiveError, TransportError};
+use parking_lot::Mutex;
+use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, watch};
+use tokio::task::{JoinHandle, JoinSet};
+
+use crate::broker::Closed;
+use crate::health::Binding;
+use crate::observe::{BOUND, Labels};
+use crate::retry::{REOPEN_BACKOFF, jitter, within};
+
+/// How long to wait for aborted tasks. A task that never yields cannot be aborted.
+const ABORT_TIMEOUT: Duration = Duration::from_millis(100);
+
+type Open<T> = dyn Fn() -> BoxFuture<'static, Result<Incoming<T>, TransportError>> + Send + Sync;
+
+/// Describes a subscription and how to open it.
+pub(crate) struct Source<T> {
+    /// Identifies the subscription in logs and seeds its retry jitter.
+    pub(crate) name: String,
+    pub(crate) labels: Labels,
+    pub(crate) operation: Operation,
+    pub(crate) clock: Arc<dyn Clock>,
+    /// The timeout that `open` passes to the transport.
+    pub(crate) timeout: Duration,
+    pub(crate) open: Box<Open<T>>,
+}
+
+/// Limits on the messages that a worker holds at a time.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Limits {
+    /// Messages whose handler is running.
+    pub(crate) running: usize,
+    /// Messages waiting for a retry delay.
+    pub(crate) retrying: usize,
+    /// Messages waiting for a handler to be registered.
+    pub(crate) unhandled: usize,
+}
+
+impl Limits {
+    pub(crate) fn total(self) -> usize {
+        self.running.saturating_add(self.retrying).saturating_add(self.unhandled)
+    }
+}
+
+/// How a message's task ended.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Outcome {
+    Finished,
+    /// The message was requeued early because the worker is stopping.
+    Released,
+}
+
+/// The handle of a running worker. Dropping it stops the worker but lets running handlers finish.
+pub(crate) struct Worker {
+    pub(crate) status: Arc<Status>,
+    deadline: watch::Sender<Option<Duration>>,
+    task: JoinHandle<Closed>,
+}
+
+impl Worker {
+    /// Opens the subscription and spawns `handle` for each message. `handle` is called in delivery
+    /// order.
+    pub(crate) async fn start<T, F, W>(
+        source: Source<T>,
+        limits: Limits,
+        handle: F,
+    ) -> Result<Self, TransportError>
+    where
+        T: Send + 'static,
+        F: Fn(T, Slot) -> W + Send + Sync + 'static,
+        W: Future<Output = Outcome> + Send + 'static,
+    {
+        let incoming = source.open().await?;
+        let status = Arc::new(Status::new(source.labels.clone()));
+        let (deadline, mut stop) = watch::channel(None);
+        let reader = Reader { source, status: Arc::clone(&status), slots: Slots::new(limits) };
+        let task = tokio::spawn(async move {
+            let mut tasks = JoinSet::new();
+            tokio::select! {
+                biased;
+                _ = stop.changed() => {}
+                () = reader.run(incoming, handle, &mut tasks) => {}
+            }
+            reader.status.end(TransportError::new(ErrorKind::Closed, reader.source.operation));
+            // The subscription has been dropped, so requeued messages go to other readers.
+            reader.drain(tasks, stop).await
+        });
+        Ok(Self { status, deadline, task })
+    }
+
+    /// Stops reading and waits for running tasks until the monotonic time `deadline`.
+    pub(crate) async fn stop(self, deadline: Duration) -> Closed {
+        self.deadline.send_replace(Some(deadline));
+        self.task.await.unwrap_or_default()
+    }
+}
+
+impl<T> Source<T> {
+    async fn open(&self) -> Result<Incoming<T>, TransportError> {
+        within(&*self.clock, self.timeout, self.operation, (self.open)()).await
+    }
+}
+
+struct Reader<T> {
+    source: Source<T>,
+    status: Arc<Status>,
+    slots: Arc<Slots>,
+}
+
+impl<T: Send> Reader<T> {
+    /// Reads until the subscription is lost permanently.
+    async fn run<W: Future<Output = Outcome> + Send + 'static>(
+        &self,
+        mut incoming: Incoming<T>,
+        handle: impl Fn(T, Slot) -> W + Send + Sync,
+        tasks: &mut JoinSet<Outcome>,
+    ) {
+        let clock = &self.source.clock;
+        let mut attempt = 0;
+        loop {
+            let start = clock.monotonic();
+            let error = self.receive(incoming, &handle, tasks).await;
+            if clock.monotonic().saturating_sub(start) >= REOPEN_BACKOFF.max {
+                attempt = 0;
+            }
+            let mut reopen = pin!(self.reopen(error, &mut attempt));
+            incoming = loop {
+                tokio::select! {
+                    biased;
+                    reopened = &mut reopen => match reopened {
+                        Some(incoming) => break incoming,
+                        None => return,
+                    },
+                    Some(_) = tasks.join_next() => {}
+                }
+            };
+        }
+    }
+
+    /// Spawns a task per message, and returns the error that ends the stream.
+    async fn receive<W: Future<Output = Outcome> + Send + 'static>(
+        &self,
+        mut incoming: Incoming<T>,
+        handle: &(impl Fn(T, Slot) -> W + Sync),
+        tasks: &mut JoinSet<Outcome>,
+    ) -> TransportError {
+        // A message is only taken from the transport when a slot is ready for it.
+        let mut slot = None;
+        loop {
+            tokio::select! {
+                biased;
+                Some(_) = tasks.join_next() => {}
+                free = self.slots.acquire(), if slot.is_none() => slot = free,
+                () = self.slots.contended.notified(), if slot.is_some() => slot = None,
+                next = incoming.next(), if slot.is_some() => match next {
+                    Some(Ok(message)) => {
+                        if let Some(slot) = slot.take() {
+                            tasks.spawn(handle(message, slot));
+                        }
+                    }
+                    Some(Err(ReceiveError::Ended(error))) => return error,
+                    Some(Err(error)) => {
+                        tracing::warn!(name = self.source.name, %error, "receive error");
+                    }
+                    None => return TransportError::new(ErrorKind::Closed, self.source.operation),
+                },
+            }
+        }
+    }
+
+    /// Retries with backoff. Returns `None` after a permanent error.
+    async fn reopen(&self, mut error: TransportError, attempt: &mut u32) -> Option<Incoming<T>> {
+        let name = self.source.name.as_str();
+        let mut logged = None;
+        loop {
+            if logged.replace(error.kind()) != Some(error.kind()) {
+                tracing::error!(name, %error, cause = ?error, "subscription lost");
+            }
+            // `NotFound` and `Denied` are retried: the controller may restore what is missing.
+            let permanent = match error.kind() {
+                ErrorKind::Closed | ErrorKind::Unsupported | ErrorKind::Invalid => true,
+                ErrorKind::Disconnected => !error.may_retry(),
+                _ => false,
+            };
+            if permanent {
+                tracing::error!(name, "subscription ended permanently");
+                self.status.end(error);
+                return None;
+            }
+            self.status.set(Binding::Lost(error));
+            let delay = jitter(REOPEN_BACKOFF.longest(*attempt), name, *attempt);
+            *attempt = attempt.saturating_add(1);
+            tokio::select! {
+                biased;
+                () = self.status.retry_now.notified() => {}
+                () = self.source.clock.sleep(delay) => {}
+            }
+            match self.source.open().await {
+                Ok(incoming) => {
+                    tracing::info!(name, "subscription restored");
+                    self.status.set(Binding::Bound);
+                    return Some(incoming);
+                }
+                Err(next) => error = next,
+            }
+        }
+    }
+
+    /// Waits for the remaining tasks and aborts those that miss the deadline.
+    async fn drain(
+        &self,
+        mut tasks: JoinSet<Outcome>,
+        mut stop: watch::Receiver<Option<Duration>>,
+    ) -> Closed {
+        let clock = &self.source.clock;
+        let mut timer: BoxFuture<'_, ()> = Box::pin(async {
+            // There is no deadline if the handle was dropped.
+            let deadline = stop.wait_for(Option::is_some).await.map_or(None, |deadline| *deadline);
+            self.slots.stopping.send_replace(true);
+            match deadline {
+                Some(deadline) => clock.sleep(deadline.saturating_sub(clock.monotonic())).await,
+                None => pending().await,
+            }
+        });
+        let (mut report, mut aborted) = (Closed::default(), false);
+        loop {
+            tokio::select! {
+                biased;
+                outcome = tasks.join_next() => match outcome {
+                    Some(Ok(Outcome::Finished)) => report.finished += 1,
+                    Some(Err(_)) if !aborted => report.finished += 1,
+                    Some(_) => report.released += 1,
+                    None => return report,
+                },
+                () = &mut timer => {
+                    if aborted {
+                        break;
+                    }
+                    tasks.abort_all();
+                    (timer, aborted) = (Box::pin(clock.sleep(ABORT_TIMEOUT)), true);
+                }
+            }
+        }
+        // The transport counts unsettled deliveries when it closes, but not unanswered calls.
+        if self.source.operation == Operation::Serve {
+            report.released += tasks.len() as u64;
+        }
+        report
+    }
+}
+
+impl<T> Drop for Reader<T> {
+    fn drop(&mut self) {
+        // This has no effect after a normal stop, which has already ended the binding.
+        let error = TransportError::new(ErrorKind::Broker, self.source.operation);
+        self.status.end(error.detail("the reader task panicked or its runtime shut down"));
+    }
+}
+
+/// The current [`Binding`] of a worker.
+#[derive(Debug)]
+pub(crate) struct Status {
+    binding: watch::Sender<Binding>,
+    retry_now: Notify,
+    labels: Labels,
+}
+
+impl Status {
+    fn new(labels: Labels) -> Self {
+        labels.set(BOUND, 1);
+        Self { binding: watch::Sender::new(Binding::Bound), retry_now: Notify::new(), labels }
+    }
+
+    pub(crate) fn binding(&self) -> Binding {
+        self.binding.borrow().clone()
+    }
+
+    /// Succeeds if the subscription is bound. A lost subscription is retried once, immediately.
+    pub(crate) async fn ensure_bound(&self) -> Result<(), TransportError> {
+        let mut binding = self.binding.subscribe();
+        if matches!(*binding.borrow_and_update(), Binding::Lost(_)) {
+            self.retry_now.notify_one();
+            // This cannot fail while `self` holds the sender.
+            let _ = binding.changed().await;
+        }
+        self.binding().error().cloned().map_or(Ok(()), Err)
+    }
+
+    fn set(&self, binding: Binding) {
+        self.labels.set(BOUND, usize::from(binding.is_bound()));
+        self.binding.send_replace(binding);
+    }
+
+    /// Ends the binding. The first error is kept.
+    fn end(&self, error: TransportError) {
+        if !matches!(self.binding(), Binding::Over(_)) {
+            self.set(Binding::Over(error));
+        }
+    }
+}
+
+/// The semaphores that enforce a worker's [`Limits`].
+struct Slots {
+    total: Arc<Semaphore>,
+    running: Arc<Semaphore>,
+    retrying: Arc<Semaphore>,
+    unhandled: Arc<Semaphore>,
+    /// Asks the reader to give up the slot that it has reserved for the next message.
+    contended: Notify,
+    stopping: watch::Sender<bool>,
+}
+
+impl Slots {
+    fn new(limits: Limits) -> Arc<Self> {
+        let new = |permits: usize| Arc::new(Semaphore::new(permits.min(Semaphore::MAX_PERMITS)));
+        Arc::new(Self {
+            total: new(limits.total()),
+            running: new(limits.running),
+            retrying: new(limits.retrying),
+            unhandled: new(limits.unhandled),
+            contended: Notify::new(),
+            stopping: watch::Sender::new(false),
+        })
+    }
+
+    /// Returns a running slot. The semaphores are never closed, so the result is always `Some`.
+    async fn acquire(self: &Arc<Self>) -> Option<Slot> {
+        let total = Arc::clone(&self.total).acquire_owned().await.ok()?;
+        let running = Arc::clone(&self.running).acquire_owned().await.ok()?;
+        let permit = Mutex::new(Permit { running: true, _held: Some(running) });
+        Some(Slot { slots: Arc::clone(self), _total: total, permit })
+    }
+}
+
+/// The worker is stopping, so a waiting message must be requeued.
+#[derive(Debug)]
+pub(crate) struct Stopped;
+
+/// What a parked message is waiting for.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Waiting {
+    Retry,
+    Handler,
+}
+
+/// One message's share of the worker's [`Limits`]. It is either running or parked.
+pub(crate) struct Slot {
+    slots: Arc<Slots>,
+    _total: OwnedSemaphorePermit,
+    permit: Mutex<Permit>,
+}
+
+struct Permit {
+    running: bool,
+    _held: Option<OwnedSemaphorePermit>,
+}
+
+impl Slot {
+    /// Awaits `future`. The running permit is given up as soon as the limit for `reason` has room.
+    pub(crate) async fn park<T>(
+        &self,
+        reason: Waiting,
+        future: impl Future<Output = T> + Send,
+    ) -> Result<T, Stopped> {
+        let semaphore = match reason {
+            Waiting::Retry => &self.slots.retrying,
+            Waiting::Handler => &self.slots.unhandled,
+        };
+        let mut future = pin!(self.unless_stopped(future));
+        let running = self.permit.lock().running;
+        tokio::select! {
+            biased;
+            result = &mut future => return result,
+            permit = Arc::clone(semaphore).acquire_owned(), if running => {
+                *self.permit.lock() = Permit { running: false, _held: permit.ok() };
+            }
+        }
+        future.await
+    }
+
+    /// Gives up the running permit immediately, awaits `future`, and resumes.
+    pub(crate) async fn suspend(
+        &self,
+        future: impl Future<Output = ()> + Send,
+    ) -> Result<(), Stopped> {
+        *self.permit.lock() = Permit { running: false, _held: None };
+        self.unless_stopped(future).await?;
+        self.resume().await
+    }
+
+    /// Reacquires a running permit if the slot is parked.
+    pub(crate) async fn resume(&self) -> Result<(), Stopped> {
+        if self.permit.lock().running {
+            return Ok(());
+        }
+        let mut acquire = pin!(Arc::clone(&self.slots.running).acquire_owned());
+        let acquire = poll_fn(|context| {
+            let poll = acquire.as_mut().poll(context);
+            if poll.is_pending() {
+                // This task is now queued, so it gets the permit before the reader can retake it.
+                self.slots.contended.notify_one();
+            }
+            poll
+        });
+        let permit = self.unless_stopped(acquire).await?;
+        *self.permit.lock() = Permit { running: true, _held: permit.ok() };
+        Ok(())
+    }
+
+    async fn unless_stopped<T>(
+        &self,
+        future: impl Future<Output = T> + Send,
+    ) -> Result<T, Stopped> {
+        let mut stopping = self.slots.stopping.subscribe();
+        tokio::select! {
+            biased;
+            _ = stopping.wait_for(|stopping| *stopping) => Err(Stopped),
+            output = future => Ok(output),
+        }
+    }
+}

@@ -1,0 +1,146 @@
+//! A broker of any kind that is set up for a mesh on one node.
+
+use std::path::PathBuf;
+use std::sync::atomic::{AtomicU32, Ordering};
+
+use mesh_core::credential::Credential;
+use mesh_core::manifest::Mesh;
+use mesh_core::permissions::Permissions;
+use mesh_core::port::{Connection, DriftMode};
+use mesh_core::topology::Topology;
+use mesh_sdk::memory::{InMemoryMesh, Listening};
+use mesh_sdk::{Broker, BrokerBuilder};
+use mesh_testkit::fixtures::{controller, module_name, node};
+use mesh_tests::amqp::{self, Fixture};
+use mesh_tests::servers::Proxy;
+use mesh_tests::servers::nats::{self, Account, MeshServer, User};
+use mesh_tests::servers::rabbit;
+use serde_json::json;
+use tempfile::TempDir;
+
+use crate::{AUDIT, MAIL, manifest};
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Kind {
+    Memory,
+    Nats,
+    Amqp,
+}
+
+pub(crate) enum Server {
+    Memory {
+        mesh: InMemoryMesh,
+        name: String,
+        _listening: Listening,
+    },
+    /// The split layout, with the extra users `tap-bus` and `tap-edge` that may read everything.
+    Nats(Box<MeshServer>),
+    /// A virtual host on the shared node, reached through a proxy.
+    Amqp(Fixture, Proxy),
+}
+
+pub(crate) struct Backend {
+    pub(crate) server: Server,
+    pub(crate) mesh: Mesh,
+    /// Holds the credential files.
+    pub(crate) folder: TempDir,
+    node: &'static str,
+}
+
+impl Backend {
+    /// Starts a backend with `mail` and `audit` on node `n1`.
+    pub(crate) async fn start(kind: Kind) -> Self {
+        Self::with_modules(kind, "n1", &[MAIL, AUDIT]).await
+    }
+
+    pub(crate) async fn with_modules(kind: Kind, node: &'static str, modules: &[&str]) -> Self {
+        let backend = Self::without_topology(kind, node, modules).await;
+        backend.declare(&backend.mesh.topology().unwrap()).await;
+        backend
+    }
+
+    pub(crate) async fn without_topology(kind: Kind, on: &'static str, modules: &[&str]) -> Self {
+        let mesh = Mesh::on_one_node(&node(on), modules.iter().copied().map(manifest)).unwrap();
+        let server = match kind {
+            Kind::Memory => {
+                static COUNT: AtomicU32 = AtomicU32::new(0);
+                let name = format!("mesh-{}", COUNT.fetch_add(1, Ordering::Relaxed));
+                let mesh = InMemoryMesh::raise(mesh.clone()).await.unwrap();
+                let listening = mesh.listen(Some(name.parse().unwrap())).unwrap();
+                Server::Memory { mesh, name, _listening: listening }
+            }
+            Kind::Nats => {
+                let mut layout = nats::Layout::split(&mesh).unwrap();
+                for (name, account) in [("tap-bus", Account::Bus), ("tap-edge", Account::Edge)] {
+                    let tap = User::named(name, account, controller(), Permissions::everything());
+                    layout = layout.with_user(tap.unwrap());
+                }
+                Server::Nats(Box::new(MeshServer::launch(layout).await.unwrap()))
+            }
+            Kind::Amqp => {
+                let fixture = Fixture::empty(rabbit::shared().await.unwrap()).await;
+                let layout = rabbit::Layout::of(&mesh).unwrap().with_passwords(amqp::password);
+                fixture.host.import(&layout.definitions().unwrap()).await.unwrap();
+                let proxy = Proxy::before(fixture.address).await.unwrap();
+                Server::Amqp(fixture, proxy)
+            }
+        };
+        Self { server, mesh, folder: tempfile::tempdir().unwrap(), node: on }
+    }
+
+    /// Declares the streams and consumers, and returns the controller's connection.
+    pub(crate) async fn declare(&self, topology: &Topology) -> Connection {
+        let controller = self.controller("controller").await;
+        controller.administration().unwrap().assert(topology, DriftMode::Report).await.unwrap();
+        controller
+    }
+
+    /// Connects as the controller. On NATS it has the users `controller` and `controller-edge`.
+    pub(crate) async fn controller(&self, nats_user: &str) -> Connection {
+        let credential = match &self.server {
+            Server::Memory { mesh, .. } => return mesh.controller().clone(),
+            Server::Nats(server) => server.credential(nats_user).unwrap(),
+            Server::Amqp(fixture, _) => fixture.credential("substrate"),
+        };
+        mesh_sdk::connect(self.write(nats_user, &credential)).await.unwrap()
+    }
+
+    pub(crate) fn credential(&self, module: &str) -> Credential {
+        let node = self.node;
+        match &self.server {
+            Server::Memory { name, .. } => {
+                let (url, fingerprint) = (format!("mem:{name}"), "0".repeat(64));
+                let document = json!({ "url": url, "fingerprint": fingerprint, "node": node, "module": module });
+                Credential::parse(document.to_string()).unwrap()
+            }
+            Server::Nats(server) => server.credential(&format!("{module}.{node}")).unwrap(),
+            Server::Amqp(fixture, proxy) => {
+                fixture.credential_at(&format!("{node}.{module}"), proxy.address())
+            }
+        }
+    }
+
+    /// Replaces the credential file of `module` atomically and returns its path.
+    pub(crate) fn write(&self, module: &str, credential: &Credential) -> PathBuf {
+        let path = self.folder.path().join(format!("{module}.json"));
+        let temporary = path.with_extension("new");
+        std::fs::write(&temporary, credential.to_document().unwrap().expose()).unwrap();
+        std::fs::rename(temporary, &path).unwrap();
+        path
+    }
+
+    /// Connects through a credential file, as a service does.
+    pub(crate) async fn connect(&self, module: &str) -> Connection {
+        mesh_sdk::connect(self.write(module, &self.credential(module))).await.unwrap()
+    }
+
+    pub(crate) async fn builder(&self, module: &str) -> BrokerBuilder {
+        let connection = self.connect(module).await;
+        Broker::builder(connection)
+            .manifest(&self.mesh.module(&module_name(module)).unwrap().manifest)
+    }
+
+    pub(crate) async fn broker(&self, module: &str) -> Broker {
+        self.builder(module).await.build().unwrap()
+    }
+}

@@ -1,0 +1,154 @@
+//! Connecting with a credential file.
+
+use std::future::ready;
+
+use mesh_core::credential::Credential;
+use mesh_core::port::ConnectionState;
+use mesh_sdk::{Broker, ConnectError, connect, credential_path};
+use mesh_testkit::fixtures::module;
+use mesh_tests::amqp::{self, TIMEOUT, assert_contains, wait, wait_until};
+use mesh_tests::servers::nats::User;
+use serde_json::json;
+use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
+
+use crate::backend::{Backend, Kind, Server};
+use crate::{AUDIT, MAIL, child_process};
+
+/// RabbitMQ users are node-wide, so the test that changes a password has its own mesh node.
+const NODE: &str = "rotated";
+
+/// Returns `audit`, and the node and data of each event that it receives.
+async fn start_audit(backend: &Backend) -> (Broker, UnboundedReceiver<String>) {
+    let (audit, (sender, events)) = (backend.broker("audit").await, unbounded_channel());
+    let handler = move |event: mesh_sdk::ReceivedEvent| {
+        sender.send(format!("{} {}", event.event.node(), event.event.data().as_str())).unwrap();
+        ready(Ok(()))
+    };
+    audit.subscribe("mail.sent", handler).await.unwrap();
+    (audit, events)
+}
+
+/// Gives `mail` a new password, disconnects it, and returns its new credential.
+async fn rotate(backend: &mut Backend) -> Credential {
+    match &mut backend.server {
+        Server::Nats(server) => {
+            let user = server.layout().user_of(&module(NODE, "mail")).unwrap().clone();
+            let user = User::new(user.account, user.principal, user.permissions).unwrap();
+            let layout = server.layout().clone().with_user(user);
+            server.reload(layout).await.unwrap();
+            backend.credential("mail")
+        }
+        Server::Amqp(fixture, proxy) => {
+            let (user, body) = (format!("{NODE}.mail"), json!({ "password": "new", "tags": "" }));
+            fixture.host.management().put(&["users", &user], &body).await.unwrap();
+            proxy.cut().await;
+            let url = fixture.host.url_of(&user, "new");
+            let url = url.replace(&fixture.address.to_string(), &proxy.address().to_string());
+            amqp::credential(&url, &fixture.fingerprint, &user)
+        }
+        Server::Memory { .. } => panic!("the in-memory broker has no passwords"),
+    }
+}
+
+async fn wait_for_disconnect(broker: &Broker, reason: &str) {
+    wait_until(|| match broker.health().connection {
+        Some(ConnectionState::Disconnected(error)) => error.to_string().contains(reason),
+        _ => false,
+    })
+    .await;
+}
+
+on_backends!(reconnect_rereads_the_credential_file: nats => Nats, amqp => Amqp);
+async fn reconnect_rereads_the_credential_file(kind: Kind) {
+    let mut backend = Backend::with_modules(kind, NODE, &[MAIL, AUDIT]).await;
+    let (mail, (audit, mut events)) = (backend.broker("mail").await, start_audit(&backend).await);
+    mail.handle("send", |_| ready(Ok(1))).await.unwrap();
+    let mut expect_working = async |number: u32| {
+        wait_until(|| mail.health().is_well() && audit.health().is_well()).await;
+        mail.publish("sent", &number).await.unwrap();
+        assert_eq!(wait(events.recv()).await.unwrap(), format!("{NODE} {number}"));
+        assert_eq!(audit.request::<_, _, u32>(("mail", "send"), &()).await.unwrap(), 1);
+    };
+    expect_working(1).await;
+
+    let rotated = rotate(&mut backend).await;
+    wait_for_disconnect(&mail, "refused").await;
+    backend.write("mail", &rotated);
+    expect_working(2).await;
+
+    // A credential of another principal is not used.
+    backend.write("mail", &backend.credential("audit"));
+    match &backend.server {
+        Server::Nats(server) => server.server().restart().await.unwrap(),
+        Server::Amqp(_, proxy) => proxy.cut().await,
+        Server::Memory { .. } => {}
+    }
+    wait_for_disconnect(&mail, &format!("module audit on {NODE}")).await;
+    assert_eq!(mail.principal(), &module(NODE, "mail"));
+    backend.write("mail", &rotated);
+    expect_working(3).await;
+    for broker in [mail, audit] {
+        assert_eq!(broker.close(TIMEOUT).await.lost, 0);
+    }
+}
+
+#[tokio::test]
+async fn credential_overrides_the_environment() {
+    const CHILD: &str = "MESH_TEST_ENVIRONMENT_CHILD";
+    if std::env::var_os(CHILD).is_some() {
+        tracing_subscriber::fmt().with_writer(std::io::stderr).with_ansi(false).init();
+        let backend = Backend::start(Kind::Memory).await;
+        let (path, (_audit, mut events)) =
+            (credential_path().unwrap(), start_audit(&backend).await);
+        std::fs::copy(backend.write("mail", &backend.credential("mail")), &path).unwrap();
+        let mail = Broker::builder(connect(path).await.unwrap()).build().unwrap();
+        mail.publish("sent", &1).await.unwrap();
+        return assert_eq!(wait(events.recv()).await.unwrap(), "n1 1");
+    }
+    let folder = tempfile::tempdir().unwrap();
+    let output = child_process("connect::credential_overrides_the_environment")
+        .envs([(CHILD, "1"), ("MESH_NODE", "n2"), ("MESH_MODULE", "vault")])
+        .env("MESH_CREDENTIAL", folder.path().join("mail.json"))
+        .output()
+        .unwrap();
+    let log = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success(), "{log}");
+    assert_contains(&log, r#"variable="MESH_NODE" says="n2" is="n1""#);
+    assert_contains(&log, r#"variable="MESH_MODULE" says="vault" is="mail""#);
+}
+
+/// Returns the error for a credential file, which must not contain the password.
+async fn connect_error(document: &str) -> ConnectError {
+    let folder = tempfile::tempdir().unwrap();
+    let path = folder.path().join("mail.json");
+    std::fs::write(&path, document).unwrap();
+    let error = connect(path).await.unwrap_err();
+    assert!(!format!("{error} {error:?}").contains("s3cr3t"), "{error:?}");
+    error
+}
+
+#[tokio::test]
+async fn bootstrap_url_is_refused() {
+    for document in ["tls://boot:s3cr3t@bus.example", r#"{"url": "mem:"}"#] {
+        let error = connect_error(document).await;
+        assert!(matches!(error, ConnectError::Bootstrap { .. }), "{error}");
+        assert_contains(&error, "mail.json");
+    }
+}
+
+#[tokio::test]
+async fn errors_name_the_file_and_the_problem() {
+    let error = connect("/nowhere/mail.json").await.unwrap_err();
+    assert_contains(&error, "/nowhere/mail.json");
+    assert_contains(&error, "No such file");
+    let error =
+        connect_error(r#"{"url": "tls://mail:s3cr3t@h", "node": "n1", "module": "mail"}"#).await;
+    assert_contains(&error, "mail.json");
+    assert_contains(&error, "fingerprint");
+}
+
+#[tokio::test]
+async fn stopped_in_memory_mesh_is_not_found() {
+    let credential = Backend::start(Kind::Memory).await.credential("mail");
+    assert_contains(&connect_error(credential.to_document().unwrap().expose()).await, "mem:mesh-");
+}

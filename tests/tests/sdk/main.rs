@@ -1,0 +1,60 @@
+//! The SDK on the in-memory broker, NATS and RabbitMQ, with the permissions that the manifests give.
+#![allow(
+    clippy::unwrap_used,
+    clippy::expect_used,
+    clippy::panic,
+    reason = "a failing helper fails the test"
+)]
+
+/// Defines a module of tests that call `$test` with each of the listed backends.
+macro_rules! on_backends {
+    ($test:ident: $($name:ident => $kind:ident),+) => {
+        mod $test {
+            $(#[tokio::test]
+            async fn $name() {
+                super::$test($crate::backend::Kind::$kind).await;
+            })+
+        }
+    };
+}
+
+mod backend;
+mod connect;
+mod kill;
+mod opentelemetry;
+mod order;
+mod provision;
+mod wire;
+
+use std::process::Command;
+
+use mesh_core::manifest::ModuleManifest;
+
+const MAIL: &str = r#"
+name = "mail"
+version = "1"
+emits = ["sent", "answered"]
+tools = [
+    { name = "send", description = "Sends a letter." },
+    { name = "later", description = "Is declared but not served." },
+]
+"#;
+
+const AUDIT: &str = r#"
+name = "audit"
+version = "1"
+emits = ["seen"]
+consumes = ["mail.sent"]
+calls = ["mail.send", "mail.later"]
+"#;
+
+fn manifest(text: &str) -> ModuleManifest {
+    ModuleManifest::parse("module.toml", text).unwrap()
+}
+
+/// Returns a command that runs one test of this binary in a new process.
+fn child_process(test: &str) -> Command {
+    let mut command = Command::new(std::env::current_exe().unwrap());
+    command.args(["--exact", test, "--nocapture"]);
+    command
+}
