@@ -8,11 +8,15 @@ mod counted;
 pub mod discovery;
 pub mod edge;
 mod event;
+mod expiring;
+#[cfg(test)]
+mod fixture;
 #[cfg(any(feature = "discovery", feature = "security"))]
 mod freshness;
 pub mod lease;
 mod local;
 mod operator;
+mod outbox;
 mod random;
 mod remote;
 pub mod router;
@@ -21,8 +25,9 @@ pub mod security;
 #[cfg(feature = "service")]
 pub mod service;
 pub mod session;
+#[cfg(test)]
+mod simulation;
 mod state;
-mod tables;
 
 pub use answers::{
     AnswerCounts, AnswerLimits, Answers, AnswersClosed, RegisterError, Reply, Settled, Waiting,

@@ -1,36 +1,40 @@
+//! The public handle of the lease service.
+
+use std::collections::BTreeMap;
 use std::fmt;
-use std::future::Future;
 use std::num::NonZeroUsize;
 use std::sync::Arc;
 use std::time::Duration;
 
 use mesh_core::guard::Policy;
+use mesh_core::mx::MxPath;
 use mesh_core::port::Connection;
-use mesh_core::store::{KeyValue, StoreError};
+use mesh_core::store::KeyValue;
 use parking_lot::Mutex;
-use tokio::sync::Notify;
+use tokio::sync::{Notify, watch};
 
-use super::counts::{Counts, ours};
-use super::desk::LeaseDesk;
-use super::hearing::{BUFFER, Hearings};
-use super::inner::{Inner, State};
-use super::outbox::{OutboxLimits, Outboxes, Setup};
-use super::shared::{Shared, SharedOptions};
-use super::{EndReason, FederationCounts, Lease, LeaseId, LeaseLimits, LeaseTable, NoticeKind};
+use super::forward::{Counts, FederationCounts, OutboxLimits, SinkSender};
+use super::notice::EndReason;
+use super::service::{ActiveRegistration, FederationError, LeaseService, Reply, State};
+use super::store::{LeaseStore, SharedOptions};
+use super::table::{Lease, LeaseId, LeaseLimits, LeaseTable};
 use crate::local::{Task, limited};
-use crate::{Call, ComponentHost, HostError, OsRandom, Random, Registration, Sign};
+use crate::outbox::Outbox;
+use crate::{Call, ComponentHost, HostError, OsRandom, Random, Sign};
 
-/// Lets other realms hear this realm's events: takes `_federation.accepts.subscribe`, `refresh` and
-/// `unsubscribe`, and forwards what is emitted for as long as a lease lasts (protocol §8).
+/// Forwards this realm's events to other realms that hold a lease on them (protocol §8).
 ///
-/// - Each distinct source is listened to once, from before its first lease is answered until its last has
-///   ended. So what is emitted after the answer is forwarded.
-/// - An event goes to each lease's realm as an `Evt` in the profile that the lease was asked for in; the
-///   body is the text that was emitted. The order of a source's events is kept.
-/// - What can't be forwarded is counted, and the sink is told that something is missing; a lease that ends
-///   against its owner's will is told with the reason ([`Notice`](super::Notice)).
-/// - With a [`store`](FederationOptions::store) leases outlive the process, and gateways share them: each
-///   lease is kept by one gateway, which alone forwards its events, and by another when that is gone.
+/// It serves `_federation.accepts.subscribe`, `refresh` and `unsubscribe`.
+///
+/// - A source is subscribed before its first lease is confirmed, so every event that is emitted
+///   after the reply is forwarded.
+/// - Events are sent in the profile of the `subscribe` command, with the body unchanged and in the
+///   order of their source.
+/// - A sink receives a [`Notice`](super::Notice) when events are dropped, and when its lease ends
+///   for any reason other than `unsubscribe`.
+/// - With a [`store`](FederationOptions::store), leases survive a restart. Of the gateways that
+///   share the store, one is the *active forwarder*: it serves the lease commands and forwards all
+///   events. The others are on standby, and one of them takes over when it stops.
 ///
 /// ```
 /// # use std::sync::Arc;
@@ -55,32 +59,33 @@ use crate::{Call, ComponentHost, HostError, OsRandom, Random, Registration, Sign
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
 pub struct FederationFacade {
-    inner: Arc<Inner>,
-    registrations: Vec<Registration>,
+    service: Arc<LeaseService>,
+    registrations: Vec<ActiveRegistration>,
     tasks: Vec<Task>,
 }
 
-/// How a [`FederationFacade`] works.
+/// Options for a [`FederationFacade`].
 #[derive(Debug, Clone)]
-#[expect(clippy::exhaustive_structs, reason = "callers name fields and take the rest from Default")]
+#[expect(clippy::exhaustive_structs, reason = "built with `..Default::default()`")]
 pub struct FederationOptions {
-    /// How long leases last, and how many there may be.
+    /// Limits on the duration and number of leases.
     pub limits: LeaseLimits,
-    /// How much may wait for the backbone.
+    /// Limits on the events that are queued for the backbone.
     pub outbox: OutboxLimits,
-    /// How many events of one source may wait to be looked at. 4,096 unless told.
+    /// The subscription buffer of each source, in messages. Default: 4,096.
     pub buffer: NonZeroUsize,
-    /// Where leases are kept beyond this process, and shared with the realm's other gateways. Without one
-    /// they end with the process.
+    /// The store that persists leases. Without one, leases end with the process.
     pub store: Option<Arc<dyn KeyValue>>,
-    /// How the store is used.
+    /// Options that apply if there is a store.
     pub shared: SharedOptions,
-    /// What proves this realm to others, where they want that.
+    /// Signs outgoing events and notices.
     pub sign: Option<Arc<dyn Sign>>,
-    /// Which realm may hear which events: at each `subscribe` and `refresh` it is asked about a command of
-    /// that realm to the path of the source, which is never `proven` there. Without one every realm may hear what is not closed.
+    /// Decides which realm may receive which events.
+    ///
+    /// Each `subscribe` and `refresh` is evaluated as an unproven command from that realm to the
+    /// source path. Without a policy, every realm may lease every source that is not closed.
     pub policy: Option<Arc<dyn Policy>>,
-    /// Where ids come from.
+    /// The source of message IDs.
     pub random: Arc<dyn Random>,
 }
 
@@ -89,7 +94,7 @@ impl Default for FederationOptions {
         Self {
             limits: LeaseLimits::default(),
             outbox: OutboxLimits::default(),
-            buffer: BUFFER,
+            buffer: NonZeroUsize::MIN.saturating_add(4_095),
             store: None,
             shared: SharedOptions::default(),
             sign: None,
@@ -99,55 +104,40 @@ impl Default for FederationOptions {
     }
 }
 
-/// How a facade stands.
+/// A snapshot of a facade's state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct FederationStatus {
-    /// Leases known, those of other gateways included.
+    /// The number of leases. It is zero on a standby gateway.
     pub leases: usize,
-    /// Bytes that they take.
-    pub bytes: usize,
-    /// Sources listened to.
+    /// The number of source subscriptions.
     pub sources: usize,
-    /// Events and notices that wait for the backbone.
+    /// The number of events and notices that are queued for the backbone.
     pub waiting: usize,
-    /// Realms that they wait for.
+    /// The number of realms with queued events or notices.
     pub waiting_realms: usize,
-    /// Whether this gateway forwards: without a store always, with one while it can reach it.
+    /// Whether this gateway is the active forwarder. Always `true` without a store.
     pub forwarding: bool,
-    /// What it did so far.
+    /// The counters since the facade was started.
     pub counts: FederationCounts,
 }
 
-/// What became of what waited when a facade was closed.
+/// The result of [`FederationFacade::close`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[expect(clippy::exhaustive_structs, reason = "one count and no more")]
+#[expect(clippy::exhaustive_structs, reason = "a single counter")]
 pub struct FederationReport {
-    /// Events and notices that were given up.
+    /// The number of queued events and notices that were discarded at the timeout.
     pub given_up: usize,
 }
 
-/// Why a facade can't be started.
-#[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
-pub enum FederationError {
-    /// The local bus does not take the commands.
-    #[error(transparent)]
-    Host(#[from] HostError),
-    /// The store of leases can't be read.
-    #[error(transparent)]
-    Store(#[from] StoreError),
-    /// The gateway's name is no part of a store's key.
-    #[error("the gateway's name: {0}")]
-    Name(#[from] mesh_core::store::StoreKeyError),
-}
-
 impl FederationFacade {
-    /// A facade of the host's realm, live when this returns: it reads the store, if there is one, takes over
-    /// what nobody keeps, and then takes commands.
+    /// Starts a facade for the host's realm.
+    ///
+    /// When this returns, the facade either serves the lease commands and has resumed any stored
+    /// leases, or is on standby because another gateway is the active forwarder.
     ///
     /// # Errors
-    /// [`FederationError`].
+    /// Returns an error if the store or the local bus fails.
     pub async fn start(
         host: &ComponentHost,
         backbone: Connection,
@@ -156,154 +146,165 @@ impl FederationFacade {
         let FederationOptions { limits, outbox, buffer, store, shared, sign, policy, random } =
             options;
         let counts = Arc::<Counts>::default();
-        let shared = match store {
-            Some(store) => Some(Shared::new(store, shared, Arc::clone(&random), limits)?),
-            None => None,
+        let name = match &shared.gateway {
+            Some(name) => name.clone(),
+            None if store.is_some() => random.id(),
+            None => "here".to_owned(),
         };
-        let me = shared.as_ref().map_or_else(|| "here".to_owned(), Shared::keeper);
-        let setup = Setup {
+        let store = store.map(|store| LeaseStore {
+            store,
+            clock: Arc::clone(host.local().clock()),
+            counts: Arc::clone(&counts),
+            options: shared,
+            owner: format!("{name}.{}", random.id()),
+            locked_until: Mutex::default(),
+        });
+        let outbox = Outbox::new(SinkSender {
             realm: host.realm().clone(),
             backbone,
             random,
             sign,
             limits: outbox,
+            // One `missed` notice per lease, and as many `ended` notices as there can be events.
+            max_notices: limits.per_realm.saturating_add(outbox.per_realm),
             counts: Arc::clone(&counts),
-        };
-        let table = LeaseTable::new(limits, &me);
-        let inner = Arc::new(Inner {
-            realm: host.realm().clone(),
-            local: host.local().clone(),
-            clock: Arc::clone(host.local().clock()),
-            buffer,
-            state: Mutex::new(State { table, hearings: Hearings::default() }),
-            outboxes: Outboxes::new(setup),
-            counts,
-            sooner: Notify::new(),
-            policy,
-            shared,
+            queued_bytes: Arc::default(),
+            missed: Mutex::default(),
         });
-        // From here on a failure stops what was begun.
-        let mut facade = Self { inner, registrations: Vec::new(), tasks: Vec::new() };
-        if facade.inner.shared.is_some() {
-            facade.tasks = Shared::start(&facade.inner).await?;
+        let state = State {
+            table: LeaseTable::new(limits),
+            sources: BTreeMap::new(),
+            loaded: store.is_none(),
+        };
+        let service = Arc::new(LeaseService {
+            host: host.clone(),
+            name,
+            limits,
+            buffer,
+            policy,
+            store,
+            outbox,
+            counts,
+            state: Mutex::new(state),
+            lease_locks: std::array::from_fn(|_| tokio::sync::Mutex::default()),
+            deadlines_changed: Notify::new(),
+            standby: watch::Sender::new(false),
+        });
+        // From here on, an early return drops the facade, which stops its tasks.
+        let mut facade =
+            Self { service: Arc::clone(&service), registrations: Vec::new(), tasks: Vec::new() };
+        if let Some(store) = &service.store {
+            service.try_activate(store).await?;
+            facade.tasks.push(Task::spawn(Arc::clone(&service).run_election()));
         }
-        facade.tasks.push(Task::spawn(Arc::clone(&facade.inner).expire()));
-        facade.accept(host, "subscribe", Inner::subscribe).await?;
-        facade.accept(host, "refresh", Inner::refresh).await?;
-        facade.accept(host, "unsubscribe", Inner::unsubscribe).await?;
+        facade.tasks.push(Task::spawn(service.expire()));
+        facade.accept("subscribe", LeaseService::subscribe).await?;
+        facade.accept("refresh", LeaseService::refresh).await?;
+        facade.accept("unsubscribe", LeaseService::unsubscribe).await?;
         Ok(facade)
     }
 
-    async fn accept<A>(
+    async fn accept<F: Future<Output = Reply> + Send + 'static>(
         &mut self,
-        host: &ComponentHost,
         command: &str,
-        handle: impl Fn(Arc<Inner>, Call) -> A + Send + Sync + 'static,
-    ) -> Result<(), HostError>
-    where
-        A: Future<
-                Output = Result<mesh_core::json::RawJson<'static>, mesh_core::mx::Fault<'static>>,
-            > + Send
-            + 'static,
-    {
-        let inner = Arc::clone(&self.inner);
-        let handler = move |call: Call| handle(Arc::clone(&inner), call);
-        let path = ours(&format!("accepts.{command}"));
-        self.registrations.push(host.accept(path, handler).await?);
+        handle: fn(Arc<LeaseService>, Call) -> F,
+    ) -> Result<(), HostError> {
+        #[expect(clippy::expect_used, reason = "the command names are constants")]
+        let path = MxPath::new(format!("_federation.accepts.{command}")).expect("valid path");
+        let service = Arc::clone(&self.service);
+        let handler = move |call: Call| handle(Arc::clone(&service), call);
+        self.registrations.push(self.service.accept(path, handler).await?);
         Ok(())
     }
 
-    /// How it stands.
+    /// Returns the current status.
     #[must_use]
     pub fn status(&self) -> FederationStatus {
-        self.inner.status()
+        self.statuses()()
     }
 
-    /// The same, for who has not the facade itself.
+    /// Returns a function that reads the current status without borrowing the facade.
     pub fn statuses(&self) -> impl Fn() -> FederationStatus + Send + Sync + 'static {
-        let inner = Arc::clone(&self.inner);
-        move || inner.status()
+        let service = Arc::clone(&self.service);
+        move || {
+            let (backlog, waiting_realms) = service.outbox.backlog();
+            let forwarding = service.is_active();
+            let state = service.state.lock();
+            FederationStatus {
+                leases: state.table.len(),
+                sources: state.sources.len(),
+                waiting: backlog.items,
+                waiting_realms,
+                forwarding,
+                counts: service.counts.read(),
+            }
+        }
     }
 
-    /// The lease of this id.
+    /// Returns the lease with this ID. A standby gateway has no leases.
     #[must_use]
     pub fn lease(&self, id: LeaseId) -> Option<Lease> {
-        self.inner.state.lock().table.lease(id)
+        self.service.state.lock().table.lease(id)
     }
 
-    /// Ends a lease as an operator, and tells its sink. `false`: there is none, or the store could not be
-    /// told.
-    pub async fn evict(&self, id: LeaseId) -> bool {
-        self.inner.end(id, EndReason::Evicted).await
-    }
-
-    /// Asks the [policy](FederationOptions::policy) about each lease that is kept here, and ends those that
-    /// it does not allow any more, as an operator would: their sinks are told `evicted`. Answers how many.
-    /// To be called when the policy has changed; without it each lease is asked about when it is refreshed.
+    /// Ends a lease and notifies its sink.
     ///
-    /// The policy is asked as at a `refresh` that names neither a `msgId` nor a principal, which a lease does
-    /// not keep.
-    pub async fn review(&self) -> usize {
-        self.inner.review().await
+    /// Returns `false` if this gateway has no such lease or could not update the store.
+    pub async fn evict(&self, id: LeaseId) -> bool {
+        self.service.end(id, EndReason::Evicted).await
     }
 
-    /// Takes no more commands, tells the sinks whose leases end with it, hands the others over, and sends
-    /// what waits, within `timeout`.
+    /// Evicts the leases that the [policy](FederationOptions::policy) no longer allows and returns
+    /// their number.
+    ///
+    /// Call this after changing the policy; otherwise a lease is only checked when it is refreshed.
+    /// The policy is evaluated without a message ID or principal, which leases do not record.
+    pub async fn review(&self) -> usize {
+        self.service.review().await
+    }
+
+    /// Stops serving commands and sends the queued events, within `timeout`.
+    ///
+    /// With a store, the leases are left to the next active forwarder. Without one, they end and
+    /// their sinks are notified.
     pub async fn close(mut self, timeout: Duration) -> FederationReport {
-        let clock = Arc::clone(&self.inner.clock);
-        let until = clock.monotonic().saturating_add(timeout);
-        let left = || until.saturating_sub(clock.monotonic());
+        let service = Arc::clone(&self.service);
+        let clock = service.clock();
+        let deadline = clock.monotonic().saturating_add(timeout);
+        let remaining = || deadline.saturating_sub(clock.monotonic());
         for registration in self.registrations.drain(..) {
-            registration.close(left()).await;
+            registration.close(remaining()).await;
         }
         self.tasks.clear();
-        self.inner.state.lock().hearings.stop();
-        match &self.inner.shared {
-            // Others forward its leases from now on, or this one when it is started again.
-            Some(shared) => {
-                limited(&*clock, left(), shared.leave(&self.inner)).await;
-            }
-            None => self.end_all(),
-        }
-        limited(&*clock, left(), self.inner.outboxes.drained()).await;
-        FederationReport { given_up: self.inner.outboxes.stop() }
-    }
-
-    fn end_all(&self) {
-        let inner = &self.inner;
-        loop {
-            let page: Vec<Lease> =
-                inner.state.lock().table.page(0, 256).map(|(_, lease)| lease).collect();
-            if page.is_empty() {
-                return;
-            }
-            for lease in page {
-                inner.state.lock().table.remove(lease.id());
-                inner.outboxes.tell(&lease, NoticeKind::Ended(EndReason::ShuttingDown));
+        let leases = service.state.lock().clear();
+        if let Some(store) = &service.store {
+            limited(clock, remaining(), store.unlock()).await;
+        } else {
+            for lease in leases.iter() {
+                service.outbox.notify_ended(Arc::clone(lease), EndReason::ShuttingDown);
             }
         }
+        limited(clock, remaining(), service.outbox.drained()).await;
+        FederationReport { given_up: service.outbox.abort() }
     }
 
-    /// What an operator may see and do.
-    pub(crate) fn desk(&self) -> LeaseDesk {
-        LeaseDesk(Arc::clone(&self.inner))
+    pub(crate) fn service(&self) -> Arc<LeaseService> {
+        Arc::clone(&self.service)
     }
 }
 
 impl Drop for FederationFacade {
     fn drop(&mut self) {
-        // Each task holds what this holds.
-        self.registrations.clear();
-        self.tasks.clear();
-        self.inner.state.lock().hearings.stop();
-        self.inner.outboxes.stop();
+        // Other handles to the service, such as `statuses`, may outlive the facade.
+        self.service.state.lock().clear();
+        self.service.outbox.abort();
     }
 }
 
 impl fmt::Debug for FederationFacade {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("FederationFacade")
-            .field("realm", &self.inner.realm)
+            .field("realm", self.service.host.realm())
             .field("status", &self.status())
             .finish_non_exhaustive()
     }

@@ -1,40 +1,28 @@
-//! Leases: another realm hears this realm's events for as long as it asks for them (protocol §8,
-//! FederationFacade).
+//! Leases: time-limited subscriptions of other realms to this realm's events (protocol §8).
 //!
-//! [`LeaseTable`] holds the rules, and neither waits nor sends; [`FederationFacade`] serves them.
+//! [`LeaseTable`] implements the rules without I/O. [`FederationFacade`] serves the lease commands
+//! and forwards the events.
 
-mod counts;
-mod desk;
 mod facade;
-mod hearing;
-mod id;
-mod inner;
+mod forward;
 mod notice;
-mod outbox;
-mod request;
-mod review;
-mod shared;
-mod source;
+pub(crate) mod request;
+mod service;
+mod store;
 mod table;
-mod terms;
 
 #[cfg(test)]
-pub(crate) mod tests;
+mod tests;
 
-use crate::Remote;
-
-pub(crate) use desk::LeaseDesk;
 pub(crate) use request::bad_request;
+pub(crate) use service::{ActiveRegistration, LeaseService};
 
-pub use counts::FederationCounts;
-pub use facade::{
-    FederationError, FederationFacade, FederationOptions, FederationReport, FederationStatus,
-};
-pub use id::{LeaseId, LeaseIdError};
+pub use facade::{FederationFacade, FederationOptions, FederationReport, FederationStatus};
+pub use forward::{FederationCounts, OutboxLimits};
 pub use notice::{EndReason, Notice, NoticeKind, notice_path};
-pub use outbox::OutboxLimits;
-pub use request::codes;
-pub use shared::SharedOptions;
-pub use source::{BadSource, check_source};
-pub use table::{LeaseTable, Sink};
-pub use terms::{Lease, LeaseAsk, LeaseLimits, LeaseRefusal};
+pub use request::{BadSource, check_source, codes};
+pub use service::FederationError;
+pub use store::SharedOptions;
+pub use table::{
+    Lease, LeaseId, LeaseIdError, LeaseLimits, LeaseRefusal, LeaseRequest, LeaseTable,
+};

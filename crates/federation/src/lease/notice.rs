@@ -2,7 +2,7 @@ use mesh_core::json::RawJson;
 use mesh_core::mx::{MxPath, PathError};
 use serde::{Deserialize, Serialize};
 
-use super::{Lease, LeaseId};
+use super::table::{Lease, LeaseId};
 
 /// Why a lease ended without its owner having ended it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]

@@ -1,29 +1,73 @@
+//! Parsing and validation of the lease commands, and their replies.
+
 use std::time::Duration;
 
 use mesh_core::guard::Now;
 use mesh_core::json::RawJson;
-use mesh_core::mx::{EdgeCode, Fault, MxPath, Plane, Topic};
+use mesh_core::mx::{EdgeCode, Fault, MxPath, Plane, Topic, TopicError};
 use mesh_core::name::RealmName;
-use serde::{Deserialize, Serialize};
+use serde::Deserialize;
 
-use super::source::path_of_topic;
-use super::{BadSource, Lease, LeaseAsk, LeaseId, LeaseRefusal, Remote, check_source, notice_path};
+use super::notice::notice_path;
+use super::table::{Lease, LeaseId, LeaseRefusal, LeaseRequest};
+use crate::Remote;
 
-/// Codes of answers to what is asked about leases.
+/// Error codes of the lease commands.
 pub mod codes {
-    /// The source is no event that is open to other realms (protocol §8).
+    /// The source is not an event that is open to other realms (protocol §8).
     pub const BAD_SOURCE: &str = "MX.SUB.BAD_SOURCE";
-    /// The realm has no lease of this id.
+    /// The realm has no lease with this ID.
     pub const NOT_FOUND: &str = "MX.SUB.NOT_FOUND";
-    /// There are as many leases as there may be, of the realm or in all.
+    /// A lease limit is reached.
     pub const LIMIT: &str = "MX.SUB.LIMIT";
-    /// The local bus or the shared store can't be reached now. Trying again may help.
+    /// The local bus or the shared store is unavailable. The command can be retried.
     pub const UNAVAILABLE: &str = "MX.SUB.UNAVAILABLE";
+}
+
+/// The reason for an `MX.SUB.BAD_SOURCE` error.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum BadSource {
+    /// The request names no source.
+    #[error("either `sourceTopic` or `sourcePath` is required")]
+    Missing,
+    /// `sourceTopic` and `sourcePath` name different events.
+    #[error("`sourceTopic` and `sourcePath` differ")]
+    Differ,
+    /// The source is not a valid topic.
+    #[error("{0}")]
+    Topic(#[from] TopicError),
+    /// The topic does not belong to a component of this realm.
+    #[error("not a topic of a component in this realm")]
+    Foreign,
+    /// The source is a command.
+    #[error("not an event: its plane is not `emits`")]
+    NoEvent,
+    /// A segment of the path starts with `_`.
+    #[error("a segment that starts with `_` is closed to other realms")]
+    Closed,
+}
+
+/// Checks that other realms may subscribe to `path` of `realm` (protocol §8).
+///
+/// # Errors
+/// Returns an error if the path is not an event, or if its mount, component or message name starts
+/// with `_`.
+pub fn check_source(realm: &RealmName, path: &MxPath<'_>) -> Result<(), BadSource> {
+    if path.plane() != Plane::Emits {
+        return Err(BadSource::NoEvent);
+    }
+    let mut segments = path.mounts().chain(path.component().split('.')).chain([path.message()]);
+    if segments.any(|segment| segment.starts_with('_')) {
+        return Err(BadSource::Closed);
+    }
+    Topic::internal(realm, path)?;
+    Ok(())
 }
 
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
-struct Subscribe {
+struct SubscribeBody {
     source_topic: Option<String>,
     source_path: Option<String>,
     sink_path: String,
@@ -32,57 +76,43 @@ struct Subscribe {
 
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
-struct Named {
+struct RefreshBody {
     id: String,
     lease_ms: Option<u64>,
 }
 
-#[derive(Serialize)]
-#[serde(rename_all = "camelCase")]
-struct Granted {
-    id: String,
-    expires_at_ms: i64,
-}
-
-type Refused = Fault<'static>;
-
-/// What `remote` asks for with `subscribe`.
-pub(super) fn subscription(
+/// Parses the body of a `subscribe` command that `remote` sent to `realm`.
+pub(crate) fn parse_subscribe(
     realm: &RealmName,
     remote: &Remote,
     params: &RawJson<'_>,
-) -> Result<LeaseAsk<'static>, Refused> {
+) -> Result<LeaseRequest, Fault<'static>> {
     if remote.realm == *realm {
-        // It would be sent to the own mailbox, and there become an event inside that is heard again.
-        return Err(bad_request("a realm hears its own events without a lease"));
+        // Forwarded events would come back through the realm's own mailbox and could loop.
+        return Err(bad_request("a realm cannot lease its own events"));
     }
-    let body: Subscribe = params.to().map_err(bad_request)?;
-    let source =
-        source(realm, &body).map_err(|why| Fault::new(codes::BAD_SOURCE, why.to_string()))?;
-    let sink =
-        MxPath::new(body.sink_path).map_err(|why| bad_request(format!("sinkPath: {why}")))?;
-    if sink.plane() != Plane::Emits {
-        return Err(bad_request("sinkPath: events go to an `emits` path"));
-    }
-    let notices = notice_path(&sink).map_err(|why| bad_request(format!("sinkPath: {why}")))?;
-    for path in [&sink, &notices] {
-        Topic::internal(&remote.realm, path)
-            .map_err(|why| bad_request(format!("sinkPath: {why}")))?;
-    }
-    Ok(LeaseAsk {
+    let body: SubscribeBody = params.to().map_err(bad_request)?;
+    let source = parse_source(realm, &body)
+        .map_err(|error| Fault::new(codes::BAD_SOURCE, error.to_string()))?;
+    let sink_path = parse_sink(&remote.realm, body.sink_path)
+        .map_err(|error| bad_request(format!("sinkPath: {error}")))?;
+    Ok(LeaseRequest {
         source,
         sink_realm: remote.realm.clone(),
-        sink_path: sink,
+        sink_path,
         profile: remote.profile,
-        lease: span(body.lease_ms)?,
+        lease: parse_duration(body.lease_ms)?,
     })
 }
 
-fn source(realm: &RealmName, body: &Subscribe) -> Result<MxPath<'static>, BadSource> {
-    let topic =
-        body.source_topic.as_deref().map(|topic| path_of_topic(realm, topic)).transpose()?;
-    let path = body.source_path.clone().map(MxPath::new).transpose();
-    let path = match (topic, path.map_err(mesh_core::mx::TopicError::from)?) {
+fn parse_source(realm: &RealmName, body: &SubscribeBody) -> Result<MxPath<'static>, BadSource> {
+    let topic = match body.source_topic.as_deref().map(str::parse::<Topic>).transpose()? {
+        Some(Topic::Internal(owner, path)) if owner == *realm => Some(path),
+        Some(_) => return Err(BadSource::Foreign),
+        None => None,
+    };
+    let path = body.source_path.clone().map(MxPath::new).transpose().map_err(TopicError::from)?;
+    let path = match (topic, path) {
         (Some(topic), Some(path)) if topic != path => return Err(BadSource::Differ),
         (topic, path) => topic.or(path).ok_or(BadSource::Missing)?,
     };
@@ -90,30 +120,51 @@ fn source(realm: &RealmName, body: &Subscribe) -> Result<MxPath<'static>, BadSou
     Ok(path)
 }
 
-/// Which lease `refresh` and `unsubscribe` are about, and for how long it is wanted.
-pub(super) fn named(params: &RawJson<'_>) -> Result<(LeaseId, Option<Duration>), Refused> {
-    let body: Named = params.to().map_err(bad_request)?;
-    // An id that can't be one names nothing.
-    let id = body.id.parse().map_err(|_| refused(LeaseRefusal::NotFound))?;
-    Ok((id, span(body.lease_ms)?))
+/// Parses a sink path and checks that both events and notices can be addressed to it.
+pub(super) fn parse_sink(
+    realm: &RealmName,
+    text: String,
+) -> Result<MxPath<'static>, Box<dyn std::error::Error>> {
+    let sink = MxPath::new(text)?;
+    if sink.plane() != Plane::Emits {
+        return Err("expected an `emits` path".into());
+    }
+    Topic::internal(realm, &sink)?;
+    Topic::internal(realm, &notice_path(&sink)?)?;
+    Ok(sink)
 }
 
-fn span(millis: Option<u64>) -> Result<Option<Duration>, Refused> {
+/// Parses the body of `refresh` or `unsubscribe`: a lease ID and an optional duration.
+pub(crate) fn parse_refresh(
+    params: &RawJson<'_>,
+) -> Result<(LeaseId, Option<Duration>), Fault<'static>> {
+    let body: RefreshBody = params.to().map_err(bad_request)?;
+    let id = body.id.parse().map_err(|_| refused(LeaseRefusal::NotFound))?;
+    Ok((id, parse_duration(body.lease_ms)?))
+}
+
+fn parse_duration(millis: Option<u64>) -> Result<Option<Duration>, Fault<'static>> {
     match millis {
-        Some(0) => Err(bad_request("leaseMs: a lease of no time")),
+        Some(0) => Err(bad_request("leaseMs: must be greater than zero")),
         other => Ok(other.map(Duration::from_millis)),
     }
 }
 
-/// The answer to `subscribe` and `refresh`.
+/// Returns the reply to `subscribe` and `refresh`.
 pub(super) fn granted(lease: &Lease, now: Now) -> RawJson<'static> {
+    #[derive(serde::Serialize)]
+    #[serde(rename_all = "camelCase")]
+    struct Granted {
+        id: String,
+        expires_at_ms: i64,
+    }
     let expires_at_ms = lease.expires_at(now).as_millis();
-    let granted = Granted { id: lease.id().to_string(), expires_at_ms };
-    // A text and a number are always JSON.
-    RawJson::from_serialize(&granted).unwrap_or(RawJson::NULL)
+    // Serializing strings and integers cannot fail.
+    RawJson::from_serialize(&Granted { id: lease.id().to_string(), expires_at_ms })
+        .unwrap_or(RawJson::NULL)
 }
 
-pub(super) fn refused(refusal: LeaseRefusal) -> Refused {
+pub(super) fn refused(refusal: LeaseRefusal) -> Fault<'static> {
     let code = match refusal {
         LeaseRefusal::RealmFull | LeaseRefusal::Full | LeaseRefusal::SourcesFull => codes::LIMIT,
         LeaseRefusal::NotFound => codes::NOT_FOUND,
@@ -122,13 +173,13 @@ pub(super) fn refused(refusal: LeaseRefusal) -> Refused {
     Fault::new(code, refusal.to_string())
 }
 
-/// Why is for the log alone: a broker's or a store's words name subjects, users and files of this realm.
-pub(super) fn unavailable(why: impl std::fmt::Display) -> Refused {
-    tracing::warn!(%why, "what was asked about a lease can't be done");
-    Fault::new(codes::UNAVAILABLE, "it can't be done now; trying again may help")
+/// Logs the cause and omits it from the reply: it can name this realm's subjects, users and files.
+pub(super) fn unavailable(error: impl std::fmt::Display) -> Fault<'static> {
+    tracing::warn!(%error, "lease command failed");
+    Fault::new(codes::UNAVAILABLE, "temporarily unavailable; try again later")
 }
 
-#[expect(clippy::needless_pass_by_value, reason = "it stands in `map_err`")]
-pub(crate) fn bad_request(why: impl ToString) -> Refused {
-    Fault::edge(EdgeCode::BadRequest, why.to_string())
+#[expect(clippy::needless_pass_by_value, reason = "used in `map_err`")]
+pub(crate) fn bad_request(error: impl ToString) -> Fault<'static> {
+    Fault::edge(EdgeCode::BadRequest, error.to_string())
 }

@@ -10,7 +10,9 @@ use mesh_core::json::{JsonKind, RawJson};
 use mesh_core::mx::{EdgeCode, Fault, MxPath};
 use serde::{Deserialize, Serialize};
 
-use crate::lease::{FederationFacade, LeaseDesk, bad_request};
+use crate::lease::{
+    ActiveRegistration, EndReason, FederationFacade, Lease, LeaseService, bad_request,
+};
 use crate::session::SessionDirectory;
 use crate::{Call, ComponentHost, HostError, Registration};
 
@@ -28,14 +30,17 @@ use crate::{Call, ComponentHost, HostError, Registration};
 /// No other realm is answered: a gateway lets nobody near a component that begins with `_`, and what has a
 /// gateway's `_mx` all the same is refused here with `MX.EDGE.POLICY_DENIED`.
 ///
+/// If several gateways share a lease store, only the active forwarder serves `leases` and `evict`.
+///
 /// Dropped, it takes no more commands.
 pub struct OperatorDesk {
-    registrations: Vec<Registration>,
+    _lease_commands: [ActiveRegistration; 2],
+    _sessions_command: Registration,
 }
 
 #[derive(Debug, Default, Deserialize)]
 struct Pages {
-    from: Option<u32>,
+    from: Option<usize>,
     most: Option<usize>,
 }
 
@@ -69,7 +74,7 @@ struct SessionRow {
 struct LeasePage {
     leases: Vec<LeaseRow>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    next: Option<u32>,
+    next: Option<usize>,
     total: usize,
 }
 
@@ -77,7 +82,7 @@ struct LeasePage {
 struct SessionPage {
     sessions: Vec<SessionRow>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    next: Option<u32>,
+    next: Option<usize>,
     total: usize,
 }
 
@@ -95,7 +100,7 @@ impl OperatorDesk {
         facade: &FederationFacade,
         sessions: &Arc<SessionDirectory>,
     ) -> Result<Self, HostError> {
-        let (desk, evicting) = (facade.desk(), facade.desk());
+        let (desk, evicting) = (facade.service(), facade.service());
         let sessions = Arc::clone(sessions);
         let leases = move |call: Call| {
             let desk = desk.clone();
@@ -109,12 +114,14 @@ impl OperatorDesk {
             let sessions = Arc::clone(&sessions);
             async move { list_sessions(&sessions, &call) }
         };
-        let registrations = vec![
-            host.accept(ours("leases"), leases).await?,
-            host.accept(ours("evict"), evict).await?,
-            host.accept(ours("sessions"), sessions).await?,
-        ];
-        Ok(Self { registrations })
+        let service = facade.service();
+        Ok(Self {
+            _lease_commands: [
+                service.accept(ours("leases"), leases).await?,
+                service.accept(ours("evict"), evict).await?,
+            ],
+            _sessions_command: host.accept(ours("sessions"), sessions).await?,
+        })
     }
 }
 
@@ -131,7 +138,7 @@ fn from_inside(call: &Call) -> Result<(), Fault<'static>> {
     Err(Fault::edge(EdgeCode::PolicyDenied, "for this realm's operators alone"))
 }
 
-fn pages(call: &Call) -> Result<(u32, usize), Fault<'static>> {
+fn pages(call: &Call) -> Result<(usize, usize), Fault<'static>> {
     from_inside(call)?;
     let pages: Pages = match call.params.kind() {
         JsonKind::Null => Pages::default(),
@@ -140,27 +147,27 @@ fn pages(call: &Call) -> Result<(u32, usize), Fault<'static>> {
     Ok((pages.from.unwrap_or(0), pages.most.unwrap_or(100).clamp(1, MOST)))
 }
 
-fn list_leases(desk: &LeaseDesk, call: &Call) -> Answer {
+fn list_leases(desk: &LeaseService, call: &Call) -> Answer {
     let (from, most) = pages(call)?;
-    let (now, page, total) = desk.page(from, most);
-    let next = page.last().map(|(next, _)| *next).filter(|_| page.len() == most);
-    let row = |(_, lease): (u32, crate::lease::Lease)| LeaseRow {
+    let (now, (page, total)) = (desk.now(), desk.page(from, most));
+    let next = (page.len() == most).then(|| from + most);
+    let row = |lease: Arc<Lease>| LeaseRow {
         id: lease.id().to_string(),
         source_path: lease.source.as_str().to_owned(),
         sink_realm: lease.sink_realm.as_str().to_owned(),
         sink_path: lease.sink_path.as_str().to_owned(),
         profile: lease.profile.name(),
         expires_at_ms: lease.expires_at(now).as_millis(),
-        keeper: lease.keeper,
+        keeper: desk.name.clone(),
     };
     answer(&LeasePage { leases: page.into_iter().map(row).collect(), next, total })
 }
 
-async fn evict(desk: &LeaseDesk, call: &Call) -> Answer {
+async fn evict(desk: &LeaseService, call: &Call) -> Answer {
     from_inside(call)?;
     let body: Evict = call.params.to().map_err(bad_request)?;
     let ended = match body.id.parse() {
-        Ok(id) => desk.evict(id).await,
+        Ok(id) => desk.end(id, EndReason::Evicted).await,
         Err(_) => false,
     };
     answer(&serde_json::json!({ "ended": ended }))
@@ -170,8 +177,8 @@ fn list_sessions(directory: &SessionDirectory, call: &Call) -> Answer {
     let (from, most) = pages(call)?;
     let now = directory.now();
     let page = directory.page(from, most);
-    let next = page.last().map(|(next, _)| *next).filter(|_| page.len() == most);
-    let row = |(_, session): (u32, crate::session::Session)| SessionRow {
+    let next = (page.len() == most).then(|| from + most);
+    let row = |session: crate::session::Session| SessionRow {
         expires_at_ms: session.expires_at(now).as_millis(),
         principal_key: session.principal,
         tab_realm: session.tab_realm.as_str().to_owned(),
@@ -188,6 +195,6 @@ fn answer(value: &impl Serialize) -> Answer {
 
 impl fmt::Debug for OperatorDesk {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("OperatorDesk").field("commands", &self.registrations.len()).finish()
+        f.debug_struct("OperatorDesk").finish_non_exhaustive()
     }
 }

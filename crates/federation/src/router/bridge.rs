@@ -1,31 +1,105 @@
+//! The router: it receives from its inbox and forwards according to [`Routes`].
+
+use std::collections::BTreeMap;
+use std::num::NonZeroUsize;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use mesh_core::mx::{Passage, Topic};
+use mesh_core::message::Message;
+use mesh_core::mx::{DEFAULT_MAX_BYTES, MailboxKind, Passage, Shard, Topic};
+use mesh_core::name::RealmName;
 use mesh_core::port::{
-    Capability, Connection, ErrorKind, QueueGroup, ReceiveError, SubscribeOptions, Subscription,
+    Capability, Connection, ErrorKind, Operation, PublishOptions, QueueGroup, SubscribeOptions,
     TransportError,
 };
-use parking_lot::RwLock;
-use tokio::task::JoinHandle;
+use parking_lot::{Mutex, RwLock};
 
-use super::counters::{Counts, Way};
-use super::links::Links;
-use super::{DropReason, Hop, RouterClosed, RouterOptions, RouterStatus, Routes};
+use super::counters::{Direction, Metrics, RouterCounters};
+use super::reason::DropReason;
+use super::routes::{Hop, Routes};
+use crate::local::{Heard, Listening, Task, limited};
+use crate::outbox::{Backlog, Outbox, Sender};
 
-/// How long to wait before the inbox is listened to again, at first and at most.
-const AGAIN: [Duration; 2] = [Duration::from_millis(250), Duration::from_secs(30)];
+/// Options for a [`RouterBridge`].
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[expect(clippy::exhaustive_structs, reason = "built with `..Default::default()`")]
+pub struct RouterOptions {
+    /// The shard of all router inboxes and of the realm's mailbox. Default: `00`.
+    pub shard: Shard,
+    /// The maximum size of an envelope. Default: [`DEFAULT_MAX_BYTES`].
+    pub max_bytes: usize,
+    /// The subscription buffer of the inbox, in messages. Default: 1,024.
+    pub buffer: NonZeroUsize,
+    /// The maximum number of queued messages per neighbour. Default: 256.
+    pub waiting_each: usize,
+    /// The maximum total size of queued messages. Default: 64 MiB.
+    pub waiting_bytes: usize,
+    /// The timeout of each backbone operation. Default: 5 s.
+    pub timeout: Duration,
+}
 
-/// A router at work on a backbone; dropped, it is gone, with what still waits in it.
+impl Default for RouterOptions {
+    fn default() -> Self {
+        Self {
+            shard: Shard::default(),
+            max_bytes: DEFAULT_MAX_BYTES,
+            buffer: NonZeroUsize::MIN.saturating_add(1023),
+            waiting_each: 256,
+            waiting_bytes: 64 << 20,
+            timeout: Duration::from_secs(5),
+        }
+    }
+}
+
+/// A snapshot of a router's state.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct RouterStatus {
+    /// Whether the inbox subscription is active.
+    pub listening: bool,
+    /// The number of queued messages, including those that are being published.
+    pub waiting: usize,
+    /// The total size of the queued messages.
+    pub waiting_bytes: usize,
+    /// The counters since the router was started.
+    pub counters: RouterCounters,
+    /// Up to 256 destinations whose most recent publish failed, sorted by realm.
+    pub failing: Vec<FailingLink>,
+}
+
+/// A destination whose most recent publish failed.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct FailingLink {
+    /// The neighbour, or `None` for the realm's own mailbox.
+    pub neighbour: Option<RealmName>,
+    /// The most recent error.
+    pub error: ErrorKind,
+    /// The number of consecutive failures.
+    pub failures: u64,
+}
+
+const MAX_FAILING_LINKS: usize = 256;
+
+/// The result of [`RouterBridge::close`]. Messages that were still in the inbox are not counted.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[expect(clippy::exhaustive_structs, reason = "two counters")]
+pub struct RouterClosed {
+    /// Queued messages that were published, or counted as dropped, before the timeout.
+    pub finished: u64,
+    /// Queued messages that were discarded at the timeout.
+    pub lost: u64,
+}
+
+/// A running router. Dropping it stops it and discards its queued messages.
 ///
-/// It listens on exactly one topic, its own inbox, in a queue group where the transport has such: several
-/// bridges with the same routes then share the work. What it passes on is the payload with another `ttl`; headers
-/// that a transport carries beside it end at each router. It keeps the order of what goes to one neighbour.
+/// The router subscribes only to its own inbox. If the transport has queue groups, routers with the
+/// same routes share the load. A forwarded message keeps its payload except for `ttl`, and loses its
+/// transport headers. Messages to the same neighbour stay in order.
 ///
-/// Nothing is tried again: a message that the next inbox did not take is counted and gone, and the one who
-/// waits for an answer runs out of time. So a copy is delivered at most once.
+/// Delivery is at most once: a failed publish is counted and not retried.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
@@ -57,13 +131,13 @@ const AGAIN: [Duration; 2] = [Duration::from_millis(250), Duration::from_secs(30
 /// let reader = connect()?;
 /// let mut mailbox = reader.transport().subscribe(mailbox.into(), Default::default()).await?;
 ///
-/// let letter = r#"{"msgType":"Evt","to":{"realm":"acme.shop","path":"till.emits.closed"},
+/// let envelope = r#"{"msgType":"Evt","to":{"realm":"acme.shop","path":"till.emits.closed"},
 ///     "from":{"realm":"acme"},"msgId":"m-1","ttl":3}"#;
 /// let inbox = Topic::route_inbox(&acme, Shard::default());
-/// connect()?.transport().publish(Message::new(inbox, letter), Default::default()).await?;
+/// connect()?.transport().publish(Message::new(inbox, envelope), Default::default()).await?;
 ///
-/// let heard = mailbox.next().await.ok_or("it ended")??;
-/// assert_eq!(heard.payload(), letter.replace("3}", "2}").as_bytes());
+/// let received = mailbox.next().await.ok_or("it ended")??;
+/// assert_eq!(received.payload(), envelope.replace("3}", "2}").as_bytes());
 /// assert_eq!(above.close(Duration::from_secs(1)).await.lost, 0);
 /// assert_eq!(below.status().counters.arrived, 1);
 /// # Ok(())
@@ -72,161 +146,185 @@ const AGAIN: [Duration; 2] = [Duration::from_millis(250), Duration::from_secs(30
 #[derive(Debug)]
 pub struct RouterBridge {
     inner: Arc<Inner>,
-    reader: JoinHandle<()>,
+    reader: Option<Task>,
 }
 
 #[derive(Debug)]
 struct Inner {
-    backbone: Connection,
     routes: RwLock<Routes>,
-    options: RouterOptions,
-    links: Arc<Links>,
-    counts: Arc<Counts>,
+    outbox: Arc<Outbox<LinkSender>>,
     listening: AtomicBool,
 }
 
 impl RouterBridge {
-    /// Begins to route. Once it returns, what is published to the inbox is heard.
+    /// Starts routing. Messages that are published to the inbox after this returns are received.
     ///
     /// # Errors
-    /// What the backbone says to the subscription.
+    /// Returns an error if subscribing to the inbox fails.
     pub async fn start(
         backbone: Connection,
         routes: Routes,
         options: RouterOptions,
     ) -> Result<Self, TransportError> {
-        let links = Links::new(backbone.clone(), routes.realm().clone(), options.clone());
-        let counts = Arc::clone(&links.counts);
+        let realm = routes.realm().clone();
+        let has_groups = backbone.transport().capabilities().has(Capability::QueueGroups);
+        let subscribe = SubscribeOptions {
+            group: has_groups.then(QueueGroup::serve),
+            buffer: options.buffer,
+            timeout: options.timeout,
+        };
+        let topic = Topic::route_inbox(&realm, options.shard);
+        let inbox = Listening::open(backbone.clone(), topic.into(), subscribe).await?;
+        let metrics = Metrics::new(backbone.system(), realm.as_str());
+        let sender = LinkSender { backbone, realm, options, metrics, failing: Mutex::default() };
         let inner = Arc::new(Inner {
-            backbone,
             routes: RwLock::new(routes),
-            options,
-            links: Arc::new(links),
-            counts,
-            listening: AtomicBool::new(false),
+            outbox: Outbox::new(sender),
+            listening: AtomicBool::new(true),
         });
-        let inbox = inner.listen().await?;
-        let reader = tokio::spawn(Arc::clone(&inner).read(inbox));
+        let reader = Some(Task::spawn(Arc::clone(&inner).receive(inbox)));
         Ok(Self { inner, reader })
     }
 
-    /// How it stands.
+    /// Returns the current status.
     #[must_use]
     pub fn status(&self) -> RouterStatus {
-        let (waiting, waiting_bytes) = self.inner.links.waiting();
+        let outbox = &self.inner.outbox;
+        let (backlog, _) = outbox.backlog();
         RouterStatus {
             listening: self.inner.listening.load(Ordering::Relaxed),
-            waiting,
-            waiting_bytes,
-            counters: self.inner.counts.read(),
-            failing: self.inner.links.failing(),
+            waiting: backlog.items,
+            waiting_bytes: backlog.bytes,
+            counters: outbox.sender.metrics.read(),
+            failing: outbox.sender.failing.lock().values().cloned().collect(),
         }
     }
 
-    /// Changes the routes while it works: what arrives afterwards goes by the new ones. They are not to be
-    /// replaced by those of another realm, whose inbox is not listened to.
+    /// Changes the routes for messages that arrive from now on.
+    ///
+    /// The realm must stay the same, because the inbox subscription does not change.
     pub fn change<T>(&self, change: impl FnOnce(&mut Routes) -> T) -> T {
         change(&mut self.inner.routes.write())
     }
 
-    /// Stops listening, sends what waits for at most `timeout`, and says what became of it.
-    pub async fn close(self, timeout: Duration) -> RouterClosed {
-        self.reader.abort();
-        self.inner.listening.store(false, Ordering::Relaxed);
-        let before = self.inner.links.waiting().0;
-        tokio::select! {
-            biased;
-            () = self.inner.links.drained() => {}
-            () = self.inner.backbone.clock().sleep(timeout) => {}
-        }
-        let lost = self.inner.links.abort();
-        let count = |number: usize| u64::try_from(number).unwrap_or(u64::MAX);
-        RouterClosed { finished: count(before.saturating_sub(lost)), lost: count(lost) }
+    /// Stops receiving and publishes the queued messages, within `timeout`.
+    pub async fn close(mut self, timeout: Duration) -> RouterClosed {
+        self.reader = None;
+        let outbox = &self.inner.outbox;
+        let queued = outbox.backlog().0.items;
+        limited(&**outbox.sender.backbone.clock(), timeout, outbox.drained()).await;
+        let lost = outbox.abort();
+        RouterClosed { finished: queued.saturating_sub(lost) as u64, lost: lost as u64 }
     }
 }
 
 impl Drop for RouterBridge {
     fn drop(&mut self) {
-        self.reader.abort();
-        self.inner.links.abort();
+        self.inner.outbox.abort();
     }
 }
 
 impl Inner {
-    async fn listen(&self) -> Result<Subscription, TransportError> {
-        let transport = self.backbone.transport();
-        let inbox = Topic::route_inbox(self.routes.read().realm(), self.options.shard);
-        let shared = transport.capabilities().has(Capability::QueueGroups);
-        let options = SubscribeOptions {
-            group: shared.then(QueueGroup::serve),
-            buffer: self.options.buffer,
-            timeout: self.options.timeout,
-        };
-        let inbox = transport.subscribe(inbox.into(), options).await?;
-        self.listening.store(true, Ordering::Relaxed);
-        Ok(inbox)
-    }
-
-    /// Reads the inbox until the connection is closed, and listens again when it ended otherwise.
-    async fn read(self: Arc<Self>, mut inbox: Subscription) {
+    async fn receive(self: Arc<Self>, mut inbox: Listening) {
+        let LinkSender { realm, metrics, .. } = &self.outbox.sender;
         loop {
             match inbox.next().await {
-                Some(Ok(message)) => self.arrived(message.payload()),
-                Some(Err(ReceiveError::Lagged { lost })) => self.counts.lagged(lost),
-                Some(Err(ReceiveError::Ended(error))) => {
-                    self.listening.store(false, Ordering::Relaxed);
-                    self.counts.interrupted();
-                    tell(&self.routes.read(), &error);
-                    match self.listen_again(error).await {
-                        Some(again) => inbox = again,
-                        None => return,
+                Heard::Message(message) => {
+                    metrics.arrived();
+                    if let Err(reason) = self.route(message.payload()) {
+                        metrics.dropped(reason);
+                        tracing::debug!(%reason, "router dropped a message");
                     }
                 }
-                Some(Err(_)) => self.counts.interrupted(),
-                None => break,
+                Heard::Gap(Some(lost)) => metrics.lagged(lost),
+                Heard::Gap(None) => metrics.interrupted(),
+                Heard::Away(error) => {
+                    if self.listening.swap(false, Ordering::Relaxed) {
+                        metrics.interrupted();
+                        tracing::warn!(%realm, %error, "router inbox subscription lost");
+                    }
+                }
+                Heard::Back => self.listening.store(true, Ordering::Relaxed),
+                Heard::Closed => return self.listening.store(false, Ordering::Relaxed),
             }
         }
-        self.listening.store(false, Ordering::Relaxed);
     }
 
-    async fn listen_again(&self, mut error: TransportError) -> Option<Subscription> {
-        let [mut pause, most] = AGAIN;
-        while error.kind() != ErrorKind::Closed {
-            self.backbone.clock().sleep(pause).await;
-            pause = most.min(pause * 2);
-            match self.listen().await {
-                Ok(inbox) => return Some(inbox),
-                Err(again) => error = again,
-            }
-        }
-        None
-    }
-
-    /// Decides about one arrival, and puts it where it waits for its turn.
-    fn arrived(&self, payload: &Bytes) {
-        self.counts.arrived();
-        if let Err(reason) = self.pass_on(payload) {
-            self.counts.dropped(reason);
-            tracing::debug!(%reason, "a message is not passed on");
-        }
-    }
-
-    fn pass_on(&self, payload: &Bytes) -> Result<(), DropReason> {
-        let passage = Passage::read(payload, self.options.max_bytes)
-            .map_err(|_malformed| DropReason::Malformed)?;
-        let routes = self.routes.read();
-        let (to, way, bytes) = match routes.route(passage.envelope()) {
-            Hop::Deliver => (None, Way::Deliver, payload.clone()),
-            Hop::Down(child, ttl) => (Some(child.clone()), Way::Down, passage.with_ttl(ttl).into()),
-            Hop::Up(parent, ttl) => (Some(parent.clone()), Way::Up, passage.with_ttl(ttl).into()),
+    fn route(&self, payload: &Bytes) -> Result<(), DropReason> {
+        let options = &self.outbox.sender.options;
+        let parsed =
+            Passage::read(payload, options.max_bytes).map_err(|_| DropReason::Malformed)?;
+        let (to, direction, bytes) = match self.routes.read().route(parsed.envelope()) {
+            Hop::Deliver => (None, Direction::Deliver, payload.clone()),
+            Hop::Down(to, ttl) => (Some(to.clone()), Direction::Down, parsed.with_ttl(ttl).into()),
+            Hop::Up(to, ttl) => (Some(to.clone()), Direction::Up, parsed.with_ttl(ttl).into()),
             Hop::Drop(reason) => return Err(reason),
         };
-        drop(routes);
-        self.links.send(to, way, bytes)
+        let size = bytes.len();
+        let has_room = |link: Backlog, total: Backlog| {
+            link.items < options.waiting_each
+                && total.bytes.saturating_add(size) <= options.waiting_bytes
+        };
+        let queued = self.outbox.push(&to, (direction, bytes), size, has_room);
+        if queued { Ok(()) } else { Err(DropReason::Busy) }
     }
 }
 
-fn tell(routes: &Routes, error: &TransportError) {
-    let (realm, error) = (routes.realm(), error as &dyn std::error::Error);
-    tracing::warn!(%realm, error, "the router's inbox ended; it will be listened to again");
+/// Publishes queued messages to the inboxes of neighbours and to the realm's own mailbox.
+struct LinkSender {
+    backbone: Connection,
+    realm: RealmName,
+    options: RouterOptions,
+    metrics: Metrics,
+    failing: Mutex<BTreeMap<Option<RealmName>, FailingLink>>,
+}
+
+impl Sender for LinkSender {
+    /// A neighbour, or `None` for the realm's own mailbox.
+    type Peer = Option<RealmName>;
+    type Item = (Direction, Bytes);
+
+    async fn send(outbox: &Arc<Outbox<Self>>, to: &Self::Peer, (direction, bytes): Self::Item) {
+        let this = &outbox.sender;
+        let result = this.publish(to.as_ref(), bytes).await;
+        let (realm, neighbour) = (&this.realm, to.as_ref().map_or("mailbox", RealmName::as_str));
+        let mut failing = this.failing.lock();
+        let Err(error) = result else {
+            this.metrics.forwarded(direction);
+            if let Some(FailingLink { failures, .. }) = failing.remove(to) {
+                tracing::info!(%realm, neighbour, failures, "router link recovered");
+            }
+            return;
+        };
+        let kind = error.kind();
+        let absent = kind == ErrorKind::NoResponders;
+        this.metrics.dropped(if absent { DropReason::Absent } else { DropReason::Failed });
+        if let Some(link) = failing.get_mut(to) {
+            link.failures += 1;
+            link.error = kind;
+        } else if failing.len() < MAX_FAILING_LINKS {
+            failing.insert(
+                to.clone(),
+                FailingLink { neighbour: to.clone(), error: kind, failures: 1 },
+            );
+            tracing::warn!(%realm, neighbour, %error, "router failed to publish a message");
+        }
+    }
+}
+
+impl LinkSender {
+    async fn publish(&self, to: Option<&RealmName>, bytes: Bytes) -> Result<(), TransportError> {
+        let RouterOptions { shard, timeout, .. } = self.options;
+        let subject = match to {
+            Some(neighbour) => Topic::route_inbox(neighbour, shard),
+            None => MailboxKind::Mx(shard).subject(&self.realm),
+        };
+        let transport = self.backbone.transport();
+        let require_receiver = transport.capabilities().has(Capability::ReceiverCheck);
+        let options = PublishOptions { require_receiver, timeout, ..PublishOptions::default() };
+        let publish = transport.publish(Message::new(subject.clone(), bytes), options);
+        limited(&**self.backbone.clock(), timeout, publish).await.unwrap_or_else(|| {
+            Err(TransportError::new(ErrorKind::TimedOut, Operation::Publish).about(&subject))
+        })
+    }
 }

@@ -25,20 +25,15 @@
 
 mod bridge;
 mod counters;
-mod links;
-mod options;
 mod reason;
 mod routes;
-mod status;
 mod tree;
 
 #[cfg(test)]
 mod tests;
 
-pub use bridge::RouterBridge;
+pub use bridge::{FailingLink, RouterBridge, RouterClosed, RouterOptions, RouterStatus};
 pub use counters::RouterCounters;
-pub use options::{RouterClosed, RouterOptions};
 pub use reason::DropReason;
 pub use routes::{DEFAULT_MAX_TTL, DEFAULT_TTL, Hop, Routes, RoutesError};
-pub use status::{FailingLink, RouterStatus};
 pub use tree::{TreeFault, check_tree};

@@ -1,10 +1,9 @@
-use std::fmt;
+use std::collections::BTreeSet;
 
 use mesh_core::mx::{Envelope, MxRealm};
 use mesh_core::name::RealmName;
-use rustc_hash::FxHashSet;
 
-use super::DropReason;
+use super::reason::DropReason;
 
 /// How many hops a message has that doesn't say.
 pub const DEFAULT_TTL: u64 = 8;
@@ -14,8 +13,7 @@ pub const DEFAULT_MAX_TTL: u64 = 64;
 /// The tree as one router sees it: its own realm, the parent above, the children below.
 ///
 /// A child is a realm and everything below it, by labels from the left: `a.b` is below `a`, `ab` is not. Of
-/// several that fit, the longest is taken. Finding it costs a look for each different length that children
-/// have, mostly one, however many they are.
+/// several that fit, the longest is taken.
 ///
 /// ```
 /// use mesh_federation::router::{DropReason, Hop, Routes};
@@ -34,13 +32,11 @@ pub const DEFAULT_MAX_TTL: u64 = 64;
 /// assert_eq!(decide("zeta", Some(1)), Hop::Drop(DropReason::TtlSpent));
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
-#[derive(Clone)]
+#[derive(Debug, Clone)]
 pub struct Routes {
     realm: RealmName,
     parent: Option<RealmName>,
-    children: FxHashSet<RealmName>,
-    /// How many children have so many labels.
-    depths: Vec<u32>,
+    children: BTreeSet<RealmName>,
     max_ttl: u64,
 }
 
@@ -90,13 +86,7 @@ impl Routes {
     /// The routes of this realm's router, which knows nobody yet.
     #[must_use]
     pub fn new(realm: RealmName) -> Self {
-        Self {
-            realm,
-            parent: None,
-            children: FxHashSet::default(),
-            depths: Vec::new(),
-            max_ttl: DEFAULT_MAX_TTL,
-        }
+        Self { realm, parent: None, children: BTreeSet::new(), max_ttl: DEFAULT_MAX_TTL }
     }
 
     /// The same with this parent.
@@ -152,24 +142,12 @@ impl Routes {
             let (realm, parent) = (self.realm.clone(), parent.clone());
             return Err(RoutesError::ParentBelow { realm, parent });
         }
-        let depth = labels(child.as_str());
-        let new = self.children.insert(child);
-        if new {
-            if self.depths.len() <= depth {
-                self.depths.resize(depth + 1, 0);
-            }
-            self.depths[depth] += 1;
-        }
-        Ok(new)
+        Ok(self.children.insert(child))
     }
 
     /// Takes a child away. Says whether it was there.
     pub fn remove_child(&mut self, child: &RealmName) -> bool {
-        let was = self.children.remove(child);
-        if was {
-            self.depths[labels(child.as_str())] -= 1;
-        }
-        was
+        self.children.remove(child)
     }
 
     /// The router's own realm.
@@ -184,7 +162,7 @@ impl Routes {
         self.parent.as_ref()
     }
 
-    /// Who is right below, in no order.
+    /// Returns the direct children, sorted by name.
     pub fn children(&self) -> impl ExactSizeIterator<Item = &RealmName> {
         self.children.iter()
     }
@@ -243,37 +221,12 @@ impl Routes {
 
     /// The longest child that `realm` is or is below.
     fn longest(&self, realm: &str) -> Option<&RealmName> {
-        let mut depth = labels(realm);
-        let mut prefix = realm;
-        loop {
-            if self.depths.get(depth).is_some_and(|count| *count > 0)
-                && let Some(child) = self.children.get(prefix)
-            {
-                return Some(child);
-            }
-            (prefix, _) = prefix.rsplit_once('.')?;
-            depth -= 1;
-        }
+        std::iter::successors(Some(realm), |prefix| Some(prefix.rsplit_once('.')?.0))
+            .find_map(|prefix| self.children.get(prefix))
     }
-}
-
-/// How many labels a realm has.
-fn labels(realm: &str) -> usize {
-    1 + realm.bytes().filter(|byte| *byte == b'.').count()
 }
 
 /// Whether `realm` is below `above`, which it is not itself.
 fn is_below(realm: &str, above: &str) -> bool {
     realm.strip_prefix(above).is_some_and(|rest| rest.starts_with('.'))
-}
-
-impl fmt::Debug for Routes {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Routes")
-            .field("realm", &self.realm)
-            .field("parent", &self.parent)
-            .field("children", &self.children.len())
-            .field("max_ttl", &self.max_ttl)
-            .finish()
-    }
 }

@@ -2,7 +2,7 @@ use std::collections::{HashMap, HashSet};
 
 use mesh_core::name::RealmName;
 
-use super::Routes;
+use super::routes::Routes;
 
 /// What is wrong between routers that are known together.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -57,9 +57,8 @@ pub fn check_tree<'r>(routers: impl IntoIterator<Item = &'r Routes>) -> Vec<Tree
             let (parent, child) = (parent.realm().clone(), me.clone());
             faults.push(TreeFault::Stranger { parent, child });
         }
-        let mut children: Vec<_> = routes.children().filter_map(|child| known.get(child)).collect();
-        children.sort_by_key(|child| child.realm());
-        for child in children.into_iter().filter(|child| child.parent() != Some(me)) {
+        let children = routes.children().filter_map(|child| known.get(child));
+        for child in children.filter(|child| child.parent() != Some(me)) {
             let (parent, child) = (me.clone(), child.realm().clone());
             faults.push(TreeFault::Stepchild { parent, child });
         }
@@ -89,9 +88,7 @@ fn loops(order: &[&Routes], known: &HashMap<&RealmName, &Routes>) -> Vec<TreeFau
 }
 
 fn alike(one: &Routes, other: &Routes) -> bool {
-    one.parent() == other.parent()
-        && one.children().len() == other.children().len()
-        && one.children().all(|child| other.has_child(child))
+    one.parent() == other.parent() && one.children().eq(other.children())
 }
 
 fn names(realms: &[RealmName]) -> String {

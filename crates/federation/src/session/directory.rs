@@ -1,25 +1,35 @@
+//! The session directory and its replication through a shared store.
+
+use std::error::Error;
 use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
-use futures_util::StreamExt as _;
 use mesh_core::guard::Now;
 use mesh_core::mx::Profile;
 use mesh_core::name::RealmName;
 use mesh_core::port::Clock;
-use mesh_core::store::{Change, Changes, Expected, KeyValue, StoreError, StoreErrorKind, Written};
+use mesh_core::store::{Change, Changes, Entry, Expected, KeyValue, StoreError, StoreKey, Written};
 use mesh_core::time::Backoff;
 use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+use sha2::{Digest as _, Sha256};
 use tokio::sync::Notify;
 
-use super::{Session, SessionLimits, SessionRefusal, SessionTable, record};
+use super::table::{Session, SessionLimits, SessionRefusal, SessionTable};
+use crate::expiring::{sleep_until, to_monotonic};
 use crate::local::Task;
+use crate::state::{next_change, store_key};
 
-/// Where the principals of a realm are present (protocol §8): a [`SessionTable`] that forgets by the clock,
-/// and that gateways of one realm share where there is a store.
+const BACKOFF: Backoff = Backoff { min: Duration::from_millis(100), max: Duration::from_secs(10) };
+const KEY_PREFIX: &str = "session.";
+const VERSION: u8 = 1;
+
+/// Tracks the realms in which each principal is present (protocol §8).
 ///
-/// With a store, a session is in it before it is answered, and every gateway hears of it. A lookup reads
-/// this gateway's copy, which is behind what another has just noted by what the store takes to tell it.
+/// With a store, a session is persisted before it is confirmed and replicated to every gateway that
+/// shares the store. Lookups read the local replica, which may briefly lag behind other gateways.
 pub struct SessionDirectory {
     inner: Arc<Inner>,
     _tasks: Vec<Task>,
@@ -30,16 +40,16 @@ struct Inner {
     table: Mutex<SessionTable>,
     limits: SessionLimits,
     store: Option<Arc<dyn KeyValue>>,
-    sooner: Notify,
+    deadlines_changed: Notify,
     unreadable: AtomicU64,
     store_failures: AtomicU64,
 }
 
-/// Why a session was not noted, kept or found.
+/// The error returned when a session cannot be registered or extended.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum SessionError {
-    /// There are too many, or there is none.
+    /// A limit is reached, or the session does not exist.
     #[error(transparent)]
     Refused(#[from] SessionRefusal),
     /// The shared store failed.
@@ -47,28 +57,23 @@ pub enum SessionError {
     Store(#[from] StoreError),
 }
 
-/// How a directory stands.
+/// A snapshot of a directory's state.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct DirectoryStatus {
-    /// Sessions known.
+    /// The number of sessions.
     pub sessions: usize,
-    /// Bytes that they take.
-    pub bytes: usize,
-    /// Entries of the shared store that can't be read: passed over.
+    /// Invalid entries in the shared store, which were skipped.
     pub unreadable: u64,
-    /// Calls of the shared store that failed.
+    /// Failed calls to the shared store.
     pub store_failures: u64,
 }
 
-const PAUSES: Backoff =
-    Backoff { min: std::time::Duration::from_millis(100), max: std::time::Duration::from_secs(10) };
-
 impl SessionDirectory {
-    /// A directory that goes by `clock`. With a store it knows what is in it when this returns.
+    /// Opens a directory and loads the sessions in `store`.
     ///
     /// # Errors
-    /// [`StoreError`]: the store can't be read.
+    /// Returns an error if the store cannot be read.
     pub async fn open(
         clock: Arc<dyn Clock>,
         limits: SessionLimits,
@@ -76,217 +81,167 @@ impl SessionDirectory {
     ) -> Result<Self, StoreError> {
         let inner = Arc::new(Inner {
             clock,
-            table: Mutex::new(SessionTable::new(limits)),
+            table: Mutex::default(),
             limits,
             store,
-            sooner: Notify::new(),
+            deadlines_changed: Notify::new(),
             unreadable: AtomicU64::new(0),
             store_failures: AtomicU64::new(0),
         });
-        let mut tasks = Vec::new();
+        let mut tasks = vec![Task::spawn(Arc::clone(&inner).expire())];
         if let Some(store) = &inner.store {
-            let changes = inner.catch_up(store).await?;
-            tasks.push(Task::spawn(Arc::clone(&inner).follow(Arc::clone(store), changes)));
+            let changes = inner.load(&**store).await?;
+            tasks.push(Task::spawn(Arc::clone(&inner).replicate(Arc::clone(store), changes)));
         }
-        tasks.push(Task::spawn(Arc::clone(&inner).expire()));
         Ok(Self { inner, _tasks: tasks })
     }
 
-    /// How it stands.
+    /// Returns the current status.
     #[must_use]
     pub fn status(&self) -> DirectoryStatus {
-        let table = self.inner.table.lock();
         DirectoryStatus {
-            sessions: table.len(),
-            bytes: table.bytes(),
+            sessions: self.inner.table.lock().sessions.len(),
             unreadable: self.inner.unreadable.load(Ordering::Relaxed),
             store_failures: self.inner.store_failures.load(Ordering::Relaxed),
         }
     }
 
-    /// Notes that `principal` is present in `tab_realm`, or extends that.
+    /// Registers or extends the session of `principal` in `tab_realm`.
     ///
     /// # Errors
-    /// [`SessionError`].
+    /// Returns an error if a limit is reached or the store fails.
     pub async fn register(
         &self,
         principal: &str,
         tab_realm: &RealmName,
         profile: Profile,
     ) -> Result<Session, SessionError> {
-        let inner = &self.inner;
-        let planned = inner.table.lock().plan(principal, tab_realm, profile, inner.now())?;
-        inner.note(planned).await
+        let (inner, now) = (&self.inner, self.now());
+        let mut session =
+            inner.table.lock().plan(&inner.limits, principal, tab_realm, profile, now)?;
+        if let Some(store) = &inner.store {
+            let key = session_key(principal, tab_realm)?;
+            let value = Record::encode(&session, now).into();
+            // The last writer wins, because it has the most recent heartbeat.
+            let written = store.write(&key, value, inner.limits.lifetime, Expected::Any).await;
+            if let Written::Done(revision) = inner.observe(written)? {
+                session.revision = revision.0;
+            }
+        }
+        inner.insert(session.clone());
+        Ok(session)
     }
 
-    /// Extends a session.
+    /// Extends an existing session.
     ///
     /// # Errors
-    /// [`SessionError`]: also where there is none.
+    /// Returns an error if the session does not exist, has expired or the store fails.
     pub async fn heartbeat(
         &self,
         principal: &str,
         tab_realm: &RealmName,
     ) -> Result<Session, SessionError> {
         let inner = &self.inner;
-        let now = inner.now();
-        let known = inner.table.lock().session(principal, tab_realm, now);
-        let known = match (known, &inner.store) {
-            (Ok(known), _) => known,
-            // Another gateway may have noted it a moment ago.
-            (Err(refusal), Some(store)) => {
-                inner.stored(&**store, principal, tab_realm).await?.ok_or(refusal)?
-            }
-            (Err(refusal), None) => return Err(refusal.into()),
-        };
-        let profile = known.profile;
-        let ends = inner.table.lock().plan(principal, tab_realm, profile, now)?.ends;
-        inner.note(Session { ends, ..known }).await
+        let is_live = |session: &Session| session.is_live(self.now());
+        let mut known = inner.table.lock().get(principal, tab_realm).cloned().filter(is_live);
+        if let (None, Some(store)) = (&known, &inner.store) {
+            // Another gateway may have registered the session a moment ago.
+            let key = session_key(principal, tab_realm)?;
+            let entry = inner.observe(store.read(&key).await)?;
+            known = entry.and_then(|entry| inner.decode(&key, &entry)).filter(is_live);
+        }
+        self.register(principal, tab_realm, known.ok_or(SessionRefusal::NotFound)?.profile).await
     }
 
-    /// The sessions of `principal`, by the names of their realms; what has ended is left out.
+    /// Returns the unexpired sessions of `principal`, sorted by realm.
     #[must_use]
     pub fn lookup(&self, principal: &str) -> Vec<Session> {
-        self.inner.table.lock().lookup(principal, self.now())
+        let (table, now) = (self.inner.table.lock(), self.now());
+        table.tabs(principal).filter(|session| session.is_live(now)).cloned().collect()
     }
 
-    /// At most `most` sessions from place `from` on, each with the place after it.
+    /// Returns up to `limit` sessions, sorted by principal and realm, after skipping `offset`.
     #[must_use]
-    pub fn page(&self, from: u32, most: usize) -> Vec<(u32, Session)> {
-        self.inner.table.lock().page(from, most).collect()
+    pub fn page(&self, offset: usize, limit: usize) -> Vec<Session> {
+        let table = self.inner.table.lock();
+        table.sessions.iter().skip(offset).take(limit).map(|(_, session)| session.clone()).collect()
     }
 
     pub(crate) fn now(&self) -> Now {
-        self.inner.now()
+        Now::of(&*self.inner.clock)
     }
 }
 
 impl Inner {
-    fn now(&self) -> Now {
-        Now::of(&*self.clock)
-    }
-
-    fn told<T>(&self, result: Result<T, StoreError>) -> Result<T, StoreError> {
-        if let Err(error) = &result {
-            self.store_failures.fetch_add(1, Ordering::Relaxed);
-            tracing::warn!(%error, "the store of sessions failed");
-        }
-        result
-    }
-
-    async fn note(&self, session: Session) -> Result<Session, SessionError> {
-        let mut session = session;
-        if let Some(store) = &self.store {
-            let key = record::key(&session.principal, &session.tab_realm)?;
-            let value = record::write(&session, self.now());
-            // Whoever writes last has seen the tab last.
-            let written = store.write(&key, value, self.limits.lifetime, Expected::Any).await;
-            if let Written::Done(revision) = self.told(written)? {
-                session.revision = revision.0;
-            }
-        }
-        self.apply(&session)?;
-        Ok(session)
-    }
-
-    fn apply(&self, session: &Session) -> Result<(), SessionRefusal> {
-        let mut table = self.table.lock();
-        let before = table.next_end();
-        table.apply(session)?;
-        if table.next_end() != before {
-            self.sooner.notify_one();
-        }
-        Ok(())
-    }
-
-    async fn stored(
-        &self,
-        store: &dyn KeyValue,
-        principal: &str,
-        tab_realm: &RealmName,
-    ) -> Result<Option<Session>, StoreError> {
-        let key = record::key(principal, tab_realm)?;
-        let entry = self.told(store.read(&key).await)?;
-        let now = self.now();
-        let session =
-            entry.and_then(|entry| self.readable(record::read(&key, &entry, &self.limits, now)));
-        Ok(session.filter(|session| session.ends > crate::tables::millis(now.monotonic)))
-    }
-
-    fn readable(&self, read: Result<Session, String>) -> Option<Session> {
-        read.inspect_err(|why| {
-            self.unreadable.fetch_add(1, Ordering::Relaxed);
-            tracing::warn!(%why, "an entry of the store of sessions can't be read");
-        })
-        .ok()
+    fn insert(&self, session: Session) {
+        self.table.lock().insert(session);
+        self.deadlines_changed.notify_one();
     }
 
     async fn expire(self: Arc<Self>) {
         loop {
-            let next = {
-                let mut table = self.table.lock();
-                while table.expire(self.now()).is_some() {}
-                table.next_end()
-            };
-            let until = async {
-                match next {
-                    Some(next) => {
-                        self.clock.sleep(next.saturating_sub(self.clock.monotonic())).await;
-                    }
-                    None => std::future::pending().await,
-                }
-            };
+            let deadline = self.table.lock().expire(self.clock.monotonic());
             tokio::select! {
                 biased;
-                () = until => {}
-                () = self.sooner.notified() => {}
+                () = sleep_until(&*self.clock, deadline) => {}
+                () = self.deadlines_changed.notified() => {}
             }
         }
     }
 
-    async fn catch_up(&self, store: &Arc<dyn KeyValue>) -> Result<Changes, StoreError> {
-        let mut changes = self.told(store.watch().await)?;
+    /// Loads the store's contents and returns the stream of later changes.
+    async fn load(&self, store: &dyn KeyValue) -> Result<Changes, StoreError> {
+        let mut changes = self.observe(store.watch().await)?;
         loop {
-            match self.next(&mut changes).await? {
+            match self.observe(next_change(&mut changes).await)? {
                 Change::Caught => return Ok(changes),
-                change => self.changed(&change),
+                change => self.apply(&change),
             }
         }
     }
 
-    async fn next(&self, changes: &mut Changes) -> Result<Change, StoreError> {
-        let ended = || StoreError::new(StoreErrorKind::Unavailable, "the watch ended");
-        self.told(changes.next().await.unwrap_or_else(|| Err(ended())))
-    }
-
-    /// A removal says nothing new: a session ends when its time is over, and by that alone.
-    fn changed(&self, change: &Change) {
-        if let Change::Written(key, entry) = change
-            && record::is_session(key)
-            && let Some(session) = self.readable(record::read(key, entry, &self.limits, self.now()))
-            && let Err(why) = self.apply(&session)
-        {
-            tracing::warn!(%why, "a session of the store can't be taken in");
-        }
-    }
-
-    /// Follows the store, and watches anew when it is left behind or the store was away.
-    async fn follow(self: Arc<Self>, store: Arc<dyn KeyValue>, mut changes: Changes) {
-        let mut attempt = 0;
+    /// Applies store changes, and reloads the store whenever the watch fails.
+    async fn replicate(self: Arc<Self>, store: Arc<dyn KeyValue>, mut changes: Changes) {
         loop {
-            while let Ok(change) = self.next(&mut changes).await {
-                self.changed(&change);
+            while let Ok(change) = self.observe(next_change(&mut changes).await) {
+                self.apply(&change);
             }
-            loop {
-                self.clock.sleep(PAUSES.longest(attempt)).await;
-                attempt += 1;
-                if let Ok(again) = self.catch_up(&store).await {
-                    changes = again;
-                    attempt = 0;
-                    break;
+            let mut attempt = 0;
+            changes = loop {
+                self.clock.sleep(BACKOFF.longest(attempt)).await;
+                match self.load(&*store).await {
+                    Ok(changes) => break changes,
+                    Err(_) => attempt = attempt.saturating_add(1),
                 }
-            }
+            };
         }
+    }
+
+    /// Ignores removals, because sessions end only by expiry.
+    fn apply(&self, change: &Change) {
+        if let Change::Written(key, entry) = change
+            && key.as_str().starts_with(KEY_PREFIX)
+            && let Some(session) = self.decode(key, entry)
+        {
+            self.insert(session);
+        }
+    }
+
+    fn decode(&self, key: &StoreKey, entry: &Entry) -> Option<Session> {
+        let session = Record::decode(key, entry, &self.limits, Now::of(&*self.clock));
+        if let Err(error) = &session {
+            self.unreadable.fetch_add(1, Ordering::Relaxed);
+            tracing::warn!(%key, %error, "skipping invalid session record");
+        }
+        session.ok()
+    }
+
+    /// Counts and logs a failed store call.
+    fn observe<T>(&self, result: Result<T, StoreError>) -> Result<T, StoreError> {
+        result.inspect_err(|error| {
+            self.store_failures.fetch_add(1, Ordering::Relaxed);
+            tracing::warn!(%error, "session store operation failed");
+        })
     }
 }
 
@@ -294,4 +249,63 @@ impl fmt::Debug for SessionDirectory {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("SessionDirectory").field("status", &self.status()).finish_non_exhaustive()
     }
+}
+
+/// The stored form of a session.
+#[derive(Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct Record {
+    v: u8,
+    principal: String,
+    tab_realm: RealmName,
+    profile: String,
+    expires_at_ms: i64,
+}
+
+impl Record {
+    fn encode(session: &Session, now: Now) -> Vec<u8> {
+        let record = Self {
+            v: VERSION,
+            principal: session.principal.clone(),
+            tab_realm: session.tab_realm.clone(),
+            profile: session.profile.name().to_owned(),
+            expires_at_ms: session.expires_at(now).as_millis(),
+        };
+        // Serializing strings and integers cannot fail.
+        serde_json::to_vec(&record).unwrap_or_default()
+    }
+
+    /// Parses and validates an untrusted store entry.
+    fn decode(
+        key: &StoreKey,
+        entry: &Entry,
+        limits: &SessionLimits,
+        now: Now,
+    ) -> Result<Session, Box<dyn Error>> {
+        let record: Self = serde_json::from_slice(&entry.value)?;
+        if record.v != VERSION {
+            return Err(format!("unsupported version {}", record.v).into());
+        }
+        if record.principal.len() > limits.max_principal_bytes {
+            return Err(SessionRefusal::PrincipalTooLong.into());
+        }
+        if session_key(&record.principal, &record.tab_realm)? != *key {
+            return Err("the key does not match the session".into());
+        }
+        Ok(Session {
+            principal: record.principal,
+            tab_realm: record.tab_realm,
+            profile: Profile::from_name(&record.profile).ok_or("unknown profile")?,
+            ends: to_monotonic(record.expires_at_ms, limits.lifetime, now),
+            revision: entry.revision.0,
+        })
+    }
+}
+
+/// Returns the store key of a session. It is a hash, because a principal can be any string.
+pub(super) fn session_key(principal: &str, tab_realm: &RealmName) -> Result<StoreKey, StoreError> {
+    // Realm names cannot contain the separator.
+    let hash = Sha256::digest(format!("{tab_realm}\n{principal}"));
+    let hash = hash.iter().take(16).fold(0, |id, byte| id << 8 | u128::from(*byte));
+    store_key(format!("{KEY_PREFIX}{hash:032x}"))
 }

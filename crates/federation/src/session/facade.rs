@@ -1,26 +1,42 @@
+//! The session commands, and pushing events to a principal's tabs.
+
 use std::fmt;
-use std::future::Future;
 use std::sync::Arc;
 
 use futures_util::{StreamExt as _, stream};
-use mesh_core::json::RawJson;
-use mesh_core::mx::{Fault, MxPath};
+use mesh_core::guard::Now;
+use mesh_core::json::{JsonKind, RawJson};
+use mesh_core::mx::{EdgeCode, Fault, MxPath};
 use mesh_core::name::RealmName;
 use mesh_core::port::{Connection, PublishOptions, TransportError};
+use serde::{Deserialize, Serialize};
 
-use super::request::{looked_up, noted, present, refused, tabs, unavailable};
-use super::{Session, SessionDirectory, SessionError};
+use super::directory::{SessionDirectory, SessionError};
+use super::table::{Session, SessionRefusal};
 use crate::event::{Event, EventError};
-use crate::{Call, ComponentHost, HostError, Random, Registration, Sign};
+use crate::lease::bad_request;
+use crate::{Call, ComponentHost, HostError, Random, Registration, Remote, Sign};
 
-/// The directory of sessions as a component: takes `sessions.accepts.register`, `heartbeat` and `lookup`,
-/// and tells something to all tabs of a principal (protocol §8).
+/// Error codes of the session commands.
+pub mod codes {
+    /// The principal has no session in the calling realm (protocol §8).
+    pub const NOT_FOUND: &str = "MX.DIR.NOT_FOUND";
+    /// A session limit is reached.
+    pub const LIMIT: &str = "MX.DIR.LIMIT";
+    /// The shared store is unavailable. The command can be retried.
+    pub const UNAVAILABLE: &str = "MX.DIR.UNAVAILABLE";
+}
+
+/// The maximum number of concurrent publishes of one push.
+const PUSH_CONCURRENCY: usize = 32;
+
+type Reply = Result<RawJson<'static>, Fault<'static>>;
+
+/// Serves `sessions.accepts.register`, `heartbeat` and `lookup` until it is dropped (protocol §8).
 ///
-/// Realm and principal are what the gateway says of a request; whatever the body says of them is not
-/// looked at. A realm is told of its own principal's tabs alone; inside the realm anybody may look up
-/// anybody's, by `{"principalKey": "…"}`.
-///
-/// Dropped, it takes no more commands.
+/// The realm and principal of a command come from the gateway, never from the body. Another realm
+/// can only look up its own principal. Local callers can look up any principal with
+/// `{"principalKey": "…"}`.
 pub struct SessionsFacade {
     directory: Arc<SessionDirectory>,
     realm: RealmName,
@@ -30,38 +46,33 @@ pub struct SessionsFacade {
     _registrations: Vec<Registration>,
 }
 
-/// What became of a push to one tab.
+/// The outcome of a push to one tab.
 #[derive(Debug)]
 #[non_exhaustive]
 pub struct Pushed {
     /// The realm of the tab.
     pub tab_realm: RealmName,
-    /// Whether the backbone took the event. That it arrived, nobody says.
+    /// Whether the backbone accepted the event. Delivery is not confirmed.
     pub outcome: Result<(), PushError>,
 }
 
-/// Why a tab was not told.
+/// The reason why a push to one tab failed.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum PushError {
-    /// It has no form in the tab's profile, or could not be signed.
+    /// The event could not be signed, or encoded in the tab's profile.
     #[error(transparent)]
     Event(#[from] EventError),
-    /// The backbone did not take it.
+    /// The backbone did not accept the event.
     #[error(transparent)]
     Backbone(#[from] TransportError),
 }
 
-/// How many tabs are told at a time.
-const TOGETHER: usize = 32;
-
-type Answer = Result<RawJson<'static>, Fault<'static>>;
-
 impl SessionsFacade {
-    /// The facade of `directory` in the host's realm, live when this returns.
+    /// Starts serving `directory` in the host's realm.
     ///
     /// # Errors
-    /// [`HostError`]: the local bus does not take the commands.
+    /// Returns an error if the commands cannot be registered on the local bus.
     pub async fn start(
         host: &ComponentHost,
         backbone: Connection,
@@ -78,29 +89,30 @@ impl SessionsFacade {
         Ok(Self { directory, realm, backbone, sign, random, _registrations: registrations })
     }
 
-    /// The directory.
+    /// Returns the directory.
     #[must_use]
     pub fn directory(&self) -> &Arc<SessionDirectory> {
         &self.directory
     }
 
-    /// Tells `body` to every tab of `principal`, as an event on `path` of the tab's realm, in the profile
-    /// that the tab registered in. One tab that can't be told keeps nothing from the others.
+    /// Sends `body` as an event to `path` in every tab of `principal`, in each tab's profile.
+    ///
+    /// A failure for one tab does not affect the others.
     pub async fn push(
         &self,
         principal: &str,
         path: &MxPath<'_>,
         body: &RawJson<'_>,
     ) -> Vec<Pushed> {
-        let tabs = self.directory.lookup(principal);
-        let tell = |tab: Session| async move {
-            let outcome = self.tell(&tab, path, body).await;
+        let push = |tab: Session| async move {
+            let outcome = self.publish(&tab, path, body).await;
             Pushed { tab_realm: tab.tab_realm, outcome }
         };
-        stream::iter(tabs).map(tell).buffered(TOGETHER).collect().await
+        let tabs = self.directory.lookup(principal);
+        stream::iter(tabs).map(push).buffered(PUSH_CONCURRENCY).collect().await
     }
 
-    async fn tell(
+    async fn publish(
         &self,
         tab: &Session,
         path: &MxPath<'_>,
@@ -121,49 +133,6 @@ impl SessionsFacade {
     }
 }
 
-async fn accept<A>(
-    host: &ComponentHost,
-    directory: &Arc<SessionDirectory>,
-    command: &str,
-    handle: impl Fn(Arc<SessionDirectory>, Call) -> A + Send + Sync + 'static,
-) -> Result<Registration, HostError>
-where
-    A: Future<Output = Answer> + Send + 'static,
-{
-    let directory = Arc::clone(directory);
-    let path = ours(command);
-    host.accept(path, move |call: Call| handle(Arc::clone(&directory), call)).await
-}
-
-#[expect(clippy::expect_used, reason = "texts of this module alone")]
-fn ours(command: &str) -> MxPath<'static> {
-    MxPath::new(format!("sessions.accepts.{command}")).expect("a path")
-}
-
-async fn register(directory: Arc<SessionDirectory>, call: Call) -> Answer {
-    let (remote, principal) = present(&call)?;
-    let session = directory.register(principal, &remote.realm, remote.profile).await;
-    session.map(|session| noted(&session, directory.now())).map_err(fault)
-}
-
-async fn heartbeat(directory: Arc<SessionDirectory>, call: Call) -> Answer {
-    let (remote, principal) = present(&call)?;
-    let session = directory.heartbeat(principal, &remote.realm).await;
-    session.map(|session| noted(&session, directory.now())).map_err(fault)
-}
-
-async fn lookup(directory: Arc<SessionDirectory>, call: Call) -> Answer {
-    let principal = looked_up(&call)?;
-    Ok(tabs(&directory.lookup(&principal), directory.now()))
-}
-
-fn fault(error: SessionError) -> Fault<'static> {
-    match error {
-        SessionError::Refused(refusal) => refused(refusal),
-        SessionError::Store(error) => unavailable(error),
-    }
-}
-
 impl fmt::Debug for SessionsFacade {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("SessionsFacade")
@@ -171,4 +140,98 @@ impl fmt::Debug for SessionsFacade {
             .field("directory", &self.directory)
             .finish_non_exhaustive()
     }
+}
+
+async fn accept<F: Future<Output = Reply> + Send + 'static>(
+    host: &ComponentHost,
+    directory: &Arc<SessionDirectory>,
+    command: &str,
+    handle: fn(Arc<SessionDirectory>, Call) -> F,
+) -> Result<Registration, HostError> {
+    #[expect(clippy::expect_used, reason = "the command names are constants")]
+    let path = MxPath::new(format!("sessions.accepts.{command}")).expect("valid path");
+    let directory = Arc::clone(directory);
+    host.accept(path, move |call: Call| handle(Arc::clone(&directory), call)).await
+}
+
+async fn register(directory: Arc<SessionDirectory>, call: Call) -> Reply {
+    let (remote, principal) = calling_tab(&call)?;
+    let session = directory.register(principal, &remote.realm, remote.profile).await;
+    Ok(encode(&Tab::new(&session.map_err(fault)?, directory.now())))
+}
+
+async fn heartbeat(directory: Arc<SessionDirectory>, call: Call) -> Reply {
+    let (remote, principal) = calling_tab(&call)?;
+    let session = directory.heartbeat(principal, &remote.realm).await;
+    Ok(encode(&Tab::new(&session.map_err(fault)?, directory.now())))
+}
+
+async fn lookup(directory: Arc<SessionDirectory>, call: Call) -> Reply {
+    #[derive(Serialize)]
+    struct Tabs<'a> {
+        tabs: Vec<Tab<'a>>,
+    }
+    let (sessions, now) = (directory.lookup(&parse_lookup(&call)?), directory.now());
+    Ok(encode(&Tabs { tabs: sessions.iter().map(|session| Tab::new(session, now)).collect() }))
+}
+
+/// Returns the realm and principal of a `register` or `heartbeat` command.
+pub(crate) fn calling_tab(call: &Call) -> Result<(&Remote, &str), Fault<'static>> {
+    let remote =
+        call.remote.as_ref().ok_or_else(|| bad_request("only other realms can have sessions"))?;
+    let principal = remote.principal_key.as_deref();
+    Ok((remote, principal.ok_or_else(|| bad_request("the request names no principal"))?))
+}
+
+/// Returns the principal that a `lookup` command refers to, if the caller may look it up.
+pub(crate) fn parse_lookup(call: &Call) -> Result<String, Fault<'static>> {
+    #[derive(Deserialize)]
+    #[serde(rename_all = "camelCase")]
+    struct Lookup {
+        principal_key: Option<String>,
+    }
+    let requested = match call.params.kind() {
+        JsonKind::Null => None,
+        _ => call.params.to::<Lookup>().map_err(bad_request)?.principal_key,
+    };
+    if call.remote.is_none() {
+        return requested.ok_or_else(|| bad_request("principalKey is missing"));
+    }
+    let (_, own) = calling_tab(call)?;
+    if requested.is_some_and(|requested| requested != own) {
+        return Err(Fault::edge(EdgeCode::PolicyDenied, "cannot look up another principal"));
+    }
+    Ok(own.to_owned())
+}
+
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+struct Tab<'a> {
+    tab_realm: &'a str,
+    expires_at_ms: i64,
+}
+
+impl<'a> Tab<'a> {
+    fn new(session: &'a Session, now: Now) -> Self {
+        let expires_at_ms = session.expires_at(now).as_millis();
+        Self { tab_realm: session.tab_realm.as_str(), expires_at_ms }
+    }
+}
+
+fn encode(reply: &impl Serialize) -> RawJson<'static> {
+    // Serializing strings and integers cannot fail.
+    RawJson::from_serialize(reply).unwrap_or(RawJson::NULL)
+}
+
+fn fault(error: SessionError) -> Fault<'static> {
+    let code = match error {
+        SessionError::Refused(SessionRefusal::NotFound) => codes::NOT_FOUND,
+        SessionError::Refused(SessionRefusal::PrincipalTooLong) => EdgeCode::BadRequest.as_str(),
+        SessionError::Refused(_) => codes::LIMIT,
+        // The directory has logged the cause, which can name this realm's subjects and files.
+        SessionError::Store(_) => {
+            return Fault::new(codes::UNAVAILABLE, "temporarily unavailable; try again later");
+        }
+    };
+    Fault::new(code, error.to_string())
 }

@@ -1,24 +1,15 @@
-//! Sessions: under which realms a principal is present, and how all of them are told something (protocol
-//! §8, SessionDirectory).
+//! Sessions: the realms in which a principal is present (protocol §8, SessionDirectory).
 //!
-//! [`SessionTable`] holds the rules, and neither waits nor sends; [`SessionDirectory`] keeps one by the
-//! clock, and [`SessionsFacade`] serves it.
+//! [`SessionDirectory`] tracks and optionally persists sessions. [`SessionsFacade`] serves the
+//! session commands and pushes events to all tabs of a principal.
 
 mod directory;
-mod facade;
-mod record;
-mod request;
+pub(crate) mod facade;
 mod table;
-mod terms;
 
 #[cfg(test)]
 mod tests;
 
-use crate::lease::bad_request;
-use crate::{Call, Remote};
-
 pub use directory::{DirectoryStatus, SessionDirectory, SessionError};
-pub use facade::{PushError, Pushed, SessionsFacade};
-pub use request::codes;
-pub use table::SessionTable;
-pub use terms::{Session, SessionLimits, SessionRefusal};
+pub use facade::{PushError, Pushed, SessionsFacade, codes};
+pub use table::{Session, SessionLimits, SessionRefusal};

@@ -10,5 +10,19 @@
 mod memory;
 mod replay;
 
+use futures_util::StreamExt as _;
+use mesh_core::store::{Change, Changes, StoreError, StoreErrorKind, StoreKey};
+
 pub use memory::{InMemoryState, MemoryUsage, StateLimits};
 pub use replay::{SharedReplay, SharedReplayOptions, StoreAway};
+
+/// Returns the next change of a watch. The end of the stream is an error.
+pub(crate) async fn next_change(changes: &mut Changes) -> Result<Change, StoreError> {
+    let ended = || Err(StoreError::new(StoreErrorKind::Unavailable, "the watch ended"));
+    changes.next().await.unwrap_or_else(ended)
+}
+
+/// Validates a store key.
+pub(crate) fn store_key(key: impl AsRef<str>) -> Result<StoreKey, StoreError> {
+    StoreKey::new(key).map_err(|error| StoreError::new(StoreErrorKind::Other, error.to_string()))
+}

@@ -1,44 +1,57 @@
-mod chaos;
-mod cut;
-pub(crate) mod ground;
-mod model;
-mod reached;
-mod review;
-mod serve;
-mod shared;
+mod commands;
+mod failover;
+mod forwarding;
 mod table;
-mod trouble;
 
+use std::sync::Arc;
 use std::time::Duration;
 
-use mesh_core::guard::Now;
-use mesh_core::mx::{MxPath, Profile};
-use mesh_core::name::RealmName;
-use mesh_core::time::Timestamp;
+use mesh_core::mx::Profile;
+use serde_json::Value;
 
 use super::*;
+use crate::fixture::*;
 
-fn realm(name: &str) -> RealmName {
-    RealmName::new(name).unwrap()
+const SUBSCRIBE: &str = "_federation.accepts.subscribe";
+const REFRESH: &str = "_federation.accepts.refresh";
+const UNSUBSCRIBE: &str = "_federation.accepts.unsubscribe";
+const SOURCE: &str = "stock.emits.changed";
+const STOCK: &str = r#"{"sourcePath": "stock.emits.changed", "sinkPath": "window.emits.stock"}"#;
+
+async fn start(fixture: &Fixture, options: FederationOptions) -> FederationFacade {
+    FederationFacade::start(&fixture.host("g1"), fixture.connect(), options).await.unwrap()
 }
 
-fn path(text: &str) -> MxPath<'static> {
-    MxPath::new(text.to_owned()).unwrap()
+async fn facade(fixture: &Fixture) -> FederationFacade {
+    start(fixture, FederationOptions::default()).await
 }
 
-/// Both clocks at this many milliseconds.
-fn at(millis: u64) -> Now {
-    Now {
-        wall: Timestamp::from_millis(1_700_000_000_000 + i64::try_from(millis).unwrap()),
-        monotonic: Duration::from_millis(millis),
-    }
+async fn subscribed(fixture: &Fixture, from: Caller<'_>, body: &str) -> String {
+    let reply = fixture.request(SUBSCRIBE, Some(from), body).await.unwrap();
+    reply["id"].as_str().unwrap().to_owned()
 }
 
-fn ask(source: &str, sink_realm: &str, sink_path: &str) -> LeaseAsk<'static> {
-    LeaseAsk {
+fn by_id(id: &str) -> String {
+    format!(r#"{{"id": "{id}"}}"#)
+}
+
+/// Returns the notices among the received events.
+fn notices(received: &[Received]) -> Vec<NoticeKind> {
+    let notices = received.iter().filter(|event| event.path == "window.emits.lease-notice");
+    notices.map(|event| Notice::read(&json(&event.body)).unwrap().kind).collect()
+}
+
+/// Returns the bodies of the forwarded events.
+fn events(received: &[Received]) -> Vec<&str> {
+    let events = received.iter().filter(|event| event.path == "window.emits.stock");
+    events.map(|event| &*event.body).collect()
+}
+
+fn request(source: &str, sink_realm: &str) -> LeaseRequest {
+    LeaseRequest {
         source: path(source),
         sink_realm: realm(sink_realm),
-        sink_path: path(sink_path),
+        sink_path: path("window.emits.stock"),
         profile: Profile::MxEnv1,
         lease: None,
     }

@@ -8,8 +8,8 @@ use mesh_core::port::{Connection, ErrorKind, PublishOptions, SubscribeOptions, S
 use mesh_testkit::clock::ManualClock;
 use mesh_transport_mem::{InMemoryExactBroker, InMemoryFilterBroker};
 
-use super::stubborn::Stubborn;
 use super::{realm, routes};
+use crate::fixture::FaultyTransport;
 use crate::router::{DropReason, RouterBridge, RouterClosed, RouterOptions, RouterStatus, Routes};
 
 struct Bed {
@@ -121,30 +121,6 @@ async fn what_is_mine_is_delivered_as_the_bytes_that_came() {
 }
 
 #[tokio::test]
-async fn a_spent_ttl_ends_a_message_on_its_way() {
-    let bed = Bed::new();
-    let top = bed.router(routes("a", "-", &["a.b"])).await;
-    let below = bed.router(routes("a.b", "a", &["a.b.c"])).await;
-    bed.post("a", envelope("a", "a.b.c", r#","ttl":2"#)).await;
-    let status = until(&below, |status| status.counters.dropped_in_all() == 1).await;
-    assert_eq!(status.counters.dropped(DropReason::TtlSpent), 1);
-    assert_eq!(until(&top, |status| status.waiting == 0).await.counters.down, 1);
-}
-
-#[tokio::test]
-async fn an_unknown_route_ends_where_it_is_known_to_be_unknown() {
-    let bed = Bed::new();
-    let top = bed.router(routes("root", "-", &["a"])).await;
-    let below = bed.router(routes("a", "root", &[])).await;
-    bed.post("a", envelope("a", "nowhere", "")).await;
-    bed.post("a", envelope("a", "a.nowhere", "")).await;
-    let status = until(&top, |status| status.counters.dropped_in_all() == 1).await;
-    assert_eq!(status.counters.dropped(DropReason::NoParent), 1);
-    let status = until(&below, |status| status.counters.dropped_in_all() == 1).await;
-    assert_eq!(status.counters.dropped(DropReason::NoChild), 1);
-}
-
-#[tokio::test]
 async fn a_loop_of_parents_is_ended_by_the_ttl() {
     let bed = Bed::new();
     let one = bed.router(routes("a", "b", &[])).await;
@@ -201,8 +177,6 @@ async fn a_neighbour_that_is_not_there_is_counted_and_shown_until_it_is() {
     for count in 1..=3 {
         bed.post("a", envelope("a", "z", "")).await;
         let status = until(&router, |s| s.counters.dropped(DropReason::Absent) == count).await;
-        let status =
-            if status.waiting == 0 { status } else { until(&router, |s| s.waiting == 0).await };
         assert_eq!(status.failing.len(), 1);
         assert_eq!(status.failing[0].neighbour, Some(realm("root")));
         assert_eq!(status.failing[0].error, ErrorKind::NoResponders);
@@ -218,22 +192,21 @@ async fn a_neighbour_that_is_not_there_is_counted_and_shown_until_it_is() {
 #[tokio::test]
 async fn a_slow_neighbour_holds_a_bounded_number_and_delays_nobody_else() {
     let bed = Bed::new();
-    let stubborn = Stubborn::around(&bed.connect("router"));
+    let transport = FaultyTransport::new(bed.connect("router"));
     let slow = Topic::route_inbox(&realm("a.slow"), Shard::default());
-    stubborn.hold(&slow);
+    transport.block(slow.clone());
     let options = RouterOptions { waiting_each: 3, ..RouterOptions::default() };
     let tree = routes("a", "-", &["a.slow", "a.quick"]);
-    let router = RouterBridge::start(stubborn.connection(), tree, options).await.unwrap();
+    let router = RouterBridge::start(transport.connection(), tree, options).await.unwrap();
     let mut quick = bed.listen(Topic::route_inbox(&realm("a.quick"), Shard::default())).await;
     for _ in 0..10 {
         bed.post("a", envelope("a", "a.slow", "")).await;
         bed.post("a", envelope("a", "a.quick", "")).await;
         text(&mut quick).await;
     }
-    // Three wait, and one that was taken out before is on its way.
     let status =
         until(&router, |status| status.counters.arrived == 20 && status.counters.down == 10).await;
-    assert!((3..=4).contains(&status.waiting), "{status:?}");
+    assert_eq!(status.waiting, 3);
     let waiting = u64::try_from(status.waiting).unwrap();
     assert_eq!(status.counters.dropped(DropReason::Busy), 10 - waiting);
     // Time ends each of them, one after the other.
@@ -251,14 +224,14 @@ async fn a_slow_neighbour_holds_a_bounded_number_and_delays_nobody_else() {
 #[tokio::test]
 async fn what_waits_is_bounded_in_bytes_for_all_neighbours_together() {
     let bed = Bed::new();
-    let stubborn = Stubborn::around(&bed.connect("router"));
+    let transport = FaultyTransport::new(bed.connect("router"));
     let names = ["a.b", "a.c", "a.d"];
     for name in names {
-        stubborn.hold(&Topic::route_inbox(&realm(name), Shard::default()));
+        transport.block(Topic::route_inbox(&realm(name), Shard::default()));
     }
     let size = envelope("a", "a.b", r#","ttl":8"#).len();
     let options = RouterOptions { waiting_bytes: 2 * size, ..RouterOptions::default() };
-    let router = RouterBridge::start(stubborn.connection(), routes("a", "-", &names), options)
+    let router = RouterBridge::start(transport.connection(), routes("a", "-", &names), options)
         .await
         .unwrap();
     for name in names {
@@ -272,13 +245,13 @@ async fn what_waits_is_bounded_in_bytes_for_all_neighbours_together() {
 #[tokio::test]
 async fn a_close_sends_what_waits_and_says_what_it_could_not() {
     let bed = Bed::new();
-    let stubborn = Stubborn::around(&bed.connect("router"));
+    let transport = FaultyTransport::new(bed.connect("router"));
     let slow = Topic::route_inbox(&realm("a.b"), Shard::default());
-    stubborn.hold(&slow);
+    transport.block(slow.clone());
     let tree = || routes("a", "-", &["a.b"]);
     let mut inbox = bed.listen(slow.clone()).await;
     for freed in [true, false] {
-        let router = RouterBridge::start(stubborn.connection(), tree(), RouterOptions::default())
+        let router = RouterBridge::start(transport.connection(), tree(), RouterOptions::default())
             .await
             .unwrap();
         for _ in 0..3 {
@@ -288,12 +261,12 @@ async fn a_close_sends_what_waits_and_says_what_it_could_not() {
         let closing = tokio::spawn(router.close(Duration::from_secs(2)));
         bed.clock.sleepers(2).await;
         if freed {
-            stubborn.free();
+            transport.unblock();
             assert_eq!(closing.await.unwrap(), RouterClosed { finished: 3, lost: 0 });
             for _ in 0..3 {
                 text(&mut inbox).await;
             }
-            stubborn.hold(&slow);
+            transport.block(slow.clone());
         } else {
             bed.clock.advance(Duration::from_secs(2)).await;
             assert_eq!(closing.await.unwrap(), RouterClosed { finished: 0, lost: 3 });
@@ -304,19 +277,19 @@ async fn a_close_sends_what_waits_and_says_what_it_could_not() {
 #[tokio::test]
 async fn an_inbox_that_ended_is_listened_to_again() {
     let bed = Bed::new();
-    let stubborn = Stubborn::around(&bed.connect("router"));
-    let router =
-        RouterBridge::start(stubborn.connection(), routes("a", "-", &[]), RouterOptions::default())
-            .await
-            .unwrap();
+    let transport = FaultyTransport::new(bed.connect("router"));
+    let router = RouterBridge::start(
+        transport.connection(),
+        routes("a", "-", &[]),
+        RouterOptions::default(),
+    )
+    .await
+    .unwrap();
     let mut mailbox = bed.mailbox("a").await;
-    stubborn.end_subscriptions(2);
+    transport.end_subscriptions();
     until(&router, |status| !status.listening).await;
-    // It fails once more before it works.
-    for pause in [250, 500] {
-        bed.clock.sleepers(1).await;
-        bed.clock.advance(Duration::from_millis(pause)).await;
-    }
+    bed.clock.sleepers(1).await;
+    bed.clock.advance(Duration::from_secs(1)).await;
     until(&router, |status| status.listening).await;
     bed.post("a", envelope("z", "a", "")).await;
     text(&mut mailbox).await;

@@ -1,16 +1,10 @@
 mod bridge;
 mod properties;
 mod routes;
-mod stubborn;
 mod tree;
 
-use mesh_core::name::RealmName;
-
 use super::Routes;
-
-fn realm(text: &str) -> RealmName {
-    RealmName::new(text).unwrap()
-}
+use crate::fixture::realm;
 
 /// The routes of a realm with this parent, `-` for none, and these children.
 fn routes(name: &str, parent: &str, children: &[&str]) -> Routes {

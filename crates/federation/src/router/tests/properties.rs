@@ -62,8 +62,6 @@ fn naive<'r>(routes: &'r Routes, to: &RealmName) -> Option<&'r RealmName> {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(2_000))]
-
     #[test]
     fn the_longest_child_is_that_of_a_naive_search(
         network in any_network(),

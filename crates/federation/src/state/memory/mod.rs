@@ -1,39 +1,36 @@
-//! A bucket in the process.
+//! An in-memory key-value store.
 
-mod table;
 #[cfg(test)]
 mod tests;
-mod watching;
 
 use std::fmt;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use futures_util::{StreamExt as _, stream};
 use mesh_core::port::Clock;
 use mesh_core::store::{
-    Changes, Entry, Expected, KeyValue, Removed, Revision, StoreError, StoreErrorKind, StoreKey,
-    Written,
+    Change, Changes, Entry, Expected, KeyValue, Removed, Revision, StoreError, StoreErrorKind,
+    StoreKey, Written,
 };
 use parking_lot::Mutex;
-use tokio::sync::broadcast;
+use tokio::sync::broadcast::{self, error::RecvError};
 
-use table::Table;
+use crate::expiring::{ExpiringMap, sleep_until};
 
-/// How much an [`InMemoryState`] holds.
+/// The capacity of an [`InMemoryState`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[expect(clippy::exhaustive_structs, reason = "made with `..StateLimits::default()`")]
+#[expect(clippy::exhaustive_structs, reason = "built with `..Default::default()`")]
 pub struct StateLimits {
-    /// How many entries. 1,000,000 unless told.
+    /// The maximum number of entries. Default: 1,000,000.
     pub entries: usize,
-    /// How many bytes of keys and values together; beside them an entry takes some 250 bytes. 256 MiB
-    /// unless told.
+    /// The maximum total size of keys and values, excluding per-entry overhead. Default: 256 MiB.
     pub bytes: usize,
-    /// How many bytes one value may have. 64 KiB unless told.
+    /// The maximum size of one value. Default: 64 KiB.
     pub value: usize,
-    /// How many changes a watcher may be behind; one that is further behind is told so, and its watch
-    /// ends. 4,096 unless told.
+    /// The number of changes that a watch may lag behind before it fails. Default: 4,096.
     pub backlog: usize,
 }
 
@@ -43,22 +40,21 @@ impl Default for StateLimits {
     }
 }
 
-/// What an [`InMemoryState`] holds now.
+/// The current size of an [`InMemoryState`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct MemoryUsage {
-    /// Entries, with those that have expired and were not taken away yet.
+    /// The number of entries, including expired ones that have not been removed yet.
     pub entries: usize,
-    /// Bytes of their keys and values.
+    /// The total size of their keys and values.
     pub bytes: usize,
 }
 
-/// A bucket in the memory of this process; clones are the same bucket. What it holds ends with the
-/// process.
+/// A key-value store in the memory of this process. Clones share the same entries.
 ///
-/// Nothing is pushed out: where it is full, a new key is refused as
-/// [`Full`](StoreErrorKind::Full). Expired entries are taken away by whoever writes next, by watchers at
-/// their time, and by [`reclaim`](Self::reclaim). It needs no task.
+/// Entries are never evicted: a full store rejects new keys with [`Full`](StoreErrorKind::Full).
+/// Expired entries are removed by writes, watches and [`reclaim`](Self::reclaim), so the store
+/// needs no background task.
 ///
 /// ```
 /// use std::{sync::Arc, time::Duration};
@@ -81,44 +77,67 @@ pub struct MemoryUsage {
 /// ```
 #[derive(Clone)]
 pub struct InMemoryState {
-    shared: Arc<Shared>,
-}
-
-struct Shared {
     clock: Arc<dyn Clock>,
     limits: StateLimits,
-    table: Mutex<Table>,
+    table: Arc<Mutex<Table>>,
+}
+
+/// Changes are broadcast while the table is locked, so all watches see the same order.
+struct Table {
+    entries: ExpiringMap<StoreKey, Entry>,
+    last_revision: u64,
+    bytes: usize,
+    changes: broadcast::Sender<Change>,
+}
+
+impl Table {
+    fn remove(&mut self, key: StoreKey) {
+        if let Some(entry) = self.entries.remove(&key) {
+            self.bytes -= key.as_str().len() + entry.value.len();
+            // Sending fails only if there is no watch.
+            let _ = self.changes.send(Change::Removed(key));
+        }
+    }
+
+    /// Removes the expired entries and returns their number.
+    fn expire(&mut self, now: Duration) -> usize {
+        let before = self.entries.len();
+        while let Some(key) = self.entries.expired(now) {
+            self.remove(key);
+        }
+        before - self.entries.len()
+    }
 }
 
 impl InMemoryState {
-    /// An empty bucket. Entries expire by what `clock` measures.
+    /// Creates an empty store whose entries expire according to `clock`.
     #[must_use]
     pub fn new(clock: Arc<dyn Clock>, limits: StateLimits) -> Self {
-        // More than this a channel can't have.
-        let backlog = limits.backlog.clamp(1, usize::MAX >> 2);
-        let table = Mutex::new(Table::new(broadcast::Sender::new(backlog)));
-        Self { shared: Arc::new(Shared { clock, limits, table }) }
+        // A broadcast channel panics outside this range.
+        let changes = broadcast::Sender::new(limits.backlog.clamp(1, usize::MAX >> 2));
+        let table = Table { entries: ExpiringMap::default(), last_revision: 0, bytes: 0, changes };
+        Self { clock, limits, table: Arc::new(Mutex::new(table)) }
     }
 
-    /// What it holds now.
+    /// Returns the current size.
     #[must_use]
     pub fn usage(&self) -> MemoryUsage {
-        let table = self.shared.table.lock();
-        MemoryUsage { entries: table.len(), bytes: table.bytes() }
+        let table = self.table.lock();
+        MemoryUsage { entries: table.entries.len(), bytes: table.bytes }
     }
 
-    /// Takes away what has expired, and tells how many entries that were. Call it from a timer, every few
-    /// seconds: memory then shrinks without new traffic.
+    /// Removes the expired entries and returns their number.
+    ///
+    /// Call this periodically to free memory while the store is idle.
     pub fn reclaim(&self) -> usize {
-        self.shared.table.lock().expire(self.shared.clock.monotonic())
+        self.table.lock().expire(self.clock.monotonic())
     }
 }
 
 #[async_trait]
 impl KeyValue for InMemoryState {
     async fn read(&self, key: &StoreKey) -> Result<Option<Entry>, StoreError> {
-        let now = self.shared.clock.monotonic();
-        Ok(self.shared.table.lock().read(key, now))
+        Ok(self.table.lock().entries.get_live(key, self.clock.monotonic()).cloned())
     }
 
     async fn write(
@@ -128,13 +147,36 @@ impl KeyValue for InMemoryState {
         lifetime: Duration,
         expected: Expected,
     ) -> Result<Written, StoreError> {
-        let limits = &self.shared.limits;
+        let limits = &self.limits;
         if value.len() > limits.value {
             let detail = format!("{} bytes, at most {} are allowed", value.len(), limits.value);
             return Err(StoreError::new(StoreErrorKind::TooLarge, detail));
         }
-        let now = self.shared.clock.monotonic();
-        self.shared.table.lock().write(key, value, now, lifetime, expected, limits)
+        let (mut table, now) = (self.table.lock(), self.clock.monotonic());
+        table.expire(now);
+        let current = table.entries.get(key);
+        let matches = match expected {
+            Expected::Any => true,
+            Expected::Absent => current.is_none(),
+            Expected::Revision(revision) => current.is_some_and(|entry| entry.revision == revision),
+        };
+        if !matches {
+            return Ok(Written::Conflict);
+        }
+        let size = |value: &Bytes| key.as_str().len() + value.len();
+        let bytes = table.bytes - current.map_or(0, |entry| size(&entry.value)) + size(&value);
+        if bytes > limits.bytes || (current.is_none() && table.entries.len() >= limits.entries) {
+            return Err(StoreError::new(StoreErrorKind::Full, "the bucket is full"));
+        }
+        table.bytes = bytes;
+        table.last_revision += 1;
+        let revision = Revision(table.last_revision);
+        let entry = Entry { value, revision };
+        // An entry with a lifetime of zero could never be read.
+        let deadline = now.saturating_add(lifetime.max(Duration::from_nanos(1)));
+        table.entries.insert(key.clone(), entry.clone(), deadline);
+        let _ = table.changes.send(Change::Written(key.clone(), entry));
+        Ok(Written::Done(revision))
     }
 
     async fn remove(
@@ -142,16 +184,36 @@ impl KeyValue for InMemoryState {
         key: &StoreKey,
         revision: Option<Revision>,
     ) -> Result<Removed, StoreError> {
-        let now = self.shared.clock.monotonic();
-        Ok(self.shared.table.lock().remove(key, revision, now))
+        let mut table = self.table.lock();
+        table.expire(self.clock.monotonic());
+        if let (Some(entry), Some(revision)) = (table.entries.get(key), revision)
+            && entry.revision != revision
+        {
+            return Ok(Removed::Conflict);
+        }
+        table.remove(key.clone());
+        Ok(Removed::Done)
     }
 
     async fn watch(&self) -> Result<Changes, StoreError> {
-        Ok(watching::watch(&self.shared))
+        let mut table = self.table.lock();
+        table.expire(self.clock.monotonic());
+        let entries = table.entries.iter();
+        let written = entries.map(|(key, entry)| Change::Written(key.clone(), entry.clone()));
+        let snapshot: Vec<_> = written.chain([Change::Caught]).map(Ok).collect();
+        let watch = Watch {
+            table: Arc::downgrade(&self.table),
+            clock: Arc::clone(&self.clock),
+            changes: table.changes.subscribe(),
+        };
+        let changes = stream::try_unfold(watch, |mut watch| async move {
+            watch.next().await.map(|change| Some((change, watch)))
+        });
+        Ok(Box::pin(stream::iter(snapshot).chain(changes)))
     }
 
     fn max_value(&self) -> usize {
-        self.shared.limits.value
+        self.limits.value
     }
 }
 
@@ -159,7 +221,40 @@ impl fmt::Debug for InMemoryState {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("InMemoryState")
             .field("usage", &self.usage())
-            .field("limits", &self.shared.limits)
+            .field("limits", &self.limits)
             .finish_non_exhaustive()
+    }
+}
+
+/// Receives changes, and removes entries when they expire so that their removal is reported.
+struct Watch {
+    /// A watch does not keep the store alive.
+    table: Weak<Mutex<Table>>,
+    clock: Arc<dyn Clock>,
+    changes: broadcast::Receiver<Change>,
+}
+
+impl Watch {
+    async fn next(&mut self) -> Result<Change, StoreError> {
+        let received = loop {
+            let deadline = self.table.upgrade().and_then(|table| {
+                let mut table = table.lock();
+                table.expire(self.clock.monotonic());
+                table.entries.next_deadline()
+            });
+            // An earlier deadline can only result from a write, which also ends this wait.
+            tokio::select! {
+                biased;
+                received = self.changes.recv() => break received,
+                () = sleep_until(&*self.clock, deadline) => {}
+            }
+        };
+        received.map_err(|error| {
+            let detail = match error {
+                RecvError::Lagged(_) => "the watch lagged behind",
+                RecvError::Closed => "the bucket was dropped",
+            };
+            StoreError::new(StoreErrorKind::Unavailable, detail)
+        })
     }
 }

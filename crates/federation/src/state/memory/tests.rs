@@ -1,4 +1,9 @@
+use std::collections::HashMap;
+
+use mesh_core::store::BucketName;
 use mesh_testkit::clock::ManualClock;
+use mesh_testkit::state::{self, StateBed, StateHarness, StateHook};
+use mesh_testkit::suite::StartError;
 
 use super::*;
 
@@ -9,10 +14,10 @@ fn key(text: impl AsRef<str>) -> StoreKey {
 }
 
 async fn put(state: &InMemoryState, name: &str, value: &'static str) -> Result<(), StoreError> {
-    lasting(state, name, value, MINUTE).await
+    put_with_ttl(state, name, value, MINUTE).await
 }
 
-async fn lasting(
+async fn put_with_ttl(
     state: &InMemoryState,
     name: &str,
     value: &'static str,
@@ -24,7 +29,7 @@ async fn lasting(
 }
 
 #[tokio::test]
-async fn the_bytes_of_keys_and_values_are_bounded_and_come_back() {
+async fn byte_limit_applies_and_expiry_frees_capacity() {
     let clock = ManualClock::new();
     let limits = StateLimits { bytes: 10, ..StateLimits::default() };
     let state = InMemoryState::new(Arc::new(clock.clone()), limits);
@@ -43,11 +48,11 @@ async fn the_bytes_of_keys_and_values_are_bounded_and_come_back() {
 }
 
 #[tokio::test]
-async fn a_lifetime_is_over_to_the_nanosecond_and_one_without_end_is_none() {
+async fn expiry_is_exact_and_does_not_overflow() {
     let clock = ManualClock::new();
     let state = InMemoryState::new(Arc::new(clock.clone()), StateLimits::default());
     put(&state, "a", "1").await.unwrap();
-    lasting(&state, "b", "1", Duration::MAX).await.unwrap();
+    put_with_ttl(&state, "b", "1", Duration::MAX).await.unwrap();
     clock.advance(MINUTE - Duration::from_nanos(1)).await;
     assert!(state.read(&key("a")).await.unwrap().is_some());
     clock.advance(Duration::from_nanos(1)).await;
@@ -57,9 +62,7 @@ async fn a_lifetime_is_over_to_the_nanosecond_and_one_without_end_is_none() {
 }
 
 #[tokio::test]
-async fn a_watch_holds_no_bucket_and_sleeps_no_longer_than_it_is_read() {
-    use futures_util::StreamExt as _;
-
+async fn watch_ends_when_store_is_dropped() {
     let clock = ManualClock::new();
     let state = InMemoryState::new(Arc::new(clock.clone()), StateLimits::default());
     put(&state, "a", "1").await.unwrap();
@@ -70,25 +73,65 @@ async fn a_watch_holds_no_bucket_and_sleeps_no_longer_than_it_is_read() {
     clock.sleepers(1).await;
     drop(state);
     let end = reading.await.unwrap().unwrap().unwrap_err();
-    assert_eq!(end.to_string(), "store: unavailable (the bucket is gone)");
+    assert_eq!(end.to_string(), "store: unavailable (the bucket was dropped)");
     assert_eq!(clock.asleep(), 0);
 }
 
-#[tokio::test]
-async fn what_stands_there_when_a_watch_begins_is_told_by_key() {
-    use futures_util::StreamExt as _;
-    use mesh_core::store::Change;
+struct InMemory;
 
-    let state = InMemoryState::new(Arc::new(ManualClock::new()), StateLimits::default());
-    let mut names: Vec<String> = (0..50).map(|number| format!("key{}", number * 7 % 50)).collect();
-    for name in &names {
-        put(&state, name, "1").await.unwrap();
+#[derive(Default)]
+struct Bed {
+    clock: ManualClock,
+    buckets: Mutex<HashMap<BucketName, InMemoryState>>,
+}
+
+const SMALL: StateLimits = StateLimits { entries: 5, bytes: 4096, value: 1024, backlog: 64 };
+
+#[async_trait]
+impl StateHarness for InMemory {
+    async fn start(&self) -> Result<Arc<dyn StateBed>, StartError> {
+        Ok(Arc::new(Bed::default()))
     }
-    let mut changes = state.watch().await.unwrap();
-    names.sort();
-    for name in names {
-        assert!(
-            matches!(changes.next().await, Some(Ok(Change::Written(found, _))) if found == key(&name))
-        );
+
+    fn offers(&self, hook: StateHook) -> bool {
+        matches!(hook, StateHook::Small | StateHook::Backlog)
     }
+
+    fn lifetime(&self) -> Duration {
+        Duration::from_secs(60)
+    }
+}
+
+impl Bed {
+    fn bucket(&self, name: &BucketName, limits: StateLimits) -> Arc<dyn KeyValue> {
+        let mut buckets = self.buckets.lock();
+        let made = || InMemoryState::new(Arc::new(self.clock.clone()), limits);
+        Arc::new(buckets.entry(name.clone()).or_insert_with(made).clone())
+    }
+}
+
+#[async_trait]
+impl StateBed for Bed {
+    async fn open(&self, bucket: &BucketName) -> Result<Arc<dyn KeyValue>, StartError> {
+        Ok(self.bucket(bucket, StateLimits { backlog: 64, ..StateLimits::default() }))
+    }
+
+    async fn open_small(&self, bucket: &BucketName) -> Result<Arc<dyn KeyValue>, StartError> {
+        Ok(self.bucket(bucket, SMALL))
+    }
+
+    async fn pass(&self, span: Duration) {
+        self.clock.advance(span).await;
+    }
+
+    fn backlog(&self) -> usize {
+        64
+    }
+}
+
+#[tokio::test]
+async fn passes_key_value_conformance_suite() {
+    let report = state::run(&InMemory).await;
+    report.assert();
+    assert_eq!(report.summary(), "23 passed, 0 refused as undeclared, 2 skipped, 0 failed");
 }

@@ -1,16 +1,10 @@
-use std::sync::atomic::AtomicBool;
-
 use mesh_core::guard::Outcome;
 use mesh_core::mx::{Address, Decoded, Envelope, MailboxKind, MsgType, MxPath, Party, Shard};
-use mesh_core::store::{Changes, Entry};
 use mesh_testkit::clock::ManualClock;
 
 use super::*;
+use crate::fixture::{FaultyStore, StoreMode, realm};
 use crate::{InMemoryState, Seeded, StateLimits};
-
-fn realm(name: &str) -> RealmName {
-    RealmName::new(name).unwrap()
-}
 
 fn cmd(from: &str, id: &str) -> Vec<u8> {
     let path = MxPath::new("stock.accepts.count").unwrap();
@@ -20,65 +14,10 @@ fn cmd(from: &str, id: &str) -> Vec<u8> {
     envelope.encode().unwrap()
 }
 
-/// A store that can be taken away, before or after it has done what it was asked for.
-#[derive(Debug)]
-struct Fickle {
-    inner: InMemoryState,
-    away: AtomicBool,
-    mute: AtomicBool,
-    hangs: AtomicBool,
-}
-
-impl Fickle {
-    async fn word<T>(
-        &self,
-        call: impl Future<Output = Result<T, StoreError>>,
-    ) -> Result<T, StoreError> {
-        let away = || StoreError::new(StoreErrorKind::Unavailable, "away");
-        if self.hangs.load(Ordering::Relaxed) {
-            std::future::pending::<()>().await;
-        }
-        if self.away.load(Ordering::Relaxed) {
-            return Err(away());
-        }
-        let done = call.await?;
-        if self.mute.load(Ordering::Relaxed) { Err(away()) } else { Ok(done) }
-    }
-}
-
-#[async_trait]
-impl KeyValue for Fickle {
-    async fn read(&self, key: &StoreKey) -> Result<Option<Entry>, StoreError> {
-        self.word(self.inner.read(key)).await
-    }
-    async fn write(
-        &self,
-        key: &StoreKey,
-        value: Bytes,
-        lifetime: Duration,
-        expected: Expected,
-    ) -> Result<Written, StoreError> {
-        self.word(self.inner.write(key, value, lifetime, expected)).await
-    }
-    async fn remove(
-        &self,
-        key: &StoreKey,
-        revision: Option<Revision>,
-    ) -> Result<Removed, StoreError> {
-        self.word(self.inner.remove(key, revision)).await
-    }
-    async fn watch(&self) -> Result<Changes, StoreError> {
-        self.inner.watch().await
-    }
-    fn max_value(&self) -> usize {
-        self.inner.max_value()
-    }
-}
-
 /// Two gateways of one realm.
 struct Bed {
     clock: ManualClock,
-    store: Arc<Fickle>,
+    store: Arc<FaultyStore>,
     gateways: [SharedReplay; 2],
 }
 
@@ -90,8 +29,7 @@ impl Bed {
     fn with(limits: StateLimits, options: &SharedReplayOptions) -> Self {
         let clock = ManualClock::new();
         let inner = InMemoryState::new(Arc::new(clock.clone()), limits);
-        let [away, mute, hangs] = [false; 3].map(AtomicBool::new);
-        let store = Arc::new(Fickle { inner, away, mute, hangs });
+        let store = Arc::new(FaultyStore::new(&inner));
         let gateways = [1, 2].map(|seed| {
             let (kept, time) = (Arc::clone(&store) as Arc<dyn KeyValue>, Arc::new(clock.clone()));
             SharedReplay::new(kept, realm("acme.com"), time, &Seeded::new(seed), options.clone())
@@ -170,11 +108,11 @@ async fn a_released_mark_lets_a_second_try_pass_and_no_other_mark_go() {
 async fn a_store_that_is_away_lets_nothing_through_and_says_that_later_it_may() {
     let bed = Bed::new();
     bed.passes(0, "shop", "seen").await;
-    bed.store.away.store(true, Ordering::Relaxed);
+    bed.store.set(StoreMode::Unavailable);
     for id in ["seen", "new"] {
         assert_eq!(bed.refuses(1, "shop", id).await, LATER);
     }
-    bed.store.away.store(false, Ordering::Relaxed);
+    bed.store.set(StoreMode::Available);
     assert_eq!(bed.refuses(1, "shop", "seen").await, SEEN);
     bed.passes(1, "shop", "new").await;
     assert_eq!(bed.refuses(1, "shop", "new").await, SEEN);
@@ -186,7 +124,7 @@ async fn a_store_that_is_away_lets_nothing_through_and_says_that_later_it_may() 
 #[tokio::test]
 async fn a_store_that_hangs_is_away_after_the_patience() {
     let bed = Bed::new();
-    bed.store.hangs.store(true, Ordering::Relaxed);
+    bed.store.set(StoreMode::Hangs);
     let checking = bed.refuses(0, "shop", "1");
     let time = async {
         bed.clock.sleepers(1).await;
@@ -200,9 +138,9 @@ async fn a_store_that_hangs_is_away_after_the_patience() {
 #[tokio::test]
 async fn a_mark_whose_making_was_not_confirmed_is_known_again_once() {
     let bed = Bed::new();
-    bed.store.mute.store(true, Ordering::Relaxed);
+    bed.store.set(StoreMode::LosesReplies);
     assert_eq!(bed.refuses(0, "shop", "1").await, LATER);
-    bed.store.mute.store(false, Ordering::Relaxed);
+    bed.store.set(StoreMode::Available);
     // Of another gateway it is another's mark.
     assert_eq!(bed.refuses(1, "shop", "1").await, SEEN);
     bed.passes(0, "shop", "1").await;
@@ -214,9 +152,9 @@ async fn a_mark_whose_making_was_not_confirmed_is_known_again_once() {
 async fn a_mark_whose_release_failed_is_known_again_once() {
     let bed = Bed::new();
     let mark = bed.passes(0, "shop", "1").await;
-    bed.store.away.store(true, Ordering::Relaxed);
+    bed.store.set(StoreMode::Unavailable);
     bed.release(0, "shop", "1", mark).await;
-    bed.store.away.store(false, Ordering::Relaxed);
+    bed.store.set(StoreMode::Available);
     bed.passes(0, "shop", "1").await;
     assert_eq!(bed.refuses(0, "shop", "1").await, SEEN);
     assert_eq!(bed.figure(0, "unreleased"), 1);
@@ -237,7 +175,7 @@ async fn a_full_store_refuses_new_ids_and_forgets_no_old_one() {
 async fn whoever_chooses_that_lets_messages_pass_while_the_store_is_away() {
     let options = SharedReplayOptions { away: StoreAway::Pass, ..<_>::default() };
     let bed = Bed::with(StateLimits::default(), &options);
-    bed.store.away.store(true, Ordering::Relaxed);
+    bed.store.set(StoreMode::Unavailable);
     assert_eq!(bed.says(0, "shop", "1").await, Verdict::Pass);
     assert_eq!(bed.figure(0, "unchecked"), 1);
 }

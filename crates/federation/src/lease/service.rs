@@ -1,0 +1,505 @@
+//! The running state of a facade: command handlers, source subscriptions, expiry and failover.
+
+use std::collections::BTreeMap;
+use std::num::NonZeroUsize;
+use std::sync::atomic::AtomicU64;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use mesh_core::guard::{Inbound, Now, Policy, Ruling};
+use mesh_core::json::RawJson;
+use mesh_core::mx::{EdgeCode, Fault, MsgType, MxPath, Profile, Topic};
+use mesh_core::name::RealmName;
+use mesh_core::port::{Clock, ErrorKind, Operation, SubscribeOptions, TransportError};
+use mesh_core::store::StoreError;
+use parking_lot::Mutex;
+use tokio::sync::{Notify, OnceCell, watch};
+
+use super::forward::{Counts, SinkSender, increment};
+use super::notice::EndReason;
+use super::request::{bad_request, granted, parse_refresh, parse_subscribe, refused, unavailable};
+use super::store::LeaseStore;
+use super::table::{Lease, LeaseId, LeaseLimits, LeaseTable};
+use crate::expiring::sleep_until;
+use crate::local::{Heard, Listening, Task};
+use crate::outbox::Outbox;
+use crate::{Call, ComponentHost, Handler, HostError, Registration, Remote};
+
+/// The delay before retrying a failed expiry or command registration.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+
+pub(super) type Reply = Result<RawJson<'static>, Fault<'static>>;
+
+/// The error returned when a facade cannot start.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum FederationError {
+    /// The lease commands could not be registered on the local bus.
+    #[error(transparent)]
+    Host(#[from] HostError),
+    /// The lease store could not be accessed.
+    #[error(transparent)]
+    Store(#[from] StoreError),
+    /// Subscribing to the source of a stored lease failed.
+    #[error(transparent)]
+    Source(#[from] TransportError),
+}
+
+pub(crate) struct LeaseService {
+    pub(super) host: ComponentHost,
+    /// The name of this gateway.
+    pub(crate) name: String,
+    pub(super) limits: LeaseLimits,
+    pub(super) buffer: NonZeroUsize,
+    pub(super) policy: Option<Arc<dyn Policy>>,
+    pub(super) store: Option<LeaseStore>,
+    pub(super) outbox: Arc<Outbox<SinkSender>>,
+    pub(super) counts: Arc<Counts>,
+    pub(super) state: Mutex<State>,
+    /// Serializes changes to a lease, so that the store and the table apply them in the same order.
+    pub(super) lease_locks: [tokio::sync::Mutex<()>; 64],
+    pub(super) deadlines_changed: Notify,
+    /// Whether another gateway was last seen to hold the forwarder lock.
+    pub(super) standby: watch::Sender<bool>,
+}
+
+pub(super) struct State {
+    pub(super) table: LeaseTable,
+    /// One subscription per source, shared by all of its leases.
+    pub(super) sources: BTreeMap<String, Source>,
+    /// Whether the table contains all leases in the store.
+    pub(super) loaded: bool,
+}
+
+#[derive(Default)]
+pub(super) struct Source {
+    task: Arc<OnceCell<Task>>,
+    /// The number of [`SourceGuard`]s.
+    guards: usize,
+}
+
+impl State {
+    fn unsubscribe_if_unused(&mut self, source: &str) {
+        let unguarded = self.sources.get(source).is_some_and(|source| source.guards == 0);
+        if unguarded && !self.table.has_source(source) {
+            self.sources.remove(source);
+        }
+    }
+
+    /// Removes all leases and their subscriptions, and returns the previous table.
+    pub(super) fn clear(&mut self) -> LeaseTable {
+        self.loaded = false;
+        self.sources.retain(|_, source| source.guards > 0);
+        self.table.take()
+    }
+}
+
+/// Keeps a source subscribed until its lease is in the table.
+struct SourceGuard<'a> {
+    state: &'a Mutex<State>,
+    source: &'a str,
+}
+
+impl Drop for SourceGuard<'_> {
+    fn drop(&mut self) {
+        let mut state = self.state.lock();
+        if let Some(source) = state.sources.get_mut(self.source) {
+            source.guards -= 1;
+        }
+        state.unsubscribe_if_unused(self.source);
+    }
+}
+
+/// A command that is registered on the local bus except while the gateway is on standby.
+pub(crate) struct ActiveRegistration {
+    registration: Arc<Mutex<Option<Registration>>>,
+    task: Task,
+}
+
+impl ActiveRegistration {
+    /// Stops accepting the command and waits up to `timeout` for running handlers.
+    pub(super) async fn close(self, timeout: Duration) {
+        drop(self.task);
+        let registration = self.registration.lock().take();
+        if let Some(registration) = registration {
+            registration.close(timeout).await;
+        }
+    }
+}
+
+// Commands.
+impl LeaseService {
+    pub(super) fn clock(&self) -> &dyn Clock {
+        &**self.host.local().clock()
+    }
+
+    pub(crate) fn now(&self) -> Now {
+        Now::of(self.clock())
+    }
+
+    fn holds_lock(&self) -> bool {
+        self.store.as_ref().is_none_or(LeaseStore::holds_lock)
+    }
+
+    /// Returns whether this gateway may change leases.
+    pub(super) fn is_active(&self) -> bool {
+        self.state.lock().loaded && self.holds_lock()
+    }
+
+    /// Locks a lease for a change. Fails unless this gateway is the active forwarder.
+    async fn lock(&self, id: LeaseId) -> Result<tokio::sync::MutexGuard<'_, ()>, Fault<'static>> {
+        let guard = self.lease_locks[id.0 as usize % self.lease_locks.len()].lock().await;
+        if self.is_active() { Ok(guard) } else { Err(unavailable("not the active forwarder")) }
+    }
+
+    /// Registers a command that only the active forwarder can serve.
+    ///
+    /// The gateways of a realm share each command, so a standby gateway must not subscribe to it.
+    pub(crate) async fn accept(
+        &self,
+        path: MxPath<'static>,
+        handler: impl Handler + Clone,
+    ) -> Result<ActiveRegistration, HostError> {
+        let (host, mut standby) = (self.host.clone(), self.standby.subscribe());
+        let registration = Arc::new(Mutex::new(None));
+        if !*standby.borrow_and_update() {
+            let accepted = host.accept(path.clone(), handler.clone()).await?;
+            *registration.lock() = Some(accepted);
+        }
+        let slot = Arc::downgrade(&registration);
+        let task = Task::spawn(async move {
+            while standby.changed().await.is_ok() {
+                let Some(slot) = slot.upgrade() else { return };
+                if *standby.borrow_and_update() {
+                    *slot.lock() = None;
+                } else if slot.lock().is_none() {
+                    match host.accept(path.clone(), handler.clone()).await {
+                        Ok(accepted) => *slot.lock() = Some(accepted),
+                        Err(error) => {
+                            tracing::warn!(%path, %error, "failed to register command; retrying");
+                            host.local().clock().sleep(RETRY_DELAY).await;
+                            standby.mark_changed();
+                        }
+                    }
+                }
+            }
+        });
+        Ok(ActiveRegistration { registration, task })
+    }
+
+    pub(super) async fn subscribe(self: Arc<Self>, call: Call) -> Reply {
+        let reply = async {
+            let remote = remote(&call)?;
+            let request = parse_subscribe(self.host.realm(), remote, &call.params)?;
+            self.authorize(remote, &request.source)?;
+            let _lock = self.lock(request.id()).await?;
+            let plan = || self.state.lock().table.plan_grant(&request, self.now()).map_err(refused);
+            // Checks the limits before subscribing, and again because other leases may be granted
+            // in the meantime.
+            plan()?;
+            let _source = self.subscribe_source(&request.source).await.map_err(unavailable)?;
+            self.commit(plan()?).await
+        };
+        self.count(&self.counts.granted, reply.await)
+    }
+
+    pub(super) async fn refresh(self: Arc<Self>, call: Call) -> Reply {
+        let reply = async {
+            let remote = remote(&call)?;
+            let (id, duration) = parse_refresh(&call.params)?;
+            let _lock = self.lock(id).await?;
+            let lease =
+                self.state.lock().table.plan_refresh(id, &remote.realm, duration, self.now());
+            let lease = lease.map_err(refused)?;
+            self.authorize(remote, &lease.source)?;
+            let source = lease.source.clone();
+            let _source = self.subscribe_source(&source).await.map_err(unavailable)?;
+            self.commit(lease).await
+        };
+        self.count(&self.counts.refreshed, reply.await)
+    }
+
+    pub(super) async fn unsubscribe(self: Arc<Self>, call: Call) -> Reply {
+        let reply = async {
+            let remote = remote(&call)?;
+            let (id, _) = parse_refresh(&call.params)?;
+            let _lock = self.lock(id).await?;
+            self.state.lock().table.owned_by(id, &remote.realm).map_err(refused)?;
+            self.remove(id).await.map_err(unavailable)?;
+            let body = serde_json::json!({ "id": id.to_string() });
+            Ok(RawJson::from_serialize(&body).unwrap_or(RawJson::NULL))
+        };
+        self.count(&self.counts.unsubscribed, reply.await)
+    }
+
+    fn count(&self, successes: &AtomicU64, reply: Reply) -> Reply {
+        increment(if reply.is_ok() { successes } else { &self.counts.refused });
+        reply
+    }
+
+    /// Persists a lease and adds it to the table.
+    async fn commit(&self, lease: Lease) -> Reply {
+        if let Some(store) = &self.store {
+            store.save(&lease).await.map_err(unavailable)?;
+        }
+        let reply = granted(&lease, self.now());
+        let mut state = self.state.lock();
+        // If the lock was lost during the write, the next forwarder may not have loaded the lease.
+        if !state.loaded || !self.holds_lock() {
+            return Err(unavailable("lost the forwarder lock"));
+        }
+        state.table.insert(lease);
+        self.deadlines_changed.notify_one();
+        Ok(reply)
+    }
+
+    /// Removes a lease from the store and then from the table.
+    async fn remove(&self, id: LeaseId) -> Result<(), StoreError> {
+        if let Some(store) = &self.store {
+            store.delete(id).await?;
+        }
+        let mut state = self.state.lock();
+        if let Some(lease) = state.table.remove(id) {
+            state.unsubscribe_if_unused(lease.source.as_str());
+        }
+        Ok(())
+    }
+
+    /// Ends a lease and notifies its sink.
+    ///
+    /// Returns `false` if there is no such lease, the store failed or this gateway is not active.
+    pub(crate) async fn end(&self, id: LeaseId, reason: EndReason) -> bool {
+        let Ok(_lock) = self.lock(id).await else { return false };
+        let Some(lease) = self.state.lock().table.lease(id) else { return false };
+        // The lease may have been renewed while this call waited for the lock.
+        let renewed = reason == EndReason::Expired && !lease.is_expired(self.now());
+        if renewed || self.remove(id).await.is_err() {
+            return false;
+        }
+        increment(&self.counts.ended);
+        tracing::debug!(sink = %lease.sink_realm, lease = %id, ?reason, "lease ended");
+        self.outbox.notify_ended(Arc::new(lease), reason);
+        true
+    }
+
+    /// Ends leases when they expire.
+    pub(super) async fn expire(self: Arc<Self>) {
+        loop {
+            let expired = self.state.lock().table.next_expired(self.now());
+            let deadline = match expired {
+                Some(id) if self.is_active() && self.end(id, EndReason::Expired).await => continue,
+                Some(_) => Some(self.clock().monotonic().saturating_add(RETRY_DELAY)),
+                None => self.state.lock().table.next_end(),
+            };
+            tokio::select! {
+                biased;
+                () = sleep_until(self.clock(), deadline) => {}
+                () = self.deadlines_changed.notified() => {}
+            }
+        }
+    }
+
+    /// Returns up to `limit` leases in ID order after skipping `offset`, and the total number.
+    pub(crate) fn page(&self, offset: usize, limit: usize) -> (Vec<Arc<Lease>>, usize) {
+        let table = &self.state.lock().table;
+        (table.iter().skip(offset).take(limit).cloned().collect(), table.len())
+    }
+
+    /// Checks that the policy allows `remote` to receive the events of `source`.
+    fn authorize(&self, remote: &Remote, source: &MxPath<'_>) -> Result<(), Fault<'static>> {
+        let Some(policy) = &self.policy else { return Ok(()) };
+        let mut inbound = self.policy_input(&remote.realm, source, remote.profile);
+        inbound.msg_id = remote.msg_id.as_deref();
+        inbound.principal_key = remote.principal_key.as_deref();
+        match policy.rule(&inbound) {
+            Ruling::Allow => Ok(()),
+            Ruling::Deny(reason) => {
+                increment(&self.counts.denied);
+                Err(Fault::edge(EdgeCode::PolicyDenied, reason))
+            }
+        }
+    }
+
+    /// Evicts the leases that the policy no longer allows and returns their number.
+    pub(super) async fn review(&self) -> usize {
+        let Some(policy) = &self.policy else { return 0 };
+        let mut evicted = 0;
+        for lease in self.page(0, usize::MAX).0 {
+            let inbound = self.policy_input(&lease.sink_realm, &lease.source, lease.profile);
+            if matches!(policy.rule(&inbound), Ruling::Deny(_)) {
+                evicted += usize::from(self.end(lease.id(), EndReason::Evicted).await);
+            }
+            tokio::task::coop::consume_budget().await;
+        }
+        evicted
+    }
+
+    /// Describes a lease to the policy as a command from `sink` to the source path.
+    fn policy_input<'a>(
+        &'a self,
+        sink: &'a RealmName,
+        source: &'a MxPath<'_>,
+        profile: Profile,
+    ) -> Inbound<'a> {
+        let mut inbound = Inbound::new(MsgType::Cmd);
+        inbound.profile = profile.name();
+        inbound.from_realm = Some(sink.as_str());
+        inbound.to_realm = Some(self.host.realm().as_str());
+        inbound.to_path = Some(source.as_str());
+        inbound
+    }
+}
+
+// Source subscriptions.
+impl LeaseService {
+    /// Subscribes to `source` if necessary. Events emitted after this returns are received.
+    async fn subscribe_source<'a>(
+        self: &'a Arc<Self>,
+        source: &'a MxPath<'static>,
+    ) -> Result<SourceGuard<'a>, TransportError> {
+        let task = {
+            let mut state = self.state.lock();
+            let entry = state.sources.entry(source.as_str().to_owned()).or_default();
+            entry.guards += 1;
+            Arc::clone(&entry.task)
+        };
+        let guard = SourceGuard { state: &self.state, source: source.as_str() };
+        let subscribe = || async {
+            let topic = Topic::internal(self.host.realm(), source).map_err(|error| {
+                TransportError::new(ErrorKind::Invalid, Operation::Subscribe)
+                    .detail(error.to_string())
+            })?;
+            let options = SubscribeOptions { buffer: self.buffer, ..SubscribeOptions::default() };
+            let events = Listening::open(self.host.local().clone(), topic.into(), options).await?;
+            Ok::<_, TransportError>(Task::spawn(Self::receive(
+                Arc::downgrade(self),
+                source.clone(),
+                events,
+            )))
+        };
+        task.get_or_try_init(subscribe).await?;
+        Ok(guard)
+    }
+
+    async fn receive(service: Weak<Self>, source: MxPath<'static>, mut events: Listening) {
+        loop {
+            let received = events.next().await;
+            let Some(this) = service.upgrade() else { return };
+            match received {
+                Heard::Message(message) if this.holds_lock() => {
+                    let state = this.state.lock();
+                    this.outbox.forward(&message, state.table.sinks(&source, this.now()));
+                }
+                // The next active forwarder notifies the sinks.
+                Heard::Message(_) => increment(&this.counts.withheld),
+                Heard::Gap(lost) => this.report_gap(&source, lost.unwrap_or(0)),
+                Heard::Back => this.report_gap(&source, 0),
+                Heard::Away(error) => {
+                    tracing::warn!(%source, %error, "lease source subscription lost");
+                    if error.kind() == ErrorKind::Denied {
+                        // Ending the last lease also cancels this task.
+                        this.end_source(&source).await;
+                    }
+                }
+                Heard::Closed => return,
+            }
+        }
+    }
+
+    fn report_gap(&self, source: &MxPath<'_>, lost: u64) {
+        increment(&self.counts.gaps);
+        for (id, lease) in self.state.lock().table.sinks(source, self.now()) {
+            self.outbox.notify_missed(id, lease, lost);
+        }
+    }
+
+    async fn end_source(&self, source: &MxPath<'_>) {
+        let ids: Vec<_> =
+            self.state.lock().table.sinks(source, self.now()).map(|(id, _)| id).collect();
+        for id in ids {
+            self.end(id, EndReason::SourceGone).await;
+        }
+    }
+}
+
+// Failover.
+impl LeaseService {
+    /// Becomes the active forwarder unless another gateway holds the lock.
+    pub(super) async fn try_activate(
+        self: &Arc<Self>,
+        store: &LeaseStore,
+    ) -> Result<(), FederationError> {
+        if !store.try_lock().await? {
+            self.standby.send_replace(true);
+            return Ok(());
+        }
+        self.standby.send_replace(false);
+        // Loading may take longer than the lock's time to live.
+        let restored = tokio::select! {
+            biased;
+            restored = self.restore(store) => restored,
+            () = store.hold_lock() => Ok(()),
+        };
+        if restored.is_err() {
+            self.state.lock().clear();
+            store.unlock().await;
+        }
+        restored
+    }
+
+    /// Resumes the stored leases and notifies their sinks that events may have been missed.
+    async fn restore(self: &Arc<Self>, store: &LeaseStore) -> Result<(), FederationError> {
+        let mut denied = Vec::new();
+        for lease in store.load(self.host.realm(), self.limits.longest).await? {
+            if lease.is_expired(self.now()) {
+                // The expiry task notifies the sink.
+                self.state.lock().table.insert(lease);
+                continue;
+            }
+            let (id, lease) = (lease.id(), Arc::new(lease));
+            let source = self.subscribe_source(&lease.source).await;
+            match &source {
+                Ok(_) => {
+                    increment(&self.counts.adopted);
+                    self.outbox.notify_missed(id, &lease, 0);
+                }
+                Err(error) if error.kind() == ErrorKind::Denied => denied.push(id),
+                Err(error) => return Err(error.clone().into()),
+            }
+            self.state.lock().table.insert(Lease::clone(&lease));
+        }
+        self.state.lock().loaded = true;
+        self.deadlines_changed.notify_one();
+        for id in denied {
+            self.end(id, EndReason::SourceGone).await;
+        }
+        Ok(())
+    }
+
+    /// Holds the forwarder lock or waits for it, after a first [`try_activate`](Self::try_activate).
+    pub(super) async fn run_election(self: Arc<Self>) {
+        let Some(store) = &self.store else { return };
+        loop {
+            if store.holds_lock() {
+                store.hold_lock().await;
+            }
+            self.state.lock().clear();
+            let result = async {
+                self.try_activate(store).await?;
+                if *self.standby.borrow() {
+                    store.unlocked().await?;
+                }
+                Ok::<_, FederationError>(())
+            };
+            if let Err(error) = result.await {
+                tracing::warn!(%error, "lease forwarder election failed; retrying");
+                self.clock().sleep(store.renewal_interval()).await;
+            }
+        }
+    }
+}
+
+/// Returns the calling realm as reported by the gateway, ignoring any claims in the body.
+fn remote(call: &Call) -> Result<&Remote, Fault<'static>> {
+    call.remote.as_ref().ok_or_else(|| bad_request("only other realms can hold leases"))
+}

@@ -1,0 +1,390 @@
+//! Leases and the table that enforces their rules.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::str::FromStr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use mesh_core::guard::Now;
+use mesh_core::mx::{MxPath, Profile};
+use mesh_core::name::RealmName;
+use mesh_core::time::Timestamp;
+use sha2::{Digest as _, Sha256};
+
+use crate::expiring::{ExpiringMap, QuotaUsage, millis, to_wall_clock};
+
+/// The ID of a lease: a 128-bit hash of its source, sink realm and sink path.
+///
+/// Every gateway of a realm computes the same ID for the same lease, also after a restart. The ID
+/// is not a secret: ownership is checked against the requesting realm. Its text form is 32
+/// lowercase hex digits.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct LeaseId(pub(super) u128);
+
+/// The error returned when parsing an invalid [`LeaseId`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[error("invalid lease ID: expected 32 lowercase hex digits")]
+#[non_exhaustive]
+pub struct LeaseIdError;
+
+impl LeaseId {
+    /// Returns the ID of the lease that forwards `source` to `sink_path` in `sink_realm`.
+    #[must_use]
+    pub fn of(source: &MxPath<'_>, sink_realm: &str, sink_path: &MxPath<'_>) -> Self {
+        let mut hash = Sha256::new();
+        // Names cannot contain the separator.
+        for part in ["mesh lease 1", source.as_str(), sink_realm, sink_path.as_str()] {
+            hash.update(part.as_bytes());
+            hash.update(b"\n");
+        }
+        Self(hash.finalize().iter().take(16).fold(0, |id, byte| id << 8 | u128::from(*byte)))
+    }
+}
+
+impl FromStr for LeaseId {
+    type Err = LeaseIdError;
+
+    fn from_str(text: &str) -> Result<Self, LeaseIdError> {
+        let digit = |byte: u8| byte.is_ascii_digit() || (b'a'..=b'f').contains(&byte);
+        if text.len() != 32 || !text.bytes().all(digit) {
+            return Err(LeaseIdError);
+        }
+        u128::from_str_radix(text, 16).map(Self).map_err(|_| LeaseIdError)
+    }
+}
+
+impl fmt::Display for LeaseId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:032x}", self.0)
+    }
+}
+
+impl fmt::Debug for LeaseId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "LeaseId({self})")
+    }
+}
+
+/// Limits on the duration and number of leases.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct LeaseLimits {
+    /// The duration of a lease if the subscriber requests none. Default: 60 s (protocol §8).
+    pub lifetime: Duration,
+    /// The maximum duration; longer requests are reduced to it. Default: 1 hour (protocol §8).
+    pub longest: Duration,
+    /// The maximum number of leases per realm. Default: 1,000.
+    pub per_realm: usize,
+    /// The maximum total number of leases. Default: 1,000,000.
+    pub total: usize,
+    /// The maximum number of distinct sources, each of which is a subscription on the local bus.
+    /// Default: 20,000.
+    pub sources: usize,
+}
+
+impl Default for LeaseLimits {
+    fn default() -> Self {
+        Self {
+            lifetime: Duration::from_secs(60),
+            longest: Duration::from_secs(3600),
+            per_realm: 1_000,
+            total: 1_000_000,
+            sources: 20_000,
+        }
+    }
+}
+
+/// A request for a lease.
+#[derive(Debug, Clone, PartialEq)]
+#[expect(clippy::exhaustive_structs, reason = "every field is required")]
+pub struct LeaseRequest {
+    /// The event to forward: a local path that passes [`check_source`](super::check_source).
+    pub source: MxPath<'static>,
+    /// The requesting realm, as reported by the gateway. Never taken from the request body.
+    pub sink_realm: RealmName,
+    /// The destination path in the sink realm.
+    pub sink_path: MxPath<'static>,
+    /// The profile of the request, which is also used for events and notices.
+    pub profile: Profile,
+    /// The requested duration.
+    pub lease: Option<Duration>,
+}
+
+impl LeaseRequest {
+    /// Returns the ID of the requested lease.
+    #[must_use]
+    pub fn id(&self) -> LeaseId {
+        LeaseId::of(&self.source, self.sink_realm.as_str(), &self.sink_path)
+    }
+}
+
+/// A granted lease.
+#[derive(Debug, Clone, PartialEq)]
+#[non_exhaustive]
+pub struct Lease {
+    /// The forwarded event.
+    pub source: MxPath<'static>,
+    /// The realm that owns the lease and receives the events.
+    pub sink_realm: RealmName,
+    /// The destination path in the sink realm.
+    pub sink_path: MxPath<'static>,
+    /// The profile of events and notices.
+    pub profile: Profile,
+    /// The expiry time on the monotonic clock, in milliseconds.
+    pub ends: u64,
+}
+
+impl Lease {
+    /// Returns the lease's ID.
+    #[must_use]
+    pub fn id(&self) -> LeaseId {
+        LeaseId::of(&self.source, self.sink_realm.as_str(), &self.sink_path)
+    }
+
+    /// Returns the expiry time on the wall clock.
+    #[must_use]
+    pub fn expires_at(&self, now: Now) -> Timestamp {
+        to_wall_clock(self.ends, now)
+    }
+
+    /// Returns whether the lease has expired.
+    #[must_use]
+    pub fn is_expired(&self, now: Now) -> bool {
+        self.ends <= millis(now.monotonic)
+    }
+}
+
+/// The reason why a lease was not granted, refreshed or ended.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum LeaseRefusal {
+    /// The realm has reached [`LeaseLimits::per_realm`].
+    #[error("lease limit of the realm reached")]
+    RealmFull,
+    /// The table has reached [`LeaseLimits::total`].
+    #[error("total lease limit reached")]
+    Full,
+    /// The table has reached [`LeaseLimits::sources`].
+    #[error("lease source limit reached")]
+    SourcesFull,
+    /// The lease does not exist or belongs to another realm. The two cases are deliberately
+    /// indistinguishable.
+    #[error("the realm has no lease with this ID")]
+    NotFound,
+    /// A different lease has the same ID.
+    #[error("another lease has the same ID")]
+    Collision,
+}
+
+/// The leases that a realm has granted. It performs no I/O; time is an argument.
+///
+/// - Each combination of source, sink realm and sink path has one lease, which can be extended but
+///   never shortened.
+/// - An expired lease is neither forwarded nor refreshed. [`expire`](Self::expire) returns it once.
+///
+/// ```
+/// use std::time::Duration;
+/// use mesh_core::guard::Now;
+/// use mesh_core::mx::{MxPath, Profile};
+/// use mesh_core::name::RealmName;
+/// use mesh_core::time::Timestamp;
+/// use mesh_federation::lease::{LeaseLimits, LeaseRequest, LeaseTable};
+///
+/// let mut table = LeaseTable::new(LeaseLimits::default());
+/// let request = LeaseRequest {
+///     source: MxPath::new("stock.emits.changed")?,
+///     sink_realm: RealmName::new("shop.example")?,
+///     sink_path: MxPath::new("window.emits.stock")?,
+///     profile: Profile::MxEnv1,
+///     lease: None,
+/// };
+/// let at = |seconds: i64| Now {
+///     wall: Timestamp::from_millis(1_700_000_000_000 + seconds * 1_000),
+///     monotonic: Duration::from_secs(seconds as u64),
+/// };
+/// let lease = table.grant(&request, at(0))?;
+/// assert_eq!(lease.expires_at(at(0)), at(60).wall);
+/// assert_eq!(table.grant(&request, at(30))?.id(), lease.id());
+/// assert!(table.expire(at(89)).is_none());
+/// assert_eq!(table.expire(at(90)).map(|lease| lease.id()), Some(lease.id()));
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
+#[derive(Debug)]
+pub struct LeaseTable {
+    limits: LeaseLimits,
+    leases: ExpiringMap<LeaseId, Arc<Lease>>,
+    by_source: BTreeMap<String, BTreeSet<LeaseId>>,
+    per_realm: QuotaUsage,
+}
+
+impl LeaseTable {
+    /// Creates an empty table.
+    #[must_use]
+    pub fn new(limits: LeaseLimits) -> Self {
+        Self {
+            limits,
+            leases: ExpiringMap::default(),
+            by_source: BTreeMap::new(),
+            per_realm: QuotaUsage::default(),
+        }
+    }
+
+    /// Returns the number of leases, including expired ones that have not been removed yet.
+    #[must_use]
+    pub fn len(&self) -> usize {
+        self.leases.len()
+    }
+
+    /// Returns whether the table has no leases.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.len() == 0
+    }
+
+    /// Returns the lease with this ID.
+    #[must_use]
+    pub fn lease(&self, id: LeaseId) -> Option<Lease> {
+        self.leases.get(&id).map(|lease| Lease::clone(lease))
+    }
+
+    /// Grants a new lease or extends an existing one.
+    ///
+    /// # Errors
+    /// Returns an error if a limit is reached.
+    pub fn grant(&mut self, request: &LeaseRequest, now: Now) -> Result<Lease, LeaseRefusal> {
+        self.plan_grant(request, now).inspect(|lease| self.insert(lease.clone()))
+    }
+
+    /// Extends a lease of `realm`.
+    ///
+    /// # Errors
+    /// Returns [`LeaseRefusal::NotFound`] if the realm has no such lease or it has expired.
+    pub fn refresh(
+        &mut self,
+        id: LeaseId,
+        realm: &RealmName,
+        duration: Option<Duration>,
+        now: Now,
+    ) -> Result<Lease, LeaseRefusal> {
+        self.plan_refresh(id, realm, duration, now).inspect(|lease| self.insert(lease.clone()))
+    }
+
+    /// Removes a lease of `realm`.
+    ///
+    /// # Errors
+    /// Returns [`LeaseRefusal::NotFound`] if the realm has no such lease.
+    pub fn end(&mut self, id: LeaseId, realm: &RealmName) -> Result<Lease, LeaseRefusal> {
+        self.owned_by(id, realm).inspect(|_| drop(self.remove(id)))
+    }
+
+    /// Removes and returns one expired lease.
+    pub fn expire(&mut self, now: Now) -> Option<Lease> {
+        self.remove(self.next_expired(now)?)
+    }
+
+    /// Returns the earliest expiry time on the monotonic clock.
+    #[must_use]
+    pub fn next_end(&self) -> Option<Duration> {
+        self.leases.next_deadline()
+    }
+
+    /// Returns the unexpired leases of `source`.
+    pub fn sinks(
+        &self,
+        source: &MxPath<'_>,
+        now: Now,
+    ) -> impl Iterator<Item = (LeaseId, &Arc<Lease>)> {
+        let ids = self.by_source.get(source.as_str()).into_iter().flatten();
+        ids.filter_map(move |id| Some((*id, self.leases.get_live(id, now.monotonic)?)))
+    }
+
+    /// Returns the result of [`grant`](Self::grant) without changing the table.
+    pub(super) fn plan_grant(
+        &self,
+        request: &LeaseRequest,
+        now: Now,
+    ) -> Result<Lease, LeaseRefusal> {
+        let LeaseRequest { source, sink_realm, sink_path, profile, lease } = request.clone();
+        let mut ends = self.deadline(lease, now);
+        if let Some(known) = self.leases.get(&request.id()) {
+            if known.source != source
+                || known.sink_realm != sink_realm
+                || known.sink_path != sink_path
+            {
+                return Err(LeaseRefusal::Collision);
+            }
+            ends = ends.max(known.ends);
+        } else if self.per_realm.get(sink_realm.as_str()) >= self.limits.per_realm {
+            return Err(LeaseRefusal::RealmFull);
+        } else if self.len() >= self.limits.total {
+            return Err(LeaseRefusal::Full);
+        } else if !self.has_source(source.as_str()) && self.by_source.len() >= self.limits.sources {
+            return Err(LeaseRefusal::SourcesFull);
+        }
+        Ok(Lease { source, sink_realm, sink_path, profile, ends })
+    }
+
+    /// Returns the result of [`refresh`](Self::refresh) without changing the table.
+    pub(super) fn plan_refresh(
+        &self,
+        id: LeaseId,
+        realm: &RealmName,
+        duration: Option<Duration>,
+        now: Now,
+    ) -> Result<Lease, LeaseRefusal> {
+        let lease = self.owned_by(id, realm)?;
+        if lease.is_expired(now) {
+            return Err(LeaseRefusal::NotFound);
+        }
+        Ok(Lease { ends: lease.ends.max(self.deadline(duration, now)), ..lease })
+    }
+
+    pub(super) fn owned_by(&self, id: LeaseId, realm: &RealmName) -> Result<Lease, LeaseRefusal> {
+        self.lease(id).filter(|lease| lease.sink_realm == *realm).ok_or(LeaseRefusal::NotFound)
+    }
+
+    /// Inserts or replaces a lease without checking the limits.
+    pub(crate) fn insert(&mut self, lease: Lease) {
+        let (id, lease) = (lease.id(), Arc::new(lease));
+        if self.leases.insert(id, Arc::clone(&lease), Duration::from_millis(lease.ends)).is_none() {
+            self.by_source.entry(lease.source.as_str().to_owned()).or_default().insert(id);
+            self.per_realm.increment(lease.sink_realm.as_str());
+        }
+    }
+
+    pub(super) fn remove(&mut self, id: LeaseId) -> Option<Lease> {
+        let lease = self.leases.remove(&id)?;
+        self.per_realm.decrement(lease.sink_realm.as_str());
+        if let Some(ids) = self.by_source.get_mut(lease.source.as_str()) {
+            ids.remove(&id);
+            if ids.is_empty() {
+                self.by_source.remove(lease.source.as_str());
+            }
+        }
+        Some(Arc::unwrap_or_clone(lease))
+    }
+
+    /// Removes all leases and returns the previous table.
+    pub(super) fn take(&mut self) -> Self {
+        std::mem::replace(self, Self::new(self.limits))
+    }
+
+    pub(super) fn next_expired(&self, now: Now) -> Option<LeaseId> {
+        self.leases.expired(now.monotonic)
+    }
+
+    pub(super) fn has_source(&self, source: &str) -> bool {
+        self.by_source.contains_key(source)
+    }
+
+    /// Iterates over all leases in ID order.
+    pub(super) fn iter(&self) -> impl Iterator<Item = &Arc<Lease>> {
+        self.leases.iter().map(|(_, lease)| lease)
+    }
+
+    fn deadline(&self, requested: Option<Duration>, now: Now) -> u64 {
+        let duration = requested.unwrap_or(self.limits.lifetime).min(self.limits.longest);
+        millis(now.monotonic).saturating_add(millis(duration))
+    }
+}

@@ -1,0 +1,235 @@
+use std::sync::Arc;
+use std::time::Duration;
+
+use mesh_core::guard::Now;
+use mesh_core::mx::Profile;
+use mesh_core::port::ErrorKind;
+use mesh_core::store::{Expected, KeyValue, StoreKey, Written};
+use serde_json::json as value;
+
+use super::directory::session_key;
+use super::table::SessionTable;
+use super::*;
+use crate::fixture::*;
+use crate::{InMemoryState, Seeded};
+
+const REGISTER: &str = "sessions.accepts.register";
+const HEARTBEAT: &str = "sessions.accepts.heartbeat";
+const LOOKUP: &str = "sessions.accepts.lookup";
+
+async fn directory(fixture: &Fixture, store: Option<&InMemoryState>) -> Arc<SessionDirectory> {
+    let store = store.map(|store| Arc::new(store.clone()) as Arc<dyn KeyValue>);
+    let clock = Arc::new(fixture.clock.clone());
+    Arc::new(SessionDirectory::open(clock, SessionLimits::default(), store).await.unwrap())
+}
+
+async fn facade(fixture: &Fixture) -> SessionsFacade {
+    let sessions = directory(fixture, None).await;
+    let random = Arc::new(Seeded::new(1));
+    SessionsFacade::start(&fixture.host("g1"), fixture.connect(), sessions, None, random)
+        .await
+        .unwrap()
+}
+
+#[tokio::test]
+async fn register_heartbeat_and_lookup() {
+    let fixture = Fixture::new();
+    let facade = facade(&fixture).await;
+    let desk = Some(mx("ada.desk").for_principal("ada"));
+    let phone = Some(mx("ada.phone").for_principal("ada"));
+    let reply = fixture.request(REGISTER, phone, "{}").await.unwrap();
+    assert_eq!(reply, value!({"tabRealm": "ada.phone", "expiresAtMs": START + 30_000}));
+    fixture.advance(10).await;
+    fixture.request(REGISTER, desk, "null").await.unwrap();
+    fixture.advance(10).await;
+    let reply = fixture.request(HEARTBEAT, phone, "{}").await.unwrap();
+    assert_eq!(reply["expiresAtMs"], START + 50_000);
+    let tabs = value!({"tabs": [
+        {"tabRealm": "ada.desk", "expiresAtMs": START + 40_000},
+        {"tabRealm": "ada.phone", "expiresAtMs": START + 50_000},
+    ]});
+    assert_eq!(fixture.request(LOOKUP, desk, "{}").await.unwrap(), tabs);
+    // A local caller names the principal.
+    assert_eq!(fixture.request(LOOKUP, None, r#"{"principalKey": "ada"}"#).await.unwrap(), tabs);
+    fixture.advance(20).await;
+    assert_eq!(facade.directory().status().sessions, 1);
+    let left = fixture.request(LOOKUP, phone, "null").await.unwrap();
+    assert_eq!(left["tabs"].as_array().unwrap().len(), 1);
+    let late = fixture.request(HEARTBEAT, desk, "{}").await.unwrap_err();
+    assert_eq!(late.code, codes::NOT_FOUND);
+    fixture.advance(10).await;
+    assert_eq!(facade.directory().status().sessions, 0);
+    assert_eq!(fixture.request(LOOKUP, phone, "{}").await.unwrap(), value!({"tabs": []}));
+}
+
+#[tokio::test]
+async fn identity_comes_from_gateway_not_from_body() {
+    let fixture = Fixture::new();
+    let facade = facade(&fixture).await;
+    let claims = r#"{"tabRealm": "ada.desk", "principalKey": "ada", "principal": "ada",
+        "_mx": {"fromRealm": "ada.desk", "incomingProfile": "mxenv1", "principalKey": "ada"}}"#;
+    let attacker = Some(mx("attacker").for_principal("eve"));
+    fixture.request(REGISTER, attacker, claims).await.unwrap();
+    let found = fixture.request(LOOKUP, None, r#"{"principalKey": "ada"}"#).await.unwrap();
+    assert_eq!(found, value!({"tabs": []}));
+    let found = fixture.request(LOOKUP, None, r#"{"principalKey": "eve"}"#).await.unwrap();
+    assert_eq!(found["tabs"][0]["tabRealm"], "attacker");
+    // Other principals cannot be looked up.
+    fixture.request(REGISTER, Some(mx("ada.desk").for_principal("ada")), "{}").await.unwrap();
+    let denied = fixture.request(LOOKUP, attacker, r#"{"principalKey": "ada"}"#).await.unwrap_err();
+    assert_eq!(denied.code, "MX.EDGE.POLICY_DENIED");
+    let beat = fixture.request(HEARTBEAT, Some(mx("attacker").for_principal("ada")), claims).await;
+    assert_eq!(beat.unwrap_err().code, codes::NOT_FOUND);
+    // A session needs a remote caller with a principal.
+    for (command, from) in [
+        (REGISTER, None),
+        (HEARTBEAT, None),
+        (REGISTER, Some(mx("x"))),
+        (HEARTBEAT, Some(mx("x"))),
+        (LOOKUP, Some(mx("x"))),
+    ] {
+        let fault = fixture.request(command, from, claims).await.unwrap_err();
+        assert_eq!(fault.code, "MX.EDGE.BAD_REQUEST", "{command}");
+    }
+    let fault = fixture.request(LOOKUP, None, "[1]").await.unwrap_err();
+    assert_eq!(fault.code, "MX.EDGE.BAD_REQUEST");
+    let long = "x".repeat(600);
+    let fault =
+        fixture.request(REGISTER, Some(mx("x").for_principal(&long)), "{}").await.unwrap_err();
+    assert_eq!(fault.code, "MX.EDGE.BAD_REQUEST");
+    assert_eq!(facade.directory().status().sessions, 2);
+}
+
+#[tokio::test]
+async fn push_reports_the_outcome_for_each_tab() {
+    let fixture = Fixture::new();
+    let sessions = directory(&fixture, None).await;
+    let backbone = FaultyTransport::new(fixture.connect());
+    let backbone =
+        backbone.fail(mailbox("ada.barred", Profile::MxEnv1), ErrorKind::Denied).connection();
+    let random = Arc::new(Seeded::new(1));
+    let facade =
+        SessionsFacade::start(&fixture.host("g1"), backbone, sessions, None, random).await.unwrap();
+    let mut desk = fixture.mailbox("ada.desk", Profile::MxEnv1).await;
+    let mut old = fixture.mailbox("ada.old", Profile::Legacy).await;
+    let mut bob = fixture.mailbox("bob", Profile::MxEnv1).await;
+    for from in [mx("ada.desk"), mx("ada.barred"), legacy("ada.old")] {
+        fixture.request(REGISTER, Some(from.for_principal("ada")), "{}").await.unwrap();
+    }
+    fixture.request(REGISTER, Some(mx("bob").for_principal("bob")), "{}").await.unwrap();
+    let body = json(r#"{"n": 1e400}"#);
+    let pushed = facade.push("ada", &path("root.push.emits.message"), &body).await;
+    let outcomes: Vec<_> =
+        pushed.iter().map(|tab| (tab.tab_realm.as_str(), tab.outcome.is_ok())).collect();
+    assert_eq!(outcomes, [("ada.barred", false), ("ada.desk", true), ("ada.old", true)]);
+    assert!(matches!(pushed[0].outcome, Err(PushError::Backbone(_))));
+    for mailbox in [&mut desk, &mut old] {
+        let received = mailbox.drain().await;
+        assert_eq!(received.len(), 1);
+        assert_eq!(
+            (&*received[0].path, &*received[0].body),
+            ("root.push.emits.message", body.as_str())
+        );
+    }
+    assert_eq!(bob.drain().await, []);
+    // A legacy realm would treat an event on an `accepts` path as a command.
+    let pushed = facade.push("ada", &path("root.accepts.message"), &body).await;
+    assert!(matches!(pushed[2].outcome, Err(PushError::Event(_))));
+    assert!(old.drain().await.is_empty());
+    assert!(facade.push("nobody", &path("root.push.emits.message"), &body).await.is_empty());
+}
+
+#[tokio::test]
+async fn sessions_are_shared_and_survive_restart() {
+    let fixture = Fixture::new();
+    let store = fixture.store();
+    let (one, two) =
+        (directory(&fixture, Some(&store)).await, directory(&fixture, Some(&store)).await);
+    let desk = realm("ada.desk");
+    one.register("ada", &desk, Profile::Legacy).await.unwrap();
+    fixture.clock.advance(Duration::from_secs(5)).await;
+    assert_eq!(two.heartbeat("ada", &desk).await.unwrap().profile, Profile::Legacy);
+    settle().await;
+    let now = Now::of(&fixture.clock);
+    for directory in [&one, &two] {
+        let tabs = directory.lookup("ada");
+        assert_eq!(tabs.len(), 1);
+        assert_eq!(tabs[0].expires_at(now).as_millis(), START + 35_000);
+    }
+    drop((one, two));
+    fixture.advance(10).await;
+    assert_eq!(fixture.clock.asleep(), 0);
+    let three = directory(&fixture, Some(&store)).await;
+    assert_eq!(three.lookup("ada").len(), 1);
+    fixture.advance(20).await;
+    assert_eq!((three.lookup("ada").len(), three.status().sessions), (0, 0));
+    assert!(three.heartbeat("ada", &desk).await.is_err());
+}
+
+#[tokio::test]
+async fn invalid_records_are_counted_and_skipped() {
+    let fixture = Fixture::new();
+    let store = fixture.store();
+    let record = |realm: &str, version: u8, profile: &str| {
+        format!(
+            r#"{{"v":{version},"principal":"ada","tabRealm":"{realm}","profile":"{profile}",
+            "expiresAtMs":9999999999999}}"#
+        )
+    };
+    let key = |name: &str| session_key("ada", &realm(name)).unwrap();
+    let other = StoreKey::new("session.0123").unwrap();
+    let entries = [
+        (key("a"), record("a", 1, "mxenv1")),
+        (key("b"), record("b", 2, "mxenv1")),
+        (key("c"), record("c", 1, "later")),
+        (key("d"), record("not d", 1, "mxenv1")),
+        (key("e"), "\u{0}".to_owned()),
+        (other, record("a", 1, "mxenv1")),
+        (StoreKey::new("lease.1").unwrap(), "{}".to_owned()),
+    ];
+    for (key, value) in entries {
+        let day = Duration::from_secs(86_400);
+        let written = store.write(&key, value.into(), day, Expected::Any).await.unwrap();
+        assert!(matches!(written, Written::Done(_)));
+    }
+    let directory = directory(&fixture, Some(&store)).await;
+    let status = directory.status();
+    assert_eq!((status.sessions, status.unreadable), (1, 5));
+    // The stored expiry is capped at the session lifetime.
+    fixture.advance(30).await;
+    assert_eq!(directory.lookup("ada"), []);
+}
+
+#[test]
+fn limits_apply_per_principal_per_realm_and_in_total() {
+    let limits = SessionLimits { per_principal: 2, per_realm: 3, total: 5, ..Default::default() };
+    let mut table = SessionTable::default();
+    // The second round shows that expiry frees all capacity.
+    for now in [at(0), at(30_000)] {
+        table.expire(now.monotonic);
+        for (principal, tab, expected) in [
+            ("ada", "a", Ok(())),
+            ("ada", "b", Ok(())),
+            ("ada", "c", Err(SessionRefusal::PrincipalFull)),
+            ("ada", "a", Ok(())),
+            ("ad", "a", Ok(())),
+            ("adam", "a", Ok(())),
+            ("dan", "a", Err(SessionRefusal::RealmFull)),
+            ("dan", "d", Ok(())),
+            ("eve", "d", Err(SessionRefusal::Full)),
+        ] {
+            let session = table.plan(&limits, principal, &realm(tab), Profile::MxEnv1, now);
+            assert_eq!(session.map(|session| table.insert(session)), expected, "{principal} {tab}");
+        }
+    }
+}
+
+#[test]
+fn older_revision_is_ignored() {
+    let (mut table, desk) = (SessionTable::default(), realm("desk"));
+    let session = table.plan(&SessionLimits::default(), "ada", &desk, Profile::MxEnv1, at(0));
+    let session = Session { revision: 5, ..session.unwrap() };
+    table.insert(session.clone());
+    table.insert(Session { revision: 4, ends: 99, ..session.clone() });
+    assert_eq!(table.get("ada", &desk), Some(&session));
+}
