@@ -9,8 +9,6 @@ pub mod discovery;
 pub mod edge;
 mod event;
 mod expiring;
-#[cfg(test)]
-mod fixture;
 #[cfg(any(feature = "discovery", feature = "security"))]
 mod freshness;
 pub mod lease;
@@ -28,6 +26,8 @@ pub mod session;
 #[cfg(test)]
 mod simulation;
 mod state;
+#[cfg(test)]
+mod testing;
 
 pub use answers::{
     AnswerCounts, AnswerLimits, Answers, AnswersClosed, RegisterError, Reply, Settled, Waiting,

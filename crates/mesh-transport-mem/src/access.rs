@@ -1,161 +1,85 @@
+//! Permission checks and account isolation, as a nats-server enforces them (protocol §4).
+
+use std::collections::HashMap;
 use std::fmt;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
-use arc_swap::ArcSwap;
-use mesh_core::message::Message;
-use mesh_core::permissions::{Permissions, Verdict};
-use mesh_core::port::{Clock, ErrorKind, Operation, QueueGroup, TransportError};
+use mesh_core::permissions::{Permissions, Responses, Verdict};
+use mesh_core::port::{ErrorKind, Operation, QueueGroup, TransportError};
 use mesh_core::subject::{Filter, Subject};
-use mesh_core::topology::{AckAddress, ConsumerRef, DeliverySubject, Inbox, api_filter};
-use parking_lot::Mutex;
+use mesh_core::topology::{
+    Account, AckAddress, ConsumerRef, DeliverySubject, Inbox, Passage, api_filter,
+};
+use parking_lot::{Mutex, RwLock};
 
-use crate::replies::{Given, Replies};
-
-/// What a connection may do now.
-#[derive(Debug)]
-pub(crate) struct Access(Option<Enforced>);
-
-#[derive(Debug)]
-struct Enforced {
-    allowed: ArcSwap<Permissions>,
-    /// Where it was asked to answer, which counts where it has a budget for that.
-    replies: Replies,
-    answers_as_asked: AtomicBool,
-    /// Every subject may be published to, which needs no look at the rules.
-    publishes_anything: AtomicBool,
-    /// Held while they are replaced.
-    replacing: Mutex<()>,
-    clock: Arc<dyn Clock>,
-    remedy: Option<Remedy>,
+/// The account in which a message is published.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Origin {
+    Account(Account),
+    /// The broker's own reply to a client in the edge account, which is never exported.
+    EdgeReply,
 }
 
-/// Says what would let it do what it was refused.
-pub(crate) struct Remedy(pub(crate) Box<dyn Fn(Refused<'_>) -> Option<String> + Send + Sync>);
+impl Origin {
+    /// The account of the streams.
+    pub(crate) const BUS: Self = Self::Account(Account::Bus);
 
-/// What was refused.
+    /// Returns the origin of the broker's reply to a message from this origin.
+    pub(crate) fn of_reply(self) -> Self {
+        if self == Self::Account(Account::Edge) { Self::EdgeReply } else { self }
+    }
+
+    /// Returns whether a message on `subject` is visible in `account`.
+    pub(crate) fn reaches(self, account: Account, subject: &Subject) -> bool {
+        match (self, account) {
+            (Self::Account(Account::Bus), Account::Edge) => Passage::is_to_edge(subject),
+            (Self::Account(Account::Edge), Account::Bus) => Passage::is_to_bus(subject),
+            (Self::EdgeReply, Account::Bus) => false,
+            _ => true,
+        }
+    }
+}
+
+/// A denied operation.
 #[derive(Debug, Clone, Copy)]
-pub(crate) enum Refused<'a> {
+pub(crate) enum Denial<'a> {
     Publish(&'a Subject),
     Subscribe(&'a Filter),
     Consume(&'a ConsumerRef),
 }
 
-impl fmt::Debug for Remedy {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Remedy")
-    }
-}
+/// Suggests the manifest change that would allow a denied operation.
+pub(crate) type Remedy = Box<dyn Fn(Denial<'_>) -> Option<String> + Send + Sync>;
 
-fn publishes_anything(permissions: &Permissions) -> bool {
-    permissions.publish.denied().is_empty()
-        && permissions.publish.allowed().iter().any(|rule| rule.filter.as_str() == ">")
-}
-
-impl Enforced {
-    /// What was refused, with what would help.
-    fn denied(&self, operation: Operation, refused: Refused<'_>) -> TransportError {
-        let error = TransportError::new(ErrorKind::Denied, operation);
-        let error = match refused {
-            Refused::Publish(subject) => error.about(subject),
-            Refused::Subscribe(filter) => error.about(filter),
-            Refused::Consume(consumer) => error.about(consumer.to_string()),
-        };
-        match self.remedy.as_ref().and_then(|remedy| remedy.0(refused)) {
-            Some(remedy) => error.detail(remedy),
-            None => error,
-        }
-    }
-
-    /// Whether it has been asked to answer there, and may.
-    fn may_answer(&self, allowed: &Permissions, subject: &Subject) -> bool {
-        let budget = allowed.responses;
-        budget.is_some_and(|budget| self.replies.take(subject, budget, self.clock.monotonic()))
-    }
-}
-
-impl Enforced {
-    /// Notes where it is asked to answer, unless it may publish there anyway. The result is what was known
-    /// of it before.
-    fn give(&self, reply: &Subject) -> Option<Option<Given>> {
-        let allowed = self.allowed.load();
-        let budget = allowed.responses?;
-        if allowed.on_publish(reply, None).is_allowed() {
-            return None;
-        }
-        Some(self.replies.give(reply, budget, self.clock.monotonic()))
-    }
+/// The current permissions of a connection. The default allows everything.
+#[derive(Default)]
+pub(crate) struct Access {
+    permissions: RwLock<Option<Permissions>>,
+    replies: Mutex<ReplyGrants>,
+    remedy: Option<Remedy>,
 }
 
 impl Access {
-    /// Where nothing is enforced.
-    pub(crate) fn everything() -> Self {
-        Self(None)
+    pub(crate) fn new(permissions: Permissions, remedy: Option<Remedy>) -> Self {
+        Self { permissions: RwLock::new(Some(permissions)), replies: Mutex::default(), remedy }
     }
 
-    /// What `permissions` say, by this clock. What is refused says what would help, where that is known.
-    pub(crate) fn of(
-        permissions: Permissions,
-        clock: Arc<dyn Clock>,
-        remedy: Option<Remedy>,
-    ) -> Self {
-        Self(Some(Enforced {
-            answers_as_asked: AtomicBool::new(permissions.responses.is_some()),
-            publishes_anything: AtomicBool::new(publishes_anything(&permissions)),
-            replacing: Mutex::default(),
-            allowed: ArcSwap::from_pointee(permissions),
-            replies: Replies::default(),
-            clock,
-            remedy,
-        }))
-    }
-
-    /// From now on it is what these say.
-    pub(crate) fn replace(&self, permissions: Permissions) {
-        if let Self(Some(enforced)) = self {
-            let _replacing = enforced.replacing.lock();
-            let answers_as_asked = permissions.responses.is_some();
-            let publishes_anything = publishes_anything(&permissions);
-            enforced.allowed.store(Arc::new(permissions));
-            enforced.publishes_anything.store(publishes_anything, Ordering::Release);
-            enforced.answers_as_asked.store(answers_as_asked, Ordering::Relaxed);
+    /// Applies a server reload, which revokes all reply grants even if the permissions stay.
+    pub(crate) fn reload(&self, permissions: Option<Permissions>) {
+        self.replies.lock().grants.clear();
+        if permissions.is_some() {
+            *self.permissions.write() = permissions;
         }
     }
 
-    /// No answer is owed any more: a server that reloads forgets them.
-    pub(crate) fn forget_replies(&self) {
-        if let Self(Some(enforced)) = self {
-            enforced.replies.forget();
+    /// Allows replies to the reply address of a received message, if `responses` is configured.
+    pub(crate) fn grant_reply(&self, reply: &Subject, now: Duration) {
+        if let Some(permissions) = &*self.permissions.read()
+            && let Some(budget) = permissions.responses
+            && !permissions.on_publish(reply, None).is_allowed()
+        {
+            self.replies.lock().grant(reply, budget, now);
         }
-    }
-
-    /// The reply address of a message for this connection, where it counts that it is given it.
-    pub(crate) fn counts(&self, message: &Message) -> Option<Subject> {
-        match self {
-            Self(Some(enforced)) if enforced.answers_as_asked.load(Ordering::Relaxed) => {
-                message.reply().cloned()
-            }
-            _ => None,
-        }
-    }
-
-    /// Gives this connection a message with that reply address; `taken` says whether it got there. It may
-    /// be answered from before it is there, as whoever reads it may be quick.
-    pub(crate) fn give<T>(
-        &self,
-        reply: &Subject,
-        deliver: impl FnOnce() -> T,
-        taken: impl FnOnce(&T) -> bool,
-    ) -> T {
-        let Self(Some(enforced)) = self else {
-            return deliver();
-        };
-        let given = enforced.give(reply);
-        let delivered = deliver();
-        if let (Some(before), false) = (given, taken(&delivered)) {
-            enforced.replies.put_back(reply, before);
-        }
-        delivered
     }
 
     pub(crate) fn publish(
@@ -163,31 +87,26 @@ impl Access {
         subject: &Subject,
         reply: Option<&Subject>,
         operation: Operation,
+        now: Duration,
     ) -> Result<(), TransportError> {
-        let Self(Some(enforced)) = self else {
-            return Ok(());
-        };
-        let anything = enforced.publishes_anything.load(Ordering::Acquire);
-        if anything && reply.is_none() && !Inbox::is_between_clusters(subject) {
-            return Ok(());
-        }
-        let allowed = enforced.allowed.load();
-        let mut verdict = allowed.on_publish(subject, reply);
-        if matches!(verdict, Verdict::NotAllowed | Verdict::Denied)
-            && enforced.may_answer(&allowed, subject)
-        {
-            let brokers = reply.is_some_and(Inbox::is_brokers);
-            verdict = if brokers { Verdict::BrokersReply } else { Verdict::Allowed };
-        }
-        match verdict {
-            Verdict::Allowed => Ok(()),
+        let Some(permissions) = &*self.permissions.read() else { return Ok(()) };
+        let reserved_reply = match permissions.on_publish(subject, reply) {
+            Verdict::Allowed => false,
+            Verdict::BrokersReply => true,
             Verdict::NotAllowed | Verdict::Denied => {
-                Err(enforced.denied(operation, Refused::Publish(subject)))
+                let consume = |budget| self.replies.lock().consume(subject, budget, now);
+                if !permissions.responses.is_some_and(consume) {
+                    return Err(self.denied(operation, Denial::Publish(subject)));
+                }
+                reply.is_some_and(Inbox::is_brokers)
             }
-            Verdict::BrokersReply => Err(TransportError::new(ErrorKind::Denied, operation)
+        };
+        if reserved_reply {
+            return Err(TransportError::new(ErrorKind::Denied, operation)
                 .about(subject)
-                .detail("its reply address is the broker's own")),
+                .detail("its reply address is the broker's own"));
         }
+        Ok(())
     }
 
     pub(crate) fn subscribe(
@@ -196,88 +115,185 @@ impl Access {
         group: Option<&QueueGroup>,
         operation: Operation,
     ) -> Result<(), TransportError> {
-        match self {
-            Self(Some(enforced))
-                if !enforced.allowed.load().on_subscribe(filter, group).is_allowed() =>
-            {
-                Err(enforced.denied(operation, Refused::Subscribe(filter)))
-            }
-            _ => Ok(()),
-        }
+        let allowed =
+            self.allows(|permissions| permissions.on_subscribe(filter, group).is_allowed());
+        allowed.then_some(()).ok_or_else(|| self.denied(operation, Denial::Subscribe(filter)))
     }
 
-    /// Whether it may listen to its own inbox, where `reply` is.
-    pub(crate) fn hear_reply(&self, reply: &Subject) -> Result<(), TransportError> {
-        match self {
-            Self(Some(enforced)) if !enforced.allowed.load().subscribe.permits(reply) => {
-                Err(TransportError::new(ErrorKind::Denied, Operation::Request)
+    /// Returns whether `subject` is delivered, which a deny rule can prevent within a subscription.
+    pub(crate) fn receives(&self, subject: &Subject) -> bool {
+        self.allows(|permissions| !permissions.subscribe.hides(subject))
+    }
+
+    /// Checks that the connection may receive the reply to its own request.
+    pub(crate) fn receive_reply(&self, reply: &Subject) -> Result<(), TransportError> {
+        self.allows(|permissions| permissions.subscribe.permits(reply)).then_some(()).ok_or_else(
+            || {
+                TransportError::new(ErrorKind::Denied, Operation::Request)
                     .about(reply)
-                    .detail("it may not listen to its own inbox"))
-            }
-            _ => Ok(()),
-        }
+                    .detail("no permission to subscribe to the reply inbox")
+            },
+        )
     }
 
-    /// Reading a durable consumer takes its delivery subject, in its group where it is shared, and
-    /// its acknowledgements in both their forms, since which one it takes is the server's to choose.
+    /// Checks that the connection may subscribe to a consumer's deliveries and acknowledge them.
     pub(crate) fn consume(
         &self,
         consumer: &ConsumerRef,
         shared: bool,
     ) -> Result<(), TransportError> {
-        let Self(Some(enforced)) = self else {
-            return Ok(());
-        };
-        let permissions = &enforced.allowed.load();
         let group = shared.then(|| QueueGroup::of_consumer(&consumer.consumer));
         let delivery = DeliverySubject::of(consumer.clone()).to_subject().into();
-        let hears = permissions.subscribe.permits_filter(&delivery, group.as_ref());
-        if hears && acknowledges(permissions, consumer) {
-            Ok(())
-        } else {
-            Err(enforced.denied(Operation::Consume, Refused::Consume(consumer)))
-        }
+        let allowed = self
+            .allows(|rules| rules.subscribe.permits_filter(&delivery, group.as_ref()))
+            && self.may_acknowledge(consumer);
+        allowed
+            .then_some(())
+            .ok_or_else(|| self.denied(Operation::Consume, Denial::Consume(consumer)))
     }
 
-    /// Settling a delivery takes the right to its acknowledgements, also after the delivery.
-    pub(crate) fn settle(
-        &self,
-        consumer: &ConsumerRef,
-        operation: Operation,
-    ) -> Result<(), TransportError> {
-        match self {
-            Self(Some(enforced)) if !acknowledges(&enforced.allowed.load(), consumer) => {
-                Err(TransportError::new(ErrorKind::Denied, operation).about(consumer.to_string()))
-            }
-            _ => Ok(()),
-        }
+    /// Requires both forms of the acknowledgement subject, because a server may use either.
+    pub(crate) fn may_acknowledge(&self, consumer: &ConsumerRef) -> bool {
+        AckAddress::filters(consumer).iter().all(|filter| self.may_publish_all(filter))
     }
 
-    /// Streams and consumers themselves are the server's API, which takes the right to publish there.
+    /// Checks that the connection may use the stream and consumer API.
     pub(crate) fn administer(&self, operation: Operation) -> Result<(), TransportError> {
-        match self {
-            Self(Some(enforced)) if !may_administer(&enforced.allowed.load()) => {
-                Err(TransportError::new(ErrorKind::Denied, operation).about(api_filter()))
+        let denied = || TransportError::new(ErrorKind::Denied, operation).about(api_filter());
+        self.may_publish_all(&api_filter()).then_some(()).ok_or_else(denied)
+    }
+
+    fn may_publish_all(&self, filter: &Filter) -> bool {
+        self.allows(|permissions| permissions.publish.permits_filter(filter, None))
+    }
+
+    fn allows(&self, check: impl FnOnce(&Permissions) -> bool) -> bool {
+        self.permissions.read().as_ref().is_none_or(check)
+    }
+
+    fn denied(&self, operation: Operation, denial: Denial<'_>) -> TransportError {
+        let error = TransportError::new(ErrorKind::Denied, operation);
+        let error = match denial {
+            Denial::Publish(subject) => error.about(subject),
+            Denial::Subscribe(filter) => error.about(filter),
+            Denial::Consume(consumer) => error.about(consumer.to_string()),
+        };
+        match self.remedy.as_ref().and_then(|remedy| remedy(denial)) {
+            Some(remedy) => error.detail(remedy),
+            None => error,
+        }
+    }
+}
+
+impl fmt::Debug for Access {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Access").field("permissions", &self.permissions).finish_non_exhaustive()
+    }
+}
+
+/// The reply addresses that a connection may publish to: nats-server's `allow_responses`.
+#[derive(Default)]
+struct ReplyGrants {
+    grants: HashMap<Subject, ReplyGrant>,
+    next_cleanup: Duration,
+}
+
+struct ReplyGrant {
+    since: Duration,
+    used: u32,
+}
+
+impl ReplyGrant {
+    fn is_valid(&self, budget: Responses, now: Duration) -> bool {
+        self.used < budget.max && now.saturating_sub(self.since) <= budget.expires
+    }
+}
+
+impl ReplyGrants {
+    /// The number of grants from which invalid ones are removed, at most once per second.
+    const CLEANUP_THRESHOLD: usize = 4096;
+    const MAX_GRANTS: usize = 65_536;
+
+    /// Uses one reply of a grant and returns whether one was left.
+    fn consume(&mut self, reply: &Subject, budget: Responses, now: Duration) -> bool {
+        let grant = self.grants.get_mut(reply).filter(|grant| grant.is_valid(budget, now));
+        grant.map(|grant| grant.used += 1).is_some()
+    }
+
+    fn grant(&mut self, reply: &Subject, budget: Responses, now: Duration) {
+        // Like the server, this does not renew a valid grant, and the check itself uses one reply.
+        if self.consume(reply, budget, now) {
+            return;
+        }
+        self.grants.remove(reply);
+        if self.grants.len() >= Self::CLEANUP_THRESHOLD && now >= self.next_cleanup {
+            self.next_cleanup = now.saturating_add(Duration::from_secs(1));
+            self.grants.retain(|_, grant| grant.is_valid(budget, now));
+        }
+        if self.grants.len() < Self::MAX_GRANTS {
+            self.grants.insert(reply.clone(), ReplyGrant { since: now, used: 0 });
+        } else {
+            tracing::warn!(%reply, "too many pending replies; this reply will be denied");
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const BUDGET: Responses = Responses { max: 4, expires: Duration::from_secs(1) };
+
+    /// Recorded from nats-server 2.15.1. `a` is a request, `.` an allowed and `X` a denied reply.
+    #[test]
+    fn reply_budget_matches_nats_server() {
+        for recording in [
+            "a....XXXXX",
+            "aa...XXXXXX",
+            "aaa..XXXXXXX",
+            "a.a..XXXXXXX",
+            "a..a.XXXXXXXX",
+            "a...aXXXXXXXXX",
+            "a....a....XXXXX",
+            "a....Xa....XXXXX",
+            "a....Xaa...XXXXXX",
+            "a.a.aXXXXXXXXX",
+            "a.a.aXa.a..XXXXXXX",
+            "a.a.aXaa...XXXXXX",
+            "a..aaXXXXXXXXX",
+        ] {
+            let (mut grants, reply) = (ReplyGrants::default(), Subject::new("reply").unwrap());
+            for step in recording.chars() {
+                if step == 'a' {
+                    grants.grant(&reply, BUDGET, Duration::ZERO);
+                } else {
+                    let allowed = grants.consume(&reply, BUDGET, Duration::ZERO);
+                    assert_eq!(allowed, step == '.', "{recording}");
+                }
             }
-            _ => Ok(()),
         }
     }
 
-    /// Whether a subject is denied within what may be subscribed to.
-    pub(crate) fn hides(&self, subject: &Subject) -> bool {
-        match self {
-            Self(Some(enforced)) => enforced.allowed.load().subscribe.hides(subject),
-            Self(None) => false,
-        }
+    #[test]
+    fn repeated_request_does_not_extend_grant() {
+        let (mut grants, reply) = (ReplyGrants::default(), Subject::new("reply").unwrap());
+        let at = Duration::from_millis;
+        grants.grant(&reply, BUDGET, at(0));
+        grants.grant(&reply, BUDGET, at(700));
+        assert!(!grants.consume(&reply, BUDGET, at(1300)));
+        grants.grant(&reply, BUDGET, at(1300));
+        assert!(grants.consume(&reply, BUDGET, at(2300)));
     }
-}
 
-fn may_administer(permissions: &Permissions) -> bool {
-    permissions.publish.permits_filter(&api_filter(), None)
-}
-
-/// Whether the acknowledgements of a consumer may be published, in both their forms.
-fn acknowledges(permissions: &Permissions, consumer: &ConsumerRef) -> bool {
-    let filters = AckAddress::filters(consumer);
-    filters.iter().all(|filter| permissions.publish.permits_filter(filter, None))
+    #[test]
+    fn grants_are_bounded_and_expire() {
+        let mut grants = ReplyGrants::default();
+        let reply = |number: usize| Subject::new(format!("r.{number}")).unwrap();
+        for number in 0..ReplyGrants::MAX_GRANTS + 10 {
+            grants.grant(&reply(number), BUDGET, Duration::ZERO);
+        }
+        assert_eq!(grants.grants.len(), ReplyGrants::MAX_GRANTS);
+        grants.grant(&reply(0), BUDGET, Duration::from_secs(5));
+        assert_eq!(grants.grants.len(), 1);
+    }
 }

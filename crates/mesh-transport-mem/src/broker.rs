@@ -1,338 +1,475 @@
+//! The state that is shared by all connections of a broker, and its record of each client.
+
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 
+use mesh_core::dead_letter::DeadLetter;
 use mesh_core::identity::Principal;
 use mesh_core::message::Message;
 use mesh_core::permissions::Permissions;
-use mesh_core::port::{Appended, Capabilities, Clock, ErrorKind, Operation, TransportError};
+use mesh_core::port::{
+    Appended, Capabilities, Clock, ConnectionState, ErrorKind, Operation, TransportError,
+};
 use mesh_core::subject::Subject;
 use mesh_core::time::Timestamp;
-use mesh_core::topology::{ConsumerRef, StreamName};
+use mesh_core::topology::{Account, ConsumerRef, StreamName};
 use parking_lot::{Mutex, RwLock};
+use rand::SeedableRng as _;
 use rand::rngs::StdRng;
-use rand::{Rng as _, SeedableRng as _};
-use tokio::runtime::{self, Handle};
+use tokio::runtime::Handle;
+use tokio::sync::watch;
 
-use crate::access::Access;
-use crate::link::{Link, LinkId, Who};
-use crate::live::{
-    Asked, Full, Hub, Left, Listener, Offered, Route, deliver_now, deliver_to_group, offer,
-    offer_to_only,
-};
-use crate::pending::Pending;
-use crate::space::Space;
-use crate::statistics::Statistics;
-use crate::status::Over;
-use crate::stream::{Append, Effects, Seat, SeatId, Stream};
+use crate::access::{Access, Origin};
+use crate::pending::PendingRequests;
+use crate::stream::{Append, Consumer, Effects, Log, ReaderHandle, Stream, Terminated};
+use crate::subscriber::{EndReason, Publication, Subscriber, Subscribers};
 use crate::timer::Timer;
+use crate::users::Login;
 
-/// What all three brokers are: who listens, who asks, what is kept, and who is connected. What a
-/// broker does not declare it is never asked for.
+/// A snapshot of a broker's resources and counters.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Statistics {
+    /// Connections that have not been dropped.
+    pub connections: usize,
+    /// Active subscriptions, including those that serve requests.
+    pub subscriptions: usize,
+    /// Requests that are waiting for a reply.
+    pub pending_requests: usize,
+    /// The total number of replies that arrived after their caller stopped waiting.
+    pub late_answers: u64,
+    /// The total number of replies that were denied by permissions.
+    pub lost_answers: u64,
+    /// Pending consumer deadlines.
+    pub timers: usize,
+}
+
+/// The implementation of all three brokers, which differ only in their capabilities.
 #[derive(Debug)]
 pub(crate) struct Broker {
     pub(crate) capabilities: Capabilities,
     pub(crate) clock: Arc<dyn Clock>,
     pub(crate) epoch: Timestamp,
-    pub(crate) hub: Hub,
-    pub(crate) pending: Pending,
-    pub(crate) streams: RwLock<Vec<Arc<Stream>>>,
-    pub(crate) timer: Timer,
-    /// Whether its streams forget what each consumer has settled.
     pub(crate) forgets_settled: bool,
-    me: Weak<Self>,
-    random: Mutex<StdRng>,
-    links: Mutex<BTreeMap<LinkId, Weak<Link>>>,
+    pub(crate) rng: Mutex<StdRng>,
+    pub(crate) subscribers: Subscribers,
+    pub(crate) pending: PendingRequests,
+    pub(crate) streams: RwLock<Vec<Arc<Stream>>>,
+    pub(crate) late_replies: AtomicU64,
+    pub(crate) lost_replies: AtomicU64,
+    timer: Timer,
+    clients: Mutex<BTreeMap<u64, Weak<Client>>>,
     last_id: AtomicU64,
 }
 
-/// How a broker is made.
-#[derive(Debug)]
-pub(crate) struct Settings {
-    pub(crate) capabilities: Capabilities,
-    pub(crate) clock: Arc<dyn Clock>,
-    pub(crate) epoch: Option<Timestamp>,
-    pub(crate) seed: Option<u64>,
-    pub(crate) forgets_settled: bool,
-}
-
-/// Who sends a message, if anybody in particular, and from where.
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct Sender<'a> {
-    pub(crate) who: Option<&'a Arc<Principal>>,
-    pub(crate) space: Space,
-}
-
-/// What became of a publish.
-#[derive(Debug)]
-pub(crate) struct Published {
-    /// Whether anybody has it.
-    pub(crate) received: bool,
-    /// How many it was offered to.
-    pub(crate) readers: u32,
-    /// Those whose buffers have no room.
-    pub(crate) full: Option<Box<Full>>,
-}
-
 impl Broker {
-    pub(crate) fn new(settings: Settings) -> Arc<Self> {
-        let Settings { capabilities, clock, epoch, seed, forgets_settled } = settings;
-        let random = match seed {
-            Some(seed) => StdRng::seed_from_u64(seed),
-            None => StdRng::from_os_rng(),
-        };
-        Arc::new_cyclic(|me| Self {
-            me: Weak::clone(me),
+    pub(crate) fn new(
+        capabilities: Capabilities,
+        clock: Arc<dyn Clock>,
+        seed: Option<u64>,
+    ) -> Self {
+        Self {
             capabilities,
-            epoch: epoch.unwrap_or_else(|| clock.now()),
-            timer: Timer::new(Arc::clone(&clock)),
-            forgets_settled,
+            epoch: clock.now(),
             clock,
-            hub: Hub::new(seed.unwrap_or_else(rand::random)),
-            pending: Pending::default(),
+            forgets_settled: false,
+            rng: Mutex::new(seed.map_or_else(StdRng::from_os_rng, StdRng::seed_from_u64)),
+            subscribers: Subscribers::new(),
+            pending: PendingRequests::default(),
             streams: RwLock::default(),
-            random: Mutex::new(random),
-            links: Mutex::default(),
+            late_replies: AtomicU64::new(0),
+            lost_replies: AtomicU64::new(0),
+            timer: Timer::default(),
+            clients: Mutex::default(),
             last_id: AtomicU64::new(0),
-        })
-    }
-
-    pub(crate) fn connect(self: &Arc<Self>, who: Who, access: Access) -> Arc<Link> {
-        let id = LinkId(self.next_id());
-        let link = Arc::new(Link::new(id, who, access, Arc::clone(self)));
-        self.links.lock().insert(id, Arc::downgrade(&link));
-        link
-    }
-
-    pub(crate) fn forget_link(&self, id: LinkId) {
-        self.links.lock().remove(&id);
-    }
-
-    /// Its connections, of those that `which` says.
-    fn links(&self, which: impl Fn(&Link) -> bool) -> Vec<Arc<Link>> {
-        let links: Vec<_> = self.links.lock().values().cloned().collect();
-        links.iter().filter_map(Weak::upgrade).filter(|link| which(link)).collect()
-    }
-
-    /// Drops these connections; the answer is how many.
-    pub(crate) fn sever(&self, which: impl Fn(&Link) -> bool) -> usize {
-        let links = self.links(|link| link.status.over().is_none() && which(link));
-        for link in &links {
-            link.end(Over::Severed);
         }
-        links.len()
     }
 
-    /// Replaces the permissions of those connections for which there are some; the answer is how many.
-    /// As on a server that reloads, nobody owes an answer any more.
-    pub(crate) fn set_permissions(&self, of: impl Fn(&Link) -> Option<Permissions>) -> usize {
-        let mut count = 0;
-        for link in self.links(|_| true) {
-            link.access.forget_replies();
-            if let Some(permissions) = of(&link) {
-                link.access.replace(permissions);
-                link.apply_access();
-                count += 1;
-            }
+    pub(crate) fn start_timer(self: &Arc<Self>, runtime: &Handle) {
+        let broker = Arc::downgrade(self);
+        self.timer.start(runtime, Arc::clone(&self.clock), move |consumer| {
+            let Some(broker) = broker.upgrade() else { return };
+            let now = broker.clock.monotonic();
+            broker.with_consumer(consumer, |consumer, log, effects| {
+                consumer.process_deadlines(log, now, effects);
+            });
+        });
+    }
+
+    pub(crate) fn connect(
+        self: &Arc<Self>,
+        principal: Principal,
+        account: Account,
+        login: Option<Login>,
+        access: Access,
+    ) -> Arc<Client> {
+        let client = Arc::new(Client {
+            id: self.next_id(),
+            principal: Arc::new(principal),
+            account,
+            login,
+            access: Arc::new(access),
+            state: watch::Sender::new(ConnectionState::Connected),
+            broker: Arc::clone(self),
+            resources: Mutex::default(),
+        });
+        self.clients.lock().insert(client.id, Arc::downgrade(&client));
+        client
+    }
+
+    fn clients(&self) -> Vec<Arc<Client>> {
+        self.clients.lock().values().filter_map(Weak::upgrade).collect()
+    }
+
+    /// Disconnects the selected clients and returns their number.
+    pub(crate) fn disconnect(&self, select: impl Fn(&Client) -> bool) -> usize {
+        let mut clients = self.clients();
+        clients.retain(|client| client.state.borrow().is_connected() && select(client));
+        for client in &clients {
+            client.end(ConnectionState::Disconnected(disconnected(Operation::Connect)));
         }
-        self.hub.outdate();
-        count
+        clients.len()
+    }
+
+    /// Simulates a server reload and returns the number of clients that got new permissions.
+    pub(crate) fn reload(&self, permissions: impl Fn(&Client) -> Option<Permissions>) -> usize {
+        let mut changed = 0;
+        for client in self.clients() {
+            let permissions = permissions(&client);
+            changed += usize::from(permissions.is_some());
+            client.access.reload(permissions);
+            client.enforce_permissions();
+        }
+        changed
     }
 
     pub(crate) fn next_id(&self) -> u64 {
         self.last_id.fetch_add(1, Ordering::Relaxed) + 1
     }
 
-    pub(crate) fn seat_id(&self) -> SeatId {
-        SeatId(self.next_id())
-    }
-
-    pub(crate) fn random(&self) -> u128 {
-        self.random.lock().random()
-    }
-
-    pub(crate) fn stream(&self, name: StreamName) -> Option<Arc<Stream>> {
-        let streams = self.streams.read();
-        streams.iter().find(|stream| stream.name == name).cloned()
-    }
-
     pub(crate) fn statistics(&self) -> Statistics {
-        let links = self.links.lock();
+        let connections = self.clients.lock().len();
         Statistics {
-            connections: links.len(),
-            subscriptions: self.hub.listeners(),
+            connections,
+            subscriptions: self.subscribers.len(),
             pending_requests: self.pending.len(),
-            late_answers: self.pending.late(),
-            lost_answers: self.pending.lost(),
+            late_answers: self.late_replies.load(Ordering::Relaxed),
+            lost_answers: self.lost_replies.load(Ordering::Relaxed),
             timers: self.timer.len(),
         }
     }
 
-    /// What a plain publish does: a stream that takes the subject and has room keeps the message, as on
-    /// a real server, and who listens hears it.
-    pub(crate) fn publish(
-        &self,
-        link: &Link,
-        message: Message,
-    ) -> Result<Published, TransportError> {
-        let from = link.sender();
-        self.hub.along(from.space, &link.recent, message, |route, message| match route.only() {
-            Some(only) if !is_inbox(message.subject()) => {
-                Ok(match offer_to_only(route, only, message, from.who) {
-                    Ok(()) => Published { received: true, readers: 1, full: None },
-                    Err(offered) => self.reach(offered, from),
-                })
-            }
-            _ => self.publish_along(route, message, from),
-        })
+    pub(crate) fn stream(&self, name: StreamName) -> Option<Arc<Stream>> {
+        self.streams.read().iter().find(|stream| stream.name == name).cloned()
     }
 
-    #[inline(never)]
-    fn publish_along(
-        &self,
-        route: &Arc<Route>,
-        message: Message,
-        from: Sender<'_>,
-    ) -> Result<Published, TransportError> {
-        let subject = message.subject();
-        let answered =
-            is_inbox(subject) && self.pending.answer(from.space, subject, Ok(message.clone()));
-        let Some(stream) = &route.stream else {
-            let published = self.reach(offer(route, message, from.who), from);
-            return Ok(Published { received: answered || published.received, ..published });
+    /// Returns the stream that stores messages on `subject` from `origin`.
+    pub(crate) fn stream_for(&self, origin: Origin, subject: &Subject) -> Option<Arc<Stream>> {
+        let stream = self.streams.read().iter().find(|stream| stream.matches(subject)).cloned();
+        stream.filter(|_| origin.reaches(Account::Bus, subject))
+    }
+
+    /// Publishes a validated message and returns whether anything received it.
+    ///
+    /// As on a real server, a stream also stores plain publishes on its subjects.
+    pub(crate) async fn publish(&self, publication: Publication) -> Result<bool, TransportError> {
+        let (origin, message) = (publication.origin, &publication.message);
+        let is_reply = self.pending.complete(origin, message);
+        let Some(stream) = self.stream_for(origin, message.subject()) else {
+            return Ok(self.subscribers.deliver(publication).await || is_reply);
         };
-        let kept = match self.keep(stream, &message, Append::plain()) {
+        let stored = match self.append(&stream, message, Append::PLAIN) {
+            Ok(appended) => Some(appended),
             Err(error) if error.kind() == ErrorKind::Invalid => return Err(error),
             Err(error) => {
-                // Its publisher asked for it to be heard, not for it to be kept.
-                tracing::warn!(%error, "a live message is not kept");
+                tracing::warn!(%error, "stream did not store a plain publish");
                 None
             }
-            Ok(appended) => Some(appended),
         };
         let reply = message.reply().cloned();
-        let published = self.reach(offer(route, message, from.who), from);
-        if let Some((reply, appended)) = reply.zip(kept) {
-            self.confirm(from.space.answered(), &reply, &appended);
+        self.subscribers.deliver(publication).await;
+        if let Some((reply, appended)) = reply.zip(stored) {
+            self.send_publish_ack(origin.of_reply(), reply, &appended);
         }
-        Ok(Published { received: true, ..published })
+        Ok(true)
     }
 
-    /// Who has a message that was offered. A group whose members all left meanwhile is looked for
-    /// anew: others may have come.
-    pub(crate) fn reach(&self, offered: Offered, from: Sender<'_>) -> Published {
-        let Offered { mut taken, readers, full, left } = offered;
-        for left in left {
-            taken |= self.to_group(left, from);
-        }
-        Published { received: taken, readers, full }
-    }
-
-    /// Gives a message to one member of a group; the answer is whether there is any.
-    fn to_group(&self, mut left: Left, from: Sender<'_>) -> bool {
-        loop {
-            let route = self.hub.route(from.space, left.message.subject());
-            match deliver_to_group(&route, left, from.who) {
-                None => return false,
-                Some(Ok(())) => return true,
-                Some(Err(back)) => left = back,
-            }
-        }
-    }
-
-    /// The server confirms what a stream keeps to any reply address, whoever may publish there: one in the
-    /// account of who published, from which it does not pass on into the other.
-    fn confirm(&self, space: Space, reply: &Subject, appended: &Appended) {
-        let stream = appended.stream;
-        let sequence = appended.sequence.unwrap_or_default();
-        let body = format!(r#"{{"stream":"{stream}","seq":{sequence}}}"#);
-        let confirmation = Message::new(reply.clone(), body);
-        let route = self.hub.route(space, reply);
-        if is_inbox(reply) {
-            self.pending.answer(space, reply, Ok(confirmation.clone()));
-        }
-        if let Some(stream) = &route.stream
-            && let Err(error) = self.keep(stream, &confirmation, Append::plain())
+    /// A real server sends the acknowledgement to any reply address, without a permission check.
+    fn send_publish_ack(&self, origin: Origin, reply: Subject, appended: &Appended) {
+        let (stream, sequence) = (appended.stream, appended.sequence.unwrap_or_default());
+        let ack = Message::new(reply, format!(r#"{{"stream":"{stream}","seq":{sequence}}}"#));
+        self.pending.complete(origin, &ack);
+        if let Some(stream) = self.stream_for(origin, ack.subject())
+            && let Err(error) = self.append(&stream, &ack, Append::PLAIN)
         {
-            tracing::debug!(%error, "a confirmation was refused");
+            tracing::debug!(%error, "stream rejected a publish acknowledgement");
             return;
         }
-        deliver_now(&route, &confirmation, None);
+        self.deliver_own(origin, ack);
     }
 
-    /// Stores a message in `stream`, and wakes who waits for it.
-    pub(crate) fn keep(
+    /// Delivers one of the broker's own messages to subscribers.
+    fn deliver_own(&self, origin: Origin, message: Message) {
+        let time = self.clock.monotonic();
+        self.subscribers.deliver_now(&Publication { message, origin, publisher: None, time }, None);
+    }
+
+    /// Ends a subscription and returns the number of requests that it had not read.
+    ///
+    /// Each of those requests goes to another member of the queue group, or fails.
+    fn unsubscribe(&self, subscriber: &Subscriber, reason: EndReason) -> u64 {
+        self.subscribers.remove(subscriber);
+        let serves = subscriber.operation == Operation::Serve;
+        let unread = if serves { subscriber.drain() } else { Vec::new() };
+        subscriber.end(reason);
+        for request in &unread {
+            if !self.subscribers.deliver_now(request, subscriber.group.as_ref())
+                && let Some(reply) = request.message.reply()
+            {
+                let error = TransportError::new(ErrorKind::NoResponders, Operation::Request);
+                self.pending.fail(reply, error.about(request.message.subject()));
+            }
+        }
+        unread.len() as u64
+    }
+
+    pub(crate) fn append(
         &self,
-        stream: &Arc<Stream>,
+        stream: &Stream,
         message: &Message,
         append: Append<'_>,
     ) -> Result<Appended, TransportError> {
-        let (appended, effects) =
-            stream.append(message, append, self.clock.now(), self.clock.monotonic())?;
-        self.run(effects);
-        Ok(appended)
+        let mut effects = Effects::default();
+        let (time, now) = (self.clock.now(), self.clock.monotonic());
+        let appended = stream.append(message, append, time, now, &mut effects);
+        self.apply(effects);
+        appended
     }
 
-    /// Gives the calls that a server has not read to another member of its group, or tells who
-    /// asked that nobody is there; the answer is how many there were.
-    pub(crate) fn hand_on(&self, listener: &Listener) -> u64 {
-        let unread = listener.unread_calls();
-        let mut count = 0;
-        for Asked { message, caller, .. } in unread {
-            count += 1;
-            let nobody = TransportError::new(ErrorKind::NoResponders, Operation::Request)
-                .about(message.subject());
-            let reply = message.reply().cloned();
-            let group = listener.group.clone();
-            // Who calls is in the account of who serves.
-            let from = Sender { who: caller.as_ref(), space: Space::of(listener.account) };
-            let taken = group.is_some_and(|group| self.to_group(Left { group, message }, from));
-            if let (false, Some(reply)) = (taken, reply) {
-                self.pending.answer(Space::Whole, &reply, Err(nobody));
+    /// Calls `change` with a consumer and its stream's log. Returns `None` if there is no consumer.
+    pub(crate) fn with_consumer<T>(
+        &self,
+        consumer: &ConsumerRef,
+        change: impl FnOnce(&mut Consumer, &mut Log, &mut Effects) -> T,
+    ) -> Option<T> {
+        let (stream, mut effects) = (self.stream(consumer.stream)?, Effects::default());
+        let result = {
+            let state = &mut *stream.lock(self.clock.monotonic());
+            change(state.consumers.get_mut(&consumer.consumer)?, &mut state.log, &mut effects)
+        };
+        self.apply(effects);
+        Some(result)
+    }
+
+    /// Applies the effects of a change to a stream. No stream may be locked.
+    pub(crate) fn apply(&self, effects: Effects) {
+        for (deadline, consumer) in effects.deadlines {
+            self.timer.add(deadline, consumer);
+        }
+        for terminated in effects.terminated {
+            self.dead_letter(terminated);
+        }
+        for waker in effects.wakers {
+            waker.wake();
+        }
+    }
+
+    /// Stores a dead letter, which is the controller's job on a real mesh.
+    ///
+    /// If that fails, the consumer keeps the message and retries later.
+    fn dead_letter(&self, terminated: Terminated) {
+        let Terminated { consumer, instance, sequence, deliveries, message, reason, error } =
+            terminated;
+        let letter = DeadLetter {
+            subject: message.as_ref().map(|message| message.subject().clone()),
+            consumer,
+            sequence: Some(sequence),
+            deliveries: Some(deliveries.into()),
+            reason,
+            error,
+            time: self.clock.now(),
+        };
+        let stored = self.append_dead_letter(&letter, message.as_ref()).inspect_err(|error| {
+            let consumer = letter.consumer.consumer.as_str();
+            tracing::warn!(consumer, sequence, %error, "failed to store dead letter");
+        });
+        let now = self.clock.monotonic();
+        self.with_consumer(&letter.consumer, |consumer, log, effects| {
+            consumer.dead_lettered((instance, sequence), stored.is_ok(), log, now, effects);
+        });
+    }
+
+    fn append_dead_letter(
+        &self,
+        letter: &DeadLetter,
+        original: Option<&Message>,
+    ) -> Result<(), TransportError> {
+        let Some(stream) = self.stream(StreamName::EventsDead) else { return Ok(()) };
+        let id = letter.publish_id(self.epoch);
+        let append = Append { id: id.as_ref(), expected_last: None, operation: Operation::Append };
+        let mut message = letter.to_message(original, self.capabilities.limits());
+        let mut appended = self.append(&stream, &message, append);
+        if matches!(&appended, Err(error) if error.kind() == ErrorKind::TooLarge) {
+            message = letter.to_message(None, self.capabilities.limits());
+            appended = self.append(&stream, &message, append);
+        }
+        if !appended?.duplicate {
+            self.deliver_own(Origin::BUS, message);
+        }
+        Ok(())
+    }
+
+    /// Ends a reader, requeues its unacknowledged deliveries and returns their number.
+    fn remove_reader(&self, reader: &ReaderHandle, reason: EndReason) -> u64 {
+        reader.end.get_or_init(|| reason);
+        let requeued = self.with_consumer(&reader.consumer, |consumer, log, effects| {
+            consumer.remove_reader(reader.id, true, log, effects)
+        });
+        requeued.unwrap_or(0)
+    }
+}
+
+/// One connection, as the broker sees it.
+#[derive(Debug)]
+pub(crate) struct Client {
+    pub(crate) id: u64,
+    pub(crate) principal: Arc<Principal>,
+    pub(crate) account: Account,
+    /// Set if the client connected as a user of an [`InMemoryMesh`](crate::InMemoryMesh).
+    pub(crate) login: Option<Login>,
+    pub(crate) access: Arc<Access>,
+    pub(crate) state: watch::Sender<ConnectionState>,
+    pub(crate) broker: Arc<Broker>,
+    resources: Mutex<Resources>,
+}
+
+/// The subscriptions and readers that end with their connection.
+#[derive(Debug, Default, Clone)]
+struct Resources {
+    subscribers: BTreeMap<u64, Arc<Subscriber>>,
+    readers: BTreeMap<u64, Arc<ReaderHandle>>,
+}
+
+impl Client {
+    pub(crate) fn publication(&self, message: Message) -> Publication {
+        Publication {
+            message,
+            origin: Origin::Account(self.account),
+            publisher: Some(Arc::clone(&self.principal)),
+            time: self.broker.clock.monotonic(),
+        }
+    }
+
+    pub(crate) fn check_open(&self, operation: Operation) -> Result<(), TransportError> {
+        match *self.state.borrow() {
+            ConnectionState::Connected => Ok(()),
+            ConnectionState::Closed => Err(TransportError::new(ErrorKind::Closed, operation)),
+            _ => Err(disconnected(operation)),
+        }
+    }
+
+    /// Activates a subscription.
+    ///
+    /// The checks run under the lock, so a concurrent close or reload either fails them or sees the
+    /// subscription.
+    pub(crate) fn add_subscriber(
+        &self,
+        subscriber: &Arc<Subscriber>,
+    ) -> Result<(), TransportError> {
+        let mut resources = self.resources.lock();
+        self.check_open(subscriber.operation)?;
+        self.access.subscribe(
+            &subscriber.filter,
+            subscriber.group.as_ref(),
+            subscriber.operation,
+        )?;
+        self.broker.subscribers.add(subscriber)?;
+        resources.subscribers.insert(subscriber.id, Arc::clone(subscriber));
+        Ok(())
+    }
+
+    pub(crate) fn remove_subscriber(&self, subscriber: &Subscriber, reason: EndReason) {
+        self.resources.lock().subscribers.remove(&subscriber.id);
+        self.broker.unsubscribe(subscriber, reason);
+    }
+
+    /// Registers a reader. As for subscriptions, the checks and `join` run under the lock.
+    pub(crate) fn add_reader(
+        &self,
+        reader: &Arc<ReaderHandle>,
+        join: impl FnOnce() -> Result<(), TransportError>,
+    ) -> Result<(), TransportError> {
+        let mut resources = self.resources.lock();
+        self.check_open(Operation::Consume)?;
+        self.access.consume(&reader.consumer, reader.shared)?;
+        join()?;
+        resources.readers.insert(reader.id, Arc::clone(reader));
+        Ok(())
+    }
+
+    /// Forgets a reader that has ended and has no unacknowledged deliveries.
+    pub(crate) fn forget_reader(&self, reader: &ReaderHandle) {
+        self.resources.lock().readers.remove(&reader.id);
+    }
+
+    /// Ends the connection and returns the number of requeued deliveries and requests.
+    pub(crate) fn end(&self, state: ConnectionState) -> u64 {
+        let closed = matches!(state, ConnectionState::Closed);
+        // `Closed` is final. A disconnected client can still be closed by its owner.
+        self.state.send_if_modified(|current| {
+            let open = !matches!(current, ConnectionState::Closed);
+            if open {
+                *current = state;
+            }
+            open
+        });
+        let Resources { subscribers, readers } = std::mem::take(&mut *self.resources.lock());
+        let reason = |operation| (!closed).then(|| disconnected(operation));
+        // Unread requests must not be passed to another subscription of this client.
+        for subscriber in subscribers.values() {
+            self.broker.subscribers.remove(subscriber);
+        }
+        let mut requeued = 0;
+        for subscriber in subscribers.values() {
+            requeued += self.broker.unsubscribe(subscriber, reason(Operation::Subscribe));
+        }
+        for reader in readers.values() {
+            requeued += self.broker.remove_reader(reader, reason(Operation::Consume));
+        }
+        if let Err(error) = self.check_open(Operation::Request) {
+            self.broker.pending.fail_all(self.id, &error);
+        }
+        requeued
+    }
+
+    /// Ends the subscriptions and readers that the permissions no longer allow.
+    fn enforce_permissions(&self) {
+        let Resources { subscribers, readers } = self.resources.lock().clone();
+        for subscriber in subscribers.values() {
+            let Subscriber { filter, group, .. } = &**subscriber;
+            if let Err(error) = self.access.subscribe(filter, group.as_ref(), Operation::Subscribe)
+            {
+                self.remove_subscriber(subscriber, Some(error));
             }
         }
-        count
-    }
-
-    /// Takes a reader from its consumer; the answer is how many deliveries went back.
-    pub(crate) fn leave(&self, stream: &Arc<Stream>, seat: &Seat) -> u64 {
-        let (released, effects) = stream.leave(seat);
-        self.run(effects);
-        released
-    }
-
-    /// Looks what is due at a consumer.
-    pub(crate) fn look(&self, consumer: &ConsumerRef) {
-        if let Some(stream) = self.stream(consumer.stream) {
-            self.run(stream.look(&consumer.consumer, self.clock.monotonic()));
-        }
-    }
-
-    /// Sees that what is due is looked at while only this runtime runs; the answer is which it is.
-    pub(crate) fn wait_here(&self, known: Option<runtime::Id>) -> Option<runtime::Id> {
-        let runtime = Handle::try_current().ok()?;
-        let id = runtime.id();
-        if known != Some(id) {
-            self.timer.wait_on(&runtime, &self.me);
-        }
-        Some(id)
-    }
-
-    /// Does what a change of a stream asked for. The stream's lock must be free.
-    pub(crate) fn run(&self, effects: Effects) {
-        let Effects { wake, look_at, burials } = effects;
-        for (due, consumer) in look_at {
-            self.timer.add(due, consumer, &self.me);
-        }
-        for burial in burials {
-            self.bury(burial);
-        }
-        for waker in wake {
-            waker.wake();
+        for reader in readers.values() {
+            if let Err(error) = self.access.consume(&reader.consumer, reader.shared) {
+                self.forget_reader(reader);
+                self.broker.remove_reader(reader, Some(error));
+            }
         }
     }
 }
 
-fn is_inbox(subject: &Subject) -> bool {
-    subject.as_str().starts_with("_INBOX.")
+impl Drop for Client {
+    fn drop(&mut self) {
+        self.broker.clients.lock().remove(&self.id);
+    }
+}
+
+fn disconnected(operation: Operation) -> TransportError {
+    TransportError::new(ErrorKind::Disconnected, operation)
+        .detail("the broker dropped this connection")
+        .retry(false)
 }

@@ -2,31 +2,24 @@
 
 mod access;
 mod broker;
-mod bury;
-mod durable;
-mod exact;
-mod filter;
-mod link;
+mod brokers;
+mod connection;
+mod consume;
 mod listen;
-mod live;
 mod mesh;
 mod pending;
-mod port;
-mod replies;
-mod space;
-mod statistics;
-mod status;
 mod stream;
+mod subscriber;
 mod timer;
 mod users;
 
 #[cfg(test)]
 mod tests;
 
-pub use durable::{InMemoryDurableBroker, InMemoryDurableBrokerBuilder};
-pub use exact::InMemoryExactBroker;
-pub use filter::InMemoryFilterBroker;
+pub use broker::Statistics;
+pub use brokers::{
+    InMemoryDurableBroker, InMemoryDurableBrokerBuilder, InMemoryExactBroker, InMemoryFilterBroker,
+};
 pub use listen::{Listening, NameTaken, connect};
 pub use mesh::InMemoryMesh;
-pub use statistics::Statistics;
 pub use users::User;

@@ -7,7 +7,7 @@ use mesh_core::name::InstanceName;
 use mesh_core::port::{Connection, ErrorKind, Operation, TransportError};
 use parking_lot::Mutex;
 
-use crate::InMemoryMesh;
+use crate::mesh::InMemoryMesh;
 
 /// Who can be reached by URL. What a URL names is the process's, as ports are the machine's.
 static LISTENING: Mutex<BTreeMap<Option<InstanceName>, InMemoryMesh>> = Mutex::new(BTreeMap::new());

@@ -10,9 +10,9 @@ use mesh_core::subject::SubjectError;
 use mesh_transport_util::SystemClock;
 use parking_lot::RwLock;
 
-use crate::InMemoryDurableBroker;
-use crate::access::{Refused, Remedy};
-use crate::link::{Link, Who};
+use crate::access::{Access, Denial, Remedy};
+use crate::broker::Client;
+use crate::brokers::InMemoryDurableBroker;
 use crate::users::{Entry, User, Users};
 
 /// A whole mesh in the process, raised from its files: a durable broker that holds the mesh's
@@ -165,10 +165,13 @@ impl InMemoryMesh {
             change(&mut users);
             users.clone()
         };
-        let now = |link: &Link| users.now(&self.mesh, link);
-        let broker = self.broker.broker();
-        let dropped = broker.sever(|link| link.login.is_some() && now(link).is_none());
-        broker.set_permissions(|link| if link.login.is_some() { now(link) } else { None });
+        let permissions = |client: &Client| {
+            users.now(&self.mesh, client.login.as_ref()?, &client.principal, client.account)
+        };
+        let broker = &self.broker.0;
+        let dropped =
+            broker.disconnect(|client| client.login.is_some() && permissions(client).is_none());
+        broker.reload(permissions);
         dropped
     }
 
@@ -217,8 +220,12 @@ impl InMemoryMesh {
     fn admit(&self, principal: Principal, entry: Entry) -> Result<Connection, TransportError> {
         let Entry { account, login, permissions } = entry;
         let remedy = remedy(Arc::clone(&self.mesh), principal.clone());
-        let who = Who { principal, account, login: Some(login) };
-        self.broker.admit(who, permissions, Some(remedy))
+        self.broker.connect_as(
+            principal,
+            account,
+            Some(login),
+            Access::new(permissions, Some(remedy)),
+        )
     }
 
     /// A connection of `module` on `node`.
@@ -241,11 +248,11 @@ fn nobody(who: &str) -> TransportError {
 
 /// What the files would have to say for `principal`.
 fn remedy(mesh: Arc<Mesh>, principal: Principal) -> Remedy {
-    Remedy(Box::new(move |refused| match refused {
-        Refused::Publish(subject) => mesh.remedy_for_publish(&principal, subject),
-        Refused::Subscribe(filter) => mesh.remedy_for_subscribe(&principal, filter),
-        Refused::Consume(consumer) => mesh.remedy_for_consume(&principal, consumer),
-    }))
+    Box::new(move |denial| match denial {
+        Denial::Publish(subject) => mesh.remedy_for_publish(&principal, subject),
+        Denial::Subscribe(filter) => mesh.remedy_for_subscribe(&principal, filter),
+        Denial::Consume(consumer) => mesh.remedy_for_consume(&principal, consumer),
+    })
 }
 
 fn invalid(operation: Operation, error: SubjectError) -> TransportError {

@@ -1,4 +1,5 @@
-use std::sync::atomic::{AtomicU64, Ordering};
+//! Requests that are waiting for a reply.
+
 use std::time::Duration;
 
 use dashmap::DashMap;
@@ -8,105 +9,68 @@ use mesh_core::subject::Subject;
 use mesh_core::topology::Account;
 use tokio::sync::oneshot;
 
-use crate::link::{Link, LinkId};
-use crate::space::Space;
+use crate::access::Origin;
 
-/// The questions that wait for an answer, by reply address.
+/// The pending requests of a broker, by reply address.
 #[derive(Debug, Default)]
-pub(crate) struct Pending {
-    waiting: DashMap<Subject, Waiting>,
-    asked: AtomicU64,
-    late: AtomicU64,
-    lost: AtomicU64,
-}
+pub(crate) struct PendingRequests(DashMap<Subject, PendingRequest>);
 
 #[derive(Debug)]
-struct Waiting {
-    /// Which question it is, of all that were ever asked.
-    number: u64,
-    link: LinkId,
-    account: Account,
-    since: Duration,
-    answer: oneshot::Sender<Result<Message, TransportError>>,
+pub(crate) struct PendingRequest {
+    /// Increases with each request.
+    pub(crate) id: u64,
+    pub(crate) client: u64,
+    pub(crate) account: Account,
+    pub(crate) since: Duration,
+    pub(crate) reply: oneshot::Sender<Result<Message, TransportError>>,
 }
 
-/// One question; forgotten when it is dropped.
-#[derive(Debug)]
-pub(crate) struct Question<'a> {
-    pending: &'a Pending,
-    reply: Subject,
-    pub(crate) answer: oneshot::Receiver<Result<Message, TransportError>>,
-}
+/// Removes a pending request when it is dropped.
+pub(crate) struct PendingGuard<'a>(&'a PendingRequests, Subject);
 
-impl Pending {
-    pub(crate) fn ask(&self, link: &Link, reply: Subject, since: Duration) -> Question<'_> {
-        let (sender, answer) = oneshot::channel();
-        let number = self.asked.fetch_add(1, Ordering::Relaxed);
-        let account = link.account;
-        let waiting = Waiting { number, link: link.id, account, since, answer: sender };
-        self.waiting.insert(reply.clone(), waiting);
-        Question { pending: self, reply, answer }
-    }
-
-    /// Since when somebody waits for an answer there.
-    pub(crate) fn asked(&self, reply: &Subject) -> Option<Duration> {
-        self.waiting.get(reply).map(|waiting| waiting.since)
-    }
-
-    /// Gives the answer that is sent from `space` to whoever waits for it there; says whether somebody did.
-    pub(crate) fn answer(
-        &self,
-        space: Space,
-        reply: &Subject,
-        answer: Result<Message, TransportError>,
-    ) -> bool {
-        let there = |_: &Subject, waiting: &Waiting| space.reaches(waiting.account, reply);
-        match self.waiting.remove_if(reply, there) {
-            Some((_, waiting)) => waiting.answer.send(answer).is_ok(),
-            None => false,
-        }
-    }
-
-    /// Fails the questions of a connection that is over, in the order in which they were asked: who waits
-    /// wakes in the same order in each run.
-    pub(crate) fn fail_all(&self, link: LinkId, error: &TransportError) {
-        let mut theirs: Vec<(u64, Subject)> = self
-            .waiting
-            .iter()
-            .filter(|waiting| waiting.link == link)
-            .map(|waiting| (waiting.number, waiting.key().clone()))
-            .collect();
-        theirs.sort_by_key(|(number, _)| *number);
-        for (_, reply) in theirs {
-            self.answer(Space::Whole, &reply, Err(error.clone()));
-        }
-    }
-
-    /// Notes an answer that nobody waits for any more.
-    pub(crate) fn note_late(&self) {
-        self.late.fetch_add(1, Ordering::Relaxed);
-    }
-
-    /// Notes an answer that did not reach its caller.
-    pub(crate) fn note_lost(&self) {
-        self.lost.fetch_add(1, Ordering::Relaxed);
-    }
-
-    pub(crate) fn len(&self) -> usize {
-        self.waiting.len()
-    }
-
-    pub(crate) fn late(&self) -> u64 {
-        self.late.load(Ordering::Relaxed)
-    }
-
-    pub(crate) fn lost(&self) -> u64 {
-        self.lost.load(Ordering::Relaxed)
-    }
-}
-
-impl Drop for Question<'_> {
+impl Drop for PendingGuard<'_> {
     fn drop(&mut self) {
-        self.pending.waiting.remove(&self.reply);
+        self.0.0.remove(&self.1);
+    }
+}
+
+impl PendingRequests {
+    pub(crate) fn len(&self) -> usize {
+        self.0.len()
+    }
+
+    pub(crate) fn insert(&self, address: Subject, request: PendingRequest) -> PendingGuard<'_> {
+        self.0.insert(address.clone(), request);
+        PendingGuard(self, address)
+    }
+
+    /// Returns the time at which the request with this reply address was sent.
+    pub(crate) fn since(&self, address: &Subject) -> Option<Duration> {
+        self.0.get(address).map(|request| request.since)
+    }
+
+    /// Completes the request that `message` replies to, and returns whether there was one.
+    pub(crate) fn complete(&self, origin: Origin, message: &Message) -> bool {
+        let address = message.subject();
+        let request =
+            self.0.remove_if(address, |_, request| origin.reaches(request.account, address));
+        request.is_some_and(|(_, request)| request.reply.send(Ok(message.clone())).is_ok())
+    }
+
+    pub(crate) fn fail(&self, address: &Subject, error: TransportError) {
+        if let Some((_, request)) = self.0.remove(address) {
+            // The caller may have been cancelled in the meantime.
+            let _ = request.reply.send(Err(error));
+        }
+    }
+
+    /// Fails the requests of a client in the order they were sent, which keeps runs reproducible.
+    pub(crate) fn fail_all(&self, client: u64, error: &TransportError) {
+        let requests = self.0.iter().filter(|request| request.client == client);
+        let mut requests: Vec<_> = requests.map(|entry| (entry.id, entry.key().clone())).collect();
+        requests.sort_by_key(|(id, _)| *id);
+        for (_, address) in requests {
+            self.fail(&address, error.clone());
+        }
     }
 }

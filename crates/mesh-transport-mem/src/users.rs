@@ -9,7 +9,14 @@ use mesh_core::permissions::Permissions;
 use mesh_core::subject::SubjectError;
 use mesh_core::topology::Account;
 
-use crate::link::{Link, Login};
+/// How a client logged in to a mesh.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum Login {
+    /// As the user with this name.
+    Named(Arc<str>),
+    /// As all users of its principal.
+    Principal,
+}
 
 /// A user of a mesh's server, as a composition has it: what it logs in as, in which account, who it is
 /// and what it may do.
@@ -82,15 +89,21 @@ impl Users {
 
     /// What a connection that is there may do now; nothing, where its user is gone, or is in the other
     /// account now.
-    pub(crate) fn now(&self, mesh: &Mesh, link: &Link) -> Option<Permissions> {
-        let entry = match &link.login {
-            Some(Login::Named(name)) => self.named(name).map(|user| user.entry()),
-            _ => self.of(mesh, &link.principal).unwrap_or_else(|error| {
-                tracing::warn!(principal = %link.principal, %error, "no permissions follow");
+    pub(crate) fn now(
+        &self,
+        mesh: &Mesh,
+        login: &Login,
+        principal: &Principal,
+        account: Account,
+    ) -> Option<Permissions> {
+        let entry = match login {
+            Login::Named(name) => self.named(name).map(|user| user.entry()),
+            Login::Principal => self.of(mesh, principal).unwrap_or_else(|error| {
+                tracing::warn!(%principal, %error, "no permissions follow");
                 None
             }),
         };
-        entry.filter(|entry| entry.account == link.account).map(|entry| entry.permissions)
+        entry.filter(|entry| entry.account == account).map(|entry| entry.permissions)
     }
 }
 

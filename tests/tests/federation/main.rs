@@ -1,39 +1,52 @@
-//! Federation between realms, each case on every ground: a backbone in the process, on a real nats-server and on
-//! a real RabbitMQ, with the bus inside each realm in the process or on the same broker. Which it is, is chosen
-//! at run time; the cases are written once.
+//! Federation between realms on real brokers.
+//!
+//! A case is a function of a [`fixture::Backend`], and [`test_on!`] generates one test per backend.
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,
     clippy::panic,
-    reason = "helpers of tests fail the test"
+    reason = "test helpers fail the test"
 )]
 
-mod cases;
-mod document;
-mod ground;
-mod home;
-mod peer;
-use mesh_tests::amqp_target as target;
-
-use std::process::ExitCode;
-
-use libtest_mimic::{Arguments, Trial};
-
-use ground::Ground;
-
-fn main() -> ExitCode {
-    let mut trials = Vec::new();
-    for ground in Ground::ALL {
-        trials.extend(cases::all(ground).into_iter().map(|(name, case)| {
-            Trial::test(format!("{}::{name}", ground.name()), move || {
-                cases::run(ground, case);
-                Ok(())
-            })
-        }));
-    }
-    trials.push(Trial::test("document::each_row_of_the_threat_table_is_shown_by_a_test", || {
-        document::names_tests_that_exist();
-        Ok(())
-    }));
-    libtest_mimic::run(&Arguments::from_args(), trials).exit_code()
+/// Generates a module of tests for each case.
+///
+/// `all:` runs the cases on memory, NATS and RabbitMQ, and in the full tier also on the backends
+/// that combine a real backbone with in-memory local buses.
+macro_rules! test_on {
+    (all: $($case:ident),+) => {
+        test_on!({
+            memory: Memory,
+            nats: Nats,
+            amqp: Amqp,
+            full_tier_nats_memory_bus: NatsMemoryBus,
+            full_tier_amqp_memory_bus: AmqpMemoryBus
+        }: $($case),+);
+    };
+    ($backends:tt: $($case:ident),+) => {
+        $(test_on!(@module $case $backends);)+
+    };
+    (@module $case:ident { $($test:ident: $backend:ident),+ }) => {
+        mod $case {
+            $(#[tokio::test]
+            async fn $test() {
+                let case = super::$case(crate::fixture::Backend::$backend);
+                tokio::time::timeout(crate::fixture::CASE_TIMEOUT, case).await.expect("timed out");
+            })+
+        }
+    };
 }
+
+mod backbone;
+mod captures;
+mod crashes;
+mod direct;
+mod documentation;
+mod facades;
+mod fixture;
+mod floods;
+mod guards;
+mod interop;
+mod migration;
+mod requests;
+mod routers;
+mod stores;

@@ -4,9 +4,9 @@ use std::sync::Arc;
 use mesh_core::mx::Profile;
 
 use super::*;
-use crate::fixture::{Fixture, mx, realm};
 use crate::lease::FederationOptions;
 use crate::session::SessionLimits;
+use crate::testing::{Fixture, mx, realm};
 
 struct Desk {
     ground: Fixture,

@@ -10,7 +10,7 @@ use serde_json::json as value;
 use super::directory::session_key;
 use super::table::SessionTable;
 use super::*;
-use crate::fixture::*;
+use crate::testing::*;
 use crate::{InMemoryState, Seeded};
 
 const REGISTER: &str = "sessions.accepts.register";

@@ -1,108 +1,517 @@
+//! The state machine of a durable consumer: delivery, acknowledgement and redelivery.
+
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::OnceLock;
 use std::task::Waker;
 use std::time::Duration;
 
-use mesh_core::port::ConsumerState;
+use mesh_core::dead_letter::DeadReason;
+use mesh_core::message::Message;
+use mesh_core::port::{
+    ConsumeOptions, ConsumerState, DeliveryInfo, Reason, TransportError, Verdict,
+};
 use mesh_core::subject::{Filter, Subject};
-use mesh_core::topology::{ConsumerSpec, DeliverFrom};
+use mesh_core::topology::{ConsumerRef, ConsumerSpec, DeliverFrom, StreamName};
 
-use super::claim::Claim;
-use super::effects::Effects;
 use super::log::Log;
-use super::seat::SeatId;
 
-/// A durable consumer: where it stands, what is out, and who reads it.
-#[derive(Debug)]
-pub(super) struct Consumer {
-    pub(super) spec: ConsumerSpec,
-    /// Tells it from earlier ones of its name.
-    pub(super) instance: u64,
-    /// The next number to look at.
-    pub(super) cursor: u64,
-    /// Chosen among what was there when it was created.
-    pub(super) backlog: BTreeSet<u64>,
-    /// What was delivered and is not settled.
-    pub(super) claims: BTreeMap<u64, Claim>,
-    /// Those of the claims that may be delivered again now.
-    pub(super) ready: BTreeSet<u64>,
-    pub(super) readers: BTreeMap<SeatId, Reader>,
-    pub(super) last_served: Option<SeatId>,
-    /// When it is looked at next.
-    pub(super) armed: Option<Duration>,
-    pub(super) tickets: u64,
+/// The minimum delay before storing a dead letter is retried, since `ack_wait` can be zero.
+const MIN_DEAD_LETTER_RETRY: Duration = Duration::from_secs(1);
+
+/// Work that results from a change to a stream and must be done after its lock is released.
+#[derive(Debug, Default)]
+pub(crate) struct Effects {
+    pub(crate) wakers: Vec<Waker>,
+    /// When to call [`Consumer::process_deadlines`].
+    pub(crate) deadlines: Vec<(Duration, ConsumerRef)>,
+    pub(crate) terminated: Vec<Terminated>,
 }
 
-/// A reader, as its consumer sees it.
+/// An event that must be stored as a dead letter.
 #[derive(Debug)]
-pub(super) struct Reader {
-    pub(super) limit: usize,
-    pub(super) patterns: Vec<Filter>,
-    /// Deliveries in its owner's hands.
-    pub(super) held: usize,
-    pub(super) waker: Option<Waker>,
-    /// It asked and got nothing.
-    pub(super) wants: bool,
-    /// It let others go first this time.
-    pub(super) yielded: bool,
+pub(crate) struct Terminated {
+    pub(crate) consumer: ConsumerRef,
+    pub(crate) instance: u64,
+    pub(crate) sequence: u64,
+    pub(crate) deliveries: u32,
+    /// `None` if the stream no longer has the message.
+    pub(crate) message: Option<Message>,
+    pub(crate) reason: DeadReason,
+    pub(crate) error: Option<Reason>,
 }
 
-impl Reader {
-    pub(super) fn new(limit: usize, patterns: Vec<Filter>) -> Self {
-        Self { limit, patterns, held: 0, waker: None, wants: false, yielded: false }
+/// The part of a reader that is shared with its connection.
+#[derive(Debug)]
+pub(crate) struct ReaderHandle {
+    pub(crate) id: u64,
+    pub(crate) consumer: ConsumerRef,
+    /// Whether the consumer allowed several readers when this one joined.
+    pub(crate) shared: bool,
+    /// Set when the reader ends: to an error, or to `None` if its owner closed it.
+    pub(crate) end: OnceLock<Option<TransportError>>,
+}
+
+impl ReaderHandle {
+    pub(crate) fn new(id: u64, consumer: ConsumerRef, shared: bool) -> Self {
+        Self { id, consumer, shared, end: OnceLock::new() }
+    }
+}
+
+/// Identifies one delivery attempt.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct DeliveryTag {
+    instance: u64,
+    sequence: u64,
+    attempt: u32,
+}
+
+/// The result of [`Consumer::next`].
+#[derive(Debug)]
+pub(crate) enum Next {
+    Message(Message, DeliveryInfo, DeliveryTag),
+    /// A message that matches none of the reader's patterns. It stays unacknowledged.
+    Unexpected(Subject),
+    /// The reader will be woken.
+    Pending,
+}
+
+#[derive(Debug)]
+pub(crate) struct Consumer {
+    pub(crate) spec: ConsumerSpec,
+    /// Distinguishes this consumer from earlier ones of the same name.
+    instance: u64,
+    /// The next sequence number to consider.
+    cursor: u64,
+    /// Messages from before the consumer was created that it has yet to deliver.
+    backlog: BTreeSet<u64>,
+    unacked: BTreeMap<u64, Unacked>,
+    /// The unacknowledged messages that can be redelivered now.
+    ready: BTreeSet<u64>,
+    readers: BTreeMap<u64, Reader>,
+    last_reader: Option<u64>,
+    /// The earliest deadline that the timer knows.
+    scheduled: Option<Duration>,
+}
+
+#[derive(Debug)]
+struct Reader {
+    prefetch: usize,
+    patterns: Vec<Filter>,
+    in_flight: usize,
+    waker: Option<Waker>,
+    /// Whether the last poll returned nothing.
+    waiting: bool,
+    /// Whether the reader has let others go first since its last delivery.
+    yielded: bool,
+}
+
+/// A message that was delivered and is not settled.
+#[derive(Debug, Default)]
+struct Unacked {
+    deliveries: u32,
+    state: State,
+    /// The end of the ack wait, nak delay or dead-letter retry delay.
+    deadline: Option<Duration>,
+}
+
+#[derive(Debug, Default)]
+enum State {
+    #[default]
+    Ready,
+    /// `accepted` is false if the message matched none of the reader's patterns.
+    Delivered {
+        reader: u64,
+        accepted: bool,
+    },
+    Delayed,
+    /// The dead letter has not been stored yet.
+    Terminated {
+        reason: DeadReason,
+        error: Option<Reason>,
+    },
+}
+
+impl Unacked {
+    /// Returns whether `tag` identifies the current delivery.
+    fn is_current(&self, tag: DeliveryTag) -> bool {
+        matches!(self.state, State::Delivered { .. }) && self.deliveries == tag.attempt
     }
 }
 
 impl Consumer {
     pub(super) fn new(spec: ConsumerSpec, instance: u64, log: &Log) -> Self {
-        let after = log.last() + 1;
         let (cursor, backlog) = match spec.deliver_from {
             DeliverFrom::All => (0, BTreeSet::new()),
-            DeliverFrom::New => (after, BTreeSet::new()),
-            DeliverFrom::LastPerSubject => (after, log.last_of_each().collect()),
+            DeliverFrom::New => (log.last() + 1, BTreeSet::new()),
+            DeliverFrom::LastPerSubject => (log.last() + 1, log.last_per_subject()),
         };
         Self {
             spec,
             instance,
             cursor,
             backlog,
-            claims: BTreeMap::new(),
+            unacked: BTreeMap::new(),
             ready: BTreeSet::new(),
             readers: BTreeMap::new(),
-            last_served: None,
-            armed: None,
-            tickets: 0,
+            last_reader: None,
+            scheduled: None,
         }
     }
 
-    pub(super) fn selects(&self, subject: &Subject) -> bool {
-        self.spec.filters.iter().any(|filter| filter.matches(subject))
+    pub(super) fn matches(&self, message: &Message) -> bool {
+        self.spec.filters.iter().any(|filter| filter.matches(message.subject()))
     }
 
-    pub(super) fn wake(&mut self, effects: &mut Effects) {
-        for reader in self.readers.values_mut() {
-            effects.wake.extend(reader.waker.take());
-        }
-    }
-
-    pub(super) fn arm(&mut self, until: Duration, effects: &mut Effects) {
-        if self.armed.is_none_or(|armed| until < armed) {
-            self.armed = Some(until);
-            effects.look_at.push((until, self.spec.reference.clone()));
-        }
-    }
-
-    pub(super) fn state(&self, log: &Log) -> ConsumerState {
-        let selected = |sequence: &u64| {
-            log.entry(*sequence).is_some_and(|entry| self.selects(entry.message.subject()))
-        };
-        let old = self.backlog.iter().filter(|sequence| selected(sequence));
-        let new = log.from(self.cursor).filter(|(_, entry)| self.selects(entry.message.subject()));
-        let again = self.claims.values().filter(|claim| claim.deliveries > 1).count();
+    pub(crate) fn state(&self, log: &Log) -> ConsumerState {
+        let backlog = self.backlog.iter().filter_map(|sequence| log.get(*sequence));
+        let undelivered = backlog.chain(log.iter_from(self.cursor).map(|(_, message)| message));
+        let redelivered = self.unacked.values().filter(|unacked| unacked.deliveries > 1);
         ConsumerState {
-            pending: (old.count() + new.count()) as u64,
-            in_flight: Some(self.claims.len() as u64),
-            redelivered: Some(again as u64),
+            pending: undelivered.filter(|message| self.matches(message)).count() as u64,
+            in_flight: Some(self.unacked.len() as u64),
+            redelivered: Some(redelivered.count() as u64),
             is_read: Some(!self.readers.is_empty()),
+        }
+    }
+
+    pub(crate) fn wake(&mut self, effects: &mut Effects) {
+        effects.wakers.extend(self.readers.values_mut().filter_map(|reader| reader.waker.take()));
+    }
+
+    /// Adds a reader. Returns `false` if the consumer is exclusive and already has one.
+    pub(crate) fn add_reader(&mut self, id: u64, options: ConsumeOptions) -> bool {
+        if !self.spec.rules.shared && !self.readers.is_empty() {
+            return false;
+        }
+        let reader = Reader {
+            prefetch: options.in_flight.get(),
+            patterns: options.patterns,
+            in_flight: 0,
+            waker: None,
+            waiting: false,
+            yielded: false,
+        };
+        self.readers.insert(id, reader);
+        true
+    }
+
+    /// Removes a reader and returns the number of requeued messages.
+    ///
+    /// Unless `requeue_all` is set, the deliveries that the application holds can still be settled.
+    pub(crate) fn remove_reader(
+        &mut self,
+        id: u64,
+        requeue_all: bool,
+        log: &mut Log,
+        effects: &mut Effects,
+    ) -> u64 {
+        if let Some(reader) = self.readers.remove(&id) {
+            effects.wakers.extend(reader.waker);
+            self.wake(effects);
+        }
+        let sequences = self.select(|unacked| match unacked.state {
+            State::Delivered { reader, accepted } => reader == id && (requeue_all || !accepted),
+            _ => false,
+        });
+        for sequence in &sequences {
+            self.requeue(*sequence, None, log, effects);
+        }
+        sequences.len() as u64
+    }
+
+    pub(crate) fn has_unacked(&self, id: u64) -> bool {
+        let mut states = self.unacked.values().map(|unacked| &unacked.state);
+        states.any(|state| matches!(state, State::Delivered { reader, .. } if *reader == id))
+    }
+
+    /// Returns the next delivery for a reader, or `None` if the reader was removed.
+    pub(crate) fn next(
+        &mut self,
+        id: u64,
+        log: &mut Log,
+        now: Duration,
+        waker: &Waker,
+        effects: &mut Effects,
+    ) -> Option<Next> {
+        if self.scheduled.is_some_and(|deadline| deadline <= now) {
+            self.process_deadlines(log, now, effects);
+        }
+        let others_waiting = self.readers.iter().any(|(other, reader)| {
+            *other != id && reader.waiting && reader.in_flight < reader.prefetch
+        });
+        let reader = self.readers.get_mut(&id)?;
+        reader.waker = None;
+        if others_waiting && self.last_reader == Some(id) && !reader.yielded {
+            // Readers take turns: the one that was served last yields once.
+            (reader.yielded, reader.waiting) = (true, true);
+            effects.wakers.push(waker.clone());
+            return Some(Next::Pending);
+        }
+        let next = if reader.in_flight < reader.prefetch { self.take(log, effects) } else { None };
+        let reader = self.readers.get_mut(&id)?;
+        reader.waiting = next.is_none();
+        let Some((sequence, message)) = next else {
+            reader.waker = Some(waker.clone());
+            return Some(Next::Pending);
+        };
+        let accepted = reader.patterns.is_empty()
+            || reader.patterns.iter().any(|pattern| pattern.matches(message.subject()));
+        reader.yielded = false;
+        reader.in_flight += usize::from(accepted);
+        self.last_reader = Some(id);
+        let unacked = self.unacked.entry(sequence).or_default();
+        unacked.deliveries += 1;
+        let (attempt, rules) = (unacked.deliveries, self.spec.rules);
+        let deadline = now.saturating_add(rules.ack_wait);
+        self.set(sequence, State::Delivered { reader: id, accepted }, Some(deadline), effects);
+        if !accepted {
+            return Some(Next::Unexpected(message.subject().clone()));
+        }
+        let info = DeliveryInfo {
+            attempt,
+            max_attempts: rules.max_deliver,
+            ack_wait: Some(rules.ack_wait),
+            sequence: Some(sequence),
+        };
+        Some(Next::Message(
+            message,
+            info,
+            DeliveryTag { instance: self.instance, sequence, attempt },
+        ))
+    }
+
+    /// Takes the oldest redelivery, or else a new message if `max_ack_pending` allows it.
+    fn take(&mut self, log: &mut Log, effects: &mut Effects) -> Option<(u64, Message)> {
+        while let Some(sequence) = self.ready.pop_first() {
+            if let Some(message) = log.get(sequence) {
+                return Some((sequence, message.clone()));
+            }
+            self.message_removed(sequence, log, effects);
+        }
+        if self.unacked.len() >= self.spec.rules.max_ack_pending {
+            return None;
+        }
+        while let Some(sequence) = self.backlog.pop_first() {
+            if let Some(message) = log.get(sequence).filter(|message| self.matches(message)) {
+                return Some((sequence, message.clone()));
+            }
+        }
+        let next = log.iter_from(self.cursor).find(|(_, message)| self.matches(message));
+        self.cursor = next.map_or(log.last(), |(sequence, _)| sequence) + 1;
+        next.map(|(sequence, message)| (sequence, message.clone()))
+    }
+
+    /// Settles a delivery.
+    ///
+    /// After the ack wait, an ack or terminate still applies unless the message is already settled.
+    /// A late nak has no effect.
+    pub(crate) fn settle(
+        &mut self,
+        reader: u64,
+        tag: DeliveryTag,
+        verdict: Verdict,
+        log: &mut Log,
+        now: Duration,
+        effects: &mut Effects,
+    ) {
+        if let Some(unacked) = self.unacked.get(&tag.sequence)
+            && tag.instance == self.instance
+            && !matches!(unacked.state, State::Terminated { .. })
+        {
+            match verdict {
+                Verdict::Ack => {
+                    self.remove(tag.sequence, effects);
+                    log.settle(tag.sequence);
+                }
+                Verdict::Terminate(reason) => {
+                    self.terminate(tag.sequence, reason.kind(), Some(reason), log, effects);
+                }
+                Verdict::Nak { delay } if unacked.is_current(tag) => {
+                    let delay = delay.filter(|delay| !delay.is_zero());
+                    let not_before = delay.map(|delay| now.saturating_add(delay));
+                    self.requeue(tag.sequence, not_before, log, effects);
+                }
+                Verdict::Nak { .. } => {}
+            }
+        }
+        if let Some(reader) = self.readers.get_mut(&reader) {
+            reader.in_flight = reader.in_flight.saturating_sub(1);
+            effects.wakers.extend(reader.waker.take());
+        }
+    }
+
+    /// Restarts the ack wait of a delivery.
+    pub(crate) fn progress(&mut self, tag: DeliveryTag, now: Duration) {
+        if let Some(unacked) = self.unacked.get_mut(&tag.sequence)
+            && tag.instance == self.instance
+            && unacked.is_current(tag)
+        {
+            unacked.deadline = Some(now.saturating_add(self.spec.rules.ack_wait));
+        }
+    }
+
+    /// Handles the deadlines that have passed and schedules the next one.
+    pub(crate) fn process_deadlines(
+        &mut self,
+        log: &mut Log,
+        now: Duration,
+        effects: &mut Effects,
+    ) {
+        self.scheduled = None;
+        for sequence in self.select(|unacked| unacked.deadline.is_some_and(|due| due <= now)) {
+            match self.unacked.get(&sequence).map(|unacked| &unacked.state) {
+                Some(State::Delayed) => self.set(sequence, State::Ready, None, effects),
+                Some(State::Terminated { reason, error }) => {
+                    self.terminate(sequence, *reason, error.clone(), log, effects);
+                }
+                _ => self.requeue(sequence, None, log, effects),
+            }
+        }
+        if let Some(next) = self.unacked.values().filter_map(|unacked| unacked.deadline).min() {
+            self.schedule(next, effects);
+        }
+    }
+
+    /// Stops waiting for the acknowledgement of a message that the stream has removed.
+    pub(super) fn message_removed(&mut self, sequence: u64, log: &mut Log, effects: &mut Effects) {
+        if self.unacked.contains_key(&sequence) {
+            self.terminate(sequence, DeadReason::AgedOut, None, log, effects);
+        }
+    }
+
+    /// Completes a [`Terminated`] event if its dead letter was `stored`, or else schedules a retry.
+    pub(crate) fn dead_lettered(
+        &mut self,
+        (instance, sequence): (u64, u64),
+        stored: bool,
+        log: &mut Log,
+        now: Duration,
+        effects: &mut Effects,
+    ) {
+        if instance != self.instance {
+            return;
+        }
+        if stored {
+            self.remove(sequence, effects);
+            log.settle(sequence);
+        } else if let Some(unacked) = self.unacked.get_mut(&sequence) {
+            let retry = now.saturating_add(self.spec.rules.ack_wait.max(MIN_DEAD_LETTER_RETRY));
+            unacked.deadline = Some(retry);
+            self.schedule(retry, effects);
+        }
+    }
+
+    /// Makes a message available for redelivery, or terminates it after its last attempt.
+    fn requeue(
+        &mut self,
+        sequence: u64,
+        not_before: Option<Duration>,
+        log: &mut Log,
+        effects: &mut Effects,
+    ) {
+        let Some(unacked) = self.unacked.get(&sequence) else { return };
+        if self.spec.rules.max_deliver.is_some_and(|max| unacked.deliveries >= max) {
+            return self.terminate(sequence, DeadReason::MaxDeliver, None, log, effects);
+        }
+        let state = if not_before.is_some() { State::Delayed } else { State::Ready };
+        self.set(sequence, state, not_before, effects);
+    }
+
+    /// Ends redelivery of a message. Only events become dead letters (protocol §2).
+    fn terminate(
+        &mut self,
+        sequence: u64,
+        reason: DeadReason,
+        error: Option<Reason>,
+        log: &mut Log,
+        effects: &mut Effects,
+    ) {
+        if self.spec.reference.stream != StreamName::Events {
+            self.remove(sequence, effects);
+            // A work queue retains a message that has used up its attempts.
+            if reason != DeadReason::MaxDeliver {
+                log.settle(sequence);
+            }
+        } else if let Some(unacked) = self.unacked.get(&sequence) {
+            let message = log.get(sequence).cloned();
+            effects.terminated.push(Terminated {
+                consumer: self.spec.reference.clone(),
+                instance: self.instance,
+                sequence,
+                deliveries: unacked.deliveries,
+                reason: if message.is_some() { reason } else { DeadReason::AgedOut },
+                message,
+                error: error.clone(),
+            });
+            self.set(sequence, State::Terminated { reason, error }, None, effects);
+        }
+    }
+
+    /// Changes the state of an unacknowledged message.
+    fn set(
+        &mut self,
+        sequence: u64,
+        state: State,
+        deadline: Option<Duration>,
+        effects: &mut Effects,
+    ) {
+        let Some(unacked) = self.unacked.get_mut(&sequence) else { return };
+        (unacked.state, unacked.deadline) = (state, deadline);
+        if matches!(unacked.state, State::Ready) {
+            self.ready.insert(sequence);
+            self.wake(effects);
+        } else {
+            self.ready.remove(&sequence);
+        }
+        if let Some(deadline) = deadline {
+            self.schedule(deadline, effects);
+        }
+    }
+
+    fn remove(&mut self, sequence: u64, effects: &mut Effects) {
+        if self.unacked.len() >= self.spec.rules.max_ack_pending {
+            self.wake(effects);
+        }
+        self.unacked.remove(&sequence);
+        self.ready.remove(&sequence);
+    }
+
+    fn schedule(&mut self, deadline: Duration, effects: &mut Effects) {
+        if self.scheduled.is_none_or(|scheduled| deadline < scheduled) {
+            self.scheduled = Some(deadline);
+            effects.deadlines.push((deadline, self.spec.reference.clone()));
+        }
+    }
+
+    fn select(&self, predicate: impl Fn(&Unacked) -> bool) -> Vec<u64> {
+        let selected = self.unacked.iter().filter(|(_, unacked)| predicate(unacked));
+        selected.map(|(sequence, _)| *sequence).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use mesh_core::topology::ConsumerRules;
+
+    use super::*;
+
+    #[test]
+    fn dead_letter_of_retired_consumer_does_not_affect_its_successor() {
+        let spec = ConsumerSpec {
+            reference: ConsumerRef::new(StreamName::Events, "n1_audit".parse().unwrap()),
+            filters: vec![Filter::new("mesh.events.mail.>").unwrap()],
+            rules: ConsumerRules::of(StreamName::Events),
+            deliver_from: DeliverFrom::All,
+        };
+        let (mut log, now, effects) = (Log::default(), Duration::ZERO, &mut Effects::default());
+        let event = Message::new(Subject::new("mesh.events.mail.sent").unwrap(), "a");
+        let sequence = log.push(event, mesh_core::time::Timestamp::from_millis(0), now, None);
+        let mut successor = Consumer::new(spec, 2, &log);
+        successor.add_reader(1, ConsumeOptions::default());
+        successor.next(1, &mut log, now, Waker::noop(), effects);
+        for (instance, stored, in_flight) in [(1, true, 1), (1, false, 1), (2, true, 0)] {
+            successor.dead_lettered((instance, sequence), stored, &mut log, now, effects);
+            assert_eq!(successor.state(&log).in_flight, Some(in_flight));
         }
     }
 }

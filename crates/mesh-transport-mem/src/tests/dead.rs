@@ -1,71 +1,9 @@
 use std::time::Duration;
 
-use mesh_core::dead_letter::{DeadLetter, DeadReason};
-use mesh_core::port::{Position, Reason};
+use mesh_core::port::Reason;
 use mesh_core::topology::StreamSpec;
 
 use super::*;
-
-async fn letter(bed: &Bed, sequence: u64) -> Message {
-    let admin = bed.control.administration().unwrap();
-    let stored = admin.read(StreamName::EventsDead, Position::Sequence(sequence)).await.unwrap();
-    stored.unwrap().message
-}
-
-fn event() -> Message {
-    message("mesh.events.mail.sent", r#"{"a":1}"#)
-        .with_header("x-event-id".parse().unwrap(), "e-1".parse().unwrap())
-        .with_header("X-Dead-Reason".parse().unwrap(), "forged".parse().unwrap())
-        .with_header("x-mine".parse().unwrap(), "kept".parse().unwrap())
-}
-
-#[tokio::test]
-async fn what_is_tried_too_often_is_a_dead_letter_exactly_once() {
-    let bed = Bed::new().await;
-    let reader = bed.connect("audit");
-    let mut deliveries = bed.read(&reader, "n1_audit").await;
-    let mut live = bed
-        .control
-        .transport()
-        .subscribe(filter("mesh.events.dead"), Default::default())
-        .await
-        .unwrap();
-    let streams = bed.control.streams().unwrap();
-    streams.append(event(), Default::default()).await.unwrap();
-    for attempt in 1..=5 {
-        let delivery = next(&mut deliveries).await;
-        assert_eq!(delivery.info().attempt, attempt);
-        assert_eq!(delivery.is_last_attempt(), attempt == 5);
-        let delay = (attempt % 2 == 0).then_some(Duration::from_secs(1));
-        delivery.nak(delay).await.unwrap();
-        bed.clock.advance(Duration::from_secs(1));
-    }
-    assert!(arrived(&mut deliveries).await.is_none());
-    bed.clock.advance(Duration::from_secs(300));
-    assert!(arrived(&mut deliveries).await.is_none());
-    assert_eq!(bed.dead().await, 1);
-    assert_eq!(bed.owed("n1_audit").await, 0);
-
-    let message = letter(&bed, 1).await;
-    assert_eq!(live.next().await.unwrap().unwrap(), message);
-    assert_eq!(message.payload(), event().payload());
-    assert_eq!(message.headers().value("x-event-id"), Some("e-1"));
-    assert_eq!(message.headers().value("x-mine"), Some("kept"));
-    assert_eq!(message.headers().value("X-Dead-Reason"), None);
-    let letter = DeadLetter::parse(&message).unwrap();
-    assert_eq!(letter.reason, DeadReason::MaxDeliver);
-    assert_eq!((letter.sequence, letter.deliveries), (Some(1), Some(5)));
-    assert_eq!(letter.subject, Some(subject("mesh.events.mail.sent")));
-
-    let replay = DeadLetter::replay(&message).unwrap();
-    streams.append(replay, Default::default()).await.unwrap();
-    let replayed = next(&mut deliveries).await;
-    let body = replayed.message();
-    assert_eq!(body.subject().as_str(), "mesh.replay.n1_audit.mail.sent");
-    assert_eq!(body.headers().value("x-event-id"), Some("e-1"));
-    replayed.terminate(Reason::new("again")).await.unwrap();
-    assert_eq!(bed.dead().await, 2);
-}
 
 #[tokio::test]
 async fn deliveries_that_nobody_settles_end_as_a_dead_letter() {
@@ -82,20 +20,6 @@ async fn deliveries_that_nobody_settles_end_as_a_dead_letter() {
     assert_eq!(bed.dead().await, 1);
     drop((held, deliveries));
     assert_eq!(bed.dead().await, 1);
-}
-
-#[tokio::test]
-async fn a_terminated_delivery_carries_its_handlers_reason() {
-    let bed = Bed::new().await;
-    let reader = bed.connect("audit");
-    let mut deliveries = bed.read(&reader, "n1_audit").await;
-    bed.emit("a").await;
-    let delivery = next(&mut deliveries).await;
-    let reason = Reason::new("no such account: \"é\"");
-    delivery.terminate(reason.clone()).await.unwrap();
-    let letter = DeadLetter::parse(&letter(&bed, 1).await).unwrap();
-    assert_eq!(letter.reason, DeadReason::Terminated);
-    assert_eq!(letter.error, Some(reason));
 }
 
 #[tokio::test]

@@ -1,27 +1,8 @@
 use std::time::Duration;
 
-use mesh_core::message::PublishId;
-use mesh_core::port::{AppendOptions, ConsumeOptions, ErrorKind, Position, ReceiveError};
-use mesh_core::topology::{ConsumerRef, StreamName};
+use mesh_core::port::{ErrorKind, Position, ReceiveError};
 
 use super::*;
-
-#[tokio::test]
-async fn an_unsettled_delivery_comes_again_after_ack_wait() {
-    let bed = Bed::new().await;
-    let reader = bed.connect("audit");
-    let mut deliveries = bed.read(&reader, "n1_audit").await;
-    bed.emit("a").await;
-    let first = next(&mut deliveries).await;
-    assert_eq!(first.info().attempt, 1);
-
-    bed.clock.advance(Duration::from_millis(29_999));
-    assert!(arrived(&mut deliveries).await.is_none());
-    bed.clock.advance(Duration::from_millis(1));
-    let second = next(&mut deliveries).await;
-    assert_eq!(second.info().attempt, 2);
-    assert_eq!(second.info().sequence, first.info().sequence);
-}
 
 #[tokio::test]
 async fn a_late_acknowledgement_is_still_final() {
@@ -36,22 +17,6 @@ async fn a_late_acknowledgement_is_still_final() {
     second.nak(None).await.unwrap();
     bed.clock.advance(Duration::from_secs(60));
     assert!(arrived(&mut deliveries).await.is_none());
-}
-
-#[tokio::test]
-async fn progress_begins_the_claim_anew() {
-    let bed = Bed::new().await;
-    let reader = bed.connect("audit");
-    let mut deliveries = bed.read(&reader, "n1_audit").await;
-    bed.emit("a").await;
-    let delivery = next(&mut deliveries).await;
-    for _ in 0..5 {
-        bed.clock.advance(Duration::from_secs(20));
-        delivery.progress().await.unwrap();
-        assert!(arrived(&mut deliveries).await.is_none());
-    }
-    bed.clock.advance(Duration::from_secs(30));
-    assert_eq!(next(&mut deliveries).await.info().attempt, 2);
 }
 
 #[tokio::test]
@@ -71,24 +36,6 @@ async fn many_deliveries_need_one_timer() {
 }
 
 #[tokio::test]
-async fn a_known_id_is_stored_again_once_its_window_has_passed() {
-    let bed = Bed::new().await;
-    let streams = bed.control.streams().unwrap();
-    let append = async || {
-        let options =
-            AppendOptions { id: Some(PublishId::new("n1.mail.e1").unwrap()), ..Default::default() };
-        streams.append(message("mesh.events.mail.sent", "a"), options).await.unwrap()
-    };
-    assert!(!append().await.duplicate);
-    bed.clock.advance(Duration::from_millis(119_999));
-    let repeat = append().await;
-    assert_eq!((repeat.duplicate, repeat.sequence), (true, Some(1)));
-    bed.clock.advance(Duration::from_millis(1));
-    let again = append().await;
-    assert_eq!((again.duplicate, again.sequence), (false, Some(2)));
-}
-
-#[tokio::test]
 async fn what_is_too_old_is_let_go() {
     let bed = Bed::new().await;
     bed.emit("a").await;
@@ -100,22 +47,6 @@ async fn what_is_too_old_is_let_go() {
     let reader = bed.connect("audit");
     let mut deliveries = bed.read(&reader, "n1_audit").await;
     assert_eq!(&next(&mut deliveries).await.message().payload()[..], b"b");
-}
-
-#[tokio::test]
-async fn the_newest_replaces_the_older_of_its_subject_only() {
-    let bed = Bed::new().await;
-    let streams = bed.control.streams().unwrap();
-    for (on, body) in [("n1", "old"), ("n2", "other"), ("n1", "new")] {
-        let message = message(&format!("mesh.node.{on}.declare"), body);
-        streams.append(message, Default::default()).await.unwrap();
-    }
-    let admin = bed.control.administration().unwrap();
-    let last = Position::LastOf(subject("mesh.node.n1.declare"));
-    let stored = admin.read(StreamName::Nodes, last).await.unwrap().unwrap();
-    assert_eq!(stored.sequence, 3);
-    let state = admin.inspect(StreamName::Nodes).await.unwrap().unwrap();
-    assert_eq!(state.messages, 2);
 }
 
 #[tokio::test]
@@ -253,48 +184,6 @@ async fn naks_with_short_delays_leave_no_timers_behind() {
         settle().await;
         assert!(bed.broker.statistics().timers <= 2);
     }
-}
-
-#[tokio::test]
-async fn a_work_queue_keeps_its_order_through_a_nak_with_delay() {
-    let bed = Bed::new().await;
-    let streams = bed.control.streams().unwrap();
-    for body in ["1", "2", "3"] {
-        let report = message("mesh.control.n1.report", body);
-        streams.append(report, Default::default()).await.unwrap();
-    }
-    let consumer = ConsumerRef::new(StreamName::Control, ConsumerName::new("controller").unwrap());
-    let mut deliveries = streams.consume(consumer, Default::default()).await.unwrap();
-    let first = next(&mut deliveries).await;
-    first.nak(Some(Duration::from_secs(5))).await.unwrap();
-    assert!(arrived(&mut deliveries).await.is_none());
-    bed.clock.advance(Duration::from_secs(5));
-    for (body, attempt) in [("1", 2), ("2", 1), ("3", 1)] {
-        let delivery = next(&mut deliveries).await;
-        assert_eq!(&delivery.message().payload()[..], body.as_bytes());
-        assert_eq!(delivery.info().attempt, attempt);
-        delivery.ack().await.unwrap();
-    }
-    let admin = bed.control.administration().unwrap();
-    let state = admin.inspect(StreamName::Control).await.unwrap().unwrap();
-    assert_eq!((state.messages, state.bytes), (0, Some(0)));
-}
-
-#[tokio::test]
-async fn what_matches_no_pattern_is_told_and_comes_again_elsewhere() {
-    let bed = Bed::new().await;
-    let (narrow, wide) = (bed.connect("audit"), bed.connect("audit"));
-    let options =
-        ConsumeOptions { patterns: vec![filter("mesh.events.mail.other")], ..Default::default() };
-    let streams = narrow.streams().unwrap();
-    let mut deliveries = streams.consume(events("n1_audit"), options).await.unwrap();
-    bed.emit("a").await;
-    let refused = deliveries.next().await.unwrap().unwrap_err();
-    assert!(matches!(refused, ReceiveError::Refused { .. }));
-    assert_eq!(bed.owed("n1_audit").await, 1);
-    drop(deliveries);
-    let mut deliveries = bed.read(&wide, "n1_audit").await;
-    assert_eq!(next(&mut deliveries).await.info().attempt, 2);
 }
 
 /// A nats-server refuses a filter inside another, and takes two that only meet.

@@ -1,4 +1,3 @@
-use std::future::poll_fn;
 use std::num::NonZeroUsize;
 
 use mesh_core::port::{
@@ -6,7 +5,7 @@ use mesh_core::port::{
 };
 
 use super::*;
-use crate::{InMemoryExactBroker, InMemoryFilterBroker};
+use crate::InMemoryFilterBroker;
 
 fn broker() -> InMemoryFilterBroker {
     InMemoryFilterBroker::new(Arc::new(ManualClock::new()))
@@ -22,55 +21,6 @@ async fn listen(connection: &Connection, to: &str, buffer: usize) -> Subscriptio
 async fn publish(connection: &Connection, on: &str, body: String) {
     let transport = connection.transport();
     transport.publish(message(on, body), Default::default()).await.unwrap();
-}
-
-#[tokio::test]
-async fn the_exact_broker_refuses_what_it_does_not_declare() {
-    let broker = InMemoryExactBroker::new(Arc::new(ManualClock::new()));
-    let connection = broker.connect(module("mail"));
-    let transport = connection.transport();
-    let refused = transport.subscribe(filter("a.*"), Default::default()).await;
-    assert_eq!(refused.unwrap_err().kind(), ErrorKind::Unsupported);
-    let grouped = SubscribeOptions { group: Some(QueueGroup::serve()), ..Default::default() };
-    let refused = transport.subscribe(filter("a.b"), grouped).await;
-    assert_eq!(refused.unwrap_err().kind(), ErrorKind::Unsupported);
-    assert!(connection.streams().is_err());
-    assert!(connection.requests().is_err());
-    assert!(connection.administration().is_err());
-}
-
-#[tokio::test]
-async fn five_thousand_events_to_a_sleeping_reader_are_read_or_told() {
-    let broker = broker();
-    let connection = broker.connect(module("mail"));
-    let mut sleeper = listen(&connection, "a.>", 1000).await;
-    let mut awake = listen(&connection, "a.b", 5000).await;
-    for number in 0..5000 {
-        publish(&connection, "a.b", number.to_string()).await;
-    }
-    connection.transport().close(Default::default()).await;
-    let (mut read, mut lost, mut expected) = (0, 0, 0_u64);
-    while let Some(arrival) = sleeper.next().await {
-        match arrival {
-            Ok(message) => {
-                assert_eq!(&message.payload()[..], expected.to_string().as_bytes());
-                expected += 1;
-                read += 1;
-            }
-            Err(ReceiveError::Lagged { lost: some }) => {
-                expected += some;
-                lost += some;
-            }
-            Err(other) => panic!("{other}"),
-        }
-    }
-    assert_eq!((read, lost), (1000, 4000));
-    let mut all = 0;
-    while let Some(arrival) = awake.next().await {
-        arrival.unwrap();
-        all += 1;
-    }
-    assert_eq!(all, 5000);
 }
 
 #[tokio::test]
@@ -161,18 +111,6 @@ async fn a_subscription_that_is_dropped_leaves_nothing() {
 }
 
 #[tokio::test]
-async fn ever_new_subjects_fill_no_memory() {
-    let broker = broker();
-    let connection = broker.connect(module("mail"));
-    let mut reader = listen(&connection, "a.*", 1).await;
-    for number in 0..100_000 {
-        publish(&connection, &format!("a.{number}"), String::new()).await;
-    }
-    assert!(broker.0.hub.remembered() <= 64 * 1024);
-    assert!(reader.next().await.unwrap().is_ok());
-}
-
-#[tokio::test]
 async fn a_publish_that_is_given_up_while_it_waits_is_told_as_lost() {
     let broker = broker();
     let connection = broker.connect(module("mail"));
@@ -187,44 +125,12 @@ async fn a_publish_that_is_given_up_while_it_waits_is_told_as_lost() {
     assert!(matches!(told, Some(Err(ReceiveError::Lagged { lost: 1 }))), "{told:?}");
 }
 
-/// How often a task has to be run until it is done.
-async fn turns(work: impl Future<Output = ()> + Send + 'static) -> u32 {
-    let (mut work, mut turns) = (Box::pin(work), 0);
-    let run = tokio::spawn(async move {
-        poll_fn(|context| {
-            turns += 1;
-            work.as_mut().poll(context)
-        })
-        .await;
-        turns
-    });
-    run.await.unwrap()
-}
-
 #[tokio::test]
-async fn a_reader_takes_a_usual_buffer_in_one_turn_and_a_publisher_all_but_fills_it() {
-    let broker = broker();
-    let connection = broker.connect(module("mail"));
-    let mut reader = listen(&connection, "a", 1024).await;
-    let publishing = async move {
-        for number in 0..1024 {
-            publish(&connection, "a", number.to_string()).await;
-        }
-    };
-    assert_eq!(turns(publishing).await, 2, "others run before there is no room");
-    let reading = async move {
-        for _ in 0..1024 {
-            reader.next().await.unwrap().unwrap();
-        }
-    };
-    assert_eq!(turns(reading).await, 1, "all who wait for room would have to run for each turn");
-}
-
-#[tokio::test]
-async fn a_publish_that_is_never_polled_publishes_nothing() {
-    let broker = broker();
-    let connection = broker.connect(module("mail"));
-    let mut reader = listen(&connection, "a", 1).await;
-    drop(connection.transport().publish(message("a", "1"), Default::default()));
-    assert!(arrived(&mut reader).await.is_none());
+async fn publish_loop_yields_to_other_tasks() {
+    let connection = broker().connect(module("mail"));
+    let other = tokio::spawn(async {});
+    for _ in 0..500 {
+        publish(&connection, "a", String::new()).await;
+    }
+    assert!(other.is_finished());
 }

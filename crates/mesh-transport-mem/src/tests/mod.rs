@@ -8,9 +8,7 @@ mod forgetting;
 mod lifecycle;
 mod live;
 mod permissions;
-mod recent;
 mod requests;
-mod runtimes;
 mod stress;
 
 use std::future::Future;

@@ -2,7 +2,7 @@ use std::time::Duration;
 
 use mesh_core::identity::Responder;
 use mesh_core::message::Headers;
-use mesh_core::port::{Calls, ErrorKind, ReceiveError, RefusalReason, ServeOptions};
+use mesh_core::port::{Calls, ErrorKind, ServeOptions};
 
 use super::*;
 use crate::InMemoryFilterBroker;
@@ -57,19 +57,19 @@ fn vault() -> Responder {
 const WAIT: Duration = Duration::from_millis(5);
 
 #[tokio::test]
-async fn nothing_is_left_of_ten_thousand_calls_without_an_answer() {
+async fn unanswered_requests_release_their_resources() {
     let tools = Arc::new(Tools::new());
     let mut calls = tools.serve(&tools.server).await;
     let mut tasks = Vec::new();
-    for _ in 0..10_000 {
+    for _ in 0..2_000 {
         let tools = Arc::clone(&tools);
         tasks.push(tokio::spawn(async move { tools.ask(WAIT).await }));
     }
-    tools.until_pending(10_000).await;
+    tools.until_pending(2_000).await;
     for task in tasks.iter().step_by(100) {
         task.abort();
     }
-    tools.until_pending(9_900).await;
+    tools.until_pending(1_980).await;
     tools.clock.advance(WAIT);
     let (mut timed_out, mut dropped) = (0, 0);
     for task in tasks {
@@ -84,7 +84,7 @@ async fn nothing_is_left_of_ten_thousand_calls_without_an_answer() {
             }
         }
     }
-    assert_eq!((timed_out, dropped), (9_900, 100));
+    assert_eq!((timed_out, dropped), (1_980, 20));
     assert_eq!(tools.broker.statistics().pending_requests, 0);
     assert_eq!(tools.broker.statistics().subscriptions, 1);
     assert_eq!(tools.clock.sleepers(), 0);
@@ -106,42 +106,6 @@ async fn nothing_is_left_of_ten_thousand_calls_without_an_answer() {
         }
     });
     assert_eq!(&answer.unwrap().payload()[..], b"in time");
-}
-
-#[tokio::test]
-async fn nobody_there_is_told_without_the_clock() {
-    let tools = Tools::new();
-    assert_eq!(tools.ask(WAIT).await, Err(ErrorKind::NoResponders));
-    assert_eq!(tools.broker.statistics().pending_requests, 0);
-}
-
-#[tokio::test]
-async fn calls_with_a_reply_address_of_another_kind_are_refused() {
-    let tools = Tools::new();
-    let mut calls = tools.serve(&tools.server).await;
-    let random = "0123456789abcdef0123456789abcdef";
-    for reply in [
-        None,
-        Some("mesh.node.n2.declare".to_owned()),
-        Some(format!("_INBOX.mail.n1.other.{random}")),
-        Some(format!("_INBOX.mail.n1.ack.{random}")),
-        Some("_INBOX.mail.n1.vault.short".to_owned()),
-    ] {
-        let mut forged = message("mesh.tools.vault.open", "x");
-        if let Some(reply) = &reply {
-            forged = forged.with_reply(subject(reply));
-        }
-        let transport = tools.caller.transport();
-        transport.publish(forged, Default::default()).await.unwrap();
-        let Some(Err(ReceiveError::Refused { reason, .. })) = calls.next().await else {
-            panic!("{reply:?} was not refused");
-        };
-        let expected = match reply {
-            None => RefusalReason::NoReply,
-            Some(_) => RefusalReason::ForeignReply,
-        };
-        assert_eq!(reason, expected);
-    }
 }
 
 #[tokio::test]

@@ -83,7 +83,7 @@ async fn start_on(
     outbox: OutboxLimits,
 ) -> FederationFacade {
     let options = FederationOptions { outbox, ..FederationOptions::default() };
-    FederationFacade::start_on(&fixture.host("g1"), backbone, options).await.unwrap()
+    FederationFacade::start(&fixture.host("g1"), backbone, options).await.unwrap()
 }
 
 #[tokio::test]
@@ -225,7 +225,7 @@ async fn source_interruption_is_reported() {
     let host =
         crate::ComponentHost::new(realm("home"), local.connection(), crate::HostOptions::default());
     let options = FederationOptions::default();
-    let facade = FederationFacade::start_on(&host, fixture.connect(), options).await.unwrap();
+    let facade = FederationFacade::start(&host, fixture.connect(), options).await.unwrap();
     let mut shop = fixture.mailbox("shop", Profile::MxEnv1).await;
     subscribed(&fixture, mx("shop"), STOCK).await;
     local.end_subscriptions();
@@ -245,7 +245,7 @@ async fn source_buffer_overflow_is_reported() {
     let buffer = std::num::NonZeroUsize::new(4).unwrap();
     let options = FederationOptions { buffer, ..FederationOptions::default() };
     let facade =
-        FederationFacade::start_on(&fixture.host("g1"), fixture.connect(), options).await.unwrap();
+        FederationFacade::start(&fixture.host("g1"), fixture.connect(), options).await.unwrap();
     let mut shop = fixture.mailbox("shop", Profile::MxEnv1).await;
     subscribed(&fixture, mx("shop"), STOCK).await;
     let inside = fixture.bus.connect(gateway("quick"), Permissions::everything()).unwrap();

@@ -10,7 +10,7 @@ use mesh_core::mx::Profile;
 use serde_json::Value;
 
 use super::*;
-use crate::fixture::*;
+use crate::testing::*;
 
 const SUBSCRIBE: &str = "_federation.accepts.subscribe";
 const REFRESH: &str = "_federation.accepts.refresh";

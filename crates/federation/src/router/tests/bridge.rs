@@ -9,8 +9,8 @@ use mesh_testkit::clock::ManualClock;
 use mesh_transport_mem::{InMemoryExactBroker, InMemoryFilterBroker};
 
 use super::{realm, routes};
-use crate::fixture::FaultyTransport;
 use crate::router::{DropReason, RouterBridge, RouterClosed, RouterOptions, RouterStatus, Routes};
+use crate::testing::FaultyTransport;
 
 struct Bed {
     clock: ManualClock,

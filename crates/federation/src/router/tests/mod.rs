@@ -4,7 +4,7 @@ mod routes;
 mod tree;
 
 use super::Routes;
-use crate::fixture::realm;
+use crate::testing::realm;
 
 /// The routes of a realm with this parent, `-` for none, and these children.
 fn routes(name: &str, parent: &str, children: &[&str]) -> Routes {

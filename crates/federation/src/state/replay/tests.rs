@@ -3,7 +3,7 @@ use mesh_core::mx::{Address, Decoded, Envelope, MailboxKind, MsgType, MxPath, Pa
 use mesh_testkit::clock::ManualClock;
 
 use super::*;
-use crate::fixture::{FaultyStore, StoreMode, realm};
+use crate::testing::{FaultyStore, StoreMode, realm};
 use crate::{InMemoryState, Seeded, StateLimits};
 
 fn cmd(from: &str, id: &str) -> Vec<u8> {

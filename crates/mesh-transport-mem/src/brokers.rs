@@ -1,0 +1,240 @@
+//! The three public brokers.
+
+use std::sync::Arc;
+
+use mesh_core::identity::Principal;
+use mesh_core::permissions::Permissions;
+use mesh_core::port::{
+    Capabilities, Capability, Clock, Connection, ErrorKind, Limits, Operation, TransportError,
+};
+use mesh_core::time::Timestamp;
+use mesh_core::topology::Account;
+use tokio::runtime::Handle;
+
+use crate::access::Access;
+use crate::broker::{Broker, Statistics};
+use crate::connection::connection;
+use crate::users::Login;
+
+/// The minimal transport: at-most-once publish/subscribe on exact subjects.
+///
+/// Wildcards and queue groups fail with `Unsupported`, and the only port is
+/// [`Transport`](mesh_core::port::Transport). Clones share the same broker.
+#[derive(Debug, Clone)]
+pub struct InMemoryExactBroker(Arc<Broker>);
+
+impl InMemoryExactBroker {
+    /// Creates a broker that uses `clock`.
+    #[must_use]
+    pub fn new(clock: Arc<dyn Clock>) -> Self {
+        let capabilities = Capabilities::new(Limits::default(), [Capability::ReceiverCheck]);
+        Self(Arc::new(Broker::new(capabilities, clock, None)))
+    }
+
+    /// Connects as `principal`, without permission checks.
+    #[must_use]
+    pub fn connect(&self, principal: Principal) -> Connection {
+        connection(self.0.connect(principal, Account::Whole, None, Access::default()))
+    }
+
+    /// Returns the current statistics.
+    #[must_use]
+    pub fn statistics(&self) -> Statistics {
+        self.0.statistics()
+    }
+}
+
+/// A broker with wildcards, queue groups and request/reply, but no streams or permissions.
+///
+/// Clones share the same broker.
+#[derive(Debug, Clone)]
+pub struct InMemoryFilterBroker(Arc<Broker>);
+
+impl InMemoryFilterBroker {
+    /// Creates a broker that uses `clock`.
+    #[must_use]
+    pub fn new(clock: Arc<dyn Clock>) -> Self {
+        Self::with_seed(clock, None)
+    }
+
+    /// Creates a broker that derives reply addresses from `seed`, for reproducible runs.
+    #[must_use]
+    pub fn seeded(clock: Arc<dyn Clock>, seed: u64) -> Self {
+        Self::with_seed(clock, Some(seed))
+    }
+
+    fn with_seed(clock: Arc<dyn Clock>, seed: Option<u64>) -> Self {
+        let capabilities = [
+            Capability::Wildcards,
+            Capability::QueueGroups,
+            Capability::ReceiverCheck,
+            Capability::Requests,
+            Capability::ScopedReplies,
+        ];
+        Self(Arc::new(Broker::new(Capabilities::new(Limits::default(), capabilities), clock, seed)))
+    }
+
+    /// Connects as `principal`, without permission checks.
+    #[must_use]
+    pub fn connect(&self, principal: Principal) -> Connection {
+        connection(self.0.connect(principal, Account::Whole, None, Access::default()))
+    }
+
+    /// Returns the current statistics.
+    #[must_use]
+    pub fn statistics(&self) -> Statistics {
+        self.0.statistics()
+    }
+}
+
+/// A broker with all ports: streams, durable consumers, request/reply, dead letters and
+/// permissions (protocol §2–4).
+///
+/// Clones share the same broker, which lives as long as any clone or connection. Its timer runs on
+/// the tokio runtime of the first connection.
+#[derive(Debug, Clone)]
+pub struct InMemoryDurableBroker(pub(crate) Arc<Broker>);
+
+impl InMemoryDurableBroker {
+    /// Creates a broker that uses `clock` and the default options.
+    #[must_use]
+    pub fn new(clock: Arc<dyn Clock>) -> Self {
+        Self::builder(clock).build()
+    }
+
+    /// Returns a builder for a broker that uses `clock`.
+    #[must_use]
+    pub fn builder(clock: Arc<dyn Clock>) -> InMemoryDurableBrokerBuilder {
+        InMemoryDurableBrokerBuilder {
+            clock,
+            limits: Limits::default(),
+            epoch: None,
+            seed: None,
+            forgets_settled: false,
+        }
+    }
+
+    /// Connects as `principal`. A controller's connection has the administration port.
+    ///
+    /// # Errors
+    /// Fails with `Broker` outside a tokio runtime.
+    pub fn connect(
+        &self,
+        principal: Principal,
+        permissions: Permissions,
+    ) -> Result<Connection, TransportError> {
+        self.connect_in(Account::Whole, principal, permissions)
+    }
+
+    /// Connects in one account of a split mesh (protocol §4).
+    ///
+    /// Messages cross between the accounts only where a server's exports and imports allow it. The
+    /// streams are in the BUS account.
+    ///
+    /// # Errors
+    /// Fails with `Broker` outside a tokio runtime.
+    pub fn connect_in(
+        &self,
+        account: Account,
+        principal: Principal,
+        permissions: Permissions,
+    ) -> Result<Connection, TransportError> {
+        self.connect_as(principal, account, None, Access::new(permissions, None))
+    }
+
+    pub(crate) fn connect_as(
+        &self,
+        principal: Principal,
+        account: Account,
+        login: Option<Login>,
+        access: Access,
+    ) -> Result<Connection, TransportError> {
+        let runtime = Handle::try_current().map_err(|error| {
+            TransportError::new(ErrorKind::Broker, Operation::Connect)
+                .detail("not in a tokio runtime")
+                .caused_by(error)
+        })?;
+        self.0.start_timer(&runtime);
+        Ok(connection(self.0.connect(principal, account, login, access)))
+    }
+
+    /// Replaces the permissions of the connections of `principal` and returns their number.
+    ///
+    /// Subscriptions that are no longer allowed end with `Denied`. Like a server reload, this
+    /// revokes the pending `responses` grants of all connections (protocol §4).
+    pub fn set_permissions(&self, principal: &Principal, permissions: &Permissions) -> usize {
+        self.0.reload(|client| (*client.principal == *principal).then(|| permissions.clone()))
+    }
+
+    /// Disconnects the connections of `principal` and returns their number.
+    ///
+    /// Their subscriptions end with `Disconnected`, and unacknowledged deliveries are requeued.
+    pub fn sever(&self, principal: &Principal) -> usize {
+        self.0.disconnect(|client| *client.principal == *principal)
+    }
+
+    /// Returns the epoch, which is the prefix of dead-letter IDs (protocol §2).
+    #[must_use]
+    pub fn epoch(&self) -> Timestamp {
+        self.0.epoch
+    }
+
+    /// Returns the current statistics.
+    #[must_use]
+    pub fn statistics(&self) -> Statistics {
+        self.0.statistics()
+    }
+}
+
+/// A builder for an [`InMemoryDurableBroker`].
+#[derive(Debug)]
+pub struct InMemoryDurableBrokerBuilder {
+    clock: Arc<dyn Clock>,
+    limits: Limits,
+    epoch: Option<Timestamp>,
+    seed: Option<u64>,
+    forgets_settled: bool,
+}
+
+impl InMemoryDurableBrokerBuilder {
+    /// Sets the message size limits.
+    #[must_use]
+    pub fn limits(mut self, limits: Limits) -> Self {
+        self.limits = limits;
+        self
+    }
+
+    /// Sets the epoch. Default: the clock's current time.
+    #[must_use]
+    pub fn epoch(mut self, epoch: Timestamp) -> Self {
+        self.epoch = Some(epoch);
+        self
+    }
+
+    /// Derives reply addresses from `seed`, for reproducible runs. By default they are unguessable.
+    #[must_use]
+    pub fn seed(mut self, seed: u64) -> Self {
+        self.seed = Some(seed);
+        self
+    }
+
+    /// Discards the content of an event once all consumers that existed at its append have settled
+    /// it, to save memory in long simulations.
+    ///
+    /// The event still counts towards the stream's limits, but can no longer be read or delivered.
+    #[must_use]
+    pub fn forgetting_settled(mut self) -> Self {
+        self.forgets_settled = true;
+        self
+    }
+
+    /// Creates the broker.
+    #[must_use]
+    pub fn build(self) -> InMemoryDurableBroker {
+        let capabilities = Capabilities::new(self.limits, Capability::ALL);
+        let mut broker = Broker::new(capabilities, self.clock, self.seed);
+        broker.epoch = self.epoch.unwrap_or(broker.epoch);
+        broker.forgets_settled = self.forgets_settled;
+        InMemoryDurableBroker(Arc::new(broker))
+    }
+}

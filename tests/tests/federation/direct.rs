@@ -1,0 +1,162 @@
+//! Direct delivery to another realm, with the backbone as the fallback.
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use mesh_core::mx::{AnswerRoute, Stamp, decode};
+use mesh_core::name::RealmName;
+use mesh_core::port::SubscribeOptions;
+use mesh_federation::{Direct, DirectError, DirectErrorKind, RemoteError};
+use parking_lot::Mutex;
+
+use crate::fixture::*;
+
+test_on!({ memory: Memory }: direct_delivery_is_preferred, direct_delivery_in_doubt_is_not_resent);
+test_on!(all: failed_direct_delivery_falls_back_to_the_backbone, realm_without_a_gateway_is_unavailable);
+
+/// A direct transport that records envelopes and fails on demand.
+#[derive(Debug, Default)]
+struct Endpoint {
+    fails: Mutex<Option<DirectErrorKind>>,
+    sent: Mutex<Vec<Bytes>>,
+}
+
+#[async_trait]
+impl Direct for Endpoint {
+    async fn send(&self, _: &RealmName, envelope: Bytes) -> Result<(), DirectError> {
+        self.sent.lock().push(envelope);
+        match *self.fails.lock() {
+            None => Ok(()),
+            Some(kind) => Err(DirectError::new(kind)),
+        }
+    }
+}
+
+struct Context {
+    clock: ManualClock,
+    network: Network,
+    endpoint: Arc<Endpoint>,
+}
+
+impl Context {
+    async fn start(backend: Backend, fails: Option<DirectErrorKind>) -> Self {
+        let clock = ManualClock::new();
+        let plans = vec![RealmPlan::new("acme.com").with_gateway(), RealmPlan::new("été.example")];
+        let network = backend.start(plans, Arc::new(clock.clone())).await;
+        let endpoint = Arc::new(Endpoint::default());
+        *endpoint.fails.lock() = fails;
+        Self { clock, network, endpoint }
+    }
+
+    async fn home(&self) -> Gateway {
+        let direct = Some(Arc::clone(&self.endpoint) as Arc<dyn Direct>);
+        Gateway::with(self.network.realm(0), Setup { direct, ..Setup::default() }).await
+    }
+
+    fn sent(&self) -> Vec<Bytes> {
+        self.endpoint.sent.lock().clone()
+    }
+
+    async fn reply(&self, peer: &Peer<'_>, envelope: &[u8], profile: Profile) {
+        let request = decode(envelope, 1 << 20).unwrap();
+        let envelope = request.into_envelope(&self.network.realm(1).name).unwrap();
+        let route = AnswerRoute::of(&envelope, profile).unwrap();
+        // A repeated ID would be dropped as a replay.
+        let stamp = Stamp::new(format!("answer to {}", route.correlation_id()), 0);
+        let bytes = route.ok(&stamp, &RawJson::new("[1]").unwrap());
+        peer.publish(route.realm(), mailbox_of(profile), bytes).await;
+    }
+}
+
+const URI: &str = "matrix://été.example/desk.accepts.greet";
+
+async fn direct_delivery_is_preferred(backend: Backend) {
+    let context = Context::start(backend, None).await;
+    let home = context.home().await;
+    let peer = Peer::listen(context.network.realm(1)).await;
+    let call = home.client.call(URI, &RawJson::NULL);
+    let reply = async {
+        wait_until("a direct message", || async { context.sent().len() == 1 }).await;
+        context.reply(&peer, &context.sent()[0], Profile::MxEnv1).await;
+    };
+    let (call, ()) = tokio::join!(call, reply);
+    assert_eq!(call.unwrap().as_str(), "[1]");
+    let counts = home.client.outside().counts();
+    assert_eq!((counts.direct, counts.backbone, counts.fell_back), (1, 0, 0));
+    drop(peer);
+    home.close().await;
+}
+
+async fn failed_direct_delivery_falls_back_to_the_backbone(backend: Backend) {
+    use DirectErrorKind::{Failed, NoResponders, NoWay, TooLarge};
+    let context = Context::start(backend, None).await;
+    let home = context.home().await;
+    let realm = context.network.realm(1);
+    for (profile, kind) in [
+        (Profile::MxEnv1, NoResponders),
+        (Profile::Legacy, Failed),
+        (Profile::MxEnv1, TooLarge),
+        (Profile::Legacy, NoWay),
+    ] {
+        home.client.set_profile(realm.name.clone(), profile);
+        *context.endpoint.fails.lock() = Some(kind);
+        let mailbox = mailbox_of(profile).subject(&realm.name).into();
+        let transport = realm.backbone.transport();
+        let received = transport.subscribe(mailbox, SubscribeOptions::default()).await;
+        let mut received = received.unwrap();
+        let call = home.client.call(URI, &RawJson::NULL);
+        let reply = async {
+            let message = received.next().await.unwrap().unwrap();
+            assert_eq!(
+                context.sent().pop().unwrap(),
+                message.payload(),
+                "the fallback sends the same bytes"
+            );
+            drop(received);
+            let peer = Peer::without_subscriptions(realm);
+            context.reply(&peer, message.payload(), profile).await;
+        };
+        let (call, ()) = tokio::join!(call, reply);
+        assert_eq!(call.unwrap().as_str(), "[1]", "{kind:?}");
+    }
+    let counts = home.client.outside().counts();
+    assert_eq!((counts.direct, counts.backbone, counts.fell_back), (0, 4, 3));
+    home.close().await;
+}
+
+async fn direct_delivery_in_doubt_is_not_resent(backend: Backend) {
+    let context = Context::start(backend, Some(DirectErrorKind::InDoubt)).await;
+    let home = context.home().await;
+    let call = home.client.call(URI, &RawJson::NULL);
+    let advance = async {
+        wait_until("a direct message", || async { context.sent().len() == 1 }).await;
+        wait_until("a pending call", || async { home.client.outside().counts().in_doubt == 1 })
+            .await;
+        context.clock.advance(Duration::from_secs(10)).await;
+    };
+    let (call, ()) = tokio::join!(call, advance);
+    let error = call.unwrap_err();
+    assert!(matches!(error, RemoteError::TimedOut), "{error}");
+    assert_eq!(home.client.outside().counts().backbone, 0);
+    assert_eq!(context.sent().len(), 1);
+    home.close().await;
+}
+
+async fn realm_without_a_gateway_is_unavailable(backend: Backend) {
+    let context = Context::start(backend, Some(DirectErrorKind::NoWay)).await;
+    let home = context.home().await;
+    // A provisioned RabbitMQ queue accepts the request even without a consumer.
+    if matches!(backend, Backend::Amqp | Backend::AmqpMemoryBus) {
+        let call = home.client.call(URI, &RawJson::NULL);
+        let advance = async {
+            wait_until("a message", || async { home.client.outside().counts().backbone == 1 })
+                .await;
+            context.clock.advance(Duration::from_secs(10)).await;
+        };
+        let (call, ()) = tokio::join!(call, advance);
+        assert!(matches!(call.unwrap_err(), RemoteError::TimedOut));
+    } else {
+        let error = home.client.call(URI, &RawJson::NULL).await.unwrap_err();
+        assert!(matches!(error, RemoteError::Unavailable(_)), "{error}");
+    }
+    home.close().await;
+}

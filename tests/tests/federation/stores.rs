@@ -1,0 +1,345 @@
+//! Replay entries, sessions and leases in the stores that outlive a gateway: a NATS bucket and a
+//! SQLite file.
+
+use std::sync::atomic::{AtomicU32, Ordering};
+
+use mesh_core::credential::Login;
+use mesh_core::guard::{Mode, Now};
+use mesh_core::manifest::Mesh;
+use mesh_core::mx::{Address, Envelope, MailboxKind, MsgType, MxPath, Party, Shard};
+use mesh_core::name::InstanceName;
+use mesh_core::port::Clock;
+use mesh_core::store::{BucketName, KeyValue};
+use mesh_federation::edge::{Dropped, Edge, EdgeConfig, EdgeRules, Reaction};
+use mesh_federation::lease::{
+    FederationFacade, FederationOptions, Notice, NoticeKind, SharedOptions,
+};
+use mesh_federation::session::{SessionDirectory, SessionError, SessionLimits};
+use mesh_federation::{OsRandom, SharedReplay, SharedReplayOptions};
+use mesh_store::{BucketBounds, Store, StoreOptions};
+use mesh_testkit::fixtures::node;
+use mesh_tests::servers::nats::{Layout, NatsConfig, NatsServer};
+use mesh_transport_nats::{BucketSettings, NatsBucket, NatsOptions, NatsState, Target};
+
+use crate::fixture::*;
+
+const MX: MailboxKind = MailboxKind::Mx(Shard(0));
+const SEEN: &str = "dropped by shared-replay: seen before";
+const SOURCE: &str = "desk.emits.said";
+/// The time to live of the forwarder lock.
+const LOCK_TTL: Duration = Duration::from_secs(6);
+
+fn bucket() -> BucketName {
+    "state".parse().unwrap()
+}
+
+/// A gateway core whose replay entries are in a shared store.
+struct ReplayGuard {
+    edge: Edge,
+    clock: Arc<dyn Clock>,
+}
+
+impl ReplayGuard {
+    fn new(store: impl KeyValue + 'static) -> Self {
+        let clock: Arc<dyn Clock> = Arc::new(SystemClock::new());
+        let (store, realm) = (Arc::new(store), realm("acme.com"));
+        let options = SharedReplayOptions { patience: Duration::from_secs(5), ..<_>::default() };
+        let random = OsRandom::new();
+        let guard = SharedReplay::new(store, realm.clone(), Arc::clone(&clock), &random, options);
+        let mut config = EdgeConfig::new(realm);
+        config.rules = EdgeRules::default().waiting(Mode::Enforce, guard);
+        Self { edge: Edge::new(config, Arc::new(random)).unwrap(), clock }
+    }
+
+    /// Returns the outcome of a request with this ID.
+    async fn receive(&self, id: &str) -> String {
+        let to = Address::new(self.edge.realm(), MxPath::new("stock.accepts.count").unwrap());
+        let from = Party::new(&realm("shop"), None).into_owned();
+        let mut request = Envelope::new(MsgType::Cmd, from, to);
+        request.msg_id = Some(id.to_owned().into());
+        request.correlation_id = Some(id.to_owned().into());
+        let desk = MxPath::new("desk.accepts.answer").unwrap();
+        request.reply_to = Some(Party::new(&realm("shop"), Some(desk)).into_owned());
+        let bytes = request.encode().unwrap();
+        let mut reaction = self.edge.receive(&bytes, MX, Now::of(&*self.clock));
+        while let Reaction::Wait(waiting) = reaction {
+            reaction = waiting.proceed(&self.edge, &*self.clock).await;
+        }
+        match reaction {
+            Reaction::Ask(_) => "passed".to_owned(),
+            Reaction::Drop(Dropped { guard, reason, .. }) => {
+                format!("dropped by {guard}: {reason}")
+            }
+            Reaction::Answer(answer) => {
+                let text = String::from_utf8_lossy(answer.message().payload()).into_owned();
+                let nack =
+                    text.contains("MX.EDGE.RATE_LIMITED") && text.contains("try again later");
+                if nack { "retry later".to_owned() } else { text }
+            }
+            other => panic!("{other:?}"),
+        }
+    }
+}
+
+/// A nats-server with one bucket that the users `gw1` and `gw2` share.
+struct Server {
+    server: NatsServer,
+    layout: Layout,
+}
+
+impl Server {
+    async fn start() -> Self {
+        let mesh = Mesh::on_one_node(&node("n1"), []).unwrap();
+        let gateways = ["gw1", "gw2"].map(|name| InstanceName::new(name).unwrap());
+        let buckets = [bucket()];
+        let layout = Layout::split(&mesh).unwrap().with_state(1, &gateways, &buckets).unwrap();
+        let config = NatsConfig::new().jetstream().with(layout.lines().unwrap());
+        let server = Self { server: NatsServer::launch(config).await.unwrap(), layout };
+        let administrator = server.connect("administrator").await;
+        for bucket in &buckets {
+            administrator.create(bucket, BucketSettings::default()).await.unwrap();
+        }
+        server
+    }
+
+    async fn connect(&self, name: &str) -> NatsState {
+        let user = self.layout.user(&format!("state.1.{name}")).unwrap();
+        let login = Login::new(user.name(), user.password().clone()).unwrap();
+        let principal = user.principal.clone();
+        let target = Target::insecure_loopback(self.server.address(), login, principal).unwrap();
+        let options = NatsOptions { reconnect_max: Duration::from_millis(200), ..<_>::default() };
+        NatsState::connect(target, options).await.unwrap().with_timeout(Duration::from_secs(1))
+    }
+
+    async fn bucket(&self, user: &str) -> NatsBucket {
+        self.connect(user).await.bucket(&bucket()).await.unwrap()
+    }
+}
+
+#[tokio::test]
+async fn replay_is_detected_by_either_gateway() {
+    let server = Server::start().await;
+    let (one, two) = (
+        ReplayGuard::new(server.bucket("gw1").await),
+        ReplayGuard::new(server.bucket("gw2").await),
+    );
+    for (first, second, id) in [(&one, &two, "1"), (&two, &one, "2")] {
+        assert_eq!(first.receive(id).await, "passed");
+        assert_eq!(second.receive(id).await, SEEN);
+        // The local replay guard needs no store.
+        assert_eq!(first.receive(id).await, "dropped by replay: seen before");
+    }
+    // Of two concurrent copies, exactly one passes.
+    for id in 3..30 {
+        let id = id.to_string();
+        let mut outcome = [one.receive(&id), two.receive(&id)].map(Box::pin);
+        let [first, second] = &mut outcome;
+        let (first, second) = tokio::join!(first, second);
+        let mut outcomes = [first, second];
+        outcomes.sort();
+        assert_eq!(outcomes, [SEEN, "passed"], "{id}");
+    }
+}
+
+#[tokio::test]
+async fn replay_is_detected_after_server_and_gateway_restart() {
+    let server = Server::start().await;
+    let (one, two) = (
+        ReplayGuard::new(server.bucket("gw1").await),
+        ReplayGuard::new(server.bucket("gw2").await),
+    );
+    assert_eq!(one.receive("before").await, "passed");
+    server.server.kill().unwrap();
+    // The guard fails closed.
+    for id in ["before", "meanwhile"] {
+        assert_eq!(two.receive(id).await, "retry later", "{id}");
+    }
+    server.server.start().await.unwrap();
+    let again = async {
+        loop {
+            match two.receive("before").await.as_str() {
+                "retry later" => {}
+                outcome => return outcome.to_owned(),
+            }
+        }
+    };
+    let outcome = tokio::time::timeout(Duration::from_secs(30), again).await.unwrap();
+    assert_eq!(outcome, SEEN);
+    // A request that was refused during the outage can be retried once.
+    assert_eq!(two.receive("meanwhile").await, "passed");
+    drop(one);
+    let anew = ReplayGuard::new(server.bucket("gw1").await);
+    for id in ["before", "meanwhile"] {
+        assert_eq!(anew.receive(id).await, SEEN, "{id}");
+    }
+}
+
+async fn directory(store: impl KeyValue + 'static) -> SessionDirectory {
+    let (clock, limits) = (Arc::new(SystemClock::new()), SessionLimits::default());
+    SessionDirectory::open(clock, limits, Some(Arc::new(store))).await.unwrap()
+}
+
+#[tokio::test]
+async fn sessions_are_shared_and_survive_a_server_kill() {
+    let server = Server::start().await;
+    let one = directory(server.bucket("gw1").await).await;
+    let two = directory(server.bucket("gw2").await).await;
+    let tab = realm("tab");
+    one.register("ada", &tab, Profile::Legacy).await.unwrap();
+    assert_eq!(two.heartbeat("ada", &tab).await.unwrap().profile, Profile::Legacy);
+
+    server.server.kill().unwrap();
+    let error = one.heartbeat("ada", &tab).await.unwrap_err();
+    assert!(matches!(error, SessionError::Store(_)), "{error}");
+    assert_eq!(one.lookup("ada").len(), 1, "lookups use the local replica");
+
+    server.server.start().await.unwrap();
+    assert_eq!(directory(server.bucket("gw1").await).await.lookup("ada").len(), 1);
+    wait_until("replication to resume", || async {
+        two.register("eve", &tab, Profile::Legacy).await.is_ok() && one.lookup("eve").len() == 1
+    })
+    .await;
+}
+
+/// Starts `acme.com` and a sink realm in memory.
+async fn start_realms() -> (Network, Gateway) {
+    let plans = vec![RealmPlan::new("acme.com").with_gateway(), RealmPlan::new("shop")];
+    let network = Backend::Memory.start(plans, Arc::new(SystemClock::new())).await;
+    let gateway = Gateway::start(network.realm(0)).await;
+    (network, gateway)
+}
+
+async fn facade(network: &Network, name: &str, store: impl KeyValue + 'static) -> FederationFacade {
+    let gateway = Some(name.to_owned());
+    let shared = SharedOptions { gateway, presence: LOCK_TTL, ..SharedOptions::default() };
+    let options = FederationOptions { store: Some(Arc::new(store)), shared, ..Default::default() };
+    network.realm(0).facade(options).await
+}
+
+async fn subscribe(network: &Network) -> Peer<'_> {
+    let mut sink = Peer::listen(network.realm(1)).await;
+    let body =
+        format!(r#"{{"sourcePath": "{SOURCE}", "sinkPath": "w.emits.s", "leaseMs": 3600000}}"#);
+    let command = sink.command(&realm("acme.com"), "_federation.accepts.subscribe", "s", &body);
+    sink.request(Profile::MxEnv1, &command).await.unwrap();
+    sink
+}
+
+/// Returns the number in the next event, or `None` for a `missed` notice.
+async fn next_event(sink: &mut Peer<'_>) -> Option<u32> {
+    let Content::Event { body, .. } = sink.receive().await.content else { panic!("not an event") };
+    let Some(notice) = Notice::read(&RawJson::new(body.as_str()).unwrap()) else {
+        return Some(body.parse().unwrap());
+    };
+    assert!(matches!(notice.kind, NoticeKind::Missed(_)), "{notice:?}");
+    None
+}
+
+#[tokio::test]
+async fn state_in_a_file_survives_a_restart() {
+    let folder = tempfile::tempdir().unwrap();
+    let (network, gateway) = start_realms().await;
+    let mut sink = None;
+    for restarted in [false, true] {
+        let (file, clock) = (folder.path().join("state"), Arc::new(SystemClock::new()));
+        let store = Store::open(file, clock, StoreOptions::default()).await.unwrap();
+        let open = async || store.key_value(&bucket(), BucketBounds::default()).await.unwrap();
+        let (guard, sessions) = (ReplayGuard::new(open().await), directory(open().await).await);
+        let facade = facade(&network, "gw1", open().await).await;
+        assert_eq!(guard.receive("1").await, if restarted { SEEN } else { "passed" });
+        if let Some(sink) = &mut sink {
+            assert_eq!(guard.receive("2").await, "passed");
+            assert_eq!(sessions.lookup("ada").len(), 1);
+            gateway.client.emit(&path(SOURCE), &RawJson::new("1").unwrap()).await.unwrap();
+            assert_eq!([next_event(sink).await, next_event(sink).await], [None, Some(1)]);
+        } else {
+            sessions.register("ada", &realm("tab"), Profile::MxEnv1).await.unwrap();
+            sink = Some(subscribe(&network).await);
+        }
+        drop(facade);
+        store.close().await;
+        assert_eq!(guard.receive("3").await, "retry later");
+    }
+}
+
+#[derive(Debug, Clone, Copy)]
+enum Fault {
+    KillForwarder,
+    CloseForwarder,
+    RestartServer,
+    PauseServer,
+    ServerOutage,
+}
+
+/// Injects faults while events are emitted, and checks for duplicates and unreported gaps.
+async fn forward_despite(faults: &[Fault]) {
+    let server = Server::start().await;
+    let (network, gateway) = start_realms().await;
+    let mut facades = Vec::new();
+    for name in ["gw1", "gw2"] {
+        facades.push((name, facade(&network, name, server.bucket(name).await).await));
+    }
+    let mut sink = subscribe(&network).await;
+    let emitted = Arc::new(AtomicU32::new(0));
+    let counter = Arc::clone(&emitted);
+    let emitter = tokio::spawn(async move {
+        loop {
+            let number = counter.fetch_add(1, Ordering::SeqCst) + 1;
+            let body = RawJson::new(number.to_string()).unwrap();
+            gateway.client.emit(&path(SOURCE), &body).await.unwrap();
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
+    });
+    let (mut last, mut notified) = (0, false);
+    for fault in faults {
+        let active = || facades.iter().position(|(_, facade)| facade.status().forwarding);
+        wait_until("an active forwarder", || async { active().is_some() }).await;
+        let mut stopped = None;
+        match fault {
+            Fault::KillForwarder => stopped = Some(facades.remove(active().unwrap()).0),
+            Fault::CloseForwarder => {
+                let (name, facade) = facades.remove(active().unwrap());
+                facade.close(TIMEOUT).await;
+                stopped = Some(name);
+            }
+            Fault::PauseServer => {
+                server.server.pause().unwrap();
+                wait_until("the lock to expire", || async { active().is_none() }).await;
+                server.server.resume().unwrap();
+            }
+            Fault::RestartServer | Fault::ServerOutage => {
+                server.server.kill().unwrap();
+                if matches!(fault, Fault::ServerOutage) {
+                    wait_until("the lock to expire", || async { active().is_none() }).await;
+                }
+                server.server.start().await.unwrap();
+            }
+        }
+        let emitted_before = emitted.load(Ordering::SeqCst);
+        while last <= emitted_before {
+            let Some(number) = next_event(&mut sink).await else {
+                notified = true;
+                continue;
+            };
+            assert!(number > last, "{fault:?}: {number} after {last}");
+            assert!(number == last + 1 || notified, "{fault:?}: unreported gap before {number}");
+            (last, notified) = (number, false);
+        }
+        if let Some(name) = stopped {
+            facades.push((name, facade(&network, name, server.bucket(name).await).await));
+        }
+    }
+    emitter.abort();
+}
+
+#[tokio::test]
+async fn standby_takes_over_leases_from_a_nats_bucket() {
+    forward_despite(&[Fault::KillForwarder, Fault::CloseForwarder]).await;
+}
+
+#[tokio::test]
+async fn full_tier_leases_survive_server_and_gateway_failures() {
+    use Fault::{CloseForwarder, KillForwarder, PauseServer, RestartServer, ServerOutage};
+    forward_despite(&[RestartServer, KillForwarder, PauseServer, ServerOutage, CloseForwarder])
+        .await;
+}
