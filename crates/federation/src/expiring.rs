@@ -57,6 +57,15 @@ impl<K: Ord + Clone, V> ExpiringMap<K, V> {
         self.deadlines.first().filter(|(deadline, _)| *deadline <= now).map(|(_, key)| key.clone())
     }
 
+    /// Removes and returns the expired entries, earliest deadline first.
+    pub(crate) fn remove_expired(&mut self, now: Duration) -> Vec<(K, V)> {
+        std::iter::from_fn(|| {
+            let key = self.expired(now)?;
+            self.remove(&key).map(|value| (key, value))
+        })
+        .collect()
+    }
+
     pub(crate) fn next_deadline(&self) -> Option<Duration> {
         self.deadlines.first().map(|(deadline, _)| *deadline)
     }

@@ -225,7 +225,7 @@ async fn every_call_completes_once_despite_backbone_kills(backend: Backend) {
                 Err(
                     RemoteError::TimedOut | RemoteError::Unavailable(_) | RemoteError::Transport(_),
                 ) => {}
-                /// The local bus went down with the backbone, and the component has not
+                // The local bus went down with the backbone, and the component has not
                 /// resubscribed yet.
                 Err(RemoteError::Refused { code, .. })
                     if backend.has_local_broker() && code == "MX.EDGE.HANDLER_ERROR" =>

@@ -150,9 +150,8 @@ impl SessionTable {
 
     /// Removes the expired sessions and returns the next expiry time.
     pub(super) fn expire(&mut self, now: Duration) -> Option<Duration> {
-        while let Some(key) = self.sessions.expired(now) {
-            self.sessions.remove(&key);
-            self.per_realm.decrement(&key.1);
+        for (_, session) in self.sessions.remove_expired(now) {
+            self.per_realm.decrement(session.tab_realm.as_str());
         }
         self.sessions.next_deadline()
     }

@@ -1,25 +1,58 @@
 //! A deterministic simulation of fifty realms in a tree, using the I/O-free cores of the gateway,
 //! the lease table and the router.
 //!
-//! The network delays, drops, duplicates and partitions, and gateways crash and restart.
+//! The network delays, drops, duplicates and partitions, gateways crash and restart, and some
+//! messages are hostile. The invariants are assertions in [`node`].
+//!
 //! `MESH_SIM_SEEDS=10000` sets the number of seeds, and `MESH_SIM_SEED=17` runs a single one.
 
-mod acts;
-mod facade;
-mod faults;
-mod gateway;
-mod letters;
 mod node;
-mod plan;
-mod promises;
-mod router;
-mod tree;
-mod truth;
+mod workload;
 mod world;
 
 use std::collections::BTreeSet;
 
 use world::World;
+
+/// Situations that must occur within 100 seeds. Otherwise the invariants would hold vacuously.
+const REQUIRED_COVERAGE: &[&str] = &[
+    "addressed",
+    "call cancelled",
+    "call closed",
+    "call replied",
+    "crash",
+    "decode",
+    "delivered",
+    "down",
+    "duplicated",
+    "event forwarded",
+    "event handled",
+    "expiry",
+    "foreign reply",
+    "gateway down",
+    "gateway refusal",
+    "late local reply",
+    "lease ended",
+    "lease expired",
+    "lease refreshed",
+    "lease refused",
+    "local timeout",
+    "lost",
+    "malformed",
+    "no responders",
+    "no_child",
+    "no_parent",
+    "relay",
+    "replay",
+    "request handled",
+    "transit",
+    "ttl_spent",
+    "ttl_too_big",
+    "unknown local reply",
+    "unknown realm",
+    "unknown reply",
+    "up",
+];
 
 fn env_number(name: &str) -> Option<u64> {
     std::env::var(name).ok()?.parse().ok()
@@ -34,13 +67,11 @@ fn invariants_hold_for_all_seeds() {
     };
     let mut covered = BTreeSet::new();
     for seed in seeds.clone() {
-        let report = World::new(seed).run();
-        assert!(report.broken.is_empty(), "MESH_SIM_SEED={seed}: {report:#?}");
-        covered.extend(report.counts.into_iter().filter(|(_, n)| *n > 0).map(|(name, _)| name));
+        eprintln!("MESH_SIM_SEED={seed}");
+        covered.extend(World::new(seed).run().1);
     }
-    // An invariant proves nothing unless the situations that could violate it have occurred.
     if seeds.count() >= 100 {
-        for situation in promises::TRIED {
+        for situation in REQUIRED_COVERAGE {
             assert!(covered.contains(situation), "not covered: {situation}");
         }
     }
@@ -48,7 +79,7 @@ fn invariants_hold_for_all_seeds() {
 
 #[test]
 fn same_seed_gives_same_run() {
-    let report = World::new(0).run();
-    assert_eq!(report, World::new(0).run());
-    assert_ne!(report.hash, World::new(1).run().hash);
+    let [first, again, other] = [0, 0, 1].map(|seed| World::new(seed).run());
+    assert_eq!(first, again);
+    assert_ne!(first, other);
 }

@@ -1,240 +1,222 @@
-//! Time, the network between realms, and what happens next.
+//! Virtual time, the network and the event loop.
 
-use std::cmp::Reverse;
-use std::collections::{BTreeMap, BinaryHeap, HashMap};
-use std::time::Duration;
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 
 use bytes::Bytes;
 use mesh_core::guard::Now;
 use mesh_core::mx::{MailboxKind, ReplyId, Topic};
 use mesh_core::name::RealmName;
 use mesh_core::subject::Subject;
-use mesh_core::time::Timestamp;
 use rand::rngs::StdRng;
+use rand::seq::IndexedRandom as _;
 use rand::{Rng as _, SeedableRng as _};
 
-use super::acts::Act;
-use super::faults::Fault;
+use crate::router::{Routes, check_tree};
+use crate::testing::{at, realm};
+
 use super::node::Node;
-use super::plan::{BUSY, Plan};
-use super::tree;
-use super::truth::Truth;
 
-/// Something that will happen.
-#[derive(Debug, Clone)]
-pub(super) enum Happening {
-    Act(Act),
-    Fault(Fault),
-    /// A mailbox of the node brings this.
-    Mail(usize, MailboxKind, Bytes),
-    /// The route inbox of the node brings this.
-    Route(usize, Bytes),
-    /// A component of the node is asked, or told.
-    Inside(usize, Subject, Bytes),
-    /// A component replies.
-    Reply(usize, ReplyId, Bytes),
-    /// The node's gateway wanted to be woken.
-    Wake(usize),
-    /// The caller at the node waits no longer.
-    GiveUp(usize, u64),
-    /// The node's feed says something.
-    Tick(usize),
-}
+const REALMS: usize = 50;
+/// The duration of the workload and faults, in milliseconds.
+const ACTIVE_MILLIS: u64 = 40_000;
+const MAX_EVENTS: u64 = 300_000;
+/// The maximum lateness of a timer, in milliseconds.
+pub(super) const MAX_TIMER_DELAY: u64 = 400;
 
-/// What a seed came to.
-#[derive(Debug, PartialEq, Eq)]
-pub(super) struct Story {
-    pub(super) hash: u64,
-    pub(super) happenings: u64,
-    pub(super) counts: BTreeMap<&'static str, u64>,
-    pub(super) broken: Vec<String>,
-}
-
+/// An event at one node.
 #[derive(Debug)]
-pub(super) struct World {
-    seed: u64,
-    pub(super) plan: Plan,
-    pub(super) random: StdRng,
-    /// Milliseconds since the beginning.
-    pub(super) now: u64,
-    next: u64,
-    queue: BinaryHeap<Reverse<(u64, u64)>>,
-    happenings: HashMap<u64, Happening>,
-    pub(super) nodes: Vec<Node>,
-    pub(super) by_realm: HashMap<RealmName, usize>,
-    pub(super) divided: u64,
-    pub(super) truth: Truth,
-    /// What was sent lately, for who sends it again.
-    pub(super) captured: Vec<(Subject, Bytes)>,
-    hash: u64,
-    counts: BTreeMap<&'static str, u64>,
+pub(super) enum Event {
+    Workload,
+    Crash,
+    Start,
+    /// Partitions the nodes by their bit in the mask.
+    Partition(u64),
+    Mailbox(MailboxKind, Bytes),
+    RouterInbox(Bytes),
+    /// A message from the gateway to a component.
+    Local(Subject, Bytes),
+    LocalReply(ReplyId, Bytes),
+    Timer,
+    /// The caller of the request with this token stops waiting.
+    Cancel(usize),
+    /// The node emits the event that other realms can lease.
+    Emit,
 }
 
-/// More than any seed has: a world that never comes to rest is stopped.
-const MOST: u64 = 300_000;
+/// The ground truth about a message, whose token is its index in [`World::messages`].
+pub(super) struct SentMessage {
+    pub(super) from: RealmName,
+    pub(super) to: RealmName,
+    /// The reason why no component may receive the message.
+    pub(super) forbidden: Option<&'static str>,
+}
+
+pub(super) struct World {
+    pub(super) rng: StdRng,
+    /// The time in milliseconds.
+    pub(super) now: u64,
+    pub(super) nodes: Vec<Node>,
+    pub(super) messages: Vec<SentMessage>,
+    /// Valid messages that an attacker can replay.
+    pub(super) captured: Vec<(Subject, Bytes)>,
+    /// Whether gateways have very low limits.
+    pub(super) low_limits: bool,
+    /// Whether there are two more routers that are each other's parent.
+    pub(super) has_loop: bool,
+    pub(super) timer_delay: u64,
+    loss_percent: u32,
+    duplicate_percent: u32,
+    max_latency: u64,
+    partition: u64,
+    by_realm: HashMap<RealmName, usize>,
+    /// Events by time and insertion order.
+    queue: BTreeMap<(u64, u64), (usize, Event)>,
+    scheduled: u64,
+    covered: BTreeSet<&'static str>,
+    hasher: DefaultHasher,
+}
 
 impl World {
     pub(super) fn new(seed: u64) -> Self {
-        let mut random = StdRng::seed_from_u64(seed);
-        let plan = Plan::new(&mut random);
-        let nodes: Vec<Node> = tree::grow(&plan, &mut random)
-            .into_iter()
-            .map(|routes| Node::new(routes, random.random()))
-            .collect();
-        let by_realm =
-            nodes.iter().enumerate().map(|(at, node)| (node.realm.clone(), at)).collect();
+        let mut rng = StdRng::seed_from_u64(seed);
+        let has_loop = rng.random_ratio(1, 3);
+        let routes = random_tree(has_loop, &mut rng).into_iter();
+        let nodes: Vec<_> = routes.map(|routes| Node::new(routes, rng.random())).collect();
+        let percentages = [0, 0, 2, 10, 30];
         let mut world = Self {
-            seed,
-            plan,
-            random,
             now: 0,
-            next: 0,
-            queue: BinaryHeap::new(),
-            happenings: HashMap::new(),
+            by_realm: nodes.iter().map(|node| node.realm.clone()).zip(0..).collect(),
             nodes,
-            by_realm,
-            divided: 0,
-            truth: Truth::default(),
+            messages: Vec::new(),
             captured: Vec::new(),
-            hash: 0xcbf2_9ce4_8422_2325,
-            counts: BTreeMap::new(),
+            low_limits: rng.random_ratio(1, 4),
+            has_loop,
+            timer_delay: *[0, MAX_TIMER_DELAY].choose(&mut rng).unwrap(),
+            loss_percent: *percentages.choose(&mut rng).unwrap(),
+            duplicate_percent: *percentages.choose(&mut rng).unwrap(),
+            max_latency: *[2, 50, 400, 3_000].choose(&mut rng).unwrap(),
+            partition: 0,
+            queue: BTreeMap::new(),
+            scheduled: 0,
+            covered: BTreeSet::new(),
+            hasher: DefaultHasher::new(),
+            rng,
         };
-        for node in 0..world.nodes.len() {
-            let seed = world.seed_of(node);
-            world.nodes[node].start(&world.plan, seed, 0);
+        (0..world.nodes.len()).for_each(|node| world.start(node));
+        for _ in 0..world.rng.random_range(0..12) {
+            world.schedule_fault(Event::Crash, Event::Start);
         }
-        world.plan_faults();
-        world.plan_acts();
+        for _ in 0..world.rng.random_range(0..4) {
+            let mask = world.rng.random();
+            world.schedule_fault(Event::Partition(mask), Event::Partition(0));
+        }
+        for _ in 0..world.rng.random_range(80..160) {
+            let (delay, node) = (world.rng.random_range(0..ACTIVE_MILLIS), world.random_node());
+            world.schedule(delay, node, Event::Workload);
+        }
         world
     }
 
-    /// Until nothing happens any more.
-    pub(super) fn run(mut self) -> Story {
-        let mut happenings = 0;
-        let mut healed = false;
-        while let Some(Reverse((time, number))) = self.queue.pop() {
-            if time > BUSY && !healed {
-                healed = true;
-                self.heal();
-            }
+    fn schedule_fault(&mut self, fault: Event, recovery: Event) {
+        let (start, node) = (self.rng.random_range(0..ACTIVE_MILLIS), self.random_node());
+        let duration = self.rng.random_range(1..8_000);
+        self.schedule(start, node, fault);
+        self.schedule(start + duration, node, recovery);
+    }
+
+    /// Runs until no event is left. Returns a hash of all traffic and the situations that occurred.
+    pub(super) fn run(mut self) -> (u64, BTreeSet<&'static str>) {
+        while let Some(((time, _), (node, event))) = self.queue.pop_first() {
+            assert!(self.scheduled < MAX_EVENTS, "the simulation does not terminate");
             self.now = time;
-            let Some(happening) = self.happenings.remove(&number) else {
-                continue;
-            };
-            self.note(&happening);
-            self.happen(happening);
-            happenings += 1;
-            if happenings > MOST || !self.truth.broken.is_empty() {
-                break;
+            match event {
+                Event::Workload => self.generate(node),
+                Event::Crash => self.crash(node),
+                Event::Start => self.start(node),
+                Event::Partition(mask) => self.partition = mask,
+                Event::Mailbox(kind, bytes) => self.receive(node, kind, &bytes),
+                Event::RouterInbox(bytes) => self.route(node, &bytes),
+                Event::Local(subject, bytes) => self.handle(node, &subject, &bytes),
+                Event::LocalReply(id, bytes) => self.receive_local_reply(node, id, &bytes),
+                Event::Timer => self.fire_timer(node),
+                Event::Cancel(token) => self.cancel(node, token),
+                Event::Emit => self.emit(node),
             }
         }
-        if happenings > MOST {
-            self.truth.broken(format!("not at rest after {MOST} happenings"));
-        } else if self.truth.broken.is_empty() {
-            self.truth.at_rest(&self.nodes);
-        }
-        let Self { hash, counts, truth, .. } = self;
-        Story { hash, happenings, counts, broken: truth.broken }
+        self.nodes.iter().for_each(Node::assert_idle);
+        (self.hasher.finish(), self.covered)
     }
 
-    fn heal(&mut self) {
-        self.divided = 0;
-        for node in 0..self.nodes.len() {
-            self.fault(&Fault::Start(node));
-        }
+    pub(super) fn schedule(&mut self, delay: u64, node: usize, event: Event) {
+        self.scheduled += 1;
+        self.queue.insert((self.now + delay, self.scheduled), (node, event));
     }
 
-    fn happen(&mut self, happening: Happening) {
-        match happening {
-            Happening::Act(act) => self.act(act),
-            Happening::Fault(fault) => self.fault(&fault),
-            Happening::Mail(node, kind, bytes) => self.mail(node, kind, &bytes),
-            Happening::Route(node, bytes) => self.route(node, &bytes),
-            Happening::Inside(node, subject, bytes) => self.inside(node, &subject, &bytes),
-            Happening::Reply(node, id, bytes) => self.reply(node, id, &bytes),
-            Happening::Wake(node) => self.woken(node),
-            Happening::GiveUp(node, question) => self.give_up(node, question),
-            Happening::Tick(node) => self.tick(node),
-        }
-    }
-
-    /// Lets something happen at a time.
-    pub(super) fn at(&mut self, time: u64, happening: Happening) {
-        self.next += 1;
-        self.queue.push(Reverse((time.max(self.now), self.next)));
-        self.happenings.insert(self.next, happening);
-    }
-
-    /// Lets something happen so many milliseconds from now.
-    pub(super) fn after(&mut self, millis: u64, happening: Happening) {
-        self.at(self.now + millis, happening);
-    }
-
-    /// What a clock shows.
     pub(super) fn clock(&self) -> Now {
-        let wall = 1_767_225_600_000 + i64::try_from(self.now).expect("not that late");
-        Now { wall: Timestamp::from_millis(wall), monotonic: Duration::from_millis(self.now) }
+        at(self.now.try_into().unwrap())
     }
 
-    pub(super) fn seed_of(&self, node: usize) -> u64 {
-        self.seed.wrapping_mul(1_009).wrapping_add(u64::try_from(node).expect("few nodes"))
+    pub(super) fn cover(&mut self, situation: &'static str) {
+        self.covered.insert(situation);
     }
 
-    pub(super) fn count(&mut self, what: &'static str) {
-        *self.counts.entry(what).or_default() += 1;
+    pub(super) fn random_node(&mut self) -> usize {
+        self.rng.random_range(0..self.nodes.len())
     }
 
-    /// A message for another realm, or for the own mailbox: late, lost, or twice.
+    pub(super) fn pick<T: Copy>(&mut self, choices: &[T]) -> T {
+        *choices.choose(&mut self.rng).unwrap()
+    }
+
+    /// Publishes on the backbone, which delays the message and may lose or duplicate it.
     pub(super) fn send(&mut self, from: usize, subject: &Subject, bytes: &Bytes) {
-        let topic = subject.as_str().parse();
-        let (realm, kind) = match topic {
+        (self.now, subject.as_str(), bytes).hash(&mut self.hasher);
+        let (realm, mailbox) = match subject.as_str().parse() {
             Ok(Topic::Mailbox(kind, realm)) => (realm, Some(kind)),
             Ok(Topic::RouteInbox(realm, _)) => (realm, None),
-            _ => return self.truth.broken(format!("published on the backbone: {subject}")),
+            _ => panic!("{subject} is not a backbone topic"),
         };
-        let Some(to) = self.by_realm.get(&realm).copied() else {
-            return self.count("sent to nobody");
-        };
-        let copies = if self.chance(self.plan.repeated) { 2 } else { 1 };
-        for copy in 0..copies {
-            if copy == 1 {
-                self.count("repeated");
-            }
-            if self.is_divided(from, to) || self.chance(self.plan.lost) {
-                self.count("lost");
+        let Some(&to) = self.by_realm.get(&realm) else { return self.cover("unknown realm") };
+        let duplicated = self.rng.random_ratio(self.duplicate_percent, 100);
+        if duplicated {
+            self.cover("duplicated");
+        }
+        for _ in 0..=u8::from(duplicated) {
+            let partitioned = (self.partition >> from ^ self.partition >> to) & 1 == 1;
+            if partitioned || self.rng.random_ratio(self.loss_percent, 100) {
+                self.cover("lost");
                 continue;
             }
-            let way = self.random.random_range(1..=self.plan.latency);
-            let happening = match kind {
-                Some(kind) => Happening::Mail(to, kind, bytes.clone()),
-                None => Happening::Route(to, bytes.clone()),
+            let event = match mailbox {
+                Some(kind) => Event::Mailbox(kind, bytes.clone()),
+                None => Event::RouterInbox(bytes.clone()),
             };
-            self.after(way, happening);
+            let latency = self.rng.random_range(1..=self.max_latency);
+            self.schedule(latency, to, event);
         }
     }
+}
 
-    fn chance(&mut self, of_a_thousand: u32) -> bool {
-        self.random.random_ratio(of_a_thousand, 1_000)
+/// Returns a tree in which most realms are named after their parent.
+fn random_tree(with_loop: bool, rng: &mut StdRng) -> Vec<Routes> {
+    let mut tree = vec![Routes::new(realm("root"))];
+    for number in 1..REALMS {
+        let parent = &mut tree[rng.random_range(number.saturating_sub(12)..number)];
+        let prefix = if rng.random_ratio(1, 10) { "z" } else { &format!("{}.n", parent.realm()) };
+        let name = realm(&format!("{prefix}{number}"));
+        parent.add_child(name.clone()).unwrap();
+        let routes = Routes::new(name).with_parent(parent.realm().clone()).unwrap();
+        tree.push(routes);
     }
-
-    /// FNV-1a over everything that happens, in its order.
-    fn note(&mut self, happening: &Happening) {
-        let (kind, node, bytes): (u8, usize, &[u8]) = match happening {
-            Happening::Act(_) => (0, 0, &[]),
-            Happening::Fault(_) => (1, 0, &[]),
-            Happening::Mail(node, _, bytes) => (2, *node, bytes),
-            Happening::Route(node, bytes) => (3, *node, bytes),
-            Happening::Inside(node, _, bytes) => (4, *node, bytes),
-            Happening::Reply(node, id, _) => (5, *node, &id.0),
-            Happening::Wake(node) => (6, *node, &[]),
-            Happening::GiveUp(node, _) => (7, *node, &[]),
-            Happening::Tick(node) => (8, *node, &[]),
-        };
-        let node = u8::try_from(node).unwrap_or(u8::MAX);
-        for byte in
-            self.now.to_le_bytes().into_iter().chain([kind, node]).chain(bytes.iter().copied())
-        {
-            self.hash = (self.hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3);
+    assert_eq!(check_tree(&tree), []);
+    if with_loop {
+        for (name, parent) in [("loop-a", "loop-b"), ("loop-b", "loop-a")] {
+            let mut routes = Routes::new(realm(name)).with_parent(realm(parent)).unwrap();
+            // Both routers cover this child, so neither drops its messages as transit.
+            routes.add_child(realm("loop-child")).unwrap();
+            tree.push(routes);
         }
     }
+    tree
 }

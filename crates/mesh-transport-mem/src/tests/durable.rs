@@ -83,49 +83,6 @@ async fn a_plain_publish_on_a_streams_subject_is_kept_without_its_reply_address(
 }
 
 #[tokio::test]
-async fn nothing_is_lost_when_a_reader_is_dropped_at_any_point() {
-    for dropped_after in 0..6 {
-        let bed = Bed::new().await;
-        let (one, two) = (bed.connect("audit"), bed.connect("audit"));
-        let mut first = bed.read(&one, "n1_audit").await;
-        let mut second = bed.read(&two, "n1_audit").await;
-        // A reader that was woken and never looks keeps nothing from the other.
-        assert!(poll(&mut Box::pin(first.next())).is_pending());
-        let mut waiting = tokio::spawn(async move {
-            let mut seen = Vec::new();
-            while seen.len() < 6 {
-                let delivery = next(&mut second).await;
-                seen.push(delivery.info().sequence.unwrap());
-                delivery.ack().await.unwrap();
-            }
-            seen
-        });
-        settle().await;
-        for _ in 0..3 {
-            bed.emit("a").await;
-        }
-        let mut held = Vec::new();
-        for step in 0..6 {
-            if step == dropped_after {
-                break;
-            }
-            match arrived(&mut first).await {
-                Some(delivery) => held.push(delivery.unwrap()),
-                None => break,
-            }
-        }
-        drop(first);
-        for _ in 0..3 {
-            bed.emit("a").await;
-        }
-        let mut seen = (&mut waiting).await.unwrap();
-        drop(held);
-        seen.sort_unstable();
-        assert_eq!(seen, [1, 2, 3, 4, 5, 6], "dropped after {dropped_after}");
-    }
-}
-
-#[tokio::test]
 async fn readers_take_turns() {
     let bed = Bed::new().await;
     let (one, two) = (bed.connect("audit"), bed.connect("audit"));

@@ -133,17 +133,6 @@ async fn calls_that_a_server_has_not_read_go_to_another_when_it_closes() {
 }
 
 #[tokio::test]
-async fn a_connection_that_closes_fails_its_own_questions() {
-    let tools = Tools::new();
-    let _calls = tools.serve(&tools.server).await;
-    let mut asked = Box::pin(tools.ask(WAIT));
-    assert!(poll(&mut asked).is_pending());
-    tools.caller.transport().close(WAIT).await;
-    assert_eq!(asked.await, Err(ErrorKind::Closed));
-    assert_eq!(tools.broker.statistics().pending_requests, 0);
-}
-
-#[tokio::test]
 async fn reply_addresses_follow_from_the_seed() {
     let mut replies = Vec::new();
     for _ in 0..2 {

@@ -115,7 +115,7 @@ async fn calls_from_several_threads_end_once_each_and_leave_nothing() {
                 let gateway = client.gateway().unwrap();
                 let rate = gateway.guards().of("rate").map_or(0, |rate| rate.refused);
                 let taken = counts.matched + counts.unknown + rate + gateway.status().lost();
-                if short == ALL / 2 && taken == ANSWERS {
+                if short == ALL / 2 && taken == ANSWERS && answered == counts.matched {
                     asking.abort_all();
                 }
                 assert!(Instant::now() < patience, "{counts:?}, {short} short ones ended");

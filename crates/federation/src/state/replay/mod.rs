@@ -1,7 +1,5 @@
 //! Replay marks that several gateways of one realm share.
 
-mod key;
-mod loose;
 #[cfg(test)]
 mod tests;
 
@@ -12,19 +10,23 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use mesh_core::guard::{Inbound, Now, Refusal, Reservation, Stage, Verdict};
+use mesh_core::guard::{Inbound, Now, Refusal, ReplayId, Reservation, Stage, Verdict};
 use mesh_core::mx::EdgeCode;
 use mesh_core::name::RealmName;
 use mesh_core::port::Clock;
 use mesh_core::store::{
     Expected, KeyValue, Removed, Revision, StoreError, StoreErrorKind, StoreKey, Written,
 };
+use parking_lot::Mutex;
+use sha2::{Digest as _, Sha256};
 
 use crate::Random;
 use crate::edge::{Arrival, AsyncGuard};
+use crate::expiring::ExpiringMap;
+use crate::local::limited;
 
-use key::key;
-use loose::Loose;
+/// The maximum number of orphaned entries. Beyond it, a retry is dropped as a replay.
+const MAX_ORPHANS: usize = 4096;
 
 /// How a [`SharedReplay`] marks.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -88,7 +90,8 @@ pub struct SharedReplay {
     options: SharedReplayOptions,
     /// What this gateway writes as a mark's value.
     mine: Bytes,
-    loose: Loose,
+    /// Entries of refused messages that may be in the store because a write or removal failed.
+    orphans: Mutex<ExpiringMap<StoreKey, ()>>,
     counts: Counts,
 }
 
@@ -115,8 +118,8 @@ impl SharedReplay {
         options: SharedReplayOptions,
     ) -> Self {
         let mine = Bytes::copy_from_slice(&random.bits());
-        let (loose, counts) = (Loose::default(), Counts::default());
-        Self { store, realm, clock, options, mine, loose, counts }
+        let (orphans, counts) = (Mutex::default(), Counts::default());
+        Self { store, realm, clock, options, mine, orphans, counts }
     }
 
     async fn mark(&self, inbound: &Inbound<'_>) -> Verdict {
@@ -140,15 +143,15 @@ impl SharedReplay {
         let lifetime = self.options.lifetime;
         let made = self.store.write(key, self.mine.clone(), lifetime, Expected::Absent).await?;
         if let Written::Done(revision) = made {
-            self.loose.take(key);
+            self.orphans.lock().remove(key);
             return Ok(Some(revision));
         }
-        if !self.loose.has(key) {
+        if self.orphans.lock().get(key).is_none() {
             return Ok(None);
         }
         let Some(entry) = self.store.read(key).await? else { return Ok(None) };
         // Once, whoever else asks meanwhile.
-        if entry.value != self.mine || !self.loose.take(key) {
+        if entry.value != self.mine || self.orphans.lock().remove(key).is_none() {
             return Ok(None);
         }
         count(&self.counts.retaken);
@@ -163,7 +166,7 @@ impl SharedReplay {
         } else {
             count(&self.counts.away);
             // It may have been made all the same.
-            self.loose.leave(key, self.clock.monotonic().saturating_add(self.options.lifetime));
+            self.add_orphan(key);
         }
         tracing::debug!(%error, "a replay mark could not be made");
         match self.options.away {
@@ -178,17 +181,19 @@ impl SharedReplay {
         }
     }
 
+    fn add_orphan(&self, key: StoreKey) {
+        let mut orphans = self.orphans.lock();
+        if orphans.len() < MAX_ORPHANS || orphans.get(&key).is_some() {
+            orphans.insert(key, (), self.clock.monotonic().saturating_add(self.options.lifetime));
+        }
+    }
+
     async fn within<T>(
         &self,
         call: impl Future<Output = Result<T, StoreError>> + Send,
     ) -> Result<T, StoreError> {
-        tokio::select! {
-            biased;
-            done = call => done,
-            () = self.clock.sleep(self.options.patience) => {
-                Err(StoreError::new(StoreErrorKind::Unavailable, "it takes too long"))
-            }
-        }
+        let timed_out = || Err(StoreError::new(StoreErrorKind::Unavailable, "timed out"));
+        limited(&*self.clock, self.options.patience, call).await.unwrap_or_else(timed_out)
     }
 }
 
@@ -219,13 +224,13 @@ impl AsyncGuard for SharedReplay {
             Err(error) => {
                 count(&self.counts.unreleased);
                 tracing::debug!(%error, "a replay mark could not be released");
-                self.loose.leave(key, self.clock.monotonic().saturating_add(self.options.lifetime));
+                self.add_orphan(key);
             }
         }
     }
 
     fn reclaim(&self, now: Now) -> usize {
-        self.loose.reclaim(now.monotonic)
+        self.orphans.lock().remove_expired(now.monotonic).len()
     }
 
     fn figures(&self) -> Vec<(&'static str, u64)> {
@@ -239,9 +244,26 @@ impl AsyncGuard for SharedReplay {
             ("unchecked", read(unchecked)),
             ("retaken", read(retaken)),
             ("unreleased", read(unreleased)),
-            ("loose", self.loose.len() as u64),
+            ("loose", self.orphans.lock().len() as u64),
         ]
     }
+}
+
+/// Returns the store key of a message's replay entry, or `None` if the message has no ID.
+fn key(realm: &RealmName, inbound: &Inbound<'_>) -> Option<StoreKey> {
+    let (space, id) = match inbound.replay_id()? {
+        ReplayId::Message(id) => ("message", id),
+        ReplayId::Answer(id) => ("answer", id),
+    };
+    let mut hash = Sha256::new();
+    // Realm names are never empty, so all messages without a sender share one namespace.
+    for part in ["mesh/replay/1", realm.as_str(), space, inbound.from_realm.unwrap_or(""), id] {
+        // The length prefix distinguishes ("a", "bc") from ("ab", "c").
+        hash.update((part.len() as u64).to_be_bytes());
+        hash.update(part);
+    }
+    let hex: String = hash.finalize().iter().take(20).map(|byte| format!("{byte:02x}")).collect();
+    StoreKey::new(hex).ok()
 }
 
 fn count(counter: &AtomicU64) {

@@ -180,14 +180,13 @@ async fn whoever_chooses_that_lets_messages_pass_while_the_store_is_away() {
     assert_eq!(bed.figure(0, "unchecked"), 1);
 }
 
-#[tokio::test]
-async fn loose_marks_are_bounded() {
-    let loose = Loose::default();
-    for number in 0..=loose::MOST {
-        loose.leave(StoreKey::new(number.to_string()).unwrap(), Duration::from_secs(1));
+#[test]
+fn orphaned_entries_are_bounded() {
+    let bed = Bed::new();
+    for number in 0..=MAX_ORPHANS {
+        bed.gateways[0].add_orphan(StoreKey::new(number.to_string()).unwrap());
     }
-    assert_eq!(loose.len(), loose::MOST);
-    assert_eq!(loose.reclaim(Duration::from_secs(1)), loose::MOST);
+    assert_eq!(bed.figure(0, "loose"), MAX_ORPHANS as u64);
 }
 
 #[test]
