@@ -11,8 +11,13 @@ use std::collections::BTreeSet;
 
 use crate::fixture::*;
 
-test_on!({ memory: Memory, nats: Nats, amqp: Amqp }: only_the_owner_can_subscribe_to_a_mailbox, wildcard_subscriptions_are_refused, local_request_returns_reply_fault_or_no_responders);
-test_on!({ nats: Nats, amqp: Amqp }: gateways_of_a_realm_share_its_mailboxes, component_can_use_only_its_own_paths);
+test_on!(all: only_the_owner_can_subscribe_to_a_mailbox, wildcard_subscriptions_are_refused);
+test_on!({ nats: Nats, amqp: AmqpMemoryBus }: gateways_of_a_realm_share_its_mailboxes);
+test_on!(
+    { memory: Memory, nats: Nats, amqp: Amqp }:
+    local_request_returns_reply_fault_or_no_responders
+);
+test_on!({ nats: Nats, amqp: Amqp }: component_can_use_only_its_own_paths);
 
 async fn start(backend: Backend) -> Network {
     let plans = vec![RealmPlan::new("acme.com"), RealmPlan::new("matrix-3"), RealmPlan::new("été")];

@@ -7,8 +7,18 @@ use tokio::task::JoinSet;
 
 use crate::fixture::*;
 
-test_on!({ nats: Nats, full_tier_nats_memory_bus: NatsMemoryBus, full_tier_amqp: PrivateAmqp }: watch_resumes_and_reports_the_gap);
-test_on!({ full_tier_nats: Nats, full_tier_nats_memory_bus: NatsMemoryBus, full_tier_amqp: PrivateAmqp }: every_call_completes_once_despite_backbone_kills);
+test_on!(
+    { nats: Nats, full_tier_nats_memory_bus: NatsMemoryBus, full_tier_amqp: PrivateAmqp }:
+    watch_resumes_and_reports_the_gap
+);
+test_on!(
+    {
+        full_tier_nats: Nats,
+        full_tier_nats_memory_bus: NatsMemoryBus,
+        full_tier_amqp: PrivateAmqp
+    }:
+    every_call_completes_once_despite_backbone_kills
+);
 test_on!({ full_tier_nats: Nats }: local_bus_kill_leaves_no_request_unanswered);
 
 const SOURCE: &str = "desk.emits.said";
@@ -226,7 +236,7 @@ async fn every_call_completes_once_despite_backbone_kills(backend: Backend) {
                     RemoteError::TimedOut | RemoteError::Unavailable(_) | RemoteError::Transport(_),
                 ) => {}
                 // The local bus went down with the backbone, and the component has not
-                /// resubscribed yet.
+                // resubscribed yet.
                 Err(RemoteError::Refused { code, .. })
                     if backend.has_local_broker() && code == "MX.EDGE.HANDLER_ERROR" =>
                 {

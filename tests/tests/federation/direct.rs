@@ -11,7 +11,11 @@ use parking_lot::Mutex;
 use crate::fixture::*;
 
 test_on!({ memory: Memory }: direct_delivery_is_preferred, direct_delivery_in_doubt_is_not_resent);
-test_on!(all: failed_direct_delivery_falls_back_to_the_backbone, realm_without_a_gateway_is_unavailable);
+test_on!(
+    all:
+    failed_direct_delivery_falls_back_to_the_backbone,
+    realm_without_a_gateway_is_unavailable
+);
 
 /// A direct transport that records envelopes and fails on demand.
 #[derive(Debug, Default)]

@@ -8,7 +8,12 @@ use serde_json::Value;
 
 use crate::fixture::*;
 
-test_on!(all: lease_is_granted_refreshed_and_ended, watch_receives_events_and_refreshes_its_lease, principal_is_found_and_pushed_to_in_each_tab);
+test_on!(
+    all:
+    lease_is_granted_refreshed_and_ended,
+    watch_receives_events_and_refreshes_its_lease,
+    principal_is_found_and_pushed_to_in_each_tab
+);
 
 const SOURCE: &str = "desk.emits.said";
 const SINK: &str = "window.emits.heard";

@@ -2,7 +2,12 @@
 
 use crate::fixture::*;
 
-test_on!({ full_tier_nats: NatsMemoryBus }: malformed_messages_are_counted, forged_realms_do_not_starve_listed_ones, flooding_realm_does_not_starve_others);
+test_on!(
+    { full_tier_nats: NatsMemoryBus }:
+    malformed_messages_are_counted,
+    forged_realms_do_not_starve_listed_ones,
+    flooding_realm_does_not_starve_others
+);
 
 const ECHO: &str = "desk.accepts.echo";
 const MANY: usize = 50_000;

@@ -8,7 +8,16 @@ use std::sync::atomic::{AtomicU32, Ordering};
 
 use crate::fixture::*;
 
-test_on!(all: reply_to_a_third_realm_is_dropped, replayed_message_is_handled_once, rate_limited_request_can_be_retried, denied_request_can_be_retried_after_reload, misaddressed_expired_and_malformed_messages_are_dropped, internal_components_are_closed_to_other_realms, guard_in_shadow_mode_only_counts);
+test_on!(
+    all:
+    reply_to_a_third_realm_is_dropped,
+    replayed_message_is_handled_once,
+    rate_limited_request_can_be_retried,
+    denied_request_can_be_retried_after_reload,
+    misaddressed_expired_and_malformed_messages_are_dropped,
+    internal_components_are_closed_to_other_realms,
+    guard_in_shadow_mode_only_counts
+);
 
 const PATH: &str = "desk.accepts.greet";
 

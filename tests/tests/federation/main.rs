@@ -10,16 +10,16 @@
 
 /// Generates a module of tests for each case.
 ///
-/// `all:` runs the cases on memory, NATS and RabbitMQ, and in the full tier also on the backends
-/// that combine a real backbone with in-memory local buses.
+/// `all:` runs the cases on memory, NATS and RabbitMQ. A local bus on RabbitMQ needs a virtual host
+/// per realm, which is slow, so that backend is in the full tier.
 macro_rules! test_on {
     (all: $($case:ident),+) => {
         test_on!({
             memory: Memory,
             nats: Nats,
-            amqp: Amqp,
+            amqp: AmqpMemoryBus,
             full_tier_nats_memory_bus: NatsMemoryBus,
-            full_tier_amqp_memory_bus: AmqpMemoryBus
+            full_tier_amqp_local_bus: Amqp
         }: $($case),+);
     };
     ($backends:tt: $($case:ident),+) => {

@@ -11,7 +11,14 @@ use tokio::task::JoinSet;
 use crate::fixture::*;
 
 test_on!(all: switching_profiles_under_load_loses_nothing);
-test_on!({ full_tier_nats: Nats, full_tier_nats_memory_bus: NatsMemoryBus, full_tier_amqp: PrivateAmqp }: broker_kill_during_migration_causes_no_duplicates);
+test_on!(
+    {
+        full_tier_nats: Nats,
+        full_tier_nats_memory_bus: NatsMemoryBus,
+        full_tier_amqp: PrivateAmqp
+    }:
+    broker_kill_during_migration_causes_no_duplicates
+);
 
 const PATH: &str = "desk.accepts.greet";
 const EVENT_PATH: &str = "desk.emits.emit";

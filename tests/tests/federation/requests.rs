@@ -5,7 +5,16 @@ use mesh_federation::Call;
 
 use crate::fixture::*;
 
-test_on!(all: reply_uses_the_profile_of_the_request, reply_uses_the_mailbox_kind_of_the_request, backbone_has_only_mailbox_subscriptions, component_fault_reaches_the_caller, silent_component_causes_a_timeout, unserved_command_is_refused_immediately, event_is_published_locally_with_its_bare_body);
+test_on!(
+    all:
+    reply_uses_the_profile_of_the_request,
+    reply_uses_the_mailbox_kind_of_the_request,
+    backbone_has_only_mailbox_subscriptions,
+    component_fault_reaches_the_caller,
+    silent_component_causes_a_timeout,
+    unserved_command_is_refused_immediately,
+    event_is_published_locally_with_its_bare_body
+);
 
 async fn start(backend: Backend, clock: &ManualClock) -> Network {
     let home = RealmPlan::new("acme.com").with_gateway();

@@ -8,7 +8,12 @@ use mesh_federation::router::{DropReason, RouterBridge, RouterOptions, Routes};
 
 use crate::fixture::*;
 
-test_on!(all: message_is_routed_from_leaf_to_leaf, message_with_exhausted_ttl_is_dropped, message_to_unknown_realm_is_dropped);
+test_on!(
+    all:
+    message_is_routed_from_leaf_to_leaf,
+    message_with_exhausted_ttl_is_dropped,
+    message_to_unknown_realm_is_dropped
+);
 
 /// Each realm with its parent and children.
 const TREE: [(&str, Option<&str>, &[&str]); 4] = [
