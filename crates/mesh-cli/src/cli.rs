@@ -2,10 +2,10 @@
 
 use clap::{Parser, Subcommand};
 
+#[cfg(unix)]
+use crate::credential;
 use crate::shell::{EXIT_CODES, Output};
 use crate::{bus, check, demo, explain, federation, graph, manual, perm, simulate};
-#[cfg(unix)]
-use crate::{credential, operator};
 
 /// Validate, inspect, simulate and operate a service mesh.
 #[derive(Debug, Parser)]
@@ -28,7 +28,7 @@ pub(crate) enum Command {
     Topic(explain::topic::Topic),
     Federation(federation::Federation),
     #[cfg(unix)]
-    Operator(operator::Operator),
+    Operator(credential::Operator),
     #[cfg(unix)]
     Credential(credential::Credential),
     Perm(perm::Perm),

@@ -12,8 +12,6 @@ mod graph;
 mod log;
 mod manual;
 mod mesh_files;
-#[cfg(unix)]
-mod operator;
 mod perm;
 mod runtime;
 mod shell;
@@ -41,7 +39,7 @@ fn main() -> ExitCode {
         Command::Topic(asked) => explain::topic::run(&asked, &mut shell),
         Command::Federation(asked) => federation::run(&asked, &mut shell),
         #[cfg(unix)]
-        Command::Operator(asked) => operator::run(&asked, &mut shell),
+        Command::Operator(asked) => credential::run_operator(&asked, &mut shell),
         #[cfg(unix)]
         Command::Credential(asked) => credential::run(&asked, &mut shell),
         Command::Perm(asked) => perm::run(&asked, &mut shell),

@@ -2,23 +2,29 @@
 
 #[cfg(all(feature = "supervisor", unix))]
 pub mod adoption;
+#[cfg(all(any(feature = "supervisor", feature = "secrets"), unix))]
+mod atomic_write;
 pub mod compose;
-#[cfg(feature = "folder")]
+// Public only for the fuzz targets and the tests against a real server.
+#[cfg(all(feature = "supervisor", unix))]
+#[doc(hidden)]
 pub mod conf;
-#[cfg(feature = "folder")]
-pub mod folder;
+#[cfg(all(feature = "supervisor", unix))]
+mod digest;
 #[cfg(feature = "genesis")]
 pub mod genesis;
 pub mod graph;
+#[cfg(all(feature = "supervisor", unix))]
+pub mod monitor;
 pub mod perm;
 #[cfg(all(feature = "secrets", unix))]
 pub mod secrets;
+#[cfg(any(feature = "genesis", feature = "supervisor"))]
+mod serde_text;
 #[cfg(feature = "signed")]
 pub mod signed;
 #[cfg(all(feature = "supervisor", unix))]
 pub mod supervisor;
 mod version;
-#[cfg(any(feature = "folder", all(feature = "secrets", unix)))]
-mod whole;
 
 pub use version::Version;

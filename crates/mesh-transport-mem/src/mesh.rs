@@ -148,7 +148,7 @@ impl InMemoryMesh {
         Ok(())
     }
 
-    /// Takes this principal's user away, as `mesh operator revoke` does: its connections are dropped, and
+    /// Takes this principal's user away, as `mesh credential revoke` does: its connections are dropped, and
     /// none is made again. The answer is how many that were.
     pub fn revoke(&self, principal: &Principal) -> usize {
         self.change(|known| match known {

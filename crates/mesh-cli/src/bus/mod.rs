@@ -1,11 +1,10 @@
-//! `mesh bus`: the mesh's own broker, from its composed file.
+//! `mesh bus`: run and administer the mesh's broker.
 
 #[cfg(unix)]
 mod adopt;
 #[cfg(unix)]
 mod certificate;
 mod genesis;
-mod reach;
 #[cfg(unix)]
 mod run;
 #[cfg(unix)]
@@ -15,36 +14,36 @@ use clap::{Args, Subcommand};
 
 use crate::shell::{Exit, Failure, Shell};
 
-/// The mesh's own broker: run it, raise it, look at it.
+/// Run, provision and inspect the mesh's broker.
 #[derive(Debug, Args)]
 pub(crate) struct Bus {
     #[command(subcommand)]
-    verb: Verb,
+    command: Command,
 }
 
 #[derive(Debug, Subcommand)]
-enum Verb {
+enum Command {
     #[cfg(unix)]
     Adopt(adopt::Adopt),
     #[cfg(unix)]
     Certificate(certificate::Certificate),
     #[cfg(unix)]
     Run(run::Run),
-    Genesis(genesis::Genesis),
+    Genesis(genesis::GenesisArgs),
     #[cfg(unix)]
-    Status(status::Status),
+    Status(status::StatusArgs),
 }
 
-pub(crate) fn run(asked: &Bus, shell: &mut Shell) -> Result<Exit, Failure> {
-    match &asked.verb {
+pub(crate) fn run(args: &Bus, shell: &mut Shell) -> Result<Exit, Failure> {
+    match &args.command {
         #[cfg(unix)]
-        Verb::Adopt(asked) => adopt::run(asked, shell),
+        Command::Adopt(args) => adopt::run(args, shell),
         #[cfg(unix)]
-        Verb::Certificate(asked) => certificate::run(asked, shell),
+        Command::Certificate(args) => certificate::run(args, shell),
         #[cfg(unix)]
-        Verb::Run(asked) => run::run(asked, shell),
-        Verb::Genesis(asked) => genesis::run(asked, shell),
+        Command::Run(args) => run::run(args, shell),
+        Command::Genesis(args) => genesis::run(args, shell),
         #[cfg(unix)]
-        Verb::Status(asked) => status::run(asked, shell),
+        Command::Status(args) => status::run(args, shell),
     }
 }

@@ -1,38 +1,59 @@
-//! `mesh credential`: what somebody was given, as a file to connect with; and everybody's, given anew and taken away.
+//! `mesh credential`, `mesh operator` and `mesh perm compose`: the commands that use the secret store.
 
-mod chosen;
-mod open;
-mod restore;
-mod revoke;
-mod rotate;
+mod accounts;
+mod change;
+pub(crate) mod compose;
+mod deploy;
+mod keys;
+mod list;
 
 use clap::{Args, Subcommand};
+pub(crate) use deploy::{compose_failure, write_deactivated};
 
-use crate::operator;
 use crate::shell::{Exit, Failure, Shell};
 
-/// Credentials: open one's own, and give everybody's anew or take them away.
+/// Decrypt, list, rotate, revoke and restore credentials.
 #[derive(Debug, Args)]
 pub(crate) struct Credential {
     #[command(subcommand)]
-    verb: Verb,
+    command: CredentialCommand,
 }
 
 #[derive(Debug, Subcommand)]
-enum Verb {
-    Open(open::Open),
-    Rotate(rotate::Rotate),
-    Revoke(revoke::Revoke),
-    Restore(restore::Restore),
-    List(operator::List),
+enum CredentialCommand {
+    Open(keys::Open),
+    Rotate(change::Rotate),
+    Revoke(change::Revoke),
+    Restore(change::Restore),
+    List(list::List),
 }
 
-pub(crate) fn run(asked: &Credential, shell: &mut Shell) -> Result<Exit, Failure> {
-    match &asked.verb {
-        Verb::Open(asked) => open::run(asked, shell),
-        Verb::Rotate(asked) => rotate::run(asked, shell),
-        Verb::Revoke(asked) => revoke::run(asked, shell),
-        Verb::Restore(asked) => restore::run(asked, shell),
-        Verb::List(asked) => operator::list(asked, shell),
+pub(crate) fn run(args: &Credential, shell: &mut Shell) -> Result<Exit, Failure> {
+    match &args.command {
+        CredentialCommand::Open(args) => keys::open(args, shell),
+        CredentialCommand::Rotate(args) => change::rotate(args, shell),
+        CredentialCommand::Revoke(args) => change::revoke(args, shell),
+        CredentialCommand::Restore(args) => change::restore(args, shell),
+        CredentialCommand::List(args) => list::run(args, shell),
+    }
+}
+
+/// Issue credentials to people.
+#[derive(Debug, Args)]
+pub(crate) struct Operator {
+    #[command(subcommand)]
+    command: OperatorCommand,
+}
+
+#[derive(Debug, Subcommand)]
+enum OperatorCommand {
+    Issue(Box<change::Issue>),
+    Keygen(keys::Keygen),
+}
+
+pub(crate) fn run_operator(args: &Operator, shell: &mut Shell) -> Result<Exit, Failure> {
+    match &args.command {
+        OperatorCommand::Issue(args) => change::issue(args, shell),
+        OperatorCommand::Keygen(args) => keys::keygen(args, shell),
     }
 }

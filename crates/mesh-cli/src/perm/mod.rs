@@ -1,56 +1,39 @@
-//! `mesh perm`: accounts composed from a mesh's files, and who may what by them.
+//! `mesh perm`: compose, query and compare permissions.
 
-#[cfg(unix)]
-mod broker;
-mod can_i;
-#[cfg(unix)]
-mod compose;
-#[cfg(unix)]
-mod composed;
 mod diff;
-mod explain;
 pub(crate) mod files;
-#[cfg(unix)]
-mod minting;
-mod shown;
-#[cfg(unix)]
-pub(crate) mod token;
-mod user;
-mod who;
+mod query;
 
 use clap::{Args, Subcommand};
 
 #[cfg(unix)]
-pub(crate) use broker::{Account, Format};
-#[cfg(unix)]
-pub(crate) use minting::made;
-
+use crate::credential::compose;
 use crate::shell::{Exit, Failure, Shell};
 
-/// Who may do what on the mesh's broker: compose it, ask it, compare it.
+/// Compose, query and compare broker permissions.
 #[derive(Debug, Args)]
 pub(crate) struct Perm {
     #[command(subcommand)]
-    verb: Verb,
+    command: Command,
 }
 
 #[derive(Debug, Subcommand)]
-enum Verb {
+enum Command {
     #[cfg(unix)]
-    Compose(compose::Compose),
-    CanI(can_i::CanI),
-    Explain(explain::Explain),
-    Who(who::AskWho),
-    Diff(diff::Compare),
+    Compose(Box<compose::Compose>),
+    CanI(query::CanI),
+    Explain(query::Explain),
+    Who(query::Who),
+    Diff(diff::DiffArgs),
 }
 
-pub(crate) fn run(asked: &Perm, shell: &mut Shell) -> Result<Exit, Failure> {
-    match &asked.verb {
+pub(crate) fn run(args: &Perm, shell: &mut Shell) -> Result<Exit, Failure> {
+    match &args.command {
         #[cfg(unix)]
-        Verb::Compose(asked) => compose::run(asked, shell),
-        Verb::CanI(asked) => can_i::run(asked, shell),
-        Verb::Explain(asked) => explain::run(asked, shell),
-        Verb::Who(asked) => who::run(asked, shell),
-        Verb::Diff(asked) => diff::run(asked, shell),
+        Command::Compose(args) => compose::run(args, shell),
+        Command::CanI(args) => query::can_i(args, shell),
+        Command::Explain(args) => query::explain(args, shell),
+        Command::Who(args) => query::who(args, shell),
+        Command::Diff(args) => diff::run(args, shell),
     }
 }

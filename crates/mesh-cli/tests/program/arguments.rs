@@ -116,7 +116,15 @@ fn what_nobody_could_accept_is_refused_before_a_broker_is_asked() {
     ] {
         let run = program()
             .current_dir(&folder.0)
-            .args(["bus", "genesis", "--credential", "none.json", "--mend", "--accept", accept])
+            .args([
+                "bus",
+                "genesis",
+                "--credential",
+                "none.json",
+                "--reconcile",
+                "--accept",
+                accept,
+            ])
             .output()
             .unwrap();
         assert_eq!(run.status.code(), Some(2));

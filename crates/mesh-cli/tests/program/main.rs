@@ -5,34 +5,18 @@
 #[cfg(unix)]
 mod arguments;
 #[cfg(unix)]
-mod bus;
-#[cfg(unix)]
-mod bus_run;
-#[cfg(unix)]
 mod captured;
-#[cfg(unix)]
-mod changes;
 mod check;
 #[cfg(unix)]
 mod composed;
-mod credential;
 #[cfg(unix)]
-mod credential_live;
-#[cfg(unix)]
-mod enrolment;
+mod control;
 mod explain;
 #[cfg(unix)]
 mod federation;
 mod graph;
 #[cfg(unix)]
-mod operator;
-#[cfg(unix)]
-mod operator_live;
-mod perm;
-#[cfg(unix)]
 mod pipes;
-#[cfg(unix)]
-mod secrets_bed;
 mod shell;
 mod simulate;
 mod snapshots;

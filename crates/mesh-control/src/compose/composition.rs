@@ -1,19 +1,23 @@
-use std::collections::{HashMap, HashSet};
+//! Resolution of a mesh file and its manifests.
+
+use std::collections::{BTreeMap, HashMap, HashSet};
+use std::sync::Arc;
 
 use mesh_core::identity::Principal;
 use mesh_core::manifest::{
     Bus, Mesh, MeshFile, ModuleManifest, Problem, ProblemKind, Problems, Severity,
 };
+use mesh_core::name::ModuleName;
 use mesh_core::subject::{MAX_SUBJECT_BYTES, SubjectError, SubjectProblem};
 use mesh_core::topology::Topology;
 
-use super::manifests::Manifests;
-use super::nats;
-use super::principals::users;
+use super::model::{More, Refused, Source, User};
+use super::nats::{self, ComposeError, Place};
 use super::rabbit::{Definitions, Host, Member, PasswordHash, RabbitError};
-use super::{ComposeError, More, Place, Refused, Source, User, Verifiers};
+use super::users::users;
+use super::verifier::Verifiers;
 
-/// What follows from a mesh's files: who has a user with which grants, and what the broker holds.
+/// The users, grants and topology that a mesh's files define.
 #[derive(Clone, Debug)]
 pub struct Composition {
     mesh: Mesh,
@@ -25,69 +29,67 @@ pub struct Composition {
 }
 
 impl Composition {
-    /// Composes a mesh file and its manifests, which may come in any order. A manifest belongs to the
-    /// assignment of its module's name.
+    /// Composes a mesh file and its manifests, which may be in any order.
     ///
-    /// A manifest that can't be read, two of one module of which none is the one that the mesh file names,
-    /// one that claims a seat which another module has, one that no assignment wants, and an assignment
-    /// without one are [`refused`](Self::refused), and everybody else is composed as if they were not there.
-    /// What is wrong *between* files takes nothing from anybody: a call of a tool that is not there is
-    /// granted, since the caller's manifest says so, and told as a [warning](Self::warnings).
+    /// Invalid, duplicate, unassigned and missing manifests, and those with a conflicting seat
+    /// claim, are [`refused`](Self::refused). The other modules are composed without them.
+    /// Inconsistencies between files, such as a call to an unknown tool, are
+    /// [warnings](Self::warnings) and remove no grant.
     ///
     /// # Errors
-    /// Every [`Problem`] of the mesh file itself; a node that it does not list is one.
+    /// Returns every [`Problem`] of the mesh file itself, including references to unlisted nodes.
     pub fn of(
         mesh_file: Source<'_>,
         manifests: &[Source<'_>],
         more: &More,
     ) -> Result<Self, Problems> {
         let file = MeshFile::parse(mesh_file.file, mesh_file.text)?;
-        let Manifests { mut sound, mut refused } = Manifests::of(&file, manifests);
-        let (mut mesh, mut problems) = Mesh::resolve_as_far(&file, &sound);
-        let seconds = second_claims(&mut sound, &problems);
-        if !seconds.is_empty() {
-            refused.extend(seconds);
-            (mesh, problems) = Mesh::resolve_as_far(&file, &sound);
+        let Manifests { mut valid, mut refused } = Manifests::of(&file, manifests);
+        let (mut mesh, mut problems) = Mesh::resolve_as_far(&file, &valid);
+        let duplicates = reject_duplicate_claims(&mut valid, &problems);
+        if !duplicates.is_empty() {
+            refused.extend(duplicates);
+            (mesh, problems) = Mesh::resolve_as_far(&file, &valid);
         }
-        let broken = refused.iter().filter_map(|refused| refused.module.clone());
-        let broken: HashSet<String> = broken.collect();
-        let (mut bad, mut warnings) = (Vec::new(), Vec::new());
+        let invalid = refused.iter().filter_map(|refused| refused.module.clone());
+        let invalid: HashSet<String> = invalid.collect();
+        let (mut errors, mut warnings) = (Vec::new(), Vec::new());
         for problem in problems {
             match &problem.kind {
-                // Of a module that has a seat and runs twice, nobody knows which is meant.
+                // A seat holder that is assigned twice is ambiguous.
                 ProblemKind::UnknownNode { .. } | ProblemKind::SeatTaken { .. } => {
-                    bad.push(problem);
+                    errors.push(problem);
                 }
-                // The file that was to be its manifest is refused already, and says why.
-                ProblemKind::UnknownModule { module, .. } if broken.contains(module.as_str()) => {}
+                // Its manifest has already been reported.
+                ProblemKind::UnknownModule { module, .. } if invalid.contains(module.as_str()) => {}
                 ProblemKind::UnknownModule { module, .. }
                 | ProblemKind::UnassignedManifest(module) => {
                     refused.push(Refused::of(Some(module.to_string()), problem));
                 }
-                _ => warnings.extend(told(problem, &broken)),
+                _ => warnings.extend(as_warning(problem, &invalid)),
             }
         }
-        if let Some(bad) = bad.into_iter().map(Problems::from).reduce(Problems::and) {
-            return Err(bad);
+        if let Some(errors) = errors.into_iter().map(Problems::from).reduce(Problems::and) {
+            return Err(errors);
         }
         refused.sort_by(|a, b| (&a.file, &a.module).cmp(&(&b.file, &b.module)));
-        let composed = Self::whole(mesh, file.bus.clone(), more);
+        let composed = Self::build(mesh, file.bus.clone(), more);
         let composed = composed.map_err(|error| too_long(&file, error))?;
-        if let Some(twice) = composed.twice(&file) {
-            return Err(twice);
+        if let Some(duplicate) = composed.duplicate_users(&file) {
+            return Err(duplicate);
         }
         Ok(Self { refused, warnings, ..composed })
     }
 
-    /// The same of a mesh whose files agree, with `bus` in place of what its file says of it.
+    /// Composes a validated mesh, with `bus` replacing the mesh file's `[bus]` table.
     ///
     /// # Errors
-    /// `TooLong` where names are too long together: none that a file can hold are.
+    /// Returns `TooLong` if a subject exceeds the limit, which parsed names cannot cause.
     pub fn of_mesh(mesh: &Mesh, bus: &Bus, more: &More) -> Result<Self, SubjectError> {
-        Self::whole(mesh.clone(), bus.clone(), more)
+        Self::build(mesh.clone(), bus.clone(), more)
     }
 
-    fn whole(mesh: Mesh, bus: Bus, more: &More) -> Result<Self, SubjectError> {
+    fn build(mesh: Mesh, bus: Bus, more: &More) -> Result<Self, SubjectError> {
         Ok(Self {
             users: users(&mesh, &bus, more)?,
             topology: mesh.topology()?.with_events(bus.events.max_bytes),
@@ -98,8 +100,8 @@ impl Composition {
         })
     }
 
-    /// The users that two entries of the mesh file stand for: a realm's, and a module that is called like it.
-    fn twice(&self, file: &MeshFile) -> Option<Problems> {
+    /// Reports realm users whose names collide with a module's.
+    fn duplicate_users(&self, file: &MeshFile) -> Option<Problems> {
         let pairs = self.users.windows(2).filter(|pair| pair[0].name() == pair[1].name());
         let problems = pairs.filter_map(|pair| {
             let mut lines = [pair[0].line()?, pair[1].line()?];
@@ -111,89 +113,90 @@ impl Composition {
         problems.reduce(Problems::and)
     }
 
-    /// Who has a user, by name.
+    /// Returns the users, sorted by name.
     #[must_use]
     pub fn users(&self) -> &[User] {
         &self.users
     }
 
-    /// The user of this name.
+    /// Returns the user with this name.
     #[must_use]
     pub fn user(&self, name: &str) -> Option<&User> {
         let found = self.users.binary_search_by(|user| user.name().cmp(name));
         found.ok().map(|index| &self.users[index])
     }
 
-    /// The users of this principal: two for the controller where the accounts are split, the one beside the
-    /// streams first; one for everybody else who has one.
+    /// Returns the users of a principal. With split accounts the controller has two, and the one in
+    /// the streams' account comes first.
     pub fn users_of<'a>(&'a self, principal: &'a Principal) -> impl Iterator<Item = &'a User> {
         self.users.iter().filter(move |user| user.principal() == principal)
     }
 
-    /// The mesh, without what is refused.
+    /// Returns the mesh without the refused modules.
     #[must_use]
     pub fn mesh(&self) -> &Mesh {
         &self.mesh
     }
 
-    /// The streams and consumers.
+    /// Returns the streams and consumers.
     #[must_use]
     pub fn topology(&self) -> &Topology {
         &self.topology
     }
 
-    /// How the mesh file wants its server and its accounts.
+    /// Returns the server and account settings.
     #[must_use]
     pub fn bus(&self) -> &Bus {
         &self.bus
     }
 
-    /// Modules without an account, since their manifests are wrong; by file.
+    /// Returns the modules that have no account because of an invalid manifest, sorted by file.
     #[must_use]
     pub fn refused(&self) -> &[Refused] {
         &self.refused
     }
 
-    /// What may not be meant, and what is wrong between the files without taking anything from anybody.
-    /// All of them have the severity of a warning.
+    /// Returns the problems that remove no grant. All have warning severity.
     #[must_use]
     pub fn warnings(&self) -> &[Problem] {
         &self.warnings
     }
 
-    /// The whole configuration of the mesh's nats-server, which holds `verifiers` and no secret: byte for
-    /// byte the same for the same files, verifiers and place, whatever the order of anything.
+    /// Renders the nats-server configuration, which contains verifiers but no secrets.
+    ///
+    /// The output is deterministic and independent of the order of the inputs.
     ///
     /// # Errors
-    /// [`ComposeError`], with the user or the field.
+    /// Returns a [`ComposeError`] that names the user or field.
     pub fn nats(&self, verifiers: &dyn Verifiers, place: &Place) -> Result<String, ComposeError> {
-        nats::file(self, verifiers, place)
+        nats::file(&self.bus, &self.users, verifiers, place)
     }
 
-    /// The accounts and their users alone, for a server that is somebody else's: what stands within its
-    /// `accounts { … }`, without a system account, which it has or hasn't. Its other accounts know nothing of
-    /// these, and these nothing of them.
+    /// Renders only the accounts, for inclusion in the `accounts` block of a shared server.
+    ///
+    /// The system account is omitted, and nothing is exported to or imported from other accounts.
     ///
     /// # Errors
-    /// As [`nats`](Self::nats).
+    /// See [`nats`](Self::nats).
     pub fn nats_accounts(&self, verifiers: &dyn Verifiers) -> Result<String, ComposeError> {
-        nats::accounts(self, verifiers)?.within()
+        nats::accounts(&self.bus, &self.users, verifiers)?.within()
     }
 
-    /// The definitions of this mesh on a RabbitMQ (protocol §7), in a virtual host of this name: everybody's
-    /// account, and the durable queues. `hash` is asked by the names that users have here, `mail.n1`; on AMQP
-    /// they log in as [`Principal::amqp_user`], and the controller as `substrate`.
+    /// Returns the RabbitMQ users and durable queues for a virtual host (protocol §7).
+    ///
+    /// `hash` is called with NATS user names such as `mail.n1`. On AMQP, users log in as
+    /// [`Principal::amqp_user`], and the controller as `substrate`.
     ///
     /// # Errors
-    /// [`RabbitError`], with everybody who has no hash.
+    /// Returns a [`RabbitError`] that lists the users without a hash.
     pub fn rabbit(
         &self,
         vhost: &str,
         hash: &dyn Fn(&str) -> Option<PasswordHash>,
     ) -> Result<Definitions, RabbitError> {
         let mut host = Host::new(vhost)?;
-        let mut without = Vec::new();
-        // Realms have virtual hosts of their own, tokens are a nats-server's, and on AMQP the controller is one user.
+        let mut missing = Vec::new();
+        // Realms have their own virtual hosts, tokens are NATS-only, and the controller is one user.
         let here = self.users.iter().filter(|user| {
             let controllers = matches!(user.principal(), Principal::Controller { .. });
             let elsewhere = user.account().is_realms()
@@ -202,7 +205,7 @@ impl Composition {
         });
         for user in here {
             let Some(hash) = hash(user.name()) else {
-                without.push(user.name().to_owned());
+                missing.push(user.name().to_owned());
                 continue;
             };
             let principal = user.principal().clone();
@@ -211,20 +214,20 @@ impl Composition {
                 _ => Member::new(principal, user.permissions(), hash),
             })?;
         }
-        if !without.is_empty() {
-            return Err(RabbitError::NoHash(without));
+        if !missing.is_empty() {
+            return Err(RabbitError::NoHash(missing));
         }
         Ok(host.topology(&self.topology)?.definitions())
     }
 }
 
-/// Takes out the modules that claim a seat which another has, and says that they are refused.
-fn second_claims(sound: &mut Vec<ModuleManifest>, problems: &[Problem]) -> Vec<Refused> {
+/// Removes and reports the modules that claim a seat held by another module.
+fn reject_duplicate_claims(valid: &mut Vec<ModuleManifest>, problems: &[Problem]) -> Vec<Refused> {
     let claims = problems.iter().filter(|p| matches!(p.kind, ProblemKind::SeatTaken { .. }));
-    // The last that is put in stays: the first of each file.
+    // Reversed, so that the first problem of each file wins.
     let claims: HashMap<&str, &Problem> = claims.rev().map(|p| (&*p.file, p)).collect();
     let mut refused = Vec::new();
-    sound.retain(|manifest| {
+    valid.retain(|manifest| {
         let Some(claim) = claims.get(manifest.file()) else { return true };
         refused.push(Refused::of(Some(manifest.name.to_string()), (*claim).clone()));
         false
@@ -232,18 +235,17 @@ fn second_claims(sound: &mut Vec<ModuleManifest>, problems: &[Problem]) -> Vec<R
     refused
 }
 
-/// What is wrong between files, as a warning. Nothing, where it only follows from what is refused: an
-/// event may be that manifest's.
-fn told(mut problem: Problem, broken: &HashSet<String>) -> Option<Problem> {
+/// Downgrades a cross-file problem to a warning, or drops it if an invalid manifest may cause it.
+fn as_warning(mut problem: Problem, invalid: &HashSet<String>) -> Option<Problem> {
     problem.severity = Severity::Warning;
     match &problem.kind {
-        ProblemKind::UnknownTool { tool, .. } if broken.contains(tool.module.as_str()) => {
+        ProblemKind::UnknownTool { tool, .. } if invalid.contains(tool.module.as_str()) => {
             problem.kind = ProblemKind::RefusedModule(tool.clone());
         }
         ProblemKind::NobodyEmits(_)
         | ProblemKind::NobodyConsumes(_)
         | ProblemKind::NobodyProvides { .. }
-            if !broken.is_empty() =>
+            if !invalid.is_empty() =>
         {
             return None;
         }
@@ -258,4 +260,91 @@ fn too_long(file: &MeshFile, error: SubjectError) -> Problems {
         _ => MAX_SUBJECT_BYTES,
     };
     file.problem(Severity::Error, "", ProblemKind::SubjectTooLong(found)).into()
+}
+
+/// The valid manifests, one per module, and the refused ones.
+struct Manifests {
+    valid: Vec<ModuleManifest>,
+    refused: Vec<Refused>,
+}
+
+impl Manifests {
+    fn of(file: &MeshFile, sources: &[Source<'_>]) -> Self {
+        // Sorted, so that the result is independent of the input order.
+        let mut sources: Vec<&Source<'_>> = sources.iter().collect();
+        sources.sort_by_key(|source| (source.file, source.text));
+        sources.dedup();
+        let wanted = ManifestPaths::of(file);
+        let mut refused = Vec::new();
+        let mut by_name: BTreeMap<ModuleName, Vec<ModuleManifest>> = BTreeMap::new();
+        for source in sources {
+            match ModuleManifest::parse(source.file, source.text) {
+                Ok(manifest) => by_name.entry(manifest.name.clone()).or_default().push(manifest),
+                Err(problems) => refused.push(Refused {
+                    module: wanted
+                        .module(source.file)
+                        .map(ToString::to_string)
+                        .or_else(|| ModuleManifest::name_in(source.text)),
+                    file: source.file.to_owned(),
+                    problems: problems.into_iter().collect(),
+                }),
+            }
+        }
+        let mut valid = Vec::new();
+        for (name, mut found) in by_name {
+            if found.len() == 1 {
+                valid.append(&mut found);
+                continue;
+            }
+            // Among duplicates, prefer the path that the mesh file names.
+            let assigned =
+                |manifest: &ModuleManifest| wanted.module(manifest.file()) == Some(&name);
+            let (mut assigned, others): (Vec<_>, Vec<_>) = found.into_iter().partition(assigned);
+            if let [one] = assigned.as_slice() {
+                let one: Arc<str> = one.file().into();
+                refused.extend(others.iter().map(|other| duplicate(other, &one)));
+                valid.append(&mut assigned);
+                continue;
+            }
+            let wrong: Vec<ModuleManifest> = assigned.into_iter().chain(others).collect();
+            // The choice is ambiguous, so each error names another duplicate.
+            for (number, manifest) in wrong.iter().enumerate() {
+                let other: Arc<str> = wrong[usize::from(number == 0)].file().into();
+                refused.push(duplicate(manifest, &other));
+            }
+        }
+        Self { valid, refused }
+    }
+}
+
+/// Reports a manifest whose module is also defined by `other`.
+fn duplicate(manifest: &ModuleManifest, other: &Arc<str>) -> Refused {
+    let (module, earlier) = (manifest.name.clone(), Arc::clone(other));
+    let kind = ProblemKind::ModuleTwice { module, earlier };
+    let problem = manifest.problem(Severity::Error, "name", kind);
+    Refused::of(Some(manifest.name.to_string()), problem)
+}
+
+/// Maps the manifest paths in the mesh file to their modules.
+struct ManifestPaths<'f>(HashMap<&'f str, &'f ModuleName>);
+
+impl<'f> ManifestPaths<'f> {
+    fn of(file: &'f MeshFile) -> Self {
+        let assignments = file.assignments.iter();
+        Self(
+            assignments
+                .map(|assignment| {
+                    let path = assignment.manifest.trim_start_matches("./");
+                    (path, &assignment.module)
+                })
+                .collect(),
+        )
+    }
+
+    /// Matches the whole path or a suffix, because paths are relative to the mesh file.
+    fn module(&self, file: &str) -> Option<&'f ModuleName> {
+        let slashes = file.match_indices('/').map(|(at, _)| at + 1);
+        let mut ends = std::iter::once(0).chain(slashes);
+        ends.find_map(|start| self.0.get(&file[start..]).copied())
+    }
 }

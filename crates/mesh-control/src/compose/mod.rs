@@ -1,11 +1,9 @@
-//! From a mesh's files to accounts with no more rights than these files justify, and a server's
-//! configuration.
+//! Composition of a mesh's files into least-privilege accounts and a broker configuration.
 //!
-//! [`Composition::of`] reads a mesh file and its modules' manifests and says who has a user, with which
-//! grants, each with the line that justifies it. A manifest that is wrong is refused alone: nobody else's
-//! account depends on it. [`Composition::nats`] writes the whole configuration of a nats-server, byte for
-//! byte the same whatever the order of files and lists. Secrets are not made here; of each user the
-//! configuration holds a [`Verifier`], never what it verifies.
+//! [`Composition::of`] derives the users and their grants from a mesh file and its manifests, and
+//! records the line that justifies each grant. An invalid manifest affects only its own module.
+//! [`Composition::nats`] renders a deterministic nats-server configuration, which contains a
+//! [`Verifier`] for each user and no secrets.
 //!
 //! ```
 //! use mesh_control::compose::{Composition, More, Source};
@@ -29,38 +27,18 @@
 //! # Ok::<(), mesh_core::manifest::Problems>(())
 //! ```
 
-mod account;
 mod composition;
-mod danger;
-mod error;
-mod grant;
-mod manifests;
-mod more;
-#[cfg(all(feature = "secrets", unix))]
-mod named;
+mod model;
 mod nats;
-mod place;
-mod principals;
 pub mod rabbit;
-mod realms;
-mod refused;
-mod source;
-mod user;
+#[cfg(test)]
+mod tests;
+mod users;
 mod verifier;
 
-pub use account::Account;
 pub use composition::Composition;
-pub use danger::Danger;
-pub use error::ComposeError;
-pub use grant::{Because, Grant, Line};
-pub use more::{Gateway, More};
+pub use model::{Account, Because, Gateway, Grant, Line, More, Refused, Source, User};
+pub use nats::{Accounts, ComposeError, Danger, Place};
 #[cfg(all(feature = "secrets", unix))]
-pub(crate) use named::{named, named_inside};
-pub use nats::Accounts;
-pub use place::Place;
-#[cfg(all(feature = "secrets", unix))]
-pub(crate) use realms::SUFFIX as INSIDE;
-pub use refused::Refused;
-pub use source::Source;
-pub use user::User;
+pub(crate) use users::{REALM_SUFFIX, realm_user_names, user_names};
 pub use verifier::{Verifier, VerifierError, Verifiers};

@@ -6,7 +6,7 @@ use std::io::{self, Write};
 use sha2::{Digest as _, Sha256};
 
 use super::{Map, Value};
-use crate::folder::Digest;
+use crate::digest::Digest;
 
 pub(super) fn digest(root: &Map) -> Digest {
     let mut hash = Sha256::new();

@@ -16,7 +16,7 @@ use std::fmt;
 
 pub use error::ConfError;
 
-use crate::folder::Digest;
+use crate::digest::Digest;
 
 /// A file that was read.
 ///

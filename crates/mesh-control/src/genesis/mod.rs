@@ -1,35 +1,24 @@
-//! What a new mesh needs on its broker, raised and looked at by the controller, over the ports alone.
+//! Creation, reconciliation and inspection of a mesh's streams and consumers through the ports.
 //!
-//! [`Genesis`] makes the streams and consumers that a mesh's files ask for, in an order in which a mesh that is
-//! raised halfway loses nothing, and says what differs from what is asked for. What is harmless it puts right;
-//! what it doesn't, it says why, and what to do ([`RULES`]). [`Status::look`] tells how a bus is.
+//! [`Genesis`] creates the missing resources in an order that loses no message if it is
+//! interrupted, and reports drift according to each setting's [`DriftPolicy`]. [`Status`] is a
+//! read-only health report.
 //!
-//! The *epoch* of what the controller declares to its nodes (protocol §2) is when NODES was created, as the
-//! broker itself says: nobody has to keep it beside the stream, and a stream that is made anew has a greater
-//! one. [`Raised::epoch`] and [`Status::epoch`] tell it; a controller that was restored takes a greater one of
-//! its own.
+//! The epoch of the controller's declarations (protocol §2) is the creation time of the NODES
+//! stream. It needs no separate storage, and it increases when the stream is recreated.
 
-mod accepted;
-mod judge;
-mod order;
-mod presence;
-mod raise;
-mod raised;
-mod rules;
+mod drift;
+mod plan;
+mod run;
 mod status;
-mod stranger;
-#[cfg(test)]
-mod tests;
 
-pub use accepted::{AcceptError, Accepted};
-pub use judge::{Judged, Verdict};
-pub use raise::Genesis;
-pub use raised::{Mode, Raised, Stopped};
-pub use rules::{Care, Of, RULES, Rule, Stock, care};
-pub use status::{Alarm, ConsumerReport, DeadLetters, Letters, Status, StatusError, StreamReport};
-pub use stranger::{Owed, RetireError, Stranger, retire};
+pub use drift::{
+    Approval, ApprovalError, DriftPolicy, DriftReport, DriftStatus, ResourceKind, UsageMetric,
+};
+pub use run::{Genesis, GenesisError, Mode, Pending, Report, RetireError, Unmanaged, retire};
+pub use status::{Alarm, ConsumerStatus, DeadLetterGroup, DeadLetters, Status, StreamStatus};
 
-/// Why a mesh in one account is dangerous (protocol §4): told to whoever raises or looks at one.
-pub const ONE_ACCOUNT: &str = "one account for everybody: any user with a right to acknowledge can delete any stream, by \
-     aiming the reply of its own acknowledgement at $JS.API.STREAM.DELETE.<stream>; the server answers there with an \
-     empty message, and no grant or setting of a stream stops it. `isolation = \"split\"` does";
+/// The warning for a mesh whose users share one account (protocol §4).
+pub const ONE_ACCOUNT_WARNING: &str = "all users share one account: any user who can acknowledge \
+    a message can delete any stream by setting the reply subject to \
+    $JS.API.STREAM.DELETE.<stream>. Only `isolation = \"split\"` prevents this";

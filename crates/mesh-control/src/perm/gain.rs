@@ -18,7 +18,7 @@ pub struct Gain {
     /// Whether it is said or heard.
     pub side: Side,
     /// How it may be heard.
-    pub how: How,
+    pub how: QueueGroupScope,
     /// Where it is. Of what is heard, the widest subscription.
     pub within: Filter,
     /// One of those subjects. Nothing, where it could not be decided in time whether there is one; it then counts
@@ -28,7 +28,7 @@ pub struct Gain {
 
 /// In which queue group something is allowed. Exhaustive on purpose: there is no other way.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum How {
+pub enum QueueGroupScope {
     /// In none: as all that is published is, and what is heard whole.
     Plain,
     /// In this one, where others may have a share of it.
@@ -79,22 +79,29 @@ pub(super) struct Compared {
 #[derive(Debug)]
 struct Way {
     side: Side,
-    how: How,
+    how: QueueGroupScope,
     old: Part,
     new: Part,
 }
 
 impl Compared {
     pub(super) fn new(old: &Permissions, new: &Permissions) -> Self {
-        let publish = Way::new(Side::Publish, How::Plain, old.publish.clone(), new.publish.clone());
+        let publish = Way::new(
+            Side::Publish,
+            QueueGroupScope::Plain,
+            old.publish.clone(),
+            new.publish.clone(),
+        );
         let mut ways = vec![publish];
         let named = old.subscribe.allowed().iter().chain(new.subscribe.allowed());
         let named: BTreeSet<QueueGroup> = named.filter_map(|rule| rule.group.clone()).collect();
         // What holds for one group that no rule names holds for all of them.
         let other = QueueGroup::new(strange(named.iter().map(QueueGroup::as_str))).ok();
-        let mut groups = vec![(How::Plain, None)];
-        groups.extend(named.into_iter().map(|group| (How::Group(group.clone()), Some(group))));
-        groups.extend(other.map(|group| (How::OtherGroups, Some(group))));
+        let mut groups = vec![(QueueGroupScope::Plain, None)];
+        groups.extend(
+            named.into_iter().map(|group| (QueueGroupScope::Group(group.clone()), Some(group))),
+        );
+        groups.extend(other.map(|group| (QueueGroupScope::OtherGroups, Some(group))));
         for (how, group) in groups {
             let [old, new] = [&old.subscribe, &new.subscribe].map(|rules| {
                 let heard = rules.heard_in(group.as_ref());
@@ -122,7 +129,7 @@ impl Compared {
 }
 
 impl Way {
-    fn new(side: Side, how: How, old: Rules, new: Rules) -> Self {
+    fn new(side: Side, how: QueueGroupScope, old: Rules, new: Rules) -> Self {
         Self { side, how, old: Part::of(old), new: Part::of(new) }
     }
 

@@ -1,24 +1,15 @@
-#![doc = include_str!("README.md")]
+//! Permission queries that need only the mesh files.
+//!
+//! [`can`] returns the decision that a broker with the composed configuration makes, and the lines
+//! that cause it. [`Diff`] shows what a change of the files grants and removes.
 
-mod act;
 mod can;
 mod diff;
 mod gain;
-mod note;
-mod reach;
-mod settings;
-mod walk;
-mod who;
-mod words;
-
 #[cfg(test)]
 mod tests;
+mod walk;
 
-pub use act::{Act, ActError};
-pub use can::{Decision, can};
-pub use diff::{Diff, Presence, Step, UserDiff};
-pub use gain::{Gain, How, gains};
-pub use note::Note;
-pub use reach::Reach;
-pub use settings::Setting;
-pub use who::{Who, who_may_publish, who_may_subscribe};
+pub use can::{Act, ActError, Decision, Note, Reach, can};
+pub use diff::{Diff, Presence, Setting, Step, UserDiff};
+pub use gain::{Gain, QueueGroupScope, gains};

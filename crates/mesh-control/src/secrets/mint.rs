@@ -1,35 +1,39 @@
-use std::fmt;
+//! Secret generation.
 
 use base64::Engine as _;
 use base64::prelude::{BASE64_STANDARD, BASE64_URL_SAFE_NO_PAD};
-use mesh_core::credential::{Credential, CredentialError, Login, Secret};
+use mesh_core::credential::{BrokerUrl, Credential, Fingerprint, Fingerprints, Login, Secret};
 use mesh_core::identity::Principal;
 use mesh_core::manifest::{Bus, SecretKind};
 use mesh_core::name::UserName;
 use rand::TryRngCore as _;
 use rand::rngs::OsRng;
+use rustls_pki_types::CertificateDer;
+use rustls_pki_types::pem::PemObject as _;
 use sha2::{Digest as _, Sha256};
 
-use super::{Endpoint, Kept, MintError};
+use super::encryption::{Recipient, encrypt};
+use super::error::{CryptoError, StoreError};
+use super::record::StoredVerifier;
 
-/// How a user will prove itself.
+/// An authentication method.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Method {
-    /// A password, kept as a bcrypt hash.
+    /// A password, stored as a bcrypt hash.
     Bcrypt {
-        /// 4 to 31: the logarithm of the rounds. A nats-server pays it for each log-in, and at a reload for each
-        /// live connection again (protocol §4).
+        /// The base-2 logarithm of the number of rounds, 4 to 31. nats-server pays this cost at
+        /// every login, and for every open connection at a reload (protocol §4).
         cost: u32,
     },
-    /// A key of the NATS kind: the server has the public half alone.
+    /// An NKey, of which only the public key is stored.
     NKey,
-    /// A password, kept as RabbitMQ's salted hash.
+    /// A password, stored as RabbitMQ's salted SHA-256 hash.
     Rabbit,
 }
 
 impl Method {
-    /// What a mesh file asks for.
+    /// Returns the method that a mesh file configures.
     #[must_use]
     pub fn of(bus: &Bus) -> Self {
         match bus.secrets {
@@ -38,98 +42,109 @@ impl Method {
         }
     }
 
-    /// Whether what is kept came from this way, cost and all.
+    /// Returns whether `verifier` was generated with this method and cost.
     #[must_use]
-    pub fn made(&self, kept: &Kept) -> bool {
-        match (self, kept) {
-            (Self::Bcrypt { cost }, Kept::Bcrypt(_)) => kept.cost() == Some(*cost),
-            (Self::NKey, Kept::NKey(_)) | (Self::Rabbit, Kept::Rabbit(_)) => true,
+    pub fn matches(&self, verifier: &StoredVerifier) -> bool {
+        match (self, verifier) {
+            (Self::Bcrypt { cost }, _) => verifier.cost() == Some(*cost),
+            (Self::NKey, StoredVerifier::NKey(_)) | (Self::Rabbit, StoredVerifier::Rabbit(_)) => {
+                true
+            }
             _ => false,
         }
     }
 }
 
-/// A secret that was just made. It is nowhere else: who drops it has to mint another.
-///
-/// Of an NKey the user of the log-in is the public key (`U…`) and the password its seed (`SU…`), else the user's
-/// name and a password of 256 random bits in 43 letters, digits, `-` and `_`. `Debug` shows no secret.
-#[derive(Clone, PartialEq, Eq)]
+/// The broker address and certificate pins that go into a credential.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Endpoint {
+    /// A URL without a login: `tls://host:port` or `amqps://host:port/vhost`.
+    pub url: BrokerUrl,
+    /// The certificates that the broker may present.
+    pub fingerprints: Fingerprints,
+}
+
+/// Returns the fingerprint of the first certificate in a PEM file.
+#[must_use]
+pub fn certificate_fingerprint(pem: &[u8]) -> Option<Fingerprint> {
+    let certificate = CertificateDer::from_pem_slice(pem).ok()?;
+    Some(Fingerprint::from_bytes(Sha256::digest(&certificate).into()))
+}
+
+/// A newly generated secret. It is not stored anywhere, and `Debug` redacts it.
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Minted {
     user: UserName,
     login: Login,
 }
 
 impl Minted {
-    /// Whose.
+    /// Returns the user that the secret belongs to.
     #[must_use]
     pub fn user(&self) -> &UserName {
         &self.user
     }
 
-    /// What to log in with.
+    /// Returns the user name and password, or for an NKey the public key and seed.
     #[must_use]
     pub fn login(&self) -> &Login {
         &self.login
     }
 
-    /// The credential of `principal`, whose user this is, at `bus`.
+    /// Returns the credential document, encrypted unless `recipients` is empty.
     ///
     /// # Errors
-    /// [`CredentialError`], where the bus is in this process and has no log-in.
-    pub fn credential(
+    /// Fails if the endpoint's URL cannot carry a login.
+    pub fn document(
         &self,
         principal: &Principal,
-        bus: &Endpoint,
-    ) -> Result<Credential, CredentialError> {
-        let url = bus.url.clone().with_login(self.login.clone());
-        Credential::new(principal.clone(), url, bus.fingerprints.clone())
+        endpoint: &Endpoint,
+        recipients: &[Recipient],
+    ) -> Result<Secret, StoreError> {
+        let url = endpoint.url.clone().with_login(self.login.clone());
+        let credential = Credential::new(principal.clone(), url, endpoint.fingerprints.clone())?;
+        let document = credential.to_document()?;
+        Ok(if recipients.is_empty() {
+            document
+        } else {
+            Secret::new(encrypt(&document, recipients)?)
+        })
     }
 }
 
-impl fmt::Debug for Minted {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Minted").field("user", &self.user).field("login", &self.login).finish()
-    }
-}
-
-/// A new secret, and what is kept of it.
-pub(super) fn mint(user: &UserName, method: Method) -> Result<(Minted, Kept), MintError> {
-    let (name, secret, kept) = match method {
+/// Generates a secret and its verifier.
+pub(super) fn mint(
+    user: &UserName,
+    method: Method,
+) -> Result<(Minted, StoredVerifier), CryptoError> {
+    // 256 bits in 43 URL-safe characters, which is below bcrypt's limit of 72 bytes.
+    let password = BASE64_URL_SAFE_NO_PAD.encode(random::<32>()?);
+    let (name, secret, verifier) = match method {
         Method::Bcrypt { cost } => {
-            if !(4..=31).contains(&cost) {
-                return Err(MintError::Cost(cost));
-            }
-            let password = password()?;
             let hash = bcrypt::hash_with_salt(&password, cost, random()?);
-            let hash = hash.map_err(|_| MintError::Randomness)?;
-            (user.as_str().to_owned(), password, Kept::Bcrypt(hash.to_string()))
+            let hash = hash.map_err(|_| CryptoError::InvalidCost(cost))?;
+            (user.to_string(), password, StoredVerifier::Bcrypt(hash.to_string()))
         }
         Method::NKey => {
             let key = nkeys::KeyPair::new_from_raw(nkeys::KeyPairType::User, random()?);
-            let key = key.map_err(|_| MintError::Randomness)?;
-            let seed = key.seed().map_err(|_| MintError::Randomness)?;
-            (key.public_key(), seed, Kept::NKey(key.public_key()))
+            let key = key.map_err(|_| CryptoError::Rng)?;
+            let seed = key.seed().map_err(|_| CryptoError::Rng)?;
+            (key.public_key(), seed, StoredVerifier::NKey(key.public_key()))
         }
         Method::Rabbit => {
-            let password = password()?;
             let salt: [u8; 4] = random()?;
             let hash = Sha256::new().chain_update(salt).chain_update(&password).finalize();
-            let kept = BASE64_STANDARD.encode([&salt[..], &hash[..]].concat());
-            (user.as_str().to_owned(), password, Kept::Rabbit(kept))
+            let encoded = BASE64_STANDARD.encode([&salt[..], &hash[..]].concat());
+            (user.to_string(), password, StoredVerifier::Rabbit(encoded))
         }
     };
-    // Neither is ever empty, or has a control character.
-    let login = Login::new(name, Secret::new(secret)).map_err(|_| MintError::Randomness)?;
-    Ok((Minted { user: user.clone(), login }, kept))
+    // Cannot fail: neither part is empty or contains a control character.
+    let login = Login::new(name, Secret::new(secret)).map_err(|_| CryptoError::Rng)?;
+    Ok((Minted { user: user.clone(), login }, verifier))
 }
 
-/// Nothing in it needs care in a URL or on a command line's right side; below the 72 bytes that bcrypt looks at.
-fn password() -> Result<String, MintError> {
-    Ok(BASE64_URL_SAFE_NO_PAD.encode(random::<32>()?))
-}
-
-pub(super) fn random<const N: usize>() -> Result<[u8; N], MintError> {
+fn random<const N: usize>() -> Result<[u8; N], CryptoError> {
     let mut bytes = [0; N];
-    OsRng.try_fill_bytes(&mut bytes).map_err(|_| MintError::Randomness)?;
+    OsRng.try_fill_bytes(&mut bytes).map_err(|_| CryptoError::Rng)?;
     Ok(bytes)
 }

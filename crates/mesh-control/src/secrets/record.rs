@@ -1,70 +1,138 @@
-//! A user's file.
+//! The per-user record and its file format.
+
+use std::fmt;
 
 use mesh_core::credential::Fingerprint;
 use mesh_core::name::{NodeName, UserName};
 use mesh_core::time::Timestamp;
 use serde::{Deserialize, Serialize};
 
-use super::{Kept, Recipient};
+use super::encryption::Recipient;
+use crate::compose::Verifier;
+use crate::compose::rabbit::PasswordHash;
 
-/// What the files' names end with.
-pub(super) const ENDING: &str = ".json";
-/// The largest that is read, in bytes.
-pub(super) const MOST: usize = 64 * 1024;
+pub(super) const MAX_RECORD_BYTES: usize = 64 * 1024;
 const FORMAT: u32 = 1;
 
-/// What a store knows of a user.
-#[derive(Debug, Clone, PartialEq, Eq)]
+/// The value that a broker checks a login against. `Debug` prints only its kind.
+#[derive(Clone, PartialEq, Eq)]
 #[non_exhaustive]
-pub struct Record {
-    /// What a broker checks a log-in against.
-    pub kept: Kept,
-    /// When the secret was minted.
-    pub made: Timestamp,
-    /// Whom its credential was sealed to; nobody, where it was written plainly or not yet handed over.
-    pub sealed_to: Vec<Recipient>,
-    /// Whether it counts.
-    pub state: State,
-    /// What will take its place, and doesn't count yet: a rotation is under way, or broke off.
-    pub next: Option<Kept>,
-    /// What is known again of the document in which the secret is handed over, from when it was written beside the one
-    /// before until whoever asked for it was told: who was broken off in between goes on with it.
-    pub document: Option<Fingerprint>,
-    /// The node with all of which it was taken away; nothing where it was taken away by its own name.
-    pub revoked_with: Option<NodeName>,
-    /// Of a user whose name is a module's or one inside a realm (`stock-inside.n1`), which of them it is. Unknown until
-    /// the mesh's files were composed.
-    pub inside: Option<bool>,
+pub enum StoredVerifier {
+    /// A bcrypt hash in modular crypt format, for nats-server.
+    Bcrypt(String),
+    /// A user's public NKey, for nats-server.
+    NKey(String),
+    /// A [`PasswordHash`], for RabbitMQ.
+    Rabbit(String),
+    /// No verifier: the user was revoked and cannot be restored.
+    None,
 }
 
-/// Whether a user's secret counts.
+impl StoredVerifier {
+    /// Returns `bcrypt`, `nkey`, `rabbit` or `none`.
+    #[must_use]
+    pub fn kind(&self) -> &'static str {
+        match self {
+            Self::Bcrypt(_) => "bcrypt",
+            Self::NKey(_) => "nkey",
+            Self::Rabbit(_) => "rabbit",
+            Self::None => "none",
+        }
+    }
+
+    /// Returns the text that goes into the broker's configuration.
+    #[must_use]
+    pub fn as_str(&self) -> &str {
+        match self {
+            Self::Bcrypt(text) | Self::NKey(text) | Self::Rabbit(text) => text,
+            Self::None => "",
+        }
+    }
+
+    /// Returns the cost of a bcrypt hash.
+    #[must_use]
+    pub fn cost(&self) -> Option<u32> {
+        let Self::Bcrypt(hash) = self else { return None };
+        Some(hash.parse::<bcrypt::HashParts>().ok()?.get_cost())
+    }
+
+    pub(super) fn to_nats(&self) -> Option<Verifier> {
+        match self {
+            Self::Bcrypt(hash) => Verifier::bcrypt(hash).ok(),
+            Self::NKey(public) => Verifier::nkey(public).ok(),
+            Self::Rabbit(_) | Self::None => None,
+        }
+    }
+
+    /// Returns `None` if the text is invalid for this kind or the composer would reject it.
+    pub(super) fn parse(kind: &str, text: &str) -> Option<Self> {
+        let text = text.to_owned();
+        match kind {
+            "bcrypt" => Some(Self::Bcrypt(text))
+                .filter(|hash| hash.to_nats().is_some() && hash.cost().is_some()),
+            "nkey" => Some(Self::NKey(text)).filter(|key| key.to_nats().is_some()),
+            "rabbit" => PasswordHash::new(&*text).is_ok().then_some(Self::Rabbit(text)),
+            "none" if text.is_empty() => Some(Self::None),
+            _ => None,
+        }
+    }
+}
+
+impl fmt::Debug for StoredVerifier {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "StoredVerifier({})", self.kind())
+    }
+}
+
+/// The lifecycle state of a user's secret.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 #[non_exhaustive]
 pub enum State {
-    /// It was minted, and nobody is known to have got it: a process that ended in between lost it. Minting
-    /// again takes nothing from anybody.
+    /// Generated but not known to be delivered, so it can safely be generated again.
     Minted,
-    /// Somebody got it.
+    /// Delivered to its owner.
     Live,
-    /// It counts no more, and no other is made unasked.
+    /// Revoked. No replacement is generated unless it is requested explicitly.
     Revoked,
-    /// It counts no more: when the mesh was composed its files did not name the user. Whoever comes back is given
-    /// another, as if they were new.
+    /// Deactivated because the user left the mesh files. A returning user gets a new secret.
     Left,
 }
 
 impl State {
-    /// Whether a broker lets in whoever proves it.
+    /// Returns whether the broker should accept the secret.
     #[must_use]
-    pub const fn counts(self) -> bool {
+    pub const fn is_active(self) -> bool {
         matches!(self, Self::Minted | Self::Live)
     }
 }
 
+/// The stored data of one user.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Record {
+    /// The verifier of the current secret.
+    pub verifier: StoredVerifier,
+    /// When the current secret was generated.
+    pub created: Timestamp,
+    /// The keys that the credential was encrypted to. Empty if it is plain or undelivered.
+    pub recipients: Vec<Recipient>,
+    /// The state of the current secret.
+    pub state: State,
+    /// The verifier of a rotation that is not committed yet.
+    pub next: Option<StoredVerifier>,
+    /// The digest of the staged credential document, until the rotation is finished.
+    pub document: Option<Fingerprint>,
+    /// The node with which the user was revoked, or `None` if the user was revoked by name.
+    pub revoked_with: Option<NodeName>,
+    /// Whether a name such as `stock-inside.n1` is a realm's user rather than a module's.
+    /// `None` until the mesh files have been composed.
+    pub in_realm: Option<bool>,
+}
+
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
-struct Written {
+struct RecordFile {
     format: u32,
     user: UserName,
     kind: String,
@@ -72,108 +140,93 @@ struct Written {
     made: String,
     sealed_to: Vec<String>,
     state: State,
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    next: Option<Next>,
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    next: Option<NextVerifier>,
     document: Option<String>,
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     revoked_with: Option<NodeName>,
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     inside: Option<bool>,
 }
 
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Next {
+struct NextVerifier {
     kind: String,
     verifier: String,
 }
 
 impl Record {
-    /// Of a secret that was just made.
-    pub(super) fn minted(kept: Kept, made: Timestamp) -> Self {
+    pub(super) fn new(verifier: StoredVerifier, created: Timestamp) -> Self {
         Self {
-            kept,
-            made,
-            sealed_to: Vec::new(),
+            verifier,
+            created,
+            recipients: Vec::new(),
             state: State::Minted,
             next: None,
             document: None,
             revoked_with: None,
-            inside: None,
+            in_realm: None,
         }
     }
 
-    /// The same in another state, and nothing under way.
-    pub(super) fn now(&self, state: State) -> Self {
+    /// Returns a copy in `state`, without a pending rotation.
+    pub(super) fn with_state(&self, state: State) -> Self {
         Self { state, next: None, document: None, revoked_with: None, ..self.clone() }
     }
 
-    pub(super) fn written(&self, user: &UserName) -> serde_json::Result<Vec<u8>> {
-        let written = Written {
+    pub(super) fn to_json(&self, user: &UserName) -> serde_json::Result<String> {
+        let file = RecordFile {
             format: FORMAT,
             user: user.clone(),
-            kind: self.kept.kind().to_owned(),
-            verifier: self.kept.as_str().to_owned(),
-            made: self.made.to_string(),
-            sealed_to: self.sealed_to.iter().map(ToString::to_string).collect(),
+            kind: self.verifier.kind().to_owned(),
+            verifier: self.verifier.as_str().to_owned(),
+            made: self.created.to_string(),
+            sealed_to: self.recipients.iter().map(ToString::to_string).collect(),
             state: self.state,
-            next: self.next.as_ref().map(|next| Next {
+            next: self.next.as_ref().map(|next| NextVerifier {
                 kind: next.kind().to_owned(),
                 verifier: next.as_str().to_owned(),
             }),
             document: self.document.as_ref().map(ToString::to_string),
             revoked_with: self.revoked_with.clone(),
-            inside: self.inside,
+            inside: self.in_realm,
         };
-        let mut text = serde_json::to_vec(&written)?;
-        text.push(b'\n');
-        Ok(text)
+        Ok(serde_json::to_string(&file)? + "\n")
     }
 
-    /// Reads the file of `user`.
-    ///
-    /// # Errors
-    /// What is wrong with it, in words that repeat nothing of it.
-    pub(super) fn read(user: &UserName, text: &[u8]) -> Result<Self, String> {
-        if text.len() > MOST {
-            return Err(format!("more than {MOST} bytes long"));
+    /// Parses the record of `user`. The error never quotes the file.
+    pub(super) fn parse(user: &UserName, bytes: &[u8]) -> Result<Self, String> {
+        if bytes.len() > MAX_RECORD_BYTES {
+            return Err(format!("larger than {MAX_RECORD_BYTES} bytes"));
         }
-        if !text.ends_with(b"\n") {
-            return Err("cut off: it does not end with a line's end".to_owned());
+        if !bytes.ends_with(b"\n") {
+            return Err("truncated: no final newline".to_owned());
         }
-        let written: Written = serde_json::from_slice(text).map_err(|error| {
-            let (line, column) = (error.line(), error.column());
-            format!("not a file of this store, by line {line}, column {column}")
+        let file: RecordFile = serde_json::from_slice(bytes).map_err(|error| {
+            format!("invalid record at line {}, column {}", error.line(), error.column())
         })?;
-        if written.format != FORMAT {
-            return Err(format!("format {}; this program reads {FORMAT}", written.format));
+        if file.format != FORMAT {
+            return Err(format!("unsupported format {}: expected {FORMAT}", file.format));
         }
-        if written.user != *user {
-            return Err(format!("the file of {}, under another name", written.user));
+        if file.user != *user {
+            return Err(format!("contains the record of {}", file.user));
         }
-        let read = |kind: &str, verifier: &str| {
-            Kept::read(kind, verifier).ok_or("kind and verifier don't belong together")
-        };
-        let kept = read(&written.kind, &written.verifier)?;
-        if written.state.counts() && kept == Kept::Nothing {
-            return Err("it is to count, and nothing is kept".to_owned());
+        let parse =
+            |kind: &str, text: &str| StoredVerifier::parse(kind, text).ok_or("invalid verifier");
+        let verifier = parse(&file.kind, &file.verifier)?;
+        if file.state.is_active() && verifier == StoredVerifier::None {
+            return Err("active record without a verifier".to_owned());
         }
-        let next = written.next.map(|next| read(&next.kind, &next.verifier)).transpose()?;
-        let document =
-            written.document.map(|text| text.parse().map_err(|_| "document is no SHA-256"));
-        let sealed_to = written.sealed_to.iter().map(|text| text.parse().map_err(|_| "sealedTo"));
+        let next = file.next.map(|next| parse(&next.kind, &next.verifier)).transpose()?;
+        let document = file.document.map(|digest| digest.parse()).transpose();
+        let recipients: Result<_, _> = file.sealed_to.iter().map(|key| key.parse()).collect();
         Ok(Self {
-            kept,
-            next: next.filter(|next| *next != Kept::Nothing),
-            made: written.made.parse().map_err(|_| "made is no time")?,
-            sealed_to: sealed_to
-                .collect::<Result<_, _>>()
-                .map_err(|field| format!("{field} holds something other than an age recipient"))?,
-            state: written.state,
-            document: document.transpose()?,
-            revoked_with: written.revoked_with,
-            inside: written.inside,
+            verifier,
+            next: next.filter(|next| *next != StoredVerifier::None),
+            created: file.made.parse().map_err(|_| "invalid timestamp in `made`")?,
+            recipients: recipients.map_err(|_| "invalid recipient in `sealedTo`")?,
+            state: file.state,
+            document: document.map_err(|_| "invalid digest in `document`")?,
+            revoked_with: file.revoked_with,
+            in_realm: file.inside,
         })
     }
 }

@@ -1,141 +1,300 @@
-//! Secrets that take each other's place, step by step: who is killed at any of them has taken nothing from anybody, and
-//! whoever asks again goes on from there.
+//! Crash-safe replacement of secrets.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::{Path, PathBuf};
 
-use mesh_core::credential::Fingerprint;
+use mesh_core::credential::{Fingerprint, MAX_DOCUMENT_BYTES, Secret};
+use mesh_core::identity::Principal;
 use mesh_core::name::UserName;
 use mesh_core::time::Timestamp;
+use sha2::{Digest as _, Sha256};
 
-use super::record::Record;
-use super::store::verifier;
-use super::{Method, Minted, Recipient, SecretStore, State, StoreError, mint};
+use super::encryption::Recipient;
+use super::error::StoreError;
+use super::files::{
+    Entry, Overwrite, PRIVATE_MODE, check_writable, read_private, write_error, write_private,
+};
+use super::mint::{Endpoint, Method, mint};
+use super::record::{Record, State};
+use super::store::SecretStore;
+use crate::atomic_write;
 use crate::compose::{Verifier, Verifiers};
 
-/// How far a rotation has come that was broken off.
-///
-/// Exhaustive: who goes on must decide on each.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Begun {
-    /// The document of the next secret is written, beside the one before; that one counts.
-    Beside(Fingerprint),
-    /// The next one counts; whoever asked for it was not told.
-    Untold(Fingerprint),
+/// A user whose credential is issued or replaced.
+#[derive(Debug, Clone)]
+pub struct RotationTarget {
+    /// The user's name in the store.
+    pub user: UserName,
+    /// The principal in the credential.
+    pub principal: Principal,
+    /// The credential file, or `None` if the caller prints the encrypted document.
+    pub file: Option<PathBuf>,
 }
 
-impl SecretStore {
-    /// Makes a secret that is to take the place of the one that a user has. That one counts until
-    /// [`replace`](Self::replace): whoever composes meanwhile composes it, and who was killed in between has taken
-    /// nothing from anybody. Again, it makes another.
-    ///
-    /// A user that has none is given one, as by [`mint`](Self::mint).
+/// Settings for all targets of a [`Rotation`].
+#[derive(Debug, Clone, Copy)]
+pub struct RotationOptions<'a> {
+    /// How the new secrets are generated.
+    pub method: Method,
+    /// The broker address in the new credentials.
+    pub endpoint: &'a Endpoint,
+    /// The keys to encrypt the credentials to. Empty for plain files.
+    pub recipients: &'a [Recipient],
+    /// Whether users who have a live or revoked secret may get a new one.
+    pub replace_secret: bool,
+    /// Whether existing credential files may be replaced.
+    pub overwrite: Overwrite,
+}
+
+/// A credential that [`Rotation::commit`] has activated.
+#[derive(Debug, Clone)]
+#[non_exhaustive]
+pub struct Issued {
+    /// The user and the credential file.
+    pub target: RotationTarget,
+    /// The credential document.
+    pub document: Secret,
+    /// The copy of the previous credential file, if one was kept.
+    pub previous: Option<PathBuf>,
+}
+
+/// A rotation in progress.
+///
+/// 1. [`stage`](Self::stage) generates the secrets and writes each credential to `FILE.next`. The
+///    old secrets remain active.
+/// 2. The caller composes with [`verifiers`](Self::verifiers) and waits for the server to reload.
+/// 3. [`commit`](Self::commit) activates the new secrets and moves the files into place.
+/// 4. The caller reports the result and calls [`finish`](Self::finish).
+///
+/// If the process dies at any point, one of each user's two credentials is valid. A later rotation
+/// with the same options resumes with the staged secrets, which avoids a second disconnect.
+#[derive(Debug)]
+pub struct Rotation<'a> {
+    options: RotationOptions<'a>,
+    staged: Vec<Staged>,
+}
+
+#[derive(Debug)]
+struct Staged {
+    target: RotationTarget,
+    document: Secret,
+    state: RotationState,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum RotationState {
+    /// The new document is at its staging path and the old secret is active.
+    Staged,
+    /// The new secret is active.
+    Committed,
+    /// The new document is in place, but the result has not been reported.
+    Unreported,
+}
+
+impl<'a> Rotation<'a> {
+    /// Stages a credential for each target, or resumes an interrupted rotation.
     ///
     /// # Errors
-    /// [`StoreError::Damaged`]; [`StoreError::Mint`] and [`StoreError::File`], where nothing has changed.
-    pub fn prepare(
-        &mut self,
-        user: &UserName,
-        method: Method,
+    /// Fails before generating any secret if a credential file cannot be written. Also returns the
+    /// errors of [`SecretStore::mint`].
+    pub fn stage(
+        store: &mut SecretStore,
+        targets: Vec<RotationTarget>,
+        options: RotationOptions<'a>,
         now: Timestamp,
-    ) -> Result<Minted, StoreError> {
-        self.sound(user)?;
-        match self.records.get(user) {
-            None => self.make(user, method, now),
-            Some(record) if record.state == State::Minted => self.make(user, method, now),
-            Some(record) => {
-                let (minted, next) = mint::mint(user, method)?;
-                let record = Record { next: Some(next), document: None, ..record.clone() };
-                self.put(user, record)?;
-                Ok(minted)
+    ) -> Result<Self, StoreError> {
+        let mut rotation = Self { options, staged: Vec::new() };
+        let resumed: Vec<_> = targets.iter().map(|target| rotation.resume(store, target)).collect();
+        for (target, resumed) in targets.iter().zip(&resumed) {
+            let in_place = matches!(resumed, Some((_, RotationState::Unreported)));
+            if let Some(file) = target.file.as_ref().filter(|_| !in_place) {
+                check_writable(file, options.overwrite)?;
+                check_writable(&target.staged_path(store), Overwrite::Replace)?;
             }
         }
-    }
-
-    /// Notes that the document of the secret which was [prepared](Self::prepare) is on the disk, beside the one before
-    /// or where there was none: whoever is broken off from here on [goes on](Self::begun) with it.
-    ///
-    /// # Errors
-    /// [`StoreError::Unknown`], [`StoreError::Damaged`], [`StoreError::File`]; [`StoreError::Nothing`] where none was
-    /// prepared.
-    pub fn beside(&mut self, user: &UserName, document: Fingerprint) -> Result<(), StoreError> {
-        let record = self.known(user)?;
-        if record.next.is_none() && record.state != State::Minted {
-            return Err(StoreError::Nothing { user: user.clone() });
+        for (target, resumed) in targets.into_iter().zip(resumed) {
+            let (document, state) = match resumed {
+                Some(resumed) => resumed,
+                None => (rotation.stage_one(store, &target, now)?, RotationState::Staged),
+            };
+            rotation.staged.push(Staged { target, document, state });
         }
-        let record = Record { document: Some(document), ..record.clone() };
-        self.put(user, record)
+        Ok(rotation)
     }
 
-    /// How far a rotation of this user has come that was broken off, with a secret of that kind; nothing, where none
-    /// was, or not so far that there is something to go on with.
-    #[must_use]
-    pub fn begun(&self, user: &UserName, method: Method) -> Option<Begun> {
-        let record = self.record(user.as_str())?;
-        let document = record.document?;
-        let (kept, begun) = match &record.next {
-            Some(next) => (next, Begun::Beside(document)),
-            None if record.state == State::Minted => (&record.kept, Begun::Beside(document)),
-            None => (&record.kept, Begun::Untold(document)),
+    /// Finds the document of an interrupted rotation that had the same options.
+    fn resume(
+        &self,
+        store: &SecretStore,
+        target: &RotationTarget,
+    ) -> Option<(Secret, RotationState)> {
+        let record = store.record(target.user.as_str())?;
+        let digest = record.document?;
+        if !self.options.method.matches(record.next.as_ref().unwrap_or(&record.verifier)) {
+            return None;
+        }
+        // An armored document with many recipients is larger than a plain one.
+        let read = |path: &Path| match read_private(path, 4 * MAX_DOCUMENT_BYTES) {
+            Ok(Entry::File(bytes)) if self.digest(&bytes) == digest => {
+                String::from_utf8(bytes).ok().map(Secret::new)
+            }
+            _ => None,
         };
-        method.made(kept).then_some(begun)
+        let committed = record.next.is_none() && record.state != State::Minted;
+        match read(&target.staged_path(store)) {
+            Some(document) if committed => Some((document, RotationState::Committed)),
+            Some(document) => Some((document, RotationState::Staged)),
+            None if committed => Some((read(target.file.as_ref()?)?, RotationState::Unreported)),
+            None => None,
+        }
     }
 
-    /// Notes that the secret which was [prepared](Self::prepare) is with whom it is for, sealed to these or plainly:
-    /// it counts from what is composed next, and the one before doesn't. A user that was revoked counts again.
-    ///
-    /// # Errors
-    /// [`StoreError::Unknown`], [`StoreError::Damaged`], [`StoreError::File`]; [`StoreError::Nothing`] where none was
-    /// prepared.
-    pub fn replace(
-        &mut self,
-        user: &UserName,
-        to: &[Recipient],
+    fn stage_one(
+        &self,
+        store: &mut SecretStore,
+        target: &RotationTarget,
         now: Timestamp,
-    ) -> Result<(), StoreError> {
-        let record = self.known(user)?;
-        let (kept, made) = match &record.next {
-            // There was none before it.
-            None if record.state == State::Minted => (record.kept.clone(), record.made),
-            None => return Err(StoreError::Nothing { user: user.clone() }),
-            Some(next) => (next.clone(), now),
+    ) -> Result<Secret, StoreError> {
+        let RotationOptions { method, endpoint, recipients, replace_secret, .. } = self.options;
+        let user = &target.user;
+        let minted = match store.record(user.as_str()) {
+            Some(record) if replace_secret && record.state != State::Minted => {
+                let (minted, next) = mint(user, method)?;
+                store.put(user, Record { next: Some(next), document: None, ..record.clone() })?;
+                minted
+            }
+            _ => store.mint(user, method, now)?,
         };
-        let (sealed_to, document) = (to.to_vec(), record.document);
-        let record = Record { kept, made, sealed_to, document, ..record.now(State::Live) };
-        self.put(user, record)
+        let document = minted.document(&target.principal, endpoint, recipients)?;
+        write_private(&target.staged_path(store), &document, Overwrite::Replace)?;
+        let digest = Some(self.digest(document.expose().as_bytes()));
+        store.put(user, Record { document: digest, ..store.require(user)?.clone() })?;
+        Ok(document)
     }
 
-    /// Notes that whoever asked for the secret knows that it counts: whoever asks next asks for another.
+    /// Hashes a document together with the endpoint and recipients that it was created for.
+    fn digest(&self, document: &[u8]) -> Fingerprint {
+        let RotationOptions { endpoint, recipients, .. } = self.options;
+        let mut hash = Sha256::new();
+        let mut add = |part: &[u8]| {
+            hash.update(part.len().to_be_bytes());
+            hash.update(part);
+        };
+        add(document);
+        add(endpoint.url.to_string().as_bytes());
+        endpoint.fingerprints.iter().for_each(|pin| add(pin.to_string().as_bytes()));
+        recipients.iter().for_each(|key| add(key.to_string().as_bytes()));
+        Fingerprint::from_bytes(hash.finalize().into())
+    }
+
+    /// Returns the store's verifiers as they will be after [`commit`](Self::commit).
+    #[must_use]
+    pub fn verifiers(&self, store: &SecretStore) -> impl Verifiers + use<> {
+        let verifier = |(user, record): (&UserName, &Record)| {
+            let is_target = self.staged.iter().any(|staged| staged.target.user == *user);
+            let next = record.next.as_ref().filter(|_| is_target);
+            Some((user.to_string(), next.or(store.active(user.as_str()))?.to_nats()?))
+        };
+        store.records().filter_map(verifier).collect::<BTreeMap<String, Verifier>>()
+    }
+
+    /// Activates the new secrets, including those of revoked users, and moves the files into place.
+    ///
+    /// Set `keep_previous` if the server has not confirmed the reload. Each replaced file is then
+    /// kept as `FILE.before`.
     ///
     /// # Errors
-    /// [`StoreError::Unknown`], [`StoreError::Damaged`], [`StoreError::File`].
-    pub fn told(&mut self, user: &UserName) -> Result<(), StoreError> {
-        let record = self.known(user)?;
-        if record.document.is_none() {
-            return Ok(());
+    /// Fails if a record or file cannot be written. The rotation can then be resumed.
+    pub fn commit(
+        &mut self,
+        store: &mut SecretStore,
+        keep_previous: bool,
+        now: Timestamp,
+    ) -> Result<Vec<Issued>, StoreError> {
+        for staged in self.staged.iter_mut().filter(|staged| staged.state == RotationState::Staged)
+        {
+            let old = store.require(&staged.target.user)?;
+            let mut record = Record {
+                recipients: self.options.recipients.to_vec(),
+                document: old.document,
+                ..old.with_state(State::Live)
+            };
+            if let Some(next) = &old.next {
+                (record.verifier, record.created) = (next.clone(), now);
+            }
+            store.put(&staged.target.user, record)?;
+            staged.state = RotationState::Committed;
         }
-        let record = Record { document: None, ..record.clone() };
-        self.put(user, record)
+        let mut issued = Vec::new();
+        for Staged { target, document, state } in &mut self.staged {
+            let mut previous = None;
+            if let Some(file) = target.file.as_ref().filter(|_| *state == RotationState::Committed)
+            {
+                previous = (keep_previous && file.exists()).then(|| with_suffix(file, ".before"));
+                install(
+                    &target.staged_path(store),
+                    file,
+                    self.options.overwrite,
+                    previous.as_deref(),
+                )?;
+            }
+            *state = RotationState::Unreported;
+            issued.push(Issued { target: target.clone(), document: document.clone(), previous });
+        }
+        Ok(issued)
     }
 
-    /// What is kept of everybody, and of these what was [prepared](Self::prepare): as it will be once it takes the
-    /// place of what they have.
-    #[must_use]
-    pub fn with_next<'s>(&'s self, users: &'s BTreeSet<UserName>) -> WithNext<'s> {
-        WithNext { store: self, users }
+    /// Records that the result was reported, so that the next rotation generates new secrets.
+    ///
+    /// # Errors
+    /// Fails if a record cannot be written.
+    pub fn finish(self, store: &mut SecretStore) -> Result<(), StoreError> {
+        for Staged { target, .. } in &self.staged {
+            store.put(
+                &target.user,
+                Record { document: None, ..store.require(&target.user)?.clone() },
+            )?;
+            if target.file.is_none() {
+                // The document is encrypted, so a leftover copy is harmless.
+                let _ = fs::remove_file(target.staged_path(store));
+            }
+        }
+        Ok(())
     }
 }
 
-/// See [`SecretStore::with_next`].
-#[derive(Debug, Clone, Copy)]
-pub struct WithNext<'s> {
-    store: &'s SecretStore,
-    users: &'s BTreeSet<UserName>,
+impl RotationTarget {
+    fn staged_path(&self, store: &SecretStore) -> PathBuf {
+        self.file
+            .as_ref()
+            .map_or_else(|| store.staged_path(&self.user), |file| with_suffix(file, ".next"))
+    }
 }
 
-impl Verifiers for WithNext<'_> {
-    fn verifier(&self, user: &str) -> Option<Verifier> {
-        let record = self.store.record(user)?;
-        let next = record.next.as_ref().filter(|_| self.users.contains(user));
-        next.or_else(|| self.store.kept(user)).and_then(verifier)
+/// Moves `staged` to `path`, first copying the existing file to `backup`.
+pub(super) fn install(
+    staged: &Path,
+    path: &Path,
+    overwrite: Overwrite,
+    backup: Option<&Path>,
+) -> Result<(), StoreError> {
+    if let Some(backup) = backup {
+        check_writable(path, Overwrite::Replace)?;
+        check_writable(backup, Overwrite::Replace)?;
+        let previous = fs::read(path).map_err(StoreError::io(path))?;
+        atomic_write::write(backup, &previous, PRIVATE_MODE).map_err(StoreError::io(backup))?;
     }
+    let moved = match overwrite {
+        Overwrite::Replace => atomic_write::rename(staged, path),
+        // Linking fails if the file has appeared since it was checked.
+        Overwrite::Never => fs::hard_link(staged, path).and_then(|()| fs::remove_file(staged)),
+    };
+    moved.map_err(|error| write_error(path, error))
+}
+
+fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
+    let mut name = path.as_os_str().to_owned();
+    name.push(suffix);
+    name.into()
 }

@@ -1,287 +1,560 @@
-use std::collections::{BTreeMap, BTreeSet};
-use std::path::{Path, PathBuf};
-use std::time::Duration;
+//! The on-disk store of verifiers.
 
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::{self, DirBuilder, File, TryLockError};
+use std::io::{self, Read as _, Seek as _, Write as _};
+use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, OpenOptionsExt as _};
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+use std::{fmt, thread};
+
+use mesh_core::credential::Exposure;
 use mesh_core::identity::Principal;
 use mesh_core::manifest::MeshFile;
-use mesh_core::name::UserName;
+use mesh_core::name::{NodeName, UserName};
 use mesh_core::time::Timestamp;
+use serde::{Deserialize, Serialize};
 
-use crate::compose::{Composition, User, Verifier, Verifiers};
-use crate::whole;
+use super::encryption::Recipient;
+use super::error::StoreError;
+use super::files::{Entry, PRIVATE_MODE, read_private};
+use super::mint::{Method, Minted, mint};
+use super::record::{Record, State, StoredVerifier};
+use crate::atomic_write::{self, Symlinks};
+use crate::compose::{REALM_SUFFIX, Verifier, Verifiers, realm_user_names, user_names};
 
-use super::folder::{self, PRIVATE_FILE};
-use super::lock::{self, Lock, NoLock};
-use super::mark::Mark;
-use super::record::{self, Record};
-use super::{FolderFault, Kept, Method, Minted, Recipient, State, StoreError, mint};
+const LOCK_FILE: &str = ".lock";
+const ID_FILE: &str = ".mesh";
+/// The suffix of a staged document that is printed rather than written to a file.
+const STAGED_SUFFIX: &str = ".next.age";
+/// Enough for the ID file of 10,000 nodes with the longest names.
+const MAX_FILE_BYTES: usize = 1024 * 1024;
+/// A child forked by the previous holder keeps the lock until it calls `exec`.
+const LOCK_GRACE: Duration = Duration::from_millis(50);
 
-/// A folder of mode 700 with a file of mode 600 for each user: what proves its secret, when that was minted, whom
-/// it was sealed to, and whether it counts. Never the secret.
+/// A directory of mode 700 with one [`Record`] file of mode 600 per user. It never holds a secret.
 ///
-/// While a process has the store open no other can open it. Each change is on the disk when its call returns.
+/// Only one process can have the store open. Every change is on disk when its method returns.
 #[derive(Debug)]
 pub struct SecretStore {
-    pub(super) folder: PathBuf,
-    pub(super) records: BTreeMap<UserName, Record>,
-    pub(super) damaged: Vec<Damaged>,
-    pub(super) mark: Option<Mark>,
-    _lock: Lock,
+    path: PathBuf,
+    records: BTreeMap<UserName, Record>,
+    corrupt: Vec<CorruptFile>,
+    id: Option<StoreId>,
+    _lock: File,
 }
 
-/// Something in a store's folder that the store did not write, or not whole. It is left as it is, until its user
-/// is [written off](SecretStore::write_off).
+/// An invalid file in the store. It is kept until its user is
+/// [force-revoked](SecretStore::force_revoke).
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
-pub struct Damaged {
-    /// The file.
-    pub file: PathBuf,
-    /// The user whose file it should be; nobody, where the name is none of a user's file.
+pub struct CorruptFile {
+    /// The file's path.
+    pub path: PathBuf,
+    /// The user that the file name refers to, if any.
     pub user: Option<UserName>,
-    /// What is wrong with it. Nothing of it is repeated.
-    pub why: String,
+    /// Why the file is invalid. It never quotes the file.
+    pub reason: String,
 }
 
 impl SecretStore {
-    /// Opens a store that is there. `what` says for what, to another who finds it held.
-    ///
-    /// A folder without users is a store without users: mode 700 makes it one.
+    /// Creates an empty store and opens it.
     ///
     /// # Errors
-    /// [`StoreError::Folder`] where it is absent, a link, or open to others; [`StoreError::Held`];
-    /// [`StoreError::File`]. A file that is damaged is no error here, but one of [`damaged`](Self::damaged).
-    pub fn open(path: impl Into<PathBuf>, what: &str) -> Result<Self, StoreError> {
-        Self::open_within(path, what, lock::A_MOMENT, |_| {})
+    /// Fails if the directory exists or cannot be created.
+    pub fn create(path: impl Into<PathBuf>, purpose: &str) -> Result<Self, StoreError> {
+        let path = path.into();
+        DirBuilder::new().mode(0o700).create(&path).map_err(StoreError::io(&path))?;
+        Self::open(path, purpose)
     }
 
-    /// The same, for who can't come again later: as long as another has it open, it waits for at most `patience`, and
-    /// says once for whom. It blocks this thread.
+    /// Opens a store. Any empty directory of mode 700 is a store. Processes that find it locked
+    /// see `purpose`.
     ///
     /// # Errors
-    /// As [`open`](Self::open); [`StoreError::Held`] once its patience is at an end.
-    pub fn open_within(
+    /// Fails if the directory is missing, insecure or locked. Invalid files are not errors: see
+    /// [`corrupt_files`](Self::corrupt_files).
+    pub fn open(path: impl Into<PathBuf>, purpose: &str) -> Result<Self, StoreError> {
+        Self::open_with_timeout(path, purpose, LOCK_GRACE, |_| {})
+    }
+
+    /// Opens a store, blocking for up to `timeout` while it is locked. `on_wait` receives a
+    /// description of the holder.
+    ///
+    /// # Errors
+    /// The errors of [`open`](Self::open).
+    pub fn open_with_timeout(
         path: impl Into<PathBuf>,
-        what: &str,
-        patience: Duration,
-        waiting: impl FnOnce(&str),
+        purpose: &str,
+        timeout: Duration,
+        on_wait: impl FnOnce(&str),
     ) -> Result<Self, StoreError> {
-        let folder = path.into();
-        folder::check(&folder).map_err(|fault| in_folder(&folder, fault))?;
-        let lock = Lock::take(&folder, what, patience, waiting).map_err(|none| match none {
-            NoLock::Held(holder) => StoreError::Held { folder: folder.clone(), holder },
-            NoLock::System(source) => StoreError::File { file: folder.join(lock::NAME), source },
-        })?;
-        let (records, damaged) = (BTreeMap::new(), Vec::new());
-        let mut store = Self { folder, records, damaged, mark: None, _lock: lock };
-        store.read()?;
+        let path = path.into();
+        check_directory(&path)?;
+        let lock = lock(&path, purpose, timeout, on_wait)?;
+        let mut store =
+            Self { path, records: BTreeMap::new(), corrupt: Vec::new(), id: None, _lock: lock };
+        store.load()?;
         Ok(store)
     }
 
-    /// Makes a new store, and opens it.
-    ///
-    /// # Errors
-    /// [`FolderFault::Exists`], else as [`open`](Self::open).
-    pub fn create(path: impl Into<PathBuf>, what: &str) -> Result<Self, StoreError> {
-        let folder = path.into();
-        folder::create(&folder).map_err(|fault| in_folder(&folder, fault))?;
-        Self::open(folder, what)
+    fn load(&mut self) -> Result<(), StoreError> {
+        let user_of = |name: &str| UserName::new(name.strip_suffix(".json")?).ok();
+        let is_staged = |name: &str| {
+            let user = name.strip_prefix('.').and_then(|name| name.strip_suffix(STAGED_SUFFIX));
+            user.is_some_and(|user| UserName::new(user).is_ok())
+        };
+        let is_store_file =
+            |name: &str| user_of(name).is_some() || name == ID_FILE || is_staged(name);
+        atomic_write::remove_stale(&self.path, is_store_file);
+
+        let entries = fs::read_dir(&self.path).and_then(Iterator::collect::<Result<Vec<_>, _>>);
+        let mut entries = entries.map_err(StoreError::io(&self.path))?;
+        entries.sort_by_key(fs::DirEntry::file_name);
+        for entry in entries {
+            let (name, path) = (entry.file_name().to_string_lossy().into_owned(), entry.path());
+            let is_temporary = atomic_write::temp_file_target(&name).is_some_and(is_store_file);
+            if name == LOCK_FILE || is_staged(&name) || is_temporary {
+                continue;
+            }
+            let user = user_of(&name);
+            let loaded = match read_private(&path, MAX_FILE_BYTES) {
+                Err(error) if name == ID_FILE => Err(error.to_string()),
+                Err(error) => return Err(StoreError::Io(path, error)),
+                Ok(Entry::Missing) => continue,
+                Ok(Entry::NotAFile) => Err("not a regular file".to_owned()),
+                Ok(Entry::Insecure(mode)) => {
+                    Err(format!("{mode}: run `chmod {:o}`", mode.needed()))
+                }
+                Ok(Entry::File(bytes)) => match &user {
+                    Some(user) => Record::parse(user, &bytes)
+                        .map(|record| drop(self.records.insert(user.clone(), record))),
+                    None if name == ID_FILE => StoreId::parse(&bytes).map(|id| self.id = Some(id)),
+                    None => Err("not a store file".to_owned()),
+                },
+            };
+            if let Err(reason) = loaded {
+                self.corrupt.push(CorruptFile { path, user, reason });
+            }
+        }
+        Ok(())
     }
 
-    /// Where it is.
+    /// Returns the store's directory.
     #[must_use]
-    pub fn folder(&self) -> &Path {
-        &self.folder
+    pub fn path(&self) -> &Path {
+        &self.path
     }
 
-    /// What is known of each user, in the order of their names.
+    /// Returns all records, sorted by user name.
     pub fn records(&self) -> impl ExactSizeIterator<Item = (&UserName, &Record)> {
         self.records.iter()
     }
 
-    /// What is known of a user.
+    /// Returns a user's record.
     #[must_use]
     pub fn record(&self, user: &str) -> Option<&Record> {
         self.records.get(user)
     }
 
-    /// What is kept of a user whose secret counts.
+    /// Returns the state of a user's secret.
     #[must_use]
-    pub fn kept(&self, user: &str) -> Option<&Kept> {
-        self.record(user).filter(|record| record.state.counts()).map(|record| &record.kept)
+    pub fn state(&self, user: &str) -> Option<State> {
+        self.record(user).map(|record| record.state)
     }
 
-    /// What is not as this store writes it, in the order of the names.
+    /// Returns a user's verifier if the secret is active.
     #[must_use]
-    pub fn damaged(&self) -> &[Damaged] {
-        &self.damaged
+    pub fn active(&self, user: &str) -> Option<&StoredVerifier> {
+        self.record(user).filter(|record| record.state.is_active()).map(|record| &record.verifier)
     }
 
-    /// The users whose secrets count and were made another way than `method`, by another cost included. They stay
-    /// as they are until they are [rotated](Self::rotate).
-    pub fn old(&self, method: Method) -> impl Iterator<Item = &UserName> {
-        let old = move |record: &Record| record.state.counts() && !method.made(&record.kept);
-        self.records.iter().filter(move |(_, record)| old(record)).map(|(user, _)| user)
+    /// Returns the users that are revoked or have left the mesh.
+    pub fn inactive(&self) -> impl Iterator<Item = &UserName> {
+        self.records().filter(|(_, record)| !record.state.is_active()).map(|(user, _)| user)
     }
 
-    /// The users that are to have no account: whoever was revoked, and the people of a mesh file who have no
-    /// credential, since they were never given one or had left. For
-    /// [`More::revoked`](crate::compose::More::revoked). One whose file is damaged is not among them: composing tells
-    /// that then.
+    /// Returns the active users whose secrets were generated with a different method or cost.
+    pub fn outdated(&self, method: Method) -> impl Iterator<Item = &UserName> {
+        let differs = move |verifier| !method.matches(verifier);
+        self.records.keys().filter(move |user| self.active(user.as_str()).is_some_and(differs))
+    }
+
+    /// Returns the invalid files, sorted by name.
     #[must_use]
-    pub fn without_account(&self, file: &MeshFile) -> BTreeSet<String> {
-        let revoked = |(_, record): &(&UserName, &Record)| record.state == State::Revoked;
-        let revoked = self.records().filter(revoked).map(|(user, _)| user.to_string());
-        let people = file.people.iter().map(|person| format!("person.{}", person.name));
-        let known = |user: &str| {
-            let named =
-                |damaged: &Damaged| damaged.user.as_ref().is_some_and(|n| n.as_str() == user);
-            self.record(user).is_some_and(|record| record.state != State::Left)
-                || self.damaged.iter().any(named)
-        };
-        revoked.chain(people.filter(|user| !known(user))).collect()
+    pub fn corrupt_files(&self) -> &[CorruptFile] {
+        &self.corrupt
     }
 
-    /// Makes a secret for a user that has none, or one that nobody got, or had left.
+    /// Checks that a user's record, if there is one, is valid.
     ///
     /// # Errors
-    /// [`StoreError::Exists`], [`StoreError::Revoked`], [`StoreError::Damaged`]; [`StoreError::Mint`] and
-    /// [`StoreError::File`], where nothing has changed.
+    /// [`StoreError::Corrupt`].
+    pub fn check_record(&self, user: &str) -> Result<(), StoreError> {
+        let matches =
+            |file: &&CorruptFile| file.user.as_ref().is_some_and(|name| name.as_str() == user);
+        match self.corrupt.iter().find(matches) {
+            Some(file) => Err(StoreError::Corrupt(file.path.clone(), file.reason.clone())),
+            None => Ok(()),
+        }
+    }
+
+    /// Returns the users that must not get an account: revoked users, and people without a
+    /// credential. Pass them as [`More::revoked`](crate::compose::More::revoked).
+    ///
+    /// Users with corrupt records are not included, so that composing reports them.
+    #[must_use]
+    pub fn excluded_users(&self, file: &MeshFile) -> BTreeSet<String> {
+        let revoked = self.records().filter(|(_, record)| record.state == State::Revoked);
+        let people = file.people.iter().map(|person| format!("person.{}", person.name));
+        let without_credential = people.filter(|user| {
+            matches!(self.state(user), None | Some(State::Left)) && self.check_record(user).is_ok()
+        });
+        revoked.map(|(user, _)| user.to_string()).chain(without_credential).collect()
+    }
+
+    /// Generates a secret for a user who has none, never received it, or had left the mesh.
+    ///
+    /// # Errors
+    /// Fails without a change if the user has a live or revoked secret, or a corrupt record.
     pub fn mint(
         &mut self,
         user: &UserName,
         method: Method,
         now: Timestamp,
     ) -> Result<Minted, StoreError> {
-        match self.records.get(user).map(|record| record.state) {
-            None | Some(State::Minted | State::Left) => self.make(user, method, now),
-            Some(State::Live) => Err(StoreError::Exists { user: user.clone() }),
-            Some(State::Revoked) => Err(StoreError::Revoked { user: user.clone() }),
+        self.check_record(user.as_str())?;
+        match self.state(user.as_str()) {
+            Some(State::Live) => return Err(StoreError::AlreadyIssued(user.clone())),
+            Some(State::Revoked) => return Err(StoreError::Revoked(user.clone())),
+            None | Some(State::Minted | State::Left) => {}
         }
+        let (minted, verifier) = mint(user, method)?;
+        let in_realm = self.records.get(user).and_then(|record| record.in_realm);
+        self.put(user, Record { in_realm, ..Record::new(verifier, now) })?;
+        Ok(minted)
     }
 
-    /// Makes a secret for a user in place of the one that it has, if it has one: that one counts no more, and a
-    /// user that was revoked counts again.
+    /// Records that a secret reached its owner, encrypted to `recipients` or plain if there are none.
     ///
     /// # Errors
-    /// As [`mint`](Self::mint), but for those that say what is there.
-    pub fn rotate(
+    /// Fails if the user has no active secret.
+    pub fn mark_delivered(
         &mut self,
         user: &UserName,
-        method: Method,
-        now: Timestamp,
-    ) -> Result<Minted, StoreError> {
-        self.make(user, method, now)
+        recipients: &[Recipient],
+    ) -> Result<(), StoreError> {
+        let record = self.require(user)?;
+        if !record.state.is_active() {
+            return Err(StoreError::Revoked(user.clone()));
+        }
+        self.put(user, Record { recipients: recipients.to_vec(), ..record.with_state(State::Live) })
     }
 
-    /// Makes secrets for those of `users` that have none, or one that nobody got, or had left. Who was revoked stays
-    /// so.
+    /// Revokes a secret and returns whether it was active. A delivered secret can be restored.
+    ///
+    /// `node` is set when a whole node is revoked. A user who is also revoked by name, earlier or
+    /// later, is not [restored with the node](Self::is_restorable_with).
     ///
     /// # Errors
-    /// As [`mint`](Self::mint). What was minted before is lost with it, and will be minted again.
-    pub fn ensure<'a>(
-        &mut self,
-        users: impl IntoIterator<Item = &'a UserName>,
-        method: Method,
-        now: Timestamp,
-    ) -> Result<Vec<Minted>, StoreError> {
-        let mut minted = Vec::new();
-        for user in users {
-            match self.records.get(user).map(|record| record.state) {
-                None | Some(State::Minted | State::Left) => {
-                    minted.push(self.make(user, method, now)?);
+    /// Fails if the user has no valid record.
+    pub fn revoke(&mut self, user: &UserName, node: Option<&NodeName>) -> Result<bool, StoreError> {
+        let old = self.require(user)?;
+        let was_active = old.state.is_active();
+        let mut record = Record { revoked_with: node.cloned(), ..old.with_state(State::Revoked) };
+        match old.state {
+            State::Revoked if node.is_some() || old.revoked_with.is_none() => return Ok(false),
+            State::Revoked => record = Record { revoked_with: None, ..old.clone() },
+            State::Minted => record.verifier = StoredVerifier::None,
+            State::Live | State::Left => {}
+        }
+        self.put(user, record).map(|()| was_active)
+    }
+
+    /// Revokes a user whose record is missing or corrupt. The user cannot be restored.
+    ///
+    /// # Errors
+    /// Fails if the record cannot be written.
+    pub fn force_revoke(&mut self, user: &UserName, now: Timestamp) -> Result<(), StoreError> {
+        self.put(user, Record::new(StoredVerifier::None, now).with_state(State::Revoked))?;
+        self.corrupt.retain(|file| file.user.as_ref() != Some(user));
+        Ok(())
+    }
+
+    /// Reactivates the secret of a user who was revoked or had left. Returns whether it was inactive.
+    ///
+    /// # Errors
+    /// Fails if the user has no valid record or no stored verifier.
+    pub fn restore(&mut self, user: &UserName) -> Result<bool, StoreError> {
+        let record = self.require(user)?;
+        if record.state.is_active() {
+            return Ok(false);
+        }
+        if record.verifier == StoredVerifier::None {
+            return Err(StoreError::NoVerifier(user.clone()));
+        }
+        self.put(user, record.with_state(State::Live)).map(|()| true)
+    }
+
+    /// Returns whether restoring `node` includes this user, who had left or was revoked with it.
+    #[must_use]
+    pub fn is_restorable_with(&self, user: &UserName, node: &NodeName) -> bool {
+        self.records.get(user).is_some_and(|record| match record.state {
+            State::Revoked => record.revoked_with.as_ref() == Some(node),
+            state => state == State::Left,
+        })
+    }
+
+    /// Returns the active users that the mesh file no longer lists. A module with an invalid
+    /// manifest is still listed.
+    pub fn absent(&self, file: &MeshFile) -> impl Iterator<Item = &UserName> {
+        let (names, is_rabbitmq) = (user_names(file), self.is_rabbitmq());
+        let is_listed = move |user: &UserName| {
+            if !is_rabbitmq {
+                return names.contains(user.as_str());
+            }
+            match Principal::from_amqp_user(user.as_str()) {
+                Some(
+                    principal @ (Principal::Module { .. }
+                    | Principal::Host { .. }
+                    | Principal::Builder { .. }
+                    | Principal::Person { .. }),
+                ) => {
+                    let (kind, name) = principal.inbox_tokens();
+                    names.contains(&format!("{kind}.{name}"))
                 }
-                Some(State::Live | State::Revoked) => {}
+                _ => true,
             }
-        }
-        Ok(minted)
+        };
+        self.records
+            .keys()
+            .filter(move |user| self.active(user.as_str()).is_some() && !is_listed(user))
     }
 
-    /// [`ensure`](Self::ensure) for the users of a composition, the way its mesh file asks for. A person's secret is
-    /// made when a credential is issued, and not here.
+    /// Deactivates and returns the [absent](Self::absent) users.
     ///
     /// # Errors
-    /// As [`ensure`](Self::ensure).
-    pub fn ensure_composed(
-        &mut self,
-        composition: &Composition,
-        now: Timestamp,
-    ) -> Result<Vec<Minted>, StoreError> {
-        let person = |user: &&User| matches!(user.principal(), Principal::Person { .. });
-        let users = composition.users().iter().filter(|user| !person(user));
-        // Each name was checked when it was composed.
-        let users: Vec<UserName> = users.filter_map(|user| user.name().parse().ok()).collect();
-        self.ensure(&users, Method::of(composition.bus()), now)
-    }
-
-    /// Notes that the user's secret is with whom it is for: sealed to these, or written plainly where there are
-    /// none. Until then it can be minted again without taking anything from anybody.
-    ///
-    /// # Errors
-    /// [`StoreError::Unknown`], [`StoreError::Revoked`], [`StoreError::File`].
-    pub fn handed_over(&mut self, user: &UserName, to: &[Recipient]) -> Result<(), StoreError> {
-        let record = self.known(user)?;
-        if !record.state.counts() {
-            return Err(StoreError::Revoked { user: user.clone() });
-        }
-        let record = Record { sealed_to: to.to_vec(), ..record.now(State::Live) };
-        self.put(user, record)
-    }
-
-    pub(super) fn known(&self, user: &UserName) -> Result<&Record, StoreError> {
-        self.sound(user)?;
-        self.records.get(user).ok_or_else(|| StoreError::Unknown { user: user.clone() })
-    }
-
-    /// Nothing is made in the place of what may be somebody's.
-    pub(super) fn sound(&self, user: &UserName) -> Result<(), StoreError> {
-        match self.damaged.iter().find(|damaged| damaged.user.as_ref() == Some(user)) {
-            None => Ok(()),
-            Some(Damaged { file, why, .. }) => {
-                Err(StoreError::Damaged { file: file.clone(), why: why.clone() })
+    /// Fails without a change if the file describes a [different mesh](Self::check_mesh).
+    pub fn deactivate_absent(&mut self, file: &MeshFile) -> Result<Vec<UserName>, StoreError> {
+        self.check_mesh(file)?;
+        if !self.is_rabbitmq() {
+            // Record which of the ambiguous names belong to realms while the file still lists them.
+            let (listed, in_realms) = (user_names(file), realm_user_names(file));
+            let ambiguous = self
+                .records()
+                .filter(|(user, _)| has_realm_suffix(user) && listed.contains(user.as_str()));
+            let ambiguous: Vec<_> =
+                ambiguous.map(|(user, record)| (user.clone(), record.clone())).collect();
+            for (user, record) in ambiguous {
+                let in_realm = Some(in_realms.contains(user.as_str()));
+                if record.in_realm != in_realm {
+                    self.put(&user, Record { in_realm, ..record })?;
+                }
             }
         }
+        let absent: Vec<UserName> = self.absent(file).cloned().collect();
+        for user in &absent {
+            self.put(user, self.require(user)?.with_state(State::Left))?;
+        }
+        self.bind(file)?;
+        Ok(absent)
     }
 
-    pub(super) fn make(
-        &mut self,
-        user: &UserName,
-        method: Method,
-        made: Timestamp,
-    ) -> Result<Minted, StoreError> {
-        self.sound(user)?;
-        let (minted, kept) = mint::mint(user, method)?;
-        let inside = self.records.get(user).and_then(|record| record.inside);
-        self.put(user, Record { inside, ..Record::minted(kept, made) })?;
-        Ok(minted)
+    /// Checks that a mesh file has the store's bus name and at least one of its nodes.
+    ///
+    /// # Errors
+    /// [`StoreError::MeshMismatch`].
+    pub fn check_mesh(&self, file: &MeshFile) -> Result<(), StoreError> {
+        let given = StoreId::new(file, false);
+        // A store that was never bound is identified by its hosts.
+        let stored = self.id.clone().unwrap_or_else(|| {
+            let users = self.records().filter(|(_, record)| record.state != State::Left);
+            let nodes =
+                users.filter_map(|(user, _)| user.as_str().strip_prefix("host.")?.parse().ok());
+            StoreId { name: None, nodes: nodes.collect(), ..given }
+        });
+        // The name alone is weak evidence because most buses keep the default name.
+        let shares_node = stored.nodes.is_empty()
+            || given.nodes.is_empty()
+            || !stored.nodes.is_disjoint(&given.nodes);
+        if shares_node && (stored.name.is_none() || stored.name == given.name) {
+            return Ok(());
+        }
+        Err(StoreError::MeshMismatch {
+            stored: stored.to_string(),
+            file: file.file().to_owned(),
+            given: given.to_string(),
+        })
+    }
+
+    /// Binds the store to this mesh, replacing any earlier binding.
+    ///
+    /// # Errors
+    /// Fails if the ID file cannot be written.
+    pub fn bind(&mut self, file: &MeshFile) -> Result<(), StoreError> {
+        let id = StoreId::new(file, self.is_rabbitmq());
+        if self.id.as_ref() != Some(&id) {
+            self.write(ID_FILE, serde_json::to_string(&id))?;
+            self.id = Some(id);
+        }
+        Ok(())
+    }
+
+    /// Returns whether the store is for RabbitMQ, whose user names differ from those on NATS.
+    #[must_use]
+    pub fn is_rabbitmq(&self) -> bool {
+        let mut verifiers =
+            self.records.values().flat_map(|record| record.next.iter().chain([&record.verifier]));
+        self.id.as_ref().is_some_and(|id| id.rabbit)
+            || verifiers.any(|verifier| matches!(verifier, StoredVerifier::Rabbit(_)))
+    }
+
+    /// Returns the principal that a user name encodes. The controller's names encode none.
+    #[must_use]
+    pub fn principal(&self, user: &UserName) -> Option<Principal> {
+        if self.is_rabbitmq() {
+            return Principal::from_amqp_user(user.as_str());
+        }
+        let (kind, name) = user.as_str().split_once('.')?;
+        let kind =
+            kind.strip_suffix(REALM_SUFFIX).filter(|_| self.is_in_realm(user)).unwrap_or(kind);
+        Principal::from_inbox_tokens(kind, name)
+    }
+
+    /// Returns the node of a module, host or builder. Users inside a realm belong to no node.
+    #[must_use]
+    pub fn node(&self, user: &UserName) -> Option<NodeName> {
+        match self.principal(user).filter(|_| !self.is_in_realm(user))? {
+            Principal::Module { node, .. }
+            | Principal::Host { node }
+            | Principal::Builder { node } => Some(node),
+            _ => None,
+        }
+    }
+
+    fn is_in_realm(&self, user: &UserName) -> bool {
+        let recorded = self.records.get(user).and_then(|record| record.in_realm);
+        has_realm_suffix(user) && !self.is_rabbitmq() && recorded.unwrap_or(true)
+    }
+
+    pub(super) fn staged_path(&self, user: &UserName) -> PathBuf {
+        self.path.join(format!(".{user}{STAGED_SUFFIX}"))
+    }
+
+    pub(super) fn require(&self, user: &UserName) -> Result<&Record, StoreError> {
+        self.check_record(user.as_str())?;
+        self.records.get(user).ok_or_else(|| StoreError::UnknownUser(user.clone()))
     }
 
     pub(super) fn put(&mut self, user: &UserName, record: Record) -> Result<(), StoreError> {
-        let file = self.folder.join(format!("{user}{}", record::ENDING));
-        let written = record.written(user).map_err(std::io::Error::other);
-        written
-            .and_then(|text| whole::write(&file, &text, PRIVATE_FILE))
-            .map_err(|source| StoreError::File { file, source })?;
+        self.write(&format!("{user}.json"), record.to_json(user))?;
         self.records.insert(user.clone(), record);
         Ok(())
     }
+
+    fn write(&self, name: &str, json: serde_json::Result<String>) -> Result<(), StoreError> {
+        let path = self.path.join(name);
+        let write = |json: String| atomic_write::write(&path, json.as_bytes(), PRIVATE_MODE);
+        json.map_err(io::Error::other).and_then(write).map_err(StoreError::io(&path))
+    }
 }
 
-/// Of those whose secrets count. RabbitMQ's hashes are no nats-server's.
 impl Verifiers for SecretStore {
     fn verifier(&self, user: &str) -> Option<Verifier> {
-        self.kept(user).and_then(verifier)
+        self.active(user)?.to_nats()
     }
 }
 
-/// As a nats-server's configuration has it; nothing for what is RabbitMQ's.
-pub(super) fn verifier(kept: &Kept) -> Option<Verifier> {
-    match kept {
-        Kept::Bcrypt(hash) => Verifier::bcrypt(hash).ok(),
-        Kept::NKey(public) => Verifier::nkey(public).ok(),
-        Kept::Rabbit(_) | Kept::Nothing => None,
+fn has_realm_suffix(user: &UserName) -> bool {
+    user.as_str().split_once('.').is_some_and(|(kind, _)| kind.ends_with(REALM_SUFFIX))
+}
+
+/// Identifies the mesh that a store belongs to.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct StoreId {
+    format: u32,
+    name: Option<String>,
+    nodes: BTreeSet<NodeName>,
+    rabbit: bool,
+}
+
+impl StoreId {
+    const FORMAT: u32 = 1;
+
+    fn new(file: &MeshFile, rabbit: bool) -> Self {
+        let nodes = file.nodes.iter().cloned().collect();
+        Self { format: Self::FORMAT, name: Some(file.bus.name.to_string()), nodes, rabbit }
+    }
+
+    fn parse(bytes: &[u8]) -> Result<Self, String> {
+        let id = serde_json::from_slice(bytes).ok().filter(|id: &Self| id.format == Self::FORMAT);
+        id.ok_or_else(|| "invalid store ID: it is recreated if removed".to_owned())
     }
 }
 
-fn in_folder(folder: &Path, fault: FolderFault) -> StoreError {
-    StoreError::Folder { folder: folder.to_owned(), fault }
+impl fmt::Display for StoreId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let nodes: Vec<&str> = self.nodes.iter().take(3).map(NodeName::as_str).collect();
+        let more = if self.nodes.len() > nodes.len() { ", …" } else { "" };
+        let name = self.name.as_deref().unwrap_or("?");
+        write!(f, "bus `{name}` (nodes {}{more})", nodes.join(", "))
+    }
+}
+
+fn check_directory(path: &Path) -> Result<(), StoreError> {
+    let metadata = fs::symlink_metadata(path).map_err(|error| match error.kind() {
+        io::ErrorKind::NotFound => StoreError::NoDirectory(path.to_owned()),
+        _ => StoreError::Io(path.to_owned(), error),
+    })?;
+    let uid = rustix::process::geteuid().as_raw();
+    let reason = if !metadata.is_dir() {
+        "a symbolic link or not a directory".to_owned()
+    } else if metadata.uid() != uid {
+        format!("owned by uid {}, but this process has uid {uid}", metadata.uid())
+    } else if let Some(insecure) = Exposure::of_mode(metadata.mode()) {
+        format!("accessible to other users (mode {:o}, expected 700)", insecure.mode())
+    } else {
+        return Ok(());
+    };
+    Err(StoreError::InsecureDirectory(path.to_owned(), reason))
+}
+
+/// Takes the store's advisory lock, which the kernel releases when the process exits.
+fn lock(
+    dir: &Path,
+    purpose: &str,
+    timeout: Duration,
+    on_wait: impl FnOnce(&str),
+) -> Result<File, StoreError> {
+    let path = dir.join(LOCK_FILE);
+    let failed = StoreError::io(&path);
+    let mut options = File::options();
+    options.read(true).write(true).create(true).truncate(false).mode(PRIVATE_MODE);
+    let mut file = atomic_write::open(&path, &mut options, Symlinks::Reject).map_err(&failed)?;
+    let (started, mut on_wait) = (Instant::now(), Some(on_wait));
+    while let Err(error) = file.try_lock() {
+        if let TryLockError::Error(error) = error {
+            return Err(failed(error));
+        }
+        if started.elapsed() >= timeout {
+            return Err(StoreError::Locked(dir.to_owned(), lock_holder(&file)));
+        }
+        if let Some(on_wait) = on_wait.take_if(|_| started.elapsed() >= LOCK_GRACE) {
+            on_wait(&lock_holder(&file));
+        }
+        thread::sleep(Duration::from_millis(5));
+    }
+    file.set_len(0).and_then(|()| file.rewind()).map_err(&failed)?;
+    writeln!(file, "process {} ({purpose})", std::process::id()).map_err(&failed)?;
+    Ok(file)
+}
+
+/// Returns the holder's description of itself, which it may not have written yet.
+fn lock_holder(mut file: &File) -> String {
+    let mut bytes = Vec::new();
+    let _ = file.rewind().and_then(|()| file.take(200).read_to_end(&mut bytes));
+    let text = String::from_utf8_lossy(&bytes);
+    let line = text.lines().next().filter(|line| !line.is_empty());
+    line.unwrap_or("another process").replace(char::is_control, "\u{fffd}")
 }

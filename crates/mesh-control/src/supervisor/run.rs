@@ -1,193 +1,544 @@
-//! The supervisor at work.
+//! The supervisor's startup and reload loop.
 
-use std::fmt;
-use std::mem;
-use std::path::absolute;
+use std::fs::{self, File};
+use std::net::SocketAddr;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf, absolute};
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
+use std::{fmt, mem};
 
 use mesh_core::port::Clock;
 use rustix::process::Signal;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, sleep_until};
 
-use super::candidate::Candidate;
-use super::children::{Children, Ending};
-use super::look::{Done, Seen, Verdict};
-use super::place::Place;
-use super::server::Server;
-use super::start::{Started, start};
-use super::watch::Watch;
-use super::{Ended, Event, Order, Settings, StartError};
-use crate::folder::{BusFolder, Digest, FolderError, Outcome, ReloadReport};
+use super::dir::{
+    BusDir, FileError, Outcome, ReloadReport, SERVER_LOCK, STREAMS_LOCK, SUPERVISOR_LOCK,
+    create_dir, read_file, try_lock, write_private,
+};
+use super::lint::{Lint, block, changes_needing_restart};
+use super::process::{ExitStatus, Reaper};
+use super::server::{LogSink, Program, ReloadError, Server};
+use crate::conf::Conf;
+use crate::digest::Digest;
+use crate::monitor::Monitor;
 
-type Tell<'a> = Box<dyn FnMut(Event) + Send + 'a>;
+/// How long a changed file must stay the same before it is used, in case it is written in place.
+const SETTLE_TIME: Duration = Duration::from_millis(100);
 
-/// A nats-server that runs, and is reloaded for as long as [`run`](Self::run) works. Dropped, the server is
-/// told to end, and not waited for.
+/// The configuration of a [`Supervisor`].
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct Settings {
+    /// The directory with the composed file.
+    pub dir: BusDir,
+    /// The server to run.
+    pub program: Program,
+    /// How often the composed file is read. Changes within one interval share a reload, which
+    /// reauthenticates every client. Default: 1 second.
+    pub interval: Duration,
+    /// How long a reload may take before it is reported as unconfirmed. Default: 60 seconds.
+    pub reload_timeout: Duration,
+    /// How long requests in flight may continue at shutdown. Streams stop at once. Default: zero.
+    pub lame_duck: Duration,
+    /// Whether to reap every child of this process, which prevents other code from waiting for its
+    /// own children. Default: `true` for PID 1.
+    pub reap_orphans: bool,
+    /// The destination of the server's log. Default: stderr.
+    pub log: LogSink,
+}
+
+impl Settings {
+    /// Creates the default settings.
+    #[must_use]
+    pub fn new(dir: BusDir, program: Program) -> Self {
+        Self {
+            dir,
+            program,
+            interval: Duration::from_secs(1),
+            reload_timeout: Duration::from_secs(60),
+            lame_duck: Duration::ZERO,
+            reap_orphans: std::process::id() == 1,
+            log: LogSink::stderr(),
+        }
+    }
+}
+
+/// An instruction to a running [`Supervisor`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Command {
+    /// Reload even if the file is unchanged, which also reloads the certificates.
+    Reload,
+    /// Stop accepting clients and exit after the last one has left.
+    LameDuck,
+    /// Stop after the [lame-duck period](Settings::lame_duck). A second command cuts it short.
+    Stop,
+}
+
+/// A notification from a [`Supervisor`].
+#[derive(Debug)]
+pub enum Event {
+    /// A new report.
+    Report(Box<ReloadReport>),
+    /// A file in the bus directory could not be written.
+    WriteFailed(FileError),
+    /// The server no longer accepts clients.
+    LameDuck,
+}
+
+/// The result of [`Supervisor::run`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Shutdown {
+    /// The server's exit status.
+    pub status: ExitStatus,
+    /// Whether the supervisor asked the server to stop.
+    pub requested: bool,
+    /// Whether the server had to be killed.
+    pub killed: bool,
+}
+
+/// The error returned by [`Supervisor::start`].
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum StartError {
+    /// A file in the bus directory could not be accessed.
+    #[error(transparent)]
+    File(#[from] FileError),
+    /// There is no composed file and no fallback.
+    #[error("{}: no composed file", .0.display())]
+    Missing(PathBuf),
+    /// The composed file is invalid or unsafe, and there is no fallback.
+    #[error("{0}")]
+    Invalid(String),
+    /// The composed file could not be validated, and there is no fallback.
+    #[error("cannot validate the composed file: {0}")]
+    Unchecked(String),
+    /// Another supervisor holds the directory.
+    #[error("{}: another supervisor is running", .0.display())]
+    Supervised(PathBuf),
+    /// A server, with this process ID if it is known, outlived its supervisor.
+    #[error("a server whose supervisor was killed is still running")]
+    Orphaned(Option<u32>),
+    /// A server with this name already responds on the monitoring address.
+    #[error("a nats-server named {0:?} is already running at http://{1}")]
+    AddressInUse(String, SocketAddr),
+    /// Another supervised server uses the same JetStream directory.
+    #[error("{}: in use by another server", .0.display())]
+    StoreInUse(PathBuf),
+    /// The server did not become ready.
+    #[error("cannot start nats-server: {0}")]
+    Server(String),
+}
+
+/// A validated configuration.
+struct Config {
+    bytes: Vec<u8>,
+    parsed: Conf,
+    /// The server's `config_digest` for this configuration.
+    digest: Digest,
+    monitor: SocketAddr,
+    warnings: Vec<String>,
+}
+
+/// Why a composed file is not live.
+#[derive(Clone)]
+struct NotLive {
+    outcome: Outcome,
+    message: String,
+    /// Whether the cause is unrelated to the file's content, so that a retry may succeed.
+    transient: bool,
+}
+
+impl NotLive {
+    fn new(outcome: Outcome, message: String) -> Self {
+        Self { outcome, message, transient: false }
+    }
+
+    fn transient(error: impl fmt::Display) -> Self {
+        Self { outcome: Outcome::Refused, message: error.to_string(), transient: true }
+    }
+
+    fn missing(dir: &BusDir) -> Self {
+        Self::new(Outcome::Missing, StartError::Missing(dir.composed_file()).to_string())
+    }
+}
+
+impl Config {
+    /// Parses and lints a configuration, then has the server check a private copy of it.
+    async fn validate(
+        bytes: Vec<u8>,
+        settings: &Settings,
+        reaper: &Reaper,
+    ) -> Result<Self, NotLive> {
+        let Settings { dir, program, .. } = settings;
+        let name = dir.composed_file().display().to_string();
+        let located = |message: &dyn fmt::Display| format!("{name}: {message}");
+        let invalid = |message| NotLive::new(Outcome::Refused, message);
+        let text = str::from_utf8(&bytes).map_err(|error| invalid(located(&error)))?;
+        let parsed = Conf::read(text).map_err(|error| invalid(located(&error)))?;
+        let Lint { errors, warnings, monitor } = Lint::check(parsed.root());
+        let Some(monitor) = monitor.filter(|_| errors.is_empty()) else {
+            let errors: Vec<_> = errors.iter().map(|error| located(error)).collect();
+            return Err(invalid(errors.join("\n")));
+        };
+
+        let copy = dir.candidate_file();
+        write_private(&copy, &bytes).map_err(NotLive::transient)?;
+        let checked = program.check(&copy, dir.path(), reaper).await;
+        let _ = fs::remove_file(&copy);
+        let digest = checked
+            .map_err(|error| NotLive::transient(format!("cannot run `nats-server -t`: {error}")))?
+            .map_err(|objection| invalid(objection.replace(&copy.display().to_string(), &name)))?;
+        if digest != parsed.digest() {
+            return Err(invalid(located(&"nats-server parses it differently; use plain syntax")));
+        }
+
+        let warnings = warnings.iter().map(|warning| located(warning)).collect();
+        let mut config = Self { bytes, parsed, digest, monitor, warnings };
+        for (path, bit, problem) in [
+            (Some(dir.composed_file()), 0o004, "world-readable; run chmod o-r"),
+            (config.path(dir, "tls", "key_file"), 0o004, "world-readable TLS key; run chmod o-r"),
+            (Some(dir.path().to_owned()), 0o002, "world-writable; run chmod o-w"),
+        ] {
+            let exposed =
+                path.filter(|path| fs::metadata(path).is_ok_and(|file| file.mode() & bit != 0));
+            config.warnings.extend(exposed.map(|path| format!("{}: {problem}", path.display())));
+        }
+        Ok(config)
+    }
+
+    /// Validates the composed file, or else `running.conf`, so that a restart survives a bad file.
+    async fn initial(
+        composed: Option<Vec<u8>>,
+        settings: &Settings,
+        reaper: &Reaper,
+    ) -> Result<(Self, Option<NotLive>), StartError> {
+        let failure = match composed {
+            None => NotLive::missing(&settings.dir),
+            Some(bytes) => match Self::validate(bytes, settings, reaper).await {
+                Ok(config) => return Ok((config, None)),
+                Err(failure) => failure,
+            },
+        };
+        if let Ok(Some(bytes)) = read_file(&settings.dir.running_file())
+            && let Ok(fallback) = Self::validate(bytes, settings, reaper).await
+        {
+            return Ok((fallback, Some(failure)));
+        }
+        Err(match failure.outcome {
+            Outcome::Missing => StartError::Missing(settings.dir.composed_file()),
+            _ if failure.transient => StartError::Unchecked(failure.message),
+            _ => StartError::Invalid(failure.message),
+        })
+    }
+
+    fn path(&self, dir: &BusDir, section: &str, key: &str) -> Option<PathBuf> {
+        Some(dir.path().join(block(self.parsed.root(), section)?.field(key)?.value.text()?))
+    }
+}
+
+/// The result of reading the composed file.
+type Content = Result<Option<Vec<u8>>, String>;
+
+/// A supervised nats-server. Dropping it asks the server to stop and does not wait.
 pub struct Supervisor<'a> {
-    pub(super) settings: Settings,
-    pub(super) clock: Arc<dyn Clock>,
-    pub(super) tell: Tell<'a>,
-    pub(super) place: Place,
-    pub(super) children: Children,
-    pub(super) server: Server,
-    pub(super) running: Candidate,
-    /// Whether it has said that it runs with that.
-    pub(super) confirmed: bool,
-    pub(super) seen: Seen,
-    pub(super) report: ReloadReport,
+    settings: Settings,
+    clock: Arc<dyn Clock>,
+    on_event: Box<dyn FnMut(Event) + Send + 'a>,
+    lock: Option<File>,
+    /// The device and inode of the locked directory.
+    dir_id: Option<(u64, u64)>,
+    server: Server,
+    reaper: Reaper,
+    running: Config,
+    /// Whether the server has confirmed `running`.
+    confirmed: bool,
+    last_read: Content,
+    /// Whether `last_read` failed for a transient reason and must be tried again.
+    retry: bool,
+    report: ReloadReport,
 }
 
 impl<'a> Supervisor<'a> {
-    /// Starts the server, and returns when it serves. Where the composed file is bad or gone, it is started
-    /// with the file that ran last here. What happens is told by `tell`, the start included.
+    /// Starts the server and waits until it is ready. If the composed file is invalid or missing,
+    /// it uses the last valid one.
     ///
     /// # Errors
-    /// [`StartError`]; then no server runs.
+    /// [`StartError`]. No server is left running.
     pub async fn start(
         mut settings: Settings,
         clock: Arc<dyn Clock>,
-        tell: impl FnMut(Event) + Send + 'a,
+        on_event: impl FnMut(Event) + Send + 'a,
     ) -> Result<Self, StartError> {
-        let began = Instant::now();
-        // The server is started in the folder: a path from here would mean another place there.
-        let path = settings.folder.path().to_owned();
-        let path = absolute(&path).map_err(FolderError::io("finding", &path))?;
-        settings.folder = BusFolder::at(path);
-        let Started { place, children, server, running, seen, outcome, error } =
-            start(&settings).await?;
-        let seen = seen.map_or(Seen::Nothing, Seen::File);
-        let report = ReloadReport::new(clock.now(), outcome, None);
-        let tell = Box::new(tell);
-        let mut started = Self {
+        let dir =
+            BusDir::new(absolute(settings.dir.path()).map_err(FileError::at(settings.dir.path()))?);
+        settings.dir = dir.clone();
+        if !dir.path().is_dir() {
+            return Err(StartError::Missing(dir.composed_file()));
+        }
+        let lock = try_lock(&dir.path().join(SUPERVISOR_LOCK))?
+            .ok_or_else(|| StartError::Supervised(dir.path().to_owned()))?;
+        let dir_id = file_id(dir.path());
+        dir.remove_stale_files();
+        let failed = |error: std::io::Error| StartError::Server(error.to_string());
+        let reaper = Reaper::start(settings.reap_orphans).map_err(failed)?;
+        let composed = dir.read()?;
+        let (mut running, failure) = Config::initial(composed.clone(), &settings, &reaper).await?;
+
+        // Two servers would corrupt a shared store. The locks detect one that uses other ports.
+        let last_pid = dir.report().ok().flatten().and_then(|report| report.pid);
+        let server_lock =
+            try_lock(&dir.path().join(SERVER_LOCK))?.ok_or(StartError::Orphaned(last_pid))?;
+        let monitor = Monitor::new(running.monitor);
+        if let Ok(varz) = monitor.varz().await {
+            return Err(StartError::AddressInUse(varz.server_name, running.monitor));
+        }
+        let mut streams_lock = None;
+        if let Some(store) = running.path(&dir, "jetstream", "store_dir") {
+            match create_dir(&store).and_then(|()| try_lock(&store.join(STREAMS_LOCK))) {
+                Ok(lock) => streams_lock = Some(lock.ok_or(StartError::StoreInUse(store))?),
+                Err(error) => running.warnings.push(format!("cannot lock the store: {error}")),
+            }
+        }
+
+        write_private(&dir.running_file(), &running.bytes)?;
+        let (locks, log) = ((server_lock, streams_lock), settings.log.clone());
+        let mut server =
+            Server::spawn(&settings.program, &dir, locks, monitor, &reaper, log).map_err(failed)?;
+        if let Some(unrecovered) = server.ready(running.digest).await.map_err(StartError::Server)? {
+            let hint = "save its directory if it held data, then run `mesh bus genesis`";
+            running.warnings.push(format!("{unrecovered}: {hint}"));
+        }
+        let mut supervisor = Self {
+            report: ReloadReport::new(clock.now(), Outcome::Live, None),
+            retry: failure.as_ref().is_some_and(|failure| failure.transient),
+            last_read: Ok(composed),
+            on_event: Box::new(on_event),
+            lock: Some(lock),
+            confirmed: true,
             settings,
             clock,
-            tell,
-            place,
-            children,
+            dir_id,
             server,
+            reaper,
             running,
-            confirmed: true,
-            seen,
-            report,
         };
-        started.tell(Verdict::of(outcome, error), began.elapsed());
-        Ok(started)
+        supervisor.publish(failure);
+        Ok(supervisor)
     }
 
-    /// What was said last.
-    #[must_use]
-    pub fn report(&self) -> &ReloadReport {
-        &self.report
-    }
-
-    /// Reloads the server with each new file, until it is told to end or the server ends by itself. An end
-    /// of the orders is an order to end.
-    pub async fn run(mut self, mut orders: mpsc::Receiver<Order>) -> Ended {
-        let interval = self.settings.interval;
-        let mut watch = Watch::of(self.settings.folder.composed_file());
-        watch.look();
-        let news = watch.news();
-        let mut forced = false;
-        let mut next_look = Instant::now();
-        // A look that takes up a change is not followed by another within an interval.
-        let mut not_before = next_look;
+    /// Applies each new composed file until the server exits or [`Command::Stop`] arrives. Closing
+    /// the channel also stops the server.
+    pub async fn run(mut self, mut commands: mpsc::Receiver<Command>) -> Shutdown {
+        let (mut force, mut next_poll) = (false, Instant::now());
         loop {
-            let order = tokio::select! {
-                ending = self.server.ended() => return self.ended(ending),
-                order = orders.recv() => order.unwrap_or(Order::End),
-                () = news.notified() => {
-                    next_look = next_look.min(not_before.max(Instant::now()));
-                    continue;
+            let command = tokio::select! {
+                status = self.server.process.wait() => {
+                    self.publish(Some(exited(status)));
+                    return Shutdown { status, requested: false, killed: false };
                 }
-                () = sleep_until(next_look) => {
-                    watch.look();
-                    let began = Instant::now();
-                    let (done, order) = self.look_until_told(mem::take(&mut forced), &mut orders).await;
-                    if done == Done::Changed {
-                        not_before = began + interval;
-                    }
-                    next_look = not_before.max(began + interval);
-                    let Some(order) = order else { continue };
-                    order
+                command = commands.recv() => Some(command.unwrap_or(Command::Stop)),
+                () = sleep_until(next_poll) => {
+                    next_poll = Instant::now() + self.settings.interval;
+                    self.poll_or_stop(mem::take(&mut force), &mut commands).await
                 }
             };
-            match order {
-                Order::Check => {
-                    forced = true;
-                    next_look = not_before.max(Instant::now());
-                }
-                Order::LameDuck => self.lame_duck(),
-                Order::End => return self.end(orders).await,
+            match command {
+                None => {}
+                Some(Command::Reload) => force = true,
+                Some(Command::LameDuck) => self.enter_lame_duck(),
+                Some(Command::Stop) => return self.stop(commands).await,
             }
         }
     }
 
-    /// Looks at the file. A reload may take long: an order to end breaks it off, others wait for it.
-    async fn look_until_told(
+    /// Polls the file. A stop cancels a slow reload, and any other command is returned after it.
+    async fn poll_or_stop(
         &mut self,
-        forced: bool,
-        orders: &mut mpsc::Receiver<Order>,
-    ) -> (Done, Option<Order>) {
-        let mut order = None;
-        let mut look = pin!(self.look(forced));
+        force: bool,
+        commands: &mut mpsc::Receiver<Command>,
+    ) -> Option<Command> {
+        let (mut poll, mut deferred) = (pin!(self.poll(force)), None);
         loop {
             tokio::select! {
-                done = &mut look => return (done, order),
-                next = orders.recv() => match next {
-                    None | Some(Order::End) => return (Done::Nothing, Some(Order::End)),
-                    next => order = next,
+                () = &mut poll => return deferred,
+                command = commands.recv() => match command {
+                    None | Some(Command::Stop) => return Some(Command::Stop),
+                    command => deferred = command,
                 },
             }
         }
     }
 
-    fn lame_duck(&mut self) {
-        // Fails for a server that has ended, which is seen as that.
-        let _ = self.server.signal(Signal::USR2);
-        (self.tell)(Event::LameDuck);
+    async fn poll(&mut self, force: bool) {
+        self.relock_if_replaced();
+        let mut content = self.read();
+        if content != self.last_read {
+            content = self.settle(content).await;
+        }
+        let unchanged = content == self.last_read && !force;
+        if unchanged && !self.retry {
+            // A busy server may confirm a reload after the timeout.
+            if self.report.outcome == Outcome::Unconfirmed
+                && self.server.has_loaded(self.running.digest).await
+            {
+                self.confirmed = true;
+                self.publish(None);
+            }
+            return;
+        }
+        self.last_read = content.clone();
+        let failure = match content {
+            Ok(Some(bytes)) => self.apply(bytes, force).await.err(),
+            Ok(None) => Some(NotLive::missing(&self.settings.dir)),
+            Err(error) => Some(NotLive::new(Outcome::Refused, error)),
+        };
+        self.retry = failure.as_ref().is_some_and(|failure| failure.transient);
+        let is_repeat = unchanged
+            && failure.as_ref().map(|failure| &failure.message) == self.report.error.as_ref();
+        if !is_repeat {
+            self.publish(failure);
+        }
     }
 
-    async fn end(mut self, mut orders: mpsc::Receiver<Order>) -> Ended {
-        if !self.settings.lame_duck.is_zero() {
-            self.lame_duck();
-            let again = async { while !matches!(orders.recv().await, None | Some(Order::End)) {} };
-            tokio::select! {
-                _ = self.server.ended() => {}
-                () = sleep(self.settings.lame_duck) => {}
-                () = again => {}
+    fn read(&self) -> Content {
+        self.settings.dir.read().map_err(|error| error.to_string())
+    }
+
+    /// Rereads the file until it stops changing, for at most one interval.
+    async fn settle(&mut self, mut content: Content) -> Content {
+        let deadline = Instant::now() + self.settings.interval;
+        loop {
+            sleep(SETTLE_TIME.min(self.settings.interval / 4)).await;
+            let previous = mem::replace(&mut content, self.read());
+            if content == previous || Instant::now() >= deadline {
+                return content;
             }
         }
-        let (how, in_order) = self.server.end().await;
-        self.tell(Verdict::of(Outcome::Ended, None), Duration::ZERO);
-        Ended { how, asked: true, killed: !in_order }
     }
 
-    fn ended(&mut self, how: Ending) -> Ended {
-        let told = format!("nats-server has ended {how}");
-        self.tell(Verdict::bad(Outcome::Ended, told), Duration::ZERO);
-        Ended { how, asked: false, killed: false }
-    }
-
-    pub(super) fn tell(&mut self, verdict: Verdict, took: Duration) {
-        let Verdict { outcome, error, .. } = verdict;
-        let file = if let Seen::File(bytes) = &self.seen { Some(Digest::of(bytes)) } else { None };
-        let runs = outcome != Outcome::Ended;
-        let mut report = ReloadReport::new(self.clock.now(), outcome, file);
-        report.digest = Some(self.running.digest).filter(|_| runs);
-        report.running = Some(self.running.file).filter(|_| runs);
-        report.pid = Some(self.server.pid()).filter(|_| runs);
-        report.version = Some(self.settings.program.version().to_string());
-        report.monitor = Some(self.server.monitor().address()).filter(|_| runs);
-        report.error = error;
-        report.warnings.clone_from(&self.running.warnings);
-        self.report = report.clone();
-        if let Err(error) = self.place.bus().tell(&report) {
-            (self.tell)(Event::Untold(error));
+    /// Validates a file and reloads the server with it.
+    async fn apply(&mut self, bytes: Vec<u8>, force: bool) -> Result<(), NotLive> {
+        let may_skip = self.confirmed && !force;
+        if may_skip && bytes == self.running.bytes {
+            return Ok(());
         }
-        (self.tell)(Event::Report { report: Box::new(report), took });
+        let next = Config::validate(bytes, &self.settings, &self.reaper).await?;
+        let (running_file, name) =
+            (self.settings.dir.running_file(), self.settings.dir.composed_file());
+        let needs_restart = |changes: &str| {
+            NotLive::new(
+                Outcome::NeedsRestart,
+                format!("{}: needs a restart: {changes}", name.display()),
+            )
+        };
+        let changes = changes_needing_restart(self.running.parsed.root(), next.parsed.root());
+        if !changes.is_empty() {
+            return Err(needs_restart(&changes.join(", ")));
+        }
+        write_private(&running_file, &next.bytes).map_err(NotLive::transient)?;
+        let timeout = self.settings.reload_timeout;
+        // If only comments differ, the server would load the same configuration.
+        let result = if may_skip && next.digest == self.running.digest {
+            Ok(())
+        } else {
+            self.server.reload(next.digest, timeout).await
+        };
+        match result {
+            Ok(()) => {
+                (self.running, self.confirmed) = (next, true);
+                Ok(())
+            }
+            Err(ReloadError::TimedOut) => {
+                (self.running, self.confirmed) = (next, false);
+                Err(NotLive::new(
+                    Outcome::Unconfirmed,
+                    format!("the reload was not confirmed within {timeout:?}"),
+                ))
+            }
+            Err(ReloadError::Exited(status)) => Err(exited(status)),
+            Err(ReloadError::Rejected(reason)) => {
+                let reason = reason
+                    .replace(&running_file.display().to_string(), &name.display().to_string());
+                Err(match write_private(&running_file, &self.running.bytes) {
+                    Err(error) => NotLive::new(Outcome::Refused, format!("{reason}; {error}")),
+                    Ok(()) if reason.starts_with("config reload not supported") => {
+                        needs_restart(&reason)
+                    }
+                    Ok(()) => NotLive::new(Outcome::Refused, reason),
+                })
+            }
+        }
+    }
+
+    /// Takes the lock again and restores the supervisor's files if the directory was replaced.
+    fn relock_if_replaced(&mut self) {
+        let dir = &self.settings.dir;
+        let id = file_id(dir.path());
+        if id.is_none() || (id == self.dir_id && self.lock.is_some()) {
+            return;
+        }
+        (self.lock, self.dir_id) = (try_lock(&dir.path().join(SUPERVISOR_LOCK)).ok().flatten(), id);
+        let restore = || {
+            write_private(&dir.running_file(), &self.running.bytes)
+                .and_then(|()| dir.write_report(&self.report))
+        };
+        if self.lock.is_some()
+            && let Err(error) = restore()
+        {
+            (self.on_event)(Event::WriteFailed(error));
+        }
+    }
+
+    fn enter_lame_duck(&mut self) {
+        self.server.process.signal(Signal::USR2);
+        (self.on_event)(Event::LameDuck);
+    }
+
+    async fn stop(mut self, mut commands: mpsc::Receiver<Command>) -> Shutdown {
+        if !self.settings.lame_duck.is_zero() {
+            self.enter_lame_duck();
+            let stopped_again =
+                async { while !matches!(commands.recv().await, None | Some(Command::Stop)) {} };
+            tokio::select! {
+                _ = self.server.process.wait() => {}
+                () = sleep(self.settings.lame_duck) => {}
+                () = stopped_again => {}
+            }
+        }
+        let (status, killed) = self.server.stop().await;
+        self.publish(Some(exited(status)));
+        Shutdown { status, requested: true, killed }
+    }
+
+    /// Writes and emits the report for `last_read`.
+    fn publish(&mut self, failure: Option<NotLive>) {
+        let outcome = failure.as_ref().map_or(Outcome::Live, |failure| failure.outcome);
+        let file = self
+            .last_read
+            .as_ref()
+            .ok()
+            .and_then(Option::as_ref)
+            .filter(|_| !self.retry)
+            .map(Digest::of);
+        let mut report = ReloadReport::new(self.clock.now(), outcome, file);
+        if outcome != Outcome::Ended {
+            report.digest = Some(self.running.digest);
+            report.running = Some(Digest::of(&self.running.bytes));
+            report.pid = Some(self.server.process.pid());
+            report.monitor = Some(self.running.monitor);
+        }
+        report.version = Some(self.settings.program.version.to_string());
+        report.error = failure.map(|failure| failure.message);
+        report.warnings.clone_from(&self.running.warnings);
+        if let Err(error) = self.settings.dir.write_report(&report) {
+            (self.on_event)(Event::WriteFailed(error));
+        }
+        (self.on_event)(Event::Report(Box::new(report.clone())));
+        self.report = report;
     }
 }
 
@@ -195,4 +546,12 @@ impl fmt::Debug for Supervisor<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Supervisor").field("report", &self.report).finish_non_exhaustive()
     }
+}
+
+fn exited(status: ExitStatus) -> NotLive {
+    NotLive::new(Outcome::Ended, format!("nats-server exited with {status}"))
+}
+
+fn file_id(path: &Path) -> Option<(u64, u64)> {
+    fs::metadata(path).ok().map(|metadata| (metadata.dev(), metadata.ino()))
 }

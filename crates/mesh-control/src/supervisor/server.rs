@@ -1,58 +1,113 @@
-//! The nats-server that runs.
+//! The nats-server executable and its running process.
 
-use std::fmt;
+use std::ffi::OsStr;
 use std::fs::File;
 use std::io::{self, BufRead as _, BufReader, Read as _, Write as _};
-use std::path::Path;
+use std::path::{Component, Path, PathBuf, absolute};
 use std::process::{ChildStderr, Command, Stdio};
 use std::sync::Arc;
-use std::thread;
 use std::time::Duration;
+use std::{env, fmt, thread};
 
 use rustix::process::Signal;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
-use super::children::{Children, Ending, Process};
-use super::monitor::{Health, Monitor, Varz};
-use super::program::Program;
-use crate::folder::Digest;
+use super::dir::BusDir;
+use super::process::{ExitStatus, Process, Reaper};
+use crate::Version;
+use crate::digest::Digest;
+use crate::monitor::{Health, Monitor, Varz};
 
-/// Between two looks at something that will come.
-const LOOK: Duration = Duration::from_millis(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
+const CHECK_TIMEOUT: Duration = Duration::from_secs(60);
+/// A server with large streams reads them before it becomes ready.
+const START_TIMEOUT: Duration = Duration::from_secs(120);
+const STOP_TIMEOUT: Duration = Duration::from_secs(10);
+const MAX_LOG_LINE_BYTES: u64 = 64 * 1024;
+const RELOAD_FAILED_PREFIX: &str = "[ERR] Failed to reload server configuration: ";
+const SERVER_ID_PREFIX: &str = "[INF]   ID:";
 
-/// How long a start may take: a server with much in its streams reads them first.
-const START: Duration = Duration::from_secs(120);
+/// A nats-server executable of a supported version.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Program {
+    pub(super) path: PathBuf,
+    pub(super) version: Version,
+}
 
-/// How long a server has to end in good order before it is killed.
-const GRACE: Duration = Duration::from_secs(10);
+/// The error returned by [`Program::find`]. It lists each candidate that was rejected.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("no usable nats-server was found{0}")]
+pub struct ProgramError(String);
 
-/// The longest line of the server's log that is kept in one piece.
-const MAX_LINE: u64 = 64 * 1024;
-
-/// How the log says that a reload was refused.
-const REFUSED: &str = "[ERR] Failed to reload server configuration: ";
-
-/// How the log says who the server is, before it listens anywhere.
-const ID: &str = "[INF]   ID:";
-
-/// Takes each line of the server's log, with its end.
-#[derive(Clone)]
-pub struct LogSink(Arc<TakeLine>);
-
-type TakeLine = dyn Fn(&[u8]) + Send + Sync;
-
-impl LogSink {
-    /// What is done with each line. It is called from a thread of its own, and may block: the server then
-    /// waits, as it would for a terminal.
-    pub fn new(take: impl Fn(&[u8]) + Send + Sync + 'static) -> Self {
-        Self(Arc::new(take))
+impl Program {
+    /// Uses `path`, or else [`Version::VARIABLE`], or else the first supported server in `PATH`.
+    ///
+    /// # Errors
+    /// Fails if no candidate is usable. An explicit path does not fall back to `PATH`.
+    pub fn find(path: Option<&Path>) -> Result<Self, ProgramError> {
+        let variable = env::var_os(Version::VARIABLE).filter(|value| !value.is_empty());
+        Self::find_in(
+            path.or(variable.as_deref().map(Path::new)),
+            &env::var_os("PATH").unwrap_or_default(),
+        )
     }
 
-    /// To this process's own stderr.
-    #[must_use]
-    pub fn stderr() -> Self {
-        // Nothing is left to tell where stderr is gone.
+    fn find_in(explicit: Option<&Path>, search_path: &OsStr) -> Result<Self, ProgramError> {
+        let candidates: Vec<PathBuf> = match explicit {
+            Some(path) => vec![path.to_owned()],
+            None => env::split_paths(search_path)
+                .map(|dir| dir.join("nats-server"))
+                .filter(|path| path.is_file())
+                .collect(),
+        };
+        let mut rejected = String::new();
+        for path in candidates {
+            // The server runs in the bus directory, where a relative path would name another file.
+            let is_bare_name = path.components().eq([Component::Normal(path.as_os_str())]);
+            match Version::of_program(&path) {
+                Ok(version) if is_bare_name => return Ok(Self { path, version }),
+                Ok(version) => return Ok(Self { path: absolute(&path).unwrap_or(path), version }),
+                Err(reason) => rejected += &format!("\n  {}: {reason}", path.display()),
+            }
+        }
+        Err(ProgramError(rejected))
+    }
+
+    /// Runs `nats-server -t` in `dir`. Returns the configuration's digest or the server's objection.
+    pub(super) async fn check(
+        &self,
+        file: &Path,
+        dir: &Path,
+        reaper: &Reaper,
+    ) -> io::Result<Result<Digest, String>> {
+        let mut command = Command::new(&self.path);
+        command.args(["-t", "-c"]).arg(file).current_dir(dir);
+        let (status, output) = reaper.output(command, CHECK_TIMEOUT).await?;
+        let digest = output
+            .split_once(" is valid (")
+            .and_then(|(_, rest)| rest.split_once(')')?.0.parse().ok());
+        match (status, digest) {
+            (ExitStatus::Code(0), Some(digest)) => Ok(Ok(digest)),
+            (ExitStatus::Signal(_), _) => Err(io::Error::other(format!("terminated by {status}"))),
+            _ => Ok(Err(output.trim().trim_start_matches("nats-server: ").to_owned())),
+        }
+    }
+}
+
+/// Receives each line of the server's log, including its newline.
+#[derive(Clone)]
+pub struct LogSink(Arc<LineHandler>);
+
+type LineHandler = dyn Fn(&[u8]) + Send + Sync;
+
+impl LogSink {
+    /// Creates a sink. `handler` runs on a dedicated thread, and blocking it blocks the server.
+    pub fn new(handler: impl Fn(&[u8]) + Send + Sync + 'static) -> Self {
+        Self(Arc::new(handler))
+    }
+
+    pub(super) fn stderr() -> Self {
         Self::new(|line| drop(io::stderr().write_all(line)))
     }
 }
@@ -63,227 +118,209 @@ impl fmt::Debug for LogSink {
     }
 }
 
-/// The server.
+/// A running nats-server. Dropping it asks the server to stop and does not wait.
 pub(super) struct Server {
-    process: Process,
+    pub(super) process: Process,
     monitor: Monitor,
-    /// What its log has said.
-    said: watch::Receiver<Said>,
+    log: watch::Receiver<LogState>,
 }
 
-/// What counts of a server's log.
 #[derive(Default)]
-struct Said {
-    /// How many reloads it has refused, and why the last one.
-    refused: u64,
-    why: String,
-    /// Who it is: whoever else answers on its monitoring port is somebody else.
-    id: Option<String>,
+struct LogState {
+    /// Distinguishes this server from another process that responds on the monitoring port.
+    server_id: Option<String>,
+    failed_reloads: u64,
+    last_reload_error: String,
 }
 
-/// Why a reload is not known to be done.
-pub(super) enum NotReloaded {
-    /// The server has refused it, with these words.
-    Refused(String),
-    /// It said nothing in time.
-    Silence,
-    /// It has ended.
-    Ended(Ending),
+pub(super) enum ReloadError {
+    Rejected(String),
+    TimedOut,
+    Exited(ExitStatus),
 }
 
 impl Server {
-    /// Starts it with this file. Paths in the file are those of `folder`. It has what is `held` for as long as it
-    /// lives: as its stdin and its stdout, which it does not use.
-    pub(super) fn start(
+    /// Starts the server with `running.conf`.
+    ///
+    /// The lock files become its unused stdin and stdout, so it holds them even if the supervisor dies.
+    pub(super) fn spawn(
         program: &Program,
-        (file, folder): (&Path, &Path),
-        (held, streams): (File, Option<File>),
+        dir: &BusDir,
+        (server_lock, streams_lock): (File, Option<File>),
         monitor: Monitor,
-        children: &Children,
-        log: LogSink,
+        reaper: &Reaper,
+        sink: LogSink,
     ) -> io::Result<Self> {
-        let mut command = Command::new(program.path());
-        // Nothing else on the command line: a reload would forget some of it.
-        command.arg("-c").arg(file).current_dir(folder);
-        command
-            .stdin(held)
-            .stdout(streams.map_or_else(Stdio::null, Stdio::from))
-            .stderr(Stdio::piped());
-        let (mut child, process) = children.start(&mut command)?;
-        let (tell, said) = watch::channel(Said::default());
-        if let Some(stderr) = child.stderr.take() {
-            thread::Builder::new()
-                .name("nats-server's log".to_owned())
-                .spawn(move || pass_on(stderr, &log, &tell))?;
+        let mut command = Command::new(&program.path);
+        // No other flags: a reload would discard some of them.
+        command.arg("-c").arg(dir.running_file()).current_dir(dir.path()).stderr(Stdio::piped());
+        command.stdin(server_lock).stdout(streams_lock.map_or_else(Stdio::null, Stdio::from));
+        let (child, process) = reaper.spawn(&mut command, Signal::INT)?;
+        let (state, log) = watch::channel(LogState::default());
+        if let Some(stderr) = child.stderr {
+            let thread = thread::Builder::new().name("nats-server-log".to_owned());
+            thread.spawn(move || forward_log(stderr, &sink, &state))?;
         }
-        Ok(Self { process, monitor, said })
+        Ok(Self { process, monitor, log })
     }
 
-    /// Returns when it serves, with what it could not recover; or why it does not. Without one of its streams it
-    /// serves all the same: who makes that anew needs a server.
-    pub(super) async fn serves(&mut self) -> Result<(Varz, Option<String>), String> {
-        let monitor = self.monitor;
-        let said = self.said.clone();
-        let healthy = async {
+    /// Waits until the server is ready and returns its report of an unrecovered stream, if any.
+    ///
+    /// Such a server counts as ready, because recreating the stream needs a running server.
+    pub(super) async fn ready(&mut self, digest: Digest) -> Result<Option<String>, String> {
+        let ready = async {
             loop {
-                let lost = match monitor.health().await {
-                    Ok(Health::Good) => Some(None),
-                    Ok(Health::Unrecovered(told)) => Some(Some(told)),
-                    Ok(Health::Bad(_)) | Err(_) => None,
+                let unrecovered = match self.monitor.health().await {
+                    Ok(Health::Healthy) => Some(None),
+                    Ok(Health::Unrecovered(message)) => Some(Some(message)),
+                    Ok(Health::Unhealthy(_)) | Err(_) => None,
                 };
-                if let Some(lost) = lost {
-                    match monitor.varz().await {
-                        Ok(varz) if is_it(&said, &varz) => return Ok((varz, lost)),
-                        // Somebody else has its port: it will end.
-                        Ok(_) => {}
-                        Err(error) => return Err(error.to_string()),
-                    }
+                if let Some(unrecovered) = unrecovered
+                    && let Some(varz) = own_varz(self.monitor, &self.log).await
+                {
+                    return match varz.config_digest {
+                        Some(loaded) if loaded == digest => Ok(unrecovered),
+                        loaded => {
+                            Err(format!("it loaded configuration {loaded:?}, expected {digest}"))
+                        }
+                    };
                 }
-                sleep(LOOK).await;
+                sleep(POLL_INTERVAL).await;
             }
         };
         tokio::select! {
-            healthy = timeout(START, healthy) => {
-                healthy.unwrap_or_else(|_| Err(format!("it does not serve after {START:?}")))
+            ready = timeout(START_TIMEOUT, ready) => {
+                ready.unwrap_or_else(|_| Err(format!("not ready after {START_TIMEOUT:?}")))
             }
-            ending = self.process.ended() => Err(format!("it ended at once, {ending}")),
+            status = self.process.wait() => Err(format!("it exited with {status}")),
         }
     }
 
-    /// Has it read its file again, and returns when it says that it runs with the one of this digest.
+    /// Sends `SIGHUP` and waits until the server reports a new load with this digest.
     pub(super) async fn reload(
         &mut self,
         digest: Digest,
-        patience: Duration,
-    ) -> Result<Varz, NotReloaded> {
-        let monitor = self.monitor;
-        let before = match monitor.varz().await {
-            Ok(varz) => varz.config_load_time,
-            // It is busy, or dead: the rest will show.
-            Err(_) => String::new(),
-        };
-        let known = self.said.borrow_and_update().refused;
-        let said = self.said.clone();
-        if self.process.signal(Signal::HUP).is_err() {
-            return Err(NotReloaded::Silence);
-        }
+        limit: Duration,
+    ) -> Result<(), ReloadError> {
+        let last_load = self.monitor.varz().await.unwrap_or_default().config_load_time;
+        let mut log = self.log.clone();
+        let failures = log.borrow().failed_reloads;
+        self.process.signal(Signal::HUP);
+        let is_loaded =
+            |varz: Varz| varz.config_digest == Some(digest) && varz.config_load_time != last_load;
         let confirmed = async {
-            loop {
-                if let Ok(varz) = monitor.varz().await
-                    && is_it(&said, &varz)
-                    && varz.config_digest == Some(digest)
-                    && varz.config_load_time != before
-                {
-                    return varz;
-                }
-                sleep(LOOK).await;
+            while !own_varz(self.monitor, &self.log).await.is_some_and(is_loaded) {
+                sleep(POLL_INTERVAL).await;
             }
         };
         tokio::select! {
-            confirmed = timeout(patience, confirmed) => confirmed.map_err(|_| NotReloaded::Silence),
-            Ok(said) = self.said.wait_for(|said| said.refused > known) => {
-                Err(NotReloaded::Refused(said.why.clone()))
+            confirmed = timeout(limit, confirmed) => confirmed.map_err(|_| ReloadError::TimedOut),
+            Ok(log) = log.wait_for(|log| log.failed_reloads > failures) => {
+                Err(ReloadError::Rejected(log.last_reload_error.clone()))
             }
-            ending = self.process.ended() => Err(NotReloaded::Ended(ending)),
+            status = self.process.wait() => Err(ReloadError::Exited(status)),
         }
     }
 
-    /// Asks it once whether it runs with the file of this digest.
-    pub(super) async fn runs_with(&self, digest: Digest) -> bool {
-        let varz = self.monitor.varz().await;
-        varz.is_ok_and(|varz| is_it(&self.said, &varz) && varz.config_digest == Some(digest))
+    pub(super) async fn has_loaded(&self, digest: Digest) -> bool {
+        own_varz(self.monitor, &self.log)
+            .await
+            .is_some_and(|varz| varz.config_digest == Some(digest))
     }
 
-    pub(super) fn pid(&self) -> u32 {
-        self.process.pid()
-    }
-
-    pub(super) fn monitor(&self) -> Monitor {
-        self.monitor
-    }
-
-    pub(super) async fn ended(&mut self) -> Ending {
-        self.process.ended().await
-    }
-
-    pub(super) fn signal(&self, signal: Signal) -> io::Result<()> {
-        self.process.signal(signal)
-    }
-
-    /// Ends it, and answers how it ended, and whether in good order. INT, not TERM: a server that is a lame
-    /// duck already does nothing on TERM.
-    pub(super) async fn end(&mut self) -> (Ending, bool) {
-        // Fails for one that has ended, which the next step sees.
-        let _ = self.process.signal(Signal::INT);
-        if let Ok(ending) = timeout(GRACE, self.process.ended()).await {
-            return (ending, true);
+    /// Stops the server. Returns its exit status and whether it had to be killed.
+    pub(super) async fn stop(&mut self) -> (ExitStatus, bool) {
+        // A server in lame-duck mode ignores SIGTERM.
+        self.process.signal(Signal::INT);
+        if let Ok(status) = timeout(STOP_TIMEOUT, self.process.wait()).await {
+            return (status, false);
         }
-        let _ = self.process.signal(Signal::KILL);
-        (self.process.ended().await, false)
+        self.process.signal(Signal::KILL);
+        (self.process.wait().await, true)
     }
 }
 
-impl Drop for Server {
-    /// Nobody looks after it any more. One that has ended is not signalled.
-    fn drop(&mut self) {
-        let _ = self.process.signal(Signal::INT);
-    }
+/// Fetches `/varz` and discards it unless it has the ID that the server logged.
+async fn own_varz(monitor: Monitor, log: &watch::Receiver<LogState>) -> Option<Varz> {
+    monitor
+        .varz()
+        .await
+        .ok()
+        .filter(|varz| log.borrow().server_id.as_ref() == Some(&varz.server_id))
 }
 
-/// Whether this was said by the server whose log that is.
-fn is_it(said: &watch::Receiver<Said>, varz: &Varz) -> bool {
-    said.borrow().id.as_ref() == Some(&varz.server_id)
-}
-
-/// Passes the log on, line by line, and takes note of who the server is and of each refused reload.
-fn pass_on(stderr: ChildStderr, log: &LogSink, tell: &watch::Sender<Said>) {
-    let mut reader = BufReader::new(stderr);
-    let mut line = Vec::new();
-    // An error is the end, too: the server's side is closed.
-    while matches!((&mut reader).take(MAX_LINE).read_until(b'\n', &mut line), Ok(read) if read > 0)
-    {
+fn forward_log(stderr: ChildStderr, sink: &LogSink, state: &watch::Sender<LogState>) {
+    let (mut reader, mut line) = (BufReader::new(stderr), Vec::new());
+    while let Ok(1..) = (&mut reader).take(MAX_LOG_LINE_BYTES).read_until(b'\n', &mut line) {
         let text = String::from_utf8_lossy(&line);
-        if let Some(reason) = after(REFUSED, &text) {
-            tell.send_modify(|said| {
-                said.refused += 1;
-                reason.clone_into(&mut said.why);
+        if let Some(reason) = log_message(RELOAD_FAILED_PREFIX, &text) {
+            state.send_modify(|state| {
+                state.failed_reloads += 1;
+                state.last_reload_error = reason.to_owned();
             });
-        } else if let Some(id) = after(ID, &text) {
-            // The first line counts: it comes before anybody is connected.
-            tell.send_modify(|said| {
-                said.id.get_or_insert_with(|| id.to_owned());
+        } else if let Some(id) = log_message(SERVER_ID_PREFIX, &text) {
+            // Only the first ID counts, because it is logged before any client connects.
+            state.send_modify(|state| {
+                state.server_id = state.server_id.take().or(Some(id.to_owned()))
             });
         }
-        (log.0)(&line);
+        (sink.0)(&line);
         line.clear();
     }
 }
 
-/// What a line says after these words, such as why a reload was refused. What clients say can stand in the log,
-/// too, but not at the beginning of a line, after nothing but a process's number and the time.
-fn after<'l>(words: &str, line: &'l str) -> Option<&'l str> {
-    let (before, rest) = line.split_once(words)?;
-    let is_plain = |c: char| c.is_ascii_digit() || matches!(c, '[' | ']' | '/' | ':' | '.' | ' ');
-    before.chars().all(is_plain).then_some(rest.trim())
+/// Returns the text after `prefix` if only a process ID and a timestamp precede it. Text from
+/// clients can appear in the log, but not in that position.
+fn log_message<'l>(prefix: &str, line: &'l str) -> Option<&'l str> {
+    let (header, message) = line.split_once(prefix)?;
+    header.chars().all(|c| c.is_ascii_digit() || "[]/:. ".contains(c)).then_some(message.trim())
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{ID, REFUSED, after};
+    use std::fs;
+    use std::os::unix::fs::PermissionsExt as _;
+
+    use super::*;
+
+    fn fake_server(script: &str) -> (tempfile::TempDir, PathBuf) {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("nats-server");
+        fs::write(&path, format!("#!/bin/sh\n{script}\n")).unwrap();
+        fs::set_permissions(&path, fs::Permissions::from_mode(0o755)).unwrap();
+        (dir, path)
+    }
 
     #[test]
-    fn a_refused_reload_is_heard_and_not_what_a_client_makes_of_it() {
-        let told = "[26290] 2026/11/30 19:04:23.419734 [ERR] Failed to reload server configuration: \
-                    config reload not supported for Port: old=1, new=2\n";
-        let reason = "config reload not supported for Port: old=1, new=2";
-        assert_eq!(after(REFUSED, told), Some(reason));
-        assert_eq!(
-            after(REFUSED, "[1] [ERR] Failed to reload server configuration: x\n"),
-            Some("x")
-        );
-        let made = told.replacen("[ERR]", "[DBG] 127.0.0.1:5 - cid:7 - \"a [ERR]", 1);
-        assert_eq!(after(REFUSED, &made), None);
-        let id = "[1] 2026/11/30 20:40:19.463554 [INF]   ID:       NB5V3FY52M\n";
-        assert_eq!(after(ID, id), Some("NB5V3FY52M"));
+    fn search_skips_old_servers_but_an_explicit_path_has_no_fallback() {
+        let (old_dir, old) = fake_server("echo 'nats-server: v2.9.10'");
+        let (new_dir, new) = fake_server("echo 'nats-server: v2.15.1'");
+        let search_path = env::join_paths([old_dir.path(), new_dir.path()]).unwrap();
+        assert_eq!(Program::find_in(None, &search_path).unwrap().path, new);
+        let error = Program::find_in(Some(&old), &search_path).unwrap_err().to_string();
+        assert!(error.contains("2.9.10 is too old"), "{error}");
+        assert!(Program::find_in(Some(Path::new("/missing/nats-server")), &search_path).is_err());
+
+        let to_root: PathBuf =
+            env::current_dir().unwrap().components().skip(1).map(|_| "..").collect();
+        let relative = to_root.join(new.strip_prefix("/").unwrap());
+        assert!(Program::find(Some(&relative)).unwrap().path.is_absolute());
+    }
+
+    #[test]
+    #[ignore = "full tier"]
+    fn full_tier_version_probe_bounds_output_and_time() {
+        for script in ["exec yes 'nats-server: v2.15.1'", "exec sleep 3600"] {
+            let (_dir, path) = fake_server(script);
+            assert!(Program::find(Some(&path)).is_err(), "{script}");
+        }
+    }
+
+    #[test]
+    fn log_messages_cannot_be_forged_by_clients() {
+        let line = format!("[26290] 2026/11/30 19:04:23.419734 {RELOAD_FAILED_PREFIX}bad port\n");
+        assert_eq!(log_message(RELOAD_FAILED_PREFIX, &line), Some("bad port"));
+        let forged = line.replacen("[ERR]", "[DBG] 127.0.0.1:5 - cid:7 - \"a [ERR]", 1);
+        assert_eq!(log_message(RELOAD_FAILED_PREFIX, &forged), None);
     }
 }

@@ -2,7 +2,7 @@
 
 use mesh_core::permissions::Verdict;
 
-use super::super::{Act, ActError, can, who_may_publish, who_may_subscribe};
+use super::super::{Act, ActError, can};
 use super::composed;
 use crate::compose::Composition;
 
@@ -39,11 +39,11 @@ fn subscribes(user: &str, filter: &str, group: Option<&str>) -> String {
 fn an_event_is_emitted_by_its_line_and_kept_in_its_stream() {
     assert_eq!(
         publishes("mail.n1", "mesh.events.mail.sent", None),
-        "yes\n  by mail.toml:3:10: emits[0]\n  it is kept in the stream EVENTS"
+        "yes\n  by mail.toml:3:10: emits[0]\n  stored in stream EVENTS"
     );
     assert_eq!(
         publishes("mail.n1", "mesh.events.mail.lost", None),
-        "no\n  `emits` of mail.toml would have to list \"lost\""
+        "no\n  add \"lost\" to `emits` in mail.toml"
     );
     assert_eq!(publishes("mail.n1", "mesh.events.vault.opened", None), "no");
 }
@@ -51,29 +51,27 @@ fn an_event_is_emitted_by_its_line_and_kept_in_its_stream() {
 #[test]
 fn a_call_says_who_hears_it_and_whether_it_would_be_run() {
     let reply = format!("_INBOX.mail.n1.vault.{RANDOM}");
-    let yes = "yes\n  by mail.toml:5:10: calls[0]\n  vault.n1 and vault.n2 may hear it";
+    let yes = "yes\n  by mail.toml:5:10: calls[0]\n  vault.n1 and vault.n2 may receive it";
     assert_eq!(publishes("mail.n1", "mesh.tools.vault.open", Some(&reply)), yes);
     assert_eq!(
         publishes("mail.n1", "mesh.tools.vault.open", None),
-        format!(
-            "{yes}\n  without a reply address nobody runs a tool, or answers a question: give one with --reply"
-        )
+        format!("{yes}\n  a request without a reply subject is not handled: pass --reply")
     );
     let other = format!("_INBOX.vault.n1.vault.{RANDOM}");
     assert_eq!(
         publishes("mail.n1", "mesh.tools.vault.open", Some(&other)),
-        format!("{yes}\n  it may not listen at {other}, so somebody else gets what is sent there")
+        format!("{yes}\n  it may not subscribe to {other}, so it cannot receive the reply")
     );
     assert_eq!(
         publishes("mail.n1", "mesh.tools.vault.open", Some("mesh.node.n1.declare")),
         format!(
-            "{yes}\n  whoever is asked neither runs it nor answers: not a reply address\n  \
-             it may not listen at mesh.node.n1.declare, so somebody else gets what is sent there"
+            "{yes}\n  the responder ignores the request: not a reply address\n  \
+             it may not subscribe to mesh.node.n1.declare, so it cannot receive the reply"
         )
     );
     assert_eq!(
         publishes("vault.n1", "mesh.tools.mail.send", None),
-        "no\n  `calls` of vault.toml would have to list \"mail.send\""
+        "no\n  add \"mail.send\" to `calls` in vault.toml"
     );
 }
 
@@ -99,10 +97,10 @@ fn what_the_controller_alone_calls_is_denied_to_whoever_may_call_everything() {
         "denied\n  by the controller alone has providers grant and withdraw"
     );
     let nobody = publishes("person.ann", "mesh.tools.nobody.there", None);
-    assert!(nobody.contains("nobody hears it in EDGE"), "{nobody}");
+    assert!(nobody.contains("it has no subscriber in EDGE"), "{nobody}");
     assert_eq!(
         publishes("person.bob", "mesh.tools.mail.send", None),
-        "no\n  `tools` of mesh.toml would have to list \"mail.send\""
+        "no\n  add \"mail.send\" to `tools` in mesh.toml"
     );
 }
 
@@ -110,22 +108,22 @@ fn what_the_controller_alone_calls_is_denied_to_whoever_may_call_everything() {
 fn a_subscription_is_judged_with_its_group() {
     let serve = subscribes("vault.n1", "mesh.tools.vault.open", Some("serve"));
     assert!(serve.starts_with("yes\n  by vault.toml:4:"), "{serve}");
-    assert!(serve.contains("sent by mail.n1, person.ann and person.bob"), "{serve}");
+    assert!(serve.contains("published by mail.n1, person.ann and person.bob"), "{serve}");
     assert_eq!(
         subscribes("vault.n1", "mesh.tools.vault.open", None),
-        "no\n  it may in the queue group serve, not alone"
+        "no\n  allowed only in queue group serve"
     );
     assert_eq!(
         subscribes("vault.n1", "mesh.tools.vault.open", Some("mine")),
-        "no\n  it may in the queue group serve, not in mine"
+        "no\n  allowed in queue group serve, not in mine"
     );
     assert_eq!(
         subscribes("vault.n1", "mesh.tools.vault.shut", Some("serve")),
-        "no\n  `tools` of vault.toml would have to list \"shut\""
+        "no\n  add \"shut\" to `tools` in vault.toml"
     );
     assert_eq!(
         subscribes("mail.n1", "mesh.tools.mail.provision_grant", Some("serve")),
-        "no\n  `provides` of mail.toml would have to list \"provision_grant\""
+        "no\n  add \"provision_grant\" to `provides` in mail.toml"
     );
 }
 
@@ -133,28 +131,28 @@ fn a_subscription_is_judged_with_its_group() {
 fn events_are_delivered_and_not_subscribed_to() {
     let delivered = subscribes("mail.n1", "mesh.deliver.EVENTS.n1_mail", Some("n1_mail"));
     assert!(delivered.starts_with("yes\n  by mail.toml:4:12: consumes"), "{delivered}");
-    assert!(delivered.ends_with("sent by the stream EVENTS"), "{delivered}");
+    assert!(delivered.ends_with("published by the stream EVENTS"), "{delivered}");
     let events = subscribes("mail.n1", "mesh.events.vault.opened", None);
-    assert!(events.contains("they are delivered, by what `consumes`"), "{events}");
+    assert!(events.contains("delivered through the consumer"), "{events}");
     let vault = subscribes("vault.n1", "mesh.deliver.EVENTS.n1_vault", Some("n1_vault"));
-    assert!(vault.contains("`consumes` of vault.toml would have to list"), "{vault}");
+    assert!(vault.contains("to `consumes` in vault.toml"), "{vault}");
 }
 
 #[test]
 fn a_wider_subscription_than_allowed_names_the_parts_that_are() {
     assert_eq!(
         subscribes("host.n1", "_INBOX.>", None),
-        "no\n  of that it may subscribe to _INBOX.host.n1.> alone"
+        "no\n  it may subscribe only to _INBOX.host.n1.>"
     );
     let own = subscribes("host.n1", "_INBOX.host.n1.controller.*", None);
     assert!(own.starts_with("yes\n  by everybody hears the own inbox"), "{own}");
-    assert!(own.contains("sent by controller-edge"), "{own}");
+    assert!(own.contains("published by controller-edge"), "{own}");
 }
 
 #[test]
 fn what_nobody_may_send_is_told() {
     let nobody = subscribes("person.ann", "_INBOX.person.ann.nobody.*", None);
-    assert!(nobody.ends_with("nobody may send anything there"), "{nobody}");
+    assert!(nobody.ends_with("no user may publish to it"), "{nobody}");
 }
 
 #[test]
@@ -167,7 +165,7 @@ fn who_was_asked_may_answer_anywhere_where_answers_are_not_scoped() {
     let act = Act::publish("mesh.node.n1.declare", None).unwrap();
     assert_eq!(
         told(&mesh, "vault.n1", &act),
-        "no\n  it may send to any subject at all what a message to it asks for: 1 answer, within 1200 s"
+        "no\n  it may publish to any reply subject that it receives: 1 replies within 1200 s"
     );
     assert_eq!(told(&mesh, "host.n1", &act), "no");
 }
@@ -180,25 +178,6 @@ fn what_cant_be_tried_is_refused_by_what_is_wrong() {
     assert!(matches!(Act::subscribe("a", Some("g g")), Err(ActError::Group(_))));
     assert_eq!(
         Act::publish("a.*", None).unwrap_err().to_string(),
-        "the subject: wildcard at offset 2"
+        "invalid subject: wildcard at offset 2"
     );
-}
-
-#[test]
-fn who_may_is_told_by_name_and_group() {
-    let mesh = composed(&[]);
-    let names = |text: &str| {
-        let who = who_may_publish(&mesh, &text.parse().unwrap());
-        who.iter().map(|who| who.user.name().to_owned()).collect::<Vec<_>>()
-    };
-    assert_eq!(names("mesh.tools.vault.open"), ["mail.n1", "person.ann", "person.bob"]);
-    assert_eq!(names("mesh.tools.vault.provision_grant"), ["controller-edge"]);
-    assert_eq!(names("$JS.API.STREAM.DELETE.EVENTS"), ["controller"]);
-    assert_eq!(names("mesh.deliver.EVENTS.n1_mail"), Vec::<String>::new());
-    let who = who_may_subscribe(&mesh, &"mesh.tools.vault.open".parse().unwrap());
-    let who: Vec<String> = who
-        .iter()
-        .map(|who| format!("{} {}", who.user.name(), who.group.as_ref().unwrap()))
-        .collect();
-    assert_eq!(who, ["vault.n1 serve", "vault.n2 serve"]);
 }

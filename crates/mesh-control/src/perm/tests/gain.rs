@@ -7,7 +7,7 @@ use mesh_core::port::QueueGroup;
 use mesh_core::subject::{Filter, Subject};
 use proptest::prelude::*;
 
-use super::super::gain::{Gain, How, gains};
+use super::super::gain::{Gain, QueueGroupScope, gains};
 
 fn rule(text: &str) -> Rule {
     let (filter, group) = match text.split_once(' ') {
@@ -78,10 +78,10 @@ fn a_denied_filter_that_goes_gains_what_it_denied_and_only_what_is_allowed_of_it
 fn who_hears_only_in_a_group_gains_by_hearing_alone_and_the_other_way_round_not() {
     let (grouped, alone) = (subscribe(&["a serve"], &[]), subscribe(&["a"], &[]));
     let gained = gains(&grouped, &alone);
-    assert_eq!((&gained[0].how, gained[0].side), (&How::Plain, Side::Subscribe));
+    assert_eq!((&gained[0].how, gained[0].side), (&QueueGroupScope::Plain, Side::Subscribe));
     assert_eq!(example(&alone, &grouped), None);
     let other = gains(&grouped, &subscribe(&["a serve", "a other"], &[]));
-    assert_eq!(other[0].how, How::Group(QueueGroup::new("other").unwrap()));
+    assert_eq!(other[0].how, QueueGroupScope::Group(QueueGroup::new("other").unwrap()));
 }
 
 #[test]
@@ -89,7 +89,7 @@ fn a_group_that_is_no_longer_named_lets_all_others_in() {
     let (named, free) = (subscribe(&["a", "a q1"], &[]), subscribe(&["a"], &[]));
     let gained = gains(&named, &free);
     assert_eq!(gained.len(), 1, "{gained:?}");
-    assert_eq!(gained[0].how, How::OtherGroups);
+    assert_eq!(gained[0].how, QueueGroupScope::OtherGroups);
     assert_eq!(example(&free, &named), None);
 }
 

@@ -1,0 +1,396 @@
+//! `mesh bus adopt`.
+
+use std::fmt;
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use clap::Args;
+use mesh_control::adoption::{
+    self, AdoptionDir, Claim, Finding, ManagedAccounts, ServerRequirements,
+};
+use mesh_control::compose::{Composition, More};
+use mesh_control::monitor::{Monitor, Snapshot};
+use mesh_control::secrets::{SecretStore, StoredVerifier};
+use mesh_core::name::{SeatName, UserName};
+use mesh_core::port::Clock as _;
+use mesh_core::text::Printable;
+use mesh_transport_nats::{NatsOptions, NatsSeats, Released, Source, Taken};
+use mesh_transport_util::SystemClock;
+use serde::Serialize;
+
+use super::genesis::ControllerArgs;
+use crate::credential::{compose_failure, write_deactivated};
+use crate::mesh_files::MeshFiles;
+use crate::runtime;
+use crate::shell::style::{ERROR, FAINT, GOOD, HINT};
+use crate::shell::{Answer, Exit, Failure, Shell, private};
+
+const AFTER_HELP: &str = "\
+A new server for the mesh:
+  mesh bus adopt --prepare --dir bus
+  mesh bus run --dir bus
+  mesh bus genesis --credential controller.json
+  mesh bus adopt --dir bus --credential controller.json
+
+A shared server with its configuration in DIR and its monitoring port at 127.0.0.1:8222:
+  mesh bus adopt --prepare --dir DIR --into 127.0.0.1:8222 --store secrets
+  (the owner adds the printed include line and reloads the server)
+  mesh bus adopt --dir DIR --into 127.0.0.1:8222 --credential controller.json
+
+Exit codes:
+  0  success
+  1  a check failed
+  2  the server could not be inspected";
+
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Claim the broker seat for the mesh's bus while the mesh still runs on another broker.
+///
+/// The seat `mesh-broker` has one holder and is stored on the server. The bus must be unused: its
+/// only client is the controller, and its streams have never received a message.
+#[derive(Debug, Args)]
+#[command(after_help = AFTER_HELP)]
+pub(super) struct Adopt {
+    /// Run the preflight checks. With --into, also write the accounts for the owner to include.
+    #[arg(long, conflicts_with = "verify")]
+    prepare: bool,
+    /// Check that the seat is claimed and the bus is unused.
+    #[arg(long)]
+    verify: bool,
+    /// Release the seat if this mesh holds it. Accounts and streams are kept.
+    #[arg(long, conflicts_with_all = ["prepare", "verify", "digest"])]
+    release: bool,
+    #[command(flatten)]
+    controller: ControllerArgs,
+    /// The bus directory, or with --into the directory of the owner's configuration.
+    #[arg(long, value_name = "DIR")]
+    dir: PathBuf,
+    /// The monitoring address of a shared nats-server.
+    #[arg(long, value_name = "ADDRESS")]
+    into: Option<SocketAddr>,
+    /// The secret store. Required to write the accounts, or if the controller uses an NKey.
+    #[arg(long, value_name = "DIR")]
+    store: Option<PathBuf>,
+    /// The digest that `nats-server -t` prints for the owner's file, which the server must have loaded.
+    #[arg(long, value_name = "SHA256", requires = "into")]
+    digest: Option<String>,
+}
+
+pub(super) fn run(args: &Adopt, shell: &mut Shell) -> Result<Exit, Failure> {
+    let mut adoption = Adoption::new(args)?;
+    let phase = runtime::new()?.block_on(async {
+        match args {
+            Adopt { prepare: true, .. } => adoption.prepare().await.map(|()| "prepare"),
+            Adopt { verify: true, .. } => adoption.verify().await.map(|()| "verify"),
+            Adopt { release: true, .. } => adoption.release().await.map(|()| "release"),
+            _ => adoption.claim().await.map(|()| "claim"),
+        }
+    })?;
+    let good = adoption.output.findings.is_empty();
+    shell.answer(&Output { good, phase, ..adoption.output })?;
+    Ok(if good { Exit::Good } else { Exit::Fault })
+}
+
+struct Adoption<'a> {
+    args: &'a Adopt,
+    files: MeshFiles,
+    mesh: Composition,
+    store: Option<SecretStore>,
+    accounts: ManagedAccounts,
+    claim: Claim,
+    dir: AdoptionDir,
+    output: Output,
+}
+
+impl<'a> Adoption<'a> {
+    fn new(args: &'a Adopt) -> Result<Self, Failure> {
+        let files = args.controller.at.read()?;
+        let store = args
+            .store
+            .as_ref()
+            .map(|path| SecretStore::open(path, "mesh bus adopt"))
+            .transpose()?;
+        let mut options = More::default();
+        if let Some(store) = &store {
+            store.check_mesh(&files.file)?;
+            options.revoked = store.excluded_users(&files.file);
+        }
+        let mesh = files.compose(&options)?;
+        let holder = mesh.mesh().holder_of(&SeatName::broker()).ok_or_else(|| {
+            Failure::new(
+                "no assigned module claims the broker seat",
+                "add `claims = [\"mesh-broker\"]` to the manifest of the bus's module",
+            )
+        })?;
+        let claim = Claim::new(mesh.bus().name.as_str(), &holder, SystemClock::new().now());
+        let mut accounts = ManagedAccounts::new(mesh.bus(), mesh.users());
+        for user in ["controller", "controller-edge"] {
+            if let Some(StoredVerifier::NKey(key)) =
+                store.as_ref().and_then(|store| store.active(user))
+            {
+                accounts.controllers.insert(key.clone());
+            }
+        }
+        Ok(Self {
+            args,
+            files,
+            mesh,
+            store,
+            accounts,
+            claim,
+            dir: AdoptionDir::new(&args.dir),
+            output: Output::default(),
+        })
+    }
+
+    async fn snapshot(&self) -> Result<Snapshot, Failure> {
+        let monitor = Monitor::new(self.args.into.unwrap_or(self.mesh.bus().monitor));
+        let hint = "check that the server is running and its monitoring port is reachable";
+        monitor
+            .snapshot()
+            .await
+            .map_err(|error| Failure::new(format!("cannot inspect the server: {error}"), hint))
+    }
+
+    /// Returns the arguments that every later step repeats.
+    fn common_args(&self) -> String {
+        let Adopt { controller, dir, into, .. } = self.args;
+        let into = into.map(|address| format!(" --into {address}")).unwrap_or_default();
+        format!("--mesh {} --dir {}{into}", controller.at.mesh.display(), dir.display())
+    }
+
+    async fn prepare(&mut self) -> Result<(), Failure> {
+        let (bus, adopt) = (
+            self.mesh.bus(),
+            format!("mesh bus adopt {} --credential CONTROLLER", self.common_args()),
+        );
+        if self.args.into.is_none() {
+            self.output.findings = adoption::check_new_server(bus, &self.args.dir);
+            self.output.next = vec![
+                format!("mesh bus run --dir {}", self.args.dir.display()),
+                format!(
+                    "mesh bus genesis --mesh {} --credential CONTROLLER",
+                    self.args.controller.at.mesh.display()
+                ),
+                adopt,
+            ];
+            return Ok(());
+        }
+        let snapshot = self.snapshot().await?;
+        let store = self.store.as_mut().ok_or_else(|| {
+            Failure::new("writing the accounts needs the secret store", "pass --store DIR")
+        })?;
+        let text =
+            self.mesh.nats_accounts(store).map_err(|error| compose_failure(&error, store))?;
+        // Once the accounts are included, the first snapshot stays and only the accounts are updated.
+        let is_included = ManagedAccounts::new(bus, &[]).exist_in(&snapshot);
+        let before = self.dir.load_snapshot()?.filter(|_| is_included);
+        let storage = self.mesh.topology().streams().iter().map(|stream| stream.max_bytes).sum();
+        let required = ServerRequirements { max_payload: bus.limits.max_payload.into(), storage };
+        self.output.findings = match &before {
+            Some(before) => adoption::check_new_accounts(
+                &snapshot,
+                before,
+                self.dir.account_names().as_ref(),
+                &self.accounts,
+            ),
+            None => adoption::check_shared_server(&snapshot, &self.accounts, required),
+        };
+        if !self.output.findings.is_empty() {
+            return Ok(());
+        }
+        if before.is_none() {
+            self.dir.save_snapshot(&snapshot)?;
+            self.output.files.push(self.dir.snapshot_file());
+            self.output.next.push(format!(
+                "add to the server's `accounts` block: {}",
+                AdoptionDir::INCLUDE_LINE
+            ));
+        }
+        self.output.deactivated = store.deactivate_absent(&self.files.file)?;
+        self.dir.write_accounts(&text)?;
+        self.output.files.push(self.dir.accounts_file());
+        self.output.next.extend([
+            "get the configuration's digest: nats-server -t -c FILE".to_owned(),
+            "reload the server: nats-server --signal reload=PID".to_owned(),
+            format!("{adopt} --digest DIGEST"),
+        ]);
+        Ok(())
+    }
+
+    /// Runs the checks that `claim` and `verify` share, and records the seat's holder.
+    async fn check_server(&mut self) -> Result<(), Failure> {
+        let missing = || {
+            Failure::new(
+                "no snapshot of the server was saved",
+                "run the command with --prepare first",
+            )
+            .at(self.dir.snapshot_file().display())
+        };
+        let before = match self.args.into {
+            Some(_) => Some(self.dir.load_snapshot()?.ok_or_else(missing)?),
+            None => None,
+        };
+        let now = self.snapshot().await?;
+        let findings = &mut self.output.findings;
+        if let Some(before) = &before {
+            findings.extend(adoption::check_unchanged(before, &now, &self.accounts));
+            let loaded =
+                now.server.config_digest.map(|digest| digest.to_string()).unwrap_or_default();
+            let hex = |digest: &str| digest.trim_start_matches("sha256:").to_ascii_lowercase();
+            let is_stale = match &self.args.digest {
+                Some(expected) => hex(expected) != hex(&loaded),
+                None => before.server.config_digest == now.server.config_digest,
+            };
+            if is_stale {
+                let message =
+                    format!("the server has not loaded the new configuration; it has {loaded}");
+                findings.push(Finding::new(
+                    "digest",
+                    message,
+                    "reload the server and check its log",
+                ));
+            }
+        }
+        findings.extend(adoption::check_idle(&now, &self.accounts));
+        for (account, claim) in adoption::seat_claims(&now) {
+            if account == self.accounts.streams {
+                self.output.seat = Some(describe(claim));
+            } else {
+                let message =
+                    format!("the seat is held in account {account} by {}", describe(claim));
+                findings.push(Finding::new(
+                    "seat-taken",
+                    message,
+                    "run a separate server for this mesh",
+                ));
+            }
+        }
+        Ok(())
+    }
+
+    async fn verify(&mut self) -> Result<(), Failure> {
+        self.check_server().await?;
+        if self.output.seat.is_none() {
+            self.output.findings.push(Finding::new(
+                "no-seat",
+                "the seat is not claimed",
+                "run `mesh bus adopt`",
+            ));
+        }
+        Ok(())
+    }
+
+    async fn claim(&mut self) -> Result<(), Failure> {
+        self.check_server().await?;
+        if self.output.seat.is_none() && self.output.findings.is_empty() {
+            let claim = serde_json::to_string(&self.claim).map_err(seat_failure)?;
+            let seats = self.connect().await?;
+            let taken = seats.take(&SeatName::broker(), &claim).await;
+            let _ = seats.close(CLOSE_TIMEOUT).await;
+            match taken.map_err(seat_failure)? {
+                Taken::Before(other) => self.output.seat = Some(describe(&other)),
+                Taken::Now => {
+                    self.output.seat = Some(self.claim.to_string());
+                    self.output
+                        .next
+                        .push(format!("mesh bus adopt --verify {}", self.common_args()));
+                    return Ok(());
+                }
+            }
+        }
+        if self.output.seat.is_some() {
+            self.output.findings.push(Finding::new(
+                "seat-taken",
+                "the seat is already claimed",
+                "--verify checks the bus",
+            ));
+        }
+        Ok(())
+    }
+
+    async fn release(&mut self) -> Result<(), Failure> {
+        let seats = self.connect().await?;
+        let is_ours = |stored: &str| {
+            Claim::parse(stored).is_some_and(|claim| claim.has_same_holder(&self.claim))
+        };
+        let released = seats.release(&SeatName::broker(), is_ours).await;
+        let _ = seats.close(CLOSE_TIMEOUT).await;
+        if let Released::Others(other) = released.map_err(seat_failure)? {
+            self.output.seat = Some(describe(&other));
+            self.output.findings.push(Finding::new(
+                "not-ours",
+                "the seat has another holder",
+                "use the holder's mesh file",
+            ));
+        }
+        Ok(())
+    }
+
+    async fn connect(&self) -> Result<NatsSeats, Failure> {
+        let credential = self.args.controller.credential()?;
+        private::warn_if_exposed(&credential);
+        let seats = NatsSeats::connect(Source::file(&credential), NatsOptions::default()).await;
+        seats.map_err(|error| {
+            Failure::new(error.to_string(), "use the controller's credential for this server")
+                .at(credential.display())
+        })
+    }
+}
+
+fn describe(stored: &str) -> String {
+    Claim::parse(stored).map_or_else(|| stored.to_owned(), |claim| claim.to_string())
+}
+
+fn seat_failure(error: impl fmt::Display) -> Failure {
+    Failure::new(
+        format!("cannot update the seat: {error}"),
+        "--verify shows whether the update took effect",
+    )
+}
+
+#[derive(Debug, Default, Serialize)]
+struct Output {
+    good: bool,
+    phase: &'static str,
+    findings: Vec<Finding>,
+    /// The seat's holder.
+    seat: Option<String>,
+    deactivated: Vec<UserName>,
+    /// The files that were written.
+    files: Vec<PathBuf>,
+    /// The steps that follow a successful phase.
+    next: Vec<String>,
+}
+
+impl Answer for Output {
+    const SCHEMA: &'static str = "mesh.bus.adopt/2";
+}
+
+impl fmt::Display for Output {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        for Finding { code, message, hint } in &self.findings {
+            writeln!(
+                f,
+                "{ERROR}{code}{ERROR:#}: {}\n  {HINT}hint{HINT:#}: {hint}",
+                Printable(message)
+            )?;
+        }
+        write_deactivated(f, &self.deactivated)?;
+        for file in &self.files {
+            writeln!(f, "{FAINT}wrote{FAINT:#} {}", Printable(&file.to_string_lossy()))?;
+        }
+        if let Some(holder) = &self.seat {
+            writeln!(f, "the seat mesh-broker is held by {}", Printable(holder))?;
+        }
+        if !self.good {
+            return writeln!(f, "{ERROR}{} failed{ERROR:#}", self.phase);
+        }
+        writeln!(f, "{GOOD}{} succeeded{GOOD:#}", self.phase)?;
+        self.next
+            .iter()
+            .zip(1..)
+            .try_for_each(|(step, number)| writeln!(f, "{number}. {}", Printable(step)))
+    }
+}

@@ -1,0 +1,205 @@
+//! `mesh bus run`.
+
+use std::fmt;
+use std::path::PathBuf;
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use clap::Args;
+use mesh_control::supervisor::{
+    BusDir, Command, Event, Outcome, Program, ReloadReport, Settings, Shutdown, StartError,
+    Supervisor,
+};
+use mesh_core::text::Printable;
+use mesh_core::time::parse_duration;
+use mesh_transport_util::SystemClock;
+use serde::Serialize;
+use tokio::signal::unix::SignalKind;
+use tokio::sync::mpsc;
+
+use crate::runtime;
+use crate::shell::signals::{self, Signals, Told};
+use crate::shell::style::{ERROR, FAINT, GOOD, WARNING};
+use crate::shell::{Answer, Exit, Failure, Shell};
+
+const AFTER_HELP: &str = "\
+The server reads running.conf, a validated copy of the composed file. The outcome for each file goes
+to stdout and reload.json. The server's log goes to stderr.
+
+Signals:
+  HUP        reload the configuration and the certificates
+  TERM, INT  stop after the --lame-duck period; a second signal ends that period
+  USR2       accept no new clients, and stop when the last one has left
+
+Exit codes:
+  0    stopped by SIGTERM
+  1    the composed file is invalid and there is no fallback, or the server had to be killed
+  2    the server could not be started
+  130  stopped by Ctrl-C
+  If the server exits by itself, its exit code, or 128 plus the number of the signal.";
+
+/// Run a nats-server and reload it whenever its composed file changes.
+///
+/// A file that is invalid or needs a restart is reported and not applied. The server is never restarted.
+#[derive(Debug, Args)]
+#[command(after_help = AFTER_HELP)]
+pub(super) struct Run {
+    /// The bus directory, which contains nats-server.conf.
+    #[arg(long, value_name = "DIR")]
+    dir: PathBuf,
+    /// The nats-server executable. Default: MESH_NATS_SERVER, or the first supported one in PATH.
+    #[arg(long, value_name = "PATH")]
+    server: Option<PathBuf>,
+    /// How often to check the composed file for changes.
+    #[arg(long, value_name = "DURATION", default_value = "1s", value_parser = parse_duration)]
+    interval: Duration,
+    /// How long requests in flight may continue at shutdown.
+    #[arg(long, value_name = "DURATION", default_value = "0s", value_parser = parse_duration)]
+    lame_duck: Duration,
+}
+
+pub(super) fn run(args: &Run, shell: &mut Shell) -> Result<Exit, Failure> {
+    if !(Duration::from_millis(1)..=Duration::from_secs(86_400)).contains(&args.interval) {
+        return Err(Failure::new(
+            "--interval must be between 1ms and 24h",
+            "use a value such as 1s",
+        ));
+    }
+    let hint = "pass --server with version 2.14.0 or later: https://github.com/nats-io/nats-server";
+    let program = Program::find(args.server.as_deref())
+        .map_err(|error| Failure::new(error.to_string(), hint))?;
+    let mut settings = Settings::new(BusDir::new(&args.dir), program);
+    (settings.interval, settings.lame_duck) = (args.interval, args.lame_duck);
+    runtime::new()?.block_on(supervise(settings, shell))
+}
+
+async fn supervise(settings: Settings, shell: &mut Shell) -> Result<Exit, Failure> {
+    // Registered before the server starts, so that no signal is lost.
+    let (mut signals, mut lame_duck) =
+        (Signals::new()?, signals::hear(SignalKind::user_defined2())?);
+    let on_event = |event| {
+        let output = match event {
+            Event::Report(report) => Output::Report { report },
+            Event::WriteFailed(error) => Output::Warning { message: error.to_string() },
+            Event::LameDuck => Output::LameDuck,
+        };
+        // A broken stdout must not stop the server.
+        shell.answer(&output).unwrap_or_else(|failure| shell.tell(&failure));
+    };
+    let mut exit = Exit::Good;
+    let supervised = async {
+        let supervisor = tokio::select! {
+            started = Supervisor::start(settings, Arc::new(SystemClock::new()), on_event) => started?,
+            stopped = signals.end() => {
+                exit = stopped;
+                return Ok(None);
+            }
+        };
+        let (commands, receiver) = mpsc::channel(8);
+        let mut running = pin!(supervisor.run(receiver));
+        loop {
+            let command = tokio::select! {
+                shutdown = &mut running => return Ok(Some(shutdown)),
+                _ = lame_duck.recv() => Command::LameDuck,
+                signal = signals.next() => match signal {
+                    Told::HangUp => Command::Reload,
+                    Told::End(stopped) => {
+                        exit = stopped;
+                        Command::Stop
+                    }
+                },
+            };
+            // The channel is full only while earlier signals are still being handled.
+            let _ = commands.try_send(command);
+        }
+    };
+    match supervised.await {
+        Ok(None) => Ok(exit),
+        Ok(Some(Shutdown { status, requested, killed, .. })) => {
+            shell.answer(&Output::Exited { status: status.to_string(), requested, killed })?;
+            Ok(match (requested, killed) {
+                (false, _) => Exit::As(status.code()),
+                (true, true) => Exit::Fault,
+                (true, false) => exit,
+            })
+        }
+        Err(StartError::Invalid(error)) => {
+            shell.answer(&Output::Refused { error }).map(|()| Exit::Fault)
+        }
+        Err(error) => Err(start_failure(&error)),
+    }
+}
+
+fn start_failure(error: &StartError) -> Failure {
+    let hint = match error {
+        StartError::Missing(_) => "run `mesh perm compose` first",
+        StartError::Supervised(_) => "stop the other supervisor, or use another directory",
+        StartError::Orphaned(Some(pid)) => &format!("stop process {pid} first"),
+        StartError::Orphaned(None) => "stop that nats-server first",
+        StartError::AddressInUse(..) => "stop it, or set another `monitor` under `[bus]`",
+        StartError::StoreInUse(_) => "set another `store_dir` under `[bus]`",
+        StartError::File(_) | StartError::Unchecked(_) => "check permissions and free disk space",
+        _ => "see the server's log above",
+    };
+    Failure::new(error.to_string(), hint)
+}
+
+#[derive(Debug, Serialize)]
+#[serde(tag = "kind", rename_all = "kebab-case")]
+enum Output {
+    Report { report: Box<ReloadReport> },
+    Warning { message: String },
+    LameDuck,
+    Refused { error: String },
+    Exited { status: String, requested: bool, killed: bool },
+}
+
+impl Answer for Output {
+    const SCHEMA: &'static str = "mesh.bus.run/2";
+}
+
+impl fmt::Display for Output {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let indented = |f: &mut fmt::Formatter<'_>, text: &str| {
+            text.lines().try_for_each(|line| writeln!(f, "  {}", Printable(line)))
+        };
+        match self {
+            Self::Report { report } => match (report.outcome, report.digest.zip(report.pid)) {
+                (Outcome::Ended, _) => Ok(()),
+                (Outcome::Live, Some((digest, pid))) => {
+                    writeln!(
+                        f,
+                        "{FAINT}{}{FAINT:#} {GOOD}live{GOOD:#}: {digest} in process {pid}",
+                        report.at
+                    )?;
+                    report
+                        .warnings
+                        .iter()
+                        .try_for_each(|warning| indented(f, &format!("warning: {warning}")))
+                }
+                (outcome, _) => {
+                    writeln!(
+                        f,
+                        "{FAINT}{}{FAINT:#} {ERROR}{outcome}{ERROR:#}: the file is not in effect",
+                        report.at
+                    )?;
+                    indented(f, report.error.as_deref().unwrap_or_default())
+                }
+            },
+            Self::Warning { message } => {
+                writeln!(f, "{WARNING}warning{WARNING:#}: {}", Printable(message))
+            }
+            Self::LameDuck => writeln!(f, "lame-duck mode: the server accepts no new clients"),
+            Self::Refused { error } => {
+                writeln!(f, "{ERROR}refused{ERROR:#}: the server was not started")?;
+                indented(f, error)
+            }
+            Self::Exited { status, requested: false, .. } => {
+                writeln!(f, "the server exited unexpectedly with {status}")
+            }
+            Self::Exited { killed: true, .. } => writeln!(f, "the server had to be killed"),
+            Self::Exited { status, .. } => writeln!(f, "the server stopped with {status}"),
+        }
+    }
+}

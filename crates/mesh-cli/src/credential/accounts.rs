@@ -1,0 +1,135 @@
+//! The users of a mesh on each kind of broker, and the address in their credentials.
+
+use std::fs::DirBuilder;
+use std::io;
+use std::os::unix::fs::DirBuilderExt as _;
+use std::path::{Path, PathBuf};
+
+use clap::{Args, ValueEnum};
+use mesh_control::compose::{Composition, User};
+use mesh_control::secrets::{
+    CryptoError, Endpoint, Method, Recipient, StoreError, certificate_fingerprint,
+    remove_stale_files,
+};
+use mesh_core::credential::{BrokerUrl, Fingerprint, Fingerprints};
+use mesh_core::identity::Principal;
+use mesh_core::manifest::Bus;
+use mesh_core::name::UserName;
+
+use crate::shell::{Failure, input};
+
+const MAX_CERTIFICATE_BYTES: usize = 1024 * 1024;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub(super) enum Format {
+    /// A complete nats-server configuration.
+    Nats,
+    /// RabbitMQ definitions, which need a separate secret store.
+    Rabbit,
+}
+
+impl Format {
+    pub(super) fn method(self, mesh: &Composition) -> Method {
+        match self {
+            Self::Nats => Method::of(mesh.bus()),
+            Self::Rabbit => Method::Rabbit,
+        }
+    }
+
+    /// Returns each user that exists on this broker, with its login name there.
+    pub(super) fn users(self, mesh: &Composition) -> impl Iterator<Item = (UserName, &User)> {
+        mesh.users().iter().filter_map(move |user| Some((self.login_name(user)?, user)))
+    }
+
+    pub(super) fn login_name(self, user: &User) -> Option<UserName> {
+        // The composer has validated these names.
+        match (self, user.principal()) {
+            (Self::Nats, _) => user.name().parse().ok(),
+            // RabbitMQ has no realms or enrolment tokens, and one controller user (protocol §7).
+            _ if user.account().is_realms() || user.name() == "controller-edge" => None,
+            (Self::Rabbit, Principal::Enrolment { .. }) => None,
+            (Self::Rabbit, Principal::Controller { .. }) => "substrate".parse().ok(),
+            (Self::Rabbit, principal) => principal.amqp_user().parse().ok(),
+        }
+    }
+}
+
+// The recipients and the broker address of new credentials. `url` and `recipient` are parsed here
+// because clap would echo an invalid value, which may be a password or a secret key.
+#[derive(Debug, Args)]
+pub(super) struct CredentialArgs {
+    /// An age public key (`age1…`) to encrypt the credentials to. May be repeated.
+    #[arg(long, value_name = "KEY")]
+    recipient: Vec<String>,
+    /// The broker's URL, such as tls://host:4222. Default: the mesh file's listen address.
+    #[arg(long, value_name = "URL")]
+    url: Option<String>,
+    /// The SHA-256 of a certificate that the broker may present. May be repeated.
+    #[arg(long, value_name = "SHA256")]
+    fingerprint: Vec<Fingerprint>,
+    /// The broker's PEM certificate. Default: the mesh file's certificate.
+    #[arg(long, value_name = "FILE", conflicts_with = "fingerprint")]
+    certificate: Option<PathBuf>,
+}
+
+impl CredentialArgs {
+    pub(super) fn recipients(&self) -> Result<Vec<Recipient>, Failure> {
+        let invalid = |error: CryptoError| {
+            Failure::new(error.to_string(), "`mesh operator keygen` prints a recipient")
+                .at("--recipient")
+        };
+        self.recipient.iter().map(|text| text.parse().map_err(invalid)).collect()
+    }
+
+    /// Returns the endpoint. The mesh file's certificate path is relative to `bus_dir`.
+    pub(super) fn endpoint(&self, bus: &Bus, bus_dir: &Path) -> Result<Endpoint, Failure> {
+        let invalid = |message: String| {
+            Failure::new(message, "pass a URL such as --url tls://bus.example:4222")
+        };
+        if self.url.is_none() && bus.listen.ip().is_unspecified() {
+            return Err(invalid(format!(
+                "clients cannot connect to the listen address {}",
+                bus.listen
+            )));
+        }
+        let url = self.url.clone().unwrap_or_else(|| format!("tls://{}", bus.listen));
+        let url = url.parse::<BrokerUrl>().map_err(|error| invalid(error.to_string()))?;
+        if url.server().is_none_or(|server| server.login().is_some()) {
+            return Err(invalid("expected a server URL without a user or password".to_owned()));
+        }
+        let mut pins = self.fingerprint.clone();
+        if pins.is_empty() {
+            let path =
+                self.certificate.clone().unwrap_or_else(|| bus_dir.join(bus.tls.cert.as_str()));
+            let pem = if path.exists() {
+                input::bytes(&path, MAX_CERTIFICATE_BYTES)?
+            } else {
+                Vec::new()
+            };
+            pins.push(certificate_fingerprint(&pem).ok_or_else(|| {
+                let hint = "pass --certificate or --fingerprint, or run `mesh bus certificate`";
+                Failure::new("no PEM certificate found", hint).at(path.display())
+            })?);
+        }
+        let too_many = || {
+            Failure::new(
+                format!("more than {} fingerprints", Fingerprints::MAX),
+                "pin only the current and the next certificate",
+            )
+        };
+        Ok(Endpoint { url, fingerprints: Fingerprints::new(pins).ok_or_else(too_many)? })
+    }
+}
+
+/// Creates a directory of mode 700 if it is missing, and removes stale temporary files from it.
+pub(super) fn prepare_dir(dir: &Path) -> Result<(), StoreError> {
+    match DirBuilder::new().mode(0o700).create(dir) {
+        Err(error) if error.kind() != io::ErrorKind::AlreadyExists => {
+            Err(StoreError::Io(dir.to_owned(), error))
+        }
+        _ => {
+            remove_stale_files(dir);
+            Ok(())
+        }
+    }
+}

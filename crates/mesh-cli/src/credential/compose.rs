@@ -1,0 +1,416 @@
+//! `mesh perm compose`.
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+use std::{fmt, io};
+
+use clap::Args;
+use mesh_control::compose::rabbit::{PasswordHash, RabbitError};
+use mesh_control::compose::{ComposeError, Composition, More, Place, User};
+use mesh_control::secrets::{
+    Endpoint, Method, Minted, Overwrite, Recipient, SecretStore, State, StoreError, StoredVerifier,
+    check_writable, credential_file_name, encrypt, token_file_name, write_private,
+};
+use mesh_control::supervisor::{BusDir, Digest};
+use mesh_core::credential::{EnrolmentToken, Secret};
+use mesh_core::identity::Principal;
+use mesh_core::manifest::{Enrolment, MeshFile};
+use mesh_core::name::UserName;
+use mesh_core::text::Printable;
+use serde::Serialize;
+
+use super::accounts::{CredentialArgs, Format, prepare_dir};
+use super::deploy::{
+    Applied, compose_failure, now, overwrite, rabbitmq_commands, stale_users, suggest_replace,
+    wait_for_reload, write_deactivated, write_rabbitmq_commands,
+};
+use crate::mesh_files::MeshAt;
+use crate::perm::files::write_invalid;
+use crate::shell::style::{ERROR, FAINT, GOOD, WARNING};
+use crate::shell::{Answer, Exit, Failure, Shell, input};
+
+const AFTER_HELP: &str = "\
+Exit codes:
+  0  the file was written; with --check, it is up to date
+  1  the file was written without modules whose manifests are invalid; with --check, it differs
+  2  nothing was written, or the server did not reload the written file";
+
+const MAX_FILE_BYTES: usize = 256 * 1024 * 1024;
+const RELOAD_TIMEOUT: Duration = Duration::from_secs(30);
+/// A token always holds a password, whatever method the mesh file configures.
+const TOKEN_METHOD: Method = Method::Bcrypt { cost: 4 };
+
+/// Compose the broker's configuration from the mesh files.
+///
+/// Users without a secret get one, and their credentials are written after the server has reloaded.
+/// On NATS, people get theirs from `mesh operator issue`. A module with an invalid manifest gets no
+/// account. Users who left the mesh files are deactivated, unless --out names a file.
+#[derive(Debug, Args)]
+#[command(after_help = AFTER_HELP)]
+pub(crate) struct Compose {
+    #[command(flatten)]
+    at: MeshAt,
+    /// The secret store: a directory of mode 700.
+    #[arg(long, value_name = "DIR")]
+    store: PathBuf,
+    /// The bus directory, or a file name ending in .conf (NATS) or .json (RabbitMQ).
+    #[arg(long, value_name = "DIR|FILE")]
+    out: PathBuf,
+    /// The broker to compose for.
+    #[arg(long, value_name = "FORMAT", value_enum, default_value_t = Format::Nats)]
+    format: Format,
+    /// The RabbitMQ virtual host.
+    #[arg(long, value_name = "NAME", default_value = "mesh")]
+    vhost: String,
+    /// Only check whether the existing file is up to date.
+    #[arg(long, conflicts_with_all = ["credentials", "recipient", "replace"])]
+    check: bool,
+    /// The directory for new credential files, which get mode 600.
+    #[arg(long, value_name = "DIR")]
+    credentials: Option<PathBuf>,
+    /// Replace existing credential files of users who get a new secret.
+    #[arg(long, requires = "credentials")]
+    replace: bool,
+    /// Bind the secret store to this mesh. Users not listed in the mesh file lose access.
+    #[arg(long)]
+    rebind_store: bool,
+    #[command(flatten)]
+    credential: CredentialArgs,
+}
+
+pub(crate) fn run(args: &Compose, shell: &mut Shell) -> Result<Exit, Failure> {
+    let (files, recipients) = (args.at.read()?, args.credential.recipients()?);
+    let mut store = SecretStore::open(&args.store, "mesh perm compose")?;
+    let mesh = files.compose(&args.options(&store, &files.file)?)?;
+    let extension = if args.format == Format::Nats { "conf" } else { "json" };
+    // A file that is named directly is a preview, which deactivates no user.
+    let is_preview =
+        args.out.extension().is_some_and(|found| found == extension) && !args.out.is_dir();
+    let bus = (args.format == Format::Nats && !is_preview).then(|| BusDir::new(&args.out));
+    let file = match &bus {
+        Some(bus) => bus.composed_file(),
+        None if is_preview => args.out.clone(),
+        None => args.out.join("rabbitmq-definitions.json"),
+    };
+    let dir = file.parent().unwrap_or(Path::new(""));
+    let invalid_manifests = files.left_out(&mesh);
+    if args.check {
+        return check(args, &mesh, &store, &file, invalid_manifests, shell);
+    }
+
+    // Everything that can be checked is checked before the store changes.
+    let new_users = args.new_users(&mesh, &store, !recipients.is_empty())?;
+    let endpoint =
+        (!new_users.is_empty()).then(|| args.credential.endpoint(mesh.bus(), dir)).transpose()?;
+    let names = || new_users.iter().map(|new| &new.name);
+    if !is_preview && !args.rebind_store {
+        store.check_mesh(&files.file)?;
+    }
+    if let Some(bus) = &bus {
+        bus.check_writable(&stale_users(&store, names().chain(store.absent(&files.file))))?;
+    }
+
+    let mut secrets = Vec::new();
+    for new in &new_users {
+        let method = if new.enrolment.is_some() { TOKEN_METHOD } else { args.format.method(&mesh) };
+        secrets.push(store.mint(&new.name, method, now())?);
+    }
+    let text = args
+        .render(&mesh, &store)?
+        .map_err(|users| compose_failure(&ComposeError::NoVerifier(users), &store))?;
+    if args.rebind_store && !is_preview {
+        store.bind(&files.file)?;
+    }
+    let deactivated = if is_preview { Vec::new() } else { store.deactivate_absent(&files.file)? };
+    let digest = Digest::of(&text);
+    let (changed, applied) = if let Some(bus) = &bus {
+        let changed = bus.write(&text)?;
+        bus.remove_from_fallback(&stale_users(&store, names()))?;
+        (changed, Some(wait_for_reload(bus, digest, RELOAD_TIMEOUT)?))
+    } else {
+        if !dir.as_os_str().is_empty() {
+            prepare_dir(dir)?;
+        }
+        (write_private(&file, &Secret::new(text), Overwrite::Replace)?, None)
+    };
+
+    let mut issued = Vec::new();
+    for ((new, secret), endpoint) in
+        new_users.into_iter().zip(&secrets).zip(endpoint.iter().cycle())
+    {
+        write_private(
+            &new.file,
+            &new.document(secret, endpoint, &recipients)?,
+            overwrite(args.replace),
+        )?;
+        store.mark_delivered(&new.name, &recipients)?;
+        issued.push(IssuedFile { user: new.name, file: new.file.display().to_string() });
+    }
+    let outdated = store
+        .outdated(args.format.method(&mesh))
+        .filter(|user| !user.as_str().starts_with("enrol."));
+    let mut warnings: Vec<_> =
+        outdated.map(|user| format!("the secret of {user} uses an outdated method")).collect();
+    warnings.extend(
+        mesh.warnings().iter().map(|warning| warning.to_string().replacen(": warning: ", ": ", 1)),
+    );
+    let exit = if invalid_manifests.is_empty() { Exit::Good } else { Exit::Fault };
+    shell.answer(&Composed {
+        file: file.display().to_string(),
+        users: mesh.users().len(),
+        rabbitmq_commands: rabbitmq_commands(&store, &deactivated),
+        digest,
+        changed,
+        applied,
+        issued,
+        deactivated,
+        warnings,
+        invalid_manifests,
+    })?;
+    Ok(exit)
+}
+
+impl Compose {
+    /// Checks that the store is for this broker, and returns the users to exclude.
+    fn options(&self, store: &SecretStore, file: &MeshFile) -> Result<More, Failure> {
+        let is_foreign = |verifier: &StoredVerifier| {
+            *verifier != StoredVerifier::None
+                && matches!(verifier, StoredVerifier::Rabbit(_)) != (self.format == Format::Rabbit)
+        };
+        if store.records().any(|(_, record)| is_foreign(&record.verifier)) {
+            return Err(Failure::new(
+                "the store has secrets for another kind of broker",
+                "use one store per broker",
+            ));
+        }
+        if self.format == Format::Nats {
+            return Ok(More { revoked: store.excluded_users(file), ..More::default() });
+        }
+        let revoked = store.records().filter(|(_, record)| record.state == State::Revoked);
+        let revoked =
+            revoked.filter_map(|(name, _)| match Principal::from_amqp_user(name.as_str())? {
+                Principal::Controller { .. } => Some("controller".to_owned()),
+                principal => {
+                    let (kind, name) = principal.inbox_tokens();
+                    Some(format!("{kind}.{name}"))
+                }
+            });
+        Ok(More { revoked: revoked.collect(), ..More::default() })
+    }
+
+    /// Returns the users that need a secret, after checking that their files can be written.
+    fn new_users<'m>(
+        &self,
+        mesh: &'m Composition,
+        store: &SecretStore,
+        encrypted: bool,
+    ) -> Result<Vec<NewUser<'m>>, Failure> {
+        let needs_secret = |(name, user): &(UserName, &User)| {
+            let is_issued = self.format == Format::Nats
+                && matches!(user.principal(), Principal::Person { .. })
+                && !user.account().is_realms();
+            let state = store.state(name.as_str());
+            !is_issued
+                && (matches!(state, None | Some(State::Left))
+                    || (state == Some(State::Minted) && self.credentials.is_some()))
+        };
+        let users: Vec<_> = self.format.users(mesh).filter(needs_secret).collect();
+        users.iter().try_for_each(|(name, _)| store.check_record(name.as_str()))?;
+        let Some((first, _)) = users.first() else { return Ok(Vec::new()) };
+        let Some(dir) = &self.credentials else {
+            let others = if users.len() > 1 {
+                format!(" and {} other users", users.len() - 1)
+            } else {
+                String::new()
+            };
+            let hint =
+                "pass --credentials DIR; `mesh credential restore` reactivates a user who had left";
+            return Err(Failure::new(format!("no secret for {first}{others}"), hint));
+        };
+        prepare_dir(dir)?;
+        let new_user = |(name, user): (UserName, &'m User)| {
+            let (principal, mut enrolments) =
+                (user.principal(), mesh.mesh().file().enrolments.iter());
+            let enrolment = enrolments.find(|enrolment| matches!(principal, Principal::Enrolment { token } if *token == enrolment.token));
+            let file = dir.join(match enrolment {
+                Some(_) => token_file_name(&name, encrypted),
+                None => credential_file_name(&name, principal, encrypted),
+            });
+            check_writable(&file, overwrite(self.replace)).map_err(suggest_replace)?;
+            Ok(NewUser { name, principal, enrolment, file })
+        };
+        users.into_iter().map(new_user).collect()
+    }
+
+    /// Returns the configuration, or the users that have no secret.
+    fn render(
+        &self,
+        mesh: &Composition,
+        store: &SecretStore,
+    ) -> Result<Result<String, Vec<String>>, Failure> {
+        if self.format == Format::Nats {
+            return match mesh.nats(store, &Place::default()) {
+                Err(ComposeError::NoVerifier(users)) => Ok(Err(users)),
+                text => text.map(Ok).map_err(|error| compose_failure(&error, store)),
+            };
+        }
+        let login = |user: &str| self.format.login_name(mesh.user(user)?);
+        match mesh.rabbit(&self.vhost, &|user| {
+            PasswordHash::new(store.active(login(user)?.as_str())?.as_str()).ok()
+        }) {
+            Ok(definitions) => Ok(Ok(definitions.text())),
+            Err(RabbitError::NoHash(users)) => {
+                Ok(Err(users.iter().filter_map(|user| Some(login(user)?.to_string())).collect()))
+            }
+            Err(error) => Err(Failure::new(error.to_string(), "check the mesh file and --vhost")),
+        }
+    }
+}
+
+struct NewUser<'m> {
+    name: UserName,
+    principal: &'m Principal,
+    enrolment: Option<&'m Enrolment>,
+    file: PathBuf,
+}
+
+impl NewUser<'_> {
+    /// Returns the credential document or enrolment token.
+    fn document(
+        &self,
+        minted: &Minted,
+        endpoint: &Endpoint,
+        recipients: &[Recipient],
+    ) -> Result<Secret, Failure> {
+        let Some(Enrolment { token, node, controller_key, .. }) = self.enrolment else {
+            return Ok(minted.document(self.principal, endpoint, recipients)?);
+        };
+        let (secret, Endpoint { url, fingerprints }) =
+            (minted.login().password().clone(), endpoint.clone());
+        let text = EnrolmentToken::new(
+            token.clone(),
+            secret,
+            node.clone(),
+            url,
+            fingerprints,
+            *controller_key,
+        )
+        .and_then(|token| token.to_text())
+        .map_err(|error| Failure::new(error.to_string(), "use a tls:// or nats:// URL"))?;
+        Ok(if recipients.is_empty() {
+            text
+        } else {
+            Secret::new(encrypt(&text, recipients).map_err(StoreError::from)?)
+        })
+    }
+}
+
+fn check(
+    args: &Compose,
+    mesh: &Composition,
+    store: &SecretStore,
+    file: &Path,
+    invalid_manifests: Vec<String>,
+    shell: &mut Shell,
+) -> Result<Exit, Failure> {
+    let rendered = args.render(mesh, store)?;
+    let expected = rendered.as_ref().ok().map(Digest::of);
+    let found = match input::regular(file, MAX_FILE_BYTES) {
+        Ok(bytes) => Some(Digest::of(bytes)),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => None,
+        Err(error) => return Err(StoreError::Io(file.to_owned(), error).into()),
+    };
+    let (good, without_secret) =
+        (expected.is_some() && expected == found, rendered.err().unwrap_or_default());
+    shell.answer(&Checked {
+        good,
+        file: file.display().to_string(),
+        found,
+        expected,
+        without_secret,
+        invalid_manifests,
+    })?;
+    Ok(if good { Exit::Good } else { Exit::Fault })
+}
+
+#[derive(Debug, Serialize)]
+struct Composed {
+    file: String,
+    digest: Digest,
+    users: usize,
+    changed: bool,
+    /// `None` for a file that no supervisor reads.
+    applied: Option<Applied>,
+    issued: Vec<IssuedFile>,
+    deactivated: Vec<UserName>,
+    rabbitmq_commands: Vec<String>,
+    warnings: Vec<String>,
+    invalid_manifests: Vec<String>,
+}
+
+#[derive(Debug, Serialize)]
+struct IssuedFile {
+    user: UserName,
+    file: String,
+}
+
+impl Answer for Composed {
+    const SCHEMA: &'static str = "mesh.perm.composed/2";
+}
+
+impl fmt::Display for Composed {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (style, label) = if self.invalid_manifests.is_empty() {
+            (GOOD, "composed")
+        } else {
+            (ERROR, "partly composed")
+        };
+        let unchanged = if self.changed { "" } else { " (unchanged)" };
+        writeln!(
+            f,
+            "{style}{label}{style:#}: {} users in {}{unchanged}",
+            self.users,
+            Printable(&self.file)
+        )?;
+        writeln!(f, "{FAINT}{}{FAINT:#}", self.digest)?;
+        self.issued.iter().try_for_each(|IssuedFile { user, file }| {
+            writeln!(f, "issued {user}: {}", Printable(file))
+        })?;
+        self.applied.iter().try_for_each(|applied| writeln!(f, "{applied}"))?;
+        write_deactivated(f, &self.deactivated)?;
+        write_rabbitmq_commands(f, &self.rabbitmq_commands)?;
+        self.warnings.iter().try_for_each(|warning| {
+            writeln!(f, "{WARNING}warning{WARNING:#}: {}", Printable(warning))
+        })?;
+        write_invalid(f, &self.invalid_manifests)
+    }
+}
+
+#[derive(Debug, Serialize)]
+struct Checked {
+    good: bool,
+    file: String,
+    found: Option<Digest>,
+    expected: Option<Digest>,
+    without_secret: Vec<String>,
+    invalid_manifests: Vec<String>,
+}
+
+impl Answer for Checked {
+    const SCHEMA: &'static str = "mesh.perm.checked/2";
+}
+
+impl fmt::Display for Checked {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (style, label) = match self.found {
+            _ if self.good => (GOOD, "up to date"),
+            Some(_) => (ERROR, "out of date"),
+            None => (ERROR, "missing"),
+        };
+        writeln!(f, "{style}{label}{style:#}: {}", Printable(&self.file))?;
+        if !self.without_secret.is_empty() {
+            writeln!(f, "no secret for {}", self.without_secret.join(", "))?;
+        }
+        write_invalid(f, &self.invalid_manifests)
+    }
+}

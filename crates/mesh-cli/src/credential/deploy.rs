@@ -1,0 +1,300 @@
+//! Applies a change of the secret store to the server's configuration and waits for the reload.
+
+use std::collections::BTreeSet;
+use std::fmt;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use clap::Args;
+use mesh_control::compose::{ComposeError, More, Place, Verifiers};
+use mesh_control::secrets::{Overwrite, SecretStore, StoreError};
+use mesh_control::supervisor::{BusDir, Digest, FileError, Outcome, ReloadStatus};
+use mesh_core::name::UserName;
+use mesh_core::port::Clock as _;
+use mesh_core::time::{Timestamp, parse_duration};
+use mesh_transport_util::SystemClock;
+use serde::Serialize;
+
+use crate::mesh_files::{MeshAt, MeshFiles};
+use crate::shell::Failure;
+use crate::shell::style::WARNING;
+
+#[derive(Debug, Args)]
+pub(super) struct StoreArgs {
+    /// The secret store: a directory of mode 700.
+    #[arg(long, value_name = "DIR")]
+    pub(super) store: PathBuf,
+    /// The bus directory, which contains the composed file.
+    #[arg(long, value_name = "DIR", required_unless_present = "store_only")]
+    pub(super) bus: Option<PathBuf>,
+    /// Change only the store, for a broker that has no bus directory.
+    #[arg(long, conflicts_with = "bus")]
+    store_only: bool,
+    /// Do not wait for the server to reload.
+    #[arg(long)]
+    no_wait: bool,
+    /// How long to wait for the server to reload.
+    #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = parse_duration, conflicts_with = "no_wait")]
+    timeout: Duration,
+}
+
+impl StoreArgs {
+    /// Returns the bus directory. It must exist, or a typo would leave revoked users connected.
+    pub(super) fn bus_dir(&self) -> Result<Option<BusDir>, Failure> {
+        match &self.bus {
+            Some(path) if !path.is_dir() => Err(Failure::new(
+                "no such directory",
+                "check --bus; `mesh perm compose` creates a new bus directory",
+            )
+            .at(path.display())),
+            path => Ok(path.as_ref().map(BusDir::new)),
+        }
+    }
+
+    pub(super) fn wait(&self, dir: &BusDir, file: Digest) -> Result<Applied, Failure> {
+        if self.no_wait {
+            Ok(Applied::NotAwaited)
+        } else {
+            wait_for_reload(dir, file, self.timeout)
+        }
+    }
+}
+
+#[derive(Debug, Args)]
+pub(super) struct DeployArgs {
+    #[command(flatten)]
+    pub(super) at: MeshAt,
+    #[command(flatten)]
+    pub(super) store: StoreArgs,
+    /// Compose even if some manifests are invalid. Those modules lose their accounts.
+    #[arg(long)]
+    skip_invalid: bool,
+    /// Bind the secret store to this mesh. Users not listed in the mesh file lose access.
+    #[arg(long)]
+    rebind_store: bool,
+}
+
+/// How far a change has been applied.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "kebab-case")]
+pub(super) enum Applied {
+    Live,
+    NoServer,
+    NotAwaited,
+    #[default]
+    StoreOnly,
+}
+
+impl fmt::Display for Applied {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Live => "the change is live",
+            Self::NoServer => "no server is running: the change takes effect when one starts",
+            Self::NotAwaited => "the reload was not awaited: check it with `mesh bus status`",
+            Self::StoreOnly => "only the store was changed: compose and apply the configuration",
+        })
+    }
+}
+
+/// The mesh files, store and bus directory of one command.
+pub(super) struct Deployment<'a> {
+    args: &'a DeployArgs,
+    pub(super) files: MeshFiles,
+    pub(super) store: SecretStore,
+    pub(super) dir: Option<BusDir>,
+}
+
+impl<'a> Deployment<'a> {
+    pub(super) fn open(args: &'a DeployArgs, purpose: &str) -> Result<Self, Failure> {
+        let (dir, files) = (args.store.bus_dir()?, args.at.read()?);
+        Ok(Self { args, dir, files, store: SecretStore::open(&args.store.store, purpose)? })
+    }
+
+    /// Checks, before anything changes, that [`apply`](Self::apply) can succeed for these users.
+    pub(super) fn check(&self, changed: &[UserName]) -> Result<(), Failure> {
+        let Some(dir) = &self.dir else { return Ok(()) };
+        if !self.args.rebind_store {
+            self.store.check_mesh(&self.files.file)?;
+        }
+        let mut excluded = self.store.excluded_users(&self.files.file);
+        excluded.extend(changed.iter().map(ToString::to_string));
+        self.compose(&self.store, excluded)?;
+        let absent = self.store.absent(&self.files.file);
+        Ok(dir.check_writable(&stale_users(&self.store, changed.iter().chain(absent)))?)
+    }
+
+    /// Composes with `verifiers`, including the `rotated` users, and waits for the reload. Also
+    /// returns the users that were deactivated because they left the mesh files.
+    ///
+    /// If the reload fails, the store's active secrets are composed again.
+    pub(super) fn apply(
+        &mut self,
+        verifiers: Option<&dyn Verifiers>,
+        rotated: &[UserName],
+    ) -> Result<(Applied, Vec<UserName>), Failure> {
+        let Some(dir) = &self.dir else { return Ok((Applied::StoreOnly, Vec::new())) };
+        let file = &self.files.file;
+        let mut excluded = self.store.excluded_users(file);
+        excluded.retain(|name| !rotated.iter().any(|user| user.as_str() == name));
+        let text = self.compose(verifiers.unwrap_or(&self.store), excluded)?;
+        if self.args.rebind_store {
+            self.store.bind(file)?;
+        }
+        let deactivated = self.store.deactivate_absent(file)?;
+        dir.write(&text)?;
+        dir.remove_from_fallback(&stale_users(&self.store, rotated))?;
+        let applied = self.args.store.wait(dir, Digest::of(&text)).inspect_err(|_| {
+            // A file that another process has written since is kept. If the rollback fails, the
+            // next compose performs it.
+            if dir.read().is_ok_and(|current| current.as_deref() == Some(text.as_bytes()))
+                && let Ok(previous) = self.compose(&self.store, self.store.excluded_users(file))
+            {
+                let _ = dir.write(&previous);
+            }
+        })?;
+        Ok((applied, deactivated))
+    }
+
+    fn compose(
+        &self,
+        verifiers: &dyn Verifiers,
+        revoked: BTreeSet<String>,
+    ) -> Result<String, Failure> {
+        let mesh = self.files.compose(&More { revoked, ..More::default() })?;
+        // Issuing a credential must not disconnect a module whose manifest is being edited.
+        let invalid = self.files.left_out(&mesh);
+        if !invalid.is_empty() && !self.args.skip_invalid {
+            let hint = "fix them, or pass --skip-invalid to remove those modules' accounts";
+            return Err(Failure::new(format!("invalid manifests:\n{}", invalid.join("\n")), hint));
+        }
+        mesh.nats(verifiers, &Place::default())
+            .map_err(|error| compose_failure(&error, &self.store))
+    }
+}
+
+/// Returns the users whose verifiers must not remain in the fallback configuration.
+pub(super) fn stale_users<'a>(
+    store: &'a SecretStore,
+    changed: impl IntoIterator<Item = &'a UserName>,
+) -> BTreeSet<UserName> {
+    store.inactive().chain(changed).cloned().collect()
+}
+
+pub(super) fn wait_for_reload(
+    dir: &BusDir,
+    file: Digest,
+    timeout: Duration,
+) -> Result<Applied, Failure> {
+    let mut hint = "see `mesh bus status`; running the command again resumes it".to_owned();
+    let reason = match dir.wait(file, timeout)? {
+        ReloadStatus::Unsupervised => return Ok(Applied::NoServer),
+        ReloadStatus::Reported(report) if report.outcome == Outcome::Live => {
+            return Ok(Applied::Live);
+        }
+        ReloadStatus::Reported(report) => {
+            format!("{}: {}", report.outcome, report.error.unwrap_or_default())
+        }
+        ReloadStatus::Replaced => "another process replaced it".to_owned(),
+        ReloadStatus::TimedOut => format!("no report within {timeout:?}"),
+        ReloadStatus::Orphaned(pid) => {
+            let server =
+                pid.map_or_else(|| "the server".to_owned(), |pid| format!("process {pid}"));
+            hint = format!("stop {server}, then run `mesh bus run --dir {}`", dir.path().display());
+            "the supervisor was killed, and its server keeps the old configuration".to_owned()
+        }
+    };
+    Err(Failure::new(format!("the new configuration is not live: {reason}"), hint)
+        .at(dir.path().display()))
+}
+
+pub(super) fn now() -> Timestamp {
+    SystemClock::new().now()
+}
+
+pub(super) fn overwrite(replace: bool) -> Overwrite {
+    if replace { Overwrite::Replace } else { Overwrite::Never }
+}
+
+/// Returns the commands that remove users from RabbitMQ, which importing definitions never does.
+///
+/// Deleting comes first so that a disconnected user cannot reconnect. User names need no quoting.
+pub(super) fn rabbitmq_commands<'a>(
+    store: &SecretStore,
+    users: impl IntoIterator<Item = &'a UserName>,
+) -> Vec<String> {
+    let commands = |user| {
+        [
+            format!("rabbitmqctl delete_user {user}"),
+            format!("rabbitmqctl close_all_user_connections {user} revoked"),
+        ]
+    };
+    if store.is_rabbitmq() { users.into_iter().flat_map(commands).collect() } else { Vec::new() }
+}
+
+pub(super) fn write_rabbitmq_commands(
+    f: &mut fmt::Formatter<'_>,
+    commands: &[String],
+) -> fmt::Result {
+    if !commands.is_empty() {
+        writeln!(f, "{WARNING}warning{WARNING:#}: RabbitMQ accepts these users until you run:")?;
+    }
+    commands.iter().try_for_each(|command| writeln!(f, "  {command}"))
+}
+
+pub(crate) fn write_deactivated(f: &mut fmt::Formatter<'_>, users: &[UserName]) -> fmt::Result {
+    users.iter().try_for_each(|user| {
+        writeln!(f, "{WARNING}deactivated{WARNING:#} {user}: no longer in the mesh files")
+    })
+}
+
+pub(crate) fn compose_failure(error: &ComposeError, store: &SecretStore) -> Failure {
+    let ComposeError::NoVerifier(users) = error else {
+        return Failure::new(error.to_string(), "`mesh check` validates the mesh files");
+    };
+    match users.iter().try_for_each(|user| store.check_record(user)) {
+        Err(corrupt) => corrupt.into(),
+        Ok(()) => Failure::new(error.to_string(), "run `mesh perm compose --credentials DIR`"),
+    }
+}
+
+/// Converts an error for a command that has the `--replace` flag.
+pub(super) fn suggest_replace(error: StoreError) -> Failure {
+    match error {
+        StoreError::FileExists(_) => Failure::new(error.to_string(), "--replace overwrites it"),
+        error => error.into(),
+    }
+}
+
+impl From<StoreError> for Failure {
+    fn from(error: StoreError) -> Self {
+        let hint = match error {
+            StoreError::NoDirectory(_) => "check the path, or create a store with `mkdir -m 700`",
+            StoreError::InsecureDirectory(..) => "run as the store's owner, and use `chmod 700`",
+            StoreError::Locked(..) => "try again when that process has finished",
+            StoreError::Corrupt(..) => "restore the file, or remove it and issue a new credential",
+            StoreError::MeshMismatch { .. } => {
+                "check --mesh; if the bus or all nodes were renamed, pass --rebind-store"
+            }
+            StoreError::AlreadyIssued(_) | StoreError::Revoked(_) => "--rotate issues a new secret",
+            StoreError::NoVerifier(_) => "`mesh credential rotate` issues a new secret",
+            StoreError::UnknownUser(_) => "`mesh credential list` shows all users",
+            StoreError::FileExists(_) | StoreError::NotAFile(_) => "choose another path",
+            StoreError::Credential(_) => "check the broker's URL",
+            _ => "check the path, its permissions and the free disk space",
+        };
+        Self::new(error.to_string(), hint)
+    }
+}
+
+impl From<FileError> for Failure {
+    fn from(error: FileError) -> Self {
+        let hint = match error.source.kind() {
+            _ if error.path.ends_with("running.conf") => {
+                "run as the supervisor's user, or remove the file while no server is running"
+            }
+            std::io::ErrorKind::InvalidData => "`mesh perm compose` rewrites the composed file",
+            _ => "check the bus directory's permissions and the free disk space",
+        };
+        Self::new(error.to_string(), hint)
+    }
+}

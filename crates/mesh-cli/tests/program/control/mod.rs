@@ -1,0 +1,263 @@
+//! Tests of `mesh bus`, `mesh credential`, `mesh operator` and `mesh perm`, and their fixture.
+#![allow(clippy::panic, clippy::future_not_send, reason = "test helpers")]
+
+mod adoption;
+
+mod bus;
+mod credential;
+mod first_mesh;
+mod live;
+mod perm;
+mod supervisor;
+
+use std::cell::RefCell;
+use std::fs::{self, File, Permissions};
+use std::io::{BufRead as _, BufReader, Read as _};
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::PathBuf;
+use std::process::{Child, ChildStdout, Command, Stdio};
+use std::time::{Duration, Instant};
+
+use mesh_control::secrets::{SecretStore, State};
+use mesh_control::supervisor::BusDir;
+use mesh_core::credential::{Credential, Login};
+use mesh_core::port::{Connection, ErrorKind, TransportError};
+use mesh_tests::servers::nats::find_program;
+use mesh_tests::servers::{Certificate, Port};
+use mesh_transport_nats::{NatsOptions, Source, connect};
+use rustix::process::{Pid, Signal, kill_process};
+use serde_json::Value;
+
+use crate::{program, text};
+
+const TIMEOUT: Duration = Duration::from_secs(60);
+const ADA: &str = "{ name = 'ada', tools = [] }, ";
+const MAIL_ASSIGNMENT: &str = "{ module = 'mail', manifest = 'mail.toml', nodes = ['n1'] }";
+const MAIL: &str =
+    "name = 'mail'\nversion = '1'\nemits = ['sent', 'lost']\nconsumes = ['mail.sent']\n";
+const MAIL_FILE: &str = "creds/n1.mail.json";
+
+const COMPOSE: &str = "perm compose --store store --out bus";
+const ISSUE: &str = "operator issue --store store --bus bus";
+const ROTATE: &str = "credential rotate --store store --bus bus --credentials creds";
+const REVOKE: &str = "credential revoke --store store --bus bus";
+const RESTORE: &str = "credential restore --store store --bus bus";
+const LIST: &str = "credential list --store store";
+const GENESIS: &str = "bus genesis --credential creds/controller.json";
+const STATUS: &str = "bus status --credential creds/controller.json --dir bus";
+
+/// Asserts that a text contains every given substring.
+macro_rules! assert_contains {
+    ($text:expr, $($part:expr),+) => {{
+        let text = $text;
+        $(assert!(text.contains($part), "expected {:?} in:\n{text}", $part);)+
+    }};
+}
+use assert_contains;
+
+/// A temporary directory with the files of a one-module mesh, a certificate and a secret store.
+struct Project {
+    dir: tempfile::TempDir,
+    certificate: Certificate,
+    ports: [Port; 2],
+    /// Everything that the commands have printed.
+    output: RefCell<String>,
+}
+
+impl Project {
+    /// Creates the files. `extra` is appended to the mesh file's `[bus]` table.
+    fn new(extra: &str) -> Self {
+        let (dir, certificate) = (tempfile::tempdir().unwrap(), Certificate::local().unwrap());
+        let project = Self {
+            dir,
+            certificate,
+            ports: [(); 2].map(|()| Port::reserve().unwrap()),
+            output: RefCell::default(),
+        };
+        let [listen, monitor] = project.ports.each_ref().map(Port::address);
+        project.write(
+            "mesh.toml",
+            format!(
+                "nodes = [{{ name = 'n1' }}]\npeople = [{ADA}{{ name = 'bob', tools = [] }}]\n\
+             assignments = [{MAIL_ASSIGNMENT}]\n\
+             [bus]\nlisten = '{listen}'\nmonitor = '{monitor}'\n{extra}\n"
+            ),
+        );
+        project.write("mail.toml", MAIL);
+        project.write("bus/tls/cert.pem", project.certificate.cert_pem());
+        project.write("bus/tls/key.pem", project.certificate.key_pem());
+        fs::create_dir(project.path("store")).unwrap();
+        project.chmod("store", 0o700);
+        project
+    }
+
+    /// Creates the files and composes them, with the credentials in `creds`.
+    fn composed(extra: &str) -> Self {
+        let project = Self::new(extra);
+        project.ok(&[COMPOSE, "--credentials creds"]);
+        project
+    }
+
+    fn path(&self, name: &str) -> PathBuf {
+        self.dir.path().join(name)
+    }
+
+    fn read(&self, name: &str) -> String {
+        fs::read_to_string(self.path(name)).unwrap()
+    }
+
+    fn write(&self, name: &str, content: impl AsRef<[u8]>) {
+        fs::create_dir_all(self.path(name).parent().unwrap()).unwrap();
+        fs::write(self.path(name), content).unwrap();
+        self.chmod(name, 0o600);
+    }
+
+    /// Replaces text in a file and returns the previous content.
+    fn edit(&self, name: &str, from: &str, to: &str) -> String {
+        let old = self.read(name);
+        assert_contains!(&old, from);
+        self.write(name, old.replace(from, to));
+        old
+    }
+
+    fn chmod(&self, name: &str, mode: u32) {
+        fs::set_permissions(self.path(name), Permissions::from_mode(mode)).unwrap();
+    }
+
+    fn mode(&self, name: &str) -> u32 {
+        fs::symlink_metadata(self.path(name)).unwrap().permissions().mode() & 0o777
+    }
+
+    /// Builds a command. Each part may hold several arguments separated by spaces.
+    fn command(&self, parts: &[&str]) -> Command {
+        let mut command = program();
+        command.current_dir(&self.dir).env_remove("MESH_CREDENTIAL");
+        command.args(parts.iter().flat_map(|part| part.split_whitespace()));
+        command
+    }
+
+    /// Runs a command, checks its exit code, and returns stdout followed by stderr.
+    #[track_caller]
+    fn run(&self, code: i32, parts: &[&str]) -> String {
+        let result = self.command(parts).output().unwrap();
+        let output = text(&result.stdout) + &text(&result.stderr);
+        assert_eq!(result.status.code(), Some(code), "{parts:?}: {output}");
+        self.output.borrow_mut().push_str(&output);
+        output
+    }
+
+    #[track_caller]
+    fn ok(&self, parts: &[&str]) -> String {
+        self.run(0, parts)
+    }
+
+    #[track_caller]
+    fn fails(&self, parts: &[&str]) -> String {
+        self.run(2, parts)
+    }
+
+    #[track_caller]
+    fn json(&self, code: i32, parts: &[&str]) -> Value {
+        let output = self.run(code, &[parts, &["--json"]].concat());
+        serde_json::from_str(output.lines().next().unwrap()).unwrap()
+    }
+
+    fn bus(&self) -> BusDir {
+        BusDir::new(self.path("bus"))
+    }
+
+    fn config(&self) -> String {
+        self.read("bus/nats-server.conf")
+    }
+
+    fn store(&self) -> SecretStore {
+        SecretStore::open_with_timeout(self.path("store"), "test", TIMEOUT, |_| {}).unwrap()
+    }
+
+    fn state(&self, user: &str) -> Option<State> {
+        self.store().state(user)
+    }
+
+    fn login(&self, file: &str) -> Login {
+        Credential::parse(self.read(file)).unwrap().url().server().unwrap().login().unwrap().clone()
+    }
+
+    fn supervisor_command(&self, extra: &str) -> Command {
+        let mut command = self.command(&["bus run --dir bus --interval 50ms", extra]);
+        command.env("MESH_NATS_SERVER", find_program().unwrap());
+        command
+    }
+
+    /// Starts `mesh bus run` and waits until the server is live.
+    fn start(&self) -> Supervisor {
+        let mut supervisor = Supervisor::spawn(self.supervisor_command(""));
+        supervisor.wait_for_line("live");
+        supervisor
+    }
+
+    fn server_pid(&self) -> u32 {
+        self.bus().report().unwrap().unwrap().pid.unwrap()
+    }
+
+    async fn connect(&self, file: &str) -> Result<Connection, TransportError> {
+        connect(Source::file(self.path(file)), NatsOptions::default()).await
+    }
+
+    async fn assert_denied(&self, file: &str) {
+        assert_eq!(self.connect(file).await.unwrap_err().kind(), ErrorKind::Denied, "{file}");
+    }
+
+    /// Holds the bus directory like a supervisor that never reports.
+    fn silent_supervisor(&self) -> File {
+        let lock = File::create(self.path("bus/.supervisor.lock")).unwrap();
+        lock.lock().unwrap();
+        lock
+    }
+}
+
+/// A `mesh bus run` process, which stops its server when dropped.
+struct Supervisor {
+    child: Child,
+    stdout: BufReader<ChildStdout>,
+}
+
+impl Supervisor {
+    fn spawn(mut command: Command) -> Self {
+        let mut child = command.stdout(Stdio::piped()).stderr(Stdio::null()).spawn().unwrap();
+        Self { stdout: BufReader::new(child.stdout.take().unwrap()), child }
+    }
+
+    fn wait_for_line(&mut self, part: &str) -> String {
+        let mut lines = (&mut self.stdout).lines().map(Result::unwrap);
+        lines.find(|line| line.contains(part)).unwrap_or_else(|| panic!("exited without {part:?}"))
+    }
+
+    /// Waits for the exit and returns the exit code and the remaining output.
+    fn wait(mut self) -> (Option<i32>, String) {
+        let mut rest = String::new();
+        self.stdout.read_to_string(&mut rest).unwrap();
+        (self.child.wait().unwrap().code(), rest)
+    }
+}
+
+impl Drop for Supervisor {
+    fn drop(&mut self) {
+        if let Ok(None) = self.child.try_wait() {
+            signal(self.child.id(), Signal::TERM);
+            drop(self.child.wait());
+        }
+    }
+}
+
+fn signal(pid: u32, signal: Signal) {
+    let _ = kill_process(Pid::from_raw(pid.try_into().unwrap()).unwrap(), signal);
+}
+
+#[track_caller]
+fn wait_until(mut condition: impl FnMut() -> bool) {
+    let deadline = Instant::now() + TIMEOUT;
+    while !condition() {
+        assert!(Instant::now() < deadline, "timed out");
+        std::thread::sleep(Duration::from_millis(10));
+    }
+}

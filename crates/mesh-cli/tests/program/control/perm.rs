@@ -1,0 +1,129 @@
+//! `mesh perm`.
+
+use serde_json::json;
+
+use super::*;
+
+const GUIDE: &str = include_str!("../../../../../docs/permissions.md");
+
+/// Returns a project with the files from the guide.
+fn guide_project() -> Project {
+    let project = Project::new("");
+    for block in GUIDE.split("```toml\n# ").skip(1) {
+        let (name, content) = block.split("```").next().unwrap().split_once('\n').unwrap();
+        project.write(name, content);
+    }
+    project
+}
+
+#[test]
+fn guide_shows_the_actual_output() {
+    let project = guide_project();
+    let blocks: Vec<_> = GUIDE.split("```console\n$ mesh ").skip(1).collect();
+    assert!(blocks.len() >= 7);
+    for block in blocks {
+        let (command, expected) = block.split("```").next().unwrap().split_once('\n').unwrap();
+        let (command, code) = command.split_once("   # exit ").unwrap_or((command, "0"));
+        assert_eq!(project.run(code.parse().unwrap(), &[command]), expected, "{command}");
+    }
+}
+
+#[test]
+fn queries_have_stable_exit_codes_and_hints() {
+    let project = guide_project();
+    for (args, code, expected) in [
+        ("can-i person.ada publish mesh.tools.vault.provision_grant", 1, "(denied)"),
+        ("can-i mail.n1 publish mesh.events.mail.letter.sent --reply _R_.a", 1, "reserved reply"),
+        ("can-i vault.n1 subscribe mesh.tools.vault.open --group serve --mesh .", 0, "yes"),
+        ("can-i vault.n1 subscribe mesh.tools.vault.open", 1, "only in queue group serve"),
+        ("can-i mail.n1 publish mesh.events.*", 2, "wildcards"),
+        ("can-i mail.n1 publish a --group g", 2, "invalid option"),
+        ("can-i mail.n1 subscribe a --group g.g", 2, "invalid queue group"),
+        ("can-i mail.n1 publish a --mesh mail.toml", 2, "hint"),
+        ("explain bob", 2, "did you mean person.bob?"),
+        ("explain n1.mail", 2, "did you mean mail.n1?"),
+        ("explain mail.n2", 2, "did you mean mail.n1?"),
+        ("explain controller-edge --json", 0, r#""schema":"mesh.perm.rights/2""#),
+        ("explain mail.n1 mesh.events.vault.opened", 0, "no: mail.n1 may not publish"),
+        ("who _INBOX.>", 0, "no user may"),
+        ("who mesh.tools.vault.open --json", 0, r#""user":"vault.n2""#),
+        ("diff . mesh.toml", 0, "unchanged"),
+        ("diff next.toml mesh.toml", 0, "not widened"),
+        ("diff mesh.toml store", 2, "hint"),
+    ] {
+        assert_contains!(project.run(code, &["perm", args]), expected);
+    }
+}
+
+#[test]
+fn invalid_manifest_affects_only_its_module() {
+    let project = Project::new("");
+    project.edit("mail.toml", "'sent'", "'s e n t'");
+    assert_contains!(
+        project.fails(&["perm explain mail.n1"]),
+        "its manifest is invalid",
+        "mail.toml:3:10"
+    );
+    assert_contains!(project.ok(&["perm explain host.n1"]), "invalid manifest: mail.toml:3:10");
+}
+
+#[test]
+fn diff_reports_consumers_that_need_genesis() {
+    let (old, new) = (Project::new(""), Project::new(""));
+    let diff = |code| new.json(code, &["perm diff", old.dir.path().to_str().unwrap(), "."]);
+    old.edit("mail.toml", "'mail.sent'", "'mail.sent', 'mail.lost'");
+    assert_eq!(diff(0)["needs_genesis"], json!(["EVENTS/n1_mail"]));
+    new.edit("mail.toml", "'mail.sent'", "'mail.lost', 'mail.sent'");
+    assert_eq!(diff(0)["needs_genesis"], json!([]));
+    new.edit("mail.toml", "['sent'", "['bounced', 'sent'");
+    assert_eq!(diff(1)["users"][0]["granted"][0]["affects"], "mesh.events.mail.bounced");
+}
+
+#[test]
+fn compose_issues_missing_credentials_once() {
+    let project = Project::new("");
+    assert_contains!(project.fails(&[COMPOSE]), "no secret for builder.n1", "--credentials");
+    project.write(MAIL_FILE, "other content");
+    assert_contains!(project.fails(&[COMPOSE, "--credentials creds"]), "--replace");
+    assert_eq!(project.store().records().len(), 0);
+
+    let report = project.json(0, &[COMPOSE, "--credentials creds --replace"]);
+    let (issued, config) = (report["issued"].as_array().unwrap(), project.config());
+    assert_eq!((issued.len(), &report["applied"]), (5, &json!("no-server")));
+    for file in issued.iter().map(|issued| issued["file"].as_str().unwrap()) {
+        let login = project.login(file);
+        assert!(
+            !config.contains(login.password().expose())
+                && !report.to_string().contains(login.password().expose())
+        );
+        assert_eq!(project.mode(file), 0o600);
+    }
+    assert_eq!(project.ok(&[COMPOSE, "--credentials creds"]).matches("warning: ").count(), 1);
+    assert_eq!(project.config(), config);
+}
+
+#[test]
+fn compose_check_detects_each_difference() {
+    let project = Project::new("");
+    assert_contains!(
+        project.run(1, &[COMPOSE, "--check"]),
+        "missing: ",
+        "no secret for builder.n1"
+    );
+    project.ok(&[COMPOSE, "--credentials creds"]);
+    assert_contains!(project.ok(&[COMPOSE, "--check"]), "up to date");
+    project.edit("mail.toml", "'lost'", "'bounced'");
+    assert_contains!(project.run(1, &[COMPOSE, "--check"]), "out of date");
+}
+
+#[test]
+fn compose_to_a_named_file_is_private_and_follows_no_link() {
+    let project = Project::composed("");
+    project.ok(&["perm compose --store store --out own.conf"]);
+    assert_eq!((project.mode("own.conf"), project.read("own.conf")), (0o600, project.config()));
+    std::os::unix::fs::symlink("own.conf", project.path("link.conf")).unwrap();
+    assert_contains!(
+        project.fails(&["perm compose --store store --out link.conf"]),
+        "not a regular file"
+    );
+}

@@ -1,0 +1,361 @@
+//! Preflight and verification checks. Each returns its findings, so an empty result is a pass.
+
+use std::collections::{BTreeSet, HashMap, HashSet};
+use std::fs::{self, File};
+use std::io;
+use std::net::TcpListener;
+use std::path::Path;
+
+use mesh_core::manifest::{Bus, Isolation};
+use mesh_core::name::SeatName;
+use mesh_core::topology::SeatAddress;
+use serde::Serialize;
+
+use crate::Version;
+use crate::atomic_write::{self, Symlinks};
+use crate::compose::{Account, User};
+use crate::monitor::{ConnectionInfo, ConsumerInfo, Snapshot, StreamInfo};
+use crate::supervisor::STREAMS_LOCK;
+
+/// A failed check.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct Finding {
+    /// A stable identifier, such as `port-taken`.
+    pub code: &'static str,
+    /// What was found. It may contain text from the server.
+    pub message: String,
+    /// The operator's next step.
+    pub hint: &'static str,
+}
+
+impl Finding {
+    /// Creates a finding.
+    #[must_use]
+    pub fn new(code: &'static str, message: impl Into<String>, hint: &'static str) -> Self {
+        Self { code, message: message.into(), hint }
+    }
+}
+
+/// The accounts of a server that belong to the mesh.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct ManagedAccounts {
+    /// The account names, including the prefix.
+    pub names: BTreeSet<String>,
+    /// The account that holds the streams.
+    pub streams: String,
+    /// The controller's user names or public NKeys.
+    pub controllers: BTreeSet<String>,
+}
+
+impl ManagedAccounts {
+    /// Returns the bus's own accounts and those of `users`, which adds the accounts of realms.
+    #[must_use]
+    pub fn new(bus: &Bus, users: &[User]) -> Self {
+        let name = |account: Account| format!("{}{account}", bus.account_prefix.as_str());
+        let own = match bus.isolation {
+            Isolation::Split => [Account::Bus, Account::Edge],
+            Isolation::OneAccount => [Account::Mesh; 2],
+        };
+        Self {
+            names: own.into_iter().chain(users.iter().map(User::account)).map(name).collect(),
+            streams: name(own[0]),
+            controllers: ["controller", "controller-edge"].map(String::from).into(),
+        }
+    }
+
+    /// Returns whether all the accounts exist on the server.
+    #[must_use]
+    pub fn exist_in(&self, snapshot: &Snapshot) -> bool {
+        self.names.iter().all(|name| snapshot.accounts.contains(name))
+    }
+}
+
+/// What the mesh needs from a shared server.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ServerRequirements {
+    /// The largest message, in bytes.
+    pub max_payload: u64,
+    /// The combined size limit of the streams, in bytes.
+    pub storage: u64,
+}
+
+/// Checks that a new server can start on this machine. Relative paths are resolved against `dir`.
+///
+/// Each port is tested by binding it briefly.
+#[must_use]
+pub fn check_new_server(bus: &Bus, dir: &Path) -> Vec<Finding> {
+    let inaccessible = |field: &str, error: io::Error| {
+        Finding::new(
+            "inaccessible",
+            format!("{field}: {error}"),
+            "check that it exists and is accessible to this user",
+        )
+    };
+    let mut findings = Vec::new();
+    for (field, address) in [("bus.listen", bus.listen), ("bus.monitor", bus.monitor)] {
+        findings.extend(TcpListener::bind(address).err().map(|error| match error.kind() {
+            io::ErrorKind::AddrInUse => Finding::new(
+                "port-taken",
+                format!("{field}: {address} is in use"),
+                "choose a free port under `[bus]`, unless this bus is already running",
+            ),
+            _ => inaccessible(field, error),
+        }));
+    }
+    let store = dir.join(bus.store_dir.as_str());
+    match fs::read_dir(&store).and_then(Iterator::collect::<Result<Vec<_>, _>>) {
+        Ok(entries) if entries.iter().any(|entry| entry.file_name() != STREAMS_LOCK) => {
+            let message = format!("bus.store_dir: {} is not empty", store.display());
+            findings.push(Finding::new(
+                "store-taken",
+                message,
+                "use an empty directory: two servers would corrupt a shared one",
+            ));
+        }
+        Err(error) if error.kind() != io::ErrorKind::NotFound => {
+            findings.push(inaccessible("bus.store_dir", error))
+        }
+        _ => {}
+    }
+    for (field, path) in [("bus.tls.cert", &bus.tls.cert), ("bus.tls.key", &bus.tls.key)] {
+        let opened = atomic_write::open(
+            &dir.join(path.as_str()),
+            File::options().read(true),
+            Symlinks::Follow,
+        );
+        findings.extend(opened.err().map(|error| inaccessible(field, error)));
+    }
+    findings
+}
+
+/// Checks that the mesh's accounts can be added to a server that does not have them yet.
+#[must_use]
+pub fn check_shared_server(
+    snapshot: &Snapshot,
+    accounts: &ManagedAccounts,
+    required: ServerRequirements,
+) -> Vec<Finding> {
+    const OWN_SERVER: &str = "run a separate server for the mesh";
+    let server = &snapshot.server;
+    let mut findings = Vec::new();
+    let mut fail_if = |failed: bool, code, message: &str, hint| {
+        findings.extend(failed.then(|| Finding::new(code, message, hint)))
+    };
+
+    let unparsable = || Some(format!("cannot parse server version {:?}", server.version));
+    let too_old =
+        Version::parse(&server.version).map_or_else(unparsable, |version| version.refusal());
+    fail_if(too_old.is_some(), "version", &too_old.unwrap_or_default(), "upgrade the server");
+
+    let global = snapshot.streams.get("$G").map_or(&[][..], Vec::as_slice);
+    let messages: u64 = global.iter().map(|stream| stream.state.messages).sum();
+    let message =
+        format!("the global account $G has {} streams with {messages} messages", global.len());
+    fail_if(
+        !global.is_empty(),
+        "global-data",
+        &message,
+        "move them to a named account, or they are lost at the next restart",
+    );
+    let clients =
+        snapshot.connections.iter().filter(|client| matches!(&*client.account, "$G" | "")).count();
+    let hint = "give the clients users in a named account, or they lose access";
+    fail_if(
+        clients > 0,
+        "global-clients",
+        &format!("the global account $G has {clients} clients"),
+        hint,
+    );
+    fail_if(!server.auth_required, "anonymous", "authentication is not required", hint);
+    fail_if(!server.tls_required, "plain", "TLS is not required", "enable TLS on the server");
+    let has_operators =
+        !server.trusted_operators_jwt.is_empty() || !server.trusted_operators_claim.is_empty();
+    fail_if(has_operators, "operators", "the server runs in operator mode", OWN_SERVER);
+    let is_clustered = server.cluster.as_object().is_some_and(|cluster| !cluster.is_empty());
+    fail_if(is_clustered, "clustered", "the server is part of a cluster", OWN_SERVER);
+
+    let used = ["storage", "reserved_storage"]
+        .map(|key| server.jetstream["stats"][key].as_u64().unwrap_or(0));
+    match server.jetstream["config"]["max_storage"].as_u64() {
+        None => fail_if(true, "no-streams", "JetStream is disabled", "enable JetStream"),
+        Some(total) => {
+            let free = total.saturating_sub(used[0].max(used[1]));
+            let message =
+                format!("the streams need {} bytes, but {free} are free", required.storage);
+            fail_if(
+                free < required.storage,
+                "no-room",
+                &message,
+                "raise JetStream's storage limit",
+            );
+        }
+    }
+    let message = format!(
+        "max_payload is {}, but the mesh needs {}",
+        server.max_payload, required.max_payload
+    );
+    fail_if(server.max_payload < required.max_payload, "payload", &message, "raise max_payload");
+
+    for name in accounts.names.iter().filter(|name| snapshot.accounts.contains(name)) {
+        fail_if(
+            true,
+            "account-taken",
+            &format!("account {name} already exists"),
+            "choose another `account_prefix` under `[bus]`",
+        );
+    }
+    for (account, claim) in seat_claims(snapshot) {
+        fail_if(
+            true,
+            "seat-taken",
+            &format!("the seat is taken in account {account}: {claim}"),
+            OWN_SERVER,
+        );
+    }
+    findings
+}
+
+/// Checks that rewriting the accounts file takes over no foreign account.
+///
+/// An existing account is foreign if it is in `before`, or if it is not among the
+/// [`written`](super::AdoptionDir::account_names) names.
+#[must_use]
+pub fn check_new_accounts(
+    now: &Snapshot,
+    before: &Snapshot,
+    written: Option<&BTreeSet<String>>,
+    accounts: &ManagedAccounts,
+) -> Vec<Finding> {
+    let is_foreign = |name: &&String| {
+        now.accounts.contains(name)
+            && (before.accounts.contains(name)
+                || written.is_some_and(|written| !written.contains(*name)))
+    };
+    let hint = "rename that account; if the mesh used it earlier, reload the server first";
+    let finding = |name| {
+        Finding::new(
+            "account-taken",
+            format!("account {name} already exists and is not the mesh's"),
+            hint,
+        )
+    };
+    accounts.names.iter().filter(is_foreign).map(finding).collect()
+}
+
+/// Returns each account that holds the broker seat, with its stored claim.
+pub fn seat_claims(snapshot: &Snapshot) -> impl Iterator<Item = (&str, &str)> {
+    let seat = SeatAddress::of(SeatName::broker()).stream();
+    streams(snapshot).filter(move |(_, stream)| stream.name == seat).map(|(account, stream)| {
+        (account, stream.config["description"].as_str().unwrap_or("unknown"))
+    })
+}
+
+/// Checks that the mesh's accounts exist, have no client except the controller, and have never
+/// stored or delivered a message.
+#[must_use]
+pub fn check_idle(snapshot: &Snapshot, accounts: &ManagedAccounts) -> Vec<Finding> {
+    let missing = accounts.names.iter().filter(|name| !snapshot.accounts.contains(name));
+    let hint = "include the mesh's accounts and reload the server";
+    let mut findings: Vec<_> = missing
+        .map(|name| Finding::new("routed", format!("account {name} does not exist"), hint))
+        .collect();
+    let mut routed = |message| {
+        findings.push(Finding::new(
+            "routed",
+            message,
+            "keep the mesh on its current broker for now",
+        ))
+    };
+    for ConnectionInfo { cid, authorized_user: user, account, .. } in &snapshot.connections {
+        if accounts.names.contains(account) && !accounts.controllers.contains(user) {
+            routed(format!("user {user:?} is connected to {account} (connection {cid})"));
+        }
+    }
+    for (account, StreamInfo { name, state, consumer_detail, .. }) in streams(snapshot) {
+        if !accounts.names.contains(account) || SeatAddress::of_stream(name).is_some() {
+            continue;
+        }
+        for consumer in
+            consumer_detail.iter().filter(|consumer| consumer.delivered.consumer_seq > 0)
+        {
+            routed(format!(
+                "{account}/{name}/{} has delivered {} messages",
+                consumer.name, consumer.delivered.consumer_seq
+            ));
+        }
+        if state.last_seq > 0 {
+            routed(format!("{account}/{name} has received {} messages", state.last_seq));
+        }
+    }
+    findings
+}
+
+/// Checks that no foreign account, stream, consumer or connection was recreated, reconfigured,
+/// rewound or closed by the server. Ordinary traffic and clients that disconnect are allowed.
+#[must_use]
+pub fn check_unchanged(
+    before: &Snapshot,
+    after: &Snapshot,
+    accounts: &ManagedAccounts,
+) -> Vec<Finding> {
+    const CLOSED_BY_CLIENT: [&str; 4] =
+        ["Client Closed", "Read Error", "Write Error", "Stale Connection"];
+    let is_foreign = |account: &str| !accounts.names.contains(account);
+    let mut changes = Vec::new();
+    if before.server.server_id != after.server.server_id {
+        changes.push("the server was restarted".to_owned());
+    }
+    let removed =
+        before.accounts.iter().filter(|name| is_foreign(name) && !after.accounts.contains(name));
+    changes.extend(removed.map(|name| format!("account {name} was removed")));
+
+    let current: HashMap<_, _> = streams(after)
+        .map(|(account, stream)| ((account, &stream.name, &stream.created), stream))
+        .collect();
+    for (account, old) in streams(before).filter(|(account, _)| is_foreign(account)) {
+        let name = format!("{account}/{}", old.name);
+        let Some(new) = current.get(&(account, &old.name, &old.created)) else {
+            changes.push(format!("stream {name} was removed or recreated"));
+            continue;
+        };
+        if new.config != old.config {
+            changes.push(format!("stream {name} was reconfigured"));
+        }
+        if new.state.last_seq < old.state.last_seq {
+            changes.push(format!("stream {name} was rewound"));
+        }
+        for old in &old.consumer_detail {
+            let continues = |new: &ConsumerInfo| {
+                (&new.name, &new.created) == (&old.name, &old.created)
+                    && new.delivered.consumer_seq >= old.delivered.consumer_seq
+                    && new.ack_floor.consumer_seq >= old.ack_floor.consumer_seq
+            };
+            if !new.consumer_detail.iter().any(continues) {
+                changes.push(format!(
+                    "consumer {name}/{} was removed, recreated or rewound",
+                    old.name
+                ));
+            }
+        }
+    }
+
+    let open: HashSet<u64> = after.connections.iter().map(|client| client.cid).collect();
+    let reasons: HashMap<u64, &str> =
+        after.closed.iter().map(|client| (client.cid, &*client.reason)).collect();
+    for ConnectionInfo { cid, authorized_user: user, account, .. } in &before.connections {
+        let reason = reasons.get(cid).copied().unwrap_or("unknown reason");
+        if is_foreign(account) && !open.contains(cid) && !CLOSED_BY_CLIENT.contains(&reason) {
+            changes.push(format!("connection {cid} of {user:?} was closed: {reason}"));
+        }
+    }
+    let hint = "investigate the cause: the mesh's accounts have no access to other accounts";
+    changes.into_iter().map(|message| Finding::new("touched", message, hint)).collect()
+}
+
+fn streams(snapshot: &Snapshot) -> impl Iterator<Item = (&str, &StreamInfo)> {
+    snapshot
+        .streams
+        .iter()
+        .flat_map(|(account, streams)| streams.iter().map(move |stream| (account.as_str(), stream)))
+}

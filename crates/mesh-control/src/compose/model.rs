@@ -1,0 +1,226 @@
+//! The inputs and results of composition.
+
+use std::collections::BTreeSet;
+use std::fmt::{self, Display};
+use std::sync::Arc;
+
+use mesh_core::identity::Principal;
+use mesh_core::manifest::Problem;
+use mesh_core::mx::MailboxKind;
+use mesh_core::name::{InstanceName, RealmName, TokenId};
+use mesh_core::permissions::{Effect, Permissions, Responses, Rule, Side};
+use mesh_core::port::QueueGroup;
+
+/// The contents of a mesh file or manifest.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[expect(clippy::exhaustive_structs, reason = "a name and a text")]
+pub struct Source<'a> {
+    /// The name used in problems and grants.
+    pub file: &'a str,
+    /// The file's text.
+    pub text: &'a str,
+}
+
+/// Users to add or remove, in addition to what the files define.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[expect(clippy::exhaustive_structs, reason = "callers name fields and take the rest from Default")]
+pub struct More {
+    /// The enrolment tokens that are still unused.
+    pub enrolments: BTreeSet<TokenId>,
+    /// The names of revoked users, such as `person.ada`, who get no account.
+    pub revoked: BTreeSet<String>,
+    /// Gateways whose backbone is an account of this server.
+    pub gateways: Vec<Gateway>,
+}
+
+/// A realm's gateway on a backbone (protocol §8).
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[expect(clippy::exhaustive_structs, reason = "what its permissions follow from, and no more")]
+pub struct Gateway {
+    /// The gateway's name.
+    pub name: InstanceName,
+    /// The gateway's realm.
+    pub realm: RealmName,
+    /// The kinds of its own mailboxes.
+    pub kinds: Vec<MailboxKind>,
+    /// The mailboxes that it publishes to.
+    pub peers: Vec<(RealmName, MailboxKind)>,
+    /// The queue group that the realm's gateways share.
+    pub group: Option<QueueGroup>,
+}
+
+/// An account of the mesh's server (protocol §4).
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
+#[non_exhaustive]
+pub enum Account {
+    /// The system account, which has no users.
+    Sys,
+    /// Contains the streams and the controller.
+    Bus,
+    /// Contains all other users, and their requests and replies.
+    Edge,
+    /// Contains everything in the one-account layout.
+    Mesh,
+    /// Contains the gateways of realms. It is rendered only if it has users.
+    Backbone,
+    /// Contains the shared gateway state of the realm with this index. It is rendered only if it has
+    /// users.
+    State(u16),
+    /// The internal bus of the realm with this index. It is rendered only if it has users.
+    Realm(u8),
+}
+
+impl Account {
+    /// Returns whether the account belongs to the federation rather than the mesh.
+    #[must_use]
+    pub fn is_realms(self) -> bool {
+        matches!(self, Self::Backbone | Self::State(_) | Self::Realm(_))
+    }
+}
+
+impl Display for Account {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Sys => f.write_str("SYS"),
+            Self::Bus => f.write_str("BUS"),
+            Self::Edge => f.write_str("EDGE"),
+            Self::Mesh => f.write_str("MESH"),
+            Self::Backbone => f.write_str("BACKBONE"),
+            Self::State(realm) => write!(f, "STATE_{realm}"),
+            Self::Realm(number) => write!(f, "REALM{number}"),
+        }
+    }
+}
+
+/// A broker user and its grants.
+///
+/// The name consists of the tokens of its inbox: `mail.n1`, `host.n1`, `builder.n1`, `person.ada`,
+/// `enrol.<token>` or `gateway.<name>`. The controller is `controller`, and with split accounts also
+/// `controller-edge`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct User {
+    pub(super) name: String,
+    pub(super) account: Account,
+    pub(super) principal: Principal,
+    pub(super) line: Option<Line>,
+    pub(super) grants: Vec<Grant>,
+    pub(super) responses: Option<Responses>,
+}
+
+impl User {
+    /// Returns the login name.
+    #[must_use]
+    pub fn name(&self) -> &str {
+        &self.name
+    }
+
+    /// Returns the user's nats-server account.
+    #[must_use]
+    pub fn account(&self) -> Account {
+        self.account
+    }
+
+    /// Returns the user's principal. All controller instances share one user, which is reported as
+    /// `c1`.
+    #[must_use]
+    pub fn principal(&self) -> &Principal {
+        &self.principal
+    }
+
+    /// Returns the line of the mesh file that defines the user, if there is one.
+    #[must_use]
+    pub fn line(&self) -> Option<&Line> {
+        self.line.as_ref()
+    }
+
+    /// Returns the user's grants. Without any, everything is denied.
+    #[must_use]
+    pub fn grants(&self) -> &[Grant] {
+        &self.grants
+    }
+
+    /// Returns the `allow_responses` limit, or `None` if replies are scoped.
+    #[must_use]
+    pub fn responses(&self) -> Option<Responses> {
+        self.responses
+    }
+
+    /// Returns the grants as broker permissions.
+    #[must_use]
+    pub fn permissions(&self) -> Permissions {
+        let grants = self.grants.iter();
+        let rights = grants.map(|grant| (grant.side, grant.effect, grant.rule.clone()));
+        Permissions::of_rights(rights, self.responses)
+    }
+}
+
+/// A permission rule and its justification.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Grant {
+    /// Whether it applies to publishing or subscribing.
+    pub side: Side,
+    /// Whether it allows or denies.
+    pub effect: Effect,
+    /// The subject filter. A deny rule has no queue group.
+    pub rule: Rule,
+    /// The justification.
+    pub because: Because,
+}
+
+/// The justification of a grant.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[expect(clippy::exhaustive_enums, reason = "somebody wrote it, or the protocol says it")]
+pub enum Because {
+    /// A line in a manifest or the mesh file.
+    Line(Line),
+    /// A description of the protocol rule that applies to this kind of user.
+    Rule(&'static str),
+}
+
+/// The location of a field, displayed as `file:line:column: field`.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[non_exhaustive]
+pub struct Line {
+    /// The [`Source::file`] name.
+    pub file: Arc<str>,
+    /// The one-based line.
+    pub line: usize,
+    /// The one-based column, in characters.
+    pub column: usize,
+    /// The field's path in the file, such as `emits[0]` or `people[1].tools[0]`.
+    pub field: String,
+}
+
+impl Display for Line {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}:{}:{}: {}", self.file, self.line, self.column, self.field)
+    }
+}
+
+impl Display for Because {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Line(line) => line.fmt(f),
+            Self::Rule(words) => f.write_str(words),
+        }
+    }
+}
+
+/// A module that has no account because its manifest is invalid. Other modules are not affected.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Refused {
+    /// The module's name, if the assignment or the manifest reveals it.
+    pub module: Option<String>,
+    /// The manifest's file name, or the mesh file's if the manifest is missing.
+    pub file: String,
+    /// The problems, each with its location.
+    pub problems: Vec<Problem>,
+}
+
+impl Refused {
+    pub(super) fn of(module: Option<String>, problem: Problem) -> Self {
+        Self { module, file: problem.file.to_string(), problems: vec![problem] }
+    }
+}

@@ -1,0 +1,366 @@
+//! The policy for settings that differ from the topology.
+
+use mesh_core::port::{Administration, Drift, Position, StreamState};
+use mesh_core::time::Timestamp;
+use mesh_core::topology::{StreamName, Topology};
+use serde::Serialize;
+
+use self::DriftPolicy::{Immutable, NeedsApproval, NotBelowUsage, Safe};
+
+/// The kind of resource that a setting belongs to.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub enum ResourceKind {
+    /// A stream, such as `EVENTS`.
+    Stream,
+    /// A consumer, such as `EVENTS/n1_mail`.
+    Consumer,
+}
+
+/// How drift in one setting is handled.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum DriftPolicy {
+    /// Reconciling loses and reorders nothing. Holds the hint for when the broker rejects the update.
+    Safe(&'static str),
+    /// Reconciled unless the new limit is below the current usage.
+    NotBelowUsage(UsageMetric),
+    /// Reconciled only with an [`Approval`]. Holds the consequence and what to check first.
+    NeedsApproval(&'static str, &'static str),
+    /// Cannot be updated in place. Holds the reason and the manual procedure.
+    Immutable(&'static str, &'static str),
+}
+
+/// The usage that a limit is compared with before it is lowered.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub enum UsageMetric {
+    /// The stored bytes.
+    Bytes,
+    /// The age of the oldest message.
+    Age,
+    /// The number of consumers.
+    Consumers,
+}
+
+const INSPECT: &str = "inspect the resource and the server's log";
+const SAFE: DriftPolicy = Safe(INSPECT);
+const RECREATE_STREAM: &str = "stop the publishers, let the consumers drain the stream, delete it \
+    manually and run genesis again; any remaining messages are lost";
+const RECREATE_CONSUMER: &str = "let the consumer drain, remove it with `mesh bus genesis --retire` \
+    and run genesis again; it restarts at its stream's default position";
+const STOP_SUBSCRIBERS: &str = "stop the consumer's subscribers and run genesis again";
+
+const STREAM_POLICIES: &[(&str, DriftPolicy)] = &[
+    (
+        "subjects",
+        NeedsApproval(
+            "publishing to a removed subject fails, and its stored messages become unreachable",
+            "check with `mesh bus status` that no messages are pending",
+        ),
+    ),
+    ("retention", Immutable("it determines when messages are deleted", RECREATE_STREAM)),
+    ("storage", Immutable("messages would move between memory and disk", RECREATE_STREAM)),
+    (
+        "discard",
+        NeedsApproval(
+            "a full stream now drops its oldest messages; afterwards it rejects publishers",
+            "check with `mesh bus status` that the stream is not full",
+        ),
+    ),
+    (
+        "discard_new_per_subject",
+        NeedsApproval(
+            "a full subject now drops its oldest messages; afterwards it rejects publishers",
+            "check each subject's last message, which any plain publish could have replaced",
+        ),
+    ),
+    ("max_bytes", NotBelowUsage(UsageMetric::Bytes)),
+    ("max_age", NotBelowUsage(UsageMetric::Age)),
+    ("max_consumers", NotBelowUsage(UsageMetric::Consumers)),
+    // The adapter checks this usage itself, and keeps the limit if a subject exceeds the new one.
+    (
+        "max_messages_per_subject",
+        Safe("a subject exceeds the limit: wait until it shrinks and run genesis again"),
+    ),
+    // The mesh sets no limit here, so reconciling can only raise it.
+    ("max_messages", SAFE),
+    ("max_message_bytes", SAFE),
+    ("deduplication_window", SAFE),
+    ("num_replicas", Safe("check that the cluster has enough JetStream servers and storage")),
+    ("no_ack", SAFE),
+    ("sealed", Immutable("a sealed stream cannot be unsealed", RECREATE_STREAM)),
+    (
+        "deny_purge",
+        Safe("delete the stream manually and run genesis again; for NODES this starts a new epoch"),
+    ),
+    ("allow_rollup_hdrs", Safe("roll-ups require purging: reconcile `deny_purge` first")),
+    ("allow_direct", SAFE),
+    ("allow_msg_ttl", Immutable("per-message TTLs cannot be disabled", RECREATE_STREAM)),
+    ("subject_delete_marker_ttl", SAFE),
+    ("allow_atomic", SAFE),
+    ("allow_batched", SAFE),
+    ("allow_msg_counter", Immutable("a counter stream stores no messages", RECREATE_STREAM)),
+    ("allow_msg_schedules", Immutable("schedules cannot be disabled", RECREATE_STREAM)),
+    ("persist_mode", Immutable("acknowledged messages may not be on disk", RECREATE_STREAM)),
+    ("mirror", Immutable("a mirror accepts no publishers", RECREATE_STREAM)),
+    ("sources", SAFE),
+    ("subject_transform", SAFE),
+    ("republish", SAFE),
+    ("consumer_limits", SAFE),
+];
+
+const CONSUMER_POLICIES: &[(&str, DriftPolicy)] = &[
+    ("deliver_from", Immutable("messages would be repeated or skipped", RECREATE_CONSUMER)),
+    ("ack_policy", Immutable("it determines what is acknowledged", RECREATE_CONSUMER)),
+    ("replay_policy", Immutable("the server cannot update it", RECREATE_CONSUMER)),
+    ("durable_name", Immutable("an idle ephemeral consumer is deleted", RECREATE_CONSUMER)),
+    ("inactive_threshold", Safe("an ephemeral consumer keeps it: see `durable_name`")),
+    ("deliver_subject", Safe(STOP_SUBSCRIBERS)),
+    ("shared", Safe(STOP_SUBSCRIBERS)),
+    // Pending events that the manifest no longer consumes are dropped on purpose.
+    ("filters", SAFE),
+    ("backoff", SAFE),
+    ("ack_wait", SAFE),
+    ("max_deliver", SAFE),
+    ("max_ack_pending", SAFE),
+    ("flow_control", Safe(RECREATE_CONSUMER)),
+    ("idle_heartbeat", Safe(RECREATE_CONSUMER)),
+    ("headers_only", SAFE),
+    ("rate_limit_bps", SAFE),
+    ("sample_freq", SAFE),
+    ("mem_storage", Safe(RECREATE_CONSUMER)),
+    ("num_replicas", SAFE),
+];
+
+impl ResourceKind {
+    /// Returns the kind of the resource with this name.
+    #[must_use]
+    pub fn of(object: &str) -> Self {
+        if object.contains('/') { Self::Consumer } else { Self::Stream }
+    }
+
+    /// Returns every known setting, named as in [`Drift`], with its policy.
+    #[must_use]
+    pub fn policies(self) -> &'static [(&'static str, DriftPolicy)] {
+        match self {
+            Self::Stream => STREAM_POLICIES,
+            Self::Consumer => CONSUMER_POLICIES,
+        }
+    }
+
+    /// Returns the policy for a setting. Unknown settings are never reconciled.
+    #[must_use]
+    pub fn policy(self, field: &str) -> DriftPolicy {
+        let is_amqp = field.starts_with("x-")
+            || ["durable", "auto_delete", "exclusive", "internal", "type"].contains(&field);
+        match self.policies().iter().find(|(name, _)| *name == field) {
+            Some((_, policy)) => *policy,
+            None if is_amqp => Immutable(
+                "RabbitMQ cannot update an existing queue",
+                "drain the queue, delete it manually and run genesis again",
+            ),
+            None => Immutable("the effect of changing this setting is unknown", INSPECT),
+        }
+    }
+}
+
+/// An operator's approval to reconcile one setting despite the consequences.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Approval {
+    /// The stream or consumer, such as `EVENTS` or `EVENTS/n1_mail`.
+    pub object: String,
+    /// The setting.
+    pub field: String,
+}
+
+/// An [`Approval`] that could never take effect.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum ApprovalError {
+    /// The topology has no such stream or consumer.
+    #[error("the mesh has no stream or consumer {0}")]
+    UnknownObject(String),
+    /// The setting never needs approval. Holds the setting and those that can.
+    #[error("{0} never needs approval: expected one of {1:?}")]
+    UnknownField(String, Vec<&'static str>),
+}
+
+impl Approval {
+    /// Checks that the object exists and that the setting can need approval.
+    ///
+    /// # Errors
+    /// [`ApprovalError`].
+    pub fn validate(&self, topology: &Topology) -> Result<(), ApprovalError> {
+        if !super::plan::resources(topology).any(|resource| resource.to_string() == self.object) {
+            return Err(ApprovalError::UnknownObject(self.object.clone()));
+        }
+        let policies = ResourceKind::of(&self.object).policies().iter();
+        let approvable =
+            policies.filter(|(_, policy)| matches!(policy, NeedsApproval(..) | NotBelowUsage(_)));
+        let fields: Vec<_> = approvable.map(|(field, _)| *field).collect();
+        if !fields.contains(&self.field.as_str()) {
+            return Err(ApprovalError::UnknownField(self.field.clone(), fields));
+        }
+        Ok(())
+    }
+}
+
+/// The outcome for one drifted setting.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum DriftStatus {
+    /// The setting was updated.
+    Reconciled,
+    /// The setting can be updated safely, but that was not requested.
+    Reconcilable,
+    /// The setting is updated only with an [`Approval`].
+    NeedsApproval,
+    /// The setting cannot be updated in place, or the broker rejected the update.
+    Blocked,
+}
+
+/// A drifted setting and its outcome.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[non_exhaustive]
+pub struct DriftReport {
+    /// The stream or consumer.
+    pub object: String,
+    /// The setting.
+    pub field: &'static str,
+    /// The value in the topology.
+    pub expected: String,
+    /// The value on the broker.
+    pub found: String,
+    /// The outcome.
+    pub status: DriftStatus,
+    /// Why the setting needs approval or is blocked.
+    pub reason: Option<String>,
+    /// The operator's next step.
+    pub hint: Option<String>,
+}
+
+impl DriftReport {
+    /// Applies the policy to a drifted setting without changing anything.
+    pub(super) async fn assess(drift: &Drift, approved: bool, usage: &Usage<'_>) -> Self {
+        let Drift { object, field, expected, found, .. } = drift.clone();
+        let approve = |first: &str| {
+            format!("{first} run genesis with `--reconcile --accept {object}.{field}`")
+        };
+        let safe =
+            (DriftStatus::Reconcilable, None, "run `mesh bus genesis --reconcile`".to_owned());
+        let (status, reason, hint) = match ResourceKind::of(&object).policy(field) {
+            Immutable(reason, hint) => {
+                (DriftStatus::Blocked, Some(reason.to_owned()), hint.to_owned())
+            }
+            NeedsApproval(reason, check) if !approved => (
+                DriftStatus::NeedsApproval,
+                Some(reason.to_owned()),
+                approve(&format!("{check}, then")),
+            ),
+            NotBelowUsage(metric) if !approved => match usage.check(metric, &object).await {
+                Ok(()) => safe,
+                Err(reason) => (
+                    DriftStatus::NeedsApproval,
+                    Some(reason),
+                    approve("wait for usage to drop, raise the limit, or"),
+                ),
+            },
+            Safe(_) | NeedsApproval(..) | NotBelowUsage(_) => safe,
+        };
+        Self { object, field, expected, found, status, reason, hint: Some(hint) }
+    }
+
+    /// Records the result of an update, given the drift that the broker reported for it.
+    pub(super) fn record_update(&mut self, after: &[Drift]) {
+        // Drift that is no longer reported was reconciled concurrently.
+        let remains = |drift: &Drift| {
+            drift.object == self.object && drift.field == self.field && !drift.mended
+        };
+        if !after.iter().any(remains) {
+            (self.status, self.hint) = (DriftStatus::Reconciled, None);
+            return;
+        }
+        let hint = if let Safe(hint) = ResourceKind::of(&self.object).policy(self.field) {
+            hint
+        } else {
+            INSPECT
+        };
+        self.status = DriftStatus::Blocked;
+        self.reason = Some("the broker did not apply the update".to_owned());
+        self.hint = Some(hint.to_owned());
+    }
+}
+
+/// Compares the topology's limits with what the streams hold.
+pub(super) struct Usage<'a> {
+    pub(super) admin: &'a dyn Administration,
+    pub(super) topology: &'a Topology,
+    pub(super) now: Timestamp,
+}
+
+const UNKNOWN_USAGE: &str = "the current usage cannot be determined";
+
+impl Usage<'_> {
+    /// Fails with a reason if the usage exceeds the configured limit or is unknown.
+    async fn check(&self, metric: UsageMetric, object: &str) -> Result<(), String> {
+        let stream = StreamName::from_name(object).ok_or(UNKNOWN_USAGE)?;
+        let spec = self.topology.stream(stream).ok_or(UNKNOWN_USAGE)?;
+        let state = self.admin.inspect(stream).await.map_err(|error| error.to_string())?;
+        let state = state.ok_or(UNKNOWN_USAGE)?;
+        match (metric, spec.max_age) {
+            (UsageMetric::Bytes, _) => match state.bytes.ok_or(UNKNOWN_USAGE)? {
+                bytes if bytes > spec.max_bytes => {
+                    Err(format!("{bytes} bytes are stored: publishers would be rejected"))
+                }
+                _ => Ok(()),
+            },
+            (UsageMetric::Consumers, _) if state.consumers > u64::from(spec.max_consumers) => {
+                Err(format!("there are {} consumers", state.consumers))
+            }
+            (UsageMetric::Age, Some(limit)) if state.messages > 0 => {
+                let (oldest, newest) = self.time_range(stream, &state).await?;
+                // The local clock may be behind the broker's, which is never behind its last message.
+                if self.now.max(newest).saturating_since(oldest) < limit {
+                    return Ok(());
+                }
+                Err(format!("messages since {oldest} are stored: the oldest would expire at once"))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Returns the times of the first and last message of a stream that is not empty.
+    async fn time_range(
+        &self,
+        stream: StreamName,
+        state: &StreamState,
+    ) -> Result<(Timestamp, Timestamp), String> {
+        let time = async |sequence: Option<u64>| {
+            let Some(sequence) = sequence else { return Ok(None) };
+            match self.admin.read(stream, Position::Sequence(sequence)).await {
+                Ok(stored) => Ok(stored.map(|stored| stored.time)),
+                Err(error) => Err(format!("{UNKNOWN_USAGE}: {error}")),
+            }
+        };
+        let oldest = time(state.first_sequence).await?.ok_or(UNKNOWN_USAGE)?;
+        Ok((oldest, time(state.last_sequence).await?.unwrap_or(oldest)))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn approval_must_name_a_setting_that_can_need_it() {
+        let validate = |object: &str, field: &str| {
+            Approval { object: object.to_owned(), field: field.to_owned() }
+                .validate(&Topology::new())
+        };
+        assert_eq!(validate("EVENTS", "discard").and(validate("EVENTS", "max_bytes")), Ok(()));
+        for object in ["EVENT", "EVENTS/n1_mail"] {
+            assert!(matches!(validate(object, "discard"), Err(ApprovalError::UnknownObject(_))));
+        }
+        for field in ["discards", "retention", "no_ack", "max_messages_per_subject"] {
+            assert!(matches!(validate("EVENTS", field), Err(ApprovalError::UnknownField(..))));
+        }
+    }
+}

@@ -1,0 +1,396 @@
+//! The genesis run, and the removal of unmanaged consumers.
+
+use std::collections::BTreeSet;
+
+use mesh_core::name::ModuleName;
+use mesh_core::port::{
+    Administration, Capability, Connection, Drift, DriftMode, ErrorKind, Held, Operation,
+    TransportError,
+};
+use mesh_core::time::Timestamp;
+use mesh_core::topology::{ConsumerRef, SeatAddress, StreamName, Topology};
+use serde::Serialize;
+
+use super::drift::{Approval, DriftReport, DriftStatus, Usage};
+use super::plan::{CLOSED_MAX_BYTES, existing_part, resources, steps, streams_only};
+use crate::serde_text;
+
+/// The changes that a run may make.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Mode {
+    /// Change nothing.
+    DryRun,
+    /// Create missing resources and report drift.
+    Create,
+    /// Create missing resources and reconcile drift that is safe or approved.
+    Reconcile,
+}
+
+/// The result of a run, including the progress made before an error.
+#[derive(Debug, Clone, Default, Serialize)]
+#[non_exhaustive]
+pub struct Report {
+    /// The resources that this run created.
+    #[serde(serialize_with = "serde_text::list")]
+    pub created: Vec<Held>,
+    /// The resources that are still missing after a dry run or an error.
+    #[serde(serialize_with = "serde_text::list")]
+    pub missing: Vec<Held>,
+    /// The number of resources that already existed.
+    pub existing: usize,
+    /// The settings that differ from the topology.
+    pub drift: Vec<DriftReport>,
+    /// The resources that are not in the topology, if the broker can list them.
+    pub unmanaged: Vec<Unmanaged>,
+    /// The creation time of NODES (protocol §2), if the broker reports it.
+    #[serde(serialize_with = "serde_text::optional")]
+    pub epoch: Option<Timestamp>,
+    /// The checks that this broker does not support.
+    pub unsupported: Vec<&'static str>,
+    /// The error that ended the run. Running again resumes it.
+    #[serde(serialize_with = "serde_text::optional")]
+    pub error: Option<GenesisError>,
+}
+
+impl Report {
+    /// The entry of [`unsupported`](Self::unsupported) for a dry run that could not check drift.
+    pub const DRIFT_UNSUPPORTED: &str =
+        "drift: this broker cannot check it without declaring resources";
+
+    /// Returns whether the broker now matches the topology.
+    #[must_use]
+    pub fn is_converged(&self) -> bool {
+        let reconciled = |drift: &DriftReport| drift.status == DriftStatus::Reconciled;
+        self.error.is_none() && self.missing.is_empty() && self.drift.iter().all(reconciled)
+    }
+}
+
+/// A broker error and the step in which it occurred.
+#[derive(Debug, Clone, thiserror::Error)]
+#[error("{step}: {source}")]
+#[non_exhaustive]
+pub struct GenesisError {
+    /// The step that failed.
+    pub step: &'static str,
+    /// The broker's error.
+    pub source: TransportError,
+}
+
+/// Errors are attributed to inspection unless a step is named.
+impl From<TransportError> for GenesisError {
+    fn from(source: TransportError) -> Self {
+        Self { step: "inspecting the broker", source }
+    }
+}
+
+fn during(step: &'static str) -> impl Fn(TransportError) -> GenesisError {
+    move |source| GenesisError { step, source }
+}
+
+/// A resource that is not in the topology. Genesis reports it and leaves it in place.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[non_exhaustive]
+pub struct Unmanaged {
+    /// The resource.
+    #[serde(serialize_with = "serde_text::serialize")]
+    pub object: Held,
+    /// For a consumer, the number of undelivered or unacknowledged messages.
+    pub pending: Option<u64>,
+    /// For a consumer, whether it has a subscriber.
+    pub has_subscriber: Option<bool>,
+    /// Whether it belongs to a module that is listed but whose manifest is invalid.
+    pub manifest_invalid: bool,
+}
+
+/// Brings a broker in line with a topology.
+///
+/// ```
+/// use std::sync::Arc;
+///
+/// use mesh_control::genesis::{Genesis, Mode};
+/// use mesh_core::identity::Principal;
+/// use mesh_core::permissions::Permissions;
+/// use mesh_core::topology::Topology;
+/// use mesh_transport_mem::InMemoryDurableBroker;
+/// use mesh_transport_util::SystemClock;
+///
+/// # #[tokio::main(flavor = "current_thread")]
+/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+/// let broker = InMemoryDurableBroker::builder(Arc::new(SystemClock::new())).build();
+/// let principal = Principal::Controller { name: "c1".parse()? };
+/// let controller = broker.connect(principal, Permissions::everything())?;
+///
+/// let report = Genesis::new(&Topology::new()).run(&controller, Mode::Create).await;
+/// assert!(report.is_converged());
+/// assert_eq!(report.created.len(), 9); // Six streams and three consumers.
+/// # Ok(())
+/// # }
+/// ```
+#[derive(Debug, Clone)]
+pub struct Genesis<'a> {
+    pub(super) topology: &'a Topology,
+    approvals: Vec<Approval>,
+    invalid_modules: BTreeSet<ModuleName>,
+}
+
+impl<'a> Genesis<'a> {
+    /// Creates a genesis for a topology.
+    #[must_use]
+    pub fn new(topology: &'a Topology) -> Self {
+        Self { topology, approvals: Vec::new(), invalid_modules: BTreeSet::new() }
+    }
+
+    /// Sets the drift that may be reconciled despite its consequences.
+    #[must_use]
+    pub fn with_approvals(self, approvals: impl IntoIterator<Item = Approval>) -> Self {
+        Self { approvals: approvals.into_iter().collect(), ..self }
+    }
+
+    /// Sets the modules whose manifests are invalid: see [`Unmanaged::manifest_invalid`].
+    #[must_use]
+    pub fn with_invalid_modules(self, modules: impl IntoIterator<Item = ModuleName>) -> Self {
+        Self { invalid_modules: modules.into_iter().collect(), ..self }
+    }
+
+    /// Runs genesis on the controller's connection. It is idempotent and resumes an interrupted run.
+    pub async fn run(&self, connection: &Connection, mode: Mode) -> Report {
+        let mut report = Report::default();
+        report.error = self.try_run(connection, mode, &mut report).await.err();
+        let created: BTreeSet<&Held> = report.created.iter().collect();
+        report.missing.retain(|resource| !created.contains(resource));
+        report
+    }
+
+    async fn try_run(
+        &self,
+        connection: &Connection,
+        mode: Mode,
+        report: &mut Report,
+    ) -> Result<(), GenesisError> {
+        let (admin, topology) = (&**connection.administration()?, self.topology);
+        let can_update = connection.transport().capabilities().has(Capability::Mending);
+        let mut existing = self.list(admin, report).await?;
+        report.missing =
+            resources(topology).filter(|resource| !existing.contains(resource)).collect();
+        report.existing = resources(topology).count() - report.missing.len();
+
+        let mut opens_events = can_update && mode != Mode::DryRun;
+        if opens_events && existing.contains(&Held::Stream(StreamName::Events)) {
+            let state = admin.inspect(StreamName::Events).await?;
+            opens_events = state.is_none_or(|state| state.max_bytes == Some(CLOSED_MAX_BYTES));
+        }
+
+        if mode == Mode::DryRun && !can_update {
+            report.unsupported.push(Report::DRIFT_UNSUPPORTED);
+        } else {
+            let part = existing_part(topology, &existing);
+            let mut drift = admin.assert(&part, DriftMode::Report).await?;
+            drift.retain(|drift| !(opens_events && is_events_size(drift)));
+            let usage = Usage { admin, topology, now: connection.clock().now() };
+            report.drift = self.handle_drift(&usage, &part, drift, mode).await?;
+        }
+
+        if mode != Mode::DryRun {
+            for step in steps(topology, &existing, opens_events) {
+                let result = admin.assert(&step, DriftMode::Report).await;
+                for resource in resources(&step)
+                    .filter(|resource| !existing.contains(resource))
+                    .collect::<Vec<_>>()
+                {
+                    if result.is_ok() || exists(admin, &resource).await.unwrap_or(false) {
+                        existing.insert(resource.clone());
+                        report.created.push(resource);
+                    }
+                }
+                result.map_err(during("creating resources"))?;
+            }
+        }
+        if opens_events {
+            self.open_events(admin).await.map_err(during("opening EVENTS to publishers"))?;
+        }
+
+        report.unmanaged = self.unmanaged(admin, &existing).await?;
+        report.epoch = if_supported(admin.inspect(StreamName::Nodes).await)?
+            .flatten()
+            .and_then(|state| state.created);
+        if report.epoch.is_none() && existing.contains(&Held::Stream(StreamName::Nodes)) {
+            report.unsupported.push("epoch: this broker reports no creation time");
+        }
+        Ok(())
+    }
+
+    /// Lists the broker's resources, or probes each resource of the topology if it cannot.
+    async fn list(
+        &self,
+        admin: &dyn Administration,
+        report: &mut Report,
+    ) -> Result<BTreeSet<Held>, TransportError> {
+        if let Some(listed) = if_supported(admin.list().await)? {
+            return Ok(listed.into_iter().collect());
+        }
+        report.unsupported.push("unmanaged resources: this broker cannot list them");
+        let mut existing = BTreeSet::new();
+        for resource in resources(self.topology) {
+            if exists(admin, &resource).await? {
+                existing.insert(resource);
+            }
+        }
+        Ok(existing)
+    }
+
+    async fn handle_drift(
+        &self,
+        usage: &Usage<'_>,
+        existing: &Topology,
+        drift: Vec<Drift>,
+        mode: Mode,
+    ) -> Result<Vec<DriftReport>, GenesisError> {
+        let (mut reports, mut updates) = (Vec::new(), Vec::new());
+        for drift in drift {
+            let approves = |approval: &Approval| {
+                approval.object == drift.object && approval.field == drift.field
+            };
+            let report =
+                DriftReport::assess(&drift, self.approvals.iter().any(approves), usage).await;
+            if mode == Mode::Reconcile && report.status == DriftStatus::Reconcilable {
+                updates.push(drift);
+            }
+            reports.push(report);
+        }
+        if !updates.is_empty() {
+            let after =
+                usage.admin.mend(existing, &updates).await.map_err(during("reconciling"))?;
+            for report in
+                reports.iter_mut().filter(|report| report.status == DriftStatus::Reconcilable)
+            {
+                report.record_update(&after);
+            }
+        }
+        Ok(reports)
+    }
+
+    /// Raises the size of EVENTS to its configured value.
+    async fn open_events(&self, admin: &dyn Administration) -> Result<(), TransportError> {
+        let events = streams_only(self.topology.stream(StreamName::Events));
+        let mut drift = admin.assert(&events, DriftMode::Report).await?;
+        drift.retain(is_events_size);
+        let after = admin.mend(&events, &drift).await?;
+        match after.iter().find(|drift| is_events_size(drift) && !drift.mended) {
+            None => Ok(()),
+            Some(drift) => Err(TransportError::new(ErrorKind::Broker, Operation::Assert)
+                .about(StreamName::Events.as_str())
+                .detail(format!("max_bytes is still {}", drift.found))),
+        }
+    }
+
+    async fn unmanaged(
+        &self,
+        admin: &dyn Administration,
+        existing: &BTreeSet<Held>,
+    ) -> Result<Vec<Unmanaged>, TransportError> {
+        let managed = resources(self.topology).collect();
+        let mut unmanaged = Vec::new();
+        for object in existing.difference(&managed) {
+            let (state, module) = match object {
+                // Adoption stores the seat as a stream.
+                Held::Other(name) if SeatAddress::of_stream(name).is_some() => continue,
+                Held::Consumer(consumer) => {
+                    (admin.inspect_consumer(consumer).await?, consumer.consumer.module())
+                }
+                Held::Stream(_) | Held::Other(_) => (None, None),
+            };
+            unmanaged.push(Unmanaged {
+                object: object.clone(),
+                pending: state.map(|state| state.owed()),
+                has_subscriber: state.and_then(|state| state.is_read),
+                manifest_invalid: module
+                    .is_some_and(|(_, name)| self.invalid_modules.contains(&name)),
+            });
+        }
+        Ok(unmanaged)
+    }
+}
+
+fn is_events_size(drift: &Drift) -> bool {
+    drift.object == StreamName::Events.as_str() && drift.field == "max_bytes"
+}
+
+/// Maps [`ErrorKind::Unsupported`] to `None`.
+pub(super) fn if_supported<T>(
+    result: Result<T, TransportError>,
+) -> Result<Option<T>, TransportError> {
+    match result {
+        Err(error) if error.kind() == ErrorKind::Unsupported => Ok(None),
+        result => result.map(Some),
+    }
+}
+
+async fn exists(admin: &dyn Administration, resource: &Held) -> Result<bool, TransportError> {
+    let found = match resource {
+        Held::Stream(stream) => admin.inspect(*stream).await.map(|state| state.is_some()),
+        Held::Consumer(consumer) => {
+            admin.inspect_consumer(consumer).await.map(|state| state.is_some())
+        }
+        Held::Other(_) => Ok(false),
+    };
+    // A resource that cannot be inspected either exists or is not needed on this broker.
+    Ok(if_supported(found)?.unwrap_or(true))
+}
+
+/// How [`retire`] treats a consumer that is still in use.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Pending {
+    /// Fail and keep the consumer.
+    Keep,
+    /// Delete the consumer and discard its pending messages.
+    Discard,
+}
+
+/// The error returned by [`retire`].
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum RetireError {
+    /// The consumer is in the topology, so genesis would recreate it.
+    #[error("it is defined by the mesh files")]
+    Managed,
+    /// The consumer does not exist.
+    #[error("no such consumer")]
+    NotFound,
+    /// The consumer has this many pending messages.
+    #[error("it has {0} pending messages")]
+    HasPending(u64),
+    /// The broker does not report unacknowledged messages.
+    #[error("this broker does not report its unacknowledged messages")]
+    PendingUnknown,
+    /// The consumer has a subscriber.
+    #[error("it has a subscriber")]
+    HasSubscriber,
+    /// The request to the broker failed.
+    #[error(transparent)]
+    Transport(#[from] TransportError),
+}
+
+/// Deletes an unmanaged consumer and returns the number of messages that were pending.
+///
+/// The check and the deletion are not atomic, so a message published between them is not counted.
+///
+/// # Errors
+/// [`RetireError`].
+pub async fn retire(
+    admin: &dyn Administration,
+    topology: &Topology,
+    consumer: &ConsumerRef,
+    pending: Pending,
+) -> Result<u64, RetireError> {
+    if topology.consumer(consumer).is_some() {
+        return Err(RetireError::Managed);
+    }
+    let state = admin.inspect_consumer(consumer).await?.ok_or(RetireError::NotFound)?;
+    match pending {
+        Pending::Keep if state.owed() > 0 => Err(RetireError::HasPending(state.owed())),
+        Pending::Keep if state.in_flight.is_none() => Err(RetireError::PendingUnknown),
+        Pending::Keep if state.is_read == Some(true) => Err(RetireError::HasSubscriber),
+        _ => admin.retire(consumer).await?.then_some(state.owed()).ok_or(RetireError::NotFound),
+    }
+}

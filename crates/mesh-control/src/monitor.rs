@@ -1,0 +1,255 @@
+//! A client for nats-server's HTTP monitoring port.
+
+use std::collections::BTreeMap;
+use std::error::Error;
+use std::net::SocketAddr;
+use std::pin::pin;
+use std::time::Duration;
+
+use http_body_util::{BodyExt as _, Empty, Limited};
+use hyper::body::Bytes;
+use hyper::client::conn::http1;
+use hyper::header::HOST;
+use hyper::{Request, StatusCode};
+use hyper_util::rt::TokioIo;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+use tokio::net::TcpStream;
+
+use crate::digest::Digest;
+
+const MAX_RESPONSE_BYTES: usize = 64 * 1024 * 1024;
+const CONNECTIONS_PER_PAGE: usize = 4096;
+
+/// The monitoring port of a nats-server.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Monitor {
+    address: SocketAddr,
+    timeout: Duration,
+}
+
+/// A failed request to the monitoring port.
+#[derive(Debug, thiserror::Error)]
+#[error("GET http://{address}{path}: {source}")]
+pub struct MonitorError {
+    address: SocketAddr,
+    path: String,
+    source: Box<dyn Error + Send + Sync>,
+}
+
+/// The result of `/healthz`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Health {
+    /// The server accepts clients and has recovered all streams.
+    Healthy,
+    /// The server runs without a stream that it could not recover, until that stream is recreated.
+    Unrecovered(String),
+    /// The server is not ready.
+    Unhealthy(String),
+}
+
+impl Monitor {
+    /// Creates a client with a request timeout of 10 seconds.
+    #[must_use]
+    pub fn new(address: SocketAddr) -> Self {
+        Self { address, timeout: Duration::from_secs(10) }
+    }
+
+    /// Sets the request timeout.
+    #[must_use]
+    pub fn with_timeout(self, timeout: Duration) -> Self {
+        Self { timeout, ..self }
+    }
+
+    /// Fetches `/varz`.
+    ///
+    /// # Errors
+    /// The errors of [`get`](Self::get).
+    pub async fn varz(&self) -> Result<Varz, MonitorError> {
+        self.get("/varz").await
+    }
+
+    /// Fetches `/healthz`.
+    ///
+    /// # Errors
+    /// Fails if the port is unreachable.
+    pub async fn health(&self) -> Result<Health, MonitorError> {
+        let (status, body) = self.request("/healthz").await?;
+        let body: Value = mesh_core::json::from_slice(&body).unwrap_or_default();
+        Ok(match body["error"].as_str().map_or_else(|| status.to_string(), str::to_owned) {
+            _ if status == StatusCode::OK => Health::Healthy,
+            error if error.contains("could not be recovered") => Health::Unrecovered(error),
+            error => Health::Unhealthy(error),
+        })
+    }
+
+    /// Fetches the server's accounts, streams and connections.
+    ///
+    /// # Errors
+    /// The errors of [`get`](Self::get).
+    pub async fn snapshot(&self) -> Result<Snapshot, MonitorError> {
+        #[derive(Deserialize)]
+        struct Accountz {
+            accounts: Vec<String>,
+        }
+        #[derive(Deserialize)]
+        struct Jsz {
+            #[serde(default)]
+            account_details: Vec<JetStreamAccount>,
+        }
+        #[derive(Deserialize)]
+        struct JetStreamAccount {
+            name: String,
+            #[serde(default)]
+            stream_detail: Vec<StreamInfo>,
+        }
+        #[derive(Deserialize)]
+        struct Connz {
+            connections: Vec<ConnectionInfo>,
+        }
+
+        let server = self.varz().await?;
+        let Accountz { accounts } = self.get("/accountz").await?;
+        let jsz: Jsz = self
+            .get("/jsz?accounts=true&streams=true&consumers=true&config=true&limit=1000000")
+            .await?;
+        let streams =
+            jsz.account_details.into_iter().map(|account| (account.name, account.stream_detail));
+        let mut connections = Vec::new();
+        loop {
+            let offset = connections.len();
+            let path = format!("/connz?auth=true&limit={CONNECTIONS_PER_PAGE}&offset={offset}");
+            connections.extend(self.get::<Connz>(&path).await?.connections);
+            if connections.len() < offset + CONNECTIONS_PER_PAGE {
+                break;
+            }
+        }
+        let closed = self.get::<Connz>("/connz?state=closed&limit=100000").await?.connections;
+        Ok(Snapshot { server, accounts, streams: streams.collect(), connections, closed })
+    }
+
+    /// Fetches and parses a JSON document, such as `/jsz?accounts=true`.
+    ///
+    /// # Errors
+    /// Fails if the port is unreachable, the status is not 200, or the body is invalid.
+    pub async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T, MonitorError> {
+        match self.request(path).await? {
+            (StatusCode::OK, body) => mesh_core::json::from_slice(&body)
+                .map_err(|error| self.error(path, error.to_string())),
+            (status, _) => Err(self.error(path, status.to_string())),
+        }
+    }
+
+    async fn request(&self, path: &str) -> Result<(StatusCode, Bytes), MonitorError> {
+        let response = tokio::time::timeout(self.timeout, self.send(path)).await;
+        response.map_err(|error| self.error(path, error))?.map_err(|error| self.error(path, error))
+    }
+
+    async fn send(&self, path: &str) -> Result<(StatusCode, Bytes), Box<dyn Error + Send + Sync>> {
+        let (mut sender, connection) =
+            http1::handshake(TokioIo::new(TcpStream::connect(self.address).await?)).await?;
+        let request =
+            Request::get(path).header(HOST, self.address.to_string()).body(Empty::<Bytes>::new())?;
+        let mut response = pin!(async {
+            let (head, body) = sender.send_request(request).await?.into_parts();
+            Ok((head.status, Limited::new(body, MAX_RESPONSE_BYTES).collect().await?.to_bytes()))
+        });
+        // The connection future performs the I/O, so it is polled until the response is complete.
+        tokio::select! {
+            response = &mut response => response,
+            closed = connection => {
+                closed?;
+                response.await
+            }
+        }
+    }
+
+    fn error(&self, path: &str, source: impl Into<Box<dyn Error + Send + Sync>>) -> MonitorError {
+        MonitorError { address: self.address, path: path.to_owned(), source: source.into() }
+    }
+}
+
+/// The fields of `/varz` that this crate uses.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct Varz {
+    /// The server's ID, which changes at every start.
+    pub server_id: String,
+    /// The configured name.
+    pub server_name: String,
+    /// The version of nats-server.
+    pub version: String,
+    /// The uptime, such as `1d2h3m4s`.
+    pub uptime: String,
+    /// The time of the last configuration load, in RFC 3339.
+    pub config_load_time: String,
+    /// The digest of the parsed configuration.
+    pub config_digest: Option<Digest>,
+    /// The number of connected clients.
+    pub connections: u64,
+    pub(crate) auth_required: bool,
+    pub(crate) tls_required: bool,
+    pub(crate) max_payload: u64,
+    pub(crate) trusted_operators_jwt: Vec<Value>,
+    pub(crate) trusted_operators_claim: Vec<Value>,
+    pub(crate) cluster: Value,
+    pub(crate) jetstream: Value,
+}
+
+/// A server's accounts, streams and connections at one point in time.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Snapshot {
+    /// The server's `/varz`.
+    pub server: Varz,
+    pub(crate) accounts: Vec<String>,
+    /// Streams by account.
+    pub(crate) streams: BTreeMap<String, Vec<StreamInfo>>,
+    pub(crate) connections: Vec<ConnectionInfo>,
+    /// The closed connections that the server remembers.
+    pub(crate) closed: Vec<ConnectionInfo>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct StreamInfo {
+    pub(crate) name: String,
+    pub(crate) created: String,
+    #[serde(default)]
+    pub(crate) config: Value,
+    pub(crate) state: StreamState,
+    #[serde(default)]
+    pub(crate) consumer_detail: Vec<ConsumerInfo>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct StreamState {
+    pub(crate) messages: u64,
+    pub(crate) last_seq: u64,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct ConsumerInfo {
+    pub(crate) name: String,
+    pub(crate) created: String,
+    pub(crate) delivered: Sequence,
+    pub(crate) ack_floor: Sequence,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Sequence {
+    pub(crate) consumer_seq: u64,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct ConnectionInfo {
+    pub(crate) cid: u64,
+    #[serde(default)]
+    pub(crate) authorized_user: String,
+    #[serde(default)]
+    pub(crate) account: String,
+    /// Why the connection was closed.
+    #[serde(default)]
+    pub(crate) reason: String,
+}

@@ -1,0 +1,226 @@
+//! A real server accepts composed configurations and the secrets generated for them.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+
+use futures_util::future::join_all;
+use mesh_control::compose::{
+    Account, Accounts, ComposeError, Composition, More, Place, Source, Verifier, Verifiers as _,
+};
+use mesh_control::secrets::{Endpoint, Method, Minted, SecretStore};
+use mesh_core::credential::{Credential, Fingerprint, Login};
+use mesh_core::manifest::{Bus, ONE_ACCOUNT_SENTENCE};
+use mesh_core::permissions::Permissions;
+use mesh_core::port::ErrorKind;
+use mesh_core::time::Timestamp;
+use mesh_sdk::{Broker, RequestError, ToolCall};
+use mesh_tests::servers::Certificate;
+use mesh_tests::servers::nats::{NatsConfig, NatsServer, RawNats};
+use mesh_transport_nats::{NatsOptions, Target, TargetError, connect};
+use serde_json::{Value, json};
+
+use crate::fixture::{MANIFESTS, MESH, TIMEOUT, dial};
+
+const PASSWORD: &str = "correct horse battery staple";
+const HASH: &str = "$2b$04$abcdefghijklmnopqrstuu7EJV7kdjBBQxyb0HjTh9KS7.Lah/6CG";
+
+/// A server that runs the complete composed configuration.
+struct ComposedBus {
+    mesh: Composition,
+    server: NatsServer,
+    endpoint: Endpoint,
+    secrets: BTreeMap<String, Minted>,
+}
+
+impl ComposedBus {
+    /// Starts a server. `extra` is appended to the mesh file.
+    async fn start(extra: &str, version: Option<(u32, u32, u32)>) -> Self {
+        let (text, manifests) =
+            (format!("{MESH}{extra}"), MANIFESTS.map(|(file, text)| Source { file, text }));
+        let mesh = Composition::of(
+            Source { file: "mesh.toml", text: &text },
+            &manifests,
+            &More::default(),
+        )
+        .unwrap();
+        let dir = tempfile::tempdir().unwrap();
+        let mut store = SecretStore::create(dir.path().join("store"), "test").unwrap();
+        let (mut secrets, mut verifiers) = (BTreeMap::new(), BTreeMap::new());
+        for name in mesh.users().iter().map(|user| user.name().to_owned()) {
+            let minted =
+                store.mint(&name.parse().unwrap(), Method::of(mesh.bus()), Timestamp::UNIX_EPOCH);
+            verifiers.insert(name.clone(), store.verifier(&name).unwrap());
+            secrets.insert(name, minted.unwrap());
+        }
+        let (composition, certificate) = (mesh.clone(), Certificate::local().unwrap());
+        let pin: Fingerprint = certificate.fingerprint().parse().unwrap();
+        let config = NatsConfig::composed(move |paths| {
+            let (text, (cert, key)) =
+                (|path: &Path| path.display().to_string(), paths.certificate.as_ref().unwrap());
+            let place = Place {
+                listen: Some(paths.client),
+                monitor: Some(paths.monitoring),
+                tls: Some((text(cert), text(key))),
+                store_dir: Some(text(&paths.store)),
+                server: version,
+                folder: None,
+            };
+            composition.nats(&verifiers, &place).unwrap()
+        });
+        let server = NatsServer::launch(config.tls(certificate)).await.unwrap();
+        let endpoint = Endpoint { url: server.url().parse().unwrap(), fingerprints: pin.into() };
+        Self { mesh, server, endpoint, secrets }
+    }
+
+    fn credential(&self, user: &str) -> Credential {
+        let document = self.secrets[user].document(
+            self.mesh.user(user).unwrap().principal(),
+            &self.endpoint,
+            &[],
+        );
+        Credential::parse(document.unwrap().expose()).unwrap()
+    }
+}
+
+#[tokio::test]
+async fn every_layout_admits_only_its_users_and_opens_no_other_listener() {
+    let one_account =
+        format!("isolation = 'one-account'\naccept_one_account = '{ONE_ACCOUNT_SENTENCE}'\n");
+    let responses = "answers = 'allow_responses'\nresponses = { max = 1, expires = '1m' }\n";
+    for table in
+        ["", &one_account, responses, &format!("{one_account}{responses}account_prefix = 'P_'")]
+    {
+        let bus = ComposedBus::start(&format!("[bus]\n{table}"), Some((2, 15, 1))).await;
+        let client = async || RawNats::connect(&bus.server).await.unwrap();
+        for (user, secret) in &bus.secrets {
+            client().await.login(user, secret.login().password().expose()).await.unwrap();
+        }
+        assert!(client().await.login("mail.n1", PASSWORD).await.is_err());
+        assert!(client().await.login_with(&json!({})).await.is_err());
+
+        let varz = bus.server.varz().await.unwrap();
+        for (pointer, expected) in [
+            ("/http_host", json!("127.0.0.1")),
+            ("/tls_required", json!(true)),
+            ("/max_connections", json!(65_536)),
+            ("/max_payload", json!(1 << 20)),
+            ("/auth_timeout", json!(30)),
+            ("/jetstream/config/max_storage", json!(8_u64 << 30)),
+            ("/jetstream/config/strict", json!(true)),
+        ] {
+            assert_eq!(varz.pointer(pointer), Some(&expected), "{pointer}");
+        }
+        for listener in ["cluster", "gateway", "leaf", "mqtt", "websocket"] {
+            assert!(varz[listener].as_object().is_none_or(serde_json::Map::is_empty), "{listener}");
+        }
+        let is_expected = |line: &str| {
+            line.contains("authentication error") || line.contains("Healthcheck failed")
+        };
+        let is_problem =
+            |line: &&str| (line.contains("[WRN]") || line.contains("[ERR]")) && !is_expected(line);
+        assert_eq!(bus.server.log().lines().find(is_problem), None);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn generated_secrets_grant_the_permissions_of_the_manifest() {
+    for kind in ["bcrypt", "nkey"] {
+        let bus = ComposedBus::start(&format!("[bus]\nsecrets = '{kind}'"), None).await;
+        let broker =
+            async |user| Broker::builder(dial(&bus.credential(user)).await).build().unwrap();
+        let (shop, mail, log) =
+            (broker("shop.n1").await, broker("mail.n1").await, broker("log.n1").await);
+        shop.handle("echo", |_: ToolCall| async { Ok(json!(7)) }).await.unwrap();
+        assert_eq!(mail.request::<_, _, Value>(("shop", "echo"), &()).await.unwrap(), 7);
+        assert!(matches!(
+            log.request::<_, _, Value>(("shop", "echo"), &()).await,
+            Err(RequestError::Denied(_))
+        ));
+    }
+}
+
+#[tokio::test]
+async fn wrong_nkey_logins_fail_without_leaking_a_seed() {
+    let (bus, other) = tokio::join!(
+        ComposedBus::start("[bus]\nsecrets = 'nkey'", None),
+        ComposedBus::start("[bus]\nsecrets = 'nkey'", None)
+    );
+    let target = |user: &str, seed_of: &Minted| {
+        let url = bus
+            .endpoint
+            .url
+            .clone()
+            .with_login(Login::new(user, seed_of.login().password().clone()).unwrap());
+        let principal = bus.credential("mail.n1").principal().clone();
+        Target::of(&Credential::new(principal, url, bus.endpoint.fingerprints.clone()).unwrap())
+    };
+    let (mail, unknown) = (&bus.secrets["mail.n1"], &other.secrets["mail.n1"]);
+    assert_eq!(target(mail.login().user(), unknown).unwrap_err(), TargetError::OtherSeed);
+    assert_eq!(target("mail.n1", mail).unwrap_err(), TargetError::SeedAsPassword);
+    let error = connect(target(unknown.login().user(), unknown).unwrap(), NatsOptions::default())
+        .await
+        .unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::Denied);
+    assert!(
+        !format!("{error} {error:?} {}", bus.server.log())
+            .contains(&unknown.login().password().expose()[4..30])
+    );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn full_tier_sixty_simultaneous_logins_succeed() {
+    let bus = ComposedBus::start("", None).await;
+    let login = |_| {
+        let options = NatsOptions { connect_timeout: TIMEOUT, ..NatsOptions::default() };
+        connect(Target::of(&bus.credential("mail.n1")).unwrap(), options)
+    };
+    assert!(join_all((0..60).map(login)).await.iter().all(Result::is_ok));
+}
+
+#[tokio::test]
+async fn user_names_are_quoted_exactly_or_rejected() {
+    // Unquoted, these would be numbers, dates, sizes, booleans, variables, comments or syntax.
+    const NAMES: [&str; 16] = [
+        "4e2x",
+        "2026-06-25",
+        "2026-06-25abc",
+        "1k",
+        "1GB",
+        "true",
+        "a\"b",
+        "a\\q",
+        "$2a$x",
+        "$HOME",
+        "a}b",
+        "a]b, { user: eve }",
+        "a\nb\tc\rd",
+        "# no comment",
+        "'single'",
+        "é→\u{1f980} ",
+    ];
+    let verifier = Verifier::bcrypt(HASH).unwrap();
+    let add = |accounts: Accounts, name| {
+        accounts.with(name, Account::Edge, &Permissions::default(), &verifier)
+    };
+    for name in ["a\0b", "a\u{7}b", "\u{1b}[2J", "a\u{85}b"] {
+        assert!(matches!(
+            add(Accounts::of(&Bus::default()), name),
+            Err(ComposeError::Value { .. })
+        ));
+    }
+    let accounts = NAMES.into_iter().try_fold(Accounts::of(&Bus::default()), add).unwrap();
+    let config =
+        NatsConfig::new().tls(Certificate::local().unwrap()).with(accounts.text().unwrap());
+    let server = NatsServer::launch(config).await.unwrap();
+    for name in NAMES {
+        let mut client = RawNats::connect(&server).await.unwrap();
+        client.login(name, PASSWORD).await.unwrap();
+        // Empty permissions must deny everything.
+        client.publish("a", None, &[], b"").await.unwrap();
+        client.subscribe("a", None).await.unwrap();
+        assert_eq!(client.settle().await.unwrap().errors.len(), 2, "{name:?}");
+    }
+    for (name, password) in [("eve", PASSWORD), ("true", HASH)] {
+        assert!(RawNats::connect(&server).await.unwrap().login(name, password).await.is_err());
+    }
+}

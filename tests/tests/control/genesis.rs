@@ -1,0 +1,182 @@
+//! Creating resources, and handling those that are not in the topology.
+
+use mesh_control::genesis::{
+    DriftStatus, Genesis, Mode, Pending, Report, RetireError, Status, retire,
+};
+use mesh_core::port::{ConsumeOptions, ErrorKind, Held};
+use mesh_core::topology::StreamName;
+use mesh_testkit::fixtures::{self, consumer};
+use mesh_tests::amqp_target;
+use mesh_tests::servers::rabbit::{self, Account};
+use mesh_transport_amqp::{AmqpOptions, connect};
+use serde_json::{Value, json};
+
+use crate::fixture::*;
+
+#[tokio::test]
+async fn genesis_creates_everything_once() {
+    let bus = TestBus::empty().await;
+    let dry_run = bus.genesis(Mode::DryRun).await;
+    assert_eq!((dry_run.missing.len(), dry_run.is_converged()), (RESOURCES, false));
+    assert_eq!(bus.api("STREAM.NAMES", Value::Null).await["total"], 0);
+
+    let first = bus.genesis(Mode::Create).await;
+    assert_eq!((first.created.len(), first.is_converged()), (RESOURCES, true));
+    for stream in StreamName::ALL {
+        let config = bus.info(stream.as_str()).await["config"].take();
+        let is_queue = matches!(stream, StreamName::Control | StreamName::Builds);
+        assert_eq!(config["retention"], if is_queue { "workqueue" } else { "limits" });
+        assert_eq!((&config["discard"], &config["storage"]), (&json!("new"), &json!("file")));
+    }
+
+    let shop = bus.connect("shop.n1").await;
+    publish(&shop, "1").await.unwrap();
+    assert_eq!(bus.receive(1).await, ["1"]);
+    publish(&shop, "2").await.unwrap();
+    let snapshot = async || {
+        let mut all = Vec::new();
+        for resource in &first.created {
+            let info = bus.info(&resource.to_string()).await;
+            all.push([info["created"].clone(), info["config"].clone()]);
+        }
+        all
+    };
+    let before = snapshot().await;
+    for mode in [Mode::DryRun, Mode::Create, Mode::Reconcile] {
+        let again = bus.genesis(mode).await;
+        assert_eq!(
+            (again.created, again.drift, again.existing, again.epoch),
+            (vec![], vec![], RESOURCES, first.epoch)
+        );
+    }
+    assert_eq!(snapshot().await, before);
+    assert_eq!(bus.receive(1).await, ["2"]);
+}
+
+#[tokio::test]
+async fn epoch_is_the_creation_time_of_nodes() {
+    let bus = TestBus::provisioned().await;
+    let created = bus.info("NODES").await["created"].as_str().unwrap().parse().ok();
+    bus.server.server().restart().await.unwrap();
+    let bus = TestBus::attach(bus.server).await;
+    assert_eq!(bus.genesis(Mode::Create).await.epoch, created);
+    bus.call("DELETE", "NODES", Value::Null).await;
+    assert!(bus.genesis(Mode::Create).await.epoch > created);
+}
+
+#[tokio::test]
+async fn closed_events_stream_rejects_publishers_until_genesis_completes() {
+    let bus = TestBus::provisioned().await;
+    bus.call("DELETE", "EVENTS/n1_mail", Value::Null).await;
+    bus.reconfigure("EVENTS", json!({ "max_bytes": 1 }), false).await;
+    let report = bus.genesis(Mode::DryRun).await;
+    assert_eq!(
+        (report.missing, report.drift[0].field),
+        (vec![Held::Consumer(mail_consumer())], "max_bytes")
+    );
+    let shop = bus.connect("shop.n1").await;
+    let error = publish(&shop, "1").await.unwrap_err();
+    assert_eq!((error.kind(), error.may_retry()), (ErrorKind::Full, true));
+    assert!(bus.genesis(Mode::Create).await.is_converged());
+    publish(&shop, "1").await.unwrap();
+}
+
+#[tokio::test]
+async fn unmanaged_resources_are_reported_and_retired_only_on_request() {
+    let bus = TestBus::provisioned().await;
+    let (admin, topology) = (&**bus.controller.administration().unwrap(), topology());
+    let old = consumer(StreamName::Events, "n1_old");
+    let config = json!({ "stream_name": "EVENTS", "config": { "durable_name": "n1_old", "ack_policy": "explicit", "deliver_policy": "new" } });
+    bus.call("CREATE", "EVENTS/n1_old", config.clone()).await;
+    bus.call("CREATE", "ORDERS", json!({ "name": "ORDERS" })).await;
+    publish(&bus.connect("shop.n1").await, "1").await.unwrap();
+    eventually(async || (bus.info("EVENTS/n1_old").await["num_pending"] == 1).then_some(())).await;
+
+    let genesis = Genesis::new(&topology).with_invalid_modules(["old".parse().unwrap()]);
+    let report = genesis.run(&bus.controller, Mode::Reconcile).await;
+    let found = report
+        .unmanaged
+        .iter()
+        .map(|found| (found.object.to_string(), found.pending, found.manifest_invalid));
+    assert_eq!(
+        found.collect::<Vec<_>>(),
+        [("EVENTS/n1_old".into(), Some(1), true), ("ORDERS".into(), None, false)]
+    );
+    assert!(report.is_converged());
+
+    assert!(matches!(
+        retire(admin, &topology, &old, Pending::Keep).await,
+        Err(RetireError::HasPending(1))
+    ));
+    assert!(matches!(retire(admin, &topology, &old, Pending::Discard).await, Ok(1)));
+    assert!(matches!(
+        retire(admin, &topology, &old, Pending::Discard).await,
+        Err(RetireError::NotFound)
+    ));
+    bus.call("CREATE", "EVENTS/n1_old", config).await;
+    assert!(matches!(retire(admin, &topology, &old, Pending::Keep).await, Ok(0)));
+}
+
+#[tokio::test]
+async fn managed_or_subscribed_consumer_is_not_retired() {
+    let bus = TestBus::provisioned().await;
+    let (admin, mail) = (&**bus.controller.administration().unwrap(), bus.connect("mail.n1").await);
+    assert!(matches!(
+        retire(admin, &topology(), &mail_consumer(), Pending::Discard).await,
+        Err(RetireError::Managed)
+    ));
+    let _deliveries =
+        mail.streams().unwrap().consume(mail_consumer(), ConsumeOptions::default()).await.unwrap();
+    eventually(async || {
+        bus.info("EVENTS/n1_mail").await["push_bound"].as_bool().filter(|bound| *bound)
+    })
+    .await;
+    let without_events = topology().without_stream(StreamName::Events);
+    assert!(matches!(
+        retire(admin, &without_events, &mail_consumer(), Pending::Keep).await,
+        Err(RetireError::HasSubscriber)
+    ));
+}
+
+#[tokio::test]
+async fn genesis_on_rabbitmq_reports_what_it_cannot_check() {
+    let server = rabbit::shared().await.unwrap();
+    let host = server.virtual_host().await.unwrap();
+    host.account(&Account::new("genesis", "password").all_rights()).await.unwrap();
+    let url = host.url_of("genesis", "password");
+    let target = amqp_target::of(&url, &server.fingerprint(), &fixtures::controller()).unwrap();
+    let controller = connect(target, AmqpOptions::default()).await.unwrap();
+    let topology = topology();
+    let genesis = Genesis::new(&topology);
+
+    let dry_run = genesis.run(&controller, Mode::DryRun).await;
+    assert!(dry_run.missing.contains(&Held::Consumer(mail_consumer())), "{dry_run:?}");
+    assert!(dry_run.unsupported.contains(&Report::DRIFT_UNSUPPORTED));
+    let created = genesis.run(&controller, Mode::Create).await;
+    assert!(
+        created.is_converged()
+            && created.created.len() == dry_run.missing.len()
+            && created.epoch.is_none(),
+        "{created:?}"
+    );
+    let status = Status::inspect(&genesis, &controller, None).await.unwrap();
+    assert_eq!((status.alarms, status.dead_letters.count), (vec![], Some(0)));
+
+    let mut mail = topology.consumer(&mail_consumer()).unwrap().clone();
+    mail.rules.max_deliver = Some(9);
+    let report =
+        Genesis::new(&topology.clone().with_consumer(mail)).run(&controller, Mode::Reconcile).await;
+    let drift: Vec<_> = report.drift.iter().map(|drift| (drift.field, drift.status)).collect();
+    assert_eq!(drift, [("x-delivery-limit", DriftStatus::Blocked)]);
+
+    let (admin, without_events) =
+        (&**controller.administration().unwrap(), topology.without_stream(StreamName::Events));
+    assert!(matches!(
+        retire(admin, &without_events, &mail_consumer(), Pending::Keep).await,
+        Err(RetireError::PendingUnknown)
+    ));
+    assert!(matches!(
+        retire(admin, &without_events, &mail_consumer(), Pending::Discard).await,
+        Ok(0)
+    ));
+}

@@ -1,0 +1,181 @@
+//! An interrupted genesis resumes without recreating a resource or losing an event.
+
+use std::collections::BTreeSet;
+use std::fmt;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+
+use async_trait::async_trait;
+use mesh_control::genesis::{Genesis, Mode};
+use mesh_core::port::{
+    Administration, ConsumerState, Drift, DriftMode, ErrorKind, Held, Operation, Position, Stored,
+    StreamState, TransportError,
+};
+use mesh_core::topology::{ConsumerRef, StreamName, Topology};
+use mesh_tests::servers::nats::MeshServer;
+
+use crate::fixture::*;
+
+#[derive(Debug, Clone, Copy, PartialEq)]
+enum Fault {
+    DropRequest,
+    DropReply,
+    KillBefore,
+    KillDuring,
+}
+
+/// Injects a fault into one administration call.
+struct Faulty {
+    inner: Arc<dyn Administration>,
+    server: Arc<MeshServer>,
+    fault: Fault,
+    target: usize,
+    calls: AtomicUsize,
+}
+
+impl fmt::Debug for Faulty {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:?} at call {}", self.fault, self.target)
+    }
+}
+
+impl Faulty {
+    async fn run<T: Send>(
+        &self,
+        call: impl Future<Output = Result<T, TransportError>> + Send,
+    ) -> Result<T, TransportError> {
+        let disconnected = || Err(TransportError::new(ErrorKind::Disconnected, Operation::Assert));
+        let index = self.calls.fetch_add(1, Ordering::SeqCst);
+        match self.fault {
+            _ if index < self.target => call.await,
+            Fault::DropRequest | Fault::DropReply if index > self.target => call.await,
+            Fault::DropReply => call.await.and(disconnected()),
+            Fault::KillBefore if index == self.target => {
+                self.server.server().kill().unwrap();
+                disconnected()
+            }
+            Fault::KillDuring if index == self.target => {
+                // Vary how far the call gets. The timeout cuts the adapter's retries short.
+                let kill = async {
+                    for _ in 0..index % 12 {
+                        tokio::task::yield_now().await;
+                    }
+                    self.server.server().kill().unwrap();
+                };
+                let (result, ()) =
+                    tokio::join!(tokio::time::timeout(Duration::from_millis(300), call), kill);
+                result.unwrap_or_else(|_| disconnected())
+            }
+            _ => disconnected(),
+        }
+    }
+}
+
+#[async_trait]
+impl Administration for Faulty {
+    async fn assert(
+        &self,
+        topology: &Topology,
+        mode: DriftMode,
+    ) -> Result<Vec<Drift>, TransportError> {
+        self.run(self.inner.assert(topology, mode)).await
+    }
+
+    async fn mend(
+        &self,
+        topology: &Topology,
+        chosen: &[Drift],
+    ) -> Result<Vec<Drift>, TransportError> {
+        self.run(self.inner.mend(topology, chosen)).await
+    }
+
+    async fn list(&self) -> Result<Vec<Held>, TransportError> {
+        self.run(self.inner.list()).await
+    }
+
+    async fn read(
+        &self,
+        stream: StreamName,
+        position: Position,
+    ) -> Result<Option<Stored>, TransportError> {
+        self.run(self.inner.read(stream, position)).await
+    }
+
+    async fn inspect(&self, stream: StreamName) -> Result<Option<StreamState>, TransportError> {
+        self.run(self.inner.inspect(stream)).await
+    }
+
+    async fn inspect_consumer(
+        &self,
+        consumer: &ConsumerRef,
+    ) -> Result<Option<ConsumerState>, TransportError> {
+        self.run(self.inner.inspect_consumer(consumer)).await
+    }
+
+    async fn retire(&self, consumer: &ConsumerRef) -> Result<bool, TransportError> {
+        self.run(self.inner.retire(consumer)).await
+    }
+}
+
+/// Injects the fault at each call in turn, and checks the run that follows.
+async fn resume_after(fault: Fault) {
+    let mut bus = TestBus::empty().await;
+    for target in 0.. {
+        let (inner, server) =
+            (Arc::clone(bus.controller.administration().unwrap()), Arc::clone(&bus.server));
+        let faulty = Arc::new(Faulty { inner, server, fault, target, calls: AtomicUsize::new(0) });
+        let connection = bus.controller.clone().with_administration(faulty.clone());
+        let first = Genesis::new(&topology()).run(&connection, Mode::Create).await;
+        if faulty.calls.load(Ordering::SeqCst) <= target {
+            return assert!(first.is_converged() && target > 10, "{faulty:?}: {first:?}");
+        }
+        let killed = matches!(fault, Fault::KillBefore | Fault::KillDuring);
+        if killed {
+            bus.server.server().start().await.unwrap();
+            bus = TestBus::attach(bus.server).await;
+        }
+
+        // After a kill, the server may also have resources that the report does not list.
+        let listed: BTreeSet<Held> =
+            bus.controller.administration().unwrap().list().await.unwrap().into_iter().collect();
+        let reported: BTreeSet<Held> = first.created.into_iter().collect();
+        assert!(reported == listed || (killed && reported.is_subset(&listed)), "{faulty:?}");
+        let creation_times = async || {
+            let mut times = Vec::new();
+            for resource in &listed {
+                times.push(bus.info(&resource.to_string()).await["created"].take());
+            }
+            times
+        };
+        let (before, shop) = (creation_times().await, bus.connect("shop.n1").await);
+        let expected = match publish(&shop, "early").await {
+            Ok(()) => &["early", "late"][..],
+            Err(_) => &["late"],
+        };
+
+        let second = bus.genesis(Mode::Create).await;
+        assert!(second.is_converged(), "{faulty:?}: {second:?}");
+        assert_eq!(
+            (second.existing, second.created.len()),
+            (listed.len(), RESOURCES - listed.len()),
+            "{faulty:?}"
+        );
+        assert_eq!(creation_times().await, before, "{faulty:?}");
+        publish(&shop, "late").await.unwrap();
+        assert_eq!(bus.receive(expected.len()).await, expected, "{faulty:?}");
+        bus.delete_streams().await;
+    }
+}
+
+#[tokio::test]
+async fn genesis_resumes_after_a_lost_reply() {
+    resume_after(Fault::DropReply).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn full_tier_genesis_resumes_after_a_lost_request_or_a_server_kill() {
+    for fault in [Fault::DropRequest, Fault::KillBefore, Fault::KillDuring] {
+        resume_after(fault).await;
+    }
+}

@@ -1,0 +1,11 @@
+//! `mesh-control` on real servers: composed configurations, genesis, status and the supervisor.
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "test helpers")]
+
+mod composed;
+mod drift;
+mod fixture;
+mod genesis;
+mod interrupted;
+mod load;
+mod status;
+mod supervisor;

@@ -1,0 +1,114 @@
+//! The health report.
+
+use mesh_control::genesis::{Genesis, Mode, Status};
+use mesh_core::dead_letter::{DeadLetter, DeadReason};
+use mesh_core::port::{AppendOptions, ConsumeOptions, Limits};
+use mesh_core::time::Timestamp;
+use mesh_core::topology::StreamName;
+use mesh_testkit::fixtures::consumer;
+use serde_json::json;
+
+use crate::fixture::*;
+
+async fn inspect(bus: &TestBus, ignore_before: Option<Timestamp>) -> Status {
+    Status::inspect(&Genesis::new(&topology()), &bus.controller, ignore_before).await.unwrap()
+}
+
+fn has_alarm(status: &Status, part: &str) -> bool {
+    status.alarms.iter().any(|alarm| alarm.message.contains(part))
+}
+
+#[tokio::test]
+async fn bus_is_healthy_after_genesis() {
+    let bus = TestBus::empty().await;
+    assert_eq!(inspect(&bus, None).await.alarms.len(), RESOURCES);
+    bus.genesis(Mode::Create).await;
+    let status = inspect(&bus, None).await;
+    assert_eq!((status.alarms, status.consumers.len()), (vec![], 8));
+    assert!(status.broker.unwrap().starts_with("nats-server"));
+}
+
+#[tokio::test]
+async fn backlog_is_an_alarm_without_a_subscriber_or_while_paused() {
+    let bus = TestBus::provisioned().await;
+    let mail = bus.connect("mail.n1").await;
+    let _deliveries =
+        mail.streams().unwrap().consume(mail_consumer(), ConsumeOptions::default()).await.unwrap();
+    publish(&bus.connect("shop.n1").await, "1").await.unwrap();
+    eventually(async || {
+        let status = inspect(&bus, None).await;
+        let mail = status.consumers.iter().find(|status| status.consumer == mail_consumer())?;
+        (mail.in_flight == Some(1)
+            && has_alarm(&status, "n2_log has 1 pending")
+            && !has_alarm(&status, "n1_mail"))
+        .then_some(())
+    })
+    .await;
+    bus.call("PAUSE", "EVENTS/n1_mail", json!({ "pause_until": "2999-01-01T00:00:00Z" })).await;
+    assert!(has_alarm(
+        &inspect(&bus, None).await,
+        "n1_mail has 1 pending messages and no subscriber"
+    ));
+}
+
+#[tokio::test]
+async fn dead_letters_are_grouped_by_consumer_and_reason() {
+    let bus = TestBus::provisioned().await;
+    let minute = |number: i64| Timestamp::from_millis(1_700_000_000_000 + number * 60_000);
+    for (name, reason, time) in [
+        ("n1_mail", DeadReason::MaxDeliver, 3),
+        ("n1_mail", DeadReason::MaxDeliver, 1),
+        ("n1_mail", DeadReason::Terminated, 2),
+        ("n1_log", DeadReason::Undecodable, 5),
+    ] {
+        let (consumer, time) = (consumer(StreamName::Events, name), minute(time));
+        let letter = DeadLetter {
+            subject: None,
+            consumer,
+            sequence: Some(1),
+            deliveries: Some(5),
+            reason,
+            error: None,
+            time,
+        };
+        let message = letter.to_message(None, &Limits::default());
+        bus.controller.streams().unwrap().append(message, AppendOptions::default()).await.unwrap();
+    }
+    bus.request("mesh.events.dead", &[], "not a dead letter").await;
+
+    let letters = inspect(&bus, None).await.dead_letters;
+    assert_eq!(
+        (letters.count, letters.read, letters.unreadable, letters.new),
+        (Some(5), Some(5), 1, 5)
+    );
+    let groups: Vec<_> = letters
+        .groups
+        .iter()
+        .map(|group| (&*group.consumer, group.reason, group.count, group.oldest))
+        .collect();
+    assert_eq!(
+        groups,
+        [
+            ("n1_log", "undecodable", 1, minute(5)),
+            ("n1_mail", "max-deliver", 2, minute(1)),
+            ("n1_mail", "terminated", 1, minute(2))
+        ]
+    );
+    // An unreadable letter has no time, so it is never ignored.
+    assert!(has_alarm(&inspect(&bus, Some(minute(4))).await, "2 new dead letters"));
+    bus.api("STREAM.MSG.DELETE.EVENTS_DEAD", json!({ "seq": 2 })).await;
+    assert_eq!(inspect(&bus, None).await.dead_letters.read, Some(4));
+}
+
+#[tokio::test]
+async fn stream_is_an_alarm_from_80_percent_of_its_size() {
+    let bus = TestBus::provisioned().await;
+    publish(&bus.connect("shop.n1").await, &"x".repeat(8000)).await.unwrap();
+    let bytes = bus.info("EVENTS").await["state"]["bytes"].as_u64().unwrap();
+    for (percent, expected) in [(79, false), (80, true)] {
+        bus.reconfigure("EVENTS", json!({ "max_bytes": bytes * 100 / percent }), false).await;
+        let status = inspect(&bus, None).await;
+        assert_eq!(has_alarm(&status, "% full"), expected);
+        assert!(has_alarm(&status, "EVENTS: max_bytes is"));
+    }
+}
