@@ -36,3 +36,8 @@ macro_rules! counted {
 }
 
 pub(crate) use counted;
+
+/// Adds one to `counter`.
+pub(crate) fn increment(counter: &std::sync::atomic::AtomicU64) {
+    counter.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
+}

@@ -1,9 +1,9 @@
-/// How new an answer has to be.
+/// Whether a cached value may be returned.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[expect(clippy::exhaustive_enums, reason = "kept or not")]
+#[expect(clippy::exhaustive_enums, reason = "these are all the choices")]
 pub enum Freshness {
-    /// What is kept will do.
-    Kept,
-    /// Ask again, since what is kept was not enough. Who was asked a moment ago is not asked again.
-    Anew,
+    /// Use the cached value if it has not expired.
+    Cached,
+    /// Fetch the value again, unless it was fetched very recently.
+    Refresh,
 }

@@ -1,187 +1,175 @@
+//! Fetches and caches the documents of other realms.
+
 use std::collections::HashMap;
 use std::fmt;
 use std::sync::Arc;
+use std::time::Duration;
 
 use mesh_core::name::RealmName;
 use mesh_core::port::Clock;
+use parking_lot::Mutex;
+use rustls::RootCertStore;
+use rustls_pki_types::CertificateDer;
+use rustls_pki_types::pem::PemObject as _;
 
-use super::egress::{Http, HttpLimits};
-use super::options::Place;
-use super::{DiscoveryOptions, Document, DocumentError, EgressError, FetchError, document, place};
+use super::document::{Document, DocumentError, MAX_BYTES};
+use super::egress::{Egress, EgressError, FetchError, Http, HttpLimits, Resolver, SystemResolver};
 use crate::Freshness;
-use crate::cache::{Budget, Busy, Cache, Limits};
+use crate::cache::{Busy, Cache};
 
-/// Finds realms: reads their MXDISC/1 documents over HTTPS, and keeps them for as long as they say.
+/// The token bucket for fetches of unconfigured realms, whose names an attacker can invent.
+const LOOKUP_BURST: u32 = 50;
+const LOOKUP_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Fetches MXDISC/1 documents over HTTPS and caches them.
 ///
-/// A realm whose name is one of DNS, in lower case, is asked at `https://<realm>/.well-known/mx`; any other
-/// has to be in the table of [`DiscoveryOptions`]. What is connected to is limited by
-/// [`Egress`](super::Egress); redirects and proxies of the environment are not followed. A document must name
-/// the realm that was asked for. Each realm is asked once at a time; failures are remembered too.
+/// A realm with a lowercase DNS name is looked up at `https://<realm>/.well-known/mx`. Any other
+/// realm must be configured in [`DiscoveryOptions`]. Redirects and proxy variables are ignored, and
+/// a document must name the realm that was looked up.
 ///
-/// Limits on time for the network are measured by the runtime, not by the clock that is passed in, which says
-/// how long things are kept.
+/// Up to 1,024 documents are cached for their `maxAgeMs`, clamped to between 1 min and 24 h, and
+/// failures for 30 s. At most 16 realms are fetched at a time, and unconfigured realms at a rate of
+/// 10 per second with a burst of 50. Expiry uses the injected clock; network timeouts use tokio's.
 ///
-/// ```
+/// ```no_run
 /// # use std::sync::Arc;
-/// use mesh_core::name::RealmName;
 /// use mesh_federation::Freshness;
-/// use mesh_federation::discovery::{Discovery, DiscoveryOptions, Document, EndpointKind, Roots};
+/// use mesh_federation::discovery::{Discovery, DiscoveryOptions};
 ///
-/// # tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
-/// # let authority = rcgen::generate_simple_self_signed(["x".to_owned()])?.cert.pem();
-/// let shop = RealmName::new("shop")?; // no name of DNS, so somebody has to say where it is
-/// let document = Document::new(shop.clone()).with_endpoint("https://shop.example/mx/1/in");
-/// let mut options = DiscoveryOptions::default().known(document);
-/// options.roots = Roots::pem(authority);
-///
-/// let discovery = Discovery::new(options, Arc::new(mesh_transport_util::SystemClock::new()))?;
-/// let document = discovery.document(&shop, Freshness::Kept).await?;
-/// let endpoint = document.endpoints(EndpointKind::Https).next();
-/// assert_eq!(endpoint, Some("https://shop.example/mx/1/in"));
-/// # Ok::<(), Box<dyn std::error::Error>>(())
-/// # })?;
-/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// # async fn run(clock: Arc<dyn mesh_core::port::Clock>) -> Result<(), Box<dyn std::error::Error>> {
+/// let options = DiscoveryOptions::default().at("shop".parse()?, "https://shop.example/mx.json");
+/// let discovery = Discovery::new(options, clock)?;
+/// let document = discovery.document(&"shop".parse()?, Freshness::Cached).await?;
+/// # Ok(()) }
 /// ```
 pub struct Discovery {
-    clock: Arc<dyn Clock>,
+    pub(crate) clock: Arc<dyn Clock>,
+    pub(super) http: Http,
     cache: Cache<Document, DiscoveryError>,
-    table: HashMap<RealmName, Place>,
-    strangers: Budget,
-    http: Http,
-    pub(super) back_off: std::time::Duration,
+    configured: HashMap<RealmName, Source>,
+    /// The time at which the lookup token bucket is full again.
+    bucket_full_at: Mutex<Duration>,
 }
 
-/// Why there is no [`Discovery`].
+/// Options for [`Discovery`].
+#[derive(Debug, Clone)]
+#[non_exhaustive]
+pub struct DiscoveryOptions {
+    /// The allowed destinations. Default: public addresses on port 443.
+    pub egress: Egress,
+    /// The DNS resolver. Default: the system's.
+    pub resolver: Arc<dyn Resolver>,
+    /// The trusted certificate authorities. Default: the system's.
+    pub roots: Roots,
+    /// Timeout for connecting. Default: 2 s.
+    pub connect_timeout: Duration,
+    /// Timeout for a whole request. Default: 5 s.
+    pub timeout: Duration,
+    pub(super) configured: HashMap<RealmName, Source>,
+}
+
+#[derive(Debug, Clone)]
+pub(super) enum Source {
+    Url(String),
+    Static(Arc<Document>),
+}
+
+impl DiscoveryOptions {
+    /// Sets the URL of a realm's document.
+    #[must_use]
+    pub fn at(mut self, realm: RealmName, url: impl Into<String>) -> Self {
+        self.configured.insert(realm, Source::Url(url.into()));
+        self
+    }
+
+    /// Adds a static document. Its realm is never fetched.
+    #[must_use]
+    pub fn known(mut self, document: Document) -> Self {
+        self.configured.insert(document.realm().clone(), Source::Static(Arc::new(document)));
+        self
+    }
+}
+
+impl Default for DiscoveryOptions {
+    fn default() -> Self {
+        Self {
+            egress: Egress::public(),
+            resolver: Arc::new(SystemResolver),
+            roots: Roots::default(),
+            connect_timeout: Duration::from_secs(2),
+            timeout: Duration::from_secs(5),
+            configured: HashMap::new(),
+        }
+    }
+}
+
+/// The trusted certificate authorities. The default is the operating system's store.
+#[derive(Debug, Clone, Default)]
+pub struct Roots(Option<String>);
+
+impl Roots {
+    /// Trusts only the certificates in the PEM `text`.
+    #[must_use]
+    pub fn pem(text: impl Into<String>) -> Self {
+        Self(Some(text.into()))
+    }
+
+    fn load(&self) -> Option<RootCertStore> {
+        let mut store = RootCertStore::empty();
+        if let Some(text) = &self.0 {
+            for certificate in CertificateDer::pem_slice_iter(text.as_bytes()) {
+                store.add(certificate.ok()?).ok()?;
+            }
+        } else {
+            // System stores often contain old certificates that cannot be parsed.
+            let _ = store.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
+        }
+        (!store.is_empty()).then_some(store)
+    }
+}
+
+/// An error from [`Discovery::new`].
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum SetupError {
-    /// No certificate to trust, or one that is none.
-    #[error("no certificates to trust, or one that can't be read")]
+    /// There are no root certificates, or one is invalid.
+    #[error("root certificates are missing or invalid")]
     Roots,
-    /// A URL of the table is not allowed.
-    #[error("the place of {realm} is not allowed: {error}")]
-    Place {
-        /// Whose.
+    /// The egress rules deny a configured URL.
+    #[error("the discovery URL of {realm} is not allowed: {error}")]
+    Url {
+        /// The configured realm.
         realm: RealmName,
-        /// Why.
+        /// The violated rule.
         error: EgressError,
     },
-    /// TLS could not be set up.
-    #[error("TLS can't be set up")]
+    /// The TLS client could not be created.
+    #[error("failed to configure TLS")]
     Tls,
 }
 
-/// Why nothing is known of a realm. It holds no text of the other side's.
+/// An error from looking up a realm. It never contains text from the remote server.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum DiscoveryError {
-    /// Its name is none of DNS, and it is not in the table.
-    #[error("nobody knows where this realm is")]
+    /// The realm is not configured and its name is not a DNS name.
+    #[error("no discovery URL for this realm")]
     Unmapped,
-    /// It could not be fetched.
+    /// The request failed.
     #[error(transparent)]
     Fetch(#[from] FetchError),
-    /// What was fetched is no document.
+    /// The response is not a valid document.
     #[error(transparent)]
     Document(#[from] DocumentError),
-    /// The document is another realm's.
-    #[error("the document is of another realm")]
+    /// The document names a different realm.
+    #[error("the document names a different realm")]
     WrongRealm,
-    /// Keys that are no text.
-    #[error("keys that are no UTF-8")]
-    NoText,
-    /// Too many realms are being asked.
-    #[error("too many realms are being asked")]
+    /// The JWKS is not UTF-8.
+    #[error("the JWKS is not valid UTF-8")]
+    InvalidUtf8,
+    /// A limit on lookups was reached.
+    #[error("too many discovery lookups")]
     Busy,
-}
-
-impl Discovery {
-    /// A reader of documents that keeps them by `clock`. It reads the trusted certificates: call it at the
-    /// start.
-    ///
-    /// # Errors
-    /// [`SetupError`].
-    pub fn new(options: DiscoveryOptions, clock: Arc<dyn Clock>) -> Result<Self, SetupError> {
-        for (realm, place) in &options.table {
-            if let Place::At(url) = place {
-                let place = |error| SetupError::Place { realm: realm.clone(), error };
-                options.egress.check(url).map_err(place)?;
-            }
-        }
-        let limits = HttpLimits {
-            connect: options.connect_timeout,
-            total: options.timeout,
-            bytes: document::MAX_BYTES,
-        };
-        let http = Http::new(options.egress, options.resolver, options.roots.store()?, limits)
-            .map_err(|_| SetupError::Tls)?;
-        let limits = Limits {
-            realms: options.realms,
-            flights: options.at_once,
-            waiting: options.waiting,
-            kept: options.kept,
-            failed: options.failed,
-            again: options.again,
-        };
-        let (most, each) = options.strangers;
-        Ok(Self {
-            cache: Cache::new(Arc::clone(&clock), limits),
-            clock,
-            table: options.table,
-            strangers: Budget::new(most, each),
-            http,
-            back_off: options.back_off,
-        })
-    }
-
-    /// The document of `realm`: the one that is kept, or a new one.
-    ///
-    /// # Errors
-    /// [`DiscoveryError`]; for a while the same one again, without asking.
-    pub async fn document(
-        &self,
-        realm: &RealmName,
-        freshness: Freshness,
-    ) -> Result<Arc<Document>, DiscoveryError> {
-        let (url, configured) = match self.table.get(realm) {
-            Some(Place::Known(document)) => return Ok(Arc::clone(document)),
-            Some(Place::At(url)) => (url.clone(), true),
-            None => (place::well_known(realm).ok_or(DiscoveryError::Unmapped)?, false),
-        };
-        let fetch = || async move {
-            let document = Document::from_slice(&self.http.get(&url).await?)?;
-            if document.realm() != realm {
-                return Err(DiscoveryError::WrongRealm);
-            }
-            let max_age = document.max_age();
-            Ok((document, max_age))
-        };
-        let allow = || configured || self.strangers.take(self.clock.monotonic());
-        self.cache.get(realm, freshness, allow, fetch).await
-    }
-
-    /// The text at a document's `jwksUri`. It is not kept here.
-    ///
-    /// # Errors
-    /// [`DiscoveryError`].
-    pub async fn jwks(&self, uri: &str) -> Result<String, DiscoveryError> {
-        let bytes = self.http.get(uri).await?;
-        String::from_utf8(bytes.into()).map_err(|_| DiscoveryError::NoText)
-    }
-
-    /// What was kept and fetched, by name.
-    #[must_use]
-    pub fn figures(&self) -> Vec<(&'static str, u64)> {
-        self.cache.figures()
-    }
-
-    pub(crate) fn clock(&self) -> Arc<dyn Clock> {
-        Arc::clone(&self.clock)
-    }
-
-    pub(super) const fn http(&self) -> &Http {
-        &self.http
-    }
 }
 
 impl From<Busy> for DiscoveryError {
@@ -190,8 +178,96 @@ impl From<Busy> for DiscoveryError {
     }
 }
 
+impl Discovery {
+    /// Creates a client. This blocks while it loads the root certificates.
+    ///
+    /// # Errors
+    /// See [`SetupError`].
+    pub fn new(options: DiscoveryOptions, clock: Arc<dyn Clock>) -> Result<Self, SetupError> {
+        let DiscoveryOptions { egress, resolver, roots, connect_timeout, timeout, configured } =
+            options;
+        for (realm, source) in &configured {
+            if let Source::Url(url) = source {
+                egress
+                    .check(url)
+                    .map_err(|error| SetupError::Url { realm: realm.clone(), error })?;
+            }
+        }
+        let limits = HttpLimits { connect: connect_timeout, total: timeout, bytes: MAX_BYTES };
+        let roots = roots.load().ok_or(SetupError::Roots)?;
+        let http = Http::new(egress, resolver, roots, limits).ok_or(SetupError::Tls)?;
+        let cache = Cache::new(Arc::clone(&clock), 1024, 256);
+        Ok(Self { clock, http, cache, configured, bucket_full_at: Mutex::default() })
+    }
+
+    /// Returns the document of `realm`.
+    ///
+    /// # Errors
+    /// See [`DiscoveryError`].
+    pub async fn document(
+        &self,
+        realm: &RealmName,
+        freshness: Freshness,
+    ) -> Result<Arc<Document>, DiscoveryError> {
+        let (url, is_configured) = match self.configured.get(realm) {
+            Some(Source::Static(document)) => return Ok(Arc::clone(document)),
+            Some(Source::Url(url)) => (url.clone(), true),
+            None => (well_known(realm).ok_or(DiscoveryError::Unmapped)?, false),
+        };
+        let fetch = async {
+            if !is_configured && !self.take_lookup_token() {
+                return Err(DiscoveryError::Busy);
+            }
+            let document = Document::from_slice(&self.http.get(&url).await?)?;
+            if document.realm() != realm {
+                return Err(DiscoveryError::WrongRealm);
+            }
+            let max_age = document.max_age();
+            Ok((document, max_age))
+        };
+        self.cache.get(realm, freshness, fetch).await
+    }
+
+    /// Fetches the JWKS at a document's `jwksUri`, without caching.
+    ///
+    /// # Errors
+    /// See [`DiscoveryError`].
+    pub async fn jwks(&self, uri: &str) -> Result<String, DiscoveryError> {
+        String::from_utf8(self.http.get(uri).await?).map_err(|_| DiscoveryError::InvalidUtf8)
+    }
+
+    fn take_lookup_token(&self) -> bool {
+        let (now, mut full_at) = (self.clock.monotonic(), self.bucket_full_at.lock());
+        let next = (*full_at).max(now).saturating_add(LOOKUP_INTERVAL);
+        let available = next <= now.saturating_add(LOOKUP_INTERVAL * LOOKUP_BURST);
+        if available {
+            *full_at = next;
+        }
+        available
+    }
+}
+
 impl fmt::Debug for Discovery {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Discovery").field("http", &self.http).finish_non_exhaustive()
+        f.debug_struct("Discovery").field("egress", &self.http.egress).finish_non_exhaustive()
     }
+}
+
+/// Returns `https://<realm>/.well-known/mx` if the realm's name is a suitable DNS name.
+///
+/// The name must be lowercase, because realms are case-sensitive and hosts are not. It needs two or
+/// more labels and a letter in the last, which excludes IP addresses and local host names.
+pub(super) fn well_known(realm: &RealmName) -> Option<String> {
+    let name = realm.as_str();
+    let is_label = |label: &str| {
+        (1..=63).contains(&label.len())
+            && label.bytes().all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-'))
+            && !label.starts_with('-')
+            && !label.ends_with('-')
+    };
+    let (_, last) = name.rsplit_once('.')?;
+    let is_valid = name.len() <= 253
+        && name.split('.').all(is_label)
+        && last.bytes().any(|byte| byte.is_ascii_lowercase());
+    is_valid.then(|| format!("https://{name}/.well-known/mx"))
 }

@@ -1,4 +1,5 @@
-use std::num::NonZeroUsize;
+//! Direct delivery over HTTPS.
+
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -7,97 +8,64 @@ use bytes::Bytes;
 use lru::LruCache;
 use mesh_core::name::RealmName;
 use parking_lot::Mutex;
-use url::Url;
 
-use super::{Discovery, DiscoveryError, EndpointKind, FetchError};
-use crate::{Direct, DirectError, DirectErrorKind, Freshness};
+use super::client::Discovery;
+use super::document::EndpointKind;
+use super::egress::FetchError;
+use crate::DirectErrorKind::{Failed, InDoubt, NoWay, TooLarge};
+use crate::{Direct, DirectError, Freshness, cache};
 
-/// The direct way over HTTPS: an envelope is posted to the first endpoint of the realm's document that
-/// may be connected to.
+/// How long a realm's endpoint is skipped after a failure.
+const BACKOFF: Duration = Duration::from_secs(5);
+
+/// Posts envelopes to the first endpoint in a realm's document that the egress rules allow.
 ///
-/// | what happens | told as |
+/// | Outcome | Result |
 /// |---|---|
-/// | status 2xx | taken |
-/// | no document, no endpoint, or one that failed a moment ago | [`NoWay`](DirectErrorKind::NoWay) |
-/// | 413 | [`TooLarge`](DirectErrorKind::TooLarge) |
-/// | no address, no connection, no trusted TLS, 3xx, other 4xx, 503 | [`Failed`](DirectErrorKind::Failed) |
-/// | other 5xx, no answer in time, a connection that broke | [`InDoubt`](DirectErrorKind::InDoubt) |
-///
-/// After a failure the realm has no direct way for
-/// [`back_off`](super::DiscoveryOptions::back_off); 1,024 realms are remembered.
+/// | 2xx | `Ok` |
+/// | no document, no endpoint, or a failure in the last 5 s | [`NoWay`] |
+/// | 413 | [`TooLarge`] |
+/// | DNS, connect or TLS error, 3xx, other 4xx, 503 | [`Failed`] |
+/// | other 5xx, timeout, broken connection | [`InDoubt`] |
 #[derive(Debug)]
 pub struct HttpsDirect {
     discovery: Arc<Discovery>,
-    down: Mutex<LruCache<RealmName, Duration>>,
+    retry_at: Mutex<LruCache<RealmName, Duration>>,
 }
 
 impl HttpsDirect {
-    /// The way to the realms that `discovery` finds.
+    /// Creates a direct route to the realms that `discovery` finds.
     #[must_use]
     pub fn new(discovery: Arc<Discovery>) -> Self {
-        let down = Mutex::new(LruCache::new(NonZeroUsize::MIN.saturating_add(1023)));
-        Self { discovery, down }
-    }
-
-    fn is_down(&self, realm: &RealmName) -> bool {
-        let now = self.discovery.clock().monotonic();
-        let mut down = self.down.lock();
-        let until = down.get(realm).copied();
-        if until.is_some_and(|until| until <= now) {
-            down.pop(realm);
-        }
-        until.is_some_and(|until| now < until)
-    }
-
-    fn is_down_now(&self, realm: &RealmName) {
-        let until = self.discovery.clock().monotonic().saturating_add(self.discovery.back_off);
-        self.down.lock().put(realm.clone(), until);
-    }
-
-    async fn endpoint(&self, realm: &RealmName) -> Result<Url, DirectError> {
-        let no_way =
-            |error: DiscoveryError| DirectError::new(DirectErrorKind::NoWay).caused_by(error);
-        let document = self.discovery.document(realm, Freshness::Kept).await.map_err(no_way)?;
-        let mut refused = None;
-        for url in document.endpoints(EndpointKind::Https) {
-            match self.discovery.http().allowed(url) {
-                Ok(url) => return Ok(url),
-                Err(error) => refused = Some(error),
-            }
-        }
-        let error = DirectError::new(DirectErrorKind::NoWay).detail("no endpoint");
-        Err(match refused {
-            Some(refused) => error.caused_by(refused),
-            None => error,
-        })
+        Self { discovery, retry_at: Mutex::new(LruCache::new(cache::CAPACITY)) }
     }
 }
 
 #[async_trait]
 impl Direct for HttpsDirect {
     async fn send(&self, realm: &RealmName, envelope: Bytes) -> Result<(), DirectError> {
-        if self.is_down(realm) {
-            return Err(DirectError::new(DirectErrorKind::NoWay).detail("it failed a moment ago"));
+        let Discovery { clock, http, .. } = &*self.discovery;
+        if self.retry_at.lock().get(realm).is_some_and(|retry_at| clock.monotonic() < *retry_at) {
+            return Err(DirectError::new(NoWay).detail("the endpoint failed recently"));
         }
-        let url = self.endpoint(realm).await?;
-        let Err(error) = self.discovery.http().post(&url, envelope).await else {
-            return Ok(());
+        let document = self.discovery.document(realm, Freshness::Cached).await;
+        let document = document.map_err(|error| DirectError::new(NoWay).caused_by(error))?;
+        let url = document.endpoints(EndpointKind::Https).find_map(|url| http.egress.url(url).ok());
+        let url = url.ok_or_else(|| DirectError::new(NoWay).detail("no allowed endpoint"))?;
+        let Err(error) = http.post(url, envelope).await else { return Ok(()) };
+        let kind = match error {
+            FetchError::Status(413) => TooLarge,
+            // An overloaded endpoint returns 503 before it accepts anything.
+            FetchError::Status(..500 | 503) => Failed,
+            FetchError::Egress(_)
+            | FetchError::Resolve(_)
+            | FetchError::Connect
+            | FetchError::Tls => Failed,
+            _ => InDoubt,
         };
-        let kind = kind(&error);
-        if kind != DirectErrorKind::TooLarge {
-            self.is_down_now(realm);
+        if kind != TooLarge {
+            self.retry_at.lock().put(realm.clone(), clock.monotonic().saturating_add(BACKOFF));
         }
         Err(DirectError::new(kind).caused_by(error))
-    }
-}
-
-fn kind(error: &FetchError) -> DirectErrorKind {
-    match error {
-        FetchError::Status(413) => DirectErrorKind::TooLarge,
-        // 503 is said by an endpoint that has no room, and it says so before it takes anything.
-        FetchError::Status(503) => DirectErrorKind::Failed,
-        FetchError::Status(500..) => DirectErrorKind::InDoubt,
-        error if error.is_certain() => DirectErrorKind::Failed,
-        _ => DirectErrorKind::InDoubt,
     }
 }

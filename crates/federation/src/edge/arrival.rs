@@ -1,14 +1,15 @@
+//! An incoming message as the guards see it.
+
 use std::fmt;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use mesh_core::guard::Inbound;
-use mesh_core::mx::{Decoded, Envelope, LegacyReply, MailboxKind, Profile, principal_key};
+use mesh_core::mx::{Answer, Decoded, Envelope, LegacyReply, MailboxKind, Profile, principal_key};
 use mesh_core::name::RealmName;
 
 use crate::Answers;
 
-/// A message from another realm as the guards see it: decoded, borrowed from the bytes that came, and
-/// with all that it says still a claim.
+/// A decoded message from another realm. Its contents are untrusted until a guard authenticates it.
 pub struct Arrival<'a> {
     content: Content<'a>,
     profile: Profile,
@@ -19,18 +20,15 @@ pub struct Arrival<'a> {
     awaited: bool,
 }
 
-/// What a mailbox brings.
-#[derive(Debug)]
-#[allow(clippy::large_enum_variant, reason = "made once a message, on the stack")]
-pub(super) enum Content<'a> {
-    /// A request, an event, or an answer in MXENV/1.
+#[allow(clippy::large_enum_variant, reason = "one value per message")]
+enum Content<'a> {
     Envelope(Envelope<'a>),
-    /// A legacy reply, which says neither where it goes nor, perhaps, where it comes from.
+    /// A legacy reply has no destination and may have no sender, so it is not an envelope.
     Reply(LegacyReply<'a>),
 }
 
 impl<'a> Arrival<'a> {
-    /// What `decoded` says, which was read from `bytes` and came to `realm`'s mailbox of this kind.
+    /// Wraps a message that was decoded from `bytes` and arrived in a mailbox of `realm`.
     #[must_use]
     pub fn new(
         decoded: Decoded<'a>,
@@ -55,17 +53,17 @@ impl<'a> Arrival<'a> {
         Self { content, profile, mailbox, principal_key, bytes, proven, awaited: false }
     }
 
-    /// Notes whether it is the answer that a question in `answers` waits for.
-    pub(super) fn look_for_question(&mut self, answers: &Answers) {
+    /// Sets [`Inbound::awaited`] if this is the reply to a request in `answers`.
+    pub(super) fn match_request(&mut self, answers: &Answers) {
         let inbound = self.inbound();
         if inbound.kind.is_answer()
             && let Some(id) = inbound.correlation_id
         {
-            self.awaited = answers.awaits(inbound.from_realm, id);
+            self.awaited = answers.is_pending(inbound.from_realm, id);
         }
     }
 
-    /// What a guard of the core looks at.
+    /// Returns the fields that synchronous guards check.
     #[must_use]
     pub fn inbound(&self) -> Inbound<'_> {
         let mut inbound = match &self.content {
@@ -79,14 +77,12 @@ impl<'a> Arrival<'a> {
         inbound
     }
 
-    /// Notes that the message is proven to be of the realm that it says: for a guard of the stage
-    /// [`Security`](mesh_core::guard::Stage::Security). Guards after it see
-    /// [`Inbound::proven`](mesh_core::guard::Inbound::proven).
+    /// Marks the sending realm as authenticated. Later guards see this as [`Inbound::proven`].
     pub fn prove(&self) {
         self.proven.store(true, Ordering::Relaxed);
     }
 
-    /// The whole envelope. Nothing for a legacy reply, which is none.
+    /// Returns the envelope, or `None` for a legacy reply.
     #[must_use]
     pub fn envelope(&self) -> Option<&Envelope<'a>> {
         match &self.content {
@@ -95,34 +91,34 @@ impl<'a> Arrival<'a> {
         }
     }
 
-    /// The profile it is written in, told by its shape.
+    /// Returns the wire profile.
     #[must_use]
     pub fn profile(&self) -> Profile {
         self.profile
     }
 
-    /// The kind of mailbox that it came in by.
+    /// Returns the kind of mailbox that received the message.
     #[must_use]
     pub fn mailbox(&self) -> MailboxKind {
         self.mailbox
     }
 
-    /// The bytes that came.
+    /// Returns the encoded message.
     #[must_use]
     pub fn bytes(&self) -> &'a [u8] {
         self.bytes
     }
 
-    pub(super) fn content(&self) -> &Content<'a> {
-        &self.content
-    }
-
-    pub(super) fn into_content(self) -> Content<'a> {
-        self.content
+    /// Returns the message as a reply, or `None` if it has no `correlationId`.
+    pub(super) fn to_reply(&self) -> Option<Answer<'a>> {
+        match &self.content {
+            Content::Envelope(envelope) => Decoded::MxEnv(envelope.clone()).as_answer(),
+            Content::Reply(reply) => Decoded::LegacyReply(reply.clone()).as_answer(),
+        }
     }
 }
 
-/// Shows how it came and how long it is: a body may hold what is not for a log.
+/// Omits the body, which may be confidential.
 impl fmt::Debug for Arrival<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Arrival")

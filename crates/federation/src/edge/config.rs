@@ -1,73 +1,38 @@
+//! Gateway configuration.
+
+use std::num::NonZeroUsize;
 use std::sync::Arc;
 use std::time::Duration;
 
-use mesh_core::guard::{Guard, Mode, Policy, RateLimits, ReplayLimits, Stage};
+use mesh_core::guard::ReplayLimits;
 use mesh_core::mx::DEFAULT_MAX_BYTES;
 use mesh_core::name::RealmName;
+use mesh_core::port::QueueGroup;
+use mesh_core::time::Backoff;
 
-use super::AsyncGuard;
+use super::guards::{EdgeRules, RulesError};
+use crate::{Answers, OsRandom, Random, Sign};
 
-/// What an [`Edge`](super::Edge) is made from.
+/// Configuration of an [`Edge`](super::Edge).
 #[derive(Debug)]
 #[non_exhaustive]
 pub struct EdgeConfig {
-    /// The realm that it stands for.
+    /// The local realm.
     pub realm: RealmName,
-    /// What is refused. Can be replaced while it runs.
+    /// The initial guard rules.
     pub rules: EdgeRules,
-    /// How much is remembered against replays. Stays as it is: marks survive a change of the rules.
+    /// Capacity of the replay cache. The cache is not affected by a reload.
     pub replay: ReplayLimits,
-    /// How much may be under way.
+    /// Concurrency and size limits.
     pub limits: EdgeLimits,
-    /// How long a component has for its reply. 5 s unless told (protocol §8).
+    /// Timeout for a component's reply. Default: 5 s (protocol §8).
     pub timeout: Duration,
-    /// Whether a component also gets the whole envelope, as `envelope`. Not unless told.
+    /// Whether components also receive the original envelope, as `envelope`. Default: `false`.
     pub include_envelope: bool,
 }
 
-/// What a gateway refuses; [`Edge::reload`](super::Edge::reload) replaces it without a restart.
-#[derive(Debug, Default)]
-#[non_exhaustive]
-pub struct EdgeRules {
-    /// How far the senders' clocks may be behind. None unless told.
-    pub leeway: Duration,
-    /// How much may come in. Where a reload changes it, all buckets begin full.
-    pub rate: RateLimits,
-    /// What is allowed. All is, unless told.
-    pub policy: Option<Arc<dyn Policy>>,
-    /// Guards of one's own, each after the standard guard of its stage.
-    pub guards: Vec<(Mode, Arc<dyn Guard>)>,
-    /// Guards that have to wait, each after all others of its stage.
-    pub waiting: Vec<(Mode, Arc<dyn AsyncGuard>)>,
-    /// The stages whose standard guards only count. `Addressed` and `Relay` can't be among them:
-    /// without them the gateway would speak for other realms, or to them.
-    pub shadow: Vec<Stage>,
-}
-
-/// How much a gateway has under way at a time. Over each limit a request is answered
-/// `MX.EDGE.RATE_LIMITED`, and may come again with the same `msgId`.
-#[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct EdgeLimits {
-    /// Requests that wait for a component's reply, or whose answer is being sent. 8,192 unless told.
-    pub pending: usize,
-    /// Those of one realm. 1,024 unless told. Realms are claims, so this keeps an honest realm from
-    /// taking all places, and no attacker: that needs a proof of the realm before it.
-    pub pending_per_realm: usize,
-    /// Messages that wait for an [`AsyncGuard`]. 1,024 unless told.
-    pub max_waiting: usize,
-    /// The most bytes of an envelope and of a component's reply. 1 MiB unless told.
-    pub max_bytes: usize,
-    /// The most bytes of an answer to another realm: what its backbone carries. 1 MiB unless told; a
-    /// [`EdgeGateway`](super::EdgeGateway) lowers it to what its backbone says.
-    pub max_answer_bytes: usize,
-    /// The longest `msgId`, `correlationId` or `traceId` of a request, in bytes: they are held while a
-    /// component works. 512 unless told.
-    pub max_id_bytes: usize,
-}
-
 impl EdgeConfig {
-    /// The gateway of `realm` with what the protocol says, and without a policy.
+    /// Returns the protocol's defaults for `realm`, with no policy.
     #[must_use]
     pub fn new(realm: RealmName) -> Self {
         Self {
@@ -81,56 +46,40 @@ impl EdgeConfig {
     }
 }
 
-impl EdgeRules {
-    /// The policy, unless it is in shadow.
-    #[must_use]
-    pub fn enforced_policy(&self) -> Option<Arc<dyn Policy>> {
-        self.policy.clone().filter(|_| !self.shadow.contains(&Stage::Policy))
-    }
-
-    /// The same with this policy.
-    #[must_use]
-    pub fn policy(mut self, policy: impl Policy + 'static) -> Self {
-        self.policy = Some(Arc::new(policy));
-        self
-    }
-
-    /// The same with one guard more.
-    #[must_use]
-    pub fn guard(mut self, mode: Mode, guard: impl Guard + 'static) -> Self {
-        self.guards.push((mode, Arc::new(guard)));
-        self
-    }
-
-    /// The same with one guard more that has to wait.
-    #[must_use]
-    pub fn waiting(mut self, mode: Mode, guard: impl AsyncGuard + 'static) -> Self {
-        self.waiting.push((mode, Arc::new(guard)));
-        self
-    }
-
-    /// The same with the standard guard of this stage in shadow.
-    #[must_use]
-    pub fn shadow(mut self, stage: Stage) -> Self {
-        self.shadow.push(stage);
-        self
-    }
+/// Concurrency and size limits. A request that exceeds a concurrency limit is refused with
+/// `MX.EDGE.RATE_LIMITED` and can be retried with the same `msgId`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct EdgeLimits {
+    /// Maximum number of requests in flight, from arrival until the reply is sent. Default: 8,192.
+    pub pending: usize,
+    /// Maximum number of requests in flight from one realm. Default: 1,024.
+    ///
+    /// An attacker can avoid this limit by inventing realm names unless realms are authenticated.
+    pub pending_per_realm: usize,
+    /// Maximum number of messages waiting for an [`AsyncGuard`](super::AsyncGuard). Default: 1,024.
+    pub max_waiting: usize,
+    /// Maximum size in bytes of an envelope or a component's reply. Default: 1 MiB.
+    pub max_bytes: usize,
+    /// Maximum size in bytes of a reply to another realm. Default: 1 MiB, or the backbone's payload
+    /// limit if that is lower.
+    pub max_reply_bytes: usize,
+    /// Maximum length in bytes of a request's `msgId`, `correlationId` or `traceId`. Default: 512.
+    pub max_id_bytes: usize,
 }
 
 impl EdgeLimits {
-    pub(super) fn check(&self) -> Result<(), RulesError> {
-        let all = [
+    pub(super) fn validate(&self) -> Result<(), RulesError> {
+        let limits = [
             ("pending", self.pending),
             ("pending_per_realm", self.pending_per_realm),
             ("max_waiting", self.max_waiting),
             ("max_bytes", self.max_bytes),
-            ("max_answer_bytes", self.max_answer_bytes),
+            ("max_reply_bytes", self.max_reply_bytes),
             ("max_id_bytes", self.max_id_bytes),
         ];
-        match all.into_iter().find(|(_, limit)| *limit == 0) {
-            Some((name, _)) => Err(RulesError::Zero(name)),
-            None => Ok(()),
-        }
+        let zero = limits.into_iter().find(|(_, limit)| *limit == 0);
+        zero.map_or(Ok(()), |(name, _)| Err(RulesError::ZeroLimit(name)))
     }
 }
 
@@ -141,23 +90,94 @@ impl Default for EdgeLimits {
             pending_per_realm: 1_024,
             max_waiting: 1_024,
             max_bytes: DEFAULT_MAX_BYTES,
-            max_answer_bytes: DEFAULT_MAX_BYTES,
+            max_reply_bytes: DEFAULT_MAX_BYTES,
             max_id_bytes: 512,
         }
     }
 }
 
-/// Why rules can't be taken.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
-pub enum RulesError {
-    /// A stage that can't be in shadow.
-    #[error("the guard of stage {0:?} can't be in shadow")]
-    NotInShadow(Stage),
-    /// Two guards of one name: their counts could not be told apart.
-    #[error("two guards are called {0:?}")]
-    Twice(&'static str),
-    /// A limit that would let nothing through.
-    #[error("the limit {0} is zero")]
-    Zero(&'static str),
+/// Options for the connections and tasks of an [`EdgeGateway`](super::EdgeGateway).
+#[derive(Debug, Clone)]
+#[expect(clippy::exhaustive_structs, reason = "built with struct update syntax")]
+pub struct GatewayOptions {
+    /// Whether to also subscribe to the legacy mailbox with the unescaped realm name (protocol §8).
+    /// Default: `false`.
+    pub legacy_raw_mailbox: bool,
+    /// How replicas of the gateway share the realm's mailboxes.
+    pub sharing: Sharing,
+    /// How the gateway subscribes to replies from components.
+    pub replies: ReplyTopics,
+    /// The table that receives replies to this realm's own requests. Default: none.
+    pub answers: Option<Answers>,
+    /// Whether to forward replies that match no local request to the other replicas. Default: `true`.
+    pub forward_replies: bool,
+    /// Whether to send a [`Notice`](crate::lease::Notice) to local sinks whose events this gateway
+    /// dropped or could not publish. Default: `true`.
+    ///
+    /// Notices are batched per [`cleanup_interval`](Self::cleanup_interval) and never sent to a path
+    /// that the policy denies. The gateway needs permission to publish
+    /// `<component>.emits.lease-notice`.
+    pub notify_sinks: bool,
+    /// Signs MXENV/1 replies (MXSEC/1). Legacy replies cannot be signed. Default: none.
+    pub signer: Option<Arc<dyn Sign>>,
+    /// Buffer size of each mailbox subscription, in messages. Default: 1,024.
+    ///
+    /// The same number of events per realm, and four times as many in total, may wait for earlier
+    /// events to be published.
+    pub buffer: NonZeroUsize,
+    /// Maximum number of messages processed concurrently per mailbox. Default: 256.
+    pub concurrency: NonZeroUsize,
+    /// How long to retry sending a reply, and how long an event waits for earlier events.
+    /// Default: 5 s.
+    pub send_timeout: Duration,
+    /// Delay between attempts to send a reply. Default: 50 ms to 1 s.
+    pub backoff: Backoff,
+    /// Interval at which expired guard state is freed and metrics are reported. Default: 5 s.
+    pub cleanup_interval: Duration,
+    /// The source of IDs.
+    pub random: Arc<dyn Random>,
+}
+
+impl Default for GatewayOptions {
+    fn default() -> Self {
+        Self {
+            legacy_raw_mailbox: false,
+            sharing: Sharing::WherePossible,
+            replies: ReplyTopics::WherePossible,
+            answers: None,
+            forward_replies: true,
+            notify_sinks: true,
+            signer: None,
+            buffer: NonZeroUsize::MIN.saturating_add(1_023),
+            concurrency: NonZeroUsize::MIN.saturating_add(255),
+            send_timeout: Duration::from_secs(5),
+            backoff: Backoff { min: Duration::from_millis(50), max: Duration::from_secs(1) },
+            cleanup_interval: Duration::from_secs(5),
+            random: Arc::new(OsRandom::new()),
+        }
+    }
+}
+
+/// The queue group for a realm's mailboxes.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[expect(clippy::exhaustive_enums, reason = "these are all the choices")]
+pub enum Sharing {
+    /// The group `mx-edge` if the backbone supports queue groups, and otherwise none.
+    WherePossible,
+    /// The given group.
+    Group(QueueGroup),
+    /// No group: this gateway receives every message.
+    Alone,
+}
+
+/// How a gateway subscribes to replies from components.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[expect(clippy::exhaustive_enums, reason = "these are all the choices")]
+pub enum ReplyTopics {
+    /// One subscription to `mx/1/<realm>/_reply.*` if the local bus supports wildcards, and
+    /// otherwise one per request.
+    WherePossible,
+    /// One subscription per request. This costs a round trip to the broker, but replicas do not
+    /// receive each other's replies.
+    Each,
 }

@@ -1,49 +1,49 @@
+//! A live feed of guard decisions.
+
 use std::sync::Arc;
 
 use mesh_core::guard::{Outcome, Trace};
 use mesh_core::mx::{MailboxKind, MsgType, Profile};
 use mesh_core::time::Timestamp;
-use tokio::sync::broadcast;
+use tokio::sync::broadcast::{self, error::RecvError};
 
-use super::Arrival;
+use super::arrival::Arrival;
 
-/// What a gateway decided about one message, and how each guard came to it.
-///
-/// All but the outcome is the sender's claim.
+/// The gateway's decision about one message.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
-pub struct Decided {
-    /// When.
+pub struct DecisionRecord {
+    /// The time of the decision.
     pub at: Timestamp,
-    /// By which kind of mailbox it came.
+    /// The kind of mailbox that received the message.
     pub mailbox: MailboxKind,
-    /// What it was; nothing where it was no envelope.
-    pub what: Option<Message>,
-    /// Its length in bytes.
+    /// The message, or `None` if it could not be decoded.
+    pub message: Option<MessageSummary>,
+    /// The size of the message in bytes.
     pub bytes: usize,
-    /// What was decided. A guard `route` stands for what came after the guards.
+    /// The decision. The guard name `route` stands for checks made after the guards.
     pub outcome: Outcome,
-    /// How each guard came to it. Empty where the message was no envelope.
+    /// The result of each guard. Empty if the message could not be decoded.
     pub trace: Trace,
 }
 
-/// What a decided message said of itself.
+/// The header fields of a message, as stated by its untrusted sender.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
-pub struct Message {
-    /// Its profile.
+pub struct MessageSummary {
+    /// The wire profile.
     pub profile: Profile,
-    /// What it asked or told.
+    /// The message type.
     pub kind: MsgType,
-    /// The realm that it said it came from.
+    /// The sending realm.
     pub from_realm: Option<String>,
-    /// The path that it was for.
+    /// The destination path.
     pub to_path: Option<String>,
-    /// Its id.
+    /// The message ID.
     pub msg_id: Option<String>,
 }
 
-impl Message {
+impl MessageSummary {
     pub(super) fn of(arrival: &Arrival<'_>) -> Self {
         let inbound = arrival.inbound();
         Self {
@@ -56,29 +56,25 @@ impl Message {
     }
 }
 
-/// Decisions as they are made, to one who asked for them ([`Edge::decisions`](super::Edge::decisions)).
+/// A subscription created by [`Edge::decisions`](super::Edge::decisions).
 #[derive(Debug)]
-pub struct Decisions(broadcast::Receiver<Arc<Decided>>);
+pub struct Decisions(pub(super) broadcast::Receiver<Arc<DecisionRecord>>);
 
-/// That many decisions were not told, since their reader was too slow.
+/// The number of decisions that a slow subscriber missed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("{0} decisions were not told to a slow reader")]
-pub struct Missed(pub u64);
+#[error("subscriber lagged by {0} decisions")]
+pub struct Lagged(pub u64);
 
 impl Decisions {
-    pub(super) fn new(receiver: broadcast::Receiver<Arc<Decided>>) -> Self {
-        Self(receiver)
-    }
-
-    /// The next one. `None` when the gateway is gone.
+    /// Receives the next decision, or `None` once the gateway is dropped.
     ///
     /// # Errors
-    /// [`Missed`] where this reader was too slow; the next are told again.
-    pub async fn next(&mut self) -> Option<Result<Arc<Decided>, Missed>> {
+    /// Returns [`Lagged`] if decisions were skipped. The subscription remains usable.
+    pub async fn next(&mut self) -> Option<Result<Arc<DecisionRecord>, Lagged>> {
         match self.0.recv().await {
-            Ok(decided) => Some(Ok(decided)),
-            Err(broadcast::error::RecvError::Lagged(missed)) => Some(Err(Missed(missed))),
-            Err(broadcast::error::RecvError::Closed) => None,
+            Ok(record) => Some(Ok(record)),
+            Err(RecvError::Lagged(count)) => Some(Err(Lagged(count))),
+            Err(RecvError::Closed) => None,
         }
     }
 }

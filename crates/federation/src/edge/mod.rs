@@ -3,33 +3,21 @@
 mod arrival;
 mod config;
 mod decisions;
-#[expect(clippy::module_inception, reason = "the type that the module is named after")]
-mod edge;
+mod engine;
 mod gateway;
 mod guards;
 mod losses;
-mod passage;
+mod ordering;
 mod pending;
-mod places;
-mod reaction;
-mod route;
-mod settle;
-mod tally;
+mod status;
 
 pub use arrival::Arrival;
-pub use config::{EdgeConfig, EdgeLimits, EdgeRules, RulesError};
-pub use decisions::{Decided, Decisions, Message, Missed};
-pub use edge::Edge;
-pub use gateway::{
-    EarStatus, EdgeGateway, EdgeReport, EdgeStatus, GatewayError, GatewayOptions, On, ReplyTopics,
-    Sharing,
-};
-pub use guards::{AsyncGuard, Closed};
-pub use passage::{Release, Waiting};
-pub use reaction::{Ask, Dropped, Outgoing, Reaction, Tell};
-pub use route::Unsent;
-pub use settle::Replied;
-pub use tally::EdgeCounters;
+pub use config::{EdgeConfig, EdgeLimits, GatewayOptions, ReplyTopics, Sharing};
+pub use decisions::{DecisionRecord, Decisions, Lagged, MessageSummary};
+pub use engine::{Ask, Dropped, Edge, Outgoing, Reaction, Release, Replied, Tell, Unsent, Waiting};
+pub use gateway::{EdgeGateway, EdgeReport, GatewayError};
+pub use guards::{AsyncGuard, Closed, EdgeRules, RulesError};
+pub use status::{EdgeCounters, EdgeStatus, On, SubscriptionStatus};
 
 #[cfg(test)]
 mod tests;

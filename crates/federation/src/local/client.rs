@@ -1,58 +1,40 @@
+//! Calls components on the local bus.
+
+use std::num::NonZeroUsize;
 use std::sync::Arc;
 use std::time::Duration;
 
 use mesh_core::json::RawJson;
 use mesh_core::message::Message;
 use mesh_core::mx::{
-    DEFAULT_MAX_BYTES, InternalRequest, MxPath, Plane, ReplyId, Topic, decode_reply,
+    DEFAULT_MAX_BYTES, Fault, InternalRequest, MxPath, Plane, Profile, Topic, TopicError,
+    decode_reply,
 };
 use mesh_core::name::RealmName;
-use mesh_core::port::{Capability, Connection, ErrorKind, PublishOptions, TransportError};
-use tokio::sync::Semaphore;
+use mesh_core::port::{
+    Capability, Connection, ErrorKind, Operation, PublishOptions, ReceiveError, SubscribeOptions,
+    Subscription, TransportError, limited,
+};
+use mesh_core::subject::{Filter, Subject};
+use tokio::sync::watch;
 
-use super::replies::{Replies, ReplyCounts};
-use super::{LocalError, limited};
-use crate::{OsRandom, Random};
+use super::listening::{Heard, Listening};
+use super::task::Task;
+use crate::{AnswerCounts, AnswerLimits, Answers, OsRandom, Random, RegisterError, Reply};
 
-/// Asks components of its own realm, on the local bus (protocol §8, "Inside a realm"). Clones are the
-/// same client.
+/// Calls components of the same realm (protocol §8). Clones share the client.
 ///
-/// Where the bus has wildcards, one subscription to `mx/1/<realm>/_reply.*` hears the replies to all of
-/// its requests; it then hears those to others' requests as well, and passes them over. Where the bus
-/// has none, each request has a subscription of its own. Either way nothing is left behind by a request
-/// that ends or is dropped, and a reply that comes late is counted and forgotten.
+/// If the bus supports wildcards, one subscription to `mx/1/<realm>/_reply.*` receives all replies,
+/// and those meant for other clients are ignored. Otherwise each request has its own subscription.
 ///
 /// ```
-/// # use std::sync::Arc;
-/// # use mesh_core::identity::Principal;
-/// # use mesh_core::name::InstanceName;
-/// use mesh_core::json::RawJson;
-/// use mesh_core::mx::MxPath;
-/// use mesh_core::name::RealmName;
-/// use mesh_federation::{
-///     Call, ComponentHost, HostOptions, LocalError, LocalOptions, LocalRequestReplyClient,
-/// };
+/// use mesh_core::{json::RawJson, port::Connection};
+/// use mesh_federation::{LocalOptions, LocalRequestReplyClient};
 ///
-/// # tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
-/// # let clock = Arc::new(mesh_transport_util::SystemClock::new());
-/// # let broker = mesh_transport_mem::InMemoryFilterBroker::new(clock);
-/// # let connection = broker.connect(Principal::Gateway { name: InstanceName::new("g1")? });
-/// let realm = RealmName::new("shop")?;
-/// let count = MxPath::new("stock.accepts.count")?;
-/// let host = ComponentHost::new(realm.clone(), connection.clone(), HostOptions::default());
-/// let counting = host.accept(count.clone(), |call: Call| async { Ok(call.params) }).await?;
-///
-/// let client = LocalRequestReplyClient::new(realm, connection, LocalOptions::default()).await?;
-/// let params = RawJson::new(r#"{"of": "apples"}"#)?;
-/// assert_eq!(client.request(&count, &params).await?, params);
-///
-/// drop(counting);
-/// # tokio::task::yield_now().await;
-/// let error = client.request(&count, &params).await.unwrap_err();
-/// assert!(matches!(error, LocalError::NoResponders { .. }));
-/// # Ok::<(), Box<dyn std::error::Error>>(())
-/// # })?;
-/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// # async fn run(local: Connection) -> Result<(), Box<dyn std::error::Error>> {
+/// let client = LocalRequestReplyClient::new("shop".parse()?, local, LocalOptions::default()).await?;
+/// let count = client.request(&"stock.accepts.count".parse()?, &RawJson::NULL).await?;
+/// # Ok(()) }
 /// ```
 #[derive(Debug, Clone)]
 pub struct LocalRequestReplyClient(Arc<Inner>);
@@ -62,27 +44,22 @@ struct Inner {
     realm: RealmName,
     local: Connection,
     options: LocalOptions,
-    places: Semaphore,
-    replies: Replies,
-    /// Whether to insist on somebody who takes the request.
-    require_receiver: bool,
+    requests: Answers,
+    /// The task that reads the wildcard subscription, and whether that subscription is active.
+    reader: Option<(Task, watch::Receiver<bool>)>,
 }
 
-/// How a [`LocalRequestReplyClient`] works.
+/// Options for a [`LocalRequestReplyClient`].
 #[derive(Debug, Clone)]
-#[expect(clippy::exhaustive_structs, reason = "callers name fields and take the rest from Default")]
+#[expect(clippy::exhaustive_structs, reason = "built with struct update syntax")]
 pub struct LocalOptions {
-    /// How long a request may take. 5 s unless told.
+    /// Timeout for a request. Default: 5 s.
     pub timeout: Duration,
-    /// How many requests may wait at a time. 4,096 unless told; one more is refused as `Busy`.
+    /// Maximum number of pending requests. Default: 4,096.
     pub pending: usize,
-    /// Whether to find out if somebody takes the command, where the bus can tell
-    /// ([`ReceiverCheck`](Capability::ReceiverCheck)); it costs one more exchange with a broker. Yes unless
-    /// told. Without it, asking nobody is `TimedOut`.
-    pub check_receiver: bool,
-    /// The most bytes of a reply that is read. 1 MiB unless told.
+    /// Maximum size of a reply in bytes. Default: 1 MiB.
     pub max_bytes: usize,
-    /// Where the ids of reply topics come from.
+    /// The source of reply topic IDs.
     pub random: Arc<dyn Random>,
 }
 
@@ -91,52 +68,105 @@ impl Default for LocalOptions {
         Self {
             timeout: Duration::from_secs(5),
             pending: 4096,
-            check_receiver: true,
             max_bytes: DEFAULT_MAX_BYTES,
             random: Arc::new(OsRandom::new()),
         }
     }
 }
 
+/// An error from a request inside the realm.
+#[derive(Debug, Clone, thiserror::Error)]
+#[non_exhaustive]
+pub enum LocalError {
+    /// The command has no handler. A bus that cannot detect this reports a timeout instead.
+    #[error("no responders for {subject}")]
+    NoResponders {
+        /// The command's topic.
+        subject: Subject,
+    },
+    /// No reply arrived in time. The request may have been handled.
+    #[error("request timed out")]
+    TimedOut,
+    /// The client may not publish the request or subscribe to its reply.
+    #[error("permission denied on the local bus")]
+    Denied(#[source] TransportError),
+    /// The request exceeds the payload limit of the bus and was not sent.
+    #[error("request too large")]
+    TooLarge(#[source] TransportError),
+    /// The component returned an error.
+    #[error("{}: {}", .0.code, .0.message)]
+    Failed(Box<Fault<'static>>),
+    /// Too many requests are pending.
+    #[error("limit of {limit} pending requests reached")]
+    Busy {
+        /// The configured limit.
+        limit: usize,
+    },
+    /// The path is not a command path.
+    #[error("{path} is not an `accepts` path")]
+    Plane {
+        /// The given path.
+        path: MxPath<'static>,
+    },
+    /// The realm and path do not fit in a topic.
+    #[error(transparent)]
+    Topic(#[from] TopicError),
+    /// The bus is unreachable or closed.
+    #[error(transparent)]
+    Transport(TransportError),
+}
+
+impl From<TransportError> for LocalError {
+    fn from(error: TransportError) -> Self {
+        match error.kind() {
+            ErrorKind::TimedOut => Self::TimedOut,
+            ErrorKind::Denied => Self::Denied(error),
+            ErrorKind::TooLarge => Self::TooLarge(error),
+            _ => Self::Transport(error),
+        }
+    }
+}
+
 impl LocalRequestReplyClient {
-    /// A client in `realm`, on the realm's local bus.
+    /// Creates a client for `realm` on its local bus.
     ///
     /// # Errors
-    /// The bus refuses the subscription to replies, or can't be reached.
+    /// Fails if the subscription for replies fails.
     pub async fn new(
         realm: RealmName,
         local: Connection,
         options: LocalOptions,
     ) -> Result<Self, TransportError> {
-        let can = |capability| local.transport().capabilities().has(capability);
-        let require_receiver = options.check_receiver && can(Capability::ReceiverCheck);
-        let places = Semaphore::new(options.pending.min(Semaphore::MAX_PERMITS));
-        let replies = if can(Capability::Wildcards) {
-            Replies::shared(&realm, local.clone(), options.pending).await?
-        } else {
-            Replies::apart()
-        };
-        Ok(Self(Arc::new(Inner { realm, local, options, places, replies, require_receiver })))
+        let requests = Answers::new(AnswerLimits { per_realm: usize::MAX, total: options.pending });
+        let mut reader = None;
+        if local.transport().capabilities().has(Capability::Wildcards) {
+            let mut subscribe = SubscribeOptions::default();
+            let pending = NonZeroUsize::new(options.pending).unwrap_or(NonZeroUsize::MIN);
+            subscribe.buffer = subscribe.buffer.max(pending);
+            let replies = Listening::open(local.clone(), reply_filter(&realm)?, subscribe).await?;
+            let (active, is_active) = watch::channel(true);
+            let read = read_replies(replies, requests.clone(), options.max_bytes, active);
+            reader = Some((Task::spawn(read), is_active));
+        }
+        Ok(Self(Arc::new(Inner { realm, local, options, requests, reader })))
     }
 
-    /// The realm.
+    /// Returns the realm.
     #[must_use]
     pub fn realm(&self) -> &RealmName {
         &self.0.realm
     }
 
-    /// How many requests wait, and what became of replies.
+    /// Returns the request statistics.
     #[must_use]
-    pub fn counts(&self) -> ReplyCounts {
-        let places = self.0.options.pending.min(Semaphore::MAX_PERMITS);
-        let in_hand = places.saturating_sub(self.0.places.available_permits());
-        self.0.replies.counts(in_hand)
+    pub fn counts(&self) -> AnswerCounts {
+        self.0.requests.counts()
     }
 
-    /// Asks the component for `path`, within the time of the options.
+    /// Calls the command `path` with the default timeout.
     ///
     /// # Errors
-    /// [`LocalError`].
+    /// See [`LocalError`].
     pub async fn request(
         &self,
         path: &MxPath<'_>,
@@ -145,58 +175,104 @@ impl LocalRequestReplyClient {
         self.request_within(path, params, self.0.options.timeout).await
     }
 
-    /// Asks the component for `path`, within `timeout`.
+    /// Calls the command `path` with the given timeout.
     ///
     /// # Errors
-    /// [`LocalError`].
+    /// See [`LocalError`].
     pub async fn request_within(
         &self,
         path: &MxPath<'_>,
         params: &RawJson<'_>,
         timeout: Duration,
     ) -> Result<RawJson<'static>, LocalError> {
-        let inner = &*self.0;
+        let Inner { realm, local, options, requests, reader } = &*self.0;
         if path.plane() != Plane::Accepts {
             return Err(LocalError::Plane { path: path.clone().into_owned() });
         }
-        let topic = Topic::internal(&inner.realm, path)?;
-        let Ok(_place) = inner.places.try_acquire() else {
-            return Err(LocalError::Busy { limit: inner.options.pending });
+        let subject = Topic::internal(realm, path)?;
+        let reply_id = options.random.reply_id();
+        let (id, reply_to) = (reply_id.to_string(), Topic::internal_reply(realm, reply_id));
+        // Like legacy replies, internal replies do not name their realm.
+        let reply =
+            requests.register(realm, &id, Profile::Legacy).map_err(|error| match error {
+                RegisterError::Closed => closed().into(),
+                _ => LocalError::Busy { limit: options.pending },
+            })?;
+        let request = InternalRequest::new(id, reply_to.clone(), params.borrowed());
+        let message = Message::new(subject.clone(), request.encode());
+        let exchange = async {
+            let transport = local.transport();
+            let mut subscription = None;
+            if let Some((_, active)) = reader {
+                active.clone().wait_for(|active| *active).await.map(drop).map_err(|_| closed())?;
+            } else {
+                let one = SubscribeOptions { buffer: NonZeroUsize::MIN, ..Default::default() };
+                subscription = Some(transport.subscribe(reply_to.into(), one).await?);
+            }
+            let require_receiver = transport.capabilities().has(Capability::ReceiverCheck);
+            let publish = PublishOptions { require_receiver, timeout, ..PublishOptions::default() };
+            transport.publish(message, publish).await.map_err(|error| match error.kind() {
+                ErrorKind::NoResponders => LocalError::NoResponders { subject },
+                _ => error.into(),
+            })?;
+            if let Some(subscription) = subscription {
+                complete(requests, &first_message(subscription).await?, options.max_bytes);
+            }
+            reply.await.map_err(|_| closed())?.map_err(|fault| LocalError::Failed(Box::new(fault)))
         };
-        let id = inner.options.random.reply_id();
-        let reply_to = Topic::internal_reply(&inner.realm, id);
-        let request = InternalRequest::new(id.to_string(), reply_to, params.borrowed());
-        let message = Message::new(topic, request.encode());
-        let work = inner.exchange(id, message, timeout);
-        let reply = limited(&**inner.local.clock(), timeout, work).await;
-        let reply = reply.unwrap_or(Err(LocalError::TimedOut))?;
-        match decode_reply(reply.payload(), inner.options.max_bytes) {
-            Ok(body) => Ok(body.into_owned()),
-            Err(fault) => Err(LocalError::Failed(Box::new(fault.into_owned()))),
+        limited(&**local.clock(), timeout, exchange).await.unwrap_or(Err(LocalError::TimedOut))
+    }
+}
+
+async fn read_replies(
+    mut replies: Listening,
+    requests: Answers,
+    max_bytes: usize,
+    active: watch::Sender<bool>,
+) {
+    loop {
+        match replies.next().await {
+            Heard::Message(message) => complete(&requests, &message, max_bytes),
+            Heard::Gap(lost) => tracing::warn!(lost, "local replies may have been lost"),
+            Heard::Away(error) => {
+                active.send_replace(false);
+                tracing::warn!(%error, "subscription for local replies lost");
+            }
+            Heard::Back => _ = active.send_replace(true),
+            Heard::Closed => return requests.close(),
         }
     }
 }
 
-impl Inner {
-    /// Publishes the request once its reply would be heard, and waits for that.
-    async fn exchange(
-        &self,
-        id: ReplyId,
-        message: Message,
-        timeout: Duration,
-    ) -> Result<Message, LocalError> {
-        let subject = message.subject().clone();
-        let mut reply = self.replies.expect(&self.realm, &self.local, id).await?;
-        let options = PublishOptions {
-            require_receiver: self.require_receiver,
-            timeout,
-            ..PublishOptions::default()
-        };
-        let sent = self.local.transport().publish(message, options).await;
-        sent.map_err(|error| match error.kind() {
-            ErrorKind::NoResponders => LocalError::NoResponders { subject },
-            _ => LocalError::from(error),
-        })?;
-        reply.heard().await
+fn complete(requests: &Answers, message: &Message, max_bytes: usize) {
+    let id = message.subject().as_str().rsplit('.').next().unwrap_or_default();
+    let reply = || -> Reply {
+        let reply = decode_reply(message.payload(), max_bytes);
+        reply.map(RawJson::into_owned).map_err(Fault::into_owned)
+    };
+    // The table counts unmatched replies.
+    let _ = requests.complete(None, id, reply);
+}
+
+/// Returns the filter that matches all reply topics of `realm`.
+pub(crate) fn reply_filter(realm: &RealmName) -> Result<Filter, TransportError> {
+    Filter::new(format!("mx/1/{realm}/_reply.*")).map_err(|error| {
+        TransportError::new(ErrorKind::Invalid, Operation::Subscribe).caused_by(error)
+    })
+}
+
+/// Waits for one message and unsubscribes.
+pub(crate) async fn first_message(mut replies: Subscription) -> Result<Message, TransportError> {
+    loop {
+        match replies.next().await.ok_or_else(closed)? {
+            Ok(message) => return Ok(message),
+            Err(ReceiveError::Ended(error)) => return Err(error),
+            // The message may still arrive after a gap.
+            Err(_) => {}
+        }
     }
+}
+
+fn closed() -> TransportError {
+    TransportError::new(ErrorKind::Closed, Operation::Request)
 }

@@ -1,51 +1,54 @@
+//! Serves commands and publishes events on the local bus.
+
 use std::collections::HashSet;
 use std::num::NonZeroUsize;
+use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use futures_util::FutureExt as _;
 use mesh_core::json::RawJson;
 use mesh_core::message::Message;
-use mesh_core::mx::{DEFAULT_MAX_BYTES, MxPath, Plane, Topic};
+use mesh_core::mx::{
+    DEFAULT_MAX_BYTES, EdgeCode, Fault, InternalRequest, LegacyReply, MxPath, Plane, Topic,
+    TopicError,
+};
 use mesh_core::name::RealmName;
-use mesh_core::port::{Capability, Connection, PublishOptions, QueueGroup, SubscribeOptions};
+use mesh_core::port::{
+    Capability, Connection, ErrorKind, PublishOptions, QueueGroup, SubscribeOptions,
+    TransportError, limited,
+};
+use mesh_core::subject::Subject;
 use parking_lot::Mutex;
+use tokio::sync::oneshot;
+use tokio::task::JoinSet;
 
-use super::registration::Counts;
-use super::serving::Serving;
-use super::{Handler, HostError, Listening, Registration};
+use super::handler::{Call, Handler};
+use super::listening::{Heard, Listening};
+use super::task::Task;
+use crate::Reply;
+use crate::counted::{counted, increment};
 
-/// Where components of a realm live: it takes commands for them, and says their events (protocol §8,
-/// "Inside a realm"). Clones are the same host.
+/// Serves commands and publishes events for a realm's components (protocol §8). Clones share the
+/// host.
 ///
-/// Each command is a subscription to exactly `mx/1/<realm>/<path>`; nothing else is listened to. Where
-/// the local bus has queue groups, several hosts that accept the same path share its calls. Where it has
-/// none each of them handles every call, and the first answer counts.
+/// Each command subscribes to exactly `mx/1/<realm>/<path>`. Hosts that accept the same path share
+/// its calls if the bus supports queue groups. Otherwise each handles every call, and the caller
+/// uses the first reply.
 ///
-/// Only a well-formed reply topic of this realm, `mx/1/<realm>/_reply.<32 hex digits>`, is ever answered
-/// to: a request that names another is counted, and no handler runs for it.
+/// A request is ignored unless its reply topic is `mx/1/<realm>/_reply.<32 hex digits>`.
 ///
 /// ```
-/// # use std::sync::Arc;
-/// # use mesh_core::identity::Principal;
-/// # use mesh_core::name::InstanceName;
-/// use mesh_core::json::RawJson;
-/// use mesh_core::mx::MxPath;
-/// use mesh_core::name::RealmName;
+/// use mesh_core::{json::RawJson, port::Connection};
 /// use mesh_federation::{Call, ComponentHost, HostOptions};
 ///
-/// # tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
-/// # let clock = Arc::new(mesh_transport_util::SystemClock::new());
-/// # let broker = mesh_transport_mem::InMemoryFilterBroker::new(clock);
-/// # let connection = broker.connect(Principal::Gateway { name: InstanceName::new("g1")? });
-/// let host = ComponentHost::new(RealmName::new("shop")?, connection, HostOptions::default());
-/// let count = |_: Call| async { Ok(RawJson::new("[1, 2]").unwrap_or(RawJson::NULL)) };
-/// let counting = host.accept(MxPath::new("stock.accepts.count")?, count).await?;
-///
-/// host.emit(&MxPath::new("stock.emits.changed")?, &RawJson::new(r#"{"n": 1}"#)?).await?;
-/// drop(counting); // Nobody takes the command any more.
-/// # Ok::<(), Box<dyn std::error::Error>>(())
-/// # })?;
-/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// # async fn run(local: Connection) -> Result<(), Box<dyn std::error::Error>> {
+/// let host = ComponentHost::new("shop".parse()?, local, HostOptions::default());
+/// let echo = |call: Call| async { Ok(call.params) };
+/// let _registration = host.accept("stock.accepts.echo".parse()?, echo).await?;
+/// host.emit(&"stock.emits.changed".parse()?, &RawJson::new(r#"{"n": 1}"#)?).await?;
+/// # Ok(()) }
 /// ```
 #[derive(Debug, Clone)]
 pub struct ComponentHost(Arc<Inner>);
@@ -55,35 +58,32 @@ struct Inner {
     realm: RealmName,
     local: Connection,
     options: HostOptions,
-    taken: Arc<Taken>,
+    /// The paths that have a handler.
+    paths: Mutex<HashSet<MxPath<'static>>>,
 }
 
-/// The paths that have a handler here.
-pub(super) type Taken = Mutex<HashSet<MxPath<'static>>>;
-
-/// How a [`ComponentHost`] works.
+/// Options for a [`ComponentHost`].
 #[derive(Debug, Clone)]
-#[expect(clippy::exhaustive_structs, reason = "callers name fields and take the rest from Default")]
+#[expect(clippy::exhaustive_structs, reason = "built with struct update syntax")]
 pub struct HostOptions {
-    /// How many calls of one path are handled at a time. 64 unless told. The next ones wait on the bus.
+    /// Maximum number of concurrent calls per path. Default: 64.
     pub concurrency: NonZeroUsize,
-    /// How many calls of one path may wait. Those beyond are lost, and counted: their askers time out.
-    /// 1,024 unless told.
+    /// Maximum number of buffered calls per path. Further calls are counted as lost and time out.
+    /// Default: 1,024.
     pub buffer: NonZeroUsize,
-    /// How long a handler may take. 30 s unless told. Then it is given up, and the asker told.
+    /// Timeout for a handler. Default: 30 s.
     pub time: Duration,
-    /// With whom calls are shared, where the bus has queue groups: `serve` unless told.
+    /// The queue group, if the bus supports queue groups. Default: `serve`.
     pub group: Option<QueueGroup>,
-    /// The most bytes of a request that is read. 1 MiB unless told.
+    /// Maximum size of a request in bytes. Default: 1 MiB.
     pub max_bytes: usize,
 }
 
 impl Default for HostOptions {
     fn default() -> Self {
-        let subscribe = SubscribeOptions::default();
         Self {
             concurrency: NonZeroUsize::MIN.saturating_add(63),
-            buffer: subscribe.buffer,
+            buffer: SubscribeOptions::default().buffer,
             time: Duration::from_secs(30),
             group: Some(QueueGroup::serve()),
             max_bytes: DEFAULT_MAX_BYTES,
@@ -91,100 +91,302 @@ impl Default for HostOptions {
     }
 }
 
+/// An error from registering a handler or emitting an event.
+#[derive(Debug, Clone, thiserror::Error)]
+#[non_exhaustive]
+pub enum HostError {
+    /// Commands need an `accepts` path, and events an `emits` path.
+    #[error("{path} is not an `{expected}` path")]
+    Plane {
+        /// The given path.
+        path: MxPath<'static>,
+        /// The required plane.
+        expected: Plane,
+    },
+    /// This host already has a handler for the path.
+    #[error("{path} already has a handler")]
+    Taken {
+        /// The given path.
+        path: MxPath<'static>,
+    },
+    /// The realm and path do not fit in a topic.
+    #[error(transparent)]
+    Topic(#[from] TopicError),
+    /// The local bus failed.
+    #[error(transparent)]
+    Transport(#[from] TransportError),
+}
+
+counted! {
+    /// Totals for one command since it was registered.
+    pub struct HostCounts, pub(super) struct HostCounters {
+        /// Calls whose handler returned a body.
+        succeeded,
+        /// Calls whose handler returned an error.
+        failed,
+        /// Calls whose handler panicked.
+        panicked,
+        /// Calls whose handler timed out.
+        timed_out,
+        /// Calls whose handler was cancelled at shutdown.
+        cancelled,
+        /// Messages that were not valid requests.
+        undecodable,
+        /// Requests ignored because their reply topic was not one of this realm's.
+        foreign_reply,
+        /// Replies that could not be published.
+        reply_failed,
+        /// Calls lost to a full buffer.
+        lost,
+        /// Interruptions of the subscription, during which calls may have been missed.
+        interrupted,
+    }
+}
+
+/// The outcome of the calls that were running when [`Registration::close`] was called.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct HostReport {
+    /// Calls that completed.
+    pub finished: u64,
+    /// Calls that were cancelled.
+    pub cancelled: u64,
+}
+
 impl ComponentHost {
-    /// A host of `realm`'s components, on the realm's local bus.
+    /// Creates a host for `realm` on its local bus.
     #[must_use]
     pub fn new(realm: RealmName, local: Connection, options: HostOptions) -> Self {
-        Self(Arc::new(Inner { realm, local, options, taken: Arc::default() }))
+        Self(Arc::new(Inner { realm, local, options, paths: Mutex::default() }))
     }
 
-    /// The realm.
+    /// Returns the realm.
     #[must_use]
     pub fn realm(&self) -> &RealmName {
         &self.0.realm
     }
 
-    /// The local bus.
+    /// Returns the connection to the local bus.
     #[must_use]
     pub fn local(&self) -> &Connection {
         &self.0.local
     }
 
-    /// Takes the command `path` from now on, until the registration is dropped.
+    /// Serves the command `path` until the registration is dropped.
     ///
     /// # Errors
-    /// [`HostError`]: no `accepts` path, a handler is there already, a topic that is too long, or the
-    /// bus refuses it.
+    /// Fails if `path` is not a valid `accepts` path, already has a handler, or cannot be
+    /// subscribed to.
     pub async fn accept(
         &self,
         path: MxPath<'static>,
         handler: impl Handler,
     ) -> Result<Registration, HostError> {
-        let Inner { realm, local, options, taken } = &*self.0;
-        let topic = topic(realm, &path, Plane::Accepts)?;
-        let place = Place::take(taken, &path)?;
-        let counts = Arc::new(Counts::default());
-        let can_share = local.transport().capabilities().has(Capability::QueueGroups);
+        let Inner { local, options, paths, .. } = &*self.0;
+        let topic = self.topic(&path, Plane::Accepts)?;
+        if !paths.lock().insert(path.clone()) {
+            return Err(HostError::Taken { path });
+        }
+        let guard = PathGuard { host: self.clone(), path: path.clone() };
+        let has_groups = local.transport().capabilities().has(Capability::QueueGroups);
         let subscribe = SubscribeOptions {
-            group: options.group.clone().filter(|_| can_share),
+            group: options.group.clone().filter(|_| has_groups),
             buffer: options.buffer,
             ..SubscribeOptions::default()
         };
-        let listening = Listening::open(local.clone(), topic.into(), subscribe).await?;
-        let serving = Serving {
-            connection: local.clone(),
-            realm: realm.clone(),
-            path,
-            time: options.time,
-            max_bytes: options.max_bytes,
-            handler: Arc::new(handler),
-            counts,
-        };
-        Ok(Registration::start(serving, listening, options.concurrency, place))
+        let subscription = Listening::open(local.clone(), topic.into(), subscribe).await?;
+        let (counters, active) = (HostCounters::default(), AtomicBool::new(true));
+        let command = Arc::new(Command { host: self.clone(), path, counters, active });
+        let (stop, stopped) = oneshot::channel();
+        let task =
+            Task::spawn(Arc::clone(&command).serve(Arc::new(handler), subscription, stopped));
+        Ok(Registration { command, stop, task, _guard: guard })
     }
 
-    /// Says an event: publishes the bare body to `mx/1/<realm>/<path>`. Returns when the bus has it;
-    /// nobody need listen.
+    /// Publishes `body` to `mx/1/<realm>/<path>`. Succeeds even if there are no subscribers.
     ///
     /// # Errors
-    /// [`HostError`]: no `emits` path, a topic that is too long, or the bus refuses it.
+    /// Fails if `path` is not a valid `emits` path or publishing fails.
     pub async fn emit(&self, path: &MxPath<'_>, body: &RawJson<'_>) -> Result<(), HostError> {
-        let topic = topic(&self.0.realm, path, Plane::Emits)?;
-        let message = Message::new(topic, body.as_str().to_owned());
-        let transport = self.0.local.transport();
-        Ok(transport.publish(message, PublishOptions::default()).await?)
+        let message = Message::new(self.topic(path, Plane::Emits)?, body.as_str().to_owned());
+        Ok(self.0.local.transport().publish(message, PublishOptions::default()).await?)
+    }
+
+    fn topic(&self, path: &MxPath<'_>, expected: Plane) -> Result<Subject, HostError> {
+        if path.plane() != expected {
+            return Err(HostError::Plane { path: path.clone().into_owned(), expected });
+        }
+        Ok(Topic::internal(&self.0.realm, path)?)
     }
 }
 
-fn topic(
-    realm: &RealmName,
-    path: &MxPath<'_>,
-    expected: Plane,
-) -> Result<mesh_core::subject::Subject, HostError> {
-    if path.plane() != expected {
-        return Err(HostError::Plane { path: path.clone().into_owned(), expected });
-    }
-    Ok(Topic::internal(realm, path)?)
-}
-
-/// A path's place among those that have a handler.
+/// Frees a path on drop.
 #[derive(Debug)]
-pub(super) struct Place {
-    taken: Arc<Taken>,
+struct PathGuard {
+    host: ComponentHost,
     path: MxPath<'static>,
 }
 
-impl Place {
-    fn take(taken: &Arc<Taken>, path: &MxPath<'static>) -> Result<Self, HostError> {
-        if !taken.lock().insert(path.clone()) {
-            return Err(HostError::Taken { path: path.clone() });
-        }
-        Ok(Self { taken: Arc::clone(taken), path: path.clone() })
+impl Drop for PathGuard {
+    fn drop(&mut self) {
+        self.host.0.paths.lock().remove(&self.path);
     }
 }
 
-impl Drop for Place {
-    fn drop(&mut self) {
-        self.taken.lock().remove(&self.path);
+/// A registered command. Dropping it unsubscribes and cancels the running handlers.
+#[derive(Debug)]
+#[must_use = "dropping this unregisters the command"]
+pub struct Registration {
+    command: Arc<Command>,
+    stop: oneshot::Sender<Duration>,
+    task: Task,
+    _guard: PathGuard,
+}
+
+impl Registration {
+    /// Returns the command's path.
+    #[must_use]
+    pub fn path(&self) -> &MxPath<'static> {
+        &self.command.path
+    }
+
+    /// Returns the command's totals.
+    #[must_use]
+    pub fn counts(&self) -> HostCounts {
+        self.command.counters.read()
+    }
+
+    /// Returns whether the subscription is active.
+    #[must_use]
+    pub fn is_active(&self) -> bool {
+        self.command.active.load(Ordering::Relaxed)
+    }
+
+    /// Unsubscribes and waits up to `timeout` for the running handlers.
+    pub async fn close(mut self, timeout: Duration) -> HostReport {
+        let before = self.counts();
+        let deadline = self.command.host.local().clock().monotonic().saturating_add(timeout);
+        // Fails only if the task has already ended with the connection.
+        let _ = self.stop.send(deadline);
+        self.task.ended().await;
+        let after = self.command.counters.read();
+        let finished = |c: HostCounts| c.succeeded + c.failed + c.panicked + c.timed_out;
+        HostReport {
+            finished: finished(after) - finished(before),
+            cancelled: after.cancelled - before.cancelled,
+        }
+    }
+}
+
+#[derive(Debug)]
+struct Command {
+    host: ComponentHost,
+    path: MxPath<'static>,
+    counters: HostCounters,
+    active: AtomicBool,
+}
+
+impl Command {
+    /// Dispatches calls until `stop` delivers a shutdown deadline or the connection closes.
+    async fn serve(
+        self: Arc<Self>,
+        handler: Arc<dyn Handler>,
+        mut subscription: Listening,
+        mut stop: oneshot::Receiver<Duration>,
+    ) {
+        let Inner { local, options, .. } = &*self.host.0;
+        let mut running = JoinSet::new();
+        let deadline = loop {
+            let item = tokio::select! {
+                biased;
+                deadline = &mut stop => break deadline.unwrap_or_default(),
+                Some(_) = running.join_next() => continue,
+                item = subscription.next(), if running.len() < options.concurrency.get() => item,
+            };
+            match item {
+                Heard::Message(message) => {
+                    running.spawn(Arc::clone(&self).call(Arc::clone(&handler), message));
+                }
+                Heard::Gap(Some(lost)) => {
+                    self.counters.lost.fetch_add(lost, Ordering::Relaxed);
+                    tracing::warn!(path = %self.path, lost, "slow consumer: calls lost");
+                }
+                Heard::Gap(None) => increment(&self.counters.interrupted),
+                Heard::Away(error) => {
+                    self.active.store(false, Ordering::Relaxed);
+                    increment(&self.counters.interrupted);
+                    tracing::warn!(path = %self.path, %error, "subscription lost");
+                }
+                Heard::Back => self.active.store(true, Ordering::Relaxed),
+                // No reply can be sent, so there is no reason to wait for handlers.
+                Heard::Closed => break Duration::ZERO,
+            }
+        };
+        self.active.store(false, Ordering::Relaxed);
+        drop(subscription);
+        let timeout = deadline.saturating_sub(local.clock().monotonic());
+        let drain = async { while running.join_next().await.is_some() {} };
+        limited(&**local.clock(), timeout, drain).await;
+        running.abort_all();
+        while let Some(result) = running.join_next().await {
+            if result.is_err() {
+                increment(&self.counters.cancelled);
+            }
+        }
+    }
+
+    async fn call(self: Arc<Self>, handler: Arc<dyn Handler>, message: Message) {
+        let Inner { realm, local, options, .. } = &*self.host.0;
+        let (counters, path) = (&self.counters, &self.path);
+        let request = match InternalRequest::decode(message.payload(), options.max_bytes) {
+            Ok(request) => request,
+            Err(error) => {
+                increment(&counters.undecodable);
+                return tracing::debug!(%path, %error, "ignoring an invalid request");
+            }
+        };
+        let reply_to = request.reply_to.clone();
+        if !matches!(reply_to.as_str().parse(), Ok(Topic::InternalReply(of, _)) if of == *realm) {
+            increment(&counters.foreign_reply);
+            return tracing::warn!(%path, %reply_to, "ignoring a request with a foreign reply topic");
+        }
+
+        let call = Call::from_request(path.clone(), request);
+        let id = call.correlation_id.clone();
+        let failure = |message| Err(Fault::edge(EdgeCode::HandlerError, message));
+        let work = AssertUnwindSafe(async { handler.handle(call).await }).catch_unwind();
+        let (counter, reply) = match limited(&**local.clock(), options.time, work).await {
+            Some(Ok(Ok(body))) => (&counters.succeeded, Ok(body)),
+            Some(Ok(Err(fault))) => (&counters.failed, Err(fault)),
+            Some(Err(_)) => {
+                // The panic message may be confidential, and the panic hook has already printed it.
+                tracing::error!(%path, "handler panicked");
+                (&counters.panicked, failure("the handler panicked"))
+            }
+            None => {
+                tracing::warn!(%path, "handler timed out");
+                (&counters.timed_out, failure("the handler timed out"))
+            }
+        };
+        increment(counter);
+
+        let publish = |reply: Reply| {
+            // A reply inside a realm has the same fields as a legacy reply.
+            let mut encoded = LegacyReply::new(&*id, reply.is_ok());
+            match reply {
+                Ok(body) => encoded.body = Some(body),
+                Err(fault) => encoded.error = Some(fault),
+            }
+            let message = Message::new(reply_to.clone(), encoded.encode());
+            local.transport().publish(message, PublishOptions::default())
+        };
+        let mut result = publish(reply).await;
+        if result.as_ref().is_err_and(|error| error.kind() == ErrorKind::TooLarge) {
+            result = publish(failure("reply too large")).await;
+        }
+        if let Err(error) = result {
+            increment(&counters.reply_failed);
+            tracing::warn!(%path, %error, "failed to send a reply");
+        }
     }
 }

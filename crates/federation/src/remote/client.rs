@@ -1,234 +1,264 @@
+//! The client through which a service acts as a realm.
+
+use std::collections::HashMap;
+use std::num::NonZeroUsize;
 use std::sync::Arc;
 use std::time::Duration;
 
 use mesh_core::json::RawJson;
-use mesh_core::mx::{MxPath, Profile};
+use mesh_core::message::Message;
+use mesh_core::mx::{Address, Envelope, MsgType, MxPath, MxUri, Party, Plane, Profile, Topic};
 use mesh_core::name::RealmName;
-use mesh_core::port::{Connection, TransportError};
-use parking_lot::Mutex;
+use mesh_core::port::{
+    Clock, Connection, PublishOptions, SubscribeOptions, TransportError, limited,
+};
+use parking_lot::{Mutex, RwLock};
 use tokio::sync::{Semaphore, watch};
 
-use super::profiles::Profiles;
-use super::{RealmOptions, ResolvedClient, StartError};
+use super::error::{RemoteError, StartError};
+use super::resolved::{ResolvedClient, Sent};
 use crate::edge::{EdgeConfig, EdgeGateway, EdgeReport, GatewayOptions};
 use crate::lease::{FederationFacade, FederationOptions, FederationStatus};
-use crate::local::limited;
 use crate::{
-    Answers, ComponentHost, Handler, HostError, LocalRequestReplyClient, Random, Registration,
+    AnswerLimits, Answers, ComponentHost, Handler, HostError, HostOptions, LocalOptions,
+    LocalRequestReplyClient, OsRandom, Random, Registration,
 };
 
-/// A realm of its own, for a service that calls components of other realms by their MXURI, watches their
-/// events, and is called. Clones are the same client.
+/// The reply path in outgoing requests. It has no subscriber: replies are matched by realm and
+/// `correlationId`.
+const REPLY_PATH: &str = "client.accepts.answer";
+
+/// The upper bound for [`RealmOptions::watches`], so that all permits can be acquired at once.
+const MAX_WATCHES: usize = 1 << 20;
+
+/// Calls and watches other realms, and serves this realm's components. Clones share the client.
 ///
-/// It has two buses. On the backbone it sends to the mailboxes of other realms, each in the profile that
-/// was [chosen for it](Self::set_profile); on the local bus are its own components. What comes in is its
-/// gateway's to read: that gives answers to the [`Answers`] that this client waits at, and brings calls
-/// and events to the local bus.
-///
-/// Another realm is what it says that it is, unless the backbone or MXSEC proves it.
+/// Outgoing messages go to the other realm's mailbox, in the profile
+/// [set for that realm](Self::set_profile). Incoming messages pass through this realm's gateway.
+/// Realm names are unauthenticated unless the backbone or MXSEC/1 verifies them.
 ///
 /// ```
-/// # use std::sync::Arc;
-/// # use mesh_core::identity::Principal;
-/// # use mesh_core::name::InstanceName;
-/// # use mesh_transport_mem::{InMemoryExactBroker, InMemoryFilterBroker};
-/// use mesh_core::json::RawJson;
-/// use mesh_core::mx::{MxPath, Profile};
-/// use mesh_core::name::RealmName;
+/// use mesh_core::{json::RawJson, port::Connection};
 /// use mesh_federation::edge::EdgeConfig;
-/// use mesh_federation::{Call, RealmClient, RealmOptions, RemoteError, ResolvedClient, Seen};
+/// use mesh_federation::{RealmClient, RealmOptions, ResolvedClient, Seen};
 ///
-/// # let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-/// # runtime.block_on(async {
-/// # let clock = Arc::new(mesh_transport_util::SystemClock::new());
-/// # let backbone = InMemoryExactBroker::new(clock.clone());
-/// # let connections = || -> Result<_, mesh_core::name::NameError> {
-/// #     let gateway = Principal::Gateway { name: InstanceName::new("g1")? };
-/// #     let local = InMemoryFilterBroker::new(clock.clone()).connect(gateway.clone());
-/// #     Ok((backbone.connect(gateway), local))
-/// # };
-/// let (backbone, local) = connections()?;
-/// let config = EdgeConfig::new(RealmName::new("shop.example")?);
-/// let outside = ResolvedClient::new(backbone);
-/// let shop = RealmClient::start(config, outside, local, RealmOptions::default()).await?;
-/// let count = MxPath::new("stock.accepts.count")?;
-/// let _counting = shop.accept(count, |call: Call| async { Ok(call.params) }).await?;
+/// # async fn run(backbone: Connection, local: Connection) -> Result<(), Box<dyn std::error::Error>> {
+/// let config = EdgeConfig::new("home.example".parse()?);
+/// let outbound = ResolvedClient::new(backbone);
+/// let home = RealmClient::start(config, outbound, local, RealmOptions::default()).await?;
 ///
-/// // Elsewhere.
-/// let (backbone, local) = connections()?;
-/// let config = EdgeConfig::new(RealmName::new("home.example")?);
-/// let outside = ResolvedClient::new(backbone);
-/// let home = RealmClient::start(config, outside, local, RealmOptions::default()).await?;
-///
-/// let body = RawJson::new(r#"{"of": "apples"}"#)?;
-/// let uri = "matrix://shop.example/stock.accepts.count";
-/// assert_eq!(home.call(uri, &body).await?, body);
-/// home.set_profile(shop.realm().clone(), Profile::Legacy);
-/// assert_eq!(home.call(uri, &body).await?, body);
-/// let nobody = home.call("matrix://away.example/a.accepts.b", &body).await;
-/// assert!(matches!(nobody, Err(RemoteError::Unavailable(_))));
-///
+/// let count = home.call("matrix://shop.example/stock.accepts.count", &RawJson::NULL).await?;
 /// let mut sales = home.watch("matrix://shop.example/stock.emits.sold").await?;
-/// shop.emit(&MxPath::new("stock.emits.sold")?, &body).await?;
-/// assert!(matches!(sales.next().await, Seen::Event(sold) if sold == body));
-/// # Ok::<(), Box<dyn std::error::Error>>(())
-/// # })?;
-/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// if let Seen::Event(sale) = sales.next().await {
+///     println!("{sale}");
+/// }
+/// # Ok(()) }
 /// ```
 #[derive(Debug, Clone)]
 pub struct RealmClient(pub(super) Arc<Inner>);
 
 #[derive(Debug)]
 pub(super) struct Inner {
-    pub(super) realm: RealmName,
-    pub(super) outside: ResolvedClient,
-    pub(super) answers: Answers,
-    pub(super) host: ComponentHost,
-    pub(super) inside: LocalRequestReplyClient,
-    pub(super) profiles: Profiles,
+    outbound: ResolvedClient,
+    answers: Answers,
+    host: ComponentHost,
+    local: LocalRequestReplyClient,
+    profiles: RwLock<HashMap<RealmName, Profile>>,
     pub(super) options: RealmOptions,
+    /// Each watch holds a permit until its lease has ended.
     pub(super) watches: Arc<Semaphore>,
-    closing: watch::Sender<bool>,
-    /// Taken when it is closed.
+    pub(super) closing: watch::Sender<bool>,
     facade: Mutex<Option<FederationFacade>>,
     gateway: Option<EdgeGateway>,
 }
 
-/// A semaphore can hand out all of them at once.
-const MOST_WATCHES: usize = 1 << 20;
+/// Options for a [`RealmClient`].
+#[derive(Debug, Clone)]
+#[expect(clippy::exhaustive_structs, reason = "built with struct update syntax")]
+pub struct RealmOptions {
+    /// Timeout for a call. Default: 10 s, twice the timeout of a remote gateway.
+    pub deadline: Duration,
+    /// The profile for realms that have none set. Default: MXENV/1.
+    pub profile: Profile,
+    /// The lease duration that watches request, from 3 s to 1 h. Default: 60 s.
+    pub lease: Duration,
+    /// How long a watch tries to replace a lost lease. Default: 10 min.
+    pub resubscribe_timeout: Duration,
+    /// Maximum number of watches. Default: 1,024.
+    pub watches: usize,
+    /// Number of events buffered per watch. Further events are reported as missed. Default: 1,024.
+    pub watch_buffer: NonZeroUsize,
+    /// Limits on pending calls to other realms.
+    pub answers: AnswerLimits,
+    /// Options for the embedded gateway. Its `answers` field is ignored.
+    pub gateway: GatewayOptions,
+    /// Options for the embedded facade that lets other realms watch this one, or `None` to run
+    /// without it. Default: enabled.
+    pub events: Option<FederationOptions>,
+    /// Options for serving this realm's components.
+    pub host: HostOptions,
+    /// Options for calls within this realm.
+    pub local: LocalOptions,
+    /// The source of IDs.
+    pub random: Arc<dyn Random>,
+}
+
+impl Default for RealmOptions {
+    fn default() -> Self {
+        Self {
+            deadline: Duration::from_secs(10),
+            profile: Profile::MxEnv1,
+            lease: Duration::from_secs(60),
+            resubscribe_timeout: Duration::from_secs(600),
+            watches: 1024,
+            watch_buffer: SubscribeOptions::default().buffer,
+            answers: AnswerLimits::default(),
+            gateway: GatewayOptions::default(),
+            events: Some(FederationOptions::default()),
+            host: HostOptions::default(),
+            local: LocalOptions::default(),
+            random: Arc::new(OsRandom::new()),
+        }
+    }
+}
+
+/// Options for one call or event.
+#[derive(Debug, Clone, Default)]
+#[expect(clippy::exhaustive_structs, reason = "built with struct update syntax")]
+pub struct CallOptions {
+    /// Overrides the client's timeout.
+    pub deadline: Option<Duration>,
+    /// The `msgId`. Reuse it when retrying, so that the message is handled once. Default: random.
+    pub msg_id: Option<String>,
+    /// The principal on whose behalf the message is sent: a string or `{"iss", "sub"}`.
+    pub principal: Option<RawJson<'static>>,
+    /// Overrides the profile set for the realm.
+    pub profile: Option<Profile>,
+    /// The `traceId`. It is omitted in the legacy profile.
+    pub trace_id: Option<String>,
+}
 
 impl RealmClient {
-    /// A realm of its own, with a gateway of its own: `config` says what that lets in, `outside` is how
-    /// other realms are reached, and `local` the realm's own bus. When this returns, the realm can be
-    /// called, and its events be watched.
+    /// Starts a realm with an embedded gateway. Other realms can call and watch it once this returns.
     ///
-    /// Several instances of one realm share its mailboxes where the backbone can do that, and then need
-    /// one local bus: an answer may come to another instance than asked, which hands it over there.
+    /// Replicas of a realm share its mailboxes if the backbone supports queue groups. They must then
+    /// share one local bus, over which they forward replies to each other.
     ///
     /// # Errors
-    /// [`StartError`]: the configuration makes no sense, or a bus refuses what is needed.
+    /// Fails if the configuration is invalid or a subscription fails.
     pub async fn start(
         config: EdgeConfig,
-        outside: ResolvedClient,
+        outbound: ResolvedClient,
         local: Connection,
         options: RealmOptions,
     ) -> Result<Self, StartError> {
         let answers = Answers::new(options.answers);
-        let realm = config.realm.clone();
-        let backbone = outside.backbone().clone();
-        let host = ComponentHost::new(realm.clone(), local.clone(), options.host.clone());
-        // Whoever is let in finds the commands there.
-        let facade = match options.events.clone() {
-            Some(events) => {
-                let sign = events.sign.clone().or_else(|| outside.signer().cloned());
-                // Who may not reach a path hears nothing of it either.
-                let policy = events.policy.clone().or_else(|| config.rules.enforced_policy());
-                let events = FederationOptions { sign, policy, ..events };
-                Some(FederationFacade::start(&host, backbone.clone(), events).await?)
-            }
-            None => None,
-        };
-        // Who proves what it sends proves what it answers.
-        let signer = options.gateway.signer.clone().or_else(|| outside.signer().cloned());
-        let answers_to = Some(answers.clone());
-        let how = GatewayOptions { answers: answers_to, signer, ..options.gateway.clone() };
-        let gateway = EdgeGateway::start(config, backbone, local, how).await?;
-        Ok(Self::make(host, outside, answers, options, facade, Some(gateway)).await?)
+        let backbone = outbound.backbone().clone();
+        let host = ComponentHost::new(config.realm.clone(), local.clone(), options.host.clone());
+        // The facade starts first, so that its commands exist when the gateway admits a request.
+        let mut facade = None;
+        if let Some(mut events) = options.events.clone() {
+            events.sign = events.sign.or_else(|| outbound.signer.clone());
+            events.policy = events.policy.or_else(|| config.rules.enforced_policy());
+            facade = Some(FederationFacade::start(&host, backbone.clone(), events).await?);
+        }
+        let mut gateway = options.gateway.clone();
+        gateway.answers = Some(answers.clone());
+        gateway.signer = gateway.signer.or_else(|| outbound.signer.clone());
+        let gateway = EdgeGateway::start(config, backbone, local, gateway).await?;
+        Ok(Self::build(host, outbound, answers, options, facade, Some(gateway)).await?)
     }
 
-    /// A client beside a gateway that is run elsewhere in this process: that one is given the same
-    /// `answers` and the same `local` bus.
+    /// Creates a client for a separately started gateway that uses the same `answers` and local bus.
     ///
     /// # Errors
-    /// The local bus can't be listened to.
+    /// Fails if the subscription for local replies fails.
     pub async fn new(
         realm: RealmName,
-        outside: ResolvedClient,
+        outbound: ResolvedClient,
         local: Connection,
         answers: Answers,
         options: RealmOptions,
     ) -> Result<Self, TransportError> {
         let host = ComponentHost::new(realm, local, options.host.clone());
-        Self::make(host, outside, answers, options, None, None).await
+        Self::build(host, outbound, answers, options, None, None).await
     }
 
-    async fn make(
+    async fn build(
         host: ComponentHost,
-        outside: ResolvedClient,
+        outbound: ResolvedClient,
         answers: Answers,
-        options: RealmOptions,
+        mut options: RealmOptions,
         facade: Option<FederationFacade>,
         gateway: Option<EdgeGateway>,
     ) -> Result<Self, TransportError> {
         let (realm, local) = (host.realm().clone(), host.local().clone());
-        let inside = LocalRequestReplyClient::new(realm.clone(), local, options.local.clone());
+        options.watches = options.watches.min(MAX_WATCHES);
         Ok(Self(Arc::new(Inner {
-            realm,
-            outside,
+            local: LocalRequestReplyClient::new(realm, local, options.local.clone()).await?,
+            profiles: RwLock::default(),
+            watches: Arc::new(Semaphore::new(options.watches)),
+            closing: watch::Sender::new(false),
+            facade: Mutex::new(facade),
+            outbound,
             answers,
             host,
-            inside: inside.await?,
-            profiles: Profiles::new(options.profile),
-            watches: Arc::new(Semaphore::new(options.watches.min(MOST_WATCHES))),
-            closing: watch::Sender::new(false),
             options,
-            facade: Mutex::new(facade),
             gateway,
         })))
     }
 
-    /// The realm.
+    /// Returns the local realm.
     #[must_use]
     pub fn realm(&self) -> &RealmName {
-        &self.0.realm
+        self.0.host.realm()
     }
 
-    /// What waits for answers of other realms.
+    /// Returns the table of pending calls.
     #[must_use]
     pub fn answers(&self) -> &Answers {
         &self.0.answers
     }
 
-    /// How messages reach other realms.
+    /// Returns the outbound client.
     #[must_use]
     pub fn outside(&self) -> &ResolvedClient {
-        &self.0.outside
+        &self.0.outbound
     }
 
-    /// The realm's own components.
+    /// Returns the host of this realm's components.
     #[must_use]
     pub fn host(&self) -> &ComponentHost {
         &self.0.host
     }
 
-    /// The gateway, where it is this client's own.
+    /// Returns the embedded gateway, if any.
     #[must_use]
     pub fn gateway(&self) -> Option<&EdgeGateway> {
         self.0.gateway.as_ref()
     }
 
-    /// How it stands with those who watch this realm, where this client sees to that.
+    /// Returns the status of the embedded lease facade, if any.
     #[must_use]
     pub fn watched(&self) -> Option<FederationStatus> {
         self.0.facade.lock().as_ref().map(FederationFacade::status)
     }
 
-    /// The profile that `realm` is written to in.
+    /// Returns the profile used for messages to `realm`.
     #[must_use]
     pub fn profile(&self, realm: &RealmName) -> Profile {
-        self.0.profiles.of(realm)
+        self.0.profiles.read().get(realm).copied().unwrap_or(self.0.options.profile)
     }
 
-    /// Writes to `realm` in this profile from now on. What is under way keeps the one it was sent in, and
-    /// its answer is taken in either.
+    /// Sets the profile for later messages to `realm`. Pending calls are not affected.
     pub fn set_profile(&self, realm: RealmName, profile: Profile) {
-        self.0.profiles.set(realm, profile);
+        self.0.profiles.write().insert(realm, profile);
     }
 
-    /// Takes the command `path` of this realm from now on, from other realms and from inside.
+    /// Serves the command `path` for local and remote callers.
     ///
     /// # Errors
-    /// As [`ComponentHost::accept`].
+    /// See [`ComponentHost::accept`].
     pub async fn accept(
         &self,
         path: MxPath<'static>,
@@ -237,19 +267,92 @@ impl RealmClient {
         self.0.host.accept(path, handler).await
     }
 
-    /// Ends all watches, and waits for that; then tells who watches this realm that it ends; then closes the
-    /// gateway, and lets components finish what came in; then tells who waits for an answer that there will
-    /// be none. Each of the three waits takes `timeout` at most. Nothing more can be asked afterwards. The
-    /// buses are their owner's to close.
+    /// Publishes an event of this realm to all watchers.
+    ///
+    /// # Errors
+    /// See [`ComponentHost::emit`].
+    pub async fn emit(&self, path: &MxPath<'_>, body: &RawJson<'_>) -> Result<(), HostError> {
+        self.0.host.emit(path, body).await
+    }
+
+    /// Calls the command at `matrix://<realm>/<path>`. A call to this realm uses the local bus.
+    ///
+    /// # Errors
+    /// See [`RemoteError`].
+    pub async fn call(
+        &self,
+        uri: &str,
+        body: &RawJson<'_>,
+    ) -> Result<RawJson<'static>, RemoteError> {
+        self.call_with(&MxUri::parse(uri)?, body, &CallOptions::default()).await
+    }
+
+    /// Calls the command at `uri` with the given options.
+    ///
+    /// # Errors
+    /// See [`RemoteError`].
+    pub async fn call_with(
+        &self,
+        uri: &MxUri<'_>,
+        body: &RawJson<'_>,
+        options: &CallOptions,
+    ) -> Result<RawJson<'static>, RemoteError> {
+        require_plane(uri, Plane::Accepts)?;
+        let timeout = options.deadline.unwrap_or(self.0.options.deadline);
+        if *uri.realm() == *self.realm() {
+            return Ok(self.0.local.request_within(uri.path(), body, timeout).await?);
+        }
+        let correlation_id = self.0.options.random.id();
+        let (mut envelope, profile) = self.envelope(MsgType::Cmd, uri, body, options);
+        let reply = self.0.answers.register(&uri.realm().to_name(), &correlation_id, profile)?;
+        envelope.correlation_id = Some(correlation_id.into());
+        envelope.reply_to = Some(Party::new(self.realm(), MxPath::new(REPLY_PATH).ok()));
+        let exchange = async {
+            // A reply may arrive even if the send was not confirmed.
+            let _: Sent = self.0.outbound.send(envelope, profile, timeout).await?;
+            Ok(reply.await.map_err(|_| RemoteError::Closed)??)
+        };
+        limited(self.clock(), timeout, exchange).await.unwrap_or(Err(RemoteError::TimedOut))
+    }
+
+    /// Sends an event to the `emits` path `uri`, where the receiving gateway publishes it.
+    ///
+    /// # Errors
+    /// See [`RemoteError`]. After [`TimedOut`](RemoteError::TimedOut), the event may have been sent.
+    pub async fn tell(
+        &self,
+        uri: &MxUri<'_>,
+        body: &RawJson<'_>,
+        options: &CallOptions,
+    ) -> Result<(), RemoteError> {
+        require_plane(uri, Plane::Emits)?;
+        if *uri.realm() == *self.realm() {
+            let topic = Topic::internal(self.realm(), uri.path())?;
+            let message = Message::new(topic, body.as_str().to_owned());
+            let local = self.0.host.local().transport();
+            return Ok(local.publish(message, PublishOptions::default()).await?);
+        }
+        let (mut envelope, profile) = self.envelope(MsgType::Evt, uri, body, options);
+        if profile == Profile::Legacy {
+            // The legacy profile requires a `correlationId`, even for events.
+            envelope.correlation_id = envelope.msg_id.clone();
+        }
+        let timeout = options.deadline.unwrap_or(self.0.options.deadline);
+        let send = self.0.outbound.send(envelope, profile, timeout);
+        match limited(self.clock(), timeout, send).await.transpose()? {
+            Some(Sent::Direct | Sent::Backbone) => Ok(()),
+            Some(Sent::InDoubt) | None => Err(RemoteError::TimedOut),
+        }
+    }
+
+    /// Stops all watches, then the lease facade, then the gateway, waiting up to `timeout` for each.
+    /// Pending and later calls fail with [`RemoteError::Closed`]. The connections stay open.
     pub async fn close(&self, timeout: Duration) -> EdgeReport {
         let inner = &*self.0;
         inner.closing.send_replace(true);
-        let all = inner.options.watches.min(MOST_WATCHES);
-        let all = u32::try_from(all).unwrap_or(u32::MAX);
-        let clock = Arc::clone(inner.outside.backbone().clock());
-        // Each watch has a place until it has ended.
-        let places = async { drop(inner.watches.acquire_many(all).await) };
-        limited(&*clock, timeout, places).await;
+        let permits = u32::try_from(inner.options.watches).unwrap_or(u32::MAX);
+        let stopped = async { drop(inner.watches.acquire_many(permits).await) };
+        limited(self.clock(), timeout, stopped).await;
         inner.watches.close();
         let facade = inner.facade.lock().take();
         if let Some(facade) = facade {
@@ -263,21 +366,35 @@ impl RealmClient {
         report
     }
 
-    pub(super) fn closing(&self) -> watch::Receiver<bool> {
-        self.0.closing.subscribe()
+    pub(super) fn clock(&self) -> &dyn Clock {
+        &**self.0.outbound.backbone().clock()
     }
 
-    /// Says an event of this realm: whoever watches it hears it.
-    ///
-    /// # Errors
-    /// As [`ComponentHost::emit`].
-    pub async fn emit(&self, path: &MxPath<'_>, body: &RawJson<'_>) -> Result<(), HostError> {
-        self.0.host.emit(path, body).await
+    fn envelope<'e>(
+        &'e self,
+        kind: MsgType,
+        uri: &'e MxUri<'_>,
+        body: &'e RawJson<'_>,
+        options: &'e CallOptions,
+    ) -> (Envelope<'e>, Profile) {
+        let profile = options.profile.unwrap_or_else(|| self.profile(&uri.realm().to_name()));
+        let to = Address::new(uri.realm().borrowed(), uri.path().borrowed());
+        let mut envelope = Envelope::new(kind, Party::new(self.realm(), None), to);
+        let msg_id = options.msg_id.clone().unwrap_or_else(|| self.0.options.random.id());
+        envelope.msg_id = Some(msg_id.into());
+        envelope.timestamp = u64::try_from(self.clock().now().as_millis()).ok();
+        envelope.principal = options.principal.as_ref().map(RawJson::borrowed);
+        if profile == Profile::MxEnv1 {
+            envelope.trace_id = options.trace_id.as_deref().map(Into::into);
+        }
+        envelope.body = Some(body.borrowed());
+        (envelope, profile)
     }
 }
 
-impl Inner {
-    pub(super) fn random(&self) -> &dyn Random {
-        &*self.options.random
+pub(super) fn require_plane(uri: &MxUri<'_>, expected: Plane) -> Result<(), RemoteError> {
+    if uri.path().plane() != expected {
+        return Err(RemoteError::Plane { path: uri.path().clone().into_owned(), expected });
     }
+    Ok(())
 }

@@ -1,71 +1,38 @@
-use std::num::NonZeroUsize;
+//! Keys from discovery documents.
+
 use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
 use mesh_core::name::RealmName;
 
-use super::{KeySource, Keys, KeysUnavailable};
+use super::keys::Keys;
+use super::source::{KeySource, KeysUnavailable};
 use crate::Freshness;
-use crate::cache::{Busy, Cache, Limits};
-use crate::discovery::Discovery;
+use crate::cache::{Busy, Cache};
+use crate::discovery::{Discovery, DiscoveryError};
 
-/// Keys that realms publish in their MXDISC/1 document, or where that points to.
+/// The TTL of keys embedded in a document. It is short because the document has its own cache.
+const INLINE_TTL: Duration = Duration::from_secs(60);
+
+/// Fetches the keys that realms publish in their MXDISC/1 document or at its `jwksUri`.
 ///
-/// - They are kept as long as the document says, 24 hours at most: until then a key that its realm has
-///   withdrawn still proves.
-/// - A token with an unknown key makes the realm be asked again, at most once in 30 s.
-/// - At most 1,024 realms' keys are kept, 16 realms are asked at once, and a failure is remembered for 30 s. For
-///   keys wait at most 256 messages at once, 32 of them of one realm: fewer than a gateway has
-///   [places](crate::edge::EdgeLimits::max_waiting), so a slow stranger takes them from nobody.
+/// Keys are cached like [documents](Discovery), so a withdrawn key can stay valid for up to 24 hours.
+/// A token with an unknown key triggers a refresh, at most once in 30 s per realm.
+///
+/// At most 256 messages wait for keys, and at most 32 per realm. This is below the gateway's
+/// [`max_waiting`](crate::edge::EdgeLimits::max_waiting), so a slow server cannot block other realms.
 #[derive(Debug)]
 pub struct DiscoveredKeys {
     discovery: Arc<Discovery>,
     cache: Cache<Keys, KeysUnavailable>,
 }
 
-/// How long keys are kept that stand in the document itself, which is kept already.
-const INLINE: Duration = Duration::from_secs(60);
-
 impl DiscoveredKeys {
-    /// Keys of the realms that `discovery` finds.
+    /// Creates a source for the realms that `discovery` finds.
     #[must_use]
     pub fn new(discovery: Arc<Discovery>) -> Self {
-        let limits = Limits {
-            realms: NonZeroUsize::MIN.saturating_add(1023),
-            flights: 16,
-            waiting: (256, 32),
-            kept: (Duration::from_secs(60), Duration::from_secs(24 * 3600)),
-            failed: Duration::from_secs(30),
-            again: Duration::from_secs(30),
-        };
-        Self { cache: Cache::new(discovery.clock(), limits), discovery }
-    }
-
-    /// What was kept and fetched, by name.
-    #[must_use]
-    pub fn figures(&self) -> Vec<(&'static str, u64)> {
-        self.cache.figures()
-    }
-
-    async fn fetch(
-        &self,
-        realm: &RealmName,
-        freshness: Freshness,
-    ) -> Result<(Keys, Duration), KeysUnavailable> {
-        let failed = |error: crate::discovery::DiscoveryError| match error {
-            crate::discovery::DiscoveryError::Busy => KeysUnavailable::Busy,
-            error => KeysUnavailable::Fetch(error.to_string()),
-        };
-        let document = self.discovery.document(realm, freshness).await.map_err(failed)?;
-        if let Some(jwks) = document.jwks() {
-            return Ok((Keys::from_jwks(jwks)?, INLINE));
-        }
-        let Some(uri) = document.jwks_uri() else {
-            return Err(KeysUnavailable::Unknown);
-        };
-        let jwks = self.discovery.jwks(uri).await.map_err(failed)?;
-        Ok((Keys::from_jwks(&jwks)?, document.max_age()))
+        Self { cache: Cache::new(Arc::clone(&discovery.clock), 256, 32), discovery }
     }
 }
 
@@ -76,7 +43,20 @@ impl KeySource for DiscoveredKeys {
         realm: &RealmName,
         freshness: Freshness,
     ) -> Result<Arc<Keys>, KeysUnavailable> {
-        self.cache.get(realm, freshness, || true, || self.fetch(realm, freshness)).await
+        let failed = |error| match error {
+            DiscoveryError::Busy => KeysUnavailable::Busy,
+            error => KeysUnavailable::Fetch(error.to_string()),
+        };
+        let fetch = async {
+            let document = self.discovery.document(realm, freshness).await.map_err(failed)?;
+            if let Some(jwks) = document.jwks() {
+                return Ok((Keys::from_jwks(jwks)?, INLINE_TTL));
+            }
+            let uri = document.jwks_uri().ok_or(KeysUnavailable::Unknown)?;
+            let jwks = self.discovery.jwks(uri).await.map_err(failed)?;
+            Ok((Keys::from_jwks(&jwks)?, document.max_age()))
+        };
+        self.cache.get(realm, freshness, fetch).await
     }
 }
 

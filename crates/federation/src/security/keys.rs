@@ -1,31 +1,61 @@
+//! Signature algorithms and public keys.
+
 use std::fmt;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use jsonwebtoken::jwk::{AlgorithmParameters, EllipticCurve, Jwk, KeyOperations, PublicKeyUse};
+use ring::signature::{ECDSA_P256_SHA256_FIXED, ED25519, UnparsedPublicKey, VerificationAlgorithm};
 use serde::Deserialize;
 use serde_json::Value;
 
-use super::Algorithm;
+/// A signature algorithm. Unsigned tokens and symmetric algorithms are deliberately unsupported.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+#[non_exhaustive]
+pub enum Algorithm {
+    /// `EdDSA` with Ed25519 (RFC 8037).
+    EdDsa,
+    /// `ES256`: ECDSA with P-256 and SHA-256 (RFC 7518).
+    Es256,
+}
 
-/// The most keys of a realm, and the most bytes of a key's id.
+impl Algorithm {
+    /// Returns the value of `alg`.
+    #[must_use]
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::EdDsa => "EdDSA",
+            Self::Es256 => "ES256",
+        }
+    }
+
+    pub(super) fn from_name(name: &str) -> Option<Self> {
+        [Self::EdDsa, Self::Es256].into_iter().find(|algorithm| algorithm.as_str() == name)
+    }
+
+    /// Returns whether `signature` over `message` is valid for the public key `point`.
+    pub(super) fn verifies(self, point: &[u8], message: &[u8], signature: &[u8]) -> bool {
+        let algorithm: &'static dyn VerificationAlgorithm = match self {
+            Self::EdDsa => &ED25519,
+            Self::Es256 => &ECDSA_P256_SHA256_FIXED,
+        };
+        UnparsedPublicKey::new(algorithm, point).verify(message, signature).is_ok()
+    }
+}
+
+impl fmt::Display for Algorithm {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.pad(self.as_str())
+    }
+}
+
 const MAX_KEYS: usize = 32;
 pub(super) const MAX_KID_BYTES: usize = 128;
 
-/// A realm's public keys, by id: the part of its JWKS (RFC 7517) that MXSEC/1 can use.
+/// A realm's public keys: the usable part of its JWKS (RFC 7517).
 ///
-/// A key is used if it has a `kid` of 1–128 bytes, is an Ed25519 key (`OKP`) or a P-256 key (`EC`), and what
-/// it says of its use (`use`, `key_ops`, `alg`) is verifying signatures of that algorithm. Other keys are not
-/// an error: they are left out.
-///
-/// ```
-/// use mesh_federation::security::{Algorithm, Keys, generate};
-///
-/// let made = generate(Algorithm::EdDsa)?;
-/// let keys = Keys::from_jwks(&format!(r#"{{"keys":[{}]}}"#, made.jwk()))?;
-/// assert_eq!(keys.ids().collect::<Vec<_>>(), [made.kid()]);
-/// # Ok::<(), Box<dyn std::error::Error>>(())
-/// ```
+/// A key is usable if it is an Ed25519 or P-256 key, has a `kid` of 1–128 bytes, and its `use`,
+/// `key_ops` and `alg` allow verifying signatures. Other keys are ignored.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub struct Keys(Vec<Key>);
 
@@ -33,24 +63,24 @@ pub struct Keys(Vec<Key>);
 pub(super) struct Key {
     kid: String,
     pub(super) algorithm: Algorithm,
-    /// As ring takes it: 32 bytes of Ed25519, or `04 ‖ x ‖ y`.
+    /// The key in ring's format: 32 bytes for Ed25519, or `04 ‖ x ‖ y`.
     pub(super) point: Vec<u8>,
 }
 
-/// Why a text is no set of keys.
+/// An invalid JWKS.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum KeysError {
-    /// It is not `{"keys": […]}`.
+    /// The text is not `{"keys": […]}`.
     #[error("JWKS: not an object with a list of keys")]
     Shape,
-    /// There are more than 32.
+    /// The set has more than 32 keys.
     #[error("JWKS: more than {MAX_KEYS} keys")]
     TooMany,
-    /// Two usable keys have one id: which of them is meant could not be told.
+    /// Two usable keys have the same ID.
     #[error("JWKS: two keys have the same `kid`")]
     Duplicate,
-    /// A key holds what only its owner may know. Whoever publishes that has to make a new key.
+    /// The set contains a private or symmetric key, which its owner must now replace.
     #[error("JWKS: a private or shared key has been published")]
     Secret,
 }
@@ -61,10 +91,10 @@ struct Set {
 }
 
 impl Keys {
-    /// Reads a JWKS.
+    /// Parses a JWKS.
     ///
     /// # Errors
-    /// [`KeysError`].
+    /// See [`KeysError`].
     pub fn from_jwks(text: &str) -> Result<Self, KeysError> {
         let set: Set =
             mesh_core::json::from_slice(text.as_bytes()).map_err(|_| KeysError::Shape)?;
@@ -73,12 +103,13 @@ impl Keys {
         }
         let mut keys: Vec<Key> = Vec::with_capacity(set.keys.len());
         for value in set.keys {
-            // `d` of every private kind, `k` of a shared one.
+            // Private keys have `d`, and symmetric keys have `k`.
             if value.get("d").is_some() || value.get("k").is_some() {
                 return Err(KeysError::Secret);
             }
-            // What this version can't read may be there for others.
-            let Some(key) = serde_json::from_value(value).ok().and_then(|jwk| Key::of(&jwk)) else {
+            // Unsupported keys may be intended for other consumers.
+            let Some(key) = serde_json::from_value(value).ok().and_then(|jwk| Key::from_jwk(&jwk))
+            else {
                 continue;
             };
             if keys.iter().any(|other| other.kid == key.kid) {
@@ -89,7 +120,7 @@ impl Keys {
         Ok(Self(keys))
     }
 
-    /// The ids of the usable keys.
+    /// Returns the IDs of the usable keys.
     pub fn ids(&self) -> impl Iterator<Item = &str> {
         self.0.iter().map(|key| key.kid.as_str())
     }
@@ -100,7 +131,7 @@ impl Keys {
 }
 
 impl Key {
-    fn of(jwk: &Jwk) -> Option<Self> {
+    fn from_jwk(jwk: &Jwk) -> Option<Self> {
         let common = &jwk.common;
         let kid = common.key_id.clone().filter(|kid| (1..=MAX_KID_BYTES).contains(&kid.len()))?;
         if common.public_key_use.as_ref().is_some_and(|of| *of != PublicKeyUse::Signature) {
@@ -129,7 +160,7 @@ impl Key {
     }
 }
 
-/// Ids and algorithms.
+/// Shows IDs and algorithms only.
 impl fmt::Debug for Keys {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_map().entries(self.0.iter().map(|key| (&key.kid, key.algorithm))).finish()

@@ -1,3 +1,5 @@
+//! Sources of public keys.
+
 use std::collections::HashMap;
 use std::fmt;
 use std::sync::Arc;
@@ -5,18 +7,19 @@ use std::sync::Arc;
 use async_trait::async_trait;
 use mesh_core::name::RealmName;
 
-use super::Keys;
+use super::keys::{Keys, KeysError};
 use crate::Freshness;
 
-/// Where other realms' keys come from.
+/// A source of other realms' public keys.
 #[async_trait]
 pub trait KeySource: Send + Sync + fmt::Debug {
-    /// The keys of `realm`. With [`Freshness::Anew`] a token named a key that is not among those kept: the
-    /// realm may have changed its keys. How often that makes somebody ask again is the source's to limit,
-    /// since any stranger can name a key that is none.
+    /// Returns the keys of `realm`.
+    ///
+    /// [`Freshness::Refresh`] is passed when a token names an unknown key. Any sender can cause this,
+    /// so the source must limit how often it fetches.
     ///
     /// # Errors
-    /// [`KeysUnavailable`]: then nothing proves this realm.
+    /// After an error, messages from the realm are refused.
     async fn keys(
         &self,
         realm: &RealmName,
@@ -24,36 +27,36 @@ pub trait KeySource: Send + Sync + fmt::Debug {
     ) -> Result<Arc<Keys>, KeysUnavailable>;
 }
 
-/// Why a realm's keys can't be had.
+/// An error from a [`KeySource`].
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum KeysUnavailable {
-    /// Nobody has configured any for this realm.
-    #[error("no keys are known of this realm")]
+    /// The source has no keys for the realm.
+    #[error("no keys for this realm")]
     Unknown,
-    /// They could not be fetched; the text says why, and holds none of the other side's.
-    #[error("the realm's keys can't be fetched: {0}")]
+    /// The fetch failed. The message contains no text from the remote server.
+    #[error("failed to fetch keys: {0}")]
     Fetch(String),
-    /// What was fetched is no JWKS.
-    #[error("the realm's keys can't be read: {0}")]
-    Keys(#[from] super::KeysError),
-    /// Too much is being fetched as it is.
-    #[error("too many keys are being fetched")]
+    /// The fetched JWKS is invalid.
+    #[error("invalid keys: {0}")]
+    Keys(#[from] KeysError),
+    /// A limit on fetches was reached.
+    #[error("too many key fetches")]
     Busy,
 }
 
-/// Keys from the configuration, changed only by a new one.
+/// A fixed set of keys.
 #[derive(Debug, Clone, Default)]
 pub struct StaticKeys(HashMap<RealmName, Arc<Keys>>);
 
 impl StaticKeys {
-    /// No realm's.
+    /// Creates an empty set.
     #[must_use]
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// The same with the keys of one realm more.
+    /// Sets the keys of `realm`.
     #[must_use]
     pub fn with(mut self, realm: RealmName, keys: Keys) -> Self {
         self.0.insert(realm, Arc::new(keys));
@@ -68,7 +71,7 @@ impl KeySource for StaticKeys {
     }
 }
 
-/// The first that knows the realm answers: keys from the configuration before those that are found, say.
+/// Uses the second source only for realms that are unknown to the first.
 #[async_trait]
 impl<A: KeySource, B: KeySource> KeySource for (A, B) {
     async fn keys(

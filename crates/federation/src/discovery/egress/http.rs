@@ -1,88 +1,140 @@
+//! An HTTPS client that enforces the egress rules.
+
 use std::error::Error;
 use std::fmt;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
+use async_trait::async_trait;
 use bytes::Bytes;
 use reqwest::header::CONTENT_TYPE;
-use reqwest::redirect;
-use rustls::ClientConfig;
 use rustls::crypto::ring::default_provider;
+use rustls::{ClientConfig, RootCertStore};
 use url::Url;
 
-use super::resolve::{Checked, Stopped};
-use super::{Egress, EgressError, ResolveError, Resolver};
+use super::{Egress, EgressError};
 
-/// How long a request may take, and how much it may bring.
-#[derive(Debug, Clone, Copy)]
-pub(in super::super) struct HttpLimits {
-    pub(in super::super) connect: Duration,
-    pub(in super::super) total: Duration,
-    pub(in super::super) bytes: usize,
+/// The maximum number of addresses tried for one name.
+const MAX_ADDRESSES: usize = 32;
+
+/// A DNS resolver.
+#[async_trait]
+pub trait Resolver: Send + Sync + fmt::Debug {
+    /// Returns the addresses of `host`.
+    ///
+    /// # Errors
+    /// Fails if the name does not exist or the lookup fails.
+    async fn resolve(&self, host: &str) -> Result<Vec<IpAddr>, ResolveError>;
 }
 
-/// Why nothing came over HTTPS. It holds no text of the other side's.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+/// A failed DNS lookup.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, thiserror::Error)]
+#[error("DNS lookup failed")]
 #[non_exhaustive]
-pub enum FetchError {
-    /// It was not tried.
-    #[error("not connected to: {0}")]
-    Egress(#[from] EgressError),
-    /// The name has no address.
-    #[error(transparent)]
-    Resolve(#[from] ResolveError),
-    /// No connection came about; nothing was sent.
-    #[error("no connection")]
-    Connect,
-    /// The certificate is not one that is trusted, or TLS failed otherwise; nothing was sent.
-    #[error("no trusted TLS")]
-    Tls,
-    /// It took too long; the request may have arrived.
-    #[error("no answer in time")]
-    Timeout,
-    /// The connection broke, or the answer is no HTTP; the request may have arrived.
-    #[error("the connection broke")]
-    Broken,
-    /// The answer's status is not one of success. Redirects are not followed.
-    #[error("status {0}")]
-    Status(u16),
-    /// The answer is larger than allowed.
-    #[error("an answer of more than {0} bytes")]
-    TooLarge(usize),
-}
+pub struct ResolveError;
 
-impl FetchError {
-    /// Whether it is certain that the other side has not taken what was sent.
-    #[must_use]
-    pub const fn is_certain(&self) -> bool {
-        !matches!(self, Self::Timeout | Self::Broken | Self::TooLarge(_))
+#[derive(Debug)]
+pub(crate) struct SystemResolver;
+
+#[async_trait]
+impl Resolver for SystemResolver {
+    async fn resolve(&self, host: &str) -> Result<Vec<IpAddr>, ResolveError> {
+        let found = tokio::net::lookup_host((host, 0)).await.map_err(|_| ResolveError)?;
+        Ok(found.map(|address| address.ip()).collect())
     }
 }
 
-/// HTTPS to whom [`Egress`] allows: no redirects, no proxy, no cookies, HTTP/1.1, TLS by ring.
+/// Gives reqwest only addresses that passed the egress check, which prevents DNS rebinding.
 #[derive(Clone)]
-pub(in super::super) struct Http {
+pub(super) struct CheckedResolver {
+    pub(super) egress: Egress,
+    pub(super) resolver: Arc<dyn Resolver>,
+}
+
+impl CheckedResolver {
+    /// Resolves `host`. A single denied address rejects the whole name.
+    pub(super) async fn addresses(&self, host: &str) -> Result<Vec<SocketAddr>, FetchError> {
+        let found = self.resolver.resolve(host).await?;
+        if found.is_empty() {
+            return Err(ResolveError.into());
+        }
+        found.iter().try_for_each(|address| self.egress.address(host, *address))?;
+        // reqwest replaces port 0 with the URL's port.
+        Ok(found.into_iter().take(MAX_ADDRESSES).map(|ip| SocketAddr::new(ip, 0)).collect())
+    }
+}
+
+impl reqwest::dns::Resolve for CheckedResolver {
+    fn resolve(&self, name: reqwest::dns::Name) -> reqwest::dns::Resolving {
+        let this = self.clone();
+        Box::pin(async move {
+            Ok(Box::new(this.addresses(name.as_str()).await?.into_iter()) as reqwest::dns::Addrs)
+        })
+    }
+}
+
+/// An error from an HTTPS request. It never contains text from the remote server.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum FetchError {
+    /// The egress rules deny the destination.
+    #[error("destination not allowed: {0}")]
+    Egress(#[from] EgressError),
+    /// The host name did not resolve.
+    #[error(transparent)]
+    Resolve(#[from] ResolveError),
+    /// The connection failed before anything was sent.
+    #[error("failed to connect")]
+    Connect,
+    /// The TLS handshake failed, for example because the certificate is untrusted.
+    #[error("TLS handshake failed")]
+    Tls,
+    /// The request timed out and may have been received.
+    #[error("request timed out")]
+    Timeout,
+    /// The connection broke or the response is not HTTP. The request may have been received.
+    #[error("connection broken")]
+    Broken,
+    /// The response has an unexpected status. Redirects are not followed.
+    #[error("unexpected HTTP status {0}")]
+    Status(u16),
+    /// The response exceeds this size in bytes.
+    #[error("response larger than {0} bytes")]
+    TooLarge(usize),
+}
+
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct HttpLimits {
+    pub(crate) connect: Duration,
+    pub(crate) total: Duration,
+    pub(crate) bytes: usize,
+}
+
+/// An HTTP/1.1 client without redirects, proxies, cookies or retries.
+pub(crate) struct Http {
     client: reqwest::Client,
-    egress: Egress,
-    limits: HttpLimits,
+    pub(crate) egress: Egress,
+    max_bytes: usize,
 }
 
 impl Http {
-    pub(in super::super) fn new(
+    /// Returns `None` if TLS cannot be configured.
+    pub(crate) fn new(
         egress: Egress,
         resolver: Arc<dyn Resolver>,
-        roots: rustls::RootCertStore,
+        roots: RootCertStore,
         limits: HttpLimits,
-    ) -> Result<Self, FetchError> {
+    ) -> Option<Self> {
         let tls = ClientConfig::builder_with_provider(Arc::new(default_provider()))
             .with_safe_default_protocol_versions()
-            .map_err(|_| FetchError::Tls)?
+            .ok()?
             .with_root_certificates(roots)
             .with_no_client_auth();
         let client = reqwest::Client::builder()
             .tls_backend_preconfigured(tls)
-            .dns_resolver(Checked { egress: egress.clone(), resolver })
-            .redirect(redirect::Policy::none())
+            .dns_resolver(CheckedResolver { egress: egress.clone(), resolver })
+            .redirect(reqwest::redirect::Policy::none())
             .no_proxy()
             .https_only(true)
             .http1_only()
@@ -93,95 +145,51 @@ impl Http {
             .pool_max_idle_per_host(4)
             .pool_idle_timeout(Duration::from_secs(30))
             .build()
-            .map_err(|_| FetchError::Tls)?;
-        Ok(Self { client, egress, limits })
+            .ok()?;
+        Some(Self { client, egress, max_bytes: limits.bytes })
     }
 
-    /// What stands at `url`, of status 200.
-    pub(in super::super) async fn get(&self, url: &str) -> Result<Bytes, FetchError> {
-        let url = self.egress.url(url)?;
-        let answer = self.send(self.client.get(url), |status| status == 200).await?;
-        self.read(answer).await
-    }
-
-    /// Sends `body` to `url`; any status of success is one.
-    pub(in super::super) async fn post(&self, url: &Url, body: Bytes) -> Result<(), FetchError> {
-        let request =
-            self.client.post(url.clone()).header(CONTENT_TYPE, "application/json").body(body);
-        // What the answer says beside its status is not read.
-        self.send(request, |status| (200..300).contains(&status)).await.map(drop)
-    }
-
-    /// The URL, if it may be connected to.
-    pub(in super::super) fn allowed(&self, url: &str) -> Result<Url, EgressError> {
-        self.egress.url(url)
-    }
-
-    async fn send(
-        &self,
-        request: reqwest::RequestBuilder,
-        good: impl Fn(u16) -> bool + Send,
-    ) -> Result<reqwest::Response, FetchError> {
-        let answer = request.send().await.map_err(|error| reason(&error))?;
-        let status = answer.status().as_u16();
-        if !good(status) {
-            return Err(FetchError::Status(status));
+    /// Returns the body at `url`. The status must be 200.
+    pub(crate) async fn get(&self, url: &str) -> Result<Vec<u8>, FetchError> {
+        let request = self.client.get(self.egress.url(url)?);
+        let mut response = request.send().await.map_err(|error| classify(&error))?;
+        if response.status() != 200 {
+            return Err(FetchError::Status(response.status().as_u16()));
         }
-        Ok(answer)
-    }
-
-    async fn read(&self, mut answer: reqwest::Response) -> Result<Bytes, FetchError> {
-        let most = self.limits.bytes;
-        let too_large = || FetchError::TooLarge(most);
-        if answer.content_length().is_some_and(|length| length > most as u64) {
-            return Err(too_large());
-        }
-        let mut read = Vec::new();
-        while let Some(chunk) = answer.chunk().await.map_err(|error| reason(&error))? {
-            if read.len() + chunk.len() > most {
-                return Err(too_large());
+        let mut body = Vec::new();
+        while let Some(chunk) = response.chunk().await.map_err(|error| classify(&error))? {
+            if body.len() + chunk.len() > self.max_bytes {
+                return Err(FetchError::TooLarge(self.max_bytes));
             }
-            read.extend_from_slice(&chunk);
+            body.extend_from_slice(&chunk);
         }
-        Ok(read.into())
+        Ok(body)
+    }
+
+    /// Posts JSON to a URL from [`Egress::url`]. Accepts any 2xx status and ignores the body.
+    pub(crate) async fn post(&self, url: Url, body: Bytes) -> Result<(), FetchError> {
+        let request = self.client.post(url).header(CONTENT_TYPE, "application/json").body(body);
+        let status = request.send().await.map_err(|error| classify(&error))?.status();
+        if status.is_success() { Ok(()) } else { Err(FetchError::Status(status.as_u16())) }
     }
 }
 
-fn reason(error: &reqwest::Error) -> FetchError {
-    let mut cause: Option<&(dyn Error + 'static)> = error.source();
-    let mut tls = false;
-    while let Some(current) = cause {
-        match current.downcast_ref() {
-            Some(Stopped::Egress(error)) => return FetchError::Egress(error.clone()),
-            Some(Stopped::Resolve(error)) => return FetchError::Resolve(*error),
-            None => {}
-        }
-        tls |= holds_tls(current);
-        cause = current.source();
-    }
-    if error.is_timeout() && !error.is_connect() {
-        FetchError::Timeout
+fn classify(error: &reqwest::Error) -> FetchError {
+    let mut causes = std::iter::successors(error.source(), |cause| (*cause).source());
+    if let Some(from_resolver) = causes.clone().find_map(|cause| cause.downcast_ref::<FetchError>())
+    {
+        from_resolver.clone()
     } else if error.is_connect() {
-        if tls { FetchError::Tls } else { FetchError::Connect }
+        if causes.any(is_tls_error) { FetchError::Tls } else { FetchError::Connect }
+    } else if error.is_timeout() {
+        FetchError::Timeout
     } else {
         FetchError::Broken
     }
 }
 
-/// An I/O error does not tell what it wraps as its cause.
-fn holds_tls(error: &(dyn Error + 'static)) -> bool {
-    error.is::<rustls::Error>()
-        || error
-            .downcast_ref::<std::io::Error>()
-            .and_then(std::io::Error::get_ref)
-            .is_some_and(|inner| holds_tls(inner))
-}
-
-impl fmt::Debug for Http {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Http")
-            .field("egress", &self.egress)
-            .field("limits", &self.limits)
-            .finish_non_exhaustive()
-    }
+/// Looks inside I/O errors, which do not report the error that they wrap as their source.
+fn is_tls_error(error: &(dyn Error + 'static)) -> bool {
+    let wrapped = error.downcast_ref::<std::io::Error>().and_then(std::io::Error::get_ref);
+    error.is::<rustls::Error>() || wrapped.is_some_and(|inner| is_tls_error(inner))
 }

@@ -2,7 +2,6 @@
 
 mod address;
 mod http;
-mod resolve;
 
 #[cfg(test)]
 mod tests;
@@ -14,9 +13,8 @@ use ipnet::IpNet;
 use url::{Host, Url};
 
 pub use address::AddressKind;
-pub use http::FetchError;
-pub(super) use http::{Http, HttpLimits};
-pub use resolve::{ResolveError, Resolver, SystemResolver};
+pub use http::{FetchError, ResolveError, Resolver};
+pub(super) use http::{Http, HttpLimits, SystemResolver};
 
 /// The most bytes of a URL.
 const MAX_URL_BYTES: usize = 2048;

@@ -2,7 +2,7 @@ use std::collections::HashMap;
 use std::sync::Mutex;
 use std::time::Duration;
 
-use super::resolve::{Checked, Stopped};
+use super::http::CheckedResolver;
 use super::*;
 
 fn kind(text: &str) -> Option<AddressKind> {
@@ -279,11 +279,12 @@ async fn a_name_is_refused_for_any_address_that_is_not_public() {
 
 #[tokio::test]
 async fn what_a_name_was_checked_for_is_what_is_handed_on() {
-    let checked = Checked { egress: Egress::public(), resolver: std::sync::Arc::new(told()) };
+    let checked =
+        CheckedResolver { egress: Egress::public(), resolver: std::sync::Arc::new(told()) };
     let handed = checked.addresses("good.example").await.unwrap();
     let handed: Vec<_> = handed.iter().map(ToString::to_string).collect();
     assert_eq!(handed, ["8.8.8.8:0", "[2600::1]:0"]);
-    assert!(matches!(checked.addresses("mixed.example").await, Err(Stopped::Egress(_))));
+    assert!(matches!(checked.addresses("mixed.example").await, Err(FetchError::Egress(_))));
 }
 
 #[tokio::test]

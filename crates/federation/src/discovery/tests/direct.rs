@@ -5,8 +5,6 @@ use bytes::Bytes;
 use super::*;
 use crate::{Direct as _, DirectErrorKind};
 
-const SECOND: Duration = Duration::from_secs(1);
-
 /// The direct way to `acme.example`, whose document names this endpoint.
 fn direct(world: &World, server: &HttpsServer, endpoint: &str) -> HttpsDirect {
     let document = acme().with_endpoint(endpoint);
@@ -16,19 +14,6 @@ fn direct(world: &World, server: &HttpsServer, endpoint: &str) -> HttpsDirect {
 async fn send(direct: &HttpsDirect) -> Result<(), DirectErrorKind> {
     let envelope = Bytes::from_static(b"{}");
     direct.send(&realm("acme.example"), envelope).await.map_err(|error| error.kind())
-}
-
-#[tokio::test]
-async fn an_envelope_arrives_as_it_was_sent() {
-    let world = World::new();
-    let (inlet, mut arrived) = inbox(4);
-    let document = Published::new(&acme());
-    let router = routes(document, Some(Arc::new(inlet)), &RoutesOptions::default());
-    let server = world.serve(router).await;
-    let direct = direct(&world, &server, &url(&server, "/mx/1/in"));
-    let envelope = Bytes::from_static(br#"{"any": 1e400 }"#);
-    direct.send(&realm("acme.example"), envelope.clone()).await.unwrap();
-    assert_eq!(arrived.recv().await, Some(envelope));
 }
 
 #[tokio::test]

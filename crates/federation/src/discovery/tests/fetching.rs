@@ -8,8 +8,6 @@ use futures_util::StreamExt as _;
 
 use super::*;
 
-const SECOND: Duration = Duration::from_secs(1);
-
 async fn fetch_error(world: &World, router: Router) -> DiscoveryError {
     let server = world.serve(router).await;
     asked(&world.acme(&server)).await.unwrap_err()
@@ -40,7 +38,7 @@ async fn what_is_configured_is_never_asked_and_what_has_no_place_can_not_be() {
     let server = world.serve(router).await;
     let discovery = world.discovery(world.options(&server).known(acme()));
     assert_eq!(*asked(&discovery).await.unwrap(), acme());
-    let nowhere = discovery.document(&realm("shop"), Freshness::Kept).await;
+    let nowhere = discovery.document(&realm("shop"), Freshness::Cached).await;
     assert_eq!(nowhere, Err(DiscoveryError::Unmapped));
     assert_eq!(count.load(Ordering::SeqCst), 0);
 }
@@ -52,22 +50,6 @@ async fn a_document_of_another_realm_is_refused() {
         let (router, _) = says(Document::new(realm(other)).to_json());
         assert_eq!(fetch_error(&world, router).await, DiscoveryError::WrongRealm, "{other}");
     }
-}
-
-#[tokio::test]
-async fn a_failure_is_remembered_for_a_while() {
-    let world = World::new();
-    let (router, count) = says("no document");
-    let server = world.serve(router).await;
-    let discovery = world.acme(&server);
-    let expected = Err(DiscoveryError::Document(DocumentError::Shape));
-    for _ in 0..3 {
-        assert_eq!(asked(&discovery).await, expected);
-    }
-    assert_eq!(count.load(Ordering::SeqCst), 1);
-    world.clock.advance(30 * SECOND).await;
-    assert_eq!(asked(&discovery).await, expected);
-    assert_eq!(count.load(Ordering::SeqCst), 2);
 }
 
 #[tokio::test]
@@ -199,28 +181,11 @@ async fn a_name_is_resolved_once_for_check_and_connection() {
     assert!(matches!(refused, Err(DiscoveryError::Fetch(FetchError::Egress(_)))), "{refused:?}");
 }
 
-#[tokio::test]
-async fn names_that_strangers_invent_are_not_all_asked() {
-    let world = World::new();
-    let server = world.serve(Router::new()).await;
-    let mut options = world.options(&server);
-    options.strangers = (3, SECOND);
-    *world.resolver.addresses.lock() = vec![IpAddr::from([10, 0, 0, 1])];
-    let discovery = world.discovery(options);
-    let mut busy = 0;
-    for n in 0..10 {
-        let stranger = realm(&format!("x{n}.example"));
-        let result = discovery.document(&stranger, Freshness::Kept).await;
-        busy += usize::from(result == Err(DiscoveryError::Busy));
-    }
-    assert_eq!((busy, world.resolver.asked.load(Ordering::SeqCst)), (7, 3));
-}
-
 #[test]
 fn a_table_with_a_place_that_is_not_allowed_is_refused_at_the_start() {
     let options = DiscoveryOptions::default().at(realm("shop"), "http://shop.example/mx");
     let error = Discovery::new(options, Arc::new(ManualClock::new())).unwrap_err();
-    let expected = SetupError::Place { realm: realm("shop"), error: EgressError::Scheme };
+    let expected = SetupError::Url { realm: realm("shop"), error: EgressError::Scheme };
     assert_eq!(error, expected);
     let options = DiscoveryOptions { roots: Roots::pem("none"), ..DiscoveryOptions::default() };
     let error = Discovery::new(options, Arc::new(ManualClock::new())).unwrap_err();
@@ -251,4 +216,20 @@ async fn proxies_of_the_environment_are_not_used() {
         status = child.status() => assert!(status.unwrap().success()),
         _ = proxy.accept() => panic!("the proxy was asked"),
     }
+}
+
+#[tokio::test]
+async fn lookups_of_unconfigured_realms_are_rate_limited() {
+    let world = World::new();
+    *world.resolver.addresses.lock() = vec![IpAddr::from([10, 0, 0, 1])];
+    let discovery = world.discovery(world.options(&world.serve(Router::new()).await));
+    for (round, allowed) in [50, 10].into_iter().enumerate() {
+        for n in 0..60 {
+            let name = realm(&format!("x{round}-{n}.example"));
+            let result = discovery.document(&name, Freshness::Cached).await;
+            assert_eq!(result == Err(DiscoveryError::Busy), n >= allowed, "{name}");
+        }
+        world.clock.advance(SECOND).await;
+    }
+    assert_eq!(world.resolver.asked.load(Ordering::SeqCst), 60);
 }

@@ -14,7 +14,6 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use axum::Router;
-use mesh_core::name::RealmName;
 use mesh_testkit::clock::ManualClock;
 use parking_lot::Mutex;
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, IsCa, KeyPair};
@@ -22,10 +21,7 @@ use tempfile::TempDir;
 
 use super::*;
 use crate::Freshness;
-
-fn realm(name: &str) -> RealmName {
-    RealmName::new(name).unwrap()
-}
+use crate::test_network::{SECOND, realm};
 
 /// An authority of its own, a server with a certificate by it for any name below `example`, and a resolver by
 /// which all names lead to it.
@@ -118,7 +114,7 @@ fn place_at(server: &HttpsServer) -> String {
 }
 
 async fn asked(discovery: &Discovery) -> Result<Arc<Document>, DiscoveryError> {
-    discovery.document(&realm("acme.example"), Freshness::Kept).await
+    discovery.document(&realm("acme.example"), Freshness::Cached).await
 }
 
 /// A router that answers every document with this text, and counts.

@@ -1,4 +1,4 @@
-use super::super::place::well_known;
+use super::super::client::well_known;
 use super::*;
 
 #[test]

@@ -6,8 +6,6 @@ use tokio_rustls::client::TlsStream;
 
 use super::*;
 
-const SECOND: Duration = Duration::from_secs(1);
-
 /// A connection to the server, byte by byte.
 async fn connect(world: &World, server: &HttpsServer) -> std::io::Result<TlsStream<TcpStream>> {
     let mut roots = rustls::RootCertStore::empty();
@@ -74,9 +72,9 @@ async fn the_document_is_shown_and_replaced() {
 #[tokio::test]
 async fn what_is_posted_is_taken_or_refused_by_status() {
     let world = World::new();
-    let (inlet, mut arrived) = inbox(2);
+    let (inlet, mut arrived) = tokio::sync::mpsc::channel(2);
     let options = RoutesOptions { max_bytes: 10, ..RoutesOptions::default() };
-    let router = routes(Published::new(&acme()), Some(Arc::new(inlet)), &options);
+    let router = routes(Published::new(&acme()), Some(inlet), &options);
     let server = world.serve(router).await;
     let status = async |request: String| ask(&world, &server, &request).await.0;
     assert_eq!(status(post(JSON, "0123456789")).await, 202);
@@ -99,13 +97,13 @@ async fn what_is_posted_is_taken_or_refused_by_status() {
 #[tokio::test]
 async fn a_body_that_does_not_come_is_given_up_and_makes_room() {
     let world = World::new();
-    let (inlet, mut arrived) = inbox(2);
+    let (inlet, mut arrived) = tokio::sync::mpsc::channel(2);
     let options = RoutesOptions {
         body_timeout: Duration::from_millis(200),
-        at_once: 1,
+        concurrency: 1,
         ..RoutesOptions::default()
     };
-    let router = routes(Published::new(&acme()), Some(Arc::new(inlet)), &options);
+    let router = routes(Published::new(&acme()), Some(inlet), &options);
     let server = world.serve(router).await;
     let mut slow = connect(&world, &server).await.unwrap();
     let head = post(JSON, "{}");
@@ -200,7 +198,7 @@ async fn a_new_certificate_is_used_without_a_restart() {
     // A file that can't be used changes nothing, and neither does a key of another certificate.
     let key = std::fs::read(&world.files.key).unwrap();
     std::fs::write(&world.files.key, KeyPair::generate().unwrap().serialize_pem()).unwrap();
-    assert!(matches!(server.reload(), Err(ServeError::Pair)));
+    assert!(matches!(server.reload(), Err(ServeError::KeyMismatch)));
     std::fs::write(&world.files.key, "secret nonsense").unwrap();
     let error = server.reload().unwrap_err();
     assert!(matches!(error, ServeError::Key(_)));

@@ -1,290 +1,457 @@
+//! A running gateway on in-memory brokers.
+
+use std::collections::HashMap;
 use std::time::Duration;
 
-use mesh_core::guard::PrefixDeny;
-use mesh_core::mx::MailboxKind;
+use async_trait::async_trait;
+use mesh_core::guard::{Policy, Ruling};
+use mesh_core::port::{QueueGroup, Subscription};
+use mesh_core::subject::Subject;
+use metrics_util::debugging::{DebugValue, DebuggingRecorder};
+use tokio::sync::Semaphore;
 
-use super::super::*;
-use super::support::*;
-use super::world::*;
+use super::*;
+use crate::lease::{Notice, NoticeKind};
+use crate::{AnswerLimits, Answers};
 
-const COUNT: &str = "stock.accepts.count";
-const SECOND: Duration = Duration::from_secs(1);
+const CHANGED_TOPIC: &str = "mx/1/acme.com/stock.emits.changed";
+const NOTICE_TOPIC: &str = "mx/1/acme.com/stock.emits.lease-notice";
+
+fn options() -> GatewayOptions {
+    GatewayOptions::default()
+}
+
+fn with_rules(rules: EdgeRules) -> EdgeConfig {
+    EdgeConfig { rules, ..config() }
+}
+
+fn subject(text: &str) -> Subject {
+    Subject::new(text).unwrap()
+}
+
+/// Starts a gateway and returns it with the fault injectors of its backbone and local connections.
+async fn faulty(network: &Network) -> (EdgeGateway, FaultyTransport, FaultyTransport) {
+    let [backbone, local] =
+        [&network.backbone, &network.local].map(|bus| FaultyTransport::new(bus.connect()));
+    let gateway =
+        EdgeGateway::start(config(), backbone.connection(), local.connection(), options());
+    (gateway.await.unwrap(), backbone, local)
+}
 
 #[tokio::test]
-async fn a_request_goes_in_and_its_answer_out_in_both_profiles_and_mailboxes() {
-    for world in [World::new(), World::exact(), World::grouped()] {
-        let gateway = world.started().await;
-        world.component(COUNT, "[2]").await;
-        let mut old = world.peer("shop", LEGACY).await;
-        let mut new = world.peer("shop", MX).await;
-        old.send(LEGACY, &legacy("1")).await;
-        assert_eq!(old.hear().await, "legacy [2]");
-        new.send(MX, &cmd("2")).await;
-        assert_eq!(new.hear().await, "mxenv1 [2]");
-        old.send(LEGACY, &cmd("3")).await;
-        assert_eq!(old.hear().await, "mxenv1 [2]");
-        assert!(new.hears_nothing().await);
-        let status = gateway.status();
-        assert_eq!((status.counters.sent, status.pending, status.under_way), (3, 0, 0));
-        assert!(status.is_healthy());
+async fn subscribes_only_to_its_own_exact_mailboxes() {
+    let network = Network::new();
+    let raw = || GatewayOptions { legacy_raw_mailbox: true, ..options() };
+    let gateway = network.start(config(), raw()).await;
+    let filters: Vec<_> = gateway.status().ears.iter().map(|s| s.filter.to_string()).collect();
+    let mailboxes = ["public.ingress.acme%2Ecom", "mx/in/1/acme.com/00", "public.ingress.acme.com"];
+    assert_eq!(filters, [&mailboxes[..], &["mx/1/acme.com/_reply.*"]].concat());
+    assert_eq!(network.backbone.subscriptions(), 3);
+    // The raw mailbox of a name that needs no escaping is not subscribed to twice.
+    let _plain = network.start(EdgeConfig::new(realm("acme")), raw()).await;
+    assert_eq!(network.backbone.subscriptions(), 3 + 2);
+}
+
+#[tokio::test]
+async fn failed_start_leaves_no_subscriptions() {
+    let network = Network::new();
+    let sharing = Sharing::Group(QueueGroup::new("unsupported").unwrap());
+    let (backbone, local) = (network.backbone.connect(), network.local.connect());
+    let result =
+        EdgeGateway::start(config(), backbone, local, GatewayOptions { sharing, ..options() });
+    assert!(matches!(result.await, Err(GatewayError::Transport(_))));
+    assert_eq!(network.resources().await, (0, 0, 0));
+}
+
+#[tokio::test]
+async fn requests_complete_out_of_order_or_time_out_without_leaks() {
+    for network in Network::each() {
+        let gateway = network.start(config(), options()).await;
+        let (mut requests, mut peer) = (network.subscribe(COUNT_TOPIC).await, network.peer().await);
+        let idle = network.resources().await;
+        peer.send(command("1")).await;
+        peer.send(command("2")).await;
+        let (first, second) = (next(&mut requests).await, next(&mut requests).await);
+        network.reply(&second, "2").await;
+        assert_eq!(peer.outcome().await, "2");
+        network.clock.advance(Duration::from_millis(4_999)).await;
+        assert!(peer.try_next().await.is_none());
+        network.clock.advance(Duration::from_millis(1)).await;
+        assert_eq!(peer.outcome().await, TIMEOUT);
+        network.reply(&first, "1").await;
+        assert!(peer.try_next().await.is_none());
+        assert_eq!((network.resources().await, gateway.status().under_way), (idle, 0));
+
+        peer.send(command("3")).await;
+        drop((gateway, requests, peer));
+        assert_eq!(network.resources().await, (0, 0, 0));
+    }
+}
+
+/// Case A18.
+#[tokio::test]
+async fn ten_thousand_timeouts_leave_no_state() {
+    const REQUESTS: usize = 10_000;
+    let (network, mut config) = (Network::new(), with_rules(rate_limited(1_000_000)));
+    config.rules.rate.total = None;
+    (config.limits.pending, config.limits.pending_per_realm) = (REQUESTS, REQUESTS);
+    let gateway = network.start(config, options()).await;
+    let (_silent, peer) = (network.subscribe(COUNT_TOPIC).await, network.peer().await);
+    let idle = network.resources().await;
+    for n in 0..REQUESTS {
+        peer.send_to(LEGACY, legacy_command("gone", &n.to_string())).await;
+        while n % 500 == 499 && gateway.edge().pending() <= n {
+            tokio::task::yield_now().await;
+        }
+    }
+    network.clock.advance(5 * SECOND).await;
+    gateway.edge().in_flight.idle().await;
+    let EdgeStatus { pending, realms, counters, .. } = gateway.status();
+    assert_eq!((pending, realms, counters.timed_out, counters.sent), (0, 0, 10_000, 10_000));
+    assert_eq!(network.resources().await, idle);
+}
+
+#[tokio::test]
+async fn request_fails_immediately_if_reply_subscription_is_denied() {
+    let network = Network::new();
+    let local = network.restricted(&[], &["mx/1/acme.com/_reply.*"]);
+    let options = GatewayOptions { replies: ReplyTopics::Each, ..options() };
+    let gateway = EdgeGateway::start(config(), network.backbone.connect(), local, options).await;
+    let mut peer = network.peer().await;
+    peer.send(command("1")).await;
+    assert_eq!(peer.outcome().await, HANDLER_ERROR);
+    assert_eq!(gateway.unwrap().status().counters.unsent, 1);
+}
+
+#[tokio::test]
+async fn reply_is_retried_until_send_timeout() {
+    let network = Network::new();
+    let ((gateway, backbone, _), mut peer) = (faulty(&network).await, network.peer().await);
+    let _echo = network.serve_echo().await;
+    let state = || (gateway.status().under_way, gateway.status().counters.unsent_answers);
+    backbone.fail(MX.subject(&realm("shop")), ErrorKind::Disconnected);
+    peer.send(command("1")).await;
+    network.clock.advance(3 * SECOND).await;
+    peer.send(command("2")).await;
+    assert_eq!(state(), (2, 0));
+    network.clock.advance(2 * SECOND).await;
+    assert_eq!(state(), (1, 1));
+    backbone.unblock();
+    network.clock.advance(SECOND).await;
+    assert!(text(&peer.next().await).contains("c-2"));
+    assert_eq!((state(), peer.try_next().await), ((0, 1), None));
+}
+
+#[tokio::test]
+async fn reply_is_not_retried_after_permanent_error() {
+    for (error, replaced) in [(ErrorKind::Denied, 0), (ErrorKind::TooLarge, 1)] {
+        let network = Network::new();
+        let ((gateway, backbone, _), _echo) = (faulty(&network).await, network.serve_echo().await);
+        backbone.fail(MX.subject(&realm("shop")), error);
+        network.peer().await.send(command("1")).await;
+        let EdgeStatus { under_way, counters, .. } = gateway.status();
+        assert_eq!((under_way, counters.unsent_answers, counters.oversized), (0, 1, replaced));
     }
 }
 
 #[tokio::test]
-async fn only_its_own_exact_mailboxes_are_subscribed_on_the_backbone() {
-    let world = World::new();
-    let gateway = world.started().await;
-    assert_eq!((world.backbone.subscriptions(), world.local.subscriptions()), (2, 1));
-    let ears = gateway.status().ears;
-    let filters: Vec<_> = ears.iter().map(|ear| (ear.on, ear.filter.to_string())).collect();
-    let expected = [
-        (On::Backbone, "public.ingress.acme%2Ecom".to_owned()),
-        (On::Backbone, "mx/in/1/acme.com/00".to_owned()),
-        (On::Local, "mx/1/acme.com/_reply.*".to_owned()),
-    ];
-    assert_eq!(filters, expected);
-    assert!(ears.iter().filter(|ear| ear.on == On::Backbone).all(|ear| !ear.filter.has_wildcard()));
+async fn full_mailbox_does_not_block_other_realms() {
+    let network = Network::new();
+    let ((gateway, backbone, _), mut peer) = (faulty(&network).await, network.peer().await);
+    backbone.fail(MX.subject(&realm("evil")), ErrorKind::Full);
+    // There are no responders, so the mailbox task replies to each of these itself.
+    for n in 0..400 {
+        peer.send(legacy_command("evil", &n.to_string())).await;
+    }
+    peer.send(command("1")).await;
+    assert_eq!(peer.outcome().await, HANDLER_ERROR);
+    assert_eq!(gateway.status().counters.unsent_answers, 400 - 32);
+    network.clock.advance(5 * SECOND).await;
+    assert_eq!(gateway.status().counters.unsent_answers, 400);
 }
 
 #[tokio::test]
-async fn the_unescaped_legacy_mailbox_is_listened_to_on_request() {
-    let world = World::new();
-    let raw = GatewayOptions { legacy_raw_mailbox: true, ..options() };
-    let gateway = world.gateway(config(), raw.clone()).await;
-    world.component(COUNT, "[2]").await;
-    let mut peer = world.peer("a.shop", MailboxKind::LegacyRaw).await;
-    let request = br#"{"fromRealm":"a.shop","toPath":"stock.accepts.count","correlationId":"c"}"#;
-    peer.send(MailboxKind::LegacyRaw, request).await;
-    assert_eq!(peer.hear().await, "legacy [2]");
-    drop(gateway);
-    // For a realm that needs no escape it is the same topic, and heard once.
-    let plain = EdgeConfig::new(realm("acme"));
+async fn ended_subscription_is_reported_and_restored() {
+    let network = Network::new();
+    let ((gateway, backbone, _), mut peer) = (faulty(&network).await, network.peer().await);
+    backbone.end_subscriptions();
     settle().await;
-    let _gateway = world.gateway(plain, raw).await;
-    assert_eq!(world.backbone.subscriptions(), 3, "two mailboxes and the peer's");
+    let status = gateway.status();
+    assert!(!status.is_healthy() && status.ears[0].why.is_some() && status.ears[0].ended == 1);
+    network.clock.advance(SECOND).await;
+    assert!(gateway.status().is_healthy());
+    peer.send(command("1")).await;
+    assert_eq!(peer.outcome().await, HANDLER_ERROR);
 }
 
 #[tokio::test]
-async fn an_event_reaches_the_realms_own_bus_and_nobody_is_answered() {
-    let world = World::new();
-    let gateway = world.started().await;
-    let mut inside = world.listen("mx/1/acme.com/stock.emits.changed").await;
-    let mut peer = world.peer("shop", MX).await;
-    for n in ["1", "2", "3"] {
-        peer.send(MX, &event(n, "[7]")).await;
-        assert_eq!(&next(&mut inside).await.payload()[..], b"[7]");
+async fn panicking_policy_affects_only_one_message() {
+    #[derive(Debug)]
+    struct Panicking;
+    impl Policy for Panicking {
+        fn rule(&self, inbound: &Inbound<'_>) -> Ruling {
+            assert_ne!(inbound.msg_id, Some("panic"));
+            Ruling::Allow
+        }
     }
-    assert!(peer.hears_nothing().await);
-    assert_eq!(gateway.status().counters.told, 3);
+    let network = Network::new();
+    let gateway =
+        network.start(with_rules(EdgeRules::default().policy(Panicking)), options()).await;
+    let (mut peer, _echo) = (network.peer().await, network.serve_echo().await);
+    peer.send(command("panic")).await;
+    peer.send(command("2")).await;
+    assert_eq!((&*peer.outcome().await, gateway.status().counters.panicked), ("[1]", 1));
 }
 
 #[tokio::test]
-async fn events_keep_their_order() {
-    let world = World::new();
-    let _gateway = world.started().await;
-    let mut inside = world.listen("mx/1/acme.com/stock.emits.changed").await;
-    let peer = world.peer("shop", MX).await;
-    for n in 0..100_u32 {
-        let body: &'static str = Box::leak(n.to_string().into_boxed_str());
-        peer.send(MX, &event(&format!("e-{n}"), body)).await;
+async fn cleanup_reports_metrics_and_frees_replay_entries() {
+    let recorder = DebuggingRecorder::new();
+    let _recording = metrics::set_default_local_recorder(&recorder);
+    let network = Network::new();
+    let (gateway, _echo) = (network.start(config(), options()).await, network.serve_echo().await);
+    for id in ["1", "2", "2"] {
+        network.peer().await.send(command(id)).await;
     }
-    for n in 0..100_u32 {
-        assert_eq!(&next(&mut inside).await.payload()[..], n.to_string().as_bytes());
+    network.clock.advance(5 * SECOND).await;
+    let mut values = HashMap::new();
+    for (key, _, _, value) in recorder.snapshotter().snapshot().into_vec() {
+        let labels: Vec<_> = key.key().labels().map(|label| label.value()).collect();
+        assert_eq!(labels[..2], ["mesh_memory", "acme.com"]);
+        let name = format!("{} {}", key.key().name(), labels[2..].join(" "));
+        assert!(!name.contains("shop") && !name.contains("stock"), "{name}");
+        values.insert(name.trim().replace("mesh.federation.", ""), value);
     }
+    assert_eq!(values["received"], DebugValue::Counter(3));
+    assert_eq!(values["guard.refused replay"], DebugValue::Counter(1));
+    assert_eq!(values["listening mx/in/1/acme.com/00"], DebugValue::Gauge(1.0.into()));
+    assert!(matches!(&values["request.duration"], DebugValue::Histogram(all) if all.len() == 2));
+
+    network.clock.advance(301 * SECOND).await;
+    assert!(gateway.guards().of("replay").unwrap().figures.contains(&("marks", 0)));
 }
 
 #[tokio::test]
-async fn what_nobody_serves_is_answered_at_once() {
-    for world in [World::new(), World::exact()] {
-        let gateway = world.started().await;
-        let mut peer = world.peer("shop", MX).await;
-        peer.send(MX, &cmd("1")).await;
-        assert_eq!(peer.hear().await, "mxenv1 MX.EDGE.HANDLER_ERROR");
-        world.component(COUNT, "[2]").await;
-        peer.send(MX, &cmd("1")).await;
-        assert_eq!(peer.hear().await, "mxenv1 [2]", "the same message passes once it is served");
-        assert_eq!(gateway.status().counters.nobody, 1);
+async fn reply_is_forwarded_once_to_the_replica_that_sent_the_request() {
+    let network = Network::with_wildcards(true, true);
+    let tables = [(); 2].map(|()| Answers::new(AnswerLimits::default()));
+    let mut gateways = Vec::new();
+    for table in &tables {
+        let options = GatewayOptions { answers: Some(table.clone()), ..options() };
+        gateways.push(network.start(config(), options).await);
     }
-}
-
-#[tokio::test]
-async fn without_the_check_what_nobody_serves_times_out() {
-    let world = World::new();
-    let unchecked = GatewayOptions { check_receiver: false, ..options() };
-    let _gateway = world.gateway(config(), unchecked).await;
-    let mut peer = world.peer("shop", MX).await;
-    peer.send(MX, &cmd("1")).await;
-    assert!(peer.hears_nothing().await);
-    world.clock.advance(Duration::from_secs(5)).await;
-    assert_eq!(peer.hear().await, "mxenv1 MX.EDGE.TIMEOUT");
-}
-
-#[tokio::test]
-async fn a_time_out_comes_after_five_seconds_and_a_late_reply_is_discarded() {
-    for world in [World::new(), World::exact()] {
-        let gateway = world.started().await;
-        let mut calls = world.listen("mx/1/acme.com/stock.accepts.count").await;
-        let mut peer = world.peer("shop", LEGACY).await;
-        peer.send(LEGACY, &legacy("1")).await;
-        let call = next(&mut calls).await;
-        world.clock.advance(Duration::from_millis(4_999)).await;
-        assert!(peer.hears_nothing().await);
-        world.clock.advance(Duration::from_millis(1)).await;
-        assert_eq!(peer.hear().await, "legacy MX.EDGE.TIMEOUT");
-        settle().await;
-        publish(&world.local.connect(), &reply_to(&call), b"[2]").await;
-        assert!(peer.hears_nothing().await);
-        let status = gateway.status();
-        assert_eq!((status.pending, status.under_way, status.counters.timed_out), (0, 0, 1));
-        let heard = u64::from(matches!(world.local, Bus::Filter(_)));
-        assert_eq!(status.counters.late_replies, heard, "heard where one subscription hears all");
+    let sum = |field: fn(EdgeCounters) -> u64| -> u64 {
+        gateways.iter().map(|gateway| field(gateway.status().counters)).sum()
+    };
+    let peer = network.peer().await;
+    for n in 0..20 {
+        let reply = tables[n / 10].register(&realm("shop"), &format!("c-{n}"), Profile::MxEnv1);
+        peer.send(encoded(MsgType::Result, COUNT, &n.to_string())).await;
+        assert_eq!(poll_now(reply.unwrap()).await, Some(Ok(Ok(json("[1]")))));
     }
+    let forwarded = sum(|c| c.handed_over);
+    assert!(forwarded > 0 && sum(|c| c.taken_over) == forwarded);
+    peer.send(encoded(MsgType::Result, COUNT, "unmatched")).await;
+    assert_eq!((sum(|c| c.handed_over), sum(|c| c.unknown_answers)), (forwarded + 1, 1));
+    // A request on the replica subject is not executed.
+    network.publish("mx/1/acme.com/_edge.emits.answer", command("1")).await;
+    settle().await;
+    assert_eq!((sum(|c| c.unknown_answers), sum(|c| c.asked)), (3, 0));
 }
 
 #[tokio::test]
-async fn without_wildcards_each_request_has_a_subscription_and_none_is_left() {
-    let world = World::exact();
-    let gateway = world.started().await;
-    assert_eq!(world.local.subscriptions(), 0);
-    let mut calls = world.listen("mx/1/acme.com/stock.accepts.count").await;
-    let mut peer = world.peer("shop", MX).await;
-    for id in ["1", "2", "3"] {
-        peer.send(MX, &cmd(id)).await;
+async fn reply_forwarding_and_loss_notices_can_be_disabled() {
+    let network = Network::new();
+    let options = GatewayOptions { forward_replies: false, notify_sinks: false, ..options() };
+    let gateway = network.start(config(), options).await;
+    let mut published = network.subscribe("mx/1/acme.com/_edge.emits.answer").await;
+    let (mut notices, peer) = (network.subscribe(NOTICE_TOPIC).await, network.peer().await);
+    for message in
+        [encoded(MsgType::Result, COUNT, "1"), event(CHANGED, "2", "1"), event(CHANGED, "2", "1")]
+    {
+        peer.send(message).await;
     }
-    let [one, two, _three] =
-        [next(&mut calls).await, next(&mut calls).await, next(&mut calls).await];
-    assert_eq!(world.local.subscriptions(), 1 + 3);
-    let component = world.local.connect();
-    publish(&component, &reply_to(&two), b"2").await;
-    assert_eq!(peer.hear().await, "mxenv1 2");
-    publish(&component, &reply_to(&one), b"1").await;
-    assert_eq!(peer.hear().await, "mxenv1 1");
-    world.clock.advance(Duration::from_secs(5)).await;
-    assert_eq!(peer.hear().await, "mxenv1 MX.EDGE.TIMEOUT");
-    until(|| world.local.subscriptions() == 1).await;
-    assert_eq!(gateway.status().under_way, 0);
+    network.clock.advance(5 * SECOND).await;
+    assert_eq!((try_next(&mut published).await, try_next(&mut notices).await), (None, None));
+    let counters = gateway.status().counters;
+    assert_eq!((counters.unknown_answers, counters.unnoticed), (1, 1));
+}
+
+async fn next_notice(notices: &mut Subscription) -> Option<NoticeKind> {
+    let notice = Notice::read(&json(text(&try_next(notices).await?))).unwrap();
+    assert_eq!((notice.source.as_str(), notice.sink.as_str()), ("till.emits.sold", CHANGED));
+    Some(notice.kind)
 }
 
 #[tokio::test]
-async fn a_policy_is_replaced_without_a_restart() {
-    let world = World::new();
-    let gateway = world.started().await;
-    world.component(COUNT, "[2]").await;
-    let mut peer = world.peer("shop", MX).await;
-    peer.send(MX, &cmd("1")).await;
-    assert_eq!(peer.hear().await, "mxenv1 [2]");
-    gateway.reload(EdgeRules::default().policy(PrefixDeny::new(["stock"]))).unwrap();
-    peer.send(MX, &cmd("2")).await;
-    assert_eq!(peer.hear().await, "mxenv1 MX.EDGE.POLICY_DENIED");
-    peer.send(MX, &cmd("1")).await;
-    assert!(peer.hears_nothing().await, "a mark outlives the rules");
-    assert_eq!(gateway.guards().of("replay").unwrap().refused, 1);
-}
-
-#[tokio::test]
-async fn of_several_gateways_one_handles_each_message() {
-    let world = World::grouped();
-    let gateways = [world.started().await, world.started().await, world.started().await];
-    world.component(COUNT, "[2]").await;
-    let mut peer = world.peer("shop", MX).await;
-    for n in 0..30 {
-        peer.send(MX, &cmd(&n.to_string())).await;
-        assert_eq!(peer.hear().await, "mxenv1 [2]");
+async fn sink_is_notified_of_events_refused_by_its_gateway() {
+    let network = Network::new();
+    let gateway = network.start(with_rules(rate_limited(2)), options()).await;
+    let (mut notices, peer) = (network.subscribe(NOTICE_TOPIC).await, network.peer().await);
+    for id in ["1", "2", "3", "4", "5"] {
+        peer.send(event(CHANGED, id, "1")).await;
     }
-    assert!(peer.hears_nothing().await);
-    let received: Vec<_> = gateways.iter().map(|g| g.status().counters.received).collect();
-    assert_eq!(received.iter().sum::<u64>(), 30);
-    assert!(received.iter().all(|received| *received > 0), "{received:?}");
-    // Each hears the replies to all, and knows its own.
-    let other: u64 = gateways.iter().map(|g| g.status().counters.other_replies).sum();
-    let late: u64 = gateways.iter().map(|g| g.status().counters.late_replies).sum();
-    assert_eq!((other, late), (60, 0));
+    for expected in [None, Some(NoticeKind::Missed(3)), None] {
+        assert_eq!(next_notice(&mut notices).await, expected);
+        network.clock.advance(5 * SECOND).await;
+    }
+    // A repeated ID is only a possible loss. Shutdown sends the outstanding notice.
+    peer.send(event(CHANGED, "1", "1")).await;
+    gateway.close(SECOND).await;
+    assert_eq!(next_notice(&mut notices).await, Some(NoticeKind::Missed(0)));
 }
 
 #[tokio::test]
-async fn closing_takes_nothing_more_and_ends_what_was_begun() {
-    let world = World::new();
-    let gateway = world.started().await;
-    let mut calls = world.listen("mx/1/acme.com/stock.accepts.count").await;
-    let mut peer = world.peer("shop", MX).await;
-    peer.send(MX, &cmd("1")).await;
-    let call = next(&mut calls).await;
-    let (report, ()) = tokio::join!(gateway.close(SECOND), async {
-        until(|| world.backbone.subscriptions() == 1).await;
-        peer.send(MX, &cmd("2")).await;
-        publish(&world.local.connect(), &reply_to(&call), b"[1]").await;
-    });
-    assert_eq!((report.finished, report.given_up, report.abandoned), (1, 0, 0));
-    assert_eq!(peer.hear().await, "mxenv1 [1]");
-    assert!(peer.hears_nothing().await);
-    assert_eq!((world.backbone.subscriptions(), world.local.subscriptions()), (1, 1));
-    assert_eq!(gateway.close(SECOND).await, EdgeReport::default());
-    assert!(!gateway.status().is_healthy());
+async fn loss_notice_is_sent_after_local_bus_recovers() {
+    let network = Network::new();
+    let ((gateway, _, local), peer) = (faulty(&network).await, network.peer().await);
+    let mut notices = network.subscribe(NOTICE_TOPIC).await;
+    local.fail(subject(CHANGED_TOPIC), ErrorKind::TooLarge);
+    local.fail(subject(NOTICE_TOPIC), ErrorKind::Disconnected);
+    peer.send(event(CHANGED, "1", "1")).await;
+    network.clock.advance(10 * SECOND).await;
+    local.unblock();
+    network.clock.advance(5 * SECOND).await;
+    assert_eq!(next_notice(&mut notices).await, Some(NoticeKind::Missed(1)));
+    let counters = gateway.status().counters;
+    assert_eq!((counters.untold, counters.notices, counters.unnoticed), (1, 1, 0));
 }
 
 #[tokio::test]
-async fn closing_refuses_what_is_not_replied_to_in_time() {
-    for world in [World::new(), World::exact()] {
-        let gateway = world.started().await;
-        let mut calls = world.listen("mx/1/acme.com/stock.accepts.count").await;
-        let mut peer = world.peer("shop", MX).await;
-        peer.send(MX, &cmd("1")).await;
-        peer.send(MX, &cmd("2")).await;
-        let (_one, _two) = (next(&mut calls).await, next(&mut calls).await);
-        let closing = tokio::spawn(async move { (gateway.close(SECOND).await, gateway) });
-        until(|| world.backbone.subscriptions() == 1).await;
-        world.clock.advance(SECOND).await;
-        let (report, gateway) = closing.await.unwrap();
-        assert_eq!((report.finished, report.given_up, report.abandoned), (0, 2, 0));
-        assert_eq!(peer.hear().await, "mxenv1 MX.EDGE.TIMEOUT");
-        assert_eq!(peer.hear().await, "mxenv1 MX.EDGE.TIMEOUT");
-        assert_eq!(gateway.status().under_way, 0);
-        until(|| world.local.subscriptions() == 1).await;
+async fn close_completes_requests_until_its_timeout() {
+    for network in Network::each() {
+        let gateway = network.start(config(), options()).await;
+        let (mut requests, mut peer) = (network.subscribe(COUNT_TOPIC).await, network.peer().await);
+        peer.send(command("1")).await;
+        peer.send(command("2")).await;
+        let (report, ()) = tokio::join!(gateway.close(SECOND), async {
+            let first = next(&mut requests).await;
+            peer.send(command("too-late")).await;
+            network.reply(&first, "1").await;
+            network.clock.advance(SECOND).await;
+        });
+        assert_eq!((report.finished, report.given_up, report.abandoned), (1, 1, 0));
+        assert_eq!([peer.outcome().await, peer.outcome().await], ["1", TIMEOUT]);
+        assert!(peer.try_next().await.is_none() && !gateway.status().is_healthy());
+        assert_eq!(gateway.close(SECOND).await, EdgeReport::default());
+        drop((requests, peer));
+        assert_eq!(network.resources().await, (0, 0, 0));
     }
 }
 
 #[tokio::test]
-async fn what_has_arrived_when_it_is_closed_is_not_lost() {
-    let world = World::new();
-    let mut config = config();
-    config.rules.rate.per_realm = mesh_core::guard::Quota::new(1_000, 1_000).unwrap();
-    let gateway = world.gateway(config, options()).await;
-    world.component(COUNT, "[2]").await;
-    let mut peer = world.peer("shop", MX).await;
-    // More than a task of tokio's does at a time.
+async fn close_handles_buffered_messages_in_order() {
+    let network = Network::new();
+    let gateway = network.start(with_rules(rate_limited(1_000)), options()).await;
+    let (mut events, peer) = (network.subscribe(CHANGED_TOPIC).await, network.peer().await);
+    // This exceeds both the concurrency limit and tokio's task budget.
+    let send = async {
+        for n in (0..500).map(|n| n.to_string()) {
+            peer.send_to(MX, event(CHANGED, &n, &n)).await;
+        }
+    };
+    tokio::task::coop::unconstrained(send).await;
+    assert_eq!(gateway.close(SECOND).await.abandoned, 0);
     for n in 0..500 {
-        peer.send(MX, &cmd(&n.to_string())).await;
+        assert_eq!(text(&next(&mut events).await), n.to_string());
     }
-    let report = gateway.close(SECOND).await;
-    assert_eq!(report.abandoned, 0);
-    for _ in 0..500 {
-        assert_eq!(peer.hear().await, "mxenv1 [2]");
+}
+
+/// Blocks the message with the ID `slow` until it gets a permit.
+#[derive(Debug)]
+struct Blocking(Arc<Semaphore>);
+
+#[async_trait]
+impl AsyncGuard for Blocking {
+    fn name(&self) -> &'static str {
+        "blocking"
+    }
+
+    fn stage(&self) -> Stage {
+        Stage::Security
+    }
+
+    async fn check(&self, arrival: &Arrival<'_>, _: Now) -> Verdict {
+        if arrival.inbound().msg_id == Some("slow") {
+            self.0.acquire().await.unwrap().forget();
+        }
+        Verdict::Pass
+    }
+}
+
+/// Starts a gateway whose [`Blocking`] guard holds an event with the body `1`.
+async fn blocked(
+    network: &Network,
+    options: GatewayOptions,
+) -> (EdgeGateway, Peer, Arc<Semaphore>) {
+    let gate = Arc::new(Semaphore::new(0));
+    let rules = EdgeRules::default().waiting(Mode::Enforce, Blocking(Arc::clone(&gate)));
+    let (gateway, peer) = (network.start(with_rules(rules), options).await, network.peer().await);
+    peer.send(event(CHANGED, "slow", "1")).await;
+    (gateway, peer, gate)
+}
+
+#[tokio::test]
+async fn events_are_ordered_per_component() {
+    let network = Network::new();
+    let (gateway, peer, gate) = blocked(&network, options()).await;
+    let mut events = network.subscribe(CHANGED_TOPIC).await;
+    // The duplicate is refused and leaves the middle of the queue.
+    for (id, body) in [("b", "2"), ("b", "0"), ("c", "3")] {
+        peer.send(event(CHANGED, id, body)).await;
+    }
+    peer.send(event("other.emits.a", "d", "4")).await;
+    assert_eq!(gateway.status().counters.told, 1);
+    gate.add_permits(1);
+    for body in ["1", "2", "3"] {
+        assert_eq!(text(&next(&mut events).await), body);
     }
 }
 
 #[tokio::test]
-async fn dropped_it_leaves_nobody() {
-    for world in [World::new(), World::exact()] {
-        let gateway = world.started().await;
-        let calls = world.listen("mx/1/acme.com/stock.accepts.count").await;
-        let peer = world.peer("shop", MX).await;
-        peer.send(MX, &cmd("1")).await;
-        settle().await;
-        drop((gateway, calls, peer));
-        until(|| world.backbone.subscriptions() == 0).await;
-        until(|| world.local.subscriptions() == 0).await;
-        until(|| world.clock.asleep() == 0).await;
+async fn queued_event_times_out_and_can_be_retried() {
+    let network = Network::new();
+    let (gateway, peer, gate) = blocked(&network, options()).await;
+    let mut events = network.subscribe(CHANGED_TOPIC).await;
+    peer.send(event(CHANGED, "b", "2")).await;
+    network.clock.advance(options().send_timeout).await;
+    assert_eq!(gateway.status().counters.untold, 1);
+    gate.add_permits(1);
+    peer.send(event(CHANGED, "b", "3")).await;
+    for body in ["1", "3"] {
+        assert_eq!(text(&next(&mut events).await), body);
     }
 }
 
 #[tokio::test]
-async fn a_gateway_that_cannot_listen_does_not_start_and_leaves_nobody() {
-    let world = World::new();
-    let group = mesh_core::port::QueueGroup::new("mine").unwrap();
-    let options = GatewayOptions { sharing: Sharing::Group(group), ..options() };
-    let (backbone, local) = (world.backbone.connect(), world.local.connect());
-    let error = EdgeGateway::start(config(), backbone, local, options).await.unwrap_err();
-    assert!(matches!(error, GatewayError::Transport(_)), "{error}");
-    until(|| world.local.subscriptions() == 0).await;
-    assert_eq!(world.backbone.subscriptions(), 0);
+async fn queued_events_are_bounded_and_block_neither_requests_nor_close() {
+    let network = Network::new();
+    let (concurrency, buffer) = (2.try_into().unwrap(), 8.try_into().unwrap());
+    let options = GatewayOptions { concurrency, buffer, ..options() };
+    let ((gateway, mut peer, _gate), _echo) =
+        (blocked(&network, options).await, network.serve_echo().await);
+    for n in 0..10 {
+        peer.send(event(CHANGED, &format!("e-{n}"), "2")).await;
+        peer.send(command(&n.to_string())).await;
+        assert_eq!(peer.outcome().await, "[1]");
+    }
+    assert_eq!(gateway.status().counters.untold, 2);
+    assert_eq!(gateway.close(Duration::ZERO).await.abandoned, 1 + 8);
+    assert_eq!(gateway.status().waiting, 0);
+}
+
+#[tokio::test]
+async fn mailbox_overflow_is_counted_and_reported_to_watches() {
+    let (network, answers) = (Network::new(), Answers::new(AnswerLimits::default()));
+    let gaps = tokio::sync::watch::Sender::default();
+    let _sink = answers.register_sink("watch.emits.event", gaps.clone());
+    let (concurrency, buffer) = (1.try_into().unwrap(), 2.try_into().unwrap());
+    let options = GatewayOptions { concurrency, buffer, answers: Some(answers), ..options() };
+    let (gateway, peer, gate) = blocked(&network, options).await;
+    for _ in 0..5 {
+        peer.send("{}").await;
+    }
+    gate.add_permits(1);
+    settle().await;
+    assert_eq!(gateway.status().lost(), 3);
+    assert!(gaps.borrow().count > 0 && gateway.status().is_healthy());
 }

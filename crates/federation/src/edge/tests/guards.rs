@@ -1,221 +1,169 @@
-use std::borrow::Cow;
-use std::num::NonZeroU32;
+//! Reloading, the decision feed and asynchronous guards.
 
-use mesh_core::guard::{
-    Guard, Inbound, Mode, Now, Outcome, Policy, PrefixDeny, Quota, Refusal, Ruling, Stage, Verdict,
-};
+use std::sync::atomic::{AtomicU64, Ordering};
 
-use super::super::*;
-use super::support::*;
+use async_trait::async_trait;
+use futures_util::FutureExt as _;
+use mesh_core::guard::{Outcome, Reservation};
+use mesh_testkit::clock::ManualClock;
 
-const DENIED: &str = "mx/in/1/shop/00 mxenv1 MX.EDGE.POLICY_DENIED";
-
-fn rules() -> EdgeRules {
-    EdgeRules::default()
-}
-
-fn slow() -> EdgeRules {
-    let mut rules = rules();
-    rules.rate.per_realm = Quota::new(1, 1).unwrap();
-    rules
-}
-
-#[derive(Debug)]
-struct Only(&'static str);
-
-impl Policy for Only {
-    fn rule(&self, inbound: &Inbound<'_>) -> Ruling {
-        match inbound.from_realm {
-            Some(realm) if realm == self.0 => Ruling::Allow,
-            _ => Ruling::Deny(Cow::Borrowed("not you")),
-        }
-    }
-}
-
-/// A guard that refuses all, at a stage.
-#[derive(Debug)]
-struct Never(&'static str, Stage);
-
-impl Guard for Never {
-    fn name(&self) -> &'static str {
-        self.0
-    }
-    fn stage(&self) -> Stage {
-        self.1
-    }
-    fn check(&self, _: &Inbound<'_>, _: Now) -> Verdict {
-        Verdict::Refuse(Refusal::silent("never"))
-    }
-}
+use super::*;
 
 #[test]
-fn a_refusal_by_rate_or_policy_is_answered_and_may_come_again() {
-    let mut config = config();
-    config.rules = slow().policy(Only("other"));
-    let edge = edge(config);
-    let bytes = cmd("1");
-    assert_eq!(receive(&edge, &bytes, MX, 0), DENIED);
-    let expected = "mx/in/1/shop/00 mxenv1 MX.EDGE.RATE_LIMITED";
-    assert_eq!(receive(&edge, &bytes, MX, 0), expected);
-    assert_eq!(receive(&edge, &bytes, MX, 1_000), DENIED, "its mark was released");
-    let answer = receive(&edge, &legacy("2"), LEGACY, 5_000);
-    assert_eq!(answer, "public.ingress.shop legacy MX.EDGE.POLICY_DENIED");
+fn reload_replaces_policy_and_keeps_counters_and_replay_cache() {
+    let deny = || EdgeRules::default().policy(PrefixDeny::new(["stock"]));
+    let edge = edge(|config| config.rules = deny());
+    assert_eq!(receive(&edge, command("1")), DENIED);
+    edge.reload(EdgeRules::default()).unwrap();
+    assert_eq!(receive(&edge, command("1")), "request");
+    let bytes = command("2");
+    let in_flight = admit(&edge, &bytes);
+    edge.reload(deny()).unwrap();
+    assert_eq!(receive(&edge, command("1")), "dropped by replay");
+    // A reservation made under the old rules can still be released.
+    assert!(edge.unsent(in_flight, ErrorKind::NoResponders, at(0)).answer.is_some());
+    assert_eq!(receive(&edge, &bytes), DENIED);
     let guards = edge.guards();
-    assert_eq!(guards.of("policy").unwrap().refused, 3);
-    assert_eq!(guards.of("rate").unwrap().refused, 1);
-    assert_eq!(edge.counters().nacked, 4);
+    let (policy, replay) = (guards.of("policy").unwrap(), guards.of("replay").unwrap());
+    assert_eq!((guards.checked, policy.refused, replay.passed), (5, 2, 4));
 }
 
 #[test]
-fn a_policy_is_replaced_while_it_runs_and_counters_go_on() {
-    let mut config = config();
-    config.rules = rules().policy(PrefixDeny::new(["stock"]));
-    let edge = edge(config);
-    let bytes = cmd("1");
-    assert_eq!(receive(&edge, &bytes, MX, 0), DENIED);
-    edge.reload(rules()).unwrap();
-    assert!(receive(&edge, &bytes, MX, 0).starts_with("ask"));
-    edge.reload(rules().policy(PrefixDeny::new(["stock"]))).unwrap();
-    assert_eq!(receive(&edge, &cmd("2"), MX, 0), DENIED);
-    let guards = edge.guards();
-    assert_eq!(guards.checked, 3);
-    assert_eq!(guards.of("policy").unwrap().refused, 2);
-    assert_eq!(guards.of("replay").unwrap().passed, 3);
+fn reload_refills_token_buckets_only_if_limits_change() {
+    let edge = edge(|config| config.rules = rate_limited(1));
+    assert_eq!(receive(&edge, command("1")), "request");
+    edge.reload(rate_limited(1)).unwrap();
+    assert_eq!(receive(&edge, command("2")), RATE_LIMITED);
+    edge.reload(rate_limited(2)).unwrap();
+    assert_eq!(receive(&edge, command("2")), "request");
 }
 
 #[test]
-fn marks_survive_a_reload() {
-    let edge = edge(config());
-    let bytes = cmd("1");
-    assert!(receive(&edge, &bytes, MX, 0).starts_with("ask"));
-    edge.reload(slow()).unwrap();
-    assert_eq!(receive(&edge, &bytes, MX, 0), "drop by replay: seen before");
-}
-
-#[test]
-fn buckets_survive_a_reload_with_the_same_limits_and_begin_full_with_others() {
-    let mut config = config();
-    config.rules = slow();
-    let edge = edge(config);
-    assert!(receive(&edge, &cmd("1"), MX, 0).starts_with("ask"));
-    edge.reload(slow().policy(Only("shop"))).unwrap();
-    assert!(receive(&edge, &cmd("2"), MX, 0).ends_with("RATE_LIMITED"));
-    let mut other = slow();
-    other.rate.per_realm.burst = NonZeroU32::new(2).unwrap();
-    edge.reload(other).unwrap();
-    assert!(receive(&edge, &cmd("3"), MX, 0).starts_with("ask"));
-}
-
-#[test]
-fn a_message_that_is_under_way_during_a_reload_keeps_its_marks_right() {
-    let edge = edge(config());
-    let bytes = cmd("1");
-    let asked = ask(&edge, &bytes, MX, 0);
-    edge.reload(rules().policy(PrefixDeny::new(["admin"]))).unwrap();
-    let unsent = edge.unsent(asked, mesh_core::port::ErrorKind::NoResponders, at(0));
-    assert!(unsent.answer.is_some());
-    drop(unsent);
-    assert!(receive(&edge, &bytes, MX, 0).starts_with("ask"));
-    assert_eq!(edge.guards().checked, 2);
-}
-
-#[test]
-fn rules_that_make_no_sense_are_refused_and_those_in_force_stay() {
-    let edge = edge(config());
+fn invalid_configuration_is_rejected() {
+    let edge = edge(|_| {});
     for stage in [Stage::Addressed, Stage::Relay] {
-        assert_eq!(edge.reload(rules().shadow(stage)), Err(RulesError::NotInShadow(stage)));
+        let result = edge.reload(EdgeRules::default().shadow(stage));
+        assert_eq!(result, Err(RulesError::ShadowNotAllowed(stage)));
     }
-    let twice = rules().guard(Mode::Enforce, Never("replay", Stage::Policy));
-    assert_eq!(edge.reload(twice), Err(RulesError::Twice("replay")));
-    assert!(receive(&edge, &cmd("1"), MX, 0).starts_with("ask"));
+    let duplicate = EdgeRules::default().guard(Mode::Enforce, RefuseAll("replay"));
+    assert_eq!(edge.reload(duplicate), Err(RulesError::DuplicateName("replay")));
+    assert_eq!(receive(&edge, command("1")), "request");
     let mut config = config();
     config.limits.pending = 0;
-    let error = Edge::new(config, std::sync::Arc::new(crate::Seeded::new(1))).unwrap_err();
-    assert_eq!(error, RulesError::Zero("pending"));
+    let error = Edge::new(config, Arc::new(Seeded::new(1))).unwrap_err();
+    assert_eq!(error, RulesError::ZeroLimit("pending"));
 }
 
 #[test]
-fn a_guard_in_shadow_counts_and_changes_nothing() {
-    let mut config = config();
-    config.rules = slow()
-        .policy(Only("other"))
-        .guard(Mode::Shadow, Never("never", Stage::Security))
-        .shadow(Stage::Rate)
-        .shadow(Stage::Policy);
-    let edge = edge(config);
-    for id in ["1", "2", "3"] {
-        assert!(receive(&edge, &cmd(id), MX, 0).starts_with("ask"));
-    }
-    let guards = edge.guards();
-    for (guard, expected) in [("never", 3), ("rate", 2), ("policy", 3)] {
-        let counters = guards.of(guard).unwrap();
-        assert_eq!((counters.refused, counters.shadow_refused), (0, expected), "{guard}");
-    }
-    // What is closed stays closed.
-    let bytes = request(mesh_core::mx::MsgType::Cmd, "_a.accepts.b", "4").encode().unwrap();
-    assert_eq!(receive(&edge, &bytes, MX, 0), DENIED);
-}
-
-#[tokio::test]
-async fn each_decision_is_told_to_who_asks_with_how_it_came_about() {
-    let mut config = config();
-    config.rules = rules().policy(PrefixDeny::new(["admin"]));
-    let edge = edge(config);
-    assert!(receive(&edge, &cmd("0"), MX, 0).starts_with("ask"));
+fn decisions_are_published_with_trace() {
+    let edge = edge(|_| {});
     let mut decisions = edge.decisions();
-    assert!(receive(&edge, &cmd("1"), MX, 7).starts_with("ask"));
-    let bytes = request(mesh_core::mx::MsgType::Cmd, "admin.accepts.stop", "2").encode().unwrap();
-    assert_eq!(receive(&edge, &bytes, MX, 8), DENIED);
-    assert!(receive(&edge, b"{}", LEGACY, 9).starts_with("drop by decode"));
-    let bytes = request(mesh_core::mx::MsgType::Cmd, "a.emits.b", "3").encode().unwrap();
-    assert!(receive(&edge, &bytes, MX, 10).ends_with("BAD_REQUEST"));
-
-    let passed = decisions.next().await.unwrap().unwrap();
-    assert_eq!(passed.outcome, Outcome::Pass);
-    assert_eq!((passed.at, passed.mailbox), (at(7).wall, MX));
-    let what = passed.what.as_ref().unwrap();
-    assert_eq!(what.from_realm.as_deref(), Some("shop"));
-    assert_eq!(what.to_path.as_deref(), Some("stock.accepts.count"));
-    assert_eq!(what.msg_id.as_deref(), Some("1"));
+    let mut decide = |bytes: Vec<u8>| {
+        receive(&edge, bytes);
+        decisions.next().now_or_never().unwrap().unwrap().unwrap()
+    };
+    let passed = decide(command("1"));
+    assert_eq!((&passed.outcome, passed.at, passed.mailbox), (&Outcome::Pass, at(0).wall, MX));
+    assert_eq!(passed.message.as_ref().unwrap().to_path.as_deref(), Some(COUNT));
     assert!(passed.trace.to_string().contains("replay: passed, reserved"));
-
-    let denied = decisions.next().await.unwrap().unwrap();
-    assert!(matches!(denied.outcome, Outcome::Nack { guard: "policy", .. }));
-    let trace = denied.trace.to_string();
-    assert!(trace.ends_with("replay: released"), "{trace}");
-
-    let undecodable = decisions.next().await.unwrap().unwrap();
-    assert!(matches!(undecodable.outcome, Outcome::Drop { guard: "decode", .. }));
-    assert!(undecodable.what.is_none());
-
-    let bad = decisions.next().await.unwrap().unwrap();
-    assert!(matches!(bad.outcome, Outcome::Nack { guard: "route", .. }));
-    assert!(bad.trace.to_string().ends_with("replay: released"));
+    for (to, expected) in [("_a.accepts.b", "closed"), (CHANGED, "route")] {
+        let refused = decide(encoded(MsgType::Cmd, to, "2"));
+        assert!(matches!(refused.outcome, Outcome::Nack { guard, .. } if guard == expected));
+        assert!(refused.trace.to_string().ends_with("replay: released"));
+    }
+    assert!(matches!(decide(b"{}".to_vec()).outcome, Outcome::Drop { guard: "decode", .. }));
+    for _ in 0..1_030 {
+        receive(&edge, "{}");
+    }
+    assert_eq!(decisions.next().now_or_never(), Some(Some(Err(Lagged(6)))));
 }
 
-#[tokio::test]
-async fn a_slow_reader_of_decisions_is_told_how_many_it_missed() {
-    let edge = edge(config());
-    let mut decisions = edge.decisions();
-    for _ in 0..1_030 {
-        let _ = edge.receive(b"{}", MX, at(0));
+/// Refuses the ID `forged`, panics on `panic`, and otherwise reserves and counts its reservations.
+#[derive(Debug)]
+struct Reserving(Arc<AtomicU64>);
+
+#[async_trait]
+impl AsyncGuard for Reserving {
+    fn name(&self) -> &'static str {
+        "async"
     }
-    assert_eq!(decisions.next().await.unwrap(), Err(Missed(6)));
-    assert!(decisions.next().await.unwrap().is_ok());
-    drop(edge);
-    for _ in 1..1_024 {
-        assert!(decisions.next().await.unwrap().is_ok());
+
+    fn stage(&self) -> Stage {
+        Stage::Replay
     }
-    assert!(decisions.next().await.is_none());
+
+    async fn check(&self, arrival: &Arrival<'_>, _: Now) -> Verdict {
+        match arrival.inbound().msg_id {
+            Some("forged") => Verdict::Refuse(Refusal::silent("forged")),
+            Some("panic") => panic!("injected"),
+            _ => Verdict::Reserved(Reservation::new(self.0.fetch_add(1, Ordering::Relaxed))),
+        }
+    }
+
+    async fn release(&self, _: &Arrival<'_>, _: Reservation) {
+        self.0.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
+/// Returns an edge with a [`Reserving`] guard and limits of one, and the guard's reservation count.
+fn with_async_guard(mode: Mode) -> (Edge, Arc<AtomicU64>) {
+    let reserved = Arc::new(AtomicU64::new(0));
+    let rules = EdgeRules::default().waiting(mode, Reserving(Arc::clone(&reserved)));
+    let edge = edge(|c| (c.rules, c.limits.pending, c.limits.max_waiting) = (rules, 1, 1));
+    (edge, reserved)
+}
+
+fn proceed<'a>(edge: &Edge, bytes: &'a [u8]) -> Reaction<'a> {
+    match edge.receive(bytes, MX, at(0)) {
+        Reaction::Wait(waiting) => {
+            waiting.proceed(edge, &ManualClock::new()).now_or_never().unwrap()
+        }
+        reaction => reaction,
+    }
 }
 
 #[test]
-fn room_for_decisions_is_made_when_somebody_asks_for_them() {
-    let edge = edge(config());
-    let _ = edge.receive(b"{}", MX, at(0));
-    assert!(edge.decisions.get().is_none());
-    let mut decisions = edge.decisions();
-    let _ = edge.receive(b"{}", MX, at(0));
-    let first = futures_util::FutureExt::now_or_never(decisions.next()).unwrap().unwrap();
-    assert!(matches!(first.unwrap().outcome, Outcome::Drop { guard: "decode", .. }));
+fn async_guard_runs_last_in_its_stage() {
+    let (edge, _) = with_async_guard(Mode::Enforce);
+    assert_eq!(summary(proceed(&edge, &command("1"))), "request");
+    assert_eq!(summary(proceed(&edge, &command("1"))), "dropped by replay");
+    let passed: Vec<_> = edge.guards().guards.iter().map(|g| (g.guard, g.passed)).collect();
+    let (before, after) = passed.split_at(3);
+    assert_eq!(before, [("addressed", 2), ("expiry", 2), ("relay", 2)]);
+    assert_eq!(after, [("replay", 1), ("async", 1), ("rate", 1), ("closed", 1)]);
+}
+
+#[test]
+fn async_reservations_are_released_unless_message_is_delivered() {
+    let (edge, reserved) = with_async_guard(Mode::Enforce);
+    assert_eq!(summary(proceed(&edge, &encoded(MsgType::Cmd, "_a.accepts.b", "1"))), DENIED);
+    let bytes = command("1");
+    let Reaction::Ask(request) = proceed(&edge, &bytes) else { panic!() };
+    assert_eq!(summary(proceed(&edge, &command("2"))), RATE_LIMITED);
+    assert_eq!(reserved.load(Ordering::Relaxed), 1);
+    let release = edge.unsent(request, ErrorKind::NoResponders, at(0)).release.unwrap();
+    release.finish().now_or_never().unwrap();
+    assert_eq!(reserved.load(Ordering::Relaxed), 0);
+}
+
+#[test]
+fn async_refusal_or_panic_drops_message_unless_in_shadow_mode() {
+    let (edge, _) = with_async_guard(Mode::Enforce);
+    // The repeat shows that the replay entry was released.
+    for id in ["forged", "forged", "panic"] {
+        assert_eq!(summary(proceed(&edge, &command(id))), "dropped by async");
+    }
+    assert_eq!(edge.guards().of("async").unwrap().refused, 3);
+    let (edge, _) = with_async_guard(Mode::Shadow);
+    assert_eq!(summary(proceed(&edge, &command("forged"))), "request");
+    assert_eq!(edge.guards().of("async").unwrap().shadow_refused, 1);
+}
+
+#[test]
+fn messages_waiting_for_async_guard_are_limited() {
+    let ((edge, _), first) = (with_async_guard(Mode::Enforce), command("1"));
+    let waiting = edge.receive(&first, MX, at(0));
+    assert_eq!((edge.waiting(), &*receive(&edge, command("2"))), (1, RATE_LIMITED));
+    drop(waiting);
+    assert_eq!(summary(proceed(&edge, &command("2"))), "request");
 }

@@ -69,10 +69,10 @@ const LEGACY: &[u8] = br#"{"fromRealm":"shop","toPath":"mail.accepts.send","corr
 async fn what_is_not_proven_is_dropped_in_silence_and_counted_by_reason() {
     let edge = edge(Mode::Enforce, guard(), true);
     let said = sent(&edge, &message("a", None)).await;
-    assert_eq!(said, "mxsec: no token, and this realm has to prove itself");
+    assert_eq!(said, "mxsec: missing token");
     let said = sent(&edge, &message("b", Some(&owner(Algorithm::EdDsa)))).await;
-    assert_eq!(said, "mxsec: the realm has no such key");
-    assert_eq!(sent(&edge, LEGACY).await, "mxsec: a legacy envelope can't prove its realm");
+    assert_eq!(said, "mxsec: unknown key ID");
+    assert_eq!(sent(&edge, LEGACY).await, "mxsec: legacy messages cannot be authenticated");
     let counts = ["proven", "no_token", "unknown_key", "legacy", "signature"];
     assert_eq!(counts.map(|name| figure(&edge, name)), [0, 1, 1, 1, 0]);
     assert_eq!(edge.guards().of("mxsec").unwrap().refused, 3);
@@ -142,6 +142,6 @@ async fn legacy_replies_prove_nothing() {
     let named = br#"{"correlationId":"c-1","ok":true,"fromRealm":"shop"}"#;
     let edge = edge(Mode::Enforce, guard(), false);
     for reply in [&nameless[..], named] {
-        assert!(sent(&edge, reply).await.starts_with("mxsec: a legacy"));
+        assert!(sent(&edge, reply).await.starts_with("mxsec: legacy"));
     }
 }

@@ -1,4 +1,3 @@
-mod answers;
 mod forged;
 mod guard;
 mod keys;
@@ -16,14 +15,11 @@ use serde_json::{Value, json};
 
 use super::*;
 use crate::Sign as _;
+use crate::test_network::realm;
 
 /// 2026-01-01, as the manual clock begins.
 const NOW: Timestamp = Timestamp::from_millis(1_767_225_600_000);
 const NOW_SECONDS: u64 = 1_767_225_600;
-
-fn realm(name: &str) -> RealmName {
-    RealmName::new(name).unwrap()
-}
 
 /// A key of the realm `shop`.
 struct Owner {
@@ -86,7 +82,7 @@ fn sealed(owner: &Owner) -> Envelope<'static> {
 
 /// What the signer would write, to be changed.
 fn honest(owner: &Owner) -> (Value, Value) {
-    let token = owner.signer.token(&command(), NOW).unwrap();
+    let token = owner.signer.sign(&command(), NOW).unwrap();
     let token = token.as_string().unwrap();
     let mut parts = token.split('.').map(|part| {
         use base64::Engine as _;
@@ -170,7 +166,7 @@ fn a_token_has_the_claims_that_the_protocol_writes_down() {
 #[test]
 fn the_hash_of_an_error_is_over_the_hashes_of_its_parts() {
     let nack = refusal();
-    let token = EDDSA.signer.token(&nack, NOW).unwrap();
+    let token = EDDSA.signer.sign(&nack, NOW).unwrap();
     use base64::Engine as _;
     let text = token.as_string().unwrap();
     let payload = text.split('.').nth(1).unwrap();

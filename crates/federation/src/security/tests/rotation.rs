@@ -22,7 +22,7 @@ impl KeySource for Rotating {
         _: &RealmName,
         freshness: Freshness,
     ) -> Result<Arc<Keys>, KeysUnavailable> {
-        if freshness == Freshness::Anew {
+        if freshness == Freshness::Refresh {
             self.asked.fetch_add(1, Ordering::SeqCst);
             let published = self.published.lock().clone().ok_or(KeysUnavailable::Unknown)?;
             *self.kept.lock() = published;
@@ -82,8 +82,8 @@ async fn configured_keys_come_before_others() {
         StaticKeys::new().with(realm("shop"), jwks(&[&EDDSA])).with(realm("bank"), jwks(&[&EDDSA]));
     let both = (first, second);
     let ids = |keys: Arc<Keys>| keys.ids().count();
-    assert_eq!(ids(both.keys(&realm("shop"), Freshness::Kept).await.unwrap()), 1);
-    assert_eq!(ids(both.keys(&realm("bank"), Freshness::Kept).await.unwrap()), 0);
-    let nobody = both.keys(&realm("nobody"), Freshness::Kept).await;
+    assert_eq!(ids(both.keys(&realm("shop"), Freshness::Cached).await.unwrap()), 1);
+    assert_eq!(ids(both.keys(&realm("bank"), Freshness::Cached).await.unwrap()), 0);
+    let nobody = both.keys(&realm("nobody"), Freshness::Cached).await;
     assert_eq!(nobody, Err(KeysUnavailable::Unknown));
 }

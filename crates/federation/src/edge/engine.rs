@@ -1,0 +1,678 @@
+//! The gateway's state machine, which performs no I/O.
+
+use std::borrow::Cow;
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use bytes::Bytes;
+use mesh_core::guard::{ChainCounters, HashSecret, Now, Outcome, Refusal, Replay, Trace};
+use mesh_core::json::RawJson;
+use mesh_core::message::Message;
+use mesh_core::mx::{
+    Answer, AnswerRoute, EdgeCode, Envelope, Fault, InternalRequest, MailboxKind, MsgType, Plane,
+    Profile, ReplyId, Stamp, Topic, decode, decode_reply, without_mx,
+};
+use mesh_core::name::RealmName;
+use mesh_core::port::{Clock, ErrorKind};
+use parking_lot::{Mutex, RwLock};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, broadcast};
+
+use super::arrival::Arrival;
+use super::config::{EdgeConfig, EdgeLimits};
+use super::decisions::{DecisionRecord, Decisions, MessageSummary};
+use super::guards::{EdgeRules, GuardContext, GuardSet, RulesError};
+use super::losses::Losses;
+use super::pending::{Caller, PendingTable};
+use super::status::{Counters, EdgeCounters};
+use crate::counted::increment;
+use crate::limiter::{LimitReached, RealmLimiter};
+use crate::{Answers, Random};
+
+/// The guard name reported for checks made after the guards.
+const ROUTE: &str = "route";
+
+/// The number of decisions buffered for a slow subscriber.
+const DECISION_BUFFER: usize = 1_024;
+
+/// A gateway without connections or a clock, for tests, fuzzing and simulation.
+/// [`EdgeGateway`](super::EdgeGateway) runs one on real connections.
+///
+/// To handle a message:
+///
+/// 1. Call [`receive`](Self::receive), and [`Waiting::proceed`] while the result is
+///    [`Reaction::Wait`].
+/// 2. For [`Reaction::Ask`], publish the request. If that fails, call [`unsent`](Self::unsent).
+/// 3. Call [`reply`](Self::reply) when the component replies, or [`expire`](Self::expire) at
+///    [`next_deadline`](Self::next_deadline), and publish the result.
+///
+/// ```
+/// use std::sync::Arc;
+/// use std::time::Duration;
+/// use mesh_core::{guard::Now, mx::MailboxKind, time::Timestamp};
+/// use mesh_federation::{Seeded, edge::{Edge, EdgeConfig, Reaction}};
+///
+/// let edge = Edge::new(EdgeConfig::new("acme.com".parse()?), Arc::new(Seeded::new(7)))?;
+/// let now = Now { wall: Timestamp::from_millis(0), monotonic: Duration::ZERO };
+///
+/// let request = br#"{"fromRealm":"shop","toPath":"stock.accepts.count","correlationId":"c-1"}"#;
+/// let Reaction::Ask(ask) = edge.receive(request, MailboxKind::Legacy, now) else { panic!() };
+/// assert_eq!(ask.message.subject().as_str(), "mx/1/acme.com/stock.accepts.count");
+///
+/// let reply = edge.reply(ask.id, b"[1]", now).answer().expect("the first reply");
+/// assert_eq!(reply.message().subject().as_str(), "public.ingress.shop");
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
+#[derive(Debug)]
+pub struct Edge {
+    realm: RealmName,
+    pub(super) limits: EdgeLimits,
+    timeout: Duration,
+    include_envelope: bool,
+    random: Arc<dyn Random>,
+    guards: RwLock<Arc<GuardSet>>,
+    /// Limits the messages that wait for an asynchronous guard.
+    waiting: Arc<Semaphore>,
+    pub(super) in_flight: RealmLimiter,
+    pub(super) pending: Mutex<PendingTable>,
+    pub(super) counters: Counters,
+    /// This realm's outgoing requests and watches.
+    pub(super) answers: Option<Answers>,
+    /// Created on first use, because the channel allocates its whole buffer.
+    decisions: OnceLock<broadcast::Sender<Arc<DecisionRecord>>>,
+    losses: Losses,
+}
+
+/// The action to take for one incoming message.
+///
+/// For any input, the gateway publishes only to the local bus or to the stated sender's mailbox.
+#[derive(Debug)]
+#[must_use]
+#[expect(clippy::exhaustive_enums, reason = "callers handle every case")]
+pub enum Reaction<'a> {
+    /// Do nothing: the message was dropped.
+    Drop(Dropped),
+    /// Send this error reply: the request was refused.
+    Answer(Outgoing),
+    /// Forward a request to a component.
+    Ask(Ask<'a>),
+    /// Forward an event to the local bus.
+    Tell(Tell<'a>),
+    /// Complete one of this realm's own requests.
+    Settle(Answer<'a>),
+    /// Run an asynchronous guard with [`Waiting::proceed`].
+    Wait(Waiting<'a>),
+}
+
+/// A message that was dropped without a reply.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Dropped {
+    /// The name of the guard, or `decode` or `route`.
+    pub guard: &'static str,
+    /// The reason.
+    pub reason: Cow<'static, str>,
+}
+
+/// A request to publish on the local bus. It is already registered, so no reply can arrive too
+/// early. Call [`Edge::unsent`] if publishing fails.
+#[derive(Debug)]
+#[must_use]
+pub struct Ask<'a> {
+    /// The ID in the request's reply topic.
+    pub id: ReplyId,
+    /// The internal request, addressed to `mx/1/<realm>/<toPath>`.
+    pub message: Message,
+    context: Box<GuardContext<'a>>,
+}
+
+/// An event to publish on the local bus. Call [`Edge::event_failed`] if publishing fails.
+#[derive(Debug)]
+#[must_use]
+pub struct Tell<'a> {
+    /// The event's body, addressed to `mx/1/<realm>/<toPath>`.
+    pub message: Message,
+    context: Box<GuardContext<'a>>,
+}
+
+/// A message that waits for an [`AsyncGuard`](super::AsyncGuard).
+#[derive(Debug)]
+#[must_use]
+pub struct Waiting<'a> {
+    context: Box<GuardContext<'a>>,
+    permit: OwnedSemaphorePermit,
+}
+
+/// A reply to another realm. Its request counts against the concurrency limits until this is dropped.
+#[derive(Debug)]
+#[must_use]
+pub struct Outgoing {
+    pub(super) caller: Caller,
+    bytes: Bytes,
+}
+
+/// The result of [`Edge::reply`].
+#[derive(Debug)]
+#[must_use]
+#[expect(clippy::exhaustive_enums, reason = "callers handle every case")]
+#[allow(clippy::large_enum_variant, reason = "destructured immediately")]
+pub enum Replied {
+    /// The reply to send to the calling realm.
+    Answer(Outgoing),
+    /// The request has already completed.
+    Late,
+    /// The request belongs to another replica or completed long ago.
+    Unknown,
+}
+
+/// The result of [`Edge::unsent`]. Both fields are `None` if the request may have been delivered.
+#[derive(Debug, Default)]
+#[must_use]
+#[non_exhaustive]
+pub struct Unsent<'a> {
+    /// The error reply to send.
+    pub answer: Option<Outgoing>,
+    /// The reservations to release so that the request can be retried.
+    pub release: Option<Release<'a>>,
+}
+
+/// Reservations that asynchronous guards hold for an undelivered message.
+#[derive(Debug)]
+#[must_use = "the reservations remain unless `finish` is called"]
+pub struct Release<'a>(Box<GuardContext<'a>>);
+
+/// The routing decision for a message that passed all guards.
+enum Route<'a> {
+    Request(ReplyId, Message),
+    Event(Message),
+    Reply(Answer<'a>),
+}
+
+type Refused<'a> = (Box<GuardContext<'a>>, Outcome);
+
+impl Edge {
+    /// Creates a gateway that takes IDs and hash keys from `random`.
+    ///
+    /// # Errors
+    /// Fails if the rules or limits are invalid.
+    pub fn new(config: EdgeConfig, random: Arc<dyn Random>) -> Result<Self, RulesError> {
+        let EdgeConfig { realm, rules, replay, mut limits, timeout, include_envelope } = config;
+        limits.validate()?;
+        limits.max_waiting = limits.max_waiting.min(Semaphore::MAX_PERMITS);
+        let secret = HashSecret::new(random.bits());
+        let replay = Arc::new(Replay::new(replay, secret.clone()));
+        let guards = GuardSet::new(rules, realm.clone(), secret, replay, None)?;
+        Ok(Self {
+            guards: RwLock::new(Arc::new(guards)),
+            waiting: Arc::new(Semaphore::new(limits.max_waiting)),
+            in_flight: RealmLimiter::new(limits.pending, limits.pending_per_realm),
+            pending: Mutex::default(),
+            counters: Counters::default(),
+            answers: None,
+            decisions: OnceLock::new(),
+            losses: Losses::new(),
+            realm,
+            limits,
+            timeout,
+            include_envelope,
+            random,
+        })
+    }
+
+    /// Decodes, checks and routes a message. A panic in a synchronous guard is propagated.
+    pub fn receive<'a>(&self, bytes: &'a [u8], mailbox: MailboxKind, now: Now) -> Reaction<'a> {
+        increment(&self.counters.received);
+        let guards = self.guard_set();
+        let decoded = match decode(bytes, self.limits.max_bytes) {
+            Ok(decoded) => decoded,
+            Err(error) => {
+                let outcome = guards.undecodable(&error);
+                self.broadcast(|| DecisionRecord {
+                    at: now.wall,
+                    mailbox,
+                    message: None,
+                    bytes: bytes.len(),
+                    outcome: outcome.clone(),
+                    trace: Trace::default(),
+                });
+                return self.dropped(outcome);
+            }
+        };
+        let mut arrival = Arrival::new(decoded, bytes, mailbox, &self.realm);
+        if let Some(answers) = &self.answers {
+            arrival.match_request(answers);
+        }
+        let traced = self.decision_subscribers().is_some();
+        let context = Box::new(GuardContext::new(arrival, guards, traced));
+        self.advance(context, None, now).unwrap_or_else(|refused| self.refuse(refused, now))
+    }
+
+    /// Handles a component's reply on the reply topic `id`. Only the first reply is used.
+    ///
+    /// See [`decode_reply`] for the accepted formats. A reply that exceeds
+    /// [`max_reply_bytes`](EdgeLimits::max_reply_bytes) becomes `MX.EDGE.HANDLER_ERROR`.
+    pub fn reply(&self, id: ReplyId, bytes: &[u8], now: Now) -> Replied {
+        let mut pending = self.pending.lock();
+        let Some(caller) = pending.remove(id) else {
+            if pending.recently_completed(id) {
+                increment(&self.counters.late_replies);
+                return Replied::Late;
+            }
+            increment(&self.counters.other_replies);
+            return Replied::Unknown;
+        };
+        drop(pending);
+        increment(&self.counters.replied);
+        let reply = match decode_reply(bytes, self.limits.max_bytes) {
+            Ok(body) => Outgoing { bytes: caller.route.ok(&self.stamp(now), &body).into(), caller },
+            Err(fault) => self.error_reply(caller, &fault, now),
+        };
+        let fits = reply.bytes.len() <= self.limits.max_reply_bytes;
+        Replied::Answer(if fits { reply } else { self.replace_oversized(reply, now) })
+    }
+
+    /// Returns the error to send instead of a reply that is too large for the backbone.
+    pub fn replace_oversized(&self, reply: Outgoing, now: Now) -> Outgoing {
+        increment(&self.counters.oversized);
+        self.error_reply(reply.caller, &Fault::edge(EdgeCode::HandlerError, "reply too large"), now)
+    }
+
+    /// Handles a failure to publish a request on the local bus.
+    ///
+    /// If the request was certainly not delivered, the caller receives `MX.EDGE.BAD_REQUEST` (too
+    /// large) or `MX.EDGE.HANDLER_ERROR`. If it may have been delivered, as after a timeout or a
+    /// disconnect, it stays pending and keeps its replay entry so that it cannot run twice.
+    pub fn unsent<'a>(&self, ask: Ask<'a>, error: ErrorKind, now: Now) -> Unsent<'a> {
+        let (counter, code, message) = match error {
+            ErrorKind::NoResponders => {
+                (&self.counters.nobody, EdgeCode::HandlerError, "nobody serves this path")
+            }
+            ErrorKind::TooLarge => {
+                (&self.counters.unsent, EdgeCode::BadRequest, "request too large for the local bus")
+            }
+            _ if is_undelivered(error) => {
+                (&self.counters.unsent, EdgeCode::HandlerError, "request rejected by the local bus")
+            }
+            _ => return Unsent::default(),
+        };
+        // A request that is no longer pending has had its reply or timeout.
+        let Some(caller) = self.pending.lock().remove(ask.id) else { return Unsent::default() };
+        increment(counter);
+        let answer = self.error_reply(caller, &Fault::edge(code, message), now);
+        Unsent { answer: Some(answer), release: Some(Release::new(ask.context)) }
+    }
+
+    /// Handles a failure to publish an event, and records the loss for its sink. Returns the
+    /// reservations to release if the event was certainly not delivered.
+    pub fn event_failed<'a>(&self, event: Tell<'a>, error: ErrorKind) -> Option<Release<'a>> {
+        increment(&self.counters.untold);
+        let undelivered = is_undelivered(error);
+        if let Some(envelope) = event.context.arrival.envelope()
+            && !self.report_to_watch(envelope, undelivered.into())
+            && !self.losses.record(envelope, undelivered.into())
+        {
+            increment(&self.counters.unnoticed);
+        }
+        undelivered.then(|| Release::new(event.context))
+    }
+
+    /// Returns the `MX.EDGE.TIMEOUT` reply for one expired request. Call it until it returns `None`.
+    pub fn expire(&self, now: Now) -> Option<Outgoing> {
+        self.time_out(now.monotonic, "the component did not reply in time", now)
+    }
+
+    /// Times out one request whose deadline is at or before `until`.
+    pub(super) fn time_out(&self, until: Duration, message: &str, now: Now) -> Option<Outgoing> {
+        let caller = self.pending.lock().pop_expired(until)?;
+        increment(&self.counters.timed_out);
+        Some(self.error_reply(caller, &Fault::new(EdgeCode::Timeout.as_str(), message), now))
+    }
+
+    /// Returns the earliest deadline of a pending request, in monotonic time.
+    #[must_use]
+    pub fn next_deadline(&self) -> Option<Duration> {
+        self.pending.lock().next_deadline()
+    }
+
+    /// Returns up to 1,024 notices (protocol §8) to publish on the local bus, for sinks that lost
+    /// events since the last call. A [`Watch`](crate::Watch) is notified directly instead.
+    #[must_use]
+    pub fn notices(&self) -> Vec<Message> {
+        self.losses.take_notices(&self.realm)
+    }
+
+    /// Applies new rules to all later messages. The replay cache and the counters are kept, and so
+    /// are the token buckets if the rate limits are unchanged.
+    ///
+    /// A message that is waiting for an asynchronous guard finishes under the old rules, and its
+    /// remaining checks are not included in [`guards`](Self::guards).
+    ///
+    /// # Errors
+    /// Fails if the rules are invalid. The current rules then stay in effect.
+    pub fn reload(&self, rules: EdgeRules) -> Result<(), RulesError> {
+        let mut guards = self.guards.write();
+        *guards = Arc::new(guards.reload(rules)?);
+        Ok(())
+    }
+
+    /// Frees expired guard state and returns the number of entries removed. Call it every few seconds.
+    pub fn reclaim(&self, now: Now) -> usize {
+        self.guard_set().reclaim(now)
+    }
+
+    /// Subscribes to decisions, with a buffer of 1,024. Decisions are traced only while a
+    /// subscriber exists.
+    #[must_use]
+    pub fn decisions(&self) -> Decisions {
+        Decisions(
+            self.decisions.get_or_init(|| broadcast::Sender::new(DECISION_BUFFER)).subscribe(),
+        )
+    }
+
+    /// Returns each guard's totals, including those from before a reload.
+    #[must_use]
+    pub fn guards(&self) -> ChainCounters {
+        self.guard_set().counters()
+    }
+
+    /// Returns the message totals.
+    #[must_use]
+    pub fn counters(&self) -> EdgeCounters {
+        self.counters.read()
+    }
+
+    /// Returns the number of requests that wait for a component's reply.
+    #[must_use]
+    pub fn pending(&self) -> usize {
+        self.pending.lock().len()
+    }
+
+    /// Returns the number of requests in flight, including those whose reply is being sent, and the
+    /// number of realms that sent them.
+    #[must_use]
+    pub fn under_way(&self) -> (usize, usize) {
+        self.in_flight.usage()
+    }
+
+    /// Returns the number of messages that wait for an [`AsyncGuard`](super::AsyncGuard).
+    #[must_use]
+    pub fn waiting(&self) -> usize {
+        self.limits.max_waiting - self.waiting.available_permits()
+    }
+
+    /// Returns the local realm.
+    #[must_use]
+    pub fn realm(&self) -> &RealmName {
+        &self.realm
+    }
+
+    fn guard_set(&self) -> Arc<GuardSet> {
+        Arc::clone(&self.guards.read())
+    }
+
+    /// Runs the next chain of guards, and routes the message if that chain was the last.
+    fn advance<'a>(
+        &self,
+        mut context: Box<GuardContext<'a>>,
+        permit: Option<OwnedSemaphorePermit>,
+        now: Now,
+    ) -> Result<Reaction<'a>, Refused<'a>> {
+        let route = match context.check(now) {
+            Ok(true) => self.route(&context.arrival, now),
+            Ok(false) => {
+                match permit.or_else(|| Arc::clone(&self.waiting).try_acquire_owned().ok()) {
+                    Some(permit) => return Ok(Reaction::Wait(Waiting { context, permit })),
+                    None => {
+                        Err(self.overloaded(&context.arrival, "too many messages await a guard"))
+                    }
+                }
+            }
+            Err(outcome) => Err(outcome),
+        };
+        let route = match route {
+            Ok(route) => route,
+            Err(outcome) => return Err((context, outcome)),
+        };
+        self.record_decision(&context, &Outcome::Pass, now);
+        Ok(match route {
+            Route::Request(id, message) => Reaction::Ask(Ask { id, message, context }),
+            Route::Event(message) => Reaction::Tell(Tell { message, context }),
+            Route::Reply(reply) => Reaction::Settle(reply),
+        })
+    }
+
+    fn route<'a>(&self, arrival: &Arrival<'a>, now: Now) -> Result<Route<'a>, Outcome> {
+        let drop_with = |reason| self.unroutable(arrival, Refusal::silent(reason));
+        let bad_request = |reason| {
+            self.unroutable(arrival, Refusal::answered(EdgeCode::BadRequest.as_str(), reason))
+        };
+        let Some(envelope) = arrival.envelope().filter(|envelope| !envelope.kind.is_answer())
+        else {
+            let reply =
+                arrival.to_reply().ok_or_else(|| drop_with("reply without correlationId"))?;
+            increment(&self.counters.answers);
+            return Ok(Route::Reply(reply));
+        };
+        let path = &envelope.to.path;
+        let subject =
+            || Topic::internal(&self.realm, path).map_err(|_| bad_request("path too long"));
+        if envelope.kind == MsgType::Evt {
+            if path.plane() != Plane::Emits {
+                return Err(drop_with("event sent to a command path"));
+            }
+            let body = envelope.body.as_ref().map_or(RawJson::NULL, without_mx);
+            return Ok(Route::Event(Message::new(subject()?, body.as_str().to_owned())));
+        }
+
+        let route = self.reply_route(envelope, arrival.profile()).map_err(drop_with)?;
+        if path.plane() != Plane::Accepts {
+            return Err(bad_request("command sent to an event path"));
+        }
+        let subject = subject()?;
+        let permit =
+            self.in_flight.try_acquire(route.realm()).map_err(|reached| match reached {
+                LimitReached::Realm(_) => {
+                    self.overloaded(arrival, "too many requests from this realm")
+                }
+                LimitReached::Total(_) => self.overloaded(arrival, "too many requests in flight"),
+            })?;
+        let id = self.random.reply_id();
+        let reply_to = Topic::internal_reply(&self.realm, id);
+        let correlation_id = route.correlation_id().to_owned();
+        let mut request =
+            InternalRequest::of(envelope, arrival.profile(), correlation_id, reply_to);
+        if self.include_envelope {
+            request.envelope = RawJson::from_slice(arrival.bytes(), self.limits.max_bytes).ok();
+        }
+        increment(&self.counters.asked);
+        let received = now.monotonic;
+        let caller = Caller { route, mailbox: arrival.mailbox(), received, _permit: Some(permit) };
+        self.pending.lock().insert(id, caller, received.saturating_add(self.timeout));
+        Ok(Route::Request(id, Message::new(subject, request.encode())))
+    }
+
+    /// Returns the route for a reply. Whatever the guards allowed, it leads only to the sender.
+    fn reply_route(
+        &self,
+        envelope: &Envelope<'_>,
+        profile: Profile,
+    ) -> Result<AnswerRoute, &'static str> {
+        let ids = [&envelope.msg_id, &envelope.correlation_id, &envelope.trace_id];
+        if ids.into_iter().flatten().any(|id| id.len() > self.limits.max_id_bytes) {
+            return Err("ID too long");
+        }
+        let route = AnswerRoute::of(envelope, profile);
+        route.filter(|route| envelope.from.realm == *route.realm()).ok_or("no reply address")
+    }
+
+    fn unroutable(&self, arrival: &Arrival<'_>, refusal: Refusal) -> Outcome {
+        increment(&self.counters.unroutable);
+        Outcome::of_refusal(ROUTE, refusal, arrival.inbound().kind)
+    }
+
+    fn overloaded(&self, arrival: &Arrival<'_>, reason: &'static str) -> Outcome {
+        increment(&self.counters.overloaded);
+        let refusal = Refusal::answered(EdgeCode::RateLimited.as_str(), reason);
+        Outcome::of_refusal(ROUTE, refusal, arrival.inbound().kind)
+    }
+
+    /// Drops a refused message or builds its error reply.
+    fn refuse<'a>(&self, (mut context, outcome): Refused<'_>, now: Now) -> Reaction<'a> {
+        context.release_sync();
+        self.record_decision(&context, &outcome, now);
+        let arrival = &context.arrival;
+        match (&outcome, arrival.envelope()) {
+            (Outcome::Nack { code, message, .. }, Some(envelope)) => {
+                if let Ok(route) = self.reply_route(envelope, arrival.profile()) {
+                    increment(&self.counters.nacked);
+                    let (mailbox, received) = (arrival.mailbox(), now.monotonic);
+                    let caller = Caller { route, mailbox, received, _permit: None };
+                    let fault = Fault::new(*code, &**message);
+                    return Reaction::Answer(self.error_reply(caller, &fault, now));
+                }
+            }
+            (Outcome::Drop { guard, .. }, Some(event)) if event.kind == MsgType::Evt => {
+                // A rate-limited event is lost. One refused by a replay guard may be a duplicate.
+                // Events refused by other guards were never valid for the sink.
+                let at_least = u64::from(*guard == "rate");
+                if !self.report_to_watch(event, at_least)
+                    && matches!(*guard, "rate" | "replay" | "shared-replay")
+                    && !(context.is_allowed(now) && self.losses.record(event, at_least))
+                {
+                    increment(&self.counters.unnoticed);
+                }
+            }
+            _ => {}
+        }
+        self.dropped(outcome)
+    }
+
+    fn report_to_watch(&self, event: &Envelope<'_>, at_least: u64) -> bool {
+        let sink = event.to.path.as_str();
+        self.answers.as_ref().is_some_and(|answers| answers.report_loss(sink, at_least))
+    }
+
+    fn dropped<'a>(&self, outcome: Outcome) -> Reaction<'a> {
+        increment(&self.counters.dropped);
+        Reaction::Drop(match outcome {
+            Outcome::Drop { guard, reason } => Dropped { guard, reason },
+            Outcome::Nack { guard, message, .. } => Dropped { guard, reason: message },
+            Outcome::Pass => Dropped { guard: ROUTE, reason: "no route".into() },
+        })
+    }
+
+    fn error_reply(&self, caller: Caller, fault: &Fault<'_>, now: Now) -> Outgoing {
+        Outgoing { bytes: caller.route.failed(&self.stamp(now), fault).into(), caller }
+    }
+
+    fn stamp(&self, now: Now) -> Stamp {
+        Stamp::new(self.random.id(), u64::try_from(now.wall.as_millis()).unwrap_or_default())
+    }
+
+    fn decision_subscribers(&self) -> Option<&broadcast::Sender<Arc<DecisionRecord>>> {
+        self.decisions.get().filter(|sender| sender.receiver_count() > 0)
+    }
+
+    fn record_decision(&self, context: &GuardContext<'_>, outcome: &Outcome, now: Now) {
+        let Some(trace) = &context.trace else { return };
+        self.broadcast(|| DecisionRecord {
+            at: now.wall,
+            mailbox: context.arrival.mailbox(),
+            message: Some(MessageSummary::of(&context.arrival)),
+            bytes: context.arrival.bytes().len(),
+            outcome: outcome.clone(),
+            trace: trace.clone(),
+        });
+    }
+
+    fn broadcast(&self, record: impl FnOnce() -> DecisionRecord) {
+        if let Some(sender) = self.decision_subscribers() {
+            // Fails only if the last subscriber has just been dropped.
+            let _ = sender.send(Arc::new(record()));
+        }
+    }
+}
+
+/// Returns whether a publish that failed with `kind` certainly reached no subscriber.
+fn is_undelivered(kind: ErrorKind) -> bool {
+    use ErrorKind::{Closed, Denied, Full, Invalid, NoResponders, NotFound, TooLarge, Unsupported};
+    matches!(
+        kind,
+        NoResponders | Denied | TooLarge | Closed | Unsupported | Invalid | NotFound | Full
+    )
+}
+
+impl Reaction<'_> {
+    /// Returns the envelope if this is an event that has been admitted or may still be.
+    pub(super) fn event(&self) -> Option<&Envelope<'_>> {
+        let (Self::Tell(Tell { context, .. }) | Self::Wait(Waiting { context, .. })) = self else {
+            return None;
+        };
+        context.arrival.envelope().filter(|envelope| envelope.kind == MsgType::Evt)
+    }
+}
+
+impl<'a> Waiting<'a> {
+    /// Runs the asynchronous guard and the guards after it. If the message is refused, all of its
+    /// reservations are released before this returns.
+    pub async fn proceed(self, edge: &Edge, clock: &dyn Clock) -> Reaction<'a> {
+        let Self { mut context, permit } = self;
+        let (mut context, outcome) = match context.check_async(Now::of(clock)).await {
+            Ok(()) => match edge.advance(context, Some(permit), Now::of(clock)) {
+                Ok(reaction) => return reaction,
+                Err(refused) => refused,
+            },
+            Err(outcome) => (context, outcome),
+        };
+        context.release().await;
+        edge.refuse((context, outcome), Now::of(clock))
+    }
+}
+
+impl<'a> Release<'a> {
+    fn new(mut context: Box<GuardContext<'a>>) -> Self {
+        context.release_sync();
+        Self(context)
+    }
+
+    /// Releases the reservations.
+    pub async fn finish(mut self) {
+        self.0.release().await;
+    }
+}
+
+impl Replied {
+    /// Returns the reply to send, if any.
+    #[must_use]
+    pub fn answer(self) -> Option<Outgoing> {
+        match self {
+            Self::Answer(answer) => Some(answer),
+            Self::Late | Self::Unknown => None,
+        }
+    }
+}
+
+impl Outgoing {
+    /// Returns the destination, which is the realm that sent the request.
+    #[must_use]
+    pub fn realm(&self) -> &RealmName {
+        self.caller.route.realm()
+    }
+
+    /// Returns the kind of mailbox to use, which is the kind that received the request.
+    #[must_use]
+    pub fn mailbox(&self) -> MailboxKind {
+        self.caller.mailbox
+    }
+
+    /// Returns the reply, encoded in the profile of the request.
+    #[must_use]
+    pub fn bytes(&self) -> &Bytes {
+        &self.bytes
+    }
+
+    /// Returns the message to publish on the backbone.
+    #[must_use]
+    pub fn message(&self) -> Message {
+        Message::new(self.mailbox().subject(self.realm()), self.bytes.clone())
+    }
+}

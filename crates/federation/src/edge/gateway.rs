@@ -1,0 +1,714 @@
+//! Runs an [`Edge`] between a backbone connection and a local connection.
+
+use std::future::poll_fn;
+use std::num::NonZeroUsize;
+use std::panic::AssertUnwindSafe;
+use std::pin::pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::task::Poll;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use futures_util::stream::{self, BoxStream, FuturesUnordered};
+use futures_util::{FutureExt as _, StreamExt as _};
+use mesh_core::guard::{ChainCounters, Now};
+use mesh_core::message::{HeaderName, HeaderValue, Message};
+use mesh_core::mx::{MailboxKind, MxPath, Profile, ReplyId, Topic, TopicError, decode};
+use mesh_core::name::RealmName;
+use mesh_core::port::{
+    Capability, Connection, ConnectionState, ErrorKind, Operation, PublishOptions, QueueGroup,
+    SubscribeOptions, TransportError, limited,
+};
+use mesh_core::subject::Subject;
+use parking_lot::Mutex;
+use tokio::sync::{Notify, watch};
+use tokio::task::JoinSet;
+use tokio::task::coop::unconstrained;
+
+use super::config::{EdgeConfig, GatewayOptions, ReplyTopics, Sharing};
+use super::decisions::Decisions;
+use super::engine::{Ask, Dropped, Edge, Outgoing, Reaction, Tell};
+use super::guards::{EdgeRules, RulesError};
+use super::ordering::{EventOrder, Ticket};
+use super::status::{EdgeStatus, Metrics, MonitoredSubscription, On, SubscriptionStatus};
+use crate::counted::increment;
+use crate::limiter::RealmLimiter;
+use crate::local::{first_message, reply_filter};
+use crate::{Answers, Settled, SignError};
+
+/// The header that identifies the replica that forwarded a reply.
+const REPLICA_HEADER: &str = "x-mx-edge";
+
+/// A running gateway between a backbone and a realm's local bus.
+///
+/// Dropping it stops it immediately. Use [`close`](Self::close) for a graceful shutdown.
+///
+/// ```
+/// use std::time::Duration;
+/// use mesh_core::{guard::PrefixDeny, port::Connection};
+/// use mesh_federation::edge::{EdgeConfig, EdgeGateway, GatewayOptions};
+///
+/// # async fn run(backbone: Connection, local: Connection) -> Result<(), Box<dyn std::error::Error>> {
+/// let mut config = EdgeConfig::new("acme.com".parse()?);
+/// config.rules = config.rules.policy(PrefixDeny::new(["admin"]));
+/// let gateway = EdgeGateway::start(config, backbone, local, GatewayOptions::default()).await?;
+/// assert!(gateway.status().is_healthy());
+/// gateway.close(Duration::from_secs(5)).await;
+/// # Ok(()) }
+/// ```
+#[derive(Debug)]
+pub struct EdgeGateway {
+    shared: Arc<Shared>,
+    tasks: Mutex<Option<Tasks>>,
+}
+
+/// The mailbox tasks stop first, so that the others can still deliver replies.
+#[derive(Debug, Default)]
+struct Tasks {
+    mailboxes: JoinSet<()>,
+    others: JoinSet<()>,
+}
+
+/// An error from [`EdgeGateway::start`].
+#[derive(Debug, Clone, thiserror::Error)]
+#[non_exhaustive]
+pub enum GatewayError {
+    /// The configuration is invalid.
+    #[error(transparent)]
+    Rules(#[from] RulesError),
+    /// A subscription failed.
+    #[error(transparent)]
+    Transport(#[from] TransportError),
+}
+
+/// The outcome of the work that was in flight when [`EdgeGateway::close`] was called.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct EdgeReport {
+    /// Requests that completed during shutdown.
+    pub finished: u64,
+    /// Requests that were ended early with `MX.EDGE.TIMEOUT`.
+    pub given_up: u64,
+    /// Messages and replies that were lost.
+    pub abandoned: u64,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Phase {
+    Running,
+    /// The mailboxes are unsubscribed, and work in flight continues.
+    Draining,
+    Stopped,
+}
+
+#[derive(Debug)]
+struct Shared {
+    edge: Edge,
+    backbone: Connection,
+    local: Connection,
+    options: GatewayOptions,
+    replica_id: String,
+    /// Whether one wildcard subscription receives all component replies.
+    wildcard_replies: bool,
+    /// Limits the replies retried from a mailbox task, so that a realm with a full mailbox cannot
+    /// use up the concurrency of that task.
+    retrying: RealmLimiter,
+    order: EventOrder,
+    /// Limits the events that wait for earlier events.
+    queued_events: RealmLimiter,
+    /// Events that passed all guards.
+    admitted_events: AtomicU64,
+    request_added: Notify,
+    metrics: Metrics,
+    subscriptions: Vec<Arc<Mutex<SubscriptionStatus>>>,
+    phase: watch::Sender<Phase>,
+}
+
+impl EdgeGateway {
+    /// Subscribes to the realm's mailboxes and spawns the gateway's tasks on the current runtime.
+    /// On the backbone, it subscribes only to those exact subjects.
+    ///
+    /// # Errors
+    /// Fails if the configuration is invalid or a subscription fails.
+    pub async fn start(
+        mut config: EdgeConfig,
+        backbone: Connection,
+        local: Connection,
+        options: GatewayOptions,
+    ) -> Result<Self, GatewayError> {
+        let max_payload = backbone.transport().capabilities().limits().max_payload;
+        config.limits.max_reply_bytes = config.limits.max_reply_bytes.min(max_payload);
+        let mut edge = Edge::new(config, Arc::clone(&options.random))?;
+        edge.answers.clone_from(&options.answers);
+        let (realm, max_pending) = (edge.realm(), edge.limits.pending);
+        let buffered = |buffer| SubscribeOptions { buffer, ..SubscribeOptions::default() };
+
+        let mut replies = None;
+        if options.replies == ReplyTopics::WherePossible && supports(&local, Capability::Wildcards)
+        {
+            // Leaves room for duplicate replies and for replies to other replicas.
+            let buffer = NonZeroUsize::new(max_pending.saturating_mul(2)).unwrap_or(options.buffer);
+            let (filter, buffer) = (reply_filter(realm)?, buffered(buffer));
+            replies = Some(MonitoredSubscription::open(&local, On::Local, filter, buffer).await?);
+        }
+        let mut forwarded = None;
+        if options.answers.is_some() && options.forward_replies {
+            let subject = replica_subject(realm).map_err(|error| {
+                TransportError::new(ErrorKind::Invalid, Operation::Subscribe).caused_by(error)
+            })?;
+            let (filter, buffer) = (subject.into(), buffered(options.buffer));
+            forwarded = Some(MonitoredSubscription::open(&local, On::Local, filter, buffer).await?);
+        }
+        let group = match &options.sharing {
+            Sharing::WherePossible => {
+                supports(&backbone, Capability::QueueGroups).then(QueueGroup::mailboxes)
+            }
+            Sharing::Group(group) => Some(group.clone()),
+            Sharing::Alone => None,
+        };
+        let mut kinds = vec![MailboxKind::Legacy, MailboxKind::default()];
+        let is_escaped =
+            MailboxKind::LegacyRaw.subject(realm) != MailboxKind::Legacy.subject(realm);
+        kinds.extend((options.legacy_raw_mailbox && is_escaped).then_some(MailboxKind::LegacyRaw));
+        let mut mailboxes = Vec::new();
+        for kind in &kinds {
+            let filter = kind.subject(realm).into();
+            let grouped = SubscribeOptions { group: group.clone(), ..buffered(options.buffer) };
+            let mut mailbox =
+                MonitoredSubscription::open(&backbone, On::Backbone, filter, grouped).await?;
+            mailbox.answers.clone_from(&options.answers);
+            mailboxes.push(mailbox);
+        }
+
+        let subscriptions = mailboxes.iter().chain(&replies).chain(&forwarded);
+        let (concurrency, buffer) = (options.concurrency.get(), options.buffer.get());
+        let shared = Arc::new(Shared {
+            replica_id: options.random.id(),
+            wildcard_replies: replies.is_some(),
+            retrying: RealmLimiter::new((concurrency / 2).max(1), (concurrency / 8).max(1)),
+            order: EventOrder::default(),
+            queued_events: RealmLimiter::new(buffer.saturating_mul(4), buffer),
+            admitted_events: AtomicU64::new(0),
+            request_added: Notify::new(),
+            metrics: Metrics::new(backbone.system(), realm),
+            subscriptions: subscriptions.map(|opened| Arc::clone(&opened.status)).collect(),
+            phase: watch::Sender::new(Phase::Running),
+            edge,
+            backbone,
+            local,
+            options,
+        });
+        let mut tasks = Tasks::default();
+        if let Some(replies) = replies {
+            tasks.others.spawn(Arc::clone(&shared).run_replies(replies.into_stream()));
+        }
+        if let Some(forwarded) = forwarded {
+            tasks.others.spawn(Arc::clone(&shared).run_forwarded(forwarded.into_stream()));
+        }
+        tasks.others.spawn(Arc::clone(&shared).run_timeouts());
+        tasks.others.spawn(Arc::clone(&shared).run_cleanup());
+        for (kind, mailbox) in kinds.into_iter().zip(mailboxes) {
+            tasks.mailboxes.spawn(Arc::clone(&shared).run_mailbox(kind, mailbox.into_stream()));
+        }
+        Ok(Self { shared, tasks: Mutex::new(Some(tasks)) })
+    }
+
+    /// Returns a queue for envelopes that arrive over HTTPS; see [`routes`](crate::discovery::routes()).
+    ///
+    /// They are handled, and replied to, as if the mailbox `mx/in/1/<realm>/00` had received them.
+    /// The queue closes with the gateway. No broker authenticates these senders, so the rules should
+    /// require MXSEC/1 for every realm.
+    #[cfg(feature = "discovery")]
+    #[must_use]
+    pub fn inlet(&self, capacity: NonZeroUsize) -> tokio::sync::mpsc::Sender<bytes::Bytes> {
+        let (sender, mut receiver) = tokio::sync::mpsc::channel(capacity.get());
+        let kind = MailboxKind::default();
+        let subject = kind.subject(self.shared.edge.realm());
+        let messages = stream::poll_fn(move |context| receiver.poll_recv(context))
+            .map(move |envelope: bytes::Bytes| Message::new(subject.clone(), envelope));
+        if let Some(tasks) = self.tasks.lock().as_mut() {
+            tasks.mailboxes.spawn(Arc::clone(&self.shared).run_mailbox(kind, messages.boxed()));
+        }
+        sender
+    }
+
+    /// Applies new rules to all later messages; see [`Edge::reload`].
+    ///
+    /// # Errors
+    /// Fails if the rules are invalid. The current rules then stay in effect.
+    pub fn reload(&self, rules: EdgeRules) -> Result<(), RulesError> {
+        self.shared.edge.reload(rules)
+    }
+
+    /// Subscribes to decisions; see [`Edge::decisions`].
+    #[must_use]
+    pub fn decisions(&self) -> Decisions {
+        self.shared.edge.decisions()
+    }
+
+    /// Returns each guard's totals.
+    #[must_use]
+    pub fn guards(&self) -> ChainCounters {
+        self.shared.edge.guards()
+    }
+
+    /// Returns the underlying state machine.
+    #[must_use]
+    pub fn edge(&self) -> &Edge {
+        &self.shared.edge
+    }
+
+    /// Returns the current state and counters.
+    #[must_use]
+    pub fn status(&self) -> EdgeStatus {
+        self.shared.status()
+    }
+
+    /// Shuts down gracefully: unsubscribes from the mailboxes, handles the buffered messages and
+    /// waits up to `timeout` for components. Remaining requests receive `MX.EDGE.TIMEOUT`, which can
+    /// take another [`send_timeout`](GatewayOptions::send_timeout).
+    ///
+    /// The connections stay open. A second call returns an empty report.
+    pub async fn close(&self, timeout: Duration) -> EdgeReport {
+        let Some(Tasks { mut mailboxes, mut others }) = self.tasks.lock().take() else {
+            return EdgeReport::default();
+        };
+        let (shared, edge) = (&*self.shared, &self.shared.edge);
+        let before = edge.counters();
+        shared.phase.send_replace(Phase::Draining);
+        let drain = async {
+            while mailboxes.join_next().await.is_some() {}
+            edge.in_flight.idle().await;
+        };
+        let drained = limited(&**shared.backbone.clock(), timeout, drain).await.is_some();
+        let mut report = EdgeReport::default();
+        if !drained {
+            let message = "the gateway closed before the component replied";
+            let replies =
+                std::iter::from_fn(|| edge.time_out(Duration::MAX, message, shared.now()));
+            let sends: Vec<_> = replies.map(|reply| shared.send_reply(reply, None)).collect();
+            report.given_up = join_all(sends).await.len() as u64;
+            report.abandoned = (edge.under_way().0 + edge.waiting()) as u64;
+        }
+        shared.phase.send_replace(Phase::Stopped);
+        while drained && others.join_next().await.is_some() {}
+        mailboxes.shutdown().await;
+        others.shutdown().await;
+        let after = edge.counters();
+        let events = shared.admitted_events.load(Ordering::Relaxed);
+        report.abandoned += events.saturating_sub(after.told + before.untold);
+        let completed = (after.replied - before.replied) + (after.timed_out - before.timed_out);
+        report.finished = completed.saturating_sub(report.given_up);
+        report
+    }
+}
+
+impl Shared {
+    fn now(&self) -> Now {
+        Now::of(&**self.backbone.clock())
+    }
+
+    async fn reached(&self, phase: Phase) {
+        // Cannot fail: `self` owns the sender.
+        let _ = self.phase.subscribe().wait_for(|current| *current >= phase).await;
+    }
+
+    async fn publish_local(&self, message: Message) -> Result<(), TransportError> {
+        self.local.transport().publish(message, PublishOptions::default()).await
+    }
+
+    fn status(&self) -> EdgeStatus {
+        let subscriptions = self.subscriptions.iter().map(|status| {
+            let mut status = status.lock().clone();
+            // A subscription survives a disconnect but receives nothing during it.
+            let connection = if status.on == On::Backbone { &self.backbone } else { &self.local };
+            let state = connection.transport().states().next().now_or_never().flatten();
+            status.listening &= state.as_ref().is_none_or(ConnectionState::is_connected);
+            if let Some(ConnectionState::Disconnected(error)) = state {
+                status.why = Some(error);
+            }
+            status
+        });
+        let (under_way, realms) = self.edge.under_way();
+        EdgeStatus {
+            realm: self.edge.realm().clone(),
+            ears: subscriptions.collect(),
+            guards: self.edge.guards(),
+            counters: self.edge.counters(),
+            pending: self.edge.pending(),
+            under_way,
+            realms,
+            waiting: self.edge.waiting(),
+            answers: self.options.answers.as_ref().map(Answers::counts),
+        }
+    }
+
+    /// Runs up to `concurrency` of the futures from `jobs` at a time, starting them in order.
+    ///
+    /// When the stream ends or the gateway reaches `until`, this finishes the running and buffered
+    /// jobs and returns. A panic ends only the job that raised it.
+    async fn drive<Job: Future<Output = ()> + Send>(
+        &self,
+        mut jobs: BoxStream<'_, Job>,
+        concurrency: usize,
+        until: Phase,
+    ) {
+        let isolate = |job: Job| {
+            AssertUnwindSafe(job).catch_unwind().map(|result| {
+                if result.is_err() {
+                    increment(&self.edge.counters.panicked);
+                    tracing::error!(realm = %self.edge.realm(), "message processing panicked");
+                }
+            })
+        };
+        let mut stopped = pin!(self.reached(until));
+        let mut running = FuturesUnordered::new();
+        loop {
+            let count = running.len();
+            let next = poll_fn(|context| {
+                // Queued events have their own limit and must not block other messages.
+                let limit = concurrency.saturating_add(self.queued_events.usage().0);
+                if count < limit { jobs.poll_next_unpin(context) } else { Poll::Pending }
+            });
+            tokio::select! {
+                biased;
+                Some(()) = running.next() => {}
+                () = &mut stopped => break,
+                job = next => match job {
+                    Some(job) => running.push(isolate(job)),
+                    None => break,
+                },
+            }
+        }
+        // Buffered messages would be lost with the subscription. `unconstrained` prevents an
+        // exhausted task budget from making the buffer look empty.
+        while let Some(Some(job)) = unconstrained(jobs.next()).now_or_never() {
+            if running.len() >= concurrency {
+                running.next().await;
+            }
+            running.push(isolate(job));
+        }
+        drop(jobs);
+        while running.next().await.is_some() {}
+    }
+
+    async fn run_mailbox(
+        self: Arc<Self>,
+        kind: MailboxKind,
+        messages: BoxStream<'static, Message>,
+    ) {
+        let mut concurrency = self.options.concurrency.get();
+        if !self.wildcard_replies {
+            // Each request then waits for its reply in this task.
+            concurrency = concurrency.max(self.edge.limits.pending);
+        }
+        let jobs = messages.map(|message| self.handle(kind, message));
+        self.drive(jobs.boxed(), concurrency, Phase::Draining).await;
+    }
+
+    /// Handles the wildcard subscription for component replies.
+    async fn run_replies(self: Arc<Self>, messages: BoxStream<'static, Message>) {
+        let this = &*self;
+        let jobs = messages.map(|message| async move {
+            match message.subject().as_str().parse() {
+                Ok(Topic::InternalReply(_, id)) => this.relay_reply(id, &message).await,
+                _ => increment(&this.edge.counters.other_replies),
+            }
+        });
+        self.drive(jobs.boxed(), self.edge.limits.pending, Phase::Stopped).await;
+    }
+
+    /// Completes local requests with the replies that other replicas forward.
+    async fn run_forwarded(self: Arc<Self>, messages: BoxStream<'static, Message>) {
+        let this = &*self;
+        let jobs = messages.map(|message| async move {
+            if message.headers().value(REPLICA_HEADER) == Some(&*this.replica_id) {
+                return;
+            }
+            let decoded = decode(message.payload(), this.edge.limits.max_bytes);
+            let reply = decoded.ok().and_then(|decoded| decoded.as_answer());
+            match reply
+                .zip(this.options.answers.as_ref())
+                .map(|(reply, table)| table.settle(&reply))
+            {
+                Some(Settled::Matched) => increment(&this.edge.counters.taken_over),
+                _ => increment(&this.edge.counters.unknown_answers),
+            }
+        });
+        self.drive(jobs.boxed(), 1, Phase::Stopped).await;
+    }
+
+    async fn run_timeouts(self: Arc<Self>) {
+        let expired = stream::repeat(()).then(|()| self.next_expired());
+        let jobs = expired.map(|reply| self.send_reply(reply, None));
+        self.drive(jobs.boxed(), self.edge.limits.pending, Phase::Stopped).await;
+    }
+
+    async fn next_expired(&self) -> Outgoing {
+        loop {
+            let now = self.now();
+            if let Some(reply) = self.edge.expire(now) {
+                return reply;
+            }
+            // All requests have the same timeout, so a new one never expires before the earliest.
+            match self.edge.next_deadline() {
+                Some(due) => self.backbone.clock().sleep(due.saturating_sub(now.monotonic)).await,
+                None => self.request_added.notified().await,
+            }
+        }
+    }
+
+    /// Frees guard state, sends loss notices and reports metrics, periodically and at shutdown.
+    async fn run_cleanup(self: Arc<Self>) {
+        let mut backlog = Vec::new();
+        let periodic = async {
+            loop {
+                self.backbone.clock().sleep(self.options.cleanup_interval).await;
+                self.edge.reclaim(self.now());
+                self.send_notices(&mut backlog).await;
+                self.metrics.report(&self.status());
+            }
+        };
+        tokio::select! {
+            biased;
+            () = self.reached(Phase::Stopped) => {}
+            () = periodic => {}
+        }
+        self.send_notices(&mut backlog).await;
+        let unsent = backlog.len() + self.edge.notices().len();
+        self.edge.counters.unnoticed.fetch_add(unsent as u64, Ordering::Relaxed);
+        self.metrics.report(&self.status());
+    }
+
+    /// Sends the notices in `backlog` and then the new ones. While the local bus is unreachable,
+    /// unsent notices stay in `backlog` and the edge keeps accumulating later losses.
+    async fn send_notices(&self, backlog: &mut Vec<Message>) {
+        if self.flush_notices(backlog).await {
+            *backlog = self.edge.notices();
+            self.flush_notices(backlog).await;
+        }
+    }
+
+    /// Returns whether `backlog` was emptied.
+    async fn flush_notices(&self, backlog: &mut Vec<Message>) -> bool {
+        let counters = &self.edge.counters;
+        if !self.options.notify_sinks {
+            backlog.drain(..).for_each(|_| increment(&counters.unnoticed));
+        }
+        while let Some(notice) = backlog.last() {
+            match self.publish_local(notice.clone()).await {
+                Ok(()) => increment(&counters.notices),
+                Err(error)
+                    if matches!(error.kind(), ErrorKind::Disconnected | ErrorKind::TimedOut) =>
+                {
+                    return false;
+                }
+                Err(error) => {
+                    increment(&counters.unnoticed);
+                    tracing::warn!(kind = %error.kind(), "failed to notify a sink of lost events");
+                    tracing::debug!(path = %notice.subject(), %error, "loss notice not sent");
+                }
+            }
+            backlog.pop();
+        }
+        true
+    }
+
+    /// Processes one message from a mailbox.
+    async fn handle(&self, mailbox: MailboxKind, message: Message) {
+        let mut reaction = self.edge.receive(message.payload(), mailbox, self.now());
+        let ticket =
+            reaction.event().map(|event| (self.order.enqueue(event), event.from.realm.to_name()));
+        loop {
+            reaction = match reaction {
+                Reaction::Wait(waiting) => {
+                    waiting.proceed(&self.edge, &**self.backbone.clock()).await
+                }
+                Reaction::Drop(Dropped { guard, reason }) => {
+                    return tracing::debug!(?mailbox, guard, %reason, "message dropped");
+                }
+                Reaction::Answer(reply) => {
+                    return self.send_reply(reply, Some(&self.retrying)).await;
+                }
+                Reaction::Ask(request) => return self.forward_request(request).await,
+                Reaction::Tell(event) => return self.forward_event(event, ticket).await,
+                Reaction::Settle(reply) => {
+                    let settled = self.options.answers.as_ref().map(|table| table.settle(&reply));
+                    if matches!(settled, None | Some(Settled::Unknown)) {
+                        self.forward_to_replicas(&message).await;
+                    }
+                    return;
+                }
+            }
+        }
+    }
+
+    async fn forward_request(&self, request: Ask<'_>) {
+        self.request_added.notify_one();
+        let (id, local) = (request.id, self.local.transport());
+        let mut subscription = None;
+        if !self.wildcard_replies {
+            let subject = Topic::internal_reply(self.edge.realm(), id);
+            match local.subscribe(subject.into(), SubscribeOptions::default()).await {
+                Ok(replies) => subscription = Some(replies),
+                Err(error) => return self.request_failed(request, &error).await,
+            }
+        }
+        let require_receiver = supports(&self.local, Capability::ReceiverCheck);
+        let options = PublishOptions { require_receiver, ..PublishOptions::default() };
+        if let Err(error) = local.publish(request.message.clone(), options).await {
+            // The request may have been delivered despite the error, and then stays pending.
+            self.request_failed(request, &error).await;
+        }
+        let Some(subscription) = subscription else { return };
+        let Some(completed) = self.edge.pending.lock().completion(id) else { return };
+        let reply = tokio::select! {
+            biased;
+            // If the subscription fails, the request times out.
+            reply = first_message(subscription) => reply.ok(),
+            _ = completed => None,
+        };
+        if let Some(reply) = reply {
+            self.relay_reply(id, &reply).await;
+        }
+    }
+
+    async fn request_failed(&self, request: Ask<'_>, error: &TransportError) {
+        tracing::debug!(path = %request.message.subject(), %error, "failed to forward a request");
+        let unsent = self.edge.unsent(request, error.kind(), self.now());
+        if let Some(release) = unsent.release {
+            release.finish().await;
+        }
+        if let Some(reply) = unsent.answer {
+            self.send_reply(reply, Some(&self.retrying)).await;
+        }
+    }
+
+    async fn forward_event(&self, event: Tell<'_>, ticket: Option<(Ticket<'_>, RealmName)>) {
+        increment(&self.admitted_events);
+        let publish = async {
+            if let Some((ticket, realm)) = &ticket {
+                self.wait_for_earlier_events(ticket, realm).await?;
+            }
+            self.publish_local(event.message.clone()).await
+        };
+        let result = publish.await;
+        drop(ticket);
+        let Err(error) = result else { return increment(&self.edge.counters.told) };
+        // The full error contains the path, which is untrusted.
+        tracing::warn!(kind = %error.kind(), "failed to forward an event from another realm");
+        tracing::debug!(path = %event.message.subject(), %error, "event not forwarded");
+        if let Some(release) = self.edge.event_failed(event, error.kind()) {
+            release.finish().await;
+        }
+    }
+
+    async fn wait_for_earlier_events(
+        &self,
+        ticket: &Ticket<'_>,
+        realm: &RealmName,
+    ) -> Result<(), TransportError> {
+        let timeout = async {
+            if let Ok(_permit) = self.queued_events.try_acquire(realm) {
+                self.backbone.clock().sleep(self.options.send_timeout).await;
+            }
+        };
+        tokio::select! {
+            biased;
+            () = ticket.ready() => Ok(()),
+            () = timeout => Err(TransportError::new(ErrorKind::Full, Operation::Publish)
+                .detail("earlier events are still in flight")),
+        }
+    }
+
+    /// Publishes an unmatched reply for the other replicas, one of which may have sent the request.
+    async fn forward_to_replicas(&self, reply: &Message) {
+        let counters = &self.edge.counters;
+        let (true, Ok(subject)) =
+            (self.options.forward_replies, replica_subject(self.edge.realm()))
+        else {
+            return increment(&counters.unknown_answers);
+        };
+        let mut message = Message::new(subject, reply.payload().clone());
+        let header = (HeaderName::new(REPLICA_HEADER), HeaderValue::new(self.replica_id.clone()));
+        if let (Ok(name), Ok(value)) = header {
+            message = message.with_header(name, value);
+        }
+        match self.publish_local(message).await {
+            Ok(()) => increment(&counters.handed_over),
+            Err(error) => {
+                increment(&counters.unknown_answers);
+                tracing::warn!(%error, "failed to forward a reply to the other replicas");
+            }
+        }
+    }
+
+    /// Sends a component's reply to the calling realm.
+    async fn relay_reply(&self, id: ReplyId, message: &Message) {
+        let now = self.now();
+        if let Some(reply) = self.edge.reply(id, message.payload(), now).answer() {
+            self.metrics.record_latency(now.monotonic.saturating_sub(reply.caller.received));
+            self.send_reply(reply, None).await;
+        }
+    }
+
+    /// Publishes a reply on the backbone, retrying until the send timeout. If a `limiter` is given,
+    /// retrying needs one of its permits, except during a disconnect, which affects all realms.
+    async fn send_reply(&self, mut reply: Outgoing, limiter: Option<&RealmLimiter>) {
+        let (clock, backbone) = (self.backbone.clock(), self.backbone.transport());
+        let deadline = clock.monotonic().saturating_add(self.options.send_timeout);
+        let (mut attempt, mut replaced, mut permit) = (0_u32, false, None);
+        let error = loop {
+            let message = match self.sign(&reply) {
+                Ok(message) => message,
+                Err(error) => break error.to_string(),
+            };
+            let Err(error) = backbone.publish(message, PublishOptions::default()).await else {
+                return increment(&self.edge.counters.sent);
+            };
+            if error.kind() == ErrorKind::TooLarge && !replaced {
+                replaced = true;
+                reply = self.edge.replace_oversized(reply, self.now());
+                continue;
+            }
+            let [a, b, c, d, ..] = self.options.random.bits();
+            let delay = self.options.backoff.pause(attempt, u32::from_be_bytes([a, b, c, d]));
+            if !error.may_retry() || clock.monotonic().saturating_add(delay) >= deadline {
+                break error.to_string();
+            }
+            if let (Some(limiter), None) = (limiter, &permit)
+                && error.kind() != ErrorKind::Disconnected
+            {
+                let Ok(acquired) = limiter.try_acquire(reply.realm()) else {
+                    break error.to_string();
+                };
+                permit = Some(acquired);
+            }
+            attempt = attempt.saturating_add(1);
+            clock.sleep(delay).await;
+        };
+        increment(&self.edge.counters.unsent_answers);
+        tracing::warn!(realm = %reply.realm(), %error, "failed to send a reply");
+    }
+
+    /// Returns the message to publish. Each attempt is signed again because tokens expire.
+    fn sign(&self, reply: &Outgoing) -> Result<Message, SignError> {
+        match &self.options.signer {
+            Some(signer) if reply.caller.route.profile() == Profile::MxEnv1 => {
+                let bytes = signer.sign_encoded(reply.bytes(), self.now().wall)?;
+                Ok(Message::new(reply.mailbox().subject(reply.realm()), bytes))
+            }
+            _ => Ok(reply.message()),
+        }
+    }
+}
+
+fn supports(connection: &Connection, capability: Capability) -> bool {
+    connection.transport().capabilities().has(capability)
+}
+
+/// The subject on which replicas forward replies. The leading `_` closes it to other realms.
+fn replica_subject(realm: &RealmName) -> Result<Subject, TopicError> {
+    Topic::internal(realm, &MxPath::new("_edge.emits.answer")?)
+}

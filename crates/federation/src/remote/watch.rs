@@ -1,0 +1,465 @@
+//! Subscriptions to another realm's events, and the task that maintains their leases.
+
+use std::convert::Infallible;
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::FutureExt as _;
+use mesh_core::json::RawJson;
+use mesh_core::mx::{DEFAULT_MAX_BYTES, EdgeCode, Fault, MxPath, MxUri, Plane, Topic};
+use mesh_core::port::{ConnectionState, ConnectionStates, SubscribeOptions};
+use mesh_core::time::Backoff;
+use serde::{Deserialize, Serialize};
+use tokio::sync::{TryAcquireError, watch};
+
+use super::client::{CallOptions, RealmClient, require_plane};
+use super::error::RemoteError;
+use crate::RegisterError;
+use crate::answers::{Gaps, SinkGuard};
+use crate::lease::codes;
+use crate::local::{Heard, Listening};
+
+/// The longest lease that the protocol allows (§8).
+const MAX_LEASE: Duration = Duration::from_secs(3600);
+/// The shortest lease requested. A lease command times out after a third of the lease.
+const MIN_LEASE: Duration = Duration::from_secs(3);
+const MAX_NOTICE_BYTES: usize = 4096;
+const RESUBSCRIBE_BACKOFF: Backoff =
+    Backoff { min: Duration::from_millis(500), max: Duration::from_secs(30) };
+
+/// A subscription to one event path, created by [`RealmClient::watch`].
+///
+/// A background task refreshes the lease after each third of its duration (protocol §8). If the
+/// lease is lost, the task requests a new one until
+/// [`resubscribe_timeout`](super::RealmOptions::resubscribe_timeout) expires.
+///
+/// Events are delivered to the unguessable path `watch.<32 hex digits>.emits.event`, so third
+/// parties cannot inject them.
+///
+/// Dropping the watch ends the lease in the background. Use [`stop`](Self::stop) to wait for that.
+#[derive(Debug)]
+#[must_use = "dropping this ends the subscription"]
+pub struct Watch {
+    uri: MxUri<'static>,
+    events: Listening,
+    state: watch::Receiver<State>,
+    gaps: watch::Receiver<Gaps>,
+    reported: Gaps,
+    stop: watch::Sender<bool>,
+    ended: Option<WatchEnd>,
+}
+
+/// An item from [`Watch::next`].
+#[derive(Debug, Clone)]
+#[must_use]
+#[expect(clippy::exhaustive_enums, reason = "callers handle every case")]
+pub enum Seen {
+    /// The exact body of an event.
+    Event(RawJson<'static>),
+    /// Events were or may have been lost. This item is not ordered relative to events in flight.
+    Missed {
+        /// A lower bound on the number of lost events.
+        at_least: u64,
+    },
+    /// The watch has ended. Every later call returns this again.
+    Ended(WatchEnd),
+}
+
+/// The reason that a [`Watch`] ended.
+#[derive(Debug, Clone)]
+#[non_exhaustive]
+pub enum WatchEnd {
+    /// The watch was stopped or its client was closed.
+    Stopped,
+    /// The local connection was closed.
+    BusClosed,
+    /// The other realm or the backbone permanently refused the lease.
+    Refused(Arc<RemoteError>),
+    /// A lost lease could not be replaced in time. Contains the last error.
+    Lost(Arc<RemoteError>),
+}
+
+#[derive(Debug)]
+enum State {
+    Active,
+    Resubscribing,
+    Ended(WatchEnd),
+}
+
+impl RealmClient {
+    /// Watches the event at `matrix://<realm>/<path>`, returning once the lease is granted. Events of
+    /// this realm are read from the local bus without a lease.
+    ///
+    /// Remote events pass through this realm's gateway, and those it refuses are reported as
+    /// [`Seen::Missed`]. A source of more than 50 events per second needs its own
+    /// [quota](mesh_core::guard::RateLimits::listed) and enough
+    /// [replay capacity](mesh_core::guard::ReplayLimits::room_for).
+    ///
+    /// # Errors
+    /// Fails if the other realm refuses the lease or is unreachable, or if the limit on watches is
+    /// reached.
+    pub async fn watch(&self, uri: &str) -> Result<Watch, RemoteError> {
+        let uri: MxUri<'static> = uri.parse()?;
+        require_plane(&uri, Plane::Emits)?;
+        let permit =
+            Arc::clone(&self.0.watches).try_acquire_owned().map_err(|error| match error {
+                TryAcquireError::Closed => RegisterError::Closed,
+                TryAcquireError::NoPermits => RegisterError::Full { limit: self.0.options.watches },
+            })?;
+        let (state_sender, state) = watch::channel(State::Active);
+        let (gaps_sender, gaps) = watch::channel(Gaps::default());
+        let (events, task) = if *uri.realm() == *self.realm() {
+            (self.subscribe_local(uri.path()).await?, None)
+        } else {
+            let id = self.0.options.random.id();
+            let sink = path(format!("watch.{id}.emits.event"))?;
+            // Subscribe before requesting the lease, so that no event is missed.
+            let events = self.subscribe_local(&sink).await?;
+            let notices = path(format!("watch.{id}.emits.lease-notice"))?;
+            let mut task = LeaseTask {
+                client: self.clone(),
+                uri: uri.clone(),
+                duration: self.0.options.lease.clamp(MIN_LEASE, MAX_LEASE),
+                lease: None,
+                notices: self.subscribe_local(&notices).await?,
+                state: state_sender.clone(),
+                _sink_guard: self.answers().register_sink(sink.as_str(), gaps_sender.clone()),
+                gaps: gaps_sender,
+                sink,
+            };
+            let mut backbone = self.outside().backbone().transport().states();
+            // Skip the current state: only changes indicate a gap.
+            let _ = backbone.next().now_or_never();
+            task.request_lease(None).await?;
+            (events, Some((task, backbone)))
+        };
+
+        let (stop, mut stopped) = watch::channel(false);
+        let mut closing = self.0.closing.subscribe();
+        let stopped = async move {
+            // A dropped sender also stops the watch.
+            tokio::select! {
+                biased;
+                _ = stopped.wait_for(|stop| *stop) => {}
+                _ = closing.wait_for(|stop| *stop) => {}
+            }
+        };
+        tokio::spawn(async move {
+            let end = match task {
+                Some((task, backbone)) => task.run(backbone, stopped).await,
+                None => stopped.map(|()| WatchEnd::Stopped).await,
+            };
+            drop(permit);
+            state_sender.send_replace(State::Ended(end));
+        });
+        Ok(Watch { uri, events, state, gaps, reported: Gaps::default(), stop, ended: None })
+    }
+
+    async fn subscribe_local(&self, path: &MxPath<'_>) -> Result<Listening, RemoteError> {
+        let topic = Topic::internal(self.realm(), path)?;
+        let options =
+            SubscribeOptions { buffer: self.0.options.watch_buffer, ..Default::default() };
+        Ok(Listening::open(self.host().local().clone(), topic.into(), options).await?)
+    }
+}
+
+impl Watch {
+    /// Returns the watched URI.
+    #[must_use]
+    pub fn uri(&self) -> &MxUri<'static> {
+        &self.uri
+    }
+
+    /// Returns whether the lease is believed to be in effect.
+    #[must_use]
+    pub fn is_active(&self) -> bool {
+        matches!(*self.state.borrow(), State::Active)
+    }
+
+    /// Returns the next event, gap or end. This method is cancel safe.
+    pub async fn next(&mut self) -> Seen {
+        loop {
+            if let Some(end) = &self.ended {
+                return Seen::Ended(end.clone());
+            }
+            let reported = self.reported;
+            let gap = self.gaps.wait_for(|gaps| gaps.count > reported.count);
+            tokio::select! {
+                // Buffered events and gaps are delivered before the end.
+                biased;
+                item = self.events.next() => match item {
+                    Heard::Message(message) => {
+                        return match RawJson::from_slice(message.payload(), DEFAULT_MAX_BYTES) {
+                            Ok(body) => Seen::Event(body.into_owned()),
+                            Err(_) => Seen::Missed { at_least: 1 },
+                        };
+                    }
+                    Heard::Gap(lost) => return Seen::Missed { at_least: lost.unwrap_or_default() },
+                    Heard::Back => return Seen::Missed { at_least: 0 },
+                    Heard::Away(error) => tracing::warn!(uri = %self.uri, %error, "subscription lost"),
+                    Heard::Closed => self.ended = Some(WatchEnd::BusClosed),
+                },
+                Some(gaps) = gap.map(|gaps| gaps.ok().map(|gaps| *gaps)) => {
+                    self.reported = gaps;
+                    return Seen::Missed { at_least: gaps.events - reported.events };
+                }
+                end = wait_for_end(&mut self.state) => {
+                    // On another thread, a gap can be recorded after it was polled above.
+                    if self.gaps.borrow().count == reported.count {
+                        self.ended = Some(end);
+                    }
+                }
+            }
+        }
+    }
+
+    /// Ends the lease and waits until the other realm confirms it or the call times out. Events that
+    /// are already buffered can still be read.
+    pub async fn stop(&mut self) {
+        self.stop.send_replace(true);
+        wait_for_end(&mut self.state).await;
+    }
+}
+
+async fn wait_for_end(state: &mut watch::Receiver<State>) -> WatchEnd {
+    match state.wait_for(|state| matches!(state, State::Ended(_))).await.as_deref() {
+        Ok(State::Ended(end)) => end.clone(),
+        // The runtime cancelled the task.
+        _ => WatchEnd::Stopped,
+    }
+}
+
+/// Maintains the lease of one watch.
+struct LeaseTask {
+    client: RealmClient,
+    uri: MxUri<'static>,
+    sink: MxPath<'static>,
+    /// The requested lease duration.
+    duration: Duration,
+    lease: Option<Lease>,
+    notices: Listening,
+    state: watch::Sender<State>,
+    gaps: watch::Sender<Gaps>,
+    _sink_guard: SinkGuard,
+}
+
+#[derive(Clone)]
+struct Lease {
+    id: String,
+    /// The monotonic time at which the lease was requested.
+    start: Duration,
+    duration: Duration,
+}
+
+/// The parameters of `subscribe`, `refresh` and `unsubscribe`.
+#[derive(Default, Serialize)]
+#[serde(rename_all = "camelCase")]
+struct LeaseParams<'a> {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    id: Option<&'a str>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    source_path: Option<&'a str>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    sink_path: Option<&'a str>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    lease_ms: Option<u64>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct Grant {
+    id: String,
+    expires_at_ms: i64,
+}
+
+/// A lease notice. Unlike [`crate::lease::Notice`], it accepts reasons that later versions add.
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct Notice {
+    kind: String,
+    reason: Option<String>,
+    at_least: Option<u64>,
+}
+
+impl LeaseTask {
+    async fn run(mut self, backbone: ConnectionStates, stopped: impl Future + Send) -> WatchEnd {
+        let gaps = self.gaps.clone();
+        tokio::select! {
+            biased;
+            never = report_disconnects(backbone, gaps) => match never {},
+            _ = stopped => {}
+            Err(end) = self.maintain() => return end,
+        }
+        // A lease that is granted after this point, or cannot be ended, expires by itself.
+        if let Some(lease) = &self.lease {
+            let params = LeaseParams { id: Some(&lease.id), ..LeaseParams::default() };
+            if let Err(error) = self.call("unsubscribe", &params).await {
+                tracing::debug!(uri = %self.uri, %error, "failed to end the lease");
+            }
+        }
+        WatchEnd::Stopped
+    }
+
+    async fn maintain(&mut self) -> Result<Infallible, WatchEnd> {
+        loop {
+            let lost_at = self.refresh_until_lost().await?;
+            self.lease = None;
+            // The gap is reported at both ends, so that a reader that resynchronizes after the first
+            // report also learns about the events lost since.
+            self.state.send_replace(State::Resubscribing);
+            Gaps::record(&self.gaps, 0);
+            self.resubscribe(lost_at).await?;
+            self.state.send_replace(State::Active);
+            Gaps::record(&self.gaps, 0);
+        }
+    }
+
+    /// Refreshes the lease for as long as possible and returns the time at which it was lost.
+    async fn refresh_until_lost(&mut self) -> Result<Duration, WatchEnd> {
+        let mut retry_at = None;
+        while let Some(lease) = self.lease.clone() {
+            let due = retry_at.take().unwrap_or(lease.start.saturating_add(lease.duration / 3));
+            while let Some(notice) = self.next_notice(due).await? {
+                match &*notice.kind {
+                    "missed" => Gaps::record(&self.gaps, notice.at_least.unwrap_or_default()),
+                    "ended" => {
+                        tracing::info!(uri = %self.uri, reason = notice.reason, "lease ended");
+                        return Ok(self.now());
+                    }
+                    _ => tracing::debug!(uri = %self.uri, "ignoring an unknown lease notice"),
+                }
+            }
+            if let Err(error) = self.request_lease(Some(&lease.id)).await {
+                tracing::debug!(uri = %self.uri, %error, "failed to refresh the lease");
+                let expiry = lease.start.saturating_add(lease.duration);
+                retry_at = Some(self.now().saturating_add(lease.duration / 9));
+                if has_code(&error, codes::NOT_FOUND) || retry_at >= Some(expiry) {
+                    return Ok(self.now().min(expiry));
+                }
+            }
+        }
+        Ok(self.now())
+    }
+
+    async fn resubscribe(&mut self, lost_at: Duration) -> Result<(), WatchEnd> {
+        let mut attempt = 0_u32;
+        loop {
+            // Jitter spreads out the watches that lost the same gateway.
+            let [a, b, c, d, ..] = self.client.0.options.random.bits();
+            let delay = RESUBSCRIBE_BACKOFF.pause(attempt, u32::from_be_bytes([a, b, c, d]));
+            let due = self.now().saturating_add(delay);
+            // These notices refer to the lost lease.
+            while self.next_notice(due).await?.is_some() {}
+            let Err(error) = self.request_lease(None).await else { return Ok(()) };
+            tracing::debug!(uri = %self.uri, %error, "failed to replace the lease");
+            if is_permanent(&error) {
+                return Err(WatchEnd::Refused(Arc::new(error)));
+            }
+            if self.now().saturating_sub(lost_at) >= self.client.0.options.resubscribe_timeout {
+                return Err(WatchEnd::Lost(Arc::new(error)));
+            }
+            attempt = attempt.saturating_add(1);
+        }
+    }
+
+    /// Returns the next notice, or `None` at the monotonic time `due`.
+    async fn next_notice(&mut self, due: Duration) -> Result<Option<Notice>, WatchEnd> {
+        let mut timer = pin!(self.client.clock().sleep(due.saturating_sub(self.now())));
+        loop {
+            let item = tokio::select! {
+                biased;
+                item = self.notices.next() => item,
+                () = &mut timer => return Ok(None),
+            };
+            match item {
+                Heard::Message(message) => {
+                    let body = RawJson::from_slice(message.payload(), MAX_NOTICE_BYTES).ok();
+                    match body.and_then(|body| body.to().ok()) {
+                        Some(notice) => return Ok(Some(notice)),
+                        None => {
+                            tracing::debug!(uri = %self.uri, "ignoring an invalid lease notice")
+                        }
+                    }
+                }
+                Heard::Closed => return Err(WatchEnd::BusClosed),
+                // If an `ended` notice was lost, the next refresh detects the end of the lease.
+                Heard::Gap(_) | Heard::Away(_) | Heard::Back => {}
+            }
+        }
+    }
+
+    /// Refreshes the lease `id`, or requests a new lease if there is none.
+    async fn request_lease(&mut self, id: Option<&str>) -> Result<(), RemoteError> {
+        let lease_ms = u64::try_from(self.duration.as_millis()).ok();
+        let mut params = LeaseParams { id, lease_ms, ..LeaseParams::default() };
+        if id.is_none() {
+            params.source_path = Some(self.uri.path().as_str());
+            params.sink_path = Some(self.sink.as_str());
+        }
+        let start = self.now();
+        let reply = self.call(if id.is_some() { "refresh" } else { "subscribe" }, &params).await?;
+        let grant: Grant = reply.to().map_err(|error| {
+            Fault::edge(EdgeCode::HandlerError, format!("invalid lease in reply: {error}"))
+        })?;
+        // The expiry is in the other realm's clock, which may be wrong, so it is bounded.
+        let remaining = grant.expires_at_ms.saturating_sub(self.client.clock().now().as_millis());
+        let remaining = Duration::from_millis(u64::try_from(remaining).unwrap_or_default());
+        let duration = remaining.clamp(self.duration / 8, self.duration);
+        self.lease = Some(Lease { id: grant.id, start, duration });
+        Ok(())
+    }
+
+    /// Calls a command of the other realm's facade. The future does not borrow `self`, which is
+    /// not `Sync`.
+    fn call(
+        &self,
+        command: &str,
+        params: &LeaseParams<'_>,
+    ) -> impl Future<Output = Result<RawJson<'static>, RemoteError>> + Send + use<> {
+        let (client, realm) = (self.client.clone(), self.uri.realm().clone());
+        let path = path(format!("_federation.accepts.{command}"));
+        // Strings and integers always serialize.
+        let body = RawJson::from_serialize(params).unwrap_or(RawJson::NULL);
+        let deadline = Some(client.0.options.deadline.min(self.duration / 3));
+        let options = CallOptions { deadline, ..CallOptions::default() };
+        async move { client.call_with(&MxUri::new(realm, path?), &body, &options).await }
+    }
+
+    fn now(&self) -> Duration {
+        self.client.clock().monotonic()
+    }
+}
+
+/// Reports a gap whenever the backbone disconnects or reconnects. The sender cannot detect this loss.
+async fn report_disconnects(
+    mut backbone: ConnectionStates,
+    gaps: watch::Sender<Gaps>,
+) -> Infallible {
+    while let Some(state) = backbone.next().await {
+        if matches!(state, ConnectionState::Disconnected(_) | ConnectionState::Connected) {
+            Gaps::record(&gaps, 0);
+        }
+    }
+    std::future::pending().await
+}
+
+fn path(text: String) -> Result<MxPath<'static>, RemoteError> {
+    MxPath::new(text).map_err(|error| RemoteError::Topic(error.into()))
+}
+
+fn has_code(error: &RemoteError, expected: &str) -> bool {
+    matches!(error, RemoteError::Refused { code, .. } if code == expected)
+}
+
+/// Returns whether repeating a `subscribe` command cannot succeed.
+fn is_permanent(error: &RemoteError) -> bool {
+    match error {
+        RemoteError::Refused { .. } => {
+            has_code(error, codes::BAD_SOURCE)
+                || matches!(error.edge_code(), Some(EdgeCode::PolicyDenied | EdgeCode::BadRequest))
+        }
+        RemoteError::Sign(_) => false,
+        _ => !error.may_retry(),
+    }
+}
