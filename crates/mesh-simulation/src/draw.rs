@@ -1,10 +1,9 @@
-use std::hash::{Hash, Hasher as _};
+use std::fmt::Display;
 use std::time::Duration;
 
 use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
-
-use crate::digest::Digest;
+use siphasher::sip::SipHasher13;
 
 /// Chance that follows from a seed.
 #[derive(Debug, Clone)]
@@ -19,7 +18,7 @@ impl Draw {
 
     /// What follows from a seed and a name: apart from what follows from it and other names, and the same
     /// whatever was drawn before.
-    pub(crate) fn of(seed: u64, name: impl Hash) -> Self {
+    pub(crate) fn of(seed: u64, name: impl Display) -> Self {
         Self::new(seed_of(seed, name))
     }
 
@@ -51,10 +50,7 @@ impl Draw {
     }
 }
 
-/// A seed for what has that name.
-pub(crate) fn seed_of(seed: u64, name: impl Hash) -> u64 {
-    let mut digest = Digest::default();
-    digest.write_u64(seed);
-    name.hash(&mut digest);
-    digest.finish()
+/// Derives a platform-independent seed for the named component.
+pub(crate) fn seed_of(seed: u64, name: impl Display) -> u64 {
+    SipHasher13::new_with_keys(seed, 0).hash(name.to_string().as_bytes())
 }

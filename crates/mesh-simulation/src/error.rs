@@ -1,4 +1,4 @@
-use mesh_core::name::{ModuleName, NodeName, RealmName};
+use mesh_core::name::{ModuleName, NameError, NodeName, RealmName};
 use mesh_core::port::TransportError;
 use mesh_core::subject::SubjectError;
 
@@ -15,15 +15,9 @@ pub enum SimulationError {
     /// Names that are too long together.
     #[error(transparent)]
     Subject(#[from] SubjectError),
-    /// A module's place on the mesh can't be made.
-    #[error("{module}: {error}")]
-    Module {
-        /// Which.
-        module: ModuleName,
-        /// Why.
-        error: String,
-    },
-
+    /// An invalid name.
+    #[error(transparent)]
+    Name(#[from] NameError),
     /// No such module in the mesh.
     #[error("the mesh has no module {0}")]
     UnknownModule(ModuleName),
@@ -50,9 +44,6 @@ pub enum SimulationError {
     /// A realm can't be made.
     #[error("a realm: {0}")]
     Realm(String),
-    /// Modules that run on the ports alone neither ask nor answer.
-    #[error("modules on the ports alone make no calls")]
-    NoCalls,
     /// That time has passed.
     #[error("{at:?} has passed, it is {now:?}")]
     Past {

@@ -6,11 +6,11 @@ use std::task::{Poll, Waker};
 use std::time::Duration;
 
 use mesh_core::port::Clock as _;
-use mesh_testkit::clock::ManualClock;
 use parking_lot::Mutex;
 use tokio::runtime::{Builder, Runtime};
 
 use crate::SimulationError;
+use crate::clock::ManualClock;
 
 /// A runtime of this thread, without a timer and without I/O. What is ready runs in the order in which it
 /// became so; when nothing is, the clock jumps.

@@ -1,41 +1,60 @@
-#![doc = include_str!("../README.md")]
+#![cfg_attr(feature = "simulator", doc = include_str!("../README.md"))]
+#![cfg_attr(not(feature = "simulator"), doc = "A manual clock, fault injection and an event log.")]
 
+pub mod clock;
+pub mod faults;
+pub mod trace;
+
+#[cfg(feature = "simulator")]
 mod agenda;
+#[cfg(feature = "simulator")]
 mod behaviour;
-mod dead;
-mod digest;
+#[cfg(feature = "simulator")]
 mod draw;
+#[cfg(feature = "simulator")]
 mod error;
+#[cfg(feature = "simulator")]
 mod executor;
-mod faulted;
-mod happening;
+#[cfg(feature = "simulator")]
 mod input;
+#[cfg(feature = "simulator")]
 pub mod invariants;
+#[cfg(feature = "simulator")]
 mod ledger;
+#[cfg(feature = "simulator")]
 mod module;
+#[cfg(feature = "simulator")]
 mod node;
+#[cfg(feature = "simulator")]
 mod realms;
+#[cfg(feature = "simulator")]
 mod recent;
+#[cfg(feature = "simulator")]
 pub mod replay;
+#[cfg(feature = "simulator")]
 pub mod report;
-mod rest;
+#[cfg(feature = "simulator")]
 mod settings;
+#[cfg(feature = "simulator")]
 mod simulation;
-mod spread;
+#[cfg(feature = "simulator")]
 mod storm;
-mod wire;
+#[cfg(feature = "simulator")]
 mod world;
 
-pub use behaviour::{Behaviour, Ends, Given, Rates, Reaction};
-pub use digest::Digest;
-pub use draw::Draw;
-pub use error::SimulationError;
-pub use happening::{Ended, EventKey, Happening, Outcome, Settled};
-pub use input::{Blow, Calling, Input};
-pub use invariants::Invariant;
-pub use realms::Between;
-pub use report::Report;
-pub use settings::{Around, Drive, Invariants, Keep, Settings, Stores};
-pub use simulation::Simulation;
-pub use spread::Spread;
-pub use storm::Storm;
+#[cfg(all(test, feature = "simulator"))]
+mod tests;
+
+#[cfg(feature = "simulator")]
+pub use {
+    behaviour::{Behaviour, Ends, Given, Rates, Reaction},
+    draw::Draw,
+    error::SimulationError,
+    input::{Blow, Calling, Input},
+    invariants::Invariant,
+    realms::Between,
+    report::{Digest, Report, Spread},
+    settings::{Around, Invariants, Settings, Stores},
+    simulation::Simulation,
+    storm::Storm,
+};

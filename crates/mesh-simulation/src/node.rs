@@ -7,18 +7,17 @@ use std::time::Duration;
 use mesh_core::declaration::{Edition, Standing};
 use mesh_core::identity::Principal;
 use mesh_core::message::Message;
-use mesh_core::name::{ConsumerName, InstanceName, NameError, NodeName};
+use mesh_core::name::{ConsumerName, NodeName};
 use mesh_core::port::{
-    AppendOptions, Clock as _, ConsumeOptions, Delivery, ErrorKind, Operation, Streams as _,
-    TransportError,
+    AppendOptions, Clock as _, Connection, ConsumeOptions, Delivery, ErrorKind, TransportError,
 };
 use mesh_core::topology::{ConsumerRef, MeshSubject, StreamName};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::task::JoinHandle;
 
-use crate::Happening;
-use crate::wire::Wire;
+use crate::faults::Link;
+use crate::trace::TraceKind;
 use crate::world::World;
 
 const AGAIN: Duration = Duration::from_secs(1);
@@ -43,11 +42,11 @@ pub(crate) fn keep_host(world: &Arc<World>, node: NodeName) -> JoinHandle<()> {
         let mark = Mark::default();
         loop {
             let host = Principal::Host { node: node.clone() };
-            if let Ok(wire) = Wire::lay(&world, host) {
+            if let Ok((connection, link)) = world.connect(&host) {
                 tokio::select! {
                     biased;
-                    () = wire.crashed() => world.clock.sleep(world.settings.restart).await,
-                    _ = read(&world, &wire, &node, &mark) => {}
+                    () = link.crashed() => world.clock.sleep(world.settings.restart).await,
+                    _ = read(&world, &connection, &node, &mark) => {}
                 }
             }
             world.clock.sleep(AGAIN).await;
@@ -57,13 +56,13 @@ pub(crate) fn keep_host(world: &Arc<World>, node: NodeName) -> JoinHandle<()> {
 
 async fn read(
     world: &World,
-    wire: &Wire,
+    connection: &Connection,
     node: &NodeName,
     mark: &Mark,
 ) -> Result<(), TransportError> {
     let consumer = ConsumerRef::new(StreamName::Nodes, ConsumerName::of_node(node));
-    let mut deliveries = wire.consume(consumer, ConsumeOptions::default()).await?;
-    world.tell(Happening::Started { by: wire.principal.clone() });
+    let mut deliveries = connection.streams()?.consume(consumer, ConsumeOptions::default()).await?;
+    world.trace(connection.principal(), TraceKind::Started);
     while let Some(arrival) = deliveries.next().await {
         if let Ok(delivery) = arrival {
             apply(world, node, mark, &delivery);
@@ -77,21 +76,21 @@ fn apply(world: &World, node: &NodeName, mark: &Mark, delivery: &Delivery) {
     let Ok(said) = serde_json::from_slice::<Declaration>(delivery.message().payload()) else {
         return;
     };
-    let (node, made) = (node.clone(), said.made);
+    let host = Principal::Host { node: node.clone() };
     let mut mark = mark.lock();
     let edition = Edition { epoch: said.epoch, version: said.version };
     if edition.against(*mark) == Standing::Newer {
         *mark = Some(edition);
-        world.tell(Happening::Applied { node, made });
+        world.trace(&host, TraceKind::DeclarationApplied(said.made));
     } else {
-        world.tell(Happening::Stale { node, made });
+        world.trace(&host, TraceKind::DeclarationIgnored(said.made));
     }
 }
 
 /// Makes declarations.
 pub(crate) struct Controller {
     world: Arc<World>,
-    wire: Mutex<Arc<Wire>>,
+    connection: Mutex<(Connection, Arc<Link>)>,
     epoch: Mutex<u64>,
     /// Of each node the last but one, and the last.
     made: Mutex<BTreeMap<NodeName, [Option<Declaration>; 2]>>,
@@ -99,24 +98,25 @@ pub(crate) struct Controller {
 
 impl Controller {
     pub(crate) fn new(world: &Arc<World>) -> Result<Self, TransportError> {
-        let wire = Mutex::new(Self::lay(world)?);
-        Ok(Self { world: Arc::clone(world), wire, epoch: Mutex::new(1), made: Mutex::default() })
+        let connection = Mutex::new(world.connect(&world.controller)?);
+        Ok(Self {
+            world: Arc::clone(world),
+            connection,
+            epoch: Mutex::new(1),
+            made: Mutex::default(),
+        })
     }
 
-    fn lay(world: &Arc<World>) -> Result<Arc<Wire>, TransportError> {
-        let name = InstanceName::new("c1").map_err(|error: NameError| {
-            TransportError::new(ErrorKind::Invalid, Operation::Connect).caused_by(error)
-        })?;
-        Wire::lay(world, Principal::Controller { name })
-    }
-
-    /// Its way to the broker: another, where its process has crashed.
-    fn wire(&self) -> Result<Arc<Wire>, TransportError> {
-        let mut wire = self.wire.lock();
-        if wire.is_over() {
-            *wire = Self::lay(&self.world)?;
-        }
-        Ok(Arc::clone(&wire))
+    /// Appends a message, reconnecting first if the controller has crashed.
+    async fn append(&self, message: Message) -> Result<(), TransportError> {
+        let connection = {
+            let mut current = self.connection.lock();
+            if current.1.is_crashed() {
+                *current = self.world.connect(&self.world.controller)?;
+            }
+            current.0.clone()
+        };
+        connection.streams()?.append(message, AppendOptions::default()).await.map(drop)
     }
 
     /// Begins another epoch, in which versions begin again.
@@ -142,27 +142,17 @@ impl Controller {
     pub(crate) async fn declare(&self, node: NodeName, anew: bool) {
         let Some(said) = self.declaration(&node, anew) else { return };
         let Ok(body) = serde_json::to_vec(&said) else { return };
-        let Ok(subject) = (MeshSubject::Declare { node: node.clone() }).to_subject() else {
+        let Ok(subject) = (MeshSubject::Declare { node }).to_subject() else {
             return;
         };
         let message = Message::new(subject, body);
         // A day of tries: nobody else declares.
         for _ in 0..86_400 {
-            let appended = match self.wire() {
-                Ok(wire) => wire.append(message.clone(), AppendOptions::default()).await,
-                Err(error) => Err(error),
-            };
-            match appended {
-                Ok(_) => {
-                    if anew {
-                        self.world.tell(Happening::Declared { node, made: said.made });
-                    }
-                    return;
-                }
+            match self.append(message.clone()).await {
                 Err(error) if !matches!(error.kind(), ErrorKind::Denied | ErrorKind::Invalid) => {
                     self.world.clock.sleep(AGAIN).await;
                 }
-                Err(_) => return,
+                _ => return,
             }
         }
     }

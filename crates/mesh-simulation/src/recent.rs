@@ -1,6 +1,5 @@
+use std::collections::HashSet;
 use std::time::Duration;
-
-use rustc_hash::FxHashSet;
 
 /// Numbers, each remembered for a span and not much longer: what can matter no more is forgotten,
 /// so that a long run needs no more memory than a busy one.
@@ -10,7 +9,7 @@ pub(crate) struct Recent {
     /// When the newest set was begun.
     begun: Duration,
     /// From the newest to the oldest, each of half the span.
-    sets: [FxHashSet<u64>; 3],
+    sets: [HashSet<u64>; 3],
 }
 
 impl Recent {
@@ -36,14 +35,14 @@ impl Recent {
             return;
         };
         self.sets.rotate_right(1);
-        self.sets[0] = FxHashSet::default();
+        self.sets[0] = HashSet::default();
         if passed >= self.half * 2 {
             // Nothing came for so long that the next set is over as well.
             self.sets.rotate_right(1);
-            self.sets[0] = FxHashSet::default();
+            self.sets[0] = HashSet::default();
         }
         if passed >= self.half * 3 {
-            self.sets[2] = FxHashSet::default();
+            self.sets[2] = HashSet::default();
         }
         self.begun = now;
     }

@@ -4,15 +4,15 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::time::Duration;
 
+use hdrhistogram::Histogram;
 use mesh_core::dead_letter::DeadReason;
 use mesh_core::name::{ConsumerName, EventName, ModuleName};
 use mesh_core::port::ErrorKind;
 
-use crate::invariants::Breach;
-use crate::{Digest, Spread};
+use crate::invariants::Violation;
 
 /// What became of a world so far.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Default)]
 #[non_exhaustive]
 pub struct Report {
     /// The seed that it ran with.
@@ -35,7 +35,7 @@ pub struct Report {
     pub faults: BTreeMap<&'static str, u64>,
     /// The promises that were broken, the first 100 of them. Some are only judged by
     /// [`finish`](crate::Simulation::finish).
-    pub breaches: Vec<Breach>,
+    pub breaches: Vec<Violation>,
     /// How often each promise was put to the test, by its name.
     pub exercised: BTreeMap<&'static str, u64>,
 }
@@ -87,7 +87,7 @@ pub struct EventReport {
 }
 
 /// What a consumer received.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq)]
 #[non_exhaustive]
 pub struct ConsumerReport {
     /// Deliveries.
@@ -232,5 +232,64 @@ impl fmt::Display for Report {
             writeln!(f, "broken: {breach}")?;
         }
         Ok(())
+    }
+}
+
+/// A hash of a run's trace. Equal digests indicate identical runs. It is not cryptographic.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Digest(pub(crate) u64);
+
+impl fmt::Display for Digest {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:016x}", self.0)
+    }
+}
+
+/// A latency histogram. The mean and maximum are exact, and quantiles are within 1%.
+#[derive(Debug, Clone, Default, PartialEq)]
+pub struct Spread {
+    /// In microseconds. Allocated with the first sample.
+    histogram: Option<Histogram<u64>>,
+    sum: Duration,
+    max: Duration,
+}
+
+impl Spread {
+    pub(crate) fn add(&mut self, latency: Duration) {
+        self.sum = self.sum.saturating_add(latency);
+        self.max = self.max.max(latency);
+        self.histogram = self.histogram.take().or_else(|| Histogram::new(2).ok());
+        let micros = u64::try_from(latency.as_micros()).unwrap_or(u64::MAX);
+        // `record` grows the histogram. If that fails, the sample is clamped.
+        if let Some(histogram) = &mut self.histogram
+            && histogram.record(micros).is_err()
+        {
+            histogram.saturating_record(micros);
+        }
+    }
+
+    /// Returns the number of samples.
+    #[must_use]
+    pub fn count(&self) -> u64 {
+        self.histogram.as_ref().map_or(0, Histogram::len)
+    }
+
+    /// Returns the maximum.
+    #[must_use]
+    pub fn most(&self) -> Duration {
+        self.max
+    }
+
+    /// Returns the mean, or zero without samples.
+    #[must_use]
+    pub fn mean(&self) -> Duration {
+        self.sum.checked_div(u32::try_from(self.count()).unwrap_or(u32::MAX)).unwrap_or_default()
+    }
+
+    /// Returns the latency at a quantile between 0 and 1.
+    #[must_use]
+    pub fn quantile(&self, quantile: f64) -> Duration {
+        let micros = self.histogram.as_ref().map_or(0, |h| h.value_at_quantile(quantile));
+        Duration::from_micros(micros).min(self.max)
     }
 }

@@ -7,137 +7,66 @@ use mesh_core::identity::Instance;
 use mesh_core::name::NodeName;
 use mesh_core::port::Connection;
 use mesh_core::store::HandledStore;
-use mesh_core::time::Timestamp;
 use mesh_sdk::RetryPolicy;
-use mesh_testkit::faults::Plan;
 
-use crate::Invariant;
+use crate::faults::Plan;
+use crate::invariants::{self, Invariant};
 
-/// What is put around each connection of the world, below what watches it: a broken transport, say, that
-/// shows that an invariant notices.
+/// Decorates each broker connection, for example with a defect that an invariant should detect.
 pub type Around = Arc<dyn Fn(Connection) -> Connection + Send + Sync>;
 
-/// Makes the store of what a module has handled: one for as long as the world lasts, which crashes don't
-/// touch.
+/// Creates the deduplication store of a module instance. The store survives crashes.
 pub type Stores = Arc<dyn Fn(&Instance) -> Arc<dyn HandledStore> + Send + Sync>;
 
-/// How a [`Simulation`](crate::Simulation) runs. Two with the same settings, mesh, behaviours and
-/// inputs do the same, byte for byte.
+/// Creates the invariants of one run.
+pub type Invariants = Arc<dyn Fn() -> Vec<Box<dyn Invariant>> + Send + Sync>;
+
+/// The configuration of a [`Simulation`](crate::Simulation).
 #[derive(Clone)]
 #[non_exhaustive]
 pub struct Settings {
-    /// Decides everything that is by chance: the order of what is ready at one time, how long a
-    /// handler takes, whether it fails. 0 unless told.
+    /// The source of all randomness: task order, latencies and handler outcomes.
     pub seed: u64,
-    /// What the modules run on. [`Drive::Sdk`] unless told.
-    pub drive: Drive,
-    /// How much of what happened is kept. [`Keep::Counts`] unless told.
-    pub keep: Keep,
-    /// How often, at most, a call of a port gives way to whatever else is ready, before and after it is
-    /// made: how far orders differ from seed to seed. 3 unless told; 0 runs all in the order in which it
-    /// becomes ready, and is fastest.
+    /// Whether to keep the [trace](crate::Simulation::trace) in memory. Default: `false`.
+    pub keep_trace: bool,
+    /// The most times that a port call yields to other tasks in each direction. With 0, tasks run in the
+    /// order in which they become ready. Default: 3.
     pub turns: u32,
-    /// How long, at most, a call of a port takes to reach the broker and come back. None unless told.
+    /// The maximum one-way latency to the broker. Default: zero.
     pub latency: Duration,
-    /// By how many milliseconds each node's wall clock is off; those not named are right.
+    /// The wall-clock offset of each node, in milliseconds. Default: none.
     pub skew: BTreeMap<NodeName, i64>,
-    /// How long a process is away that has crashed. 2 s unless told.
+    /// The delay before a crashed process restarts. Default: 2 s.
     pub restart: Duration,
-    /// How a failed event is tried again.
+    /// The retry policy of all modules.
     pub retry: RetryPolicy,
-    /// When the world begins. The beginning of 2026 unless told.
-    pub start: Timestamp,
-    /// How long the broker keeps events; as long as the mesh's topology says unless told. A long recording
-    /// takes less memory where that is short, as long as every event is handled within it.
-    pub retention: Option<Duration>,
-    /// What goes wrong on the way to the broker. Nothing unless told. Its time begins with the first
-    /// connection.
-    pub faults: Option<Plan>,
-    /// What is put around each connection, outside of the faults.
+    /// The faults to inject. Default: none.
+    pub faults: Plan,
+    /// A decorator between the broker and the faults. Default: none.
     pub around: Option<Around>,
-    /// What modules on [`Drive::Sdk`] remember in what they have handled. A store in memory unless told.
+    /// The deduplication stores. Default: in memory.
     pub stores: Option<Stores>,
-    /// What must hold. [`invariants::all`](crate::invariants::all) unless told.
+    /// The invariants to check. Default: [`invariants::all`].
     pub invariants: Invariants,
 }
 
-/// Makes the invariants of a run: each run has its own.
-#[derive(Clone)]
-pub struct Invariants(pub(crate) Arc<dyn Fn() -> Vec<Box<dyn Invariant>> + Send + Sync>);
-
-/// What modules run on.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
-pub enum Drive {
-    /// `mesh-sdk`, as in production.
-    Sdk,
-    /// The ports alone, with a short reader that does what the SDK does of a plain handler: for many
-    /// events. It answers no tools and asks none.
-    Ports,
-}
-
-/// How much is kept of what happened.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
-pub enum Keep {
-    /// Counts and the digest.
-    Counts,
-    /// Each happening, with its time.
-    Everything,
-}
-
 impl Settings {
-    /// Those that are usual, with this seed.
+    /// Returns the default settings with this seed.
     #[must_use]
     pub fn new(seed: u64) -> Self {
         Self {
             seed,
-            drive: Drive::Sdk,
-            keep: Keep::Counts,
+            keep_trace: false,
             turns: 3,
             latency: Duration::ZERO,
             skew: BTreeMap::new(),
             restart: Duration::from_secs(2),
             retry: RetryPolicy::default(),
-            start: Timestamp::from_millis(1_767_225_600_000),
-            retention: None,
-            faults: None,
+            faults: Plan::default(),
             around: None,
             stores: None,
-            invariants: Invariants::default(),
+            invariants: Arc::new(invariants::all),
         }
-    }
-
-    /// For as many events as can be: the ports alone, in the order in which all becomes ready.
-    #[must_use]
-    pub fn fast(seed: u64) -> Self {
-        Self { drive: Drive::Ports, turns: 0, ..Self::new(seed) }
-    }
-}
-
-impl Default for Settings {
-    fn default() -> Self {
-        Self::new(0)
-    }
-}
-
-impl Invariants {
-    /// Those that `make` makes, for each run anew.
-    pub fn of(make: impl Fn() -> Vec<Box<dyn Invariant>> + Send + Sync + 'static) -> Self {
-        Self(Arc::new(make))
-    }
-}
-
-impl Default for Invariants {
-    fn default() -> Self {
-        Self::of(crate::invariants::all)
-    }
-}
-
-impl fmt::Debug for Invariants {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let names: Vec<_> = (self.0)().iter().map(|invariant| invariant.name()).collect();
-        f.debug_tuple("Invariants").field(&names).finish()
     }
 }
 
@@ -145,12 +74,7 @@ impl fmt::Debug for Settings {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Settings")
             .field("seed", &self.seed)
-            .field("drive", &self.drive)
-            .field("turns", &self.turns)
-            .field("latency", &self.latency)
-            .field("skew", &self.skew)
             .field("faults", &self.faults)
-            .field("invariants", &self.invariants)
             .finish_non_exhaustive()
     }
 }

@@ -8,20 +8,16 @@ use mesh_core::identity::{Instance, Principal};
 use mesh_core::manifest::Mesh;
 use mesh_core::name::{ModuleName, NodeName, RealmName};
 use mesh_core::port::Clock as _;
-use mesh_testkit::clock::ManualClock;
-use rustc_hash::FxHashMap;
 use tokio::task::JoinHandle;
 
+use crate::clock::ManualClock;
 use crate::executor::Executor;
-use crate::module::{Module, Todo};
+use crate::module::{Action, Module};
 use crate::node::{Controller, keep_host};
 use crate::realms::Realms;
-use crate::report::Counts;
+use crate::trace::{TraceEvent, TraceKind};
 use crate::world::World;
-use crate::{
-    Behaviour, Between, Blow, Calling, Drive, Happening, Input, Report, Settings, SimulationError,
-    dead, faulted, rest,
-};
+use crate::{Behaviour, Between, Blow, Calling, Input, Report, Settings, SimulationError};
 
 /// How far from one look to the next it is whether all has come to its end, and how long that may take once
 /// all inputs are due: longer than all tries of an event can.
@@ -31,44 +27,13 @@ const LONGEST: Duration = Duration::from_secs(3 * 60 * 60);
 /// A whole mesh in this thread: its broker, its modules, its hosts, on a clock that jumps from one thing
 /// to the next. The same settings, mesh, behaviours and inputs come to the same, byte for byte.
 ///
-/// ```
-/// use std::time::Duration;
-/// use mesh_control::compose::{Composition, More, Source};
-/// use mesh_core::json::JsonText;
-/// use mesh_simulation::{Behaviour, Input, Rates, Settings, Simulation};
-///
-/// let mesh = Source { file: "mesh.toml", text: "
-///     nodes = [{ name = 'n1' }]
-///     assignments = [
-///         { module = 'shop', manifest = 'shop.toml', nodes = ['n1'] },
-///         { module = 'mail', manifest = 'mail.toml', nodes = ['n1'] },
-///     ]
-/// " };
-/// let shop = Source { file: "shop.toml", text: "name = 'shop'\nversion = '1'\nemits = ['sold']" };
-/// let mail = Source { file: "mail.toml", text: "name = 'mail'\nversion = '1'\nconsumes = ['shop.>']" };
-/// let mesh = Composition::of(mesh, &[shop, mail], &More::default())?;
-///
-/// let mut world = Simulation::of(&mesh, Settings::new(7))?;
-/// let half = Rates { fails: 0.5, takes: (Duration::ZERO, Duration::from_secs(1)), ..Rates::default() };
-/// world.behave(&"mail".parse()?, half.try_into()?)?;
-/// for second in 0..100 {
-///     let at = Duration::from_secs(second);
-///     world.publish(Input::new(at, "shop".parse()?, "sold".parse()?, JsonText::from_value(&second)?))?;
-/// }
-/// let report = world.finish();
-/// assert!(report.holds(), "{report}");
-/// assert_eq!(report.counts.kept, 100);
-/// assert!(report.counts.again > 0);
-/// # Ok::<(), Box<dyn std::error::Error>>(())
-/// ```
+/// The [crate documentation](crate) has an example.
 ///
 /// It has a runtime of its own, so it is not to be used inside another's.
 pub struct Simulation {
     // In this order they are dropped: what runs before what it runs on.
     tasks: Vec<JoinHandle<()>>,
     modules: BTreeMap<Instance, Arc<Module>>,
-    /// The same by what they are, in the order of their nodes.
-    by_name: FxHashMap<ModuleName, Vec<Arc<Module>>>,
     realms: Realms,
     controller: Arc<Controller>,
     world: Arc<World>,
@@ -82,12 +47,12 @@ impl Simulation {
     /// # Errors
     /// [`SimulationError`]: the runtime can't be made, or the broker refuses the mesh.
     pub fn of(mesh: &Composition, settings: Settings) -> Result<Self, SimulationError> {
-        let clock = ManualClock::at(settings.start);
+        let clock = ManualClock::new();
         let executor = Executor::new(clock.clone())?;
         let made = executor.run(async {
-            let world = World::raise(mesh, settings, clock).await?;
+            let world = World::start(mesh, settings, clock).await?;
             let controller = Arc::new(Controller::new(&world)?);
-            let mut tasks = vec![dead::watch(&world).await?];
+            let mut tasks = vec![world.trace_dead_letters().await?];
             let mut modules = BTreeMap::new();
             for assigned in mesh.mesh().modules() {
                 for node in &assigned.nodes {
@@ -99,17 +64,13 @@ impl Simulation {
             }
             let hosts = mesh.mesh().nodes().iter().cloned();
             tasks.extend(hosts.map(|node| keep_host(&world, node)));
-            tasks.extend(modules.values().map(Module::keep));
+            tasks.extend(modules.values().map(Module::supervise));
             Ok::<_, SimulationError>((world, controller, tasks, modules))
         });
         let (world, controller, tasks, modules) = made?;
         executor.run(executor.settled());
         let realms = Realms::default();
-        let mut by_name = FxHashMap::<_, Vec<_>>::default();
-        for (instance, module) in &modules {
-            by_name.entry(instance.module.clone()).or_default().push(Arc::clone(module));
-        }
-        Ok(Self { tasks, by_name, modules, realms, controller, world, executor, inputs: 0 })
+        Ok(Self { tasks, modules, realms, controller, world, executor, inputs: 0 })
     }
 
     /// From now on `module` behaves like that, on all its nodes. One that is told nothing handles everything
@@ -127,7 +88,7 @@ impl Simulation {
             return Err(SimulationError::UnknownModule(module.clone()));
         }
         for (_, kept) in self.modules.iter().filter(|(instance, _)| instance.module == *module) {
-            kept.behave(behaviour.clone());
+            *kept.behaviour.lock() = Some(behaviour.clone());
         }
         Ok(self)
     }
@@ -141,21 +102,18 @@ impl Simulation {
     pub fn publish(&mut self, input: Input) -> Result<u64, SimulationError> {
         let module = self.module(&input.module, input.node.as_ref(), input.at)?;
         self.inputs += 1;
-        module.agenda.add(input.at, self.inputs, Todo::Publish(input));
+        module.agenda.add(input.at, self.inputs, Action::Publish(input));
         Ok(self.inputs)
     }
 
     /// A module will make this call.
     ///
     /// # Errors
-    /// As [`publish`](Self::publish); and [`SimulationError::NoCalls`] on [`Drive::Ports`].
+    /// As [`publish`](Self::publish).
     pub fn call(&mut self, calling: Calling) -> Result<u64, SimulationError> {
-        if self.world.settings.drive == Drive::Ports {
-            return Err(SimulationError::NoCalls);
-        }
         let module = self.module(&calling.module, calling.node.as_ref(), calling.at)?;
         self.inputs += 1;
-        module.agenda.add(calling.at, self.inputs, Todo::Call(calling));
+        module.agenda.add(calling.at, self.inputs, Action::Request(calling));
         Ok(self.inputs)
     }
 
@@ -183,7 +141,7 @@ impl Simulation {
         self.executor.run(async {
             tokio::spawn(async move {
                 world.clock.sleep(at.saturating_sub(world.now())).await;
-                struck(&world, &controller, blow).await;
+                apply(&world, &controller, blow).await;
             });
         });
         Ok(self)
@@ -224,14 +182,13 @@ impl Simulation {
         at: Duration,
     ) -> Result<Arc<Module>, SimulationError> {
         self.not_past(at)?;
-        let Some(its) = self.by_name.get(module) else {
-            return Err(SimulationError::UnknownModule(module.clone()));
-        };
-        let is_there = |one: &&Arc<Module>| node.is_none_or(|node| one.instance.node == *node);
-        its.iter().find(is_there).cloned().ok_or_else(|| SimulationError::NotThere {
-            module: module.clone(),
-            node: node.cloned().unwrap_or_else(|| self.world.composition.mesh().nodes()[0].clone()),
-        })
+        let mut instances =
+            self.modules.values().filter(|one| one.instance.module == *module).peekable();
+        let first = instances.peek().copied().cloned();
+        let first = first.ok_or_else(|| SimulationError::UnknownModule(module.clone()))?;
+        let Some(node) = node else { return Ok(first) };
+        let missing = || SimulationError::NotThere { module: module.clone(), node: node.clone() };
+        instances.find(|one| one.instance.node == *node).cloned().ok_or_else(missing)
     }
 
     fn not_past(&self, at: Duration) -> Result<(), SimulationError> {
@@ -264,29 +221,17 @@ impl Simulation {
         self.executor.run_until(until);
     }
 
-    /// Goes on until that time, and says what became of it so far.
-    pub fn run(&mut self, until: Duration) -> Report {
-        self.advance(until);
-        self.report()
-    }
-
     /// What became of it so far.
     #[must_use]
     pub fn report(&self) -> Report {
-        self.world.ledger.lock().report(self.world.settings.seed, self.now())
+        self.world.ledger.lock().report(self.now())
     }
 
-    /// How much happened so far: what a progress bar shows, without the price of a report.
+    /// Returns the trace so far. It is empty unless [`Settings::keep_trace`] is set.
     #[must_use]
-    pub fn counts(&self) -> Counts {
-        self.world.ledger.lock().counts()
-    }
-
-    /// Everything that happened so far, with its time; empty unless
-    /// [`Keep::Everything`](crate::Keep::Everything) was asked for.
-    #[must_use]
-    pub fn record(&self) -> Vec<(Duration, Happening)> {
-        self.world.ledger.lock().record().to_vec()
+    pub fn trace(&self) -> Vec<TraceEvent> {
+        let ledger = self.world.ledger.lock();
+        ledger.log.as_ref().map(|log| log.read(<[_]>::to_vec)).unwrap_or_default()
     }
 
     /// Lets everything come to its end, asks the invariants whether that is as it should be, and says what
@@ -297,14 +242,17 @@ impl Simulation {
         let due = its.chain(self.realms.last()).fold(self.now(), Duration::max);
         let mut until = due.saturating_add(LONGEST);
         let mut waiting = self.waiting();
-        let mut rest;
+        let mut pending;
         loop {
             self.advance(self.now().saturating_add(LOOK));
             let left = self.waiting();
-            rest = self.executor.run(rest::of(&self.world));
-            rest.waiting.extend(self.realms.pending());
-            let quiet = self.world.ledger.lock().is_quiet();
-            if left == 0 && rest.waiting.is_empty() && quiet {
+            pending = self
+                .executor
+                .run(self.world.pending())
+                .unwrap_or_else(|error| vec![error.to_string()]);
+            pending.extend(self.realms.pending());
+            let quiet = self.world.ledger.lock().is_idle();
+            if left == 0 && pending.is_empty() && quiet {
                 break;
             }
             if left < waiting {
@@ -313,51 +261,27 @@ impl Simulation {
             }
             if self.now() >= until {
                 if left > 0 {
-                    rest.waiting.push(format!("{left} inputs that no process came to do"));
+                    pending.push(format!("{left} inputs were never processed"));
                 }
                 break;
             }
         }
         let now = self.now();
-        self.world.ledger.lock().end(now, &rest);
+        self.world.ledger.lock().finish(now, &pending);
         self.report()
     }
 }
 
-/// Does it.
-async fn struck(world: &Arc<World>, controller: &Controller, blow: Blow) {
-    let wires = |on: &dyn Fn(&Principal) -> bool| {
-        let wires = world.wires.lock();
-        wires
-            .iter()
-            .filter(|(who, _)| on(who))
-            .map(|(_, wire)| Arc::clone(wire))
-            .collect::<Vec<_>>()
-    };
-    let on = |node: NodeName| move |who: &Principal| crate::wire::node_of(who) == Some(&node);
+async fn apply(world: &World, controller: &Controller, blow: Blow) {
     match blow {
-        Blow::CrashModule { node, module } => {
-            for wire in
-                wires(&|who| *who == Instance { node: node.clone(), module: module.clone() }.into())
-            {
-                wire.crash();
-            }
-        }
-        Blow::CrashNode { node } => {
-            for wire in wires(&on(node)) {
-                wire.crash();
-            }
-        }
-        Blow::RestartBroker => faulted::restart(world),
+        Blow::CrashModule { node, module } => world.crash(&Instance { node, module }.into()),
+        Blow::CrashNode { node } => world.links_on(&node).iter().for_each(|link| link.crash()),
+        Blow::RestartBroker => world.faults.restart(Duration::ZERO),
         Blow::Partition { node, span } => {
-            world.parted.lock().insert(node.clone());
-            world.tell(Happening::Parted { node: node.clone() });
-            for wire in wires(&on(node.clone())) {
-                wire.cut();
+            for link in world.links_on(&node) {
+                link.partition(span);
             }
-            world.clock.sleep(span).await;
-            world.parted.lock().remove(&node);
-            world.tell(Happening::Healed { node });
+            world.trace(&Principal::Host { node }, TraceKind::Partitioned(span));
         }
         Blow::RestoreController => controller.restore(),
         Blow::Declare { node } => controller.declare(node, true).await,

@@ -4,8 +4,8 @@ use mesh_control::compose::Composition;
 use mesh_core::json::JsonText;
 use mesh_core::manifest::Mesh;
 use mesh_core::name::RealmName;
-use mesh_testkit::faults::{At, Fault, Plan, PlanError, Rate, Rule};
 
+use crate::faults::{Fault, InjectionPoint, Plan, PlanError, Rate, Rule};
 use crate::{
     Behaviour, Between, Blow, Calling, Draw, Input, Rates, Settings, Simulation, SimulationError,
 };
@@ -74,8 +74,7 @@ impl Storm {
                 settings.skew.insert(node.clone(), off - 3_600_000);
             }
         }
-        settings.faults =
-            Some(self.plan().map_err(|error| SimulationError::Plan(error.to_string()))?);
+        settings.faults = self.plan().map_err(|error| SimulationError::Plan(error.to_string()))?;
         Ok(settings)
     }
 
@@ -107,9 +106,9 @@ impl Storm {
                 7 => Fault::Partition { lasting: Some(by) },
                 _ => Fault::Crash,
             };
-            let possible = fault.befalls();
+            let possible = fault.injection_points();
             let place = usize::try_from(draw.below(possible.len() as u64)).unwrap_or_default();
-            let on: Vec<At> = possible.get(place).copied().into_iter().collect();
+            let on: Vec<InjectionPoint> = possible.get(place).copied().into_iter().collect();
             let most = match fault {
                 Fault::Partition { .. } | Fault::Crash => 0.02,
                 _ => 0.3,

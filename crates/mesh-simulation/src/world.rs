@@ -1,199 +1,213 @@
-//! What everything in a world shares.
+//! The state shared by all simulated processes.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, HashSet};
 use std::fmt;
+use std::num::NonZeroUsize;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use async_trait::async_trait;
 use mesh_control::compose::{self, Composition};
+use mesh_core::dead_letter::DeadLetter;
 use mesh_core::identity::Principal;
-use mesh_core::message::{HeaderName, Headers};
-use mesh_core::name::NodeName;
-use mesh_core::port::{Clock, DriftMode, ErrorKind, Operation, TransportError};
-use mesh_core::subject::Subject;
+use mesh_core::message::Message;
+use mesh_core::name::{InstanceName, NodeName};
+use mesh_core::permissions::Permissions;
+use mesh_core::port::{Clock, Connection, SubscribeOptions, TransportError};
 use mesh_core::time::Timestamp;
-use mesh_core::topology::{Account, MeshSubject, StreamName, StreamSpec};
-use mesh_testkit::clock::ManualClock;
-use mesh_testkit::faults::Faults;
+use mesh_core::topology::{Account, MeshSubject, StreamName};
 use mesh_transport_mem::{InMemoryDurableBroker, InMemoryMesh, User};
 use parking_lot::Mutex;
-use rustc_hash::FxHashMap;
+use tokio::task::JoinHandle;
 
-use crate::draw::seed_of;
+use crate::clock::ManualClock;
+use crate::draw::{Draw, seed_of};
+use crate::error::SimulationError;
 use crate::executor::give_way;
+use crate::faults::{Faults, Link};
 use crate::ledger::Ledger;
-use crate::wire::{Emitted, Wire};
-use crate::{Draw, EventKey, Happening, Settings};
+use crate::settings::Settings;
+use crate::trace::{EventKey, Observer, TraceEvent, TraceKind};
 
-/// How many subjects are remembered with what they mean: more than most meshes have.
-const MEANINGS: usize = 65_536;
+/// The buffer of the dead-letter subscription.
+const DEAD_LETTER_BUFFER: NonZeroUsize = NonZeroUsize::MIN.saturating_add(1 << 20);
 
 pub(crate) struct World {
     pub(crate) settings: Settings,
     pub(crate) clock: ManualClock,
     pub(crate) composition: Composition,
-    pub(crate) mesh: InMemoryMesh,
     pub(crate) ledger: Mutex<Ledger>,
-    pub(crate) faults: Option<Faults>,
-    /// Everybody's way to the broker, as it is now.
-    pub(crate) wires: Mutex<BTreeMap<Principal, Arc<Wire>>>,
-    pub(crate) parted: Mutex<BTreeSet<NodeName>>,
-    /// Says which call a message belongs to: on its way there and, in the answer, back.
-    pub(crate) call_header: HeaderName,
-    turns: Mutex<Draw>,
-    /// What subjects mean, of those that were seen.
-    meanings: Mutex<FxHashMap<Subject, Option<MeshSubject>>>,
-    calls: AtomicU64,
+    pub(crate) faults: Faults,
+    pub(crate) controller: Principal,
+    /// Consumers that crash when they are about to settle the event.
+    pub(crate) crash_before_ack: Mutex<HashSet<(Principal, EventKey)>>,
+    mesh: InMemoryMesh,
+    /// The most recent connection of each principal.
+    links: Mutex<BTreeMap<Principal, Arc<Link>>>,
+    scheduler: Mutex<Draw>,
 }
 
 impl World {
-    /// The mesh on a broker of its own, with the users that it is composed to have.
-    pub(crate) async fn raise(
+    /// Starts an in-memory broker with the composition's topology and users.
+    pub(crate) async fn start(
         composition: &Composition,
         settings: Settings,
         clock: ManualClock,
-    ) -> Result<Arc<Self>, TransportError> {
+    ) -> Result<Arc<Self>, SimulationError> {
         let broker = InMemoryDurableBroker::builder(Arc::new(clock.clone()))
             .seed(seed_of(settings.seed, "broker"))
             .forgetting_settled()
             .build();
         let mesh = InMemoryMesh::raise_on(broker, composition.mesh().clone()).await?;
-        mesh.reload(composition.users().iter().filter_map(user))?;
-        if let Some(age) = settings.retention
-            && let Some(events) = composition.topology().stream(StreamName::Events)
-        {
-            let events = StreamSpec { max_age: Some(age), ..events.clone() };
-            let topology = composition.topology().clone().with_stream(events);
-            mesh.controller().administration()?.assert(&topology, DriftMode::Mend).await?;
-        }
-        let call_header = HeaderName::new("x-simulated-call").map_err(|error| {
-            TransportError::new(ErrorKind::Invalid, Operation::Connect).caused_by(error)
-        })?;
+        mesh.reload(composition.users().iter().filter_map(memory_user))?;
         let world = Arc::new(Self {
-            faults: settings.faults.clone().map(Faults::new),
+            faults: Faults::new(settings.faults.clone()),
             ledger: Mutex::new(Ledger::new(composition.clone(), &settings)),
-            turns: Mutex::new(Draw::of(settings.seed, "turns")),
+            scheduler: Mutex::new(Draw::of(settings.seed, "scheduler")),
             composition: composition.clone(),
-            call_header,
-            wires: Mutex::default(),
-            meanings: Mutex::default(),
-            parted: Mutex::default(),
-            calls: AtomicU64::new(0),
+            controller: Principal::Controller { name: InstanceName::new("c1")? },
+            crash_before_ack: Mutex::default(),
+            links: Mutex::default(),
             settings,
             clock,
             mesh,
         });
-        crate::faulted::watch(&world);
+        world.trace_faults();
         Ok(world)
+    }
+
+    fn trace_faults(self: &Arc<Self>) {
+        let [on_fault, on_crash, on_restart] = [(); 3].map(|()| Arc::downgrade(self));
+        self.faults.watch(move |injected| {
+            let Some(world) = on_fault.upgrade() else { return };
+            let kind = TraceKind::Fault(injected.fault, injected.point);
+            let event = TraceEvent::new(world.now(), &injected.principal, kind);
+            world.record(TraceEvent { subject: Some(injected.subject.clone()), ..event });
+        });
+        self.faults.on_crash(move |principal| {
+            let Some(world) = on_crash.upgrade() else { return };
+            world.trace(principal, TraceKind::Crashed);
+        });
+        self.faults.on_restart(move || {
+            let Some(world) = on_restart.upgrade() else { return };
+            world.trace(&world.controller, TraceKind::BrokerRestarted);
+        });
+    }
+
+    /// Traces dead letters, on a connection that no fault affects.
+    pub(crate) async fn trace_dead_letters(
+        self: &Arc<Self>,
+    ) -> Result<JoinHandle<()>, SimulationError> {
+        let observer = Principal::Controller { name: InstanceName::new("observer")? };
+        let connection = self.mesh.broker().connect(observer.clone(), Permissions::everything())?;
+        let filter = MeshSubject::DeadLetter.to_subject()?.into();
+        let options =
+            SubscribeOptions { buffer: DEAD_LETTER_BUFFER, ..SubscribeOptions::default() };
+        let mut letters = connection.transport().subscribe(filter, options).await?;
+        let world = Arc::clone(self);
+        Ok(tokio::spawn(async move {
+            let _connection = connection;
+            while let Some(item) = letters.next().await {
+                let Ok(message) = item else { continue };
+                let Ok(letter) = DeadLetter::parse(&message) else { continue };
+                let mut instances = world.composition.mesh().instances();
+                let actor = instances.find(|one| one.consumer() == letter.consumer.consumer);
+                let actor = actor.map_or_else(|| observer.clone(), Principal::from);
+                let subject = letter.subject.clone().unwrap_or_else(|| message.subject().clone());
+                let kind = TraceKind::DeadLettered(Box::new(letter));
+                let event = TraceEvent::new(world.now(), &actor, kind);
+                world.record(event.with_message(&subject, message.headers()));
+            }
+        }))
+    }
+
+    /// Connects a process to the mesh's broker.
+    pub(crate) fn connect(
+        self: &Arc<Self>,
+        principal: &Principal,
+    ) -> Result<(Connection, Arc<Link>), TransportError> {
+        Ok(self.attach(self.mesh.connect(principal.clone())?))
+    }
+
+    /// Subjects a connection to faults, scheduling noise and clock skew, and traces it.
+    pub(crate) fn attach(self: &Arc<Self>, connection: Connection) -> (Connection, Arc<Link>) {
+        let skew = node_of(connection.principal()).and_then(|node| self.settings.skew.get(node));
+        let clock = SkewedClock { clock: self.clock.clone(), millis: skew.copied().unwrap_or(0) };
+        let connection = match &self.settings.around {
+            Some(around) => around(connection),
+            None => connection,
+        };
+        let (connection, link) =
+            self.faults.attach(Arc::new(clock), connection, Some(self.clone()));
+        self.links.lock().insert(link.principal.clone(), Arc::clone(&link));
+        (connection, link)
+    }
+
+    /// Crashes the current process of `principal`.
+    pub(crate) fn crash(&self, principal: &Principal) {
+        let link = self.links.lock().get(principal).cloned();
+        if let Some(link) = link {
+            link.crash();
+        }
+    }
+
+    /// Returns the current connections of the processes on `node`.
+    pub(crate) fn links_on(&self, node: &NodeName) -> Vec<Arc<Link>> {
+        let links = self.links.lock();
+        links.values().filter(|link| node_of(&link.principal) == Some(node)).cloned().collect()
     }
 
     pub(crate) fn now(&self) -> Duration {
         self.clock.monotonic()
     }
 
-    pub(crate) fn tell(&self, what: Happening) {
-        let now = self.now();
-        self.ledger.lock().tell(now, what);
+    pub(crate) fn trace(&self, actor: &Principal, kind: TraceKind) {
+        self.record(TraceEvent::new(self.now(), actor, kind));
     }
 
-    /// An event goes to the broker. What it has waited at its publisher is part of its latency.
-    pub(crate) fn emitting(&self, Emitted { by, event, key, due }: &Emitted) {
-        let now = self.now();
-        let what = Happening::Emitting { by: by.clone(), event: event.clone(), key: key.clone() };
-        let mut ledger = self.ledger.lock();
-        ledger.tell(now, what);
-        if let Some(due) = due.filter(|due| *due < now) {
-            ledger.was_due(due, key);
+    /// Describes the messages and requests that the broker still has pending.
+    pub(crate) async fn pending(&self) -> Result<Vec<String>, TransportError> {
+        let mut pending = Vec::new();
+        let administration = self.mesh.controller().administration()?;
+        for consumer in self.composition.topology().consumers() {
+            let name = &consumer.reference;
+            // The consumers of the other streams are not simulated.
+            if matches!(name.stream, StreamName::Events | StreamName::Nodes)
+                && let Some(state) = administration.inspect_consumer(name).await?
+                && state.owed() > 0
+            {
+                pending.push(format!("{name} has {} pending messages", state.owed()));
+            }
         }
+        let requests = self.mesh.broker().statistics().pending_requests;
+        pending.extend((requests > 0).then(|| format!("{requests} requests are pending")));
+        Ok(pending)
+    }
+}
+
+#[async_trait]
+impl Observer for World {
+    fn record(&self, event: TraceEvent) {
+        self.ledger.lock().record(event);
     }
 
-    /// The broker has said that it keeps that event, and whether it knew it.
-    pub(crate) fn kept(&self, key: EventKey, duplicate: bool) {
-        let now = self.now();
-        self.ledger.lock().kept(now, key, duplicate);
-    }
-
-    /// What a subject means. Each is read once, as long as they are not too many to remember.
-    pub(crate) fn meaning(&self, subject: &Subject) -> Option<MeshSubject> {
-        let mut meanings = self.meanings.lock();
-        if let Some(meaning) = meanings.get(subject) {
-            return meaning.clone();
-        }
-        let meaning = MeshSubject::parse(subject).ok();
-        if meanings.len() < MEANINGS {
-            meanings.insert(subject.clone(), meaning.clone());
-        }
-        meaning
-    }
-
-    pub(crate) fn next_call(&self) -> u64 {
-        self.calls.fetch_add(1, Ordering::Relaxed) + 1
-    }
-
-    /// Which call a message belongs to, or an answer.
-    pub(crate) fn call_of(&self, headers: &Headers) -> Option<u64> {
-        headers.value(self.call_header.as_str())?.parse().ok()
-    }
-
-    /// An input that is under way: where nothing more is heard of it, it is refused.
-    pub(crate) fn unconfirmed(&self, number: u64) -> Unconfirmed<'_> {
-        Unconfirmed { world: self, number, open: true }
-    }
-
-    /// On the way to the broker, or back: others go first, as chance has it, and time passes.
-    pub(crate) async fn passage(&self) {
-        let Settings { turns, latency, .. } = self.settings;
-        if turns == 0 && latency.is_zero() {
-            return;
-        }
+    /// Adds random latency and lets a random number of other tasks run first.
+    async fn transit(&self) {
         let (turns, latency) = {
-            let mut draw = self.turns.lock();
-            (draw.below(u64::from(turns) + 1), draw.span(Duration::ZERO, latency))
+            let (mut rng, Settings { turns, latency, .. }) =
+                (self.scheduler.lock(), &self.settings);
+            (rng.below(u64::from(*turns) + 1), rng.span(Duration::ZERO, *latency))
         };
-        if !latency.is_zero() {
-            self.clock.sleep(latency).await;
-        }
+        self.clock.sleep(latency).await;
         for _ in 0..turns {
             give_way().await;
         }
     }
 
-    /// The clock of who is on that node.
-    pub(crate) fn clock_on(&self, node: Option<&NodeName>) -> Arc<dyn Clock> {
-        let skew = node.and_then(|node| self.settings.skew.get(node)).copied().unwrap_or(0);
-        Arc::new(Skewed { clock: self.clock.clone(), skew })
-    }
-}
-
-/// An input of which nobody knows yet what becomes of it.
-pub(crate) struct Unconfirmed<'a> {
-    world: &'a World,
-    number: u64,
-    open: bool,
-}
-
-impl Unconfirmed<'_> {
-    /// This is what became of it.
-    pub(crate) fn end(mut self, said: Result<(), (ErrorKind, String)>) {
-        self.open = false;
-        if let Err((kind, why)) = said {
-            self.refuse(kind, why);
-        }
-    }
-
-    fn refuse(&self, kind: ErrorKind, why: String) {
-        let now = self.world.now();
-        self.world.ledger.lock().refuse(now, self.number, kind, why);
-    }
-}
-
-impl Drop for Unconfirmed<'_> {
-    fn drop(&mut self) {
-        if self.open {
-            let why = "its module crashed before the broker had confirmed it".to_owned();
-            self.refuse(ErrorKind::Disconnected, why);
+    fn before_settle(&self, consumer: &Principal, message: &Message) {
+        let Some(key) = EventKey::of(message.subject(), message.headers()) else { return };
+        if self.crash_before_ack.lock().remove(&(consumer.clone(), key)) {
+            self.crash(consumer);
         }
     }
 }
@@ -204,33 +218,36 @@ impl fmt::Debug for World {
     }
 }
 
-/// A user as the broker in the process has it; none for who has no part in the mesh itself.
-fn user(user: &compose::User) -> Option<User> {
+fn node_of(principal: &Principal) -> Option<&NodeName> {
+    match principal {
+        Principal::Module { node, .. } | Principal::Host { node } => Some(node),
+        _ => None,
+    }
+}
+
+/// Converts a composed user, unless its account is outside the mesh.
+fn memory_user(user: &compose::User) -> Option<User> {
     let account = match user.account() {
         compose::Account::Bus => Account::Bus,
         compose::Account::Edge => Account::Edge,
         compose::Account::Mesh => Account::Whole,
         _ => return None,
     };
-    Some(User {
-        name: user.name().to_owned(),
-        account,
-        principal: user.principal().clone(),
-        permissions: user.permissions(),
-    })
+    let (name, principal) = (user.name().to_owned(), user.principal().clone());
+    Some(User { name, account, principal, permissions: user.permissions() })
 }
 
-/// A clock whose wall time is off.
+/// A clock whose wall time is offset.
 #[derive(Debug)]
-struct Skewed {
+struct SkewedClock {
     clock: ManualClock,
-    skew: i64,
+    millis: i64,
 }
 
 #[async_trait]
-impl Clock for Skewed {
+impl Clock for SkewedClock {
     fn now(&self) -> Timestamp {
-        Timestamp::from_millis(self.clock.now().as_millis().saturating_add(self.skew))
+        Timestamp::from_millis(self.clock.now().as_millis().saturating_add(self.millis))
     }
 
     fn monotonic(&self) -> Duration {

@@ -1,28 +1,18 @@
-#![cfg_attr(feature = "suite", doc = include_str!("../README.md"))]
-#![cfg_attr(
-    not(feature = "suite"),
-    doc = "Private real servers, without the rest of the test kit."
-)]
+#![doc = include_str!("../README.md")]
 
-#[cfg(feature = "suite")]
 mod cases;
-#[cfg(feature = "faults")]
-pub mod clock;
-#[cfg(feature = "suite")]
+mod context;
 pub mod differential;
-#[cfg(feature = "suite")]
 pub mod expect;
-#[cfg(feature = "faults")]
-pub mod faults;
-#[cfg(feature = "suite")]
 pub mod fixtures;
+mod harness;
 #[cfg(feature = "mesh")]
 pub mod mesh;
-#[cfg(feature = "suite")]
-pub mod model;
-#[cfg(feature = "suite")]
 pub mod state;
-#[cfg(feature = "suite")]
 pub mod strategies;
-#[cfg(feature = "suite")]
 pub mod suite;
+
+#[doc(inline)]
+pub use differential::model;
+#[doc(inline)]
+pub use mesh_simulation::{clock, faults, trace};

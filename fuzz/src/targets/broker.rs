@@ -1,5 +1,7 @@
 //! Sequences of operations on the durable broker in the process, beside the model.
 
+use mesh_core::dead_letter::DeadReason;
+use mesh_testkit::differential::Target;
 use mesh_testkit::mesh::beds::Durable;
 use mesh_testkit::model::{self, Operation};
 
@@ -21,14 +23,15 @@ pub fn broker(input: &[u8]) {
 fn operation(&[what, first, second]: &[u8; 3]) -> Operation {
     let delay = [None, Some(1), Some(7), Some(40)][usize::from(second % 4)];
     let id = (second % 5 < 3).then_some(second % 5);
+    let to = [Target::Sold, Target::Left, Target::Report][usize::from(first % 3)];
     match what % 16 {
-        0..=3 => Operation::Append { subject: first % 3, id },
+        0..=3 => Operation::Append { to, id, last: None, restricted: false },
         4 | 5 => Operation::Attach { consumer: first % 3 },
-        6 => Operation::Detach { reader: first },
-        7 => Operation::Reconnect { reader: first },
+        6 => Operation::Detach { consumer: first, keep: second % 2 == 1 },
+        7 => Operation::Close { consumer: first },
         8 => Operation::Ack { held: first },
         9 | 10 => Operation::Nak { held: first, delay },
-        11 => Operation::Terminate { held: first },
+        11 => Operation::Terminate { held: first, reason: DeadReason::Terminated },
         12 => Operation::Progress { held: first },
         13 => Operation::Drop { held: first },
         14 => Operation::Advance { seconds: [1, 7, 29, 61][usize::from(first % 4)] },

@@ -51,10 +51,10 @@ fn live_messages_and_requests_look_the_same() {
 #[test]
 fn what_one_does_wrong_with_consumers_is_noticed() {
     for (wrong, words) in [
-        (Wrong::SwallowsNaks, &["given of", "never came again"][..]),
-        (Wrong::CountsOneTryTooMany, &["try 2 of"]),
+        (Wrong::SwallowsNaks, &["deliveries of", "never redelivered", "never delivered"][..]),
+        (Wrong::CountsOneTryTooMany, &["attempt 2 of"]),
         (Wrong::AcksWhatIsTerminated, &["dead letters"]),
-        (Wrong::CallsARepeatNew, &["known already"]),
+        (Wrong::CallsARepeatNew, &["duplicate: true"]),
     ] {
         let (honest, broken) = Mutated::pair(Durable, Nats::OneAccount, wrong);
         let runs = Runs { cases: 400, at_once: 1 };
@@ -65,7 +65,7 @@ fn what_one_does_wrong_with_consumers_is_noticed() {
 #[test]
 fn what_one_does_wrong_live_is_noticed() {
     for (wrong, words) in [
-        (Wrong::IgnoresGroups, &["heard of the group"][..]),
+        (Wrong::IgnoresGroups, &["queue group"][..]),
         (Wrong::AsksNobody, &["nobody receives there"]),
         (Wrong::StripsAnswers, &["X-Answer"]),
     ] {

@@ -44,7 +44,7 @@ The fault file is TOML, with a seed, fault rules, and modules that are slow or f
   rate = 0.01
   [[module]]
   name = \"mail\"
-  takes_ms = [1, 20]
+  takes = [\"1ms\", \"20ms\"]
   fails = 0.05
 
 Exit codes:

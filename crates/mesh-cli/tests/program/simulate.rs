@@ -88,7 +88,7 @@ fn invalid_input_exits_2_with_its_location() {
     folder.write("decades", dated(1970) + &dated(2026));
     folder.write("key.toml", "[[rule]]\nfault = 'drop'\nlikely = 1");
     folder.write("module.toml", "[[module]]\nname = 'absent'\nfails = 1");
-    folder.write("rule.toml", "[[rule]]\nfault = 'partition'\nof = 'shop.south'\nto_ms = 9");
+    folder.write("rule.toml", "[[rule]]\nfault = 'partition'\nof = 'shop.south'\nto = '9ms'");
     for (arguments, expected) in [
         ("bad", "bad:3: "),
         ("deep", "deep:1: "),
@@ -122,7 +122,7 @@ fn recording_can_be_stdin_or_empty() {
 
 #[test]
 fn failing_handler_causes_redeliveries_and_dead_letters() {
-    let faults = "seed = 5\n[[module]]\nname = 'stock'\ntakes_ms = [1, 9]\nfails = 0.7";
+    let faults = "seed = 5\n[[module]]\nname = 'stock'\ntakes = ['1ms', '9ms']\nfails = 0.7";
     let (code, report) = simulate(&shop("simulate-failing"), faults, "");
     assert_eq!((code, &report["seed"]), (0, &5.into()), "{report:#}");
     let consumers = report["consumers"].as_array().unwrap();
@@ -146,8 +146,7 @@ fn seed_determines_the_result_across_processes() {
 #[test]
 fn first_failing_seed_is_shrunk_and_reproduces() {
     let folder = shop("simulate-shrink");
-    let partition =
-        "[[rule]]\nfault = 'partition'\nlasting_ms = 3600000\nof = 'shop.*'\nrate = 0.02";
+    let partition = "[[rule]]\nfault = 'partition'\nlasting = '1h'\nof = 'shop.*'\nrate = 0.02";
     let faults = format!("{UNRELIABLE}{partition}");
     let (code, report) = simulate(&folder, &faults, "--seed 1 --runs 50 --repro-dir repro");
     let repro = &report["repro"];
@@ -164,7 +163,7 @@ fn first_failing_seed_is_shrunk_and_reproduces() {
 
 #[test]
 fn latency_includes_the_wait_at_a_partitioned_publisher() {
-    let faults = "[[rule]]\nfault = 'partition'\nof = 'shop.*'\nfrom_ms = 5\nto_ms = 4000";
+    let faults = "[[rule]]\nfault = 'partition'\nof = 'shop.*'\nfrom = '5ms'\nto = '4s'";
     let (_, report) = simulate(&shop("simulate-partition"), faults, "");
     assert!(report["consumers"][0]["latency_ms"]["p50"].as_f64() > Some(3000.0), "{report}");
 }
@@ -181,7 +180,7 @@ fn default_node_is_the_first_by_name() {
 #[test]
 fn plot_labels_its_axes_and_consumers() {
     let folder = shop("simulate-plot");
-    simulate(&folder, "[[module]]\nname = 'mail'\ntakes_ms = [5, 50]", "--plot a.svg");
+    simulate(&folder, "[[module]]\nname = 'mail'\ntakes = ['5ms', '50ms']", "--plot a.svg");
     let svg = fs::read_to_string(folder.0.join("a.svg")).unwrap();
     for label in
         ["latency (ms)", "backlog (events)", "time (s)", "north_mail", "south_stock", "</svg>"]

@@ -1,129 +1,577 @@
-//! What must hold in every world, as functions over what happened.
+//! Properties that every simulation must satisfy, checked against its trace.
 
-mod answered;
-mod grants;
-mod lost;
-mod once;
-mod pending;
-mod questions;
-mod stale;
 #[cfg(test)]
 mod tests;
 
+use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::fmt;
 use std::time::Duration;
 
 use mesh_control::compose::Composition;
-use mesh_core::topology::StreamName;
+use mesh_core::identity::Principal;
+use mesh_core::manifest::{Mesh, ToolRef};
+use mesh_core::name::{ConsumerName, NodeName};
+use mesh_core::port::{ErrorKind, Verdict};
+use mesh_core::subject::Subject;
+use mesh_core::topology::{MeshSubject, StreamName};
 
-use crate::Happening;
+use crate::draw::seed_of;
+use crate::faults::{Fault, InjectionPoint};
+use crate::recent::Recent;
+use crate::trace::{EventKey, RequestOutcome, TraceEvent, TraceKind};
 
-pub use answered::EveryCallEndsOnce;
-pub use grants::NothingOutsideItsGrant;
-pub use lost::NothingKeptIsLost;
-pub use once::HandledOnce;
-pub use pending::NothingPending;
-pub use questions::EveryQuestionEndsOnce;
-pub use stale::StaleIsNeverApplied;
+/// How long completed requests, crashes and injected duplicates are remembered. This bounds memory.
+const HISTORY: Duration = Duration::from_hours(1);
 
-/// How long after its end something may still come of a call or a question. What a fault holds back longer
-/// is judged as if it were the first.
-pub(crate) const LATE: Duration = Duration::from_secs(60 * 60);
-
-/// How long an event may come again where its stream says nothing.
-const KEPT_FOR: Duration = Duration::from_secs(7 * 24 * 3600);
-
-/// Something that must hold, judged by what happens: one is made for each run, sees everything in its
-/// order, and is asked at the end. Own ones are given by [`Invariants`](crate::Invariants).
+/// A property of the trace. Each run has its own instance; see [`Settings::invariants`](crate::Settings::invariants).
 pub trait Invariant: Send {
-    /// What must hold, in a few words: `nothing that was kept is lost`.
+    /// Returns a short statement of the property.
     fn name(&self) -> &'static str;
 
-    /// Something happens. What breaks the promise is told to `breaches`.
-    fn see(&mut self, scene: &Scene<'_>, what: &Happening, breaches: &mut Breaches);
+    /// Checks the next event.
+    ///
+    /// # Errors
+    /// Returns a description of the violation.
+    fn observe(&mut self, mesh: &Composition, event: &TraceEvent) -> Result<(), String>;
 
-    /// Everything has come to its end.
-    fn end(&mut self, _scene: &Scene<'_>, _end: &Rest, _breaches: &mut Breaches) {}
+    /// Returns the violations at the end of a run. `pending` describes unfinished work.
+    fn finish(&mut self, _pending: &[String]) -> Vec<String> {
+        Vec::new()
+    }
 
-    /// How often something happened that the promise is about. A run, or a set of runs, in which that is 0
-    /// says nothing about it.
+    /// Returns how many events could have violated the property. With 0, the run proves nothing about it.
     fn exercised(&self) -> u64;
 }
 
-/// Where something happens.
-#[derive(Debug, Clone, Copy)]
-#[non_exhaustive]
-pub struct Scene<'a> {
-    /// When, since the world began.
-    pub at: Duration,
-    /// The mesh.
-    pub mesh: &'a Composition,
-}
-
-/// What is left when all has come to its end.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct Rest {
-    /// What still waits, each in words: `EVENTS/n1_mail owes 3`.
-    pub waiting: Vec<String>,
-}
-
-/// A promise that was broken.
+/// A failed invariant.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
-pub struct Breach {
-    /// When, since the world began.
+pub struct Violation {
+    /// The virtual time.
     pub at: Duration,
-    /// Which: the invariant's name.
+    /// The [name](Invariant::name) of the invariant.
     pub invariant: &'static str,
-    /// How.
+    /// The description.
     pub how: String,
 }
 
-/// The promises that were broken, the first so many of them.
-#[derive(Debug, Default)]
-pub struct Breaches {
-    pub(crate) found: Vec<Breach>,
-    pub(crate) count: u64,
-    pub(crate) now: Duration,
-    pub(crate) name: &'static str,
-}
-
-/// How many are kept in full.
-const KEPT: usize = 100;
-
-impl Breaches {
-    /// The invariant at work is broken, and how.
-    pub fn tell(&mut self, how: impl Into<String>) {
-        self.count += 1;
-        if self.found.len() < KEPT {
-            self.found.push(Breach { at: self.now, invariant: self.name, how: how.into() });
-        }
-    }
-}
-
-impl fmt::Display for Breach {
+impl fmt::Display for Violation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}: at {:?}: {}", self.invariant, self.at, self.how)
     }
 }
 
-/// All that this crate has.
+/// Returns the built-in invariants.
 #[must_use]
 pub fn all() -> Vec<Box<dyn Invariant>> {
     vec![
-        Box::new(NothingKeptIsLost::default()),
+        Box::new(NoLoss::default()),
         Box::new(HandledOnce::default()),
-        Box::new(StaleIsNeverApplied::default()),
-        Box::new(NothingOutsideItsGrant::default()),
-        Box::new(EveryCallEndsOnce::default()),
-        Box::new(EveryQuestionEndsOnce::default()),
+        Box::new(NoStaleDeclaration::default()),
+        Box::new(WithinGrants::default()),
+        Box::new(RequestsCompleteOnce::default()),
+        Box::new(RealmRequestsCompleteOnce::default()),
         Box::new(NothingPending::default()),
     ]
 }
 
-/// How long the stream of events keeps one: what is older can't come again.
-fn kept_for(scene: &Scene<'_>) -> Duration {
-    let events = scene.mesh.topology().stream(StreamName::Events);
-    events.and_then(|events| events.max_age).unwrap_or(KEPT_FOR)
+pub(crate) fn fingerprint(value: impl fmt::Display) -> u64 {
+    seed_of(0, value)
+}
+
+/// Returns a set that remembers entries for as long as an event can be redelivered.
+fn retention_set(mesh: &Composition) -> Recent {
+    let max_age = mesh.topology().stream(StreamName::Events).and_then(|events| events.max_age);
+    Recent::of(max_age.unwrap_or(Duration::from_hours(7 * 24)))
+}
+
+/// The events that each consumer has yet to settle, according to the manifests.
+#[derive(Debug, Default)]
+pub(crate) struct Backlog(HashMap<u64, Unsettled>);
+
+#[derive(Debug)]
+struct Unsettled {
+    key: EventKey,
+    since: Duration,
+    confirmed: bool,
+    consumers: Vec<ConsumerName>,
+}
+
+/// A change to one consumer's backlog.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Change {
+    Added,
+    Acked { latency: Duration },
+    Removed,
+}
+
+impl Backlog {
+    /// Applies a trace event. If it starts a publish, latency is measured from `since`.
+    pub(crate) fn apply(
+        &mut self,
+        mesh: &Composition,
+        event: &TraceEvent,
+        since: Duration,
+    ) -> Vec<(ConsumerName, Change)> {
+        let Some(key) = &event.key else { return Vec::new() };
+        let id = fingerprint(key);
+        let Some(entry) = self.0.get_mut(&id) else {
+            if !matches!(event.kind, TraceKind::Appending) {
+                return Vec::new();
+            }
+            let instances = mesh.mesh().consumers_of(&key.module, &key.name);
+            let consumers: Vec<_> = instances.map(|one| one.consumer()).collect();
+            let changes = consumers.iter().map(|name| (name.clone(), Change::Added)).collect();
+            self.0.insert(id, Unsettled { key: key.clone(), since, confirmed: false, consumers });
+            return changes;
+        };
+        let actor = event.instance().map(|one| one.consumer());
+        let mut settle = |change| {
+            let names = entry.consumers.extract_if(.., |name| Some(&*name) == actor.as_ref());
+            names.map(|name| (name, change)).collect()
+        };
+        let changes = match &event.kind {
+            TraceKind::Settled { verdict: Verdict::Nak { .. }, .. } => Vec::new(),
+            TraceKind::Settled { verdict: Verdict::Ack, error: None, .. } => {
+                settle(Change::Acked { latency: event.at.saturating_sub(entry.since) })
+            }
+            TraceKind::Settled { error: None, .. } | TraceKind::DeadLettered(_) => {
+                settle(Change::Removed)
+            }
+            // The broker may or may not have the ack. If it does not, the event shows up as pending.
+            TraceKind::Settled { error: Some(error), .. }
+                if error.kind() == ErrorKind::TimedOut =>
+            {
+                settle(Change::Removed)
+            }
+            TraceKind::Appended(appended) if !appended.duplicate => {
+                entry.confirmed = true;
+                Vec::new()
+            }
+            // Nothing will be delivered for a rejected publish or for a repeat of a settled event.
+            kind if !entry.confirmed && stores_nothing(kind) => {
+                let names = self.0.remove(&id).into_iter().flat_map(|entry| entry.consumers);
+                return names.map(|name| (name, Change::Removed)).collect();
+            }
+            _ => Vec::new(),
+        };
+        if entry.confirmed && entry.consumers.is_empty() {
+            self.0.remove(&id);
+        }
+        changes
+    }
+
+    /// Returns each confirmed event with each consumer that has not settled it, in no particular order.
+    pub(crate) fn confirmed(&self) -> impl Iterator<Item = (&EventKey, &ConsumerName)> {
+        let confirmed = self.0.values().filter(|entry| entry.confirmed);
+        confirmed.flat_map(|entry| entry.consumers.iter().map(|name| (&entry.key, name)))
+    }
+}
+
+fn stores_nothing(kind: &TraceKind) -> bool {
+    use ErrorKind::{Denied, Full, Invalid, NotFound, TooLarge};
+    match kind {
+        TraceKind::Appended(appended) => appended.duplicate,
+        TraceKind::Failed(error) => {
+            matches!(error.kind(), Denied | Invalid | TooLarge | Full | NotFound)
+        }
+        _ => false,
+    }
+}
+
+/// Every consumer named by the manifests acks or dead-letters each confirmed event.
+#[derive(Debug, Default)]
+struct NoLoss {
+    backlog: Backlog,
+    /// Terminated deliveries whose dead letter has not appeared yet.
+    terminated: BTreeSet<String>,
+    dead_lettered: Option<Recent>,
+    confirmed: u64,
+}
+
+impl Invariant for NoLoss {
+    fn name(&self) -> &'static str {
+        "nothing that was kept is lost"
+    }
+
+    fn observe(&mut self, mesh: &Composition, event: &TraceEvent) -> Result<(), String> {
+        self.backlog.apply(mesh, event, event.at);
+        let Some(key) = &event.key else { return Ok(()) };
+        let delivery = || format!("{key} at {}", event.actor);
+        let dead_lettered = self.dead_lettered.get_or_insert_with(|| retention_set(mesh));
+        match &event.kind {
+            TraceKind::Appended(appended) => self.confirmed += u64::from(!appended.duplicate),
+            // Terminating a duplicate creates no second dead letter.
+            TraceKind::Settled { verdict: Verdict::Terminate(_), error: None, .. }
+                if !dead_lettered.contains(fingerprint(delivery())) =>
+            {
+                self.terminated.insert(delivery());
+            }
+            // If the termination was lost, the redelivery may succeed.
+            TraceKind::Settled { verdict: Verdict::Ack, error: None, .. } => {
+                self.terminated.remove(&delivery());
+            }
+            TraceKind::DeadLettered(_) => {
+                self.terminated.remove(&delivery());
+                dead_lettered.insert(event.at, fingerprint(delivery()));
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+
+    fn finish(&mut self, _: &[String]) -> Vec<String> {
+        let lost =
+            self.backlog.confirmed().map(|(key, name)| format!("{name} never settled {key}"));
+        let missing =
+            self.terminated.iter().map(|one| format!("no dead letter for terminated {one}"));
+        lost.chain(missing).collect::<BTreeSet<_>>().into_iter().collect()
+    }
+
+    fn exercised(&self) -> u64 {
+        self.confirmed
+    }
+}
+
+/// Each handler processes an event at most once, despite redeliveries and crashes.
+#[derive(Debug, Default)]
+struct HandledOnce {
+    handled: Option<Recent>,
+    redeliveries: u64,
+}
+
+impl Invariant for HandledOnce {
+    fn name(&self) -> &'static str {
+        "an event is handled once by each handler"
+    }
+
+    fn observe(&mut self, mesh: &Composition, event: &TraceEvent) -> Result<(), String> {
+        match (&event.kind, &event.key) {
+            (TraceKind::Handled(pattern), Some(key)) => {
+                let run = format!("handler {pattern} of {} processed {key}", event.actor);
+                let handled = self.handled.get_or_insert_with(|| retention_set(mesh));
+                if !handled.insert(event.at, fingerprint(&run)) {
+                    return Err(format!("{run} twice"));
+                }
+            }
+            (TraceKind::Delivered { attempt: 2.., .. }, Some(_)) => self.redeliveries += 1,
+            _ => {}
+        }
+        Ok(())
+    }
+
+    fn exercised(&self) -> u64 {
+        self.redeliveries
+    }
+}
+
+/// A host never applies a declaration that is older than one it has applied.
+#[derive(Debug, Default)]
+struct NoStaleDeclaration {
+    newest: BTreeMap<NodeName, u64>,
+    ignored: u64,
+}
+
+impl Invariant for NoStaleDeclaration {
+    fn name(&self) -> &'static str {
+        "a stale declaration is never applied"
+    }
+
+    fn observe(&mut self, _: &Composition, event: &TraceEvent) -> Result<(), String> {
+        match (&event.kind, &event.actor) {
+            (TraceKind::DeclarationApplied(number), Principal::Host { node }) => {
+                let newest = self.newest.entry(node.clone()).or_default();
+                if *number <= *newest {
+                    return Err(format!("{node} applied declaration {number} after {newest}"));
+                }
+                *newest = *number;
+            }
+            (TraceKind::DeclarationIgnored(_), _) => self.ignored += 1,
+            _ => {}
+        }
+        Ok(())
+    }
+
+    fn exercised(&self) -> u64 {
+        self.ignored
+    }
+}
+
+/// Principals only send and receive what their manifests allow. The broker's permissions are not consulted.
+#[derive(Debug, Default)]
+struct WithinGrants {
+    checked: u64,
+}
+
+impl Invariant for WithinGrants {
+    fn name(&self) -> &'static str {
+        "no message outside its grant"
+    }
+
+    fn observe(&mut self, mesh: &Composition, event: &TraceEvent) -> Result<(), String> {
+        use TraceKind::{
+            Appended, Delivered, Published, Received, RequestCompleted, RequestReceived,
+        };
+        let TraceEvent { actor, subject: Some(subject), kind, .. } = event else { return Ok(()) };
+        let (verb, is_allowed): (_, fn(&Mesh, &Principal, MeshSubject) -> bool) = match kind {
+            // Gateways use other brokers, and the controller may do anything.
+            _ if matches!(actor, Principal::Gateway { .. } | Principal::Controller { .. }) => {
+                return Ok(());
+            }
+            Received | Delivered { .. } | RequestReceived { .. } => ("received", may_receive),
+            Published
+            | Appended(_)
+            | RequestCompleted { outcome: RequestOutcome::Reply(_), .. } => {
+                ("published", may_publish)
+            }
+            _ => return Ok(()),
+        };
+        self.checked += 1;
+        if MeshSubject::parse(subject).is_ok_and(|parsed| is_allowed(mesh.mesh(), actor, parsed)) {
+            return Ok(());
+        }
+        Err(format!("{actor} {verb} {subject}"))
+    }
+
+    fn exercised(&self) -> u64 {
+        self.checked
+    }
+}
+
+fn may_receive(mesh: &Mesh, principal: &Principal, subject: MeshSubject) -> bool {
+    match (principal, subject) {
+        (Principal::Module { module: own, .. }, MeshSubject::Event { module, event }) => {
+            let consumes = mesh.module(own).map(|found| &found.manifest.consumes);
+            consumes.is_some_and(|patterns| patterns.iter().any(|p| p.matches(&module, &event)))
+        }
+        (Principal::Module { node, module }, MeshSubject::Replay { consumer, .. }) => {
+            consumer == ConsumerName::of_module(node, module)
+        }
+        (Principal::Module { module: own, .. }, MeshSubject::Tool { module, tool }) => {
+            *own == module && mesh.is_served(&ToolRef { module, tool })
+        }
+        (Principal::Host { node: own }, MeshSubject::Declare { node }) => *own == node,
+        _ => false,
+    }
+}
+
+fn may_publish(mesh: &Mesh, principal: &Principal, subject: MeshSubject) -> bool {
+    match (principal, subject) {
+        (Principal::Module { module: own, .. }, MeshSubject::Event { module, event }) => {
+            *own == module && mesh.module(own).is_some_and(|m| m.manifest.emits.contains(&event))
+        }
+        (_, MeshSubject::Tool { module, tool }) => {
+            mesh.may_call(principal, &ToolRef { module, tool })
+        }
+        (
+            Principal::Host { node: own },
+            MeshSubject::Report { node } | MeshSubject::Alive { node },
+        ) => *own == node,
+        _ => false,
+    }
+}
+
+/// Tracks that each request completes exactly once, with its own reply or an error.
+#[derive(Debug, Default)]
+struct RequestTracker {
+    requests: BTreeMap<u64, Request>,
+    /// The IDs of completed requests, by completion time.
+    completed: VecDeque<(Duration, u64)>,
+    sent: u64,
+}
+
+#[derive(Debug)]
+struct Request {
+    /// The event that sent the request, until it completes.
+    open: Option<TraceEvent>,
+    sent_at: Duration,
+    received: u64,
+}
+
+impl RequestTracker {
+    fn send(&mut self, id: u64, event: &TraceEvent) {
+        self.sent += 1;
+        self.requests
+            .insert(id, Request { open: Some(event.clone()), sent_at: event.at, received: 0 });
+    }
+
+    fn complete(&mut self, id: u64, at: Duration, outcome: &RequestOutcome) -> Result<(), String> {
+        if self.requests.get_mut(&id).and_then(|request| request.open.take()).is_none() {
+            return Err(format!("request {id} completed twice or was never sent"));
+        }
+        self.completed.push_back((at, id));
+        match outcome {
+            RequestOutcome::WrongReply => {
+                Err(format!("request {id} got the reply to another request"))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Forgets the requests that completed more than [`HISTORY`] ago.
+    fn expire(&mut self, now: Duration) {
+        while let Some((_, id)) = self.completed.pop_front_if(|(at, _)| *at + HISTORY <= now) {
+            self.requests.remove(&id);
+        }
+    }
+
+    fn open(&self) -> impl Iterator<Item = (u64, &TraceEvent)> {
+        self.requests.iter().filter_map(|(id, request)| Some((*id, request.open.as_ref()?)))
+    }
+
+    fn finish(&self) -> Vec<String> {
+        self.open()
+            .map(|(id, sent)| format!("request {id} of {} never completed", sent.actor))
+            .collect()
+    }
+}
+
+/// A tool request completes exactly once and is received at most once, unless a fault duplicated it.
+#[derive(Debug, Default)]
+struct RequestsCompleteOnce {
+    tracker: RequestTracker,
+    /// Each injected duplicate: its time, the copies not yet received, and the requests it may belong to.
+    duplicates: VecDeque<(Duration, u8, Vec<u64>)>,
+}
+
+impl Invariant for RequestsCompleteOnce {
+    fn name(&self) -> &'static str {
+        "every call ends exactly once"
+    }
+
+    fn observe(&mut self, _: &Composition, event: &TraceEvent) -> Result<(), String> {
+        self.tracker.expire(event.at);
+        while self.duplicates.pop_front_if(|(at, ..)| *at + HISTORY <= event.at).is_some() {}
+        match &event.kind {
+            TraceKind::RequestSent { id } => self.tracker.send(*id, event),
+            TraceKind::RequestCompleted { id, outcome } => {
+                self.tracker.complete(*id, event.at, outcome)?
+            }
+            TraceKind::Fault(Fault::Duplicate { copies }, InjectionPoint::Request) => {
+                let origin = |event: &TraceEvent| -> (Principal, Option<Subject>) {
+                    (event.actor.clone(), event.subject.clone())
+                };
+                let candidates =
+                    self.tracker.open().filter(|(_, sent)| origin(sent) == origin(event));
+                self.duplicates.push_back((
+                    event.at,
+                    *copies,
+                    candidates.map(|(id, _)| id).collect(),
+                ));
+            }
+            TraceKind::RequestReceived { id: Some(id) } => {
+                let Some(request) = self.tracker.requests.get_mut(id) else { return Ok(()) };
+                request.received += 1;
+                if request.received > 1 {
+                    let mut duplicates = self.duplicates.iter_mut();
+                    let found = duplicates.find(|(_, left, ids)| *left > 0 && ids.contains(id));
+                    found
+                        .ok_or(format!("request {id} was received {} times", request.received))?
+                        .1 -= 1;
+                }
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+
+    fn finish(&mut self, _: &[String]) -> Vec<String> {
+        self.tracker.finish()
+    }
+
+    fn exercised(&self) -> u64 {
+        self.tracker.sent
+    }
+}
+
+/// A request between realms completes exactly once. Requests and routed messages are handled at most once,
+/// with two exceptions: a gateway crash clears its replay cache, and nothing deduplicates inside a realm.
+#[derive(Debug, Default)]
+struct RealmRequestsCompleteOnce {
+    tracker: RequestTracker,
+    gateway_crashes: VecDeque<Duration>,
+    /// Each duplicate injected inside a realm: its time and the copies not yet handled.
+    duplicates: VecDeque<(Duration, u8)>,
+}
+
+impl Invariant for RealmRequestsCompleteOnce {
+    fn name(&self) -> &'static str {
+        "every question between realms ends exactly once"
+    }
+
+    fn observe(&mut self, _: &Composition, event: &TraceEvent) -> Result<(), String> {
+        let Self { tracker, gateway_crashes, duplicates } = self;
+        let Principal::Gateway { name } = &event.actor else { return Ok(()) };
+        tracker.expire(event.at);
+        while gateway_crashes.pop_front_if(|at| *at + HISTORY <= event.at).is_some() {}
+        while duplicates.pop_front_if(|(at, _)| *at + HISTORY <= event.at).is_some() {}
+        match &event.kind {
+            TraceKind::RealmRequestSent(id, _) => tracker.send(*id, event),
+            TraceKind::RealmRequestCompleted(id, outcome) => {
+                tracker.complete(*id, event.at, outcome)?
+            }
+            TraceKind::Crashed => gateway_crashes.push_back(event.at),
+            TraceKind::Fault(
+                Fault::Duplicate { copies },
+                InjectionPoint::Publish | InjectionPoint::Message,
+            ) if name.as_str().starts_with("inside") => duplicates.push_back((event.at, *copies)),
+            TraceKind::RealmMessageHandled(id) => {
+                // A routed message has no traced start or end.
+                let request = tracker.requests.entry(*id).or_insert_with(|| {
+                    tracker.completed.push_back((event.at, *id));
+                    Request { open: None, sent_at: Duration::ZERO, received: 0 }
+                });
+                request.received += 1;
+                let crashes = gateway_crashes.iter().filter(|at| **at >= request.sent_at).count();
+                if request.received > 1 + crashes as u64 {
+                    let found = duplicates
+                        .iter_mut()
+                        .find(|(at, left)| *at >= request.sent_at && *left > 0);
+                    found.ok_or(format!("{name} handled message {id} twice"))?.1 -= 1;
+                }
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+
+    fn finish(&mut self, _: &[String]) -> Vec<String> {
+        self.tracker.finish()
+    }
+
+    fn exercised(&self) -> u64 {
+        self.tracker.sent
+    }
+}
+
+/// No delivery or request is pending at the end of a run.
+#[derive(Debug, Default)]
+struct NothingPending {
+    started: u64,
+    checked: u64,
+}
+
+impl Invariant for NothingPending {
+    fn name(&self) -> &'static str {
+        "in the end nothing is pending"
+    }
+
+    fn observe(&mut self, _: &Composition, event: &TraceEvent) -> Result<(), String> {
+        use TraceKind::{Delivered, RealmRequestSent, RequestSent};
+        let starts = matches!(
+            event.kind,
+            Delivered { attempt: 1, .. } | RequestSent { .. } | RealmRequestSent(..)
+        );
+        self.started += u64::from(starts);
+        Ok(())
+    }
+
+    fn finish(&mut self, pending: &[String]) -> Vec<String> {
+        self.checked = self.started;
+        pending.to_vec()
+    }
+
+    fn exercised(&self) -> u64 {
+        self.checked
+    }
 }

@@ -1,240 +1,158 @@
-use std::time::Duration;
+//! Edge cases of the invariants. `crate::tests` shows that each one detects a real defect.
 
-use mesh_control::compose::{Composition, More, Source};
-use mesh_core::dead_letter::DeadReason;
-use mesh_core::identity::{Instance, Principal};
-use mesh_core::name::ConsumerName;
-use mesh_core::port::ErrorKind;
-use mesh_core::subject::Subject;
-use mesh_testkit::faults::{At, Fault};
+use mesh_core::dead_letter::{DeadLetter, DeadReason};
+use mesh_core::port::{Appended, Operation, Reason, TransportError};
+use mesh_testkit::fixtures::{consumer, host, module};
 
 use super::*;
-use crate::{Ended, EventKey, Outcome, Settled};
+use crate::trace::TraceKind::{RealmMessageHandled as Handled, RequestReceived, RequestSent};
 
-fn mesh() -> Composition {
-    let text = "nodes = [{ name = 'n1' }]\nassignments = [{ module = 'mail', manifest = 'mail.toml', nodes = ['n1'] }]";
-    let mail = Source {
-        file: "mail.toml",
-        text: "name = 'mail'\nversion = '1'\nemits = ['sent']\nconsumes = ['mail.sent']",
-    };
-    Composition::of(Source { file: "mesh.toml", text }, &[mail], &More::default()).unwrap()
-}
+const HOUR: u64 = 3600;
+const REPLY: RequestOutcome = RequestOutcome::Reply(None);
 
-/// Shows one thing to an invariant; the answer is how many breaches it tells.
-struct Shown<I> {
+struct Checker<I> {
     mesh: Composition,
     invariant: I,
-    breaches: Breaches,
+    actor: Principal,
 }
 
-impl<I: Invariant + Default> Shown<I> {
-    fn new() -> Self {
-        Self { mesh: mesh(), invariant: I::default(), breaches: Breaches::default() }
+impl<I: Invariant + Default> Checker<I> {
+    fn new(actor: Principal) -> Self {
+        Self { mesh: crate::tests::mesh(), invariant: I::default(), actor }
     }
 
-    fn see(&mut self, second: u64, what: &Happening) -> u64 {
-        let scene = Scene { at: Duration::from_secs(second), mesh: &self.mesh };
-        self.invariant.see(&scene, what, &mut self.breaches);
-        std::mem::take(&mut self.breaches.count)
+    /// Feeds events at the given second and returns the indices of those that violate the invariant.
+    fn feed<const N: usize>(&mut self, second: u64, kinds: [TraceKind; N]) -> Vec<usize> {
+        let [module, name, id] = ["shop", "sold", "1"];
+        let (module, name) = (module.parse().unwrap(), name.parse().unwrap());
+        let key = Some(EventKey { module, name, id: id.parse().unwrap() });
+        let results = kinds.map(|kind| {
+            let event = TraceEvent::new(Duration::from_secs(second), &self.actor, kind);
+            self.invariant.observe(&self.mesh, &TraceEvent { key: key.clone(), ..event })
+        });
+        (0..N).filter(|index| results[*index].is_err()).collect()
     }
 
-    fn end(&mut self) -> u64 {
-        let scene = Scene { at: Duration::MAX, mesh: &self.mesh };
-        self.invariant.end(&scene, &Rest::default(), &mut self.breaches);
-        std::mem::take(&mut self.breaches.count)
-    }
-}
-
-const HOUR: u64 = 60 * 60;
-
-fn shop() -> Principal {
-    Principal::Module { node: "n1".parse().unwrap(), module: "shop".parse().unwrap() }
-}
-
-fn send() -> Subject {
-    Subject::new("mesh.tools.mail.send").unwrap()
-}
-
-fn asked(call: u64) -> Happening {
-    Happening::Asked { call, by: shop(), of: send() }
-}
-
-fn served(call: u64) -> Happening {
-    Happening::Served { call, by: shop() }
-}
-
-fn ended(call: u64) -> Happening {
-    Happening::Ended { call, how: Ended::Answered }
-}
-
-fn repeated(on: At, of: Principal) -> Happening {
-    let what = Fault::Duplicate { copies: 1 };
-    Happening::Faulted { rule: 0, what, on, subject: send(), of }
-}
-
-#[test]
-fn a_repeated_call_excuses_one_copy_of_a_call_that_was_under_way() {
-    let mut calls = Shown::<EveryCallEndsOnce>::new();
-    for what in [asked(1), asked(2), repeated(At::Request, shop()), ended(1), asked(3)] {
-        assert_eq!(calls.see(0, &what), 0, "{what}");
-    }
-    for (what, breaches) in [(served(1), 0), (served(2), 0), (served(3), 0), (served(3), 1)] {
-        assert_eq!(calls.see(1, &what), breaches, "{what}");
-    }
-    // After its end as well; and no other.
-    assert_eq!([calls.see(2, &served(1)), calls.see(3, &served(2))], [0, 1]);
-}
-
-#[test]
-fn another_callers_repeated_call_excuses_nothing() {
-    let mut calls = Shown::<EveryCallEndsOnce>::new();
-    let host = Principal::Host { node: "n1".parse().unwrap() };
-    let told = [asked(1), repeated(At::Request, host), served(1), served(1)];
-    assert_eq!(told.map(|what| calls.see(0, &what)), [0, 0, 0, 1]);
-}
-
-#[test]
-fn what_excuses_calls_does_not_grow_with_the_run() {
-    let mut calls = Shown::<EveryCallEndsOnce>::new();
-    let mut most = 0;
-    for call in 0..10_000 {
-        for what in [asked(call), repeated(At::Request, shop()), served(call), ended(call)] {
-            assert_eq!(calls.see(call * 60, &what), 0);
-        }
-        most = most.max(calls.invariant.remembered());
-    }
-    assert!(most <= 4 * 62, "{most}");
-    assert_eq!((calls.end(), calls.invariant.exercised()), (0, 10_000));
-}
-
-#[test]
-fn a_call_that_is_long_under_way_is_not_forgotten() {
-    let mut calls = Shown::<EveryCallEndsOnce>::new();
-    calls.see(0, &asked(1));
-    assert_eq!(calls.see(9 * HOUR, &asked(2)), 0);
-    assert_eq!([served(1), served(1), ended(1)].map(|what| calls.see(9 * HOUR, &what)), [0, 1, 0]);
-    assert_eq!(calls.end(), 1);
-}
-
-fn question(question: u64) -> Happening {
-    let [from, to] = ["a.example", "b.example"].map(|name| name.parse().unwrap());
-    Happening::Question { question, from, to }
-}
-
-fn handled(question: u64) -> Happening {
-    Happening::Answering { question, realm: "b.example".parse().unwrap() }
-}
-
-fn settled(question: u64) -> Happening {
-    Happening::Settlement { question, how: Outcome::Answered }
-}
-
-fn gateway() -> Principal {
-    Principal::Gateway { name: "inside0".parse().unwrap() }
-}
-
-#[test]
-fn a_crash_before_a_question_does_not_excuse_that_it_comes_twice() {
-    let mut questions = Shown::<EveryQuestionEndsOnce>::new();
-    assert_eq!(questions.see(0, &Happening::Crashed { by: gateway() }), 0);
-    let told = [question(1), handled(1), handled(1)].map(|what| questions.see(1, &what));
-    assert_eq!(told, [0, 0, 1]);
-    // One after it does, once.
-    questions.see(2, &Happening::Crashed { by: gateway() });
-    let told = [question(2), handled(2), handled(2)].map(|what| questions.see(3, &what));
-    assert_eq!(told, [0, 0, 1]);
-    questions.see(4, &question(3));
-    questions.see(5, &Happening::Crashed { by: gateway() });
-    let told = [handled(3), handled(3), handled(3)].map(|what| questions.see(6, &what));
-    assert_eq!(told, [0, 0, 1]);
-}
-
-#[test]
-fn a_copy_of_an_hour_ago_excuses_nothing_more() {
-    let mut questions = Shown::<EveryQuestionEndsOnce>::new();
-    questions.see(0, &question(1));
-    questions.see(1, &repeated(At::Publish, gateway()));
-    assert_eq!([handled(1), handled(1)].map(|what| questions.see(2 + HOUR, &what)), [0, 1]);
-    questions.see(3 * HOUR, &repeated(At::Publish, gateway()));
-    assert_eq!([handled(1), handled(1)].map(|what| questions.see(3 * HOUR, &what)), [0, 1]);
-}
-
-#[test]
-fn what_excuses_questions_does_not_grow_with_the_run() {
-    let mut questions = Shown::<EveryQuestionEndsOnce>::new();
-    let mut most = 0;
-    for number in 0..10_000 {
-        let crashed = Happening::Crashed { by: gateway() };
-        let letter = 1_000_000 + number;
-        let copy = repeated(At::Message, gateway());
-        for what in
-            [question(number), crashed, copy, handled(number), handled(letter), settled(number)]
-        {
-            assert_eq!(questions.see(number * 60, &what), 0, "{what}");
-        }
-        most = most.max(questions.invariant.remembered());
-    }
-    assert!(most <= 6 * 62, "{most}");
-    assert_eq!((questions.end(), questions.invariant.exercised()), (0, 10_000));
-}
-
-#[test]
-fn that_nothing_is_pending_is_tested_by_what_could_be_and_only_in_the_end() {
-    let mut pending = Shown::<NothingPending>::new();
-    let key = EventKey::new("shop".parse().unwrap(), "1".parse().unwrap());
-    pending.see(0, &Happening::Kept { key: key.clone(), again: false });
-    pending.see(0, &Happening::Started { by: shop() });
-    pending.see(0, &Happening::Said { by: shop(), subject: send() });
-    assert_eq!((pending.end(), pending.invariant.exercised()), (0, 0));
-    let consumer = ConsumerName::new("n1_mail").unwrap();
-    for attempt in 1..3 {
-        let (consumer, key) = (consumer.clone(), key.clone());
-        pending.see(0, &Happening::Given { consumer, key, attempt });
-    }
-    pending.see(0, &asked(1));
-    pending.see(0, &question(1));
-    // Nobody has looked yet.
-    assert_eq!(pending.invariant.exercised(), 0);
-    assert_eq!((pending.end(), pending.invariant.exercised()), (0, 3));
-}
-
-#[test]
-fn a_letter_repeated_within_a_realm_is_not_taken_for_one_let_in_twice() {
-    let edge = Principal::Gateway { name: "edge0".parse().unwrap() };
-    for (of, breaches) in [(gateway(), 0), (edge, 1)] {
-        let mut letters = Shown::<EveryQuestionEndsOnce>::new();
-        let told = [repeated(At::Message, of), handled(1), handled(1)];
-        assert_eq!(told.map(|what| letters.see(0, &what)), [0, 0, breaches]);
+    fn finish(&mut self) -> usize {
+        self.invariant.finish(&[]).len()
     }
 }
 
-/// An event that is kept, and who owes it.
-fn owed() -> (Shown<NothingKeptIsLost>, ConsumerName, EventKey) {
-    let mut kept = Shown::new();
-    let by = Instance { node: "n1".parse().unwrap(), module: "mail".parse().unwrap() };
-    let (consumer, key) = (by.consumer(), EventKey::new(by.module.clone(), "1".parse().unwrap()));
-    kept.see(0, &Happening::Emitting { by, event: "sent".parse().unwrap(), key: key.clone() });
-    kept.see(0, &Happening::Kept { key: key.clone(), again: false });
-    (kept, consumer, key)
+fn sent(id: u64) -> TraceKind {
+    RequestSent { id }
+}
+
+fn received(id: u64) -> TraceKind {
+    RequestReceived { id: Some(id) }
+}
+
+fn completed(id: u64) -> TraceKind {
+    TraceKind::RequestCompleted { id, outcome: REPLY }
+}
+
+fn duplicated(point: InjectionPoint) -> TraceKind {
+    TraceKind::Fault(Fault::Duplicate { copies: 1 }, point)
+}
+
+fn realm_sent(id: u64) -> TraceKind {
+    TraceKind::RealmRequestSent(id, "b.example".parse().unwrap())
+}
+
+fn realms(gateway: &str) -> Checker<RealmRequestsCompleteOnce> {
+    Checker::new(Principal::Gateway { name: gateway.parse().unwrap() })
 }
 
 #[test]
-fn an_acknowledgement_that_nobody_confirmed_is_not_taken_for_lost() {
-    for (why, breaches) in [(ErrorKind::TimedOut, 0), (ErrorKind::Disconnected, 1)] {
-        let (mut kept, consumer, key) = owed();
-        kept.see(1, &Happening::Unsettled { consumer, key, how: Settled::Acked, why });
-        assert_eq!(kept.end(), breaches, "{why}");
+fn injected_duplicate_excuses_one_copy_of_an_open_request_of_its_caller() {
+    let mut requests = Checker::<RequestsCompleteOnce>::new(module("n1", "shop"));
+    let duplicate = || duplicated(InjectionPoint::Request);
+    requests.feed(0, [sent(1), sent(2), duplicate(), completed(1), sent(3)]);
+    assert_eq!(requests.feed(1, [1, 2, 3, 3, 1, 2].map(received)), [3, 5]);
+    requests.actor = host("n1");
+    assert_eq!(requests.feed(2, [duplicate(), received(3)]), [1]);
+}
+
+#[test]
+fn open_request_is_never_forgotten() {
+    let mut requests = Checker::<RequestsCompleteOnce>::new(module("n1", "shop"));
+    requests.feed(0, [sent(1)]);
+    assert_eq!(requests.feed(9 * HOUR, [sent(2), received(1), received(1), completed(1)]), [2]);
+    assert_eq!(requests.finish(), 1);
+}
+
+#[test]
+fn request_history_is_bounded() {
+    let mut requests = Checker::<RequestsCompleteOnce>::new(module("n1", "shop"));
+    let mut realms = realms("inside0");
+    for id in 0..1_000 {
+        let duplicate = duplicated(InjectionPoint::Request);
+        requests.feed(id * 60, [sent(id), duplicate, received(id), completed(id)]);
+        realms.feed(
+            id * 60,
+            [realm_sent(id), TraceKind::Crashed, duplicated(InjectionPoint::Message)],
+        );
+        realms
+            .feed(id * 60, [Handled(1_000_000 + id), TraceKind::RealmRequestCompleted(id, REPLY)]);
+    }
+    let (requests, realms) = (requests.invariant, realms.invariant);
+    assert_eq!([requests.tracker.requests.len(), requests.duplicates.len()], [60, 60]);
+    let sizes =
+        [realms.tracker.requests.len(), realms.gateway_crashes.len(), realms.duplicates.len()];
+    assert_eq!(sizes, [120, 60, 60]);
+}
+
+#[test]
+fn gateway_crash_excuses_one_repeat_of_an_earlier_request() {
+    let mut realms = realms("inside0");
+    realms.feed(0, [TraceKind::Crashed]);
+    assert_eq!(realms.feed(1, [realm_sent(1), Handled(1), Handled(1)]), [2]);
+    realms.feed(2, [realm_sent(2)]);
+    assert_eq!(realms.feed(3, [TraceKind::Crashed, Handled(2), Handled(2), Handled(2)]), [3]);
+}
+
+#[test]
+fn only_a_recent_duplicate_inside_a_realm_excuses_a_repeat() {
+    for (gateway, second, violations) in [("inside0", 0, 0), ("inside0", HOUR, 1), ("edge0", 0, 1)]
+    {
+        let mut realms = realms(gateway);
+        realms.feed(0, [duplicated(InjectionPoint::Message)]);
+        assert_eq!(realms.feed(second, [Handled(1), Handled(1)]).len(), violations, "{gateway}");
+    }
+}
+
+fn with_confirmed_event() -> Checker<NoLoss> {
+    let mut checker = Checker::new(module("n1", "mail"));
+    let appended = Appended { stream: StreamName::Events, sequence: Some(1), duplicate: false };
+    checker.feed(0, [TraceKind::Appending, TraceKind::Appended(appended)]);
+    checker
+}
+
+#[test]
+fn ack_that_timed_out_is_not_a_loss() {
+    for (kind, violations) in [(ErrorKind::TimedOut, 0), (ErrorKind::Disconnected, 1)] {
+        let mut checker = with_confirmed_event();
+        let error = Some(TransportError::new(kind, Operation::Settle));
+        checker.feed(1, [TraceKind::Settled { attempt: 1, verdict: Verdict::Ack, error }]);
+        assert_eq!(checker.finish(), violations, "{kind}");
     }
 }
 
 #[test]
-fn what_is_given_up_twice_needs_one_dead_letter() {
-    let (mut kept, consumer, key) = owed();
-    let given_up =
-        Happening::Settled { consumer: consumer.clone(), key: key.clone(), how: Settled::GivenUp };
-    kept.see(1, &given_up);
-    assert_eq!(kept.end(), 1);
-    kept.see(2, &Happening::Dead { consumer, key: Some(key), reason: DeadReason::MaxDeliver });
-    kept.see(3, &given_up);
-    assert_eq!(kept.end(), 0);
+fn event_terminated_twice_needs_one_dead_letter() {
+    let mut checker = with_confirmed_event();
+    let verdict = Verdict::Terminate(Reason::new("rejected"));
+    let terminated = TraceKind::Settled { attempt: 1, verdict, error: None };
+    checker.feed(1, [terminated.clone()]);
+    assert_eq!(checker.finish(), 1);
+    let letter = DeadLetter {
+        consumer: consumer(StreamName::Events, "n1_mail"),
+        reason: DeadReason::Terminated,
+        subject: None,
+        sequence: None,
+        deliveries: None,
+        error: None,
+        time: mesh_core::time::Timestamp::from_millis(0),
+    };
+    checker.feed(2, [TraceKind::DeadLettered(Box::new(letter)), terminated]);
+    assert_eq!(checker.finish(), 0);
 }

@@ -12,7 +12,6 @@ use tokio::task::JoinHandle;
 
 use crate::SimulationError;
 use crate::draw::seed_of;
-use crate::wire::Ground;
 use crate::world::World;
 
 pub(crate) use realm::Realm;
@@ -86,9 +85,9 @@ impl Realms {
             let mut children = tree.iter().filter(|(_, above)| above.as_ref() == Some(name));
             let children = children.by_ref().map(|(child, _)| child.clone()).collect();
             let local = broker(world, name.as_str());
-            let grounds = (Ground::Other(backbone.clone()), Ground::Other(local));
+            let brokers = (backbone.clone(), local);
             let realm =
-                Realm::new(world, (name.clone(), number), parent.clone(), children, grounds)?;
+                Realm::new(world, (name.clone(), number), parent.clone(), children, brokers)?;
             realms.insert(name.clone(), Arc::new(realm));
         }
         let tasks = realms.values().map(Realm::keep).collect();
@@ -140,6 +139,6 @@ impl Realms {
 }
 
 fn broker(world: &World, name: &str) -> InMemoryDurableBroker {
-    let seed = seed_of(world.settings.seed, ("realms", name));
+    let seed = seed_of(world.settings.seed, format_args!("realm broker {name}"));
     InMemoryDurableBroker::builder(Arc::new(world.clock.clone())).seed(seed).build()
 }

@@ -6,23 +6,25 @@ use mesh_core::json::RawJson;
 use mesh_core::message::Message;
 use mesh_core::mx::{Address, Envelope, MsgType, MxPath, MxUri, Party, Shard, Topic};
 use mesh_core::name::{InstanceName, RealmName};
-use mesh_core::port::{Clock as _, PublishOptions, SubscribeOptions};
+use mesh_core::permissions::Permissions;
+use mesh_core::port::{Clock as _, Connection, PublishOptions, SubscribeOptions};
 use mesh_federation::edge::{EdgeConfig, GatewayOptions};
 use mesh_federation::lease::FederationOptions;
 use mesh_federation::router::{RouterBridge, RouterOptions, Routes};
 use mesh_federation::{
-    Call, CallOptions, LocalOptions, RealmClient, RealmOptions, RemoteError, ResolvedClient,
-    Seeded, Seen,
+    Call, CallOptions, LocalOptions, RealmClient, RealmOptions, ResolvedClient, Seeded, Seen,
 };
+use mesh_transport_mem::InMemoryDurableBroker;
 use parking_lot::Mutex;
 use tokio::task::{JoinHandle, JoinSet};
 
 use super::Deed;
+use crate::SimulationError;
 use crate::agenda::Agenda;
 use crate::draw::seed_of;
-use crate::wire::{Ground, Wire};
+use crate::faults::Link;
+use crate::trace::{RequestOutcome, TraceKind};
 use crate::world::World;
-use crate::{Happening, Outcome, SimulationError};
 
 /// Where questions, letters and news go in each realm.
 const DESK: &str = "desk.accepts.question";
@@ -40,8 +42,8 @@ pub(crate) struct Realm {
     children: Vec<RealmName>,
     /// Who its gateway is, between and inside, and its router.
     principals: [Principal; 3],
-    backbone: Ground,
-    local: Ground,
+    backbone: InMemoryDurableBroker,
+    local: InMemoryDurableBroker,
     pub(super) deeds: Agenda<Deed>,
     client: Mutex<Option<RealmClient>>,
 }
@@ -52,7 +54,7 @@ impl Realm {
         (name, number): (RealmName, usize),
         parent: Option<RealmName>,
         children: Vec<RealmName>,
-        (backbone, local): (Ground, Ground),
+        (backbone, local): (InMemoryDurableBroker, InMemoryDurableBroker),
     ) -> Result<Self, SimulationError> {
         let gateway = |part: &str| -> Result<Principal, SimulationError> {
             let name = InstanceName::new(format!("{part}{number}"));
@@ -93,44 +95,46 @@ impl Realm {
                     tracing::debug!(realm = %realm.name, %error, "it could not be started");
                 }
                 drop(realm.client.lock().take());
-                for wire in realm.wires() {
-                    wire.crash_quietly();
-                }
                 realm.world.clock.sleep(realm.world.settings.restart).await;
             }
         })
     }
 
-    fn wires(&self) -> Vec<Arc<Wire>> {
-        let wires = self.world.wires.lock();
-        self.principals.iter().filter_map(|who| wires.get(who).cloned()).collect()
+    /// Runs the realm's processes until one of them crashes.
+    async fn live(self: &Arc<Self>, life: u64) -> Result<(), SimulationError> {
+        let connect = |index: usize, broker: &InMemoryDurableBroker| {
+            let principal = self.principals[index].clone();
+            broker.connect(principal, Permissions::everything()).map(|c| self.world.attach(c))
+        };
+        let (edge, inside) = (connect(0, &self.backbone)?, connect(1, &self.local)?);
+        let router = connect(2, &self.backbone)?;
+        let mut tasks = JoinSet::new();
+        let result = tokio::select! {
+            biased;
+            () = edge.1.crashed() => Ok(()),
+            () = router.1.crashed() => Ok(()),
+            () = inside.1.crashed() => Ok(()),
+            result = self.work(life, [&edge, &inside, &router], &mut tasks) => result,
+        };
+        for (_, link) in [edge, inside, router] {
+            link.terminate();
+        }
+        result
     }
 
-    /// One life of its processes, to its end.
-    async fn live(self: &Arc<Self>, life: u64) -> Result<(), SimulationError> {
-        let [edge, inside, router] = &self.principals;
-        let lay = |who: &Principal, on: &Ground| Wire::lay_on(&self.world, who.clone(), on.clone());
-        let (edge, router) = (lay(edge, &self.backbone)?, lay(router, &self.backbone)?);
-        let inside = lay(inside, &self.local)?;
-        let mut tasks = JoinSet::new();
-        tokio::select! {
-            biased;
-            () = edge.crashed() => Ok(()),
-            () = router.crashed() => Ok(()),
-            () = inside.crashed() => Ok(()),
-            ended = self.work(life, [&edge, &inside, &router], &mut tasks) => ended,
-        }
+    fn trace(&self, kind: TraceKind) {
+        self.world.trace(&self.principals[0], kind);
     }
 
     async fn work(
         self: &Arc<Self>,
         life: u64,
-        [edge, inside, router]: [&Arc<Wire>; 3],
+        [(edge, edge_link), (inside, _), (router, router_link)]: [&(Connection, Arc<Link>); 3],
         tasks: &mut JoinSet<()>,
     ) -> Result<(), SimulationError> {
         let config = EdgeConfig::new(self.name.clone());
-        let outside = ResolvedClient::new(edge.connection());
-        let started = RealmClient::start(config, outside, inside.connection(), self.options(life));
+        let outside = ResolvedClient::new(edge.clone());
+        let started = RealmClient::start(config, outside, inside.clone(), self.options(life));
         let client = started.await.map_err(|error| of_realm(&error))?;
         *self.client.lock() = Some(client.clone());
 
@@ -141,7 +145,7 @@ impl Realm {
         if let Some(parent) = &self.parent {
             routes = routes.with_parent(parent.clone()).map_err(|error| of_realm(&error))?;
         }
-        let bridge = RouterBridge::start(router.connection(), routes, RouterOptions::default());
+        let bridge = RouterBridge::start(router.clone(), routes, RouterOptions::default());
         let _bridge = bridge.await?;
 
         let me = Arc::clone(self);
@@ -158,7 +162,7 @@ impl Realm {
         if let Some(parent) = &self.parent {
             tasks.spawn(Arc::clone(self).watch(client.clone(), parent.clone()));
         }
-        self.world.tell(Happening::Started { by: edge.principal.clone() });
+        self.trace(TraceKind::Started);
         loop {
             while tasks.try_join_next().is_some() {}
             let (number, deed) = self.deeds.next(&self.world.clock).await;
@@ -170,16 +174,10 @@ impl Realm {
                 }
                 Deed::Write(to) => self.write(router, number, &to).await?,
                 Deed::Emit => self.emit(&client, number).await,
-                Deed::Crash => _ = edge.crash(),
+                Deed::Crash => edge_link.crash(),
                 Deed::Cut(span) => {
-                    let (edge, router) = (Arc::clone(edge), Arc::clone(router));
-                    tasks.spawn(async move {
-                        edge.part(true);
-                        router.part(true);
-                        me.world.clock.sleep(span).await;
-                        edge.part(false);
-                        router.part(false);
-                    });
+                    edge_link.partition(span);
+                    router_link.partition(span);
                 }
             }
         }
@@ -187,7 +185,7 @@ impl Realm {
 
     /// Everything that draws from chance draws from the seed.
     fn options(&self, life: u64) -> RealmOptions {
-        let seed = seed_of(self.world.settings.seed, (self.name.as_str(), life));
+        let seed = seed_of(self.world.settings.seed, format_args!("{} {life}", self.name));
         let random = |of: &str| Arc::new(Seeded::new(seed_of(seed, of)));
         RealmOptions {
             gateway: GatewayOptions { random: random("gateway"), ..GatewayOptions::default() },
@@ -203,19 +201,17 @@ impl Realm {
 
     fn handled(&self, body: &RawJson<'_>) {
         if let Ok(question) = body.to::<u64>() {
-            let realm = self.name.clone();
-            self.world.tell(Happening::Answering { question, realm });
+            self.trace(TraceKind::RealmMessageHandled(question));
         }
     }
 
     async fn hear_letters(
         self: &Arc<Self>,
-        inside: &Arc<Wire>,
+        inside: &Connection,
         tasks: &mut JoinSet<()>,
     ) -> Result<(), SimulationError> {
         let topic = Topic::internal(&self.name, &path(POST)?).map_err(|error| of_realm(&error))?;
-        let connection = inside.connection();
-        let listening = connection.transport().subscribe(topic.into(), SubscribeOptions::default());
+        let listening = inside.transport().subscribe(topic.into(), SubscribeOptions::default());
         let mut letters = listening.await?;
         let me = Arc::clone(self);
         tasks.spawn(async move {
@@ -232,27 +228,26 @@ impl Realm {
 
     /// Asks, and tells how that ends: also where it is dropped.
     async fn ask(&self, client: &RealmClient, question: u64, to: RealmName) {
-        let from = self.name.clone();
-        self.world.tell(Happening::Question { question, from, to: to.clone() });
-        let mut open = Open { world: &self.world, question, open: true };
+        self.trace(TraceKind::RealmRequestSent(question, to.clone()));
+        let mut guard =
+            RequestGuard { realm: self, id: question, outcome: RequestOutcome::Cancelled };
         let Ok((uri, body)) = path(DESK).map(|path| MxUri::new(&to, path)).and_then(|uri| {
             Ok((uri, RawJson::from_serialize(&question).map_err(|e| of_realm(&e))?))
         }) else {
             return;
         };
         let answered = client.call_with(&uri, &body, &CallOptions::default()).await;
-        open.end(match answered {
-            Ok(answer) if answer == body => Outcome::Answered,
-            Ok(_) => Outcome::AnsweredWrongly,
-            Err(RemoteError::Refused { code, .. }) => Outcome::Failed(code),
-            Err(error) => Outcome::Failed(error.to_string()),
-        });
+        guard.outcome = match answered {
+            Ok(answer) if answer == body => RequestOutcome::Reply(None),
+            Ok(_) => RequestOutcome::WrongReply,
+            Err(error) => RequestOutcome::RemoteFailure(error.to_string()),
+        };
     }
 
     /// Puts a letter into the own router's inbox.
     async fn write(
         &self,
-        router: &Arc<Wire>,
+        router: &Connection,
         number: u64,
         to: &RealmName,
     ) -> Result<(), SimulationError> {
@@ -263,8 +258,7 @@ impl Realm {
         letter.body = Some(RawJson::from_serialize(&number).map_err(|error| of_realm(&error))?);
         let bytes = letter.encode().map_err(|error| of_realm(&error))?;
         let inbox = Topic::route_inbox(&self.name, Shard::default());
-        let connection = router.connection();
-        let transport = connection.transport();
+        let transport = router.transport();
         if let Err(error) =
             transport.publish(Message::new(inbox, bytes), PublishOptions::default()).await
         {
@@ -294,8 +288,7 @@ impl Realm {
                     match watch.next().await {
                         Seen::Event(body) => {
                             if let Ok(news) = body.to::<u64>() {
-                                let realm = self.name.clone();
-                                self.world.tell(Happening::Watched { realm, news });
+                                self.trace(TraceKind::RealmEventReceived(news));
                             }
                         }
                         Seen::Missed { .. } => {}
@@ -308,24 +301,16 @@ impl Realm {
     }
 }
 
-/// A question that is under way.
-struct Open<'a> {
-    world: &'a World,
-    question: u64,
-    open: bool,
+/// Traces the outcome of a request, even if its future is dropped.
+struct RequestGuard<'a> {
+    realm: &'a Realm,
+    id: u64,
+    outcome: RequestOutcome,
 }
 
-impl Open<'_> {
-    fn end(&mut self, how: Outcome) {
-        if std::mem::replace(&mut self.open, false) {
-            self.world.tell(Happening::Settlement { question: self.question, how });
-        }
-    }
-}
-
-impl Drop for Open<'_> {
+impl Drop for RequestGuard<'_> {
     fn drop(&mut self) {
-        self.end(Outcome::GivenUp);
+        self.realm.trace(TraceKind::RealmRequestCompleted(self.id, self.outcome.clone()));
     }
 }
 

@@ -158,13 +158,11 @@ impl<'a> Replay<'a> {
     }
 
     fn world(&self, seed: u64) -> Result<Simulation, SimulationError> {
-        let mut settings = Settings::fast(seed);
-        if !self.scenario.plan.is_empty() {
-            settings.faults = Some(self.scenario.plan.clone().with_seed(seed));
-        }
-        if !self.scenario.is_empty() {
-            // Who goes first is by chance as well.
-            settings.turns = 3;
+        let faults = self.scenario.plan.clone().with_seed(seed);
+        let mut settings = Settings { faults, ..Settings::new(seed) };
+        if self.scenario.is_empty() {
+            // Without faults, a fixed task order is faster and finds just as much.
+            settings.turns = 0;
         }
         Simulation::of(self.mesh, settings)
     }

@@ -1,7 +1,7 @@
 use std::borrow::Cow;
-use std::collections::HashMap;
+use std::error::Error;
 use std::fmt;
-use std::io::{self, BufRead};
+use std::io::{self, BufRead, Read as _};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -51,7 +51,6 @@ pub struct Recording<R> {
     /// What the first `time` was.
     begin: Option<Timestamp>,
     last: Duration,
-    names: Names,
     /// The rest of a line that was too long is yet to be passed over.
     within_line: bool,
     over: bool,
@@ -165,47 +164,26 @@ impl<R: BufRead> Recording<R> {
             buffer: Vec::new(),
             begin: None,
             last: Duration::ZERO,
-            names: Names::default(),
             within_line: false,
             over: false,
         }
     }
 
+    /// Reads the next line into the buffer.
     fn piece(&mut self) -> io::Result<Piece> {
-        self.buffer.clear();
-        let mut any = false;
-        loop {
-            let chunk = match self.from.fill_buf() {
-                Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
-                chunk => chunk?,
-            };
-            if chunk.is_empty() {
-                break;
-            }
-            let end = memchr::memchr(b'\n', chunk);
-            let part = end.map_or(chunk, |end| &chunk[..end]);
-            let used = end.map_or(chunk.len(), |end| end + 1);
-            if self.within_line {
-                self.within_line = end.is_none();
-                self.from.consume(used);
-                continue;
-            }
-            any = true;
-            if self.buffer.len() + part.len() > Self::MAX_LINE {
-                // Told at once, and not where the line ends: it may never.
-                self.within_line = end.is_none();
-                self.from.consume(used);
-                self.line += 1;
-                return Ok(Piece::TooLong);
-            }
-            self.buffer.extend_from_slice(part);
-            self.from.consume(used);
-            if end.is_some() {
-                break;
-            }
+        // The rest of an oversized line is skipped only now, because it may never end.
+        if std::mem::take(&mut self.within_line) {
+            self.from.skip_until(b'\n')?;
         }
-        self.line += u64::from(any);
-        Ok(if any { Piece::Line } else { Piece::End })
+        self.buffer.clear();
+        let mut limited = (&mut self.from).take(Self::MAX_LINE as u64 + 1);
+        if limited.read_until(b'\n', &mut self.buffer)? == 0 {
+            return Ok(Piece::End);
+        }
+        self.line += 1;
+        self.buffer.pop_if(|last| *last == b'\n');
+        self.within_line = self.buffer.len() > Self::MAX_LINE;
+        Ok(if self.within_line { Piece::TooLong } else { Piece::Line })
     }
 
     fn read(&mut self) -> Result<Recorded, LineProblem> {
@@ -222,10 +200,10 @@ impl<R: BufRead> Recording<R> {
             Bytes::copy_from_slice(body.get().as_bytes())
         });
         let body = JsonText::new(body).map_err(|error| LineProblem::Body(error.to_string()))?;
-        let event = self.names.input(&line, self.line, at, body.clone());
+        let event = input(&line, self.line, at, body.clone());
         let text = |text: &Option<Cow<'_, str>>| text.as_deref().map(str::to_owned);
-        let event = event.map_err(|why| Misnamed {
-            why,
+        let event = event.map_err(|error| Misnamed {
+            why: error.to_string(),
             module: line.module.clone().into_owned(),
             event: line.event.clone().into_owned(),
             node: text(&line.node),
@@ -304,53 +282,17 @@ fn at(line: &Line<'_>, begin: &mut Option<Timestamp>) -> Result<Duration, LinePr
     }
 }
 
-/// Names that were seen, so that each is checked once.
-#[derive(Debug, Default)]
-struct Names {
-    modules: HashMap<String, ModuleName>,
-    events: HashMap<String, EventName>,
-    nodes: HashMap<String, NodeName>,
-}
-
-impl Names {
-    /// How many of each are kept: no mesh has more, and a file may be anything.
-    const MOST: usize = 65_536;
-
-    fn input(
-        &mut self,
-        line: &Line<'_>,
-        number: u64,
-        at: Duration,
-        body: JsonText,
-    ) -> Result<Input, String> {
-        let module = known(&mut self.modules, &line.module, |text| ModuleName::new(text))?;
-        let event = known(&mut self.events, &line.event, |text| EventName::new(text))?;
-        let mut input = Input::new(at, module, event, body);
-        if let Some(node) = &line.node {
-            input.node = Some(known(&mut self.nodes, node, |text| NodeName::new(text))?);
-        }
-        let id = match &line.id {
-            Some(id) => EventId::new(id.as_ref()),
-            None => EventId::new(format!("line-{number}")),
-        };
-        input.id = Some(id.map_err(|error| error.to_string())?);
-        Ok(input)
-    }
-}
-
-fn known<T: Clone, E: fmt::Display>(
-    all: &mut HashMap<String, T>,
-    text: &str,
-    check: impl FnOnce(&str) -> Result<T, E>,
-) -> Result<T, String> {
-    if let Some(name) = all.get(text) {
-        return Ok(name.clone());
-    }
-    let name = check(text).map_err(|error| error.to_string())?;
-    if all.len() < Names::MOST {
-        all.insert(text.to_owned(), name.clone());
-    }
-    Ok(name)
+/// Validates the names in a line.
+fn input(
+    line: &Line<'_>,
+    number: u64,
+    at: Duration,
+    body: JsonText,
+) -> Result<Input, Box<dyn Error>> {
+    let (module, event) = (ModuleName::new(&*line.module)?, EventName::new(&*line.event)?);
+    let node = line.node.as_deref().map(NodeName::new).transpose()?;
+    let id = line.id.as_deref().map_or_else(|| format!("line-{number}"), str::to_owned);
+    Ok(Input { node, id: Some(EventId::new(id)?), ..Input::new(at, module, event, body) })
 }
 
 /// As a line of a recording, without the newline. A name that is none is written as it was read.

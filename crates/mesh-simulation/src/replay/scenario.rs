@@ -1,15 +1,15 @@
-use std::time::Duration;
-
 use mesh_core::identity::Principal;
 use mesh_core::name::ModuleName;
-use mesh_testkit::faults::{Plan, PlanError, Rule};
 use serde::{Deserialize, Serialize};
 
+use crate::faults::{DurationText, Plan, PlanError, Rule, Seed};
 use crate::{Behaviour, Rates, Simulation, SimulationError};
+
+const MAX_HANDLER_TIME: std::time::Duration = std::time::Duration::from_hours(1000);
 
 /// What goes wrong while a recording is played: a fault plan, and modules that are slow or fail.
 ///
-/// As TOML it is a [plan](mesh_testkit::faults), and a table for each module that does anything else than
+/// As TOML it is a [plan](crate::faults), and a table for each module that does anything else than
 /// handle each event well, at once:
 ///
 /// ```
@@ -23,14 +23,14 @@ use crate::{Behaviour, Rates, Simulation, SimulationError};
 ///     rate = 0.01
 ///     [[module]]
 ///     name = "mail"
-///     takes_ms = [1, 20]  # from the shortest to the longest
+///     takes = ["1ms", "20ms"]  # minimum and maximum
 ///     fails = 0.05        # and is tried again
 ///     rejects = 0.001     # for good: a dead letter
 ///     crashes = 0.001     # the process, in the middle
 ///     crashes_before_ack = 0.001
 /// "#)?;
 /// assert_eq!(Scenario::from_toml(&scenario.to_string())?, scenario);
-/// # Ok::<(), mesh_testkit::faults::PlanError>(())
+/// # Ok::<(), mesh_simulation::faults::PlanError>(())
 /// ```
 #[derive(Debug, Clone, PartialEq, Default)]
 #[non_exhaustive]
@@ -44,54 +44,26 @@ pub struct Scenario {
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Text {
-    #[serde(default)]
-    seed: Seed,
+    seed: Option<Seed>,
     #[serde(default, rename = "rule", skip_serializing_if = "Vec::is_empty")]
     rules: Vec<Rule>,
     #[serde(default, rename = "module", skip_serializing_if = "Vec::is_empty")]
     modules: Vec<ModuleText>,
 }
 
-/// As a plan's: TOML's whole numbers end at 2⁶³.
-#[derive(Serialize, Deserialize)]
-#[serde(untagged, expecting = "a seed is a whole number below 2^64, as a text from 2^63 on")]
-enum Seed {
-    Number(i64),
-    Text(String),
-}
-
-impl Default for Seed {
-    fn default() -> Self {
-        Self::Number(0)
-    }
-}
-
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct ModuleText {
     name: ModuleName,
-    #[serde(default, skip_serializing_if = "is_zero")]
-    takes_ms: (u32, u32),
-    #[serde(default, skip_serializing_if = "is_none")]
-    fails: f64,
-    #[serde(default, skip_serializing_if = "is_none")]
-    rejects: f64,
-    #[serde(default, skip_serializing_if = "is_none")]
-    crashes: f64,
-    #[serde(default, skip_serializing_if = "is_none")]
-    crashes_before_ack: f64,
-}
-
-fn is_zero(span: &(u32, u32)) -> bool {
-    *span == (0, 0)
-}
-
-fn is_none(rate: &f64) -> bool {
-    *rate == 0.0
+    takes: Option<(DurationText, DurationText)>,
+    fails: Option<f64>,
+    rejects: Option<f64>,
+    crashes: Option<f64>,
+    crashes_before_ack: Option<f64>,
 }
 
 impl Scenario {
-    /// A plan alone.
+    /// Creates a scenario with only a fault plan.
     #[must_use]
     pub const fn of(plan: Plan) -> Self {
         Self { plan, modules: Vec::new() }
@@ -102,14 +74,8 @@ impl Scenario {
     /// # Errors
     /// What is wrong, with line and field.
     pub fn from_toml(text: &str) -> Result<Self, PlanError> {
-        let wrong = |error: toml::de::Error| PlanError::new(error.to_string().trim_end());
-        let text: Text = mesh_core::manifest::from_toml(text).map_err(wrong)?;
-        let seed = match &text.seed {
-            Seed::Number(number) => u64::try_from(*number).ok(),
-            Seed::Text(text) => text.parse().ok(),
-        };
-        let seed = seed.ok_or_else(|| PlanError::new("`seed` is not a whole number below 2^64"))?;
-        let plan = text.rules.into_iter().try_fold(Plan::new(seed), Plan::with)?;
+        let text: Text = mesh_core::manifest::from_toml(text).map_err(PlanError::new)?;
+        let plan = Seed::plan(text.seed, text.rules)?;
         let mut modules = Vec::new();
         for module in text.modules {
             if modules.iter().any(|(name, _)| *name == module.name) {
@@ -117,6 +83,12 @@ impl Scenario {
                 return Err(PlanError::new(format!("`module`: {name} is there twice")));
             }
             let rates = module.rates();
+            if rates.takes.0.max(rates.takes.1) > MAX_HANDLER_TIME {
+                return Err(PlanError::new(format!(
+                    "module {}: `takes` exceeds 1000h",
+                    module.name
+                )));
+            }
             let named = |error| PlanError::new(format!("module {}: {error}", module.name));
             Behaviour::try_from(rates).map_err(named)?;
             modules.push((module.name, rates));
@@ -146,7 +118,9 @@ impl Scenario {
         let mesh = world.mesh();
         let hosts = mesh.nodes().iter().map(|node| Principal::Host { node: node.clone() });
         let all: Vec<_> = mesh.instances().map(Principal::from).chain(hosts).collect();
-        if let Some(of) = self.plan.rules().iter().find_map(|rule| rule.unmatched(&all)) {
+        let mut unused =
+            self.plan.rules().iter().filter(|rule| !all.iter().any(|p| rule.applies_to(p)));
+        if let Some(of) = unused.find_map(|rule| rule.of.as_ref()) {
             return Err(SimulationError::Plan(format!(
                 "`of = \"{of}\"` means no <module>.<node> and no host.<node> of the mesh"
             )));
@@ -160,30 +134,29 @@ impl Scenario {
 
 impl ModuleText {
     fn rates(&self) -> Rates {
-        let millis = |span: u32| Duration::from_millis(span.into());
         Rates {
-            takes: (millis(self.takes_ms.0), millis(self.takes_ms.1)),
-            fails: self.fails,
-            rejects: self.rejects,
-            crashes: self.crashes,
-            crashes_before_ack: self.crashes_before_ack,
+            takes: self.takes.map(|(min, max)| (min.0, max.0)).unwrap_or_default(),
+            fails: self.fails.unwrap_or(0.0),
+            rejects: self.rejects.unwrap_or(0.0),
+            crashes: self.crashes.unwrap_or(0.0),
+            crashes_before_ack: self.crashes_before_ack.unwrap_or(0.0),
         }
     }
 }
 
 impl std::fmt::Display for Scenario {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let millis = |span: Duration| u32::try_from(span.as_millis()).unwrap_or(u32::MAX);
+        let nonzero = |rate: f64| (rate != 0.0).then_some(rate);
         let modules = self.modules.iter().map(|(name, rates)| ModuleText {
             name: name.clone(),
-            takes_ms: (millis(rates.takes.0), millis(rates.takes.1)),
-            fails: rates.fails,
-            rejects: rates.rejects,
-            crashes: rates.crashes,
-            crashes_before_ack: rates.crashes_before_ack,
+            takes: (rates.takes != Default::default())
+                .then_some((DurationText(rates.takes.0), DurationText(rates.takes.1))),
+            fails: nonzero(rates.fails),
+            rejects: nonzero(rates.rejects),
+            crashes: nonzero(rates.crashes),
+            crashes_before_ack: nonzero(rates.crashes_before_ack),
         });
-        let seed = self.plan.seed();
-        let seed = i64::try_from(seed).map_or_else(|_| Seed::Text(seed.to_string()), Seed::Number);
+        let seed = Some(Seed::new(self.plan.seed()));
         let text = Text { seed, rules: self.plan.rules().to_vec(), modules: modules.collect() };
         f.write_str(toml::to_string(&text).map_err(|_| std::fmt::Error)?.trim_end())
     }

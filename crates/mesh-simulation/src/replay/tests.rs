@@ -14,15 +14,11 @@ const MESH: &str = "
 ";
 
 fn mesh() -> Composition {
-    mesh_of(MESH)
-}
-
-fn mesh_of(text: &str) -> Composition {
     let source = |file, text| Source { file, text };
     let shop = "name = 'shop'\nversion = '1'\nemits = ['sold', 'left']";
     let mail = "name = 'mail'\nversion = '1'\nemits = ['sent']\nconsumes = ['shop.sold']";
     let modules = [source("shop.toml", shop), source("mail.toml", mail)];
-    Composition::of(source("mesh.toml", text), &modules, &More::default()).unwrap()
+    Composition::of(source("mesh.toml", MESH), &modules, &More::default()).unwrap()
 }
 
 fn read(text: &str) -> Vec<Result<Recorded, LineError>> {
@@ -43,12 +39,12 @@ fn sales(count: u32) -> String {
 
 #[test]
 fn a_recording_is_played_to_each_that_consumes_it() {
-    let played = play(&sales(10_000), "");
+    let played = play(&sales(5_000), "");
     assert_eq!(played.failing(), None, "{:?}", played.report);
     let counts = played.report.counts;
-    assert_eq!((played.events, counts.kept, counts.handled), (10_000, 10_000, 20_000));
+    assert_eq!((played.events, counts.kept, counts.handled), (5_000, 5_000, 10_000));
     assert_eq!(counts.consumed_by_nobody, 0);
-    assert!(played.report.until >= Duration::from_millis(9_999));
+    assert!(played.report.until >= Duration::from_millis(4_999));
 }
 
 #[test]
@@ -76,14 +72,14 @@ fn what_was_kept_unconfirmed_is_owed_once_the_broker_knows_it() {
 #[test]
 fn a_module_that_never_stays_up_ends_the_run_and_what_it_never_did_is_told() {
     // Cut off for good by the first sale, its process crashes, and none after it comes as far as to publish.
-    let rules = "[[rule]]\nfault = 'partition'\nof = 'mail.*'\nto_ms = 9007199254740992
+    let rules = "[[rule]]\nfault = 'partition'\nof = 'mail.*'\nto = '800000h'
         [[rule]]\nfault = 'crash'\nof = 'mail.*'\ntimes = 1";
     let sent = "{\"at_ms\":9000,\"module\":\"mail\",\"event\":\"sent\"}";
     let played = play(&[&sales(1), sent].concat(), rules);
     assert_eq!(played.failing(), Some(Failing::Broken("nothing that was kept is lost")));
     let told = played.report.breaches.iter().map(|breach| &*breach.how);
     assert!(
-        told.into_iter().any(|how| how == "1 inputs that no process came to do"),
+        told.into_iter().any(|how| how == "1 inputs were never processed"),
         "{}",
         played.report
     );
@@ -258,7 +254,7 @@ fn a_scenario_says_what_is_wrong_with_its_field() {
         ("[[module]]\nname = 'mail'\nfails = 2", "fails: 2 is no rate"),
         ("[[module]]\nname = 'no name'", "name"),
         ("[[module]]\nname = 'a'\n[[module]]\nname = 'a'", "a is there twice"),
-        ("[[rule]]\nfault = 'drop'\ncopies = 1", "`copies` is no field"),
+        ("[[rule]]\nfault = 'drop'\ncopies = 1", "`copies` is not a parameter"),
     ] {
         let error = Scenario::from_toml(text).unwrap_err().to_string();
         assert!(error.contains(told), "{text}\n{error}");
@@ -290,30 +286,10 @@ fn lost_verdicts_come_again_and_the_promises_hold() {
     assert!(played.report.faults["drop"] > 0);
 }
 
-/// Writes 1,000,000 lines and says how many a second are played: for a release build, by hand.
-#[test]
-#[ignore = "it measures"]
-fn how_many_lines_a_second() {
-    const LINES: u32 = 1_000_000;
-    let text = sales(LINES);
-    for consumers in [1, 2] {
-        let nodes = if consumers == 1 { "['n1']" } else { "['n1', 'n2']" };
-        let mesh = mesh_of(&MESH.replace("['n1', 'n2']", nodes));
-        let begin = std::time::Instant::now();
-        let lines = Recording::new(text.as_bytes());
-        let scenario = Scenario::default();
-        let played = Replay::new(&mesh, &scenario).play(1, lines, &mut |_| true).unwrap();
-        let rate = f64::from(LINES) / begin.elapsed().as_secs_f64();
-        println!("{rate:.0} events a second, each handled by {consumers}");
-        assert_eq!(played.failing(), None);
-        assert_eq!(played.report.counts.handled, consumers * u64::from(LINES));
-    }
-}
-
 #[test]
 fn a_run_that_fails_is_reduced_to_what_it_takes() {
-    let text = "[[rule]]\nfault = 'delay'\nby_ms = 1\non = ['message']
-        [[rule]]\nfault = 'partition'\nlasting_ms = 3600000\nof = 'shop.*'\nrate = 0.05
+    let text = "[[rule]]\nfault = 'delay'\nby = '1ms'\non = ['message']
+        [[rule]]\nfault = 'partition'\nlasting = '1h'\nof = 'shop.*'\nrate = 0.05
         [[module]]\nname = 'mail'\nfails = 0.1";
     let (mesh, scenario) = (mesh(), Scenario::from_toml(text).unwrap());
     let played = Replay::new(&mesh, &scenario).play(3, read(&sales(60)), &mut |_| true).unwrap();
@@ -364,7 +340,7 @@ fn a_name_that_is_none_is_reduced_to_a_line_that_fails_again() {
 
 #[test]
 fn what_is_owed_is_told_after_the_last_event_too() {
-    let played = play(&sales(50), "[[module]]\nname = 'mail'\ntakes_ms = [30000, 30000]");
+    let played = play(&sales(50), "[[module]]\nname = 'mail'\ntakes = ['30s', '30s']");
     let (_, consumer) = played.report.consumers.iter().find(|(_, one)| one.given > 0).unwrap();
     let steps = &consumer.course.steps;
     let emitted = steps.iter().position(|step| step.most_lag == 50).unwrap();

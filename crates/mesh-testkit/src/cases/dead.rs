@@ -3,9 +3,9 @@ use mesh_core::message::Message;
 use mesh_core::port::{Capability, Deliveries, Reason};
 use mesh_core::topology::StreamName;
 
-use super::desk::{Desk, sold};
+use super::support::sold;
+use crate::context::{Case, CaseResult, Context, Failure, Fixture, case, ensure, ensure_eq};
 use crate::fixtures::{header, message};
-use crate::suite::{Case, Failure, Stage, Verdict, case, ensure, ensure_eq};
 
 pub(super) const CASES: &[Case] = &[
     case!(consume_gives_up_after_the_last_attempt),
@@ -15,9 +15,9 @@ pub(super) const CASES: &[Case] = &[
     case!(consume_dead_letters_tell_what_the_handler_said, DeadLetterReasons),
 ];
 
-impl Desk {
+impl Fixture {
     /// Uses up the three tries of the next delivery.
-    async fn fail_thrice(&self, reading: &mut Deliveries, body: &str) -> Verdict {
+    async fn fail_thrice(&self, reading: &mut Deliveries, body: &str) -> CaseResult {
         for attempt in 1..=3 {
             let delivery = self.expect(reading, body).await?;
             ensure_eq!(delivery.info().attempt, attempt, "attempt");
@@ -26,21 +26,21 @@ impl Desk {
         Ok(())
     }
 
-    async fn terminate(&self, reading: &mut Deliveries, body: &str, reason: Reason) -> Verdict {
+    async fn terminate(&self, reading: &mut Deliveries, body: &str, reason: Reason) -> CaseResult {
         let delivery = self.expect(reading, body).await?;
         let terminating = delivery.terminate(reason);
-        Ok(self.scene.soon("terminate", terminating).await??)
+        Ok(self.within("terminate", terminating).await??)
     }
 }
 
-async fn consume_gives_up_after_the_last_attempt(stage: &Stage<'_>) -> Verdict {
-    let desk = Desk::new(stage).await?;
-    desk.append_all(&["poison"]).await?;
-    let (_mail, mut reading) = desk.reader("mail").await?;
-    desk.fail_thrice(&mut reading, "poison").await?;
-    desk.expect_only_the_sentinel(&mut reading).await?;
-    desk.scene.pass(desk.scene.span * 2).await;
-    desk.expect_only_the_sentinel(&mut reading).await
+async fn consume_gives_up_after_the_last_attempt(context: &Context<'_>) -> CaseResult {
+    let fixture = context.durable().await?;
+    fixture.append_all(&["poison"]).await?;
+    let (_mail, mut reading) = fixture.reader("mail").await?;
+    fixture.fail_thrice(&mut reading, "poison").await?;
+    fixture.expect_only_the_sentinel(&mut reading).await?;
+    fixture.pass(fixture.span * 2).await;
+    fixture.expect_only_the_sentinel(&mut reading).await
 }
 
 /// An event whose headers try to steer what becomes of it.
@@ -70,15 +70,15 @@ impl Expected<'_> {
     }
 }
 
-impl Desk {
+impl Fixture {
     async fn expect_dead(
         &self,
-        stage: &Stage<'_>,
+        context: &Context<'_>,
         reading: &mut Deliveries,
         expected: Expected<'_>,
-    ) -> Verdict {
-        let hearing = self.scene.hear(reading);
-        let letter = self.scene.passing("a dead letter", hearing).await??;
+    ) -> CaseResult {
+        let hearing = self.receive(reading);
+        let letter = self.passing("a dead letter", hearing).await??;
         let found = letter.message();
         ensure_eq!(found.subject().as_str(), "mesh.events.dead", "subject");
         ensure!(found.payload() == expected.body.as_bytes(), "another body");
@@ -93,10 +93,10 @@ impl Desk {
         if let Some(error) = expected.error {
             wanted.push(("x-dead-error", error));
         }
-        if stage.has(Capability::DeadLetterReasons) {
+        if context.has(Capability::DeadLetterReasons) {
             wanted.push(("x-dead-deliveries", expected.deliveries));
         }
-        if stage.has(Capability::Sequences) {
+        if context.has(Capability::Sequences) {
             wanted.push(("x-dead-sequence", expected.sequence));
         }
         for (name, value) in wanted {
@@ -117,11 +117,11 @@ impl Desk {
     /// A handler that says nothing at all uses up its tries as well.
     async fn silence_is_buried(
         &self,
-        stage: &Stage<'_>,
+        context: &Context<'_>,
         reading: &mut Deliveries,
         dead: &mut Deliveries,
-    ) -> Verdict {
-        self.append(poison("silent")).await?;
+    ) -> CaseResult {
+        self.append_event(poison("silent")).await?;
         let mut held = Vec::new();
         for attempt in 1..=3 {
             let delivery = self.expect_passing(reading, "silent").await?;
@@ -135,64 +135,64 @@ impl Desk {
             reason: "max-deliver",
             error: None,
         };
-        self.expect_dead(stage, dead, expected).await
+        self.expect_dead(context, dead, expected).await
     }
 
     /// Nothing more is among the dead letters than what is appended there now.
-    pub(super) async fn expect_no_more_dead(&self, reading: &mut Deliveries) -> Verdict {
-        let controller = self.scene.controller().await?;
+    pub(super) async fn expect_no_more_dead(&self, reading: &mut Deliveries) -> CaseResult {
+        let controller = self.controller().await?;
         let sentinel = message("mesh.events.dead", "sentinel");
-        self.scene.append(&controller, sentinel).await?;
+        self.append(&controller, sentinel).await?;
         let letter = self.expect(reading, "sentinel").await?;
         self.ack(letter).await
     }
 }
 
-async fn consume_dead_letters_what_it_gives_up(stage: &Stage<'_>) -> Verdict {
-    let desk = Desk::new(stage).await?;
-    let (_controller, mut dead) = desk.controllers(StreamName::EventsDead).await?;
-    desk.append(poison("poison")).await?;
-    let (_mail, mut reading) = desk.reader("mail").await?;
-    desk.fail_thrice(&mut reading, "poison").await?;
+async fn consume_dead_letters_what_it_gives_up(context: &Context<'_>) -> CaseResult {
+    let fixture = context.durable().await?;
+    let (_controller, mut dead) = fixture.controllers(StreamName::EventsDead).await?;
+    fixture.append_event(poison("poison")).await?;
+    let (_mail, mut reading) = fixture.reader("mail").await?;
+    fixture.fail_thrice(&mut reading, "poison").await?;
     let expected = Expected::first("3", "max-deliver", None);
-    desk.expect_dead(stage, &mut dead, expected).await?;
-    if stage.has(Capability::ClaimTimeout) {
-        desk.silence_is_buried(stage, &mut reading, &mut dead).await?;
+    fixture.expect_dead(context, &mut dead, expected).await?;
+    if context.has(Capability::ClaimTimeout) {
+        fixture.silence_is_buried(context, &mut reading, &mut dead).await?;
     }
-    desk.expect_no_more_dead(&mut dead).await
+    fixture.expect_no_more_dead(&mut dead).await
 }
 
-async fn consume_dead_letters_are_of_each_consumer(stage: &Stage<'_>) -> Verdict {
-    let desk = Desk::new(stage).await?;
-    let (_controller, mut dead) = desk.controllers(StreamName::EventsDead).await?;
-    desk.append(poison("poison")).await?;
+async fn consume_dead_letters_are_of_each_consumer(context: &Context<'_>) -> CaseResult {
+    let fixture = context.durable().await?;
+    let (_controller, mut dead) = fixture.controllers(StreamName::EventsDead).await?;
+    fixture.append_event(poison("poison")).await?;
     for module in ["mail", "crm"] {
-        let (_module, mut reading) = desk.reader(module).await?;
-        desk.terminate(&mut reading, "poison", Reason::new("no use")).await?;
-        let hearing = desk.scene.hear(&mut dead);
-        let letter = desk.scene.passing("a dead letter", hearing).await??;
+        let (_module, mut reading) = fixture.reader(module).await?;
+        fixture.terminate(&mut reading, "poison", Reason::new("no use")).await?;
+        let hearing = fixture.receive(&mut dead);
+        let letter = fixture.passing("a dead letter", hearing).await??;
         let of = letter.message().headers().value("x-dead-consumer").map(decode_header);
         ensure_eq!(of, Some(format!("n1_{module}").into()), "x-dead-consumer");
-        desk.ack(letter).await?;
+        fixture.ack(letter).await?;
     }
-    desk.expect_no_more_dead(&mut dead).await
+    fixture.expect_no_more_dead(&mut dead).await
 }
 
-async fn consume_dead_letters_what_is_terminated(stage: &Stage<'_>) -> Verdict {
-    let desk = Desk::new(stage).await?;
-    let (_controller, mut dead) = desk.controllers(StreamName::EventsDead).await?;
-    desk.append(poison("poison")).await?;
-    let (_mail, mut reading) = desk.reader("mail").await?;
-    let delivery = desk.expect(&mut reading, "poison").await?;
-    desk.nak(delivery, None).await?;
-    desk.terminate(&mut reading, "poison", Reason::new("no such account")).await?;
+async fn consume_dead_letters_what_is_terminated(context: &Context<'_>) -> CaseResult {
+    let fixture = context.durable().await?;
+    let (_controller, mut dead) = fixture.controllers(StreamName::EventsDead).await?;
+    fixture.append_event(poison("poison")).await?;
+    let (_mail, mut reading) = fixture.reader("mail").await?;
+    let delivery = fixture.expect(&mut reading, "poison").await?;
+    fixture.nak(delivery, None).await?;
+    fixture.terminate(&mut reading, "poison", Reason::new("no such account")).await?;
     let expected = Expected::first("2", "terminated", None);
-    desk.expect_dead(stage, &mut dead, expected).await?;
-    desk.expect_no_more_dead(&mut dead).await
+    fixture.expect_dead(context, &mut dead, expected).await?;
+    fixture.expect_no_more_dead(&mut dead).await
 }
 
-async fn consume_dead_letters_tell_what_the_handler_said(stage: &Stage<'_>) -> Verdict {
-    if !stage.has(Capability::DeadLetters) {
+async fn consume_dead_letters_tell_what_the_handler_said(context: &Context<'_>) -> CaseResult {
+    if !context.has(Capability::DeadLetters) {
         // There are no letters to tell anything.
         return Ok(());
     }
@@ -200,27 +200,27 @@ async fn consume_dead_letters_tell_what_the_handler_said(stage: &Stage<'_>) -> V
         (Reason::new("no such account"), "terminated"),
         (Reason::undecodable("no JSON"), "undecodable"),
     ] {
-        let desk = Desk::new(stage).await?;
-        let (_controller, mut dead) = desk.controllers(StreamName::EventsDead).await?;
-        desk.append(poison("poison")).await?;
-        let (_mail, mut reading) = desk.reader("mail").await?;
-        let delivery = desk.expect(&mut reading, "poison").await?;
-        desk.nak(delivery, None).await?;
-        desk.terminate(&mut reading, "poison", reason.clone()).await?;
+        let fixture = context.durable().await?;
+        let (_controller, mut dead) = fixture.controllers(StreamName::EventsDead).await?;
+        fixture.append_event(poison("poison")).await?;
+        let (_mail, mut reading) = fixture.reader("mail").await?;
+        let delivery = fixture.expect(&mut reading, "poison").await?;
+        fixture.nak(delivery, None).await?;
+        fixture.terminate(&mut reading, "poison", reason.clone()).await?;
         let expected = Expected::first("2", kind, Some(reason.as_str()));
-        desk.expect_dead(stage, &mut dead, expected).await?;
+        fixture.expect_dead(context, &mut dead, expected).await?;
     }
     Ok(())
 }
 
-async fn dead_letters_stay_empty(stage: &Stage<'_>) -> Verdict {
-    let desk = Desk::new(stage).await?;
-    desk.append_all(&["1", "2"]).await?;
-    let (_mail, mut reading) = desk.reader("mail").await?;
-    desk.terminate(&mut reading, "1", Reason::new("no use")).await?;
-    desk.fail_thrice(&mut reading, "2").await?;
-    desk.expect_only_the_sentinel(&mut reading).await?;
-    let (_controller, mut dead) = desk.controllers(StreamName::EventsDead).await?;
-    let none = desk.expect_no_more_dead(&mut dead).await;
+async fn dead_letters_stay_empty(context: &Context<'_>) -> CaseResult {
+    let fixture = context.durable().await?;
+    fixture.append_all(&["1", "2"]).await?;
+    let (_mail, mut reading) = fixture.reader("mail").await?;
+    fixture.terminate(&mut reading, "1", Reason::new("no use")).await?;
+    fixture.fail_thrice(&mut reading, "2").await?;
+    fixture.expect_only_the_sentinel(&mut reading).await?;
+    let (_controller, mut dead) = fixture.controllers(StreamName::EventsDead).await?;
+    let none = fixture.expect_no_more_dead(&mut dead).await;
     none.map_err(|why| Failure::new(format!("DeadLetters is not declared: {why}")))
 }

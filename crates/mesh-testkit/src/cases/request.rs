@@ -4,17 +4,16 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use mesh_core::identity::Responder;
 use mesh_core::message::{Headers, Message};
-use mesh_core::port::{
-    Call, Calls, Capability, Connection, ErrorKind, ServeOptions, TransportError,
-};
+use mesh_core::port::{Call, Calls, Capability, Connection, ErrorKind, ServeOptions};
 use mesh_core::subject::Filter;
 use mesh_core::topology::{Inbox, ReplyAddress};
 
-use super::publish::delicate;
-use super::publish_refused::too_large;
+use super::publish::{delicate, too_large};
+use crate::context::{
+    Attempt, Case, CaseResult, Context, Failure, Fixture, case, closed, ensure, ensure_eq, refused,
+    same, text, unsupported,
+};
 use crate::fixtures::{message, module, module_name, permissions, subject, tool};
-use crate::suite::scene::{closed, refused, same, text, unsupported};
-use crate::suite::{Case, Failure, Scene, Stage, Verdict, case, ensure, ensure_eq};
 
 pub(super) const CASES: &[Case] = &[
     case!(request_is_answered, else requests_are_unsupported),
@@ -31,19 +30,19 @@ pub(super) const CASES: &[Case] = &[
 
 /// The module `mail` serving its tool `send`, and the module `crm` that calls it.
 pub(super) struct Counter {
-    pub(super) scene: Scene,
+    pub(super) fixture: Fixture,
     pub(super) mail: Connection,
     pub(super) calls: Calls,
     pub(super) crm: Connection,
 }
 
 impl Counter {
-    pub(super) async fn open(stage: &Stage<'_>) -> Result<Self, Failure> {
-        let scene = stage.live().await?;
-        let mail = scene.join("mail").await?;
-        let calls = scene.serve(&mail).await?;
-        let crm = scene.join("crm").await?;
-        Ok(Self { scene, mail, calls, crm })
+    pub(super) async fn open(context: &Context<'_>) -> Result<Self, Failure> {
+        let fixture = context.live().await?;
+        let mail = fixture.join("mail").await?;
+        let calls = fixture.serve(&mail).await?;
+        let crm = fixture.join("crm").await?;
+        Ok(Self { fixture, mail, calls, crm })
     }
 
     /// Asks, and meanwhile has the next call answered by `answer`.
@@ -53,11 +52,11 @@ impl Counter {
         answer: impl FnOnce(Call) -> F + Send,
     ) -> Result<Message, Failure>
     where
-        F: Future<Output = Verdict> + Send,
+        F: Future<Output = CaseResult> + Send,
     {
-        let asking = self.scene.ask(&self.crm, question, self.scene.patience());
+        let asking = self.fixture.ask(&self.crm, question, self.fixture.timeout);
         let answering = async {
-            let call = self.scene.hear(&mut self.calls).await?;
+            let call = self.fixture.receive(&mut self.calls).await?;
             answer(call).await
         };
         let (asked, answered) = tokio::join!(asking, answering);
@@ -66,19 +65,15 @@ impl Counter {
     }
 }
 
-impl Scene {
+impl Fixture {
     /// Serves the tool `send` of the module `mail`.
     pub(super) async fn serve(&self, connection: &Connection) -> Result<Calls, Failure> {
         Ok(self.try_serve(connection, tool("mail", "send").into()).await??)
     }
 
-    pub(super) async fn try_serve(
-        &self,
-        connection: &Connection,
-        place: Filter,
-    ) -> Result<Result<Calls, TransportError>, Failure> {
+    pub(super) async fn try_serve(&self, connection: &Connection, place: Filter) -> Attempt<Calls> {
         let serving = connection.requests()?.serve(place, ServeOptions::default());
-        self.soon("serve", serving).await
+        self.within("serve", serving).await
     }
 
     /// Asks the module `mail`.
@@ -87,7 +82,7 @@ impl Scene {
         connection: &Connection,
         question: Message,
         timeout: Duration,
-    ) -> Result<Result<Message, TransportError>, Failure> {
+    ) -> Attempt<Message> {
         let mail = Responder::Module(module_name("mail"));
         self.ask_of(mail, connection, question, timeout).await
     }
@@ -98,9 +93,9 @@ impl Scene {
         connection: &Connection,
         question: Message,
         timeout: Duration,
-    ) -> Result<Result<Message, TransportError>, Failure> {
+    ) -> Attempt<Message> {
         let asking = connection.requests()?.request(responder, question, timeout);
-        self.soon("an answer", asking).await
+        self.within("an answer", asking).await
     }
 }
 
@@ -109,8 +104,8 @@ pub(super) fn call(body: &str) -> Message {
     Message::new(tool("mail", "send"), body.to_owned())
 }
 
-async fn request_is_answered(stage: &Stage<'_>) -> Verdict {
-    let mut counter = Counter::open(stage).await?;
+async fn request_is_answered(context: &Context<'_>) -> CaseResult {
+    let mut counter = Counter::open(context).await?;
     let messages = delicate("mesh.tools.mail.send");
     for (question, answer) in messages.iter().zip(messages.iter().rev()) {
         let (headers, payload) = (answer.headers().clone(), answer.payload().clone());
@@ -126,18 +121,18 @@ async fn request_is_answered(stage: &Stage<'_>) -> Verdict {
     Ok(())
 }
 
-async fn requests_are_unsupported(stage: &Stage<'_>) -> Verdict {
-    let scene = stage.live().await?;
-    let crm = scene.join("crm").await?;
+async fn requests_are_unsupported(context: &Context<'_>) -> CaseResult {
+    let fixture = context.live().await?;
+    let crm = fixture.join("crm").await?;
     if crm.requests().is_err() {
         return Ok(());
     }
-    let result = scene.ask(&crm, call("1"), scene.patience()).await?;
+    let result = fixture.ask(&crm, call("1"), fixture.timeout).await?;
     unsupported(result, Capability::Requests)
 }
 
-async fn request_reply_address_names_caller_and_responder(stage: &Stage<'_>) -> Verdict {
-    let mut counter = Counter::open(stage).await?;
+async fn request_reply_address_names_caller_and_responder(context: &Context<'_>) -> CaseResult {
+    let mut counter = Counter::open(context).await?;
     let responder = Responder::Module(module_name("mail"));
     let inbox = Inbox::of(counter.crm.principal()).filter();
     let mut seen = Vec::new();
@@ -157,48 +152,48 @@ async fn request_reply_address_names_caller_and_responder(stage: &Stage<'_>) -> 
     Ok(())
 }
 
-async fn request_to_nobody_is_no_responders(stage: &Stage<'_>) -> Verdict {
-    let scene = stage.live().await?;
-    let crm = scene.join("crm").await?;
-    let long = scene.patience() * 10;
-    let result = scene.ask(&crm, call("1"), long).await?;
+async fn request_to_nobody_is_no_responders(context: &Context<'_>) -> CaseResult {
+    let fixture = context.live().await?;
+    let crm = fixture.join("crm").await?;
+    let long = fixture.timeout * 10;
+    let result = fixture.ask(&crm, call("1"), long).await?;
     refused(result, ErrorKind::NoResponders, "asking nobody")
 }
 
-async fn request_without_an_answer_times_out(stage: &Stage<'_>) -> Verdict {
-    let mut counter = Counter::open(stage).await?;
+async fn request_without_an_answer_times_out(context: &Context<'_>) -> CaseResult {
+    let mut counter = Counter::open(context).await?;
     let clock = counter.crm.clock();
     let begin = clock.monotonic();
-    let scene = &counter.scene;
-    let asking = scene.ask(&counter.crm, call("1"), scene.span);
-    let holding = scene.hear(&mut counter.calls);
-    let (asked, held) = tokio::join!(scene.passing("an answer", asking), holding);
+    let fixture = &counter.fixture;
+    let asking = fixture.ask(&counter.crm, call("1"), fixture.span);
+    let holding = fixture.receive(&mut counter.calls);
+    let (asked, held) = tokio::join!(fixture.passing("an answer", asking), holding);
     let result = asked??;
     let waited = clock.monotonic().saturating_sub(begin);
     refused(result, ErrorKind::TimedOut, "asking without an answer")?;
-    ensure!(waited >= scene.span, "it timed out after {waited:?}");
+    ensure!(waited >= fixture.span, "it timed out after {waited:?}");
     drop(held);
     Ok(())
 }
 
-async fn request_to_a_denied_subject_is_denied(stage: &Stage<'_>) -> Verdict {
-    let counter = Counter::open(stage).await?;
-    let scene = &counter.scene;
+async fn request_to_a_denied_subject_is_denied(context: &Context<'_>) -> CaseResult {
+    let counter = Counter::open(context).await?;
+    let fixture = &counter.fixture;
     let log = module("n1", "log");
     let may = permissions(&log, &["mesh.tools.shop.>"], &[]);
-    let log = scene.dial(log, Some(may)).await?;
-    let long = scene.patience() * 10;
-    let result = scene.ask(&log, call("1"), long).await?;
+    let log = fixture.connect(log, Some(may)).await?;
+    let long = fixture.timeout * 10;
+    let result = fixture.ask(&log, call("1"), long).await?;
     refused(result, ErrorKind::Denied, "asking where it is denied")
 }
 
-async fn request_over_the_limit_is_too_large(stage: &Stage<'_>) -> Verdict {
-    let mut counter = Counter::open(stage).await?;
+async fn request_over_the_limit_is_too_large(context: &Context<'_>) -> CaseResult {
+    let mut counter = Counter::open(context).await?;
     let limits = *counter.crm.transport().capabilities().limits();
     for question in too_large("mesh.tools.mail.send", &limits) {
-        let scene = &counter.scene;
-        let long = scene.patience() * 10;
-        let result = scene.ask(&counter.crm, question, long).await?;
+        let fixture = &counter.fixture;
+        let long = fixture.timeout * 10;
+        let result = fixture.ask(&counter.crm, question, long).await?;
         refused(result, ErrorKind::TooLarge, "a question over a limit")?;
     }
     counter.ask(call("1"), echo).await?;
@@ -206,17 +201,17 @@ async fn request_over_the_limit_is_too_large(stage: &Stage<'_>) -> Verdict {
 }
 
 /// Answers with what was asked.
-pub(super) async fn echo(call: Call) -> Verdict {
+pub(super) async fn echo(call: Call) -> CaseResult {
     let payload = call.message().payload().clone();
     Ok(call.answer(Headers::default(), payload).await?)
 }
 
-async fn request_answers_are_not_mixed_up(stage: &Stage<'_>) -> Verdict {
-    let mut counter = Counter::open(stage).await?;
-    let (scene, crm) = (&counter.scene, &counter.crm);
+async fn request_answers_are_not_mixed_up(context: &Context<'_>) -> CaseResult {
+    let mut counter = Counter::open(context).await?;
+    let (fixture, crm) = (&counter.fixture, &counter.crm);
     let asking = (0..20).map(|number| async move {
         let body = number.to_string();
-        let answer = scene.ask(crm, call(&body), scene.patience()).await??;
+        let answer = fixture.ask(crm, call(&body), fixture.timeout).await??;
         ensure_eq!(text(&answer), body, "the answer");
         Ok::<_, Failure>(())
     });
@@ -224,7 +219,7 @@ async fn request_answers_are_not_mixed_up(stage: &Stage<'_>) -> Verdict {
     let answering = async {
         let mut held = Vec::new();
         for _ in 0..20 {
-            held.push(scene.hear(calls).await?);
+            held.push(fixture.receive(calls).await?);
         }
         while let Some(call) = held.pop() {
             echo(call).await?;
@@ -236,12 +231,12 @@ async fn request_answers_are_not_mixed_up(stage: &Stage<'_>) -> Verdict {
     asked.into_iter().collect()
 }
 
-async fn request_late_answer_reaches_nobody(stage: &Stage<'_>) -> Verdict {
-    let mut counter = Counter::open(stage).await?;
-    let scene = &counter.scene;
-    let asking = scene.ask(&counter.crm, call("early"), scene.span);
-    let holding = scene.hear(&mut counter.calls);
-    let (asked, held) = tokio::join!(scene.passing("an answer", asking), holding);
+async fn request_late_answer_reaches_nobody(context: &Context<'_>) -> CaseResult {
+    let mut counter = Counter::open(context).await?;
+    let fixture = &counter.fixture;
+    let asking = fixture.ask(&counter.crm, call("early"), fixture.span);
+    let holding = fixture.receive(&mut counter.calls);
+    let (asked, held) = tokio::join!(fixture.passing("an answer", asking), holding);
     refused(asked??, ErrorKind::TimedOut, "asking without an answer")?;
     let late = held?;
     let answer = counter
@@ -255,20 +250,20 @@ async fn request_late_answer_reaches_nobody(stage: &Stage<'_>) -> Verdict {
     Ok(())
 }
 
-async fn request_with_its_own_reply_address_is_invalid(stage: &Stage<'_>) -> Verdict {
-    let counter = Counter::open(stage).await?;
-    let scene = &counter.scene;
+async fn request_with_its_own_reply_address_is_invalid(context: &Context<'_>) -> CaseResult {
+    let counter = Counter::open(context).await?;
+    let fixture = &counter.fixture;
     let mine = "_INBOX.crm.n1.mail.00112233445566778899aabbccddeeff";
     let question = call("1").with_reply(subject(mine));
-    let result = scene.ask(&counter.crm, question, scene.patience() * 10);
+    let result = fixture.ask(&counter.crm, question, fixture.timeout * 10);
     refused(result.await?, ErrorKind::Invalid, "a reply address")
 }
 
-async fn request_after_close_is_closed(stage: &Stage<'_>) -> Verdict {
-    let scene = stage.live().await?;
-    let crm = scene.join("crm").await?;
-    scene.close(&crm).await?;
+async fn request_after_close_is_closed(context: &Context<'_>) -> CaseResult {
+    let fixture = context.live().await?;
+    let crm = fixture.join("crm").await?;
+    fixture.close(&crm).await?;
     let question = message("mesh.tools.mail.send", "1");
-    let result = scene.ask(&crm, question, scene.patience()).await?;
+    let result = fixture.ask(&crm, question, fixture.timeout).await?;
     closed(result, "request")
 }

@@ -1,42 +1,33 @@
-//! Random steps on two brokers at once, which must look the same: what each call answers, what each
-//! reader is given, what is left, and what became a dead letter.
+//! Randomized testing of a broker against an oracle: either a second broker or the [`model`].
 //!
-//! The [`model`](crate::model) says what a broker may do; here the brokers say it of each other. An
-//! adapter's author runs its server beside the durable broker in the process, whose outcomes the model
-//! has checked: whatever the two do differently is a mistake of one of them, or a freedom that the
-//! contract has to name.
+//! [`compare`] and [`compare_live`] run the same operations on two brokers, usually an adapter and the
+//! in-memory durable broker. Results, deliveries, counts and dead letters must be equal. A difference is a
+//! bug in one of them, or a freedom that the port contract should document.
 //!
-//! The steps leave a broker no choice that can be seen. A reader takes all that its consumer is owed,
-//! so it doesn't matter what comes first; two readers of a consumer, or two members of a group, are
-//! looked at as one. What the contract leaves open is not compared:
+//! After each operation, both brokers are polled until they are idle and equal, or until the harness's
+//! [timeout](crate::suite::Harness::patience) expires. The contract leaves the following open, so it is not
+//! compared:
 //!
-//! - which reader or member gets a message;
-//! - whether a live subscriber hears an append that is refused or a duplicate;
-//! - when a message is given up whose last try is over and whose consumer nobody reads: at the latest
-//!   when somebody does;
-//! - who asked, which not every broker proves;
-//! - bytes and times.
-//!
-//! Nothing is timed but spans that the steps themselves wait for. After each step both brokers are
-//! looked at until they have come to rest and look the same, or the [patience](crate::suite::Harness::patience)
-//! of the harnesses is over.
+//! - which reader of a consumer or member of a queue group gets a message;
+//! - whether a subscriber receives an append that is rejected or a duplicate;
+//! - when a message is dead-lettered if its consumer has no reader;
+//! - the identity of a caller, sizes and times.
 
-mod difference;
-mod drive;
+mod driver;
 mod durable;
 mod live;
-mod seen;
+pub mod model;
+mod oracle;
 
 use mesh_core::port::Capability;
 
-pub use difference::Difference;
-pub use durable::{Last, Place, Step, Why};
-pub use live::{Answering, LiveStep, Manner};
+pub use driver::Difference;
+pub use durable::{ExpectedLast, Operation, Target};
+pub use live::{LiveOperation, PublishMode, ReplyMode};
 
-use crate::suite::Harness;
-use drive::Needs;
+use crate::harness::Harness;
 
-/// What both brokers must promise for [`compare`]. What else both promise is compared too.
+/// The capabilities that [`compare`] requires. Others are compared if both brokers have them.
 pub const NEEDS: [Capability; 4] = [
     Capability::DurableConsumers,
     Capability::Deduplication,
@@ -44,27 +35,28 @@ pub const NEEDS: [Capability; 4] = [
     Capability::DelayedNak,
 ];
 
-/// Does `steps` on a fresh bed of each harness, on streams and durable consumers.
+/// Runs operations on streams and durable consumers against a new broker of each harness.
 ///
 /// # Errors
-/// The first [`Difference`].
+/// Returns the first [`Difference`].
 pub async fn compare(
     first: &dyn Harness,
     second: &dyn Harness,
-    steps: &[Step],
+    operations: &[Operation],
 ) -> Result<(), Difference> {
-    drive::run::<durable::Durable>(Needs(&NEEDS), [first, second], steps).await
+    let mode = durable::Mode::Differential { expires: operations.contains(&Operation::Expire) };
+    driver::run::<durable::Durable>(&NEEDS, &[first, second], mode, operations).await
 }
 
-/// The same on live messages and requests. Steps that need what one of the two does not promise do
-/// nothing.
+/// Runs publish/subscribe and request operations against a new broker of each harness. Operations that
+/// either broker does not support are skipped.
 ///
 /// # Errors
-/// The first [`Difference`].
+/// Returns the first [`Difference`].
 pub async fn compare_live(
     first: &dyn Harness,
     second: &dyn Harness,
-    steps: &[LiveStep],
+    operations: &[LiveOperation],
 ) -> Result<(), Difference> {
-    drive::run::<live::Live>(Needs(&[]), [first, second], steps).await
+    driver::run::<live::Live>(&[], &[first, second], (), operations).await
 }

@@ -52,13 +52,14 @@
 //! # }
 //! ```
 //!
-//! An assertion that fails shows the way of the message, each step with the virtual time, who and what:
+//! An assertion that fails prints the trace of the event, with the virtual time and actor of each entry:
 //!
 //! ```text
-//! shop.order.placed 019b76da-e800-7… was handled by nobody; expected: audit, mail
+//! handled by: none; expected: audit, mail
+//! shop.order.placed 019b76da-e800-7…
 //!   0.000 s  shop on n1  published, EVENTS 2
-//!   0.000 s  mail on n1  given, try 1 of 5
-//!   0.000 s  mail on n1  put back, again after 1s
+//!   0.000 s  mail on n1  delivered, attempt 1 of 5
+//!   0.000 s  mail on n1  retry in 1s
 //!   …
 //!   audit on n1 consumes it and is not running in this test
 //! ```
@@ -74,15 +75,10 @@
 pub mod beds;
 
 mod files;
-mod record;
 mod settled;
-mod tap;
 mod test_mesh;
-mod way;
 
 pub use files::{RaiseError, user};
 pub use mesh_control::compose::Source;
-pub use record::{Step, What};
-pub use settled::Settled;
+pub use settled::{EventTrace, Settled};
 pub use test_mesh::TestMesh;
-pub use way::Way;

@@ -1,224 +1,318 @@
-use std::fmt;
-use std::sync::Arc;
+//! Queries and assertions on the event log of a [`TestMesh`](super::TestMesh).
 
+use std::collections::BTreeSet;
+use std::fmt::{self, Display};
+
+use mesh_core::dead_letter::{DeadLetter, DeadReason};
 use mesh_core::event::EventId;
 use mesh_core::identity::Instance;
 use mesh_core::manifest::Mesh;
-use mesh_core::port::{ErrorKind, Operation, TransportError};
+use mesh_core::port::{ErrorKind, TransportError, Verdict};
 use mesh_core::tool::ToolFailure;
 use mesh_core::topology::MeshSubject;
 
-use super::record::{Step, What};
-use super::test_mesh::fail;
-use super::way::Way;
+use crate::trace::{RequestOutcome, TraceEvent, TraceKind};
 
-/// What had become of everything when the mesh [settled](super::TestMesh::settle): each event's [`Way`], what was
-/// refused, what was asked and answered. As text it is every step of every message.
+/// The history of a mesh up to a call of [`settle`](super::TestMesh::settle). `Display` prints all of it.
 #[derive(Debug, Clone)]
 pub struct Settled {
-    steps: Vec<Step>,
-    waiting: Vec<Waiting>,
-    mesh: Arc<Mesh>,
+    pub(super) steps: Vec<TraceEvent>,
+    pub(super) backlogs: Vec<Backlog>,
+    pub(super) mesh: Mesh,
 }
 
-/// What a module has yet to settle.
+/// The unsettled events of a module instance that has any.
 #[derive(Debug, Clone)]
-pub(super) struct Waiting {
+pub(super) struct Backlog {
     pub(super) instance: Instance,
-    pub(super) owed: u64,
-    /// Somebody reads, or holds something.
-    pub(super) runs: bool,
+    pub(super) pending: u64,
+    pub(super) is_running: bool,
 }
 
 impl Settled {
-    pub(super) fn new(steps: Vec<Step>, waiting: Vec<Waiting>, mesh: Arc<Mesh>) -> Self {
-        Self { steps, waiting, mesh }
-    }
-
-    /// Everything that happened since the mesh was raised, in its order.
+    /// Returns every log entry, oldest first.
     #[must_use]
-    pub fn steps(&self) -> &[Step] {
+    pub fn steps(&self) -> &[TraceEvent] {
         &self.steps
     }
 
-    /// The way of the event with this id.
+    /// Returns the trace of the event with this ID.
     #[must_use]
-    pub fn event(&self, id: &EventId) -> Way<'_> {
-        Way::new(id.as_str(), &self.steps, self.asleep(), &self.mesh)
+    pub fn event(&self, id: &EventId) -> EventTrace<'_> {
+        let steps =
+            self.steps.iter().filter(|step| step.key.as_ref().is_some_and(|key| key.id == *id));
+        EventTrace { id: id.clone(), steps: steps.collect(), settled: self }
     }
 
-    /// The ways of all events of this name, `shop.order.placed`, as they were published; of every event for `>`.
+    /// Returns the traces of all events with a name such as `shop.order.placed`, in publishing order.
+    /// The name `>` selects every event.
     #[must_use]
-    pub fn events(&self, name: &str) -> Vec<Way<'_>> {
-        let mut ids: Vec<&str> = Vec::new();
-        for step in &self.steps {
-            let published = matches!(step.what, What::Published { duplicate: false, .. });
-            if let (true, Some(id)) =
-                (published && (name == ">" || event_of(step).as_deref() == Some(name)), &step.id)
-            {
-                ids.push(id);
-            }
-        }
-        ids.into_iter().map(|id| Way::new(id, &self.steps, self.asleep(), &self.mesh)).collect()
+    pub fn events(&self, name: &str) -> Vec<EventTrace<'_>> {
+        let published = self.steps.iter().filter(|step| {
+            matches!(step.kind, TraceKind::Appended(appended) if !appended.duplicate)
+                && (name == ">" || is_named(step, name))
+        });
+        published.filter_map(|step| Some(self.event(&step.key.as_ref()?.id))).collect()
     }
 
-    /// The way of the only event of this name.
+    /// Returns the trace of the only event with this name.
     ///
     /// # Panics
-    /// If there were none or several.
+    /// Panics unless there is exactly one.
     #[track_caller]
     #[must_use]
-    pub fn only(&self, name: &str) -> Way<'_> {
-        let mut ways = self.events(name);
-        match (ways.pop(), ways.len()) {
-            (Some(way), 0) => way,
-            (None, _) => fail(&format!("no {name} was published\n{self}")),
-            (_, more) => fail(&format!("{} of {name} were published\n{self}", more + 1)),
-        }
+    pub fn only(&self, name: &str) -> EventTrace<'_> {
+        let mut traces = self.events(name);
+        assert!(traces.len() == 1, "{name} was published {} times\n{self}", traces.len());
+        traces.remove(0)
     }
 
-    /// What the brokers refused, in its order: what was tried, and why not.
-    pub fn refused(&self) -> impl Iterator<Item = (&Step, &TransportError)> {
-        self.steps.iter().filter_map(|step| match &step.what {
-            What::Refused(error) => Some((step, error)),
-            _ => None,
-        })
+    /// Returns the port operations that failed, oldest first.
+    pub fn refused(&self) -> impl Iterator<Item = (&TraceEvent, &TransportError)> {
+        self.steps.iter().filter_map(|step| Some((step, step.error()?)))
     }
 
-    /// How the calls of this tool, `mail.count`, were answered: nothing for an answer, or how the tool failed.
-    /// A call that no tool answered is among what is [refused](Self::refused).
+    /// Returns one item per reply of a tool such as `mail.count`: `None` for success, or the tool's failure.
+    /// Requests without a reply are in [`refused`](Self::refused).
     #[must_use]
     pub fn answers(&self, tool: &str) -> Vec<Option<&ToolFailure>> {
-        let answers = self.steps.iter().filter(|step| tool_of(step).as_deref() == Some(tool));
-        answers
-            .filter_map(|step| match &step.what {
-                What::Answered { failure } => Some(failure.as_ref()),
+        let replies = self.steps.iter().filter(|step| is_named(step, tool)).filter_map(|step| {
+            match &step.kind {
+                TraceKind::RequestCompleted { outcome: RequestOutcome::Reply(failure), .. } => {
+                    Some(failure.as_ref())
+                }
                 _ => None,
-            })
-            .collect()
+            }
+        });
+        replies.collect()
     }
 
-    /// Somebody was denied exactly this: `shop.order.cancelled` to publish, or `mail.count` to call.
+    /// Asserts that permission was denied for an event or tool, such as `shop.order.cancelled`.
     ///
     /// # Panics
-    /// If nobody was.
+    /// Panics otherwise.
     #[track_caller]
-    pub fn assert_denied(&self, what: &str) {
-        let denied = |(step, error): (&Step, &TransportError)| {
-            let about = match error.operation() {
-                Operation::Request => tool_of(step),
-                _ => event_of(step),
-            };
-            error.kind() == ErrorKind::Denied && about.as_deref() == Some(what)
-        };
-        if !self.refused().any(denied) {
-            fail(&format!("nobody was denied {what}\n{self}"));
-        }
+    pub fn assert_denied(&self, name: &str) {
+        let denied = self
+            .refused()
+            .any(|(step, error)| error.kind() == ErrorKind::Denied && is_named(step, name));
+        assert!(denied, "{name} was never denied\n{self}");
     }
 
-    /// This tool was asked, and each answer was one: no failure, no refusal.
+    /// Asserts that a tool was called and that every call succeeded.
     ///
     /// # Panics
-    /// If not.
+    /// Panics otherwise.
     #[track_caller]
     pub fn assert_answered(&self, tool: &str) {
-        let answers = self.answers(tool);
-        let asked = self.steps.iter().filter(|step| {
-            matches!(step.what, What::Asked) && tool_of(step).as_deref() == Some(tool)
-        });
-        let (asked, good) = (asked.count(), answers.iter().filter(|f| f.is_none()).count());
-        if asked == 0 || good != asked {
-            fail(&format!("{tool} was asked {asked} times and answered {good} times\n{self}"));
-        }
+        let is_request = |step: &&TraceEvent| {
+            matches!(step.kind, TraceKind::RequestSent { .. }) && is_named(step, tool)
+        };
+        let sent = self.steps.iter().filter(is_request).count();
+        let succeeded = self.answers(tool).iter().filter(|failure| failure.is_none()).count();
+        assert!(
+            sent > 0 && sent == succeeded,
+            "{succeeded} of {sent} calls of {tool} succeeded\n{self}"
+        );
     }
 
-    /// All went well: nothing was refused, put back or given up, no tool failed, and nothing waits.
+    /// Asserts that nothing failed, was retried or dead-lettered, and that nothing is pending.
     ///
     /// # Panics
-    /// If something was.
+    /// Panics otherwise.
     #[track_caller]
     pub fn assert_quiet(&self) {
-        let bad = self.steps.iter().find(|step| {
-            let What::Answered { failure } = &step.what else {
-                return !matches!(
-                    step.what,
-                    What::Published { .. }
-                        | What::Given { .. }
-                        | What::Handled { .. }
-                        | What::Asked
-                        | What::Called
-                );
+        for step in &self.steps {
+            let ok = match &step.kind {
+                TraceKind::Settled { verdict, error, .. } => {
+                    *verdict == Verdict::Ack && error.is_none()
+                }
+                TraceKind::RequestCompleted { outcome, .. } => {
+                    matches!(outcome, RequestOutcome::Reply(None) | RequestOutcome::Cancelled)
+                }
+                TraceKind::Failed(_) | TraceKind::Released { .. } | TraceKind::DeadLettered(_) => {
+                    false
+                }
+                _ => true,
             };
-            failure.is_some()
-        });
-        if let Some(step) = bad {
-            fail(&format!("not all went well:\n{step}\nof all that happened:\n{self}"));
+            assert!(ok, "unexpected failure:\n{step}\nfull log:\n{self}");
         }
-        if self.waiting.iter().any(|waiting| waiting.owed > 0) {
-            fail(&format!("something waits\n{self}"));
-        }
-    }
-
-    /// Who is not running in this test, and has something that waits.
-    fn asleep(&self) -> impl Iterator<Item = &Instance> + Clone {
-        self.waiting.iter().filter(|w| !w.runs && w.owed > 0).map(|w| &w.instance)
-    }
-
-    /// Why it is not settled.
-    pub(super) fn unsettled(&self, open_calls: usize) -> String {
-        let mut why = String::from("the mesh does not settle:\n");
-        for waiting in self.waiting.iter().filter(|waiting| waiting.runs && waiting.owed > 0) {
-            why.push_str(&format!("  {} has {} unsettled\n", waiting.instance, waiting.owed));
-        }
-        if open_calls > 0 {
-            why.push_str(&format!("  calls without an answer: {open_calls}\n"));
-        }
-        why.push_str("does a handler wait for something that is not on the mesh's clock?\n");
-        why + &self.to_string()
+        assert!(self.backlogs.is_empty(), "events are pending\n{self}");
     }
 }
 
-impl fmt::Display for Settled {
+impl Display for Settled {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        for way in self.events(">") {
-            writeln!(f, "{way}")?;
+        for trace in self.events(">") {
+            writeln!(f, "{trace}")?;
         }
-        for step in self.steps.iter().filter(|step| step.id.is_none()) {
-            let about = step.subject.as_ref().map_or("", |subject| subject.as_str());
-            writeln!(f, "{step}  {about}")?;
+        for step in self.steps.iter().filter(|step| step.key.is_none() || step.error().is_some()) {
+            writeln!(
+                f,
+                "{step}  {}",
+                step.subject.as_ref().map_or("", |subject| subject.as_str())
+            )?;
         }
-        for waiting in self.waiting.iter().filter(|waiting| waiting.owed > 0) {
-            let runs = if waiting.runs { "" } else { " and is not running in this test" };
-            writeln!(f, "{} has {} waiting{runs}", waiting.instance, waiting.owed)?;
+        for Backlog { instance, pending, is_running } in &self.backlogs {
+            let note = if *is_running { "" } else { " and is not running in this test" };
+            writeln!(f, "{instance} has {pending} pending events{note}")?;
         }
         Ok(())
     }
 }
 
-/// `shop.order.placed`, where it is an event.
-pub(super) fn event_of(step: &Step) -> Option<String> {
-    match step.subject.as_ref().and_then(|subject| MeshSubject::parse(subject).ok())? {
-        MeshSubject::Event { module, event } | MeshSubject::Replay { module, event, .. } => {
-            Some(format!("{module}.{event}"))
-        }
-        _ => None,
+/// Returns whether the entry concerns the event or tool with this qualified name.
+fn is_named(step: &TraceEvent, name: &str) -> bool {
+    match step.subject.as_ref().map(MeshSubject::parse) {
+        Some(Ok(
+            MeshSubject::Event { module, event } | MeshSubject::Replay { module, event, .. },
+        )) => format!("{module}.{event}") == name,
+        Some(Ok(MeshSubject::Tool { module, tool })) => format!("{module}.{tool}") == name,
+        _ => false,
     }
 }
 
-/// `mail.count`, where it is a call.
-fn tool_of(step: &Step) -> Option<String> {
-    match step.subject.as_ref().and_then(|subject| MeshSubject::parse(subject).ok())? {
-        MeshSubject::Tool { module, tool } => Some(format!("{module}.{tool}")),
-        _ => None,
+/// The log entries of one event. `Display` prints them.
+///
+/// Methods identify a module as `mail`, or as `mail on n1` for a single node.
+#[derive(Debug, Clone)]
+pub struct EventTrace<'a> {
+    id: EventId,
+    steps: Vec<&'a TraceEvent>,
+    settled: &'a Settled,
+}
+
+impl<'a> EventTrace<'a> {
+    /// Returns the event ID.
+    #[must_use]
+    pub fn id(&self) -> &str {
+        self.id.as_str()
+    }
+
+    /// Returns the entries, oldest first.
+    pub fn steps(&self) -> impl Iterator<Item = &'a TraceEvent> + '_ {
+        self.steps.iter().copied()
+    }
+
+    /// Returns the instances to which the event was delivered.
+    #[must_use]
+    pub fn reached(&self) -> BTreeSet<Instance> {
+        self.actors(|kind| matches!(kind, TraceKind::Delivered { .. })).collect()
+    }
+
+    /// Returns the instances that acknowledged the event.
+    #[must_use]
+    pub fn handled(&self) -> BTreeSet<Instance> {
+        self.actors(|kind| matches!(kind, TraceKind::Settled { verdict: Verdict::Ack, .. }))
+            .collect()
+    }
+
+    /// Returns the instances that consume the event according to their manifests.
+    #[must_use]
+    pub fn declared(&self) -> BTreeSet<Instance> {
+        let key = self.steps().find_map(|step| step.key.as_ref());
+        key.iter().flat_map(|key| self.settled.mesh.consumers_of(&key.module, &key.name)).collect()
+    }
+
+    /// Returns the event's dead letters.
+    pub fn dead_letters(&self) -> impl Iterator<Item = &'a DeadLetter> + '_ {
+        self.steps().filter_map(dead_letter)
+    }
+
+    /// Returns the number of deliveries to `module`.
+    #[must_use]
+    pub fn attempts(&self, module: &str) -> usize {
+        let receivers = self.actors(|kind| matches!(kind, TraceKind::Delivered { .. }));
+        receivers.filter(|instance| is_module(instance, module)).count()
+    }
+
+    fn actors(&self, select: fn(&TraceKind) -> bool) -> impl Iterator<Item = Instance> + '_ {
+        self.steps().filter(move |step| select(&step.kind)).filter_map(TraceEvent::instance)
+    }
+
+    /// Returns the event's consumers that have a backlog but are not running.
+    fn stopped(&self) -> BTreeSet<Instance> {
+        let stopped = self.settled.backlogs.iter().filter(|backlog| !backlog.is_running);
+        &stopped.map(|backlog| backlog.instance.clone()).collect::<BTreeSet<_>>() & &self.declared()
+    }
+
+    /// Asserts that exactly these modules handled the event.
+    ///
+    /// # Panics
+    /// Panics otherwise.
+    #[track_caller]
+    pub fn assert_handled_by(&self, modules: &[&str]) {
+        let handled = self.handled();
+        let ok = handled.iter().all(|one| modules.iter().any(|module| is_module(one, module)))
+            && modules.iter().all(|module| handled.iter().any(|one| is_module(one, module)));
+        assert!(ok, "handled by: {}; expected: {}\n{self}", list(handled), list(modules));
+    }
+
+    /// Asserts that the event was delivered to all of its running consumers and to no other module.
+    ///
+    /// # Panics
+    /// Panics otherwise.
+    #[track_caller]
+    pub fn assert_reached_its_consumers(&self) {
+        let (reached, declared) = (self.reached(), self.declared());
+        let ok = &reached | &self.stopped() == declared;
+        assert!(ok, "delivered to: {}; expected: {}\n{self}", list(reached), list(declared));
+    }
+
+    /// Asserts that the event was published but never delivered.
+    ///
+    /// # Panics
+    /// Panics otherwise.
+    #[track_caller]
+    pub fn assert_reached_nobody(&self) {
+        let published = self.steps().any(|step| matches!(step.kind, TraceKind::Appended(_)));
+        let reached = self.reached();
+        assert!(published && reached.is_empty(), "delivered to: {}\n{self}", list(reached));
+    }
+
+    /// Asserts that `module` has exactly one dead letter for the event, with this reason.
+    ///
+    /// # Panics
+    /// Panics otherwise.
+    #[track_caller]
+    pub fn assert_dead_at(&self, module: &str, reason: DeadReason) {
+        let steps =
+            self.steps().filter(|step| step.instance().is_some_and(|one| is_module(&one, module)));
+        let found: Vec<_> = steps.filter_map(dead_letter).map(|letter| letter.reason).collect();
+        assert!(
+            found == [reason],
+            "dead letters at {module}: {}; expected: {reason}\n{self}",
+            list(found)
+        );
     }
 }
 
-/// Who did or suffered it, where that is a module.
-pub(super) fn instance_of(step: &Step) -> Option<Instance> {
-    match &step.who {
-        mesh_core::identity::Principal::Module { node, module } => {
-            Some(Instance { node: node.clone(), module: module.clone() })
+impl Display for EventTrace<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Some(key) = self.steps().find_map(|step| step.key.as_ref()) else {
+            return write!(f, "unknown event {}", self.id);
+        };
+        write!(f, "{}.{} {}", key.module, key.name, key.id)?;
+        for step in &self.steps {
+            write!(f, "\n{step}")?;
         }
-        _ => None,
+        for instance in self.stopped() {
+            write!(f, "\n  {instance} consumes it and is not running in this test")?;
+        }
+        f.write_str(if self.declared().is_empty() { "\n  no module consumes it" } else { "" })
     }
+}
+
+fn dead_letter(step: &TraceEvent) -> Option<&DeadLetter> {
+    let TraceKind::DeadLettered(letter) = &step.kind else { return None };
+    Some(letter)
+}
+
+fn is_module(instance: &Instance, name: &str) -> bool {
+    instance.module.as_str() == name || instance.to_string() == name
+}
+
+fn list(items: impl IntoIterator<Item = impl Display>) -> String {
+    let items = items.into_iter().map(|item| item.to_string());
+    items.reduce(|all, item| format!("{all}, {item}")).unwrap_or_else(|| "none".to_owned())
 }

@@ -16,12 +16,11 @@ use mesh_transport_mem::{InMemoryDurableBroker, InMemoryMesh};
 use parking_lot::Mutex;
 
 use super::files::{self, RaiseError};
-use super::record::{Record, Step, What};
-use super::settled::{Settled, Waiting};
-use super::tap::{Tap, id_of, tapped};
-use crate::clock::{ManualClock, settle};
+use super::settled::{Backlog, Settled};
+use crate::clock::{ManualClock, run_ready_tasks};
 use crate::faults::{Faults, Plan};
 use crate::fixtures::{module_name, node};
+use crate::trace::{EventLog, TraceEvent, TraceKind};
 
 /// How far [`TestMesh::settle`] moves time before it says that something never ends.
 const LONGEST: Duration = Duration::from_secs(24 * 60 * 60);
@@ -31,14 +30,13 @@ const LONGEST: Duration = Duration::from_secs(24 * 60 * 60);
 #[derive(Debug)]
 pub struct TestMesh {
     clock: ManualClock,
-    raised: Duration,
     mesh: InMemoryMesh,
     composition: Composition,
-    record: Record,
+    log: EventLog,
     faults: Faults,
     brokers: Mutex<BTreeMap<Instance, Broker>>,
-    /// How many dead letters were told.
-    buried: Mutex<u64>,
+    /// The number of dead letters already in the log.
+    dead_letters: Mutex<u64>,
 }
 
 impl TestMesh {
@@ -69,14 +67,13 @@ impl TestMesh {
         let mesh = InMemoryMesh::raise_on(broker, composition.mesh().clone()).await?;
         mesh.reload(composition.users().iter().filter_map(files::user))?;
         Ok(Self {
-            raised: clock.monotonic(),
             clock,
             mesh,
             composition,
-            record: Record::default(),
+            log: EventLog::default(),
             faults: Faults::new(Plan::default()),
             brokers: Mutex::default(),
-            buried: Mutex::default(),
+            dead_letters: Mutex::default(),
         })
     }
 
@@ -84,7 +81,7 @@ impl TestMesh {
     /// record. Say so before the first broker is asked for.
     ///
     /// ```
-    /// use mesh_testkit::faults::{At, Fault, Plan, Rule};
+    /// use mesh_testkit::faults::Plan;
     /// # use mesh_testkit::mesh::{Source, TestMesh};
     ///
     /// # #[tokio::main(flavor = "current_thread")]
@@ -213,10 +210,7 @@ impl TestMesh {
     /// # Errors
     /// `Denied` for who has no user by the files.
     pub fn connect(&self, principal: Principal) -> Result<Connection, TransportError> {
-        let connection = self.faults.wrap(self.mesh.connect(principal.clone())?);
-        let clock: Arc<ManualClock> = Arc::new(self.clock.clone());
-        let record = self.record.clone();
-        Ok(tapped(&connection, &Tap { record, clock, raised: self.raised, who: principal }))
+        Ok(self.faults.wrap_logged(self.mesh.connect(principal)?, &self.log))
     }
 
     /// Lets everything that was begun come to its end, and says what became of it. Time moves as far as it must.
@@ -228,22 +222,24 @@ impl TestMesh {
         let until = self.clock.monotonic().saturating_add(LONGEST);
         loop {
             self.run_dry().await;
-            let waiting = self.waiting().await;
-            let open = self.record.open_calls();
-            if open == 0 && !waiting.iter().any(|waiting| waiting.runs && waiting.owed > 0) {
-                self.bury().await;
-                let mesh = Arc::new(self.composition.mesh().clone());
-                return Settled::new(self.record.steps(), waiting, mesh);
+            let backlogs = self.backlogs().await;
+            let requests = self.log.read(open_requests);
+            let is_idle = requests == 0 && !backlogs.iter().any(|backlog| backlog.is_running);
+            if let Some(due) = self.clock.next_due().filter(|due| !is_idle && *due <= until) {
+                self.clock.advance(due - self.clock.monotonic()).await;
+                continue;
             }
-            match self.clock.next_due().filter(|due| *due <= until) {
-                Some(due) => self.clock.advance(due - self.clock.monotonic()).await,
-                None => {
-                    self.bury().await;
-                    let mesh = Arc::new(self.composition.mesh().clone());
-                    let settled = Settled::new(self.record.steps(), waiting, mesh);
-                    fail(&settled.unsettled(open))
-                }
-            }
+            self.log_dead_letters().await;
+            let mut steps = self.log.read(<[_]>::to_vec);
+            // The entry with the result follows each of these.
+            steps.retain(|step| !matches!(step.kind, TraceKind::Appending));
+            let settled = Settled { steps, backlogs, mesh: self.composition.mesh().clone() };
+            assert!(
+                is_idle,
+                "the mesh does not settle ({requests} open requests); \
+                 is a handler waiting for something other than the mesh's clock?\n{settled}"
+            );
+            return settled;
         }
     }
 
@@ -272,57 +268,64 @@ impl TestMesh {
     /// Lets tasks run until nothing more happens at this time.
     async fn run_dry(&self) {
         loop {
-            let before = self.record.len();
-            settle().await;
-            if self.record.len() == before {
+            let before = self.log.read(<[_]>::len);
+            run_ready_tasks().await;
+            if self.log.read(<[_]>::len) == before {
                 return;
             }
         }
     }
 
-    /// What each module has yet to settle.
-    async fn waiting(&self) -> Vec<Waiting> {
+    /// Returns the modules that have unsettled events.
+    async fn backlogs(&self) -> Vec<Backlog> {
         let mut all = Vec::new();
         for instance in self.composition.mesh().instances() {
             let of = ConsumerRef::new(StreamName::Events, instance.consumer());
             let Ok(administration) = self.mesh.controller().administration() else { continue };
             // One that consumes nothing has no consumer.
             let Ok(Some(state)) = administration.inspect_consumer(&of).await else { continue };
-            let runs = state.is_read == Some(true) || state.in_flight.unwrap_or(0) > 0;
-            all.push(Waiting { instance, owed: state.owed(), runs });
+            let is_running = state.is_read == Some(true) || state.in_flight.unwrap_or(0) > 0;
+            let pending = state.owed();
+            all.extend((pending > 0).then_some(Backlog { instance, pending, is_running }));
         }
         all
     }
 
-    /// Tells the record the dead letters that came since.
-    async fn bury(&self) {
+    /// Adds new dead letters to the log.
+    async fn log_dead_letters(&self) {
         let Ok(administration) = self.mesh.controller().administration() else { return };
         loop {
-            let next = *self.buried.lock() + 1;
+            let next = *self.dead_letters.lock() + 1;
             let position = Position::Sequence(next);
             let Ok(Some(stored)) = administration.read(StreamName::EventsDead, position).await
             else {
                 return;
             };
-            *self.buried.lock() = next;
+            *self.dead_letters.lock() = next;
             let Ok(letter) = DeadLetter::parse(&stored.message) else { continue };
             let mut of = self.composition.mesh().instances();
             let Some(instance) = of.find(|i| i.consumer() == letter.consumer.consumer) else {
                 continue;
             };
-            self.record.push(Step {
-                at: self.clock.monotonic().saturating_sub(self.raised),
-                who: instance.into(),
-                subject: letter.subject.clone(),
-                id: id_of(&stored.message).map(str::to_owned),
-                what: What::Dead(Box::new(letter)),
-            });
+            let subject =
+                letter.subject.clone().unwrap_or_else(|| stored.message.subject().clone());
+            let kind = TraceKind::DeadLettered(Box::new(letter));
+            let event = TraceEvent::new(self.clock.monotonic(), &instance.into(), kind);
+            self.log.push(event.with_message(&subject, stored.message.headers()));
         }
     }
 }
 
+fn open_requests(log: &[TraceEvent]) -> usize {
+    log.iter().fold(0, |open, event| match event.kind {
+        TraceKind::RequestSent { .. } => open + 1,
+        TraceKind::RequestCompleted { .. } => open - 1,
+        _ => open,
+    })
+}
+
 #[track_caller]
 #[expect(clippy::panic, reason = "an assertion of a test")]
-pub(super) fn fail(why: &str) -> ! {
+fn fail(why: &str) -> ! {
     panic!("{why}")
 }

@@ -8,7 +8,7 @@ use mesh_core::store::{
 };
 
 use super::StateBed;
-use crate::suite::Failure;
+use crate::context::Failure;
 
 /// What a case is given: a store, and words for what it does with it.
 pub(super) struct Bench {

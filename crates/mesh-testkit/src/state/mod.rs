@@ -29,19 +29,16 @@ mod bench;
 mod cases;
 mod harness;
 
-use std::panic::AssertUnwindSafe;
-
-use futures_util::FutureExt as _;
-
-use crate::suite::{Outcome, Report, Verdict};
+use crate::context::CaseResult;
+use crate::suite::{Outcome, Report, execute};
 
 use bench::Bench;
 pub use harness::{StateBed, StateHarness, StateHook};
 
-type Run = for<'a> fn(&'a Bench) -> std::pin::Pin<Box<dyn Future<Output = Verdict> + Send + 'a>>;
+type Run = for<'a> fn(&'a Bench) -> std::pin::Pin<Box<dyn Future<Output = CaseResult> + Send + 'a>>;
 
 /// One bullet of the contract and its proof.
-#[derive(Clone, Copy)]
+#[derive(Debug, Clone, Copy)]
 pub struct StateCase {
     name: &'static str,
     hook: Option<StateHook>,
@@ -59,15 +56,6 @@ impl StateCase {
     #[must_use]
     pub fn hook(&self) -> Option<StateHook> {
         self.hook
-    }
-}
-
-impl std::fmt::Debug for StateCase {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("StateCase")
-            .field("name", &self.name)
-            .field("hook", &self.hook)
-            .finish_non_exhaustive()
     }
 }
 
@@ -89,7 +77,7 @@ use case;
 
 /// Every case, in the order of the contract.
 pub fn cases() -> impl Iterator<Item = StateCase> {
-    cases::GROUPS.iter().flat_map(|group| group.iter().copied())
+    cases::CASES.iter().copied()
 }
 
 /// Runs every case, one after another, each with a store of its own.
@@ -114,13 +102,7 @@ pub async fn run_case(harness: &dyn StateHarness, case: &StateCase) -> Outcome {
         Err(error) => return Outcome::Failed(format!("no store: {error}")),
     };
     let bench = Bench::new(bed, harness.lifetime(), harness.patience());
-    let running = AssertUnwindSafe((case.run)(&bench)).catch_unwind();
-    let verdict = tokio::time::timeout(harness.patience() * 6, running).await;
+    let outcome = execute((case.run)(&bench), harness.patience() * 6, Outcome::Passed).await;
     bench.stop().await;
-    match verdict {
-        Ok(Ok(Ok(()))) => Outcome::Passed,
-        Ok(Ok(Err(failure))) => Outcome::Failed(failure.to_string()),
-        Ok(Err(_)) => Outcome::Failed("it panicked".to_owned()),
-        Err(_) => Outcome::Failed("it hangs".to_owned()),
-    }
+    outcome
 }

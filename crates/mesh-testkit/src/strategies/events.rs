@@ -13,11 +13,6 @@ pub fn event_id() -> impl Strategy<Value = EventId> {
     prop_oneof![2 => ours, 1 => others]
 }
 
-/// One of three ids.
-pub fn few_event_ids() -> impl Strategy<Value = EventId> {
-    select(&["e1", "e2", "order 7%"][..]).prop_filter_map("never", |text| EventId::new(text).ok())
-}
-
 /// A trace context that may be sent, with any of its parts.
 pub fn trace_context() -> impl Strategy<Value = TraceContext> {
     let well_formed = any::<u128>().prop_map(|id| format!("00-{id:032x}-{:016x}-01", id as u64));

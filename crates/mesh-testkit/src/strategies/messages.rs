@@ -2,7 +2,7 @@ use mesh_core::message::{HeaderName, HeaderValue, Headers, Message, MessageParts
 use mesh_core::port::Limits;
 use proptest::prelude::*;
 
-use super::{few_subjects, subject};
+use super::subject;
 
 /// Any header's name, of those that an application may set: see
 /// [`Message::check`](mesh_core::message::Message::check).
@@ -56,11 +56,6 @@ pub fn message() -> impl Strategy<Value = Message> {
         let payload = payload.into();
         Message::from(MessageParts { subject, reply, headers, payload })
     })
-}
-
-/// A small message to one of [`few_subjects`], without headers.
-pub fn few_messages() -> impl Strategy<Value = Message> {
-    (few_subjects(), "[a-z]{0,3}").prop_map(|(subject, payload)| Message::new(subject, payload))
 }
 
 /// Any id of an append.

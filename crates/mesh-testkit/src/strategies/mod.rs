@@ -1,12 +1,10 @@
 //! Proptest strategies. Each gives values that are valid by construction, and comes wide, for finding
 //! what a parser forgets, or `few_…`, from an alphabet so small that values meet: match, collide,
 //! repeat. `…_spelt` gives a value with one of the texts that mean it.
-//! [`refused`] has their twins: texts that are none, by one mistake.
 
 mod bindings;
 mod credentials;
 mod damage;
-mod differential;
 mod envelopes;
 mod events;
 mod internal;
@@ -16,12 +14,9 @@ mod meshes;
 mod messages;
 mod names;
 mod operations;
-mod outcomes;
 mod permissions;
-mod places;
 mod plans;
 mod provisions;
-pub mod refused;
 mod subjects;
 mod texts;
 mod toml_text;
@@ -34,26 +29,21 @@ pub use credentials::{
     fingerprint_spelt, fingerprints, login,
 };
 pub use damage::mutated_bytes;
-pub use differential::{lapsing_steps, live_step, live_steps, step, steps};
 pub use envelopes::{envelope, fault, few_envelopes, msg_type, mx_principal};
-pub use events::{event, event_id, extra_headers, few_event_ids, trace_context};
+pub use events::{event, event_id, extra_headers, trace_context};
 pub use internal::internal_request;
 pub use legacy::{legacy_event, legacy_reply, legacy_request, mailbox_bytes};
 pub use manifests::{event_pattern, few_patterns, mesh_file, module_manifest};
 pub use meshes::{MeshText, mesh};
-pub use messages::{few_messages, header_name, header_value, headers, message, publish_id};
+pub use messages::{header_name, header_value, headers, message, publish_id};
 pub use names::{
     command_name, consumer_name, event_name, few_events, few_modules, few_nodes, few_tools,
     instance_name, module_name, node_name, person_name, principal, provision_name, queue_group,
     realm_name, seat_name, token_id, tool_name, user_name,
 };
-pub use operations::{operation, operations};
-pub use outcomes::{dead_letter, dead_reason, handover, reason, tool_failure};
-pub use permissions::{module_grants, permissions, rules};
-pub use places::{
-    bucket_name, few_mesh_subjects, mailbox_kind, mesh_subject, store_key, tool_ref, topic,
-};
-pub use plans::{fault_plan, plan_fault, plan_rule};
+pub use operations::{lapsing_steps, live_steps, operations, steps};
+pub use permissions::{permissions, rules};
+pub use plans::fault_plan;
 pub use provisions::{few_provision_keys, grant_request, granted, provision_key, withdraw_request};
 pub use subjects::{few_filters, few_subjects, filter, filter_around, subject};
 pub use texts::{json_object, json_text, raw_json, text, timestamp};

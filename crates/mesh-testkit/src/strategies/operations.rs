@@ -1,37 +1,134 @@
+use mesh_core::dead_letter::DeadReason;
+use proptest::collection::vec;
+use proptest::option::weighted;
 use proptest::prelude::*;
+use proptest::sample::{Index, select};
 
-use crate::model::Operation;
+use crate::differential::{ExpectedLast, LiveOperation, Operation, PublishMode, ReplyMode, Target};
 
-/// One step on a durable broker. Time moves by spans below and above
-/// a claim's and a known id's.
-pub fn operation() -> impl Strategy<Value = Operation> {
-    let id = prop::option::weighted(0.4, 0..3_u8);
-    let delay = prop::option::weighted(0.5, prop::sample::select(&[1_u8, 7, 40][..]));
-    let index = any::<u8>;
+fn event() -> impl Strategy<Value = Target> {
+    prop_oneof![2 => Just(Target::Sold), 1 => Just(Target::Left)]
+}
+
+fn target() -> impl Strategy<Value = Target> {
+    prop_oneof![8 => event(), 2 => Just(Target::Replay), 3 => Just(Target::Report), 2 => Just(Target::Declare)]
+}
+
+fn append(to: Target, restricted: bool) -> Operation {
+    Operation::Append { to, id: None, last: None, restricted }
+}
+
+/// Generates the operations on readers and deliveries, which both oracles support.
+fn consumer_operation() -> impl Strategy<Value = Operation> {
+    let reason =
+        select(&[DeadReason::Terminated, DeadReason::Undecodable, DeadReason::Unverifiable][..]);
+    let delay = weighted(0.4, select(&[1_u8, 7, 40][..]));
+    // Half of them select the oldest delivery, so that some messages use up their attempts.
+    let held = || prop_oneof![Just(0), any::<u8>()];
     prop_oneof![
-        6 => (0..3_u8, id).prop_map(|(subject, id)| Operation::Append { subject, id }),
-        3 => (0..3_u8).prop_map(|consumer| Operation::Attach { consumer }),
-        1 => index().prop_map(|reader| Operation::Detach { reader }),
-        1 => index().prop_map(|reader| Operation::Reconnect { reader }),
-        3 => index().prop_map(|held| Operation::Ack { held }),
-        4 => (index(), delay).prop_map(|(held, delay)| Operation::Nak { held, delay }),
-        1 => index().prop_map(|held| Operation::Terminate { held }),
-        1 => index().prop_map(|held| Operation::Progress { held }),
-        1 => index().prop_map(|held| Operation::Drop { held }),
-        3 => prop::sample::select(&[1_u8, 7, 29, 61][..])
-            .prop_map(|seconds| Operation::Advance { seconds }),
+        7 => any::<u8>().prop_map(|consumer| Operation::Attach { consumer }),
+        3 => any::<(u8, bool)>().prop_map(|(consumer, keep)| Operation::Detach { consumer, keep }),
+        2 => any::<u8>().prop_map(|consumer| Operation::Close { consumer }),
+        4 => held().prop_map(|held| Operation::Ack { held }),
+        5 => (held(), delay).prop_map(|(held, delay)| Operation::Nak { held, delay }),
+        2 => (held(), reason).prop_map(|(held, reason)| Operation::Terminate { held, reason }),
+        1 => held().prop_map(|held| Operation::Progress { held }),
+        2 => held().prop_map(|held| Operation::Drop { held }),
     ]
 }
 
-/// A sequence of up to `most` steps, now and then with the retirement of a consumer in it.
-pub fn operations(most: usize) -> impl Strategy<Value = Vec<Operation>> {
-    let retire = (any::<prop::sample::Index>(), 0..3_u8);
-    let steps = prop::collection::vec(operation(), 1..=most);
-    (steps, prop::option::weighted(0.2, retire)).prop_map(|(mut steps, retire)| {
-        if let Some((place, consumer)) = retire {
-            let place = place.index(steps.len() + 1);
-            steps.insert(place, Operation::Retire { consumer });
+/// Generates up to `max` operations. Sometimes retires a consumer, and possibly recreates it later.
+fn with_retirement(
+    operation: impl Strategy<Value = Operation>,
+    max: usize,
+) -> impl Strategy<Value = Vec<Operation>> {
+    let retirement = weighted(0.2, (any::<(Index, u8)>(), weighted(0.6, any::<Index>())));
+    (vec(operation, 1..=max), retirement).prop_map(|(mut all, retirement)| {
+        if let Some(((at, consumer), recreate)) = retirement {
+            let at = at.index(all.len() + 1);
+            all.insert(at, Operation::Retire { consumer });
+            if let Some(later) = recreate {
+                all.insert(at + 1 + later.index(all.len() - at), Operation::Assert);
+            }
         }
-        steps
+        all
     })
+}
+
+/// Generates about `max` operations at most for [`model::check`](crate::model::check).
+pub fn operations(max: usize) -> impl Strategy<Value = Vec<Operation>> {
+    let to = select(&[Target::Sold, Target::Left, Target::Report][..]);
+    let operation = prop_oneof![
+        6 => (to, weighted(0.4, 0..3_u8))
+            .prop_map(|(to, id)| Operation::Append { to, id, last: None, restricted: false }),
+        13 => consumer_operation(),
+        // Shorter and longer than the ack wait and the deduplication window.
+        3 => select(&[1_u8, 7, 29, 61][..]).prop_map(|seconds| Operation::Advance { seconds }),
+    ];
+    with_retirement(operation, max)
+}
+
+fn differential_operation() -> impl Strategy<Value = Operation> {
+    use ExpectedLast::{Current, Wrong, Zero};
+    let last = weighted(0.2, select(&[Current, Current, Current, Zero, Wrong][..]));
+    let rejected = prop_oneof![
+        8 => event().prop_map(|to| append(to, true)),
+        2 => Just(Operation::AppendOversized),
+        2 => Just(Operation::AppendForged),
+        1 => Just(append(Target::Unbound, false)),
+        4 => any::<u8>().prop_map(|consumer| Operation::AttachForeign { consumer }),
+    ];
+    prop_oneof![
+        12 => (target(), weighted(0.3, 0..3_u8), last)
+            .prop_map(|(to, id, last)| Operation::Append { to, id, last, restricted: false }),
+        2 => rejected,
+        2 => prop_oneof![4 => event(), 1 => Just(Target::Report)].prop_map(|to| Operation::Publish { to }),
+        1 => (target(), any::<Option<u8>>()).prop_map(|(from, sequence)| Operation::Read { from, sequence }),
+        26 => consumer_operation(),
+        2 => Just(Operation::Wait),
+    ]
+}
+
+/// Generates about `max` operations at most for [`compare`](crate::differential::compare).
+pub fn steps(max: usize) -> impl Strategy<Value = Vec<Operation>> {
+    with_retirement(differential_operation(), max)
+}
+
+/// Like [`steps`], with one or two [`Operation::Expire`]. Each takes two seconds on a real broker.
+pub fn lapsing_steps(max: usize) -> impl Strategy<Value = Vec<Operation>> {
+    (vec(differential_operation(), 1..=max), vec(any::<Index>(), 1..=2)).prop_map(
+        |(mut all, positions)| {
+            for position in positions {
+                all.insert(position.index(all.len() + 1), Operation::Expire);
+            }
+            all
+        },
+    )
+}
+
+/// Generates up to `max` operations for [`compare_live`](crate::differential::compare_live).
+pub fn live_steps(max: usize) -> impl Strategy<Value = Vec<LiveOperation>> {
+    use PublishMode::{Oversized, ReplyAndRequireReceiver, ReservedHeader, ReservedReply};
+    let mode = prop_oneof![
+        5 => Just(PublishMode::Plain),
+        2 => Just(PublishMode::RequireReceiver),
+        1 => Just(PublishMode::Reply),
+        2 => select(&[ReplyAndRequireReceiver, ReservedReply, ReservedHeader, Oversized][..]),
+    ];
+    let reply = prop_oneof![
+        2 => Just(ReplyMode::Reply),
+        1 => select(&[ReplyMode::Ignore, ReplyMode::Late, ReplyMode::Oversized][..]),
+    ];
+    let index = any::<u8>;
+    let operation = prop_oneof![
+        8 => any::<(u8, u8, Option<u8>)>()
+            .prop_map(|(by, filter, group)| LiveOperation::Subscribe { by, filter, group }),
+        4 => (index(), index()).prop_map(|(by, tool)| LiveOperation::Serve { by, tool }),
+        3 => index().prop_map(|open| LiveOperation::Drop { open }),
+        14 => (index(), index(), mode).prop_map(|(by, to, mode)| LiveOperation::Publish { by, to, mode }),
+        6 => (index(), index(), reply).prop_map(|(by, tool, reply)| LiveOperation::Request { by, tool, reply }),
+        1 => index().prop_map(|by| LiveOperation::Close { by }),
+        2 => index().prop_map(|by| LiveOperation::Reconnect { by }),
+    ];
+    vec(operation, 1..=max)
 }

@@ -1,7 +1,7 @@
-use mesh_core::permissions::{ModuleGrants, Permissions, Rule, Rules};
+use mesh_core::permissions::{Permissions, Rule, Rules};
 use proptest::prelude::*;
 
-use super::{few_events, few_filters, few_modules, few_tools};
+use super::few_filters;
 use crate::fixtures::group;
 
 /// A side of permissions over the alphabet of [`few_filters`](super::few_filters): nothing,
@@ -23,20 +23,4 @@ pub fn permissions() -> impl Strategy<Value = Permissions> {
         subscribe,
         responses: None,
     })
-}
-
-/// What a manifest may say, in few names.
-pub fn module_grants() -> impl Strategy<Value = ModuleGrants> {
-    let emits = prop::collection::vec(few_events(), 0..=3);
-    let calls = prop::collection::vec((few_modules(), few_tools()), 0..=3);
-    let tools = prop::collection::vec(few_tools(), 0..=2);
-    (emits, any::<bool>(), calls, tools, any::<bool>()).prop_map(
-        |(emits, consumes, calls, tools, provides)| ModuleGrants {
-            emits,
-            consumes,
-            calls,
-            tools,
-            provides,
-        },
-    )
 }

@@ -4,7 +4,7 @@ use mesh_core::subject::Filter;
 use proptest::prelude::*;
 
 use super::few_filters;
-use crate::faults::{At, Fault, Plan, Rate, Rule};
+use crate::faults::{Fault, InjectionPoint, Plan, Rate, Rule};
 
 /// A span of whole milliseconds, a few seconds at most.
 fn span() -> impl Strategy<Value = Duration> {
@@ -12,7 +12,7 @@ fn span() -> impl Strategy<Value = Duration> {
 }
 
 /// What can go wrong. It shrinks towards what loses least.
-pub fn plan_fault() -> impl Strategy<Value = Fault> {
+fn plan_fault() -> impl Strategy<Value = Fault> {
     prop_oneof![
         (span(), span()).prop_map(|(by, jitter)| Fault::Delay { by, jitter }),
         (1..=16_u8).prop_map(|copies| Fault::Duplicate { copies }),
@@ -26,8 +26,8 @@ pub fn plan_fault() -> impl Strategy<Value = Fault> {
     ]
 }
 
-/// One rule. It shrinks towards one that seldom befalls, and only a few.
-pub fn plan_rule() -> impl Strategy<Value = Rule> {
+/// One rule. It shrinks towards one that seldom fires, and only a few.
+fn plan_rule() -> impl Strategy<Value = Rule> {
     let window = (0..10_000_u64, prop::option::of(1..10_000_u64));
     let counts = (0..20_u64, (0..20_u64, any::<bool>()));
     let places = prop::collection::vec(any::<prop::sample::Index>(), 0..4);
@@ -37,7 +37,8 @@ pub fn plan_rule() -> impl Strategy<Value = Rule> {
     let filters = (prop::option::of(few_filters()), of);
     (plan_fault(), places, window, counts, rate, filters).prop_map(
         |(fault, places, (from, length), (skip, (times, is_bounded)), rate, (subject, of))| {
-            let on: Vec<At> = places.iter().map(|place| *place.get(fault.befalls())).collect();
+            let on: Vec<InjectionPoint> =
+                places.iter().map(|place| *place.get(fault.injection_points())).collect();
             let mut rule = Rule::new(fault)
                 .on(on)
                 .from(Duration::from_millis(from))

@@ -8,16 +8,17 @@ use futures_util::FutureExt as _;
 use mesh_core::dead_letter::DeadReason;
 use mesh_core::event::EventId;
 use mesh_core::message::{Message, PublishId};
-use mesh_core::port::{AppendOptions, Clock as _, ConsumeOptions, Deliveries};
+use mesh_core::port::{AppendOptions, Clock as _, ConsumeOptions, Deliveries, Verdict};
 use mesh_core::topology::{ConsumerRef, StreamName};
 use mesh_sdk::{Broker, HandlerError, ReceivedEvent, RetryPolicy};
 use mesh_testkit::fixtures::{header, module, subject};
-use mesh_testkit::mesh::{TestMesh, What};
+use mesh_testkit::mesh::TestMesh;
+use mesh_testkit::trace::TraceKind;
 use parking_lot::Mutex;
 use proptest::prelude::*;
 
+use super::support::{run, small};
 use crate::cases;
-use crate::support::{run, small};
 
 /// What a handler says, try by try; then always that it is done.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -292,7 +293,10 @@ fn a_broker_that_leaves_gives_back_what_it_held() {
         let settled = mesh.settle().await;
         let way = settled.event(&sold.id);
         assert_eq!(runs.lock().len(), 1, "{way}");
-        let handled = way.steps().find(|step| matches!(step.what, What::Handled { .. })).unwrap();
+        let handled = way
+            .steps()
+            .find(|step| matches!(step.kind, TraceKind::Settled { verdict: Verdict::Ack, .. }))
+            .unwrap();
         assert!(handled.at < Duration::from_secs(20), "{way}");
     });
 }

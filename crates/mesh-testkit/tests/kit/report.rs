@@ -8,7 +8,7 @@ use mesh_core::tool::ToolFailure;
 use mesh_sdk::{HandlerError, RequestError};
 use mesh_testkit::mesh::{RaiseError, Source, TestMesh};
 
-use crate::support::{run, small};
+use super::support::{run, small};
 
 /// What an assertion says when it fails.
 fn said(assertion: impl FnOnce() + std::panic::UnwindSafe) -> String {
@@ -48,10 +48,10 @@ fn an_assertion_that_fails_shows_the_way_of_the_message() {
     let said = |check: &dyn Fn()| said(std::panic::AssertUnwindSafe(check));
     assert_eq!(
         short(&said(&|| sold.assert_handled_by(&["audit", "mail"]))),
-        "shop.sold <id> was handled by nobody; expected: audit, mail\n   \
+        "handled by: none; expected: audit, mail\nshop.sold <id>\n   \
          0.000 s  shop on n1  published, EVENTS 1\n   \
-         0.000 s  mail on n1  given, try 1 of 5\n   \
-         0.000 s  mail on n1  given up: no address\n   \
+         0.000 s  mail on n1  delivered, attempt 1 of 5\n   \
+         0.000 s  mail on n1  terminated: no address\n   \
          0.000 s  mail on n1  dead letter, terminated: no address\n  \
          audit on n1 consumes it and is not running in this test"
     );
@@ -59,11 +59,11 @@ fn an_assertion_that_fails_shows_the_way_of_the_message() {
     assert!(wrong.contains("at mail: terminated; expected: max-deliver"), "{wrong}");
     let none = said(&|| sold.assert_dead_at("audit", DeadReason::Terminated));
     assert!(none.contains("at audit: none; expected: terminated"), "{none}");
-    assert!(said(&|| sold.assert_reached_nobody()).contains("reached mail on n1"));
-    assert!(said(&|| settled.assert_quiet()).contains("not all went well"));
-    assert!(said(&|| drop(settled.only("shop.left"))).contains("no shop.left was published"));
-    assert!(said(&|| settled.assert_denied("shop.sold")).contains("nobody was denied shop.sold"));
-    assert!(said(&|| settled.assert_answered("mail.count")).contains("was asked 0 times"));
+    assert!(said(&|| sold.assert_reached_nobody()).contains("delivered to: mail on n1"));
+    assert!(said(&|| settled.assert_quiet()).contains("unexpected failure"));
+    assert!(said(&|| drop(settled.only("shop.left"))).contains("shop.left was published 0 times"));
+    assert!(said(&|| settled.assert_denied("shop.sold")).contains("shop.sold was never denied"));
+    assert!(said(&|| settled.assert_answered("mail.count")).contains("0 of 0 calls"));
 }
 
 #[test]
@@ -128,8 +128,8 @@ fn a_handler_that_never_ends_is_told_with_what_it_holds() {
         });
     });
     let said = *caught.expect_err("it settles").downcast::<String>().unwrap();
-    assert!(said.contains("does not settle:\n  mail on n1 has 1 unsettled\n"), "{said}");
-    assert!(said.contains("given, try 1 of 5"), "{said}");
+    assert!(said.contains("mail on n1 has 1 pending events\n"), "{said}");
+    assert!(said.contains("delivered, attempt 1 of 5"), "{said}");
 }
 
 #[test]
@@ -205,5 +205,5 @@ fn the_same_test_does_the_same_each_time() {
     };
     let first = once();
     assert_eq!(first, once());
-    assert_eq!(first.matches("handled in try").count(), 60, "{first}");
+    assert_eq!(first.matches("acked on attempt").count(), 60, "{first}");
 }

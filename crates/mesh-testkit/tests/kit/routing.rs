@@ -12,12 +12,12 @@ use mesh_core::subject::{Filter, Subject};
 use mesh_sdk::{Broker, Subscription};
 use mesh_testkit::fixtures::{filter, module, subject};
 use mesh_testkit::mesh::TestMesh;
-use mesh_testkit::strategies::mesh;
+use mesh_testkit::strategies::{few_filters, few_subjects, mesh};
 use mesh_transport_mem::InMemoryFilterBroker;
 use proptest::prelude::*;
 
+use super::support::{run, small};
 use crate::cases;
-use crate::support::{run, small};
 
 /// Every event of every module.
 fn events(mesh: &Mesh) -> Vec<(ModuleName, EventName)> {
@@ -199,4 +199,25 @@ fn of_a_queue_group_one_member_hears_each_message_and_who_is_in_none_hears_all()
         }
         assert_eq!((heard[0] + heard[1], heard[2], heard[3]), (30, 30, 30), "{heard:?}");
     });
+}
+
+proptest! {
+    #![proptest_config(cases(1_500))]
+
+    #[test]
+    fn containment_and_overlap_agree_with_matching(
+        wide in few_filters(),
+        narrow in few_filters(),
+        subjects in prop::collection::vec(few_subjects(), 1..12),
+    ) {
+        for subject in &subjects {
+            let both = wide.matches(subject) && narrow.matches(subject);
+            prop_assert!(!both || wide.overlaps(&narrow), "{} {} {}", wide, narrow, subject);
+            let only = narrow.matches(subject) && !wide.matches(subject);
+            prop_assert!(!only || !wide.contains(&narrow), "{} {} {}", wide, narrow, subject);
+        }
+        // `*` matches one token, so it cannot contain `>`.
+        let tail = narrow.as_str().ends_with('>') && !wide.as_str().ends_with('>');
+        prop_assert!(!tail || !wide.contains(&narrow), "{} {}", wide, narrow);
+    }
 }

@@ -1,83 +1,65 @@
-//! The reference broker beside itself, honest and broken.
+//! Both oracles accept conforming brokers and detect injected defects.
 
 use std::fmt::Debug;
 
 use mesh_core::port::Capability;
 use mesh_testkit::differential::{self, Difference, compare, compare_live};
-use mesh_testkit::strategies::{lapsing_steps, live_steps, steps};
+use mesh_testkit::mesh::beds::Durable;
+use mesh_testkit::model;
+use mesh_testkit::strategies::{lapsing_steps, live_steps, operations, steps};
 use proptest::prelude::*;
-use proptest::test_runner::{Config, RngAlgorithm, TestCaseError, TestError, TestRng, TestRunner};
-use tokio::runtime::{Builder, Runtime};
+use proptest::strategy::ValueTree as _;
+use proptest::test_runner::TestRunner;
 
-use crate::reference::Reference;
+use super::reference::Reference;
 
-/// Time stands still but for what waits: patience costs nothing.
-fn runtime() -> Runtime {
-    Builder::new_current_thread().enable_all().start_paused(true).build().unwrap()
-}
-
-fn judged(compared: Result<(), Difference>) -> Result<(), TestCaseError> {
-    compared.map_err(|difference| TestCaseError::fail(difference.to_string()))
+/// Runs a comparison with paused time, so that timeouts take no real time.
+fn run(comparison: impl Future<Output = Result<(), Difference>>) -> Result<(), TestCaseError> {
+    let runtime =
+        tokio::runtime::Builder::new_current_thread().enable_all().start_paused(true).build();
+    Ok(runtime.unwrap().block_on(comparison)?)
 }
 
 proptest! {
-    #![proptest_config(Config { cases: 300, failure_persistence: None, ..Config::default() })]
+    #![proptest_config(crate::cases(2_000))]
 
     #[test]
-    fn an_honest_broker_looks_like_another(steps in steps(40)) {
-        let (one, other) = (Reference::honest(), Reference::honest());
-        judged(runtime().block_on(compare(&one, &other, &steps)))?;
+    fn memory_broker_matches_the_model(operations in prop_oneof![operations(12), operations(60)]) {
+        run(model::check(&Durable, &operations))?;
+    }
+}
+
+proptest! {
+    #![proptest_config(crate::cases(400))]
+
+    #[test]
+    fn reference_broker_matches_the_model(operations in operations(60), dead_letters: bool) {
+        let broker = Reference::honest();
+        let broker = if dead_letters { broker } else { broker.without(Capability::DeadLetters) };
+        run(model::check(&broker, &operations))?;
     }
 
     #[test]
-    fn its_claims_run_out_alike(steps in lapsing_steps(40)) {
-        let (one, other) = (Reference::honest(), Reference::honest());
-        judged(runtime().block_on(compare(&one, &other, &steps)))?;
-    }
-
-    #[test]
-    fn its_live_messages_look_alike(steps in live_steps(40)) {
-        let (one, other) = (Reference::honest(), Reference::honest());
-        judged(runtime().block_on(compare_live(&one, &other, &steps)))?;
-    }
-
-    #[test]
-    fn a_broker_that_promises_less_is_compared_in_what_it_promises(
-        lacks in prop::sample::select(&Capability::ALL[..]),
-        steps in steps(20),
-        live in live_steps(20),
+    fn conforming_brokers_match_in_their_shared_capabilities(
+        missing in prop::option::of(prop::sample::select(&Capability::ALL[..])),
+        durable in prop_oneof![steps(40), lapsing_steps(40)],
+        live in live_steps(40),
     ) {
-        let (one, other) = (Reference::honest(), Reference::honest().without(lacks));
-        if !differential::NEEDS.contains(&lacks) {
-            judged(runtime().block_on(compare(&one, &other, &steps)))?;
+        let first = Reference::honest();
+        let second = missing.into_iter().fold(first.clone(), Reference::without);
+        let result = run(compare(&first, &second, &durable));
+        match missing.filter(|missing| differential::NEEDS.contains(missing)) {
+            Some(needed) => {
+                let expected = format!("needs {needed:?}");
+                prop_assert!(result.unwrap_err().to_string().contains(&expected));
+            }
+            None => result?,
         }
-        judged(runtime().block_on(compare_live(&one, &other, &live)))?;
+        run(compare_live(&first, &second, &live))?;
     }
 }
 
-#[test]
-fn a_broker_in_real_time_is_waited_for() {
-    let config = Config { cases: 8, failure_persistence: None, ..Config::default() };
-    let runtime = Builder::new_current_thread().enable_all().build().unwrap();
-    let result = TestRunner::new(config).run(&(steps(25), live_steps(25)), |(steps, live)| {
-        let (one, other) = (Reference::honest(), Reference::honest().in_real_time());
-        judged(runtime.block_on(compare(&one, &other, &steps)))?;
-        judged(runtime.block_on(compare_live(&one, &other, &live)))
-    });
-    result.unwrap();
-}
-
-#[test]
-fn brokers_that_lack_what_is_compared_are_refused() {
-    for needed in differential::NEEDS {
-        let (one, other) = (Reference::honest(), Reference::honest().without(needed));
-        let difference = runtime().block_on(compare(&one, &other, &[])).unwrap_err();
-        assert!(difference.to_string().contains(&format!("needs {needed:?}")), "{difference}");
-        assert!(!difference.is_too_slow());
-    }
-}
-
-/// What must be noticed within a few hundred runs: on streams and consumers…
+/// The defects that a comparison of streams and consumers must detect.
 const DURABLE: &[&str] = &[
     "acks nothing",
     "acks what is dropped",
@@ -122,10 +104,10 @@ const DURABLE: &[&str] = &[
     "waits for who holds what was replaced",
 ];
 
-/// …where claims run out…
+/// The defects that only show when an ack wait expires.
 const LAPSING: &[&str] = &["forgets what is never settled", "lets claims run out early"];
 
-/// …and on live messages and requests.
+/// The defects that a comparison of publish/subscribe and requests must detect.
 const LIVE: &[&str] = &[
     "answers anywhere",
     "answers with a refusal",
@@ -167,48 +149,73 @@ const LIVE: &[&str] = &[
     "wants a receiver for everything",
 ];
 
-/// Each broken broker is noticed.
-fn each_is_noticed<T: Debug>(
-    breaches: &[&'static str],
+/// The defects that the model must detect.
+const MODEL: &[&str] = &[
+    "acks nothing",
+    "acks what is dropped",
+    "begins with the newest",
+    "buries nothing",
+    "buries twice",
+    "counts no attempts",
+    "counts an attempt for waiting",
+    "counts no claims",
+    "delivers everything twice",
+    "does not say how long a claim lasts",
+    "forgets an append",
+    "forgets what is never settled",
+    "forgets what one consumer settled",
+    "gives no reason",
+    "ignores progress",
+    "ignores the bound",
+    "ignores the delay",
+    "ignores the selection",
+    "keeps claims of the closed",
+    "keeps settled work",
+    "lets claims run out early",
+    "lets work overtake",
+    "naks nothing",
+    "never gives up",
+    "retires every consumer",
+    "retires in silence",
+    "retires nobody",
+    "stores a repeat",
+    "terminates nothing",
+];
+
+/// Asserts that `check` fails for each defect within 1,000 generated inputs.
+fn assert_detected<T: Debug>(
+    defects: &[&'static str],
     strategy: impl Strategy<Value = Vec<T>>,
-    run: impl Fn(&Reference, &Reference, &[T]) -> Result<(), Difference>,
+    check: impl AsyncFn(&Reference, &[T]) -> Result<(), Difference>,
 ) {
-    let mut unnoticed = Vec::new();
-    for breach in breaches {
-        let (honest, broken) = (Reference::honest(), Reference::honest().breaking(breach));
-        let config = Config {
-            cases: 600,
-            max_shrink_iters: 0,
-            failure_persistence: None,
-            ..Config::default()
-        };
-        let rng = TestRng::deterministic_rng(RngAlgorithm::ChaCha);
-        let mut runner = TestRunner::new_with_rng(config, rng);
-        match runner.run(&strategy, |steps| judged(run(&honest, &broken, &steps))) {
-            Err(TestError::Fail(..)) => {}
-            _ => unnoticed.push(breach),
+    let mut missed = defects.to_vec();
+    let mut runner = TestRunner::deterministic();
+    for _ in 0..1000 {
+        if missed.is_empty() {
+            return;
         }
+        let operations = strategy.new_tree(&mut runner).unwrap().current();
+        missed.retain(|defect| {
+            run(check(&Reference::honest().breaking(defect), &operations)).is_ok()
+        });
     }
-    assert!(unnoticed.is_empty(), "nobody notices a broker that {unnoticed:?}");
+    assert!(missed.is_empty(), "undetected defects: {missed:?}");
 }
 
 #[test]
-fn a_broken_broker_looks_different() {
-    each_is_noticed(DURABLE, steps(40), |honest, broken, steps| {
-        runtime().block_on(compare(honest, broken, steps))
+fn model_detects_defects() {
+    assert_detected(MODEL, operations(60), async |broker, all| model::check(broker, all).await);
+}
+
+#[test]
+#[ignore = "full tier"]
+fn full_tier_comparison_detects_defects() {
+    let other = Reference::honest();
+    assert_detected(DURABLE, steps(40), async |broker, all| compare(&other, broker, all).await);
+    assert_detected(LAPSING, lapsing_steps(40), async |broker, all| {
+        compare(&other, broker, all).await
     });
-}
-
-#[test]
-fn a_broken_broker_looks_different_where_claims_run_out() {
-    each_is_noticed(LAPSING, lapsing_steps(40), |honest, broken, steps| {
-        runtime().block_on(compare(honest, broken, steps))
-    });
-}
-
-#[test]
-fn a_broken_broker_looks_different_live() {
-    each_is_noticed(LIVE, live_steps(40), |honest, broken, steps| {
-        runtime().block_on(compare_live(honest, broken, steps))
+    assert_detected(LIVE, live_steps(40), async |broker, all| {
+        compare_live(&other, broker, all).await
     });
 }

@@ -1,7 +1,7 @@
 use mesh_core::port::Capability;
 use mesh_testkit::suite::{self, Hook, Outcome};
 
-use crate::reference::Reference;
+use crate::suite::reference::Reference;
 
 #[tokio::test(start_paused = true)]
 async fn an_honest_broker_passes_every_case() {

@@ -10,7 +10,7 @@ use std::collections::BTreeSet;
 use mesh_core::port::Capability;
 use mesh_testkit::suite::{self, Case, Outcome};
 
-use crate::reference::Reference;
+use crate::suite::reference::Reference;
 
 /// A case, and what a broker does that must make it fail.
 type Breach = (&'static str, &'static str);

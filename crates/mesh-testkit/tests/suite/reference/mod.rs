@@ -24,7 +24,6 @@ use mesh_core::port::{
 use mesh_core::topology::Topology;
 use mesh_testkit::clock::ManualClock;
 use mesh_testkit::suite::{Bed, Harness, Hook, HookError, StartError};
-use mesh_transport_util::SystemClock;
 use parking_lot::{Mutex, MutexGuard};
 
 use link::Link;
@@ -35,7 +34,6 @@ use state::State;
 pub struct Reference {
     capabilities: Vec<Capability>,
     breach: Option<&'static str>,
-    real_time: bool,
     hooks: bool,
 }
 
@@ -46,7 +44,7 @@ impl Reference {
     }
 
     pub fn with(capabilities: &[Capability]) -> Self {
-        Self { capabilities: capabilities.into(), breach: None, real_time: false, hooks: true }
+        Self { capabilities: capabilities.into(), breach: None, hooks: true }
     }
 
     pub fn without(mut self, capability: Capability) -> Self {
@@ -54,15 +52,7 @@ impl Reference {
         self
     }
 
-    /// On the machine's clock, as a broker is that runs elsewhere.
-    #[allow(dead_code, reason = "this file is part of two test binaries")]
-    pub fn in_real_time(mut self) -> Self {
-        self.real_time = true;
-        self
-    }
-
     /// With nothing that a harness need not be able to do.
-    #[allow(dead_code, reason = "this file is part of two test binaries")]
     pub fn without_hooks(mut self) -> Self {
         self.hooks = false;
         self
@@ -86,7 +76,7 @@ impl Harness for Reference {
     }
 
     fn span(&self) -> Duration {
-        Duration::from_secs(if self.real_time { 1 } else { 20 })
+        Duration::from_secs(20)
     }
 
     async fn start(&self, topology: &Topology) -> Result<Arc<dyn Bed>, StartError> {
@@ -94,8 +84,6 @@ impl Harness for Reference {
             return Err("the port is taken".into());
         }
         let manual = ManualClock::new();
-        let clock: Arc<dyn Clock> =
-            if self.real_time { Arc::new(SystemClock::new()) } else { Arc::new(manual.clone()) };
         let mut declared = self.capabilities.clone();
         if self.breach == Some("declares less than it promised") {
             declared.pop();
@@ -106,8 +94,8 @@ impl Harness for Reference {
             fewer: Capabilities::new(limits, []),
             used: AtomicBool::new(false),
             breach: self.breach,
-            clock,
-            manual: (!self.real_time).then_some(manual),
+            clock: Arc::new(manual.clone()),
+            manual,
             state: Mutex::new(State::new(self.breach)),
         });
         broker.lock().create(topology);
@@ -123,7 +111,7 @@ pub struct Broker {
     used: AtomicBool,
     breach: Option<&'static str>,
     clock: Arc<dyn Clock>,
-    manual: Option<ManualClock>,
+    manual: ManualClock,
     state: Mutex<State>,
 }
 
@@ -206,9 +194,6 @@ impl Bed for Running {
         if self.0.breaks("stops time") {
             std::future::pending::<()>().await;
         }
-        match &self.0.manual {
-            Some(clock) => clock.advance(span).await,
-            None => self.0.clock.sleep(span).await,
-        }
+        self.0.manual.advance(span).await;
     }
 }

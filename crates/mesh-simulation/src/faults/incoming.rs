@@ -1,0 +1,488 @@
+//! Faults on incoming messages and on their acks and replies.
+
+use std::collections::VecDeque;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::Poll;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use futures_util::Stream as _;
+use futures_util::stream::unfold;
+use mesh_core::message::{Headers, Message};
+use mesh_core::port::{
+    Answer, Call, Delivery, ErrorKind, Incoming, Operation, ReceiveError, Settlement,
+    TransportError, Verdict,
+};
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+
+use super::injector::{Effects, Link, Revoke};
+use super::plan::InjectionPoint;
+use crate::trace::{self, Observer, TraceEvent, TraceKind};
+
+/// The most messages that a delayed subscriber buffers. The rest stay in the wrapped transport.
+const MAX_BUFFERED: usize = 1024;
+
+/// A link and its optional observer.
+#[derive(Debug, Clone)]
+pub(super) struct Context {
+    pub(super) link: Arc<Link>,
+    pub(super) observer: Option<Arc<dyn Observer>>,
+}
+
+impl Context {
+    pub(super) fn record(&self, message: Option<&Message>, kind: TraceKind) {
+        if let Some(observer) = &self.observer {
+            let event = TraceEvent::new(self.link.clock.monotonic(), &self.link.principal, kind);
+            observer.record(match message {
+                Some(message) => event.with_message(message.subject(), message.headers()),
+                None => event,
+            });
+        }
+    }
+
+    /// Simulates the network between client and broker, in one direction.
+    pub(super) async fn transit(&self) {
+        if let Some(observer) = &self.observer {
+            observer.transit().await;
+        }
+    }
+
+    /// Runs `send`, an ack or a reply, with faults. Returns `Ok` without running it if it is dropped.
+    async fn respond(
+        &self,
+        point: InjectionPoint,
+        operation: Operation,
+        message: &Message,
+        send: impl Future<Output = Result<(), TransportError>> + Send,
+    ) -> Result<(), TransportError> {
+        let (link, subject) = (&self.link, message.subject().as_str());
+        if link.downtime().is_some() {
+            return Err(link.error(operation).about(subject));
+        }
+        let effects = link.inject(point, message.subject());
+        if effects.crash {
+            link.crash();
+        }
+        if effects.crash || effects.disconnected {
+            return Err(link.error(operation).about(subject));
+        }
+        if !effects.delay.is_zero() {
+            link.while_connected(operation, subject, link.clock.sleep(effects.delay)).await?;
+        }
+        if effects.dropped {
+            return Ok(());
+        }
+        link.while_connected(operation, subject, send).await??;
+        if effects.unconfirmed {
+            let error = TransportError::new(ErrorKind::TimedOut, operation).about(subject);
+            return Err(error.detail("injected loss of the confirmation"));
+        }
+        Ok(())
+    }
+}
+
+/// An at-most-once message, a durable delivery or a request.
+pub(super) trait Inbound: Sized + Send + 'static {
+    const POINT: InjectionPoint;
+    const OPERATION: Operation;
+
+    fn message(&self) -> &Message;
+    fn trace_kind(&self) -> TraceKind;
+
+    /// Intercepts the ack or reply.
+    fn intercept(self, _: &Context, _: &Arc<Abandoned>) -> Self {
+        self
+    }
+
+    fn duplicate(&self, _: &Context, _: &Arc<Abandoned>) -> Option<Self> {
+        None
+    }
+
+    /// Disposes of an item that never reaches the subscriber.
+    fn lose(self, _: &Abandoned) {}
+}
+
+impl Inbound for Message {
+    const POINT: InjectionPoint = InjectionPoint::Message;
+    const OPERATION: Operation = Operation::Subscribe;
+
+    fn message(&self) -> &Message {
+        self
+    }
+
+    fn trace_kind(&self) -> TraceKind {
+        TraceKind::Received
+    }
+
+    fn duplicate(&self, _: &Context, _: &Arc<Abandoned>) -> Option<Self> {
+        Some(self.clone())
+    }
+}
+
+impl Inbound for Delivery {
+    const POINT: InjectionPoint = InjectionPoint::Delivery;
+    const OPERATION: Operation = Operation::Consume;
+
+    fn message(&self) -> &Message {
+        self.message()
+    }
+
+    fn trace_kind(&self) -> TraceKind {
+        TraceKind::Delivered {
+            attempt: self.info().attempt,
+            max_attempts: self.info().max_attempts,
+        }
+    }
+
+    fn intercept(self, context: &Context, abandoned: &Arc<Abandoned>) -> Self {
+        let acker = Acker::new(&self, context, abandoned);
+        let (message, info) = (self.message().clone(), *self.info());
+        let original = Arc::new(Mutex::new(Some(Arc::new(self))));
+        context.link.unacked.add(&original);
+        Self::new(message, info, Box::new(Acker { original: Some(original), ..acker }))
+    }
+
+    fn duplicate(&self, context: &Context, abandoned: &Arc<Abandoned>) -> Option<Self> {
+        let acker = Acker::new(self, context, abandoned);
+        Some(Self::new(self.message().clone(), *self.info(), Box::new(acker)))
+    }
+
+    fn lose(self, abandoned: &Abandoned) {
+        abandoned.add(self);
+    }
+}
+
+impl Inbound for Call {
+    const POINT: InjectionPoint = InjectionPoint::Call;
+    const OPERATION: Operation = Operation::Serve;
+
+    fn message(&self) -> &Message {
+        self.message()
+    }
+
+    fn trace_kind(&self) -> TraceKind {
+        TraceKind::RequestReceived { id: trace::request_id(self.message().headers()) }
+    }
+
+    fn intercept(self, context: &Context, _: &Arc<Abandoned>) -> Self {
+        let (message, caller) = (self.message().clone(), self.caller().cloned());
+        let arrived = self.arrived();
+        let replier = Replier { context: context.clone(), call: self };
+        let call = Self::new(message, caller, Box::new(replier));
+        match arrived {
+            Some(at) => call.arrived_at(at),
+            None => call,
+        }
+    }
+}
+
+struct Replier {
+    context: Context,
+    call: Call,
+}
+
+#[async_trait]
+impl Answer for Replier {
+    async fn send(
+        self: Box<Self>,
+        mut headers: Headers,
+        payload: Bytes,
+    ) -> Result<(), TransportError> {
+        let Self { context, call } = *self;
+        let request = call.message().clone();
+        if let Some(id) = trace::request_id(request.headers()) {
+            trace::set_request_id(&mut headers, id);
+        }
+        context.transit().await;
+        let send = call.answer(headers, payload);
+        context.respond(InjectionPoint::Answer, Operation::Answer, &request, send).await
+    }
+}
+
+struct Acker {
+    context: Context,
+    abandoned: Arc<Abandoned>,
+    message: Message,
+    attempt: u32,
+    /// `None` for a duplicate. The slot is empty once an outage has requeued the delivery.
+    original: Option<Arc<Mutex<Option<Arc<Delivery>>>>>,
+}
+
+impl Acker {
+    fn new(delivery: &Delivery, context: &Context, abandoned: &Arc<Abandoned>) -> Self {
+        Self {
+            context: context.clone(),
+            abandoned: Arc::clone(abandoned),
+            message: delivery.message().clone(),
+            attempt: delivery.info().attempt,
+            original: None,
+        }
+    }
+
+    fn take(&self) -> Option<Delivery> {
+        self.original.as_ref()?.lock().take().and_then(Arc::into_inner)
+    }
+
+    /// Leaves the delivery unacknowledged, unless it has been settled or requeued.
+    fn abandon(&self) {
+        if let Some(delivery) = self.take() {
+            self.abandoned.add(delivery);
+        }
+    }
+
+    fn requeued(&self, operation: Operation) -> TransportError {
+        self.context.link.error(operation).about(self.message.subject())
+    }
+}
+
+#[async_trait]
+impl Settlement for Acker {
+    async fn settle(self: Box<Self>, verdict: Verdict) -> Result<(), TransportError> {
+        let Self { context, message, attempt, .. } = &*self;
+        if let Some(observer) = context.observer.as_ref().filter(|_| !context.link.is_crashed()) {
+            observer.before_settle(&context.link.principal, message);
+        }
+        context.transit().await;
+        let send = async {
+            let delivery = self.take().ok_or_else(|| self.requeued(Operation::Settle))?;
+            delivery.settle(verdict.clone()).await
+        };
+        let result = match self.original {
+            Some(_) => {
+                context.respond(InjectionPoint::Settle, Operation::Settle, message, send).await
+            }
+            None => Ok(()),
+        };
+        self.abandon();
+        let (verdict, error) = (verdict.clone(), result.clone().err());
+        context.record(Some(message), TraceKind::Settled { attempt: *attempt, verdict, error });
+        context.transit().await;
+        result
+    }
+
+    async fn progress(&self) -> Result<(), TransportError> {
+        let Some(original) = &self.original else { return Ok(()) };
+        self.context.transit().await;
+        let delivery = original.lock().clone().ok_or_else(|| self.requeued(Operation::Progress))?;
+        let subject = self.message.subject().as_str();
+        self.context.link.while_connected(Operation::Progress, subject, delivery.progress()).await?
+    }
+
+    fn release(self: Box<Self>) {
+        self.context.record(Some(&self.message), TraceKind::Released { attempt: self.attempt });
+        // A disconnected client cannot requeue.
+        if self.context.link.downtime().is_some() {
+            self.abandon();
+        }
+    }
+}
+
+/// Deliveries whose ack was lost. They are held until their ack wait expires.
+pub(super) struct Abandoned {
+    link: Arc<Link>,
+    deliveries: Mutex<Vec<(Duration, Delivery)>>,
+    added: Notify,
+}
+
+impl Abandoned {
+    fn add(&self, delivery: Delivery) {
+        // Without an ack wait, an ack is only lost with its connection, which requeues immediately.
+        let Some(ack_wait) = delivery.info().ack_wait else { return };
+        let deadline = self.link.clock.monotonic().saturating_add(ack_wait);
+        self.deliveries.lock().push((deadline, delivery));
+        self.added.notify_one();
+    }
+
+    /// Drops expired deliveries and returns the next deadline.
+    fn expire(&self, now: Duration) -> Option<Duration> {
+        // Dropped after the lock is released.
+        let _expired: Vec<_> =
+            self.deliveries.lock().extract_if(.., |(at, _)| *at <= now).collect();
+        self.deliveries.lock().iter().map(|(deadline, _)| *deadline).min()
+    }
+}
+
+impl Revoke for Abandoned {
+    fn revoke(&self) {
+        self.deliveries.revoke();
+    }
+}
+
+/// Applies faults to a subscription.
+pub(super) fn wrap<T: Inbound>(context: &Context, incoming: Incoming<T>) -> Incoming<T> {
+    let link = &context.link;
+    let inner = Arc::new(Mutex::new(Some(incoming)));
+    let (deliveries, added) = Default::default();
+    let abandoned = Arc::new(Abandoned { link: Arc::clone(link), deliveries, added });
+    link.subscriptions.add(&inner);
+    link.unacked.add(&abandoned);
+    if link.is_crashed() {
+        inner.revoke();
+    }
+    let subscriber = Subscriber {
+        context: context.clone(),
+        inner,
+        abandoned,
+        last_outage: link.outage().number,
+        delayed: VecDeque::new(),
+        reordered: VecDeque::new(),
+        paused_until: Duration::ZERO,
+        state: State::Open,
+    };
+    Incoming::new(unfold(subscriber, |mut subscriber| async move {
+        let item = subscriber.next().await?;
+        if let Ok(inbound) = &item {
+            subscriber.context.record(Some(inbound.message()), inbound.trace_kind());
+        }
+        Some((item, subscriber))
+    }))
+}
+
+type Item<T> = Result<T, ReceiveError>;
+
+struct Subscriber<T> {
+    context: Context,
+    /// Empty after a crash.
+    inner: Arc<Mutex<Option<Incoming<T>>>>,
+    abandoned: Arc<Abandoned>,
+    /// The number of the newest outage that this subscriber has seen.
+    last_outage: u64,
+    /// In arrival order, each with its release time.
+    delayed: VecDeque<(Duration, Item<T>)>,
+    /// Each with the number of items that must still overtake it, and its latest release time.
+    reordered: VecDeque<(u8, Duration, T)>,
+    paused_until: Duration,
+    state: State,
+}
+
+enum State {
+    Open,
+    /// The wrapped subscription has ended. Buffered items come before the error, if there is one.
+    Draining(Option<ReceiveError>),
+    Finished,
+}
+
+impl<T: Inbound> Subscriber<T> {
+    fn is_open(&self) -> bool {
+        matches!(self.state, State::Open)
+    }
+
+    async fn next(&mut self) -> Option<Item<T>> {
+        let link = Arc::clone(&self.context.link);
+        while !matches!(self.state, State::Finished) {
+            let outage = link.outage();
+            if outage.crashed || outage.number != self.last_outage {
+                self.wait_for_reconnect().await;
+                if link.is_crashed() {
+                    self.state = State::Finished;
+                    return Some(Err(ReceiveError::Ended(link.error(T::OPERATION))));
+                } else if self.is_open() {
+                    return Some(Err(ReceiveError::Interrupted));
+                }
+            }
+            let now = link.clock.monotonic();
+            let next_expiry = self.abandoned.expire(now);
+            if let Some(item) = self.pop_ready(now) {
+                return Some(item);
+            }
+            if let (State::Draining(error), true) = (&mut self.state, self.delayed.is_empty()) {
+                let error = error.take();
+                self.state = State::Finished;
+                return error.map(Err);
+            }
+            let paused = Some(self.paused_until).filter(|until| *until > now);
+            let has_room = self.delayed.len() + self.reordered.len() < MAX_BUFFERED;
+            let delayed = self.delayed.front().map(|(at, _)| *at);
+            let reordered = self.reordered.iter().map(|(_, at, _)| *at).min();
+            let wake = [delayed, reordered, paused, next_expiry].into_iter().flatten().min();
+            let reads = self.is_open() && has_room && paused.is_none();
+            if let Some(item) = self.wait(wake.map(|at| at.saturating_sub(now)), reads).await {
+                self.accept(item);
+            }
+        }
+        None
+    }
+
+    fn pop_ready(&mut self, now: Duration) -> Option<Item<T>> {
+        let flush = !self.is_open() && self.delayed.is_empty();
+        let ready =
+            self.reordered.iter().position(|(left, at, _)| flush || *left == 0 || *at <= now);
+        if let Some((_, _, inbound)) = ready.and_then(|index| self.reordered.remove(index)) {
+            return Some(Ok(inbound));
+        }
+        let (_, item) = self.delayed.pop_front_if(|(at, _)| *at <= now)?;
+        for (left, _, _) in &mut self.reordered {
+            *left = left.saturating_sub(1);
+        }
+        Some(item)
+    }
+
+    /// Waits for a state change, the timeout or, if `reads`, an item of the wrapped subscription.
+    async fn wait(&mut self, timeout: Option<Duration>, reads: bool) -> Option<Item<T>> {
+        let next = std::future::poll_fn(|cx| match &mut *self.inner.lock() {
+            Some(incoming) => Pin::new(incoming).poll_next(cx),
+            None => Poll::Ready(None),
+        });
+        tokio::select! {
+            biased;
+            () = self.context.link.outage_after(self.last_outage) => {}
+            () = self.abandoned.added.notified() => {}
+            () = self.context.link.sleep(timeout) => {}
+            item = next, if reads => match item {
+                None => self.state = State::Draining(None),
+                Some(Err(error)) if error.is_terminal() => self.state = State::Draining(Some(error)),
+                item => return item,
+            },
+        }
+        None
+    }
+
+    /// Injects faults into an item of the wrapped subscription and buffers it.
+    fn accept(&mut self, item: Item<T>) {
+        let Self { context, abandoned, delayed, .. } = self;
+        let last = delayed.back().map_or(Duration::ZERO, |(at, _)| *at);
+        let inbound = match item {
+            Ok(inbound) => inbound,
+            Err(error) => return delayed.push_back((last, Err(error))),
+        };
+        let effects = context.link.inject(T::POINT, inbound.message().subject());
+        match effects {
+            Effects { crash: true, .. } => return context.link.crash(),
+            Effects { restarted: true, .. } => return,
+            _ if effects.disconnected || effects.dropped => return inbound.lose(abandoned),
+            _ => {}
+        }
+        let now = context.link.clock.monotonic();
+        let release = now.saturating_add(effects.delay).max(last);
+        let copies: Vec<_> =
+            (0..effects.copies).filter_map(|_| inbound.duplicate(context, abandoned)).collect();
+        let inbound = inbound.intercept(context, abandoned);
+        match effects.reorder {
+            Some((behind, within)) => {
+                self.reordered.push_back((behind, now.saturating_add(within), inbound));
+            }
+            None => delayed.push_back((release, Ok(inbound))),
+        }
+        delayed.extend(copies.into_iter().map(|copy| (release, Ok(copy))));
+        self.paused_until = self.paused_until.max(now.saturating_add(effects.slow));
+    }
+
+    /// Waits for the outage to end or become a crash. Buffered items are lost, and so are messages and
+    /// requests that arrive meanwhile. Durable deliveries stay with the broker.
+    async fn wait_for_reconnect(&mut self) {
+        self.delayed.clear();
+        self.reordered.clear();
+        let link = Arc::clone(&self.context.link);
+        loop {
+            self.last_outage = link.outage().number;
+            let Some(downtime) = link.downtime().filter(|_| !link.is_crashed()) else { return };
+            let now = link.clock.monotonic();
+            let expiry = self.abandoned.expire(now).map_or(downtime, |at| at.saturating_sub(now));
+            let discards = T::POINT != InjectionPoint::Delivery && self.is_open();
+            self.wait(Some(downtime.min(expiry)), discards).await;
+        }
+    }
+}

@@ -1,0 +1,232 @@
+//! Whole-mesh tests: random scenarios, determinism, and one injected defect per invariant.
+
+mod defects;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use mesh_control::compose::{Composition, More, Source};
+use mesh_core::json::JsonText;
+use mesh_core::name::{ConsumerName, RealmName};
+use mesh_sdk::Broker;
+use proptest::strategy::{Strategy as _, ValueTree as _};
+use proptest::test_runner::{Config, RngAlgorithm, TestRng, TestRunner};
+
+use crate::faults::{Fault, InjectionPoint, Plan, Rule};
+use crate::trace::TraceKind;
+use crate::*;
+use defects::{Defect, ForgetfulStore, inject};
+
+/// Returns a mesh in which `mail` consumes `shop.sold` and serves `mail.send`.
+pub(crate) fn mesh() -> Composition {
+    let source = |file, text| Source { file, text };
+    let mesh = "nodes = [{ name = 'n1' }]
+        assignments = [
+            { module = 'shop', manifest = 'shop.toml', nodes = ['n1'] },
+            { module = 'mail', manifest = 'mail.toml', nodes = ['n1'] },
+        ]";
+    let shop = "name = 'shop'\nversion = '1'\nemits = ['sold', 'left']\ncalls = ['mail.send']";
+    let mail = "name = 'mail'\nversion = '1'\nconsumes = ['shop.sold']
+        [[tools]]\nname = 'send'\ndescription = 'Sends.'\ntimeout = '30s'";
+    let modules = [source("shop.toml", shop), source("mail.toml", mail)];
+    Composition::of(source("mesh.toml", mesh), &modules, &More::default()).unwrap()
+}
+
+const fn seconds(count: u64) -> Duration {
+    Duration::from_secs(count)
+}
+
+fn sale(at: u64, number: u64) -> Input {
+    let body = JsonText::from_value(&number).unwrap();
+    Input::new(seconds(at), "shop".parse().unwrap(), "sold".parse().unwrap(), body)
+}
+
+fn request(at: u64) -> Calling {
+    let body = JsonText::from_value(&at).unwrap();
+    Calling::new(seconds(at), "shop".parse().unwrap(), "mail.send".parse().unwrap(), body)
+}
+
+fn finish_ok(simulation: &mut Simulation) -> Report {
+    let report = simulation.finish();
+    assert!(report.holds(), "{report}");
+    report
+}
+
+/// Runs a random scenario on a random mesh with a random tree of up to five realms.
+fn run_seed(seed: u64, print_trace: bool) -> Report {
+    let bytes = [seed.to_le_bytes(), [0; 8], [0; 8], [0; 8]].concat();
+    let rng = TestRng::from_seed(RngAlgorithm::ChaCha, &bytes);
+    let mut runner = TestRunner::new_with_rng(Config::default(), rng);
+    let mesh = mesh_testkit::strategies::mesh().new_tree(&mut runner).unwrap().current().mesh;
+    let mesh = Composition::of_mesh(&mesh, mesh.bus(), &More::default()).unwrap();
+    let mut rng = Draw::new(seed);
+    let (mut names, mut parents) = (Vec::<RealmName>::new(), Vec::new());
+    for number in 0..rng.below(6) {
+        let parent = names.get(rng.below(number) as usize).cloned();
+        let name = parent.as_ref().map_or("r0.example".to_owned(), |p| format!("{p}.r{number}"));
+        names.push(name.parse().unwrap());
+        parents.push(parent);
+    }
+    let mut scenario = Storm::new(seed).lasting(seconds(60));
+    let settings = Settings { keep_trace: print_trace, ..scenario.settings(mesh.mesh()).unwrap() };
+    let mut simulation = Simulation::of(&mesh, settings).unwrap();
+    simulation.realms(names.iter().cloned().zip(parents)).unwrap();
+    scenario.unleash(&mut simulation).unwrap();
+    scenario.between(&mut simulation, &names).unwrap();
+    let report = simulation.finish();
+    for event in simulation.trace() {
+        println!("{event}  {:?} {:?}", event.subject, event.key.as_ref().map(|key| &key.id));
+    }
+    report
+}
+
+#[test]
+fn random_scenarios_satisfy_and_exercise_every_invariant() {
+    let variable = |name| std::env::var(name).ok().map(|text| text.parse::<u64>().unwrap());
+    if let Some(seed) = variable("MESH_SIM_SEED") {
+        let report = run_seed(seed, true);
+        return assert!(report.holds(), "{report}");
+    }
+    let by_tier = if std::env::var_os("MESH_TEST_FULL").is_some() { 200 } else { 20 };
+    let mut totals = BTreeMap::<&str, u64>::new();
+    for seed in 0..variable("MESH_SIM_SEEDS").unwrap_or(by_tier) {
+        let report = run_seed(seed, false);
+        assert!(report.holds(), "{report}rerun with MESH_SIM_SEED={seed} to print the trace");
+        let report::Counts { dead, answered, faults, crashes, restarts, .. } = report.counts;
+        let names = ["dead letters", "replies", "faults", "crashes", "restarts"];
+        let counts = names.into_iter().zip([dead, answered, faults, crashes, restarts]);
+        for (name, count) in counts.chain(report.exercised) {
+            *totals.entry(name).or_default() += count;
+        }
+    }
+    assert!(totals.values().all(|count| *count > 0), "{totals:#?}");
+}
+
+/// A second process has other addresses and hash keys.
+#[test]
+fn same_seed_gives_same_digest_in_another_process() {
+    const CHILD: &str = "MESH_SIM_CHILD";
+    let digests = [0, 1, 2, 3].map(|seed| run_seed(seed, false).digest.to_string());
+    if std::env::var_os(CHILD).is_some() {
+        return println!("{digests:?}");
+    }
+    assert_eq!(BTreeSet::from(digests.clone()).len(), digests.len());
+    let child = std::process::Command::new(std::env::current_exe().unwrap())
+        .args(["tests::same_seed_gives_same_digest_in_another_process", "--exact", "--nocapture"])
+        .env(CHILD, "1")
+        .output();
+    let output = String::from_utf8(child.unwrap().stdout).unwrap();
+    assert!(output.contains(&format!("{digests:?}")), "expected {digests:?} in {output}");
+}
+
+/// Runs a scenario that exercises every invariant.
+fn run_with(defect: Defect) -> Report {
+    let mut settings = Settings { around: Some(inject(defect)), ..Settings::new(3) };
+    if defect == Defect::ForgetfulStore {
+        settings.stores = Some(Arc::new(|_| Arc::new(ForgetfulStore)));
+    }
+    let mut simulation = Simulation::of(&mesh(), settings).unwrap();
+    for at in 0..20 {
+        simulation.publish(sale(at, at)).unwrap();
+        simulation.call(request(at)).unwrap();
+        simulation.call(request(at)).unwrap();
+    }
+    let node = || "n1".parse().unwrap();
+    for at in [1, 2, 3] {
+        simulation.strike(seconds(at), Blow::Declare { node: node() }).unwrap();
+    }
+    simulation.strike(seconds(5), Blow::DeclareAgain { node: node() }).unwrap();
+    let crashing = Behaviour::of(|input, rng| {
+        let crashes = matches!(input, Given::Event { attempt: 1, .. }) && rng.below(3) == 0;
+        let ends = if crashes { Ends::CrashingBeforeAck } else { Ends::Well };
+        Reaction { takes: Duration::from_millis(300), ..Reaction::new(ends) }
+    });
+    // A crash would requeue the delivery that this defect holds back.
+    if defect != Defect::WithheldAck {
+        simulation.behave(&"mail".parse().unwrap(), crashing).unwrap();
+    }
+    let [from, to] = ["a.example", "b.example"].map(|name| name.parse::<RealmName>().unwrap());
+    simulation.realms([(from.clone(), None), (to.clone(), None)]).unwrap();
+    for at in 0..10 {
+        let request = Between::Question { from: from.clone(), to: to.clone() };
+        simulation.between(seconds(at), request).unwrap();
+    }
+    simulation.finish()
+}
+
+#[test]
+fn each_defect_violates_its_invariant() {
+    let report = run_with(Defect::None);
+    assert!(report.holds() && report.untested().next().is_none(), "{report:?}");
+    for (defect, invariant) in [
+        (Defect::LostAppend, "nothing that was kept is lost"),
+        (Defect::ForgetfulStore, "an event is handled once by each handler"),
+        (Defect::ForgedDeclaration, "a stale declaration is never applied"),
+        (Defect::ForeignEvent, "no message outside its grant"),
+        (Defect::WrongReply, "every call ends exactly once"),
+        (Defect::RepeatedRequest, "every call ends exactly once"),
+        (Defect::RepeatedRealmRequest, "every question between realms ends exactly once"),
+        (Defect::WithheldAck, "in the end nothing is pending"),
+    ] {
+        let report = run_with(defect);
+        assert!(report.breaches.iter().any(|v| v.invariant == invariant), "{defect:?}: {report}");
+    }
+}
+
+/// Returns a simulation in which `events` arrive at once at a handler that runs for `takes`.
+fn with_slow_handler(settings: Settings, events: usize, takes: Duration) -> Simulation {
+    let mut simulation = Simulation::of(&mesh(), settings).unwrap();
+    let rates = Rates { takes: (takes, takes), ..Rates::default() };
+    simulation.behave(&"mail".parse().unwrap(), rates.try_into().unwrap()).unwrap();
+    for number in 0..events {
+        simulation.publish(sale(0, number as u64)).unwrap();
+    }
+    simulation
+}
+
+#[test]
+fn latency_includes_waiting_for_a_free_handler() {
+    let events = 9 * Broker::DEFAULT_CONCURRENCY;
+    let report = finish_ok(&mut with_slow_handler(Settings::new(1), events, seconds(1)));
+    let latency = &report.consumers[&ConsumerName::new("n1_mail").unwrap()].latency;
+    assert_eq!((latency.mean(), latency.most()), (seconds(5), seconds(9)));
+    assert!((5_000..5_100).contains(&latency.quantile(0.5).as_millis()), "{latency:?}");
+}
+
+#[test]
+fn new_epoch_supersedes_higher_versions_of_the_old_one() {
+    let settings = Settings { keep_trace: true, ..Settings::new(1) };
+    let mut simulation = Simulation::of(&mesh(), settings).unwrap();
+    let declare = || Blow::Declare { node: "n1".parse().unwrap() };
+    let replay = Blow::DeclareAgain { node: "n1".parse().unwrap() };
+    for (at, step) in (1..).zip([declare(), declare(), Blow::RestoreController, declare(), replay])
+    {
+        simulation.strike(seconds(at), step).unwrap();
+    }
+    finish_ok(&mut simulation);
+    let decisions = simulation.trace().into_iter().filter_map(|event| match event.kind {
+        TraceKind::DeclarationApplied(number) => Some(Ok(number)),
+        TraceKind::DeclarationIgnored(number) => Some(Err(number)),
+        _ => None,
+    });
+    assert_eq!(decisions.collect::<Vec<_>>(), [Ok(1), Ok(2), Ok(3), Err(2)]);
+}
+
+#[test]
+fn process_that_fails_to_start_stops_handling_events() {
+    let around = Some(inject(Defect::FailedStart));
+    let settings = Settings { around, ..Settings::new(1) };
+    let report = finish_ok(&mut with_slow_handler(settings, 1, seconds(10)));
+    assert_eq!((report.counts.given, report.counts.handled), (2, 1));
+}
+
+#[test]
+fn finish_waits_for_a_request_in_transit() {
+    // At the first idle check, after one minute, the broker has not seen the request yet.
+    let delay = Rule::new(Fault::Delay { by: seconds(10), jitter: Duration::ZERO });
+    let faults = Plan::new(1).with(delay.on([InjectionPoint::Request])).unwrap();
+    let mut simulation = Simulation::of(&mesh(), Settings { faults, ..Settings::new(1) }).unwrap();
+    simulation.call(request(55)).unwrap();
+    assert_eq!(finish_ok(&mut simulation).counts.answered, 1);
+}

@@ -1,0 +1,18 @@
+//! The test kit's integration tests.
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs, unreachable_pub)]
+
+mod kit;
+mod strategies;
+mod suite;
+
+use proptest::test_runner::Config;
+
+/// Returns a configuration with `full` cases in the full tier and an eighth of them otherwise.
+/// `PROPTEST_CASES` overrides both.
+fn cases(full: u32) -> Config {
+    let mut config = Config { failure_persistence: None, ..Config::default() };
+    if std::env::var_os("PROPTEST_CASES").is_none() {
+        config.cases = if std::env::var_os("MESH_TEST_FULL").is_some() { full } else { full / 8 };
+    }
+    config
+}
