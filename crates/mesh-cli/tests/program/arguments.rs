@@ -23,10 +23,10 @@ fn files(name: &str) -> Folder {
 const COMMANDS: [(&str, &str); 6] = [
     ("bus genesis", "MESH_CREDENTIAL is not set"),
     ("bus status", "MESH_CREDENTIAL is not set"),
-    ("bus adopt --prepare --dir bus", "no module that runs claims the seat mesh-broker"),
+    ("bus adopt --prepare --dir bus", "no assigned module claims the broker seat"),
     ("operator issue ada --plain --out ada.json --store store --bus bus", "tls/cert.pem"),
     ("perm explain b.n1", "no user b.n1"),
-    ("perm compose --store store --out bus", "no secret yet"),
+    ("perm compose --store store --out bus", "no secret for"),
 ];
 
 #[test]
@@ -73,7 +73,7 @@ fn adopting_takes_the_credential_that_the_variable_names_as_genesis_does() {
     let told = adopt(None);
     assert!(told.contains("MESH_CREDENTIAL is not set") && told.contains("--credential"), "{told}");
     let told = adopt(Some("controller.json"));
-    assert!(told.contains("can't be seen is not adopted"), "{told}");
+    assert!(told.contains("cannot inspect the server"), "{told}");
 }
 
 #[test]
@@ -109,10 +109,10 @@ fn a_manifest_that_is_too_large_is_told_as_that_wherever_its_module_is_asked_for
 fn what_nobody_could_accept_is_refused_before_a_broker_is_asked() {
     let folder = files("arguments-accept");
     for (accept, told) in [
-        ("EVENTS.retention", "EVENTS has no retention that could be accepted"),
-        ("EVENTS.discards", "it may be subjects, discard"),
-        ("EVENT.discard", "the mesh has no EVENT"),
-        ("EVENTS/n1_b.filters", "the mesh has no EVENTS/n1_b"),
+        ("EVENTS.retention", "retention never needs approval"),
+        ("EVENTS.discards", "expected one of"),
+        ("EVENT.discard", "the mesh has no stream or consumer EVENT"),
+        ("EVENTS/n1_b.filters", "the mesh has no stream or consumer EVENTS/n1_b"),
     ] {
         let run = program()
             .current_dir(&folder.0)

@@ -28,7 +28,7 @@ fn failures_exit_2_with_a_hint_in_text_and_json() {
         "federation call not-a-uri --realm x --credential none",
         "federation call matrix://a/b.accepts.c --deadline 5",
         "operator keygen no/such/key",
-        "operator list --store blank",
+        "credential list --store blank",
         "operator issue ada",
         "credential open blank --identity blank --out x",
         "perm can-i a.n1 publish a.*",

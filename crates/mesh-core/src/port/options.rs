@@ -16,15 +16,11 @@ pub struct PublishOptions {
     pub require_receiver: bool,
     /// How long to wait for the broker. 5 s unless told.
     pub timeout: Duration,
-    /// How much later than it could the call may return `Ok`, so that one confirmation serves many messages:
-    /// for who publishes on meanwhile. The message goes out at once, and a refusal is told as soon as ever.
-    /// At most half of `timeout` is used, and nothing by a transport that gains nothing. Zero unless told.
-    pub linger: Duration,
 }
 
 impl Default for PublishOptions {
     fn default() -> Self {
-        Self { require_receiver: false, timeout: Duration::from_secs(5), linger: Duration::ZERO }
+        Self { require_receiver: false, timeout: Duration::from_secs(5) }
     }
 }
 
