@@ -1,142 +1,144 @@
-//! The way in.
+//! [`connect`] and the port implementations.
 
 use std::sync::Arc;
+use std::time::Duration;
 
-use mesh_core::identity::Principal;
-use mesh_core::port::{Capabilities, Capability, Connection, TransportError};
-use mesh_core::topology::Inbox;
+use async_trait::async_trait;
+use mesh_core::identity::Responder;
+use mesh_core::message::Message;
+use mesh_core::port::{
+    AppendOptions, Appended, Calls, Capabilities, CloseReport, Connection, ConnectionStates,
+    ConsumeOptions, Deliveries, ErrorKind, Operation, PublishOptions, Requests, ServeOptions,
+    Streams, SubscribeOptions, Subscription, Transport, TransportError,
+};
+use mesh_core::subject::Filter;
+use mesh_core::topology::ConsumerRef;
+use mesh_transport_util::deadline;
+use tokio::time::timeout_at;
 
-use crate::administration::Admin;
-use crate::counters::Counters;
-use crate::link::{self, Link};
-use crate::port::{LinkApi, Owner, Port};
-use crate::session::Session;
-use crate::supervise::supervise;
-use crate::{NatsOptions, Target};
+use crate::connection::Handle;
+use crate::consumer::Consumers;
+use crate::options::NatsOptions;
+use crate::target::Source;
+use crate::{close, consumer, publish, request, subscribe};
 
-/// What a NATS connection guarantees: everything that the ports name.
-const CAPABILITIES: [Capability; Capability::ALL.len()] = Capability::ALL;
-
-/// Where to connect, asked anew for each attempt, so that a credential whose file was replaced is the one
-/// that is used when the connection is next lost.
+/// Connects to a NATS server.
 ///
-/// ```no_run
-/// # async fn mail() -> Result<(), Box<dyn std::error::Error>> {
-/// use mesh_transport_nats::{NatsOptions, Source, connect};
-///
-/// let mail = connect(Source::file("/etc/mesh/mail.json"), NatsOptions::default()).await?;
-/// # Ok(())
-/// # }
-/// ```
-pub type Source = mesh_transport_util::Source<Target>;
-
-/// Connects, once. A connection that is lost afterwards is made again, until it is closed.
-///
-/// Must be called in a tokio runtime with its timer and I/O, which the connection goes on using.
+/// The first attempt is not retried. After it succeeds, the connection reconnects automatically until
+/// it is closed or dropped. It runs on the current tokio runtime, which must have I/O and time enabled.
 ///
 /// # Errors
-/// `Denied` for another certificate than the pinned or a refused log-in, `TimedOut`, `Disconnected`,
-/// `Unsupported` for a server that is too old, `Invalid` for options or a target without sense.
+/// - `Denied` if the certificate is not pinned or authentication fails.
+/// - `TimedOut` or `Disconnected` if the server is unreachable.
+/// - `Unsupported` if the server is older than 2.14.0.
+/// - `Invalid` if the options or the credential are invalid.
 pub async fn connect(
     source: impl Into<Source>,
     options: NatsOptions,
 ) -> Result<Connection, TransportError> {
-    let streams = options.streams.clone();
-    let Dialled { owner, version: (major, minor, patch) } = dial(source.into(), options).await?;
-    let link = owner.link();
-    let (principal, clock) = (link.principal.clone(), Arc::clone(&link.clock));
-    let port = Arc::new(Port { owner });
-    let connection = Connection::new(principal.clone(), clock, Arc::clone(&port) as _)
-        .with_system("nats")
-        .with_broker(format!("nats-server {major}.{minor}.{patch}"))
-        .with_streams(Arc::clone(&port) as _)
-        .with_requests(Arc::clone(&port) as _);
-    Ok(match principal {
-        Principal::Controller { .. } => {
-            let api = LinkApi { owner: Arc::clone(&port.owner) };
-            connection.with_administration(Arc::new(Admin::new(api, streams)))
-        }
-        _ => connection,
-    })
+    let handle = Handle::connect(source.into(), options).await?;
+    let ports = Arc::new(NatsTransport { handle: handle.clone(), consumers: Arc::default() });
+    let connection = Connection::new(
+        handle.principal.clone(),
+        Arc::clone(&handle.clock),
+        Arc::clone(&ports) as _,
+    )
+    .with_system("nats")
+    .with_broker(format!("nats-server {}", handle.server_version))
+    .with_streams(Arc::clone(&ports) as _)
+    .with_requests(ports);
+    #[cfg(feature = "admin")]
+    if matches!(handle.principal, mesh_core::identity::Principal::Controller { .. }) {
+        let admin = crate::admin::Admin::new(handle.clone(), &handle.options.streams);
+        return Ok(connection.with_administration(Arc::new(admin)));
+    }
+    Ok(connection)
 }
 
-/// A connection that stands, with its supervisor.
-pub(crate) struct Dialled {
-    pub(crate) owner: Arc<Owner>,
-    /// The server's.
-    pub(crate) version: (u64, u64, u64),
+#[derive(Debug)]
+struct NatsTransport {
+    handle: Handle,
+    consumers: Arc<Consumers>,
 }
 
-/// Connects, and has the connection made again when it is lost.
-pub(crate) async fn dial(source: Source, options: NatsOptions) -> Result<Dialled, TransportError> {
-    let target = source.read()?;
-    let principal = target.principal().clone();
-    let counters = Counters::default();
-    let inbox = Inbox::of(&principal);
-    let session = Session::open(1, &target, &options, &inbox, &counters).await?;
-    let capabilities = Capabilities::new(link::limits(session.server.max_payload), CAPABILITIES);
-    let version = session.server.version;
-    let first = Arc::clone(&session);
-    let link = Link::new(principal, options, capabilities, counters, first);
-    tokio::spawn(supervise(Arc::clone(&link), source, session));
-    Ok(Dialled { owner: Owner::new(link), version })
-}
-
-#[cfg(test)]
-mod tests {
-    use mesh_core::credential::MAX_DOCUMENT_BYTES;
-    use mesh_core::manifest::{Mesh, ModuleManifest};
-    use mesh_core::port::ErrorKind;
-    use mesh_tests::servers::nats::{Layout, MeshServer};
-
-    use super::*;
-
-    #[tokio::test]
-    async fn a_connection_says_which_server_it_reached_and_the_controllers_alone_administers() {
-        let mail = ModuleManifest::parse("mail.toml", "name = 'mail'\nversion = '1'").unwrap();
-        let mesh = Mesh::on_one_node(&"n1".parse().unwrap(), [mail]).unwrap();
-        let server = MeshServer::launch(Layout::split(&mesh).unwrap()).await.unwrap();
-        let varz = server.server().varz().await.unwrap();
-        for (user, administers) in [("mail.n1", false), ("controller", true)] {
-            let target = Target::of(&server.credential(user).unwrap()).unwrap();
-            let connection = connect(target, NatsOptions::default()).await.unwrap();
-            let version = varz["version"].as_str().unwrap();
-            assert_eq!(connection.broker(), Some(format!("nats-server {version}").as_str()));
-            let administration = connection.administration().err().map(|error| error.to_string());
-            let refused = "assert: not supported by this transport \
-                           (this is module mail on n1, and only the controller administers)";
-            assert_eq!(administration.as_deref(), (!administers).then_some(refused), "{user}");
-        }
+#[async_trait]
+impl Transport for NatsTransport {
+    fn capabilities(&self) -> &Capabilities {
+        &self.handle.capabilities
     }
 
-    #[test]
-    fn a_file_is_read_each_time_and_what_is_wrong_with_it_is_said_with_its_name() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("mail.json");
-        let source = Source::file(&path);
-        let wrong = |what: &str| {
-            let error = source.read().unwrap_err();
-            assert_eq!(error.kind(), ErrorKind::Invalid);
-            assert_eq!(error.subject(), Some(&*path.to_string_lossy()));
-            let text = format!("{error} {error:?}");
-            assert!(text.contains(what) && !text.contains("s3cr3t"), "{text}");
-        };
-        wrong("No such file");
-        let document = |host: &str| {
-            let pin = "ab".repeat(32);
-            format!(
-                r#"{{"url": "tls://u:s3cr3t@{host}", "fingerprint": "{pin}", "node": "n1", "module": "mail"}}"#
-            )
-        };
-        for host in ["one.example", "two.example"] {
-            std::fs::write(&path, document(host)).unwrap();
-            assert_eq!(source.read().unwrap().to_string(), format!("tls://{host}:4222"));
+    fn states(&self) -> ConnectionStates {
+        self.handle.line.states()
+    }
+
+    async fn publish(
+        &self,
+        message: Message,
+        options: PublishOptions,
+    ) -> Result<(), TransportError> {
+        publish::publish(&self.handle, &message, &options).await
+    }
+
+    async fn subscribe(
+        &self,
+        filter: Filter,
+        options: SubscribeOptions,
+    ) -> Result<Subscription, TransportError> {
+        subscribe::subscribe(&self.handle, &filter, &options).await
+    }
+
+    async fn flush(&self, timeout: Duration) -> Result<(), TransportError> {
+        let (line, deadline) = (&self.handle.line, deadline(timeout));
+        line.check_open(Operation::Flush)?;
+        // Dropped subscriptions must be unsubscribed before the barrier is sent.
+        if timeout_at(deadline, line.places().left()).await.is_err() {
+            return Err(TransportError::new(ErrorKind::TimedOut, Operation::Flush));
         }
-        std::fs::write(&path, document("h").replace("tls:", "amqps:")).unwrap();
-        wrong("neither tls:// nor nats://");
-        std::fs::write(&path, &document("h")[..40]).unwrap();
-        wrong("the credential can't be read");
-        std::fs::write(&path, " ".repeat(MAX_DOCUMENT_BYTES) + &document("h")).unwrap();
-        wrong("bytes long");
+        let session = line.session(Operation::Flush, deadline).await?;
+        session.barrier(Operation::Flush, deadline).await?;
+        for consumer in self.consumers.list() {
+            consumer.confirm(&session, Operation::Flush, deadline).await?;
+        }
+        Ok(())
+    }
+
+    async fn close(&self, timeout: Duration) -> CloseReport {
+        close::close(&self.handle, Arc::clone(&self.consumers), timeout).await
+    }
+}
+
+#[async_trait]
+impl Streams for NatsTransport {
+    async fn append(
+        &self,
+        message: Message,
+        options: AppendOptions,
+    ) -> Result<Appended, TransportError> {
+        self.handle.check(&message, Operation::Append)?;
+        publish::append(&self.handle, &message, &options).await
+    }
+
+    async fn consume(
+        &self,
+        consumer: ConsumerRef,
+        options: ConsumeOptions,
+    ) -> Result<Deliveries, TransportError> {
+        consumer::consume(&self.handle, &self.consumers, consumer, options).await
+    }
+}
+
+#[async_trait]
+impl Requests for NatsTransport {
+    async fn request(
+        &self,
+        responder: Responder,
+        message: Message,
+        timeout: Duration,
+    ) -> Result<Message, TransportError> {
+        request::request(&self.handle, &responder, &message, timeout).await
+    }
+
+    async fn serve(&self, filter: Filter, options: ServeOptions) -> Result<Calls, TransportError> {
+        request::serve(&self.handle, &filter, &options).await
     }
 }

@@ -1,109 +1,107 @@
-//! Messages of the ports and of the client library, one into the other.
+//! Conversions between mesh messages and async-nats messages.
 
 use async_nats::HeaderMap;
 use async_nats::message::OutboundMessage;
 use mesh_core::message::{HeaderName, HeaderValue, Headers, Message, MessageParts, is_reserved};
+use mesh_core::port::{ReceiveError, RefusalReason};
 use mesh_core::subject::{Filter, Subject};
 
-/// The headers as the client library wants them.
-///
-/// Names and values were checked when they were made, so none of them makes the library panic, and what
-/// is sent names none twice.
-pub(crate) fn headers_out(headers: &Headers) -> HeaderMap {
-    let mut map = HeaderMap::new();
-    for (name, value) in headers.entries() {
+/// Converts a message that has passed [`Message::check`], so no header name is repeated.
+pub(crate) fn to_nats(message: &Message) -> OutboundMessage {
+    let mut headers = HeaderMap::new();
+    // `insert` panics on an invalid name. Every valid `HeaderName` is also valid in async-nats.
+    for (name, value) in message.headers().entries() {
         match name.as_static() {
-            Some(name) => map.insert(async_nats::HeaderName::from_static(name), value.as_str()),
-            None => map.insert(name.as_str(), value.as_str()),
+            Some(name) => headers.insert(async_nats::HeaderName::from_static(name), value.as_str()),
+            None => headers.insert(name.as_str(), value.as_str()),
         }
     }
-    map
-}
-
-/// The message as the client library sends it.
-pub(crate) fn message_out(
-    message: &Message,
-    subject: &async_nats::Subject,
-    reply: Option<async_nats::Subject>,
-) -> OutboundMessage {
-    let headers = message.headers();
     OutboundMessage {
-        subject: subject.clone(),
-        reply,
+        subject: message.subject().as_str().into(),
+        reply: message.reply().map(|reply| reply.as_str().into()),
         payload: message.payload().clone(),
-        headers: (!headers.is_empty()).then(|| headers_out(headers)),
+        headers: (!headers.is_empty()).then_some(headers),
     }
 }
 
-/// The subject that came last. Many messages come with the same, and share it then.
-#[derive(Debug, Default)]
-pub(crate) struct Recent {
-    last: Option<Subject>,
+/// Converts the messages of one subscription.
+#[derive(Default)]
+pub(crate) struct Decoder {
     filter: Option<Filter>,
+    /// Reused while consecutive messages have the same subject.
+    last_subject: Option<Subject>,
 }
 
-impl Recent {
-    /// One for what was subscribed to with this filter. The client library hands on what matches it not: it
-    /// takes spaces for the end of a subject that are none to the server, and what follows for the number
-    /// of a subscription.
-    pub(crate) fn of(filter: &Filter) -> Self {
-        Self { last: None, filter: Some(filter.clone()) }
+impl Decoder {
+    /// Returns a decoder that rejects subjects outside `filter`.
+    ///
+    /// async-nats splits protocol lines at Unicode whitespace, which the server allows in subjects. A
+    /// publisher can use that to choose the subscription ID, and so reach any subscription.
+    pub(crate) fn for_filter(filter: &Filter) -> Self {
+        Self { filter: Some(filter.clone()), last_subject: None }
     }
 
-    /// The text as a subject, if it is one that can be here.
-    pub(crate) fn subject(&mut self, text: &str) -> Option<Subject> {
-        match &self.last {
-            Some(last) if last.as_str() == text => {}
+    pub(crate) fn decode(&mut self, message: async_nats::Message) -> Result<Message, ReceiveError> {
+        let malformed = || refused(&message.subject, RefusalReason::Malformed);
+        let subject = match &self.last_subject {
+            Some(last) if last.as_str() == message.subject.as_str() => last.clone(),
             _ => {
-                let subject = Subject::new(text).ok()?;
+                let subject = Subject::new(message.subject.as_str()).map_err(|_| malformed())?;
                 if self.filter.as_ref().is_some_and(|filter| !filter.matches(&subject)) {
-                    return None;
+                    return Err(malformed());
                 }
-                self.last = Some(subject);
+                self.last_subject.insert(subject).clone()
             }
-        }
-        self.last.clone()
-    }
-}
-
-/// The message as the ports know it, without what belongs to the broker; its subject alone if that or
-/// the reply address can't be represented.
-pub(crate) fn message_in(
-    message: async_nats::Message,
-    with_reply: bool,
-    recent: &mut Recent,
-) -> Result<Message, async_nats::Subject> {
-    let Some(subject) = recent.subject(&message.subject) else { return Err(message.subject) };
-    let reply = match message.reply.filter(|_| with_reply).map(|reply| Subject::new(&*reply)) {
-        Some(Ok(reply)) => Some(reply),
-        Some(Err(_)) => return Err(message.subject),
-        None => None,
-    };
-    let headers = match message.headers {
-        Some(map) => headers_in(&map),
-        None => Headers::default(),
-    };
-    Ok(MessageParts { subject, reply, headers, payload: message.payload }.into())
-}
-
-/// Headers that arrived, without the broker's, and without those that no header of the ports can be: a
-/// stranger's header must not keep a message from being read. The library keeps no order.
-fn headers_in(map: &HeaderMap) -> Headers {
-    let mut headers = Headers::with_capacity(map.len());
-    for (name, values) in map.iter() {
-        let text: &str = name.as_ref();
-        let name = match HeaderName::known(text) {
-            Some(name) => Ok(name),
-            None if is_reserved(text) => continue,
-            None => HeaderName::new(text.to_owned()),
         };
-        for value in values {
-            match (&name, HeaderValue::new(value.as_str().to_owned())) {
-                (Ok(name), Ok(value)) => headers.append(name.clone(), value),
-                (Err(error), _) => tracing::debug!(%error, "a header was passed over"),
-                (_, Err(error)) => tracing::debug!(%error, "a header was passed over"),
+        let reply = message.reply.as_deref().map(Subject::new).transpose();
+        let reply = reply.map_err(|_| malformed())?;
+        let map = message.headers.as_ref();
+        let mut headers = Headers::with_capacity(map.map_or(0, HeaderMap::len));
+        for (name, values) in map.into_iter().flat_map(HeaderMap::iter) {
+            for value in values {
+                append_header(&mut headers, name.as_ref(), value.as_str());
+            }
+        }
+        Ok(MessageParts { subject, reply, headers, payload: message.payload }.into())
+    }
+}
+
+/// Returns the error for a rejected message. A message with an invalid subject counts as lost.
+pub(crate) fn refused(subject: &str, reason: RefusalReason) -> ReceiveError {
+    match Subject::new(subject) {
+        Ok(subject) => ReceiveError::Refused { subject, reason },
+        Err(_) => ReceiveError::Lagged { lost: 1 },
+    }
+}
+
+/// Appends a received header unless it is reserved for the broker or invalid. An invalid header must
+/// not make the whole message unreadable.
+pub(crate) fn append_header(headers: &mut Headers, name: &str, value: &str) {
+    let name = match HeaderName::known(name) {
+        Some(name) => Ok(name),
+        None if is_reserved(name) => return,
+        None => HeaderName::new(name.to_owned()),
+    };
+    match name.and_then(|name| Ok((name, HeaderValue::new(value.to_owned())?))) {
+        Ok((name, value)) => headers.append(name, value),
+        Err(error) => tracing::debug!(%error, "skipped an invalid header"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// async-nats panics on an invalid header name and replaces line breaks in values.
+    #[test]
+    fn valid_headers_are_valid_in_async_nats() {
+        for text in ('\0'..='\u{ff}').map(|c| format!("a{c}b")) {
+            if HeaderName::new(text.clone()).is_ok() {
+                assert!(text.parse::<async_nats::HeaderName>().is_ok(), "{text:?}");
+            }
+            if HeaderValue::new(text.clone()).is_ok() {
+                assert!(text.parse::<async_nats::HeaderValue>().is_ok(), "{text:?}");
             }
         }
     }
-    headers
 }

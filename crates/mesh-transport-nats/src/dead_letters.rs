@@ -1,210 +1,162 @@
-//! Dead letters (protocol §2): the server says that a consumer gave an event up, in a notice without
-//! its body; the controller reads the event and keeps it.
+//! Dead-lettering (protocol §2). The server's advisory for an exhausted or terminated event has no
+//! payload, so the controller reads the event and appends it to the dead-letter stream.
 
-use std::fmt;
-use std::sync::Arc;
 use std::time::Duration;
 
 use mesh_core::dead_letter::{DeadLetter, DeadReason};
 use mesh_core::message::Message;
 use mesh_core::name::ConsumerName;
 use mesh_core::port::{
-    Administration, AppendOptions, Connection, ConsumeOptions, Deliveries, Delivery, ErrorKind,
-    Operation, Position, Reason, ReceiveError, Streams, TransportError,
+    AppendOptions, Connection, ConsumeOptions, Deliveries, Delivery, ErrorKind, Operation,
+    Position, Reason, ReceiveError, TransportError,
 };
 use mesh_core::time::Timestamp;
 use mesh_core::topology::{Advisory, AdvisoryKind, ConsumerRef, StreamName};
 use serde::Deserialize;
 use tokio::sync::watch;
 
-/// The pause before a notice is tried again whose dead letter could not be stored.
-const AGAIN: Duration = Duration::from_secs(1);
+/// Delay before an advisory is retried when its dead letter could not be stored.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// Turns the server's notices into dead letters for as long as it lives. Each controller has one.
+/// Turns the server's advisories into dead letters until it is dropped. Each controller runs one.
+#[derive(Debug)]
 pub struct DeadLetterKeeper {
-    ended: watch::Receiver<Option<TransportError>>,
-    /// Dropped with this, which the task sees.
-    _alive: watch::Sender<()>,
+    /// The task stops when this receiver is dropped.
+    error: watch::Receiver<Option<TransportError>>,
 }
 
 impl DeadLetterKeeper {
-    /// Begins. `controller` is a connection of the controller; `epoch` is the mesh's, which makes ids of
-    /// dead letters differ from those of a stream that was made anew.
+    /// Starts the background task. The mesh's `epoch` is part of each dead letter's ID, so that IDs
+    /// stay unique when a stream is recreated.
     ///
     /// # Errors
-    /// Those of [`Streams::consume`] for the notices' consumer, and `Unsupported` for a connection that
-    /// is not the controller's.
+    /// `Unsupported` if `controller` is not a controller connection, and the errors of
+    /// [`Streams::consume`](mesh_core::port::Streams::consume).
     pub async fn start(controller: &Connection, epoch: Timestamp) -> Result<Self, TransportError> {
-        let consumer = ConsumerRef::new(
-            StreamName::Advisories,
-            ConsumerName::new("controller").map_err(|error| {
-                TransportError::new(ErrorKind::Invalid, Operation::Consume).caused_by(error)
-            })?,
-        );
-        let keeper = Keeper {
-            administration: Arc::clone(controller.administration()?),
-            streams: Arc::clone(controller.streams()?),
-            connection: controller.clone(),
-            epoch,
-        };
-        let notices = keeper.streams.consume(consumer, ConsumeOptions::default()).await?;
-        let (end, ended) = watch::channel(None);
-        let (alive, gone) = watch::channel(());
-        tokio::spawn(async move {
-            let error = keeper.run(notices, gone).await;
-            if let Some(error) = &error {
-                tracing::error!(%error, "dead letters are no longer kept");
-            }
-            end.send_replace(error);
-        });
-        Ok(Self { ended, _alive: alive })
+        controller.administration()?;
+        let name = ConsumerName::new("controller").map_err(|error| {
+            TransportError::new(ErrorKind::Invalid, Operation::Consume).caused_by(error)
+        })?;
+        let consumer = ConsumerRef::new(StreamName::Advisories, name);
+        let advisories = controller.streams()?.consume(consumer, ConsumeOptions::default()).await?;
+        let (sender, error) = watch::channel(None);
+        tokio::spawn(run(controller.clone(), epoch, advisories, sender));
+        Ok(Self { error })
     }
 
-    /// Returns when notices can no longer be read, with the reason, or nothing if the connection was
-    /// closed.
+    /// Waits for the task to stop. Returns its error, or `None` if the connection was closed.
     pub async fn ended(&mut self) -> Option<TransportError> {
-        // The task keeps the sender to its end.
-        while self.ended.changed().await.is_ok() {}
-        self.ended.borrow().clone()
+        while self.error.changed().await.is_ok() {}
+        self.error.borrow().clone()
     }
 }
 
-impl fmt::Debug for DeadLetterKeeper {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let ended = self.ended.borrow();
-        f.debug_struct("DeadLetterKeeper").field("ended", &*ended).finish_non_exhaustive()
-    }
-}
-
-struct Keeper {
-    administration: Arc<dyn Administration>,
-    streams: Arc<dyn Streams>,
-    connection: Connection,
+async fn run(
+    controller: Connection,
     epoch: Timestamp,
-}
-
-impl Keeper {
-    async fn run(
-        &self,
-        mut notices: Deliveries,
-        mut gone: watch::Receiver<()>,
-    ) -> Option<TransportError> {
-        loop {
-            let arrival = tokio::select! {
-                arrival = notices.next() => arrival?,
-                _ = gone.changed() => return None,
-            };
-            match arrival {
-                Ok(notice) => self.settle(notice).await,
-                Err(ReceiveError::Ended(error)) => return Some(error),
-                Err(word) => tracing::warn!(%word, "of the notices"),
-            }
-        }
-    }
-
-    /// Settles one notice: it never stays, and never without its dead letter or a word in the log.
-    async fn settle(&self, notice: Delivery) {
-        let settled = match Notice::read(notice.message()) {
-            Err(problem) => {
-                tracing::error!(subject = %notice.message().subject(), problem, "a notice was refused");
-                notice.ack().await
-            }
-            Ok(said) => match self.keep(&said).await {
-                Ok(()) => notice.ack().await,
-                Err(error) if error.may_retry() => {
-                    tracing::warn!(%error, consumer = %said.consumer, sequence = said.sequence,
-                        "a dead letter could not be stored yet");
-                    notice.nak(Some(AGAIN)).await
-                }
-                Err(error) => {
-                    tracing::error!(%error, consumer = %said.consumer, sequence = said.sequence,
-                        "a dead letter could not be stored");
-                    notice.ack().await
-                }
-            },
+    mut advisories: Deliveries,
+    result: watch::Sender<Option<TransportError>>,
+) {
+    loop {
+        let next = tokio::select! {
+            next = advisories.next() => next,
+            () = result.closed() => None,
         };
-        if let Err(error) = settled {
-            tracing::warn!(%error, "a notice could not be settled; it comes again");
-        }
-    }
-
-    async fn keep(&self, said: &Notice) -> Result<(), TransportError> {
-        let position = Position::Sequence(said.sequence);
-        let (original, reason, error) =
-            match self.administration.read(said.consumer.stream, position).await {
-                Ok(Some(stored)) => (Some(stored.message), said.reason, said.error.clone()),
-                Ok(None) => (None, DeadReason::AgedOut, said.error.clone()),
-                // It is there, and no message of the mesh can be like that: its consumer could not read
-                // it either. The stream has it for whoever looks after it.
-                Err(error) if error.kind() == ErrorKind::Broker && !error.may_retry() => {
-                    (None, DeadReason::Undecodable, Some(Reason::new(error.to_string())))
-                }
-                Err(error) => return Err(error),
-            };
-        let letter = DeadLetter {
-            subject: original.as_ref().map(|message| message.subject().clone()),
-            consumer: said.consumer.clone(),
-            sequence: Some(said.sequence),
-            deliveries: Some(said.deliveries),
-            reason,
-            error,
-            time: self.connection.clock().now(),
-        };
-        let id = letter.publish_id(self.epoch);
-        let limits = self.connection.transport().capabilities().limits();
-        let whole = letter.to_message(original.as_ref(), limits);
-        let options = AppendOptions { id, ..AppendOptions::default() };
-        match self.streams.append(whole, options.clone()).await {
-            Err(error) if error.kind() == ErrorKind::TooLarge => {
-                let reference = letter.to_message(None, limits);
-                self.streams.append(reference, options).await.map(drop)
+        match next {
+            Some(Ok(advisory)) => handle(&controller, epoch, advisory).await,
+            Some(Err(ReceiveError::Ended(error))) => {
+                tracing::error!(%error, "dead-lettering stopped");
+                result.send_replace(Some(error));
             }
-            // A duplicate is a notice that came twice.
-            stored => stored.map(drop),
+            Some(Err(error)) => tracing::warn!(%error, "failed to receive an advisory"),
+            None => return,
         }
     }
 }
 
-/// What a notice says.
-#[derive(Debug)]
-struct Notice {
-    consumer: ConsumerRef,
+/// Settles an advisory after storing its dead letter or logging why that is impossible.
+async fn handle(controller: &Connection, epoch: Timestamp, advisory: Delivery) {
+    let mut retry = false;
+    match parse(advisory.message(), controller.clock().now()) {
+        Err(error) => {
+            tracing::error!(subject = %advisory.message().subject(), error, "invalid advisory");
+        }
+        Ok((sequence, letter)) => {
+            let consumer = letter.consumer.clone();
+            if let Err(error) = store(controller, epoch, sequence, letter).await {
+                retry = error.may_retry();
+                tracing::error!(%error, %consumer, sequence, retry, "failed to store a dead letter");
+            }
+        }
+    }
+    let settled = if retry { advisory.nak(Some(RETRY_DELAY)).await } else { advisory.ack().await };
+    if let Err(error) = settled {
+        tracing::warn!(%error, "failed to acknowledge an advisory; it will be redelivered");
+    }
+}
+
+async fn store(
+    controller: &Connection,
+    epoch: Timestamp,
     sequence: u64,
-    deliveries: u64,
-    reason: DeadReason,
-    error: Option<Reason>,
-}
-
-#[derive(Deserialize)]
-struct Body {
-    stream: String,
-    consumer: String,
-    stream_seq: u64,
-    deliveries: u64,
-    #[serde(default)]
-    reason: Option<String>,
-}
-
-impl Notice {
-    /// Reads one. The consumer is that of the subject, which the server chose, and must be the body's too.
-    fn read(message: &Message) -> Result<Self, &'static str> {
-        let Advisory { kind, consumer } =
-            Advisory::parse(message.subject()).map_err(|_| "not the subject of a notice")?;
-        let body: Body = serde_json::from_slice(message.payload())
-            .map_err(|_| "the body is none of a notice")?;
-        if body.stream != consumer.stream.as_str() || body.consumer != consumer.consumer.as_str() {
-            return Err("subject and body name different consumers");
+    mut letter: DeadLetter,
+) -> Result<(), TransportError> {
+    let (admin, streams) = (controller.administration()?, controller.streams()?);
+    let original = match admin.read(letter.consumer.stream, Position::Sequence(sequence)).await {
+        Ok(Some(stored)) => Some(stored.message),
+        Ok(None) => {
+            letter.reason = DeadReason::AgedOut;
+            None
         }
-        let (reason, error) = match (kind, body.reason) {
-            (AdvisoryKind::MaxDeliveries, _) => (DeadReason::MaxDeliver, None),
-            (AdvisoryKind::Terminated, reason) => {
-                let reason = Reason::new(reason.unwrap_or_default());
-                (reason.kind(), (!reason.as_str().is_empty()).then_some(reason))
-            }
-            _ => return Err("another kind of notice"),
-        };
-        Ok(Self { consumer, sequence: body.stream_seq, deliveries: body.deliveries, reason, error })
+        // The stored message is not a valid mesh message. The dead letter only refers to it.
+        Err(error) if error.kind() == ErrorKind::Broker && !error.may_retry() => {
+            letter.reason = DeadReason::Undecodable;
+            letter.error = Some(Reason::new(error.to_string()));
+            None
+        }
+        Err(error) => return Err(error),
+    };
+    letter.subject = original.as_ref().map(|message| message.subject().clone());
+    let limits = controller.transport().capabilities().limits();
+    // The ID deduplicates redelivered advisories.
+    let options = AppendOptions { id: letter.publish_id(epoch), ..AppendOptions::default() };
+    match streams.append(letter.to_message(original.as_ref(), limits), options.clone()).await {
+        Err(error) if error.kind() == ErrorKind::TooLarge => {
+            streams.append(letter.to_message(None, limits), options).await.map(drop)
+        }
+        result => result.map(drop),
     }
+}
+
+/// Parses an advisory into the event's sequence number and its dead letter. The payload must name the
+/// same consumer as the subject, which the server chose.
+fn parse(message: &Message, time: Timestamp) -> Result<(u64, DeadLetter), &'static str> {
+    #[derive(Deserialize)]
+    struct Payload {
+        stream: String,
+        consumer: String,
+        stream_seq: u64,
+        deliveries: u64,
+        reason: Option<String>,
+    }
+
+    let Advisory { kind, consumer } =
+        Advisory::parse(message.subject()).map_err(|_| "invalid subject")?;
+    let body: Payload = serde_json::from_slice(message.payload()).map_err(|_| "invalid payload")?;
+    if body.stream != consumer.stream.as_str() || body.consumer != consumer.consumer.as_str() {
+        return Err("the subject and the payload name different consumers");
+    }
+    let (reason, error) = match kind {
+        AdvisoryKind::MaxDeliveries => (DeadReason::MaxDeliver, None),
+        AdvisoryKind::Terminated => {
+            let reason = Reason::new(body.reason.unwrap_or_default());
+            (reason.kind(), (!reason.as_str().is_empty()).then_some(reason))
+        }
+        _ => return Err("unsupported advisory type"),
+    };
+    let (sequence, deliveries) = (Some(body.stream_seq), Some(body.deliveries));
+    let letter = DeadLetter { subject: None, consumer, sequence, deliveries, reason, error, time };
+    Ok((body.stream_seq, letter))
 }
 
 #[cfg(test)]
@@ -213,29 +165,29 @@ mod tests {
 
     use super::*;
 
-    fn notice(subject: &str, body: &str) -> Result<Notice, &'static str> {
+    const PAYLOAD: &str = r#"{"stream":"EVENTS","consumer":"n1_mail","stream_seq":7,"deliveries":5,"reason":"undecodable: x"}"#;
+
+    fn advisory(subject: &str, payload: &'static str) -> Result<DeadLetter, &'static str> {
         let subject = Subject::new(format!("$JS.EVENT.ADVISORY.CONSUMER.{subject}")).unwrap();
-        Notice::read(&Message::new(subject, body.to_owned()))
-    }
-
-    const BODY: &str = r#"{"stream":"EVENTS","consumer":"n1_mail","stream_seq":7,"deliveries":5,"reason":"undecodable: x"}"#;
-
-    #[test]
-    fn a_notice_names_consumer_sequence_and_reason() {
-        let said = notice("MAX_DELIVERIES.EVENTS.n1_mail", BODY).unwrap();
-        assert_eq!((said.sequence, said.deliveries), (7, 5));
-        assert_eq!(said.reason, DeadReason::MaxDeliver);
-        let said = notice("MSG_TERMINATED.EVENTS.n1_mail", BODY).unwrap();
-        assert_eq!(said.reason, DeadReason::Undecodable);
-        assert_eq!(said.error.unwrap().as_str(), "undecodable: x");
+        Ok(parse(&Message::new(subject, payload), Timestamp::from_millis(1))?.1)
     }
 
     #[test]
-    fn a_notice_whose_body_names_another_consumer_is_refused() {
-        assert!(notice("MAX_DELIVERIES.EVENTS.n1_crm", BODY).is_err());
-        assert!(notice("MAX_DELIVERIES.NODES.n1_mail", BODY).is_err());
-        assert!(notice("MAX_DELIVERIES.EVENTS.n1_mail.x", BODY).is_err());
-        assert!(notice("MAX_DELIVERIES.EVENTS.n1_mail", "{}").is_err());
-        assert!(notice("DELETED.EVENTS.n1_mail", BODY).is_err());
+    fn parses_sequence_and_reason() {
+        let letter = advisory("MAX_DELIVERIES.EVENTS.n1_mail", PAYLOAD).unwrap();
+        assert_eq!((letter.sequence, letter.deliveries), (Some(7), Some(5)));
+        assert_eq!(letter.reason, DeadReason::MaxDeliver);
+        let letter = advisory("MSG_TERMINATED.EVENTS.n1_mail", PAYLOAD).unwrap();
+        assert_eq!(letter.reason, DeadReason::Undecodable);
+        assert_eq!(letter.error.unwrap().as_str(), "undecodable: x");
+    }
+
+    #[test]
+    fn rejects_advisory_for_another_consumer() {
+        assert!(advisory("MAX_DELIVERIES.EVENTS.n1_crm", PAYLOAD).is_err());
+        assert!(advisory("MAX_DELIVERIES.NODES.n1_mail", PAYLOAD).is_err());
+        assert!(advisory("MAX_DELIVERIES.EVENTS.n1_mail.x", PAYLOAD).is_err());
+        assert!(advisory("MAX_DELIVERIES.EVENTS.n1_mail", "{}").is_err());
+        assert!(advisory("DELETED.EVENTS.n1_mail", PAYLOAD).is_err());
     }
 }

@@ -1,44 +1,36 @@
 #![doc = include_str!("../README.md")]
 
-mod absence;
-mod address;
-mod administration;
-mod answer;
-mod api;
-mod api_error;
-mod append;
+#[cfg(feature = "admin")]
+mod admin;
 mod close;
 mod connect;
-mod consume;
+mod connection;
+mod consumer;
 mod convert;
-mod counters;
+#[cfg(feature = "admin")]
 mod dead_letters;
 mod dial;
 mod error;
-mod events;
-mod hearing;
-mod link;
-mod live;
+mod jetstream;
+#[cfg(feature = "kv")]
+mod kv;
 mod options;
-mod outlet;
 mod pending;
-mod port;
-mod probe;
-mod proof;
-mod pub_ack;
 mod publish;
 mod request;
+#[cfg(feature = "admin")]
 mod seats;
+mod server_error;
 mod session;
-mod state;
-mod supervise;
+mod subscribe;
 mod target;
 
-pub use administration::StreamSettings;
-pub use connect::{Source, connect};
+pub use connect::connect;
+#[cfg(feature = "admin")]
 pub use dead_letters::DeadLetterKeeper;
-pub use mesh_transport_util::unreadable;
-pub use options::{NatsOptions, OptionsError};
+#[cfg(feature = "kv")]
+pub use kv::{BucketSettings, BucketStorage, NatsBucket, NatsState};
+pub use options::{NatsOptions, StreamSettings};
+#[cfg(feature = "admin")]
 pub use seats::{NatsSeats, Released, Taken};
-pub use state::{BucketSettings, BucketStorage, NatsBucket, NatsState};
-pub use target::{Target, TargetError};
+pub use target::{Source, Target, TargetError};

@@ -1,396 +1,374 @@
-//! What one session waits for, and what the server's words about it mean.
+//! The operations of a session that wait for the server.
 //!
-//! A server refuses in words of its own, `-ERR …`, which name a subject and no operation, and says
-//! nothing about what it accepts. The client hands these words on through a side channel, in the
-//! order they came. So each operation is entered here before it is sent, a refusal is given to the
-//! oldest one that it fits, and a *probe* tells when no refusal can come any more: a subscription that
-//! the server refuses as malformed, and whose refusal comes through the same channel, after all that was
-//! refused before it. It leaves no trace on the server, and none in its log unless this account may not
-//! even hear answers.
+//! The server does not acknowledge core NATS operations. It rejects them with an `-ERR` that names
+//! only the subject. Each operation is therefore registered here before it is sent, and completes in
+//! one of four ways: a response arrives on its reply subject, a denial matches its subject, a
+//! barrier (see [`session`](crate::session)) shows that it was accepted, or the session ends.
 
-use std::collections::hash_map::Entry::{Occupied, Vacant};
-use std::collections::{HashMap, VecDeque};
-use std::fmt;
+use std::collections::{HashSet, VecDeque};
 use std::pin::Pin;
+use std::sync::{Arc, Weak};
 use std::task::{Context, Poll, ready};
 
-use async_nats::Subject;
-use mesh_core::port::{ErrorKind, Operation, TransportError};
-use parking_lot::{Mutex, MutexGuard};
+use async_nats::{Message, Subject};
+use mesh_core::port::{Call, ErrorKind, Operation, ReceiveError, TransportError};
+use mesh_transport_util::Queue;
+use parking_lot::Mutex;
 use rustc_hash::FxHashMap;
-use tokio::sync::{OwnedSemaphorePermit, oneshot};
-use tokio::time::Instant;
+use tokio::sync::{Notify, OwnedSemaphorePermit, oneshot, watch};
 
-use crate::address::{self, Branch};
-use crate::events::Denial;
+use crate::error::{error, interrupted};
+use crate::server_error::Denial;
 
-mod answers;
-mod echoes;
-mod lingering;
-mod probes;
+/// Capacity of the cache of allowed subjects.
+const MAX_ALLOWED: usize = 4096;
+/// Number of recent replies for which a denial can be reported to the responder.
+const MAX_REPLIES: usize = 4096;
 
-use answers::Answers;
-pub(crate) use answers::{OnItsWay, Waits};
-use echoes::Echoes;
-use lingering::Lingering;
-use probes::{Probes, Proof};
-
-/// Identifies an operation: the random part of its reply address, where it has one.
+/// A random operation ID. For a request, it is also the last token of the reply subject.
 pub(crate) type Key = u128;
 
-/// What became of an operation.
-#[derive(Debug)]
-pub(crate) enum Outcome {
-    /// An answer came to its reply address.
-    Answer(async_nats::Message),
-    /// The server has handled it without refusing it.
-    Handled,
-    /// The server refused it, in these words.
-    Denied(String),
-    /// The session ended before anything was known.
-    Lost(TransportError),
-}
+/// The response to an operation, or `None` if a barrier completed it.
+pub(crate) type Outcome = Result<Option<Message>, TransportError>;
 
-/// What an operation does, as far as a refusal tells.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Kind {
-    Publish,
-    Subscribe,
-    /// Nothing that can be refused.
-    Nothing,
-}
-
-/// The reply address that an operation brings.
-#[derive(Debug, Clone, Default)]
-pub(crate) enum Reply {
-    #[default]
-    None,
-    /// The operation's own, where its answer comes.
-    Own(Branch),
-    /// One that its caller named; what comes there is not for this session.
-    Given(Box<Subject>),
-}
-
-impl Reply {
-    fn is(&self, key: Key, address: &str) -> bool {
-        match self {
-            Self::None => false,
-            Self::Own(branch) => address::read(address) == Some((branch.as_str(), key)),
-            Self::Given(given) => given.as_str() == address,
-        }
-    }
+    Publish {
+        reply: Option<Subject>,
+    },
+    Subscribe {
+        group: Option<String>,
+    },
+    /// An established subscription. Completes only if it is revoked or the session ends.
+    Subscription {
+        group: Option<String>,
+    },
+    Barrier,
 }
 
 struct Entry {
-    kind: Kind,
+    operation: Operation,
     subject: Subject,
-    reply: Reply,
-    order: u64,
+    kind: Kind,
+    /// Registration order.
+    sequence: u64,
     sender: oneshot::Sender<Outcome>,
 }
 
 impl Entry {
-    fn answered_at(&self, branch: &str) -> bool {
-        matches!(&self.reply, Reply::Own(own) if own.as_str() == branch)
+    fn fail(self, kind: ErrorKind, detail: &str) {
+        let error = error(kind, self.operation, &self.subject).detail(detail.to_owned());
+        let _ = self.sender.send(Err(error));
+    }
+
+    /// Returns whether the denial can refer to this operation.
+    fn matches(&self, denial: &Denial) -> bool {
+        match (&self.kind, denial) {
+            (Kind::Publish { .. }, Denial::Publish(subject)) => self.subject.as_str() == subject,
+            (Kind::Publish { reply }, Denial::Reply(subject)) => reply.as_deref() == Some(subject),
+            (
+                Kind::Subscribe { group },
+                Denial::Subscription { subject, queue, revoked: false },
+            )
+            | (
+                Kind::Subscription { group },
+                Denial::Subscription { subject, queue, revoked: true },
+            ) => {
+                // The server does not always name the queue group.
+                self.subject.as_str() == subject && (queue.is_none() || queue == group)
+            }
+            _ => false,
+        }
     }
 }
 
-/// Waits for the server to have handled what was sent up to `index`.
-struct Waiting {
-    index: u64,
-    /// The operation that is over then, unless it waits for an answer.
-    key: Option<Key>,
-    /// Whether an echo must tell, too, that somebody heard it.
-    echoed: bool,
-    _permit: Option<OwnedSemaphorePermit>,
+/// A reply that was sent without waiting for the server.
+pub(crate) struct SentReply {
+    pub(crate) reply_subject: Subject,
+    pub(crate) request_subject: mesh_core::subject::Subject,
+    /// Receives [`ReceiveError::AnswerLost`] if the server denies the reply.
+    pub(crate) calls: Weak<Queue<Call>>,
+}
+
+/// The operations covered by one barrier.
+#[derive(Default)]
+pub(crate) struct Batch {
+    keys: Vec<Key>,
+    permits: Vec<OwnedSemaphorePermit>,
+    /// The value of `State::sent` when the barrier started.
+    sent: u64,
 }
 
 #[derive(Default)]
 struct State {
-    /// The keys are random and our own.
+    /// Keys are random and generated locally, so a fast hasher is safe.
     entries: FxHashMap<Key, Entry>,
-    order: u64,
-    /// How many operations were handed to the client that somebody wants to know of.
+    next_sequence: u64,
+    next_batch: Batch,
+    /// Subjects on which the server has accepted a publish in this session.
+    allowed: HashSet<Box<str>>,
+    replies: VecDeque<SentReply>,
+    /// Number of messages sent without waiting for the server, and how many a barrier has covered.
     sent: u64,
-    probes: Probes,
-    echoes: Echoes,
-    waiting: VecDeque<Waiting>,
-    lingering: Lingering,
-    answers: Answers,
-    /// Subjects that were answered in this session: nothing is to be learnt from a probe.
-    known: HashMap<Box<str>, Subject>,
-    ended: Option<TransportError>,
+    confirmed: u64,
 }
 
-/// The operations of one session.
 #[derive(Default)]
 pub(crate) struct Pending {
     state: Mutex<State>,
-    /// Woken when somebody waits and no probe is on its way, or begins to linger.
-    pub(crate) wanted: tokio::sync::Notify,
+    barrier_requested: Notify,
+    /// Set once, when the session ends.
+    ended: watch::Sender<Option<TransportError>>,
 }
 
-/// The most subjects that are remembered as permitted.
-const KNOWN: usize = 4096;
+impl Pending {
+    /// Registers an operation. Must be called before the operation is sent.
+    pub(crate) fn register(
+        self: &Arc<Self>,
+        key: Key,
+        operation: Operation,
+        subject: Subject,
+        kind: Kind,
+    ) -> Registration {
+        let (sender, receiver) = oneshot::channel();
+        let mut state = self.state.lock();
+        if let Some(cause) = &*self.ended.borrow() {
+            let _ = sender.send(Err(interrupted(operation, &subject, cause.clone())));
+        } else {
+            state.next_sequence += 1;
+            let sequence = state.next_sequence;
+            state.entries.insert(key, Entry { operation, subject, kind, sequence, sender });
+        }
+        Registration { pending: Arc::clone(self), key, receiver: Some(receiver) }
+    }
 
-/// An operation that was entered. Dropped, it is forgotten.
-pub(crate) struct Ticket<'a> {
-    pending: &'a Pending,
-    key: Key,
-    outcome: oneshot::Receiver<Outcome>,
-    over: bool,
-}
+    /// Requests a barrier after everything sent so far. The barrier completes the operation `key` and
+    /// releases `permit`.
+    pub(crate) fn request_barrier(&self, key: Option<Key>, permit: OwnedSemaphorePermit) {
+        let mut state = self.state.lock();
+        if !self.has_ended() {
+            state.next_batch.keys.extend(key);
+            state.next_batch.permits.push(permit);
+            self.barrier_requested.notify_one();
+        }
+    }
 
-/// What became of it; nothing if it was forgotten.
-impl Future for Ticket<'_> {
-    type Output = Option<Outcome>;
+    /// Waits until a barrier is requested and returns the operations that it will cover.
+    pub(crate) async fn next_batch(&self) -> Batch {
+        loop {
+            self.barrier_requested.notified().await;
+            let mut state = self.state.lock();
+            if !state.next_batch.permits.is_empty() {
+                return Batch { sent: state.sent, ..std::mem::take(&mut state.next_batch) };
+            }
+        }
+    }
 
-    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
-        let outcome = ready!(Pin::new(&mut self.outcome).poll(context)).ok();
-        // Whoever told it has taken it out.
-        self.over = outcome.is_some();
-        Poll::Ready(outcome)
+    /// Completes the operations of a batch that have not already failed.
+    pub(crate) fn complete(&self, batch: Batch) {
+        let mut state = self.state.lock();
+        state.confirmed = batch.sent;
+        for key in batch.keys {
+            if let Some(entry) = state.entries.remove(&key) {
+                let _ = entry.sender.send(Ok(None));
+            }
+        }
+    }
+
+    /// Passes an inbox message to the request that waits for it. Returns `false` if there is none.
+    pub(crate) fn respond(&self, message: Message) -> bool {
+        let token = message.subject.rsplit('.').next().unwrap_or_default();
+        let Ok(key) = Key::from_str_radix(token, 16) else { return false };
+        let mut state = self.state.lock();
+        // The whole subject must match: it names the only responder that may publish to it.
+        let expected = state.entries.get(&key).is_some_and(|entry| {
+            matches!(&entry.kind, Kind::Publish { reply: Some(reply) } if *reply == message.subject)
+        });
+        let entry = if expected { state.entries.remove(&key) } else { None };
+        drop(state);
+        entry.is_some_and(|entry| entry.sender.send(Ok(Some(message))).is_ok())
+    }
+
+    /// Fails the operations that a denial refers to. Returns `false` if there are none.
+    pub(crate) fn deny(&self, denial: &Denial, text: &str) -> bool {
+        let mut state = self.state.lock();
+        let mut queue = &None;
+        match denial {
+            Denial::Subscription { revoked: true, .. } => {
+                let revoked = state.entries.extract_if(|_, entry| entry.matches(denial));
+                return revoked.map(|(_, entry)| entry.fail(ErrorKind::Denied, text)).count() > 0;
+            }
+            Denial::Subscription { queue: named, .. } => queue = named,
+            Denial::Publish(subject) => drop(state.allowed.remove(subject.as_str())),
+            Denial::Reply(_) => {}
+        }
+        // Denials arrive in the order of the operations, so the oldest exact match is the cause.
+        let matching = state.entries.iter().filter(|(_, entry)| entry.matches(denial));
+        let oldest = matching.min_by_key(|(_, entry)| {
+            (matches!(&entry.kind, Kind::Subscribe { group } if group != queue), entry.sequence)
+        });
+        if let Some(entry) = oldest.map(|(key, _)| *key).and_then(|key| state.entries.remove(&key))
+        {
+            entry.fail(ErrorKind::Denied, text);
+            return true;
+        }
+
+        let Denial::Publish(subject) = denial else { return false };
+        let index = state.replies.iter().position(|reply| reply.reply_subject.as_str() == subject);
+        let Some(reply) = index.and_then(|index| state.replies.remove(index)) else { return false };
+        drop(state);
+        let error = error(ErrorKind::Denied, Operation::Answer, subject).detail(text.to_owned());
+        tracing::warn!(subject = %reply.request_subject, %error, "the server denied a reply");
+        if let Some(calls) = reply.calls.upgrade() {
+            calls.tell(ReceiveError::AnswerLost { subject: reply.request_subject, error });
+        }
+        true
+    }
+
+    /// Fails every subscribe in progress. The server's limit error does not say which one it rejected.
+    pub(crate) fn reject_subscribes(&self) {
+        let mut state = self.state.lock();
+        let is_subscribe =
+            |_: &Key, entry: &mut Entry| matches!(entry.kind, Kind::Subscribe { .. });
+        for (_, entry) in state.entries.extract_if(is_subscribe) {
+            entry.fail(ErrorKind::Broker, "maximum subscriptions exceeded");
+        }
+    }
+
+    pub(crate) fn is_allowed(&self, subject: &str) -> bool {
+        self.state.lock().allowed.contains(subject)
+    }
+
+    /// Records that the server accepted a publish to `subject`.
+    pub(crate) fn allow(&self, subject: &str) {
+        let mut state = self.state.lock();
+        if state.allowed.len() >= MAX_ALLOWED {
+            state.allowed.clear();
+        }
+        state.allowed.insert(subject.into());
+    }
+
+    /// Records a message that is sent without waiting for the server.
+    pub(crate) fn record_unconfirmed(&self, reply: Option<SentReply>) {
+        let mut state = self.state.lock();
+        state.sent += 1;
+        state.replies.extend(reply);
+        if state.replies.len() > MAX_REPLIES {
+            state.replies.pop_front();
+        }
+    }
+
+    /// Returns the number of messages sent without waiting since the last completed barrier.
+    pub(crate) fn unconfirmed(&self) -> u64 {
+        let state = self.state.lock();
+        state.sent - state.confirmed
+    }
+
+    /// Returns the number of calls that wait for the server.
+    pub(crate) fn calls(&self) -> usize {
+        let state = self.state.lock();
+        let kinds = state.entries.values().map(|entry| &entry.kind);
+        kinds.filter(|kind| !matches!(kind, Kind::Subscription { .. })).count()
+    }
+
+    /// Ends the session and fails all operations. Only the first call has an effect.
+    pub(crate) fn end(&self, cause: &TransportError) {
+        let mut state = self.state.lock();
+        if self.has_ended() {
+            return;
+        }
+        self.ended.send_replace(Some(cause.clone()));
+        state.next_batch = Batch::default();
+        for (_, Entry { operation, subject, sender, .. }) in state.entries.drain() {
+            let _ = sender.send(Err(interrupted(operation, &subject, cause.clone())));
+        }
+    }
+
+    pub(crate) fn has_ended(&self) -> bool {
+        self.ended.borrow().is_some()
+    }
+
+    /// Waits for the session to end and returns the cause.
+    pub(crate) async fn ended(&self) -> TransportError {
+        let mut ended = self.ended.subscribe();
+        let cause = ended.wait_for(Option::is_some).await.ok().and_then(|cause| cause.clone());
+        cause.unwrap_or_else(|| TransportError::new(ErrorKind::Closed, Operation::Connect))
     }
 }
 
-impl Drop for Ticket<'_> {
+/// Resolves to the outcome of a registered operation, and stays pending if it is polled again.
+/// Dropping it unregisters the operation.
+pub(crate) struct Registration {
+    pending: Arc<Pending>,
+    key: Key,
+    receiver: Option<oneshot::Receiver<Outcome>>,
+}
+
+impl Future for Registration {
+    type Output = Outcome;
+
+    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Outcome> {
+        let Some(receiver) = &mut self.receiver else { return Poll::Pending };
+        let outcome = ready!(Pin::new(receiver).poll(context));
+        self.receiver = None;
+        let dropped = |_| Err(TransportError::new(ErrorKind::Disconnected, Operation::Connect));
+        Poll::Ready(outcome.unwrap_or_else(dropped))
+    }
+}
+
+impl Drop for Registration {
     fn drop(&mut self) {
-        if !self.over {
+        if self.receiver.is_some() {
             self.pending.state.lock().entries.remove(&self.key);
         }
     }
 }
 
-impl Pending {
-    /// Enters an operation, before it is sent.
-    pub(crate) fn enter(&self, key: Key, kind: Kind, subject: Subject, reply: Reply) -> Ticket<'_> {
-        let (sender, outcome) = oneshot::channel();
-        let mut state = self.state.lock();
-        if let Some(error) = &state.ended {
-            let _ = sender.send(Outcome::Lost(error.clone()));
-        } else {
-            state.order += 1;
-            let order = state.order;
-            let entry = Entry { kind, subject, reply, order, sender };
-            state.entries.insert(key, entry);
-        }
-        Ticket { pending: self, key, outcome, over: false }
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt;
+
+    use super::*;
+
+    fn error_kind(registration: &mut Registration) -> Option<ErrorKind> {
+        registration.now_or_never().map(|outcome| outcome.unwrap_err().kind())
     }
 
-    /// The subject as the client has it, if the server is known to let this session publish there.
-    pub(crate) fn known(&self, subject: &str) -> Option<Subject> {
-        self.state.lock().known.get(subject).cloned()
-    }
-
-    /// Says that the server let this session publish there.
-    pub(crate) fn learn(&self, subject: &Subject) {
-        let mut state = self.state.lock();
-        if state.known.len() < KNOWN && !state.known.contains_key(subject.as_str()) {
-            state.known.insert(subject.as_str().into(), subject.clone());
-        }
-    }
-
-    /// Says that an operation was handed to the client and that its handling is waited for: with a
-    /// key, that is its outcome; `echoed`: only once it is known, too, that somebody heard it. Answers whether
-    /// a probe must be sent now.
-    #[must_use]
-    pub(crate) fn sent(
-        &self,
-        key: Option<Key>,
-        echoed: bool,
-        lingers: Option<Instant>,
-        permit: Option<OwnedSemaphorePermit>,
-    ) -> bool {
-        let mut state = self.state.lock();
-        if state.ended.is_some() {
-            return false;
-        }
-        state.sent += 1;
-        let index = state.sent;
-        if echoed {
-            state.forget_given_up();
-            state.echoes.want(index);
-        }
-        state.waiting.push_back(Waiting { index, key, echoed, _permit: permit });
-        if state.lingering.note(index, lingers) {
-            self.wanted.notify_one();
-        }
-        state.is_left()
-    }
-
-    /// Says that a probe is about to be handed to the client.
-    pub(crate) fn probing(&self) -> Probe<'_> {
-        let mut state = self.state.lock();
-        let covers = state.sent;
-        let (number, marked) = state.probes.begin(covers);
-        let echo = state.echoes.begin(covers);
-        Probe { pending: self, number, marked, echo, handed_over: false }
-    }
-
-    /// Whether somebody waits whom no probe covers; `all`: or anything.
-    pub(crate) fn needs_probe(&self, all: bool) -> bool {
-        let state = self.state.lock();
-        let unproven = || !state.answers.is_empty() && state.probes.is_wanting();
-        state.ended.is_none() && (state.is_left() || all && unproven())
-    }
-
-    /// Since when the oldest unanswered probe is on its way.
-    pub(crate) fn probing_since(&self) -> Option<Instant> {
-        self.state.lock().probes.since()
-    }
-
-    /// A message came to an address of this connection's inbox. Answers whether it was waited for.
-    pub(crate) fn answer(&self, message: async_nats::Message) -> bool {
-        let Some((branch, key)) = address::read(&message.subject) else { return false };
-        let entry = {
-            let mut state = self.state.lock();
-            match state.entries.entry(key) {
-                Occupied(entry) if entry.get().answered_at(branch) => entry.remove(),
-                Occupied(_) => return false,
-                Vacant(_) => return state.echoed(key),
-            }
+    #[test]
+    fn response_must_match_the_whole_reply_subject() {
+        let pending = Arc::<Pending>::default();
+        let kind = Kind::Publish { reply: Some("_INBOX.mail.n1.crm.0a".into()) };
+        let _request = pending.register(10, Operation::Request, "a".into(), kind);
+        let response = |subject: &str| Message {
+            subject: subject.into(),
+            reply: None,
+            payload: "".into(),
+            headers: None,
+            status: None,
+            description: None,
+            length: 0,
         };
-        let _ = entry.sender.send(Outcome::Answer(message));
-        true
+        for other in ["_INBOX.mail.n1.evil.0a", "_INBOX.mail.n1.crm.0A", "_INBOX.mail.n1.crm.x"] {
+            assert!(!pending.respond(response(other)), "{other}");
+        }
+        assert!(pending.respond(response("_INBOX.mail.n1.crm.0a")));
     }
 
-    /// The server refused something. Answers whether it was the doing of an operation that waits.
-    pub(crate) fn refused(&self, denial: &Denial<'_>, words: &str) -> bool {
-        let mut state = self.state.lock();
-        let oldest = {
-            let fits = |key: Key, entry: &Entry| match denial {
-                Denial::Publish(subject) => {
-                    entry.kind == Kind::Publish && entry.subject.as_str() == subject.as_ref()
-                }
-                Denial::Reply(reply) => entry.kind == Kind::Publish && entry.reply.is(key, reply),
-                Denial::Subscription { subject, .. } => {
-                    entry.kind == Kind::Subscribe && entry.subject.as_str() == subject.as_ref()
-                }
-            };
-            let fitting = state.entries.iter().filter(|(key, entry)| fits(**key, entry));
-            fitting.min_by_key(|(_, entry)| entry.order).map(|(key, _)| *key)
+    #[test]
+    fn subscription_denial_matches_queue_group_and_state() {
+        let pending = Arc::<Pending>::default();
+        let register = |key, kind| pending.register(key, Operation::Subscribe, "a".into(), kind);
+        let mut active = register(1, Kind::Subscription { group: Some("g".into()) });
+        let mut grouped = register(2, Kind::Subscribe { group: Some("g".into()) });
+        let mut plain = register(3, Kind::Subscribe { group: None });
+        let deny = |queue: Option<&str>, revoked| {
+            let queue = queue.map(Into::into);
+            pending.deny(&Denial::Subscription { subject: "a".into(), queue, revoked }, "denied")
         };
-        if let Denial::Publish(subject) = denial {
-            state.known.remove(subject.as_ref());
-        }
-        let Some(entry) = oldest.and_then(|key| state.entries.remove(&key)) else { return false };
-        let _ = entry.sender.send(Outcome::Denied(words.to_owned()));
-        true
-    }
-
-    /// The server takes no more subscriptions: one that waits, or a probe.
-    pub(crate) fn full(&self) {
-        let mut state = self.state.lock();
-        state.probes.full();
-        self.want(&state);
-    }
-
-    /// The oldest probe came back: all before it was handled.
-    pub(crate) fn probed(&self) {
-        let mut state = self.state.lock();
-        let proof = state.probes.answered();
-        self.proven(state, proof);
-    }
-
-    /// The marked probe of this number came back.
-    pub(crate) fn mark_probed(&self, number: u64) {
-        let mut state = self.state.lock();
-        let proof = state.probes.marked(number);
-        self.proven(state, proof);
-    }
-
-    fn proven(&self, mut state: MutexGuard<'_, State>, proof: Option<Proof>) {
-        let Some(Proof { covers, mut refused }) = proof else { return };
-        let count = state.waiting.iter().take_while(|waiting| waiting.index <= covers).count();
-        let mut over: Vec<_> = state.waiting.drain(..count).collect();
-        over.retain(|waiting| match waiting.key {
-            Some(key) if waiting.echoed => state.echoes.keep(waiting.index, key),
-            _ => true,
-        });
-        for key in over.iter().rev().filter_map(|waiting| waiting.key) {
-            let Some(entry) = state.entries.remove(&key) else { continue };
-            let outcome = if entry.kind == Kind::Subscribe && refused > 0 {
-                refused -= 1;
-                let error = TransportError::new(ErrorKind::Broker, Operation::Subscribe);
-                Outcome::Lost(
-                    error.detail("this account has all the subscriptions that it may have"),
-                )
-            } else {
-                Outcome::Handled
-            };
-            let _ = entry.sender.send(outcome);
-        }
-        state.answers.proven(covers);
-        self.want(&state);
-    }
-
-    /// Has a probe sent, if somebody waits whom none covers.
-    fn want(&self, state: &State) {
-        if state.is_left() {
-            self.wanted.notify_one();
-        }
-    }
-
-    /// The session is over: nothing more will be learnt about what waits.
-    pub(crate) fn end(&self, error: &TransportError) {
-        let mut state = self.state.lock();
-        state.ended.get_or_insert_with(|| error.clone());
-        state.waiting.clear();
-        state.probes.clear();
-        state.echoes.clear();
-        state.answers.lost(error);
-        for (_, entry) in state.entries.drain() {
-            let _ = entry.sender.send(Outcome::Lost(error.clone()));
-        }
-    }
-
-    /// How many operations wait.
-    pub(crate) fn len(&self) -> usize {
-        self.state.lock().entries.len()
-    }
-
-    /// How many operations and answers are not proven to be handled, whether somebody still waits or not.
-    pub(crate) fn unproven(&self) -> usize {
-        let state = self.state.lock();
-        state.waiting.len() + state.answers.len()
-    }
-}
-
-impl fmt::Debug for Pending {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Pending").field("waiting", &self.len()).finish_non_exhaustive()
-    }
-}
-
-/// A probe on its way to the client. Dropped before it was handed over, it was never sent.
-pub(crate) struct Probe<'a> {
-    pending: &'a Pending,
-    pub(crate) number: u64,
-    /// Whether it is to be marked with its number.
-    pub(crate) marked: bool,
-    /// The key of the echo that is to be sent before it.
-    pub(crate) echo: Option<Key>,
-    handed_over: bool,
-}
-
-impl Probe<'_> {
-    /// The client has it.
-    pub(crate) fn handed_over(mut self) {
-        self.handed_over = true;
-        self.pending.state.lock().probes.handed_over(self.number);
-    }
-}
-
-impl Drop for Probe<'_> {
-    fn drop(&mut self) {
-        if self.handed_over {
-            return;
-        }
-        let mut state = self.pending.state.lock();
-        state.probes.take_back(self.number);
-        if let Some(key) = self.echo {
-            state.echoes.take_back(key);
-        }
-        self.pending.want(&state);
+        assert!(deny(None, false) && !deny(Some("h"), false) && !deny(Some("h"), true));
+        assert_eq!(error_kind(&mut plain), Some(ErrorKind::Denied));
+        assert_eq!(error_kind(&mut active), None);
+        assert!(deny(None, true));
+        assert_eq!(error_kind(&mut active), Some(ErrorKind::Denied));
+        assert_eq!(error_kind(&mut grouped), None);
     }
 }

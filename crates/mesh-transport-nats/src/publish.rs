@@ -1,59 +1,171 @@
-//! Live publishing: proven, so that a refusal fails the call that caused it.
+//! Core NATS and JetStream publishing.
 
-use async_nats::StatusCode;
+use std::borrow::Cow;
+use std::time::Duration;
+
+use async_nats::header::{NATS_EXPECTED_LAST_SUBJECT_SEQUENCE, NATS_MESSAGE_ID, NATS_ROLLUP};
+use async_nats::jetstream::publish::PublishAck;
+use async_nats::message::OutboundMessage;
 use mesh_core::message::Message;
-use mesh_core::port::{ErrorKind, Operation, PublishOptions, TransportError};
+use mesh_core::port::{
+    AppendOptions, Appended, ErrorKind, Operation, PublishOptions, TransportError,
+};
+use mesh_core::topology::{Inbox, MeshSubject, StreamName};
+use mesh_transport_util::{closed, deadline};
+use tokio::time::{Instant, sleep, timeout_at};
 
+use crate::connection::Shared;
 use crate::convert;
-use crate::link::{Link, deadline};
-use crate::pending::{Kind, Outcome, Reply};
-use crate::session::{Op, denied, disconnected};
+use crate::error::{error, invalid_response};
+use crate::jetstream::{self, NotFoundTimer};
+use crate::session::Session;
 
-/// Publishes `message` and returns when the server has handled it; with `require_receiver`, when it is known
-/// that somebody has heard it.
-pub(crate) async fn live(
-    link: &Link,
+const APPEND: Operation = Operation::Append;
+/// Delay before retrying a stream that is unavailable, for example during a leader election.
+const RETRY_DELAY: Duration = Duration::from_millis(100);
+/// Timeout of one attempt. An acknowledgement can be lost with the stream's leader while the
+/// connection stays up.
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Publishes a core NATS message.
+///
+/// The first publish to a subject in a session waits for the server, so that a missing permission
+/// fails the call. Later publishes return once they are queued.
+pub(crate) async fn publish(
+    shared: &Shared,
     message: &Message,
     options: &PublishOptions,
 ) -> Result<(), TransportError> {
-    let operation = Operation::Publish;
-    let due = deadline(options.timeout);
-    let session = link.line.session_for(operation, message.subject().as_str(), due).await?;
-    let subject = async_nats::Subject::from(message.subject().as_str());
-    // In a block, so that this future keeps no room for what it is made of.
-    let outcome = {
-        let (op, reply) = if options.require_receiver {
-            let (op, asked) = Op::asking(operation, &subject, session.echoes());
-            (Op { heard: true, ..op }, Some(asked))
+    let (operation, subject) = (Operation::Publish, message.subject().as_str());
+    shared.check(message, operation)?;
+    options.check(message).map_err(|e| TransportError::of_message(e, operation, subject))?;
+    let in_flight = shared.line.accepted().begin();
+    let publishing = async {
+        let deadline = deadline(options.timeout);
+        let session = shared.line.session_for(operation, subject, deadline).await?;
+        let message = convert::to_nats(message);
+        // The server denies reserved reply subjects regardless of the publish subject.
+        let is_reserved = |reply: &str| ["$", "_R_.", "_GR_."].iter().any(|p| reply.starts_with(p));
+        let reserved_reply = message.reply.as_deref().is_some_and(is_reserved);
+        if options.require_receiver {
+            session.publish_to_subscriber(message, deadline).await
+        } else if reserved_reply || !session.pending.is_allowed(subject) {
+            session.publish_confirmed(message, deadline).await
         } else {
-            let reply = message.reply().map(|reply| async_nats::Subject::from(reply.as_str()));
-            let named = reply.clone().map_or(Reply::None, |reply| Reply::Given(Box::new(reply)));
-            (Op { reply: named, ..Op::new(operation, Kind::Publish, &subject) }, reply)
-        };
-        // Counted from the call on: who had to wait for a session has lingered enough.
-        let linger = options.linger.min(options.timeout / 2);
-        let lingers = due.checked_sub(options.timeout - linger).filter(|_| !linger.is_zero());
-        let hand =
-            || session.send(operation, &subject, convert::message_out(message, &subject, reply));
-        session.operate(Op { lingers, ..op }, due, hand)
-    };
-    match outcome.await? {
-        Outcome::Answer(answer) if answer.status == Some(StatusCode::NO_RESPONDERS) => {
-            Err(TransportError::new(ErrorKind::NoResponders, operation).about(&subject))
+            session.send(operation, message, deadline).await?;
+            session.pending.record_unconfirmed(None);
+            Ok(())
         }
-        Outcome::Denied(words) => Err(denied(operation, &subject, words)),
-        Outcome::Lost(error) => Err(lost(operation, &subject, error)),
-        Outcome::Answer(_) | Outcome::Handled => Ok(()),
-    }
+    };
+    in_flight.end(publishing.await)
 }
 
-/// The error of an operation whose session ended under it.
-pub(crate) fn lost(operation: Operation, subject: &str, cause: TransportError) -> TransportError {
-    if cause.kind() == ErrorKind::Closed {
-        return crate::link::closed(operation).about(subject);
+/// Publishes a message to its stream and waits for the acknowledgement.
+pub(crate) async fn append(
+    shared: &Shared,
+    message: &Message,
+    options: &AppendOptions,
+) -> Result<Appended, TransportError> {
+    let subject = message.subject().as_str();
+    let stream = MeshSubject::stream_of(message.subject());
+    // Every message needs an ID so that the server can deduplicate retries.
+    let id = options.id.as_ref().map_or_else(|| random_id().into(), |id| Cow::from(id.as_str()));
+    let build = || {
+        let mut outbound = OutboundMessage { reply: None, ..convert::to_nats(message) };
+        let headers = outbound.headers.get_or_insert_default();
+        headers.insert(NATS_MESSAGE_ID, &*id);
+        if let Some(sequence) = options.expected_last {
+            headers.insert(NATS_EXPECTED_LAST_SUBJECT_SEQUENCE, sequence.to_string());
+        }
+        if stream == Some(StreamName::Nodes) {
+            headers.insert(NATS_ROLLUP, "sub");
+        }
+        outbound
+    };
+    let mut timer = NotFoundTimer::default();
+    let no_responders = |session: &Session| {
+        let known = stream.is_some_and(|stream| shared.known_streams.lock().contains(&stream));
+        if known || session.is_lame_duck() {
+            return error(ErrorKind::TimedOut, APPEND, subject).detail("the stream is unavailable");
+        }
+        error(ErrorKind::NotFound, APPEND, subject)
+            .detail("no stream matches this subject")
+            .retry(!timer.expired(session, NotFoundTimer::CALL))
+    };
+
+    let mut publish = StreamPublish::new(options.timeout);
+    let ack = publish.run(shared, subject, build, no_responders).await?;
+    let stream = StreamName::from_name(&ack.stream)
+        .ok_or_else(|| invalid_response(APPEND, subject, "the stream is not a mesh stream"))?;
+    shared.known_streams.lock().insert(stream);
+    // After an unacknowledged attempt, the duplicate is this call's own message.
+    let duplicate = ack.duplicate && !publish.maybe_stored;
+    Ok(Appended { stream, sequence: Some(ack.sequence), duplicate })
+}
+
+/// Returns a random value for the `Nats-Msg-Id` header.
+pub(crate) fn random_id() -> String {
+    format!("{:032x}", rand::random::<u128>())
+}
+
+/// A JetStream publish that is retried until it is acknowledged or its deadline passes.
+pub(crate) struct StreamPublish {
+    pub(crate) deadline: Instant,
+    /// Whether an attempt ended without a response, so the server may have stored the message.
+    pub(crate) maybe_stored: bool,
+}
+
+impl StreamPublish {
+    pub(crate) fn new(timeout: Duration) -> Self {
+        Self { deadline: deadline(timeout), maybe_stored: false }
     }
-    disconnected(operation)
-        .about(subject)
-        .detail("the connection was lost before the server's answer")
-        .caused_by(cause)
+
+    /// Publishes the message returned by `build`, which must use the same ID each time.
+    ///
+    /// `no_responders` returns the error for an attempt that no stream received. The attempt is
+    /// repeated if that error is retryable.
+    pub(crate) async fn run(
+        &mut self,
+        shared: &Shared,
+        subject: &str,
+        build: impl Fn() -> OutboundMessage + Send,
+        mut no_responders: impl FnMut(&Session) -> TransportError + Send,
+    ) -> Result<PublishAck, TransportError> {
+        let in_flight = shared.line.accepted().begin();
+        let attempts = async move {
+            let _permit = timeout_at(self.deadline, shared.append_window.acquire())
+                .await
+                .map_err(|_| {
+                    error(ErrorKind::TimedOut, APPEND, subject)
+                        .detail("too many publishes are awaiting acknowledgement")
+                })?
+                .map_err(|_| closed(APPEND))?;
+            loop {
+                let session = shared.line.session_for(APPEND, subject, self.deadline).await?;
+                let attempt_deadline = self.deadline.min(deadline(ATTEMPT_TIMEOUT));
+                let response =
+                    session.request(APPEND, build(), Inbox::confirmation, attempt_deadline);
+                let error =
+                    match response.await.and_then(|r| jetstream::parse_ack(subject, &r.payload)) {
+                        Ok(ack) => return Ok(ack),
+                        Err(error) => error,
+                    };
+                let (error, delay) = match error.kind() {
+                    ErrorKind::Disconnected | ErrorKind::TimedOut => {
+                        self.maybe_stored = true;
+                        (error, Duration::ZERO)
+                    }
+                    ErrorKind::NoResponders => (no_responders(&session), RETRY_DELAY),
+                    ErrorKind::Broker => (error, RETRY_DELAY),
+                    _ => return Err(error),
+                };
+                if !error.may_retry() || Instant::now() + delay >= self.deadline {
+                    return Err(error);
+                }
+                drop(session);
+                sleep(delay).await;
+            }
+        };
+        in_flight.end(attempts.await)
+    }
 }

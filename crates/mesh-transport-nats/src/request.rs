@@ -1,51 +1,112 @@
-//! Questions with one answer, at a reply address that names both sides (protocol §4).
+//! Request/reply. A reply subject names both the caller and the responder (protocol §4).
 
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
 
-use async_nats::StatusCode;
+use async_trait::async_trait;
+use bytes::Bytes;
 use mesh_core::identity::Responder;
-use mesh_core::message::Message;
-use mesh_core::port::{ErrorKind, Operation, TransportError};
-use tokio::time::Instant;
+use mesh_core::message::{Headers, Message};
+use mesh_core::port::{
+    Answer, Call, Calls, ErrorKind, Incoming, Operation, ReceiveError, RefusalReason, ServeOptions,
+    TransportError,
+};
+use mesh_core::subject::{Filter, Subject};
+use mesh_core::topology::{Inbox, ReplyAddress};
+use mesh_transport_util::{Queue, deadline};
 
-use crate::convert::{self, Recent};
-use crate::link::Link;
-use crate::pending::Outcome;
-use crate::publish::lost;
-use crate::session::{Op, denied};
+use crate::connection::{Handle, Shared};
+use crate::convert::{self, Decoder};
+use crate::error::{error, invalid_response};
+use crate::pending::SentReply;
+use crate::subscribe::{self, Interest};
 
-/// Asks and waits for the first answer.
-pub(crate) async fn ask(
-    link: &Arc<Link>,
+pub(crate) async fn request(
+    shared: &Shared,
     responder: &Responder,
     message: &Message,
-    due: Instant,
+    timeout: Duration,
 ) -> Result<Message, TransportError> {
-    let operation = Operation::Request;
-    let session = link.line.session_for(operation, message.subject().as_str(), due).await?;
-    let (subject, known) = session.subject(message.subject().as_str());
-    let (op, reply) = Op::asking(operation, &subject, &session.replies(responder));
-    let op = Op { known, ..op };
-    let message = convert::message_out(message, &subject, Some(reply));
-    let hand = || session.send(operation, &subject, message);
-    match session.operate(op, due, hand).await? {
-        Outcome::Answer(answer) => {
-            if !known {
-                session.pending.learn(&subject);
-            }
-            if answer.status == Some(StatusCode::NO_RESPONDERS) {
-                return Err(TransportError::new(ErrorKind::NoResponders, operation).about(&subject));
-            }
-            convert::message_in(answer, false, &mut Recent::default()).map_err(|_| {
-                TransportError::new(ErrorKind::Broker, operation)
-                    .about(&subject)
-                    .detail("the answer is malformed")
-            })
-        }
-        Outcome::Denied(words) => Err(denied(operation, &subject, words)),
-        Outcome::Lost(error) => Err(lost(operation, &subject, error)),
-        Outcome::Handled => Err(TransportError::new(ErrorKind::Broker, operation)
-            .about(&subject)
-            .detail("the server answered nothing")),
+    let (operation, subject) = (Operation::Request, message.subject().as_str());
+    shared.check(message, operation)?;
+    if message.reply().is_some() {
+        let invalid = error(ErrorKind::Invalid, operation, subject);
+        return Err(invalid.detail("a request must not set its own reply subject"));
+    }
+    let deadline = deadline(timeout);
+    let session = shared.line.session_for(operation, subject, deadline).await?;
+    let reply = |inbox: &Inbox, key| inbox.reply(responder, key);
+    let mut response =
+        session.request(operation, convert::to_nats(message), reply, deadline).await?;
+    response.reply = None;
+    Decoder::default().decode(response).map_err(|e| invalid_response(operation, subject, e))
+}
+
+pub(crate) async fn serve(
+    handle: &Handle,
+    filter: &Filter,
+    options: &ServeOptions,
+) -> Result<Calls, TransportError> {
+    let operation = Operation::Serve;
+    handle.line.check_open(operation)?;
+    let Some(responder) = handle.principal.responder() else {
+        let denied = error(ErrorKind::Denied, operation, filter.as_str());
+        return Err(denied.detail("only modules and the controller can serve requests"));
+    };
+    let queue = Arc::new(Queue::new(options.buffer.get()));
+    let (calls, connection) = (Arc::downgrade(&queue), handle.clone());
+    let mut decoder = Decoder::for_filter(filter);
+    let decode = move |message| {
+        let call = decoder.decode(message).and_then(|message| {
+            let replier = Replier {
+                to: check_reply(&message, &responder)?,
+                request_subject: message.subject().clone(),
+                handle: connection.clone(),
+                calls: Weak::clone(&calls),
+            };
+            // NATS does not identify the publisher, so the caller is unknown.
+            Ok(Call::new(message, None, Box::new(replier)).arrived_at(connection.clock.monotonic()))
+        });
+        Some(call)
+    };
+    let interest = Interest::new(operation, filter, Some(&options.group));
+    Ok(Incoming::new(subscribe::start(handle, interest, queue, options.timeout, decode).await?))
+}
+
+/// Accepts only a reply subject that is an inbox naming this responder.
+fn check_reply(message: &Message, responder: &Responder) -> Result<ReplyAddress, ReceiveError> {
+    let refused = |reason| ReceiveError::Refused { subject: message.subject().clone(), reason };
+    let reply = message.reply().ok_or_else(|| refused(RefusalReason::NoReply))?;
+    ReplyAddress::check(message.subject(), reply, responder)
+        .map_err(|_| refused(RefusalReason::ForeignReply))
+}
+
+struct Replier {
+    handle: Handle,
+    to: ReplyAddress,
+    request_subject: Subject,
+    /// Weak, because the queue owns the calls that own this.
+    calls: Weak<Queue<Call>>,
+}
+
+#[async_trait]
+impl Answer for Replier {
+    async fn send(self: Box<Self>, headers: Headers, payload: Bytes) -> Result<(), TransportError> {
+        let Self { handle, to, request_subject, calls } = *self;
+        let operation = Operation::Answer;
+        let message = Message::new(to.subject().clone(), payload).with_headers(headers);
+        handle.check(&message, operation)?;
+        let in_flight = handle.line.accepted().begin();
+        let sending = async {
+            let message = convert::to_nats(&message);
+            let deadline = deadline(handle.options.connect_timeout);
+            let session = handle.line.session_for(operation, &message.subject, deadline).await?;
+            // Recorded first, because the denial can arrive before `send` returns.
+            let reply =
+                SentReply { reply_subject: message.subject.clone(), request_subject, calls };
+            session.pending.record_unconfirmed(Some(reply));
+            session.send(operation, message, deadline).await
+        };
+        in_flight.end(sending.await)
     }
 }

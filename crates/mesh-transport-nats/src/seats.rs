@@ -1,26 +1,28 @@
-//! Who has a seat of the mesh, kept on its nats-server.
+//! Seat ownership. Each seat is an empty stream whose description names the holder.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use mesh_core::name::SeatName;
 use mesh_core::port::{CloseReport, Operation, TransportError};
 use mesh_core::store::{StoreError, StoreErrorKind};
+use mesh_core::subject::Subject;
 use mesh_core::topology::SeatAddress;
-use serde::Deserialize;
-use serde_json::json;
+use mesh_transport_util::deadline;
+use serde_json::{Value, json};
 
-use crate::NatsOptions;
-use crate::api_error::ApiError;
-use crate::connect::Source;
-use crate::link::deadline;
-use crate::state::settings::{call, read};
-use crate::state::{NatsState, failure};
+use crate::admin::{already_exists, optional};
+use crate::connection::Handle;
+use crate::error::{invalid_response, store_error};
+use crate::options::NatsOptions;
+use crate::target::Source;
+use crate::{close, jetstream};
 
-/// The longest description that a server keeps of a stream, in bytes.
-const LONGEST: usize = 4096;
+/// The server's limit on a stream description, in bytes.
+const MAX_HOLDER_LEN: usize = 4096;
+const TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Seats of the mesh on its nats-server, for the controller: nobody else has the server's API. What is kept of one
-/// is a text, which says who has it.
+/// Records who holds each seat of the mesh. Requires the controller's credential.
 ///
 /// ```no_run
 /// # async fn adopt() -> Result<(), Box<dyn std::error::Error>> {
@@ -29,86 +31,67 @@ const LONGEST: usize = 4096;
 ///
 /// let controller = Source::file("/etc/mesh/controller.json");
 /// let seats = NatsSeats::connect(controller, NatsOptions::default()).await?;
-/// match seats.take(&SeatName::broker(), "nats on n1").await? {
-///     Taken::Now => println!("taken"),
-///     Taken::Before(by) => println!("it is {by}'s"),
+/// if let Taken::Before(holder) = seats.take(&SeatName::broker(), "nats on n1").await? {
+///     println!("already held by {holder}");
 /// }
 /// # Ok(()) }
 /// ```
 #[derive(Debug, Clone)]
 pub struct NatsSeats {
-    state: NatsState,
+    handle: Handle,
 }
 
-/// What became of a claim.
+/// The result of [`NatsSeats::take`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[must_use]
-#[expect(clippy::exhaustive_enums, reason = "taken now or before")]
+#[expect(clippy::exhaustive_enums, reason = "a seat is either free or held")]
 pub enum Taken {
-    /// The seat is whose claim this was.
+    /// The caller holds the seat.
     Now,
-    /// Somebody has it already: what was kept of that. It stays.
+    /// The seat is already held by this holder.
     Before(String),
 }
 
-/// What became of a seat that was to be given back.
+/// The result of [`NatsSeats::release`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[must_use]
-#[expect(clippy::exhaustive_enums, reason = "given back, another's, or nobody's")]
+#[expect(clippy::exhaustive_enums, reason = "a seat is free, ours or held by another")]
 pub enum Released {
-    /// Nobody has it now.
+    /// The seat was released.
     Now,
-    /// Nobody had it.
+    /// The seat was not held.
     Nobody,
-    /// Somebody else has it: what is kept of that. It stays.
+    /// The seat is held by this other holder and was not released.
     Others(String),
 }
 
-#[derive(Deserialize)]
-struct Info {
-    config: Config,
-}
-
-#[derive(Deserialize)]
-struct Config {
-    #[serde(default)]
-    description: String,
-}
-
-#[derive(Deserialize)]
-struct Removed {
-    #[serde(default)]
-    success: bool,
-}
-
 impl NatsSeats {
-    /// Connects, once.
+    /// Connects to the server.
     ///
     /// # Errors
-    /// As [`connect`](crate::connect).
+    /// See [`connect`](crate::connect()).
     pub async fn connect(
         source: impl Into<Source>,
         options: NatsOptions,
     ) -> Result<Self, TransportError> {
-        Ok(Self { state: NatsState::connect(source, options).await? })
+        Ok(Self { handle: Handle::connect(source.into(), options).await? })
     }
 
-    /// Takes a seat, with a text that says who has it and when it was taken: two claims are the same only if
-    /// their texts are. Of two who take it at once, one has it.
+    /// Atomically takes a free seat. Repeating the call with the same `holder` text succeeds.
     ///
     /// # Errors
-    /// [`StoreError`]: `TooLarge` for more than 4096 bytes; `Unavailable`, where it may have been taken all the
-    /// same, which [`holder`](Self::holder) tells.
-    pub async fn take(&self, seat: &SeatName, text: &str) -> Result<Taken, StoreError> {
-        if text.len() > LONGEST {
-            let told = format!("a claim of {} bytes, at most {LONGEST} are kept", text.len());
-            return Err(StoreError::new(StoreErrorKind::TooLarge, told));
+    /// `TooLarge` if `holder` exceeds 4,096 bytes. After `Unavailable`, the seat may have been taken:
+    /// check with [`holder`](Self::holder).
+    pub async fn take(&self, seat: &SeatName, holder: &str) -> Result<Taken, StoreError> {
+        if holder.len() > MAX_HOLDER_LEN {
+            let detail =
+                format!("the holder is {} bytes; the maximum is {MAX_HOLDER_LEN}", holder.len());
+            return Err(StoreError::new(StoreErrorKind::TooLarge, detail));
         }
         let address = SeatAddress::of(seat.clone());
-        // It holds nothing, now and later.
         let config = json!({
             "name": address.stream(),
-            "description": text,
+            "description": holder,
             "subjects": [address.subject().as_str()],
             "retention": "limits",
             "discard": "new",
@@ -121,50 +104,30 @@ impl NatsSeats {
             "deny_delete": true,
             "deny_purge": true,
         });
-        let subject = address.create();
-        let due = deadline(NatsState::TIMEOUT);
-        let body = config.to_string().into_bytes();
-        let answer = call(&self.state, Operation::Assert, subject.as_str(), body, due).await?;
-        let answer = read::<Info>(&answer)
-            .map_err(|error| failure::unclear(Operation::Assert, subject.as_str(), error))?;
-        match answer {
-            Ok(info) if info.config.description == text => Ok(Taken::Now),
-            Ok(info) => Ok(Taken::Before(info.config.description)),
-            Err(ApiError { err_code: ApiError::STREAM_EXISTS, .. }) => {
-                let there = self.holder(seat).await?;
-                Ok(Taken::Before(there.unwrap_or_default()))
+        match self.description(Operation::Assert, &address.create(), Some(&config)).await {
+            Ok(current) if current == holder => Ok(Taken::Now),
+            Ok(current) => Ok(Taken::Before(current)),
+            Err(error) if already_exists(&error) => {
+                Ok(Taken::Before(self.holder(seat).await?.unwrap_or_default()))
             }
-            Err(refused) => Err(failure::refused(Operation::Assert, subject.as_str(), &refused)),
+            Err(error) => Err(store_error(error)),
         }
     }
 
-    /// What is kept of who has a seat; nothing, where nobody has it.
+    /// Returns the holder of a seat, or `None` if it is free.
     ///
     /// # Errors
-    /// [`StoreError`] when the server can't be asked.
+    /// Fails if the server is unreachable or denies the request.
     pub async fn holder(&self, seat: &SeatName) -> Result<Option<String>, StoreError> {
         let subject = SeatAddress::of(seat.clone()).inspect();
-        let due = deadline(NatsState::TIMEOUT);
-        let operation = Operation::Inspect;
-        let answer = call(&self.state, operation, subject.as_str(), Vec::new(), due).await?;
-        let answer = read::<Info>(&answer)
-            .map_err(|error| failure::unclear(operation, subject.as_str(), error))?;
-        match answer {
-            Ok(info) => Ok(Some(info.config.description)),
-            Err(ApiError { err_code: ApiError::STREAM_NOT_FOUND, .. }) => Ok(None),
-            Err(refused) => Err(failure::refused(operation, subject.as_str(), &refused)),
-        }
+        optional(self.description(Operation::Inspect, &subject, None).await).map_err(store_error)
     }
 
-    /// Gives a seat back, if `is_ours` says so of the text that is kept of it. Nothing else is kept in it, so nothing
-    /// is lost.
-    ///
-    /// The server has no order that looks and removes at once. Of what the controller alone may do, nobody does
-    /// anything in between but another process of the controller's.
+    /// Releases a seat if `is_ours` accepts its holder. The check and the release are not atomic, but
+    /// only another controller process can intervene.
     ///
     /// # Errors
-    /// [`StoreError`]: `Unavailable`, where it may have been given back all the same, which
-    /// [`holder`](Self::holder) tells.
+    /// After `Unavailable`, the seat may have been released: check with [`holder`](Self::holder).
     pub async fn release(
         &self,
         seat: &SeatName,
@@ -172,29 +135,44 @@ impl NatsSeats {
     ) -> Result<Released, StoreError> {
         match self.holder(seat).await? {
             None => return Ok(Released::Nobody),
-            Some(by) if !is_ours(&by) => return Ok(Released::Others(by)),
+            Some(holder) if !is_ours(&holder) => return Ok(Released::Others(holder)),
             Some(_) => {}
         }
         let subject = SeatAddress::of(seat.clone()).remove();
-        let due = deadline(NatsState::TIMEOUT);
-        let operation = Operation::Retire;
-        let answer = call(&self.state, operation, subject.as_str(), Vec::new(), due).await?;
-        let answer = read::<Removed>(&answer)
-            .map_err(|error| failure::unclear(operation, subject.as_str(), error))?;
-        match answer {
-            Ok(Removed { success: true }) => Ok(Released::Now),
-            Ok(_) => {
-                let told = "the server did not remove what is kept of it".to_owned();
-                Err(StoreError::new(StoreErrorKind::Unavailable, told))
+        match optional(self.call(Operation::Retire, &subject, None).await).map_err(store_error)? {
+            None => Ok(Released::Nobody),
+            Some(response) if response["success"] == true => Ok(Released::Now),
+            Some(_) => {
+                Err(StoreError::new(StoreErrorKind::Unavailable, "the seat was not deleted"))
             }
-            // Somebody was a moment earlier.
-            Err(ApiError { err_code: ApiError::STREAM_NOT_FOUND, .. }) => Ok(Released::Nobody),
-            Err(refused) => Err(failure::refused(operation, subject.as_str(), &refused)),
         }
     }
 
-    /// Ends the connection.
+    /// Closes the connection.
     pub async fn close(&self, timeout: Duration) -> CloseReport {
-        self.state.close(timeout).await
+        close::close(&self.handle, Arc::default(), timeout).await
+    }
+
+    /// Sends a request that returns stream info, and extracts the description.
+    async fn description(
+        &self,
+        operation: Operation,
+        subject: &Subject,
+        body: Option<&Value>,
+    ) -> Result<String, TransportError> {
+        let info = self.call(operation, subject, body).await?;
+        let config = info.get("config");
+        let config =
+            config.ok_or_else(|| invalid_response(operation, subject.as_str(), "no config"))?;
+        Ok(config["description"].as_str().unwrap_or_default().to_owned())
+    }
+
+    async fn call(
+        &self,
+        operation: Operation,
+        subject: &Subject,
+        body: Option<&Value>,
+    ) -> Result<Value, TransportError> {
+        jetstream::call(&self.handle, operation, subject.as_str(), body, deadline(TIMEOUT)).await
     }
 }

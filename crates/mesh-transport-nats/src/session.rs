@@ -1,350 +1,510 @@
-//! One connection of the client library, from its first word to its loss. It is never mended: the
-//! supervisor makes a new one, so nothing that was queued for one session is sent in the next.
+//! One async-nats client, from connect to disconnect.
+//!
+//! A session never reconnects. The supervisor opens a new one, so commands queued in one session are
+//! never sent in the next.
+//!
+//! # Barriers
+//!
+//! async-nats delivers `-ERR` messages on an event channel that is not ordered with subscriptions, and
+//! its `flush` does not wait for the server. A barrier therefore sends a *probe*: a subscription to an
+//! invalid subject, which the server rejects without logging it. The rejection arrives on the event
+//! channel after the denials of all earlier operations. One probe is in flight at a time and covers
+//! every operation sent before it.
+//!
+//! At its subscription limit, the server rejects the probe with the same text as a real subscription.
+//! The session then switches to a *marker*: a publish with a reserved reply subject, which the server
+//! denies by name (and logs).
 
-mod ending;
-mod op;
-mod seen;
-
-use std::collections::HashMap;
+use std::fmt;
+use std::future::poll_fn;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
 
+use async_nats::client::traits::Publisher;
 use async_nats::message::OutboundMessage;
-use async_nats::{Client, Event, Subject, Subscriber};
-use futures_util::future::BoxFuture;
-use futures_util::{FutureExt, StreamExt, TryFutureExt};
-use mesh_core::identity::Responder;
+use async_nats::{Client, Event, Message, ServerInfo, StatusCode, Subject, Subscriber};
+use bytes::Bytes;
+use futures_util::StreamExt;
 use mesh_core::port::{ErrorKind, Operation, TransportError};
 use mesh_core::topology::Inbox;
+use mesh_transport_util::deadline;
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::task::coop::unconstrained;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout, timeout_at};
 
-use crate::address::Branch;
-use crate::counters::{Counters, count};
-use crate::dial::{self, Lost, ServerFacts};
-use crate::error;
-use crate::hearing::Hearing;
-use crate::outlet::Outlet;
-use crate::pending::{Kind, OnItsWay, Outcome, Pending, Waits};
-use crate::probe::Prober;
-use crate::{NatsOptions, Target};
+use crate::dial::dial;
+use crate::error::{error, publish_error, sanitize, subscribe_error};
+use crate::options::NatsOptions;
+use crate::pending::{Key, Kind, Outcome, Pending, Registration};
+use crate::server_error::{Denial, ServerError};
+use crate::target::Target;
 
-pub(crate) use op::Op;
+/// Maximum number of operations that wait for a barrier. Each may cause a denial, and the event
+/// channel of async-nats drops events beyond 128 (protocol §4).
+const MAX_AWAITING_BARRIER: usize = 100;
 
-/// The most operations whose refusals may be on their way. The client's side channel holds 128 and
-/// drops beyond (protocol §4 allows 100).
-const UNPROVEN: usize = 100;
-/// The most responders whose addresses are remembered.
-const RESPONDERS: usize = 256;
+/// Counters that span all sessions of a connection.
+#[derive(Debug, Default)]
+pub(crate) struct Counters {
+    /// Responses that arrived after their request timed out or was cancelled.
+    late_responses: AtomicU64,
+    /// Denials that matched no pending operation.
+    unmatched_denials: AtomicU64,
+}
 
-/// See the module. Dropped by the last who uses it, its connection ends.
+/// A subscription that the server has accepted.
+pub(crate) struct Subscription {
+    pub(crate) messages: Subscriber,
+    /// Fails with `Denied` if the server revokes the subscription, or when the session ends.
+    pub(crate) ended: Registration,
+}
+
+/// The socket closes when the session and its subscriptions have been dropped.
 pub(crate) struct Session {
     pub(crate) id: u64,
     pub(crate) client: Client,
-    outlet: Outlet,
-    pub(crate) server: ServerFacts,
+    /// Without `tls_first` this arrives before the TLS handshake, so it is not authenticated.
+    pub(crate) info: ServerInfo,
+    pub(crate) inbox: Inbox,
     pub(crate) pending: Arc<Pending>,
-    inbox: Inbox,
-    hearing: Arc<Hearing>,
-    prober: Prober,
-    /// Where appends and the server's API are answered.
-    pub(crate) confirmations: Branch,
-    /// Where each responder's answers come.
-    replies: Mutex<HashMap<Responder, Branch>>,
-    unproven: Arc<Semaphore>,
-    /// Why answers can't be heard, where they can't.
-    deaf: OnceLock<TransportError>,
+    events: Arc<Events>,
+    barrier_permits: Arc<Semaphore>,
+    /// Set if the user may not subscribe to its inbox. Such a session cannot send requests.
+    inbox_denied: OnceLock<TransportError>,
 }
 
-/// What handing something to the client came to: it has it, or will when this is over.
-pub(crate) type Handed<'a> = Result<Option<Handing<'a>>, TransportError>;
-pub(crate) type Handing<'a> = BoxFuture<'a, Result<(), TransportError>>;
-
 impl Session {
-    /// Dials, and returns when the inbox is open.
+    /// Connects and subscribes to the inbox.
     pub(crate) async fn open(
         id: u64,
         target: &Target,
         options: &NatsOptions,
-        inbox: &Inbox,
-        counters: &Counters,
+        counters: Arc<Counters>,
     ) -> Result<Arc<Self>, TransportError> {
-        let hearing = Hearing::new(counters.clone(), inbox);
-        let events = {
-            let hearing = Arc::clone(&hearing);
-            Arc::new(move |event: Event| hearing.hear(&event))
-        };
-        let dialled = dial::dial(target, options, events).await?;
-        let prober = Prober {
-            client: dialled.client.clone(),
-            hearing: Arc::clone(&hearing),
-            patience: options.ping_interval * 2,
-        };
-        // The tasks hold no session: who drops it, in the middle of this too, ends them.
+        let inbox = Inbox::of(target.principal());
+        let events = Arc::new(Events::new(&inbox, counters));
+        let handler = Arc::clone(&events);
+        let client = dial(target, options, move |event| handler.handle(&event)).await?;
         let session = Arc::new(Self {
             id,
-            outlet: Outlet::new(&dialled.client),
-            client: dialled.client,
-            server: dialled.server,
-            pending: Arc::clone(&hearing.pending),
-            inbox: inbox.clone(),
-            hearing: Arc::clone(&hearing),
-            prober: prober.clone(),
-            confirmations: Branch::of(&inbox.confirmation(0)),
-            replies: Mutex::default(),
-            unproven: Arc::new(Semaphore::new(UNPROVEN)),
-            deaf: OnceLock::new(),
+            info: client.server_info(),
+            client: client.clone(),
+            pending: Arc::clone(&events.pending),
+            events: Arc::clone(&events),
+            barrier_permits: Arc::new(Semaphore::new(MAX_AWAITING_BARRIER)),
+            inbox_denied: OnceLock::new(),
+            inbox,
         });
-        tokio::spawn(end_with(dialled.lost, Arc::clone(&hearing)));
-        tokio::spawn(prober.run());
-        let deadline = Instant::now() + options.connect_timeout;
-        let filter = inbox.filter();
-        match session.listen(Operation::Connect, filter.as_str(), None, deadline).await {
-            Ok(answers) => {
-                tokio::spawn(read_answers(answers, hearing));
-            }
-            // Who may not hear answers can't ask, and may do the rest.
+
+        let (operation, filter) = (Operation::Connect, session.inbox.filter());
+        let (key, subject) = (rand::random(), Subject::from(filter.as_str()));
+        let kind = Kind::Subscribe { group: None };
+        let accepted = session.pending.register(key, operation, subject.clone(), kind);
+        let responses = client.subscribe(subject.clone()).await;
+        let responses = responses.map_err(|error| subscribe_error(error, operation, &subject))?;
+        // The task does not hold the session, so cancelling this call closes the socket.
+        tokio::spawn(events.run(client, responses, options.ping_interval * 2));
+        session.pending.request_barrier(Some(key), session.barrier_permit(operation).await?);
+        match with_deadline(operation, &subject, deadline(options.connect_timeout), accepted).await
+        {
             Err(error) if error.kind() == ErrorKind::Denied => {
-                let _ = session.deaf.set(error);
+                drop(session.inbox_denied.set(error))
             }
-            Err(error) => return Err(error),
+            result => drop(result?),
         }
         Ok(session)
     }
 
-    /// How many subscriptions the server has ended so far.
-    pub(crate) fn revocations(&self) -> u64 {
-        self.hearing.revocations()
-    }
-
-    /// Returns when the server has ended this subscription, with the error for its reader. It was made
-    /// when that many had been ended.
-    pub(crate) async fn revoked(
+    /// Queues a message in the client without waiting for the server.
+    pub(crate) async fn send(
         &self,
         operation: Operation,
-        filter: &str,
-        group: Option<&str>,
-        since: u64,
-    ) -> TransportError {
-        denied(operation, filter, self.hearing.revoked(filter, group, since).await)
-    }
-
-    /// Tells whenever the client has thrown messages away, without saying whose.
-    pub(crate) fn overflows(&self) -> watch::Receiver<u64> {
-        self.hearing.overflows()
-    }
-
-    /// Whether it is to one of several servers, among whom a stream may have no leader for a while.
-    pub(crate) fn in_cluster(&self) -> bool {
-        self.server.cluster.is_some()
-    }
-
-    /// Whether its server retires: who has no answer from a stream there has to wait for the next session.
-    pub(crate) fn retires(&self) -> bool {
-        self.hearing.retires()
-    }
-
-    /// Enters `op`, hands it to the client with `hand`, and returns what came of it: an answer if `op`
-    /// waits for one, else that the server has handled it.
-    pub(crate) fn operate<'a>(
-        &'a self,
-        op: Op<'a>,
+        message: OutboundMessage,
         deadline: Instant,
-        hand: impl FnOnce() -> Handed<'a>,
-    ) -> impl Future<Output = Result<Outcome, TransportError>> {
-        let Op { operation, subject, kind, .. } = op;
-        let work = async move {
-            if let (true, Some(deaf)) = (op.asks, self.deaf.get()) {
-                return Err(unheard(&op, deaf));
+    ) -> Result<(), TransportError> {
+        let subject = message.subject.clone();
+        with_deadline(operation, &subject, deadline, self.enqueue(operation, &subject, message))
+            .await
+    }
+
+    /// Publishes a message and waits until the server has accepted or denied it.
+    pub(crate) async fn publish_confirmed(
+        &self,
+        message: OutboundMessage,
+        deadline: Instant,
+    ) -> Result<(), TransportError> {
+        self.publish(Operation::Publish, rand::random(), message, Until::Barrier, deadline).await?;
+        Ok(())
+    }
+
+    /// Publishes a message and fails with `NoResponders` if it has no subscriber.
+    pub(crate) async fn publish_to_subscriber(
+        &self,
+        mut message: OutboundMessage,
+        deadline: Instant,
+    ) -> Result<(), TransportError> {
+        let (operation, key) = (Operation::Publish, rand::random());
+        self.check_inbox(operation, &message.subject)?;
+        message.reply = Some(self.inbox.echo(key).as_str().into());
+        self.publish(operation, key, message, Until::Barrier, deadline).await.map(drop)
+    }
+
+    /// Sends a request and waits for the first response. `reply` builds the reply subject from a
+    /// random key.
+    ///
+    /// `Client::request` cannot be used: its reply subjects do not name the responder, and it leaks
+    /// memory for each request that times out.
+    pub(crate) async fn request(
+        &self,
+        operation: Operation,
+        mut message: OutboundMessage,
+        reply: impl FnOnce(&Inbox, Key) -> mesh_core::subject::Subject + Send,
+        deadline: Instant,
+    ) -> Result<Message, TransportError> {
+        let key = rand::random();
+        self.check_inbox(operation, &message.subject)?;
+        message.reply = Some(reply(&self.inbox, key).as_str().into());
+        let response = self.publish(operation, key, message, Until::Response, deadline).await?;
+        response.ok_or_else(|| TransportError::new(ErrorKind::Broker, operation))
+    }
+
+    async fn publish(
+        &self,
+        operation: Operation,
+        key: Key,
+        message: OutboundMessage,
+        until: Until,
+        deadline: Instant,
+    ) -> Outcome {
+        let subject = message.subject.clone();
+        let allowed = self.pending.is_allowed(&subject);
+        let sending = async {
+            // A request to a new subject does not wait for its barrier. The permit only bounds the
+            // number of denials in flight.
+            let needs_barrier = until == Until::Barrier || !allowed;
+            let permit =
+                if needs_barrier { Some(self.barrier_permit(operation).await?) } else { None };
+            let kind = Kind::Publish { reply: message.reply.clone() };
+            let outcome = self.pending.register(key, operation, subject.clone(), kind);
+            self.enqueue(operation, &subject, message).await?;
+            if let Some(permit) = permit {
+                self.pending.request_barrier((until == Until::Barrier).then_some(key), permit);
             }
-            let Op { key, asks, heard, .. } = op;
-            let known = op.known && asks && !heard;
-            let permit = if known { None } else { Some(self.permit(operation).await?) };
-            let ticket = self.pending.enter(key, kind, subject.clone(), op.reply);
-            let handed = match hand() {
-                Ok(Some(handing)) => handing.await,
-                Ok(None) => Ok(()),
-                Err(error) => Err(error),
-            };
-            handed.inspect_err(|error| self.ends_with(error))?;
-            let proven = (!asks || heard).then_some(key);
-            if !known && self.pending.sent(proven, heard, op.lingers, permit) {
-                // Its future is large, and most operations wait for a probe that another has sent.
-                Box::pin(self.prober.probe()).await?;
-            }
-            ticket.await.ok_or_else(|| disconnected(operation))
+            outcome.await
         };
-        tokio::time::timeout_at(deadline, work).map(move |outcome| {
-            outcome.unwrap_or_else(|_| {
-                let error = TransportError::new(ErrorKind::TimedOut, operation);
-                Err(if kind == Kind::Nothing { error } else { error.about(subject.as_str()) })
-            })
-        })
-    }
-
-    /// Hands a message to the client.
-    pub(crate) fn send<'a>(
-        &'a self,
-        operation: Operation,
-        subject: &'a str,
-        message: OutboundMessage,
-    ) -> Handed<'a> {
-        let failed = move |error| error::publish_error(error, operation, subject);
-        let waiting = self.outlet.send(message).map_err(failed)?;
-        Ok(waiting.map(|waiting| Box::pin(waiting.map_err(failed)) as _))
-    }
-
-    /// Hands an answer to the client. A refusal of it is told later. Where the client has no room, the
-    /// answer is what hands it over, and what is to be told then.
-    pub(crate) fn answer<'a>(
-        &'a self,
-        answer: OnItsWay,
-        to: &'a str,
-        message: OutboundMessage,
-    ) -> Result<Option<(Handing<'a>, Waits<'a>)>, TransportError> {
-        let sending = || self.send(Operation::Answer, to, message);
-        self.pending.answering(answer, sending).inspect_err(|error| self.ends_with(error))
-    }
-
-    /// The client knows that a connection is lost before it says so.
-    fn ends_with(&self, error: &TransportError) {
-        if error.kind() == ErrorKind::Disconnected {
-            self.hearing.end();
+        let response = with_deadline(operation, &subject, deadline, sending).await?;
+        if !allowed {
+            self.pending.allow(&subject);
         }
-    }
-
-    /// A place among the operations whose refusals may be on their way, if there is one.
-    pub(crate) fn permit_now(&self) -> Option<OwnedSemaphorePermit> {
-        self.unproven.clone().try_acquire_owned().ok()
-    }
-
-    /// The same, when there is one.
-    pub(crate) async fn permit(
-        &self,
-        operation: Operation,
-    ) -> Result<OwnedSemaphorePermit, TransportError> {
-        if let Some(permit) = self.permit_now() {
-            return Ok(permit);
+        if response
+            .as_ref()
+            .is_some_and(|message| message.status == Some(StatusCode::NO_RESPONDERS))
+        {
+            return Err(error(ErrorKind::NoResponders, operation, &subject));
         }
-        let permit = self.unproven.clone().acquire_owned().await;
-        permit.map_err(|_| disconnected(operation))
+        Ok(response)
     }
 
-    /// Subscribes, and returns when the server delivers.
-    pub(crate) async fn listen(
+    /// Subscribes and waits until the server has accepted the subscription.
+    pub(crate) async fn subscribe(
         &self,
         operation: Operation,
         filter: &str,
         group: Option<&str>,
         deadline: Instant,
-    ) -> Result<Subscriber, TransportError> {
-        let subject = Subject::from(filter);
-        let mut subscriber = None;
-        let op = Op::new(operation, Kind::Subscribe, &subject);
-        let outcome = self
-            .operate(op, deadline, || {
-                Ok(Some(Box::pin(async {
-                    let subscribed = match group {
-                        Some(group) => {
-                            self.client.queue_subscribe(subject.clone(), group.to_owned()).await
-                        }
-                        None => self.client.subscribe(subject.clone()).await,
-                    };
-                    let failed = |error| error::subscribe_error(error, operation, filter);
-                    subscriber = Some(subscribed.map_err(failed)?);
-                    Ok(())
-                })))
-            })
-            .await?;
-        match outcome {
-            Outcome::Denied(words) => Err(denied(operation, filter, words)),
-            Outcome::Lost(error) => Err(seen::unanswered(operation, filter, error)),
-            Outcome::Handled | Outcome::Answer(_) => {
-                subscriber.ok_or_else(|| disconnected(operation))
-            }
-        }
+    ) -> Result<Subscription, TransportError> {
+        with_deadline(operation, filter, deadline, async {
+            let (subject, group) = (Subject::from(filter), group.map(str::to_owned));
+            let register = |key, kind| self.pending.register(key, operation, subject.clone(), kind);
+            let permit = self.barrier_permit(operation).await?;
+            let key = rand::random();
+            let accepted = register(key, Kind::Subscribe { group: group.clone() });
+            let ended = register(rand::random(), Kind::Subscription { group: group.clone() });
+            let messages = match group {
+                Some(group) => self.client.queue_subscribe(subject, group).await,
+                None => self.client.subscribe(subject).await,
+            };
+            let messages =
+                messages.map_err(|e| self.observe(subscribe_error(e, operation, filter)))?;
+            self.pending.request_barrier(Some(key), permit);
+            accepted.await?;
+            Ok(Subscription { messages, ended })
+        })
+        .await
     }
 
-    /// Returns when the server has handled all that this session sent before.
-    pub(crate) async fn handled(
+    /// Waits until the server has processed everything that this session has sent.
+    pub(crate) async fn barrier(
         &self,
         operation: Operation,
         deadline: Instant,
     ) -> Result<(), TransportError> {
-        let op = Op::new(operation, Kind::Nothing, &self.hearing.probe);
-        match self.operate(op, deadline, || Ok(None)).await? {
-            Outcome::Lost(error) => Err(error),
-            _ => Ok(()),
-        }
+        with_deadline(operation, "", deadline, async {
+            let permit = self.barrier_permit(operation).await?;
+            let key = rand::random();
+            let outcome = self.pending.register(key, operation, Subject::from(""), Kind::Barrier);
+            self.pending.request_barrier(Some(key), permit);
+            outcome.await.map(drop)
+        })
+        .await
     }
 
-    /// The subject as the client has it, and whether the server is known to let this session publish
-    /// there.
-    pub(crate) fn subject(&self, subject: &str) -> (Subject, bool) {
-        let known = self.pending.known(subject);
-        let is_known = known.is_some();
-        (known.unwrap_or_else(|| Subject::from(subject)), is_known)
+    /// Returns a receiver that changes whenever the client drops messages of any subscription.
+    pub(crate) fn overflows(&self) -> watch::Receiver<()> {
+        self.events.overflows.subscribe()
     }
 
-    /// Where the answers of `responder` come.
-    pub(crate) fn replies(&self, responder: &Responder) -> Branch {
-        let mut replies = self.replies.lock();
-        if let Some(branch) = replies.get(responder) {
-            return branch.clone();
-        }
-        let branch = Branch::of(&self.inbox.reply(responder, 0));
-        if replies.len() < RESPONDERS {
-            replies.insert(responder.clone(), branch.clone());
-        }
-        branch
+    /// Returns whether the server is in lame duck mode, in which JetStream has already stopped.
+    pub(crate) fn is_lame_duck(&self) -> bool {
+        self.events.lame_duck.load(Ordering::Relaxed)
     }
 
-    /// Where echoes come.
-    pub(crate) fn echoes(&self) -> &Branch {
-        &self.hearing.echoes
+    /// Ends the session. The supervisor opens a new one unless the connection is closed.
+    pub(crate) fn disconnect(&self, reason: &str) {
+        self.events.disconnect(Some(reason.to_owned()));
+    }
+
+    async fn enqueue(
+        &self,
+        operation: Operation,
+        subject: &str,
+        message: OutboundMessage,
+    ) -> Result<(), TransportError> {
+        let sent = self.client.publish_message(message).await;
+        sent.map_err(|error| self.observe(publish_error(error, operation, subject)))
+    }
+
+    /// Ends the session if `error` shows that the client has stopped, so that a retry waits for the
+    /// next session.
+    fn observe(&self, error: TransportError) -> TransportError {
+        if error.kind() == ErrorKind::Disconnected {
+            self.events.disconnect(None);
+        }
+        error
+    }
+
+    async fn barrier_permit(
+        &self,
+        operation: Operation,
+    ) -> Result<OwnedSemaphorePermit, TransportError> {
+        let permit = Arc::clone(&self.barrier_permits).acquire_owned().await;
+        permit.map_err(|_| TransportError::new(ErrorKind::Disconnected, operation))
+    }
+
+    fn check_inbox(&self, operation: Operation, subject: &str) -> Result<(), TransportError> {
+        let Some(cause) = self.inbox_denied.get() else { return Ok(()) };
+        Err(error(ErrorKind::Denied, operation, subject)
+            .detail("no permission to subscribe to the reply inbox")
+            .caused_by(cause.clone()))
+    }
+}
+
+/// The event that completes a publish.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Until {
+    Barrier,
+    Response,
+}
+
+async fn with_deadline<T>(
+    operation: Operation,
+    subject: &str,
+    deadline: Instant,
+    future: impl Future<Output = Result<T, TransportError>> + Send,
+) -> Result<T, TransportError> {
+    let result = timeout_at(deadline, future).await;
+    result.unwrap_or_else(|_| Err(error(ErrorKind::TimedOut, operation, subject)))
+}
+
+impl mesh_transport_util::Session for Session {
+    fn id(&self) -> u64 {
+        self.id
+    }
+
+    fn stands(&self) -> bool {
+        !self.pending.has_ended()
+    }
+
+    async fn over(&self) -> TransportError {
+        self.pending.ended().await
+    }
+
+    fn end(&self, cause: &TransportError) {
+        self.pending.end(cause);
     }
 }
 
 impl Drop for Session {
     fn drop(&mut self) {
-        self.hearing.end();
+        self.events.disconnect(None);
     }
 }
 
-/// Says that the connection is lost when the client says so.
-async fn end_with(mut gone: Lost, hearing: Arc<Hearing>) {
-    tokio::select! {
-        () = gone.wait() => hearing.end(),
-        () = hearing.lost() => {}
+impl fmt::Debug for Session {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let server = &self.info.server_name;
+        f.debug_struct("Session")
+            .field("id", &self.id)
+            .field("server", server)
+            .finish_non_exhaustive()
     }
 }
 
-async fn read_answers(mut answers: Subscriber, hearing: Arc<Hearing>) {
-    loop {
-        let next = tokio::select! {
-            next = unconstrained(answers.next()) => next,
-            () = hearing.lost() => return,
-        };
-        let Some(message) = next else { return hearing.end() };
-        if !hearing.pending.answer(message) {
-            count(&hearing.counters.late);
+/// Counts of the server errors that barriers wait for.
+#[derive(Clone, Copy, Default)]
+struct Rejections {
+    probes: u64,
+    markers: u64,
+    subscription_limit: u64,
+}
+
+/// The state shared by the client's event callback and the session's background task.
+struct Events {
+    pending: Arc<Pending>,
+    counters: Arc<Counters>,
+    probe_subject: String,
+    marker_subject: String,
+    marker_reply: String,
+    rejections: watch::Sender<Rejections>,
+    overflows: watch::Sender<()>,
+    lame_duck: AtomicBool,
+    /// The last unrecognised server error, which usually explains a disconnect.
+    last_error: Mutex<Option<String>>,
+}
+
+impl Events {
+    fn new(inbox: &Inbox, counters: Arc<Counters>) -> Self {
+        Self {
+            pending: Arc::default(),
+            counters,
+            probe_subject: format!("{inbox}.>.probe"),
+            marker_subject: format!("{inbox}.probe"),
+            marker_reply: format!("_R_.probe.{}", rand::random::<u64>()),
+            rejections: watch::Sender::default(),
+            overflows: watch::Sender::default(),
+            lame_duck: AtomicBool::new(false),
+            last_error: Mutex::default(),
         }
     }
-}
 
-fn unheard(op: &Op<'_>, deaf: &TransportError) -> TransportError {
-    TransportError::new(ErrorKind::Denied, op.operation)
-        .about(op.subject.as_str())
-        .detail("this account may not hear answers")
-        .caused_by(deaf.clone())
-}
+    fn handle(&self, event: &Event) {
+        match event {
+            Event::ServerError(async_nats::ServerError::Other(text)) => self.handle_error(text),
+            Event::ServerError(error) => self.handle_error(&error.to_string()),
+            Event::Disconnected | Event::Closed => self.disconnect(None),
+            Event::LameDuckMode => {
+                tracing::info!("the server entered lame duck mode");
+                self.lame_duck.store(true, Ordering::Relaxed);
+            }
+            Event::SlowConsumer(_) => self.overflows.send_replace(()),
+            other => tracing::debug!(event = %other, "client event"),
+        }
+    }
 
-/// The error of an operation that the server refused in these words.
-pub(crate) fn denied(operation: Operation, subject: &str, words: String) -> TransportError {
-    TransportError::new(ErrorKind::Denied, operation).about(subject).detail(words)
-}
+    fn handle_error(&self, text: &str) {
+        let rejections = &self.rejections;
+        match ServerError::parse(text) {
+            ServerError::InvalidSubject => rejections.send_modify(|count| count.probes += 1),
+            // Without permission for the inbox, the probe is denied before its subject is parsed.
+            ServerError::Denied(Denial::Subscription { subject, .. })
+                if subject == self.probe_subject =>
+            {
+                rejections.send_modify(|count| count.probes += 1);
+            }
+            ServerError::Denied(Denial::Publish(subject) | Denial::Reply(subject))
+                if subject == self.marker_subject || subject == self.marker_reply =>
+            {
+                rejections.send_modify(|count| count.markers += 1);
+            }
+            ServerError::Denied(denial) => {
+                if !self.pending.deny(&denial, text) {
+                    self.counters.unmatched_denials.fetch_add(1, Ordering::Relaxed);
+                    tracing::warn!(error = %text, "the server denied an operation that had returned");
+                }
+            }
+            ServerError::MaxSubscriptions => {
+                tracing::warn!("the server's subscription limit is reached");
+                rejections.send_modify(|count| count.subscription_limit += 1);
+            }
+            _ => {
+                let text = sanitize(text);
+                tracing::warn!(error = %text, "server error");
+                *self.last_error.lock() = Some(format!("server error: {text}"));
+            }
+        }
+    }
 
-pub(crate) fn disconnected(operation: Operation) -> TransportError {
-    TransportError::new(ErrorKind::Disconnected, operation)
+    fn disconnect(&self, reason: Option<String>) {
+        let detail = match reason.or_else(|| self.last_error.lock().clone()) {
+            Some(reason) => format!("the connection was lost: {reason}"),
+            None => "the connection was lost".to_owned(),
+        };
+        let error = TransportError::new(ErrorKind::Disconnected, Operation::Connect);
+        self.pending.end(&error.detail(detail));
+    }
+
+    /// Dispatches responses and runs barriers until the session ends.
+    async fn run(self: Arc<Self>, client: Client, responses: Subscriber, probe_timeout: Duration) {
+        let responses = Mutex::new(responses);
+        let dispatch = |context: &mut Context<'_>| {
+            let mut responses = responses.lock();
+            while let Some(message) = ready!(responses.poll_next_unpin(context)) {
+                if !self.pending.respond(message) {
+                    self.counters.late_responses.fetch_add(1, Ordering::Relaxed);
+                }
+            }
+            Poll::Ready(())
+        };
+        let barriers = async {
+            let mut limit_errors = 0;
+            loop {
+                let batch = self.pending.next_batch().await;
+                // The probe's rejection is lost if denials overflow the event channel.
+                match timeout(probe_timeout, self.probe(&client, &mut limit_errors)).await {
+                    Ok(Some(())) => {}
+                    Ok(None) => return None,
+                    Err(_) => {
+                        return Some(format!("no response from the server in {probe_timeout:?}"));
+                    }
+                }
+                // A "no responders" status sent before the rejection is already in the inbox channel.
+                let _ = unconstrained(poll_fn(|context| Poll::Ready(dispatch(context)))).await;
+                self.pending.complete(batch);
+            }
+        };
+        let reason = tokio::select! {
+            () = unconstrained(poll_fn(&dispatch)) => None,
+            reason = barriers => reason,
+            _ = self.pending.ended() => return,
+        };
+        self.disconnect(reason);
+    }
+
+    /// Performs one round trip through the event channel. Returns `None` if the client has stopped.
+    ///
+    /// `limit_errors` is the number of subscription limit errors that earlier calls have handled.
+    async fn probe(&self, client: &Client, limit_errors: &mut u64) -> Option<()> {
+        let mut rejections = self.rejections.subscribe();
+        let before = *rejections.borrow();
+        let use_probe = before.subscription_limit == 0;
+        if use_probe {
+            client.subscribe(self.probe_subject.clone()).await.ok()?;
+            let done = |now: &Rejections| now.probes > before.probes || now.subscription_limit > 0;
+            if rejections.wait_for(done).await.ok()?.subscription_limit == 0 {
+                return Some(());
+            }
+        }
+        let (subject, reply) = (self.marker_subject.clone(), self.marker_reply.clone());
+        client.publish_with_reply(subject, reply, Bytes::new()).await.ok()?;
+        let after = *rejections.wait_for(|now| now.markers > before.markers).await.ok()?;
+        let caused_by_probe = u64::from(use_probe && after.probes == before.probes);
+        if after.subscription_limit > *limit_errors + caused_by_probe {
+            self.pending.reject_subscribes();
+        }
+        *limit_errors = after.subscription_limit;
+        Some(())
+    }
 }

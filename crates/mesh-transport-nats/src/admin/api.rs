@@ -1,0 +1,298 @@
+//! Typed requests to the JetStream API.
+
+use std::collections::HashMap;
+use std::time::Duration;
+
+use async_nats::jetstream::ErrorCode;
+use async_trait::async_trait;
+use bytes::Bytes;
+use mesh_core::port::{ErrorKind, Operation, TransportError};
+use mesh_core::topology::{ConsumerRef, StreamName};
+use mesh_transport_util::deadline;
+use serde::Deserialize;
+use serde::de::DeserializeOwned;
+use serde_json::{Value, json};
+
+use super::settings::Config;
+use crate::connection::Handle;
+use crate::jetstream::{self, error_code};
+
+/// Sends requests to `$JS.API`. Tests replace the connection with scripted responses.
+#[async_trait]
+pub(crate) trait Requester: Send + Sync {
+    async fn request(
+        &self,
+        operation: Operation,
+        subject: &str,
+        body: Option<&Value>,
+        timeout: Duration,
+    ) -> Result<Bytes, TransportError>;
+}
+
+#[async_trait]
+impl Requester for Handle {
+    async fn request(
+        &self,
+        operation: Operation,
+        subject: &str,
+        body: Option<&Value>,
+        timeout: Duration,
+    ) -> Result<Bytes, TransportError> {
+        self.line.check_open(operation)?;
+        let deadline = deadline(timeout);
+        let session = self.line.session_for(operation, subject, deadline).await?;
+        jetstream::request(&session, operation, subject, body, deadline).await
+    }
+}
+
+// The info types of async-nats drop unknown settings, so these keep the configuration as JSON.
+
+#[derive(Deserialize)]
+pub(super) struct StreamInfo {
+    pub(super) config: Config,
+    pub(super) created: Option<String>,
+    pub(super) state: StreamState,
+    /// The number of subjects, if they were requested.
+    #[serde(default)]
+    total: usize,
+}
+
+#[derive(Deserialize)]
+pub(super) struct StreamState {
+    pub(super) messages: u64,
+    pub(super) bytes: u64,
+    #[serde(default)]
+    pub(super) first_seq: u64,
+    pub(super) last_seq: u64,
+    pub(super) consumer_count: u64,
+    /// One page of message counts by subject, if requested.
+    subjects: Option<HashMap<String, u64>>,
+}
+
+#[derive(Deserialize)]
+pub(super) struct ConsumerInfo {
+    pub(super) config: Config,
+    pub(super) num_pending: u64,
+    pub(super) num_ack_pending: u64,
+    #[serde(default)]
+    pub(super) num_redelivered: u64,
+    /// Whether the deliver subject has a subscriber.
+    #[serde(default)]
+    pub(super) push_bound: bool,
+    #[serde(default)]
+    pub(super) paused: bool,
+}
+
+#[derive(Clone, Copy)]
+pub(super) enum Resource<'a> {
+    Stream(StreamName),
+    Consumer(&'a ConsumerRef),
+}
+
+impl Resource<'_> {
+    /// Returns the name used in errors and drift reports.
+    pub(super) fn name(self) -> String {
+        match self {
+            Self::Stream(stream) => stream.to_string(),
+            Self::Consumer(consumer) => consumer.to_string(),
+        }
+    }
+
+    /// Returns the API subject for `verb`, without the `$JS.API` prefix.
+    pub(super) fn endpoint(self, verb: &str) -> String {
+        match self {
+            Self::Stream(stream) => format!("STREAM.{verb}.{stream}"),
+            Self::Consumer(c) => format!("CONSUMER.{verb}.{}.{}", c.stream, c.consumer),
+        }
+    }
+}
+
+pub(super) struct Api<R> {
+    pub(super) requester: R,
+    pub(super) timeout: Duration,
+}
+
+impl<R: Requester> Api<R> {
+    /// Sends a request that modifies a resource. It is not retried.
+    pub(super) async fn command<T: DeserializeOwned>(
+        &self,
+        operation: Operation,
+        name: &str,
+        endpoint: &str,
+        body: Option<Value>,
+    ) -> Result<T, TransportError> {
+        let subject = format!("$JS.API.{endpoint}");
+        let response = self.requester.request(operation, &subject, body.as_ref(), self.timeout);
+        jetstream::parse(operation, name, &response.await?)
+    }
+
+    /// Sends a read-only request, with up to three attempts within the timeout. A cluster does not
+    /// respond for a new resource until it has elected a leader.
+    pub(super) async fn query<T: DeserializeOwned>(
+        &self,
+        operation: Operation,
+        name: &str,
+        endpoint: &str,
+        body: Option<Value>,
+    ) -> Result<T, TransportError> {
+        let subject = format!("$JS.API.{endpoint}");
+        let send = |timeout| self.requester.request(operation, &subject, body.as_ref(), timeout);
+        let mut response = send(self.timeout / 4).await;
+        for timeout in [self.timeout / 4, self.timeout / 2] {
+            if response.as_ref().is_err_and(|error| error.kind() == ErrorKind::TimedOut) {
+                response = send(timeout).await;
+            }
+        }
+        jetstream::parse(operation, name, &response?)
+    }
+
+    pub(super) async fn stream_info(
+        &self,
+        operation: Operation,
+        stream: StreamName,
+    ) -> Result<Option<StreamInfo>, TransportError> {
+        let endpoint = Resource::Stream(stream).endpoint("INFO");
+        optional(self.query(operation, stream.as_str(), &endpoint, None).await)
+    }
+
+    pub(super) async fn consumer_info(
+        &self,
+        operation: Operation,
+        consumer: &ConsumerRef,
+    ) -> Result<Option<ConsumerInfo>, TransportError> {
+        let endpoint = Resource::Consumer(consumer).endpoint("INFO");
+        let name = consumer.to_string();
+        let info = optional(self.query::<ConsumerInfo>(operation, &name, &endpoint, None).await)?;
+        Ok(info.map(|info| ConsumerInfo { config: normalize_filters(info.config), ..info }))
+    }
+
+    /// Returns whether any subject of the stream has more than `limit` messages.
+    pub(super) async fn any_subject_exceeds(
+        &self,
+        stream: StreamName,
+        limit: u64,
+    ) -> Result<bool, TransportError> {
+        let endpoint = Resource::Stream(stream).endpoint("INFO");
+        let mut offset = 0;
+        loop {
+            let body = Some(json!({ "subjects_filter": ">", "offset": offset }));
+            let page: StreamInfo =
+                self.query(Operation::Assert, stream.as_str(), &endpoint, body).await?;
+            let counts = page.state.subjects.unwrap_or_default();
+            let exceeded = counts.values().any(|&count| count > limit);
+            offset += counts.len();
+            if exceeded || counts.is_empty() || offset >= page.total {
+                return Ok(exceeded);
+            }
+        }
+    }
+
+    /// Returns all pages of a `NAMES` endpoint, or an empty list if the stream does not exist.
+    pub(super) async fn names(
+        &self,
+        name: &str,
+        endpoint: &str,
+    ) -> Result<Vec<String>, TransportError> {
+        #[derive(Deserialize)]
+        struct Page {
+            total: usize,
+            #[serde(alias = "consumers")]
+            streams: Option<Vec<String>>,
+        }
+
+        let mut names = Vec::new();
+        loop {
+            let body = Some(json!({ "offset": names.len() }));
+            let page = self.query::<Page>(Operation::Inspect, name, endpoint, body).await;
+            let Some(Page { total, streams }) = optional(page)? else { return Ok(Vec::new()) };
+            let before = names.len();
+            names.extend(streams.unwrap_or_default());
+            if names.len() == before || names.len() >= total {
+                return Ok(names);
+            }
+        }
+    }
+
+    /// Creates a resource and returns its configuration as stored by the server.
+    pub(super) async fn create(
+        &self,
+        resource: Resource<'_>,
+        config: &Config,
+    ) -> Result<Config, TransportError> {
+        self.configure(resource, "create", config).await
+    }
+
+    /// Updates a resource and returns its new configuration, or `None` if the server permanently
+    /// rejects the change.
+    pub(super) async fn update(
+        &self,
+        resource: Resource<'_>,
+        config: &Config,
+    ) -> Result<Option<Config>, TransportError> {
+        let updated = match self.configure(resource, "update", config).await {
+            Err(error) if is_rejection(&error) => return Ok(None),
+            result => result?,
+        };
+        // The first consumer update after a server restart responds with the old configuration.
+        let Resource::Consumer(consumer) = resource else { return Ok(Some(updated)) };
+        let info = self.consumer_info(Operation::Assert, consumer).await?;
+        Ok(Some(info.map_or(updated, |info| info.config)))
+    }
+
+    async fn configure(
+        &self,
+        resource: Resource<'_>,
+        action: &str,
+        config: &Config,
+    ) -> Result<Config, TransportError> {
+        #[derive(Deserialize)]
+        struct Response {
+            config: Config,
+        }
+
+        let (endpoint, body) = match resource {
+            Resource::Stream(_) => (resource.endpoint(&action.to_uppercase()), json!(config)),
+            Resource::Consumer(consumer) => (
+                resource.endpoint("CREATE"),
+                json!({ "stream_name": consumer.stream.as_str(), "action": action, "config": config }),
+            ),
+        };
+        let response: Response =
+            self.command(Operation::Assert, &resource.name(), &endpoint, Some(body)).await?;
+        Ok(normalize_filters(response.config))
+    }
+}
+
+/// Maps "stream not found" and "consumer not found" to `None`.
+pub(crate) fn optional<T>(result: Result<T, TransportError>) -> Result<Option<T>, TransportError> {
+    match result {
+        Err(error) if is_missing(&error) => Ok(None),
+        result => result.map(Some),
+    }
+}
+
+fn is_missing(error: &TransportError) -> bool {
+    matches!(error_code(error), Some(ErrorCode::STREAM_NOT_FOUND | ErrorCode::CONSUMER_NOT_FOUND))
+}
+
+/// Returns whether the resource already exists with a different configuration.
+pub(crate) fn already_exists(error: &TransportError) -> bool {
+    let code = error_code(error);
+    matches!(code, Some(ErrorCode::STREAM_NAME_EXIST | ErrorCode::CONSUMER_ALREADY_EXISTS))
+}
+
+/// Returns whether the server refused a configuration, as opposed to being unavailable.
+fn is_rejection(error: &TransportError) -> bool {
+    error_code(error).is_some()
+        && (error.kind() == ErrorKind::Full || !(error.may_retry() || is_missing(error)))
+}
+
+/// Rewrites a single `filter_subject` as `filter_subjects`.
+fn normalize_filters(mut config: Config) -> Config {
+    if let Some(Value::String(filter)) = config.remove("filter_subject")
+        && !filter.is_empty()
+    {
+        config.insert("filter_subjects".to_owned(), json!([filter]));
+    }
+    config
+}

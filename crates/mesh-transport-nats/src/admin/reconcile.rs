@@ -1,0 +1,249 @@
+//! Creates missing streams and consumers, reports drift, and fixes drift without losing messages.
+//!
+//! Reconciling an unchanged topology only reads. Concurrent controllers are safe: the one that loses
+//! the race to create a resource compares it instead.
+
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use mesh_core::port::{Drift, ErrorKind, Operation, TransportError};
+use mesh_core::topology::{ConsumerRef, DeliverySubject, Retention, StreamSpec, Topology};
+
+use super::api::{Api, Requester, Resource, StreamInfo, already_exists};
+use super::settings::{
+    self, Config, DELIVER_GROUP, DELIVER_SUBJECT, DISCARD, DURABLE_NAME, INACTIVE_THRESHOLD,
+    MAX_BYTES, MAX_PER_SUBJECT, Setting,
+};
+use crate::error::error;
+
+const ASSERT: Operation = Operation::Assert;
+/// Number of consumers that are reconciled concurrently.
+const CONCURRENCY: usize = 32;
+
+#[derive(Clone, Copy)]
+pub(super) enum Mode<'a> {
+    /// Creates missing resources and reports drift.
+    Report,
+    /// Creates missing resources and fixes drift.
+    FixAll,
+    /// Creates nothing and fixes only the given drift.
+    FixOnly(&'a [Drift]),
+}
+
+impl Mode<'_> {
+    fn creates(self) -> bool {
+        !matches!(self, Self::FixOnly(_))
+    }
+
+    /// Returns the drifted settings that this mode fixes.
+    fn select<'s>(self, name: &str, settings: &'s [Setting], config: &Config) -> Vec<&'s Setting> {
+        let selected = |setting: &&Setting| match self {
+            Self::Report => false,
+            Self::FixAll => true,
+            Self::FixOnly(chosen) => {
+                let drift = setting.drift(name, config, config);
+                chosen.iter().any(|chosen| chosen.is_same(&drift))
+            }
+        };
+        settings.iter().filter(|setting| !setting.matches(config)).filter(selected).collect()
+    }
+}
+
+pub(super) async fn reconcile<R: Requester>(
+    api: &Api<R>,
+    topology: &Topology,
+    replicas: u8,
+    mode: Mode<'_>,
+) -> Result<Vec<Drift>, TransportError> {
+    // Validate everything before the first request.
+    settings::validate(topology, replicas)?;
+    let streams =
+        topology.streams().iter().map(|spec| Ok((spec, settings::stream(spec, replicas)?)));
+    let streams = streams.collect::<Result<Vec<_>, TransportError>>()?;
+    let consumers = topology.consumers().iter().map(|c| Ok((&c.reference, settings::consumer(c)?)));
+    let consumers = consumers.collect::<Result<Vec<_>, TransportError>>()?;
+
+    // A consumer may belong to a stream outside the topology, which must then exist.
+    let mut known: Vec<_> = topology.streams().iter().map(|spec| spec.name).collect();
+    for (consumer, _) in &consumers {
+        if !known.contains(&consumer.stream) {
+            known.push(consumer.stream);
+            if api.stream_info(ASSERT, consumer.stream).await?.is_none() {
+                let missing = error(ErrorKind::NotFound, ASSERT, &consumer.to_string());
+                return Err(missing.detail("the consumer's stream does not exist"));
+            }
+        }
+    }
+
+    // Existing streams come first, because one may release a subject that a missing stream needs.
+    let (mut drift, mut missing) = (Vec::new(), Vec::new());
+    for (spec, settings) in &streams {
+        match api.stream_info(ASSERT, spec.name).await? {
+            Some(info) => drift.extend(update_stream(api, spec, settings, info, mode).await?),
+            None if mode.creates() => missing.push((spec, settings)),
+            None => {}
+        }
+    }
+    for (spec, settings) in missing {
+        let resource = Resource::Stream(spec.name);
+        drift.extend(
+            match api.create(resource, &settings::config(spec.name.as_str(), settings)).await {
+                Ok(created) => report(resource, settings, &created, &created),
+                Err(error) if already_exists(&error) => {
+                    let info = api.stream_info(ASSERT, spec.name).await?.ok_or(error)?;
+                    update_stream(api, spec, settings, info, mode).await?
+                }
+                Err(error) => return Err(error),
+            },
+        );
+    }
+
+    let mut tasks = Vec::new();
+    for (consumer, settings) in &consumers {
+        tasks.push(reconcile_consumer(api, consumer, settings, mode));
+    }
+    drift.extend(stream::iter(tasks).buffered(CONCURRENCY).try_concat().await?);
+    Ok(drift)
+}
+
+async fn update_stream<R: Requester>(
+    api: &Api<R>,
+    spec: &StreamSpec,
+    settings: &[Setting],
+    info: StreamInfo,
+    mode: Mode<'_>,
+) -> Result<Vec<Drift>, TransportError> {
+    let resource = Resource::Stream(spec.name);
+    let mut changes = mode.select(spec.name.as_str(), settings, &info.config);
+    // Lowering the per-subject limit deletes the oldest messages whatever the discard policy, so it
+    // waits until no subject exceeds it. Messages published after this check are not covered.
+    let limit = changes.iter().find(|s| s.key == MAX_PER_SUBJECT && s.lowers(&info.config));
+    if let Some(limit) = limit.map(|setting| setting.desired_limit())
+        && spec.retention != Retention::NewestPerSubject
+        && info.state.messages > limit
+        && api.any_subject_exceeds(spec.name, limit).await?
+    {
+        remove(&mut changes, MAX_PER_SUBJECT);
+    }
+    let after = apply(api, resource, info.config.clone(), changes).await?;
+    Ok(report(resource, settings, &info.config, &after))
+}
+
+async fn reconcile_consumer<R: Requester>(
+    api: &Api<R>,
+    consumer: &ConsumerRef,
+    settings: &[Setting],
+    mode: Mode<'_>,
+) -> Result<Vec<Drift>, TransportError> {
+    let resource = Resource::Consumer(consumer);
+    let before = match api.consumer_info(ASSERT, consumer).await? {
+        Some(info) => info.config,
+        None if !mode.creates() => return Ok(Vec::new()),
+        None => match api
+            .create(resource, &settings::config(consumer.consumer.as_str(), settings))
+            .await
+        {
+            Ok(created) => return Ok(report(resource, settings, &created, &created)),
+            Err(error) if already_exists(&error) => {
+                api.consumer_info(ASSERT, consumer).await?.ok_or(error)?.config
+            }
+            Err(error) => return Err(error),
+        },
+    };
+    let mut changes = mode.select(&resource.name(), settings, &before);
+    let setting = |key| settings.iter().find(|setting| setting.key == key);
+
+    // An ephemeral consumer cannot become durable. Without its inactive threshold, the server would
+    // apply a default and delete it within seconds.
+    if setting(DURABLE_NAME).is_some_and(|durable| !durable.matches(&before)) {
+        remove(&mut changes, INACTIVE_THRESHOLD);
+    }
+    // The server accepts a new deliver group, but finds its subscribers only after a later change of
+    // the deliver subject. So the group changes together with a temporary subject, which is then
+    // restored. The server rejects this while the consumer has a subscriber.
+    let mut config = before.clone();
+    if let Some(group) = remove(&mut changes, DELIVER_GROUP)
+        && let Some(subject) = setting(DELIVER_SUBJECT)
+    {
+        let mut temporary = config.clone();
+        group.apply(&mut temporary);
+        let original = DeliverySubject::of(consumer.clone()).to_subject();
+        temporary.insert(DELIVER_SUBJECT.to_owned(), format!("{original}.away").into());
+        if let Some(updated) = api.update(resource, &temporary).await? {
+            config = updated;
+            remove(&mut changes, DELIVER_SUBJECT);
+            changes.insert(0, subject);
+        }
+    }
+    let after = apply(api, resource, config, changes).await?;
+    Ok(report(resource, settings, &before, &after))
+}
+
+/// Applies as many changes as the server accepts and returns the resulting configuration.
+///
+/// If the combined update is rejected, the changes are tried individually for as long as one
+/// succeeds, because some settings depend on others.
+async fn apply<R: Requester>(
+    api: &Api<R>,
+    resource: Resource<'_>,
+    mut config: Config,
+    mut changes: Vec<&Setting>,
+) -> Result<Config, TransportError> {
+    changes.retain(|setting| !setting.immutable);
+    if changes.is_empty() {
+        return Ok(config);
+    }
+    if let Some(updated) = try_update(api, resource, &config, &changes).await? {
+        return Ok(updated);
+    }
+    // A single change has already been tried individually.
+    let mut previous = 1;
+    while changes.len() != previous {
+        previous = changes.len();
+        for setting in std::mem::take(&mut changes) {
+            match try_update(api, resource, &config, &[setting]).await? {
+                Some(updated) => config = updated,
+                None => changes.push(setting),
+            }
+        }
+    }
+    Ok(config)
+}
+
+/// Returns `None` if the server rejects the update or if it would delete messages.
+async fn try_update<R: Requester>(
+    api: &Api<R>,
+    resource: Resource<'_>,
+    config: &Config,
+    changes: &[&Setting],
+) -> Result<Option<Config>, TransportError> {
+    let mut desired = config.clone();
+    for setting in changes {
+        setting.apply(&mut desired);
+    }
+    // A stream with message schedules cannot use `discard: new`, so shrinking it deletes messages.
+    let shrinks = changes.iter().any(|setting| setting.key == MAX_BYTES && setting.lowers(config));
+    if shrinks && desired.get(DISCARD) != Some(&"new".into()) {
+        return Ok(None);
+    }
+    api.update(resource, &desired).await
+}
+
+fn remove<'a>(settings: &mut Vec<&'a Setting>, key: &str) -> Option<&'a Setting> {
+    let index = settings.iter().position(|setting| setting.key == key)?;
+    Some(settings.remove(index))
+}
+
+/// Returns the drift in `before`. Fixes are also logged, because a later error discards the report.
+fn report(
+    resource: Resource<'_>,
+    settings: &[Setting],
+    before: &Config,
+    after: &Config,
+) -> Vec<Drift> {
+    let drifted = settings.iter().filter(|setting| !setting.matches(before));
+    let drift: Vec<_> =
+        drifted.map(|setting| setting.drift(&resource.name(), before, after)).collect();
+    for Drift { object, field, expected, found, .. } in drift.iter().filter(|drift| drift.mended) {
+        tracing::info!(%object, field, %expected, %found, "fixed a drifted setting");
+    }
+    drift
+}

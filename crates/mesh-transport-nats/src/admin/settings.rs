@@ -1,0 +1,322 @@
+//! The server settings that a topology requires (protocol §2, §4).
+//!
+//! Configurations stay in JSON. An update modifies the object that the server returned, so settings
+//! unknown to this crate keep their values.
+
+use std::time::Duration;
+
+use mesh_core::port::{Drift, ErrorKind, Operation, TransportError};
+use mesh_core::subject::{Filter, normalise, overlaps};
+use mesh_core::topology::{
+    ConsumerSpec, DeliverFrom, DeliverySubject, Retention, StreamSpec, Topology,
+};
+use serde_json::{Map, Value};
+
+use crate::error::error;
+
+// Settings that need special handling in updates.
+pub(super) const DISCARD: &str = "discard";
+pub(super) const MAX_BYTES: &str = "max_bytes";
+pub(super) const MAX_PER_SUBJECT: &str = "max_msgs_per_subject";
+pub(super) const DURABLE_NAME: &str = "durable_name";
+pub(super) const DELIVER_SUBJECT: &str = "deliver_subject";
+pub(super) const DELIVER_GROUP: &str = "deliver_group";
+pub(super) const INACTIVE_THRESHOLD: &str = "inactive_threshold";
+
+/// The configuration of a stream or consumer.
+pub(super) type Config = Map<String, Value>;
+
+/// Returns the configuration for creating a resource.
+pub(super) fn config(name: &str, settings: &[Setting]) -> Config {
+    let mut config = Config::from_iter([("name".to_owned(), name.into())]);
+    for setting in settings {
+        setting.apply(&mut config);
+    }
+    config
+}
+
+/// Returns the settings of a stream, with dependencies before the settings that need them.
+///
+/// A full stream or subject rejects new messages. Purging is denied, because an empty message requests
+/// a purge and a module can make the server send one to any subject (protocol §4). Only `NODES`
+/// allows it, as rollups require.
+pub(super) fn stream(spec: &StreamSpec, replicas: u8) -> Result<Vec<Setting>, TransportError> {
+    let positive = |field, value: u128| positive(spec.name.as_str(), field, value, i64::MAX);
+    let rollup = spec.retention == Retention::NewestPerSubject;
+    let retention = if spec.retention == Retention::WorkQueue { "workqueue" } else { "limits" };
+    let per_subject = if rollup { Some(1) } else { spec.max_messages_per_subject };
+    let per_subject =
+        per_subject.map(|n| positive("max_messages_per_subject", n.into())).transpose()?;
+    let max_size = spec.max_message_bytes.map(|bytes| {
+        self::positive(spec.name.as_str(), "max_message_bytes", bytes as u128, i32::MAX.into())
+    });
+    let max_age = spec.max_age.map(|age| positive("max_age", age.as_nanos())).transpose()?;
+    let window = positive("deduplication_window", spec.deduplication_window.as_nanos())?;
+    Ok(vec![
+        Setting::filters("subjects", &spec.subjects),
+        Setting::text("retention", retention, "limits").immutable(),
+        Setting::duration("max_age", max_age.unwrap_or(0)),
+        Setting::duration("duplicate_window", window).reported_as("deduplication_window"),
+        Setting::text(DISCARD, "new", "old"),
+        Setting::limit(MAX_BYTES, Some(positive("max_bytes", spec.max_bytes.into())?)),
+        Setting::limit("max_msgs", None).reported_as("max_messages"),
+        Setting::limit(MAX_PER_SUBJECT, per_subject).reported_as("max_messages_per_subject"),
+        Setting::flag("discard_new_per_subject", per_subject.is_some()),
+        Setting::limit("max_msg_size", max_size.transpose()?).reported_as("max_message_bytes"),
+        Setting::limit(
+            "max_consumers",
+            Some(positive("max_consumers", spec.max_consumers.into())?),
+        ),
+        Setting::text("storage", "file", "").immutable(),
+        Setting::count("num_replicas", replicas, 1),
+        Setting::flag("no_ack", false),
+        Setting::flag("sealed", false),
+        Setting::flag("deny_purge", !rollup),
+        Setting::flag("allow_rollup_hdrs", rollup),
+        Setting::flag("allow_direct", false),
+        Setting::flag("allow_msg_ttl", false),
+        Setting::unset("subject_delete_marker_ttl"),
+        Setting::flag("allow_atomic", false),
+        Setting::flag("allow_batched", false),
+        Setting::flag("allow_msg_counter", false),
+        Setting::flag("allow_msg_schedules", false),
+        Setting::text("persist_mode", "default", "default"),
+        Setting::unset("mirror"),
+        Setting::unset("sources"),
+        Setting::unset("subject_transform"),
+        Setting::unset("republish"),
+        Setting::unset("consumer_limits"),
+    ])
+}
+
+/// Returns the settings of a push consumer with explicit acks and no flow control. A subscriber then
+/// needs permissions only for the deliver subject and the ack subjects.
+pub(super) fn consumer(spec: &ConsumerSpec) -> Result<Vec<Setting>, TransportError> {
+    let (rules, name) = (&spec.rules, spec.reference.consumer.as_str());
+    let positive =
+        |field, value: u128| positive(&spec.reference.to_string(), field, value, i64::MAX);
+    let deliver_policy = match spec.deliver_from {
+        DeliverFrom::All => "all",
+        DeliverFrom::New => "new",
+        DeliverFrom::LastPerSubject => "last_per_subject",
+    };
+    let deliver_subject = DeliverySubject::of(spec.reference.clone()).to_subject();
+    let max_deliver = rules.max_deliver.map(|n| positive("max_deliver", n.into())).transpose()?;
+    let max_ack_pending = positive("max_ack_pending", rules.max_ack_pending as u128)?;
+    Ok(vec![
+        Setting::text(DURABLE_NAME, name, "").immutable(),
+        Setting::text(DELIVER_SUBJECT, deliver_subject.as_str(), ""),
+        Setting::text(DELIVER_GROUP, if rules.shared { name } else { "" }, "")
+            .reported_as("shared"),
+        Setting::text("deliver_policy", deliver_policy, "all")
+            .reported_as("deliver_from")
+            .immutable(),
+        Setting::text("ack_policy", "explicit", "none").immutable(),
+        Setting::text("replay_policy", "instant", "instant").immutable(),
+        Setting::filters("filter_subjects", &normalise(spec.filters.clone()))
+            .reported_as("filters"),
+        Setting::unset("backoff"),
+        Setting::duration("ack_wait", positive("ack_wait", rules.ack_wait.as_nanos())?),
+        Setting::limit("max_deliver", max_deliver),
+        Setting::limit("max_ack_pending", Some(max_ack_pending)),
+        Setting::flag("flow_control", false),
+        Setting::duration("idle_heartbeat", 0),
+        Setting::flag("headers_only", false),
+        Setting::unset("rate_limit_bps"),
+        Setting::unset("sample_freq"),
+        Setting::duration(INACTIVE_THRESHOLD, 0),
+        Setting::flag("mem_storage", false),
+        Setting::count("num_replicas", 0, 0),
+    ])
+}
+
+/// Rejects a topology that the server would refuse or silently reinterpret.
+pub(super) fn validate(topology: &Topology, replicas: u8) -> Result<(), TransportError> {
+    if !(1..=5).contains(&replicas) {
+        return Err(invalid("", format!("replicas is {replicas}; it must be 1 to 5")));
+    }
+    let mut subjects = Vec::new();
+    for stream in topology.streams() {
+        subjects.extend(stream.subjects.iter().cloned());
+        let consumers = topology.consumers().iter().filter(|c| c.reference.stream == stream.name);
+        let consumers = consumers.count();
+        let problem = if stream.subjects.is_empty() {
+            "the stream has no subjects"
+        } else if overlaps(&subjects).next().is_some() {
+            "the stream's subjects overlap with other subjects"
+        } else if stream.retention == Retention::WorkQueue && consumers > 1 {
+            "a work queue can have only one consumer"
+        } else if consumers > stream.max_consumers as usize {
+            "the stream has more consumers than max_consumers"
+        } else {
+            continue;
+        };
+        return Err(invalid(stream.name.as_str(), problem.into()));
+    }
+    match topology.consumers().iter().find(|consumer| consumer.filters.is_empty()) {
+        Some(c) => Err(invalid(&c.reference.to_string(), "the consumer has no filters".into())),
+        None => Ok(()),
+    }
+}
+
+/// Checks a numeric setting. The server would read 0 as unlimited or as its own default.
+fn positive(resource: &str, field: &str, value: u128, max: i64) -> Result<i64, TransportError> {
+    let valid = i64::try_from(value).ok().filter(|value| (1..=max).contains(value));
+    valid.ok_or_else(|| invalid(resource, format!("{field} is {value}; it must be 1 to {max}")))
+}
+
+fn invalid(resource: &str, detail: String) -> TransportError {
+    error(ErrorKind::Invalid, Operation::Assert, resource).detail(detail)
+}
+
+/// The desired value of one setting.
+pub(super) struct Setting {
+    /// The name in the server's configuration.
+    pub(super) key: &'static str,
+    /// The name in a [`Drift`].
+    field: &'static str,
+    kind: Kind,
+    /// Drift is reported but never fixed: the server cannot change the setting without data loss.
+    pub(super) immutable: bool,
+    desired: Value,
+    /// The value that the server assumes if the setting is omitted.
+    default: Value,
+}
+
+/// Determines how a value is compared and displayed.
+#[derive(Clone, Copy)]
+enum Kind {
+    Flag,
+    /// Zero and negative values mean unlimited, written as -1.
+    Limit,
+    Count,
+    Nanoseconds,
+    Text,
+    /// An unordered list of strings.
+    Set,
+    /// Must be absent or empty.
+    Unset,
+}
+
+impl Setting {
+    fn new(key: &'static str, kind: Kind, desired: Value, default: Value) -> Self {
+        Self { key, field: key, kind, immutable: false, desired, default }
+    }
+
+    fn flag(key: &'static str, desired: bool) -> Self {
+        Self::new(key, Kind::Flag, desired.into(), false.into())
+    }
+
+    fn limit(key: &'static str, desired: Option<i64>) -> Self {
+        Self::new(key, Kind::Limit, desired.unwrap_or(-1).into(), (-1).into())
+    }
+
+    fn count(key: &'static str, desired: u8, default: u8) -> Self {
+        Self::new(key, Kind::Count, desired.into(), default.into())
+    }
+
+    fn duration(key: &'static str, nanoseconds: i64) -> Self {
+        Self::new(key, Kind::Nanoseconds, nanoseconds.into(), 0.into())
+    }
+
+    fn text(key: &'static str, desired: &str, default: &str) -> Self {
+        Self::new(key, Kind::Text, desired.into(), default.into())
+    }
+
+    fn filters(key: &'static str, desired: &[Filter]) -> Self {
+        let mut desired: Vec<_> = desired.iter().map(Filter::as_str).collect();
+        desired.sort_unstable();
+        Self::new(key, Kind::Set, desired.into(), Value::Array(Vec::new()))
+    }
+
+    fn unset(key: &'static str) -> Self {
+        Self::new(key, Kind::Unset, Value::Null, Value::Null)
+    }
+
+    fn reported_as(self, field: &'static str) -> Self {
+        Self { field, ..self }
+    }
+
+    fn immutable(self) -> Self {
+        Self { immutable: true, ..self }
+    }
+
+    pub(super) fn desired_limit(&self) -> u64 {
+        self.desired.as_u64().unwrap_or(u64::MAX)
+    }
+
+    /// Returns whether applying this setting would lower the limit in `config`.
+    pub(super) fn lowers(&self, config: &Config) -> bool {
+        self.actual(config).as_u64().unwrap_or(u64::MAX) > self.desired_limit()
+    }
+
+    pub(super) fn matches(&self, config: &Config) -> bool {
+        self.actual(config) == self.desired
+    }
+
+    /// Sets the desired value. Defaults are omitted, because older servers reject unknown fields.
+    pub(super) fn apply(&self, config: &mut Config) {
+        if self.desired == self.default {
+            config.remove(self.key);
+        } else {
+            config.insert(self.key.to_owned(), self.desired.clone());
+        }
+    }
+
+    pub(super) fn drift(&self, resource: &str, before: &Config, after: &Config) -> Drift {
+        Drift {
+            object: resource.to_owned(),
+            field: self.field,
+            expected: self.display(&self.desired),
+            found: self.display(&self.actual(before)),
+            mended: self.matches(after),
+        }
+    }
+
+    /// Returns the value in `config`, normalized for comparison.
+    fn actual(&self, config: &Config) -> Value {
+        match (self.kind, config.get(self.key).unwrap_or(&Value::Null)) {
+            (_, Value::Null) => self.default.clone(),
+            (Kind::Count | Kind::Text | Kind::Unset, value) if is_empty(value) => {
+                self.default.clone()
+            }
+            (Kind::Limit, value) if value.as_f64().is_some_and(|limit| limit <= 0.0) => (-1).into(),
+            (Kind::Set, Value::Array(values)) => {
+                let mut values = values.clone();
+                values.sort_unstable_by(|a, b| a.as_str().cmp(&b.as_str()));
+                values.into()
+            }
+            (_, value) => value.clone(),
+        }
+    }
+
+    fn display(&self, value: &Value) -> String {
+        match (self.kind, value) {
+            (Kind::Limit, value) if value.as_i64() == Some(-1) => "no limit".to_owned(),
+            (Kind::Nanoseconds, Value::Number(number)) => match number.as_u64() {
+                Some(0) => "none".to_owned(),
+                Some(nanos) => format!("{:?}", Duration::from_nanos(nanos)),
+                None => number.to_string(),
+            },
+            (_, Value::Bool(_) | Value::Number(_)) => value.to_string(),
+            (_, value) if is_empty(value) => "none".to_owned(),
+            (Kind::Set, Value::Array(values)) => {
+                values.iter().map(|v| v.as_str().unwrap_or("?")).collect::<Vec<_>>().join(", ")
+            }
+            (_, Value::String(text)) => text.clone(),
+            (_, value) => value.to_string(),
+        }
+    }
+}
+
+/// Returns whether the server treats `value` like an omitted field.
+fn is_empty(value: &Value) -> bool {
+    match value {
+        Value::Null => true,
+        Value::Bool(flag) => !flag,
+        Value::Number(number) => number.as_i64() == Some(0),
+        Value::String(text) => text.is_empty(),
+        Value::Array(values) => values.is_empty(),
+        Value::Object(map) => map.is_empty(),
+    }
+}

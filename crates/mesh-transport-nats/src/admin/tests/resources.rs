@@ -1,0 +1,624 @@
+//! Creating, listing and reading resources on a real server.
+
+use mesh_core::port::{Held, Position, StreamState};
+use mesh_core::time::Timestamp;
+use mesh_core::topology::Retention;
+use mesh_tests::servers::nats::Cluster;
+
+use super::*;
+
+#[tokio::test]
+#[ignore = "requires a broker"]
+async fn creates_everything_and_then_only_reads() {
+    let (_server, admin, raw) = start().await;
+    assert_eq!(admin.assert(&topology(), DriftMode::Report).await.unwrap(), []);
+    let names = raw.api("STREAM.NAMES", Value::Null).await;
+    let names: Vec<_> = names["streams"].as_array().unwrap().iter().collect();
+    assert_eq!(names, ["ADVISORIES", "BUILDS", "CONTROL", "EVENTS", "EVENTS_DEAD", "NODES"]);
+    for (stream, name) in [
+        ("CONTROL", "controller"),
+        ("BUILDS", "builder"),
+        ("ADVISORIES", "controller"),
+        ("NODES", "n1"),
+        ("EVENTS", "n1_mail"),
+    ] {
+        assert_eq!(raw.consumer(stream, name).await["push_bound"], Value::Null);
+    }
+
+    let before = raw.stream("EVENTS").await["config"].clone();
+    for mode in [DriftMode::Report, DriftMode::Mend] {
+        admin.api.requester.requests.lock().clear();
+        assert_eq!(admin.assert(&topology(), mode).await.unwrap(), []);
+        let requests = admin.api.requester.requests.lock().clone();
+        assert_eq!(requests.len(), 6 + 5);
+        for subject in requests {
+            assert!(subject.contains(".INFO."), "{subject} is not a read");
+        }
+    }
+    assert_eq!(raw.stream("EVENTS").await["config"], before);
+}
+
+#[tokio::test]
+#[ignore = "requires a broker"]
+async fn preserves_messages_and_reports_stream_state() {
+    let (_server, admin, raw) = start().await;
+    admin.assert(&topology(), DriftMode::Mend).await.unwrap();
+    raw.append_all("mesh.events.shop.sold", &["1", "2", "3"]).await;
+    raw.append_all("mesh.control.n1.report", &["1"]).await;
+    for mode in [DriftMode::Report, DriftMode::Mend] {
+        assert_eq!(admin.assert(&topology(), mode).await.unwrap(), []);
+    }
+    let events = admin.inspect(StreamName::Events).await.unwrap().unwrap();
+    let bytes = events.bytes;
+    assert!(bytes.is_some_and(|bytes| bytes > 0));
+    assert!(events.created.is_some());
+    let expected = StreamState {
+        messages: 3,
+        bytes,
+        max_bytes: Some(1 << 30),
+        first_sequence: Some(1),
+        last_sequence: Some(3),
+        consumers: 1,
+        created: events.created,
+    };
+    assert_eq!(events, expected);
+    let mail = consumer(StreamName::Events, "n1_mail");
+    eventually(async || admin.inspect_consumer(&mail).await.unwrap(), &Some(pending(3))).await;
+    let control = admin.inspect(StreamName::Control).await.unwrap().unwrap();
+    assert_eq!(control.messages, 1);
+}
+
+#[tokio::test]
+#[ignore = "requires a broker"]
+async fn leaves_unmanaged_resources_unchanged() {
+    let (_server, admin, raw) = start().await;
+    admin.assert(&topology(), DriftMode::Mend).await.unwrap();
+    raw.api("STREAM.CREATE.UNMANAGED", json!({ "name": "UNMANAGED", "subjects": ["unmanaged.>"] }))
+        .await;
+    raw.0.request("unmanaged.a", "1".into()).await.unwrap();
+    let pull_config =
+        json!({ "durable_name": "unmanaged", "ack_policy": "explicit", "ack_wait": 1 });
+    raw.configure_consumer("create", "EVENTS", "unmanaged", pull_config).await;
+    let unmanaged = async || {
+        let stream = raw.stream("UNMANAGED").await;
+        let consumer = raw.consumer("EVENTS", "unmanaged").await;
+        [stream["config"].clone(), stream["state"].clone(), consumer["config"].clone()]
+    };
+    let before = unmanaged().await;
+    for topology in [topology(), Topology::new()] {
+        for mode in [DriftMode::Report, DriftMode::Mend] {
+            assert_eq!(admin.assert(&topology, mode).await.unwrap(), []);
+        }
+    }
+    assert_eq!(unmanaged().await, before);
+    raw.consumer("EVENTS", "n1_mail").await;
+}
+
+#[tokio::test]
+#[ignore = "requires a broker"]
+async fn creates_consumer_on_existing_stream_outside_topology() {
+    let (_server, admin, _) = start().await;
+    admin.assert(&only(StreamName::Events), DriftMode::Mend).await.unwrap();
+    let mail = consumer(StreamName::Events, "n1_mail");
+    assert!(admin.retire(&mail).await.unwrap());
+    let consumers = topology().consumer(&mail).cloned();
+    let without = Topology::new();
+    let without = StreamName::ALL.into_iter().fold(without, Topology::without_stream);
+    let without = without.with_consumer(consumers.unwrap());
+    assert_eq!(admin.assert(&without, DriftMode::Mend).await.unwrap(), []);
+    assert!(admin.inspect_consumer(&mail).await.unwrap().is_some());
+}
+
+#[tokio::test]
+#[ignore = "requires a broker"]
+async fn concurrent_controllers_agree() {
+    let (server, first, _) = start().await;
+    let admins = [first, connect(&server, 1).await, connect(&server, 1).await];
+    let topology = (0..20).fold(topology(), |all, number| with_module(all, &format!("m{number}")));
+    let [a, b, c] = admins.each_ref().map(|admin| admin.assert(&topology, DriftMode::Mend));
+    let (a, b, c) = tokio::join!(a, b, c);
+    assert_eq!([a.unwrap(), b.unwrap(), c.unwrap()], [vec![], vec![], vec![]]);
+    for admin in &admins {
+        assert_eq!(admin.assert(&topology, DriftMode::Report).await.unwrap(), []);
+    }
+}
+
+#[tokio::test]
+#[ignore = "requires a broker"]
+async fn conflicting_controllers_report_drift() {
+    let (server, one, _) = start().await;
+    let other = connect(&server, 1).await;
+    let small = events_with(|events| events.max_bytes = 1_000_000);
+    for mode in [DriftMode::Report, DriftMode::Mend] {
+        let large = only(StreamName::Events);
+        let asserted = tokio::join!(one.assert(&small, mode), other.assert(&large, mode));
+        for drift in [asserted.0.unwrap(), asserted.1.unwrap()] {
+            assert!(drift.iter().all(|drift| drift.field == "max_bytes"), "{drift:?}");
+        }
+    }
+    let drift = one.assert(&small, DriftMode::Mend).await.unwrap();
+    let remaining = one.assert(&small, DriftMode::Report).await.unwrap();
+    assert!(remaining.is_empty() && drift.len() <= 1, "{:?} {remaining:?}", fields(&drift));
+}
+
+#[tokio::test]
+#[ignore = "full tier"]
+async fn full_tier_creates_five_hundred_consumers() {
+    let (_server, admin, _) = start().await;
+    let topology = (0..500)
+        .fold(only(StreamName::Events), |all, number| with_module(all, &format!("m{number}")));
+    // Sequential requests with 50 ms of latency would take 25 s.
+    for _ in 0..2 {
+        let asserting = admin.assert(&topology, DriftMode::Mend);
+        let drift = tokio::time::timeout(Duration::from_secs(60), asserting).await;
+        assert_eq!(drift.expect("timed out").unwrap(), []);
+    }
+    let events = admin.inspect(StreamName::Events).await.unwrap().unwrap();
+    assert_eq!(events.consumers, 501);
+}
+
+/// Returns the fields of `config` that `keys` has.
+fn select(config: &Value, keys: &Value) -> Value {
+    let keys = keys.as_object().unwrap().keys();
+    keys.map(|key| (key.clone(), config[key].clone())).collect::<serde_json::Map<_, _>>().into()
+}
+
+#[tokio::test]
+#[ignore = "requires a broker"]
+async fn streams_match_the_protocol() {
+    let (_server, admin, raw) = start().await;
+    admin.assert(&topology(), DriftMode::Mend).await.unwrap();
+    let common = json!({
+        "storage": "file", "num_replicas": 1, "discard": "new", "max_msgs": -1,
+        "duplicate_window": 120_000_000_000_u64, "allow_direct": false, "mirror_direct": false,
+        "allow_msg_ttl": false, "sealed": false, "deny_delete": false, "consumer_limits": {},
+        "allow_atomic": null, "allow_msg_counter": null, "allow_msg_schedules": null, "republish": null,
+        "allow_batched": null, "sources": null, "mirror": null, "subject_transform": null,
+    });
+    let stream = |subjects: Value, others: Value| {
+        let mut all = json!({
+            "subjects": subjects, "retention": "limits", "max_age": 0, "max_bytes": 67_108_864,
+            "max_msgs_per_subject": -1, "max_msg_size": 983_040, "max_consumers": 1,
+            "deny_purge": true, "allow_rollup_hdrs": false, "discard_new_per_subject": null,
+        });
+        all.as_object_mut().unwrap().extend(others.as_object().unwrap().clone());
+        all
+    };
+    let day = 86_400_000_000_000_u64;
+    for (name, expected) in [
+        (
+            "CONTROL",
+            stream(
+                json!(["mesh.control.*.report", "mesh.control.built", "mesh.control.enrol"]),
+                json!({
+                    "retention": "workqueue", "max_msgs_per_subject": 250,
+                    "max_msg_size": 131_072, "discard_new_per_subject": true,
+                }),
+            ),
+        ),
+        (
+            "NODES",
+            stream(
+                json!(["mesh.node.*.declare"]),
+                json!({
+                    "max_msgs_per_subject": 1, "discard_new_per_subject": true, "deny_purge": false,
+                    "allow_rollup_hdrs": true, "max_consumers": 100_000,
+                }),
+            ),
+        ),
+        ("BUILDS", stream(json!(["mesh.build.request"]), json!({ "retention": "workqueue" }))),
+        (
+            "EVENTS",
+            stream(
+                json!(["mesh.events.*.>", "mesh.replay.*.>"]),
+                json!({
+                    "max_age": 7 * day, "max_bytes": 1_073_741_824, "max_msgs_per_subject": 1_000_000,
+                    "discard_new_per_subject": true, "max_consumers": 100_000,
+                }),
+            ),
+        ),
+        (
+            "EVENTS_DEAD",
+            stream(json!(["mesh.events.dead"]), json!({ "max_age": 30 * day, "max_msg_size": -1 })),
+        ),
+        (
+            "ADVISORIES",
+            stream(
+                json!([
+                    "$JS.EVENT.ADVISORY.CONSUMER.MAX_DELIVERIES.EVENTS.*",
+                    "$JS.EVENT.ADVISORY.CONSUMER.MSG_TERMINATED.EVENTS.*",
+                ]),
+                json!({ "max_age": 7 * day }),
+            ),
+        ),
+    ] {
+        let config = raw.stream(name).await["config"].clone();
+        assert_eq!(select(&config, &common), common, "{name}");
+        assert_eq!(select(&config, &expected), expected, "{name}");
+    }
+}
+
+#[tokio::test]
+#[ignore = "requires a broker"]
+async fn consumers_match_the_protocol() {
+    let (_server, admin, raw) = start().await;
+    admin.assert(&topology(), DriftMode::Mend).await.unwrap();
+    let common = json!({
+        "ack_policy": "explicit", "ack_wait": 30_000_000_000_u64, "replay_policy": "instant",
+        "flow_control": null, "idle_heartbeat": null, "backoff": null, "headers_only": null,
+        "inactive_threshold": null, "mem_storage": null, "num_replicas": 0, "max_waiting": null,
+    });
+    for (stream, name, expected) in [
+        (
+            "CONTROL",
+            "controller",
+            json!({
+                "deliver_policy": "all", "max_deliver": -1, "max_ack_pending": 1,
+                "deliver_group": "controller",
+                "filter_subjects": ["mesh.control.*.report", "mesh.control.built", "mesh.control.enrol"],
+            }),
+        ),
+        (
+            "BUILDS",
+            "builder",
+            json!({
+                "deliver_policy": "all", "max_deliver": -1, "max_ack_pending": 1,
+                "deliver_group": "builder", "filter_subjects": ["mesh.build.request"],
+            }),
+        ),
+        (
+            "NODES",
+            "n1",
+            json!({
+                "deliver_policy": "last_per_subject", "max_deliver": -1, "max_ack_pending": 1,
+                "deliver_group": null, "filter_subjects": ["mesh.node.n1.declare"],
+            }),
+        ),
+        (
+            "EVENTS",
+            "n1_mail",
+            json!({
+                "deliver_policy": "new", "max_deliver": 5, "max_ack_pending": 1000,
+                "deliver_group": "n1_mail",
+                "filter_subjects": ["mesh.events.shop.>", "mesh.replay.n1_mail.>"],
+            }),
+        ),
+    ] {
+        let config = raw.consumer(stream, name).await["config"].clone();
+        assert_eq!(select(&config, &common), common, "{stream}/{name}");
+        assert_eq!(select(&config, &expected), expected, "{stream}/{name}");
+        assert_eq!(config["durable_name"], name);
+        assert_eq!(config["deliver_subject"], format!("mesh.deliver.{stream}.{name}"));
+    }
+}
+
+#[tokio::test]
+#[ignore = "requires a broker"]
+async fn a_declaration_is_replaced_by_a_roll_up() {
+    let (_server, admin, raw) = start().await;
+    admin.assert(&only(StreamName::Nodes), DriftMode::Mend).await.unwrap();
+    let (n1, n2) = ("mesh.node.n1.declare", "mesh.node.n2.declare");
+    assert_eq!(raw.append(n1, &[], "1").await.unwrap().sequence, 1);
+    let plain = raw.append(n1, &[], "2").await.unwrap_err();
+    assert!(plain.to_string().contains("maximum messages per subject"), "{plain}");
+    let roll_up = |last| [("Nats-Rollup", "sub"), ("Nats-Expected-Last-Subject-Sequence", last)];
+    let stale = raw.append(n1, &roll_up("7"), "2").await.unwrap_err();
+    assert_eq!(stale.kind(), ErrorKind::Conflict);
+    assert_eq!(raw.append(n1, &roll_up("1"), "2").await.unwrap().sequence, 2);
+    assert_eq!(raw.append(n2, &roll_up("0"), "1").await.unwrap().sequence, 3);
+    let state = admin.inspect(StreamName::Nodes).await.unwrap().unwrap();
+    assert_eq!((state.messages, state.last_sequence), (2, Some(3)));
+}
+
+#[tokio::test]
+#[ignore = "requires a broker"]
+async fn other_streams_deny_rollup_and_purge() {
+    let (_server, admin, raw) = start().await;
+    admin.assert(&topology(), DriftMode::Mend).await.unwrap();
+    for (stream, subject) in [
+        (StreamName::Control, "mesh.control.n1.report"),
+        (StreamName::Builds, "mesh.build.request"),
+        (StreamName::Events, "mesh.events.shop.sold"),
+        (StreamName::EventsDead, "mesh.events.dead"),
+    ] {
+        raw.append_all(subject, &["1", "2"]).await;
+        let rolled = raw.append(subject, &[("Nats-Rollup", "all")], "3").await;
+        assert!(rolled.is_err(), "{stream}: {rolled:?}");
+        let purged = raw.try_api(&format!("STREAM.PURGE.{stream}"), Value::Null).await;
+        assert!(purged["error"].is_object(), "{stream}: {purged}");
+        assert_eq!(admin.inspect(stream).await.unwrap().unwrap().messages, 2);
+        // Deleting a single message is allowed.
+        raw.api(&format!("STREAM.MSG.DELETE.{stream}"), json!({ "seq": 1 })).await;
+        assert_eq!(admin.inspect(stream).await.unwrap().unwrap().messages, 1);
+    }
+}
+
+#[tokio::test]
+#[ignore = "requires a broker"]
+async fn full_subject_rejects_new_messages() {
+    let (_server, admin, raw) = start().await;
+    let small = events_with(|events| events.max_messages_per_subject = Some(2));
+    admin.assert(&small, DriftMode::Mend).await.unwrap();
+    raw.append_all("mesh.events.shop.sold", &["1", "2"]).await;
+    let third = raw.append("mesh.events.shop.sold", &[], "3").await;
+    assert_eq!(third.unwrap_err().kind(), ErrorKind::Full);
+    raw.append_all("mesh.events.shop.closed", &["1"]).await;
+    assert_eq!(admin.inspect(StreamName::Events).await.unwrap().unwrap().messages, 3);
+}
+
+#[test]
+fn default_settings_are_omitted() {
+    // An older server in strict mode rejects unknown fields.
+    let topology = topology();
+    for spec in topology.streams() {
+        let config = settings::config("", &settings::stream(spec, 1).unwrap());
+        for newer in ["allow_batched", "persist_mode", "allow_msg_schedules", "allow_msg_counter"] {
+            assert_eq!(config.get(newer), None, "{}", spec.name);
+        }
+        assert_eq!(config["discard"], "new");
+    }
+}
+
+#[tokio::test]
+#[ignore = "requires a broker"]
+async fn second_work_queue_consumer_is_invalid() {
+    let (_server, admin, raw) = start().await;
+    let mut wide = only(StreamName::Builds).stream(StreamName::Builds).unwrap().clone();
+    wide.max_consumers = 2;
+    let wide = only(StreamName::Builds).with_stream(wide);
+    let unmanaged = json!({
+        "durable_name": "unmanaged", "ack_policy": "explicit", "filter_subject": "mesh.build.request",
+    });
+    let bare = json!({
+        "name": "BUILDS", "subjects": ["mesh.build.request"], "retention": "workqueue",
+        "discard": "new", "max_consumers": 2, "max_bytes": 67_108_864, "max_msg_size": 983_040,
+        "deny_purge": true,
+    });
+    raw.api("STREAM.CREATE.BUILDS", bare).await;
+    raw.configure_consumer("create", "BUILDS", "unmanaged", unmanaged).await;
+    let error = admin.assert(&wide, DriftMode::Mend).await.unwrap_err();
+    assert_eq!((error.kind(), error.subject()), (ErrorKind::Invalid, Some("BUILDS/builder")));
+    assert!(error.to_string().contains("unique"), "{error}");
+    raw.consumer("BUILDS", "unmanaged").await;
+    // The consumer limit is reached.
+    let error = admin.assert(&only(StreamName::Builds), DriftMode::Mend).await.unwrap_err();
+    assert_eq!((error.kind(), error.subject()), (ErrorKind::Invalid, Some("BUILDS/builder")));
+    assert!(error.to_string().contains("maximum consumers"), "{error}");
+}
+
+#[tokio::test]
+#[ignore = "requires a broker"]
+async fn overlap_with_unmanaged_stream_fails() {
+    let (_server, admin, raw) = start().await;
+    let unmanaged = json!({ "name": "UNMANAGED", "subjects": ["mesh.events.>"] });
+    raw.api("STREAM.CREATE.UNMANAGED", unmanaged).await;
+    let error = admin.assert(&only(StreamName::Events), DriftMode::Mend).await.unwrap_err();
+    assert_eq!((error.kind(), error.subject()), (ErrorKind::Broker, Some("EVENTS")));
+    assert!(error.to_string().contains("overlap"), "{error}");
+}
+
+#[tokio::test]
+#[ignore = "requires a broker"]
+async fn insufficient_storage_fails_create_and_skips_update() {
+    let (_server, admin, _) = start().await;
+    let huge = events_with(|events| events.max_bytes = 1 << 50);
+    let error = admin.assert(&huge, DriftMode::Mend).await.unwrap_err();
+    assert_eq!((error.kind(), error.subject()), (ErrorKind::Full, Some("EVENTS")));
+    admin.assert(&only(StreamName::Events), DriftMode::Mend).await.unwrap();
+    let drift = admin.assert(&huge, DriftMode::Mend).await.unwrap();
+    assert_eq!(fields(&drift), [("EVENTS", "max_bytes", false)]);
+}
+
+#[tokio::test]
+#[ignore = "requires a broker"]
+async fn invalid_topology_fails_before_any_request() {
+    let (server, admin, _) = start().await;
+    let assert_invalid = async |topology: &Topology, resource: &str| {
+        let error = admin.assert(topology, DriftMode::Mend).await.unwrap_err();
+        assert_eq!(
+            (error.kind(), error.subject()),
+            (ErrorKind::Invalid, Some(resource)),
+            "{error}"
+        );
+        assert_eq!(*admin.api.requester.requests.lock(), Vec::<String>::new());
+    };
+    for change in [
+        (|events| events.max_bytes = 0) as fn(&mut StreamSpec),
+        |events| events.max_bytes = u64::MAX,
+        |events| events.max_message_bytes = Some(0),
+        |events| events.max_message_bytes = Some(1 << 31),
+        |events| events.max_consumers = 0,
+        |events| events.max_messages_per_subject = Some(0),
+        |events| events.deduplication_window = Duration::ZERO,
+        |events| events.max_age = Some(Duration::ZERO),
+        |events| events.max_age = Some(Duration::MAX),
+        |events| events.subjects.clear(),
+        |events| events.subjects.push(Filter::new("mesh.events.a.b").unwrap()),
+        |events| events.retention = Retention::WorkQueue,
+    ] {
+        // Two consumers, which is invalid for a work queue.
+        assert_invalid(&with_module(events_with(change), "crm"), "EVENTS").await;
+    }
+    let of = consumer(StreamName::Events, "n1_mail");
+    for change in [
+        (|mail| mail.filters.clear()) as fn(&mut mesh_core::topology::ConsumerSpec),
+        |mail| mail.rules.ack_wait = Duration::ZERO,
+        |mail| mail.rules.max_ack_pending = 0,
+        |mail| mail.rules.max_ack_pending = usize::MAX,
+        |mail| mail.rules.max_deliver = Some(0),
+    ] {
+        let mut mail = topology().consumer(&of).unwrap().clone();
+        change(&mut mail);
+        assert_invalid(&topology().with_consumer(mail), "EVENTS/n1_mail").await;
+    }
+    for replicas in [0, 6] {
+        let admin = connect(&server, replicas).await;
+        let error = admin.assert(&topology(), DriftMode::Mend).await.unwrap_err();
+        assert_eq!(error.kind(), ErrorKind::Invalid);
+        assert_eq!(*admin.api.requester.requests.lock(), Vec::<String>::new());
+    }
+    assert_eq!(admin.inspect(StreamName::Events).await.unwrap(), None);
+}
+
+#[tokio::test]
+#[ignore = "requires a broker"]
+async fn replicas_require_a_cluster() {
+    let (server, single, _) = start().await;
+    let admin = connect(&server, 3).await;
+    let error = admin.assert(&topology(), DriftMode::Mend).await.unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::Invalid);
+    assert!(error.to_string().contains("non-clustered"), "{error}");
+    // For an existing stream, this is drift that cannot be fixed.
+    single.assert(&only(StreamName::Events), DriftMode::Mend).await.unwrap();
+    let drift = admin.assert(&only(StreamName::Events), DriftMode::Mend).await.unwrap();
+    assert_eq!(fields(&drift), [("EVENTS", "num_replicas", false)]);
+}
+
+#[tokio::test]
+#[ignore = "requires a broker"]
+async fn consumer_of_missing_stream_is_not_found() {
+    let (_server, admin, _) = start().await;
+    let mail = topology().consumer(&consumer(StreamName::Events, "n1_mail")).unwrap().clone();
+    let topology = only(StreamName::Builds).with_consumer(mail);
+    let error = admin.assert(&topology, DriftMode::Mend).await.unwrap_err();
+    assert_eq!((error.kind(), error.subject()), (ErrorKind::NotFound, Some("EVENTS/n1_mail")));
+    assert_eq!(admin.inspect(StreamName::Builds).await.unwrap(), None);
+}
+
+#[tokio::test]
+#[ignore = "requires a broker"]
+async fn lists_managed_and_unmanaged_resources() {
+    let (_server, admin, raw) = start().await;
+    assert_eq!(admin.list().await.unwrap(), []);
+    admin.assert(&topology(), DriftMode::Report).await.unwrap();
+    raw.api("STREAM.CREATE.ORDERS", json!({ "name": "ORDERS", "subjects": ["orders.>"] })).await;
+    let pull_config = json!({ "durable_name": "Unmanaged", "ack_policy": "explicit" });
+    raw.configure_consumer("create", "EVENTS", "Unmanaged", pull_config).await;
+    let mut resources = admin.list().await.unwrap();
+    resources.sort_unstable();
+    let mut expected: Vec<_> = StreamName::ALL.into_iter().map(Held::Stream).collect();
+    for (stream, name) in [
+        (StreamName::Control, "controller"),
+        (StreamName::Builds, "builder"),
+        (StreamName::Advisories, "controller"),
+        (StreamName::Nodes, "n1"),
+        (StreamName::Events, "n1_mail"),
+    ] {
+        expected.push(Held::Consumer(consumer(stream, name)));
+    }
+    expected.extend(["EVENTS/Unmanaged", "ORDERS"].map(|name| Held::Other(name.to_owned())));
+    expected.sort_unstable();
+    assert_eq!(resources, expected);
+}
+
+const SOLD: &str = "mesh.events.shop.sold";
+
+#[tokio::test]
+#[ignore = "requires a broker"]
+async fn read_returns_the_stored_message() {
+    let (_server, admin, raw) = start().await;
+    admin.assert(&only(StreamName::Events), DriftMode::Mend).await.unwrap();
+    let every_byte: Vec<u8> = (0..=255).collect();
+    let large = vec![b'x'; 970_000];
+    let headers = [("X-One", "1"), ("a", "k=v, \"é\"; %20"), ("empty", ""), ("Nats-Msg-Id", "7")];
+    for (sequence, headers, body) in [
+        (1, &headers[..], every_byte),
+        (2, &headers[..3], vec![]),
+        (3, &[], vec![]),
+        (4, &[], large),
+    ] {
+        let appended = raw.append(SOLD, headers, body.clone()).await.unwrap();
+        assert_eq!(appended.sequence, sequence);
+        let read =
+            admin.read(StreamName::Events, Position::Sequence(sequence)).await.unwrap().unwrap();
+        assert_eq!(read.sequence, sequence);
+        assert!(read.time > Timestamp::from_millis(1_700_000_000_000), "{:?}", read.time);
+        assert_eq!(read.message.subject().as_str(), SOLD);
+        assert!(*read.message.payload() == body, "the payload differs");
+        let mut found: Vec<_> = read.message.headers().iter().collect();
+        let mut sent = headers.to_vec();
+        sent.retain(|(name, _)| !name.starts_with("Nats-"));
+        // async-nats does not preserve header order.
+        found.sort_unstable();
+        sent.sort_unstable();
+        assert_eq!(found, sent);
+        let last = admin.read(StreamName::Events, Position::LastOf(subject(SOLD))).await.unwrap();
+        assert_eq!(last, Some(read));
+    }
+}
+
+#[tokio::test]
+#[ignore = "requires a broker"]
+async fn read_of_missing_message_returns_none() {
+    let (_server, admin, raw) = start().await;
+    let absent = admin.read(StreamName::Events, Position::Sequence(1)).await.unwrap_err();
+    assert_eq!((absent.kind(), absent.subject()), (ErrorKind::NotFound, Some("EVENTS")));
+    let absent = admin.read(StreamName::Events, Position::Sequence(0)).await.unwrap_err();
+    assert_eq!(absent.kind(), ErrorKind::NotFound);
+    admin.assert(&topology(), DriftMode::Mend).await.unwrap();
+    raw.append_all(SOLD, &["1"]).await;
+    for position in [
+        Position::Sequence(0),
+        Position::Sequence(2),
+        Position::Sequence(u64::MAX),
+        Position::LastOf(subject("mesh.events.shop.closed")),
+    ] {
+        let found = admin.read(StreamName::Events, position.clone()).await.unwrap();
+        assert!(found.is_none(), "{position:?}");
+    }
+    raw.api("STREAM.MSG.DELETE.EVENTS", json!({ "seq": 1 })).await;
+    assert_eq!(admin.read(StreamName::Events, Position::Sequence(1)).await.unwrap(), None);
+}
+
+#[tokio::test]
+#[ignore = "requires a broker"]
+async fn read_of_invalid_subject_names_the_message() {
+    let (_server, admin, raw) = start().await;
+    admin.assert(&only(StreamName::Events), DriftMode::Mend).await.unwrap();
+    raw.append(&format!("mesh.events.shop.{}", "x".repeat(300)), &[], "1").await.unwrap();
+    let error = admin.read(StreamName::Events, Position::Sequence(1)).await.unwrap_err();
+    assert_eq!((error.kind(), error.may_retry()), (ErrorKind::Broker, false));
+    let text = error.to_string();
+    assert!(text.contains("message 1") && text.contains("255"), "{text}");
+}
+
+/// Reconciles with retries: a busy cluster can temporarily fail to place replicas.
+async fn reconcile(admin: &Admin<Recorder>, topology: &Topology) -> Vec<Drift> {
+    let deadline = Instant::now() + Duration::from_secs(30);
+    loop {
+        match admin.assert(topology, DriftMode::Mend).await {
+            Err(error) if error.may_retry() && Instant::now() < deadline => {
+                tokio::time::sleep(Duration::from_millis(50)).await;
+            }
+            drift => return drift.unwrap(),
+        }
+    }
+}
+
+#[tokio::test]
+#[ignore = "full tier"]
+async fn full_tier_streams_are_replicated() {
+    let cluster = Cluster::of_three(NatsConfig::new()).await.unwrap();
+    let [first, second, third] = cluster.members() else { panic!("three") };
+    let raw = Raw(client(third).await);
+    // Scale one stream from one replica to three.
+    let alone = connect(first, 1).await;
+    let events = only(StreamName::Events);
+    assert_eq!(reconcile(&alone, &events).await, []);
+    raw.append_all("mesh.events.shop.sold", &["1", "2"]).await;
+
+    let topology = (0..10).fold(topology(), |all, number| with_module(all, &format!("m{number}")));
+    let admins = [connect(first, 3).await, connect(second, 3).await];
+    let drift = reconcile(&admins[0], &events).await;
+    assert_eq!(fields(&drift), [("EVENTS", "num_replicas", true)]);
+    let [one, other] = admins.each_ref().map(|admin| reconcile(admin, &topology));
+    assert_eq!(tokio::join!(one, other), (vec![], vec![]));
+    for admin in &admins {
+        assert_eq!(reconcile(admin, &topology).await, []);
+    }
+    for stream in StreamName::ALL {
+        assert_eq!(raw.stream(stream.as_str()).await["config"]["num_replicas"], 3, "{stream}");
+    }
+    let state = admins[1].inspect(StreamName::Events).await.unwrap().unwrap();
+    assert_eq!((state.messages, state.consumers), (2, 11));
+}

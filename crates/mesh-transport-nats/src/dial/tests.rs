@@ -1,0 +1,237 @@
+use std::fmt::Display;
+use std::process::Command;
+
+use futures_util::StreamExt as _;
+use mesh_core::credential::Credential;
+use mesh_tests::servers::Certificate;
+use mesh_tests::servers::nats::{
+    FakeConfig, FakeNats, HandshakeFirst, Heard, NatsConfig, NatsServer,
+};
+use tokio::net::{TcpSocket, TcpStream};
+
+use super::*;
+
+const PASSWORD: &str = "hunter@2";
+
+fn with_tls() -> FakeConfig {
+    FakeConfig::new().tls(Certificate::local().unwrap())
+}
+
+fn target(address: impl Display, pins: &[&str]) -> Target {
+    let url = format!("tls://u:hunter%402@{address}");
+    let document =
+        serde_json::json!({ "url": url, "fingerprint": pins, "node": "n1", "module": "mail" });
+    Target::of(&Credential::parse(document.to_string()).unwrap()).unwrap()
+}
+
+/// Starts a fake server and returns a target that pins its certificate, if it has one.
+async fn start(config: FakeConfig) -> (FakeNats, Target) {
+    let server = FakeNats::start(config).await.unwrap();
+    let target = target(server.address(), &[server.fingerprint().unwrap_or(&"07".repeat(32))]);
+    (server, target)
+}
+
+fn tls_first() -> NatsOptions {
+    NatsOptions { tls_first: true, ..NatsOptions::default() }
+}
+
+/// For servers that never respond. Long enough for a TLS handshake on a busy machine.
+fn short_timeout() -> NatsOptions {
+    NatsOptions { connect_timeout: Duration::from_secs(3), ..NatsOptions::default() }
+}
+
+async fn connect(target: &Target) -> Client {
+    dial(target, &NatsOptions::default(), drop).await.unwrap()
+}
+
+async fn assert_fails(
+    target: &Target,
+    options: NatsOptions,
+    kind: ErrorKind,
+    text: &str,
+) -> TransportError {
+    let error = dial(target, &options, drop).await.unwrap_err();
+    assert_eq!(error.kind(), kind, "{error}");
+    assert!(error.to_string().contains(text), "{error}");
+    assert!(!format!("{error} {error:?}").contains("hunter"), "{error}");
+    error
+}
+
+async fn assert_no_login(server: &FakeNats) {
+    let received = server.whole_visit().await.unwrap();
+    assert!(!received.iter().any(|event| matches!(event, Heard::Connect(_))), "{received:?}");
+    assert!(!format!("{received:?}").contains("hunter"), "{received:?}");
+}
+
+/// Asserts that the client has disconnected and did not connect again.
+async fn assert_connected_once(server: &FakeNats) {
+    assert_eq!(server.whole_visit().await.unwrap().last(), Some(&Heard::Closed(1)));
+    let _next = TcpStream::connect(server.address()).await.unwrap();
+    assert_eq!(server.heard().await.unwrap(), Heard::Opened(2));
+}
+
+#[tokio::test]
+async fn sends_decoded_login_after_the_handshake() {
+    let (server, _) = start(with_tls()).await;
+    // A host name, and two pins as during certificate rotation.
+    let address = format!("localhost:{}", server.address().port());
+    connect(&target(address, &[&"07".repeat(32), server.fingerprint().unwrap()])).await;
+    assert_eq!(server.heard().await.unwrap(), Heard::Opened(1));
+    assert_eq!(server.heard().await.unwrap(), Heard::Secured);
+    let Heard::Connect(fields) = server.heard().await.unwrap() else { panic!("no CONNECT") };
+    assert_eq!((&fields["user"], &fields["pass"]), (&"u".into(), &PASSWORD.into()));
+    assert_eq!(fields["name"], "module mail on n1");
+}
+
+#[tokio::test]
+async fn rejects_unpinned_certificate_before_login() {
+    let pin = "07".repeat(32);
+    for (config, options) in
+        [(with_tls(), NatsOptions::default()), (with_tls().handshake_first(), tls_first())]
+    {
+        let (server, _) = start(config).await;
+        let target = target(server.address(), &[&pin]);
+        assert_fails(&target, options, ErrorKind::Denied, server.fingerprint().unwrap()).await;
+        assert_no_login(&server).await;
+    }
+}
+
+#[tokio::test]
+async fn rejects_pinned_certificate_without_its_key() {
+    let stolen = Certificate::local().unwrap().with_wrong_key().unwrap();
+    let (server, target) = start(FakeConfig::new().tls(stolen)).await;
+    assert_fails(&target, NatsOptions::default(), ErrorKind::Denied, "its key").await;
+    assert_no_login(&server).await;
+}
+
+#[tokio::test]
+async fn never_sends_login_to_a_plaintext_server() {
+    let (server, target) = start(FakeConfig::new()).await;
+    assert_fails(&target, NatsOptions::default(), ErrorKind::Denied, "has no TLS").await;
+    assert_no_login(&server).await;
+}
+
+#[tokio::test]
+async fn reports_tls_first_set_only_on_the_client() {
+    for config in [with_tls(), FakeConfig::new()] {
+        let (server, target) = start(config).await;
+        assert_fails(&target, tls_first(), ErrorKind::Denied, "tls_first is set").await;
+        assert_no_login(&server).await;
+    }
+}
+
+#[tokio::test]
+async fn classifies_and_sanitizes_login_errors() {
+    let hostile = format!("\x1b[2J{}", "x".repeat(10_000));
+    for (response, kind, retryable) in [
+        ("Authorization Violation", ErrorKind::Denied, false),
+        ("User Authentication Expired", ErrorKind::Denied, false),
+        ("User Authentication Revoked", ErrorKind::Denied, false),
+        ("maximum connections exceeded", ErrorKind::Broker, true),
+        ("maximum account active connections exceeded", ErrorKind::Broker, true),
+        ("Authentication Timeout", ErrorKind::TimedOut, true),
+        (&hostile, ErrorKind::Broker, false),
+    ] {
+        let (_server, target) = start(with_tls().refuse(response)).await;
+        let error = assert_fails(&target, NatsOptions::default(), kind, "server").await;
+        assert_eq!(error.may_retry(), retryable, "{error}");
+        assert!(error.to_string().len() < 400 && !error.to_string().contains('\x1b'), "{error}");
+    }
+}
+
+#[tokio::test]
+async fn login_times_out() {
+    let (server, target) = start(with_tls().pongs(0)).await;
+    assert_fails(&target, short_timeout(), ErrorKind::TimedOut, "handshake succeeded").await;
+    assert_connected_once(&server).await;
+}
+
+#[tokio::test]
+async fn refused_connection_is_retryable() {
+    // Bound but not listening, so no other process can take the port.
+    let socket = TcpSocket::new_v4().unwrap();
+    socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();
+    let target = target(socket.local_addr().unwrap(), &[&"07".repeat(32)]);
+    let error = assert_fails(&target, NatsOptions::default(), ErrorKind::Disconnected, "").await;
+    assert!(error.may_retry());
+    let invalid = NatsOptions { ping_interval: Duration::ZERO, ..NatsOptions::default() };
+    assert_fails(&target, invalid, ErrorKind::Invalid, "ping_interval").await;
+}
+
+#[tokio::test]
+async fn rejects_old_servers() {
+    for version in ["2.14.0", "2.14.1-RC.1", "2.14.0+ds1-1", "v2.14.10", "3.0.0-preview.1"] {
+        assert_eq!(check_version(version), Ok(()), "{version}");
+    }
+    for version in ["1.99.99", "2.13.0", "2.14.0-RC.1", "", "2.15", "2.15.x", "2.15.6.1", "latest"]
+    {
+        assert!(check_version(version).unwrap_err().contains(version), "{version}");
+    }
+    let (server, target) = start(with_tls().version("2.9.10")).await;
+    assert_fails(&target, NatsOptions::default(), ErrorKind::Unsupported, "2.9.10").await;
+    assert_connected_once(&server).await;
+}
+
+#[tokio::test]
+async fn client_never_reconnects() {
+    let (server, target) = start(with_tls().info("connect_urls", vec!["192.0.2.1:4222"])).await;
+    let client = connect(&target).await;
+    let pool = client.server_pool().await.unwrap();
+    assert!(pool.iter().all(|server| server.addr.host() == "127.0.0.1"), "{pool:?}");
+    let mut subscriber = client.subscribe("a.b").await.unwrap();
+    server.hang_up();
+    assert!(subscriber.next().await.is_none());
+    assert_connected_once(&server).await;
+}
+
+/// async-nats loads the system CA bundle. Each case runs this test in a child process with a different
+/// environment.
+#[tokio::test]
+async fn needs_no_ca_bundle_and_reports_an_invalid_one() {
+    if let Ok(invalid) = std::env::var("MESH_TEST_INVALID_VARIABLE") {
+        let (server, target) = start(with_tls()).await;
+        if invalid.is_empty() {
+            connect(&target).await;
+        } else {
+            assert_fails(&target, NatsOptions::default(), ErrorKind::Invalid, &invalid).await;
+            assert_no_login(&server).await;
+        }
+        return;
+    }
+    let empty = tempfile::tempdir().unwrap();
+    let missing = empty.path().join("missing");
+    for (variable, path, invalid) in [
+        ("SSL_CERT_DIR", empty.path(), ""),
+        ("SSL_CERT_DIR", &missing, "SSL_CERT_DIR"),
+        ("SSL_CERT_FILE", &missing, "SSL_CERT_FILE"),
+    ] {
+        let mut child = Command::new(std::env::current_exe().unwrap());
+        child.arg("needs_no_ca_bundle").env(variable, path);
+        let output = child.env("MESH_TEST_INVALID_VARIABLE", invalid).output().unwrap();
+        let stdout = String::from_utf8_lossy(&output.stdout);
+        assert!(stdout.contains("ok. 1 passed"), "{stdout}");
+    }
+}
+
+async fn launch(config: NatsConfig) -> (NatsServer, Target) {
+    let config = config.with(format!("authorization {{ user: u, password: \"{PASSWORD}\" }}"));
+    let server = NatsServer::launch(config).await.unwrap();
+    let target = target(server.address(), &[&server.fingerprint().unwrap_or("07".repeat(32))]);
+    (server, target)
+}
+
+#[tokio::test]
+#[ignore = "requires a broker"]
+async fn reports_tls_mismatch_with_a_real_server() {
+    let (_plaintext, target) = launch(NatsConfig::new()).await;
+    assert_fails(&target, NatsOptions::default(), ErrorKind::Denied, "has no TLS").await;
+
+    let tls = NatsConfig::new().tls(Certificate::local().unwrap());
+    let (_tls_first, target) = launch(tls.clone().handshake_first(HandshakeFirst::Yes)).await;
+    dial(&target, &tls_first(), drop).await.unwrap();
+    assert_fails(&target, short_timeout(), ErrorKind::TimedOut, "tls_first is not set").await;
+
+    let fallback = HandshakeFirst::Within(Duration::from_millis(300));
+    let (_either, target) = launch(tls.handshake_first(fallback)).await;
+    connect(&target).await;
+}

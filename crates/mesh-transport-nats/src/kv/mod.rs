@@ -1,0 +1,116 @@
+//! The [`KeyValue`](mesh_core::store::KeyValue) port on JetStream.
+//!
+//! The key-value store of async-nats is not used: its `watch` needs permission to create consumers,
+//! and its `update` cannot set a TTL.
+
+mod bucket;
+mod stream;
+mod watch;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use mesh_core::port::{CloseReport, TransportError};
+use mesh_core::store::{BucketName, StoreError};
+use mesh_core::topology::BucketAddress;
+
+pub use self::bucket::NatsBucket;
+use self::stream::BucketStream;
+pub use self::stream::{BucketSettings, BucketStorage};
+use crate::close;
+use crate::connection::Handle;
+use crate::options::NatsOptions;
+use crate::target::Source;
+
+/// A connection to the key-value buckets that the gateways of one realm share (protocol §8).
+///
+/// Each realm's buckets need their own account, separate from the backbone: a user who can publish to
+/// any stream of an account can direct the acknowledgements to any subject in it, including another
+/// bucket. Gateways need [`Permissions::of_gateway_state`], and the administrator needs
+/// `Permissions::of_state_administrator`.
+///
+/// The connection reconnects automatically. It closes when this value and its buckets are dropped.
+///
+/// ```no_run
+/// # async fn gateway() -> Result<(), Box<dyn std::error::Error>> {
+/// use mesh_core::store::BucketName;
+/// use mesh_transport_nats::{BucketSettings, NatsOptions, NatsState, Source};
+///
+/// let name = BucketName::new("leases")?;
+/// // Once, as the administrator:
+/// let admin = NatsState::connect(Source::file("admin.json"), NatsOptions::default()).await?;
+/// admin.create(&name, BucketSettings::default()).await?;
+/// // In each gateway:
+/// let state = NatsState::connect(Source::file("state.json"), NatsOptions::default()).await?;
+/// let leases = state.bucket(&name).await?;
+/// # Ok(()) }
+/// ```
+///
+/// [`Permissions::of_gateway_state`]: mesh_core::permissions::Permissions::of_gateway_state
+#[derive(Debug, Clone)]
+pub struct NatsState {
+    handle: Handle,
+    timeout: Duration,
+    backlog: usize,
+}
+
+impl NatsState {
+    /// Connects to the server.
+    ///
+    /// # Errors
+    /// See [`connect`](crate::connect()).
+    pub async fn connect(
+        source: impl Into<Source>,
+        options: NatsOptions,
+    ) -> Result<Self, TransportError> {
+        let handle = Handle::connect(source.into(), options).await?;
+        Ok(Self { handle, timeout: Duration::from_secs(5), backlog: 8192 })
+    }
+
+    /// Sets the timeout of each call, including retries. It is capped at one minute, to stay within the
+    /// deduplication window. Default: 5 s.
+    #[must_use]
+    pub fn with_timeout(mut self, timeout: Duration) -> Self {
+        self.timeout = timeout.min(Duration::from_secs(60));
+        self
+    }
+
+    /// Sets how many changes are buffered for a watcher before its watch fails. Default: 8,192.
+    #[must_use]
+    pub fn with_backlog(mut self, changes: usize) -> Self {
+        self.backlog = changes.max(1);
+        self
+    }
+
+    /// Opens an existing bucket and validates its configuration.
+    ///
+    /// # Errors
+    /// `Unavailable` if the server is unreachable. `Other` if the bucket does not exist, access is
+    /// denied, or a setting is incompatible.
+    pub async fn bucket(&self, name: &BucketName) -> Result<NatsBucket, StoreError> {
+        NatsBucket::open(self.stream(name), self.backlog).await
+    }
+
+    /// Creates a bucket. Succeeds if it already exists with the same settings.
+    ///
+    /// # Errors
+    /// `Unavailable` if the server is unreachable. `Full` if the account lacks storage. `Other` if the
+    /// user is not an administrator or the bucket exists with different settings.
+    pub async fn create(
+        &self,
+        name: &BucketName,
+        settings: BucketSettings,
+    ) -> Result<(), StoreError> {
+        self.stream(name).create(settings).await
+    }
+
+    /// Closes the connection. Later calls on its buckets, and open watches, fail with `Unavailable`.
+    pub async fn close(&self, timeout: Duration) -> CloseReport {
+        close::close(&self.handle, Arc::default(), timeout).await
+    }
+
+    fn stream(&self, name: &BucketName) -> BucketStream {
+        let address = BucketAddress::of(name.clone());
+        BucketStream { handle: self.handle.clone(), address, timeout: self.timeout }
+    }
+}

@@ -1,0 +1,166 @@
+//! Consumers whose stream is deleted, whose connection is lost, or whose application is slow.
+
+use std::collections::BTreeMap;
+
+use futures_util::future::join_all;
+use mesh_core::port::{Deliveries, Delivery};
+use mesh_core::topology::AckAddress;
+use mesh_testkit::fixtures::subject;
+use mesh_tests::servers::Direction;
+
+use crate::fixture::*;
+
+/// More than tokio's task budget of 128.
+const BACKLOG: u64 = 500;
+
+async fn delete_consumer(fixture: &Fixture) {
+    let controller = controller(fixture.address()).await;
+    assert!(controller.administration().unwrap().retire(&consumer()).await.unwrap());
+}
+
+/// Appends `count` events and returns their deliveries.
+async fn hold(client: &Client, events: &mut Deliveries, prefix: &str, count: u32) -> Vec<Delivery> {
+    let mut held = Vec::new();
+    for number in 0..count {
+        client.append(format!("{prefix}-{number}")).await;
+        held.push(next(events).await);
+    }
+    held
+}
+
+/// Appends [`BACKLOG`] events and waits until `client` has received them all.
+async fn fill_buffer(fixture: &Fixture, client: &Client) {
+    join_all((0..BACKLOG).map(|id| client.append(id))).await;
+    eventually("all deliveries", async || {
+        fixture.consumer_state().await.in_flight == Some(BACKLOG)
+    })
+    .await;
+    client.flush().await;
+}
+
+async fn assert_buffer_is_delivered_once(
+    fixture: &Fixture,
+    client: &Client,
+    mut events: Deliveries,
+) {
+    for sequence in 1..=BACKLOG {
+        let delivery = next(&mut events).await;
+        assert_eq!((delivery.info().sequence, delivery.info().attempt), (Some(sequence), 1));
+        delivery.ack().await.unwrap();
+    }
+    assert_eq!(fixture.backlog(client).await, 0);
+}
+
+#[tokio::test]
+async fn deleting_the_stream_ends_the_consumer_with_not_found() {
+    let fixture = Fixture::start().await;
+    let client = fixture.connect("mail").await;
+    let mut events = client.consume(fixture.rules, 10).await;
+    let held = hold(&client, &mut events, "held", 1).await.remove(0);
+    jetstream(fixture.address()).await.delete_stream("EVENTS").await.unwrap();
+    assert_ends(&mut events, ErrorKind::NotFound).await;
+    assert_eq!(client.counter("consumers"), 0);
+    let _ = in_time(held.ack()).await;
+}
+
+#[tokio::test]
+async fn deletion_while_disconnected_is_detected_after_reconnecting() {
+    let fixture = Fixture::start().await;
+    let (proxy, client) = fixture.connect_proxied(options()).await;
+    let mut events = client.consume(fixture.rules, 10).await;
+    proxy.refuse(true).await.unwrap();
+    proxy.cut().await;
+    client.disconnected("").await;
+    delete_consumer(&fixture).await;
+    client.reconnect_after(proxy.refuse(false)).await.unwrap();
+    assert_ends(&mut events, ErrorKind::NotFound).await;
+}
+
+#[tokio::test]
+async fn stale_ack_does_not_settle_a_message_of_a_recreated_stream() {
+    let fixture = Fixture::start().await;
+    let client = fixture.connect("mail").await;
+    let mut events = client.consume(fixture.rules, 20).await;
+    let old = hold(&client, &mut events, "old", 5).await;
+    jetstream(fixture.address()).await.delete_stream("EVENTS").await.unwrap();
+    provision(fixture.address(), fixture.rules, 1).await;
+    // The subscription continues with the recreated consumer.
+    let new = hold(&client, &mut events, "new", 8).await;
+    for delivery in old {
+        assert_eq!(delivery.ack().await.unwrap_err().kind(), ErrorKind::Closed);
+    }
+    assert_eq!(fixture.backlog(&client).await, 8);
+    for delivery in new {
+        delivery.ack().await.unwrap();
+    }
+    assert_eq!(fixture.backlog(&client).await, 0);
+}
+
+#[tokio::test]
+async fn ack_lost_in_a_disconnect_causes_a_redelivery() {
+    let fixture = Fixture::with(config(), rules(Duration::from_secs(2))).await;
+    let (proxy, client) = fixture.connect_proxied(options()).await;
+    let mut events = client.consume(fixture.rules, 10).await;
+    let held = hold(&client, &mut events, "lost", 1).await.remove(0);
+    proxy.stall(Direction::ToServer);
+    held.ack().await.unwrap();
+    let disconnect = async {
+        proxy.cut().await;
+        proxy.resume();
+    };
+    client.reconnect_after(disconnect).await;
+    let delivery = next(&mut events).await;
+    assert!(text(delivery.message()) == "lost-0" && delivery.info().attempt > 1, "{delivery:?}");
+    delivery.ack().await.unwrap();
+    assert_eq!(fixture.backlog(&client).await, 0);
+}
+
+#[tokio::test]
+async fn acks_and_naks_wait_for_the_next_session() {
+    let fixture = Fixture::start().await;
+    let (proxy, client) = fixture.connect_proxied(options()).await;
+    let mut events = client.consume(fixture.rules, 10).await;
+    let mut held = hold(&client, &mut events, "held", 2).await;
+    proxy.refuse(true).await.unwrap();
+    proxy.cut().await;
+    client.disconnected("").await;
+    let ack = held.pop().unwrap().ack();
+    drop(held);
+    let (acked, _) = tokio::join!(ack, proxy.refuse(false));
+    acked.unwrap();
+    let requeued = next(&mut events).await;
+    assert_eq!(text(requeued.message()), "held-0");
+    requeued.ack().await.unwrap();
+    assert_eq!(fixture.backlog(&client).await, 0);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn buffered_deliveries_survive_a_disconnect() {
+    let fixture = Fixture::start().await;
+    let (proxy, client) = fixture.connect_proxied(options()).await;
+    let events = client.consume(fixture.rules, 1).await;
+    fill_buffer(&fixture, &client).await;
+    client.reconnect_after(proxy.cut()).await;
+    assert_buffer_is_delivered_once(&fixture, &client, events).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn buffered_deliveries_keep_their_ack_wait() {
+    let fixture = Fixture::with(config(), rules(Duration::from_secs(4))).await;
+    let client = fixture.connect("mail").await;
+    let events = client.consume(fixture.rules, 1).await;
+    let mut observer = fixture.raw(USER).await;
+    observer.subscribe("$JS.ACK.EVENTS.n1_mail.>", None).await.unwrap();
+    observer.settle().await.unwrap();
+    fill_buffer(&fixture, &client).await;
+    // Five extensions take longer than the ack wait.
+    let mut extensions = BTreeMap::<u64, u32>::new();
+    while extensions.len() < BACKLOG as usize || extensions.values().any(|count| *count < 5) {
+        let ack = AckAddress::parse(&subject(&observer.next().await.unwrap().subject)).unwrap();
+        assert_eq!(ack.delivered, 1);
+        if ack.stream_sequence <= BACKLOG {
+            *extensions.entry(ack.stream_sequence).or_default() += 1;
+        }
+    }
+    assert_buffer_is_delivered_once(&fixture, &client, events).await;
+}

@@ -1,0 +1,57 @@
+//! Random operations give the same results on the in-memory broker and on nats-server.
+//!
+//! Runs are deterministic. Set `PROPTEST_RNG_SEED` to use another seed.
+
+use std::fmt::Debug;
+
+use mesh_testkit::differential::{Difference, compare, compare_live};
+use mesh_testkit::mesh::beds::Durable;
+use mesh_testkit::strategies::{lapsing_steps, live_steps, steps};
+use mesh_tests::by_tier;
+use mesh_tests::harness::nats::Nats;
+use proptest::prelude::*;
+use proptest::test_runner::{Config, RngSeed, TestRunner};
+
+fn check<T: Debug>(
+    cases: u32,
+    strategy: &impl Strategy<Value = Vec<T>>,
+    run: impl AsyncFn(&[T]) -> Result<(), Difference>,
+) {
+    let rng_seed = match Config::default().rng_seed {
+        RngSeed::Random => RngSeed::Fixed(20_261_130),
+        fixed => fixed,
+    };
+    let config = Config { cases, rng_seed, max_shrink_time: 120_000, ..Config::default() };
+    let config = Config { failure_persistence: None, max_global_rejects: 20, ..config };
+    let result = TestRunner::new(config).run(strategy, |steps| {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+        runtime.block_on(run(&steps)).map_err(|difference| match difference.is_too_slow() {
+            true => TestCaseError::reject(difference.to_string()),
+            false => TestCaseError::fail(difference.to_string()),
+        })
+    });
+    result.unwrap_or_else(|error| panic!("{error}"));
+}
+
+#[test]
+fn streams_and_consumers_match() {
+    check(by_tier(6, 80), &steps(25), async |steps| {
+        compare(&Durable, &Nats::OneAccount, steps).await
+    });
+}
+
+#[test]
+fn core_messages_and_requests_match() {
+    let run = async |steps: &[_]| compare_live(&Durable, &Nats::OneAccount, steps).await;
+    check(by_tier(6, 80), &live_steps(25), run);
+}
+
+#[test]
+fn full_tier_streams_in_another_account_match() {
+    check(40, &steps(25), async |steps| compare(&Durable, &Nats::Split, steps).await);
+}
+
+#[test]
+fn full_tier_expired_ack_waits_match() {
+    check(12, &lapsing_steps(16), async |steps| compare(&Durable, &Nats::OneAccount, steps).await);
+}

@@ -1,0 +1,231 @@
+//! Malformed input from the server, from the network before TLS, and from other clients.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use futures_util::FutureExt;
+use futures_util::future::join_all;
+use mesh_core::port::RefusalReason;
+use mesh_tests::servers::nats::{FakeConfig, FakeNats, Heard, RawNats};
+use mesh_transport_nats::connect;
+use tokio::io::AsyncWriteExt;
+use tokio::net::TcpListener;
+
+use crate::fixture::*;
+
+/// async-nats panicked on these before version 0.53.
+const FORMER_PANICS: [&str; 3] = [
+    "-ERR\r\n",
+    "MSG a 1 18446744073709551615\r\n",
+    "HMSG a 1 18446744073709551600 18446744073709551610\r\n",
+];
+
+/// Starts a server that sends `greeting` to each client and then stays silent.
+async fn greeter(greeting: Vec<u8>) -> SocketAddr {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = listener.local_addr().unwrap();
+    tokio::spawn(async move {
+        let mut open = Vec::new();
+        while let Ok((mut stream, _)) = listener.accept().await {
+            let _ = stream.write_all(&greeting).await;
+            open.push(stream);
+        }
+    });
+    address
+}
+
+#[tokio::test]
+async fn malformed_greeting_fails_without_panic() {
+    let info =
+        |extra: &str| format!("INFO {{\"server_id\":\"X\",\"version\":\"2.15.1\"{extra}}}\r\n");
+    let short = [
+        "\r\n",
+        "-ERR 'Authorization Violation'\r\n",
+        "INFO \r\n",
+        "INFO []\r\n",
+        "INFO {\"max_payload\":-1}\r\n",
+        "INFO {\"max_payload\":99999999999999999999999}\r\n",
+        "GET / HTTP/1.1\r\n\r\n",
+        "\u{16}\u{3}\u{1}\u{2}",
+    ];
+    let greetings = (short.into_iter().chain(FORMER_PANICS).map(str::to_owned))
+        .chain(FORMER_PANICS.map(|line| info("") + line))
+        .chain(
+            ["x", "[", "\\\""].map(|part| info(&format!(",\"go\":\"{}\"", part.repeat(1 << 20)))),
+        )
+        .chain([format!("INFO {}\r\n", "[".repeat(100_000))])
+        .map(String::into_bytes)
+        .chain([vec![0; 1 << 20], b"-ERR '\xff'\r\n".to_vec(), b"INFO \xff\r\n".to_vec()]);
+    join_all(greetings.map(|greeting| async {
+        let address = greeter(greeting).await;
+        for target in [target(address, "mail"), pinned(address, &"ab".repeat(32))] {
+            let options = NatsOptions { connect_timeout: Duration::from_millis(500), ..options() };
+            let error = connect(target, options).await.unwrap_err();
+            let kinds = [ErrorKind::Disconnected, ErrorKind::TimedOut, ErrorKind::Denied];
+            assert!(kinds.contains(&error.kind()) && error.to_string().len() < 1000, "{error}");
+        }
+    }))
+    .await;
+}
+
+/// Connects to a fake server that responds to barriers unless the flag is set. A new connection clears
+/// the flag.
+async fn fake_session() -> (Arc<FakeNats>, Client, Arc<AtomicBool>) {
+    let server = Arc::new(FakeNats::start(FakeConfig::new()).await.unwrap());
+    let muted = Arc::new(AtomicBool::new(false));
+    let (fake, flag) = (Arc::clone(&server), Arc::clone(&muted));
+    tokio::spawn(async move {
+        while let Ok(event) = fake.heard().await {
+            match event {
+                Heard::Opened(_) => flag.store(false, Ordering::Relaxed),
+                _ if flag.load(Ordering::Relaxed) => {}
+                Heard::Line(line) if line.contains(".>.probe") => {
+                    let _ = fake.say("-ERR 'Invalid Subject'\r\n");
+                }
+                Heard::Publish(marker) => {
+                    let _ = fake.say(denial(&format!("Publish to {:?}", marker.subject)));
+                }
+                _ => {}
+            }
+        }
+    });
+    let options = NatsOptions { ping_interval: Duration::from_millis(500), ..options() };
+    let client = Client::new(target(server.address(), "mail"), options).await;
+    (server, client, muted)
+}
+
+fn denial(of: &str) -> String {
+    format!("-ERR 'Permissions Violation for {of}'\r\n")
+}
+
+#[tokio::test]
+async fn unexpected_server_input_costs_at_most_one_session() {
+    let (server, client, _) = fake_session().await;
+    let inputs = [
+        "-ERR 'Invalid Subject'\r\n".repeat(500),
+        "-ERR 'maximum subscriptions exceeded'\r\n".repeat(200),
+        "PONG\r\n".repeat(500),
+        denial("Publish to \"mesh.tools.mail.other\"").repeat(300),
+        denial("Subscription to \"_INBOX.mail.n1.>.probe\""),
+        denial("Publish to \"_INBOX.mail.n1.probe\""),
+        denial("Publish to \"\\"),
+        denial("Subscription to \"\\ud800\\xff\" using queue \"\\U00110000\""),
+        format!("-ERR '{}'\r\n", "x".repeat(1 << 20)),
+        format!("MSG _INBOX.mail.n1.ack.{:032x} 1 0\r\n\r\n", 0).repeat(300),
+        "MSG mesh.tools.mail.open 99 0\r\n\r\n".to_owned(),
+        "INFO {}\r\n".to_owned(),
+        "INFO {\"max_payload\":0,\"ldm\":true}\r\n".to_owned(),
+        "\r\n".to_owned(),
+        "-ERR ''\r\n".to_owned(),
+    ];
+    for input in inputs.into_iter().chain(FORMER_PANICS.map(str::to_owned)) {
+        let _ = server.say(input);
+        eventually("a flush", async || client.transport().flush(TIMEOUT).await.is_ok()).await;
+    }
+}
+
+#[tokio::test]
+async fn unanswered_barrier_ends_the_session() {
+    let (_server, client, muted) = fake_session().await;
+    let mut messages = client.subscribe(TOOL).await.unwrap();
+    muted.store(true, Ordering::Relaxed);
+    // The server still answers pings, so only the barrier reveals the problem.
+    let error = client.reconnect_after(client.transport().flush(TIMEOUT)).await.unwrap_err();
+    assert!(format!("{error:?}").contains("no response from the server"), "{error:?}");
+    assert!(matches!(next_error(&mut messages).await, ReceiveError::Interrupted));
+}
+
+#[tokio::test]
+async fn failed_connect_closes_its_socket() {
+    // This server accepts the login and ignores barriers.
+    let server = FakeNats::start(FakeConfig::new()).await.unwrap();
+    let options = NatsOptions { connect_timeout: Duration::from_millis(500), ..options() };
+    let error = connect(target(server.address(), "mail"), options).await.unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::TimedOut, "{error}");
+    server.whole_visit().await.unwrap();
+}
+
+/// async-nats splits at a no-break space and reads the rest as a subscription ID.
+#[tokio::test]
+async fn message_smuggled_into_another_subscription_is_refused() {
+    let fixture = Fixture::with(restricted(&["_INBOX.*.*.crm.>"], &["none"]), rules(NEVER)).await;
+    let (client, mut attacker) = (fixture.connect("mail").await, fixture.raw("restricted").await);
+    let mut messages = client.subscribe(TOOL).await.unwrap();
+    let mut calls = client.serve("mesh.tools.mail.find").await;
+    let mut events = client.consume(fixture.rules, 10).await;
+    for id in 1..=60 {
+        let subject = format!("_INBOX.mail.n1.crm.x\u{a0}{id}");
+        attacker.publish(&subject, None, &[("x", "y")], b"smuggled").await.unwrap();
+    }
+    assert!(attacker.settle().await.unwrap().errors.is_empty());
+    for (error, expected) in [
+        (next_error(&mut messages).await, RefusalReason::Malformed),
+        (next_error(&mut calls).await, RefusalReason::Malformed),
+        (next_error(&mut events).await, RefusalReason::ForeignAck),
+    ] {
+        assert!(
+            matches!(error, ReceiveError::Refused { reason, .. } if reason == expected),
+            "{error}"
+        );
+    }
+    assert_eq!(client.states().len(), 1);
+
+    // A subject that is not UTF-8 costs one reconnect.
+    client
+        .reconnect_after(attacker.send(b"PUB _INBOX.mail.n1.crm.\xff\xfe 0\r\n\r\n"))
+        .await
+        .unwrap();
+    assert!(matches!(next_error(&mut messages).await, ReceiveError::Interrupted));
+    client.publish(TOOL, "genuine").await.unwrap();
+    assert_eq!(text(&next(&mut messages).await), "genuine");
+}
+
+#[tokio::test]
+async fn foreign_messages_on_the_deliver_subject_are_bounded_and_never_acknowledged() {
+    async fn inject(attacker: &mut RawNats, count: u32) {
+        for _ in 0..count {
+            attacker.publish("mesh.deliver.EVENTS.n1_mail", Some("evil"), &[], b"").await.unwrap();
+        }
+        attacker.settle().await.unwrap();
+    }
+    async fn wait_for_ack(observer: &mut RawNats, payload: &[u8]) {
+        loop {
+            let ack = observer.next().await.unwrap();
+            assert_ne!(ack.subject, "evil");
+            // Existence checks use the highest sequence number.
+            if ack.body == payload && !ack.subject.contains(&i64::MAX.to_string()) {
+                return;
+            }
+        }
+    }
+
+    let fixture = Fixture::with(config(), rules(Duration::from_secs(8))).await;
+    let client = fixture.connect("mail").await;
+    let mut events = client.consume(fixture.rules, 1).await;
+    let (mut attacker, mut observer) = (fixture.raw(USER).await, fixture.raw(USER).await);
+    for subject in ["evil", "$JS.ACK.EVENTS.n1_mail.>"] {
+        observer.subscribe(subject, None).await.unwrap();
+    }
+    observer.settle().await.unwrap();
+    client.append("held").await;
+    let held = next(&mut events).await;
+
+    // The delivery queued behind the foreign messages keeps its ack wait.
+    inject(&mut attacker, 300).await;
+    client.append("queued").await;
+    wait_for_ack(&mut observer, b"+WPI").await;
+    let errors = std::iter::from_fn(|| events.next().now_or_never().flatten());
+    let refused = |item: &Result<_, _>| matches!(item, Err(ReceiveError::Refused { .. }));
+    assert_eq!(errors.filter(refused).count(), 256);
+    held.ack().await.unwrap();
+    let queued = next(&mut events).await;
+    assert_eq!((text(queued.message()).as_str(), queued.info().attempt), ("queued", 1));
+
+    inject(&mut attacker, 10).await;
+    client.flush().await;
+    drop((events, queued));
+    client.flush().await;
+    wait_for_ack(&mut observer, b"-NAK").await;
+    assert!(observer.settle().await.unwrap().messages.iter().all(|ack| ack.subject != "evil"));
+}

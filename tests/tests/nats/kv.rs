@@ -1,0 +1,507 @@
+//! Key-value buckets: conformance, configuration, lost acknowledgements and hostile gateways.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use futures_util::StreamExt as _;
+use mesh_core::credential::Login;
+use mesh_core::identity::Principal;
+use mesh_core::manifest::Mesh;
+use mesh_core::mx::{MailboxKind, Shard};
+use mesh_core::name::{InstanceName, RealmName};
+use mesh_core::permissions::Permissions;
+use mesh_core::store::{
+    BucketName, Change, Expected, KeyValue, Removed, StoreError, StoreErrorKind, StoreKey, Written,
+};
+use mesh_testkit::fixtures::node;
+use mesh_testkit::state::{self, StateBed, StateHarness, StateHook};
+use mesh_testkit::suite::StartError;
+use mesh_tests::servers::nats::{Account, Layout, NatsConfig, NatsServer, RawNats, User};
+use mesh_tests::servers::{Direction, Proxy};
+use mesh_transport_nats::{BucketSettings, NatsBucket, NatsOptions, NatsState, Target};
+use serde_json::json;
+
+const BUCKETS: [&str; 3] = ["one", "two", "small"];
+
+const BACKLOG: usize = 512;
+
+struct Nats;
+
+#[async_trait]
+impl StateHarness for Nats {
+    async fn start(&self) -> Result<Arc<dyn StateBed>, StartError> {
+        Ok(Arc::new(Realms::start().await?))
+    }
+
+    fn offers(&self, hook: StateHook) -> bool {
+        matches!(hook, StateHook::Small | StateHook::Backlog | StateHook::TakeAway)
+    }
+
+    fn patience(&self) -> Duration {
+        Duration::from_secs(20)
+    }
+}
+
+struct Realms {
+    server: NatsServer,
+    layout: Layout,
+}
+
+fn bucket(name: &str) -> BucketName {
+    name.parse().unwrap()
+}
+
+fn small() -> BucketSettings {
+    BucketSettings { max_bytes: 4096, max_value: 1024, ..BucketSettings::default() }
+}
+
+impl Realms {
+    /// Starts a server with two realms of two gateways each, and creates the buckets of realm 1.
+    async fn start() -> Result<Self, StartError> {
+        let mesh = Mesh::on_one_node(&node("n1"), [])?;
+        let gateways = ["gw1", "gw2"].map(|name| InstanceName::new(name).unwrap());
+        let layout = Layout::split(&mesh)?
+            .with_state(1, &gateways, &BUCKETS.map(bucket))?
+            .with_state(2, &gateways, &[bucket("one"), bucket("theirs")])?;
+        Self::of(layout).await
+    }
+
+    async fn of(layout: Layout) -> Result<Self, StartError> {
+        let config = NatsConfig::new().jetstream().with(layout.lines()?);
+        let realms = Self { server: NatsServer::launch(config).await?, layout };
+        let administrator = realms.connect("state.1.administrator").await?;
+        for name in ["one", "two"] {
+            administrator.create(&bucket(name), BucketSettings::default()).await?;
+        }
+        administrator.create(&bucket("small"), small()).await?;
+        Ok(realms)
+    }
+
+    async fn connect(&self, user: &str) -> Result<NatsState, StartError> {
+        self.connect_at(user, self.server.address()).await
+    }
+
+    async fn connect_at(
+        &self,
+        user: &str,
+        address: std::net::SocketAddr,
+    ) -> Result<NatsState, StartError> {
+        let user = self.layout.user(user).ok_or("no such user")?;
+        let login = Login::new(user.name(), user.password().clone());
+        let login = login.map_err(|problem| problem.to_string())?;
+        let target = Target::insecure_loopback(address, login, user.principal.clone())?;
+        let state = NatsState::connect(target, NatsOptions::default()).await?;
+        Ok(state.with_backlog(BACKLOG).with_timeout(Duration::from_secs(3)))
+    }
+
+    /// Opens a bucket on a new connection.
+    async fn bucket(&self, user: &str, name: &str) -> Result<NatsBucket, StartError> {
+        Ok(self.connect(user).await?.bucket(&bucket(name)).await?)
+    }
+
+    async fn open_error(&self, user: &str, name: &str) -> StoreError {
+        self.connect(user).await.unwrap().bucket(&bucket(name)).await.unwrap_err()
+    }
+
+    async fn raw(&self, user: &str) -> RawNats {
+        let user = self.layout.user(user).unwrap();
+        let mut raw = RawNats::connect(&self.server).await.unwrap();
+        raw.login(user.name(), user.password().expose()).await.unwrap();
+        raw
+    }
+}
+
+#[async_trait]
+impl StateBed for Realms {
+    async fn open(&self, bucket: &BucketName) -> Result<Arc<dyn KeyValue>, StartError> {
+        Ok(Arc::new(self.bucket("state.1.gw1", bucket.as_str()).await?))
+    }
+
+    async fn open_small(&self, bucket: &BucketName) -> Result<Arc<dyn KeyValue>, StartError> {
+        Ok(Arc::new(self.bucket("state.1.gw2", bucket.as_str()).await?))
+    }
+
+    fn backlog(&self) -> usize {
+        BACKLOG
+    }
+
+    async fn take_away(&self) {
+        self.server.kill().unwrap();
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn bucket_passes_the_conformance_suite() {
+    let report = state::run(&Nats).await;
+    report.assert();
+    assert!(report.summary().starts_with("25 passed"), "{}", report.summary());
+}
+
+#[tokio::test]
+async fn create_is_idempotent_and_changes_no_settings() {
+    let server = Realms::start().await.unwrap();
+    let administrator = server.connect("state.1.administrator").await.unwrap();
+    administrator.create(&bucket("small"), small()).await.unwrap();
+    let other = BucketSettings { max_bytes: 8192, ..small() };
+    let error = administrator.create(&bucket("small"), other).await.unwrap_err();
+    assert_eq!(
+        error.to_string(),
+        "store: failed (incompatible bucket: max_bytes is 4096, expected 8192)"
+    );
+    let found = server.bucket("state.1.gw1", "small").await.unwrap();
+    assert_eq!((found.max_value(), found.name().as_str()), (1024, "small"));
+    assert_eq!(server.bucket("state.1.gw1", "one").await.unwrap().max_value(), 64 << 10);
+}
+
+#[tokio::test]
+async fn missing_or_foreign_bucket_cannot_be_opened() {
+    let server = Realms::start().await.unwrap();
+    for (user, name, expected) in [
+        ("state.2.gw1", "theirs", "stream not found"),
+        ("state.1.gw1", "theirs", "Permissions Violation"),
+        ("state.2.gw1", "small", "Permissions Violation"),
+    ] {
+        let error = server.open_error(user, name).await;
+        assert_eq!(error.kind(), StoreErrorKind::Other, "{error}");
+        assert!(error.to_string().contains(expected), "{user}, {name}: {error}");
+    }
+    let gateway = server.connect("state.1.gw1").await.unwrap();
+    let error = gateway.create(&bucket("one"), BucketSettings::default()).await.unwrap_err();
+    assert!(error.to_string().contains("Permissions Violation"), "{error}");
+    assert!(!error.may_retry());
+}
+
+#[tokio::test]
+async fn incompatible_bucket_cannot_be_opened() {
+    let server = Realms::start().await.unwrap();
+    let mut administrator = server.raw("state.2.administrator").await;
+    let good = json!({
+        "name": "KV_theirs", "subjects": ["$KV.theirs.>"], "max_msgs_per_subject": 1, "discard": "new",
+        "allow_msg_ttl": true, "subject_delete_marker_ttl": 1_000_000_000_u64,
+        "duplicate_window": 120_000_000_000_u64, "num_replicas": 1, "storage": "memory",
+        "republish": { "src": "$KV.theirs.>", "dest": "mesh.state.theirs.>" },
+    });
+    let name: BucketName = bucket("theirs");
+    let state = server.connect("state.2.gw1").await.unwrap();
+    let encode = |config: serde_json::Value| config.to_string().into_bytes();
+    let mut wrong = good.clone();
+    wrong["discard"] = json!("old");
+    let (subject, inbox) =
+        ("$JS.API.STREAM.CREATE.KV_theirs", "_INBOX.controller.administrator.ack.1");
+    administrator.request(subject, inbox, &[], &encode(wrong)).await.unwrap();
+    let error = state.bucket(&name).await.unwrap_err();
+    let expected = "incompatible bucket: discard is \"old\", expected \"new\"";
+    assert_eq!(error.to_string(), format!("store: failed ({expected})"));
+
+    let server = Realms::start().await.unwrap();
+    let mut administrator = server.raw("state.2.administrator").await;
+    administrator.request(subject, inbox, &[], &encode(good)).await.unwrap();
+    server.bucket("state.2.gw1", "theirs").await.unwrap();
+}
+
+const HOUR: Duration = Duration::from_secs(3600);
+
+fn key(name: &str) -> StoreKey {
+    StoreKey::new(name).unwrap()
+}
+
+/// One bucket, opened both through a proxy and directly.
+struct Proxied {
+    server: Realms,
+    proxy: Proxy,
+    proxied: NatsBucket,
+    direct: NatsBucket,
+}
+
+impl Proxied {
+    async fn open() -> Self {
+        let server = Realms::start().await.unwrap();
+        let proxy = Proxy::before(server.server.address()).await.unwrap();
+        let state = server.connect_at("state.1.gw1", proxy.address()).await.unwrap();
+        let proxied =
+            state.with_timeout(Duration::from_secs(30)).bucket(&bucket("one")).await.unwrap();
+        let direct = server.bucket("state.1.gw2", "one").await.unwrap();
+        Self { server, proxy, proxied, direct }
+    }
+
+    /// Blocks all responses to the proxied connection.
+    fn block_responses(&self) {
+        self.proxy.stall(Direction::ToClient);
+    }
+
+    /// Cuts the proxied connection and lets the next one through.
+    async fn reconnect(&self) {
+        self.proxy.cut().await;
+        self.proxy.resume();
+    }
+
+    /// Waits until the direct connection reads `value`.
+    async fn wait_for(&self, name: &str, value: Option<&'static str>) {
+        let polling = async {
+            loop {
+                let found = self.direct.read(&key(name)).await.unwrap().map(|entry| entry.value);
+                if found.as_deref() == value.map(str::as_bytes) {
+                    return;
+                }
+                tokio::task::yield_now().await;
+            }
+        };
+        tokio::time::timeout(Duration::from_secs(20), polling).await.unwrap();
+    }
+}
+
+fn write(bucket: &NatsBucket, value: &'static str, expected: Expected) -> WriteTask {
+    let bucket = bucket.clone();
+    tokio::spawn(async move { bucket.write(&key("a"), value.into(), HOUR, expected).await })
+}
+
+type WriteTask = tokio::task::JoinHandle<Result<Written, StoreError>>;
+
+#[tokio::test]
+async fn retried_write_does_not_conflict_with_itself() {
+    let test = Proxied::open().await;
+    for expected in [Expected::Absent, Expected::Any] {
+        test.block_responses();
+        let value = if expected == Expected::Absent { "1" } else { "2" };
+        let task = write(&test.proxied, value, expected);
+        test.wait_for("a", Some(value)).await;
+        let stored = test.direct.read(&key("a")).await.unwrap().unwrap().revision;
+        test.reconnect().await;
+        assert_eq!(task.await.unwrap().unwrap(), Written::Done(stored), "{expected:?}");
+        let after = test.direct.read(&key("a")).await.unwrap().unwrap().revision;
+        assert_eq!(after, stored, "written twice");
+    }
+    // The same applies to a write that expects a revision.
+    let last = test.direct.read(&key("a")).await.unwrap().unwrap().revision;
+    test.block_responses();
+    let task = write(&test.proxied, "3", Expected::Revision(last));
+    test.wait_for("a", Some("3")).await;
+    let stored = test.direct.read(&key("a")).await.unwrap().unwrap().revision;
+    test.reconnect().await;
+    assert_eq!(task.await.unwrap().unwrap(), Written::Done(stored));
+}
+
+#[tokio::test]
+async fn write_with_unknown_outcome_is_unavailable() {
+    let test = Proxied::open().await;
+    test.block_responses();
+    let task = write(&test.proxied, "proxied", Expected::Absent);
+    test.wait_for("a", Some("proxied")).await;
+    assert!(matches!(
+        write(&test.direct, "direct", Expected::Any).await.unwrap(),
+        Ok(Written::Done(_))
+    ));
+    test.reconnect().await;
+    let error = task.await.unwrap().unwrap_err();
+    assert_eq!(error.kind(), StoreErrorKind::Unavailable);
+    assert!(error.to_string().contains("the key has changed since"), "{error}");
+    test.wait_for("a", Some("direct")).await;
+}
+
+#[tokio::test]
+async fn retried_write_does_not_undo_a_later_delete() {
+    let test = Proxied::open().await;
+    test.block_responses();
+    let task = write(&test.proxied, "1", Expected::Absent);
+    test.wait_for("a", Some("1")).await;
+    let stored = test.direct.read(&key("a")).await.unwrap().unwrap().revision;
+    assert_eq!(test.direct.remove(&key("a"), None).await.unwrap(), Removed::Done);
+    test.reconnect().await;
+    assert_eq!(task.await.unwrap().unwrap(), Written::Done(stored));
+    assert_eq!(test.direct.read(&key("a")).await.unwrap(), None);
+}
+
+#[tokio::test]
+async fn delete_with_a_lost_ack_succeeds() {
+    let test = Proxied::open().await;
+    let Written::Done(revision) =
+        write(&test.direct, "1", Expected::Absent).await.unwrap().unwrap()
+    else {
+        panic!()
+    };
+    let proxied = test.proxied.clone();
+    // A delete reads before it writes, so the responses cannot be blocked in advance.
+    let removing = tokio::spawn(async move { proxied.remove(&key("a"), Some(revision)).await });
+    test.wait_for("a", None).await;
+    test.reconnect().await;
+    assert_eq!(removing.await.unwrap().unwrap(), Removed::Done);
+}
+
+#[tokio::test]
+async fn entries_and_pending_calls_survive_a_restart() {
+    let test = Proxied::open().await;
+    let Written::Done(revision) =
+        write(&test.proxied, "1", Expected::Absent).await.unwrap().unwrap()
+    else {
+        panic!()
+    };
+    test.server.server.kill().unwrap();
+    let reading = {
+        let proxied = test.proxied.clone();
+        tokio::spawn(async move { proxied.read(&key("a")).await })
+    };
+    let task = write(&test.proxied, "2", Expected::Absent);
+    test.server.server.start().await.unwrap();
+    assert_eq!(reading.await.unwrap().unwrap().unwrap().revision, revision);
+    assert_eq!(task.await.unwrap().unwrap(), Written::Conflict);
+    let Written::Done(next) =
+        write(&test.direct, "3", Expected::Revision(revision)).await.unwrap().unwrap()
+    else {
+        panic!()
+    };
+    assert!(next > revision);
+}
+
+#[tokio::test]
+async fn closed_connection_is_unavailable() {
+    let test = Proxied::open().await;
+    let state = test.server.connect("state.1.gw1").await.unwrap();
+    let one = state.bucket(&bucket("one")).await.unwrap();
+    let mut changes = one.watch().await.unwrap();
+    state.close(Duration::from_secs(5)).await;
+    let error = one.read(&key("a")).await.unwrap_err();
+    assert_eq!(error.kind(), StoreErrorKind::Unavailable, "{error}");
+    let mut last = None;
+    while let Some(change) = changes.next().await {
+        last = Some(change);
+    }
+    assert_eq!(last.unwrap().unwrap_err().kind(), StoreErrorKind::Unavailable);
+}
+
+/// The API requests that could damage the victim's stream.
+const ENDPOINTS: [&str; 12] = [
+    "STREAM.DELETE.KV_one",
+    "STREAM.PURGE.KV_one",
+    "STREAM.UPDATE.KV_one",
+    "STREAM.CREATE.KV_one",
+    "STREAM.MSG.DELETE.KV_one",
+    "STREAM.SNAPSHOT.KV_one",
+    "STREAM.RESTORE.KV_one",
+    "STREAM.LEADER.STEPDOWN.KV_one",
+    "CONSUMER.CREATE.KV_one",
+    "CONSUMER.CREATE.KV_one.c.$KV.one.>",
+    "CONSUMER.DURABLE.CREATE.KV_one.c",
+    "DIRECT.GET.KV_one.$KV.one.a",
+];
+
+/// Asserts that the victim's entries are unchanged.
+async fn assert_unchanged(victim: &NatsBucket) {
+    let entry = victim.read(&key("a")).await.unwrap().unwrap();
+    assert_eq!(entry.value, "the victim's");
+    let mut changes = victim.watch().await.unwrap();
+    let mut present = Vec::new();
+    loop {
+        match changes.next().await.unwrap().unwrap() {
+            Change::Caught => break,
+            Change::Written(key, _) => present.push(key.to_string()),
+            Change::Removed(_) => {}
+        }
+    }
+    present.sort_unstable();
+    assert_eq!(present, ["a", "b"]);
+}
+
+async fn victim(server: &Realms) -> NatsBucket {
+    let victim = server.bucket("state.1.gw1", "one").await.unwrap();
+    for name in ["a", "b"] {
+        let name = key(name);
+        let written = victim.write(&name, "the victim's".into(), HOUR, Expected::Absent);
+        assert!(matches!(written.await.unwrap(), Written::Done(_)));
+    }
+    victim
+}
+
+/// Publishes and returns whether the server denied it.
+async fn is_denied(attacker: &mut RawNats, subject: &str, reply: Option<&str>) -> bool {
+    attacker.publish(subject, reply, &[], b"").await.unwrap();
+    let errors = attacker.settle().await.unwrap().errors;
+    assert!(errors.iter().all(|error| error.contains("Permissions Violation")), "{errors:?}");
+    !errors.is_empty()
+}
+
+#[tokio::test]
+async fn gateway_of_another_realm_cannot_reach_a_bucket() {
+    let server = Realms::start().await.unwrap();
+    let victim = victim(&server).await;
+    // The attacker has a separate bucket with the same name.
+    let administrator = server.connect("state.2.administrator").await.unwrap();
+    administrator.create(&bucket("one"), BucketSettings::default()).await.unwrap();
+    let own = server.bucket("state.2.gw1", "one").await.unwrap();
+    assert_eq!(own.read(&key("a")).await.unwrap(), None);
+    let mut attacker = server.raw("state.2.gw1").await;
+    // Permitted publishes, with the response directed to forbidden subjects.
+    let sources = ["$KV.one.x", "$JS.API.STREAM.INFO.KV_one", "$JS.API.STREAM.MSG.GET.KV_one"];
+    for endpoint in ENDPOINTS {
+        let target = format!("$JS.API.{endpoint}");
+        assert!(is_denied(&mut attacker, &target, None).await, "{target}");
+        for source in sources {
+            assert!(!is_denied(&mut attacker, source, Some(&target)).await, "{source} to {target}");
+        }
+    }
+    for source in sources {
+        for target in ["$KV.one.a", "mesh.state.one.a", "_INBOX.gateway.gw1.ack.0"] {
+            assert!(!is_denied(&mut attacker, source, Some(target)).await);
+        }
+    }
+    for other in ["$KV.small.a", "mesh.state.one.a", "$JS.ACK.KV_one.c.1.1.1.1.1"] {
+        assert!(is_denied(&mut attacker, other, None).await, "{other}");
+    }
+    assert_unchanged(&victim).await;
+}
+
+#[tokio::test]
+async fn backbone_user_cannot_reach_a_bucket() {
+    let plain = Realms::start().await.unwrap();
+    let kind = MailboxKind::Mx(Shard::default());
+    let (name, realm) = ("gw1".parse().unwrap(), RealmName::new("evil.org").unwrap());
+    let peer = RealmName::new("acme.com").unwrap();
+    let permissions = Permissions::of_gateway(&name, &realm, &[kind], &[(peer, kind)]);
+    let user = User::new(Account::Backbone, Principal::Gateway { name }, permissions).unwrap();
+    let server = Realms::of(plain.layout.clone().with_user(user)).await.unwrap();
+    let victim = victim(&server).await;
+    let mut attacker = server.raw("gateway.gw1").await;
+    for endpoint in ENDPOINTS {
+        let target = format!("$JS.API.{endpoint}");
+        assert!(is_denied(&mut attacker, &target, None).await, "{target}");
+        // The mailbox is permitted, but this account has no JetStream API.
+        assert!(!is_denied(&mut attacker, "mx/in/1/acme.com/00", Some(&target)).await);
+    }
+    for other in ["$KV.one.a", "mesh.state.one.a"] {
+        assert!(is_denied(&mut attacker, other, None).await, "{other}");
+        attacker.subscribe(other, None).await.unwrap();
+        assert_eq!(attacker.settle().await.unwrap().errors.len(), 1, "{other}");
+    }
+    assert_unchanged(&victim).await;
+}
+
+#[tokio::test]
+async fn gateway_of_the_same_realm_can_write_but_not_delete_a_bucket() {
+    let server = Realms::start().await.unwrap();
+    let victim = victim(&server).await;
+    let mut attacker = server.raw("state.1.gw2").await;
+    let sources = ["$KV.two.x", "$JS.API.STREAM.INFO.KV_two", "$JS.API.STREAM.MSG.GET.KV_two"];
+    for endpoint in ENDPOINTS {
+        let target = format!("$JS.API.{endpoint}");
+        assert!(is_denied(&mut attacker, &target, None).await, "{target}");
+        for source in sources {
+            assert!(!is_denied(&mut attacker, source, Some(&target)).await, "{source} to {target}");
+        }
+    }
+    assert!(is_denied(&mut attacker, "mesh.state.one.a", None).await);
+    assert_unchanged(&victim).await;
+
+    // Write permission still allows forged entries, acks stored as values, and rollups.
+    let mut changes = victim.watch().await.unwrap();
+    while changes.next().await.unwrap().unwrap() != Change::Caught {}
+    attacker.publish("$KV.two.x", Some("$KV.one.forged"), &[], b"").await.unwrap();
+    let Change::Written(name, entry) = changes.next().await.unwrap().unwrap() else { panic!() };
+    assert_eq!(name, key("forged"));
+    assert!(entry.value.starts_with(br#"{"stream":"KV_two""#), "{entry:?}");
+    // Subjects that are not valid keys are skipped.
+    attacker.publish("$KV.one.no/key", None, &[], b"").await.unwrap();
+    attacker.publish("$KV.one.a", None, &[("Nats-Rollup", "all")], b"1").await.unwrap();
+    let Change::Written(name, _) = changes.next().await.unwrap().unwrap() else { panic!() };
+    assert_eq!(name, key("a"));
+    assert_eq!(victim.read(&key("b")).await.unwrap(), None);
+}

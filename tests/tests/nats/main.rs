@@ -1,0 +1,23 @@
+//! The NATS adapter against real servers.
+#![allow(
+    clippy::unwrap_used,
+    clippy::expect_used,
+    clippy::panic,
+    reason = "a failing helper fails the test"
+)]
+#![allow(clippy::future_not_send, reason = "polling closures stay on the test's task")]
+
+mod calls;
+mod close;
+mod consumer;
+mod differential;
+mod documentation;
+mod durability;
+mod fixture;
+mod hostile;
+mod kv;
+mod network;
+mod permissions;
+mod reconnect;
+mod seats;
+mod split_accounts;
