@@ -1,4 +1,4 @@
-//! [`connect`] and the port implementations.
+//! The entry point and the port implementations.
 
 use std::sync::Arc;
 use std::time::Duration;

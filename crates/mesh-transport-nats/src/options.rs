@@ -8,7 +8,7 @@ use mesh_core::port::{ErrorKind, Operation, TransportError};
 const MAX_DURATION: Duration = Duration::from_secs(24 * 60 * 60);
 const MAX_CAPACITY: usize = 1 << 24;
 
-/// Options for [`connect`](crate::connect).
+/// Options for [`connect`](crate::connect()).
 ///
 /// Durations must be greater than zero and at most one day, and capacities at most 2²⁴. No option
 /// disables TLS or changes the trusted certificates: both come from the credential.

@@ -28,8 +28,11 @@ pub trait Transport: Send + Sync + fmt::Debug {
     /// - `states_end_with_closed`: after `close` the last state is `Closed`, and the stream ends.
     fn states(&self) -> ConnectionStates;
 
-    /// Publishes one message to whoever listens now. Returns when the broker has accepted it. A stream
-    /// that takes its subject may keep it as well; one that is full does not, and nobody is told.
+    /// Publishes a message to the current subscribers, at most once. A stream that matches the subject
+    /// may also store it; a full stream drops it without an error.
+    ///
+    /// The call may return as soon as the message is queued. Use [`flush`](Self::flush) to wait for the
+    /// broker.
     ///
     /// - `publish_reaches_every_subscriber`: each live subscription that matches hears it once.
     /// - `publish_keeps_the_whole_message`: payload byte for byte (also empty), headers with their
@@ -53,8 +56,10 @@ pub trait Transport: Send + Sync + fmt::Debug {
     ///   `Unsupported`]
     /// - `publish_denials_reach_their_own_calls`: of many at a time, among others that are allowed, each
     ///   denied one fails with its own subject, and each allowed one arrives. \[`Permissions`]
-    /// - `publish_after_its_right_is_withdrawn_is_denied`: the next one, on the connection as it is;
-    ///   other subjects go on. \[`Permissions`, where the harness can change them]
+    /// - `publish_after_its_right_is_withdrawn_is_denied`: after a permission is revoked, nothing is
+    ///   delivered on that subject, and other subjects are unaffected. Publishes may return `Ok` until
+    ///   the broker's denial arrives, which is at the latest when a flush returns; later ones fail.
+    ///   \[`Permissions`, where the harness can change them]
     /// - `publish_with_a_broker_reply_is_denied`: a reply address below `$JS.ACK`, `_R_` or `$GR`
     ///   is refused. \[`Permissions`]
     /// - `publish_after_close_is_closed`.
@@ -96,7 +101,8 @@ pub trait Transport: Send + Sync + fmt::Debug {
         options: SubscribeOptions,
     ) -> Result<Subscription, TransportError>;
 
-    /// Returns when the broker has handled all that this connection sent before.
+    /// Waits until the broker has processed everything that this connection has sent since it last
+    /// connected. Messages and acknowledgements sent before a disconnect may have been lost.
     ///
     /// - `flush_proves_what_was_sent`: what was published before it, by any task of the connection,
     ///   reaches each live subscription before whatever anyone publishes after it.

@@ -65,6 +65,9 @@ async fn publish_after_its_right_is_withdrawn_is_denied(context: &Context<'_>) -
     fixture.publish(&shop.connection, message("test.a", "before")).await?;
     ensure_eq!(text(&fixture.receive(&mut of_a).await?), "before", "the message");
     shop.withdraw().await?;
+    // A transport that does not wait for the broker learns of the denial only with the flush.
+    let _ = fixture.try_publish(&shop.connection, message("test.a", "denied")).await?;
+    fixture.flush(&shop.connection).await?;
     let result = fixture.try_publish(&shop.connection, message("test.a", "denied")).await?;
     refused(result, ErrorKind::Denied, "publishing without the right")?;
     fixture.publish(&shop.connection, message("test.b", "still allowed")).await?;
