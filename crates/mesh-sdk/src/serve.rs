@@ -291,13 +291,13 @@ pub(crate) fn is_authorized(tool: &Subject, caller: Option<&Principal>, scoped: 
 }
 
 /// Reserves a tool's name while its server starts. Dropping it releases the name.
-struct Reservation<'a> {
+pub(crate) struct Reservation<'a> {
     tools: &'a ServedTools,
     tool: Option<ToolName>,
 }
 
 impl<'a> Reservation<'a> {
-    fn new(tools: &'a ServedTools, tool: ToolName) -> Result<Self, HandleError> {
+    pub(crate) fn new(tools: &'a ServedTools, tool: ToolName) -> Result<Self, HandleError> {
         let mut served = tools.lock();
         match served.get(&tool).map(|status| status.as_deref().map(Status::binding)) {
             None => {
@@ -310,7 +310,7 @@ impl<'a> Reservation<'a> {
     }
 
     /// Fails if the broker has closed in the meantime, which clears its tools.
-    fn commit(mut self, status: Arc<Status>) -> Result<(), TransportError> {
+    pub(crate) fn commit(mut self, status: Arc<Status>) -> Result<(), TransportError> {
         let mut served = self.tools.lock();
         let entry = self.tool.take().and_then(|tool| served.get_mut(&tool));
         let entry =

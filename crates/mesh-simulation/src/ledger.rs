@@ -140,7 +140,7 @@ impl Ledger {
         }
         match event.kind {
             TraceKind::RequestSent { .. } | TraceKind::RealmRequestSent(..) => {
-                self.open_requests += 1
+                self.open_requests += 1;
             }
             TraceKind::RequestCompleted { .. } | TraceKind::RealmRequestCompleted(..) => {
                 self.open_requests = self.open_requests.saturating_sub(1);

@@ -111,7 +111,7 @@ impl Session {
         match with_deadline(operation, &subject, deadline(options.connect_timeout), accepted).await
         {
             Err(error) if error.kind() == ErrorKind::Denied => {
-                drop(session.inbox_denied.set(error))
+                drop(session.inbox_denied.set(error));
             }
             result => drop(result?),
         }

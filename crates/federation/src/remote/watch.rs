@@ -378,7 +378,7 @@ impl LeaseTask {
                     match body.and_then(|body| body.to().ok()) {
                         Some(notice) => return Ok(Some(notice)),
                         None => {
-                            tracing::debug!(uri = %self.uri, "ignoring an invalid lease notice")
+                            tracing::debug!(uri = %self.uri, "ignoring an invalid lease notice");
                         }
                     }
                 }

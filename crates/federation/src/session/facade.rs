@@ -223,6 +223,7 @@ fn encode(reply: &impl Serialize) -> RawJson<'static> {
     RawJson::from_serialize(reply).unwrap_or(RawJson::NULL)
 }
 
+#[expect(clippy::needless_pass_by_value, reason = "used with `map_err`")]
 fn fault(error: SessionError) -> Fault<'static> {
     let code = match error {
         SessionError::Refused(SessionRefusal::NotFound) => codes::NOT_FOUND,

@@ -114,7 +114,7 @@ pub fn check_new_server(bus: &Bus, dir: &Path) -> Vec<Finding> {
             ));
         }
         Err(error) if error.kind() != io::ErrorKind::NotFound => {
-            findings.push(inaccessible("bus.store_dir", error))
+            findings.push(inaccessible("bus.store_dir", error));
         }
         _ => {}
     }
@@ -140,7 +140,7 @@ pub fn check_shared_server(
     let server = &snapshot.server;
     let mut findings = Vec::new();
     let mut fail_if = |failed: bool, code, message: &str, hint| {
-        findings.extend(failed.then(|| Finding::new(code, message, hint)))
+        findings.extend(failed.then(|| Finding::new(code, message, hint)));
     };
 
     let unparsable = || Some(format!("cannot parse server version {:?}", server.version));
@@ -265,7 +265,7 @@ pub fn check_idle(snapshot: &Snapshot, accounts: &ManagedAccounts) -> Vec<Findin
             "routed",
             message,
             "keep the mesh on its current broker for now",
-        ))
+        ));
     };
     for ConnectionInfo { cid, authorized_user: user, account, .. } in &snapshot.connections {
         if accounts.names.contains(account) && !accounts.controllers.contains(user) {

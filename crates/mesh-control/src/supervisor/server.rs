@@ -261,7 +261,7 @@ fn forward_log(stderr: ChildStderr, sink: &LogSink, state: &watch::Sender<LogSta
         } else if let Some(id) = log_message(SERVER_ID_PREFIX, &text) {
             // Only the first ID counts, because it is logged before any client connects.
             state.send_modify(|state| {
-                state.server_id = state.server_id.take().or(Some(id.to_owned()))
+                state.server_id = state.server_id.take().or(Some(id.to_owned()));
             });
         }
         (sink.0)(&line);

@@ -299,7 +299,7 @@ fn read_isolation(table: &Field<'_>) -> Isolation {
     match (isolation, accept.convert(Ok)) {
         (Isolation::Split, None) | (Isolation::OneAccount, Some(ONE_ACCOUNT_SENTENCE)) => {}
         (Isolation::Split, Some(_)) => {
-            accept.error(ProblemKind::Idle { unless: "isolation = \"one-account\"" })
+            accept.error(ProblemKind::Idle { unless: "isolation = \"one-account\"" });
         }
         (Isolation::OneAccount, None) => field.error(ProblemKind::OneAccount),
         (Isolation::OneAccount, Some(_)) => accept.error(ProblemKind::OneAccount),

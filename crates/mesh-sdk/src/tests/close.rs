@@ -99,6 +99,16 @@ async fn closed_broker_refuses_operations_and_its_events_are_stored() {
 }
 
 #[tokio::test]
+async fn tool_that_starts_during_close_is_not_listed() {
+    let mail = Fixture::new().await.mail;
+    mail.handle("send", ok).await.unwrap();
+    let status = mail.0.tools.lock()[&tool_name("send")].clone().unwrap();
+    let reservation = crate::serve::Reservation::new(&mail.0.tools, tool_name("late")).unwrap();
+    mail.close(SECOND).await;
+    assert!(reservation.commit(status).is_err() && mail.health().tools.is_empty());
+}
+
+#[tokio::test]
 async fn waiting_event_is_requeued_immediately_on_close_or_drop() {
     // The event waits for a retry with the first pattern, and for a handler with the second.
     for (pattern, close) in [("mail.sent", true), ("mail.sent", false), ("mail.lost", true)] {

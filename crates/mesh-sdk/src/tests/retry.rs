@@ -67,6 +67,13 @@ async fn retry_policy_above_the_maximum_delay_is_refused() {
     assert_eq!(RetryPolicy::SPAN, 5 * (30 * SECOND + longest));
 }
 
+#[test]
+fn jitter_is_reproducible_and_differs_between_names() {
+    let delays = |name| [0, 1, 2, 3].map(|attempt| crate::retry::jitter(SECOND, name, attempt));
+    assert_eq!(delays("n1_audit"), delays("n1_audit"));
+    assert_ne!(delays("n1_audit"), delays("n1_mail"));
+}
+
 #[tokio::test]
 async fn without_delayed_nak_the_event_is_held_and_its_claim_renewed() {
     use Capability::{ClaimTimeout, DelayedNak};

@@ -22,8 +22,10 @@ async fn within<T>(fixture: &Fixture, timeout: Duration, future: impl Future<Out
 
 #[tokio::test]
 async fn publish_request_and_close_time_out() {
-    let (fixture, audit) = hanging(Operation::Append).await;
-    assert_error(within(&fixture, 10 * SECOND, audit.publish("seen", &())).await, "timed out");
+    let (fixture, _, fake) = Fixture::with_fake(&[], 1).await;
+    fake.faults.lock().hang = Some(Operation::Append);
+    let audit = fake.builder().publish_timeout(7 * SECOND).build().unwrap();
+    assert_error(within(&fixture, 7 * SECOND, audit.publish("seen", &())).await, "timed out");
 
     let (fixture, audit) = hanging(Operation::Request).await;
     let reply = within(&fixture, SECOND, spawn_request(&audit, "send", (), SECOND)).await.unwrap();

@@ -257,7 +257,7 @@ impl Link {
                 Fault::Drop => effects.dropped = true,
                 Fault::Unconfirmed => effects.unconfirmed = true,
                 Fault::Duplicate { copies } => {
-                    effects.copies = effects.copies.saturating_add(copies)
+                    effects.copies = effects.copies.saturating_add(copies);
                 }
                 Fault::Delay { by, jitter } => {
                     let micros = u128::from(random) % (jitter.as_micros() + 1);

@@ -445,7 +445,7 @@ impl Invariant for RequestsCompleteOnce {
         match &event.kind {
             TraceKind::RequestSent { id } => self.tracker.send(*id, event),
             TraceKind::RequestCompleted { id, outcome } => {
-                self.tracker.complete(*id, event.at, outcome)?
+                self.tracker.complete(*id, event.at, outcome)?;
             }
             TraceKind::Fault(Fault::Duplicate { copies }, InjectionPoint::Request) => {
                 let origin = |event: &TraceEvent| -> (Principal, Option<Subject>) {
@@ -508,7 +508,7 @@ impl Invariant for RealmRequestsCompleteOnce {
         match &event.kind {
             TraceKind::RealmRequestSent(id, _) => tracker.send(*id, event),
             TraceKind::RealmRequestCompleted(id, outcome) => {
-                tracker.complete(*id, event.at, outcome)?
+                tracker.complete(*id, event.at, outcome)?;
             }
             TraceKind::Crashed => gateway_crashes.push_back(event.at),
             TraceKind::Fault(

@@ -34,7 +34,7 @@ pub(super) fn parse(block: &[u8]) -> Result<Headers, HeaderBlockError> {
         }
         match std::str::from_utf8(line).ok().and_then(|line| line.split_once(':')) {
             Some((name, value)) => {
-                append_header(&mut headers, name, value.trim_matches([' ', '\t']))
+                append_header(&mut headers, name, value.trim_matches([' ', '\t']));
             }
             None => tracing::debug!("skipped a header that is not UTF-8"),
         }

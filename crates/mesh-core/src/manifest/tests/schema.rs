@@ -18,7 +18,7 @@ fn assert_keys_match(
         match problem.kind {
             ProblemKind::UnknownKey { known, .. } => allowed = known,
             ProblemKind::MissingKey(key) if problem.field == format!("{path}{key}") => {
-                required.push(key)
+                required.push(key);
             }
             _ => {}
         }
@@ -43,7 +43,7 @@ fn assert_keys_match(
 #[test]
 fn published_schemas_list_the_parsed_keys() {
     let check = |schema, parse: &dyn Fn(&str) -> Problems| {
-        assert_keys_match(&serde_json::from_str(schema).unwrap(), "", &str::to_owned, parse)
+        assert_keys_match(&serde_json::from_str(schema).unwrap(), "", &str::to_owned, parse);
     };
     let module = include_str!("../../../../../docs/schema/module.schema.json");
     check(module, &|text| ModuleManifest::parse("m.toml", text).unwrap_err());

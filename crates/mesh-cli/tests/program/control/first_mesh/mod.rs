@@ -50,10 +50,10 @@ fn guide_works_as_written() {
             }
             ("text", _) => expected.push((script.matches(SEPARATOR).count(), body)),
             ("rust", _) => {
-                assert!(MODULE_SOURCES.iter().any(|source| source.contains(body)), "{body}")
+                assert!(MODULE_SOURCES.iter().any(|source| source.contains(body)), "{body}");
             }
             (_, Some(name)) => {
-                script += &format!("cat > '{name}' <<'END_OF_FILE'\n{body}END_OF_FILE\n")
+                script += &format!("cat > '{name}' <<'END_OF_FILE'\n{body}END_OF_FILE\n");
             }
             _ => panic!("unknown block: {kind}"),
         }
