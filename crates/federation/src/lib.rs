@@ -12,6 +12,9 @@ mod event;
 mod expiring;
 #[cfg(any(feature = "discovery", feature = "security"))]
 mod freshness;
+#[cfg(feature = "fuzzing")]
+#[doc(hidden)]
+pub mod fuzzing;
 pub mod lease;
 mod limiter;
 mod local;

@@ -18,4 +18,7 @@ mod tests;
 pub use connect::{Source, connect};
 pub use mesh_transport_util::unreadable;
 pub use options::{AmqpOptions, OptionsError};
+#[cfg(feature = "fuzzing")]
+#[doc(hidden)]
+pub use session::frame::fuzzing;
 pub use target::{Target, TargetError};

@@ -11,6 +11,9 @@ mod convert;
 mod dead_letters;
 mod dial;
 mod error;
+#[cfg(feature = "fuzzing")]
+#[doc(hidden)]
+pub mod fuzzing;
 mod jetstream;
 #[cfg(feature = "kv")]
 mod kv;

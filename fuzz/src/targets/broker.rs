@@ -6,10 +6,7 @@ use mesh_testkit::mesh::beds::Durable;
 use mesh_testkit::model::{self, Operation};
 
 /// Each three bytes are one operation: which, and what with.
-///
-/// # Panics
-/// Where broker and model come apart.
-pub fn broker(input: &[u8]) {
+pub(super) fn broker(input: &[u8]) {
     let operations: Vec<Operation> = input.as_chunks().0.iter().take(80).map(operation).collect();
     let mut runtime = tokio::runtime::Builder::new_current_thread();
     let runtime = runtime.enable_all().start_paused(true).build().expect("a runtime");

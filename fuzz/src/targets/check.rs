@@ -1,52 +1,52 @@
-//! What more than one target asks.
+//! Assertions that several targets share.
 
 use std::fmt::{Debug, Display};
 
-/// What stands between two parts of an input. No UTF-8 holds it.
-pub const CUT: u8 = 0xff;
+use super::SEPARATOR;
 
-/// The parts of an input that are text.
+/// Returns the parts of `input` that are valid UTF-8.
 pub(super) fn texts(input: &[u8]) -> impl Iterator<Item = &str> {
-    input.split(|byte| *byte == CUT).filter_map(|part| std::str::from_utf8(part).ok())
+    input.split(|byte| *byte == SEPARATOR).filter_map(|part| str::from_utf8(part).ok())
 }
 
-/// An error is one line that a terminal takes, and not much longer than what it is about.
-pub(super) fn legible(error: &impl Display, input: &[u8]) {
+/// Asserts that an error has no control characters and is not much longer than the input.
+pub(super) fn printable(error: &impl Display, input: &[u8]) {
     let text = error.to_string();
     assert!(!text.chars().any(char::is_control), "{text:?}");
     assert!(text.len() <= 16 * input.len() + 1_000, "{} bytes: {text}", text.len());
 }
 
-/// The same of an error that says where it is.
-pub(super) fn inside(error: &impl Display, offset: usize, input: &[u8]) {
-    legible(error, input);
+/// Asserts that an error is [`printable`] and that its offset is within the input.
+pub(super) fn located(error: &impl Display, offset: usize, input: &[u8]) {
+    printable(error, input);
     assert!(offset <= input.len(), "{error}: offset {offset} of {}", input.len());
 }
 
-/// What one reader says of a text is what the rule says, and it is written as it was read.
-#[track_caller]
-pub(super) fn agrees<T: Debug, E: Debug>(
-    text: &str,
-    read: Result<T, E>,
-    rule: bool,
-    written: impl FnOnce(&T) -> String,
-) -> Option<T> {
-    assert_eq!(read.is_ok(), rule, "{text:?} is read as {read:?}");
-    let read = read.ok()?;
-    assert_eq!(written(&read), text);
-    Some(read)
+/// Returns the parsed value, or asserts that the error is [`printable`].
+pub(super) fn parsed<T>(result: Result<T, impl Display>, input: impl AsRef<[u8]>) -> Option<T> {
+    result.inspect_err(|error| printable(error, input.as_ref())).ok()
 }
 
-/// What was read is read again as the same from what is written of it.
+/// Asserts that `text` was accepted exactly if it is `valid`, and that it is displayed unchanged.
 #[track_caller]
-pub(super) fn comes_back<T: Debug + PartialEq, E: Debug>(
-    read: &T,
-    written: &str,
-    again: impl FnOnce(&str) -> Result<T, E>,
+pub(super) fn follows_rule<T: Debug + Display, E: Debug>(
+    text: &str,
+    result: Result<T, E>,
+    valid: bool,
+) -> Option<T> {
+    assert_eq!(result.is_ok(), valid, "{text:?} was parsed as {result:?}");
+    result.ok().inspect(|value| assert_eq!(value.to_string(), text))
+}
+
+/// Asserts that parsing `encoded` yields `value`.
+#[track_caller]
+pub(super) fn round_trips<T: Debug + PartialEq, E: Debug>(
+    value: &T,
+    encoded: &str,
+    parse: impl FnOnce(&str) -> Result<T, E>,
 ) {
-    let again = again(written);
-    match again {
-        Ok(again) => assert_eq!(&again, read, "from {written:?}"),
-        Err(error) => panic!("{written:?}, which was written of {read:?}: {error:?}"),
+    match parse(encoded) {
+        Ok(again) => assert_eq!(&again, value, "encoded as {encoded:?}"),
+        Err(error) => panic!("cannot parse {encoded:?}, the encoding of {value:?}: {error:?}"),
     }
 }

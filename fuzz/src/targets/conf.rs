@@ -2,18 +2,15 @@
 
 use mesh_control::conf::{Conf, Map, Value};
 
-use super::check::legible;
+use printable;
 
 /// A text as a server's file.
-///
-/// # Panics
-/// Where what was read is read otherwise when it is written another way, or an error stands outside.
-pub fn conf(input: &[u8]) {
-    let Ok(text) = std::str::from_utf8(input) else { return };
+pub(super) fn conf(input: &[u8]) {
+    let Ok(text) = str::from_utf8(input) else { return };
     match Conf::read(text) {
         Ok(conf) => read(text, &conf),
         Err(error) => {
-            legible(&error, input);
+            printable(&error, input);
             let line = usize::try_from(error.line).expect("a number");
             let lines: Vec<&str> = text.split('\n').collect();
             assert!(line >= 1 && line <= lines.len(), "line {line} of {}", lines.len());

@@ -1,23 +1,16 @@
-//! What one logs in with: credentials, tokens of enrolment, and the URLs and fingerprints in
-//! them.
-
-use std::fmt::Debug;
+//! Credentials, enrolment tokens and broker URLs. They round-trip, and `Debug` reveals no secret.
 
 use mesh_core::credential::{
     Bootstrap, BrokerUrl, Credential, Document, EnrolmentToken, Fingerprints, Host, Login, Secret,
     Server, VirtualHost,
 };
 
-use super::check::{inside, legible};
+use super::check::{located, parsed};
 
-/// The first byte says what the rest is.
-///
-/// # Panics
-/// Where what was read does not come back, or something shows a secret.
-pub fn credentials(input: &[u8]) {
+/// The first byte selects the parser.
+pub(super) fn credentials(input: &[u8]) {
     let Some((what, rest)) = input.split_first() else { return };
-    let text = std::str::from_utf8(rest);
-    match (what % 3, text) {
+    match (what % 3, str::from_utf8(rest)) {
         (0, _) => document(rest),
         (1, Ok(text)) => token(text),
         (2, Ok(text)) => url(text),
@@ -26,42 +19,38 @@ pub fn credentials(input: &[u8]) {
 }
 
 fn document(bytes: &[u8]) {
-    match Document::parse(bytes) {
-        Ok(Document::Scoped(credential)) => {
-            let (principal, pins) = (credential.principal(), credential.fingerprints());
-            let other = Credential::new(principal.clone(), other(credential.url()), pins.clone());
-            alike(&credential, &other.expect("a credential"));
-            let again = credential.to_document().expect("what was read can be written");
-            assert_eq!(Credential::parse(again.expose()), Ok(credential.clone()));
+    match parsed(Document::parse(bytes), bytes) {
+        Some(Document::Scoped(credential)) => {
+            let (url, pins) = (with_other_password(credential.url()), credential.fingerprints());
             assert!(pins.iter().len() <= Fingerprints::MAX);
+            let other = Credential::new(credential.principal().clone(), url, pins.clone());
+            assert_eq!(format!("{credential:?}"), format!("{:?}", other.expect("a credential")));
+            let encoded = credential.to_document().expect("a parsed credential can be encoded");
+            assert_eq!(Credential::parse(encoded.expose()), Ok(credential));
         }
-        Ok(Document::Bootstrap(bootstrap)) => {
-            let other = Bootstrap::parse(other(bootstrap.url()).expose());
-            alike(&bootstrap, &other.expect("a document"));
+        Some(Document::Bootstrap(bootstrap)) => {
+            let other = Bootstrap::parse(with_other_password(bootstrap.url()).expose());
+            assert_eq!(format!("{bootstrap:?}"), format!("{:?}", other.expect("a document")));
             let again = Document::parse(bootstrap.url().expose());
             assert_eq!(again, Ok(Document::Bootstrap(bootstrap)));
         }
-        Err(error) => legible(&error, bytes),
+        None => {}
     }
 }
 
 fn token(text: &str) {
-    match EnrolmentToken::parse(text) {
-        Ok(token) => {
-            let other = EnrolmentToken::new(
-                token.id().clone(),
-                Secret::new("another secret"),
-                token.node().clone(),
-                other(token.url()),
-                token.fingerprints().clone(),
-                *token.controller_key(),
-            );
-            alike(&token, &other.expect("a token"));
-            let again = token.to_text().expect("what was read can be written");
-            assert_eq!(EnrolmentToken::parse(again.expose()), Ok(token));
-        }
-        Err(error) => legible(&error, text.as_bytes()),
-    }
+    let Some(token) = parsed(EnrolmentToken::parse(text), text) else { return };
+    let other = EnrolmentToken::new(
+        token.id().clone(),
+        Secret::new("another secret"),
+        token.node().clone(),
+        with_other_password(token.url()),
+        token.fingerprints().clone(),
+        *token.controller_key(),
+    );
+    assert_eq!(format!("{token:?}"), format!("{:?}", other.expect("a valid token")));
+    let encoded = token.to_text().expect("a parsed token can be encoded");
+    assert_eq!(EnrolmentToken::parse(encoded.expose()), Ok(token));
 }
 
 fn url(text: &str) {
@@ -69,13 +58,13 @@ fn url(text: &str) {
         Ok(url) => {
             let written = url.expose();
             assert_eq!(written.parse::<BrokerUrl>().as_ref(), Ok(&url), "{written}");
-            let _ = other(&url);
+            with_other_password(&url);
             if let Some(server) = url.server() {
                 let host = server.host();
                 assert_eq!(Host::new(&host.to_string()).as_ref(), Ok(host));
             }
         }
-        Err(error) => inside(&error, error.offset, text.as_bytes()),
+        Err(error) => located(&error, error.offset, text.as_bytes()),
     }
     if let Ok(host) = Host::new(text) {
         let written = host.to_string();
@@ -89,22 +78,11 @@ fn url(text: &str) {
     }
 }
 
-/// The same URL with another password, which is to be shown as the same.
-fn other(url: &BrokerUrl) -> BrokerUrl {
+/// Replaces the password, and asserts that `Debug` and `Display` do not reveal the difference.
+fn with_other_password(url: &BrokerUrl) -> BrokerUrl {
     let Some(login) = url.server().and_then(Server::login) else { return url.clone() };
     let other = Login::new(login.user(), Secret::new("another password"));
-    let other = url.clone().with_login(other.expect("a log-in"));
-    for shown in [format!("{url:?}"), url.to_string()] {
-        assert!(
-            [format!("{other:?}"), other.to_string()].contains(&shown),
-            "{} bytes",
-            shown.len()
-        );
-    }
+    let other = url.clone().with_login(other.expect("a valid login"));
+    assert_eq!(format!("{url} {url:?}"), format!("{other} {other:?}"));
     other
-}
-
-/// What is shown of two values that differ in a secret alone is the same.
-fn alike<T: Debug>(one: &T, other: &T) {
-    assert_eq!(format!("{one:?}"), format!("{other:?}"));
 }

@@ -8,16 +8,14 @@ use mesh_core::port::Limits;
 use mesh_core::subject::Subject;
 use mesh_core::tool::ToolFailure;
 
-use super::check::{CUT, legible};
+use super::SEPARATOR;
+use super::check::parsed;
 
 /// The first part of an input is the body; all others are headers, `name:value`.
-///
-/// # Panics
-/// Where something is read that does not come back as it was, or that could not be sent.
-pub fn events(input: &[u8]) {
-    let mut parts = input.split(|byte| *byte == CUT);
+pub(super) fn events(input: &[u8]) {
+    let mut parts = input.split(|byte| *byte == SEPARATOR);
     let body = Bytes::copy_from_slice(parts.next().unwrap_or_default());
-    let texts = parts.filter_map(|part| std::str::from_utf8(part).ok());
+    let texts = parts.filter_map(|part| str::from_utf8(part).ok());
     let pairs: Vec<(&str, &str)> = texts.filter_map(|part| part.split_once(':')).take(32).collect();
     event(&pairs, &body, input);
     trace(&pairs);
@@ -36,10 +34,8 @@ fn borrowed<N: AsRef<str>>(headers: &[(N, String)]) -> impl Iterator<Item = (&st
 
 /// An event comes back in both modes, and each of its headers may be sent.
 fn event(pairs: &[(&str, &str)], body: &Bytes, input: &[u8]) {
-    let event = match Event::decode(pairs.iter().copied(), body.clone()) {
-        Ok(event) => event,
-        Err(error) => return legible(&error, input),
-    };
+    let decoded = Event::decode(pairs.iter().copied(), body.clone());
+    let Some(event) = parsed(decoded, input) else { return };
     let headers = event.headers();
     let sent = |name: &str, value: &str| {
         let value = HeaderValue::new(value.to_owned()).is_ok();
@@ -88,10 +84,7 @@ fn trace(pairs: &[(&str, &str)]) {
 fn dead(headers: &Headers, body: &Bytes, input: &[u8]) {
     let subject = Subject::new("mesh.events.dead").expect("a subject");
     let message = Message::new(subject, body.clone()).with_headers(headers.clone());
-    let letter = match DeadLetter::parse(&message) {
-        Ok(letter) => letter,
-        Err(error) => return legible(&error, input),
-    };
+    let Some(letter) = parsed(DeadLetter::parse(&message), input) else { return };
     for limits in [Limits::default(), Limits { max_payload: 8, max_header_bytes: 512 }] {
         let again = letter.to_message(Some(&message), &limits);
         let mut read = DeadLetter::parse(&again).expect("a dead letter");
@@ -102,30 +95,18 @@ fn dead(headers: &Headers, body: &Bytes, input: &[u8]) {
         let subject = read.subject.clone();
         read.subject.clone_from(&letter.subject);
         assert_eq!(read, letter);
-        let twice =
-            DeadLetter::parse(&read_again(subject, &letter, &limits)).expect("a dead letter");
-        assert_eq!(twice.sequence, letter.sequence);
+        let without_original = DeadLetter { subject, ..letter.clone() }.to_message(None, &limits);
+        assert_eq!(DeadLetter::parse(&without_original).map(|l| l.sequence), Ok(letter.sequence));
     }
     if let Some(id) = letter.publish_id(letter.time) {
         assert!(id.as_str().ends_with(&letter.sequence.unwrap_or_default().to_string()));
     }
-    match DeadLetter::replay(&message) {
-        Ok(replayed) => {
-            assert_eq!(replayed.payload(), body);
-            let steered = |(name, _): (&str, &str)| {
-                let name = name.to_ascii_lowercase();
-                ["x-dead-", "nats-"].iter().any(|steers| name.starts_with(steers))
-            };
-            assert!(!replayed.headers().iter().any(steered), "{:?}", replayed.headers());
-            assert!(replayed.headers().repeated().is_none());
-        }
-        Err(error) => legible(&error, input),
+    let Some(replayed) = parsed(DeadLetter::replay(&message), input) else { return };
+    assert_eq!(replayed.payload(), body);
+    assert!(replayed.headers().repeated().is_none());
+    for name in replayed.headers().iter().map(|(name, _)| name.to_ascii_lowercase()) {
+        assert!(!name.starts_with("x-dead-") && !name.starts_with("nats-"), "{name}");
     }
-}
-
-/// What is said of an original that is gone.
-fn read_again(subject: Option<Subject>, letter: &DeadLetter, limits: &Limits) -> Message {
-    DeadLetter { subject, ..letter.clone() }.to_message(None, limits)
 }
 
 /// A failure is read as the same from the answer that it makes.

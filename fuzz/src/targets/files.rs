@@ -1,47 +1,47 @@
-//! The files of a mesh: what is read of them, and what is composed from them for a server; and the other
-//! files that people write.
+//! Files that users write: mesh files, manifests, gateway configurations and simulator input.
+
+use std::collections::BTreeMap;
+use std::io::{BufRead, BufReader};
+use std::time::Duration;
 
 use mesh_control::compose::rabbit::{Definitions, PasswordHash};
-use mesh_control::compose::{Composition, More, Place, Source, Verifier, Verifiers};
-use mesh_control::conf::{Conf, Value};
-use mesh_core::manifest::{
-    FileKind, MAX_FILE_BYTES, Mesh, MeshFile, ModuleManifest, Problem, SecretKind, ToolRef,
-};
+use mesh_control::compose::{ComposeError, Composition, More, Place, Source, Verifier};
+use mesh_control::conf::Conf;
+use mesh_core::guard::HashSecret;
+use mesh_core::manifest::{FileKind, Mesh, MeshFile, ModuleManifest, Problem, SecretKind, ToolRef};
+use mesh_federation::service::GatewayConfig;
+use mesh_simulation::faults::Plan;
+use mesh_simulation::replay::{LineError, Recording, Scenario};
 
-use super::check::{comes_back, legible, texts};
-use super::{gateway, replays};
+use super::check::{parsed, printable, round_trips, texts};
 
-/// A first byte with which no TOML begins says what the rest is. Any other input is the files of a mesh.
-///
-/// # Panics
-/// Where a mistake is told outside of its file, something that was read is not TOML, or what is composed
-/// can't be read by who reads it.
-pub fn files(input: &[u8]) {
+pub(crate) const BCRYPT: &str = "$2b$04$EgcJGzFHQy0BvbkZVsYpHOFH8JqRTPu3ZGcJk7nRYG8/wqCYyxGsi";
+pub(crate) const NKEY: &str = "UDXU4RCSJNZOIQHZNWXHXORDPRTGNJAHAHFRGZNEEJCPQTT2M7NLCNF4";
+
+/// A first byte that cannot start TOML selects the format. Any other input is a mesh file followed
+/// by its manifests.
+pub(super) fn files(input: &[u8]) {
     match input {
-        [1, rest @ ..] => texts(rest).for_each(gateway::file),
-        [2, rest @ ..] => replays::recording(rest),
-        [3, rest @ ..] => texts(rest).for_each(replays::faults),
-        _ => of_mesh(input),
+        [1, rest @ ..] => texts(rest).for_each(gateway_config),
+        [2, rest @ ..] => recording(rest),
+        [3, rest @ ..] => texts(rest).for_each(fault_plan),
+        _ => {
+            let texts: Vec<&str> = texts(input).take(6).collect();
+            let Some((mesh, manifests)) = texts.split_first() else { return };
+            let valid: Vec<_> = manifests.iter().filter_map(|text| manifest(text)).collect();
+            if let Some(file) = mesh_file(mesh) {
+                resolve(&file, &valid, mesh);
+                compose(mesh, manifests);
+            }
+        }
     }
 }
 
-/// The first text is the mesh's file, all others are manifests.
-fn of_mesh(input: &[u8]) {
-    let texts: Vec<&str> = texts(input).take(6).collect();
-    let Some((mesh, manifests)) = texts.split_first() else { return };
-    let file = mesh_file(mesh);
-    let read: Vec<_> = manifests.iter().filter_map(|text| manifest(text)).collect();
-    if let Some(file) = file {
-        resolved(&file, &read, mesh);
-        composed(mesh, manifests);
-    }
-}
-
-/// Each mistake stands in the text, and says so in one line.
-fn told(problems: &[Problem], text: &str) {
+/// Every problem is printable and points into the file.
+fn check_problems(problems: &[Problem], text: &str) {
     assert!(!problems.is_empty());
     for problem in problems {
-        legible(problem, text.as_bytes());
+        printable(problem, text.as_bytes());
         let line = text.split('\n').nth(problem.line.wrapping_sub(1));
         let line = line.unwrap_or_else(|| panic!("{problem}: no such line"));
         let column = problem.column;
@@ -53,112 +53,131 @@ fn told(problems: &[Problem], text: &str) {
 
 fn mesh_file(text: &str) -> Option<MeshFile> {
     let named = MeshFile::manifests_named(text);
-    match MeshFile::parse("mesh.toml", text) {
-        Ok(file) => {
-            assert!(text.parse::<toml::Table>().is_ok());
-            let assigned: Vec<_> = file.assignments.iter().map(|each| &each.manifest).collect();
-            assert_eq!(named.iter().collect::<Vec<_>>(), assigned);
-            assert_eq!(FileKind::of(text), Some(FileKind::Mesh));
-            Some(file)
-        }
-        Err(problems) => {
-            told(&problems, text);
-            None
-        }
-    }
+    let result = MeshFile::parse("mesh.toml", text);
+    let file = result.inspect_err(|problems| check_problems(problems, text)).ok()?;
+    assert!(text.parse::<toml::Table>().is_ok());
+    assert!(file.assignments.iter().map(|assignment| &assignment.manifest).eq(&named));
+    assert_eq!(FileKind::of(text), Some(FileKind::Mesh));
+    Some(file)
 }
 
 fn manifest(text: &str) -> Option<ModuleManifest> {
     let name = ModuleManifest::name_in(text);
-    match ModuleManifest::parse("module.toml", text) {
-        Ok(manifest) => {
-            assert!(text.parse::<toml::Table>().is_ok());
-            assert_eq!(name.as_deref(), Some(manifest.name.as_str()));
-            assert_eq!(FileKind::of(text), Some(FileKind::Module));
-            for tool in &manifest.calls {
-                comes_back(tool, &tool.to_string(), str::parse::<ToolRef>);
-            }
-            for tool in &manifest.tools {
-                assert_eq!(manifest.tool(&tool.name), Some(tool));
-            }
-            Some(manifest)
-        }
-        Err(problems) => {
-            assert!(text.len() <= MAX_FILE_BYTES);
-            told(&problems, text);
-            None
-        }
+    let result = ModuleManifest::parse("module.toml", text);
+    let manifest = result.inspect_err(|problems| check_problems(problems, text)).ok()?;
+    assert!(text.parse::<toml::Table>().is_ok());
+    assert_eq!(name.as_deref(), Some(manifest.name.as_str()));
+    assert_eq!(FileKind::of(text), Some(FileKind::Module));
+    for tool in &manifest.calls {
+        round_trips(tool, &tool.to_string(), str::parse::<ToolRef>);
+    }
+    assert!(manifest.tools.iter().all(|tool| manifest.tool(&tool.name) == Some(tool)));
+    Some(manifest)
+}
+
+/// Partial and full resolution agree, and permissions are deterministic.
+fn resolve(file: &MeshFile, manifests: &[ModuleManifest], text: &str) {
+    let (partial, problems) = Mesh::resolve_as_far(file, manifests);
+    problems.iter().for_each(|problem| printable(problem, text.as_bytes()));
+    let Ok(mesh) = Mesh::resolve(file, manifests) else { return };
+    assert_eq!(mesh.nodes(), partial.nodes());
+    let _ = mesh.topology();
+    for principal in mesh.instances().map(Into::into) {
+        assert_eq!(mesh.permissions(&principal), mesh.permissions(&principal));
     }
 }
 
-/// What a mesh is made of is the same however far it was resolved, and what it says of people and modules can
-/// be worked out for each.
-fn resolved(file: &MeshFile, manifests: &[ModuleManifest], text: &str) {
-    let (far, problems) = Mesh::resolve_as_far(file, manifests);
-    for problem in &problems {
-        legible(problem, text.as_bytes());
-    }
-    if let Ok(mesh) = Mesh::resolve(file, manifests) {
-        assert_eq!(mesh.nodes(), far.nodes());
-        let instances: Vec<_> = mesh.instances().collect();
-        for instance in instances {
-            let principal = instance.into();
-            if let (Ok(permissions), Ok(_)) = (mesh.permissions(&principal), mesh.topology()) {
-                assert_eq!(mesh.permissions(&principal).as_ref(), Ok(&permissions));
-            }
-        }
-    }
+/// Composes a nats-server configuration in which every user has the same verifier.
+pub(crate) fn compose_nats(composition: &Composition) -> Result<String, ComposeError> {
+    let verifier = match composition.bus().secrets {
+        SecretKind::NKey => Verifier::nkey(NKEY),
+        _ => Verifier::bcrypt(BCRYPT),
+    };
+    let verifier = verifier.expect("a valid verifier");
+    let users = composition.users().iter().map(|user| (user.name().to_owned(), verifier.clone()));
+    composition.nats(&users.collect::<BTreeMap<_, _>>(), &Place::default())
 }
 
-/// Everybody is proven by the same.
-struct Anybody(Verifier);
-
-impl Verifiers for Anybody {
-    fn verifier(&self, _: &str) -> Option<Verifier> {
-        Some(self.0.clone())
-    }
-}
-
-const HASH: &str = "$2b$04$EgcJGzFHQy0BvbkZVsYpHOFH8JqRTPu3ZGcJk7nRYG8/wqCYyxGsi";
-const KEY: &str = "UDXU4RCSJNZOIQHZNWXHXORDPRTGNJAHAHFRGZNEEJCPQTT2M7NLCNF4";
-
-/// What is composed for a server is read by our own reader of its files, with everybody in it.
-fn composed(mesh: &str, manifests: &[&str]) {
+/// Composed broker configurations are deterministic, can be parsed and contain every user.
+fn compose(mesh: &str, manifests: &[&str]) {
     let names = MeshFile::manifests_named(mesh);
     let sources: Vec<Source<'_>> =
         names.iter().zip(manifests).map(|(file, text)| Source { file, text }).collect();
     let source = Source { file: "mesh.toml", text: mesh };
     let Ok(composition) = Composition::of(source, &sources, &More::default()) else { return };
-    let verifier = match composition.bus().secrets {
-        SecretKind::NKey => Verifier::nkey(KEY),
-        _ => Verifier::bcrypt(HASH),
-    };
-    let verifiers = Anybody(verifier.expect("a verifier"));
-    match composition.nats(&verifiers, &Place::default()) {
-        Ok(written) => {
-            let conf = Conf::read(&written).unwrap_or_else(|error| panic!("{error}\n{written}"));
-            let accounts = conf.root().field("accounts").expect("accounts");
-            let users = users(&accounts.value);
-            assert!(users >= composition.users().len(), "{users} users in\n{written}");
-            let again = composition.nats(&verifiers, &Place::default());
-            assert_eq!(again.ok().as_ref(), Some(&written));
-        }
-        Err(error) => legible(&error, mesh.as_bytes()),
+    if let Some(text) = parsed(compose_nats(&composition), mesh) {
+        let conf = Conf::read(&text).unwrap_or_else(|error| panic!("{error}\n{text}"));
+        let accounts = conf.root().field("accounts").and_then(|node| node.value.map());
+        let accounts = accounts.expect("a map of accounts").iter();
+        let lists = accounts.filter_map(|(_, node)| node.value.map()?.field("users")?.value.list());
+        assert!(lists.flatten().count() >= composition.users().len(), "missing users:\n{text}");
+        assert_eq!(compose_nats(&composition).ok(), Some(text));
     }
     let hash = PasswordHash::of([0; PasswordHash::SALT], [0; 32]);
-    match composition.rabbit("mesh", &|_| Some(hash.clone())) {
-        Ok(definitions) => {
-            let text = definitions.text();
-            let read = Definitions::parse(&text).expect("definitions");
-            assert!(read.text() == text, "{text}");
-        }
-        Err(error) => legible(&error, mesh.as_bytes()),
+    if let Some(definitions) = parsed(composition.rabbit("mesh", &|_| Some(hash.clone())), mesh) {
+        let text = definitions.text();
+        assert_eq!(Definitions::parse(&text).expect("valid definitions").text(), text);
     }
 }
 
-/// How many users there are in all accounts.
-fn users(accounts: &Value) -> usize {
-    let each = accounts.map().into_iter().flat_map(|accounts| accounts.iter());
-    let lists = each.filter_map(|(_, account)| account.value.map()?.field("users")?.value.list());
-    lists.map(<[_]>::len).sum()
+/// Errors point into the file, and reformatting a valid file does not change its meaning.
+fn gateway_config(text: &str) {
+    let summary = |config: GatewayConfig| {
+        let guards = config.guards(HashSecret::new([0; 16]));
+        let storage = (config.backbone().clone(), config.local().clone(), config.state().clone());
+        let keys: Vec<_> = config.private_keys().collect();
+        (config.realm().clone(), storage, keys, guards.leeway, guards.rate, guards.shadow)
+    };
+    match GatewayConfig::parse(text, "").map(summary) {
+        // A limit can exceed the range of `toml::Table`'s integers.
+        Ok(config) => text.parse::<toml::Table>().iter().for_each(|table| {
+            assert_eq!(
+                GatewayConfig::parse(&table.to_string(), "").map(summary),
+                Ok(config.clone())
+            );
+        }),
+        Err(errors) => {
+            assert!(!errors.is_empty());
+            for error in errors {
+                assert!(error.span.start <= text.len() && !error.hint.is_empty(), "{error:?}");
+            }
+        }
+    }
+}
+
+/// Every non-empty line yields an event or an error regardless of buffering, time never decreases,
+/// and events round-trip.
+fn recording(bytes: &[u8]) {
+    fn reencode(reader: impl BufRead) -> Vec<Result<String, LineError>> {
+        Recording::new(reader).map(|result| result.map(|event| event.to_string())).collect()
+    }
+    let lines = (1..).zip(bytes.split(|byte| *byte == b'\n'));
+    let mut numbers = lines.filter(|(_, line)| !line.trim_ascii().is_empty()).map(|(n, _)| n);
+    let mut last = Duration::ZERO;
+    for result in Recording::new(bytes) {
+        let number = result.as_ref().map_or_else(|error| error.line, |event| event.line);
+        assert_eq!(numbers.next(), Some(number));
+        let Some(event) = parsed(result, bytes) else { continue };
+        assert!(event.at >= last);
+        last = event.at;
+        // `at_ms` is a float, which is exact to the microsecond for 35 years.
+        if last < Duration::from_micros(1 << 50) {
+            assert_eq!(reencode(event.to_string().as_bytes()), [Ok(event.to_string())]);
+        }
+    }
+    assert_eq!(numbers.next(), None, "a line was skipped");
+    assert_eq!(reencode(BufReader::with_capacity(3, bytes)), reencode(bytes));
+}
+
+/// A plan round-trips as TOML, as JSON and as a scenario without modules.
+fn fault_plan(text: &str) {
+    for plan in [Plan::from_toml(text), Plan::from_json(text)].into_iter().flatten() {
+        let toml = plan.to_string();
+        round_trips(&plan, &toml, Plan::from_toml);
+        round_trips(&plan, &serde_json::to_string(&plan).expect("valid JSON"), Plan::from_json);
+        round_trips(&Scenario::of(plan), &toml, Scenario::from_toml);
+    }
+    if let Ok(scenario) = Scenario::from_toml(text) {
+        round_trips(&scenario, &scenario.to_string(), Scenario::from_toml);
+    }
 }

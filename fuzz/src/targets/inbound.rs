@@ -1,3 +1,5 @@
+//! Sequences of messages, replies and timeouts at a gateway.
+
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,25 +14,16 @@ use mesh_federation::Seeded;
 use mesh_federation::edge::{Edge, EdgeConfig, Outgoing, Reaction, Replied};
 use serde_json::value::RawValue;
 
-/// What stands between two happenings of an input. No UTF-8 holds it.
-pub const CUT: u8 = 0xff;
+use super::SEPARATOR;
 
-/// Runs a gateway through an input: happenings between [`CUT`]s, the first byte of each saying which.
+/// Runs a gateway through the steps of `input`. It must publish only to its realm and the caller's
+/// mailbox, reply to each request exactly once and stay within its limits.
 ///
-/// | first byte modulo 8 | the rest is |
-/// |---|---|
-/// | 0, 1, 2 | a message in the MX, the legacy, the raw legacy mailbox |
-/// | 3 | the same, and nobody serves what it asks |
-/// | 4, 5 | a reply to the latest request, or to an earlier one |
-/// | 6 | nothing: a second passes |
-/// | 7 | nothing: an hour passes |
-///
-/// # Panics
-/// Where the gateway publishes anywhere but inside its realm and in the caller's mailbox, answers a
-/// request twice or not at all, or holds more than it may.
-pub fn inbound(input: &[u8]) {
-    let Ok(mut run) = Run::new() else { return };
-    for happening in input.split(|byte| *byte == CUT).take(64) {
+/// The first byte of a step selects: a message in one of the three mailboxes (0 to 2), a request
+/// without responders (3), a reply to the latest or an earlier request (4, 5), or a delay (6, 7).
+pub(super) fn inbound(input: &[u8]) {
+    let mut run = Run::new().expect("a valid configuration");
+    for happening in input.split(|byte| *byte == SEPARATOR).take(64) {
         let Some((what, rest)) = happening.split_first() else { continue };
         match what % 8 {
             0 => run.arrive(rest, MailboxKind::Mx(Shard(0)), None),

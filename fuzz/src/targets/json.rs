@@ -5,15 +5,11 @@ use mesh_core::mx::{principal_key, without_mx};
 use mesh_core::provision::{GrantRequest, Granted, Handover, WithdrawRequest};
 use serde::de::IgnoredAny;
 
-use super::check::inside;
+use super::check::{located, parsed};
 
 /// Any bytes as a JSON document.
-///
-/// # Panics
-/// Where ours takes or refuses what serde_json does not, beyond what it is strict about, or a value
-/// does not come back.
-pub fn json(input: &[u8]) {
-    let text = std::str::from_utf8(input).ok();
+pub(super) fn json(input: &[u8]) {
+    let text = str::from_utf8(input).ok();
     let theirs = text.is_some_and(|text| serde_json::from_str::<IgnoredAny>(text).is_ok());
     match RawJson::from_slice(input, usize::MAX) {
         Ok(value) => {
@@ -21,7 +17,7 @@ pub fn json(input: &[u8]) {
             taken(&value, text.unwrap_or_default());
         }
         Err(error) => {
-            inside(&error, error.offset, input);
+            located(&error, error.offset, input);
             let text = text.unwrap_or_default();
             match error.problem {
                 _ if !theirs => {}
@@ -32,7 +28,7 @@ pub fn json(input: &[u8]) {
         }
     }
     bounded(input);
-    provisioned(input);
+    provisioning(input);
 }
 
 fn taken(value: &RawJson<'_>, whole: &str) {
@@ -123,26 +119,20 @@ fn depth(text: &str) -> usize {
     most
 }
 
-/// The documents by which something is provided.
-fn provisioned(input: &[u8]) {
-    match GrantRequest::decode(input) {
-        Ok(read) => assert_eq!(GrantRequest::decode(read.encode().as_bytes()), Ok(read)),
-        Err(error) => super::check::legible(&error, input),
+/// Provisioning documents round-trip.
+fn provisioning(input: &[u8]) {
+    if let Some(request) = parsed(GrantRequest::decode(input), input) {
+        assert_eq!(GrantRequest::decode(request.encode().as_bytes()), Ok(request));
     }
-    match WithdrawRequest::decode(input) {
-        Ok(read) => assert_eq!(WithdrawRequest::decode(read.encode().as_bytes()), Ok(read)),
-        Err(error) => super::check::legible(&error, input),
+    if let Some(request) = parsed(WithdrawRequest::decode(input), input) {
+        assert_eq!(WithdrawRequest::decode(request.encode().as_bytes()), Ok(request));
     }
-    match Handover::decode(input) {
-        Ok(read) => assert_eq!(Handover::decode(read.encode().as_bytes()), Ok(read)),
-        Err(error) => super::check::legible(&error, input),
+    if let Some(handover) = parsed(Handover::decode(input), input) {
+        assert_eq!(Handover::decode(handover.encode().as_bytes()), Ok(handover));
     }
-    let promised = ["user", "password"];
-    match Granted::decode(input, &promised) {
-        Ok(read) => {
-            assert!(read.check(&promised).is_ok());
-            assert_eq!(Granted::decode(read.encode().as_bytes(), &promised), Ok(read));
-        }
-        Err(error) => super::check::legible(&error, input),
+    let fields = ["user", "password"];
+    if let Some(granted) = parsed(Granted::decode(input, &fields), input) {
+        assert!(granted.check(&fields).is_ok());
+        assert_eq!(Granted::decode(granted.encode().as_bytes(), &fields), Ok(granted));
     }
 }

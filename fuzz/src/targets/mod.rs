@@ -1,34 +1,26 @@
-//! A function for each target. All take any bytes, and panic where what must hold does not.
+//! The fuzz targets. Each accepts arbitrary bytes and panics if an invariant is violated.
 
 mod broker;
 mod check;
 mod conf;
 mod credentials;
 mod events;
-mod facades;
-mod files;
+pub(crate) mod files;
 mod frames;
-mod gateway;
 mod inbound;
 mod json;
 mod names;
-mod nats;
 mod realms;
 mod records;
-mod replays;
 mod subjects;
-mod trust;
+pub(crate) mod trust;
 
-pub use check::CUT;
-pub use facades::notices;
-pub use nats::{block, quoted};
-pub use trust::{Document, sealed};
+/// Separates the parts of an input. This byte never occurs in UTF-8.
+pub(crate) const SEPARATOR: u8 = 0xff;
 
-/// What a target is: its name, and what must hold.
-pub type Target = (&'static str, fn(&[u8]));
+type Target = (&'static str, fn(&[u8]));
 
-/// Every target.
-pub const ALL: &[Target] = &[
+pub(crate) const ALL: &[Target] = &[
     ("broker", broker::broker),
     ("conf", conf::conf),
     ("credentials", credentials::credentials),
@@ -44,11 +36,11 @@ pub const ALL: &[Target] = &[
     ("trust", trust::trust),
 ];
 
-/// Runs one.
+/// Runs the target `name` on `input`.
 ///
 /// # Panics
-/// Where what must hold does not, or there is no target of this name.
+/// Panics if an invariant is violated or the target does not exist.
 pub fn run(name: &str, input: &[u8]) {
     let target = ALL.iter().find(|(other, _)| *other == name);
-    target.expect("a target of this name").1(input);
+    target.expect("unknown fuzz target").1(input);
 }

@@ -7,8 +7,8 @@ use mesh_core::manifest::{EventPattern, ToolRef};
 use mesh_core::message::{HeaderName, HeaderValue, PublishId};
 use mesh_core::mx::escape;
 use mesh_core::name::{
-    CommandName, ConsumerName, EventName, InstanceName, ModuleName, NameError, NodeName,
-    PersonName, ProvisionName, SeatName, TokenId, ToolName, folded,
+    CommandName, ConsumerName, EventName, InstanceName, ModuleName, NodeName, PersonName,
+    ProvisionName, SeatName, TokenId, ToolName, folded,
 };
 use mesh_core::port::{QueueGroup, Reason};
 use mesh_core::store::{BucketName, StoreKey};
@@ -17,14 +17,10 @@ use mesh_core::time::Timestamp;
 use mesh_core::topology::{AmqpQueue, BucketAddress, ConsumerRef, SeatAddress, StreamName};
 use mesh_federation::lease::LeaseId;
 
-use super::check::{agrees, comes_back, inside, legible, texts};
+use super::check::{follows_rule, located, parsed, printable, round_trips, texts};
 
 /// Texts as names.
-///
-/// # Panics
-/// Where a name is taken that breaks its rule, is refused though it keeps it, or is written otherwise
-/// than it was read.
-pub fn names(input: &[u8]) {
+pub(super) fn names(input: &[u8]) {
     for text in texts(input).take(8) {
         labels(text);
         words(text);
@@ -47,10 +43,6 @@ fn is_word(text: &str) -> bool {
     text.is_ascii() && is_label(&folded) && !text.starts_with('_')
 }
 
-fn refused(error: &NameError, text: &str) {
-    inside(error, error.problem.offset(), text.as_bytes());
-}
-
 /// Names that would be mistaken for something else (protocol §1).
 const NO_MODULES: &str =
     "person enrol host builder controller dead answer ack echo js replay events gateway";
@@ -62,11 +54,11 @@ macro_rules! names {
     ($text:ident, $rule:expr; $($name:ident),*) => {$(
         let read = $name::new($text);
         if let Err(error) = &read {
-            refused(error, $text);
+            located(error, error.problem.offset(), $text.as_bytes());
         }
-        if let Some(name) = agrees($text, read, $rule, ToString::to_string) {
+        if let Some(name) = follows_rule($text, read, $rule) {
             let json = serde_json::to_string(&name).expect("a text");
-            comes_back(&name, &json, |json| serde_json::from_str::<$name>(json));
+            round_trips(&name, &json, |json| serde_json::from_str::<$name>(json));
         }
     )*};
 }
@@ -93,19 +85,16 @@ fn words(text: &str) {
 fn addresses(text: &str) {
     let reference = text.parse::<ToolRef>();
     if let Err(error) = &reference {
-        legible(error, text.as_bytes());
+        printable(error, text.as_bytes());
     }
     let parts = text.split_once('.');
     let is = parts.is_some_and(|(module, tool)| {
         ModuleName::new(module).is_ok() && ToolName::new(tool).is_ok()
     });
-    agrees(text, reference, is, ToString::to_string);
-    match EventPattern::new(text) {
-        Ok(pattern) => {
-            assert_eq!(pattern.as_str(), text);
-            assert!((1..=2).contains(&pattern.filters().len()));
-        }
-        Err(error) => legible(&error, text.as_bytes()),
+    follows_rule(text, reference, is);
+    if let Some(pattern) = parsed(EventPattern::new(text), text) {
+        assert_eq!(pattern.as_str(), text);
+        assert!((1..=2).contains(&pattern.filters().len()));
     }
     if let Some(principal) = Principal::from_amqp_user(text) {
         // Who owns the bus that is being left has no kind before its name.
@@ -146,12 +135,9 @@ fn addresses(text: &str) {
 fn short(text: &str) {
     macro_rules! kept {
         ($($kind:ident),*) => {$(
-            match $kind::new(text.to_owned()) {
-                Ok(read) => {
-                    assert_eq!(read.as_str(), text);
-                    assert!(!text.contains(['\r', '\n', '\0']), "{text:?} would break a line");
-                }
-                Err(error) => legible(&error, text.as_bytes()),
+            if let Some(value) = parsed($kind::new(text.to_owned()), text) {
+                assert_eq!(value.as_str(), text);
+                assert!(!text.contains(['\r', '\n', '\0']), "{text:?} would break a line");
             }
         )*};
     }
@@ -169,9 +155,8 @@ fn short(text: &str) {
 fn spelt(text: &str) {
     macro_rules! values {
         ($($kind:ty),*) => {$(
-            match text.parse::<$kind>() {
-                Ok(read) => comes_back(&read, &read.to_string(), str::parse::<$kind>),
-                Err(error) => legible(&error, text.as_bytes()),
+            if let Some(value) = parsed(text.parse::<$kind>(), text) {
+                round_trips(&value, &value.to_string(), str::parse::<$kind>);
             }
         )*};
     }
@@ -198,11 +183,11 @@ fn escaped(text: &str) {
     match escape::decode(text) {
         Ok(read) => assert_eq!(canonical.is_ok(), escape::encode(&read) == text),
         Err(error) => {
-            inside(&error, error.offset(), text.as_bytes());
+            located(&error, error.offset(), text.as_bytes());
             assert_eq!(canonical, Err(error));
         }
     }
     if let Err(error) = canonical {
-        inside(&error, error.offset(), text.as_bytes());
+        located(&error, error.offset(), text.as_bytes());
     }
 }

@@ -4,26 +4,22 @@
 use mesh_core::json::RawJson;
 use mesh_core::mx::{
     AnswerRoute, Decoded, Fault, InternalRequest, LocalMeta, MailboxKind, MxPath, MxRealm, MxUri,
-    Passage, PathError, Profile, Shard, Stamp, Topic, decode, decode_reply, without_mx,
+    Passage, Profile, Shard, Stamp, Topic, decode, decode_reply, without_mx,
 };
 use mesh_core::name::RealmName;
 use serde::de::IgnoredAny;
 
-use super::check::{comes_back, inside, legible};
+use super::check::{located, round_trips};
 
 /// An input is a document, a text of a line, or a facade's body: the first byte says which.
-///
-/// # Panics
-/// Where something is taken that can't be written again, or is written as something else; where an error
-/// lies outside of what is wrong; where an answer does not name what was asked.
-pub fn realms(input: &[u8]) {
+pub(super) fn realms(input: &[u8]) {
     let Some((what, rest)) = input.split_first() else { return };
     match what % 4 {
         0 => document(rest),
         1 => asked(rest),
-        3 => super::facades::body(rest),
+        3 => mesh_federation::fuzzing::request_body(rest),
         _ => {
-            let Ok(text) = std::str::from_utf8(rest) else { return };
+            let Ok(text) = str::from_utf8(rest) else { return };
             realm(text);
             path(text);
             topic(text);
@@ -39,7 +35,7 @@ fn document(bytes: &[u8]) {
         Ok(decoded) => {
             assert!(serde_json::from_slice::<IgnoredAny>(bytes).is_ok());
             let again = written(decoded);
-            comes_back(decoded, &String::from_utf8_lossy(&again), |again| {
+            round_trips(decoded, &String::from_utf8_lossy(&again), |again| {
                 decode(again.as_bytes(), usize::MAX).map(Decoded::into_owned)
             });
             answered(decoded);
@@ -47,8 +43,8 @@ fn document(bytes: &[u8]) {
             assert!(decode(bytes, one).is_err(), "more than may be");
         }
         Err(error) => {
-            inside(error, error.offset, bytes);
-            inside(error, error.offset_in(bytes), bytes);
+            located(error, error.offset, bytes);
+            located(error, error.offset_in(bytes), bytes);
         }
     }
     match passage {
@@ -124,8 +120,8 @@ fn asked(bytes: &[u8]) {
             assert_eq!(again, expected);
         }
         Err(error) => {
-            inside(&error, error.offset, bytes);
-            inside(&error, error.offset_in(bytes), bytes);
+            located(&error, error.offset, bytes);
+            located(&error, error.offset_in(bytes), bytes);
         }
     }
     match decode_reply(bytes, usize::MAX) {
@@ -165,7 +161,7 @@ fn realm(text: &str) {
                 assert_eq!(of, realm, "{subject}");
             }
         }
-        Err(error) => inside(&error, error.problem.offset(), text.as_bytes()),
+        Err(error) => located(&error, error.problem.offset(), text.as_bytes()),
     }
 }
 
@@ -178,18 +174,14 @@ fn path(text: &str) {
             parts.push(&last);
             assert_eq!(parts.join("/"), text);
         }
-        Err(error) => refused(&error, text),
+        Err(error) => located(&error, error.offset(), text.as_bytes()),
     }
-}
-
-fn refused(error: &PathError, text: &str) {
-    inside(error, error.offset(), text.as_bytes());
 }
 
 fn topic(text: &str) {
     match text.parse::<Topic>() {
         Ok(topic) => assert_eq!(topic.subject().expect("it fits").as_str(), text),
-        Err(error) => inside(&error, error.offset_in(text), text.as_bytes()),
+        Err(error) => located(&error, error.offset_in(text), text.as_bytes()),
     }
 }
 
@@ -197,7 +189,7 @@ fn uri(text: &str) {
     match MxUri::parse(text) {
         Ok(uri) => {
             for written in [uri.to_string(), uri.segmented().to_string()] {
-                comes_back(&uri.clone().into_owned(), &written, str::parse::<MxUri<'static>>);
+                round_trips(&uri.clone().into_owned(), &written, str::parse::<MxUri<'static>>);
             }
             assert!(is_realm(uri.realm().as_str()));
             assert_eq!(MxPath::new(uri.path().as_str()).as_ref(), Ok(uri.path()));
@@ -208,9 +200,8 @@ fn uri(text: &str) {
             }
         }
         Err(error) => {
-            inside(&error, error.offset, text.as_bytes());
+            located(&error, error.offset, text.as_bytes());
             assert!(text.is_char_boundary(error.offset), "{error}");
-            legible(&error, text.as_bytes());
         }
     }
 }

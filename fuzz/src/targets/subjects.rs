@@ -9,13 +9,10 @@ use mesh_core::topology::{
     InboxPurpose, MeshSubject, ReplyAddress,
 };
 
-use super::check::{inside, texts};
+use super::check::{located, texts};
 
 /// Texts as subjects, filters and bindings, all against all.
-///
-/// # Panics
-/// Where two ways to say what matches differ, or an address is not written as it was read.
-pub fn subjects(input: &[u8]) {
+pub(super) fn subjects(input: &[u8]) {
     let texts: Vec<&str> = texts(input).take(12).collect();
     let mut subjects = Vec::new();
     let mut filters = Vec::new();
@@ -67,7 +64,7 @@ fn read(
                     assert_eq!(read.as_str(), text);
                     $into.push(read);
                 }
-                Err(error) => inside(&error, error.problem.offset(), text.as_bytes()),
+                Err(error) => located(&error, error.problem.offset(), text.as_bytes()),
             }
         };
     }
@@ -121,7 +118,7 @@ fn means(subject: &Subject) {
             assert_eq!(MeshSubject::stream_of(subject), read.stream());
             assert_eq!(AmqpRoute::of(subject), read.to_amqp());
         }
-        Err(error) => inside(&error, error.offset().unwrap_or(0), subject.as_str().as_bytes()),
+        Err(error) => located(&error, error.offset().unwrap_or(0), subject.as_str().as_bytes()),
     }
     let route = AmqpRoute::of(subject);
     let key = Subject::new(route.key).expect("a key");
@@ -198,7 +195,7 @@ fn translated(binding: &BindingPattern) {
     match binding.to_filters() {
         Ok(filters) => assert!((1..=2).contains(&filters.len())),
         Err(refused) => {
-            inside(&refused, refused.offset, binding.as_str().as_bytes());
+            located(&refused, refused.offset, binding.as_str().as_bytes());
             let nearest = Filter::new(refused.nearest).expect("a filter");
             assert!(matches(&nearest, &refused.counter_example), "{binding}");
             assert!(!binds(binding, &refused.counter_example), "{binding}");
@@ -210,7 +207,7 @@ fn translated(binding: &BindingPattern) {
 fn travels(filter: &Filter, subjects: &[Subject]) {
     let back = BindingPattern::from_filter(filter);
     if let Err(refused) = &back {
-        inside(refused, refused.offset, filter.as_str().as_bytes());
+        located(refused, refused.offset, filter.as_str().as_bytes());
         let nearest = BindingPattern::new(&*refused.nearest).expect("a binding");
         assert!(binds(&nearest, &refused.counter_example), "{filter}");
         assert!(!matches(filter, &refused.counter_example), "{filter}");

@@ -1,69 +1,42 @@
 //! What another realm says of itself: where it is, its keys, and tokens that prove a message.
 
-use std::future::Future;
-use std::pin::pin;
+use std::collections::BTreeSet;
 use std::sync::LazyLock;
-use std::task::{Context, Poll, Waker};
 
+use futures_util::FutureExt as _;
 use mesh_core::json::RawJson;
 use mesh_core::mx::{Address, Decoded, Envelope, MsgType, MxPath, Party, decode};
 use mesh_core::name::RealmName;
 use mesh_core::time::Timestamp;
+use mesh_federation::discovery::{Document, EndpointKind};
 use mesh_federation::security::{Keys, MxSec, Refused, Signer, StaticKeys};
 
-pub use self::document::Document;
-use self::document::EndpointKind;
-use super::check::legible;
+use super::check::{parsed, printable};
 
-#[path = "../../../crates/federation/src/discovery/document.rs"]
-#[allow(dead_code, reason = "who serves one makes it")]
-mod document;
-
-/// The first byte says what the rest is.
-///
-/// # Panics
-/// Where what was read does not come back, a token proves more than the message that it was made for.
-pub fn trust(input: &[u8]) {
-    let Some((what, rest)) = input.split_first() else { return };
-    match what % 4 {
-        0 => says_where(rest),
-        3 => message(rest),
-        what => {
-            let Ok(text) = std::str::from_utf8(rest) else { return };
-            match what {
-                1 => keys(text),
-                _ => token(text),
-            }
-        }
+/// The first byte selects the parser.
+pub(super) fn trust(input: &[u8]) {
+    let Some((selector, rest)) = input.split_first() else { return };
+    match (selector % 4, str::from_utf8(rest)) {
+        (0, _) => discovery_document(rest),
+        (1, Ok(text)) => keys(text),
+        (2, Ok(text)) => token(text),
+        _ => message(rest),
     }
 }
 
-fn says_where(bytes: &[u8]) {
-    match Document::from_slice(bytes) {
-        Ok(document) => {
-            let again = Document::from_slice(document.to_json().as_bytes());
-            assert_eq!(again.as_ref(), Ok(&document));
-            assert!(document.endpoints(EndpointKind::Https).count() <= 256);
-            assert!(document.shards().len() <= 256 && document.profiles().len() <= 256);
-            if let Some(jwks) = document.jwks() {
-                keys(jwks);
-            }
-        }
-        Err(error) => legible(&error, bytes),
-    }
+fn discovery_document(bytes: &[u8]) {
+    let Some(document) = parsed(Document::from_slice(bytes), bytes) else { return };
+    assert_eq!(Document::from_slice(document.to_json().as_bytes()).as_ref(), Ok(&document));
+    assert!(document.endpoints(EndpointKind::Https).count() <= 256);
+    assert!(document.shards().len() <= 256 && document.profiles().len() <= 256);
+    document.jwks().into_iter().for_each(keys);
 }
 
 fn keys(text: &str) {
-    match Keys::from_jwks(text) {
-        Ok(keys) => {
-            let mut ids: Vec<&str> = keys.ids().collect();
-            assert!(ids.len() <= 32 && ids.iter().all(|id| (1..=128).contains(&id.len())));
-            ids.sort_unstable();
-            ids.dedup();
-            assert_eq!(ids.len(), keys.ids().count(), "one id, two keys");
-        }
-        Err(error) => legible(&error, text.as_bytes()),
-    }
+    let Some(keys) = parsed(Keys::from_jwks(text), text) else { return };
+    let ids: BTreeSet<&str> = keys.ids().collect();
+    assert!(ids.len() <= 32 && ids.iter().all(|id| (1..=128).contains(&id.len())));
+    assert_eq!(ids.len(), keys.ids().count(), "duplicate key ID");
 }
 
 /// RFC 8037, appendix A: everybody has the private half.
@@ -96,9 +69,10 @@ static PROVEN: LazyLock<Proven> = LazyLock::new(|| {
     Proven { envelope, guard: MxSec::new(acme, keys) }
 });
 
-/// The message of this file, sealed: for who makes inputs.
-pub fn sealed() -> Vec<u8> {
-    PROVEN.envelope.encode().expect("an envelope")
+/// Returns the signed envelope that the target expects.
+#[cfg(test)]
+pub(crate) fn signed_envelope() -> Envelope<'static> {
+    PROVEN.envelope.clone()
 }
 
 fn realm(name: &str) -> RealmName {
@@ -106,11 +80,7 @@ fn realm(name: &str) -> RealmName {
 }
 
 fn proves(envelope: &Envelope<'_>) -> Result<(), Refused> {
-    let mut proving = pin!(PROVEN.guard.prove(envelope, NOW));
-    match proving.as_mut().poll(&mut Context::from_waker(Waker::noop())) {
-        Poll::Ready(proven) => proven,
-        Poll::Pending => panic!("keys that are there are waited for"),
-    }
+    PROVEN.guard.prove(envelope, NOW).now_or_never().expect("static keys are always ready")
 }
 
 /// Of all texts one alone proves the message.
@@ -120,20 +90,12 @@ fn token(text: &str) {
     envelope.auth = Some(RawJson::string(text));
     match proves(&envelope) {
         Ok(()) => assert_eq!(envelope.auth, PROVEN.envelope.auth),
-        Err(refused) => legible(&refused.as_str(), text.as_bytes()),
+        Err(refused) => printable(&refused.as_str(), text.as_bytes()),
     }
-    if let Ok(auth) = RawJson::new(text) {
-        envelope.auth = Some(auth);
-        if proves(&envelope).is_ok() {
-            let read = |envelope: &Envelope<'_>| {
-                envelope
-                    .auth
-                    .as_ref()
-                    .and_then(|auth| auth.as_string())
-                    .map(|text| text.into_owned())
-            };
-            assert_eq!(read(&envelope), read(&PROVEN.envelope));
-        }
+    envelope.auth = RawJson::new(text).ok();
+    if proves(&envelope).is_ok() {
+        let expected = PROVEN.envelope.auth.as_ref().and_then(RawJson::as_string);
+        assert_eq!(envelope.auth.as_ref().and_then(RawJson::as_string), expected);
     }
 }
 

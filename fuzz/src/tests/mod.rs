@@ -3,7 +3,6 @@
 mod regressions;
 mod seeds;
 
-use std::error::Error;
 use std::fs;
 use std::path::PathBuf;
 
@@ -14,44 +13,38 @@ use proptest::test_runner::{Config, TestRunner};
 
 use crate::targets;
 
-/// A seed as it is, damaged, or joined to another; or any bytes.
-fn input(seeds: &[Vec<u8>]) -> impl Strategy<Value = Vec<u8>> + use<> {
-    let seed = || select(seeds.to_vec());
-    let two = (seed(), mutated_bytes(seed()));
-    prop_oneof![
-        6 => mutated_bytes(seed()),
-        2 => two.prop_map(|(one, other)| [one, other].join(&targets::CUT)),
-        1 => prop::collection::vec(any::<u8>(), 0..64),
-    ]
-}
+type Result<T = ()> = std::result::Result<T, Box<dyn std::error::Error>>;
 
-/// Every seed of a target, and so many inputs made of them.
-fn holds(target: &str, cases: u32) -> Result<(), Box<dyn Error>> {
+/// Runs `target` on its seeds and on `cases` generated inputs, or ten times as many in the full tier.
+fn check(target: &str, cases: u32) -> Result {
     let seeds = seeds::of(target)?;
-    for seed in &seeds {
-        targets::run(target, seed);
-    }
-    let usual = Config::default();
-    let config = Config { cases: usual.cases.max(cases), failure_persistence: None, ..usual };
-    let mut runner = TestRunner::new(config);
-    runner.run(&input(&seeds), |input| {
+    seeds.iter().for_each(|seed| targets::run(target, seed));
+    let seed = select(seeds);
+    let joined = (seed.clone(), mutated_bytes(seed.clone()));
+    let inputs = prop_oneof![
+        6 => mutated_bytes(seed),
+        2 => joined.prop_map(|(first, second)| [first, second].join(&targets::SEPARATOR)),
+        1 => prop::collection::vec(any::<u8>(), 0..64),
+    ];
+    let cases = mesh_tests::by_tier(cases, 10 * cases);
+    let config = Config { cases, failure_persistence: None, ..Config::default() };
+    Ok(TestRunner::new(config).run(&inputs, |input| {
         targets::run(target, &input);
         Ok(())
-    })?;
-    Ok(())
+    })?)
 }
 
 macro_rules! targets {
     ($($name:ident: $cases:literal),* $(,)?) => {
         $(#[test]
-        fn $name() -> Result<(), Box<dyn Error>> {
-            holds(stringify!($name), $cases)
+        fn $name() -> Result {
+            check(stringify!($name), $cases)
         })*
 
         #[test]
-        fn there_is_a_test_for_every_target() {
+        fn every_target_has_a_test() {
             let tested = [$(stringify!($name)),*];
-            assert_eq!(tested.to_vec(), targets::ALL.iter().map(|(name, _)| *name).collect::<Vec<_>>());
+            assert!(targets::ALL.iter().map(|(name, _)| *name).eq(tested));
         }
     };
 }
@@ -74,7 +67,7 @@ targets! {
 
 /// Checks that the seeds are deterministic, and writes them to `MESH_FUZZ_CORPUS` if it is set.
 #[test]
-fn write_seed_corpus() -> Result<(), Box<dyn Error>> {
+fn write_seed_corpus() -> Result {
     let folder = std::env::var_os("MESH_FUZZ_CORPUS").map(PathBuf::from);
     for (target, _) in targets::ALL {
         let seeds = seeds::of(target)?;

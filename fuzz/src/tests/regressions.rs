@@ -34,7 +34,7 @@ fn a_header_that_came_without_its_escapes_may_be_too_long_to_send_on() {
     for name in ["x-schema", "x-other"] {
         let text = format!("{event} x-time:2026-01-01T00:00:00Z {name}:{}", "é".repeat(2_731));
         let parts: Vec<&[u8]> = text.split(' ').map(str::as_bytes).collect();
-        targets::run("events", &parts.join(&targets::CUT));
+        targets::run("events", &parts.join(&targets::SEPARATOR));
     }
 }
 
@@ -44,6 +44,6 @@ fn an_events_id_may_outgrow_the_brokers_by_its_escapes() {
     for spaces in [83, 84] {
         let text = format!("{event} x-event-id:a{}b", "%20".repeat(spaces));
         let parts: Vec<&[u8]> = text.split(' ').map(str::as_bytes).collect();
-        targets::run("events", &parts.join(&targets::CUT));
+        targets::run("events", &parts.join(&targets::SEPARATOR));
     }
 }

@@ -31,6 +31,9 @@
 mod encryption;
 mod error;
 mod files;
+#[cfg(feature = "fuzzing")]
+#[doc(hidden)]
+pub mod fuzzing;
 mod mint;
 mod record;
 mod rotation;

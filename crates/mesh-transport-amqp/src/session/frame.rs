@@ -8,6 +8,9 @@
 //! - A frame that is queued concurrently with `channel.close-ok` can be sent after it, which makes
 //!   the broker close the connection. Such frames are dropped.
 
+#[cfg(feature = "fuzzing")]
+pub mod fuzzing;
+
 use std::collections::{HashMap, HashSet};
 use std::io;
 use std::pin::Pin;

@@ -5,7 +5,7 @@
 //! supervisor opens a new one.
 
 mod connection;
-mod frame;
+pub(crate) mod frame;
 mod publisher;
 mod status;
 

@@ -5,7 +5,7 @@ use mesh_core::message::Headers;
 use crate::convert::append_header;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub(super) enum HeaderBlockError {
+pub(crate) enum HeaderBlockError {
     #[error("headers do not start with the line NATS/1.0")]
     Version,
     #[error("header line without `:` at offset {offset}")]
@@ -15,7 +15,7 @@ pub(super) enum HeaderBlockError {
 }
 
 /// Parses a header block, preserving order. Skips headers that are reserved for the broker or invalid.
-pub(super) fn parse(block: &[u8]) -> Result<Headers, HeaderBlockError> {
+pub(crate) fn parse(block: &[u8]) -> Result<Headers, HeaderBlockError> {
     let (version, mut rest) = split_line(block);
     if version.trim_ascii_end() != b"NATS/1.0" {
         return Err(HeaderBlockError::Version);

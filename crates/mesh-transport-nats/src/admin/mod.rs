@@ -1,7 +1,7 @@
 //! The [`Administration`] port on the JetStream API.
 
 mod api;
-mod header_block;
+pub(crate) mod header_block;
 mod reconcile;
 mod settings;
 #[cfg(test)]

@@ -1,19 +1,31 @@
-//! What a publisher writes, and what the broker says of it, as the client's own writer has it.
+//! Seeds for AMQP frames, NATS header blocks and NATS errors.
 
-use amq_protocol::protocol::basic::{AMQPProperties, gen_properties};
-use amq_protocol::protocol::connection::{Close, gen_close};
-use amq_protocol::types::{AMQPValue, FieldArray, FieldTable};
+use lapin::protocol::basic::{AMQPProperties, gen_properties};
+use lapin::types::{AMQPValue, FieldTable};
 
-use super::{Seeds, kind};
+use super::{Seeds, tagged};
 
 pub(super) fn frames() -> Seeds {
-    let mut seeds = Vec::new();
-    for depth in 0..24 {
+    // `basic.deliver` with valid and invalid UTF-8, and `connection.close`.
+    let methods: [&[u8]; 5] = [
+        b"\0\x3c\0\x3c\x03tag\0\0\0\0\0\0\0\x09\0\x0bmesh.events\x09mail.sent",
+        b"\0\x3c\0\x3c\x02\xc3\xa9\0\0\0\0\0\0\0\x09\0\x01\xfe\x01\xff",
+        b"\0\x0a\0\x32\0\xc8\x02ok\0\0\0\0",
+        b"\0\x0a\0\x32\x01\x40\x06forced\0\0\0\0",
+        b"\0\x0a\0\x32\x02\x1d\x08internal\0\0\0\0",
+    ];
+    let mut seeds = Vec::from(methods.map(|method| tagged(1, method)));
+    let mut nested = AMQPValue::LongString("end".into());
+    for depth in 0..24_u64 {
         let mut table = FieldTable::default();
-        table.insert("deep".into(), nested(depth));
+        table.insert("nested".into(), nested.clone());
         table.insert("n".into(), AMQPValue::LongLongInt(7));
         table.insert("x-event-id".into(), AMQPValue::LongString("e-1".into()));
         table.insert("x-delivery-count".into(), AMQPValue::LongInt(2));
+        nested = match depth % 2 {
+            0 => AMQPValue::FieldArray(vec![nested].into()),
+            _ => AMQPValue::FieldTable(table.clone()),
+        };
         let properties = AMQPProperties::default()
             .with_content_type("application/json".into())
             .with_reply_to("reply.n1.mail".into())
@@ -21,51 +33,34 @@ pub(super) fn frames() -> Seeds {
             .with_correlation_id("c-1".into())
             .with_timestamp(depth)
             .with_user_id("n1.mail".into());
-        let (bytes, _) = gen_properties(&properties)(Vec::new().into())?.into_inner();
-        let before = [0, 60, 0, 0, 0, 0, 0, 0, 0, 0, 0, 3];
-        seeds.push(kind(0, [&before[..], &bytes].concat()));
+        let prefix = vec![0, 60, 0, 0, 0, 0, 0, 0, 0, 0, 0, 3];
+        seeds.push(tagged(0, gen_properties(&properties)(prefix.into())?.into_inner().0));
     }
-    let words: [[&[u8]; 3]; 3] =
-        [[b"tag", b"mesh.events", b"mail.sent"], [b"", b"", b"\xff"], [b"\xc3\xa9", b"\xfe", b"a"]];
-    for [consumer, exchange, key] in words {
-        let short = |text: &[u8]| [&[u8::try_from(text.len()).unwrap_or(0)], text].concat();
-        let tag = [0, 0, 0, 0, 0, 0, 0, 9, 0];
-        let all = [&[0, 60, 0, 60], &short(consumer)[..], &tag, &short(exchange), &short(key)];
-        seeds.push(kind(1, all.concat()));
+    // Each payload between a heartbeat and a body frame, with a different read size.
+    for (index, seed) in (0_u8..).zip(seeds.clone()) {
+        let middle = frame(if seed[0] == 0 { 2 } else { 1 }, &seed[1..]);
+        seeds.push([vec![2, index * 8], frame(8, b""), middle, frame(3, b"a")].concat());
     }
-    for reply_code in [200, 320, 541] {
-        let close = Close { reply_code, reply_text: "forced".into(), class_id: 0, method_id: 0 };
-        let (bytes, _) = gen_close(&close)(vec![0, 10].into())?.into_inner();
-        assert!(bytes.starts_with(&[0, 10, 0, 50]));
-        seeds.push(kind(1, bytes));
+
+    for headers in ["", "Nats-Msg-Id: 1\r\na:\tb \r\n", "x-event-id: e-1\r\nA: é\r\nA: b:c\r\n"] {
+        seeds.push(tagged(3, format!("NATS/1.0\r\n{headers}\r\n")));
     }
-    // Each of these in a stream, which comes and is read in pieces of other sizes.
-    for (piece, seed) in (0_u8..).zip(seeds.clone()) {
-        let looked = frame(if seed[0] == 0 { 2 } else { 1 }, &seed[1..])?;
-        let sizes = vec![piece * 8, 255 - piece * 8];
-        seeds.push(kind(2, [sizes, frame(8, b"")?, looked, frame(3, b"abc")?].concat()));
+    for name in [r#""mesh.events.mail.sent""#, r#""a\"\\\n\x1bé\u202e\U000e0001""#] {
+        let actions = [
+            format!("Publish to {name}"),
+            format!("Publish with Reply of {name}"),
+            format!("Subscription to {name} using queue {name}"),
+            format!("Subscription to {name} (sid \"7\")"),
+        ];
+        seeds
+            .extend(actions.map(|action| tagged(4, format!("Permissions Violation for {action}"))));
     }
+    let errors = ["Invalid Subject", "Stale Connection", "User Authentication Revoked"];
+    seeds.extend(errors.map(|text| tagged(4, text)));
     Ok(seeds)
 }
 
-fn frame(kind: u8, payload: &[u8]) -> Result<Vec<u8>, std::num::TryFromIntError> {
-    let size = u32::try_from(payload.len())?.to_be_bytes();
-    Ok([&[kind, 0, 1], &size[..], payload, &[0xce]].concat())
-}
-
-/// Arrays and tables in each other.
-fn nested(depth: u64) -> AMQPValue {
-    if depth == 0 {
-        return AMQPValue::LongString("end".into());
-    }
-    let inner = nested(depth - 1);
-    if depth.is_multiple_of(2) {
-        let mut table = FieldTable::default();
-        table.insert("in".into(), inner);
-        AMQPValue::FieldTable(table)
-    } else {
-        let mut array = FieldArray::default();
-        array.push(inner);
-        AMQPValue::FieldArray(array)
-    }
+fn frame(kind: u8, payload: &[u8]) -> Vec<u8> {
+    let size = u32::try_from(payload.len()).expect("a small payload").to_be_bytes();
+    [&[kind, 0, 1], &size[..], payload, &[0xce]].concat()
 }

@@ -8,17 +8,17 @@ use mesh_core::topology::{
 use mesh_testkit::strategies as any;
 use proptest::prelude::*;
 
-use super::made;
-use crate::targets::CUT;
+use super::sample;
+use crate::targets::SEPARATOR;
 
 /// Texts, a few to an input.
 fn together(texts: impl IntoIterator<Item = String>) -> Vec<Vec<u8>> {
     let texts: Vec<Vec<u8>> = texts.into_iter().map(String::into_bytes).collect();
-    texts.chunks(3).map(|texts| texts.join(&CUT)).collect()
+    texts.chunks(3).map(|texts| texts.join(&SEPARATOR)).collect()
 }
 
 fn shown<T: ToString + std::fmt::Debug>(count: usize, of: impl Strategy<Value = T>) -> Vec<String> {
-    made(count, of).iter().map(ToString::to_string).collect()
+    sample(count, of).iter().map(ToString::to_string).collect()
 }
 
 pub(super) fn names() -> Vec<Vec<u8>> {
@@ -34,11 +34,11 @@ pub(super) fn names() -> Vec<Vec<u8>> {
         shown(9, any::timestamp()),
         shown(6, any::queue_group()),
         shown(6, any::text(0..=20)),
-        made(9, any::principal()).iter().map(Principal::amqp_user).collect(),
-        made(6, any::fingerprint_spelt()).into_iter().map(|(_, text)| text).collect(),
-        made(6, any::header_name()).iter().map(|name| name.as_str().to_owned()).collect(),
-        made(6, any::header_value()).iter().map(|value| value.as_str().to_owned()).collect(),
-        made(9, (any::principal(), any::filter()))
+        sample(9, any::principal()).iter().map(Principal::amqp_user).collect(),
+        sample(6, any::fingerprint_spelt()).into_iter().map(|(_, text)| text).collect(),
+        sample(6, any::header_name()).iter().map(|name| name.as_str().to_owned()).collect(),
+        sample(6, any::header_value()).iter().map(|value| value.as_str().to_owned()).collect(),
+        sample(9, (any::principal(), any::filter()))
             .iter()
             .map(|(who, filter)| AmqpQueue::of_subscription(&who.amqp_user(), filter).name)
             .collect(),
@@ -64,16 +64,9 @@ pub(super) fn names() -> Vec<Vec<u8>> {
 pub(super) fn subjects() -> Vec<Vec<u8>> {
     let few = (any::few_subjects(), any::few_filters(), any::few_bindings());
     let wide = (any::subject(), any::filter(), any::binding_pattern());
-    let few =
-        made(30, few).into_iter().map(|(s, f, b)| [s.to_string(), f.to_string(), b.to_string()]);
-    let wide =
-        made(12, wide).into_iter().map(|(s, f, b)| [s.to_string(), f.to_string(), b.to_string()]);
-    let mut seeds: Vec<_> = few.chain(wide).map(|texts| texts.join("\u{0}").into_bytes()).collect();
-    for seed in &mut seeds {
-        seed.iter_mut().filter(|byte| **byte == 0).for_each(|byte| *byte = CUT);
-    }
-    seeds.extend(together(addresses()));
-    seeds
+    let triples = sample(30, few).into_iter().chain(sample(12, wide));
+    let texts = triples.flat_map(|(s, f, b)| [s.to_string(), f.to_string(), b.to_string()]);
+    together(texts.chain(addresses()))
 }
 
 /// A subject of each shape, and the addresses of each kind.
@@ -101,14 +94,14 @@ fn addresses() -> Vec<String> {
     ];
     let mut texts: Vec<String> = shapes.map(str::to_owned).to_vec();
     let kinds = AdvisoryKind::ALL;
-    for (index, consumer) in made(8, any::consumer_ref()).into_iter().enumerate() {
+    for (index, consumer) in sample(8, any::consumer_ref()).into_iter().enumerate() {
         texts.push(DeliverySubject::of(consumer.clone()).to_subject().to_string());
         let filters = AckAddress::filters(&consumer);
         texts.extend(filters.map(|filter| filter.to_string().replace('*', "7").replace('>', "x")));
         texts.push(Advisory { kind: kinds[index % 2], consumer }.to_subject().to_string());
     }
     let responder = ModuleName::new("vault").map_or(Responder::Controller, Responder::Module);
-    for owner in made(8, any::principal()) {
+    for owner in sample(8, any::principal()) {
         let inbox = Inbox::of(&owner);
         texts.push(inbox.reply(&responder, 7).to_string());
         texts.push(inbox.confirmation(8).to_string());
