@@ -13,7 +13,7 @@ use tokio::sync::Notify;
 
 const PATIENCE: Duration = Duration::from_secs(60);
 
-async fn until(broker: &Broker, what: &str, is: impl Fn(&Health) -> bool) -> Health {
+async fn until(broker: &Broker, what: &str, is: impl Fn(&Health) -> bool + Send + Sync) -> Health {
     let look = async {
         loop {
             let health = broker.health();

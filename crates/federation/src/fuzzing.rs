@@ -50,7 +50,7 @@ fn subscribe(body: &RawJson<'_>, remote: &Remote) {
         "leaseMs": request.lease.map(|duration| duration.as_millis()),
     });
     let again = RawJson::from_serialize(&again).expect("valid JSON");
-    assert_eq!(parse_subscribe(&realm, remote, &again), Ok(request));
+    assert_eq!(parse_subscribe(&realm, remote, &again).as_ref(), Ok(&request));
 }
 
 /// Only a local caller can look up the sessions of a principal other than its own.

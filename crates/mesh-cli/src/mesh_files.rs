@@ -84,7 +84,6 @@ impl MeshFiles {
 pub(crate) struct RefusedManifest {
     /// Whose, as far as that can be told.
     pub(crate) module: Option<String>,
-    pub(crate) file: String,
     /// What is wrong with it.
     pub(crate) problems: Vec<String>,
 }
@@ -98,7 +97,6 @@ impl MeshFiles {
             .iter()
             .map(|refused| RefusedManifest {
                 module: refused.module.clone(),
-                file: refused.file.clone(),
                 problems: refused.problems.iter().map(ToString::to_string).collect(),
             })
             .collect();
@@ -110,10 +108,7 @@ impl MeshFiles {
             let problems = vec![problem.to_string()];
             match all.iter_mut().find(|refused| refused.module == module) {
                 Some(refused) => refused.problems = problems,
-                None => {
-                    let file = problem.file.to_string();
-                    all.push(RefusedManifest { module, file, problems });
-                }
+                None => all.push(RefusedManifest { module, problems }),
             }
         }
         all

@@ -42,7 +42,8 @@ mod storm;
 #[cfg(feature = "simulator")]
 mod world;
 
-#[cfg(all(test, feature = "simulator"))]
+#[cfg(test)]
+#[cfg(feature = "simulator")]
 mod tests;
 
 #[cfg(feature = "simulator")]

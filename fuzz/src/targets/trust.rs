@@ -90,7 +90,7 @@ fn token(text: &str) {
     envelope.auth = Some(RawJson::string(text));
     match proves(&envelope) {
         Ok(()) => assert_eq!(envelope.auth, PROVEN.envelope.auth),
-        Err(refused) => printable(&refused.as_str(), text.as_bytes()),
+        Err(refused) => printable(&refused, text.as_bytes()),
     }
     envelope.auth = RawJson::new(text).ok();
     if proves(&envelope).is_ok() {

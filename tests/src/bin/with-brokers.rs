@@ -21,7 +21,8 @@ async fn main() -> ExitCode {
 }
 
 async fn run() -> Result<ExitCode, Box<dyn Error>> {
-    let mut arguments = env::args_os().skip(1).peekable();
+    let arguments: Vec<_> = env::args_os().skip(1).collect();
+    let mut arguments = arguments.into_iter().peekable();
     let oldest = arguments.next_if(|argument| argument == "--oldest").is_some();
     let program = arguments.next().ok_or("usage: with-brokers [--oldest] COMMAND...")?;
 

@@ -383,6 +383,7 @@ async fn partition_holds_deliveries_until_ack_wait(harness: &dyn Harness) {
     assert!(fixture.now() - start >= ACK_WAIT);
 }
 
+#[expect(clippy::future_not_send, reason = "runs on a current-thread runtime")]
 async fn outage_affects_new_connections(harness: &dyn Harness) {
     let fixture = Fixture::new(harness, []).await;
     let partition = || fixture.faults.partition(&filter("mail.*"), TIMEOUT);

@@ -296,7 +296,10 @@ impl SupervisedBus {
         self.report(|report| report.file == Some(Digest::of(config))).await
     }
 
-    pub(crate) async fn report(&self, matches: impl Fn(&ReloadReport) -> bool) -> ReloadReport {
+    pub(crate) async fn report(
+        &self,
+        matches: impl Fn(&ReloadReport) -> bool + Send + Sync,
+    ) -> ReloadReport {
         eventually(async || self.settings.dir.report().unwrap().filter(&matches)).await
     }
 

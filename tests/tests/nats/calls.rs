@@ -78,7 +78,7 @@ async fn timed_out_requests_leave_no_state_and_late_replies_are_counted() {
         let error = caller.request(&subject, Duration::from_millis(20)).await.unwrap_err();
         assert_eq!(error.kind(), ErrorKind::TimedOut, "{error}");
     };
-    stream::iter(0..3000).for_each_concurrent(100, |number| time_out(number)).await;
+    stream::iter(0..3000).for_each_concurrent(100, time_out).await;
     assert_eq!(caller.counter("pending"), 0);
 
     for _ in 0..100 {

@@ -47,11 +47,7 @@ async fn run_with_faults(
             fault().await;
         }
     };
-    tokio::join!(
-        stream::iter(0..events).for_each_concurrent(128, |id| append(id)),
-        consuming,
-        injecting
-    );
+    tokio::join!(stream::iter(0..events).for_each_concurrent(128, append), consuming, injecting);
     assert_eq!(stored(consumer).await, events);
 }
 

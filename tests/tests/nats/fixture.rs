@@ -358,7 +358,7 @@ impl Client {
         let (transport, requests) = (self.transport(), self.requests().unwrap());
         let first_use = format!("first.use.{}", rand::random::<u64>());
         let publish = PublishOptions { timeout, ..PublishOptions::default() };
-        let checked = PublishOptions { require_receiver: true, ..publish.clone() };
+        let checked = PublishOptions { require_receiver: true, ..publish };
         let subscribe = SubscribeOptions { timeout, ..SubscribeOptions::default() };
         let serve = ServeOptions { timeout, ..ServeOptions::default() };
         let consume = ConsumeOptions { timeout, ..ConsumeOptions::default() };

@@ -35,7 +35,7 @@ async fn assert_denials_match(
             "{subject}"
         );
     };
-    stream::iter(0..CALLS).for_each_concurrent(300, |number| check(number)).await;
+    stream::iter(0..CALLS).for_each_concurrent(300, check).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -171,7 +171,7 @@ async fn outcomes_do_not_depend_on_the_task_budget() {
         ("mesh.tools.good.here", "mesh.tools.good.x", "mesh.tools.bad.x");
     let _subscription = client.subscribe(present).await.unwrap();
     let checked = |subject| {
-        let options = PublishOptions { require_receiver: true, timeout: TIMEOUT, ..<_>::default() };
+        let options = PublishOptions { require_receiver: true, timeout: TIMEOUT };
         client.transport().publish(message(subject, ""), options)
     };
     for budget in 1..30 {

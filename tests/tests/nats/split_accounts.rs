@@ -520,7 +520,7 @@ async fn modules_use_only_permitted_subscriptions_and_their_own_inboxes() {
         .await
         .unwrap();
     let evil = module(&mesh, "evil.n1", &["svc.made"]).await;
-    let (sender, mut handled) = tokio::sync::mpsc::unbounded_channel();
+    let (sender, mut handled) = unbounded_channel();
     let handler = move |_| {
         sender.send(()).unwrap();
         async { Ok(()) }

@@ -167,6 +167,7 @@ impl Journal {
     }
 
     /// Waits until `condition` holds. The module must keep running.
+    #[expect(clippy::future_not_send, reason = "an `AsyncFn` future cannot be bound by `Send`")]
     async fn wait(&mut self, module: &mut Module, condition: impl AsyncFn(&Self) -> bool) {
         wait(async {
             while !condition(self).await {

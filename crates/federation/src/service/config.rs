@@ -562,10 +562,6 @@ impl ConfigFile {
 
     /// Builds the rules that can change while the gateway runs.
     pub(super) fn rules(&self, async_guards: &[StagedGuard]) -> EdgeRules {
-        let mut rules = EdgeRules::default();
-        rules.leeway = self.policy.leeway.unwrap_or_default();
-        rules.rate = self.rate_limits();
-        rules.policy = Some(Arc::new(PathPolicy::new(self)));
         let standard_stage = |name: &StageName| match name {
             StageName::Expiry => Some(Stage::Expiry),
             StageName::Replay => Some(Stage::Replay),
@@ -574,13 +570,18 @@ impl ConfigFile {
             // This stage has only an asynchronous guard.
             StageName::Security => None,
         };
-        rules.shadow = self.shadow.iter().filter_map(standard_stage).collect();
         let with_mode = |(stage, guard): &StagedGuard| {
             let mode = if self.shadow.contains(stage) { Mode::Shadow } else { Mode::Enforce };
             (mode, Arc::clone(guard))
         };
-        rules.waiting = async_guards.iter().map(with_mode).collect();
-        rules
+        EdgeRules {
+            leeway: self.policy.leeway.unwrap_or_default(),
+            rate: self.rate_limits(),
+            policy: Some(Arc::new(PathPolicy::new(self))),
+            waiting: async_guards.iter().map(with_mode).collect(),
+            shadow: self.shadow.iter().filter_map(standard_stage).collect(),
+            ..EdgeRules::default()
+        }
     }
 
     fn rate_limits(&self) -> RateLimits {

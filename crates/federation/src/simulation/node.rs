@@ -175,11 +175,11 @@ impl World {
                 "no responders"
             }
             Reaction::Ask(request) => {
-                local = Some(request.message.clone());
+                local = Some(request.message);
                 "request accepted"
             }
             Reaction::Tell(event) => {
-                (local, expects_reply) = (Some(event.message.clone()), false);
+                (local, expects_reply) = (Some(event.message), false);
                 "event accepted"
             }
             Reaction::Settle(reply) => {

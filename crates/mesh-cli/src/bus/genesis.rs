@@ -177,7 +177,7 @@ async fn retire_one(
             .await;
     match &result {
         Ok(_) => {
-            report.unmanaged.retain(|resource| resource.object != Held::Consumer(consumer.clone()))
+            report.unmanaged.retain(|resource| resource.object != Held::Consumer(consumer.clone()));
         }
         Err(RetireError::Transport(error)) => report.error = Some(error.clone().into()),
         Err(_) => {}
@@ -241,7 +241,7 @@ impl fmt::Display for Output {
         for Retired { consumer, discarded, error } in &self.retired {
             match error {
                 Some(error) => {
-                    writeln!(f, "{ERROR}kept{ERROR:#} {consumer}: {}", Printable(error))?
+                    writeln!(f, "{ERROR}kept{ERROR:#} {consumer}: {}", Printable(error))?;
                 }
                 None => writeln!(
                     f,

@@ -113,7 +113,7 @@ impl Server {
                     "save its directory if it held data, then run `mesh bus genesis`",
                 )),
                 Ok(Health::Unhealthy(error)) => {
-                    alarms.push(Alarm::new(error, "check the server's log"))
+                    alarms.push(Alarm::new(error, "check the server's log"));
                 }
                 _ => {}
             }

@@ -288,7 +288,7 @@ pub(super) fn revoke(args: &Revoke, shell: &mut Shell) -> Result<Exit, Failure> 
     let on_wait = |holder: &str| {
         shell.note(&format!(
             "waiting up to {REVOKE_LOCK_TIMEOUT:?} for the store, which is locked by {holder}"
-        ))
+        ));
     };
     let mut store = SecretStore::open_with_timeout(
         &args.store.store,
@@ -319,7 +319,7 @@ pub(super) fn revoke(args: &Revoke, shell: &mut Shell) -> Result<Exit, Failure> 
     if let Some(dir) = dir {
         let removal = dir.remove_users(&users)?;
         // Without a record, the next compose would generate a new secret for these users.
-        for user in removal.removed.iter().filter(|user| unknown.remove(user)) {
+        for user in removal.removed.iter().filter(|user| unknown.remove(*user)) {
             store.force_revoke(user, now())?;
         }
         report.reverted = removal.reverted;
@@ -360,7 +360,7 @@ pub(super) fn restore(args: &Restore, shell: &mut Shell) -> Result<Exit, Failure
             Some(_) if !listed.contains(&user) => report.skip(&user, "it is not in the mesh files"),
             Some(_) if !has_verifier => report.skip(&user, "no verifier is stored"),
             Some(node) if !store.is_restorable_with(&user, node) => {
-                report.skip(&user, "it was revoked by name")
+                report.skip(&user, "it was revoked by name");
             }
             _ => users.push(user),
         }

@@ -102,12 +102,12 @@ pub(crate) fn run(args: &Compose, shell: &mut Shell) -> Result<Exit, Failure> {
     let new_users = args.new_users(&mesh, &store, !recipients.is_empty())?;
     let endpoint =
         (!new_users.is_empty()).then(|| args.credential.endpoint(mesh.bus(), dir)).transpose()?;
-    let names = || new_users.iter().map(|new| &new.name);
+    let names: Vec<_> = new_users.iter().map(|new| new.name.clone()).collect();
     if !is_preview && !args.rebind_store {
         store.check_mesh(&files.file)?;
     }
     if let Some(bus) = &bus {
-        bus.check_writable(&stale_users(&store, names().chain(store.absent(&files.file))))?;
+        bus.check_writable(&stale_users(&store, names.iter().chain(store.absent(&files.file))))?;
     }
 
     let mut secrets = Vec::new();
@@ -125,7 +125,7 @@ pub(crate) fn run(args: &Compose, shell: &mut Shell) -> Result<Exit, Failure> {
     let digest = Digest::of(&text);
     let (changed, applied) = if let Some(bus) = &bus {
         let changed = bus.write(&text)?;
-        bus.remove_from_fallback(&stale_users(&store, names()))?;
+        bus.remove_from_fallback(&stale_users(&store, names.iter()))?;
         (changed, Some(wait_for_reload(bus, digest, RELOAD_TIMEOUT)?))
     } else {
         if !dir.as_os_str().is_empty() {

@@ -224,7 +224,7 @@ fn patterns(filter: &Filter, is_binding: bool) -> Vec<Explanation> {
     let text = filter.as_str();
     let mut explanations = vec![if is_binding { binding(text) } else { nats_filter(filter) }];
     if let Some(pattern) = EventPattern::new(text).ok().filter(|_| !text.starts_with("mesh.")) {
-        let filters = pattern.filters().into_iter().map(|filter| format!("mesh.events.{filter}"));
+        let filters = pattern.filters().iter().map(|filter| format!("mesh.events.{filter}"));
         let explanation = Explanation::new("event-pattern", "event pattern in a manifest");
         explanations.push(explanation.list("nats_filters", filters));
     }

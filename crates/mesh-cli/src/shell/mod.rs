@@ -83,13 +83,6 @@ impl Failure {
         Self { at: Some(location.to_string()), ..self }
     }
 
-    /// Adds another hint.
-    #[must_use]
-    pub(crate) fn or(mut self, hint: impl Into<String>) -> Self {
-        self.hints.push(hint.into());
-        self
-    }
-
     /// Reports a failed write to stdout.
     #[expect(clippy::needless_pass_by_value, reason = "passed to `map_err`")]
     pub(crate) fn unwritten(error: io::Error) -> Self {

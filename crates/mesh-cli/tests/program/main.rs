@@ -25,8 +25,6 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 
-use mesh_core::manifest::{Mesh, MeshFile, ModuleManifest};
-
 const README: &str = include_str!("../../README.md");
 
 /// The program, with nothing in its environment that would change what it prints.
@@ -89,15 +87,4 @@ impl Drop for Folder {
     fn drop(&mut self) {
         drop(fs::remove_dir_all(&self.0));
     }
-}
-
-/// Returns the mesh in the `example` directory.
-fn example() -> Mesh {
-    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("example");
-    let read = |name: &str| fs::read_to_string(folder.join(name)).unwrap();
-    let file = MeshFile::parse("mesh.toml", &read("mesh.toml")).unwrap();
-    let manifests = file.assignments.iter().map(|assignment| {
-        ModuleManifest::parse(&assignment.manifest, &read(&assignment.manifest)).unwrap()
-    });
-    Mesh::resolve(&file, &manifests.collect::<Vec<_>>()).unwrap()
 }

@@ -99,7 +99,7 @@ fn store_holds_verifiers_but_no_secrets() {
         assert!(secret.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte)));
         match store.active(name).unwrap() {
             StoredVerifier::Bcrypt(hash) => {
-                assert!(bcrypt::verify(secret, hash).unwrap() && login == name)
+                assert!(bcrypt::verify(secret, hash).unwrap() && login == name);
             }
             StoredVerifier::NKey(public) => {
                 assert_eq!(nkeys::KeyPair::from_seed(secret).unwrap().public_key(), *public);
@@ -193,7 +193,7 @@ fn corrupt_records_block_minting_but_not_forced_revocation() {
     let (root, target) = (store.path().to_owned(), dir.path().join("target"));
     let file = |name: &str| root.join(format!("{name}.json"));
     let edit = |name: &str, from: &str, to: &str| {
-        fs::write(file(name), fs::read_to_string(file(name)).unwrap().replace(from, to)).unwrap()
+        fs::write(file(name), fs::read_to_string(file(name)).unwrap().replace(from, to)).unwrap();
     };
     edit("cut.n1", "\n", "");
     edit("empty.n1", "\"revoked\"", "\"live\"");

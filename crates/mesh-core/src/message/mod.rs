@@ -198,7 +198,7 @@ impl Message {
     /// Checks the rules that all transports enforce before sending.
     ///
     /// # Errors
-
+    /// Returns the first [`MessageProblem`] found.
     pub fn check(&self, limits: &Limits) -> Result<(), MessageProblem> {
         let found = self.payload().len();
         if found > limits.max_payload {

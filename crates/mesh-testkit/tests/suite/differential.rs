@@ -183,9 +183,10 @@ const MODEL: &[&str] = &[
 ];
 
 /// Asserts that `check` fails for each defect within 1,000 generated inputs.
+#[expect(clippy::needless_pass_by_value, reason = "a closure")]
 fn assert_detected<T: Debug>(
     defects: &[&'static str],
-    strategy: impl Strategy<Value = Vec<T>>,
+    strategy: &impl Strategy<Value = Vec<T>>,
     check: impl AsyncFn(&Reference, &[T]) -> Result<(), Difference>,
 ) {
     let mut missed = defects.to_vec();
@@ -204,18 +205,18 @@ fn assert_detected<T: Debug>(
 
 #[test]
 fn model_detects_defects() {
-    assert_detected(MODEL, operations(60), async |broker, all| model::check(broker, all).await);
+    assert_detected(MODEL, &operations(60), async |broker, all| model::check(broker, all).await);
 }
 
 #[test]
 #[ignore = "full tier"]
 fn full_tier_comparison_detects_defects() {
     let other = Reference::honest();
-    assert_detected(DURABLE, steps(40), async |broker, all| compare(&other, broker, all).await);
-    assert_detected(LAPSING, lapsing_steps(40), async |broker, all| {
+    assert_detected(DURABLE, &steps(40), async |broker, all| compare(&other, broker, all).await);
+    assert_detected(LAPSING, &lapsing_steps(40), async |broker, all| {
         compare(&other, broker, all).await
     });
-    assert_detected(LIVE, live_steps(40), async |broker, all| {
+    assert_detected(LIVE, &live_steps(40), async |broker, all| {
         compare_live(&other, broker, all).await
     });
 }

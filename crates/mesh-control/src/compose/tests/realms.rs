@@ -8,8 +8,8 @@ use mesh_core::permissions::Rule;
 
 use super::*;
 
-const FILE: &str = include_str!("../../../../docs/federation-mesh.toml");
-const BY_HAND: &str = include_str!("../../../../docs/federation-server.conf");
+const FILE: &str = include_str!("../../../../../docs/federation-mesh.toml");
+const BY_HAND: &str = include_str!("../../../../../docs/federation-server.conf");
 
 /// Returns the expected publish and subscribe permissions of each user.
 fn expected_permissions() -> BTreeMap<&'static str, [BTreeSet<String>; 2]> {
