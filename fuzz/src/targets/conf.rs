@@ -2,7 +2,7 @@
 
 use mesh_control::conf::{Conf, Map, Value};
 
-use super::printable;
+use super::check::printable;
 
 /// A text as a server's file.
 pub(super) fn conf(input: &[u8]) {
