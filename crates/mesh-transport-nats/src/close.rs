@@ -1,6 +1,7 @@
 //! Graceful shutdown.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use mesh_core::port::{CloseReport, Operation};
@@ -31,7 +32,6 @@ async fn run(shared: Arc<Shared>, consumers: Arc<Consumers>, deadline: Instant) 
         return CloseReport::default();
     }
     let before = line.accepted().ended();
-    let first_session = line.session_now();
     let consumers = consumers.list();
     let mut released = 0;
     for consumer in &consumers {
@@ -51,8 +51,7 @@ async fn run(shared: Arc<Shared>, consumers: Arc<Consumers>, deadline: Instant) 
     if let Some(session) = line.drain(deadline).await {
         let _ = session.barrier(Operation::Close, deadline).await;
     }
-    let last_session = line.close();
-    if let Some(session) = &last_session {
+    if let Some(session) = line.close() {
         session.pending.end(&closed(Operation::Close));
     }
     let _ = timeout(GRACE_PERIOD, line.accepted().idle()).await;
@@ -60,9 +59,7 @@ async fn run(shared: Arc<Shared>, consumers: Arc<Consumers>, deadline: Instant) 
     let Tally { brought: finished, mut lost } = line.accepted().tally().since(before);
     let acks: u64 = consumers.iter().map(|consumer| consumer.unconfirmed()).sum();
     lost += acks.saturating_sub(released);
-    let mut sessions: Vec<_> = first_session.into_iter().chain(last_session).collect();
-    sessions.dedup_by_key(|session| session.id);
-    lost += sessions.iter().map(|session| session.pending.unconfirmed()).sum::<u64>();
+    lost += shared.counters.unconfirmed.load(Ordering::Relaxed);
     if lost > 0 {
         tracing::warn!(lost, "the connection closed before the server confirmed all messages");
     }

@@ -37,7 +37,7 @@ pub(crate) struct Shared {
     pub(crate) append_window: Semaphore,
     /// The streams that have acknowledged a publish on this connection.
     pub(crate) known_streams: Mutex<BTreeSet<StreamName>>,
-    counters: Arc<Counters>,
+    pub(crate) counters: Arc<Counters>,
 }
 
 impl Shared {

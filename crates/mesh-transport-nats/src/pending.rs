@@ -9,6 +9,7 @@ use std::collections::{HashSet, VecDeque};
 use std::pin::Pin;
 use std::sync::{Arc, Weak};
 use std::task::{Context, Poll, ready};
+use std::time::Duration;
 
 use async_nats::{Message, Subject};
 use mesh_core::port::{Call, ErrorKind, Operation, ReceiveError, TransportError};
@@ -24,6 +25,10 @@ use crate::server_error::Denial;
 const MAX_ALLOWED: usize = 4096;
 /// Number of recent replies for which a denial can be reported to the responder.
 const MAX_REPLIES: usize = 4096;
+/// Messages sent without waiting for the server share a barrier. It starts after this many messages
+/// or after [`BARRIER_INTERVAL`].
+const MESSAGES_PER_BARRIER: u64 = 32;
+const BARRIER_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A random operation ID. For a request, it is also the last token of the reply subject.
 pub(crate) type Key = u128;
@@ -94,8 +99,8 @@ pub(crate) struct SentReply {
 pub(crate) struct Batch {
     keys: Vec<Key>,
     permits: Vec<OwnedSemaphorePermit>,
-    /// The value of `State::sent` when the barrier started.
-    sent: u64,
+    /// Number of messages sent without waiting for the server.
+    pub(crate) messages: u64,
 }
 
 #[derive(Default)]
@@ -107,9 +112,6 @@ struct State {
     /// Subjects on which the server has accepted a publish in this session.
     allowed: HashSet<Box<str>>,
     replies: VecDeque<SentReply>,
-    /// Number of messages sent without waiting for the server, and how many a barrier has covered.
-    sent: u64,
-    confirmed: u64,
 }
 
 #[derive(Default)]
@@ -155,10 +157,10 @@ impl Pending {
     /// Waits until a barrier is requested and returns the operations that it will cover.
     pub(crate) async fn next_batch(&self) -> Batch {
         loop {
-            self.barrier_requested.notified().await;
+            let _ = tokio::time::timeout(BARRIER_INTERVAL, self.barrier_requested.notified()).await;
             let mut state = self.state.lock();
             if !state.next_batch.permits.is_empty() {
-                return Batch { sent: state.sent, ..std::mem::take(&mut state.next_batch) };
+                return std::mem::take(&mut state.next_batch);
             }
         }
     }
@@ -166,7 +168,6 @@ impl Pending {
     /// Completes the operations of a batch that have not already failed.
     pub(crate) fn complete(&self, batch: Batch) {
         let mut state = self.state.lock();
-        state.confirmed = batch.sent;
         for key in batch.keys {
             if let Some(entry) = state.entries.remove(&key) {
                 let _ = entry.sender.send(Ok(None));
@@ -247,20 +248,25 @@ impl Pending {
         state.allowed.insert(subject.into());
     }
 
-    /// Records a message that is sent without waiting for the server.
-    pub(crate) fn record_unconfirmed(&self, reply: Option<SentReply>) {
+    /// Records a reply so that its denial can be reported. Must be called before the reply is sent.
+    pub(crate) fn record_reply(&self, reply: SentReply) {
         let mut state = self.state.lock();
-        state.sent += 1;
-        state.replies.extend(reply);
+        state.replies.push_back(reply);
         if state.replies.len() > MAX_REPLIES {
             state.replies.pop_front();
         }
     }
 
-    /// Returns the number of messages sent without waiting since the last completed barrier.
-    pub(crate) fn unconfirmed(&self) -> u64 {
-        let state = self.state.lock();
-        state.sent - state.confirmed
+    /// Adds a message that was sent without waiting to the next barrier, which releases `permit`.
+    pub(crate) fn record_unconfirmed(&self, permit: OwnedSemaphorePermit) {
+        let mut state = self.state.lock();
+        if !self.has_ended() {
+            state.next_batch.permits.push(permit);
+            state.next_batch.messages += 1;
+            if state.next_batch.messages == MESSAGES_PER_BARRIER {
+                self.barrier_requested.notify_one();
+            }
+        }
     }
 
     /// Returns the number of calls that wait for the server.

@@ -30,7 +30,7 @@ const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Publishes a core NATS message.
 ///
 /// The first publish to a subject in a session waits for the server, so that a missing permission
-/// fails the call. Later publishes return once they are queued.
+/// fails the call. Later publishes return once they are queued, unless `options.confirm` is set.
 pub(crate) async fn publish(
     shared: &Shared,
     message: &Message,
@@ -49,12 +49,10 @@ pub(crate) async fn publish(
         let reserved_reply = message.reply.as_deref().is_some_and(is_reserved);
         if options.require_receiver {
             session.publish_to_subscriber(message, deadline).await
-        } else if reserved_reply || !session.pending.is_allowed(subject) {
+        } else if options.confirm || reserved_reply || !session.pending.is_allowed(subject) {
             session.publish_confirmed(message, deadline).await
         } else {
-            session.send(operation, message, deadline).await?;
-            session.pending.record_unconfirmed(None);
-            Ok(())
+            session.send_unconfirmed(operation, message, None, deadline).await
         }
     };
     in_flight.end(publishing.await)

@@ -101,11 +101,9 @@ impl Answer for Replier {
             let message = convert::to_nats(&message);
             let deadline = deadline(handle.options.connect_timeout);
             let session = handle.line.session_for(operation, &message.subject, deadline).await?;
-            // Recorded first, because the denial can arrive before `send` returns.
             let reply =
                 SentReply { reply_subject: message.subject.clone(), request_subject, calls };
-            session.pending.record_unconfirmed(Some(reply));
-            session.send(operation, message, deadline).await
+            session.send_unconfirmed(operation, message, Some(reply), deadline).await
         };
         in_flight.end(sending.await)
     }

@@ -38,7 +38,7 @@ use tokio::time::{Instant, timeout, timeout_at};
 use crate::dial::dial;
 use crate::error::{error, publish_error, sanitize, subscribe_error};
 use crate::options::NatsOptions;
-use crate::pending::{Key, Kind, Outcome, Pending, Registration};
+use crate::pending::{Key, Kind, Outcome, Pending, Registration, SentReply};
 use crate::server_error::{Denial, ServerError};
 use crate::target::Target;
 
@@ -53,6 +53,8 @@ pub(crate) struct Counters {
     late_responses: AtomicU64,
     /// Denials that matched no pending operation.
     unmatched_denials: AtomicU64,
+    /// Publishes and replies that no barrier has covered, including those of lost sessions.
+    pub(crate) unconfirmed: AtomicU64,
 }
 
 /// A subscription that the server has accepted.
@@ -128,6 +130,29 @@ impl Session {
         let subject = message.subject.clone();
         with_deadline(operation, &subject, deadline, self.enqueue(operation, &subject, message))
             .await
+    }
+
+    /// Queues a publish or a reply, and leaves its confirmation to a later barrier. Waits only if
+    /// [`MAX_AWAITING_BARRIER`] operations are unconfirmed.
+    pub(crate) async fn send_unconfirmed(
+        &self,
+        operation: Operation,
+        message: OutboundMessage,
+        reply: Option<SentReply>,
+        deadline: Instant,
+    ) -> Result<(), TransportError> {
+        let subject = message.subject.clone();
+        with_deadline(operation, &subject, deadline, async {
+            let permit = self.barrier_permit(operation).await?;
+            if let Some(reply) = reply {
+                self.pending.record_reply(reply);
+            }
+            self.enqueue(operation, &subject, message).await?;
+            self.events.counters.unconfirmed.fetch_add(1, Ordering::Relaxed);
+            self.pending.record_unconfirmed(permit);
+            Ok(())
+        })
+        .await
     }
 
     /// Publishes a message and waits until the server has accepted or denied it.
@@ -472,6 +497,7 @@ impl Events {
                 }
                 // A "no responders" status sent before the rejection is already in the inbox channel.
                 let _ = unconstrained(poll_fn(|context| Poll::Ready(dispatch(context)))).await;
+                self.counters.unconfirmed.fetch_sub(batch.messages, Ordering::Relaxed);
                 self.pending.complete(batch);
             }
         };

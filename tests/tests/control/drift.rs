@@ -232,7 +232,14 @@ fn every_policy_has_a_case() {
 async fn drift_is_handled_by_policy_and_loses_no_message() {
     let (bus, topology) = (TestBus::empty().await, topology());
     let shop = bus.connect("shop.n1").await;
+    let mut covered = Vec::new();
     for (object, field, change, outcome, changes) in CASES {
+        // The default tier runs one case for each kind of resource and outcome.
+        let class = (ResourceKind::of(object), *outcome);
+        if mesh_tests::by_tier(true, false) && covered.contains(&class) {
+            continue;
+        }
+        covered.push(class);
         let (case, changes) =
             (format!("{object} {changes}"), serde_json::from_str(changes).unwrap());
         bus.delete_streams().await;

@@ -23,10 +23,11 @@ fn signal(pid: Option<u32>, signal: &str) {
 
 #[tokio::test]
 async fn reload_adds_and_removes_users_without_a_restart() {
-    let mut bus = SupervisedBus::started(with_user(&layout(), "old")).await;
+    let base = layout();
+    let mut bus = SupervisedBus::started(with_user(&base, "old")).await;
     let (before, mut old, mut shop) =
         (bus.varz().await, bus.login("old").await, bus.login("shop.n1").await);
-    bus.layout = layout();
+    bus.layout = base;
     let config = bus.add_user("new");
     let (report, after) = (bus.apply(&config).await, bus.varz().await);
     assert_eq!(

@@ -7,8 +7,7 @@ use mesh_federation::lease::{FederationFacade, FederationOptions};
 use mesh_federation::{Call, RemoteError};
 use mesh_tests::servers::nats::MeshServer;
 use serde_json::{Value, json};
-use std::env;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::{Command, Stdio};
 use tempfile::TempDir;
 use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader, Lines};
@@ -23,16 +22,7 @@ const GREET: &str = "matrix://acme.com/shop/desk.accepts.greet";
 
 /// Returns a command that runs `tests/interop/foreign.py`.
 pub(crate) fn python(verb: &str) -> Command {
-    let interpreter = env::var_os("MESH_INTEROP_PYTHON").filter(|path| !path.is_empty());
-    let interpreter = interpreter.map(PathBuf::from).or_else(|| {
-        let binary = env::current_exe().ok()?;
-        let mut candidates = binary.ancestors().map(|dir| dir.join("tools/interop/bin/python"));
-        candidates.find(|path| path.is_file())
-    });
-    let mut command = Command::new(
-        interpreter
-            .expect("no Python with nats-py: run `cargo xtask test` or set MESH_INTEROP_PYTHON"),
-    );
+    let mut command = Command::new(mesh_tests::servers::install::find_python().unwrap());
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("interop/foreign.py");
     command.env("PYTHONDONTWRITEBYTECODE", "1").env("PYTHONUTF8", "1").arg(script).arg(verb);
     command

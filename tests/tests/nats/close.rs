@@ -93,6 +93,42 @@ async fn close_without_a_response_reports_unconfirmed_messages() {
 }
 
 #[tokio::test]
+async fn unconfirmed_publishes_are_bounded_and_reported_after_a_reconnect() {
+    let fixture = Fixture::start().await;
+    let (proxy, client) =
+        fixture.connect_proxied(NatsOptions { ping_interval: NEVER, ..options() }).await;
+    client.publish(TOOL, "confirmed").await.unwrap();
+
+    proxy.stall(Direction::ToServer);
+    for _ in 0..100 {
+        client.publish(TOOL, "lost").await.unwrap();
+    }
+    let options = PublishOptions { timeout: Duration::from_millis(50), ..<_>::default() };
+    let blocked = client.transport().publish(message(TOOL, "blocked"), options).await;
+    assert_eq!(blocked.unwrap_err().kind(), ErrorKind::TimedOut);
+
+    let disconnect = async {
+        proxy.cut().await;
+        proxy.resume();
+    };
+    client.reconnect_after(disconnect).await;
+    client.flush().await;
+    assert_eq!(client.close().await.lost, 100);
+}
+
+#[tokio::test]
+async fn confirmed_publish_fails_if_the_server_does_not_receive_it() {
+    let fixture = Fixture::start().await;
+    let (proxy, client) = fixture.connect_proxied(options()).await;
+    client.publish(TOOL, "first use").await.unwrap();
+    proxy.stall(Direction::ToServer);
+    let options =
+        PublishOptions { confirm: true, timeout: Duration::from_millis(50), ..<_>::default() };
+    let result = client.transport().publish(message(TOOL, "lost"), options).await;
+    assert_eq!(result.unwrap_err().kind(), ErrorKind::TimedOut);
+}
+
+#[tokio::test]
 async fn close_while_disconnected_waits_only_for_pending_calls() {
     let fixture = Fixture::start().await;
     let (idle, busy) = (fixture.connect("mail").await, fixture.connect("crm").await);

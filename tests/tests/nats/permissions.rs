@@ -171,7 +171,7 @@ async fn outcomes_do_not_depend_on_the_task_budget() {
         ("mesh.tools.good.here", "mesh.tools.good.x", "mesh.tools.bad.x");
     let _subscription = client.subscribe(present).await.unwrap();
     let checked = |subject| {
-        let options = PublishOptions { require_receiver: true, timeout: TIMEOUT };
+        let options = PublishOptions { require_receiver: true, timeout: TIMEOUT, ..<_>::default() };
         client.transport().publish(message(subject, ""), options)
     };
     for budget in 1..30 {

@@ -35,7 +35,7 @@ pub(crate) enum Server {
     },
     /// The split layout, with the extra users `tap-bus` and `tap-edge` that may read everything.
     Nats(Box<MeshServer>),
-    /// A virtual host on the shared node, reached through a proxy.
+    /// A virtual host on the shared node, and the proxy through which `mail` reaches it.
     Amqp(Fixture, Proxy),
 }
 
@@ -115,7 +115,8 @@ impl Backend {
             }
             Server::Nats(server) => server.credential(&format!("{module}.{node}")).unwrap(),
             Server::Amqp(fixture, proxy) => {
-                fixture.credential_at(&format!("{node}.{module}"), proxy.address())
+                let address = if module == "mail" { proxy.address() } else { fixture.address };
+                fixture.credential_at(&format!("{node}.{module}"), address)
             }
         }
     }

@@ -315,7 +315,7 @@ impl Shared {
     }
 
     async fn publish_local(&self, message: Message) -> Result<(), TransportError> {
-        self.local.transport().publish(message, PublishOptions::default()).await
+        self.local.transport().publish(message, PublishOptions::confirmed()).await
     }
 
     fn status(&self) -> EdgeStatus {
@@ -664,7 +664,7 @@ impl Shared {
                 Ok(message) => message,
                 Err(error) => break error.to_string(),
             };
-            let Err(error) = backbone.publish(message, PublishOptions::default()).await else {
+            let Err(error) = backbone.publish(message, PublishOptions::confirmed()).await else {
                 return increment(&self.edge.counters.sent);
             };
             if error.kind() == ErrorKind::TooLarge && !replaced {

@@ -279,7 +279,8 @@ impl SinkSender {
         let message = event.message(&self.random.id(), clock.now(), self.sign.as_deref())?;
         let deadline = clock.monotonic().saturating_add(self.limits.retry);
         let mut attempt = 0;
-        while let Err(error) = transport.publish(message.clone(), PublishOptions::default()).await {
+        while let Err(error) = transport.publish(message.clone(), PublishOptions::confirmed()).await
+        {
             let retryable = error.may_retry() || error.kind() == ErrorKind::Disconnected;
             let delay = BACKOFF.longest(attempt);
             if !retryable || clock.monotonic().saturating_add(delay) >= deadline {

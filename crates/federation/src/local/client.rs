@@ -210,7 +210,7 @@ impl LocalRequestReplyClient {
                 subscription = Some(transport.subscribe(reply_to.into(), one).await?);
             }
             let require_receiver = transport.capabilities().has(Capability::ReceiverCheck);
-            let publish = PublishOptions { require_receiver, timeout };
+            let publish = PublishOptions { require_receiver, confirm: true, timeout };
             transport.publish(message, publish).await.map_err(|error| match error.kind() {
                 ErrorKind::NoResponders => LocalError::NoResponders { subject },
                 _ => error.into(),

@@ -209,7 +209,7 @@ impl ComponentHost {
     /// Fails if `path` is not a valid `emits` path or publishing fails.
     pub async fn emit(&self, path: &MxPath<'_>, body: &RawJson<'_>) -> Result<(), HostError> {
         let message = Message::new(self.topic(path, Plane::Emits)?, body.as_str().to_owned());
-        Ok(self.0.local.transport().publish(message, PublishOptions::default()).await?)
+        Ok(self.0.local.transport().publish(message, PublishOptions::confirmed()).await?)
     }
 
     fn topic(&self, path: &MxPath<'_>, expected: Plane) -> Result<Subject, HostError> {

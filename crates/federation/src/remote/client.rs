@@ -330,7 +330,7 @@ impl RealmClient {
             let topic = Topic::internal(self.realm(), uri.path())?;
             let message = Message::new(topic, body.as_str().to_owned());
             let local = self.0.host.local().transport();
-            return Ok(local.publish(message, PublishOptions::default()).await?);
+            return Ok(local.publish(message, PublishOptions::confirmed()).await?);
         }
         let (mut envelope, profile) = self.envelope(MsgType::Evt, uri, body, options);
         if profile == Profile::Legacy {

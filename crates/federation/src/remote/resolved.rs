@@ -122,7 +122,7 @@ impl ResolvedClient {
         };
         let transport = self.backbone.transport();
         let require_receiver = transport.capabilities().has(Capability::ReceiverCheck);
-        let options = PublishOptions { require_receiver, timeout };
+        let options = PublishOptions { require_receiver, confirm: true, timeout };
         match transport.publish(Message::new(mailbox.subject(&realm), bytes), options).await {
             Ok(()) => Ok(count(&counters.backbone, Sent::Backbone)),
             Err(error) if error.kind() == ErrorKind::TimedOut => {

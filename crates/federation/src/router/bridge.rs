@@ -321,7 +321,7 @@ impl LinkSender {
         };
         let transport = self.backbone.transport();
         let require_receiver = transport.capabilities().has(Capability::ReceiverCheck);
-        let options = PublishOptions { require_receiver, timeout };
+        let options = PublishOptions { require_receiver, confirm: true, timeout };
         let publish = transport.publish(Message::new(subject.clone(), bytes), options);
         limited(&**self.backbone.clock(), timeout, publish).await.unwrap_or_else(|| {
             Err(TransportError::new(ErrorKind::TimedOut, Operation::Publish).about(&subject))

@@ -129,7 +129,7 @@ impl SessionsFacade {
         };
         let now = self.backbone.clock().now();
         let message = event.message(&self.random.id(), now, self.sign.as_deref())?;
-        Ok(self.backbone.transport().publish(message, PublishOptions::default()).await?)
+        Ok(self.backbone.transport().publish(message, PublishOptions::confirmed()).await?)
     }
 }
 

@@ -28,12 +28,15 @@ use crate::shell::{Answer, Exit, Failure, Shell, private};
 
 const AFTER_HELP: &str = "\
 A new server for the mesh:
+  mesh bus certificate bus/tls
   mesh bus adopt --prepare --dir bus
+  mesh perm compose --store secrets --out bus --credentials credentials
   mesh bus run --dir bus
   mesh bus genesis --credential controller.json
   mesh bus adopt --dir bus --credential controller.json
 
 A shared server with its configuration in DIR and its monitoring port at 127.0.0.1:8222:
+  mesh perm compose --store secrets --out unused.conf --credentials credentials --url URL --certificate FILE
   mesh bus adopt --prepare --dir DIR --into 127.0.0.1:8222 --store secrets
   (the owner adds the printed include line and reloads the server)
   mesh bus adopt --dir DIR --into 127.0.0.1:8222 --credential controller.json
@@ -168,6 +171,10 @@ impl<'a> Adoption<'a> {
         if self.args.into.is_none() {
             self.output.findings = adoption::check_new_server(bus, &self.args.dir);
             self.output.next = vec![
+                format!(
+                    "mesh perm compose --store STORE --out {} --credentials DIR",
+                    self.args.dir.display()
+                ),
                 format!("mesh bus run --dir {}", self.args.dir.display()),
                 format!(
                     "mesh bus genesis --mesh {} --credential CONTROLLER",
@@ -283,6 +290,8 @@ impl<'a> Adoption<'a> {
     }
 
     async fn claim(&mut self) -> Result<(), Failure> {
+        // A missing argument is reported before the server is contacted.
+        self.args.controller.credential()?;
         self.check_server().await?;
         if self.output.seat.is_none() && self.output.findings.is_empty() {
             let claim = serde_json::to_string(&self.claim).map_err(seat_failure)?;

@@ -90,7 +90,7 @@ fn unchanged_check_allows_traffic_and_reports_each_change() {
     assert_eq!(check(&closed("Revoked")), ["connection 4 of \"shop\" was closed: Revoked"]);
     for (expected, pointer, value) in [
         ("restarted", "/server/server_id", json!("NB")),
-        ("account SHOP was removed", "/accounts", json!([])),
+        ("account SHOP was removed", "/accounts", json!(["$SYS", "$G"])),
         ("ORDERS was removed", "/streams", json!({})),
         ("ORDERS was removed", "/streams/SHOP/0/created", json!("tuesday")),
         ("ORDERS was reconfigured", "/streams/SHOP/0/config", json!({ "sealed": true })),

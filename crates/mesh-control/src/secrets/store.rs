@@ -263,8 +263,13 @@ impl SecretStore {
         let was_active = old.state.is_active();
         let mut record = Record { revoked_with: node.cloned(), ..old.with_state(State::Revoked) };
         match old.state {
-            State::Revoked if node.is_some() || old.revoked_with.is_none() => return Ok(false),
-            State::Revoked => record = Record { revoked_with: None, ..old.clone() },
+            State::Revoked => {
+                record.revoked_with = node.and(old.revoked_with.clone());
+                // A rotation staged since the first revocation must be revoked too.
+                if old.next.is_none() && record.revoked_with == old.revoked_with {
+                    return Ok(false);
+                }
+            }
             State::Minted => record.verifier = StoredVerifier::None,
             State::Live | State::Left => {}
         }

@@ -389,6 +389,18 @@ fn rotation_resumes_after_a_crash_at_each_step() {
 }
 
 #[test]
+fn repeated_revocation_discards_a_staged_secret() {
+    let (dir, mut store) = store_with(&["host.n1"], BCRYPT);
+    let endpoint = endpoint();
+    let mut revoke_and_stage = || {
+        store.revoke(&user("host.n1"), None).unwrap();
+        stage(&mut store, options(&endpoint));
+        fs::read(dir.path().join("host.json.next")).unwrap()
+    };
+    assert_ne!(revoke_and_stage(), revoke_and_stage());
+}
+
+#[test]
 fn rotation_with_different_options_does_not_resume() {
     let (dir, mut store) = store_with(&["host.n1"], BCRYPT);
     let (endpoint, recipients) = (endpoint(), [Identity::generate().recipient()]);

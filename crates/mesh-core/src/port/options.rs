@@ -14,17 +14,26 @@ use crate::topology::ConsumerRules;
 pub struct PublishOptions {
     /// Refuse with `NoResponders` unless somebody receives it ([`ReceiverCheck`](super::Capability::ReceiverCheck)).
     pub require_receiver: bool,
-    /// How long to wait for the broker. 5 s unless told.
+    /// Whether to wait until the broker has accepted the message, so that a lost connection or a revoked
+    /// permission fails this call. Costs a round trip on NATS. Default: `false`.
+    pub confirm: bool,
+    /// How long to wait for the broker. Default: 5 s.
     pub timeout: Duration,
 }
 
 impl Default for PublishOptions {
     fn default() -> Self {
-        Self { require_receiver: false, timeout: Duration::from_secs(5) }
+        Self { require_receiver: false, confirm: false, timeout: Duration::from_secs(5) }
     }
 }
 
 impl PublishOptions {
+    /// Returns the default options with [`confirm`](Self::confirm) set.
+    #[must_use]
+    pub fn confirmed() -> Self {
+        Self { confirm: true, ..Self::default() }
+    }
+
     /// Checks what every transport refuses alike about `message` published this way, beyond
     /// [`Message::check`].
     ///

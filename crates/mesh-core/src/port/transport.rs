@@ -31,8 +31,8 @@ pub trait Transport: Send + Sync + fmt::Debug {
     /// Publishes a message to the current subscribers, at most once. A stream that matches the subject
     /// may also store it; a full stream drops it without an error.
     ///
-    /// The call may return as soon as the message is queued. Use [`flush`](Self::flush) to wait for the
-    /// broker.
+    /// The call may return as soon as the message is queued. Use [`PublishOptions::confirm`] or
+    /// [`flush`](Self::flush) to wait for the broker.
     ///
     /// - `publish_reaches_every_subscriber`: each live subscription that matches hears it once.
     /// - `publish_keeps_the_whole_message`: payload byte for byte (also empty), headers with their

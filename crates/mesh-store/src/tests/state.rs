@@ -181,10 +181,10 @@ async fn what_was_written_in_a_transaction_that_failed_is_not_told_and_takes_no_
 
 const CHILD: &str = "MESH_TEST_STATE_CHILD";
 
+/// The process that the next test kills. Does nothing when run as an ordinary test.
 #[tokio::test]
-#[ignore = "the next test runs it in a process of its own, and kills that"]
 async fn the_child_of_the_next_test() {
-    let path = std::env::var(CHILD).unwrap();
+    let Ok(path) = std::env::var(CHILD) else { return };
     let clock = Arc::new(SystemClock::new());
     let store = Store::open(path, clock, StoreOptions::default()).await.unwrap();
     let marks = bucket(&store).await;
@@ -201,7 +201,7 @@ async fn the_child_of_the_next_test() {
 async fn what_was_written_survives_a_kill_at_any_moment() {
     let bed = Bed::new();
     let mut child = Command::new(std::env::current_exe().unwrap())
-        .args(["--exact", "tests::state::the_child_of_the_next_test", "--ignored", "--nocapture"])
+        .args(["--exact", "tests::state::the_child_of_the_next_test", "--nocapture"])
         .env(CHILD, bed.path())
         .stdout(Stdio::null())
         .stderr(Stdio::piped())

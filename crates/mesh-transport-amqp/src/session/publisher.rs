@@ -3,10 +3,10 @@
 //! The broker rejects a message by closing its channel, which fails every other unconfirmed message
 //! there. So the first message with a routing key is sent alone on a *trial* channel, and later ones
 //! are pipelined on a *shared* channel. If the shared channel is closed anyway, its unconfirmed
-//! messages are resent one by one on the trial channel, where each gets its own result. Requests
+//! messages are resent individually on trial channels, where each gets its own result. Requests
 //! must never be sent twice, so they have a separate shared channel and are not resent.
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
@@ -19,9 +19,9 @@ use lapin::{BasicProperties, Channel};
 use mesh_core::port::{ErrorKind, Operation, TransportError};
 use mesh_core::topology::AmqpExchange;
 use mesh_transport_util::closed;
-use parking_lot::RwLock;
+use parking_lot::{Mutex, RwLock};
 use tokio::runtime::Handle;
-use tokio::sync::{Mutex, Semaphore};
+use tokio::sync::{OwnedMutexGuard, Semaphore};
 use tokio::time::Instant;
 
 use super::Session;
@@ -31,6 +31,8 @@ use crate::error::{is_channel_error, session_lost};
 
 /// The maximum number of routes that a session remembers as accepted.
 const MAX_ROUTES: usize = 4096;
+/// The maximum number of concurrent trials.
+const MAX_TRIALS: usize = 32;
 
 /// An exchange and a routing key.
 type Route = (AmqpExchange, ShortString);
@@ -74,8 +76,11 @@ pub(super) struct Publisher {
     accepted_routes: RwLock<HashSet<Route>>,
     shared: Cached<Channel>,
     requests: Cached<Channel>,
-    /// Locked during a trial. The channel is put back only after a confirm.
-    trial: Mutex<Option<Arc<Channel>>>,
+    /// One lock for each route on trial, so that a stalled queue does not delay other routes.
+    route_locks: Mutex<HashMap<Route, Arc<tokio::sync::Mutex<()>>>>,
+    trials: Semaphore,
+    /// A trial channel is put back only after a confirm.
+    idle_trial_channels: Mutex<Vec<Arc<Channel>>>,
     /// One permit for each unconfirmed message.
     window: Arc<Semaphore>,
     window_size: usize,
@@ -89,7 +94,9 @@ impl Publisher {
             accepted_routes: RwLock::default(),
             shared: Cached::default(),
             requests: Cached::default(),
-            trial: Mutex::default(),
+            route_locks: Mutex::default(),
+            trials: Semaphore::new(MAX_TRIALS),
+            idle_trial_channels: Mutex::default(),
             window: Arc::new(Semaphore::new(window_size)),
             window_size,
             returns: Arc::default(),
@@ -100,6 +107,16 @@ impl Publisher {
     /// Returns whether no message is waiting for its confirm.
     pub(super) fn is_idle(&self) -> bool {
         self.window.available_permits() == self.window_size
+    }
+
+    /// Waits for the earlier trials of `route`.
+    async fn lock_route(&self, route: &Route) -> OwnedMutexGuard<()> {
+        let lock = {
+            let mut locks = self.route_locks.lock();
+            locks.retain(|_, lock| Arc::strong_count(lock) > 1);
+            Arc::clone(locks.entry(route.clone()).or_default())
+        };
+        lock.lock_owned().await
     }
 
     fn is_accepted(&self, route: &Route) -> bool {
@@ -149,10 +166,10 @@ impl Session {
     ) -> Result<Confirmation, TransportError> {
         let publisher = &self.publisher;
         if !publisher.is_accepted(&publication.route) {
-            let mut slot = publisher.trial.lock().await;
+            let _guard = publisher.lock_route(&publication.route).await;
             // An earlier trial may have used the same route.
             if !publisher.is_accepted(&publication.route) {
-                return Box::pin(self.trial(&mut slot, operation, deadline, publication)).await;
+                return Box::pin(self.trial(operation, deadline, publication)).await;
             }
         }
         let is_request = operation == Operation::Request;
@@ -180,19 +197,20 @@ impl Session {
                 .detail("the broker closed the request channel before confirming this request")
                 .caused_by(cause));
         }
-        let mut slot = publisher.trial.lock().await;
-        Box::pin(self.trial(&mut slot, operation, deadline, publication)).await
+        let _guard = publisher.lock_route(&publication.route).await;
+        Box::pin(self.trial(operation, deadline, publication)).await
     }
 
     /// Publishes on a channel without other unconfirmed messages.
     async fn trial(
         &self,
-        slot: &mut Option<Arc<Channel>>,
         operation: Operation,
         deadline: Instant,
         publication: &Publication,
     ) -> Result<Confirmation, TransportError> {
-        let channel = match slot.take().filter(|channel| channel.is_open()) {
+        let _permit = self.publisher.trials.acquire().await.map_err(|_| closed(operation))?;
+        let idle = self.publisher.idle_trial_channels.lock().pop();
+        let channel = match idle.filter(|channel| channel.is_open()) {
             Some(channel) => channel,
             None => {
                 let channel =
@@ -206,7 +224,7 @@ impl Session {
             .map_err(|error| self.status.convert(&error, operation))
             .inspect_err(|error| self.record_error(error))?;
         self.publisher.accept(&publication.route);
-        *slot = Some(channel);
+        self.publisher.idle_trial_channels.lock().push(channel);
         Ok(confirmation)
     }
 
@@ -221,7 +239,7 @@ impl Session {
         deadline: Instant,
         publication: Publication,
     ) -> Result<(), TransportError> {
-        let mut slot = self.publisher.trial.lock().await;
+        let _guard = self.publisher.lock_route(&publication.route).await;
         if self.publisher.is_accepted(&publication.route) {
             return Ok(());
         }
@@ -229,7 +247,7 @@ impl Session {
             .with_user_id("mesh permission check".into())
             .with_expiration("0".into());
         let probe = Publication { properties, payload: Bytes::new(), ..publication };
-        match self.trial(&mut slot, operation, deadline, &probe).await {
+        match self.trial(operation, deadline, &probe).await {
             Err(error) if error.kind() == ErrorKind::Broker => {
                 self.publisher.accept(&probe.route);
                 Ok(())
@@ -311,5 +329,27 @@ impl Drop for PendingConfirm<'_> {
         if let Some(future) = self.future.take() {
             self.runtime.spawn(future);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt as _;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn trial_blocks_only_its_own_route() {
+        let publisher = Publisher::new(1);
+        let lock = |key: &str| {
+            let route = (AmqpExchange::Events, key.into());
+            publisher.lock_route(&route).now_or_never()
+        };
+        let stalled = lock("stalled").unwrap();
+        assert!(lock("stalled").is_none());
+        assert!(lock("healthy").is_some());
+        drop(stalled);
+        assert!(lock("stalled").is_some());
+        assert_eq!(publisher.route_locks.lock().len(), 1);
     }
 }

@@ -83,9 +83,9 @@ fn every_bullet_of_the_port_is_a_case_with_its_hook() {
         }
     }
     let hook = |text: &str| match text {
-        text if text.contains("[where the harness can bound it]") => Some(StateHook::Small),
-        text if text.contains("[where the harness can take it away]") => Some(StateHook::TakeAway),
-        text if text.contains("[where the harness says how many") => Some(StateHook::Backlog),
+        text if text.contains("[if the harness can limit the size]") => Some(StateHook::Small),
+        text if text.contains("[if the harness can stop the store]") => Some(StateHook::TakeAway),
+        text if text.contains("[if the harness knows the buffer size]") => Some(StateHook::Backlog),
         _ => None,
     };
     let squeezed = |text: &str| text.split_whitespace().collect::<Vec<_>>().join(" ");
