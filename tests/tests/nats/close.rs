@@ -2,7 +2,8 @@
 
 use futures_util::future::{MaybeDone, join_all, maybe_done};
 use futures_util::{FutureExt, TryFutureExt};
-use mesh_core::port::CloseReport;
+use mesh_core::port::{CloseReport, PublishOptions};
+use mesh_testkit::fixtures::message;
 use mesh_tests::servers::{Direction, Proxy};
 use tokio::runtime::{Builder, Runtime};
 

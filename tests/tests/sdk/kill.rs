@@ -264,11 +264,12 @@ async fn run(kind: Kind, plan: Plan) -> Vec<String> {
         })
     };
 
-    // Each process gets a new batch of events and is killed after half of it: an odd one when a
-    // handler is stuck, an even one wherever it happens to be.
+    // Each process gets a new batch of events and is killed near the end of it: an odd one when a
+    // handler is stuck, an even one wherever it happens to be. The backlog must stay small, because
+    // every kill counts as a delivery attempt for all prefetched events.
     let batch = plan.events / (plan.kills + 1);
     for process in 1..=plan.kills {
-        let runs = batch / 2 + process * 7 % 13;
+        let runs = batch - 20 + process * 7 % 13;
         let stuck = (process % 2 == 1).then_some(runs);
         publish((process - 1) * batch..process * batch).await;
         let mut module = start(process, stuck);

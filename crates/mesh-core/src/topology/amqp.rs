@@ -336,6 +336,9 @@ impl AmqpArgument {
     pub const TYPE: &'static str = "x-queue-type";
     /// The redelivery limit, one less than the number of attempts.
     pub const DELIVERY_LIMIT: &'static str = "x-delivery-limit";
+    /// The [`DELIVERY_LIMIT`](Self::DELIVERY_LIMIT) of a queue that has no limit. Without the argument,
+    /// RabbitMQ 4 discards a message after 20 redeliveries, and only RabbitMQ 4 supports `-1`.
+    pub const UNLIMITED_DELIVERIES: u64 = i32::MAX as u64;
     /// The dead-letter exchange.
     pub const DEAD_LETTERS: &'static str = "x-dead-letter-exchange";
     /// The delivery guarantee for dead-lettering.
@@ -440,9 +443,8 @@ impl AmqpQueue {
         match self.kind {
             AmqpQueueKind::Quorum { delivery_limit } => {
                 arguments.insert(AmqpArgument::TYPE, Text("quorum"));
-                if let Some(limit) = delivery_limit {
-                    arguments.insert(AmqpArgument::DELIVERY_LIMIT, Number(limit.into()));
-                }
+                let limit = delivery_limit.map_or(AmqpArgument::UNLIMITED_DELIVERIES, u64::from);
+                arguments.insert(AmqpArgument::DELIVERY_LIMIT, Number(limit));
                 if stream.name == StreamName::Events {
                     // Keep a message in its queue until the dead-letter queue confirms it.
                     let dead = AmqpExchange::EventsDead.as_str();

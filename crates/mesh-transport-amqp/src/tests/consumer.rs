@@ -87,6 +87,18 @@ async fn dead_letter_ignores_forged_headers() {
 
 #[tokio::test]
 #[ignore = "requires a broker"]
+async fn dead_letter_survives_more_requeues_than_the_default_delivery_limit() {
+    let (_fixture, controller) = set_up("shop.>").await;
+    let mut dead = dead_letters(&controller).await;
+    append(&controller, "mesh.events.dead", "kept").await;
+    for _ in 0..25 {
+        next(&mut dead, "kept").await.nak(None).await.unwrap();
+    }
+    ack(next(&mut dead, "kept").await).await;
+}
+
+#[tokio::test]
+#[ignore = "requires a broker"]
 async fn message_without_user_id_is_refused_and_dead_lettered() {
     let (fixture, controller) = set_up("shop.>").await;
     let mut dead = dead_letters(&controller).await;

@@ -156,6 +156,7 @@ impl Host {
         for durable in topology.amqp_queues()? {
             if let Some(AmqpArgument::Number(limit)) =
                 durable.arguments.get(AmqpArgument::DELIVERY_LIMIT)
+                && *limit != AmqpArgument::UNLIMITED_DELIVERIES
             {
                 self.tries = Some(self.tries.map_or(*limit, |other| other.max(*limit)));
             }
