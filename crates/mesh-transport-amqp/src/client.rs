@@ -9,7 +9,7 @@ use mesh_core::identity::Principal;
 use mesh_core::message::Message;
 use mesh_core::port::{Capabilities, Clock, Operation, TransportError};
 use mesh_core::time::Backoff;
-use mesh_transport_util::{Line, Stage, deadline};
+use mesh_transport_util::{ConnectionSlot, Stage, deadline};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
@@ -21,7 +21,7 @@ const DROP_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The state behind all ports and background tasks of one `Connection`.
 pub(crate) struct Client {
-    pub(crate) line: Arc<Line<Session>>,
+    pub(crate) line: Arc<ConnectionSlot<Session>>,
     pub(crate) principal: Principal,
     pub(crate) options: AmqpOptions,
     pub(crate) clock: Arc<dyn Clock>,
@@ -85,7 +85,7 @@ impl fmt::Debug for Client {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Client")
             .field("principal", &self.principal)
-            .field("subscriptions", &self.line.places().count())
+            .field("subscriptions", &self.line.subscriptions().count())
             .field("late", &self.late.get())
             .field("refused", &self.refused.get())
             .field("resent", &self.resent.get())
@@ -109,7 +109,7 @@ impl Drop for Handle {
         let session = line.close();
         line.tell_closed();
         let Some(session) = session else { return };
-        if !line.accepted().is_idle() {
+        if !line.in_flight().is_idle() {
             tracing::warn!("connection dropped without close while publishes were in flight");
         }
         line.runtime().spawn(async move { session.close(deadline(DROP_TIMEOUT)).await });
@@ -135,7 +135,7 @@ pub(crate) struct StreamGuard {
 
 impl Drop for StreamGuard {
     fn drop(&mut self) {
-        self.handle.client.line.places().leaves(self.id);
+        self.handle.client.line.subscriptions().leaves(self.id);
     }
 }
 

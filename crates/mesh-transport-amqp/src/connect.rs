@@ -14,7 +14,7 @@ use mesh_core::port::{
 };
 use mesh_core::subject::Filter;
 use mesh_core::topology::ConsumerRef;
-use mesh_transport_util::{Line, SystemClock, Tally, deadline, supervise};
+use mesh_transport_util::{ConnectionSlot, SystemClock, Tally, deadline, supervise};
 use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::admin::Admin;
@@ -79,7 +79,7 @@ pub async fn connect(
     let mut limits = Limits::default();
     limits.max_header_bytes = limits.max_header_bytes.min(session.publishing.frame_max() / 4);
     let client = Arc::new(Client {
-        line: Line::new(Arc::clone(&session)),
+        line: ConnectionSlot::new(Arc::clone(&session)),
         principal: principal.clone(),
         options,
         clock: Arc::new(SystemClock::new()),
@@ -162,7 +162,7 @@ impl Transport for Ports {
         line.check_open(Operation::Flush)?;
         let deadline = deadline(timeout);
         let subscriptions = async {
-            line.places().left().await;
+            line.subscriptions().left().await;
             self.subscriptions.flush().await;
         };
         timeout_at(deadline, subscriptions).await.map_err(|_| timed_out(Operation::Flush))?;
@@ -229,12 +229,12 @@ async fn close(
     if !line.begin_close(deadline).await {
         return CloseReport::default();
     }
-    let before = line.accepted().ended();
+    let before = line.in_flight().ended();
     let mut released = 0;
     for consumer in &consumers {
         released += consumer.release(deadline).await;
     }
-    let mut complete = timeout_at(deadline, line.accepted().idle()).await.is_ok();
+    let mut complete = timeout_at(deadline, line.in_flight().idle()).await.is_ok();
     let mut unconfirmed_acks = 0;
     for consumer in &consumers {
         complete &= consumer.flush(Operation::Close, deadline).await.is_ok();
@@ -245,8 +245,8 @@ async fn close(
         session.close(deadline).await;
     }
     // Remaining publishes have failed by now, but are counted only when their tasks run.
-    let _ = timeout(CLOSE_GRACE, line.accepted().idle()).await;
-    let Tally { brought: finished, lost } = line.accepted().tally().since(before);
+    let _ = timeout(CLOSE_GRACE, line.in_flight().idle()).await;
+    let Tally { brought: finished, lost } = line.in_flight().tally().since(before);
     let lost = lost + unconfirmed_acks;
     if !complete || lost > 0 {
         tracing::warn!(lost, "connection closed with unconfirmed messages or acknowledgements");

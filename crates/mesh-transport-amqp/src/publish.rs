@@ -70,7 +70,7 @@ pub(crate) async fn publish(
             }
         }
     };
-    let in_flight = client.line.accepted().begin();
+    let in_flight = client.line.in_flight().begin();
     in_flight.end(publishing.await.map_err(|error| error.about(message.subject())))
 }
 
@@ -81,7 +81,7 @@ pub(crate) async fn append(
     options: &AppendOptions,
 ) -> Result<Appended, TransportError> {
     client.validate(message, Operation::Append)?;
-    let in_flight = client.line.accepted().begin();
+    let in_flight = client.line.in_flight().begin();
     let result = append_with_retries(client, message, options).await;
     in_flight.end(result.map_err(|error| error.about(message.subject())))
 }

@@ -306,7 +306,7 @@ impl Answer for Replier {
             // If the reply queue is full or gone, the caller times out.
             session.publish(OPERATION, deadline, &publication).await.map(drop)
         };
-        let in_flight = client.line.accepted().begin();
+        let in_flight = client.line.in_flight().begin();
         in_flight.end(sending.await.map_err(|error| error.about(reply.subject())))
     }
 }

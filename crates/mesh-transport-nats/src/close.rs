@@ -31,7 +31,7 @@ async fn run(shared: Arc<Shared>, consumers: Arc<Consumers>, deadline: Instant) 
     if !line.begin_close(deadline).await {
         return CloseReport::default();
     }
-    let before = line.accepted().ended();
+    let before = line.in_flight().ended();
     let consumers = consumers.list();
     let mut released = 0;
     for consumer in &consumers {
@@ -39,7 +39,7 @@ async fn run(shared: Arc<Shared>, consumers: Arc<Consumers>, deadline: Instant) 
         released += timeout_at(deadline, consumer.unsubscribe()).await.unwrap_or_default();
         released += consumer.release_unacked();
     }
-    let _ = timeout_at(deadline, line.accepted().idle()).await;
+    let _ = timeout_at(deadline, line.in_flight().idle()).await;
     if let Some(session) = line.session_now() {
         for consumer in &consumers {
             // A failure is reported below, as unconfirmed acknowledgements.
@@ -54,9 +54,9 @@ async fn run(shared: Arc<Shared>, consumers: Arc<Consumers>, deadline: Instant) 
     if let Some(session) = line.close() {
         session.pending.end(&closed(Operation::Close));
     }
-    let _ = timeout(GRACE_PERIOD, line.accepted().idle()).await;
+    let _ = timeout(GRACE_PERIOD, line.in_flight().idle()).await;
 
-    let Tally { brought: finished, mut lost } = line.accepted().tally().since(before);
+    let Tally { brought: finished, mut lost } = line.in_flight().tally().since(before);
     let acks: u64 = consumers.iter().map(|consumer| consumer.unconfirmed()).sum();
     lost += acks.saturating_sub(released);
     lost += shared.counters.unconfirmed.load(Ordering::Relaxed);

@@ -91,7 +91,7 @@ impl Transport for NatsTransport {
         let (line, deadline) = (&self.handle.line, deadline(timeout));
         line.check_open(Operation::Flush)?;
         // Dropped subscriptions must be unsubscribed before the barrier is sent.
-        if timeout_at(deadline, line.places().left()).await.is_err() {
+        if timeout_at(deadline, line.subscriptions().left()).await.is_err() {
             return Err(TransportError::new(ErrorKind::TimedOut, Operation::Flush));
         }
         let session = line.session(Operation::Flush, deadline).await?;

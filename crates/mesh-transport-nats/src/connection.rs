@@ -13,7 +13,7 @@ use mesh_core::port::{
 };
 use mesh_core::time::Backoff;
 use mesh_core::topology::StreamName;
-use mesh_transport_util::{Line, SystemClock, deadline, supervise};
+use mesh_transport_util::{ConnectionSlot, SystemClock, deadline, supervise};
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
@@ -26,7 +26,7 @@ use crate::target::Source;
 const DROP_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(crate) struct Shared {
-    pub(crate) line: Arc<Line<Session>>,
+    pub(crate) line: Arc<ConnectionSlot<Session>>,
     pub(crate) principal: Principal,
     pub(crate) options: NatsOptions,
     pub(crate) clock: Arc<dyn Clock>,
@@ -82,7 +82,7 @@ impl fmt::Debug for Shared {
         f.debug_struct("Connection")
             .field("principal", &self.principal)
             .field("pending", &session.as_ref().map_or(0, |session| session.pending.calls()))
-            .field("subscriptions", &self.line.places().count())
+            .field("subscriptions", &self.line.subscriptions().count())
             .field("counters", &self.counters)
             .field("session", &session)
             .finish_non_exhaustive()
@@ -104,7 +104,7 @@ impl Handle {
         let counters = Arc::<Counters>::default();
         let session = Session::open(1, &target, &options, Arc::clone(&counters)).await?;
         let shared = Arc::new(Shared {
-            line: Line::new(Arc::clone(&session)),
+            line: ConnectionSlot::new(Arc::clone(&session)),
             principal: target.principal().clone(),
             clock: Arc::new(SystemClock::new()),
             capabilities: Capabilities::new(limits(session.info.max_payload), Capability::ALL),

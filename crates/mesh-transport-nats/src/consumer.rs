@@ -473,7 +473,7 @@ impl Stream for DeliveryStream {
 impl Drop for DeliveryStream {
     fn drop(&mut self) {
         self.consumer.state.lock().start_unsubscribing();
-        self.consumer.shared.line.places().leaves(self.consumer.id);
+        self.consumer.shared.line.subscriptions().leaves(self.consumer.id);
     }
 }
 

@@ -39,7 +39,7 @@ pub(crate) async fn publish(
     let (operation, subject) = (Operation::Publish, message.subject().as_str());
     shared.check(message, operation)?;
     options.check(message).map_err(|e| TransportError::of_message(e, operation, subject))?;
-    let in_flight = shared.line.accepted().begin();
+    let in_flight = shared.line.in_flight().begin();
     let publishing = async {
         let deadline = deadline(options.timeout);
         let session = shared.line.session_for(operation, subject, deadline).await?;
@@ -129,7 +129,7 @@ impl StreamPublish {
         build: impl Fn() -> OutboundMessage + Send,
         mut no_responders: impl FnMut(&Session) -> TransportError + Send,
     ) -> Result<PublishAck, TransportError> {
-        let in_flight = shared.line.accepted().begin();
+        let in_flight = shared.line.in_flight().begin();
         let attempts = async move {
             let _permit = timeout_at(self.deadline, shared.append_window.acquire())
                 .await

@@ -96,7 +96,7 @@ impl Answer for Replier {
         let operation = Operation::Answer;
         let message = Message::new(to.subject().clone(), payload).with_headers(headers);
         handle.check(&message, operation)?;
-        let in_flight = handle.line.accepted().begin();
+        let in_flight = handle.line.in_flight().begin();
         let sending = async {
             let message = convert::to_nats(&message);
             let deadline = deadline(handle.options.connect_timeout);

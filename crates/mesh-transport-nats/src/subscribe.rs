@@ -120,7 +120,7 @@ pub(crate) struct Receiver<T> {
 
 impl<T> Drop for Receiver<T> {
     fn drop(&mut self) {
-        self.handle.line.places().leaves(self.id);
+        self.handle.line.subscriptions().leaves(self.id);
     }
 }
 

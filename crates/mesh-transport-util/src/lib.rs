@@ -1,10 +1,10 @@
 #![doc = include_str!("../README.md")]
 
-mod accepted;
 mod clock;
-mod line;
-mod places;
+mod in_flight;
 mod queue;
+mod registry;
+mod slot;
 mod source;
 mod supervise;
 #[cfg(test)]
@@ -12,10 +12,10 @@ mod tests;
 #[cfg(feature = "tls")]
 pub mod tls;
 
-pub use accepted::{Accepted, Tally, UnderWay};
 pub use clock::SystemClock;
-pub use line::{Line, Phase, Session, Stage, closed, deadline, runtime_ended};
-pub use places::Places;
+pub use in_flight::{InFlight, InFlightGuard, Tally};
 pub use queue::Queue;
+pub use registry::SubscriptionRegistry;
+pub use slot::{ConnectionSlot, Phase, Session, Stage, closed, deadline, runtime_ended};
 pub use source::{Destination, Source, document, exposure, unreadable};
 pub use supervise::supervise;

@@ -7,15 +7,15 @@ use mesh_core::port::{Operation, TransportError};
 use mesh_core::time::Backoff;
 use tokio::time::Instant;
 
-use crate::line::runtime_ended;
-use crate::{Line, Phase, Session};
+use crate::slot::runtime_ended;
+use crate::{ConnectionSlot, Phase, Session};
 
 /// Runs until the connection is closed. `open` makes the session of that number, in one attempt.
 ///
 /// Dropped before, which a runtime that ends does too, it closes the connection and ends its session: without
 /// a supervisor there is none.
 pub async fn supervise<S: Session, F>(
-    line: Arc<Line<S>>,
+    line: Arc<ConnectionSlot<S>>,
     backoff: Backoff,
     first: Arc<S>,
     open: impl Fn(u64) -> F + Send + Sync,
@@ -69,7 +69,7 @@ pub async fn supervise<S: Session, F>(
     }
 }
 
-struct End<S: Session>(Arc<Line<S>>);
+struct End<S: Session>(Arc<ConnectionSlot<S>>);
 
 impl<S: Session> Drop for End<S> {
     fn drop(&mut self) {

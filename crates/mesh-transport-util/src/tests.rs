@@ -63,7 +63,7 @@ fn names(states: Vec<ConnectionState>) -> Vec<&'static str> {
 #[tokio::test(start_paused = true)]
 async fn a_lost_session_is_followed_by_the_next_that_can_be_made() {
     let first = Fake::new(1);
-    let line = Line::new(Arc::clone(&first));
+    let line = ConnectionSlot::new(Arc::clone(&first));
     let mut states = line.states();
     assert!(states.next().await.unwrap().is_connected());
     let tries = Arc::new(AtomicU32::new(0));
@@ -97,7 +97,7 @@ async fn a_lost_session_is_followed_by_the_next_that_can_be_made() {
 #[tokio::test(start_paused = true)]
 async fn a_call_that_finds_no_session_in_its_time_says_why_there_is_none() {
     let first = Fake::new(1);
-    let line = Line::new(Arc::clone(&first));
+    let line = ConnectionSlot::new(Arc::clone(&first));
     let never = |_| std::future::pending::<Result<Arc<Fake>, TransportError>>();
     let supervising =
         tokio::spawn(supervise(Arc::clone(&line), BACKOFF, Arc::clone(&first), never));
@@ -110,7 +110,7 @@ async fn a_call_that_finds_no_session_in_its_time_says_why_there_is_none() {
 
 #[tokio::test]
 async fn it_is_connected_once_every_subscription_has_its_place() {
-    let line = Line::new(Fake::new(1));
+    let line = ConnectionSlot::new(Fake::new(1));
     let second = Fake::new(2);
     line.placed(7, &Fake::new(1));
     assert!(line.step(Phase::Up(Arc::clone(&second))));
@@ -125,7 +125,7 @@ async fn it_is_connected_once_every_subscription_has_its_place() {
 #[tokio::test]
 async fn a_supervisor_that_is_dropped_closes_and_ends_what_waits() {
     let first = Fake::new(1);
-    let line = Line::new(Arc::clone(&first));
+    let line = ConnectionSlot::new(Arc::clone(&first));
     let never = |_| std::future::pending::<Result<Arc<Fake>, TransportError>>();
     assert!(
         supervise(Arc::clone(&line), BACKOFF, Arc::clone(&first), never).now_or_never().is_none()
@@ -137,7 +137,7 @@ async fn a_supervisor_that_is_dropped_closes_and_ends_what_waits() {
 
 #[tokio::test(start_paused = true)]
 async fn closing_is_begun_once_and_goes_through_its_stages() {
-    let line = Line::new(Fake::new(1));
+    let line = ConnectionSlot::new(Fake::new(1));
     assert!(line.check_open(Operation::Publish).is_ok());
     assert!(line.begin_close(soon()).await);
     assert!(line.is_closing());

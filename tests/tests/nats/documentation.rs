@@ -13,7 +13,9 @@ use mesh_core::tool::ToolFailure;
 use mesh_core::topology::StreamName;
 use mesh_sdk::{Broker, RequestError};
 use mesh_tests::servers::Certificate;
-use mesh_tests::servers::nats::{Account, Layout, MeshServer, NatsConfig, NatsServer, Place, User};
+use mesh_tests::servers::nats::{
+    Account, Layout, MeshServer, NatsConfig, NatsServer, ServerPaths, User,
+};
 use mesh_transport_nats::{NatsOptions, Target, connect};
 
 const CONFIG: &str = include_str!("../../../docs/nats-server.conf");
@@ -64,7 +66,7 @@ fn documented_accounts_match_the_split_layout() {
 
 /// Starts a server with the documented file, changing only ports and paths.
 async fn documented() -> NatsServer {
-    let compose = |paths: &Place| {
+    let compose = |paths: &ServerPaths| {
         let (certificate, key) = paths.certificate.clone().unwrap();
         let mut text = CONFIG.to_owned();
         for (from, to) in [

@@ -11,7 +11,7 @@ use mesh_core::permissions::{Permissions, Verdict};
 use mesh_core::port::{Connection, ErrorKind, SubscribeOptions, Subscription, TransportError};
 pub use mesh_testkit::mesh::user;
 use mesh_tests::servers::Certificate;
-use mesh_tests::servers::nats::{NatsConfig, NatsServer, Place, RawNats, Settled};
+use mesh_tests::servers::nats::{NatsConfig, NatsServer, RawNats, ServerPaths, Settled};
 use mesh_transport_mem::InMemoryMesh;
 
 /// What somebody is told.
@@ -114,7 +114,7 @@ impl Real {
 
 fn composed(composition: &Composition, certificate: &Certificate) -> NatsConfig {
     let composition = composition.clone();
-    let file = move |place: &Place| {
+    let file = move |place: &ServerPaths| {
         let text = |path: &Path| path.to_str().unwrap().to_owned();
         let (cert, key) = place.certificate.as_ref().unwrap();
         let place = compose::Place {

@@ -5,14 +5,14 @@ use std::os::unix::fs::DirBuilderExt as _;
 use std::path::Path;
 
 use mesh_tests::servers::Certificate;
-use mesh_tests::servers::nats::{NatsConfig, NatsServer, Place};
+use mesh_tests::servers::nats::{NatsConfig, NatsServer, ServerPaths};
 
 use super::{Folder, program, text};
 
 /// The server's part of a mesh's file, for a place of its own.
-fn bus(place: &Place) -> String {
+fn bus(place: &ServerPaths) -> String {
     let (certificate, key) = place.certificate.clone().unwrap();
-    let Place { client, monitoring, store, .. } = place;
+    let ServerPaths { client, monitoring, store, .. } = place;
     format!(
         "[bus]\nname = \"realms\"\nlisten = \"{client}\"\nmonitor = \"{monitoring}\"\nstore_dir = {store:?}\n\
          tls = {{ cert = {certificate:?}, key = {key:?} }}\n"
@@ -40,7 +40,7 @@ pub(super) fn compose(folder: &Path, bus: &str, mesh: &str) -> String {
 pub(super) async fn launch(folder: &Folder, mesh: &str) -> (NatsServer, String) {
     let (root, mesh) = (folder.0.clone(), mesh.to_owned());
     let (give, given) = std::sync::mpsc::channel();
-    let compose = move |place: &Place| {
+    let compose = move |place: &ServerPaths| {
         let bus = bus(place);
         drop(give.send(bus.clone()));
         // Of a place that was taken meanwhile.

@@ -3,8 +3,8 @@ use std::time::Instant;
 use futures_util::future::try_join_all;
 use serde_json::Value;
 
-use super::place::Site;
-use super::server::{PATIENCE, pause};
+use super::paths::Reservation;
+use super::server::{TIMEOUT, pause};
 use super::{NatsConfig, NatsServer};
 use crate::servers::ServerError;
 
@@ -17,17 +17,19 @@ pub struct Cluster {
 impl Cluster {
     /// Starts three with JetStream, and returns when a stream with three replicas can be made.
     ///
-    /// A composed file must name its server by [`Place::name`](super::Place::name), and have its
-    /// cluster at [`Place::cluster`](super::Place::cluster) with routes to
-    /// [`Place::routes`](super::Place::routes).
+    /// A composed file must name its server by [`ServerPaths::name`](super::ServerPaths::name), and have its
+    /// cluster at [`ServerPaths::cluster`](super::ServerPaths::cluster) with routes to
+    /// [`ServerPaths::routes`](super::ServerPaths::routes).
     ///
     /// # Errors
     /// As [`NatsServer::launch`].
     pub async fn of_three(config: NatsConfig) -> Result<Self, ServerError> {
         let config = config.jetstream();
-        let mut sites =
-            ["n1", "n2", "n3"].into_iter().map(Site::reserve).collect::<Result<Vec<_>, _>>()?;
-        let routes: Vec<_> = sites.iter().map(Site::cluster).collect();
+        let mut sites = ["n1", "n2", "n3"]
+            .into_iter()
+            .map(Reservation::reserve)
+            .collect::<Result<Vec<_>, _>>()?;
+        let routes: Vec<_> = sites.iter().map(Reservation::cluster).collect();
         for site in &mut sites {
             site.join(routes.clone());
         }
@@ -62,7 +64,7 @@ impl Cluster {
     /// # Errors
     /// [`ServerError::Failed`], if that takes over 30 s.
     pub async fn complete(&self) -> Result<(), ServerError> {
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + TIMEOUT;
         while Instant::now() < deadline {
             for member in &self.members {
                 let jsz = member.jsz().await.unwrap_or_default();
@@ -82,7 +84,7 @@ impl Cluster {
     /// # Errors
     /// [`ServerError::Failed`], if nobody leads it within 30 s.
     pub async fn leader_of(&self, stream: &str) -> Result<&NatsServer, ServerError> {
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + TIMEOUT;
         while Instant::now() < deadline {
             for member in &self.members {
                 let jsz = member.jsz().await.unwrap_or_default();
@@ -106,7 +108,7 @@ impl Cluster {
         let logs =
             self.members.iter().map(|member| format!("{}:\n{}", member.name(), member.log()));
         ServerError::Failed {
-            what: format!("the cluster has not {lacks} after {PATIENCE:?}"),
+            what: format!("the cluster has not {lacks} after {TIMEOUT:?}"),
             log: logs.collect(),
         }
     }

@@ -3,7 +3,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::Place;
+use super::ServerPaths;
 use crate::servers::Certificate;
 
 /// When the server expects the TLS handshake.
@@ -19,7 +19,7 @@ pub enum HandshakeFirst {
     Within(Duration),
 }
 
-type Compose = Arc<dyn Fn(&Place) -> String + Send + Sync>;
+type Compose = Arc<dyn Fn(&ServerPaths) -> String + Send + Sync>;
 
 /// What a server is to run with. Ports, folder and monitoring are the harness's; without more it is a
 /// plain server that lets everybody do everything, and stores nothing.
@@ -41,12 +41,12 @@ impl NatsConfig {
         Self::default()
     }
 
-    /// A file that somebody else composes. It must listen at [`Place::client`] and have its
-    /// monitoring at [`Place::monitoring`]. Of this value's other settings only these count:
+    /// A file that somebody else composes. It must listen at [`ServerPaths::client`] and have its
+    /// monitoring at [`ServerPaths::monitoring`]. Of this value's other settings only these count:
     /// [`tls`](Self::tls), whose files are written before, and
     /// [`handshake_first`](Self::handshake_first), which says how to reach it.
     #[must_use]
-    pub fn composed(compose: impl Fn(&Place) -> String + Send + Sync + 'static) -> Self {
+    pub fn composed(compose: impl Fn(&ServerPaths) -> String + Send + Sync + 'static) -> Self {
         Self { compose: Some(Arc::new(compose)), ..Self::default() }
     }
 
@@ -104,7 +104,7 @@ impl NatsConfig {
     }
 
     /// The whole file.
-    pub(super) fn text(&self, place: &Place) -> String {
+    pub(super) fn text(&self, place: &ServerPaths) -> String {
         if let Some(compose) = &self.compose {
             return compose(place);
         }

@@ -15,7 +15,7 @@ use super::{NatsServer, RawMessage};
 use crate::servers::{ServerError, tls};
 
 /// How long one step may take, unless a test says otherwise.
-const PATIENCE: Duration = Duration::from_secs(10);
+const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How many messages wait for a test that asked for something else.
 const MAX_WAITING: usize = 10_000;
@@ -60,7 +60,7 @@ impl RawNats {
     /// [`ServerError::Io`], if there is none.
     pub async fn plain(address: SocketAddr) -> Result<Self, ServerError> {
         let greeted = async { Self::greeted(Wire::new(TcpStream::connect(address).await?)).await };
-        within(PATIENCE, "connecting", greeted).await
+        within(TIMEOUT, "connecting", greeted).await
     }
 
     /// Reaches a server over TLS, either at once or after its INFO line. It must have the certificate
@@ -85,7 +85,7 @@ impl RawNats {
             let wire = Wire::new(connector.connect(name, stream).await?);
             Ok(Self::over(wire, plain.info))
         };
-        within(PATIENCE, "connecting with TLS", reached).await
+        within(TIMEOUT, "connecting with TLS", reached).await
     }
 
     /// Reads the INFO line that comes first.
@@ -99,7 +99,7 @@ impl RawNats {
     }
 
     fn over(wire: Wire, info: Value) -> Self {
-        Self { patience: PATIENCE, wire, info, waiting: VecDeque::new(), subscriptions: 0 }
+        Self { patience: TIMEOUT, wire, info, waiting: VecDeque::new(), subscriptions: 0 }
     }
 
     /// The same with another time for each step.

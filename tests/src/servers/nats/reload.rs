@@ -9,7 +9,7 @@ use std::time::Instant;
 use rustix::process::Signal;
 use serde_json::Value;
 
-use super::server::{PATIENCE, pause};
+use super::server::{TIMEOUT, pause};
 use super::{NatsConfig, NatsServer};
 use crate::servers::ServerError;
 
@@ -47,7 +47,7 @@ impl NatsServer {
         digest: &str,
         known: usize,
     ) -> Result<(), ServerError> {
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + TIMEOUT;
         while Instant::now() < deadline {
             let varz = self.varz().await?;
             if varz["config_digest"] == digest && loaded(&varz) != *before {
@@ -60,7 +60,7 @@ impl NatsServer {
             }
             pause().await;
         }
-        Err(self.failed(format!("not reloaded in {PATIENCE:?}")))
+        Err(self.failed(format!("not reloaded in {TIMEOUT:?}")))
     }
 
     /// Makes `config` the one of the next [`start`](Self::start), and answers its digest.

@@ -9,13 +9,13 @@ use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use rustix::process::Signal;
 use tokio::time::sleep;
 
-use super::place::Site;
+use super::paths::Reservation;
 use super::{NatsConfig, find_program};
 use crate::servers::process::Guarded;
 use crate::servers::{Certificate, ServerError};
 
 /// How long a start, a stop or a reload may take, on a busy machine.
-pub(super) const PATIENCE: Duration = Duration::from_secs(30);
+pub(super) const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// How often other ports are tried where they can't be held.
 const TRIES: usize = 5;
@@ -31,7 +31,7 @@ pub struct NatsServer {
     // Dropped first: the process ends before its folder goes.
     state: Mutex<State>,
     program: PathBuf,
-    site: Site,
+    site: Reservation,
 }
 
 struct State {
@@ -49,7 +49,7 @@ impl NatsServer {
     pub async fn launch(config: NatsConfig) -> Result<Self, ServerError> {
         let mut tries = 1;
         loop {
-            let server = Self::at(Site::reserve("mesh-test")?, &config)?;
+            let server = Self::at(Reservation::reserve("mesh-test")?, &config)?;
             match server.start().await {
                 Err(ServerError::Failed { log, .. })
                     if tries < TRIES && log.contains("address already in use") =>
@@ -62,7 +62,7 @@ impl NatsServer {
     }
 
     /// One that does not run yet, with its file written.
-    pub(super) fn at(site: Site, config: &NatsConfig) -> Result<Self, ServerError> {
+    pub(super) fn at(site: Reservation, config: &NatsConfig) -> Result<Self, ServerError> {
         let state = Mutex::new(State { process: None, config: config.clone() });
         let server = Self { state, program: find_program()?, site };
         server.write(config)?;
@@ -95,7 +95,7 @@ impl NatsServer {
 
     /// Returns when it serves; one that ended meanwhile counts as stopped.
     pub(super) async fn serves(&self) -> Result<(), ServerError> {
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + TIMEOUT;
         while Instant::now() < deadline {
             if let Some(how) = self.ended()? {
                 self.state.lock().process = None;
@@ -107,7 +107,7 @@ impl NatsServer {
             }
             pause().await;
         }
-        Err(self.failed(format!("nats-server does not serve after {PATIENCE:?}")))
+        Err(self.failed(format!("nats-server does not serve after {TIMEOUT:?}")))
     }
 
     /// Whether clients find it where they look for it.
@@ -129,7 +129,7 @@ impl NatsServer {
         self.signal(Signal::TERM)?;
         // One that is paused would not hear of it.
         self.signal(Signal::CONT)?;
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + TIMEOUT;
         let mut ended = self.ended()?;
         while ended.is_none() && Instant::now() < deadline {
             pause().await;
@@ -138,7 +138,7 @@ impl NatsServer {
         self.state.lock().process = None;
         match ended {
             Some(_) => Ok(()),
-            None => Err(self.failed(format!("nats-server did not stop in {PATIENCE:?}"))),
+            None => Err(self.failed(format!("nats-server did not stop in {TIMEOUT:?}"))),
         }
     }
 
@@ -260,7 +260,7 @@ impl NatsServer {
         self.site.config_file()
     }
 
-    pub(super) fn site(&self) -> &Site {
+    pub(super) fn site(&self) -> &Reservation {
         &self.site
     }
 

@@ -6,7 +6,7 @@ use std::process::Command;
 use mesh_core::json::RawJson;
 use mesh_federation::{Call, ComponentHost, HostOptions};
 use mesh_tests::servers::Certificate;
-use mesh_tests::servers::nats::{NatsConfig, NatsServer, Place};
+use mesh_tests::servers::nats::{NatsConfig, NatsServer, ServerPaths};
 
 use super::fixture::Process;
 use crate::{Folder, composed, text};
@@ -18,7 +18,7 @@ const MESH: &str = include_str!("../../../../../docs/federation-mesh.toml");
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "requires a broker"]
 async fn hand_written_server_configuration_works() {
-    let configure = |place: &Place| {
+    let configure = |place: &ServerPaths| {
         let (certificate, key) = place.certificate.clone().unwrap();
         let conf = SERVER_CONF
             .replace("0.0.0.0:4222", &place.client.to_string())

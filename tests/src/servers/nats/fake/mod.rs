@@ -20,7 +20,7 @@ use crate::servers::{ServerError, tls};
 pub use config::FakeConfig;
 
 /// How long a test waits for the next thing.
-const PATIENCE: Duration = Duration::from_secs(10);
+const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How much is kept for a test that does not ask. A client that says more waits.
 const MAX_HEARD: usize = 1024;
@@ -108,11 +108,11 @@ impl FakeNats {
     /// [`ServerError::Io`], if nothing happens within 10 s.
     pub async fn heard(&self) -> Result<Heard, ServerError> {
         let next = async { self.heard.lock().await.recv().await };
-        match timeout(PATIENCE, next).await {
+        match timeout(TIMEOUT, next).await {
             Ok(Some(heard)) => Ok(heard),
             Ok(None) | Err(_) => Err(ServerError::io("listening to clients")(io::Error::new(
                 io::ErrorKind::TimedOut,
-                format!("nothing in {PATIENCE:?}"),
+                format!("nothing in {TIMEOUT:?}"),
             ))),
         }
     }

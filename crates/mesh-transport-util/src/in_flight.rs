@@ -9,7 +9,7 @@ use tokio::sync::Notify;
 
 /// Counts live publishes, appends and answers.
 #[derive(Debug, Default)]
-pub struct Accepted {
+pub struct InFlight {
     under_way: AtomicU64,
     brought: AtomicU64,
     unsure: AtomicU64,
@@ -28,19 +28,19 @@ pub struct Tally {
 
 /// One that is under way.
 #[derive(Debug)]
-pub struct UnderWay<A: Deref<Target = Accepted>>(A);
+pub struct InFlightGuard<A: Deref<Target = InFlight>>(A);
 
-impl Accepted {
+impl InFlight {
     /// One more is under way.
-    pub fn begin(&self) -> UnderWay<&Self> {
+    pub fn begin(&self) -> InFlightGuard<&Self> {
         self.under_way.fetch_add(1, Relaxed);
-        UnderWay(self)
+        InFlightGuard(self)
     }
 
     /// One more is under way, and nobody waits for it.
-    pub fn begin_unwatched(self: &Arc<Self>) -> UnderWay<Arc<Self>> {
+    pub fn begin_unwatched(self: &Arc<Self>) -> InFlightGuard<Arc<Self>> {
         self.under_way.fetch_add(1, Relaxed);
-        UnderWay(Arc::clone(self))
+        InFlightGuard(Arc::clone(self))
     }
 
     /// Whether none is under way.
@@ -84,7 +84,7 @@ impl Tally {
     }
 }
 
-impl<A: Deref<Target = Accepted>> UnderWay<A> {
+impl<A: Deref<Target = InFlight>> InFlightGuard<A> {
     /// Notes how it ended. Dropped without, nobody waits for it any more.
     ///
     /// # Errors
@@ -103,7 +103,7 @@ impl<A: Deref<Target = Accepted>> UnderWay<A> {
     }
 }
 
-impl<A: Deref<Target = Accepted>> Drop for UnderWay<A> {
+impl<A: Deref<Target = InFlight>> Drop for InFlightGuard<A> {
     fn drop(&mut self) {
         if self.0.under_way.fetch_sub(1, Relaxed) == 1 {
             self.0.idle.notify_waiters();
@@ -123,7 +123,7 @@ mod tests {
 
     #[test]
     fn each_counts_once_and_a_refusal_not_at_all() {
-        let accepted = Accepted::default();
+        let accepted = InFlight::default();
         accepted.begin().end(Ok(())).unwrap();
         let before = accepted.ended();
         let (one, two, three, four) =

@@ -10,7 +10,7 @@ use crate::servers::{Certificate, ServerError};
 /// What a configuration must name: the server's ports, and its files in a folder of its own.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
-pub struct Place {
+pub struct ServerPaths {
     /// A name that no other server of the same cluster has.
     pub name: String,
     /// Where clients are to reach it.
@@ -31,7 +31,7 @@ pub struct Place {
 
 /// A folder and ports that are one server's for as long as this lives.
 #[derive(Debug)]
-pub(super) struct Site {
+pub(super) struct Reservation {
     name: String,
     folder: TempDir,
     client: Port,
@@ -40,7 +40,7 @@ pub(super) struct Site {
     routes: Vec<SocketAddr>,
 }
 
-impl Site {
+impl Reservation {
     pub(super) fn reserve(name: &str) -> Result<Self, ServerError> {
         let port = || Port::reserve().map_err(ServerError::io("reserving a port"));
         let folder = tempfile::Builder::new()
@@ -87,8 +87,11 @@ impl Site {
     }
 
     /// The place as a configuration with this certificate sees it, whose files are written.
-    pub(super) fn place(&self, certificate: Option<&Certificate>) -> Result<Place, ServerError> {
-        Ok(Place {
+    pub(super) fn place(
+        &self,
+        certificate: Option<&Certificate>,
+    ) -> Result<ServerPaths, ServerError> {
+        Ok(ServerPaths {
             name: self.name.clone(),
             client: self.client(),
             monitoring: self.monitoring(),

@@ -8,7 +8,7 @@ use tokio::sync::Notify;
 
 /// The subscriptions of a connection, by their ids.
 #[derive(Debug, Default)]
-pub struct Places {
+pub struct SubscriptionRegistry {
     inner: Mutex<Inner>,
     gone: Notify,
 }
@@ -21,7 +21,7 @@ struct Inner {
     leaving: BTreeSet<u64>,
 }
 
-impl Places {
+impl SubscriptionRegistry {
     /// Says that it has its place in that session.
     pub fn placed(&self, id: u64, session: u64) {
         self.inner.lock().sessions.insert(id, session);
@@ -85,7 +85,7 @@ mod tests {
 
     #[test]
     fn whoever_waits_for_what_leaves_waits_for_that_alone() {
-        let places = Places::default();
+        let places = SubscriptionRegistry::default();
         (1..=3).for_each(|id| places.placed(id, 1));
         assert!(places.left().now_or_never().is_some());
         places.leaves(1);
@@ -102,7 +102,7 @@ mod tests {
 
     #[test]
     fn what_is_over_does_not_leave_any_more() {
-        let places = Places::default();
+        let places = SubscriptionRegistry::default();
         places.placed(1, 1);
         places.gone(1);
         places.leaves(1);

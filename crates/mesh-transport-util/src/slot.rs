@@ -11,7 +11,7 @@ use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
 
-use crate::{Accepted, Places};
+use crate::{InFlight, SubscriptionRegistry};
 
 /// One session with a broker, which is never mended: when it is lost, another is made.
 pub trait Session: fmt::Debug + Send + Sync + 'static {
@@ -54,17 +54,17 @@ pub enum Stage {
 
 /// What outlives a session: which one stands, what has its place in it, what was accepted.
 #[derive(Debug)]
-pub struct Line<S> {
+pub struct ConnectionSlot<S> {
     phase: watch::Sender<Phase<S>>,
     states: watch::Sender<ConnectionState>,
     stage: watch::Sender<Stage>,
     ids: AtomicU64,
-    places: Places,
-    accepted: Arc<Accepted>,
+    subscriptions: SubscriptionRegistry,
+    in_flight: Arc<InFlight>,
     runtime: Handle,
 }
 
-impl<S: Session> Line<S> {
+impl<S: Session> ConnectionSlot<S> {
     /// A connection whose first session this is. Must be called in the runtime that it goes on using.
     #[must_use]
     pub fn new(first: Arc<S>) -> Arc<Self> {
@@ -73,8 +73,8 @@ impl<S: Session> Line<S> {
             states: watch::Sender::new(ConnectionState::Connected),
             stage: watch::Sender::new(Stage::Open),
             ids: AtomicU64::new(1),
-            places: Places::default(),
-            accepted: Arc::default(),
+            subscriptions: SubscriptionRegistry::default(),
+            in_flight: Arc::default(),
             runtime: Handle::current(),
         })
     }
@@ -85,13 +85,13 @@ impl<S: Session> Line<S> {
     }
 
     /// Where subscriptions have their places.
-    pub fn places(&self) -> &Places {
-        &self.places
+    pub fn subscriptions(&self) -> &SubscriptionRegistry {
+        &self.subscriptions
     }
 
     /// What was accepted to be brought to the broker.
-    pub fn accepted(&self) -> &Arc<Accepted> {
-        &self.accepted
+    pub fn in_flight(&self) -> &Arc<InFlight> {
+        &self.in_flight
     }
 
     /// Where its tasks run, those that a dropped value leaves behind too.
@@ -180,13 +180,13 @@ impl<S: Session> Line<S> {
 
     /// Says that subscription `id` has its place in that session.
     pub fn placed(&self, id: u64, session: &S) {
-        self.places.placed(id, session.id());
+        self.subscriptions.placed(id, session.id());
         self.tell_state();
     }
 
     /// Says that a subscription is over.
     pub fn gone(&self, id: u64) {
-        self.places.gone(id);
+        self.subscriptions.gone(id);
         self.tell_state();
     }
 
@@ -222,7 +222,9 @@ impl<S: Session> Line<S> {
         match &*self.phase.borrow() {
             Phase::Closed => ConnectionState::Closed,
             Phase::Down(error) => ConnectionState::Disconnected(error.clone()),
-            Phase::Up(session) if self.places.are_in(session.id()) => ConnectionState::Connected,
+            Phase::Up(session) if self.subscriptions.are_in(session.id()) => {
+                ConnectionState::Connected
+            }
             Phase::Up(_) => ConnectionState::Connecting,
         }
     }
@@ -268,7 +270,7 @@ impl<S: Session> Line<S> {
     pub async fn drain(&self, due: Instant) -> Option<Arc<S>> {
         self.stage.send_replace(Stage::Draining);
         let session = self.session_now()?;
-        let _ = timeout_at(due, self.places.empty()).await;
+        let _ = timeout_at(due, self.subscriptions.empty()).await;
         Some(session)
     }
 
