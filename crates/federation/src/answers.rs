@@ -325,6 +325,8 @@ impl Drop for SinkGuard {
 
 #[cfg(test)]
 mod tests {
+    mod model;
+
     use futures_util::FutureExt as _;
     use mesh_core::mx::decode;
 

@@ -1,3 +1,5 @@
+mod properties;
+
 use std::future::pending;
 use std::sync::Arc;
 

@@ -1,6 +1,7 @@
 mod commands;
 mod failover;
 mod forwarding;
+mod model;
 mod table;
 
 use std::sync::Arc;

@@ -1,4 +1,5 @@
 mod calls;
+mod properties;
 mod watches;
 
 use std::sync::Arc;

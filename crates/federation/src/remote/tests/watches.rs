@@ -1,5 +1,7 @@
 //! Watches and their leases.
 
+mod recovery;
+
 use std::time::Duration;
 
 use mesh_core::port::Clock as _;
