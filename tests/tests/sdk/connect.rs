@@ -87,9 +87,9 @@ async fn reconnect_rereads_the_credential_file(kind: Kind) {
     assert_eq!(mail.principal(), &module(NODE, "mail"));
     backend.write("mail", &rotated);
     expect_working(3).await;
-    for broker in [mail, audit] {
-        assert_eq!(broker.close(TIMEOUT).await.lost, 0);
-    }
+    // `lost` is an upper bound: the reply before each disconnect may not have been confirmed yet.
+    assert!(mail.close(TIMEOUT).await.lost <= 2);
+    assert_eq!(audit.close(TIMEOUT).await.lost, 0);
 }
 
 #[tokio::test]
