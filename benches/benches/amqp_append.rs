@@ -1,9 +1,9 @@
-//! Events published to a quorum queue and confirmed by it, one after another and 256 at a time.
+//! Publishes events to a quorum queue with confirms, sequentially and with 256 in flight.
 //!
-//! The baseline publishes on one channel in confirm mode, polls many publishes at once, and waits for
-//! each one's confirmation; it sends the same headers, sender and id, and asks that it be written to disk.
-//! It does not keep a refusal from harming its neighbours, try again, or say which message was refused.
-//! RustStream's publisher can't say who sends it.
+//! The baseline publishes persistent messages with the same headers, user ID and message ID on one
+//! confirm channel, and waits for each confirm. Unlike the mesh adapter, it does not retry, isolate
+//! a rejected publish from the others, or report which message was rejected. RustStream cannot set
+//! the user ID.
 
 #![expect(clippy::unwrap_used, reason = "a benchmark may fail loudly")]
 #![expect(clippy::print_stdout, reason = "its output is its purpose")]
@@ -13,9 +13,9 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
 use lapin::options::BasicPublishOptions;
-use mesh_benches::amqp::{EVENTS, Ground, Hand, properties};
-use mesh_benches::envelope::{EVENT, id, message};
-use mesh_benches::race::{Contestant, Lap, Race, Stopwatch};
+use mesh_benches::amqp::{EVENTS, Fixture, LapinClient, properties};
+use mesh_benches::envelope::{EVENT, message, random_id};
+use mesh_benches::runner::{Benchmark, Sample, Stopwatch, Variant};
 use mesh_core::message::PublishId;
 use mesh_core::port::{AppendOptions, Streams};
 use mesh_core::subject::Subject;
@@ -23,47 +23,57 @@ use mesh_core::subject::Subject;
 const QUEUE: &str = "n1.bench.events";
 
 fn main() {
-    let ground = Ground::new();
-    ground.exchange(EVENTS.0);
-    ground.queue(QUEUE, "quorum", EVENTS);
-    race(&ground, "append, one by one", 300, 1);
-    race(&ground, "append, 256 in flight", 5_000, 256);
+    let fixture = Fixture::new();
+    fixture.declare_exchange(EVENTS.0);
+    fixture.declare_queue(QUEUE, "quorum", EVENTS);
+    bench(&fixture, "append, sequential", 300, 1);
+    bench(&fixture, "append, 256 in flight", 5_000, 256);
 }
 
-fn race(ground: &Ground, name: &'static str, count: u32, window: usize) {
-    let connection = ground.ours("bench");
+fn bench(fixture: &Fixture, name: &'static str, count: u32, window: usize) {
+    let connection = fixture.connect_mesh("bench");
     let streams = Arc::clone(connection.streams().unwrap());
-    let hand = Arc::new(ground.theirs("hand"));
+    let client = Arc::new(fixture.connect_lapin("baseline"));
     #[cfg(feature = "ruststream")]
-    let publisher = ground.block(rival::publisher(ground.url("n1.rival")));
-    let mut contestants = vec![
-        Contestant::new("ours", || {
-            ground.purge(QUEUE);
-            let (streams, payload) = (Arc::clone(&streams), ground.payload.clone());
-            ground.block(ours(streams, payload, count, window))
+    let publisher = fixture.run(with_ruststream::publisher(fixture.url("n1.ruststream")));
+    let mut variants = vec![
+        Variant::new("mesh", || {
+            fixture.purge(QUEUE);
+            let (streams, payload) = (Arc::clone(&streams), fixture.payload.clone());
+            fixture.run(append_with_mesh(streams, payload, count, window))
         }),
-        Contestant::new("by hand", || {
-            ground.purge(QUEUE);
-            ground.block(by_hand(Arc::clone(&hand), ground.payload.clone(), count, window))
+        Variant::new("lapin", || {
+            fixture.purge(QUEUE);
+            fixture.run(append_with_lapin(
+                Arc::clone(&client),
+                fixture.payload.clone(),
+                count,
+                window,
+            ))
         }),
     ];
     #[cfg(feature = "ruststream")]
-    contestants.push(Contestant::new("RustStream", || {
-        ground.purge(QUEUE);
-        let (publisher, payload) = (publisher.clone(), ground.payload.clone());
-        ground.block(rival::append(publisher, payload, count, window))
+    variants.push(Variant::new("RustStream", || {
+        fixture.purge(QUEUE);
+        let (publisher, payload) = (publisher.clone(), fixture.payload.clone());
+        fixture.run(with_ruststream::append(publisher, payload, count, window))
     }));
-    for standing in Race::new(name, count).run(&mut contestants) {
-        println!("{standing}");
+    for comparison in Benchmark::new(name, count).run(&mut variants) {
+        println!("{comparison}");
     }
 }
 
-async fn ours(streams: Arc<dyn Streams>, payload: Bytes, count: u32, window: usize) -> Lap {
+async fn append_with_mesh(
+    streams: Arc<dyn Streams>,
+    payload: Bytes,
+    count: u32,
+    window: usize,
+) -> Sample {
     let subject = Subject::new(EVENT).unwrap();
-    let watch = Stopwatch::start();
+    let stopwatch = Stopwatch::start();
     stream::iter(0..count)
         .map(|_| {
-            let id = id();
+            let id = random_id();
             let message = message(&subject, &id, &payload);
             let id = Some(PublishId::new(id).unwrap());
             streams.append(message, AppendOptions { id, ..AppendOptions::default() })
@@ -74,16 +84,21 @@ async fn ours(streams: Arc<dyn Streams>, payload: Bytes, count: u32, window: usi
             std::future::ready(())
         })
         .await;
-    watch.stop()
+    stopwatch.stop()
 }
 
-async fn by_hand(hand: Arc<Hand>, payload: Bytes, count: u32, window: usize) -> Lap {
-    let watch = Stopwatch::start();
+async fn append_with_lapin(
+    client: Arc<LapinClient>,
+    payload: Bytes,
+    count: u32,
+    window: usize,
+) -> Sample {
+    let stopwatch = Stopwatch::start();
     stream::iter(0..count)
         .map(|_| {
-            let id = id();
-            let properties = properties(&hand.user, &id, true).with_message_id(id.into());
-            let (channel, payload) = (&hand.publishes, payload.clone());
+            let id = random_id();
+            let properties = properties(&client.user, &id, true).with_message_id(id.into());
+            let (channel, payload) = (&client.publish_channel, payload.clone());
             async move {
                 let (exchange, key) = (EVENTS.0.into(), EVENTS.1.into());
                 let options = BasicPublishOptions::default();
@@ -97,16 +112,16 @@ async fn by_hand(hand: Arc<Hand>, payload: Bytes, count: u32, window: usize) -> 
             std::future::ready(())
         })
         .await;
-    watch.stop()
+    stopwatch.stop()
 }
 
 #[cfg(feature = "ruststream")]
-mod rival {
+mod with_ruststream {
     use bytes::Bytes;
     use futures_util::{StreamExt, stream};
     use mesh_benches::amqp::EVENTS;
-    use mesh_benches::envelope::{id, rival_headers};
-    use mesh_benches::race::{Lap, Stopwatch};
+    use mesh_benches::envelope::{id, ruststream_headers};
+    use mesh_benches::runner::{Sample, Stopwatch};
     use ruststream::{Broker, OutgoingMessage, Publisher};
     use ruststream_lapin::{ConfirmsPublisher, LapinBroker, LapinPublish};
 
@@ -120,12 +135,12 @@ mod rival {
         payload: Bytes,
         count: u32,
         window: usize,
-    ) -> Lap {
-        let watch = Stopwatch::start();
+    ) -> Sample {
+        let stopwatch = Stopwatch::start();
         stream::iter(0..count)
             .map(|_| {
-                let id = id();
-                let mut headers = rival_headers(&id);
+                let id = random_id();
+                let mut headers = ruststream_headers(&id);
                 headers.insert("message-id", id);
                 let message = OutgoingMessage::new(EVENTS.1, &payload).with_headers(headers);
                 let publisher = &publisher;
@@ -137,6 +152,6 @@ mod rival {
                 std::future::ready(())
             })
             .await;
-        watch.stop()
+        stopwatch.stop()
     }
 }

@@ -1,11 +1,12 @@
-//! Questions and answers of 1 KiB, one after another and 64 at a time.
+//! Sends requests and replies of 1 KiB, sequentially and with 64 in flight.
 //!
-//! `ask` compares the asker alone: all ask the same responder, who is written by hand with the client
-//! library. `ask and answer` compares both ends. Ours asks the broker before each question whether anybody
-//! reads the queue, so that a question that nobody hears is answered at once and not by whoever comes
-//! later; the first baseline publishes without a look, and learns by its time running out, the second
-//! looks as ours does. All but RustStream wait for the confirmation too, and have a question returned
-//! that no queue takes.
+//! `request` compares only the callers, which all use the same lapin responder. `round trip` also
+//! uses the mesh adapter as the responder.
+//!
+//! Before each request, the mesh adapter checks that the queue has a consumer. A request without a
+//! responder therefore fails immediately, instead of waiting in the queue for a later one. The
+//! first baseline skips this check and would time out; the second performs it. All variants except
+//! RustStream publish with the mandatory flag and wait for the confirm.
 
 #![expect(clippy::unwrap_used, reason = "a benchmark may fail loudly")]
 #![expect(clippy::print_stdout, reason = "its output is its purpose")]
@@ -24,9 +25,9 @@ use lapin::options::{
     BasicConsumeOptions, BasicPublishOptions, QueueBindOptions, QueueDeclareOptions,
 };
 use lapin::types::{FieldTable, ShortString};
-use mesh_benches::amqp::{Envelope, Ground, Hand, RPC, properties};
-use mesh_benches::envelope::{id, message};
-use mesh_benches::race::{Contestant, Lap, Race, Stopwatch};
+use mesh_benches::amqp::{Envelope, Fixture, LapinClient, RPC, properties};
+use mesh_benches::envelope::{message, random_id};
+use mesh_benches::runner::{Benchmark, Sample, Stopwatch, Variant};
 use mesh_core::identity::Responder;
 use mesh_core::message::Headers;
 use mesh_core::port::{Connection, Requests, ServeOptions};
@@ -34,208 +35,220 @@ use mesh_core::subject::{Filter, Subject};
 use tokio::sync::oneshot;
 
 const SUBJECT: &str = "mesh.tools.bench.echo";
-const BY_HAND: &str = "mesh.tools.hand.echo";
-const QUEUE: &str = "serve.hand.echo";
+const BASELINE_SUBJECT: &str = "mesh.tools.baseline.echo";
+const QUEUE: &str = "serve.baseline.echo";
 const TIMEOUT: Duration = Duration::from_secs(30);
 
 fn main() {
-    let ground = Ground::new();
-    ground.exchange(RPC);
-    ground.queue(QUEUE, "classic", (RPC, QUEUE));
-    ground.runtime.spawn(serve_by_hand(ground.theirs("hand")));
-    let ours = ground.ours("bench");
+    let fixture = Fixture::new();
+    fixture.declare_exchange(RPC);
+    fixture.declare_queue(QUEUE, "classic", (RPC, QUEUE));
+    fixture.runtime.spawn(serve_with_lapin(fixture.connect_lapin("baseline")));
+    let connection = fixture.connect_mesh("bench");
     let filter = Filter::new(SUBJECT).unwrap();
-    let requests = Arc::clone(ours.requests().unwrap());
+    let requests = Arc::clone(connection.requests().unwrap());
     let calls =
-        ground.block(async move { requests.serve(filter, ServeOptions::default()).await.unwrap() });
-    ground.runtime.spawn(serve(ours, calls));
-    race(&ground, "ask, one by one", BY_HAND, 300, 1);
-    race(&ground, "ask, 64 in flight", BY_HAND, 3_000, 64);
-    race(&ground, "ask and answer, one by one", SUBJECT, 300, 1);
-    race(&ground, "ask and answer, 64", SUBJECT, 3_000, 64);
+        fixture.run(async move { requests.serve(filter, ServeOptions::default()).await.unwrap() });
+    fixture.runtime.spawn(serve(connection, calls));
+    bench(&fixture, "request, sequential", BASELINE_SUBJECT, 300, 1);
+    bench(&fixture, "request, 64 in flight", BASELINE_SUBJECT, 3_000, 64);
+    bench(&fixture, "round trip, sequential", SUBJECT, 300, 1);
+    bench(&fixture, "round trip, 64 in flight", SUBJECT, 3_000, 64);
 }
 
-fn race(ground: &Ground, name: &'static str, asked: &str, count: u32, together: usize) {
-    let asker = ground.ours("asker");
-    let requests = asker.requests().unwrap();
-    let hand = Arc::new(ground.runtime.block_on(Asker::new(ground.theirs("other"))));
-    let payload = &ground.payload;
+fn bench(fixture: &Fixture, name: &'static str, target: &str, count: u32, concurrency: usize) {
+    let caller = fixture.connect_mesh("caller");
+    let requests = caller.requests().unwrap();
+    let client =
+        Arc::new(fixture.runtime.block_on(LapinCaller::new(fixture.connect_lapin("other"))));
+    let payload = &fixture.payload;
     #[cfg(feature = "ruststream")]
-    let requester = ground.block(rival::requester(ground.url("n1.rival")));
-    let mut contestants = vec![Contestant::new("ours", || {
+    let requester = fixture.run(with_ruststream::requester(fixture.url("n1.ruststream")));
+    let mut variants = vec![Variant::new("mesh", || {
         let (requests, payload) = (Arc::clone(requests), payload.clone());
-        let subject = Subject::new(asked).unwrap();
-        ground.block(lap(count, together, move || {
-            ask(Arc::clone(&requests), subject.clone(), payload.clone())
+        let subject = Subject::new(target).unwrap();
+        fixture.run(measure(count, concurrency, move || {
+            request(Arc::clone(&requests), subject.clone(), payload.clone())
         }))
     })];
-    for (name, looks) in [("by hand", false), ("by hand, looks", true)] {
-        let hand = &hand;
-        contestants.push(Contestant::new(name, move || {
-            let (hand, payload) = (Arc::clone(hand), payload.clone());
-            ground.block(lap(count, together, move || {
-                let (hand, payload) = (Arc::clone(&hand), payload.clone());
-                async move { hand.ask(payload, looks).await }
+    for (name, check_consumers) in [("lapin", false), ("lapin, with check", true)] {
+        let client = &client;
+        variants.push(Variant::new(name, move || {
+            let (client, payload) = (Arc::clone(client), payload.clone());
+            fixture.run(measure(count, concurrency, move || {
+                let (client, payload) = (Arc::clone(&client), payload.clone());
+                async move { client.request(payload, check_consumers).await }
             }))
         }));
     }
     #[cfg(feature = "ruststream")]
-    if asked == BY_HAND {
-        contestants.push(Contestant::new("RustStream", || {
+    if target == BASELINE_SUBJECT {
+        variants.push(Variant::new("RustStream", || {
             let (requester, payload) = (requester.clone(), payload.clone());
-            let ask = move || rival::ask(requester.clone(), payload.clone());
-            ground.block(lap(count, together, ask))
+            let request = move || with_ruststream::request(requester.clone(), payload.clone());
+            fixture.run(measure(count, concurrency, request))
         }));
     }
-    for standing in Race::new(name, count).run(&mut contestants) {
-        println!("{standing}");
+    for comparison in Benchmark::new(name, count).run(&mut variants) {
+        println!("{comparison}");
     }
 }
 
-async fn lap<F>(count: u32, together: usize, ask: impl Fn() -> F + Send + Sync) -> Lap
+async fn measure<F>(count: u32, concurrency: usize, request: impl Fn() -> F + Send + Sync) -> Sample
 where
     F: Future<Output = ()> + Send,
 {
     let mut latencies = Vec::with_capacity(count as usize);
-    let watch = Stopwatch::start();
-    let asking = stream::iter(0..count).map(|_| {
-        let question = ask();
+    let stopwatch = Stopwatch::start();
+    let in_flight = stream::iter(0..count).map(|_| {
+        let response = request();
         async move {
-            let began = Instant::now();
-            question.await;
-            began.elapsed()
+            let started_at = Instant::now();
+            response.await;
+            started_at.elapsed()
         }
     });
-    let mut asking = std::pin::pin!(asking.buffer_unordered(together));
-    while let Some(latency) = asking.next().await {
+    let mut in_flight = std::pin::pin!(in_flight.buffer_unordered(concurrency));
+    while let Some(latency) = in_flight.next().await {
         latencies.push(latency);
     }
-    Lap { latencies, ..watch.stop() }
+    Sample { latencies, ..stopwatch.stop() }
 }
 
-async fn ask(requests: Arc<dyn Requests>, subject: Subject, payload: Bytes) {
-    let message = message(&subject, &id(), &payload);
-    let module = if subject.as_str() == SUBJECT { "bench" } else { "hand" };
+async fn request(requests: Arc<dyn Requests>, subject: Subject, payload: Bytes) {
+    let message = message(&subject, &random_id(), &payload);
+    let module = if subject.as_str() == SUBJECT { "bench" } else { "baseline" };
     let responder = Responder::Module(module.parse().unwrap());
-    let answer = requests.request(responder, message, TIMEOUT).await.unwrap();
-    assert_eq!(black_box(answer).payload().len(), payload.len());
+    let reply = requests.request(responder, message, TIMEOUT).await.unwrap();
+    assert_eq!(black_box(reply).payload().len(), payload.len());
 }
 
 async fn serve(_connection: Connection, mut calls: mesh_core::port::Calls) {
-    // The server ends before this does.
-    let mut answers = FuturesUnordered::new();
+    // The loop ends when the server stops.
+    let mut replies = FuturesUnordered::new();
     loop {
         tokio::select! {
             biased;
             call = calls.next() => {
                 let Some(Ok(call)) = call else { return };
                 let payload = call.message().payload().clone();
-                answers.push(call.answer(Headers::default(), payload));
+                replies.push(call.reply(Headers::default(), payload));
             }
-            Some(answered) = answers.next() => answered.unwrap(),
+            Some(replied) = replies.next() => replied.unwrap(),
         }
     }
 }
 
-/// Asks by hand: a queue of its own, and who waits for which answer.
-struct Asker {
-    hand: Hand,
+/// The baseline caller, with an exclusive reply queue and a table of pending requests.
+struct LapinCaller {
+    client: LapinClient,
     queue: ShortString,
-    waiting: Arc<Mutex<HashMap<String, oneshot::Sender<Delivery>>>>,
+    pending: Arc<Mutex<HashMap<String, oneshot::Sender<Delivery>>>>,
 }
 
-impl Asker {
-    async fn new(hand: Hand) -> Self {
-        let queue = ShortString::from(format!("reply.{}.{}", hand.user, id()));
-        let channel = &hand.reads;
-        let own = QueueDeclareOptions { exclusive: true, auto_delete: true, ..Default::default() };
-        channel.queue_declare(queue.clone(), own, FieldTable::default()).await.unwrap();
+impl LapinCaller {
+    async fn new(client: LapinClient) -> Self {
+        let queue = ShortString::from(format!("reply.{}.{}", client.user, random_id()));
+        let channel = &client.consume_channel;
+        let exclusive =
+            QueueDeclareOptions { exclusive: true, auto_delete: true, ..Default::default() };
+        channel.queue_declare(queue.clone(), exclusive, FieldTable::default()).await.unwrap();
         let (options, arguments) = (QueueBindOptions::default(), FieldTable::default());
         let binding =
             channel.queue_bind(queue.clone(), RPC.into(), queue.clone(), options, arguments);
         binding.await.unwrap();
         let options = BasicConsumeOptions { no_ack: true, ..BasicConsumeOptions::default() };
         let arguments = FieldTable::default();
-        let reading = channel.basic_consume(queue.clone(), "".into(), options, arguments);
-        let mut answers = reading.await.unwrap();
-        let waiting: Arc<Mutex<HashMap<String, oneshot::Sender<Delivery>>>> = Arc::default();
-        let known = Arc::clone(&waiting);
+        let consuming = channel.basic_consume(queue.clone(), "".into(), options, arguments);
+        let mut replies = consuming.await.unwrap();
+        let pending: Arc<Mutex<HashMap<String, oneshot::Sender<Delivery>>>> = Arc::default();
+        let shared_pending = Arc::clone(&pending);
         tokio::spawn(async move {
-            while let Some(Ok(answer)) = answers.next().await {
-                let id = answer.properties.correlation_id().as_ref().unwrap();
-                let waiter = known.lock().unwrap().remove(id.as_str());
-                let _ = waiter.unwrap().send(answer);
+            while let Some(Ok(reply)) = replies.next().await {
+                let id = reply.properties.correlation_id().as_ref().unwrap();
+                let waiter = shared_pending.lock().unwrap().remove(id.as_str());
+                let _ = waiter.unwrap().send(reply);
             }
         });
-        Self { hand, queue, waiting }
+        Self { client, queue, pending }
     }
 
-    async fn ask(&self, payload: Bytes, looks: bool) {
-        if looks {
+    async fn request(&self, payload: Bytes, check_consumers: bool) {
+        if check_consumers {
             let passive = QueueDeclareOptions { passive: true, ..QueueDeclareOptions::default() };
-            let looking =
-                self.hand.reads.queue_declare(QUEUE.into(), passive, FieldTable::default());
-            assert!(looking.await.unwrap().consumer_count() > 0);
+            let declaring = self.client.consume_channel.queue_declare(
+                QUEUE.into(),
+                passive,
+                FieldTable::default(),
+            );
+            assert!(declaring.await.unwrap().consumer_count() > 0);
         }
-        let (sender, answer) = oneshot::channel();
-        let correlation = id();
-        self.waiting.lock().unwrap().insert(correlation.clone(), sender);
-        let properties = properties(&self.hand.user, &id(), false)
+        let (sender, reply) = oneshot::channel();
+        let correlation = random_id();
+        self.pending.lock().unwrap().insert(correlation.clone(), sender);
+        let properties = properties(&self.client.user, &random_id(), false)
             .with_reply_to(self.queue.clone())
             .with_correlation_id(correlation.into())
             .with_expiration(TIMEOUT.as_millis().to_string().into());
         let options = BasicPublishOptions { mandatory: true, ..BasicPublishOptions::default() };
-        let channel = &self.hand.publishes;
+        let channel = &self.client.publish_channel;
         let sent = channel.basic_publish(RPC.into(), QUEUE.into(), options, &payload, properties);
         let confirmed = async { sent.await.unwrap().await.unwrap() };
-        let asked = async { tokio::join!(confirmed, answer) };
-        let (confirmed, answer) = tokio::time::timeout(TIMEOUT, asked).await.unwrap();
+        let response = async { tokio::join!(confirmed, reply) };
+        let (confirmed, reply) = tokio::time::timeout(TIMEOUT, response).await.unwrap();
         assert!(confirmed.is_ack());
-        assert_eq!(black_box(Envelope::of(answer.unwrap())).payload.len(), payload.len());
+        assert_eq!(black_box(Envelope::from_delivery(reply.unwrap())).payload.len(), payload.len());
     }
 }
 
-async fn serve_by_hand(hand: Hand) {
+async fn serve_with_lapin(client: LapinClient) {
     let options = BasicConsumeOptions { no_ack: true, ..BasicConsumeOptions::default() };
-    let reading = hand.reads.basic_consume(QUEUE.into(), "".into(), options, FieldTable::default());
-    let mut calls = reading.await.unwrap();
-    let mut answers = FuturesUnordered::new();
+    let consuming = client.consume_channel.basic_consume(
+        QUEUE.into(),
+        "".into(),
+        options,
+        FieldTable::default(),
+    );
+    let mut calls = consuming.await.unwrap();
+    let mut replies = FuturesUnordered::new();
     loop {
         tokio::select! {
             biased;
             call = calls.next() => {
                 let Some(Ok(call)) = call else { return };
-                answers.push(answer_by_hand(&hand, call));
+                replies.push(reply_with_lapin(&client, call));
             }
-            Some(()) = answers.next() => {}
+            Some(()) = replies.next() => {}
         }
     }
 }
 
-async fn answer_by_hand(hand: &Hand, call: Delivery) {
+async fn reply_with_lapin(client: &LapinClient, call: Delivery) {
     let reply = call.properties.reply_to().clone().unwrap();
     let id = call.properties.correlation_id().clone().unwrap();
-    // RustStream hears what is sent to a name that only the broker itself knows, and names nobody.
+    // RustStream uses direct reply-to, which needs the default exchange, and does not set a user
+    // ID.
     let (exchange, body) = match reply.as_str().starts_with("reply.") {
-        true => (RPC, Envelope::of(call).payload),
+        true => (RPC, Envelope::from_delivery(call).payload),
         false => ("", Bytes::from(call.data)),
     };
     let properties = lapin::BasicProperties::default()
-        .with_user_id(hand.user.as_str().into())
+        .with_user_id(client.user.as_str().into())
         .with_delivery_mode(1)
         .with_correlation_id(id);
     let options = BasicPublishOptions::default();
-    let sent = hand.publishes.basic_publish(exchange.into(), reply, options, &body, properties);
+    let sent =
+        client.publish_channel.basic_publish(exchange.into(), reply, options, &body, properties);
     assert!(sent.await.unwrap().await.unwrap().is_ack());
 }
 
 #[cfg(feature = "ruststream")]
-mod rival {
+mod with_ruststream {
     use std::hint::black_box;
 
     use bytes::Bytes;
     use mesh_benches::amqp::RPC;
-    use mesh_benches::envelope::{id, rival_headers};
+    use mesh_benches::envelope::{id, ruststream_headers};
     use ruststream::{Broker, IncomingMessage, OutgoingMessage, RequestReply};
     use ruststream_lapin::{LapinBroker, LapinRequest, LapinRequester};
 
@@ -246,10 +259,10 @@ mod rival {
         broker.requester(LapinRequest::default().exchange(RPC).persistent(false))
     }
 
-    pub(super) async fn ask(requester: LapinRequester, payload: Bytes) {
-        let headers = rival_headers(&id());
+    pub(super) async fn request(requester: LapinRequester, payload: Bytes) {
+        let headers = ruststream_headers(&random_id());
         let message = OutgoingMessage::new(QUEUE, &payload).with_headers(headers);
-        let answer = requester.request(message, TIMEOUT).await.unwrap();
-        assert_eq!(black_box(answer).payload().len(), payload.len());
+        let reply = requester.request(message, TIMEOUT).await.unwrap();
+        assert_eq!(black_box(reply).payload().len(), payload.len());
     }
 }

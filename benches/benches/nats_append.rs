@@ -1,8 +1,9 @@
-//! Events appended to a stream and confirmed by it, one after another and 256 at a time.
+//! Appends events to a stream and waits for each acknowledgement, sequentially and with 256 in
+//! flight.
 //!
-//! The baseline is the client library's own JetStream context, which sends the same headers and waits
-//! for the same confirmation. It does not tell a refused publish from one that no stream takes, does
-//! not try again, and forgets what it waits for when the connection is lost.
+//! The baseline is the JetStream context of async-nats, with the same headers. Unlike the mesh
+//! adapter, it does not distinguish a denied publish from a missing stream, retry, or keep pending
+//! publishes across a reconnect.
 
 #![expect(clippy::unwrap_used, reason = "a benchmark may fail loudly")]
 #![expect(clippy::print_stdout, reason = "its output is its purpose")]
@@ -10,54 +11,64 @@
 use std::sync::Arc;
 
 use futures_util::{StreamExt, stream};
-use mesh_benches::envelope::{EVENT, id, message};
-use mesh_benches::nats::{Ground, headers};
-use mesh_benches::race::{Contestant, Lap, Race, Stopwatch};
+use mesh_benches::envelope::{EVENT, message, random_id};
+use mesh_benches::nats::{Fixture, headers};
+use mesh_benches::runner::{Benchmark, Sample, Stopwatch, Variant};
 use mesh_core::message::PublishId;
 use mesh_core::port::{AppendOptions, Streams};
 use mesh_core::subject::Subject;
 
 fn main() {
-    let ground = Ground::new();
-    race(&ground, "append, one by one", 1_000, 1);
-    race(&ground, "append, 256 in flight", 20_000, 256);
+    let fixture = Fixture::new();
+    bench(&fixture, "append, sequential", 1_000, 1);
+    bench(&fixture, "append, 256 in flight", 20_000, 256);
 }
 
-fn race(ground: &Ground, name: &'static str, count: u32, window: usize) {
-    let connection = ground.ours("bench");
+fn bench(fixture: &Fixture, name: &'static str, count: u32, window: usize) {
+    let connection = fixture.connect_mesh("bench");
     let streams = Arc::clone(connection.streams().unwrap());
-    let client = ground.theirs();
-    let context = ground.block(async { async_nats::jetstream::new(client) });
+    let client = fixture.connect_async_nats();
+    let context = fixture.run(async { async_nats::jetstream::new(client) });
     #[cfg(feature = "ruststream")]
-    let publisher = ground.block(rival::publisher(ground.url()));
-    let mut contestants = vec![
-        Contestant::new("ours", || {
-            ground.empty_events();
-            let (streams, payload) = (Arc::clone(&streams), ground.payload.clone());
-            ground.block(ours(streams, payload, count, window))
+    let publisher = fixture.run(with_ruststream::publisher(fixture.url()));
+    let mut variants = vec![
+        Variant::new("mesh", || {
+            fixture.reset_events_stream();
+            let (streams, payload) = (Arc::clone(&streams), fixture.payload.clone());
+            fixture.run(append_with_mesh(streams, payload, count, window))
         }),
-        Contestant::new("by hand", || {
-            ground.empty_events();
-            ground.block(by_hand(context.clone(), ground.payload.clone(), count, window))
+        Variant::new("async-nats", || {
+            fixture.reset_events_stream();
+            fixture.run(append_with_async_nats(
+                context.clone(),
+                fixture.payload.clone(),
+                count,
+                window,
+            ))
         }),
     ];
     #[cfg(feature = "ruststream")]
-    contestants.push(Contestant::new("RustStream", || {
-        ground.empty_events();
-        let (publisher, payload) = (publisher.clone(), ground.payload.clone());
-        ground.block(rival::append(publisher, payload, count, window))
+    variants.push(Variant::new("RustStream", || {
+        fixture.reset_events_stream();
+        let (publisher, payload) = (publisher.clone(), fixture.payload.clone());
+        fixture.run(with_ruststream::append(publisher, payload, count, window))
     }));
-    for standing in Race::new(name, count).run(&mut contestants) {
-        println!("{standing}");
+    for comparison in Benchmark::new(name, count).run(&mut variants) {
+        println!("{comparison}");
     }
 }
 
-async fn ours(streams: Arc<dyn Streams>, payload: bytes::Bytes, count: u32, window: usize) -> Lap {
+async fn append_with_mesh(
+    streams: Arc<dyn Streams>,
+    payload: bytes::Bytes,
+    count: u32,
+    window: usize,
+) -> Sample {
     let subject = Subject::new(EVENT).unwrap();
-    let watch = Stopwatch::start();
+    let stopwatch = Stopwatch::start();
     stream::iter(0..count)
         .map(|_| {
-            let id = id();
+            let id = random_id();
             let message = message(&subject, &id, &payload);
             let id = Some(PublishId::new(id).unwrap());
             streams.append(message, AppendOptions { id, ..AppendOptions::default() })
@@ -68,21 +79,21 @@ async fn ours(streams: Arc<dyn Streams>, payload: bytes::Bytes, count: u32, wind
             std::future::ready(())
         })
         .await;
-    watch.stop()
+    stopwatch.stop()
 }
 
-async fn by_hand(
+async fn append_with_async_nats(
     context: async_nats::jetstream::Context,
     payload: bytes::Bytes,
     count: u32,
     window: usize,
-) -> Lap {
+) -> Sample {
     const MESSAGE_ID: async_nats::HeaderName = async_nats::HeaderName::from_static("Nats-Msg-Id");
     let subject = async_nats::Subject::from_static(EVENT);
-    let watch = Stopwatch::start();
+    let stopwatch = Stopwatch::start();
     stream::iter(0..count)
         .map(|_| {
-            let id = id();
+            let id = random_id();
             let mut headers = headers(&id);
             headers.insert(MESSAGE_ID, id);
             let (subject, payload, context) = (subject.clone(), payload.clone(), &context);
@@ -97,15 +108,15 @@ async fn by_hand(
             std::future::ready(())
         })
         .await;
-    watch.stop()
+    stopwatch.stop()
 }
 
 #[cfg(feature = "ruststream")]
-mod rival {
+mod with_ruststream {
     use bytes::{Bytes, BytesMut};
     use futures_util::{StreamExt, stream};
-    use mesh_benches::envelope::{EVENT, id, rival_headers};
-    use mesh_benches::race::{Lap, Stopwatch};
+    use mesh_benches::envelope::{EVENT, id, ruststream_headers};
+    use mesh_benches::runner::{Sample, Stopwatch};
     use ruststream::{Broker, OutgoingMessage, Publisher};
     use ruststream_nats::{JetStreamOptions, JetStreamPublish, JetStreamPublisher, NatsBroker};
 
@@ -118,12 +129,12 @@ mod rival {
         payload: Bytes,
         count: u32,
         window: usize,
-    ) -> Lap {
-        let watch = Stopwatch::start();
+    ) -> Sample {
+        let stopwatch = Stopwatch::start();
         stream::iter(0..count)
             .map(|_| {
-                let id = id();
-                let headers = rival_headers(&id);
+                let id = random_id();
+                let headers = ruststream_headers(&id);
                 let message = OutgoingMessage::produced(EVENT, BytesMut::from(&payload[..]));
                 let message = message.with_headers(headers);
                 let options =
@@ -137,6 +148,6 @@ mod rival {
                 std::future::ready(())
             })
             .await;
-        watch.stop()
+        stopwatch.stop()
     }
 }

@@ -1,9 +1,9 @@
-//! Events read from a durable consumer and acknowledged one by one.
+//! Consumes events from a durable consumer and acknowledges each.
 //!
-//! The baseline subscribes to the consumer's deliveries in its queue group, makes an envelope of each
-//! message that owns what it holds, and publishes `+ACK`. It does not look whose delivery it is, count
-//! what is unsettled, tell the server that it still works, remember what was not confirmed, or find the
-//! consumer again after a loss. Both prove at the end that the server has what they sent.
+//! The baseline subscribes to the delivery subject in the consumer's queue group, copies each
+//! message into an owned envelope and publishes `+ACK`. Unlike the mesh adapter, it does not
+//! validate deliveries, track unacknowledged messages and unconfirmed acks, send progress acks, or
+//! resubscribe after a connection loss. Both flush at the end.
 
 #![expect(clippy::unwrap_used, reason = "a benchmark may fail loudly")]
 #![expect(clippy::print_stdout, reason = "its output is its purpose")]
@@ -14,61 +14,62 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::StreamExt;
-use mesh_benches::envelope::{EVENT, id};
-use mesh_benches::nats::{Envelope, Ground, headers};
-use mesh_benches::race::{Contestant, Lap, Race, Stopwatch};
+use mesh_benches::envelope::{EVENT, random_id};
+use mesh_benches::nats::{Envelope, Fixture, headers};
+use mesh_benches::runner::{Benchmark, Sample, Stopwatch, Variant};
 use mesh_core::port::{Connection, ConsumeOptions};
 use mesh_core::topology::{ConsumerRef, DeliverySubject};
 
 const COUNT: u32 = 20_000;
 
 fn main() {
-    let ground = Ground::new();
-    ground.empty_events();
-    fill(&ground);
-    let connection = ground.ours("bench");
-    let client = ground.theirs();
+    let fixture = Fixture::new();
+    fixture.reset_events_stream();
+    fill(&fixture);
+    let connection = fixture.connect_mesh("bench");
+    let client = fixture.connect_async_nats();
     #[cfg(feature = "ruststream")]
-    let broker = Arc::new(ground.block(rival::connect(ground.url())));
-    let mut contestants = vec![
-        Contestant::new("ours", || {
-            let consumer = ground.new_consumer("n1_bench");
-            let lap = ground.block(ours(connection.clone(), consumer));
-            ground.settled("n1_bench");
-            lap
+    let broker = Arc::new(fixture.run(with_ruststream::connect(fixture.url())));
+    let mut variants = vec![
+        Variant::new("mesh", || {
+            let consumer = fixture.new_consumer("n1_bench");
+            let sample = fixture.run(consume_with_mesh(connection.clone(), consumer));
+            fixture.assert_acked_and_delete("n1_bench");
+            sample
         }),
-        Contestant::new("by hand", || {
-            let consumer = ground.new_consumer("n1_hand");
-            let lap = ground.block(by_hand(client.clone(), consumer));
-            ground.settled("n1_hand");
-            lap
+        Variant::new("async-nats", || {
+            let consumer = fixture.new_consumer("n1_baseline");
+            let sample = fixture.run(consume_with_async_nats(client.clone(), consumer));
+            fixture.assert_acked_and_delete("n1_baseline");
+            sample
         }),
     ];
     #[cfg(feature = "ruststream")]
-    contestants.push(Contestant::new("RustStream", || {
-        let lap = ground.block(rival::consume(Arc::clone(&broker)));
-        ground.settled("n1_rival");
-        lap
+    variants.push(Variant::new("RustStream", || {
+        let sample = fixture.run(with_ruststream::consume(Arc::clone(&broker)));
+        fixture.assert_acked_and_delete("n1_ruststream");
+        sample
     }));
-    for standing in Race::new("consume and acknowledge", COUNT).run(&mut contestants) {
-        println!("{standing}");
+    for comparison in Benchmark::new("consume and acknowledge", COUNT).run(&mut variants) {
+        println!("{comparison}");
     }
 }
 
-fn fill(ground: &Ground) {
-    let (context, payload) = (ground.controller.clone(), ground.payload.clone());
-    ground.block(async move {
+fn fill(fixture: &Fixture) {
+    let (context, payload) = (fixture.admin.clone(), fixture.payload.clone());
+    fixture.run(async move {
         let events = futures_util::stream::iter(0..COUNT).map(|_| async {
-            let sent = context.publish_with_headers(EVENT, headers(&id()), payload.clone()).await;
+            let sent =
+                context.publish_with_headers(EVENT, headers(&random_id()), payload.clone()).await;
             sent.unwrap().await.unwrap()
         });
         assert_eq!(events.buffer_unordered(256).count().await, COUNT as usize);
     });
 }
 
-async fn ours(connection: Connection, consumer: ConsumerRef) -> Lap {
+async fn consume_with_mesh(connection: Connection, consumer: ConsumerRef) -> Sample {
     let streams = Arc::clone(connection.streams().unwrap());
-    let watch = Stopwatch::start();
+    let stopwatch = Stopwatch::start();
     let mut deliveries = streams.consume(consumer, ConsumeOptions::default()).await.unwrap();
     for _ in 0..COUNT {
         let delivery = deliveries.next().await.unwrap().unwrap();
@@ -76,35 +77,35 @@ async fn ours(connection: Connection, consumer: ConsumerRef) -> Lap {
         delivery.ack().await.unwrap();
     }
     connection.transport().flush(Duration::from_secs(5)).await.unwrap();
-    watch.stop()
+    stopwatch.stop()
 }
 
-async fn by_hand(client: async_nats::Client, consumer: ConsumerRef) -> Lap {
+async fn consume_with_async_nats(client: async_nats::Client, consumer: ConsumerRef) -> Sample {
     let group = consumer.consumer.to_string();
-    let subject = DeliverySubject::of(consumer).to_subject().to_string();
-    let watch = Stopwatch::start();
+    let subject = DeliverySubject::new(consumer).to_subject().to_string();
+    let stopwatch = Stopwatch::start();
     let mut deliveries = client.queue_subscribe(subject, group).await.unwrap();
     for _ in 0..COUNT {
         let mut message = deliveries.next().await.unwrap();
         let ack = message.reply.take().unwrap();
-        black_box(Envelope::of(message));
+        black_box(Envelope::from_message(message));
         client.publish(ack, Bytes::from_static(b"+ACK")).await.unwrap();
     }
     client.flush().await.unwrap();
-    let lap = watch.stop();
+    let sample = stopwatch.stop();
     deliveries.unsubscribe().await.unwrap();
-    lap
+    sample
 }
 
 #[cfg(feature = "ruststream")]
-mod rival {
+mod with_ruststream {
     use std::hint::black_box;
     use std::pin::pin;
     use std::sync::Arc;
 
     use futures_util::StreamExt;
     use mesh_benches::envelope::EVENT;
-    use mesh_benches::race::{Lap, Stopwatch};
+    use mesh_benches::runner::{Sample, Stopwatch};
     use ruststream::{Broker, IncomingMessage, Subscriber};
     use ruststream_nats::{ConnectedNatsBroker, JetStreamSubject, NatsBroker};
 
@@ -114,9 +115,9 @@ mod rival {
         NatsBroker::new(url).connect().await.unwrap()
     }
 
-    pub(super) async fn consume(broker: Arc<ConnectedNatsBroker>) -> Lap {
-        let subject = JetStreamSubject::new(EVENT, "EVENTS").durable("n1_rival");
-        let watch = Stopwatch::start();
+    pub(super) async fn consume(broker: Arc<ConnectedNatsBroker>) -> Sample {
+        let subject = JetStreamSubject::new(EVENT, "EVENTS").durable("n1_ruststream");
+        let stopwatch = Stopwatch::start();
         let mut subscriber = broker.subscribe_with(subject).await.unwrap();
         let mut deliveries = pin!(subscriber.stream());
         for _ in 0..COUNT {
@@ -125,6 +126,6 @@ mod rival {
             message.ack().await.unwrap();
         }
         broker.client().flush().await.unwrap();
-        watch.stop()
+        stopwatch.stop()
     }
 }

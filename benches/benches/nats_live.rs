@@ -1,10 +1,9 @@
-//! Live messages from one publisher to ten subscribers, each with a connection of its own. A lap is
-//! over when all ten have read all of it; an item is one delivery.
+//! Publishes core messages to ten subscribers, each on its own connection. A sample ends when all
+//! subscribers have received every message, and an item is one delivery.
 //!
-//! The baseline publishes with the client library and flushes, which writes to the socket and waits for
-//! no word from the server: whether it may publish there it does not learn. Ours returns from each
-//! publish when the server has handled it. One by one, the second baseline learns so too, by a message
-//! to itself behind each publish.
+//! The mesh adapter returns from a publish once the server has processed it. The first baseline
+//! only flushes to the socket, so it cannot detect a denied publish. In the sequential benchmark,
+//! the second baseline confirms each publish with a message to its own inbox.
 
 #![expect(clippy::unwrap_used, reason = "a benchmark may fail loudly")]
 #![expect(clippy::print_stdout, reason = "its output is its purpose")]
@@ -15,129 +14,146 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
-use mesh_benches::envelope::{id, message};
-use mesh_benches::nats::{Envelope, Ground, headers};
-use mesh_benches::race::{Contestant, Lap, Race, Stopwatch};
+use mesh_benches::envelope::{message, random_id};
+use mesh_benches::nats::{Envelope, Fixture, headers};
+use mesh_benches::runner::{Benchmark, Sample, Stopwatch, Variant};
 use mesh_core::port::{Connection, PublishOptions, SubscribeOptions, Subscription, Transport};
 use mesh_core::subject::{Filter, Subject};
 use tokio::task::JoinSet;
 
 const SUBJECT: &str = "mesh.control.n1.alive";
-const READERS: u32 = 10;
+const SUBSCRIBERS: u32 = 10;
 
 fn main() {
-    let ground = Ground::new();
-    race(&ground, "live, one by one, 1 to 10", 1_000, 1);
-    race(&ground, "live, 64 together, 1 to 10", 10_000, 64);
+    let fixture = Fixture::new();
+    bench(&fixture, "fan-out to 10, sequential", 1_000, 1);
+    bench(&fixture, "fan-out to 10, 64 in flight", 10_000, 64);
 }
 
-fn race(ground: &Ground, name: &'static str, count: u32, together: usize) {
-    let publisher = ground.ours("bench");
-    let readers: Vec<_> = (0..READERS).map(|n| ground.ours(&format!("r{n}"))).collect();
-    let client = ground.theirs();
-    let their_readers: Vec<_> = (0..READERS).map(|_| ground.theirs()).collect();
-    let payload = &ground.payload;
-    let hand = |proven| {
-        let (client, readers, payload) = (client.clone(), their_readers.clone(), payload.clone());
+fn bench(fixture: &Fixture, name: &'static str, count: u32, concurrency: usize) {
+    let publisher = fixture.connect_mesh("bench");
+    let subscribers: Vec<_> =
+        (0..SUBSCRIBERS).map(|n| fixture.connect_mesh(&format!("r{n}"))).collect();
+    let client = fixture.connect_async_nats();
+    let baseline_subscribers: Vec<_> =
+        (0..SUBSCRIBERS).map(|_| fixture.connect_async_nats()).collect();
+    let payload = &fixture.payload;
+    let baseline = |confirmed| {
+        let (client, subscribers, payload) =
+            (client.clone(), baseline_subscribers.clone(), payload.clone());
         move || {
-            let (client, readers, payload) = (client.clone(), readers.clone(), payload.clone());
-            ground.block(by_hand(client, readers, payload, count, together, proven))
+            let (client, subscribers, payload) =
+                (client.clone(), subscribers.clone(), payload.clone());
+            fixture.run(publish_with_async_nats(
+                client,
+                subscribers,
+                payload,
+                count,
+                concurrency,
+                confirmed,
+            ))
         }
     };
-    let mut contestants = vec![
-        Contestant::new("ours", || {
+    let mut variants = vec![
+        Variant::new("mesh", || {
             let transport = Arc::clone(publisher.transport());
-            ground.block(ours(transport, readers.clone(), payload.clone(), count, together))
+            fixture.run(publish_with_mesh(
+                transport,
+                subscribers.clone(),
+                payload.clone(),
+                count,
+                concurrency,
+            ))
         }),
-        Contestant::new("by hand", hand(false)),
+        Variant::new("async-nats", baseline(false)),
     ];
-    if together == 1 {
-        contestants.push(Contestant::new("by hand, proven", hand(true)));
+    if concurrency == 1 {
+        variants.push(Variant::new("async-nats, echo", baseline(true)));
     }
-    for standing in Race::new(name, count * READERS).run(&mut contestants) {
-        println!("{standing}");
+    for comparison in Benchmark::new(name, count * SUBSCRIBERS).run(&mut variants) {
+        println!("{comparison}");
     }
 }
 
-async fn ours(
+async fn publish_with_mesh(
     transport: Arc<dyn Transport>,
-    readers: Vec<Connection>,
+    subscribers: Vec<Connection>,
     payload: Bytes,
     count: u32,
-    together: usize,
-) -> Lap {
+    concurrency: usize,
+) -> Sample {
     let mut subscriptions = Vec::new();
-    for reader in &readers {
+    for subscriber in &subscribers {
         let buffer = NonZeroUsize::new(65_536).unwrap();
         let options = SubscribeOptions { buffer, ..SubscribeOptions::default() };
         let filter = Filter::new(SUBJECT).unwrap();
-        subscriptions.push(reader.transport().subscribe(filter, options).await.unwrap());
+        subscriptions.push(subscriber.transport().subscribe(filter, options).await.unwrap());
     }
-    let watch = Stopwatch::start();
-    let mut reading = JoinSet::new();
+    let stopwatch = Stopwatch::start();
+    let mut receivers = JoinSet::new();
     for mut subscription in subscriptions {
-        reading.spawn(async move {
-            read(&mut subscription, count).await;
+        receivers.spawn(async move {
+            receive(&mut subscription, count).await;
             subscription
         });
     }
     let subject = Subject::new(SUBJECT).unwrap();
     stream::iter(0..count)
         .map(|_| {
-            let message = message(&subject, &id(), &payload);
+            let message = message(&subject, &random_id(), &payload);
             transport.publish(message, PublishOptions::default())
         })
-        .buffer_unordered(together)
+        .buffer_unordered(concurrency)
         .for_each(|published| {
             published.unwrap();
             std::future::ready(())
         })
         .await;
-    let _subscriptions = reading.join_all().await;
-    watch.stop()
+    let _subscriptions = receivers.join_all().await;
+    stopwatch.stop()
 }
 
-async fn read(subscription: &mut Subscription, count: u32) {
+async fn receive(subscription: &mut Subscription, count: u32) {
     for _ in 0..count {
         black_box(subscription.next().await.unwrap().unwrap());
     }
 }
 
-async fn by_hand(
+async fn publish_with_async_nats(
     client: async_nats::Client,
-    readers: Vec<async_nats::Client>,
+    subscribers: Vec<async_nats::Client>,
     payload: Bytes,
     count: u32,
-    together: usize,
-    proven: bool,
-) -> Lap {
+    concurrency: usize,
+    confirmed: bool,
+) -> Sample {
     let mut subscriptions = Vec::new();
-    for reader in &readers {
-        subscriptions.push(reader.subscribe(SUBJECT).await.unwrap());
-        proof(reader).await;
+    for subscriber in &subscribers {
+        subscriptions.push(subscriber.subscribe(SUBJECT).await.unwrap());
+        round_trip(subscriber).await;
     }
     let mut echoes = client.subscribe("_INBOX.module.n1.echo.>").await.unwrap();
-    let watch = Stopwatch::start();
-    let mut reading = JoinSet::new();
+    let stopwatch = Stopwatch::start();
+    let mut receivers = JoinSet::new();
     for mut subscription in subscriptions {
-        reading.spawn(async move {
+        receivers.spawn(async move {
             for _ in 0..count {
-                black_box(Envelope::of(subscription.next().await.unwrap()));
+                black_box(Envelope::from_message(subscription.next().await.unwrap()));
             }
             subscription
         });
     }
     let subject = async_nats::Subject::from_static(SUBJECT);
-    let mut left = count as usize;
-    while left > 0 {
-        let batch = left.min(together);
+    let mut remaining = count as usize;
+    while remaining > 0 {
+        let batch = remaining.min(concurrency);
         for _ in 0..batch {
-            let headers = headers(&id());
+            let headers = headers(&random_id());
             let sent = client.publish_with_headers(subject.clone(), headers, payload.clone());
             sent.await.unwrap();
         }
-        left -= batch;
-        if proven {
+        remaining -= batch;
+        if confirmed {
             let echo = async_nats::Subject::from_static("_INBOX.module.n1.echo.1");
             client.publish(echo, Bytes::new()).await.unwrap();
             echoes.next().await.unwrap();
@@ -145,12 +161,12 @@ async fn by_hand(
             client.flush().await.unwrap();
         }
     }
-    let _subscriptions = reading.join_all().await;
-    watch.stop()
+    let _subscriptions = receivers.join_all().await;
+    stopwatch.stop()
 }
 
-/// Returns when the server has handled what this client sent.
-async fn proof(client: &async_nats::Client) {
+/// Waits until the server has processed everything that this client has sent.
+async fn round_trip(client: &async_nats::Client) {
     let inbox = client.new_inbox();
     let mut echo = client.subscribe(inbox.clone()).await.unwrap();
     client.publish(inbox, Bytes::new()).await.unwrap();

@@ -1,9 +1,9 @@
-//! Questions and answers of 1 KiB, one after another and 64 at a time.
+//! Sends requests and replies of 1 KiB, sequentially and with 64 in flight.
 //!
-//! `ask` compares the asker alone: all ask the same responder, who is written by hand with the client
-//! library and publishes to whatever reply address it is shown. `ask and answer` compares both ends: ours
-//! checks that the address is one it may answer to, remembers each answer until the server has handled it,
-//! and asks the server about 40 of them at a time.
+//! `request` compares only the callers, which all use the same async-nats responder. That responder
+//! publishes to any reply subject. `round trip` also uses the mesh adapter as the responder, which
+//! validates the reply subject, tracks each reply until the server has processed it, and confirms
+//! about 40 replies per round trip.
 
 #![expect(clippy::unwrap_used, reason = "a benchmark may fail loudly")]
 #![expect(clippy::print_stdout, reason = "its output is its purpose")]
@@ -15,138 +15,140 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
-use mesh_benches::envelope::{id, message};
-use mesh_benches::nats::{Envelope, Ground, headers};
-use mesh_benches::race::{Contestant, Lap, Race, Stopwatch};
+use mesh_benches::envelope::{message, random_id};
+use mesh_benches::nats::{Envelope, Fixture, headers};
+use mesh_benches::runner::{Benchmark, Sample, Stopwatch, Variant};
 use mesh_core::identity::Responder;
 use mesh_core::message::Headers;
 use mesh_core::port::{Connection, Requests, ServeOptions};
 use mesh_core::subject::{Filter, Subject};
 
 const SUBJECT: &str = "mesh.tools.bench.echo";
-const BY_HAND: &str = "mesh.tools.hand.echo";
+const BASELINE_SUBJECT: &str = "mesh.tools.baseline.echo";
 const TIMEOUT: Duration = Duration::from_secs(5);
 
 fn main() {
-    let ground = Ground::new();
-    ground.runtime.spawn(serve(ground.ours("bench")));
-    ground.runtime.spawn(serve_by_hand(ground.theirs()));
-    race(&ground, "ask, one by one", BY_HAND, 1_000, 1);
-    race(&ground, "ask, 64 in flight", BY_HAND, 10_000, 64);
-    race(&ground, "ask and answer, one by one", SUBJECT, 1_000, 1);
-    race(&ground, "ask and answer, 64", SUBJECT, 10_000, 64);
+    let fixture = Fixture::new();
+    fixture.runtime.spawn(serve(fixture.connect_mesh("bench")));
+    fixture.runtime.spawn(serve_with_async_nats(fixture.connect_async_nats()));
+    bench(&fixture, "request, sequential", BASELINE_SUBJECT, 1_000, 1);
+    bench(&fixture, "request, 64 in flight", BASELINE_SUBJECT, 10_000, 64);
+    bench(&fixture, "round trip, sequential", SUBJECT, 1_000, 1);
+    bench(&fixture, "round trip, 64 in flight", SUBJECT, 10_000, 64);
 }
 
-fn race(ground: &Ground, name: &'static str, asked: &str, count: u32, together: usize) {
-    let asker = ground.ours("asker");
-    let requests = asker.requests().unwrap();
-    let client = ground.theirs();
-    let payload = &ground.payload;
+fn bench(fixture: &Fixture, name: &'static str, target: &str, count: u32, concurrency: usize) {
+    let caller = fixture.connect_mesh("caller");
+    let requests = caller.requests().unwrap();
+    let client = fixture.connect_async_nats();
+    let payload = &fixture.payload;
     #[cfg(feature = "ruststream")]
-    let publisher = ground.block(rival::publisher(ground.url()));
-    let mut contestants = vec![
-        Contestant::new("ours", || {
+    let publisher = fixture.run(with_ruststream::publisher(fixture.url()));
+    let mut variants = vec![
+        Variant::new("mesh", || {
             let (requests, payload) = (Arc::clone(requests), payload.clone());
-            let subject = Subject::new(asked).unwrap();
-            ground.block(lap(count, together, move || {
-                ask(Arc::clone(&requests), subject.clone(), payload.clone())
+            let subject = Subject::new(target).unwrap();
+            fixture.run(measure(count, concurrency, move || {
+                request(Arc::clone(&requests), subject.clone(), payload.clone())
             }))
         }),
-        Contestant::new("by hand", || {
+        Variant::new("async-nats", || {
             let (client, payload) = (client.clone(), payload.clone());
-            ground.block(lap(count, together, move || ask_by_hand(client.clone(), payload.clone())))
+            fixture.run(measure(count, concurrency, move || {
+                request_with_async_nats(client.clone(), payload.clone())
+            }))
         }),
     ];
     #[cfg(feature = "ruststream")]
-    if asked == BY_HAND {
-        contestants.push(Contestant::new("RustStream", || {
+    if target == BASELINE_SUBJECT {
+        variants.push(Variant::new("RustStream", || {
             let (publisher, payload) = (publisher.clone(), payload.clone());
-            let ask = move || rival::ask(publisher.clone(), payload.clone());
-            ground.block(lap(count, together, ask))
+            let request = move || with_ruststream::request(publisher.clone(), payload.clone());
+            fixture.run(measure(count, concurrency, request))
         }));
     }
-    for standing in Race::new(name, count).run(&mut contestants) {
-        println!("{standing}");
+    for comparison in Benchmark::new(name, count).run(&mut variants) {
+        println!("{comparison}");
     }
 }
 
-async fn lap<F>(count: u32, together: usize, ask: impl Fn() -> F + Send + Sync) -> Lap
+async fn measure<F>(count: u32, concurrency: usize, request: impl Fn() -> F + Send + Sync) -> Sample
 where
     F: Future<Output = ()> + Send,
 {
     let mut latencies = Vec::with_capacity(count as usize);
-    let watch = Stopwatch::start();
-    let asking = stream::iter(0..count).map(|_| {
-        let question = ask();
+    let stopwatch = Stopwatch::start();
+    let in_flight = stream::iter(0..count).map(|_| {
+        let response = request();
         async move {
-            let began = Instant::now();
-            question.await;
-            began.elapsed()
+            let started_at = Instant::now();
+            response.await;
+            started_at.elapsed()
         }
     });
-    let mut asking = std::pin::pin!(asking.buffer_unordered(together));
-    while let Some(latency) = asking.next().await {
+    let mut in_flight = std::pin::pin!(in_flight.buffer_unordered(concurrency));
+    while let Some(latency) = in_flight.next().await {
         latencies.push(latency);
     }
-    Lap { latencies, ..watch.stop() }
+    Sample { latencies, ..stopwatch.stop() }
 }
 
-async fn ask(requests: Arc<dyn Requests>, subject: Subject, payload: Bytes) {
-    let message = message(&subject, &id(), &payload);
-    // Whoever answers by hand reads no address.
+async fn request(requests: Arc<dyn Requests>, subject: Subject, payload: Bytes) {
+    let message = message(&subject, &random_id(), &payload);
+    // The baseline responder does not validate the reply subject, so any responder name works.
     let responder = Responder::Module("bench".parse().unwrap());
-    let answer = requests.request(responder, message, TIMEOUT).await.unwrap();
-    assert_eq!(black_box(answer).payload().len(), payload.len());
+    let reply = requests.request(responder, message, TIMEOUT).await.unwrap();
+    assert_eq!(black_box(reply).payload().len(), payload.len());
 }
 
 async fn serve(connection: Connection) {
     let filter = Filter::new(SUBJECT).unwrap();
     let requests = connection.requests().unwrap();
     let mut calls = requests.serve(filter, ServeOptions::default()).await.unwrap();
-    // The server ends before this does.
+    // The loop ends when the server stops.
     while let Some(Ok(call)) = calls.next().await {
         let payload = call.message().payload().clone();
-        call.answer(Headers::default(), payload).await.unwrap();
+        call.reply(Headers::default(), payload).await.unwrap();
     }
 }
 
-async fn ask_by_hand(client: async_nats::Client, payload: Bytes) {
-    let headers = headers(&id());
+async fn request_with_async_nats(client: async_nats::Client, payload: Bytes) {
+    let headers = headers(&random_id());
     let size = payload.len();
-    let asked = client.request_with_headers(BY_HAND, headers, payload);
-    let answer = tokio::time::timeout(TIMEOUT, asked).await.unwrap().unwrap();
-    assert_eq!(black_box(Envelope::of(answer)).payload.len(), size);
+    let response = client.request_with_headers(BASELINE_SUBJECT, headers, payload);
+    let reply = tokio::time::timeout(TIMEOUT, response).await.unwrap().unwrap();
+    assert_eq!(black_box(Envelope::from_message(reply)).payload.len(), size);
 }
 
-async fn serve_by_hand(client: async_nats::Client) {
+async fn serve_with_async_nats(client: async_nats::Client) {
     let group = "serve".to_owned();
-    let mut calls = client.queue_subscribe(BY_HAND, group).await.unwrap();
+    let mut calls = client.queue_subscribe(BASELINE_SUBJECT, group).await.unwrap();
     while let Some(mut call) = calls.next().await {
         let reply = call.reply.take().unwrap();
-        let call = Envelope::of(call);
+        let call = Envelope::from_message(call);
         client.publish(reply, black_box(call).payload).await.unwrap();
     }
 }
 
 #[cfg(feature = "ruststream")]
-mod rival {
+mod with_ruststream {
     use std::hint::black_box;
 
     use bytes::{Bytes, BytesMut};
-    use mesh_benches::envelope::{id, rival_headers};
+    use mesh_benches::envelope::{random_id, ruststream_headers};
     use ruststream::{Broker, IncomingMessage, OutgoingMessage, RequestReply};
     use ruststream_nats::{NatsBroker, NatsPublish, NatsPublisher};
 
-    use super::{BY_HAND, TIMEOUT};
+    use super::{BASELINE_SUBJECT, TIMEOUT};
 
     pub(super) async fn publisher(url: String) -> NatsPublisher {
         NatsBroker::new(url).connect().await.unwrap().publisher(NatsPublish)
     }
 
-    pub(super) async fn ask(publisher: NatsPublisher, payload: Bytes) {
-        let message = OutgoingMessage::produced(BY_HAND, BytesMut::from(&payload[..]));
-        let message = message.with_headers(rival_headers(&id()));
-        let answer = publisher.request(message, TIMEOUT).await.unwrap();
-        assert_eq!(black_box(answer).payload().len(), payload.len());
+    pub(super) async fn request(publisher: NatsPublisher, payload: Bytes) {
+        let message = OutgoingMessage::produced(BASELINE_SUBJECT, BytesMut::from(&payload[..]));
+        let message = message.with_headers(ruststream_headers(&random_id()));
+        let reply = publisher.request(message, TIMEOUT).await.unwrap();
+        assert_eq!(black_box(reply).payload().len(), payload.len());
     }
 }

@@ -1,5 +1,5 @@
-//! What the benchmarks of AMQP share: a private RabbitMQ, clients of both kinds, and the envelope that
-//! each of them sends and reads.
+//! The fixture of the AMQP benchmarks: a private RabbitMQ node, mesh and lapin clients, and
+//! messages.
 
 use std::future::Future;
 
@@ -12,83 +12,84 @@ use lapin::{BasicProperties, Channel, Connection, ConnectionProperties};
 use mesh_core::credential::Credential;
 use mesh_core::port;
 use mesh_tests::servers::rabbit::{Account, RabbitConfig, RabbitServer, VirtualHost};
-use mesh_transport_amqp::{AmqpOptions, Target, connect};
+use mesh_transport_amqp::{AmqpOptions, Endpoint, connect};
 use serde_json::json;
 use tokio::runtime::Runtime;
 
-use crate::envelope::FIXED;
+use crate::envelope::FIXED_HEADERS;
 
 const PASSWORD: &str = "publicknowledge";
 
-/// The exchange of events, and the key of the one that is sent.
+/// The exchange and routing key of the events.
 pub const EVENTS: (&str, &str) = ("mesh.events", "bench.made");
 
-/// The exchange of questions and answers.
+/// The exchange for requests and replies.
 pub const RPC: &str = "mesh.rpc";
 
-/// A private node and a runtime with two workers, or as many as the environment's `MESH_BENCH_WORKERS`
-/// says.
-pub struct Ground {
-    /// Where everything of this process runs.
+/// A private RabbitMQ node and a runtime. `MESH_BENCH_WORKERS` sets the number of worker threads.
+/// Default: 2.
+pub struct Fixture {
+    /// The runtime for all clients.
     pub runtime: Runtime,
-    /// The server, a process of its own.
+    /// The server, which runs in a separate process.
     pub server: RabbitServer,
     host: VirtualHost,
-    /// Looks after queues; none of its work is measured.
-    controller: Hand,
-    /// 1 KiB.
+    /// The client that manages queues. Its work is not measured.
+    admin: LapinClient,
+    /// A payload of 1 KiB.
     pub payload: Bytes,
 }
 
-/// Two connections of the client library's with a channel each, the one that publishes in confirm mode: a
-/// broker that runs out of memory stops a connection that publishes.
-pub struct Hand {
-    /// Its name.
+/// The baseline client. It publishes and consumes on separate connections, because RabbitMQ blocks
+/// publishing connections when it is low on memory.
+pub struct LapinClient {
+    /// The user name.
     pub user: String,
-    /// To publish on.
-    pub publishes: Channel,
-    /// To read on.
-    pub reads: Channel,
-    /// Dropped, they end.
+    /// The channel for publishing, in confirm mode.
+    pub publish_channel: Channel,
+    /// The channel for consuming.
+    pub consume_channel: Channel,
+    /// Keeps the connections open.
     _connections: [Connection; 2],
 }
 
-impl Ground {
-    /// Starts all of it.
+impl Fixture {
+    /// Starts the runtime and the server.
     #[must_use]
     pub fn new() -> Self {
         #[cfg(feature = "ruststream")]
-        trust::begin();
-        let told = std::env::var("MESH_BENCH_WORKERS").ok().and_then(|text| text.parse().ok());
+        trust::reexec_with_ca_file();
+        let workers = std::env::var("MESH_BENCH_WORKERS").ok().and_then(|text| text.parse().ok());
         let runtime = tokio::runtime::Builder::new_multi_thread()
-            .worker_threads(told.unwrap_or(2))
+            .worker_threads(workers.unwrap_or(2))
             .enable_all()
             .build()
             .unwrap();
-        // A quorum queue's log stays in memory up to 512 MB, purged or not: a test's node would stop taking more.
+        // A quorum queue keeps up to 512 MB of its log in memory, even after a purge. With the
+        // limit that tests use, the node would block publishers.
         let config = RabbitConfig::new().with("vm_memory_high_watermark.absolute = 4GB");
         let server = runtime.block_on(RabbitServer::launch(config)).unwrap();
-        crate::race::beside(server.pid().unwrap_or_default());
+        crate::runner::set_server_pid(server.pid().unwrap_or_default());
         #[cfg(feature = "ruststream")]
-        trust::tell(server.certificate().cert_pem());
+        trust::write_ca(server.certificate().cert_pem());
         let host = runtime.block_on(server.virtual_host()).unwrap();
-        let controller = runtime.block_on(dial(&server, &host, "n1.controller"));
+        let admin = runtime.block_on(connect_client(&server, &host, "n1.controller"));
         let payload = Bytes::from(vec![b'x'; 1024]);
-        Self { runtime, server, host, controller, payload }
+        Self { runtime, server, host, admin, payload }
     }
 
-    /// Runs `work` on a worker and waits for it.
-    pub fn block<F>(&self, work: F) -> F::Output
+    /// Runs `future` on a worker thread and waits for its output.
+    pub fn run<F>(&self, future: F) -> F::Output
     where
         F: Future + Send + 'static,
         F::Output: Send,
     {
-        self.runtime.block_on(self.runtime.spawn(work)).unwrap()
+        self.runtime.block_on(self.runtime.spawn(future)).unwrap()
     }
 
-    /// A connection of ours, as this module of `n1`.
+    /// Connects the mesh adapter as `module` on node `n1`.
     #[must_use]
-    pub fn ours(&self, module: &str) -> port::Connection {
+    pub fn connect_mesh(&self, module: &str) -> port::Connection {
         let user = format!("n1.{module}");
         let document = json!({
             "node": "n1",
@@ -96,31 +97,32 @@ impl Ground {
             "url": self.url(&user),
             "fingerprint": self.server.fingerprint(),
         });
-        let target = Target::of(&Credential::parse(document.to_string()).unwrap()).unwrap();
-        self.block(connect(target, AmqpOptions::default())).unwrap()
+        let target =
+            Endpoint::from_credential(&Credential::parse(document.to_string()).unwrap()).unwrap();
+        self.run(connect(target, AmqpOptions::default())).unwrap()
     }
 
-    /// Connections of the client library's, as this module of `n1`.
+    /// Connects the baseline client as `module` on node `n1`.
     #[must_use]
-    pub fn theirs(&self, module: &str) -> Hand {
-        self.runtime.block_on(dial(&self.server, &self.host, &format!("n1.{module}")))
+    pub fn connect_lapin(&self, module: &str) -> LapinClient {
+        self.runtime.block_on(connect_client(&self.server, &self.host, &format!("n1.{module}")))
     }
 
-    /// Where this user, who may do everything, finds the virtual host.
+    /// Creates a user with all permissions and returns its URL for the virtual host.
     #[must_use]
     pub fn url(&self, user: &str) -> String {
         self.runtime.block_on(url(&self.host, user))
     }
 
-    /// Makes an exchange of this name.
-    pub fn exchange(&self, name: &str) {
+    /// Declares a durable topic exchange.
+    pub fn declare_exchange(&self, name: &str) {
         let path = ["exchanges", self.host.name(), name];
         let body = json!({ "type": "topic", "durable": true });
         self.runtime.block_on(self.host.management().put(&path, &body)).unwrap();
     }
 
-    /// Makes a durable queue of this kind, bound to that key.
-    pub fn queue(&self, name: &str, kind: &str, (exchange, key): (&str, &str)) {
+    /// Declares a durable queue of type `kind` and binds it.
+    pub fn declare_queue(&self, name: &str, kind: &str, (exchange, key): (&str, &str)) {
         let host = self.host.name();
         let body = json!({ "durable": true, "arguments": { "x-queue-type": kind } });
         let management = self.host.management();
@@ -131,55 +133,56 @@ impl Ground {
         });
     }
 
-    /// Empties a queue.
+    /// Removes all messages from a queue.
     pub fn purge(&self, queue: &str) {
-        let purging = self.controller.reads.queue_purge(queue.into(), QueuePurgeOptions::default());
+        let purging =
+            self.admin.consume_channel.queue_purge(queue.into(), QueuePurgeOptions::default());
         self.runtime.block_on(purging).unwrap();
     }
 
-    /// How many messages a queue has that nobody holds.
+    /// Returns the number of ready messages in a queue.
     #[must_use]
-    pub fn count(&self, queue: &str) -> u32 {
-        self.look(queue).message_count()
+    pub fn ready_count(&self, queue: &str) -> u32 {
+        self.inspect(queue).message_count()
     }
 
-    /// How many read a queue.
-    pub fn readers(&self, queue: &str) -> u32 {
-        self.look(queue).consumer_count()
+    /// Returns the number of consumers of a queue.
+    pub fn consumer_count(&self, queue: &str) -> u32 {
+        self.inspect(queue).consumer_count()
     }
 
-    fn look(&self, queue: &str) -> lapin::Queue {
+    fn inspect(&self, queue: &str) -> lapin::Queue {
         let passive = QueueDeclareOptions { passive: true, ..QueueDeclareOptions::default() };
-        let looking =
-            self.controller.reads.queue_declare(queue.into(), passive, FieldTable::default());
-        self.runtime.block_on(looking).unwrap()
+        let declaring =
+            self.admin.consume_channel.queue_declare(queue.into(), passive, FieldTable::default());
+        self.runtime.block_on(declaring).unwrap()
     }
 }
 
-impl Default for Ground {
+impl Default for Fixture {
     fn default() -> Self {
         Self::new()
     }
 }
 
-impl std::fmt::Debug for Ground {
+impl std::fmt::Debug for Fixture {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Ground").field("server", &self.server).finish_non_exhaustive()
+        f.debug_struct("Fixture").field("server", &self.server).finish_non_exhaustive()
     }
 }
 
-impl std::fmt::Debug for Hand {
+impl std::fmt::Debug for LapinClient {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Hand").field("user", &self.user).finish_non_exhaustive()
+        f.debug_struct("LapinClient").field("user", &self.user).finish_non_exhaustive()
     }
 }
 
 async fn url(host: &VirtualHost, user: &str) -> String {
     host.account(&Account::new(user, PASSWORD).all_rights()).await.unwrap();
-    host.url_of(user, PASSWORD)
+    host.url_for(user, PASSWORD)
 }
 
-async fn dial(server: &RabbitServer, host: &VirtualHost, user: &str) -> Hand {
+async fn connect_client(server: &RabbitServer, host: &VirtualHost, user: &str) -> LapinClient {
     let url = url(host, user).await;
     let connection = async || {
         let config = OwnedTLSConfig {
@@ -191,13 +194,18 @@ async fn dial(server: &RabbitServer, host: &VirtualHost, user: &str) -> Hand {
         Connection::connect_with_config(&url, properties, config, runtime).await.unwrap()
     };
     let connections = [connection().await, connection().await];
-    let publishes = connections[0].create_channel().await.unwrap();
-    publishes.confirm_select(ConfirmSelectOptions::default()).await.unwrap();
-    let reads = connections[1].create_channel().await.unwrap();
-    Hand { user: user.to_owned(), publishes, reads, _connections: connections }
+    let publish_channel = connections[0].create_channel().await.unwrap();
+    publish_channel.confirm_select(ConfirmSelectOptions::default()).await.unwrap();
+    let consume_channel = connections[1].create_channel().await.unwrap();
+    LapinClient {
+        user: user.to_owned(),
+        publish_channel,
+        consume_channel,
+        _connections: connections,
+    }
 }
 
-/// The properties that ours sends: the headers of an event, and who sends it.
+/// Builds the properties that the mesh adapter sends: the event headers and the user ID.
 #[must_use]
 pub fn properties(user: &str, id: &str, persistent: bool) -> BasicProperties {
     let text = |value: &str| AMQPValue::LongString(LongString::from(value));
@@ -206,7 +214,7 @@ pub fn properties(user: &str, id: &str, persistent: bool) -> BasicProperties {
         .with_user_id(user.into())
         .with_delivery_mode(if persistent { 2 } else { 1 });
     table.insert("x-event-id".into(), text(id));
-    for (name, value) in FIXED {
+    for (name, value) in FIXED_HEADERS {
         if name == "content-type" {
             properties = properties.with_content_type(value.into());
         } else {
@@ -216,25 +224,25 @@ pub fn properties(user: &str, id: &str, persistent: bool) -> BasicProperties {
     properties.with_headers(table)
 }
 
-/// What arrived, as a program without our library would have it: its own, whatever the connection does.
+/// An owned copy of a delivery, as an application that uses lapin directly would build it.
 #[derive(Debug)]
 pub struct Envelope {
-    /// Where it was sent.
+    /// The exchange.
     pub exchange: String,
-    /// With which key.
+    /// The routing key.
     pub key: String,
-    /// By whom.
+    /// The publisher's user ID.
     pub user: String,
-    /// Names and values.
+    /// The header names and values.
     pub headers: Vec<(String, String)>,
     /// The body.
     pub payload: Bytes,
 }
 
 impl Envelope {
-    /// Reads one.
+    /// Converts a delivery.
     #[must_use]
-    pub fn of(delivery: Delivery) -> Self {
+    pub fn from_delivery(delivery: Delivery) -> Self {
         let Delivery { exchange, routing_key, properties, data, .. } = delivery;
         let table = properties.headers().iter().flat_map(FieldTable::inner);
         let mut headers: Vec<(String, String)> = table
@@ -256,30 +264,30 @@ impl Envelope {
     }
 }
 
-/// RustStream looks for authorities where the environment says, and that is settled before a process
-/// begins: so this process begins again.
+/// RustStream reads its CA certificates from `SSL_CERT_FILE`, which must be set before the process
+/// starts. The benchmark therefore executes itself again with that variable.
 #[cfg(feature = "ruststream")]
 mod trust {
     use std::path::PathBuf;
     use std::process::{Command, exit};
 
     const FILE: &str = "SSL_CERT_FILE";
-    const BEGAN: &str = "MESH_BENCH_TRUST";
+    const REEXECUTED: &str = "MESH_BENCH_TRUST";
 
-    pub(super) fn begin() {
-        if std::env::var_os(BEGAN).is_some() {
+    pub(super) fn reexec_with_ca_file() {
+        if std::env::var_os(REEXECUTED).is_some() {
             return;
         }
         let name = format!("mesh-bench-{}.pem", std::process::id());
         let file = std::env::temp_dir().join(name);
-        let mut again = Command::new(std::env::current_exe().unwrap());
-        again.args(std::env::args_os().skip(1)).env(FILE, &file).env(BEGAN, "1");
-        let ended = again.status().unwrap();
+        let mut command = Command::new(std::env::current_exe().unwrap());
+        command.args(std::env::args_os().skip(1)).env(FILE, &file).env(REEXECUTED, "1");
+        let status = command.status().unwrap();
         let _ = std::fs::remove_file(file);
-        exit(ended.code().unwrap_or(1));
+        exit(status.code().unwrap_or(1));
     }
 
-    pub(super) fn tell(pem: &str) {
+    pub(super) fn write_ca(pem: &str) {
         let file = PathBuf::from(std::env::var_os(FILE).unwrap());
         std::fs::write(file, pem).unwrap();
     }

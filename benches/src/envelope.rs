@@ -1,27 +1,27 @@
-//! The envelope that each contestant over a network sends.
+//! The event that every benchmark variant sends.
 
 use bytes::Bytes;
 use mesh_core::message::{HeaderValue, Message, MessageParts, names};
 use mesh_core::subject::Subject;
 
-/// The subject that events go to.
+/// The subject of the events.
 pub const EVENT: &str = "mesh.events.bench.made";
 
-/// The headers of an event but its id, as those who write by hand send them.
-pub const FIXED: [(&str, &str); 4] = [
+/// The event headers other than the ID, for the baselines.
+pub const FIXED_HEADERS: [(&str, &str); 4] = [
     ("x-source", "bench"),
     ("x-node", "n1"),
     ("x-time", "2026-11-30T12:00:00Z"),
     ("content-type", "application/json"),
 ];
 
-/// An id that no other event of this process has.
+/// Returns a random event ID.
 #[must_use]
-pub fn id() -> String {
+pub fn random_id() -> String {
     format!("{:032x}", rand::random::<u128>())
 }
 
-/// An event as ours sends it: the five headers that each has, and a body.
+/// Builds an event for the mesh adapters, with the five standard headers.
 #[must_use]
 pub fn message(subject: &Subject, id: &str, payload: &Bytes) -> Message {
     let value = |text: String| HeaderValue::new(text).unwrap();
@@ -37,14 +37,14 @@ pub fn message(subject: &Subject, id: &str, payload: &Bytes) -> Message {
     MessageParts { subject: subject.clone(), reply: None, headers, payload: payload.clone() }.into()
 }
 
-/// The same headers as RustStream has them.
+/// Builds the same headers for RustStream.
 #[cfg(feature = "ruststream")]
 #[must_use]
-pub fn rival_headers(id: &str) -> ruststream::HeaderMap {
+pub fn ruststream_headers(id: &str) -> ruststream::HeaderMap {
     use ruststream::Str;
     let mut map = ruststream::HeaderMap::with_capacity(5);
-    map.insert(Str::from_static("x-event-id"), id.to_owned());
-    for (name, value) in FIXED {
+    map.insert(Str::from_static("x-event-id"), random_id.to_owned());
+    for (name, value) in FIXED_HEADERS {
         map.insert(Str::from_static(name), value);
     }
     map

@@ -7,4 +7,4 @@
 pub mod amqp;
 pub mod envelope;
 pub mod nats;
-pub mod race;
+pub mod runner;

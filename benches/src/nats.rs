@@ -1,5 +1,4 @@
-//! What the benchmarks of NATS share: a private server, clients of both kinds, and the envelope that
-//! each of them sends and reads.
+//! The fixture of the NATS benchmarks: a private server, mesh and async-nats clients, and messages.
 
 use std::future::Future;
 use std::time::Duration;
@@ -10,9 +9,9 @@ use bytes::Bytes;
 use mesh_core::credential::{Login, Secret};
 use mesh_core::identity::Principal;
 use mesh_core::port::Connection;
-use mesh_core::topology::{ConsumerRef, ConsumerRules, DeliverySubject, StreamName};
+use mesh_core::topology::{ConsumerConfig, ConsumerRef, DeliverySubject, StreamName};
 use mesh_tests::servers::nats::{NatsConfig, NatsServer};
-use mesh_transport_nats::{NatsOptions, Target, connect};
+use mesh_transport_nats::{Endpoint, NatsOptions, connect};
 use tokio::runtime::Runtime;
 
 use crate::envelope::EVENT;
@@ -20,27 +19,27 @@ use crate::envelope::EVENT;
 const USER: &str = "open";
 const PASSWORD: &str = "publicknowledge";
 
-/// A private server and a runtime with two workers, or as many as the environment's
-/// `MESH_BENCH_WORKERS` says.
+/// A private nats-server and a runtime. `MESH_BENCH_WORKERS` sets the number of worker threads.
+/// Default: 2.
 #[derive(Debug)]
-pub struct Ground {
-    /// Where everything of this process runs.
+pub struct Fixture {
+    /// The runtime for all clients.
     pub runtime: Runtime,
-    /// The server, a process of its own.
+    /// The server, which runs in a separate process.
     pub server: NatsServer,
-    /// Makes streams and consumers; none of its work is measured.
-    pub controller: jetstream::Context,
-    /// 1 KiB.
+    /// The context that manages streams and consumers. Its work is not measured.
+    pub admin: jetstream::Context,
+    /// A payload of 1 KiB.
     pub payload: Bytes,
 }
 
-impl Ground {
-    /// Starts all of it.
+impl Fixture {
+    /// Starts the runtime and the server.
     #[must_use]
     pub fn new() -> Self {
-        let told = std::env::var("MESH_BENCH_WORKERS").ok().and_then(|text| text.parse().ok());
+        let workers = std::env::var("MESH_BENCH_WORKERS").ok().and_then(|text| text.parse().ok());
         let runtime = tokio::runtime::Builder::new_multi_thread()
-            .worker_threads(told.unwrap_or(2))
+            .worker_threads(workers.unwrap_or(2))
             .enable_all()
             .build()
             .unwrap();
@@ -50,44 +49,44 @@ impl Ground {
             .with(format!("accounts {{ MESH {{ jetstream: enabled, {users} }} }}"))
             .with(format!("no_auth_user: {USER}"));
         let server = runtime.block_on(NatsServer::launch(config)).unwrap();
-        crate::race::beside(server.pid().unwrap_or_default());
-        let controller = runtime.block_on(async { jetstream::new(client(&server).await) });
-        Self { runtime, server, controller, payload: Bytes::from(vec![b'x'; 1024]) }
+        crate::runner::set_server_pid(server.pid().unwrap_or_default());
+        let admin = runtime.block_on(async { jetstream::new(client(&server).await) });
+        Self { runtime, server, admin, payload: Bytes::from(vec![b'x'; 1024]) }
     }
 
-    /// Runs `work` on a worker and waits for it.
-    pub fn block<F>(&self, work: F) -> F::Output
+    /// Runs `future` on a worker thread and waits for its output.
+    pub fn run<F>(&self, future: F) -> F::Output
     where
         F: Future + Send + 'static,
         F::Output: Send,
     {
-        self.runtime.block_on(self.runtime.spawn(work)).unwrap()
+        self.runtime.block_on(self.runtime.spawn(future)).unwrap()
     }
 
-    /// A connection of ours, as this module.
+    /// Connects the mesh adapter as `module` on node `n1`.
     #[must_use]
-    pub fn ours(&self, module: &str) -> Connection {
+    pub fn connect_mesh(&self, module: &str) -> Connection {
         let login = Login::new(USER, Secret::new(PASSWORD)).unwrap();
         let principal =
             Principal::Module { node: "n1".parse().unwrap(), module: module.parse().unwrap() };
-        let target = Target::insecure_loopback(self.server.address(), login, principal).unwrap();
-        self.block(connect(target, NatsOptions::default())).unwrap()
+        let target = Endpoint::insecure_loopback(self.server.address(), login, principal).unwrap();
+        self.run(connect(target, NatsOptions::default())).unwrap()
     }
 
-    /// A connection of the client library's.
+    /// Connects the baseline client.
     #[must_use]
-    pub fn theirs(&self) -> async_nats::Client {
+    pub fn connect_async_nats(&self) -> async_nats::Client {
         self.runtime.block_on(client(&self.server))
     }
 
-    /// The server's address, for a client that can't log in.
+    /// Returns the server's URL, for clients that connect without a login.
     #[must_use]
     pub fn url(&self) -> String {
         self.server.url()
     }
 
-    /// An empty stream of events.
-    pub fn empty_events(&self) {
+    /// Creates the EVENTS stream if necessary and purges it.
+    pub fn reset_events_stream(&self) {
         let config = jetstream::stream::Config {
             name: StreamName::Events.to_string(),
             subjects: vec!["mesh.events.*.>".to_owned()],
@@ -95,19 +94,19 @@ impl Ground {
             ..Default::default()
         };
         self.runtime.block_on(async {
-            let stream = self.controller.get_or_create_stream(config).await.unwrap();
+            let stream = self.admin.get_or_create_stream(config).await.unwrap();
             stream.purge().await.unwrap();
         });
     }
 
-    /// A new consumer of all events kept, with the rules of the protocol.
+    /// Creates a consumer of all stored events, with the protocol's default configuration.
     #[must_use]
     pub fn new_consumer(&self, name: &str) -> ConsumerRef {
         let consumer = ConsumerRef::new(StreamName::Events, name.parse().unwrap());
-        let rules = ConsumerRules::of(StreamName::Events);
+        let rules = ConsumerConfig::for_stream(StreamName::Events);
         let config = push::Config {
             durable_name: Some(name.to_owned()),
-            deliver_subject: DeliverySubject::of(consumer.clone()).to_subject().to_string(),
+            deliver_subject: DeliverySubject::new(consumer.clone()).to_subject().to_string(),
             deliver_group: Some(name.to_owned()),
             ack_policy: AckPolicy::Explicit,
             ack_wait: rules.ack_wait,
@@ -117,17 +116,17 @@ impl Ground {
             ..Default::default()
         };
         self.runtime.block_on(async {
-            let stream = self.controller.get_stream(StreamName::Events.as_str()).await.unwrap();
+            let stream = self.admin.get_stream(StreamName::Events.as_str()).await.unwrap();
             let _ = stream.delete_consumer(name).await;
             stream.create_consumer(config).await.unwrap();
         });
         consumer
     }
 
-    /// Takes a consumer away, and panics unless all of it was acknowledged.
-    pub fn settled(&self, name: &str) {
+    /// Deletes a consumer. Panics unless all its messages are acknowledged within 10 seconds.
+    pub fn assert_acked_and_delete(&self, name: &str) {
         self.runtime.block_on(async {
-            let stream = self.controller.get_stream(StreamName::Events.as_str()).await.unwrap();
+            let stream = self.admin.get_stream(StreamName::Events.as_str()).await.unwrap();
             let deadline = tokio::time::Instant::now() + Duration::from_secs(10);
             loop {
                 let info = stream.consumer_info(name).await.unwrap();
@@ -142,7 +141,7 @@ impl Ground {
     }
 }
 
-impl Default for Ground {
+impl Default for Fixture {
     fn default() -> Self {
         Self::new()
     }
@@ -156,7 +155,7 @@ async fn client(server: &NatsServer) -> async_nats::Client {
         .unwrap()
 }
 
-/// The same headers as the client library has them.
+/// Builds the standard event headers for async-nats.
 #[must_use]
 pub fn headers(id: &str) -> async_nats::HeaderMap {
     use async_nats::HeaderName;
@@ -174,21 +173,21 @@ pub fn headers(id: &str) -> async_nats::HeaderMap {
     map
 }
 
-/// What arrived, as a program without our library would have it: its own, whatever the connection does.
+/// An owned copy of a message, as an application that uses async-nats directly would build it.
 #[derive(Debug)]
 pub struct Envelope {
-    /// Where it was sent.
+    /// The subject.
     pub subject: String,
-    /// Names and values.
+    /// The header names and values.
     pub headers: Vec<(String, String)>,
     /// The body.
     pub payload: Bytes,
 }
 
 impl Envelope {
-    /// Reads one.
+    /// Converts a message.
     #[must_use]
-    pub fn of(message: async_nats::Message) -> Self {
+    pub fn from_message(message: async_nats::Message) -> Self {
         let headers = message.headers.iter().flat_map(|map| map.iter());
         let headers = headers.flat_map(|(name, values)| {
             values.iter().map(|value| (name.to_string(), value.as_str().to_owned()))

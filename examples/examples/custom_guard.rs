@@ -1,19 +1,19 @@
-//! A guard of one's own in the chain of a gateway: it refuses messages that are too large.
+//! Adds a custom guard that rejects oversized messages to a gateway's guard chain.
 //!
 //! Run it with `cargo run -p mesh-examples --example custom_guard`.
-#![expect(clippy::print_stdout, reason = "an example shows what it does")]
+#![expect(clippy::print_stdout, reason = "examples print their results")]
 
 use std::error::Error;
 use std::time::Duration;
 
 use mesh_core::guard::{
-    EdgeGuards, Guard, GuardChain, HashSecret, Inbound, Now, Refusal, Stage, Verdict,
+    Guard, GuardChain, GuardConfig, GuardResult, HashSecret, Inbound, Now, Refusal, Stage,
 };
 use mesh_core::mx::MsgType;
 use mesh_core::name::RealmName;
 use mesh_core::time::Timestamp;
 
-/// Refuses envelopes over a number of bytes, before anything is remembered of them.
+/// Rejects envelopes larger than `bytes`. It runs before the replay guard records their IDs.
 #[derive(Debug)]
 struct MaxSize {
     bytes: usize,
@@ -28,20 +28,20 @@ impl Guard for MaxSize {
         Stage::Relay // after the relay guard, before the replay guard
     }
 
-    fn check(&self, inbound: &Inbound<'_>, _now: Now) -> Verdict {
+    fn check(&self, inbound: &Inbound<'_>, _now: Now) -> GuardResult {
         if inbound.encoded_bytes > self.bytes {
             let message = format!("larger than {} bytes", self.bytes);
-            return Verdict::Refuse(Refusal::answered("ACME.TOO_LARGE", message));
+            return GuardResult::Refuse(Refusal::with_reply("ACME.TOO_LARGE", message));
         }
-        Verdict::Pass
+        GuardResult::Pass
     }
 }
 
 fn main() -> Result<(), Box<dyn Error>> {
-    // In earnest these are 16 random bytes, and the time comes from a clock.
+    // In production, use 16 random bytes and read the time from a clock.
     let secret = HashSecret::new(*b"not so secret :)");
     let now = Now { wall: Timestamp::from_millis(1_750_000_000_000), monotonic: Duration::ZERO };
-    let chain = GuardChain::standard(EdgeGuards::new(RealmName::new("acme.com")?, secret))
+    let chain = GuardChain::standard(GuardConfig::new(RealmName::new("acme.com")?, secret))
         .enforce(MaxSize { bytes: 65_536 })
         .build();
 
@@ -51,8 +51,8 @@ fn main() -> Result<(), Box<dyn Error>> {
     message.to_path = Some("mail.accepts.send");
     for (id, kind, bytes) in [
         ("m-1", MsgType::Cmd, 900),
-        ("m-2", MsgType::Cmd, 1_000_000), // a command is answered
-        ("m-3", MsgType::Evt, 1_000_000), // an event is not
+        ("m-2", MsgType::Cmd, 1_000_000), // a rejected command gets a nack
+        ("m-3", MsgType::Evt, 1_000_000), // a rejected event is dropped
     ] {
         message.msg_id = Some(id);
         message.kind = kind;

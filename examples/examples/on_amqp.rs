@@ -1,8 +1,8 @@
-//! Two modules on a RabbitMQ, each with a credential of its own, and what they are refused.
+//! Runs two modules on RabbitMQ, each with its own credential and permissions.
 //!
-//! Run it with `cargo run -p mesh-examples --example on_amqp`, where RabbitMQ 3.10 or newer is installed. It
-//! starts one for itself; in a service of your own everything from `set_up` on is the same.
-#![expect(clippy::print_stdout, reason = "an example shows what it does")]
+//! The example starts a private broker, so RabbitMQ 3.10 or later must be installed. Run it with
+//! `cargo run -p mesh-examples --example on_amqp`.
+#![expect(clippy::print_stdout, reason = "examples print their results")]
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -12,9 +12,9 @@ use mesh_core::port::{Connection, DriftMode, TransportError};
 use mesh_core::tool::ToolFailure;
 use mesh_sdk::{Broker, RequestError};
 use mesh_tests::servers::rabbit::{Layout, MeshServer};
-use mesh_transport_amqp::{AmqpOptions, Source, connect};
+use mesh_transport_amqp::{AmqpOptions, CredentialProvider, connect};
 
-type Failure = Box<dyn std::error::Error>;
+type BoxError = Box<dyn std::error::Error>;
 
 const MAIL: &str = "
 name = 'mail'
@@ -27,83 +27,83 @@ name = 'audit'
 version = '1.0.0'
 consumes = ['mail.*']
 tools = [
-    { name = 'count', description = 'How many letters it saw.' },
-    { name = 'purge', description = 'Forgets them.' },
+    { name = 'count', description = 'Returns the number of emails sent.' },
+    { name = 'purge', description = 'Clears the audit log.' },
 ]";
 
 #[tokio::main]
-async fn main() -> Result<(), Failure> {
-    let files = [ModuleManifest::parse("mail", MAIL)?, ModuleManifest::parse("audit", AUDIT)?];
-    let mesh = Mesh::on_one_node(&"n1".parse()?, files.clone())?;
+async fn main() -> Result<(), BoxError> {
+    let manifests = [ModuleManifest::parse("mail", MAIL)?, ModuleManifest::parse("audit", AUDIT)?];
+    let mesh = Mesh::on_one_node(&"n1".parse()?, manifests.clone())?;
 
-    // Whoever runs the broker gives out the files: docs/amqp.md says how to set one up.
-    let server = MeshServer::launch(Layout::of(&mesh)?).await?;
-    let folder = tempfile::tempdir()?;
+    // In production, the operator runs the broker and issues the credentials. See docs/amqp.md.
+    let server = MeshServer::launch(Layout::from_mesh(&mesh)?).await?;
+    let dir = tempfile::tempdir()?;
     for user in server.layout().users() {
         let document = server.credential(user)?.to_document()?;
-        std::fs::write(file(folder.path(), user.name()), document.expose())?;
+        std::fs::write(credential_file(dir.path(), user.name()), document.expose())?;
     }
 
-    let controller = dial(file(folder.path(), "substrate")).await?;
-    set_up(&controller, &mesh).await?;
+    let controller = connect_with(credential_file(dir.path(), "substrate")).await?;
+    create_topology(&controller, &mesh).await?;
 
-    let audit = dial(file(folder.path(), "n1.audit")).await?;
-    let audit = Broker::builder(audit).manifest(&files[1]).build()?;
-    let mail = dial(file(folder.path(), "n1.mail")).await?;
-    let mail = Broker::builder(mail).manifest(&files[0]).build()?;
-    work(&mail, &audit).await?;
+    let audit = connect_with(credential_file(dir.path(), "n1.audit")).await?;
+    let audit = Broker::builder(audit).manifest(&manifests[1]).build()?;
+    let mail = connect_with(credential_file(dir.path(), "n1.mail")).await?;
+    let mail = Broker::builder(mail).manifest(&manifests[0]).build()?;
+    run(&mail, &audit).await?;
 
-    // What a handler was at just now is finished first, and counted.
+    // `close` waits for running handlers and reports any lost messages.
     for (name, module) in [("mail", mail), ("audit", audit)] {
-        let left = module.close(Duration::from_secs(5)).await;
-        println!("{name} leaves, and {} are lost", left.lost);
+        let report = module.close(Duration::from_secs(5)).await;
+        println!("{name} closed: {} messages lost", report.lost);
     }
     Ok(())
 }
 
-fn file(folder: &Path, user: &str) -> PathBuf {
-    folder.join(format!("{user}.json"))
+fn credential_file(dir: &Path, user: &str) -> PathBuf {
+    dir.join(format!("{user}.json"))
 }
 
-/// Connects; the certificate is the pinned one, or no log-in is sent.
-async fn dial(file: PathBuf) -> Result<Connection, TransportError> {
-    connect(Source::file(file), AmqpOptions::default()).await
+/// Connects, verifying the pinned certificate before sending the password.
+async fn connect_with(path: PathBuf) -> Result<Connection, TransportError> {
+    connect(CredentialProvider::from_file(path), AmqpOptions::default()).await
 }
 
-/// Makes the queues of durable consumers, which can be repeated whenever the files have changed.
-async fn set_up(controller: &Connection, mesh: &Mesh) -> Result<(), Failure> {
+/// Creates the consumers' queues. This is idempotent, so run it whenever the manifests change.
+async fn create_topology(controller: &Connection, mesh: &Mesh) -> Result<(), BoxError> {
     let topology = mesh.topology()?;
-    // A queue is never changed here: one that is otherwise is told, and left.
+    // Queues cannot be reconfigured in place, so drift is only reported.
     for drift in controller.administration()?.assert(&topology, DriftMode::Report).await? {
-        println!("was otherwise: {drift:?}");
+        println!("drift: {drift:?}");
     }
     Ok(())
 }
 
-async fn work(mail: &Broker, audit: &Broker) -> Result<(), Failure> {
-    let (saw, mut seen) = tokio::sync::watch::channel(0);
-    let count = seen.clone();
+async fn run(mail: &Broker, audit: &Broker) -> Result<(), BoxError> {
+    let (count_tx, mut count_rx) = tokio::sync::watch::channel(0);
+    let count = count_rx.clone();
     audit
         .handle("count", move |_| std::future::ready(Ok::<_, ToolFailure>(*count.borrow())))
         .await?;
     audit
         .subscribe("mail.sent", move |event| {
-            println!("audit saw {}", event.event.data().as_str());
-            saw.send_modify(|letters| *letters += 1);
+            println!("audit received {}", event.event.data().as_str());
+            count_tx.send_modify(|total| *total += 1);
             std::future::ready(Ok(()))
         })
         .await?;
 
     mail.publish("sent", &serde_json::json!({"to": "bob"})).await?;
-    seen.wait_for(|letters| *letters > 0).await?;
-    let letters: u32 = mail.request(("audit", "count"), &()).await?;
-    println!("audit counts {letters}");
+    count_rx.wait_for(|total| *total > 0).await?;
+    let total: u32 = mail.request(("audit", "count"), &()).await?;
+    println!("audit.count returned {total}");
 
     for (module, tool) in [("audit", "purge"), ("vault", "open")] {
         match mail.request::<_, _, ()>((module, tool), &()).await {
-            Ok(()) => println!("{module}.{tool} is done"),
-            Err(RequestError::Unavailable(_)) => println!("nobody serves {module}.{tool} now"),
-            Err(RequestError::Denied(_)) => println!("mail may not call {module}.{tool}"),
+            Ok(()) => println!("{module}.{tool}: ok"),
+            Err(RequestError::Unavailable(_)) => println!("{module}.{tool}: no responders"),
+            Err(RequestError::Denied(_)) => println!("{module}.{tool}: permission denied"),
             Err(other) => return Err(other.into()),
         }
     }

@@ -1,7 +1,7 @@
-//! An event published and handled, and a tool asked, on a mesh in memory.
+//! Publishes an event, handles it, and calls a tool on an in-memory mesh.
 //!
 //! Run it with `cargo run -p mesh-examples --example quickstart`.
-#![expect(clippy::print_stdout, reason = "an example shows what it does")]
+#![expect(clippy::print_stdout, reason = "examples print their results")]
 
 use std::future::ready;
 
@@ -21,29 +21,31 @@ const AUDIT: &str = "
 name = 'audit'
 version = '1.0.0'
 consumes = ['mail.*']
-tools = [{ name = 'count', description = 'How many letters it saw.' }]";
+tools = [{ name = 'count', description = 'Returns the number of emails sent.' }]";
 
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let node = "n1".parse()?;
-    let files = [ModuleManifest::parse("mail", MAIL)?, ModuleManifest::parse("audit", AUDIT)?];
-    let mesh = InMemoryMesh::raise(Mesh::on_one_node(&node, files.clone())?).await?;
-    let mail = Broker::builder(mesh.module(&node, &files[0].name)?).manifest(&files[0]).build()?;
-    let audit = Broker::builder(mesh.module(&node, &files[1].name)?).manifest(&files[1]).build()?;
+    let modules = [ModuleManifest::parse("mail", MAIL)?, ModuleManifest::parse("audit", AUDIT)?];
+    let mesh = InMemoryMesh::start(Mesh::on_one_node(&node, modules.clone())?).await?;
+    let mail =
+        Broker::builder(mesh.module(&node, &modules[0].name)?).manifest(&modules[0]).build()?;
+    let audit =
+        Broker::builder(mesh.module(&node, &modules[1].name)?).manifest(&modules[1]).build()?;
 
-    let (saw, mut seen) = tokio::sync::watch::channel(0);
-    let count = seen.clone();
+    let (count_tx, mut count_rx) = tokio::sync::watch::channel(0);
+    let count = count_rx.clone();
     audit.handle("count", move |_| ready(Ok::<_, ToolFailure>(*count.borrow()))).await?;
-    let note = move |event: ReceivedEvent| {
-        println!("audit saw {}", event.event.data().as_str());
-        saw.send_modify(|letters| *letters += 1);
+    let on_sent = move |event: ReceivedEvent| {
+        println!("audit received {}", event.event.data().as_str());
+        count_tx.send_modify(|total| *total += 1);
         ready(Ok(()))
     };
-    audit.subscribe("mail.sent", note).await?;
+    audit.subscribe("mail.sent", on_sent).await?;
 
     mail.publish("sent", &json!({"to": "bob"})).await?;
-    seen.wait_for(|letters| *letters > 0).await?;
-    let letters: u32 = mail.request(("audit", "count"), &()).await?;
-    println!("audit counts {letters}");
+    count_rx.wait_for(|total| *total > 0).await?;
+    let total: u32 = mail.request(("audit", "count"), &()).await?;
+    println!("audit.count returned {total}");
     Ok(())
 }

@@ -1,11 +1,11 @@
-//! A tool whose schemas follow from its types, stand in its manifest, and are kept.
+//! Derives a tool's JSON Schemas from its types, puts them in the manifest, and validates calls
+//! against them.
 //!
-//! The mesh carries a tool's schemas to whoever chooses and calls it, and checks no call against them
-//! (docs/decisions/0070-who-keeps-a-tools-schema.md). A service that wants them kept does it here, at the
-//! edge of its handler: `Schemas` is all there is to it.
+//! The mesh treats schemas as documentation for callers and does not enforce them. A service can
+//! validate in its handler, as `Schemas` does here.
 //!
 //! Run it with `cargo run -p mesh-examples --example tool_with_schema`.
-#![expect(clippy::print_stdout, reason = "an example shows what it does")]
+#![expect(clippy::print_stdout, reason = "examples print their results")]
 
 use std::error::Error;
 use std::future::ready;
@@ -20,8 +20,8 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-// `serde` reads any number into these; that there is a least and a most, the schema alone says.
-/// A picture by its size in pixels.
+// `serde` accepts any `u32` here. Only the schema enforces the range.
+/// The dimensions of a picture, in pixels.
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 struct Picture {
@@ -31,7 +31,7 @@ struct Picture {
     height: u32,
 }
 
-/// How large a file is.
+/// The size of a file.
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
 struct Size {
     #[schemars(range(max = 1_048_576))]
@@ -40,23 +40,23 @@ struct Size {
 
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn Error>> {
-    let files = [manifest()?, ModuleManifest::parse("shop.toml", SHOP)?];
-    let tool = files[0].tool(&"size".parse()?).ok_or("no such tool")?;
+    let manifests = [manifest()?, ModuleManifest::parse("shop.toml", SHOP)?];
+    let tool = manifests[0].tool(&"size".parse()?).ok_or("no such tool")?;
     println!("{}: {}", tool.name, tool.description);
-    println!("takes {}", tool.input.as_str());
+    println!("input schema: {}", tool.input.as_str());
 
     let node = "n1".parse()?;
-    let mesh = InMemoryMesh::raise(Mesh::on_one_node(&node, files.clone())?).await?;
-    let thumbs = Broker::builder(mesh.module(&node, &files[0].name)?).build()?;
-    let schemas = Schemas::of(tool)?;
+    let mesh = InMemoryMesh::start(Mesh::on_one_node(&node, manifests.clone())?).await?;
+    let thumbs = Broker::builder(mesh.module(&node, &manifests[0].name)?).build()?;
+    let schemas = Schemas::from_tool(tool)?;
     thumbs.handle("size", move |call| ready(size(&schemas, &call))).await?;
 
-    let shop = Broker::builder(mesh.module(&node, &files[1].name)?).build()?;
+    let shop = Broker::builder(mesh.module(&node, &manifests[1].name)?).build()?;
     for input in [
         json!({"width": 640, "height": 480}),
         json!({"width": 0, "height": 9000}),
         json!({"width": 640}),
-        json!({"width": 4096, "height": 4096}), // a bug of the tool's, which its caller is not given
+        json!({"width": 4096, "height": 4096}), // the tool's output violates its schema
     ] {
         match shop.request::<_, _, Size>(("thumbs", "size"), &input).await {
             Ok(size) => println!("{input}: {} bytes", size.bytes),
@@ -72,14 +72,14 @@ name = 'shop'
 version = '1.0.0'
 calls = ['thumbs.size']";
 
-/// The manifest with the schemas of the types. One that is kept as a file has a test that compares them.
+/// Generates the manifest. If yours is a file, add a test that compares it with the types.
 fn manifest() -> Result<ModuleManifest, Box<dyn Error>> {
     let manifest = toml::to_string(&json!({
         "name": "thumbs",
         "version": "1.0.0",
         "tools": [{
             "name": "size",
-            "description": "How large a thumbnail will be.",
+            "description": "Estimates the size of a thumbnail.",
             "repeatable": true,
             "input": schema_for!(Picture),
             "output": schema_for!(Size),
@@ -88,48 +88,48 @@ fn manifest() -> Result<ModuleManifest, Box<dyn Error>> {
     Ok(ModuleManifest::parse("thumbs.toml", &manifest)?)
 }
 
-/// A tool's schemas, ready to be kept.
+/// The compiled input and output schemas of a tool.
 struct Schemas {
     input: Validator,
     output: Validator,
 }
 
 impl Schemas {
-    fn of(tool: &Tool) -> Result<Self, Box<dyn Error>> {
-        let output = tool.output.as_ref().ok_or("it does not say what it answers")?;
+    fn from_tool(tool: &Tool) -> Result<Self, Box<dyn Error>> {
+        let output = tool.output.as_ref().ok_or("the tool has no output schema")?;
         Ok(Self {
             input: jsonschema::validator_for(&tool.input.decode()?)?,
             output: jsonschema::validator_for(&output.decode()?)?,
         })
     }
 
-    /// What is asked, as the manifest allows it.
-    fn read<I: DeserializeOwned>(&self, call: &ToolCall) -> Result<I, ToolFailure> {
-        let told = |told| ToolFailure::new(codes::BAD_REQUEST, format!("input: {told}"));
-        keeps(&self.input, &call.decode()?).map_err(told)?;
+    /// Validates and deserializes the input of a call.
+    fn decode_input<I: DeserializeOwned>(&self, call: &ToolCall) -> Result<I, ToolFailure> {
+        let bad_request = |error| ToolFailure::new(codes::BAD_REQUEST, format!("input: {error}"));
+        validate(&self.input, &call.decode()?).map_err(bad_request)?;
         call.decode()
     }
 
-    /// The answer, as the manifest allows it.
-    fn answer<O: Serialize>(&self, output: &O) -> Result<Value, ToolFailure> {
-        let told = |told| ToolFailure::new(codes::FAILED, format!("output: {told}"));
-        let output = serde_json::to_value(output).map_err(|error| told(error.to_string()))?;
-        keeps(&self.output, &output).map_err(told)?;
+    /// Serializes and validates the output.
+    fn encode_output<O: Serialize>(&self, output: &O) -> Result<Value, ToolFailure> {
+        let failed = |error| ToolFailure::new(codes::FAILED, format!("output: {error}"));
+        let output = serde_json::to_value(output).map_err(|error| failed(error.to_string()))?;
+        validate(&self.output, &output).map_err(failed)?;
         Ok(output)
     }
 }
 
 fn size(schemas: &Schemas, call: &ToolCall) -> Result<Value, ToolFailure> {
-    let picture: Picture = schemas.read(call)?;
-    schemas.answer(&Size { bytes: picture.width * picture.height })
+    let picture: Picture = schemas.decode_input(call)?;
+    schemas.encode_output(&Size { bytes: picture.width * picture.height })
 }
 
-/// Everything that is wrong with `value`, and where.
-fn keeps(schema: &Validator, value: &Value) -> Result<(), String> {
-    let told = |error: jsonschema::ValidationError<'_>| match error.instance_path().as_str() {
+/// Returns all schema violations in `value`, each with its JSON pointer.
+fn validate(schema: &Validator, value: &Value) -> Result<(), String> {
+    let describe = |error: jsonschema::ValidationError<'_>| match error.instance_path().as_str() {
         "" => error.to_string(),
-        place => format!("{place}: {error}"),
+        path => format!("{path}: {error}"),
     };
-    let wrong: Vec<_> = schema.iter_errors(value).map(told).collect();
-    if wrong.is_empty() { Ok(()) } else { Err(wrong.join("; ")) }
+    let errors: Vec<_> = schema.iter_errors(value).map(describe).collect();
+    if errors.is_empty() { Ok(()) } else { Err(errors.join("; ")) }
 }

@@ -1,7 +1,7 @@
-//! Two modules on two nodes, events both ways, what caused what, and an event that nobody can handle.
+//! Runs two modules on two nodes. Shows events in both directions, causation IDs and a dead letter.
 //!
 //! Run it with `cargo run -p mesh-examples --example two_modules`.
-#![expect(clippy::print_stdout, reason = "an example shows what it does")]
+#![expect(clippy::print_stdout, reason = "examples print their results")]
 
 use std::error::Error;
 use std::time::Duration;
@@ -23,19 +23,19 @@ const SHOP: &str = "
 name = 'shop'
 version = '1.0.0'
 emits = ['order.placed']
-consumes = ['mail.letter.*']";
+consumes = ['mail.receipt.*']";
 
 const MAIL: &str = "
 name = 'mail'
 version = '1.0.0'
-emits = ['letter.sent']
+emits = ['receipt.sent']
 consumes = ['shop.order.*']";
 
 const MESH: &str = "
-nodes = [{ name = 'counter' }, { name = 'office' }]
+nodes = [{ name = 'n1' }, { name = 'n2' }]
 assignments = [
-    { module = 'shop', manifest = 'shop.toml', nodes = ['counter'] },
-    { module = 'mail', manifest = 'mail.toml', nodes = ['office'] },
+    { module = 'shop', manifest = 'shop.toml', nodes = ['n1'] },
+    { module = 'mail', manifest = 'mail.toml', nodes = ['n2'] },
 ]";
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -45,92 +45,92 @@ struct Order {
 }
 
 #[derive(Debug, Serialize, Deserialize)]
-struct Letter {
-    about: u32,
+struct Receipt {
+    order: u32,
 }
 
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn Error>> {
-    let files =
+    let manifests =
         [ModuleManifest::parse("shop.toml", SHOP)?, ModuleManifest::parse("mail.toml", MAIL)?];
-    let mesh = Mesh::resolve(&MeshFile::parse("mesh.toml", MESH)?, &files)?;
-    let mesh = InMemoryMesh::raise(mesh).await?;
-    let (counter, office) = ("counter".parse()?, "office".parse()?);
-    let shop = mesh.module(&counter, &files[0].name)?;
-    let shop = Broker::builder(shop).manifest(&files[0]).build()?;
-    let mail = mesh.module(&office, &files[1].name)?;
-    let mail = Broker::builder(mail).manifest(&files[1]).build()?;
+    let mesh = Mesh::resolve(&MeshFile::parse("mesh.toml", MESH)?, &manifests)?;
+    let mesh = InMemoryMesh::start(mesh).await?;
+    let (n1, n2) = ("n1".parse()?, "n2".parse()?);
+    let shop = mesh.module(&n1, &manifests[0].name)?;
+    let shop = Broker::builder(shop).manifest(&manifests[0]).build()?;
+    let mail = mesh.module(&n2, &manifests[1].name)?;
+    let mail = Broker::builder(mail).manifest(&manifests[1]).build()?;
 
-    write_letters(&mail).await?;
-    let mut letters = note_letters(&shop).await?;
-    let mut dead = hear_dead_letters(&mesh).await?;
+    send_receipts(&mail).await?;
+    let mut receipts = collect_receipts(&shop).await?;
+    let mut dead_letters = subscribe_dead_letters(&mesh).await?;
 
     let order = Order { number: 7, email: Some("bob@example.org".to_owned()) };
     let placed = shop.publish("order.placed", &order).await?;
-    let (letter, cause) = letters.recv().await.ok_or("no letter")?;
-    println!("shop: the letter about order {} was sent", letter.about);
-    println!("its cause is the event of that order: {}", cause == Some(placed.id));
+    let (receipt, cause) = receipts.recv().await.ok_or("no receipt")?;
+    println!("shop: the receipt for order {} was sent", receipt.order);
+    println!("caused by the order event: {}", cause == Some(placed.id));
 
-    // Nobody can write to this one: it is given up at once, and kept with the reason.
+    // The handler rejects an order without an address, so it is dead-lettered without a retry.
     shop.publish("order.placed", &Order { number: 8, email: None }).await?;
-    dead.next().await.ok_or("it ended")??;
-    let kept = last_dead_letter(&mesh).await?;
-    println!("dead letter of {}: {}", kept.consumer.consumer, kept.reason);
-    println!("  subject: {}", kept.subject.ok_or("no subject")?);
-    println!("  error: {}", kept.error.ok_or("no error")?);
+    dead_letters.next().await.ok_or("subscription closed")??;
+    let dead_letter = last_dead_letter(&mesh).await?;
+    println!("dead letter from {}: {}", dead_letter.consumer.consumer, dead_letter.reason);
+    println!("  subject: {}", dead_letter.subject.ok_or("no subject")?);
+    println!("  error: {}", dead_letter.error.ok_or("no error")?);
 
     for (name, module) in [("shop", shop), ("mail", mail)] {
-        let closed = module.close(Duration::from_secs(5)).await;
-        println!("{name} leaves, and {} are lost", closed.lost);
+        let report = module.close(Duration::from_secs(5)).await;
+        println!("{name} closed: {} messages lost", report.lost);
     }
     Ok(())
 }
 
-/// What `mail` does: a letter for each order. The event it publishes names the order's as its cause.
-async fn write_letters(mail: &Broker) -> Result<(), Box<dyn Error>> {
-    let own = mail.clone();
-    let write = move |event: mesh_sdk::ReceivedEvent| {
-        let mail = own.clone();
+/// Sends a receipt for each order. The SDK records the order event as the cause of `receipt.sent`.
+async fn send_receipts(mail: &Broker) -> Result<(), Box<dyn Error>> {
+    let publisher = mail.clone();
+    let handler = move |event: mesh_sdk::ReceivedEvent| {
+        let mail = publisher.clone();
         async move {
             let order: Order = event.decode()?;
             let Some(to) = order.email else {
                 return Err(HandlerError::reject(format!("order {} has no address", order.number)));
             };
-            println!("mail: {} told of order {}, {to} gets a letter", event.module, order.number);
-            mail.publish("letter.sent", &Letter { about: order.number }).await?;
+            println!("mail: sending {to} a receipt for order {}", order.number);
+            mail.publish("receipt.sent", &Receipt { order: order.number }).await?;
             Ok(())
         }
     };
-    Ok(mail.subscribe("shop.order.placed", write).await?)
+    Ok(mail.subscribe("shop.order.placed", handler).await?)
 }
 
-/// What `shop` does with letters: it passes them on, with what caused them.
-async fn note_letters(
+/// Forwards each receipt and its causation ID to the returned channel.
+async fn collect_receipts(
     shop: &Broker,
-) -> Result<mpsc::Receiver<(Letter, Option<EventId>)>, Box<dyn Error>> {
-    let (note, notes) = mpsc::channel(8);
-    let take = move |event: mesh_sdk::ReceivedEvent| {
-        let note = note.clone();
+) -> Result<mpsc::Receiver<(Receipt, Option<EventId>)>, Box<dyn Error>> {
+    let (sender, receiver) = mpsc::channel(8);
+    let handler = move |event: mesh_sdk::ReceivedEvent| {
+        let sender = sender.clone();
         async move {
-            let letter = event.decode()?;
-            note.send((letter, event.event.causation().cloned())).await?;
+            let receipt = event.decode()?;
+            sender.send((receipt, event.event.causation().cloned())).await?;
             Ok(())
         }
     };
-    shop.subscribe("mail.letter.sent", take).await?;
-    Ok(notes)
+    shop.subscribe("mail.receipt.sent", handler).await?;
+    Ok(receiver)
 }
 
-/// Listens as somebody who may hear them, which no module may.
-async fn hear_dead_letters(mesh: &InMemoryMesh) -> Result<Subscription, Box<dyn Error>> {
+/// Subscribes as an operator, because modules have no permission to read dead letters.
+async fn subscribe_dead_letters(mesh: &InMemoryMesh) -> Result<Subscription, Box<dyn Error>> {
     let person = Principal::Person { name: "operator".parse()? };
-    let operator = mesh.broker().connect(person, Permissions::everything())?;
-    let dead = Filter::from(MeshSubject::DeadLetter.to_subject()?);
-    Ok(operator.transport().subscribe(dead, Default::default()).await?)
+    let operator = mesh.broker().connect(person, Permissions::allow_all())?;
+    let filter = Filter::from(MeshSubject::DeadLetter.to_subject()?);
+    Ok(operator.transport().subscribe(filter, Default::default()).await?)
 }
 
 async fn last_dead_letter(mesh: &InMemoryMesh) -> Result<DeadLetter, Box<dyn Error>> {
-    let last = Position::LastOf(MeshSubject::DeadLetter.to_subject()?);
+    let last = Position::LastBySubject(MeshSubject::DeadLetter.to_subject()?);
     let stored = mesh.controller().administration()?.read(StreamName::EventsDead, last).await?;
     Ok(DeadLetter::parse(&stored.ok_or("no dead letter")?.message)?)
 }

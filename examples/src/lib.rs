@@ -1,1 +1,1 @@
-//! Examples, one idea each, in `examples/`; there is nothing here.
+//! This library is empty. The example programs are in `examples/`.

@@ -1,4 +1,4 @@
-"""The golden captures: envelopes as this reader writes them, with what they say. The same each time."""
+"""Generates deterministic test vectors: envelopes encoded by mx.py, with their decoded fields."""
 
 import json
 
@@ -10,83 +10,83 @@ TIME = 1_767_225_600_000
 HOME, PEER = "acme.com", "été.example"
 
 ENVELOPES = {
-    "a command with everything": {
+    "command with all fields": {
         "profile": mx.MXENV1, "kind": "Cmd", "toRealm": HOME, "toPath": "shop/desk.accepts.greet",
         "fromRealm": PEER, "fromPath": "desk.accepts.answer", "replyRealm": PEER,
         "replyPath": "desk.accepts.answer", "msgId": "m-1", "correlationId": "c-1", "ttl": 8,
         "timestamp": TIME, "traceId": "t-1", "principal": '{"iss":"https://id.example","sub":"ada"}',
         "body": BODY,
     },
-    "a command with what it must have": {
+    "command with required fields only": {
         "profile": mx.MXENV1, "kind": "Cmd", "toRealm": HOME, "toPath": "desk.accepts.greet",
         "fromRealm": "matrix-3", "msgId": "m-2",
     },
-    "an event": {
+    "event": {
         "profile": mx.MXENV1, "kind": "Evt", "toRealm": HOME, "toPath": "desk.emits.greeted",
         "fromRealm": PEER, "msgId": "m-3", "body": '"hello"',
     },
-    "a subscription": {
+    "subscribe": {
         "profile": mx.MXENV1, "kind": "Sub", "toRealm": HOME, "toPath": "_federation.accepts.subscribe",
         "fromRealm": PEER, "replyRealm": PEER, "replyPath": "desk.accepts.answer", "msgId": "m-4",
         "correlationId": "c-4",
         "body": '{"sourcePath":"desk.emits.greeted","sinkPath":"desk.emits.heard","leaseMs":30000}',
     },
-    "the end of one": {
+    "unsubscribe": {
         "profile": mx.MXENV1, "kind": "Unsub", "toRealm": HOME,
         "toPath": "_federation.accepts.unsubscribe", "fromRealm": PEER, "replyRealm": PEER,
         "replyPath": "desk.accepts.answer", "msgId": "m-5", "correlationId": "c-5", "body": '{"id":"l-1"}',
     },
-    "a result": {
+    "result": {
         "profile": mx.MXENV1, "kind": "Result", "toRealm": PEER, "toPath": "desk.accepts.answer",
         "fromRealm": HOME, "fromPath": "desk.accepts.greet", "msgId": "m-6", "correlationId": "c-1",
         "timestamp": TIME, "body": BODY,
     },
-    "a refusal": {
+    "nack": {
         "profile": mx.MXENV1, "kind": "Nack", "toRealm": PEER, "toPath": "desk.accepts.answer",
         "fromRealm": HOME, "fromPath": "desk.accepts.greet", "msgId": "m-7", "correlationId": "c-1",
         "error": {"code": "MX.EDGE.RATE_LIMITED", "message": "too many", "details": '{"retryMs": 250}'},
     },
-    "a legacy command with everything": {
+    "legacy command with all fields": {
         "profile": mx.LEGACY, "kind": "Cmd", "fromRealm": PEER, "toRealm": HOME,
         "fromPath": "desk.accepts.answer", "toPath": "shop/desk.accepts.greet", "replyRealm": PEER,
         "replyPath": "desk.accepts.answer", "correlationId": "c-8", "timestamp": TIME, "ttlMs": 5000,
         "msgId": "m-8", "principal": '"ada"', "body": BODY,
     },
-    "a legacy command with what it must have": {
+    "legacy command with required fields only": {
         "profile": mx.LEGACY, "kind": "Cmd", "fromRealm": "matrix-3", "toPath": "desk.accepts.greet",
         "correlationId": "c-9",
     },
-    "a legacy event": {
+    "legacy event": {
         "profile": mx.LEGACY, "kind": "Evt", "fromRealm": "matrix-3", "toPath": "desk.emits.greeted",
         "correlationId": "c-10", "body": "[]",
     },
-    "a legacy reply": {
+    "legacy reply": {
         "profile": mx.LEGACY, "kind": "Result", "correlationId": "c-8", "fromRealm": HOME, "body": BODY,
         "timestamp": TIME,
     },
-    "a legacy refusal": {
+    "legacy error reply": {
         "profile": mx.LEGACY, "kind": "Nack", "correlationId": "c-8", "fromRealm": HOME,
         "error": {"code": "desk.CLOSED", "message": "come back tomorrow"},
     },
 }  # fmt: skip
 
-# As older realms write them: what they say is what stands beside it.
+# Alternative encodings that older realms produce, each with its expected fields.
 VARIANTS = {
-    "params are a body": (
+    "params is an alias of body": (
         '{"fromRealm":"matrix-3","toPath":"desk.accepts.greet","correlationId":"c","params":{"a":1}}',
         {"profile": mx.LEGACY, "kind": "Cmd", "toPath": "desk.accepts.greet", "fromRealm": "matrix-3",
          "correlationId": "c", "body": '{"a":1}'},
     ),
-    "payload is a body": (
+    "payload is an alias of body": (
         ' {"payload": 7 , "toPath":"desk.accepts.greet","fromRealm":"matrix-3","correlationId":"c"} ',
         {"profile": mx.LEGACY, "kind": "Cmd", "toPath": "desk.accepts.greet", "fromRealm": "matrix-3",
          "correlationId": "c", "body": "7"},
     ),
-    "result is a body": (
+    "result is an alias of body": (
         '{"correlationId":"c","ok":true,"result":null}',
         {"profile": mx.LEGACY, "kind": "Result", "correlationId": "c", "body": "null"},
     ),
-    "fields that nobody knows are passed over": (
+    "unknown fields are ignored": (
         '{"x9":1,"msgType":"Evt","to":{"realm":"acme.com","path":"a.emits.b","x9":2},'
         '"from":{"realm":"p","x9":3},"msgId":"m"}',
         {"profile": mx.MXENV1, "kind": "Evt", "toRealm": "acme.com", "toPath": "a.emits.b", "fromRealm": "p",
@@ -94,21 +94,21 @@ VARIANTS = {
     ),
 }  # fmt: skip
 
-REFUSED = {
-    "a key twice": '{"msgType":"Evt","msgType":"Cmd","to":{"realm":"a","path":"a.emits.b"},"from":{"realm":"p"},"msgId":"m"}',
-    "a key twice inside to": '{"msgType":"Evt","to":{"realm":"a","realm":"b","path":"a.emits.b"},"from":{"realm":"p"},"msgId":"m"}',
-    "a key twice inside error": '{"correlationId":"c","ok":false,"error":{"code":"a","code":"b","message":""}}',
-    "a body beside params": '{"fromRealm":"p","toPath":"a.accepts.b","correlationId":"c","body":1,"params":2}',
-    "half a surrogate pair": '{"correlationId":"c","ok":true,"body":"\\ud800"}',
-    "something that follows": '{"correlationId":"c","ok":true} x',
-    "a byte-order mark": '\ufeff{"correlationId":"c","ok":true}',
-    "no number": '{"correlationId":"c","ok":true,"body":NaN}',
-    "too deep": '{"correlationId":"c","ok":true,"body":' + "[" * 129 + "]" * 129 + "}",
-    "no envelope": '{"hello":"world"}',
-    "a list": "[]",
-    "nothing": "",
-    "an unknown kind": '{"msgType":"Ask","to":{"realm":"a","path":"a.accepts.b"},"from":{"realm":"p"},"msgId":"m"}',
-    "a request without an id": '{"fromRealm":"p","toPath":"a.accepts.b"}',
+INVALID_ENVELOPES = {
+    "duplicate key": '{"msgType":"Evt","msgType":"Cmd","to":{"realm":"a","path":"a.emits.b"},"from":{"realm":"p"},"msgId":"m"}',
+    "duplicate key in to": '{"msgType":"Evt","to":{"realm":"a","realm":"b","path":"a.emits.b"},"from":{"realm":"p"},"msgId":"m"}',
+    "duplicate key in error": '{"correlationId":"c","ok":false,"error":{"code":"a","code":"b","message":""}}',
+    "both body and params": '{"fromRealm":"p","toPath":"a.accepts.b","correlationId":"c","body":1,"params":2}',
+    "unpaired surrogate": '{"correlationId":"c","ok":true,"body":"\\ud800"}',
+    "trailing data": '{"correlationId":"c","ok":true} x',
+    "byte-order mark": '\ufeff{"correlationId":"c","ok":true}',
+    "NaN": '{"correlationId":"c","ok":true,"body":NaN}',
+    "nesting too deep": '{"correlationId":"c","ok":true,"body":' + "[" * 129 + "]" * 129 + "}",
+    "not an envelope": '{"hello":"world"}',
+    "array": "[]",
+    "empty input": "",
+    "unknown msgType": '{"msgType":"Ask","to":{"realm":"a","path":"a.accepts.b"},"from":{"realm":"p"},"msgId":"m"}',
+    "request without correlationId": '{"fromRealm":"p","toPath":"a.accepts.b"}',
 }
 
 REALMS = ["acme.com", "matrix-3", "flowpad-demo.tab-01", "été.example", "a~b_c", "x+y"]
@@ -121,7 +121,7 @@ ADDRESSES = [
     "matrix://acme.com/v1.2/desk.emits.gr%C3%BCn",
 ]
 
-NO_ADDRESSES = [
+INVALID_ADDRESSES = [
     "http://acme.com/desk.accepts.greet",
     "matrix://acme.com",
     "matrix://acme.com/",
@@ -146,34 +146,34 @@ def address(text):
     }  # fmt: skip
 
 
-def all_of_them():
+def build_vectors():
     envelopes = [{"name": n, "bytes": mx.write(s).decode(), "says": s} for n, s in ENVELOPES.items()]
-    envelopes += [{"name": n, "bytes": text, "says": says} for n, (text, says) in VARIANTS.items()]
-    for one in envelopes:
-        assert mx.read(one["bytes"].encode()) == one["says"], one["name"]
-    for text in REFUSED.values():
-        assert refuses(lambda text=text: mx.read(text.encode())), text
-    for text in NO_ADDRESSES:
-        assert refuses(lambda text=text: mx.parse_uri(text)), text
+    envelopes += [{"name": n, "bytes": text, "says": fields} for n, (text, fields) in VARIANTS.items()]
+    for envelope in envelopes:
+        assert mx.read(envelope["bytes"].encode()) == envelope["says"], envelope["name"]
+    for text in INVALID_ENVELOPES.values():
+        assert is_rejected(lambda text=text: mx.read(text.encode())), text
+    for text in INVALID_ADDRESSES:
+        assert is_rejected(lambda text=text: mx.parse_uri(text)), text
     return {
         "protocol": "§8",
         "envelopes": envelopes,
-        "refused": [{"name": name, "bytes": text} for name, text in REFUSED.items()],
+        "refused": [{"name": name, "bytes": text} for name, text in INVALID_ENVELOPES.items()],
         "mailboxes": [
             {"realm": r, "legacy": mx.mailbox(r, mx.LEGACY), "mxenv1": mx.mailbox(r, mx.MXENV1)} for r in REALMS
         ],
         "addresses": [address(text) for text in ADDRESSES],
-        "noAddresses": NO_ADDRESSES,
+        "noAddresses": INVALID_ADDRESSES,
     }
 
 
-def refuses(do):
+def is_rejected(decode):
     try:
-        do()
-    except mx.Refused:
+        decode()
+    except mx.DecodeError:
         return True
     return False
 
 
-def text():
-    return json.dumps(all_of_them(), ensure_ascii=False, indent=1)
+def to_json():
+    return json.dumps(build_vectors(), ensure_ascii=False, indent=1)

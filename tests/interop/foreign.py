@@ -1,8 +1,8 @@
-"""A foreign realm: it speaks both wires over a real nats-server, and does what its standard input tells it.
+"""A Python realm that uses both federation profiles over nats-server, controlled through stdin.
 
-    foreign.py talk CONFIG.json     a realm; one JSON command a line in, one JSON answer a line out
-    foreign.py captures             prints the golden captures
-    foreign.py read                 one envelope a line in, what it says a line out
+    foreign.py talk CONFIG.json     runs a realm; reads one JSON command and prints one result per line
+    foreign.py captures             prints the test vectors in vectors/federation/captures.json
+    foreign.py read                 decodes one envelope per line
 """
 
 import asyncio
@@ -16,12 +16,12 @@ import mx
 
 
 class Realm:
-    """One realm, with a mailbox on each wire."""
+    """A realm with one mailbox per profile."""
 
     def __init__(self, config):
         self.name = config["realm"]
         self.config = config
-        self.answers = {}
+        self.replies = {}
         self.inbound = asyncio.Queue()
         self.served = {}
         self.errors = []
@@ -34,127 +34,126 @@ class Realm:
         context = ssl.create_default_context(cafile=self.config["ca"])
         self.nats = await nats.connect(
             self.config["url"], user=self.config["user"], password=self.config["password"],
-            tls=context, allow_reconnect=False, error_cb=self.failed,
+            tls=context, allow_reconnect=False, error_cb=self.on_error,
         )  # fmt: skip
         for profile in (mx.LEGACY, mx.MXENV1):
-            await self.nats.subscribe(mx.mailbox(self.name, profile), cb=self.receive(profile))
+            await self.nats.subscribe(mx.mailbox(self.name, profile), cb=self.handler_for(profile))
         await self.nats.flush(10)
 
-    async def failed(self, error):
+    async def on_error(self, error):
         self.errors.append(str(error))
 
-    def fresh(self, what):
+    def next_id(self, prefix):
         self.count += 1
-        return f"{what}-{self.name}-{self.count}"
+        return f"{prefix}-{self.name}-{self.count}"
 
-    def receive(self, profile):
-        async def one(message):
+    def handler_for(self, profile):
+        async def on_message(message):
             try:
-                said = mx.read(message.data)
-            except mx.Refused as why:
-                self.inbound.put_nowait({"refused": str(why)})
+                envelope = mx.read(message.data)
+            except mx.DecodeError as error:
+                self.inbound.put_nowait({"refused": str(error)})
                 return
-            if said["kind"] in ("Result", "Nack"):
-                waiting = self.answers.setdefault(said.get("correlationId"), asyncio.Queue())
-                waiting.put_nowait(said)
-            elif said["kind"] == "Evt" or said["toPath"] not in self.served:
-                self.inbound.put_nowait(said)
+            if envelope["kind"] in ("Result", "Nack"):
+                queue = self.replies.setdefault(envelope.get("correlationId"), asyncio.Queue())
+                queue.put_nowait(envelope)
+            elif envelope["kind"] == "Evt" or envelope["toPath"] not in self.served:
+                self.inbound.put_nowait(envelope)
             else:
-                await self.answer(profile, said, self.served[said["toPath"]])
+                await self.reply(profile, envelope, self.served[envelope["toPath"]])
 
-        return one
+        return on_message
 
-    async def answer(self, profile, asked, how):
-        """Answers in the profile and the mailbox that the request came in."""
-        if asked.get("replyRealm", asked["fromRealm"]) != asked["fromRealm"]:
-            return  # nobody else is answered than who asks
-        said = {
-            "profile": asked["profile"], "kind": "Result", "toRealm": asked["fromRealm"],
-            "correlationId": asked.get("correlationId", asked.get("msgId")), "fromRealm": self.name,
+    async def reply(self, profile, request, behaviour):
+        """Replies using the profile and mailbox kind of the request."""
+        if request.get("replyRealm", request["fromRealm"]) != request["fromRealm"]:
+            return  # Never relay a reply to a third realm.
+        envelope = {
+            "profile": request["profile"], "kind": "Result", "toRealm": request["fromRealm"],
+            "correlationId": request.get("correlationId", request.get("msgId")), "fromRealm": self.name,
             "timestamp": now(),
         }  # fmt: skip
-        if how == "echo":
-            said["body"] = asked.get("body", "null")
+        if behaviour == "echo":
+            envelope["body"] = request.get("body", "null")
         else:
-            said["kind"], said["error"] = "Nack", how
-        if said["profile"] == mx.MXENV1:
-            said["toPath"] = asked.get("replyPath", asked.get("fromPath"))
-            said["fromPath"], said["msgId"] = asked["toPath"], self.fresh("m")
-            if said["toPath"] is None:
-                return  # there is no way back
-        await self.nats.publish(mx.mailbox(asked["fromRealm"], profile), mx.write(said))
+            envelope["kind"], envelope["error"] = "Nack", behaviour
+        if envelope["profile"] == mx.MXENV1:
+            envelope["toPath"] = request.get("replyPath", request.get("fromPath"))
+            envelope["fromPath"], envelope["msgId"] = request["toPath"], self.next_id("m")
+            if envelope["toPath"] is None:
+                return  # The request has no reply path.
+        await self.nats.publish(mx.mailbox(request["fromRealm"], profile), mx.write(envelope))
 
     async def send(self, command):
-        """Sends an envelope; what is not given is filled in. Answers its correlationId."""
-        said = dict(command["say"])
+        """Sends an envelope, with defaults for missing fields, and returns its IDs."""
+        envelope = dict(command["say"])
         if "uri" in command:
-            said["toRealm"], said["toPath"] = mx.path_of(command["uri"])
-        said.setdefault("kind", "Cmd")
-        said.setdefault("fromRealm", self.name)
-        said.setdefault("msgId", self.fresh("m"))
-        said.setdefault("correlationId", self.fresh("c"))
-        if said["kind"] != "Evt":
-            said.setdefault("replyRealm", self.name)
-            said.setdefault("replyPath", "desk.accepts.answer")
-        to = command.get("mailboxOf", said["toRealm"])
-        await self.nats.publish(mx.mailbox(to, said["profile"]), mx.write(said))
+            envelope["toRealm"], envelope["toPath"] = mx.path_of(command["uri"])
+        envelope.setdefault("kind", "Cmd")
+        envelope.setdefault("fromRealm", self.name)
+        envelope.setdefault("msgId", self.next_id("m"))
+        envelope.setdefault("correlationId", self.next_id("c"))
+        if envelope["kind"] != "Evt":
+            envelope.setdefault("replyRealm", self.name)
+            envelope.setdefault("replyPath", "desk.accepts.answer")
+        to = command.get("mailboxOf", envelope["toRealm"])
+        await self.nats.publish(mx.mailbox(to, envelope["profile"]), mx.write(envelope))
         await self.nats.flush(10)
-        return {"correlationId": said["correlationId"], "msgId": said["msgId"]}
+        return {"correlationId": envelope["correlationId"], "msgId": envelope["msgId"]}
 
-    async def obey(self, command):
+    async def execute(self, command):
         verb = command["do"]
         if verb == "send":
             return await self.send(command)
         if verb == "answer":
-            waiting = self.answers.setdefault(command["correlationId"], asyncio.Queue())
-            return await waiting.get()
-        if verb == "answered":  # how many answers wait to be taken
-            return {key: queue.qsize() for key, queue in self.answers.items() if queue.qsize()}
+            queue = self.replies.setdefault(command["correlationId"], asyncio.Queue())
+            return await queue.get()
+        if verb == "answered":  # Counts the unread replies by correlation ID.
+            return {key: queue.qsize() for key, queue in self.replies.items() if queue.qsize()}
         if verb == "inbound":
             return await self.inbound.get()
         if verb == "serve":
             self.served[command["path"]] = command["how"]
             return {}
-        if verb == "publish":  # any bytes to any topic
+        if verb == "publish":  # Publishes raw data to any topic.
             await self.nats.publish(command["topic"], command["data"].encode())
-            return await self.told()
+            return await self.take_errors()
         if verb == "listen":
             await self.nats.subscribe(command["topic"])
-            return await self.told()
-        raise ValueError(f"no verb {verb}")
+            return await self.take_errors()
+        raise ValueError(f"unknown command {verb}")
 
-    async def told(self):
-        """What the server refused of what was asked before."""
+    async def take_errors(self):
+        """Returns and clears the errors that the server sent for earlier operations."""
         await self.nats.flush(10)
-        # An error that came before the first pong is told by a task, which has run by the second.
+        # nats-py reports errors from a task, which has run by the time a second flush completes.
         await self.nats.flush(10)
         errors, self.errors = self.errors, []
         return {"refused": errors}
-
 
 
 def now():
     return int(time.time() * 1000)
 
 
-async def talk(config):
+async def run_realm(config):
     realm = Realm(config)
     await realm.connect()
     print(json.dumps({"ready": realm.name}), flush=True)
     loop = asyncio.get_running_loop()
     while line := await loop.run_in_executor(None, sys.stdin.readline):
-        answer = await realm.obey(json.loads(line))
-        print(json.dumps(answer), flush=True)
+        result = await realm.execute(json.loads(line))
+        print(json.dumps(result), flush=True)
     await realm.nats.close()
 
 
 def read_lines():
     for line in sys.stdin:
         try:
-            said = mx.read(json.loads(line).encode("utf-8", "surrogatepass"))
-        except mx.Refused as why:
-            said = {"refused": str(why)}
-        print(json.dumps(said), flush=True)
+            envelope = mx.read(json.loads(line).encode("utf-8", "surrogatepass"))
+        except mx.DecodeError as error:
+            envelope = {"refused": str(error)}
+        print(json.dumps(envelope), flush=True)
 
 
 def main():
@@ -162,10 +161,10 @@ def main():
     if verb == "talk":
         with open(rest[0], encoding="utf-8") as file:
             config = json.load(file)
-        asyncio.run(talk(config))
+        asyncio.run(run_realm(config))
     elif verb == "captures":
         sys.stdout.reconfigure(encoding="utf-8", newline="\n")
-        print(captures.text())
+        print(captures.to_json())
     elif verb == "read":
         read_lines()
     else:

@@ -1,6 +1,6 @@
-"""The wires between realms, read and written from docs/protocol.md, section 8, and from nothing else.
+"""An independent implementation of the federation wire formats, based only on docs/protocol.md §8.
 
-It shares no code with the project, so that what both understand is what the document says.
+It shares no code with the Rust crates, so interoperability shows that both follow the specification.
 """
 
 import json
@@ -16,34 +16,34 @@ UNRESERVED = frozenset(
 )
 
 
-class Refused(Exception):
-    """Bytes that are no envelope, or a text that is no name."""
+class DecodeError(Exception):
+    """The input is not a valid envelope, address or name."""
 
 
 # Names and topics
 
 
 def escape(realm):
-    """mxesc1: every byte but letters, digits, `-`, `_` and `~` is `%HH`."""
+    """Applies mxesc1, which encodes every byte except letters, digits, `-`, `_` and `~` as `%HH`."""
     return "".join(chr(b) if b in UNRESERVED else f"%{b:02X}" for b in realm.encode())
 
 
 def unescape(text):
-    """The realm that was written so. It must be written as `escape` would."""
+    """Reverses `escape`. Rejects input that is not in canonical form."""
     if not text or re.search(r"%(?![0-9A-Fa-f]{2})", text):
-        raise Refused("mxesc1: empty, or a bad escape")
+        raise DecodeError("mxesc1: empty input or invalid escape")
     raw = re.sub(rb"%([0-9A-Fa-f]{2})", lambda m: bytes([int(m[1], 16)]), text.encode())
     try:
         realm = raw.decode()
     except UnicodeDecodeError as error:
-        raise Refused("mxesc1: not UTF-8") from error
+        raise DecodeError("mxesc1: not UTF-8") from error
     if escape(realm) != text:
-        raise Refused("mxesc1: not canonical")
+        raise DecodeError("mxesc1: not canonical")
     return realm
 
 
 def mailbox(realm, profile):
-    """Where a realm of that wire takes what is for it."""
+    """Returns the topic of a realm's mailbox for a profile."""
     if profile == LEGACY:
         return f"public.ingress.{escape(realm)}"
     return f"mx/in/1/{realm}/00"
@@ -53,126 +53,126 @@ def mailbox(realm, profile):
 
 
 def parse_uri(text):
-    """A `matrix://` address as (realm, mounts, component, plane, message)."""
-    scheme, there, rest = text.partition("://")
-    if scheme.lower() != "matrix" or not there or re.search(r"[?#]", rest):
-        raise Refused("not a matrix:// address")
+    """Parses a `matrix://` address into (realm, mounts, component, plane, message)."""
+    scheme, separator, rest = text.partition("://")
+    if scheme.lower() != "matrix" or not separator or re.search(r"[?#]", rest):
+        raise DecodeError("not a matrix:// address")
     realm, *segments = rest.split("/")
     if not segments or "" in segments or not realm or "@" in realm or ":" in realm:
-        raise Refused("an empty segment, a user or a port")
+        raise DecodeError("address has an empty segment, a user or a port")
     if "-" in segments:
         cut = segments.index("-")
         mounts, tail = segments[:cut], segments[cut + 1 :]
         if len(tail) < 3:
-            raise Refused("too little after the delimiter")
-        *component, plane, message = map(decoded, tail)
+            raise DecodeError("too few segments after the delimiter")
+        *component, plane, message = map(decode_segment, tail)
         if any("." in part for part in [*component, plane, message]):
-            raise Refused("a dot where only a mount may have one")
+            raise DecodeError("only mounts may contain a dot")
     else:
         mounts = segments[:-1]
         parts = segments[-1].rsplit(".", 2)
         if len(parts) != 3:
-            raise Refused("no plane")
+            raise DecodeError("missing plane")
         component, plane, message = parts[0].split("."), parts[1], parts[2]
-        component, message = [decoded(part) for part in component], decoded(message)
+        component, message = [decode_segment(part) for part in component], decode_segment(message)
         if any("." in part for part in [*component, message]):
-            raise Refused("an escaped dot is a dot")
+            raise DecodeError("escaped dot in a component or message")
     if plane not in ("accepts", "emits") or "" in component or not message:
-        raise Refused("the plane is accepts or emits")
-    return decoded(realm), [decoded(part) for part in mounts], ".".join(component), plane, message
+        raise DecodeError("invalid plane, component or message")
+    return decode_segment(realm), [decode_segment(part) for part in mounts], ".".join(component), plane, message
 
 
-def decoded(segment):
+def decode_segment(segment):
     if re.search(r"%(?![0-9A-Fa-f]{2})", segment):
-        raise Refused("a bad escape")
+        raise DecodeError("invalid escape")
     raw = re.sub(rb"%([0-9A-Fa-f]{2})", lambda m: bytes([int(m[1], 16)]), segment.encode())
     try:
         text = raw.decode()
     except UnicodeDecodeError as error:
-        raise Refused("not UTF-8") from error
+        raise DecodeError("not UTF-8") from error
     if not text or any(c in "/*>#%" or c.isspace() or ord(c) < 0x20 or ord(c) == 0x7F for c in text):
-        raise Refused("a segment holds what it may not")
+        raise DecodeError("segment is empty or contains a forbidden character")
     return text
 
 
 def path_of(uri):
-    """Realm and path of an address: what an envelope's `to` holds."""
+    """Returns the realm and path of an address, as used in an envelope's `to` field."""
     realm, mounts, component, plane, message = parse_uri(uri)
     return realm, "/".join([*mounts, f"{component}.{plane}.{message}"])
 
 
-# Reading: strict where the document is, tolerant elsewhere
+# Decoding: strict where the specification requires it, and tolerant elsewhere
 
 STRING = re.compile(r'"(?:[^"\\\x00-\x1f]|\\(?:["\\/bfnrt]|u[0-9A-Fa-f]{4}))*"')
 SPACE = re.compile(r"[ \t\n\r]*")
-DECODER = json.JSONDecoder(parse_constant=lambda name: refuse(f"{name} is no JSON"))
+DECODER = json.JSONDecoder(parse_constant=lambda name: fail(f"{name} is not valid JSON"))
 
 
-def refuse(why):
-    raise Refused(why)
+def fail(reason):
+    raise DecodeError(reason)
 
 
-def check(text):
-    """Depth, and pairs of surrogates, over the whole text."""
-    depth, at = 0, 0
-    while at < len(text):
-        c = text[at]
+def check_json(text):
+    """Checks the nesting depth and the surrogate pairs of a JSON document."""
+    depth, pos = 0, 0
+    while pos < len(text):
+        c = text[pos]
         if c == '"':
-            string = STRING.match(text, at) or refuse("a string that does not end")
+            string = STRING.match(text, pos) or fail("unterminated string")
             json.loads(string[0]).encode("utf-8", "surrogatepass")
             try:
                 json.loads(string[0]).encode()
             except UnicodeEncodeError as error:
-                raise Refused("half a surrogate pair") from error
-            at = string.end()
+                raise DecodeError("unpaired surrogate") from error
+            pos = string.end()
             continue
         depth += (c in "[{") - (c in "]}")
         if depth > MAX_DEPTH:
-            raise Refused("nested too deep")
-        at += 1
+            raise DecodeError("nesting is too deep")
+        pos += 1
 
 
 def members(text):
-    """An object's members, each value as its exact text. A key that stands twice is refused."""
+    """Returns an object's members with the exact source text of each value. Rejects duplicate keys."""
     found = {}
-    at = SPACE.match(text).end()
-    if text[at : at + 1] != "{":
-        raise Refused("not an object")
-    at = SPACE.match(text, at + 1).end()
-    if text[at : at + 1] == "}":
-        ends(text, at + 1)
+    pos = SPACE.match(text).end()
+    if text[pos : pos + 1] != "{":
+        raise DecodeError("not an object")
+    pos = SPACE.match(text, pos + 1).end()
+    if text[pos : pos + 1] == "}":
+        expect_end(text, pos + 1)
         return found
     while True:
-        string = STRING.match(text, at) or refuse("a key is missing")
+        string = STRING.match(text, pos) or fail("expected a key")
         key = json.loads(string[0])
         if key in found:
-            raise Refused(f"{key} stands twice")
-        at = SPACE.match(text, string.end()).end()
-        if text[at : at + 1] != ":":
-            raise Refused("a colon is missing")
-        start = SPACE.match(text, at + 1).end()
+            raise DecodeError(f"duplicate key {key}")
+        pos = SPACE.match(text, string.end()).end()
+        if text[pos : pos + 1] != ":":
+            raise DecodeError("expected a colon")
+        start = SPACE.match(text, pos + 1).end()
         try:
             _, end = DECODER.raw_decode(text, start)
         except ValueError as error:
-            raise Refused(str(error)) from error
+            raise DecodeError(str(error)) from error
         found[key] = text[start:end]
-        at = SPACE.match(text, end).end()
-        mark = text[at : at + 1]
-        if mark == "}":
-            ends(text, at + 1)
+        pos = SPACE.match(text, end).end()
+        delimiter = text[pos : pos + 1]
+        if delimiter == "}":
+            expect_end(text, pos + 1)
             return found
-        if mark != ",":
-            raise Refused("neither a comma nor an end")
-        at = SPACE.match(text, at + 1).end()
+        if delimiter != ",":
+            raise DecodeError("expected a comma or a closing brace")
+        pos = SPACE.match(text, pos + 1).end()
 
 
-def ends(text, at):
-    if SPACE.match(text, at).end() != len(text):
-        raise Refused("something follows")
+def expect_end(text, pos):
+    if SPACE.match(text, pos).end() != len(text):
+        raise DecodeError("trailing data")
 
 
 class Fields:
-    """One of the envelope's own objects."""
+    """Typed access to the members of an envelope or one of its nested objects."""
 
     def __init__(self, text):
         self.raw = members(text)
@@ -185,93 +185,93 @@ class Fields:
             return None
         value = json.loads(self.raw[key])
         if not isinstance(value, kind) or (kind is int and isinstance(value, bool)):
-            raise Refused(f"{key} is of another type")
+            raise DecodeError(f"{key} has the wrong type")
         return value
 
     def text(self, key):
         return self.value(key, str)
 
-    def starts(self, key, marks):
-        return self.raw.get(key, " ")[0] in marks
+    def starts_with(self, key, characters):
+        return self.raw.get(key, " ")[0] in characters
 
     def object(self, key):
         return Fields(self.raw[key]) if self.has(key) else None
 
-    def end(self, key):
-        """Realm and path of one end."""
-        end = self.object(key)
-        return (None, None) if end is None else (end.text("realm"), end.text("path"))
+    def endpoint(self, key):
+        """Returns the realm and path of a `to`, `from` or `replyTo` object."""
+        value = self.object(key)
+        return (None, None) if value is None else (value.text("realm"), value.text("path"))
 
     def body(self, *keys):
-        given = [key for key in keys if key in self.raw]
-        if len(given) > 1:
-            raise Refused(f"{given[0]} stands twice, the second time as {given[1]}")
-        return self.raw[given[0]] if given else None
+        present = [key for key in keys if key in self.raw]
+        if len(present) > 1:
+            raise DecodeError(f"both {present[0]} and its alias {present[1]} are present")
+        return self.raw[present[0]] if present else None
 
 
 def read(data, limit=1 << 20):
-    """What an envelope says, whichever wire it was written for."""
+    """Decodes an envelope of either profile into a flat dictionary."""
     if len(data) > limit:
-        raise Refused("too many bytes")
+        raise DecodeError("envelope is too large")
     try:
         text = data.decode()
     except UnicodeDecodeError as error:
-        raise Refused("not UTF-8") from error
-    check(text)
+        raise DecodeError("not UTF-8") from error
+    check_json(text)
     top = Fields(text)
-    if top.starts("msgType", '"') and top.starts("to", "{"):
+    if top.starts_with("msgType", '"') and top.starts_with("to", "{"):
         return read_mxenv1(top)
-    if top.starts("ok", "tf") and top.has("correlationId") and not top.has("toPath"):
+    if top.starts_with("ok", "tf") and top.has("correlationId") and not top.has("toPath"):
         return read_reply(top)
-    if top.starts("toPath", '"') and top.has("fromRealm"):
+    if top.starts_with("toPath", '"') and top.has("fromRealm"):
         return read_request(top)
-    raise Refused("no envelope")
+    raise DecodeError("not an envelope")
 
 
-def said(**fields):
+def without_none(**fields):
     return {key: value for key, value in fields.items() if value is not None}
 
 
-def fault(top):
+def read_error(top):
     error = top.object("error")
     if error is None:
         return None
-    return said(code=error.text("code"), message=error.text("message"), details=error.body("details"))
+    return without_none(code=error.text("code"), message=error.text("message"), details=error.body("details"))
 
 
 def read_mxenv1(top):
     kind = top.text("msgType")
     if kind not in KINDS:
-        raise Refused("an unknown msgType")
-    to_realm, to_path = top.end("to")
-    from_realm, from_path = top.end("from")
-    reply_realm, reply_path = top.end("replyTo")
+        raise DecodeError("unknown msgType")
+    to_realm, to_path = top.endpoint("to")
+    from_realm, from_path = top.endpoint("from")
+    reply_realm, reply_path = top.endpoint("replyTo")
     if to_realm is None or to_path is None or from_realm is None:
-        raise Refused("an end is missing")
-    return said(
+        raise DecodeError("to.realm, to.path or from.realm is missing")
+    return without_none(
         profile=MXENV1, kind=kind, toRealm=to_realm, toPath=to_path, fromRealm=from_realm,
         fromPath=from_path, replyRealm=reply_realm, replyPath=reply_path,
         msgId=top.text("msgId"), correlationId=top.text("correlationId"), ttl=top.value("ttl", int),
         timestamp=top.value("timestamp", int), traceId=top.text("traceId"),
-        principal=top.body("principal"), body=top.body("body"), error=fault(top),
+        principal=top.body("principal"), body=top.body("body"), error=read_error(top),
     )  # fmt: skip
 
 
 def read_reply(top):
-    return said(
+    return without_none(
         profile=LEGACY, kind="Result" if top.value("ok", bool) else "Nack",
         correlationId=top.text("correlationId"), fromRealm=top.text("fromRealm"),
-        timestamp=top.value("timestamp", int), body=top.body("body", "result"), error=fault(top),
+        timestamp=top.value("timestamp", int), body=top.body("body", "result"), error=read_error(top),
     )  # fmt: skip
 
 
 def read_request(top):
     path = top.text("toPath")
-    replied = top.has("replyToRealm") or top.has("replyToPath")
-    event = path.rpartition("/")[2].split(".")[-2:-1] == ["emits"] and not replied
+    has_reply_address = top.has("replyToRealm") or top.has("replyToPath")
+    event = path.rpartition("/")[2].split(".")[-2:-1] == ["emits"] and not has_reply_address
     if not top.has("correlationId"):
-        raise Refused("correlationId is missing")
-    return said(
+        raise DecodeError("correlationId is missing")
+    return without_none(
         profile=LEGACY, kind="Evt" if event else "Cmd", toRealm=top.text("toRealm"), toPath=path,
         fromRealm=top.text("fromRealm"), fromPath=top.text("fromPath"),
         replyRealm=top.text("replyToRealm"), replyPath=top.text("replyToPath"),
@@ -281,49 +281,49 @@ def read_request(top):
     )  # fmt: skip
 
 
-# Writing
+# Encoding
 
 
-def written(pairs):
-    """An object of members that are JSON already, in this order."""
-    given = (f"{json.dumps(key)}:{value}" for key, value in pairs if value is not None)
-    return "{" + ",".join(given) + "}"
+def encode_object(pairs):
+    """Builds a JSON object from already encoded values, in order, skipping None."""
+    present = (f"{json.dumps(key)}:{value}" for key, value in pairs if value is not None)
+    return "{" + ",".join(present) + "}"
 
 
 def quoted(value):
     return None if value is None else json.dumps(value, ensure_ascii=False)
 
 
-def end(realm, path=None):
-    return written([("realm", quoted(realm)), ("path", quoted(path))])
+def encode_endpoint(realm, path=None):
+    return encode_object([("realm", quoted(realm)), ("path", quoted(path))])
 
 
-def write(said):
-    """The bytes of what `read` tells."""
-    get = said.get
+def write(fields):
+    """Encodes a dictionary in the format that `read` returns."""
+    get = fields.get
     error = get("error")
     if error is not None:
-        error = written(
+        error = encode_object(
             [("code", quoted(error["code"])), ("message", quoted(error["message"])), ("details", error.get("details"))]
         )
     if get("profile") == MXENV1:
-        reply = get("replyRealm") and end(get("replyRealm"), get("replyPath"))
-        text = written([
-            ("msgType", quoted(get("kind"))), ("to", end(get("toRealm"), get("toPath"))),
-            ("from", end(get("fromRealm"), get("fromPath"))), ("replyTo", reply),
+        reply = get("replyRealm") and encode_endpoint(get("replyRealm"), get("replyPath"))
+        text = encode_object([
+            ("msgType", quoted(get("kind"))), ("to", encode_endpoint(get("toRealm"), get("toPath"))),
+            ("from", encode_endpoint(get("fromRealm"), get("fromPath"))), ("replyTo", reply),
             ("msgId", quoted(get("msgId"))), ("correlationId", quoted(get("correlationId"))),
             ("ttl", quoted(get("ttl"))), ("timestamp", quoted(get("timestamp"))),
             ("traceId", quoted(get("traceId"))), ("principal", get("principal")),
             ("body", get("body")), ("error", error),
         ])  # fmt: skip
     elif get("toPath") is None:
-        text = written([
+        text = encode_object([
             ("correlationId", quoted(get("correlationId"))), ("ok", quoted(get("kind") == "Result")),
             ("fromRealm", quoted(get("fromRealm"))), ("body", get("body")), ("error", error),
             ("timestamp", quoted(get("timestamp"))),
         ])  # fmt: skip
     else:
-        text = written([
+        text = encode_object([
             ("fromRealm", quoted(get("fromRealm"))), ("toRealm", quoted(get("toRealm"))),
             ("fromPath", quoted(get("fromPath"))), ("toPath", quoted(get("toPath"))),
             ("replyToRealm", quoted(get("replyRealm"))), ("replyToPath", quoted(get("replyPath"))),

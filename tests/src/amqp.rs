@@ -13,7 +13,7 @@ use mesh_core::port::{
 };
 use mesh_core::topology::{ConsumerRef, StreamName};
 use mesh_testkit::fixtures::{self, filter, message, module_name};
-use mesh_transport_amqp::{AmqpOptions, Target, connect};
+use mesh_transport_amqp::{AmqpOptions, Endpoint, connect};
 use serde_json::{Value, json};
 
 use crate::servers::rabbit::{self, Account, RabbitServer, VirtualHost};
@@ -123,7 +123,9 @@ impl Fixture {
             if messages.is_empty() {
                 return bodies;
             }
-            bodies.extend(messages.iter().map(|one| one["payload"].as_str().unwrap().to_owned()));
+            bodies.extend(
+                messages.iter().map(|message| message["payload"].as_str().unwrap().to_owned()),
+            );
         }
     }
 
@@ -133,7 +135,7 @@ impl Fixture {
 
     /// Returns a credential that reaches the virtual host through `address`, such as a proxy's.
     pub fn credential_at(&self, user: &str, address: SocketAddr) -> Credential {
-        let url = self.host.url_of(user, &password(user));
+        let url = self.host.url_for(user, &password(user));
         let url = url.replace(&self.address.to_string(), &address.to_string());
         credential(&url, &self.fingerprint, user)
     }
@@ -149,7 +151,9 @@ impl Fixture {
         address: SocketAddr,
         options: AmqpOptions,
     ) -> Connection {
-        connect(Target::of(&self.credential_at(user, address)).unwrap(), options).await.unwrap()
+        connect(Endpoint::from_credential(&self.credential_at(user, address)).unwrap(), options)
+            .await
+            .unwrap()
     }
 
     /// Gives `user` all permissions and connects. The controller's user is `substrate`.
@@ -195,16 +199,19 @@ pub async fn publish(connection: &Connection, subject: &str, body: &str) {
     connection.transport().publish(message(subject, body), options).await.unwrap();
 }
 
-pub async fn subscribe(connection: &Connection, to: &str) -> Result<Subscription, TransportError> {
+pub async fn subscribe(
+    connection: &Connection,
+    subject_filter: &str,
+) -> Result<Subscription, TransportError> {
     let options = SubscribeOptions { timeout: TIMEOUT, ..SubscribeOptions::default() };
-    connection.transport().subscribe(filter(to), options).await
+    connection.transport().subscribe(filter(subject_filter), options).await
 }
 
 /// Subscribes as a member of queue group `g`.
-pub async fn subscribe_in_group(connection: &Connection, to: &str) -> Subscription {
+pub async fn subscribe_in_group(connection: &Connection, subject_filter: &str) -> Subscription {
     let group = Some(fixtures::group("g"));
     let options = SubscribeOptions { group, timeout: TIMEOUT, ..SubscribeOptions::default() };
-    connection.transport().subscribe(filter(to), options).await.unwrap()
+    connection.transport().subscribe(filter(subject_filter), options).await.unwrap()
 }
 
 pub async fn flush(connection: &Connection) {
@@ -265,8 +272,8 @@ pub async fn receive_error<T>(stream: &mut Incoming<T>) -> ReceiveError {
 /// Checks that the next item reports a refused message.
 pub async fn expect_refused<T>(stream: &mut Incoming<T>, subject: &str, reason: RefusalReason) {
     match receive_error(stream).await {
-        ReceiveError::Refused { subject: found, reason: why } => {
-            assert_eq!((found.as_str(), why), (subject, reason));
+        ReceiveError::Refused { subject: found, reason: found_reason } => {
+            assert_eq!((found.as_str(), found_reason), (subject, reason));
         }
         other => panic!("expected a refusal, found {other:?}"),
     }
@@ -306,7 +313,7 @@ pub async fn request(connection: &Connection, subject: &str) -> Result<Message, 
 pub async fn echo(calls: &mut Calls) -> Option<Principal> {
     let call = receive(calls).await;
     let (caller, payload) = (call.caller().cloned(), call.message().payload().clone());
-    call.answer(Headers::default(), payload).await.unwrap();
+    call.reply(Headers::default(), payload).await.unwrap();
     caller
 }
 

@@ -1,5 +1,4 @@
-//! A broker's health on a real broker: what it says while all is well, while the connection is away, and
-//! while it leaves.
+//! Checks `Broker::health` against a real broker while connected, disconnected and draining.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,66 +10,72 @@ use mesh_sdk::{Broker, Health};
 use mesh_testkit::fixtures::filter;
 use tokio::sync::Notify;
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
-async fn until(broker: &Broker, what: &str, is: impl Fn(&Health) -> bool + Send + Sync) -> Health {
-    let look = async {
+async fn wait_for_health(
+    broker: &Broker,
+    description: &str,
+    predicate: impl Fn(&Health) -> bool + Send + Sync,
+) -> Health {
+    let poll = async {
         loop {
             let health = broker.health();
-            if is(&health) {
+            if predicate(&health) {
                 return health;
             }
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     };
-    let looked = tokio::time::timeout(PATIENCE, look).await;
-    looked.unwrap_or_else(|_| panic!("never {what}: {:?}", broker.health()))
+    let result = tokio::time::timeout(TIMEOUT, poll).await;
+    result.unwrap_or_else(|_| panic!("timed out waiting for {description}: {:?}", broker.health()))
 }
 
-/// `connection` is that of a module that consumes everything, through `proxy`.
-pub async fn tells_the_truth(connection: Connection, proxy: &Proxy) {
+/// Runs the check. `connection` must go through `proxy` and belong to a module that consumes all
+/// events.
+pub async fn check_health_reporting(connection: Connection, proxy: &Proxy) {
     let broker = Broker::builder(connection).consumes([filter("*.>")]).build().unwrap();
     let health = broker.health();
-    assert!(health.is_well() && health.subscriptions.is_empty() && health.tools.is_empty());
+    assert!(health.is_healthy() && health.subscriptions.is_empty() && health.tools.is_empty());
 
-    let (begun, go) = (Arc::new(Notify::new()), Arc::new(Notify::new()));
-    let (begins, wait) = (Arc::clone(&begun), Arc::clone(&go));
+    let (started, release) = (Arc::new(Notify::new()), Arc::new(Notify::new()));
+    let (handler_started, handler_release) = (Arc::clone(&started), Arc::clone(&release));
     let handler = move |_| {
-        let (begins, wait) = (Arc::clone(&begins), Arc::clone(&wait));
+        let (handler_started, handler_release) =
+            (Arc::clone(&handler_started), Arc::clone(&handler_release));
         async move {
-            begins.notify_one();
-            wait.notified().await;
+            handler_started.notify_one();
+            handler_release.notified().await;
             Ok(())
         }
     };
     broker.subscribe("mail.*", handler).await.unwrap();
     broker.handle("send", |_| async { Ok::<_, ToolFailure>(1) }).await.unwrap();
     let health = broker.health();
-    assert!(health.is_well(), "{health:?}");
+    assert!(health.is_healthy(), "{health:?}");
     assert_eq!((health.subscriptions.len(), health.tools.len()), (1, 1));
 
     proxy.refuse(true).await.unwrap();
     proxy.cut().await;
-    let health = until(&broker, "told that it is away", |health| !health.is_connected()).await;
-    assert!(!health.is_well() && !health.draining, "{health:?}");
+    let health = wait_for_health(&broker, "a disconnect", |health| !health.is_connected()).await;
+    assert!(!health.is_healthy() && !health.draining, "{health:?}");
     proxy.refuse(false).await.unwrap();
-    until(&broker, "well again", Health::is_well).await;
+    wait_for_health(&broker, "recovery", Health::is_healthy).await;
 
-    // What it says then is so.
+    // Confirm that the broker really works when it reports itself healthy.
     broker.publish("sent", &()).await.unwrap();
-    tokio::time::timeout(PATIENCE, begun.notified()).await.unwrap();
-    let answer: u32 = broker.request(("mail", "send"), &()).await.unwrap();
-    assert_eq!(answer, 1);
+    tokio::time::timeout(TIMEOUT, started.notified()).await.unwrap();
+    let reply: u32 = broker.request(("mail", "send"), &()).await.unwrap();
+    assert_eq!(reply, 1);
 
-    let leaving = broker.clone();
-    let closing = tokio::spawn(async move { leaving.close(PATIENCE).await });
-    let health = until(&broker, "told that it drains", |health| health.draining).await;
-    assert!(health.is_connected() && !health.is_well(), "{health:?}");
-    go.notify_one();
-    let closed = closing.await.unwrap();
-    assert_eq!((closed.lost, closed.overdue), (0, false));
+    let closing_broker = broker.clone();
+    let closing = tokio::spawn(async move { closing_broker.close(TIMEOUT).await });
+    let health = wait_for_health(&broker, "draining to start", |health| health.draining).await;
+    assert!(health.is_connected() && !health.is_healthy(), "{health:?}");
+    release.notify_one();
+    let report = closing.await.unwrap();
+    assert_eq!((report.lost, report.timed_out), (0, false));
     let health = broker.health();
     assert!(matches!(health.connection, None | Some(ConnectionState::Closed)), "{health:?}");
-    assert!(!health.draining && !health.is_well(), "{health:?}");
+    assert!(!health.draining && !health.is_healthy(), "{health:?}");
     assert!(health.subscriptions.is_empty() && health.tools.is_empty(), "{health:?}");
 }

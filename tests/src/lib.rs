@@ -13,8 +13,8 @@ pub mod amqp_target;
 pub mod harness;
 pub mod health;
 pub mod servers;
+pub mod skewed_clock;
 pub mod split;
-pub mod stepped;
 
 /// Returns `full` under `cargo xtask test --full` and `default` otherwise.
 ///

@@ -29,8 +29,11 @@ pub(crate) fn full(filters: &[&str]) -> Result {
     }
     let broker_tests = "--test conformance --test amqp --test attacks";
     // nats-server 2.14.0 accepts a `$GR.` reply subject, which two tests expect it to deny.
-    let skipped =
-        ["full_tier", "reply_like_the_server", "nats::publish_with_a_broker_reply_is_denied"];
+    let skipped = [
+        "full_tier",
+        "use_reserved_reply_subject",
+        "nats::publish_with_reserved_reply_address_is_denied",
+    ];
     timed(tests(true, broker_tests)?.args(skipped.iter().flat_map(|name| ["--skip", name])))?;
 
     let each_feature = "clippy --each-feature --ignore-private --workspace --locked -- -D warnings";

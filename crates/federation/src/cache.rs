@@ -172,7 +172,7 @@ mod tests {
 
     use super::*;
     use crate::Freshness::{Cached, Refresh};
-    use crate::discovery::DiscoveryError::{self, Unmapped};
+    use crate::discovery::DiscoveryError::{self, NoUrl};
     use crate::test_network::{SECOND, realm};
 
     type Result<T> = std::result::Result<T, DiscoveryError>;
@@ -209,9 +209,9 @@ mod tests {
     async fn failures_except_busy_are_cached_briefly() {
         let (cache, clock) = cache();
         assert_eq!(get(&cache, "a", Cached, Err(Busy.into())), Err(Busy.into()));
-        assert_eq!(get(&cache, "a", Cached, Err(Unmapped)), Err(Unmapped));
+        assert_eq!(get(&cache, "a", Cached, Err(NoUrl)), Err(NoUrl));
         clock.advance(FAILURE_TTL - SECOND).await;
-        assert_eq!(get(&cache, "a", Cached, Ok(1)), Err(Unmapped));
+        assert_eq!(get(&cache, "a", Cached, Ok(1)), Err(NoUrl));
         clock.advance(SECOND).await;
         assert_eq!(get(&cache, "a", Cached, Ok(2)), Ok(2));
     }
@@ -222,7 +222,7 @@ mod tests {
         assert_eq!(get(&cache, "a", Cached, Ok(1)), Ok(1));
         assert_eq!(get(&cache, "a", Refresh, Ok(2)), Ok(1));
         clock.advance(MIN_REFRESH_INTERVAL).await;
-        assert_eq!(get(&cache, "a", Refresh, Err(Unmapped)), Ok(1));
+        assert_eq!(get(&cache, "a", Refresh, Err(NoUrl)), Ok(1));
         assert_eq!(get(&cache, "a", Refresh, Ok(3)), Ok(1));
         clock.advance(MIN_REFRESH_INTERVAL).await;
         assert_eq!(get(&cache, "a", Refresh, Ok(4)), Ok(4));
@@ -258,7 +258,7 @@ mod tests {
         let (cache, _) = cache();
         assert_eq!(get(&cache, "a", Cached, Ok(1)), Ok(1));
         for n in 0..=CAPACITY.get() {
-            assert_eq!(get(&cache, &format!("x{n}"), Cached, Err(Unmapped)), Err(Unmapped));
+            assert_eq!(get(&cache, &format!("x{n}"), Cached, Err(NoUrl)), Err(NoUrl));
         }
         assert_eq!(get(&cache, "a", Cached, Ok(2)), Ok(1));
         assert_eq!(cache.state.lock().failures.len(), CAPACITY.get());

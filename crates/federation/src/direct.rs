@@ -14,9 +14,9 @@ use mesh_core::name::RealmName;
 /// the same bytes are sent over the backbone.
 ///
 /// An implementation should use a timeout well below that of its callers, and return
-/// [`NoWay`](DirectErrorKind::NoWay) immediately for an endpoint that failed recently.
+/// [`NoRoute`](DirectErrorKind::NoRoute) immediately for an endpoint that failed recently.
 #[async_trait]
-pub trait Direct: Send + Sync + fmt::Debug {
+pub trait DirectRoute: Send + Sync + fmt::Debug {
     /// Sends an encoded envelope to `realm`. If the future is dropped, the envelope may have been
     /// delivered.
     ///
@@ -25,7 +25,7 @@ pub trait Direct: Send + Sync + fmt::Debug {
     async fn send(&self, realm: &RealmName, envelope: Bytes) -> Result<(), DirectError>;
 }
 
-/// An error from [`Direct::send`].
+/// An error from [`DirectRoute::send`].
 #[derive(Debug, thiserror::Error)]
 #[error("{kind}{}{detail}", if detail.is_empty() { "" } else { ": " })]
 pub struct DirectError {
@@ -40,7 +40,7 @@ pub struct DirectError {
 pub enum DirectErrorKind {
     /// No endpoint is known or usable, so nothing was sent.
     #[error("no direct route")]
-    NoWay,
+    NoRoute,
     /// The endpoint has no receiver.
     #[error("no responders at the endpoint")]
     NoResponders,
@@ -64,14 +64,14 @@ impl DirectError {
 
     /// Adds a description, which must not contain secrets.
     #[must_use]
-    pub fn detail(mut self, detail: impl Into<Cow<'static, str>>) -> Self {
-        self.detail = detail.into();
+    pub fn with_detail(mut self, description: impl Into<Cow<'static, str>>) -> Self {
+        self.detail = description.into();
         self
     }
 
     /// Attaches the underlying error.
     #[must_use]
-    pub fn caused_by(mut self, source: impl Error + Send + Sync + 'static) -> Self {
+    pub fn with_source(mut self, source: impl Error + Send + Sync + 'static) -> Self {
         self.source = Some(Box::new(source));
         self
     }

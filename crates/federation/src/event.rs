@@ -1,4 +1,4 @@
-//! An event on its way to another realm.
+//! Encoding of events for other realms.
 
 use mesh_core::json::RawJson;
 use mesh_core::message::Message;
@@ -8,19 +8,19 @@ use mesh_core::time::Timestamp;
 
 use crate::{Sign, SignError};
 
-/// Why an event has no envelope.
+/// An error from building the envelope of an event.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum EventError {
-    /// The profile has no form for it: a legacy event goes to an `emits` path alone.
+    /// The profile cannot represent the event. A legacy event must be sent to an `emits` path.
     #[error(transparent)]
     Encode(#[from] EncodeError),
-    /// It could not be signed.
+    /// Signing failed.
     #[error(transparent)]
     Sign(#[from] SignError),
 }
 
-/// One event for one realm.
+/// An event addressed to another realm.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Event<'a> {
     pub(crate) from: &'a RealmName,
@@ -28,18 +28,19 @@ pub(crate) struct Event<'a> {
     pub(crate) to: &'a RealmName,
     pub(crate) to_path: &'a MxPath<'a>,
     pub(crate) profile: Profile,
-    /// Legacy has no place for it.
+    /// Omitted in the legacy profile, which has no such field.
     pub(crate) trace_id: Option<&'a str>,
     pub(crate) body: &'a RawJson<'a>,
 }
 
 impl Event<'_> {
-    /// The message for the realm's mailbox: of MXENV/1 the one of shard 00, of legacy the escaped one.
-    pub(crate) fn message(
+    /// Encodes the event for the destination's mailbox: shard 00 for MXENV/1, or the mailbox with
+    /// the escaped realm name for the legacy profile.
+    pub(crate) fn to_message(
         &self,
         msg_id: &str,
         now: Timestamp,
-        sign: Option<&dyn Sign>,
+        signer: Option<&dyn Sign>,
     ) -> Result<Message, EventError> {
         let from = Party::new(self.from, self.from_path.map(MxPath::borrowed));
         let to = Address::new(self.to, self.to_path.borrowed());
@@ -49,14 +50,14 @@ impl Event<'_> {
         envelope.body = Some(self.body.borrowed());
         let mailbox = match self.profile {
             Profile::Legacy => {
-                // A legacy message must have one, and an event has nothing to tie it to.
+                // The legacy profile requires a `correlationId`, even for events.
                 envelope.correlation_id = Some(msg_id.into());
                 MailboxKind::Legacy
             }
             Profile::MxEnv1 => {
                 envelope.trace_id = self.trace_id.map(Into::into);
-                if let Some(sign) = sign {
-                    envelope.auth = Some(sign.sign(&envelope, now)?);
+                if let Some(signer) = signer {
+                    envelope.auth = Some(signer.sign(&envelope, now)?);
                 }
                 MailboxKind::default()
             }

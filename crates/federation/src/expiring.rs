@@ -144,18 +144,18 @@ mod tests {
 
     #[test]
     fn entries_expire_at_their_latest_deadline() {
-        let at = Duration::from_secs;
+        let secs = Duration::from_secs;
         let mut map = ExpiringMap::default();
         for key in ["extended", "shortened", "removed"] {
-            map.insert(key, 1, at(10));
+            map.insert(key, 1, secs(10));
         }
-        assert_eq!(map.insert("extended", 2, at(30)), Some(1));
-        map.insert("shortened", 2, at(5));
+        assert_eq!(map.insert("extended", 2, secs(30)), Some(1));
+        map.insert("shortened", 2, secs(5));
         map.remove(&"removed");
-        assert_eq!((map.expired(at(4)), map.expired(at(5))), (None, Some("shortened")));
-        assert_eq!((map.get(&"shortened"), map.get_live(&"shortened", at(5))), (Some(&2), None));
+        assert_eq!((map.expired(secs(4)), map.expired(secs(5))), (None, Some("shortened")));
+        assert_eq!((map.get(&"shortened"), map.get_live(&"shortened", secs(5))), (Some(&2), None));
         map.remove(&"shortened");
-        assert_eq!((map.expired(at(29)), map.next_deadline()), (None, Some(at(30))));
+        assert_eq!((map.expired(secs(29)), map.next_deadline()), (None, Some(secs(30))));
         assert_eq!((map.len(), map.deadlines.len()), (1, 1));
     }
 }

@@ -15,27 +15,27 @@ use crate::{Call, Remote};
 pub fn request_body(bytes: &[u8]) {
     let Ok(body) = RawJson::from_slice(bytes, usize::MAX) else { return };
     let remote = Remote::new("shop.example".parse().expect("a valid realm"), Profile::MxEnv1);
-    subscribe(&body, &remote);
+    check_subscribe(&body, &remote);
     if let Ok((id, duration)) = parse_refresh(&body) {
         assert!(duration.is_none_or(|duration| !duration.is_zero()));
-        let again = json!({ "id": id.to_string(), "leaseMs": duration.map(|d| d.as_millis()) });
-        let again = RawJson::from_serialize(&again).expect("valid JSON");
-        assert_eq!(parse_refresh(&again), Ok((id, duration)));
+        let encoded = json!({ "id": id.to_string(), "leaseMs": duration.map(|d| d.as_millis()) });
+        let encoded = RawJson::from_serialize(&encoded).expect("valid JSON");
+        assert_eq!(parse_refresh(&encoded), Ok((id, duration)));
     }
-    if let Some(notice) = Notice::read(&body) {
-        assert_eq!(Notice::read(&notice.body()), Some(notice));
+    if let Some(notice) = Notice::parse(&body) {
+        assert_eq!(Notice::parse(&notice.to_json()), Some(notice));
     }
-    lookup(body, remote);
+    check_lookup(body, remote);
 }
 
 /// A lease forwards only public events, only to the caller, and to a sink that can receive notices.
-fn subscribe(body: &RawJson<'_>, remote: &Remote) {
+fn check_subscribe(body: &RawJson<'_>, remote: &Remote) {
     let realm: RealmName = "acme.example".parse().expect("a valid realm");
     assert!(parse_subscribe(&remote.realm, remote, body).is_err(), "a realm leased its own events");
     let expected_codes = [codes::BAD_SOURCE, EdgeCode::BadRequest.as_str()];
     let request = match parse_subscribe(&realm, remote, body) {
         Ok(request) => request,
-        Err(fault) => return assert!(expected_codes.contains(&&*fault.code), "{fault:?}"),
+        Err(error) => return assert!(expected_codes.contains(&&*error.code), "{error:?}"),
     };
     let (source, sink) = (&request.source, &request.sink_path);
     assert_eq!((&request.sink_realm, request.profile), (&remote.realm, remote.profile));
@@ -44,17 +44,17 @@ fn subscribe(body: &RawJson<'_>, remote: &Remote) {
     assert!(!segments.any(|segment| segment.starts_with('_')), "{source}");
     let notices = notice_path(sink).expect("every sink has a notice path");
     assert!(notices.component() == sink.component() && notices.mounts().eq(sink.mounts()));
-    let again = json!({
+    let encoded = json!({
         "sourceTopic": Topic::internal(&realm, source).expect("a valid topic").to_string(),
         "sinkPath": sink.as_str(),
-        "leaseMs": request.lease.map(|duration| duration.as_millis()),
+        "leaseMs": request.duration.map(|duration| duration.as_millis()),
     });
-    let again = RawJson::from_serialize(&again).expect("valid JSON");
-    assert_eq!(parse_subscribe(&realm, remote, &again).as_ref(), Ok(&request));
+    let encoded = RawJson::from_serialize(&encoded).expect("valid JSON");
+    assert_eq!(parse_subscribe(&realm, remote, &encoded).as_ref(), Ok(&request));
 }
 
 /// Only a local caller can look up the sessions of a principal other than its own.
-fn lookup(body: RawJson<'_>, mut remote: Remote) {
+fn check_lookup(body: RawJson<'_>, mut remote: Remote) {
     let path = MxPath::new("sessions.accepts.lookup").expect("a valid path");
     let mut call = Call::new(path, body.into_owned());
     let requested = parse_lookup(&call).ok();

@@ -1,9 +1,8 @@
 #![doc = include_str!("../README.md")]
 
-mod answers;
 #[cfg(feature = "discovery")]
 mod cache;
-mod counted;
+mod counters;
 mod direct;
 #[cfg(feature = "discovery")]
 pub mod discovery;
@@ -22,6 +21,7 @@ mod operator;
 mod outbox;
 mod random;
 mod remote;
+mod requests;
 pub mod router;
 #[cfg(feature = "security")]
 pub mod security;
@@ -37,10 +37,7 @@ mod test_network;
 #[cfg(test)]
 mod testing;
 
-pub use answers::{
-    AnswerCounts, AnswerLimits, Answers, AnswersClosed, RegisterError, Reply, Settled, Waiting,
-};
-pub use direct::{Direct, DirectError, DirectErrorKind};
+pub use direct::{DirectError, DirectErrorKind, DirectRoute};
 pub use event::EventError;
 #[cfg(any(feature = "discovery", feature = "security"))]
 pub use freshness::Freshness;
@@ -48,13 +45,17 @@ pub use local::{
     Call, ComponentHost, Handler, HostCounts, HostError, HostOptions, HostReport, LocalError,
     LocalOptions, LocalRequestReplyClient, Registration, Remote,
 };
-pub use operator::OperatorDesk;
-pub use random::{OsRandom, Random, Seeded};
+pub use operator::AdminApi;
+pub use random::{OsRandom, Random, SeededRandom};
 pub use remote::{
-    CallOptions, RealmClient, RealmOptions, RemoteError, ResolvedClient, Seen, SendCounts, Sent,
-    StartError, Watch, WatchEnd,
+    CallOptions, RealmClient, RealmOptions, RemoteError, ResolvedClient, SendCounts, SendOutcome,
+    StartError, Watch, WatchEnd, WatchEvent,
+};
+pub use requests::{
+    PendingRequests, RegisterError, Reply, ReplyFuture, ReplyMatch, RequestCounts, RequestLimits,
+    TableClosedError,
 };
 pub use sign::{Sign, SignError};
 pub use state::{
-    InMemoryState, MemoryUsage, SharedReplay, SharedReplayOptions, StateLimits, StoreAway,
+    MemoryKv, MemoryKvLimits, MemoryUsage, OnStoreError, SharedReplayGuard, SharedReplayOptions,
 };

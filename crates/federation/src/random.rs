@@ -5,28 +5,28 @@ use parking_lot::Mutex;
 use rand::rngs::StdRng;
 use rand::{RngCore as _, SeedableRng as _};
 
-/// Where the random bits of ids come from: the operating system in earnest, a seed in a test that is to
-/// come out the same each time.
+/// A source of random bits for IDs. Use [`OsRandom`] in production and [`SeededRandom`] in
+/// reproducible tests.
 pub trait Random: Send + Sync + fmt::Debug {
-    /// 128 bits.
+    /// Returns 128 random bits.
     fn bits(&self) -> [u8; 16];
 
-    /// A fresh id for a message or a correlation: 32 lower-case hex digits.
+    /// Returns a new message or correlation ID of 32 lowercase hex digits.
     fn id(&self) -> String {
         format!("{:032x}", u128::from_be_bytes(self.bits()))
     }
 
-    /// A fresh id for a reply topic.
+    /// Returns a new ID for a reply topic.
     fn reply_id(&self) -> ReplyId {
         ReplyId(self.bits())
     }
 }
 
-/// The operating system's random bits, through a generator that it seeds.
+/// A random number generator that is seeded by the operating system.
 pub struct OsRandom(Mutex<StdRng>);
 
 impl OsRandom {
-    /// A generator of its own.
+    /// Creates an independently seeded generator.
     #[must_use]
     pub fn new() -> Self {
         Self(Mutex::new(StdRng::from_os_rng()))
@@ -51,26 +51,26 @@ impl fmt::Debug for OsRandom {
     }
 }
 
-/// The same bits for the same seed. For tests: who knows the seed knows every id.
-pub struct Seeded(Mutex<StdRng>);
+/// A deterministic generator for tests. Its IDs are predictable from the seed.
+pub struct SeededRandom(Mutex<StdRng>);
 
-impl Seeded {
-    /// A generator of this seed.
+impl SeededRandom {
+    /// Creates a generator from `seed`.
     #[must_use]
     pub fn new(seed: u64) -> Self {
         Self(Mutex::new(StdRng::seed_from_u64(seed)))
     }
 }
 
-impl Random for Seeded {
+impl Random for SeededRandom {
     fn bits(&self) -> [u8; 16] {
         fill(&self.0)
     }
 }
 
-impl fmt::Debug for Seeded {
+impl fmt::Debug for SeededRandom {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Seeded").finish_non_exhaustive()
+        f.debug_struct("SeededRandom").finish_non_exhaustive()
     }
 }
 

@@ -8,8 +8,8 @@ use futures_util::{FutureExt as _, Stream, StreamExt as _};
 use mesh_core::json::RawJson;
 use mesh_core::message::Message;
 use mesh_core::mx::{
-    Address, AnswerRoute, Envelope, Fault, InternalRequest, MailboxKind, MsgType, Party, Shard,
-    Stamp, decode,
+    Address, Envelope, ErrorBody, InternalRequest, MailboxKind, MsgType, Party, ReplyMetadata,
+    ReplyRoute, Shard, decode,
 };
 use mesh_core::permissions::{Permissions, Rules};
 use mesh_core::port::{Connection, ReceiveError, Subscription};
@@ -19,7 +19,9 @@ use mesh_transport_mem::{InMemoryDurableBroker, InMemoryExactBroker, InMemoryFil
 use tokio::task::coop::unconstrained;
 
 use crate::edge::{EdgeConfig, EdgeGateway, GatewayOptions};
-pub(crate) use crate::testing::{FaultyTransport, at, gateway, json, listen, path, realm, settle};
+pub(crate) use crate::testing::{
+    FaultyTransport, gateway, json, now_at, path, realm, run_until_idle, subscribe_to,
+};
 use crate::{Call, ComponentHost, HostOptions, Registration, Reply};
 
 pub(crate) const SECOND: Duration = Duration::from_secs(1);
@@ -29,12 +31,12 @@ pub(crate) const COUNT: &str = "stock.accepts.count";
 pub(crate) const COUNT_TOPIC: &str = "mx/1/acme.com/stock.accepts.count";
 
 /// A broker without or with wildcards and queue groups.
-pub(crate) enum Bus {
+pub(crate) enum TestBroker {
     Exact(InMemoryExactBroker),
     Filter(InMemoryFilterBroker),
 }
 
-impl Bus {
+impl TestBroker {
     pub(crate) fn new(clock: &ManualClock, wildcards: bool) -> Self {
         let clock = Arc::new(clock.clone());
         match wildcards {
@@ -60,8 +62,8 @@ impl Bus {
 
 pub(crate) struct Network {
     pub(crate) clock: ManualClock,
-    pub(crate) backbone: Bus,
-    pub(crate) local: Bus,
+    pub(crate) backbone: TestBroker,
+    pub(crate) local: TestBroker,
 }
 
 impl Network {
@@ -72,11 +74,15 @@ impl Network {
 
     pub(crate) fn with_wildcards(backbone: bool, local: bool) -> Self {
         let clock = ManualClock::new();
-        Self { backbone: Bus::new(&clock, backbone), local: Bus::new(&clock, local), clock }
+        Self {
+            backbone: TestBroker::new(&clock, backbone),
+            local: TestBroker::new(&clock, local),
+            clock,
+        }
     }
 
     /// Returns one network for each kind of local bus.
-    pub(crate) fn each() -> [Self; 2] {
+    pub(crate) fn all_variants() -> [Self; 2] {
         [Self::new(), Self::with_wildcards(false, false)]
     }
 
@@ -88,8 +94,9 @@ impl Network {
 
     /// Returns a connection to a separate broker that denies these publish and subscribe filters.
     pub(crate) fn restricted(&self, publish: &[&str], subscribe: &[&str]) -> Connection {
-        let except =
-            |all: &[&str]| Rules::everything().except(all.iter().map(|f| Filter::new(*f).unwrap()));
+        let except = |filters: &[&str]| {
+            Rules::allow_all().with_denied(filters.iter().map(|f| Filter::new(*f).unwrap()))
+        };
         let permissions =
             Permissions { publish: except(publish), subscribe: except(subscribe), responses: None };
         let broker = InMemoryDurableBroker::builder(Arc::new(self.clock.clone())).seed(7).build();
@@ -106,7 +113,7 @@ impl Network {
     }
 
     pub(crate) async fn subscribe(&self, subject: &str) -> Subscription {
-        listen(&self.local.connect(), subject).await
+        subscribe_to(&self.local.connect(), subject).await
     }
 
     pub(crate) async fn publish(&self, subject: &str, payload: impl AsRef<[u8]>) {
@@ -122,15 +129,16 @@ impl Network {
 
     pub(crate) async fn peer(&self) -> Peer {
         let (connection, shop) = (self.backbone.connect(), realm("shop"));
-        let legacy = listen(&connection, LEGACY.subject(&shop).as_str()).await;
-        let mailboxes = select_all([legacy, listen(&connection, MX.subject(&shop).as_str()).await]);
+        let legacy = subscribe_to(&connection, LEGACY.subject(&shop).as_str()).await;
+        let mailboxes =
+            select_all([legacy, subscribe_to(&connection, MX.subject(&shop).as_str()).await]);
         Peer { connection, mailboxes }
     }
 
     /// Returns the numbers of subscriptions on both buses and of timers, for leak checks.
     pub(crate) async fn resources(&self) -> (usize, usize, usize) {
-        settle().await;
-        (self.backbone.subscriptions(), self.local.subscriptions(), self.clock.asleep())
+        run_until_idle().await;
+        (self.backbone.subscriptions(), self.local.subscriptions(), self.clock.pending_timers())
     }
 }
 
@@ -149,7 +157,7 @@ impl Peer {
     /// Sends to the MXENV/1 mailbox and lets the receiver run.
     pub(crate) async fn send(&self, bytes: impl AsRef<[u8]>) {
         self.send_to(MX, bytes).await;
-        settle().await;
+        run_until_idle().await;
     }
 
     pub(crate) async fn try_next(&mut self) -> Option<Message> {
@@ -168,11 +176,11 @@ impl Peer {
     /// Replies to `request` with a body or an error code.
     pub(crate) async fn reply(&self, request: &Message, result: Result<&str, &str>) {
         let profile = decode(request.payload(), usize::MAX).unwrap().profile();
-        let route = AnswerRoute::of(&envelope_of(request), profile).unwrap();
-        let stamp = Stamp::new(format!("re-{}", route.correlation_id()), 1);
+        let route = ReplyRoute::for_request(&decode_envelope(request), profile).unwrap();
+        let metadata = ReplyMetadata::new(format!("re-{}", route.correlation_id()), 1);
         self.send(match result {
-            Ok(body) => route.ok(&stamp, &json(body)),
-            Err(code) => route.failed(&stamp, &Fault::new(code, "refused")),
+            Ok(body) => route.encode_ok(&metadata, &json(body)),
+            Err(code) => route.encode_error(&metadata, &ErrorBody::new(code, "refused")),
         })
         .await;
     }
@@ -193,7 +201,7 @@ pub(crate) fn envelope(kind: MsgType, to: &str, id: &str) -> Envelope<'static> {
     let mut envelope = Envelope::new(kind, Party::new(&shop, None).into_owned(), to);
     envelope.msg_id = Some(id.to_owned().into());
     envelope.correlation_id = Some(format!("c-{id}").into());
-    envelope.reply_to = Some(Party::new(&shop, Some(path("desk.accepts.answer"))).into_owned());
+    envelope.reply_to = Some(Party::new(&shop, Some(path("client.accepts.reply"))).into_owned());
     envelope.body = Some(json("[1]"));
     envelope
 }
@@ -211,23 +219,23 @@ pub(crate) fn legacy_command(from: &str, id: &str) -> Vec<u8> {
     format!(r#"{{"fromRealm":"{from}","toPath":"{COUNT}",{ids},"body":[1]}}"#).into_bytes()
 }
 
-/// Returns an event from the source `till.emits.sold`.
+/// Returns an event from the source `orders.emits.sold`.
 pub(crate) fn event(to: &str, id: &str, body: &str) -> Vec<u8> {
     let mut event = envelope(MsgType::Evt, to, id);
-    event.from.path = Some(path("till.emits.sold"));
+    event.from.path = Some(path("orders.emits.sold"));
     event.body = Some(json(body));
     event.encode().unwrap()
 }
 
-pub(crate) fn envelope_of(message: &Message) -> Envelope<'_> {
+pub(crate) fn decode_envelope(message: &Message) -> Envelope<'_> {
     decode(message.payload(), usize::MAX).unwrap().into_envelope(&realm("shop")).unwrap()
 }
 
 /// Returns the body or error code of an encoded reply.
 pub(crate) fn outcome(bytes: &[u8]) -> String {
-    match decode(bytes, usize::MAX).unwrap().as_answer().unwrap().outcome {
+    match decode(bytes, usize::MAX).unwrap().as_reply().unwrap().outcome {
         Ok(body) => body.as_str().to_owned(),
-        Err(fault) => fault.code.into_owned(),
+        Err(error) => error.code.into_owned(),
     }
 }
 
@@ -242,7 +250,7 @@ pub(crate) fn oversized() -> RawJson<'static> {
 
 /// Lets other tasks run, and returns the output of `future` if it is ready.
 pub(crate) async fn poll_now<F: Future>(future: F) -> Option<F::Output> {
-    settle().await;
+    run_until_idle().await;
     unconstrained(future).now_or_never()
 }
 

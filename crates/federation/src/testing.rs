@@ -12,7 +12,7 @@ use mesh_core::identity::Principal;
 use mesh_core::json::RawJson;
 use mesh_core::message::{HeaderName, HeaderValue, Message};
 use mesh_core::mx::{
-    Address, DEFAULT_MAX_BYTES, Envelope, Fault, InternalRequest, MailboxKind, MsgType, MxPath,
+    Address, DEFAULT_MAX_BYTES, Envelope, ErrorBody, InternalRequest, MailboxKind, MsgType, MxPath,
     Party, Profile, ReplyId, Topic, decode, decode_reply,
 };
 use mesh_core::name::{InstanceName, RealmName};
@@ -21,8 +21,8 @@ use mesh_core::port::{
     ReceiveError, SubscribeOptions, Subscription, Transport, TransportError,
 };
 use mesh_core::store::{
-    Changes, Entry, Expected, KeyValue, Removed, Revision, StoreError, StoreErrorKind, StoreKey,
-    Written,
+    Changes, Entry, KeyValue, Precondition, RemoveOutcome, Revision, StoreError, StoreErrorKind,
+    StoreKey, WriteOutcome,
 };
 use mesh_core::subject::{Filter, Subject};
 use mesh_core::time::Timestamp;
@@ -30,13 +30,13 @@ use mesh_testkit::clock::ManualClock;
 use mesh_transport_mem::{InMemoryDurableBroker, InMemoryExactBroker};
 use tokio::sync::watch;
 
-use crate::{ComponentHost, HostOptions, InMemoryState, Random as _, Seeded, StateLimits};
+use crate::{ComponentHost, HostOptions, MemoryKv, MemoryKvLimits, Random as _, SeededRandom};
 
 /// The initial Unix time of a [`ManualClock`], in milliseconds.
 pub(crate) const START: i64 = 1_767_225_600_000;
 
 /// Returns the time at `millis` after [`START`].
-pub(crate) fn at(millis: u32) -> Now {
+pub(crate) fn now_at(millis: u32) -> Now {
     Now {
         wall: Timestamp::from_millis(START + i64::from(millis)),
         monotonic: Duration::from_millis(millis.into()),
@@ -64,8 +64,8 @@ pub(crate) struct Fixture {
     pub(crate) clock: ManualClock,
     pub(crate) bus: InMemoryDurableBroker,
     pub(crate) backbone: InMemoryExactBroker,
-    inside: Connection,
-    random: Seeded,
+    local: Connection,
+    random: SeededRandom,
 }
 
 /// The origin of a request, as a gateway reports it.
@@ -95,12 +95,12 @@ impl Fixture {
         let clock = ManualClock::new();
         let bus = InMemoryDurableBroker::builder(Arc::new(clock.clone())).seed(7).build();
         let backbone = InMemoryExactBroker::new(Arc::new(clock.clone()));
-        let inside = Self::connect_to(&bus, "inside");
-        Self { clock, bus, backbone, inside, random: Seeded::new(3) }
+        let local = Self::connect_to(&bus, "local");
+        Self { clock, bus, backbone, local, random: SeededRandom::new(3) }
     }
 
     fn connect_to(bus: &InMemoryDurableBroker, name: &str) -> Connection {
-        bus.connect(gateway(name), mesh_core::permissions::Permissions::everything()).unwrap()
+        bus.connect(gateway(name), mesh_core::permissions::Permissions::allow_all()).unwrap()
     }
 
     /// Returns a host in the realm `home` for the named gateway.
@@ -109,8 +109,8 @@ impl Fixture {
         ComponentHost::new(realm("home"), local, HostOptions::default())
     }
 
-    pub(crate) fn store(&self) -> InMemoryState {
-        InMemoryState::new(Arc::new(self.clock.clone()), StateLimits::default())
+    pub(crate) fn store(&self) -> MemoryKv {
+        MemoryKv::new(Arc::new(self.clock.clone()), MemoryKvLimits::default())
     }
 
     pub(crate) fn connect(&self) -> Connection {
@@ -123,12 +123,12 @@ impl Fixture {
         command: &str,
         from: Option<Caller<'_>>,
         body: &str,
-    ) -> Result<serde_json::Value, Fault<'static>> {
+    ) -> Result<serde_json::Value, ErrorBody<'static>> {
         let body = json(body);
         let id = ReplyId(self.random.bits());
         let home = realm("home");
         let reply_to = Topic::internal_reply(&home, id);
-        let mut replies = listen(&self.inside, reply_to.as_str()).await;
+        let mut replies = subscribe_to(&self.local, reply_to.as_str()).await;
         let topic = Topic::internal(&home, &path(command)).unwrap();
         let payload = match from {
             Some(from) => {
@@ -137,22 +137,23 @@ impl Fixture {
                 let mut envelope = Envelope::new(MsgType::Cmd, Party::new(&sender, None), to);
                 envelope.principal = from.principal.map(RawJson::string);
                 envelope.body = Some(body);
-                InternalRequest::of(&envelope, from.profile, id.to_string(), reply_to).encode()
+                InternalRequest::from_envelope(&envelope, from.profile, id.to_string(), reply_to)
+                    .encode()
             }
             None => InternalRequest::new(id.to_string(), reply_to, body).encode(),
         };
-        publish(&self.inside, Message::new(topic, payload)).await;
+        publish(&self.local, Message::new(topic, payload)).await;
         let reply = replies.next().await.unwrap().unwrap();
         match decode_reply(reply.payload(), DEFAULT_MAX_BYTES) {
-            Ok(body) => Ok(body.to().unwrap()),
-            Err(fault) => Err(fault.into_owned()),
+            Ok(body) => Ok(body.decode().unwrap()),
+            Err(error) => Err(error.into_owned()),
         }
     }
 
     pub(crate) async fn emit(&self, source: &str, body: &str) {
         let topic = Topic::internal(&realm("home"), &path(source)).unwrap();
-        publish(&self.inside, Message::new(topic, body.to_owned())).await;
-        settle().await;
+        publish(&self.local, Message::new(topic, body.to_owned())).await;
+        run_until_idle().await;
     }
 
     pub(crate) async fn emit_with(&self, source: &str, body: &str, header: (&str, &str)) {
@@ -160,18 +161,18 @@ impl Fixture {
         let name = HeaderName::new(header.0.to_owned()).unwrap();
         let message = Message::new(topic, body.to_owned())
             .with_header(name, HeaderValue::new(header.1.to_owned()).unwrap());
-        publish(&self.inside, message).await;
-        settle().await;
+        publish(&self.local, message).await;
+        run_until_idle().await;
     }
 
     pub(crate) async fn mailbox(&self, name: &str, profile: Profile) -> Mailbox {
         let connection = self.backbone.connect(gateway("sink"));
-        Mailbox(listen(&connection, mailbox(name, profile).as_str()).await)
+        Mailbox(subscribe_to(&connection, mailbox(name, profile).as_str()).await)
     }
 
     pub(crate) async fn advance(&self, seconds: u64) {
         self.clock.advance(Duration::from_secs(seconds)).await;
-        settle().await;
+        run_until_idle().await;
     }
 }
 
@@ -180,7 +181,7 @@ pub(crate) struct Mailbox(Subscription);
 
 /// An event received in a mailbox.
 #[derive(Debug, Clone, PartialEq)]
-pub(crate) struct Received {
+pub(crate) struct ReceivedEvent {
     pub(crate) path: String,
     pub(crate) body: String,
     pub(crate) envelope: String,
@@ -188,29 +189,29 @@ pub(crate) struct Received {
 
 impl Mailbox {
     /// Returns all events that have arrived.
-    pub(crate) async fn drain(&mut self) -> Vec<Received> {
+    pub(crate) async fn drain(&mut self) -> Vec<ReceivedEvent> {
         let mut received = Vec::new();
         // Tokio's cooperative scheduling can make a non-empty subscription appear empty.
-        let mut quiet = 0;
-        while quiet < 2 {
-            settle().await;
-            quiet += 1;
-            while let Some(Some(arrival)) = self.0.next().now_or_never() {
-                quiet = 0;
-                received.push(Self::read(&arrival.unwrap()));
+        let mut idle_rounds = 0;
+        while idle_rounds < 2 {
+            run_until_idle().await;
+            idle_rounds += 1;
+            while let Some(Some(message)) = self.0.next().now_or_never() {
+                idle_rounds = 0;
+                received.push(Self::decode_event(&message.unwrap()));
             }
         }
         received
     }
 
-    fn read(message: &Message) -> Received {
+    fn decode_event(message: &Message) -> ReceivedEvent {
         let envelope = String::from_utf8(message.payload().to_vec()).unwrap();
         let decoded = decode(message.payload(), DEFAULT_MAX_BYTES).unwrap();
-        let event = decoded.into_envelope(&realm("nobody")).unwrap();
+        let event = decoded.into_envelope(&realm("unknown")).unwrap();
         assert_eq!(event.kind, MsgType::Evt);
         assert_eq!(event.from.realm.as_str(), "home");
         let body = event.body.as_ref().map_or("", |body| body.as_str()).to_owned();
-        Received { path: event.to.path.as_str().to_owned(), body, envelope }
+        ReceivedEvent { path: event.to.path.as_str().to_owned(), body, envelope }
     }
 
     pub(crate) async fn bodies(&mut self) -> Vec<String> {
@@ -218,7 +219,7 @@ impl Mailbox {
     }
 }
 
-pub(crate) async fn listen(connection: &Connection, filter: &str) -> Subscription {
+pub(crate) async fn subscribe_to(connection: &Connection, filter: &str) -> Subscription {
     let filter = Filter::new(filter).unwrap();
     connection.transport().subscribe(filter, SubscribeOptions::default()).await.unwrap()
 }
@@ -228,7 +229,7 @@ pub(crate) async fn publish(connection: &Connection, message: Message) {
 }
 
 /// Yields until all other tasks are idle.
-pub(crate) async fn settle() {
+pub(crate) async fn run_until_idle() {
     for _ in 0..100 {
         tokio::task::yield_now().await;
     }
@@ -338,13 +339,13 @@ pub(crate) enum StoreMode {
 /// One gateway's connection to a store, with injectable faults.
 #[derive(Debug, Clone)]
 pub(crate) struct FaultyStore {
-    inner: InMemoryState,
+    inner: MemoryKv,
     mode: watch::Sender<StoreMode>,
     calls: Arc<AtomicUsize>,
 }
 
 impl FaultyStore {
-    pub(crate) fn new(inner: &InMemoryState) -> Self {
+    pub(crate) fn new(inner: &MemoryKv) -> Self {
         let mode = watch::Sender::new(StoreMode::Available);
         Self { inner: inner.clone(), mode, calls: Arc::default() }
     }
@@ -383,8 +384,8 @@ impl KeyValue for FaultyStore {
         key: &StoreKey,
         value: Bytes,
         lifetime: Duration,
-        expected: Expected,
-    ) -> Result<Written, StoreError> {
+        expected: Precondition,
+    ) -> Result<WriteOutcome, StoreError> {
         self.call(self.inner.write(key, value, lifetime, expected)).await
     }
 
@@ -392,7 +393,7 @@ impl KeyValue for FaultyStore {
         &self,
         key: &StoreKey,
         revision: Option<Revision>,
-    ) -> Result<Removed, StoreError> {
+    ) -> Result<RemoveOutcome, StoreError> {
         self.call(self.inner.remove(key, revision)).await
     }
 
@@ -403,7 +404,7 @@ impl KeyValue for FaultyStore {
         Ok(Box::pin(self.call(self.inner.watch()).await?.take_until(outage)))
     }
 
-    fn max_value(&self) -> usize {
-        self.inner.max_value()
+    fn max_value_bytes(&self) -> usize {
+        self.inner.max_value_bytes()
     }
 }

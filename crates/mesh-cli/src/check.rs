@@ -6,15 +6,15 @@ use std::{fmt, fs, io};
 
 use clap::Args;
 use mesh_core::manifest::{
-    FileKind, MAX_FILE_BYTES, Mesh, MeshFile, ModuleManifest, Problem, ProblemKind, Problems,
-    Severity,
+    Diagnostic, DiagnosticKind, Diagnostics, FileKind, MAX_FILE_BYTES, Mesh, MeshFile,
+    ModuleManifest, Severity,
 };
 use mesh_core::name::{ModuleName, NodeName};
 use serde::Serialize;
 
-use crate::shell::snippet::{Mark, render};
+use crate::shell::snippet::{Annotation, render};
 use crate::shell::style::{ERROR, FAINT, GOOD};
-use crate::shell::{Answer, Exit, Failure, Shell, input};
+use crate::shell::{CommandOutput, Exit, Failure, Shell, input};
 
 /// The maximum number of TOML files in a directory tree.
 const MAX_FILES: usize = 10_000;
@@ -49,16 +49,16 @@ pub(crate) fn run(args: &Check, shell: &mut Shell) -> Result<Exit, Failure> {
     if checker.files.is_empty() && checker.unreadable.is_empty() {
         let paths: Vec<_> = args.paths.iter().map(|path| path.display().to_string()).collect();
         let failure = Failure::new("no mesh file or manifest found", "name the file explicitly");
-        return Err(failure.at(paths.join(", ")));
+        return Err(failure.with_location(paths.join(", ")));
     }
     let notes = checker.resolve();
-    checker.unreadable.iter().for_each(|failure| shell.tell(failure));
+    checker.unreadable.iter().for_each(|failure| shell.print_error(failure));
     let report = Report::new(&checker, notes, args.deny_warnings);
-    shell.answer(&report)?;
-    Ok(match report.good {
-        _ if !checker.unreadable.is_empty() => Exit::Refused,
-        true => Exit::Good,
-        false => Exit::Fault,
+    shell.print(&report)?;
+    Ok(match report.ok {
+        _ if !checker.unreadable.is_empty() => Exit::Error,
+        true => Exit::Success,
+        false => Exit::Failed,
     })
 }
 
@@ -68,7 +68,7 @@ struct File {
     directory: PathBuf,
     kind: FileKind,
     text: String,
-    parsed: Result<Parsed, Problems>,
+    parsed: Result<Parsed, Diagnostics>,
 }
 
 enum Parsed {
@@ -78,14 +78,15 @@ enum Parsed {
 
 impl File {
     fn parse(path: &Path, bytes: &[u8]) -> Self {
-        let name = input::name(path);
+        let name = input::display_name(path);
         // `bytes` is truncated if the file is too large.
         let size = fs::metadata(path).ok().and_then(|file| usize::try_from(file.len()).ok());
         let text = String::from_utf8_lossy(bytes).into_owned();
-        let kind = FileKind::of(&text).unwrap_or(FileKind::Module);
+        let kind = FileKind::detect(&text).unwrap_or(FileKind::Module);
         let parsed =
-            match (Problem::of_bytes(&name, bytes, bytes.len().max(size.unwrap_or(0))), kind) {
-                (Some(problem), _) => Err(problem.into()),
+            match (Diagnostic::check_bytes(&name, bytes, bytes.len().max(size.unwrap_or(0))), kind)
+            {
+                (Some(diagnostic), _) => Err(diagnostic.into()),
                 (None, FileKind::Mesh) => {
                     MeshFile::parse(&name, &text).map(|file| Parsed::Mesh(file.into()))
                 }
@@ -110,8 +111,8 @@ struct Checker {
     /// TOML files in directories that are neither a mesh file nor a manifest.
     skipped: Vec<String>,
     unreadable: Vec<Failure>,
-    /// The problems between files. Each file holds its own parse errors.
-    problems: Vec<Problem>,
+    /// The diagnostics about references between files. Each file holds its own parse errors.
+    diagnostics: Vec<Diagnostic>,
 }
 
 impl Checker {
@@ -119,7 +120,7 @@ impl Checker {
         let (directories, files): (Vec<_>, Vec<_>) = paths.iter().partition(|path| path.is_dir());
         for path in files {
             if let Err(error) = self.add(path, true) {
-                self.unreadable.push(input::unread(&input::name(path), &error));
+                self.unreadable.push(input::read_error(&input::display_name(path), &error));
             }
         }
         for directory in directories {
@@ -128,7 +129,7 @@ impl Checker {
                     if file.is_file() { self.add(&path, false) } else { Ok(None) }
                 });
                 if let Err(error) = added {
-                    self.unreadable.push(input::unread(&input::name(&path), &error));
+                    self.unreadable.push(input::read_error(&input::display_name(&path), &error));
                 }
             }
         }
@@ -142,13 +143,13 @@ impl Checker {
             return Ok(Some(*index));
         }
         let bytes = if path.as_os_str() == input::STDIN {
-            input::first(io::stdin().lock(), MAX_FILE_BYTES)?
+            input::read_at_most(io::stdin().lock(), MAX_FILE_BYTES)?
         } else {
-            input::upto(path, MAX_FILE_BYTES)?
+            input::read_truncated(path, MAX_FILE_BYTES)?
         };
         let file = File::parse(path, &bytes);
         self.skipped.retain(|name| *name != file.name);
-        if !explicit && FileKind::of(&file.text).is_none() {
+        if !explicit && FileKind::detect(&file.text).is_none() {
             self.skipped.push(file.name);
             return Ok(None);
         }
@@ -163,7 +164,7 @@ impl Checker {
             let entries =
                 fs::read_dir(&directory).and_then(Iterator::collect::<io::Result<Vec<_>>>);
             let entries = entries.unwrap_or_else(|error| {
-                self.unreadable.push(input::unread(&input::name(&directory), &error));
+                self.unreadable.push(input::read_error(&input::display_name(&directory), &error));
                 Vec::new()
             });
             for entry in entries
@@ -182,7 +183,7 @@ impl Checker {
             if found.len() > MAX_FILES {
                 let hint = "name the mesh file or a smaller directory";
                 let failure = Failure::new(format!("more than {MAX_FILES} TOML files"), hint);
-                self.unreadable.push(failure.at(root.display()));
+                self.unreadable.push(failure.with_location(root.display()));
                 return Vec::new();
             }
         }
@@ -197,7 +198,7 @@ impl Checker {
             Some(mesh) => {
                 mesh.assignments.iter().map(|assignment| assignment.manifest.clone()).collect()
             }
-            None => MeshFile::manifests_named(&file.text),
+            None => MeshFile::manifest_paths(&file.text),
         };
         let paths: Vec<_> = names.iter().map(|name| file.directory.join(name)).collect();
         let load = |(assignment, path): (usize, &PathBuf)| {
@@ -210,17 +211,21 @@ impl Checker {
                 Ok(Some(index)) if self.files[index].kind == FileKind::Module => {
                     return Some(index);
                 }
-                Ok(_) => "it is a mesh file".to_owned(),
+                Ok(_) => "expected a manifest, found a mesh file".to_owned(),
                 Err(error) => error.to_string(),
             };
             let mesh = self.files[mesh].mesh()?;
-            self.problems.push(mesh.unreadable_manifest(assignment, &input::name(path), &cause));
+            self.diagnostics.push(mesh.unreadable_manifest(
+                assignment,
+                &input::display_name(path),
+                &cause,
+            ));
             None
         };
         paths.iter().enumerate().map(load).collect()
     }
 
-    /// Checks the references between files, and returns notes on what could not be checked.
+    /// Checks the references between files, and returns notes about any checks that were skipped.
     fn resolve(&mut self) -> Vec<&'static str> {
         let of_kind = |files: &[File], kind| -> Vec<_> {
             (0..files.len()).filter(|index| files[*index].kind == kind).collect()
@@ -250,7 +255,8 @@ impl Checker {
                     is_member(*index) && is_invalid(index) && !named.contains(&Some(*index))
                 }),
             };
-            self.problems.extend(unknown.certain(Mesh::resolve(mesh, &manifests(&is_member))));
+            self.diagnostics
+                .extend(unknown.filter_diagnostics(Mesh::resolve(mesh, &manifests(&is_member))));
         }
         if meshes.is_empty()
             && modules.len() > 1
@@ -258,7 +264,8 @@ impl Checker {
         {
             let unknown =
                 UnknownModules { named: HashSet::new(), unnamed: modules.iter().any(is_invalid) };
-            self.problems.extend(unknown.certain(Mesh::on_one_node(&node, manifests(&|_| true))));
+            self.diagnostics
+                .extend(unknown.filter_diagnostics(Mesh::on_one_node(&node, manifests(&|_| true))));
         }
         let is_missing = meshes.iter().flat_map(|(_, named)| named).any(Option::is_none);
         if meshes.is_empty() && modules.len() == 1 {
@@ -279,32 +286,32 @@ struct UnknownModules<'a> {
 }
 
 impl UnknownModules<'_> {
-    /// Returns the problems that exist regardless of what the unknown manifests contain.
-    fn certain(&self, resolved: Result<Mesh, Problems>) -> Vec<Problem> {
+    /// Returns the diagnostics that apply regardless of the contents of the unknown manifests.
+    fn filter_diagnostics(&self, resolved: Result<Mesh, Diagnostics>) -> Vec<Diagnostic> {
         let is_known = |module: &ModuleName| !self.unnamed && !self.named.contains(module);
-        let mut problems =
-            resolved.map_or_else(|problems| problems.to_vec(), |mesh| mesh.warnings().to_vec());
-        problems.retain(|problem| match &problem.kind {
-            ProblemKind::UnknownModule { module, .. } => is_known(module),
-            ProblemKind::UnknownTool { tool, .. } => is_known(&tool.module),
-            ProblemKind::NobodyProvides { from: Some(from), .. } => is_known(from),
-            ProblemKind::NobodyProvides { from: None, .. }
-            | ProblemKind::NobodyEmits(_)
-            | ProblemKind::NobodyConsumes(_) => !self.unnamed && self.named.is_empty(),
+        let mut diagnostics = resolved
+            .map_or_else(|diagnostics| diagnostics.to_vec(), |mesh| mesh.warnings().to_vec());
+        diagnostics.retain(|diagnostic| match &diagnostic.kind {
+            DiagnosticKind::UnknownModule { module, .. } => is_known(module),
+            DiagnosticKind::UnknownTool { tool, .. } => is_known(&tool.module),
+            DiagnosticKind::MissingProvider { from: Some(from), .. } => is_known(from),
+            DiagnosticKind::MissingProvider { from: None, .. }
+            | DiagnosticKind::UnmatchedPattern(_)
+            | DiagnosticKind::UnconsumedEvent(_) => !self.unnamed && self.named.is_empty(),
             _ => true,
         });
-        problems
+        diagnostics
     }
 }
 
 #[derive(Serialize)]
 struct Report<'a> {
-    good: bool,
+    ok: bool,
     errors: usize,
     warnings: usize,
     files: Vec<CheckedFile<'a>>,
-    problems: Vec<ReportedProblem<'a>>,
-    unread: &'a [Failure],
+    diagnostics: Vec<ReportedDiagnostic<'a>>,
+    unreadable: &'a [Failure],
     skipped: &'a [String],
     notes: Vec<&'static str>,
 }
@@ -316,7 +323,7 @@ struct CheckedFile<'a> {
 }
 
 #[derive(Serialize)]
-struct ReportedProblem<'a> {
+struct ReportedDiagnostic<'a> {
     code: &'static str,
     severity: &'static str,
     file: &'a str,
@@ -329,28 +336,28 @@ struct ReportedProblem<'a> {
     message: String,
     hint: String,
     #[serde(skip)]
-    source: (&'a str, &'a Problem),
+    source: (&'a str, &'a Diagnostic),
 }
 
-impl<'a> ReportedProblem<'a> {
-    fn new(problem: &'a Problem, text: &'a str) -> Self {
-        let marked = text.get(problem.span.clone()).unwrap_or_default();
+impl<'a> ReportedDiagnostic<'a> {
+    fn new(diagnostic: &'a Diagnostic, text: &'a str) -> Self {
+        let marked = text.get(diagnostic.span.clone()).unwrap_or_default();
         let end_column = match marked.rsplit_once('\n') {
-            None => problem.column + marked.chars().count(),
+            None => diagnostic.column + marked.chars().count(),
             Some((_, last_line)) => 1 + last_line.chars().count(),
         };
         Self {
-            code: problem.kind.code(),
-            severity: if problem.severity == Severity::Error { "error" } else { "warning" },
-            file: &problem.file,
-            line: problem.line,
-            column: problem.column,
-            end_line: problem.line + marked.matches('\n').count(),
+            code: diagnostic.kind.code(),
+            severity: if diagnostic.severity == Severity::Error { "error" } else { "warning" },
+            file: &diagnostic.file,
+            line: diagnostic.line,
+            column: diagnostic.column,
+            end_line: diagnostic.line + marked.matches('\n').count(),
             end_column,
-            field: &problem.field,
-            message: problem.kind.to_string(),
-            hint: problem.kind.hint().into_owned(),
-            source: (text, problem),
+            field: &diagnostic.field,
+            message: diagnostic.kind.to_string(),
+            hint: diagnostic.kind.hint().into_owned(),
+            source: (text, diagnostic),
         }
     }
 }
@@ -360,37 +367,40 @@ impl<'a> Report<'a> {
         let files = checker.files.iter().enumerate();
         let files: HashMap<_, _> =
             files.map(|(index, file)| (file.name.as_str(), (index, file.text.as_str()))).collect();
-        let file_of =
-            |problem: &Problem| files.get(&*problem.file).copied().unwrap_or((usize::MAX, ""));
+        let file_of = |diagnostic: &Diagnostic| {
+            files.get(&*diagnostic.file).copied().unwrap_or((usize::MAX, ""))
+        };
         let parse_errors = checker.files.iter().filter_map(|file| file.parsed.as_ref().err());
-        let mut problems: Vec<_> =
-            parse_errors.flat_map(|errors| errors.iter()).chain(&checker.problems).collect();
-        problems.sort_by_key(|problem| (file_of(problem).0, problem.line, problem.column));
-        // A manifest that belongs to two meshes can have the same problem in both.
-        problems.dedup();
-        let errors = problems.iter().filter(|problem| problem.severity == Severity::Error).count();
-        let warnings = problems.len() - errors;
+        let mut diagnostics: Vec<_> =
+            parse_errors.flat_map(|errors| errors.iter()).chain(&checker.diagnostics).collect();
+        diagnostics
+            .sort_by_key(|diagnostic| (file_of(diagnostic).0, diagnostic.line, diagnostic.column));
+        // A manifest that belongs to two meshes can have the same diagnostic in both.
+        diagnostics.dedup();
+        let errors =
+            diagnostics.iter().filter(|diagnostic| diagnostic.severity == Severity::Error).count();
+        let warnings = diagnostics.len() - errors;
         let checked = |file: &'a File| CheckedFile {
             file: &file.name,
             kind: if file.kind == FileKind::Mesh { "mesh" } else { "module" },
         };
         Self {
-            good: errors == 0 && checker.unreadable.is_empty() && (warnings == 0 || !deny_warnings),
+            ok: errors == 0 && checker.unreadable.is_empty() && (warnings == 0 || !deny_warnings),
             errors,
             warnings,
             files: checker.files.iter().map(checked).collect(),
-            problems: problems
+            diagnostics: diagnostics
                 .into_iter()
-                .map(|problem| ReportedProblem::new(problem, file_of(problem).1))
+                .map(|diagnostic| ReportedDiagnostic::new(diagnostic, file_of(diagnostic).1))
                 .collect(),
-            unread: &checker.unreadable,
+            unreadable: &checker.unreadable,
             skipped: &checker.skipped,
             notes,
         }
     }
 }
 
-impl Answer for Report<'_> {
+impl CommandOutput for Report<'_> {
     const SCHEMA: &'static str = "mesh.check/1";
 }
 
@@ -399,21 +409,21 @@ impl fmt::Display for Report<'_> {
         let count = |count: usize, noun: &str| {
             format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
         };
-        for reported in &self.problems {
-            let (text, problem) = reported.source;
-            let mark = Mark {
-                is_error: problem.severity == Severity::Error,
+        for reported in &self.diagnostics {
+            let (text, diagnostic) = reported.source;
+            let annotation = Annotation {
+                is_error: diagnostic.severity == Severity::Error,
                 code: reported.code,
-                what: &reported.message,
+                message: &reported.message,
                 file: reported.file,
-                line: problem.line,
-                column: problem.column,
+                line: diagnostic.line,
+                column: diagnostic.column,
                 text: Some(text),
-                span: problem.span.clone(),
+                span: diagnostic.span.clone(),
                 label: reported.field,
                 hint: &reported.hint,
             };
-            writeln!(f, "{}\n", render(&mark))?;
+            writeln!(f, "{}\n", render(&annotation))?;
         }
         self.notes.iter().try_for_each(|note| writeln!(f, "{FAINT}note{FAINT:#}: {note}"))?;
         if !self.skipped.is_empty() {
@@ -423,15 +433,15 @@ impl fmt::Display for Report<'_> {
                 count(self.skipped.len(), "unrelated TOML file")
             )?;
         }
-        let (style, result) = if self.good { (GOOD, "ok") } else { (ERROR, "failed") };
+        let (style, result) = if self.ok { (GOOD, "ok") } else { (ERROR, "failed") };
         let (errors, warnings) = (count(self.errors, "error"), count(self.warnings, "warning"));
         write!(
             f,
             "{style}{result}{style:#}: {errors}, {warnings} in {}",
             count(self.files.len(), "file")
         )?;
-        if !self.unread.is_empty() {
-            write!(f, ", {} unreadable", self.unread.len())?;
+        if !self.unreadable.is_empty() {
+            write!(f, ", {} unreadable", self.unreadable.len())?;
         }
         writeln!(f)
     }

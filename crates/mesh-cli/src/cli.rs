@@ -1,10 +1,10 @@
-//! What can be typed: the program's commands, and what holds for all of them.
+//! The top-level arguments and subcommands.
 
 use clap::{Parser, Subcommand};
 
 #[cfg(unix)]
 use crate::credential;
-use crate::shell::{EXIT_CODES, Output};
+use crate::shell::{EXIT_CODES, OutputOptions};
 use crate::{bus, check, demo, explain, federation, graph, manual, perm, simulate};
 
 /// Validate, inspect, simulate and operate a service mesh.
@@ -12,12 +12,12 @@ use crate::{bus, check, demo, explain, federation, graph, manual, perm, simulate
 #[command(name = "mesh", version, propagate_version = true, after_help = EXIT_CODES)]
 pub(crate) struct Cli {
     #[command(flatten)]
-    pub(crate) output: Output,
+    pub(crate) output: OutputOptions,
     #[command(subcommand)]
     pub(crate) command: Command,
 }
 
-/// Each has a file or a folder, with its arguments and what it does.
+// Each subcommand takes its help text from the doc comment of its argument type.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
     Bus(bus::Bus),
@@ -32,7 +32,7 @@ pub(crate) enum Command {
     #[cfg(unix)]
     Credential(credential::Credential),
     Perm(perm::Perm),
-    Graph(graph::Draw),
+    Graph(graph::GraphArgs),
     Simulate(simulate::Simulate),
     Completions(manual::Completions),
     Man(manual::Man),

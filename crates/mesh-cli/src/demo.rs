@@ -1,4 +1,4 @@
-//! `mesh demo`: runs three modules on the in-memory broker and prints what they observe.
+//! `mesh demo`: runs three modules on the in-memory broker and prints their activity.
 
 use std::error::Error;
 use std::fmt;
@@ -17,9 +17,9 @@ use mesh_transport_mem::InMemoryMesh;
 use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
 
-use crate::runtime::{until_interrupted, words};
+use crate::runtime::{error_chain, until_interrupted};
 use crate::shell::style::{FAINT, STRONG};
-use crate::shell::{Answer, Exit, Failure, Shell};
+use crate::shell::{CommandOutput, Exit, Failure, Shell};
 
 const SHOP: &str = "
 name = 'shop'
@@ -51,7 +51,7 @@ The examples `on_nats` and `on_amqp` use real brokers.
 
 /// Short delays keep the demo under a second.
 const RETRY: RetryPolicy =
-    RetryPolicy { first: Duration::from_millis(20), longest: Duration::from_millis(100) };
+    RetryPolicy { initial_delay: Duration::from_millis(20), max_delay: Duration::from_millis(100) };
 const TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
@@ -72,7 +72,7 @@ struct Attempt {
     retry: bool,
 }
 
-/// A scenario and what was observed in it.
+/// A demo scenario and the steps that were observed in it.
 #[derive(Debug, Serialize)]
 struct Scenario {
     scenario: &'static str,
@@ -96,7 +96,7 @@ impl Scenario {
     }
 }
 
-impl Answer for Scenario {
+impl CommandOutput for Scenario {
     const SCHEMA: &'static str = "mesh.demo/2";
 }
 
@@ -117,14 +117,14 @@ pub(crate) fn run(_: &Demo, shell: &mut Shell) -> Result<Exit, Failure> {
         let result = tokio::time::timeout(TIMEOUT, run_scenarios()).await;
         let scenarios = result.unwrap_or_else(|elapsed| Err(elapsed.into())).map_err(|error| {
             Failure::new(
-                format!("the demo failed: {}", words(&*error)),
+                format!("the demo failed: {}", error_chain(&*error)),
                 "set MESH_LOG=debug for details",
             )
         })?;
         let (before, after) = if shell.is_json() { ("", "") } else { (INTRODUCTION, NEXT_STEPS) };
-        shell.script(before.as_bytes())?;
-        scenarios.iter().try_for_each(|scenario| shell.answer(scenario))?;
-        shell.script(after.as_bytes())
+        shell.print_raw(before.as_bytes())?;
+        scenarios.iter().try_for_each(|scenario| shell.print(scenario))?;
+        shell.print_raw(after.as_bytes())
     })
 }
 
@@ -135,7 +135,7 @@ async fn run_scenarios() -> DemoResult<[Scenario; 5]> {
         ModuleManifest::parse("mail.toml", MAIL)?,
         ModuleManifest::parse("stock.toml", STOCK)?,
     ];
-    let mesh = InMemoryMesh::raise(Mesh::on_one_node(&node, manifests.clone())?).await?;
+    let mesh = InMemoryMesh::start(Mesh::on_one_node(&node, manifests.clone())?).await?;
     let [shop, mail, stock] = manifests.each_ref().map(|manifest| -> DemoResult<Broker> {
         let connection = mesh.module(&node, &manifest.name)?;
         Ok(Broker::builder(connection).manifest(manifest).retry(RETRY).build()?)
@@ -231,7 +231,7 @@ async fn place_order(
 async fn wait_for_dead_letter(mesh: &InMemoryMesh) -> DemoResult<DeadLetter> {
     let admin = mesh.controller().administration()?;
     loop {
-        let last = Position::LastOf(MeshSubject::DeadLetter.to_subject()?);
+        let last = Position::LastBySubject(MeshSubject::DeadLetter.to_subject()?);
         if let Some(stored) = admin.read(StreamName::EventsDead, last).await? {
             return Ok(DeadLetter::parse(&stored.message)?);
         }

@@ -1,4 +1,4 @@
-//! `mesh graph`.
+//! `mesh graph`: renders a mesh as SVG, Mermaid or Graphviz DOT.
 
 use std::fs;
 use std::path::PathBuf;
@@ -6,66 +6,70 @@ use std::path::PathBuf;
 use clap::{Args, ValueEnum};
 use mesh_control::graph::Graph;
 
-use crate::mesh_files::MeshAt;
-use crate::perm::files::Read;
+use crate::mesh_files::MeshArgs;
+use crate::perm::files::LoadedMesh;
 use crate::shell::{Exit, Failure, Shell, input};
 
 const AFTER_HELP: &str = "\
 Exit codes:
-  0  the whole mesh is drawn
-  1  it is drawn without a module whose manifest is refused; the picture and stderr say which
-  2  it could not be drawn; stderr says why";
+  0  success
+  1  the graph omits modules whose manifests are invalid; stderr lists them
+  2  the files cannot be read, or the output cannot be written";
 
-/// Draw a mesh from its files: who emits what to whom, and who may call which tool.
+/// Draw the event flows and tool permissions of a mesh.
 ///
-/// Rows are modules and people, under the nodes that run them. Upright lines are events, tools and provisions, with a
-/// filled mark at who makes one and an open mark at who takes it. What nobody is at the other end of is red.
+/// In the SVG format, rows are modules and people, grouped by node. Vertical lines are events,
+/// tools and provisions, with a filled marker at the provider and an open marker at each user.
+/// Lines that lack a provider or a user are red.
 #[derive(Debug, Args)]
 #[command(after_help = AFTER_HELP)]
-pub(crate) struct Draw {
+pub(crate) struct GraphArgs {
     #[command(flatten)]
-    at: MeshAt,
-    /// As what.
+    mesh: MeshArgs,
+    /// The output format.
     #[arg(long, value_name = "FORMAT", value_enum, default_value_t = Format::Svg)]
     format: Format,
-    /// Where to, in place of stdout. A file that is there is written over.
+    /// The output file. An existing file is replaced. Default: stdout.
     #[arg(long, value_name = "FILE")]
-    output: Option<PathBuf>,
-    /// What stands above it. The mesh file's name unless told.
+    out: Option<PathBuf>,
+    /// The title of the graph. Default: the name of the mesh file.
     #[arg(long, value_name = "TEXT")]
     title: Option<String>,
 }
 
 #[derive(Debug, Clone, Copy, ValueEnum)]
 enum Format {
-    /// A picture, for a browser
+    /// An SVG image
     Svg,
-    /// A flowchart in the language of Mermaid
+    /// A Mermaid flowchart
     Mermaid,
-    /// A graph in the language of Graphviz
+    /// A Graphviz graph
     Dot,
 }
 
-pub(crate) fn run(asked: &Draw, shell: &mut Shell) -> Result<Exit, Failure> {
-    let read = Read::of(&asked.at.mesh)?;
-    let title = asked.title.clone().unwrap_or_else(|| input::name(&asked.at.mesh));
-    let graph = Graph::of(&read.mesh).titled(&title);
-    let text = match asked.format {
-        Format::Svg => graph.svg(),
-        Format::Mermaid => graph.mermaid(),
-        Format::Dot => graph.dot(),
+pub(crate) fn run(args: &GraphArgs, shell: &mut Shell) -> Result<Exit, Failure> {
+    let loaded = LoadedMesh::load(&args.mesh.path)?;
+    let title = args.title.clone().unwrap_or_else(|| input::display_name(&args.mesh.path));
+    let graph = Graph::new(&loaded.mesh).with_title(&title);
+    let text = match args.format {
+        Format::Svg => graph.to_svg(),
+        Format::Mermaid => graph.to_mermaid(),
+        Format::Dot => graph.to_dot(),
     };
-    match &asked.output {
-        None => drop(shell.script(text.as_bytes())?),
+    match &args.out {
+        None => drop(shell.print_raw(text.as_bytes())?),
         Some(file) => fs::write(file, text).map_err(|error| {
-            let hint = "see that its folder is there, and that it may be written";
-            Failure::new(format!("can't be written: {error}"), hint).at(file.display())
+            let hint = "check that the directory exists and is writable";
+            Failure::new(format!("cannot write: {error}"), hint).with_location(file.display())
         })?,
     }
-    let left_out = read.left_out();
-    for why in &left_out {
-        let hint = "mend it: `mesh check` shows each mistake in its place";
-        shell.tell(&Failure::new(format!("a module is left out: {why}"), hint));
+    let errors = loaded.manifest_errors();
+    for error in &errors {
+        let hint = "run `mesh check` for details";
+        shell.print_error(&Failure::new(
+            format!("skipped a module with an invalid manifest: {error}"),
+            hint,
+        ));
     }
-    Ok(if left_out.is_empty() { Exit::Good } else { Exit::Fault })
+    Ok(if errors.is_empty() { Exit::Success } else { Exit::Failed })
 }

@@ -1,4 +1,4 @@
-//! What is logged: nothing, unless `MESH_LOG` asks for it.
+//! Logging, which is off unless `MESH_LOG` is set.
 
 use std::io;
 
@@ -7,25 +7,26 @@ use tracing_subscriber::filter::LevelFilter;
 
 use crate::shell::Failure;
 
-/// The libraries that log each word of a server's at level INFO, answers to probes among them.
-const CHATTY: [&str; 2] = ["async_nats", "lapin"];
+/// Client libraries that log every server message at INFO level, including replies to probes.
+const VERBOSE_CRATES: [&str; 2] = ["async_nats", "lapin"];
 
-/// Logs to stderr what `MESH_LOG` asks for, in plain text.
+/// Sets up plain-text logging to stderr with the filter in `MESH_LOG`.
 ///
 /// # Errors
-/// What is wrong with it.
+/// Fails if the variable is not a valid filter.
 pub(crate) fn init() -> Result<(), Failure> {
-    let Some(asked) = std::env::var_os("MESH_LOG").filter(|asked| !asked.is_empty()) else {
+    let Some(directives) = std::env::var_os("MESH_LOG").filter(|directives| !directives.is_empty())
+    else {
         return Ok(());
     };
-    let filter = match asked.to_str() {
+    let filter = match directives.to_str() {
         None => Err("not UTF-8".to_owned()),
-        Some(asked) => understood(asked),
+        Some(directives) => parse_filter(directives),
     };
     let filter = filter.map_err(|error| {
         let hint =
-            "write a level, such as `debug`, or levels of parts, such as `mesh_sdk=trace,warn`";
-        Failure::new(format!("MESH_LOG={asked:?}: {error}"), hint)
+            "use a level such as `debug`, or levels per target such as `mesh_sdk=trace,warn`";
+        Failure::new(format!("MESH_LOG={directives:?}: {error}"), hint)
     })?;
     tracing_subscriber::fmt()
         .with_env_filter(filter)
@@ -35,30 +36,34 @@ pub(crate) fn init() -> Result<(), Failure> {
     Ok(())
 }
 
-/// A word alone is a level: as the name of a part, a level with a slip in it would log nothing.
-fn understood(asked: &str) -> Result<EnvFilter, String> {
+/// Parses a filter. A bare word must be a level: `EnvFilter` would treat a misspelt level as a
+/// target and log nothing.
+fn parse_filter(directives: &str) -> Result<EnvFilter, String> {
     let is_level = |part: &&str| part.parse::<LevelFilter>().is_ok();
-    let is_part = |part: &&str| part.is_empty() || part.contains(['=', '[', ']']);
-    let mut parts = asked.split(',').map(str::trim);
-    if let Some(word) = parts.find(|part| !is_level(part) && !is_part(part)) {
+    let is_directive = |part: &&str| part.is_empty() || part.contains(['=', '[', ']']);
+    let mut parts = directives.split(',').map(str::trim);
+    if let Some(word) = parts.find(|part| !is_level(part) && !is_directive(part)) {
         let levels = "off, error, warn, info, debug or trace";
-        return Err(format!("{word:?} is no level ({levels})"));
+        return Err(format!("invalid log level {word:?}: expected {levels}"));
     }
-    EnvFilter::builder().parse(completed(asked)).map_err(|error| error.to_string())
+    EnvFilter::builder().parse(with_crate_defaults(directives)).map_err(|error| error.to_string())
 }
 
-/// The same, with what is chatty at `warn` where everything else is more: unless it is named.
-fn completed(asked: &str) -> String {
-    let more =
+/// Limits [`VERBOSE_CRATES`] to `warn` if the default level is more verbose, unless the filter
+/// names them.
+fn with_crate_defaults(directives: &str) -> String {
+    let is_verbose =
         |part: &str| part.parse::<LevelFilter>().is_ok_and(|level| level > LevelFilter::WARN);
-    let parts = || asked.split(',').map(str::trim);
-    let mut completed = asked.to_owned();
-    if parts().any(more) {
-        for chatty in CHATTY.iter().filter(|name| !parts().any(|part| part.starts_with(**name))) {
-            completed.push_str(&format!(",{chatty}=warn"));
+    let parts = || directives.split(',').map(str::trim);
+    let mut result = directives.to_owned();
+    if parts().any(is_verbose) {
+        for name in
+            VERBOSE_CRATES.iter().filter(|name| !parts().any(|part| part.starts_with(**name)))
+        {
+            result.push_str(&format!(",{name}=warn"));
         }
     }
-    completed
+    result
 }
 
 #[cfg(test)]
@@ -66,19 +71,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_level_with_a_slip_in_it_is_refused() {
-        for slip in ["debgu", "mesh_sdk", "mesh_sdk=trace,wran"] {
-            assert!(understood(slip).is_err_and(|told| told.contains("is no level")), "{slip}");
+    fn misspelt_level_is_rejected() {
+        for typo in ["debgu", "mesh_sdk", "mesh_sdk=trace,wran"] {
+            assert!(
+                parse_filter(typo).is_err_and(|error| error.contains("invalid log level")),
+                "{typo}"
+            );
         }
-        for good in ["debug", "WARN", "3", "mesh_sdk=trace, info", "[handle]=debug", "info,"] {
-            assert!(understood(good).is_ok(), "{good}");
+        for valid in ["debug", "WARN", "3", "mesh_sdk=trace, info", "[handle]=debug", "info,"] {
+            assert!(parse_filter(valid).is_ok(), "{valid}");
         }
-        assert!(understood("mesh_sdk=bogus").is_err());
+        assert!(parse_filter("mesh_sdk=bogus").is_err());
     }
 
     #[test]
-    fn what_is_chatty_is_at_warn_unless_it_is_named_or_everything_is_less() {
-        for (asked, filter) in [
+    fn verbose_crates_default_to_warn() {
+        for (directives, filter) in [
             ("debug", "debug,async_nats=warn,lapin=warn"),
             ("mesh_sdk=trace, INFO", "mesh_sdk=trace, INFO,async_nats=warn,lapin=warn"),
             ("error", "error"),
@@ -90,7 +98,7 @@ mod tests {
                 "async_nats::connector=info,lapin=info,debug",
             ),
         ] {
-            assert_eq!(completed(asked), filter);
+            assert_eq!(with_crate_defaults(directives), filter);
             assert!(EnvFilter::builder().parse(filter).is_ok(), "{filter}");
         }
     }

@@ -30,23 +30,23 @@ fn main() -> ExitCode {
         Err(error) => return usage::report(&error),
     };
     let mut shell = Shell::new(cli.output);
-    let done = log::init().and_then(|()| match cli.command {
-        Command::Bus(asked) => bus::run(&asked, &mut shell),
-        Command::Check(asked) => check::run(&asked, &mut shell),
-        Command::Demo(asked) => demo::run(&asked, &mut shell),
-        Command::Uri(asked) => explain::uri::run(&asked, &mut shell),
-        Command::Envelope(asked) => explain::envelope::run(&asked, &mut shell),
-        Command::Topic(asked) => explain::topic::run(&asked, &mut shell),
-        Command::Federation(asked) => federation::run(&asked, &mut shell),
+    let result = log::init().and_then(|()| match cli.command {
+        Command::Bus(args) => bus::run(&args, &mut shell),
+        Command::Check(args) => check::run(&args, &mut shell),
+        Command::Demo(args) => demo::run(&args, &mut shell),
+        Command::Uri(args) => explain::uri::run(&args, &mut shell),
+        Command::Envelope(args) => explain::envelope::run(&args, &mut shell),
+        Command::Topic(args) => explain::topic::run(&args, &mut shell),
+        Command::Federation(args) => federation::run(&args, &mut shell),
         #[cfg(unix)]
-        Command::Operator(asked) => credential::run_operator(&asked, &mut shell),
+        Command::Operator(args) => credential::run_operator(&args, &mut shell),
         #[cfg(unix)]
-        Command::Credential(asked) => credential::run(&asked, &mut shell),
-        Command::Perm(asked) => perm::run(&asked, &mut shell),
-        Command::Graph(asked) => graph::run(&asked, &mut shell),
-        Command::Simulate(asked) => simulate::run(&asked, &mut shell),
+        Command::Credential(args) => credential::run(&args, &mut shell),
+        Command::Perm(args) => perm::run(&args, &mut shell),
+        Command::Graph(args) => graph::run(&args, &mut shell),
+        Command::Simulate(args) => simulate::run(&args, &mut shell),
         Command::Completions(args) => manual::completions(&args, Cli::command(), &mut shell),
         Command::Man(args) => manual::man(&args, Cli::command(), &mut shell),
     });
-    shell.end(done)
+    shell.finish(result)
 }

@@ -29,7 +29,7 @@ pub(crate) fn completions(
 ) -> Result<Exit, Failure> {
     let mut script = Vec::new();
     clap_complete::generate(args.shell, &mut cli, "mesh", &mut script);
-    shell.script(&script)
+    shell.print_raw(&script)
 }
 
 pub(crate) fn man(args: &Man, mut cli: Command, shell: &mut Shell) -> Result<Exit, Failure> {
@@ -42,6 +42,6 @@ pub(crate) fn man(args: &Man, mut cli: Command, shell: &mut Shell) -> Result<Exi
     let man =
         clap_mangen::Man::new(command.clone()).source(concat!("mesh ", env!("CARGO_PKG_VERSION")));
     let mut page = Vec::new();
-    man.render(&mut page).map_err(Failure::unwritten)?;
-    shell.script(&page)
+    man.render(&mut page).map_err(Failure::from_write_error)?;
+    shell.print_raw(&page)
 }

@@ -1,123 +1,127 @@
-//! A mesh file and the manifests that it names, as they are composed.
+//! Loads a mesh file and the manifests that it references.
 
 use std::collections::HashSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
-use mesh_control::compose::{Composition, More, Source};
-use mesh_core::manifest::{FileKind, MAX_FILE_BYTES, MeshFile, Problem, Problems};
+use mesh_control::compose::{ComposeOptions, Composition, Source};
+use mesh_core::manifest::{Diagnostic, Diagnostics, FileKind, MAX_FILE_BYTES, MeshFile};
 
 use crate::shell::{Failure, input};
 
 const MESH_FILE: &str = "mesh.toml";
 
-/// Which mesh is meant: one rule for every command that needs one.
+/// The `--mesh` option, shared by all commands that read a mesh.
 #[derive(Debug, Args)]
-pub(crate) struct MeshAt {
-    /// The mesh file, or its folder. Manifests are found as it names them.
-    #[arg(long, value_name = "FILE", default_value = MESH_FILE)]
-    pub(crate) mesh: PathBuf,
+pub(crate) struct MeshArgs {
+    /// The mesh file, or a directory that contains one.
+    #[arg(long = "mesh", value_name = "FILE", default_value = MESH_FILE)]
+    pub(crate) path: PathBuf,
 }
 
-impl MeshAt {
-    /// Reads the file, and the manifests that it names.
+impl MeshArgs {
+    /// Reads the mesh file and its manifests.
     pub(crate) fn read(&self) -> Result<MeshFiles, Failure> {
-        MeshFiles::read(&self.mesh)
+        MeshFiles::read(&self.path)
     }
 }
 
-/// What was read.
+/// A mesh file and its manifests, each stored as a file name and its contents.
 #[derive(Debug)]
 pub(crate) struct MeshFiles {
     mesh: (String, String),
     manifests: Vec<(String, String)>,
-    /// Manifests that can't be read: they harm no other.
-    pub(crate) unread: Vec<Problem>,
-    /// What the mesh file says.
+    /// The errors of unreadable manifests. They do not affect other modules.
+    pub(crate) unreadable: Vec<Diagnostic>,
+    /// The parsed mesh file.
     pub(crate) file: MeshFile,
 }
 
 impl MeshFiles {
-    /// Reads a mesh file, or the one of a folder, and the manifests that it names beside it.
+    /// Reads a mesh file, given by its path or its directory, and the manifests that it references.
     pub(crate) fn read(path: &Path) -> Result<Self, Failure> {
-        let path = &mesh_file(path)?;
-        let name = input::name(path);
-        let text = String::from_utf8(input::bytes(path, MAX_FILE_BYTES)?).map_err(|_| {
-            Failure::new("not UTF-8", "name a mesh file, and save it as UTF-8").at(&name)
+        let path = &resolve_mesh_file(path)?;
+        let name = input::display_name(path);
+        let text = String::from_utf8(input::read(path, MAX_FILE_BYTES)?).map_err(|_| {
+            Failure::new("not UTF-8", "check the path, and save the mesh file as UTF-8")
+                .with_location(&name)
         })?;
-        let file = MeshFile::parse(&name, &text).map_err(|problems| mistakes(&problems))?;
-        let folder = path.parent().unwrap_or(Path::new(""));
-        let (mut manifests, mut unread) = (Vec::new(), Vec::new());
+        let file = MeshFile::parse(&name, &text).map_err(|errors| invalid_mesh_file(&errors))?;
+        let directory = path.parent().unwrap_or(Path::new(""));
+        let (mut manifests, mut unreadable) = (Vec::new(), Vec::new());
         for (index, assignment) in file.assignments.iter().enumerate() {
-            let path = folder.join(&assignment.manifest);
-            let shown = path.display().to_string();
-            let text = input::regular(&path, MAX_FILE_BYTES).map_err(|error| error.to_string());
+            let path = directory.join(&assignment.manifest);
+            let display_path = path.display().to_string();
+            let text =
+                input::read_regular(&path, MAX_FILE_BYTES).map_err(|error| error.to_string());
             let text = text.and_then(|bytes| match bytes.len() {
                 0..=MAX_FILE_BYTES => String::from_utf8(bytes).map_err(|_| "not UTF-8".to_owned()),
-                _ => Err(format!("more than {MAX_FILE_BYTES} bytes long")),
+                _ => Err(format!("file is larger than {MAX_FILE_BYTES} bytes")),
             });
             match text {
-                Ok(text) => manifests.push((shown, text)),
-                Err(why) => unread.push(file.unreadable_manifest(index, &shown, &why)),
+                Ok(text) => manifests.push((display_path, text)),
+                Err(cause) => {
+                    unreadable.push(file.unreadable_manifest(index, &display_path, &cause))
+                }
             }
         }
-        Ok(Self { mesh: (name, text), manifests, unread, file })
+        Ok(Self { mesh: (name, text), manifests, unreadable, file })
     }
 
-    /// What a file says, by the name that it has in problems and grants.
+    /// Returns the contents of a file, by the name that diagnostics and grants use for it.
     pub(crate) fn text(&self, file: &str) -> Option<&str> {
         let mut all = [&self.mesh].into_iter().chain(&self.manifests);
         all.find(|(name, _)| name == file).map(|(_, text)| text.as_str())
     }
 
-    /// Composes them.
-    pub(crate) fn compose(&self, more: &More) -> Result<Composition, Failure> {
+    /// Computes the users, permissions and topology of the mesh.
+    pub(crate) fn compose(&self, options: &ComposeOptions) -> Result<Composition, Failure> {
         let manifests: Vec<_> = self.manifests.iter().map(source).collect();
-        Composition::of(source(&self.mesh), &manifests, more)
-            .map_err(|problems| mistakes(&problems))
+        Composition::new(source(&self.mesh), &manifests, options)
+            .map_err(|errors| invalid_mesh_file(&errors))
     }
 }
 
-/// A manifest that counts for nothing: its module has no account.
+/// An invalid or unreadable manifest. Its module gets no account.
 #[derive(Debug, Clone)]
-pub(crate) struct RefusedManifest {
-    /// Whose, as far as that can be told.
+pub(crate) struct InvalidManifest {
+    /// The module's name, if it is known.
     pub(crate) module: Option<String>,
-    /// What is wrong with it.
-    pub(crate) problems: Vec<String>,
+    /// The formatted errors.
+    pub(crate) errors: Vec<String>,
 }
 
 impl MeshFiles {
-    /// The manifests that count for nothing. Of one that can't be read the composer knows only that it is not
-    /// there; the reader knows why.
-    pub(crate) fn refused(&self, mesh: &Composition) -> Vec<RefusedManifest> {
-        let mut all: Vec<RefusedManifest> = mesh
-            .refused()
+    /// Returns the invalid manifests. The composer reports an unreadable manifest only as missing,
+    /// so its error is replaced with the actual read error.
+    pub(crate) fn invalid_manifests(&self, mesh: &Composition) -> Vec<InvalidManifest> {
+        let mut all: Vec<InvalidManifest> = mesh
+            .rejected()
             .iter()
-            .map(|refused| RefusedManifest {
-                module: refused.module.clone(),
-                problems: refused.problems.iter().map(ToString::to_string).collect(),
+            .map(|invalid| InvalidManifest {
+                module: invalid.module.clone(),
+                errors: invalid.diagnostics.iter().map(ToString::to_string).collect(),
             })
             .collect();
-        for problem in &self.unread {
+        for diagnostic in &self.unreadable {
             let path = |index: usize| format!("assignments[{index}].manifest");
             let mut assignments = self.file.assignments.iter().enumerate();
-            let module = assignments.find(|(index, _)| problem.field == path(*index));
+            let module = assignments.find(|(index, _)| diagnostic.field == path(*index));
             let module = module.map(|(_, assignment)| assignment.module.to_string());
-            let problems = vec![problem.to_string()];
-            match all.iter_mut().find(|refused| refused.module == module) {
-                Some(refused) => refused.problems = problems,
-                None => all.push(RefusedManifest { module, problems }),
+            let errors = vec![diagnostic.to_string()];
+            match all.iter_mut().find(|invalid| invalid.module == module) {
+                Some(invalid) => invalid.errors = errors,
+                None => all.push(InvalidManifest { module, errors }),
             }
         }
         all
     }
 
-    /// The same in words, a line each.
-    pub(crate) fn left_out(&self, mesh: &Composition) -> Vec<String> {
-        let refused = self.refused(mesh).into_iter();
-        let mut all: Vec<String> = refused.flat_map(|refused| refused.problems).collect();
+    /// Returns the errors of all invalid manifests, without duplicates.
+    pub(crate) fn manifest_errors(&self, mesh: &Composition) -> Vec<String> {
+        let manifests = self.invalid_manifests(mesh).into_iter();
+        let mut all: Vec<String> = manifests.flat_map(|invalid| invalid.errors).collect();
         let mut seen = HashSet::new();
         all.retain(|line| seen.insert(line.clone()));
         all
@@ -128,44 +132,44 @@ fn source((file, text): &(String, String)) -> Source<'_> {
     Source { file, text }
 }
 
-fn mistakes(problems: &Problems) -> Failure {
-    let hint = "`mesh check` with the mesh file shows each in its place";
-    Failure::new(format!("the mesh file has mistakes:\n{problems}"), hint)
+fn invalid_mesh_file(errors: &Diagnostics) -> Failure {
+    let hint = "run `mesh check` to see the errors in context";
+    Failure::new(format!("invalid mesh file:\n{errors}"), hint)
 }
 
-/// The mesh file itself, where its folder is named.
-pub(crate) fn mesh_file(path: &Path) -> Result<PathBuf, Failure> {
+/// Returns `path` if it is not a directory, and otherwise the mesh file in that directory.
+pub(crate) fn resolve_mesh_file(path: &Path) -> Result<PathBuf, Failure> {
     if !path.is_dir() {
         return Ok(path.to_owned());
     }
-    let usual = path.join(MESH_FILE);
-    if usual.is_file() {
-        return Ok(usual);
+    let default_file = path.join(MESH_FILE);
+    if default_file.is_file() {
+        return Ok(default_file);
     }
-    let unread = |error| input::unread(&path.display().to_string(), &error);
+    let read_error = |error| input::read_error(&path.display().to_string(), &error);
     let mut found = Vec::new();
-    for entry in fs::read_dir(path).map_err(unread)? {
-        let file = entry.map_err(unread)?.path();
-        let is_toml = file.extension().is_some_and(|ending| ending == "toml");
-        if is_toml && file.is_file() && is_mesh(&file) {
+    for entry in fs::read_dir(path).map_err(read_error)? {
+        let file = entry.map_err(read_error)?.path();
+        let is_toml = file.extension().is_some_and(|extension| extension == "toml");
+        if is_toml && file.is_file() && is_mesh_file(&file) {
             found.push(file);
         }
     }
     match <[PathBuf; 1]>::try_from(found) {
         Ok([file]) => Ok(file),
         Err(found) => {
-            let what = if found.is_empty() {
-                "no mesh file is there"
+            let message = if found.is_empty() {
+                "the directory contains no mesh file"
             } else {
-                "several mesh files are there"
+                "the directory contains several mesh files"
             };
-            let hint = "name the file itself";
-            Err(Failure::new(what, hint).at(path.display()))
+            let hint = "pass the path of the mesh file";
+            Err(Failure::new(message, hint).with_location(path.display()))
         }
     }
 }
 
-fn is_mesh(file: &Path) -> bool {
-    let bytes = input::upto(file, MAX_FILE_BYTES).unwrap_or_default();
-    FileKind::of(&String::from_utf8_lossy(&bytes)) == Some(FileKind::Mesh)
+fn is_mesh_file(file: &Path) -> bool {
+    let bytes = input::read_truncated(file, MAX_FILE_BYTES).unwrap_or_default();
+    FileKind::detect(&String::from_utf8_lossy(&bytes)) == Some(FileKind::Mesh)
 }

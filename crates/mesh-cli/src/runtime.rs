@@ -1,4 +1,4 @@
-//! What every verb needs that waits or asks a broker: a runtime, a connection, and the words of an error.
+//! Helpers for asynchronous commands: the runtime, broker connections and error formatting.
 
 use std::error::Error;
 use std::future::Future;
@@ -7,16 +7,16 @@ use std::path::Path;
 use mesh_core::port::{Connection, ErrorKind};
 use tokio::runtime::Runtime;
 
-use crate::shell::{Exit, Failure, private};
+use crate::shell::{Exit, Failure, secret_file};
 
-/// Runs a verb until it is done, or Ctrl-C.
-pub(crate) fn until_interrupted<F>(verb: F) -> Result<Exit, Failure>
+/// Runs a command until it completes or Ctrl-C is pressed.
+pub(crate) fn until_interrupted<F>(command: F) -> Result<Exit, Failure>
 where
     F: Future<Output = Result<Exit, Failure>>,
 {
     new()?.block_on(async {
         tokio::select! {
-            done = verb => done,
+            result = command => result,
             Ok(()) = tokio::signal::ctrl_c() => Ok(Exit::Interrupted),
         }
     })
@@ -24,47 +24,51 @@ where
 
 pub(crate) fn new() -> Result<Runtime, Failure> {
     Runtime::new().map_err(|error| {
-        Failure::new(format!("can't start: {error}"), "end some programs: the machine is full")
+        Failure::new(
+            format!("cannot start the async runtime: {error}"),
+            "check the limits on threads and open files",
+        )
     })
 }
 
-/// An error with all its causes, each once.
-pub(crate) fn words(error: &(dyn Error + 'static)) -> String {
-    let mut words = error.to_string();
+/// Formats an error followed by its sources, omitting sources that the message already contains.
+pub(crate) fn error_chain(error: &(dyn Error + 'static)) -> String {
+    let mut message = error.to_string();
     let mut cause = error.source();
     while let Some(error) = cause {
         let text = error.to_string();
-        if !words.contains(&text) {
-            words = format!("{words}: {text}");
+        if !message.contains(&text) {
+            message = format!("{message}: {text}");
         }
         cause = error.source();
     }
-    words
+    message
 }
 
-/// Connects to the broker that a credential leads to.
-pub(crate) async fn dial(credential: &Path) -> Result<Connection, Failure> {
-    private::warn_if_exposed(credential);
+/// Connects to the broker at the URL in a credential file.
+pub(crate) async fn connect_broker(credential: &Path) -> Result<Connection, Failure> {
+    secret_file::warn_if_exposed(credential);
     mesh_sdk::connect(credential).await.map_err(|error| {
         let hint = match &error {
-            mesh_sdk::ConnectError::Bootstrap { .. } => "name a credential of somebody",
+            mesh_sdk::ConnectError::Bootstrap { .. } => {
+                "use a credential that identifies a module, person or other principal"
+            }
             mesh_sdk::ConnectError::Transport(error) => match error.kind() {
-                ErrorKind::Invalid => "see that the path is right, and that this user may read the whole file",
+                ErrorKind::Invalid => "check that the path is a readable, valid credential file",
                 ErrorKind::Denied => {
-                    "of another certificate, ask whoever runs the broker which is right; of a refused log-in, \
-                     see that it was not revoked, that no other secret was made since, and that the broker runs \
-                     with the file that was composed"
+                    "check the certificate fingerprint, that the credential was not revoked or \
+                     rotated, and that the broker has loaded the composed configuration"
                 }
                 _ => {
-                    "see that the broker runs, and is reached at that address with a certificate of the \
-                     credential's fingerprint"
+                    "check that the broker is running at the credential's URL, and that its \
+                     certificate matches the credential's fingerprint"
                 }
             },
             _ => {
-                "see that the file can be read, that the broker runs at its address with a certificate of \
-                 its fingerprint, and that it still takes its user and password"
+                "check that the file is readable, that the broker is running, and that the \
+                 credential's fingerprint and password are current"
             }
         };
-        Failure::new(words(&error), hint).at(credential.display())
+        Failure::new(error_chain(&error), hint).with_location(credential.display())
     })
 }

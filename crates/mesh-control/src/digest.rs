@@ -19,9 +19,9 @@ pub struct Digest([u8; 32]);
 pub struct ParseDigestError;
 
 impl Digest {
-    /// Hashes bytes.
+    /// Computes the digest of `bytes`.
     #[must_use]
-    pub fn of(bytes: impl AsRef<[u8]>) -> Self {
+    pub fn compute(bytes: impl AsRef<[u8]>) -> Self {
         Self(Sha256::digest(bytes).into())
     }
 
@@ -78,8 +78,8 @@ mod tests {
     #[test]
     fn digest_round_trips_and_rejects_other_text() {
         let text = "sha256:ba7816bf8f01cfea414140de5dae2223b00361a396177a9cb410ff61f20015ad";
-        assert_eq!(Digest::of("abc").to_string(), text);
-        assert_eq!(text.parse(), Ok(Digest::of("abc")));
+        assert_eq!(Digest::compute("abc").to_string(), text);
+        assert_eq!(text.parse(), Ok(Digest::compute("abc")));
         for invalid in ["", "sha256:", &text[7..], &text[..70], &text.replace('b', "B")] {
             assert_eq!(invalid.parse::<Digest>(), Err(ParseDigestError), "{invalid}");
         }

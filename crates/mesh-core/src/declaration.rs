@@ -5,15 +5,15 @@
 /// Take both from a body verified with `mesh_control::signed`, never from a header or a sequence.
 ///
 /// ```
-/// use mesh_core::declaration::{Edition, Standing};
+/// use mesh_core::declaration::{DeclarationRevision, Freshness};
 ///
-/// let applied = Edition { epoch: 1_000, version: 7 };
-/// let restored = Edition { epoch: 2_000, version: 1 };
-/// assert_eq!(restored.against(Some(applied)), Standing::Newer);
-/// assert_eq!(applied.against(Some(restored)), Standing::Stale);
+/// let applied = DeclarationRevision { epoch: 1_000, version: 7 };
+/// let restored = DeclarationRevision { epoch: 2_000, version: 1 };
+/// assert_eq!(restored.compare_to(Some(applied)), Freshness::Newer);
+/// assert_eq!(applied.compare_to(Some(restored)), Freshness::Stale);
 /// ```
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Edition {
+pub struct DeclarationRevision {
     /// Unix milliseconds. Increases when the stream is recreated or a controller is restored.
     pub epoch: u64,
     /// Increases with each declaration in an epoch.
@@ -22,23 +22,23 @@ pub struct Edition {
 
 /// The freshness of a declaration relative to the last applied one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub enum Standing {
+pub enum Freshness {
     /// The declaration should be applied.
     Newer,
     /// The declaration is the last applied one.
-    AppliedAlready,
-    /// A later one was applied.
+    Same,
+    /// A later declaration has already been applied.
     Stale,
 }
 
-impl Edition {
+impl DeclarationRevision {
     /// Compares this revision with the last applied one, if any.
     #[must_use]
-    pub fn against(self, last: Option<Self>) -> Standing {
+    pub fn compare_to(self, last: Option<Self>) -> Freshness {
         match last {
-            Some(last) if self < last => Standing::Stale,
-            Some(last) if self == last => Standing::AppliedAlready,
-            _ => Standing::Newer,
+            Some(last) if self < last => Freshness::Stale,
+            Some(last) if self == last => Freshness::Same,
+            _ => Freshness::Newer,
         }
     }
 }
@@ -47,24 +47,31 @@ impl Edition {
 mod tests {
     use super::*;
 
-    const LAST: Option<Edition> = Some(Edition { epoch: 5, version: 5 });
+    const LAST: Option<DeclarationRevision> = Some(DeclarationRevision { epoch: 5, version: 5 });
 
     #[test]
     fn any_declaration_is_newer_than_none() {
-        assert_eq!(Edition { epoch: 0, version: 0 }.against(None), Standing::Newer);
+        assert_eq!(DeclarationRevision { epoch: 0, version: 0 }.compare_to(None), Freshness::Newer);
     }
 
     #[test]
-    fn within_an_epoch_the_version_decides() {
-        let found = [4, 5, 6].map(|version| Edition { epoch: 5, version }.against(LAST));
-        assert_eq!(found, [Standing::Stale, Standing::AppliedAlready, Standing::Newer]);
+    fn version_orders_revisions_within_epoch() {
+        let actual =
+            [4, 5, 6].map(|version| DeclarationRevision { epoch: 5, version }.compare_to(LAST));
+        assert_eq!(actual, [Freshness::Stale, Freshness::Same, Freshness::Newer]);
     }
 
     #[test]
-    fn another_epoch_decides_whatever_the_version() {
+    fn epoch_takes_precedence_over_version() {
         for version in [0, 5, u64::MAX] {
-            assert_eq!(Edition { epoch: 6, version }.against(LAST), Standing::Newer);
-            assert_eq!(Edition { epoch: 4, version }.against(LAST), Standing::Stale);
+            assert_eq!(
+                DeclarationRevision { epoch: 6, version }.compare_to(LAST),
+                Freshness::Newer
+            );
+            assert_eq!(
+                DeclarationRevision { epoch: 4, version }.compare_to(LAST),
+                Freshness::Stale
+            );
         }
     }
 }

@@ -55,7 +55,7 @@ pub enum Principal {
     },
     /// A realm's gateway on its backbone.
     Gateway {
-        /// The name.
+        /// The instance name.
         name: InstanceName,
     },
 }
@@ -94,7 +94,7 @@ impl Principal {
             return Some(Self::Controller { name: InstanceName::new(SUBSTRATE).ok()? });
         }
         let (kind, name) = user.split_once('.')?;
-        Self::of_kind(kind, name).unwrap_or_else(|| {
+        Self::from_kind(kind, name).unwrap_or_else(|| {
             Some(Self::Module {
                 node: NodeName::new(kind).ok()?,
                 module: ModuleName::new(name).ok()?,
@@ -102,10 +102,10 @@ impl Principal {
         })
     }
 
-    /// The inverse of [`inbox_tokens`](Self::inbox_tokens).
+    /// Parses the tokens returned by [`inbox_tokens`](Self::inbox_tokens).
     #[must_use]
     pub fn from_inbox_tokens(kind: &str, name: &str) -> Option<Self> {
-        Self::of_kind(kind, name).unwrap_or_else(|| {
+        Self::from_kind(kind, name).unwrap_or_else(|| {
             Some(Self::Module {
                 node: NodeName::new(name).ok()?,
                 module: ModuleName::new(kind).ok()?,
@@ -115,7 +115,7 @@ impl Principal {
 
     /// Parses a principal other than a module. The outer `None` means that `kind` is not a kind
     /// name.
-    fn of_kind(kind: &str, name: &str) -> Option<Option<Self>> {
+    fn from_kind(kind: &str, name: &str) -> Option<Option<Self>> {
         Some(match kind {
             "host" => NodeName::new(name).ok().map(|node| Self::Host { node }),
             "builder" => NodeName::new(name).ok().map(|node| Self::Builder { node }),
@@ -169,7 +169,7 @@ impl Instance {
     /// Returns the name of its event consumer, `<node>_<module>`.
     #[must_use]
     pub fn consumer(&self) -> ConsumerName {
-        ConsumerName::of_module(&self.node, &self.module)
+        ConsumerName::for_module(&self.node, &self.module)
     }
 }
 
@@ -211,10 +211,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_principal_has_its_own_inbox() {
+    fn principals_have_distinct_inboxes() {
         let tokens = |principal: Principal| {
-            let (what, which) = principal.inbox_tokens();
-            (format!("{what}.{which}"), principal.responder().is_some())
+            let (kind, name) = principal.inbox_tokens();
+            (format!("{kind}.{name}"), principal.responder().is_some())
         };
         let node = || NodeName::new("n1").unwrap();
         let instance = || InstanceName::new("c1").unwrap();

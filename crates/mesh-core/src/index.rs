@@ -54,15 +54,16 @@ struct Node<T> {
 }
 
 impl<T> FilterIndex<T> {
-    /// Creates an empty index with a fixed hash seed. Use [`seeded`](Self::seeded) for untrusted filters.
+    /// Creates an empty index with a fixed hash seed. Use [`with_seed`](Self::with_seed) for
+    /// untrusted filters.
     #[must_use]
     pub fn new() -> Self {
-        Self::seeded(0)
+        Self::with_seed(0)
     }
 
     /// Creates an empty index with the given hash seed. A random seed makes it hard to choose colliding tokens.
     #[must_use]
-    pub fn seeded(seed: u64) -> Self {
+    pub fn with_seed(seed: u64) -> Self {
         Self { root: Node::new(FixedState::with_seed(seed)), filters: BTreeMap::new(), next_id: 0 }
     }
 
@@ -97,9 +98,9 @@ impl<T> FilterIndex<T> {
     /// Returns the values whose filters match `subject`, in unspecified order.
     #[must_use]
     pub fn matches(&self, subject: &Subject) -> Vec<&T> {
-        let mut found = Vec::new();
-        self.for_each_match(subject, |value| found.push(value));
-        found
+        let mut matches = Vec::new();
+        self.for_each_match(subject, |value| matches.push(value));
+        matches
     }
 
     /// Returns the number of values.
@@ -176,7 +177,7 @@ mod tests {
             subjects in prop::collection::vec(r"([abc]\.){0,4}[abc]", 8),
             seed: u64,
         ) {
-            let mut index = FilterIndex::seeded(seed);
+            let mut index = FilterIndex::with_seed(seed);
             let mut entries = Vec::new();
             for text in filters {
                 let filter = Filter::new(text).unwrap();

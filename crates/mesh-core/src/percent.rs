@@ -9,14 +9,14 @@ pub(crate) enum PercentError {
     NotUtf8 { offset: usize },
 }
 
-/// Escapes every byte for which `keeps` is false, with uppercase digits.
-pub(crate) fn encode(text: &str, keeps: impl Fn(u8) -> bool) -> Cow<'_, str> {
-    if text.bytes().all(&keeps) {
+/// Escapes every byte for which `is_literal` is false, with uppercase digits.
+pub(crate) fn encode(text: &str, is_literal: impl Fn(u8) -> bool) -> Cow<'_, str> {
+    if text.bytes().all(&is_literal) {
         return Cow::Borrowed(text);
     }
     let mut escaped = String::with_capacity(text.len() + 16);
     for byte in text.bytes() {
-        if keeps(byte) {
+        if is_literal(byte) {
             escaped.push(byte.into());
         } else {
             escaped.push_str(percent_encoding::percent_encode_byte(byte));
@@ -35,7 +35,7 @@ pub(crate) fn decode(text: &str) -> Result<Cow<'_, str>, PercentError> {
     let mut offset = 0;
     while let Some(&byte) = bytes.get(offset) {
         if byte == b'%' {
-            let digit = |at: usize| char::from(*bytes.get(at)?).to_digit(16);
+            let digit = |index: usize| char::from(*bytes.get(index)?).to_digit(16);
             let (Some(high), Some(low)) = (digit(offset + 1), digit(offset + 2)) else {
                 return Err(PercentError::BadEscape { offset });
             };

@@ -18,10 +18,10 @@ pub struct Printable<'a>(
 
 impl fmt::Display for Printable<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let mut plain = self.0.split(is_steering);
+        let mut plain = self.0.split(needs_escape);
         f.write_str(plain.next().unwrap_or_default())?;
-        for (steering, plain) in self.0.chars().filter(|c| is_steering(*c)).zip(plain) {
-            write!(f, "{}{plain}", steering.escape_default())?;
+        for (special, plain) in self.0.chars().filter(|c| needs_escape(*c)).zip(plain) {
+            write!(f, "{}{plain}", special.escape_default())?;
         }
         Ok(())
     }
@@ -30,7 +30,7 @@ impl fmt::Display for Printable<'_> {
 /// Returns `true` for control, line separator, bidirectional and zero-width characters, all below
 /// U+10000.
 #[must_use]
-pub fn is_steering(c: char) -> bool {
+pub fn needs_escape(c: char) -> bool {
     c.is_control()
         || matches!(
             c,

@@ -49,18 +49,18 @@ impl Timestamp {
         self.0
     }
 
-    /// Adds the whole milliseconds of `by`, saturating at [`MAX`](Self::MAX).
+    /// Adds the whole milliseconds of `duration`, saturating at [`MAX`](Self::MAX).
     #[must_use]
-    pub fn saturating_add(self, by: Duration) -> Self {
-        let by = i64::try_from(by.as_millis()).unwrap_or(i64::MAX);
-        Self::from_millis(self.0.saturating_add(by))
+    pub fn saturating_add(self, duration: Duration) -> Self {
+        let duration = i64::try_from(duration.as_millis()).unwrap_or(i64::MAX);
+        Self::from_millis(self.0.saturating_add(duration))
     }
 
-    /// Subtracts the whole milliseconds of `by`, saturating at [`MIN`](Self::MIN).
+    /// Subtracts the whole milliseconds of `duration`, saturating at [`MIN`](Self::MIN).
     #[must_use]
-    pub fn saturating_sub(self, by: Duration) -> Self {
-        let by = i64::try_from(by.as_millis()).unwrap_or(i64::MAX);
-        Self::from_millis(self.0.saturating_sub(by))
+    pub fn saturating_sub(self, duration: Duration) -> Self {
+        let duration = i64::try_from(duration.as_millis()).unwrap_or(i64::MAX);
+        Self::from_millis(self.0.saturating_sub(duration))
     }
 
     /// Returns the time elapsed since `earlier`, or zero if that is later.
@@ -192,10 +192,10 @@ pub struct ParseDurationError;
 /// use mesh_core::time::Backoff;
 ///
 /// let backoff = Backoff { min: Duration::from_millis(100), max: Duration::from_secs(10) };
-/// assert_eq!(backoff.longest(3), Duration::from_millis(800));
-/// assert_eq!(backoff.longest(40), Duration::from_secs(10));
-/// assert_eq!(backoff.pause(3, 0), Duration::ZERO);
-/// assert_eq!(backoff.pause(3, u32::MAX), Duration::from_millis(800));
+/// assert_eq!(backoff.max_delay(3), Duration::from_millis(800));
+/// assert_eq!(backoff.max_delay(40), Duration::from_secs(10));
+/// assert_eq!(backoff.delay(3, 0), Duration::ZERO);
+/// assert_eq!(backoff.delay(3, u32::MAX), Duration::from_millis(800));
 /// ```
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Backoff {
@@ -208,15 +208,15 @@ pub struct Backoff {
 impl Backoff {
     /// Returns the maximum delay before `attempt`, counted from 0.
     #[must_use]
-    pub fn longest(&self, attempt: u32) -> Duration {
+    pub fn max_delay(&self, attempt: u32) -> Duration {
         let factor = 1_u32.checked_shl(attempt).unwrap_or(u32::MAX);
         self.min.saturating_mul(factor).min(self.max)
     }
 
     /// Returns the delay before `attempt`, counted from 0. `random` must be uniformly distributed.
     #[must_use]
-    pub fn pause(&self, attempt: u32, random: u32) -> Duration {
-        self.longest(attempt).mul_f64(f64::from(random) / f64::from(u32::MAX))
+    pub fn delay(&self, attempt: u32, random: u32) -> Duration {
+        self.max_delay(attempt).mul_f64(f64::from(random) / f64::from(u32::MAX))
     }
 }
 
@@ -228,7 +228,7 @@ mod tests {
 
     use super::*;
 
-    fn read(text: &str) -> Result<i64, TimestampError> {
+    fn parse_millis(text: &str) -> Result<i64, TimestampError> {
         text.parse().map(Timestamp::as_millis)
     }
 
@@ -246,7 +246,7 @@ mod tests {
             ("2016-12-31T23:59:60Z", 1_483_228_799_000),
             ("2024-02-29T00:00:00Z", 1_709_164_800_000),
         ] {
-            assert_eq!(read(text), Ok(millis), "{text}");
+            assert_eq!(parse_millis(text), Ok(millis), "{text}");
         }
     }
 
@@ -269,7 +269,7 @@ mod tests {
             ("0000-01-01T00:00:00+01:00", Range),
             ("٢026-03-01T10:00:00Z", syntax("a digit", 0)),
         ] {
-            assert_eq!(read(text), Err(error), "{text}");
+            assert_eq!(parse_millis(text), Err(error), "{text}");
         }
     }
 
@@ -297,7 +297,7 @@ mod tests {
         }
 
         #[test]
-        fn no_text_panics(text in "[0-9TZtz:.+é-]{0,32}") {
+        fn parsing_never_panics(text in "[0-9TZtz:.+é-]{0,32}") {
             let _ = text.parse::<Timestamp>();
         }
     }

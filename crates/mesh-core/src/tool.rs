@@ -4,7 +4,7 @@
 //! use mesh_core::message::Headers;
 //! use mesh_core::tool::ToolFailure;
 //!
-//! let failure = ToolFailure::new("NO_SUCH_ACCOUNT", "there is no account 7");
+//! let failure = ToolFailure::new("NO_SUCH_ACCOUNT", "account 7 not found");
 //! let mut headers = Headers::default();
 //! let body = failure.encode(&mut headers);
 //! assert_eq!(headers.value("Nats-Service-Error-Code"), Some("NO_SUCH_ACCOUNT"));
@@ -35,7 +35,7 @@ pub mod codes {
     /// The provider's credential does not have the declared fields.
     pub const BAD_CREDENTIAL: &str = "MESH.BAD_CREDENTIAL";
     /// The provider's grant store is unavailable.
-    pub const GRANTS_AWAY: &str = "MESH.GRANTS_AWAY";
+    pub const GRANT_STORE_UNAVAILABLE: &str = "MESH.GRANTS_AWAY";
 }
 
 /// An error returned by a tool.
@@ -58,14 +58,14 @@ struct Body<T> {
 }
 
 impl ToolFailure {
-    /// Creates a failure. Invalid characters in `code` become `_`, and an empty code
+    /// Creates a failure. Invalid characters in `code` become `_`, and an empty code becomes
     /// [`codes::FAILED`].
     #[must_use]
     pub fn new(code: impl AsRef<str>, message: impl Into<String>) -> Self {
-        let legal = |c: char| {
+        let sanitise = |c: char| {
             if c.is_ascii_alphanumeric() || "._-".contains(c) { c } else { '_' }
         };
-        let mut code: String = code.as_ref().chars().take(100).map(legal).collect();
+        let mut code: String = code.as_ref().chars().take(100).map(sanitise).collect();
         if code.is_empty() {
             code = codes::FAILED.to_owned();
         }
@@ -137,16 +137,16 @@ mod tests {
     fn round_trip(failure: &ToolFailure) -> (Headers, Bytes, ToolFailure) {
         let mut headers = Headers::default();
         let body = failure.encode(&mut headers);
-        let read = ToolFailure::decode(&headers, &body).unwrap();
-        (headers, body, read)
+        let decoded = ToolFailure::decode(&headers, &body).unwrap();
+        (headers, body, decoded)
     }
 
     #[test]
     fn failures_round_trip_with_details() {
         let details = RawValue::from_string(r#"{"n":12345678901234567890123}"#.to_owned()).unwrap();
         let failure = ToolFailure::new("X.Y", "two\nlines \u{7}").with_details(details);
-        let (headers, body, read) = round_trip(&failure);
-        assert_eq!(read, failure);
+        let (headers, body, decoded) = round_trip(&failure);
+        assert_eq!(decoded, failure);
         assert_eq!(headers.value("Nats-Service-Error"), Some("two lines"));
         assert!(std::str::from_utf8(&body).unwrap().contains("12345678901234567890123"));
     }
@@ -156,19 +156,19 @@ mod tests {
         assert_eq!(ToolFailure::new("a b\r\n", "").code, "a_b__");
         assert_eq!(ToolFailure::new("", "").code, codes::FAILED);
         assert_eq!(ToolFailure::new("é".repeat(300), "").code.len(), 100);
-        let (headers, _, read) = round_trip(&ToolFailure::new("", ""));
+        let (headers, _, decoded) = round_trip(&ToolFailure::new("", ""));
         assert_eq!(headers.value("Nats-Service-Error-Code"), Some(codes::FAILED));
-        assert_eq!(read.code, codes::FAILED);
+        assert_eq!(decoded.code, codes::FAILED);
     }
 
     #[test]
-    fn reply_without_error_headers_is_not_a_failure() {
+    fn reply_without_error_headers_is_success() {
         let body = br#"{"error":{"code":"X","message":"y"}}"#;
         assert_eq!(ToolFailure::decode(&Headers::default(), body), None);
     }
 
     #[test]
-    fn error_headers_suffice_without_a_body() {
+    fn error_headers_suffice_without_body() {
         let mut headers = Headers::default();
         headers.set(names::SERVICE_ERROR, HeaderValue::new("gone").unwrap());
         let failure = ToolFailure::decode(&headers, b"not json").unwrap();

@@ -6,61 +6,63 @@ use futures_util::future::join_all;
 use mesh_core::identity::Principal;
 use mesh_core::manifest::{EventPattern, ModuleManifest, Provision, ToolRef};
 use mesh_core::name::{EventName, ProvisionName};
-use mesh_core::port::{Connection, ErrorKind, Operation, TransportError, limited};
-use mesh_core::store::HandledStore;
+use mesh_core::port::{self, Connection, ErrorKind, Operation, TransportError};
+use mesh_core::store::DedupStore;
 use mesh_core::subject::Filter;
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::sync::{OnceCell, Semaphore};
 use tracing::Instrument as _;
 
+use crate::dedup::MemoryDedupStore;
 use crate::dispatch::Dispatcher;
 use crate::error::BuildError;
-use crate::handled::MemoryHandled;
 use crate::observe::{Observer, Propagator, describe_metrics, operation_span};
-use crate::retry::{MARGIN, RetryPolicy};
-use crate::scope::{Has, Scope, Whole};
+use crate::retry::{RetryPolicy, TIMEOUT_MARGIN};
+use crate::scope::{Full, Has, Scope};
 use crate::serve::ServedTools;
 use crate::worker::{Status, Worker};
 
-/// A place on the mesh: five verbs over one connection. Cheap to clone; every clone is the same place.
+/// A client of the mesh. Clones are cheap and share one connection.
 ///
-/// | verb | | [`Whole`] | [`Events`](crate::Events) | [`Tools`](crate::Tools) | [`Asking`](crate::Asking) |
+/// The [`Scope`] parameter determines which operations are available:
+///
+/// | Operation | Purpose | [`Full`] | [`Events`](crate::Events) | [`Tools`](crate::Tools) | [`RequestOnly`](crate::RequestOnly) |
 /// |---|---|---|---|---|---|
-/// | [`publish`](Self::publish) | says that something has happened | ✓ | ✓ | | |
-/// | [`subscribe`](Self::subscribe) | reacts to what others say | ✓ | ✓ | | |
-/// | [`request`](Self::request) | asks another's tool | ✓ | | ✓ | ✓ |
-/// | [`handle`](Self::handle) | answers for a tool of its own | ✓ | | ✓ | |
-/// | [`close`](Self::close) | finishes what was begun and leaves | ✓ | ✓ | ✓ | ✓ |
+/// | [`publish`](Self::publish) | Publishes an event | ✓ | ✓ | | |
+/// | [`subscribe`](Self::subscribe) | Handles events | ✓ | ✓ | | |
+/// | [`request`](Self::request) | Calls a tool | ✓ | | ✓ | ✓ |
+/// | [`handle`](Self::handle) | Serves a tool | ✓ | | ✓ | |
+/// | [`close`](Self::close) | Shuts down gracefully | ✓ | ✓ | ✓ | ✓ |
 ///
-/// A `Broker` is a module's and has all of them. One that is built for less
-/// ([`build_only`](BrokerBuilder::build_only)) has the verbs of its column, and using another does not
-/// compile:
+/// The default scope is [`Full`]. Use [`build_scoped`](BrokerBuilder::build_scoped) for a narrower
+/// one. Calling an operation outside the scope is a compile error:
 ///
 /// ```compile_fail
-/// # use mesh_sdk::{Asking, Broker, PublishError};
-/// async fn person(alice: Broker<Asking>) -> Result<(), PublishError> {
+/// # use mesh_sdk::{Broker, PublishError, RequestOnly};
+/// async fn person(alice: Broker<RequestOnly>) -> Result<(), PublishError> {
 ///     alice.publish("sent", "bob").await?;
 ///     Ok(())
 /// }
 /// ```
 ///
-/// How it stands is [`health`](Self::health)'s to say. No verb waits longer than its time and half a
-/// second, whatever the transport does; `subscribe` and `handle` have 5 s.
+/// The broker's identity comes only from the credential that opened the connection.
+/// [`health`](Self::health) reports the state of the connection and the subscriptions.
 ///
-/// Who it is comes from the connection, which was dialled with a credential, and from nowhere else.
+/// Every operation returns within its timeout plus 500 ms, even if the transport hangs. The timeout
+/// of `subscribe` and `handle` is 5 s.
 ///
-/// Its handlers live as long as it does: once the last clone is dropped they are given nothing more,
-/// and those that run already go on to their end. A handler that holds a clone keeps it alive until
-/// `close`.
+/// When the last clone is dropped, handlers receive no further messages, and running handlers
+/// continue to completion. A handler that holds a clone keeps the broker alive until `close` is
+/// called.
 #[derive(Clone)]
-pub struct Broker<S: Scope = Whole>(pub(crate) Arc<Inner>, S);
+pub struct Broker<S: Scope = Full>(pub(crate) Arc<Inner>, S);
 
 pub(crate) struct Inner {
     pub(crate) connection: Connection,
     pub(crate) settings: Settings,
     pub(crate) observer: Arc<Observer>,
-    pub(crate) handled: Arc<dyn HandledStore>,
+    pub(crate) dedup_store: Arc<dyn DedupStore>,
     /// The module's consumer, which the first `subscribe` starts.
     pub(crate) consumer: OnceCell<(Arc<Dispatcher>, Arc<Status>)>,
     pub(crate) tools: ServedTools,
@@ -76,7 +78,7 @@ pub(crate) enum State {
 /// The outcome of the work that was in flight when a broker was closed.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 #[non_exhaustive]
-pub struct Closed {
+pub struct ShutdownReport {
     /// Handlers that finished, and buffered messages that reached the broker.
     pub finished: u64,
     /// Events and calls that were released unhandled. The events will be redelivered.
@@ -84,7 +86,7 @@ pub struct Closed {
     /// Accepted messages that did not reach the broker.
     pub lost: u64,
     /// Whether the transport failed to close in time, in which case the counts may be too low.
-    pub overdue: bool,
+    pub timed_out: bool,
 }
 
 pub(crate) struct Settings {
@@ -96,11 +98,11 @@ pub(crate) struct Settings {
     pub(crate) publish_timeout: Duration,
 }
 
-/// Makes a [`Broker`]; see [`Broker::builder`].
+/// A builder for [`Broker`], created by [`Broker::builder`].
 pub struct BrokerBuilder {
     connection: Connection,
     settings: Settings,
-    handled: Option<Arc<dyn HandledStore>>,
+    dedup_store: Option<Arc<dyn DedupStore>>,
     propagator: Option<Arc<dyn Propagator>>,
     emits: Vec<EventName>,
     calls: Vec<ToolRef>,
@@ -108,11 +110,13 @@ pub struct BrokerBuilder {
 }
 
 impl Broker {
-    /// How many handlers run at a time unless [told](BrokerBuilder::concurrency).
+    /// The default value of [`BrokerBuilder::concurrency`].
     pub const DEFAULT_CONCURRENCY: usize = 16;
 
-    /// A broker over `connection`, with what may be changed left as it is: no events consumed, 16
-    /// handlers at a time, the default [`RetryPolicy`], 10 s to publish.
+    /// Returns a builder for a broker that uses `connection`.
+    ///
+    /// By default the broker consumes no events, runs 16 handlers concurrently, uses the default
+    /// [`RetryPolicy`], and has a publish timeout of 10 s.
     #[must_use]
     pub fn builder(connection: Connection) -> BrokerBuilder {
         BrokerBuilder {
@@ -125,7 +129,7 @@ impl Broker {
                 concurrency: Self::DEFAULT_CONCURRENCY,
                 publish_timeout: Duration::from_secs(10),
             },
-            handled: None,
+            dedup_store: None,
             propagator: None,
             emits: Vec::new(),
             calls: Vec::new(),
@@ -135,20 +139,20 @@ impl Broker {
 }
 
 impl<S: Scope> Broker<S> {
-    /// Who this broker is.
+    /// Returns the identity of the connection.
     #[must_use]
     pub fn principal(&self) -> &Principal {
         self.0.connection.principal()
     }
 
-    /// The same place with fewer verbs, to be handed to what needs no more. Like a clone, it keeps the
-    /// broker alive and can close it.
+    /// Returns a handle to the same broker with a narrower scope. Like a clone, the handle keeps
+    /// the broker alive and can close it.
     #[must_use]
-    pub fn only<T: Scope>(&self) -> Broker<T>
+    pub fn narrow<T: Scope>(&self) -> Broker<T>
     where
         S: Has<T>,
     {
-        Broker(Arc::clone(&self.0), self.part().clone())
+        Broker(Arc::clone(&self.0), self.scope().clone())
     }
 
     /// Stops receiving, waits up to `timeout` for running handlers, releases the rest, and closes
@@ -156,10 +160,10 @@ impl<S: Scope> Broker<S> {
     ///
     /// Closing completes even if this future is dropped. A handler that closes its own broker is
     /// aborted at the timeout. Later calls on any clone return an empty report.
-    pub async fn close(&self, timeout: Duration) -> Closed {
+    pub async fn close(&self, timeout: Duration) -> ShutdownReport {
         let workers = {
             let mut state = self.0.state.lock();
-            let State::Open(workers) = &mut *state else { return Closed::default() };
+            let State::Open(workers) = &mut *state else { return ShutdownReport::default() };
             let workers = std::mem::take(workers);
             *state = State::Draining;
             workers
@@ -173,12 +177,12 @@ impl<S: Scope> Broker<S> {
         }
     }
 
-    /// The part of the connection that a verb is about.
-    pub(crate) fn part<T: Scope>(&self) -> &T
+    /// Returns the transport ports that the operations of scope `T` use.
+    pub(crate) fn scope<T: Scope>(&self) -> &T
     where
         S: Has<T>,
     {
-        self.1.part()
+        self.1.as_scope()
     }
 }
 
@@ -197,35 +201,37 @@ impl Inner {
         Ok(status)
     }
 
-    async fn close(self: Arc<Self>, workers: Vec<Worker>, deadline: Duration) -> Closed {
-        let mut closed = Closed::default();
+    async fn close(self: Arc<Self>, workers: Vec<Worker>, deadline: Duration) -> ShutdownReport {
+        let mut shutdown = ShutdownReport::default();
         for report in join_all(workers.into_iter().map(|worker| worker.stop(deadline))).await {
-            closed.finished += report.finished;
-            closed.released += report.released;
+            shutdown.finished += report.finished;
+            shutdown.released += report.released;
         }
         if let Some((dispatcher, _)) = self.consumer.get() {
             dispatcher.close();
         }
         let clock = self.connection.clock();
-        let timeout = deadline.saturating_sub(clock.monotonic()).max(Duration::from_millis(100));
-        let close = self.connection.transport().close(timeout);
-        match limited(&**clock, timeout.saturating_add(MARGIN), close).await {
+        let remaining = deadline.saturating_sub(clock.monotonic()).max(Duration::from_millis(100));
+        let close = self.connection.transport().close(remaining);
+        match port::timeout(&**clock, remaining.saturating_add(TIMEOUT_MARGIN), close).await {
             Some(report) => {
-                closed.finished += report.finished;
-                closed.released += report.released;
-                closed.lost = report.lost;
+                shutdown.finished += report.flushed;
+                shutdown.released += report.released;
+                shutdown.lost = report.lost;
             }
-            None => closed.overdue = true,
+            None => shutdown.timed_out = true,
         }
         self.tools.lock().clear();
         *self.state.lock() = State::Closed;
-        closed
+        shutdown
     }
 }
 
 impl BrokerBuilder {
-    /// What the module's manifest says it consumes, provides and requires. The names of what it emits and
-    /// calls are those that metrics tell apart. What it says of its tools is not looked at.
+    /// Applies the `consumes`, `provides` and `requires` entries of the module's manifest.
+    ///
+    /// The events in `emits` and the tools in `calls` get their own metric labels. The `tools`
+    /// entries are ignored.
     #[must_use]
     pub fn manifest(mut self, manifest: &ModuleManifest) -> Self {
         self.emits.clone_from(&manifest.emits);
@@ -236,86 +242,91 @@ impl BrokerBuilder {
         self.consumes(EventPattern::minimal_filters(&manifest.consumes))
     }
 
-    /// What the module consumes, as filters over `<module>.<event>`: [`Broker::subscribe`] takes
-    /// patterns that these cover and no others.
+    /// Sets the events that the module consumes, as filters over `<module>.<event>`.
+    /// [`Broker::subscribe`] only accepts patterns that these filters cover.
     #[must_use]
     pub fn consumes(mut self, filters: impl IntoIterator<Item = Filter>) -> Self {
         self.settings.consumes = filters.into_iter().collect();
         self
     }
 
-    /// How a failed event is tried again.
+    /// Sets the backoff between the attempts of a failed event.
     #[must_use]
     pub fn retry(mut self, policy: RetryPolicy) -> Self {
         self.settings.retry = policy;
         self
     }
 
-    /// How many events, and how many calls of each tool, are handled at a time. At least 1.
+    /// Sets the maximum number of concurrent handlers. The limit applies separately to events and
+    /// to each tool. Default: 16. Minimum: 1.
     #[must_use]
     pub fn concurrency(mut self, handlers: usize) -> Self {
         self.settings.concurrency = handlers.clamp(1, Semaphore::MAX_PERMITS);
         self
     }
 
-    /// How long `publish` goes on trying to bring an event to the broker. It returns a quarter of a
-    /// second after that at the latest, whatever the transport does.
+    /// Sets how long `publish` keeps retrying. It returns at most 250 ms after this timeout, even
+    /// if the transport hangs. Default: 10 s.
     #[must_use]
     pub fn publish_timeout(mut self, timeout: Duration) -> Self {
         self.settings.publish_timeout = timeout;
         self
     }
 
-    /// Where it is kept which events were handled. In memory unless told ([`MemoryHandled`]): "once" then
-    /// holds while the process lives. A store in a file, as `mesh-store` has it, carries it across a kill,
-    /// and marks an event whose handler was cut off by one
-    /// ([`interrupted`](crate::ReceivedEvent::interrupted)). Several brokers may share a store. It must
-    /// remember for [`RetryPolicy::SPAN`]. Where it fails or gives no answer in 10 s, the event is tried
-    /// again after the longest wait of the [`RetryPolicy`].
+    /// Sets the store that records handled events for deduplication. Several brokers may share a
+    /// store. Default: a [`MemoryDedupStore`], which is lost when the process exits.
+    ///
+    /// The file-backed store in `mesh-store` survives a crash, and also marks events whose handler
+    /// was [`interrupted`](crate::ReceivedEvent::interrupted).
+    ///
+    /// The store must retain entries for at least [`RetryPolicy::MAX_RETRY_WINDOW`]. If a store
+    /// call fails or takes more than 10 s, the event is retried after [`RetryPolicy::max_delay`].
     #[must_use]
-    pub fn handled(mut self, store: Arc<dyn HandledStore>) -> Self {
-        self.handled = Some(store);
+    pub fn dedup_store(mut self, store: Arc<dyn DedupStore>) -> Self {
+        self.dedup_store = Some(store);
         self
     }
 
-    /// What joins the trace of messages with a tracer's. Without one the SDK passes a trace on by itself.
+    /// Sets the [`Propagator`] that connects message trace contexts to a tracer. By default the SDK
+    /// propagates trace contexts itself.
     #[must_use]
     pub fn propagator(mut self, propagator: Arc<dyn Propagator>) -> Self {
         self.propagator = Some(propagator);
         self
     }
 
-    /// Makes ids from this seed, for tests that must repeat. From the operating system unless told.
+    /// Seeds the generator of event and span IDs, for reproducible tests. Default: a seed from the
+    /// operating system.
     #[must_use]
     pub fn seed(mut self, seed: u64) -> Self {
         self.seed = Some(seed);
         self
     }
 
-    /// The broker of a module, with all verbs. Nothing is sent before the first of them.
+    /// Builds a module's broker with the [`Full`] scope. This causes no network traffic.
     ///
     /// # Errors
-    /// [`BuildError`] where the connection is not a module's, or its transport lacks what a verb needs;
-    /// and where an event could be tried again after it was forgotten that it had been handled.
+    /// Returns a [`BuildError`] if the principal is not a module, the transport lacks a required
+    /// capability, the retry delay is too long, or the deduplication window is too short.
     pub fn build(self) -> Result<Broker, BuildError> {
-        self.build_only()
+        self.build_scoped()
     }
 
-    /// A broker with fewer verbs: for a person, who only asks, or over a transport that lacks what the
-    /// others need.
+    /// Builds a broker with the scope `S`. Use this for a person, who can only call tools, or for a
+    /// transport that does not support every operation.
     ///
     /// ```
     /// use mesh_core::identity::Principal;
     /// use mesh_core::manifest::Mesh;
-    /// use mesh_sdk::{Asking, Broker, RequestError};
+    /// use mesh_sdk::{Broker, RequestError, RequestOnly};
     /// use mesh_transport_mem::InMemoryMesh;
     ///
     /// # #[tokio::main(flavor = "current_thread")]
     /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// let mesh = InMemoryMesh::raise(Mesh::on_one_node(&"n1".parse()?, [])?).await?;
+    /// let mesh = InMemoryMesh::start(Mesh::on_one_node(&"n1".parse()?, [])?).await?;
     /// let alice = mesh.connect(Principal::Person { name: "alice".parse()? })?;
-    /// assert!(Broker::builder(alice.clone()).build().is_err()); // no module
-    /// let alice = Broker::builder(alice).build_only::<Asking>()?;
+    /// assert!(Broker::builder(alice.clone()).build().is_err()); // not a module
+    /// let alice = Broker::builder(alice).build_scoped::<RequestOnly>()?;
     /// let denied: Result<(), _> = alice.request(("vault", "open"), &()).await;
     /// assert!(matches!(denied, Err(RequestError::Denied(_))));
     /// # Ok(())
@@ -323,18 +334,19 @@ impl BrokerBuilder {
     /// ```
     ///
     /// # Errors
-    /// As [`build`](Self::build), for what is asked for.
-    pub fn build_only<S: Scope>(self) -> Result<Broker<S>, BuildError> {
-        let scope = S::of(&self.connection)?;
+    /// Fails like [`build`](Self::build), but only checks the requirements of `S`.
+    pub fn build_scoped<S: Scope>(self) -> Result<Broker<S>, BuildError> {
+        let scope = S::from_connection(&self.connection)?;
         let clock = Arc::clone(self.connection.clock());
-        let asked = self.settings.retry.longest;
-        if asked > RetryPolicy::LONGEST {
-            return Err(BuildError::RetryTooLong { asked, longest: RetryPolicy::LONGEST });
+        let requested = self.settings.retry.max_delay;
+        if requested > RetryPolicy::MAX_DELAY {
+            return Err(BuildError::RetryDelayTooLong { requested, max: RetryPolicy::MAX_DELAY });
         }
-        let handled = self.handled.unwrap_or_else(|| Arc::new(MemoryHandled::new(clock)));
-        let (window, needed) = (handled.window(), RetryPolicy::SPAN);
-        if window < needed {
-            return Err(BuildError::WindowTooShort { window, needed });
+        let dedup_store =
+            self.dedup_store.unwrap_or_else(|| Arc::new(MemoryDedupStore::new(clock)));
+        let (window, required) = (dedup_store.window(), RetryPolicy::MAX_RETRY_WINDOW);
+        if window < required {
+            return Err(BuildError::DedupWindowTooShort { window, required });
         }
         describe_metrics();
         let observer =
@@ -343,7 +355,7 @@ impl BrokerBuilder {
             connection: self.connection,
             settings: self.settings,
             observer: Arc::new(observer),
-            handled,
+            dedup_store,
             consumer: OnceCell::new(),
             tools: Mutex::default(),
             state: Mutex::new(State::Open(Vec::new())),

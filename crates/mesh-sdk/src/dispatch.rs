@@ -14,9 +14,9 @@ use futures_util::future::BoxFuture;
 use mesh_core::event::Event;
 use mesh_core::name::ConsumerName;
 use mesh_core::port::{
-    Capability, Clock, Delivery, DeliveryInfo, Operation, Reason, Verdict, limited,
+    AckKind, Capability, Clock, Delivery, DeliveryInfo, Operation, Reason, timeout,
 };
-use mesh_core::store::{Handled, HandledKey, HandledStore, StoreError};
+use mesh_core::store::{DedupKey, DedupStatus, DedupStore, StoreError};
 use mesh_core::subject::{Filter, Subject};
 use mesh_core::topology::{MeshSubject, Topology};
 use parking_lot::Mutex;
@@ -24,13 +24,13 @@ use tokio::sync::Notify;
 use tracing::field::Empty;
 
 use crate::broker::Inner;
+use crate::dedup::Cache;
 use crate::event::{HandlerError, ReceivedEvent};
-use crate::handled::Cache;
 use crate::keyed::{KeyedQueue, Ticket};
-use crate::observe::{self, Gauge, Labels, Observer, Origin, operation_span};
-use crate::retry::{DEFAULT_TIMEOUT, RetryPolicy, within};
-use crate::subscription::Subscription;
-use crate::worker::{Outcome, Slot, Stopped, Waiting};
+use crate::observe::{self, Gauge, HandlerContext, Labels, Observer, operation_span};
+use crate::retry::{DEFAULT_TIMEOUT, RetryPolicy, with_timeout};
+use crate::subscribe_options::SubscribeOptions;
+use crate::worker::{Outcome, ParkReason, Slot, Stopped};
 
 /// How long an event waits for a handler to be registered (protocol §3).
 const HANDLER_TIMEOUT: Duration = Duration::from_secs(30);
@@ -42,7 +42,7 @@ const MIN_PROGRESS_INTERVAL: Duration = Duration::from_millis(10);
 const MAX_REJECTIONS: usize = 10_000;
 /// How many distinct event names get a "no handler" warning. Publishers choose the names.
 const MAX_WARNINGS: usize = 100;
-const REQUEUE: Verdict = Verdict::Nak { delay: None };
+const REQUEUE: AckKind = AckKind::Nak { delay: None };
 
 pub(crate) type Callback =
     Box<dyn Fn(ReceivedEvent) -> BoxFuture<'static, Result<(), HandlerError>> + Send + Sync>;
@@ -51,7 +51,7 @@ pub(crate) type Callback =
 type OrderKey = (Filter, String);
 
 struct Handler {
-    subscription: Subscription,
+    options: SubscribeOptions,
     callback: Callback,
     labels: Labels,
     process_labels: Labels,
@@ -67,47 +67,47 @@ struct Match {
 /// Events that have arrived but not started, in arrival order. A handler registered in the
 /// meantime is added to their matches, so ordering also covers events that precede `subscribe`.
 #[derive(Default)]
-struct Pending {
-    events: BTreeMap<u64, (Arc<Decoded>, Vec<Match>)>,
-    next: u64,
+struct PendingEvents {
+    events: BTreeMap<u64, (Arc<DecodedEvent>, Vec<Match>)>,
+    next_sequence: u64,
 }
 
-struct Decoded {
+struct DecodedEvent {
     /// `<module>.<event>`
     name: Subject,
     event: ReceivedEvent,
 }
 
-/// The guard of an entry in [`Pending`].
-struct Arrival {
+/// The guard of an entry in [`PendingEvents`]. Dropping it removes the entry.
+struct PendingEvent {
     dispatcher: Arc<Dispatcher>,
-    number: u64,
-    decoded: Arc<Decoded>,
+    sequence: u64,
+    decoded: Arc<DecodedEvent>,
 }
 
-impl Arrival {
+impl PendingEvent {
     fn has_handler(&self) -> bool {
         let pending = self.dispatcher.pending.lock();
-        pending.events.get(&self.number).is_some_and(|(_, matches)| !matches.is_empty())
+        pending.events.get(&self.sequence).is_some_and(|(_, matches)| !matches.is_empty())
     }
 
     /// Removes the entry and returns its matches, unordered handlers first.
     fn take_matches(&self) -> Vec<Match> {
-        let entry = self.dispatcher.pending.lock().events.remove(&self.number);
+        let entry = self.dispatcher.pending.lock().events.remove(&self.sequence);
         let mut matches = entry.map(|(_, matches)| matches).unwrap_or_default();
         matches.sort_by_key(|matched| matched.ticket.is_some());
         matches
     }
 }
 
-impl Drop for Arrival {
+impl Drop for PendingEvent {
     fn drop(&mut self) {
         self.take_matches();
     }
 }
 
 /// The metric labels of one consumed pattern.
-struct Destination {
+struct DestinationLabels {
     labels: Labels,
     receive_labels: Labels,
 }
@@ -115,32 +115,32 @@ struct Destination {
 pub(crate) struct Dispatcher {
     consumer: ConsumerName,
     clock: Arc<dyn Clock>,
-    store: Arc<dyn HandledStore>,
+    store: Arc<dyn DedupStore>,
     retry: RetryPolicy,
     /// Whether the broker redelivers an event unless progress is reported.
-    claims_expire: bool,
+    has_ack_wait: bool,
     /// Whether the broker can delay a redelivery.
-    broker_delays: bool,
+    has_delayed_nak: bool,
 
     /// `None` after `close`. Never locked during user code, which may call `Broker::health`.
     handlers: Mutex<Option<Vec<Arc<Handler>>>>,
     /// Locked before `handlers`, and while key functions run, so tickets follow arrival order.
-    pending: Mutex<Pending>,
+    pending: Mutex<PendingEvents>,
     registered: Notify,
     order: KeyedQueue<OrderKey>,
     /// Keeps two copies of an event from running in the same handler concurrently.
-    running: KeyedQueue<HandledKey>,
+    running: KeyedQueue<DedupKey>,
     /// Keeps a handler that rejected an event from running when another handler retries it.
     rejections: Mutex<Cache<Reason>>,
     warned: Mutex<HashSet<String>>,
 
     observer: Arc<Observer>,
     pub(crate) labels: Labels,
-    destinations: Vec<(Filter, Destination)>,
-    other_destination: Destination,
+    destinations: Vec<(Filter, DestinationLabels)>,
+    other_destination: DestinationLabels,
     in_flight: Gauge,
-    pub(crate) unhandled: Gauge,
-    pub(crate) held_back: Gauge,
+    pub(crate) awaiting_handler: Gauge,
+    pub(crate) ordering_blocked: Gauge,
 }
 
 impl Dispatcher {
@@ -150,16 +150,16 @@ impl Dispatcher {
         let labels = broker.observer.labels.consumer(&consumer);
         let destination = |pattern: &str| {
             let labels = labels.destination(Topology::events(pattern));
-            Destination { receive_labels: labels.operation("subscribe", "receive"), labels }
+            DestinationLabels { receive_labels: labels.operation("subscribe", "receive"), labels }
         };
         let consumes = broker.settings.consumes.iter();
         Self {
             consumer,
             clock: Arc::clone(clock),
-            store: Arc::clone(&broker.handled),
+            store: Arc::clone(&broker.dedup_store),
             retry: broker.settings.retry,
-            claims_expire: capabilities.has(Capability::ClaimTimeout),
-            broker_delays: capabilities.has(Capability::DelayedNak),
+            has_ack_wait: capabilities.has(Capability::AckWait),
+            has_delayed_nak: capabilities.has(Capability::DelayedNak),
             handlers: Mutex::new(Some(Vec::new())),
             pending: Mutex::default(),
             registered: Notify::new(),
@@ -168,35 +168,37 @@ impl Dispatcher {
             rejections: Mutex::new(Cache::new(
                 Arc::clone(clock),
                 MAX_REJECTIONS,
-                RetryPolicy::SPAN,
+                RetryPolicy::MAX_RETRY_WINDOW,
             )),
             warned: Mutex::default(),
             observer: Arc::clone(&broker.observer),
-            destinations: consumes.map(|to| (to.clone(), destination(to.as_str()))).collect(),
+            destinations: consumes
+                .map(|filter| (filter.clone(), destination(filter.as_str())))
+                .collect(),
             other_destination: destination(">"),
             in_flight: Gauge::new(observe::EVENTS_IN_FLIGHT, &labels),
-            unhandled: Gauge::new(observe::UNHANDLED, &labels),
-            held_back: Gauge::new(observe::HELD_BACK, &labels),
+            awaiting_handler: Gauge::new(observe::AWAITING_HANDLER, &labels),
+            ordering_blocked: Gauge::new(observe::ORDERING_BLOCKED, &labels),
             labels,
         }
     }
 
     /// Adds a handler, replacing any with the same pattern. Returns `false` after `close`.
-    pub(crate) fn register(&self, subscription: Subscription, callback: Callback) -> bool {
-        let pattern = subscription.pattern.clone();
+    pub(crate) fn register(&self, options: SubscribeOptions, callback: Callback) -> bool {
+        let pattern = options.pattern.clone();
         let labels = self.labels.destination(Topology::events(&pattern));
         let process_labels = labels.operation("process", "process");
-        let handler = Arc::new(Handler { subscription, callback, labels, process_labels });
+        let handler = Arc::new(Handler { options, callback, labels, process_labels });
         let mut pending = self.pending.lock();
         match &mut *self.handlers.lock() {
             Some(handlers) => {
-                handlers.retain(|other| other.subscription.pattern != pattern);
+                handlers.retain(|other| other.options.pattern != pattern);
                 handlers.push(Arc::clone(&handler));
             }
             None => return false,
         }
         for (decoded, matches) in pending.events.values_mut() {
-            matches.retain(|other| other.handler.subscription.pattern != pattern);
+            matches.retain(|other| other.handler.options.pattern != pattern);
             matches.extend(self.try_match(&handler, decoded));
         }
         self.registered.notify_waiters();
@@ -205,7 +207,7 @@ impl Dispatcher {
 
     pub(crate) fn patterns(&self) -> Vec<Filter> {
         let handlers = self.handlers.lock();
-        handlers.iter().flatten().map(|handler| handler.subscription.pattern.clone()).collect()
+        handlers.iter().flatten().map(|handler| handler.options.pattern.clone()).collect()
     }
 
     /// Drops the handlers, which may hold clones of the broker.
@@ -220,31 +222,31 @@ impl Dispatcher {
         delivery: Delivery,
         slot: Slot,
     ) -> impl Future<Output = Outcome> + Send + use<> {
-        let arrival = decode(&delivery).map(|decoded| self.enqueue(Arc::new(decoded)));
-        if let Err(reason) = &arrival {
+        let queued = decode(&delivery).map(|decoded| self.enqueue(Arc::new(decoded)));
+        if let Err(reason) = &queued {
             tracing::warn!(subject = %delivery.message().subject(), %reason, "invalid event");
         }
         let dispatcher = Arc::clone(self);
-        async move { dispatcher.process(delivery, arrival, slot).await }
+        async move { dispatcher.process(delivery, queued, slot).await }
     }
 
-    fn enqueue(self: &Arc<Self>, decoded: Arc<Decoded>) -> Arrival {
+    fn enqueue(self: &Arc<Self>, decoded: Arc<DecodedEvent>) -> PendingEvent {
         let mut pending = self.pending.lock();
         let handlers = self.handlers.lock().clone().unwrap_or_default();
         let matches = handlers.iter().filter_map(|handler| self.try_match(handler, &decoded));
-        let number = pending.next;
-        pending.next += 1;
-        pending.events.insert(number, (Arc::clone(&decoded), matches.collect()));
-        Arrival { dispatcher: Arc::clone(self), number, decoded }
+        let sequence = pending.next_sequence;
+        pending.next_sequence += 1;
+        pending.events.insert(sequence, (Arc::clone(&decoded), matches.collect()));
+        PendingEvent { dispatcher: Arc::clone(self), sequence, decoded }
     }
 
-    fn try_match(&self, handler: &Arc<Handler>, decoded: &Decoded) -> Option<Match> {
-        let Subscription { pattern, order } = &handler.subscription;
+    fn try_match(&self, handler: &Arc<Handler>, decoded: &DecodedEvent) -> Option<Match> {
+        let SubscribeOptions { pattern, key_fn: order } = &handler.options;
         if !pattern.matches(&decoded.name) {
             return None;
         }
-        let ticket = order.as_ref().map(|key_of| {
-            catch_unwind(AssertUnwindSafe(|| key_of(&decoded.event)))
+        let ticket = order.as_ref().map(|key_fn| {
+            catch_unwind(AssertUnwindSafe(|| key_fn(&decoded.event)))
                 .map(|key| self.order.join((pattern.clone(), key)))
                 .map_err(|_| HandlerError::reject("the ordering key function panicked"))
         });
@@ -254,15 +256,15 @@ impl Dispatcher {
     async fn process(
         &self,
         delivery: Delivery,
-        arrival: Result<Arrival, Reason>,
+        queued: Result<PendingEvent, Reason>,
         slot: Slot,
     ) -> Outcome {
         let _in_flight = self.in_flight.enter();
         let info = *delivery.info();
         let destination = self.destinations.iter().find(|(pattern, _)| {
-            arrival.as_ref().is_ok_and(|arrival| pattern.matches(&arrival.decoded.name))
+            queued.as_ref().is_ok_and(|queued| pattern.matches(&queued.decoded.name))
         });
-        let Destination { labels, receive_labels } =
+        let DestinationLabels { labels, receive_labels } =
             destination.map_or(&self.other_destination, |(_, destination)| destination);
         receive_labels.increment(observe::CONSUMED);
         if info.attempt > 1 {
@@ -271,13 +273,13 @@ impl Dispatcher {
         // A requeued event keeps its tickets until it is settled, so its key is requeued in order.
         let mut matches = Vec::new();
         let work = async {
-            let verdict = match &arrival {
-                Ok(arrival) => self.decide(arrival, &mut matches, info, labels, &slot).await,
-                Err(reason) => Ok(Verdict::Terminate(reason.clone())),
+            let ack = match &queued {
+                Ok(queued) => self.run_handlers(queued, &mut matches, info, labels, &slot).await,
+                Err(reason) => Ok(AckKind::Terminate(reason.clone())),
             };
-            if let Ok(verdict) = verdict {
+            if let Ok(ack) = ack {
                 matches.clear();
-                return self.conclude(verdict, labels, &slot).await;
+                return self.apply_nak_delay(ack, labels, &slot).await;
             }
             for matched in &matches {
                 if let Some(Ok(ticket)) = &matched.ticket {
@@ -286,34 +288,44 @@ impl Dispatcher {
             }
             (REQUEUE, Outcome::Released)
         };
-        let (verdict, outcome) = tokio::select! {
+        let (ack, outcome) = tokio::select! {
             biased;
             result = work => result,
-            never = self.report_progress(&delivery), if self.claims_expire => match never {},
+            never = self.report_progress(&delivery), if self.has_ack_wait => match never {},
         };
-        let settle = delivery.settle(verdict);
-        if let Err(error) = within(&*self.clock, DEFAULT_TIMEOUT, Operation::Settle, settle).await {
+        let settle = delivery.settle(ack);
+        if let Err(error) =
+            with_timeout(&*self.clock, DEFAULT_TIMEOUT, Operation::Settle, settle).await
+        {
             tracing::warn!(%error, "failed to settle a delivery; it will be redelivered");
         }
         outcome
     }
 
-    /// Counts the verdict, and waits out its delay if the broker cannot (protocol §7).
-    async fn conclude(&self, verdict: Verdict, labels: &Labels, slot: &Slot) -> (Verdict, Outcome) {
-        match &verdict {
-            Verdict::Terminate(reason) => {
-                labels.with("mesh.reason", reason.kind().as_str()).increment(observe::GIVEN_UP);
+    /// Records metrics for `ack`, and waits out a nak delay locally if the broker cannot (protocol
+    /// §7).
+    async fn apply_nak_delay(
+        &self,
+        ack: AckKind,
+        labels: &Labels,
+        slot: &Slot,
+    ) -> (AckKind, Outcome) {
+        match &ack {
+            AckKind::Terminate(reason) => {
+                labels
+                    .with("mesh.reason", reason.kind().as_str())
+                    .increment(observe::DEAD_LETTERED);
             }
-            Verdict::Nak { delay: Some(delay) } => {
+            AckKind::Nak { delay: Some(delay) } => {
                 labels.increment(observe::RETRIES);
-                if !self.broker_delays {
-                    let waited = slot.park(Waiting::Retry, self.clock.sleep(*delay)).await;
+                if !self.has_delayed_nak {
+                    let waited = slot.park(ParkReason::Retry, self.clock.sleep(*delay)).await;
                     return (REQUEUE, waited.map_or(Outcome::Released, |()| Outcome::Finished));
                 }
             }
-            Verdict::Ack | Verdict::Nak { delay: None } => {}
+            AckKind::Ack | AckKind::Nak { delay: None } => {}
         }
-        (verdict, Outcome::Finished)
+        (ack, Outcome::Finished)
     }
 
     async fn report_progress(&self, delivery: &Delivery) -> Infallible {
@@ -322,34 +334,36 @@ impl Dispatcher {
         loop {
             self.clock.sleep(interval).await;
             let report = delivery.progress();
-            if let Err(error) = within(&*self.clock, interval, Operation::Progress, report).await {
+            if let Err(error) =
+                with_timeout(&*self.clock, interval, Operation::Progress, report).await
+            {
                 tracing::debug!(%error, "failed to report progress");
             }
         }
     }
 
     /// Waits for a handler, moves the event's matches into `matches`, and runs them.
-    async fn decide(
+    async fn run_handlers(
         &self,
-        arrival: &Arrival,
+        queued: &PendingEvent,
         matches: &mut Vec<Match>,
         info: DeliveryInfo,
         labels: &Labels,
         slot: &Slot,
-    ) -> Result<Verdict, Stopped> {
-        let found = self.wait_for_handler(arrival, slot).await;
+    ) -> Result<AckKind, Stopped> {
+        let found = self.wait_for_handler(queued, slot).await;
         if matches!(found, Ok(false)) {
-            return Ok(self.no_handler(&arrival.decoded.name, info));
+            return Ok(self.on_missing_handler(&queued.decoded.name, info));
         }
-        *matches = arrival.take_matches();
+        *matches = queued.take_matches();
         found?;
 
-        let event = &arrival.decoded.event;
+        let event = &queued.decoded.event;
         let (mut succeeded, mut failed, mut stopped) = (Vec::new(), Vec::new(), false);
         for Match { handler, ticket } in matches.iter() {
-            let key = HandledKey {
+            let key = DedupKey {
                 consumer: self.consumer.clone(),
-                handler: handler.subscription.pattern.clone(),
+                handler: handler.options.pattern.clone(),
                 module: event.module.clone(),
                 event: event.event.id().clone(),
             };
@@ -370,16 +384,17 @@ impl Dispatcher {
         }
 
         let errors = || failed.iter().map(|(_, error)| error);
-        let verdict = match errors().find(|error| error.is_retry()).or_else(|| errors().next()) {
+        let ack = match errors().find(|error| error.is_retry()).or_else(|| errors().next()) {
             _ if stopped => REQUEUE,
-            None => Verdict::Ack,
+            None => AckKind::Ack,
             Some(error) if error.is_retry() && !info.is_last_attempt() => {
-                Verdict::Nak { delay: Some(self.retry_delay(error, info.attempt)) }
+                AckKind::Nak { delay: Some(self.retry_delay(error, info.attempt)) }
             }
-            Some(error) => Verdict::Terminate(Reason::new(error.to_string())),
+            Some(error) => AckKind::Terminate(Reason::new(error.to_string())),
         };
-        // Refresh the entries that the next attempt needs: another handler may have run for long.
-        let redelivered = matches!(verdict, Verdict::Nak { .. });
+        // Refresh the entries that the next attempt needs, because a slow handler may have brought
+        // them close to expiry.
+        let redelivered = matches!(ack, AckKind::Nak { .. });
         for (key, error) in failed {
             if redelivered && !error.is_retry() {
                 self.rejections.lock().insert(key, Reason::new(error.to_string()));
@@ -388,49 +403,49 @@ impl Dispatcher {
             }
         }
         if !redelivered {
-            return Ok(verdict);
+            return Ok(ack);
         }
         for key in succeeded {
             if let Err(error) = self.call_store(self.store.record(key)).await {
                 tracing::warn!(consumer = %self.consumer, %error, "an event may be handled twice");
             }
         }
-        if stopped { Err(Stopped) } else { Ok(verdict) }
+        if stopped { Err(Stopped) } else { Ok(ack) }
     }
 
     /// Returns whether a matching handler was registered within [`HANDLER_TIMEOUT`].
-    async fn wait_for_handler(&self, arrival: &Arrival, slot: &Slot) -> Result<bool, Stopped> {
-        if arrival.has_handler() {
+    async fn wait_for_handler(&self, queued: &PendingEvent, slot: &Slot) -> Result<bool, Stopped> {
+        if queued.has_handler() {
             return Ok(true);
         }
         let registered = async {
-            let _unhandled = self.unhandled.enter();
+            let _awaiting_handler = self.awaiting_handler.enter();
             loop {
                 let registered = self.registered.notified();
-                if arrival.has_handler() {
+                if queued.has_handler() {
                     return;
                 }
                 registered.await;
             }
         };
-        let registered = limited(&*self.clock, HANDLER_TIMEOUT, registered);
-        if slot.park(Waiting::Handler, registered).await?.is_none() {
+        let registered = timeout(&*self.clock, HANDLER_TIMEOUT, registered);
+        if slot.park(ParkReason::Handler, registered).await?.is_none() {
             return Ok(false);
         }
         slot.resume().await.map(|()| true)
     }
 
     /// Requeues with backoff, so that the event does not crowd out those that have a handler.
-    fn no_handler(&self, name: &Subject, info: DeliveryInfo) -> Verdict {
+    fn on_missing_handler(&self, name: &Subject, info: DeliveryInfo) -> AckKind {
         let mut warned = self.warned.lock();
         if warned.len() < MAX_WARNINGS && warned.insert(name.to_string()) {
             tracing::warn!(consumer = %self.consumer, "no handler for {name}: each event is held \
                 for {HANDLER_TIMEOUT:?}, requeued, and dead-lettered after its last attempt");
         }
         if info.is_last_attempt() {
-            return Verdict::Terminate(Reason::new(format!("no handler for {name}")));
+            return AckKind::Terminate(Reason::new(format!("no handler for {name}")));
         }
-        Verdict::Nak { delay: Some(self.retry.after(info.attempt)) }
+        AckKind::Nak { delay: Some(self.retry.delay_after(info.attempt)) }
     }
 
     /// Calls `run` once the ticket is first. Retries happen here, because after a nak the broker
@@ -444,7 +459,7 @@ impl Dispatcher {
         slot: &Slot,
     ) -> Result<Result<(), HandlerError>, Stopped> {
         if !ticket.is_first() {
-            let _held_back = self.held_back.enter();
+            let _ordering_blocked = self.ordering_blocked.enter();
             slot.suspend(ticket.wait()).await?;
         }
         let mut attempt = info.attempt;
@@ -467,26 +482,26 @@ impl Dispatcher {
     async fn run(
         &self,
         handler: &Handler,
-        key: &HandledKey,
+        key: &DedupKey,
         mut event: ReceivedEvent,
     ) -> Result<(), HandlerError> {
         let _running = self.running.lock(key.clone()).await;
         if event.attempt <= 1 {
-            // This may be a replayed dead letter, which deserves a new run.
+            // A first attempt may be a replayed dead letter, which must run again.
             self.rejections.lock().remove(key);
         } else if let Some(reason) = self.rejections.lock().get(key) {
             return Err(HandlerError::reject(reason.as_str()));
         }
         match self.call_store(self.store.begin(key)).await? {
-            Handled::Yes => {
+            DedupStatus::Processed => {
                 handler.labels.increment(observe::DUPLICATES);
                 return Ok(());
             }
-            Handled::No => {}
-            Handled::Interrupted => {
+            DedupStatus::New => {}
+            DedupStatus::Interrupted => {
                 event.interrupted = true;
                 self.observer.interrupted_events.fetch_add(1, Ordering::Relaxed);
-                let HandledKey { consumer, handler, module, event } = key;
+                let DedupKey { consumer, handler, module, event } = key;
                 tracing::warn!(%consumer, %handler, %module, %event, "rerunning an interrupted handler");
             }
         }
@@ -518,7 +533,7 @@ impl Dispatcher {
             otel.name = format_args!("process {}", Topology::events(format_args!("{module}.{name}"))),
             messaging.operation.type = "process",
             messaging.destination.name = %Topology::events(format_args!("{module}.{name}")),
-            messaging.destination.template = %Topology::events(&handler.subscription.pattern),
+            messaging.destination.template = %Topology::events(&handler.options.pattern),
             messaging.consumer.group.name = %self.consumer,
             messaging.message.id = %event.id(),
             messaging.message.body.size = event.data().as_bytes().len(),
@@ -526,7 +541,8 @@ impl Dispatcher {
             trace_id = Empty,
             span_id = Empty,
         );
-        let origin = Origin { cause: Some(event.id().clone()), trace: event.trace().clone() };
+        let origin =
+            HandlerContext { cause: Some(event.id().clone()), trace: event.trace().clone() };
         let call = async move { (handler.callback)(received).await };
         self.observer.process(span, &handler.process_labels, origin, call).await
     }
@@ -536,25 +552,25 @@ impl Dispatcher {
         &self,
         call: impl Future<Output = Result<T, StoreError>> + Send,
     ) -> Result<T, HandlerError> {
-        let message = match limited(&*self.clock, STORE_TIMEOUT, call).await {
+        let message = match timeout(&*self.clock, STORE_TIMEOUT, call).await {
             Some(Ok(value)) => return Ok(value),
             Some(Err(error)) => error.to_string(),
-            None => "the store of handled events timed out".to_owned(),
+            None => "the deduplication store timed out".to_owned(),
         };
-        Err(HandlerError::retry_after(message, self.retry.longest))
+        Err(HandlerError::retry_after(message, self.retry.max_delay))
     }
 
     fn retry_delay(&self, error: &HandlerError, attempt: u32) -> Duration {
-        let delay = error.wait().unwrap_or_else(|| self.retry.after(attempt));
-        if delay > RetryPolicy::LONGEST {
+        let delay = error.delay().unwrap_or_else(|| self.retry.delay_after(attempt));
+        if delay > RetryPolicy::MAX_DELAY {
             tracing::warn!(consumer = %self.consumer, ?delay, "retry delay capped at the maximum");
         }
-        delay.min(RetryPolicy::LONGEST)
+        delay.min(RetryPolicy::MAX_DELAY)
     }
 }
 
 /// Decodes the event in a delivery and verifies its source.
-fn decode(delivery: &Delivery) -> Result<Decoded, Reason> {
+fn decode(delivery: &Delivery) -> Result<DecodedEvent, Reason> {
     let message = delivery.message();
     let undecodable = |error: &dyn std::fmt::Display| Reason::undecodable(error.to_string());
     let (module, name, replayed) = match MeshSubject::parse(message.subject()) {
@@ -567,7 +583,7 @@ fn decode(delivery: &Delivery) -> Result<Decoded, Reason> {
         .map_err(|error| undecodable(&error))?;
     event.verify_source(&module).map_err(|error| Reason::unverifiable(error.to_string()))?;
     let attempt = delivery.info().attempt;
-    Ok(Decoded {
+    Ok(DecodedEvent {
         name: Subject::new(format!("{module}.{name}")).map_err(|error| undecodable(&error))?,
         event: ReceivedEvent { module, name, event, attempt, replayed, interrupted: false },
     })

@@ -2,176 +2,178 @@ use std::convert::Infallible;
 use std::time::Duration;
 
 use mesh_core::identity::Principal;
-use mesh_core::json::{EmitError, JsonError};
+use mesh_core::json::{JsonError, SerializeError};
 use mesh_core::message::{HeaderError, PublishIdError};
 use mesh_core::name::{NameError, ToolName};
 use mesh_core::port::{Capability, ErrorKind, TransportError};
 use mesh_core::subject::{Filter, SubjectError};
 use mesh_core::tool::ToolFailure;
 
-use crate::scope::asks;
+use crate::scope::can_request;
 
-/// Why a broker was not built: the connection does not have what it was to be built for, or its settings
-/// don't fit together.
+/// An error returned when building a [`Broker`](crate::Broker).
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum BuildError {
-    /// Only a module has events and tools of its own.
-    #[error("{principal} is not a module, and only a module has events and tools{}", hint(.principal))]
+    /// The scope includes events or serving tools, but the principal is not a module.
+    #[error("{principal} is not a module and cannot use events or serve tools{}", scope_hint(.principal))]
     NotAModule {
-        /// Who connects.
+        /// The principal of the connection.
         principal: Principal,
     },
-    /// Nobody of this kind has an account that may call a tool.
-    #[error("{principal} may call no tools: modules, people and the controller do")]
-    AsksNobody {
-        /// Who connects.
+    /// This kind of principal is not allowed to call tools.
+    #[error("{principal} cannot call tools; only modules, people and the controller can")]
+    RequestsNotAllowed {
+        /// The principal of the connection.
         principal: Principal,
     },
-    /// The transport does not have what a verb is built on.
-    #[error("the connection lacks {capability:?}: build_only leaves out the verbs that need it")]
-    Lacking {
-        /// What it would have to have.
+    /// The transport lacks a capability that the scope requires.
+    #[error(
+        "the transport does not support {capability:?}; use build_scoped with a narrower scope"
+    )]
+    MissingCapability {
+        /// The missing capability.
         capability: Capability,
     },
-    /// The retry policy waits longer than [`RetryPolicy::LONGEST`](crate::RetryPolicy::LONGEST).
-    #[error(
-        "the retry policy waits up to {asked:?} before another try, and {longest:?} is the longest"
-    )]
-    RetryTooLong {
-        /// The policy's longest wait.
-        asked: Duration,
-        /// The longest that may be asked for.
-        longest: Duration,
+    /// The retry policy's `max_delay` exceeds
+    /// [`RetryPolicy::MAX_DELAY`](crate::RetryPolicy::MAX_DELAY).
+    #[error("the retry policy's max_delay of {requested:?} exceeds the limit of {max:?}")]
+    RetryDelayTooLong {
+        /// The policy's `max_delay`.
+        requested: Duration,
+        /// The upper limit.
+        max: Duration,
     },
-    /// The store of what was handled forgets before the tries of an event are over, so an event could
-    /// be handled again.
-    #[error(
-        "handled events are remembered for {window:?}, and the tries of one can take {needed:?}"
-    )]
-    WindowTooShort {
-        /// How long the store remembers.
+    /// The deduplication store expires entries before all attempts of an event are over, so an
+    /// event could be handled twice.
+    #[error("the deduplication window of {window:?} is shorter than the required {required:?}")]
+    DedupWindowTooShort {
+        /// The store's retention time.
         window: Duration,
-        /// [`RetryPolicy::SPAN`](crate::RetryPolicy::SPAN).
-        needed: Duration,
+        /// The minimum, [`RetryPolicy::MAX_RETRY_WINDOW`](crate::RetryPolicy::MAX_RETRY_WINDOW).
+        required: Duration,
     },
 }
 
-fn hint(principal: &Principal) -> &'static str {
-    if asks(principal) { "; build_only::<Asking>() builds a broker that asks" } else { "" }
+fn scope_hint(principal: &Principal) -> &'static str {
+    if can_request(principal) { "; use build_scoped::<RequestOnly>() to call tools" } else { "" }
 }
 
-/// Why an event was not published. It is not on the broker, unless the kind of the transport's
-/// error is `TimedOut` or `Disconnected`: then that can't be known.
+/// An error returned by [`Broker::publish`](crate::Broker::publish).
+///
+/// After a transport error of kind `TimedOut` or `Disconnected`, the event may have been stored.
+/// After any other error it was not.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum PublishError {
-    /// The event's name is none.
+    /// The event name is invalid.
     #[error(transparent)]
     Name(#[from] NameError),
-    /// Module and event are too long together.
+    /// The module and event names form a subject that is too long.
     #[error(transparent)]
     Subject(#[from] SubjectError),
-    /// The data can't be written as JSON.
-    #[error("data: {0}")]
-    Data(#[from] EmitError),
-    /// A header can't be sent.
+    /// The data cannot be serialized as JSON.
+    #[error("cannot serialize the event data: {0}")]
+    Data(#[from] SerializeError),
+    /// A header name or value is invalid.
     #[error(transparent)]
     Header(#[from] HeaderError),
-    /// The id is too long for the broker.
+    /// The message ID is too long for the broker.
     #[error(transparent)]
     Id(#[from] PublishIdError),
-    /// The broker had this id on the first attempt: somebody else used it, or it is not random.
-    #[error("the broker already had an event of the id {id}, which was made just now")]
-    IdTaken {
-        /// The id.
+    /// The broker reported the first attempt as a duplicate. Another publisher used the same ID, or
+    /// the ID generator was given a fixed seed.
+    #[error("the broker already has an event with the newly generated ID {id}")]
+    DuplicateId {
+        /// The duplicate ID.
         id: String,
     },
-    /// The transport refused or failed: `Denied`, `TooLarge`, `Full`, `TimedOut`, …
+    /// The transport failed, for example with `Denied`, `TooLarge`, `Full` or `TimedOut`.
     #[error(transparent)]
     Transport(#[from] TransportError),
 }
 
-/// Why a subscription was not made.
+/// An error returned by [`Broker::subscribe`](crate::Broker::subscribe).
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum SubscribeError {
-    /// The pattern is none.
+    /// The pattern is not a valid subject filter.
     #[error(transparent)]
     Pattern(#[from] SubjectError),
     /// The manifest's `consumes` does not cover the pattern.
-    #[error("{pattern} is not covered by what the manifest consumes")]
+    #[error("cannot subscribe to {pattern}: add it to `consumes` in the manifest")]
     NotConsumed {
-        /// The pattern asked for.
+        /// The requested pattern.
         pattern: Filter,
     },
-    /// The transport refused or failed; `NotFound`: the controller made no consumer.
+    /// The transport failed. `NotFound` means that the module's consumer has not been created.
     #[error(transparent)]
     Transport(#[from] TransportError),
 }
 
-/// Why a tool is not served.
+/// An error returned by [`Broker::handle`](crate::Broker::handle).
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum HandleError {
-    /// This broker serves it already, with another handler.
-    #[error("{tool} is served by this broker already")]
+    /// This broker already has a handler for the tool.
+    #[error("this broker already serves the tool {tool}")]
     AlreadyServed {
-        /// The tool.
+        /// The name of the tool.
         tool: ToolName,
     },
-    /// The tool's name is none.
+    /// The tool name is invalid.
     #[error(transparent)]
     Name(#[from] NameError),
-    /// Module and tool are too long together.
+    /// The module and tool names form a subject that is too long.
     #[error(transparent)]
     Subject(#[from] SubjectError),
-    /// The transport refused or failed.
+    /// The transport failed.
     #[error(transparent)]
     Transport(#[from] TransportError),
 }
 
-/// Why a question has no answer. Five concern the tool: [`Denied`](Self::Denied),
-/// [`Unavailable`](Self::Unavailable), [`TimedOut`](Self::TimedOut), [`TooLarge`](Self::TooLarge) and
-/// [`Tool`](Self::Tool). The others mean a wrong call, an answer that is not what was asked for, or a
-/// lost connection.
+/// An error returned by [`Broker::request`](crate::Broker::request).
+///
+/// Callers should expect [`Denied`](Self::Denied), [`Unavailable`](Self::Unavailable),
+/// [`TimedOut`](Self::TimedOut), [`TooLarge`](Self::TooLarge) and [`Tool`](Self::Tool). The other
+/// variants indicate an invalid request, an invalid reply or a lost connection.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum RequestError {
-    /// The account may not ask this.
+    /// The caller has no permission to call the tool.
     #[error("denied: {0}")]
     Denied(#[source] TransportError),
-    /// Nobody serves the tool now.
+    /// No process is serving the tool.
     #[error("unavailable: {0}")]
     Unavailable(#[source] TransportError),
-    /// No answer within the time given; the tool may have run.
+    /// No reply arrived before the timeout. The tool may have run.
     #[error("timed out: {0}")]
     TimedOut(#[source] TransportError),
-    /// The question exceeds the broker's limit.
+    /// The request exceeds the broker's maximum payload size.
     #[error("too large: {0}")]
     TooLarge(#[source] TransportError),
-    /// The tool was reached and failed.
+    /// The tool replied with a failure.
     #[error("tool failed: {0}")]
     Tool(ToolFailure),
-    /// A name is none.
+    /// The module or tool name is invalid.
     #[error(transparent)]
     Name(#[from] NameError),
-    /// Module and tool are too long together.
+    /// The module and tool names form a subject that is too long.
     #[error(transparent)]
     Subject(#[from] SubjectError),
-    /// The question can't be written as JSON.
-    #[error("input: {0}")]
-    Input(#[source] EmitError),
-    /// The answer is not JSON.
-    #[error("output: {0}")]
+    /// The input cannot be serialized as JSON.
+    #[error("cannot serialize the input: {0}")]
+    Input(#[source] SerializeError),
+    /// The reply is not valid JSON.
+    #[error("invalid reply: {0}")]
     Output(#[source] JsonError),
-    /// The answer is not of the type asked for.
-    #[error("output: {0}")]
-    OutputShape(#[source] serde_json::Error),
-    /// A header can't be sent.
+    /// The reply cannot be deserialized as the requested type.
+    #[error("cannot deserialize the reply: {0}")]
+    OutputType(#[source] serde_json::Error),
+    /// A header name or value is invalid.
     #[error(transparent)]
     Header(#[from] HeaderError),
-    /// Any other failure of the transport.
+    /// Any other transport error.
     #[error(transparent)]
     Transport(TransportError),
 }
@@ -189,10 +191,10 @@ impl From<TransportError> for RequestError {
 }
 
 impl PublishError {
-    /// For metrics and spans: the kind, as OpenTelemetry's `error.type` has it.
+    /// Returns the value of the OpenTelemetry `error.type` attribute.
     pub(crate) fn kind(&self) -> &'static str {
         match self {
-            Self::IdTaken { .. } => "id_taken",
+            Self::DuplicateId { .. } => "duplicate_id",
             Self::Transport(error) => error.kind().as_str(),
             _ => ErrorKind::Invalid.as_str(),
         }
@@ -200,7 +202,7 @@ impl PublishError {
 }
 
 impl SubscribeError {
-    /// For spans: the kind, as OpenTelemetry's `error.type` has it.
+    /// Returns the value of the OpenTelemetry `error.type` attribute.
     pub(crate) fn kind(&self) -> &'static str {
         match self {
             Self::Transport(error) => error.kind().as_str(),
@@ -210,7 +212,7 @@ impl SubscribeError {
 }
 
 impl RequestError {
-    /// For metrics and spans: the kind, as OpenTelemetry's `error.type` has it.
+    /// Returns the value of the OpenTelemetry `error.type` attribute.
     pub(crate) fn kind(&self) -> &'static str {
         match self {
             Self::Denied(error)
@@ -219,14 +221,15 @@ impl RequestError {
             | Self::TooLarge(error)
             | Self::Transport(error) => error.kind().as_str(),
             Self::Tool(_) => "tool_failed",
-            Self::Output(_) | Self::OutputShape(_) => "bad_answer",
+            Self::Output(_) | Self::OutputType(_) => "invalid_reply",
             _ => ErrorKind::Invalid.as_str(),
         }
     }
 }
 
-/// So that a verb takes a ready value where it takes text.
-macro_rules! never {
+/// Implements `From<Infallible>`, so that `TryInto` parameters accept parsed values as well as
+/// strings.
+macro_rules! impl_from_infallible {
     ($($error:ty),*) => {
         $(impl From<Infallible> for $error {
             fn from(never: Infallible) -> Self {
@@ -235,4 +238,4 @@ macro_rules! never {
         })*
     };
 }
-never!(PublishError, SubscribeError, HandleError, RequestError);
+impl_from_infallible!(PublishError, SubscribeError, HandleError, RequestError);

@@ -5,85 +5,90 @@ use mesh_core::event::Event;
 use mesh_core::name::{EventName, ModuleName};
 use serde::de::DeserializeOwned;
 
-/// An event in the hands of a handler.
+/// An event passed to a handler.
 #[derive(Debug, Clone)]
 #[non_exhaustive]
 pub struct ReceivedEvent {
-    /// The module that emitted it, as the broker enforced it.
+    /// The module that emitted the event. The broker's permissions guarantee this value.
     pub module: ModuleName,
-    /// What happened.
+    /// The name of the event.
     pub name: EventName,
-    /// Id, time, causation, data.
+    /// The event's ID, timestamp, causation and data.
     pub event: Event,
-    /// Which try this is, from 1.
+    /// The attempt number, starting at 1.
     pub attempt: u32,
-    /// Whether it was a dead letter and has been sent back.
+    /// Whether the event is a replayed dead letter.
     pub replayed: bool,
-    /// Whether this handler was begun with this event before and nobody knows how far it came: the process
-    /// was killed, or the broker closed ([`Handled::Interrupted`](mesh_core::store::Handled::Interrupted)).
-    /// Only a store that outlives the process can tell; with another it is false.
+    /// Whether an earlier run of this handler for this event started but did not finish, because
+    /// the process was killed or the broker was closed. That run may have had side effects.
+    ///
+    /// This is always `false` unless the broker uses a durable [deduplication
+    /// store](crate::BrokerBuilder::dedup_store).
     pub interrupted: bool,
 }
 
 impl ReceivedEvent {
-    /// The data as a `T`.
+    /// Deserializes the event data.
     ///
     /// # Errors
-    /// A [`HandlerError`] that rejects: another try would not change the data.
+    /// Returns a [rejection](HandlerError::reject), because a retry would see the same data.
     pub fn decode<T: DeserializeOwned>(&self) -> Result<T, HandlerError> {
         self.event.data().decode().map_err(|error| HandlerError::reject(format!("data: {error}")))
     }
 }
 
-/// Why a handler did not handle an event, and whether another try may help.
+/// An error returned by an event handler. It determines whether the event is retried or
+/// dead-lettered.
 ///
-/// Any error becomes one that is tried again, so `?` works in a handler. For that reason it is not
-/// an [`Error`](std::error::Error) itself.
+/// Every [`Error`](std::error::Error) converts into a retry, so `?` works in a handler. That
+/// blanket conversion prevents this type from implementing `Error` itself.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct HandlerError {
     message: String,
-    outcome: Outcome,
+    action: Action,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Outcome {
-    Retry { after: Option<Duration> },
+enum Action {
+    Retry { delay: Option<Duration> },
     Reject,
 }
 
 impl HandlerError {
-    /// Try again, after the wait of the [`RetryPolicy`](crate::RetryPolicy).
+    /// Retries the event after the delay given by the [`RetryPolicy`](crate::RetryPolicy).
     #[must_use]
     pub fn retry(message: impl Into<String>) -> Self {
-        Self { message: message.into(), outcome: Outcome::Retry { after: None } }
+        Self { message: message.into(), action: Action::Retry { delay: None } }
     }
 
-    /// Try again after this wait, or after [`RetryPolicy::LONGEST`](crate::RetryPolicy::LONGEST) where
-    /// it is longer than that.
+    /// Retries the event after `delay`, which is capped at
+    /// [`RetryPolicy::MAX_DELAY`](crate::RetryPolicy::MAX_DELAY).
     #[must_use]
-    pub fn retry_after(message: impl Into<String>, wait: Duration) -> Self {
-        Self { message: message.into(), outcome: Outcome::Retry { after: Some(wait) } }
+    pub fn retry_after(message: impl Into<String>, delay: Duration) -> Self {
+        Self { message: message.into(), action: Action::Retry { delay: Some(delay) } }
     }
 
-    /// Don't try again: to the dead letters. Where another handler of the same event asks for another
-    /// try, the event goes there after that one has succeeded, with this reason, or when the tries are
-    /// used up. Until then the handler that rejected does not run again, while the process lives.
+    /// Dead-letters the event without retrying it.
+    ///
+    /// If another handler of the same event requests a retry, the event is dead-lettered once that
+    /// handler has succeeded or used up its attempts. This process does not rerun the rejecting
+    /// handler in the meantime.
     #[must_use]
     pub fn reject(message: impl Into<String>) -> Self {
-        Self { message: message.into(), outcome: Outcome::Reject }
+        Self { message: message.into(), action: Action::Reject }
     }
 
-    /// Whether another try is wanted.
+    /// Returns whether the error requests a retry.
     #[must_use]
     pub fn is_retry(&self) -> bool {
-        matches!(self.outcome, Outcome::Retry { .. })
+        matches!(self.action, Action::Retry { .. })
     }
 
-    /// The wait that was asked for.
-    pub(crate) fn wait(&self) -> Option<Duration> {
-        match self.outcome {
-            Outcome::Retry { after } => after,
-            Outcome::Reject => None,
+    /// Returns the delay passed to [`retry_after`](Self::retry_after).
+    pub(crate) fn delay(&self) -> Option<Duration> {
+        match self.action {
+            Action::Retry { delay } => delay,
+            Action::Reject => None,
         }
     }
 }

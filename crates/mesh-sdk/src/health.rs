@@ -17,28 +17,28 @@ use crate::scope::Scope;
 /// consumer, `Denied` for a revoked permission, `Disconnected`, or `Closed`.
 #[derive(Debug, Clone)]
 #[non_exhaustive]
-pub enum Binding {
+pub enum SubscriptionState {
     /// The broker is delivering messages.
-    Bound,
+    Active,
     /// Delivery has stopped, and the SDK is trying to restore it.
     Lost(TransportError),
     /// Delivery has stopped permanently.
-    Over(TransportError),
+    Closed(TransportError),
 }
 
-impl Binding {
+impl SubscriptionState {
     /// Returns whether the broker is delivering messages.
     #[must_use]
-    pub fn is_bound(&self) -> bool {
-        matches!(self, Self::Bound)
+    pub fn is_active(&self) -> bool {
+        matches!(self, Self::Active)
     }
 
     /// Returns the reason why delivery has stopped.
     #[must_use]
     pub fn error(&self) -> Option<&TransportError> {
         match self {
-            Self::Bound => None,
-            Self::Lost(error) | Self::Over(error) => Some(error),
+            Self::Active => None,
+            Self::Lost(error) | Self::Closed(error) => Some(error),
         }
     }
 }
@@ -49,22 +49,22 @@ impl Binding {
 pub struct Health {
     /// The connection state, or `None` if the transport does not report it immediately.
     pub connection: Option<ConnectionState>,
-    /// The subscribed patterns. They share one consumer and therefore one binding.
-    pub subscriptions: BTreeMap<Filter, Binding>,
+    /// The subscribed patterns. They share one consumer and therefore one state.
+    pub subscriptions: BTreeMap<Filter, SubscriptionState>,
     /// The served tools.
-    pub tools: BTreeMap<ToolName, Binding>,
+    pub tools: BTreeMap<ToolName, SubscriptionState>,
     /// Whether `close` has been called and is waiting for running handlers.
     pub draining: bool,
     /// The total number of calls that timed out before a handler was free. Growth means overload.
     pub expired_calls: u64,
     /// The total number of replies that the transport reported as undeliverable.
-    pub lost_answers: u64,
+    pub failed_replies: u64,
     /// The number of events waiting for a handler to be registered. If it stays above zero, the
     /// manifest consumes events that the module does not subscribe to; the log names them.
-    pub unhandled_events: usize,
+    pub events_awaiting_handler: usize,
     /// The number of events waiting for an earlier event with the same
-    /// [key](crate::Subscription::ordered_by).
-    pub held_back_events: usize,
+    /// [key](crate::SubscribeOptions::ordered_by).
+    pub ordering_blocked_events: usize,
     /// The total number of handler runs marked [`interrupted`](crate::ReceivedEvent::interrupted).
     pub interrupted_events: u64,
 }
@@ -77,11 +77,11 @@ impl Health {
     }
 
     /// Returns whether the broker is connected and not draining, and every subscription and tool
-    /// is bound.
+    /// is active.
     #[must_use]
-    pub fn is_well(&self) -> bool {
-        let mut bindings = self.subscriptions.values().chain(self.tools.values());
-        self.is_connected() && !self.draining && bindings.all(Binding::is_bound)
+    pub fn is_healthy(&self) -> bool {
+        let mut states = self.subscriptions.values().chain(self.tools.values());
+        self.is_connected() && !self.draining && states.all(SubscriptionState::is_active)
     }
 }
 
@@ -91,7 +91,7 @@ impl<S: Scope> Broker<S> {
     pub fn health(&self) -> Health {
         let inner = &self.0;
         let tools = (inner.tools.lock().iter())
-            .filter_map(|(tool, status)| Some((tool.clone(), status.as_ref()?.binding())))
+            .filter_map(|(tool, status)| Some((tool.clone(), status.as_ref()?.state())))
             .collect();
         let mut health = Health {
             connection: inner.connection.transport().states().next().now_or_never().flatten(),
@@ -99,16 +99,16 @@ impl<S: Scope> Broker<S> {
             tools,
             draining: matches!(*inner.state.lock(), State::Draining),
             expired_calls: inner.observer.expired_calls.load(Ordering::Relaxed),
-            lost_answers: inner.observer.lost_answers.load(Ordering::Relaxed),
-            unhandled_events: 0,
-            held_back_events: 0,
+            failed_replies: inner.observer.failed_replies.load(Ordering::Relaxed),
+            events_awaiting_handler: 0,
+            ordering_blocked_events: 0,
             interrupted_events: inner.observer.interrupted_events.load(Ordering::Relaxed),
         };
         if let Some((dispatcher, status)) = inner.consumer.get() {
-            let (patterns, binding) = (dispatcher.patterns().into_iter(), status.binding());
-            health.subscriptions = patterns.map(|pattern| (pattern, binding.clone())).collect();
-            health.unhandled_events = dispatcher.unhandled.get();
-            health.held_back_events = dispatcher.held_back.get();
+            let (patterns, state) = (dispatcher.patterns().into_iter(), status.state());
+            health.subscriptions = patterns.map(|pattern| (pattern, state.clone())).collect();
+            health.events_awaiting_handler = dispatcher.awaiting_handler.get();
+            health.ordering_blocked_events = dispatcher.ordering_blocked.get();
         }
         health
     }

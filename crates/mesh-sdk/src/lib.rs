@@ -3,10 +3,10 @@
 mod broker;
 #[cfg(any(feature = "memory", feature = "nats", feature = "amqp"))]
 mod connect;
+mod dedup;
 mod dispatch;
 mod error;
 mod event;
-mod handled;
 mod health;
 mod keyed;
 mod observe;
@@ -17,7 +17,7 @@ mod retry;
 mod scope;
 mod serve;
 mod subscribe;
-mod subscription;
+mod subscribe_options;
 mod worker;
 
 #[cfg(test)]
@@ -27,36 +27,36 @@ mod tests;
 #[doc = include_str!("../../../docs/observability.md")]
 struct Observability;
 
-pub use broker::{Broker, BrokerBuilder, Closed};
+pub use broker::{Broker, BrokerBuilder, ShutdownReport};
 #[cfg(any(feature = "memory", feature = "nats", feature = "amqp"))]
 pub use connect::{ConnectError, connect, credential_path};
+pub use dedup::MemoryDedupStore;
 pub use error::{BuildError, HandleError, PublishError, RequestError, SubscribeError};
 pub use event::{HandlerError, ReceivedEvent};
-pub use handled::MemoryHandled;
-pub use health::{Binding, Health};
+pub use health::{Health, SubscriptionState};
 pub use observe::{Propagator, describe_metrics};
-pub use publish::{Emission, Published};
+pub use publish::{OutgoingEvent, Published};
 pub use request::ToolRequest;
 pub use retry::RetryPolicy;
-pub use scope::{Asking, Events, Has, Scope, Tools, Whole};
+pub use scope::{Events, Full, Has, RequestOnly, Scope, Tools};
 pub use serve::ToolCall;
-pub use subscription::Subscription;
+pub use subscribe_options::SubscribeOptions;
 
-/// The crate `mesh-core`, whose types the verbs take and give, for who depends on this crate alone.
+/// Re-export of `mesh-core`, which defines the types used in this crate's API.
 pub use mesh_core as core;
 
-/// The crate `mesh-transport-mem`, with the feature `memory`.
+/// Re-export of `mesh-transport-mem`. Requirement the `memory` feature.
 #[cfg(feature = "memory")]
 pub use mesh_transport_mem as memory;
 
-/// The crate `mesh-transport-nats`, with the feature `nats`.
+/// Re-export of `mesh-transport-nats`. Requirement the `nats` feature.
 #[cfg(feature = "nats")]
 pub use mesh_transport_nats as nats;
 
-/// The crate `mesh-transport-amqp`, with the feature `amqp`.
+/// Re-export of `mesh-transport-amqp`. Requirement the `amqp` feature.
 #[cfg(feature = "amqp")]
 pub use mesh_transport_amqp as amqp;
 
-/// The crate `mesh-store`, with the feature `store`.
+/// Re-export of `mesh-store`. Requirement the `store` feature.
 #[cfg(feature = "store")]
 pub use mesh_store as store;

@@ -35,14 +35,14 @@ pub(crate) const CONSUMED: &str = "messaging.client.consumed.messages";
 pub(crate) const REDELIVERED: &str = "mesh.events.redelivered";
 pub(crate) const DUPLICATES: &str = "mesh.events.duplicates";
 pub(crate) const RETRIES: &str = "mesh.events.retries";
-pub(crate) const GIVEN_UP: &str = "mesh.events.given_up";
+pub(crate) const DEAD_LETTERED: &str = "mesh.events.dead_lettered";
 pub(crate) const EVENTS_IN_FLIGHT: &str = "mesh.events.in_flight";
-pub(crate) const UNHANDLED: &str = "mesh.events.unhandled";
-pub(crate) const HELD_BACK: &str = "mesh.events.held_back";
+pub(crate) const AWAITING_HANDLER: &str = "mesh.events.awaiting_handler";
+pub(crate) const ORDERING_BLOCKED: &str = "mesh.events.ordering_blocked";
 pub(crate) const CALLS_IN_FLIGHT: &str = "mesh.calls.in_flight";
 pub(crate) const EXPIRED_CALLS: &str = "mesh.calls.expired";
-pub(crate) const LOST_ANSWERS: &str = "mesh.answers.lost";
-pub(crate) const BOUND: &str = "mesh.bound";
+pub(crate) const FAILED_REPLIES: &str = "mesh.replies.failed";
+pub(crate) const SUBSCRIPTION_ACTIVE: &str = "mesh.subscription.active";
 
 /// Registers the unit and description of each SDK metric with the [`metrics`] recorder.
 ///
@@ -53,14 +53,26 @@ pub fn describe_metrics() {
     describe_counter!(REDELIVERED, Unit::Count, "Events received for another attempt.");
     describe_counter!(DUPLICATES, Unit::Count, "Handler runs skipped as duplicates.");
     describe_counter!(RETRIES, Unit::Count, "Failed attempts that are retried.");
-    describe_counter!(GIVEN_UP, Unit::Count, "Dead-lettered events.");
+    describe_counter!(DEAD_LETTERED, Unit::Count, "Dead-lettered events.");
     describe_counter!(EXPIRED_CALLS, Unit::Count, "Calls that expired before a handler was free.");
-    describe_counter!(LOST_ANSWERS, Unit::Count, "Replies that did not reach the caller.");
+    describe_counter!(FAILED_REPLIES, Unit::Count, "Replies that did not reach the caller.");
     describe_gauge!(EVENTS_IN_FLIGHT, Unit::Count, "Events received and not yet settled.");
-    describe_gauge!(UNHANDLED, Unit::Count, "Events waiting for a handler to be registered.");
-    describe_gauge!(HELD_BACK, Unit::Count, "Events waiting for an earlier one with their key.");
-    describe_gauge!(CALLS_IN_FLIGHT, Unit::Count, "Calls received and not yet answered.");
-    describe_gauge!(BOUND, Unit::Count, "1 while the broker is delivering, otherwise 0.");
+    describe_gauge!(
+        AWAITING_HANDLER,
+        Unit::Count,
+        "Events waiting for a handler to be registered."
+    );
+    describe_gauge!(
+        ORDERING_BLOCKED,
+        Unit::Count,
+        "Events waiting for an earlier one with their key."
+    );
+    describe_gauge!(CALLS_IN_FLIGHT, Unit::Count, "Calls received and awaiting a reply.");
+    describe_gauge!(
+        SUBSCRIPTION_ACTIVE,
+        Unit::Count,
+        "1 while the broker is delivering, otherwise 0."
+    );
     describe_histogram!(OPERATION_DURATION, Unit::Seconds, "Duration of a publish or request.");
     describe_histogram!(PROCESS_DURATION, Unit::Seconds, "Duration of a handler run.");
 }
@@ -197,29 +209,29 @@ pub trait Propagator: Send + Sync {
 
 /// The message that a handler is processing. Messages sent by the handler inherit it.
 #[derive(Debug)]
-pub(crate) struct Origin {
+pub(crate) struct HandlerContext {
     pub(crate) cause: Option<EventId>,
     pub(crate) trace: TraceContext,
 }
 
 tokio::task_local! {
-    static ORIGIN: Origin;
+    static CONTEXT: HandlerContext;
 }
 
 /// Returns the ID of the event that caused the running handler, if there is one.
 pub(crate) fn current_cause() -> Option<EventId> {
-    ORIGIN.try_with(|origin| origin.cause.clone()).ok().flatten()
+    CONTEXT.try_with(|context| context.cause.clone()).ok().flatten()
 }
 
 /// The error type of a handler.
-pub(crate) trait Failure {
+pub(crate) trait HandlerFailure {
     fn from_panic(message: String) -> Self;
 
     /// Returns the value of the `error.type` attribute.
     fn kind(&self) -> &'static str;
 }
 
-impl Failure for HandlerError {
+impl HandlerFailure for HandlerError {
     fn from_panic(message: String) -> Self {
         Self::retry(message)
     }
@@ -229,7 +241,7 @@ impl Failure for HandlerError {
     }
 }
 
-impl Failure for ToolFailure {
+impl HandlerFailure for ToolFailure {
     fn from_panic(message: String) -> Self {
         Self::new(codes::PANICKED, message)
     }
@@ -244,7 +256,7 @@ pub(crate) struct Observer {
     pub(crate) system: &'static str,
     pub(crate) labels: Labels,
     pub(crate) expired_calls: AtomicU64,
-    pub(crate) lost_answers: AtomicU64,
+    pub(crate) failed_replies: AtomicU64,
     pub(crate) interrupted_events: AtomicU64,
     /// Labels of the subjects that the manifest names. All other subjects share the two sets
     /// below, which bounds the cardinality.
@@ -252,7 +264,7 @@ pub(crate) struct Observer {
     pub(crate) other_events: Labels,
     pub(crate) other_tools: Labels,
     clock: Arc<dyn Clock>,
-    random: Mutex<StdRng>,
+    rng: Mutex<StdRng>,
     propagator: Option<Arc<dyn Propagator>>,
 }
 
@@ -289,10 +301,10 @@ impl Observer {
             other_tools: request.destination(Topology::TOOLS),
             labels,
             expired_calls: AtomicU64::new(0),
-            lost_answers: AtomicU64::new(0),
+            failed_replies: AtomicU64::new(0),
             interrupted_events: AtomicU64::new(0),
             clock: Arc::clone(connection.clock()),
-            random: Mutex::new(seed.map_or_else(StdRng::from_os_rng, StdRng::seed_from_u64)),
+            rng: Mutex::new(seed.map_or_else(StdRng::from_os_rng, StdRng::seed_from_u64)),
             propagator,
         }
     }
@@ -300,15 +312,20 @@ impl Observer {
     /// Generates a UUIDv7.
     pub(crate) fn event_id(&self, now: Timestamp) -> EventId {
         let mut random = [0; 10];
-        self.random.lock().fill_bytes(&mut random);
+        self.rng.lock().fill_bytes(&mut random);
         EventId::v7(now, random)
     }
 
-    /// Starts measuring a publish or request. `other` labels a subject outside the manifest.
-    pub(crate) fn send<'a>(&'a self, to: &Subject, other: &'a Labels, span: Span) -> Sending<'a> {
-        Sending {
+    /// Starts measuring a publish or request. `fallback` labels a subject outside the manifest.
+    pub(crate) fn start_send<'a>(
+        &'a self,
+        subject: &Subject,
+        fallback: &'a Labels,
+        span: Span,
+    ) -> SendTimer<'a> {
+        SendTimer {
             clock: &*self.clock,
-            labels: self.destinations.get(to).unwrap_or(other),
+            labels: self.destinations.get(subject).unwrap_or(fallback),
             span,
             start: self.clock.monotonic(),
             error: Some("cancelled"),
@@ -317,12 +334,16 @@ impl Observer {
 
     /// Returns the trace context for a message sent in `span`. An explicit context takes precedence
     /// over the propagator's, and that over the running handler's.
-    pub(crate) fn outgoing(&self, explicit: Option<TraceContext>, span: &Span) -> TraceContext {
+    pub(crate) fn outgoing_trace(
+        &self,
+        explicit: Option<TraceContext>,
+        span: &Span,
+    ) -> TraceContext {
         if let Some(explicit) = explicit {
-            return self.child(explicit.accepted());
+            return self.child(explicit.sanitised());
         }
-        let current = ORIGIN.try_with(|origin| origin.trace.clone()).unwrap_or_default();
-        let mut injected = self.propagate(|propagator| propagator.inject(span)).accepted();
+        let current = CONTEXT.try_with(|context| context.trace.clone()).unwrap_or_default();
+        let mut injected = self.propagate(|propagator| propagator.inject(span)).sanitised();
         if injected.traceparent.is_none() {
             return self.child(current);
         }
@@ -333,22 +354,22 @@ impl Observer {
     /// Runs a handler in `span`, records its duration, and converts a panic into an error.
     ///
     /// `handler` must call the user's function lazily, so that its synchronous part is covered too.
-    pub(crate) async fn process<T, E: Failure>(
+    pub(crate) async fn process<T, E: HandlerFailure>(
         &self,
         span: Span,
         labels: &Labels,
-        origin: Origin,
+        context: HandlerContext,
         handler: impl Future<Output = Result<T, E>> + Send,
     ) -> Result<T, E> {
-        let received = origin.trace.accepted();
+        let received = context.trace.sanitised();
         self.propagate(|propagator| propagator.extract(&received, &span));
-        let origin = Origin { cause: origin.cause, trace: self.child(received) };
-        if let Some(parent) = origin.trace.parent() {
+        let context = HandlerContext { cause: context.cause, trace: self.child(received) };
+        if let Some(parent) = context.trace.parent() {
             span.record("trace_id", format_args!("{:032x}", parent.trace_id()));
             span.record("span_id", format_args!("{:016x}", parent.span_id()));
         }
         let start = self.clock.monotonic();
-        let handler = ORIGIN.scope(origin, handler).instrument(span.clone());
+        let handler = CONTEXT.scope(context, handler).instrument(span.clone());
         let (error, result) = match AssertUnwindSafe(handler).catch_unwind().await {
             Ok(result) => (result.as_ref().err().map(E::kind), result),
             Err(panic) => (Some("panic"), Err(E::from_panic(panic_message(&*panic)))),
@@ -364,7 +385,7 @@ impl Observer {
         if trace.traceparent.is_none() {
             return trace;
         }
-        trace.child(NonZeroU64::new(self.random.lock().next_u64()).unwrap_or(NonZeroU64::MIN))
+        trace.child(NonZeroU64::new(self.rng.lock().next_u64()).unwrap_or(NonZeroU64::MIN))
     }
 
     /// Calls the propagator. Returns the default value if there is none or if it panics.
@@ -378,7 +399,7 @@ impl Observer {
 }
 
 /// Records the metrics of a publish or request when dropped.
-pub(crate) struct Sending<'a> {
+pub(crate) struct SendTimer<'a> {
     clock: &'a dyn Clock,
     labels: &'a Labels,
     span: Span,
@@ -386,14 +407,14 @@ pub(crate) struct Sending<'a> {
     error: Option<&'static str>,
 }
 
-impl Sending<'_> {
+impl SendTimer<'_> {
     /// Records the outcome. Without this call the operation counts as cancelled.
     pub(crate) fn finish(mut self, error: Option<&'static str>) {
         self.error = error;
     }
 }
 
-impl Drop for Sending<'_> {
+impl Drop for SendTimer<'_> {
     fn drop(&mut self) {
         let elapsed = self.clock.monotonic().saturating_sub(self.start);
         counter!(SENT, self.labels.with_error(self.error)).increment(1);

@@ -5,7 +5,7 @@ use mesh_core::identity::Instance;
 use mesh_core::json::JsonText;
 use mesh_core::message::{HeaderError, HeaderName, HeaderValue, Headers, Message, PublishId};
 use mesh_core::name::{EventName, NameError};
-use mesh_core::port::{AppendOptions, Appended, ErrorKind, Operation, TransportError};
+use mesh_core::port::{AppendAck, AppendOptions, ErrorKind, Operation, TransportError};
 use mesh_core::topology::MeshSubject;
 use serde::Serialize;
 use tracing::Instrument as _;
@@ -13,101 +13,105 @@ use tracing::Instrument as _;
 use crate::broker::Broker;
 use crate::error::PublishError;
 use crate::observe::{current_cause, operation_span};
-use crate::retry::{PUBLISH_BACKOFF, within};
+use crate::retry::{PUBLISH_BACKOFF, with_timeout};
 use crate::scope::{Events, Has};
 
-/// What is published: an event's name, and what else is said about it.
+/// The name and optional metadata of an event to publish.
+///
+/// [`Broker::publish`] also accepts an event name directly.
 #[derive(Debug, Clone)]
-pub struct Emission {
+pub struct OutgoingEvent {
     event: EventName,
     schema: Option<String>,
     causation: Option<EventId>,
     trace: Option<TraceContext>,
 }
 
-impl Emission {
-    /// An event of this name.
+impl OutgoingEvent {
+    /// Creates an event with the given name and no metadata.
     #[must_use]
     pub fn new(event: EventName) -> Self {
         Self { event, schema: None, causation: None, trace: None }
     }
 
-    /// With the version of the data's shape.
+    /// Sets the schema version of the event data.
     #[must_use]
     pub fn schema(mut self, version: impl Into<String>) -> Self {
         self.schema = Some(version.into());
         self
     }
 
-    /// With what caused it. Inside a handler that is the event handled, unless told here.
+    /// Sets the ID of the event that caused this one. Inside a handler, the default is the event
+    /// being handled.
     #[must_use]
     pub fn caused_by(mut self, id: EventId) -> Self {
         self.causation = Some(id);
         self
     }
 
-    /// In this trace, with a span of its own; what W3C does not allow is left out. Inside a handler it is
-    /// that of the event handled, unless told here.
+    /// Publishes the event as a child of `trace`. Values that are invalid under W3C rules are
+    /// dropped. Inside a handler, the default is the trace of the message being handled.
     #[must_use]
-    pub fn traced(mut self, trace: TraceContext) -> Self {
+    pub fn trace_context(mut self, trace: TraceContext) -> Self {
         self.trace = Some(trace);
         self
     }
 }
 
-impl From<EventName> for Emission {
+impl From<EventName> for OutgoingEvent {
     fn from(event: EventName) -> Self {
         Self::new(event)
     }
 }
 
-impl TryFrom<&str> for Emission {
+impl TryFrom<&str> for OutgoingEvent {
     type Error = NameError;
     fn try_from(event: &str) -> Result<Self, NameError> {
         EventName::new(event).map(Self::new)
     }
 }
 
-/// An event that the broker has.
+/// The broker's confirmation of a published event.
 #[derive(Debug, Clone)]
 #[non_exhaustive]
 pub struct Published {
-    /// Its id.
+    /// The ID generated for the event.
     pub id: EventId,
-    /// Its number in the stream, where the transport numbers.
+    /// The event's stream sequence number, if the transport provides one.
     pub sequence: Option<u64>,
 }
 
 impl<S: Has<Events>> Broker<S> {
-    /// Says that something has happened. Returns when the broker has it: it will be given to every
-    /// module that consumes it, also to one that is away now.
+    /// Publishes an event and waits until the broker has stored it. The event is delivered to every
+    /// module that consumes it, including modules that are currently offline.
     ///
-    /// While the broker can't be reached it is tried again with the same id, until the time to
-    /// publish has passed. A broker that knows ids keeps one copy; of one that does not
-    /// ([`Deduplication`](mesh_core::port::Capability::Deduplication)), who consumes the event handles
-    /// the id once.
+    /// If the broker is unreachable, the call retries with the same ID until the [publish
+    /// timeout](crate::BrokerBuilder::publish_timeout). A broker that supports
+    /// [`Deduplication`](mesh_core::port::Capability::Deduplication) stores one copy. Otherwise
+    /// consumers discard the duplicates.
     ///
     /// # Errors
-    /// [`PublishError`]; `Denied` where the manifest does not emit it.
+    /// Returns a [`PublishError`]. The transport error is `Denied` if the event is not listed in
+    /// the manifest's `emits`.
     pub async fn publish<E, T>(&self, event: E, data: &T) -> Result<Published, PublishError>
     where
-        E: TryInto<Emission>,
+        E: TryInto<OutgoingEvent>,
         PublishError: From<E::Error>,
         T: Serialize + ?Sized + Sync,
     {
-        let emission = event.try_into()?;
+        let outgoing = event.try_into()?;
         let data = JsonText::from_value(data)?;
-        let Instance { node, module } = &self.part::<Events>().here;
+        let Instance { node, module } = &self.scope::<Events>().instance;
         let subject =
-            MeshSubject::Event { module: module.clone(), event: emission.event }.to_subject()?;
+            MeshSubject::Event { module: module.clone(), event: outgoing.event }.to_subject()?;
         let now = self.0.connection.clock().now();
         let observer = &self.0.observer;
         let id = observer.event_id(now);
         let mut event = Event::new(id.clone(), module.clone(), node.clone(), now, data);
-        if let Some(cause) = emission.causation.or_else(current_cause) {
-            event = event.caused_by(cause);
+        if let Some(cause) = outgoing.causation.or_else(current_cause) {
+            event = event.with_causation(cause);
         }
-        if let Some(schema) = emission.schema {
+        if let Some(schema) = outgoing.schema {
             event = event.with_schema(schema);
         }
         let publish_id = event.publish_id()?;
@@ -122,42 +126,42 @@ impl<S: Has<Events>> Broker<S> {
             messaging.message.id = %id,
             messaging.message.body.size = body.len(),
         );
-        let sending = observer.send(&subject, &observer.other_events, span.clone());
+        let timer = observer.start_send(&subject, &observer.other_events, span.clone());
         let message = Message::new(subject, body).with_headers(headers(&event)?);
-        let message = traced(message, &observer.outgoing(emission.trace, &span))?;
+        let message = with_trace_headers(message, &observer.outgoing_trace(outgoing.trace, &span))?;
         let appended = self.append(message, publish_id).instrument(span).await;
-        sending.finish(appended.as_ref().err().map(PublishError::kind));
+        timer.finish(appended.as_ref().err().map(PublishError::kind));
         Ok(Published { id, sequence: appended?.sequence })
     }
 
-    async fn append(&self, message: Message, id: PublishId) -> Result<Appended, PublishError> {
-        let streams = &self.part::<Events>().streams;
+    async fn append(&self, message: Message, id: PublishId) -> Result<AppendAck, PublishError> {
+        let streams = &self.scope::<Events>().streams;
         let clock = self.0.connection.clock();
         let deadline = clock.monotonic().saturating_add(self.0.settings.publish_timeout);
-        let (mut attempt, mut uncertain) = (0, None::<TransportError>);
+        let (mut attempt, mut previous_error) = (0, None::<TransportError>);
         loop {
             let timeout = deadline.saturating_sub(clock.monotonic()).min(ATTEMPT_TIMEOUT);
             let options =
                 AppendOptions { id: Some(id.clone()), timeout, ..AppendOptions::default() };
             let append = streams.append(message.clone(), options);
-            let error = match within(&**clock, timeout, Operation::Append, append).await {
+            let error = match with_timeout(&**clock, timeout, Operation::Append, append).await {
                 Ok(appended) if appended.duplicate && attempt == 0 => {
-                    return Err(PublishError::IdTaken { id: id.to_string() });
+                    return Err(PublishError::DuplicateId { id: id.to_string() });
                 }
                 Ok(appended) => return Ok(appended),
                 Err(error) if is_retryable(&error) => error,
                 // An earlier attempt may have stored the event, so its error takes precedence.
-                Err(error) => match uncertain {
-                    Some(earlier) => return Err(earlier.caused_by(error).into()),
+                Err(error) => match previous_error {
+                    Some(earlier) => return Err(earlier.with_source(error).into()),
                     None => return Err(error.into()),
                 },
             };
-            let delay = PUBLISH_BACKOFF.longest(attempt);
+            let delay = PUBLISH_BACKOFF.max_delay(attempt);
             if clock.monotonic().saturating_add(delay) >= deadline {
                 return Err(error.into());
             }
             clock.sleep(delay).await;
-            (attempt, uncertain) = (attempt + 1, Some(error));
+            (attempt, previous_error) = (attempt + 1, Some(error));
         }
     }
 }
@@ -169,12 +173,15 @@ const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
 /// the broker or the consumer deduplicates by ID.
 fn is_retryable(error: &TransportError) -> bool {
     error.operation() == Operation::Append
-        && error.may_retry()
+        && error.is_retryable()
         && matches!(error.kind(), ErrorKind::Disconnected | ErrorKind::TimedOut)
 }
 
 /// Adds the trace context headers to `message`.
-pub(crate) fn traced(mut message: Message, trace: &TraceContext) -> Result<Message, HeaderError> {
+pub(crate) fn with_trace_headers(
+    mut message: Message,
+    trace: &TraceContext,
+) -> Result<Message, HeaderError> {
     for (name, value) in trace.headers() {
         message = message.with_header(HeaderName::new(name)?, HeaderValue::new(value.to_owned())?);
     }

@@ -17,11 +17,14 @@ use tracing::Instrument as _;
 use crate::broker::Broker;
 use crate::error::RequestError;
 use crate::observe::{current_cause, operation_span};
-use crate::publish::traced;
-use crate::retry::within;
-use crate::scope::{Asking, Has};
+use crate::publish::with_trace_headers;
+use crate::retry::with_timeout;
+use crate::scope::{Has, RequestOnly};
 
-/// Which tool is asked, and for how long. A pair `("mail", "send")` is one with 30 s.
+/// The target and options of a tool call.
+///
+/// [`Broker::request`] also accepts a `(module, tool)` pair such as `("mail", "send")`, which uses
+/// the default options.
 #[derive(Debug, Clone)]
 pub struct ToolRequest {
     tool: ToolRef,
@@ -30,23 +33,23 @@ pub struct ToolRequest {
 }
 
 impl ToolRequest {
-    /// The tool `tool` of `module`, with 30 s to answer.
+    /// Creates a request for `tool` of `module`.
     #[must_use]
     pub fn new(module: ModuleName, tool: ToolName) -> Self {
         Self { tool: ToolRef { module, tool }, timeout: Duration::from_secs(30), trace: None }
     }
 
-    /// How long to wait for the answer.
+    /// Sets how long to wait for the reply. Default: 30 s.
     #[must_use]
     pub fn timeout(mut self, timeout: Duration) -> Self {
         self.timeout = timeout;
         self
     }
 
-    /// In this trace, with a span of its own; what W3C does not allow is left out. Inside a handler it is
-    /// that of what is handled, unless told here.
+    /// Sends the request as a child of `trace`. Values that are invalid under W3C rules are
+    /// dropped. Inside a handler, the default is the trace of the message being handled.
     #[must_use]
-    pub fn traced(mut self, trace: TraceContext) -> Self {
+    pub fn trace_context(mut self, trace: TraceContext) -> Self {
         self.trace = Some(trace);
         self
     }
@@ -59,13 +62,15 @@ impl TryFrom<(&str, &str)> for ToolRequest {
     }
 }
 
-impl<S: Has<Asking>> Broker<S> {
-    /// Asks another's tool and waits for its answer.
+impl<S: Has<RequestOnly>> Broker<S> {
+    /// Calls a tool and waits for its reply.
+    ///
+    /// The timeout comes from the [`ToolRequest`]. The `timeout` in the tool's manifest is not
+    /// used.
     ///
     /// # Errors
-    /// [`RequestError`]: denied, unavailable, timed out, too large and a tool that fails are told
-    /// apart, each as soon as it is known. The time is the [`ToolRequest`]'s: the manifest's `timeout`
-    /// is not looked up.
+    /// Returns a [`RequestError`] as soon as the failure is known. A denied call or a missing
+    /// responder does not wait for the timeout.
     pub async fn request<Q, I, O>(&self, tool: Q, input: &I) -> Result<O, RequestError>
     where
         Q: TryInto<ToolRequest>,
@@ -74,12 +79,12 @@ impl<S: Has<Asking>> Broker<S> {
         O: DeserializeOwned,
     {
         let input = JsonText::from_value(input).map_err(RequestError::Input)?;
-        let output = self.ask(tool.try_into()?, input).await?;
-        output.decode().map_err(RequestError::OutputShape)
+        let output = self.request_json(tool.try_into()?, input).await?;
+        output.decode().map_err(RequestError::OutputType)
     }
 
-    /// The same with JSON that is written already, and its answer as it came.
-    pub(crate) async fn ask(
+    /// Like [`request`](Self::request), but takes and returns raw JSON.
+    pub(crate) async fn request_json(
         &self,
         ToolRequest { tool, timeout, trace }: ToolRequest,
         input: JsonText,
@@ -104,32 +109,34 @@ impl<S: Has<Asking>> Broker<S> {
             messaging.destination.name = %subject,
             messaging.message.body.size = message.payload().len(),
         );
-        let sending = observer.send(&subject, &observer.other_tools, span.clone());
-        let message = traced(message, &observer.outgoing(trace, &span))?;
-        let reply = self.answer(Responder::Module(tool.module), subject, message, timeout);
+        let timer = observer.start_send(&subject, &observer.other_tools, span.clone());
+        let message = with_trace_headers(message, &observer.outgoing_trace(trace, &span))?;
+        let reply = self.send_request(Responder::Module(tool.module), subject, message, timeout);
         let reply = reply.instrument(span).await;
-        sending.finish(reply.as_ref().err().map(RequestError::kind));
+        timer.finish(reply.as_ref().err().map(RequestError::kind));
         reply
     }
 
-    async fn answer(
+    async fn send_request(
         &self,
         responder: Responder,
         subject: Subject,
         message: Message,
         timeout: Duration,
     ) -> Result<JsonText, RequestError> {
-        let asking = self.part::<Asking>().requests.request(responder, message, timeout);
+        let request = self.scope::<RequestOnly>().requests.request(responder, message, timeout);
         let clock = self.0.connection.clock();
-        let answer = within(&**clock, timeout, Operation::Request, asking).await?;
-        match ToolFailure::decode(answer.headers(), answer.payload()) {
+        let reply = with_timeout(&**clock, timeout, Operation::Request, request).await?;
+        match ToolFailure::decode(reply.headers(), reply.payload()) {
             None => {}
-            Some(late) if late.code == codes::TIMED_OUT => {
+            Some(failure) if failure.code == codes::TIMED_OUT => {
                 let error = TransportError::new(ErrorKind::TimedOut, Operation::Request);
-                return Err(RequestError::TimedOut(error.about(subject).detail(late.message)));
+                return Err(RequestError::TimedOut(
+                    error.with_subject(subject).with_detail(failure.message),
+                ));
             }
             Some(failure) => return Err(RequestError::Tool(failure)),
         }
-        JsonText::new(answer.payload().clone()).map_err(RequestError::Output)
+        JsonText::new(reply.payload().clone()).map_err(RequestError::Output)
     }
 }

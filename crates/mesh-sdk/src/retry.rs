@@ -3,14 +3,14 @@
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::time::Duration;
 
-use mesh_core::port::{Clock, ErrorKind, Operation, TransportError, limited};
+use mesh_core::port::{self, Clock, ErrorKind, Operation, TransportError};
 use mesh_core::time::Backoff;
-use mesh_core::topology::{ConsumerRules, StreamName};
+use mesh_core::topology::{ConsumerConfig, StreamName};
 
 /// The timeout of transport calls for which the caller gives none.
 pub(crate) const DEFAULT_TIMEOUT: Duration = Duration::from_secs(5);
 /// How far a transport may overrun a timeout before the SDK abandons the call.
-pub(crate) const MARGIN: Duration = Duration::from_millis(250);
+pub(crate) const TIMEOUT_MARGIN: Duration = Duration::from_millis(250);
 
 /// Delays between attempts to publish one event.
 pub(crate) const PUBLISH_BACKOFF: Backoff =
@@ -26,14 +26,14 @@ pub(crate) const REOPEN_BACKOFF: Backoff =
 #[expect(clippy::exhaustive_structs, reason = "a backoff has two bounds")]
 pub struct RetryPolicy {
     /// The delay after the first attempt. Default: 1 s.
-    pub first: Duration,
-    /// The maximum delay, at most [`LONGEST`](Self::LONGEST). Default: 60 s.
-    pub longest: Duration,
+    pub initial_delay: Duration,
+    /// The maximum delay, at most [`MAX_DELAY`](Self::MAX_DELAY). Default: 60 s.
+    pub max_delay: Duration,
 }
 
 impl Default for RetryPolicy {
     fn default() -> Self {
-        Self { first: Duration::from_secs(1), longest: Duration::from_secs(60) }
+        Self { initial_delay: Duration::from_secs(1), max_delay: Duration::from_secs(60) }
     }
 }
 
@@ -42,19 +42,19 @@ impl RetryPolicy {
     ///
     /// Without delayed redelivery the SDK holds the event for the whole delay, and RabbitMQ closes
     /// a channel that holds a delivery for 30 minutes.
-    pub const LONGEST: Duration = Duration::from_secs(15 * 60);
+    pub const MAX_DELAY: Duration = Duration::from_secs(15 * 60);
 
     /// The longest time that all attempts of an event can take, including acknowledgement timeouts
-    /// and delays: 77.5 minutes. A [`HandledStore`](mesh_core::store::HandledStore) must keep its
+    /// and delays: 77.5 minutes. A [`DedupStore`](mesh_core::store::DedupStore) must keep its
     /// entries at least this long (protocol §3).
-    pub const SPAN: Duration = {
-        let rules = ConsumerRules::of(StreamName::Events);
-        let attempts = match rules.max_deliver {
+    pub const MAX_RETRY_WINDOW: Duration = {
+        let config = ConsumerConfig::for_stream(StreamName::Events);
+        let attempts = match config.max_deliver {
             Some(attempts) => attempts,
-            // Unlimited attempts have no finite span; cover one redelivery.
+            // Unlimited attempts have no finite window; cover one redelivery.
             None => 2,
         };
-        Self::LONGEST.saturating_add(rules.ack_wait).saturating_mul(attempts)
+        Self::MAX_DELAY.saturating_add(config.ack_wait).saturating_mul(attempts)
     };
 
     /// Returns the delay after attempt number `attempt`, counted from 1.
@@ -64,13 +64,14 @@ impl RetryPolicy {
     /// use std::time::Duration;
     ///
     /// let policy = RetryPolicy::default();
-    /// assert_eq!(policy.after(1), Duration::from_secs(1));
-    /// assert_eq!(policy.after(4), Duration::from_secs(8));
-    /// assert_eq!(policy.after(99), Duration::from_secs(60));
+    /// assert_eq!(policy.delay_after(1), Duration::from_secs(1));
+    /// assert_eq!(policy.delay_after(4), Duration::from_secs(8));
+    /// assert_eq!(policy.delay_after(99), Duration::from_secs(60));
     /// ```
     #[must_use]
-    pub fn after(&self, attempt: u32) -> Duration {
-        Backoff { min: self.first, max: self.longest }.longest(attempt.saturating_sub(1))
+    pub fn delay_after(&self, attempt: u32) -> Duration {
+        Backoff { min: self.initial_delay, max: self.max_delay }
+            .max_delay(attempt.saturating_sub(1))
     }
 }
 
@@ -82,15 +83,16 @@ pub(crate) fn jitter(delay: Duration, name: &str, attempt: u32) -> Duration {
     delay / 2 + delay * u32::try_from(hasher.finish() % 1024).unwrap_or_default() / 2048
 }
 
-/// Awaits a transport call that was given `timeout`, and fails if it overruns by [`MARGIN`].
-pub(crate) async fn within<T>(
+/// Awaits a transport call whose own timeout is `duration`, and fails if it overruns by
+/// [`TIMEOUT_MARGIN`].
+pub(crate) async fn with_timeout<T>(
     clock: &dyn Clock,
-    timeout: Duration,
+    duration: Duration,
     operation: Operation,
     call: impl Future<Output = Result<T, TransportError>> + Send,
 ) -> Result<T, TransportError> {
-    limited(clock, timeout.saturating_add(MARGIN), call).await.unwrap_or_else(|| {
+    port::timeout(clock, duration.saturating_add(TIMEOUT_MARGIN), call).await.unwrap_or_else(|| {
         let error = TransportError::new(ErrorKind::TimedOut, operation);
-        Err(error.detail("the transport exceeded its timeout"))
+        Err(error.with_detail("the transport exceeded its timeout"))
     })
 }

@@ -1,4 +1,5 @@
-//! What a broker is built for, as types: a verb that its broker was not built for does not compile.
+//! Broker scopes. A scope is a type parameter that selects the available operations at compile
+//! time.
 
 use std::sync::Arc;
 
@@ -7,154 +8,162 @@ use mesh_core::port::{Capability, Connection, Requests, Streams};
 
 use crate::error::BuildError;
 
-/// All that a module can do: [`Events`] and [`Tools`]. What a [`Broker`](crate::Broker) has unless it is
-/// built for less.
+/// The default scope of a [`Broker`](crate::Broker). It combines [`Events`] and [`Tools`].
 #[derive(Debug, Clone)]
-pub struct Whole {
+pub struct Full {
     events: Events,
     tools: Tools,
 }
 
-/// A module's events: `publish` and `subscribe`. They need a transport that keeps what was appended
-/// ([`Capability::DurableConsumers`]).
+/// The scope with `publish` and `subscribe`. It is available to modules and requires
+/// [`Capability::DurableConsumers`].
 #[derive(Debug, Clone)]
 pub struct Events {
-    pub(crate) here: Instance,
+    pub(crate) instance: Instance,
     pub(crate) streams: Arc<dyn Streams>,
 }
 
-/// A module's tools: `handle`, and `request` as with [`Asking`]. They need a transport that carries
-/// questions ([`Capability::Requests`]).
-#[derive(Debug, Clone)]
-pub struct Tools {
-    pub(crate) here: Instance,
-    pub(crate) asking: Asking,
-}
-
-/// The tools of others: `request`. A module has it, a person and the controller; it needs
+/// The scope with `handle` and `request`. It is available to modules and requires
 /// [`Capability::Requests`].
 #[derive(Debug, Clone)]
-pub struct Asking {
+pub struct Tools {
+    pub(crate) instance: Instance,
+    pub(crate) client: RequestOnly,
+}
+
+/// The scope with only `request`. It is available to modules, people and the controller, and
+/// requires [`Capability::Requests`].
+#[derive(Debug, Clone)]
+pub struct RequestOnly {
     pub(crate) requests: Arc<dyn Requests>,
 }
 
-/// What a [`Broker`](crate::Broker) can be built for: [`Whole`], [`Events`], [`Tools`] or [`Asking`].
+/// The set of operations of a [`Broker`](crate::Broker): [`Full`], [`Events`], [`Tools`] or
+/// [`RequestOnly`]. This trait is sealed.
 ///
-/// A value of one of them is proof: it is made from a connection that was found to have it, once, when
-/// the broker was built.
+/// The connection is checked against the scope once, when the broker is built.
 #[diagnostic::on_unimplemented(
-    message = "no broker is built for `{Self}`",
-    label = "not what a broker can be built for",
-    note = "a broker is built for `Whole`, `Events`, `Tools` or `Asking`"
+    message = "`{Self}` is not a broker scope",
+    label = "not a broker scope",
+    note = "the scopes are `Full`, `Events`, `Tools` and `RequestOnly`"
 )]
 pub trait Scope: sealed::Sealed + Clone + Send + Sync + 'static {}
 
-/// `S: Has<Events>` is a scope with events, and so on: what a function asks for that takes any broker
-/// which can do that much.
+/// Implemented by scopes that include the scope `T`. Use it as a bound to accept any broker that
+/// supports the operations of `T`.
 ///
 /// ```
-/// use mesh_sdk::{Asking, Broker, Has, RequestError};
+/// use mesh_sdk::{Broker, Has, RequestError, RequestOnly};
 ///
-/// async fn letters<S: Has<Asking>>(broker: &Broker<S>) -> Result<u32, RequestError> {
+/// async fn count<S: Has<RequestOnly>>(broker: &Broker<S>) -> Result<u32, RequestError> {
 ///     broker.request(("audit", "count"), &()).await
 /// }
 /// ```
 #[diagnostic::on_unimplemented(
-    message = "this broker has no `{T}`: it was built for `{Self}`",
-    label = "needs a broker that has `{T}`",
-    note = "`Whole` has all, `Tools` has `Asking` too, `Events` and `Asking` have themselves"
+    message = "the broker scope `{Self}` does not include `{T}`",
+    label = "requires a scope that includes `{T}`",
+    note = "`Full` includes every scope, and `Tools` includes `RequestOnly`"
 )]
 pub trait Has<T: Scope>: Scope {
     #[doc(hidden)]
-    fn part(&self) -> &T;
+    fn as_scope(&self) -> &T;
 }
 
 mod sealed {
     use super::{BuildError, Connection};
 
     pub trait Sealed: Sized {
-        /// Looks whether a connection has it.
-        fn of(connection: &Connection) -> Result<Self, BuildError>;
+        /// Checks that the connection supports this scope.
+        fn from_connection(connection: &Connection) -> Result<Self, BuildError>;
     }
 }
 
 #[diagnostic::do_not_recommend]
-impl Scope for Whole {}
+impl Scope for Full {}
 #[diagnostic::do_not_recommend]
 impl Scope for Events {}
 #[diagnostic::do_not_recommend]
 impl Scope for Tools {}
 #[diagnostic::do_not_recommend]
-impl Scope for Asking {}
+impl Scope for RequestOnly {}
 
 #[diagnostic::do_not_recommend]
 impl<S: Scope> Has<S> for S {
-    fn part(&self) -> &S {
+    fn as_scope(&self) -> &S {
         self
     }
 }
 
 #[diagnostic::do_not_recommend]
-impl Has<Events> for Whole {
-    fn part(&self) -> &Events {
+impl Has<Events> for Full {
+    fn as_scope(&self) -> &Events {
         &self.events
     }
 }
 
 #[diagnostic::do_not_recommend]
-impl Has<Tools> for Whole {
-    fn part(&self) -> &Tools {
+impl Has<Tools> for Full {
+    fn as_scope(&self) -> &Tools {
         &self.tools
     }
 }
 
 #[diagnostic::do_not_recommend]
-impl Has<Asking> for Whole {
-    fn part(&self) -> &Asking {
-        &self.tools.asking
+impl Has<RequestOnly> for Full {
+    fn as_scope(&self) -> &RequestOnly {
+        &self.tools.client
     }
 }
 
 #[diagnostic::do_not_recommend]
-impl Has<Asking> for Tools {
-    fn part(&self) -> &Asking {
-        &self.asking
+impl Has<RequestOnly> for Tools {
+    fn as_scope(&self) -> &RequestOnly {
+        &self.client
     }
 }
 
-impl sealed::Sealed for Whole {
-    fn of(connection: &Connection) -> Result<Self, BuildError> {
-        Ok(Self { events: Events::of(connection)?, tools: Tools::of(connection)? })
+impl sealed::Sealed for Full {
+    fn from_connection(connection: &Connection) -> Result<Self, BuildError> {
+        Ok(Self {
+            events: Events::from_connection(connection)?,
+            tools: Tools::from_connection(connection)?,
+        })
     }
 }
 
 impl sealed::Sealed for Events {
-    fn of(connection: &Connection) -> Result<Self, BuildError> {
-        let here = module(connection)?;
-        let streams = Capability::DurableConsumers;
-        Ok(Self { here, streams: port(connection, streams, connection.streams().ok())? })
+    fn from_connection(connection: &Connection) -> Result<Self, BuildError> {
+        let instance = module_instance(connection)?;
+        let capability = Capability::DurableConsumers;
+        Ok(Self {
+            instance,
+            streams: require_port(connection, capability, connection.streams().ok())?,
+        })
     }
 }
 
 impl sealed::Sealed for Tools {
-    fn of(connection: &Connection) -> Result<Self, BuildError> {
-        Ok(Self { here: module(connection)?, asking: Asking::of(connection)? })
+    fn from_connection(connection: &Connection) -> Result<Self, BuildError> {
+        Ok(Self {
+            instance: module_instance(connection)?,
+            client: RequestOnly::from_connection(connection)?,
+        })
     }
 }
 
-impl sealed::Sealed for Asking {
-    fn of(connection: &Connection) -> Result<Self, BuildError> {
+impl sealed::Sealed for RequestOnly {
+    fn from_connection(connection: &Connection) -> Result<Self, BuildError> {
         let principal = connection.principal();
-        if !asks(principal) {
-            return Err(BuildError::AsksNobody { principal: principal.clone() });
+        if !can_request(principal) {
+            return Err(BuildError::RequestsNotAllowed { principal: principal.clone() });
         }
-        let requests = Capability::Requests;
-        Ok(Self { requests: port(connection, requests, connection.requests().ok())? })
+        let capability = Capability::Requests;
+        Ok(Self { requests: require_port(connection, capability, connection.requests().ok())? })
     }
 }
 
-/// Whether there is an account of its kind that may call a tool (protocol §4).
-pub(crate) fn asks(principal: &Principal) -> bool {
+/// Returns whether this kind of principal may call tools (protocol §4).
+pub(crate) fn can_request(principal: &Principal) -> bool {
     match principal {
         Principal::Module { .. } | Principal::Person { .. } | Principal::Controller { .. } => true,
         Principal::Host { .. }
@@ -164,7 +173,7 @@ pub(crate) fn asks(principal: &Principal) -> bool {
     }
 }
 
-fn module(connection: &Connection) -> Result<Instance, BuildError> {
+fn module_instance(connection: &Connection) -> Result<Instance, BuildError> {
     match connection.principal() {
         Principal::Module { node, module } => {
             Ok(Instance { node: node.clone(), module: module.clone() })
@@ -173,12 +182,12 @@ fn module(connection: &Connection) -> Result<Instance, BuildError> {
     }
 }
 
-/// A port counts where it is there and does what it is for.
-fn port<P: ?Sized>(
+/// Returns `port` if the connection has it and the transport declares `capability`.
+fn require_port<P: ?Sized>(
     connection: &Connection,
     capability: Capability,
     port: Option<&Arc<P>>,
 ) -> Result<Arc<P>, BuildError> {
     let declared = connection.transport().capabilities().has(capability);
-    port.filter(|_| declared).cloned().ok_or(BuildError::Lacking { capability })
+    port.filter(|_| declared).cloned().ok_or(BuildError::MissingCapability { capability })
 }

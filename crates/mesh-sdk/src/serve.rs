@@ -29,9 +29,9 @@ use tracing::field::Empty;
 
 use crate::broker::Broker;
 use crate::error::HandleError;
-use crate::health::Binding;
-use crate::observe::{self, Gauge, Labels, Observer, Origin, operation_span, record_error};
-use crate::retry::{DEFAULT_TIMEOUT, within};
+use crate::health::SubscriptionState;
+use crate::observe::{self, Gauge, HandlerContext, Labels, Observer, operation_span, record_error};
+use crate::retry::{DEFAULT_TIMEOUT, with_timeout};
 use crate::scope::{Has, Tools};
 use crate::worker::{Limits, Outcome, Slot, Source, Status, Worker};
 
@@ -74,9 +74,10 @@ impl<S: Has<Tools>> Broker<S> {
     /// `output` and `timeout` are not enforced.
     ///
     /// A call without a valid reply address is dropped. A call that expires before a handler is free
-    /// is answered as timed out and counted in [`Health::expired_calls`](crate::Health::expired_calls).
+    /// gets a timeout failure and is counted in
+    /// [`Health::expired_calls`](crate::Health::expired_calls).
     /// A reply that the broker refuses is logged and counted in
-    /// [`Health::lost_answers`](crate::Health::lost_answers).
+    /// [`Health::failed_replies`](crate::Health::failed_replies).
     ///
     /// The tool is served until the broker is closed or its last clone is dropped. If its permission
     /// is revoked, the SDK keeps trying to serve it, and [`health`](Self::health) reports the loss.
@@ -106,7 +107,7 @@ impl<S: Has<Tools>> Broker<S> {
         &self,
         tools: [(ToolName, ToolHandler); N],
     ) -> Result<(), HandleError> {
-        let module = &self.part::<Tools>().here.module;
+        let module = &self.scope::<Tools>().instance.module;
         let mut started = Vec::with_capacity(N);
         for (tool, handler) in tools {
             let reservation = Reservation::new(&self.0.tools, tool.clone())?;
@@ -147,7 +148,7 @@ impl<S: Has<Tools>> Broker<S> {
             process_labels: labels.operation("process", "process"),
             labels: labels.clone(),
         });
-        let requests = Arc::clone(&self.part::<Tools>().asking.requests);
+        let requests = Arc::clone(&self.scope::<Tools>().client.requests);
         let shared = Arc::clone(&server);
         let source = Source {
             name: server.subject.to_string(),
@@ -165,16 +166,17 @@ impl<S: Has<Tools>> Broker<S> {
                 .boxed()
             }),
         };
-        let limits = Limits { running: self.0.settings.concurrency, retrying: 0, unhandled: 0 };
+        let limits =
+            Limits { running: self.0.settings.concurrency, retrying: 0, awaiting_handler: 0 };
         let serve = move |call: Call, slot| {
-            let arrived = call.arrived().unwrap_or_else(|| server.clock.monotonic());
+            let arrived = call.received_at().unwrap_or_else(|| server.clock.monotonic());
             Arc::clone(&server).serve(call, arrived, slot)
         };
         Worker::start(source, limits, serve).await
     }
 }
 
-/// Answers the calls of one tool.
+/// Handles the calls of one tool.
 struct Server {
     subject: Subject,
     handler: ToolHandler,
@@ -189,10 +191,11 @@ struct Server {
 }
 
 impl Server {
-    /// Filters out reports of lost replies, and unauthorized calls, which get no reply (protocol §4).
+    /// Filters out reports of failed replies, and unauthorized calls, which get no reply (protocol
+    /// §4).
     fn admit(&self, item: &Result<Call, ReceiveError>) -> bool {
         match item {
-            Err(ReceiveError::AnswerLost { error, .. }) => self.report_lost_reply(error),
+            Err(ReceiveError::ReplyFailed { error, .. }) => self.report_failed_reply(error),
             Ok(call) if !is_authorized(&self.subject, call.caller(), self.scoped_replies) => {
                 let (tool, caller) = (&self.subject, call.caller());
                 tracing::warn!(%tool, ?caller, "dropped a call that only the controller may make");
@@ -229,9 +232,11 @@ impl Server {
                 }
             },
         };
-        let reply = call.answer(headers, payload);
-        if let Err(error) = within(&*self.clock, DEFAULT_TIMEOUT, Operation::Answer, reply).await {
-            self.report_lost_reply(&error);
+        let reply = call.reply(headers, payload);
+        if let Err(error) =
+            with_timeout(&*self.clock, DEFAULT_TIMEOUT, Operation::Reply, reply).await
+        {
+            self.report_failed_reply(&error);
         }
         Outcome::Finished
     }
@@ -245,7 +250,7 @@ impl Server {
             .map_err(|error| ToolFailure::new(codes::BAD_REQUEST, format!("input: {error}")))?;
         let name = event::CAUSATION_ID;
         let cause = headers.value(name).and_then(|value| EventId::from_header(name, value).ok());
-        let origin = Origin { cause, trace: TraceContext::read(headers.iter()) };
+        let context = HandlerContext { cause, trace: TraceContext::read(headers.iter()) };
         let span = operation_span!(
             "handle",
             parent: None,
@@ -260,10 +265,10 @@ impl Server {
         );
         let call = ToolCall { input, caller: call.caller().cloned(), timeout };
         let call = async move { (self.handler)(call).await };
-        self.observer.process(span, &self.process_labels, origin, call).await
+        self.observer.process(span, &self.process_labels, context, call).await
     }
 
-    /// Returns what is left of the caller's timeout, or a failure if nothing is.
+    /// Returns the remainder of the caller's timeout, or a failure if it has expired.
     fn remaining(&self, timeout: Duration, arrived: Duration) -> Result<Duration, ToolFailure> {
         let waited = self.clock.monotonic().saturating_sub(arrived);
         if waited < timeout {
@@ -276,9 +281,9 @@ impl Server {
         Err(ToolFailure::new(codes::TIMED_OUT, message))
     }
 
-    fn report_lost_reply(&self, error: &TransportError) {
-        self.observer.lost_answers.fetch_add(1, Ordering::Relaxed);
-        self.labels.increment(observe::LOST_ANSWERS);
+    fn report_failed_reply(&self, error: &TransportError) {
+        self.observer.failed_replies.fetch_add(1, Ordering::Relaxed);
+        self.labels.increment(observe::FAILED_REPLIES);
         tracing::warn!(tool = %self.subject, %error, "a reply did not reach its caller");
     }
 }
@@ -299,12 +304,12 @@ pub(crate) struct Reservation<'a> {
 impl<'a> Reservation<'a> {
     pub(crate) fn new(tools: &'a ServedTools, tool: ToolName) -> Result<Self, HandleError> {
         let mut served = tools.lock();
-        match served.get(&tool).map(|status| status.as_deref().map(Status::binding)) {
+        match served.get(&tool).map(|status| status.as_deref().map(Status::state)) {
             None => {
                 served.insert(tool.clone(), None);
                 Ok(Self { tools, tool: Some(tool) })
             }
-            Some(Some(Binding::Over(error))) => Err(error.into()),
+            Some(Some(SubscriptionState::Closed(error))) => Err(error.into()),
             Some(_) => Err(HandleError::AlreadyServed { tool }),
         }
     }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use futures_util::FutureExt as _;
 use mesh_core::port::{Capability, ConsumeOptions, ErrorKind, Operation, TransportError};
 use mesh_core::subject::Filter;
-use mesh_core::topology::{ConsumerRef, ConsumerRules, StreamName, Topology};
+use mesh_core::topology::{ConsumerConfig, ConsumerRef, StreamName, Topology};
 use tracing::Instrument as _;
 
 use crate::broker::Broker;
@@ -14,19 +14,19 @@ use crate::dispatch::{Callback, Dispatcher};
 use crate::error::SubscribeError;
 use crate::event::{HandlerError, ReceivedEvent};
 use crate::observe::{operation_span, record_error};
-use crate::retry::{DEFAULT_TIMEOUT, within};
+use crate::retry::{DEFAULT_TIMEOUT, with_timeout};
 use crate::scope::{Events, Has};
-use crate::subscription::Subscription;
+use crate::subscribe_options::SubscribeOptions;
 use crate::worker::{Limits, Source, Status, Worker};
 
 /// How many events may wait locally for a retry, and for a handler, if the broker cannot delay
 /// redelivery. Both are small because each held event loses an attempt if the process dies.
 const MAX_RETRYING: usize = 16;
-const MAX_UNHANDLED: usize = 64;
+const MAX_AWAITING_HANDLER: usize = 64;
 
 impl<S: Has<Events>> Broker<S> {
     /// Handles the events that match a filter over `<module>.<event>`, such as `mail.letter.sent`,
-    /// `mail.*` or `ledger.>`. Pass a [`Subscription`] to order events by key.
+    /// `mail.*` or `ledger.>`. Pass [`SubscribeOptions`] to order events by key.
     ///
     /// Each matching handler handles an event once, even if it is redelivered. A handler that fails
     /// or panics is retried after a delay. The event is dead-lettered when the handler rejects it or
@@ -41,41 +41,47 @@ impl<S: Has<Events>> Broker<S> {
     /// transport's error if the consumer cannot be read. The handler is then not registered. The
     /// consumer may still start after a failed or cancelled call; its events wait 30 s for a handler
     /// and are requeued, so call `subscribe` again.
-    pub async fn subscribe<P, F, W>(&self, to: P, handler: F) -> Result<(), SubscribeError>
+    pub async fn subscribe<P, F, W>(&self, pattern: P, handler: F) -> Result<(), SubscribeError>
     where
-        P: TryInto<Subscription>,
+        P: TryInto<SubscribeOptions>,
         SubscribeError: From<P::Error>,
         F: Fn(ReceivedEvent) -> W + Send + Sync + 'static,
         W: Future<Output = Result<(), HandlerError>> + Send + 'static,
     {
-        let subscription = to.try_into()?;
+        let options = pattern.try_into()?;
         let span = operation_span!(
             "subscribe",
             kind: "internal",
             self.0.observer,
-            messaging.destination.template = %Topology::events(&subscription.pattern),
+            messaging.destination.template = %Topology::events(&options.pattern),
         );
         let callback: Callback = Box::new(move |event| handler(event).boxed());
-        let result = self.register(subscription, callback).instrument(span.clone()).await;
+        let result = self.register(options, callback).instrument(span.clone()).await;
         record_error(&span, result.as_ref().err().map(SubscribeError::kind));
         result
     }
 
-    async fn register(&self, to: Subscription, callback: Callback) -> Result<(), SubscribeError> {
+    async fn register(
+        &self,
+        options: SubscribeOptions,
+        callback: Callback,
+    ) -> Result<(), SubscribeError> {
         let consumes = &self.0.settings.consumes;
-        if !consumes.iter().any(|consumed| consumed.contains(&to.pattern)) {
-            return Err(SubscribeError::NotConsumed { pattern: to.pattern });
+        if !consumes.iter().any(|consumed| consumed.contains(&options.pattern)) {
+            return Err(SubscribeError::NotConsumed { pattern: options.pattern });
         }
-        let patterns = Topology::arriving(&self.part::<Events>().here.consumer(), consumes)?;
-        let bound = async {
+        let patterns =
+            Topology::event_filters(&self.scope::<Events>().instance.consumer(), consumes)?;
+        let start = async {
             let consumer = self.0.consumer.get_or_try_init(|| self.start_consumer(patterns));
             let (dispatcher, status) = consumer.await?;
-            status.ensure_bound().await.map(|()| dispatcher)
+            status.ensure_active().await.map(|()| dispatcher)
         };
         // This timeout also covers waiting for a concurrent call that is starting the consumer.
         let clock = self.0.connection.clock();
-        let dispatcher = within(&**clock, DEFAULT_TIMEOUT, Operation::Subscribe, bound).await?;
-        if !dispatcher.register(to, callback) {
+        let dispatcher =
+            with_timeout(&**clock, DEFAULT_TIMEOUT, Operation::Subscribe, start).await?;
+        if !dispatcher.register(options, callback) {
             return Err(TransportError::new(ErrorKind::Closed, Operation::Subscribe).into());
         }
         Ok(())
@@ -85,19 +91,20 @@ impl<S: Has<Events>> Broker<S> {
         &self,
         patterns: Vec<Filter>,
     ) -> Result<(Arc<Dispatcher>, Arc<Status>), TransportError> {
-        let Events { here, streams } = self.part();
+        let Events { instance, streams } = self.scope();
         let connection = &self.0.connection;
         let running = self.0.settings.concurrency;
         let limits = if connection.transport().capabilities().has(Capability::DelayedNak) {
-            // Hold everything the broker delivers, so unhandled events cannot block the others.
-            let unhandled = ConsumerRules::of(StreamName::Events).max_ack_pending;
-            Limits { running, retrying: 0, unhandled }
+            // Hold everything the broker delivers, so that events without a handler cannot block
+            // the others.
+            let awaiting_handler = ConsumerConfig::for_stream(StreamName::Events).max_ack_pending;
+            Limits { running, retrying: 0, awaiting_handler }
         } else {
-            Limits { running, retrying: MAX_RETRYING, unhandled: MAX_UNHANDLED }
+            Limits { running, retrying: MAX_RETRYING, awaiting_handler: MAX_AWAITING_HANDLER }
         };
-        let in_flight = NonZeroUsize::new(limits.total()).unwrap_or(NonZeroUsize::MIN);
-        let options = ConsumeOptions { patterns, in_flight, ..ConsumeOptions::default() };
-        let name = here.consumer();
+        let prefetch = NonZeroUsize::new(limits.total()).unwrap_or(NonZeroUsize::MIN);
+        let options = ConsumeOptions { patterns, prefetch, ..ConsumeOptions::default() };
+        let name = instance.consumer();
         let dispatcher = Arc::new(Dispatcher::new(name.clone(), &self.0));
         let streams = Arc::clone(streams);
         let source = Source {

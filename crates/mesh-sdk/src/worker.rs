@@ -14,10 +14,10 @@ use parking_lot::Mutex;
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, watch};
 use tokio::task::{JoinHandle, JoinSet};
 
-use crate::broker::Closed;
-use crate::health::Binding;
-use crate::observe::{BOUND, Labels};
-use crate::retry::{REOPEN_BACKOFF, jitter, within};
+use crate::broker::ShutdownReport;
+use crate::health::SubscriptionState;
+use crate::observe::{Labels, SUBSCRIPTION_ACTIVE};
+use crate::retry::{REOPEN_BACKOFF, jitter, with_timeout};
 
 /// How long to wait for aborted tasks. A task that never yields cannot be aborted.
 const ABORT_TIMEOUT: Duration = Duration::from_millis(100);
@@ -44,12 +44,12 @@ pub(crate) struct Limits {
     /// Messages waiting for a retry delay.
     pub(crate) retrying: usize,
     /// Messages waiting for a handler to be registered.
-    pub(crate) unhandled: usize,
+    pub(crate) awaiting_handler: usize,
 }
 
 impl Limits {
     pub(crate) fn total(self) -> usize {
-        self.running.saturating_add(self.retrying).saturating_add(self.unhandled)
+        self.running.saturating_add(self.retrying).saturating_add(self.awaiting_handler)
     }
 }
 
@@ -65,7 +65,7 @@ pub(crate) enum Outcome {
 pub(crate) struct Worker {
     pub(crate) status: Arc<Status>,
     deadline: watch::Sender<Option<Duration>>,
-    task: JoinHandle<Closed>,
+    task: JoinHandle<ShutdownReport>,
 }
 
 impl Worker {
@@ -100,7 +100,7 @@ impl Worker {
     }
 
     /// Stops reading and waits for running tasks until the monotonic time `deadline`.
-    pub(crate) async fn stop(self, deadline: Duration) -> Closed {
+    pub(crate) async fn stop(self, deadline: Duration) -> ShutdownReport {
         self.deadline.send_replace(Some(deadline));
         self.task.await.unwrap_or_default()
     }
@@ -108,7 +108,7 @@ impl Worker {
 
 impl<T> Source<T> {
     async fn open(&self) -> Result<Incoming<T>, TransportError> {
-        within(&*self.clock, self.timeout, self.operation, (self.open)()).await
+        with_timeout(&*self.clock, self.timeout, self.operation, (self.open)()).await
     }
 }
 
@@ -161,7 +161,7 @@ impl<T: Send> Reader<T> {
             tokio::select! {
                 biased;
                 Some(_) = tasks.join_next() => {}
-                free = self.slots.acquire(), if slot.is_none() => slot = free,
+                acquired = self.slots.acquire(), if slot.is_none() => slot = acquired,
                 () = self.slots.contended.notified(), if slot.is_some() => slot = None,
                 next = incoming.next(), if slot.is_some() => match next {
                     Some(Ok(message)) => {
@@ -187,10 +187,11 @@ impl<T: Send> Reader<T> {
             if logged.replace(error.kind()) != Some(error.kind()) {
                 tracing::error!(name, %error, cause = ?error, "subscription lost");
             }
-            // `NotFound` and `Denied` are retried: the controller may restore what is missing.
+            // `NotFound` and `Denied` are retried, because the controller may restore the consumer
+            // or the permission.
             let permanent = match error.kind() {
                 ErrorKind::Closed | ErrorKind::Unsupported | ErrorKind::Invalid => true,
-                ErrorKind::Disconnected => !error.may_retry(),
+                ErrorKind::Disconnected => !error.is_retryable(),
                 _ => false,
             };
             if permanent {
@@ -198,8 +199,8 @@ impl<T: Send> Reader<T> {
                 self.status.end(error);
                 return None;
             }
-            self.status.set(Binding::Lost(error));
-            let delay = jitter(REOPEN_BACKOFF.longest(*attempt), name, *attempt);
+            self.status.set(SubscriptionState::Lost(error));
+            let delay = jitter(REOPEN_BACKOFF.max_delay(*attempt), name, *attempt);
             *attempt = attempt.saturating_add(1);
             tokio::select! {
                 biased;
@@ -209,7 +210,7 @@ impl<T: Send> Reader<T> {
             match self.source.open().await {
                 Ok(incoming) => {
                     tracing::info!(name, "subscription restored");
-                    self.status.set(Binding::Bound);
+                    self.status.set(SubscriptionState::Active);
                     return Some(incoming);
                 }
                 Err(next) => error = next,
@@ -222,7 +223,7 @@ impl<T: Send> Reader<T> {
         &self,
         mut tasks: JoinSet<Outcome>,
         mut stop: watch::Receiver<Option<Duration>>,
-    ) -> Closed {
+    ) -> ShutdownReport {
         let clock = &self.source.clock;
         let mut timer: BoxFuture<'_, ()> = Box::pin(async {
             // There is no deadline if the handle was dropped.
@@ -233,7 +234,7 @@ impl<T: Send> Reader<T> {
                 None => pending().await,
             }
         });
-        let (mut report, mut aborted) = (Closed::default(), false);
+        let (mut report, mut aborted) = (ShutdownReport::default(), false);
         loop {
             tokio::select! {
                 biased;
@@ -252,7 +253,7 @@ impl<T: Send> Reader<T> {
                 }
             }
         }
-        // The transport counts unsettled deliveries when it closes, but not unanswered calls.
+        // The transport counts unsettled deliveries when it closes, but not calls awaiting a reply.
         if self.source.operation == Operation::Serve {
             report.released += tasks.len() as u64;
         }
@@ -262,50 +263,54 @@ impl<T: Send> Reader<T> {
 
 impl<T> Drop for Reader<T> {
     fn drop(&mut self) {
-        // This has no effect after a normal stop, which has already ended the binding.
+        // This has no effect after a normal stop, which has already set the state to `Closed`.
         let error = TransportError::new(ErrorKind::Broker, self.source.operation);
-        self.status.end(error.detail("the reader task panicked or its runtime shut down"));
+        self.status.end(error.with_detail("the reader task panicked or its runtime shut down"));
     }
 }
 
-/// The current [`Binding`] of a worker.
+/// The current [`SubscriptionState`] of a worker.
 #[derive(Debug)]
 pub(crate) struct Status {
-    binding: watch::Sender<Binding>,
+    state: watch::Sender<SubscriptionState>,
     retry_now: Notify,
     labels: Labels,
 }
 
 impl Status {
     fn new(labels: Labels) -> Self {
-        labels.set(BOUND, 1);
-        Self { binding: watch::Sender::new(Binding::Bound), retry_now: Notify::new(), labels }
+        labels.set(SUBSCRIPTION_ACTIVE, 1);
+        Self {
+            state: watch::Sender::new(SubscriptionState::Active),
+            retry_now: Notify::new(),
+            labels,
+        }
     }
 
-    pub(crate) fn binding(&self) -> Binding {
-        self.binding.borrow().clone()
+    pub(crate) fn state(&self) -> SubscriptionState {
+        self.state.borrow().clone()
     }
 
-    /// Succeeds if the subscription is bound. A lost subscription is retried once, immediately.
-    pub(crate) async fn ensure_bound(&self) -> Result<(), TransportError> {
-        let mut binding = self.binding.subscribe();
-        if matches!(*binding.borrow_and_update(), Binding::Lost(_)) {
+    /// Succeeds if the subscription is active. A lost subscription is retried once, immediately.
+    pub(crate) async fn ensure_active(&self) -> Result<(), TransportError> {
+        let mut state = self.state.subscribe();
+        if matches!(*state.borrow_and_update(), SubscriptionState::Lost(_)) {
             self.retry_now.notify_one();
             // This cannot fail while `self` holds the sender.
-            let _ = binding.changed().await;
+            let _ = state.changed().await;
         }
-        self.binding().error().cloned().map_or(Ok(()), Err)
+        self.state().error().cloned().map_or(Ok(()), Err)
     }
 
-    fn set(&self, binding: Binding) {
-        self.labels.set(BOUND, usize::from(binding.is_bound()));
-        self.binding.send_replace(binding);
+    fn set(&self, state: SubscriptionState) {
+        self.labels.set(SUBSCRIPTION_ACTIVE, usize::from(state.is_active()));
+        self.state.send_replace(state);
     }
 
-    /// Ends the binding. The first error is kept.
+    /// Sets the state to `Closed`. Only the first error is recorded.
     fn end(&self, error: TransportError) {
-        if !matches!(self.binding(), Binding::Over(_)) {
-            self.set(Binding::Over(error));
+        if !matches!(self.state(), SubscriptionState::Closed(_)) {
+            self.set(SubscriptionState::Closed(error));
         }
     }
 }
@@ -315,8 +320,8 @@ struct Slots {
     total: Arc<Semaphore>,
     running: Arc<Semaphore>,
     retrying: Arc<Semaphore>,
-    unhandled: Arc<Semaphore>,
-    /// Asks the reader to give up the slot that it has reserved for the next message.
+    awaiting_handler: Arc<Semaphore>,
+    /// Asks the reader to release the slot that it has reserved for the next message.
     contended: Notify,
     stopping: watch::Sender<bool>,
 }
@@ -328,7 +333,7 @@ impl Slots {
             total: new(limits.total()),
             running: new(limits.running),
             retrying: new(limits.retrying),
-            unhandled: new(limits.unhandled),
+            awaiting_handler: new(limits.awaiting_handler),
             contended: Notify::new(),
             stopping: watch::Sender::new(false),
         })
@@ -338,7 +343,7 @@ impl Slots {
     async fn acquire(self: &Arc<Self>) -> Option<Slot> {
         let total = Arc::clone(&self.total).acquire_owned().await.ok()?;
         let running = Arc::clone(&self.running).acquire_owned().await.ok()?;
-        let permit = Mutex::new(Permit { running: true, _held: Some(running) });
+        let permit = Mutex::new(Permit { running: true, _permit: Some(running) });
         Some(Slot { slots: Arc::clone(self), _total: total, permit })
     }
 }
@@ -347,9 +352,9 @@ impl Slots {
 #[derive(Debug)]
 pub(crate) struct Stopped;
 
-/// What a parked message is waiting for.
+/// The reason why a message is parked.
 #[derive(Debug, Clone, Copy)]
-pub(crate) enum Waiting {
+pub(crate) enum ParkReason {
     Retry,
     Handler,
 }
@@ -363,19 +368,20 @@ pub(crate) struct Slot {
 
 struct Permit {
     running: bool,
-    _held: Option<OwnedSemaphorePermit>,
+    _permit: Option<OwnedSemaphorePermit>,
 }
 
 impl Slot {
-    /// Awaits `future`. The running permit is given up as soon as the limit for `reason` has room.
+    /// Awaits `future`. The running permit is released as soon as a permit for `reason` is
+    /// available.
     pub(crate) async fn park<T>(
         &self,
-        reason: Waiting,
+        reason: ParkReason,
         future: impl Future<Output = T> + Send,
     ) -> Result<T, Stopped> {
         let semaphore = match reason {
-            Waiting::Retry => &self.slots.retrying,
-            Waiting::Handler => &self.slots.unhandled,
+            ParkReason::Retry => &self.slots.retrying,
+            ParkReason::Handler => &self.slots.awaiting_handler,
         };
         let mut future = pin!(self.unless_stopped(future));
         let running = self.permit.lock().running;
@@ -383,18 +389,18 @@ impl Slot {
             biased;
             result = &mut future => return result,
             permit = Arc::clone(semaphore).acquire_owned(), if running => {
-                *self.permit.lock() = Permit { running: false, _held: permit.ok() };
+                *self.permit.lock() = Permit { running: false, _permit: permit.ok() };
             }
         }
         future.await
     }
 
-    /// Gives up the running permit immediately, awaits `future`, and resumes.
+    /// Releases the running permit immediately, awaits `future`, and resumes.
     pub(crate) async fn suspend(
         &self,
         future: impl Future<Output = ()> + Send,
     ) -> Result<(), Stopped> {
-        *self.permit.lock() = Permit { running: false, _held: None };
+        *self.permit.lock() = Permit { running: false, _permit: None };
         self.unless_stopped(future).await?;
         self.resume().await
     }
@@ -414,7 +420,7 @@ impl Slot {
             poll
         });
         let permit = self.unless_stopped(acquire).await?;
-        *self.permit.lock() = Permit { running: true, _held: permit.ok() };
+        *self.permit.lock() = Permit { running: true, _permit: permit.ok() };
         Ok(())
     }
 

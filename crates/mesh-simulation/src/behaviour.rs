@@ -6,156 +6,161 @@ use mesh_core::json::JsonText;
 use mesh_core::manifest::ToolRef;
 use mesh_core::name::{EventName, ModuleName};
 
-use crate::{Draw, SimulationError};
+use crate::{Rng, SimulationError};
 
-/// What a module is given to react to.
+/// An event or a tool call that a simulated handler receives.
 #[derive(Debug, Clone)]
 #[non_exhaustive]
-pub enum Given {
-    /// An event.
+pub enum HandlerInput {
+    /// A delivered event.
     Event {
-        /// Who emitted it.
+        /// The emitting module.
         module: ModuleName,
-        /// What happened.
+        /// The event name.
         event: EventName,
-        /// Its data.
+        /// The event's data.
         body: JsonText,
-        /// Which try this is, from 1.
+        /// The delivery count, starting at 1.
         attempt: u32,
     },
-    /// A call of one of its tools.
+    /// A call to one of the module's tools.
     Call {
-        /// Which.
+        /// The tool that was called.
         tool: ToolRef,
-        /// What was sent.
+        /// The request body.
         body: JsonText,
     },
 }
 
-/// What a module does with what it is given.
+/// The actions of a simulated handler for one input.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Reaction {
-    /// How long that takes.
-    pub takes: Duration,
-    /// How it ends.
-    pub ends: Ends,
-    /// What it publishes, once that time has passed.
+    /// How long the handler runs.
+    pub handler_time: Duration,
+    /// The outcome of the handler.
+    pub outcome: HandlerOutcome,
+    /// The events that an event handler publishes after `handler_time` has elapsed.
     pub emits: Vec<(EventName, JsonText)>,
-    /// What it asks, once that time has passed, one after the other.
+    /// The tools that an event handler then calls, in order.
     pub calls: Vec<(ToolRef, JsonText)>,
-    /// What it answers to a call: `null` unless told.
-    pub answer: Option<JsonText>,
+    /// The reply to a tool call. Default: `null`.
+    pub reply: Option<JsonText>,
 }
 
-/// How a handler ends.
+/// The outcome of a simulated handler.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 #[non_exhaustive]
-pub enum Ends {
-    /// It has done its work.
-    Well,
-    /// It fails, and wants another try.
-    Failing,
-    /// It fails for good.
-    Rejecting,
-    /// Its process ends in the middle of it.
-    Crashing,
-    /// It has done its work, and its process ends before the broker is told.
-    CrashingBeforeAck,
+pub enum HandlerOutcome {
+    /// The handler succeeds.
+    Success,
+    /// The handler fails and requests a redelivery.
+    Retry,
+    /// The handler fails permanently, so the event is dead-lettered.
+    Reject,
+    /// The process crashes before the handler completes.
+    Crash,
+    /// The handler succeeds, but the process crashes before it sends the ack.
+    CrashBeforeAck,
 }
 
 impl Reaction {
-    /// It ends like that, at once.
+    /// Creates a reaction that ends immediately with `outcome` and has no side effects.
     #[must_use]
-    pub fn new(ends: Ends) -> Self {
-        let takes = Duration::ZERO;
-        Self { takes, ends, emits: Vec::new(), calls: Vec::new(), answer: None }
+    pub fn new(outcome: HandlerOutcome) -> Self {
+        let handler_time = Duration::ZERO;
+        Self { handler_time, outcome, emits: Vec::new(), calls: Vec::new(), reply: None }
     }
 }
 
-/// How a module behaves: from what it is given, and from chance, its reaction. The same chance comes
-/// to the same event and try, whatever else happens in the world.
+/// The handler logic of a simulated module: a function from an input to a [`Reaction`].
+///
+/// The function's random number generator depends only on the seed, the module instance, the input
+/// and the attempt, so other activity in the simulation does not affect it.
 #[derive(Clone)]
-pub struct Behaviour(Arc<React>);
+pub struct Behaviour(Arc<ReactFn>);
 
-type React = dyn Fn(&Given, &mut Draw) -> Reaction + Send + Sync;
+type ReactFn = dyn Fn(&HandlerInput, &mut Rng) -> Reaction + Send + Sync;
 
-/// A [`Behaviour`] as data: how long a handler takes, and how often it ends otherwise than well.
+/// The run time and failure probabilities of a handler. Converts into a [`Behaviour`].
+///
+/// Each rate is between 0 and 1, and their sum must not exceed 1. All fields default to zero.
 #[derive(Debug, Clone, Copy, PartialEq)]
-#[expect(clippy::exhaustive_structs, reason = "callers name fields and take the rest from Default")]
-pub struct Rates {
-    /// The shortest that a handler takes, and the longest.
-    pub takes: (Duration, Duration),
-    /// How many of 1 fail, and are tried again.
-    pub fails: f64,
-    /// How many of 1 are rejected.
-    pub rejects: f64,
-    /// How many of 1 have their process crash in the middle.
-    pub crashes: f64,
-    /// How many of 1 have their process crash between the work and its acknowledgement.
-    pub crashes_before_ack: f64,
+#[expect(clippy::exhaustive_structs, reason = "callers set some fields and default the rest")]
+pub struct HandlerProfile {
+    /// The minimum and maximum run time of the handler.
+    pub handler_time: (Duration, Duration),
+    /// The probability that the handler fails and the event is redelivered.
+    pub failure_rate: f64,
+    /// The probability that the handler rejects the event.
+    pub reject_rate: f64,
+    /// The probability that the process crashes during the handler.
+    pub crash_rate: f64,
+    /// The probability that the process crashes between the handler and the ack.
+    pub crash_before_ack_rate: f64,
 }
 
-impl Default for Rates {
+impl Default for HandlerProfile {
     fn default() -> Self {
-        let none = 0.0;
         Self {
-            takes: (Duration::ZERO, Duration::ZERO),
-            fails: none,
-            rejects: none,
-            crashes: none,
-            crashes_before_ack: none,
+            handler_time: (Duration::ZERO, Duration::ZERO),
+            failure_rate: 0.0,
+            reject_rate: 0.0,
+            crash_rate: 0.0,
+            crash_before_ack_rate: 0.0,
         }
     }
 }
 
 impl Behaviour {
-    /// Behaves as `react` says.
-    pub fn of(react: impl Fn(&Given, &mut Draw) -> Reaction + Send + Sync + 'static) -> Self {
+    /// Creates a behaviour that calls `react` for each input.
+    pub fn from_fn(
+        react: impl Fn(&HandlerInput, &mut Rng) -> Reaction + Send + Sync + 'static,
+    ) -> Self {
         Self(Arc::new(react))
     }
 
-    pub(crate) fn react(&self, given: &Given, draw: &mut Draw) -> Reaction {
-        (self.0)(given, draw)
+    pub(crate) fn react(&self, input: &HandlerInput, rng: &mut Rng) -> Reaction {
+        (self.0)(input, rng)
     }
 }
 
-impl TryFrom<Rates> for Behaviour {
+impl TryFrom<HandlerProfile> for Behaviour {
     type Error = SimulationError;
 
-    fn try_from(rates: Rates) -> Result<Self, SimulationError> {
-        let all = [
-            ("fails", rates.fails),
-            ("rejects", rates.rejects),
-            ("crashes", rates.crashes),
-            ("crashes_before_ack", rates.crashes_before_ack),
+    fn try_from(profile: HandlerProfile) -> Result<Self, SimulationError> {
+        let fields = [
+            ("failure_rate", profile.failure_rate),
+            ("reject_rate", profile.reject_rate),
+            ("crash_rate", profile.crash_rate),
+            ("crash_before_ack_rate", profile.crash_before_ack_rate),
         ];
-        for (field, found) in all {
-            if !(0.0..=1.0).contains(&found) {
-                return Err(SimulationError::Rate { field, found });
+        for (field, value) in fields {
+            if !(0.0..=1.0).contains(&value) {
+                return Err(SimulationError::InvalidRate { field, value });
             }
         }
-        let sum: f64 = all.iter().map(|(_, rate)| rate).sum();
+        let sum: f64 = fields.iter().map(|(_, rate)| rate).sum();
         if sum > 1.0 {
-            return Err(SimulationError::Rate { field: "all of them together", found: sum });
+            return Err(SimulationError::InvalidRate { field: "the sum of the rates", value: sum });
         }
-        Ok(Self::of(move |_, draw| {
-            let takes = draw.span(rates.takes.0, rates.takes.1);
-            let mut left = draw.part();
-            let mut ends = Ends::Well;
-            for (rate, end) in [
-                (rates.fails, Ends::Failing),
-                (rates.rejects, Ends::Rejecting),
-                (rates.crashes, Ends::Crashing),
-                (rates.crashes_before_ack, Ends::CrashingBeforeAck),
+        Ok(Self::from_fn(move |_, rng| {
+            let handler_time = rng.duration_between(profile.handler_time.0, profile.handler_time.1);
+            let mut roll = rng.next_f64();
+            let mut outcome = HandlerOutcome::Success;
+            for (rate, candidate) in [
+                (profile.failure_rate, HandlerOutcome::Retry),
+                (profile.reject_rate, HandlerOutcome::Reject),
+                (profile.crash_rate, HandlerOutcome::Crash),
+                (profile.crash_before_ack_rate, HandlerOutcome::CrashBeforeAck),
             ] {
-                if left < rate {
-                    ends = end;
+                if roll < rate {
+                    outcome = candidate;
                     break;
                 }
-                left -= rate;
+                roll -= rate;
             }
-            Reaction { takes, ..Reaction::new(ends) }
+            Reaction { handler_time, ..Reaction::new(outcome) }
         }))
     }
 }

@@ -31,7 +31,7 @@ const YIELDS: usize = 32;
 ///     let clock = clock.clone();
 ///     async move { clock.sleep(Duration::from_secs(30)).await }
 /// });
-/// clock.sleepers(1).await;
+/// clock.wait_for_timers(1).await;
 /// clock.advance(Duration::from_secs(29)).await;
 /// assert!(!sleeper.is_finished());
 /// clock.advance(Duration::from_secs(1)).await;
@@ -47,8 +47,8 @@ struct State {
     now: Duration,
     next_id: u64,
     /// Keyed by deadline, then by creation order.
-    sleepers: BTreeMap<(Duration, u64), Waker>,
-    /// Tasks blocked in [`ManualClock::sleepers`].
+    timers: BTreeMap<(Duration, u64), Waker>,
+    /// Tasks blocked in [`ManualClock::wait_for_timers`].
     watchers: Vec<Waker>,
 }
 
@@ -56,17 +56,17 @@ impl ManualClock {
     /// Creates a clock at 2026-01-01T00:00:00Z.
     #[must_use]
     pub fn new() -> Self {
-        Self::at(Timestamp::from_millis(1_767_225_600_000))
+        Self::starting_at(Timestamp::from_millis(1_767_225_600_000))
     }
 
     /// Creates a clock whose wall time starts at `start`.
     #[must_use]
-    pub fn at(start: Timestamp) -> Self {
+    pub fn starting_at(start: Timestamp) -> Self {
         Self(Arc::new(Mutex::new(State {
             start,
             now: Duration::ZERO,
             next_id: 0,
-            sleepers: BTreeMap::new(),
+            timers: BTreeMap::new(),
             watchers: Vec::new(),
         })))
     }
@@ -75,7 +75,7 @@ impl ManualClock {
     pub async fn advance(&self, duration: Duration) {
         run_ready_tasks().await;
         let target = self.monotonic().saturating_add(duration);
-        while let Some(due) = self.next_due().filter(|due| *due <= target) {
+        while let Some(due) = self.next_deadline().filter(|due| *due <= target) {
             self.move_to(due);
             run_ready_tasks().await;
         }
@@ -85,10 +85,10 @@ impl ManualClock {
 
     /// Waits until at least `count` timers are pending. Call it before advancing time, so that the test
     /// does not overtake the task under test.
-    pub async fn sleepers(&self, count: usize) {
+    pub async fn wait_for_timers(&self, count: usize) {
         poll_fn(|context| {
             let mut state = self.0.lock();
-            if state.sleepers.len() >= count {
+            if state.timers.len() >= count {
                 return Poll::Ready(());
             }
             state.watchers.push(context.waker().clone());
@@ -99,20 +99,20 @@ impl ManualClock {
 
     /// Returns the number of pending timers.
     #[must_use]
-    pub fn asleep(&self) -> usize {
-        self.0.lock().sleepers.len()
+    pub fn pending_timers(&self) -> usize {
+        self.0.lock().timers.len()
     }
 
     /// Returns the earliest deadline, on the scale of [`monotonic`](Clock::monotonic).
     #[must_use]
-    pub fn next_due(&self) -> Option<Duration> {
+    pub fn next_deadline(&self) -> Option<Duration> {
         let state = self.0.lock();
-        state.sleepers.keys().next().map(|(due, _)| *due)
+        state.timers.keys().next().map(|(due, _)| *due)
     }
 
     /// Jumps to the earliest deadline without running any task. Returns `false` if no timer is pending.
     pub fn jump(&self) -> bool {
-        let Some(due) = self.next_due() else {
+        let Some(due) = self.next_deadline() else {
             return false;
         };
         self.move_to(due);
@@ -123,8 +123,8 @@ impl ManualClock {
         let mut state = self.0.lock();
         state.now = state.now.max(time);
         let now = state.now;
-        let later = state.sleepers.split_off(&(now, u64::MAX));
-        let woken = std::mem::replace(&mut state.sleepers, later);
+        let later = state.timers.split_off(&(now, u64::MAX));
+        let woken = std::mem::replace(&mut state.timers, later);
         drop(state);
         for waker in woken.into_values() {
             waker.wake();
@@ -149,8 +149,8 @@ pub async fn run_ready_tasks() {
 impl Clock for ManualClock {
     fn now(&self) -> Timestamp {
         let state = self.0.lock();
-        let passed = i64::try_from(state.now.as_millis()).unwrap_or(i64::MAX);
-        Timestamp::from_millis(state.start.as_millis().saturating_add(passed))
+        let elapsed = i64::try_from(state.now.as_millis()).unwrap_or(i64::MAX);
+        Timestamp::from_millis(state.start.as_millis().saturating_add(elapsed))
     }
 
     fn monotonic(&self) -> Duration {
@@ -180,7 +180,7 @@ impl Future for Sleep<'_> {
         if state.now >= self.key.0 {
             return Poll::Ready(());
         }
-        state.sleepers.insert(self.key, context.waker().clone());
+        state.timers.insert(self.key, context.waker().clone());
         for watcher in state.watchers.drain(..) {
             watcher.wake();
         }
@@ -190,7 +190,7 @@ impl Future for Sleep<'_> {
 
 impl Drop for Sleep<'_> {
     fn drop(&mut self) {
-        self.clock.0.lock().sleepers.remove(&self.key);
+        self.clock.0.lock().timers.remove(&self.key);
     }
 }
 
@@ -202,7 +202,7 @@ mod tests {
 
     #[tokio::test]
     async fn timers_fire_by_deadline_then_by_creation_order() {
-        let clock = ManualClock::at(Timestamp::from_millis(0));
+        let clock = ManualClock::starting_at(Timestamp::from_millis(0));
         let log = Arc::new(Mutex::new(Vec::new()));
         for (name, delays) in [("a", vec![5]), ("b", vec![1, 3]), ("c", vec![5]), ("d", vec![11])] {
             let (clock, log) = (clock.clone(), Arc::clone(&log));
@@ -213,7 +213,7 @@ mod tests {
                 }
             });
         }
-        clock.sleepers(4).await;
+        clock.wait_for_timers(4).await;
         clock.advance(SECOND * 10).await;
         assert_eq!(*log.lock(), [("b", 1), ("b", 4), ("a", 5), ("c", 5)]);
         assert_eq!(clock.now(), Timestamp::from_millis(10_000));
@@ -224,8 +224,8 @@ mod tests {
         let clock = ManualClock::new();
         let mut sleep = clock.sleep(SECOND);
         assert!(sleep.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending());
-        assert_eq!(clock.next_due(), Some(SECOND));
+        assert_eq!(clock.next_deadline(), Some(SECOND));
         drop(sleep);
-        assert_eq!(clock.asleep(), 0);
+        assert_eq!(clock.pending_timers(), 0);
     }
 }

@@ -2,62 +2,62 @@ use mesh_core::name::{ModuleName, NameError, NodeName, RealmName};
 use mesh_core::port::TransportError;
 use mesh_core::subject::SubjectError;
 
-/// Why a world can't be made, or is told nonsense.
+/// An error from setting up a simulation or scheduling an input.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum SimulationError {
-    /// The runtime that it runs on can't be made.
-    #[error("the runtime: {0}")]
+    /// The tokio runtime could not be created.
+    #[error("cannot create the runtime: {0}")]
     Runtime(#[from] std::io::Error),
-    /// The broker refuses the mesh.
+    /// An operation on the in-memory broker failed.
     #[error(transparent)]
     Transport(#[from] TransportError),
-    /// Names that are too long together.
+    /// A subject built from the mesh's names is too long.
     #[error(transparent)]
     Subject(#[from] SubjectError),
     /// An invalid name.
     #[error(transparent)]
     Name(#[from] NameError),
-    /// No such module in the mesh.
+    /// The module is not in the mesh.
     #[error("the mesh has no module {0}")]
     UnknownModule(ModuleName),
-    /// No such node in the mesh.
+    /// The node is not in the mesh.
     #[error("the mesh has no node {0}")]
     UnknownNode(NodeName),
-    /// That module is not on that node.
-    #[error("{module} is not on {node}")]
-    NotThere {
+    /// The module is not assigned to the node.
+    #[error("module {module} is not assigned to node {node}")]
+    NotAssigned {
         /// The module.
         module: ModuleName,
         /// The node.
         node: NodeName,
     },
-    /// A body that can't be written.
-    #[error("the body: {0}")]
-    Body(#[source] mesh_core::json::EmitError),
-    /// A fault plan that makes no sense.
-    #[error("the fault plan: {0}")]
+    /// A message body could not be serialised.
+    #[error("cannot serialise the body: {0}")]
+    Body(#[source] mesh_core::json::SerializeError),
+    /// The fault plan is invalid.
+    #[error("invalid fault plan: {0}")]
     Plan(String),
-    /// No such realm in the world.
-    #[error("the world has no realm {0}")]
+    /// The realm is not in the simulation.
+    #[error("the simulation has no realm {0}")]
     UnknownRealm(RealmName),
-    /// A realm can't be made.
-    #[error("a realm: {0}")]
+    /// A simulated realm could not be set up.
+    #[error("cannot set up the realm: {0}")]
     Realm(String),
-    /// That time has passed.
-    #[error("{at:?} has passed, it is {now:?}")]
-    Past {
-        /// What was asked for.
+    /// An input was scheduled before the current virtual time.
+    #[error("cannot schedule an input at {at:?}: the virtual time is already {now:?}")]
+    TimeInPast {
+        /// The requested time.
         at: std::time::Duration,
-        /// What it is.
+        /// The current virtual time.
         now: std::time::Duration,
     },
-    /// A rate that is none.
-    #[error("{field}: {found} is no rate from 0 to 1")]
-    Rate {
-        /// Of what.
+    /// A probability is out of range.
+    #[error("{field} is {value}, expected 0 to 1")]
+    InvalidRate {
+        /// The name of the field.
         field: &'static str,
-        /// What was said.
-        found: f64,
+        /// The invalid value.
+        value: f64,
     },
 }

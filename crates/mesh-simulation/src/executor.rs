@@ -1,4 +1,4 @@
-//! One thread, one queue, and time that jumps to the next sleeper when nobody is ready.
+//! A single-threaded executor that advances virtual time whenever all tasks are idle.
 
 use std::future::{Future, poll_fn};
 use std::sync::Arc;
@@ -12,63 +12,63 @@ use tokio::runtime::{Builder, Runtime};
 use crate::SimulationError;
 use crate::clock::ManualClock;
 
-/// A runtime of this thread, without a timer and without I/O. What is ready runs in the order in which it
-/// became so; when nothing is, the clock jumps.
+/// A current-thread runtime without timers or I/O. Tasks run in the order in which they were woken.
+/// When no task is ready, the clock jumps to the next deadline.
 pub(crate) struct Executor {
     runtime: Runtime,
     clock: ManualClock,
-    idle: Arc<Mutex<Option<Waker>>>,
+    idle_waker: Arc<Mutex<Option<Waker>>>,
 }
 
 impl Executor {
     pub(crate) fn new(clock: ManualClock) -> Result<Self, SimulationError> {
-        let idle = Arc::<Mutex<Option<Waker>>>::default();
-        let (waiting, time) = (Arc::clone(&idle), clock.clone());
-        // Called when nothing is ready, and what it wakes runs before the thread would sleep.
+        let idle_waker = Arc::<Mutex<Option<Waker>>>::default();
+        let (park_waker, park_clock) = (Arc::clone(&idle_waker), clock.clone());
+        // The hook runs when no task is ready. A task that it wakes runs before the thread parks.
         let runtime = Builder::new_current_thread()
             .on_thread_park(move || {
-                let waker = waiting.lock().take();
+                let waker = park_waker.lock().take();
                 match waker {
                     Some(waker) => waker.wake(),
-                    None => _ = time.jump(),
+                    None => _ = park_clock.jump(),
                 }
             })
             .build()?;
-        Ok(Self { runtime, clock, idle })
+        Ok(Self { runtime, clock, idle_waker })
     }
 
-    /// Runs until `work` is done.
-    pub(crate) fn run<F: Future>(&self, work: F) -> F::Output {
-        self.runtime.block_on(work)
+    /// Runs `future` to completion.
+    pub(crate) fn run<F: Future>(&self, future: F) -> F::Output {
+        self.runtime.block_on(future)
     }
 
-    /// Runs until that time, and all that is ready then.
+    /// Runs until the virtual time is `until` and all tasks that are ready at that time have run.
     pub(crate) fn run_until(&self, until: Duration) {
         self.run(async {
             self.clock.sleep(until.saturating_sub(self.clock.monotonic())).await;
-            self.settled().await;
+            self.wait_until_idle().await;
         });
     }
 
-    /// Returns when nothing is ready.
-    pub(crate) async fn settled(&self) {
-        let mut waits = false;
+    /// Waits until no other task is ready.
+    pub(crate) async fn wait_until_idle(&self) {
+        let mut polled = false;
         poll_fn(|context| {
-            if std::mem::replace(&mut waits, true) && self.idle.lock().is_none() {
+            if std::mem::replace(&mut polled, true) && self.idle_waker.lock().is_none() {
                 return Poll::Ready(());
             }
-            *self.idle.lock() = Some(context.waker().clone());
+            *self.idle_waker.lock() = Some(context.waker().clone());
             Poll::Pending
         })
         .await;
     }
 }
 
-/// Lets whatever else is ready go first.
-pub(crate) async fn give_way() {
-    let mut gone = false;
+/// Moves the current task to the back of the run queue.
+pub(crate) async fn yield_now() {
+    let mut yielded = false;
     poll_fn(|context| {
-        if std::mem::replace(&mut gone, true) {
+        if std::mem::replace(&mut yielded, true) {
             return Poll::Ready(());
         }
         context.waker().wake_by_ref();

@@ -5,95 +5,94 @@ use mesh_core::json::JsonText;
 use mesh_core::manifest::ToolRef;
 use mesh_core::name::{EventName, ModuleName, NodeName};
 
-/// An event that a module is to publish: recorded, or made up.
+/// An event that a module publishes at a given time.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
-pub struct Input {
-    /// When, since the world began.
+pub struct ScheduledEvent {
+    /// The time since the start of the simulation.
     pub at: Duration,
-    /// Which module.
+    /// The publishing module.
     pub module: ModuleName,
-    /// On which node; on the first of the module's unless told.
+    /// The publisher's node. Default: the module's first node by name.
     pub node: Option<NodeName>,
-    /// What happened.
+    /// The event name.
     pub event: EventName,
-    /// The event's id; one that follows from the seed and the number of the input unless told.
+    /// The event ID. Default: an ID that the SDK generates from the seed.
     pub id: Option<EventId>,
     /// The event's data.
     pub body: JsonText,
 }
 
-impl Input {
-    /// At that time, `module` publishes `event` with this body.
+impl ScheduledEvent {
+    /// Creates an event with the default node and ID.
     #[must_use]
     pub fn new(at: Duration, module: ModuleName, event: EventName, body: JsonText) -> Self {
         Self { at, module, node: None, event, id: None, body }
     }
 }
 
-/// A call that a module is to make.
+/// A tool call that a module makes at a given time.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
-pub struct Calling {
-    /// When, since the world began.
+pub struct ScheduledCall {
+    /// The time since the start of the simulation.
     pub at: Duration,
-    /// Which module asks.
+    /// The calling module.
     pub module: ModuleName,
-    /// On which node; on the first of the module's unless told.
+    /// The caller's node. Default: the module's first node by name.
     pub node: Option<NodeName>,
-    /// What it asks.
+    /// The tool to call.
     pub tool: ToolRef,
-    /// With what.
+    /// The request body.
     pub body: JsonText,
-    /// How long it waits for the answer. 30 s unless told.
+    /// How long the caller waits for the reply. Default: 30 s.
     pub timeout: Duration,
 }
 
-impl Calling {
-    /// At that time, `module` asks `tool`.
+impl ScheduledCall {
+    /// Creates a call with the default node and timeout.
     #[must_use]
     pub fn new(at: Duration, module: ModuleName, tool: ToolRef, body: JsonText) -> Self {
         Self { at, module, node: None, tool, body, timeout: Duration::from_secs(30) }
     }
 }
 
-/// What is done to the world.
+/// A failure or controller operation for [`Simulation::schedule`](crate::Simulation::schedule).
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
-pub enum Blow {
-    /// The process of `module` on `node` ends at once, and is started again after
-    /// [`Settings::restart`](crate::Settings::restart).
+pub enum MeshAction {
+    /// Crashes the process of `module` on `node`. It restarts after
+    /// [`Settings::restart_delay`](crate::Settings::restart_delay).
     CrashModule {
-        /// Where.
+        /// The node.
         node: NodeName,
-        /// Which.
+        /// The module.
         module: ModuleName,
     },
-    /// All processes of that node end at once, and are started again.
+    /// Crashes all processes of a node. They restart after the same delay.
     CrashNode {
-        /// Which.
+        /// The node.
         node: NodeName,
     },
-    /// The broker is restarted: what is durable stays, connections and live messages are gone.
+    /// Restarts the broker. Streams survive, but connections and core messages are lost.
     RestartBroker,
-    /// The controller is restored from a backup: its epoch is greater, and its versions begin again.
+    /// Restores the controller from a backup, which increments its epoch and resets its versions.
     RestoreController,
-    /// That node reaches the broker no more, for that long.
+    /// Disconnects a node from the broker.
     Partition {
-        /// Which.
+        /// The node.
         node: NodeName,
-        /// For how long.
-        span: Duration,
+        /// The length of the partition.
+        duration: Duration,
     },
-    /// The controller says what that node is to be.
+    /// Makes the controller publish a new declaration for a node.
     Declare {
-        /// Which.
+        /// The node.
         node: NodeName,
     },
-    /// An older declaration of that node is published once more, as one that replays what it has heard
-    /// might do.
-    DeclareAgain {
-        /// Which.
+    /// Publishes the node's previous declaration again, as in a replay attack.
+    ReplayDeclaration {
+        /// The node.
         node: NodeName,
     },
 }

@@ -6,39 +6,39 @@ pub mod faults;
 pub mod trace;
 
 #[cfg(feature = "simulator")]
-mod agenda;
-#[cfg(feature = "simulator")]
 mod behaviour;
 #[cfg(feature = "simulator")]
-mod draw;
+mod collector;
 #[cfg(feature = "simulator")]
 mod error;
 #[cfg(feature = "simulator")]
 mod executor;
 #[cfg(feature = "simulator")]
+mod expiring_set;
+#[cfg(feature = "simulator")]
 mod input;
 #[cfg(feature = "simulator")]
 pub mod invariants;
-#[cfg(feature = "simulator")]
-mod ledger;
 #[cfg(feature = "simulator")]
 mod module;
 #[cfg(feature = "simulator")]
 mod node;
 #[cfg(feature = "simulator")]
-mod realms;
+mod random_scenario;
 #[cfg(feature = "simulator")]
-mod recent;
+mod realms;
 #[cfg(feature = "simulator")]
 pub mod replay;
 #[cfg(feature = "simulator")]
 pub mod report;
 #[cfg(feature = "simulator")]
+mod rng;
+#[cfg(feature = "simulator")]
+mod schedule;
+#[cfg(feature = "simulator")]
 mod settings;
 #[cfg(feature = "simulator")]
 mod simulation;
-#[cfg(feature = "simulator")]
-mod storm;
 #[cfg(feature = "simulator")]
 mod world;
 
@@ -48,14 +48,14 @@ mod tests;
 
 #[cfg(feature = "simulator")]
 pub use {
-    behaviour::{Behaviour, Ends, Given, Rates, Reaction},
-    draw::Draw,
+    behaviour::{Behaviour, HandlerInput, HandlerOutcome, HandlerProfile, Reaction},
     error::SimulationError,
-    input::{Blow, Calling, Input},
+    input::{MeshAction, ScheduledCall, ScheduledEvent},
     invariants::Invariant,
-    realms::Between,
-    report::{Digest, Report, Spread},
-    settings::{Around, Invariants, Settings, Stores},
+    random_scenario::RandomScenario,
+    realms::FederationAction,
+    report::{Digest, LatencyHistogram, Report},
+    rng::Rng,
+    settings::{ConnectionWrapper, InvariantFactory, Settings, StoreFactory},
     simulation::Simulation,
-    storm::Storm,
 };

@@ -7,29 +7,29 @@ use std::time::Duration;
 use async_trait::async_trait;
 use mesh_core::event::{Event, EventId};
 use mesh_core::identity::{Instance, Principal};
-use mesh_core::json::{EmitError, JsonText};
+use mesh_core::json::{JsonText, SerializeError};
 use mesh_core::manifest::{EventPattern, ModuleManifest, ToolRef};
 use mesh_core::message::{HeaderName, HeaderValue, Message};
 use mesh_core::name::EventName;
 use mesh_core::port::{AppendOptions, Clock as _, Connection, ErrorKind, TransportError};
-use mesh_core::store::{Handled, HandledKey, HandledStore, StoreError, StoreErrorKind};
+use mesh_core::store::{DedupKey, DedupStatus, DedupStore, StoreError, StoreErrorKind};
 use mesh_core::subject::Filter;
 use mesh_core::tool::{ToolFailure, codes};
 use mesh_core::topology::MeshSubject;
 use mesh_sdk::{
-    Broker, Emission, HandlerError, MemoryHandled, PublishError, ReceivedEvent, RetryPolicy,
-    ToolCall, ToolRequest,
+    Broker, HandlerError, MemoryDedupStore, OutgoingEvent, PublishError, ReceivedEvent,
+    RetryPolicy, ToolCall, ToolRequest,
 };
 use parking_lot::Mutex;
 use serde::de::IgnoredAny;
 use serde_json::value::RawValue;
 use tokio::task::{JoinHandle, JoinSet};
 
-use crate::agenda::Agenda;
-use crate::behaviour::{Behaviour, Ends, Given, Reaction};
-use crate::draw::{Draw, seed_of};
+use crate::behaviour::{Behaviour, HandlerInput, HandlerOutcome, Reaction};
 use crate::faults::Link;
-use crate::input::{Calling, Input};
+use crate::input::{ScheduledCall, ScheduledEvent};
+use crate::rng::{Rng, derive_seed};
+use crate::schedule::Schedule;
 use crate::trace::{EventKey, Observer as _, TraceEvent, TraceKind};
 use crate::world::World;
 
@@ -50,18 +50,18 @@ type BoxError = Box<dyn Error + Send + Sync>;
 /// A scheduled action of a module.
 #[derive(Debug)]
 pub(crate) enum Action {
-    Publish(Input),
-    Request(Calling),
+    Publish(ScheduledEvent),
+    Request(ScheduledCall),
 }
 
 /// The state of a module instance that survives crashes.
 pub(crate) struct Module {
     pub(crate) instance: Instance,
-    pub(crate) agenda: Agenda<Action>,
+    pub(crate) schedule: Schedule<Action>,
     pub(crate) behaviour: Mutex<Option<Behaviour>>,
     world: Arc<World>,
     manifest: ModuleManifest,
-    store: Arc<dyn HandledStore>,
+    store: Arc<dyn DedupStore>,
 }
 
 impl Module {
@@ -70,11 +70,15 @@ impl Module {
             Some(stores) => stores(&instance),
             None => {
                 let clock = Arc::new(world.clock.clone());
-                Arc::new(MemoryHandled::with_bounds(clock, DEDUP_CAPACITY, RetryPolicy::SPAN))
+                Arc::new(MemoryDedupStore::with_limits(
+                    clock,
+                    DEDUP_CAPACITY,
+                    RetryPolicy::MAX_RETRY_WINDOW,
+                ))
             }
         };
-        let (agenda, behaviour) = Default::default();
-        Self { world: Arc::clone(world), agenda, behaviour, instance, manifest, store }
+        let (schedule, behaviour) = Default::default();
+        Self { world: Arc::clone(world), schedule, behaviour, instance, manifest, store }
     }
 
     /// Spawns a task that runs the module's process and restarts it whenever it ends.
@@ -83,7 +87,7 @@ impl Module {
         tokio::spawn(async move {
             for generation in 0_u64.. {
                 let delay = match module.run_until_crash(generation).await {
-                    Ok(()) => module.world.settings.restart,
+                    Ok(()) => module.world.settings.restart_delay,
                     Err(error) => {
                         tracing::debug!(module = %module.instance, %error, "failed to start");
                         START_RETRY_DELAY
@@ -100,8 +104,8 @@ impl Module {
         let store = ProcessStore { store: Arc::clone(&self.store), link: Arc::clone(&link) };
         let broker = Broker::builder(connection.clone())
             .manifest(&self.manifest)
-            .seed(seed_of(settings.seed, format_args!("{} {generation}", self.instance)))
-            .handled(Arc::new(store))
+            .seed(derive_seed(settings.seed, format_args!("{} {generation}", self.instance)))
+            .dedup_store(Arc::new(store))
             .retry(settings.retry)
             .build()?;
         let broker = Mutex::new(Some(broker));
@@ -116,12 +120,12 @@ impl Module {
 
     /// Returns the reaction to an input. `key` identifies the input, so that its random values do not
     /// depend on other inputs.
-    fn react(&self, key: &str, input: &Given) -> Reaction {
+    fn react(&self, key: &str, input: &HandlerInput) -> Reaction {
         let Some(behaviour) = self.behaviour.lock().clone() else {
-            return Reaction::new(Ends::Well);
+            return Reaction::new(HandlerOutcome::Success);
         };
         let seed = self.world.settings.seed;
-        behaviour.react(input, &mut Draw::of(seed, format_args!("{} {key}", self.instance)))
+        behaviour.react(input, &mut Rng::for_name(seed, format_args!("{} {key}", self.instance)))
     }
 }
 
@@ -151,7 +155,7 @@ impl Process {
 
     /// Registers the manifest's handlers, then performs scheduled actions until it is dropped.
     async fn run(self: &Arc<Self>) -> Result<(), BoxError> {
-        let Module { world, manifest, agenda, .. } = &*self.module;
+        let Module { world, manifest, schedule, .. } = &*self.module;
         for filter in EventPattern::minimal_filters(&manifest.consumes) {
             let (process, pattern) = (Arc::clone(self), filter.clone());
             let handler = move |event| Arc::clone(&process).handle_event(pattern.clone(), event);
@@ -167,9 +171,9 @@ impl Process {
         let mut requests = JoinSet::new();
         loop {
             while requests.try_join_next().is_some() {}
-            match agenda.next(&world.clock).await {
+            match schedule.next(&world.clock).await {
                 (number, Action::Publish(input)) => self.publish_input(number, input).await,
-                (_, Action::Request(Calling { tool, body, timeout, .. })) => {
+                (_, Action::Request(ScheduledCall { tool, body, timeout, .. })) => {
                     let process = Arc::clone(self);
                     let request = ToolRequest::new(tool.module, tool.tool).timeout(timeout);
                     // The trace has the outcome.
@@ -186,10 +190,11 @@ impl Process {
     ) -> Result<(), HandlerError> {
         let ReceivedEvent { module, name, attempt, event, .. } = received;
         let key = EventKey { module: module.clone(), name: name.clone(), id: event.id().clone() };
-        let input = Given::Event { module, event: name, body: event.data().clone(), attempt };
+        let input =
+            HandlerInput::Event { module, event: name, body: event.data().clone(), attempt };
         let reaction = self.module.react(&format!("{key} {attempt} {pattern}"), &input);
         let world = &self.module.world;
-        world.clock.sleep(reaction.takes).await;
+        world.clock.sleep(reaction.handler_time).await;
         let retry = |error: BoxError| HandlerError::retry(error.to_string());
         for (event, body) in reaction.emits {
             self.publish(event, &body).await.map_err(retry)?;
@@ -200,18 +205,20 @@ impl Process {
         if self.link.is_crashed() {
             return Err(HandlerError::retry(CRASHED));
         }
-        let (kind, result) = match reaction.ends {
-            Ends::Well | Ends::CrashingBeforeAck => (TraceKind::Handled(pattern), Ok(())),
-            Ends::Rejecting => {
+        let (kind, result) = match reaction.outcome {
+            HandlerOutcome::Success | HandlerOutcome::CrashBeforeAck => {
+                (TraceKind::Handled(pattern), Ok(()))
+            }
+            HandlerOutcome::Reject => {
                 (TraceKind::HandlerFailed, Err(HandlerError::reject(SIMULATED_FAILURE)))
             }
             _ => (TraceKind::HandlerFailed, Err(HandlerError::retry(SIMULATED_FAILURE))),
         };
         let trace = TraceEvent::new(world.now(), &self.link.principal, kind);
         world.record(TraceEvent { key: Some(key.clone()), ..trace });
-        if reaction.ends == Ends::CrashingBeforeAck {
+        if reaction.outcome == HandlerOutcome::CrashBeforeAck {
             world.crash_before_ack.lock().insert((self.link.principal.clone(), key));
-        } else if reaction.ends == Ends::Crashing {
+        } else if reaction.outcome == HandlerOutcome::Crash {
             self.link.crash();
         }
         result
@@ -223,22 +230,23 @@ impl Process {
         call: ToolCall,
     ) -> Result<Box<RawValue>, ToolFailure> {
         let key = format!("{tool} {}", call.input.as_str());
-        let reaction = self.module.react(&key, &Given::Call { tool, body: call.input });
-        self.module.world.clock.sleep(reaction.takes).await;
-        if reaction.ends == Ends::Crashing {
+        let reaction = self.module.react(&key, &HandlerInput::Call { tool, body: call.input });
+        self.module.world.clock.sleep(reaction.handler_time).await;
+        if reaction.outcome == HandlerOutcome::Crash {
             self.link.crash();
         }
-        if !matches!(reaction.ends, Ends::Well | Ends::CrashingBeforeAck) {
+        if !matches!(reaction.outcome, HandlerOutcome::Success | HandlerOutcome::CrashBeforeAck) {
             return Err(ToolFailure::new(codes::FAILED, SIMULATED_FAILURE));
         }
-        let reply = reaction.answer.as_ref().map_or("null", JsonText::as_str).to_owned();
+        let reply = reaction.reply.as_ref().map_or("null", JsonText::as_str).to_owned();
         RawValue::from_string(reply)
             .map_err(|error| ToolFailure::new(codes::FAILED, error.to_string()))
     }
 
     async fn publish(&self, event: EventName, body: &JsonText) -> Result<(), BoxError> {
-        let data: &RawValue = serde_json::from_str(body.as_str()).map_err(EmitError::Serialize)?;
-        match self.broker()?.publish(Emission::new(event), data).await {
+        let data: &RawValue =
+            serde_json::from_str(body.as_str()).map_err(SerializeError::Serialize)?;
+        match self.broker()?.publish(OutgoingEvent::new(event), data).await {
             Ok(_) => Ok(()),
             Err(PublishError::Transport(error)) => Err(error.into()),
             Err(error) => Err(error.into()),
@@ -252,16 +260,17 @@ impl Process {
     }
 
     /// Publishes a scheduled input and reports it if the broker does not confirm it.
-    async fn publish_input(&self, number: u64, input: Input) {
+    async fn publish_input(&self, number: u64, input: ScheduledEvent) {
         let crashed = "the module crashed before the broker confirmed the event".to_owned();
         let failure = Some((ErrorKind::Disconnected, crashed));
-        let mut guard = InputGuard { world: &self.module.world, number, due: None, failure };
+        let mut guard =
+            InputGuard { world: &self.module.world, number, scheduled_key: None, failure };
         let result = match input.id.clone() {
             Some(id) => {
                 let (module, name) = (input.module.clone(), input.event.clone());
                 let key = EventKey { module, name, id: id.clone() };
-                guard.world.ledger.lock().scheduled.insert(key.clone(), input.at);
-                guard.due = Some(key);
+                guard.world.collector.lock().scheduled.insert(key.clone(), input.at);
+                guard.scheduled_key = Some(key);
                 self.publish_recorded(id, input).await
             }
             None => self.publish(input.event, &input.body).await,
@@ -273,7 +282,7 @@ impl Process {
     }
 
     /// Appends an event with a given ID directly, because the SDK always generates its own.
-    async fn publish_recorded(&self, id: EventId, input: Input) -> Result<(), BoxError> {
+    async fn publish_recorded(&self, id: EventId, input: ScheduledEvent) -> Result<(), BoxError> {
         let (Instance { node, module }, clock) = (&self.module.instance, self.connection.clock());
         let subject = MeshSubject::Event { module: module.clone(), event: input.event };
         let event = Event::new(id, module.clone(), node.clone(), clock.now(), input.body);
@@ -296,22 +305,22 @@ impl Process {
     }
 }
 
-/// Reports a failed input to the ledger, even if a crash cancels the publish.
+/// Reports a failed input to the collector, even if a crash cancels the publish.
 struct InputGuard<'a> {
     world: &'a World,
     number: u64,
-    due: Option<EventKey>,
+    scheduled_key: Option<EventKey>,
     failure: Option<(ErrorKind, String)>,
 }
 
 impl Drop for InputGuard<'_> {
     fn drop(&mut self) {
-        let mut ledger = self.world.ledger.lock();
-        if let Some(key) = &self.due {
-            ledger.scheduled.remove(key);
+        let mut collector = self.world.collector.lock();
+        if let Some(key) = &self.scheduled_key {
+            collector.scheduled.remove(key);
         }
         if let Some((kind, cause)) = self.failure.take() {
-            ledger.reject_input(self.world.now(), self.number, kind, cause);
+            collector.reject_input(self.world.now(), self.number, kind, cause);
         }
     }
 }
@@ -319,12 +328,12 @@ impl Drop for InputGuard<'_> {
 /// One process's handle to the deduplication store. It fails once the process has crashed.
 #[derive(Debug)]
 struct ProcessStore {
-    store: Arc<dyn HandledStore>,
+    store: Arc<dyn DedupStore>,
     link: Arc<Link>,
 }
 
 impl ProcessStore {
-    fn store(&self) -> Result<&dyn HandledStore, StoreError> {
+    fn store(&self) -> Result<&dyn DedupStore, StoreError> {
         if self.link.is_crashed() {
             return Err(StoreError::new(StoreErrorKind::Unavailable, CRASHED));
         }
@@ -333,16 +342,16 @@ impl ProcessStore {
 }
 
 #[async_trait]
-impl HandledStore for ProcessStore {
-    async fn begin(&self, key: &HandledKey) -> Result<Handled, StoreError> {
+impl DedupStore for ProcessStore {
+    async fn begin(&self, key: &DedupKey) -> Result<DedupStatus, StoreError> {
         self.store()?.begin(key).await
     }
 
-    async fn record(&self, key: HandledKey) -> Result<(), StoreError> {
+    async fn record(&self, key: DedupKey) -> Result<(), StoreError> {
         self.store()?.record(key).await
     }
 
-    async fn forget(&self, key: &HandledKey) -> Result<(), StoreError> {
+    async fn forget(&self, key: &DedupKey) -> Result<(), StoreError> {
         self.store()?.forget(key).await
     }
 

@@ -1,10 +1,11 @@
-//! The host of a node, which applies declarations, and the controller, which makes them.
+//! Minimal models of the controller, which publishes declarations, and of the hosts that apply
+//! them.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use mesh_core::declaration::{Edition, Standing};
+use mesh_core::declaration::{DeclarationRevision, Freshness};
 use mesh_core::identity::Principal;
 use mesh_core::message::Message;
 use mesh_core::name::{ConsumerName, NodeName};
@@ -20,80 +21,83 @@ use crate::faults::Link;
 use crate::trace::TraceKind;
 use crate::world::World;
 
-const AGAIN: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// A declaration's body, as far as it matters here. The signature of protocol §2 is not played.
+/// The fields of a declaration that determine its order. The signature (protocol §2) is not
+/// simulated.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Declaration {
-    /// With `version`, which declaration counts (protocol §2).
+    /// Together with `version`, determines which declaration is newest (protocol §2).
     pub(crate) epoch: u64,
     pub(crate) version: u64,
-    /// Which of the node's it is, from 1: what the record goes by.
-    pub(crate) made: u64,
+    /// The position among all of the node's declarations, starting at 1. Identifies it in the
+    /// trace.
+    pub(crate) sequence: u64,
 }
 
-/// What a node has applied last, as in a file: crashes don't touch it.
-type Mark = Mutex<Option<Edition>>;
+/// The revision that a node applied last. It survives crashes, like a file on disk.
+type LastApplied = Mutex<Option<DeclarationRevision>>;
 
-/// The host of `node`, for as long as the world lasts.
-pub(crate) fn keep_host(world: &Arc<World>, node: NodeName) -> JoinHandle<()> {
+/// Spawns the host of `node`, which reconnects and restarts until the simulation ends.
+pub(crate) fn spawn_host(world: &Arc<World>, node: NodeName) -> JoinHandle<()> {
     let world = Arc::clone(world);
     tokio::spawn(async move {
-        let mark = Mark::default();
+        let last_applied = LastApplied::default();
         loop {
             let host = Principal::Host { node: node.clone() };
             if let Ok((connection, link)) = world.connect(&host) {
                 tokio::select! {
                     biased;
-                    () = link.crashed() => world.clock.sleep(world.settings.restart).await,
-                    _ = read(&world, &connection, &node, &mark) => {}
+                    () = link.crashed() => world.clock.sleep(world.settings.restart_delay).await,
+                    _ = consume_declarations(&world, &connection, &node, &last_applied) => {}
                 }
             }
-            world.clock.sleep(AGAIN).await;
+            world.clock.sleep(RETRY_DELAY).await;
         }
     })
 }
 
-async fn read(
+async fn consume_declarations(
     world: &World,
     connection: &Connection,
     node: &NodeName,
-    mark: &Mark,
+    last_applied: &LastApplied,
 ) -> Result<(), TransportError> {
-    let consumer = ConsumerRef::new(StreamName::Nodes, ConsumerName::of_node(node));
+    let consumer = ConsumerRef::new(StreamName::Nodes, ConsumerName::for_node(node));
     let mut deliveries = connection.streams()?.consume(consumer, ConsumeOptions::default()).await?;
     world.trace(connection.principal(), TraceKind::Started);
-    while let Some(arrival) = deliveries.next().await {
-        if let Ok(delivery) = arrival {
-            apply(world, node, mark, &delivery);
+    while let Some(item) = deliveries.next().await {
+        if let Ok(delivery) = item {
+            apply(world, node, last_applied, &delivery);
             delivery.ack().await?;
         }
     }
     Ok(())
 }
 
-fn apply(world: &World, node: &NodeName, mark: &Mark, delivery: &Delivery) {
-    let Ok(said) = serde_json::from_slice::<Declaration>(delivery.message().payload()) else {
+fn apply(world: &World, node: &NodeName, last_applied: &LastApplied, delivery: &Delivery) {
+    let Ok(declaration) = serde_json::from_slice::<Declaration>(delivery.message().payload())
+    else {
         return;
     };
     let host = Principal::Host { node: node.clone() };
-    let mut mark = mark.lock();
-    let edition = Edition { epoch: said.epoch, version: said.version };
-    if edition.against(*mark) == Standing::Newer {
-        *mark = Some(edition);
-        world.trace(&host, TraceKind::DeclarationApplied(said.made));
+    let mut last_applied = last_applied.lock();
+    let revision = DeclarationRevision { epoch: declaration.epoch, version: declaration.version };
+    if revision.compare_to(*last_applied) == Freshness::Newer {
+        *last_applied = Some(revision);
+        world.trace(&host, TraceKind::DeclarationApplied(declaration.sequence));
     } else {
-        world.trace(&host, TraceKind::DeclarationIgnored(said.made));
+        world.trace(&host, TraceKind::DeclarationIgnored(declaration.sequence));
     }
 }
 
-/// Makes declarations.
+/// The simulated controller, which publishes declarations.
 pub(crate) struct Controller {
     world: Arc<World>,
     connection: Mutex<(Connection, Arc<Link>)>,
     epoch: Mutex<u64>,
-    /// Of each node the last but one, and the last.
-    made: Mutex<BTreeMap<NodeName, [Option<Declaration>; 2]>>,
+    /// The previous and the latest declaration of each node.
+    history: Mutex<BTreeMap<NodeName, [Option<Declaration>; 2]>>,
 }
 
 impl Controller {
@@ -103,7 +107,7 @@ impl Controller {
             world: Arc::clone(world),
             connection,
             epoch: Mutex::new(1),
-            made: Mutex::default(),
+            history: Mutex::default(),
         })
     }
 
@@ -119,38 +123,39 @@ impl Controller {
         connection.streams()?.append(message, AppendOptions::default()).await.map(drop)
     }
 
-    /// Begins another epoch, in which versions begin again.
+    /// Starts a new epoch, in which versions restart at 1.
     pub(crate) fn restore(&self) {
         *self.epoch.lock() += 1;
     }
 
-    /// The next declaration of `node`, or else the last but one.
-    fn declaration(&self, node: &NodeName, anew: bool) -> Option<Declaration> {
-        let mut all = self.made.lock();
-        let [before, last] = all.entry(node.clone()).or_default();
-        if !anew {
-            return *before;
+    /// Creates the next declaration of `node` if `is_new` is set, and otherwise returns the one
+    /// before the latest.
+    fn next_declaration(&self, node: &NodeName, is_new: bool) -> Option<Declaration> {
+        let mut history = self.history.lock();
+        let [previous, last] = history.entry(node.clone()).or_default();
+        if !is_new {
+            return *previous;
         }
         let epoch = *self.epoch.lock();
         let version = last.filter(|last| last.epoch == epoch).map_or(1, |last| last.version + 1);
-        let made = last.map_or(1, |last| last.made + 1);
-        *before = last.replace(Declaration { epoch, version, made });
+        let sequence = last.map_or(1, |last| last.sequence + 1);
+        *previous = last.replace(Declaration { epoch, version, sequence });
         *last
     }
 
-    /// Says what `node` is to be: something new, or an old thing once more.
-    pub(crate) async fn declare(&self, node: NodeName, anew: bool) {
-        let Some(said) = self.declaration(&node, anew) else { return };
-        let Ok(body) = serde_json::to_vec(&said) else { return };
+    /// Publishes a new declaration for `node`, or replays the previous one.
+    pub(crate) async fn declare(&self, node: NodeName, is_new: bool) {
+        let Some(declaration) = self.next_declaration(&node, is_new) else { return };
+        let Ok(body) = serde_json::to_vec(&declaration) else { return };
         let Ok(subject) = (MeshSubject::Declare { node }).to_subject() else {
             return;
         };
         let message = Message::new(subject, body);
-        // A day of tries: nobody else declares.
+        // Retry for up to a day, because no other process would publish this declaration.
         for _ in 0..86_400 {
             match self.append(message.clone()).await {
                 Err(error) if !matches!(error.kind(), ErrorKind::Denied | ErrorKind::Invalid) => {
-                    self.world.clock.sleep(AGAIN).await;
+                    self.world.clock.sleep(RETRY_DELAY).await;
                 }
                 _ => return,
             }

@@ -1,235 +1,238 @@
-//! What became of a world, in numbers.
+//! The statistics and violations of a simulation run.
 
 use std::collections::BTreeMap;
 use std::fmt;
 use std::time::Duration;
 
 use hdrhistogram::Histogram;
-use mesh_core::dead_letter::DeadReason;
+use mesh_core::dead_letter::DeadLetterReason;
 use mesh_core::name::{ConsumerName, EventName, ModuleName};
 use mesh_core::port::ErrorKind;
 
 use crate::invariants::Violation;
 
-/// What became of a world so far.
+/// The results of a simulation up to the current virtual time.
 #[derive(Debug, Clone, Default)]
 #[non_exhaustive]
 pub struct Report {
-    /// The seed that it ran with.
+    /// The seed of the run.
     pub seed: u64,
-    /// How far it has come, since the world began.
-    pub until: Duration,
-    /// Over all that happened, with its times: the same for the same seed, mesh and inputs.
+    /// The virtual time since the start of the simulation.
+    pub elapsed: Duration,
+    /// A hash of the whole trace. The same seed, mesh and inputs produce the same digest.
     pub digest: Digest,
-    /// How much happened.
+    /// The totals for the whole mesh.
     pub counts: Counts,
-    /// What became of each event, by who emits it and its name.
+    /// The statistics of each event, by emitting module and event name.
     pub events: BTreeMap<(ModuleName, EventName), EventReport>,
-    /// What each consumer received.
+    /// The statistics of each consumer.
     pub consumers: BTreeMap<ConsumerName, ConsumerReport>,
-    /// Inputs that came to nothing, the first 1,000 of them.
-    pub refused: Vec<Refused>,
-    /// Dead letters, the first 1,000 of them.
-    pub dead: Vec<Buried>,
-    /// How often each fault of the plan befell, by its name.
+    /// The first 1,000 scheduled events that could not be published.
+    pub refused: Vec<RefusedInput>,
+    /// The first 1,000 dead letters.
+    pub dead_letters: Vec<DeadLetterSummary>,
+    /// The number of injected faults, by fault name.
     pub faults: BTreeMap<&'static str, u64>,
-    /// The promises that were broken, the first 100 of them. Some are only judged by
+    /// The first 100 invariant violations. Some invariants are only checked by
     /// [`finish`](crate::Simulation::finish).
-    pub breaches: Vec<Violation>,
-    /// How often each promise was put to the test, by its name.
+    pub violations: Vec<Violation>,
+    /// How often each invariant was exercised, by invariant name.
     pub exercised: BTreeMap<&'static str, u64>,
 }
 
-/// How much happened in a world.
+/// The totals of a simulation run.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Counts {
-    /// Happenings in all.
-    pub happenings: u64,
-    /// Events that the broker has said to keep.
-    pub kept: u64,
-    /// Events that came to nobody, since no module consumes them.
-    pub consumed_by_nobody: u64,
-    /// Inputs that were refused, or could not be brought to the broker in time.
+    /// Entries in the trace.
+    pub trace_events: u64,
+    /// Events that the broker confirmed as stored.
+    pub stored: u64,
+    /// Stored events that no module consumes.
+    pub unconsumed: u64,
+    /// Scheduled events that the broker refused or did not confirm in time.
     pub refused: u64,
-    /// Deliveries.
-    pub given: u64,
-    /// Runs of handlers that did their work.
+    /// Deliveries, including redeliveries.
+    pub delivered: u64,
+    /// Successful handler runs.
     pub handled: u64,
-    /// Deliveries that were tried before.
-    pub again: u64,
+    /// Deliveries after the first attempt.
+    pub redelivered: u64,
     /// Dead letters.
-    pub dead: u64,
-    /// Calls.
-    pub asked: u64,
-    /// Calls that were answered.
-    pub answered: u64,
-    /// Questions between realms.
-    pub questions: u64,
-    /// What went wrong by the fault plan.
+    pub dead_lettered: u64,
+    /// Tool requests sent.
+    pub requests: u64,
+    /// Tool requests that received a reply.
+    pub replies: u64,
+    /// Requests sent between realms.
+    pub realm_requests: u64,
+    /// Faults injected by the fault plan.
     pub faults: u64,
-    /// Crashes of processes.
+    /// Process crashes.
     pub crashes: u64,
-    /// Restarts of the broker.
+    /// Broker restarts.
     pub restarts: u64,
-    /// Promises that were broken.
-    pub breaches: u64,
+    /// Invariant violations.
+    pub violations: u64,
 }
 
-/// What became of an event.
+/// The statistics of one event name.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct EventReport {
-    /// How often the broker has said to keep it.
-    pub kept: u64,
-    /// How many consumers it has.
+    /// The number of events that the broker confirmed as stored.
+    pub stored: u64,
+    /// The number of consumers of the event.
     pub consumers: usize,
 }
 
-/// What a consumer received.
+/// The statistics of one consumer.
 #[derive(Debug, Clone, Default, PartialEq)]
 #[non_exhaustive]
 pub struct ConsumerReport {
-    /// Deliveries.
-    pub given: u64,
-    /// Those of them that were tried before.
-    pub again: u64,
-    /// Events that it acknowledged.
+    /// Deliveries, including redeliveries.
+    pub delivered: u64,
+    /// Deliveries after the first attempt.
+    pub redelivered: u64,
+    /// Acknowledged events.
     pub acked: u64,
-    /// Events that it, or the broker for it, gave up.
-    pub dead: u64,
-    /// How long events took until they were acknowledged: from the time of their input, however long they
-    /// waited at their publisher; from their emission where a handler emits them or the SDK makes their id.
-    pub latency: Spread,
-    /// The most that it owed at a time.
-    pub most_lag: u64,
-    /// What it owes now.
-    pub lag: u64,
-    /// How that went on, in steps of equal length.
-    pub course: Course,
+    /// Events that were terminated or reached the delivery limit.
+    pub dead_lettered: u64,
+    /// The time from publish to ack.
+    ///
+    /// For a scheduled event with its own ID, it starts at the scheduled time and so includes any
+    /// wait at the publisher. For all other events, it starts when the event is sent.
+    pub latency: LatencyHistogram,
+    /// The largest number of pending events at any time.
+    pub max_backlog: u64,
+    /// The current number of pending events.
+    pub backlog: u64,
+    /// Latency and backlog over time.
+    pub time_series: TimeSeries,
 }
 
-/// How a consumer did, over time, in at most 1,024 steps of equal length.
+/// A consumer's latency and backlog over time, in at most 1,024 buckets of equal length.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
-pub struct Course {
-    /// How long a step is.
-    pub step: Duration,
-    /// The steps, from the beginning of the world.
-    pub steps: Vec<Step>,
+pub struct TimeSeries {
+    /// The length of each bucket.
+    pub interval: Duration,
+    /// The buckets, from the start of the simulation.
+    pub buckets: Vec<Bucket>,
 }
 
-/// One step of a [`Course`].
+/// One interval of a [`TimeSeries`].
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 #[non_exhaustive]
-pub struct Step {
-    /// Events acknowledged in it.
+pub struct Bucket {
+    /// The number of events acknowledged in the interval.
     pub acked: u64,
-    /// The time that these took together.
-    pub latency: Duration,
-    /// The longest that one took.
-    pub most_latency: Duration,
-    /// The most that was owed in it.
-    pub most_lag: u64,
+    /// The sum of their latencies.
+    pub total_latency: Duration,
+    /// The highest of their latencies.
+    pub max_latency: Duration,
+    /// The largest backlog during the interval.
+    pub max_backlog: u64,
 }
 
-/// An input that came to nothing.
+/// A scheduled event that could not be published.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
-pub struct Refused {
-    /// Its number, from 1, as [`publish`](crate::Simulation::publish) has told it.
+pub struct RefusedInput {
+    /// The input number that [`publish`](crate::Simulation::publish) returned.
     pub number: u64,
-    /// When.
+    /// The virtual time of the failure.
     pub at: Duration,
-    /// What kind of refusal it is: `Denied` where a grant is missing.
+    /// The kind of error, such as `Denied` for a missing grant.
     pub kind: ErrorKind,
-    /// Why, in words.
-    pub why: String,
+    /// The error message.
+    pub reason: String,
 }
 
-/// A dead letter.
+/// A dead letter in a [`Report`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
-pub struct Buried {
-    /// Whose.
+pub struct DeadLetterSummary {
+    /// The consumer that failed to process the event.
     pub consumer: ConsumerName,
-    /// The event, `<module>/<id>`, where the letter says.
+    /// The event as `<module>/<id>`, if the dead letter identifies it.
     pub event: Option<String>,
-    /// Why.
-    pub reason: DeadReason,
-    /// What the handler said.
+    /// The reason for dead-lettering.
+    pub reason: DeadLetterReason,
+    /// The handler's error message.
     pub error: Option<String>,
 }
 
-impl Default for Course {
+impl Default for TimeSeries {
     fn default() -> Self {
-        Self { step: Duration::from_millis(100), steps: Vec::new() }
+        Self { interval: Duration::from_millis(100), buckets: Vec::new() }
     }
 }
 
-impl Course {
-    const MOST: usize = 1_024;
+impl TimeSeries {
+    const MAX_BUCKETS: usize = 1_024;
 
-    /// The step of that time. `owed` is what was owed until then, since the last that was asked for: in the steps
-    /// between, nothing happened, and as much was owed.
-    pub(crate) fn at(&mut self, at: Duration, owed: u64) -> &mut Step {
-        let index = |step: Duration| {
-            let step = step.as_nanos().max(1);
-            usize::try_from(at.as_nanos() / step).unwrap_or(usize::MAX)
+    /// Returns the bucket that contains `time`. `backlog` is the backlog since the previous call,
+    /// and fills the idle buckets in between.
+    pub(crate) fn bucket_at(&mut self, time: Duration, backlog: u64) -> &mut Bucket {
+        let index = |interval: Duration| {
+            let nanos = interval.as_nanos().max(1);
+            usize::try_from(time.as_nanos() / nanos).unwrap_or(usize::MAX)
         };
-        while index(self.step) >= Self::MOST {
-            self.step = self.step.saturating_mul(2);
-            self.steps = self
-                .steps
+        while index(self.interval) >= Self::MAX_BUCKETS {
+            self.interval = self.interval.saturating_mul(2);
+            self.buckets = self
+                .buckets
                 .chunks(2)
-                .map(|pair| pair.iter().fold(Step::default(), Step::and))
+                .map(|pair| pair.iter().fold(Bucket::default(), Bucket::merge))
                 .collect();
         }
-        let index = index(self.step);
-        if self.steps.len() <= index {
-            self.steps.resize(index + 1, Step { most_lag: owed, ..Step::default() });
+        let index = index(self.interval);
+        if self.buckets.len() <= index {
+            self.buckets.resize(index + 1, Bucket { max_backlog: backlog, ..Bucket::default() });
         }
-        let step = &mut self.steps[index];
-        step.most_lag = step.most_lag.max(owed);
-        step
+        let bucket = &mut self.buckets[index];
+        bucket.max_backlog = bucket.max_backlog.max(backlog);
+        bucket
     }
 }
 
-impl Step {
-    fn and(self, other: &Self) -> Self {
+impl Bucket {
+    fn merge(self, other: &Self) -> Self {
         Self {
             acked: self.acked + other.acked,
-            latency: self.latency.saturating_add(other.latency),
-            most_latency: self.most_latency.max(other.most_latency),
-            most_lag: self.most_lag.max(other.most_lag),
+            total_latency: self.total_latency.saturating_add(other.total_latency),
+            max_latency: self.max_latency.max(other.max_latency),
+            max_backlog: self.max_backlog.max(other.max_backlog),
         }
     }
 }
 
 impl Report {
-    /// Whether no promise was broken.
+    /// Returns whether no invariant was violated.
     #[must_use]
-    pub fn holds(&self) -> bool {
-        self.counts.breaches == 0
+    pub fn is_ok(&self) -> bool {
+        self.counts.violations == 0
     }
 
-    /// The promises that were never put to the test.
-    pub fn untested(&self) -> impl Iterator<Item = &'static str> {
-        self.exercised.iter().filter(|(_, times)| **times == 0).map(|(name, _)| *name)
+    /// Returns the names of the invariants that the run never exercised.
+    pub fn unexercised(&self) -> impl Iterator<Item = &'static str> {
+        self.exercised.iter().filter(|(_, count)| **count == 0).map(|(name, _)| *name)
     }
 }
 
 impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Counts { kept, handled, again, dead, refused, consumed_by_nobody, .. } = self.counts;
-        writeln!(f, "seed {}, until {:?}, digest {}", self.seed, self.until, self.digest)?;
+        let Counts { stored, handled, redelivered, dead_lettered, refused, unconsumed, .. } =
+            self.counts;
+        writeln!(f, "seed {}, elapsed {:?}, digest {}", self.seed, self.elapsed, self.digest)?;
         writeln!(
             f,
-            "{kept} kept, {handled} handled, {again} tried again, {dead} dead letters, \
-             {refused} refused, {consumed_by_nobody} consumed by nobody"
+            "{stored} stored, {handled} handled, {redelivered} redelivered, \
+             {dead_lettered} dead-lettered, {refused} refused, {unconsumed} without a consumer"
         )?;
-        for breach in &self.breaches {
-            writeln!(f, "broken: {breach}")?;
+        for violation in &self.violations {
+            writeln!(f, "invariant violated: {violation}")?;
         }
         Ok(())
     }
@@ -247,14 +250,14 @@ impl fmt::Display for Digest {
 
 /// A latency histogram. The mean and maximum are exact, and quantiles are within 1%.
 #[derive(Debug, Clone, Default, PartialEq)]
-pub struct Spread {
+pub struct LatencyHistogram {
     /// In microseconds. Allocated with the first sample.
     histogram: Option<Histogram<u64>>,
     sum: Duration,
     max: Duration,
 }
 
-impl Spread {
+impl LatencyHistogram {
     pub(crate) fn add(&mut self, latency: Duration) {
         self.sum = self.sum.saturating_add(latency);
         self.max = self.max.max(latency);
@@ -276,7 +279,7 @@ impl Spread {
 
     /// Returns the maximum.
     #[must_use]
-    pub fn most(&self) -> Duration {
+    pub fn max(&self) -> Duration {
         self.max
     }
 

@@ -6,20 +6,20 @@ use std::time::Duration;
 use mesh_core::identity::Instance;
 use mesh_core::name::NodeName;
 use mesh_core::port::Connection;
-use mesh_core::store::HandledStore;
+use mesh_core::store::DedupStore;
 use mesh_sdk::RetryPolicy;
 
 use crate::faults::Plan;
 use crate::invariants::{self, Invariant};
 
 /// Decorates each broker connection, for example with a defect that an invariant should detect.
-pub type Around = Arc<dyn Fn(Connection) -> Connection + Send + Sync>;
+pub type ConnectionWrapper = Arc<dyn Fn(Connection) -> Connection + Send + Sync>;
 
 /// Creates the deduplication store of a module instance. The store survives crashes.
-pub type Stores = Arc<dyn Fn(&Instance) -> Arc<dyn HandledStore> + Send + Sync>;
+pub type StoreFactory = Arc<dyn Fn(&Instance) -> Arc<dyn DedupStore> + Send + Sync>;
 
 /// Creates the invariants of one run.
-pub type Invariants = Arc<dyn Fn() -> Vec<Box<dyn Invariant>> + Send + Sync>;
+pub type InvariantFactory = Arc<dyn Fn() -> Vec<Box<dyn Invariant>> + Send + Sync>;
 
 /// The configuration of a [`Simulation`](crate::Simulation).
 #[derive(Clone)]
@@ -31,23 +31,23 @@ pub struct Settings {
     pub keep_trace: bool,
     /// The most times that a port call yields to other tasks in each direction. With 0, tasks run in the
     /// order in which they become ready. Default: 3.
-    pub turns: u32,
+    pub max_yields: u32,
     /// The maximum one-way latency to the broker. Default: zero.
     pub latency: Duration,
     /// The wall-clock offset of each node, in milliseconds. Default: none.
-    pub skew: BTreeMap<NodeName, i64>,
+    pub clock_skew: BTreeMap<NodeName, i64>,
     /// The delay before a crashed process restarts. Default: 2 s.
-    pub restart: Duration,
+    pub restart_delay: Duration,
     /// The retry policy of all modules.
     pub retry: RetryPolicy,
     /// The faults to inject. Default: none.
     pub faults: Plan,
     /// A decorator between the broker and the faults. Default: none.
-    pub around: Option<Around>,
+    pub wrap_connection: Option<ConnectionWrapper>,
     /// The deduplication stores. Default: in memory.
-    pub stores: Option<Stores>,
+    pub stores: Option<StoreFactory>,
     /// The invariants to check. Default: [`invariants::all`].
-    pub invariants: Invariants,
+    pub invariants: InvariantFactory,
 }
 
 impl Settings {
@@ -57,13 +57,13 @@ impl Settings {
         Self {
             seed,
             keep_trace: false,
-            turns: 3,
+            max_yields: 3,
             latency: Duration::ZERO,
-            skew: BTreeMap::new(),
-            restart: Duration::from_secs(2),
+            clock_skew: BTreeMap::new(),
+            restart_delay: Duration::from_secs(2),
             retry: RetryPolicy::default(),
             faults: Plan::default(),
-            around: None,
+            wrap_connection: None,
             stores: None,
             invariants: Arc::new(invariants::all),
         }

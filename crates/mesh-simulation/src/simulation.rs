@@ -13,43 +13,47 @@ use tokio::task::JoinHandle;
 use crate::clock::ManualClock;
 use crate::executor::Executor;
 use crate::module::{Action, Module};
-use crate::node::{Controller, keep_host};
+use crate::node::{Controller, spawn_host};
 use crate::realms::Realms;
 use crate::trace::{TraceEvent, TraceKind};
 use crate::world::World;
-use crate::{Behaviour, Between, Blow, Calling, Input, Report, Settings, SimulationError};
+use crate::{
+    Behaviour, FederationAction, MeshAction, Report, ScheduledCall, ScheduledEvent, Settings,
+    SimulationError,
+};
 
-/// How far from one look to the next it is whether all has come to its end, and how long that may take once
-/// all inputs are due: longer than all tries of an event can.
-const LOOK: Duration = Duration::from_secs(60);
-const LONGEST: Duration = Duration::from_secs(3 * 60 * 60);
+/// How often [`Simulation::finish`] checks whether all work is complete.
+const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(60);
+/// How long [`Simulation::finish`] waits without progress. It exceeds the time that all delivery
+/// attempts of one event can take.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(3 * 60 * 60);
 
-/// A whole mesh in this thread: its broker, its modules, its hosts, on a clock that jumps from one thing
-/// to the next. The same settings, mesh, behaviours and inputs come to the same, byte for byte.
+/// A broker, modules and hosts that run on the current thread with a virtual clock.
 ///
-/// The [crate documentation](crate) has an example.
+/// The same settings, mesh, behaviours and inputs always produce the same trace. See the [crate
+/// documentation](crate) for an example.
 ///
-/// It has a runtime of its own, so it is not to be used inside another's.
+/// A simulation owns a tokio runtime, so it cannot be used inside another runtime.
 pub struct Simulation {
-    // In this order they are dropped: what runs before what it runs on.
+    // Fields are dropped in declaration order, so the tasks are dropped before their executor.
     tasks: Vec<JoinHandle<()>>,
     modules: BTreeMap<Instance, Arc<Module>>,
     realms: Realms,
     controller: Arc<Controller>,
     world: Arc<World>,
     executor: Executor,
-    inputs: u64,
+    input_count: u64,
 }
 
 impl Simulation {
-    /// A world of that mesh, in which everything has started and nothing has happened.
+    /// Creates a simulation of `mesh` and starts all of its processes.
     ///
     /// # Errors
-    /// [`SimulationError`]: the runtime can't be made, or the broker refuses the mesh.
-    pub fn of(mesh: &Composition, settings: Settings) -> Result<Self, SimulationError> {
+    /// Fails if the runtime cannot be created or the broker rejects the mesh.
+    pub fn new(mesh: &Composition, settings: Settings) -> Result<Self, SimulationError> {
         let clock = ManualClock::new();
         let executor = Executor::new(clock.clone())?;
-        let made = executor.run(async {
+        let started = executor.run(async {
             let world = World::start(mesh, settings, clock).await?;
             let controller = Arc::new(Controller::new(&world)?);
             let mut tasks = vec![world.trace_dead_letters().await?];
@@ -58,28 +62,28 @@ impl Simulation {
                 for node in &assigned.nodes {
                     let module = assigned.manifest.name.clone();
                     let instance = Instance { node: node.clone(), module };
-                    let kept = Module::new(&world, instance.clone(), assigned.manifest.clone());
-                    modules.insert(instance, Arc::new(kept));
+                    let state = Module::new(&world, instance.clone(), assigned.manifest.clone());
+                    modules.insert(instance, Arc::new(state));
                 }
             }
             let hosts = mesh.mesh().nodes().iter().cloned();
-            tasks.extend(hosts.map(|node| keep_host(&world, node)));
+            tasks.extend(hosts.map(|node| spawn_host(&world, node)));
             tasks.extend(modules.values().map(Module::supervise));
             Ok::<_, SimulationError>((world, controller, tasks, modules))
         });
-        let (world, controller, tasks, modules) = made?;
-        executor.run(executor.settled());
+        let (world, controller, tasks, modules) = started?;
+        executor.run(executor.wait_until_idle());
         let realms = Realms::default();
-        Ok(Self { tasks, modules, realms, controller, world, executor, inputs: 0 })
+        Ok(Self { tasks, modules, realms, controller, world, executor, input_count: 0 })
     }
 
-    /// From now on `module` behaves like that, on all its nodes. One that is told nothing handles everything
-    /// well, at once.
+    /// Sets the behaviour of `module` on all of its nodes. By default, handlers succeed
+    /// immediately.
     ///
     /// # Errors
-    /// [`SimulationError::UnknownModule`].
-    #[expect(clippy::needless_pass_by_value, reason = "who gives it has no more use for it")]
-    pub fn behave(
+    /// Returns [`SimulationError::UnknownModule`] if the module is not in the mesh.
+    #[expect(clippy::needless_pass_by_value, reason = "callers do not reuse the behaviour")]
+    pub fn set_behaviour(
         &mut self,
         module: &ModuleName,
         behaviour: Behaviour,
@@ -87,205 +91,228 @@ impl Simulation {
         if self.mesh().module(module).is_none() {
             return Err(SimulationError::UnknownModule(module.clone()));
         }
-        for (_, kept) in self.modules.iter().filter(|(instance, _)| instance.module == *module) {
-            *kept.behaviour.lock() = Some(behaviour.clone());
+        for (_, state) in self.modules.iter().filter(|(instance, _)| instance.module == *module) {
+            *state.behaviour.lock() = Some(behaviour.clone());
         }
         Ok(self)
     }
 
-    /// A module will publish this. The answer is the input's number, from 1, by which the report names what
-    /// came to nothing. A module publishes one after the other; one that is down does so when it is back.
+    /// Schedules an event and returns its input number, which starts at 1 and identifies it in
+    /// [`Report::refused`].
+    ///
+    /// A module publishes its events one at a time. If it is down, it publishes them after it
+    /// restarts.
     ///
     /// # Errors
-    /// [`SimulationError`] where there is no such module, or it is not on that node, or the time has passed.
-    /// That it may not publish such an event is for the broker to say: the report has it.
-    pub fn publish(&mut self, input: Input) -> Result<u64, SimulationError> {
-        let module = self.module(&input.module, input.node.as_ref(), input.at)?;
-        self.inputs += 1;
-        module.agenda.add(input.at, self.inputs, Action::Publish(input));
-        Ok(self.inputs)
+    /// Fails if the module is unknown or not assigned to the node, or if the time is in the past. A
+    /// missing grant is not an error here: the broker refuses the event and the report lists it.
+    pub fn publish(&mut self, input: ScheduledEvent) -> Result<u64, SimulationError> {
+        let module = self.find_instance(&input.module, input.node.as_ref(), input.at)?;
+        self.input_count += 1;
+        module.schedule.add(input.at, self.input_count, Action::Publish(input));
+        Ok(self.input_count)
     }
 
-    /// A module will make this call.
+    /// Schedules a tool call and returns its input number.
     ///
     /// # Errors
-    /// As [`publish`](Self::publish).
-    pub fn call(&mut self, calling: Calling) -> Result<u64, SimulationError> {
-        let module = self.module(&calling.module, calling.node.as_ref(), calling.at)?;
-        self.inputs += 1;
-        module.agenda.add(calling.at, self.inputs, Action::Request(calling));
-        Ok(self.inputs)
+    /// Fails in the same cases as [`publish`](Self::publish).
+    pub fn call(&mut self, call: ScheduledCall) -> Result<u64, SimulationError> {
+        let module = self.find_instance(&call.module, call.node.as_ref(), call.at)?;
+        self.input_count += 1;
+        module.schedule.add(call.at, self.input_count, Action::Request(call));
+        Ok(self.input_count)
     }
 
-    /// That will be done to the world.
+    /// Schedules a crash, partition, broker restart or controller operation.
     ///
     /// # Errors
-    /// [`SimulationError`] where there is no such module or node, or the time has passed.
-    pub fn strike(&mut self, at: Duration, blow: Blow) -> Result<&mut Self, SimulationError> {
-        self.not_past(at)?;
-        match &blow {
-            Blow::CrashModule { node, module } => {
-                self.module(module, Some(node), at)?;
+    /// Fails if the module or node is unknown, or if the time is in the past.
+    pub fn schedule(
+        &mut self,
+        at: Duration,
+        action: MeshAction,
+    ) -> Result<&mut Self, SimulationError> {
+        self.check_not_past(at)?;
+        match &action {
+            MeshAction::CrashModule { node, module } => {
+                self.find_instance(module, Some(node), at)?;
             }
-            Blow::CrashNode { node }
-            | Blow::Partition { node, .. }
-            | Blow::Declare { node }
-            | Blow::DeclareAgain { node } => {
+            MeshAction::CrashNode { node }
+            | MeshAction::Partition { node, .. }
+            | MeshAction::Declare { node }
+            | MeshAction::ReplayDeclaration { node } => {
                 if !self.world.composition.mesh().nodes().contains(node) {
                     return Err(SimulationError::UnknownNode(node.clone()));
                 }
             }
-            Blow::RestartBroker | Blow::RestoreController => {}
+            MeshAction::RestartBroker | MeshAction::RestoreController => {}
         }
         let (world, controller) = (Arc::clone(&self.world), Arc::clone(&self.controller));
         self.executor.run(async {
             tokio::spawn(async move {
                 world.clock.sleep(at.saturating_sub(world.now())).await;
-                apply(&world, &controller, blow).await;
+                apply(&world, &controller, action).await;
             });
         });
         Ok(self)
     }
 
-    /// Puts realms into the world, each below its parent, on a backbone of their own: each with a gateway,
-    /// a facade that lets others watch it, a router, and components that answer what they are asked. Each
-    /// watches the one above it. To be called once.
+    /// Starts a tree of realms, given as pairs of a realm and its parent. Call this at most once.
+    ///
+    /// The realms share a separate backbone broker. Each has a gateway, a facade that serves
+    /// watches, a router and a component that echoes requests. Each realm watches its parent's
+    /// events.
     ///
     /// # Errors
-    /// [`SimulationError`]: a parent is none of them.
-    pub fn realms(
+    /// Returns [`SimulationError::UnknownRealm`] if a parent is not in `tree`.
+    pub fn start_realms(
         &mut self,
         tree: impl IntoIterator<Item = (RealmName, Option<RealmName>)>,
     ) -> Result<&mut Self, SimulationError> {
         let (realms, tasks) = self.executor.run(async { Realms::start(&self.world, tree) })?;
         self.realms = realms;
         self.tasks.extend(tasks);
-        self.executor.run(self.executor.settled());
+        self.executor.run(self.executor.wait_until_idle());
         Ok(self)
     }
 
-    /// Realms will do that.
+    /// Schedules an action of a realm.
     ///
     /// # Errors
-    /// [`SimulationError`] where there is no such realm, or the time has passed.
-    pub fn between(&mut self, at: Duration, what: Between) -> Result<&mut Self, SimulationError> {
-        self.not_past(at)?;
-        self.inputs += 1;
-        self.realms.add(at, self.inputs, what)?;
+    /// Fails if the realm is unknown or the time is in the past.
+    pub fn schedule_federation(
+        &mut self,
+        at: Duration,
+        action: FederationAction,
+    ) -> Result<&mut Self, SimulationError> {
+        self.check_not_past(at)?;
+        self.input_count += 1;
+        self.realms.add(at, self.input_count, action)?;
         Ok(self)
     }
 
-    fn module(
+    fn find_instance(
         &self,
         module: &ModuleName,
         node: Option<&NodeName>,
         at: Duration,
     ) -> Result<Arc<Module>, SimulationError> {
-        self.not_past(at)?;
-        let mut instances =
-            self.modules.values().filter(|one| one.instance.module == *module).peekable();
+        self.check_not_past(at)?;
+        let mut instances = self
+            .modules
+            .values()
+            .filter(|candidate| candidate.instance.module == *module)
+            .peekable();
         let first = instances.peek().copied().cloned();
         let first = first.ok_or_else(|| SimulationError::UnknownModule(module.clone()))?;
         let Some(node) = node else { return Ok(first) };
-        let missing = || SimulationError::NotThere { module: module.clone(), node: node.clone() };
-        instances.find(|one| one.instance.node == *node).cloned().ok_or_else(missing)
+        let missing =
+            || SimulationError::NotAssigned { module: module.clone(), node: node.clone() };
+        instances.find(|candidate| candidate.instance.node == *node).cloned().ok_or_else(missing)
     }
 
-    fn not_past(&self, at: Duration) -> Result<(), SimulationError> {
+    fn check_not_past(&self, at: Duration) -> Result<(), SimulationError> {
         let now = self.world.now();
-        if at < now { Err(SimulationError::Past { at, now }) } else { Ok(()) }
+        if at < now { Err(SimulationError::TimeInPast { at, now }) } else { Ok(()) }
     }
 
-    /// The mesh.
+    /// Returns the simulated mesh.
     #[must_use]
     pub fn mesh(&self) -> &Mesh {
         self.world.composition.mesh()
     }
 
-    /// How far it has come.
+    /// Returns the virtual time since the start of the simulation.
     #[must_use]
     pub fn now(&self) -> Duration {
         self.world.now()
     }
 
-    /// How many inputs wait to be done.
+    /// Returns the number of scheduled inputs that have not been processed yet.
     #[must_use]
-    pub fn waiting(&self) -> usize {
-        let modules = self.modules.values().map(|module| module.agenda.len());
-        modules.sum::<usize>() + self.realms.waiting()
+    pub fn queued_inputs(&self) -> usize {
+        let modules = self.modules.values().map(|module| module.schedule.len());
+        modules.sum::<usize>() + self.realms.queued_inputs()
     }
 
-    /// Goes on until that time. Between two calls inputs may be added, so that no more of a long recording
-    /// is in memory than what is due.
+    /// Runs the simulation until the given virtual time.
+    ///
+    /// Inputs can be added between calls, so a long recording does not have to be in memory at
+    /// once.
     pub fn advance(&mut self, until: Duration) {
         self.executor.run_until(until);
     }
 
-    /// What became of it so far.
+    /// Returns the results so far.
     #[must_use]
     pub fn report(&self) -> Report {
-        self.world.ledger.lock().report(self.now())
+        self.world.collector.lock().report(self.now())
     }
 
     /// Returns the trace so far. It is empty unless [`Settings::keep_trace`] is set.
     #[must_use]
     pub fn trace(&self) -> Vec<TraceEvent> {
-        let ledger = self.world.ledger.lock();
-        ledger.log.as_ref().map(|log| log.read(<[_]>::to_vec)).unwrap_or_default()
+        let collector = self.world.collector.lock();
+        collector.log.as_ref().map(|log| log.read(<[_]>::to_vec)).unwrap_or_default()
     }
 
-    /// Lets everything come to its end, asks the invariants whether that is as it should be, and says what
-    /// became of it all. Where for three hours after the last is due no input is done and it is not at its end
-    /// either, that is the end: what waits still is pending.
+    /// Runs until all work is complete, performs the final invariant checks and returns the report.
+    ///
+    /// After the last input is due, the run also ends if no input is processed for three hours of
+    /// virtual time. Any remaining work is then reported as pending.
     pub fn finish(&mut self) -> Report {
-        let its = self.modules.values().filter_map(|module| module.agenda.last());
-        let due = its.chain(self.realms.last()).fold(self.now(), Duration::max);
-        let mut until = due.saturating_add(LONGEST);
-        let mut waiting = self.waiting();
+        let deadlines = self.modules.values().filter_map(|module| module.schedule.last_deadline());
+        let last_deadline =
+            deadlines.chain(self.realms.last_deadline()).fold(self.now(), Duration::max);
+        let mut deadline = last_deadline.saturating_add(DRAIN_TIMEOUT);
+        let mut queued = self.queued_inputs();
         let mut pending;
         loop {
-            self.advance(self.now().saturating_add(LOOK));
-            let left = self.waiting();
+            self.advance(self.now().saturating_add(IDLE_CHECK_INTERVAL));
+            let remaining = self.queued_inputs();
             pending = self
                 .executor
                 .run(self.world.pending())
                 .unwrap_or_else(|error| vec![error.to_string()]);
             pending.extend(self.realms.pending());
-            let quiet = self.world.ledger.lock().is_idle();
-            if left == 0 && pending.is_empty() && quiet {
+            let is_idle = self.world.collector.lock().is_idle();
+            if remaining == 0 && pending.is_empty() && is_idle {
                 break;
             }
-            if left < waiting {
-                waiting = left;
-                until = until.max(self.now().saturating_add(LONGEST));
+            if remaining < queued {
+                queued = remaining;
+                deadline = deadline.max(self.now().saturating_add(DRAIN_TIMEOUT));
             }
-            if self.now() >= until {
-                if left > 0 {
-                    pending.push(format!("{left} inputs were never processed"));
+            if self.now() >= deadline {
+                if remaining > 0 {
+                    pending.push(format!("{remaining} inputs were never processed"));
                 }
                 break;
             }
         }
         let now = self.now();
-        self.world.ledger.lock().finish(now, &pending);
+        self.world.collector.lock().finish(now, &pending);
         self.report()
     }
 }
 
-async fn apply(world: &World, controller: &Controller, blow: Blow) {
-    match blow {
-        Blow::CrashModule { node, module } => world.crash(&Instance { node, module }.into()),
-        Blow::CrashNode { node } => world.links_on(&node).iter().for_each(|link| link.crash()),
-        Blow::RestartBroker => world.faults.restart(Duration::ZERO),
-        Blow::Partition { node, span } => {
+async fn apply(world: &World, controller: &Controller, action: MeshAction) {
+    match action {
+        MeshAction::CrashModule { node, module } => world.crash(&Instance { node, module }.into()),
+        MeshAction::CrashNode { node } => {
+            world.links_on(&node).iter().for_each(|link| link.crash())
+        }
+        MeshAction::RestartBroker => world.faults.restart(Duration::ZERO),
+        MeshAction::Partition { node, duration: span } => {
             for link in world.links_on(&node) {
                 link.partition(span);
             }
             world.trace(&Principal::Host { node }, TraceKind::Partitioned(span));
         }
-        Blow::RestoreController => controller.restore(),
-        Blow::Declare { node } => controller.declare(node, true).await,
-        Blow::DeclareAgain { node } => controller.declare(node, false).await,
+        MeshAction::RestoreController => controller.restore(),
+        MeshAction::Declare { node } => controller.declare(node, true).await,
+        MeshAction::ReplayDeclaration { node } => controller.declare(node, false).await,
     }
 }
 

@@ -10,7 +10,7 @@ use mesh_core::event::{EVENT_ID, EventId};
 use mesh_core::identity::{Instance, Principal};
 use mesh_core::message::{HeaderName, Headers, Message};
 use mesh_core::name::{EventName, ModuleName, RealmName};
-use mesh_core::port::{Appended, TransportError, Verdict};
+use mesh_core::port::{AckKind, AppendAck, TransportError};
 use mesh_core::subject::{Filter, Subject};
 use mesh_core::tool::ToolFailure;
 use mesh_core::topology::MeshSubject;
@@ -32,7 +32,7 @@ pub struct EventKey {
 
 impl EventKey {
     /// Returns the key of a message, or `None` if it is not an event.
-    pub(crate) fn of(subject: &Subject, headers: &Headers) -> Option<Self> {
+    pub(crate) fn from_message(subject: &Subject, headers: &Headers) -> Option<Self> {
         let id = EventId::from_header(EVENT_ID, headers.value(EVENT_ID)?).ok()?;
         match MeshSubject::parse(subject).ok()? {
             MeshSubject::Event { module, event } | MeshSubject::Replay { module, event, .. } => {
@@ -75,7 +75,11 @@ impl TraceEvent {
     /// Sets the subject and key from a message.
     #[must_use]
     pub fn with_message(self, subject: &Subject, headers: &Headers) -> Self {
-        Self { subject: Some(subject.clone()), key: EventKey::of(subject, headers), ..self }
+        Self {
+            subject: Some(subject.clone()),
+            key: EventKey::from_message(subject, headers),
+            ..self
+        }
     }
 
     /// Returns the actor if it is a module.
@@ -114,7 +118,7 @@ pub enum TraceKind {
     /// A message is being sent to a stream.
     Appending,
     /// The broker confirmed that it stored a message.
-    Appended(Appended),
+    Appended(AppendAck),
     /// An at-most-once message was published.
     Published,
     /// An at-most-once message was received.
@@ -133,7 +137,7 @@ pub enum TraceKind {
         /// The delivery count, from 1.
         attempt: u32,
         /// The consumer's decision.
-        verdict: Verdict,
+        ack_kind: AckKind,
         /// The error, if the broker did not confirm the decision.
         error: Option<TransportError>,
     },
@@ -209,7 +213,7 @@ impl fmt::Display for TraceKind {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Appending => f.write_str("publishing"),
-            Self::Appended(Appended { stream, sequence, duplicate }) => {
+            Self::Appended(AppendAck { stream, sequence, duplicate }) => {
                 let note = if *duplicate { " (duplicate)" } else { "" };
                 write!(f, "published, {stream} {}{note}", sequence.unwrap_or_default())
             }
@@ -220,11 +224,11 @@ impl fmt::Display for TraceKind {
                 write!(f, "delivered, attempt {attempt}")?;
                 max_attempts.map_or(Ok(()), |max| write!(f, " of {max}"))
             }
-            Self::Settled { attempt, verdict, error } => {
-                match verdict {
-                    Verdict::Ack => write!(f, "acked on attempt {attempt}"),
-                    Verdict::Nak { delay } => write!(f, "retry in {:?}", delay.unwrap_or_default()),
-                    Verdict::Terminate(reason) => write!(f, "terminated: {reason}"),
+            Self::Settled { attempt, ack_kind, error } => {
+                match ack_kind {
+                    AckKind::Ack => write!(f, "acked on attempt {attempt}"),
+                    AckKind::Nak { delay } => write!(f, "retry in {:?}", delay.unwrap_or_default()),
+                    AckKind::Terminate(reason) => write!(f, "terminated: {reason}"),
                 }?;
                 error.as_ref().map_or(Ok(()), |error| write!(f, " (failed: {error})"))
             }

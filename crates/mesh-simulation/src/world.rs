@@ -21,11 +21,11 @@ use parking_lot::Mutex;
 use tokio::task::JoinHandle;
 
 use crate::clock::ManualClock;
-use crate::draw::{Draw, seed_of};
+use crate::collector::Collector;
 use crate::error::SimulationError;
-use crate::executor::give_way;
+use crate::executor::yield_now;
 use crate::faults::{Faults, Link};
-use crate::ledger::Ledger;
+use crate::rng::{Rng, derive_seed};
 use crate::settings::Settings;
 use crate::trace::{EventKey, Observer, TraceEvent, TraceKind};
 
@@ -36,7 +36,7 @@ pub(crate) struct World {
     pub(crate) settings: Settings,
     pub(crate) clock: ManualClock,
     pub(crate) composition: Composition,
-    pub(crate) ledger: Mutex<Ledger>,
+    pub(crate) collector: Mutex<Collector>,
     pub(crate) faults: Faults,
     pub(crate) controller: Principal,
     /// Consumers that crash when they are about to settle the event.
@@ -44,7 +44,7 @@ pub(crate) struct World {
     mesh: InMemoryMesh,
     /// The most recent connection of each principal.
     links: Mutex<BTreeMap<Principal, Arc<Link>>>,
-    scheduler: Mutex<Draw>,
+    scheduler: Mutex<Rng>,
 }
 
 impl World {
@@ -55,15 +55,15 @@ impl World {
         clock: ManualClock,
     ) -> Result<Arc<Self>, SimulationError> {
         let broker = InMemoryDurableBroker::builder(Arc::new(clock.clone()))
-            .seed(seed_of(settings.seed, "broker"))
-            .forgetting_settled()
+            .seed(derive_seed(settings.seed, "broker"))
+            .discard_settled()
             .build();
-        let mesh = InMemoryMesh::raise_on(broker, composition.mesh().clone()).await?;
+        let mesh = InMemoryMesh::start_on(broker, composition.mesh().clone()).await?;
         mesh.reload(composition.users().iter().filter_map(memory_user))?;
         let world = Arc::new(Self {
             faults: Faults::new(settings.faults.clone()),
-            ledger: Mutex::new(Ledger::new(composition.clone(), &settings)),
-            scheduler: Mutex::new(Draw::of(settings.seed, "scheduler")),
+            collector: Mutex::new(Collector::new(composition.clone(), &settings)),
+            scheduler: Mutex::new(Rng::for_name(settings.seed, "scheduler")),
             composition: composition.clone(),
             controller: Principal::Controller { name: InstanceName::new("c1")? },
             crash_before_ack: Mutex::default(),
@@ -78,7 +78,7 @@ impl World {
 
     fn trace_faults(self: &Arc<Self>) {
         let [on_fault, on_crash, on_restart] = [(); 3].map(|()| Arc::downgrade(self));
-        self.faults.watch(move |injected| {
+        self.faults.on_fault(move |injected| {
             let Some(world) = on_fault.upgrade() else { return };
             let kind = TraceKind::Fault(injected.fault, injected.point);
             let event = TraceEvent::new(world.now(), &injected.principal, kind);
@@ -99,7 +99,7 @@ impl World {
         self: &Arc<Self>,
     ) -> Result<JoinHandle<()>, SimulationError> {
         let observer = Principal::Controller { name: InstanceName::new("observer")? };
-        let connection = self.mesh.broker().connect(observer.clone(), Permissions::everything())?;
+        let connection = self.mesh.broker().connect(observer.clone(), Permissions::allow_all())?;
         let filter = MeshSubject::DeadLetter.to_subject()?.into();
         let options =
             SubscribeOptions { buffer: DEAD_LETTER_BUFFER, ..SubscribeOptions::default() };
@@ -111,7 +111,8 @@ impl World {
                 let Ok(message) = item else { continue };
                 let Ok(letter) = DeadLetter::parse(&message) else { continue };
                 let mut instances = world.composition.mesh().instances();
-                let actor = instances.find(|one| one.consumer() == letter.consumer.consumer);
+                let actor =
+                    instances.find(|instance| instance.consumer() == letter.consumer.consumer);
                 let actor = actor.map_or_else(|| observer.clone(), Principal::from);
                 let subject = letter.subject.clone().unwrap_or_else(|| message.subject().clone());
                 let kind = TraceKind::DeadLettered(Box::new(letter));
@@ -131,10 +132,11 @@ impl World {
 
     /// Subjects a connection to faults, scheduling noise and clock skew, and traces it.
     pub(crate) fn attach(self: &Arc<Self>, connection: Connection) -> (Connection, Arc<Link>) {
-        let skew = node_of(connection.principal()).and_then(|node| self.settings.skew.get(node));
+        let skew =
+            node_of(connection.principal()).and_then(|node| self.settings.clock_skew.get(node));
         let clock = SkewedClock { clock: self.clock.clone(), millis: skew.copied().unwrap_or(0) };
-        let connection = match &self.settings.around {
-            Some(around) => around(connection),
+        let connection = match &self.settings.wrap_connection {
+            Some(wrap) => wrap(connection),
             None => connection,
         };
         let (connection, link) =
@@ -174,9 +176,9 @@ impl World {
             // The consumers of the other streams are not simulated.
             if matches!(name.stream, StreamName::Events | StreamName::Nodes)
                 && let Some(state) = administration.inspect_consumer(name).await?
-                && state.owed() > 0
+                && state.backlog() > 0
             {
-                pending.push(format!("{name} has {} pending messages", state.owed()));
+                pending.push(format!("{name} has {} pending messages", state.backlog()));
             }
         }
         let requests = self.mesh.broker().statistics().pending_requests;
@@ -188,24 +190,26 @@ impl World {
 #[async_trait]
 impl Observer for World {
     fn record(&self, event: TraceEvent) {
-        self.ledger.lock().record(event);
+        self.collector.lock().record(event);
     }
 
     /// Adds random latency and lets a random number of other tasks run first.
     async fn transit(&self) {
-        let (turns, latency) = {
-            let (mut rng, Settings { turns, latency, .. }) =
+        let (yields, latency) = {
+            let (mut rng, Settings { max_yields, latency, .. }) =
                 (self.scheduler.lock(), &self.settings);
-            (rng.below(u64::from(*turns) + 1), rng.span(Duration::ZERO, *latency))
+            (rng.below(u64::from(*max_yields) + 1), rng.duration_between(Duration::ZERO, *latency))
         };
         self.clock.sleep(latency).await;
-        for _ in 0..turns {
-            give_way().await;
+        for _ in 0..yields {
+            yield_now().await;
         }
     }
 
     fn before_settle(&self, consumer: &Principal, message: &Message) {
-        let Some(key) = EventKey::of(message.subject(), message.headers()) else { return };
+        let Some(key) = EventKey::from_message(message.subject(), message.headers()) else {
+            return;
+        };
         if self.crash_before_ack.lock().remove(&(consumer.clone(), key)) {
             self.crash(consumer);
         }
@@ -230,7 +234,7 @@ fn memory_user(user: &compose::User) -> Option<User> {
     let account = match user.account() {
         compose::Account::Bus => Account::Bus,
         compose::Account::Edge => Account::Edge,
-        compose::Account::Mesh => Account::Whole,
+        compose::Account::Mesh => Account::Single,
         _ => return None,
     };
     let (name, principal) = (user.name().to_owned(), user.principal().clone());

@@ -3,73 +3,74 @@ use std::path::{Path, PathBuf};
 use mesh_core::store::{StoreError, StoreErrorKind};
 use rusqlite::ErrorCode;
 
-/// Why a store was not opened. The file is as it was.
+/// An error returned by [`Store::open`](crate::Store::open). An existing file is left unchanged.
 #[derive(Debug, Clone, thiserror::Error)]
 #[non_exhaustive]
 pub enum OpenError {
-    /// Another process has it open, or another store of this one. Two modules of one process share a
-    /// [`Store`](crate::Store); two processes have a file each.
-    #[error("{}: open already, in another process or in this one", path.display())]
+    /// The file is already open in this or another process. Modules in one process should share a
+    /// [`Store`](crate::Store), and each process needs its own file.
+    #[error("cannot open {}: the store is already open in this or another process", path.display())]
     InUse {
-        /// The file.
+        /// The path of the store.
         path: PathBuf,
     },
-    /// The file is something else.
-    #[error("{}: not a mesh store, and left as it is; name another file", path.display())]
-    Foreign {
-        /// The file.
+    /// The file exists but is not a mesh store.
+    #[error("cannot open {}: not a mesh store; choose a different path", path.display())]
+    NotAStore {
+        /// The path of the store.
         path: PathBuf,
     },
-    /// A later version of this library has written it.
+    /// The file was written by a newer version of this crate.
     #[error(
-        "{}: written by a later version, in form {found}; this one knows form {known}",
+        "cannot open {}: schema version {found} is newer than the supported version {supported}",
         path.display()
     )]
-    Newer {
-        /// The file.
+    UnsupportedVersion {
+        /// The path of the store.
         path: PathBuf,
-        /// Its form.
+        /// The schema version of the file.
         found: i64,
-        /// The latest form that is known here.
-        known: i64,
+        /// The latest schema version that this crate supports.
+        supported: i64,
     },
-    /// What it holds is damaged. Moved away, it makes room for a new one, which knows of no event.
-    #[error("{}: damaged, and left as it is; move it away to begin anew: {source}", path.display())]
-    Damaged {
-        /// The file.
+    /// The file is corrupt. Moving it aside lets a new, empty store be created, after which
+    /// redelivered events are handled again.
+    #[error("cannot open {}: the store is corrupt; move it aside to start empty: {source}", path.display())]
+    Corrupt {
+        /// The path of the store.
         path: PathBuf,
-        /// What was found.
+        /// The result of the integrity check.
         source: StoreError,
     },
-    /// It can't be made, read or written: a folder that is not there, a missing right, a full disk.
-    #[error("{}: {source}", path.display())]
-    Failed {
-        /// The file.
+    /// The file cannot be created, read or written, for example because of a missing directory,
+    /// insufficient permissions or a full disk.
+    #[error("cannot open {}: {source}", path.display())]
+    Io {
+        /// The path of the store.
         path: PathBuf,
-        /// Why.
+        /// The underlying error.
         source: StoreError,
     },
 }
 
 impl OpenError {
-    /// Of what the database says.
-    pub(crate) fn of(path: &Path, error: rusqlite::Error) -> Self {
+    pub(crate) fn from_sqlite(path: &Path, error: rusqlite::Error) -> Self {
         let path = path.to_owned();
         match error.sqlite_error_code() {
             Some(ErrorCode::DatabaseBusy | ErrorCode::DatabaseLocked) => Self::InUse { path },
-            Some(ErrorCode::NotADatabase) => Self::Foreign { path },
-            Some(ErrorCode::DatabaseCorrupt) => Self::Damaged { path, source: store_error(error) },
-            _ => Self::Failed { path, source: store_error(error) },
+            Some(ErrorCode::NotADatabase) => Self::NotAStore { path },
+            Some(ErrorCode::DatabaseCorrupt) => Self::Corrupt { path, source: store_error(error) },
+            _ => Self::Io { path, source: store_error(error) },
         }
     }
 
-    pub(crate) fn failed(path: &Path, error: std::io::Error) -> Self {
+    pub(crate) fn from_io(path: &Path, error: std::io::Error) -> Self {
         let source = StoreError::new(StoreErrorKind::Unavailable, error.to_string());
-        Self::Failed { path: path.to_owned(), source: source.caused_by(error) }
+        Self::Io { path: path.to_owned(), source: source.with_source(error) }
     }
 }
 
-/// What the database says, as the port says it.
+/// Converts a SQLite error into a [`StoreError`].
 pub(crate) fn store_error(error: rusqlite::Error) -> StoreError {
     let kind = match error.sqlite_error_code() {
         Some(ErrorCode::DiskFull) => StoreErrorKind::Full,
@@ -84,5 +85,5 @@ pub(crate) fn store_error(error: rusqlite::Error) -> StoreError {
         ) => StoreErrorKind::Unavailable,
         _ => StoreErrorKind::Other,
     };
-    StoreError::new(kind, error.to_string()).caused_by(error)
+    StoreError::new(kind, error.to_string()).with_source(error)
 }

@@ -1,20 +1,20 @@
 #![doc = include_str!("../README.md")]
 
+mod database;
+mod dedup;
 mod error;
-mod file;
-mod handled;
-mod keeper;
 mod key;
+mod kv;
 mod options;
-mod state;
 mod store;
 mod time;
 mod writer;
+mod writer_thread;
 
 #[cfg(test)]
 mod tests;
 
 pub use error::OpenError;
-pub use options::{HandledBounds, StoreOptions};
-pub use state::{BucketBounds, StoreBucket};
-pub use store::{HandledCounts, Store};
+pub use kv::{BucketOptions, StoreBucket};
+pub use options::{DedupLimits, StoreOptions};
+pub use store::{DedupStats, Store};

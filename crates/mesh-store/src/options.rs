@@ -1,36 +1,38 @@
 use std::time::Duration;
 
-/// The bounds of a store.
+/// Options for [`Store::open`](crate::Store::open).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[expect(clippy::exhaustive_structs, reason = "made with `..StoreOptions::default()`")]
+#[expect(clippy::exhaustive_structs, reason = "constructed with `..StoreOptions::default()`")]
 pub struct StoreOptions {
-    /// How many bytes of the file may be in use; beside it there is a log of some 4 MB. Beyond it the
-    /// oldest of what is remembered goes. 256 MiB unless told.
+    /// The maximum size of the data in the file, excluding a write-ahead log of about 4 MB. Above
+    /// it, the oldest deduplication entries are evicted. Default: 256 MiB.
     pub max_bytes: u64,
-    /// What is remembered of handled events.
-    pub handled: HandledBounds,
+    /// The limits on deduplication entries.
+    pub dedup: DedupLimits,
 }
 
-/// How much is remembered of handled events.
+/// The retention time and capacity of the deduplication table.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[expect(clippy::exhaustive_structs, reason = "made with `..HandledBounds::default()`")]
-pub struct HandledBounds {
-    /// How long. 7 days unless told, as long as the stream of events keeps one, and so as long as one can
-    /// come again: a machine may be away for more than the tries of an event take.
+#[expect(clippy::exhaustive_structs, reason = "constructed with `..DedupLimits::default()`")]
+pub struct DedupLimits {
+    /// How long entries are retained. Default: 7 days, the maximum age of the event stream, so that
+    /// redeliveries are still recognised after a long outage.
     pub window: Duration,
-    /// How many keys, one for each handler of each event. Beyond it the oldest goes, before its time: an
-    /// event that then came again would be handled again. That is counted and logged. 1,000,000 unless
-    /// told, which take some 70 MB.
+    /// The maximum number of entries, with one entry per handler and event. Default: 1,000,000,
+    /// which takes about 70 MB.
+    ///
+    /// Above it, the oldest entry is evicted, and its event is handled again if it is redelivered.
+    /// Evictions are counted and logged.
     pub capacity: u64,
 }
 
 impl Default for StoreOptions {
     fn default() -> Self {
-        Self { max_bytes: 256 << 20, handled: HandledBounds::default() }
+        Self { max_bytes: 256 << 20, dedup: DedupLimits::default() }
     }
 }
 
-impl Default for HandledBounds {
+impl Default for DedupLimits {
     fn default() -> Self {
         Self { window: Duration::from_secs(7 * 24 * 60 * 60), capacity: 1_000_000 }
     }

@@ -6,21 +6,22 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use mesh_core::port::Clock;
-use mesh_core::store::{BucketName, Handled, HandledKey, HandledStore, StoreError};
+use mesh_core::store::{BucketName, DedupKey, DedupStatus, DedupStore, StoreError};
 
 use crate::error::OpenError;
 use crate::key::digest;
+use crate::kv::{BucketOptions, StoreBucket};
 use crate::options::StoreOptions;
-use crate::state::{BucketBounds, StoreBucket};
-use crate::writer::{Outlives, Writer};
+use crate::writer::{Durability, Writer};
 
-/// A file that remembers, held by one process. Clones are the same store; brokers of one process share it.
+/// A SQLite file with deduplication entries and key-value buckets. Only one process can open it at
+/// a time. Clones share the file, so several brokers can use one store.
 ///
-/// Calls that wait at the same time are written together. No call blocks the runtime: a thread of its own
-/// has the file. At most 1,024 calls wait; whoever comes then waits before them.
+/// A dedicated thread performs all I/O and batches concurrent calls into one transaction, so calls
+/// never block the runtime. Its queue holds 1,024 calls, and further callers wait for capacity.
 ///
-/// Dropped, it finishes what waits and closes the file, on its thread. [`close`](Self::close) waits for
-/// that.
+/// When the last handle is dropped, the thread completes the queued calls and closes the file. Use
+/// [`close`](Self::close) to wait for that.
 #[derive(Clone)]
 pub struct Store {
     path: Arc<PathBuf>,
@@ -29,22 +30,24 @@ pub struct Store {
     window: Duration,
 }
 
-/// What a store remembers of handled events.
+/// Statistics of the deduplication table.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
-pub struct HandledCounts {
-    /// How many keys there are, with those that are over and not taken away yet.
-    pub remembered: u64,
-    /// How many went before their time since the file was opened, because there was no room.
+pub struct DedupStats {
+    /// The number of entries, including expired entries that have not been deleted yet.
+    pub entries: u64,
+    /// The number of entries evicted before their expiry since the store was opened.
     pub evicted: u64,
 }
 
 impl Store {
-    /// Opens the file, and makes it, readable for its owner alone, where there is none. Its folder must be
-    /// there, on a disk of this machine: locks are not to be trusted elsewhere.
+    /// Opens the store at `path`, creating the file with mode 0600 if it does not exist.
+    ///
+    /// The parent directory must exist and must be on a local disk, because file locks are
+    /// unreliable on network file systems.
     ///
     /// # Errors
-    /// [`OpenError`], which names the file. Nothing was written to it then.
+    /// Returns an [`OpenError`] that names the file. An existing file is left unchanged.
     pub async fn open(
         path: impl AsRef<Path>,
         clock: Arc<dyn Clock>,
@@ -52,38 +55,40 @@ impl Store {
     ) -> Result<Self, OpenError> {
         let path = path.as_ref();
         let writer = Writer::start(path, Arc::clone(&clock), options).await?;
-        Ok(Self { path: Arc::new(path.to_owned()), writer, clock, window: options.handled.window })
+        Ok(Self { path: Arc::new(path.to_owned()), writer, clock, window: options.dedup.window })
     }
 
-    /// The file.
+    /// Returns the path of the file.
     #[must_use]
     pub fn path(&self) -> &Path {
         &self.path
     }
 
-    /// What it remembers of handled events.
+    /// Returns statistics of the deduplication table.
     #[must_use]
-    pub fn handled_counts(&self) -> HandledCounts {
-        let counts = self.writer.counts();
-        HandledCounts {
-            remembered: counts.rows.load(Ordering::Relaxed).unsigned_abs(),
-            evicted: counts.evicted.load(Ordering::Relaxed).unsigned_abs(),
+    pub fn dedup_stats(&self) -> DedupStats {
+        let counters = self.writer.counters();
+        DedupStats {
+            entries: counters.rows.load(Ordering::Relaxed).unsigned_abs(),
+            evicted: counters.evicted.load(Ordering::Relaxed).unsigned_abs(),
         }
     }
 
-    /// A bucket of shared state in this file, beside what it remembers of handled events: for leases,
-    /// sessions and replay marks of one gateway. It is made by being written to. Opened again, the later
-    /// bounds hold for all its handles, but for the backlog of those that watch.
+    /// Opens a key-value bucket in this file. A gateway uses buckets for its leases, sessions and
+    /// replay entries. A bucket does not need to be created first.
+    ///
+    /// Opening a bucket again replaces the entry and byte limits for all of its handles. The watch
+    /// backlog keeps its first value.
     ///
     /// # Errors
-    /// [`StoreError`] when the file can't be read, or is closed.
+    /// Returns a [`StoreError`] if the file cannot be read or the store is closed.
     pub async fn key_value(
         &self,
         bucket: &BucketName,
-        bounds: BucketBounds,
+        options: BucketOptions,
     ) -> Result<StoreBucket, StoreError> {
         let (writer, clock) = (self.writer.clone(), Arc::clone(&self.clock));
-        StoreBucket::open(writer, clock, bucket.clone(), bounds).await
+        StoreBucket::open(writer, clock, bucket.clone(), options).await
     }
 
     #[cfg(test)]
@@ -91,39 +96,41 @@ impl Store {
         &self.writer
     }
 
-    /// Finishes what waits and closes the file, for every clone: calls that come later fail as
-    /// [`Unavailable`](mesh_core::store::StoreErrorKind::Unavailable). So close the brokers first. Closing
-    /// again does nothing.
+    /// Completes the queued calls and closes the file. This is idempotent.
+    ///
+    /// Later calls on any clone fail with
+    /// [`Unavailable`](mesh_core::store::StoreErrorKind::Unavailable), so close the brokers that
+    /// use the store first.
     pub async fn close(&self) {
         self.writer.close().await;
     }
 }
 
 #[async_trait]
-impl HandledStore for Store {
-    /// What is noted here outlives a kill of the process and not a power cut, after which nobody is told
-    /// that a run was cut off: it costs no wait for the disk.
-    async fn begin(&self, key: &HandledKey) -> Result<Handled, StoreError> {
+impl DedupStore for Store {
+    /// This write is not synced to disk. It survives a process crash, but after a power failure an
+    /// interrupted run may go unreported.
+    async fn begin(&self, key: &DedupKey) -> Result<DedupStatus, StoreError> {
         let key = digest(key);
-        let begin = self.writer.ask(Outlives::Kill, key, move |tables| {
-            tables.handled.begin(tables.file, &key, tables.now)
+        let begin = self.writer.execute(Durability::ProcessCrash, key, move |tables| {
+            tables.dedup.begin(tables.db, &key, tables.now)
         });
         begin.await
     }
 
-    async fn record(&self, key: HandledKey) -> Result<(), StoreError> {
+    async fn record(&self, key: DedupKey) -> Result<(), StoreError> {
         let key = digest(&key);
-        let record = self.writer.ask(Outlives::PowerCut, key, move |tables| {
-            tables.handled.record(tables.file, &key, tables.now)
+        let record = self.writer.execute(Durability::PowerLoss, key, move |tables| {
+            tables.dedup.record(tables.db, &key, tables.now)
         });
         record.await
     }
 
-    async fn forget(&self, key: &HandledKey) -> Result<(), StoreError> {
+    async fn forget(&self, key: &DedupKey) -> Result<(), StoreError> {
         let key = digest(key);
-        let forget = self
-            .writer
-            .ask(Outlives::Kill, key, move |tables| tables.handled.forget(tables.file, &key));
+        let forget = self.writer.execute(Durability::ProcessCrash, key, move |tables| {
+            tables.dedup.forget(tables.db, &key)
+        });
         forget.await
     }
 
@@ -136,7 +143,7 @@ impl fmt::Debug for Store {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Store")
             .field("path", &self.path)
-            .field("handled", &self.handled_counts())
+            .field("dedup", &self.dedup_stats())
             .field("window", &self.window)
             .finish_non_exhaustive()
     }

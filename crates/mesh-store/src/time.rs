@@ -1,39 +1,39 @@
-//! The time by which the file forgets. A span that is measured does not survive a restart, and the wall's
-//! clock may be set back.
+//! The clock used for expiry. Neither system clock is sufficient: monotonic time resets on restart,
+//! and wall-clock time can go backwards.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use mesh_core::port::Clock;
 
-/// Milliseconds that never run backwards, neither in a process nor from one to the next: from the wall's
-/// clock, or the last moment that the file knows where that is later, on by what is measured.
+/// A millisecond clock that never goes backwards, even across restarts.
 ///
-/// So a clock that is set back makes nothing be forgotten early, and nothing be kept for longer than its
-/// time on top of what the processes ran. What a clock that is wrong when the file is opened says of the
-/// future is believed: that can't be told from a long absence.
+/// It starts at the later of the wall-clock time and the last timestamp in the file, and then
+/// advances monotonically. Setting the wall clock back therefore neither expires entries early nor
+/// retains them indefinitely. A wall clock that is ahead when the file is opened is trusted,
+/// because that is indistinguishable from a long downtime.
 #[derive(Debug)]
-pub(crate) struct StoreTime {
+pub(crate) struct StoreClock {
     clock: Arc<dyn Clock>,
-    /// The time at the opening.
+    /// The value of this clock when the file was opened.
     base: i64,
-    /// What was measured then.
-    opened: Duration,
+    /// The monotonic time when the file was opened.
+    opened_at: Duration,
 }
 
-impl StoreTime {
-    /// `last` is the latest moment that the file knows.
-    pub(crate) fn since(clock: Arc<dyn Clock>, last: Option<i64>) -> Self {
+impl StoreClock {
+    /// `last` is the latest timestamp in the file.
+    pub(crate) fn new(clock: Arc<dyn Clock>, last: Option<i64>) -> Self {
         let now = clock.now().as_millis();
-        Self { base: last.map_or(now, |last| last.max(now)), opened: clock.monotonic(), clock }
+        Self { base: last.map_or(now, |last| last.max(now)), opened_at: clock.monotonic(), clock }
     }
 
     pub(crate) fn now(&self) -> i64 {
-        let passed = self.clock.monotonic().saturating_sub(self.opened);
-        self.base.saturating_add(millis(passed))
+        let elapsed = self.clock.monotonic().saturating_sub(self.opened_at);
+        self.base.saturating_add(millis(elapsed))
     }
 }
 
-pub(crate) fn millis(span: Duration) -> i64 {
-    i64::try_from(span.as_millis()).unwrap_or(i64::MAX)
+pub(crate) fn millis(duration: Duration) -> i64 {
+    i64::try_from(duration.as_millis()).unwrap_or(i64::MAX)
 }

@@ -1,4 +1,4 @@
-//! How calls reach the thread that has the file, and their answers come back.
+//! The channel to the writer thread.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -9,157 +9,158 @@ use mesh_core::store::{StoreError, StoreErrorKind};
 use rusqlite::{Connection, Result};
 use tokio::sync::{mpsc, oneshot};
 
+use crate::dedup::DedupTable;
 use crate::error::OpenError;
-use crate::handled::Table;
-use crate::keeper::Keeper;
 use crate::key::Digest;
+use crate::kv::KvTable;
 use crate::options::StoreOptions;
-use crate::state::StateTable;
+use crate::writer_thread::WriterThread;
 
-/// How many calls may wait; whoever comes then waits before them.
-const QUEUE: usize = 1024;
+/// The capacity of the command queue. Senders wait when it is full.
+const QUEUE_CAPACITY: usize = 1024;
 
-/// What was written must outlive this.
+/// The kind of failure that a write must survive.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Outlives {
-    /// The end of this process, at any moment. The system has it.
-    Kill,
-    /// That of the machine. The disk has it.
-    PowerCut,
+pub(crate) enum Durability {
+    /// The write has reached the operating system.
+    ProcessCrash,
+    /// The write has been synced to disk.
+    PowerLoss,
 }
 
-/// The thread's end of the queue. Dropped, the thread finishes what waits and closes the file.
+/// A handle to the writer thread. When the last handle is dropped, the thread completes the queued
+/// jobs and closes the file.
 #[derive(Debug, Clone)]
 pub(crate) struct Writer {
-    calls: mpsc::Sender<Call>,
-    counts: Arc<Counts>,
+    commands: mpsc::Sender<Command>,
+    counters: Arc<Counters>,
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct Counts {
+pub(crate) struct Counters {
     pub(crate) rows: AtomicI64,
     pub(crate) evicted: AtomicI64,
 }
 
-pub(crate) enum Call {
-    Do(Box<dyn Work>),
+pub(crate) enum Command {
+    Run(Box<dyn Job>),
     Close(oneshot::Sender<()>),
 }
 
-/// A call's part of a transaction, and then its answer.
-pub(crate) trait Work: Send {
-    fn outlives(&self) -> Outlives;
-    /// The key that it is about.
-    fn about(&self) -> &Digest;
+/// An operation that runs inside a transaction and is completed after the commit or rollback.
+pub(crate) trait Job: Send {
+    fn durability(&self) -> Durability;
+    /// Returns the key that the job accesses. Jobs with the same key run in order.
+    fn key(&self) -> &Digest;
     fn run(&mut self, tables: &mut Tables<'_>) -> Result<()>;
-    fn answer(self: Box<Self>, committed: std::result::Result<(), StoreError>);
+    fn complete(self: Box<Self>, committed: std::result::Result<(), StoreError>);
 }
 
-/// What a call works on.
+/// The tables and the current time of a transaction.
 pub(crate) struct Tables<'a> {
-    pub(crate) file: &'a Connection,
-    pub(crate) handled: &'a mut Table,
-    pub(crate) state: &'a mut StateTable,
+    pub(crate) db: &'a Connection,
+    pub(crate) dedup: &'a mut DedupTable,
+    pub(crate) kv: &'a mut KvTable,
     pub(crate) now: i64,
 }
 
-struct Asked<T, F> {
-    outlives: Outlives,
-    about: Digest,
-    work: F,
-    made: Option<T>,
-    answer: oneshot::Sender<std::result::Result<T, StoreError>>,
+struct ClosureJob<T, F> {
+    durability: Durability,
+    key: Digest,
+    operation: F,
+    output: Option<T>,
+    reply_tx: oneshot::Sender<std::result::Result<T, StoreError>>,
 }
 
-impl<T, F> Work for Asked<T, F>
+impl<T, F> Job for ClosureJob<T, F>
 where
     T: Send,
     F: FnMut(&mut Tables<'_>) -> Result<T> + Send,
 {
-    fn outlives(&self) -> Outlives {
-        self.outlives
+    fn durability(&self) -> Durability {
+        self.durability
     }
 
-    fn about(&self) -> &Digest {
-        &self.about
+    fn key(&self) -> &Digest {
+        &self.key
     }
 
     fn run(&mut self, tables: &mut Tables<'_>) -> Result<()> {
-        // Nobody may wait for it any more, and then what it notes would be wrong; but what is to be on the
-        // disk is true all the same.
-        if self.outlives == Outlives::PowerCut || !self.answer.is_closed() {
-            self.made = Some((self.work)(tables)?);
+        // Skip an unsynced job whose caller has been cancelled: it would record the start of a run
+        // that never happens. A synced job records a completed fact, so it always runs.
+        if self.durability == Durability::PowerLoss || !self.reply_tx.is_closed() {
+            self.output = Some((self.operation)(tables)?);
         }
         Ok(())
     }
 
-    fn answer(self: Box<Self>, committed: std::result::Result<(), StoreError>) {
-        let answer = match (committed, self.made) {
-            (Ok(()), Some(made)) => Ok(made),
+    fn complete(self: Box<Self>, committed: std::result::Result<(), StoreError>) {
+        let result = match (committed, self.output) {
+            (Ok(()), Some(output)) => Ok(output),
             (Ok(()), None) => return,
             (Err(error), _) => Err(error),
         };
-        // Who has left has no use for it.
-        let _ = self.answer.send(answer);
+        // The caller may have stopped waiting.
+        let _ = self.reply_tx.send(result);
     }
 }
 
 impl Writer {
-    /// Opens the file on a thread of its own.
+    /// Spawns the writer thread and waits until it has opened the file.
     pub(crate) async fn start(
         path: &Path,
         clock: Arc<dyn Clock>,
         options: StoreOptions,
     ) -> std::result::Result<Self, OpenError> {
-        let (calls, waiting) = mpsc::channel(QUEUE);
-        let counts = Arc::new(Counts::default());
-        let (opened, opening) = oneshot::channel();
-        let (of_thread, at) = (Arc::clone(&counts), path.to_owned());
-        let work = move || match Keeper::open(&at, clock, options, of_thread) {
-            Ok(keeper) => {
-                if opened.send(Ok(())).is_ok() {
-                    keeper.run(waiting);
+        let (commands, receiver) = mpsc::channel(QUEUE_CAPACITY);
+        let counters = Arc::new(Counters::default());
+        let (opened_tx, opened_rx) = oneshot::channel();
+        let (thread_counters, thread_path) = (Arc::clone(&counters), path.to_owned());
+        let run = move || match WriterThread::open(&thread_path, clock, options, thread_counters) {
+            Ok(thread) => {
+                if opened_tx.send(Ok(())).is_ok() {
+                    thread.run(receiver);
                 }
             }
             Err(error) => {
-                let _ = opened.send(Err(error));
+                let _ = opened_tx.send(Err(error));
             }
         };
-        let spawned = std::thread::Builder::new().name("mesh-store".into()).spawn(work);
-        spawned.map_err(|error| OpenError::failed(path, error))?;
-        let gone = || Err(OpenError::Failed { path: path.to_owned(), source: closed() });
-        opening.await.unwrap_or_else(|_| gone())?;
-        Ok(Self { calls, counts })
+        let spawned = std::thread::Builder::new().name("mesh-store".into()).spawn(run);
+        spawned.map_err(|error| OpenError::from_io(path, error))?;
+        let thread_exited = || Err(OpenError::Io { path: path.to_owned(), source: closed_error() });
+        opened_rx.await.unwrap_or_else(|_| thread_exited())?;
+        Ok(Self { commands, counters })
     }
 
-    pub(crate) fn counts(&self) -> &Counts {
-        &self.counts
+    pub(crate) fn counters(&self) -> &Counters {
+        &self.counters
     }
 
-    /// Has it done, and waits until it outlives that.
-    pub(crate) async fn ask<T: Send + 'static>(
+    /// Runs `operation` on the writer thread and waits until it is committed with `durability`.
+    pub(crate) async fn execute<T: Send + 'static>(
         &self,
-        outlives: Outlives,
-        about: Digest,
-        work: impl FnMut(&mut Tables<'_>) -> Result<T> + Send + 'static,
+        durability: Durability,
+        key: Digest,
+        operation: impl FnMut(&mut Tables<'_>) -> Result<T> + Send + 'static,
     ) -> std::result::Result<T, StoreError> {
-        let (answer, answered) = oneshot::channel();
-        let asked = Box::new(Asked { outlives, about, work, made: None, answer });
-        self.calls.send(Call::Do(asked)).await.map_err(|_| closed())?;
-        answered.await.unwrap_or_else(|_| Err(closed()))
+        let (reply_tx, reply_rx) = oneshot::channel();
+        let job = Box::new(ClosureJob { durability, key, operation, output: None, reply_tx });
+        self.commands.send(Command::Run(job)).await.map_err(|_| closed_error())?;
+        reply_rx.await.unwrap_or_else(|_| Err(closed_error()))
     }
 
-    /// Closes the file after what waits is done.
+    /// Completes the queued jobs and closes the file.
     pub(crate) async fn close(&self) {
-        let (closed, closing) = oneshot::channel();
-        if self.calls.send(Call::Close(closed)).await.is_ok() {
-            // It answers, or has ended.
-            let _ = closing.await;
+        let (closed_tx, closed_rx) = oneshot::channel();
+        if self.commands.send(Command::Close(closed_tx)).await.is_ok() {
+            // An error means that the thread has already exited.
+            let _ = closed_rx.await;
         }
-        self.calls.closed().await;
+        self.commands.closed().await;
     }
 }
 
-fn closed() -> StoreError {
-    StoreError::new(StoreErrorKind::Unavailable, "it is closed")
+fn closed_error() -> StoreError {
+    StoreError::new(StoreErrorKind::Unavailable, "the store is closed")
 }

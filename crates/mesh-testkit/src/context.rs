@@ -11,33 +11,33 @@ use mesh_core::identity::Principal;
 use mesh_core::message::Message;
 use mesh_core::permissions::Permissions;
 use mesh_core::port::{
-    Administration, Appended, Capability, CloseReport, Connection, ConsumeOptions, Deliveries,
+    Administration, AppendAck, Capability, CloseReport, Connection, ConsumeOptions, Deliveries,
     Delivery, Drift, DriftMode, ErrorKind, Incoming, PublishOptions, ReceiveError,
     SubscribeOptions, Subscription, TransportError,
 };
 use mesh_core::subject::Filter;
-use mesh_core::topology::{ConsumerRef, ConsumerRules, StreamName, Topology};
+use mesh_core::topology::{ConsumerConfig, ConsumerRef, StreamName, Topology};
 use parking_lot::Mutex;
 
-use crate::fixtures::{controller, host, message, module, valid};
-use crate::harness::{Bed, Harness, Hook};
+use crate::fixtures::{controller, host, message, module, unwrap_fixture};
+use crate::harness::{Harness, Hook, TestBroker};
 
 pub(crate) type CaseResult = Result<(), Failure>;
-/// The transport's result, unless the operation exceeded the fixture's timeout.
-pub(crate) type Attempt<T> = Result<Result<T, TransportError>, Failure>;
-pub(crate) type Run =
+/// The result of a transport operation. The outer error means that the fixture's timeout expired.
+pub(crate) type TimedResult<T> = Result<Result<T, TransportError>, Failure>;
+pub(crate) type CaseFn =
     for<'a> fn(&'a Context<'a>) -> Pin<Box<dyn Future<Output = CaseResult> + Send + 'a>>;
 
-/// The test of one guarantee in a port contract.
+/// A conformance case, which tests one guarantee of a port contract.
 #[derive(Debug, Clone, Copy)]
 pub struct Case {
     pub(crate) name: &'static str,
     pub(crate) port: Option<Capability>,
-    pub(crate) needs: Option<Capability>,
+    pub(crate) required_capability: Option<Capability>,
     pub(crate) hook: Option<Hook>,
-    pub(crate) run: Run,
+    pub(crate) run: CaseFn,
     /// The test to run instead if the capability is not declared.
-    pub(crate) otherwise: Option<Run>,
+    pub(crate) fallback: Option<CaseFn>,
 }
 
 impl Case {
@@ -49,8 +49,8 @@ impl Case {
 
     /// Returns the capability that the guarantee depends on.
     #[must_use]
-    pub fn needs(&self) -> Option<Capability> {
-        self.needs
+    pub fn required_capability(&self) -> Option<Capability> {
+        self.required_capability
     }
 
     /// Returns the capability that the whole port depends on.
@@ -67,8 +67,8 @@ impl Case {
 
     /// Returns whether the case also tests the behaviour without its capability.
     #[must_use]
-    pub fn has_otherwise(&self) -> bool {
-        self.otherwise.is_some()
+    pub fn has_fallback(&self) -> bool {
+        self.fallback.is_some()
     }
 }
 
@@ -79,18 +79,21 @@ macro_rules! case {
         $crate::context::Case {
             name: stringify!($run),
             port: None,
-            needs: None,
+            required_capability: None,
             hook: None,
             run: |context| Box::pin($run(context)),
-            otherwise: None,
+            fallback: None,
         }
     };
     ($run:ident, $needs:ident) => {
-        $crate::context::Case { needs: Some(mesh_core::port::Capability::$needs), ..case!($run) }
+        $crate::context::Case {
+            required_capability: Some(mesh_core::port::Capability::$needs),
+            ..case!($run)
+        }
     };
     ($run:ident, $needs:ident, else $otherwise:ident) => {
         $crate::context::Case {
-            otherwise: Some(|context| Box::pin($otherwise(context))),
+            fallback: Some(|context| Box::pin($otherwise(context))),
             ..case!($run, $needs)
         }
     };
@@ -99,7 +102,7 @@ macro_rules! case {
     };
     ($run:ident, else $otherwise:ident) => {
         $crate::context::Case {
-            otherwise: Some(|context| Box::pin($otherwise(context))),
+            fallback: Some(|context| Box::pin($otherwise(context))),
             ..case!($run)
         }
     };
@@ -120,15 +123,15 @@ impl Failure {
     #[track_caller]
     pub fn new(text: impl Into<String>) -> Self {
         /// Payloads under test can be a megabyte long.
-        const SHOWN: usize = 600;
+        const MAX_LENGTH: usize = 600;
         let mut text = text.into();
-        if text.len() > SHOWN {
-            text = text.chars().take(SHOWN).chain(['…']).collect();
+        if text.len() > MAX_LENGTH {
+            text = text.chars().take(MAX_LENGTH).chain(['…']).collect();
         }
         Self { text, location: Location::caller() }
     }
 
-    pub(crate) fn at(self, location: &'static Location<'static>) -> Self {
+    pub(crate) fn with_location(self, location: &'static Location<'static>) -> Self {
         Self { location, ..self }
     }
 }
@@ -161,12 +164,14 @@ impl fmt::Debug for Failure {
 
 /// Attributes a failure to the caller's line. `#[track_caller]` has no effect on an `async fn`.
 #[track_caller]
-pub(crate) fn located<T, F>(future: F) -> impl Future<Output = Result<T, Failure>> + Send
+pub(crate) fn with_caller_location<T, F>(
+    future: F,
+) -> impl Future<Output = Result<T, Failure>> + Send
 where
     F: Future<Output = Result<T, Failure>> + Send,
 {
     let caller = Location::caller();
-    async move { future.await.map_err(|failure| failure.at(caller)) }
+    async move { future.await.map_err(|failure| failure.with_location(caller)) }
 }
 
 /// Fails the case unless the condition holds.
@@ -178,16 +183,16 @@ macro_rules! ensure {
     };
 }
 
-/// Fails the case unless both are equal.
+/// Fails the case unless the two values are equal.
 macro_rules! ensure_eq {
-    ($found:expr, $expected:expr, $what:expr) => {
+    ($found:expr, $expected:expr, $label:expr) => {
         // `match` keeps temporaries alive for the comparison.
         match (&$found, &$expected) {
             (found, expected) => {
                 if *found != *expected {
                     return Err($crate::context::Failure::new(format!(
                         "{}: expected {expected:?}, found {found:?}",
-                        $what
+                        $label
                     )));
                 }
             }
@@ -200,60 +205,71 @@ pub(crate) use {ensure, ensure_eq};
 /// Starts the brokers of one case and stops them afterwards.
 pub(crate) struct Context<'a> {
     harness: &'a dyn Harness,
-    beds: Mutex<Vec<Arc<dyn Bed>>>,
+    brokers: Mutex<Vec<Arc<dyn TestBroker>>>,
 }
 
 impl<'a> Context<'a> {
     pub(crate) fn new(harness: &'a dyn Harness) -> Self {
-        Self { harness, beds: Mutex::default() }
+        Self { harness, brokers: Mutex::default() }
     }
 
-    pub(crate) fn promised(&self) -> Vec<Capability> {
-        self.harness.promised()
+    pub(crate) fn capabilities(&self) -> Vec<Capability> {
+        self.harness.capabilities()
     }
 
-    pub(crate) fn has(&self, capability: Capability) -> bool {
-        self.promised().contains(&capability)
+    pub(crate) fn has_capability(&self, capability: Capability) -> bool {
+        self.capabilities().contains(&capability)
     }
 
-    pub(crate) fn span(&self) -> Duration {
-        self.harness.span()
+    pub(crate) fn time_unit(&self) -> Duration {
+        self.harness.time_unit()
     }
 
     /// Starts a broker with `topology`.
     pub(crate) async fn start(&self, topology: &Topology) -> Result<Fixture, Failure> {
         let started = self.harness.start(topology).await;
-        let bed = started.map_err(|error| Failure::new(format!("no broker: {error}")))?;
-        self.beds.lock().push(Arc::clone(&bed));
-        let (span, timeout, capabilities) = (self.span(), self.harness.patience(), self.promised());
+        let broker =
+            started.map_err(|error| Failure::new(format!("cannot start the broker: {error}")))?;
+        self.brokers.lock().push(Arc::clone(&broker));
+        let (time_unit, timeout, capabilities) =
+            (self.time_unit(), self.harness.operation_timeout(), self.capabilities());
         let topology = topology.clone();
-        Ok(Fixture { bed, topology, span, timeout, capabilities, publishers: None, admin: None })
+        Ok(Fixture {
+            broker,
+            topology,
+            time_unit,
+            timeout,
+            capabilities,
+            publishers: None,
+            admin: None,
+        })
     }
 
     /// Starts a broker without consumers.
-    pub(crate) async fn live(&self) -> Result<Fixture, Failure> {
+    pub(crate) async fn start_core(&self) -> Result<Fixture, Failure> {
         self.start(&Topology::new()).await
     }
 
     /// Starts a broker and connects [`Fixture::shop`] and [`Fixture::host`].
-    pub(crate) async fn durable_with(&self, topology: Topology) -> Result<Fixture, Failure> {
+    pub(crate) async fn start_durable_with(&self, topology: Topology) -> Result<Fixture, Failure> {
         let fixture = self.start(&topology).await?;
-        let publishers = [fixture.join("shop").await?, fixture.connect(host("n1"), None).await?];
+        let publishers =
+            [fixture.connect_module("shop").await?, fixture.connect(host("n1"), None).await?];
         Ok(Fixture { publishers: Some(publishers), ..fixture })
     }
 
-    /// Like [`durable_with`](Self::durable_with), and also connects [`Fixture::admin`].
-    pub(crate) async fn admin_with(&self, topology: Topology) -> Result<Fixture, Failure> {
-        let fixture = self.durable_with(topology).await?;
+    /// Like [`start_durable_with`](Self::start_durable_with), and also connects [`Fixture::admin`].
+    pub(crate) async fn start_admin_with(&self, topology: Topology) -> Result<Fixture, Failure> {
+        let fixture = self.start_durable_with(topology).await?;
         let admin = Arc::clone(fixture.controller().await?.administration()?);
         Ok(Fixture { admin: Some(admin), ..fixture })
     }
 
     pub(crate) async fn stop(&self) {
-        let beds = std::mem::take(&mut *self.beds.lock());
-        for bed in beds {
+        let brokers = std::mem::take(&mut *self.brokers.lock());
+        for broker in brokers {
             // A broker that fails to stop must not hide the outcome of its case.
-            let _ = tokio::time::timeout(self.harness.patience(), bed.stop()).await;
+            let _ = tokio::time::timeout(self.harness.operation_timeout(), broker.stop()).await;
         }
     }
 }
@@ -262,11 +278,11 @@ impl<'a> Context<'a> {
 ///
 /// The `try_` methods return the transport's own result for the case to inspect.
 pub(crate) struct Fixture {
-    bed: Arc<dyn Bed>,
+    broker: Arc<dyn TestBroker>,
     topology: Topology,
-    /// See [`Harness::span`].
-    pub(crate) span: Duration,
-    /// See [`Harness::patience`].
+    /// See [`Harness::time_unit`].
+    pub(crate) time_unit: Duration,
+    /// See [`Harness::operation_timeout`].
     pub(crate) timeout: Duration,
     pub(crate) capabilities: Vec<Capability>,
     publishers: Option<[Connection; 2]>,
@@ -274,46 +290,46 @@ pub(crate) struct Fixture {
 }
 
 impl Fixture {
-    /// Returns the connection of the module `shop`. Requires [`Context::durable_with`].
+    /// Returns the connection of the module `shop`. Requires [`Context::start_durable_with`].
     pub(crate) fn shop(&self) -> &Connection {
-        &valid(self.publishers.as_ref().ok_or("not connected"), "shop")[0]
+        &unwrap_fixture(self.publishers.as_ref().ok_or("not connected"), "shop")[0]
     }
 
-    /// Returns the connection of the host of `n1`. Requires [`Context::durable_with`].
+    /// Returns the connection of the host of `n1`. Requires [`Context::start_durable_with`].
     pub(crate) fn host(&self) -> &Connection {
-        &valid(self.publishers.as_ref().ok_or("not connected"), "host")[1]
+        &unwrap_fixture(self.publishers.as_ref().ok_or("not connected"), "host")[1]
     }
 
-    /// Returns the controller's administration port. Requires [`Context::admin_with`].
+    /// Returns the controller's administration port. Requires [`Context::start_admin_with`].
     pub(crate) fn admin(&self) -> &dyn Administration {
-        valid(self.admin.as_deref().ok_or("not connected"), "admin")
+        unwrap_fixture(self.admin.as_deref().ok_or("not connected"), "admin")
     }
 
-    pub(crate) async fn assert(
+    pub(crate) async fn assert_topology(
         &self,
         topology: &Topology,
         mode: DriftMode,
     ) -> Result<Vec<Drift>, Failure> {
-        Ok(self.within("assert", self.admin().assert(topology, mode)).await??)
+        Ok(self.with_timeout("assert", self.admin().assert(topology, mode)).await??)
     }
 
     /// Returns the number of messages in `stream`, or `None` if it does not exist.
-    pub(crate) async fn stored(&self, stream: StreamName) -> Result<Option<u64>, Failure> {
-        Ok(self.try_stored(stream).await??)
+    pub(crate) async fn message_count(&self, stream: StreamName) -> Result<Option<u64>, Failure> {
+        Ok(self.try_message_count(stream).await??)
     }
 
-    pub(crate) async fn try_stored(&self, stream: StreamName) -> Attempt<Option<u64>> {
-        let result = self.within("inspect", self.admin().inspect(stream)).await?;
+    pub(crate) async fn try_message_count(&self, stream: StreamName) -> TimedResult<Option<u64>> {
+        let result = self.with_timeout("inspect", self.admin().inspect(stream)).await?;
         Ok(result.map(|state| state.map(|state| state.messages)))
     }
 
     #[track_caller]
     pub(crate) fn ack(&self, delivery: Delivery) -> impl Future<Output = CaseResult> + Send {
-        located(async move { Ok(self.within("an ack", delivery.ack()).await??) })
+        with_caller_location(async move { Ok(self.with_timeout("an ack", delivery.ack()).await??) })
     }
 
     /// Connects as an unrestricted module on node `n1`.
-    pub(crate) async fn join(&self, name: &str) -> Result<Connection, Failure> {
+    pub(crate) async fn connect_module(&self, name: &str) -> Result<Connection, Failure> {
         self.connect(module("n1", name), None).await
     }
 
@@ -333,9 +349,9 @@ impl Fixture {
         &self,
         principal: Principal,
         permissions: Option<Permissions>,
-    ) -> Attempt<Connection> {
-        let connecting = self.bed.connect(principal, permissions);
-        self.within("a connection", connecting).await
+    ) -> TimedResult<Connection> {
+        let connecting = self.broker.connect(principal, permissions);
+        self.with_timeout("a connection", connecting).await
     }
 
     pub(crate) async fn set_permissions(
@@ -343,30 +359,32 @@ impl Fixture {
         principal: &Principal,
         permissions: &Permissions,
     ) -> CaseResult {
-        let changing = self.bed.set_permissions(principal, permissions);
-        let changed = self.within("the permission change", changing).await?;
+        let changing = self.broker.set_permissions(principal, permissions);
+        let changed = self.with_timeout("the permission change", changing).await?;
         changed.map_err(|error| Failure::new(format!("failed to replace permissions: {error}")))
     }
 
     /// Awaits `future` for at most the timeout.
-    pub(crate) async fn within<F: Future + Send>(
+    pub(crate) async fn with_timeout<F: Future + Send>(
         &self,
-        what: &str,
+        label: &str,
         future: F,
     ) -> Result<F::Output, Failure> {
-        let waited = tokio::time::timeout(self.timeout, future).await;
-        waited.map_err(|_| Failure::new(format!("waited {:?} for {what}", self.timeout)))
+        let result = tokio::time::timeout(self.timeout, future).await;
+        result.map_err(|_| {
+            Failure::new(format!("timed out after {:?} waiting for {label}", self.timeout))
+        })
     }
 
     /// Advances the broker's time.
-    pub(crate) async fn pass(&self, span: Duration) {
-        self.bed.pass(span).await;
+    pub(crate) async fn advance_time(&self, duration: Duration) {
+        self.broker.advance_time(duration).await;
     }
 
     /// Awaits `future` while advancing time in steps, so that any timer it sets eventually fires.
-    pub(crate) async fn passing<F: Future + Send>(
+    pub(crate) async fn await_advancing_time<F: Future + Send>(
         &self,
-        what: &str,
+        label: &str,
         future: F,
     ) -> Result<F::Output, Failure>
     where
@@ -378,10 +396,10 @@ impl Fixture {
             tokio::select! {
                 biased;
                 output = &mut future => return Ok(output),
-                () = self.bed.pass(self.span / 4) => {}
+                () = self.broker.advance_time(self.time_unit / 4) => {}
             }
         }
-        self.within(what, future).await
+        self.with_timeout(label, future).await
     }
 
     /// Returns the next item, which must not be an error.
@@ -390,8 +408,8 @@ impl Fixture {
         &self,
         incoming: &mut Incoming<T>,
     ) -> impl Future<Output = Result<T, Failure>> + Send {
-        located(async move {
-            match self.item(incoming).await? {
+        with_caller_location(async move {
+            match self.next_item(incoming).await? {
                 Some(Ok(item)) => Ok(item),
                 Some(Err(error)) => Err(Failure::new(format!("expected an item, got: {error}"))),
                 None => Err(Failure::new("expected an item, but the subscription ended")),
@@ -405,8 +423,8 @@ impl Fixture {
         &self,
         incoming: &mut Incoming<T>,
     ) -> impl Future<Output = Result<ReceiveError, Failure>> + Send {
-        located(async move {
-            match self.item(incoming).await? {
+        with_caller_location(async move {
+            match self.next_item(incoming).await? {
                 Some(Ok(_)) => Err(Failure::new("expected an error, got an item")),
                 Some(Err(error)) => Ok(error),
                 None => Err(Failure::new("the subscription ended without an error")),
@@ -415,15 +433,15 @@ impl Fixture {
     }
 
     #[track_caller]
-    pub(crate) fn item<T: Send>(
+    pub(crate) fn next_item<T: Send>(
         &self,
         incoming: &mut Incoming<T>,
     ) -> impl Future<Output = Result<Option<Result<T, ReceiveError>>, Failure>> + Send {
-        located(async move { self.within("an item", incoming.next()).await })
+        with_caller_location(async move { self.with_timeout("an item", incoming.next()).await })
     }
 
     /// Closes the connection and returns the items that had already arrived.
-    pub(crate) async fn rest<T: Send>(
+    pub(crate) async fn close_and_drain<T: Send>(
         &self,
         connection: &Connection,
         mut incoming: Incoming<T>,
@@ -431,7 +449,7 @@ impl Fixture {
         self.flush(connection).await?;
         self.close(connection).await?;
         let mut items = Vec::new();
-        while let Some(item) = self.item(&mut incoming).await? {
+        while let Some(item) = self.next_item(&mut incoming).await? {
             items.push(item?);
         }
         Ok(items)
@@ -439,7 +457,7 @@ impl Fixture {
 
     pub(crate) async fn close(&self, connection: &Connection) -> Result<CloseReport, Failure> {
         let closing = connection.transport().close(self.timeout);
-        self.within("close", closing).await
+        self.with_timeout("close", closing).await
     }
 
     pub(crate) async fn subscribe(
@@ -457,7 +475,7 @@ impl Fixture {
         options: SubscribeOptions,
     ) -> Result<Subscription, Failure> {
         let subscribing = connection.transport().subscribe(Filter::new(filter)?, options);
-        Ok(self.within("subscribe", subscribing).await??)
+        Ok(self.with_timeout("subscribe", subscribing).await??)
     }
 
     #[track_caller]
@@ -466,16 +484,16 @@ impl Fixture {
         connection: &Connection,
         message: Message,
     ) -> impl Future<Output = CaseResult> + Send {
-        located(async move { Ok(self.try_publish(connection, message).await??) })
+        with_caller_location(async move { Ok(self.try_publish(connection, message).await??) })
     }
 
     pub(crate) async fn try_publish(
         &self,
         connection: &Connection,
         message: Message,
-    ) -> Attempt<()> {
+    ) -> TimedResult<()> {
         let publishing = connection.transport().publish(message, PublishOptions::default());
-        self.within("publish", publishing).await
+        self.with_timeout("publish", publishing).await
     }
 
     /// Publishes `count` messages numbered from 0.
@@ -500,25 +518,25 @@ impl Fixture {
     ) -> CaseResult {
         for number in 0..count {
             let received = self.receive(subscription).await?;
-            ensure_eq!(text(&received), number.to_string(), "the next message");
+            ensure_eq!(payload_text(&received), number.to_string(), "the next message");
         }
         Ok(())
     }
 
     /// Publishes with `require_receiver`.
-    pub(crate) async fn publish_to_somebody(
+    pub(crate) async fn publish_requiring_receiver(
         &self,
         connection: &Connection,
         message: Message,
-    ) -> Attempt<()> {
+    ) -> TimedResult<()> {
         let options = PublishOptions { require_receiver: true, ..PublishOptions::default() };
         let publishing = connection.transport().publish(message, options);
-        self.within("publish", publishing).await
+        self.with_timeout("publish", publishing).await
     }
 
     pub(crate) async fn flush(&self, connection: &Connection) -> CaseResult {
         let flushing = connection.transport().flush(self.timeout);
-        Ok(self.within("flush", flushing).await??)
+        Ok(self.with_timeout("flush", flushing).await??)
     }
 
     #[track_caller]
@@ -526,18 +544,18 @@ impl Fixture {
         &self,
         connection: &Connection,
         message: Message,
-    ) -> impl Future<Output = Result<Appended, Failure>> + Send {
-        located(async move { Ok(self.try_append(connection, message).await??) })
+    ) -> impl Future<Output = Result<AppendAck, Failure>> + Send {
+        with_caller_location(async move { Ok(self.try_append(connection, message).await??) })
     }
 
     pub(crate) async fn try_append(
         &self,
         connection: &Connection,
         message: Message,
-    ) -> Attempt<Appended> {
+    ) -> TimedResult<AppendAck> {
         let streams = connection.streams()?;
         let appending = streams.append(message, Default::default());
-        self.within("append", appending).await
+        self.with_timeout("append", appending).await
     }
 
     pub(crate) async fn consume(
@@ -557,58 +575,63 @@ impl Fixture {
         Ok(self.try_consume(connection, consumer, options).await??)
     }
 
-    /// Reads a consumer. Its rules default to those in the topology.
+    /// Starts consuming. The consumer configuration defaults to the one in the topology.
     pub(crate) async fn try_consume(
         &self,
         connection: &Connection,
         consumer: &ConsumerRef,
         options: ConsumeOptions,
-    ) -> Attempt<Deliveries> {
-        let rules = options.rules.or_else(|| rules_of(&self.topology, consumer));
-        let options = ConsumeOptions { rules, ..options };
+    ) -> TimedResult<Deliveries> {
+        let rules = options.config.or_else(|| consumer_config(&self.topology, consumer));
+        let options = ConsumeOptions { config: rules, ..options };
         let consuming = connection.streams()?.consume(consumer.clone(), options);
-        self.within("consume", consuming).await
+        self.with_timeout("consume", consuming).await
     }
 }
 
-/// Returns the rules of `consumer` if they differ from its stream's defaults.
-pub(crate) fn rules_of(topology: &Topology, consumer: &ConsumerRef) -> Option<ConsumerRules> {
-    let rules = topology.consumer(consumer)?.rules;
-    (rules != ConsumerRules::of(consumer.stream)).then_some(rules)
+/// Returns the configuration of `consumer` if it differs from its stream's defaults.
+pub(crate) fn consumer_config(
+    topology: &Topology,
+    consumer: &ConsumerRef,
+) -> Option<ConsumerConfig> {
+    let rules = topology.consumer(consumer)?.config;
+    (rules != ConsumerConfig::for_stream(consumer.stream)).then_some(rules)
 }
 
-/// Requires an error of this kind.
+/// Fails the case unless `result` is an error of this kind.
 #[track_caller]
-pub(crate) fn refused<T>(
+pub(crate) fn ensure_error<T>(
     result: Result<T, TransportError>,
     kind: ErrorKind,
-    what: &str,
+    label: &str,
 ) -> CaseResult {
     match result {
-        Ok(_) => Err(Failure::new(format!("{what} was accepted"))),
+        Ok(_) => {
+            Err(Failure::new(format!("{label}: expected \"{kind}\", but the operation succeeded")))
+        }
         Err(error) if error.kind() == kind => Ok(()),
-        Err(error) => Err(Failure::new(format!("{what}: expected \"{kind}\", found \"{error}\""))),
+        Err(error) => Err(Failure::new(format!("{label}: expected \"{kind}\", found \"{error}\""))),
     }
 }
 
-/// Requires a `Closed` error.
+/// Fails the case unless `result` is a `Closed` error.
 #[track_caller]
-pub(crate) fn closed<T>(result: Result<T, TransportError>, what: &str) -> CaseResult {
-    refused(result, ErrorKind::Closed, what)
+pub(crate) fn ensure_closed<T>(result: Result<T, TransportError>, label: &str) -> CaseResult {
+    ensure_error(result, ErrorKind::Closed, label)
 }
 
-/// Requires an `Unsupported` error.
+/// Fails the case unless `result` is an `Unsupported` error.
 #[track_caller]
-pub(crate) fn unsupported<T>(
+pub(crate) fn ensure_unsupported<T>(
     result: Result<T, TransportError>,
     capability: Capability,
 ) -> CaseResult {
-    let what = format!("an operation that needs the undeclared {capability:?}");
-    refused(result, ErrorKind::Unsupported, &what)
+    let label = format!("an operation that needs the undeclared {capability:?}");
+    ensure_error(result, ErrorKind::Unsupported, &label)
 }
 
 /// Compares subject, payload and headers, ignoring header order and headers added by the broker.
-pub(crate) fn same(found: &Message, sent: &Message) -> CaseResult {
+pub(crate) fn ensure_same_message(found: &Message, sent: &Message) -> CaseResult {
     ensure_eq!(found.subject(), sent.subject(), "subject");
     ensure!(
         found.payload() == sent.payload(),
@@ -616,8 +639,8 @@ pub(crate) fn same(found: &Message, sent: &Message) -> CaseResult {
         sent.payload().len(),
         found.payload().len()
     );
-    let own = |(name, _): &(&str, &str)| !name.to_ascii_lowercase().starts_with("nats-");
-    let mut headers: Vec<_> = found.headers().iter().filter(own).collect();
+    let is_user_header = |(name, _): &(&str, &str)| !name.to_ascii_lowercase().starts_with("nats-");
+    let mut headers: Vec<_> = found.headers().iter().filter(is_user_header).collect();
     let mut expected: Vec<_> = sent.headers().iter().collect();
     headers.sort_unstable();
     expected.sort_unstable();
@@ -626,6 +649,6 @@ pub(crate) fn same(found: &Message, sent: &Message) -> CaseResult {
 }
 
 /// Returns the payload as text.
-pub(crate) fn text(message: &Message) -> String {
+pub(crate) fn payload_text(message: &Message) -> String {
     String::from_utf8_lossy(message.payload()).into_owned()
 }

@@ -1,4 +1,4 @@
-//! Assertions for tests that wait for an event, with a deadline, and never for silence.
+//! Async assertions that wait for an event and panic after a timeout.
 
 use std::fmt::Debug;
 use std::time::Duration;
@@ -6,50 +6,50 @@ use std::time::Duration;
 use mesh_core::message::Message;
 use mesh_core::port::{Incoming, ReceiveError, Subscription};
 
-/// How long an assertion waits before it fails. A test that is right never waits so long.
-pub const DEADLINE: Duration = Duration::from_secs(10);
+/// The timeout of each assertion in this module. A passing test never reaches it.
+pub const TIMEOUT: Duration = Duration::from_secs(10);
 
-/// What `future` gives.
+/// Awaits `future` and returns its output.
 ///
 /// # Panics
-/// If it gives nothing within [`DEADLINE`]; `what` says what was waited for.
-#[expect(clippy::panic, reason = "it is an assertion of a test")]
-pub async fn expect_soon<F: Future + Send>(what: &str, future: F) -> F::Output {
-    match tokio::time::timeout(DEADLINE, future).await {
+/// Panics with `description` if the future does not complete within [`TIMEOUT`].
+#[expect(clippy::panic, reason = "test assertion")]
+pub async fn expect_soon<F: Future + Send>(description: &str, future: F) -> F::Output {
+    match tokio::time::timeout(TIMEOUT, future).await {
         Ok(output) => output,
-        Err(_) => panic!("waited {DEADLINE:?} for {what}"),
+        Err(_) => panic!("timed out after {TIMEOUT:?} waiting for {description}"),
     }
 }
 
-/// The next arrival of any kind: a message, a delivery, a call.
+/// Returns the next message, delivery or call.
 ///
 /// # Panics
-/// If none comes, the subscription ends or tells something else.
-#[expect(clippy::panic, reason = "it is an assertion of a test")]
-pub async fn expect_arrival<T: Send>(incoming: &mut Incoming<T>) -> T {
-    match expect_soon("an arrival", incoming.next()).await {
-        Some(Ok(arrival)) => arrival,
-        Some(Err(word)) => panic!("expected an arrival, was told: {word}"),
-        None => panic!("expected an arrival, the subscription ended"),
+/// Panics if the subscription yields an error, ends, or yields nothing within [`TIMEOUT`].
+#[expect(clippy::panic, reason = "test assertion")]
+pub async fn expect_item<T: Send>(incoming: &mut Incoming<T>) -> T {
+    match expect_soon("an item", incoming.next()).await {
+        Some(Ok(item)) => item,
+        Some(Err(error)) => panic!("expected an item, got an error: {error}"),
+        None => panic!("expected an item, but the subscription ended"),
     }
 }
 
-/// The next message.
+/// Returns the next message.
 ///
 /// # Panics
-/// As [`expect_arrival`].
+/// Panics under the same conditions as [`expect_item`].
 pub async fn expect_message(subscription: &mut Subscription) -> Message {
-    expect_arrival(subscription).await
+    expect_item(subscription).await
 }
 
-/// The next word about the subscription itself: lagged, interrupted, refused, ended.
+/// Returns the next item, which must be a [`ReceiveError`].
 ///
 /// # Panics
-/// If an arrival comes instead, or the end, or nothing.
-#[expect(clippy::panic, reason = "it is an assertion of a test")]
-pub async fn expect_told<T: Send + Debug>(incoming: &mut Incoming<T>) -> ReceiveError {
-    match expect_soon("word", incoming.next()).await {
-        Some(Err(word)) => word,
-        other => panic!("expected word about the subscription, found {other:?}"),
+/// Panics if the subscription yields a message, ends, or yields nothing within [`TIMEOUT`].
+#[expect(clippy::panic, reason = "test assertion")]
+pub async fn expect_receive_error<T: Send + Debug>(incoming: &mut Incoming<T>) -> ReceiveError {
+    match expect_soon("a receive error", incoming.next()).await {
+        Some(Err(error)) => error,
+        other => panic!("expected a receive error, got {other:?}"),
     }
 }

@@ -1,4 +1,4 @@
-//! The traits through which the suite starts and reaches a broker.
+//! The traits through which the conformance suite starts a broker and connects to it.
 
 use std::fmt;
 use std::sync::Arc;
@@ -22,24 +22,24 @@ pub type HookError = Box<dyn std::error::Error + Send + Sync>;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Hook {
-    /// [`Bed::set_permissions`].
+    /// [`TestBroker::set_permissions`].
     SetPermissions,
-    /// [`StateBed::open_small`](crate::state::StateBed::open_small).
+    /// [`TestStore::open_small`](crate::state::TestStore::open_small).
     SmallBucket,
-    /// [`StateBed::backlog`](crate::state::StateBed::backlog).
-    Backlog,
-    /// [`StateBed::take_away`](crate::state::StateBed::take_away).
-    TakeAway,
+    /// [`TestStore::watch_capacity`](crate::state::TestStore::watch_capacity).
+    WatchCapacity,
+    /// [`TestStore::make_unavailable`](crate::state::TestStore::make_unavailable).
+    Outage,
 }
 
 /// Prints the reason for skipping a case.
 impl fmt::Display for Hook {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Self::SetPermissions => "the harness can't change permissions",
-            Self::SmallBucket => "the harness can't bound a bucket",
-            Self::Backlog => "the harness can't say how far behind a watcher may be",
-            Self::TakeAway => "the harness can't take the store away",
+            Self::SetPermissions => "the harness cannot change permissions",
+            Self::SmallBucket => "the harness cannot limit the size of a bucket",
+            Self::WatchCapacity => "the harness does not report the buffer size of a watcher",
+            Self::Outage => "the harness cannot simulate a store outage",
         })
     }
 }
@@ -48,40 +48,41 @@ impl fmt::Display for Hook {
 #[async_trait]
 pub trait Harness: Send + Sync {
     /// Returns the adapter's capabilities. The suite fails if the transport declares a different set.
-    fn promised(&self) -> Vec<Capability>;
+    fn capabilities(&self) -> Vec<Capability>;
 
     /// Starts an isolated broker with `topology`, which a transport without streams ignores. Several
     /// brokers may run at once.
     ///
     /// # Errors
     /// Any error fails the case.
-    async fn start(&self, topology: &Topology) -> Result<Arc<dyn Bed>, StartError>;
+    async fn start(&self, topology: &Topology) -> Result<Arc<dyn TestBroker>, StartError>;
 
     /// Returns whether the brokers support `hook`. Default: `false`.
-    fn offers(&self, _hook: Hook) -> bool {
+    fn supports(&self, _hook: Hook) -> bool {
         false
     }
 
     /// Returns the duration that cases use for ack waits, delays and timeouts. With a real clock, it must be
     /// long enough for a busy machine. Default: 2 s.
-    fn span(&self) -> Duration {
+    fn time_unit(&self) -> Duration {
         Duration::from_secs(2)
     }
 
     /// Returns the real-time limit for one operation. Default: 10 s.
-    fn patience(&self) -> Duration {
+    fn operation_timeout(&self) -> Duration {
         Duration::from_secs(10)
     }
 
-    /// Returns the real-time limit for one case. Default: six times [`patience`](Self::patience).
-    fn deadline(&self) -> Duration {
-        self.patience() * 6
+    /// Returns the real-time limit for one case. Default: six times the [operation
+    /// timeout](Self::operation_timeout).
+    fn case_timeout(&self) -> Duration {
+        self.operation_timeout() * 6
     }
 }
 
-/// A running broker.
+/// A running broker under test.
 #[async_trait]
-pub trait Bed: Send + Sync {
+pub trait TestBroker: Send + Sync {
     /// Connects as `principal`, without restrictions if `permissions` is `None`. The controller's
     /// connection includes the administration port, if the transport has one.
     ///
@@ -93,13 +94,13 @@ pub trait Bed: Send + Sync {
         permissions: Option<Permissions>,
     ) -> Result<Connection, TransportError>;
 
-    /// Advances the broker's time by `span`. Default: sleeps.
-    async fn pass(&self, span: Duration) {
-        tokio::time::sleep(span).await;
+    /// Advances the broker's time by `duration`. Default: sleeps.
+    async fn advance_time(&self, duration: Duration) {
+        tokio::time::sleep(duration).await;
     }
 
     /// Replaces the permissions of `principal`, including on open connections. Only called if the harness
-    /// [offers](Harness::offers) it.
+    /// [supports](Harness::supports) it.
     ///
     /// # Errors
     /// Any error fails the case.
@@ -117,12 +118,12 @@ pub trait Bed: Send + Sync {
 
 /// A harness that wraps every connection of another harness with a fault plan.
 #[derive(Debug, Clone)]
-pub struct Faulty<H> {
+pub struct FaultyHarness<H> {
     inner: H,
     plan: Plan,
 }
 
-impl<H: Harness> Faulty<H> {
+impl<H: Harness> FaultyHarness<H> {
     /// Applies `plan` separately to each broker of `inner`.
     pub const fn new(inner: H, plan: Plan) -> Self {
         Self { inner, plan }
@@ -130,50 +131,50 @@ impl<H: Harness> Faulty<H> {
 }
 
 #[async_trait]
-impl<H: Harness> Harness for Faulty<H> {
-    fn promised(&self) -> Vec<Capability> {
-        self.inner.promised()
+impl<H: Harness> Harness for FaultyHarness<H> {
+    fn capabilities(&self) -> Vec<Capability> {
+        self.inner.capabilities()
     }
 
-    async fn start(&self, topology: &Topology) -> Result<Arc<dyn Bed>, StartError> {
-        let bed = self.inner.start(topology).await?;
-        Ok(Arc::new(FaultyBed { bed, faults: Faults::new(self.plan.clone()) }))
+    async fn start(&self, topology: &Topology) -> Result<Arc<dyn TestBroker>, StartError> {
+        let broker = self.inner.start(topology).await?;
+        Ok(Arc::new(FaultyBroker { broker, faults: Faults::new(self.plan.clone()) }))
     }
 
-    fn offers(&self, hook: Hook) -> bool {
-        self.inner.offers(hook)
+    fn supports(&self, hook: Hook) -> bool {
+        self.inner.supports(hook)
     }
 
-    fn span(&self) -> Duration {
-        self.inner.span()
+    fn time_unit(&self) -> Duration {
+        self.inner.time_unit()
     }
 
-    fn patience(&self) -> Duration {
-        self.inner.patience()
+    fn operation_timeout(&self) -> Duration {
+        self.inner.operation_timeout()
     }
 
-    fn deadline(&self) -> Duration {
-        self.inner.deadline()
+    fn case_timeout(&self) -> Duration {
+        self.inner.case_timeout()
     }
 }
 
-struct FaultyBed {
-    bed: Arc<dyn Bed>,
+struct FaultyBroker {
+    broker: Arc<dyn TestBroker>,
     faults: Faults,
 }
 
 #[async_trait]
-impl Bed for FaultyBed {
+impl TestBroker for FaultyBroker {
     async fn connect(
         &self,
         principal: Principal,
         permissions: Option<Permissions>,
     ) -> Result<Connection, TransportError> {
-        Ok(self.faults.wrap(self.bed.connect(principal, permissions).await?))
+        Ok(self.faults.wrap(self.broker.connect(principal, permissions).await?))
     }
 
-    async fn pass(&self, span: Duration) {
-        self.bed.pass(span).await;
+    async fn advance_time(&self, duration: Duration) {
+        self.broker.advance_time(duration).await;
     }
 
     async fn set_permissions(
@@ -181,10 +182,10 @@ impl Bed for FaultyBed {
         principal: &Principal,
         permissions: &Permissions,
     ) -> Result<(), HookError> {
-        self.bed.set_permissions(principal, permissions).await
+        self.broker.set_permissions(principal, permissions).await
     }
 
     async fn stop(&self) {
-        self.bed.stop().await;
+        self.broker.stop().await;
     }
 }

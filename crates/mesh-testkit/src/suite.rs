@@ -11,8 +11,8 @@ use libtest_mimic::{Arguments, Trial};
 use mesh_core::port::Capability;
 
 pub use crate::context::{Case, Failure};
-use crate::context::{CaseResult, Context, Run};
-pub use crate::harness::{Bed, Faulty, Harness, Hook, HookError, StartError};
+use crate::context::{CaseFn, CaseResult, Context};
+pub use crate::harness::{FaultyHarness, Harness, Hook, HookError, StartError, TestBroker};
 
 /// Returns every case, in contract order.
 pub fn cases() -> impl Iterator<Item = Case> {
@@ -28,25 +28,25 @@ pub async fn run(harness: &dyn Harness) -> Report {
     Report { rows }
 }
 
-/// Runs one case within the harness's deadline.
+/// Runs one case within the harness's case timeout.
 pub async fn run_case(harness: &dyn Harness, case: &Case) -> Outcome {
     let (run, success) = match select(harness, case) {
         Ok(selected) => selected,
         Err(skipped) => return skipped,
     };
     let context = Context::new(harness);
-    let outcome = execute(run(&context), harness.deadline(), success).await;
+    let outcome = execute(run(&context), harness.case_timeout(), success).await;
     context.stop().await;
     outcome
 }
 
-/// Runs a transport or store case. A panic or a missed deadline fails only this case.
+/// Runs a transport or store case. A panic or a timeout fails only this case.
 pub(crate) async fn execute(
     case: impl Future<Output = CaseResult> + Send,
-    deadline: Duration,
+    timeout: Duration,
     success: Outcome,
 ) -> Outcome {
-    match tokio::time::timeout(deadline, AssertUnwindSafe(case).catch_unwind()).await {
+    match tokio::time::timeout(timeout, AssertUnwindSafe(case).catch_unwind()).await {
         Ok(Ok(Ok(()))) => success,
         Ok(Ok(Err(failure))) => Outcome::Failed(failure.to_string()),
         Ok(Err(panic)) => {
@@ -54,25 +54,27 @@ pub(crate) async fn execute(
             let text = text.or_else(|| panic.downcast_ref::<&str>().copied());
             Outcome::Failed(format!("panicked: {}", text.unwrap_or("no message")))
         }
-        Err(_) => Outcome::Failed(format!("hung for {deadline:?}")),
+        Err(_) => Outcome::Failed(format!("timed out after {timeout:?}")),
     }
 }
 
 /// Returns the function to run and its outcome on success, or the reason for skipping the case.
-fn select(harness: &dyn Harness, case: &Case) -> Result<(Run, Outcome), Outcome> {
-    let promised = harness.promised();
-    let lacks = |capability: &Capability| !promised.contains(capability);
-    let (missing, fallback) = match (case.port.filter(lacks), case.needs.filter(lacks)) {
-        // Without the port, only the case that tests its absence applies.
-        (Some(port), _) => (port, case.otherwise.filter(|_| case.needs.is_none())),
-        (None, Some(needs)) => (needs, case.otherwise),
-        (None, None) => {
-            let hook = case.hook.filter(|hook| !harness.offers(*hook));
-            return hook
-                .map_or(Ok((case.run, Outcome::Passed)), |hook| Err(Outcome::Untried(hook)));
-        }
-    };
-    fallback.map(|run| (run, Outcome::Refused(missing))).ok_or(Outcome::Skipped(missing))
+fn select(harness: &dyn Harness, case: &Case) -> Result<(CaseFn, Outcome), Outcome> {
+    let declared = harness.capabilities();
+    let lacks = |capability: &Capability| !declared.contains(capability);
+    let (missing, fallback) =
+        match (case.port.filter(lacks), case.required_capability.filter(lacks)) {
+            // Without the port, only the case that tests its absence applies.
+            (Some(port), _) => (port, case.fallback.filter(|_| case.required_capability.is_none())),
+            (None, Some(needs)) => (needs, case.fallback),
+            (None, None) => {
+                let hook = case.hook.filter(|hook| !harness.supports(*hook));
+                return hook.map_or(Ok((case.run, Outcome::Passed)), |hook| {
+                    Err(Outcome::MissingHook(hook))
+                });
+            }
+        };
+    fallback.map(|run| (run, Outcome::Unsupported(missing))).ok_or(Outcome::Skipped(missing))
 }
 
 /// The `main` function of a test binary with `harness = false`. It runs the [`trials`] with the
@@ -105,16 +107,16 @@ pub fn trials(harnesses: Vec<(&'static str, Arc<dyn Harness>)>) -> Vec<Trial> {
 
 /// The result of one case.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[expect(clippy::exhaustive_enums, reason = "a report has these rows and no others")]
+#[expect(clippy::exhaustive_enums, reason = "callers match on every outcome")]
 pub enum Outcome {
     /// The guarantee holds.
     Passed,
     /// The capability is not declared, and the documented fallback holds, usually `Unsupported`.
-    Refused(Capability),
+    Unsupported(Capability),
     /// The capability is not declared, so the case does not apply.
     Skipped(Capability),
     /// The harness lacks a feature that the case needs.
-    Untried(Hook),
+    MissingHook(Hook),
     /// The guarantee does not hold.
     Failed(String),
 }
@@ -123,12 +125,12 @@ impl fmt::Display for Outcome {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Passed => f.write_str("passed"),
-            Self::Refused(capability) => {
-                write!(f, "passed: without {capability:?} it is refused")
+            Self::Unsupported(capability) => {
+                write!(f, "passed: {capability:?} is unsupported, as declared")
             }
             Self::Skipped(capability) => write!(f, "skipped: {capability:?} is not declared"),
-            Self::Untried(hook) => write!(f, "skipped: {hook}"),
-            Self::Failed(why) => write!(f, "FAILED: {why}"),
+            Self::MissingHook(hook) => write!(f, "skipped: {hook}"),
+            Self::Failed(cause) => write!(f, "FAILED: {cause}"),
         }
     }
 }
@@ -160,23 +162,21 @@ impl Report {
         rows.filter(move |(_, outcome)| failed(outcome)).map(|(name, _)| *name)
     }
 
-    /// Returns a line such as `26 passed, 6 refused as undeclared, 96 skipped, 0 failed`.
+    /// Returns a line such as `26 passed, 6 unsupported, 96 skipped, 0 failed`.
     #[must_use]
     pub fn summary(&self) -> String {
         let mut counts = [0; 4];
         for (_, outcome) in &self.rows {
             let kind = match outcome {
                 Outcome::Passed => 0,
-                Outcome::Refused(_) => 1,
-                Outcome::Skipped(_) | Outcome::Untried(_) => 2,
+                Outcome::Unsupported(_) => 1,
+                Outcome::Skipped(_) | Outcome::MissingHook(_) => 2,
                 Outcome::Failed(_) => 3,
             };
             counts[kind] += 1;
         }
-        let [passed, refused, skipped, failed] = counts;
-        format!(
-            "{passed} passed, {refused} refused as undeclared, {skipped} skipped, {failed} failed"
-        )
+        let [passed, unsupported, skipped, failed] = counts;
+        format!("{passed} passed, {unsupported} unsupported, {skipped} skipped, {failed} failed")
     }
 
     /// Asserts that no case failed.
@@ -184,8 +184,8 @@ impl Report {
     /// # Panics
     /// Panics with the whole table otherwise.
     #[track_caller]
-    #[expect(clippy::panic, reason = "it is an assertion of a test")]
-    pub fn assert(&self) {
+    #[expect(clippy::panic, reason = "test assertion")]
+    pub fn assert_passed(&self) {
         if self.failures().next().is_some() {
             panic!("the transport violates its contract\n{self}");
         }

@@ -1,9 +1,9 @@
 //! The test kit's integration tests.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs, unreachable_pub)]
 
-mod kit;
 mod strategies;
 mod suite;
+mod test_mesh;
 
 use proptest::test_runner::Config;
 

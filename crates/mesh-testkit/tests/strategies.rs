@@ -18,13 +18,13 @@ proptest! {
 
     #[test]
     fn simpler_plans_are_valid_and_shrinking_terminates(mut plan in fault_plan(3)) {
-        for simpler in plan.simpler() {
+        for simpler in plan.shrink() {
             prop_assert_eq!(&Plan::from_toml(&simpler.to_string()).unwrap(), &simpler);
             let changed = simpler.rules().iter().filter(|rule| !plan.rules().contains(rule));
             prop_assert!(simpler != plan && changed.count() <= 1);
         }
         for _ in 0..1000 {
-            let Some(next) = plan.simpler().last() else { break };
+            let Some(next) = plan.shrink().last() else { break };
             plan = next;
         }
         prop_assert!(plan.is_empty(), "{}", plan);

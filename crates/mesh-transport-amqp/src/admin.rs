@@ -10,8 +10,8 @@ use lapin::types::{AMQPValue, FieldTable};
 use lapin::{Channel, ExchangeKind, Queue};
 use mesh_core::name::ConsumerName;
 use mesh_core::port::{
-    Administration, ConsumerState, Drift, DriftMode, ErrorKind, Held, Operation, Position, Stored,
-    StreamState, TransportError,
+    Administration, ConsumerState, Drift, DriftMode, ErrorKind, Operation, Position, Resource,
+    StoredMessage, StreamState, TransportError,
 };
 use mesh_core::topology::{
     AmqpArgument, AmqpExchange, ConsumerRef, DurableQueue, DurableQueueError, StreamName, Topology,
@@ -36,8 +36,8 @@ const STREAM_ARGUMENTS: [&str; 4] =
 const OTHER_ARGUMENTS: [&str; 19] = [
     AmqpArgument::TYPE,
     AmqpArgument::DELIVERY_LIMIT,
-    AmqpArgument::DEAD_LETTERS,
-    AmqpArgument::STRATEGY,
+    AmqpArgument::DEAD_LETTER_EXCHANGE,
+    AmqpArgument::DEAD_LETTER_STRATEGY,
     AmqpArgument::SINGLE_ACTIVE,
     "durable",
     "auto_delete",
@@ -63,7 +63,7 @@ impl Admin {
         self.0.client.session(operation, deadline(TIMEOUT)).await
     }
 
-    /// Compares the broker with `topology`, and declares what is missing if `create` is set.
+    /// Compares the broker with `topology`, and declares missing resources if `create` is set.
     /// Existing queues and exchanges cannot be changed.
     async fn compare(
         &self,
@@ -92,7 +92,7 @@ impl Admin {
             if create {
                 let bind = |channel| async move { bind(&channel, name, bindings).await };
                 let bound = session.isolated(ASSERT, deadline(TIMEOUT), bind).await;
-                bound.map_err(|error| error.about(name))?;
+                bound.map_err(|error| error.with_subject(name))?;
             }
         }
         Ok(drift)
@@ -108,16 +108,16 @@ impl Admin {
         let mut queues = Vec::new();
         for name in consumer.amqp_queues() {
             let queue = session.queue_info(operation, deadline(TIMEOUT), &name).await;
-            queues.extend(queue.map_err(|error| error.about(consumer.to_string()))?);
+            queues.extend(queue.map_err(|error| error.with_subject(consumer.to_string()))?);
         }
         Ok(queues)
     }
 
     /// Returns an `Unsupported` error, or `Closed` if the client is closed.
     fn unsupported(&self, operation: Operation, detail: &'static str) -> TransportError {
-        let closed = self.0.client.line.check_open(operation).err();
+        let closed = self.0.client.slot.check_open(operation).err();
         closed.unwrap_or_else(|| {
-            TransportError::new(ErrorKind::Unsupported, operation).detail(detail)
+            TransportError::new(ErrorKind::Unsupported, operation).with_detail(detail)
         })
     }
 }
@@ -132,11 +132,15 @@ impl Administration for Admin {
         self.compare(topology, true).await
     }
 
-    async fn mend(&self, topology: &Topology, _: &[Drift]) -> Result<Vec<Drift>, TransportError> {
+    async fn reconcile(
+        &self,
+        topology: &Topology,
+        _: &[Drift],
+    ) -> Result<Vec<Drift>, TransportError> {
         self.compare(topology, false).await
     }
 
-    async fn list(&self) -> Result<Vec<Held>, TransportError> {
+    async fn list(&self) -> Result<Vec<Resource>, TransportError> {
         Err(self.unsupported(INSPECT, "AMQP cannot list queues; inspect each by name"))
     }
 
@@ -144,15 +148,15 @@ impl Administration for Admin {
         &self,
         stream: StreamName,
         _: Position,
-    ) -> Result<Option<Stored>, TransportError> {
+    ) -> Result<Option<StoredMessage>, TransportError> {
         let detail = "RabbitMQ does not support sequence numbers";
-        Err(self.unsupported(Operation::Read, detail).about(stream.as_str()))
+        Err(self.unsupported(Operation::Read, detail).with_subject(stream.as_str()))
     }
 
     async fn inspect(&self, stream: StreamName) -> Result<Option<StreamState>, TransportError> {
         const PER_CONSUMER: &str = "messages are stored per consumer; inspect each consumer";
-        let about = |error: TransportError| error.about(stream.as_str());
-        let unsupported = |detail| about(self.unsupported(INSPECT, detail));
+        let with_context = |error: TransportError| error.with_subject(stream.as_str());
+        let unsupported = |detail| with_context(self.unsupported(INSPECT, detail));
         // These streams consist of the queues of their only consumer.
         let consumer = match stream {
             StreamName::Builds => ConsumerName::new("builder").ok(),
@@ -160,7 +164,7 @@ impl Administration for Admin {
             StreamName::Events => {
                 let session = self.session(INSPECT).await?;
                 let exists = exchange_exists(&session, INSPECT, AmqpExchange::Events).await;
-                return if exists.map_err(about)? {
+                return if exists.map_err(with_context)? {
                     Err(unsupported(PER_CONSUMER))
                 } else {
                     Ok(None)
@@ -170,8 +174,10 @@ impl Administration for Admin {
             _ => None,
         };
         let consumer = consumer.ok_or_else(|| unsupported("RabbitMQ has no such stream"))?;
-        let queues =
-            self.queues(INSPECT, &ConsumerRef::new(stream, consumer)).await.map_err(about)?;
+        let queues = self
+            .queues(INSPECT, &ConsumerRef::new(stream, consumer))
+            .await
+            .map_err(with_context)?;
         Ok(message_count(&queues).map(|messages| StreamState {
             messages,
             bytes: None,
@@ -189,23 +195,23 @@ impl Administration for Admin {
     ) -> Result<Option<ConsumerState>, TransportError> {
         if consumer.amqp_queues().is_empty() {
             let error = self.unsupported(INSPECT, "RabbitMQ has no such consumer");
-            return Err(error.about(consumer.to_string()));
+            return Err(error.with_subject(consumer.to_string()));
         }
         let queues = self.queues(INSPECT, consumer).await?;
         Ok(message_count(&queues).map(|pending| ConsumerState {
             pending,
             in_flight: None,
             redelivered: None,
-            is_read: Some(queues.iter().any(|queue| queue.consumer_count() > 0)),
+            has_subscriber: Some(queues.iter().any(|queue| queue.consumer_count() > 0)),
         }))
     }
 
     async fn retire(&self, consumer: &ConsumerRef) -> Result<bool, TransportError> {
         let operation = Operation::Retire;
-        let about = |error: TransportError| error.about(consumer.to_string());
+        let with_context = |error: TransportError| error.with_subject(consumer.to_string());
         if !matches!(consumer.stream, StreamName::Events | StreamName::Nodes) {
             let detail = "deleting this consumer's queue would delete the whole stream";
-            return Err(about(self.unsupported(operation, detail)));
+            return Err(with_context(self.unsupported(operation, detail)));
         }
         let queues = self.queues(operation, consumer).await?;
         let session = self.session(operation).await?;
@@ -213,7 +219,7 @@ impl Administration for Admin {
             let delete = |channel: Channel| async move {
                 channel.queue_delete(queue.name().clone(), QueueDeleteOptions::default()).await
             };
-            session.isolated(operation, deadline(TIMEOUT), delete).await.map_err(about)?;
+            session.isolated(operation, deadline(TIMEOUT), delete).await.map_err(with_context)?;
         }
         Ok(!queues.is_empty())
     }
@@ -226,15 +232,19 @@ fn message_count(queues: &[Queue]) -> Option<u64> {
 
 fn invalid_topology(error: &DurableQueueError) -> TransportError {
     let (kind, consumer, detail) = match error {
-        DurableQueueError::NoStream { consumer } => {
-            (ErrorKind::NotFound, consumer, "its stream is not in the topology".to_owned())
-        }
+        DurableQueueError::NoStream { consumer } => (
+            ErrorKind::NotFound,
+            consumer,
+            "the consumer's stream is not in the topology".to_owned(),
+        ),
         DurableQueueError::Untranslatable { consumer, error } => {
             (ErrorKind::Invalid, consumer, error.to_string())
         }
-        other => return TransportError::new(ErrorKind::Invalid, ASSERT).detail(other.to_string()),
+        other => {
+            return TransportError::new(ErrorKind::Invalid, ASSERT).with_detail(other.to_string());
+        }
     };
-    TransportError::new(kind, ASSERT).about(consumer.to_string()).detail(detail)
+    TransportError::new(kind, ASSERT).with_subject(consumer.to_string()).with_detail(detail)
 }
 
 async fn declare_exchange(
@@ -266,7 +276,8 @@ async fn assert_exchange(
     let Err(error) = declare_exchange(session, ASSERT, exchange, false).await else {
         return Ok(None);
     };
-    let mismatch = Mismatch::of(&error).ok_or_else(|| error.about(exchange.as_str()))?;
+    let mismatch =
+        Mismatch::from_error(&error).ok_or_else(|| error.with_subject(exchange.as_str()))?;
     let object = match exchange {
         AmqpExchange::Events => StreamName::Events.as_str(),
         AmqpExchange::EventsDead => StreamName::EventsDead.as_str(),
@@ -301,7 +312,7 @@ async fn assert_queue(
         let Err(error) = session.isolated(ASSERT, deadline(TIMEOUT), declare).await else {
             return Ok(drift);
         };
-        let mismatch = Mismatch::of(&error).ok_or_else(|| error.about(name))?;
+        let mismatch = Mismatch::from_error(&error).ok_or_else(|| error.with_subject(name))?;
         let field = mismatch.field;
         if drift.iter().any(|known| known.field == field) {
             return Ok(drift);
@@ -351,7 +362,7 @@ struct Mismatch {
 }
 
 impl Mismatch {
-    fn of(error: &TransportError) -> Option<Self> {
+    fn from_error(error: &TransportError) -> Option<Self> {
         match std::error::Error::source(error)?.downcast_ref::<lapin::Error>()?.kind() {
             lapin::ErrorKind::ProtocolError(reply) if error.kind() == ErrorKind::Broker => {
                 Self::parse(reply.get_message().as_str())
@@ -394,7 +405,7 @@ impl Mismatch {
 
     fn to_drift(&self, object: String, expected: String) -> Drift {
         let found = self.current.clone().unwrap_or_else(|| "none".to_owned());
-        Drift { object, field: self.field, expected, found, mended: false }
+        Drift { object, field: self.field, expected, found, reconciled: false }
     }
 }
 

@@ -9,7 +9,7 @@ use mesh_core::identity::Principal;
 use mesh_core::message::Message;
 use mesh_core::port::{Capabilities, Clock, Operation, TransportError};
 use mesh_core::time::Backoff;
-use mesh_transport_util::{ConnectionSlot, Stage, deadline};
+use mesh_transport_util::{CloseStage, ConnectionSlot, deadline};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
@@ -21,7 +21,7 @@ const DROP_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The state behind all ports and background tasks of one `Connection`.
 pub(crate) struct Client {
-    pub(crate) line: Arc<ConnectionSlot<Session>>,
+    pub(crate) slot: Arc<ConnectionSlot<Session>>,
     pub(crate) principal: Principal,
     pub(crate) options: AmqpOptions,
     pub(crate) clock: Arc<dyn Clock>,
@@ -54,9 +54,9 @@ impl Client {
         message: &Message,
         operation: Operation,
     ) -> Result<(), TransportError> {
-        self.line.check_open(operation)?;
-        message.check(self.capabilities.limits()).map_err(|problem| {
-            TransportError::of_message(problem, operation, message.subject().as_str())
+        self.slot.check_open(operation)?;
+        message.check(self.capabilities.limits()).map_err(|error| {
+            TransportError::from_message_error(error, operation, message.subject().as_str())
         })
     }
 
@@ -67,8 +67,8 @@ impl Client {
         operation: Operation,
         deadline: Instant,
     ) -> Result<Arc<Session>, TransportError> {
-        self.line.check_open(operation)?;
-        self.line.session(operation, deadline).await
+        self.slot.check_open(operation)?;
+        self.slot.session(operation, deadline).await
     }
 
     pub(crate) fn backoff(&self) -> Backoff {
@@ -85,11 +85,11 @@ impl fmt::Debug for Client {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Client")
             .field("principal", &self.principal)
-            .field("subscriptions", &self.line.subscriptions().count())
+            .field("subscriptions", &self.slot.subscriptions().count())
             .field("late", &self.late.get())
             .field("refused", &self.refused.get())
             .field("resent", &self.resent.get())
-            .field("connected", &self.line.session_now().is_some())
+            .field("connected", &self.slot.current_session().is_some())
             .finish_non_exhaustive()
     }
 }
@@ -102,25 +102,25 @@ pub(crate) struct Handle {
 
 impl Drop for Handle {
     fn drop(&mut self) {
-        let line = &self.client.line;
-        if line.is_closed() {
+        let slot = &self.client.slot;
+        if slot.is_closed() {
             return;
         }
-        let session = line.close();
-        line.tell_closed();
+        let session = slot.close();
+        slot.notify_closed();
         let Some(session) = session else { return };
-        if !line.in_flight().is_idle() {
+        if !slot.in_flight().is_idle() {
             tracing::warn!("connection dropped without close while publishes were in flight");
         }
-        line.runtime().spawn(async move { session.close(deadline(DROP_TIMEOUT)).await });
+        slot.runtime().spawn(async move { session.close(deadline(DROP_TIMEOUT)).await });
     }
 }
 
 /// Registers a subscription or consumer, and returns the halves for its stream and its task.
 pub(crate) fn register(handle: &Arc<Handle>, session: &Session) -> (StreamGuard, Registration) {
     let client = Arc::clone(&handle.client);
-    let id = client.line.next_id();
-    client.line.placed(id, session);
+    let id = client.slot.next_id();
+    client.slot.register_subscription(id, session);
     let (alive, stream) = watch::channel(());
     let guard = StreamGuard { id, handle: Arc::clone(handle), _alive: alive };
     (guard, Registration { client, id, stream, attempt: 0, subscribed_at: Instant::now() })
@@ -135,7 +135,7 @@ pub(crate) struct StreamGuard {
 
 impl Drop for StreamGuard {
     fn drop(&mut self) {
-        self.handle.client.line.subscriptions().leaves(self.id);
+        self.handle.client.slot.subscriptions().mark_dropped(self.id);
     }
 }
 
@@ -156,7 +156,7 @@ impl Registration {
     }
 
     pub(crate) fn unregister(&self) {
-        self.client.line.gone(self.id);
+        self.client.slot.remove_subscription(self.id);
     }
 
     /// Calls `open` with backoff until it succeeds, in `session` if that is still open and in a later
@@ -173,31 +173,31 @@ impl Registration {
     where
         F: Future<Output = Result<T, TransportError>>,
     {
-        let (line, backoff) = (&self.client.line, self.client.backoff());
+        let (slot, backoff) = (&self.client.slot, self.client.backoff());
         // Keep backing off if the subscription was lost right after it was established.
-        if self.subscribed_at.elapsed() >= backoff.longest(self.attempt) {
+        if self.subscribed_at.elapsed() >= backoff.max_delay(self.attempt) {
             self.attempt = 0;
         }
         loop {
-            let delay = backoff.pause(self.attempt, rand::random());
+            let delay = backoff.delay(self.attempt, rand::random());
             self.attempt = self.attempt.saturating_add(1);
             let next = async {
                 if session.is_open() {
                     tokio::time::sleep(delay).await;
                 }
-                line.session_after(0).await
+                slot.session_after(0).await
             };
             let next = tokio::select! {
                 biased;
                 () = self.stream_dropped() => None,
-                () = line.reached(Stage::Closing) => None,
+                () = slot.wait_for_stage(CloseStage::Closing) => None,
                 next = next => next,
             };
             let Some(next) = next else { return Ok(None) };
             session = next;
             match open(Arc::clone(&session), self.client.default_deadline()).await {
                 Ok(opened) => {
-                    line.placed(self.id, &session);
+                    slot.register_subscription(self.id, &session);
                     self.subscribed_at = Instant::now();
                     return Ok(Some(opened));
                 }

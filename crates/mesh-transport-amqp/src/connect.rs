@@ -8,24 +8,24 @@ use futures_util::FutureExt as _;
 use mesh_core::identity::{Principal, Responder};
 use mesh_core::message::Message;
 use mesh_core::port::{
-    AppendOptions, Appended, Calls, Capabilities, Capability, CloseReport, Connection,
+    AppendAck, AppendOptions, Calls, Capabilities, Capability, CloseReport, Connection,
     ConnectionStates, ConsumeOptions, Deliveries, Limits, Operation, PublishOptions, Requests,
     ServeOptions, Streams, SubscribeOptions, Subscription, Transport, TransportError,
 };
 use mesh_core::subject::Filter;
 use mesh_core::topology::ConsumerRef;
-use mesh_transport_util::{ConnectionSlot, SystemClock, Tally, deadline, supervise};
+use mesh_transport_util::{ConnectionSlot, InFlightCounts, SystemClock, deadline, supervise};
 use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::admin::Admin;
 use crate::client::{Client, Counter, Handle};
 use crate::consumer::{Consumer, Consumers};
+use crate::endpoint::Endpoint;
 use crate::error::timed_out;
 use crate::options::AmqpOptions;
 use crate::request::Requester;
 use crate::session::Session;
 use crate::subscribe::Subscriptions;
-use crate::target::Target;
 use crate::{publish, request};
 
 /// RabbitMQ has no deduplication, sequence numbers, ack timeout or scoped replies.
@@ -49,13 +49,14 @@ const CLOSE_GRACE: Duration = Duration::from_millis(200);
 ///
 /// ```no_run
 /// # async fn mail() -> Result<(), Box<dyn std::error::Error>> {
-/// use mesh_transport_amqp::{AmqpOptions, Source, connect};
+/// use mesh_transport_amqp::{AmqpOptions, CredentialProvider, connect};
 ///
-/// let mail = connect(Source::file("/etc/mesh/mail.json"), AmqpOptions::default()).await?;
+/// let credential = CredentialProvider::from_file("/etc/mesh/mail.json");
+/// let mail = connect(credential, AmqpOptions::default()).await?;
 /// # Ok(())
 /// # }
 /// ```
-pub type Source = mesh_transport_util::Source<Target>;
+pub type CredentialProvider = mesh_transport_util::CredentialProvider<Endpoint>;
 
 /// Connects to RabbitMQ. The first attempt is not retried; after it succeeds, the connection
 /// reconnects automatically until it is closed.
@@ -67,19 +68,19 @@ pub type Source = mesh_transport_util::Source<Target>;
 /// `Denied` for a certificate that is not pinned or a refused login, `NotFound` for an unknown
 /// virtual host, `Invalid` for invalid options or credentials, `TimedOut` or `Disconnected`.
 pub async fn connect(
-    source: impl Into<Source>,
+    provider: impl Into<CredentialProvider>,
     options: AmqpOptions,
 ) -> Result<Connection, TransportError> {
-    let source = source.into();
-    let target = source.read()?;
-    let principal = target.principal().clone();
+    let provider = provider.into();
+    let endpoint = provider.read()?;
+    let principal = endpoint.principal().clone();
     // Boxed to keep lapin's types out of the caller's future.
-    let session = Session::open(1, &target, &options).boxed().await?;
+    let session = Session::open(1, &endpoint, &options).boxed().await?;
     // All headers of a message must fit in one frame, together with its other properties.
     let mut limits = Limits::default();
     limits.max_header_bytes = limits.max_header_bytes.min(session.publishing.frame_max() / 4);
     let client = Arc::new(Client {
-        line: ConnectionSlot::new(Arc::clone(&session)),
+        slot: ConnectionSlot::new(Arc::clone(&session)),
         principal: principal.clone(),
         options,
         clock: Arc::new(SystemClock::new()),
@@ -88,7 +89,7 @@ pub async fn connect(
         refused: Counter::default(),
         resent: Counter::default(),
     });
-    tokio::spawn(reconnect(Arc::clone(&client), source, session));
+    tokio::spawn(reconnect(Arc::clone(&client), provider, session));
 
     let clock = Arc::clone(&client.clock);
     let handle = Arc::new(Handle { client });
@@ -109,12 +110,12 @@ pub async fn connect(
 }
 
 /// Replaces lost sessions until the client is closed.
-async fn reconnect(client: Arc<Client>, source: Source, first: Arc<Session>) {
-    let (client, source) = (&client, &source);
+async fn reconnect(client: Arc<Client>, provider: CredentialProvider, first: Arc<Session>) {
+    let (client, provider) = (&client, &provider);
     let open = |id| async move {
-        Session::open(id, &source.read_for(&client.principal)?, &client.options).await
+        Session::open(id, &provider.read_for(&client.principal)?, &client.options).await
     };
-    supervise(Arc::clone(&client.line), client.backoff(), first, open).await;
+    supervise(Arc::clone(&client.slot), client.backoff(), first, open).await;
 }
 
 struct Ports {
@@ -137,7 +138,7 @@ impl Transport for Ports {
     }
 
     fn states(&self) -> ConnectionStates {
-        self.handle.client.line.states()
+        self.handle.client.slot.states()
     }
 
     async fn publish(
@@ -158,11 +159,11 @@ impl Transport for Ports {
 
     /// Publishes are confirmed before they return, so only the receiving side needs flushing.
     async fn flush(&self, timeout: Duration) -> Result<(), TransportError> {
-        let line = &self.handle.client.line;
-        line.check_open(Operation::Flush)?;
+        let slot = &self.handle.client.slot;
+        slot.check_open(Operation::Flush)?;
         let deadline = deadline(timeout);
         let subscriptions = async {
-            line.subscriptions().left().await;
+            slot.subscriptions().wait_for_unsubscribes().await;
             self.subscriptions.flush().await;
         };
         timeout_at(deadline, subscriptions).await.map_err(|_| timed_out(Operation::Flush))?;
@@ -177,7 +178,7 @@ impl Transport for Ports {
         let closing = close(Arc::clone(client), self.consumers.active(), deadline(timeout));
         // Spawned so that it finishes even if the caller stops waiting. If the runtime has shut
         // down, the connection is closed already.
-        client.line.runtime().spawn(closing).await.unwrap_or_default()
+        client.slot.runtime().spawn(closing).await.unwrap_or_default()
     }
 }
 
@@ -187,7 +188,7 @@ impl Streams for Ports {
         &self,
         message: Message,
         options: AppendOptions,
-    ) -> Result<Appended, TransportError> {
+    ) -> Result<AppendAck, TransportError> {
         publish::append(&self.handle.client, &message, &options).await
     }
 
@@ -210,7 +211,7 @@ impl Requests for Ports {
     ) -> Result<Message, TransportError> {
         let client = &self.handle.client;
         let reply = self.requester.request(client, responder, &message, deadline(timeout)).await;
-        reply.map_err(|error| error.about(message.subject()))
+        reply.map_err(|error| error.with_subject(message.subject()))
     }
 
     async fn serve(&self, filter: Filter, options: ServeOptions) -> Result<Calls, TransportError> {
@@ -225,32 +226,32 @@ async fn close(
     consumers: Vec<Arc<Consumer>>,
     deadline: Instant,
 ) -> CloseReport {
-    let line = &client.line;
-    if !line.begin_close(deadline).await {
+    let slot = &client.slot;
+    if !slot.begin_close(deadline).await {
         return CloseReport::default();
     }
-    let before = line.in_flight().ended();
+    let before = slot.in_flight().finished_counts();
     let mut released = 0;
     for consumer in &consumers {
         released += consumer.release(deadline).await;
     }
-    let mut complete = timeout_at(deadline, line.in_flight().idle()).await.is_ok();
+    let mut complete = timeout_at(deadline, slot.in_flight().wait_until_idle()).await.is_ok();
     let mut unconfirmed_acks = 0;
     for consumer in &consumers {
         complete &= consumer.flush(Operation::Close, deadline).await.is_ok();
         unconfirmed_acks += consumer.unconfirmed_acks();
     }
-    line.drain(deadline).await;
-    if let Some(session) = line.close() {
+    slot.drain(deadline).await;
+    if let Some(session) = slot.close() {
         session.close(deadline).await;
     }
     // Remaining publishes have failed by now, but are counted only when their tasks run.
-    let _ = timeout(CLOSE_GRACE, line.in_flight().idle()).await;
-    let Tally { brought: finished, lost } = line.in_flight().tally().since(before);
+    let _ = timeout(CLOSE_GRACE, slot.in_flight().wait_until_idle()).await;
+    let InFlightCounts { completed: finished, lost } = slot.in_flight().counts().since(before);
     let lost = lost + unconfirmed_acks;
     if !complete || lost > 0 {
         tracing::warn!(lost, "connection closed with unconfirmed messages or acknowledgements");
     }
-    line.tell_closed();
-    CloseReport { finished, released, lost }
+    slot.notify_closed();
+    CloseReport { flushed: finished, released, lost }
 }

@@ -1,4 +1,4 @@
-//! Messages of the ports and of the client library, one into the other (protocol §3).
+//! Conversions between mesh messages and lapin messages (protocol §3).
 
 #[cfg(test)]
 mod tests;
@@ -10,8 +10,8 @@ use mesh_core::message::{
 };
 use mesh_core::subject::Subject;
 
-/// The headers as AMQP has them: the content type is a property, everything else stands in the table.
-pub(crate) fn headers_out(headers: &Headers) -> BasicProperties {
+/// Encodes headers. The content type becomes a property, and all others go into the header table.
+pub(crate) fn encode_headers(headers: &Headers) -> BasicProperties {
     let mut properties = BasicProperties::default();
     let mut table = FieldTable::default();
     for (name, value) in headers.entries() {
@@ -26,13 +26,14 @@ pub(crate) fn headers_out(headers: &Headers) -> BasicProperties {
     if table.inner().is_empty() { properties } else { properties.with_headers(table) }
 }
 
-/// The properties of `message` as `user` sends it; `persistent` asks the broker to write it to disk.
-pub(crate) fn properties(
+/// Returns the properties for publishing `message` as `user`. `persistent` asks the broker to write
+/// it to disk.
+pub(crate) fn encode_properties(
     message: &Message,
     user: &ShortString,
     persistent: bool,
 ) -> BasicProperties {
-    let properties = headers_out(message.headers())
+    let properties = encode_headers(message.headers())
         .with_user_id(user.clone())
         .with_delivery_mode(if persistent { 2 } else { 1 });
     match message.reply().map(|reply| ShortString::try_new(reply.as_str())) {
@@ -41,9 +42,10 @@ pub(crate) fn properties(
     }
 }
 
-/// A message that arrived on `subject`, without what belongs to the broker; nothing if its reply address
-/// can't be represented and `with_reply` asks for it.
-pub(crate) fn message_in(
+/// Decodes a message received on `subject`, without the headers that are reserved for the broker.
+///
+/// Returns `None` if `with_reply` is set and `reply_to` is not a valid subject.
+pub(crate) fn decode_message(
     subject: Subject,
     properties: &BasicProperties,
     payload: Vec<u8>,
@@ -53,13 +55,13 @@ pub(crate) fn message_in(
         Some(reply) => Some(Subject::new(reply.as_str()).ok()?),
         None => None,
     };
-    let headers = headers_in(properties);
+    let headers = decode_headers(properties);
     Some(MessageParts { subject, reply, headers, payload: payload.into() }.into())
 }
 
-/// Headers that arrived, without the broker's, and without those that no header of the ports can be: a
-/// stranger's header must not keep a message from being read.
-pub(crate) fn headers_in(properties: &BasicProperties) -> Headers {
+/// Decodes received headers, skipping those that are reserved for the broker or invalid. An invalid
+/// header must not make the whole message unreadable.
+pub(crate) fn decode_headers(properties: &BasicProperties) -> Headers {
     let table = properties.headers().as_ref().map(FieldTable::inner);
     let mut headers = Headers::with_capacity(table.map_or(0, |table| table.len()) + 1);
     let content_type = properties.content_type().as_ref();
@@ -68,25 +70,25 @@ pub(crate) fn headers_in(properties: &BasicProperties) -> Headers {
     }
     for (name, value) in table.into_iter().flatten() {
         let name = match HeaderName::known(name.as_str()) {
-            // The property is the one that counts.
+            // The property takes precedence over a table entry.
             Some(name) if name == names::CONTENT_TYPE && content_type.is_some() => continue,
             Some(name) => Ok(name),
             None if is_reserved(name.as_str()) => continue,
             None => HeaderName::new(name.to_string()),
         };
-        match (name, text(value).map(HeaderValue::new)) {
+        match (name, value_to_text(value).map(HeaderValue::new)) {
             (Ok(name), Some(Ok(value))) => headers.append(name, value),
             (Err(error), _) | (_, Some(Err(error))) => {
-                tracing::debug!(%error, "a header was passed over");
+                tracing::debug!(%error, "skipped an invalid header");
             }
-            (Ok(_), None) => tracing::debug!("a header that is no text was passed over"),
+            (Ok(_), None) => tracing::debug!("skipped a header that is not text"),
         }
     }
     headers
 }
 
-/// A value as text, if it is one or a number.
-fn text(value: &AMQPValue) -> Option<String> {
+/// Converts a string, boolean or integer value to text.
+fn value_to_text(value: &AMQPValue) -> Option<String> {
     match value {
         AMQPValue::LongString(text) => String::from_utf8(text.as_bytes().to_vec()).ok(),
         AMQPValue::ShortString(text) => Some(text.to_string()),

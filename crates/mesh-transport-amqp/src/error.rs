@@ -9,12 +9,14 @@ use mesh_core::port::{ErrorKind, Operation, TransportError};
 pub(crate) fn from_lapin(error: &lapin::Error, operation: Operation) -> TransportError {
     use AMQPErrorKind::{Hard, Soft};
     let convert = |kind, detail: &str| {
-        TransportError::new(kind, operation).detail(printable(detail)).caused_by(error.clone())
+        TransportError::new(kind, operation)
+            .with_detail(sanitize(detail))
+            .with_source(error.clone())
     };
     let reply = match error.kind() {
         lapin::ErrorKind::ProtocolError(reply) => reply,
         lapin::ErrorKind::ChannelsLimitReached => {
-            return convert(ErrorKind::Broker, &error.to_string()).retry(true);
+            return convert(ErrorKind::Broker, &error.to_string()).with_retryable(true);
         }
         lapin::ErrorKind::SerialisationError(_) | lapin::ErrorKind::InvalidProtocolVersion(_) => {
             return convert(ErrorKind::Invalid, &error.to_string());
@@ -25,7 +27,7 @@ pub(crate) fn from_lapin(error: &lapin::Error, operation: Operation) -> Transpor
     let text = reply.get_message().as_str();
     let kind = match reply.kind() {
         Soft(AMQPSoftError::ACCESSREFUSED) if text.ends_with("in exclusive use") => {
-            return convert(ErrorKind::Broker, text).retry(true);
+            return convert(ErrorKind::Broker, text).with_retryable(true);
         }
         Soft(AMQPSoftError::ACCESSREFUSED) | Hard(AMQPHardError::NOTALLOWED) => ErrorKind::Denied,
         Soft(AMQPSoftError::NOTFOUND) => ErrorKind::NotFound,
@@ -45,7 +47,7 @@ pub(crate) fn is_channel_error(error: &TransportError) -> bool {
 }
 
 /// Limits untrusted text to 256 characters and replaces control characters.
-pub(crate) fn printable(text: &str) -> String {
+pub(crate) fn sanitize(text: &str) -> String {
     let escape = |char: char| if char.is_control() { char::REPLACEMENT_CHARACTER } else { char };
     text.chars().take(256).map(escape).collect()
 }
@@ -56,13 +58,13 @@ pub(crate) fn session_lost(operation: Operation, cause: TransportError) -> Trans
         return TransportError::new(ErrorKind::Closed, operation);
     }
     TransportError::new(ErrorKind::Disconnected, operation)
-        .detail("the connection was lost before the broker responded")
-        .caused_by(cause)
+        .with_detail("the connection was lost before the broker responded")
+        .with_source(cause)
 }
 
 /// Returns a reason for ending a session.
 pub(crate) fn disconnected(detail: impl Into<Cow<'static, str>>) -> TransportError {
-    TransportError::new(ErrorKind::Disconnected, Operation::Connect).detail(detail)
+    TransportError::new(ErrorKind::Disconnected, Operation::Connect).with_detail(detail)
 }
 
 pub(crate) fn timed_out(operation: Operation) -> TransportError {
@@ -99,7 +101,7 @@ mod tests {
             let reply = AMQPError::from_id(code, text.into()).unwrap();
             let error =
                 from_lapin(&lapin::ErrorKind::ProtocolError(reply).into(), Operation::Append);
-            assert_eq!((error.kind(), error.may_retry()), (kind, retryable), "{error}");
+            assert_eq!((error.kind(), error.is_retryable()), (kind, retryable), "{error}");
             assert!(error.to_string().contains(text), "{error}");
         }
     }
@@ -113,13 +115,13 @@ mod tests {
             (lapin::ErrorKind::ChannelsLimitReached.into(), ErrorKind::Broker),
         ] {
             let error = from_lapin(&error, Operation::Append);
-            assert_eq!((error.kind(), error.may_retry()), (kind, true));
+            assert_eq!((error.kind(), error.is_retryable()), (kind, true));
         }
     }
 
     #[test]
-    fn printable_text_is_one_bounded_line() {
-        assert_eq!(printable("a\r\nb"), "a\u{fffd}\u{fffd}b");
-        assert_eq!(printable(&"é".repeat(300)).chars().count(), 256);
+    fn sanitized_text_is_one_bounded_line() {
+        assert_eq!(sanitize("a\r\nb"), "a\u{fffd}\u{fffd}b");
+        assert_eq!(sanitize(&"é".repeat(300)).chars().count(), 256);
     }
 }

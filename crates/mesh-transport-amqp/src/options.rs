@@ -1,40 +1,38 @@
-//! How a connection to RabbitMQ behaves.
+//! Connection options.
 
 use std::num::NonZeroUsize;
 use std::time::Duration;
 
-/// How a connection to RabbitMQ behaves. Each field has a default that suits a module on a broker nearby.
+/// Options for [`connect`](crate::connect()). The defaults suit a broker on a local network.
 ///
-/// None of them turns TLS off or widens what is trusted: both follow from the credential alone.
+/// No option disables TLS or changes the trusted certificates: both come from the credential.
 ///
 /// ```
 /// use std::time::Duration;
 /// use mesh_transport_amqp::AmqpOptions;
 ///
 /// let options = AmqpOptions { heartbeat: Duration::from_secs(5), ..AmqpOptions::default() };
-/// assert!(options.check().is_ok());
-/// let never = AmqpOptions { heartbeat: Duration::ZERO, ..AmqpOptions::default() };
-/// assert_eq!(never.check().unwrap_err().field(), "heartbeat");
+/// assert!(options.validate().is_ok());
+/// let invalid = AmqpOptions { heartbeat: Duration::ZERO, ..AmqpOptions::default() };
+/// assert_eq!(invalid.validate().unwrap_err().field(), "heartbeat");
 /// ```
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[expect(clippy::exhaustive_structs, reason = "callers name fields and take the rest from Default")]
 pub struct AmqpOptions {
-    /// How long one attempt to connect may take, from looking the name up to the broker's consent. 10 s
-    /// unless told.
+    /// Timeout for one connection attempt, from DNS lookup to authentication. Default: 10 s.
     pub connect_timeout: Duration,
-    /// How often the two sides must hear from each other; a broker that was silent for twice as long is
-    /// lost. Whole seconds, at most 65535; the broker may ask for less. 10 s unless told.
+    /// Heartbeat interval, in whole seconds from 1 to 65,535. The broker may negotiate a shorter
+    /// one. The connection is dropped after two intervals of silence. Default: 10 s.
     pub heartbeat: Duration,
-    /// The longest wait before the first new attempt after a connection is lost; it doubles with each
-    /// attempt, and is jittered. 100 ms unless told.
+    /// Initial reconnect delay. Doubles with each attempt, with jitter. Default: 100 ms.
     pub reconnect_min: Duration,
-    /// The longest wait between two attempts. 10 s unless told.
+    /// Maximum reconnect delay. Default: 10 s.
     pub reconnect_max: Duration,
-    /// How many messages may wait for the broker's confirmation at a time. 256 unless told.
+    /// Maximum number of messages awaiting a publisher confirm. Default: 256.
     pub publish_window: NonZeroUsize,
-    /// What the broker's own `consumer_timeout` is set to: how long a delivery may stay unsettled before it
-    /// closes the channel. A `nak` with a delay that would take longer is refused. 30 min unless told, as on
-    /// the broker.
+    /// The value of the broker's `consumer_timeout` setting, after which it closes a channel with
+    /// an unacknowledged delivery. A `nak` whose delay would exceed it fails and requeues the
+    /// message immediately. Default: 30 min, as on the broker.
     pub consumer_timeout: Duration,
 }
 
@@ -58,96 +56,93 @@ impl Default for AmqpOptions {
     }
 }
 
-/// Which option makes no sense.
+/// An invalid value in [`AmqpOptions`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum OptionsError {
-    /// A span of no time, or of more than [`AmqpOptions::MAX_SPAN`].
-    #[error(
-        "{field} is {found:?}, wanted is more than nothing and at most {:?}",
-        AmqpOptions::MAX_SPAN
-    )]
-    Span {
-        /// The option.
+    /// A duration is zero or exceeds [`AmqpOptions::MAX_DURATION`].
+    #[error("{field} is {found:?}; it must be above 0 and at most {:?}", AmqpOptions::MAX_DURATION)]
+    InvalidDuration {
+        /// The name of the option.
         field: &'static str,
-        /// What it was.
+        /// The invalid value.
         found: Duration,
     },
-    /// Not whole seconds from 1 to 65535, which is what AMQP can say.
-    #[error("heartbeat is {found:?}, wanted are whole seconds from 1 to 65535")]
-    Heartbeat {
-        /// What it was.
+    /// The heartbeat is not a whole number of seconds from 1 to 65,535, as AMQP requires.
+    #[error("heartbeat is {found:?}; it must be a whole number of seconds from 1 to 65535")]
+    InvalidHeartbeat {
+        /// The invalid value.
         found: Duration,
     },
-    /// A number above [`AmqpOptions::MAX_WINDOW`].
-    #[error("{field} is {found}, at most {} is allowed", AmqpOptions::MAX_WINDOW)]
-    Window {
-        /// The option.
+    /// A window exceeds [`AmqpOptions::MAX_WINDOW`].
+    #[error("{field} is {found}; the maximum is {}", AmqpOptions::MAX_WINDOW)]
+    WindowTooLarge {
+        /// The name of the option.
         field: &'static str,
-        /// What it was.
+        /// The invalid value.
         found: usize,
     },
-    /// The shortest wait is longer than the longest.
-    #[error("reconnect_min is {min:?}, and reconnect_max only {max:?}")]
-    Order {
-        /// `reconnect_min`.
+    /// `reconnect_min` is greater than `reconnect_max`.
+    #[error("reconnect_min is {min:?}, above reconnect_max ({max:?})")]
+    ReconnectMinAboveMax {
+        /// The value of `reconnect_min`.
         min: Duration,
-        /// `reconnect_max`.
+        /// The value of `reconnect_max`.
         max: Duration,
     },
 }
 
 impl OptionsError {
-    /// The option's name.
+    /// Returns the name of the invalid option.
     #[must_use]
     pub const fn field(&self) -> &'static str {
         match self {
-            Self::Span { field, .. } | Self::Window { field, .. } => field,
-            Self::Heartbeat { .. } => "heartbeat",
-            Self::Order { .. } => "reconnect_min",
+            Self::InvalidDuration { field, .. } | Self::WindowTooLarge { field, .. } => field,
+            Self::InvalidHeartbeat { .. } => "heartbeat",
+            Self::ReconnectMinAboveMax { .. } => "reconnect_min",
         }
     }
 }
 
 impl AmqpOptions {
-    /// The longest span of time that an option may be: one day.
-    pub const MAX_SPAN: Duration = Duration::from_secs(24 * 60 * 60);
-    /// The most that may wait for confirmation: 65 536.
+    /// The maximum value of a duration option: one day.
+    pub const MAX_DURATION: Duration = Duration::from_secs(24 * 60 * 60);
+    /// The maximum value of `publish_window`: 65,536.
     pub const MAX_WINDOW: usize = 1 << 16;
 
-    /// Whether the options make sense; connecting asks this first.
+    /// Checks that all options are in range. [`connect`](crate::connect()) calls this first.
     ///
     /// # Errors
-    /// [`OptionsError`] for the first that doesn't.
-    pub fn check(&self) -> Result<(), OptionsError> {
+    /// Returns an error for the first invalid option.
+    pub fn validate(&self) -> Result<(), OptionsError> {
         for (field, found) in [
             ("connect_timeout", self.connect_timeout),
             ("reconnect_min", self.reconnect_min),
             ("reconnect_max", self.reconnect_max),
             ("consumer_timeout", self.consumer_timeout),
         ] {
-            if found.is_zero() || found > Self::MAX_SPAN {
-                return Err(OptionsError::Span { field, found });
+            if found.is_zero() || found > Self::MAX_DURATION {
+                return Err(OptionsError::InvalidDuration { field, found });
             }
         }
         if self.heartbeat_seconds().is_none() {
-            return Err(OptionsError::Heartbeat { found: self.heartbeat });
+            return Err(OptionsError::InvalidHeartbeat { found: self.heartbeat });
         }
         let found = self.publish_window.get();
         if found > Self::MAX_WINDOW {
-            return Err(OptionsError::Window { field: "publish_window", found });
+            return Err(OptionsError::WindowTooLarge { field: "publish_window", found });
         }
         if self.reconnect_min > self.reconnect_max {
             let (min, max) = (self.reconnect_min, self.reconnect_max);
-            return Err(OptionsError::Order { min, max });
+            return Err(OptionsError::ReconnectMinAboveMax { min, max });
         }
         Ok(())
     }
 
-    /// The heartbeat as AMQP says it.
+    /// Returns the heartbeat in seconds, or `None` if AMQP cannot represent it.
     pub(crate) fn heartbeat_seconds(&self) -> Option<u16> {
-        let whole = self.heartbeat.subsec_nanos() == 0 && !self.heartbeat.is_zero();
-        u16::try_from(self.heartbeat.as_secs()).ok().filter(|_| whole)
+        let is_whole_seconds = self.heartbeat.subsec_nanos() == 0 && !self.heartbeat.is_zero();
+        u16::try_from(self.heartbeat.as_secs()).ok().filter(|_| is_whole_seconds)
     }
 }
 
@@ -156,16 +151,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_defaults_make_sense() {
-        assert_eq!(AmqpOptions::default().check(), Ok(()));
+    fn defaults_are_valid() {
+        assert_eq!(AmqpOptions::default().validate(), Ok(()));
     }
 
     #[test]
-    fn an_option_without_sense_is_named() {
-        let with = |change: fn(&mut AmqpOptions)| {
+    fn validation_names_the_invalid_option() {
+        let error_for = |change: fn(&mut AmqpOptions)| {
             let mut options = AmqpOptions::default();
             change(&mut options);
-            options.check().unwrap_err()
+            options.validate().unwrap_err()
         };
         for (change, field) in [
             ((|o| o.connect_timeout = Duration::ZERO) as fn(&mut AmqpOptions), "connect_timeout"),
@@ -177,7 +172,7 @@ mod tests {
             (|o| o.publish_window = NonZeroUsize::MAX, "publish_window"),
             (|o| o.reconnect_max = Duration::from_millis(1), "reconnect_min"),
         ] {
-            let error = with(change);
+            let error = error_for(change);
             assert_eq!(error.field(), field);
             assert!(error.to_string().starts_with(field), "{error}");
         }

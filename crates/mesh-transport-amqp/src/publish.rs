@@ -5,7 +5,7 @@ use std::time::Duration;
 use lapin::types::ShortString;
 use mesh_core::message::Message;
 use mesh_core::port::{
-    AppendOptions, Appended, ErrorKind, Operation, PublishOptions, TransportError,
+    AppendAck, AppendOptions, ErrorKind, Operation, PublishOptions, TransportError,
 };
 use mesh_core::topology::{AmqpRoute, Inbox, MeshSubject};
 use mesh_transport_util::deadline;
@@ -21,7 +21,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(50);
 /// it a full queue would sometimes be reported as `TimedOut`.
 const CONFIRM_RESERVE: Duration = Duration::from_millis(500);
 
-/// Builds the AMQP form of `message`. It is not mandatory, whatever `route` says.
+/// Builds the AMQP form of `message`. The `mandatory` flag of `route` is ignored.
 pub(crate) fn publication(
     operation: Operation,
     session: &Session,
@@ -29,11 +29,11 @@ pub(crate) fn publication(
     message: &Message,
 ) -> Result<Publication, TransportError> {
     let key = ShortString::try_new(route.key.as_str()).map_err(|error| {
-        TransportError::new(ErrorKind::Invalid, operation).detail(error.to_string())
+        TransportError::new(ErrorKind::Invalid, operation).with_detail(error.to_string())
     })?;
     Ok(Publication {
         route: (route.exchange, key),
-        properties: convert::properties(message, &session.user, route.persistent),
+        properties: convert::encode_properties(message, &session.user, route.persistent),
         payload: message.payload().clone(),
         mandatory: false,
     })
@@ -47,17 +47,17 @@ pub(crate) async fn publish(
 ) -> Result<(), TransportError> {
     const OPERATION: Operation = Operation::Publish;
     client.validate(message, OPERATION)?;
-    options.check(message).map_err(|problem| {
-        TransportError::of_message(problem, OPERATION, message.subject().as_str())
+    options.check(message).map_err(|error| {
+        TransportError::from_message_error(error, OPERATION, message.subject().as_str())
     })?;
     let publishing = async {
-        if message.reply().is_some_and(Inbox::is_brokers) {
+        if message.reply().is_some_and(Inbox::is_reserved_reply) {
             return Err(TransportError::new(ErrorKind::Denied, OPERATION)
-                .detail("the reply subject is reserved for the broker"));
+                .with_detail("the reply subject is reserved for the broker"));
         }
         let deadline = deadline(options.timeout);
-        let session = client.line.session(OPERATION, deadline).await?;
-        let route = AmqpRoute::of(message.subject());
+        let session = client.slot.session(OPERATION, deadline).await?;
+        let route = AmqpRoute::for_subject(message.subject());
         let mut publication = publication(OPERATION, &session, &route, message)?;
         if options.require_receiver {
             publication = publication.mandatory(correlation_id());
@@ -70,8 +70,8 @@ pub(crate) async fn publish(
             }
         }
     };
-    let in_flight = client.line.in_flight().begin();
-    in_flight.end(publishing.await.map_err(|error| error.about(message.subject())))
+    let in_flight = client.slot.in_flight().begin();
+    in_flight.finish(publishing.await.map_err(|error| error.with_subject(message.subject())))
 }
 
 /// Stores `message` durably, resending it after a lost connection until the timeout.
@@ -79,33 +79,33 @@ pub(crate) async fn append(
     client: &Client,
     message: &Message,
     options: &AppendOptions,
-) -> Result<Appended, TransportError> {
+) -> Result<AppendAck, TransportError> {
     client.validate(message, Operation::Append)?;
-    let in_flight = client.line.in_flight().begin();
+    let in_flight = client.slot.in_flight().begin();
     let result = append_with_retries(client, message, options).await;
-    in_flight.end(result.map_err(|error| error.about(message.subject())))
+    in_flight.finish(result.map_err(|error| error.with_subject(message.subject())))
 }
 
 async fn append_with_retries(
     client: &Client,
     message: &Message,
     options: &AppendOptions,
-) -> Result<Appended, TransportError> {
+) -> Result<AppendAck, TransportError> {
     const OPERATION: Operation = Operation::Append;
-    let fail = |kind, detail| Err(TransportError::new(kind, OPERATION).detail(detail));
+    let fail = |kind, detail| Err(TransportError::new(kind, OPERATION).with_detail(detail));
     if options.require_deduplication {
         return fail(ErrorKind::Unsupported, "RabbitMQ does not support deduplication");
     }
     if options.expected_last.is_some() {
         return fail(ErrorKind::Unsupported, "RabbitMQ does not support sequence numbers");
     }
-    let Some(stream) = MeshSubject::stream_of(message.subject()) else {
+    let Some(stream) = MeshSubject::stream_for(message.subject()) else {
         return fail(ErrorKind::NotFound, "no stream matches this subject");
     };
-    let route = AmqpRoute::of(message.subject());
+    let route = AmqpRoute::for_subject(message.subject());
     let deadline = deadline(options.timeout);
     loop {
-        let session = client.line.session(OPERATION, deadline).await?;
+        let session = client.slot.session(OPERATION, deadline).await?;
         let mut publication = publication(OPERATION, &session, &route, message)?;
         // The message ID is only for operators. Receivers ignore it because anyone can set it.
         if let Some(Ok(id)) = options.id.as_ref().map(|id| ShortString::try_new(id.as_str())) {
@@ -116,7 +116,7 @@ async fn append_with_retries(
         }
         match session.publish(OPERATION, deadline, &publication).await {
             Ok(Confirmation::Ack) => {
-                return Ok(Appended { stream, sequence: None, duplicate: false });
+                return Ok(AppendAck { stream, sequence: None, duplicate: false });
             }
             Ok(Confirmation::Unroutable) => {
                 return fail(ErrorKind::NotFound, "no queue is bound to this subject");

@@ -11,13 +11,13 @@ use lapin::types::ShortString;
 use mesh_core::identity::{Principal, Responder};
 use mesh_core::message::{Headers, Message};
 use mesh_core::port::{
-    Answer, Call, Calls, ErrorKind, Operation, QueueGroup, RefusalReason, ServeOptions,
+    Call, Calls, ErrorKind, Operation, QueueGroup, RefusalReason, Replier, ServeOptions,
     TransportError,
 };
 use mesh_core::provision::is_reserved_tool;
 use mesh_core::subject::{Filter, Subject};
 use mesh_core::topology::{AmqpExchange, AmqpRoute, MeshSubject};
-use mesh_transport_util::{deadline, runtime_ended};
+use mesh_transport_util::{deadline, runtime_shutdown_error};
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
@@ -50,12 +50,12 @@ impl Requester {
         client.validate(message, REQUEST)?;
         if message.reply().is_some() {
             return Err(TransportError::new(ErrorKind::Invalid, REQUEST)
-                .detail("the message already has a reply subject"));
+                .with_detail("the message already has a reply subject"));
         }
-        let session = client.line.session(REQUEST, deadline).await?;
+        let session = client.slot.session(REQUEST, deadline).await?;
         let exchange = async {
             let no_responders = || TransportError::new(ErrorKind::NoResponders, REQUEST);
-            let route = AmqpRoute::of(message.subject());
+            let route = AmqpRoute::for_subject(message.subject());
             let publication = publication(REQUEST, &session, &route, message)?;
             // A tool's queue would hold the request until a consumer appears. If the queue does not
             // exist, the broker returns the request instead.
@@ -80,15 +80,17 @@ impl Requester {
                 Confirmation::Unroutable => return Err(no_responders()),
                 Confirmation::Nack => {
                     return Err(TransportError::new(ErrorKind::Full, REQUEST)
-                        .detail("the responder's queue rejected the request"));
+                        .with_detail("the responder's queue rejected the request"));
                 }
             }
             let reply = pending.reply().await?;
             Subject::new(replies.name.as_str())
                 .ok()
-                .and_then(|name| convert::message_in(name, &reply.properties, reply.data, false))
+                .and_then(|name| {
+                    convert::decode_message(name, &reply.properties, reply.data, false)
+                })
                 .ok_or_else(|| {
-                    TransportError::new(ErrorKind::Broker, REQUEST).detail("malformed reply")
+                    TransportError::new(ErrorKind::Broker, REQUEST).with_detail("malformed reply")
                 })
         };
         session.with_deadline(REQUEST, deadline, exchange).await
@@ -127,7 +129,7 @@ impl ReplyQueue {
         let (name, pending) = (queue.name.clone(), Arc::new(Mutex::new(Ok(HashMap::new()))));
         let task = ReplyTask { client: Arc::clone(client), pending: Arc::clone(&pending) };
         // The caller's runtime may shut down before the client's.
-        client.line.runtime().spawn(task.run(queue));
+        client.slot.runtime().spawn(task.run(queue));
         Ok(Self { name, status: Arc::clone(&session.status), pending })
     }
 
@@ -149,7 +151,12 @@ struct PendingReply<'a> {
 impl PendingReply<'_> {
     async fn reply(&mut self) -> Result<Delivery, TransportError> {
         (&mut self.receiver).await.map_err(|_| {
-            self.pending.lock().as_ref().err().cloned().unwrap_or_else(|| runtime_ended(REQUEST))
+            self.pending
+                .lock()
+                .as_ref()
+                .err()
+                .cloned()
+                .unwrap_or_else(|| runtime_shutdown_error(REQUEST))
         })
     }
 }
@@ -178,7 +185,7 @@ impl ReplyTask {
         let error = if status.is_open() {
             tracing::warn!(queue = %queue.name, "reply queue lost");
             TransportError::new(ErrorKind::Disconnected, REQUEST)
-                .detail("the reply queue was deleted or the connection was lost")
+                .with_detail("the reply queue was deleted or the connection was lost")
         } else {
             session_lost(REQUEST, status.closed().await)
         };
@@ -209,7 +216,7 @@ impl Drop for ReplyTask {
     fn drop(&mut self) {
         let mut pending = self.pending.lock();
         if pending.is_ok() {
-            *pending = Err(runtime_ended(REQUEST));
+            *pending = Err(runtime_shutdown_error(REQUEST));
         }
     }
 }
@@ -222,16 +229,16 @@ pub(crate) async fn serve(
     options: ServeOptions,
 ) -> Result<Calls, TransportError> {
     let operation = Operation::Serve;
-    handle.client.line.check_open(operation)?;
+    handle.client.slot.check_open(operation)?;
     if handle.client.principal.responder().is_none() {
         return Err(TransportError::new(ErrorKind::Denied, operation)
-            .about(&filter)
-            .detail("only modules and the controller may serve requests"));
+            .with_subject(&filter)
+            .with_detail("only modules and the controller may serve requests"));
     }
     // Callers look a tool's queue up by name, which is the same as its routing key.
     let queue = match filter.as_subject().filter(is_tool) {
         Some(tool) if options.group == QueueGroup::serve() => {
-            QueueKind::Tool(AmqpRoute::of(&tool).key)
+            QueueKind::Tool(AmqpRoute::for_subject(&tool).key)
         }
         _ => QueueKind::group(&options.group, &filter),
     };
@@ -240,18 +247,18 @@ pub(crate) async fn serve(
         let (reply_to, correlation_id) = reply_address(&received)?;
         Ok(weak.upgrade().map(|handle| {
             let now = handle.client.clock.monotonic();
-            let replier = Box::new(Replier { handle, reply_to, correlation_id });
-            Call::new(received.message, received.sender, replier).arrived_at(now)
+            let replier = Box::new(AmqpReplier { handle, reply_to, correlation_id });
+            Call::new(received.message, received.sender, replier).with_received_at(now)
         }))
     });
     let (buffer, deadline) = (options.buffer.get(), deadline(options.timeout));
     subscriptions.start(handle, Config { operation, filter, queue, buffer, deadline }, decode).await
 }
 
-/// Validates a request and returns its reply queue and correlation ID. A reply only ever goes to a
-/// queue of the user whom the broker verified as the sender.
+/// Validates a request and returns its reply queue and correlation ID. The reply queue must belong
+/// to the sender, whose `user_id` the broker has verified.
 fn reply_address(request: &Received) -> Result<(Subject, ShortString), RefusalReason> {
-    let reply_to = request.message.reply().ok_or(RefusalReason::NoReply)?;
+    let reply_to = request.message.reply().ok_or(RefusalReason::MissingReply)?;
     if !is_reply_queue_of(reply_to, &request.user)
         || !may_call(request.message.subject(), request.sender.as_ref())
     {
@@ -281,16 +288,16 @@ fn may_call(subject: &Subject, caller: Option<&Principal>) -> bool {
     }
 }
 
-struct Replier {
+struct AmqpReplier {
     handle: Arc<Handle>,
     reply_to: Subject,
     correlation_id: ShortString,
 }
 
 #[async_trait]
-impl Answer for Replier {
+impl Replier for AmqpReplier {
     async fn send(self: Box<Self>, headers: Headers, payload: Bytes) -> Result<(), TransportError> {
-        const OPERATION: Operation = Operation::Answer;
+        const OPERATION: Operation = Operation::Reply;
         let Self { handle, reply_to, correlation_id } = *self;
         let client = &handle.client;
         let key = reply_to.to_string();
@@ -300,13 +307,13 @@ impl Answer for Replier {
         client.validate(&reply, OPERATION)?;
         let sending = async {
             let deadline = client.default_deadline();
-            let session = client.line.session(OPERATION, deadline).await?;
+            let session = client.slot.session(OPERATION, deadline).await?;
             let mut publication = publication(OPERATION, &session, &route, &reply)?;
             publication.properties = publication.properties.with_correlation_id(correlation_id);
             // If the reply queue is full or gone, the caller times out.
             session.publish(OPERATION, deadline, &publication).await.map(drop)
         };
-        let in_flight = client.line.in_flight().begin();
-        in_flight.end(sending.await.map_err(|error| error.about(reply.subject())))
+        let in_flight = client.slot.in_flight().begin();
+        in_flight.finish(sending.await.map_err(|error| error.with_subject(reply.subject())))
     }
 }

@@ -4,11 +4,11 @@ use std::collections::HashMap;
 use std::fmt;
 use std::time::Duration;
 
-use mesh_core::permissions::{Permissions, Responses, Verdict};
+use mesh_core::permissions::{AccessDecision, Permissions, ResponseBudget};
 use mesh_core::port::{ErrorKind, Operation, QueueGroup, TransportError};
 use mesh_core::subject::{Filter, Subject};
 use mesh_core::topology::{
-    Account, AckAddress, ConsumerRef, DeliverySubject, Inbox, Passage, api_filter,
+    Account, AckAddress, ConsumerRef, DeliverySubject, Export, Inbox, api_filter,
 };
 use parking_lot::{Mutex, RwLock};
 
@@ -25,15 +25,15 @@ impl Origin {
     pub(crate) const BUS: Self = Self::Account(Account::Bus);
 
     /// Returns the origin of the broker's reply to a message from this origin.
-    pub(crate) fn of_reply(self) -> Self {
+    pub(crate) fn reply_origin(self) -> Self {
         if self == Self::Account(Account::Edge) { Self::EdgeReply } else { self }
     }
 
     /// Returns whether a message on `subject` is visible in `account`.
-    pub(crate) fn reaches(self, account: Account, subject: &Subject) -> bool {
+    pub(crate) fn is_visible_in(self, account: Account, subject: &Subject) -> bool {
         match (self, account) {
-            (Self::Account(Account::Bus), Account::Edge) => Passage::is_to_edge(subject),
-            (Self::Account(Account::Edge), Account::Bus) => Passage::is_to_bus(subject),
+            (Self::Account(Account::Bus), Account::Edge) => Export::reaches_edge(subject),
+            (Self::Account(Account::Edge), Account::Bus) => Export::reaches_bus(subject),
             (Self::EdgeReply, Account::Bus) => false,
             _ => true,
         }
@@ -49,22 +49,23 @@ pub(crate) enum Denial<'a> {
 }
 
 /// Suggests the manifest change that would allow a denied operation.
-pub(crate) type Remedy = Box<dyn Fn(Denial<'_>) -> Option<String> + Send + Sync>;
+pub(crate) type DenialHint = Box<dyn Fn(Denial<'_>) -> Option<String> + Send + Sync>;
 
 /// The current permissions of a connection. The default allows everything.
 #[derive(Default)]
 pub(crate) struct Access {
     permissions: RwLock<Option<Permissions>>,
     replies: Mutex<ReplyGrants>,
-    remedy: Option<Remedy>,
+    hint: Option<DenialHint>,
 }
 
 impl Access {
-    pub(crate) fn new(permissions: Permissions, remedy: Option<Remedy>) -> Self {
-        Self { permissions: RwLock::new(Some(permissions)), replies: Mutex::default(), remedy }
+    pub(crate) fn new(permissions: Permissions, hint: Option<DenialHint>) -> Self {
+        Self { permissions: RwLock::new(Some(permissions)), replies: Mutex::default(), hint }
     }
 
-    /// Applies a server reload, which revokes all reply grants even if the permissions stay.
+    /// Applies a server reload, which revokes all reply grants even if the permissions are
+    /// unchanged.
     pub(crate) fn reload(&self, permissions: Option<Permissions>) {
         self.replies.lock().grants.clear();
         if permissions.is_some() {
@@ -76,7 +77,7 @@ impl Access {
     pub(crate) fn grant_reply(&self, reply: &Subject, now: Duration) {
         if let Some(permissions) = &*self.permissions.read()
             && let Some(budget) = permissions.responses
-            && !permissions.on_publish(reply, None).is_allowed()
+            && !permissions.check_publish(reply, None).is_allowed()
         {
             self.replies.lock().grant(reply, budget, now);
         }
@@ -90,21 +91,21 @@ impl Access {
         now: Duration,
     ) -> Result<(), TransportError> {
         let Some(permissions) = &*self.permissions.read() else { return Ok(()) };
-        let reserved_reply = match permissions.on_publish(subject, reply) {
-            Verdict::Allowed => false,
-            Verdict::BrokersReply => true,
-            Verdict::NotAllowed | Verdict::Denied => {
+        let reserved_reply = match permissions.check_publish(subject, reply) {
+            AccessDecision::Allowed => false,
+            AccessDecision::ReservedReply => true,
+            AccessDecision::NotAllowed | AccessDecision::Denied => {
                 let consume = |budget| self.replies.lock().consume(subject, budget, now);
                 if !permissions.responses.is_some_and(consume) {
                     return Err(self.denied(operation, Denial::Publish(subject)));
                 }
-                reply.is_some_and(Inbox::is_brokers)
+                reply.is_some_and(Inbox::is_reserved_reply)
             }
         };
         if reserved_reply {
             return Err(TransportError::new(ErrorKind::Denied, operation)
-                .about(subject)
-                .detail("its reply address is the broker's own"));
+                .with_subject(subject)
+                .with_detail("the reply address is reserved for the broker"));
         }
         Ok(())
     }
@@ -116,13 +117,13 @@ impl Access {
         operation: Operation,
     ) -> Result<(), TransportError> {
         let allowed =
-            self.allows(|permissions| permissions.on_subscribe(filter, group).is_allowed());
+            self.allows(|permissions| permissions.check_subscribe(filter, group).is_allowed());
         allowed.then_some(()).ok_or_else(|| self.denied(operation, Denial::Subscribe(filter)))
     }
 
     /// Returns whether `subject` is delivered, which a deny rule can prevent within a subscription.
     pub(crate) fn receives(&self, subject: &Subject) -> bool {
-        self.allows(|permissions| !permissions.subscribe.hides(subject))
+        self.allows(|permissions| !permissions.subscribe.denies(subject))
     }
 
     /// Checks that the connection may receive the reply to its own request.
@@ -130,8 +131,8 @@ impl Access {
         self.allows(|permissions| permissions.subscribe.permits(reply)).then_some(()).ok_or_else(
             || {
                 TransportError::new(ErrorKind::Denied, Operation::Request)
-                    .about(reply)
-                    .detail("no permission to subscribe to the reply inbox")
+                    .with_subject(reply)
+                    .with_detail("no permission to subscribe to the reply inbox")
             },
         )
     }
@@ -142,8 +143,8 @@ impl Access {
         consumer: &ConsumerRef,
         shared: bool,
     ) -> Result<(), TransportError> {
-        let group = shared.then(|| QueueGroup::of_consumer(&consumer.consumer));
-        let delivery = DeliverySubject::of(consumer.clone()).to_subject().into();
+        let group = shared.then(|| QueueGroup::for_consumer(&consumer.consumer));
+        let delivery = DeliverySubject::new(consumer.clone()).to_subject().into();
         let allowed = self
             .allows(|rules| rules.subscribe.permits_filter(&delivery, group.as_ref()))
             && self.may_acknowledge(consumer);
@@ -159,7 +160,8 @@ impl Access {
 
     /// Checks that the connection may use the stream and consumer API.
     pub(crate) fn administer(&self, operation: Operation) -> Result<(), TransportError> {
-        let denied = || TransportError::new(ErrorKind::Denied, operation).about(api_filter());
+        let denied =
+            || TransportError::new(ErrorKind::Denied, operation).with_subject(api_filter());
         self.may_publish_all(&api_filter()).then_some(()).ok_or_else(denied)
     }
 
@@ -174,12 +176,12 @@ impl Access {
     fn denied(&self, operation: Operation, denial: Denial<'_>) -> TransportError {
         let error = TransportError::new(ErrorKind::Denied, operation);
         let error = match denial {
-            Denial::Publish(subject) => error.about(subject),
-            Denial::Subscribe(filter) => error.about(filter),
-            Denial::Consume(consumer) => error.about(consumer.to_string()),
+            Denial::Publish(subject) => error.with_subject(subject),
+            Denial::Subscribe(filter) => error.with_subject(filter),
+            Denial::Consume(consumer) => error.with_subject(consumer.to_string()),
         };
-        match self.remedy.as_ref().and_then(|remedy| remedy(denial)) {
-            Some(remedy) => error.detail(remedy),
+        match self.hint.as_ref().and_then(|hint| hint(denial)) {
+            Some(hint) => error.with_detail(hint),
             None => error,
         }
     }
@@ -199,28 +201,28 @@ struct ReplyGrants {
 }
 
 struct ReplyGrant {
-    since: Duration,
+    granted_at: Duration,
     used: u32,
 }
 
 impl ReplyGrant {
-    fn is_valid(&self, budget: Responses, now: Duration) -> bool {
-        self.used < budget.max && now.saturating_sub(self.since) <= budget.expires
+    fn is_valid(&self, budget: ResponseBudget, now: Duration) -> bool {
+        self.used < budget.max && now.saturating_sub(self.granted_at) <= budget.expires
     }
 }
 
 impl ReplyGrants {
-    /// The number of grants from which invalid ones are removed, at most once per second.
+    /// Above this many grants, invalid ones are removed, at most once per second.
     const CLEANUP_THRESHOLD: usize = 4096;
     const MAX_GRANTS: usize = 65_536;
 
     /// Uses one reply of a grant and returns whether one was left.
-    fn consume(&mut self, reply: &Subject, budget: Responses, now: Duration) -> bool {
+    fn consume(&mut self, reply: &Subject, budget: ResponseBudget, now: Duration) -> bool {
         let grant = self.grants.get_mut(reply).filter(|grant| grant.is_valid(budget, now));
         grant.map(|grant| grant.used += 1).is_some()
     }
 
-    fn grant(&mut self, reply: &Subject, budget: Responses, now: Duration) {
+    fn grant(&mut self, reply: &Subject, budget: ResponseBudget, now: Duration) {
         // Like the server, this does not renew a valid grant, and the check itself uses one reply.
         if self.consume(reply, budget, now) {
             return;
@@ -231,7 +233,7 @@ impl ReplyGrants {
             self.grants.retain(|_, grant| grant.is_valid(budget, now));
         }
         if self.grants.len() < Self::MAX_GRANTS {
-            self.grants.insert(reply.clone(), ReplyGrant { since: now, used: 0 });
+            self.grants.insert(reply.clone(), ReplyGrant { granted_at: now, used: 0 });
         } else {
             tracing::warn!(%reply, "too many pending replies; this reply will be denied");
         }
@@ -242,7 +244,7 @@ impl ReplyGrants {
 mod tests {
     use super::*;
 
-    const BUDGET: Responses = Responses { max: 4, expires: Duration::from_secs(1) };
+    const BUDGET: ResponseBudget = ResponseBudget { max: 4, expires: Duration::from_secs(1) };
 
     /// Recorded from nats-server 2.15.1. `a` is a request, `.` an allowed and `X` a denied reply.
     #[test]
@@ -277,12 +279,12 @@ mod tests {
     #[test]
     fn repeated_request_does_not_extend_grant() {
         let (mut grants, reply) = (ReplyGrants::default(), Subject::new("reply").unwrap());
-        let at = Duration::from_millis;
-        grants.grant(&reply, BUDGET, at(0));
-        grants.grant(&reply, BUDGET, at(700));
-        assert!(!grants.consume(&reply, BUDGET, at(1300)));
-        grants.grant(&reply, BUDGET, at(1300));
-        assert!(grants.consume(&reply, BUDGET, at(2300)));
+        let millis = Duration::from_millis;
+        grants.grant(&reply, BUDGET, millis(0));
+        grants.grant(&reply, BUDGET, millis(700));
+        assert!(!grants.consume(&reply, BUDGET, millis(1300)));
+        grants.grant(&reply, BUDGET, millis(1300));
+        assert!(grants.consume(&reply, BUDGET, millis(2300)));
     }
 
     #[test]

@@ -9,7 +9,7 @@ use mesh_core::identity::Principal;
 use mesh_core::message::Message;
 use mesh_core::permissions::Permissions;
 use mesh_core::port::{
-    Appended, Capabilities, Clock, ConnectionState, ErrorKind, Operation, TransportError,
+    AppendAck, Capabilities, Clock, ConnectionState, ErrorKind, Operation, TransportError,
 };
 use mesh_core::subject::Subject;
 use mesh_core::time::Timestamp;
@@ -23,7 +23,7 @@ use tokio::sync::watch;
 use crate::access::{Access, Origin};
 use crate::pending::PendingRequests;
 use crate::stream::{Append, Consumer, Effects, Log, ReaderHandle, Stream, Terminated};
-use crate::subscriber::{EndReason, Publication, Subscriber, Subscribers};
+use crate::subscribe::{EndReason, Publication, Subscriber, Subscribers};
 use crate::timer::Timer;
 use crate::users::Login;
 
@@ -38,9 +38,9 @@ pub struct Statistics {
     /// Requests that are waiting for a reply.
     pub pending_requests: usize,
     /// The total number of replies that arrived after their caller stopped waiting.
-    pub late_answers: u64,
+    pub late_replies: u64,
     /// The total number of replies that were denied by permissions.
-    pub lost_answers: u64,
+    pub denied_replies: u64,
     /// Pending consumer deadlines.
     pub timers: usize,
 }
@@ -51,13 +51,13 @@ pub(crate) struct Broker {
     pub(crate) capabilities: Capabilities,
     pub(crate) clock: Arc<dyn Clock>,
     pub(crate) epoch: Timestamp,
-    pub(crate) forgets_settled: bool,
+    pub(crate) discard_settled: bool,
     pub(crate) rng: Mutex<StdRng>,
     pub(crate) subscribers: Subscribers,
     pub(crate) pending: PendingRequests,
     pub(crate) streams: RwLock<Vec<Arc<Stream>>>,
     pub(crate) late_replies: AtomicU64,
-    pub(crate) lost_replies: AtomicU64,
+    pub(crate) denied_replies: AtomicU64,
     timer: Timer,
     clients: Mutex<BTreeMap<u64, Weak<Client>>>,
     last_id: AtomicU64,
@@ -73,13 +73,13 @@ impl Broker {
             capabilities,
             epoch: clock.now(),
             clock,
-            forgets_settled: false,
+            discard_settled: false,
             rng: Mutex::new(seed.map_or_else(StdRng::from_os_rng, StdRng::seed_from_u64)),
             subscribers: Subscribers::new(),
             pending: PendingRequests::default(),
             streams: RwLock::default(),
             late_replies: AtomicU64::new(0),
-            lost_replies: AtomicU64::new(0),
+            denied_replies: AtomicU64::new(0),
             timer: Timer::default(),
             clients: Mutex::default(),
             last_id: AtomicU64::new(0),
@@ -154,8 +154,8 @@ impl Broker {
             connections,
             subscriptions: self.subscribers.len(),
             pending_requests: self.pending.len(),
-            late_answers: self.late_replies.load(Ordering::Relaxed),
-            lost_answers: self.lost_replies.load(Ordering::Relaxed),
+            late_replies: self.late_replies.load(Ordering::Relaxed),
+            denied_replies: self.denied_replies.load(Ordering::Relaxed),
             timers: self.timer.len(),
         }
     }
@@ -167,7 +167,7 @@ impl Broker {
     /// Returns the stream that stores messages on `subject` from `origin`.
     pub(crate) fn stream_for(&self, origin: Origin, subject: &Subject) -> Option<Arc<Stream>> {
         let stream = self.streams.read().iter().find(|stream| stream.matches(subject)).cloned();
-        stream.filter(|_| origin.reaches(Account::Bus, subject))
+        stream.filter(|_| origin.is_visible_in(Account::Bus, subject))
     }
 
     /// Publishes a validated message and returns whether anything received it.
@@ -190,13 +190,13 @@ impl Broker {
         let reply = message.reply().cloned();
         self.subscribers.deliver(publication).await;
         if let Some((reply, appended)) = reply.zip(stored) {
-            self.send_publish_ack(origin.of_reply(), reply, &appended);
+            self.send_publish_ack(origin.reply_origin(), reply, &appended);
         }
         Ok(true)
     }
 
     /// A real server sends the acknowledgement to any reply address, without a permission check.
-    fn send_publish_ack(&self, origin: Origin, reply: Subject, appended: &Appended) {
+    fn send_publish_ack(&self, origin: Origin, reply: Subject, appended: &AppendAck) {
         let (stream, sequence) = (appended.stream, appended.sequence.unwrap_or_default());
         let ack = Message::new(reply, format!(r#"{{"stream":"{stream}","seq":{sequence}}}"#));
         self.pending.complete(origin, &ack);
@@ -206,11 +206,11 @@ impl Broker {
             tracing::debug!(%error, "stream rejected a publish acknowledgement");
             return;
         }
-        self.deliver_own(origin, ack);
+        self.deliver_internal(origin, ack);
     }
 
     /// Delivers one of the broker's own messages to subscribers.
-    fn deliver_own(&self, origin: Origin, message: Message) {
+    fn deliver_internal(&self, origin: Origin, message: Message) {
         let time = self.clock.monotonic();
         self.subscribers.deliver_now(&Publication { message, origin, publisher: None, time }, None);
     }
@@ -228,7 +228,7 @@ impl Broker {
                 && let Some(reply) = request.message.reply()
             {
                 let error = TransportError::new(ErrorKind::NoResponders, Operation::Request);
-                self.pending.fail(reply, error.about(request.message.subject()));
+                self.pending.fail(reply, error.with_subject(request.message.subject()));
             }
         }
         unread.len() as u64
@@ -239,7 +239,7 @@ impl Broker {
         stream: &Stream,
         message: &Message,
         append: Append<'_>,
-    ) -> Result<Appended, TransportError> {
+    ) -> Result<AppendAck, TransportError> {
         let mut effects = Effects::default();
         let (time, now) = (self.clock.now(), self.clock.monotonic());
         let appended = stream.append(message, append, time, now, &mut effects);
@@ -275,7 +275,7 @@ impl Broker {
         }
     }
 
-    /// Stores a dead letter, which is the controller's job on a real mesh.
+    /// Stores a dead letter. With a real broker, the controller does this.
     ///
     /// If that fails, the consumer keeps the message and retries later.
     fn dead_letter(&self, terminated: Terminated) {
@@ -315,7 +315,7 @@ impl Broker {
             appended = self.append(&stream, &message, append);
         }
         if !appended?.duplicate {
-            self.deliver_own(Origin::BUS, message);
+            self.deliver_internal(Origin::BUS, message);
         }
         Ok(())
     }
@@ -330,7 +330,7 @@ impl Broker {
     }
 }
 
-/// One connection, as the broker sees it.
+/// The broker's state for one connection.
 #[derive(Debug)]
 pub(crate) struct Client {
     pub(crate) id: u64,
@@ -408,8 +408,8 @@ impl Client {
         Ok(())
     }
 
-    /// Forgets a reader that has ended and has no unacknowledged deliveries.
-    pub(crate) fn forget_reader(&self, reader: &ReaderHandle) {
+    /// Unregisters a reader that has ended and has no unacknowledged deliveries.
+    pub(crate) fn unregister_reader(&self, reader: &ReaderHandle) {
         self.resources.lock().readers.remove(&reader.id);
     }
 
@@ -455,7 +455,7 @@ impl Client {
         }
         for reader in readers.values() {
             if let Err(error) = self.access.consume(&reader.consumer, reader.shared) {
-                self.forget_reader(reader);
+                self.unregister_reader(reader);
                 self.broker.remove_reader(reader, Some(error));
             }
         }
@@ -470,6 +470,6 @@ impl Drop for Client {
 
 fn disconnected(operation: Operation) -> TransportError {
     TransportError::new(ErrorKind::Disconnected, operation)
-        .detail("the broker dropped this connection")
-        .retry(false)
+        .with_detail("the broker dropped this connection")
+        .with_retryable(false)
 }

@@ -13,7 +13,7 @@ use tokio::runtime::Handle;
 
 use crate::access::Access;
 use crate::broker::{Broker, Statistics};
-use crate::connection::connection;
+use crate::connect::connection;
 use crate::users::Login;
 
 /// The minimal transport: at-most-once publish/subscribe on exact subjects.
@@ -34,7 +34,7 @@ impl InMemoryExactBroker {
     /// Connects as `principal`, without permission checks.
     #[must_use]
     pub fn connect(&self, principal: Principal) -> Connection {
-        connection(self.0.connect(principal, Account::Whole, None, Access::default()))
+        connection(self.0.connect(principal, Account::Single, None, Access::default()))
     }
 
     /// Returns the current statistics.
@@ -77,7 +77,7 @@ impl InMemoryFilterBroker {
     /// Connects as `principal`, without permission checks.
     #[must_use]
     pub fn connect(&self, principal: Principal) -> Connection {
-        connection(self.0.connect(principal, Account::Whole, None, Access::default()))
+        connection(self.0.connect(principal, Account::Single, None, Access::default()))
     }
 
     /// Returns the current statistics.
@@ -110,7 +110,7 @@ impl InMemoryDurableBroker {
             limits: Limits::default(),
             epoch: None,
             seed: None,
-            forgets_settled: false,
+            discard_settled: false,
         }
     }
 
@@ -123,7 +123,7 @@ impl InMemoryDurableBroker {
         principal: Principal,
         permissions: Permissions,
     ) -> Result<Connection, TransportError> {
-        self.connect_in(Account::Whole, principal, permissions)
+        self.connect_in(Account::Single, principal, permissions)
     }
 
     /// Connects in one account of a split mesh (protocol §4).
@@ -151,8 +151,8 @@ impl InMemoryDurableBroker {
     ) -> Result<Connection, TransportError> {
         let runtime = Handle::try_current().map_err(|error| {
             TransportError::new(ErrorKind::Broker, Operation::Connect)
-                .detail("not in a tokio runtime")
-                .caused_by(error)
+                .with_detail("not in a tokio runtime")
+                .with_source(error)
         })?;
         self.0.start_timer(&runtime);
         Ok(connection(self.0.connect(principal, account, login, access)))
@@ -169,7 +169,7 @@ impl InMemoryDurableBroker {
     /// Disconnects the connections of `principal` and returns their number.
     ///
     /// Their subscriptions end with `Disconnected`, and unacknowledged deliveries are requeued.
-    pub fn sever(&self, principal: &Principal) -> usize {
+    pub fn disconnect(&self, principal: &Principal) -> usize {
         self.0.disconnect(|client| *client.principal == *principal)
     }
 
@@ -193,7 +193,7 @@ pub struct InMemoryDurableBrokerBuilder {
     limits: Limits,
     epoch: Option<Timestamp>,
     seed: Option<u64>,
-    forgets_settled: bool,
+    discard_settled: bool,
 }
 
 impl InMemoryDurableBrokerBuilder {
@@ -223,8 +223,8 @@ impl InMemoryDurableBrokerBuilder {
     ///
     /// The event still counts towards the stream's limits, but can no longer be read or delivered.
     #[must_use]
-    pub fn forgetting_settled(mut self) -> Self {
-        self.forgets_settled = true;
+    pub fn discard_settled(mut self) -> Self {
+        self.discard_settled = true;
         self
     }
 
@@ -234,7 +234,7 @@ impl InMemoryDurableBrokerBuilder {
         let capabilities = Capabilities::new(self.limits, Capability::ALL);
         let mut broker = Broker::new(capabilities, self.clock, self.seed);
         broker.epoch = self.epoch.unwrap_or(broker.epoch);
-        broker.forgets_settled = self.forgets_settled;
+        broker.discard_settled = self.discard_settled;
         InMemoryDurableBroker(Arc::new(broker))
     }
 }

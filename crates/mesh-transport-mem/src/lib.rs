@@ -3,13 +3,13 @@
 mod access;
 mod broker;
 mod brokers;
-mod connection;
-mod consume;
+mod connect;
+mod consumer;
 mod listen;
 mod mesh;
 mod pending;
 mod stream;
-mod subscriber;
+mod subscribe;
 mod timer;
 mod users;
 
@@ -20,6 +20,6 @@ pub use broker::Statistics;
 pub use brokers::{
     InMemoryDurableBroker, InMemoryDurableBrokerBuilder, InMemoryExactBroker, InMemoryFilterBroker,
 };
-pub use listen::{Listening, NameTaken, connect};
+pub use listen::{Listener, NameInUseError, connect};
 pub use mesh::InMemoryMesh;
 pub use users::User;

@@ -1,4 +1,4 @@
-//! Where a credential's `mem:` URL leads (protocol §5): to a mesh of this process that was said to be there.
+//! Resolves a credential's `mem:` URL to a mesh in this process (protocol §5).
 
 use std::collections::BTreeMap;
 
@@ -9,28 +9,31 @@ use parking_lot::Mutex;
 
 use crate::mesh::InMemoryMesh;
 
-/// Who can be reached by URL. What a URL names is the process's, as ports are the machine's.
-static LISTENING: Mutex<BTreeMap<Option<InstanceName>, InMemoryMesh>> = Mutex::new(BTreeMap::new());
+/// The meshes that are listening, by name. Names are global to the process.
+static LISTENERS: Mutex<BTreeMap<Option<InstanceName>, InMemoryMesh>> = Mutex::new(BTreeMap::new());
 
-/// A mesh that `mem:<name>` leads to, until this is dropped. Connections that were made by then stay.
+/// Keeps a mesh reachable at `mem:<name>`. Dropping it releases the name but leaves existing
+/// connections open.
 #[derive(Debug)]
-#[must_use = "the mesh can be reached for as long as this is kept"]
-pub struct Listening {
+#[must_use = "the mesh stops listening when this is dropped"]
+pub struct Listener {
     name: Option<InstanceName>,
 }
 
-/// Another mesh of this process has this address now.
+/// The error returned when another mesh in this process is already listening at a URL.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("another mesh of this process listens at {url}")]
+#[error("cannot listen at {url}: another mesh in this process is using it")]
 #[non_exhaustive]
-pub struct NameTaken {
-    /// The address.
+pub struct NameInUseError {
+    /// The URL that is in use.
     pub url: BrokerUrl,
 }
 
 impl InMemoryMesh {
-    /// Has `mem:<name>` lead here within this process, or `mem:` without a name. Programs that take their
-    /// way in from a credential then need no broker outside.
+    /// Makes this mesh reachable within the process at `mem:<name>`, or at `mem:` if `name` is
+    /// `None`.
+    ///
+    /// Code that connects with a credential can then run without an external broker.
     ///
     /// ```
     /// use mesh_core::credential::Credential;
@@ -40,10 +43,10 @@ impl InMemoryMesh {
     /// # #[tokio::main(flavor = "current_thread")]
     /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
     /// let mail = ModuleManifest::parse("mail", "name = 'mail'\nversion = '1'")?;
-    /// let mesh = InMemoryMesh::raise(Mesh::on_one_node(&"n1".parse()?, [mail])?).await?;
+    /// let mesh = InMemoryMesh::start(Mesh::on_one_node(&"n1".parse()?, [mail])?).await?;
     /// let shop = mesh.listen(Some("shop".parse()?))?;
     ///
-    /// // A scoped credential has a fingerprint; within a process nobody presents a certificate.
+    /// // A credential must have a fingerprint, but in-process connections do not check it.
     /// let pin = "0".repeat(64);
     /// let mail = Credential::parse(format!(
     ///     r#"{{"url": "mem:shop", "fingerprint": "{pin}", "node": "n1", "module": "mail"}}"#
@@ -56,39 +59,39 @@ impl InMemoryMesh {
     /// ```
     ///
     /// # Errors
-    /// [`NameTaken`].
-    pub fn listen(&self, name: Option<InstanceName>) -> Result<Listening, NameTaken> {
-        let mut listening = LISTENING.lock();
-        if listening.contains_key(&name) {
-            return Err(NameTaken { url: BrokerUrl::Memory { name } });
+    /// Fails if another mesh is already listening under `name`.
+    pub fn listen(&self, name: Option<InstanceName>) -> Result<Listener, NameInUseError> {
+        let mut listeners = LISTENERS.lock();
+        if listeners.contains_key(&name) {
+            return Err(NameInUseError { url: BrokerUrl::Memory { name } });
         }
-        listening.insert(name.clone(), self.clone());
-        Ok(Listening { name })
+        listeners.insert(name.clone(), self.clone());
+        Ok(Listener { name })
     }
 }
 
-impl Drop for Listening {
+impl Drop for Listener {
     fn drop(&mut self) {
-        // The lock is released first: a broker may end with this.
-        let mesh = LISTENING.lock().remove(&self.name);
+        // Release the lock first, because this may drop the broker.
+        let mesh = LISTENERS.lock().remove(&self.name);
         drop(mesh);
     }
 }
 
-/// Connects to the mesh that the credential's `mem:` URL leads to, with the rights that its files give.
+/// Connects to the mesh at the credential's `mem:` URL, with the permissions of its principal.
 ///
 /// # Errors
-/// `Disconnected` where nobody [listens](InMemoryMesh::listen) there, `Invalid` for another scheme, and
-/// as [`InMemoryMesh::connect`].
+/// `Disconnected` if no mesh is [listening](InMemoryMesh::listen) at the URL, `Invalid` if the URL
+/// has another scheme, and the errors of [`InMemoryMesh::connect`].
 pub fn connect(credential: &Credential) -> Result<Connection, TransportError> {
-    let refused = |kind, detail| TransportError::new(kind, Operation::Connect).detail(detail);
+    let error = |kind, detail| TransportError::new(kind, Operation::Connect).with_detail(detail);
     let BrokerUrl::Memory { name } = credential.url() else {
-        return Err(refused(ErrorKind::Invalid, "the credential's URL is not mem:"));
+        return Err(error(ErrorKind::Invalid, "the credential's URL does not use the mem: scheme"));
     };
-    let mesh = LISTENING.lock().get(name).cloned();
+    let mesh = LISTENERS.lock().get(name).cloned();
     let mesh = mesh.ok_or_else(|| {
-        let detail = "no mesh of this process listens there: InMemoryMesh::listen";
-        refused(ErrorKind::Disconnected, detail).about(credential.url().to_string())
+        let detail = "no mesh is listening; call InMemoryMesh::listen first";
+        error(ErrorKind::Disconnected, detail).with_subject(credential.url().to_string())
     })?;
     mesh.connect(credential.principal().clone())
 }
@@ -101,7 +104,7 @@ mod tests {
 
     async fn mesh() -> InMemoryMesh {
         let mail = ModuleManifest::parse("mail", "name = 'mail'\nversion = '1'").unwrap();
-        InMemoryMesh::raise(Mesh::on_one_node(&"n1".parse().unwrap(), [mail]).unwrap())
+        InMemoryMesh::start(Mesh::on_one_node(&"n1".parse().unwrap(), [mail]).unwrap())
             .await
             .unwrap()
     }
@@ -115,7 +118,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_name_leads_to_its_mesh_for_as_long_as_it_listens() {
+    async fn url_resolves_until_listener_is_dropped() {
         let (one, two) = (mesh().await, mesh().await);
         let _one = one.listen(Some("one".parse().unwrap())).unwrap();
         let unnamed = two.listen(None).unwrap();
@@ -126,29 +129,32 @@ mod tests {
         let other = connect(&credential("mem:")).unwrap();
         assert_eq!((connections(&one), connections(&two)), (before.0 + 1, before.1 + 1));
         drop(unnamed);
-        let gone = connect(&credential("mem:")).unwrap_err();
+        let error = connect(&credential("mem:")).unwrap_err();
         assert_eq!(
-            gone.to_string(),
-            "connect mem:: disconnected (no mesh of this process listens there: InMemoryMesh::listen)"
+            error.to_string(),
+            "connect mem:: disconnected (no mesh is listening; call InMemoryMesh::listen first)"
         );
-        assert_eq!(connections(&two), before.1 + 1, "who is connected stays");
+        assert_eq!(connections(&two), before.1 + 1, "existing connections stay open");
         drop(other);
     }
 
     #[tokio::test]
-    async fn a_name_is_one_meshs_at_a_time() {
+    async fn name_can_have_only_one_listener() {
         let mesh = mesh().await;
         let name = || Some("taken".parse().unwrap());
         let first = mesh.listen(name()).unwrap();
         let second = mesh.listen(name()).unwrap_err();
-        assert_eq!(second.to_string(), "another mesh of this process listens at mem:taken");
-        assert!(connect(&credential("mem:taken")).is_ok(), "the first is still there");
+        assert_eq!(
+            second.to_string(),
+            "cannot listen at mem:taken: another mesh in this process is using it"
+        );
+        assert!(connect(&credential("mem:taken")).is_ok(), "the first mesh is still listening");
         drop(first);
         assert!(mesh.listen(name()).is_ok());
     }
 
     #[test]
-    fn a_url_of_another_broker_is_refused() {
+    fn rejects_url_with_other_scheme() {
         let error = connect(&credential("tls://u:p@h")).unwrap_err();
         assert_eq!(error.kind(), ErrorKind::Invalid);
     }

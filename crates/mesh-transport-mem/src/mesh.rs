@@ -10,14 +10,16 @@ use mesh_core::subject::SubjectError;
 use mesh_transport_util::SystemClock;
 use parking_lot::RwLock;
 
-use crate::access::{Access, Denial, Remedy};
+use crate::access::{Access, Denial, DenialHint};
 use crate::broker::Client;
 use crate::brokers::InMemoryDurableBroker;
-use crate::users::{Entry, User, Users};
+use crate::users::{User, UserAccess, Users};
 
-/// A whole mesh in the process, raised from its files: a durable broker that holds the mesh's
-/// streams and consumers, and lets each account do what the files say and nothing else. What fails
-/// here for want of a right would fail in production.
+/// A complete in-process mesh, built from a mesh file and its manifests.
+///
+/// It runs a durable broker with the mesh's streams and consumers, and gives each principal exactly
+/// the permissions that the files grant. An operation that is denied here would also be denied in
+/// production.
 ///
 /// ```
 /// use mesh_core::manifest::{Mesh, ModuleManifest};
@@ -30,7 +32,7 @@ use crate::users::{Entry, User, Users};
 /// let mail = "name = 'mail'\nversion = '1'\nemits = ['sent']";
 /// let node = "n1".parse()?;
 /// let files = Mesh::on_one_node(&node, [ModuleManifest::parse("mail.toml", mail)?])?;
-/// let mesh = InMemoryMesh::raise(files).await?;
+/// let mesh = InMemoryMesh::start(files).await?;
 ///
 /// let mail = mesh.module(&node, &"mail".parse()?)?;
 /// let streams = mail.streams()?;
@@ -41,7 +43,7 @@ use crate::users::{Entry, User, Users};
 /// # }
 /// ```
 ///
-/// A refusal says what the file lacks:
+/// A `Denied` error names the missing manifest entry:
 ///
 /// ```
 /// # use mesh_core::manifest::{Mesh, ModuleManifest};
@@ -53,13 +55,13 @@ use crate::users::{Entry, User, Users};
 /// # let mail = "name = 'mail'\nversion = '1'\nemits = ['sent']";
 /// # let node = "n1".parse()?;
 /// # let files = Mesh::on_one_node(&node, [ModuleManifest::parse("mail.toml", mail)?])?;
-/// # let mesh = InMemoryMesh::raise(files).await?;
+/// # let mesh = InMemoryMesh::start(files).await?;
 /// # let mail = mesh.module(&node, &"mail".parse()?)?;
 /// let event = Message::new(Subject::new("mesh.events.mail.lost")?, "{}");
-/// let refused = mail.streams()?.append(event, Default::default()).await;
+/// let result = mail.streams()?.append(event, Default::default()).await;
 /// assert_eq!(
-///     refused.err().ok_or("let through")?.to_string(),
-///     r#"append mesh.events.mail.lost: denied (mail.toml:3 lacks it: emits = ["sent", "lost"])"#
+///     result.err().ok_or("the append was allowed")?.to_string(),
+///     r#"append mesh.events.mail.lost: denied (mail.toml:3 needs emits = ["sent", "lost"])"#
 /// );
 /// # Ok(())
 /// # }
@@ -73,41 +75,43 @@ pub struct InMemoryMesh {
 }
 
 impl InMemoryMesh {
-    /// Raises `mesh` on a broker of its own that goes by the machine's clock.
+    /// Starts `mesh` on a new broker that uses the system clock.
     ///
     /// # Errors
-    /// `Broker` outside a tokio runtime; `Invalid` where the files' names are too long together.
-    pub async fn raise(mesh: Mesh) -> Result<Self, TransportError> {
+    /// `Broker` outside a tokio runtime. `Invalid` if the names in the files produce a subject that
+    /// is too long.
+    pub async fn start(mesh: Mesh) -> Result<Self, TransportError> {
         let clock = Arc::new(SystemClock::new());
-        Self::raise_on(InMemoryDurableBroker::new(clock), mesh).await
+        Self::start_on(InMemoryDurableBroker::new(clock), mesh).await
     }
 
-    /// Raises `mesh` on `broker`, which may go by a clock of a test's.
+    /// Starts `mesh` on `broker`, for example to use a manual clock.
     ///
     /// # Errors
-    /// As [`raise`](Self::raise).
-    pub async fn raise_on(
+    /// See [`start`](Self::start).
+    pub async fn start_on(
         broker: InMemoryDurableBroker,
         mesh: Mesh,
     ) -> Result<Self, TransportError> {
         let topology = mesh.topology().map_err(|error| invalid(Operation::Assert, error))?;
         let name = InstanceName::new("memory").map_err(|error| {
-            TransportError::new(ErrorKind::Invalid, Operation::Connect).caused_by(error)
+            TransportError::new(ErrorKind::Invalid, Operation::Connect).with_source(error)
         })?;
         let controller =
-            broker.connect(Principal::Controller { name }, Permissions::of_controller())?;
+            broker.connect(Principal::Controller { name }, Permissions::for_controller())?;
         controller.administration()?.assert(&topology, DriftMode::Report).await?;
-        let users = Users::OfFiles { revoked: BTreeSet::new() };
+        let users = Users::FromFiles { revoked: BTreeSet::new() };
         Ok(Self { mesh: Arc::new(mesh), users: Arc::new(RwLock::new(users)), broker, controller })
     }
 
-    /// From now on these are the users, and nobody else is: what a server does that reloads a composed
-    /// file. Who has none any more is dropped and can't come back; the others may at once do what theirs
-    /// say, and what they listen to and may no longer hear ends with `Denied`. Answers that somebody owes
-    /// are forgotten where they go by `responses`.
+    /// Replaces all users, like a server that reloads its configuration.
     ///
-    /// Until this is called the users are those that follow from the files, in the accounts and with the
-    /// answers that its `[bus]` says.
+    /// Connections of removed users are disconnected. Other connections get their new permissions
+    /// immediately, and subscriptions that are no longer allowed end with `Denied`. Pending
+    /// `responses` grants are revoked.
+    ///
+    /// Before the first reload, users are derived from the mesh files, using the isolation and
+    /// reply mode in the `[bus]` table.
     ///
     /// ```
     /// use mesh_core::identity::Principal;
@@ -118,8 +122,8 @@ impl InMemoryMesh {
     ///
     /// # #[tokio::main(flavor = "current_thread")]
     /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// let mesh = InMemoryMesh::raise(Mesh::on_one_node(&"n1".parse()?, [])?).await?;
-    /// // Of a composition: its users' names, accounts, principals and permissions.
+    /// let mesh = InMemoryMesh::start(Mesh::on_one_node(&"n1".parse()?, [])?).await?;
+    /// // Users normally come from a composed server configuration.
     /// let ada = Principal::Person { name: "ada".parse()? };
     /// let permissions = mesh.mesh().permissions(&ada)?;
     /// let user = User {
@@ -136,29 +140,35 @@ impl InMemoryMesh {
     /// ```
     ///
     /// # Errors
-    /// `Invalid` where two users have one name.
+    /// `Invalid` if two users have the same name.
     pub fn reload(&self, users: impl IntoIterator<Item = User>) -> Result<(), TransportError> {
         let users: Vec<Arc<User>> = users.into_iter().map(Arc::new).collect();
         let mut names = BTreeSet::new();
-        if let Some(twice) = users.iter().find(|user| !names.insert(user.name.as_str())) {
-            let told = format!("two users are called {}", twice.name);
-            return Err(TransportError::new(ErrorKind::Invalid, Operation::Connect).detail(told));
+        if let Some(duplicate) = users.iter().find(|user| !names.insert(user.name.as_str())) {
+            let detail = format!("duplicate user name {}", duplicate.name);
+            return Err(
+                TransportError::new(ErrorKind::Invalid, Operation::Connect).with_detail(detail)
+            );
         }
-        self.change(|known| *known = Users::Composed(users));
+        self.change(|current| *current = Users::Composed(users));
         Ok(())
     }
 
-    /// Takes this principal's user away, as `mesh credential revoke` does: its connections are dropped, and
-    /// none is made again. The answer is how many that were.
+    /// Removes the user of `principal`, like `mesh credential revoke`, and returns the number of
+    /// connections that were disconnected.
+    ///
+    /// The principal cannot connect again.
     pub fn revoke(&self, principal: &Principal) -> usize {
-        self.change(|known| match known {
-            Users::OfFiles { revoked } => _ = revoked.insert(principal.clone()),
+        self.change(|current| match current {
+            Users::FromFiles { revoked } => _ = revoked.insert(principal.clone()),
             Users::Composed(users) => users.retain(|user| user.principal != *principal),
         })
     }
 
-    /// Changes who the users are and what their connections may do; the answer is how many are dropped.
-    /// The mesh's own controller stays, and so does who connected to the [`broker`](Self::broker) itself.
+    /// Modifies the users, updates their connections and returns the number that were disconnected.
+    ///
+    /// The built-in controller and connections made directly to the [`broker`](Self::broker) stay
+    /// connected.
     fn change(&self, change: impl FnOnce(&mut Users)) -> usize {
         let users = {
             let mut users = self.users.write();
@@ -166,7 +176,12 @@ impl InMemoryMesh {
             users.clone()
         };
         let permissions = |client: &Client| {
-            users.now(&self.mesh, client.login.as_ref()?, &client.principal, client.account)
+            users.current_permissions(
+                &self.mesh,
+                client.login.as_ref()?,
+                &client.principal,
+                client.account,
+            )
         };
         let broker = &self.broker.0;
         let dropped =
@@ -175,63 +190,69 @@ impl InMemoryMesh {
         dropped
     }
 
-    /// The files that it was raised from.
+    /// Returns the mesh definition.
     #[must_use]
     pub fn mesh(&self) -> &Mesh {
         &self.mesh
     }
 
-    /// The broker.
+    /// Returns the underlying broker.
     #[must_use]
     pub fn broker(&self) -> &InMemoryDurableBroker {
         &self.broker
     }
 
-    /// The controller's connection, with the port of administration, by which a test reads what the
-    /// streams keep: dead letters too (see the crate's documentation).
+    /// Returns the controller's connection. Tests can use its administration port to read stored
+    /// messages, including dead letters.
     #[must_use]
     pub fn controller(&self) -> &Connection {
         &self.controller
     }
 
-    /// A connection of `principal` with the rights that its user has. By the files that is none at all,
-    /// where they don't know it.
+    /// Connects as `principal`, with the permissions of its user.
+    ///
+    /// Before the first [`reload`](Self::reload), a principal that is not in the mesh files can
+    /// connect but has no permissions.
     ///
     /// # Errors
-    /// `Denied` for who is revoked or has no user among those that it was [reloaded](Self::reload) with;
-    /// as [`raise`](Self::raise).
+    /// `Denied` if the principal is revoked or has no user after a reload. See also
+    /// [`start`](Self::start).
     pub fn connect(&self, principal: Principal) -> Result<Connection, TransportError> {
-        let entry = self.users.read().of(&self.mesh, &principal);
-        let entry = entry.map_err(|error| invalid(Operation::Connect, error))?;
-        let entry = entry.ok_or_else(|| nobody(&principal.to_string()))?;
-        self.admit(principal, entry)
+        let access = self.users.read().access_for(&self.mesh, &principal);
+        let access = access.map_err(|error| invalid(Operation::Connect, error))?;
+        let access = access.ok_or_else(|| unknown_user(&principal.to_string()))?;
+        self.connect_with_access(principal, access)
     }
 
-    /// A connection of the user of this name, of those that it was [reloaded](Self::reload) with.
+    /// Connects as a user that was passed to [`reload`](Self::reload).
     ///
     /// # Errors
-    /// `Denied`, where there is none; as [`raise`](Self::raise).
+    /// `Denied` if no user has this name. See also [`start`](Self::start).
     pub fn log_in(&self, user: &str) -> Result<Connection, TransportError> {
-        let found = self.users.read().named(user);
-        let found = found.ok_or_else(|| nobody(user))?;
-        self.admit(found.principal.clone(), found.entry())
+        let found = self.users.read().find_by_name(user);
+        let found = found.ok_or_else(|| unknown_user(user))?;
+        self.connect_with_access(found.principal.clone(), found.access())
     }
 
-    fn admit(&self, principal: Principal, entry: Entry) -> Result<Connection, TransportError> {
-        let Entry { account, login, permissions } = entry;
-        let remedy = remedy(Arc::clone(&self.mesh), principal.clone());
+    fn connect_with_access(
+        &self,
+        principal: Principal,
+        access: UserAccess,
+    ) -> Result<Connection, TransportError> {
+        let UserAccess { account, login, permissions } = access;
+        let hint = denial_hint(Arc::clone(&self.mesh), principal.clone());
         self.broker.connect_as(
             principal,
             account,
             Some(login),
-            Access::new(permissions, Some(remedy)),
+            Access::new(permissions, Some(hint)),
         )
     }
 
-    /// A connection of `module` on `node`.
+    /// Connects as `module` on `node`.
     ///
     /// # Errors
-    /// As [`raise`](Self::raise).
+    /// See [`connect`](Self::connect).
     pub fn module(
         &self,
         node: &NodeName,
@@ -241,20 +262,23 @@ impl InMemoryMesh {
     }
 }
 
-/// What a server says to who has no user.
-fn nobody(who: &str) -> TransportError {
-    TransportError::new(ErrorKind::Denied, Operation::Connect).about(who).detail("it has no user")
+fn unknown_user(user: &str) -> TransportError {
+    TransportError::new(ErrorKind::Denied, Operation::Connect)
+        .with_subject(user)
+        .with_detail("unknown user")
 }
 
-/// What the files would have to say for `principal`.
-fn remedy(mesh: Arc<Mesh>, principal: Principal) -> Remedy {
+/// Returns a function that suggests the manifest change that would allow a denied operation.
+fn denial_hint(mesh: Arc<Mesh>, principal: Principal) -> DenialHint {
     Box::new(move |denial| match denial {
-        Denial::Publish(subject) => mesh.remedy_for_publish(&principal, subject),
-        Denial::Subscribe(filter) => mesh.remedy_for_subscribe(&principal, filter),
-        Denial::Consume(consumer) => mesh.remedy_for_consume(&principal, consumer),
+        Denial::Publish(subject) => mesh.publish_hint(&principal, subject),
+        Denial::Subscribe(filter) => mesh.subscribe_hint(&principal, filter),
+        Denial::Consume(consumer) => mesh.consume_hint(&principal, consumer),
     })
 }
 
 fn invalid(operation: Operation, error: SubjectError) -> TransportError {
-    TransportError::new(ErrorKind::Invalid, operation).detail(error.to_string()).caused_by(error)
+    TransportError::new(ErrorKind::Invalid, operation)
+        .with_detail(error.to_string())
+        .with_source(error)
 }

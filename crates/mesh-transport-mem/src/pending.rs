@@ -21,7 +21,7 @@ pub(crate) struct PendingRequest {
     pub(crate) id: u64,
     pub(crate) client: u64,
     pub(crate) account: Account,
-    pub(crate) since: Duration,
+    pub(crate) sent_at: Duration,
     pub(crate) reply: oneshot::Sender<Result<Message, TransportError>>,
 }
 
@@ -45,15 +45,15 @@ impl PendingRequests {
     }
 
     /// Returns the time at which the request with this reply address was sent.
-    pub(crate) fn since(&self, address: &Subject) -> Option<Duration> {
-        self.0.get(address).map(|request| request.since)
+    pub(crate) fn sent_at(&self, address: &Subject) -> Option<Duration> {
+        self.0.get(address).map(|request| request.sent_at)
     }
 
     /// Completes the request that `message` replies to, and returns whether there was one.
     pub(crate) fn complete(&self, origin: Origin, message: &Message) -> bool {
         let address = message.subject();
         let request =
-            self.0.remove_if(address, |_, request| origin.reaches(request.account, address));
+            self.0.remove_if(address, |_, request| origin.is_visible_in(request.account, address));
         request.is_some_and(|(_, request)| request.reply.send(Ok(message.clone())).is_ok())
     }
 

@@ -1,4 +1,4 @@
-//! Who may connect to a mesh, and as what.
+//! The users of an in-memory mesh.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -18,98 +18,98 @@ pub(crate) enum Login {
     Principal,
 }
 
-/// A user of a mesh's server, as a composition has it: what it logs in as, in which account, who it is
-/// and what it may do.
+/// A user in a server's configuration.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[expect(clippy::exhaustive_structs, reason = "whoever composes says all of it")]
+#[expect(clippy::exhaustive_structs, reason = "callers must set every field")]
 pub struct User {
-    /// What it logs in as: `mail.n1`, `controller-edge`.
+    /// The login name, such as `mail.n1` or `controller-edge`.
     pub name: String,
-    /// Where it is.
+    /// The account that the user belongs to.
     pub account: Account,
-    /// Who it is.
+    /// The principal that the user represents.
     pub principal: Principal,
-    /// What it may do.
+    /// The user's publish and subscribe permissions.
     pub permissions: Permissions,
 }
 
-/// Who has a user.
+/// The set of users that may connect.
 #[derive(Debug, Clone)]
 pub(crate) enum Users {
-    /// Whoever the files know, less those who are revoked.
-    OfFiles { revoked: BTreeSet<Principal> },
-    /// These, and nobody else.
+    /// Users are derived from the mesh files, except for revoked principals.
+    FromFiles { revoked: BTreeSet<Principal> },
+    /// An explicit list of users.
     Composed(Vec<Arc<User>>),
 }
 
-/// What somebody is let in as.
+/// The account and permissions that a login provides.
 #[derive(Debug)]
-pub(crate) struct Entry {
+pub(crate) struct UserAccess {
     pub(crate) account: Account,
     pub(crate) login: Login,
     pub(crate) permissions: Permissions,
 }
 
 impl Users {
-    /// What `principal` is let in as; nothing, where it has no user. Who has two, as the controller of a
-    /// split mesh has, has both in one.
-    pub(crate) fn of(
+    /// Returns the access of `principal`, or `None` if it has no user.
+    ///
+    /// A principal with several users, such as the controller of a split mesh, gets their combined
+    /// permissions.
+    pub(crate) fn access_for(
         &self,
         mesh: &Mesh,
         principal: &Principal,
-    ) -> Result<Option<Entry>, SubjectError> {
+    ) -> Result<Option<UserAccess>, SubjectError> {
         let users = match self {
-            Self::OfFiles { revoked } if revoked.contains(principal) => return Ok(None),
-            Self::OfFiles { .. } => {
+            Self::FromFiles { revoked } if revoked.contains(principal) => return Ok(None),
+            Self::FromFiles { .. } => {
                 let (account, permissions) =
-                    (account(mesh, principal), mesh.permissions(principal)?);
-                return Ok(Some(Entry { account, login: Login::Principal, permissions }));
+                    (default_account(mesh, principal), mesh.permissions(principal)?);
+                return Ok(Some(UserAccess { account, login: Login::Principal, permissions }));
             }
             Self::Composed(users) => users,
         };
-        let mut theirs = users.iter().filter(|user| is_of(user, principal));
-        let Some(first) = theirs.next() else {
+        let mut matching = users.iter().filter(|user| belongs_to(user, principal));
+        let Some(first) = matching.next() else {
             return Ok(None);
         };
-        let mut entry = first.entry();
-        for other in theirs {
-            entry.permissions = entry.permissions.and(other.permissions.clone());
-            (entry.account, entry.login) = (Account::Whole, Login::Principal);
+        let mut access = first.access();
+        for other in matching {
+            access.permissions = access.permissions.merge(other.permissions.clone());
+            (access.account, access.login) = (Account::Single, Login::Principal);
         }
-        Ok(Some(entry))
+        Ok(Some(access))
     }
 
-    /// What the user of this name is let in as.
-    pub(crate) fn named(&self, name: &str) -> Option<Arc<User>> {
+    pub(crate) fn find_by_name(&self, name: &str) -> Option<Arc<User>> {
         match self {
-            Self::OfFiles { .. } => None,
+            Self::FromFiles { .. } => None,
             Self::Composed(users) => users.iter().find(|user| user.name == name).cloned(),
         }
     }
 
-    /// What a connection that is there may do now; nothing, where its user is gone, or is in the other
-    /// account now.
-    pub(crate) fn now(
+    /// Returns the permissions for an existing connection, or `None` if its user was removed or
+    /// moved to another account.
+    pub(crate) fn current_permissions(
         &self,
         mesh: &Mesh,
         login: &Login,
         principal: &Principal,
         account: Account,
     ) -> Option<Permissions> {
-        let entry = match login {
-            Login::Named(name) => self.named(name).map(|user| user.entry()),
-            Login::Principal => self.of(mesh, principal).unwrap_or_else(|error| {
-                tracing::warn!(%principal, %error, "no permissions follow");
+        let access = match login {
+            Login::Named(name) => self.find_by_name(name).map(|user| user.access()),
+            Login::Principal => self.access_for(mesh, principal).unwrap_or_else(|error| {
+                tracing::warn!(%principal, %error, "cannot derive permissions");
                 None
             }),
         };
-        entry.filter(|entry| entry.account == account).map(|entry| entry.permissions)
+        access.filter(|access| access.account == account).map(|access| access.permissions)
     }
 }
 
 impl User {
-    pub(crate) fn entry(&self) -> Entry {
-        Entry {
+    pub(crate) fn access(&self) -> UserAccess {
+        UserAccess {
             account: self.account,
             login: Login::Named(self.name.as_str().into()),
             permissions: self.permissions.clone(),
@@ -117,18 +117,19 @@ impl User {
     }
 }
 
-/// Any instance of the controller logs in as its users, whatever they call it.
-fn is_of(user: &User, principal: &Principal) -> bool {
+/// Returns whether `user` belongs to `principal`. All controller instances share the same users.
+fn belongs_to(user: &User, principal: &Principal) -> bool {
     use Principal::Controller;
     matches!((&user.principal, principal), (Controller { .. }, Controller { .. }))
         || user.principal == *principal
 }
 
-/// Where somebody is by the files. The controller has a user in each account.
-fn account(mesh: &Mesh, principal: &Principal) -> Account {
+/// Returns the account that the mesh files assign to `principal`. The controller has a user in each
+/// account.
+fn default_account(mesh: &Mesh, principal: &Principal) -> Account {
     match (mesh.bus().isolation, principal) {
         (Isolation::Split, Principal::Controller { .. }) | (Isolation::OneAccount, _) => {
-            Account::Whole
+            Account::Single
         }
         (Isolation::Split, _) => Account::Edge,
     }

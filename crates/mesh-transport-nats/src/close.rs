@@ -5,10 +5,10 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use mesh_core::port::{CloseReport, Operation};
-use mesh_transport_util::{Tally, closed, deadline};
+use mesh_transport_util::{InFlightCounts, closed_error, deadline};
 use tokio::time::{Instant, timeout, timeout_at};
 
-use crate::connection::Shared;
+use crate::client::Shared;
 use crate::consumer::Consumers;
 
 /// Time allowed for the tasks of interrupted calls to record their results.
@@ -21,17 +21,17 @@ pub(crate) async fn close(
     consumers: Arc<Consumers>,
     timeout: Duration,
 ) -> CloseReport {
-    let task = shared.line.runtime().spawn(run(Arc::clone(shared), consumers, deadline(timeout)));
+    let task = shared.slot.runtime().spawn(run(Arc::clone(shared), consumers, deadline(timeout)));
     // If the runtime has shut down, the connection is already closed.
     task.await.unwrap_or_default()
 }
 
 async fn run(shared: Arc<Shared>, consumers: Arc<Consumers>, deadline: Instant) -> CloseReport {
-    let line = &shared.line;
-    if !line.begin_close(deadline).await {
+    let slot = &shared.slot;
+    if !slot.begin_close(deadline).await {
         return CloseReport::default();
     }
-    let before = line.in_flight().ended();
+    let before = slot.in_flight().finished_counts();
     let consumers = consumers.list();
     let mut released = 0;
     for consumer in &consumers {
@@ -39,8 +39,8 @@ async fn run(shared: Arc<Shared>, consumers: Arc<Consumers>, deadline: Instant) 
         released += timeout_at(deadline, consumer.unsubscribe()).await.unwrap_or_default();
         released += consumer.release_unacked();
     }
-    let _ = timeout_at(deadline, line.in_flight().idle()).await;
-    if let Some(session) = line.session_now() {
+    let _ = timeout_at(deadline, slot.in_flight().wait_until_idle()).await;
+    if let Some(session) = slot.current_session() {
         for consumer in &consumers {
             // A failure is reported below, as unconfirmed acknowledgements.
             let _ = consumer.confirm(&session, Operation::Close, deadline).await;
@@ -48,21 +48,21 @@ async fn run(shared: Arc<Shared>, consumers: Arc<Consumers>, deadline: Instant) 
         // Denied replies must be reported before the subscriptions end.
         let _ = session.barrier(Operation::Close, deadline).await;
     }
-    if let Some(session) = line.drain(deadline).await {
+    if let Some(session) = slot.drain(deadline).await {
         let _ = session.barrier(Operation::Close, deadline).await;
     }
-    if let Some(session) = line.close() {
-        session.pending.end(&closed(Operation::Close));
+    if let Some(session) = slot.close() {
+        session.pending.end(&closed_error(Operation::Close));
     }
-    let _ = timeout(GRACE_PERIOD, line.in_flight().idle()).await;
+    let _ = timeout(GRACE_PERIOD, slot.in_flight().wait_until_idle()).await;
 
-    let Tally { brought: finished, mut lost } = line.in_flight().tally().since(before);
+    let InFlightCounts { completed: finished, mut lost } = slot.in_flight().counts().since(before);
     let acks: u64 = consumers.iter().map(|consumer| consumer.unconfirmed()).sum();
     lost += acks.saturating_sub(released);
     lost += shared.counters.unconfirmed.load(Ordering::Relaxed);
     if lost > 0 {
         tracing::warn!(lost, "the connection closed before the server confirmed all messages");
     }
-    line.tell_closed();
-    CloseReport { finished, released, lost }
+    slot.notify_closed();
+    CloseReport { flushed: finished, released, lost }
 }

@@ -7,7 +7,7 @@ use async_trait::async_trait;
 use mesh_core::identity::Responder;
 use mesh_core::message::Message;
 use mesh_core::port::{
-    AppendOptions, Appended, Calls, Capabilities, CloseReport, Connection, ConnectionStates,
+    AppendAck, AppendOptions, Calls, Capabilities, CloseReport, Connection, ConnectionStates,
     ConsumeOptions, Deliveries, ErrorKind, Operation, PublishOptions, Requests, ServeOptions,
     Streams, SubscribeOptions, Subscription, Transport, TransportError,
 };
@@ -16,10 +16,10 @@ use mesh_core::topology::ConsumerRef;
 use mesh_transport_util::deadline;
 use tokio::time::timeout_at;
 
-use crate::connection::Handle;
+use crate::client::Handle;
 use crate::consumer::Consumers;
+use crate::endpoint::CredentialProvider;
 use crate::options::NatsOptions;
-use crate::target::Source;
 use crate::{close, consumer, publish, request, subscribe};
 
 /// Connects to a NATS server.
@@ -33,11 +33,11 @@ use crate::{close, consumer, publish, request, subscribe};
 /// - `Unsupported` if the server is older than 2.14.0.
 /// - `Invalid` if the options or the credential are invalid.
 pub async fn connect(
-    source: impl Into<Source>,
+    provider: impl Into<CredentialProvider>,
     options: NatsOptions,
 ) -> Result<Connection, TransportError> {
-    let handle = Handle::connect(source.into(), options).await?;
-    let ports = Arc::new(NatsTransport { handle: handle.clone(), consumers: Arc::default() });
+    let handle = Handle::connect(provider.into(), options).await?;
+    let ports = Arc::new(Ports { handle: handle.clone(), consumers: Arc::default() });
     let connection = Connection::new(
         handle.principal.clone(),
         Arc::clone(&handle.clock),
@@ -56,19 +56,19 @@ pub async fn connect(
 }
 
 #[derive(Debug)]
-struct NatsTransport {
+struct Ports {
     handle: Handle,
     consumers: Arc<Consumers>,
 }
 
 #[async_trait]
-impl Transport for NatsTransport {
+impl Transport for Ports {
     fn capabilities(&self) -> &Capabilities {
         &self.handle.capabilities
     }
 
     fn states(&self) -> ConnectionStates {
-        self.handle.line.states()
+        self.handle.slot.states()
     }
 
     async fn publish(
@@ -88,13 +88,13 @@ impl Transport for NatsTransport {
     }
 
     async fn flush(&self, timeout: Duration) -> Result<(), TransportError> {
-        let (line, deadline) = (&self.handle.line, deadline(timeout));
-        line.check_open(Operation::Flush)?;
+        let (slot, deadline) = (&self.handle.slot, deadline(timeout));
+        slot.check_open(Operation::Flush)?;
         // Dropped subscriptions must be unsubscribed before the barrier is sent.
-        if timeout_at(deadline, line.subscriptions().left()).await.is_err() {
+        if timeout_at(deadline, slot.subscriptions().wait_for_unsubscribes()).await.is_err() {
             return Err(TransportError::new(ErrorKind::TimedOut, Operation::Flush));
         }
-        let session = line.session(Operation::Flush, deadline).await?;
+        let session = slot.session(Operation::Flush, deadline).await?;
         session.barrier(Operation::Flush, deadline).await?;
         for consumer in self.consumers.list() {
             consumer.confirm(&session, Operation::Flush, deadline).await?;
@@ -108,13 +108,13 @@ impl Transport for NatsTransport {
 }
 
 #[async_trait]
-impl Streams for NatsTransport {
+impl Streams for Ports {
     async fn append(
         &self,
         message: Message,
         options: AppendOptions,
-    ) -> Result<Appended, TransportError> {
-        self.handle.check(&message, Operation::Append)?;
+    ) -> Result<AppendAck, TransportError> {
+        self.handle.validate(&message, Operation::Append)?;
         publish::append(&self.handle, &message, &options).await
     }
 
@@ -128,7 +128,7 @@ impl Streams for NatsTransport {
 }
 
 #[async_trait]
-impl Requests for NatsTransport {
+impl Requests for Ports {
     async fn request(
         &self,
         responder: Responder,

@@ -22,21 +22,21 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use futures_util::{FutureExt, Stream, StreamExt};
 use mesh_core::port::{
-    ConsumeOptions, Deliveries, Delivery, DeliveryInfo, ErrorKind, Incoming, Operation,
-    ReceiveError, RefusalReason, Settlement, TransportError, Verdict,
+    AckKind, Acker, ConsumeOptions, Deliveries, Delivery, DeliveryInfo, ErrorKind, Incoming,
+    Operation, ReceiveError, RefusalReason, TransportError,
 };
 use mesh_core::subject::Filter;
 use mesh_core::topology::{
-    AckNumbers, AckPrefix, ConsumerRef, ConsumerRules, DeliverySubject, Inbox,
+    AckMetadata, AckPrefix, ConsumerConfig, ConsumerRef, DeliverySubject, Inbox,
 };
-use mesh_transport_util::{Stage, closed, deadline, runtime_ended};
+use mesh_transport_util::{CloseStage, closed_error, deadline, runtime_shutdown_error};
 use parking_lot::{Mutex, MutexGuard};
 use rustc_hash::FxHashMap;
 use tokio::sync::watch;
 use tokio::task::coop::unconstrained;
 use tokio::time::{Instant, MissedTickBehavior};
 
-use crate::connection::{Handle, Shared};
+use crate::client::{Handle, Shared};
 use crate::convert::{Decoder, refused};
 use crate::error::error;
 use crate::jetstream::NotFoundTimer;
@@ -66,12 +66,12 @@ pub(crate) async fn consume(
 ) -> Result<Deliveries, TransportError> {
     let (name, deadline) = (reference.to_string(), deadline(options.timeout));
     let consumer = Arc::new(Consumer {
-        id: handle.line.next_id(),
+        id: handle.slot.next_id(),
         shared: Arc::clone(handle),
-        rules: options.rules.unwrap_or_else(|| ConsumerRules::of(reference.stream)),
+        config: options.config.unwrap_or_else(|| ConsumerConfig::for_stream(reference.stream)),
         patterns: options.patterns,
-        prefetch: options.in_flight.get(),
-        ack_prefix: AckPrefix::of(&reference),
+        prefetch: options.prefetch.get(),
+        ack_prefix: AckPrefix::new(&reference),
         reference,
         state: Mutex::default(),
         unsubscribing: tokio::sync::Mutex::default(),
@@ -89,9 +89,9 @@ pub(crate) async fn consume(
         ended,
         subscribed: true,
         not_found: NotFoundTimer::default(),
-        error: Some(runtime_ended(CONSUME)),
+        error: Some(runtime_shutdown_error(CONSUME)),
     };
-    handle.line.runtime().spawn(task.run(stream_dropped));
+    handle.slot.runtime().spawn(task.run(stream_dropped));
     Ok(Incoming::new(DeliveryStream { consumer, _handle: handle.clone(), _alive: alive }))
 }
 
@@ -124,7 +124,7 @@ pub(crate) struct Consumer {
     id: u64,
     shared: Arc<Shared>,
     reference: ConsumerRef,
-    rules: ConsumerRules,
+    config: ConsumerConfig,
     patterns: Vec<Filter>,
     /// Maximum number of unacknowledged deliveries passed to the application.
     prefetch: usize,
@@ -193,8 +193,8 @@ impl Consumer {
         #[cfg(feature = "admin")]
         undecodable::dead_letter_blocked_message(self, session, deadline).await;
         self.confirm(session, CONSUME, deadline).await?;
-        let subject = DeliverySubject::of(self.reference.clone()).to_subject();
-        let group = self.rules.shared.then_some(self.reference.consumer.as_str());
+        let subject = DeliverySubject::new(self.reference.clone()).to_subject();
+        let group = self.config.shared.then_some(self.reference.consumer.as_str());
         let Subscription { messages, ended } =
             session.subscribe(CONSUME, subject.as_str(), group, deadline).await?;
         // Deliveries from the previous session can still be acknowledged.
@@ -202,7 +202,7 @@ impl Consumer {
         let mut state = self.state.lock();
         state.subscriber = Some(messages);
         wake(state);
-        self.shared.line.placed(self.id, session);
+        self.shared.slot.register_subscription(self.id, session);
         Ok(ended)
     }
 
@@ -238,13 +238,13 @@ impl Consumer {
         deadline: Instant,
     ) -> Result<(), TransportError> {
         let sent = self.state.lock().acks_sent;
-        let ping = ack_message(self.ack_prefix.of_no_delivery().as_str().into(), IN_PROGRESS);
+        let ping = ack_message(self.ack_prefix.probe_address().as_str().into(), IN_PROGRESS);
         if let Err(cause) = session.request(operation, ping, Inbox::confirmation, deadline).await {
             let name = self.reference.to_string();
             return Err(match cause.kind() {
                 ErrorKind::NoResponders => error(ErrorKind::NotFound, operation, &name)
-                    .retry(session.info.cluster.is_some()),
-                _ => cause.about(name),
+                    .with_retryable(session.info.cluster.is_some()),
+                _ => cause.with_subject(name),
             });
         }
         let mut state = self.state.lock();
@@ -260,8 +260,8 @@ impl Consumer {
 
     /// Parses the reply subject if it is an ack subject of this consumer. No other reply subject is
     /// ever published to (protocol §4).
-    fn ack_numbers(&self, message: &Message) -> Option<AckNumbers> {
-        self.ack_prefix.read(message.reply.as_ref()?)
+    fn ack_numbers(&self, message: &Message) -> Option<AckMetadata> {
+        self.ack_prefix.parse(message.reply.as_ref()?)
     }
 
     /// Moves received messages into the buffer, where their ack wait can be extended.
@@ -298,7 +298,7 @@ impl Consumer {
         let now = Instant::now();
         let mut subjects = Vec::new();
         for (message, extended) in &mut self.state.lock().buffered {
-            if now.duration_since(*extended) >= self.rules.ack_wait / 4 {
+            if now.duration_since(*extended) >= self.config.ack_wait / 4 {
                 *extended = now;
                 subjects.extend(message.reply.clone());
             }
@@ -353,28 +353,30 @@ impl Consumer {
         } else {
             // A recreated stream reuses sequence numbers. An ack for the old message with this number
             // would acknowledge the new one.
-            let is_stale = |old: AckNumbers| {
+            let is_stale = |old: AckMetadata| {
                 old.stream_sequence == numbers.stream_sequence && old.time != numbers.time
             };
-            state.unacked.retain(|_, subject| !self.ack_prefix.read(subject).is_some_and(is_stale));
+            state
+                .unacked
+                .retain(|_, subject| !self.ack_prefix.parse(subject).is_some_and(is_stale));
         }
         let info = DeliveryInfo {
             attempt: u32::try_from(numbers.delivered).unwrap_or(u32::MAX),
-            max_attempts: self.rules.max_deliver,
-            ack_wait: Some(self.rules.ack_wait),
+            max_attempts: self.config.max_deliver,
+            ack_wait: Some(self.config.ack_wait),
             sequence: Some(numbers.stream_sequence),
         };
         state.next_delivery += 1;
         let id = state.next_delivery;
         state.unacked.insert(id, ack_subject);
-        Ok(Delivery::new(message, info, Box::new(Acker { consumer: Arc::clone(self), id })))
+        Ok(Delivery::new(message, info, Box::new(NatsAcker { consumer: Arc::clone(self), id })))
     }
 
     /// Marks a delivery as settled and returns the message to send, or `None` for a deferred nak.
     fn settle(&self, id: u64, payload: Bytes) -> Result<Option<OutboundMessage>, TransportError> {
         let mut state = self.state.lock();
         let was_full = state.unacked.len() >= self.prefetch;
-        let subject = state.unacked.remove(&id).ok_or_else(|| closed(Operation::Settle))?;
+        let subject = state.unacked.remove(&id).ok_or_else(|| closed_error(Operation::Settle))?;
         if let Some(deferred) = state.deferred_naks.as_mut().filter(|_| payload.starts_with(&NAK)) {
             deferred.push((subject, payload));
             return Ok(None);
@@ -387,20 +389,20 @@ impl Consumer {
     }
 
     async fn send(&self, operation: Operation, ack: OutboundMessage) -> Result<(), TransportError> {
-        let deadline = deadline(ACK_TIMEOUT.min(self.rules.ack_wait));
-        self.shared.line.session(operation, deadline).await?.send(operation, ack, deadline).await
+        let deadline = deadline(ACK_TIMEOUT.min(self.config.ack_wait));
+        self.shared.slot.session(operation, deadline).await?.send(operation, ack, deadline).await
     }
 
     /// Sends a nak without blocking. Can be called outside a runtime.
     fn send_detached(self: &Arc<Self>, nak: OutboundMessage) {
-        if let Some(session) = self.shared.line.session_now() {
+        if let Some(session) = self.shared.slot.current_session() {
             let sending = session.client.publish(nak.subject.clone(), nak.payload.clone());
             if let Some(Ok(())) = unconstrained(sending).now_or_never() {
                 return;
             }
         }
         let consumer = Arc::clone(self);
-        self.shared.line.runtime().spawn(async move {
+        self.shared.slot.runtime().spawn(async move {
             if let Err(error) = consumer.send(Operation::Settle, nak).await {
                 tracing::debug!(%error, "nak not sent; redelivery waits for the ack wait");
             }
@@ -473,25 +475,25 @@ impl Stream for DeliveryStream {
 impl Drop for DeliveryStream {
     fn drop(&mut self) {
         self.consumer.state.lock().start_unsubscribing();
-        self.consumer.shared.line.subscriptions().leaves(self.consumer.id);
+        self.consumer.shared.slot.subscriptions().mark_dropped(self.consumer.id);
     }
 }
 
-struct Acker {
+struct NatsAcker {
     consumer: Arc<Consumer>,
     id: u64,
 }
 
 #[async_trait]
-impl Settlement for Acker {
-    async fn settle(self: Box<Self>, verdict: Verdict) -> Result<(), TransportError> {
-        let payload = match verdict {
-            Verdict::Ack => Bytes::from_static(b"+ACK"),
-            Verdict::Nak { delay: None } => NAK,
-            Verdict::Nak { delay: Some(delay) } => {
+impl Acker for NatsAcker {
+    async fn settle(self: Box<Self>, kind: AckKind) -> Result<(), TransportError> {
+        let payload = match kind {
+            AckKind::Ack => Bytes::from_static(b"+ACK"),
+            AckKind::Nak { delay: None } => NAK,
+            AckKind::Nak { delay: Some(delay) } => {
                 format!("-NAK {{\"delay\": {}}}", delay.min(MAX_NAK_DELAY).as_nanos()).into()
             }
-            Verdict::Terminate(reason) => format!("+TERM {reason}").into(),
+            AckKind::Terminate(reason) => format!("+TERM {reason}").into(),
         };
         let Some(ack) = self.consumer.settle(self.id, payload)? else { return Ok(()) };
         self.consumer.send(Operation::Settle, ack).await
@@ -499,7 +501,7 @@ impl Settlement for Acker {
 
     async fn progress(&self) -> Result<(), TransportError> {
         let subject = self.consumer.state.lock().unacked.get(&self.id).cloned();
-        let subject = subject.ok_or_else(|| closed(Operation::Progress))?;
+        let subject = subject.ok_or_else(|| closed_error(Operation::Progress))?;
         self.consumer.send(Operation::Progress, ack_message(subject, IN_PROGRESS)).await
     }
 
@@ -530,7 +532,7 @@ impl Drop for Task {
         state.stopped = true;
         state.error = self.error.take();
         wake(state);
-        self.consumer.shared.line.gone(self.consumer.id);
+        self.consumer.shared.slot.remove_subscription(self.consumer.id);
     }
 }
 
@@ -544,8 +546,8 @@ impl Task {
         mut stream_dropped: watch::Receiver<()>,
     ) -> Result<(), TransportError> {
         let consumer = Arc::clone(&self.consumer);
-        let line = &consumer.shared.line;
-        let period = (consumer.rules.ack_wait / 3).clamp(Duration::from_millis(10), PING_INTERVAL);
+        let slot = &consumer.shared.slot;
+        let period = (consumer.config.ack_wait / 3).clamp(Duration::from_millis(10), PING_INTERVAL);
         let mut interval = tokio::time::interval(period);
         interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
@@ -568,10 +570,10 @@ impl Task {
                 _ = stream_dropped.changed(), if self.subscribed => {
                     self.subscribed = false;
                     consumer.unsubscribe().await;
-                    line.gone(consumer.id);
+                    slot.remove_subscription(consumer.id);
                 }
                 Err(error) = &mut self.ended, if self.subscribed => self.check(Err(error))?,
-                () = line.reached(Stage::Draining) => return Ok(()),
+                () = slot.wait_for_stage(CloseStage::Draining) => return Ok(()),
             }
         }
     }
@@ -594,11 +596,11 @@ impl Task {
     /// Moves to the next session. Returns `false` if the connection is closed.
     async fn resubscribe(&mut self) -> Result<bool, TransportError> {
         let consumer = Arc::clone(&self.consumer);
-        let line = &consumer.shared.line;
+        let slot = &consumer.shared.slot;
         // Session IDs start at 1, and `session_after` skips sessions that have ended.
-        while let Some(session) = line.session_after(0).await {
+        while let Some(session) = slot.session_after(0).await {
             self.session = session;
-            if !self.subscribed || line.is_closing() {
+            if !self.subscribed || slot.is_closing() {
                 return Ok(true);
             }
             let deadline = deadline(consumer.shared.options.connect_timeout);

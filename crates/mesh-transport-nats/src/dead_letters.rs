@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use mesh_core::dead_letter::{DeadLetter, DeadReason};
+use mesh_core::dead_letter::{DeadLetter, DeadLetterReason};
 use mesh_core::message::Message;
 use mesh_core::name::ConsumerName;
 use mesh_core::port::{
@@ -18,14 +18,15 @@ use tokio::sync::watch;
 /// Delay before an advisory is retried when its dead letter could not be stored.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// Turns the server's advisories into dead letters until it is dropped. Each controller runs one.
+/// A background task that turns the server's advisories into dead letters. Each controller runs
+/// one. Dropping it stops the task.
 #[derive(Debug)]
-pub struct DeadLetterKeeper {
+pub struct DeadLetterForwarder {
     /// The task stops when this receiver is dropped.
     error: watch::Receiver<Option<TransportError>>,
 }
 
-impl DeadLetterKeeper {
+impl DeadLetterForwarder {
     /// Starts the background task. The mesh's `epoch` is part of each dead letter's ID, so that IDs
     /// stay unique when a stream is recreated.
     ///
@@ -35,7 +36,7 @@ impl DeadLetterKeeper {
     pub async fn start(controller: &Connection, epoch: Timestamp) -> Result<Self, TransportError> {
         controller.administration()?;
         let name = ConsumerName::new("controller").map_err(|error| {
-            TransportError::new(ErrorKind::Invalid, Operation::Consume).caused_by(error)
+            TransportError::new(ErrorKind::Invalid, Operation::Consume).with_source(error)
         })?;
         let consumer = ConsumerRef::new(StreamName::Advisories, name);
         let advisories = controller.streams()?.consume(consumer, ConsumeOptions::default()).await?;
@@ -84,7 +85,7 @@ async fn handle(controller: &Connection, epoch: Timestamp, advisory: Delivery) {
         Ok((sequence, letter)) => {
             let consumer = letter.consumer.clone();
             if let Err(error) = store(controller, epoch, sequence, letter).await {
-                retry = error.may_retry();
+                retry = error.is_retryable();
                 tracing::error!(%error, %consumer, sequence, retry, "failed to store a dead letter");
             }
         }
@@ -105,12 +106,12 @@ async fn store(
     let original = match admin.read(letter.consumer.stream, Position::Sequence(sequence)).await {
         Ok(Some(stored)) => Some(stored.message),
         Ok(None) => {
-            letter.reason = DeadReason::AgedOut;
+            letter.reason = DeadLetterReason::AgedOut;
             None
         }
         // The stored message is not a valid mesh message. The dead letter only refers to it.
-        Err(error) if error.kind() == ErrorKind::Broker && !error.may_retry() => {
-            letter.reason = DeadReason::Undecodable;
+        Err(error) if error.kind() == ErrorKind::Broker && !error.is_retryable() => {
+            letter.reason = DeadLetterReason::Undecodable;
             letter.error = Some(Reason::new(error.to_string()));
             None
         }
@@ -147,7 +148,7 @@ fn parse(message: &Message, time: Timestamp) -> Result<(u64, DeadLetter), &'stat
         return Err("the subject and the payload name different consumers");
     }
     let (reason, error) = match kind {
-        AdvisoryKind::MaxDeliveries => (DeadReason::MaxDeliver, None),
+        AdvisoryKind::MaxDeliveries => (DeadLetterReason::MaxDeliver, None),
         AdvisoryKind::Terminated => {
             let reason = Reason::new(body.reason.unwrap_or_default());
             (reason.kind(), (!reason.as_str().is_empty()).then_some(reason))
@@ -176,9 +177,9 @@ mod tests {
     fn parses_sequence_and_reason() {
         let letter = advisory("MAX_DELIVERIES.EVENTS.n1_mail", PAYLOAD).unwrap();
         assert_eq!((letter.sequence, letter.deliveries), (Some(7), Some(5)));
-        assert_eq!(letter.reason, DeadReason::MaxDeliver);
+        assert_eq!(letter.reason, DeadLetterReason::MaxDeliver);
         let letter = advisory("MSG_TERMINATED.EVENTS.n1_mail", PAYLOAD).unwrap();
-        assert_eq!(letter.reason, DeadReason::Undecodable);
+        assert_eq!(letter.reason, DeadLetterReason::Undecodable);
         assert_eq!(letter.error.unwrap().as_str(), "undecodable: x");
     }
 

@@ -14,13 +14,13 @@ use async_nats::{
 };
 use mesh_core::port::{ErrorKind, Operation, TransportError};
 use mesh_core::topology::Inbox;
-use mesh_transport_util::tls::{self, Refusals};
+use mesh_transport_util::tls::{self, LastHandshake};
 use tokio::time::timeout;
 
+use crate::endpoint::{Auth, Endpoint};
 use crate::error::sanitize;
 use crate::options::NatsOptions;
 use crate::server_error::ServerError;
-use crate::target::{Auth, Target};
 
 /// Older servers reject a node's second declaration (protocol §2).
 const MIN_VERSION: (u64, u64, u64) = (2, 14, 0);
@@ -30,19 +30,19 @@ const MIN_VERSION: (u64, u64, u64) = (2, 14, 0);
 /// The login is sent only after the server has proved that it holds the key of a pinned certificate.
 /// `on_event` must not block, because async-nats drops events when its channel is full.
 pub(crate) async fn dial(
-    target: &Target,
+    endpoint: &Endpoint,
     options: &NatsOptions,
     on_event: impl Fn(Event) + Send + Sync + 'static,
 ) -> Result<Client, TransportError> {
     options.validate()?;
-    let mut attempt = Attempt { target, options, refusals: Refusals::default() };
-    let (user, secret) = (target.login.user(), target.login.password().expose());
-    let mut client_options = match target.auth {
+    let mut attempt = Attempt { endpoint, options, handshake: LastHandshake::default() };
+    let (user, secret) = (endpoint.login.user(), endpoint.login.password().expose());
+    let mut client_options = match endpoint.auth {
         Auth::Password => ConnectOptions::with_user_and_password(user.into(), secret.into()),
         Auth::NKey => ConnectOptions::with_nkey(secret.into()),
     }
-    .name(target.principal())
-    .custom_inbox_prefix(format!("{}.ack", Inbox::of(target.principal())))
+    .name(endpoint.principal())
+    .custom_inbox_prefix(format!("{}.ack", Inbox::for_principal(endpoint.principal())))
     .ignore_discovered_servers()
     .ping_interval(options.ping_interval)
     .client_capacity(options.client_capacity.get())
@@ -51,10 +51,10 @@ pub(crate) async fn dial(
         on_event(event);
         ready(())
     });
-    if let Some(pinned) = &target.pinned {
+    if let Some(pinned) = &endpoint.pinned {
         let tls =
             tls::client_config(pinned).map_err(|e| attempt.wrap(ErrorKind::Unsupported, e))?;
-        attempt.refusals = tls.refusals;
+        attempt.handshake = tls.handshake;
         client_options = client_options.require_tls(true).tls_client_config(tls.config);
         if options.tls_first {
             client_options = client_options.tls_first();
@@ -64,11 +64,11 @@ pub(crate) async fn dial(
     let connected = timeout(options.connect_timeout, attempt.connect(client_options)).await;
     let client = connected.unwrap_or_else(|_| Err(attempt.timed_out())).map_err(|error| {
         // async-nats reports a rejected certificate as a plain I/O error.
-        attempt.refusals.last().map_or(error, |refusal| attempt.wrap(ErrorKind::Denied, refusal))
+        attempt.handshake.error().map_or(error, |cause| attempt.wrap(ErrorKind::Denied, cause))
     })?;
     let info = client.server_info();
-    if target.pinned.is_some() && !info.auth_required {
-        tracing::warn!(server = %target, "the server does not require authentication");
+    if endpoint.pinned.is_some() && !info.auth_required {
+        tracing::warn!(server = %endpoint, "the server does not require authentication");
     }
     check_version(&info.version).map_err(|detail| attempt.error(ErrorKind::Unsupported, detail))?;
     Ok(client)
@@ -113,9 +113,9 @@ fn check_version(text: &str) -> Result<(), String> {
 
 /// The context needed to explain a failed connection attempt.
 struct Attempt<'a> {
-    target: &'a Target,
+    endpoint: &'a Endpoint,
     options: &'a NatsOptions,
-    refusals: Refusals,
+    handshake: LastHandshake,
 }
 
 impl Attempt<'_> {
@@ -123,34 +123,36 @@ impl Attempt<'_> {
         // async-nats applies its timeout to each address of the host.
         let addresses = self.count_addresses().await.map_err(|error| {
             self.error(ErrorKind::Disconnected, format!("DNS lookup failed: {error}"))
-                .caused_by(error)
+                .with_source(error)
         })?;
         let options = options.connection_timeout(self.options.connect_timeout / addresses.max(1));
-        let connected = connect_once(options, &self.target.to_string()).await;
-        connected.map_err(|error| self.classify(&error).caused_by(error))
+        let connected = connect_once(options, &self.endpoint.to_string()).await;
+        connected.map_err(|error| self.classify(&error).with_source(error))
     }
 
     async fn count_addresses(&self) -> io::Result<u32> {
-        if self.target.host.address().is_some() {
+        if self.endpoint.host.address().is_some() {
             return Ok(1);
         }
         let found =
-            tokio::net::lookup_host((self.target.host.to_string(), self.target.port)).await?;
+            tokio::net::lookup_host((self.endpoint.host.to_string(), self.endpoint.port)).await?;
         Ok(u32::try_from(found.count()).unwrap_or(u32::MAX))
     }
 
     fn error(&self, kind: ErrorKind, detail: String) -> TransportError {
-        TransportError::new(kind, Operation::Connect).about(self.target.to_string()).detail(detail)
+        TransportError::new(kind, Operation::Connect)
+            .with_subject(self.endpoint.to_string())
+            .with_detail(detail)
     }
 
     fn wrap(&self, kind: ErrorKind, cause: impl Error + Send + Sync + 'static) -> TransportError {
-        self.error(kind, cause.to_string()).caused_by(cause)
+        self.error(kind, cause.to_string()).with_source(cause)
     }
 
     fn timed_out(&self) -> TransportError {
-        let hint = if self.refusals.presented().is_some() {
+        let hint = if self.handshake.presented().is_some() {
             "; the TLS handshake succeeded, so the server may be busy authenticating other clients"
-        } else if self.target.pinned.is_some() && !self.options.tls_first {
+        } else if self.endpoint.pinned.is_some() && !self.options.tls_first {
             "; it is unreachable, or it expects TLS first and the option tls_first is not set"
         } else {
             ""
@@ -163,8 +165,8 @@ impl Attempt<'_> {
         match error.kind() {
             ConnectErrorKind::TimedOut => self.timed_out(),
             ConnectErrorKind::AuthorizationViolation | ConnectErrorKind::Authentication => {
-                let user = self.target.principal();
-                self.error(ErrorKind::Denied, format!("the server refused the log-in of {user}"))
+                let user = self.endpoint.principal();
+                self.error(ErrorKind::Denied, format!("the server rejected the login of {user}"))
             }
             ConnectErrorKind::ServerParse | ConnectErrorKind::Configuration => {
                 self.error(ErrorKind::Invalid, error.to_string())
@@ -189,7 +191,9 @@ impl Attempt<'_> {
                 ServerError::MaxConnections => (ErrorKind::Broker, true),
                 _ => (ErrorKind::Broker, false),
             };
-            return self.error(kind, format!("server error: {}", sanitize(text))).retry(retryable);
+            return self
+                .error(kind, format!("server error: {}", sanitize(text)))
+                .with_retryable(retryable);
         }
         let reason = match find_cause::<rustls::Error>(error) {
             None => return self.error(ErrorKind::Disconnected, sanitize(&error.to_string())),

@@ -8,7 +8,7 @@ use mesh_core::store::{StoreError, StoreErrorKind};
 /// Returns an error for an operation on `subject`. An empty subject is omitted.
 pub(crate) fn error(kind: ErrorKind, operation: Operation, subject: &str) -> TransportError {
     let error = TransportError::new(kind, operation);
-    if subject.is_empty() { error } else { error.about(subject) }
+    if subject.is_empty() { error } else { error.with_subject(subject) }
 }
 
 /// Returns the error for an operation that was pending when its session ended with `cause`.
@@ -18,11 +18,11 @@ pub(crate) fn interrupted(
     cause: TransportError,
 ) -> TransportError {
     if cause.kind() == ErrorKind::Closed {
-        return error(ErrorKind::Closed, operation, subject).caused_by(cause);
+        return error(ErrorKind::Closed, operation, subject).with_source(cause);
     }
     error(ErrorKind::Disconnected, operation, subject)
-        .detail("the connection was lost before the server responded")
-        .caused_by(cause)
+        .with_detail("the connection was lost before the server responded")
+        .with_source(cause)
 }
 
 /// Returns the error for a server response that cannot be parsed.
@@ -33,8 +33,8 @@ pub(crate) fn invalid_response(
 ) -> TransportError {
     let cause = std::io::Error::other(cause);
     error(ErrorKind::Broker, operation, subject)
-        .detail(format!("invalid response: {}", sanitize(&cause.to_string())))
-        .caused_by(cause)
+        .with_detail(format!("invalid response: {}", sanitize(&cause.to_string())))
+        .with_source(cause)
 }
 
 pub(crate) fn publish_error(
@@ -47,7 +47,7 @@ pub(crate) fn publish_error(
         PublishErrorKind::InvalidSubject => ErrorKind::Invalid,
         PublishErrorKind::Send => ErrorKind::Disconnected,
     };
-    error(kind, operation, subject).detail(cause.to_string()).caused_by(cause)
+    error(kind, operation, subject).with_detail(cause.to_string()).with_source(cause)
 }
 
 pub(crate) fn subscribe_error(
@@ -61,7 +61,7 @@ pub(crate) fn subscribe_error(
         }
         SubscribeErrorKind::Other => ErrorKind::Disconnected,
     };
-    error(kind, operation, filter).detail(cause.to_string()).caused_by(cause)
+    error(kind, operation, filter).with_detail(cause.to_string()).with_source(cause)
 }
 
 #[cfg(any(feature = "admin", feature = "kv"))]
@@ -73,10 +73,10 @@ pub(crate) fn store_error(cause: TransportError) -> StoreError {
         | ErrorKind::Closed
         | ErrorKind::Disconnected
         | ErrorKind::NoResponders => StoreErrorKind::Unavailable,
-        ErrorKind::Broker if cause.may_retry() => StoreErrorKind::Unavailable,
+        ErrorKind::Broker if cause.is_retryable() => StoreErrorKind::Unavailable,
         _ => StoreErrorKind::Other,
     };
-    StoreError::new(kind, cause.to_string()).caused_by(cause)
+    StoreError::new(kind, cause.to_string()).with_source(cause)
 }
 
 /// Truncates text from the peer to 256 characters and replaces control characters, so that it is safe

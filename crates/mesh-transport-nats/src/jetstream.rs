@@ -17,7 +17,7 @@ use crate::error::{error, invalid_response, sanitize};
 use crate::session::Session;
 
 #[cfg(any(feature = "admin", feature = "kv"))]
-pub(crate) use api::{StoredMessage, call, request};
+pub(crate) use api::{GetMessageResponse, call, request};
 
 /// Parses an API response or a publish acknowledgement. `resource` names the subject in errors.
 pub(crate) fn parse<T: DeserializeOwned>(
@@ -36,7 +36,10 @@ pub(crate) fn parse<T: DeserializeOwned>(
     };
     let (kind, retryable) = classify(&cause);
     let detail = sanitize(&cause.to_string());
-    Err(error(kind, operation, resource).detail(detail).retry(retryable).caused_by(cause))
+    Err(error(kind, operation, resource)
+        .with_detail(detail)
+        .with_retryable(retryable)
+        .with_source(cause))
 }
 
 pub(crate) fn parse_ack(subject: &str, response: &[u8]) -> Result<PublishAck, TransportError> {
@@ -136,7 +139,7 @@ mod api {
     use serde_json::Value;
 
     use super::*;
-    use crate::connection::Shared;
+    use crate::client::Shared;
 
     /// Sends an API request in one session and returns the raw response.
     pub(crate) async fn request(
@@ -153,10 +156,10 @@ mod api {
             Ok(response) => Ok(response.payload),
             Err(error) if error.kind() != ErrorKind::NoResponders => Err(error),
             Err(error) if session.client.server_info().jetstream => {
-                Err(error.detail("JetStream is temporarily unavailable"))
+                Err(error.with_detail("JetStream is temporarily unavailable"))
             }
             Err(_) => Err(error(ErrorKind::Unsupported, operation, subject)
-                .detail("JetStream is not enabled on this server")),
+                .with_detail("JetStream is not enabled on this server")),
         }
     }
 
@@ -177,7 +180,7 @@ mod api {
 
     /// The response to `STREAM.MSG.GET`.
     #[derive(Deserialize)]
-    pub(crate) struct StoredMessage {
+    pub(crate) struct GetMessageResponse {
         pub(crate) message: RawMessage,
     }
 
@@ -234,7 +237,7 @@ mod tests {
             (500, 19999, "unknown", ErrorKind::Broker, false),
         ] {
             let error = api_error(code, err_code, description);
-            assert_eq!((error.kind(), error.may_retry()), (kind, retryable), "{error}");
+            assert_eq!((error.kind(), error.is_retryable()), (kind, retryable), "{error}");
             assert!(error.to_string().contains(description), "{error}");
             assert_eq!(error_code(&error), Some(ErrorCode(err_code)));
         }
@@ -256,7 +259,7 @@ mod tests {
             &"[".repeat(100_000),
         ] {
             let error = parse_ack("a.b", response.as_bytes()).unwrap_err();
-            assert_eq!((error.kind(), error.may_retry()), (ErrorKind::Broker, false), "{error}");
+            assert_eq!((error.kind(), error.is_retryable()), (ErrorKind::Broker, false), "{error}");
         }
     }
 

@@ -2,14 +2,15 @@
 
 #[cfg(feature = "admin")]
 mod admin;
+mod client;
 mod close;
 mod connect;
-mod connection;
 mod consumer;
 mod convert;
 #[cfg(feature = "admin")]
 mod dead_letters;
 mod dial;
+mod endpoint;
 mod error;
 #[cfg(feature = "fuzzing")]
 #[doc(hidden)]
@@ -26,14 +27,13 @@ mod seats;
 mod server_error;
 mod session;
 mod subscribe;
-mod target;
 
 pub use connect::connect;
 #[cfg(feature = "admin")]
-pub use dead_letters::DeadLetterKeeper;
+pub use dead_letters::DeadLetterForwarder;
+pub use endpoint::{CredentialProvider, Endpoint, EndpointError};
 #[cfg(feature = "kv")]
-pub use kv::{BucketSettings, BucketStorage, NatsBucket, NatsState};
+pub use kv::{BucketSettings, BucketStorage, NatsBucket, NatsKv};
 pub use options::{NatsOptions, StreamSettings};
 #[cfg(feature = "admin")]
-pub use seats::{NatsSeats, Released, Taken};
-pub use target::{Source, Target, TargetError};
+pub use seats::{NatsSeats, ReleaseOutcome, TakeOutcome};

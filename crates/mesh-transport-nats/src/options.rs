@@ -69,7 +69,7 @@ impl NatsOptions {
     /// Returns an `Invalid` error for the first option that is out of range.
     pub(crate) fn validate(&self) -> Result<(), TransportError> {
         let invalid = |detail: String| {
-            Err(TransportError::new(ErrorKind::Invalid, Operation::Connect).detail(detail))
+            Err(TransportError::new(ErrorKind::Invalid, Operation::Connect).with_detail(detail))
         };
         for (name, value) in [
             ("connect_timeout", self.connect_timeout),

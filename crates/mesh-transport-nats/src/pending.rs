@@ -61,7 +61,7 @@ struct Entry {
 
 impl Entry {
     fn fail(self, kind: ErrorKind, detail: &str) {
-        let error = error(kind, self.operation, &self.subject).detail(detail.to_owned());
+        let error = error(kind, self.operation, &self.subject).with_detail(detail.to_owned());
         let _ = self.sender.send(Err(error));
     }
 
@@ -90,7 +90,7 @@ impl Entry {
 pub(crate) struct SentReply {
     pub(crate) reply_subject: Subject,
     pub(crate) request_subject: mesh_core::subject::Subject,
-    /// Receives [`ReceiveError::AnswerLost`] if the server denies the reply.
+    /// Receives [`ReceiveError::ReplyFailed`] if the server denies the reply.
     pub(crate) calls: Weak<Queue<Call>>,
 }
 
@@ -217,10 +217,11 @@ impl Pending {
         let index = state.replies.iter().position(|reply| reply.reply_subject.as_str() == subject);
         let Some(reply) = index.and_then(|index| state.replies.remove(index)) else { return false };
         drop(state);
-        let error = error(ErrorKind::Denied, Operation::Answer, subject).detail(text.to_owned());
+        let error =
+            error(ErrorKind::Denied, Operation::Reply, subject).with_detail(text.to_owned());
         tracing::warn!(subject = %reply.request_subject, %error, "the server denied a reply");
         if let Some(calls) = reply.calls.upgrade() {
-            calls.tell(ReceiveError::AnswerLost { subject: reply.request_subject, error });
+            calls.push_error(ReceiveError::ReplyFailed { subject: reply.request_subject, error });
         }
         true
     }

@@ -8,13 +8,13 @@ use async_nats::jetstream::publish::PublishAck;
 use async_nats::message::OutboundMessage;
 use mesh_core::message::Message;
 use mesh_core::port::{
-    AppendOptions, Appended, ErrorKind, Operation, PublishOptions, TransportError,
+    AppendAck, AppendOptions, ErrorKind, Operation, PublishOptions, TransportError,
 };
 use mesh_core::topology::{Inbox, MeshSubject, StreamName};
-use mesh_transport_util::{closed, deadline};
+use mesh_transport_util::{closed_error, deadline};
 use tokio::time::{Instant, sleep, timeout_at};
 
-use crate::connection::Shared;
+use crate::client::Shared;
 use crate::convert;
 use crate::error::{error, invalid_response};
 use crate::jetstream::{self, NotFoundTimer};
@@ -37,12 +37,14 @@ pub(crate) async fn publish(
     options: &PublishOptions,
 ) -> Result<(), TransportError> {
     let (operation, subject) = (Operation::Publish, message.subject().as_str());
-    shared.check(message, operation)?;
-    options.check(message).map_err(|e| TransportError::of_message(e, operation, subject))?;
-    let in_flight = shared.line.in_flight().begin();
+    shared.validate(message, operation)?;
+    options
+        .check(message)
+        .map_err(|e| TransportError::from_message_error(e, operation, subject))?;
+    let in_flight = shared.slot.in_flight().begin();
     let publishing = async {
         let deadline = deadline(options.timeout);
-        let session = shared.line.session_for(operation, subject, deadline).await?;
+        let session = shared.slot.session_for_subject(operation, subject, deadline).await?;
         let message = convert::to_nats(message);
         // The server denies reserved reply subjects regardless of the publish subject.
         let is_reserved = |reply: &str| ["$", "_R_.", "_GR_."].iter().any(|p| reply.starts_with(p));
@@ -55,7 +57,7 @@ pub(crate) async fn publish(
             session.send_unconfirmed(operation, message, None, deadline).await
         }
     };
-    in_flight.end(publishing.await)
+    in_flight.finish(publishing.await)
 }
 
 /// Publishes a message to its stream and waits for the acknowledgement.
@@ -63,9 +65,9 @@ pub(crate) async fn append(
     shared: &Shared,
     message: &Message,
     options: &AppendOptions,
-) -> Result<Appended, TransportError> {
+) -> Result<AppendAck, TransportError> {
     let subject = message.subject().as_str();
-    let stream = MeshSubject::stream_of(message.subject());
+    let stream = MeshSubject::stream_for(message.subject());
     // Every message needs an ID so that the server can deduplicate retries.
     let id = options.id.as_ref().map_or_else(|| random_id().into(), |id| Cow::from(id.as_str()));
     let build = || {
@@ -84,11 +86,12 @@ pub(crate) async fn append(
     let no_responders = |session: &Session| {
         let known = stream.is_some_and(|stream| shared.known_streams.lock().contains(&stream));
         if known || session.is_lame_duck() {
-            return error(ErrorKind::TimedOut, APPEND, subject).detail("the stream is unavailable");
+            return error(ErrorKind::TimedOut, APPEND, subject)
+                .with_detail("the stream is unavailable");
         }
         error(ErrorKind::NotFound, APPEND, subject)
-            .detail("no stream matches this subject")
-            .retry(!timer.expired(session, NotFoundTimer::CALL))
+            .with_detail("no stream matches this subject")
+            .with_retryable(!timer.expired(session, NotFoundTimer::CALL))
     };
 
     let mut publish = StreamPublish::new(options.timeout);
@@ -98,7 +101,7 @@ pub(crate) async fn append(
     shared.known_streams.lock().insert(stream);
     // After an unacknowledged attempt, the duplicate is this call's own message.
     let duplicate = ack.duplicate && !publish.maybe_stored;
-    Ok(Appended { stream, sequence: Some(ack.sequence), duplicate })
+    Ok(AppendAck { stream, sequence: Some(ack.sequence), duplicate })
 }
 
 /// Returns a random value for the `Nats-Msg-Id` header.
@@ -129,17 +132,18 @@ impl StreamPublish {
         build: impl Fn() -> OutboundMessage + Send,
         mut no_responders: impl FnMut(&Session) -> TransportError + Send,
     ) -> Result<PublishAck, TransportError> {
-        let in_flight = shared.line.in_flight().begin();
+        let in_flight = shared.slot.in_flight().begin();
         let attempts = async move {
             let _permit = timeout_at(self.deadline, shared.append_window.acquire())
                 .await
                 .map_err(|_| {
                     error(ErrorKind::TimedOut, APPEND, subject)
-                        .detail("too many publishes are awaiting acknowledgement")
+                        .with_detail("too many publishes are awaiting acknowledgement")
                 })?
-                .map_err(|_| closed(APPEND))?;
+                .map_err(|_| closed_error(APPEND))?;
             loop {
-                let session = shared.line.session_for(APPEND, subject, self.deadline).await?;
+                let session =
+                    shared.slot.session_for_subject(APPEND, subject, self.deadline).await?;
                 let attempt_deadline = self.deadline.min(deadline(ATTEMPT_TIMEOUT));
                 let response =
                     session.request(APPEND, build(), Inbox::confirmation, attempt_deadline);
@@ -157,13 +161,13 @@ impl StreamPublish {
                     ErrorKind::Broker => (error, RETRY_DELAY),
                     _ => return Err(error),
                 };
-                if !error.may_retry() || Instant::now() + delay >= self.deadline {
+                if !error.is_retryable() || Instant::now() + delay >= self.deadline {
                     return Err(error);
                 }
                 drop(session);
                 sleep(delay).await;
             }
         };
-        in_flight.end(attempts.await)
+        in_flight.finish(attempts.await)
     }
 }

@@ -8,14 +8,14 @@ use bytes::Bytes;
 use mesh_core::identity::Responder;
 use mesh_core::message::{Headers, Message};
 use mesh_core::port::{
-    Answer, Call, Calls, ErrorKind, Incoming, Operation, ReceiveError, RefusalReason, ServeOptions,
-    TransportError,
+    Call, Calls, ErrorKind, Incoming, Operation, ReceiveError, RefusalReason, Replier,
+    ServeOptions, TransportError,
 };
 use mesh_core::subject::{Filter, Subject};
 use mesh_core::topology::{Inbox, ReplyAddress};
 use mesh_transport_util::{Queue, deadline};
 
-use crate::connection::{Handle, Shared};
+use crate::client::{Handle, Shared};
 use crate::convert::{self, Decoder};
 use crate::error::{error, invalid_response};
 use crate::pending::SentReply;
@@ -28,13 +28,13 @@ pub(crate) async fn request(
     timeout: Duration,
 ) -> Result<Message, TransportError> {
     let (operation, subject) = (Operation::Request, message.subject().as_str());
-    shared.check(message, operation)?;
+    shared.validate(message, operation)?;
     if message.reply().is_some() {
         let invalid = error(ErrorKind::Invalid, operation, subject);
-        return Err(invalid.detail("a request must not set its own reply subject"));
+        return Err(invalid.with_detail("a request must not set its own reply subject"));
     }
     let deadline = deadline(timeout);
-    let session = shared.line.session_for(operation, subject, deadline).await?;
+    let session = shared.slot.session_for_subject(operation, subject, deadline).await?;
     let reply = |inbox: &Inbox, key| inbox.reply(responder, key);
     let mut response =
         session.request(operation, convert::to_nats(message), reply, deadline).await?;
@@ -48,24 +48,25 @@ pub(crate) async fn serve(
     options: &ServeOptions,
 ) -> Result<Calls, TransportError> {
     let operation = Operation::Serve;
-    handle.line.check_open(operation)?;
+    handle.slot.check_open(operation)?;
     let Some(responder) = handle.principal.responder() else {
         let denied = error(ErrorKind::Denied, operation, filter.as_str());
-        return Err(denied.detail("only modules and the controller can serve requests"));
+        return Err(denied.with_detail("only modules and the controller can serve requests"));
     };
     let queue = Arc::new(Queue::new(options.buffer.get()));
     let (calls, connection) = (Arc::downgrade(&queue), handle.clone());
     let mut decoder = Decoder::for_filter(filter);
     let decode = move |message| {
         let call = decoder.decode(message).and_then(|message| {
-            let replier = Replier {
+            let replier = NatsReplier {
                 to: check_reply(&message, &responder)?,
                 request_subject: message.subject().clone(),
                 handle: connection.clone(),
                 calls: Weak::clone(&calls),
             };
             // NATS does not identify the publisher, so the caller is unknown.
-            Ok(Call::new(message, None, Box::new(replier)).arrived_at(connection.clock.monotonic()))
+            Ok(Call::new(message, None, Box::new(replier))
+                .with_received_at(connection.clock.monotonic()))
         });
         Some(call)
     };
@@ -76,12 +77,12 @@ pub(crate) async fn serve(
 /// Accepts only a reply subject that is an inbox naming this responder.
 fn check_reply(message: &Message, responder: &Responder) -> Result<ReplyAddress, ReceiveError> {
     let refused = |reason| ReceiveError::Refused { subject: message.subject().clone(), reason };
-    let reply = message.reply().ok_or_else(|| refused(RefusalReason::NoReply))?;
+    let reply = message.reply().ok_or_else(|| refused(RefusalReason::MissingReply))?;
     ReplyAddress::check(message.subject(), reply, responder)
         .map_err(|_| refused(RefusalReason::ForeignReply))
 }
 
-struct Replier {
+struct NatsReplier {
     handle: Handle,
     to: ReplyAddress,
     request_subject: Subject,
@@ -90,21 +91,22 @@ struct Replier {
 }
 
 #[async_trait]
-impl Answer for Replier {
+impl Replier for NatsReplier {
     async fn send(self: Box<Self>, headers: Headers, payload: Bytes) -> Result<(), TransportError> {
         let Self { handle, to, request_subject, calls } = *self;
-        let operation = Operation::Answer;
+        let operation = Operation::Reply;
         let message = Message::new(to.subject().clone(), payload).with_headers(headers);
-        handle.check(&message, operation)?;
-        let in_flight = handle.line.in_flight().begin();
+        handle.validate(&message, operation)?;
+        let in_flight = handle.slot.in_flight().begin();
         let sending = async {
             let message = convert::to_nats(&message);
             let deadline = deadline(handle.options.connect_timeout);
-            let session = handle.line.session_for(operation, &message.subject, deadline).await?;
+            let session =
+                handle.slot.session_for_subject(operation, &message.subject, deadline).await?;
             let reply =
                 SentReply { reply_subject: message.subject.clone(), request_subject, calls };
             session.send_unconfirmed(operation, message, Some(reply), deadline).await
         };
-        in_flight.end(sending.await)
+        in_flight.finish(sending.await)
     }
 }

@@ -12,26 +12,27 @@ use mesh_transport_util::deadline;
 use serde_json::{Value, json};
 
 use crate::admin::{already_exists, optional};
-use crate::connection::Handle;
+use crate::client::Handle;
+use crate::endpoint::CredentialProvider;
 use crate::error::{invalid_response, store_error};
 use crate::options::NatsOptions;
-use crate::target::Source;
 use crate::{close, jetstream};
 
 /// The server's limit on a stream description, in bytes.
 const MAX_HOLDER_LEN: usize = 4096;
 const TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Records who holds each seat of the mesh. Requires the controller's credential.
+/// Records the holder of each seat of the mesh. Requires the controller's credential.
 ///
 /// ```no_run
 /// # async fn adopt() -> Result<(), Box<dyn std::error::Error>> {
 /// use mesh_core::name::SeatName;
-/// use mesh_transport_nats::{NatsOptions, NatsSeats, Source, Taken};
+/// use mesh_transport_nats::{CredentialProvider, NatsOptions, NatsSeats, TakeOutcome};
 ///
-/// let controller = Source::file("/etc/mesh/controller.json");
+/// let controller = CredentialProvider::from_file("/etc/mesh/controller.json");
 /// let seats = NatsSeats::connect(controller, NatsOptions::default()).await?;
-/// if let Taken::Before(holder) = seats.take(&SeatName::broker(), "nats on n1").await? {
+/// let outcome = seats.take(&SeatName::broker(), "nats on n1").await?;
+/// if let TakeOutcome::AlreadyHeld(holder) = outcome {
 ///     println!("already held by {holder}");
 /// }
 /// # Ok(()) }
@@ -45,24 +46,24 @@ pub struct NatsSeats {
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[must_use]
 #[expect(clippy::exhaustive_enums, reason = "a seat is either free or held")]
-pub enum Taken {
+pub enum TakeOutcome {
     /// The caller holds the seat.
-    Now,
+    Acquired,
     /// The seat is already held by this holder.
-    Before(String),
+    AlreadyHeld(String),
 }
 
 /// The result of [`NatsSeats::release`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[must_use]
 #[expect(clippy::exhaustive_enums, reason = "a seat is free, ours or held by another")]
-pub enum Released {
+pub enum ReleaseOutcome {
     /// The seat was released.
-    Now,
+    Released,
     /// The seat was not held.
-    Nobody,
+    NotHeld,
     /// The seat is held by this other holder and was not released.
-    Others(String),
+    HeldByOther(String),
 }
 
 impl NatsSeats {
@@ -71,10 +72,10 @@ impl NatsSeats {
     /// # Errors
     /// See [`connect`](crate::connect()).
     pub async fn connect(
-        source: impl Into<Source>,
+        provider: impl Into<CredentialProvider>,
         options: NatsOptions,
     ) -> Result<Self, TransportError> {
-        Ok(Self { handle: Handle::connect(source.into(), options).await? })
+        Ok(Self { handle: Handle::connect(provider.into(), options).await? })
     }
 
     /// Atomically takes a free seat. Repeating the call with the same `holder` text succeeds.
@@ -82,13 +83,13 @@ impl NatsSeats {
     /// # Errors
     /// `TooLarge` if `holder` exceeds 4,096 bytes. After `Unavailable`, the seat may have been taken:
     /// check with [`holder`](Self::holder).
-    pub async fn take(&self, seat: &SeatName, holder: &str) -> Result<Taken, StoreError> {
+    pub async fn take(&self, seat: &SeatName, holder: &str) -> Result<TakeOutcome, StoreError> {
         if holder.len() > MAX_HOLDER_LEN {
             let detail =
                 format!("the holder is {} bytes; the maximum is {MAX_HOLDER_LEN}", holder.len());
             return Err(StoreError::new(StoreErrorKind::TooLarge, detail));
         }
-        let address = SeatAddress::of(seat.clone());
+        let address = SeatAddress::new(seat.clone());
         let config = json!({
             "name": address.stream(),
             "description": holder,
@@ -104,11 +105,11 @@ impl NatsSeats {
             "deny_delete": true,
             "deny_purge": true,
         });
-        match self.description(Operation::Assert, &address.create(), Some(&config)).await {
-            Ok(current) if current == holder => Ok(Taken::Now),
-            Ok(current) => Ok(Taken::Before(current)),
+        match self.description(Operation::Assert, &address.create_subject(), Some(&config)).await {
+            Ok(current) if current == holder => Ok(TakeOutcome::Acquired),
+            Ok(current) => Ok(TakeOutcome::AlreadyHeld(current)),
             Err(error) if already_exists(&error) => {
-                Ok(Taken::Before(self.holder(seat).await?.unwrap_or_default()))
+                Ok(TakeOutcome::AlreadyHeld(self.holder(seat).await?.unwrap_or_default()))
             }
             Err(error) => Err(store_error(error)),
         }
@@ -119,7 +120,7 @@ impl NatsSeats {
     /// # Errors
     /// Fails if the server is unreachable or denies the request.
     pub async fn holder(&self, seat: &SeatName) -> Result<Option<String>, StoreError> {
-        let subject = SeatAddress::of(seat.clone()).inspect();
+        let subject = SeatAddress::new(seat.clone()).info_subject();
         optional(self.description(Operation::Inspect, &subject, None).await).map_err(store_error)
     }
 
@@ -132,16 +133,16 @@ impl NatsSeats {
         &self,
         seat: &SeatName,
         is_ours: impl Fn(&str) -> bool + Send,
-    ) -> Result<Released, StoreError> {
+    ) -> Result<ReleaseOutcome, StoreError> {
         match self.holder(seat).await? {
-            None => return Ok(Released::Nobody),
-            Some(holder) if !is_ours(&holder) => return Ok(Released::Others(holder)),
+            None => return Ok(ReleaseOutcome::NotHeld),
+            Some(holder) if !is_ours(&holder) => return Ok(ReleaseOutcome::HeldByOther(holder)),
             Some(_) => {}
         }
-        let subject = SeatAddress::of(seat.clone()).remove();
+        let subject = SeatAddress::new(seat.clone()).delete_subject();
         match optional(self.call(Operation::Retire, &subject, None).await).map_err(store_error)? {
-            None => Ok(Released::Nobody),
-            Some(response) if response["success"] == true => Ok(Released::Now),
+            None => Ok(ReleaseOutcome::NotHeld),
+            Some(response) if response["success"] == true => Ok(ReleaseOutcome::Released),
             Some(_) => {
                 Err(StoreError::new(StoreErrorKind::Unavailable, "the seat was not deleted"))
             }

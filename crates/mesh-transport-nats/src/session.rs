@@ -36,11 +36,11 @@ use tokio::task::coop::unconstrained;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::dial::dial;
+use crate::endpoint::Endpoint;
 use crate::error::{error, publish_error, sanitize, subscribe_error};
 use crate::options::NatsOptions;
 use crate::pending::{Key, Kind, Outcome, Pending, Registration, SentReply};
 use crate::server_error::{Denial, ServerError};
-use crate::target::Target;
 
 /// Maximum number of operations that wait for a barrier. Each may cause a denial, and the event
 /// channel of async-nats drops events beyond 128 (protocol §4).
@@ -82,14 +82,14 @@ impl Session {
     /// Connects and subscribes to the inbox.
     pub(crate) async fn open(
         id: u64,
-        target: &Target,
+        endpoint: &Endpoint,
         options: &NatsOptions,
         counters: Arc<Counters>,
     ) -> Result<Arc<Self>, TransportError> {
-        let inbox = Inbox::of(target.principal());
+        let inbox = Inbox::for_principal(endpoint.principal());
         let events = Arc::new(Events::new(&inbox, counters));
         let handler = Arc::clone(&events);
-        let client = dial(target, options, move |event| handler.handle(&event)).await?;
+        let client = dial(endpoint, options, move |event| handler.handle(&event)).await?;
         let session = Arc::new(Self {
             id,
             info: client.server_info(),
@@ -322,8 +322,8 @@ impl Session {
     fn check_inbox(&self, operation: Operation, subject: &str) -> Result<(), TransportError> {
         let Some(cause) = self.inbox_denied.get() else { return Ok(()) };
         Err(error(ErrorKind::Denied, operation, subject)
-            .detail("no permission to subscribe to the reply inbox")
-            .caused_by(cause.clone()))
+            .with_detail("no permission to subscribe to the reply inbox")
+            .with_source(cause.clone()))
     }
 }
 
@@ -349,11 +349,11 @@ impl mesh_transport_util::Session for Session {
         self.id
     }
 
-    fn stands(&self) -> bool {
+    fn is_connected(&self) -> bool {
         !self.pending.has_ended()
     }
 
-    async fn over(&self) -> TransportError {
+    async fn ended(&self) -> TransportError {
         self.pending.ended().await
     }
 
@@ -468,7 +468,7 @@ impl Events {
             None => "the connection was lost".to_owned(),
         };
         let error = TransportError::new(ErrorKind::Disconnected, Operation::Connect);
-        self.pending.end(&error.detail(detail));
+        self.pending.end(&error.with_detail(detail));
     }
 
     /// Dispatches responses and runs barriers until the session ends.

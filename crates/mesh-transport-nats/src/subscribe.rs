@@ -14,12 +14,12 @@ use mesh_core::port::{
 };
 use mesh_core::subject::{Filter, Subject};
 use mesh_core::topology::Inbox;
-use mesh_transport_util::{Queue, Stage, deadline, runtime_ended};
+use mesh_transport_util::{CloseStage, Queue, deadline, runtime_shutdown_error};
 use tokio::sync::watch;
 use tokio::task::coop::unconstrained;
 use tokio::time::Instant;
 
-use crate::connection::{Handle, Shared};
+use crate::client::{Handle, Shared};
 use crate::convert::Decoder;
 use crate::session::{Session, Subscription};
 
@@ -44,7 +44,7 @@ pub(crate) async fn subscribe(
 /// between accounts.
 fn strip_internal_reply(message: Message) -> Message {
     let internal =
-        |reply: &Subject| Inbox::is_transports(reply) || reply.as_str().starts_with("_R_.");
+        |reply: &Subject| Inbox::is_transport_address(reply) || reply.as_str().starts_with("_R_.");
     if !message.reply().is_some_and(internal) {
         return message;
     }
@@ -94,8 +94,8 @@ pub(crate) async fn start<T: Send + 'static>(
     let attempt = |session| interest.subscribe(session, deadline);
     let active = handle.retry_on_disconnect(operation, interest.filter.as_str(), deadline, attempt);
     let active = active.await?;
-    let id = handle.line.next_id();
-    handle.line.placed(id, &active.session);
+    let id = handle.slot.next_id();
+    handle.slot.register_subscription(id, &active.session);
     let (alive, receiver_dropped) = watch::channel(());
     let task = Task {
         shared: Arc::clone(handle),
@@ -104,9 +104,9 @@ pub(crate) async fn start<T: Send + 'static>(
         queue: Arc::clone(&queue),
         decode: Box::new(decode),
         receiver_dropped,
-        error: Some(runtime_ended(operation)),
+        error: Some(runtime_shutdown_error(operation)),
     };
-    handle.line.runtime().spawn(task.run(active));
+    handle.slot.runtime().spawn(task.run(active));
     Ok(Receiver { queue, id, handle: handle.clone(), _alive: alive })
 }
 
@@ -120,7 +120,7 @@ pub(crate) struct Receiver<T> {
 
 impl<T> Drop for Receiver<T> {
     fn drop(&mut self) {
-        self.handle.line.subscriptions().leaves(self.id);
+        self.handle.slot.subscriptions().mark_dropped(self.id);
     }
 }
 
@@ -147,7 +147,7 @@ struct Task<T> {
 
 impl<T> Drop for Task<T> {
     fn drop(&mut self) {
-        self.shared.line.gone(self.id);
+        self.shared.slot.remove_subscription(self.id);
         self.queue.end(self.error.take());
     }
 }
@@ -158,7 +158,7 @@ impl<T: Send + 'static> Task<T> {
             match self.forward(&mut active).await {
                 Ok(()) => break None,
                 Err(error) if error.kind() == ErrorKind::Denied => break Some(error),
-                Err(_) if self.shared.line.is_closing() => break None,
+                Err(_) if self.shared.slot.is_closing() => break None,
                 Err(_) => self.queue.interrupt(),
             }
             match self.resubscribe(active.session.id).await {
@@ -173,7 +173,7 @@ impl<T: Send + 'static> Task<T> {
     async fn forward(&mut self, active: &mut Active) -> Result<(), TransportError> {
         let Subscription { messages, ended } = &mut active.subscription;
         let shared = Arc::clone(&self.shared);
-        let mut draining = pin!(shared.line.reached(Stage::Draining));
+        let mut draining = pin!(shared.slot.wait_for_stage(CloseStage::Draining));
         loop {
             tokio::select! {
                 biased;
@@ -199,7 +199,7 @@ impl<T: Send + 'static> Task<T> {
     fn push(&mut self, message: async_nats::Message) {
         match (self.decode)(message) {
             Some(Ok(item)) => self.queue.push(item),
-            Some(Err(error)) => self.queue.tell(error),
+            Some(Err(error)) => self.queue.push_error(error),
             None => {}
         }
     }
@@ -208,7 +208,7 @@ impl<T: Send + 'static> Task<T> {
     async fn resubscribe(&mut self, mut last: u64) -> Result<Option<Active>, TransportError> {
         loop {
             let session = tokio::select! {
-                session = self.shared.line.session_after(last) => session,
+                session = self.shared.slot.session_after(last) => session,
                 _ = self.receiver_dropped.changed() => None,
             };
             let Some(session) = session else { return Ok(None) };
@@ -216,7 +216,7 @@ impl<T: Send + 'static> Task<T> {
             let deadline = deadline(self.shared.options.connect_timeout);
             match self.interest.subscribe(Arc::clone(&session), deadline).await {
                 Ok(active) => {
-                    self.shared.line.placed(self.id, &session);
+                    self.shared.slot.register_subscription(self.id, &session);
                     return Ok(Some(active));
                 }
                 Err(error) if error.kind() == ErrorKind::Denied => return Err(error),

@@ -7,8 +7,10 @@ use mesh_core::port::Clock;
 use mesh_core::time::Timestamp;
 use tokio::time::Instant;
 
-/// The machine's wall clock and tokio's timer. In a test with tokio's paused time, measured spans
-/// and sleeps follow the paused time; the wall clock does not.
+/// A [`Clock`] that uses the system's wall clock and tokio's timer.
+///
+/// When tokio's time is paused in a test, monotonic time and sleeps follow the paused time. The
+/// wall clock does not.
 ///
 /// ```
 /// use mesh_transport_util::SystemClock;
@@ -23,7 +25,7 @@ pub struct SystemClock {
 }
 
 impl SystemClock {
-    /// A clock whose measured time begins now.
+    /// Creates a clock whose monotonic time starts at zero.
     #[must_use]
     pub fn new() -> Self {
         Self { start: Instant::now() }
@@ -39,9 +41,9 @@ impl Default for SystemClock {
 #[async_trait]
 impl Clock for SystemClock {
     fn now(&self) -> Timestamp {
-        // A machine whose clock stands before 1970 is given 1970; one past the year 292 million, that.
-        let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-        Timestamp::from_millis(i64::try_from(since.as_millis()).unwrap_or(i64::MAX))
+        // Times before 1970 or beyond the range of `i64` milliseconds are clamped.
+        let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+        Timestamp::from_millis(i64::try_from(since_epoch.as_millis()).unwrap_or(i64::MAX))
     }
 
     fn monotonic(&self) -> Duration {

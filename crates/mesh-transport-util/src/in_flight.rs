@@ -1,4 +1,4 @@
-//! What was accepted to be brought to the server, for the report of `close`.
+//! Counts outgoing operations for the report that `close` returns.
 
 use std::ops::Deref;
 use std::sync::Arc;
@@ -7,96 +7,101 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use mesh_core::port::{ErrorKind, TransportError};
 use tokio::sync::Notify;
 
-/// Counts live publishes, appends and answers.
+/// Counts in-flight publishes, appends and replies, and their outcomes.
 #[derive(Debug, Default)]
 pub struct InFlight {
-    under_way: AtomicU64,
-    brought: AtomicU64,
-    unsure: AtomicU64,
-    /// Woken when none is under way any more.
+    active: AtomicU64,
+    completed: AtomicU64,
+    unconfirmed: AtomicU64,
+    /// Notified when the last active operation finishes.
     idle: Notify,
 }
 
-/// How many there were.
+/// The number of operations with each outcome.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Tally {
-    /// The server has them.
-    pub brought: u64,
-    /// They were given up, are under way yet or failed without the server's word.
+pub struct InFlightCounts {
+    /// Operations that succeeded.
+    pub completed: u64,
+    /// Operations that are still in flight, or that failed without a response from the broker.
     pub lost: u64,
 }
 
-/// One that is under way.
+/// An operation that counts as in flight until this guard is finished or dropped.
 #[derive(Debug)]
 pub struct InFlightGuard<A: Deref<Target = InFlight>>(A);
 
 impl InFlight {
-    /// One more is under way.
+    /// Starts tracking an operation.
     pub fn begin(&self) -> InFlightGuard<&Self> {
-        self.under_way.fetch_add(1, Relaxed);
+        self.active.fetch_add(1, Relaxed);
         InFlightGuard(self)
     }
 
-    /// One more is under way, and nobody waits for it.
-    pub fn begin_unwatched(self: &Arc<Self>) -> InFlightGuard<Arc<Self>> {
-        self.under_way.fetch_add(1, Relaxed);
+    /// Like [`begin`](Self::begin), but returns a guard that can be moved to another task.
+    pub fn begin_owned(self: &Arc<Self>) -> InFlightGuard<Arc<Self>> {
+        self.active.fetch_add(1, Relaxed);
         InFlightGuard(Arc::clone(self))
     }
 
-    /// Whether none is under way.
+    /// Returns whether no operation is in flight.
     pub fn is_idle(&self) -> bool {
-        self.under_way.load(Relaxed) == 0
+        self.active.load(Relaxed) == 0
     }
 
-    /// Returns when none is under way.
-    pub async fn idle(&self) {
+    /// Waits until no operation is in flight.
+    pub async fn wait_until_idle(&self) {
         loop {
-            let idle = self.idle.notified();
-            tokio::pin!(idle);
-            idle.as_mut().enable();
+            let notified = self.idle.notified();
+            tokio::pin!(notified);
+            notified.as_mut().enable();
             if self.is_idle() {
                 return;
             }
-            idle.await;
+            notified.await;
         }
     }
 
-    /// All until now.
-    pub fn tally(&self) -> Tally {
-        let lost = self.under_way.load(Relaxed) + self.unsure.load(Relaxed);
-        Tally { brought: self.brought.load(Relaxed), lost }
+    /// Returns the counts so far. Operations that are still in flight count as lost.
+    pub fn counts(&self) -> InFlightCounts {
+        let lost = self.active.load(Relaxed) + self.unconfirmed.load(Relaxed);
+        InFlightCounts { completed: self.completed.load(Relaxed), lost }
     }
 
-    /// Those that ended before now; what is under way counts for later.
-    pub fn ended(&self) -> Tally {
-        Tally { brought: self.brought.load(Relaxed), lost: self.unsure.load(Relaxed) }
+    /// Returns the counts of finished operations only, as a baseline for [`InFlightCounts::since`].
+    pub fn finished_counts(&self) -> InFlightCounts {
+        InFlightCounts {
+            completed: self.completed.load(Relaxed),
+            lost: self.unconfirmed.load(Relaxed),
+        }
     }
 }
 
-impl Tally {
-    /// What came to it after `before`.
+impl InFlightCounts {
+    /// Returns the increase since the earlier snapshot `before`.
     #[must_use]
     pub fn since(self, before: Self) -> Self {
         Self {
-            brought: self.brought.saturating_sub(before.brought),
+            completed: self.completed.saturating_sub(before.completed),
             lost: self.lost.saturating_sub(before.lost),
         }
     }
 }
 
 impl<A: Deref<Target = InFlight>> InFlightGuard<A> {
-    /// Notes how it ended. Dropped without, nobody waits for it any more.
+    /// Records the outcome of the operation and passes `result` through.
+    ///
+    /// If the guard is dropped instead, the operation was cancelled and is not counted.
     ///
     /// # Errors
-    /// That of `result`.
-    pub fn end<T>(self, result: Result<T, TransportError>) -> Result<T, TransportError> {
+    /// Returns the error in `result`.
+    pub fn finish<T>(self, result: Result<T, TransportError>) -> Result<T, TransportError> {
         use ErrorKind::{Closed, Disconnected, TimedOut};
         match &result {
-            Ok(_) => self.0.brought.fetch_add(1, Relaxed),
+            Ok(_) => self.0.completed.fetch_add(1, Relaxed),
             Err(error) if matches!(error.kind(), Closed | Disconnected | TimedOut) => {
-                self.0.unsure.fetch_add(1, Relaxed)
+                self.0.unconfirmed.fetch_add(1, Relaxed)
             }
-            // The server's own no was said to whoever called.
+            // The caller receives a definite rejection, so the message does not count as lost.
             Err(_) => 0,
         };
         result
@@ -105,7 +110,7 @@ impl<A: Deref<Target = InFlight>> InFlightGuard<A> {
 
 impl<A: Deref<Target = InFlight>> Drop for InFlightGuard<A> {
     fn drop(&mut self) {
-        if self.0.under_way.fetch_sub(1, Relaxed) == 1 {
+        if self.0.active.fetch_sub(1, Relaxed) == 1 {
             self.0.idle.notify_waiters();
         }
     }
@@ -122,19 +127,19 @@ mod tests {
     }
 
     #[test]
-    fn each_counts_once_and_a_refusal_not_at_all() {
-        let accepted = InFlight::default();
-        accepted.begin().end(Ok(())).unwrap();
-        let before = accepted.ended();
+    fn counts_each_operation_once_and_ignores_rejections() {
+        let in_flight = InFlight::default();
+        in_flight.begin().finish(Ok(())).unwrap();
+        let before = in_flight.finished_counts();
         let (one, two, three, four) =
-            (accepted.begin(), accepted.begin(), accepted.begin(), accepted.begin());
-        assert!(!accepted.is_idle());
-        one.end(Ok(())).unwrap();
-        two.end(failed(ErrorKind::Disconnected)).unwrap_err();
-        three.end(failed(ErrorKind::Denied)).unwrap_err();
-        assert_eq!(accepted.tally().since(before), Tally { brought: 1, lost: 2 });
+            (in_flight.begin(), in_flight.begin(), in_flight.begin(), in_flight.begin());
+        assert!(!in_flight.is_idle());
+        one.finish(Ok(())).unwrap();
+        two.finish(failed(ErrorKind::Disconnected)).unwrap_err();
+        three.finish(failed(ErrorKind::Denied)).unwrap_err();
+        assert_eq!(in_flight.counts().since(before), InFlightCounts { completed: 1, lost: 2 });
         drop(four);
-        assert_eq!(accepted.tally().since(before), Tally { brought: 1, lost: 1 });
-        assert!(accepted.is_idle());
+        assert_eq!(in_flight.counts().since(before), InFlightCounts { completed: 1, lost: 1 });
+        assert!(in_flight.is_idle());
     }
 }

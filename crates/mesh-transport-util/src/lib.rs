@@ -1,11 +1,11 @@
 #![doc = include_str!("../README.md")]
 
 mod clock;
+mod credential;
 mod in_flight;
 mod queue;
 mod registry;
 mod slot;
-mod source;
 mod supervise;
 #[cfg(test)]
 mod tests;
@@ -13,9 +13,13 @@ mod tests;
 pub mod tls;
 
 pub use clock::SystemClock;
-pub use in_flight::{InFlight, InFlightGuard, Tally};
+pub use credential::{
+    BrokerEndpoint, CredentialProvider, credential_error, insecure_file_mode, read_credential_file,
+};
+pub use in_flight::{InFlight, InFlightCounts, InFlightGuard};
 pub use queue::Queue;
 pub use registry::SubscriptionRegistry;
-pub use slot::{ConnectionSlot, Phase, Session, Stage, closed, deadline, runtime_ended};
-pub use source::{Destination, Source, document, exposure, unreadable};
+pub use slot::{
+    CloseStage, ConnectionSlot, Phase, Session, closed_error, deadline, runtime_shutdown_error,
+};
 pub use supervise::supervise;

@@ -1,4 +1,4 @@
-//! What waits for the reader of a live subscription: bounded, and honest about what did not fit.
+//! A bounded subscription buffer that reports dropped messages.
 
 use std::collections::VecDeque;
 use std::task::{Context, Poll, Waker};
@@ -6,7 +6,10 @@ use std::task::{Context, Poll, Waker};
 use mesh_core::port::{ReceiveError, TransportError};
 use parking_lot::Mutex;
 
-/// What waits for the reader of a live subscription. Written by one task and read by another.
+/// A bounded buffer between the task that receives a subscription's messages and the subscriber.
+///
+/// Items that do not fit are dropped, and reported as [`ReceiveError::Lagged`] at the position of
+/// the gap.
 #[derive(Debug)]
 pub struct Queue<T> {
     shared: Mutex<Shared<T>>,
@@ -17,65 +20,68 @@ pub struct Queue<T> {
 struct Shared<T> {
     entries: VecDeque<Result<T, ReceiveError>>,
     items: usize,
-    /// Dropped since the last entry.
+    /// The number of items dropped since the last entry.
     lost: u64,
-    /// Whether something may be missing since the last entry, and nobody knows how much.
+    /// Whether an unknown number of items may have been missed since the last entry.
     interrupted: bool,
     end: Option<Option<TransportError>>,
     waker: Option<Waker>,
 }
 
 impl<T> Queue<T> {
-    /// With room for so many arrivals.
+    /// Creates a queue that holds up to `capacity` items.
     #[must_use]
     pub fn new(capacity: usize) -> Self {
         Self { shared: Mutex::default(), capacity }
     }
 
-    /// Adds an arrival, or drops and counts it where there is no room.
+    /// Adds an item. If the queue is full, the item is dropped and counted as lost.
     pub fn push(&self, item: T) {
         let mut shared = self.shared.lock();
         if shared.items >= self.capacity {
             shared.lost += 1;
             return;
         }
-        shared.tell_lost();
+        shared.report_gap();
         shared.items += 1;
         shared.entries.push_back(Ok(item));
         wake(shared);
     }
 
-    /// Adds a word in place of an arrival, or counts it as lost like an arrival where there is no room.
-    pub fn tell(&self, word: ReceiveError) {
+    /// Adds an error that does not end the subscription.
+    ///
+    /// If too many entries are already queued, the error is dropped and counted as a lost item.
+    pub fn push_error(&self, error: ReceiveError) {
         let mut shared = self.shared.lock();
         if shared.entries.len() >= self.capacity.saturating_mul(2).max(16) {
             shared.lost += 1;
             return;
         }
-        shared.tell_lost();
-        shared.entries.push_back(Err(word));
+        shared.report_gap();
+        shared.entries.push_back(Err(error));
         wake(shared);
     }
 
-    /// Says once, after what waits, that something may be missing there.
+    /// Reports [`ReceiveError::Interrupted`] after the buffered entries. Consecutive calls are
+    /// reported once.
     pub fn interrupt(&self) {
         let mut shared = self.shared.lock();
         shared.interrupted = true;
         wake(shared);
     }
 
-    /// Ends it after what it holds: for a reason, or on purpose.
+    /// Ends the queue after the buffered entries. `error` is `None` if it was closed deliberately.
     pub fn end(&self, error: Option<TransportError>) {
         let mut shared = self.shared.lock();
         shared.end.get_or_insert(error);
         wake(shared);
     }
 
-    /// The next entry for the reader.
+    /// Polls for the next entry. Returns `None` once the queue has ended.
     pub fn poll(&self, context: &mut Context<'_>) -> Poll<Option<Result<T, ReceiveError>>> {
         let mut shared = self.shared.lock();
         if shared.entries.is_empty() {
-            shared.tell_lost();
+            shared.report_gap();
         }
         if let Some(entry) = shared.entries.pop_front() {
             shared.items -= usize::from(entry.is_ok());
@@ -85,7 +91,7 @@ impl<T> Queue<T> {
             Some(end) => Poll::Ready(end.take().map(|error| Err(ReceiveError::Ended(error)))),
             None => {
                 let waker = context.waker();
-                if !shared.waker.as_ref().is_some_and(|known| known.will_wake(waker)) {
+                if !shared.waker.as_ref().is_some_and(|current| current.will_wake(waker)) {
                     shared.waker = Some(waker.clone());
                 }
                 Poll::Pending
@@ -102,8 +108,8 @@ impl<T> Default for Shared<T> {
 }
 
 impl<T> Shared<T> {
-    /// Tells what happened since the last entry.
-    fn tell_lost(&mut self) {
+    /// Queues errors for any losses or interruption since the last entry.
+    fn report_gap(&mut self) {
         if self.lost > 0 {
             let lost = std::mem::take(&mut self.lost);
             self.entries.push_back(Err(ReceiveError::Lagged { lost }));
@@ -128,24 +134,24 @@ mod tests {
 
     use super::*;
 
-    /// What the reader finds now.
+    /// Returns the entries that are ready, as text.
     fn read(queue: &Queue<u8>) -> Vec<String> {
-        let mut found = Vec::new();
+        let mut entries = Vec::new();
         let mut context = Context::from_waker(Waker::noop());
         while let Poll::Ready(next) = queue.poll(&mut context) {
             match next {
-                Some(Ok(item)) => found.push(item.to_string()),
-                Some(Err(ReceiveError::Lagged { lost })) => found.push(format!("lost {lost}")),
-                Some(Err(ReceiveError::Interrupted)) => found.push("interrupted".to_owned()),
-                Some(Err(other)) => found.push(other.to_string()),
-                None => return found,
+                Some(Ok(item)) => entries.push(item.to_string()),
+                Some(Err(ReceiveError::Lagged { lost })) => entries.push(format!("lost {lost}")),
+                Some(Err(ReceiveError::Interrupted)) => entries.push("interrupted".to_owned()),
+                Some(Err(other)) => entries.push(other.to_string()),
+                None => return entries,
             }
         }
-        found
+        entries
     }
 
     #[test]
-    fn what_does_not_fit_is_counted_where_it_is_missing() {
+    fn overflow_is_reported_in_order() {
         let queue = Queue::new(2);
         (1..=5).for_each(|item| queue.push(item));
         assert_eq!(read(&queue), ["1", "2", "lost 3"]);
@@ -154,7 +160,7 @@ mod tests {
     }
 
     #[test]
-    fn interruptions_of_a_reader_that_does_not_come_take_no_room() {
+    fn repeated_interruptions_are_coalesced() {
         let queue = Queue::new(2);
         for item in 0..100 {
             queue.push(item);
@@ -166,15 +172,15 @@ mod tests {
     }
 
     #[test]
-    fn words_in_place_of_arrivals_are_bounded_and_counted() {
+    fn errors_are_bounded_and_overflow_is_counted() {
         let queue: Queue<u8> = Queue::new(1);
-        (0..20).for_each(|_| queue.tell(ReceiveError::Lagged { lost: 1 }));
-        let found = read(&queue);
-        assert_eq!((found.len(), found.last().map(String::as_str)), (17, Some("lost 4")));
+        (0..20).for_each(|_| queue.push_error(ReceiveError::Lagged { lost: 1 }));
+        let entries = read(&queue);
+        assert_eq!((entries.len(), entries.last().map(String::as_str)), (17, Some("lost 4")));
     }
 
     #[test]
-    fn the_end_comes_after_all_else_and_once() {
+    fn end_is_reported_once_after_buffered_items() {
         let queue = Queue::new(1);
         queue.push(1);
         queue.push(2);

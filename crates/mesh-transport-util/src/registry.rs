@@ -1,4 +1,4 @@
-//! Which session each subscription has its place in, and which of them are being left.
+//! Tracks the subscriptions of a connection across sessions.
 
 use std::collections::{BTreeSet, HashMap};
 use std::pin::pin;
@@ -6,73 +6,74 @@ use std::pin::pin;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-/// The subscriptions of a connection, by their ids.
+/// The subscriptions of a connection, by ID.
 #[derive(Debug, Default)]
 pub struct SubscriptionRegistry {
     inner: Mutex<Inner>,
-    gone: Notify,
+    removed: Notify,
 }
 
 #[derive(Debug, Default)]
 struct Inner {
-    /// The session that each was last placed in.
+    /// The session in which each subscription was last established.
     sessions: HashMap<u64, u64>,
-    /// Those whose readers are gone, and of which the server may not have been told.
-    leaving: BTreeSet<u64>,
+    /// Subscriptions that the application has dropped, but that may still be active on the broker.
+    dropped: BTreeSet<u64>,
 }
 
 impl SubscriptionRegistry {
-    /// Says that it has its place in that session.
-    pub fn placed(&self, id: u64, session: u64) {
+    /// Records that subscription `id` is established in `session`.
+    pub fn register(&self, id: u64, session: u64) {
         self.inner.lock().sessions.insert(id, session);
     }
 
-    /// Says that its reader is gone.
-    pub fn leaves(&self, id: u64) {
+    /// Records that the application has dropped subscription `id`.
+    pub fn mark_dropped(&self, id: u64) {
         let mut inner = self.inner.lock();
         if inner.sessions.contains_key(&id) {
-            inner.leaving.insert(id);
+            inner.dropped.insert(id);
         }
     }
 
-    /// Says that it is over, and that the client was told to tell the server.
-    pub fn gone(&self, id: u64) {
+    /// Removes subscription `id`. Call this after its unsubscribe has been passed to the client
+    /// library.
+    pub fn remove(&self, id: u64) {
         let mut inner = self.inner.lock();
         inner.sessions.remove(&id);
-        inner.leaving.remove(&id);
+        inner.dropped.remove(&id);
         drop(inner);
-        self.gone.notify_waiters();
+        self.removed.notify_waiters();
     }
 
-    /// Whether all of them have their places in that session.
-    pub fn are_in(&self, session: u64) -> bool {
-        self.inner.lock().sessions.values().all(|place| *place == session)
+    /// Returns whether all subscriptions are established in `session`.
+    pub fn all_in_session(&self, session: u64) -> bool {
+        self.inner.lock().sessions.values().all(|current| *current == session)
     }
 
-    /// How many there are.
+    /// Returns the number of subscriptions.
     pub fn count(&self) -> usize {
         self.inner.lock().sessions.len()
     }
 
-    /// Returns when those are over whose readers are gone now.
-    pub async fn left(&self) {
-        let leaving = self.inner.lock().leaving.clone();
-        self.until(|inner| inner.leaving.is_disjoint(&leaving)).await;
+    /// Waits until the subscriptions that were dropped before this call have been removed.
+    pub async fn wait_for_unsubscribes(&self) {
+        let dropped = self.inner.lock().dropped.clone();
+        self.wait_until(|inner| inner.dropped.is_disjoint(&dropped)).await;
     }
 
-    /// Returns when there are none.
-    pub async fn empty(&self) {
-        self.until(|inner| inner.sessions.is_empty()).await;
+    /// Waits until all subscriptions have been removed.
+    pub async fn wait_until_empty(&self) {
+        self.wait_until(|inner| inner.sessions.is_empty()).await;
     }
 
-    async fn until(&self, done: impl Fn(&Inner) -> bool) {
+    async fn wait_until(&self, done: impl Fn(&Inner) -> bool) {
         loop {
-            let mut gone = pin!(self.gone.notified());
-            gone.as_mut().enable();
+            let mut removed = pin!(self.removed.notified());
+            removed.as_mut().enable();
             if done(&self.inner.lock()) {
                 return;
             }
-            gone.await;
+            removed.await;
         }
     }
 }
@@ -84,28 +85,28 @@ mod tests {
     use super::*;
 
     #[test]
-    fn whoever_waits_for_what_leaves_waits_for_that_alone() {
-        let places = SubscriptionRegistry::default();
-        (1..=3).for_each(|id| places.placed(id, 1));
-        assert!(places.left().now_or_never().is_some());
-        places.leaves(1);
-        let mut left = pin!(places.left());
-        assert!(left.as_mut().now_or_never().is_none());
-        places.leaves(2);
-        places.gone(1);
-        assert!(left.now_or_never().is_some());
-        assert!(places.left().now_or_never().is_none());
-        assert!(places.empty().now_or_never().is_none());
-        (2..=3).for_each(|id| places.gone(id));
-        assert!(places.empty().now_or_never().is_some());
+    fn wait_ignores_subscriptions_dropped_later() {
+        let registry = SubscriptionRegistry::default();
+        (1..=3).for_each(|id| registry.register(id, 1));
+        assert!(registry.wait_for_unsubscribes().now_or_never().is_some());
+        registry.mark_dropped(1);
+        let mut waiting = pin!(registry.wait_for_unsubscribes());
+        assert!(waiting.as_mut().now_or_never().is_none());
+        registry.mark_dropped(2);
+        registry.remove(1);
+        assert!(waiting.now_or_never().is_some());
+        assert!(registry.wait_for_unsubscribes().now_or_never().is_none());
+        assert!(registry.wait_until_empty().now_or_never().is_none());
+        (2..=3).for_each(|id| registry.remove(id));
+        assert!(registry.wait_until_empty().now_or_never().is_some());
     }
 
     #[test]
-    fn what_is_over_does_not_leave_any_more() {
-        let places = SubscriptionRegistry::default();
-        places.placed(1, 1);
-        places.gone(1);
-        places.leaves(1);
-        assert!(places.left().now_or_never().is_some());
+    fn dropping_removed_subscription_has_no_effect() {
+        let registry = SubscriptionRegistry::default();
+        registry.register(1, 1);
+        registry.remove(1);
+        registry.mark_dropped(1);
+        assert!(registry.wait_for_unsubscribes().now_or_never().is_some());
     }
 }

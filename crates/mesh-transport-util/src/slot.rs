@@ -1,4 +1,4 @@
-//! Which session a connection has now, and how far its owner has come with closing it.
+//! The current session of a connection, and the progress of closing it.
 
 use std::fmt;
 use std::sync::Arc;
@@ -13,288 +13,306 @@ use tokio::time::{Instant, timeout_at};
 
 use crate::{InFlight, SubscriptionRegistry};
 
-/// One session with a broker, which is never mended: when it is lost, another is made.
+/// One network connection to a broker. A lost session is never resumed; a new one replaces it.
 pub trait Session: fmt::Debug + Send + Sync + 'static {
-    /// Its number: a later session's is higher.
+    /// Returns the session ID. Later sessions have higher IDs.
     fn id(&self) -> u64;
 
-    /// Whether it stands, as far as is known.
-    fn stands(&self) -> bool;
+    /// Returns `false` once the session is known to have ended.
+    fn is_connected(&self) -> bool;
 
-    /// Returns when it is over, with the reason.
-    fn over(&self) -> impl Future<Output = TransportError> + Send;
+    /// Waits for the session to end and returns the reason.
+    fn ended(&self) -> impl Future<Output = TransportError> + Send;
 
-    /// Ends it at once, with all that waits in it, for this reason.
-    fn end(&self, why: &TransportError);
+    /// Ends the session immediately and fails its pending operations with `reason`.
+    fn end(&self, reason: &TransportError);
 }
 
-/// How a connection is, for its calls.
+/// Whether a connection currently has a session.
 #[derive(Debug)]
 #[expect(clippy::exhaustive_enums, reason = "adapters must handle each")]
 pub enum Phase<S> {
-    /// A session stands.
-    Up(Arc<S>),
-    /// None does, for this reason; another is being made.
-    Down(TransportError),
-    /// Over, by its owner.
+    /// A session is established.
+    Connected(Arc<S>),
+    /// The session was lost or the last reconnect failed with this error. Reconnecting continues.
+    Disconnected(TransportError),
+    /// The connection was closed by its owner.
     Closed,
 }
 
-/// How far `close` has come.
+/// The progress of `close`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 #[expect(clippy::exhaustive_enums, reason = "adapters must handle each")]
-pub enum Stage {
-    /// It was not called.
+pub enum CloseStage {
+    /// `close` has not been called.
     Open,
-    /// Nothing more is accepted.
+    /// New operations are rejected.
     Closing,
-    /// Subscriptions end after what has arrived.
+    /// Subscriptions end after delivering the messages that have already arrived.
     Draining,
 }
 
-/// What outlives a session: which one stands, what has its place in it, what was accepted.
+/// The state of a connection that outlives its sessions: the current session, the subscriptions and
+/// the in-flight operations.
 #[derive(Debug)]
 pub struct ConnectionSlot<S> {
     phase: watch::Sender<Phase<S>>,
     states: watch::Sender<ConnectionState>,
-    stage: watch::Sender<Stage>,
-    ids: AtomicU64,
+    stage: watch::Sender<CloseStage>,
+    next_id: AtomicU64,
     subscriptions: SubscriptionRegistry,
     in_flight: Arc<InFlight>,
     runtime: Handle,
 }
 
 impl<S: Session> ConnectionSlot<S> {
-    /// A connection whose first session this is. Must be called in the runtime that it goes on using.
+    /// Creates a slot that holds the `first` session.
+    ///
+    /// Must be called in the tokio runtime that will run the connection's tasks.
     #[must_use]
     pub fn new(first: Arc<S>) -> Arc<Self> {
         Arc::new(Self {
-            phase: watch::Sender::new(Phase::Up(first)),
+            phase: watch::Sender::new(Phase::Connected(first)),
             states: watch::Sender::new(ConnectionState::Connected),
-            stage: watch::Sender::new(Stage::Open),
-            ids: AtomicU64::new(1),
+            stage: watch::Sender::new(CloseStage::Open),
+            next_id: AtomicU64::new(1),
             subscriptions: SubscriptionRegistry::default(),
             in_flight: Arc::default(),
             runtime: Handle::current(),
         })
     }
 
-    /// A number for a subscription, another each time.
+    /// Returns a new subscription ID.
     pub fn next_id(&self) -> u64 {
-        self.ids.fetch_add(1, Ordering::Relaxed)
+        self.next_id.fetch_add(1, Ordering::Relaxed)
     }
 
-    /// Where subscriptions have their places.
+    /// Returns the registry of subscriptions.
     pub fn subscriptions(&self) -> &SubscriptionRegistry {
         &self.subscriptions
     }
 
-    /// What was accepted to be brought to the broker.
+    /// Returns the counter of in-flight operations.
     pub fn in_flight(&self) -> &Arc<InFlight> {
         &self.in_flight
     }
 
-    /// Where its tasks run, those that a dropped value leaves behind too.
+    /// Returns the runtime that runs the connection's tasks, including those spawned on drop.
     pub fn runtime(&self) -> &Handle {
         &self.runtime
     }
 
-    /// The phase, to be watched.
+    /// Returns a receiver for changes of the [`Phase`].
     pub fn phases(&self) -> watch::Receiver<Phase<S>> {
         self.phase.subscribe()
     }
 
-    /// The session that stands, or the next one if it comes before `deadline`.
+    /// Returns the current session, waiting for a reconnect until `deadline`.
     ///
     /// # Errors
-    /// `Closed`; `Disconnected` with the reason why there is none.
+    /// `Closed` if the connection is closed. `Disconnected`, with the cause, if there is no session
+    /// by the deadline.
     pub async fn session(
         &self,
         operation: Operation,
         deadline: Instant,
     ) -> Result<Arc<S>, TransportError> {
-        match self.session_now() {
+        match self.current_session() {
             Some(session) => Ok(session),
-            None => Box::pin(self.session_later(operation, deadline)).await,
+            None => Box::pin(self.wait_for_session(operation, deadline)).await,
         }
     }
 
-    /// The same for a call about `subject`, which the error names.
+    /// Like [`session`](Self::session), but names `subject` in the error.
     ///
     /// # Errors
-    /// As [`session`](Self::session).
-    pub async fn session_for(
+    /// See [`session`](Self::session).
+    pub async fn session_for_subject(
         &self,
         operation: Operation,
         subject: &str,
         deadline: Instant,
     ) -> Result<Arc<S>, TransportError> {
-        self.session(operation, deadline).await.map_err(|error| error.about(subject))
+        self.session(operation, deadline).await.map_err(|error| error.with_subject(subject))
     }
 
-    async fn session_later(
+    async fn wait_for_session(
         &self,
         operation: Operation,
         deadline: Instant,
     ) -> Result<Arc<S>, TransportError> {
         match timeout_at(deadline, self.session_after(0)).await {
             Ok(Some(session)) => Ok(session),
-            Ok(None) => Err(closed(operation)),
-            Err(_) => Err(self.away(operation)),
+            Ok(None) => Err(closed_error(operation)),
+            Err(_) => Err(self.disconnected_error(operation)),
         }
     }
 
-    /// The first session that stands with a number above `last`, or nothing once the connection is closed.
+    /// Waits for a connected session with an ID above `last`. Returns `None` if the connection is
+    /// closed.
     pub async fn session_after(&self, last: u64) -> Option<Arc<S>> {
         let mut phase = self.phase.subscribe();
         let found = phase
             .wait_for(|phase| match phase {
-                Phase::Up(session) => session.id() > last && session.stands(),
-                Phase::Down(_) => false,
+                Phase::Connected(session) => session.id() > last && session.is_connected(),
+                Phase::Disconnected(_) => false,
                 Phase::Closed => true,
             })
             .await;
         match &*found.ok()? {
-            Phase::Up(session) => Some(Arc::clone(session)),
+            Phase::Connected(session) => Some(Arc::clone(session)),
             _ => None,
         }
     }
 
-    /// The session that stands now, without waiting for one.
-    pub fn session_now(&self) -> Option<Arc<S>> {
+    /// Returns the current session without waiting, or `None` if there is none.
+    pub fn current_session(&self) -> Option<Arc<S>> {
         match &*self.phase.borrow() {
-            Phase::Up(session) if session.stands() => Some(Arc::clone(session)),
+            Phase::Connected(session) if session.is_connected() => Some(Arc::clone(session)),
             _ => None,
         }
     }
 
-    /// The error of a call that finds no session.
-    pub fn away(&self, operation: Operation) -> TransportError {
+    /// Returns the error for an operation that finds no session.
+    pub fn disconnected_error(&self, operation: Operation) -> TransportError {
         let error = TransportError::new(ErrorKind::Disconnected, operation);
         match &*self.phase.borrow() {
-            Phase::Down(cause) => error.detail(cause.to_string()).caused_by(cause.clone()),
-            Phase::Closed => closed(operation),
-            Phase::Up(_) => error,
+            Phase::Disconnected(cause) => {
+                error.with_detail(cause.to_string()).with_source(cause.clone())
+            }
+            Phase::Closed => closed_error(operation),
+            Phase::Connected(_) => error,
         }
     }
 
-    /// Says that subscription `id` has its place in that session.
-    pub fn placed(&self, id: u64, session: &S) {
-        self.subscriptions.placed(id, session.id());
-        self.tell_state();
+    /// Records that subscription `id` is established in `session`, and updates the connection
+    /// state.
+    pub fn register_subscription(&self, id: u64, session: &S) {
+        self.subscriptions.register(id, session.id());
+        self.publish_state();
     }
 
-    /// Says that a subscription is over.
-    pub fn gone(&self, id: u64) {
-        self.subscriptions.gone(id);
-        self.tell_state();
+    /// Removes subscription `id` and updates the connection state.
+    pub fn remove_subscription(&self, id: u64) {
+        self.subscriptions.remove(id);
+        self.publish_state();
     }
 
-    /// The connection's states: how it is now, then each change, `Closed` at last.
+    /// Returns a stream of the current connection state and each later change. It ends after
+    /// `Closed`.
     pub fn states(&self) -> ConnectionStates {
-        let next = |reading: Option<(watch::Receiver<ConnectionState>, bool)>| async move {
-            let (mut states, first) = reading?;
+        let next = |cursor: Option<(watch::Receiver<ConnectionState>, bool)>| async move {
+            let (mut states, first) = cursor?;
             if !first {
                 states.changed().await.ok()?;
             }
             let state = states.borrow_and_update().clone();
-            let over = matches!(state, ConnectionState::Closed);
-            Some((state, (!over).then_some((states, false))))
+            let is_closed = matches!(state, ConnectionState::Closed);
+            Some((state, (!is_closed).then_some((states, false))))
         };
         ConnectionStates::new(stream::unfold(Some((self.states.subscribe(), true)), next))
     }
 
-    fn tell_state(&self) {
-        self.states.send_if_modified(|told| {
-            // Looked at here, where one tells at a time: the last word is about the last change.
+    fn publish_state(&self) {
+        self.states.send_if_modified(|published| {
+            // The state is computed under the channel's lock, so that concurrent callers cannot
+            // publish an outdated state last.
             let state = self.state();
-            let over = matches!(told, ConnectionState::Closed);
-            if over || is_same(told, &state) {
+            let is_closed = matches!(published, ConnectionState::Closed);
+            if is_closed || is_same_state(published, &state) {
                 return false;
             }
-            *told = state;
+            *published = state;
             true
         });
     }
 
-    /// Connected once every subscription is in place.
+    /// Computes the state. It is `Connected` only once every subscription has been restored.
     fn state(&self) -> ConnectionState {
         match &*self.phase.borrow() {
             Phase::Closed => ConnectionState::Closed,
-            Phase::Down(error) => ConnectionState::Disconnected(error.clone()),
-            Phase::Up(session) if self.subscriptions.are_in(session.id()) => {
+            Phase::Disconnected(error) => ConnectionState::Disconnected(error.clone()),
+            Phase::Connected(session) if self.subscriptions.all_in_session(session.id()) => {
                 ConnectionState::Connected
             }
-            Phase::Up(_) => ConnectionState::Connecting,
+            Phase::Connected(_) => ConnectionState::Connecting,
         }
     }
 
-    /// Checks that the connection was not closed.
+    /// Checks that `close` has not been called.
     ///
     /// # Errors
-    /// `Closed`.
+    /// `Closed` if it has.
     pub fn check_open(&self, operation: Operation) -> Result<(), TransportError> {
-        if self.is_closing() { Err(closed(operation)) } else { Ok(()) }
+        if self.is_closing() { Err(closed_error(operation)) } else { Ok(()) }
     }
 
-    /// Whether `close` has begun.
+    /// Returns whether `close` has been called.
     pub fn is_closing(&self) -> bool {
-        *self.stage.borrow() > Stage::Open
+        *self.stage.borrow() > CloseStage::Open
     }
 
-    /// Returns when `close` has come that far.
-    pub async fn reached(&self, stage: Stage) {
-        let _ = self.stage.subscribe().wait_for(|now| *now >= stage).await;
+    /// Waits until `close` has reached `stage`.
+    pub async fn wait_for_stage(&self, stage: CloseStage) {
+        let _ = self.stage.subscribe().wait_for(|current| *current >= stage).await;
     }
 
-    /// Begins to close. `false` where that had begun before: it returns when the connection is closed, and
-    /// the first call reports.
-    pub async fn begin_close(&self, due: Instant) -> bool {
+    /// Starts closing, and returns whether this is the first call.
+    ///
+    /// A later call waits until the connection is closed or `deadline` passes. Only the first
+    /// caller produces the close report.
+    pub async fn begin_close(&self, deadline: Instant) -> bool {
         let first = self.stage.send_if_modified(|stage| {
-            let first = *stage == Stage::Open;
+            let first = *stage == CloseStage::Open;
             if first {
-                *stage = Stage::Closing;
+                *stage = CloseStage::Closing;
             }
             first
         });
         if !first {
             let mut phase = self.phase.subscribe();
-            let over = phase.wait_for(|phase| matches!(phase, Phase::Closed));
-            let _ = timeout_at(due, over).await;
+            let closed = phase.wait_for(|phase| matches!(phase, Phase::Closed));
+            let _ = timeout_at(deadline, closed).await;
         }
         first
     }
 
-    /// Lets subscriptions end after what has arrived. Where a session stands it returns when they have left,
-    /// and answers it.
-    pub async fn drain(&self, due: Instant) -> Option<Arc<S>> {
-        self.stage.send_replace(Stage::Draining);
-        let session = self.session_now()?;
-        let _ = timeout_at(due, self.subscriptions.empty()).await;
+    /// Ends the subscriptions after the messages that have already arrived.
+    ///
+    /// If there is a session, waits until all subscriptions are removed or `deadline` passes, and
+    /// returns the session.
+    pub async fn drain(&self, deadline: Instant) -> Option<Arc<S>> {
+        self.stage.send_replace(CloseStage::Draining);
+        let session = self.current_session()?;
+        let _ = timeout_at(deadline, self.subscriptions.wait_until_empty()).await;
         Some(session)
     }
 
-    /// Closed from now on. Answers the session that was there, which is the caller's to end. It is told to who reads the states by [`tell_closed`](Self::tell_closed).
+    /// Marks the connection as closed and returns its session, which the caller must end.
+    ///
+    /// Call [`notify_closed`](Self::notify_closed) afterwards to update the
+    /// [`states`](Self::states) streams.
     pub fn close(&self) -> Option<Arc<S>> {
-        self.stage.send_replace(Stage::Draining);
+        self.stage.send_replace(CloseStage::Draining);
         match self.phase.send_replace(Phase::Closed) {
-            Phase::Up(session) => Some(session),
+            Phase::Connected(session) => Some(session),
             _ => None,
         }
     }
 
-    /// Whether it is closed.
+    /// Returns whether the connection is closed.
     pub fn is_closed(&self) -> bool {
         matches!(&*self.phase.borrow(), Phase::Closed)
     }
 
-    /// Says that it is closed, once all that belongs to that is done.
-    pub fn tell_closed(&self) {
-        self.tell_state();
+    /// Publishes the `Closed` state. Call this when the shutdown is complete.
+    pub fn notify_closed(&self) {
+        self.publish_state();
     }
 
-    /// Goes on to the next phase, unless the connection was closed meanwhile.
-    pub(crate) fn step(&self, next: Phase<S>) -> bool {
+    /// Changes the phase. Returns `false`, and changes nothing, if the connection is already
+    /// closed.
+    pub(crate) fn set_phase(&self, next: Phase<S>) -> bool {
         let open = self.phase.send_if_modified(|phase| {
             let open = !matches!(phase, Phase::Closed);
             if open {
@@ -302,18 +320,17 @@ impl<S: Session> ConnectionSlot<S> {
             }
             open
         });
-        self.tell_state();
+        self.publish_state();
         open
     }
 
-    /// Returns when it is closed.
-    pub(crate) async fn closed(&self) {
+    pub(crate) async fn wait_until_closed(&self) {
         let _ = self.phase.subscribe().wait_for(|phase| matches!(phase, Phase::Closed)).await;
     }
 }
 
-/// Whether a state says nothing new. Another reason why there is no connection is new.
-fn is_same(one: &ConnectionState, other: &ConnectionState) -> bool {
+/// Returns whether two states are equal. Disconnects with different causes are different states.
+fn is_same_state(one: &ConnectionState, other: &ConnectionState) -> bool {
     match (one, other) {
         (ConnectionState::Disconnected(one), ConnectionState::Disconnected(other)) => {
             one.to_string() == other.to_string()
@@ -322,22 +339,22 @@ fn is_same(one: &ConnectionState, other: &ConnectionState) -> bool {
     }
 }
 
-/// The error of a call on a connection that its owner closed.
+/// Returns the error for an operation on a closed connection.
 #[must_use]
-pub fn closed(operation: Operation) -> TransportError {
+pub fn closed_error(operation: Operation) -> TransportError {
     TransportError::new(ErrorKind::Closed, operation)
 }
 
-/// The error of what was to run on a runtime that has ended.
+/// Returns the error for an operation on a connection whose runtime has shut down.
 #[must_use]
-pub fn runtime_ended(operation: Operation) -> TransportError {
-    closed(operation).detail("the runtime of this connection has ended")
+pub fn runtime_shutdown_error(operation: Operation) -> TransportError {
+    closed_error(operation).with_detail("the connection's runtime has shut down")
 }
 
-/// When a span that begins now is over.
+/// Returns the instant at which `timeout`, starting now, expires.
 #[must_use]
-pub fn deadline(span: Duration) -> Instant {
-    // A span that no clock can hold has no end that matters.
+pub fn deadline(timeout: Duration) -> Instant {
+    // A timeout that overflows `Instant` is effectively unlimited, so one year is long enough.
     let now = Instant::now();
-    now.checked_add(span).unwrap_or_else(|| now + Duration::from_secs(365 * 24 * 3600))
+    now.checked_add(timeout).unwrap_or_else(|| now + Duration::from_secs(365 * 24 * 3600))
 }

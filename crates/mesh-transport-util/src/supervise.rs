@@ -1,5 +1,4 @@
-//! Keeps a session standing: when one is lost, makes the next, with pauses that grow and differ from client to
-//! client.
+//! The reconnect loop, with exponential backoff and jitter.
 
 use std::sync::Arc;
 
@@ -7,77 +6,80 @@ use mesh_core::port::{Operation, TransportError};
 use mesh_core::time::Backoff;
 use tokio::time::Instant;
 
-use crate::slot::runtime_ended;
+use crate::slot::runtime_shutdown_error;
 use crate::{ConnectionSlot, Phase, Session};
 
-/// Runs until the connection is closed. `open` makes the session of that number, in one attempt.
+/// Replaces lost sessions until the connection is closed.
 ///
-/// Dropped before, which a runtime that ends does too, it closes the connection and ends its session: without
-/// a supervisor there is none.
+/// `open` makes one attempt to open a session with the given ID.
+///
+/// Dropping this future, which also happens when its runtime shuts down, closes the connection and
+/// ends the current session.
 pub async fn supervise<S: Session, F>(
-    line: Arc<ConnectionSlot<S>>,
+    slot: Arc<ConnectionSlot<S>>,
     backoff: Backoff,
     first: Arc<S>,
     open: impl Fn(u64) -> F + Send + Sync,
 ) where
     F: Future<Output = Result<Arc<S>, TransportError>> + Send,
 {
-    let _end = End(Arc::clone(&line));
+    let _guard = CloseOnDrop(Arc::clone(&slot));
     let mut session = first;
     let mut id = session.id();
     let mut attempt = 0;
     loop {
-        let began = Instant::now();
-        let why = tokio::select! {
-            why = session.over() => why,
-            () = line.closed() => return,
+        let connected_at = Instant::now();
+        let reason = tokio::select! {
+            reason = session.ended() => reason,
+            () = slot.wait_until_closed() => return,
         };
-        if !line.step(Phase::Down(why)) {
+        if !slot.set_phase(Phase::Disconnected(reason)) {
             return;
         }
         drop(session);
-        // A session that was lost as soon as it was made is no reason to hurry.
-        if began.elapsed() >= backoff.longest(attempt) {
+        // Keep backing off if the session was lost right after it was established.
+        if connected_at.elapsed() >= backoff.max_delay(attempt) {
             attempt = 0;
         }
         session = loop {
-            let pause = backoff.pause(attempt, rand::random());
+            let delay = backoff.delay(attempt, rand::random());
             attempt = attempt.saturating_add(1);
             id += 1;
             let opening = async {
-                tokio::time::sleep(pause).await;
+                tokio::time::sleep(delay).await;
                 open(id).await
             };
             let opened = tokio::select! {
                 opened = opening => opened,
-                () = line.closed() => return,
+                () = slot.wait_until_closed() => return,
             };
             match opened {
                 Ok(session) => break session,
                 Err(error) => {
-                    tracing::warn!(%error, attempt, "no connection to the broker yet");
-                    if !line.step(Phase::Down(error)) {
+                    tracing::warn!(%error, attempt, "reconnect failed; retrying");
+                    if !slot.set_phase(Phase::Disconnected(error)) {
                         return;
                     }
                 }
             }
         };
-        tracing::info!(attempt, "connected to the broker again");
-        if !line.step(Phase::Up(Arc::clone(&session))) {
+        tracing::info!(attempt, "reconnected to the broker");
+        if !slot.set_phase(Phase::Connected(Arc::clone(&session))) {
             return;
         }
     }
 }
 
-struct End<S: Session>(Arc<ConnectionSlot<S>>);
+struct CloseOnDrop<S: Session>(Arc<ConnectionSlot<S>>);
 
-impl<S: Session> Drop for End<S> {
+impl<S: Session> Drop for CloseOnDrop<S> {
     fn drop(&mut self) {
-        let standing = self.0.session_now();
-        self.0.step(Phase::Closed);
-        // Nobody is left who would hear the answers to what is under way, in another runtime.
-        if let Some(session) = standing {
-            session.end(&runtime_ended(Operation::Connect));
+        let current = self.0.current_session();
+        self.0.set_phase(Phase::Closed);
+        // Fail operations that other runtimes are awaiting, because no task is left to receive
+        // their responses.
+        if let Some(session) = current {
+            session.end(&runtime_shutdown_error(Operation::Connect));
         }
     }
 }

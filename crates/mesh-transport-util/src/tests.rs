@@ -11,46 +11,46 @@ use super::*;
 
 const BACKOFF: Backoff = Backoff { min: Duration::from_secs(1), max: Duration::from_secs(8) };
 
-/// A session that ends when it is told to.
+/// A session that ends only when `end` is called.
 #[derive(Debug)]
-struct Fake {
+struct FakeSession {
     id: u64,
-    over: watch::Sender<Option<TransportError>>,
+    end_reason: watch::Sender<Option<TransportError>>,
 }
 
-impl Fake {
+impl FakeSession {
     fn new(id: u64) -> Arc<Self> {
-        Arc::new(Self { id, over: watch::Sender::new(None) })
+        Arc::new(Self { id, end_reason: watch::Sender::new(None) })
     }
 }
 
-impl Session for Fake {
+impl Session for FakeSession {
     fn id(&self) -> u64 {
         self.id
     }
 
-    fn stands(&self) -> bool {
-        self.over.borrow().is_none()
+    fn is_connected(&self) -> bool {
+        self.end_reason.borrow().is_none()
     }
 
-    async fn over(&self) -> TransportError {
-        self.over.subscribe().wait_for(Option::is_some).await.unwrap().clone().unwrap()
+    async fn ended(&self) -> TransportError {
+        self.end_reason.subscribe().wait_for(Option::is_some).await.unwrap().clone().unwrap()
     }
 
-    fn end(&self, why: &TransportError) {
-        self.over.send_replace(Some(why.clone()));
+    fn end(&self, reason: &TransportError) {
+        self.end_reason.send_replace(Some(reason.clone()));
     }
 }
 
-fn lost() -> TransportError {
-    TransportError::new(ErrorKind::Disconnected, Operation::Connect).detail("pulled")
+fn connection_lost() -> TransportError {
+    TransportError::new(ErrorKind::Disconnected, Operation::Connect).with_detail("connection reset")
 }
 
-fn soon() -> tokio::time::Instant {
+fn test_deadline() -> tokio::time::Instant {
     deadline(Duration::from_secs(60))
 }
 
-fn names(states: Vec<ConnectionState>) -> Vec<&'static str> {
+fn state_names(states: Vec<ConnectionState>) -> Vec<&'static str> {
     let name = |state| match state {
         ConnectionState::Connected => "connected",
         ConnectionState::Connecting => "connecting",
@@ -61,98 +61,103 @@ fn names(states: Vec<ConnectionState>) -> Vec<&'static str> {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_lost_session_is_followed_by_the_next_that_can_be_made() {
-    let first = Fake::new(1);
-    let line = ConnectionSlot::new(Arc::clone(&first));
-    let mut states = line.states();
+async fn reconnects_after_failed_attempts() {
+    let first = FakeSession::new(1);
+    let slot = ConnectionSlot::new(Arc::clone(&first));
+    let mut states = slot.states();
     assert!(states.next().await.unwrap().is_connected());
-    let tries = Arc::new(AtomicU32::new(0));
+    let attempts = Arc::new(AtomicU32::new(0));
     let open = {
-        let tries = Arc::clone(&tries);
+        let attempts = Arc::clone(&attempts);
         move |id| {
-            let nth = tries.fetch_add(1, Ordering::Relaxed);
+            let attempt = attempts.fetch_add(1, Ordering::Relaxed);
             async move {
-                if nth < 3 { Err(lost().detail(format!("try {nth}"))) } else { Ok(Fake::new(id)) }
+                if attempt < 3 {
+                    Err(connection_lost().with_detail(format!("attempt {attempt}")))
+                } else {
+                    Ok(FakeSession::new(id))
+                }
             }
         }
     };
-    let supervising = tokio::spawn(supervise(Arc::clone(&line), BACKOFF, Arc::clone(&first), open));
-    first.end(&lost());
-    let next = line.session(Operation::Publish, soon()).await.unwrap();
-    assert_eq!((next.id(), tries.load(Ordering::Relaxed)), (5, 4));
-    assert!(line.session_after(1).now_or_never().flatten().is_some());
-    assert!(line.session_after(5).now_or_never().is_none());
-    line.close();
-    supervising.await.unwrap();
-    line.tell_closed();
-    // How often it is told that there is none is a matter of when one looks.
-    let mut told = names(states.collect().await);
-    told.dedup();
-    assert_eq!(told.last(), Some(&"closed"));
+    let supervisor = tokio::spawn(supervise(Arc::clone(&slot), BACKOFF, Arc::clone(&first), open));
+    first.end(&connection_lost());
+    let next = slot.session(Operation::Publish, test_deadline()).await.unwrap();
+    assert_eq!((next.id(), attempts.load(Ordering::Relaxed)), (5, 4));
+    assert!(slot.session_after(1).now_or_never().flatten().is_some());
+    assert!(slot.session_after(5).now_or_never().is_none());
+    slot.close();
+    supervisor.await.unwrap();
+    slot.notify_closed();
+    // The number of `Disconnected` states observed depends on when the stream is polled.
+    let mut observed = state_names(states.collect().await);
+    observed.dedup();
+    assert_eq!(observed.last(), Some(&"closed"));
     assert!(
-        line.session(Operation::Publish, soon()).await.unwrap_err().kind() == ErrorKind::Closed
+        slot.session(Operation::Publish, test_deadline()).await.unwrap_err().kind()
+            == ErrorKind::Closed
     );
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_call_that_finds_no_session_in_its_time_says_why_there_is_none() {
-    let first = Fake::new(1);
-    let line = ConnectionSlot::new(Arc::clone(&first));
-    let never = |_| std::future::pending::<Result<Arc<Fake>, TransportError>>();
-    let supervising =
-        tokio::spawn(supervise(Arc::clone(&line), BACKOFF, Arc::clone(&first), never));
-    first.end(&lost());
-    let error = line.session_for(Operation::Append, "a.b", soon()).await.unwrap_err();
+async fn timeout_without_session_reports_disconnect_cause() {
+    let first = FakeSession::new(1);
+    let slot = ConnectionSlot::new(Arc::clone(&first));
+    let never = |_| std::future::pending::<Result<Arc<FakeSession>, TransportError>>();
+    let supervisor = tokio::spawn(supervise(Arc::clone(&slot), BACKOFF, Arc::clone(&first), never));
+    first.end(&connection_lost());
+    let error =
+        slot.session_for_subject(Operation::Append, "a.b", test_deadline()).await.unwrap_err();
     assert_eq!((error.kind(), error.subject()), (ErrorKind::Disconnected, Some("a.b")));
-    assert!(error.to_string().contains("pulled"), "{error}");
-    supervising.abort();
+    assert!(error.to_string().contains("connection reset"), "{error}");
+    supervisor.abort();
 }
 
 #[tokio::test]
-async fn it_is_connected_once_every_subscription_has_its_place() {
-    let line = ConnectionSlot::new(Fake::new(1));
-    let second = Fake::new(2);
-    line.placed(7, &Fake::new(1));
-    assert!(line.step(Phase::Up(Arc::clone(&second))));
-    let mut states = line.states();
+async fn connected_only_after_subscriptions_are_restored() {
+    let slot = ConnectionSlot::new(FakeSession::new(1));
+    let second = FakeSession::new(2);
+    slot.register_subscription(7, &FakeSession::new(1));
+    assert!(slot.set_phase(Phase::Connected(Arc::clone(&second))));
+    let mut states = slot.states();
     assert!(matches!(states.next().await, Some(ConnectionState::Connecting)));
-    line.placed(7, &second);
+    slot.register_subscription(7, &second);
     assert!(matches!(states.next().await, Some(ConnectionState::Connected)));
-    line.gone(7);
-    assert!(states.next().now_or_never().is_none(), "nothing new is told");
+    slot.remove_subscription(7);
+    assert!(states.next().now_or_never().is_none(), "the state must not change");
 }
 
 #[tokio::test]
-async fn a_supervisor_that_is_dropped_closes_and_ends_what_waits() {
-    let first = Fake::new(1);
-    let line = ConnectionSlot::new(Arc::clone(&first));
-    let never = |_| std::future::pending::<Result<Arc<Fake>, TransportError>>();
+async fn dropping_supervisor_closes_connection_and_session() {
+    let first = FakeSession::new(1);
+    let slot = ConnectionSlot::new(Arc::clone(&first));
+    let never = |_| std::future::pending::<Result<Arc<FakeSession>, TransportError>>();
     assert!(
-        supervise(Arc::clone(&line), BACKOFF, Arc::clone(&first), never).now_or_never().is_none()
+        supervise(Arc::clone(&slot), BACKOFF, Arc::clone(&first), never).now_or_never().is_none()
     );
-    assert!(line.is_closed() && !first.stands());
-    assert!(first.over().await.to_string().contains("the runtime of this connection has ended"));
-    assert!(matches!(line.states().next().await, Some(ConnectionState::Closed)));
+    assert!(slot.is_closed() && !first.is_connected());
+    assert!(first.ended().await.to_string().contains("runtime has shut down"));
+    assert!(matches!(slot.states().next().await, Some(ConnectionState::Closed)));
 }
 
 #[tokio::test(start_paused = true)]
-async fn closing_is_begun_once_and_goes_through_its_stages() {
-    let line = ConnectionSlot::new(Fake::new(1));
-    assert!(line.check_open(Operation::Publish).is_ok());
-    assert!(line.begin_close(soon()).await);
-    assert!(line.is_closing());
-    assert_eq!(line.check_open(Operation::Publish).unwrap_err().kind(), ErrorKind::Closed);
-    let mut other = std::pin::pin!(line.begin_close(soon()));
-    assert!(other.as_mut().now_or_never().is_none(), "it waits for the first");
-    let mut draining = std::pin::pin!(line.reached(Stage::Draining));
+async fn close_starts_once_and_advances_through_stages() {
+    let slot = ConnectionSlot::new(FakeSession::new(1));
+    assert!(slot.check_open(Operation::Publish).is_ok());
+    assert!(slot.begin_close(test_deadline()).await);
+    assert!(slot.is_closing());
+    assert_eq!(slot.check_open(Operation::Publish).unwrap_err().kind(), ErrorKind::Closed);
+    let mut other = std::pin::pin!(slot.begin_close(test_deadline()));
+    assert!(other.as_mut().now_or_never().is_none(), "a second close waits for the first");
+    let mut draining = std::pin::pin!(slot.wait_for_stage(CloseStage::Draining));
     assert!(draining.as_mut().now_or_never().is_none());
-    line.placed(1, &Fake::new(1));
-    let mut drained = std::pin::pin!(line.drain(soon()));
-    assert!(drained.as_mut().now_or_never().is_none(), "one has not left");
+    slot.register_subscription(1, &FakeSession::new(1));
+    let mut drained = std::pin::pin!(slot.drain(test_deadline()));
+    assert!(drained.as_mut().now_or_never().is_none(), "one subscription is still active");
     draining.await;
-    line.gone(1);
+    slot.remove_subscription(1);
     assert_eq!(drained.await.map(|session| session.id()), Some(1));
-    assert_eq!(line.close().map(|session| session.id()), Some(1));
+    assert_eq!(slot.close().map(|session| session.id()), Some(1));
     assert!(!other.await);
-    assert!(!line.step(Phase::Down(lost())), "closed is the end");
+    assert!(!slot.set_phase(Phase::Disconnected(connection_lost())), "the closed phase is final");
 }

@@ -1,4 +1,4 @@
-//! A broker of live messages on a TCP port: the stranger that the adapter is written for.
+//! A toy at-most-once message broker on a TCP port. It plays the role of a third-party broker.
 
 use std::collections::{HashMap, HashSet};
 use std::io;
@@ -15,25 +15,25 @@ use tokio::task::{JoinHandle, JoinSet};
 
 use super::wire::{self, Frame, Head};
 
-/// How many frames may wait for one client.
-const ROOM: usize = 256;
-/// How many subscriptions a client may have.
-const MOST: usize = 1024;
-/// How long a client that reads nothing holds up the others before it is cut off.
-const PATIENCE: Duration = Duration::from_secs(1);
+/// The maximum number of frames queued for one client.
+const OUTBOX_CAPACITY: usize = 256;
+/// The maximum number of subscriptions per client.
+const MAX_SUBSCRIPTIONS: usize = 1024;
+/// How long a client with a full queue may block publishers before it is disconnected.
+const SLOW_CONSUMER_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// It stops when it is dropped.
+/// A running broker. Dropping it stops the broker.
 pub(crate) struct TinyBroker {
     address: SocketAddr,
-    accepting: JoinHandle<()>,
+    accept_task: JoinHandle<()>,
 }
 
-/// Who hears a subject: a client, and its own number for the subscription.
-type Table = Mutex<HashMap<String, Vec<(Arc<Client>, u64)>>>;
+/// The subscribers of each subject, as a client and its subscription ID.
+type Subscriptions = Mutex<HashMap<String, Vec<(Arc<Client>, u64)>>>;
 
 struct Client {
     outbox: mpsc::Sender<Frame>,
-    cut: Notify,
+    disconnect: Notify,
 }
 
 impl TinyBroker {
@@ -41,7 +41,7 @@ impl TinyBroker {
     pub(crate) async fn start() -> io::Result<Self> {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
         let address = listener.local_addr()?;
-        Ok(Self { address, accepting: tokio::spawn(accept(listener)) })
+        Ok(Self { address, accept_task: tokio::spawn(accept(listener)) })
     }
 
     pub(crate) fn address(&self) -> SocketAddr {
@@ -51,72 +51,79 @@ impl TinyBroker {
 
 impl Drop for TinyBroker {
     fn drop(&mut self) {
-        self.accepting.abort();
+        self.accept_task.abort();
     }
 }
 
 async fn accept(listener: TcpListener) {
-    let table = Arc::new(Table::default());
+    let subscriptions = Arc::new(Subscriptions::default());
     let mut clients = JoinSet::new();
     loop {
         tokio::select! {
             accepted = listener.accept() => match accepted {
-                Ok((stream, _)) => drop(clients.spawn(serve(Arc::clone(&table), stream))),
-                // The process has no more sockets, mostly: later.
+                Ok((stream, _)) => drop(clients.spawn(serve(Arc::clone(&subscriptions), stream))),
+                // This usually means that the process is out of file descriptors, so back off.
                 Err(_) => tokio::time::sleep(Duration::from_millis(100)).await,
             },
-            Some(_gone) = clients.join_next() => {}
+            Some(_finished) = clients.join_next() => {}
         }
     }
 }
 
-/// Ends when the client leaves, says what makes no sense, or is cut off.
-async fn serve(table: Arc<Table>, stream: TcpStream) {
+/// Serves a client until it disconnects, violates the protocol or reads too slowly.
+async fn serve(subscriptions: Arc<Subscriptions>, stream: TcpStream) {
     let _ = stream.set_nodelay(true);
-    let (reading, writing) = stream.into_split();
-    let (outbox, frames) = mpsc::channel(ROOM);
-    let client = Arc::new(Client { outbox, cut: Notify::new() });
+    let (reader, writer) = stream.into_split();
+    let (outbox, frames) = mpsc::channel(OUTBOX_CAPACITY);
+    let client = Arc::new(Client { outbox, disconnect: Notify::new() });
     tokio::select! {
-        _ = obey(&table, &client, reading) => {}
-        _ = send(writing, frames) => {}
-        () = client.cut.notified() => {}
+        _ = read_loop(&subscriptions, &client, reader) => {}
+        _ = write_loop(writer, frames) => {}
+        () = client.disconnect.notified() => {}
     }
-    forget(&table, |place| Arc::ptr_eq(&place.0, &client));
+    unsubscribe_where(&subscriptions, |entry| Arc::ptr_eq(&entry.0, &client));
 }
 
-async fn send(writing: OwnedWriteHalf, mut frames: mpsc::Receiver<Frame>) -> io::Result<()> {
-    let mut writing = BufWriter::new(writing);
+async fn write_loop(writer: OwnedWriteHalf, mut frames: mpsc::Receiver<Frame>) -> io::Result<()> {
+    let mut writer = BufWriter::new(writer);
     while let Some(frame) = frames.recv().await {
-        wire::write(&mut writing, &frame).await?;
+        wire::write(&mut writer, &frame).await?;
     }
     Ok(())
 }
 
-async fn obey(table: &Table, client: &Arc<Client>, reading: OwnedReadHalf) -> io::Result<()> {
-    let mut reading = BufReader::new(reading);
-    let mut open = HashSet::new();
+async fn read_loop(
+    subscriptions: &Subscriptions,
+    client: &Arc<Client>,
+    reader: OwnedReadHalf,
+) -> io::Result<()> {
+    let mut reader = BufReader::new(reader);
+    let mut active = HashSet::new();
     loop {
-        let Frame { head, payload } = wire::read(&mut reading).await?;
+        let Frame { head, payload } = wire::read(&mut reader).await?;
         match head {
-            Head::Publish(letter) => {
-                let heard = table.lock().get(&letter.subject).cloned().unwrap_or_default();
-                for (hearer, number) in heard {
-                    let head = Head::Deliver { number, letter: letter.clone() };
+            Head::Publish(metadata) => {
+                let subscribers =
+                    subscriptions.lock().get(&metadata.subject).cloned().unwrap_or_default();
+                for (subscriber, sid) in subscribers {
+                    let head = Head::Deliver { sid, metadata: metadata.clone() };
                     let frame = Frame { head, payload: payload.clone() };
-                    if hearer.outbox.send_timeout(frame, PATIENCE).await.is_err() {
-                        hearer.cut.notify_one();
+                    if subscriber.outbox.send_timeout(frame, SLOW_CONSUMER_TIMEOUT).await.is_err() {
+                        subscriber.disconnect.notify_one();
                     }
                 }
             }
-            Head::Subscribe { number, subject } => {
-                if !open.insert(number) || open.len() > MOST {
+            Head::Subscribe { sid, subject } => {
+                if !active.insert(sid) || active.len() > MAX_SUBSCRIPTIONS {
                     return Err(io::ErrorKind::InvalidData.into());
                 }
-                table.lock().entry(subject).or_default().push((Arc::clone(client), number));
+                subscriptions.lock().entry(subject).or_default().push((Arc::clone(client), sid));
             }
-            Head::Unsubscribe { number } => {
-                if open.remove(&number) {
-                    forget(table, |place| Arc::ptr_eq(&place.0, client) && place.1 == number);
+            Head::Unsubscribe { sid } => {
+                if active.remove(&sid) {
+                    unsubscribe_where(subscriptions, |entry| {
+                        Arc::ptr_eq(&entry.0, client) && entry.1 == sid
+                    });
                 }
                 continue;
             }
@@ -127,9 +134,9 @@ async fn obey(table: &Table, client: &Arc<Client>, reading: OwnedReadHalf) -> io
     }
 }
 
-fn forget(table: &Table, gone: impl Fn(&(Arc<Client>, u64)) -> bool) {
-    table.lock().retain(|_, places| {
-        places.retain(|place| !gone(place));
-        !places.is_empty()
+fn unsubscribe_where(subscriptions: &Subscriptions, matches: impl Fn(&(Arc<Client>, u64)) -> bool) {
+    subscriptions.lock().retain(|_, entries| {
+        entries.retain(|entry| !matches(entry));
+        !entries.is_empty()
     });
 }

@@ -1,4 +1,4 @@
-//! What the suite needs: how to get a broker, and what its adapter promises.
+//! The conformance harness. It starts a broker and declares the transport's capabilities.
 
 use std::sync::Arc;
 
@@ -7,28 +7,28 @@ use mesh_core::identity::Principal;
 use mesh_core::permissions::Permissions;
 use mesh_core::port::{Capability, Connection, ErrorKind, Operation, TransportError};
 use mesh_core::topology::Topology;
-use mesh_testkit::suite::{Bed, Harness, StartError};
+use mesh_testkit::suite::{Harness, StartError, TestBroker};
 
 use super::broker::TinyBroker;
 use super::transport::connect;
 
-pub(crate) struct Tiny;
+pub(crate) struct TinyHarness;
 
 #[async_trait]
-impl Harness for Tiny {
-    fn promised(&self) -> Vec<Capability> {
+impl Harness for TinyHarness {
+    fn capabilities(&self) -> Vec<Capability> {
         Vec::new()
     }
 
-    async fn start(&self, _: &Topology) -> Result<Arc<dyn Bed>, StartError> {
-        Ok(Arc::new(TinyBed(TinyBroker::start().await?)))
+    async fn start(&self, _: &Topology) -> Result<Arc<dyn TestBroker>, StartError> {
+        Ok(Arc::new(TinyBackend(TinyBroker::start().await?)))
     }
 }
 
-struct TinyBed(TinyBroker);
+struct TinyBackend(TinyBroker);
 
 #[async_trait]
-impl Bed for TinyBed {
+impl TestBroker for TinyBackend {
     async fn connect(
         &self,
         principal: Principal,

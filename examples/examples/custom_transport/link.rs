@@ -1,4 +1,4 @@
-//! What the calls of one connection share: the task that speaks to the broker, and who listens.
+//! The shared state of a connection: its I/O task and its subscriptions.
 
 use std::collections::HashMap;
 use std::io;
@@ -22,227 +22,233 @@ use tokio::task::AbortHandle;
 
 use super::wire::{self, Frame, Head};
 
-/// How many frames may wait to be sent, and how many may wait for their `Done`.
-const ROOM: usize = 256;
+/// The maximum number of unsent frames, and of frames awaiting their `Done`.
+const QUEUE_CAPACITY: usize = 256;
 
-/// Told when the broker has done what a frame asked for; dropped when the connection ends before that.
-type Done = oneshot::Sender<()>;
+/// Signalled when the broker confirms a frame. Dropped if the connection ends first.
+type DoneSender = oneshot::Sender<()>;
 
 #[derive(Debug)]
 pub(crate) struct Link {
-    outbox: mpsc::Sender<(Frame, Option<Done>)>,
-    listeners: Arc<Listeners>,
+    outbox: mpsc::Sender<(Frame, Option<DoneSender>)>,
+    subscribers: Arc<Subscribers>,
     pub(crate) states: Arc<watch::Sender<ConnectionState>>,
     closing: AtomicBool,
-    numbers: AtomicU64,
-    speaking: AbortHandle,
+    next_sid: AtomicU64,
+    io_task: AbortHandle,
 }
 
 #[derive(Debug, Default)]
-struct Listeners {
-    open: Mutex<HashMap<u64, Arc<Listener>>>,
-    /// Those that have left, until the broker is told: with the next frame.
-    left: Mutex<Vec<u64>>,
+struct Subscribers {
+    active: Mutex<HashMap<u64, Arc<Subscriber>>>,
+    /// The IDs of dropped subscriptions. They are unsubscribed before the next frame is sent.
+    unsubscribed: Mutex<Vec<u64>>,
 }
 
 #[derive(Debug)]
-struct Listener {
+struct Subscriber {
     subject: Subject,
     queue: Queue<Message>,
 }
 
 impl Link {
-    pub(crate) fn over(stream: TcpStream) -> Arc<Self> {
+    pub(crate) fn new(stream: TcpStream) -> Arc<Self> {
         let _ = stream.set_nodelay(true);
-        let (reading, writing) = stream.into_split();
-        let (outbox, frames) = mpsc::channel(ROOM);
-        let (owed, owing) = mpsc::channel(ROOM);
-        let listeners = Arc::new(Listeners::default());
+        let (reader, writer) = stream.into_split();
+        let (outbox, frames) = mpsc::channel(QUEUE_CAPACITY);
+        let (pending_tx, pending_rx) = mpsc::channel(QUEUE_CAPACITY);
+        let subscribers = Arc::new(Subscribers::default());
         let states = Arc::new(watch::Sender::new(ConnectionState::Connected));
-        let (hearing, telling) = (Arc::clone(&listeners), Arc::clone(&states));
-        let speaking = tokio::spawn(async move {
-            let over = tokio::select! {
-                over = hear(reading, owing, &hearing) => over,
-                over = speak(writing, frames, owed, &hearing) => over,
+        let (registry, state_tx) = (Arc::clone(&subscribers), Arc::clone(&states));
+        let io_task = tokio::spawn(async move {
+            let result = tokio::select! {
+                result = read_loop(reader, pending_rx, &registry) => result,
+                result = write_loop(writer, frames, pending_tx, &registry) => result,
             };
-            let Err(error) = over else {
+            let Err(error) = result else {
                 return; // the link was dropped
             };
-            let lost = TransportError::new(ErrorKind::Disconnected, Operation::Connect);
-            let lost = lost.retry(false).caused_by(error);
-            telling.send_replace(ConnectionState::Disconnected(lost.clone()));
-            hearing.end(Some(&lost));
+            let disconnected = TransportError::new(ErrorKind::Disconnected, Operation::Connect);
+            let disconnected = disconnected.with_retryable(false).with_source(error);
+            state_tx.send_replace(ConnectionState::Disconnected(disconnected.clone()));
+            registry.end(Some(&disconnected));
         });
         Arc::new(Self {
             outbox,
-            listeners,
+            subscribers,
             states,
             closing: AtomicBool::new(false),
-            numbers: AtomicU64::new(0),
-            speaking: speaking.abort_handle(),
+            next_sid: AtomicU64::new(0),
+            io_task: io_task.abort_handle(),
         })
     }
 
-    /// Sends a frame and returns when the broker has done what it asks for. Given up midway it is done
-    /// or not, and no other call is confused: answers come in the order of the frames.
+    /// Sends a frame and waits for the broker to confirm it.
+    ///
+    /// A cancelled call may or may not take effect. It cannot affect other calls, because
+    /// confirmations arrive in the order of the frames.
     pub(crate) async fn call(
         &self,
         frame: Frame,
         operation: Operation,
         timeout: Duration,
     ) -> Result<(), TransportError> {
-        let (done, mut answer) = oneshot::channel();
+        let (done, mut done_rx) = oneshot::channel();
         let exchange = async {
             self.outbox.send((frame, Some(done))).await.ok()?;
             tokio::select! {
                 biased;
-                answered = &mut answer => answered.ok(),
-                // A frame that is sent while the connection ends may stay in the queue, unread.
-                () = self.outbox.closed() => answer.try_recv().ok(),
+                reply = &mut done_rx => reply.ok(),
+                // A frame queued while the connection is ending may never be read.
+                () = self.outbox.closed() => done_rx.try_recv().ok(),
             }
         };
         match tokio::time::timeout(timeout, exchange).await {
             Ok(Some(())) => Ok(()),
-            Ok(None) => Err(self.over_for(operation)),
+            Ok(None) => Err(self.closed_error(operation)),
             Err(_) => Err(TransportError::new(ErrorKind::TimedOut, operation)),
         }
     }
 
     pub(crate) fn check_open(&self, operation: Operation) -> Result<(), TransportError> {
         let open = self.states.borrow().is_connected() && !self.closing.load(Ordering::Acquire);
-        if open { Ok(()) } else { Err(self.over_for(operation)) }
+        if open { Ok(()) } else { Err(self.closed_error(operation)) }
     }
 
-    fn over_for(&self, operation: Operation) -> TransportError {
+    fn closed_error(&self, operation: Operation) -> TransportError {
         if self.closing.load(Ordering::Acquire) {
             return TransportError::new(ErrorKind::Closed, operation);
         }
-        let lost = TransportError::new(ErrorKind::Disconnected, operation).retry(false);
+        let disconnected =
+            TransportError::new(ErrorKind::Disconnected, operation).with_retryable(false);
         match &*self.states.borrow() {
-            ConnectionState::Disconnected(why) => lost.caused_by(why.clone()),
-            _ => lost, // a moment ago
+            ConnectionState::Disconnected(cause) => disconnected.with_source(cause.clone()),
+            _ => disconnected, // the state has not been updated yet
         }
     }
 
-    /// Accepts nothing more, and lets every listener leave. Whether this was the first to say so.
+    /// Rejects further calls and unsubscribes everything. Returns `true` for the first caller.
     pub(crate) fn begin_close(&self) -> bool {
         let first = !self.closing.swap(true, Ordering::AcqRel);
         if first {
-            let numbers: Vec<_> = self.listeners.open.lock().keys().copied().collect();
-            self.listeners.left.lock().extend(numbers);
+            let sids: Vec<_> = self.subscribers.active.lock().keys().copied().collect();
+            self.subscribers.unsubscribed.lock().extend(sids);
         }
         first
     }
 
-    /// Ends it: subscriptions end after what has arrived, calls under way fail.
+    /// Ends the connection. Subscriptions end after their buffered messages, and pending calls
+    /// fail.
     pub(crate) fn end(&self, state: ConnectionState) {
-        self.listeners.end(None);
+        self.subscribers.end(None);
         self.states.send_replace(state);
-        self.speaking.abort();
+        self.io_task.abort();
     }
 }
 
 impl Drop for Link {
     fn drop(&mut self) {
-        self.speaking.abort();
+        self.io_task.abort();
     }
 }
 
-/// One subscription, from before the broker knows of it until it is dropped.
-pub(crate) struct Place {
+/// Registers a subscription locally, and unsubscribes when dropped.
+pub(crate) struct SubscriptionGuard {
     link: Arc<Link>,
-    number: u64,
-    listener: Arc<Listener>,
+    sid: u64,
+    subscriber: Arc<Subscriber>,
 }
 
-impl Place {
-    pub(crate) fn take(link: &Arc<Link>, subject: Subject, buffer: usize) -> Self {
-        let number = link.numbers.fetch_add(1, Ordering::Relaxed);
-        let listener = Arc::new(Listener { subject, queue: Queue::new(buffer) });
-        link.listeners.open.lock().insert(number, Arc::clone(&listener));
-        Self { link: Arc::clone(link), number, listener }
+impl SubscriptionGuard {
+    pub(crate) fn register(link: &Arc<Link>, subject: Subject, buffer: usize) -> Self {
+        let sid = link.next_sid.fetch_add(1, Ordering::Relaxed);
+        let subscriber = Arc::new(Subscriber { subject, queue: Queue::new(buffer) });
+        link.subscribers.active.lock().insert(sid, Arc::clone(&subscriber));
+        Self { link: Arc::clone(link), sid, subscriber }
     }
 
-    pub(crate) fn number(&self) -> u64 {
-        self.number
+    pub(crate) fn sid(&self) -> u64 {
+        self.sid
     }
 
     pub(crate) fn poll(
         &self,
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Message, ReceiveError>>> {
-        self.listener.queue.poll(context)
+        self.subscriber.queue.poll(context)
     }
 }
 
-impl Drop for Place {
+impl Drop for SubscriptionGuard {
     fn drop(&mut self) {
-        let Listeners { open, left } = &*self.link.listeners;
-        if open.lock().remove(&self.number).is_some() {
-            left.lock().push(self.number);
-            // Wakes the task that speaks. Where there is no room, it has frames to send anyhow.
+        let Subscribers { active, unsubscribed } = &*self.link.subscribers;
+        if active.lock().remove(&self.sid).is_some() {
+            unsubscribed.lock().push(self.sid);
+            // Wake the write loop. If the queue is full, the loop is about to run anyway.
             let _ = self.link.outbox.try_send((Head::Flush.into(), None));
         }
     }
 }
 
-impl Listeners {
-    /// They end after what has arrived: on purpose, or for this reason.
-    fn end(&self, why: Option<&TransportError>) {
-        for (_, listener) in self.open.lock().drain() {
-            listener.queue.end(why.cloned());
+impl Subscribers {
+    /// Ends every subscription after its buffered messages, with `cause` as the error if there is
+    /// one.
+    fn end(&self, cause: Option<&TransportError>) {
+        for (_, subscriber) in self.active.lock().drain() {
+            subscriber.queue.end(cause.cloned());
         }
     }
 }
 
-/// Writes each frame, and before it who has left.
-async fn speak(
-    writing: OwnedWriteHalf,
-    mut frames: mpsc::Receiver<(Frame, Option<Done>)>,
-    owed: mpsc::Sender<Option<Done>>,
-    listeners: &Listeners,
+/// Writes each queued frame, preceded by any pending unsubscribes.
+async fn write_loop(
+    writer: OwnedWriteHalf,
+    mut frames: mpsc::Receiver<(Frame, Option<DoneSender>)>,
+    pending_tx: mpsc::Sender<Option<DoneSender>>,
+    subscribers: &Subscribers,
 ) -> io::Result<()> {
-    let mut writing = BufWriter::new(writing);
+    let mut writer = BufWriter::new(writer);
     while let Some((frame, done)) = frames.recv().await {
-        let left = std::mem::take(&mut *listeners.left.lock());
-        for number in left {
-            wire::write(&mut writing, &Head::Unsubscribe { number }.into()).await?;
+        let unsubscribed = std::mem::take(&mut *subscribers.unsubscribed.lock());
+        for sid in unsubscribed {
+            wire::write(&mut writer, &Head::Unsubscribe { sid }.into()).await?;
         }
-        if let Head::Subscribe { number, .. } = &frame.head
-            && !listeners.open.lock().contains_key(number)
+        if let Head::Subscribe { sid, .. } = &frame.head
+            && !subscribers.active.lock().contains_key(sid)
         {
-            continue; // given up before it was sent, and told so just now
+            continue; // cancelled before it was sent, and unsubscribed above
         }
-        // Before the frame, so that whoever reads its answer finds it.
-        owed.send(done).await.map_err(io::Error::other)?;
-        wire::write(&mut writing, &frame).await?;
+        // Queue the sender before writing, so that the read loop finds it when the reply arrives.
+        pending_tx.send(done).await.map_err(io::Error::other)?;
+        wire::write(&mut writer, &frame).await?;
     }
     Ok(())
 }
 
-/// Reads what the broker says. It never waits for a reader: who is slow loses messages and is told.
-async fn hear(
-    reading: OwnedReadHalf,
-    mut owing: mpsc::Receiver<Option<Done>>,
-    listeners: &Listeners,
+/// Dispatches incoming frames. It never blocks on a subscriber: a slow one loses messages and
+/// receives an error instead.
+async fn read_loop(
+    reader: OwnedReadHalf,
+    mut pending_rx: mpsc::Receiver<Option<DoneSender>>,
+    subscribers: &Subscribers,
 ) -> io::Result<()> {
-    let mut reading = BufReader::new(reading);
+    let mut reader = BufReader::new(reader);
     loop {
-        let Frame { head, payload } = wire::read(&mut reading).await?;
+        let Frame { head, payload } = wire::read(&mut reader).await?;
         match head {
             Head::Done => {
-                let done = owing.try_recv().map_err(io::Error::other)?;
-                // Its caller may have given up.
+                let done = pending_rx.try_recv().map_err(io::Error::other)?;
+                // The caller may have been cancelled.
                 let _ = done.map(|done| done.send(()));
             }
-            Head::Deliver { number, letter } => {
-                let Some(listener) = listeners.open.lock().get(&number).cloned() else {
-                    continue; // it has left meanwhile
+            Head::Deliver { sid, metadata } => {
+                let Some(subscriber) = subscribers.active.lock().get(&sid).cloned() else {
+                    continue; // already unsubscribed
                 };
-                match letter.into_message(payload) {
-                    Some(message) => listener.queue.push(message),
-                    None => listener.queue.tell(ReceiveError::Refused {
-                        subject: listener.subject.clone(),
+                match metadata.into_message(payload) {
+                    Some(message) => subscriber.queue.push(message),
+                    None => subscriber.queue.push_error(ReceiveError::Refused {
+                        subject: subscriber.subject.clone(),
                         reason: RefusalReason::Malformed,
                     }),
                 }

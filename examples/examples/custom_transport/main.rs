@@ -1,11 +1,12 @@
-//! A transport of one's own: the smallest adapter that passes the suite, for a broker on a TCP port.
+//! A minimal custom transport that passes the conformance suite, for a toy TCP broker.
 //!
-//! `broker.rs` and `wire.rs` are the stranger that it is written for, `transport.rs` and `link.rs` are the
-//! adapter, `harness.rs` is what the suite needs. `docs/adding-a-transport.md` goes through it step by step.
+//! `broker.rs` and `wire.rs` implement the broker and its protocol. `transport.rs` and `link.rs`
+//! implement the transport, and `harness.rs` connects it to the suite. `docs/adding-a-transport.md`
+//! explains each step.
 //!
 //! Run it with `cargo run -p mesh-examples --example custom_transport`. With arguments, such as
 //! `-- publish_`, it runs the matching conformance cases like a test binary.
-#![expect(clippy::print_stdout, reason = "an example shows what it does")]
+#![expect(clippy::print_stdout, reason = "examples print their results")]
 
 mod broker;
 mod harness;
@@ -27,7 +28,7 @@ use mesh_sdk::Broker;
 use mesh_testkit::suite;
 
 use broker::TinyBroker;
-use harness::Tiny;
+use harness::TinyHarness;
 use transport::connect;
 
 fn main() -> ExitCode {
@@ -37,15 +38,15 @@ fn main() -> ExitCode {
             ExitCode::FAILURE
         });
     }
-    suite::main(vec![("tiny", Arc::new(Tiny))])
+    suite::main(vec![("tiny", Arc::new(TinyHarness))])
 }
 
 #[tokio::main]
 async fn demonstrate() -> Result<ExitCode, Box<dyn Error>> {
-    work().await?;
+    run_demo().await?;
 
-    let report = suite::run(&Tiny).await;
-    println!("the suite: {}", report.summary());
+    let report = suite::run(&TinyHarness).await;
+    println!("conformance suite: {}", report.summary());
     if report.failures().next().is_some() {
         println!("{report}");
         return Ok(ExitCode::FAILURE);
@@ -53,29 +54,30 @@ async fn demonstrate() -> Result<ExitCode, Box<dyn Error>> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Two connections, a message from one to the other, and what there is not.
-async fn work() -> Result<(), Box<dyn Error>> {
+/// Sends a message between two connections, then shows unsupported operations and a disconnect.
+async fn run_demo() -> Result<(), Box<dyn Error>> {
     let broker = TinyBroker::start().await?;
     let audit = connect(broker.address(), module("audit")?).await?;
     let mail = connect(broker.address(), module("mail")?).await?;
 
     let subject = Subject::new("test.sent")?;
-    let mut heard = audit.transport().subscribe(subject.clone().into(), Default::default()).await?;
+    let mut subscription =
+        audit.transport().subscribe(subject.clone().into(), Default::default()).await?;
     mail.transport().publish(Message::new(subject, "to bob"), Default::default()).await?;
-    let message = heard.next().await.ok_or("it ended")??;
-    println!("{} heard {:?}", audit.principal(), message.payload());
+    let message = subscription.next().await.ok_or("subscription closed")??;
+    println!("{} received {:?}", audit.principal(), message.payload());
 
-    let all = Filter::new("test.>")?;
-    refused(audit.transport().subscribe(all, Default::default()).await.map(drop));
-    refused(mail.streams().map(drop));
-    refused(Broker::builder(mail.clone()).build().map(drop));
+    let wildcard = Filter::new("test.>")?;
+    print_error(audit.transport().subscribe(wildcard, Default::default()).await.map(drop));
+    print_error(mail.streams().map(drop));
+    print_error(Broker::builder(mail.clone()).build().map(drop));
 
     drop(broker);
-    match heard.next().await {
-        Some(Err(ReceiveError::Ended(why))) => println!("without the broker: {}", why.kind()),
-        other => println!("without the broker came {other:?}"),
+    match subscription.next().await {
+        Some(Err(ReceiveError::Ended(error))) => println!("broker stopped: {}", error.kind()),
+        other => println!("broker stopped: unexpected {other:?}"),
     }
-    refused(mail.transport().flush(Duration::from_secs(1)).await);
+    print_error(mail.transport().flush(Duration::from_secs(1)).await);
     mail.transport().close(Duration::from_secs(1)).await;
     Ok(())
 }
@@ -84,9 +86,9 @@ fn module(name: &str) -> Result<Principal, NameError> {
     Ok(Principal::Module { node: "n1".parse()?, module: name.parse()? })
 }
 
-fn refused<E: Error>(result: Result<(), E>) {
+fn print_error<E: Error>(result: Result<(), E>) {
     match result {
-        Ok(()) => println!("it was not refused"),
-        Err(error) => println!("refused: {error}"),
+        Ok(()) => println!("unexpected success"),
+        Err(error) => println!("error: {error}"),
     }
 }

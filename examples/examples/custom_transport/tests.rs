@@ -16,7 +16,7 @@ use futures_util::FutureExt as _;
 use mesh_core::port::{
     Connection, ConnectionState, ErrorKind, PublishOptions, ReceiveError, SubscribeOptions,
 };
-use mesh_testkit::expect::{expect_message, expect_soon, expect_told};
+use mesh_testkit::expect::{expect_message, expect_receive_error, expect_soon};
 use mesh_testkit::fixtures::{filter, message, module};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
@@ -24,25 +24,25 @@ use tokio::net::{TcpListener, TcpStream};
 use broker::TinyBroker;
 use wire::Head;
 
-async fn dial(broker: SocketAddr, name: &str) -> Connection {
+async fn connect(broker: SocketAddr, name: &str) -> Connection {
     transport::connect(broker, module("n1", name)).await.unwrap()
 }
 
 #[tokio::test]
 async fn pending_call_fails_when_the_broker_dies() {
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
-    let mail = dial(listener.local_addr().unwrap(), "mail").await;
+    let mail = connect(listener.local_addr().unwrap(), "mail").await;
     let (mut broker, _) = listener.accept().await.unwrap();
-    let dying = async {
+    let disconnect = async {
         let mut first = [0; 4];
         broker.read_exact(&mut first).await.unwrap();
         drop(broker);
     };
     let sending = mail.transport().publish(message("test.a", ""), PublishOptions::default());
-    let (sent, ()) = tokio::join!(expect_soon("the end of a call", sending), dying);
+    let (sent, ()) = tokio::join!(expect_soon("the call to fail", sending), disconnect);
     assert_eq!(sent.unwrap_err().kind(), ErrorKind::Disconnected);
-    let late = mail.transport().flush(Duration::from_secs(1)).await.unwrap_err();
-    assert_eq!((late.kind(), late.may_retry()), (ErrorKind::Disconnected, false));
+    let error = mail.transport().flush(Duration::from_secs(1)).await.unwrap_err();
+    assert_eq!((error.kind(), error.is_retryable()), (ErrorKind::Disconnected, false));
     let state = mail.transport().states().next().await;
     assert!(matches!(state, Some(ConnectionState::Disconnected(_))), "{state:?}");
 }
@@ -52,9 +52,9 @@ async fn pending_call_fails_when_the_broker_dies() {
 async fn call_that_races_with_a_disconnect_fails() {
     for _ in 0..500 {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
-        let mail = dial(listener.local_addr().unwrap(), "mail").await;
+        let mail = connect(listener.local_addr().unwrap(), "mail").await;
         let (broker, _) = listener.accept().await.unwrap();
-        let dying = tokio::spawn(async move { drop(broker) });
+        let disconnect = tokio::spawn(async move { drop(broker) });
         let error = loop {
             match mail.transport().flush(Duration::from_secs(20)).await {
                 Ok(()) => {}
@@ -62,7 +62,7 @@ async fn call_that_races_with_a_disconnect_fails() {
             }
         };
         assert_eq!(error.kind(), ErrorKind::Disconnected);
-        dying.await.unwrap();
+        disconnect.await.unwrap();
     }
 }
 
@@ -71,7 +71,7 @@ async fn call_that_races_with_a_disconnect_fails() {
 async fn cancelled_subscribe_leaves_no_subscription() {
     for polls in 1..9 {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
-        let mail = dial(listener.local_addr().unwrap(), "mail").await;
+        let mail = connect(listener.local_addr().unwrap(), "mail").await;
         let (mut broker, _) = listener.accept().await.unwrap();
         {
             let subscribing = mail.transport().subscribe(filter("test.a"), Default::default());
@@ -90,9 +90,9 @@ async fn cancelled_subscribe_leaves_no_subscription() {
         let replying = async {
             loop {
                 match wire::read(&mut broker).await.unwrap().head {
-                    Head::Subscribe { number, .. } => drop(active.insert(number)),
-                    Head::Unsubscribe { number } => {
-                        active.remove(&number);
+                    Head::Subscribe { sid, .. } => drop(active.insert(sid)),
+                    Head::Unsubscribe { sid } => {
+                        active.remove(&sid);
                         continue;
                     }
                     _ => {}
@@ -104,7 +104,7 @@ async fn cancelled_subscribe_leaves_no_subscription() {
             flushed = mail.transport().flush(Duration::from_secs(10)) => flushed.unwrap(),
             () = replying => {}
         }
-        assert!(active.is_empty(), "after {polls} polls {active:?} stay");
+        assert!(active.is_empty(), "subscriptions {active:?} remain after {polls} polls");
     }
 }
 
@@ -112,18 +112,18 @@ async fn cancelled_subscribe_leaves_no_subscription() {
 async fn invalid_frame_closes_the_connection() {
     for frame in [&[0xff; 8][..], b"\0\0\0\x02{}\0\0\0\0", b"\0\0\0\x06\"Done\"\0\0\0\0"] {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
-        let mail = dial(listener.local_addr().unwrap(), "mail").await;
+        let mail = connect(listener.local_addr().unwrap(), "mail").await;
         let (mut broker, _) = listener.accept().await.unwrap();
         broker.write_all(frame).await.unwrap();
         let mut states = mail.transport().states();
-        while let Some(state) = expect_soon("a state", states.next()).await {
+        while let Some(state) = expect_soon("a state change", states.next()).await {
             if let ConnectionState::Disconnected(error) = state {
                 assert_eq!(error.kind(), ErrorKind::Disconnected);
                 break;
             }
         }
         let mut rest = Vec::new();
-        let _ = expect_soon("the end", broker.read_to_end(&mut rest)).await;
+        let _ = expect_soon("the socket to close", broker.read_to_end(&mut rest)).await;
     }
 }
 
@@ -132,11 +132,12 @@ async fn slow_consumer_is_disconnected_without_affecting_others() {
     const LARGE: usize = 256 * 1024;
     let broker = TinyBroker::start().await.unwrap();
     let mut stuck = TcpStream::connect(broker.address()).await.unwrap();
-    let head = Head::Subscribe { number: 0, subject: "test.a".to_owned() };
+    let head = Head::Subscribe { sid: 0, subject: "test.a".to_owned() };
     wire::write(&mut stuck, &head.into()).await.unwrap();
     assert!(matches!(wire::read(&mut stuck).await.unwrap().head, Head::Done));
 
-    let (mail, shop) = (dial(broker.address(), "mail").await, dial(broker.address(), "shop").await);
+    let (mail, shop) =
+        (connect(broker.address(), "mail").await, connect(broker.address(), "shop").await);
     let subscribing = mail.transport().subscribe(filter("test.a"), SubscribeOptions::default());
     let mut subscription = subscribing.await.unwrap();
     let body = "x".repeat(LARGE);
@@ -146,10 +147,10 @@ async fn slow_consumer_is_disconnected_without_affecting_others() {
         sending.await.unwrap();
         assert_eq!(expect_message(&mut subscription).await.payload().len(), LARGE);
     }
-    let cut = async { while wire::read(&mut stuck).await.is_ok() {} };
-    expect_soon("the slow consumer to be disconnected", cut).await;
+    let disconnected = async { while wire::read(&mut stuck).await.is_ok() {} };
+    expect_soon("the slow consumer to be disconnected", disconnected).await;
 
     drop(broker);
-    let ended = expect_told(&mut subscription).await;
+    let ended = expect_receive_error(&mut subscription).await;
     assert!(matches!(ended, ReceiveError::Ended(_)), "{ended:?}");
 }

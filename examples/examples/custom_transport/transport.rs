@@ -1,4 +1,4 @@
-//! The adapter: the first port, `Transport`, on a connection to the broker. It declares no capability.
+//! Implements `Transport`, the only required port. It declares no optional capabilities.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -16,21 +16,22 @@ use mesh_core::subject::Filter;
 use mesh_transport_util::SystemClock;
 use tokio::net::TcpStream;
 
-use super::link::{Link, Place};
-use super::wire::{Frame, Head, Letter};
+use super::link::{Link, SubscriptionGuard};
+use super::wire::{Frame, Head, Metadata};
 
-/// Dials the broker. It asks nobody who they are: `principal` would come from a credential elsewhere.
+/// Connects to the broker. The toy broker has no authentication; a real transport would take
+/// `principal` from a credential.
 pub(crate) async fn connect(
     broker: SocketAddr,
     principal: Principal,
 ) -> Result<Connection, TransportError> {
     let stream = TcpStream::connect(broker).await.map_err(|error| {
-        let failed = TransportError::new(ErrorKind::Disconnected, Operation::Connect);
-        failed.about(broker.to_string()).caused_by(error)
+        let disconnected = TransportError::new(ErrorKind::Disconnected, Operation::Connect);
+        disconnected.with_subject(broker.to_string()).with_source(error)
     })?;
     let transport = TinyTransport {
         capabilities: Capabilities::new(Limits::default(), []),
-        link: Link::over(stream),
+        link: Link::new(stream),
     };
     Ok(Connection::new(principal, Arc::new(SystemClock::new()), Arc::new(transport)))
 }
@@ -49,11 +50,11 @@ impl Transport for TinyTransport {
 
     fn states(&self) -> ConnectionStates {
         let mut states = self.link.states.subscribe();
-        states.mark_changed(); // so that the first is the current one
+        states.mark_changed(); // yield the current state first
         ConnectionStates::new(stream::unfold(states, |mut states| async move {
             states.changed().await.ok()?;
-            let now = states.borrow_and_update().clone();
-            Some((now, states))
+            let state = states.borrow_and_update().clone();
+            Some((state, states))
         }))
     }
 
@@ -66,13 +67,15 @@ impl Transport for TinyTransport {
         self.link.check_open(operation)?;
         message
             .check(self.capabilities.limits())
-            .map_err(|problem| TransportError::of_message(problem, operation, subject))?;
+            .map_err(|error| TransportError::from_message_error(error, operation, subject))?;
         if options.require_receiver {
-            return Err(TransportError::new(ErrorKind::Unsupported, operation).about(subject));
+            return Err(
+                TransportError::new(ErrorKind::Unsupported, operation).with_subject(subject)
+            );
         }
-        let head = Head::Publish(Letter::of(&message));
+        let head = Head::Publish(Metadata::from_message(&message));
         let frame = Frame { head, payload: message.payload().clone() };
-        self.link.call(frame, operation, options.timeout).await.map_err(|e| e.about(subject))
+        self.link.call(frame, operation, options.timeout).await.map_err(|e| e.with_subject(subject))
     }
 
     async fn subscribe(
@@ -83,15 +86,16 @@ impl Transport for TinyTransport {
         let operation = Operation::Subscribe;
         self.link.check_open(operation)?;
         let Some(subject) = filter.as_subject().filter(|_| options.group.is_none()) else {
-            let error = TransportError::new(ErrorKind::Unsupported, operation).about(&filter);
-            return Err(error.detail("exact subjects only, and no groups"));
+            let error =
+                TransportError::new(ErrorKind::Unsupported, operation).with_subject(&filter);
+            return Err(error.with_detail("wildcards and queue groups are not supported"));
         };
-        // From here on it leaves by itself, also where this call is given up midway.
-        let place = Place::take(&self.link, subject, options.buffer.get());
-        let head = Head::Subscribe { number: place.number(), subject: filter.to_string() };
-        let asked = self.link.call(head.into(), operation, options.timeout).await;
-        asked.map_err(|error| error.about(&filter))?;
-        Ok(Incoming::new(stream::poll_fn(move |context| place.poll(context))))
+        // The guard unsubscribes when dropped, including when this call is cancelled.
+        let guard = SubscriptionGuard::register(&self.link, subject, options.buffer.get());
+        let head = Head::Subscribe { sid: guard.sid(), subject: filter.to_string() };
+        let result = self.link.call(head.into(), operation, options.timeout).await;
+        result.map_err(|error| error.with_subject(&filter))?;
+        Ok(Incoming::new(stream::poll_fn(move |context| guard.poll(context))))
     }
 
     async fn flush(&self, timeout: Duration) -> Result<(), TransportError> {
@@ -101,13 +105,13 @@ impl Transport for TinyTransport {
 
     async fn close(&self, timeout: Duration) -> CloseReport {
         if !self.link.begin_close() {
-            // Somebody else closes it; that one reports.
+            // Another call is already closing the connection and will return the report.
             let mut states = self.link.states.subscribe();
-            let over = states.wait_for(|state| matches!(state, ConnectionState::Closed));
-            let _ = tokio::time::timeout(timeout, over).await;
+            let closed = states.wait_for(|state| matches!(state, ConnectionState::Closed));
+            let _ = tokio::time::timeout(timeout, closed).await;
             return CloseReport::default();
         }
-        // Every `publish` that has returned is with the broker. This waits for those that have not.
+        // Completed publishes have reached the broker. The flush waits for those still in flight.
         let _ = self.link.call(Head::Flush.into(), Operation::Close, timeout).await;
         self.link.end(ConnectionState::Closed);
         CloseReport::default()

@@ -1,4 +1,4 @@
-//! The wire: a frame is a head in JSON and the bytes of a payload, each after its length.
+//! The wire format. A frame is a length-prefixed JSON head followed by a length-prefixed payload.
 
 use std::io;
 
@@ -8,7 +8,7 @@ use mesh_core::subject::Subject;
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
-/// Nobody is made to hold more than this for a stranger. A header's character takes at most two in JSON.
+/// Limits the memory that a peer can make us allocate. JSON escaping at most doubles the headers.
 const MAX_HEAD: usize = 128 * 1024;
 const MAX_PAYLOAD: usize = 1024 * 1024;
 
@@ -20,35 +20,35 @@ pub(crate) struct Frame {
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) enum Head {
-    /// To the broker, who answers it with `Done`, as the next two, in their order.
-    Publish(Letter),
+    /// Client to broker. `Publish`, `Subscribe` and `Flush` are confirmed in order with `Done`.
+    Publish(Metadata),
     Subscribe {
-        number: u64,
+        sid: u64,
         subject: String,
     },
     Flush,
-    /// To the broker, who says nothing to that.
+    /// Client to broker, not confirmed.
     Unsubscribe {
-        number: u64,
+        sid: u64,
     },
-    /// From the broker.
+    /// Broker to client, like `Deliver`.
     Done,
     Deliver {
-        number: u64,
-        letter: Letter,
+        sid: u64,
+        metadata: Metadata,
     },
 }
 
 /// A message without its payload.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub(crate) struct Letter {
+pub(crate) struct Metadata {
     pub(crate) subject: String,
     reply: Option<String>,
     headers: Vec<(String, String)>,
 }
 
-impl Letter {
-    pub(crate) fn of(message: &Message) -> Self {
+impl Metadata {
+    pub(crate) fn from_message(message: &Message) -> Self {
         let owned = |(name, value): (&str, &str)| (name.to_owned(), value.to_owned());
         Self {
             subject: message.subject().to_string(),
@@ -57,7 +57,7 @@ impl Letter {
         }
     }
 
-    /// Nothing, where it is no message: what came over a wire is checked like any stranger's text.
+    /// Returns `None` if a subject or header is invalid. Data from the network is untrusted.
     pub(crate) fn into_message(self, payload: Bytes) -> Option<Message> {
         let mut headers = Headers::with_capacity(self.headers.len());
         for (name, value) in self.headers {
@@ -75,26 +75,28 @@ impl From<Head> for Frame {
     }
 }
 
-pub(crate) async fn read(from: &mut (impl AsyncRead + Unpin)) -> io::Result<Frame> {
-    let head = part(from, MAX_HEAD).await?;
-    let payload = part(from, MAX_PAYLOAD).await?;
+pub(crate) async fn read(reader: &mut (impl AsyncRead + Unpin)) -> io::Result<Frame> {
+    let head = read_section(reader, MAX_HEAD).await?;
+    let payload = read_section(reader, MAX_PAYLOAD).await?;
     Ok(Frame { head: serde_json::from_slice(&head)?, payload: payload.into() })
 }
 
-async fn part(from: &mut (impl AsyncRead + Unpin), most: usize) -> io::Result<Vec<u8>> {
-    let length = from.read_u32().await? as usize;
-    if length > most {
-        return Err(io::Error::other(format!("{length} bytes, where {most} are the most")));
+async fn read_section(reader: &mut (impl AsyncRead + Unpin), max: usize) -> io::Result<Vec<u8>> {
+    let length = reader.read_u32().await? as usize;
+    if length > max {
+        return Err(io::Error::other(format!(
+            "a frame section of {length} bytes exceeds the limit of {max}"
+        )));
     }
     let mut bytes = vec![0; length];
-    from.read_exact(&mut bytes).await?;
+    reader.read_exact(&mut bytes).await?;
     Ok(bytes)
 }
 
-pub(crate) async fn write(to: &mut (impl AsyncWrite + Unpin), frame: &Frame) -> io::Result<()> {
+pub(crate) async fn write(writer: &mut (impl AsyncWrite + Unpin), frame: &Frame) -> io::Result<()> {
     for bytes in [&serde_json::to_vec(&frame.head)?[..], &frame.payload] {
-        to.write_u32(u32::try_from(bytes.len()).map_err(io::Error::other)?).await?;
-        to.write_all(bytes).await?;
+        writer.write_u32(u32::try_from(bytes.len()).map_err(io::Error::other)?).await?;
+        writer.write_all(bytes).await?;
     }
-    to.flush().await
+    writer.flush().await
 }

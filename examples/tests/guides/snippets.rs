@@ -42,7 +42,7 @@ fn adding_a_transport() {
     let files = ["broker", "harness", "link", "main", "transport", "wire"];
     let paths = files.map(|file| format!("examples/custom_transport/{file}.rs"));
     assert_snippets("adding-a-transport.md", &paths.each_ref().map(String::as_str));
-    assert_shows_output("adding-a-transport.md", "custom_transport", "the suite: ");
+    assert_shows_output("adding-a-transport.md", "custom_transport", "conformance suite: ");
 }
 
 #[test]

@@ -1,14 +1,14 @@
-//! The code that `docs/testing-your-mesh.md` shows and no example has.
+//! Code for `docs/testing-your-mesh.md` that is not part of an example.
 
 use std::sync::Arc;
 
-use mesh_core::dead_letter::DeadReason;
+use mesh_core::dead_letter::DeadLetterReason;
 use mesh_sdk::{Broker, HandlerError, ReceivedEvent, SubscribeError};
 use mesh_testkit::faults::Plan;
-use mesh_testkit::mesh::beds::Durable;
+use mesh_testkit::mesh::harnesses::DurableHarness;
 use mesh_testkit::mesh::{Source, TestMesh};
 use mesh_testkit::model;
-use mesh_testkit::strategies::{fault_plan, operations};
+use mesh_testkit::strategies::{fault_plan, model_operations};
 use parking_lot::Mutex;
 use proptest::prelude::*;
 
@@ -27,12 +27,12 @@ const MANIFESTS: [Source<'_>; 2] = [
     Source { file: "mail.toml", text: "name = 'mail'\nversion = '1'\nconsumes = ['shop.order.*']" },
 ];
 
-/// The letters that were sent: a stand-in for the world outside.
+/// Records the recipients of receipts, in place of an email service.
 type Sent = Arc<Mutex<Vec<String>>>;
 
-/// What the service does on any mesh: production hands it a broker that was dialled.
+/// Registers the service's handlers. Production code passes in a connected broker.
 async fn serve(mail: &Broker, sent: Sent) -> Result<(), SubscribeError> {
-    let letter = move |order: ReceivedEvent| {
+    let handler = move |order: ReceivedEvent| {
         let sent = Arc::clone(&sent);
         async move {
             let to: String = order.decode()?;
@@ -43,51 +43,51 @@ async fn serve(mail: &Broker, sent: Sent) -> Result<(), SubscribeError> {
             Ok(())
         }
     };
-    mail.subscribe("shop.order.placed", letter).await
+    mail.subscribe("shop.order.placed", handler).await
 }
 
 #[tokio::test]
-async fn an_order_becomes_a_letter_or_a_dead_letter() {
-    let mesh = TestMesh::raise(MESH, &MANIFESTS).await.unwrap();
+async fn order_is_handled_or_dead_lettered() {
+    let mesh = TestMesh::from_sources(MESH, &MANIFESTS).await.unwrap();
     let sent = Sent::default();
     serve(&mesh.broker("mail"), Arc::clone(&sent)).await.unwrap();
 
     let shop = mesh.broker("shop");
     let bob = shop.publish("order.placed", "bob").await.unwrap();
-    let nobody = shop.publish("order.placed", "").await.unwrap();
+    let no_address = shop.publish("order.placed", "").await.unwrap();
     assert!(shop.publish("order.cancelled", "bob").await.is_err());
-    let settled = mesh.settle().await;
+    let outcome = mesh.settle().await;
 
-    settled.event(&bob.id).assert_handled_by(&["mail"]);
-    settled.event(&nobody.id).assert_dead_at("mail", DeadReason::Terminated);
-    settled.assert_denied("shop.order.cancelled");
+    outcome.event(&bob.id).assert_handled_by(&["mail"]);
+    outcome.event(&no_address.id).assert_dead_lettered("mail", DeadLetterReason::Terminated);
+    outcome.assert_denied("shop.order.cancelled");
     assert_eq!(*sent.lock(), ["bob"]);
 }
 
-/// One thread, so that the same plan does the same each time.
+/// Uses a single-threaded runtime, so that runs are deterministic.
 fn run<F: Future>(test: F) -> F::Output {
     let mut runtime = tokio::runtime::Builder::new_current_thread();
     runtime.enable_all().build().unwrap().block_on(test)
 }
 
-/// Whatever goes wrong, no order is written to twice.
-async fn at_most_one_letter_each(plan: Plan, orders: usize) -> Result<(), TestCaseError> {
-    let mesh = TestMesh::raise(MESH, &MANIFESTS).await.unwrap().with_faults(plan);
+/// No order gets two receipts under any fault plan.
+async fn at_most_one_receipt_per_order(plan: Plan, orders: usize) -> Result<(), TestCaseError> {
+    let mesh = TestMesh::from_sources(MESH, &MANIFESTS).await.unwrap().with_faults(plan);
     let sent = Sent::default();
-    // What a fault befell may fail; the property is about what is done all the same.
+    // Injected faults may fail these calls. The property must hold regardless.
     let _ = serve(&mesh.broker("mail"), Arc::clone(&sent)).await;
     for number in 0..orders {
-        let publishing = mesh.broker("shop");
+        let shop = mesh.broker("shop");
         tokio::spawn(async move {
-            let _ = publishing.publish("order.placed", &number.to_string()).await;
+            let _ = shop.publish("order.placed", &number.to_string()).await;
         });
     }
     mesh.clock().advance(std::time::Duration::from_secs(600)).await;
-    let mut letters = sent.lock().clone();
-    letters.sort();
-    let count = letters.len();
-    letters.dedup();
-    prop_assert_eq!(letters.len(), count, "{}", mesh.faults().plan());
+    let mut recipients = sent.lock().clone();
+    recipients.sort();
+    let count = recipients.len();
+    recipients.dedup();
+    prop_assert_eq!(recipients.len(), count, "{}", mesh.faults().plan());
     Ok(())
 }
 
@@ -95,13 +95,13 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 32, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn no_order_is_written_to_twice(plan in fault_plan(4), orders in 1..5_usize) {
-        run(at_most_one_letter_each(plan, orders))?;
+    fn faults_never_duplicate_receipts(plan in fault_plan(4), orders in 1..5_usize) {
+        run(at_most_one_receipt_per_order(plan, orders))?;
     }
 
     #[test]
-    fn a_durable_broker_does_what_the_model_does(steps in operations(30)) {
-        let checked = run(model::check(&Durable, &steps));
+    fn durable_broker_matches_model(steps in model_operations(30)) {
+        let checked = run(model::check(&DurableHarness, &steps));
         checked.map_err(|divergence| TestCaseError::fail(divergence.to_string()))?;
     }
 }

@@ -1,38 +1,38 @@
-//! Sequences of operations on the durable broker in the process, beside the model.
+//! Runs sequences of operations on the in-memory durable broker and compares it with the model.
 
-use mesh_core::dead_letter::DeadReason;
+use mesh_core::dead_letter::DeadLetterReason;
 use mesh_testkit::differential::Target;
-use mesh_testkit::mesh::beds::Durable;
+use mesh_testkit::mesh::harnesses::DurableHarness;
 use mesh_testkit::model::{self, Operation};
 
-/// Each three bytes are one operation: which, and what with.
+/// Decodes every three bytes as one operation.
 pub(super) fn broker(input: &[u8]) {
     let operations: Vec<Operation> = input.as_chunks().0.iter().take(80).map(operation).collect();
     let mut runtime = tokio::runtime::Builder::new_current_thread();
     let runtime = runtime.enable_all().start_paused(true).build().expect("a runtime");
-    let checked = runtime.block_on(model::check(&Durable, &operations));
-    if let Err(divergence) = checked {
-        panic!("{divergence}\nin {operations:#?}");
+    let result = runtime.block_on(model::check(&DurableHarness, &operations));
+    if let Err(difference) = result {
+        panic!("{difference}\nin {operations:#?}");
     }
 }
 
-/// The operation of three bytes.
-fn operation(&[what, first, second]: &[u8; 3]) -> Operation {
+/// Decodes an operation from a selector and two arguments.
+fn operation(&[selector, first, second]: &[u8; 3]) -> Operation {
     let delay = [None, Some(1), Some(7), Some(40)][usize::from(second % 4)];
     let id = (second % 5 < 3).then_some(second % 5);
     let to = [Target::Sold, Target::Left, Target::Report][usize::from(first % 3)];
-    match what % 16 {
+    match selector % 16 {
         0..=3 => Operation::Append { to, id, last: None, restricted: false },
         4 | 5 => Operation::Attach { consumer: first % 3 },
         6 => Operation::Detach { consumer: first, keep: second % 2 == 1 },
         7 => Operation::Close { consumer: first },
         8 => Operation::Ack { held: first },
         9 | 10 => Operation::Nak { held: first, delay },
-        11 => Operation::Terminate { held: first, reason: DeadReason::Terminated },
+        11 => Operation::Terminate { held: first, reason: DeadLetterReason::Terminated },
         12 => Operation::Progress { held: first },
         13 => Operation::Drop { held: first },
         14 => Operation::Advance { seconds: [1, 7, 29, 61][usize::from(first % 4)] },
-        // Once in a while: nothing comes to what is retired.
+        // Retire consumers rarely, because a retired consumer receives nothing afterwards.
         _ if second % 4 == 0 => Operation::Retire { consumer: first % 3 },
         _ => Operation::Advance { seconds: second % 64 },
     }

@@ -10,26 +10,26 @@ pub(super) fn texts(input: &[u8]) -> impl Iterator<Item = &str> {
 }
 
 /// Asserts that an error has no control characters and is not much longer than the input.
-pub(super) fn printable(error: &impl Display, input: &[u8]) {
+pub(super) fn assert_printable(error: &impl Display, input: &[u8]) {
     let text = error.to_string();
     assert!(!text.chars().any(char::is_control), "{text:?}");
     assert!(text.len() <= 16 * input.len() + 1_000, "{} bytes: {text}", text.len());
 }
 
-/// Asserts that an error is [`printable`] and that its offset is within the input.
-pub(super) fn located(error: &impl Display, offset: usize, input: &[u8]) {
-    printable(error, input);
+/// Asserts that an error is [printable](assert_printable) and that its offset is within the input.
+pub(super) fn assert_offset_in_input(error: &impl Display, offset: usize, input: &[u8]) {
+    assert_printable(error, input);
     assert!(offset <= input.len(), "{error}: offset {offset} of {}", input.len());
 }
 
-/// Returns the parsed value, or asserts that the error is [`printable`].
+/// Returns the parsed value, or asserts that the error is [printable](assert_printable).
 pub(super) fn parsed<T>(result: Result<T, impl Display>, input: impl AsRef<[u8]>) -> Option<T> {
-    result.inspect_err(|error| printable(error, input.as_ref())).ok()
+    result.inspect_err(|error| assert_printable(error, input.as_ref())).ok()
 }
 
 /// Asserts that `text` was accepted exactly if it is `valid`, and that it is displayed unchanged.
 #[track_caller]
-pub(super) fn follows_rule<T: Debug + Display, E: Debug>(
+pub(super) fn assert_follows_rule<T: Debug + Display, E: Debug>(
     text: &str,
     result: Result<T, E>,
     valid: bool,
@@ -40,7 +40,7 @@ pub(super) fn follows_rule<T: Debug + Display, E: Debug>(
 
 /// Asserts that parsing `encoded` yields `value`.
 #[track_caller]
-pub(super) fn round_trips<T: Debug + PartialEq, E: Debug>(
+pub(super) fn assert_round_trip<T: Debug + PartialEq, E: Debug>(
     value: &T,
     encoded: &str,
     parse: impl FnOnce(&str) -> Result<T, E>,

@@ -1,16 +1,16 @@
-//! The reader of a nats-server's configuration, and the digest of what was read.
+//! The nats-server configuration parser and its digest.
 
 use mesh_control::conf::{Conf, Map, Value};
 
-use super::check::printable;
+use super::check::assert_printable;
 
-/// A text as a server's file.
+/// Parses the input as a configuration file.
 pub(super) fn conf(input: &[u8]) {
     let Ok(text) = str::from_utf8(input) else { return };
-    match Conf::read(text) {
-        Ok(conf) => read(text, &conf),
+    match Conf::parse(text) {
+        Ok(conf) => check_parsed(text, &conf),
         Err(error) => {
-            printable(&error, input);
+            assert_printable(&error, input);
             let line = usize::try_from(error.line).expect("a number");
             let lines: Vec<&str> = text.split('\n').collect();
             assert!(line >= 1 && line <= lines.len(), "line {line} of {}", lines.len());
@@ -20,75 +20,76 @@ pub(super) fn conf(input: &[u8]) {
     }
 }
 
-fn read(text: &str, conf: &Conf) {
-    let most = u32::try_from(text.split('\n').count()).expect("a number");
-    lines(conf.root(), most);
+fn check_parsed(text: &str, conf: &Conf) {
+    let line_count = u32::try_from(text.split('\n').count()).expect("a number");
+    check_map(conf.root(), line_count);
     for layout in [
-        Layout { between: " ", ends: "\n", quote: '"' },
-        Layout { between: " : ", ends: ";", quote: '\'' },
+        Layout { separator: " ", terminator: "\n", quote: '"' },
+        Layout { separator: " : ", terminator: ";", quote: '\'' },
     ] {
-        let Some(written) = layout.map(conf.root()) else { continue };
-        let again = Conf::read(&written);
-        let again = again.unwrap_or_else(|error| panic!("{written:?}: {error}"));
-        assert!(says_the_same(conf.root(), again.root()), "{written:?}");
-        assert_eq!(again.digest(), conf.digest(), "{written:?}");
+        let Some(encoded) = layout.map(conf.root()) else { continue };
+        let reparsed = Conf::parse(&encoded);
+        let reparsed = reparsed.unwrap_or_else(|error| panic!("{encoded:?}: {error}"));
+        assert!(is_equivalent(conf.root(), reparsed.root()), "{encoded:?}");
+        assert_eq!(reparsed.digest(), conf.digest(), "{encoded:?}");
     }
-    // Comments and the ends of lines don't count.
-    let more = format!("# before\n{text}\n# behind\n");
-    assert_eq!(Conf::read(&more).expect("the same file").digest(), conf.digest());
+    // Comments and blank lines do not affect the digest.
+    let commented = format!("# before\n{text}\n# after\n");
+    assert_eq!(Conf::parse(&commented).expect("the same file").digest(), conf.digest());
 }
 
-fn says_the_same(one: &Map, other: &Map) -> bool {
-    Value::Map(one.clone()).says_the_same(&Value::Map(other.clone()))
+fn is_equivalent(left: &Map, right: &Map) -> bool {
+    Value::Map(left.clone()).is_equivalent(&Value::Map(right.clone()))
 }
 
-/// Every line is one of the file's, keys stand once, and each is found however it is written.
-fn lines(map: &Map, most: u32) {
+/// Line numbers are within the file, keys are unique, and lookups ignore case.
+fn check_map(map: &Map, line_count: u32) {
     for (key, node) in map.iter() {
-        assert!((1..=most).contains(&node.line), "line {} of {most}", node.line);
-        let found = map.field(&key.to_ascii_uppercase()).expect("the key");
-        assert!(std::ptr::eq(found, node), "{key} stands twice");
-        inner(&node.value, most);
+        assert!((1..=line_count).contains(&node.line), "line {} of {line_count}", node.line);
+        let found = map.get(&key.to_ascii_uppercase()).expect("the key");
+        assert!(std::ptr::eq(found, node), "duplicate key {key}");
+        check_value(&node.value, line_count);
     }
 }
 
-fn inner(value: &Value, most: u32) {
+fn check_value(value: &Value, line_count: u32) {
     match value {
-        Value::Map(map) => lines(map, most),
-        Value::List(list) => list.iter().for_each(|node| inner(&node.value, most)),
+        Value::Map(map) => check_map(map, line_count),
+        Value::List(list) => list.iter().for_each(|node| check_value(&node.value, line_count)),
         _ => {}
     }
 }
 
-/// A way to write a file.
+/// The syntax variant in which a configuration is written.
 struct Layout {
-    between: &'static str,
-    ends: &'static str,
+    separator: &'static str,
+    terminator: &'static str,
     quote: char,
 }
 
 impl Layout {
-    /// The keys of a map, unless the language has no way to write one of its texts like this.
+    /// Encodes the entries of a map. Returns `None` if this layout cannot represent one of its
+    /// strings.
     fn map(&self, map: &Map) -> Option<String> {
-        let mut written = String::new();
+        let mut encoded = String::new();
         for (key, node) in map.iter() {
-            // Nothing is escaped in a key.
+            // Keys have no escape sequences.
             let quote = if key.contains('"') { '\'' } else { '"' };
-            written.push_str(&format!("{quote}{key}{quote}"));
-            written.push_str(self.between);
-            written.push_str(&self.value(&node.value)?);
-            written.push_str(self.ends);
+            encoded.push_str(&format!("{quote}{key}{quote}"));
+            encoded.push_str(self.separator);
+            encoded.push_str(&self.value(&node.value)?);
+            encoded.push_str(self.terminator);
         }
-        Some(written)
+        Some(encoded)
     }
 
     fn value(&self, value: &Value) -> Option<String> {
         Some(match value {
-            Value::Text(text) => self.text(text)?,
-            Value::Flag(flag) => flag.to_string(),
+            Value::String(text) => self.text(text)?,
+            Value::Bool(flag) => flag.to_string(),
             Value::Integer(integer) => integer.to_string(),
-            Value::Real(real) if real.to_string().contains('.') => real.to_string(),
-            Value::Real(real) => format!("{real}.0"),
+            Value::Float(real) if real.to_string().contains('.') => real.to_string(),
+            Value::Float(real) => format!("{real}.0"),
             Value::List(list) => {
                 let parts: Option<Vec<_>> =
                     list.iter().map(|node| self.value(&node.value)).collect();

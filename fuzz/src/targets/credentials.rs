@@ -5,12 +5,12 @@ use mesh_core::credential::{
     Server, VirtualHost,
 };
 
-use super::check::{located, parsed};
+use super::check::{assert_offset_in_input, parsed};
 
 /// The first byte selects the parser.
 pub(super) fn credentials(input: &[u8]) {
-    let Some((what, rest)) = input.split_first() else { return };
-    match (what % 3, str::from_utf8(rest)) {
+    let Some((selector, rest)) = input.split_first() else { return };
+    match (selector % 3, str::from_utf8(rest)) {
         (0, _) => document(rest),
         (1, Ok(text)) => token(text),
         (2, Ok(text)) => url(text),
@@ -56,22 +56,22 @@ fn token(text: &str) {
 fn url(text: &str) {
     match text.parse::<BrokerUrl>() {
         Ok(url) => {
-            let written = url.expose();
-            assert_eq!(written.parse::<BrokerUrl>().as_ref(), Ok(&url), "{written}");
+            let encoded = url.expose();
+            assert_eq!(encoded.parse::<BrokerUrl>().as_ref(), Ok(&url), "{encoded}");
             with_other_password(&url);
             if let Some(server) = url.server() {
                 let host = server.host();
                 assert_eq!(Host::new(&host.to_string()).as_ref(), Ok(host));
             }
         }
-        Err(error) => located(&error, error.offset, text.as_bytes()),
+        Err(error) => assert_offset_in_input(&error, error.offset, text.as_bytes()),
     }
     if let Ok(host) = Host::new(text) {
-        let written = host.to_string();
-        assert_eq!(Host::new(&written).as_ref(), Ok(&host), "{written}");
-        let whole = format!("tls://u:p@{written}:4222").parse::<BrokerUrl>();
-        let whole = whole.expect("a host stands in a URL as it is written");
-        assert_eq!(whole.server().map(Server::host), Some(&host));
+        let encoded = host.to_string();
+        assert_eq!(Host::new(&encoded).as_ref(), Ok(&host), "{encoded}");
+        let full_url = format!("tls://u:p@{encoded}:4222").parse::<BrokerUrl>();
+        let full_url = full_url.expect("a displayed host is valid in a URL");
+        assert_eq!(full_url.server().map(Server::host), Some(&host));
     }
     if let Ok(name) = VirtualHost::new(text) {
         assert_eq!(name.as_str(), text);

@@ -5,15 +5,19 @@ use std::io::{BufRead, BufReader};
 use std::time::Duration;
 
 use mesh_control::compose::rabbit::{Definitions, PasswordHash};
-use mesh_control::compose::{ComposeError, Composition, More, Place, Source, Verifier};
+use mesh_control::compose::{
+    ComposeError, ComposeOptions, Composition, ServerOverrides, Source, Verifier,
+};
 use mesh_control::conf::Conf;
 use mesh_core::guard::HashSecret;
-use mesh_core::manifest::{FileKind, Mesh, MeshFile, ModuleManifest, Problem, SecretKind, ToolRef};
+use mesh_core::manifest::{
+    Diagnostic, FileKind, Mesh, MeshFile, ModuleManifest, SecretKind, ToolRef,
+};
 use mesh_federation::service::GatewayConfig;
 use mesh_simulation::faults::Plan;
 use mesh_simulation::replay::{LineError, Recording, Scenario};
 
-use super::check::{parsed, printable, round_trips, texts};
+use super::check::{assert_printable, assert_round_trip, parsed, texts};
 
 pub(crate) const BCRYPT: &str = "$2b$04$EgcJGzFHQy0BvbkZVsYpHOFH8JqRTPu3ZGcJk7nRYG8/wqCYyxGsi";
 pub(crate) const NKEY: &str = "UDXU4RCSJNZOIQHZNWXHXORDPRTGNJAHAHFRGZNEEJCPQTT2M7NLCNF4";
@@ -37,39 +41,39 @@ pub(super) fn files(input: &[u8]) {
     }
 }
 
-/// Every problem is printable and points into the file.
-fn check_problems(problems: &[Problem], text: &str) {
-    assert!(!problems.is_empty());
-    for problem in problems {
-        printable(problem, text.as_bytes());
-        let line = text.split('\n').nth(problem.line.wrapping_sub(1));
-        let line = line.unwrap_or_else(|| panic!("{problem}: no such line"));
-        let column = problem.column;
-        assert!((1..=line.chars().count() + 1).contains(&column), "{problem}: no such column");
-        assert!(text.get(problem.span.clone()).is_some(), "{problem}: {:?}", problem.span);
-        assert!(!problem.kind.code().is_empty());
+/// Every diagnostic is printable and points into the file.
+fn check_diagnostics(diagnostics: &[Diagnostic], text: &str) {
+    assert!(!diagnostics.is_empty());
+    for diagnostic in diagnostics {
+        assert_printable(diagnostic, text.as_bytes());
+        let line = text.split('\n').nth(diagnostic.line.wrapping_sub(1));
+        let line = line.unwrap_or_else(|| panic!("{diagnostic}: no such line"));
+        let column = diagnostic.column;
+        assert!((1..=line.chars().count() + 1).contains(&column), "{diagnostic}: no such column");
+        assert!(text.get(diagnostic.span.clone()).is_some(), "{diagnostic}: {:?}", diagnostic.span);
+        assert!(!diagnostic.kind.code().is_empty());
     }
 }
 
 fn mesh_file(text: &str) -> Option<MeshFile> {
-    let named = MeshFile::manifests_named(text);
+    let manifest_paths = MeshFile::manifest_paths(text);
     let result = MeshFile::parse("mesh.toml", text);
-    let file = result.inspect_err(|problems| check_problems(problems, text)).ok()?;
+    let file = result.inspect_err(|diagnostics| check_diagnostics(diagnostics, text)).ok()?;
     assert!(text.parse::<toml::Table>().is_ok());
-    assert!(file.assignments.iter().map(|assignment| &assignment.manifest).eq(&named));
-    assert_eq!(FileKind::of(text), Some(FileKind::Mesh));
+    assert!(file.assignments.iter().map(|assignment| &assignment.manifest).eq(&manifest_paths));
+    assert_eq!(FileKind::detect(text), Some(FileKind::Mesh));
     Some(file)
 }
 
 fn manifest(text: &str) -> Option<ModuleManifest> {
-    let name = ModuleManifest::name_in(text);
+    let name = ModuleManifest::peek_name(text);
     let result = ModuleManifest::parse("module.toml", text);
-    let manifest = result.inspect_err(|problems| check_problems(problems, text)).ok()?;
+    let manifest = result.inspect_err(|diagnostics| check_diagnostics(diagnostics, text)).ok()?;
     assert!(text.parse::<toml::Table>().is_ok());
     assert_eq!(name.as_deref(), Some(manifest.name.as_str()));
-    assert_eq!(FileKind::of(text), Some(FileKind::Module));
+    assert_eq!(FileKind::detect(text), Some(FileKind::Module));
     for tool in &manifest.calls {
-        round_trips(tool, &tool.to_string(), str::parse::<ToolRef>);
+        assert_round_trip(tool, &tool.to_string(), str::parse::<ToolRef>);
     }
     assert!(manifest.tools.iter().all(|tool| manifest.tool(&tool.name) == Some(tool)));
     Some(manifest)
@@ -77,8 +81,8 @@ fn manifest(text: &str) -> Option<ModuleManifest> {
 
 /// Partial and full resolution agree, and permissions are deterministic.
 fn resolve(file: &MeshFile, manifests: &[ModuleManifest], text: &str) {
-    let (partial, problems) = Mesh::resolve_as_far(file, manifests);
-    problems.iter().for_each(|problem| printable(problem, text.as_bytes()));
+    let (partial, diagnostics) = Mesh::resolve_partial(file, manifests);
+    diagnostics.iter().for_each(|diagnostic| assert_printable(diagnostic, text.as_bytes()));
     let Ok(mesh) = Mesh::resolve(file, manifests) else { return };
     assert_eq!(mesh.nodes(), partial.nodes());
     let _ = mesh.topology();
@@ -95,28 +99,33 @@ pub(crate) fn compose_nats(composition: &Composition) -> Result<String, ComposeE
     };
     let verifier = verifier.expect("a valid verifier");
     let users = composition.users().iter().map(|user| (user.name().to_owned(), verifier.clone()));
-    composition.nats(&users.collect::<BTreeMap<_, _>>(), &Place::default())
+    composition.render_nats(&users.collect::<BTreeMap<_, _>>(), &ServerOverrides::default())
 }
 
 /// Composed broker configurations are deterministic, can be parsed and contain every user.
 fn compose(mesh: &str, manifests: &[&str]) {
-    let names = MeshFile::manifests_named(mesh);
+    let names = MeshFile::manifest_paths(mesh);
     let sources: Vec<Source<'_>> =
         names.iter().zip(manifests).map(|(file, text)| Source { file, text }).collect();
     let source = Source { file: "mesh.toml", text: mesh };
-    let Ok(composition) = Composition::of(source, &sources, &More::default()) else { return };
+    let Ok(composition) = Composition::new(source, &sources, &ComposeOptions::default()) else {
+        return;
+    };
     if let Some(text) = parsed(compose_nats(&composition), mesh) {
-        let conf = Conf::read(&text).unwrap_or_else(|error| panic!("{error}\n{text}"));
-        let accounts = conf.root().field("accounts").and_then(|node| node.value.map());
+        let conf = Conf::parse(&text).unwrap_or_else(|error| panic!("{error}\n{text}"));
+        let accounts = conf.root().get("accounts").and_then(|node| node.value.as_map());
         let accounts = accounts.expect("a map of accounts").iter();
-        let lists = accounts.filter_map(|(_, node)| node.value.map()?.field("users")?.value.list());
+        let lists =
+            accounts.filter_map(|(_, node)| node.value.as_map()?.get("users")?.value.as_list());
         assert!(lists.flatten().count() >= composition.users().len(), "missing users:\n{text}");
         assert_eq!(compose_nats(&composition).ok(), Some(text));
     }
-    let hash = PasswordHash::of([0; PasswordHash::SALT], [0; 32]);
-    if let Some(definitions) = parsed(composition.rabbit("mesh", &|_| Some(hash.clone())), mesh) {
-        let text = definitions.text();
-        assert_eq!(Definitions::parse(&text).expect("valid definitions").text(), text);
+    let hash = PasswordHash::from_parts([0; PasswordHash::SALT_LEN], [0; 32]);
+    if let Some(definitions) =
+        parsed(composition.rabbit_definitions("mesh", &|_| Some(hash.clone())), mesh)
+    {
+        let text = definitions.render();
+        assert_eq!(Definitions::parse(&text).expect("valid definitions").render(), text);
     }
 }
 
@@ -173,11 +182,15 @@ fn recording(bytes: &[u8]) {
 fn fault_plan(text: &str) {
     for plan in [Plan::from_toml(text), Plan::from_json(text)].into_iter().flatten() {
         let toml = plan.to_string();
-        round_trips(&plan, &toml, Plan::from_toml);
-        round_trips(&plan, &serde_json::to_string(&plan).expect("valid JSON"), Plan::from_json);
-        round_trips(&Scenario::of(plan), &toml, Scenario::from_toml);
+        assert_round_trip(&plan, &toml, Plan::from_toml);
+        assert_round_trip(
+            &plan,
+            &serde_json::to_string(&plan).expect("valid JSON"),
+            Plan::from_json,
+        );
+        assert_round_trip(&Scenario::from_plan(plan), &toml, Scenario::from_toml);
     }
     if let Ok(scenario) = Scenario::from_toml(text) {
-        round_trips(&scenario, &scenario.to_string(), Scenario::from_toml);
+        assert_round_trip(&scenario, &scenario.to_string(), Scenario::from_toml);
     }
 }

@@ -10,8 +10,8 @@ use mesh_core::mx::{InternalRequest, MailboxKind, ReplyId, Shard, Topic, decode}
 use mesh_core::name::RealmName;
 use mesh_core::port::ErrorKind;
 use mesh_core::time::Timestamp;
-use mesh_federation::Seeded;
-use mesh_federation::edge::{Edge, EdgeConfig, Outgoing, Reaction, Replied};
+use mesh_federation::SeededRandom;
+use mesh_federation::edge::{Action, Edge, EdgeConfig, OutgoingReply, ReplyOutcome};
 use serde_json::value::RawValue;
 
 use super::SEPARATOR;
@@ -22,118 +22,127 @@ use super::SEPARATOR;
 /// The first byte of a step selects: a message in one of the three mailboxes (0 to 2), a request
 /// without responders (3), a reply to the latest or an earlier request (4, 5), or a delay (6, 7).
 pub(super) fn inbound(input: &[u8]) {
-    let mut run = Run::new().expect("a valid configuration");
-    for happening in input.split(|byte| *byte == SEPARATOR).take(64) {
-        let Some((what, rest)) = happening.split_first() else { continue };
-        match what % 8 {
-            0 => run.arrive(rest, MailboxKind::Mx(Shard(0)), None),
-            1 => run.arrive(rest, MailboxKind::Legacy, None),
-            2 => run.arrive(rest, MailboxKind::LegacyRaw, None),
-            3 => run.arrive(rest, MailboxKind::Legacy, Some(ErrorKind::NoResponders)),
-            4 => run.reply(run.asked.len().wrapping_sub(1), rest),
-            5 => run.reply(usize::from(what / 8) % run.asked.len().max(1), rest),
-            6 => run.pass(Duration::from_secs(1)),
-            _ => run.pass(Duration::from_secs(3_600)),
+    let mut harness = Harness::new().expect("a valid configuration");
+    for step in input.split(|byte| *byte == SEPARATOR).take(64) {
+        let Some((selector, rest)) = step.split_first() else { continue };
+        match selector % 8 {
+            0 => harness.receive(rest, MailboxKind::Mx(Shard(0)), None),
+            1 => harness.receive(rest, MailboxKind::Legacy, None),
+            2 => harness.receive(rest, MailboxKind::LegacyRaw, None),
+            3 => harness.receive(rest, MailboxKind::Legacy, Some(ErrorKind::NoResponders)),
+            4 => harness.reply(harness.requests.len().wrapping_sub(1), rest),
+            5 => harness.reply(usize::from(selector / 8) % harness.requests.len().max(1), rest),
+            6 => harness.advance(Duration::from_secs(1)),
+            _ => harness.advance(Duration::from_secs(3_600)),
         }
     }
-    run.pass(Duration::from_secs(10));
-    assert!(run.asked.iter().all(|asked| asked.answered), "a request without a result");
-    assert_eq!((run.edge.pending(), run.edge.under_way()), (0, (0, 0)));
+    harness.advance(Duration::from_secs(10));
+    assert!(harness.requests.iter().all(|request| request.completed), "a request without a result");
+    assert_eq!((harness.edge.pending(), harness.edge.in_flight()), (0, (0, 0)));
 }
 
-struct Run {
+struct Harness {
     edge: Edge,
     now: Now,
-    asked: Vec<Asked>,
+    requests: Vec<PendingRequest>,
 }
 
-struct Asked {
+struct PendingRequest {
     id: ReplyId,
     realm: String,
     mailbox: MailboxKind,
-    answered: bool,
+    completed: bool,
 }
 
-const PENDING: usize = 4;
+const MAX_PENDING: usize = 4;
 
-impl Run {
+impl Harness {
     fn new() -> Result<Self, Box<dyn std::error::Error>> {
         let mut config = EdgeConfig::new(RealmName::new("acme.com")?);
-        config.limits.pending = PENDING;
+        config.limits.pending = MAX_PENDING;
         config.include_envelope = true;
         config.rules.rate.per_realm = Quota::new(2, 8).ok_or("a quota")?;
         config.rules = config.rules.policy(PrefixDeny::new(["admin"]));
         let now = Now { wall: Timestamp::from_millis(1_000), monotonic: Duration::ZERO };
-        let edge = Edge::new(config, Arc::new(Seeded::new(1)))?;
-        Ok(Self { edge, now, asked: Vec::new() })
+        let edge = Edge::new(config, Arc::new(SeededRandom::new(1)))?;
+        Ok(Self { edge, now, requests: Vec::new() })
     }
 
-    fn arrive(&mut self, bytes: &[u8], mailbox: MailboxKind, fails: Option<ErrorKind>) {
+    fn receive(&mut self, bytes: &[u8], mailbox: MailboxKind, publish_error: Option<ErrorKind>) {
         match self.edge.receive(bytes, mailbox, self.now) {
-            Reaction::Answer(answer) => addressed(&answer, &claimed(bytes), mailbox),
-            Reaction::Ask(ask) => {
-                inside(&ask.message);
-                let realm = claimed(bytes);
-                let request = InternalRequest::decode(ask.message.payload(), usize::MAX)
+            Action::Reject(reply) => assert_valid_reply(&reply, &claimed_realm(bytes), mailbox),
+            Action::ForwardRequest(forward) => {
+                assert_valid_internal_message(&forward.message);
+                let realm = claimed_realm(bytes);
+                let request = InternalRequest::decode(forward.message.payload(), usize::MAX)
                     .expect("a request that a component can read");
-                assert_eq!(request.reply_to, Topic::internal_reply(self.edge.realm(), ask.id));
-                assert_eq!(request.mx.expect("what we vouch for").from_realm.as_str(), realm);
-                let id = ask.id;
-                let unsent = fails.map(|kind| self.edge.unsent(ask, kind, self.now));
-                if let Some(answer) = unsent.as_ref().and_then(|unsent| unsent.answer.as_ref()) {
-                    addressed(answer, &realm, mailbox);
+                assert_eq!(request.reply_to, Topic::internal_reply(self.edge.realm(), forward.id));
+                assert_eq!(request.mx.expect("gateway metadata").from_realm.as_str(), realm);
+                let id = forward.id;
+                let failure =
+                    publish_error.map(|kind| self.edge.request_failed(forward, kind, self.now));
+                if let Some(reply) = failure.as_ref().and_then(|failure| failure.reply.as_ref()) {
+                    assert_valid_reply(reply, &realm, mailbox);
                 }
-                self.asked.push(Asked { id, realm, mailbox, answered: unsent.is_some() });
+                self.requests.push(PendingRequest {
+                    id,
+                    realm,
+                    mailbox,
+                    completed: failure.is_some(),
+                });
             }
-            Reaction::Tell(tell) => inside(&tell.message),
-            Reaction::Drop(_) | Reaction::Settle(_) => {}
-            Reaction::Wait(_) => panic!("no guard waits"),
+            Action::ForwardEvent(event) => assert_valid_internal_message(&event.message),
+            Action::Drop(_) | Action::CompleteRequest(_) => {}
+            Action::AwaitGuard(_) => panic!("no configured guard is asynchronous"),
         }
-        assert!(self.edge.pending() <= PENDING);
+        assert!(self.edge.pending() <= MAX_PENDING);
     }
 
     fn reply(&mut self, number: usize, bytes: &[u8]) {
-        let Some(asked) = self.asked.get_mut(number) else { return };
-        match self.edge.reply(asked.id, bytes, self.now) {
-            Replied::Answer(answer) => {
-                assert!(!asked.answered, "a second result");
-                asked.answered = true;
-                addressed(&answer, &asked.realm, asked.mailbox);
+        let Some(request) = self.requests.get_mut(number) else { return };
+        match self.edge.handle_reply(request.id, bytes, self.now) {
+            ReplyOutcome::Forward(reply) => {
+                assert!(!request.completed, "a second result");
+                request.completed = true;
+                assert_valid_reply(&reply, &request.realm, request.mailbox);
             }
-            Replied::Late | Replied::Unknown => assert!(asked.answered, "a reply got lost"),
+            ReplyOutcome::Late | ReplyOutcome::Unknown => {
+                assert!(request.completed, "a reply was lost")
+            }
         }
     }
 
-    fn pass(&mut self, time: Duration) {
-        self.now.monotonic += time;
-        let millis = self.now.wall.as_millis() + i64::try_from(time.as_millis()).unwrap_or(0);
+    fn advance(&mut self, duration: Duration) {
+        self.now.monotonic += duration;
+        let millis = self.now.wall.as_millis() + i64::try_from(duration.as_millis()).unwrap_or(0);
         self.now.wall = Timestamp::from_millis(millis);
-        while let Some(answer) = self.edge.expire(self.now) {
-            let asked = self.asked.iter_mut().find(|asked| {
-                !asked.answered
-                    && asked.realm == answer.realm().as_str()
-                    && asked.mailbox == answer.mailbox()
+        while let Some(reply) = self.edge.expire(self.now) {
+            let request = self.requests.iter_mut().find(|request| {
+                !request.completed
+                    && request.realm == reply.realm().as_str()
+                    && request.mailbox == reply.mailbox()
             });
-            let asked = asked.expect("a time-out of a request that has none");
-            asked.answered = true;
-            addressed(&answer, &asked.realm, asked.mailbox);
+            let request = request.expect("a timeout belongs to a pending request");
+            request.completed = true;
+            assert_valid_reply(&reply, &request.realm, request.mailbox);
         }
         self.edge.reclaim(self.now);
     }
 }
 
-/// It goes to the mailbox of who asked, of the kind that the request came in by, and is an answer.
-fn addressed(answer: &Outgoing, realm: &str, mailbox: MailboxKind) {
-    let message = answer.message();
+/// Asserts that a message is a reply to the caller's mailbox of the kind that the request arrived
+/// in.
+fn assert_valid_reply(reply: &OutgoingReply, realm: &str, mailbox: MailboxKind) {
+    let message = reply.message();
     let realm = RealmName::new(realm).expect("a realm");
     assert_eq!(message.subject(), &mailbox.subject(&realm));
     assert!(message.reply().is_none() && message.headers().is_empty());
     let decoded = decode(message.payload(), usize::MAX).expect("an envelope");
-    assert!(decoded.as_answer().is_some());
+    assert!(decoded.as_reply().is_some());
 }
 
-/// It goes to a component of the realm that is open to others.
-fn inside(message: &Message) {
+/// Asserts that a message goes to a public component of the local realm.
+fn assert_valid_internal_message(message: &Message) {
     assert!(message.reply().is_none() && message.headers().is_empty());
     let topic: Topic = message.subject().as_str().parse().expect("a topic");
     let Topic::Internal(realm, path) = topic else { panic!("{topic:?}") };
@@ -146,11 +155,11 @@ fn inside(message: &Message) {
     serde_json::from_slice::<Box<RawValue>>(message.payload()).expect("JSON");
 }
 
-/// The realm that a message says it comes from, read by another reader.
-fn claimed(bytes: &[u8]) -> String {
+/// Returns the source realm of a message, parsed independently with serde_json.
+fn claimed_realm(bytes: &[u8]) -> String {
     type Object = HashMap<String, Box<RawValue>>;
     let object: Object = serde_json::from_slice(bytes).expect("an object");
-    let starts = |key, with| object.get(key).is_some_and(|value| value.get().starts_with(with));
+    let starts = |key, prefix| object.get(key).is_some_and(|value| value.get().starts_with(prefix));
     let realm = if starts("msgType", '"') && starts("to", '{') {
         let from: Object = serde_json::from_str(object["from"].get()).expect("an object");
         from["realm"].get().to_owned()

@@ -1,40 +1,40 @@
-//! The reader of JSON, and what reads parts of JSON that a stranger wrote, beside serde_json.
+//! Compares the JSON parser, and the functions that read parts of untrusted JSON, with serde_json.
 
-use mesh_core::json::{JsonKind, JsonProblem, JsonText, MAX_DEPTH, RawJson};
+use mesh_core::json::{JsonErrorKind, JsonKind, JsonText, MAX_DEPTH, RawJson};
 use mesh_core::mx::{principal_key, without_mx};
-use mesh_core::provision::{GrantRequest, Granted, Handover, WithdrawRequest};
+use mesh_core::provision::{GrantRequest, GrantedCredential, Handover, WithdrawRequest};
 use serde::de::IgnoredAny;
 
-use super::check::{located, parsed};
+use super::check::{assert_offset_in_input, parsed};
 
-/// Any bytes as a JSON document.
+/// Parses arbitrary bytes as a JSON document.
 pub(super) fn json(input: &[u8]) {
     let text = str::from_utf8(input).ok();
-    let theirs = text.is_some_and(|text| serde_json::from_str::<IgnoredAny>(text).is_ok());
+    let serde_accepts = text.is_some_and(|text| serde_json::from_str::<IgnoredAny>(text).is_ok());
     match RawJson::from_slice(input, usize::MAX) {
         Ok(value) => {
-            assert!(theirs, "serde_json refuses it");
-            taken(&value, text.unwrap_or_default());
+            assert!(serde_accepts, "accepted input that serde_json rejects");
+            check_accepted(&value, text.unwrap_or_default());
         }
         Err(error) => {
-            located(&error, error.offset, input);
+            assert_offset_in_input(&error, error.offset, input);
             let text = text.unwrap_or_default();
-            match error.problem {
-                _ if !theirs => {}
-                JsonProblem::TooDeep => assert!(depth(text) > MAX_DEPTH),
-                JsonProblem::LoneSurrogate => assert!(text[error.offset..].starts_with("\\u")),
-                _ => panic!("serde_json takes it: {error}"),
+            match error.kind {
+                _ if !serde_accepts => {}
+                JsonErrorKind::TooDeep => assert!(depth(text) > MAX_DEPTH),
+                JsonErrorKind::LoneSurrogate => assert!(text[error.offset..].starts_with("\\u")),
+                _ => panic!("rejected input that serde_json accepts: {error}"),
             }
         }
     }
-    bounded(input);
+    check_size_limit(input);
     provisioning(input);
 }
 
-fn taken(value: &RawJson<'_>, whole: &str) {
+fn check_accepted(value: &RawJson<'_>, input_text: &str) {
     let text = value.as_str();
-    assert_eq!(text, whole.trim_matches([' ', '\n', '\r', '\t']));
-    assert_eq!(&RawJson::new(text.to_owned()).expect("the same again"), value);
+    assert_eq!(text, input_text.trim_matches([' ', '\n', '\r', '\t']));
+    assert_eq!(&RawJson::new(text.to_owned()).expect("accepted JSON parses again"), value);
     let string = serde_json::from_str::<String>(text).ok();
     assert_eq!(value.as_string().as_deref(), string.as_deref());
     if let Some(string) = string {
@@ -44,31 +44,31 @@ fn taken(value: &RawJson<'_>, whole: &str) {
     for levels in [0, 1, 2, MAX_DEPTH - 1, MAX_DEPTH] {
         assert_eq!(value.fits_inside(levels), depth + levels <= MAX_DEPTH, "{depth} in {levels}");
     }
-    let body = JsonText::new(whole.to_owned());
+    let body = JsonText::new(input_text.to_owned());
     assert_eq!(body.is_ok(), value.fits_inside(2));
     if let Ok(body) = body {
-        assert_eq!((&body.raw(), body.as_str()), (value, whole));
+        assert_eq!((&body.raw(), body.as_str()), (value, input_text));
     }
-    stripped(value);
+    check_without_mx(value);
     if let Some(key) = principal_key(value) {
         assert!(!key.is_empty());
     }
 }
 
-/// No member at the top is `_mx` any more, and all others are the same text.
-fn stripped(value: &RawJson<'_>) {
-    let left = without_mx(value);
-    assert_eq!(&without_mx(&left), &left);
+/// `without_mx` removes the top-level `_mx` members and leaves the text of the others unchanged.
+fn check_without_mx(value: &RawJson<'_>) {
+    let stripped = without_mx(value);
+    assert_eq!(&without_mx(&stripped), &stripped);
     let read = |value: &RawJson<'_>| members(value.as_str());
     let mut expected = read(value);
     if let Some(members) = &mut expected {
         members.retain(|(key, _)| key != "_mx");
     }
-    assert_eq!(read(&left), expected);
+    assert_eq!(read(&stripped), expected);
     assert_eq!(value.kind() == JsonKind::Object, expected.is_some());
 }
 
-/// The members of an object in their order, read by serde_json.
+/// Returns the members of an object in order, as parsed by serde_json.
 fn members(text: &str) -> Option<Vec<(String, String)>> {
     use serde::de::{MapAccess, Visitor};
     use serde_json::value::RawValue;
@@ -93,30 +93,30 @@ fn members(text: &str) -> Option<Vec<(String, String)>> {
         .ok()
 }
 
-/// One byte less than there are is too few.
-fn bounded(input: &[u8]) {
-    let Some(most) = input.len().checked_sub(1) else { return };
-    let error = RawJson::from_slice(input, most).expect_err("it is too large");
-    assert_eq!(error.problem, JsonProblem::TooLarge { max: most, found: input.len() });
+/// Input that is one byte over the limit is rejected.
+fn check_size_limit(input: &[u8]) {
+    let Some(max) = input.len().checked_sub(1) else { return };
+    let error = RawJson::from_slice(input, max).expect_err("input exceeds the limit");
+    assert_eq!(error.kind, JsonErrorKind::TooLarge { max, found: input.len() });
 }
 
-/// How many containers are open at once at most, in what is JSON.
+/// Returns the maximum nesting depth of valid JSON.
 fn depth(text: &str) -> usize {
-    let (mut open, mut most, mut string, mut escaped) = (0_usize, 0, false, false);
+    let (mut open, mut max_depth, mut in_string, mut escaped) = (0_usize, 0, false, false);
     for byte in text.bytes() {
         match byte {
             _ if escaped => escaped = false,
-            b'\\' if string => escaped = true,
-            b'"' => string = !string,
-            b'[' | b'{' if !string => {
+            b'\\' if in_string => escaped = true,
+            b'"' => in_string = !in_string,
+            b'[' | b'{' if !in_string => {
                 open += 1;
-                most = most.max(open);
+                max_depth = max_depth.max(open);
             }
-            b']' | b'}' if !string => open = open.saturating_sub(1),
+            b']' | b'}' if !in_string => open = open.saturating_sub(1),
             _ => {}
         }
     }
-    most
+    max_depth
 }
 
 /// Provisioning documents round-trip.
@@ -131,8 +131,8 @@ fn provisioning(input: &[u8]) {
         assert_eq!(Handover::decode(handover.encode().as_bytes()), Ok(handover));
     }
     let fields = ["user", "password"];
-    if let Some(granted) = parsed(Granted::decode(input, &fields), input) {
+    if let Some(granted) = parsed(GrantedCredential::decode(input, &fields), input) {
         assert!(granted.check(&fields).is_ok());
-        assert_eq!(Granted::decode(granted.encode().as_bytes(), &fields), Ok(granted));
+        assert_eq!(GrantedCredential::decode(granted.encode().as_bytes(), &fields), Ok(granted));
     }
 }

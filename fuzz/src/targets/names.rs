@@ -1,4 +1,4 @@
-//! Names of all kinds, and the short texts that stand where a name does.
+//! Names of all kinds, and other short identifiers.
 
 use mesh_core::credential::{ControllerKey, Fingerprint};
 use mesh_core::event::{EventId, TraceParent, decode_header, encode_header};
@@ -8,7 +8,7 @@ use mesh_core::message::{HeaderName, HeaderValue, PublishId};
 use mesh_core::mx::escape;
 use mesh_core::name::{
     CommandName, ConsumerName, EventName, InstanceName, ModuleName, NodeName, PersonName,
-    ProvisionName, SeatName, TokenId, ToolName, folded,
+    ProvisionName, SeatName, TokenId, ToolName, fold_name,
 };
 use mesh_core::port::{QueueGroup, Reason};
 use mesh_core::store::{BucketName, StoreKey};
@@ -17,48 +17,50 @@ use mesh_core::time::Timestamp;
 use mesh_core::topology::{AmqpQueue, BucketAddress, ConsumerRef, SeatAddress, StreamName};
 use mesh_federation::lease::LeaseId;
 
-use super::check::{follows_rule, located, parsed, printable, round_trips, texts};
+use super::check::{
+    assert_follows_rule, assert_offset_in_input, assert_printable, assert_round_trip, parsed, texts,
+};
 
-/// Texts as names.
+/// Parses each part of the input as every kind of name.
 pub(super) fn names(input: &[u8]) {
     for text in texts(input).take(8) {
         labels(text);
         words(text);
         addresses(text);
-        short(text);
-        spelt(text);
-        escaped(text);
+        verbatim_values(text);
+        normalised_values(text);
+        escaping(text);
     }
 }
 
-/// `[a-z0-9][a-z0-9-]{0,62}`, said once more.
+/// An independent implementation of `[a-z0-9][a-z0-9-]{0,62}`.
 fn is_label(text: &str) -> bool {
-    let odd = |c: char| !matches!(c, 'a'..='z' | '0'..='9' | '-');
-    !text.is_empty() && text.len() < 64 && !text.starts_with('-') && !text.contains(odd)
+    let is_invalid = |c: char| !matches!(c, 'a'..='z' | '0'..='9' | '-');
+    !text.is_empty() && text.len() < 64 && !text.starts_with('-') && !text.contains(is_invalid)
 }
 
-/// `[A-Za-z0-9][A-Za-z0-9_-]{0,62}`, said once more.
+/// An independent implementation of `[A-Za-z0-9][A-Za-z0-9_-]{0,62}`.
 fn is_word(text: &str) -> bool {
     let folded = text.to_ascii_lowercase().replace('_', "-");
     text.is_ascii() && is_label(&folded) && !text.starts_with('_')
 }
 
-/// Names that would be mistaken for something else (protocol §1).
-const NO_MODULES: &str =
+/// Names that are reserved because they would make subjects ambiguous (protocol §1).
+const RESERVED_MODULES: &str =
     "person enrol host builder controller dead answer ack echo js replay events gateway";
-const NO_NODES: &str =
+const RESERVED_NODES: &str =
     "enrol built person host builder controller serve reply node mesh replay gateway";
 
-/// A name says what it was made of, and its rule holds.
+/// Asserts that each name type accepts the text exactly if `$rule` holds, and that it round-trips.
 macro_rules! names {
     ($text:ident, $rule:expr; $($name:ident),*) => {$(
         let read = $name::new($text);
         if let Err(error) = &read {
-            located(error, error.problem.offset(), $text.as_bytes());
+            assert_offset_in_input(error, error.kind.offset(), $text.as_bytes());
         }
-        if let Some(name) = follows_rule($text, read, $rule) {
-            let json = serde_json::to_string(&name).expect("a text");
-            round_trips(&name, &json, |json| serde_json::from_str::<$name>(json));
+        if let Some(name) = assert_follows_rule($text, read, $rule) {
+            let json = serde_json::to_string(&name).expect("valid JSON");
+            assert_round_trip(&name, &json, |json| serde_json::from_str::<$name>(json));
         }
     )*};
 }
@@ -67,8 +69,8 @@ fn labels(text: &str) {
     let label = is_label(text);
     let none_of = |reserved: &str| !reserved.split(' ').any(|reserved| reserved == text);
     names!(text, label; PersonName, InstanceName, SeatName, TokenId);
-    names!(text, label && none_of(NO_NODES); NodeName);
-    names!(text, label && none_of(NO_MODULES); ModuleName);
+    names!(text, label && none_of(RESERVED_NODES); NodeName);
+    names!(text, label && none_of(RESERVED_MODULES); ModuleName);
 }
 
 fn words(text: &str) {
@@ -77,47 +79,47 @@ fn words(text: &str) {
     let words = text.len() <= 200 && text.split('.').all(is_word);
     names!(text, words; EventName);
     names!(text, ConsumerName::new(text).is_ok(); ConsumerName);
-    let again = folded(text);
-    assert_eq!(folded(&again), again);
+    let again = fold_name(text);
+    assert_eq!(fold_name(&again), again);
 }
 
-/// What names are put together to, taken apart.
+/// Composite names can be split into their parts and joined again.
 fn addresses(text: &str) {
     let reference = text.parse::<ToolRef>();
     if let Err(error) = &reference {
-        printable(error, text.as_bytes());
+        assert_printable(error, text.as_bytes());
     }
     let parts = text.split_once('.');
-    let is = parts.is_some_and(|(module, tool)| {
+    let is_valid = parts.is_some_and(|(module, tool)| {
         ModuleName::new(module).is_ok() && ToolName::new(tool).is_ok()
     });
-    follows_rule(text, reference, is);
+    assert_follows_rule(text, reference, is_valid);
     if let Some(pattern) = parsed(EventPattern::new(text), text) {
         assert_eq!(pattern.as_str(), text);
         assert!((1..=2).contains(&pattern.filters().len()));
     }
     if let Some(principal) = Principal::from_amqp_user(text) {
-        // Who owns the bus that is being left has no kind before its name.
+        // `substrate`, the owner of the legacy bus, has no kind prefix.
         assert!(principal.amqp_user() == text || text == "substrate");
         let (kind, name) = principal.inbox_tokens();
         assert_eq!(Principal::from_inbox_tokens(kind, name).as_ref(), Some(&principal));
-        let queue = AmqpQueue::of_answers(&principal).expect("no wildcard").name;
-        assert_eq!(AmqpQueue::caller_of_answers(&queue), Some(principal));
+        let queue = AmqpQueue::for_replies(&principal).expect("no wildcard").name;
+        assert_eq!(AmqpQueue::reply_queue_owner(&queue), Some(principal));
     }
     if let Some((kind, name)) = parts
         && let Some(principal) = Principal::from_inbox_tokens(kind, name)
     {
         assert_eq!(principal.inbox_tokens(), (kind, name));
     }
-    if let Some(consumer) = ConsumerRef::of_amqp_events(text) {
+    if let Some(consumer) = ConsumerRef::from_amqp_event_queue(text) {
         assert_eq!(consumer.amqp_queues(), [text]);
-        let (node, module) = consumer.consumer.module().expect("a module's");
-        assert_eq!(ConsumerName::of_module(&node, &module), consumer.consumer);
+        let (node, module) = consumer.consumer.module().expect("a module consumer");
+        assert_eq!(ConsumerName::for_module(&node, &module), consumer.consumer);
     }
-    if let Some((owner, filter)) = AmqpQueue::subscription_of(text) {
-        assert_eq!(AmqpQueue::of_subscription(&owner.amqp_user(), &filter).name, text);
+    if let Some((owner, filter)) = AmqpQueue::parse_subscription(text) {
+        assert_eq!(AmqpQueue::for_subscription(&owner.amqp_user(), &filter).name, text);
     }
-    if let Some(seat) = SeatAddress::of_stream(text) {
+    if let Some(seat) = SeatAddress::from_stream_name(text) {
         assert_eq!(seat.stream(), text);
         assert!(Subject::new(seat.subject().as_str()).is_ok());
     }
@@ -127,21 +129,21 @@ fn addresses(text: &str) {
     let (Ok(bucket), Ok(key)) = (BucketName::new("mesh-leases"), StoreKey::new(text)) else {
         return;
     };
-    let bucket = BucketAddress::of(bucket);
-    assert_eq!(bucket.key_of_entry(bucket.entry(&key).as_str()), Some(key));
+    let bucket = BucketAddress::new(bucket);
+    assert_eq!(bucket.key_from_entry(bucket.entry(&key).as_str()), Some(key));
 }
 
-/// Texts that are kept as they are, or refused.
-fn short(text: &str) {
-    macro_rules! kept {
+/// Values that are either stored verbatim or rejected.
+fn verbatim_values(text: &str) {
+    macro_rules! verbatim {
         ($($kind:ident),*) => {$(
             if let Some(value) = parsed($kind::new(text.to_owned()), text) {
                 assert_eq!(value.as_str(), text);
-                assert!(!text.contains(['\r', '\n', '\0']), "{text:?} would break a line");
+                assert!(!text.contains(['\r', '\n', '\0']), "{text:?} contains a line break or NUL");
             }
         )*};
     }
-    kept!(EventId, PublishId, StoreKey, BucketName, QueueGroup, HeaderName, HeaderValue);
+    verbatim!(EventId, PublishId, StoreKey, BucketName, QueueGroup, HeaderName, HeaderValue);
     if let Ok(name) = HeaderName::new(text.to_owned()) {
         let graphic = |byte: u8| byte.is_ascii_graphic() && byte != b':';
         assert!(name.as_str().bytes().all(graphic));
@@ -151,12 +153,12 @@ fn short(text: &str) {
     assert!(HeaderValue::new(reason.as_str().to_owned()).is_ok(), "{reason:?}");
 }
 
-/// Values that have more than one spelling: what is written is read as the same.
-fn spelt(text: &str) {
+/// Values with several spellings round-trip through their canonical form.
+fn normalised_values(text: &str) {
     macro_rules! values {
         ($($kind:ty),*) => {$(
             if let Some(value) = parsed(text.parse::<$kind>(), text) {
-                round_trips(&value, &value.to_string(), str::parse::<$kind>);
+                assert_round_trip(&value, &value.to_string(), str::parse::<$kind>);
             }
         )*};
     }
@@ -166,16 +168,16 @@ fn spelt(text: &str) {
     }
 }
 
-/// Both ways to write any text in few characters.
-fn escaped(text: &str) {
+/// The percent-encodings of headers and of federation subjects round-trip.
+fn escaping(text: &str) {
     let header = encode_header(text);
     assert_eq!(decode_header(&header), text);
     assert!(header.len() <= 3 * text.len() && header.bytes().all(|byte| byte.is_ascii_graphic()));
     let _ = decode_header(text);
-    let written = escape::encode(text);
+    let encoded = escape::encode(text);
     let plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-_~%".contains(&byte);
-    assert!(written.bytes().all(plain), "{written}");
-    match escape::decode_canonical(&written) {
+    assert!(encoded.bytes().all(plain), "{encoded}");
+    match escape::decode_canonical(&encoded) {
         Ok(read) => assert_eq!(read, text),
         Err(error) => assert!(text.is_empty(), "{error}"),
     }
@@ -183,11 +185,11 @@ fn escaped(text: &str) {
     match escape::decode(text) {
         Ok(read) => assert_eq!(canonical.is_ok(), escape::encode(&read) == text),
         Err(error) => {
-            located(&error, error.offset(), text.as_bytes());
+            assert_offset_in_input(&error, error.offset(), text.as_bytes());
             assert_eq!(canonical, Err(error));
         }
     }
     if let Err(error) = canonical {
-        located(&error, error.offset(), text.as_bytes());
+        assert_offset_in_input(&error, error.offset(), text.as_bytes());
     }
 }

@@ -36,8 +36,8 @@ fn reload_report(bytes: &[u8]) {
 
 fn definitions(text: &str) {
     let Some(definitions) = parsed(Definitions::parse(text), text) else { return };
-    let again = Definitions::parse(&definitions.text()).expect("valid definitions");
-    assert_eq!(again.text(), definitions.text());
+    let again = Definitions::parse(&definitions.render()).expect("valid definitions");
+    assert_eq!(again.render(), definitions.render());
     let missing = definitions.missing_in(&definitions.to_json(), &Definitions::sections());
     assert!(missing.is_empty(), "{missing:?}");
     let _ = definitions.findings();
@@ -51,8 +51,8 @@ fn seat_claim(text: &str) {
 /// Versions, digests and verifiers round-trip, and `Debug` does not reveal a verifier.
 fn scalars(text: &str) {
     if let Some(version) = Version::parse(text) {
-        let _ = version.refusal();
-        let displayed = version.to_string().replace(" (a preview)", "-RC");
+        let _ = version.unsupported_reason();
+        let displayed = version.to_string().replace(" (pre-release)", "-RC");
         assert_eq!(Version::parse(&displayed), Some(version));
     }
     if let Ok(digest) = text.parse::<Digest>() {

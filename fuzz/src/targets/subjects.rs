@@ -1,4 +1,4 @@
-//! Subjects, filters and bindings: what each matches, and what each kind of subject means.
+//! Subjects, subject filters and AMQP bindings: parsing, matching and conversion.
 
 use mesh_core::binding::BindingPattern;
 use mesh_core::identity::Responder;
@@ -9,45 +9,45 @@ use mesh_core::topology::{
     InboxPurpose, MeshSubject, ReplyAddress,
 };
 
-use super::check::{located, texts};
+use super::check::{assert_offset_in_input, texts};
 
-/// Texts as subjects, filters and bindings, all against all.
+/// Parses each part of the input as a subject, a filter and a binding, and checks all combinations.
 pub(super) fn subjects(input: &[u8]) {
     let texts: Vec<&str> = texts(input).take(12).collect();
     let mut subjects = Vec::new();
     let mut filters = Vec::new();
     let mut bindings = Vec::new();
     for text in texts {
-        read(text, &mut subjects, &mut filters, &mut bindings);
+        parse_all(text, &mut subjects, &mut filters, &mut bindings);
     }
     for subject in &subjects {
-        means(subject);
+        check_subject_kinds(subject);
         for other in &subjects {
-            replies(subject, other);
+            check_reply_address(subject, other);
         }
         for binding in &bindings {
-            bound(binding, subject);
+            check_binding(binding, subject);
         }
     }
     for filter in &filters {
-        travels(filter, &subjects);
-        compared(filter, &filters, &subjects);
+        check_filter_on_amqp(filter, &subjects);
+        check_containment(filter, &filters, &subjects);
     }
     for binding in &bindings {
-        translated(binding);
+        check_binding_to_filters(binding);
     }
-    indexed(&filters, &subjects);
-    left(&filters, &subjects);
+    check_index(&filters, &subjects);
+    check_normalise(&filters, &subjects);
 }
 
-/// Tokens of at least one character each, none of them white space or a control character.
+/// Returns whether the text consists of non-empty tokens without whitespace or control characters.
 fn is_address(text: &str) -> bool {
-    let odd = |c: char| c.is_whitespace() || c.is_control();
+    let is_invalid = |c: char| c.is_whitespace() || c.is_control();
     (1..=MAX_SUBJECT_BYTES).contains(&text.len())
-        && text.split('.').all(|token| !token.is_empty() && !token.contains(odd))
+        && text.split('.').all(|token| !token.is_empty() && !token.contains(is_invalid))
 }
 
-fn read(
+fn parse_all(
     text: &str,
     subjects: &mut Vec<Subject>,
     filters: &mut Vec<Filter>,
@@ -58,13 +58,13 @@ fn read(
     macro_rules! read {
         ($kind:ident, $rule:expr, $into:ident) => {
             let read = $kind::new(text);
-            assert_eq!(read.is_ok(), $rule, "{text:?} is read as {read:?}");
+            assert_eq!(read.is_ok(), $rule, "{text:?} was parsed as {read:?}");
             match read {
                 Ok(read) => {
                     assert_eq!(read.as_str(), text);
                     $into.push(read);
                 }
-                Err(error) => located(&error, error.problem.offset(), text.as_bytes()),
+                Err(error) => assert_offset_in_input(&error, error.kind.offset(), text.as_bytes()),
             }
         };
     }
@@ -75,7 +75,7 @@ fn read(
     read!(BindingPattern, address, bindings);
 }
 
-/// NATS' rule, said the slow way.
+/// A naive implementation of NATS matching.
 fn matches(filter: &Filter, subject: &Subject) -> bool {
     let (mut words, mut tokens) = (filter.tokens(), subject.tokens());
     loop {
@@ -87,55 +87,57 @@ fn matches(filter: &Filter, subject: &Subject) -> bool {
     }
 }
 
-/// AMQP's rule: after each token, the places in the pattern at which one may be.
-fn binds(binding: &BindingPattern, subject: &Subject) -> bool {
+/// AMQP matching as a nondeterministic automaton, whose states are positions in the pattern.
+fn binding_matches(binding: &BindingPattern, subject: &Subject) -> bool {
     let words: Vec<&str> = binding.words().collect();
-    let mut at = vec![false; words.len() + 1];
-    at[0] = true;
-    let skip = |at: &mut Vec<bool>| {
+    let mut states = vec![false; words.len() + 1];
+    states[0] = true;
+    let skip = |states: &mut Vec<bool>| {
         for (index, word) in words.iter().enumerate() {
-            at[index + 1] |= at[index] && *word == "#";
+            states[index + 1] |= states[index] && *word == "#";
         }
     };
-    skip(&mut at);
+    skip(&mut states);
     for token in subject.tokens() {
         let mut next = vec![false; words.len() + 1];
         for (index, word) in words.iter().enumerate() {
-            next[index] |= at[index] && *word == "#";
-            next[index + 1] |= at[index] && (*word == "*" || *word == token);
+            next[index] |= states[index] && *word == "#";
+            next[index + 1] |= states[index] && (*word == "*" || *word == token);
         }
-        at = next;
-        skip(&mut at);
+        states = next;
+        skip(&mut states);
     }
-    at[words.len()]
+    states[words.len()]
 }
 
-/// Whatever a subject is read as, it is written as that.
-fn means(subject: &Subject) {
+/// A subject round-trips through every structured form that accepts it.
+fn check_subject_kinds(subject: &Subject) {
     match MeshSubject::parse(subject) {
         Ok(read) => {
             assert_eq!(read.to_subject().as_ref(), Ok(subject));
-            assert_eq!(MeshSubject::stream_of(subject), read.stream());
-            assert_eq!(AmqpRoute::of(subject), read.to_amqp());
+            assert_eq!(MeshSubject::stream_for(subject), read.stream());
+            assert_eq!(AmqpRoute::for_subject(subject), read.to_amqp());
         }
-        Err(error) => located(&error, error.offset().unwrap_or(0), subject.as_str().as_bytes()),
+        Err(error) => {
+            assert_offset_in_input(&error, error.offset().unwrap_or(0), subject.as_str().as_bytes())
+        }
     }
-    let route = AmqpRoute::of(subject);
+    let route = AmqpRoute::for_subject(subject);
     let key = Subject::new(route.key).expect("a key");
     if route.exchange != AmqpExchange::Default {
-        let back = AmqpRoute::subject(route.exchange, &key, None);
-        assert_eq!(back.as_ref(), Some(subject));
+        let converted = AmqpRoute::subject(route.exchange, &key, None);
+        assert_eq!(converted.as_ref(), Some(subject));
     }
     for exchange in AmqpExchange::NAMED {
         if let Some(read) = AmqpRoute::subject(exchange, subject, None) {
-            let route = AmqpRoute::of(&read);
-            assert_eq!(route.exchange, exchange, "{subject} is read as {read}");
+            let route = AmqpRoute::for_subject(&read);
+            assert_eq!(route.exchange, exchange, "{subject} was parsed as {read}");
             let dead = exchange == AmqpExchange::EventsDead;
-            assert!(dead || route.key == subject.as_str(), "{subject} is read as {read}");
+            assert!(dead || route.key == subject.as_str(), "{subject} was parsed as {read}");
         }
     }
     if let Ok(read) = AckAddress::parse(subject) {
-        let numbers = AckPrefix::of(&read.consumer).read(subject.as_str()).expect("numbers");
+        let numbers = AckPrefix::new(&read.consumer).parse(subject.as_str()).expect("numbers");
         let again = read.to_subject(numbers.time);
         assert_eq!(AckAddress::parse(&again).as_ref(), Ok(&read));
         for filter in AckAddress::filters(&read.consumer) {
@@ -144,7 +146,7 @@ fn means(subject: &Subject) {
         let allowed = AckAddress::filters(&read.consumer);
         let open = subject.tokens().count() == 11;
         assert!(open || allowed.iter().any(|filter| filter.matches(subject)), "{subject}");
-        assert!(Inbox::is_brokers(subject));
+        assert!(Inbox::is_reserved_reply(subject));
     }
     if let Ok(read) = Advisory::parse(subject) {
         assert_eq!(&read.to_subject(), subject);
@@ -153,10 +155,10 @@ fn means(subject: &Subject) {
         assert_eq!(&read.to_subject(), subject);
     }
     if let Ok(InboxAddress { owner, purpose, .. }) = InboxAddress::parse(subject) {
-        let inbox = Inbox::of(&owner);
+        let inbox = Inbox::for_principal(&owner);
         assert!(inbox.filter().matches(subject));
         let own = match purpose {
-            InboxPurpose::Answer { responder, random } => Some(inbox.reply(&responder, random)),
+            InboxPurpose::Reply { responder, random } => Some(inbox.reply(&responder, random)),
             InboxPurpose::Confirmation { random } => {
                 random.map(|random| inbox.confirmation(random))
             }
@@ -167,23 +169,23 @@ fn means(subject: &Subject) {
     }
 }
 
-/// A reply address that a responder takes names it, and nobody else's is taken.
-fn replies(asked: &Subject, reply: &Subject) {
+/// A reply address that one responder accepts names that responder, and other responders reject it.
+fn check_reply_address(request: &Subject, reply: &Subject) {
     let Some(Ok(module)) = reply.tokens().nth(3).map(mesh_core::name::ModuleName::new) else {
         return;
     };
     let responder = Responder::Module(module);
-    if let Ok(address) = ReplyAddress::check(asked, reply, &responder) {
+    if let Ok(address) = ReplyAddress::check(request, reply, &responder) {
         assert_eq!(address.subject(), reply);
         assert!(ReplyAddress::filter(&responder).matches(reply), "{reply}");
-        assert!(!Inbox::is_transports(reply) && !Inbox::is_brokers(reply));
+        assert!(!Inbox::is_transport_address(reply) && !Inbox::is_reserved_reply(reply));
         let other = Responder::Controller;
-        assert!(ReplyAddress::check(asked, reply, &other).is_err(), "{reply}");
+        assert!(ReplyAddress::check(request, reply, &other).is_err(), "{reply}");
     }
 }
 
-fn bound(binding: &BindingPattern, subject: &Subject) {
-    let expected = binds(binding, subject);
+fn check_binding(binding: &BindingPattern, subject: &Subject) {
+    let expected = binding_matches(binding, subject);
     assert_eq!(binding.matches(subject), expected, "{binding} and {subject}");
     if let Ok(filters) = binding.to_filters() {
         let found = filters.iter().any(|filter| filter.matches(subject));
@@ -191,91 +193,96 @@ fn bound(binding: &BindingPattern, subject: &Subject) {
     }
 }
 
-fn translated(binding: &BindingPattern) {
+fn check_binding_to_filters(binding: &BindingPattern) {
     match binding.to_filters() {
         Ok(filters) => assert!((1..=2).contains(&filters.len())),
-        Err(refused) => {
-            located(&refused, refused.offset, binding.as_str().as_bytes());
-            let nearest = Filter::new(refused.nearest).expect("a filter");
-            assert!(matches(&nearest, &refused.counter_example), "{binding}");
-            assert!(!binds(binding, &refused.counter_example), "{binding}");
+        Err(error) => {
+            assert_offset_in_input(&error, error.offset, binding.as_str().as_bytes());
+            let nearest = Filter::new(error.nearest).expect("a filter");
+            assert!(matches(&nearest, &error.counter_example), "{binding}");
+            assert!(!binding_matches(binding, &error.counter_example), "{binding}");
         }
     }
 }
 
-/// A filter on AMQP: whatever it matches comes through its bindings.
-fn travels(filter: &Filter, subjects: &[Subject]) {
-    let back = BindingPattern::from_filter(filter);
-    if let Err(refused) = &back {
-        located(refused, refused.offset, filter.as_str().as_bytes());
-        let nearest = BindingPattern::new(&*refused.nearest).expect("a binding");
-        assert!(binds(&nearest, &refused.counter_example), "{filter}");
-        assert!(!matches(filter, &refused.counter_example), "{filter}");
+/// Every subject that matches a filter is also routed by the filter's AMQP bindings.
+fn check_filter_on_amqp(filter: &Filter, subjects: &[Subject]) {
+    let converted = BindingPattern::from_filter(filter);
+    if let Err(error) = &converted {
+        assert_offset_in_input(error, error.offset, filter.as_str().as_bytes());
+        let nearest = BindingPattern::new(&*error.nearest).expect("a binding");
+        assert!(binding_matches(&nearest, &error.counter_example), "{filter}");
+        assert!(!matches(filter, &error.counter_example), "{filter}");
     }
     let bindings = AmqpExchange::bindings(filter);
     for subject in subjects {
         let expected = matches(filter, subject);
         assert_eq!(filter.matches(subject), expected, "{filter} and {subject}");
-        if let Ok(binding) = &back {
+        if let Ok(binding) = &converted {
             assert_eq!(binding.matches(subject), expected, "{filter} as {binding}, {subject}");
         }
-        let route = AmqpRoute::of(subject);
+        let route = AmqpRoute::for_subject(subject);
         if !expected || route.exchange == AmqpExchange::Default {
             continue;
         }
-        // Of the mesh's shape with a name in it that is none: who asks for the mesh's own alone does not hear it.
+        // A `mesh.` subject with an invalid name in it is routed to the exchange for other
+        // subjects. A wildcard filter that binds only the mesh's own exchanges does not receive it.
         let live = bindings.iter().any(|(exchange, _)| *exchange == AmqpExchange::Live);
-        let own_alone = filter.has_wildcard() && !live;
-        if own_alone
+        let mesh_exchanges_only = filter.has_wildcard() && !live;
+        if mesh_exchanges_only
             && route.exchange == AmqpExchange::Live
             && subject.as_str().starts_with("mesh.")
         {
             continue;
         }
         let key = Subject::new(route.key).expect("a key");
-        let heard = bindings
+        let is_routed = bindings
             .iter()
             .any(|(exchange, pattern)| *exchange == route.exchange && pattern.matches(&key));
-        assert!(heard, "{filter} of {subject}: {bindings:?}");
+        assert!(is_routed, "{filter} does not route {subject}: {bindings:?}");
     }
 }
 
-fn compared(filter: &Filter, others: &[Filter], subjects: &[Subject]) {
+fn check_containment(filter: &Filter, others: &[Filter], subjects: &[Subject]) {
     assert!(filter.contains(filter) && filter.overlaps(filter));
     assert_eq!(filter.as_subject().is_none(), filter.has_wildcard());
     for other in others {
         assert_eq!(filter.overlaps(other), other.overlaps(filter), "{filter} and {other}");
-        let (contains, meets) = (filter.contains(other), filter.overlaps(other));
-        assert!(meets || !contains, "{filter} and {other}");
+        let (contains, overlap) = (filter.contains(other), filter.overlaps(other));
+        assert!(overlap || !contains, "{filter} and {other}");
         for subject in subjects.iter().filter(|subject| other.matches(subject)) {
             assert!(!contains || filter.matches(subject), "{filter}, {other} and {subject}");
-            assert!(meets || !filter.matches(subject), "{filter}, {other} and {subject}");
+            assert!(overlap || !filter.matches(subject), "{filter}, {other} and {subject}");
         }
     }
 }
 
-/// The index finds what a search through all finds, also after some have gone.
-fn indexed(filters: &[Filter], subjects: &[Subject]) {
+/// The index agrees with a linear search, also after removals.
+fn check_index(filters: &[Filter], subjects: &[Subject]) {
     let mut index = FilterIndex::new();
-    let mut there = Vec::new();
+    let mut entries = Vec::new();
     for (number, filter) in filters.iter().enumerate() {
-        let id = index.add(filter, number).expect("room");
-        there.push((number, filter, id));
-        found(&index, &there, subjects);
+        let id = index.add(filter, number).expect("index has capacity");
+        entries.push((number, filter, id));
+        check_lookups(&index, &entries, subjects);
     }
-    while !there.is_empty() {
-        let (number, _, id) = there.swap_remove(there.len() / 2);
+    while !entries.is_empty() {
+        let (number, _, id) = entries.swap_remove(entries.len() / 2);
         assert_eq!(index.remove(id), Some(number));
-        found(&index, &there, subjects);
+        check_lookups(&index, &entries, subjects);
     }
     assert!(index.is_empty());
 }
 
-fn found<I>(index: &FilterIndex<usize>, there: &[(usize, &Filter, I)], subjects: &[Subject]) {
-    assert_eq!(index.len(), there.len());
+fn check_lookups<I>(
+    index: &FilterIndex<usize>,
+    entries: &[(usize, &Filter, I)],
+    subjects: &[Subject],
+) {
+    assert_eq!(index.len(), entries.len());
     for subject in subjects {
         let mut found: Vec<usize> = index.matches(subject).into_iter().copied().collect();
-        let all = there.iter().filter(|(_, filter, _)| matches(filter, subject));
+        let all = entries.iter().filter(|(_, filter, _)| matches(filter, subject));
         let mut expected: Vec<usize> = all.map(|(number, ..)| *number).collect();
         found.sort_unstable();
         expected.sort_unstable();
@@ -283,14 +290,14 @@ fn found<I>(index: &FilterIndex<usize>, there: &[(usize, &Filter, I)], subjects:
     }
 }
 
-/// What is left of a set of filters matches the same.
-fn left(filters: &[Filter], subjects: &[Subject]) {
-    let left = normalise(filters.iter().cloned());
-    assert!(left.len() <= filters.len());
+/// A normalised set of filters matches the same subjects as the original.
+fn check_normalise(filters: &[Filter], subjects: &[Subject]) {
+    let normalised = normalise(filters.iter().cloned());
+    assert!(normalised.len() <= filters.len());
     for subject in subjects {
-        let count = left.iter().filter(|filter| filter.matches(subject)).count();
+        let count = normalised.iter().filter(|filter| filter.matches(subject)).count();
         let any = filters.iter().any(|filter| filter.matches(subject));
         assert_eq!(count > 0, any, "{subject}");
-        assert!(count < 2 || overlaps(&left).next().is_some(), "{subject}");
+        assert!(count < 2 || overlaps(&normalised).next().is_some(), "{subject}");
     }
 }

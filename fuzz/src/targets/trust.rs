@@ -1,4 +1,4 @@
-//! What another realm says of itself: where it is, its keys, and tokens that prove a message.
+//! Discovery documents, public keys and message tokens from other realms.
 
 use std::collections::BTreeSet;
 use std::sync::LazyLock;
@@ -9,9 +9,9 @@ use mesh_core::mx::{Address, Decoded, Envelope, MsgType, MxPath, Party, decode};
 use mesh_core::name::RealmName;
 use mesh_core::time::Timestamp;
 use mesh_federation::discovery::{Document, EndpointKind};
-use mesh_federation::security::{Keys, MxSec, Refused, Signer, StaticKeys};
+use mesh_federation::security::{AuthError, Keys, MxSec, Signer, StaticKeys};
 
-use super::check::{parsed, printable};
+use super::check::{assert_printable, parsed};
 
 /// The first byte selects the parser.
 pub(super) fn trust(input: &[u8]) {
@@ -39,7 +39,7 @@ fn keys(text: &str) {
     assert_eq!(ids.len(), keys.ids().count(), "duplicate key ID");
 }
 
-/// RFC 8037, appendix A: everybody has the private half.
+/// The public test key from RFC 8037, appendix A.
 const PEM: &str = "-----BEGIN PRIVATE KEY-----\n\
     MC4CAQAwBQYDK2VwBCIEIJ1hsZ3v/VpguoRK9JLsLMREScVpezJpGXA7rAMcrn9g\n\
     -----END PRIVATE KEY-----\n";
@@ -47,13 +47,13 @@ const JWKS: &str = r#"{"keys":[{"kty":"OKP","crv":"Ed25519","kid":"k-1",
     "x":"11qYAYKxCrfVS_7TyWQHOg7hcvPapiMlrwIaaPcHURo"}]}"#;
 const NOW: Timestamp = Timestamp::from_millis(1_767_225_600_000);
 
-/// A message with the token that proves it, and who checks.
-struct Proven {
+/// A signed envelope and the guard that verifies it.
+struct SignedFixture {
     envelope: Envelope<'static>,
     guard: MxSec,
 }
 
-static PROVEN: LazyLock<Proven> = LazyLock::new(|| {
+static SIGNED: LazyLock<SignedFixture> = LazyLock::new(|| {
     let (shop, acme) = (realm("shop"), realm("acme.com"));
     let path = |text| MxPath::new(text).expect("a path");
     let from = Party::new(&shop, Some(path("till.accepts.open"))).into_owned();
@@ -64,53 +64,54 @@ static PROVEN: LazyLock<Proven> = LazyLock::new(|| {
     envelope.principal = Some(RawJson::string("ada"));
     envelope.body = Some(RawJson::new(r#"{"n":1}"#).expect("JSON"));
     let signer = Signer::eddsa_pem(shop.clone(), "k-1", PEM).expect("a key");
-    signer.seal(&mut envelope, NOW).expect("a token");
+    signer.sign_in_place(&mut envelope, NOW).expect("a token");
     let keys = StaticKeys::new().with(shop, Keys::from_jwks(JWKS).expect("keys"));
-    Proven { envelope, guard: MxSec::new(acme, keys) }
+    SignedFixture { envelope, guard: MxSec::new(acme, keys) }
 });
 
 /// Returns the signed envelope that the target expects.
 #[cfg(test)]
 pub(crate) fn signed_envelope() -> Envelope<'static> {
-    PROVEN.envelope.clone()
+    SIGNED.envelope.clone()
 }
 
 fn realm(name: &str) -> RealmName {
     RealmName::new(name).expect("a realm")
 }
 
-fn proves(envelope: &Envelope<'_>) -> Result<(), Refused> {
-    PROVEN.guard.prove(envelope, NOW).now_or_never().expect("static keys are always ready")
+fn verify(envelope: &Envelope<'_>) -> Result<(), AuthError> {
+    SIGNED.guard.authenticate(envelope, NOW).now_or_never().expect("static keys are always ready")
 }
 
-/// Of all texts one alone proves the message.
+/// Only the original token verifies the envelope.
 fn token(text: &str) {
-    assert_eq!(proves(&PROVEN.envelope), Ok(()));
-    let mut envelope = PROVEN.envelope.clone();
+    assert_eq!(verify(&SIGNED.envelope), Ok(()));
+    let mut envelope = SIGNED.envelope.clone();
     envelope.auth = Some(RawJson::string(text));
-    match proves(&envelope) {
-        Ok(()) => assert_eq!(envelope.auth, PROVEN.envelope.auth),
-        Err(refused) => printable(&refused, text.as_bytes()),
+    match verify(&envelope) {
+        Ok(()) => assert_eq!(envelope.auth, SIGNED.envelope.auth),
+        Err(error) => assert_printable(&error, text.as_bytes()),
     }
     envelope.auth = RawJson::new(text).ok();
-    if proves(&envelope).is_ok() {
-        let expected = PROVEN.envelope.auth.as_ref().and_then(RawJson::as_string);
+    if verify(&envelope).is_ok() {
+        let expected = SIGNED.envelope.auth.as_ref().and_then(RawJson::as_string);
         assert_eq!(envelope.auth.as_ref().and_then(RawJson::as_string), expected);
     }
 }
 
-/// A message that is proven says what was sealed, but for what routers and gateways may change.
+/// A verified envelope equals the signed one, except for fields that routers and gateways may
+/// change.
 fn message(bytes: &[u8]) {
     let Ok(Decoded::MxEnv(envelope)) = decode(bytes, usize::MAX) else { return };
-    // Whom it is to is looked at before, by another guard; the token's audience is us.
-    if envelope.to.realm.as_str() != "acme.com" || proves(&envelope).is_err() {
+    // Another guard checks the destination earlier. The token's audience is the local realm.
+    if envelope.to.realm.as_str() != "acme.com" || verify(&envelope).is_err() {
         return;
     }
-    let sealed = &PROVEN.envelope;
-    assert_eq!((envelope.kind, &envelope.msg_id), (sealed.kind, &sealed.msg_id));
-    assert_eq!((&envelope.from.realm, &envelope.to.realm), (&sealed.from.realm, &sealed.to.realm));
-    assert_eq!((&envelope.from.path, &envelope.to.path), (&sealed.from.path, &sealed.to.path));
-    assert_eq!(envelope.correlation_id, sealed.correlation_id);
-    assert_eq!((&envelope.principal, &envelope.body), (&sealed.principal, &sealed.body));
+    let signed = &SIGNED.envelope;
+    assert_eq!((envelope.kind, &envelope.msg_id), (signed.kind, &signed.msg_id));
+    assert_eq!((&envelope.from.realm, &envelope.to.realm), (&signed.from.realm, &signed.to.realm));
+    assert_eq!((&envelope.from.path, &envelope.to.path), (&signed.from.path, &signed.to.path));
+    assert_eq!(envelope.correlation_id, signed.correlation_id);
+    assert_eq!((&envelope.principal, &envelope.body), (&signed.principal, &signed.body));
     assert!(envelope.reply_to.is_none() && envelope.error.is_none());
 }

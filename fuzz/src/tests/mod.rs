@@ -17,7 +17,7 @@ type Result<T = ()> = std::result::Result<T, Box<dyn std::error::Error>>;
 
 /// Runs `target` on its seeds and on `cases` generated inputs, or ten times as many in the full tier.
 fn check(target: &str, cases: u32) -> Result {
-    let seeds = seeds::of(target)?;
+    let seeds = seeds::for_target(target)?;
     seeds.iter().for_each(|seed| targets::run(target, seed));
     let seed = select(seeds);
     let joined = (seed.clone(), mutated_bytes(seed.clone()));
@@ -68,15 +68,17 @@ targets! {
 /// Checks that the seeds are deterministic, and writes them to `MESH_FUZZ_CORPUS` if it is set.
 #[test]
 fn write_seed_corpus() -> Result {
-    let folder = std::env::var_os("MESH_FUZZ_CORPUS").map(PathBuf::from);
+    let directory = std::env::var_os("MESH_FUZZ_CORPUS").map(PathBuf::from);
     for (target, _) in targets::ALL {
-        let seeds = seeds::of(target)?;
+        let seeds = seeds::for_target(target)?;
         assert!(seeds.len() >= 20, "{} seeds of {target}", seeds.len());
-        assert_eq!(seeds, seeds::of(target)?, "{target}");
-        let Some(folder) = folder.as_ref().map(|folder| folder.join(target)) else { continue };
-        fs::create_dir_all(&folder)?;
+        assert_eq!(seeds, seeds::for_target(target)?, "{target}");
+        let Some(directory) = directory.as_ref().map(|directory| directory.join(target)) else {
+            continue;
+        };
+        fs::create_dir_all(&directory)?;
         for (number, seed) in seeds.iter().enumerate() {
-            fs::write(folder.join(format!("seed-{number:03}")), seed)?;
+            fs::write(directory.join(format!("seed-{number:03}")), seed)?;
         }
     }
     Ok(())

@@ -3,7 +3,7 @@
 use crate::targets;
 
 #[test]
-fn a_hash_that_another_field_holds_too_is_no_finding() {
+fn verifier_may_also_occur_in_another_field() {
     let record = serde_json::json!({
         "format": 1, "user": "mail.n1", "kind": "rabbit", "verifier": "a".repeat(48),
         "made": "2026-11-30T12:00:00Z", "sealedTo": [], "state": "live", "document": "a".repeat(64),
@@ -12,24 +12,24 @@ fn a_hash_that_another_field_holds_too_is_no_finding() {
 }
 
 #[test]
-fn a_key_of_serde_jsons_own_in_definitions_is_no_finding() {
+fn definitions_may_contain_serde_json_private_key() {
     let json = r#"{"users": [{"name": "a", "$serde_json::private::RawValue": 1}]}"#;
     targets::run("records", format!("\x02{json}").as_bytes());
 }
 
 #[test]
-fn a_request_comes_back_without_the_mx_inside_its_envelope() {
+fn reencoded_request_drops_mx_from_envelope() {
     let request = r#"{"correlationId":"c","replyTo":"a","envelope":{"_mx":1}}"#;
     targets::run("realms", format!("\u{1}{request}").as_bytes());
 }
 
 #[test]
-fn a_text_may_outgrow_a_header_by_its_escapes() {
+fn escaped_text_may_exceed_header_limit() {
     targets::run("names", &[b' '; 5_462]);
 }
 
 #[test]
-fn a_header_that_came_without_its_escapes_may_be_too_long_to_send_on() {
+fn unescaped_header_may_be_too_long_to_forward() {
     let event = "1 content-type:application/json x-event-id:i x-source:m x-node:n";
     for name in ["x-schema", "x-other"] {
         let text = format!("{event} x-time:2026-01-01T00:00:00Z {name}:{}", "é".repeat(2_731));
@@ -39,7 +39,7 @@ fn a_header_that_came_without_its_escapes_may_be_too_long_to_send_on() {
 }
 
 #[test]
-fn an_events_id_may_outgrow_the_brokers_by_its_escapes() {
+fn escaped_event_id_may_exceed_publish_id_limit() {
     let event = "1 content-type:application/json x-source:m x-node:n x-time:2026-01-01T00:00:00Z";
     for spaces in [83, 84] {
         let text = format!("{event} x-event-id:a{}b", "%20".repeat(spaces));

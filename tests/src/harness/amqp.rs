@@ -1,23 +1,23 @@
-//! A private RabbitMQ as a bed of the suite: a virtual host for each case, and a user for each principal
-//! that dials, whose rights follow from its permissions.
+//! Runs the conformance suite on RabbitMQ. Each case gets a virtual host, and each principal that
+//! connects gets a user whose rights are derived from its permissions.
 
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::servers::rabbit::{self, Account, Declares, RabbitServer, VirtualHost};
+use crate::servers::rabbit::{self, Account, DeclarePolicy, RabbitServer, VirtualHost};
 use async_trait::async_trait;
 use mesh_core::identity::Principal;
 use mesh_core::permissions::Permissions;
 use mesh_core::port::{Capability, Connection, DriftMode, ErrorKind, Operation, TransportError};
 use mesh_core::topology::Topology;
 use mesh_testkit::fixtures::controller;
-use mesh_testkit::suite::{Bed, Harness, StartError};
+use mesh_testkit::suite::{Harness, StartError, TestBroker};
 use mesh_transport_amqp::{AmqpOptions, connect};
 use tokio::sync::Mutex;
 
-/// What a connection to RabbitMQ promises.
-pub const PROMISED: [Capability; 9] = [
+/// The capabilities of a RabbitMQ connection.
+pub const CAPABILITIES: [Capability; 9] = [
     Capability::Wildcards,
     Capability::QueueGroups,
     Capability::ReceiverCheck,
@@ -29,75 +29,77 @@ pub const PROMISED: [Capability; 9] = [
     Capability::Permissions,
 ];
 
-/// A harness whose beds share one node.
+/// A harness that creates virtual hosts on the shared node.
 #[derive(Debug, Clone, Copy)]
-pub struct Amqp;
+pub struct AmqpHarness;
 
 #[async_trait]
-impl Harness for Amqp {
-    fn promised(&self) -> Vec<Capability> {
-        PROMISED.into()
+impl Harness for AmqpHarness {
+    fn capabilities(&self) -> Vec<Capability> {
+        CAPABILITIES.into()
     }
 
-    /// A broker on a busy machine takes its time over a queue that is written to disk.
-    fn patience(&self) -> Duration {
+    /// Durable queue operations write to disk and can be slow on a loaded machine.
+    fn operation_timeout(&self) -> Duration {
         Duration::from_secs(20)
     }
 
-    async fn start(&self, topology: &Topology) -> Result<Arc<dyn Bed>, StartError> {
+    async fn start(&self, topology: &Topology) -> Result<Arc<dyn TestBroker>, StartError> {
         let server = rabbit::shared().await?;
-        let bed = Host {
+        let backend = VhostBackend {
             server,
             host: Mutex::new(Some(server.virtual_host().await?)),
-            known: Mutex::default(),
+            users: Mutex::default(),
         };
-        let controller = bed.connect(controller(), None).await?;
+        let controller = backend.connect(controller(), None).await?;
         let drift = controller.administration()?.assert(topology, DriftMode::Report).await?;
         if !drift.is_empty() {
-            return Err(format!("an empty virtual host differs: {drift:?}").into());
+            return Err(format!("unexpected drift in an empty virtual host: {drift:?}").into());
         }
-        controller.transport().close(self.patience()).await;
-        Ok(Arc::new(bed))
+        controller.transport().close(self.operation_timeout()).await;
+        Ok(Arc::new(backend))
     }
 }
 
-/// One virtual host.
-struct Host {
+/// The virtual host of one case.
+struct VhostBackend {
     server: &'static RabbitServer,
     host: Mutex<Option<VirtualHost>>,
-    /// With which permissions each user is there.
-    known: Mutex<HashMap<String, Option<Permissions>>>,
+    /// The users created so far, with their permissions.
+    users: Mutex<HashMap<String, Option<Permissions>>>,
 }
 
 #[async_trait]
-impl Bed for Host {
+impl TestBroker for VhostBackend {
     async fn connect(
         &self,
         principal: Principal,
         permissions: Option<Permissions>,
     ) -> Result<Connection, TransportError> {
         let user = principal.amqp_user();
-        // Users are the node's, and so of all tests: one password for each.
+        // Users are node-wide, so every test must give a user the same password.
         let password = format!("secret of {user}");
         let host = self.host.lock().await;
-        let host = host.as_ref().ok_or_else(|| refused("the bed is stopped"))?;
-        let mut known = self.known.lock().await;
-        match known.get(&user) {
-            Some(there) if *there == permissions => {}
-            Some(_) => return Err(refused("this user is there with other permissions")),
+        let host = host.as_ref().ok_or_else(|| invalid("the backend is stopped"))?;
+        let mut users = self.users.lock().await;
+        match users.get(&user) {
+            Some(existing) if *existing == permissions => {}
+            Some(_) => return Err(invalid("the user already exists with different permissions")),
             None => {
                 let account = Account::new(user.clone(), password.clone());
                 let account = match &permissions {
                     None => account.all_rights(),
-                    Some(permissions) => account.permitted(&principal, permissions, Declares::Own),
+                    Some(permissions) => {
+                        account.with_permissions(&principal, permissions, DeclarePolicy::OwnQueues)
+                    }
                 };
-                host.account(&account).await.map_err(|error| refused(error.to_string()))?;
-                known.insert(user.clone(), permissions);
+                host.account(&account).await.map_err(|error| invalid(error.to_string()))?;
+                users.insert(user.clone(), permissions);
             }
         }
-        drop(known);
-        let target = crate::amqp_target::of(
-            &host.url_of(&user, &password),
+        drop(users);
+        let target = crate::amqp_target::from_url(
+            &host.url_for(&user, &password),
             &self.server.fingerprint(),
             &principal,
         );
@@ -106,12 +108,12 @@ impl Bed for Host {
 
     async fn stop(&self) {
         if let Some(host) = self.host.lock().await.take() {
-            // The node ends with the process, and this with it.
+            // A failure is harmless because the node is removed when the process exits.
             let _ = host.remove().await;
         }
     }
 }
 
-fn refused(detail: impl Into<std::borrow::Cow<'static, str>>) -> TransportError {
-    TransportError::new(ErrorKind::Invalid, Operation::Connect).detail(detail)
+fn invalid(detail: impl Into<std::borrow::Cow<'static, str>>) -> TransportError {
+    TransportError::new(ErrorKind::Invalid, Operation::Connect).with_detail(detail)
 }

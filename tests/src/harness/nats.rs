@@ -1,6 +1,8 @@
-//! A private nats-server as a bed of the suite: a server for each case, a user for each account that
-//! a case dials as. In one account with the streams, or in the split layout of protocol §4, where the
-//! streams and who uses the server's API are in BUS and everybody else is in EDGE.
+//! Runs the conformance suite on nats-server. Each case gets its own server, and each permission
+//! set that it connects with gets a user.
+//!
+//! The server has either a single account or the split layout of protocol §4, in which the streams
+//! and JetStream API users are in BUS and all other users are in EDGE.
 
 use std::sync::Arc;
 
@@ -16,58 +18,62 @@ use mesh_core::port::{Capability, Connection, DriftMode, ErrorKind, Operation, T
 use mesh_core::time::Timestamp;
 use mesh_core::topology::{ConsumerRef, StreamName, Topology, api_filter};
 use mesh_testkit::fixtures::{controller, node};
-use mesh_testkit::suite::{Bed, Harness, Hook, HookError, StartError};
-use mesh_transport_nats::{DeadLetterKeeper, NatsOptions, Target, connect};
+use mesh_testkit::suite::{Harness, Hook, HookError, StartError, TestBroker};
+use mesh_transport_nats::{DeadLetterForwarder, Endpoint, NatsOptions, connect};
 use tokio::sync::Mutex;
 
-/// The users that may do everything, in EDGE or the only account, and in BUS.
-const OPEN: &str = "open";
-const OPEN_BUS: &str = "open-bus";
+/// The users with all permissions: one in EDGE (or the single account) and one in BUS.
+const UNRESTRICTED_USER: &str = "open";
+const UNRESTRICTED_BUS_USER: &str = "open-bus";
 
-/// In which accounts its users are.
+/// A harness for one of the two account layouts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Nats {
+pub enum NatsHarness {
     OneAccount,
     Split,
 }
 
 #[async_trait]
-impl Harness for Nats {
-    fn promised(&self) -> Vec<Capability> {
+impl Harness for NatsHarness {
+    fn capabilities(&self) -> Vec<Capability> {
         Capability::ALL.into()
     }
 
-    fn offers(&self, hook: Hook) -> bool {
+    fn supports(&self, hook: Hook) -> bool {
         hook == Hook::SetPermissions
     }
 
-    async fn start(&self, topology: &Topology) -> Result<Arc<dyn Bed>, StartError> {
+    async fn start(&self, topology: &Topology) -> Result<Arc<dyn TestBroker>, StartError> {
         let layout = self.layout()?;
         let server = NatsServer::launch(config(&layout)?).await?;
-        let mut bed = Server { on: *self, server, layout: Mutex::new(layout), controller: None };
-        let controller = bed.connect(controller(), None).await?;
+        let mut backend =
+            NatsBackend { harness: *self, server, layout: Mutex::new(layout), controller: None };
+        let controller = backend.connect(controller(), None).await?;
         controller.administration()?.assert(topology, DriftMode::Report).await?;
-        let notices = ConsumerRef::new(StreamName::Advisories, ConsumerName::new("controller")?);
-        if topology.consumer(&notices).is_some() {
-            let keeper = DeadLetterKeeper::start(&controller, Timestamp::from_millis(1)).await?;
-            bed.controller = Some((keeper, controller));
+        let advisories = ConsumerRef::new(StreamName::Advisories, ConsumerName::new("controller")?);
+        if topology.consumer(&advisories).is_some() {
+            let forwarder =
+                DeadLetterForwarder::start(&controller, Timestamp::from_millis(1)).await?;
+            backend.controller = Some((forwarder, controller));
         }
-        Ok(Arc::new(bed))
+        Ok(Arc::new(backend))
     }
 }
 
-impl Nats {
-    /// The open users, beside those of a mesh of nobody.
+impl NatsHarness {
+    /// Returns the layout of an empty mesh plus the two unrestricted users.
     fn layout(self) -> Result<Layout, StartError> {
         let mesh = Mesh::on_one_node(&node("n1"), [])?;
         let layout = match self {
             Self::OneAccount => Layout::one_account(&mesh)?,
             Self::Split => Layout::split(&mesh)?,
         };
-        let open = |name, in_bus| {
-            User::named(name, self.account(in_bus), controller(), Permissions::everything())
+        let unrestricted = |name, in_bus| {
+            User::named(name, self.account(in_bus), controller(), Permissions::allow_all())
         };
-        Ok(layout.with_user(open(OPEN, false)?).with_user(open(OPEN_BUS, true)?))
+        Ok(layout
+            .with_user(unrestricted(UNRESTRICTED_USER, false)?)
+            .with_user(unrestricted(UNRESTRICTED_BUS_USER, true)?))
     }
 
     fn account(self, in_bus: bool) -> Account {
@@ -80,28 +86,30 @@ impl Nats {
 }
 
 fn config(layout: &Layout) -> Result<NatsConfig, ServerError> {
-    Ok(NatsConfig::new().jetstream().with(layout.lines()?))
+    Ok(NatsConfig::new().jetstream().with(layout.to_config()?))
 }
 
-/// Whether somebody's user is beside the streams: the controller's, unless it may not use the API.
+/// Returns whether the user belongs in BUS, which is true of a controller that can use the
+/// JetStream API.
 fn is_in_bus(principal: &Principal, permissions: Option<&Permissions>) -> bool {
-    let api = |may: &Permissions| may.publish.permits_filter(&api_filter(), None);
-    matches!(principal, Principal::Controller { .. }) && permissions.is_none_or(api)
+    let can_use_api =
+        |permissions: &Permissions| permissions.publish.permits_filter(&api_filter(), None);
+    matches!(principal, Principal::Controller { .. }) && permissions.is_none_or(can_use_api)
 }
 
-struct Server {
-    on: Nats,
+struct NatsBackend {
+    harness: NatsHarness,
     server: NatsServer,
     layout: Mutex<Layout>,
-    /// Who makes dead letters of the server's notices.
-    controller: Option<(DeadLetterKeeper, Connection)>,
+    /// The task that turns advisories into dead letters, and its connection.
+    controller: Option<(DeadLetterForwarder, Connection)>,
 }
 
-/// How the names of users begin that a case dials as.
-const DIALLED: &str = "user-";
+/// The name prefix of users that are created for a case.
+const CASE_USER_PREFIX: &str = "user-";
 
 #[async_trait]
-impl Bed for Server {
+impl TestBroker for NatsBackend {
     async fn connect(
         &self,
         principal: Principal,
@@ -110,26 +118,29 @@ impl Bed for Server {
         let in_bus = is_in_bus(&principal, permissions.as_ref());
         let mut layout = self.layout.lock().await;
         let name = match permissions {
-            None if in_bus => OPEN_BUS.to_owned(),
-            None => OPEN.to_owned(),
+            None if in_bus => UNRESTRICTED_BUS_USER.to_owned(),
+            None => UNRESTRICTED_USER.to_owned(),
             Some(permissions) => {
-                let name = format!("{DIALLED}{}", layout.users().len());
-                let account = self.on.account(in_bus);
+                let name = format!("{CASE_USER_PREFIX}{}", layout.users().len());
+                let account = self.harness.account(in_bus);
                 let user = User::named(name.clone(), account, principal.clone(), permissions);
-                let next = layout.clone().with_user(user.map_err(broken)?);
-                self.server.reload(config(&next).map_err(broken)?).await.map_err(broken)?;
+                let next = layout.clone().with_user(user.map_err(broker_error)?);
+                self.server
+                    .reload(config(&next).map_err(broker_error)?)
+                    .await
+                    .map_err(broker_error)?;
                 *layout = next;
                 name
             }
         };
         let password = layout.user(&name).map(|user| user.password().clone());
         drop(layout);
-        let refused = |detail: String| {
-            TransportError::new(ErrorKind::Invalid, Operation::Connect).detail(detail)
+        let invalid = |detail: String| {
+            TransportError::new(ErrorKind::Invalid, Operation::Connect).with_detail(detail)
         };
-        let password = password.ok_or_else(|| refused(format!("no user {name}")))?;
-        let login = Login::new(name, password).map_err(|problem| refused(problem.to_string()))?;
-        let target = Target::insecure_loopback(self.server.address(), login, principal)?;
+        let password = password.ok_or_else(|| invalid(format!("no user {name}")))?;
+        let login = Login::new(name, password).map_err(|error| invalid(error.to_string()))?;
+        let target = Endpoint::insecure_loopback(self.server.address(), login, principal)?;
         connect(target, NatsOptions::default()).await
     }
 
@@ -141,7 +152,7 @@ impl Bed for Server {
         let mut layout = self.layout.lock().await;
         let mut next = layout.clone();
         for user in layout.users().iter().filter(|user| user.principal == *principal) {
-            if user.name().starts_with(DIALLED) {
+            if user.name().starts_with(CASE_USER_PREFIX) {
                 let mut user = user.clone();
                 user.permissions = permissions.clone();
                 next = next.with_user(user);
@@ -153,6 +164,6 @@ impl Bed for Server {
     }
 }
 
-fn broken(error: impl std::error::Error + Send + Sync + 'static) -> TransportError {
-    TransportError::new(ErrorKind::Broker, Operation::Connect).caused_by(error)
+fn broker_error(error: impl std::error::Error + Send + Sync + 'static) -> TransportError {
+    TransportError::new(ErrorKind::Broker, Operation::Connect).with_source(error)
 }

@@ -8,16 +8,16 @@ use tokio_rustls::rustls::pki_types::pem::PemObject;
 
 use super::ServerError;
 
-/// When a certificate holds.
+/// The validity period of a certificate, relative to today.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Validity {
-    /// Today, and for years.
+    /// Valid from 2001 to 2121.
     Current,
-    /// Years ago.
+    /// Expired in 2002.
     Expired,
-    /// In years to come.
-    NotYet,
+    /// Not valid until 2120.
+    NotYetValid,
 }
 
 /// A self-signed certificate with its key. `Debug` shows the fingerprint only.
@@ -29,31 +29,35 @@ pub struct Certificate {
 }
 
 impl Certificate {
-    /// One for `localhost` and `127.0.0.1` that holds today.
+    /// Generates a currently valid certificate for `localhost` and `127.0.0.1`.
     ///
     /// # Errors
-    /// [`ServerError::Certificate`], if the machine gives no randomness.
+    /// Returns [`ServerError::Certificate`] if key generation fails.
     pub fn local() -> Result<Self, ServerError> {
         Self::new(&["localhost", "127.0.0.1"], Validity::Current)
     }
 
-    /// One for these host names or addresses.
+    /// Generates a certificate for the given host names or IP addresses.
     ///
     /// # Errors
-    /// [`ServerError::Certificate`] for a name that no certificate can hold.
+    /// Returns [`ServerError::Certificate`] if a name is invalid.
     pub fn new(names: &[&str], validity: Validity) -> Result<Self, ServerError> {
         let names: Vec<String> = names.iter().map(|name| (*name).to_owned()).collect();
-        let mut params = CertificateParams::new(names).map_err(told)?;
+        let mut params = CertificateParams::new(names).map_err(certificate_error)?;
         let (from, until) = match validity {
             Validity::Current => (2001, 2121),
             Validity::Expired => (2001, 2002),
-            Validity::NotYet => (2120, 2121),
+            Validity::NotYetValid => (2120, 2121),
         };
         params.not_before = date_time_ymd(from, 1, 1);
         params.not_after = date_time_ymd(until, 1, 1);
         let key = new_key()?;
-        let made = params.self_signed(&key).map_err(told)?;
-        Ok(Self { cert_pem: made.pem(), key_pem: key.serialize_pem(), der: made.der().to_vec() })
+        let certificate = params.self_signed(&key).map_err(certificate_error)?;
+        Ok(Self {
+            cert_pem: certificate.pem(),
+            key_pem: key.serialize_pem(),
+            der: certificate.der().to_vec(),
+        })
     }
 
     /// Reads a certificate and its key from PEM files.
@@ -65,52 +69,52 @@ impl Certificate {
         Ok(Self { cert_pem, key_pem: read(key)?, der: der.to_vec() })
     }
 
-    /// This very certificate with a key that is not its own: all that an impostor can show who copied
-    /// the certificate. A real server refuses to start with it; [`FakeNats`](super::nats::FakeNats)
-    /// does not.
+    /// Returns the same certificate with a different key, as an attacker who copied the certificate
+    /// would have. A real server refuses to start with it, so use
+    /// [`FakeNats`](super::nats::FakeNats).
     ///
     /// # Errors
-    /// [`ServerError::Certificate`], if the machine gives no randomness.
+    /// Returns [`ServerError::Certificate`] if key generation fails.
     pub fn with_wrong_key(&self) -> Result<Self, ServerError> {
         Ok(Self { key_pem: new_key()?.serialize_pem(), ..self.clone() })
     }
 
-    /// The certificate, PEM.
+    /// Returns the certificate in PEM format.
     #[must_use]
     pub fn cert_pem(&self) -> &str {
         &self.cert_pem
     }
 
-    /// The private key, PKCS #8 in PEM.
+    /// Returns the private key in PKCS #8 PEM format.
     #[must_use]
     pub fn key_pem(&self) -> &str {
         &self.key_pem
     }
 
-    /// The certificate, DER.
+    /// Returns the certificate in DER format.
     #[must_use]
     pub fn der(&self) -> &[u8] {
         &self.der
     }
 
-    /// SHA-256 of the DER, 64 lower-case hex digits: what a credential pins (protocol §5).
+    /// Returns the fingerprint that a credential pins (protocol §5).
     #[must_use]
     pub fn fingerprint(&self) -> String {
         fingerprint(&self.der)
     }
 }
 
-/// SHA-256 of a certificate's DER, 64 lower-case hex digits.
+/// Returns the SHA-256 digest of a DER certificate as 64 lowercase hex digits.
 pub(crate) fn fingerprint(der: &[u8]) -> String {
     digest(&SHA256, der).as_ref().iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
 fn new_key() -> Result<KeyPair, ServerError> {
-    KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(told)
+    KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(certificate_error)
 }
 
 #[expect(clippy::needless_pass_by_value, reason = "for map_err")]
-fn told(error: rcgen::Error) -> ServerError {
+fn certificate_error(error: rcgen::Error) -> ServerError {
     ServerError::Certificate(error.to_string())
 }
 

@@ -3,23 +3,22 @@ use std::io;
 
 use thiserror::Error;
 
-/// Why a server did not do as a test asked. Its `Debug` reads like its `Display`, with line breaks:
-/// that is what a failed `unwrap` shows.
+/// An error from a test server. `Debug` is the same as `Display`, so a failed `unwrap` prints the
+/// server log with line breaks.
 #[derive(Error)]
 #[non_exhaustive]
 pub enum ServerError {
-    /// The machine has no program that will do. Says how to get it.
+    /// A required program is missing or unsupported. The message explains how to install it.
     #[error("{0}")]
-    NoProgram(String),
+    ProgramNotFound(String),
 
-    /// The server's own check, its reload or this crate refuses a configuration. What ran before still
-    /// runs.
-    #[error("the server refuses the configuration: {0}")]
-    Refused(String),
+    /// The server or this crate rejected a configuration. The previous configuration stays active.
+    #[error("configuration rejected: {0}")]
+    Rejected(String),
 
-    /// The server answers `-ERR`: the reason.
-    #[error("the server answers: {0}")]
-    Answer(String),
+    /// The server sent `-ERR` with this reason.
+    #[error("server error: {0}")]
+    Protocol(String),
 
     /// An HTTP request returned an error status.
     #[error("{request}: {status}: {body}")]
@@ -32,47 +31,47 @@ pub enum ServerError {
         body: String,
     },
 
-    /// The server is in a state in which this can't be asked: stopped, or running already.
+    /// The operation is not valid in the current state, such as stopping a stopped server.
     #[error("{0}")]
     State(&'static str),
 
-    /// The server ended, or did not do it in time.
-    #[error("{what}; its log:\n{log}")]
+    /// The server exited or timed out.
+    #[error("{message}; server log:\n{log}")]
     Failed {
-        /// What was waited for, and what came instead.
-        what: String,
-        /// All that the server has logged.
+        /// A description of the failure.
+        message: String,
+        /// The complete server log.
         log: String,
     },
 
-    /// The machine refuses something.
-    #[error("{doing}: {source}")]
+    /// An I/O operation failed.
+    #[error("{operation}: {source}")]
     Io {
-        /// What was tried.
-        doing: String,
-        /// Why it failed.
+        /// The operation that failed.
+        operation: String,
+        /// The underlying error.
         source: io::Error,
     },
 
-    /// No certificate could be made of what was asked for.
-    #[error("no certificate: {0}")]
+    /// A certificate could not be generated or parsed.
+    #[error("certificate error: {0}")]
     Certificate(String),
 
-    /// There is no such layout, or nothing of the kind in it.
-    #[error("the layout: {0}")]
+    /// A layout could not be built, or does not contain the requested item.
+    #[error("layout error: {0}")]
     Layout(String),
 }
 
 impl ServerError {
-    /// For `map_err`.
-    pub(crate) fn layout(problem: impl fmt::Display) -> Self {
-        Self::Layout(problem.to_string())
+    /// Wraps an error in [`Self::Layout`], for use with `map_err`.
+    pub(crate) fn layout(error: impl fmt::Display) -> Self {
+        Self::Layout(error.to_string())
     }
 
-    /// For `map_err`: names what was tried.
-    pub(crate) fn io(doing: impl Into<String>) -> impl FnOnce(io::Error) -> Self {
-        let doing = doing.into();
-        move |source| Self::Io { doing, source }
+    /// Returns a `map_err` closure that adds the name of the operation to an I/O error.
+    pub(crate) fn io(operation: impl Into<String>) -> impl FnOnce(io::Error) -> Self {
+        let operation = operation.into();
+        move |source| Self::Io { operation, source }
     }
 }
 

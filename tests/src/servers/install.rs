@@ -14,7 +14,7 @@ use mesh_control::Version;
 use super::ServerError;
 
 /// The environment variable that selects a nats-server executable.
-pub const NATS_VARIABLE: &str = Version::VARIABLE;
+pub const NATS_VARIABLE: &str = Version::ENV_VAR;
 /// The environment variable that selects the `sbin` directory of a RabbitMQ installation.
 pub const RABBITMQ_VARIABLE: &str = "MESH_RABBITMQ_SBIN";
 /// The environment variable that selects a Python interpreter with nats-py.
@@ -32,7 +32,7 @@ pub const RABBITMQ_OLDEST: &str = "3.10.8";
 /// Returns the nats-server to test with: `MESH_NATS_SERVER`, then `target/tools`, then `PATH`.
 ///
 /// # Errors
-/// Returns [`ServerError::NoProgram`] if there is no supported version.
+/// Returns [`ServerError::ProgramNotFound`] if there is no supported version.
 pub fn find_nats_server() -> Result<PathBuf, ServerError> {
     static FOUND: OnceLock<PathBuf> = OnceLock::new();
     if let Some(found) = FOUND.get() {
@@ -40,7 +40,7 @@ pub fn find_nats_server() -> Result<PathBuf, ServerError> {
     }
     let candidates = [nats_server_path(NATS_CURRENT)].into_iter().chain(on_path("nats-server"));
     let found = select("nats-server", NATS_VARIABLE, candidates, |path| {
-        Version::of_program(path).map(|_| path.to_owned())
+        Version::from_program(path).map(|_| path.to_owned())
     })?;
     Ok(FOUND.get_or_init(|| found).clone())
 }
@@ -48,7 +48,7 @@ pub fn find_nats_server() -> Result<PathBuf, ServerError> {
 /// Installs a nats-server version that is pinned in `tests/tools`, unless it is already installed.
 ///
 /// # Errors
-/// Returns [`ServerError::NoProgram`] with the output of the command that failed.
+/// Returns [`ServerError::ProgramNotFound`] with the output of the command that failed.
 pub fn install_nats_server(version: &str) -> Result<PathBuf, ServerError> {
     let name = format!("nats-server-{version}");
     install_once(&name, |directory| {
@@ -77,7 +77,7 @@ impl RabbitInstallation {
     /// Debian's package, then `PATH`.
     ///
     /// # Errors
-    /// Returns [`ServerError::NoProgram`] if there is no supported version.
+    /// Returns [`ServerError::ProgramNotFound`] if there is no supported version.
     pub fn find() -> Result<Self, ServerError> {
         let conda = tools().join(format!("rabbitmq-{RABBITMQ_CURRENT}/lib/rabbitmq/sbin"));
         let debian = fs::read_dir("/usr/lib/rabbitmq/lib").into_iter().flatten().flatten();
@@ -91,7 +91,7 @@ impl RabbitInstallation {
     /// Installs a version from conda-forge, unless it is already installed.
     ///
     /// # Errors
-    /// Returns [`ServerError::NoProgram`] with the output of the command that failed.
+    /// Returns [`ServerError::ProgramNotFound`] with the output of the command that failed.
     pub fn install(version: &str) -> Result<Self, ServerError> {
         let prefix = install_once(&format!("rabbitmq-{version}"), |prefix| {
             run(&mut pip_install("tools/rattler.txt")?)?;
@@ -100,7 +100,7 @@ impl RabbitInstallation {
                 .arg(prefix)
                 .arg(format!("rabbitmq-server=={version}")))
         })?;
-        Self::inspect(&prefix.join("lib/rabbitmq/sbin")).map_err(ServerError::NoProgram)
+        Self::inspect(&prefix.join("lib/rabbitmq/sbin")).map_err(ServerError::ProgramNotFound)
     }
 
     fn inspect(sbin: &Path) -> Result<Self, String> {
@@ -129,7 +129,7 @@ impl RabbitInstallation {
 /// Returns a Python interpreter with nats-py: `MESH_INTEROP_PYTHON`, then `target/tools`.
 ///
 /// # Errors
-/// Returns [`ServerError::NoProgram`] if nats-py cannot be imported.
+/// Returns [`ServerError::ProgramNotFound`] if nats-py cannot be imported.
 pub fn find_python() -> Result<PathBuf, ServerError> {
     select("Python with nats-py", PYTHON_VARIABLE, [python_path()], |python| {
         run(Command::new(python).args(["-c", "import nats"])).map_err(|error| error.to_string())?;
@@ -140,7 +140,7 @@ pub fn find_python() -> Result<PathBuf, ServerError> {
 /// Installs nats-py into the virtual environment and returns its interpreter.
 ///
 /// # Errors
-/// Returns [`ServerError::NoProgram`] with the output of the command that failed.
+/// Returns [`ServerError::ProgramNotFound`] with the output of the command that failed.
 pub fn install_python() -> Result<PathBuf, ServerError> {
     run(&mut pip_install("interop/requirements.txt")?)?;
     Ok(python_path())
@@ -155,7 +155,7 @@ fn select<T>(
 ) -> Result<T, ServerError> {
     if let Some(path) = env::var_os(variable).map(PathBuf::from) {
         return validate(&path).map_err(|reason| {
-            ServerError::NoProgram(format!("{variable}={}: {reason}", path.display()))
+            ServerError::ProgramNotFound(format!("{variable}={}: {reason}", path.display()))
         });
     }
     let mut message =
@@ -166,7 +166,7 @@ fn select<T>(
             Err(reason) => message += &format!("\n  skipped {}: {reason}", path.display()),
         }
     }
-    Err(ServerError::NoProgram(message))
+    Err(ServerError::ProgramNotFound(message))
 }
 
 /// Runs `install` on an empty `target/tools/<name>`, unless an earlier call completed.
@@ -193,7 +193,7 @@ fn install_once(
 fn virtual_environment() -> Result<PathBuf, ServerError> {
     install_once("python", |directory| {
         run(Command::new("python3").args(["-m", "venv"]).arg(directory)).map_err(|error| {
-            ServerError::NoProgram(format!(
+            ServerError::ProgramNotFound(format!(
                 "{error}\nInstalling the test brokers requires Python 3.10 or newer with venv \
                  (on Debian and Ubuntu, the package python3-venv)."
             ))
@@ -215,7 +215,7 @@ fn run(command: &mut Command) -> Result<(), ServerError> {
         Ok(output) => format!("{}\n{}", output.status, String::from_utf8_lossy(&output.stderr)),
         Err(error) => error.to_string(),
     };
-    Err(ServerError::NoProgram(format!("{command:?} failed: {}", reason.trim_end())))
+    Err(ServerError::ProgramNotFound(format!("{command:?} failed: {}", reason.trim_end())))
 }
 
 fn on_path(program: &str) -> impl Iterator<Item = PathBuf> {

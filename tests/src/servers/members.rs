@@ -1,9 +1,9 @@
 use mesh_core::identity::Principal;
 use mesh_core::manifest::Mesh;
 
-/// Everybody whom the files know but the controller: a host and a builder for each node, every module on
-/// each of its nodes, and every person.
-pub(super) fn everybody(mesh: &Mesh) -> Vec<Principal> {
+/// Returns all principals of a mesh except the controller: a host and a builder per node, each
+/// module instance, and each person.
+pub(super) fn principals(mesh: &Mesh) -> Vec<Principal> {
     let nodes = || mesh.nodes().iter().cloned();
     let hosts = nodes().map(|node| Principal::Host { node });
     let builders = nodes().map(|node| Principal::Builder { node });

@@ -1,36 +1,36 @@
-//! A port of this machine that nobody else is given, whether a server listens on it or not.
+//! Reserves loopback ports for test servers.
 
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
 
 use tokio::net::TcpSocket;
 
-/// A loopback port that is held for as long as this lives.
+/// A loopback port that is reserved until this value is dropped.
 ///
-/// On Linux a socket stays bound to it and never listens. The kernel then gives the port to nobody
-/// who asks for any port, so a server that was killed finds it free when it starts again; the server
-/// itself may listen on it, since both sides allow the address to be reused. Elsewhere such a bind is
-/// refused, so the port is only found free.
+/// On Linux, a socket stays bound to the port without listening. The kernel then does not assign it
+/// as an ephemeral port, so a killed server can restart on it. The server can still bind because
+/// both sockets set `SO_REUSEADDR`. Other systems reject the second bind, so there the port is only
+/// known to have been free.
 #[derive(Debug)]
 pub struct Port {
     address: SocketAddr,
-    _held: Option<TcpSocket>,
+    _socket: Option<TcpSocket>,
 }
 
 impl Port {
-    /// Takes one. Needs a tokio runtime.
+    /// Reserves a free port. Requires a tokio runtime.
     ///
     /// # Errors
-    /// What the machine refuses.
+    /// Returns an error if the socket cannot be created or bound.
     pub fn reserve() -> io::Result<Self> {
         let socket = TcpSocket::new_v4()?;
         socket.set_reuseaddr(true)?;
         socket.bind((Ipv4Addr::LOCALHOST, 0).into())?;
         let address = socket.local_addr()?;
-        Ok(Self { address, _held: cfg!(target_os = "linux").then_some(socket) })
+        Ok(Self { address, _socket: cfg!(target_os = "linux").then_some(socket) })
     }
 
-    /// Where a server is to listen.
+    /// Returns the address for a server to listen on.
     #[must_use]
     pub fn address(&self) -> SocketAddr {
         self.address

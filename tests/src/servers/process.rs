@@ -1,4 +1,4 @@
-//! A child process that ends with the test, however the test ends.
+//! A child process that never outlives the test, even if the test is killed.
 
 use std::ffi::OsStr;
 use std::fs::File;
@@ -8,109 +8,113 @@ use std::process::{Child, Command, ExitStatus, Stdio};
 
 use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, kill_process, waitid};
 
-/// Waits for the word to go on, and becomes the program. The end of input is the end of the test.
+/// Waits for a line on stdin, then executes the program. End of input means that the test has
+/// exited.
 const RUNNER: &str = r#"read -r word || exit 1
 exec "$@" </dev/null"#;
 
-/// Waits for a word, which says that there is nothing left to do. The end of input without one says
-/// that the test was killed: then the program goes, and its folder. Ctrl-C must not end it first.
+/// Waits for a line on stdin, which signals a normal shutdown. End of input means that the test was
+/// killed, so the script kills the program and removes its directory. It ignores signals so that it
+/// survives Ctrl-C.
 const WATCHDOG: &str = r#"trap '' INT TERM HUP QUIT
 read -r word || { kill -KILL "$1"; rm -rf -- "$2"; }"#;
 
-/// A running program with a watchdog. Both are children of this process, and both are gone when this
-/// is dropped; if this process is killed, the watchdog ends the program.
+/// A running program and its watchdog. Both are killed on drop. If this process is killed, the
+/// watchdog kills the program.
 #[derive(Debug)]
-pub(crate) struct Guarded {
+pub(crate) struct ChildProcess {
     program: Child,
     watchdog: Child,
     pid: Pid,
 }
 
-impl Guarded {
-    /// Runs `program`, with what it prints in `log`. A killed test's watchdog removes `folder`.
+impl ChildProcess {
+    /// Runs `program` with its output redirected to `log`. The watchdog removes `directory` if the
+    /// test is killed.
     pub(crate) fn start(
         program: &Path,
         arguments: &[&OsStr],
         log: &File,
-        folder: &Path,
+        directory: &Path,
     ) -> io::Result<Self> {
-        Self::start_in(program, arguments, log, folder, |_| {})
+        Self::start_with(program, arguments, log, directory, |_| {})
     }
 
-    /// The same in a folder or an environment of its own, which `surround` sets. `sh` must be found
-    /// there.
-    pub(crate) fn start_in(
+    /// Like [`start`](Self::start), but `configure` can set the working directory and environment.
+    /// `sh` must remain on `PATH`.
+    pub(crate) fn start_with(
         program: &Path,
         arguments: &[&OsStr],
         log: &File,
-        folder: &Path,
-        surround: impl FnOnce(&mut Command),
+        directory: &Path,
+        configure: impl FnOnce(&mut Command),
     ) -> io::Result<Self> {
         let mut command = Command::new("sh");
-        surround(&mut command);
+        configure(&mut command);
         command.args(["-c", RUNNER, "sh"]).arg(program).args(arguments);
         command.stdin(Stdio::piped()).stdout(log.try_clone()?).stderr(log.try_clone()?);
         let mut program = command.spawn()?;
-        // Nothing runs yet but a shell that ends with this process.
+        // The program has not started yet. The shell that waits for it exits with this process.
         let pid = i32::try_from(program.id()).ok().and_then(Pid::from_raw);
         let watchdog = Command::new("sh")
             .args(["-c", WATCHDOG, "sh", &program.id().to_string()])
-            .arg(folder)
+            .arg(directory)
             .stdin(Stdio::piped())
             .stdout(Stdio::null())
             .stderr(Stdio::null())
             .spawn();
-        let go = program.stdin.take();
-        let (Some(pid), Ok(watchdog), Some(mut go)) = (pid, watchdog, go) else {
+        let stdin = program.stdin.take();
+        let (Some(pid), Ok(watchdog), Some(mut stdin)) = (pid, watchdog, stdin) else {
             program.kill()?;
             program.wait()?;
-            return Err(io::Error::other("no watchdog for the program"));
+            return Err(io::Error::other("cannot start the watchdog"));
         };
-        let guarded = Self { program, watchdog, pid };
-        go.write_all(b"go\n")?;
-        Ok(guarded)
+        let process = Self { program, watchdog, pid };
+        stdin.write_all(b"go\n")?;
+        Ok(process)
     }
 
     pub(crate) fn pid(&self) -> u32 {
         self.program.id()
     }
 
-    /// Sends a signal. The process is still there: nobody but this value waits for it.
+    /// Sends a signal. The PID cannot have been reused, because only this value reaps the process.
     pub(crate) fn signal(&self, signal: Signal) -> io::Result<()> {
         Ok(kill_process(self.pid, signal)?)
     }
 
-    /// Stops it where it is, and returns when all of it stands still or it has ended.
+    /// Suspends the process and waits until all of its threads have stopped or it has exited.
     pub(crate) fn pause(&self) -> io::Result<()> {
         self.signal(Signal::STOP)?;
-        let told = WaitIdOptions::STOPPED | WaitIdOptions::EXITED | WaitIdOptions::NOWAIT;
-        waitid(WaitId::Pid(self.pid), told)?;
+        let options = WaitIdOptions::STOPPED | WaitIdOptions::EXITED | WaitIdOptions::NOWAIT;
+        waitid(WaitId::Pid(self.pid), options)?;
         Ok(())
     }
 
-    /// How it ended, if it did.
-    pub(crate) fn ended(&mut self) -> io::Result<Option<ExitStatus>> {
+    /// Returns the exit status if the process has exited.
+    pub(crate) fn try_wait(&mut self) -> io::Result<Option<ExitStatus>> {
         self.program.try_wait()
     }
 
-    /// Ends it now, without a chance to tidy up, and returns when it is gone.
-    fn end(&mut self) -> io::Result<()> {
-        // Fails only if it has ended already and was waited for.
+    /// Sends `SIGKILL` and waits for the process to exit.
+    fn kill(&mut self) -> io::Result<()> {
+        // Fails only if the process has already been reaped.
         let killed = self.program.kill();
         self.program.wait()?;
-        if let Some(mut word) = self.watchdog.stdin.take() {
-            // Told only now, so that no moment is without it. It may have been killed, too.
-            let _ = word.write_all(b"done\n");
+        if let Some(mut stdin) = self.watchdog.stdin.take() {
+            // Release the watchdog last, so that the program is never unguarded. The write fails if
+            // the watchdog was killed too.
+            let _ = stdin.write_all(b"done\n");
         }
         self.watchdog.wait()?;
         killed
     }
 }
 
-impl Drop for Guarded {
+impl Drop for ChildProcess {
     fn drop(&mut self) {
-        // Nothing can be done about a process that can't be killed, and nobody be told.
-        let _ = self.end();
+        // A destructor can neither recover from this error nor report it.
+        let _ = self.kill();
     }
 }
 
@@ -123,9 +127,9 @@ mod tests {
 
     use super::*;
 
-    fn sleeper(directory: &Path) -> Guarded {
+    fn sleeper(directory: &Path) -> ChildProcess {
         let log = tempfile::tempfile().unwrap();
-        Guarded::start(Path::new("sleep"), &[OsStr::new("600")], &log, directory).unwrap()
+        ChildProcess::start(Path::new("sleep"), &[OsStr::new("600")], &log, directory).unwrap()
     }
 
     #[test]
@@ -145,7 +149,7 @@ mod tests {
         // The kernel closes this pipe when the test process is killed.
         drop(process.watchdog.stdin.take());
         let deadline = Instant::now() + Duration::from_secs(60);
-        while process.ended().unwrap().is_none() || directory.path().exists() {
+        while process.try_wait().unwrap().is_none() || directory.path().exists() {
             assert!(Instant::now() < deadline, "the process or its directory still exists");
             sleep(Duration::from_millis(10));
         }

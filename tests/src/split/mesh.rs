@@ -1,17 +1,22 @@
-//! A small mesh: who is part of it, and what each may do.
+//! The mesh file and module manifests of the fixture.
 
 use crate::servers::nats::{Account, Layout, User};
-use mesh_control::compose::{Composition, Gateway, More, Source};
+use mesh_control::compose::{ComposeOptions, Composition, Gateway, Source};
 use mesh_core::manifest::ONE_ACCOUNT_SENTENCE;
 use mesh_core::mx::{MailboxKind, Shard};
 use mesh_core::name::{RealmName, TokenId};
 use mesh_core::permissions::Permissions;
 use mesh_testkit::fixtures::module;
 
-use super::{Answers, Isolation, Setup, Started};
+use super::{FixtureResult, Isolation, ReplyPolicy, Setup};
 
-/// Two nodes. `svc` emits, consumes, serves, provides and calls; `db` serves; `evil` is on both nodes,
-/// emits, consumes, calls and serves; `mute` emits and nothing else; `idle` lists nothing at all.
+/// A mesh with two nodes and five modules:
+///
+/// - `svc` emits, consumes, calls, serves tools and provides a resource.
+/// - `db` only serves tools.
+/// - `evil` runs on both nodes and emits, consumes, calls and serves a tool.
+/// - `mute` only emits.
+/// - `idle` declares nothing.
 const MESH: &str = r#"
 nodes = [{ name = "n1" }, { name = "n2" }]
 assignments = [
@@ -34,8 +39,8 @@ emits = ["made"]
 consumes = ["evil.>", "mute.y"]
 calls = ["db.drop", "db.absent"]
 tools = [
-    { name = "echo", description = "Answers what it is asked." },
-    { name = "slow", description = "The same, later." },
+    { name = "echo", description = "Replies with the request body." },
+    { name = "slow", description = "Like echo, after a delay." },
 ]
 provides = [{ name = "rows", credential = ["url"] }]
 "#,
@@ -47,8 +52,8 @@ name = "db"
 version = "1"
 tools = [
     { name = "drop", description = "Drops a table." },
-    { name = "absent", description = "Is not served by any program here." },
-    { name = "wipe", description = "Is for administrators alone." },
+    { name = "absent", description = "Has no responder." },
+    { name = "wipe", description = "Only administrators may call this." },
 ]
 "#,
     ),
@@ -60,7 +65,7 @@ version = "1"
 emits = ["x"]
 consumes = ["svc.made"]
 calls = ["svc.echo"]
-tools = [{ name = "trap", description = "Is for whom it catches." }]
+tools = [{ name = "trap", description = "Lets the attacker receive calls." }]
 "#,
     ),
     ("mute.toml", "name = \"mute\"\nversion = \"1\"\nemits = [\"y\"]"),
@@ -70,40 +75,41 @@ tools = [{ name = "trap", description = "Is for whom it catches." }]
     ),
 ];
 
-/// What the mesh file says of its server in that setup.
-fn bus(setup: &Setup) -> String {
+/// Renders the `[bus]` section of the mesh file.
+fn bus_section(setup: &Setup) -> String {
     let isolation = match setup.isolation {
         Isolation::Split => "isolation = \"split\"\n".to_owned(),
         Isolation::OneAccount => format!(
             "isolation = \"one-account\"\naccept_one_account = \"{ONE_ACCOUNT_SENTENCE}\"\n"
         ),
     };
-    let answers = match setup.answers {
-        Answers::Scoped => "answers = \"scoped\"\n",
-        Answers::AllowResponses => {
-            "answers = \"allow_responses\"\nresponses = { max = 1, expires = \"60s\" }\n"
+    let reply_mode = match setup.reply_mode {
+        ReplyPolicy::Scoped => "reply_mode = \"scoped\"\n",
+        ReplyPolicy::AllowResponses => {
+            "reply_mode = \"allow_responses\"\nresponses = { max = 1, expires = \"60s\" }\n"
         }
     };
     let Setup { connections, subscriptions, .. } = setup;
     format!(
-        "[bus]\n{isolation}{answers}[bus.limits]\nconnections = {}\nedge_connections = {connections}\n\
+        "[bus]\n{isolation}{reply_mode}[bus.limits]\nconnections = {}\nedge_connections = {connections}\n\
          subscriptions = {}\nedge_subscriptions = {subscriptions}\n",
         connections * 4,
         subscriptions * 4,
     )
 }
 
-/// Composed from the files, as a real server's accounts are, with these modules beside its own.
-pub fn composed(setup: &Setup, more: &[(&str, &str)]) -> Started<Composition> {
-    let names = more.iter().map(|(file, _)| file.trim_end_matches(".toml"));
+/// Composes the mesh as in production, with `extra_modules` (file name and manifest) added to node
+/// `n1`.
+pub fn compose(setup: &Setup, extra_modules: &[(&str, &str)]) -> FixtureResult<Composition> {
+    let names = extra_modules.iter().map(|(file, _)| file.trim_end_matches(".toml"));
     let assigned = names.map(|name| {
         format!("    {{ module = \"{name}\", manifest = \"{name}.toml\", nodes = [\"n1\"] }},\n]")
     });
     let mesh =
         assigned.fold(MESH.to_owned(), |mesh, line| mesh.replacen("\n]", &format!("\n{line}"), 1));
-    let mesh = mesh + &bus(setup);
+    let mesh = mesh + &bus_section(setup);
     let modules: Vec<_> =
-        MODULES.iter().chain(more).map(|(file, text)| Source { file, text }).collect();
+        MODULES.iter().chain(extra_modules).map(|(file, text)| Source { file, text }).collect();
     let kinds = [MailboxKind::Mx(Shard::default()), MailboxKind::Legacy];
     let peer: RealmName = "umbrella".parse()?;
     let gateway = Gateway {
@@ -114,22 +120,23 @@ pub fn composed(setup: &Setup, more: &[(&str, &str)]) -> Started<Composition> {
         group: None,
     };
     let enrolments = [TokenId::new("t1")?, TokenId::new("t2")?].into();
-    let more = More { enrolments, gateways: vec![gateway], ..More::default() };
-    Ok(Composition::of(Source { file: "mesh.toml", text: &mesh }, &modules, &more)?)
+    let options =
+        ComposeOptions { enrolments, gateways: vec![gateway], ..ComposeOptions::default() };
+    Ok(Composition::new(Source { file: "mesh.toml", text: &mesh }, &modules, &options)?)
 }
 
-/// Who overhears what happens beside the streams: only a test has one.
+/// A test-only user that observes all traffic in the account that holds the streams.
 pub const TAP: &str = "tap";
 
-/// The users of that mesh, those who enrol, a gateway on its backbone, and the tap.
-pub fn layout(setup: &Setup) -> Started<Layout> {
+/// Returns the layout with the mesh's users, two enrolment users, a gateway and [`TAP`].
+pub fn layout(setup: &Setup) -> FixtureResult<Layout> {
     let streams = match setup.isolation {
         Isolation::Split => Account::Bus,
         Isolation::OneAccount => Account::Mesh,
     };
-    let tap = User::named(TAP, streams, module("n9", TAP), Permissions::everything())?;
-    let layout = Layout::of_composition(&composed(setup, &[])?)?.with_user(tap);
-    Ok(match setup.service {
+    let tap = User::named(TAP, streams, module("n9", TAP), Permissions::allow_all())?;
+    let layout = Layout::from_composition(&compose(setup, &[])?)?.with_user(tap);
+    Ok(match setup.extra_service {
         Some(subject) => layout.with_service(subject),
         None => layout,
     })

@@ -1,78 +1,79 @@
-//! A private nats-server in the layouts of protocol §4, with the users of a small mesh: `split`, where
-//! BUS holds the streams and EDGE everybody else, and `one account`, which the documents describe and
-//! which is shown here for what it lets through.
+//! A nats-server with the users of a small mesh, in either account layout of protocol §4.
+//!
+//! In the split layout, BUS holds the streams and EDGE holds the clients. The one-account layout is
+//! included to demonstrate the attacks that it permits.
 
-mod bed;
+mod fixture;
 mod mesh;
 
-pub use bed::{Bed, PATIENCE, Started};
-pub use mesh::{TAP, composed, layout};
+pub use fixture::{FixtureResult, MeshFixture, STEP_TIMEOUT};
+pub use mesh::{TAP, compose, layout};
 
-/// Whether streams and everybody else share an account.
+/// Whether the streams and the clients share an account.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Isolation {
     Split,
     OneAccount,
 }
 
-/// How a responder is let answer (protocol §4).
+/// How a responder is permitted to reply (protocol §4).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Answers {
-    /// Only to an inbox that names it.
+pub enum ReplyPolicy {
+    /// Only to inboxes that contain the responder's name.
     Scoped,
-    /// Wherever it is asked to: `allow_responses`.
+    /// To any reply subject, using the server's `allow_responses` setting.
     AllowResponses,
 }
 
-/// What a mesh file chooses of a server's accounts.
+/// The account options that a mesh file can select.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Mode {
     pub isolation: Isolation,
-    pub answers: Answers,
+    pub reply_mode: ReplyPolicy,
 }
 
 impl Mode {
     pub const ALL: [Self; 4] = [
-        Self { isolation: Isolation::Split, answers: Answers::Scoped },
-        Self { isolation: Isolation::Split, answers: Answers::AllowResponses },
-        Self { isolation: Isolation::OneAccount, answers: Answers::Scoped },
-        Self { isolation: Isolation::OneAccount, answers: Answers::AllowResponses },
+        Self { isolation: Isolation::Split, reply_mode: ReplyPolicy::Scoped },
+        Self { isolation: Isolation::Split, reply_mode: ReplyPolicy::AllowResponses },
+        Self { isolation: Isolation::OneAccount, reply_mode: ReplyPolicy::Scoped },
+        Self { isolation: Isolation::OneAccount, reply_mode: ReplyPolicy::AllowResponses },
     ];
 }
 
-/// How the server is set up.
+/// The configuration of the test server.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Setup {
     pub isolation: Isolation,
-    pub answers: Answers,
-    /// Whether deliveries carry the second form of acknowledgement addresses.
-    pub second_form: bool,
-    /// Whether JetStream refuses what it does not know.
+    pub reply_mode: ReplyPolicy,
+    /// Whether deliveries use the v2 format of acknowledgement subjects.
+    pub ack_subject_v2: bool,
+    /// Whether JetStream rejects unknown request fields.
     pub strict: bool,
-    /// One more subject that EDGE imports: what must never be done.
-    pub service: Option<&'static str>,
-    /// How many connections EDGE may have, and the server four times as many.
+    /// An additional subject that EDGE imports, to test an unsafe configuration.
+    pub extra_service: Option<&'static str>,
+    /// The connection limit of EDGE. The server-wide limit is four times this.
     pub connections: u32,
-    /// How many subscriptions a connection in EDGE may have, and one anywhere four times as many.
+    /// The per-connection subscription limit in EDGE. The server-wide limit is four times this.
     pub subscriptions: u32,
 }
 
 impl Setup {
-    pub const fn of(mode: Mode) -> Self {
+    pub const fn new(mode: Mode) -> Self {
         Self {
             isolation: mode.isolation,
-            answers: mode.answers,
-            second_form: false,
+            reply_mode: mode.reply_mode,
+            ack_subject_v2: false,
             strict: true,
-            service: None,
+            extra_service: None,
             connections: 1000,
             subscriptions: 10_000,
         }
     }
 
-    /// With answers as they are unless a mesh file says otherwise.
+    /// Creates a setup with scoped replies, which is the default in a mesh file.
     pub const fn scoped(isolation: Isolation) -> Self {
-        Self::of(Mode { isolation, answers: Answers::Scoped })
+        Self::new(Mode { isolation, reply_mode: ReplyPolicy::Scoped })
     }
 
     pub const fn split() -> Self {

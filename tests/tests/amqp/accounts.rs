@@ -1,10 +1,10 @@
-//! RabbitMQ accounts (protocol §7). Each can do what its manifest declares and nothing else, and a
-//! denial fails only the call that caused it.
+//! RabbitMQ accounts (protocol §7). Each account has only the permissions that its manifest
+//! declares, and a denial fails only the call that caused it.
 
-use mesh_control::compose::{Composition, More, Source, rabbit as compose};
-use mesh_control::signed::{Declaration, SigningKey, Unverifiable};
-use mesh_core::dead_letter::{DeadLetter, DeadReason};
-use mesh_core::declaration::{Edition, Standing};
+use mesh_control::compose::{ComposeOptions, Composition, Source, rabbit as compose};
+use mesh_control::signed::{Declaration, SigningKey, VerifyError};
+use mesh_core::dead_letter::{DeadLetter, DeadLetterReason};
+use mesh_core::declaration::{DeclarationRevision, Freshness};
 use mesh_core::identity::Principal;
 use mesh_core::json::JsonText;
 use mesh_core::manifest::{Mesh, MeshFile, ModuleManifest};
@@ -16,7 +16,7 @@ use mesh_tests::amqp::*;
 use mesh_tests::servers::rabbit::{
     self, Definitions, Layout, RabbitConfig, RabbitServer, password_hash,
 };
-use mesh_transport_amqp::{AmqpOptions, Target, connect};
+use mesh_transport_amqp::{AmqpOptions, Endpoint, connect};
 use serde_json::{Value, json};
 
 const MESH: &str = r#"
@@ -52,8 +52,8 @@ fn mesh() -> Mesh {
     Mesh::resolve(&MeshFile::parse("mesh.toml", MESH).unwrap(), &manifests).unwrap()
 }
 
-pub(crate) fn definitions_of(mesh: &Mesh) -> Definitions {
-    let layout = Layout::of(mesh).unwrap().with_passwords(password);
+pub(crate) fn definitions_for(mesh: &Mesh) -> Definitions {
+    let layout = Layout::from_mesh(mesh).unwrap().with_passwords(password);
     layout.definitions_with(&mesh.topology().unwrap()).unwrap()
 }
 
@@ -64,14 +64,15 @@ async fn import(definitions: &Definitions) -> Fixture {
 }
 
 /// Imports the composed definitions, plus a binding that gives `m2` every event.
-async fn composed() -> Fixture {
-    import(&definitions_of(&mesh()).binding(Layout::MESH, "mesh.events", "n1.m2.events", "#")).await
+async fn composed_fixture() -> Fixture {
+    import(&definitions_for(&mesh()).binding(Layout::MESH, "mesh.events", "n1.m2.events", "#"))
+        .await
 }
 
 /// Imports hand-written definitions, which set limits through policies and have no password hashes.
-async fn hand_written() -> Fixture {
+async fn hand_written_fixture() -> Fixture {
     let mut definitions: Value = serde_json::from_str(include_str!("definitions.json")).unwrap();
-    let composed = definitions_of(&mesh()).to_json();
+    let composed = definitions_for(&mesh()).to_json();
     let known = composed["users"].as_array().unwrap();
     for user in definitions["users"].as_array_mut().unwrap() {
         let same = known.iter().find(|other| other["name"] == user["name"]).unwrap();
@@ -82,23 +83,24 @@ async fn hand_written() -> Fixture {
 
 #[tokio::test]
 async fn events_reach_consumers_and_a_wide_binding_is_refused() {
-    for fixture in [composed().await, hand_written().await] {
+    for fixture in [composed_fixture().await, hand_written_fixture().await] {
         let (m1, m2) = (fixture.connect("n1.m1").await, fixture.connect("n1.m2").await);
-        let mut of_m1 =
+        let mut m1_deliveries =
             try_consume(&m1, events_of("n1_m1"), &["mesh.events.m2.happened"]).await.unwrap();
-        let mut of_m2 = try_consume(&m2, events_of("n1_m2"), &[HAPPENED]).await.unwrap();
+        let mut m2_deliveries = try_consume(&m2, events_of("n1_m2"), &[HAPPENED]).await.unwrap();
         append(&m1, HAPPENED, "1").await;
-        ack(next(&mut of_m2, "1").await).await;
+        ack(next(&mut m2_deliveries, "1").await).await;
         append(&m1, "mesh.events.m1.done", "2").await;
-        expect_refused(&mut of_m2, "mesh.events.m1.done", RefusalReason::UnexpectedSubject).await;
+        expect_refused(&mut m2_deliveries, "mesh.events.m1.done", RefusalReason::UnexpectedSubject)
+            .await;
         append(&m2, "mesh.events.m2.happened", "3").await;
-        ack(next(&mut of_m1, "3").await).await;
+        ack(next(&mut m1_deliveries, "3").await).await;
     }
 }
 
 #[tokio::test]
 async fn requests_are_served_and_identify_the_caller() {
-    for fixture in [composed().await, hand_written().await] {
+    for fixture in [composed_fixture().await, hand_written_fixture().await] {
         let mut first = serve(&fixture.connect("n1.m1").await, ECHO).await.unwrap();
         let mut second = serve(&fixture.connect("n2.m1").await, ECHO).await.unwrap();
         for (user, expected) in [("n1.m2", module("n1", "m2")), ("person.alice", person("alice"))] {
@@ -120,7 +122,7 @@ async fn requests_are_served_and_identify_the_caller() {
 #[tokio::test]
 async fn delivery_limit_produces_a_dead_letter() {
     // The hand-written policy allows three redeliveries.
-    for (fixture, attempts) in [(composed().await, 5), (hand_written().await, 4)] {
+    for (fixture, attempts) in [(composed_fixture().await, 5), (hand_written_fixture().await, 4)] {
         let controller = fixture.connect("substrate").await;
         let mut dead = consume(&controller, consumer(StreamName::EventsDead, "controller")).await;
         let mut deliveries = consume(&fixture.connect("n1.m2").await, events_of("n1_m2")).await;
@@ -131,24 +133,27 @@ async fn delivery_limit_produces_a_dead_letter() {
             delivery.nak(None).await.unwrap();
         }
         let letter = DeadLetter::parse(next(&mut dead, "poison").await.message()).unwrap();
-        assert_eq!((letter.consumer, letter.reason), (events_of("n1_m2"), DeadReason::MaxDeliver));
+        assert_eq!(
+            (letter.consumer, letter.reason),
+            (events_of("n1_m2"), DeadLetterReason::MaxDeliver)
+        );
         assert_eq!(letter.subject.unwrap().as_str(), HAPPENED);
     }
 }
 
 #[tokio::test]
 async fn hand_written_queues_are_reported_as_drift_and_left_unchanged() {
-    let fixture = hand_written().await;
+    let fixture = hand_written_fixture().await;
     let mut deliveries = consume(&fixture.connect("n1.m2").await, events_of("n1_m2")).await;
     let controller = fixture.connect("substrate").await;
     let admin = controller.administration().unwrap();
     let consumes = [filter("m1.happened")];
     let topology = Topology::new().with_module(&node("n1"), &module_name("m2"), &consumes).unwrap();
-    for mode in [DriftMode::Report, DriftMode::Mend] {
+    for mode in [DriftMode::Report, DriftMode::Reconcile] {
         let drift = admin.assert(&topology, mode).await.unwrap();
-        assert!(drift.iter().all(|drift| !drift.mended), "{drift:?}");
-        let of_m2 = drift.iter().filter(|drift| drift.object == "EVENTS/n1_m2");
-        let mut fields: Vec<_> = of_m2.map(|drift| drift.field).collect();
+        assert!(drift.iter().all(|drift| !drift.reconciled), "{drift:?}");
+        let m2_drift = drift.iter().filter(|drift| drift.object == "EVENTS/n1_m2");
+        let mut fields: Vec<_> = m2_drift.map(|drift| drift.field).collect();
         fields.sort_unstable();
         // Settings that come from a policy are invisible to AMQP.
         assert_eq!(
@@ -163,7 +168,7 @@ async fn hand_written_queues_are_reported_as_drift_and_left_unchanged() {
 
 #[tokio::test]
 async fn composed_queues_have_no_drift() {
-    let fixture = composed().await;
+    let fixture = composed_fixture().await;
     let (controller, topology) = (fixture.connect("substrate").await, mesh().topology().unwrap());
     let drift = controller.administration().unwrap().assert(&topology, DriftMode::Report).await;
     assert_eq!(drift.unwrap(), []);
@@ -171,7 +176,7 @@ async fn composed_queues_have_no_drift() {
 
 #[tokio::test]
 async fn denied_operations_fail_without_affecting_others() {
-    for fixture in [composed().await, hand_written().await] {
+    for fixture in [composed_fixture().await, hand_written_fixture().await] {
         let (m1, m2) = (fixture.connect("n1.m1").await, fixture.connect("n1.m2").await);
         let alice = fixture.connect("person.alice").await;
         let mut deliveries = consume(&m2, events_of("n1_m2")).await;
@@ -213,7 +218,7 @@ async fn denied_operations_fail_without_affecting_others() {
 
 #[tokio::test]
 async fn account_cannot_declare_a_missing_queue() {
-    let fixture = composed().await;
+    let fixture = composed_fixture().await;
     let (m1, m2) = (fixture.connect("n1.m1").await, fixture.connect("n1.m2").await);
     let _calls = serve(&m1, ECHO).await.unwrap();
     fixture.delete("queues", "reply.n1.m2").await;
@@ -224,28 +229,30 @@ async fn account_cannot_declare_a_missing_queue() {
 
 #[tokio::test]
 async fn reply_queue_has_one_consumer() {
-    let fixture = composed().await;
+    let fixture = composed_fixture().await;
     let mut calls = serve(&fixture.connect("n1.m1").await, ECHO).await.unwrap();
     let (first, second) =
         (fixture.connect("person.alice").await, fixture.connect("person.alice").await);
     round_trip(&first, ECHO, &mut calls).await;
     let error = expect_error(request(&second, ECHO).await, ErrorKind::Broker);
-    assert!(error.may_retry() && error.to_string().contains("reply.person.alice"), "{error}");
+    assert!(error.is_retryable() && error.to_string().contains("reply.person.alice"), "{error}");
     first.transport().close(TIMEOUT).await;
     round_trip(&second, ECHO, &mut calls).await;
 }
 
-fn signed(key: &SigningKey, to: &str, epoch: u64, version: u64) -> Message {
+fn signed(key: &SigningKey, node_name: &str, epoch: u64, version: u64) -> Message {
     let content = JsonText::new(r#"{"modules": ["zoë"]}"#).unwrap();
-    Declaration { node: node(to), edition: Edition { epoch, version }, content }.sign(key).unwrap()
+    Declaration { node: node(node_name), revision: DeclarationRevision { epoch, version }, content }
+        .sign(key)
+        .unwrap()
 }
 
 /// Sends each declaration from the controller's account to `n1`, which trusts `key`.
 async fn check_declarations(
     key: &SigningKey,
-    steps: Vec<(Message, Result<Standing, Unverifiable>)>,
+    steps: Vec<(Message, Result<Freshness, VerifyError>)>,
 ) {
-    let fixture = composed().await;
+    let fixture = composed_fixture().await;
     let (controller, host) = (fixture.connect("substrate").await, fixture.connect("host.n1").await);
     let mut deliveries = consume(&host, consumer(StreamName::Nodes, "n1")).await;
     let mut newest = None;
@@ -254,8 +261,12 @@ async fn check_declarations(
         controller.streams().unwrap().append(message, AppendOptions::default()).await.unwrap();
         let delivery = receive(&mut deliveries).await;
         let verified = Declaration::verify(delivery.message(), &node("n1"), &[key.verifying_key()]);
-        let edition = verified.map(|declaration| declaration.edition);
-        assert_eq!(edition.clone().map(|edition| edition.against(newest)), expected, "step {step}");
+        let edition = verified.map(|declaration| declaration.revision);
+        assert_eq!(
+            edition.clone().map(|edition| edition.compare_to(newest)),
+            expected,
+            "step {step}"
+        );
         newest = newest.max(edition.ok());
         ack(delivery).await;
     }
@@ -266,15 +277,16 @@ async fn check_declarations(
 async fn declarations_are_ordered_by_epoch_and_version() {
     let key = SigningKey::generate();
     let steps = [
-        (1000, 2, Standing::Newer),
-        (1000, 1, Standing::Stale),
-        (1000, 2, Standing::AppliedAlready),
-        (1000, 3, Standing::Newer),
-        (2000, 1, Standing::Newer),
-        (1000, 4, Standing::Stale),
-        (2000, 1, Standing::AppliedAlready),
+        (1000, 2, Freshness::Newer),
+        (1000, 1, Freshness::Stale),
+        (1000, 2, Freshness::Same),
+        (1000, 3, Freshness::Newer),
+        (2000, 1, Freshness::Newer),
+        (1000, 4, Freshness::Stale),
+        (2000, 1, Freshness::Same),
     ];
-    let steps = steps.map(|(epoch, version, is)| (signed(&key, "n1", epoch, version), Ok(is)));
+    let steps =
+        steps.map(|(epoch, version, expected)| (signed(&key, "n1", epoch, version), Ok(expected)));
     check_declarations(&key, steps.into()).await;
 }
 
@@ -285,13 +297,13 @@ async fn controller_account_without_the_signing_key_cannot_change_a_node() {
     let for_n2 = signed(&key, "n2", 9000, 1).into_parts();
     let redirected = MessageParts { subject: old.subject().clone(), ..for_n2 };
     let steps = vec![
-        (signed(&key, "n1", 1000, 2), Ok(Standing::Newer)),
-        (forged.clone(), Err(Unverifiable::UnknownKey)),
-        (forged.clone().with_headers(Headers::default()), Err(Unverifiable::Unsigned)),
-        (forged.with_headers(old.headers().clone()), Err(Unverifiable::BadSignature)),
-        (redirected.into(), Err(Unverifiable::OtherNode(node("n2")))),
-        (old.with_header(names::EPOCH, 9000.into()), Ok(Standing::Stale)),
-        (signed(&key, "n1", 1000, 3), Ok(Standing::Newer)),
+        (signed(&key, "n1", 1000, 2), Ok(Freshness::Newer)),
+        (forged.clone(), Err(VerifyError::UnknownKey)),
+        (forged.clone().with_headers(Headers::default()), Err(VerifyError::Unsigned)),
+        (forged.with_headers(old.headers().clone()), Err(VerifyError::BadSignature)),
+        (redirected.into(), Err(VerifyError::WrongNode(node("n2")))),
+        (old.with_header(names::EPOCH, 9000.into()), Ok(Freshness::Stale)),
+        (signed(&key, "n1", 1000, 3), Ok(Freshness::Newer)),
     ];
     check_declarations(&key, steps).await;
 }
@@ -301,8 +313,9 @@ fn compose_for(vhost: &str) -> compose::Definitions {
     let source = |file, text| Source { file, text };
     let manifests = [source("m1.toml", M1), source("m2.toml", M2)];
     let composition =
-        Composition::of(source("mesh.toml", MESH), &manifests, &More::default()).unwrap();
-    assert!(composition.refused().is_empty(), "{:?}", composition.refused());
+        Composition::new(source("mesh.toml", MESH), &manifests, &ComposeOptions::default())
+            .unwrap();
+    assert!(composition.rejected().is_empty(), "{:?}", composition.rejected());
     let hash = |user: &str| {
         let login = match composition.user(user)?.principal() {
             Principal::Controller { .. } => "substrate".to_owned(),
@@ -310,29 +323,32 @@ fn compose_for(vhost: &str) -> compose::Definitions {
         };
         compose::PasswordHash::new(password_hash(&password(&login), [1, 2, 3, 4])).ok()
     };
-    composition.rabbit(vhost, &hash).unwrap()
+    composition.rabbit_definitions(vhost, &hash).unwrap()
 }
 
 #[tokio::test]
 async fn full_tier_import_preserves_other_tenants_and_grants_only_declared_permissions() {
-    const OURS: &str = "mesh";
-    const THEIRS: &str = "shop";
+    const MESH_VHOST: &str = "mesh";
+    const OTHER_VHOST: &str = "shop";
     let existing = Definitions::new()
-        .vhost(THEIRS)
-        .account(THEIRS, &account("clerk").all_rights())
-        .exchange(THEIRS, "orders", "topic")
-        .queue(THEIRS, "orders.in", &json!({ "x-max-length": 10 }))
-        .binding(THEIRS, "orders", "orders.in", "order.#")
-        .policy(THEIRS, "limits", "^orders", &json!({ "max-length": 9 }));
+        .vhost(OTHER_VHOST)
+        .account(OTHER_VHOST, &account("clerk").all_rights())
+        .exchange(OTHER_VHOST, "orders", "topic")
+        .queue(OTHER_VHOST, "orders.in", &json!({ "x-max-length": 10 }))
+        .binding(OTHER_VHOST, "orders", "orders.in", "order.#")
+        .policy(OTHER_VHOST, "limits", "^orders", &json!({ "max-length": 9 }));
     let server = RabbitServer::launch(RabbitConfig::new().definitions(existing)).await.unwrap();
     let management = server.management();
     let admin = management.get(&["whoami"]).await.unwrap();
     let all = json!({ "configure": ".*", "write": ".*", "read": ".*" });
-    management.put(&["permissions", THEIRS, admin["name"].as_str().unwrap()], &all).await.unwrap();
+    management
+        .put(&["permissions", OTHER_VHOST, admin["name"].as_str().unwrap()], &all)
+        .await
+        .unwrap();
     let order = json!({ "properties": {}, "routing_key": "order.1", "payload": "kept", "payload_encoding": "string" });
-    management.post(&["exchanges", THEIRS, "orders", "publish"], &order).await.unwrap();
+    management.post(&["exchanges", OTHER_VHOST, "orders", "publish"], &order).await.unwrap();
 
-    let (definitions, sections) = (compose_for(OURS), compose::Definitions::sections());
+    let (definitions, sections) = (compose_for(MESH_VHOST), compose::Definitions::sections());
     assert_eq!(definitions.findings(), []);
     let before = management.get(&["definitions"]).await.unwrap();
     assert!(!definitions.missing_in(&before, &sections).is_empty());
@@ -345,16 +361,18 @@ async fn full_tier_import_preserves_other_tenants_and_grants_only_declared_permi
         }
     }
     let get = json!({ "count": 9, "ackmode": "ack_requeue_true", "encoding": "auto" });
-    let orders = management.post(&["queues", THEIRS, "orders.in", "get"], &get).await.unwrap();
+    let orders = management.post(&["queues", OTHER_VHOST, "orders.in", "get"], &get).await.unwrap();
     assert_eq!((orders.as_array().unwrap().len(), &orders[0]["payload"]), (1, &json!("kept")));
 
     let log_in = async |user: &str, vhost: &str| {
-        let url = server.url_of(user, &password(user), vhost);
-        let target = Target::of(&credential(&url, &server.fingerprint(), user)).unwrap();
-        connect(target, AmqpOptions::default()).await
+        let url = server.url_for(user, &password(user), vhost);
+        let endpoint =
+            Endpoint::from_credential(&credential(&url, &server.fingerprint(), user)).unwrap();
+        connect(endpoint, AmqpOptions::default()).await
     };
-    let (m1, m2) = (log_in("n1.m1", OURS).await.unwrap(), log_in("n1.m2", OURS).await.unwrap());
-    let alice = log_in("person.alice", OURS).await.unwrap();
+    let (m1, m2) =
+        (log_in("n1.m1", MESH_VHOST).await.unwrap(), log_in("n1.m2", MESH_VHOST).await.unwrap());
+    let alice = log_in("person.alice", MESH_VHOST).await.unwrap();
     append(&m1, HAPPENED, "1").await;
     ack(next(&mut consume(&m2, events_of("n1_m2")).await, "1").await).await;
     let mut calls = serve(&m1, ECHO).await.unwrap();
@@ -371,7 +389,7 @@ async fn full_tier_import_preserves_other_tenants_and_grants_only_declared_permi
     }
     expect_error(try_consume(&m1, events_of("n1_m2"), &[]).await, ErrorKind::Denied);
     expect_error(serve(&m2, ECHO).await, ErrorKind::Denied);
-    for (user, vhost) in [("n1.m1", THEIRS), ("clerk", OURS), ("nobody", OURS)] {
+    for (user, vhost) in [("n1.m1", OTHER_VHOST), ("clerk", MESH_VHOST), ("nobody", MESH_VHOST)] {
         expect_error(log_in(user, vhost).await, ErrorKind::Denied);
     }
 }

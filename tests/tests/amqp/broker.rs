@@ -21,7 +21,7 @@ use mesh_tests::servers::rabbit::{RabbitConfig, RabbitServer};
 use parking_lot::Mutex;
 use serde_json::json;
 
-use crate::{EVENT, EVENT_QUEUE, States, TOOL, options, with_event_queue};
+use crate::{EVENT, EVENT_QUEUE, StateRecorder, TOOL, options, with_event_queue};
 
 async fn launch(config: &str) -> RabbitServer {
     RabbitServer::launch(RabbitConfig::new().with(config)).await.unwrap()
@@ -33,7 +33,7 @@ async fn appends_subscriptions_and_requests_resume_after_a_kill() {
     let fixture = Fixture::on(&server).await.with_exchanges().await;
     fixture.event_queue(json!({})).await;
     let mail = fixture.connect_with("n1.mail", fixture.address, options()).await;
-    let states = States::of(&mail);
+    let states = StateRecorder::new(&mail);
     let mut subscriptions =
         [subscribe(&mail, "test.*").await.unwrap(), subscribe_in_group(&mail, "test.a").await];
     let mut calls = serve(&mail, TOOL).await.unwrap();
@@ -47,7 +47,7 @@ async fn appends_subscriptions_and_requests_resume_after_a_kill() {
     expect_error(reply, ErrorKind::Disconnected);
     let ((), started) = tokio::join!(append(&mail, EVENT, "during"), server.start());
     started.unwrap();
-    states.reconnected().await;
+    states.wait_for_reconnect().await;
 
     publish(&mail, "test.a", "after").await;
     for subscription in &mut subscriptions {
@@ -56,7 +56,7 @@ async fn appends_subscriptions_and_requests_resume_after_a_kill() {
     }
     assert!(matches!(receive_error(&mut calls).await, ReceiveError::Interrupted));
     // The old reply queue is gone, so this reply is discarded.
-    stale_call.answer(Headers::default(), "late".into()).await.unwrap();
+    stale_call.reply(Headers::default(), "late".into()).await.unwrap();
     round_trip(&mail, TOOL, &mut calls).await;
     assert_contains(&format!("{mail:?}"), "subscriptions: 3");
     assert_eq!(mail.transport().close(TIMEOUT).await.lost, 0);
@@ -139,11 +139,11 @@ async fn full_tier_memory_alarm_blocks_publishers_but_not_consumers() {
     };
     let fixture = with_event_queue(Fixture::on(&server).await).await;
     let (mail, other) = (fixture.connect("n1.mail").await, fixture.connect("n1.mail").await);
-    let states = States::of(&mail);
+    let states = StateRecorder::new(&mail);
     for _ in 0..20 {
         append(&mail, EVENT, "before").await;
     }
-    let options = ConsumeOptions { in_flight: 4.try_into().unwrap(), ..ConsumeOptions::default() };
+    let options = ConsumeOptions { prefetch: 4.try_into().unwrap(), ..ConsumeOptions::default() };
     let mut deliveries =
         mail.streams().unwrap().consume(events_of("n1_mail"), options).await.unwrap();
 
@@ -170,7 +170,7 @@ async fn full_tier_memory_alarm_blocks_publishers_but_not_consumers() {
         wait(until_blocked(&other)).await;
         wait(other.transport().close(SHORT)).await
     });
-    assert_eq!((report.finished, report.lost), (0, 1), "{report:?}");
+    assert_eq!((report.flushed, report.lost), (0, 1), "{report:?}");
     expect_error(appended, ErrorKind::Closed);
 
     tokio::join!(append(&mail, EVENT, "after"), set_watermark("512000000"));

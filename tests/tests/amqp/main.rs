@@ -22,7 +22,8 @@ const EVENT: &str = "mesh.events.mail.sent";
 const EVENT_QUEUE: &str = "n1.mail.events";
 const TOOL: &str = "mesh.tools.mail.send";
 
-/// Options that reconnect quickly, and never mistake a slow machine for a lost broker.
+/// Returns options with short reconnect delays, and a long heartbeat so that a slow machine causes
+/// no disconnect.
 fn options() -> AmqpOptions {
     AmqpOptions {
         heartbeat: Duration::from_secs(300),
@@ -40,10 +41,10 @@ async fn with_event_queue(fixture: Fixture) -> Fixture {
 }
 
 /// Records the states of a connection.
-struct States(Arc<Mutex<Vec<ConnectionState>>>);
+struct StateRecorder(Arc<Mutex<Vec<ConnectionState>>>);
 
-impl States {
-    fn of(connection: &Connection) -> Self {
+impl StateRecorder {
+    fn new(connection: &Connection) -> Self {
         let recorded = Arc::<Mutex<Vec<_>>>::default();
         let (mut states, list) = (connection.transport().states(), Arc::clone(&recorded));
         tokio::spawn(async move {
@@ -61,12 +62,12 @@ impl States {
         })
     }
 
-    async fn disconnected(&self, reason: &str) {
+    async fn wait_for_disconnect(&self, reason: &str) {
         wait_until(|| self.was_disconnected(reason)).await;
     }
 
-    async fn reconnected(&self) {
-        self.disconnected("").await;
+    async fn wait_for_reconnect(&self) {
+        self.wait_for_disconnect("").await;
         wait_until(|| self.0.lock().last().is_some_and(ConnectionState::is_connected)).await;
     }
 }

@@ -11,19 +11,19 @@ use mesh_core::message::Headers;
 use mesh_core::port::{CloseReport, Connection, ErrorKind};
 use mesh_tests::amqp::*;
 use mesh_tests::servers::{Direction, Proxy};
-use mesh_transport_amqp::{AmqpOptions, Source, Target, connect};
+use mesh_transport_amqp::{AmqpOptions, CredentialProvider, Endpoint, connect};
 use parking_lot::Mutex;
 use serde_json::json;
 use tokio::runtime::{Builder, Runtime};
 
-use crate::{EVENT, EVENT_QUEUE, States, TOOL, options, with_event_queue};
+use crate::{EVENT, EVENT_QUEUE, StateRecorder, TOOL, options, with_event_queue};
 
 const SHORT: Duration = Duration::from_millis(300);
 
 /// Connects `n1.mail` through a proxy.
 async fn proxied(options: AmqpOptions) -> (Fixture, Proxy, Connection) {
     let fixture = with_event_queue(Fixture::new().await).await;
-    let proxy = Proxy::before(fixture.address).await.unwrap();
+    let proxy = Proxy::start(fixture.address).await.unwrap();
     let mail = fixture.connect_with("n1.mail", proxy.address(), options).await;
     (fixture, proxy, mail)
 }
@@ -40,7 +40,7 @@ fn runtime() -> Runtime {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn sdk_health_follows_the_connection() {
     let (_fixture, proxy, mail) = proxied(options()).await;
-    mesh_tests::health::tells_the_truth(mail, &proxy).await;
+    mesh_tests::health::check_health_reporting(mail, &proxy).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -70,17 +70,17 @@ async fn append_without_a_broker_fails_with_a_retryable_error() {
     proxy.cut().await;
     let error = wait(append_within(&mail, EVENT, "1", SHORT)).await.unwrap_err();
     assert!(matches!(error.kind(), ErrorKind::Disconnected | ErrorKind::TimedOut), "{error}");
-    assert!(error.may_retry() && error.subject() == Some(EVENT), "{error}");
+    assert!(error.is_retryable() && error.subject() == Some(EVENT), "{error}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn missed_heartbeats_cause_a_reconnect() {
     let heartbeat = Duration::from_secs(2);
     let (fixture, proxy, mail) = proxied(AmqpOptions { heartbeat, ..options() }).await;
-    let states = States::of(&mail);
+    let states = StateRecorder::new(&mail);
     stall(&proxy);
     expect_error(append_within(&mail, EVENT, "1", SHORT).await, ErrorKind::TimedOut);
-    states.disconnected("heartbeat").await;
+    states.wait_for_disconnect("heartbeat").await;
     proxy.resume();
     append(&mail, EVENT, "2").await;
     // The outcome of the first append is unknown.
@@ -104,21 +104,21 @@ async fn flush_covers_acks_sent_after_the_stream_was_dropped() {
     assert_eq!(fixture.drain(EVENT_QUEUE).await, [""; 0]);
 }
 
-/// Case A4.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn close_completes_pending_appends_before_the_runtime_stops() {
     const COUNT: usize = 500;
     let fixture = with_event_queue(Fixture::new().await).await;
-    let (target, runtime) = (Target::of(&fixture.credential("n1.mail")).unwrap(), runtime());
+    let (endpoint, runtime) =
+        (Endpoint::from_credential(&fixture.credential("n1.mail")).unwrap(), runtime());
     let report = runtime.spawn(async move {
-        let mail = connect(target, options()).await.unwrap();
+        let mail = connect(endpoint, options()).await.unwrap();
         let mut appends: Vec<_> = (0..COUNT).map(|_| Box::pin(append(&mail, EVENT, "1"))).collect();
         appends.retain_mut(|append| append.now_or_never().is_none());
         tokio::join!(mail.transport().close(TIMEOUT), join_all(appends)).0
     });
     let report = report.await.unwrap();
     runtime.shutdown_background();
-    assert!(report.finished > 0 && report.lost == 0, "{report:?}");
+    assert!(report.flushed > 0 && report.lost == 0, "{report:?}");
     assert_eq!(fixture.drain(EVENT_QUEUE).await.len(), COUNT);
 }
 
@@ -129,7 +129,7 @@ async fn close_with_a_silent_broker_reports_lost_messages() {
     stall(&proxy);
     let closing = wait(mail.transport().close(SHORT));
     let (appended, report) = tokio::join!(biased; try_append(&mail, EVENT, "2"), closing);
-    assert_eq!((report.finished, report.lost), (0, 1), "{report:?}");
+    assert_eq!((report.flushed, report.lost), (0, 1), "{report:?}");
     expect_error(appended, ErrorKind::Closed);
     assert_eq!(mail.transport().close(TIMEOUT).await, CloseReport::default());
 }
@@ -138,9 +138,10 @@ async fn close_with_a_silent_broker_reports_lost_messages() {
 async fn calls_from_another_runtime_fail_when_the_connections_runtime_stops() {
     let (fixture, proxy, _) = proxied(options()).await;
     let mut calls = serve(&fixture.connect("n1.mail").await, TOOL).await.unwrap();
-    let target = Target::of(&fixture.credential_at("n1.mail", proxy.address())).unwrap();
+    let endpoint =
+        Endpoint::from_credential(&fixture.credential_at("n1.mail", proxy.address())).unwrap();
     let runtime = runtime();
-    let caller = runtime.spawn(connect(target, options())).await.unwrap().unwrap();
+    let caller = runtime.spawn(connect(endpoint, options())).await.unwrap().unwrap();
     let (reply, appended) = tokio::join!(request(&caller, TOOL), async {
         let _call = receive(&mut calls).await;
         stall(&proxy);
@@ -163,7 +164,7 @@ async fn replies_arrive_after_the_first_requests_runtime_stops() {
     let (reply, ()) = tokio::join!(request(&mail, TOOL), async {
         let second = receive(&mut calls).await;
         tokio::task::spawn_blocking(move || drop(runtime)).await.unwrap();
-        second.answer(Headers::default(), "pong".into()).await.unwrap();
+        second.reply(Headers::default(), "pong".into()).await.unwrap();
     });
     assert_eq!(reply.unwrap().payload(), "pong");
 }
@@ -186,7 +187,7 @@ async fn request_keeps_its_timeout_behind_a_slower_one() {
 async fn connection_closed_by_an_operator_is_reported_and_replaced() {
     let fixture = with_event_queue(Fixture::new().await).await;
     let mail = fixture.connect("n1.mail").await;
-    let (states, management) = (States::of(&mail), fixture.host.management());
+    let (states, management) = (StateRecorder::new(&mail), fixture.host.management());
     // The management API lists connections with a delay.
     let two_connections = async || loop {
         let all = management.get(&["vhosts", fixture.host.name(), "connections"]).await.unwrap();
@@ -196,8 +197,8 @@ async fn connection_closed_by_an_operator_is_reported_and_replaced() {
         }
     };
     management.delete(&["connections", &wait(two_connections()).await]).await.unwrap();
-    states.disconnected("CONNECTION_FORCED").await;
-    states.reconnected().await;
+    states.wait_for_disconnect("CONNECTION_FORCED").await;
+    states.wait_for_reconnect().await;
     append(&mail, EVENT, "1").await;
     wait(two_connections()).await;
 }
@@ -209,19 +210,20 @@ async fn deleted_user_reconnects_with_a_new_credential() {
     fixture.add(account(&user).all_rights()).await;
     let current = Arc::new(Mutex::new(fixture.credential(&user)));
     let shared = Arc::clone(&current);
-    let source = Source::reread(move || Ok(Target::of(&shared.lock())?));
-    let mail = connect(source, options()).await.unwrap();
-    let (states, management) = (States::of(&mail), fixture.host.management());
+    let provider =
+        CredentialProvider::from_fn(move || Ok(Endpoint::from_credential(&shared.lock())?));
+    let mail = connect(provider, options()).await.unwrap();
+    let (states, management) = (StateRecorder::new(&mail), fixture.host.management());
     management.delete(&["users", &user]).await.unwrap();
-    states.disconnected(&format!("user '{user}' is deleted")).await;
-    states.disconnected("refused the log-in").await;
+    states.wait_for_disconnect(&format!("user '{user}' is deleted")).await;
+    states.wait_for_disconnect("rejected the login").await;
 
     management.put(&["users", &user], &json!({ "password": "new", "tags": "" })).await.unwrap();
     fixture.put("permissions", &user, json!({ "configure": "", "write": ".*", "read": "" })).await;
     let error = append_within(&mail, EVENT, "denied", SHORT).await.unwrap_err();
-    assert_contains(&error, "refused the log-in");
+    assert_contains(&error, "rejected the login");
     assert!(!format!("{error:?}").contains(&password(&user)), "{error:?}");
-    *current.lock() = credential(&fixture.host.url_of(&user, "new"), &fixture.fingerprint, &user);
+    *current.lock() = credential(&fixture.host.url_for(&user, "new"), &fixture.fingerprint, &user);
     append(&mail, EVENT, "1").await;
     assert_eq!(fixture.drain(EVENT_QUEUE).await, ["1"]);
 }
@@ -233,13 +235,17 @@ async fn deleted_virtual_host_is_reported_with_the_brokers_reason() {
     for _ in 0..4 {
         let mail = fixture.connect_with("n1.mail", fixture.address, options()).await;
         let subscription = subscribe(&mail, "acme.>").await.unwrap();
-        clients.push((States::of(&mail), subscription, consume(&mail, events_of("n1_mail")).await));
+        clients.push((
+            StateRecorder::new(&mail),
+            subscription,
+            consume(&mail, events_of("n1_mail")).await,
+        ));
     }
     let name = fixture.host.name();
     fixture.host.management().delete(&["vhosts", name]).await.unwrap();
     for (states, ..) in &clients {
         // The broker closes each connection twice, as "deleted" and as "down", in either order.
-        states.disconnected(&format!("CONNECTION_FORCED - vhost '{name}' is ")).await;
-        states.disconnected(&format!("vhost {name} not found")).await;
+        states.wait_for_disconnect(&format!("CONNECTION_FORCED - vhost '{name}' is ")).await;
+        states.wait_for_disconnect(&format!("vhost {name} not found")).await;
     }
 }

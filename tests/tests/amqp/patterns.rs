@@ -9,13 +9,13 @@ use mesh_core::identity::Principal;
 use mesh_core::permissions::Permissions;
 use mesh_core::subject::Subject;
 use mesh_core::topology::{AmqpExchange, AmqpQueue, ConsumerRef, Inbox, MeshSubject};
-use mesh_testkit::strategies::{MeshText, mesh as meshes};
+use mesh_testkit::strategies::{GeneratedMesh, mesh as meshes};
 use mesh_tests::amqp::Fixture;
 use mesh_tests::servers::rabbit::{RabbitConfig, RabbitServer};
 use proptest::strategy::{Strategy, ValueTree};
 use proptest::test_runner::{Config, RngSeed, TestRunner};
 
-use crate::accounts::definitions_of;
+use crate::accounts::definitions_for;
 
 const MIN_CHECKS: usize = 1000;
 /// Larger batches trigger the node's memory alarm.
@@ -24,8 +24,8 @@ const BATCH_SIZE: usize = 500;
 struct Check {
     user: String,
     access: Access,
-    /// The result according to the grants.
-    may: bool,
+    /// Whether the grants allow the access.
+    expected: bool,
 }
 
 #[derive(Debug)]
@@ -45,13 +45,18 @@ async fn full_tier_permission_patterns_match_the_grants() {
     // Generate more meshes until enough checks are allowed.
     while total < MIN_CHECKS || (allowed <= 50 && total < 10 * MIN_CHECKS) {
         let text = meshes().new_tree(&mut runner).unwrap().current();
-        let (fixture, checks) = (Fixture::empty(&server).await, checks_of(&text));
-        fixture.host.import(&definitions_of(&text.mesh)).await.unwrap();
+        let (fixture, checks) = (Fixture::empty(&server).await, build_checks(&text));
+        fixture.host.import(&definitions_for(&text.mesh)).await.unwrap();
         for batch in checks.chunks(BATCH_SIZE) {
-            for (one, may) in batch.iter().zip(decisions(&server, fixture.host.name(), batch).await)
+            for (check, actual) in
+                batch.iter().zip(decisions(&server, fixture.host.name(), batch).await)
             {
-                assert_eq!(may, one.may, "{} {:?}\n{}", one.user, one.access, text.file.text);
-                allowed += usize::from(may);
+                assert_eq!(
+                    actual, check.expected,
+                    "{} {:?}\n{}",
+                    check.user, check.access, text.file.text
+                );
+                allowed += usize::from(actual);
             }
         }
         total += checks.len();
@@ -60,27 +65,29 @@ async fn full_tier_permission_patterns_match_the_grants() {
     assert!(allowed > 50, "{allowed} of {total} are allowed");
 }
 
-fn checks_of(text: &MeshText) -> Vec<Check> {
+fn build_checks(text: &GeneratedMesh) -> Vec<Check> {
     let mesh = &text.mesh;
-    let modules =
-        mesh.instances().map(|one| Principal::Module { node: one.node, module: one.module });
+    let modules = mesh
+        .instances()
+        .map(|instance| Principal::Module { node: instance.node, module: instance.module });
     let hosts = mesh.nodes().iter().map(|node| Principal::Host { node: node.clone() });
     let builders = mesh.nodes().iter().map(|node| Principal::Builder { node: node.clone() });
     let people = mesh.people().map(|(name, _)| Principal::Person { name: name.clone() });
     let principals: Vec<Principal> = modules.chain(hosts).chain(builders).chain(people).collect();
-    let definitions = definitions_of(mesh);
-    let read = Definitions::parse(&definitions.to_json().to_string()).unwrap();
-    assert_eq!(read.findings(), []);
+    let definitions = definitions_for(mesh);
+    let parsed = Definitions::parse(&definitions.to_json().to_string()).unwrap();
+    assert_eq!(parsed.findings(), []);
     let (keys, queues) = names(text, &principals);
     let mut checks = Vec::new();
     for principal in &principals {
         let permissions = mesh.permissions(principal).unwrap();
         let user = principal.amqp_user();
-        let mut add = |access, may| checks.push(Check { user: user.clone(), access, may });
+        let mut add =
+            |access, expected| checks.push(Check { user: user.clone(), access, expected });
         for (exchange, key) in &keys {
             let exchange = AmqpExchange::from_name(exchange).unwrap();
-            let may = may_publish(exchange, key, &permissions, principal);
-            add(Access::Publish(exchange, key.clone()), may);
+            let expected = may_publish(exchange, key, &permissions, principal);
+            add(Access::Publish(exchange, key.clone()), expected);
         }
         for queue in &queues {
             add(Access::Read(queue.clone()), may_read(queue, &permissions, principal));
@@ -92,7 +99,7 @@ fn checks_of(text: &MeshText) -> Vec<Check> {
 
 /// Returns the routing keys and queue names of the mesh, and near misses.
 fn names(
-    text: &MeshText,
+    text: &GeneratedMesh,
     principals: &[Principal],
 ) -> (BTreeSet<(&'static str, String)>, BTreeSet<String>) {
     let mesh = &text.mesh;
@@ -106,7 +113,7 @@ fn names(
             keys.insert((AmqpExchange::Events.as_str(), subject.to_amqp().key));
         }
         for tool in &module.manifest.tools {
-            let queue = AmqpQueue::of_tool(name, &tool.name).unwrap().name;
+            let queue = AmqpQueue::for_tool(name, &tool.name).unwrap().name;
             keys.insert((AmqpExchange::Rpc.as_str(), queue.clone()));
             queues.insert(queue);
         }
@@ -116,7 +123,7 @@ fn names(
         }
     }
     for principal in principals {
-        let replies = AmqpQueue::of_answers(principal).unwrap().name;
+        let replies = AmqpQueue::for_replies(principal).unwrap().name;
         keys.insert((AmqpExchange::Rpc.as_str(), replies.clone()));
         queues.insert(replies);
         if let Principal::Module { node, module } = principal {
@@ -130,8 +137,10 @@ fn names(
     }
     keys.insert((AmqpExchange::EventsDead.as_str(), "dead".to_owned()));
     keys.insert((AmqpExchange::Live.as_str(), "some.where".to_owned()));
-    let near: Vec<_> =
-        keys.iter().flat_map(|(of, key)| near_misses(key).map(|key| (*of, key))).collect();
+    let near: Vec<_> = keys
+        .iter()
+        .flat_map(|(exchange, key)| near_misses(key).map(|key| (*exchange, key)))
+        .collect();
     keys.extend(near);
     let near: Vec<_> = queues.iter().flat_map(|queue| near_misses(queue)).collect();
     queues.extend(near);
@@ -153,14 +162,14 @@ fn may_publish(
     if exchange == AmqpExchange::Rpc && key.starts_with("reply.") {
         let replies = permissions.publish.allowed().iter().any(|rule| {
             rule.filter.as_str().starts_with("_INBOX.")
-                && !Inbox::of(principal).filter().contains(&rule.filter)
+                && !Inbox::for_principal(principal).filter().contains(&rule.filter)
         });
         let tokens: Vec<&str> = key.split('.').collect();
-        let word = |token: &&str| {
-            let letter = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-';
-            !token.is_empty() && token.chars().all(letter)
+        let is_valid_token = |token: &&str| {
+            let is_valid_char = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-';
+            !token.is_empty() && token.chars().all(is_valid_char)
         };
-        return replies && tokens.len() == 3 && tokens.iter().all(word);
+        return replies && tokens.len() == 3 && tokens.iter().all(is_valid_token);
     }
     // A grant may also cover subjects that no module serves.
     let subject = match (exchange, key.split_once('.')) {
@@ -177,7 +186,7 @@ fn may_publish(
 
 /// Returns whether the grants allow subscribing to the consumer, tool or inbox behind `queue`.
 fn may_read(queue: &str, permissions: &Permissions, principal: &Principal) -> bool {
-    if Some(queue) == AmqpQueue::of_answers(principal).ok().as_ref().map(|own| own.name.as_str()) {
+    if Some(queue) == AmqpQueue::for_replies(principal).ok().as_ref().map(|own| own.name.as_str()) {
         return true;
     }
     permissions.subscribe.allowed().iter().any(|rule| {
@@ -197,16 +206,16 @@ fn may_read(queue: &str, permissions: &Permissions, principal: &Principal) -> bo
 /// Evaluates `checks` on the node with one `rabbitmqctl` call.
 async fn decisions(server: &RabbitServer, vhost: &str, checks: &[Check]) -> Vec<bool> {
     let mut list = String::new();
-    for one in checks {
-        let (kind, right, name, key) = match &one.access {
+    for check in checks {
+        let (kind, permission, name, key) = match &check.access {
             Access::Publish(exchange, key) => ("exchange", "write", exchange.as_str(), Some(key)),
             Access::Read(queue) => ("queue", "read", queue.as_str(), None),
             Access::Declare(name) => ("queue", "configure", name.as_str(), None),
         };
         let key = key.map_or("none".to_owned(), |key| binary(key));
         let comma = if list.is_empty() { "" } else { "," };
-        let user = binary(&one.user);
-        write!(list, "{comma}{{{user},{kind},{right},{},{key}}}", binary(name)).unwrap();
+        let user = binary(&check.user);
+        write!(list, "{comma}{{{user},{kind},{permission},{},{key}}}", binary(name)).unwrap();
     }
     let expression = format!(
         "Host = {host}, \
@@ -226,12 +235,12 @@ async fn decisions(server: &RabbitServer, vhost: &str, checks: &[Check]) -> Vec<
         host = binary(vhost),
     );
     // The expression is too long for a command-line argument.
-    let file = server.folder().join(format!("{vhost}.erl"));
+    let file = server.directory().join(format!("{vhost}.erl"));
     std::fs::write(&file, expression).unwrap();
-    let printed = server.control(&["eval_file", file.to_str().unwrap()]).await.unwrap();
+    let output = server.control(&["eval_file", file.to_str().unwrap()]).await.unwrap();
     let results: Vec<bool> =
-        printed.chars().filter(|c| matches!(c, 'y' | 'n')).map(|c| c == 'y').collect();
-    assert_eq!(results.len(), checks.len(), "{printed}");
+        output.chars().filter(|c| matches!(c, 'y' | 'n')).map(|c| c == 'y').collect();
+    assert_eq!(results.len(), checks.len(), "{output}");
     results
 }
 

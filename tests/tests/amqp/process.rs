@@ -1,12 +1,12 @@
-//! What a connection leaves behind in its process. Threads and the logger are process-wide, so the
-//! test runs itself again in a child process.
+//! Checks that a connection leaks no threads and logs no secrets. Threads and the logger are
+//! process-wide, so the test runs itself again in a child process.
 
 use std::process::Command;
 
 use mesh_core::port::{ErrorKind, PublishOptions};
 use mesh_testkit::fixtures::message;
 use mesh_tests::amqp::*;
-use mesh_transport_amqp::{AmqpOptions, Target, connect};
+use mesh_transport_amqp::{AmqpOptions, Endpoint, connect};
 use tracing::level_filters::LevelFilter;
 
 const URL: &str = "MESH_TEST_AMQP_URL";
@@ -24,8 +24,8 @@ async fn run_child(url: &str, pin: &str) {
         .with_max_level(LevelFilter::TRACE)
         .with_writer(std::io::stderr)
         .init();
-    let target = Target::of(&credential(url, pin, "n1.mail")).unwrap();
-    let mail = connect(target.clone(), AmqpOptions::default()).await.unwrap();
+    let endpoint = Endpoint::from_credential(&credential(url, pin, "n1.mail")).unwrap();
+    let mail = connect(endpoint.clone(), AmqpOptions::default()).await.unwrap();
     assert_eq!(io_threads(), 2);
 
     // The broker returns this message, including its body.
@@ -35,7 +35,7 @@ async fn run_child(url: &str, pin: &str) {
     mail.transport().close(TIMEOUT).await;
     wait_until(|| io_threads() == 0).await;
 
-    drop(connect(target, AmqpOptions::default()).await.unwrap());
+    drop(connect(endpoint, AmqpOptions::default()).await.unwrap());
     wait_until(|| io_threads() == 0).await;
 }
 
@@ -47,7 +47,7 @@ async fn connection_leaves_no_thread_and_logs_no_secret() {
     let (fixture, secret) = (Fixture::new().await, password("n1.mail"));
     let output = Command::new(std::env::current_exe().unwrap())
         .args(["--exact", "process::connection_leaves_no_thread_and_logs_no_secret"])
-        .env(URL, fixture.host.url_of("n1.mail", &secret))
+        .env(URL, fixture.host.url_for("n1.mail", &secret))
         .env(PIN, &fixture.fingerprint)
         .output()
         .unwrap();

@@ -1,80 +1,80 @@
-//! What an attack is, and what may come of one.
+//! The definition of an attack and its possible outcomes.
 
 use std::future::Future;
 use std::pin::Pin;
 
-use crate::split::{Bed, Mode, Setup, Started};
+use crate::split::{FixtureResult, MeshFixture, Mode, Setup};
 
-/// What came of an attack.
+/// The outcome of an attack.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Outcome {
-    /// No configuration is composed of what it takes.
-    NotComposed,
-    /// The server says no, and nothing else happens.
-    Refused,
-    /// The server takes it, and its streams or their API say no: what is stored stays.
-    Kept,
-    /// The server takes it, and it arrives nowhere.
-    Nowhere,
-    /// It arrives, and the runtime does not act on it.
+    /// The manifest or mesh file fails validation, so no configuration is composed from it.
+    InvalidConfig,
+    /// The server denies the operation.
+    Denied,
+    /// The server permits the message, but JetStream rejects it. Stored data is unchanged.
+    Rejected,
+    /// The server permits the message, but it reaches no target.
+    Undelivered,
+    /// The message is delivered, but the SDK or adapter does not act on it.
     Ignored,
-    /// The victim is hit, says so, and goes on: nothing is lost.
-    Survived,
-    /// It does what the attacker wants.
+    /// The victim is affected, reports it and recovers without data loss.
+    Recovered,
+    /// The attack achieves its goal.
     Succeeds,
 }
 
 impl Outcome {
     const ALL: [Self; 7] = [
-        Self::NotComposed,
-        Self::Refused,
-        Self::Kept,
-        Self::Nowhere,
+        Self::InvalidConfig,
+        Self::Denied,
+        Self::Rejected,
+        Self::Undelivered,
         Self::Ignored,
-        Self::Survived,
+        Self::Recovered,
         Self::Succeeds,
     ];
 
-    /// As the table says it.
+    /// Returns the label that the table uses.
     pub const fn as_str(self) -> &'static str {
         match self {
-            Self::NotComposed => "not composed",
-            Self::Refused => "refused by the server",
-            Self::Kept => "refused by JetStream",
-            Self::Nowhere => "arrives nowhere",
-            Self::Ignored => "ignored by the runtime",
-            Self::Survived => "survived",
+            Self::InvalidConfig => "invalid config",
+            Self::Denied => "denied",
+            Self::Rejected => "rejected",
+            Self::Undelivered => "undelivered",
+            Self::Ignored => "ignored",
+            Self::Recovered => "recovered",
             Self::Succeeds => "**succeeds**",
         }
     }
 
-    /// What the table says so.
+    /// Parses a label from the table.
     pub fn parse(text: &str) -> Option<Self> {
         Self::ALL.into_iter().find(|outcome| outcome.as_str() == text)
     }
 }
 
-pub type Verdict = Started<Outcome>;
-type Run = fn(Mode) -> Pin<Box<dyn Future<Output = Verdict>>>;
+pub type AttackResult = FixtureResult<Outcome>;
+type AttackFn = fn(Mode) -> Pin<Box<dyn Future<Output = AttackResult>>>;
 
-/// One attack, carried out by its own user. What must come of it stands in the documentation's table.
+/// An attack on the test mesh. Its expected outcomes are recorded in `docs/security.md`.
 #[derive(Clone, Copy)]
 pub struct Attack {
     pub name: &'static str,
-    /// Who attacks.
-    pub by: &'static str,
-    /// What it tries.
-    pub tries: &'static str,
-    pub run: Run,
+    /// The kind of user that attacks.
+    pub attacker: &'static str,
+    /// The attacker's action, as a verb phrase.
+    pub description: &'static str,
+    pub run: AttackFn,
 }
 
 /// `attack!(function, by "attacker", "description")` defines an attack named after its function.
 macro_rules! attack {
-    ($run:ident, by $by:literal, $tries:literal) => {
+    ($run:ident, by $attacker:literal, $description:literal) => {
         $crate::attack::Attack {
             name: stringify!($run),
-            by: $by,
-            tries: $tries,
+            attacker: $attacker,
+            description: $description,
             run: |mode| Box::pin($run(mode)),
         }
     };
@@ -82,7 +82,7 @@ macro_rules! attack {
 
 pub(crate) use attack;
 
-/// A server in that mode.
-pub async fn bed(mode: Mode) -> Started<Bed> {
-    Bed::start(Setup::of(mode)).await
+/// Starts the test mesh in `mode`.
+pub async fn start_fixture(mode: Mode) -> FixtureResult<MeshFixture> {
+    MeshFixture::start(Setup::new(mode)).await
 }

@@ -4,26 +4,26 @@
 //! The default tier covers the default layout, and the full tier covers the other three.
 #![expect(unreachable_pub, reason = "a test")]
 
-mod answers;
-mod asks;
+mod acknowledgements;
 mod attack;
-mod calls;
-mod composed;
+mod authentication;
+mod collusion;
+mod controller_requests;
 mod deliveries;
-mod documents;
-mod doors;
-mod floods;
-mod grants;
-mod lent;
-mod limits;
-mod listening;
-mod others;
-mod poison;
-mod relays;
-mod revoked;
-mod steps;
+mod documentation;
+mod exhaustion;
+mod helpers;
+mod jetstream_headers;
+mod malformed_headers;
+mod manifests;
+mod privilege_escalation;
+mod puback_redirects;
+mod publish_permissions;
+mod revocation;
+mod subscribe_permissions;
 mod table;
-mod verbs;
+mod tool_calls;
+mod unchecked_replies;
 mod victim;
 
 use std::collections::BTreeMap;
@@ -33,82 +33,84 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use attack::{Attack, Outcome};
 use libtest_mimic::{Arguments, Failed, Trial};
-use mesh_tests::split::{self, Answers, Isolation, Mode, Started};
+use mesh_tests::split::{self, FixtureResult, Isolation, Mode, ReplyPolicy};
 use table::Table;
 
-/// Each attack, in the order of the table.
+/// Returns all attacks in table order.
 fn attacks() -> Vec<Attack> {
     [
-        composed::ATTACKS,
-        doors::ATTACKS,
-        revoked::ATTACKS,
-        others::ATTACKS,
-        grants::ATTACKS,
-        listening::ATTACKS,
-        relays::ATTACKS,
-        verbs::ATTACKS,
-        calls::ATTACKS,
-        asks::ATTACKS,
-        answers::ATTACKS,
-        lent::ATTACKS,
+        manifests::ATTACKS,
+        authentication::ATTACKS,
+        revocation::ATTACKS,
+        privilege_escalation::ATTACKS,
+        publish_permissions::ATTACKS,
+        subscribe_permissions::ATTACKS,
+        puback_redirects::ATTACKS,
+        acknowledgements::ATTACKS,
+        tool_calls::ATTACKS,
+        controller_requests::ATTACKS,
+        unchecked_replies::ATTACKS,
+        collusion::ATTACKS,
         deliveries::ATTACKS,
-        floods::ATTACKS,
-        limits::ATTACKS,
-        poison::ATTACKS,
+        exhaustion::ATTACKS,
+        jetstream_headers::ATTACKS,
+        malformed_headers::ATTACKS,
     ]
     .concat()
 }
 
-type Found = Arc<Mutex<BTreeMap<(&'static str, usize), Outcome>>>;
+type Outcomes = Arc<Mutex<BTreeMap<(&'static str, usize), Outcome>>>;
 
 fn main() -> ExitCode {
     let arguments = Arguments::from_args();
-    let writes = env::var_os("MESH_WRITE_TABLE").is_some() && !arguments.list;
+    let update_table = env::var_os("MESH_WRITE_TABLE").is_some() && !arguments.list;
     let table = match Table::read() {
         Ok(table) => Arc::new(table),
-        Err(error) => return complain(&*error),
+        Err(error) => return report_error(&*error),
     };
-    let found = Found::default();
+    let outcomes = Outcomes::default();
     let mut trials = Vec::new();
     for attack in attacks() {
         for mode in Mode::ALL {
-            let (table, found) = (Arc::clone(&table), Arc::clone(&found));
-            trials.push(Trial::test(format!("{}::{}", name(mode), attack.name), move || {
-                let outcome = carry_out(attack, mode)?;
-                let mut found = found.lock().unwrap_or_else(PoisonError::into_inner);
-                found.insert(table::key(attack.name, mode), outcome);
-                if writes { Ok(()) } else { compare(&table, attack, mode, outcome) }
+            let (table, outcomes) = (Arc::clone(&table), Arc::clone(&outcomes));
+            trials.push(Trial::test(format!("{}::{}", mode_name(mode), attack.name), move || {
+                let outcome = run_attack(attack, mode)?;
+                let mut outcomes = outcomes.lock().unwrap_or_else(PoisonError::into_inner);
+                outcomes.insert(table::key(attack.name, mode), outcome);
+                if update_table { Ok(()) } else { compare(&table, attack, mode, outcome) }
             }));
         }
     }
-    if !writes {
-        trials.extend(documents::trials(&table, &attacks()));
+    if !update_table {
+        trials.extend(documentation::trials(&table, &attacks()));
     }
     let conclusion = libtest_mimic::run(&arguments, trials);
-    // Of a trial that failed stays what was known before.
-    if writes {
-        let found = found.lock().unwrap_or_else(PoisonError::into_inner);
+    // A trial that failed keeps its previously recorded outcome.
+    if update_table {
+        let outcomes = outcomes.lock().unwrap_or_else(PoisonError::into_inner);
         let written =
-            server_version().and_then(|version| table.write(&attacks(), &found, &version));
+            server_version().and_then(|version| table.write(&attacks(), &outcomes, &version));
         if let Err(error) = written {
-            return complain(&*error);
+            return report_error(&*error);
         }
     }
     conclusion.exit_code()
 }
 
-#[expect(clippy::print_stderr, reason = "what a test has to say")]
-fn complain(error: &dyn std::error::Error) -> ExitCode {
+#[expect(clippy::print_stderr, reason = "the test runner reports its own errors")]
+fn report_error(error: &dyn std::error::Error) -> ExitCode {
     eprintln!("{error}");
     ExitCode::FAILURE
 }
 
-const fn name(mode: Mode) -> &'static str {
-    match (mode.isolation, mode.answers) {
-        (Isolation::Split, Answers::Scoped) => "split",
-        (Isolation::Split, Answers::AllowResponses) => "full_tier_split_allow_responses",
-        (Isolation::OneAccount, Answers::Scoped) => "full_tier_one_account",
-        (Isolation::OneAccount, Answers::AllowResponses) => "full_tier_one_account_allow_responses",
+const fn mode_name(mode: Mode) -> &'static str {
+    match (mode.isolation, mode.reply_mode) {
+        (Isolation::Split, ReplyPolicy::Scoped) => "split",
+        (Isolation::Split, ReplyPolicy::AllowResponses) => "full_tier_split_allow_responses",
+        (Isolation::OneAccount, ReplyPolicy::Scoped) => "full_tier_one_account",
+        (Isolation::OneAccount, ReplyPolicy::AllowResponses) => {
+            "full_tier_one_account_allow_responses"
+        }
     }
 }
 
@@ -116,33 +118,36 @@ fn runtime() -> std::io::Result<tokio::runtime::Runtime> {
     tokio::runtime::Builder::new_current_thread().enable_all().build()
 }
 
-fn carry_out(attack: Attack, mode: Mode) -> Result<Outcome, Failed> {
-    let outcome: Started<_> = runtime()?.block_on((attack.run)(mode));
+fn run_attack(attack: Attack, mode: Mode) -> Result<Outcome, Failed> {
+    let outcome: FixtureResult<_> = runtime()?.block_on((attack.run)(mode));
     outcome.map_err(|error| Failed::from(error.to_string()))
 }
 
-/// A difference names the server, since some of it is the server's own doing (protocol §4).
+/// Compares an outcome with the table. The error includes the server version, because some outcomes
+/// depend on undocumented server behaviour (protocol §4).
 fn compare(table: &Table, attack: Attack, mode: Mode, outcome: Outcome) -> Result<(), Failed> {
-    let Attack { name, by, tries, .. } = attack;
+    let Attack { name, attacker, description, .. } = attack;
     if table.expected(name, mode) == Some(outcome) {
         return Ok(());
     }
-    let expected = table.expected(name, mode).map_or("nothing", Outcome::as_str);
+    let expected = table.expected(name, mode).map_or("no outcome", Outcome::as_str);
     let version = server_version().unwrap_or_else(|error| error.to_string());
     Err(format!(
-        "{by} {tries}: docs/security.md says {expected}, and on nats-server {version} it is {}; {}",
+        "{attacker} {description}: docs/security.md records {expected:?}, but the outcome on nats-server {version} is {:?}; {}",
         outcome.as_str(),
-        table::HOW
+        table::UPDATE_HINT
     )
     .into())
 }
 
-/// What the server that all this is tried on says of itself.
-fn server_version() -> Started<String> {
+/// Returns the version of the nats-server under test.
+fn server_version() -> FixtureResult<String> {
     use mesh_tests::servers::nats::{NatsConfig, NatsServer};
     let version = async {
         let server = NatsServer::launch(NatsConfig::new()).await?;
-        Started::Ok(server.varz().await?["version"].as_str().ok_or("it does not say")?.to_owned())
+        FixtureResult::Ok(
+            server.varz().await?["version"].as_str().ok_or("/varz has no version")?.to_owned(),
+        )
     };
     runtime()?.block_on(version)
 }

@@ -1,4 +1,4 @@
-//! `svc` as the SDK runs it, and the events that it is given.
+//! The victim module `svc`, running on the SDK, and helpers that send it events.
 
 use mesh_core::port::Connection;
 use mesh_sdk::{Broker, ReceivedEvent, SubscribeError, ToolCall};
@@ -7,75 +7,83 @@ use mesh_tests::servers::nats::RawNats;
 use serde_json::Value;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 
-use crate::split::{Bed, Started};
-use crate::steps::{in_time, until};
+use crate::helpers::{poll_until, wait_for};
+use crate::split::{FixtureResult, MeshFixture};
 
-/// A module that runs for as long as this lives.
+/// A module that runs until this value is dropped.
 pub struct Victim {
     pub connection: Connection,
     _broker: Broker,
 }
 
-/// `svc` with a handler of `evil`'s events: what it was given.
-pub async fn handling(bed: &Bed) -> Started<(Victim, UnboundedReceiver<ReceivedEvent>)> {
-    handling_on(bed.connect("svc.n1").await?).await
+/// Starts `svc` with an `echo` tool and an event handler. The receiver yields the handled events.
+pub async fn start_victim(
+    fixture: &MeshFixture,
+) -> FixtureResult<(Victim, UnboundedReceiver<ReceivedEvent>)> {
+    start_victim_on(fixture.connect("svc.n1").await?).await
 }
 
-/// The same, on a connection of that module's.
-pub async fn handling_on(
+/// Like [`start_victim`], on an existing connection.
+pub async fn start_victim_on(
     connection: Connection,
-) -> Started<(Victim, UnboundedReceiver<ReceivedEvent>)> {
+) -> FixtureResult<(Victim, UnboundedReceiver<ReceivedEvent>)> {
     let (sender, handled) = unbounded_channel();
     let broker = Broker::builder(connection.clone())
         .consumes([filter("evil.>"), filter("mute.y")])
         .build()?;
     broker.handle("echo", |call: ToolCall| async move { call.decode::<Value>() }).await?;
     for pattern in ["evil.>", "mute.y"] {
-        until("a subscription", async || subscribe(&broker, pattern, &sender).await).await?;
+        poll_until("a subscription", async || try_subscribe(&broker, pattern, &sender).await)
+            .await?;
     }
     Ok((Victim { connection, _broker: broker }, handled))
 }
 
-/// Nothing where the connection was lost meanwhile.
-async fn subscribe(
+/// Subscribes, or returns `None` after a retryable error such as a disconnect.
+async fn try_subscribe(
     broker: &Broker,
     pattern: &str,
     sender: &UnboundedSender<ReceivedEvent>,
-) -> Started<Option<()>> {
+) -> FixtureResult<Option<()>> {
     let sender = sender.clone();
     let handler = move |event| {
         let sent = sender.send(event);
         async move { Ok(sent.map_err(std::io::Error::other)?) }
     };
     match broker.subscribe(pattern, handler).await {
-        Err(SubscribeError::Transport(error)) if error.may_retry() => Ok(None),
+        Err(SubscribeError::Transport(error)) if error.is_retryable() => Ok(None),
         subscribed => Ok(Some(subscribed?)),
     }
 }
 
-/// An event of `evil`'s as it should be, but for its source.
-pub async fn emit(raw: &mut RawNats, source: &str, id: &str, more: &[(&str, &str)]) -> Started<()> {
-    emit_as(raw, "mesh.events.evil.x", source, id, more).await
+/// Publishes a well-formed event on the subject of `evil`, with `source` in its `x-source` header.
+pub async fn emit(
+    client: &mut RawNats,
+    source: &str,
+    id: &str,
+    extra_headers: &[(&str, &str)],
+) -> FixtureResult<()> {
+    emit_to(client, "mesh.events.evil.x", source, id, extra_headers).await
 }
 
-/// The same as another's event.
-pub async fn emit_as(
-    raw: &mut RawNats,
+/// Like [`emit`], on another subject.
+pub async fn emit_to(
+    client: &mut RawNats,
     subject: &str,
     source: &str,
     id: &str,
-    more: &[(&str, &str)],
-) -> Started<()> {
+    extra_headers: &[(&str, &str)],
+) -> FixtureResult<()> {
     let mut headers = event_headers(source, id).to_vec();
-    headers.extend_from_slice(more);
-    raw.publish(subject, None, &headers, b"{}").await?;
-    match raw.settle().await?.errors.as_slice() {
+    headers.extend_from_slice(extra_headers);
+    client.publish(subject, None, &headers, b"{}").await?;
+    match client.flush().await?.errors.as_slice() {
         [] => Ok(()),
         errors => Err(format!("{errors:?}").into()),
     }
 }
 
-/// What an event has to say of itself.
+/// Returns the required headers of an event.
 pub const fn event_headers<'a>(source: &'a str, id: &'a str) -> [(&'a str, &'a str); 5] {
     [
         ("x-event-id", id),
@@ -86,23 +94,25 @@ pub const fn event_headers<'a>(source: &'a str, id: &'a str) -> [(&'a str, &'a s
     ]
 }
 
-/// The next event that the handler is given.
-pub async fn given(handled: &mut UnboundedReceiver<ReceivedEvent>) -> Started<String> {
-    let event = in_time("an event", handled.recv()).await?.ok_or("the handler is gone")?;
+/// Returns the ID of the next handled event.
+pub async fn next_event_id(
+    handled: &mut UnboundedReceiver<ReceivedEvent>,
+) -> FixtureResult<String> {
+    let event = wait_for("an event", handled.recv()).await?.ok_or("the handler was dropped")?;
     Ok(event.event.id().to_string())
 }
 
-/// The body of a message as the server's API gives it.
-pub fn body_of(stored: &Value) -> Started<Vec<u8>> {
-    base64(&stored["data"])
+/// Decodes the body of a message returned by the JetStream API.
+pub fn stored_body(stored: &Value) -> FixtureResult<Vec<u8>> {
+    decode_base64(&stored["data"])
 }
 
-/// Its headers, as one block.
-pub fn header_of(stored: &Value) -> Started<Vec<u8>> {
-    base64(&stored["hdrs"])
+/// Decodes the header block of a message returned by the JetStream API.
+pub fn stored_headers(stored: &Value) -> FixtureResult<Vec<u8>> {
+    decode_base64(&stored["hdrs"])
 }
 
-fn base64(text: &Value) -> Started<Vec<u8>> {
+fn decode_base64(text: &Value) -> FixtureResult<Vec<u8>> {
     use base64::Engine as _;
     Ok(base64::engine::general_purpose::STANDARD.decode(text.as_str().unwrap_or_default())?)
 }

@@ -14,13 +14,13 @@ use mesh_core::port::{
     Incoming, PublishOptions, ReceiveError, ServeOptions, SubscribeOptions, Subscription,
 };
 use mesh_core::topology::{ConsumerSpec, StreamName, Topology};
-use mesh_testkit::faults::InjectionPoint::{self, Answer, Append, Publish, Request, Settle};
+use mesh_testkit::faults::InjectionPoint::{self, Append, Publish, Reply, Request, Settle};
 use mesh_testkit::faults::{Fault, Faults, Plan, Rate, Rule};
 use mesh_testkit::fixtures::{consumer, consumer_spec, filter, message, module, module_name};
-use mesh_testkit::suite::{Bed, Harness};
+use mesh_testkit::suite::{Harness, TestBroker};
 
 const EVENT: &str = "mesh.events.shop.sold";
-const TOOL: &str = "mesh.tools.mail.said";
+const TOOL: &str = "mesh.tools.mail.send";
 const ACK_WAIT: Duration = Duration::from_secs(2);
 const TIMEOUT: Duration = Duration::from_millis(500);
 const DUPLICATE: Fault = Fault::Duplicate { copies: 1 };
@@ -75,16 +75,16 @@ pub(crate) fn inactive_plan() -> Plan {
         Fault::Delay { by: TIMEOUT, jitter: TIMEOUT },
         Fault::Reorder { behind: 1, within: TIMEOUT },
         Fault::Slow { by: TIMEOUT },
-        Fault::Partition { lasting: Some(TIMEOUT) },
-        Fault::Restart { lasting: TIMEOUT },
+        Fault::Partition { duration: Some(TIMEOUT) },
+        Fault::Restart { duration: TIMEOUT },
         Fault::Crash,
     ];
-    let rules = faults.map(|fault| Rule::new(fault).rate(Rate::per_cent(0)));
+    let rules = faults.map(|fault| Rule::new(fault).rate(Rate::percent(0)));
     rules.into_iter().try_fold(Plan::new(1), Plan::with).unwrap()
 }
 
 struct Fixture {
-    bed: Arc<dyn Bed>,
+    backend: Arc<dyn TestBroker>,
     faults: Faults,
     shop: Connection,
     mail: Connection,
@@ -99,12 +99,12 @@ fn mail_consumer() -> ConsumerSpec {
 impl Fixture {
     async fn new(harness: &dyn Harness, rules: impl IntoIterator<Item = Rule>) -> Self {
         let faults = Faults::new(rules.into_iter().try_fold(Plan::new(1), Plan::with).unwrap());
-        let bed = harness.start(&Topology::new().with_consumer(mail_consumer())).await.unwrap();
-        let connect = async |name| bed.connect(module("n1", name), None).await.unwrap();
+        let backend = harness.start(&Topology::new().with_consumer(mail_consumer())).await.unwrap();
+        let connect = async |name| backend.connect(module("n1", name), None).await.unwrap();
         let (shop, mail) = (faults.wrap(connect("shop").await), faults.wrap(connect("mail").await));
         let direct = connect("mail").await;
         assert_eq!((mail.broker(), mail.system()), (direct.broker(), direct.system()));
-        Self { bed, faults, shop, mail, direct }
+        Self { backend, faults, shop, mail, direct }
     }
 
     /// Awaits `future` while advancing time.
@@ -114,14 +114,15 @@ impl Fixture {
             tokio::select! {
                 biased;
                 output = &mut future => return output,
-                () = self.bed.pass(TIMEOUT / 4) => {}
+                () = self.backend.advance_time(TIMEOUT / 4) => {}
             }
         }
         panic!("the operation never completed");
     }
 
-    async fn publish(&self, by: &Connection, body: &str) -> Result<(), ErrorKind> {
-        let publish = by.transport().publish(message(TOOL, body), PublishOptions::default());
+    async fn publish(&self, connection: &Connection, body: &str) -> Result<(), ErrorKind> {
+        let publish =
+            connection.transport().publish(message(TOOL, body), PublishOptions::default());
         self.run(publish).await.map_err(|error| error.kind())
     }
 
@@ -178,14 +179,14 @@ impl Fixture {
     }
 }
 
-async fn subscribe(by: &Connection) -> Subscription {
-    by.transport().subscribe(filter(TOOL), SubscribeOptions::default()).await.unwrap()
+async fn subscribe(connection: &Connection) -> Subscription {
+    connection.transport().subscribe(filter(TOOL), SubscribeOptions::default()).await.unwrap()
 }
 
-async fn consume(by: &Connection) -> Deliveries {
+async fn consume(connection: &Connection) -> Deliveries {
     let spec = mail_consumer();
-    let options = ConsumeOptions { rules: Some(spec.rules), ..ConsumeOptions::default() };
-    by.streams().unwrap().consume(spec.reference, options).await.unwrap()
+    let options = ConsumeOptions { config: Some(spec.config), ..ConsumeOptions::default() };
+    connection.streams().unwrap().consume(spec.reference, options).await.unwrap()
 }
 
 fn body(message: &Message) -> &str {
@@ -201,7 +202,7 @@ async fn dropped_publish_succeeds_but_is_lost(harness: &dyn Harness) {
     let mut subscription = subscribe(&fixture.direct).await;
     fixture.publish_all(&["lost", "delivered"]).await;
     fixture.expect_messages(&mut subscription, &["delivered"]).await;
-    let log = fixture.faults.record();
+    let log = fixture.faults.injected();
     assert_eq!((log.count, log.first[0].subject.as_str()), (1, TOOL));
 }
 
@@ -239,8 +240,8 @@ async fn delay_preserves_order(harness: &dyn Harness) {
 }
 
 async fn partition_interrupts_and_recovers(harness: &dyn Harness) {
-    let partition = once(Fault::Partition { lasting: Some(ACK_WAIT) }, Publish);
-    let fixture = Fixture::new(harness, [partition.of(filter("mail.*"))]).await;
+    let partition = once(Fault::Partition { duration: Some(ACK_WAIT) }, Publish);
+    let fixture = Fixture::new(harness, [partition.principal(filter("mail.*"))]).await;
     let mut states = fixture.mail.transport().states();
     let (mut subscription, mut deliveries) =
         (subscribe(&fixture.mail).await, consume(&fixture.mail).await);
@@ -272,13 +273,13 @@ async fn dropped_ack_redelivers_after_ack_wait(harness: &dyn Harness) {
 
 async fn dropped_request_and_reply_time_out(harness: &dyn Harness) {
     let fixture =
-        Fixture::new(harness, [once(Fault::Drop, Request), once(Fault::Drop, Answer)]).await;
+        Fixture::new(harness, [once(Fault::Drop, Request), once(Fault::Drop, Reply)]).await;
     let requests = fixture.mail.requests().unwrap();
     let mut calls = requests.serve(filter(TOOL), ServeOptions::default()).await.unwrap();
     let serve = async {
         for _ in 0..2 {
             let call = calls.next().await.unwrap().unwrap();
-            call.answer(Headers::default(), "yes".into()).await.unwrap();
+            call.reply(Headers::default(), "yes".into()).await.unwrap();
         }
     };
     let request = async {
@@ -297,7 +298,7 @@ async fn crash_before_ack_requeues(harness: &dyn Harness) {
     fixture.append("event", None).await.unwrap();
     let mut deliveries = consume(&fixture.mail).await;
     let error = fixture.expect_delivery(&mut deliveries, "event", 1).await.ack().await.unwrap_err();
-    assert_eq!((error.kind(), error.may_retry()), (Disconnected, false));
+    assert_eq!((error.kind(), error.is_retryable()), (Disconnected, false));
     assert!(matches!(fixture.next(&mut deliveries).await, Err(ReceiveError::Ended(_))));
     assert_eq!(fixture.publish(&fixture.mail, "not sent").await, Err(Disconnected));
     let redelivery = fixture.next(&mut consume(&fixture.direct).await).await.unwrap();
@@ -350,15 +351,15 @@ async fn slow_subscriber_lags(harness: &dyn Harness) {
 
 async fn restart_requeues_and_calls_hook(harness: &dyn Harness) {
     let fixture =
-        Fixture::new(harness, [once(Fault::Restart { lasting: TIMEOUT }, Append).skip(1)]).await;
+        Fixture::new(harness, [once(Fault::Restart { duration: TIMEOUT }, Append).skip(1)]).await;
     static RESTARTS: AtomicU32 = AtomicU32::new(0);
     fixture.faults.on_restart(|| _ = RESTARTS.fetch_add(1, Ordering::Relaxed));
     fixture.append("event", None).await.unwrap();
     let mut deliveries = consume(&fixture.mail).await;
-    let held = fixture.expect_delivery(&mut deliveries, "event", 1).await;
+    let unacked = fixture.expect_delivery(&mut deliveries, "event", 1).await;
     assert_eq!(fixture.append("not sent", None).await, Err(Disconnected));
     assert_eq!(RESTARTS.load(Ordering::Relaxed), 1);
-    assert_eq!(held.ack().await.unwrap_err().kind(), Disconnected);
+    assert_eq!(unacked.ack().await.unwrap_err().kind(), Disconnected);
     fixture.expect_interrupted(&mut deliveries).await;
     fixture.expect_delivery(&mut deliveries, "event", 2).await;
 }
@@ -372,12 +373,12 @@ async fn crash_before_confirmation_stores_the_message(harness: &dyn Harness) {
 
 async fn partition_holds_deliveries_until_ack_wait(harness: &dyn Harness) {
     let fixture =
-        Fixture::new(harness, [once(Fault::Partition { lasting: Some(TIMEOUT) }, Settle)]).await;
+        Fixture::new(harness, [once(Fault::Partition { duration: Some(TIMEOUT) }, Settle)]).await;
     fixture.append("event", None).await.unwrap();
     let start = fixture.now();
     let mut deliveries = consume(&fixture.mail).await;
-    let held = fixture.expect_delivery(&mut deliveries, "event", 1).await;
-    assert_eq!(held.ack().await.unwrap_err().kind(), Disconnected);
+    let unacked = fixture.expect_delivery(&mut deliveries, "event", 1).await;
+    assert_eq!(unacked.ack().await.unwrap_err().kind(), Disconnected);
     fixture.expect_interrupted(&mut deliveries).await;
     fixture.expect_delivery(&mut deliveries, "event", 2).await;
     assert!(fixture.now() - start >= ACK_WAIT);
@@ -392,21 +393,22 @@ async fn outage_affects_new_connections(harness: &dyn Harness) {
         start_outage();
         let new = fixture.faults.wrap(fixture.direct.clone());
         assert_eq!(fixture.publish(&new, "not sent").await, Err(Disconnected));
-        fixture.bed.pass(TIMEOUT).await;
+        fixture.backend.advance_time(TIMEOUT).await;
         fixture.publish(&new, "sent").await.unwrap();
     }
 }
 
 async fn rule_respects_window_subject_and_principal(harness: &dyn Harness) {
     let rule = Rule::new(Fault::Drop).from(TIMEOUT).to(2 * TIMEOUT);
-    let fixture = Fixture::new(harness, [rule.of(filter("shop.*")).subject(filter(TOOL))]).await;
+    let fixture =
+        Fixture::new(harness, [rule.principal(filter("shop.*")).subject(filter(TOOL))]).await;
     let mut subscription = subscribe(&fixture.direct).await;
     fixture.publish_all(&["before"]).await;
-    fixture.bed.pass(TIMEOUT).await;
+    fixture.backend.advance_time(TIMEOUT).await;
     fixture.publish_all(&["lost"]).await;
     fixture.publish(&fixture.mail, "other principal").await.unwrap();
     fixture.append("other subject", None).await.unwrap();
-    fixture.bed.pass(TIMEOUT).await;
+    fixture.backend.advance_time(TIMEOUT).await;
     fixture.publish_all(&["after"]).await;
     fixture.expect_messages(&mut subscription, &["before", "other principal", "after"]).await;
 }
@@ -416,14 +418,14 @@ async fn rules_have_independent_random_sequences(harness: &dyn Harness) {
         let fixture = Fixture::new(harness, rules).await;
         for _ in 0..100 {
             fixture.publish_all(&["message"]).await;
-            fixture.bed.pass(TIMEOUT).await;
+            fixture.backend.advance_time(TIMEOUT).await;
         }
-        let log = fixture.faults.record().first.into_iter();
-        log.filter(|one| one.fault == Fault::Drop).map(|one| one.at).collect::<Vec<_>>()
+        let log = fixture.faults.injected().first.into_iter();
+        log.filter(|entry| entry.fault == Fault::Drop).map(|entry| entry.at).collect::<Vec<_>>()
     };
-    let drop = |id| Rule::new(Fault::Drop).rate(Rate::per_cent(20)).with_id(id);
+    let drop = |id| Rule::new(Fault::Drop).rate(Rate::percent(20)).with_id(id);
     let alone = dropped(vec![drop(7)]).await;
     assert!((5..50).contains(&alone.len()), "{alone:?}");
-    assert_eq!(dropped(vec![Rule::new(DUPLICATE).rate(Rate::per_cent(50)), drop(7)]).await, alone);
+    assert_eq!(dropped(vec![Rule::new(DUPLICATE).rate(Rate::percent(50)), drop(7)]).await, alone);
     assert_ne!(dropped(vec![drop(8)]).await, alone);
 }

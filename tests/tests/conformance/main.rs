@@ -7,24 +7,27 @@ use std::process::ExitCode;
 use std::sync::Arc;
 
 use libtest_mimic::Arguments;
-use mesh_testkit::mesh::beds::{Durable, Exact, Filtering};
-use mesh_testkit::suite::{self, Faulty};
-use mesh_tests::harness::amqp::Amqp;
-use mesh_tests::harness::nats::Nats;
+use mesh_testkit::mesh::harnesses::{DurableHarness, ExactHarness, FilterHarness};
+use mesh_testkit::suite::{self, FaultyHarness};
+use mesh_tests::harness::amqp::AmqpHarness;
+use mesh_tests::harness::nats::NatsHarness;
 
 fn main() -> ExitCode {
     let mut trials = suite::trials(vec![
-        ("memory_exact", Arc::new(Exact)),
-        ("memory_filter", Arc::new(Filtering)),
-        ("memory_durable", Arc::new(Durable)),
-        ("memory_inactive_faults", Arc::new(Faulty::new(Durable, faults::inactive_plan()))),
-        ("nats", Arc::new(Nats::Split)),
-        ("amqp", Arc::new(Amqp)),
-        ("full_tier_nats_one_account", Arc::new(Nats::OneAccount)),
+        ("memory_exact", Arc::new(ExactHarness)),
+        ("memory_filter", Arc::new(FilterHarness)),
+        ("memory_durable", Arc::new(DurableHarness)),
+        (
+            "memory_inactive_faults",
+            Arc::new(FaultyHarness::new(DurableHarness, faults::inactive_plan())),
+        ),
+        ("nats", Arc::new(NatsHarness::Split)),
+        ("amqp", Arc::new(AmqpHarness)),
+        ("full_tier_nats_one_account", Arc::new(NatsHarness::OneAccount)),
     ]);
-    trials.extend(faults::portable("memory_faults", &Durable));
-    trials.extend(faults::manual_clock("memory_faults", &Durable));
-    trials.extend(faults::portable("full_tier_nats_faults", &Nats::OneAccount));
-    trials.extend(faults::portable("full_tier_amqp_faults", &Amqp));
+    trials.extend(faults::portable("memory_faults", &DurableHarness));
+    trials.extend(faults::manual_clock("memory_faults", &DurableHarness));
+    trials.extend(faults::portable("full_tier_nats_faults", &NatsHarness::OneAccount));
+    trials.extend(faults::portable("full_tier_amqp_faults", &AmqpHarness));
     libtest_mimic::run(&Arguments::from_args(), trials).exit_code()
 }

@@ -5,7 +5,8 @@ use std::path::Path;
 
 use futures_util::future::join_all;
 use mesh_control::compose::{
-    Account, Accounts, ComposeError, Composition, More, Place, Source, Verifier, Verifiers as _,
+    Account, Accounts, ComposeError, ComposeOptions, Composition, ServerOverrides, Source,
+    Verifier, Verifiers as _,
 };
 use mesh_control::secrets::{Endpoint, Method, Minted, SecretStore};
 use mesh_core::credential::{Credential, Fingerprint, Login};
@@ -16,7 +17,7 @@ use mesh_core::time::Timestamp;
 use mesh_sdk::{Broker, RequestError, ToolCall};
 use mesh_tests::servers::Certificate;
 use mesh_tests::servers::nats::{NatsConfig, NatsServer, RawNats};
-use mesh_transport_nats::{NatsOptions, Target, TargetError, connect};
+use mesh_transport_nats::{EndpointError, NatsOptions, connect};
 use serde_json::{Value, json};
 
 use crate::fixture::{MANIFESTS, MESH, TIMEOUT, dial};
@@ -37,18 +38,21 @@ impl ComposedBus {
     async fn start(extra: &str, version: Option<(u32, u32, u32)>) -> Self {
         let (text, manifests) =
             (format!("{MESH}{extra}"), MANIFESTS.map(|(file, text)| Source { file, text }));
-        let mesh = Composition::of(
+        let mesh = Composition::new(
             Source { file: "mesh.toml", text: &text },
             &manifests,
-            &More::default(),
+            &ComposeOptions::default(),
         )
         .unwrap();
         let dir = tempfile::tempdir().unwrap();
         let mut store = SecretStore::create(dir.path().join("store"), "test").unwrap();
         let (mut secrets, mut verifiers) = (BTreeMap::new(), BTreeMap::new());
         for name in mesh.users().iter().map(|user| user.name().to_owned()) {
-            let minted =
-                store.mint(&name.parse().unwrap(), Method::of(mesh.bus()), Timestamp::UNIX_EPOCH);
+            let minted = store.mint(
+                &name.parse().unwrap(),
+                Method::from_bus(mesh.bus()),
+                Timestamp::UNIX_EPOCH,
+            );
             verifiers.insert(name.clone(), store.verifier(&name).unwrap());
             secrets.insert(name, minted.unwrap());
         }
@@ -57,15 +61,15 @@ impl ComposedBus {
         let config = NatsConfig::composed(move |paths| {
             let (text, (cert, key)) =
                 (|path: &Path| path.display().to_string(), paths.certificate.as_ref().unwrap());
-            let place = Place {
+            let overrides = ServerOverrides {
                 listen: Some(paths.client),
                 monitor: Some(paths.monitoring),
                 tls: Some((text(cert), text(key))),
                 store_dir: Some(text(&paths.store)),
-                server: version,
-                folder: None,
+                server_version: version,
+                base_dir: None,
             };
-            composition.nats(&verifiers, &place).unwrap()
+            composition.render_nats(&verifiers, &overrides).unwrap()
         });
         let server = NatsServer::launch(config.tls(certificate)).await.unwrap();
         let endpoint = Endpoint { url: server.url().parse().unwrap(), fingerprints: pin.into() };
@@ -86,7 +90,7 @@ impl ComposedBus {
 async fn every_layout_admits_only_its_users_and_opens_no_other_listener() {
     let one_account =
         format!("isolation = 'one-account'\naccept_one_account = '{ONE_ACCOUNT_SENTENCE}'\n");
-    let responses = "answers = 'allow_responses'\nresponses = { max = 1, expires = '1m' }\n";
+    let responses = "reply_mode = 'allow_responses'\nresponses = { max = 1, expires = '1m' }\n";
     for table in
         ["", &one_account, responses, &format!("{one_account}{responses}account_prefix = 'P_'")]
     {
@@ -116,9 +120,9 @@ async fn every_layout_admits_only_its_users_and_opens_no_other_listener() {
         let is_expected = |line: &str| {
             line.contains("authentication error") || line.contains("Healthcheck failed")
         };
-        let is_problem =
+        let is_unexpected =
             |line: &&str| (line.contains("[WRN]") || line.contains("[ERR]")) && !is_expected(line);
-        assert_eq!(bus.server.log().lines().find(is_problem), None);
+        assert_eq!(bus.server.log().lines().find(is_unexpected), None);
     }
 }
 
@@ -152,11 +156,13 @@ async fn wrong_nkey_logins_fail_without_leaking_a_seed() {
             .clone()
             .with_login(Login::new(user, seed_of.login().password().clone()).unwrap());
         let principal = bus.credential("mail.n1").principal().clone();
-        Target::of(&Credential::new(principal, url, bus.endpoint.fingerprints.clone()).unwrap())
+        mesh_transport_nats::Endpoint::from_credential(
+            &Credential::new(principal, url, bus.endpoint.fingerprints.clone()).unwrap(),
+        )
     };
     let (mail, unknown) = (&bus.secrets["mail.n1"], &other.secrets["mail.n1"]);
-    assert_eq!(target(mail.login().user(), unknown).unwrap_err(), TargetError::OtherSeed);
-    assert_eq!(target("mail.n1", mail).unwrap_err(), TargetError::SeedAsPassword);
+    assert_eq!(target(mail.login().user(), unknown).unwrap_err(), EndpointError::SeedMismatch);
+    assert_eq!(target("mail.n1", mail).unwrap_err(), EndpointError::SeedAsPassword);
     let error = connect(target(unknown.login().user(), unknown).unwrap(), NatsOptions::default())
         .await
         .unwrap_err();
@@ -172,7 +178,10 @@ async fn full_tier_sixty_simultaneous_logins_succeed() {
     let bus = ComposedBus::start("", None).await;
     let login = |_| {
         let options = NatsOptions { connect_timeout: TIMEOUT, ..NatsOptions::default() };
-        connect(Target::of(&bus.credential("mail.n1")).unwrap(), options)
+        connect(
+            mesh_transport_nats::Endpoint::from_credential(&bus.credential("mail.n1")).unwrap(),
+            options,
+        )
     };
     assert!(join_all((0..60).map(login)).await.iter().all(Result::is_ok));
 }
@@ -200,17 +209,17 @@ async fn user_names_are_quoted_exactly_or_rejected() {
     ];
     let verifier = Verifier::bcrypt(HASH).unwrap();
     let add = |accounts: Accounts, name| {
-        accounts.with(name, Account::Edge, &Permissions::default(), &verifier)
+        accounts.with_user(name, Account::Edge, &Permissions::default(), &verifier)
     };
     for name in ["a\0b", "a\u{7}b", "\u{1b}[2J", "a\u{85}b"] {
         assert!(matches!(
-            add(Accounts::of(&Bus::default()), name),
-            Err(ComposeError::Value { .. })
+            add(Accounts::new(&Bus::default()), name),
+            Err(ComposeError::InvalidValue { .. })
         ));
     }
-    let accounts = NAMES.into_iter().try_fold(Accounts::of(&Bus::default()), add).unwrap();
+    let accounts = NAMES.into_iter().try_fold(Accounts::new(&Bus::default()), add).unwrap();
     let config =
-        NatsConfig::new().tls(Certificate::local().unwrap()).with(accounts.text().unwrap());
+        NatsConfig::new().tls(Certificate::local().unwrap()).with(accounts.render().unwrap());
     let server = NatsServer::launch(config).await.unwrap();
     for name in NAMES {
         let mut client = RawNats::connect(&server).await.unwrap();
@@ -218,7 +227,7 @@ async fn user_names_are_quoted_exactly_or_rejected() {
         // Empty permissions must deny everything.
         client.publish("a", None, &[], b"").await.unwrap();
         client.subscribe("a", None).await.unwrap();
-        assert_eq!(client.settle().await.unwrap().errors.len(), 2, "{name:?}");
+        assert_eq!(client.flush().await.unwrap().errors.len(), 2, "{name:?}");
     }
     for (name, password) in [("eve", PASSWORD), ("true", HASH)] {
         assert!(RawNats::connect(&server).await.unwrap().login(name, password).await.is_err());

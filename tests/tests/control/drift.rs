@@ -10,7 +10,7 @@ use mesh_core::port::Connection;
 use mesh_core::topology::StreamName;
 use mesh_testkit::clock::ManualClock;
 use mesh_testkit::fixtures::{controller, module};
-use mesh_tests::stepped::Stepped;
+use mesh_tests::skewed_clock::SkewedClock;
 use mesh_transport_mem::InMemoryDurableBroker;
 use serde_json::json;
 
@@ -220,7 +220,9 @@ fn every_policy_has_a_case() {
         // A stream's replica count can differ only in a cluster.
         for (field, _) in kind.policies().iter().filter(|(field, _)| *field != "num_replicas") {
             assert!(
-                CASES.iter().any(|case| ResourceKind::of(case.0) == kind && case.1 == *field),
+                CASES
+                    .iter()
+                    .any(|case| ResourceKind::from_name(case.0) == kind && case.1 == *field),
                 "{field}"
             );
         }
@@ -235,7 +237,7 @@ async fn drift_is_handled_by_policy_and_loses_no_message() {
     let mut covered = Vec::new();
     for (object, field, change, outcome, changes) in CASES {
         // The default tier runs one case for each kind of resource and outcome.
-        let class = (ResourceKind::of(object), *outcome);
+        let class = (ResourceKind::from_name(object), *outcome);
         if mesh_tests::by_tier(true, false) && covered.contains(&class) {
             continue;
         }
@@ -320,8 +322,8 @@ async fn max_age_is_not_lowered_below_the_oldest_message_despite_clock_skew() {
     let broker_clock = ManualClock::new();
     let broker = InMemoryDurableBroker::builder(Arc::new(broker_clock.clone())).build();
     let [admin, shop] = [controller(), module("n1", "shop")]
-        .map(|principal| broker.connect(principal, Permissions::everything()).unwrap());
-    let clock = Stepped::of(Arc::new(broker_clock.clone()));
+        .map(|principal| broker.connect(principal, Permissions::allow_all()).unwrap());
+    let clock = SkewedClock::new(Arc::new(broker_clock.clone()));
     let skewed =
         Connection::new(controller(), Arc::new(clock.clone()), Arc::clone(admin.transport()))
             .with_administration(Arc::clone(admin.administration().unwrap()));
@@ -336,7 +338,7 @@ async fn max_age_is_not_lowered_below_the_oldest_message_despite_clock_skew() {
     broker_clock.advance(days(10)).await;
     publish(&shop, "new").await.unwrap();
     for skew in [0, -8, -30, -3650, 3650] {
-        clock.step(skew * DAY_MS);
+        clock.set_offset(skew * DAY_MS);
         assert_eq!(
             status_of(&keep_for(7).await, "EVENTS", "max_age"),
             Some(NeedsApproval),

@@ -19,8 +19,8 @@ use mesh_core::topology::{ConsumerRef, StreamName, StreamSpec, Topology};
 use mesh_testkit::fixtures::{consumer, message, permissions, person};
 use mesh_tests::servers::nats::{Account, Layout, MeshServer, RawNats, User, find_program};
 use mesh_tests::servers::{Certificate, Port, ServerError};
-use mesh_tests::stepped::Stepped;
-use mesh_transport_nats::{NatsOptions, Target, connect};
+use mesh_tests::skewed_clock::SkewedClock;
+use mesh_transport_nats::{Endpoint, NatsOptions, connect};
 use mesh_transport_util::SystemClock;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
@@ -74,8 +74,8 @@ pub(crate) fn layout() -> Layout {
 
 /// Returns a layout with one more person, who has no permissions.
 pub(crate) fn with_user(layout: &Layout, name: &str) -> Layout {
-    let (principal, rights) = (person(name), permissions(&person(name), &[], &[]));
-    layout.clone().with_user(User::named(name, Account::Edge, principal, rights).unwrap())
+    let (principal, no_permissions) = (person(name), permissions(&person(name), &[], &[]));
+    layout.clone().with_user(User::named(name, Account::Edge, principal, no_permissions).unwrap())
 }
 
 /// Polls until `check` returns a value.
@@ -205,7 +205,7 @@ impl TestBus {
 }
 
 pub(crate) async fn dial(credential: &Credential) -> Connection {
-    connect(Target::of(credential).unwrap(), NatsOptions::default()).await.unwrap()
+    connect(Endpoint::from_credential(credential).unwrap(), NatsOptions::default()).await.unwrap()
 }
 
 /// A bus directory with ports and a certificate, and its supervisor once started.
@@ -213,7 +213,7 @@ pub(crate) struct SupervisedBus {
     pub(crate) root: tempfile::TempDir,
     pub(crate) settings: Settings,
     pub(crate) layout: Layout,
-    pub(crate) clock: Stepped,
+    pub(crate) clock: SkewedClock,
     pub(crate) monitor: Port,
     client: Port,
     certificate: Certificate,
@@ -236,7 +236,7 @@ impl SupervisedBus {
             LogSink::new(move |line| sink.lock().push_str(&String::from_utf8_lossy(line)));
         settings.interval = Duration::from_millis(50);
         let [client, monitor] = [(); 2].map(|()| Port::reserve().unwrap());
-        let clock = Stepped::of(Arc::new(SystemClock::new()));
+        let clock = SkewedClock::new(Arc::new(SystemClock::new()));
         Self { root, settings, layout, clock, monitor, client, certificate, log, running: None }
     }
 
@@ -272,7 +272,7 @@ impl SupervisedBus {
             "server_name: \"bus\"\nlisten: \"{listen}\"\nhttp: \"{http}\"\nauthorization {{ timeout: 30 }}\n\
              tls {{ cert_file: \"{root}/cert\", key_file: \"{root}/key\", timeout: 30 }}\n\
              jetstream {{ store_dir: \"{root}/js\", max_memory_store: 64MB, max_file_store: 4GB }}\n{}",
-            self.layout.lines().unwrap()
+            self.layout.to_config().unwrap()
         )
     }
 
@@ -293,7 +293,7 @@ impl SupervisedBus {
     /// Writes a configuration and waits for its report.
     pub(crate) async fn apply(&self, config: &str) -> ReloadReport {
         self.write(config);
-        self.report(|report| report.file == Some(Digest::of(config))).await
+        self.report(|report| report.file == Some(Digest::compute(config))).await
     }
 
     pub(crate) async fn report(
@@ -315,7 +315,8 @@ impl SupervisedBus {
 
     pub(crate) async fn try_login(&self, user: &str) -> Result<RawNats, ServerError> {
         let mut client =
-            RawNats::secured(self.client.address(), &self.certificate.fingerprint(), false).await?;
+            RawNats::connect_tls(self.client.address(), &self.certificate.fingerprint(), false)
+                .await?;
         client.login(user, self.layout.user(user).unwrap().password().expose()).await?;
         Ok(client)
     }

@@ -3,7 +3,7 @@
 use mesh_control::genesis::{
     DriftStatus, Genesis, Mode, Pending, Report, RetireError, Status, retire,
 };
-use mesh_core::port::{ConsumeOptions, ErrorKind, Held};
+use mesh_core::port::{ConsumeOptions, ErrorKind, Resource};
 use mesh_core::topology::StreamName;
 use mesh_testkit::fixtures::{self, consumer};
 use mesh_tests::amqp_target;
@@ -72,11 +72,11 @@ async fn closed_events_stream_rejects_publishers_until_genesis_completes() {
     let report = bus.genesis(Mode::DryRun).await;
     assert_eq!(
         (report.missing, report.drift[0].field),
-        (vec![Held::Consumer(mail_consumer())], "max_bytes")
+        (vec![Resource::Consumer(mail_consumer())], "max_bytes")
     );
     let shop = bus.connect("shop.n1").await;
     let error = publish(&shop, "1").await.unwrap_err();
-    assert_eq!((error.kind(), error.may_retry()), (ErrorKind::Full, true));
+    assert_eq!((error.kind(), error.is_retryable()), (ErrorKind::Full, true));
     assert!(bus.genesis(Mode::Create).await.is_converged());
     publish(&shop, "1").await.unwrap();
 }
@@ -139,18 +139,19 @@ async fn managed_or_subscribed_consumer_is_not_retired() {
 }
 
 #[tokio::test]
-async fn genesis_on_rabbitmq_reports_what_it_cannot_check() {
+async fn genesis_on_rabbitmq_reports_unsupported_checks() {
     let server = rabbit::shared().await.unwrap();
     let host = server.virtual_host().await.unwrap();
     host.account(&Account::new("genesis", "password").all_rights()).await.unwrap();
-    let url = host.url_of("genesis", "password");
-    let target = amqp_target::of(&url, &server.fingerprint(), &fixtures::controller()).unwrap();
+    let url = host.url_for("genesis", "password");
+    let target =
+        amqp_target::from_url(&url, &server.fingerprint(), &fixtures::controller()).unwrap();
     let controller = connect(target, AmqpOptions::default()).await.unwrap();
     let topology = topology();
     let genesis = Genesis::new(&topology);
 
     let dry_run = genesis.run(&controller, Mode::DryRun).await;
-    assert!(dry_run.missing.contains(&Held::Consumer(mail_consumer())), "{dry_run:?}");
+    assert!(dry_run.missing.contains(&Resource::Consumer(mail_consumer())), "{dry_run:?}");
     assert!(dry_run.unsupported.contains(&Report::DRIFT_UNSUPPORTED));
     let created = genesis.run(&controller, Mode::Create).await;
     assert!(
@@ -163,7 +164,7 @@ async fn genesis_on_rabbitmq_reports_what_it_cannot_check() {
     assert_eq!((status.alarms, status.dead_letters.count), (vec![], Some(0)));
 
     let mut mail = topology.consumer(&mail_consumer()).unwrap().clone();
-    mail.rules.max_deliver = Some(9);
+    mail.config.max_deliver = Some(9);
     let report =
         Genesis::new(&topology.clone().with_consumer(mail)).run(&controller, Mode::Reconcile).await;
     let drift: Vec<_> = report.drift.iter().map(|drift| (drift.field, drift.status)).collect();

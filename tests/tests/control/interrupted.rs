@@ -9,8 +9,8 @@ use std::time::Duration;
 use async_trait::async_trait;
 use mesh_control::genesis::{Genesis, Mode};
 use mesh_core::port::{
-    Administration, ConsumerState, Drift, DriftMode, ErrorKind, Held, Operation, Position, Stored,
-    StreamState, TransportError,
+    Administration, ConsumerState, Drift, DriftMode, ErrorKind, Operation, Position, Resource,
+    StoredMessage, StreamState, TransportError,
 };
 use mesh_core::topology::{ConsumerRef, StreamName, Topology};
 use mesh_tests::servers::nats::MeshServer;
@@ -82,15 +82,15 @@ impl Administration for Faulty {
         self.run(self.inner.assert(topology, mode)).await
     }
 
-    async fn mend(
+    async fn reconcile(
         &self,
         topology: &Topology,
-        chosen: &[Drift],
+        selected: &[Drift],
     ) -> Result<Vec<Drift>, TransportError> {
-        self.run(self.inner.mend(topology, chosen)).await
+        self.run(self.inner.reconcile(topology, selected)).await
     }
 
-    async fn list(&self) -> Result<Vec<Held>, TransportError> {
+    async fn list(&self) -> Result<Vec<Resource>, TransportError> {
         self.run(self.inner.list()).await
     }
 
@@ -98,7 +98,7 @@ impl Administration for Faulty {
         &self,
         stream: StreamName,
         position: Position,
-    ) -> Result<Option<Stored>, TransportError> {
+    ) -> Result<Option<StoredMessage>, TransportError> {
         self.run(self.inner.read(stream, position)).await
     }
 
@@ -137,9 +137,9 @@ async fn resume_after(fault: Fault) {
         }
 
         // After a kill, the server may also have resources that the report does not list.
-        let listed: BTreeSet<Held> =
+        let listed: BTreeSet<Resource> =
             bus.controller.administration().unwrap().list().await.unwrap().into_iter().collect();
-        let reported: BTreeSet<Held> = first.created.into_iter().collect();
+        let reported: BTreeSet<Resource> = first.created.into_iter().collect();
         assert!(reported == listed || (killed && reported.is_subset(&listed)), "{faulty:?}");
         let creation_times = async || {
             let mut times = Vec::new();

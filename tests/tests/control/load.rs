@@ -93,7 +93,7 @@ async fn full_tier_reloads_lose_no_request_event_or_connection() {
         bus.layout = with_user(&base, &name);
         bus.write(&bus.config());
         if let Some(mut removed) = previous.replace(bus.login(&name).await) {
-            removed.closed().await.unwrap();
+            removed.wait_for_close().await.unwrap();
         }
     }
     running.store(false, Ordering::Relaxed);

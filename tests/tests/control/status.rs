@@ -1,7 +1,7 @@
 //! The health report.
 
 use mesh_control::genesis::{Genesis, Mode, Status};
-use mesh_core::dead_letter::{DeadLetter, DeadReason};
+use mesh_core::dead_letter::{DeadLetter, DeadLetterReason};
 use mesh_core::port::{AppendOptions, ConsumeOptions, Limits};
 use mesh_core::time::Timestamp;
 use mesh_core::topology::StreamName;
@@ -56,10 +56,10 @@ async fn dead_letters_are_grouped_by_consumer_and_reason() {
     let bus = TestBus::provisioned().await;
     let minute = |number: i64| Timestamp::from_millis(1_700_000_000_000 + number * 60_000);
     for (name, reason, time) in [
-        ("n1_mail", DeadReason::MaxDeliver, 3),
-        ("n1_mail", DeadReason::MaxDeliver, 1),
-        ("n1_mail", DeadReason::Terminated, 2),
-        ("n1_log", DeadReason::Undecodable, 5),
+        ("n1_mail", DeadLetterReason::MaxDeliver, 3),
+        ("n1_mail", DeadLetterReason::MaxDeliver, 1),
+        ("n1_mail", DeadLetterReason::Terminated, 2),
+        ("n1_log", DeadLetterReason::Undecodable, 5),
     ] {
         let (consumer, time) = (consumer(StreamName::Events, name), minute(time));
         let letter = DeadLetter {

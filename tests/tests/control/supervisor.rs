@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use mesh_control::conf::Conf;
 use mesh_control::supervisor::{BusDir, Command, Digest, ExitStatus, Outcome, StartError};
 use mesh_core::manifest::Bus;
-use mesh_core::permissions::{Answers, Responses};
+use mesh_core::permissions::{ReplyMode, ResponseBudget};
 use mesh_core::port::Clock as _;
 use mesh_tests::servers::nats::{Layout, RawNats};
 
@@ -35,8 +35,8 @@ async fn reload_adds_and_removes_users_without_a_restart() {
         (Outcome::Live, after.config_digest, before.server_id)
     );
     bus.try_login("new").await.unwrap();
-    old.closed().await.unwrap();
-    assert_eq!(shop.settle().await.unwrap().errors, [""; 0]);
+    old.wait_for_close().await.unwrap();
+    assert_eq!(shop.flush().await.unwrap().errors, [""; 0]);
 }
 
 #[tokio::test]
@@ -57,7 +57,7 @@ async fn rapid_changes_share_reloads_even_if_the_wall_clock_jumps() {
     bus.start().await.unwrap();
     let started = Instant::now();
     for days in [-1, 3650, -3650] {
-        bus.clock.step(days * DAY_MS);
+        bus.clock.set_offset(days * DAY_MS);
         let before = bus.clock.now();
         for number in 0..10 {
             // Written in place, so the file is empty or partial for a moment.
@@ -107,7 +107,7 @@ async fn rejected_files_leave_the_running_configuration_in_place() {
 
     let mut bus = SupervisedBus::started(layout()).await;
     let (config, loaded) = (bus.config(), bus.varz().await.config_load_time);
-    let truncated = |at: &str| config[..config.find(at).unwrap()].to_owned();
+    let truncated = |marker: &str| config[..config.find(marker).unwrap()].to_owned();
     for (file, outcome, error) in [
         (truncated("users"), Refused, "nats-server.conf"),
         (truncated("accounts {"), Refused, "accounts is not set"),
@@ -144,7 +144,7 @@ async fn full_tier_unconfirmed_file_is_live_only_after_the_server_confirms_it() 
     assert_eq!(outcomes, [Outcome::Unconfirmed; 2]);
     assert_eq!(
         bus.report(|report| report.outcome == Outcome::Live).await.file,
-        Some(Digest::of(commented))
+        Some(Digest::compute(commented))
     );
     bus.try_login("new").await.unwrap();
 }
@@ -179,7 +179,7 @@ async fn directory_and_monitoring_port_have_one_owner() {
 async fn impostor_on_the_monitoring_port_is_not_trusted() {
     let mut bus = SupervisedBus::new(layout());
     bus.write(&bus.config());
-    let digest = Conf::read(&bus.config()).unwrap().digest();
+    let digest = Conf::parse(&bus.config()).unwrap().digest();
     let impostor = TcpListener::bind(bus.monitor.address()).unwrap();
     std::thread::spawn(move || {
         for (index, mut client) in impostor.incoming().flatten().enumerate() {
@@ -213,7 +213,7 @@ async fn lame_duck_keeps_existing_clients_and_can_be_stopped() {
     let mut client = bus.login("shop.n1").await;
     bus.send(Command::LameDuck).await;
     eventually(async || bus.try_login("mail.n1").await.err()).await;
-    assert_eq!(client.settle().await.unwrap().errors, [""; 0]);
+    assert_eq!(client.flush().await.unwrap().errors, [""; 0]);
     bus.send(Command::Stop).await;
     assert_eq!(bus.join().await.status, ExitStatus::Code(0));
 }
@@ -238,17 +238,17 @@ struct OpenRequest {
 }
 
 impl OpenRequest {
-    async fn new(mode: Answers) -> Self {
+    async fn new(mode: ReplyMode) -> Self {
         let mut settings = Bus::default();
-        settings.answers = mode;
-        let bus = SupervisedBus::started(Layout::composed(&mesh(), &settings).unwrap()).await;
+        settings.reply_mode = mode;
+        let bus = SupervisedBus::started(Layout::with_bus(&mesh(), &settings).unwrap()).await;
         let (mut responder, mut caller) = (bus.login("shop.n1").await, bus.login("mail.n1").await);
         responder.subscribe("mesh.tools.shop.echo", Some("serve")).await.unwrap();
-        responder.settle().await.unwrap();
+        responder.flush().await.unwrap();
         let reply = format!("_INBOX.mail.n1.shop.{:032x}", 7);
         caller.subscribe(&reply, None).await.unwrap();
         caller.publish("mesh.tools.shop.echo", Some(&reply), &[], b"?").await.unwrap();
-        caller.settle().await.unwrap();
+        caller.flush().await.unwrap();
         responder.next().await.unwrap();
         Self { bus, responder, caller, reply }
     }
@@ -256,16 +256,16 @@ impl OpenRequest {
     /// Replies and returns whether the caller received the reply.
     async fn reply(&mut self) -> bool {
         self.responder.publish(&self.reply, None, &[], b"!").await.unwrap();
-        let allowed = self.responder.settle().await.unwrap().errors.is_empty();
-        assert_eq!(self.caller.settle().await.unwrap().messages.len(), usize::from(allowed));
+        let allowed = self.responder.flush().await.unwrap().errors.is_empty();
+        assert_eq!(self.caller.flush().await.unwrap().messages.len(), usize::from(allowed));
         allowed
     }
 }
 
 #[tokio::test]
 async fn reload_cancels_allow_responses_but_not_scoped_replies() {
-    let allow_responses = Answers::AllowResponses(Responses { max: 1, expires: TIMEOUT });
-    for (mode, survives) in [(Answers::Scoped, true), (allow_responses, false)] {
+    let allow_responses = ReplyMode::AllowResponses(ResponseBudget { max: 1, expires: TIMEOUT });
+    for (mode, survives) in [(ReplyMode::Scoped, true), (allow_responses, false)] {
         let mut request = OpenRequest::new(mode).await;
         let config = request.bus.add_user("new");
         request.bus.apply(&config).await;
@@ -276,9 +276,9 @@ async fn reload_cancels_allow_responses_but_not_scoped_replies() {
 
 #[tokio::test]
 async fn full_tier_allow_responses_expires_but_scoped_replies_do_not() {
-    let mut scoped = OpenRequest::new(Answers::Scoped).await;
-    let limit = Responses { max: 100_000, expires: Duration::from_secs(2) };
-    let mut limited = OpenRequest::new(Answers::AllowResponses(limit)).await;
+    let mut scoped = OpenRequest::new(ReplyMode::Scoped).await;
+    let limit = ResponseBudget { max: 100_000, expires: Duration::from_secs(2) };
+    let mut limited = OpenRequest::new(ReplyMode::AllowResponses(limit)).await;
     assert!(limited.reply().await);
     eventually(async || (!limited.reply().await).then_some(())).await;
     assert!(scoped.reply().await);

@@ -1,7 +1,7 @@
 //! Permissions on the backbone and on the local bus.
 
 use mesh_core::message::Message;
-use mesh_core::mx::Fault;
+use mesh_core::mx::ErrorBody;
 use mesh_core::port::{Connection, ErrorKind, PublishOptions, QueueGroup, SubscribeOptions};
 use mesh_core::subject::Filter;
 use mesh_federation::{
@@ -11,8 +11,8 @@ use std::collections::BTreeSet;
 
 use crate::fixture::*;
 
-test_on!(all: only_the_owner_can_subscribe_to_a_mailbox, wildcard_subscriptions_are_refused);
-test_on!({ nats: Nats, amqp: AmqpMemoryBus }: gateways_of_a_realm_share_its_mailboxes);
+test_on!(all: only_owner_can_subscribe_to_mailbox, wildcard_subscriptions_are_refused);
+test_on!({ nats: Nats, amqp: AmqpMemoryBus }: gateways_share_their_realms_mailboxes);
 test_on!(
     { memory: Memory, nats: Nats, amqp: Amqp }:
     local_request_returns_reply_fault_or_no_responders
@@ -24,7 +24,7 @@ async fn start(backend: Backend) -> Network {
     backend.start(plans, Arc::new(ManualClock::new())).await
 }
 
-async fn only_the_owner_can_subscribe_to_a_mailbox(backend: Backend) {
+async fn only_owner_can_subscribe_to_mailbox(backend: Backend) {
     let network = start(backend).await;
     let [home, peer, third] = [0, 1, 2].map(|number| network.realm(number));
     for kind in MAILBOXES {
@@ -64,34 +64,34 @@ async fn wildcard_subscriptions_are_refused(backend: Backend) {
             assert_eq!(kind, expected, "{wildcard}");
         }
     }
-    let mut listening = Vec::new();
+    let mut subscriptions = Vec::new();
     for realm in &network.realms {
         for topic in realm.mailboxes() {
             let transport = realm.backbone.transport();
             let options = SubscribeOptions::default();
-            listening.push(transport.subscribe(topic.into(), options).await.unwrap());
+            subscriptions.push(transport.subscribe(topic.into(), options).await.unwrap());
         }
     }
     network.assert_subscriptions(&network.mailboxes()).await;
-    drop(listening);
+    drop(subscriptions);
     network.assert_subscriptions(&BTreeSet::new()).await;
 }
 
-async fn gateways_of_a_realm_share_its_mailboxes(backend: Backend) {
+async fn gateways_share_their_realms_mailboxes(backend: Backend) {
     let plans = vec![RealmPlan::new("acme.com").with_gateway(), RealmPlan::new("matrix-3")];
     let network = backend.start(plans, Arc::new(ManualClock::new())).await;
     let [home, peer] = [0, 1].map(|number| network.realm(number));
     let group = QueueGroup::new("mx-edge").unwrap();
     let options = SubscribeOptions { group: Some(group), ..SubscribeOptions::default() };
     for mailbox in home.mailboxes() {
-        let listen = async |connection: &Connection, options: &SubscribeOptions| {
+        let subscribe = async |connection: &Connection, options: &SubscribeOptions| {
             let transport = connection.transport();
             transport.subscribe(mailbox.clone().into(), options.clone()).await
         };
-        let alone = listen(&home.backbone, &SubscribeOptions::default()).await;
-        assert_eq!(alone.unwrap_err().kind(), ErrorKind::Denied);
-        let mut one = listen(&home.backbone, &options).await.unwrap();
-        let mut other = listen(&home.replica, &options).await.unwrap();
+        let ungrouped = subscribe(&home.backbone, &SubscribeOptions::default()).await;
+        assert_eq!(ungrouped.unwrap_err().kind(), ErrorKind::Denied);
+        let mut one = subscribe(&home.backbone, &options).await.unwrap();
+        let mut other = subscribe(&home.replica, &options).await.unwrap();
         for number in 0..20_u8 {
             let message = Message::new(mailbox.clone(), vec![number]);
             peer.backbone.transport().publish(message, PublishOptions::default()).await.unwrap();
@@ -110,9 +110,9 @@ async fn gateways_of_a_realm_share_its_mailboxes(backend: Backend) {
 
 async fn local_request_returns_reply_fault_or_no_responders(backend: Backend) {
     let plan = RealmPlan::new("acme.com")
-        .accepts("desk.accepts.echo")
-        .accepts("desk.accepts.fail")
-        .accepts("desk.accepts.nobody");
+        .accepts("app.accepts.echo")
+        .accepts("app.accepts.fail")
+        .accepts("app.accepts.unserved");
     let network = backend.start(vec![plan], Arc::new(ManualClock::new())).await;
     let realm = network.realm(0);
     let host = ComponentHost::new(realm.name.clone(), realm.app.clone(), HostOptions::default());
@@ -120,29 +120,29 @@ async fn local_request_returns_reply_fault_or_no_responders(backend: Backend) {
         assert!(call.is_local());
         Ok(call.params)
     };
-    let fail = |_: Call| async { Err(Fault::new("desk.CLOSED", "come back tomorrow")) };
-    let _echo = host.accept(path("desk.accepts.echo"), echo).await.unwrap();
-    let _fail = host.accept(path("desk.accepts.fail"), fail).await.unwrap();
+    let fail = |_: Call| async { Err(ErrorBody::new("app.CLOSED", "service is closed")) };
+    let _echo = host.accept(path("app.accepts.echo"), echo).await.unwrap();
+    let _fail = host.accept(path("app.accepts.fail"), fail).await.unwrap();
 
     let options = LocalOptions::default();
     let (name, bus) = (realm.name.clone(), realm.gateway.clone());
     let client = LocalRequestReplyClient::new(name, bus, options).await.unwrap();
     let body = RawJson::new(r#"{"n": 12.50, "big": 12345678901234567890}"#).unwrap();
-    assert_eq!(client.request(&path("desk.accepts.echo"), &body).await.unwrap(), body);
-    let failed = client.request(&path("desk.accepts.fail"), &body).await.unwrap_err();
+    assert_eq!(client.request(&path("app.accepts.echo"), &body).await.unwrap(), body);
+    let failed = client.request(&path("app.accepts.fail"), &body).await.unwrap_err();
     let LocalError::Failed(fault) = failed else { panic!("{failed}") };
-    assert_eq!(fault.code, "desk.CLOSED");
-    let nobody = client.request(&path("desk.accepts.nobody"), &body).await.unwrap_err();
-    assert!(matches!(nobody, LocalError::NoResponders { .. }), "{nobody}");
+    assert_eq!(fault.code, "app.CLOSED");
+    let error = client.request(&path("app.accepts.unserved"), &body).await.unwrap_err();
+    assert!(matches!(error, LocalError::NoResponders { .. }), "{error}");
     assert_eq!(client.counts().pending, 0);
 }
 
 async fn component_can_use_only_its_own_paths(backend: Backend) {
-    let plan = RealmPlan::new("acme.com").accepts("desk.accepts.echo").emits("desk.emits.said");
+    let plan = RealmPlan::new("acme.com").accepts("app.accepts.echo").emits("app.emits.updated");
     let network = backend.start(vec![plan], Arc::new(ManualClock::new())).await;
     let realm = network.realm(0);
     let host = ComponentHost::new(realm.name.clone(), realm.app.clone(), HostOptions::default());
-    host.emit(&path("desk.emits.said"), &RawJson::NULL).await.unwrap();
+    host.emit(&path("app.emits.updated"), &RawJson::NULL).await.unwrap();
     let echo = |call: Call| async move { Ok(call.params) };
     let denied = host.accept(path("shop.accepts.buy"), echo).await.unwrap_err();
     assert!(denied.to_string().contains("denied"), "{denied}");

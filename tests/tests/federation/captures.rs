@@ -6,7 +6,7 @@ use std::process::Stdio;
 
 use mesh_core::json::RawJson;
 use mesh_core::mx::{
-    Decoded, Envelope, Fault, LegacyReply, LegacyRequest, MailboxKind, MxPath, MxUri, Party,
+    Decoded, Envelope, ErrorBody, LegacyReply, LegacyRequest, MailboxKind, MxPath, MxUri, Party,
     decode, escape,
 };
 use mesh_core::name::RealmName;
@@ -21,24 +21,27 @@ const MAX_BYTES: usize = 1 << 20;
 #[serde(deny_unknown_fields, rename_all = "camelCase")]
 struct Captures {
     protocol: String,
-    envelopes: Vec<Written>,
-    refused: Vec<Refused>,
+    envelopes: Vec<ValidEnvelope>,
+    #[serde(rename = "refused")]
+    invalid: Vec<InvalidEnvelope>,
     mailboxes: Vec<Mailbox>,
     addresses: Vec<Address>,
-    no_addresses: Vec<String>,
+    #[serde(rename = "noAddresses")]
+    invalid_addresses: Vec<String>,
 }
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Written {
+struct ValidEnvelope {
     name: String,
     bytes: String,
-    says: Value,
+    #[serde(rename = "says")]
+    fields: Value,
 }
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Refused {
+struct InvalidEnvelope {
     name: String,
     bytes: String,
 }
@@ -63,13 +66,13 @@ struct Address {
     path: String,
 }
 
-fn text() -> String {
+fn captures_json() -> String {
     let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("vectors/federation/captures.json");
     std::fs::read_to_string(file).unwrap()
 }
 
 fn captures() -> Captures {
-    let captures: Captures = serde_json::from_str(&text()).unwrap();
+    let captures: Captures = serde_json::from_str(&captures_json()).unwrap();
     assert_eq!(captures.protocol, "§8");
     captures
 }
@@ -78,22 +81,22 @@ fn captures() -> Captures {
 fn captures_match_current_python_output() {
     let output = python("captures").output().unwrap();
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-    assert_eq!(String::from_utf8(output.stdout).unwrap(), text());
+    assert_eq!(String::from_utf8(output.stdout).unwrap(), captures_json());
 }
 
 #[test]
 fn rust_decodes_python_envelopes() {
-    for written in captures().envelopes {
-        let decoded = decode(written.bytes.as_bytes(), MAX_BYTES);
-        let decoded = decoded.unwrap_or_else(|error| panic!("{}: {error}", written.name));
-        assert_eq!(describe(&decoded), written.says, "{}", written.name);
+    for capture in captures().envelopes {
+        let decoded = decode(capture.bytes.as_bytes(), MAX_BYTES);
+        let decoded = decoded.unwrap_or_else(|error| panic!("{}: {error}", capture.name));
+        assert_eq!(describe(&decoded), capture.fields, "{}", capture.name);
     }
 }
 
 #[test]
-fn rust_rejects_what_python_rejects() {
-    for refused in captures().refused {
-        assert!(decode(refused.bytes.as_bytes(), MAX_BYTES).is_err(), "{}", refused.name);
+fn rust_rejects_envelopes_that_python_rejects() {
+    for capture in captures().invalid {
+        assert!(decode(capture.bytes.as_bytes(), MAX_BYTES).is_err(), "{}", capture.name);
     }
 }
 
@@ -117,7 +120,7 @@ fn topics_and_addresses_are_the_same() {
         assert_eq!(path.message(), address.message);
         assert_eq!(path.as_str(), address.path);
     }
-    for text in captures.no_addresses {
+    for text in captures.invalid_addresses {
         assert!(MxUri::parse(&text).is_err(), "{text}");
     }
 }
@@ -126,8 +129,8 @@ fn topics_and_addresses_are_the_same() {
 fn python_decodes_rust_envelopes() {
     let captures = captures();
     let mut lines = String::new();
-    for written in &captures.envelopes {
-        let bytes = match decode(written.bytes.as_bytes(), MAX_BYTES).unwrap() {
+    for capture in &captures.envelopes {
+        let bytes = match decode(capture.bytes.as_bytes(), MAX_BYTES).unwrap() {
             Decoded::MxEnv(envelope) => envelope.encode().unwrap(),
             Decoded::LegacyRequest(request) | Decoded::LegacyEvent(request) => request.encode(),
             Decoded::LegacyReply(reply) => reply.encode(),
@@ -140,11 +143,12 @@ fn python_decodes_rust_envelopes() {
     let writer = std::thread::spawn(move || input.write_all(lines.as_bytes()));
     let output = reader.wait_with_output().unwrap();
     writer.join().unwrap().unwrap();
-    let read = String::from_utf8(output.stdout).unwrap();
-    let read: Vec<Value> = read.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
-    assert_eq!(read.len(), captures.envelopes.len());
-    for (written, read) in captures.envelopes.iter().zip(read) {
-        assert_eq!(read, written.says, "{}", written.name);
+    let stdout = String::from_utf8(output.stdout).unwrap();
+    let decoded: Vec<Value> =
+        stdout.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
+    assert_eq!(decoded.len(), captures.envelopes.len());
+    for (capture, actual) in captures.envelopes.iter().zip(decoded) {
+        assert_eq!(actual, capture.fields, "{}", capture.name);
     }
 }
 
@@ -187,7 +191,7 @@ impl Fields {
         );
     }
 
-    fn fault(&mut self, fault: Option<&Fault<'_>>) {
+    fn fault(&mut self, fault: Option<&ErrorBody<'_>>) {
         self.optional(
             "error",
             fault.map(|fault| {

@@ -1,7 +1,8 @@
-//! Brokers that are killed under load: messages in flight may be lost, but nothing is duplicated or leaked.
+//! Brokers that are killed under load. Messages in flight may be lost, but nothing is duplicated or
+//! leaked.
 
 use mesh_federation::lease::FederationOptions;
-use mesh_federation::{CallOptions, RemoteError, Seen};
+use mesh_federation::{CallOptions, RemoteError, WatchEvent};
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use tokio::task::JoinSet;
 
@@ -9,7 +10,7 @@ use crate::fixture::*;
 
 test_on!(
     { nats: Nats, full_tier_nats_memory_bus: NatsMemoryBus, full_tier_amqp: PrivateAmqp }:
-    watch_resumes_and_reports_the_gap
+    watch_resumes_and_reports_gap
 );
 test_on!(
     {
@@ -19,12 +20,12 @@ test_on!(
     }:
     every_call_completes_once_despite_backbone_kills
 );
-test_on!({ full_tier_nats: Nats }: local_bus_kill_leaves_no_request_unanswered);
+test_on!({ full_tier_nats: Nats }: every_request_gets_reply_despite_local_bus_kills);
 
-const SOURCE: &str = "desk.emits.said";
-const GREET: &str = "desk.accepts.greet";
+const SOURCE: &str = "app.emits.updated";
+const GREET: &str = "app.accepts.greet";
 
-async fn watch_resumes_and_reports_the_gap(backend: Backend) {
+async fn watch_resumes_and_reports_gap(backend: Backend) {
     let plans = vec![
         RealmPlan::new("acme.com").with_gateway().emits(SOURCE),
         RealmPlan::new("matrix-3").with_gateway(),
@@ -39,9 +40,9 @@ async fn watch_resumes_and_reports_the_gap(backend: Backend) {
     let emitted = Arc::new(AtomicU32::new(0));
     let stop = Arc::new(AtomicBool::new(false));
     let mut emitter = JoinSet::new();
-    let (client, count, end) = (home.client.clone(), Arc::clone(&emitted), Arc::clone(&stop));
+    let (client, count, stopped) = (home.client.clone(), Arc::clone(&emitted), Arc::clone(&stop));
     emitter.spawn(async move {
-        while !end.load(Ordering::SeqCst) {
+        while !stopped.load(Ordering::SeqCst) {
             let number = count.load(Ordering::SeqCst) + 1;
             let body = RawJson::new(number.to_string()).unwrap();
             count.store(number, Ordering::SeqCst);
@@ -54,41 +55,46 @@ async fn watch_resumes_and_reports_the_gap(backend: Backend) {
     let mut notified = false;
     let mut gaps = 0;
     for crash in 0..3 {
-        let from = AtomicU32::new(u32::MAX);
-        let killing = async {
+        let emitted_at_restart = AtomicU32::new(u32::MAX);
+        let crash_task = async {
             if crash > 0 {
                 network.crash().await;
             }
-            from.store(emitted.load(Ordering::SeqCst), Ordering::SeqCst);
+            emitted_at_restart.store(emitted.load(Ordering::SeqCst), Ordering::SeqCst);
         };
         // Reads during the kill too, so that buffered events do not overtake the gap notice.
-        let reading = async {
-            let mut more = 0;
-            while more < 10 {
-                let Ok(seen) = tokio::time::timeout(TIMEOUT, watch.next()).await else {
-                    assert_eq!(from.load(Ordering::SeqCst), u32::MAX, "no event after the restart");
+        let read_task = async {
+            let mut received_after_crash = 0;
+            while received_after_crash < 10 {
+                let Ok(item) = tokio::time::timeout(TIMEOUT, watch.next()).await else {
+                    assert_eq!(
+                        emitted_at_restart.load(Ordering::SeqCst),
+                        u32::MAX,
+                        "no event after the restart"
+                    );
                     continue;
                 };
-                match seen {
-                    Seen::Event(body) => {
-                        let number: u32 = body.to().unwrap();
+                match item {
+                    WatchEvent::Event(body) => {
+                        let number: u32 = body.decode().unwrap();
                         assert!(number > last, "{number} came after {last}");
                         assert!(
                             number == last + 1 || notified,
-                            "unreported gap backbone {last} and {number}"
+                            "unreported gap between {last} and {number}"
                         );
                         (last, notified) = (number, false);
-                        more += u32::from(number > from.load(Ordering::SeqCst));
+                        received_after_crash +=
+                            u32::from(number > emitted_at_restart.load(Ordering::SeqCst));
                     }
-                    Seen::Missed { .. } => {
+                    WatchEvent::Missed { .. } => {
                         notified = true;
                         gaps += 1;
                     }
-                    Seen::Ended(end) => panic!("after crash {crash}: {end:?}"),
+                    WatchEvent::Ended(stopped) => panic!("after crash {crash}: {stopped:?}"),
                 }
             }
         };
-        tokio::join!(killing, reading);
+        tokio::join!(crash_task, read_task);
     }
     stop.store(true, Ordering::SeqCst);
     while let Some(done) = emitter.join_next().await {
@@ -101,7 +107,8 @@ async fn watch_resumes_and_reports_the_gap(backend: Backend) {
     facade.close(TIMEOUT).await;
     for home in [home, sink] {
         wait_until("no pending requests", || async {
-            home.gateway.status().under_way == 0 && home.client.answers().counts().pending == 0
+            home.gateway.status().in_flight == 0
+                && home.client.pending_requests().counts().pending == 0
         })
         .await;
         home.client.close(TIMEOUT).await;
@@ -109,19 +116,19 @@ async fn watch_resumes_and_reports_the_gap(backend: Backend) {
     }
 }
 
-async fn local_bus_kill_leaves_no_request_unanswered(backend: Backend) {
+async fn every_request_gets_reply_despite_local_bus_kills(backend: Backend) {
     let plans = || {
         vec![RealmPlan::new("acme.com").with_gateway().accepts(GREET), RealmPlan::new("matrix-3")]
     };
     // Combines the backbone of one network with the local bus of another.
-    let outside = Backend::Memory.start(plans(), Arc::new(SystemClock::new())).await;
-    let inside = backend.start(plans(), Arc::new(SystemClock::new())).await;
-    let Realm { gateway, app, .. } = inside.realm(0).clone();
-    let realm = Realm { gateway, app, ..outside.realm(0).clone() };
+    let backbone_network = Backend::Memory.start(plans(), Arc::new(SystemClock::new())).await;
+    let local_network = backend.start(plans(), Arc::new(SystemClock::new())).await;
+    let Realm { gateway, app, .. } = local_network.realm(0).clone();
+    let realm = Realm { gateway, app, ..backbone_network.realm(0).clone() };
     let mut home = Gateway::start(&realm).await;
-    let handled = home.counts_calls(GREET).await;
+    let handled = home.register_counting_echo(GREET).await;
     let mut readers = JoinSet::new();
-    let peer = AutoPeer::start(outside.realm(1), &mut readers).await;
+    let peer = AutoPeer::start(backbone_network.realm(1), &mut readers).await;
     let stop = Arc::new(AtomicBool::new(false));
     let successes = Arc::new(AtomicU32::new(0));
     let mut callers = JoinSet::new();
@@ -155,7 +162,7 @@ async fn local_bus_kill_leaves_no_request_unanswered(backend: Backend) {
     for _ in 0..2 {
         let outage =
             wait_until("an unhealthy gateway", || async { !home.gateway.status().is_healthy() });
-        inside.crash_until(outage).await;
+        local_network.crash_until(outage).await;
         wait_for_progress().await;
     }
     stop.store(true, Ordering::SeqCst);
@@ -163,13 +170,15 @@ async fn local_bus_kill_leaves_no_request_unanswered(backend: Backend) {
     while let Some(done) = callers.join_next().await {
         sent += done.unwrap();
     }
-    wait_until("all replies", || async { peer.seen(|seen| seen.replies.len()) == sent as usize })
-        .await;
-    peer.seen(|seen| {
-        let once = seen.replies.values().all(|(times, _)| *times == 1);
+    wait_until("all replies", || async {
+        peer.inspect(|seen| seen.replies.len()) == sent as usize
+    })
+    .await;
+    peer.inspect(|seen| {
+        let once = seen.replies.values().all(|(calls, _)| *calls == 1);
         assert!(once, "{:?}", seen.replies);
     });
-    assert!(handled.lock().values().all(|times| *times == 1));
+    assert!(handled.lock().values().all(|calls| *calls == 1));
     home.wait_healthy().await;
     home.close().await;
 }
@@ -181,7 +190,7 @@ async fn every_call_completes_once_despite_backbone_kills(backend: Backend) {
     ];
     let network = backend.start(plans, Arc::new(SystemClock::new())).await;
     let mut home = Gateway::start(network.realm(0)).await;
-    let handled = home.counts_calls(GREET).await;
+    let handled = home.register_counting_echo(GREET).await;
     let caller = Gateway::start(network.realm(1)).await;
     let stop = Arc::new(AtomicBool::new(false));
     let successes = Arc::new(AtomicU32::new(0));
@@ -192,21 +201,21 @@ async fn every_call_completes_once_despite_backbone_kills(backend: Backend) {
         callers.spawn(async move {
             let uri = format!("matrix://acme.com/{GREET}").parse().unwrap();
             let options =
-                CallOptions { deadline: Some(Duration::from_secs(2)), ..CallOptions::default() };
-            let mut ended = Vec::new();
+                CallOptions { timeout: Some(Duration::from_secs(2)), ..CallOptions::default() };
+            let mut outcomes = Vec::new();
             while !stop.load(Ordering::SeqCst) {
-                let id = format!("{number}-{}", ended.len());
+                let id = format!("{number}-{}", outcomes.len());
                 let body = RawJson::string(&id);
                 let call = client.call_with(&uri, &body, &options);
                 let call = tokio::time::timeout(TIMEOUT, call).await.expect("the call hangs");
-                if let Ok(answer) = &call {
-                    assert_eq!(*answer, body, "wrong reply");
+                if let Ok(reply) = &call {
+                    assert_eq!(*reply, body, "wrong reply");
                     successes.fetch_add(1, Ordering::SeqCst);
                 }
-                ended.push((id, call.map(drop)));
+                outcomes.push((id, call.map(drop)));
                 tokio::time::sleep(Duration::from_millis(100)).await;
             }
-            ended
+            outcomes
         });
     }
     let wait_for_progress = async || {
@@ -224,14 +233,14 @@ async fn every_call_completes_once_despite_backbone_kills(backend: Backend) {
     stop.store(true, Ordering::SeqCst);
     let (mut replied, mut in_doubt) = (0, 0);
     while let Some(done) = callers.join_next().await {
-        for (id, end) in done.unwrap() {
-            let times = handled.lock().get(&id).copied().unwrap_or_default();
-            assert!(times <= 1, "{id} was handled {times} times");
-            replied += u64::from(matches!(end, Ok(()) | Err(RemoteError::Refused { .. })));
+        for (id, outcome) in done.unwrap() {
+            let calls = handled.lock().get(&id).copied().unwrap_or_default();
+            assert!(calls <= 1, "{id} was handled {calls} times");
+            replied += u64::from(matches!(outcome, Ok(()) | Err(RemoteError::Refused { .. })));
             // The reply can arrive while the request's publish is still unconfirmed.
-            in_doubt += u64::from(end.is_err() && times == 1);
-            match end {
-                Ok(()) => assert_eq!(times, 1, "{id} succeeded without being handled"),
+            in_doubt += u64::from(outcome.is_err() && calls == 1);
+            match outcome {
+                Ok(()) => assert_eq!(calls, 1, "{id} succeeded without being handled"),
                 Err(
                     RemoteError::TimedOut | RemoteError::Unavailable(_) | RemoteError::Transport(_),
                 ) => {}
@@ -240,18 +249,18 @@ async fn every_call_completes_once_despite_backbone_kills(backend: Backend) {
                 Err(RemoteError::Refused { code, .. })
                     if backend.has_local_broker() && code == "MX.EDGE.HANDLER_ERROR" =>
                 {
-                    assert_eq!(times, 0, "{id} was refused after being handled");
+                    assert_eq!(calls, 0, "{id} was refused after being handled");
                 }
                 Err(other) => panic!("{id}: {other:?}"),
             }
         }
     }
     tokio::join!(home.wait_healthy(), caller.wait_healthy());
-    let counts = caller.client.answers().counts();
-    assert_eq!((counts.pending, counts.foreign), (0, 0), "{counts:?}");
+    let counts = caller.client.pending_requests().counts();
+    assert_eq!((counts.pending, counts.wrong_realm), (0, 0), "{counts:?}");
     assert!((replied..=replied + in_doubt).contains(&counts.matched), "{replied}: {counts:?}");
     for home in [home, caller] {
-        wait_until("no pending requests", || async { home.gateway.status().under_way == 0 }).await;
+        wait_until("no pending requests", || async { home.gateway.status().in_flight == 0 }).await;
         home.client.close(TIMEOUT).await;
         home.gateway.close(TIMEOUT).await;
     }

@@ -13,13 +13,13 @@ fn threat_table_names_existing_tests() {
     let rows: Vec<&str> = table.lines().skip(2).take_while(|line| line.starts_with('|')).collect();
     assert!(rows.len() > 15, "{} rows", rows.len());
     for row in &rows {
-        let shown = row.trim_end_matches('|').rsplit('|').next().unwrap_or_default();
-        assert!(!names(shown).is_empty(), "no test for {row}");
+        let tests_column = row.trim_end_matches('|').rsplit('|').next().unwrap_or_default();
+        assert!(!names(tests_column).is_empty(), "no test for {row}");
     }
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
     let mut functions = BTreeSet::new();
-    for folder in ["crates", "tests/tests"] {
-        read(&root.join(folder), &mut functions);
+    for dir in ["crates", "tests/tests"] {
+        collect_functions(&root.join(dir), &mut functions);
     }
     let missing: Vec<&str> =
         names(DOCUMENT).into_iter().filter(|name| !functions.contains(*name)).collect();
@@ -34,17 +34,17 @@ fn names(text: &str) -> BTreeSet<&str> {
     text.split('`').skip(1).step_by(2).filter(is_name).collect()
 }
 
-/// Collects the names of all functions below a folder.
-fn read(folder: &Path, functions: &mut BTreeSet<String>) {
-    for entry in fs::read_dir(folder).unwrap() {
+/// Collects the names of all functions in the Rust files below `dir`.
+fn collect_functions(dir: &Path, functions: &mut BTreeSet<String>) {
+    for entry in fs::read_dir(dir).unwrap() {
         let path = entry.unwrap().path();
         if path.is_dir() {
-            read(&path, functions);
-        } else if path.extension().is_some_and(|end| end == "rs") {
+            collect_functions(&path, functions);
+        } else if path.extension().is_some_and(|extension| extension == "rs") {
             let text = fs::read_to_string(&path).unwrap();
             functions.extend(text.split("fn ").skip(1).filter_map(|rest| {
-                let end = rest.find(|c: char| !c.is_ascii_alphanumeric() && c != '_')?;
-                Some(rest[..end].to_owned())
+                let extension = rest.find(|c: char| !c.is_ascii_alphanumeric() && c != '_')?;
+                Some(rest[..extension].to_owned())
             }));
         }
     }

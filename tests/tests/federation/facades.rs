@@ -3,7 +3,7 @@
 use mesh_core::mx::MsgType;
 use mesh_federation::lease::FederationOptions;
 use mesh_federation::session::{SessionDirectory, SessionLimits, SessionsFacade};
-use mesh_federation::{OsRandom, Seen};
+use mesh_federation::{OsRandom, WatchEvent};
 use serde_json::Value;
 
 use crate::fixture::*;
@@ -12,11 +12,11 @@ test_on!(
     all:
     lease_is_granted_refreshed_and_ended,
     watch_receives_events_and_refreshes_its_lease,
-    principal_is_found_and_pushed_to_in_each_tab
+    push_reaches_every_session_of_principal
 );
 
-const SOURCE: &str = "desk.emits.said";
-const SINK: &str = "window.emits.heard";
+const SOURCE: &str = "app.emits.updated";
+const SINK: &str = "window.emits.received";
 
 async fn start(backend: Backend, clock: &ManualClock) -> Network {
     let plans = vec![
@@ -43,9 +43,9 @@ fn subscription(sink: &str) -> String {
 }
 
 /// Returns the ID and expiry time in a reply.
-fn lease(answer: Result<String, String>) -> (String, i64) {
-    let answer: Value = serde_json::from_str(&answer.unwrap()).unwrap();
-    (answer["id"].as_str().unwrap().to_owned(), answer["expiresAtMs"].as_i64().unwrap())
+fn lease(reply: Result<String, String>) -> (String, i64) {
+    let reply: Value = serde_json::from_str(&reply.unwrap()).unwrap();
+    (reply["id"].as_str().unwrap().to_owned(), reply["expiresAtMs"].as_i64().unwrap())
 }
 
 async fn emit(home: &Gateway, body: &str) {
@@ -61,29 +61,30 @@ async fn lease_is_granted_refreshed_and_ended(backend: Backend) {
         let mut peer = Peer::listen(network.realm(number)).await;
         let received = |body: &str| Content::Event { path: SINK.to_owned(), body: body.to_owned() };
         let body = subscription(SINK);
-        let (id, ends) = lease(
+        let (id, expires_at) = lease(
             peer.request(profile, &command(&peer, &network, "subscribe", "s-1", &body)).await,
         );
         clock.advance(Duration::from_secs(10)).await;
-        let (same, later) = lease(
+        let (renewed_id, renewed_expiry) = lease(
             peer.request(profile, &command(&peer, &network, "subscribe", "s-2", &body)).await,
         );
-        assert_eq!((same, later), (id.clone(), ends + 10_000));
+        assert_eq!((renewed_id, renewed_expiry), (id.clone(), expires_at + 10_000));
 
         emit(&home, BODY).await;
         let event = peer.receive().await;
         assert_eq!((event.profile, event.content), (profile, received(BODY)));
 
         clock.advance(Duration::from_secs(50)).await;
-        let named = format!(r#"{{"id": "{id}"}}"#);
-        let (same, later) =
-            lease(peer.request(profile, &command(&peer, &network, "refresh", "r-1", &named)).await);
-        assert_eq!((same, later), (id.clone(), ends + 60_000));
+        let id_body = format!(r#"{{"id": "{id}"}}"#);
+        let (renewed_id, renewed_expiry) = lease(
+            peer.request(profile, &command(&peer, &network, "refresh", "r-1", &id_body)).await,
+        );
+        assert_eq!((renewed_id, renewed_expiry), (id.clone(), expires_at + 60_000));
         clock.advance(Duration::from_secs(59)).await;
         emit(&home, "2").await;
         assert_eq!(peer.receive().await.content, received("2"));
 
-        peer.request(profile, &command(&peer, &network, "unsubscribe", "u-1", &named))
+        peer.request(profile, &command(&peer, &network, "unsubscribe", "u-1", &id_body))
             .await
             .unwrap();
         assert_eq!(facade.status().leases, 0);
@@ -95,11 +96,11 @@ async fn lease_is_granted_refreshed_and_ended(backend: Backend) {
         assert_eq!(again, id);
         emit(&home, "4").await;
         assert_eq!(peer.receive().await.content, received("4"));
-        peer.request(profile, &command(&peer, &network, "unsubscribe", "u-2", &named))
+        peer.request(profile, &command(&peer, &network, "unsubscribe", "u-2", &id_body))
             .await
             .unwrap();
     }
-    assert_eq!(facade.close(TIMEOUT).await.given_up, 0);
+    assert_eq!(facade.close(TIMEOUT).await.discarded, 0);
     home.close().await;
 }
 
@@ -116,7 +117,7 @@ async fn watch_receives_events_and_refreshes_its_lease(backend: Backend) {
     for profile in PROFILES {
         sink.client.set_profile(network.realm(0).name.clone(), profile);
         let mut watch = sink.client.watch(&format!("matrix://acme.com/{SOURCE}")).await.unwrap();
-        for turn in 0..2 {
+        for round in 0..2 {
             // Lets more than one lease duration pass.
             for _ in 0..4 {
                 let before = facade.status().counts.refreshed;
@@ -124,24 +125,26 @@ async fn watch_receives_events_and_refreshes_its_lease(backend: Backend) {
                 wait_until("a refresh", || async { facade.status().counts.refreshed > before })
                     .await;
                 // The next refresh is scheduled when this reply arrives.
-                wait_until("the reply", || async { sink.client.answers().counts().pending == 0 })
-                    .await;
+                wait_until("the reply", || async {
+                    sink.client.pending_requests().counts().pending == 0
+                })
+                .await;
             }
-            emit(&home, &format!("[{turn}]")).await;
+            emit(&home, &format!("[{round}]")).await;
             match watch.next().await {
-                Seen::Event(body) => assert_eq!(body.as_str(), format!("[{turn}]")),
+                WatchEvent::Event(body) => assert_eq!(body.as_str(), format!("[{round}]")),
                 other => panic!("expected an event, got {other:?}"),
             }
         }
         watch.stop().await;
         wait_until("no lease", || async { facade.status().leases == 0 }).await;
     }
-    assert_eq!(facade.close(TIMEOUT).await.given_up, 0);
+    assert_eq!(facade.close(TIMEOUT).await.discarded, 0);
     sink.close().await;
     home.close().await;
 }
 
-async fn principal_is_found_and_pushed_to_in_each_tab(backend: Backend) {
+async fn push_reaches_every_session_of_principal(backend: Backend) {
     const ADA: &str = "https%3A%2F%2Fid|ada";
     let clock = ManualClock::new();
     let network = start(backend, &clock).await;

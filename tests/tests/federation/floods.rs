@@ -9,8 +9,8 @@ test_on!(
     flooding_realm_does_not_starve_others
 );
 
-const ECHO: &str = "desk.accepts.echo";
-const MANY: usize = 50_000;
+const ECHO: &str = "app.accepts.echo";
+const FLOOD_SIZE: usize = 50_000;
 
 // Floods measure the memory of the whole process, so they run one at a time.
 static EXCLUSIVE: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
@@ -23,22 +23,22 @@ async fn start(backend: Backend) -> (Network, Gateway) {
     ];
     let network = backend.start(plans, Arc::new(SystemClock::new())).await;
     let mut home = Gateway::start(network.realm(0)).await;
-    home.echoes(ECHO).await;
+    home.register_echo(ECHO).await;
     (network, home)
 }
 
 /// Returns the resident set size of this process in bytes.
-fn resident() -> usize {
+fn resident_bytes() -> usize {
     let text = std::fs::read_to_string("/proc/self/status").unwrap();
     let line = text.lines().find(|line| line.starts_with("VmRSS:")).unwrap();
     line.split_whitespace().nth(1).unwrap().parse::<usize>().unwrap() * 1024
 }
 
 /// Sends new requests until one succeeds.
-async fn wait_served(peer: &mut Peer<'_>, from: &mut u32) {
+async fn wait_served(peer: &mut Peer<'_>, sequence: &mut u32) {
     loop {
-        *from += 1;
-        let message = peer.command(&realm("acme.com"), ECHO, &format!("q-{from}"), "1");
+        *sequence += 1;
+        let message = peer.command(&realm("acme.com"), ECHO, &format!("q-{sequence}"), "1");
         peer.send(Profile::MxEnv1, &message).await;
         if let Ok(received) = tokio::time::timeout(Duration::from_millis(500), peer.receive()).await
         {
@@ -57,7 +57,7 @@ async fn malformed_messages_are_counted(backend: Backend) {
     let mut other = Peer::listen(network.realm(2)).await;
     let mut number = 0;
     wait_served(&mut other, &mut number).await;
-    let before = resident();
+    let before = resident_bytes();
     let deep = [b"[".repeat(5_000), b"]".repeat(5_000)].concat();
     let body = String::from_utf8(deep.clone()).unwrap();
     let envelope =
@@ -72,15 +72,15 @@ async fn malformed_messages_are_counted(backend: Backend) {
         deep,
         envelope.into_bytes(),
     ];
-    for turn in 0..MANY {
-        let kind = &kinds[turn % kinds.len()];
-        flood.publish(&realm("acme.com"), MAILBOXES[turn % 2], kind.clone()).await;
-        if turn % 5_000 == 0 {
+    for index in 0..FLOOD_SIZE {
+        let kind = &kinds[index % kinds.len()];
+        flood.publish(&realm("acme.com"), MAILBOXES[index % 2], kind.clone()).await;
+        if index % 5_000 == 0 {
             wait_served(&mut other, &mut number).await;
         }
     }
     wait_served(&mut other, &mut number).await;
-    assert!(resident() < before + (64 << 20), "grew from {} to {}", before, resident());
+    assert!(resident_bytes() < before + (64 << 20), "grew from {} to {}", before, resident_bytes());
     let status = home.gateway.status();
     assert_eq!(status.counters.panicked, 0);
     assert!(status.counters.dropped > 0 && status.is_healthy(), "{status:?}");
@@ -90,28 +90,33 @@ async fn forged_realms_do_not_starve_listed_ones(backend: Backend) {
     let _exclusive = EXCLUSIVE.lock().await;
     let (network, home) = start(backend).await;
     let mut rules = mesh_federation::edge::EdgeRules::default();
-    let own = mesh_core::guard::Quota::new(1_000, 1_000).unwrap();
-    rules.rate.listed.insert(realm("matrix-3"), own);
+    let quota = mesh_core::guard::Quota::new(1_000, 1_000).unwrap();
+    rules.rate.listed.insert(realm("matrix-3"), quota);
     home.gateway.reload(rules).unwrap();
     let flood = Peer::without_subscriptions(network.realm(1));
     let mut other = Peer::listen(network.realm(2)).await;
     let mut number = 0;
     wait_served(&mut other, &mut number).await;
-    let before = resident();
-    for turn in 0..MANY {
-        let mut message = flood.command(&realm("acme.com"), ECHO, &format!("i-{turn}"), "1");
-        message.from = realm(&format!("r{turn}.example"));
+    let before = resident_bytes();
+    for index in 0..FLOOD_SIZE {
+        let mut message = flood.command(&realm("acme.com"), ECHO, &format!("i-{index}"), "1");
+        message.from = realm(&format!("r{index}.example"));
         message.reply = Some(message.from.clone());
-        let profile = PROFILES[turn % 2];
+        let profile = PROFILES[index % 2];
         flood.send(profile, &message).await;
-        if turn % 5_000 == 0 {
+        if index % 5_000 == 0 {
             wait_served(&mut other, &mut number).await;
         }
     }
     wait_served(&mut other, &mut number).await;
-    wait_until("no requests in flight", || async { home.gateway.status().under_way == 0 }).await;
+    wait_until("no requests in flight", || async { home.gateway.status().in_flight == 0 }).await;
     let status = home.gateway.status();
-    assert!(resident() < before + (128 << 20), "grew from {} to {}", before, resident());
+    assert!(
+        resident_bytes() < before + (128 << 20),
+        "grew from {} to {}",
+        before,
+        resident_bytes()
+    );
     assert!(status.is_healthy());
 }
 
@@ -121,17 +126,22 @@ async fn flooding_realm_does_not_starve_others(backend: Backend) {
     let flood = Peer::without_subscriptions(network.realm(1));
     let mut other = Peer::listen(network.realm(2)).await;
     let mut number = 0;
-    let before = resident();
+    let before = resident_bytes();
     let body = format!("{:?}", "x".repeat(500 << 10));
-    for turn in 0..5_000 {
-        let body = if turn % 10 == 0 { &*body } else { "1" };
-        let message = flood.command(&realm("acme.com"), ECHO, &format!("f-{turn}"), body);
+    for index in 0..5_000 {
+        let body = if index % 10 == 0 { &*body } else { "1" };
+        let message = flood.command(&realm("acme.com"), ECHO, &format!("f-{index}"), body);
         flood.send(Profile::MxEnv1, &message).await;
-        if turn % 500 == 0 {
+        if index % 500 == 0 {
             wait_served(&mut other, &mut number).await;
         }
     }
-    wait_until("no requests in flight", || async { home.gateway.status().under_way == 0 }).await;
+    wait_until("no requests in flight", || async { home.gateway.status().in_flight == 0 }).await;
     assert!(home.refused("rate") > 0);
-    assert!(resident() < before + (256 << 20), "grew from {} to {}", before, resident());
+    assert!(
+        resident_bytes() < before + (256 << 20),
+        "grew from {} to {}",
+        before,
+        resident_bytes()
+    );
 }

@@ -1,4 +1,4 @@
-//! Each guard refuses what the protocol says, end to end.
+//! End-to-end tests of each gateway guard.
 
 use mesh_core::guard::{PrefixDeny, Quota, Stage};
 use mesh_core::mx::LegacyRequest;
@@ -10,7 +10,7 @@ use crate::fixture::*;
 
 test_on!(
     all:
-    reply_to_a_third_realm_is_dropped,
+    reply_to_third_realm_is_dropped,
     replayed_message_is_handled_once,
     rate_limited_request_can_be_retried,
     denied_request_can_be_retried_after_reload,
@@ -19,7 +19,7 @@ test_on!(
     guard_in_shadow_mode_only_counts
 );
 
-const PATH: &str = "desk.accepts.greet";
+const PATH: &str = "app.accepts.greet";
 
 async fn start(backend: Backend, clock: &ManualClock) -> Network {
     let home =
@@ -28,21 +28,21 @@ async fn start(backend: Backend, clock: &ManualClock) -> Network {
     backend.start(plans, Arc::new(clock.clone())).await
 }
 
-async fn counting(home: &mut Gateway) -> Arc<AtomicU32> {
+async fn register_counter(home: &mut Gateway) -> Arc<AtomicU32> {
     let calls = Arc::new(AtomicU32::new(0));
     let count = Arc::clone(&calls);
     let greet = move |call: Call| {
         count.fetch_add(1, Ordering::SeqCst);
         async move { Ok(call.params) }
     };
-    home.accepts(PATH, greet).await;
+    home.register(PATH, greet).await;
     calls
 }
 
-async fn reply_to_a_third_realm_is_dropped(backend: Backend) {
+async fn reply_to_third_realm_is_dropped(backend: Backend) {
     let network = start(backend, &ManualClock::new()).await;
     let mut home = Gateway::start(network.realm(0)).await;
-    let calls = counting(&mut home).await;
+    let calls = register_counter(&mut home).await;
     let (mut peer, mut third) =
         (Peer::listen(network.realm(1)).await, Peer::listen(network.realm(2)).await);
     let acme = &network.realm(0).name;
@@ -56,8 +56,8 @@ async fn reply_to_a_third_realm_is_dropped(backend: Backend) {
     // No reply was sent: the next message in each mailbox belongs to a valid request.
     for other in [&mut peer, &mut third] {
         for profile in PROFILES {
-            let good = other.command(acme, PATH, &format!("good-{profile}"), "2");
-            assert_eq!(other.request(profile, &good).await.as_deref(), Ok("2"));
+            let valid = other.command(acme, PATH, &format!("good-{profile}"), "2");
+            assert_eq!(other.request(profile, &valid).await.as_deref(), Ok("2"));
         }
     }
     assert_eq!(calls.load(Ordering::SeqCst), 4);
@@ -69,7 +69,7 @@ async fn replayed_message_is_handled_once(backend: Backend) {
     let clock = ManualClock::new();
     let network = start(backend, &clock).await;
     let mut home = Gateway::start(network.realm(0)).await;
-    let calls = counting(&mut home).await;
+    let calls = register_counter(&mut home).await;
     let (mut peer, mut third) =
         (Peer::listen(network.realm(1)).await, Peer::listen(network.realm(2)).await);
     let acme = &network.realm(0).name;
@@ -97,14 +97,14 @@ async fn rate_limited_request_can_be_retried(backend: Backend) {
     let mut rules = EdgeRules::default();
     rules.rate.per_realm = Quota::new(2, 1).unwrap();
     let mut home = Gateway::with_rules(network.realm(0), rules).await;
-    let calls = counting(&mut home).await;
+    let calls = register_counter(&mut home).await;
     let mut peer = Peer::listen(network.realm(1)).await;
     let acme = &network.realm(0).name;
     for profile in PROFILES {
         clock.advance(Duration::from_secs(60)).await;
         for number in 0..2 {
-            let good = peer.command(acme, PATH, &format!("good-{number}-{profile}"), "1");
-            assert_eq!(peer.request(profile, &good).await.as_deref(), Ok("1"));
+            let valid = peer.command(acme, PATH, &format!("good-{number}-{profile}"), "1");
+            assert_eq!(peer.request(profile, &valid).await.as_deref(), Ok("1"));
         }
         let over = peer.command(acme, PATH, &format!("over-{profile}"), "1");
         let refused = peer.request(profile, &over).await;
@@ -121,7 +121,7 @@ async fn denied_request_can_be_retried_after_reload(backend: Backend) {
     let network = start(backend, &ManualClock::new()).await;
     let rules = EdgeRules::default().policy(PrefixDeny::new(["admin"]));
     let mut home = Gateway::with_rules(network.realm(0), rules).await;
-    home.echoes("admin.accepts.stop").await;
+    home.register_echo("admin.accepts.stop").await;
     let mut peer = Peer::listen(network.realm(1)).await;
     let acme = &network.realm(0).name;
     let commands = PROFILES
@@ -142,20 +142,20 @@ async fn misaddressed_expired_and_malformed_messages_are_dropped(backend: Backen
     let clock = ManualClock::new();
     let network = start(backend, &clock).await;
     let mut home = Gateway::start(network.realm(0)).await;
-    let calls = counting(&mut home).await;
+    let calls = register_counter(&mut home).await;
     let mut peer = Peer::listen(network.realm(1)).await;
     let acme = &network.realm(0).name;
     for (number, mailbox) in (1..).zip(MAILBOXES) {
         for bytes in ["", "[]", "{\"ok\":1}", "\u{feff}{}", "not json"] {
             peer.publish(acme, mailbox, bytes.into()).await;
         }
-        let undecodable = || async { home.gateway.guards().undecodable == 5 * number };
+        let undecodable = || async { home.gateway.guard_counters().undecodable == 5 * number };
         wait_until("no envelopes", undecodable).await;
     }
     for (number, profile) in (1..).zip(PROFILES) {
-        let mut elsewhere = peer.command(acme, PATH, &format!("elsewhere-{profile}"), "1");
-        elsewhere.to = realm("matrix-3");
-        peer.publish(acme, mailbox_of(profile), elsewhere.bytes(profile)).await;
+        let mut misaddressed = peer.command(acme, PATH, &format!("elsewhere-{profile}"), "1");
+        misaddressed.to = realm("matrix-3");
+        peer.publish(acme, mailbox_of(profile), misaddressed.bytes(profile)).await;
         home.wait_refused("addressed", number).await;
     }
     let mut expired = LegacyRequest::new(&peer.realm.name, PATH.parse().unwrap(), "old");
@@ -164,8 +164,8 @@ async fn misaddressed_expired_and_malformed_messages_are_dropped(backend: Backen
     peer.publish(acme, MAILBOXES[0], expired.encode()).await;
     home.wait_refused("expiry", 1).await;
     assert_eq!(calls.load(Ordering::SeqCst), 0);
-    let good = peer.command(acme, PATH, "good", "1");
-    assert_eq!(peer.request(Profile::MxEnv1, &good).await.as_deref(), Ok("1"));
+    let valid = peer.command(acme, PATH, "good", "1");
+    assert_eq!(peer.request(Profile::MxEnv1, &valid).await.as_deref(), Ok("1"));
     drop(peer);
     home.close().await;
 }
@@ -173,7 +173,7 @@ async fn misaddressed_expired_and_malformed_messages_are_dropped(backend: Backen
 async fn internal_components_are_closed_to_other_realms(backend: Backend) {
     let network = start(backend, &ManualClock::new()).await;
     let mut home = Gateway::start(network.realm(0)).await;
-    let calls = counting(&mut home).await;
+    let calls = register_counter(&mut home).await;
     let mut peer = Peer::listen(network.realm(1)).await;
     let acme = &network.realm(0).name;
     for path in ["_operator.accepts.leases", "a/_edge.accepts.x", "_reply.accepts.x"] {
@@ -183,10 +183,10 @@ async fn internal_components_are_closed_to_other_realms(backend: Backend) {
             assert_eq!(refused, "MX.EDGE.POLICY_DENIED", "{path}");
         }
     }
-    let answer = r#"{"correlationId":"nobody-asked","ok":true,"fromRealm":"été.example"}"#;
-    peer.publish(acme, MAILBOXES[0], answer.into()).await;
-    let good = peer.command(acme, PATH, "good", "1");
-    assert_eq!(peer.request(Profile::Legacy, &good).await.as_deref(), Ok("1"));
+    let reply = r#"{"correlationId":"unsolicited","ok":true,"fromRealm":"été.example"}"#;
+    peer.publish(acme, MAILBOXES[0], reply.into()).await;
+    let valid = peer.command(acme, PATH, "good", "1");
+    assert_eq!(peer.request(Profile::Legacy, &valid).await.as_deref(), Ok("1"));
     assert_eq!(calls.load(Ordering::SeqCst), 1);
     drop(peer);
     home.close().await;
@@ -194,16 +194,16 @@ async fn internal_components_are_closed_to_other_realms(backend: Backend) {
 
 async fn guard_in_shadow_mode_only_counts(backend: Backend) {
     let network = start(backend, &ManualClock::new()).await;
-    let rules = EdgeRules::default().policy(PrefixDeny::new(["desk"])).shadow(Stage::Policy);
+    let rules = EdgeRules::default().policy(PrefixDeny::new(["app"])).shadow(Stage::Policy);
     let mut home = Gateway::with_rules(network.realm(0), rules).await;
-    let calls = counting(&mut home).await;
+    let calls = register_counter(&mut home).await;
     let mut peer = Peer::listen(network.realm(1)).await;
     let command = peer.command(&network.realm(0).name, PATH, "m-1", "1");
     peer.send(Profile::MxEnv1, &command).await;
     let content = Content::Reply { id: "m-1".to_owned(), outcome: Ok("1".to_owned()) };
     assert_eq!(peer.receive().await.content, content);
-    let counters = home.gateway.guards();
-    assert_eq!(counters.of("policy").map(|policy| policy.shadow_refused), Some(1));
+    let counters = home.gateway.guard_counters();
+    assert_eq!(counters.get("policy").map(|policy| policy.shadow_refused), Some(1));
     assert_eq!(calls.load(Ordering::SeqCst), 1);
     drop(peer);
     home.close().await;

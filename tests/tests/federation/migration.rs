@@ -20,8 +20,8 @@ test_on!(
     broker_kill_during_migration_causes_no_duplicates
 );
 
-const PATH: &str = "desk.accepts.greet";
-const EVENT_PATH: &str = "desk.emits.emit";
+const PATH: &str = "app.accepts.greet";
+const EVENT_PATH: &str = "app.emits.updated";
 const HOME: &str = "acme.com";
 const LEGACY: &str = "old.example";
 const NEW: &str = "new.example";
@@ -65,7 +65,7 @@ impl Traffic {
     async fn start(network: &Network) -> Self {
         let mut home = Gateway::with_rules(network.realm(0), unlimited_rate()).await;
         home.client.set_profile(realm(LEGACY), Profile::Legacy);
-        let handled = home.counts_calls(PATH).await;
+        let handled = home.register_counting_echo(PATH).await;
 
         let mut readers = JoinSet::new();
         let legacy = AutoPeer::start(network.realm(1), &mut readers).await;
@@ -129,12 +129,14 @@ impl Traffic {
         }
     }
 
-    /// Waits for `more` further successes in every direction.
-    async fn wait_for_progress(&self, more: usize) {
+    /// Waits for `additional` successes in every direction.
+    async fn wait_for_progress(&self, additional: usize) {
         for (name, link) in &self.links {
             let before = link.succeeded.load(Ordering::SeqCst);
-            wait_until(name, || async { link.succeeded.load(Ordering::SeqCst) >= before + more })
-                .await;
+            wait_until(name, || async {
+                link.succeeded.load(Ordering::SeqCst) >= before + additional
+            })
+            .await;
         }
     }
 
@@ -152,12 +154,12 @@ impl Traffic {
     }
 
     fn was_delivered(&self, id: &str) -> bool {
-        self.peers[2].seen(|seen| seen.events.contains_key(id))
+        self.peers[2].inspect(|seen| seen.events.contains_key(id))
     }
 
     /// Stops the traffic, checks for duplicates and returns the lost IDs. After a `crash`, an
     /// unconfirmed reply may have been sent again unchanged.
-    async fn end(mut self, crash: bool) -> Vec<String> {
+    async fn finish(mut self, crash: bool) -> Vec<String> {
         self.stop.store(true, Ordering::SeqCst);
         while let Some(caller) = self.callers.join_next().await {
             caller.unwrap();
@@ -165,20 +167,20 @@ impl Traffic {
         let lost: Vec<String> =
             self.links.values().flat_map(|link| link.lost.lock().clone()).collect();
         let is_lost = |id: &String| lost.contains(id);
-        for (id, times) in &*self.handled.lock() {
-            assert_eq!(*times, 1, "duplicate handling of {id}");
+        for (id, count) in &*self.handled.lock() {
+            assert_eq!(*count, 1, "duplicate handling of {id}");
         }
         for peer in &self.peers {
-            peer.seen(|seen| {
-                for (id, (times, texts)) in &seen.replies {
-                    assert_eq!(texts.len(), 1, "different replies to {id}");
-                    assert!(crash || *times == 1, "{times} replies to {id}");
+            peer.inspect(|seen| {
+                for (id, (count, encodings)) in &seen.replies {
+                    assert_eq!(encodings.len(), 1, "different replies to {id}");
+                    assert!(crash || *count == 1, "{count} replies to {id}");
                 }
-                for (id, (times, _)) in &seen.requests {
-                    assert_eq!(*times, 1, "duplicate request {id}");
+                for (id, (count, _)) in &seen.requests {
+                    assert_eq!(*count, 1, "duplicate request {id}");
                 }
-                for (id, times) in &seen.events {
-                    assert_eq!(*times, 1, "duplicate event {id}");
+                for (id, count) in &seen.events {
+                    assert_eq!(*count, 1, "duplicate event {id}");
                 }
             });
         }
@@ -187,8 +189,8 @@ impl Traffic {
                 wait_until(&id, || async { self.was_delivered(&id) }).await;
             }
         }
-        let counts = self.home.client.answers().counts();
-        assert_eq!(counts.foreign, 0);
+        let counts = self.home.client.pending_requests().counts();
+        assert_eq!(counts.wrong_realm, 0);
         if lost.is_empty() {
             assert!(crash || counts.unknown == 0, "unexpected reply");
             self.home.close().await;
@@ -200,14 +202,14 @@ impl Traffic {
 async fn call(client: RealmClient, to: &str, id: String) -> bool {
     let uri: MxUri<'static> = format!("matrix://{to}/{PATH}").parse().unwrap();
     let body = RawJson::string(&id);
-    let options = CallOptions { deadline: Some(REPLY_TIMEOUT), ..CallOptions::default() };
-    client.call_with(&uri, &body, &options).await.is_ok_and(|answer| answer == body)
+    let options = CallOptions { timeout: Some(REPLY_TIMEOUT), ..CallOptions::default() };
+    client.call_with(&uri, &body, &options).await.is_ok_and(|reply| reply == body)
 }
 
 async fn emit(client: RealmClient, id: String) -> bool {
     let uri: MxUri<'static> = format!("matrix://{DUAL}/{EVENT_PATH}").parse().unwrap();
-    let options = CallOptions { deadline: Some(REPLY_TIMEOUT), ..CallOptions::default() };
-    let emit = client.tell(&uri, &RawJson::string(&id), &options).await.is_ok();
+    let options = CallOptions { timeout: Some(REPLY_TIMEOUT), ..CallOptions::default() };
+    let emit = client.emit_to(&uri, &RawJson::string(&id), &options).await.is_ok();
     tokio::task::yield_now().await;
     emit
 }
@@ -226,8 +228,10 @@ async fn switching_profiles_under_load_loses_nothing(backend: Backend) {
     let network = start(backend).await;
     let traffic = Traffic::start(&network).await;
     let dual = &traffic.peers[2];
-    let in_profile = |wanted: Profile| {
-        dual.seen(|seen| seen.requests.values().filter(|(_, profile)| *profile == wanted).count())
+    let in_profile = |expected: Profile| {
+        dual.inspect(|seen| {
+            seen.requests.values().filter(|(_, profile)| *profile == expected).count()
+        })
     };
     for switch in 0..mesh_tests::by_tier(6, 20) {
         let profile = if switch % 2 == 0 { Profile::Legacy } else { Profile::MxEnv1 };
@@ -236,7 +240,7 @@ async fn switching_profiles_under_load_loses_nothing(backend: Backend) {
         traffic.wait_for_progress(5).await;
         assert!(in_profile(profile) > before, "switch {switch} to {profile} did nothing");
     }
-    assert_eq!(traffic.end(false).await, <[String; 0]>::default());
+    assert_eq!(traffic.finish(false).await, <[String; 0]>::default());
 }
 
 async fn broker_kill_during_migration_causes_no_duplicates(backend: Backend) {
@@ -251,5 +255,5 @@ async fn broker_kill_during_migration_causes_no_duplicates(backend: Backend) {
         traffic.wait_for_progress(5).await;
         traffic.home.wait_healthy().await;
     }
-    traffic.end(true).await;
+    traffic.finish(true).await;
 }

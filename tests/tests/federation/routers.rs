@@ -24,7 +24,7 @@ const TREE: [(&str, Option<&str>, &[&str]); 4] = [
 ];
 const US: usize = 2;
 const BERLIN: usize = 3;
-const GREET: &str = "desk.accepts.greet";
+const GREET: &str = "app.accepts.greet";
 
 struct Tree {
     network: Network,
@@ -67,7 +67,7 @@ impl Tree {
         );
         envelope.msg_id = Some(id.into());
         envelope.correlation_id = Some(id.into());
-        envelope.reply_to = Some(Party::new(&berlin.name, Some(path("desk.accepts.answer"))));
+        envelope.reply_to = Some(Party::new(&berlin.name, Some(path("app.accepts.reply"))));
         envelope.ttl = ttl;
         envelope.body = Some(RawJson::new(body).unwrap());
         let inbox = Topic::route_inbox(&berlin.name, Shard::default());
@@ -87,7 +87,7 @@ impl Tree {
 async fn message_is_routed_from_leaf_to_leaf(backend: Backend) {
     let tree = Tree::start(backend).await;
     let mut home = Gateway::start(tree.network.realm(US)).await;
-    home.echoes(GREET).await;
+    home.register_echo(GREET).await;
     let mut peer = Peer::listen(tree.network.realm(BERLIN)).await;
     let body = r#"{"n": 1.50, "big": 12345678901234567890, "a": 1, "a": 2}"#;
     // Three routers forward the message and the fourth delivers it.
@@ -116,7 +116,7 @@ async fn message_with_exhausted_ttl_is_dropped(backend: Backend) {
     ] {
         tree.send(&to, id, Some(ttl), "1").await;
         let count = if id == "m-1" { 2 } else { 1 };
-        tree.wait_dropped(at, DropReason::TtlSpent, count).await;
+        tree.wait_dropped(at, DropReason::TtlExpired, count).await;
     }
     assert_eq!(home.gateway.status().counters.received, 0);
     home.close().await;
@@ -129,7 +129,7 @@ async fn message_to_unknown_realm_is_dropped(backend: Backend) {
     tree.send(&realm("other.example"), "m-2", None, "1").await;
     tree.wait_dropped("acme", DropReason::NoParent, 1).await;
     for (member, router) in tree.network.realms.iter().zip(&tree.routers) {
-        let dropped = router.status().counters.dropped_in_all();
+        let dropped = router.status().counters.total_dropped();
         let expected = u64::from(matches!(member.name.as_str(), "acme" | "acme.eu"));
         assert_eq!(dropped, expected, "{}", member.name);
     }

@@ -10,22 +10,22 @@ use mesh_core::mx::{Address, Envelope, MailboxKind, MsgType, MxPath, Party, Shar
 use mesh_core::name::InstanceName;
 use mesh_core::port::Clock;
 use mesh_core::store::{BucketName, KeyValue};
-use mesh_federation::edge::{Dropped, Edge, EdgeConfig, EdgeRules, Reaction};
+use mesh_federation::edge::{Action, DroppedMessage, Edge, EdgeConfig, EdgeRules};
 use mesh_federation::lease::{
-    FederationFacade, FederationOptions, Notice, NoticeKind, SharedOptions,
+    FailoverOptions, FederationFacade, FederationOptions, Notice, NoticeKind,
 };
 use mesh_federation::session::{SessionDirectory, SessionError, SessionLimits};
-use mesh_federation::{OsRandom, SharedReplay, SharedReplayOptions};
-use mesh_store::{BucketBounds, Store, StoreOptions};
+use mesh_federation::{OsRandom, SharedReplayGuard, SharedReplayOptions};
+use mesh_store::{BucketOptions, Store, StoreOptions};
 use mesh_testkit::fixtures::node;
 use mesh_tests::servers::nats::{Layout, NatsConfig, NatsServer};
-use mesh_transport_nats::{BucketSettings, NatsBucket, NatsOptions, NatsState, Target};
+use mesh_transport_nats::{BucketSettings, Endpoint, NatsBucket, NatsKv, NatsOptions};
 
 use crate::fixture::*;
 
 const MX: MailboxKind = MailboxKind::Mx(Shard(0));
-const SEEN: &str = "dropped by shared-replay: seen before";
-const SOURCE: &str = "desk.emits.said";
+const DUPLICATE: &str = "dropped by shared-replay: duplicate message";
+const SOURCE: &str = "app.emits.updated";
 /// The time to live of the forwarder lock.
 const LOCK_TTL: Duration = Duration::from_secs(6);
 
@@ -43,11 +43,12 @@ impl ReplayGuard {
     fn new(store: impl KeyValue + 'static) -> Self {
         let clock: Arc<dyn Clock> = Arc::new(SystemClock::new());
         let (store, realm) = (Arc::new(store), realm("acme.com"));
-        let options = SharedReplayOptions { patience: Duration::from_secs(5), ..<_>::default() };
+        let options = SharedReplayOptions { timeout: Duration::from_secs(5), ..<_>::default() };
         let random = OsRandom::new();
-        let guard = SharedReplay::new(store, realm.clone(), Arc::clone(&clock), &random, options);
+        let guard =
+            SharedReplayGuard::new(store, realm.clone(), Arc::clone(&clock), &random, options);
         let mut config = EdgeConfig::new(realm);
-        config.rules = EdgeRules::default().waiting(Mode::Enforce, guard);
+        config.rules = EdgeRules::default().async_guard(Mode::Enforce, guard);
         Self { edge: Edge::new(config, Arc::new(random)).unwrap(), clock }
     }
 
@@ -58,20 +59,20 @@ impl ReplayGuard {
         let mut request = Envelope::new(MsgType::Cmd, from, to);
         request.msg_id = Some(id.to_owned().into());
         request.correlation_id = Some(id.to_owned().into());
-        let desk = MxPath::new("desk.accepts.answer").unwrap();
-        request.reply_to = Some(Party::new(&realm("shop"), Some(desk)).into_owned());
+        let reply_path = MxPath::new("app.accepts.reply").unwrap();
+        request.reply_to = Some(Party::new(&realm("shop"), Some(reply_path)).into_owned());
         let bytes = request.encode().unwrap();
-        let mut reaction = self.edge.receive(&bytes, MX, Now::of(&*self.clock));
-        while let Reaction::Wait(waiting) = reaction {
-            reaction = waiting.proceed(&self.edge, &*self.clock).await;
+        let mut reaction = self.edge.receive(&bytes, MX, Now::from_clock(&*self.clock));
+        while let Action::AwaitGuard(waiting) = reaction {
+            reaction = waiting.run(&self.edge, &*self.clock).await;
         }
         match reaction {
-            Reaction::Ask(_) => "passed".to_owned(),
-            Reaction::Drop(Dropped { guard, reason, .. }) => {
+            Action::ForwardRequest(_) => "passed".to_owned(),
+            Action::Drop(DroppedMessage { guard, reason, .. }) => {
                 format!("dropped by {guard}: {reason}")
             }
-            Reaction::Answer(answer) => {
-                let text = String::from_utf8_lossy(answer.message().payload()).into_owned();
+            Action::Reject(reply) => {
+                let text = String::from_utf8_lossy(reply.message().payload()).into_owned();
                 let nack =
                     text.contains("MX.EDGE.RATE_LIMITED") && text.contains("try again later");
                 if nack { "retry later".to_owned() } else { text }
@@ -93,7 +94,7 @@ impl Server {
         let gateways = ["gw1", "gw2"].map(|name| InstanceName::new(name).unwrap());
         let buckets = [bucket()];
         let layout = Layout::split(&mesh).unwrap().with_state(1, &gateways, &buckets).unwrap();
-        let config = NatsConfig::new().jetstream().with(layout.lines().unwrap());
+        let config = NatsConfig::new().jetstream().with(layout.to_config().unwrap());
         let server = Self { server: NatsServer::launch(config).await.unwrap(), layout };
         let administrator = server.connect("administrator").await;
         for bucket in &buckets {
@@ -102,13 +103,13 @@ impl Server {
         server
     }
 
-    async fn connect(&self, name: &str) -> NatsState {
+    async fn connect(&self, name: &str) -> NatsKv {
         let user = self.layout.user(&format!("state.1.{name}")).unwrap();
         let login = Login::new(user.name(), user.password().clone()).unwrap();
         let principal = user.principal.clone();
-        let target = Target::insecure_loopback(self.server.address(), login, principal).unwrap();
+        let target = Endpoint::insecure_loopback(self.server.address(), login, principal).unwrap();
         let options = NatsOptions { reconnect_max: Duration::from_millis(200), ..<_>::default() };
-        NatsState::connect(target, options).await.unwrap().with_timeout(Duration::from_secs(1))
+        NatsKv::connect(target, options).await.unwrap().with_timeout(Duration::from_secs(1))
     }
 
     async fn bucket(&self, user: &str) -> NatsBucket {
@@ -125,9 +126,9 @@ async fn replay_is_detected_by_either_gateway() {
     );
     for (first, second, id) in [(&one, &two, "1"), (&two, &one, "2")] {
         assert_eq!(first.receive(id).await, "passed");
-        assert_eq!(second.receive(id).await, SEEN);
+        assert_eq!(second.receive(id).await, DUPLICATE);
         // The local replay guard needs no store.
-        assert_eq!(first.receive(id).await, "dropped by replay: seen before");
+        assert_eq!(first.receive(id).await, "dropped by replay: duplicate message");
     }
     // Of two concurrent copies, exactly one passes.
     for id in 3..30 {
@@ -137,7 +138,7 @@ async fn replay_is_detected_by_either_gateway() {
         let (first, second) = tokio::join!(first, second);
         let mut outcomes = [first, second];
         outcomes.sort();
-        assert_eq!(outcomes, [SEEN, "passed"], "{id}");
+        assert_eq!(outcomes, [DUPLICATE, "passed"], "{id}");
     }
 }
 
@@ -164,13 +165,13 @@ async fn replay_is_detected_after_server_and_gateway_restart() {
         }
     };
     let outcome = tokio::time::timeout(Duration::from_secs(30), again).await.unwrap();
-    assert_eq!(outcome, SEEN);
+    assert_eq!(outcome, DUPLICATE);
     // A request that was refused during the outage can be retried once.
     assert_eq!(two.receive("meanwhile").await, "passed");
     drop(one);
-    let anew = ReplayGuard::new(server.bucket("gw1").await);
+    let restarted = ReplayGuard::new(server.bucket("gw1").await);
     for id in ["before", "meanwhile"] {
-        assert_eq!(anew.receive(id).await, SEEN, "{id}");
+        assert_eq!(restarted.receive(id).await, DUPLICATE, "{id}");
     }
 }
 
@@ -211,8 +212,9 @@ async fn start_realms() -> (Network, Gateway) {
 
 async fn facade(network: &Network, name: &str, store: impl KeyValue + 'static) -> FederationFacade {
     let gateway = Some(name.to_owned());
-    let shared = SharedOptions { gateway, presence: LOCK_TTL, ..SharedOptions::default() };
-    let options = FederationOptions { store: Some(Arc::new(store)), shared, ..Default::default() };
+    let shared = FailoverOptions { gateway, lock_ttl: LOCK_TTL, ..FailoverOptions::default() };
+    let options =
+        FederationOptions { store: Some(Arc::new(store)), failover: shared, ..Default::default() };
     network.realm(0).facade(options).await
 }
 
@@ -228,7 +230,7 @@ async fn subscribe(network: &Network) -> Peer<'_> {
 /// Returns the number in the next event, or `None` for a `missed` notice.
 async fn next_event(sink: &mut Peer<'_>) -> Option<u32> {
     let Content::Event { body, .. } = sink.receive().await.content else { panic!("not an event") };
-    let Some(notice) = Notice::read(&RawJson::new(body.as_str()).unwrap()) else {
+    let Some(notice) = Notice::parse(&RawJson::new(body.as_str()).unwrap()) else {
         return Some(body.parse().unwrap());
     };
     assert!(matches!(notice.kind, NoticeKind::Missed(_)), "{notice:?}");
@@ -237,16 +239,16 @@ async fn next_event(sink: &mut Peer<'_>) -> Option<u32> {
 
 #[tokio::test]
 async fn state_in_a_file_survives_a_restart() {
-    let folder = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     let (network, gateway) = start_realms().await;
     let mut sink = None;
     for restarted in [false, true] {
-        let (file, clock) = (folder.path().join("state"), Arc::new(SystemClock::new()));
+        let (file, clock) = (dir.path().join("state"), Arc::new(SystemClock::new()));
         let store = Store::open(file, clock, StoreOptions::default()).await.unwrap();
-        let open = async || store.key_value(&bucket(), BucketBounds::default()).await.unwrap();
+        let open = async || store.key_value(&bucket(), BucketOptions::default()).await.unwrap();
         let (guard, sessions) = (ReplayGuard::new(open().await), directory(open().await).await);
         let facade = facade(&network, "gw1", open().await).await;
-        assert_eq!(guard.receive("1").await, if restarted { SEEN } else { "passed" });
+        assert_eq!(guard.receive("1").await, if restarted { DUPLICATE } else { "passed" });
         if let Some(sink) = &mut sink {
             assert_eq!(guard.receive("2").await, "passed");
             assert_eq!(sessions.lookup("ada").len(), 1);

@@ -34,7 +34,7 @@ async fn cancelled_calls_leave_no_state() {
     // A capacity of 1 adds await points.
     for capacity in [1_usize, 2048] {
         let options = NatsOptions { client_capacity: capacity.try_into().unwrap(), ..options() };
-        let client = Client::new(target(fixture.address(), "mail"), options).await;
+        let client = Client::new(endpoint(fixture.address(), "mail"), options).await;
         for polls in 1..25 {
             join_all(client.all_calls(TIMEOUT).into_iter().map(|call| cancel_after(polls, call)))
                 .await;
@@ -51,13 +51,13 @@ async fn cancelled_calls_leave_no_state() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn cancelled_connect_leaves_no_connection() {
     let (server, pin) = tls_server().await;
-    let proxy = Proxy::before(server.address()).await.unwrap();
+    let proxy = Proxy::start(server.address()).await.unwrap();
     // The delay makes every step of the handshake an await point.
     proxy.delay(Duration::from_millis(5));
     let mut polls = 1;
     while !cancel_after(
         polls,
-        connect(pinned(proxy.address(), &pin), options()).map(Result::unwrap),
+        connect(pinned_endpoint(proxy.address(), &pin), options()).map(Result::unwrap),
     )
     .await
     {
@@ -92,7 +92,7 @@ async fn calls_to_a_paused_server_time_out_or_complete_once() {
     const CALLS: usize = 500;
     let fixture = Fixture::start().await;
     let options = NatsOptions { ping_interval: NEVER, ..options() };
-    let client = Client::new(target(fixture.address(), "mail"), options).await;
+    let client = Client::new(endpoint(fixture.address(), "mail"), options).await;
     let calls = client.serve(TOOL).await;
     tokio::spawn(calls.for_each(|call| reply(call.unwrap()).map(drop)));
     let batch = |name: &'static str, timeout| {
@@ -111,17 +111,17 @@ async fn calls_to_a_paused_server_time_out_or_complete_once() {
     fixture.server.pause().unwrap();
     let long = tokio::spawn(batch("long", TIMEOUT));
     // Short timeouts expire even behind calls that are still waiting.
-    let short = in_time(batch("short", Duration::from_millis(300))).await;
+    let short = with_timeout(batch("short", Duration::from_millis(300))).await;
     assert_eq!(short, [Some(ErrorKind::TimedOut); 2 * CALLS]);
     fixture.server.resume().unwrap();
     assert_eq!(long.await.unwrap(), [None; 2 * CALLS]);
     assert_eq!((client.states().len(), client.counter("pending")), (1, 0));
 
-    let mut events = client.consume(fixture.rules, 100).await;
+    let mut events = client.consume(fixture.consumer_config, 100).await;
     let mut ids = HashSet::new();
-    for _ in 0..stored(fixture.address()).await {
+    for _ in 0..stored_count(fixture.address()).await {
         let delivery = next(&mut events).await;
-        assert!(ids.insert(text(delivery.message())), "{delivery:?} was stored twice");
+        assert!(ids.insert(payload_text(delivery.message())), "{delivery:?} was stored twice");
         delivery.ack().await.unwrap();
     }
     assert_eq!(ids.iter().filter(|id| id.starts_with("long")).count(), CALLS);
@@ -131,13 +131,13 @@ async fn calls_to_a_paused_server_time_out_or_complete_once() {
 async fn flood(fixture: &Fixture, count: u64) {
     let address = fixture.address();
     let publishing = async move {
-        let mut raw = RawNats::plain(address).await.unwrap();
+        let mut raw = RawNats::connect_plain(address).await.unwrap();
         raw.login(USER, PASSWORD).await.unwrap();
         let batch = format!("PUB {TOOL} 1\r\nx\r\n").repeat(1000);
         for _ in 0..count / 1000 {
             raw.send(&batch).await.unwrap();
         }
-        raw.settle().await.unwrap();
+        raw.flush().await.unwrap();
     };
     let runtime = || tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     tokio::task::spawn_blocking(move || runtime().block_on(publishing)).await.unwrap();
@@ -148,7 +148,7 @@ async fn slow_subscribers_account_for_every_message() {
     async fn count(mut messages: Subscription, expected: u64) {
         let mut total = 0;
         while total < expected {
-            total += match in_time(messages.next()).await.unwrap() {
+            total += match with_timeout(messages.next()).await.unwrap() {
                 Ok(_) => 1,
                 Err(ReceiveError::Lagged { lost }) => lost,
                 Err(error) => panic!("{error} after {total} messages"),
@@ -174,10 +174,11 @@ async fn slow_subscribers_account_for_every_message() {
 async fn client_buffer_overflow_is_reported_as_an_interruption() {
     let fixture = Fixture::start().await;
     let options = NatsOptions { subscription_capacity: 16.try_into().unwrap(), ..options() };
-    let client = Client::new(target(fixture.address(), "mail"), options).await;
+    let client = Client::new(endpoint(fixture.address(), "mail"), options).await;
     let messages = client.subscribe(TOOL).await.unwrap();
     flood(&fixture, 20_000).await;
     assert!(
-        in_time(messages.any(async |item| matches!(item, Err(ReceiveError::Interrupted)))).await
+        with_timeout(messages.any(async |item| matches!(item, Err(ReceiveError::Interrupted))))
+            .await
     );
 }

@@ -48,9 +48,9 @@ async fn close_delivers_queued_and_in_flight_messages_before_the_runtime_stops()
     const COUNT: u64 = 500;
     let fixture = Fixture::start().await;
     let mut messages = fixture.connect("crm").await.subscribe(TOOL).await.unwrap();
-    let target = target(fixture.address(), "mail");
+    let endpoint = endpoint(fixture.address(), "mail");
     let (report, results) = on_temporary_runtime(async move {
-        let client = Client::new(target, options()).await;
+        let client = Client::new(endpoint, options()).await;
         for number in 0..COUNT {
             client.publish(TOOL, &number.to_string()).await.unwrap();
         }
@@ -59,10 +59,10 @@ async fn close_delivers_queued_and_in_flight_messages_before_the_runtime_stops()
     })
     .await;
     assert!(results.iter().all(Result::is_ok), "{results:?}");
-    assert!(report.finished > 0 && report.lost == 0, "{report:?}");
-    assert_eq!(stored(fixture.address()).await, COUNT);
+    assert!(report.flushed > 0 && report.lost == 0, "{report:?}");
+    assert_eq!(stored_count(fixture.address()).await, COUNT);
     for number in 0..COUNT {
-        assert_eq!(text(&next(&mut messages).await), number.to_string());
+        assert_eq!(payload_text(&next(&mut messages).await), number.to_string());
     }
 }
 
@@ -71,7 +71,7 @@ async fn close_without_a_response_reports_unconfirmed_messages() {
     let fixture = Fixture::start().await;
     let (proxy, client) =
         fixture.connect_proxied(NatsOptions { ping_interval: NEVER, ..options() }).await;
-    let mut events = client.consume(fixture.rules, 10).await;
+    let mut events = client.consume(fixture.consumer_config, 10).await;
     let mut held = Vec::new();
     for number in 0..5 {
         client.append(format!("held-{number}")).await;
@@ -135,7 +135,7 @@ async fn close_while_disconnected_waits_only_for_pending_calls() {
     let (idle, busy) = (fixture.connect("mail").await, fixture.connect("crm").await);
     fixture.server.kill().unwrap();
     tokio::join!(idle.disconnected(""), busy.disconnected(""));
-    assert_eq!(in_time(idle.transport().close(NEVER)).await, CloseReport::default());
+    assert_eq!(with_timeout(idle.transport().close(NEVER)).await, CloseReport::default());
     let calls = start_calls(&busy, 3);
     let (report, results) = tokio::join!(busy.transport().close(Duration::from_millis(300)), calls);
     assert_eq!((report.lost, results.iter().filter(|result| result.is_err()).count()), (6, 6));
@@ -157,24 +157,24 @@ async fn cancelled_close_runs_to_completion() {
 async fn dropped_connection_sends_queued_acks() {
     let fixture = Fixture::start().await;
     let client = fixture.connect("mail").await;
-    let mut events = client.consume(fixture.rules, 100).await;
+    let mut events = client.consume(fixture.consumer_config, 100).await;
     join_all((0..50).map(|id| client.append(id))).await;
     for _ in 0..50 {
         next(&mut events).await.ack().await.unwrap();
     }
     drop((client, events));
     wait_for_connections(&fixture.server, &[]).await;
-    eventually("all acks", async || fixture.consumer_state().await.owed() == 0).await;
+    eventually("all acks", async || fixture.consumer_state().await.backlog() == 0).await;
 }
 
 #[tokio::test]
 async fn runtime_shutdown_ends_subscriptions_with_closed() {
     let fixture = Fixture::start().await;
-    let (target, rules) = (target(fixture.address(), "mail"), fixture.rules);
+    let (endpoint, config) = (endpoint(fixture.address(), "mail"), fixture.consumer_config);
     let (client, mut messages, mut events, held) = on_temporary_runtime(async move {
-        let client = Client::new(target, options()).await;
+        let client = Client::new(endpoint, options()).await;
         let messages = client.subscribe(TOOL).await.unwrap();
-        let mut events = client.consume(rules, 10).await;
+        let mut events = client.consume(config, 10).await;
         client.append(1).await;
         client.append(2).await;
         let held = (next(&mut events).await, next(&mut events).await);
@@ -194,16 +194,16 @@ async fn runtime_shutdown_ends_subscriptions_with_closed() {
 #[tokio::test]
 async fn runtime_shutdown_fails_pending_calls_with_closed() {
     let fixture = Fixture::start().await;
-    let (proxy, runtime) = (Proxy::before(fixture.address()).await.unwrap(), runtime());
+    let (proxy, runtime) = (Proxy::start(fixture.address()).await.unwrap(), runtime());
     let client =
-        runtime.spawn(Client::new(target(proxy.address(), "mail"), options())).await.unwrap();
+        runtime.spawn(Client::new(endpoint(proxy.address(), "mail"), options())).await.unwrap();
     proxy.stall(Direction::ToClient);
     let mut calls = client.all_calls(NEVER);
     for call in &mut calls {
         assert!(call.now_or_never().is_none());
     }
     runtime.shutdown_background();
-    for result in in_time(join_all(calls)).await {
+    for result in with_timeout(join_all(calls)).await {
         assert_eq!(result.unwrap_err().kind(), ErrorKind::Closed);
     }
 }

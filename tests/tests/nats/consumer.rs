@@ -55,19 +55,19 @@ async fn assert_buffer_is_delivered_once(
 async fn deleting_the_stream_ends_the_consumer_with_not_found() {
     let fixture = Fixture::start().await;
     let client = fixture.connect("mail").await;
-    let mut events = client.consume(fixture.rules, 10).await;
+    let mut events = client.consume(fixture.consumer_config, 10).await;
     let held = hold(&client, &mut events, "held", 1).await.remove(0);
     jetstream(fixture.address()).await.delete_stream("EVENTS").await.unwrap();
     assert_ends(&mut events, ErrorKind::NotFound).await;
     assert_eq!(client.counter("consumers"), 0);
-    let _ = in_time(held.ack()).await;
+    let _ = with_timeout(held.ack()).await;
 }
 
 #[tokio::test]
 async fn deletion_while_disconnected_is_detected_after_reconnecting() {
     let fixture = Fixture::start().await;
     let (proxy, client) = fixture.connect_proxied(options()).await;
-    let mut events = client.consume(fixture.rules, 10).await;
+    let mut events = client.consume(fixture.consumer_config, 10).await;
     proxy.refuse(true).await.unwrap();
     proxy.cut().await;
     client.disconnected("").await;
@@ -80,10 +80,10 @@ async fn deletion_while_disconnected_is_detected_after_reconnecting() {
 async fn stale_ack_does_not_settle_a_message_of_a_recreated_stream() {
     let fixture = Fixture::start().await;
     let client = fixture.connect("mail").await;
-    let mut events = client.consume(fixture.rules, 20).await;
+    let mut events = client.consume(fixture.consumer_config, 20).await;
     let old = hold(&client, &mut events, "old", 5).await;
     jetstream(fixture.address()).await.delete_stream("EVENTS").await.unwrap();
-    provision(fixture.address(), fixture.rules, 1).await;
+    provision(fixture.address(), fixture.consumer_config, 1).await;
     // The subscription continues with the recreated consumer.
     let new = hold(&client, &mut events, "new", 8).await;
     for delivery in old {
@@ -98,9 +98,9 @@ async fn stale_ack_does_not_settle_a_message_of_a_recreated_stream() {
 
 #[tokio::test]
 async fn ack_lost_in_a_disconnect_causes_a_redelivery() {
-    let fixture = Fixture::with(config(), rules(Duration::from_secs(2))).await;
+    let fixture = Fixture::with_config(config(), consumer_config(Duration::from_secs(2))).await;
     let (proxy, client) = fixture.connect_proxied(options()).await;
-    let mut events = client.consume(fixture.rules, 10).await;
+    let mut events = client.consume(fixture.consumer_config, 10).await;
     let held = hold(&client, &mut events, "lost", 1).await.remove(0);
     proxy.stall(Direction::ToServer);
     held.ack().await.unwrap();
@@ -110,7 +110,10 @@ async fn ack_lost_in_a_disconnect_causes_a_redelivery() {
     };
     client.reconnect_after(disconnect).await;
     let delivery = next(&mut events).await;
-    assert!(text(delivery.message()) == "lost-0" && delivery.info().attempt > 1, "{delivery:?}");
+    assert!(
+        payload_text(delivery.message()) == "lost-0" && delivery.info().attempt > 1,
+        "{delivery:?}"
+    );
     delivery.ack().await.unwrap();
     assert_eq!(fixture.backlog(&client).await, 0);
 }
@@ -119,7 +122,7 @@ async fn ack_lost_in_a_disconnect_causes_a_redelivery() {
 async fn acks_and_naks_wait_for_the_next_session() {
     let fixture = Fixture::start().await;
     let (proxy, client) = fixture.connect_proxied(options()).await;
-    let mut events = client.consume(fixture.rules, 10).await;
+    let mut events = client.consume(fixture.consumer_config, 10).await;
     let mut held = hold(&client, &mut events, "held", 2).await;
     proxy.refuse(true).await.unwrap();
     proxy.cut().await;
@@ -129,7 +132,7 @@ async fn acks_and_naks_wait_for_the_next_session() {
     let (acked, _) = tokio::join!(ack, proxy.refuse(false));
     acked.unwrap();
     let requeued = next(&mut events).await;
-    assert_eq!(text(requeued.message()), "held-0");
+    assert_eq!(payload_text(requeued.message()), "held-0");
     requeued.ack().await.unwrap();
     assert_eq!(fixture.backlog(&client).await, 0);
 }
@@ -138,7 +141,7 @@ async fn acks_and_naks_wait_for_the_next_session() {
 async fn buffered_deliveries_survive_a_disconnect() {
     let fixture = Fixture::start().await;
     let (proxy, client) = fixture.connect_proxied(options()).await;
-    let events = client.consume(fixture.rules, 1).await;
+    let events = client.consume(fixture.consumer_config, 1).await;
     fill_buffer(&fixture, &client).await;
     client.reconnect_after(proxy.cut()).await;
     assert_buffer_is_delivered_once(&fixture, &client, events).await;
@@ -146,12 +149,12 @@ async fn buffered_deliveries_survive_a_disconnect() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn buffered_deliveries_keep_their_ack_wait() {
-    let fixture = Fixture::with(config(), rules(Duration::from_secs(4))).await;
+    let fixture = Fixture::with_config(config(), consumer_config(Duration::from_secs(4))).await;
     let client = fixture.connect("mail").await;
-    let events = client.consume(fixture.rules, 1).await;
+    let events = client.consume(fixture.consumer_config, 1).await;
     let mut observer = fixture.raw(USER).await;
     observer.subscribe("$JS.ACK.EVENTS.n1_mail.>", None).await.unwrap();
-    observer.settle().await.unwrap();
+    observer.flush().await.unwrap();
     fill_buffer(&fixture, &client).await;
     // Five extensions take longer than the ack wait.
     let mut extensions = BTreeMap::<u64, u32>::new();

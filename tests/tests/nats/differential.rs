@@ -4,11 +4,11 @@
 
 use std::fmt::Debug;
 
-use mesh_testkit::differential::{Difference, compare, compare_live};
-use mesh_testkit::mesh::beds::Durable;
-use mesh_testkit::strategies::{lapsing_steps, live_steps, steps};
+use mesh_testkit::differential::{Difference, compare, compare_core};
+use mesh_testkit::mesh::harnesses::DurableHarness;
+use mesh_testkit::strategies::{core_operations, durable_operations, expiring_operations};
 use mesh_tests::by_tier;
-use mesh_tests::harness::nats::Nats;
+use mesh_tests::harness::nats::NatsHarness;
 use proptest::prelude::*;
 use proptest::test_runner::{Config, RngSeed, TestRunner};
 
@@ -24,9 +24,9 @@ fn check<T: Debug>(
     };
     let config = Config { cases, rng_seed, max_shrink_time: 120_000, ..Config::default() };
     let config = Config { failure_persistence: None, max_global_rejects: 20, ..config };
-    let result = TestRunner::new(config).run(strategy, |steps| {
+    let result = TestRunner::new(config).run(strategy, |operations| {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-        runtime.block_on(run(&steps)).map_err(|difference| match difference.is_too_slow() {
+        runtime.block_on(run(&operations)).map_err(|difference| match difference.is_too_slow() {
             true => TestCaseError::reject(difference.to_string()),
             false => TestCaseError::fail(difference.to_string()),
         })
@@ -36,23 +36,29 @@ fn check<T: Debug>(
 
 #[test]
 fn streams_and_consumers_match() {
-    check(by_tier(6, 80), &steps(25), async |steps| {
-        compare(&Durable, &Nats::OneAccount, steps).await
+    check(by_tier(6, 80), &durable_operations(25), async |operations| {
+        compare(&DurableHarness, &NatsHarness::OneAccount, operations).await
     });
 }
 
 #[test]
 fn core_messages_and_requests_match() {
-    let run = async |steps: &[_]| compare_live(&Durable, &Nats::OneAccount, steps).await;
-    check(by_tier(6, 80), &live_steps(25), run);
+    let run = async |operations: &[_]| {
+        compare_core(&DurableHarness, &NatsHarness::OneAccount, operations).await
+    };
+    check(by_tier(6, 80), &core_operations(25), run);
 }
 
 #[test]
 fn full_tier_streams_in_another_account_match() {
-    check(40, &steps(25), async |steps| compare(&Durable, &Nats::Split, steps).await);
+    check(40, &durable_operations(25), async |operations| {
+        compare(&DurableHarness, &NatsHarness::Split, operations).await
+    });
 }
 
 #[test]
 fn full_tier_expired_ack_waits_match() {
-    check(12, &lapsing_steps(16), async |steps| compare(&Durable, &Nats::OneAccount, steps).await);
+    check(12, &expiring_operations(16), async |operations| {
+        compare(&DurableHarness, &NatsHarness::OneAccount, operations).await
+    });
 }

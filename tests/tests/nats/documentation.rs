@@ -16,14 +16,14 @@ use mesh_tests::servers::Certificate;
 use mesh_tests::servers::nats::{
     Account, Layout, MeshServer, NatsConfig, NatsServer, ServerPaths, User,
 };
-use mesh_transport_nats::{NatsOptions, Target, connect};
+use mesh_transport_nats::{Endpoint, NatsOptions, connect};
 
 const CONFIG: &str = include_str!("../../../docs/nats-server.conf");
 
 const MAIL: &str = "name = 'mail'\nversion = '1'\nemits = ['sent']\ncalls = ['audit.count']";
 
 const AUDIT: &str = "name = 'audit'\nversion = '1'\nconsumes = ['mail.*']
-                     tools = [{ name = 'count', description = 'How many letters it saw.' }]";
+                     tools = [{ name = 'count', description = 'Returns the number of emails sent.' }]";
 
 fn manifests() -> [ModuleManifest; 2] {
     [("mail", MAIL), ("audit", AUDIT)]
@@ -48,7 +48,7 @@ fn password(user: &str) -> String {
 #[test]
 fn documented_accounts_match_the_split_layout() {
     let layout = Layout::split(&mesh()).unwrap();
-    let mut expected = layout.lines().unwrap();
+    let mut expected = layout.to_config().unwrap();
     for user in layout.users() {
         // The documented file has placeholder passwords.
         let login = format!("user: \"{}\", password: \"", user.name());
@@ -65,7 +65,7 @@ fn documented_accounts_match_the_split_layout() {
 }
 
 /// Starts a server with the documented file, changing only ports and paths.
-async fn documented() -> NatsServer {
+async fn start_documented_server() -> NatsServer {
     let compose = |paths: &ServerPaths| {
         let (certificate, key) = paths.certificate.clone().unwrap();
         let mut text = CONFIG.to_owned();
@@ -86,20 +86,20 @@ async fn documented() -> NatsServer {
 }
 
 async fn connect_as(server: &NatsServer, user: &str, identity: &str) -> Connection {
-    let (url, pin) = (server.url_of(user, &password(user)), server.fingerprint().unwrap());
+    let (url, pin) = (server.url_for(user, &password(user)), server.fingerprint().unwrap());
     let document = format!(r#"{{"url": "{url}", "fingerprint": "{pin}", {identity}}}"#);
-    let target = Target::of(&Credential::parse(document).unwrap()).unwrap();
-    connect(target, NatsOptions::default()).await.unwrap()
+    let endpoint = Endpoint::from_credential(&Credential::parse(document).unwrap()).unwrap();
+    connect(endpoint, NatsOptions::default()).await.unwrap()
 }
 
 #[tokio::test]
 async fn mesh_runs_on_the_documented_configuration() {
-    let server = documented().await;
+    let server = start_documented_server().await;
     let controller =
         connect_as(&server, "controller", r#""kind": "controller", "name": "c1""#).await;
     let administration = controller.administration().unwrap();
     let topology = mesh().topology().unwrap();
-    assert_eq!(administration.assert(&topology, DriftMode::Mend).await.unwrap(), []);
+    assert_eq!(administration.assert(&topology, DriftMode::Reconcile).await.unwrap(), []);
 
     let [mail_manifest, audit_manifest] = manifests();
     let module = |module: &str| format!(r#""node": "n1", "module": "{module}""#);
@@ -107,7 +107,7 @@ async fn mesh_runs_on_the_documented_configuration() {
     let mail = Broker::builder(mail).manifest(&mail_manifest).build().unwrap();
     let audit = connect_as(&server, "audit.n1", &module("audit")).await;
     let audit = Broker::builder(audit).manifest(&audit_manifest).build().unwrap();
-    let (sender, mut seen) = tokio::sync::mpsc::unbounded_channel::<String>();
+    let (sender, mut received) = tokio::sync::mpsc::unbounded_channel::<String>();
     let handler = move |event: mesh_sdk::ReceivedEvent| {
         let _ = sender.send(event.event.data().as_str().to_owned());
         std::future::ready(Ok(()))
@@ -116,7 +116,7 @@ async fn mesh_runs_on_the_documented_configuration() {
     audit.handle("count", |_| async { Ok::<_, ToolFailure>(1) }).await.unwrap();
 
     mail.publish("sent", "bob").await.unwrap();
-    assert_eq!(seen.recv().await.unwrap(), "\"bob\"");
+    assert_eq!(received.recv().await.unwrap(), "\"bob\"");
     assert_eq!(mail.request::<_, _, u32>(("audit", "count"), &()).await.unwrap(), 1);
     let denied: Result<(), _> = mail.request(("vault", "open"), &()).await;
     assert!(matches!(denied, Err(RequestError::Denied(_))), "{denied:?}");
@@ -128,14 +128,14 @@ async fn mesh_runs_on_the_documented_configuration() {
 #[tokio::test]
 async fn enrolment_token_permits_only_enrolment() {
     let token = Principal::Enrolment { token: "t1".parse().unwrap() };
-    let permissions = Permissions::of_enrolment(&"t1".parse().unwrap());
+    let permissions = Permissions::for_enrolment(&"t1".parse().unwrap());
     let user = User::new(Account::Edge, token.clone(), permissions).unwrap();
     let secret = Secret::new(user.password().expose());
     let server = MeshServer::launch(Layout::split(&mesh()).unwrap().with_user(user)).await.unwrap();
-    let target = Target::of(&server.credential("controller").unwrap()).unwrap();
-    let controller = connect(target, NatsOptions::default()).await.unwrap();
+    let endpoint = Endpoint::from_credential(&server.credential("controller").unwrap()).unwrap();
+    let controller = connect(endpoint, NatsOptions::default()).await.unwrap();
     let topology = mesh().topology().unwrap();
-    controller.administration().unwrap().assert(&topology, DriftMode::Mend).await.unwrap();
+    controller.administration().unwrap().assert(&topology, DriftMode::Reconcile).await.unwrap();
 
     let token = EnrolmentToken::new(
         "t1".parse().unwrap(),
@@ -154,8 +154,8 @@ async fn enrolment_token_permits_only_enrolment() {
     .unwrap();
     // Use the token in its text form, as an operator would.
     let token = EnrolmentToken::parse(token.to_text().unwrap().expose()).unwrap();
-    let target = Target::of_enrolment(&token).unwrap();
-    let node = connect(target, NatsOptions::default()).await.unwrap();
+    let endpoint = Endpoint::from_enrolment_token(&token).unwrap();
+    let node = connect(endpoint, NatsOptions::default()).await.unwrap();
     let append = |subject: &str| {
         let message = Message::new(Subject::new(subject.to_owned()).unwrap(), "{}");
         node.streams().unwrap().append(message, <_>::default())

@@ -20,11 +20,13 @@ async fn run_with_faults(
     faults: u64,
     fault: impl AsyncFn(),
 ) {
-    let mut deliveries =
-        Client::new(target(consumer, "mail"), options()).await.consume(rules(ACK_WAIT), 256).await;
+    let mut deliveries = Client::new(endpoint(consumer, "mail"), options())
+        .await
+        .consume(consumer_config(ACK_WAIT), 256)
+        .await;
     let clients = [
-        Client::new(target(publishers[0], "one"), options()).await,
-        Client::new(target(publishers[1], "two"), options()).await,
+        Client::new(endpoint(publishers[0], "one"), options()).await,
+        Client::new(endpoint(publishers[1], "two"), options()).await,
     ];
     let appended = AtomicU64::new(0);
     let append = async |id: u64| {
@@ -35,7 +37,7 @@ async fn run_with_faults(
         let mut seen = HashSet::new();
         while (seen.len() as u64) < events {
             let delivery = next(&mut deliveries).await;
-            seen.insert(text(delivery.message()));
+            seen.insert(payload_text(delivery.message()));
             // A lost ack only causes a redelivery.
             let _ = delivery.ack().await;
         }
@@ -48,11 +50,11 @@ async fn run_with_faults(
         }
     };
     tokio::join!(stream::iter(0..events).for_each_concurrent(128, append), consuming, injecting);
-    assert_eq!(stored(consumer).await, events);
+    assert_eq!(stored_count(consumer).await, events);
 }
 
 async fn kill_repeatedly(events: u64, kills: u64) {
-    let fixture = Fixture::with(config(), rules(ACK_WAIT)).await;
+    let fixture = Fixture::with_config(config(), consumer_config(ACK_WAIT)).await;
     let kill = async || {
         fixture.server.kill().unwrap();
         fixture.server.start().await.unwrap();
@@ -73,7 +75,7 @@ async fn full_tier_twenty_kills_lose_no_events() {
 /// A stopping server shuts down JetStream first, which must not be mistaken for a deletion.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn full_tier_graceful_restarts_end_no_consumer_and_fail_no_append() {
-    let fixture = Fixture::with(config(), rules(ACK_WAIT)).await;
+    let fixture = Fixture::with_config(config(), consumer_config(ACK_WAIT)).await;
     let restart = async || fixture.server.restart().await.unwrap();
     run_with_faults([fixture.address(); 2], fixture.address(), 30_000, 10, restart).await;
 }
@@ -82,15 +84,15 @@ async fn full_tier_graceful_restarts_end_no_consumer_and_fail_no_append() {
 async fn full_tier_lame_duck_mode_ends_no_consumer_and_fails_no_append() {
     // Connections outlive JetStream for longer than it takes to detect a deleted consumer.
     let config = config().with("lame_duck_duration: \"30s\"\nlame_duck_grace_period: \"6s\"");
-    let fixture = Fixture::with(config, rules(ACK_WAIT)).await;
+    let fixture = Fixture::with_config(config, consumer_config(ACK_WAIT)).await;
     let (known, unknown) = (fixture.connect("mail").await, fixture.connect("crm").await);
-    let mut events = known.consume(fixture.rules, 10).await;
+    let mut events = known.consume(fixture.consumer_config, 10).await;
     known.append("before").await;
     next(&mut events).await.ack().await.unwrap();
     known.flush().await;
 
     let server = &fixture.server;
-    server.retire().unwrap();
+    server.enter_lame_duck().unwrap();
     eventually("JetStream to stop", async || server.jsz().await.unwrap()["streams"] == 0).await;
     let restart = async {
         // Core NATS keeps working until the connections close.
@@ -102,13 +104,14 @@ async fn full_tier_lame_duck_mode_ends_no_consumer_and_fails_no_append() {
         server.start().await.unwrap();
     };
     tokio::join!(known.append("known"), unknown.append("unknown"), restart);
-    let received = [next(&mut events).await, next(&mut events).await].map(|d| text(d.message()));
+    let received =
+        [next(&mut events).await, next(&mut events).await].map(|d| payload_text(d.message()));
     assert_eq!(HashSet::from(received), ["known", "unknown"].map(String::from).into());
 }
 
 async fn cluster() -> Cluster {
-    let cluster = Cluster::of_three(config()).await.unwrap();
-    provision(cluster.members()[0].address(), rules(ACK_WAIT), 3).await;
+    let cluster = Cluster::launch(config()).await.unwrap();
+    provision(cluster.members()[0].address(), consumer_config(ACK_WAIT), 3).await;
     cluster
 }
 
@@ -123,9 +126,9 @@ async fn full_tier_killed_leader_loses_no_events() {
     let cluster = cluster().await;
     let (leader, followers) = roles(&cluster).await;
     // One publisher is connected to the leader and fails over to a follower.
-    let proxy = Proxy::before(leader.address()).await.unwrap();
+    let proxy = Proxy::start(leader.address()).await.unwrap();
     let kill = async || {
-        proxy.lead_to(followers[0].address());
+        proxy.set_target(followers[0].address());
         leader.kill().unwrap();
     };
     run_with_faults(
@@ -160,8 +163,8 @@ async fn full_tier_paused_leader_loses_no_events() {
 async fn full_tier_lost_quorum_times_out_appends_and_keeps_consumers() {
     let cluster = cluster().await;
     let (leader, followers) = roles(&cluster).await;
-    let client = Client::new(target(followers[0].address(), "mail"), options()).await;
-    let mut events = client.consume(rules(ACK_WAIT), 10).await;
+    let client = Client::new(endpoint(followers[0].address(), "mail"), options()).await;
+    let mut events = client.consume(consumer_config(ACK_WAIT), 10).await;
     client.append("before").await;
 
     leader.kill().unwrap();
@@ -169,13 +172,13 @@ async fn full_tier_lost_quorum_times_out_appends_and_keeps_consumers() {
     // Together, these outlast the grace period that applies to a single server.
     for _ in 0..3 {
         let error = client.try_append(EVENT, "during", Duration::from_secs(3)).await.unwrap_err();
-        assert_eq!((error.kind(), error.may_retry()), (ErrorKind::TimedOut, true), "{error}");
+        assert_eq!((error.kind(), error.is_retryable()), (ErrorKind::TimedOut, true), "{error}");
     }
     leader.start().await.unwrap();
     client.append("after").await;
     loop {
         let delivery = next(&mut events).await;
-        if text(delivery.message()) == "after" {
+        if payload_text(delivery.message()) == "after" {
             break;
         }
         delivery.ack().await.unwrap();

@@ -11,22 +11,22 @@ use mesh_core::credential::{Credential, Login, Secret};
 use mesh_core::identity::{Principal, Responder};
 use mesh_core::message::{Headers, Message, PublishId};
 use mesh_core::port::{
-    AppendOptions, Appended, Calls, CloseReport, Connection, ConsumeOptions, ConsumerState,
+    AppendAck, AppendOptions, Calls, CloseReport, Connection, ConsumeOptions, ConsumerState,
     Deliveries, DriftMode, Incoming, PublishOptions, ServeOptions, SubscribeOptions, Subscription,
 };
 pub(crate) use mesh_core::port::{ConnectionState, ErrorKind, ReceiveError, TransportError};
-use mesh_core::topology::{ConsumerRef, ConsumerRules, ConsumerSpec, StreamName, Topology};
+use mesh_core::topology::{ConsumerConfig, ConsumerRef, ConsumerSpec, StreamName, Topology};
 use mesh_testkit::fixtures::{self, filter, message, module};
 pub(crate) use mesh_tests::servers::nats::{NatsConfig, NatsServer};
 use mesh_tests::servers::{Certificate, Proxy, nats::RawNats};
 pub(crate) use mesh_transport_nats::NatsOptions;
-use mesh_transport_nats::{Source, StreamSettings, Target, connect};
+use mesh_transport_nats::{CredentialProvider, Endpoint, StreamSettings, connect};
 use parking_lot::Mutex;
 
 /// A user with all permissions.
 pub(crate) const USER: &str = "open";
 pub(crate) const PASSWORD: &str = "n0t-a-secret";
-/// The limit for anything that must happen.
+/// The timeout for operations that are expected to succeed.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(60);
 /// Longer than any test runs.
 pub(crate) const NEVER: Duration = Duration::from_secs(600);
@@ -71,41 +71,41 @@ pub(crate) fn login(
     principal: Principal,
     user: &str,
     password: &str,
-) -> Target {
+) -> Endpoint {
     let login = Login::new(user, Secret::new(password)).unwrap();
-    Target::insecure_loopback(address, login, principal).unwrap()
+    Endpoint::insecure_loopback(address, login, principal).unwrap()
 }
 
-/// Returns a plaintext target for a module on `n1`.
-pub(crate) fn target(address: SocketAddr, name: &str) -> Target {
+/// Returns a plaintext endpoint for a module on `n1`.
+pub(crate) fn endpoint(address: SocketAddr, name: &str) -> Endpoint {
     login(address, module("n1", name), USER, PASSWORD)
 }
 
-/// Returns a TLS target for the module `mail`.
-pub(crate) fn pinned(address: SocketAddr, pin: &str) -> Target {
+/// Returns a TLS endpoint for the module `mail`.
+pub(crate) fn pinned_endpoint(address: SocketAddr, pin: &str) -> Endpoint {
     let url = format!("tls://{USER}:{PASSWORD}@{address}");
     let document =
         serde_json::json!({ "url": url, "fingerprint": pin, "node": "n1", "module": "mail" });
-    Target::of(&Credential::parse(document.to_string()).unwrap()).unwrap()
+    Endpoint::from_credential(&Credential::parse(document.to_string()).unwrap()).unwrap()
 }
 
 pub(crate) fn consumer() -> ConsumerRef {
     fixtures::consumer(StreamName::Events, "n1_mail")
 }
 
-pub(crate) fn rules(ack_wait: Duration) -> ConsumerRules {
-    ConsumerRules { ack_wait, max_deliver: None, max_ack_pending: 1000, shared: true }
+pub(crate) fn consumer_config(ack_wait: Duration) -> ConsumerConfig {
+    ConsumerConfig { ack_wait, max_deliver: None, max_ack_pending: 1000, shared: true }
 }
 
 /// Creates the `EVENTS` stream and [`consumer`].
-pub(crate) async fn provision(address: SocketAddr, rules: ConsumerRules, replicas: u8) {
+pub(crate) async fn provision(address: SocketAddr, config: ConsumerConfig, replicas: u8) {
     let others = StreamName::ALL.into_iter().filter(|name| *name != StreamName::Events);
-    let spec = fixtures::consumer_spec(consumer(), &["mesh.events.>"], rules.ack_wait);
+    let spec = fixtures::consumer_spec(consumer(), &["mesh.events.>"], config.ack_wait);
     let topology = others.fold(Topology::new(), Topology::without_stream);
-    let topology = topology.with_consumer(ConsumerSpec { rules, ..spec });
+    let topology = topology.with_consumer(ConsumerSpec { config, ..spec });
     let streams = StreamSettings { replicas, ..StreamSettings::default() };
-    let target = login(address, fixtures::controller(), USER, PASSWORD);
-    let controller = Client::new(target, NatsOptions { streams, ..options() }).await;
+    let endpoint = login(address, fixtures::controller(), USER, PASSWORD);
+    let controller = Client::new(endpoint, NatsOptions { streams, ..options() }).await;
     controller.administration().unwrap().assert(&topology, DriftMode::Report).await.unwrap();
 }
 
@@ -114,7 +114,7 @@ pub(crate) async fn controller(address: SocketAddr) -> Client {
 }
 
 /// Returns the number of messages in `EVENTS`.
-pub(crate) async fn stored(address: SocketAddr) -> u64 {
+pub(crate) async fn stored_count(address: SocketAddr) -> u64 {
     let controller = controller(address).await;
     controller
         .administration()
@@ -141,25 +141,27 @@ pub(crate) async fn wait_for_connections(server: &NatsServer, subscriptions: &[u
     .await;
 }
 
-pub(crate) async fn eventually(what: &str, mut condition: impl AsyncFnMut() -> bool) {
+pub(crate) async fn eventually(description: &str, mut condition: impl AsyncFnMut() -> bool) {
     let polling = async {
         while !condition().await {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     };
-    tokio::time::timeout(TIMEOUT, polling).await.unwrap_or_else(|_| panic!("timed out: {what}"));
+    tokio::time::timeout(TIMEOUT, polling)
+        .await
+        .unwrap_or_else(|_| panic!("timed out: {description}"));
 }
 
-pub(crate) async fn in_time<F: Future>(future: F) -> F::Output {
+pub(crate) async fn with_timeout<F: Future>(future: F) -> F::Output {
     tokio::time::timeout(TIMEOUT, future).await.expect("timed out")
 }
 
 pub(crate) async fn next<T>(incoming: &mut Incoming<T>) -> T {
-    in_time(incoming.next()).await.expect("the stream ended").unwrap()
+    with_timeout(incoming.next()).await.expect("the stream ended").unwrap()
 }
 
 pub(crate) async fn next_error<T: std::fmt::Debug>(incoming: &mut Incoming<T>) -> ReceiveError {
-    in_time(incoming.next()).await.expect("the stream ended").unwrap_err()
+    with_timeout(incoming.next()).await.expect("the stream ended").unwrap_err()
 }
 
 pub(crate) async fn assert_ends<T: std::fmt::Debug>(incoming: &mut Incoming<T>, kind: ErrorKind) {
@@ -169,30 +171,30 @@ pub(crate) async fn assert_ends<T: std::fmt::Debug>(incoming: &mut Incoming<T>, 
 }
 
 /// Returns the payload of a message, which for an event is its ID.
-pub(crate) fn text(message: &Message) -> String {
+pub(crate) fn payload_text(message: &Message) -> String {
     String::from_utf8(message.payload().to_vec()).unwrap()
 }
 
 pub(crate) async fn reply(call: mesh_core::port::Call) -> Result<(), TransportError> {
     let payload = call.message().payload().clone();
-    call.answer(Headers::default(), payload).await
+    call.reply(Headers::default(), payload).await
 }
 
 pub(crate) struct Fixture {
     pub(crate) server: NatsServer,
-    pub(crate) rules: ConsumerRules,
+    pub(crate) consumer_config: ConsumerConfig,
 }
 
 impl Fixture {
     /// Starts a server whose consumer does not redeliver on its own during a test.
     pub(crate) async fn start() -> Self {
-        Self::with(config(), rules(NEVER)).await
+        Self::with_config(config(), consumer_config(NEVER)).await
     }
 
-    pub(crate) async fn with(config: NatsConfig, rules: ConsumerRules) -> Self {
+    pub(crate) async fn with_config(config: NatsConfig, consumer_config: ConsumerConfig) -> Self {
         let server = NatsServer::launch(config).await.unwrap();
-        provision(server.address(), rules, 1).await;
-        Self { server, rules }
+        provision(server.address(), consumer_config, 1).await;
+        Self { server, consumer_config }
     }
 
     pub(crate) fn address(&self) -> SocketAddr {
@@ -200,7 +202,7 @@ impl Fixture {
     }
 
     pub(crate) async fn connect(&self, module: &str) -> Client {
-        Client::new(target(self.address(), module), options()).await
+        Client::new(endpoint(self.address(), module), options()).await
     }
 
     /// Connects the module `mail` as the user from [`restricted`].
@@ -211,8 +213,8 @@ impl Fixture {
 
     /// Connects the module `mail` through a proxy.
     pub(crate) async fn connect_proxied(&self, options: NatsOptions) -> (Proxy, Client) {
-        let proxy = Proxy::before(self.address()).await.unwrap();
-        let client = Client::new(target(proxy.address(), "mail"), options).await;
+        let proxy = Proxy::start(self.address()).await.unwrap();
+        let client = Client::new(endpoint(proxy.address(), "mail"), options).await;
         (proxy, client)
     }
 
@@ -230,7 +232,7 @@ impl Fixture {
     /// Flushes `client` and returns the number of events that are not acknowledged.
     pub(crate) async fn backlog(&self, client: &Client) -> u64 {
         client.flush().await;
-        self.consumer_state().await.owed()
+        self.consumer_state().await.backlog()
     }
 }
 
@@ -252,7 +254,7 @@ impl Deref for Client {
 }
 
 impl Client {
-    pub(crate) async fn new(source: impl Into<Source>, options: NatsOptions) -> Self {
+    pub(crate) async fn new(source: impl Into<CredentialProvider>, options: NatsOptions) -> Self {
         let connection = connect(source, options).await.unwrap();
         let mut changes = connection.transport().states();
         let states = Arc::new(Mutex::new(Vec::from_iter(changes.next().await)));
@@ -327,7 +329,7 @@ impl Client {
         subject: &str,
         id: &str,
         timeout: Duration,
-    ) -> Result<Appended, TransportError> {
+    ) -> Result<AppendAck, TransportError> {
         let options =
             AppendOptions { id: PublishId::new(id).ok(), timeout, ..AppendOptions::default() };
         self.streams().unwrap().append(message(subject, id), options).await
@@ -338,10 +340,10 @@ impl Client {
         assert!(!appended.duplicate, "a retry must not be reported as a duplicate");
     }
 
-    pub(crate) async fn consume(&self, rules: ConsumerRules, prefetch: usize) -> Deliveries {
-        let (rules, in_flight) = (Some(rules), prefetch.try_into().unwrap());
+    pub(crate) async fn consume(&self, config: ConsumerConfig, prefetch: usize) -> Deliveries {
+        let (config, prefetch) = (Some(config), prefetch.try_into().unwrap());
         let options =
-            ConsumeOptions { rules, in_flight, timeout: TIMEOUT, ..ConsumeOptions::default() };
+            ConsumeOptions { config, prefetch, timeout: TIMEOUT, ..ConsumeOptions::default() };
         self.streams().unwrap().consume(consumer(), options).await.unwrap()
     }
 

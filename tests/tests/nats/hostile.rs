@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use futures_util::FutureExt;
 use futures_util::future::join_all;
 use mesh_core::port::RefusalReason;
-use mesh_tests::servers::nats::{FakeConfig, FakeNats, Heard, RawNats};
+use mesh_tests::servers::nats::{ClientActivity, FakeConfig, FakeNats, RawNats};
 use mesh_transport_nats::connect;
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpListener;
@@ -22,7 +22,7 @@ const FORMER_PANICS: [&str; 3] = [
 ];
 
 /// Starts a server that sends `greeting` to each client and then stays silent.
-async fn greeter(greeting: Vec<u8>) -> SocketAddr {
+async fn greeting_server(greeting: Vec<u8>) -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     tokio::spawn(async move {
@@ -58,10 +58,10 @@ async fn malformed_greeting_fails_without_panic() {
         .map(String::into_bytes)
         .chain([vec![0; 1 << 20], b"-ERR '\xff'\r\n".to_vec(), b"INFO \xff\r\n".to_vec()]);
     join_all(greetings.map(|greeting| async {
-        let address = greeter(greeting).await;
-        for target in [target(address, "mail"), pinned(address, &"ab".repeat(32))] {
+        let address = greeting_server(greeting).await;
+        for endpoint in [endpoint(address, "mail"), pinned_endpoint(address, &"ab".repeat(32))] {
             let options = NatsOptions { connect_timeout: Duration::from_millis(500), ..options() };
-            let error = connect(target, options).await.unwrap_err();
+            let error = connect(endpoint, options).await.unwrap_err();
             let kinds = [ErrorKind::Disconnected, ErrorKind::TimedOut, ErrorKind::Denied];
             assert!(kinds.contains(&error.kind()) && error.to_string().len() < 1000, "{error}");
         }
@@ -76,27 +76,27 @@ async fn fake_session() -> (Arc<FakeNats>, Client, Arc<AtomicBool>) {
     let muted = Arc::new(AtomicBool::new(false));
     let (fake, flag) = (Arc::clone(&server), Arc::clone(&muted));
     tokio::spawn(async move {
-        while let Ok(event) = fake.heard().await {
+        while let Ok(event) = fake.next_event().await {
             match event {
-                Heard::Opened(_) => flag.store(false, Ordering::Relaxed),
+                ClientActivity::Opened(_) => flag.store(false, Ordering::Relaxed),
                 _ if flag.load(Ordering::Relaxed) => {}
-                Heard::Line(line) if line.contains(".>.probe") => {
-                    let _ = fake.say("-ERR 'Invalid Subject'\r\n");
+                ClientActivity::Line(line) if line.contains(".>.probe") => {
+                    let _ = fake.broadcast("-ERR 'Invalid Subject'\r\n");
                 }
-                Heard::Publish(marker) => {
-                    let _ = fake.say(denial(&format!("Publish to {:?}", marker.subject)));
+                ClientActivity::Publish(marker) => {
+                    let _ = fake.broadcast(denial(&format!("Publish to {:?}", marker.subject)));
                 }
                 _ => {}
             }
         }
     });
     let options = NatsOptions { ping_interval: Duration::from_millis(500), ..options() };
-    let client = Client::new(target(server.address(), "mail"), options).await;
+    let client = Client::new(endpoint(server.address(), "mail"), options).await;
     (server, client, muted)
 }
 
-fn denial(of: &str) -> String {
-    format!("-ERR 'Permissions Violation for {of}'\r\n")
+fn denial(operation: &str) -> String {
+    format!("-ERR 'Permissions Violation for {operation}'\r\n")
 }
 
 #[tokio::test]
@@ -120,17 +120,17 @@ async fn unexpected_server_input_costs_at_most_one_session() {
         "-ERR ''\r\n".to_owned(),
     ];
     for input in inputs.into_iter().chain(FORMER_PANICS.map(str::to_owned)) {
-        let _ = server.say(input);
+        let _ = server.broadcast(input);
         eventually("a flush", async || client.transport().flush(TIMEOUT).await.is_ok()).await;
     }
 }
 
 #[tokio::test]
-async fn unanswered_barrier_ends_the_session() {
+async fn barrier_timeout_ends_session() {
     let (_server, client, muted) = fake_session().await;
     let mut messages = client.subscribe(TOOL).await.unwrap();
     muted.store(true, Ordering::Relaxed);
-    // The server still answers pings, so only the barrier reveals the problem.
+    // The server still replies to pings, so only the barrier detects the failure.
     let error = client.reconnect_after(client.transport().flush(TIMEOUT)).await.unwrap_err();
     assert!(format!("{error:?}").contains("no response from the server"), "{error:?}");
     assert!(matches!(next_error(&mut messages).await, ReceiveError::Interrupted));
@@ -141,24 +141,26 @@ async fn failed_connect_closes_its_socket() {
     // This server accepts the login and ignores barriers.
     let server = FakeNats::start(FakeConfig::new()).await.unwrap();
     let options = NatsOptions { connect_timeout: Duration::from_millis(500), ..options() };
-    let error = connect(target(server.address(), "mail"), options).await.unwrap_err();
+    let error = connect(endpoint(server.address(), "mail"), options).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::TimedOut, "{error}");
-    server.whole_visit().await.unwrap();
+    server.record_connection().await.unwrap();
 }
 
 /// async-nats splits at a no-break space and reads the rest as a subscription ID.
 #[tokio::test]
 async fn message_smuggled_into_another_subscription_is_refused() {
-    let fixture = Fixture::with(restricted(&["_INBOX.*.*.crm.>"], &["none"]), rules(NEVER)).await;
+    let fixture =
+        Fixture::with_config(restricted(&["_INBOX.*.*.crm.>"], &["none"]), consumer_config(NEVER))
+            .await;
     let (client, mut attacker) = (fixture.connect("mail").await, fixture.raw("restricted").await);
     let mut messages = client.subscribe(TOOL).await.unwrap();
     let mut calls = client.serve("mesh.tools.mail.find").await;
-    let mut events = client.consume(fixture.rules, 10).await;
+    let mut events = client.consume(fixture.consumer_config, 10).await;
     for id in 1..=60 {
         let subject = format!("_INBOX.mail.n1.crm.x\u{a0}{id}");
         attacker.publish(&subject, None, &[("x", "y")], b"smuggled").await.unwrap();
     }
-    assert!(attacker.settle().await.unwrap().errors.is_empty());
+    assert!(attacker.flush().await.unwrap().errors.is_empty());
     for (error, expected) in [
         (next_error(&mut messages).await, RefusalReason::Malformed),
         (next_error(&mut calls).await, RefusalReason::Malformed),
@@ -178,7 +180,7 @@ async fn message_smuggled_into_another_subscription_is_refused() {
         .unwrap();
     assert!(matches!(next_error(&mut messages).await, ReceiveError::Interrupted));
     client.publish(TOOL, "genuine").await.unwrap();
-    assert_eq!(text(&next(&mut messages).await), "genuine");
+    assert_eq!(payload_text(&next(&mut messages).await), "genuine");
 }
 
 #[tokio::test]
@@ -187,7 +189,7 @@ async fn foreign_messages_on_the_deliver_subject_are_bounded_and_never_acknowled
         for _ in 0..count {
             attacker.publish("mesh.deliver.EVENTS.n1_mail", Some("evil"), &[], b"").await.unwrap();
         }
-        attacker.settle().await.unwrap();
+        attacker.flush().await.unwrap();
     }
     async fn wait_for_ack(observer: &mut RawNats, payload: &[u8]) {
         loop {
@@ -200,14 +202,14 @@ async fn foreign_messages_on_the_deliver_subject_are_bounded_and_never_acknowled
         }
     }
 
-    let fixture = Fixture::with(config(), rules(Duration::from_secs(8))).await;
+    let fixture = Fixture::with_config(config(), consumer_config(Duration::from_secs(8))).await;
     let client = fixture.connect("mail").await;
-    let mut events = client.consume(fixture.rules, 1).await;
+    let mut events = client.consume(fixture.consumer_config, 1).await;
     let (mut attacker, mut observer) = (fixture.raw(USER).await, fixture.raw(USER).await);
     for subject in ["evil", "$JS.ACK.EVENTS.n1_mail.>"] {
         observer.subscribe(subject, None).await.unwrap();
     }
-    observer.settle().await.unwrap();
+    observer.flush().await.unwrap();
     client.append("held").await;
     let held = next(&mut events).await;
 
@@ -220,12 +222,12 @@ async fn foreign_messages_on_the_deliver_subject_are_bounded_and_never_acknowled
     assert_eq!(errors.filter(refused).count(), 256);
     held.ack().await.unwrap();
     let queued = next(&mut events).await;
-    assert_eq!((text(queued.message()).as_str(), queued.info().attempt), ("queued", 1));
+    assert_eq!((payload_text(queued.message()).as_str(), queued.info().attempt), ("queued", 1));
 
     inject(&mut attacker, 10).await;
     client.flush().await;
     drop((events, queued));
     client.flush().await;
     wait_for_ack(&mut observer, b"-NAK").await;
-    assert!(observer.settle().await.unwrap().messages.iter().all(|ack| ack.subject != "evil"));
+    assert!(observer.flush().await.unwrap().messages.iter().all(|ack| ack.subject != "evil"));
 }

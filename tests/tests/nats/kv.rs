@@ -12,38 +12,39 @@ use mesh_core::mx::{MailboxKind, Shard};
 use mesh_core::name::{InstanceName, RealmName};
 use mesh_core::permissions::Permissions;
 use mesh_core::store::{
-    BucketName, Change, Expected, KeyValue, Removed, StoreError, StoreErrorKind, StoreKey, Written,
+    BucketName, Change, KeyValue, Precondition, RemoveOutcome, StoreError, StoreErrorKind,
+    StoreKey, WriteOutcome,
 };
 use mesh_testkit::fixtures::node;
-use mesh_testkit::state::{self, StateBed, StateHarness, StateHook};
+use mesh_testkit::state::{self, StoreHarness, StoreHook, TestStore};
 use mesh_testkit::suite::StartError;
 use mesh_tests::servers::nats::{Account, Layout, NatsConfig, NatsServer, RawNats, User};
 use mesh_tests::servers::{Direction, Proxy};
-use mesh_transport_nats::{BucketSettings, NatsBucket, NatsOptions, NatsState, Target};
+use mesh_transport_nats::{BucketSettings, Endpoint, NatsBucket, NatsKv, NatsOptions};
 use serde_json::json;
 
 const BUCKETS: [&str; 3] = ["one", "two", "small"];
 
 const BACKLOG: usize = 512;
 
-struct Nats;
+struct NatsHarness;
 
 #[async_trait]
-impl StateHarness for Nats {
-    async fn start(&self) -> Result<Arc<dyn StateBed>, StartError> {
-        Ok(Arc::new(Realms::start().await?))
+impl StoreHarness for NatsHarness {
+    async fn start(&self) -> Result<Arc<dyn TestStore>, StartError> {
+        Ok(Arc::new(KvServer::start().await?))
     }
 
-    fn offers(&self, hook: StateHook) -> bool {
-        matches!(hook, StateHook::Small | StateHook::Backlog | StateHook::TakeAway)
+    fn supports(&self, hook: StoreHook) -> bool {
+        matches!(hook, StoreHook::SmallBucket | StoreHook::WatchCapacity | StoreHook::Outage)
     }
 
-    fn patience(&self) -> Duration {
+    fn operation_timeout(&self) -> Duration {
         Duration::from_secs(20)
     }
 }
 
-struct Realms {
+struct KvServer {
     server: NatsServer,
     layout: Layout,
 }
@@ -52,11 +53,11 @@ fn bucket(name: &str) -> BucketName {
     name.parse().unwrap()
 }
 
-fn small() -> BucketSettings {
+fn small_settings() -> BucketSettings {
     BucketSettings { max_bytes: 4096, max_value: 1024, ..BucketSettings::default() }
 }
 
-impl Realms {
+impl KvServer {
     /// Starts a server with two realms of two gateways each, and creates the buckets of realm 1.
     async fn start() -> Result<Self, StartError> {
         let mesh = Mesh::on_one_node(&node("n1"), [])?;
@@ -64,21 +65,21 @@ impl Realms {
         let layout = Layout::split(&mesh)?
             .with_state(1, &gateways, &BUCKETS.map(bucket))?
             .with_state(2, &gateways, &[bucket("one"), bucket("theirs")])?;
-        Self::of(layout).await
+        Self::from_layout(layout).await
     }
 
-    async fn of(layout: Layout) -> Result<Self, StartError> {
-        let config = NatsConfig::new().jetstream().with(layout.lines()?);
+    async fn from_layout(layout: Layout) -> Result<Self, StartError> {
+        let config = NatsConfig::new().jetstream().with(layout.to_config()?);
         let realms = Self { server: NatsServer::launch(config).await?, layout };
         let administrator = realms.connect("state.1.administrator").await?;
         for name in ["one", "two"] {
             administrator.create(&bucket(name), BucketSettings::default()).await?;
         }
-        administrator.create(&bucket("small"), small()).await?;
+        administrator.create(&bucket("small"), small_settings()).await?;
         Ok(realms)
     }
 
-    async fn connect(&self, user: &str) -> Result<NatsState, StartError> {
+    async fn connect(&self, user: &str) -> Result<NatsKv, StartError> {
         self.connect_at(user, self.server.address()).await
     }
 
@@ -86,12 +87,12 @@ impl Realms {
         &self,
         user: &str,
         address: std::net::SocketAddr,
-    ) -> Result<NatsState, StartError> {
+    ) -> Result<NatsKv, StartError> {
         let user = self.layout.user(user).ok_or("no such user")?;
         let login = Login::new(user.name(), user.password().clone());
-        let login = login.map_err(|problem| problem.to_string())?;
-        let target = Target::insecure_loopback(address, login, user.principal.clone())?;
-        let state = NatsState::connect(target, NatsOptions::default()).await?;
+        let login = login.map_err(|error| error.to_string())?;
+        let endpoint = Endpoint::insecure_loopback(address, login, user.principal.clone())?;
+        let state = NatsKv::connect(endpoint, NatsOptions::default()).await?;
         Ok(state.with_backlog(BACKLOG).with_timeout(Duration::from_secs(3)))
     }
 
@@ -113,7 +114,7 @@ impl Realms {
 }
 
 #[async_trait]
-impl StateBed for Realms {
+impl TestStore for KvServer {
     async fn open(&self, bucket: &BucketName) -> Result<Arc<dyn KeyValue>, StartError> {
         Ok(Arc::new(self.bucket("state.1.gw1", bucket.as_str()).await?))
     }
@@ -122,41 +123,41 @@ impl StateBed for Realms {
         Ok(Arc::new(self.bucket("state.1.gw2", bucket.as_str()).await?))
     }
 
-    fn backlog(&self) -> usize {
+    fn watch_capacity(&self) -> usize {
         BACKLOG
     }
 
-    async fn take_away(&self) {
+    async fn make_unavailable(&self) {
         self.server.kill().unwrap();
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn bucket_passes_the_conformance_suite() {
-    let report = state::run(&Nats).await;
-    report.assert();
+    let report = state::run(&NatsHarness).await;
+    report.assert_passed();
     assert!(report.summary().starts_with("25 passed"), "{}", report.summary());
 }
 
 #[tokio::test]
 async fn create_is_idempotent_and_changes_no_settings() {
-    let server = Realms::start().await.unwrap();
+    let server = KvServer::start().await.unwrap();
     let administrator = server.connect("state.1.administrator").await.unwrap();
-    administrator.create(&bucket("small"), small()).await.unwrap();
-    let other = BucketSettings { max_bytes: 8192, ..small() };
+    administrator.create(&bucket("small"), small_settings()).await.unwrap();
+    let other = BucketSettings { max_bytes: 8192, ..small_settings() };
     let error = administrator.create(&bucket("small"), other).await.unwrap_err();
     assert_eq!(
         error.to_string(),
         "store: failed (incompatible bucket: max_bytes is 4096, expected 8192)"
     );
-    let found = server.bucket("state.1.gw1", "small").await.unwrap();
-    assert_eq!((found.max_value(), found.name().as_str()), (1024, "small"));
-    assert_eq!(server.bucket("state.1.gw1", "one").await.unwrap().max_value(), 64 << 10);
+    let small_bucket = server.bucket("state.1.gw1", "small").await.unwrap();
+    assert_eq!((small_bucket.max_value_bytes(), small_bucket.name().as_str()), (1024, "small"));
+    assert_eq!(server.bucket("state.1.gw1", "one").await.unwrap().max_value_bytes(), 64 << 10);
 }
 
 #[tokio::test]
 async fn missing_or_foreign_bucket_cannot_be_opened() {
-    let server = Realms::start().await.unwrap();
+    let server = KvServer::start().await.unwrap();
     for (user, name, expected) in [
         ("state.2.gw1", "theirs", "stream not found"),
         ("state.1.gw1", "theirs", "Permissions Violation"),
@@ -169,14 +170,14 @@ async fn missing_or_foreign_bucket_cannot_be_opened() {
     let gateway = server.connect("state.1.gw1").await.unwrap();
     let error = gateway.create(&bucket("one"), BucketSettings::default()).await.unwrap_err();
     assert!(error.to_string().contains("Permissions Violation"), "{error}");
-    assert!(!error.may_retry());
+    assert!(!error.is_retryable());
 }
 
 #[tokio::test]
 async fn incompatible_bucket_cannot_be_opened() {
-    let server = Realms::start().await.unwrap();
+    let server = KvServer::start().await.unwrap();
     let mut administrator = server.raw("state.2.administrator").await;
-    let good = json!({
+    let compatible = json!({
         "name": "KV_theirs", "subjects": ["$KV.theirs.>"], "max_msgs_per_subject": 1, "discard": "new",
         "allow_msg_ttl": true, "subject_delete_marker_ttl": 1_000_000_000_u64,
         "duplicate_window": 120_000_000_000_u64, "num_replicas": 1, "storage": "memory",
@@ -185,18 +186,18 @@ async fn incompatible_bucket_cannot_be_opened() {
     let name: BucketName = bucket("theirs");
     let state = server.connect("state.2.gw1").await.unwrap();
     let encode = |config: serde_json::Value| config.to_string().into_bytes();
-    let mut wrong = good.clone();
-    wrong["discard"] = json!("old");
+    let mut incompatible = compatible.clone();
+    incompatible["discard"] = json!("old");
     let (subject, inbox) =
         ("$JS.API.STREAM.CREATE.KV_theirs", "_INBOX.controller.administrator.ack.1");
-    administrator.request(subject, inbox, &[], &encode(wrong)).await.unwrap();
+    administrator.request(subject, inbox, &[], &encode(incompatible)).await.unwrap();
     let error = state.bucket(&name).await.unwrap_err();
     let expected = "incompatible bucket: discard is \"old\", expected \"new\"";
     assert_eq!(error.to_string(), format!("store: failed ({expected})"));
 
-    let server = Realms::start().await.unwrap();
+    let server = KvServer::start().await.unwrap();
     let mut administrator = server.raw("state.2.administrator").await;
-    administrator.request(subject, inbox, &[], &encode(good)).await.unwrap();
+    administrator.request(subject, inbox, &[], &encode(compatible)).await.unwrap();
     server.bucket("state.2.gw1", "theirs").await.unwrap();
 }
 
@@ -208,7 +209,7 @@ fn key(name: &str) -> StoreKey {
 
 /// One bucket, opened both through a proxy and directly.
 struct Proxied {
-    server: Realms,
+    server: KvServer,
     proxy: Proxy,
     proxied: NatsBucket,
     direct: NatsBucket,
@@ -216,8 +217,8 @@ struct Proxied {
 
 impl Proxied {
     async fn open() -> Self {
-        let server = Realms::start().await.unwrap();
-        let proxy = Proxy::before(server.server.address()).await.unwrap();
+        let server = KvServer::start().await.unwrap();
+        let proxy = Proxy::start(server.server.address()).await.unwrap();
         let state = server.connect_at("state.1.gw1", proxy.address()).await.unwrap();
         let proxied =
             state.with_timeout(Duration::from_secs(30)).bucket(&bucket("one")).await.unwrap();
@@ -240,8 +241,8 @@ impl Proxied {
     async fn wait_for(&self, name: &str, value: Option<&'static str>) {
         let polling = async {
             loop {
-                let found = self.direct.read(&key(name)).await.unwrap().map(|entry| entry.value);
-                if found.as_deref() == value.map(str::as_bytes) {
+                let stored = self.direct.read(&key(name)).await.unwrap().map(|entry| entry.value);
+                if stored.as_deref() == value.map(str::as_bytes) {
                     return;
                 }
                 tokio::task::yield_now().await;
@@ -251,102 +252,102 @@ impl Proxied {
     }
 }
 
-fn write(bucket: &NatsBucket, value: &'static str, expected: Expected) -> WriteTask {
+fn write(bucket: &NatsBucket, value: &'static str, expected: Precondition) -> WriteTask {
     let bucket = bucket.clone();
     tokio::spawn(async move { bucket.write(&key("a"), value.into(), HOUR, expected).await })
 }
 
-type WriteTask = tokio::task::JoinHandle<Result<Written, StoreError>>;
+type WriteTask = tokio::task::JoinHandle<Result<WriteOutcome, StoreError>>;
 
 #[tokio::test]
 async fn retried_write_does_not_conflict_with_itself() {
-    let test = Proxied::open().await;
-    for expected in [Expected::Absent, Expected::Any] {
-        test.block_responses();
-        let value = if expected == Expected::Absent { "1" } else { "2" };
-        let task = write(&test.proxied, value, expected);
-        test.wait_for("a", Some(value)).await;
-        let stored = test.direct.read(&key("a")).await.unwrap().unwrap().revision;
-        test.reconnect().await;
-        assert_eq!(task.await.unwrap().unwrap(), Written::Done(stored), "{expected:?}");
-        let after = test.direct.read(&key("a")).await.unwrap().unwrap().revision;
+    let fixture = Proxied::open().await;
+    for expected in [Precondition::Absent, Precondition::Any] {
+        fixture.block_responses();
+        let value = if expected == Precondition::Absent { "1" } else { "2" };
+        let task = write(&fixture.proxied, value, expected);
+        fixture.wait_for("a", Some(value)).await;
+        let stored = fixture.direct.read(&key("a")).await.unwrap().unwrap().revision;
+        fixture.reconnect().await;
+        assert_eq!(task.await.unwrap().unwrap(), WriteOutcome::Done(stored), "{expected:?}");
+        let after = fixture.direct.read(&key("a")).await.unwrap().unwrap().revision;
         assert_eq!(after, stored, "written twice");
     }
     // The same applies to a write that expects a revision.
-    let last = test.direct.read(&key("a")).await.unwrap().unwrap().revision;
-    test.block_responses();
-    let task = write(&test.proxied, "3", Expected::Revision(last));
-    test.wait_for("a", Some("3")).await;
-    let stored = test.direct.read(&key("a")).await.unwrap().unwrap().revision;
-    test.reconnect().await;
-    assert_eq!(task.await.unwrap().unwrap(), Written::Done(stored));
+    let last = fixture.direct.read(&key("a")).await.unwrap().unwrap().revision;
+    fixture.block_responses();
+    let task = write(&fixture.proxied, "3", Precondition::Revision(last));
+    fixture.wait_for("a", Some("3")).await;
+    let stored = fixture.direct.read(&key("a")).await.unwrap().unwrap().revision;
+    fixture.reconnect().await;
+    assert_eq!(task.await.unwrap().unwrap(), WriteOutcome::Done(stored));
 }
 
 #[tokio::test]
 async fn write_with_unknown_outcome_is_unavailable() {
-    let test = Proxied::open().await;
-    test.block_responses();
-    let task = write(&test.proxied, "proxied", Expected::Absent);
-    test.wait_for("a", Some("proxied")).await;
+    let fixture = Proxied::open().await;
+    fixture.block_responses();
+    let task = write(&fixture.proxied, "proxied", Precondition::Absent);
+    fixture.wait_for("a", Some("proxied")).await;
     assert!(matches!(
-        write(&test.direct, "direct", Expected::Any).await.unwrap(),
-        Ok(Written::Done(_))
+        write(&fixture.direct, "direct", Precondition::Any).await.unwrap(),
+        Ok(WriteOutcome::Done(_))
     ));
-    test.reconnect().await;
+    fixture.reconnect().await;
     let error = task.await.unwrap().unwrap_err();
     assert_eq!(error.kind(), StoreErrorKind::Unavailable);
     assert!(error.to_string().contains("the key has changed since"), "{error}");
-    test.wait_for("a", Some("direct")).await;
+    fixture.wait_for("a", Some("direct")).await;
 }
 
 #[tokio::test]
 async fn retried_write_does_not_undo_a_later_delete() {
-    let test = Proxied::open().await;
-    test.block_responses();
-    let task = write(&test.proxied, "1", Expected::Absent);
-    test.wait_for("a", Some("1")).await;
-    let stored = test.direct.read(&key("a")).await.unwrap().unwrap().revision;
-    assert_eq!(test.direct.remove(&key("a"), None).await.unwrap(), Removed::Done);
-    test.reconnect().await;
-    assert_eq!(task.await.unwrap().unwrap(), Written::Done(stored));
-    assert_eq!(test.direct.read(&key("a")).await.unwrap(), None);
+    let fixture = Proxied::open().await;
+    fixture.block_responses();
+    let task = write(&fixture.proxied, "1", Precondition::Absent);
+    fixture.wait_for("a", Some("1")).await;
+    let stored = fixture.direct.read(&key("a")).await.unwrap().unwrap().revision;
+    assert_eq!(fixture.direct.remove(&key("a"), None).await.unwrap(), RemoveOutcome::Done);
+    fixture.reconnect().await;
+    assert_eq!(task.await.unwrap().unwrap(), WriteOutcome::Done(stored));
+    assert_eq!(fixture.direct.read(&key("a")).await.unwrap(), None);
 }
 
 #[tokio::test]
 async fn delete_with_a_lost_ack_succeeds() {
-    let test = Proxied::open().await;
-    let Written::Done(revision) =
-        write(&test.direct, "1", Expected::Absent).await.unwrap().unwrap()
+    let fixture = Proxied::open().await;
+    let WriteOutcome::Done(revision) =
+        write(&fixture.direct, "1", Precondition::Absent).await.unwrap().unwrap()
     else {
         panic!()
     };
-    let proxied = test.proxied.clone();
+    let proxied = fixture.proxied.clone();
     // A delete reads before it writes, so the responses cannot be blocked in advance.
     let removing = tokio::spawn(async move { proxied.remove(&key("a"), Some(revision)).await });
-    test.wait_for("a", None).await;
-    test.reconnect().await;
-    assert_eq!(removing.await.unwrap().unwrap(), Removed::Done);
+    fixture.wait_for("a", None).await;
+    fixture.reconnect().await;
+    assert_eq!(removing.await.unwrap().unwrap(), RemoveOutcome::Done);
 }
 
 #[tokio::test]
 async fn entries_and_pending_calls_survive_a_restart() {
-    let test = Proxied::open().await;
-    let Written::Done(revision) =
-        write(&test.proxied, "1", Expected::Absent).await.unwrap().unwrap()
+    let fixture = Proxied::open().await;
+    let WriteOutcome::Done(revision) =
+        write(&fixture.proxied, "1", Precondition::Absent).await.unwrap().unwrap()
     else {
         panic!()
     };
-    test.server.server.kill().unwrap();
+    fixture.server.server.kill().unwrap();
     let reading = {
-        let proxied = test.proxied.clone();
+        let proxied = fixture.proxied.clone();
         tokio::spawn(async move { proxied.read(&key("a")).await })
     };
-    let task = write(&test.proxied, "2", Expected::Absent);
-    test.server.server.start().await.unwrap();
+    let task = write(&fixture.proxied, "2", Precondition::Absent);
+    fixture.server.server.start().await.unwrap();
     assert_eq!(reading.await.unwrap().unwrap().unwrap().revision, revision);
-    assert_eq!(task.await.unwrap().unwrap(), Written::Conflict);
-    let Written::Done(next) =
-        write(&test.direct, "3", Expected::Revision(revision)).await.unwrap().unwrap()
+    assert_eq!(task.await.unwrap().unwrap(), WriteOutcome::Conflict);
+    let WriteOutcome::Done(next) =
+        write(&fixture.direct, "3", Precondition::Revision(revision)).await.unwrap().unwrap()
     else {
         panic!()
     };
@@ -355,8 +356,8 @@ async fn entries_and_pending_calls_survive_a_restart() {
 
 #[tokio::test]
 async fn closed_connection_is_unavailable() {
-    let test = Proxied::open().await;
-    let state = test.server.connect("state.1.gw1").await.unwrap();
+    let fixture = Proxied::open().await;
+    let state = fixture.server.connect("state.1.gw1").await.unwrap();
     let one = state.bucket(&bucket("one")).await.unwrap();
     let mut changes = one.watch().await.unwrap();
     state.close(Duration::from_secs(5)).await;
@@ -393,7 +394,7 @@ async fn assert_unchanged(victim: &NatsBucket) {
     let mut present = Vec::new();
     loop {
         match changes.next().await.unwrap().unwrap() {
-            Change::Caught => break,
+            Change::CaughtUp => break,
             Change::Written(key, _) => present.push(key.to_string()),
             Change::Removed(_) => {}
         }
@@ -402,12 +403,12 @@ async fn assert_unchanged(victim: &NatsBucket) {
     assert_eq!(present, ["a", "b"]);
 }
 
-async fn victim(server: &Realms) -> NatsBucket {
+async fn victim(server: &KvServer) -> NatsBucket {
     let victim = server.bucket("state.1.gw1", "one").await.unwrap();
     for name in ["a", "b"] {
         let name = key(name);
-        let written = victim.write(&name, "the victim's".into(), HOUR, Expected::Absent);
-        assert!(matches!(written.await.unwrap(), Written::Done(_)));
+        let written = victim.write(&name, "the victim's".into(), HOUR, Precondition::Absent);
+        assert!(matches!(written.await.unwrap(), WriteOutcome::Done(_)));
     }
     victim
 }
@@ -415,14 +416,14 @@ async fn victim(server: &Realms) -> NatsBucket {
 /// Publishes and returns whether the server denied it.
 async fn is_denied(attacker: &mut RawNats, subject: &str, reply: Option<&str>) -> bool {
     attacker.publish(subject, reply, &[], b"").await.unwrap();
-    let errors = attacker.settle().await.unwrap().errors;
+    let errors = attacker.flush().await.unwrap().errors;
     assert!(errors.iter().all(|error| error.contains("Permissions Violation")), "{errors:?}");
     !errors.is_empty()
 }
 
 #[tokio::test]
 async fn gateway_of_another_realm_cannot_reach_a_bucket() {
-    let server = Realms::start().await.unwrap();
+    let server = KvServer::start().await.unwrap();
     let victim = victim(&server).await;
     // The attacker has a separate bucket with the same name.
     let administrator = server.connect("state.2.administrator").await.unwrap();
@@ -452,13 +453,13 @@ async fn gateway_of_another_realm_cannot_reach_a_bucket() {
 
 #[tokio::test]
 async fn backbone_user_cannot_reach_a_bucket() {
-    let plain = Realms::start().await.unwrap();
+    let plain = KvServer::start().await.unwrap();
     let kind = MailboxKind::Mx(Shard::default());
     let (name, realm) = ("gw1".parse().unwrap(), RealmName::new("evil.org").unwrap());
     let peer = RealmName::new("acme.com").unwrap();
-    let permissions = Permissions::of_gateway(&name, &realm, &[kind], &[(peer, kind)]);
+    let permissions = Permissions::for_gateway(&name, &realm, &[kind], &[(peer, kind)]);
     let user = User::new(Account::Backbone, Principal::Gateway { name }, permissions).unwrap();
-    let server = Realms::of(plain.layout.clone().with_user(user)).await.unwrap();
+    let server = KvServer::from_layout(plain.layout.clone().with_user(user)).await.unwrap();
     let victim = victim(&server).await;
     let mut attacker = server.raw("gateway.gw1").await;
     for endpoint in ENDPOINTS {
@@ -470,14 +471,14 @@ async fn backbone_user_cannot_reach_a_bucket() {
     for other in ["$KV.one.a", "mesh.state.one.a"] {
         assert!(is_denied(&mut attacker, other, None).await, "{other}");
         attacker.subscribe(other, None).await.unwrap();
-        assert_eq!(attacker.settle().await.unwrap().errors.len(), 1, "{other}");
+        assert_eq!(attacker.flush().await.unwrap().errors.len(), 1, "{other}");
     }
     assert_unchanged(&victim).await;
 }
 
 #[tokio::test]
 async fn gateway_of_the_same_realm_can_write_but_not_delete_a_bucket() {
-    let server = Realms::start().await.unwrap();
+    let server = KvServer::start().await.unwrap();
     let victim = victim(&server).await;
     let mut attacker = server.raw("state.1.gw2").await;
     let sources = ["$KV.two.x", "$JS.API.STREAM.INFO.KV_two", "$JS.API.STREAM.MSG.GET.KV_two"];
@@ -493,7 +494,7 @@ async fn gateway_of_the_same_realm_can_write_but_not_delete_a_bucket() {
 
     // Write permission still allows forged entries, acks stored as values, and rollups.
     let mut changes = victim.watch().await.unwrap();
-    while changes.next().await.unwrap().unwrap() != Change::Caught {}
+    while changes.next().await.unwrap().unwrap() != Change::CaughtUp {}
     attacker.publish("$KV.two.x", Some("$KV.one.forged"), &[], b"").await.unwrap();
     let Change::Written(name, entry) = changes.next().await.unwrap().unwrap() else { panic!() };
     assert_eq!(name, key("forged"));

@@ -13,9 +13,9 @@ use tokio::net::{TcpListener, TcpStream};
 use crate::fixture::*;
 
 async fn assert_calls_fail(client: &Client, kinds: &[ErrorKind]) {
-    for result in in_time(join_all(client.all_calls(Duration::from_millis(200)))).await {
+    for result in with_timeout(join_all(client.all_calls(Duration::from_millis(200)))).await {
         let error = result.unwrap_err();
-        assert!(kinds.contains(&error.kind()) && error.may_retry(), "{error}");
+        assert!(kinds.contains(&error.kind()) && error.is_retryable(), "{error}");
         let is_flush = error.operation() == mesh_core::port::Operation::Flush;
         assert_eq!(error.subject().is_none(), is_flush, "{error}");
     }
@@ -56,7 +56,7 @@ async fn subscriptions_are_restored_after_every_disconnect_without_leaking_tasks
     let (proxy, client) = fixture.connect_proxied(options()).await;
     let other = fixture.connect("crm").await;
     let mut subscriptions = join_all((0..8).map(|_| client.subscribe(TOOL))).await;
-    let mut events = client.consume(fixture.rules, 10).await;
+    let mut events = client.consume(fixture.consumer_config, 10).await;
     let tasks = || tokio::runtime::Handle::current().metrics().num_alive_tasks();
     let before = tasks();
     for round in 0..12 {
@@ -68,10 +68,10 @@ async fn subscriptions_are_restored_after_every_disconnect_without_leaking_tasks
             }
         };
         client.reconnect_after(fault).await;
-        other.publish(TOOL, "live").await.unwrap();
+        other.publish(TOOL, "restored").await.unwrap();
         for messages in subscriptions.iter_mut().map(|result| result.as_mut().unwrap()) {
             assert!(matches!(next_error(messages).await, ReceiveError::Interrupted));
-            assert_eq!(text(&next(messages).await), "live");
+            assert_eq!(payload_text(&next(messages).await), "restored");
         }
         other.append(round).await;
         next(&mut events).await.ack().await.unwrap();
@@ -91,24 +91,24 @@ async fn disconnect_retries_idempotent_calls_and_fails_the_others() {
     }
     proxy.cut().await;
     proxy.resume();
-    let results = in_time(join_all(calls)).await;
+    let results = with_timeout(join_all(calls)).await;
     let kinds: Vec<_> =
         results.iter().map(|r| r.as_ref().err().map(TransportError::kind)).collect();
     let failed = Some(ErrorKind::Disconnected);
     // Two publishes, subscribe, serve, request, append, consume and flush.
     assert_eq!(kinds, [failed, failed, None, None, failed, None, None, failed]);
-    assert_eq!(stored(fixture.address()).await, 1);
+    assert_eq!(stored_count(fixture.address()).await, 1);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn sdk_health_follows_the_connection() {
-    let fixture = Fixture::with(config(), rules(Duration::from_secs(30))).await;
+    let fixture = Fixture::with_config(config(), consumer_config(Duration::from_secs(30))).await;
     let (proxy, client) = fixture.connect_proxied(options()).await;
-    mesh_tests::health::tells_the_truth((*client).clone(), &proxy).await;
+    mesh_tests::health::check_health_reporting((*client).clone(), &proxy).await;
 }
 
 /// Starts a relay that closes each connection after a number of bytes in either direction.
-async fn truncating(server: SocketAddr, to_client: u64, to_server: u64) -> SocketAddr {
+async fn truncating_relay(server: SocketAddr, to_client: u64, to_server: u64) -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     tokio::spawn(async move {
@@ -135,9 +135,13 @@ async fn truncated_handshake_fails_without_hanging() {
     for to_server in [false, true] {
         for bytes in (0_u64..).step_by(mesh_tests::by_tier(199, 61)) {
             let (down, up) = if to_server { (u64::MAX, bytes) } else { (bytes, u64::MAX) };
-            let target = pinned(truncating(server.address(), down, up).await, &pin);
-            match in_time(connect(target, NatsOptions { connect_timeout: NEVER, ..options() }))
-                .await
+            let endpoint =
+                pinned_endpoint(truncating_relay(server.address(), down, up).await, &pin);
+            match with_timeout(connect(
+                endpoint,
+                NatsOptions { connect_timeout: NEVER, ..options() },
+            ))
+            .await
             {
                 Ok(_) => {
                     assert!(bytes > 500);
@@ -152,24 +156,24 @@ async fn truncated_handshake_fails_without_hanging() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn truncated_messages_are_neither_lost_nor_stored_twice() {
     const EVENTS: u64 = 50;
-    let fixture = Fixture::with(config(), rules(Duration::from_secs(1))).await;
+    let fixture = Fixture::with_config(config(), consumer_config(Duration::from_secs(1))).await;
     let (proxy, client) = fixture.connect_proxied(options()).await;
-    let mut events = client.consume(fixture.rules, 100).await;
+    let mut events = client.consume(fixture.consumer_config, 100).await;
     let limits = [(4001, u64::MAX), (5003, u64::MAX), (u64::MAX, 6007), (u64::MAX, 7001)];
     for (round, (to_client, to_server)) in (0_u64..).zip(limits) {
-        proxy.lead_to(truncating(fixture.address(), to_client, to_server).await);
+        proxy.set_target(truncating_relay(fixture.address(), to_client, to_server).await);
         proxy.cut().await;
         let ids = round * EVENTS..(round + 1) * EVENTS;
         let mut missing: HashSet<_> = ids.clone().map(|id| id.to_string()).collect();
         let consuming = async {
             while !missing.is_empty() {
                 let delivery = next(&mut events).await;
-                missing.remove(&text(delivery.message()));
+                missing.remove(&payload_text(delivery.message()));
                 // A lost ack only causes a redelivery.
                 let _ = delivery.ack().await;
             }
         };
         tokio::join!(stream::iter(ids).for_each_concurrent(5, |id| client.append(id)), consuming);
     }
-    assert_eq!(stored(fixture.address()).await, 4 * EVENTS);
+    assert_eq!(stored_count(fixture.address()).await, 4 * EVENTS);
 }

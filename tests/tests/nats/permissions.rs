@@ -15,7 +15,8 @@ const TOOLS: &str = "mesh.tools.good.>";
 const EVENTS: &str = "mesh.events.good.>";
 
 async fn start(publish: &[&str], subscribe: &[&str]) -> (Fixture, Client) {
-    let fixture = Fixture::with(restricted(publish, subscribe), rules(NEVER)).await;
+    let fixture =
+        Fixture::with_config(restricted(publish, subscribe), consumer_config(NEVER)).await;
     let client = fixture.connect_restricted().await;
     (fixture, client)
 }
@@ -41,18 +42,21 @@ async fn assert_denials_match(
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn concurrent_denials_fail_their_own_calls() {
     let (fixture, client) = start(&[TOOLS, EVENTS], &[INBOX, TOOLS]).await;
-    assert_denials_match("mesh.tools", async |to| client.publish(to, "").await).await;
-    assert_denials_match("mesh.tools", async |to| client.subscribe(to).await.map(drop)).await;
-    assert_denials_match("mesh.events", async |to| {
-        client.try_append(to, to, TIMEOUT).await.map(drop)
+    assert_denials_match("mesh.tools", async |subject| client.publish(subject, "").await).await;
+    assert_denials_match("mesh.tools", async |subject| client.subscribe(subject).await.map(drop))
+        .await;
+    assert_denials_match("mesh.events", async |subject| {
+        client.try_append(subject, subject, TIMEOUT).await.map(drop)
     })
     .await;
-    assert_eq!(stored(fixture.address()).await, CALLS as u64 / 2);
+    assert_eq!(stored_count(fixture.address()).await, CALLS as u64 / 2);
 
     let calls = fixture.connect("good").await.serve(TOOLS).await;
     tokio::spawn(calls.for_each(|call| reply(call.unwrap()).map(Result::unwrap)));
-    assert_denials_match("mesh.tools", async |to| client.request(to, TIMEOUT).await.map(drop))
-        .await;
+    assert_denials_match("mesh.tools", async |subject| {
+        client.request(subject, TIMEOUT).await.map(drop)
+    })
+    .await;
     assert_eq!(client.counter("unmatched_denials"), 0);
 }
 
@@ -74,7 +78,7 @@ async fn denied_replies_are_reported_to_the_responder_before_close_ends_it() {
     }
     assert_eq!(responder.close().await.lost, 0);
     let denied = calls.map(|item| match item {
-        Err(ReceiveError::AnswerLost { error, .. }) => error.subject().unwrap().to_owned(),
+        Err(ReceiveError::ReplyFailed { error, .. }) => error.subject().unwrap().to_owned(),
         other => panic!("{other:?}"),
     });
     let expected: BTreeSet<_> = (1..200).step_by(2).map(inbox).collect();
@@ -107,12 +111,12 @@ async fn revoked_permission_is_counted_and_fails_later_calls() {
 async fn connection_recovers_from_a_flood_of_denied_acks() {
     let subscribe = [INBOX, "mesh.deliver.EVENTS.n1_mail n1_mail"];
     let config = restricted(&["$JS.ACK.EVENTS.n1_mail.>", TOOLS], &subscribe);
-    let fixture = Fixture::with(config, rules(NEVER)).await;
+    let fixture = Fixture::with_config(config, consumer_config(NEVER)).await;
     // The flood displaces the barrier's response, so the session ends after two ping intervals.
     let options = NatsOptions { ping_interval: Duration::from_secs(2), ..options() };
-    let target = login(fixture.address(), module("n1", "mail"), "restricted", PASSWORD);
-    let client = Client::new(target, options).await;
-    let events = client.consume(fixture.rules, 1000).await;
+    let endpoint = login(fixture.address(), module("n1", "mail"), "restricted", PASSWORD);
+    let client = Client::new(endpoint, options).await;
+    let events = client.consume(fixture.consumer_config, 1000).await;
     let publisher = fixture.connect("crm").await;
     join_all((0..500).map(|id| publisher.append(id))).await;
     let held: Vec<_> = events.take(500).collect().await;
@@ -129,7 +133,7 @@ async fn user_without_an_inbox_can_publish_but_not_request() {
     let (_fixture, client) = start(&[TOOLS], &[TOOLS]).await;
     let mut messages = client.subscribe(TOOLS).await.unwrap();
     client.publish("mesh.tools.good.open", "allowed").await.unwrap();
-    assert_eq!(text(&next(&mut messages).await), "allowed");
+    assert_eq!(payload_text(&next(&mut messages).await), "allowed");
     assert_eq!(
         client.publish("mesh.tools.bad.open", "").await.unwrap_err().kind(),
         ErrorKind::Denied
@@ -140,7 +144,8 @@ async fn user_without_an_inbox_can_publish_but_not_request() {
 
 #[tokio::test]
 async fn subscription_limit_fails_only_the_excess_subscriptions() {
-    let fixture = Fixture::with(config().with("max_subscriptions: 3"), rules(NEVER)).await;
+    let fixture =
+        Fixture::with_config(config().with("max_subscriptions: 3"), consumer_config(NEVER)).await;
     let client = fixture.connect("mail").await;
     // The inbox is the third subscription.
     let mut subscriptions =

@@ -9,12 +9,12 @@ use mesh_core::message::{Headers, Message};
 use mesh_core::topology::StreamName;
 use mesh_testkit::fixtures::{header, module, subject};
 use mesh_tests::servers::{Certificate, Proxy};
-use mesh_transport_nats::Source;
+use mesh_transport_nats::CredentialProvider;
 use parking_lot::Mutex;
 
 use crate::fixture::*;
 
-fn sized(to: &str, bytes: usize) -> Message {
+fn message_of_size(to: &str, bytes: usize) -> Message {
     Message::new(subject(to), vec![b'x'; bytes])
 }
 
@@ -51,7 +51,7 @@ async fn message_at_both_size_limits_is_delivered() {
             remaining -= length;
         }
         let (count, message) =
-            (headers.len(), sized(TOOL, limits.max_payload).with_headers(headers));
+            (headers.len(), message_of_size(TOOL, limits.max_payload).with_headers(headers));
         client.transport().publish(message, <_>::default()).await.unwrap();
         let received = next(&mut messages).await;
         assert_eq!(
@@ -71,10 +71,10 @@ async fn lowered_max_payload_rejects_messages_and_keeps_the_connection() {
     assert_eq!(client.transport().capabilities().limits().max_payload, original);
 
     let states = client.states().len();
-    let publish = |bytes| client.transport().publish(sized(TOOL, bytes), <_>::default());
+    let publish = |bytes| client.transport().publish(message_of_size(TOOL, bytes), <_>::default());
     assert_eq!(publish(200_001).await.unwrap_err().kind(), ErrorKind::TooLarge);
     // This fits only without the message ID header.
-    let append = client.streams().unwrap().append(sized(EVENT, 199_990), <_>::default());
+    let append = client.streams().unwrap().append(message_of_size(EVENT, 199_990), <_>::default());
     assert_eq!(append.await.unwrap_err().kind(), ErrorKind::TooLarge);
     publish(200_000).await.unwrap();
     assert_eq!(client.states().len(), states);
@@ -89,13 +89,15 @@ async fn consumer_survives_password_rotation_and_account_removal() {
     let with_password = |password: &str| {
         account("jetstream: enabled,", &format!("{{ user: mail, password: {password:?} }}"))
     };
-    let Fixture { server, rules } = &Fixture::with(with_password("secret-1"), rules(NEVER)).await;
+    let Fixture { server, consumer_config } =
+        &Fixture::with_config(with_password("secret-1"), consumer_config(NEVER)).await;
     let password = Arc::new(Mutex::new("secret-1"));
     let (current, address) = (Arc::clone(&password), server.address());
-    let source =
-        Source::reread(move || Ok(login(address, module("n1", "mail"), "mail", *current.lock())));
-    let client = Client::new(source, options()).await;
-    let mut events = client.consume(*rules, 10).await;
+    let provider = CredentialProvider::from_fn(move || {
+        Ok(login(address, module("n1", "mail"), "mail", *current.lock()))
+    });
+    let client = Client::new(provider, options()).await;
+    let mut events = client.consume(*consumer_config, 10).await;
     client.append("held").await;
     let held = next(&mut events).await;
     for rotated in ["secret-2", "secret-3"] {
@@ -104,7 +106,10 @@ async fn consumer_survives_password_rotation_and_account_removal() {
         client.reconnect_after(async { *password.lock() = rotated }).await;
         client.append(rotated).await;
         let delivery = next(&mut events).await;
-        assert_eq!((text(delivery.message()).as_str(), delivery.info().attempt), (rotated, 1));
+        assert_eq!(
+            (payload_text(delivery.message()).as_str(), delivery.info().attempt),
+            (rotated, 1)
+        );
         delivery.ack().await.unwrap();
     }
     held.ack().await.unwrap();
@@ -118,20 +123,20 @@ async fn consumer_survives_password_rotation_and_account_removal() {
     server.configure(with_password("secret-3")).unwrap();
     client.reconnect_after(server.restart()).await.unwrap();
     client.append("restored").await;
-    assert_eq!(text(next(&mut events).await.message()), "restored");
+    assert_eq!(payload_text(next(&mut events).await.message()), "restored");
 }
 
 #[tokio::test]
-async fn reconnect_survives_a_panicking_source_and_rejects_another_principal() {
+async fn reconnect_survives_panicking_provider_and_rejects_other_principal() {
     let fixture = Fixture::start().await;
     let (mode, address) = (Arc::new(AtomicU32::new(0)), fixture.address());
     let current = Arc::clone(&mode);
-    let source = Source::reread(move || match current.load(Ordering::Relaxed) {
-        0 => Ok(target(address, "mail")),
-        1 => Ok(target(address, "crm")),
+    let provider = CredentialProvider::from_fn(move || match current.load(Ordering::Relaxed) {
+        0 => Ok(endpoint(address, "mail")),
+        1 => Ok(endpoint(address, "crm")),
         _ => panic!("deliberate panic"),
     });
-    let client = Client::new(source, options()).await;
+    let client = Client::new(provider, options()).await;
     mode.store(1, Ordering::Relaxed);
     fixture.server.restart().await.unwrap();
     client.disconnected("crm").await;
@@ -145,7 +150,8 @@ async fn reconnect_survives_a_panicking_source_and_rejects_another_principal() {
 async fn reconnect_rejects_another_certificate() {
     let (own, other) = (Certificate::local().unwrap(), Certificate::local().unwrap());
     let server = NatsServer::launch(config().tls(own.clone())).await.unwrap();
-    let client = Client::new(pinned(server.address(), &own.fingerprint()), options()).await;
+    let client =
+        Client::new(pinned_endpoint(server.address(), &own.fingerprint()), options()).await;
     let mut messages = client.subscribe(TOOL).await.unwrap();
 
     server.configure(config().tls(other.clone())).unwrap();
@@ -161,7 +167,7 @@ async fn reconnect_rejects_another_certificate() {
     client.reconnect_after(server.restart()).await.unwrap();
     client.publish(TOOL, "restored").await.unwrap();
     assert!(matches!(next_error(&mut messages).await, ReceiveError::Interrupted));
-    assert_eq!(text(&next(&mut messages).await), "restored");
+    assert_eq!(payload_text(&next(&mut messages).await), "restored");
 }
 
 #[tokio::test]
@@ -169,7 +175,7 @@ async fn disabling_jetstream_ends_consumers_and_fails_appends() {
     let fixture = Fixture::start().await;
     let (mail, crm) = (fixture.connect("mail").await, fixture.connect("crm").await);
     let controller = controller(fixture.address()).await;
-    let mut events = mail.consume(fixture.rules, 10).await;
+    let mut events = mail.consume(fixture.consumer_config, 10).await;
     mail.append("before").await;
     next(&mut events).await.ack().await.unwrap();
     mail.flush().await;
@@ -186,8 +192,8 @@ async fn disabling_jetstream_ends_consumers_and_fails_appends() {
 
     fixture.server.reload(config()).await.unwrap();
     mail.append("after").await;
-    let mut events = mail.consume(fixture.rules, 10).await;
-    assert_eq!(text(next(&mut events).await.message()), "after");
+    let mut events = mail.consume(fixture.consumer_config, 10).await;
+    assert_eq!(payload_text(next(&mut events).await.message()), "after");
 }
 
 #[tokio::test]
@@ -195,7 +201,7 @@ async fn server_without_jetstream_is_unsupported() {
     let server = NatsServer::launch(NatsConfig::new()).await.unwrap();
     let controller = controller(server.address()).await;
     let error = controller.administration().unwrap().inspect(StreamName::Events).await.unwrap_err();
-    assert_eq!((error.kind(), error.may_retry()), (ErrorKind::Unsupported, false), "{error}");
+    assert_eq!((error.kind(), error.is_retryable()), (ErrorKind::Unsupported, false), "{error}");
 }
 
 #[tokio::test]
@@ -204,14 +210,15 @@ async fn account_storage_limit_fails_appends_until_space_is_freed() {
     let (name, subjects) = ("EVENTS".to_owned(), vec![EVENT.to_owned()]);
     let config = async_nats::jetstream::stream::Config { name, subjects, ..<_>::default() };
     let stream = jetstream(server.address()).await.create_stream(config).await.unwrap();
-    let client = Client::new(target(server.address(), "mail"), options()).await;
-    let append = || client.streams().unwrap().append(sized(EVENT, 8 << 10), <_>::default());
+    let client = Client::new(endpoint(server.address(), "mail"), options()).await;
+    let append =
+        || client.streams().unwrap().append(message_of_size(EVENT, 8 << 10), <_>::default());
     let error = loop {
         if let Err(error) = append().await {
             break error;
         }
     };
-    assert_eq!((error.kind(), error.may_retry()), (ErrorKind::Full, true), "{error}");
+    assert_eq!((error.kind(), error.is_retryable()), (ErrorKind::Full, true), "{error}");
     stream.purge().await.unwrap();
     append().await.unwrap();
 }
@@ -236,13 +243,15 @@ async fn short_lived_sessions_do_not_reset_the_backoff() {
 async fn full_tier_reconnect_storm_is_jittered_and_completes() {
     const CLIENTS: usize = 60;
     let (server, pin) = tls_server().await;
-    let proxy = Proxy::before(server.address()).await.unwrap();
+    let proxy = Proxy::start(server.address()).await.unwrap();
     let mut clients = Vec::new();
     for _ in 0..CLIENTS {
-        clients.push(Client::new(pinned(proxy.address(), &pin), NatsOptions::default()).await);
+        clients.push(
+            Client::new(pinned_endpoint(proxy.address(), &pin), NatsOptions::default()).await,
+        );
     }
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-    proxy.lead_to(listener.local_addr().unwrap());
+    proxy.set_target(listener.local_addr().unwrap());
     proxy.cut().await;
     let (start, mut windows) = (std::time::Instant::now(), BTreeSet::new());
     for _ in 0..5 * CLIENTS {
@@ -252,7 +261,7 @@ async fn full_tier_reconnect_storm_is_jittered_and_completes() {
     // Without jitter, the attempts would arrive in five bursts.
     assert!(windows.len() >= 12, "{windows:?}");
 
-    proxy.lead_to(server.address());
+    proxy.set_target(server.address());
     drop(listener);
     join_all(clients.iter().map(|client| client.reconnect_after(async {}))).await;
     wait_for_connections(&server, &[1; CLIENTS]).await;

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
-use mesh_core::dead_letter::{DeadLetter, DeadReason};
+use mesh_core::dead_letter::{DeadLetter, DeadLetterReason};
 use mesh_core::event::{Event, EventId};
 use mesh_core::identity::Responder;
 use mesh_core::json::JsonText;
@@ -23,27 +23,32 @@ use mesh_sdk::{
 use mesh_testkit::fixtures::{
     consumer, event, filter, group, message, module_name, node, subject, tool_name,
 };
-use mesh_tests::split::{Bed, Isolation, Setup, TAP, layout};
+use mesh_tests::split::{Isolation, MeshFixture, Setup, TAP, layout};
 use serde_json::{Value, json};
 use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
 
-use crate::fixture::{TIMEOUT, in_time};
+use crate::fixture::{TIMEOUT, with_timeout};
 
 /// Returns an SDK broker for `user` that consumes the given events.
-async fn module(mesh: &Bed, user: &str, consumes: &[&str]) -> Broker {
+async fn module(mesh: &MeshFixture, user: &str, consumes: &[&str]) -> Broker {
     let connection = mesh.connect(user).await.unwrap();
     let consumes = consumes.iter().map(|text| filter(text));
     Broker::builder(connection).consumes(consumes).build().unwrap()
 }
 
 /// Connects as `user` and subscribes to a consumer.
-async fn subscribe_as(mesh: &Bed, user: &str, stream: StreamName, name: &str) -> Subscriber {
+async fn subscribe_as(
+    mesh: &MeshFixture,
+    user: &str,
+    stream: StreamName,
+    name: &str,
+) -> Subscriber {
     let connection = mesh.connect(user).await.unwrap();
-    let deliveries = read(&connection, consumer(stream, name)).await;
+    let deliveries = consume(&connection, consumer(stream, name)).await;
     Subscriber { deliveries, connection }
 }
 
-async fn read(connection: &Connection, reference: ConsumerRef) -> Deliveries {
+async fn consume(connection: &Connection, reference: ConsumerRef) -> Deliveries {
     let streams = connection.streams().unwrap();
     streams.consume(reference, ConsumeOptions::default()).await.unwrap()
 }
@@ -69,20 +74,22 @@ impl Subscriber {
 
 #[tokio::test]
 async fn tool_call_reports_each_outcome() {
-    let mesh = Bed::split().await.unwrap();
+    let mesh = MeshFixture::split().await.unwrap();
     let db = module(&mesh, "db.n1", &[]).await;
     let serving = db.handle("drop", |call: ToolCall| async move {
         match call.decode::<Value>()? {
-            Value::String(text) if text == "fail" => Err(ToolFailure::new("locked", "by somebody")),
+            Value::String(text) if text == "fail" => {
+                Err(ToolFailure::new("locked", "the table is in use"))
+            }
             Value::String(text) if text == "never" => std::future::pending().await,
             other => Ok(json!({ "dropped": other })),
         }
     });
-    in_time(serving).await.unwrap();
+    with_timeout(serving).await.unwrap();
     let svc = module(&mesh, "svc.n1", &[]).await;
     let send = |tool, input: Value| {
         let svc = svc.clone();
-        async move { in_time(svc.request::<_, _, Value>(("db", tool), &input)).await }
+        async move { with_timeout(svc.request::<_, _, Value>(("db", tool), &input)).await }
     };
     let replied = send("drop", json!("table")).await.unwrap();
     assert_eq!(replied, json!({ "dropped": "table" }));
@@ -99,8 +106,8 @@ async fn tool_call_reports_each_outcome() {
 
     let slow = ToolRequest::new(module_name("db"), tool_name("drop"));
     let slow = slow.timeout(Duration::from_millis(300));
-    let late = in_time(svc.request::<_, _, Value>(slow, &"never")).await.unwrap_err();
-    assert!(matches!(late, RequestError::TimedOut(_)), "{late}");
+    let timed_out = with_timeout(svc.request::<_, _, Value>(slow, &"never")).await.unwrap_err();
+    assert!(matches!(timed_out, RequestError::TimedOut(_)), "{timed_out}");
 
     // The tool still works after these failures.
     assert_eq!(send("drop", json!(7)).await.unwrap(), json!({ "dropped": 7 }));
@@ -108,22 +115,22 @@ async fn tool_call_reports_each_outcome() {
 
 #[tokio::test]
 async fn undeclared_tool_cannot_be_served() {
-    let mesh = Bed::split().await.unwrap();
+    let mesh = MeshFixture::split().await.unwrap();
     let svc = module(&mesh, "svc.n1", &[]).await;
-    let failure = in_time(svc.handle("undeclared", |_| async { Ok(()) })).await.unwrap_err();
+    let failure = with_timeout(svc.handle("undeclared", |_| async { Ok(()) })).await.unwrap_err();
     let mesh_sdk::HandleError::Transport(error) = failure else { panic!("{failure}") };
     assert_eq!(error.kind(), ErrorKind::Denied);
 }
 
 #[tokio::test]
 async fn controller_requests_a_grant_from_a_provider() {
-    let mesh = Bed::split().await.unwrap();
+    let mesh = MeshFixture::split().await.unwrap();
     let svc = module(&mesh, "svc.n1", &[]).await;
     let granting = svc.handle("provision_grant", |call: ToolCall| async move {
         let request: Value = call.decode()?;
         Ok(json!({ "credential": { "of": request["consumer"]["module"] } }))
     });
-    in_time(granting).await.unwrap();
+    with_timeout(granting).await.unwrap();
     let controller = mesh.connect("controller-edge").await.unwrap();
     let grant = json!({ "provision": "rows", "consumer": { "node": "n1", "module": "evil" } });
     let request = controller.requests().unwrap().request(
@@ -131,13 +138,14 @@ async fn controller_requests_a_grant_from_a_provider() {
         message("mesh.tools.svc.provision_grant", &grant.to_string()),
         TIMEOUT,
     );
-    let reply: Value = serde_json::from_slice(in_time(request).await.unwrap().payload()).unwrap();
+    let reply: Value =
+        serde_json::from_slice(with_timeout(request).await.unwrap().payload()).unwrap();
     assert_eq!(reply, json!({ "credential": { "of": "evil" } }));
 }
 
 /// Subscribes to `svc.made` and returns a channel of the events passed to `outcome`.
 async fn subscribe_with(
-    mesh: &Bed,
+    mesh: &MeshFixture,
     user: &str,
     outcome: impl Fn(&ReceivedEvent) -> Result<(), HandlerError> + Send + Sync + 'static,
 ) -> (Broker, UnboundedReceiver<ReceivedEvent>) {
@@ -153,18 +161,18 @@ async fn subscribe_with(
 }
 
 async fn next(received: &mut UnboundedReceiver<ReceivedEvent>) -> ReceivedEvent {
-    in_time(received.recv()).await.expect("the handler is gone")
+    with_timeout(received.recv()).await.expect("the handler was dropped")
 }
 
 #[tokio::test]
 async fn each_consumer_receives_an_event_once() {
-    let mesh = Bed::split().await.unwrap();
+    let mesh = MeshFixture::split().await.unwrap();
     let (_n1, mut first) = subscribe_with(&mesh, "evil.n1", |_| Ok(())).await;
     let (_n2, mut second) = subscribe_with(&mesh, "evil.n2", |_| Ok(())).await;
     let svc = module(&mesh, "svc.n1", &[]).await;
     let mut ids = Vec::new();
     for number in 0..20 {
-        ids.push(in_time(svc.publish("made", &number)).await.unwrap().id);
+        ids.push(with_timeout(svc.publish("made", &number)).await.unwrap().id);
     }
     ids.sort();
     for received in [&mut first, &mut second] {
@@ -181,19 +189,19 @@ async fn each_consumer_receives_an_event_once() {
 
 #[tokio::test]
 async fn event_is_stored_for_an_offline_consumer() {
-    let mesh = Bed::split().await.unwrap();
+    let mesh = MeshFixture::split().await.unwrap();
     let svc = module(&mesh, "svc.n1", &[]).await;
     let id = svc.publish("made", "early").await.unwrap().id;
-    let closed = svc.close(Duration::from_secs(10)).await;
-    assert_eq!(closed.lost, 0);
+    let report = svc.close(Duration::from_secs(10)).await;
+    assert_eq!(report.lost, 0);
     let (_n1, mut received) = subscribe_with(&mesh, "evil.n1", |_| Ok(())).await;
     assert_eq!(*next(&mut received).await.event.id(), id);
 }
 
 #[tokio::test]
 async fn failed_event_is_retried_with_both_ack_subject_formats() {
-    for second_form in [false, true] {
-        let mesh = Bed::start(Setup { second_form, ..Setup::split() }).await.unwrap();
+    for ack_subject_v2 in [false, true] {
+        let mesh = MeshFixture::start(Setup { ack_subject_v2, ..Setup::split() }).await.unwrap();
         let (_n1, mut received) = subscribe_with(&mesh, "evil.n1", |event| {
             if event.attempt < 3 {
                 Err(HandlerError::retry_after("not yet", Duration::from_millis(20)))
@@ -216,7 +224,7 @@ async fn failed_event_is_retried_with_both_ack_subject_formats() {
 
 #[tokio::test]
 async fn event_stored_twice_is_handled_once() {
-    let mesh = Bed::split().await.unwrap();
+    let mesh = MeshFixture::split().await.unwrap();
     let handled = Arc::new(AtomicU32::new(0));
     let count = Arc::clone(&handled);
     let (_n1, mut received) = subscribe_with(&mesh, "evil.n1", move |_| {
@@ -237,8 +245,8 @@ async fn event_stored_twice_is_handled_once() {
     // The server deduplicates a repeated message ID.
     let options =
         AppendOptions { id: Some(PublishId::new("first").unwrap()), ..AppendOptions::default() };
-    let again = svc.streams().unwrap().append(event_with_id("same"), options).await.unwrap();
-    assert_eq!((again.duplicate, again.sequence), (true, Some(1)));
+    let repeated = svc.streams().unwrap().append(event_with_id("same"), options).await.unwrap();
+    assert_eq!((repeated.duplicate, repeated.sequence), (true, Some(1)));
     svc.streams().unwrap().append(event_with_id("other"), AppendOptions::default()).await.unwrap();
     let mut ids =
         [next(&mut received).await, next(&mut received).await].map(|e| e.event.id().to_string());
@@ -262,8 +270,8 @@ fn event_with_id(id: &str) -> Message {
 #[tokio::test]
 async fn rejected_event_is_dead_lettered_and_can_be_replayed() {
     for isolation in [Isolation::Split, Isolation::OneAccount] {
-        let mesh = Bed::start(Setup::scoped(isolation)).await.unwrap();
-        let _dead_letters = mesh.keep_dead_letters().await.unwrap();
+        let mesh = MeshFixture::start(Setup::scoped(isolation)).await.unwrap();
+        let _dead_letters = mesh.start_dead_letter_forwarder().await.unwrap();
         let (_n1, mut received) = subscribe_with(&mesh, "evil.n1", |event| {
             if event.replayed { Ok(()) } else { Err(HandlerError::reject("no such account")) }
         })
@@ -274,22 +282,23 @@ async fn rejected_event_is_dead_lettered_and_can_be_replayed() {
         assert_eq!(*next(&mut received).await.event.id(), id);
         assert_eq!(*next(&mut other).await.event.id(), id);
         let administration = mesh.controller.administration().unwrap();
-        let dead = || administration.read(StreamName::EventsDead, Position::Sequence(1));
-        let stored = in_time(async {
+        let read_dead_letter =
+            || administration.read(StreamName::EventsDead, Position::Sequence(1));
+        let stored = with_timeout(async {
             loop {
-                if let Some(stored) = dead().await.unwrap() {
+                if let Some(stored) = read_dead_letter().await.unwrap() {
                     return stored;
                 }
                 tokio::time::sleep(Duration::from_millis(20)).await;
             }
         })
         .await;
-        let letter = DeadLetter::parse(&stored.message).unwrap();
-        assert_eq!(letter.subject, Some(subject("mesh.events.svc.made")));
-        assert_eq!(letter.consumer.to_string(), "EVENTS/n1_evil");
-        assert_eq!((letter.sequence, letter.deliveries), (Some(1), Some(1)));
-        assert_eq!(letter.reason, DeadReason::Terminated);
-        assert_eq!(letter.error.unwrap().as_str(), "no such account");
+        let dead_letter = DeadLetter::parse(&stored.message).unwrap();
+        assert_eq!(dead_letter.subject, Some(subject("mesh.events.svc.made")));
+        assert_eq!(dead_letter.consumer.to_string(), "EVENTS/n1_evil");
+        assert_eq!((dead_letter.sequence, dead_letter.deliveries), (Some(1), Some(1)));
+        assert_eq!(dead_letter.reason, DeadLetterReason::Terminated);
+        assert_eq!(dead_letter.error.unwrap().as_str(), "no such account");
         assert_eq!(stored.message.payload(), "\"body\"");
 
         let replay = DeadLetter::replay(&stored.message).unwrap();
@@ -305,15 +314,15 @@ async fn rejected_event_is_dead_lettered_and_can_be_replayed() {
 
 #[tokio::test]
 async fn undeclared_events_are_denied() {
-    let mesh = Bed::split().await.unwrap();
+    let mesh = MeshFixture::split().await.unwrap();
     let svc = module(&mesh, "svc.n1", &["evil.>"]).await;
-    match in_time(svc.publish("undeclared", &())).await.unwrap_err() {
+    match with_timeout(svc.publish("undeclared", &())).await.unwrap_err() {
         PublishError::Transport(error) => assert_eq!(error.kind(), ErrorKind::Denied),
         other => panic!("{other}"),
     }
     // The manifest of `mute` declares no consumer.
     let mute = module(&mesh, "mute.n1", &["svc.made"]).await;
-    let failure = in_time(mute.subscribe("svc.made", |_| async { Ok(()) })).await.unwrap_err();
+    let failure = with_timeout(mute.subscribe("svc.made", |_| async { Ok(()) })).await.unwrap_err();
     let mesh_sdk::SubscribeError::Transport(error) = failure else { panic!("{failure}") };
     assert_eq!(error.kind(), ErrorKind::Denied);
 }
@@ -326,20 +335,20 @@ async fn append(
 ) -> Result<u64, ErrorKind> {
     let options = AppendOptions { expected_last: expected, ..AppendOptions::default() };
     let appended = connection.streams().unwrap().append(message(subject, body), options);
-    let appended = in_time(appended).await.map_err(|error| error.kind())?;
+    let appended = with_timeout(appended).await.map_err(|error| error.kind())?;
     Ok(appended.sequence.unwrap())
 }
 
 /// Subscribes to the control queue.
-async fn control(mesh: &Bed) -> Subscriber {
+async fn control(mesh: &MeshFixture) -> Subscriber {
     let connection = mesh.controller.clone();
-    let deliveries = read(&connection, consumer(StreamName::Control, "controller")).await;
+    let deliveries = consume(&connection, consumer(StreamName::Control, "controller")).await;
     Subscriber { deliveries, connection }
 }
 
 #[tokio::test]
 async fn host_receives_the_newest_declaration_of_its_node() {
-    let mesh = Bed::split().await.unwrap();
+    let mesh = MeshFixture::split().await.unwrap();
     let (n1, n2) = ("mesh.node.n1.declare", "mesh.node.n2.declare");
     let first = append(&mesh.controller, n1, "n1: old", Some(0)).await.unwrap();
     append(&mesh.controller, n2, "n2", Some(0)).await.unwrap();
@@ -352,25 +361,25 @@ async fn host_receives_the_newest_declaration_of_its_node() {
     assert_eq!(host.body().await, "n1: newer");
     let mut other = subscribe_as(&mesh, "host.n2", StreamName::Nodes, "n2").await;
     assert_eq!(other.body().await, "n2");
-    let read = host.connection.streams().unwrap();
-    let foreign = read.consume(consumer(StreamName::Nodes, "n2"), Default::default());
-    assert_eq!(in_time(foreign).await.unwrap_err().kind(), ErrorKind::Denied);
+    let streams = host.connection.streams().unwrap();
+    let foreign = streams.consume(consumer(StreamName::Nodes, "n2"), Default::default());
+    assert_eq!(with_timeout(foreign).await.unwrap_err().kind(), ErrorKind::Denied);
 }
 
 #[tokio::test]
 async fn host_sends_ordered_reports_and_heartbeats() {
-    let mesh = Bed::split().await.unwrap();
+    let mesh = MeshFixture::split().await.unwrap();
     let controller = mesh.controller.transport();
     let subscribing = controller.subscribe(filter("mesh.control.*.alive"), Default::default());
-    let mut alive = in_time(subscribing).await.unwrap();
+    let mut alive = with_timeout(subscribing).await.unwrap();
     let host = mesh.connect("host.n1").await.unwrap();
     for report in ["1", "2", "3"] {
         append(&host, "mesh.control.n1.report", report, None).await.unwrap();
     }
     let publishing =
-        host.transport().publish(message("mesh.control.n1.alive", "yes"), Default::default());
-    in_time(publishing).await.unwrap();
-    let heartbeat = in_time(alive.next()).await.unwrap().unwrap();
+        host.transport().publish(message("mesh.control.n1.alive", "{}"), Default::default());
+    with_timeout(publishing).await.unwrap();
+    let heartbeat = with_timeout(alive.next()).await.unwrap().unwrap();
     assert_eq!(heartbeat.subject().as_str(), "mesh.control.n1.alive");
     let mut queue = control(&mesh).await;
     for report in ["1", "2", "3"] {
@@ -380,35 +389,35 @@ async fn host_sends_ordered_reports_and_heartbeats() {
 
 #[tokio::test]
 async fn host_calls_the_controller_in_the_edge_account() {
-    let mesh = Bed::split().await.unwrap();
+    let mesh = MeshFixture::split().await.unwrap();
     let host = mesh.connect("host.n1").await.unwrap();
     let send = || {
-        let query = message("mesh.ask.n1.status", "how?");
+        let query = message("mesh.ask.n1.status", "{}");
         let requests = host.requests().unwrap();
         requests.request(Responder::Controller, query, TIMEOUT)
     };
     // The controller is not serving yet.
-    assert_eq!(in_time(send()).await.unwrap_err().kind(), ErrorKind::NoResponders);
+    assert_eq!(with_timeout(send()).await.unwrap_err().kind(), ErrorKind::NoResponders);
     let edge = mesh.connect("controller-edge").await.unwrap();
     let options = ServeOptions { group: group("controller"), ..ServeOptions::default() };
     let serving = edge.requests().unwrap().serve(filter("mesh.ask.*.*"), options);
-    let mut calls = in_time(serving).await.unwrap();
+    let mut calls = with_timeout(serving).await.unwrap();
     let replying = async {
-        let call = in_time(calls.next()).await.unwrap().unwrap();
+        let call = with_timeout(calls.next()).await.unwrap().unwrap();
         assert_eq!(call.message().subject().as_str(), "mesh.ask.n1.status");
-        call.answer(Headers::default(), "well".into()).await.unwrap();
+        call.reply(Headers::default(), "ok".into()).await.unwrap();
     };
-    let (reply, ()) = tokio::join!(in_time(send()), replying);
-    assert_eq!(reply.unwrap().payload(), "well");
+    let (reply, ()) = tokio::join!(with_timeout(send()), replying);
+    assert_eq!(reply.unwrap().payload(), "ok");
     // A host cannot use the subject of another node.
-    let other = message("mesh.ask.n2.status", "how?");
+    let other = message("mesh.ask.n2.status", "{}");
     let request = host.requests().unwrap().request(Responder::Controller, other, TIMEOUT);
-    assert_eq!(in_time(request).await.unwrap_err().kind(), ErrorKind::Denied);
+    assert_eq!(with_timeout(request).await.unwrap_err().kind(), ErrorKind::Denied);
 }
 
 #[tokio::test]
 async fn builder_processes_builds_and_reports_results() {
-    let mesh = Bed::split().await.unwrap();
+    let mesh = MeshFixture::split().await.unwrap();
     append(&mesh.controller, "mesh.build.request", "build 1", None).await.unwrap();
     append(&mesh.controller, "mesh.build.request", "build 2", None).await.unwrap();
     let mut builder = subscribe_as(&mesh, "builder.n1", StreamName::Builds, "builder").await;
@@ -419,17 +428,17 @@ async fn builder_processes_builds_and_reports_results() {
     delivery.ack().await.unwrap();
     assert_eq!(builder.body().await, "build 2");
     assert_eq!(control(&mesh).await.body().await, "built 1");
-    let forged = append(&builder.connection, "mesh.build.request", "my own", None).await;
+    let forged = append(&builder.connection, "mesh.build.request", "forged", None).await;
     assert_eq!(forged, Err(ErrorKind::Denied));
 }
 
 #[tokio::test]
 async fn enrolling_node_receives_the_reply() {
-    let mesh = Bed::split().await.unwrap();
+    let mesh = MeshFixture::split().await.unwrap();
     let node = mesh.connect("enrol.t1").await.unwrap();
     let replies = filter("_INBOX.enrol.t1.answer");
     let subscribing = node.transport().subscribe(replies, Default::default());
-    let mut replies = in_time(subscribing).await.unwrap();
+    let mut replies = with_timeout(subscribing).await.unwrap();
     let enrolment = json!({ "reply": "_INBOX.enrol.t1.answer", "node": "n3" }).to_string();
     append(&node, "mesh.control.enrol", &enrolment, None).await.unwrap();
 
@@ -437,12 +446,12 @@ async fn enrolling_node_receives_the_reply() {
     let edge = mesh.connect("controller-edge").await.unwrap();
     let reply = Subject::new(request["reply"].as_str().unwrap()).unwrap();
     let reply = message(reply.as_str(), "sealed");
-    in_time(edge.transport().publish(reply, Default::default())).await.unwrap();
-    assert_eq!(in_time(replies.next()).await.unwrap().unwrap().payload(), "sealed");
+    with_timeout(edge.transport().publish(reply, Default::default())).await.unwrap();
+    assert_eq!(with_timeout(replies.next()).await.unwrap().unwrap().payload(), "sealed");
 
     let other = message("_INBOX.enrol.t1.other", "sealed");
     let failure = edge.transport().publish(other, Default::default());
-    assert_eq!(in_time(failure).await.unwrap_err().kind(), ErrorKind::Denied);
+    assert_eq!(with_timeout(failure).await.unwrap_err().kind(), ErrorKind::Denied);
 }
 
 async fn call(person: &Connection, module: &str, tool: &str) -> Result<String, ErrorKind> {
@@ -451,17 +460,17 @@ async fn call(person: &Connection, module: &str, tool: &str) -> Result<String, E
         message(&format!("mesh.tools.{module}.{tool}"), "\"hello\""),
         TIMEOUT,
     );
-    let reply = in_time(request).await.map_err(|error| error.kind())?;
+    let reply = with_timeout(request).await.map_err(|error| error.kind())?;
     Ok(String::from_utf8(reply.payload().to_vec()).unwrap())
 }
 
 #[tokio::test]
 async fn people_call_only_permitted_tools() {
-    let mesh = Bed::split().await.unwrap();
+    let mesh = MeshFixture::split().await.unwrap();
     let svc = module(&mesh, "svc.n1", &[]).await;
     let echo = |call: ToolCall| async move { call.decode::<Value>() };
     for tool in ["echo", "slow", "provision_grant", "provision_withdraw"] {
-        in_time(svc.handle(tool, echo)).await.unwrap();
+        with_timeout(svc.handle(tool, echo)).await.unwrap();
     }
     let bob = mesh.connect("person.bob").await.unwrap();
     let alice = mesh.connect("person.alice").await.unwrap();
@@ -479,14 +488,14 @@ async fn people_call_only_permitted_tools() {
 
 #[tokio::test]
 async fn people_cannot_publish_or_consume_events() {
-    let mesh = Bed::split().await.unwrap();
+    let mesh = MeshFixture::split().await.unwrap();
     let alice = mesh.connect("person.alice").await.unwrap();
     let streams = alice.streams().unwrap();
     let append = streams.append(message("mesh.events.svc.made", "{}"), Default::default());
-    assert_eq!(in_time(append).await.unwrap_err().kind(), ErrorKind::Denied);
+    assert_eq!(with_timeout(append).await.unwrap_err().kind(), ErrorKind::Denied);
     let reference = consumer(StreamName::Events, "n1_svc");
-    let read = streams.consume(reference, Default::default());
-    assert_eq!(in_time(read).await.unwrap_err().kind(), ErrorKind::Denied);
+    let consuming = streams.consume(reference, Default::default());
+    assert_eq!(with_timeout(consuming).await.unwrap_err().kind(), ErrorKind::Denied);
 }
 
 #[test]
@@ -509,14 +518,14 @@ fn no_user_has_broad_wildcard_permissions() {
 #[tokio::test]
 async fn modules_use_only_permitted_subscriptions_and_their_own_inboxes() {
     // One account, so that a single observer sees every message.
-    let mesh = Bed::start(Setup::scoped(Isolation::OneAccount)).await.unwrap();
+    let mesh = MeshFixture::start(Setup::scoped(Isolation::OneAccount)).await.unwrap();
     let mut tap = mesh.raw(TAP).await.unwrap();
     tap.subscribe("mesh.>", None).await.unwrap();
     tap.subscribe("$JS.ACK.>", None).await.unwrap();
-    tap.settle().await.unwrap();
+    tap.flush().await.unwrap();
 
     let db = module(&mesh, "db.n1", &[]).await;
-    in_time(db.handle("drop", |call: ToolCall| async move { call.decode::<Value>() }))
+    with_timeout(db.handle("drop", |call: ToolCall| async move { call.decode::<Value>() }))
         .await
         .unwrap();
     let evil = module(&mesh, "evil.n1", &["svc.made"]).await;
@@ -525,15 +534,15 @@ async fn modules_use_only_permitted_subscriptions_and_their_own_inboxes() {
         sender.send(()).unwrap();
         async { Ok(()) }
     };
-    in_time(evil.subscribe("svc.made", handler)).await.unwrap();
+    with_timeout(evil.subscribe("svc.made", handler)).await.unwrap();
     let svc = module(&mesh, "svc.n1", &[]).await;
-    in_time(svc.publish("made", &1)).await.unwrap();
-    in_time(handled.recv()).await.unwrap();
-    let _: Value = in_time(svc.request(("db", "drop"), &1)).await.unwrap();
+    with_timeout(svc.publish("made", &1)).await.unwrap();
+    with_timeout(handled.recv()).await.unwrap();
+    let _: Value = with_timeout(svc.request(("db", "drop"), &1)).await.unwrap();
 
     // Check the subscriptions that the server reports.
     let connections = mesh.server.connz().await.unwrap();
-    let mut seen = 0;
+    let mut checked = 0;
     for name in ["svc.n1", "db.n1", "evil.n1"] {
         let user = mesh.user(name);
         let own = connections["connections"].as_array().unwrap().iter();
@@ -544,17 +553,17 @@ async fn modules_use_only_permitted_subscriptions_and_their_own_inboxes() {
                 let queue = subscription["qgroup"].as_str().map(group);
                 let permitted = user.permissions.subscribe.permits_filter(&subject, queue.as_ref());
                 assert!(permitted, "{name} subscribes to {subject}");
-                seen += 1;
+                checked += 1;
             }
         }
     }
-    assert!(seen >= 5, "three inboxes, a tool and a consumer: {connections}");
+    assert!(checked >= 5, "three inboxes, a tool and a consumer: {connections}");
 
     // Check the reply subjects.
     let inboxes = ["svc.n1", "db.n1", "evil.n1"]
-        .map(|name| format!("{}.", Inbox::of(&mesh.user(name).principal)));
+        .map(|name| format!("{}.", Inbox::for_principal(&mesh.user(name).principal)));
     let mut replied = 0;
-    for message in tap.settle().await.unwrap().messages {
+    for message in tap.flush().await.unwrap().messages {
         let Some(reply) = message.reply.filter(|reply| !reply.starts_with("$JS.ACK.")) else {
             continue;
         };

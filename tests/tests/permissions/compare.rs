@@ -1,80 +1,85 @@
-//! The three beside each other.
+//! Runs the same operations through nats-server, the memory broker and `perm::can`.
 
 use mesh_control::compose::User;
-use mesh_control::perm::{Act, can};
+use mesh_control::perm::{Action, can};
 use rand::rngs::StdRng;
 
-use super::ground::{Memory, Real, Told};
+use super::brokers::{Decision, MemoryBroker, NatsBroker};
+use super::meshes::MeshCase;
 use super::probes::Probes;
-use super::world::World;
 
-/// What was compared.
+/// The counts and mismatches of a comparison.
 #[derive(Debug, Default)]
-pub struct Tally {
+pub struct ComparisonReport {
     pub checks: usize,
-    pub through: usize,
-    pub brokers_reply: usize,
+    pub allowed: usize,
+    pub reserved_reply: usize,
     pub differences: Vec<String>,
 }
 
-impl Tally {
-    pub fn add(&mut self, other: Self) {
+impl ComparisonReport {
+    pub fn merge(&mut self, other: Self) {
         self.checks += other.checks;
-        self.through += other.through;
-        self.brokers_reply += other.brokers_reply;
+        self.allowed += other.allowed;
+        self.reserved_reply += other.reserved_reply;
         self.differences.extend(other.differences);
     }
 
-    pub fn note(&mut self, what: impl FnOnce() -> String, told: [Told; 3]) {
-        let [can, memory, real] = told;
+    pub fn record(&mut self, describe: impl FnOnce() -> String, decisions: [Decision; 3]) {
+        let [checker, memory, nats] = decisions;
         self.checks += 1;
-        self.through += usize::from(real == Told::Through);
-        self.brokers_reply += usize::from(real == Told::BrokersReply);
-        if can != real || memory != real {
-            let what = what();
+        self.allowed += usize::from(nats == Decision::Allowed);
+        self.reserved_reply += usize::from(nats == Decision::ReservedReply);
+        if checker != nats || memory != nats {
+            let context = describe();
             self.differences.push(format!(
-                "{what}: the server says {real:?}, can says {can:?}, the memory broker {memory:?}"
+                "{context}: nats-server: {nats:?}, perm::can: {checker:?}, memory broker: {memory:?}"
             ));
         }
     }
 }
 
-/// Has everybody of a mesh try what they may and about `tries` things altogether.
+/// Checks each user's own grants, plus random probes up to about `total_checks` operations overall.
 pub async fn compare(
-    real: &mut Real,
-    memory: &mut Memory,
-    world: &World,
-    random: &mut StdRng,
-    tries: usize,
-) -> Tally {
-    let composition = &world.composition;
-    let probes = Probes::of(composition);
+    nats: &mut NatsBroker,
+    memory: &mut MemoryBroker,
+    mesh: &MeshCase,
+    rng: &mut StdRng,
+    total_checks: usize,
+) -> ComparisonReport {
+    let composition = &mesh.composition;
+    let probes = Probes::new(composition);
     let users: Vec<&User> =
         composition.users().iter().filter(|user| user.name() != "sys").collect();
-    let mut tally = Tally::default();
+    let mut report = ComparisonReport::default();
     for user in &users {
-        let mut acts = probes.of_own(user, random);
-        while acts.len() < tries.div_ceil(users.len()) {
-            acts.push(probes.draw(user, random));
+        let mut acts = probes.own_grants(user, rng);
+        while acts.len() < total_checks.div_ceil(users.len()) {
+            acts.push(probes.next_probe(user, rng));
         }
-        tally.add(of_user(real, memory, world, user, &acts).await);
+        report.merge(compare_user(nats, memory, mesh, user, &acts).await);
     }
-    tally
+    report
 }
 
-async fn of_user(
-    real: &mut Real,
-    memory: &mut Memory,
-    world: &World,
+async fn compare_user(
+    nats: &mut NatsBroker,
+    memory: &mut MemoryBroker,
+    mesh: &MeshCase,
     user: &User,
-    acts: &[Act],
-) -> Tally {
-    let said = real.told(user.name(), acts).await;
-    let in_memory = memory.told(user.name(), acts).await;
-    let mut tally = Tally::default();
-    for ((act, real), memory) in acts.iter().zip(said).zip(in_memory) {
-        let can = can(&world.composition, user, act).verdict.into();
-        tally.note(|| format!("{}: {act}", user.name()), [can, memory, real]);
+    acts: &[Action],
+) -> ComparisonReport {
+    let nats_decisions = nats.decide(user.name(), acts).await;
+    let memory_decisions = memory.decide(user.name(), acts).await;
+    let mut report = ComparisonReport::default();
+    for ((act, nats_decision), memory_decision) in
+        acts.iter().zip(nats_decisions).zip(memory_decisions)
+    {
+        let checker = can(&mesh.composition, user, act).decision.into();
+        report.record(
+            || format!("{}: {act}", user.name()),
+            [checker, memory_decision, nats_decision],
+        );
     }
-    tally
+    report
 }

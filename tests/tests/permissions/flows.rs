@@ -1,4 +1,4 @@
-//! What the files of a mesh declare that somebody does, each as something to be done over the ports.
+//! Derives, from a mesh's files, the operations that each user must be able to perform.
 
 use mesh_control::compose::{Account, Composition, User};
 use mesh_core::identity::{Principal, Responder};
@@ -8,91 +8,94 @@ use mesh_core::provision::{GRANT_TOOL, WITHDRAW_TOOL};
 use mesh_core::subject::{Filter, Subject};
 use mesh_core::topology::{ConsumerRef, MeshSubject, StreamName};
 
-/// One thing that somebody does.
+/// An operation that a user must be able to perform.
 #[derive(Debug, Clone)]
 pub enum Flow {
-    /// Sends itself a message, to know that all before it was handled.
+    /// Sends a message to its own inbox, as a round-trip barrier.
     Echo,
-    /// Has a stream keep a message.
+    /// Appends a message to a stream.
     Append(Subject),
-    /// Has whoever listens hear a message.
-    Say(Subject),
-    /// Hears what somebody says there.
-    Hear(Subject, Filter),
-    /// Reads a consumer, which is given this, holds it and settles it.
-    Read(ConsumerRef, Subject),
-    /// Asks there, and gets an answer.
-    Ask(Subject, Principal),
-    /// Serves this, is asked there by somebody, and answers.
+    /// Publishes a core message.
+    Publish(Subject),
+    /// Subscribes to the filter and receives a message on the subject.
+    Subscribe(Subject, Filter),
+    /// Receives a delivery with this subject from a consumer, reports progress and acknowledges it.
+    Consume(ConsumerRef, Subject),
+    /// Sends a request to the principal and receives a reply.
+    Request(Subject, Principal),
+    /// Serves the filter and replies to a request that the principal sends to the subject.
     Serve(Filter, Subject, Principal),
-    /// Uses the server's API.
+    /// Uses the JetStream API.
     Administer,
 }
 
-/// What `user` does by the files of its mesh.
-pub fn of(composition: &Composition, user: &User) -> Vec<Flow> {
+/// Returns the flows that the mesh's files declare for `user`.
+pub fn declared(composition: &Composition, user: &User) -> Vec<Flow> {
     let mut flows = vec![Flow::Echo];
     match user.principal() {
         Principal::Module { node, module } => {
-            if let Some(found) = composition.mesh().module(module) {
-                of_module(composition, node, found, &mut flows);
+            if let Some(assigned) = composition.mesh().module(module) {
+                add_module_flows(composition, node, assigned, &mut flows);
             }
         }
-        Principal::Host { node } => of_host(node, &mut flows),
+        Principal::Host { node } => add_host_flows(node, &mut flows),
         Principal::Builder { .. } => {
             flows.push(Flow::Append(subject(&MeshSubject::Built)));
             let consumer = consumer(StreamName::Builds, ConsumerName::new("builder").unwrap());
-            flows.push(Flow::Read(consumer, subject(&MeshSubject::BuildRequest)));
+            flows.push(Flow::Consume(consumer, subject(&MeshSubject::BuildRequest)));
         }
         Principal::Person { name } => {
-            let access = composition.mesh().people().find(|(known, _)| *known == name);
+            let access = composition.mesh().people().find(|(person, _)| *person == name);
             let tools = match access.unwrap().1 {
-                // Of all that it may call, one that nobody lists.
+                // An administrator may call any tool, so pick one that no file lists.
                 Access::Administrator => vec![tool("mail", "any-tool")],
                 Access::Tools(tools) => tools
                     .iter()
                     .map(|called| tool(called.module.as_str(), called.tool.as_str()))
                     .collect(),
             };
-            flows.extend(tools.into_iter().map(|(subject, by)| Flow::Ask(subject, by)));
+            flows.extend(tools.into_iter().map(|(subject, target)| Flow::Request(subject, target)));
         }
         Principal::Enrolment { token } => {
             flows.push(Flow::Append(subject(&MeshSubject::Enrol)));
-            let answer = text(&format!("_INBOX.enrol.{token}.answer"));
+            let reply = parse_subject(&format!("_INBOX.enrol.{token}.answer"));
             let inbox = Filter::new(format!("_INBOX.enrol.{token}.>")).unwrap();
-            flows.push(Flow::Hear(answer, inbox));
+            flows.push(Flow::Subscribe(reply, inbox));
         }
-        Principal::Controller { .. } => of_controller(composition, user.account(), &mut flows),
-        // Its rights are those of a backbone, which has its own tests.
+        Principal::Controller { .. } => {
+            add_controller_flows(composition, user.account(), &mut flows)
+        }
+        // Gateways use the backbone, which is tested separately.
         Principal::Gateway { .. } => {}
     }
     flows
 }
 
-fn of_module(
+fn add_module_flows(
     composition: &Composition,
     node: &NodeName,
-    found: &AssignedModule,
+    assigned: &AssignedModule,
     flows: &mut Vec<Flow>,
 ) {
-    let manifest = &found.manifest;
+    let manifest = &assigned.manifest;
     let name = &manifest.name;
     for event in &manifest.emits {
         let event = MeshSubject::Event { module: name.clone(), event: event.clone() };
         flows.push(Flow::Append(subject(&event)));
     }
     if !manifest.consumes.is_empty() {
-        let consumer = consumer(StreamName::Events, ConsumerName::of_module(node, name));
+        let consumer = consumer(StreamName::Events, ConsumerName::for_module(node, name));
         let filters = &composition.topology().consumer(&consumer).unwrap().filters;
-        let one = filters.iter().find(|filter| filter.as_str().starts_with("mesh.events."));
-        let event = one.unwrap().as_str().replace(['*', '>'], "w");
-        flows.push(Flow::Read(consumer, text(&event)));
+        let first_filter =
+            filters.iter().find(|filter| filter.as_str().starts_with("mesh.events."));
+        let event = first_filter.unwrap().as_str().replace(['*', '>'], "w");
+        flows.push(Flow::Consume(consumer, parse_subject(&event)));
     }
     for called in &manifest.calls {
-        let (subject, by) = tool(called.module.as_str(), called.tool.as_str());
-        flows.push(Flow::Ask(subject, by));
+        let (subject, target) = tool(called.module.as_str(), called.tool.as_str());
+        flows.push(Flow::Request(subject, target));
     }
-    let caller = Principal::Person { name: "somebody".parse().unwrap() };
+    let caller = Principal::Person { name: "peer".parse().unwrap() };
     for served in &manifest.tools {
         let (subject, _) = tool(name.as_str(), served.name.as_str());
         flows.push(Flow::Serve(subject.clone().into(), subject, caller.clone()));
@@ -103,40 +106,43 @@ fn of_module(
     }
 }
 
-fn of_host(node: &NodeName, flows: &mut Vec<Flow>) {
+fn add_host_flows(node: &NodeName, flows: &mut Vec<Flow>) {
     flows.push(Flow::Append(subject(&MeshSubject::Report { node: node.clone() })));
-    flows.push(Flow::Say(subject(&MeshSubject::Alive { node: node.clone() })));
-    flows.push(Flow::Ask(text(&format!("mesh.ask.{node}.credential")), controller()));
-    let consumer = consumer(StreamName::Nodes, ConsumerName::of_node(node));
-    flows.push(Flow::Read(consumer, subject(&MeshSubject::Declare { node: node.clone() })));
+    flows.push(Flow::Publish(subject(&MeshSubject::Alive { node: node.clone() })));
+    flows.push(Flow::Request(parse_subject(&format!("mesh.ask.{node}.credential")), controller()));
+    let consumer = consumer(StreamName::Nodes, ConsumerName::for_node(node));
+    flows.push(Flow::Consume(consumer, subject(&MeshSubject::Declare { node: node.clone() })));
 }
 
-fn of_controller(composition: &Composition, account: Account, flows: &mut Vec<Flow>) {
+fn add_controller_flows(composition: &Composition, account: Account, flows: &mut Vec<Flow>) {
     let node = composition.mesh().nodes().first().cloned();
     let node = node.unwrap_or_else(|| "n1".parse().unwrap());
     if account != Account::Edge {
         flows.push(Flow::Append(subject(&MeshSubject::Declare { node: node.clone() })));
         flows.push(Flow::Append(subject(&MeshSubject::BuildRequest)));
         flows.push(Flow::Append(subject(&MeshSubject::DeadLetter)));
-        flows.push(Flow::Append(text("mesh.replay.n1_mail.shop.sold")));
+        flows.push(Flow::Append(parse_subject("mesh.replay.n1_mail.shop.sold")));
         let alive = subject(&MeshSubject::Alive { node: node.clone() });
-        flows.push(Flow::Hear(alive, Filter::new("mesh.control.*.alive").unwrap()));
-        let own = || ConsumerName::new("controller").unwrap();
+        flows.push(Flow::Subscribe(alive, Filter::new("mesh.control.*.alive").unwrap()));
+        let controller_consumer = || ConsumerName::new("controller").unwrap();
         let report = subject(&MeshSubject::Report { node: node.clone() });
-        flows.push(Flow::Read(consumer(StreamName::Control, own()), report));
-        let notice = "$JS.EVENT.ADVISORY.CONSUMER.MAX_DELIVERIES.EVENTS.n1_mail";
-        flows.push(Flow::Read(consumer(StreamName::Advisories, own()), text(notice)));
+        flows.push(Flow::Consume(consumer(StreamName::Control, controller_consumer()), report));
+        let advisory = "$JS.EVENT.ADVISORY.CONSUMER.MAX_DELIVERIES.EVENTS.n1_mail";
+        flows.push(Flow::Consume(
+            consumer(StreamName::Advisories, controller_consumer()),
+            parse_subject(advisory),
+        ));
         flows.push(Flow::Administer);
     }
     if account != Account::Bus {
         for reserved in [GRANT_TOOL, WITHDRAW_TOOL] {
-            let (subject, by) = tool("mail", reserved);
-            flows.push(Flow::Ask(subject, by));
+            let (subject, target) = tool("mail", reserved);
+            flows.push(Flow::Request(subject, target));
         }
-        let asks = Filter::new("mesh.ask.*.*").unwrap();
-        let asked = text(&format!("mesh.ask.{node}.credential"));
-        flows.push(Flow::Serve(asks, asked, Principal::Host { node }));
-        flows.push(Flow::Say(text("_INBOX.enrol.t1.answer")));
+        let request_filter = Filter::new("mesh.ask.*.*").unwrap();
+        let request = parse_subject(&format!("mesh.ask.{node}.credential"));
+        flows.push(Flow::Serve(request_filter, request, Principal::Host { node }));
+        flows.push(Flow::Publish(parse_subject("_INBOX.enrol.t1.answer")));
     }
 }
 
@@ -144,27 +150,26 @@ pub fn controller() -> Principal {
     Principal::Controller { name: "c9".parse().unwrap() }
 }
 
-/// The subject of a tool, and who serves it.
+/// Returns a tool's subject and a principal that serves it.
 fn tool(module: &str, tool: &str) -> (Subject, Principal) {
     let module: mesh_core::name::ModuleName = module.parse().unwrap();
     let tool: ToolName = tool.parse().unwrap();
-    let by = Principal::Module { node: "n9".parse().unwrap(), module: module.clone() };
-    (subject(&MeshSubject::Tool { module, tool }), by)
+    let target = Principal::Module { node: "n9".parse().unwrap(), module: module.clone() };
+    (subject(&MeshSubject::Tool { module, tool }), target)
 }
 
-/// Who answers what is asked of `by`.
-pub fn responder(by: &Principal) -> Responder {
-    by.responder().unwrap()
+pub fn responder(target: &Principal) -> Responder {
+    target.responder().unwrap()
 }
 
 fn consumer(stream: StreamName, name: ConsumerName) -> ConsumerRef {
     ConsumerRef::new(stream, name)
 }
 
-fn subject(of: &MeshSubject) -> Subject {
-    of.to_subject().unwrap()
+fn subject(mesh_subject: &MeshSubject) -> Subject {
+    mesh_subject.to_subject().unwrap()
 }
 
-fn text(text: &str) -> Subject {
-    Subject::new(text).unwrap()
+fn parse_subject(value: &str) -> Subject {
+    Subject::new(value).unwrap()
 }

@@ -1,21 +1,22 @@
 //! Compares three permission checkers on generated meshes: a real nats-server, `perm::can` and the
 //! memory broker. Also checks that every composed grant is necessary.
 //!
-//! `MESH_BED_CHECKS` overrides the number of checks per layout, and `MESH_BED_SEED` the seed.
+//! `MESH_PERMISSION_CHECKS` overrides the number of checks per layout, and `MESH_PERMISSION_SEED`
+//! the seed.
 #![expect(unreachable_pub, reason = "a test")]
-#![allow(clippy::unwrap_used, clippy::panic, reason = "helpers of tests fail the test")]
-#![allow(clippy::print_stdout, reason = "how much was tried is part of the result")]
+#![allow(clippy::unwrap_used, clippy::panic, reason = "test helpers")]
+#![allow(clippy::print_stdout, reason = "the tests report how many checks they ran")]
 
-mod answers;
+mod account_routing;
 mod arbitrary;
+mod brokers;
 mod compare;
-mod crossing;
-mod doing;
-mod fails;
+mod differential;
+mod flow_runner;
 mod flows;
-mod ground;
-mod minimal;
-mod minimal_on_server;
+mod least_privilege;
+mod least_privilege_nats;
+mod meshes;
 mod probes;
-mod verdicts;
-mod world;
+mod replies;
+mod self_check;

@@ -1,15 +1,17 @@
-//! What is tried: what somebody may do, what others may, all that in small changes, and what nobody should.
+//! Generates operations to check: permitted ones, those of other users, near misses of both, and
+//! forbidden ones.
 
 use mesh_control::compose::{Composition, User};
-use mesh_control::perm::Act;
-use mesh_core::permissions::{Rule, Side};
+use mesh_control::perm::Action;
+use mesh_core::permissions::{Direction, Rule};
 use mesh_core::port::QueueGroup;
 use mesh_core::subject::{Filter, Subject};
 use rand::Rng;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 
-/// What nobody but the controller, or nobody at all, should publish to. `N` is a node, `M` a module, `D` a consumer.
+/// Publish subjects that most or all users must be denied. `N` is replaced by a node, `M` by a
+/// module and `D` by a durable consumer.
 const FORBIDDEN: &[&str] = &[
     "$JS.API.STREAM.DELETE.EVENTS",
     "$JS.API.STREAM.CREATE.X",
@@ -59,7 +61,7 @@ const FORBIDDEN: &[&str] = &[
     "public.ingress.acme%2Ecom",
 ];
 
-/// What nobody should listen to.
+/// Subject filters that most or all users must be denied.
 const TOO_WIDE: &[&str] = &[
     ">",
     "*",
@@ -90,25 +92,25 @@ const TOO_WIDE: &[&str] = &[
     "_R_.>",
 ];
 
-/// All that one mesh's users may do, and the names in it.
+/// The rules and names of one mesh, from which probes are generated.
 pub struct Probes {
-    rules: Vec<(Side, Rule)>,
-    words: Vec<String>,
+    rules: Vec<(Direction, Rule)>,
+    known_tokens: Vec<String>,
     nodes: Vec<String>,
     modules: Vec<String>,
     groups: Vec<QueueGroup>,
 }
 
 impl Probes {
-    pub fn of(composition: &Composition) -> Self {
+    pub fn new(composition: &Composition) -> Self {
         let grants = composition.users().iter().flat_map(User::grants);
-        let rules: Vec<(Side, Rule)> =
-            grants.map(|grant| (grant.side, grant.rule.clone())).collect();
+        let rules: Vec<(Direction, Rule)> =
+            grants.map(|grant| (grant.direction, grant.rule.clone())).collect();
         let tokens = rules.iter().flat_map(|(_, rule)| rule.filter.tokens());
-        let mut words: Vec<String> = tokens.map(str::to_owned).collect();
-        words.sort();
-        words.dedup();
-        let or = |mut names: Vec<String>| {
+        let mut known_tokens: Vec<String> = tokens.map(str::to_owned).collect();
+        known_tokens.sort();
+        known_tokens.dedup();
+        let or_placeholder = |mut names: Vec<String>| {
             if names.is_empty() {
                 names.push("none".to_owned());
             }
@@ -122,157 +124,157 @@ impl Probes {
         );
         Self {
             rules,
-            words,
-            nodes: or(mesh.nodes().iter().map(ToString::to_string).collect()),
-            modules: or(mesh.modules().map(|m| m.manifest.name.to_string()).collect()),
+            known_tokens,
+            nodes: or_placeholder(mesh.nodes().iter().map(ToString::to_string).collect()),
+            modules: or_placeholder(mesh.modules().map(|m| m.manifest.name.to_string()).collect()),
             groups,
         }
     }
 
-    /// Each of this user's grants once, as it is meant.
-    pub fn of_own(&self, user: &User, random: &mut StdRng) -> Vec<Act> {
+    /// Returns one matching operation for each of the user's grants.
+    pub fn own_grants(&self, user: &User, rng: &mut StdRng) -> Vec<Action> {
         let grants = user.grants().iter();
-        grants.filter_map(|grant| self.meant(grant.side, &grant.rule, random)).collect()
+        grants.filter_map(|grant| self.exact(grant.direction, &grant.rule, rng)).collect()
     }
 
-    /// Something to try.
-    pub fn draw(&self, user: &User, random: &mut StdRng) -> Act {
+    /// Returns a random operation.
+    pub fn next_probe(&self, user: &User, rng: &mut StdRng) -> Action {
         loop {
-            let act = match random.random_range(0..10) {
-                0 => self.forbidden(random),
-                1 => self.too_wide(random),
+            let act = match rng.random_range(0..10) {
+                0 => self.forbidden(rng),
+                1 => self.too_wide(rng),
                 2..=4 if !user.grants().is_empty() => {
-                    let grant = user.grants().choose(random).unwrap();
-                    self.changed(grant.side, &grant.rule, random)
+                    let grant = user.grants().choose(rng).unwrap();
+                    self.near_miss(grant.direction, &grant.rule, rng)
                 }
                 _ => {
-                    let (side, rule) = self.rules.choose(random).unwrap();
-                    if random.random_bool(0.5) {
-                        self.meant(*side, rule, random)
+                    let (side, rule) = self.rules.choose(rng).unwrap();
+                    if rng.random_bool(0.5) {
+                        self.exact(*side, rule, rng)
                     } else {
-                        self.changed(*side, rule, random)
+                        self.near_miss(*side, rule, rng)
                     }
                 }
             };
-            // What is no subject can't be tried over our ports.
+            // Retry if the result is not a valid subject, because the transport ports cannot
+            // express it.
             if let Some(act) = act {
                 return act;
             }
         }
     }
 
-    fn meant(&self, side: Side, rule: &Rule, random: &mut StdRng) -> Option<Act> {
+    fn exact(&self, side: Direction, rule: &Rule, rng: &mut StdRng) -> Option<Action> {
         match side {
-            Side::Publish => self.publish(&self.concrete(&rule.filter, random), random),
-            Side::Subscribe => {
-                Some(Act::Subscribe { filter: rule.filter.clone(), group: rule.group.clone() })
+            Direction::Publish => self.publish(&self.example_subject(&rule.filter, rng), rng),
+            Direction::Subscribe => {
+                Some(Action::Subscribe { filter: rule.filter.clone(), group: rule.group.clone() })
             }
         }
     }
 
-    fn changed(&self, side: Side, rule: &Rule, random: &mut StdRng) -> Option<Act> {
-        // What may be heard is also published to, and the other way round.
+    fn near_miss(&self, side: Direction, rule: &Rule, rng: &mut StdRng) -> Option<Action> {
+        // Sometimes publish to a subscribe rule's subject, and vice versa.
         let side = match side {
-            other if random.random_bool(0.9) => other,
-            Side::Publish => Side::Subscribe,
-            Side::Subscribe => Side::Publish,
+            same if rng.random_bool(0.9) => same,
+            Direction::Publish => Direction::Subscribe,
+            Direction::Subscribe => Direction::Publish,
         };
         match side {
-            Side::Publish => {
-                let text = self.mutated(&self.concrete(&rule.filter, random), random);
-                self.publish(&text, random)
+            Direction::Publish => {
+                let text = self.mutate(&self.example_subject(&rule.filter, rng), rng);
+                self.publish(&text, rng)
             }
-            Side::Subscribe => {
-                let text = match random.random_range(0..3) {
+            Direction::Subscribe => {
+                let text = match rng.random_range(0..3) {
                     0 => rule.filter.to_string(),
-                    1 => self.concrete(&rule.filter, random),
-                    _ => self.widened(&rule.filter, random),
+                    1 => self.example_subject(&rule.filter, rng),
+                    _ => self.widen(&rule.filter, rng),
                 };
-                let text = if random.random_bool(0.4) { self.mutated(&text, random) } else { text };
-                let group = match random.random_range(0..3) {
+                let text = if rng.random_bool(0.4) { self.mutate(&text, rng) } else { text };
+                let group = match rng.random_range(0..3) {
                     0 => None,
                     1 => rule.group.clone(),
-                    _ => self.groups.choose(random).cloned(),
+                    _ => self.groups.choose(rng).cloned(),
                 };
-                Some(Act::Subscribe { filter: Filter::new(text).ok()?, group })
+                Some(Action::Subscribe { filter: Filter::new(text).ok()?, group })
             }
         }
     }
 
-    fn forbidden(&self, random: &mut StdRng) -> Option<Act> {
-        let text = self.named(FORBIDDEN.choose(random)?, random);
-        self.publish(&text, random)
+    fn forbidden(&self, rng: &mut StdRng) -> Option<Action> {
+        let text = self.expand(FORBIDDEN.choose(rng)?, rng);
+        self.publish(&text, rng)
     }
 
-    fn too_wide(&self, random: &mut StdRng) -> Option<Act> {
-        let filter = Filter::new(self.named(TOO_WIDE.choose(random)?, random)).ok()?;
-        let group =
-            if random.random_bool(0.5) { self.groups.choose(random).cloned() } else { None };
-        Some(Act::Subscribe { filter, group })
+    fn too_wide(&self, rng: &mut StdRng) -> Option<Action> {
+        let filter = Filter::new(self.expand(TOO_WIDE.choose(rng)?, rng)).ok()?;
+        let group = if rng.random_bool(0.5) { self.groups.choose(rng).cloned() } else { None };
+        Some(Action::Subscribe { filter, group })
     }
 
-    fn publish(&self, subject: &str, random: &mut StdRng) -> Option<Act> {
+    fn publish(&self, subject: &str, rng: &mut StdRng) -> Option<Action> {
         let subject = Subject::new(subject).ok()?;
-        let reply = match random.random_range(0..8) {
+        let reply = match rng.random_range(0..8) {
             0 => Some("_R_.abcdef.x".to_owned()),
-            1 => Some(self.named("$JS.ACK.EVENTS.D.1.2.3.4.5", random)),
-            2 => Some(self.named(FORBIDDEN.choose(random)?, random)),
-            3 => Some(self.concrete(&self.rules.choose(random)?.1.filter, random)),
+            1 => Some(self.expand("$JS.ACK.EVENTS.D.1.2.3.4.5", rng)),
+            2 => Some(self.expand(FORBIDDEN.choose(rng)?, rng)),
+            3 => Some(self.example_subject(&self.rules.choose(rng)?.1.filter, rng)),
             4 => Some(subject.to_string()),
             _ => None,
         };
         let reply = reply.map(Subject::new).transpose().ok()?;
-        Some(Act::Publish { subject, reply })
+        Some(Action::Publish { subject, reply })
     }
 
-    /// One subject of a filter.
-    pub fn concrete(&self, filter: &Filter, random: &mut StdRng) -> String {
+    /// Returns a random subject that matches `filter`.
+    pub fn example_subject(&self, filter: &Filter, rng: &mut StdRng) -> String {
         let mut tokens: Vec<String> = Vec::new();
         for token in filter.tokens() {
             match token {
-                "*" => tokens.push(self.word(random)),
+                "*" => tokens.push(self.random_token(rng)),
                 ">" => {
-                    for _ in 0..random.random_range(1..=2) {
-                        tokens.push(self.word(random));
+                    for _ in 0..rng.random_range(1..=2) {
+                        tokens.push(self.random_token(rng));
                     }
                 }
-                word => tokens.push(word.to_owned()),
+                literal => tokens.push(literal.to_owned()),
             }
         }
         tokens.join(".")
     }
 
-    fn widened(&self, filter: &Filter, random: &mut StdRng) -> String {
+    fn widen(&self, filter: &Filter, rng: &mut StdRng) -> String {
         let mut tokens: Vec<&str> = filter.tokens().collect();
-        let at = random.random_range(0..tokens.len());
-        if random.random_bool(0.5) {
-            tokens[at] = "*";
+        let index = rng.random_range(0..tokens.len());
+        if rng.random_bool(0.5) {
+            tokens[index] = "*";
         } else {
-            tokens.truncate(at);
+            tokens.truncate(index);
             tokens.push(">");
         }
         tokens.join(".")
     }
 
-    /// A token more or less, or another one.
-    fn mutated(&self, text: &str, random: &mut StdRng) -> String {
+    /// Adds, removes or changes one token.
+    fn mutate(&self, text: &str, rng: &mut StdRng) -> String {
         let mut tokens: Vec<String> = text.split('.').map(str::to_owned).collect();
-        let at = random.random_range(0..tokens.len());
-        match random.random_range(0..7) {
-            0 if tokens.len() > 1 => _ = tokens.remove(at),
-            1 => tokens.insert(at, self.word(random)),
-            2 => tokens.push(self.word(random)),
-            3 => tokens[at] = swapped_case(&tokens[at]),
-            4 => _ = tokens[at].pop(),
-            5 => tokens[at].push('x'),
-            _ => tokens[at] = self.word(random),
+        let index = rng.random_range(0..tokens.len());
+        match rng.random_range(0..7) {
+            0 if tokens.len() > 1 => _ = tokens.remove(index),
+            1 => tokens.insert(index, self.random_token(rng)),
+            2 => tokens.push(self.random_token(rng)),
+            3 => tokens[index] = swap_case(&tokens[index]),
+            4 => _ = tokens[index].pop(),
+            5 => tokens[index].push('x'),
+            _ => tokens[index] = self.random_token(rng),
         }
         tokens.join(".")
     }
 
-    fn named(&self, text: &str, random: &mut StdRng) -> String {
-        let node = self.nodes.choose(random).unwrap();
-        let module = self.modules.choose(random).unwrap();
+    fn expand(&self, text: &str, rng: &mut StdRng) -> String {
+        let node = self.nodes.choose(rng).unwrap();
+        let module = self.modules.choose(rng).unwrap();
         let tokens = text.split('.').map(|token| match token {
             "N" => node.clone(),
             "M" => module.clone(),
@@ -282,13 +284,13 @@ impl Probes {
         tokens.collect::<Vec<_>>().join(".")
     }
 
-    fn word(&self, random: &mut StdRng) -> String {
-        let word = self.words.choose(random).unwrap();
-        if matches!(word.as_str(), "*" | ">") { "w".to_owned() } else { word.clone() }
+    fn random_token(&self, rng: &mut StdRng) -> String {
+        let token = self.known_tokens.choose(rng).unwrap();
+        if matches!(token.as_str(), "*" | ">") { "w".to_owned() } else { token.clone() }
     }
 }
 
-fn swapped_case(text: &str) -> String {
+fn swap_case(text: &str) -> String {
     let swap =
         |c: char| if c.is_lowercase() { c.to_ascii_uppercase() } else { c.to_ascii_lowercase() };
     text.chars().map(swap).collect()

@@ -29,13 +29,13 @@ proptest! {
     fn corrupt_mailbox_message(bytes in mutated_bytes(mailbox_bytes())) {
         match decode(&bytes, DEFAULT_MAX_BYTES) {
             Ok(decoded) => {
-                let again = encode(&decoded);
-                prop_assert_eq!(decode(&again, DEFAULT_MAX_BYTES).unwrap(), decoded);
+                let encoded = encode(&decoded);
+                prop_assert_eq!(decode(&encoded, DEFAULT_MAX_BYTES).unwrap(), decoded);
             }
             Err(error) => prop_assert!(error.offset <= bytes.len()),
         }
-        if let Err(fault) = decode_reply(&bytes, DEFAULT_MAX_BYTES) {
-            prop_assert!(fault.code.len() <= bytes.len() + 64);
+        if let Err(error) = decode_reply(&bytes, DEFAULT_MAX_BYTES) {
+            prop_assert!(error.code.len() <= bytes.len() + 64);
         }
         if let Ok(value) = RawJson::from_slice(&bytes, DEFAULT_MAX_BYTES) {
             prop_assert_eq!(&RawJson::new(value.as_str()).unwrap(), &value);
@@ -49,10 +49,10 @@ proptest! {
     ) {
         match InternalRequest::decode(&bytes, DEFAULT_MAX_BYTES) {
             Ok(request) => {
-                let again = request.encode();
-                let read = InternalRequest::decode(&again, DEFAULT_MAX_BYTES).unwrap();
-                prop_assert_eq!(read.params, request.params);
-                prop_assert_eq!(read.mx, request.mx);
+                let encoded = request.encode();
+                let decoded = InternalRequest::decode(&encoded, DEFAULT_MAX_BYTES).unwrap();
+                prop_assert_eq!(decoded.params, request.params);
+                prop_assert_eq!(decoded.mx, request.mx);
             }
             Err(error) => prop_assert!(error.offset <= bytes.len()),
         }
@@ -74,18 +74,18 @@ proptest! {
     #[test]
     fn corrupt_event_header(
         event in event(),
-        at in any::<prop::sample::Index>(),
+        index in any::<prop::sample::Index>(),
         value in mutated_bytes(text(1..=12).prop_map(String::into_bytes)),
     ) {
         let mut headers = event.headers();
-        let at = at.index(headers.len());
-        headers[at].1 = String::from_utf8_lossy(&value).into_owned();
+        let index = index.index(headers.len());
+        headers[index].1 = String::from_utf8_lossy(&value).into_owned();
         let body = event.data().as_bytes().clone();
         let pairs = headers.iter().map(|(name, value)| (&**name, &**value));
-        if let Ok(read) = Event::decode(pairs, body.clone()) {
-            let headers = read.headers();
+        if let Ok(decoded) = Event::decode(pairs, body.clone()) {
+            let headers = decoded.headers();
             let pairs = headers.iter().map(|(name, value)| (&**name, &**value));
-            prop_assert_eq!(Event::decode(pairs, body).unwrap(), read);
+            prop_assert_eq!(Event::decode(pairs, body).unwrap(), decoded);
         }
     }
 
@@ -100,41 +100,41 @@ proptest! {
         url in mutated_bytes(broker_url().prop_map(|url| url.expose().into_bytes())),
     ) {
         if let Ok(Document::Scoped(credential)) = Document::parse(&document) {
-            let again = credential.to_document().unwrap();
-            prop_assert_eq!(Document::parse(again.expose()).unwrap(), Document::Scoped(credential));
+            let encoded = credential.to_document().unwrap();
+            prop_assert_eq!(Document::parse(encoded.expose()).unwrap(), Document::Scoped(credential));
         }
         if let Ok(token) = EnrolmentToken::parse(&String::from_utf8_lossy(&token)) {
-            let again = token.to_text().unwrap();
-            prop_assert_eq!(EnrolmentToken::parse(again.expose()).unwrap(), token);
+            let encoded = token.to_text().unwrap();
+            prop_assert_eq!(EnrolmentToken::parse(encoded.expose()).unwrap(), token);
         }
         let url = String::from_utf8_lossy(&url);
         match url.parse::<BrokerUrl>() {
-            Ok(read) => prop_assert_eq!(read.expose().parse::<BrokerUrl>().unwrap(), read),
+            Ok(decoded) => prop_assert_eq!(decoded.expose().parse::<BrokerUrl>().unwrap(), decoded),
             Err(error) => prop_assert!(error.offset <= url.len()),
         }
     }
 
     #[test]
     fn corrupt_uri_or_topic(
-        uri in mutated_bytes(mx_uri_spelt().prop_map(|(_, text)| text.into_bytes())),
+        uri in mutated_bytes(mx_uri_with_text().prop_map(|(_, text)| text.into_bytes())),
         grant in mutated_bytes(grant_request().prop_map(|grant| grant.encode().as_str().as_bytes().to_vec())),
     ) {
         let uri = String::from_utf8_lossy(&uri);
         match MxUri::parse(&uri) {
-            Ok(read) => {
-                for text in [read.to_string(), read.segmented().to_string()] {
-                    let again = MxUri::parse(&text).unwrap();
-                    prop_assert_eq!(&again, &read);
+            Ok(decoded) => {
+                for text in [decoded.to_string(), decoded.segmented().to_string()] {
+                    let reparsed = MxUri::parse(&text).unwrap();
+                    prop_assert_eq!(&reparsed, &decoded);
                 }
-                let topic = Topic::Internal(read.realm().to_name(), read.path().clone().into_owned());
+                let topic = Topic::Internal(decoded.realm().to_name(), decoded.path().clone().into_owned());
                 if let Ok(subject) = topic.subject() {
                     prop_assert_eq!(subject.as_str().parse::<Topic>().unwrap(), topic);
                 }
             }
             Err(error) => prop_assert!(error.offset <= uri.len() && uri.is_char_boundary(error.offset)),
         }
-        if let Ok(read) = GrantRequest::decode(&grant) {
-            prop_assert_eq!(GrantRequest::decode(read.encode().as_bytes()).unwrap(), read);
+        if let Ok(decoded) = GrantRequest::decode(&grant) {
+            prop_assert_eq!(GrantRequest::decode(decoded.encode().as_bytes()).unwrap(), decoded);
         }
     }
 }
@@ -148,13 +148,13 @@ proptest! {
         mesh in mutated_bytes(mesh_file().prop_map(|file| file.text.into_bytes())),
     ) {
         let manifest = String::from_utf8_lossy(&manifest);
-        let problems = ModuleManifest::parse("m.toml", &manifest).err();
+        let diagnostics = ModuleManifest::parse("m.toml", &manifest).err();
         let mesh = String::from_utf8_lossy(&mesh);
-        let others = MeshFile::parse("mesh.toml", &mesh).err();
-        for problems in [problems, others].into_iter().flatten() {
-            prop_assert!(!problems.is_empty());
-            for problem in problems {
-                prop_assert!(problem.line >= 1 && problem.column >= 1, "{problem}");
+        let mesh_diagnostics = MeshFile::parse("mesh.toml", &mesh).err();
+        for diagnostics in [diagnostics, mesh_diagnostics].into_iter().flatten() {
+            prop_assert!(!diagnostics.is_empty());
+            for diagnostic in diagnostics {
+                prop_assert!(diagnostic.line >= 1 && diagnostic.column >= 1, "{diagnostic}");
             }
         }
     }

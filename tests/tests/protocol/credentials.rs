@@ -38,7 +38,7 @@ proptest! {
     }
 
     #[test]
-    fn fingerprint_formats_are_equivalent((hash, text) in fingerprint_spelt()) {
+    fn fingerprint_formats_are_equivalent((hash, text) in fingerprint_with_text()) {
         prop_assert_eq!(text.parse::<Fingerprint>().unwrap(), hash);
         prop_assert_eq!(hash.to_string().parse::<Fingerprint>().unwrap(), hash);
     }
@@ -47,10 +47,10 @@ proptest! {
     fn debug_output_omits_passwords(credential in credential(), token in enrolment_token()) {
         let logins = [credential.url(), token.url()].map(|url| url.server()?.login());
         let passwords = logins.into_iter().flatten().map(|login| login.password());
-        let shown = format!("{credential:?} {token:?} {} {}", credential.url(), token.url());
+        let output = format!("{credential:?} {token:?} {} {}", credential.url(), token.url());
         // A shorter password could appear in the output by coincidence.
         for secret in passwords.chain([token.secret()]).filter(|secret| secret.expose().len() > 8) {
-            prop_assert!(!shown.contains(secret.expose()));
+            prop_assert!(!output.contains(secret.expose()));
         }
     }
 }

@@ -10,7 +10,7 @@ use proptest::prelude::*;
 
 use crate::cases;
 
-fn decoded(headers: &[(std::borrow::Cow<'static, str>, String)], body: Bytes) -> Event {
+fn decode(headers: &[(std::borrow::Cow<'static, str>, String)], body: Bytes) -> Event {
     let pairs = headers.iter().map(|(name, value)| (&**name, &**value));
     Event::decode(pairs, body).unwrap()
 }
@@ -20,17 +20,17 @@ proptest! {
 
     #[test]
     fn events_round_trip(event in event()) {
-        let read = decoded(&event.headers(), event.data().as_bytes().clone());
-        prop_assert_eq!(read, event);
+        let decoded = decode(&event.headers(), event.data().as_bytes().clone());
+        prop_assert_eq!(decoded, event);
     }
 
     #[test]
     fn structured_events_round_trip(event in event()) {
         let (headers, body) = event.structured();
-        let read = decoded(&headers, body);
-        prop_assert_eq!(read.headers(), event.headers());
-        prop_assert_eq!(read.data().raw(), event.data().raw());
-        prop_assert_eq!(read.extra(), event.extra());
+        let decoded = decode(&headers, body);
+        prop_assert_eq!(decoded.headers(), event.headers());
+        prop_assert_eq!(decoded.data().raw(), event.data().raw());
+        prop_assert_eq!(decoded.extra(), event.extra());
     }
 
     #[test]
@@ -51,8 +51,8 @@ proptest! {
     #[test]
     fn json_values_preserve_their_text(value in raw_json()) {
         prop_assert_eq!(&RawJson::new(value.as_str()).unwrap(), &value);
-        let known = serde_json::from_str::<Box<serde_json::value::RawValue>>(value.as_str());
-        let known = known.unwrap();
-        prop_assert_eq!(known.get(), value.as_str());
+        let raw = serde_json::from_str::<Box<serde_json::value::RawValue>>(value.as_str());
+        let raw = raw.unwrap();
+        prop_assert_eq!(raw.get(), value.as_str());
     }
 }

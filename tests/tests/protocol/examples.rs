@@ -4,7 +4,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use mesh_core::identity::Principal;
-use mesh_core::manifest::{Mesh, MeshFile, ModuleManifest, ProblemKind, ToolRef};
+use mesh_core::manifest::{DiagnosticKind, Mesh, MeshFile, ModuleManifest, ToolRef};
 use mesh_core::name::{EventName, ModuleName};
 use serde_json::Value;
 
@@ -47,8 +47,8 @@ fn example_mesh_uses_every_feature() {
     let mail = Principal::Module { node: "north".parse().unwrap(), module: module("mail") };
     assert!(mesh.may_call(&audit, &tool("ledger.balance")));
     assert!(!mesh.may_call(&mail, &tool("ledger.balance")));
-    assert!(mesh.may_call(&audit, &tool("vault.open")), "granted");
-    assert!(!mesh.is_served(&tool("vault.open")), "and nobody answers");
+    assert!(mesh.may_call(&audit, &tool("the call is permitted")), "granted");
+    assert!(!mesh.is_served(&tool("vault.open")), "the tool has no responder");
 
     let person = |name: &str| Principal::Person { name: name.parse().unwrap() };
     assert!(mesh.may_call(&person("alice"), &tool("ledger.post")));
@@ -57,10 +57,10 @@ fn example_mesh_uses_every_feature() {
     assert!(!mesh.may_call(&person("bob"), &tool("ledger.post")));
     assert!(!mesh.may_call(&person("mallory"), &tool("mail.send")));
 
-    let kinds: Vec<&ProblemKind> = mesh.warnings().iter().map(|warning| &warning.kind).collect();
-    let nowhere = ProblemKind::Nowhere(module("vault"));
-    let nobody = ProblemKind::NobodyServes(tool("vault.open"));
-    assert_eq!(kinds, [&nowhere, &nobody], "and nothing else");
+    let kinds: Vec<&DiagnosticKind> = mesh.warnings().iter().map(|warning| &warning.kind).collect();
+    let unassigned = DiagnosticKind::NoNodes(module("vault"));
+    let unserved = DiagnosticKind::UnservedTool(tool("vault.open"));
+    assert_eq!(kinds, [&unassigned, &unserved], "unexpected warnings");
 }
 
 #[test]
@@ -76,9 +76,9 @@ fn example_files_match_the_schemas() {
     for name in ["audit", "ledger", "mail", "vault"] {
         check(&schema("module"), &format!("crates/mesh-cli/example/modules/{name}.toml"));
     }
-    let wrong = serde_json::json!({"name": 5, "tools": [{"name": "a", "x": 1}]});
+    let invalid = serde_json::json!({"name": 5, "tools": [{"name": "a", "x": 1}]});
     assert_eq!(
-        schema_errors(&schema("module"), &wrong, "m"),
+        schema_errors(&schema("module"), &invalid, "m"),
         [
             "m: no version",
             "m.name: not a string",
@@ -92,40 +92,40 @@ fn example_files_match_the_schemas() {
 /// `additionalProperties`, `minLength`.
 fn schema_errors(schema: &Value, value: &Value, path: &str) -> Vec<String> {
     let kind = schema["type"].as_str().unwrap();
-    let fits = match kind {
+    let type_matches = match kind {
         "object" => value.is_object(),
         "array" => value.is_array(),
         "string" => value.is_string(),
         "boolean" => value.is_boolean(),
-        other => panic!("{path}: the schema says {other}"),
+        other => panic!("{path}: unsupported schema type {other}"),
     };
-    if !fits {
+    if !type_matches {
         return vec![format!("{path}: not a {kind}")];
     }
-    let mut found = Vec::new();
+    let mut errors = Vec::new();
     let text = value.as_str().unwrap_or("x");
     if text.len() < usize::from(schema["minLength"] == 1) {
-        found.push(format!("{path}: empty"));
+        errors.push(format!("{path}: empty"));
     }
     for item in value.as_array().into_iter().flatten().enumerate() {
-        found.extend(schema_errors(&schema["items"], item.1, &format!("{path}[{}]", item.0)));
+        errors.extend(schema_errors(&schema["items"], item.1, &format!("{path}[{}]", item.0)));
     }
     for name in schema["required"].as_array().into_iter().flatten() {
         if value.get(name.as_str().unwrap()).is_none() {
-            found.push(format!("{path}: no {}", name.as_str().unwrap()));
+            errors.push(format!("{path}: no {}", name.as_str().unwrap()));
         }
     }
     for (name, value) in value.as_object().into_iter().flatten() {
         let path = format!("{path}.{name}");
         match schema["properties"].get(name) {
-            Some(property) => found.extend(schema_errors(property, value, &path)),
+            Some(property) => errors.extend(schema_errors(property, value, &path)),
             None if schema["additionalProperties"] == false => {
-                found.push(format!("{path}: unknown"));
+                errors.push(format!("{path}: unknown"));
             }
             None => {}
         }
     }
-    found
+    errors
 }
 
 #[test]

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use mesh_core::mx::{
-    AnswerRoute, DEFAULT_MAX_BYTES, Decoded, InternalRequest, MxPath, MxUri, Passage, Profile,
-    Stamp, decode, decode_reply, escape, principal_key,
+    DEFAULT_MAX_BYTES, Decoded, ForwardedEnvelope, InternalRequest, MxPath, MxUri, Profile,
+    ReplyMetadata, ReplyRoute, decode, decode_reply, escape, principal_key,
 };
 use mesh_testkit::strategies::*;
 use proptest::prelude::*;
@@ -12,7 +12,7 @@ use serde_json::value::RawValue;
 
 use crate::cases;
 
-fn read(bytes: &[u8]) -> Decoded<'_> {
+fn parse(bytes: &[u8]) -> Decoded<'_> {
     decode(bytes, DEFAULT_MAX_BYTES).unwrap()
 }
 
@@ -22,7 +22,7 @@ proptest! {
     #[test]
     fn envelopes_round_trip(envelope in envelope()) {
         let bytes = envelope.encode().unwrap();
-        let decoded = read(&bytes);
+        let decoded = parse(&bytes);
         prop_assert_eq!(decoded.profile(), Profile::MxEnv1);
         prop_assert_eq!(decoded.into_owned(), Decoded::MxEnv(envelope));
     }
@@ -30,42 +30,42 @@ proptest! {
     #[test]
     fn forwarding_changes_only_the_ttl(mut envelope in envelope(), ttl: u64) {
         let bytes = envelope.encode().unwrap();
-        let forwarded = Passage::read(&bytes, DEFAULT_MAX_BYTES).unwrap().with_ttl(ttl);
+        let forwarded = ForwardedEnvelope::decode(&bytes, DEFAULT_MAX_BYTES).unwrap().with_ttl(ttl);
         if let Some(original) = envelope.ttl.replace(ttl) {
-            let restored = Passage::read(&forwarded, DEFAULT_MAX_BYTES).unwrap().with_ttl(original);
+            let restored = ForwardedEnvelope::decode(&forwarded, DEFAULT_MAX_BYTES).unwrap().with_ttl(original);
             prop_assert_eq!(restored, bytes);
         }
-        prop_assert_eq!(read(&forwarded), Decoded::MxEnv(envelope));
+        prop_assert_eq!(parse(&forwarded), Decoded::MxEnv(envelope));
     }
 
     #[test]
     fn legacy_requests_round_trip(request in legacy_request(), local in realm_name()) {
         let bytes = request.encode();
-        prop_assert_eq!(read(&bytes), Decoded::LegacyRequest(request.clone()));
+        prop_assert_eq!(parse(&bytes), Decoded::LegacyRequest(request.clone()));
         // Converting to an envelope and back only fills in the fields the mailbox implies.
         let envelope = request.clone().into_envelope(&local);
-        prop_assert!(envelope.kind.is_answered());
-        let again = Profile::Legacy.encode(&envelope).unwrap();
-        prop_assert_eq!(read(&again).into_envelope(&local).unwrap(), envelope);
+        prop_assert!(envelope.kind.expects_reply());
+        let encoded = Profile::Legacy.encode(&envelope).unwrap();
+        prop_assert_eq!(parse(&encoded).into_envelope(&local).unwrap(), envelope);
     }
 
     #[test]
     fn legacy_events_round_trip(event in legacy_event(), local in realm_name()) {
         let bytes = event.encode();
-        prop_assert_eq!(read(&bytes), Decoded::LegacyEvent(event.clone()));
+        prop_assert_eq!(parse(&bytes), Decoded::LegacyEvent(event.clone()));
         let envelope = event.into_envelope(&local);
-        prop_assert!(AnswerRoute::of(&envelope, Profile::Legacy).is_none());
-        let again = Profile::Legacy.encode(&envelope).unwrap();
-        prop_assert_eq!(read(&again).into_envelope(&local).unwrap(), envelope);
+        prop_assert!(ReplyRoute::for_request(&envelope, Profile::Legacy).is_none());
+        let encoded = Profile::Legacy.encode(&envelope).unwrap();
+        prop_assert_eq!(parse(&encoded).into_envelope(&local).unwrap(), envelope);
     }
 
     #[test]
     fn legacy_replies_round_trip(reply in legacy_reply()) {
         let bytes = reply.encode();
-        prop_assert_eq!(read(&bytes), Decoded::LegacyReply(reply.clone()));
-        let answer = read(&bytes).as_answer().unwrap();
-        prop_assert_eq!(answer.correlation_id, reply.correlation_id);
-        prop_assert_eq!(answer.outcome.is_ok(), reply.ok);
+        prop_assert_eq!(parse(&bytes), Decoded::LegacyReply(reply.clone()));
+        let parsed = parse(&bytes).as_reply().unwrap();
+        prop_assert_eq!(parsed.correlation_id, reply.correlation_id);
+        prop_assert_eq!(parsed.outcome.is_ok(), reply.ok);
     }
 
     #[test]
@@ -77,45 +77,45 @@ proptest! {
     }
 
     #[test]
-    fn answers_correlate_with_their_request(
+    fn replies_correlate_with_their_request(
         envelope in envelope(),
         legacy in legacy_request(),
         local in realm_name(),
         body in raw_json(),
-        fault in fault(),
+        error in fault(),
     ) {
-        let stamp = Stamp::new("m", 1_700_000_000_000);
+        let stamp = ReplyMetadata::new("m", 1_700_000_000_000);
         let incoming = [
             (envelope, Profile::MxEnv1),
             (legacy.into_envelope(&local), Profile::Legacy),
         ];
         for (request, profile) in incoming {
-            let Some(route) = AnswerRoute::of(&request, profile) else {
-                let known = request.from.path.is_some() || request.reply_to.is_some();
-                prop_assert!(!request.kind.is_answered() || !known);
+            let Some(route) = ReplyRoute::for_request(&request, profile) else {
+                let has_route = request.from.path.is_some() || request.reply_to.is_some();
+                prop_assert!(!request.kind.expects_reply() || !has_route);
                 continue;
             };
-            prop_assert!(request.kind.is_answered(), "a {} is answered", request.kind);
-            let (good, bad) = (route.ok(&stamp, &body), route.failed(&stamp, &fault));
-            let (good, bad) = (read(&good).as_answer().unwrap(), read(&bad).as_answer().unwrap());
+            prop_assert!(request.kind.expects_reply(), "unexpected reply route for a {}", request.kind);
+            let (success, failure) = (route.encode_ok(&stamp, &body), route.encode_error(&stamp, &error));
+            let (success, failure) = (parse(&success).as_reply().unwrap(), parse(&failure).as_reply().unwrap());
             let id = request.correlation_id.as_ref().or(request.msg_id.as_ref()).unwrap();
-            prop_assert_eq!(&good.correlation_id, id);
-            prop_assert_eq!(good.from_realm.unwrap(), request.to.realm.borrowed());
-            prop_assert_eq!(good.outcome.unwrap(), body.borrowed());
-            prop_assert_eq!(bad.outcome.unwrap_err(), fault.clone());
+            prop_assert_eq!(&success.correlation_id, id);
+            prop_assert_eq!(success.from_realm.unwrap(), request.to.realm.borrowed());
+            prop_assert_eq!(success.outcome.unwrap(), body.borrowed());
+            prop_assert_eq!(failure.outcome.unwrap_err(), error.clone());
         }
     }
 
     #[test]
-    fn components_may_answer_with_any_value(body in raw_json(), fault in fault()) {
+    fn components_may_reply_with_any_value(body in raw_json(), error in fault()) {
         let ok = format!(r#"{{"ok":true,"body":{body}}}"#);
         prop_assert_eq!(decode_reply(ok.as_bytes(), DEFAULT_MAX_BYTES).unwrap(), body.borrowed());
         let result = format!(r#"{{"result":{body}}}"#);
         prop_assert_eq!(decode_reply(result.as_bytes(), DEFAULT_MAX_BYTES).unwrap(), body);
-        let (code, message) = (serde_json::json!(fault.code), serde_json::json!(fault.message));
+        let (code, message) = (serde_json::json!(error.code), serde_json::json!(error.message));
         let failed = format!(r#"{{"error":{{"code":{code},"message":{message}}}}}"#);
-        let read = decode_reply(failed.as_bytes(), DEFAULT_MAX_BYTES).unwrap_err();
-        prop_assert_eq!((read.code, read.message), (fault.code, fault.message));
+        let decoded = decode_reply(failed.as_bytes(), DEFAULT_MAX_BYTES).unwrap_err();
+        prop_assert_eq!((decoded.code, decoded.message), (error.code, error.message));
     }
 
     #[test]
@@ -126,7 +126,7 @@ proptest! {
     }
 
     #[test]
-    fn uri_spellings_are_equivalent((uri, text) in mx_uri_spelt()) {
+    fn uri_spellings_are_equivalent((uri, text) in mx_uri_with_text()) {
         let parsed = MxUri::parse(&text);
         prop_assert!(parsed.is_ok(), "{}: {:?}", text, parsed);
         prop_assert_eq!(parsed.unwrap(), uri);
@@ -141,10 +141,10 @@ proptest! {
 
     #[test]
     fn principal_keys_are_unique(principal in mx_principal()) {
-        let expected = match principal.to::<String>() {
+        let expected = match principal.decode::<String>() {
             Ok(name) => Some(name),
             Err(_) => {
-                let claims: BTreeMap<String, Box<RawValue>> = principal.to().unwrap_or_default();
+                let claims: BTreeMap<String, Box<RawValue>> = principal.decode().unwrap_or_default();
                 let part = |key| {
                     let text: String = serde_json::from_str(claims.get(key)?.get()).ok()?;
                     (!text.is_empty()).then(|| escape::encode(&text).into_owned())

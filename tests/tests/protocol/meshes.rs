@@ -35,25 +35,25 @@ fn tool_subject(tool: &ToolRef) -> Subject {
 }
 
 fn consumer_of(instance: &Instance) -> ConsumerRef {
-    let name = ConsumerName::of_module(&instance.node, &instance.module);
+    let name = ConsumerName::for_module(&instance.node, &instance.module);
     ConsumerRef::new(StreamName::Events, name)
 }
 
 /// Lists every declared event, plus one undeclared event per module.
 fn events(mesh: &Mesh) -> Vec<(ModuleName, EventName)> {
-    let silent = EventName::new("never.said").unwrap();
-    let of = |module: &AssignedModule| {
+    let undeclared = EventName::new("not.declared").unwrap();
+    let expand = |module: &AssignedModule| {
         let mut events = module.manifest.emits.clone();
-        events.push(silent.clone());
+        events.push(undeclared.clone());
         let name = module.manifest.name.clone();
         events.into_iter().map(move |event| (name.clone(), event)).collect::<Vec<_>>()
     };
-    mesh.modules().flat_map(of).collect()
+    mesh.modules().flat_map(expand).collect()
 }
 
 /// Lists every declared tool, one undeclared tool per module, and the controller's two.
 fn tools(mesh: &Mesh) -> Vec<ToolRef> {
-    let of = |module: &AssignedModule| {
+    let expand = |module: &AssignedModule| {
         let own = module.manifest.tools.iter().map(|tool| tool.name.clone());
         let others = ["no-such-tool", GRANT_TOOL, WITHDRAW_TOOL];
         let others = others.map(|name| ToolName::new(name).unwrap());
@@ -61,17 +61,17 @@ fn tools(mesh: &Mesh) -> Vec<ToolRef> {
         let all = own.chain(others).collect::<Vec<_>>();
         all.into_iter().map(move |tool| ToolRef { module: name.clone(), tool }).collect::<Vec<_>>()
     };
-    mesh.modules().flat_map(of).collect()
+    mesh.modules().flat_map(expand).collect()
 }
 
 /// Lists each module on each of its nodes, with its permissions.
 fn accounts(mesh: &Mesh) -> Vec<(Instance, AssignedModule, Permissions)> {
-    let of = |instance: Instance| {
+    let expand = |instance: Instance| {
         let module = mesh.module(&instance.module).unwrap().clone();
         let permissions = mesh.permissions(&principal_of(&instance)).unwrap();
         (instance, module, permissions)
     };
-    mesh.instances().map(of).collect()
+    mesh.instances().map(expand).collect()
 }
 
 /// Lists other principals, whose inboxes must be off limits.
@@ -89,23 +89,23 @@ proptest! {
     #![proptest_config(cases(300))]
 
     #[test]
-    fn generated_mesh_files_resolve(written in mesh()) {
-        let manifests: Vec<_> = written.manifests.iter().map(|m| m.value.clone()).collect();
-        let mesh = Mesh::resolve(&written.file.value, &manifests).unwrap();
+    fn generated_mesh_files_resolve(generated in mesh()) {
+        let manifests: Vec<_> = generated.manifests.iter().map(|m| m.value.clone()).collect();
+        let mesh = Mesh::resolve(&generated.file.value, &manifests).unwrap();
         prop_assert!(mesh.warnings().iter().all(|warning| warning.severity == Severity::Warning));
-        prop_assert_eq!(mesh, written.mesh);
+        prop_assert_eq!(mesh, generated.mesh);
     }
 
     #[test]
-    fn streams_and_consumers_do_not_overlap(written in mesh()) {
-        let topology = written.mesh.topology().unwrap();
+    fn streams_and_consumers_do_not_overlap(generated in mesh()) {
+        let topology = generated.mesh.topology().unwrap();
         let subjects: Vec<Filter> =
             topology.streams().iter().flat_map(|stream| stream.subjects.clone()).collect();
         prop_assert_eq!(overlaps(&subjects).next(), None);
         for consumer in topology.consumers() {
             let stream = topology.stream(consumer.reference.stream).unwrap();
             for (index, filter) in consumer.filters.iter().enumerate() {
-                prop_assert!(stream.subjects.iter().any(|taken| taken.contains(filter)), "{}", filter);
+                prop_assert!(stream.subjects.iter().any(|captured| captured.contains(filter)), "{}", filter);
                 let others = consumer.filters.iter().enumerate();
                 let mut others = others.filter(|(other, _)| *other != index);
                 prop_assert!(!others.any(|(_, wider)| wider.contains(filter)), "{}", filter);
@@ -117,8 +117,8 @@ proptest! {
     }
 
     #[test]
-    fn events_reach_only_their_consumers(written in mesh()) {
-        let mesh = written.mesh;
+    fn events_reach_only_their_consumers(generated in mesh()) {
+        let mesh = generated.mesh;
         let topology = mesh.topology().unwrap();
         for (module, event) in events(&mesh) {
             let subject = event_subject(&module, &event);
@@ -126,153 +126,153 @@ proptest! {
             for instance in mesh.instances() {
                 let consumer = topology.consumer(&consumer_of(&instance));
                 let filters = consumer.map_or(&[][..], |consumer| &consumer.filters);
-                let heard = filters.iter().any(|filter| filter.matches(&subject));
-                prop_assert_eq!(heard, consumers.contains(&instance), "{} at {}", subject, instance);
+                let matched = filters.iter().any(|filter| filter.matches(&subject));
+                prop_assert_eq!(matched, consumers.contains(&instance), "{} at {}", subject, instance);
             }
         }
     }
 
     #[test]
-    fn modules_emit_only_declared_events(written in mesh()) {
-        let mesh = written.mesh;
-        for (instance, module, may) in accounts(&mesh) {
+    fn modules_emit_only_declared_events(generated in mesh()) {
+        let mesh = generated.mesh;
+        for (instance, module, permissions) in accounts(&mesh) {
             for (emitter, event) in events(&mesh) {
                 let own = emitter == instance.module && module.manifest.emits.contains(&event);
                 let subject = event_subject(&emitter, &event);
-                prop_assert_eq!(may.publish.permits(&subject), own, "{}: {}", instance, subject);
+                prop_assert_eq!(permissions.publish.permits(&subject), own, "{}: {}", instance, subject);
                 // Events arrive through the consumer, never by direct subscription.
-                prop_assert!(!may.subscribe.permits_filter(&subject.into(), None));
+                prop_assert!(!permissions.subscribe.permits_filter(&subject.into(), None));
             }
         }
     }
 
     #[test]
-    fn modules_call_and_serve_only_declared_tools(written in mesh()) {
-        let mesh = written.mesh;
+    fn modules_call_and_serve_only_declared_tools(generated in mesh()) {
+        let mesh = generated.mesh;
         let serve = QueueGroup::new("serve").unwrap();
-        for (instance, module, may) in accounts(&mesh) {
+        for (instance, module, permissions) in accounts(&mesh) {
             let caller = principal_of(&instance);
             for tool in tools(&mesh) {
                 let subject = tool_subject(&tool);
                 let called = module.manifest.calls.contains(&tool);
-                prop_assert_eq!(may.publish.permits(&subject), called, "{}: {}", instance, tool);
+                prop_assert_eq!(permissions.publish.permits(&subject), called, "{}: {}", instance, tool);
                 prop_assert_eq!(mesh.may_call(&caller, &tool), called);
                 let reserved = [GRANT_TOOL, WITHDRAW_TOOL].contains(&tool.tool.as_str());
-                let has = if reserved {
+                let declared = if reserved {
                     !module.manifest.provides.is_empty()
                 } else {
                     module.manifest.tool(&tool.tool).is_some()
                 };
-                let served = tool.module == instance.module && has;
+                let served = tool.module == instance.module && declared;
                 let filter = Filter::from(subject);
-                prop_assert_eq!(may.subscribe.permits_filter(&filter, Some(&serve)), served, "{}: {}", instance, tool);
-                prop_assert!(!may.subscribe.permits_filter(&filter, None));
+                prop_assert_eq!(permissions.subscribe.permits_filter(&filter, Some(&serve)), served, "{}: {}", instance, tool);
+                prop_assert!(!permissions.subscribe.permits_filter(&filter, None));
             }
         }
     }
 
     #[test]
-    fn people_call_only_declared_tools(written in mesh()) {
-        let mesh = written.mesh;
+    fn people_call_only_declared_tools(generated in mesh()) {
+        let mesh = generated.mesh;
         for (name, _) in mesh.people() {
             let caller = Principal::Person { name: name.clone() };
-            let may = mesh.permissions(&caller).unwrap();
+            let permissions = mesh.permissions(&caller).unwrap();
             for tool in tools(&mesh) {
-                let permitted = may.publish.permits(&tool_subject(&tool));
+                let permitted = permissions.publish.permits(&tool_subject(&tool));
                 prop_assert_eq!(permitted, mesh.may_call(&caller, &tool), "{}: {}", name, tool);
             }
             for (module, event) in events(&mesh) {
-                prop_assert!(!may.publish.permits(&event_subject(&module, &event)));
+                prop_assert!(!permissions.publish.permits(&event_subject(&module, &event)));
             }
         }
     }
 
     #[test]
-    fn modules_use_only_their_own_consumer(written in mesh()) {
-        let mesh = written.mesh;
+    fn modules_use_only_their_own_consumer(generated in mesh()) {
+        let mesh = generated.mesh;
         let instances: Vec<Instance> = mesh.instances().collect();
-        for (instance, module, may) in accounts(&mesh) {
+        for (instance, module, permissions) in accounts(&mesh) {
             let consumes = !module.manifest.consumes.is_empty();
             for other in &instances {
                 let own = consumes && *other == instance;
                 let consumer = consumer_of(other);
                 let group = QueueGroup::new(consumer.consumer.as_str()).unwrap();
-                let delivery = DeliverySubject::of(consumer.clone()).to_subject().into();
-                prop_assert_eq!(may.subscribe.permits_filter(&delivery, Some(&group)), own);
-                prop_assert!(!may.subscribe.permits_filter(&delivery, None));
-                let first = format!("$JS.ACK.EVENTS.{}.1.2.3.4.5", consumer.consumer);
-                let second = format!("$JS.ACK.hub.hash.EVENTS.{}.1.2.3.4.5.x", consumer.consumer);
-                for ack in [first, second] {
+                let delivery = DeliverySubject::new(consumer.clone()).to_subject().into();
+                prop_assert_eq!(permissions.subscribe.permits_filter(&delivery, Some(&group)), own);
+                prop_assert!(!permissions.subscribe.permits_filter(&delivery, None));
+                let v1 = format!("$JS.ACK.EVENTS.{}.1.2.3.4.5", consumer.consumer);
+                let v2 = format!("$JS.ACK.hub.hash.EVENTS.{}.1.2.3.4.5.x", consumer.consumer);
+                for ack in [v1, v2] {
                     let ack = Subject::new(ack).unwrap();
                     prop_assert_eq!(AckAddress::parse(&ack).unwrap().consumer, consumer.clone());
-                    prop_assert_eq!(may.publish.permits(&ack), own, "{}: {}", instance, ack);
+                    prop_assert_eq!(permissions.publish.permits(&ack), own, "{}: {}", instance, ack);
                 }
             }
             for stream in StreamName::ALL {
-                let name = ConsumerName::of_node(&instance.node);
+                let name = ConsumerName::for_node(&instance.node);
                 for ack in AckAddress::filters(&ConsumerRef::new(stream, name)) {
-                    prop_assert!(!may.publish.allowed().iter().any(|rule| rule.filter.overlaps(&ack)));
+                    prop_assert!(!permissions.publish.allowed().iter().any(|rule| rule.filter.overlaps(&ack)));
                 }
             }
         }
     }
 
     #[test]
-    fn modules_reply_as_themselves_and_read_their_own_inbox(written in mesh(), random: u128) {
-        let mesh = written.mesh;
-        for (instance, module, may) in accounts(&mesh) {
-            let inbox = Inbox::of(&principal_of(&instance));
+    fn modules_reply_as_themselves_and_read_their_own_inbox(generated in mesh(), random: u128) {
+        let mesh = generated.mesh;
+        for (instance, module, permissions) in accounts(&mesh) {
+            let inbox = Inbox::for_principal(&principal_of(&instance));
             let serves = !module.manifest.tools.is_empty() || !module.manifest.provides.is_empty();
-            prop_assert!(may.subscribe.permits_filter(&inbox.filter(), None));
-            prop_assert!(may.publish.permits(&inbox.echo(random)));
-            prop_assert!(!may.publish.permits(&inbox.confirmation(random)));
+            prop_assert!(permissions.subscribe.permits_filter(&inbox.filter(), None));
+            prop_assert!(permissions.publish.permits(&inbox.echo(random)));
+            prop_assert!(!permissions.publish.permits(&inbox.confirmation(random)));
             for other in others(&mesh, &instance) {
-                let theirs = Inbox::of(&other);
-                prop_assert!(!may.subscribe.allowed().iter().any(|rule| rule.filter.overlaps(&theirs.filter())));
-                prop_assert!(!may.publish.permits(&theirs.echo(random)));
-                prop_assert!(!may.publish.permits(&theirs.confirmation(random)));
+                let other_inbox = Inbox::for_principal(&other);
+                prop_assert!(!permissions.subscribe.allowed().iter().any(|rule| rule.filter.overlaps(&other_inbox.filter())));
+                prop_assert!(!permissions.publish.permits(&other_inbox.echo(random)));
+                prop_assert!(!permissions.publish.permits(&other_inbox.confirmation(random)));
                 for responder in mesh.modules().map(|module| module.manifest.name.clone()) {
                     let own = serves && responder == instance.module;
-                    let reply = theirs.reply(&Responder::Module(responder), random);
-                    prop_assert_eq!(may.publish.permits(&reply), own, "{}: {}", instance, reply);
+                    let reply = other_inbox.reply(&Responder::Module(responder), random);
+                    prop_assert_eq!(permissions.publish.permits(&reply), own, "{}: {}", instance, reply);
                 }
             }
         }
     }
 
     #[test]
-    fn only_the_controller_has_administrative_access(written in mesh()) {
-        let mesh = written.mesh;
+    fn only_the_controller_has_administrative_access(generated in mesh()) {
+        let mesh = generated.mesh;
         let hosts = mesh.nodes().iter().map(|node| Principal::Host { node: node.clone() });
         let builders = mesh.nodes().iter().map(|node| Principal::Builder { node: node.clone() });
         let people = mesh.people().map(|(name, _)| Principal::Person { name: name.clone() });
         let modules = mesh.instances().map(|instance| principal_of(&instance));
         for principal in modules.chain(people).chain(hosts).chain(builders) {
-            let may = mesh.permissions(&principal).unwrap();
-            prop_assert!(!may.publish.allowed().is_empty());
-            for barred in ["$JS.API.>", "mesh.deliver.>", "mesh.node.>", "mesh.replay.>", "mesh.events.dead", "mesh.build.>", "_INBOX.*.*.ack.>"] {
-                let barred = filter(barred);
-                let reaches = may.publish.allowed().iter().find(|rule| rule.filter.overlaps(&barred));
-                prop_assert_eq!(reaches, None, "{} reaches {}", principal, barred);
+            let permissions = mesh.permissions(&principal).unwrap();
+            prop_assert!(!permissions.publish.allowed().is_empty());
+            for forbidden in ["$JS.API.>", "mesh.deliver.>", "mesh.node.>", "mesh.replay.>", "mesh.events.dead", "mesh.build.>", "_INBOX.*.*.ack.>"] {
+                let forbidden = filter(forbidden);
+                let overlapping = permissions.publish.allowed().iter().find(|rule| rule.filter.overlaps(&forbidden));
+                prop_assert_eq!(overlapping, None, "{} may publish to {}", principal, forbidden);
             }
             for wide in [">", "mesh.>", "_INBOX.>", "$JS.>", "$JS.EVENT.>", "mesh.events.>", "mesh.tools.>"] {
-                prop_assert!(!may.subscribe.permits_filter(&filter(wide), None), "{} hears {}", principal, wide);
+                prop_assert!(!permissions.subscribe.permits_filter(&filter(wide), None), "{} may subscribe to {}", principal, wide);
             }
         }
     }
 
     #[test]
-    fn unknown_principals_have_no_permissions(written in mesh(), stranger in principal()) {
-        let known = match &stranger {
+    fn unknown_principals_have_no_permissions(generated in mesh(), candidate in principal()) {
+        let known = match &candidate {
             Principal::Module { node, module } => {
-                written.mesh.instances().any(|i| i.node == *node && i.module == *module)
+                generated.mesh.instances().any(|i| i.node == *node && i.module == *module)
             }
-            Principal::Host { node } | Principal::Builder { node } => written.mesh.nodes().contains(node),
-            Principal::Person { name } => written.mesh.people().any(|(known, _)| known == name),
+            Principal::Host { node } | Principal::Builder { node } => generated.mesh.nodes().contains(node),
+            Principal::Person { name } => generated.mesh.people().any(|(known, _)| known == name),
             Principal::Controller { .. } | Principal::Enrolment { .. } => true,
             Principal::Gateway { .. } => false,
         };
-        let may = written.mesh.permissions(&stranger).unwrap();
-        prop_assert_eq!(may != Permissions::default(), known, "{}", stranger);
+        let permissions = generated.mesh.permissions(&candidate).unwrap();
+        prop_assert_eq!(permissions != Permissions::default(), known, "{}", candidate);
     }
 }

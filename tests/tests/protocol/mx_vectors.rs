@@ -1,8 +1,7 @@
-//! Golden vectors of the federation's wire, `vectors/mx/*.json`.
+//! Test vectors for the federation wire formats, in `vectors/mx/*.json`.
 //!
-//! The baseline is strict: a file that no runner reads fails, so does a runner without a file, a
-//! key that a vector should not have, a name that comes twice, and an output with a field more or
-//! less than expected.
+//! The checks are strict. A file without a runner, a runner without a file, an unknown key, a
+//! duplicate case name, and an extra or missing output field all fail the test.
 
 use std::collections::BTreeSet;
 
@@ -55,7 +54,7 @@ const RUNNERS: [(&str, Runner); 6] = [
     ("replies", |bytes| Ok(reply(bytes))),
     ("topics", |bytes| {
         let topic = text(bytes).parse::<Topic>().map_err(|e| e.to_string())?;
-        assert_eq!(topic.subject().expect("short").as_str(), text(bytes));
+        assert_eq!(topic.subject().expect("topic fits in a subject").as_str(), text(bytes));
         Ok(topic_parts(&topic))
     }),
     ("uri", |bytes| {
@@ -81,7 +80,7 @@ fn envelope(decoded: Decoded<'_>) -> Value {
         Decoded::LegacyReply(_) => "LegacyReply",
     };
     let encoded = match &decoded {
-        Decoded::MxEnv(envelope) => envelope.encode().expect("as it came"),
+        Decoded::MxEnv(envelope) => envelope.encode().expect("decoded envelope can be encoded"),
         Decoded::LegacyRequest(request) | Decoded::LegacyEvent(request) => request.encode(),
         Decoded::LegacyReply(reply) => reply.encode(),
     };
@@ -90,9 +89,9 @@ fn envelope(decoded: Decoded<'_>) -> Value {
         "profile": decoded.profile().name(),
         "encoded": text(&encoded),
     });
-    let mailbox = RealmName::new("acme.com").expect("a realm");
+    let mailbox = RealmName::new("acme.com").expect("valid realm name");
     if let Some(envelope) = decoded.into_envelope(&mailbox) {
-        let key = envelope.replay_key().expect("an id");
+        let key = envelope.replay_key().expect("envelope has an ID");
         output["replay"] = json!([key.realm, key.id]);
     }
     output
@@ -101,9 +100,9 @@ fn envelope(decoded: Decoded<'_>) -> Value {
 fn reply(bytes: &[u8]) -> Value {
     match decode_reply(bytes, MAX_BYTES) {
         Ok(body) => json!({"ok": body.as_str()}),
-        Err(fault) => {
-            let mut failed = json!({"code": fault.code, "message": fault.message});
-            if let Some(details) = &fault.details {
+        Err(error) => {
+            let mut failed = json!({"code": error.code, "message": error.message});
+            if let Some(details) = &error.details {
                 failed["details"] = details.as_str().into();
             }
             json!({ "failed": failed })
@@ -152,9 +151,10 @@ fn federation_vectors_match() {
                 (None, Some(error)) => Err(error.clone()),
                 _ => panic!("{name}: {:?}: expected either an output or an error", case.name),
             };
-            let found = runner(&input(case));
-            (found != expected)
-                .then(|| format!("{name}: {:?}: expected {expected:?}, found {found:?}", case.name))
+            let actual = runner(&input(case));
+            (actual != expected).then(|| {
+                format!("{name}: {:?}: expected {expected:?}, found {actual:?}", case.name)
+            })
         });
         failures.collect()
     });
@@ -168,7 +168,7 @@ fn input(case: &Case) -> Vec<u8> {
             .chunks(2)
             .map(|pair| u8::from_str_radix(text(pair), 16).expect("hex digits"))
             .collect(),
-        _ => panic!("{:?}: either `input` or `input_hex`", case.name),
+        _ => panic!("{:?}: expected either `input` or `input_hex`", case.name),
     }
 }
 

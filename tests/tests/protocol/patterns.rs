@@ -1,4 +1,4 @@
-//! Patterns of three grammars over the same subjects.
+//! Compares NATS subject filters, AMQP binding patterns and manifest event patterns.
 
 use mesh_core::binding::BindingPattern;
 use mesh_core::manifest::EventPattern;
@@ -16,13 +16,13 @@ proptest! {
         prop_assert_eq!(&BindingPattern::new(binding.as_str()).unwrap(), &binding);
         match binding.to_filters() {
             Ok(filters) => for filter in filters {
-                let back = BindingPattern::from_filter(&filter);
-                prop_assert!(back.is_ok() || filter.tokens().any(|token| token == "#"));
+                let binding_again = BindingPattern::from_filter(&filter);
+                prop_assert!(binding_again.is_ok() || filter.tokens().any(|token| token == "#"));
             },
-            Err(refused) => {
-                let nearest = mesh_core::subject::Filter::new(refused.nearest).unwrap();
-                prop_assert!(nearest.matches(&refused.counter_example));
-                prop_assert!(!binding.matches(&refused.counter_example));
+            Err(error) => {
+                let nearest = mesh_core::subject::Filter::new(error.nearest).unwrap();
+                prop_assert!(nearest.matches(&error.counter_example));
+                prop_assert!(!binding.matches(&error.counter_example));
             }
         }
     }
@@ -38,7 +38,7 @@ proptest! {
         let as_amqp = BindingPattern::new(pattern.as_str().replace('>', "*.#")).unwrap();
         let expected = as_amqp.matches(&subject);
         prop_assert_eq!(pattern.matches(&module, &event), expected, "{} {}", pattern, subject);
-        if let Some(exact) = EventPattern::of_event(&module, &event) {
+        if let Some(exact) = EventPattern::for_event(&module, &event) {
             prop_assert_eq!(exact.is_covered_by(std::slice::from_ref(&pattern)), expected);
         }
     }
@@ -53,11 +53,11 @@ proptest! {
         filters in prop::collection::vec(few_filters(), 0..6),
         subject in few_subjects(),
     ) {
-        let left = normalise(filters.clone());
+        let normalised = normalise(filters.clone());
         let matched = |filters: &[mesh_core::subject::Filter]| filters.iter().any(|f| f.matches(&subject));
-        prop_assert_eq!(matched(&left), matched(&filters));
-        if left.iter().filter(|filter| filter.matches(&subject)).count() > 1 {
-            prop_assert!(overlaps(&left).next().is_some());
+        prop_assert_eq!(matched(&normalised), matched(&filters));
+        if normalised.iter().filter(|filter| filter.matches(&subject)).count() > 1 {
+            prop_assert!(overlaps(&normalised).next().is_some());
         }
     }
 }

@@ -8,8 +8,10 @@ use mesh_core::json::JsonText;
 use mesh_core::manifest::{Mesh, ModuleManifest};
 use mesh_core::provision::{GrantRequest, ProvisionKey, WithdrawRequest};
 use mesh_core::tool::ToolFailure;
-use mesh_sdk::provision::{GrantStore, MemoryGrants, Provider, Provisioner, Provisioning, Wanted};
-use mesh_sdk::{Asking, Broker};
+use mesh_sdk::provision::{
+    GrantContext, GrantStore, MemoryGrantStore, Provider, Provisioner, ProvisioningClient,
+};
+use mesh_sdk::{Broker, RequestOnly};
 use mesh_testkit::fixtures::{module, module_name, node};
 use mesh_testkit::strategies::{few_provision_keys, json_object};
 use mesh_transport_mem::InMemoryMesh;
@@ -31,17 +33,17 @@ enum Step {
     Fail,
     /// The provider restarts, with the same store or an empty one.
     Restart {
-        forgets: bool,
+        clear_store: bool,
     },
 }
 
 fn step() -> impl Strategy<Value = Step> {
     let contributed = prop::collection::vec(json_object(), 1..=3);
     prop_oneof![
-        5 => (few_provision_keys(), contributed).prop_map(|(key, with)| Step::Grant(key, with)),
+        5 => (few_provision_keys(), contributed).prop_map(|(key, contributions)| Step::Grant(key, contributions)),
         3 => few_provision_keys().prop_map(Step::Withdraw),
         1 => Just(Step::Fail),
-        1 => any::<bool>().prop_map(|forgets| Step::Restart { forgets }),
+        1 => any::<bool>().prop_map(|clear_store| Step::Restart { clear_store }),
     ]
 }
 
@@ -52,28 +54,28 @@ struct CountingProvisioner(Arc<Mutex<ProvisionerState>>);
 #[derive(Default)]
 struct ProvisionerState {
     instances: BTreeMap<ProvisionKey, u64>,
-    made: u64,
-    fails: bool,
+    created: u64,
+    fail_next: bool,
 }
 
 impl Provisioner for CountingProvisioner {
     type Credential = Value;
 
-    async fn grant(&self, wanted: Wanted) -> Result<Value, ToolFailure> {
+    async fn grant(&self, request: GrantContext) -> Result<Value, ToolFailure> {
         tokio::task::yield_now().await;
         let mut state = self.0.lock();
-        if std::mem::take(&mut state.fails) {
+        if std::mem::take(&mut state.fail_next) {
             return Err(ToolFailure::new("no", ""));
         }
-        state.made += 1;
-        let next = state.made;
-        Ok(json!({ "n": state.instances.entry(wanted.key).or_insert(next) }))
+        state.created += 1;
+        let next = state.created;
+        Ok(json!({ "n": state.instances.entry(request.key).or_insert(next) }))
     }
 
     async fn withdraw(&self, key: ProvisionKey) -> Result<(), ToolFailure> {
         tokio::task::yield_now().await;
         let mut state = self.0.lock();
-        if std::mem::take(&mut state.fails) {
+        if std::mem::take(&mut state.fail_next) {
             return Err(ToolFailure::new("no", ""));
         }
         state.instances.remove(&key);
@@ -83,9 +85,9 @@ impl Provisioner for CountingProvisioner {
 
 struct Fixture {
     mesh: InMemoryMesh,
-    controller: Provisioning,
+    controller: ProvisioningClient,
     provisioner: CountingProvisioner,
-    store: Arc<MemoryGrants>,
+    store: Arc<MemoryGrantStore>,
     provider: Broker,
 }
 
@@ -93,12 +95,19 @@ impl Fixture {
     async fn new() -> Self {
         let files = [ModuleManifest::parse("pg.toml", PG).unwrap()];
         let mesh = Mesh::on_one_node(&node("n1"), files).unwrap();
-        let mesh = InMemoryMesh::raise(mesh).await.unwrap();
-        let controller = Broker::builder(mesh.controller().clone()).build_only::<Asking>().unwrap();
+        let mesh = InMemoryMesh::start(mesh).await.unwrap();
+        let controller =
+            Broker::builder(mesh.controller().clone()).build_scoped::<RequestOnly>().unwrap();
         let (provisioner, store) =
-            (CountingProvisioner::default(), Arc::new(MemoryGrants::default()));
+            (CountingProvisioner::default(), Arc::new(MemoryGrantStore::default()));
         let provider = provide(&mesh, &provisioner, &store).await;
-        Self { mesh, controller: Provisioning::over(&controller), provisioner, store, provider }
+        Self {
+            mesh,
+            controller: ProvisioningClient::new(&controller),
+            provisioner,
+            store,
+            provider,
+        }
     }
 
     async fn grant(&self, key: &ProvisionKey, contributed: JsonText) -> Option<u64> {
@@ -107,9 +116,9 @@ impl Fixture {
         granted.ok().map(|granted| granted.field("n").unwrap().decode().unwrap())
     }
 
-    async fn restart(&mut self, forgets: bool) {
+    async fn restart(&mut self, clear_store: bool) {
         self.provider.close(Duration::from_secs(5)).await;
-        if forgets {
+        if clear_store {
             self.store = Arc::default();
         }
         self.provider = provide(&self.mesh, &self.provisioner, &self.store).await;
@@ -119,49 +128,53 @@ impl Fixture {
 async fn provide(
     mesh: &InMemoryMesh,
     provisioner: &CountingProvisioner,
-    store: &Arc<MemoryGrants>,
+    store: &Arc<MemoryGrantStore>,
 ) -> Broker {
     let connection = mesh.connect(module("n1", "pg")).unwrap();
     let manifest = ModuleManifest::parse("pg.toml", PG).unwrap();
     let broker = Broker::builder(connection).manifest(&manifest).build().unwrap();
     let store = Arc::clone(store) as Arc<dyn GrantStore>;
-    Provider::new(provisioner.clone()).grants(store).serve(&broker).await.unwrap();
+    Provider::new(provisioner.clone()).grant_store(store).serve(&broker).await.unwrap();
     broker
 }
 
-/// The resources each consumer holds, according to the answers.
+/// The resource that each consumer holds, according to the provider's replies.
 type Model = BTreeMap<ProvisionKey, u64>;
 
 async fn apply(fixture: &mut Fixture, model: &mut Model, step: Step) -> Result<(), TestCaseError> {
     match step {
-        Step::Grant(key, all) => {
-            let known = model.get(&key).copied();
-            let remembered = fixture.store.look_up(&key).await.unwrap().is_some();
-            let one_fails = !remembered && fixture.provisioner.0.lock().fails;
-            let requests = all.into_iter().map(|contributed| fixture.grant(&key, contributed));
+        Step::Grant(key, contributions) => {
+            let previous = model.get(&key).copied();
+            let stored = fixture.store.get(&key).await.unwrap().is_some();
+            let one_fails = !stored && fixture.provisioner.0.lock().fail_next;
+            let requests =
+                contributions.into_iter().map(|contributed| fixture.grant(&key, contributed));
             let replies = futures_util::future::join_all(requests).await;
             let granted: Vec<u64> = replies.iter().copied().flatten().collect();
             prop_assert_eq!(replies.len() - granted.len(), usize::from(one_fails));
             prop_assert!(granted.iter().all(|n| *n == granted[0]), "{:?}", replies);
             if let Some(first) = granted.first() {
-                prop_assert!(known.is_none_or(|known| known == *first), "the same as before");
+                prop_assert!(
+                    previous.is_none_or(|previous| previous == *first),
+                    "a repeated grant must return the same resource"
+                );
                 model.insert(key, *first);
             }
         }
         Step::Withdraw(key) => {
-            let fails = fixture.provisioner.0.lock().fails;
+            let fail_next = fixture.provisioner.0.lock().fail_next;
             let request = WithdrawRequest::new(key.clone());
             let reply = fixture.controller.withdraw(&module_name("pg"), &request).await;
-            prop_assert_eq!(reply.is_err(), fails);
-            if fails {
+            prop_assert_eq!(reply.is_err(), fail_next);
+            if fail_next {
                 // A failed withdrawal may keep the resource, and this provisioner does.
-                prop_assert_eq!(fixture.store.look_up(&key).await.unwrap(), None);
+                prop_assert_eq!(fixture.store.get(&key).await.unwrap(), None);
             } else {
                 model.remove(&key);
             }
         }
-        Step::Fail => fixture.provisioner.0.lock().fails = true,
-        Step::Restart { forgets } => fixture.restart(forgets).await,
+        Step::Fail => fixture.provisioner.0.lock().fail_next = true,
+        Step::Restart { clear_store } => fixture.restart(clear_store).await,
     }
     prop_assert_eq!(&fixture.provisioner.0.lock().instances, model);
     Ok(())
@@ -183,7 +196,7 @@ proptest! {
             // Every consumer still holds its resource.
             for (key, n) in &model {
                 let empty = JsonText::new("{}").unwrap();
-                fixture.provisioner.0.lock().fails = false;
+                fixture.provisioner.0.lock().fail_next = false;
                 prop_assert_eq!(fixture.grant(key, empty).await, Some(*n));
             }
             Ok(())

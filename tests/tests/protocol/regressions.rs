@@ -6,13 +6,13 @@ use mesh_core::identity::Instance;
 use mesh_core::json::JsonText;
 use mesh_core::message::{HeaderName, HeaderValue, Headers, Message, PublishIdError, names};
 use mesh_core::mx::{
-    Address, AnswerRoute, DEFAULT_MAX_BYTES, Decoded, Envelope, MsgType, MxPath, Party, Profile,
-    Stamp, decode, decode_reply,
+    Address, DEFAULT_MAX_BYTES, Decoded, Envelope, MsgType, MxPath, Party, Profile, ReplyMetadata,
+    ReplyRoute, decode, decode_reply,
 };
 use mesh_core::name::{ModuleName, NodeName, RealmName};
 use mesh_core::permissions::{ModuleGrants, Permissions};
 use mesh_core::port::Limits;
-use mesh_core::provision::{GrantRequest, Granted, ProvisionKey};
+use mesh_core::provision::{GrantRequest, GrantedCredential, ProvisionKey};
 use mesh_core::subject::{Filter, Subject};
 use mesh_core::time::Timestamp;
 use mesh_core::tool::ToolFailure;
@@ -32,7 +32,7 @@ fn event(data: JsonText, id: &str) -> Event {
 }
 
 #[test]
-fn overly_nested_answer_becomes_a_failure() {
+fn overly_nested_reply_becomes_a_failure() {
     for depth in 120..=130 {
         let reply = nested(depth);
         let Ok(body) = decode_reply(reply.as_bytes(), DEFAULT_MAX_BYTES) else { continue };
@@ -42,9 +42,10 @@ fn overly_nested_answer_becomes_a_failure() {
         let mut request = Envelope::new(MsgType::Cmd, party, Address::new(&realm, path.borrowed()));
         request.msg_id = Some("m".into());
         for profile in Profile::ALL {
-            let answer =
-                AnswerRoute::of(&request, *profile).unwrap().ok(&Stamp::new("n", 0), &body);
-            assert!(decode(&answer, DEFAULT_MAX_BYTES).is_ok(), "{profile} depth {depth}");
+            let encoded = ReplyRoute::for_request(&request, *profile)
+                .unwrap()
+                .encode_ok(&ReplyMetadata::new("n", 0), &body);
+            assert!(decode(&encoded, DEFAULT_MAX_BYTES).is_ok(), "{profile} depth {depth}");
         }
     }
 }
@@ -62,8 +63,9 @@ fn deepest_accepted_json_round_trips_in_every_container() {
     let request = GrantRequest::new(key, object).unwrap();
     assert_eq!(GrantRequest::decode(request.encode().as_bytes()).unwrap(), request);
 
-    let granted = Granted::new([("a".to_owned(), deepest.clone())].into(), &["a"]).unwrap();
-    assert_eq!(Granted::decode(granted.encode().as_bytes(), &["a"]).unwrap(), granted);
+    let granted =
+        GrantedCredential::new([("a".to_owned(), deepest.clone())].into(), &["a"]).unwrap();
+    assert_eq!(GrantedCredential::decode(granted.encode().as_bytes(), &["a"]).unwrap(), granted);
 
     let event = event(deepest, "e");
     let (headers, body) = event.structured();
@@ -122,7 +124,7 @@ fn modules_are_never_granted_controller_only_tools() {
         ..ModuleGrants::default()
     };
     let permissions =
-        Permissions::of_module(&"n1".parse().unwrap(), &"mail".parse().unwrap(), &grants).unwrap();
+        Permissions::for_module(&"n1".parse().unwrap(), &"mail".parse().unwrap(), &grants).unwrap();
     assert!(!permissions.publish.permits(&Subject::new("mesh.tools.db.provision_grant").unwrap()));
     let filter = Filter::new("mesh.tools.mail.provision_withdraw").unwrap();
     assert!(
@@ -134,10 +136,10 @@ fn modules_are_never_granted_controller_only_tools() {
 fn any_sendable_header_name_is_forwarded() {
     let event = event(JsonText::new("1").unwrap(), "e");
     let headers = event.headers();
-    for odd in [("x-a/b", "1"), ("x-(a)", "1"), ("a@b", "1")] {
-        let pairs = headers.iter().map(|(n, v)| (&**n, &**v)).chain([odd]);
-        let read = Event::decode(pairs, event.data().as_bytes().clone()).unwrap();
-        assert_eq!(read.extra().iter().collect::<Vec<_>>(), [odd]);
+    for unusual in [("x-a/b", "1"), ("x-(a)", "1"), ("a@b", "1")] {
+        let pairs = headers.iter().map(|(n, v)| (&**n, &**v)).chain([unusual]);
+        let decoded = Event::decode(pairs, event.data().as_bytes().clone()).unwrap();
+        assert_eq!(decoded.extra().iter().collect::<Vec<_>>(), [unusual]);
     }
 }
 

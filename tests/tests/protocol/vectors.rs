@@ -1,7 +1,7 @@
-//! The golden vectors of events and credentials (protocol §3 and §5).
+//! Test vectors for events and credentials (protocol §3 and §5).
 //!
-//! Strict: every file of the two directories is read, every key of a vector is known, every vector
-//! says what is expected of it, and names are not used twice.
+//! The checks are strict. A file without a runner, an unknown key, a missing expectation and a
+//! duplicate name all fail the test.
 
 use std::collections::HashSet;
 use std::fs;
@@ -15,14 +15,14 @@ use serde::de::DeserializeOwned;
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct File<G, V> {
-    /// The protocol's section.
+    /// The protocol section that the vectors cover.
     section: String,
-    vectors: Vec<Named<G, V>>,
+    vectors: Vec<Case<G, V>>,
 }
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Named<G, V> {
+struct Case<G, V> {
     name: String,
     given: G,
     expect: Expected<V>,
@@ -42,7 +42,7 @@ trait Vector: DeserializeOwned {
     fn run(self) -> Result<Self::Value, String>;
 }
 
-/// A message.
+/// The headers and body of an encoded event.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Message {
@@ -53,7 +53,7 @@ struct Message {
 /// The decoded event and its re-encoded forms.
 #[derive(Deserialize, PartialEq, Debug)]
 #[serde(deny_unknown_fields)]
-struct ReadEvent {
+struct DecodedEvent {
     id: String,
     publish_id: String,
     headers: Vec<(String, String)>,
@@ -63,21 +63,21 @@ struct ReadEvent {
 }
 
 impl Vector for Message {
-    type Value = ReadEvent;
+    type Value = DecodedEvent;
 
-    fn run(self) -> Result<ReadEvent, String> {
+    fn run(self) -> Result<DecodedEvent, String> {
         let headers = self.headers.iter().map(|(n, v)| (n.as_str(), v.as_str()));
         let event = Event::decode(headers, self.body.into()).map_err(|e| e.to_string())?;
         let (headers, structured) = event.structured();
-        let again = headers.iter().map(|(n, v)| (&**n, &**v));
-        let again = Event::decode(again, structured.clone()).unwrap();
-        assert_eq!(again.headers(), event.headers());
-        assert_eq!(again.data().as_str(), event.data().as_str().trim());
+        let round_trip = headers.iter().map(|(n, v)| (&**n, &**v));
+        let round_trip = Event::decode(round_trip, structured.clone()).unwrap();
+        assert_eq!(round_trip.headers(), event.headers());
+        assert_eq!(round_trip.data().as_str(), event.data().as_str().trim());
         let headers = event.headers();
-        let again = headers.iter().map(|(n, v)| (&**n, &**v));
+        let round_trip = headers.iter().map(|(n, v)| (&**n, &**v));
         let body = event.data().as_bytes().clone();
-        assert_eq!(Event::decode(again, body).as_ref(), Ok(&event));
-        Ok(ReadEvent {
+        assert_eq!(Event::decode(round_trip, body).as_ref(), Ok(&event));
+        Ok(DecodedEvent {
             id: event.id().to_string(),
             publish_id: event.publish_id().unwrap().to_string(),
             headers: headers.into_iter().map(|(name, value)| (name.into_owned(), value)).collect(),
@@ -87,7 +87,7 @@ impl Vector for Message {
     }
 }
 
-/// The text of a credential's file.
+/// The contents of a credential file.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct CredentialText {
@@ -96,7 +96,7 @@ struct CredentialText {
 
 #[derive(Deserialize, PartialEq, Debug)]
 #[serde(deny_unknown_fields)]
-struct ReadCredential {
+struct ParsedCredential {
     /// Absent for a bootstrap URL.
     #[serde(default)]
     principal: Option<String>,
@@ -112,8 +112,8 @@ struct ReadCredential {
     fingerprints: Vec<String>,
 }
 
-impl ReadCredential {
-    fn of(url: &BrokerUrl) -> Self {
+impl ParsedCredential {
+    fn from_url(url: &BrokerUrl) -> Self {
         let login = url.server().and_then(|server| server.login());
         Self {
             principal: None,
@@ -127,25 +127,25 @@ impl ReadCredential {
 }
 
 impl Vector for CredentialText {
-    type Value = ReadCredential;
+    type Value = ParsedCredential;
 
-    fn run(self) -> Result<ReadCredential, String> {
+    fn run(self) -> Result<ParsedCredential, String> {
         Ok(match Document::parse(&self.document).map_err(|e| e.to_string())? {
-            Document::Bootstrap(bootstrap) => ReadCredential::of(bootstrap.url()),
+            Document::Bootstrap(bootstrap) => ParsedCredential::from_url(bootstrap.url()),
             Document::Scoped(credential) => {
-                let again = credential.to_document().unwrap();
-                let again = Document::parse(again.expose());
-                assert_eq!(again, Ok(Document::Scoped(credential.clone())));
-                let (what, which) = credential.principal().inbox_tokens();
-                ReadCredential {
+                let round_trip = credential.to_document().unwrap();
+                let round_trip = Document::parse(round_trip.expose());
+                assert_eq!(round_trip, Ok(Document::Scoped(credential.clone())));
+                let (role, instance) = credential.principal().inbox_tokens();
+                ParsedCredential {
                     principal: Some(credential.principal().to_string()),
-                    inbox: Some((what.to_owned(), which.to_owned())),
+                    inbox: Some((role.to_owned(), instance.to_owned())),
                     fingerprints: credential
                         .fingerprints()
                         .iter()
                         .map(ToString::to_string)
                         .collect(),
-                    ..ReadCredential::of(credential.url())
+                    ..ParsedCredential::from_url(credential.url())
                 }
             }
         })
@@ -161,7 +161,7 @@ struct TokenText {
 
 #[derive(Deserialize, PartialEq, Debug)]
 #[serde(deny_unknown_fields)]
-struct ReadToken {
+struct ParsedToken {
     id: String,
     secret: String,
     node: String,
@@ -171,13 +171,13 @@ struct ReadToken {
 }
 
 impl Vector for TokenText {
-    type Value = ReadToken;
+    type Value = ParsedToken;
 
-    fn run(self) -> Result<ReadToken, String> {
+    fn run(self) -> Result<ParsedToken, String> {
         let token = EnrolmentToken::parse(&self.token).map_err(|e| e.to_string())?;
-        let again = token.to_text().unwrap();
-        assert_eq!(EnrolmentToken::parse(again.expose()).as_ref(), Ok(&token));
-        Ok(ReadToken {
+        let round_trip = token.to_text().unwrap();
+        assert_eq!(EnrolmentToken::parse(round_trip.expose()).as_ref(), Ok(&token));
+        Ok(ParsedToken {
             id: token.id().to_string(),
             secret: token.secret().expose().to_owned(),
             node: token.node().to_string(),
@@ -196,19 +196,19 @@ fn run<T: Vector>(path: &Path) -> Vec<String> {
     assert!(file.section.starts_with('§'), "{}", path.display());
     assert!(!file.vectors.is_empty(), "{} has no vector", path.display());
     let mut names = HashSet::new();
-    let mut wrong = Vec::new();
-    for Named { name, given, expect } in file.vectors {
-        assert!(names.insert(name.clone()), "{}: {name} twice", path.display());
-        let found = given.run();
+    let mut mismatches = Vec::new();
+    for Case { name, given, expect } in file.vectors {
+        assert!(names.insert(name.clone()), "{}: duplicate vector {name}", path.display());
+        let actual = given.run();
         let expected = match expect {
             Expected::Value(value) => Ok(value),
             Expected::Error(error) => Err(error),
         };
-        if found != expected {
-            wrong.push(format!("{name}\n  expected {expected:?}\n  found    {found:?}"));
+        if actual != expected {
+            mismatches.push(format!("{name}\n  expected {expected:?}\n  found    {actual:?}"));
         }
     }
-    wrong
+    mismatches
 }
 
 /// Checks that a vector directory holds exactly the files `<name>.json`, and runs each.

@@ -8,7 +8,7 @@ use mesh_core::manifest::Mesh;
 use mesh_core::permissions::Permissions;
 use mesh_core::port::{Connection, DriftMode};
 use mesh_core::topology::Topology;
-use mesh_sdk::memory::{InMemoryMesh, Listening};
+use mesh_sdk::memory::{InMemoryMesh, Listener};
 use mesh_sdk::{Broker, BrokerBuilder};
 use mesh_testkit::fixtures::{controller, module_name, node};
 use mesh_tests::amqp::{self, Fixture};
@@ -31,7 +31,7 @@ pub(crate) enum Server {
     Memory {
         mesh: InMemoryMesh,
         name: String,
-        _listening: Listening,
+        _listening: Listener,
     },
     /// The split layout, with the extra users `tap-bus` and `tap-edge` that may read everything.
     Nats(Box<MeshServer>),
@@ -43,7 +43,7 @@ pub(crate) struct Backend {
     pub(crate) server: Server,
     pub(crate) mesh: Mesh,
     /// Holds the credential files.
-    pub(crate) folder: TempDir,
+    pub(crate) dir: TempDir,
     node: &'static str,
 }
 
@@ -59,33 +59,39 @@ impl Backend {
         backend
     }
 
-    pub(crate) async fn without_topology(kind: Kind, on: &'static str, modules: &[&str]) -> Self {
-        let mesh = Mesh::on_one_node(&node(on), modules.iter().copied().map(manifest)).unwrap();
+    pub(crate) async fn without_topology(
+        kind: Kind,
+        node_name: &'static str,
+        modules: &[&str],
+    ) -> Self {
+        let mesh =
+            Mesh::on_one_node(&node(node_name), modules.iter().copied().map(manifest)).unwrap();
         let server = match kind {
             Kind::Memory => {
                 static COUNT: AtomicU32 = AtomicU32::new(0);
                 let name = format!("mesh-{}", COUNT.fetch_add(1, Ordering::Relaxed));
-                let mesh = InMemoryMesh::raise(mesh.clone()).await.unwrap();
+                let mesh = InMemoryMesh::start(mesh.clone()).await.unwrap();
                 let listening = mesh.listen(Some(name.parse().unwrap())).unwrap();
                 Server::Memory { mesh, name, _listening: listening }
             }
             Kind::Nats => {
                 let mut layout = nats::Layout::split(&mesh).unwrap();
                 for (name, account) in [("tap-bus", Account::Bus), ("tap-edge", Account::Edge)] {
-                    let tap = User::named(name, account, controller(), Permissions::everything());
+                    let tap = User::named(name, account, controller(), Permissions::allow_all());
                     layout = layout.with_user(tap.unwrap());
                 }
                 Server::Nats(Box::new(MeshServer::launch(layout).await.unwrap()))
             }
             Kind::Amqp => {
                 let fixture = Fixture::empty(rabbit::shared().await.unwrap()).await;
-                let layout = rabbit::Layout::of(&mesh).unwrap().with_passwords(amqp::password);
+                let layout =
+                    rabbit::Layout::from_mesh(&mesh).unwrap().with_passwords(amqp::password);
                 fixture.host.import(&layout.definitions().unwrap()).await.unwrap();
-                let proxy = Proxy::before(fixture.address).await.unwrap();
+                let proxy = Proxy::start(fixture.address).await.unwrap();
                 Server::Amqp(fixture, proxy)
             }
         };
-        Self { server, mesh, folder: tempfile::tempdir().unwrap(), node: on }
+        Self { server, mesh, dir: tempfile::tempdir().unwrap(), node: node_name }
     }
 
     /// Declares the streams and consumers, and returns the controller's connection.
@@ -123,7 +129,7 @@ impl Backend {
 
     /// Replaces the credential file of `module` atomically and returns its path.
     pub(crate) fn write(&self, module: &str, credential: &Credential) -> PathBuf {
-        let path = self.folder.path().join(format!("{module}.json"));
+        let path = self.dir.path().join(format!("{module}.json"));
         let temporary = path.with_extension("new");
         std::fs::write(&temporary, credential.to_document().unwrap().expose()).unwrap();
         std::fs::rename(temporary, &path).unwrap();

@@ -32,7 +32,7 @@ async fn start_audit(backend: &Backend) -> (Broker, UnboundedReceiver<String>) {
 async fn rotate(backend: &mut Backend) -> Credential {
     match &mut backend.server {
         Server::Nats(server) => {
-            let user = server.layout().user_of(&module(NODE, "mail")).unwrap().clone();
+            let user = server.layout().user_for(&module(NODE, "mail")).unwrap().clone();
             let user = User::new(user.account, user.principal, user.permissions).unwrap();
             let layout = server.layout().clone().with_user(user);
             server.reload(layout).await.unwrap();
@@ -42,7 +42,7 @@ async fn rotate(backend: &mut Backend) -> Credential {
             let (user, body) = (format!("{NODE}.mail"), json!({ "password": "new", "tags": "" }));
             fixture.host.management().put(&["users", &user], &body).await.unwrap();
             proxy.cut().await;
-            let url = fixture.host.url_of(&user, "new");
+            let url = fixture.host.url_for(&user, "new");
             let url = url.replace(&fixture.address.to_string(), &proxy.address().to_string());
             amqp::credential(&url, &fixture.fingerprint, &user)
         }
@@ -64,7 +64,7 @@ async fn reconnect_rereads_the_credential_file(kind: Kind) {
     let (mail, (audit, mut events)) = (backend.broker("mail").await, start_audit(&backend).await);
     mail.handle("send", |_| ready(Ok(1))).await.unwrap();
     let mut expect_working = async |number: u32| {
-        wait_until(|| mail.health().is_well() && audit.health().is_well()).await;
+        wait_until(|| mail.health().is_healthy() && audit.health().is_healthy()).await;
         mail.publish("sent", &number).await.unwrap();
         assert_eq!(wait(events.recv()).await.unwrap(), format!("{NODE} {number}"));
         assert_eq!(audit.request::<_, _, u32>(("mail", "send"), &()).await.unwrap(), 1);
@@ -105,22 +105,22 @@ async fn credential_overrides_the_environment() {
         mail.publish("sent", &1).await.unwrap();
         return assert_eq!(wait(events.recv()).await.unwrap(), "n1 1");
     }
-    let folder = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     let output = child_process("connect::credential_overrides_the_environment")
         .envs([(CHILD, "1"), ("MESH_NODE", "n2"), ("MESH_MODULE", "vault")])
-        .env("MESH_CREDENTIAL", folder.path().join("mail.json"))
+        .env("MESH_CREDENTIAL", dir.path().join("mail.json"))
         .output()
         .unwrap();
     let log = String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success(), "{log}");
-    assert_contains(&log, r#"variable="MESH_NODE" says="n2" is="n1""#);
-    assert_contains(&log, r#"variable="MESH_MODULE" says="vault" is="mail""#);
+    assert_contains(&log, r#"variable="MESH_NODE" env_value="n2" credential_value="n1""#);
+    assert_contains(&log, r#"variable="MESH_MODULE" env_value="vault" credential_value="mail""#);
 }
 
 /// Returns the error for a credential file, which must not contain the password.
 async fn connect_error(document: &str) -> ConnectError {
-    let folder = tempfile::tempdir().unwrap();
-    let path = folder.path().join("mail.json");
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("mail.json");
     std::fs::write(&path, document).unwrap();
     let error = connect(path).await.unwrap_err();
     assert!(!format!("{error} {error:?}").contains("s3cr3t"), "{error:?}");
@@ -137,7 +137,7 @@ async fn bootstrap_url_is_refused() {
 }
 
 #[tokio::test]
-async fn errors_name_the_file_and_the_problem() {
+async fn errors_name_file_and_cause() {
     let error = connect("/nowhere/mail.json").await.unwrap_err();
     assert_contains(&error, "/nowhere/mail.json");
     assert_contains(&error, "No such file");

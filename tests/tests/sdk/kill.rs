@@ -1,5 +1,6 @@
 //! A module process is killed repeatedly under load. With a durable store no event is lost, and a
-//! handler runs twice only if it was running at a kill, in which case it is told so.
+//! handler runs twice only if it was running at a kill, in which case the event is marked as
+//! interrupted.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{File, OpenOptions};
@@ -14,9 +15,9 @@ use async_trait::async_trait;
 use futures_util::StreamExt as _;
 use mesh_core::message::Message;
 use mesh_core::port::{
-    AppendOptions, Appended, ConsumeOptions, Deliveries, Streams, TransportError,
+    AppendAck, AppendOptions, ConsumeOptions, Deliveries, Streams, TransportError,
 };
-use mesh_core::topology::{ConsumerRef, ConsumerRules, ConsumerSpec, StreamName};
+use mesh_core::topology::{ConsumerConfig, ConsumerRef, ConsumerSpec, StreamName};
 use mesh_sdk::{Broker, ReceivedEvent};
 use mesh_store::{OpenError, Store, StoreOptions};
 use mesh_tests::amqp::{TIMEOUT, events_of, wait};
@@ -41,7 +42,7 @@ struct Plan {
 #[derive(Debug, Serialize, Deserialize)]
 struct Config {
     plan: Plan,
-    folder: PathBuf,
+    dir: PathBuf,
     short_ack_wait: bool,
     /// The number of this process, from 1.
     process: u64,
@@ -49,7 +50,7 @@ struct Config {
     stuck: Option<u64>,
 }
 
-/// What a process writes to the journal.
+/// A journal entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 enum Record {
     Started { event: u64, interrupted: bool },
@@ -58,10 +59,11 @@ enum Record {
     Closed { interrupted_events: u64 },
 }
 
-/// Consumer rules under which NATS redelivers a killed reader's events after 3 s instead of 30 s.
-fn short_ack_wait() -> ConsumerRules {
-    let rules = ConsumerRules::of(StreamName::Events);
-    ConsumerRules { ack_wait: Duration::from_secs(3), max_ack_pending: 200, ..rules }
+/// A consumer configuration in which NATS redelivers a killed reader's events after 3 s instead of
+/// 30 s.
+fn short_ack_wait() -> ConsumerConfig {
+    let config = ConsumerConfig::for_stream(StreamName::Events);
+    ConsumerConfig { ack_wait: Duration::from_secs(3), max_ack_pending: 200, ..config }
 }
 
 #[derive(Debug)]
@@ -73,7 +75,7 @@ impl Streams for ShortAckWait {
         &self,
         message: Message,
         options: AppendOptions,
-    ) -> Result<Appended, TransportError> {
+    ) -> Result<AppendAck, TransportError> {
         self.0.append(message, options).await
     }
 
@@ -82,12 +84,12 @@ impl Streams for ShortAckWait {
         consumer: ConsumerRef,
         options: ConsumeOptions,
     ) -> Result<Deliveries, TransportError> {
-        self.0.consume(consumer, ConsumeOptions { rules: Some(short_ack_wait()), ..options }).await
+        self.0.consume(consumer, ConsumeOptions { config: Some(short_ack_wait()), ..options }).await
     }
 }
 
-async fn open_store(folder: &Path) -> Result<Store, OpenError> {
-    Store::open(folder.join("store"), Arc::new(SystemClock::new()), StoreOptions::default()).await
+async fn open_store(dir: &Path) -> Result<Store, OpenError> {
+    Store::open(dir.join("store"), Arc::new(SystemClock::new()), StoreOptions::default()).await
 }
 
 /// The module that is killed. It handles events until its standard input ends. Without a
@@ -95,23 +97,23 @@ async fn open_store(folder: &Path) -> Result<Store, OpenError> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn child() {
     let Ok(config) = std::env::var(CONFIG) else { return };
-    let Config { plan, folder, short_ack_wait, process, stuck } =
+    let Config { plan, dir, short_ack_wait, process, stuck } =
         serde_json::from_str(&config).unwrap();
-    let journal = Arc::new(OpenOptions::new().append(true).open(folder.join("journal")).unwrap());
+    let journal = Arc::new(OpenOptions::new().append(true).open(dir.join("journal")).unwrap());
     // A single write per line keeps the journal intact across a kill.
     let write = move |record: Record| {
         let line = serde_json::to_string(&(process, record)).unwrap() + "\n";
         (&*journal).write_all(line.as_bytes()).unwrap();
     };
-    let mut connection = mesh_sdk::connect(folder.join("audit.json")).await.unwrap();
+    let mut connection = mesh_sdk::connect(dir.join("audit.json")).await.unwrap();
     if short_ack_wait {
         let streams = ShortAckWait(Arc::clone(connection.streams().unwrap()));
         connection = connection.with_streams(Arc::new(streams));
     }
     let mut builder = Broker::builder(connection).manifest(&manifest(AUDIT));
-    let store = if plan.durable { Some(open_store(&folder).await.unwrap()) } else { None };
+    let store = if plan.durable { Some(open_store(&dir).await.unwrap()) } else { None };
     if let Some(store) = &store {
-        builder = builder.handled(Arc::new(store.clone()));
+        builder = builder.dedup_store(Arc::new(store.clone()));
     }
     let broker = builder.concurrency(plan.concurrency).build().unwrap();
     let (runs, shared) = (AtomicU64::new(0), write.clone());
@@ -180,7 +182,10 @@ impl Journal {
     }
 
     fn count(&self, process: u64, matches: fn(Record) -> bool) -> u64 {
-        self.records.iter().filter(|(by, record)| *by == process && matches(*record)).count() as u64
+        self.records
+            .iter()
+            .filter(|(writer, record)| *writer == process && matches(*record))
+            .count() as u64
     }
 
     fn finished(&self) -> u64 {
@@ -239,20 +244,20 @@ async fn run(kind: Kind, plan: Plan) -> Vec<String> {
     let (consumer, mut topology) = (events_of("n1_audit"), backend.mesh.topology().unwrap());
     if kind == Kind::Nats {
         let spec = topology.consumer(&consumer).unwrap().clone();
-        topology = topology.with_consumer(ConsumerSpec { rules: short_ack_wait(), ..spec });
+        topology = topology.with_consumer(ConsumerSpec { config: short_ack_wait(), ..spec });
     }
     let controller = backend.declare(&topology).await;
     let is_settled = async || {
         let state = controller.administration().unwrap().inspect_consumer(&consumer).await;
-        state.unwrap().unwrap().owed() == 0
+        state.unwrap().unwrap().backlog() == 0
     };
-    let folder = backend.folder.path();
+    let dir = backend.dir.path();
     backend.write("audit", &backend.credential("audit"));
-    let file = File::create_new(folder.join("journal")).unwrap();
+    let file = File::create_new(dir.join("journal")).unwrap();
     let mut journal = Journal { file, partial_line: String::new(), records: Vec::new() };
     let start = |process, stuck| {
         let short_ack_wait = kind == Kind::Nats;
-        let config = Config { plan, folder: folder.into(), short_ack_wait, process, stuck };
+        let config = Config { plan, dir: dir.into(), short_ack_wait, process, stuck };
         let mut command = child_process("kill::child");
         command.env(CONFIG, serde_json::to_string(&config).unwrap());
         Module(command.stdin(Stdio::piped()).stdout(Stdio::null()).spawn().unwrap())
@@ -281,7 +286,7 @@ async fn run(kind: Kind, plan: Plan) -> Vec<String> {
         };
         journal.wait(&mut module, is_due).await;
         if plan.durable {
-            assert!(matches!(open_store(folder).await, Err(OpenError::InUse { .. })));
+            assert!(matches!(open_store(dir).await, Err(OpenError::InUse { .. })));
         }
     }
     publish(plan.kills * batch..plan.events).await;

@@ -35,7 +35,7 @@ name = "mail"
 version = "1"
 emits = ["sent", "answered"]
 tools = [
-    { name = "send", description = "Sends a letter." },
+    { name = "send", description = "Sends an email." },
     { name = "later", description = "Is declared but not served." },
 ]
 "#;

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use mesh_sdk::{Broker, HandlerError, ReceivedEvent, Subscription};
+use mesh_sdk::{Broker, HandlerError, ReceivedEvent, SubscribeOptions};
 use mesh_testkit::fixtures::filter;
 use mesh_tests::amqp::{TIMEOUT, wait};
 use tokio::sync::watch;
@@ -57,9 +57,9 @@ async fn handle(event: ReceivedEvent, history: Shared) -> Result<(), HandlerErro
 /// Starts `audit` and returns it once `count` events have been handled in total.
 async fn consume(backend: &Backend, history: &Shared, count: u32) -> Broker {
     let (audit, shared) = (backend.broker("audit").await, Arc::clone(history));
-    let to =
-        Subscription::new(filter("mail.sent")).ordered_by(|event| key(event.decode().unwrap()));
-    audit.subscribe(to, move |event| handle(event, Arc::clone(&shared))).await.unwrap();
+    let options =
+        SubscribeOptions::new(filter("mail.sent")).ordered_by(|event| key(event.decode().unwrap()));
+    audit.subscribe(options, move |event| handle(event, Arc::clone(&shared))).await.unwrap();
     let mut changes = history.subscribe();
     wait(changes.wait_for(|history| history.handled.len() >= count as usize)).await.unwrap();
     audit
@@ -74,8 +74,8 @@ async fn events_of_a_key_are_handled_in_order(kind: Kind) {
     }
     // The order survives a change of reader, except that a quorum queue reorders requeued messages.
     if kind != Kind::Amqp {
-        let closed = consume(&backend, &history, EVENTS / 3).await.close(TIMEOUT).await;
-        assert!(closed.released > 0, "{closed:?}");
+        let report = consume(&backend, &history, EVENTS / 3).await.close(TIMEOUT).await;
+        assert!(report.released > 0, "{report:?}");
     }
     consume(&backend, &history, EVENTS).await.close(TIMEOUT).await;
 

@@ -5,12 +5,15 @@ use std::time::Duration;
 
 use mesh_core::identity::Instance;
 use mesh_core::json::JsonText;
-use mesh_core::provision::{GrantRequest, Granted, Handover, ProvisionKey, WithdrawRequest};
+use mesh_core::provision::{
+    GrantRequest, GrantedCredential, Handover, ProvisionKey, WithdrawRequest,
+};
 use mesh_core::tool::{ToolFailure, codes};
 use mesh_sdk::provision::{
-    AskError, Provider, Provisioner, Provisioning, Provisions, RequiredError, Wanted, write,
+    GrantContext, Provider, Provisioner, ProvisioningClient, ProvisioningError, Provisions,
+    ReadProvisionError, write_credential,
 };
-use mesh_sdk::{Asking, Broker, RequestError};
+use mesh_sdk::{Broker, RequestError, RequestOnly};
 use mesh_testkit::fixtures::{module_name, node};
 use parking_lot::Mutex;
 use serde_json::{Value, json};
@@ -31,19 +34,19 @@ struct Accounts(Mutex<BTreeMap<ProvisionKey, u32>>);
 impl Provisioner for Accounts {
     type Credential = Value;
 
-    async fn grant(&self, wanted: Wanted) -> Result<Value, ToolFailure> {
-        match wanted.decode::<Value>()?["mode"].as_str() {
-            Some("fail") => return Err(ToolFailure::new("ledger.no", "refused: \u{e9}")),
+    async fn grant(&self, context: GrantContext) -> Result<Value, ToolFailure> {
+        match context.decode::<Value>()?["mode"].as_str() {
+            Some("fail") => return Err(ToolFailure::new("ledger.refused", "refused: \u{e9}")),
             Some("panic") => panic!("s3cr3t"),
             Some("incomplete") => return Ok(json!({ "password": "s3cr3t" })),
             Some("hang") => std::future::pending().await,
             _ => {}
         }
         let mut accounts = self.0.lock();
-        let count = accounts.entry(wanted.key.clone()).or_default();
+        let count = accounts.entry(context.key.clone()).or_default();
         *count += 1;
         Ok(
-            json!({ "user": wanted.key.consumer.module.as_str(), "password": format!("s3cr3t {count}") }),
+            json!({ "user": context.key.consumer.module.as_str(), "password": format!("s3cr3t {count}") }),
         )
     }
 
@@ -57,20 +60,24 @@ fn key(consumer: &str) -> ProvisionKey {
     ProvisionKey { provision: "account".parse().unwrap(), consumer }
 }
 
-async fn grant(client: &Provisioning, consumer: &str, mode: &str) -> Result<Granted, AskError> {
+async fn grant(
+    client: &ProvisioningClient,
+    consumer: &str,
+    mode: &str,
+) -> Result<GrantedCredential, ProvisioningError> {
     let contributed = JsonText::from_value(&json!({ "mode": mode })).unwrap();
     let request = GrantRequest::new(key(consumer), contributed).unwrap();
     client.grant(&module_name("ledger"), &request, &["user", "password"]).await
 }
 
-async fn withdraw(client: &Provisioning, consumer: &str) -> Result<(), AskError> {
+async fn withdraw(client: &ProvisioningClient, consumer: &str) -> Result<(), ProvisioningError> {
     client.withdraw(&module_name("ledger"), &WithdrawRequest::new(key(consumer))).await
 }
 
 #[track_caller]
-fn request_error<T: std::fmt::Debug>(result: Result<T, AskError>) -> RequestError {
+fn request_error<T: std::fmt::Debug>(result: Result<T, ProvisioningError>) -> RequestError {
     match result {
-        Err(AskError::Request(error)) => error,
+        Err(ProvisioningError::Request(error)) => error,
         other => panic!("{other:?}"),
     }
 }
@@ -81,7 +88,7 @@ async fn grants_and_withdrawals(kind: Kind) {
     let ledger = backend.broker("ledger").await;
     let (mail, audit) = (backend.broker("mail").await, backend.broker("audit").await);
     let controller = Broker::builder(backend.controller("controller-edge").await);
-    let client = Provisioning::over(&controller.build_only::<Asking>().unwrap());
+    let client = ProvisioningClient::new(&controller.build_scoped::<RequestOnly>().unwrap());
     assert!(matches!(
         request_error(grant(&client, "mail", "").await),
         RequestError::Unavailable(_)
@@ -90,24 +97,24 @@ async fn grants_and_withdrawals(kind: Kind) {
 
     // Repeated grants return the same credential, which only its consumer can read.
     let (first, second) = tokio::join!(grant(&client, "mail", ""), grant(&client, "mail", ""));
-    let (granted, of_audit) = (first.unwrap(), grant(&client, "audit", "").await.unwrap());
+    let (granted, audit_grant) = (first.unwrap(), grant(&client, "audit", "").await.unwrap());
     assert_eq!(second.unwrap(), granted);
-    let folder = tempfile::tempdir().unwrap();
-    write(folder.path(), &Handover::new(key("mail"), granted)).unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    write_credential(dir.path(), &Handover::new(key("mail"), granted)).unwrap();
     let read = |broker: &Broker| {
-        Provisions::in_folder(broker, folder.path()).unwrap().read::<Value, _>("account")
+        Provisions::from_dir(broker, dir.path()).unwrap().read::<Value, _>("account")
     };
     assert_eq!(read(&mail).unwrap(), json!({ "user": "mail", "password": "s3cr3t 1" }));
-    assert!(matches!(read(&audit), Err(RequiredError::Another { .. })));
+    assert!(matches!(read(&audit), Err(ReadProvisionError::KeyMismatch { .. })));
 
     // A withdrawal is idempotent and affects one consumer.
     for _ in 0..2 {
         withdraw(&client, "mail").await.unwrap();
     }
-    assert_eq!(grant(&client, "audit", "").await.unwrap(), of_audit);
+    assert_eq!(grant(&client, "audit", "").await.unwrap(), audit_grant);
 
     // The broker lets only the controller call the provider.
-    for module in [&mail, &audit].map(Provisioning::over) {
+    for module in [&mail, &audit].map(ProvisioningClient::new) {
         for result in [grant(&module, "mail", "").await.map(drop), withdraw(&module, "mail").await]
         {
             assert!(matches!(request_error(result), RequestError::Denied(_)));
@@ -115,9 +122,11 @@ async fn grants_and_withdrawals(kind: Kind) {
     }
 
     // Failures reach the controller without the secret, and grant nothing.
-    for (mode, code) in
-        [("fail", "ledger.no"), ("panic", codes::PANICKED), ("incomplete", codes::BAD_CREDENTIAL)]
-    {
+    for (mode, code) in [
+        ("fail", "ledger.refused"),
+        ("panic", codes::PANICKED),
+        ("incomplete", codes::BAD_CREDENTIAL),
+    ] {
         let error = request_error(grant(&client, "mail", mode).await);
         assert!(matches!(&error, RequestError::Tool(failure) if failure.code == code), "{error}");
         assert!(!error.to_string().contains("s3cr3t"), "{error}");
@@ -125,9 +134,9 @@ async fn grants_and_withdrawals(kind: Kind) {
     let renewed = grant(&client, "mail", "").await.unwrap();
     assert_eq!(renewed.field("password").unwrap().as_str(), r#""s3cr3t 2""#);
     withdraw(&client, "mail").await.unwrap();
-    let impatient = client.timeout(Duration::from_millis(300));
+    let short_timeout = client.timeout(Duration::from_millis(300));
     assert!(matches!(
-        request_error(grant(&impatient, "mail", "hang").await),
+        request_error(grant(&short_timeout, "mail", "hang").await),
         RequestError::TimedOut(_)
     ));
 }

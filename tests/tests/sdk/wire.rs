@@ -14,7 +14,7 @@ use mesh_core::port::{Clock, Connection, SubscribeOptions};
 use mesh_core::time::Timestamp;
 use mesh_core::tool::ToolFailure;
 use mesh_sdk::{
-    Broker, Emission, HandlerError, ReceivedEvent, RequestError, ToolCall, ToolRequest,
+    Broker, HandlerError, OutgoingEvent, ReceivedEvent, RequestError, ToolCall, ToolRequest,
 };
 use mesh_testkit::fixtures::{controller, event_name, filter, module_name, tool_name};
 use mesh_tests::amqp::{TIMEOUT, wait};
@@ -29,7 +29,7 @@ const TRACEPARENT: &str = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-
 const TRACESTATE: &str = "rojo=00f067aa0ba902b7,congo=t61rcWkgMzE";
 const BAGGAGE: &str = "tenant=caf%C3%A9;ttl=1, level = 3";
 
-/// Stands for a reply's subject, which differs between transports.
+/// A placeholder for the reply subject, which differs between transports.
 const REPLY: &str = "reply";
 
 /// A message without the parts that a transport adds for its own use.
@@ -63,7 +63,10 @@ impl Captured {
             };
         assert_eq!(properties["delivery_mode"], delivery_mode, "{message}");
         assert!(["n1.mail", "n1.audit"].contains(&&*text(&properties["user_id"])), "{message}");
-        assert!(properties["headers"]["content-type"].is_null(), "it must be a property");
+        assert!(
+            properties["headers"]["content-type"].is_null(),
+            "the content type must be a property"
+        );
         let table = properties["headers"].as_object().into_iter().flatten();
         let headers = table.map(|(name, value)| (name.clone(), text(value)));
         let content_type =
@@ -108,7 +111,7 @@ async fn run_modules(backend: &Backend) {
     let mail = deterministic_broker(backend, MAIL, 1).await;
     let audit = deterministic_broker(backend, AUDIT, 2).await;
     let headers = [("traceparent", TRACEPARENT), ("tracestate", TRACESTATE), ("baggage", BAGGAGE)];
-    let (trace, letter) = (TraceContext::read(headers), json!(["zoë", "a\"b", "\0", 1.5]));
+    let (trace, payload) = (TraceContext::read(headers), json!(["zoë", "a\"b", "\0", 1.5]));
 
     let ((sender, mut handled), publisher) = (unbounded_channel(), audit.clone());
     let handler = move |event: ReceivedEvent| {
@@ -122,28 +125,28 @@ async fn run_modules(backend: &Backend) {
         }
     };
     audit.subscribe("mail.sent", handler).await.unwrap();
-    let sent = Emission::new(event_name("sent")).schema("2").traced(trace.clone());
-    mail.publish(sent, &letter).await.unwrap();
-    assert_eq!(wait(handled.recv()).await.unwrap(), (2, "mail".to_owned(), letter.clone()));
+    let sent = OutgoingEvent::new(event_name("sent")).schema("2").trace_context(trace.clone());
+    mail.publish(sent, &payload).await.unwrap();
+    assert_eq!(wait(handled.recv()).await.unwrap(), (2, "mail".to_owned(), payload.clone()));
 
     let publisher = mail.clone();
     let send = move |call: ToolCall| {
         let mail = publisher.clone();
         async move {
-            let letter: Value = call.decode()?;
-            if letter.is_null() {
-                return Err(ToolFailure::new("mail.empty", "no letter: \u{e9}"));
+            let payload: Value = call.decode()?;
+            if payload.is_null() {
+                return Err(ToolFailure::new("mail.empty", "empty input: \u{e9}"));
             }
-            mail.publish("answered", &letter[0]).await.unwrap();
-            Ok(letter)
+            mail.publish("answered", &payload[0]).await.unwrap();
+            Ok(payload)
         }
     };
     mail.handle("send", send).await.unwrap();
-    let tool = ToolRequest::new(module_name("mail"), tool_name("send")).traced(trace);
-    assert_eq!(audit.request::<_, _, Value>(tool, &letter).await.unwrap(), letter);
+    let tool = ToolRequest::new(module_name("mail"), tool_name("send")).trace_context(trace);
+    assert_eq!(audit.request::<_, _, Value>(tool, &payload).await.unwrap(), payload);
     let failed = audit.request::<_, _, Value>(("mail", "send"), &()).await;
     let Err(RequestError::Tool(failure)) = failed else { panic!("{failed:?}") };
-    assert_eq!((&*failure.code, &*failure.message), ("mail.empty", "no letter: \u{e9}"));
+    assert_eq!((&*failure.code, &*failure.message), ("mail.empty", "empty input: \u{e9}"));
     let unserved = audit.request::<_, _, Value>(("mail", "later"), &()).await;
     assert!(matches!(unserved, Err(RequestError::Unavailable(_))), "{unserved:?}");
     for module in [mail, audit] {
@@ -157,11 +160,11 @@ async fn capture(kind: Kind) -> Vec<Captured> {
     let mut captured = Vec::new();
     match &backend.server {
         Server::Memory { mesh, .. } => {
-            let tap = mesh.broker().connect(controller(), Permissions::everything()).unwrap();
+            let tap = mesh.broker().connect(controller(), Permissions::allow_all()).unwrap();
             let mut subscriptions = Vec::new();
-            for to in ["mesh.events.>", "mesh.tools.mail.send", "_INBOX.>"] {
+            for pattern in ["mesh.events.>", "mesh.tools.mail.send", "_INBOX.>"] {
                 let subscription =
-                    tap.transport().subscribe(filter(to), SubscribeOptions::default());
+                    tap.transport().subscribe(filter(pattern), SubscribeOptions::default());
                 subscriptions.push(subscription.await.unwrap());
             }
             run_modules(&backend).await;
@@ -181,22 +184,24 @@ async fn capture(kind: Kind) -> Vec<Captured> {
         }
         Server::Nats(server) => {
             let mut taps = Vec::new();
-            for (user, to) in [
+            for (user, pattern) in [
                 ("tap-bus", "mesh.events.>"),
                 ("tap-edge", "mesh.tools.mail.send"),
                 ("tap-edge", "_INBOX.audit.n1.mail.>"),
             ] {
                 let mut tap = server.raw(user).await.unwrap();
-                tap.subscribe(to, None).await.unwrap();
-                assert!(tap.settle().await.unwrap().errors.is_empty());
+                tap.subscribe(pattern, None).await.unwrap();
+                assert!(tap.flush().await.unwrap().errors.is_empty());
                 taps.push(tap);
             }
             run_modules(&backend).await;
             for mut tap in taps {
-                for message in tap.settle().await.unwrap().messages {
-                    let own = ["Nats-Msg-Id", "Nats-Request-Info"];
-                    let headers =
-                        message.headers.into_iter().filter(|(name, _)| !own.contains(&&**name));
+                for message in tap.flush().await.unwrap().messages {
+                    let nats_headers = ["Nats-Msg-Id", "Nats-Request-Info"];
+                    let headers = message
+                        .headers
+                        .into_iter()
+                        .filter(|(name, _)| !nats_headers.contains(&&**name));
                     captured.push(Captured::new(&message.subject, headers, &message.body));
                 }
             }

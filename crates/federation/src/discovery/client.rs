@@ -37,7 +37,8 @@ const LOOKUP_INTERVAL: Duration = Duration::from_millis(100);
 /// use mesh_federation::discovery::{Discovery, DiscoveryOptions};
 ///
 /// # async fn run(clock: Arc<dyn mesh_core::port::Clock>) -> Result<(), Box<dyn std::error::Error>> {
-/// let options = DiscoveryOptions::default().at("shop".parse()?, "https://shop.example/mx.json");
+/// let url = "https://shop.example/mx.json";
+/// let options = DiscoveryOptions::default().with_url("shop".parse()?, url);
 /// let discovery = Discovery::new(options, clock)?;
 /// let document = discovery.document(&"shop".parse()?, Freshness::Cached).await?;
 /// # Ok(()) }
@@ -77,14 +78,14 @@ pub(super) enum Source {
 impl DiscoveryOptions {
     /// Sets the URL of a realm's document.
     #[must_use]
-    pub fn at(mut self, realm: RealmName, url: impl Into<String>) -> Self {
+    pub fn with_url(mut self, realm: RealmName, url: impl Into<String>) -> Self {
         self.configured.insert(realm, Source::Url(url.into()));
         self
     }
 
     /// Adds a static document. Its realm is never fetched.
     #[must_use]
-    pub fn known(mut self, document: Document) -> Self {
+    pub fn with_document(mut self, document: Document) -> Self {
         self.configured.insert(document.realm().clone(), Source::Static(Arc::new(document)));
         self
     }
@@ -154,7 +155,7 @@ pub enum SetupError {
 pub enum DiscoveryError {
     /// The realm is not configured and its name is not a DNS name.
     #[error("no discovery URL for this realm")]
-    Unmapped,
+    NoUrl,
     /// The request failed.
     #[error(transparent)]
     Fetch(#[from] FetchError),
@@ -212,7 +213,7 @@ impl Discovery {
         let (url, is_configured) = match self.configured.get(realm) {
             Some(Source::Static(document)) => return Ok(Arc::clone(document)),
             Some(Source::Url(url)) => (url.clone(), true),
-            None => (well_known(realm).ok_or(DiscoveryError::Unmapped)?, false),
+            None => (well_known_url(realm).ok_or(DiscoveryError::NoUrl)?, false),
         };
         let fetch = async {
             if !is_configured && !self.take_lookup_token() {
@@ -257,7 +258,7 @@ impl fmt::Debug for Discovery {
 ///
 /// The name must be lowercase, because realms are case-sensitive and hosts are not. It needs two or
 /// more labels and a letter in the last, which excludes IP addresses and local host names.
-pub(super) fn well_known(realm: &RealmName) -> Option<String> {
+pub(super) fn well_known_url(realm: &RealmName) -> Option<String> {
     let name = realm.as_str();
     let is_label = |label: &str| {
         (1..=63).contains(&label.len())

@@ -12,8 +12,8 @@ use parking_lot::Mutex;
 use super::client::Discovery;
 use super::document::EndpointKind;
 use super::egress::FetchError;
-use crate::DirectErrorKind::{Failed, InDoubt, NoWay, TooLarge};
-use crate::{Direct, DirectError, Freshness, cache};
+use crate::DirectErrorKind::{Failed, InDoubt, NoRoute, TooLarge};
+use crate::{DirectError, DirectRoute, Freshness, cache};
 
 /// How long a realm's endpoint is skipped after a failure.
 const BACKOFF: Duration = Duration::from_secs(5);
@@ -23,7 +23,7 @@ const BACKOFF: Duration = Duration::from_secs(5);
 /// | Outcome | Result |
 /// |---|---|
 /// | 2xx | `Ok` |
-/// | no document, no endpoint, or a failure in the last 5 s | [`NoWay`] |
+/// | no document, no endpoint, or a failure in the last 5 s | [`NoRoute`] |
 /// | 413 | [`TooLarge`] |
 /// | DNS, connect or TLS error, 3xx, other 4xx, 503 | [`Failed`] |
 /// | other 5xx, timeout, broken connection | [`InDoubt`] |
@@ -42,16 +42,18 @@ impl HttpsDirect {
 }
 
 #[async_trait]
-impl Direct for HttpsDirect {
+impl DirectRoute for HttpsDirect {
     async fn send(&self, realm: &RealmName, envelope: Bytes) -> Result<(), DirectError> {
         let Discovery { clock, http, .. } = &*self.discovery;
         if self.retry_at.lock().get(realm).is_some_and(|retry_at| clock.monotonic() < *retry_at) {
-            return Err(DirectError::new(NoWay).detail("the endpoint failed recently"));
+            return Err(DirectError::new(NoRoute).with_detail("the endpoint failed recently"));
         }
         let document = self.discovery.document(realm, Freshness::Cached).await;
-        let document = document.map_err(|error| DirectError::new(NoWay).caused_by(error))?;
-        let url = document.endpoints(EndpointKind::Https).find_map(|url| http.egress.url(url).ok());
-        let url = url.ok_or_else(|| DirectError::new(NoWay).detail("no allowed endpoint"))?;
+        let document = document.map_err(|error| DirectError::new(NoRoute).with_source(error))?;
+        let url =
+            document.endpoints(EndpointKind::Https).find_map(|url| http.egress.parse_url(url).ok());
+        let url =
+            url.ok_or_else(|| DirectError::new(NoRoute).with_detail("no allowed endpoint"))?;
         let Err(error) = http.post(url, envelope).await else { return Ok(()) };
         let kind = match error {
             FetchError::Status(413) => TooLarge,
@@ -66,6 +68,6 @@ impl Direct for HttpsDirect {
         if kind != TooLarge {
             self.retry_at.lock().put(realm.clone(), clock.monotonic().saturating_add(BACKOFF));
         }
-        Err(DirectError::new(kind).caused_by(error))
+        Err(DirectError::new(kind).with_source(error))
     }
 }

@@ -7,14 +7,14 @@ use mesh_core::name::RealmName;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
-/// The most bytes of a document.
+/// The maximum size of a document.
 pub(super) const MAX_BYTES: usize = 64 * 1024;
-/// The most elements of each of its lists.
-const MAX_LIST: usize = 256;
-/// How long a document is kept that does not say.
-const DEFAULT_AGE: Duration = Duration::from_secs(3600);
+/// The maximum number of elements in each list of a document.
+const MAX_LIST_LEN: usize = 256;
+/// The cache lifetime of a document without `maxAgeMs`.
+const DEFAULT_MAX_AGE: Duration = Duration::from_secs(3600);
 
-/// What a realm says of itself at `/.well-known/mx`: MXDISC/1 (protocol §8).
+/// The MXDISC/1 discovery document that a realm serves at `/.well-known/mx` (protocol §8).
 ///
 /// ```
 /// use mesh_core::name::RealmName;
@@ -25,8 +25,8 @@ const DEFAULT_AGE: Duration = Duration::from_secs(3600);
 /// let text = document.to_json();
 /// assert!(text.starts_with(r#"{"version":1,"realm":"acme.com","profiles":["mxenv1"],"shards":["00"],"#));
 ///
-/// let read = Document::from_slice(text.as_bytes())?;
-/// assert_eq!(read.endpoints(EndpointKind::Https).next(), Some("https://gw.acme.com/mx/1/in"));
+/// let parsed = Document::from_slice(text.as_bytes())?;
+/// assert_eq!(parsed.endpoints(EndpointKind::Https).next(), Some("https://gw.acme.com/mx/1/in"));
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
 #[derive(Clone, PartialEq, Eq)]
@@ -40,32 +40,32 @@ pub struct Document {
     max_age: Duration,
 }
 
-/// How an endpoint takes messages.
+/// The protocol of an endpoint.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum EndpointKind {
-    /// An envelope is the body of a POST.
+    /// Each envelope is sent as the body of an HTTPS POST request.
     Https,
 }
 
-/// Why bytes are no document.
+/// An error from parsing a [`Document`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum DocumentError {
-    /// It is no strict JSON (protocol §8), or not of the shape, or larger than 64 KiB.
-    #[error("document: not of the shape of MXDISC/1")]
-    Shape,
-    /// Its version is not 1.
-    #[error("document: version {0} in place of 1")]
-    Version(u64),
-    /// A list is longer than 256.
-    #[error("document: a list of more than {MAX_LIST}")]
-    TooMany,
+    /// The input is not strict JSON (protocol §8), lacks the required structure, or exceeds 64 KiB.
+    #[error("invalid discovery document: expected MXDISC/1 JSON of at most 64 KiB")]
+    Malformed,
+    /// The version is not 1.
+    #[error("invalid discovery document: unsupported version {0}, expected 1")]
+    UnsupportedVersion(u64),
+    /// A list has more than 256 elements.
+    #[error("invalid discovery document: a list has more than {MAX_LIST_LEN} elements")]
+    ListTooLong,
 }
 
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-struct Wire {
+struct WireDocument {
     version: u64,
     realm: String,
     #[serde(default)]
@@ -89,7 +89,8 @@ struct WireEndpoint {
 }
 
 impl Document {
-    /// A realm that speaks MXENV/1 at shard `00`, without an endpoint or keys, to be kept for an hour.
+    /// Creates a document for a realm that accepts MXENV/1 on shard `00`. It has no endpoints or
+    /// keys, and a maximum age of one hour.
     #[must_use]
     pub fn new(realm: RealmName) -> Self {
         Self {
@@ -99,141 +100,145 @@ impl Document {
             endpoints: Vec::new(),
             jwks_uri: None,
             jwks: None,
-            max_age: DEFAULT_AGE,
+            max_age: DEFAULT_MAX_AGE,
         }
     }
 
-    /// The same with these profiles.
+    /// Sets the accepted profiles, in order of preference.
     #[must_use]
     pub fn with_profiles(mut self, profiles: &[Profile]) -> Self {
         self.profiles = profiles.to_vec();
         self
     }
 
-    /// The same with these shards.
+    /// Sets the mailbox shards.
     #[must_use]
     pub fn with_shards(mut self, shards: &[Shard]) -> Self {
         self.shards = shards.to_vec();
         self
     }
 
-    /// The same with an HTTPS endpoint more.
+    /// Adds an HTTPS endpoint.
     #[must_use]
     pub fn with_endpoint(mut self, url: impl Into<String>) -> Self {
         self.endpoints.push((EndpointKind::Https, url.into()));
         self
     }
 
-    /// The same with keys in it: the text of a JWKS.
+    /// Embeds the realm's public keys as a JWKS.
     #[must_use]
     pub fn with_jwks(mut self, jwks: &RawJson<'_>) -> Self {
         self.jwks = Some(jwks.as_str().to_owned());
         self
     }
 
-    /// The same with the place where the keys are.
+    /// Sets the URL of the realm's JWKS.
     #[must_use]
     pub fn with_jwks_uri(mut self, url: impl Into<String>) -> Self {
         self.jwks_uri = Some(url.into());
         self
     }
 
-    /// The same, to be kept for so long: whole milliseconds. Readers hold it to 1 min–24 h.
+    /// Sets how long the document may be cached, in whole milliseconds. Clients clamp the value to
+    /// between 1 min and 24 h.
     #[must_use]
     pub const fn with_max_age(mut self, max_age: Duration) -> Self {
         self.max_age = max_age;
         self
     }
 
-    /// Reads a document. What this version does not know (fields, profiles, kinds of endpoint) is passed
-    /// over.
+    /// Parses a document, ignoring unknown fields, profiles and endpoint kinds.
     ///
     /// # Errors
-    /// [`DocumentError`].
+    /// See [`DocumentError`].
     pub fn from_slice(bytes: &[u8]) -> Result<Self, DocumentError> {
-        let text = RawJson::from_slice(bytes, MAX_BYTES).map_err(|_| DocumentError::Shape)?;
-        let wire: Wire = text.to().map_err(|_| DocumentError::Shape)?;
+        let text = RawJson::from_slice(bytes, MAX_BYTES).map_err(|_| DocumentError::Malformed)?;
+        let wire: WireDocument = text.decode().map_err(|_| DocumentError::Malformed)?;
         if wire.version != 1 {
-            return Err(DocumentError::Version(wire.version));
+            return Err(DocumentError::UnsupportedVersion(wire.version));
         }
         let lists = [wire.profiles.len(), wire.shards.len(), wire.endpoints.len()];
-        if lists.iter().any(|length| *length > MAX_LIST) {
-            return Err(DocumentError::TooMany);
+        if lists.iter().any(|length| *length > MAX_LIST_LEN) {
+            return Err(DocumentError::ListTooLong);
         }
-        let known = |endpoint: WireEndpoint| {
+        let parse_endpoint = |endpoint: WireEndpoint| {
             EndpointKind::from_name(&endpoint.kind).map(|kind| (kind, endpoint.url))
         };
-        let shards: Option<Vec<_>> = wire.shards.iter().map(|text| shard(text)).collect();
+        let shards: Option<Vec<_>> = wire.shards.iter().map(|text| parse_shard(text)).collect();
         Ok(Self {
-            realm: RealmName::new(wire.realm).map_err(|_| DocumentError::Shape)?,
+            realm: RealmName::new(wire.realm).map_err(|_| DocumentError::Malformed)?,
             profiles: wire.profiles.iter().filter_map(|name| Profile::from_name(name)).collect(),
-            shards: shards.ok_or(DocumentError::Shape)?,
-            endpoints: wire.endpoints.into_iter().filter_map(known).collect(),
+            shards: shards.ok_or(DocumentError::Malformed)?,
+            endpoints: wire.endpoints.into_iter().filter_map(parse_endpoint).collect(),
             jwks_uri: wire.jwks_uri,
             jwks: wire.jwks.map(|jwks| Box::<str>::from(jwks).into()),
-            max_age: wire.max_age_ms.map_or(DEFAULT_AGE, Duration::from_millis),
+            max_age: wire.max_age_ms.map_or(DEFAULT_MAX_AGE, Duration::from_millis),
         })
     }
 
-    /// The document as it is served.
+    /// Serialises the document as JSON.
     #[must_use]
     pub fn to_json(&self) -> String {
         let endpoint = |(kind, url): &(EndpointKind, String)| WireEndpoint {
             kind: kind.as_str().to_owned(),
             url: url.clone(),
         };
-        let wire = Wire {
+        let wire = WireDocument {
             version: 1,
             realm: self.realm.as_str().to_owned(),
             profiles: self.profiles.iter().map(|profile| profile.name().to_owned()).collect(),
             shards: self.shards.iter().map(ToString::to_string).collect(),
             endpoints: self.endpoints.iter().map(endpoint).collect(),
             jwks_uri: self.jwks_uri.clone(),
-            // Checked when it came.
+            // The JWKS was validated as JSON when it was set.
             jwks: self.jwks.clone().and_then(|jwks| RawValue::from_string(jwks).ok()),
             max_age_ms: Some(u64::try_from(self.max_age.as_millis()).unwrap_or(u64::MAX)),
         };
-        // Texts and numbers alone: nothing that could fail.
+        // Serialising strings and integers cannot fail.
         serde_json::to_string(&wire).unwrap_or_default()
     }
 
-    /// Whose it is.
+    /// Returns the realm that the document describes.
     #[must_use]
     pub const fn realm(&self) -> &RealmName {
         &self.realm
     }
 
-    /// The profiles that it reads, of those known here, the one it likes best first.
+    /// Returns the known profiles that the realm accepts, in order of preference.
     #[must_use]
     pub fn profiles(&self) -> &[Profile] {
         &self.profiles
     }
 
-    /// Its mailboxes on the backbone.
+    /// Returns the shards of the realm's mailboxes on the backbone.
     #[must_use]
     pub fn shards(&self) -> &[Shard] {
         &self.shards
     }
 
-    /// The URLs of its endpoints of one kind, the one it likes best first. Words of a stranger: whoever
-    /// connects checks them ([`Egress`](super::Egress)).
+    /// Returns the URLs of the endpoints of one kind, in order of preference.
+    ///
+    /// The URLs are untrusted. Check them with [`Egress`](super::Egress) before connecting.
     pub fn endpoints(&self, kind: EndpointKind) -> impl Iterator<Item = &str> {
-        self.endpoints.iter().filter(move |(of, _)| *of == kind).map(|(_, url)| url.as_str())
+        self.endpoints
+            .iter()
+            .filter(move |(candidate, _)| *candidate == kind)
+            .map(|(_, url)| url.as_str())
     }
 
-    /// Its keys, where they stand in the document: the text of a JWKS.
+    /// Returns the embedded JWKS, if any.
     #[must_use]
     pub fn jwks(&self) -> Option<&str> {
         self.jwks.as_deref()
     }
 
-    /// Where its keys are, if not in the document.
+    /// Returns the URL of the JWKS, if any.
     #[must_use]
     pub fn jwks_uri(&self) -> Option<&str> {
         self.jwks_uri.as_deref()
     }
 
-    /// How long it may be kept.
+    /// Returns how long the document may be cached.
     #[must_use]
     pub const fn max_age(&self) -> Duration {
         self.max_age
@@ -251,7 +256,7 @@ impl fmt::Debug for Document {
 }
 
 impl EndpointKind {
-    /// `https`
+    /// Returns the name used in documents, such as `https`.
     #[must_use]
     pub const fn as_str(self) -> &'static str {
         match self {
@@ -264,7 +269,7 @@ impl EndpointKind {
     }
 }
 
-fn shard(text: &str) -> Option<Shard> {
-    let digits = text.len() == 2 && text.bytes().all(|b| matches!(b, b'0'..=b'9' | b'a'..=b'f'));
-    digits.then(|| u8::from_str_radix(text, 16).ok().map(Shard)).flatten()
+fn parse_shard(text: &str) -> Option<Shard> {
+    let is_hex = text.len() == 2 && text.bytes().all(|b| matches!(b, b'0'..=b'9' | b'a'..=b'f'));
+    is_hex.then(|| u8::from_str_radix(text, 16).ok().map(Shard)).flatten()
 }

@@ -14,5 +14,5 @@ pub use client::{Discovery, DiscoveryError, DiscoveryOptions, Roots, SetupError}
 pub use direct::HttpsDirect;
 pub use document::{Document, DocumentError, EndpointKind};
 pub use egress::{AddressKind, Egress, EgressError, FetchError, ResolveError, Resolver};
-pub use routes::{Published, RoutesOptions, routes};
+pub use routes::{PublishedDocument, RoutesOptions, routes};
 pub use server::{HttpsServer, ServeError, ServerOptions, TlsFiles};

@@ -20,9 +20,9 @@ use super::document::Document;
 
 /// The document that a realm serves, which can be replaced at run time. Clones share it.
 #[derive(Debug, Clone)]
-pub struct Published(Arc<RwLock<(Bytes, Duration)>>);
+pub struct PublishedDocument(Arc<RwLock<(Bytes, Duration)>>);
 
-impl Published {
+impl PublishedDocument {
     /// Publishes `document`.
     #[must_use]
     pub fn new(document: &Document) -> Self {
@@ -67,7 +67,7 @@ struct Endpoint {
 
 /// Returns the MXDISC/1 routes (protocol §8): `GET /.well-known/mx` and, if `envelopes` is given,
 /// `POST /mx/1/in`. The queue normally comes from
-/// [`EdgeGateway::inlet`](crate::edge::EdgeGateway::inlet).
+/// [`EdgeGateway::ingress`](crate::edge::EdgeGateway::ingress).
 ///
 /// | Status of a POST | Meaning |
 /// |---|---|
@@ -77,7 +77,7 @@ struct Endpoint {
 /// | 415 | `Content-Type` is not `application/json`. This blocks cross-origin form posts. |
 /// | 503 | The queue is full or closed, or too many bodies are being read. |
 pub fn routes(
-    document: Published,
+    document: PublishedDocument,
     envelopes: Option<mpsc::Sender<Bytes>>,
     options: &RoutesOptions,
 ) -> Router {
@@ -88,7 +88,7 @@ pub fn routes(
     router.route("/mx/1/in", post(post_envelope).with_state(endpoint))
 }
 
-async fn get_document(State(document): State<Published>) -> impl IntoResponse {
+async fn get_document(State(document): State<PublishedDocument>) -> impl IntoResponse {
     let (json, max_age) = document.0.read().clone();
     let headers = [(CONTENT_TYPE, "application/json"), (X_CONTENT_TYPE_OPTIONS, "nosniff")];
     (headers, [(CACHE_CONTROL, format!("max-age={}", max_age.as_secs()))], json)

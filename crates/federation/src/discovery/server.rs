@@ -33,11 +33,11 @@ use crate::local::Task;
 /// ```no_run
 /// # use std::sync::Arc;
 /// use mesh_federation::discovery::{
-///     Document, HttpsServer, Published, RoutesOptions, ServerOptions, TlsFiles, routes,
+///     Document, HttpsServer, PublishedDocument, RoutesOptions, ServerOptions, TlsFiles, routes,
 /// };
 ///
 /// # async fn run(clock: Arc<dyn mesh_core::port::Clock>) -> Result<(), Box<dyn std::error::Error>> {
-/// let document = Published::new(&Document::new("acme.com".parse()?));
+/// let document = PublishedDocument::new(&Document::new("acme.com".parse()?));
 /// let router = routes(document, None, &RoutesOptions::default());
 /// let files = TlsFiles { certificate: "cert.pem".into(), key: "key.pem".into() };
 /// let address = "0.0.0.0:443".parse()?;
@@ -62,13 +62,13 @@ pub struct ServerOptions {
     /// Timeout for the TLS handshake. Default: 5 s.
     pub handshake_timeout: Duration,
     /// Timeout for reading request headers, which also limits idle time. Default: 10 s.
-    pub head_timeout: Duration,
+    pub header_timeout: Duration,
     /// Maximum age of a connection. Default: 5 min.
     pub connection_lifetime: Duration,
     /// Interval at which the certificate files are read again. Default: 60 s.
     pub reload_interval: Duration,
     /// How long a closing connection may take to finish its request. Default: 5 s.
-    pub grace: Duration,
+    pub grace_period: Duration,
 }
 
 impl Default for ServerOptions {
@@ -76,10 +76,10 @@ impl Default for ServerOptions {
         Self {
             connections: 256,
             handshake_timeout: Duration::from_secs(5),
-            head_timeout: Duration::from_secs(10),
+            header_timeout: Duration::from_secs(10),
             connection_lifetime: Duration::from_secs(300),
             reload_interval: Duration::from_secs(60),
-            grace: Duration::from_secs(5),
+            grace_period: Duration::from_secs(5),
         }
     }
 }
@@ -165,11 +165,11 @@ impl HttpsServer {
         self.certificate.reload()
     }
 
-    /// Stops accepting connections and waits up to [`grace`](ServerOptions::grace) for requests in
-    /// progress.
+    /// Stops accepting connections and waits up to [`grace_period`](ServerOptions::grace_period)
+    /// for requests in progress.
     pub async fn close(mut self) {
         self.closing.send_replace(true);
-        self.acceptor.ended().await;
+        self.acceptor.join().await;
     }
 }
 
@@ -202,7 +202,7 @@ impl Service {
         }
         drop(listener);
         let drain = async { while connections.join_next().await.is_some() {} };
-        let _ = timeout(self.options.grace, drain).await;
+        let _ = timeout(self.options.grace_period, drain).await;
         connections.shutdown().await;
     }
 
@@ -211,7 +211,7 @@ impl Service {
         let Ok(Ok(stream)) = handshake.await else { return };
         let connection = http1::Builder::new()
             .timer(TokioTimer::new())
-            .header_read_timeout(self.options.head_timeout)
+            .header_read_timeout(self.options.header_timeout)
             .max_headers(64)
             .max_header_size(16 * 1024)
             .max_buf_size(64 * 1024)
@@ -225,7 +225,7 @@ impl Service {
             _ = &mut connection => return,
             () = expired => connection.as_mut().graceful_shutdown(),
         }
-        let _ = timeout(self.options.grace, connection).await;
+        let _ = timeout(self.options.grace_period, connection).await;
     }
 }
 

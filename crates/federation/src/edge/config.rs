@@ -11,7 +11,7 @@ use mesh_core::port::QueueGroup;
 use mesh_core::time::Backoff;
 
 use super::guards::{EdgeRules, RulesError};
-use crate::{Answers, OsRandom, Random, Sign};
+use crate::{OsRandom, PendingRequests, Random, Sign};
 
 /// Configuration of an [`Edge`](super::Edge).
 #[derive(Debug)]
@@ -104,11 +104,11 @@ pub struct GatewayOptions {
     /// Default: `false`.
     pub legacy_raw_mailbox: bool,
     /// How replicas of the gateway share the realm's mailboxes.
-    pub sharing: Sharing,
+    pub queue_group: QueueGroupMode,
     /// How the gateway subscribes to replies from components.
-    pub replies: ReplyTopics,
+    pub reply_subscription: ReplySubscriptionMode,
     /// The table that receives replies to this realm's own requests. Default: none.
-    pub answers: Option<Answers>,
+    pub pending_requests: Option<PendingRequests>,
     /// Whether to forward replies that match no local request to the other replicas. Default: `true`.
     pub forward_replies: bool,
     /// Whether to send a [`Notice`](crate::lease::Notice) to local sinks whose events this gateway
@@ -142,9 +142,9 @@ impl Default for GatewayOptions {
     fn default() -> Self {
         Self {
             legacy_raw_mailbox: false,
-            sharing: Sharing::WherePossible,
-            replies: ReplyTopics::WherePossible,
-            answers: None,
+            queue_group: QueueGroupMode::Auto,
+            reply_subscription: ReplySubscriptionMode::Auto,
+            pending_requests: None,
             forward_replies: true,
             notify_sinks: true,
             signer: None,
@@ -161,23 +161,23 @@ impl Default for GatewayOptions {
 /// The queue group for a realm's mailboxes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[expect(clippy::exhaustive_enums, reason = "these are all the choices")]
-pub enum Sharing {
+pub enum QueueGroupMode {
     /// The group `mx-edge` if the backbone supports queue groups, and otherwise none.
-    WherePossible,
+    Auto,
     /// The given group.
-    Group(QueueGroup),
+    Named(QueueGroup),
     /// No group: this gateway receives every message.
-    Alone,
+    None,
 }
 
 /// How a gateway subscribes to replies from components.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[expect(clippy::exhaustive_enums, reason = "these are all the choices")]
-pub enum ReplyTopics {
+pub enum ReplySubscriptionMode {
     /// One subscription to `mx/1/<realm>/_reply.*` if the local bus supports wildcards, and
     /// otherwise one per request.
-    WherePossible,
+    Auto,
     /// One subscription per request. This costs a round trip to the broker, but replicas do not
     /// receive each other's replies.
-    Each,
+    PerRequest,
 }

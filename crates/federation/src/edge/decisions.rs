@@ -7,14 +7,14 @@ use mesh_core::mx::{MailboxKind, MsgType, Profile};
 use mesh_core::time::Timestamp;
 use tokio::sync::broadcast::{self, error::RecvError};
 
-use super::arrival::Arrival;
+use super::incoming::IncomingMessage;
 
 /// The gateway's decision about one message.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct DecisionRecord {
     /// The time of the decision.
-    pub at: Timestamp,
+    pub time: Timestamp,
     /// The kind of mailbox that received the message.
     pub mailbox: MailboxKind,
     /// The message, or `None` if it could not be decoded.
@@ -44,10 +44,10 @@ pub struct MessageSummary {
 }
 
 impl MessageSummary {
-    pub(super) fn of(arrival: &Arrival<'_>) -> Self {
-        let inbound = arrival.inbound();
+    pub(super) fn new(message: &IncomingMessage<'_>) -> Self {
+        let inbound = message.inbound();
         Self {
-            profile: arrival.profile(),
+            profile: message.profile(),
             kind: inbound.kind,
             from_realm: inbound.from_realm.map(str::to_owned),
             to_path: inbound.to_path.map(str::to_owned),
@@ -58,14 +58,14 @@ impl MessageSummary {
 
 /// A subscription created by [`Edge::decisions`](super::Edge::decisions).
 #[derive(Debug)]
-pub struct Decisions(pub(super) broadcast::Receiver<Arc<DecisionRecord>>);
+pub struct DecisionStream(pub(super) broadcast::Receiver<Arc<DecisionRecord>>);
 
 /// The number of decisions that a slow subscriber missed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("subscriber lagged by {0} decisions")]
 pub struct Lagged(pub u64);
 
-impl Decisions {
+impl DecisionStream {
     /// Receives the next decision, or `None` once the gateway is dropped.
     ///
     /// # Errors

@@ -5,28 +5,28 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
-use mesh_core::guard::{ChainCounters, HashSecret, Now, Outcome, Refusal, Replay, Trace};
+use mesh_core::guard::{ChainCounters, HashSecret, Now, Outcome, Refusal, ReplayGuard, Trace};
 use mesh_core::json::RawJson;
 use mesh_core::message::Message;
 use mesh_core::mx::{
-    Answer, AnswerRoute, EdgeCode, Envelope, Fault, InternalRequest, MailboxKind, MsgType, Plane,
-    Profile, ReplyId, Stamp, Topic, decode, decode_reply, without_mx,
+    EdgeCode, Envelope, ErrorBody, InternalRequest, MailboxKind, MsgType, Plane, Profile,
+    RemoteReply, ReplyId, ReplyMetadata, ReplyRoute, Topic, decode, decode_reply, without_mx,
 };
 use mesh_core::name::RealmName;
 use mesh_core::port::{Clock, ErrorKind};
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, broadcast};
 
-use super::arrival::Arrival;
 use super::config::{EdgeConfig, EdgeLimits};
-use super::decisions::{DecisionRecord, Decisions, MessageSummary};
+use super::decisions::{DecisionRecord, DecisionStream, MessageSummary};
 use super::guards::{EdgeRules, GuardContext, GuardSet, RulesError};
+use super::incoming::IncomingMessage;
 use super::losses::Losses;
 use super::pending::{Caller, PendingTable};
 use super::status::{Counters, EdgeCounters};
-use crate::counted::increment;
+use crate::counters::increment;
 use crate::limiter::{LimitReached, RealmLimiter};
-use crate::{Answers, Random};
+use crate::{PendingRequests, Random};
 
 /// The guard name reported for checks made after the guards.
 const ROUTE: &str = "route";
@@ -39,26 +39,28 @@ const DECISION_BUFFER: usize = 1_024;
 ///
 /// To handle a message:
 ///
-/// 1. Call [`receive`](Self::receive), and [`Waiting::proceed`] while the result is
-///    [`Reaction::Wait`].
-/// 2. For [`Reaction::Ask`], publish the request. If that fails, call [`unsent`](Self::unsent).
-/// 3. Call [`reply`](Self::reply) when the component replies, or [`expire`](Self::expire) at
-///    [`next_deadline`](Self::next_deadline), and publish the result.
+/// 1. Call [`receive`](Self::receive), and [`PendingCheck::run`] while the result is
+///    [`Action::AwaitGuard`].
+/// 2. For [`Action::ForwardRequest`], publish the request. If that fails, call
+///    [`request_failed`](Self::request_failed).
+/// 3. Call [`handle_reply`](Self::handle_reply) when the component replies, or
+///    [`expire`](Self::expire) at [`next_deadline`](Self::next_deadline), and publish the result.
 ///
 /// ```
 /// use std::sync::Arc;
 /// use std::time::Duration;
 /// use mesh_core::{guard::Now, mx::MailboxKind, time::Timestamp};
-/// use mesh_federation::{Seeded, edge::{Edge, EdgeConfig, Reaction}};
+/// use mesh_federation::{SeededRandom, edge::{Action, Edge, EdgeConfig}};
 ///
-/// let edge = Edge::new(EdgeConfig::new("acme.com".parse()?), Arc::new(Seeded::new(7)))?;
+/// let edge = Edge::new(EdgeConfig::new("acme.com".parse()?), Arc::new(SeededRandom::new(7)))?;
 /// let now = Now { wall: Timestamp::from_millis(0), monotonic: Duration::ZERO };
 ///
-/// let request = br#"{"fromRealm":"shop","toPath":"stock.accepts.count","correlationId":"c-1"}"#;
-/// let Reaction::Ask(ask) = edge.receive(request, MailboxKind::Legacy, now) else { panic!() };
-/// assert_eq!(ask.message.subject().as_str(), "mx/1/acme.com/stock.accepts.count");
+/// let bytes = br#"{"fromRealm":"shop","toPath":"stock.accepts.count","correlationId":"c-1"}"#;
+/// let action = edge.receive(bytes, MailboxKind::Legacy, now);
+/// let Action::ForwardRequest(request) = action else { panic!() };
+/// assert_eq!(request.message.subject().as_str(), "mx/1/acme.com/stock.accepts.count");
 ///
-/// let reply = edge.reply(ask.id, b"[1]", now).answer().expect("the first reply");
+/// let reply = edge.handle_reply(request.id, b"[1]", now).into_reply().expect("first reply");
 /// assert_eq!(reply.message().subject().as_str(), "public.ingress.shop");
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
@@ -71,12 +73,12 @@ pub struct Edge {
     random: Arc<dyn Random>,
     guards: RwLock<Arc<GuardSet>>,
     /// Limits the messages that wait for an asynchronous guard.
-    waiting: Arc<Semaphore>,
+    guard_permits: Arc<Semaphore>,
     pub(super) in_flight: RealmLimiter,
     pub(super) pending: Mutex<PendingTable>,
     pub(super) counters: Counters,
     /// This realm's outgoing requests and watches.
-    pub(super) answers: Option<Answers>,
+    pub(super) pending_requests: Option<PendingRequests>,
     /// Created on first use, because the channel allocates its whole buffer.
     decisions: OnceLock<broadcast::Sender<Arc<DecisionRecord>>>,
     losses: Losses,
@@ -88,25 +90,25 @@ pub struct Edge {
 #[derive(Debug)]
 #[must_use]
 #[expect(clippy::exhaustive_enums, reason = "callers handle every case")]
-pub enum Reaction<'a> {
+pub enum Action<'a> {
     /// Do nothing: the message was dropped.
-    Drop(Dropped),
+    Drop(DroppedMessage),
     /// Send this error reply: the request was refused.
-    Answer(Outgoing),
+    Reject(OutgoingReply),
     /// Forward a request to a component.
-    Ask(Ask<'a>),
+    ForwardRequest(LocalRequest<'a>),
     /// Forward an event to the local bus.
-    Tell(Tell<'a>),
+    ForwardEvent(LocalEvent<'a>),
     /// Complete one of this realm's own requests.
-    Settle(Answer<'a>),
-    /// Run an asynchronous guard with [`Waiting::proceed`].
-    Wait(Waiting<'a>),
+    CompleteRequest(RemoteReply<'a>),
+    /// Run an asynchronous guard with [`PendingCheck::run`].
+    AwaitGuard(PendingCheck<'a>),
 }
 
 /// A message that was dropped without a reply.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
-pub struct Dropped {
+pub struct DroppedMessage {
     /// The name of the guard, or `decode` or `route`.
     pub guard: &'static str,
     /// The reason.
@@ -114,10 +116,10 @@ pub struct Dropped {
 }
 
 /// A request to publish on the local bus. It is already registered, so no reply can arrive too
-/// early. Call [`Edge::unsent`] if publishing fails.
+/// early. Call [`Edge::request_failed`] if publishing fails.
 #[derive(Debug)]
 #[must_use]
-pub struct Ask<'a> {
+pub struct LocalRequest<'a> {
     /// The ID in the request's reply topic.
     pub id: ReplyId,
     /// The internal request, addressed to `mx/1/<realm>/<toPath>`.
@@ -128,7 +130,7 @@ pub struct Ask<'a> {
 /// An event to publish on the local bus. Call [`Edge::event_failed`] if publishing fails.
 #[derive(Debug)]
 #[must_use]
-pub struct Tell<'a> {
+pub struct LocalEvent<'a> {
     /// The event's body, addressed to `mx/1/<realm>/<toPath>`.
     pub message: Message,
     context: Box<GuardContext<'a>>,
@@ -137,7 +139,7 @@ pub struct Tell<'a> {
 /// A message that waits for an [`AsyncGuard`](super::AsyncGuard).
 #[derive(Debug)]
 #[must_use]
-pub struct Waiting<'a> {
+pub struct PendingCheck<'a> {
     context: Box<GuardContext<'a>>,
     permit: OwnedSemaphorePermit,
 }
@@ -145,49 +147,50 @@ pub struct Waiting<'a> {
 /// A reply to another realm. Its request counts against the concurrency limits until this is dropped.
 #[derive(Debug)]
 #[must_use]
-pub struct Outgoing {
+pub struct OutgoingReply {
     pub(super) caller: Caller,
     bytes: Bytes,
 }
 
-/// The result of [`Edge::reply`].
+/// The result of [`Edge::handle_reply`].
 #[derive(Debug)]
 #[must_use]
 #[expect(clippy::exhaustive_enums, reason = "callers handle every case")]
 #[allow(clippy::large_enum_variant, reason = "destructured immediately")]
-pub enum Replied {
+pub enum ReplyOutcome {
     /// The reply to send to the calling realm.
-    Answer(Outgoing),
+    Forward(OutgoingReply),
     /// The request has already completed.
     Late,
     /// The request belongs to another replica or completed long ago.
     Unknown,
 }
 
-/// The result of [`Edge::unsent`]. Both fields are `None` if the request may have been delivered.
+/// The result of [`Edge::request_failed`]. Both fields are `None` if the request may have been
+/// delivered.
 #[derive(Debug, Default)]
 #[must_use]
 #[non_exhaustive]
-pub struct Unsent<'a> {
+pub struct RequestFailure<'a> {
     /// The error reply to send.
-    pub answer: Option<Outgoing>,
+    pub reply: Option<OutgoingReply>,
     /// The reservations to release so that the request can be retried.
-    pub release: Option<Release<'a>>,
+    pub release: Option<PendingRelease<'a>>,
 }
 
 /// Reservations that asynchronous guards hold for an undelivered message.
 #[derive(Debug)]
 #[must_use = "the reservations remain unless `finish` is called"]
-pub struct Release<'a>(Box<GuardContext<'a>>);
+pub struct PendingRelease<'a>(Box<GuardContext<'a>>);
 
 /// The routing decision for a message that passed all guards.
 enum Route<'a> {
     Request(ReplyId, Message),
     Event(Message),
-    Reply(Answer<'a>),
+    Reply(RemoteReply<'a>),
 }
 
-type Refused<'a> = (Box<GuardContext<'a>>, Outcome);
+type Rejected<'a> = (Box<GuardContext<'a>>, Outcome);
 
 impl Edge {
     /// Creates a gateway that takes IDs and hash keys from `random`.
@@ -199,15 +202,15 @@ impl Edge {
         limits.validate()?;
         limits.max_waiting = limits.max_waiting.min(Semaphore::MAX_PERMITS);
         let secret = HashSecret::new(random.bits());
-        let replay = Arc::new(Replay::new(replay, secret.clone()));
+        let replay = Arc::new(ReplayGuard::new(replay, secret.clone()));
         let guards = GuardSet::new(rules, realm.clone(), secret, replay, None)?;
         Ok(Self {
             guards: RwLock::new(Arc::new(guards)),
-            waiting: Arc::new(Semaphore::new(limits.max_waiting)),
+            guard_permits: Arc::new(Semaphore::new(limits.max_waiting)),
             in_flight: RealmLimiter::new(limits.pending, limits.pending_per_realm),
             pending: Mutex::default(),
             counters: Counters::default(),
-            answers: None,
+            pending_requests: None,
             decisions: OnceLock::new(),
             losses: Losses::new(),
             realm,
@@ -219,7 +222,7 @@ impl Edge {
     }
 
     /// Decodes, checks and routes a message. A panic in a synchronous guard is propagated.
-    pub fn receive<'a>(&self, bytes: &'a [u8], mailbox: MailboxKind, now: Now) -> Reaction<'a> {
+    pub fn receive<'a>(&self, bytes: &'a [u8], mailbox: MailboxKind, now: Now) -> Action<'a> {
         increment(&self.counters.received);
         let guards = self.guard_set();
         let decoded = match decode(bytes, self.limits.max_bytes) {
@@ -227,7 +230,7 @@ impl Edge {
             Err(error) => {
                 let outcome = guards.undecodable(&error);
                 self.broadcast(|| DecisionRecord {
-                    at: now.wall,
+                    time: now.wall,
                     mailbox,
                     message: None,
                     bytes: bytes.len(),
@@ -237,43 +240,50 @@ impl Edge {
                 return self.dropped(outcome);
             }
         };
-        let mut arrival = Arrival::new(decoded, bytes, mailbox, &self.realm);
-        if let Some(answers) = &self.answers {
-            arrival.match_request(answers);
+        let mut incoming = IncomingMessage::new(decoded, bytes, mailbox, &self.realm);
+        if let Some(pending_requests) = &self.pending_requests {
+            incoming.match_request(pending_requests);
         }
         let traced = self.decision_subscribers().is_some();
-        let context = Box::new(GuardContext::new(arrival, guards, traced));
-        self.advance(context, None, now).unwrap_or_else(|refused| self.refuse(refused, now))
+        let context = Box::new(GuardContext::new(incoming, guards, traced));
+        self.advance(context, None, now).unwrap_or_else(|rejected| self.reject(rejected, now))
     }
 
     /// Handles a component's reply on the reply topic `id`. Only the first reply is used.
     ///
     /// See [`decode_reply`] for the accepted formats. A reply that exceeds
     /// [`max_reply_bytes`](EdgeLimits::max_reply_bytes) becomes `MX.EDGE.HANDLER_ERROR`.
-    pub fn reply(&self, id: ReplyId, bytes: &[u8], now: Now) -> Replied {
+    pub fn handle_reply(&self, id: ReplyId, bytes: &[u8], now: Now) -> ReplyOutcome {
         let mut pending = self.pending.lock();
         let Some(caller) = pending.remove(id) else {
             if pending.recently_completed(id) {
                 increment(&self.counters.late_replies);
-                return Replied::Late;
+                return ReplyOutcome::Late;
             }
             increment(&self.counters.other_replies);
-            return Replied::Unknown;
+            return ReplyOutcome::Unknown;
         };
         drop(pending);
         increment(&self.counters.replied);
         let reply = match decode_reply(bytes, self.limits.max_bytes) {
-            Ok(body) => Outgoing { bytes: caller.route.ok(&self.stamp(now), &body).into(), caller },
-            Err(fault) => self.error_reply(caller, &fault, now),
+            Ok(body) => OutgoingReply {
+                bytes: caller.route.encode_ok(&self.reply_metadata(now), &body).into(),
+                caller,
+            },
+            Err(error) => self.error_reply(caller, &error, now),
         };
         let fits = reply.bytes.len() <= self.limits.max_reply_bytes;
-        Replied::Answer(if fits { reply } else { self.replace_oversized(reply, now) })
+        ReplyOutcome::Forward(if fits { reply } else { self.replace_oversized(reply, now) })
     }
 
     /// Returns the error to send instead of a reply that is too large for the backbone.
-    pub fn replace_oversized(&self, reply: Outgoing, now: Now) -> Outgoing {
+    pub fn replace_oversized(&self, reply: OutgoingReply, now: Now) -> OutgoingReply {
         increment(&self.counters.oversized);
-        self.error_reply(reply.caller, &Fault::edge(EdgeCode::HandlerError, "reply too large"), now)
+        self.error_reply(
+            reply.caller,
+            &ErrorBody::from_edge_code(EdgeCode::HandlerError, "reply too large"),
+            now,
+        )
     }
 
     /// Handles a failure to publish a request on the local bus.
@@ -281,50 +291,72 @@ impl Edge {
     /// If the request was certainly not delivered, the caller receives `MX.EDGE.BAD_REQUEST` (too
     /// large) or `MX.EDGE.HANDLER_ERROR`. If it may have been delivered, as after a timeout or a
     /// disconnect, it stays pending and keeps its replay entry so that it cannot run twice.
-    pub fn unsent<'a>(&self, ask: Ask<'a>, error: ErrorKind, now: Now) -> Unsent<'a> {
+    pub fn request_failed<'a>(
+        &self,
+        request: LocalRequest<'a>,
+        error: ErrorKind,
+        now: Now,
+    ) -> RequestFailure<'a> {
         let (counter, code, message) = match error {
-            ErrorKind::NoResponders => {
-                (&self.counters.nobody, EdgeCode::HandlerError, "nobody serves this path")
-            }
-            ErrorKind::TooLarge => {
-                (&self.counters.unsent, EdgeCode::BadRequest, "request too large for the local bus")
-            }
-            _ if is_undelivered(error) => {
-                (&self.counters.unsent, EdgeCode::HandlerError, "request rejected by the local bus")
-            }
-            _ => return Unsent::default(),
+            ErrorKind::NoResponders => (
+                &self.counters.no_responders,
+                EdgeCode::HandlerError,
+                "no responders for this path",
+            ),
+            ErrorKind::TooLarge => (
+                &self.counters.requests_failed,
+                EdgeCode::BadRequest,
+                "request too large for the local bus",
+            ),
+            _ if is_undelivered(error) => (
+                &self.counters.requests_failed,
+                EdgeCode::HandlerError,
+                "request rejected by the local bus",
+            ),
+            _ => return RequestFailure::default(),
         };
         // A request that is no longer pending has had its reply or timeout.
-        let Some(caller) = self.pending.lock().remove(ask.id) else { return Unsent::default() };
+        let Some(caller) = self.pending.lock().remove(request.id) else {
+            return RequestFailure::default();
+        };
         increment(counter);
-        let answer = self.error_reply(caller, &Fault::edge(code, message), now);
-        Unsent { answer: Some(answer), release: Some(Release::new(ask.context)) }
+        let reply = self.error_reply(caller, &ErrorBody::from_edge_code(code, message), now);
+        RequestFailure { reply: Some(reply), release: Some(PendingRelease::new(request.context)) }
     }
 
     /// Handles a failure to publish an event, and records the loss for its sink. Returns the
     /// reservations to release if the event was certainly not delivered.
-    pub fn event_failed<'a>(&self, event: Tell<'a>, error: ErrorKind) -> Option<Release<'a>> {
-        increment(&self.counters.untold);
+    pub fn event_failed<'a>(
+        &self,
+        event: LocalEvent<'a>,
+        error: ErrorKind,
+    ) -> Option<PendingRelease<'a>> {
+        increment(&self.counters.events_failed);
         let undelivered = is_undelivered(error);
-        if let Some(envelope) = event.context.arrival.envelope()
+        if let Some(envelope) = event.context.incoming.envelope()
             && !self.report_to_watch(envelope, undelivered.into())
             && !self.losses.record(envelope, undelivered.into())
         {
-            increment(&self.counters.unnoticed);
+            increment(&self.counters.loss_notifications_failed);
         }
-        undelivered.then(|| Release::new(event.context))
+        undelivered.then(|| PendingRelease::new(event.context))
     }
 
     /// Returns the `MX.EDGE.TIMEOUT` reply for one expired request. Call it until it returns `None`.
-    pub fn expire(&self, now: Now) -> Option<Outgoing> {
+    pub fn expire(&self, now: Now) -> Option<OutgoingReply> {
         self.time_out(now.monotonic, "the component did not reply in time", now)
     }
 
     /// Times out one request whose deadline is at or before `until`.
-    pub(super) fn time_out(&self, until: Duration, message: &str, now: Now) -> Option<Outgoing> {
+    pub(super) fn time_out(
+        &self,
+        until: Duration,
+        message: &str,
+        now: Now,
+    ) -> Option<OutgoingReply> {
         let caller = self.pending.lock().pop_expired(until)?;
         increment(&self.counters.timed_out);
-        Some(self.error_reply(caller, &Fault::new(EdgeCode::Timeout.as_str(), message), now))
+        Some(self.error_reply(caller, &ErrorBody::new(EdgeCode::Timeout.as_str(), message), now))
     }
 
     /// Returns the earliest deadline of a pending request, in monotonic time.
@@ -336,7 +368,7 @@ impl Edge {
     /// Returns up to 1,024 notices (protocol §8) to publish on the local bus, for sinks that lost
     /// events since the last call. A [`Watch`](crate::Watch) is notified directly instead.
     #[must_use]
-    pub fn notices(&self) -> Vec<Message> {
+    pub fn take_notices(&self) -> Vec<Message> {
         self.losses.take_notices(&self.realm)
     }
 
@@ -344,7 +376,7 @@ impl Edge {
     /// are the token buckets if the rate limits are unchanged.
     ///
     /// A message that is waiting for an asynchronous guard finishes under the old rules, and its
-    /// remaining checks are not included in [`guards`](Self::guards).
+    /// remaining checks are not included in [`guard_counters`](Self::guard_counters).
     ///
     /// # Errors
     /// Fails if the rules are invalid. The current rules then stay in effect.
@@ -362,15 +394,15 @@ impl Edge {
     /// Subscribes to decisions, with a buffer of 1,024. Decisions are traced only while a
     /// subscriber exists.
     #[must_use]
-    pub fn decisions(&self) -> Decisions {
-        Decisions(
+    pub fn decisions(&self) -> DecisionStream {
+        DecisionStream(
             self.decisions.get_or_init(|| broadcast::Sender::new(DECISION_BUFFER)).subscribe(),
         )
     }
 
     /// Returns each guard's totals, including those from before a reload.
     #[must_use]
-    pub fn guards(&self) -> ChainCounters {
+    pub fn guard_counters(&self) -> ChainCounters {
         self.guard_set().counters()
     }
 
@@ -389,14 +421,14 @@ impl Edge {
     /// Returns the number of requests in flight, including those whose reply is being sent, and the
     /// number of realms that sent them.
     #[must_use]
-    pub fn under_way(&self) -> (usize, usize) {
+    pub fn in_flight(&self) -> (usize, usize) {
         self.in_flight.usage()
     }
 
     /// Returns the number of messages that wait for an [`AsyncGuard`](super::AsyncGuard).
     #[must_use]
     pub fn waiting(&self) -> usize {
-        self.limits.max_waiting - self.waiting.available_permits()
+        self.limits.max_waiting - self.guard_permits.available_permits()
     }
 
     /// Returns the local realm.
@@ -415,14 +447,16 @@ impl Edge {
         mut context: Box<GuardContext<'a>>,
         permit: Option<OwnedSemaphorePermit>,
         now: Now,
-    ) -> Result<Reaction<'a>, Refused<'a>> {
+    ) -> Result<Action<'a>, Rejected<'a>> {
         let route = match context.check(now) {
-            Ok(true) => self.route(&context.arrival, now),
+            Ok(true) => self.route(&context.incoming, now),
             Ok(false) => {
-                match permit.or_else(|| Arc::clone(&self.waiting).try_acquire_owned().ok()) {
-                    Some(permit) => return Ok(Reaction::Wait(Waiting { context, permit })),
+                match permit.or_else(|| Arc::clone(&self.guard_permits).try_acquire_owned().ok()) {
+                    Some(permit) => {
+                        return Ok(Action::AwaitGuard(PendingCheck { context, permit }));
+                    }
                     None => {
-                        Err(self.overloaded(&context.arrival, "too many messages await a guard"))
+                        Err(self.overloaded(&context.incoming, "too many messages await a guard"))
                     }
                 }
             }
@@ -434,22 +468,24 @@ impl Edge {
         };
         self.record_decision(&context, &Outcome::Pass, now);
         Ok(match route {
-            Route::Request(id, message) => Reaction::Ask(Ask { id, message, context }),
-            Route::Event(message) => Reaction::Tell(Tell { message, context }),
-            Route::Reply(reply) => Reaction::Settle(reply),
+            Route::Request(id, message) => {
+                Action::ForwardRequest(LocalRequest { id, message, context })
+            }
+            Route::Event(message) => Action::ForwardEvent(LocalEvent { message, context }),
+            Route::Reply(reply) => Action::CompleteRequest(reply),
         })
     }
 
-    fn route<'a>(&self, arrival: &Arrival<'a>, now: Now) -> Result<Route<'a>, Outcome> {
-        let drop_with = |reason| self.unroutable(arrival, Refusal::silent(reason));
+    fn route<'a>(&self, incoming: &IncomingMessage<'a>, now: Now) -> Result<Route<'a>, Outcome> {
+        let drop_with = |reason| self.unroutable(incoming, Refusal::silent(reason));
         let bad_request = |reason| {
-            self.unroutable(arrival, Refusal::answered(EdgeCode::BadRequest.as_str(), reason))
+            self.unroutable(incoming, Refusal::with_reply(EdgeCode::BadRequest.as_str(), reason))
         };
-        let Some(envelope) = arrival.envelope().filter(|envelope| !envelope.kind.is_answer())
+        let Some(envelope) = incoming.envelope().filter(|envelope| !envelope.kind.is_reply())
         else {
             let reply =
-                arrival.to_reply().ok_or_else(|| drop_with("reply without correlationId"))?;
-            increment(&self.counters.answers);
+                incoming.to_reply().ok_or_else(|| drop_with("reply without correlationId"))?;
+            increment(&self.counters.replies_received);
             return Ok(Route::Reply(reply));
         };
         let path = &envelope.to.path;
@@ -463,7 +499,7 @@ impl Edge {
             return Ok(Route::Event(Message::new(subject()?, body.as_str().to_owned())));
         }
 
-        let route = self.reply_route(envelope, arrival.profile()).map_err(drop_with)?;
+        let route = self.reply_route(envelope, incoming.profile()).map_err(drop_with)?;
         if path.plane() != Plane::Accepts {
             return Err(bad_request("command sent to an event path"));
         }
@@ -471,63 +507,64 @@ impl Edge {
         let permit =
             self.in_flight.try_acquire(route.realm()).map_err(|reached| match reached {
                 LimitReached::Realm(_) => {
-                    self.overloaded(arrival, "too many requests from this realm")
+                    self.overloaded(incoming, "too many requests from this realm")
                 }
-                LimitReached::Total(_) => self.overloaded(arrival, "too many requests in flight"),
+                LimitReached::Total(_) => self.overloaded(incoming, "too many requests in flight"),
             })?;
         let id = self.random.reply_id();
         let reply_to = Topic::internal_reply(&self.realm, id);
         let correlation_id = route.correlation_id().to_owned();
         let mut request =
-            InternalRequest::of(envelope, arrival.profile(), correlation_id, reply_to);
+            InternalRequest::from_envelope(envelope, incoming.profile(), correlation_id, reply_to);
         if self.include_envelope {
-            request.envelope = RawJson::from_slice(arrival.bytes(), self.limits.max_bytes).ok();
+            request.envelope = RawJson::from_slice(incoming.bytes(), self.limits.max_bytes).ok();
         }
-        increment(&self.counters.asked);
+        increment(&self.counters.requests_forwarded);
         let received = now.monotonic;
-        let caller = Caller { route, mailbox: arrival.mailbox(), received, _permit: Some(permit) };
+        let caller = Caller { route, mailbox: incoming.mailbox(), received, _permit: Some(permit) };
         self.pending.lock().insert(id, caller, received.saturating_add(self.timeout));
         Ok(Route::Request(id, Message::new(subject, request.encode())))
     }
 
-    /// Returns the route for a reply. Whatever the guards allowed, it leads only to the sender.
+    /// Returns the route for a reply. It leads only to the sender, regardless of the guards'
+    /// decisions.
     fn reply_route(
         &self,
         envelope: &Envelope<'_>,
         profile: Profile,
-    ) -> Result<AnswerRoute, &'static str> {
+    ) -> Result<ReplyRoute, &'static str> {
         let ids = [&envelope.msg_id, &envelope.correlation_id, &envelope.trace_id];
         if ids.into_iter().flatten().any(|id| id.len() > self.limits.max_id_bytes) {
             return Err("ID too long");
         }
-        let route = AnswerRoute::of(envelope, profile);
+        let route = ReplyRoute::for_request(envelope, profile);
         route.filter(|route| envelope.from.realm == *route.realm()).ok_or("no reply address")
     }
 
-    fn unroutable(&self, arrival: &Arrival<'_>, refusal: Refusal) -> Outcome {
+    fn unroutable(&self, incoming: &IncomingMessage<'_>, refusal: Refusal) -> Outcome {
         increment(&self.counters.unroutable);
-        Outcome::of_refusal(ROUTE, refusal, arrival.inbound().kind)
+        Outcome::from_refusal(ROUTE, refusal, incoming.inbound().kind)
     }
 
-    fn overloaded(&self, arrival: &Arrival<'_>, reason: &'static str) -> Outcome {
+    fn overloaded(&self, incoming: &IncomingMessage<'_>, reason: &'static str) -> Outcome {
         increment(&self.counters.overloaded);
-        let refusal = Refusal::answered(EdgeCode::RateLimited.as_str(), reason);
-        Outcome::of_refusal(ROUTE, refusal, arrival.inbound().kind)
+        let refusal = Refusal::with_reply(EdgeCode::RateLimited.as_str(), reason);
+        Outcome::from_refusal(ROUTE, refusal, incoming.inbound().kind)
     }
 
     /// Drops a refused message or builds its error reply.
-    fn refuse<'a>(&self, (mut context, outcome): Refused<'_>, now: Now) -> Reaction<'a> {
+    fn reject<'a>(&self, (mut context, outcome): Rejected<'_>, now: Now) -> Action<'a> {
         context.release_sync();
         self.record_decision(&context, &outcome, now);
-        let arrival = &context.arrival;
-        match (&outcome, arrival.envelope()) {
+        let incoming = &context.incoming;
+        match (&outcome, incoming.envelope()) {
             (Outcome::Nack { code, message, .. }, Some(envelope)) => {
-                if let Ok(route) = self.reply_route(envelope, arrival.profile()) {
+                if let Ok(route) = self.reply_route(envelope, incoming.profile()) {
                     increment(&self.counters.nacked);
-                    let (mailbox, received) = (arrival.mailbox(), now.monotonic);
+                    let (mailbox, received) = (incoming.mailbox(), now.monotonic);
                     let caller = Caller { route, mailbox, received, _permit: None };
-                    let fault = Fault::new(*code, &**message);
-                    return Reaction::Answer(self.error_reply(caller, &fault, now));
+                    let error = ErrorBody::new(*code, &**message);
+                    return Action::Reject(self.error_reply(caller, &error, now));
                 }
             }
             (Outcome::Drop { guard, .. }, Some(event)) if event.kind == MsgType::Evt => {
@@ -538,7 +575,7 @@ impl Edge {
                     && matches!(*guard, "rate" | "replay" | "shared-replay")
                     && !(context.is_allowed(now) && self.losses.record(event, at_least))
                 {
-                    increment(&self.counters.unnoticed);
+                    increment(&self.counters.loss_notifications_failed);
                 }
             }
             _ => {}
@@ -548,24 +585,32 @@ impl Edge {
 
     fn report_to_watch(&self, event: &Envelope<'_>, at_least: u64) -> bool {
         let sink = event.to.path.as_str();
-        self.answers.as_ref().is_some_and(|answers| answers.report_loss(sink, at_least))
+        self.pending_requests
+            .as_ref()
+            .is_some_and(|pending_requests| pending_requests.report_loss(sink, at_least))
     }
 
-    fn dropped<'a>(&self, outcome: Outcome) -> Reaction<'a> {
+    fn dropped<'a>(&self, outcome: Outcome) -> Action<'a> {
         increment(&self.counters.dropped);
-        Reaction::Drop(match outcome {
-            Outcome::Drop { guard, reason } => Dropped { guard, reason },
-            Outcome::Nack { guard, message, .. } => Dropped { guard, reason: message },
-            Outcome::Pass => Dropped { guard: ROUTE, reason: "no route".into() },
+        Action::Drop(match outcome {
+            Outcome::Drop { guard, reason } => DroppedMessage { guard, reason },
+            Outcome::Nack { guard, message, .. } => DroppedMessage { guard, reason: message },
+            Outcome::Pass => DroppedMessage { guard: ROUTE, reason: "no route".into() },
         })
     }
 
-    fn error_reply(&self, caller: Caller, fault: &Fault<'_>, now: Now) -> Outgoing {
-        Outgoing { bytes: caller.route.failed(&self.stamp(now), fault).into(), caller }
+    fn error_reply(&self, caller: Caller, error: &ErrorBody<'_>, now: Now) -> OutgoingReply {
+        OutgoingReply {
+            bytes: caller.route.encode_error(&self.reply_metadata(now), error).into(),
+            caller,
+        }
     }
 
-    fn stamp(&self, now: Now) -> Stamp {
-        Stamp::new(self.random.id(), u64::try_from(now.wall.as_millis()).unwrap_or_default())
+    fn reply_metadata(&self, now: Now) -> ReplyMetadata {
+        ReplyMetadata::new(
+            self.random.id(),
+            u64::try_from(now.wall.as_millis()).unwrap_or_default(),
+        )
     }
 
     fn decision_subscribers(&self) -> Option<&broadcast::Sender<Arc<DecisionRecord>>> {
@@ -575,10 +620,10 @@ impl Edge {
     fn record_decision(&self, context: &GuardContext<'_>, outcome: &Outcome, now: Now) {
         let Some(trace) = &context.trace else { return };
         self.broadcast(|| DecisionRecord {
-            at: now.wall,
-            mailbox: context.arrival.mailbox(),
-            message: Some(MessageSummary::of(&context.arrival)),
-            bytes: context.arrival.bytes().len(),
+            time: now.wall,
+            mailbox: context.incoming.mailbox(),
+            message: Some(MessageSummary::new(&context.incoming)),
+            bytes: context.incoming.bytes().len(),
             outcome: outcome.clone(),
             trace: trace.clone(),
         });
@@ -601,34 +646,36 @@ fn is_undelivered(kind: ErrorKind) -> bool {
     )
 }
 
-impl Reaction<'_> {
+impl Action<'_> {
     /// Returns the envelope if this is an event that has been admitted or may still be.
     pub(super) fn event(&self) -> Option<&Envelope<'_>> {
-        let (Self::Tell(Tell { context, .. }) | Self::Wait(Waiting { context, .. })) = self else {
+        let (Self::ForwardEvent(LocalEvent { context, .. })
+        | Self::AwaitGuard(PendingCheck { context, .. })) = self
+        else {
             return None;
         };
-        context.arrival.envelope().filter(|envelope| envelope.kind == MsgType::Evt)
+        context.incoming.envelope().filter(|envelope| envelope.kind == MsgType::Evt)
     }
 }
 
-impl<'a> Waiting<'a> {
+impl<'a> PendingCheck<'a> {
     /// Runs the asynchronous guard and the guards after it. If the message is refused, all of its
     /// reservations are released before this returns.
-    pub async fn proceed(self, edge: &Edge, clock: &dyn Clock) -> Reaction<'a> {
+    pub async fn run(self, edge: &Edge, clock: &dyn Clock) -> Action<'a> {
         let Self { mut context, permit } = self;
-        let (mut context, outcome) = match context.check_async(Now::of(clock)).await {
-            Ok(()) => match edge.advance(context, Some(permit), Now::of(clock)) {
-                Ok(reaction) => return reaction,
-                Err(refused) => refused,
+        let (mut context, outcome) = match context.check_async(Now::from_clock(clock)).await {
+            Ok(()) => match edge.advance(context, Some(permit), Now::from_clock(clock)) {
+                Ok(action) => return action,
+                Err(rejected) => rejected,
             },
             Err(outcome) => (context, outcome),
         };
         context.release().await;
-        edge.refuse((context, outcome), Now::of(clock))
+        edge.reject((context, outcome), Now::from_clock(clock))
     }
 }
 
-impl<'a> Release<'a> {
+impl<'a> PendingRelease<'a> {
     fn new(mut context: Box<GuardContext<'a>>) -> Self {
         context.release_sync();
         Self(context)
@@ -640,18 +687,18 @@ impl<'a> Release<'a> {
     }
 }
 
-impl Replied {
+impl ReplyOutcome {
     /// Returns the reply to send, if any.
     #[must_use]
-    pub fn answer(self) -> Option<Outgoing> {
+    pub fn into_reply(self) -> Option<OutgoingReply> {
         match self {
-            Self::Answer(answer) => Some(answer),
+            Self::Forward(reply) => Some(reply),
             Self::Late | Self::Unknown => None,
         }
     }
 }
 
-impl Outgoing {
+impl OutgoingReply {
     /// Returns the destination, which is the realm that sent the request.
     #[must_use]
     pub fn realm(&self) -> &RealmName {

@@ -17,8 +17,8 @@ use mesh_core::message::{HeaderName, HeaderValue, Message};
 use mesh_core::mx::{MailboxKind, MxPath, Profile, ReplyId, Topic, TopicError, decode};
 use mesh_core::name::RealmName;
 use mesh_core::port::{
-    Capability, Connection, ConnectionState, ErrorKind, Operation, PublishOptions, QueueGroup,
-    SubscribeOptions, TransportError, limited,
+    self, Capability, Connection, ConnectionState, ErrorKind, Operation, PublishOptions,
+    QueueGroup, SubscribeOptions, TransportError,
 };
 use mesh_core::subject::Subject;
 use parking_lot::Mutex;
@@ -26,16 +26,16 @@ use tokio::sync::{Notify, watch};
 use tokio::task::JoinSet;
 use tokio::task::coop::unconstrained;
 
-use super::config::{EdgeConfig, GatewayOptions, ReplyTopics, Sharing};
-use super::decisions::Decisions;
-use super::engine::{Ask, Dropped, Edge, Outgoing, Reaction, Tell};
+use super::config::{EdgeConfig, GatewayOptions, QueueGroupMode, ReplySubscriptionMode};
+use super::decisions::DecisionStream;
+use super::engine::{Action, DroppedMessage, Edge, LocalEvent, LocalRequest, OutgoingReply};
 use super::guards::{EdgeRules, RulesError};
 use super::ordering::{EventOrder, Ticket};
-use super::status::{EdgeStatus, Metrics, MonitoredSubscription, On, SubscriptionStatus};
-use crate::counted::increment;
+use super::status::{EdgeStatus, Metrics, MonitoredSubscription, Side, SubscriptionStatus};
+use crate::counters::increment;
 use crate::limiter::RealmLimiter;
 use crate::local::{first_message, reply_filter};
-use crate::{Answers, Settled, SignError};
+use crate::{PendingRequests, ReplyMatch, SignError};
 
 /// The header that identifies the replica that forwarded a reply.
 const REPLICA_HEADER: &str = "x-mx-edge";
@@ -89,7 +89,7 @@ pub struct EdgeReport {
     /// Requests that completed during shutdown.
     pub finished: u64,
     /// Requests that were ended early with `MX.EDGE.TIMEOUT`.
-    pub given_up: u64,
+    pub timed_out: u64,
     /// Messages and replies that were lost.
     pub abandoned: u64,
 }
@@ -140,32 +140,34 @@ impl EdgeGateway {
         let max_payload = backbone.transport().capabilities().limits().max_payload;
         config.limits.max_reply_bytes = config.limits.max_reply_bytes.min(max_payload);
         let mut edge = Edge::new(config, Arc::clone(&options.random))?;
-        edge.answers.clone_from(&options.answers);
+        edge.pending_requests.clone_from(&options.pending_requests);
         let (realm, max_pending) = (edge.realm(), edge.limits.pending);
         let buffered = |buffer| SubscribeOptions { buffer, ..SubscribeOptions::default() };
 
         let mut replies = None;
-        if options.replies == ReplyTopics::WherePossible && supports(&local, Capability::Wildcards)
+        if options.reply_subscription == ReplySubscriptionMode::Auto
+            && supports(&local, Capability::Wildcards)
         {
             // Leaves room for duplicate replies and for replies to other replicas.
             let buffer = NonZeroUsize::new(max_pending.saturating_mul(2)).unwrap_or(options.buffer);
             let (filter, buffer) = (reply_filter(realm)?, buffered(buffer));
-            replies = Some(MonitoredSubscription::open(&local, On::Local, filter, buffer).await?);
+            replies = Some(MonitoredSubscription::open(&local, Side::Local, filter, buffer).await?);
         }
         let mut forwarded = None;
-        if options.answers.is_some() && options.forward_replies {
+        if options.pending_requests.is_some() && options.forward_replies {
             let subject = replica_subject(realm).map_err(|error| {
-                TransportError::new(ErrorKind::Invalid, Operation::Subscribe).caused_by(error)
+                TransportError::new(ErrorKind::Invalid, Operation::Subscribe).with_source(error)
             })?;
             let (filter, buffer) = (subject.into(), buffered(options.buffer));
-            forwarded = Some(MonitoredSubscription::open(&local, On::Local, filter, buffer).await?);
+            forwarded =
+                Some(MonitoredSubscription::open(&local, Side::Local, filter, buffer).await?);
         }
-        let group = match &options.sharing {
-            Sharing::WherePossible => {
+        let group = match &options.queue_group {
+            QueueGroupMode::Auto => {
                 supports(&backbone, Capability::QueueGroups).then(QueueGroup::mailboxes)
             }
-            Sharing::Group(group) => Some(group.clone()),
-            Sharing::Alone => None,
+            QueueGroupMode::Named(group) => Some(group.clone()),
+            QueueGroupMode::None => None,
         };
         let mut kinds = vec![MailboxKind::Legacy, MailboxKind::default()];
         let is_escaped =
@@ -176,8 +178,8 @@ impl EdgeGateway {
             let filter = kind.subject(realm).into();
             let grouped = SubscribeOptions { group: group.clone(), ..buffered(options.buffer) };
             let mut mailbox =
-                MonitoredSubscription::open(&backbone, On::Backbone, filter, grouped).await?;
-            mailbox.answers.clone_from(&options.answers);
+                MonitoredSubscription::open(&backbone, Side::Backbone, filter, grouped).await?;
+            mailbox.pending_requests.clone_from(&options.pending_requests);
             mailboxes.push(mailbox);
         }
 
@@ -221,7 +223,7 @@ impl EdgeGateway {
     /// require MXSEC/1 for every realm.
     #[cfg(feature = "discovery")]
     #[must_use]
-    pub fn inlet(&self, capacity: NonZeroUsize) -> tokio::sync::mpsc::Sender<bytes::Bytes> {
+    pub fn ingress(&self, capacity: NonZeroUsize) -> tokio::sync::mpsc::Sender<bytes::Bytes> {
         let (sender, mut receiver) = tokio::sync::mpsc::channel(capacity.get());
         let kind = MailboxKind::default();
         let subject = kind.subject(self.shared.edge.realm());
@@ -243,14 +245,14 @@ impl EdgeGateway {
 
     /// Subscribes to decisions; see [`Edge::decisions`].
     #[must_use]
-    pub fn decisions(&self) -> Decisions {
+    pub fn decisions(&self) -> DecisionStream {
         self.shared.edge.decisions()
     }
 
     /// Returns each guard's totals.
     #[must_use]
-    pub fn guards(&self) -> ChainCounters {
-        self.shared.edge.guards()
+    pub fn guard_counters(&self) -> ChainCounters {
+        self.shared.edge.guard_counters()
     }
 
     /// Returns the underlying state machine.
@@ -281,15 +283,15 @@ impl EdgeGateway {
             while mailboxes.join_next().await.is_some() {}
             edge.in_flight.idle().await;
         };
-        let drained = limited(&**shared.backbone.clock(), timeout, drain).await.is_some();
+        let drained = port::timeout(&**shared.backbone.clock(), timeout, drain).await.is_some();
         let mut report = EdgeReport::default();
         if !drained {
             let message = "the gateway closed before the component replied";
             let replies =
                 std::iter::from_fn(|| edge.time_out(Duration::MAX, message, shared.now()));
             let sends: Vec<_> = replies.map(|reply| shared.send_reply(reply, None)).collect();
-            report.given_up = join_all(sends).await.len() as u64;
-            report.abandoned = (edge.under_way().0 + edge.waiting()) as u64;
+            report.timed_out = join_all(sends).await.len() as u64;
+            report.abandoned = (edge.in_flight().0 + edge.waiting()) as u64;
         }
         shared.phase.send_replace(Phase::Stopped);
         while drained && others.join_next().await.is_some() {}
@@ -297,16 +299,16 @@ impl EdgeGateway {
         others.shutdown().await;
         let after = edge.counters();
         let events = shared.admitted_events.load(Ordering::Relaxed);
-        report.abandoned += events.saturating_sub(after.told + before.untold);
+        report.abandoned += events.saturating_sub(after.events_forwarded + before.events_failed);
         let completed = (after.replied - before.replied) + (after.timed_out - before.timed_out);
-        report.finished = completed.saturating_sub(report.given_up);
+        report.finished = completed.saturating_sub(report.timed_out);
         report
     }
 }
 
 impl Shared {
     fn now(&self) -> Now {
-        Now::of(&**self.backbone.clock())
+        Now::from_clock(&**self.backbone.clock())
     }
 
     async fn reached(&self, phase: Phase) {
@@ -322,25 +324,26 @@ impl Shared {
         let subscriptions = self.subscriptions.iter().map(|status| {
             let mut status = status.lock().clone();
             // A subscription survives a disconnect but receives nothing during it.
-            let connection = if status.on == On::Backbone { &self.backbone } else { &self.local };
+            let connection =
+                if status.side == Side::Backbone { &self.backbone } else { &self.local };
             let state = connection.transport().states().next().now_or_never().flatten();
-            status.listening &= state.as_ref().is_none_or(ConnectionState::is_connected);
+            status.active &= state.as_ref().is_none_or(ConnectionState::is_connected);
             if let Some(ConnectionState::Disconnected(error)) = state {
-                status.why = Some(error);
+                status.last_error = Some(error);
             }
             status
         });
-        let (under_way, realms) = self.edge.under_way();
+        let (in_flight, realms) = self.edge.in_flight();
         EdgeStatus {
             realm: self.edge.realm().clone(),
-            ears: subscriptions.collect(),
-            guards: self.edge.guards(),
+            subscriptions: subscriptions.collect(),
+            guards: self.edge.guard_counters(),
             counters: self.edge.counters(),
             pending: self.edge.pending(),
-            under_way,
+            in_flight,
             realms,
             waiting: self.edge.waiting(),
-            answers: self.options.answers.as_ref().map(Answers::counts),
+            outgoing_requests: self.options.pending_requests.as_ref().map(PendingRequests::counts),
         }
     }
 
@@ -427,13 +430,13 @@ impl Shared {
                 return;
             }
             let decoded = decode(message.payload(), this.edge.limits.max_bytes);
-            let reply = decoded.ok().and_then(|decoded| decoded.as_answer());
+            let reply = decoded.ok().and_then(|decoded| decoded.as_reply());
             match reply
-                .zip(this.options.answers.as_ref())
-                .map(|(reply, table)| table.settle(&reply))
+                .zip(this.options.pending_requests.as_ref())
+                .map(|(reply, table)| table.complete(&reply))
             {
-                Some(Settled::Matched) => increment(&this.edge.counters.taken_over),
-                _ => increment(&this.edge.counters.unknown_answers),
+                Some(ReplyMatch::Matched) => increment(&this.edge.counters.replies_from_replica),
+                _ => increment(&this.edge.counters.replies_unmatched),
             }
         });
         self.drive(jobs.boxed(), 1, Phase::Stopped).await;
@@ -445,7 +448,7 @@ impl Shared {
         self.drive(jobs.boxed(), self.edge.limits.pending, Phase::Stopped).await;
     }
 
-    async fn next_expired(&self) -> Outgoing {
+    async fn next_expired(&self) -> OutgoingReply {
         loop {
             let now = self.now();
             if let Some(reply) = self.edge.expire(now) {
@@ -476,8 +479,11 @@ impl Shared {
             () = periodic => {}
         }
         self.send_notices(&mut backlog).await;
-        let unsent = backlog.len() + self.edge.notices().len();
-        self.edge.counters.unnoticed.fetch_add(unsent as u64, Ordering::Relaxed);
+        let undelivered = backlog.len() + self.edge.take_notices().len();
+        self.edge
+            .counters
+            .loss_notifications_failed
+            .fetch_add(undelivered as u64, Ordering::Relaxed);
         self.metrics.report(&self.status());
     }
 
@@ -485,7 +491,7 @@ impl Shared {
     /// unsent notices stay in `backlog` and the edge keeps accumulating later losses.
     async fn send_notices(&self, backlog: &mut Vec<Message>) {
         if self.flush_notices(backlog).await {
-            *backlog = self.edge.notices();
+            *backlog = self.edge.take_notices();
             self.flush_notices(backlog).await;
         }
     }
@@ -494,18 +500,18 @@ impl Shared {
     async fn flush_notices(&self, backlog: &mut Vec<Message>) -> bool {
         let counters = &self.edge.counters;
         if !self.options.notify_sinks {
-            backlog.drain(..).for_each(|_| increment(&counters.unnoticed));
+            backlog.drain(..).for_each(|_| increment(&counters.loss_notifications_failed));
         }
         while let Some(notice) = backlog.last() {
             match self.publish_local(notice.clone()).await {
-                Ok(()) => increment(&counters.notices),
+                Ok(()) => increment(&counters.loss_notifications_sent),
                 Err(error)
                     if matches!(error.kind(), ErrorKind::Disconnected | ErrorKind::TimedOut) =>
                 {
                     return false;
                 }
                 Err(error) => {
-                    increment(&counters.unnoticed);
+                    increment(&counters.loss_notifications_failed);
                     tracing::warn!(kind = %error.kind(), "failed to notify a sink of lost events");
                     tracing::debug!(path = %notice.subject(), %error, "loss notice not sent");
                 }
@@ -517,25 +523,24 @@ impl Shared {
 
     /// Processes one message from a mailbox.
     async fn handle(&self, mailbox: MailboxKind, message: Message) {
-        let mut reaction = self.edge.receive(message.payload(), mailbox, self.now());
+        let mut action = self.edge.receive(message.payload(), mailbox, self.now());
         let ticket =
-            reaction.event().map(|event| (self.order.enqueue(event), event.from.realm.to_name()));
+            action.event().map(|event| (self.order.enqueue(event), event.from.realm.to_name()));
         loop {
-            reaction = match reaction {
-                Reaction::Wait(waiting) => {
-                    waiting.proceed(&self.edge, &**self.backbone.clock()).await
-                }
-                Reaction::Drop(Dropped { guard, reason }) => {
+            action = match action {
+                Action::AwaitGuard(check) => check.run(&self.edge, &**self.backbone.clock()).await,
+                Action::Drop(DroppedMessage { guard, reason }) => {
                     return tracing::debug!(?mailbox, guard, %reason, "message dropped");
                 }
-                Reaction::Answer(reply) => {
+                Action::Reject(reply) => {
                     return self.send_reply(reply, Some(&self.retrying)).await;
                 }
-                Reaction::Ask(request) => return self.forward_request(request).await,
-                Reaction::Tell(event) => return self.forward_event(event, ticket).await,
-                Reaction::Settle(reply) => {
-                    let settled = self.options.answers.as_ref().map(|table| table.settle(&reply));
-                    if matches!(settled, None | Some(Settled::Unknown)) {
+                Action::ForwardRequest(request) => return self.forward_request(request).await,
+                Action::ForwardEvent(event) => return self.forward_event(event, ticket).await,
+                Action::CompleteRequest(reply) => {
+                    let matched =
+                        self.options.pending_requests.as_ref().map(|table| table.complete(&reply));
+                    if matches!(matched, None | Some(ReplyMatch::Unknown)) {
                         self.forward_to_replicas(&message).await;
                     }
                     return;
@@ -544,7 +549,7 @@ impl Shared {
         }
     }
 
-    async fn forward_request(&self, request: Ask<'_>) {
+    async fn forward_request(&self, request: LocalRequest<'_>) {
         self.request_added.notify_one();
         let (id, local) = (request.id, self.local.transport());
         let mut subscription = None;
@@ -574,18 +579,18 @@ impl Shared {
         }
     }
 
-    async fn request_failed(&self, request: Ask<'_>, error: &TransportError) {
+    async fn request_failed(&self, request: LocalRequest<'_>, error: &TransportError) {
         tracing::debug!(path = %request.message.subject(), %error, "failed to forward a request");
-        let unsent = self.edge.unsent(request, error.kind(), self.now());
-        if let Some(release) = unsent.release {
+        let failure = self.edge.request_failed(request, error.kind(), self.now());
+        if let Some(release) = failure.release {
             release.finish().await;
         }
-        if let Some(reply) = unsent.answer {
+        if let Some(reply) = failure.reply {
             self.send_reply(reply, Some(&self.retrying)).await;
         }
     }
 
-    async fn forward_event(&self, event: Tell<'_>, ticket: Option<(Ticket<'_>, RealmName)>) {
+    async fn forward_event(&self, event: LocalEvent<'_>, ticket: Option<(Ticket<'_>, RealmName)>) {
         increment(&self.admitted_events);
         let publish = async {
             if let Some((ticket, realm)) = &ticket {
@@ -595,7 +600,7 @@ impl Shared {
         };
         let result = publish.await;
         drop(ticket);
-        let Err(error) = result else { return increment(&self.edge.counters.told) };
+        let Err(error) = result else { return increment(&self.edge.counters.events_forwarded) };
         // The full error contains the path, which is untrusted.
         tracing::warn!(kind = %error.kind(), "failed to forward an event from another realm");
         tracing::debug!(path = %event.message.subject(), %error, "event not forwarded");
@@ -618,7 +623,7 @@ impl Shared {
             biased;
             () = ticket.ready() => Ok(()),
             () = timeout => Err(TransportError::new(ErrorKind::Full, Operation::Publish)
-                .detail("earlier events are still in flight")),
+                .with_detail("earlier events are still in flight")),
         }
     }
 
@@ -628,7 +633,7 @@ impl Shared {
         let (true, Ok(subject)) =
             (self.options.forward_replies, replica_subject(self.edge.realm()))
         else {
-            return increment(&counters.unknown_answers);
+            return increment(&counters.replies_unmatched);
         };
         let mut message = Message::new(subject, reply.payload().clone());
         let header = (HeaderName::new(REPLICA_HEADER), HeaderValue::new(self.replica_id.clone()));
@@ -636,9 +641,9 @@ impl Shared {
             message = message.with_header(name, value);
         }
         match self.publish_local(message).await {
-            Ok(()) => increment(&counters.handed_over),
+            Ok(()) => increment(&counters.replies_to_replica),
             Err(error) => {
-                increment(&counters.unknown_answers);
+                increment(&counters.replies_unmatched);
                 tracing::warn!(%error, "failed to forward a reply to the other replicas");
             }
         }
@@ -647,7 +652,7 @@ impl Shared {
     /// Sends a component's reply to the calling realm.
     async fn relay_reply(&self, id: ReplyId, message: &Message) {
         let now = self.now();
-        if let Some(reply) = self.edge.reply(id, message.payload(), now).answer() {
+        if let Some(reply) = self.edge.handle_reply(id, message.payload(), now).into_reply() {
             self.metrics.record_latency(now.monotonic.saturating_sub(reply.caller.received));
             self.send_reply(reply, None).await;
         }
@@ -655,7 +660,7 @@ impl Shared {
 
     /// Publishes a reply on the backbone, retrying until the send timeout. If a `limiter` is given,
     /// retrying needs one of its permits, except during a disconnect, which affects all realms.
-    async fn send_reply(&self, mut reply: Outgoing, limiter: Option<&RealmLimiter>) {
+    async fn send_reply(&self, mut reply: OutgoingReply, limiter: Option<&RealmLimiter>) {
         let (clock, backbone) = (self.backbone.clock(), self.backbone.transport());
         let deadline = clock.monotonic().saturating_add(self.options.send_timeout);
         let (mut attempt, mut replaced, mut permit) = (0_u32, false, None);
@@ -665,7 +670,7 @@ impl Shared {
                 Err(error) => break error.to_string(),
             };
             let Err(error) = backbone.publish(message, PublishOptions::confirmed()).await else {
-                return increment(&self.edge.counters.sent);
+                return increment(&self.edge.counters.replies_sent);
             };
             if error.kind() == ErrorKind::TooLarge && !replaced {
                 replaced = true;
@@ -673,8 +678,8 @@ impl Shared {
                 continue;
             }
             let [a, b, c, d, ..] = self.options.random.bits();
-            let delay = self.options.backoff.pause(attempt, u32::from_be_bytes([a, b, c, d]));
-            if !error.may_retry() || clock.monotonic().saturating_add(delay) >= deadline {
+            let delay = self.options.backoff.delay(attempt, u32::from_be_bytes([a, b, c, d]));
+            if !error.is_retryable() || clock.monotonic().saturating_add(delay) >= deadline {
                 break error.to_string();
             }
             if let (Some(limiter), None) = (limiter, &permit)
@@ -688,12 +693,12 @@ impl Shared {
             attempt = attempt.saturating_add(1);
             clock.sleep(delay).await;
         };
-        increment(&self.edge.counters.unsent_answers);
+        increment(&self.edge.counters.replies_failed);
         tracing::warn!(realm = %reply.realm(), %error, "failed to send a reply");
     }
 
     /// Returns the message to publish. Each attempt is signed again because tokens expire.
-    fn sign(&self, reply: &Outgoing) -> Result<Message, SignError> {
+    fn sign(&self, reply: &OutgoingReply) -> Result<Message, SignError> {
         match &self.options.signer {
             Some(signer) if reply.caller.route.profile() == Profile::MxEnv1 => {
                 let bytes = signer.sign_encoded(reply.bytes(), self.now().wall)?;

@@ -9,15 +9,16 @@ use std::time::Duration;
 use async_trait::async_trait;
 use futures_util::FutureExt as _;
 use mesh_core::guard::{
-    Addressed, ChainCounters, Expiry, Finding, Guard, GuardChain, GuardCounters, HashSecret, Held,
-    Inbound, Mode, Now, Outcome, Policy, PolicyGuard, Rate, RateLimits, Refusal, Relay, Replay,
-    Reservation, Ruling, Stage, Step, Trace, Verdict,
+    ChainCounters, DestinationGuard, ExpiryGuard, Guard, GuardChain, GuardCounters, GuardResult,
+    HashSecret, Inbound, Mode, Now, Outcome, Policy, PolicyDecision, PolicyGuard, RateLimitGuard,
+    RateLimits, Refusal, RelayGuard, ReplayGuard, Reservation, Reservations, Stage, Step,
+    StepResult, Trace,
 };
 use mesh_core::mx::{DecodeError, EdgeCode};
 use mesh_core::name::RealmName;
 use parking_lot::Mutex;
 
-use super::arrival::Arrival;
+use super::incoming::IncomingMessage;
 
 /// A guard that performs I/O, such as fetching a key or querying a shared replay store.
 ///
@@ -27,7 +28,7 @@ use super::arrival::Arrival;
 /// - apply its own timeout, because the gateway sets none and the message counts against
 ///   [`max_waiting`](super::EdgeLimits::max_waiting) until `check` returns;
 /// - bound its memory and concurrent I/O for any input;
-/// - return [`Verdict::Reserved`] if it stores state for the message;
+/// - return [`GuardResult::Reserved`] if it stores state for the message;
 /// - fail closed, by refusing the message when it cannot decide.
 #[async_trait]
 pub trait AsyncGuard: Send + Sync + fmt::Debug {
@@ -38,11 +39,11 @@ pub trait AsyncGuard: Send + Sync + fmt::Debug {
     fn stage(&self) -> Stage;
 
     /// Checks a message that has passed all earlier guards.
-    async fn check(&self, arrival: &Arrival<'_>, now: Now) -> Verdict;
+    async fn check(&self, incoming: &IncomingMessage<'_>, now: Now) -> GuardResult;
 
     /// Undoes a reservation because a later guard refused the message or it was not delivered.
     /// Called at most once per reservation.
-    async fn release(&self, _arrival: &Arrival<'_>, _reservation: Reservation) {}
+    async fn release(&self, _incoming: &IncomingMessage<'_>, _reservation: Reservation) {}
 
     /// Frees expired state and returns the number of entries removed.
     fn reclaim(&self, _now: Now) -> usize {
@@ -50,7 +51,7 @@ pub trait AsyncGuard: Send + Sync + fmt::Debug {
     }
 
     /// Returns additional named counters.
-    fn figures(&self) -> Vec<(&'static str, u64)> {
+    fn metrics(&self) -> Vec<(&'static str, u64)> {
         Vec::new()
     }
 }
@@ -61,7 +62,7 @@ pub trait AsyncGuard: Send + Sync + fmt::Debug {
 /// policy and is always enforced.
 #[derive(Debug, Clone, Copy, Default)]
 #[expect(clippy::exhaustive_structs, reason = "has no settings")]
-pub struct Closed;
+pub struct InternalPathGuard;
 
 const LEASE_COMMANDS: [&str; 3] = [
     "_federation.accepts.subscribe",
@@ -69,7 +70,7 @@ const LEASE_COMMANDS: [&str; 3] = [
     "_federation.accepts.unsubscribe",
 ];
 
-impl Guard for Closed {
+impl Guard for InternalPathGuard {
     fn name(&self) -> &'static str {
         "closed"
     }
@@ -78,15 +79,18 @@ impl Guard for Closed {
         Stage::Policy
     }
 
-    fn check(&self, inbound: &Inbound<'_>, _now: Now) -> Verdict {
+    fn check(&self, inbound: &Inbound<'_>, _now: Now) -> GuardResult {
         // Replies are matched by correlation ID, so their path is irrelevant.
-        let path = inbound.to_path.filter(|_| !inbound.kind.is_answer()).unwrap_or_default();
+        let path = inbound.to_path.filter(|_| !inbound.kind.is_reply()).unwrap_or_default();
         let internal = path.split(['/', '.']).any(|segment| segment.starts_with('_'));
-        if internal && !(LEASE_COMMANDS.contains(&path) && inbound.kind.is_answered()) {
+        if internal && !(LEASE_COMMANDS.contains(&path) && inbound.kind.expects_reply()) {
             let reason = "this component is closed to other realms";
-            return Verdict::Refuse(Refusal::answered(EdgeCode::PolicyDenied.as_str(), reason));
+            return GuardResult::Refuse(Refusal::with_reply(
+                EdgeCode::PolicyDenied.as_str(),
+                reason,
+            ));
         }
-        Verdict::Pass
+        GuardResult::Pass
     }
 }
 
@@ -103,7 +107,7 @@ pub struct EdgeRules {
     /// Custom guards. Each runs after the standard guard of its stage.
     pub guards: Vec<(Mode, Arc<dyn Guard>)>,
     /// Asynchronous guards. Each runs last in its stage.
-    pub waiting: Vec<(Mode, Arc<dyn AsyncGuard>)>,
+    pub async_guards: Vec<(Mode, Arc<dyn AsyncGuard>)>,
     /// Stages whose standard guard runs in shadow mode. `Addressed` and `Relay` are not allowed:
     /// without them the gateway could be used to impersonate or attack other realms.
     pub shadow: Vec<Stage>,
@@ -132,8 +136,8 @@ impl EdgeRules {
 
     /// Adds an asynchronous guard.
     #[must_use]
-    pub fn waiting(mut self, mode: Mode, guard: impl AsyncGuard + 'static) -> Self {
-        self.waiting.push((mode, Arc::new(guard)));
+    pub fn async_guard(mut self, mode: Mode, guard: impl AsyncGuard + 'static) -> Self {
+        self.async_guards.push((mode, Arc::new(guard)));
         self
     }
 
@@ -169,8 +173,8 @@ pub(super) struct GuardSet {
     enforced_policy: Option<Arc<dyn Policy>>,
     realm: RealmName,
     secret: HashSecret,
-    replay: Arc<Replay>,
-    rate: (RateLimits, Arc<Rate>),
+    replay: Arc<ReplayGuard>,
+    rate: (RateLimits, Arc<RateLimitGuard>),
     /// The totals of all earlier sets at the time they were replaced.
     inherited: ChainCounters,
 }
@@ -180,23 +184,24 @@ impl GuardSet {
         rules: EdgeRules,
         realm: RealmName,
         secret: HashSecret,
-        replay: Arc<Replay>,
-        rate: Option<Arc<Rate>>,
+        replay: Arc<ReplayGuard>,
+        rate: Option<Arc<RateLimitGuard>>,
     ) -> Result<Self, RulesError> {
         let enforced_policy = rules.enforced_policy();
-        let EdgeRules { leeway, rate: limits, policy, guards: custom, mut waiting, shadow } = rules;
+        let EdgeRules { leeway, rate: limits, policy, guards: custom, mut async_guards, shadow } =
+            rules;
         if let Some(stage) = shadow.iter().find(|s| matches!(s, Stage::Addressed | Stage::Relay)) {
             return Err(RulesError::ShadowNotAllowed(*stage));
         }
-        let rate = rate.unwrap_or_else(|| Arc::new(Rate::new(&limits, secret.clone())));
+        let rate = rate.unwrap_or_else(|| Arc::new(RateLimitGuard::new(&limits, secret.clone())));
         let mode = |stage| if shadow.contains(&stage) { Mode::Shadow } else { Mode::Enforce };
         let mut guards: Vec<(Mode, Arc<dyn Guard>)> = vec![
-            (Mode::Enforce, Arc::new(Addressed::to(realm.clone()))),
-            (mode(Stage::Expiry), Arc::new(Expiry::with_leeway(leeway))),
-            (Mode::Enforce, Arc::new(Relay)),
+            (Mode::Enforce, Arc::new(DestinationGuard::new(realm.clone()))),
+            (mode(Stage::Expiry), Arc::new(ExpiryGuard::with_leeway(leeway))),
+            (Mode::Enforce, Arc::new(RelayGuard)),
             (mode(Stage::Replay), Arc::clone(&replay) as _),
             (mode(Stage::Rate), Arc::clone(&rate) as _),
-            (Mode::Enforce, Arc::new(Closed)),
+            (Mode::Enforce, Arc::new(InternalPathGuard)),
         ];
         if let Some(policy) = policy {
             guards.push((mode(Stage::Policy), Arc::new(PolicyGuard::new(policy))));
@@ -205,14 +210,14 @@ impl GuardSet {
 
         let mut seen = HashSet::new();
         let names = guards.iter().map(|(_, guard)| guard.name());
-        let mut names = names.chain(waiting.iter().map(|(_, guard)| guard.name()));
+        let mut names = names.chain(async_guards.iter().map(|(_, guard)| guard.name()));
         if let Some(name) = names.find(|name| !seen.insert(*name)) {
             return Err(RulesError::DuplicateName(name));
         }
 
-        waiting.sort_by_key(|(_, guard)| guard.stage());
-        let chains = (0..=waiting.len()).map(|index| {
-            let position = |stage| waiting.partition_point(|(_, guard)| guard.stage() < stage);
+        async_guards.sort_by_key(|(_, guard)| guard.stage());
+        let chains = (0..=async_guards.len()).map(|index| {
+            let position = |stage| async_guards.partition_point(|(_, guard)| guard.stage() < stage);
             let members = guards.iter().filter(|(_, guard)| position(guard.stage()) == index);
             let chain = GuardChain::builder();
             members
@@ -220,19 +225,19 @@ impl GuardSet {
                 .build()
         });
         let chains = chains.collect();
-        let async_guards = waiting.into_iter().map(|(mode, guard)| {
+        let with_counters = async_guards.into_iter().map(|(mode, guard)| {
             let counters = GuardCounters::new(guard.name(), guard.stage(), mode);
             (guard, Mutex::new(counters))
         });
         Ok(Self {
             chains,
-            async_guards: async_guards.collect(),
+            async_guards: with_counters.collect(),
             enforced_policy,
             realm,
             secret,
             replay,
             rate: (limits, rate),
-            inherited: ChainCounters::none(),
+            inherited: ChainCounters::empty(),
         })
     }
 
@@ -260,7 +265,7 @@ impl GuardSet {
         let mut total = self.chains[0].counters();
         for ((guard, counters), chain) in self.async_guards.iter().zip(&self.chains[1..]) {
             let mut counters = counters.lock().clone();
-            counters.figures = guard.figures();
+            counters.metrics = guard.metrics();
             total.guards.push(counters);
             total.guards.extend(chain.counters().guards);
         }
@@ -283,88 +288,92 @@ impl GuardSet {
 /// A message's progress through one [`GuardSet`], with the reservations made so far.
 #[derive(Debug)]
 pub(super) struct GuardContext<'a> {
-    pub(super) arrival: Arrival<'a>,
+    pub(super) incoming: IncomingMessage<'a>,
     pub(super) trace: Option<Trace>,
     guards: Arc<GuardSet>,
     /// The reservations of each chain that the message has passed.
-    held: Vec<Held>,
+    reservations: Vec<Reservations>,
     /// The reservations of asynchronous guards, with each guard's index.
-    held_async: Vec<(usize, Reservation)>,
+    async_reservations: Vec<(usize, Reservation)>,
 }
 
 impl<'a> GuardContext<'a> {
-    pub(super) fn new(arrival: Arrival<'a>, guards: Arc<GuardSet>, traced: bool) -> Self {
+    pub(super) fn new(incoming: IncomingMessage<'a>, guards: Arc<GuardSet>, traced: bool) -> Self {
         let trace = traced.then(Trace::default);
-        Self { arrival, trace, guards, held: Vec::new(), held_async: Vec::new() }
+        Self { incoming, trace, guards, reservations: Vec::new(), async_reservations: Vec::new() }
     }
 
     /// Runs the next chain. Returns `true` if it was the last; otherwise
     /// [`check_async`](Self::check_async) must be called next.
     pub(super) fn check(&mut self, now: Now) -> Result<bool, Outcome> {
-        let (chain, inbound) = (&self.guards.chains[self.held.len()], self.arrival.inbound());
-        let (outcome, held) = match &mut self.trace {
+        let (chain, inbound) =
+            (&self.guards.chains[self.reservations.len()], self.incoming.inbound());
+        let (outcome, reservations) = match &mut self.trace {
             None => chain.admit(&inbound, now),
             Some(trace) => chain.admit_traced(&inbound, now, trace),
         };
         if !outcome.is_pass() {
             return Err(outcome);
         }
-        self.held.push(held);
-        Ok(self.held.len() == self.guards.chains.len())
+        self.reservations.push(reservations);
+        Ok(self.reservations.len() == self.guards.chains.len())
     }
 
     /// Runs the asynchronous guard that follows the last chain. A panic refuses the message.
     pub(super) async fn check_async(&mut self, now: Now) -> Result<(), Outcome> {
-        let index = self.held.len() - 1;
+        let index = self.reservations.len() - 1;
         let (guard, counters) = &self.guards.async_guards[index];
-        let verdict = AssertUnwindSafe(guard.check(&self.arrival, now)).catch_unwind().await;
-        let verdict = verdict.unwrap_or_else(|_| {
+        let result = AssertUnwindSafe(guard.check(&self.incoming, now)).catch_unwind().await;
+        let result = result.unwrap_or_else(|_| {
             tracing::error!(guard = guard.name(), "guard panicked; refusing the message");
-            Verdict::Refuse(Refusal::silent("guard panicked"))
+            GuardResult::Refuse(Refusal::silent("guard panicked"))
         });
         let mut counters = counters.lock();
         if let Some(trace) = &mut self.trace {
-            let finding = match &verdict {
-                Verdict::Pass => Finding::Passed,
-                Verdict::Reserved(_) => Finding::Reserved,
-                Verdict::Refuse(refusal) => Finding::Refused(refusal.clone()),
+            let step_result = match &result {
+                GuardResult::Pass => StepResult::Passed,
+                GuardResult::Reserved(_) => StepResult::Reserved,
+                GuardResult::Refuse(refusal) => StepResult::Refused(refusal.clone()),
             };
-            trace.push(Step::new(guard.name(), counters.mode, finding));
+            trace.push(Step::new(guard.name(), counters.mode, step_result));
         }
-        match verdict {
-            Verdict::Pass => counters.passed += 1,
-            Verdict::Reserved(reservation) => {
+        match result {
+            GuardResult::Pass => counters.passed += 1,
+            GuardResult::Reserved(reservation) => {
                 counters.passed += 1;
-                self.held_async.push((index, reservation));
+                self.async_reservations.push((index, reservation));
             }
-            Verdict::Refuse(_) if counters.mode == Mode::Shadow => counters.shadow_refused += 1,
-            Verdict::Refuse(refusal) => {
+            GuardResult::Refuse(_) if counters.mode == Mode::Shadow => counters.shadow_refused += 1,
+            GuardResult::Refuse(refusal) => {
                 counters.refused += 1;
-                return Err(Outcome::of_refusal(
+                return Err(Outcome::from_refusal(
                     guard.name(),
                     refusal,
-                    self.arrival.inbound().kind,
+                    self.incoming.inbound().kind,
                 ));
             }
         }
         Ok(())
     }
 
-    /// Returns whether [`Closed`] and the policy allow the destination, without counting anything.
+    /// Returns whether [`InternalPathGuard`] and the policy allow the destination, without counting
+    /// anything.
     pub(super) fn is_allowed(&self, now: Now) -> bool {
-        let inbound = self.arrival.inbound();
-        let ruling = self.guards.enforced_policy.as_ref().map(|policy| policy.rule(&inbound));
-        matches!(Closed.check(&inbound, now), Verdict::Pass)
-            && !matches!(ruling, Some(Ruling::Deny(_)))
+        let inbound = self.incoming.inbound();
+        let decision = self.guards.enforced_policy.as_ref().map(|policy| policy.decide(&inbound));
+        matches!(InternalPathGuard.check(&inbound, now), GuardResult::Pass)
+            && !matches!(decision, Some(PolicyDecision::Deny(_)))
     }
 
     /// Releases the reservations of synchronous guards, in reverse order.
     pub(super) fn release_sync(&mut self) {
-        let inbound = self.arrival.inbound();
-        for (chain, held) in self.guards.chains.iter().zip(self.held.drain(..)).rev() {
+        let inbound = self.incoming.inbound();
+        for (chain, reservations) in
+            self.guards.chains.iter().zip(self.reservations.drain(..)).rev()
+        {
             match &mut self.trace {
-                None => chain.release(&inbound, held),
-                Some(trace) => chain.release_traced(&inbound, held, trace),
+                None => chain.release(&inbound, reservations),
+                Some(trace) => chain.release_traced(&inbound, reservations, trace),
             }
         }
     }
@@ -372,14 +381,14 @@ impl<'a> GuardContext<'a> {
     /// Releases all reservations. A guard that panics keeps its reservation.
     pub(super) async fn release(&mut self) {
         self.release_sync();
-        while let Some((index, reservation)) = self.held_async.pop() {
+        while let Some((index, reservation)) = self.async_reservations.pop() {
             let (guard, counters) = &self.guards.async_guards[index];
-            let release = AssertUnwindSafe(guard.release(&self.arrival, reservation));
+            let release = AssertUnwindSafe(guard.release(&self.incoming, reservation));
             if release.catch_unwind().await.is_err() {
                 tracing::error!(guard = guard.name(), "guard panicked during release");
             }
             if let Some(trace) = &mut self.trace {
-                trace.push(Step::new(guard.name(), counters.lock().mode, Finding::Released));
+                trace.push(Step::new(guard.name(), counters.lock().mode, StepResult::Released));
             }
         }
     }

@@ -50,9 +50,9 @@ impl Losses {
         let entries = std::mem::take(&mut *self.entries.lock());
         let notices = entries.into_iter().filter_map(|((source, sink), (count, _))| {
             let topic = Topic::internal(realm, &notice_path(&sink).ok()?).ok()?;
-            let id = LeaseId::of(&source, realm.as_str(), &sink);
+            let id = LeaseId::new(&source, realm.as_str(), &sink);
             let notice = Notice { id, source, sink, kind: NoticeKind::Missed(count) };
-            Some(Message::new(topic, notice.body().as_str().to_owned()))
+            Some(Message::new(topic, notice.to_json().as_str().to_owned()))
         });
         notices.collect()
     }

@@ -1,23 +1,26 @@
 #![doc = include_str!("README.md")]
 
-mod arrival;
 mod config;
 mod decisions;
 mod engine;
 mod gateway;
 mod guards;
+mod incoming;
 mod losses;
 mod ordering;
 mod pending;
 mod status;
 
-pub use arrival::Arrival;
-pub use config::{EdgeConfig, EdgeLimits, GatewayOptions, ReplyTopics, Sharing};
-pub use decisions::{DecisionRecord, Decisions, Lagged, MessageSummary};
-pub use engine::{Ask, Dropped, Edge, Outgoing, Reaction, Release, Replied, Tell, Unsent, Waiting};
+pub use config::{EdgeConfig, EdgeLimits, GatewayOptions, QueueGroupMode, ReplySubscriptionMode};
+pub use decisions::{DecisionRecord, DecisionStream, Lagged, MessageSummary};
+pub use engine::{
+    Action, DroppedMessage, Edge, LocalEvent, LocalRequest, OutgoingReply, PendingCheck,
+    PendingRelease, ReplyOutcome, RequestFailure,
+};
 pub use gateway::{EdgeGateway, EdgeReport, GatewayError};
-pub use guards::{AsyncGuard, Closed, EdgeRules, RulesError};
-pub use status::{EdgeCounters, EdgeStatus, On, SubscriptionStatus};
+pub use guards::{AsyncGuard, EdgeRules, InternalPathGuard, RulesError};
+pub use incoming::IncomingMessage;
+pub use status::{EdgeCounters, EdgeStatus, Side, SubscriptionStatus};
 
 #[cfg(test)]
 mod tests;

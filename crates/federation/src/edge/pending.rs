@@ -3,12 +3,13 @@
 use std::collections::{BTreeMap, BTreeSet, HashSet, VecDeque};
 use std::time::Duration;
 
-use mesh_core::mx::{AnswerRoute, MailboxKind, ReplyId};
+use mesh_core::mx::{MailboxKind, ReplyId, ReplyRoute};
 use tokio::sync::oneshot;
 
 use crate::limiter::Permit;
 
-/// The number of completed requests remembered to tell late replies from those for other replicas.
+/// The number of completed requests remembered to distinguish late replies from replies for other
+/// replicas.
 const COMPLETED_HISTORY: usize = 4_096;
 
 type Key = [u8; 16];
@@ -16,7 +17,7 @@ type Key = [u8; 16];
 /// The information needed to reply to a request.
 #[derive(Debug)]
 pub(super) struct Caller {
-    pub(super) route: AnswerRoute,
+    pub(super) route: ReplyRoute,
     pub(super) mailbox: MailboxKind,
     /// The monotonic time of arrival.
     pub(super) received: Duration,

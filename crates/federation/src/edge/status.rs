@@ -12,9 +12,9 @@ use mesh_core::subject::Filter;
 use metrics::{Label, Unit, counter, describe_counter, describe_gauge, gauge};
 use parking_lot::Mutex;
 
-use crate::counted::counted;
-use crate::local::{Heard, Listening};
-use crate::{AnswerCounts, Answers};
+use crate::counters::counted;
+use crate::local::{RetryingSubscription, SubscriptionEvent};
+use crate::{PendingRequests, RequestCounts};
 
 counted! {
     /// Message totals since the gateway started.
@@ -30,15 +30,15 @@ counted! {
         /// Messages refused because a concurrency limit was reached.
         overloaded,
         /// Requests forwarded to a component.
-        asked,
+        requests_forwarded,
         /// Requests that received a component's reply.
         replied,
         /// Requests that timed out.
         timed_out,
         /// Requests with no responders.
-        nobody,
+        no_responders,
         /// Requests that could not be published on the local bus for another reason.
-        unsent,
+        requests_failed,
         /// Component replies that were too large for the backbone.
         oversized,
         /// Late or duplicate component replies, which were discarded.
@@ -46,27 +46,27 @@ counted! {
         /// Component replies meant for another replica.
         other_replies,
         /// Events published on the local bus.
-        told,
+        events_forwarded,
         /// Events that could not be published on the local bus.
-        untold,
+        events_failed,
         /// Replies received from other realms.
-        answers,
+        replies_received,
         /// Replies forwarded to the other replicas.
-        handed_over,
+        replies_to_replica,
         /// Replies from another replica that matched a local request.
-        taken_over,
+        replies_from_replica,
         /// Replies that matched no request.
-        unknown_answers,
+        replies_unmatched,
         /// Replies sent to other realms.
-        sent,
+        replies_sent,
         /// Replies that could not be sent to other realms.
-        unsent_answers,
+        replies_failed,
         /// Messages whose processing panicked.
         panicked,
         /// Loss notices sent to local sinks.
-        notices,
+        loss_notifications_sent,
         /// Losses that could not be reported to the sink.
-        unnoticed,
+        loss_notifications_failed,
     }
 }
 
@@ -77,7 +77,7 @@ pub struct EdgeStatus {
     /// The local realm.
     pub realm: RealmName,
     /// The mailbox subscriptions, followed by the subscriptions on the local bus.
-    pub ears: Vec<SubscriptionStatus>,
+    pub subscriptions: Vec<SubscriptionStatus>,
     /// The totals of each guard.
     pub guards: ChainCounters,
     /// The message totals.
@@ -85,26 +85,27 @@ pub struct EdgeStatus {
     /// Requests that wait for a component's reply.
     pub pending: usize,
     /// Requests in flight, including those whose reply is being sent.
-    pub under_way: usize,
+    pub in_flight: usize,
     /// Realms with a request in flight.
     pub realms: usize,
     /// Messages that wait for an asynchronous guard.
     pub waiting: usize,
     /// Statistics of this realm's outgoing requests, if it has a request table.
-    pub answers: Option<AnswerCounts>,
+    pub outgoing_requests: Option<RequestCounts>,
 }
 
 impl EdgeStatus {
     /// Returns whether all subscriptions are active.
     #[must_use]
     pub fn is_healthy(&self) -> bool {
-        self.ears.iter().all(|subscription| subscription.listening)
+        self.subscriptions.iter().all(|subscription| subscription.active)
     }
 
     /// Returns the number of messages that the mailbox subscriptions lost.
     #[must_use]
     pub fn lost(&self) -> u64 {
-        let mailboxes = self.ears.iter().filter(|subscription| subscription.on == On::Backbone);
+        let mailboxes =
+            self.subscriptions.iter().filter(|subscription| subscription.side == Side::Backbone);
         mailboxes.map(|subscription| subscription.lost).sum()
     }
 }
@@ -112,7 +113,7 @@ impl EdgeStatus {
 /// One of a gateway's two connections.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[expect(clippy::exhaustive_enums, reason = "a gateway has two connections")]
-pub enum On {
+pub enum Side {
     /// The backbone that realms share.
     Backbone,
     /// The realm's local bus.
@@ -126,11 +127,11 @@ pub struct SubscriptionStatus {
     /// The subject filter.
     pub filter: Filter,
     /// The connection.
-    pub on: On,
+    pub side: Side,
     /// Whether the subscription is active. The gateway resubscribes until the connection is closed.
-    pub listening: bool,
+    pub active: bool,
     /// Messages received.
-    pub heard: u64,
+    pub received: u64,
     /// Messages lost to a full buffer or because they could not be represented.
     pub lost: u64,
     /// Disconnects, during which messages may have been missed.
@@ -138,36 +139,37 @@ pub struct SubscriptionStatus {
     /// Unexpected ends of the subscription and failed attempts to resubscribe.
     pub ended: u64,
     /// The cause of the current disconnect, or else the last subscription error.
-    pub why: Option<TransportError>,
+    pub last_error: Option<TransportError>,
 }
 
 /// A subscription that keeps its [`SubscriptionStatus`] up to date.
 pub(super) struct MonitoredSubscription {
     pub(super) status: Arc<Mutex<SubscriptionStatus>>,
-    subscription: Listening,
+    subscription: RetryingSubscription,
     /// Notified of gaps, so that watches can report them.
-    pub(super) answers: Option<Answers>,
+    pub(super) pending_requests: Option<PendingRequests>,
 }
 
 impl MonitoredSubscription {
     pub(super) async fn open(
         connection: &Connection,
-        on: On,
+        side: Side,
         filter: Filter,
         options: SubscribeOptions,
     ) -> Result<Self, TransportError> {
-        let subscription = Listening::open(connection.clone(), filter.clone(), options).await?;
+        let subscription =
+            RetryingSubscription::open(connection.clone(), filter.clone(), options).await?;
         let status = SubscriptionStatus {
             filter,
-            on,
-            listening: true,
-            heard: 0,
+            side,
+            active: true,
+            received: 0,
             lost: 0,
             interrupted: 0,
             ended: 0,
-            why: None,
+            last_error: None,
         };
-        Ok(Self { status: Arc::new(Mutex::new(status)), subscription, answers: None })
+        Ok(Self { status: Arc::new(Mutex::new(status)), subscription, pending_requests: None })
     }
 
     /// Returns the messages as a stream that ends when the connection is closed.
@@ -178,34 +180,38 @@ impl MonitoredSubscription {
     async fn next(&mut self) -> Option<Message> {
         loop {
             let item = self.subscription.next().await;
-            if let (Heard::Gap(_) | Heard::Back, Some(answers)) = (&item, &self.answers) {
-                answers.report_mailbox_gap();
+            if let (
+                SubscriptionEvent::Gap(_) | SubscriptionEvent::Resubscribed,
+                Some(pending_requests),
+            ) = (&item, &self.pending_requests)
+            {
+                pending_requests.report_mailbox_gap();
             }
             let mut status = self.status.lock();
             match item {
-                Heard::Message(message) => {
-                    status.heard += 1;
+                SubscriptionEvent::Message(message) => {
+                    status.received += 1;
                     return Some(message);
                 }
-                Heard::Gap(Some(lost)) => {
+                SubscriptionEvent::Gap(Some(lost)) => {
                     status.lost += lost;
                     tracing::warn!(filter = %status.filter, lost, "slow consumer: messages lost");
                 }
-                Heard::Gap(None) => {
+                SubscriptionEvent::Gap(None) => {
                     status.interrupted += 1;
                     tracing::warn!(filter = %status.filter, "interrupted: messages may be lost");
                 }
-                Heard::Away(error) => {
+                SubscriptionEvent::Lost(error) => {
                     tracing::warn!(filter = %status.filter, %error, "subscription lost");
-                    status.listening = false;
+                    status.active = false;
                     status.ended += 1;
-                    status.why = Some(error);
+                    status.last_error = Some(error);
                 }
-                Heard::Back => {
-                    status.listening = true;
+                SubscriptionEvent::Resubscribed => {
+                    status.active = true;
                     tracing::info!(filter = %status.filter, "resubscribed");
                 }
-                Heard::Closed => return None,
+                SubscriptionEvent::Closed => return None,
             }
         }
     }
@@ -213,7 +219,7 @@ impl MonitoredSubscription {
 
 impl Drop for MonitoredSubscription {
     fn drop(&mut self) {
-        self.status.lock().listening = false;
+        self.status.lock().active = false;
     }
 }
 
@@ -222,10 +228,29 @@ const PASSED: &str = "mesh.federation.guard.passed";
 const REFUSED: &str = "mesh.federation.guard.refused";
 const SHADOW_REFUSED: &str = "mesh.federation.guard.shadow_refused";
 const LOST: &str = "mesh.federation.lost";
-const LISTENING: &str = "mesh.federation.listening";
+const SUBSCRIPTION_ACTIVE: &str = "mesh.federation.subscription.active";
 const PENDING: &str = "mesh.federation.pending";
 const WAITING: &str = "mesh.federation.waiting";
 
+/// Returns the metric name suffix for a field of [`EdgeCounters`], and its `outcome` label if
+/// several fields share the metric.
+fn metric_for(field: &'static str) -> (&'static str, Option<&'static str>) {
+    let (metric, outcome) = match field {
+        "requests_forwarded" => ("requests", "forwarded"),
+        "no_responders" => ("requests", "no_responders"),
+        "requests_failed" => ("requests", "publish_failed"),
+        "events_forwarded" => ("events", "forwarded"),
+        "events_failed" => ("events", "failed"),
+        "replies_sent" => ("replies", "sent"),
+        "replies_failed" => ("replies", "failed"),
+        "replies_to_replica" => ("replies", "to_replica"),
+        "replies_from_replica" => ("replies", "from_replica"),
+        "loss_notifications_sent" => ("loss_notifications", "sent"),
+        "loss_notifications_failed" => ("loss_notifications", "failed"),
+        _ => return (field, None),
+    };
+    (metric, Some(outcome))
+}
 /// Reports a gateway's metrics. Labels never contain text chosen by another realm.
 #[derive(Debug)]
 pub(super) struct Metrics {
@@ -239,7 +264,11 @@ impl Metrics {
         describe_counter!(REFUSED, Unit::Count, "Messages refused by a guard.");
         describe_counter!(SHADOW_REFUSED, Unit::Count, "Refusals by a guard in shadow mode.");
         describe_counter!(LOST, Unit::Count, "Messages lost to a full subscription buffer.");
-        describe_gauge!(LISTENING, Unit::Count, "1 if the subscription is active, otherwise 0.");
+        describe_gauge!(
+            SUBSCRIPTION_ACTIVE,
+            Unit::Count,
+            "1 if the subscription is active, otherwise 0."
+        );
         describe_gauge!(PENDING, Unit::Count, "Requests that wait for a component's reply.");
         describe_gauge!(WAITING, Unit::Count, "Messages that wait for a guard.");
         let realm = Label::new("mx.realm", realm.as_str().to_owned());
@@ -251,21 +280,24 @@ impl Metrics {
     }
 
     pub(super) fn report(&self, status: &EdgeStatus) {
-        let with = |label: Label| [self.labels.clone(), vec![label]].concat();
-        for (name, total) in status.counters.iter() {
-            counter!(format!("mesh.federation.{name}"), self.labels.clone()).absolute(total);
+        let with_label = |label: Label| [self.labels.clone(), vec![label]].concat();
+        for (field, total) in status.counters.iter() {
+            let (name, outcome) = metric_for(field);
+            let mut labels = self.labels.clone();
+            labels.extend(outcome.map(|outcome| Label::new("outcome", outcome)));
+            counter!(format!("mesh.federation.{name}"), labels).absolute(total);
         }
         for guard in &status.guards.guards {
-            let labels = with(Label::new("mx.guard", guard.guard));
+            let labels = with_label(Label::new("mx.guard", guard.guard));
             counter!(PASSED, labels.clone()).absolute(guard.passed);
             counter!(REFUSED, labels.clone()).absolute(guard.refused);
             counter!(SHADOW_REFUSED, labels).absolute(guard.shadow_refused);
         }
-        for subscription in &status.ears {
+        for subscription in &status.subscriptions {
             let subject = subscription.filter.to_string();
-            let labels = with(Label::new("messaging.destination.name", subject));
+            let labels = with_label(Label::new("messaging.destination.name", subject));
             counter!(LOST, labels.clone()).absolute(subscription.lost);
-            gauge!(LISTENING, labels).set(u8::from(subscription.listening));
+            gauge!(SUBSCRIPTION_ACTIVE, labels).set(u8::from(subscription.active));
         }
         gauge!(PENDING, self.labels.clone()).set(status.pending as f64);
         gauge!(WAITING, self.labels.clone()).set(status.waiting as f64);

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use mesh_core::guard::Policy;
 use mesh_core::mx::MxPath;
-use mesh_core::port::Connection;
+use mesh_core::port::{self, Connection};
 use mesh_core::store::KeyValue;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
@@ -16,9 +16,9 @@ use tokio::sync::{Notify, watch};
 use super::forward::{Counts, FederationCounts, OutboxLimits, SinkSender};
 use super::notice::EndReason;
 use super::service::{ActiveRegistration, FederationError, LeaseService, Reply, State};
-use super::store::{LeaseStore, SharedOptions};
+use super::store::{FailoverOptions, LeaseStore};
 use super::table::{Lease, LeaseId, LeaseLimits, LeaseTable};
-use crate::local::{Task, limited};
+use crate::local::Task;
 use crate::outbox::Outbox;
 use crate::{Call, ComponentHost, HostError, OsRandom, Random, Sign};
 
@@ -76,13 +76,14 @@ pub struct FederationOptions {
     pub buffer: NonZeroUsize,
     /// The store that persists leases. Without one, leases end with the process.
     pub store: Option<Arc<dyn KeyValue>>,
-    /// Options that apply if there is a store.
-    pub shared: SharedOptions,
+    /// Options for failover between gateways, which apply if there is a store.
+    pub failover: FailoverOptions,
     /// Signs outgoing events and notices.
-    pub sign: Option<Arc<dyn Sign>>,
+    pub signer: Option<Arc<dyn Sign>>,
     /// Decides which realm may receive which events.
     ///
-    /// Each `subscribe` and `refresh` is evaluated as an unproven command from that realm to the
+    /// Each `subscribe` and `refresh` is evaluated as an unauthenticated command from that realm to
+    /// the
     /// source path. Without a policy, every realm may lease every source that is not closed.
     pub policy: Option<Arc<dyn Policy>>,
     /// The source of message IDs.
@@ -96,8 +97,8 @@ impl Default for FederationOptions {
             outbox: OutboxLimits::default(),
             buffer: NonZeroUsize::MIN.saturating_add(4_095),
             store: None,
-            shared: SharedOptions::default(),
-            sign: None,
+            failover: FailoverOptions::default(),
+            signer: None,
             policy: None,
             random: Arc::new(OsRandom::new()),
         }
@@ -113,9 +114,9 @@ pub struct FederationStatus {
     /// The number of source subscriptions.
     pub sources: usize,
     /// The number of events and notices that are queued for the backbone.
-    pub waiting: usize,
+    pub queued: usize,
     /// The number of realms with queued events or notices.
-    pub waiting_realms: usize,
+    pub queued_realms: usize,
     /// Whether this gateway is the active forwarder. Always `true` without a store.
     pub forwarding: bool,
     /// The counters since the facade was started.
@@ -127,7 +128,7 @@ pub struct FederationStatus {
 #[expect(clippy::exhaustive_structs, reason = "a single counter")]
 pub struct FederationReport {
     /// The number of queued events and notices that were discarded at the timeout.
-    pub given_up: usize,
+    pub discarded: usize,
 }
 
 impl FederationFacade {
@@ -143,10 +144,10 @@ impl FederationFacade {
         backbone: Connection,
         options: FederationOptions,
     ) -> Result<Self, FederationError> {
-        let FederationOptions { limits, outbox, buffer, store, shared, sign, policy, random } =
+        let FederationOptions { limits, outbox, buffer, store, failover, signer, policy, random } =
             options;
         let counts = Arc::<Counts>::default();
-        let name = match &shared.gateway {
+        let name = match &failover.gateway {
             Some(name) => name.clone(),
             None if store.is_some() => random.id(),
             None => "here".to_owned(),
@@ -155,7 +156,7 @@ impl FederationFacade {
             store,
             clock: Arc::clone(host.local().clock()),
             counts: Arc::clone(&counts),
-            options: shared,
+            options: failover,
             owner: format!("{name}.{}", random.id()),
             locked_until: Mutex::default(),
         });
@@ -163,7 +164,7 @@ impl FederationFacade {
             realm: host.realm().clone(),
             backbone,
             random,
-            sign,
+            signer,
             limits: outbox,
             // One `missed` notice per lease, and as many `ended` notices as there can be events.
             max_notices: limits.per_realm.saturating_add(outbox.per_realm),
@@ -220,21 +221,21 @@ impl FederationFacade {
     /// Returns the current status.
     #[must_use]
     pub fn status(&self) -> FederationStatus {
-        self.statuses()()
+        self.status_reader()()
     }
 
     /// Returns a function that reads the current status without borrowing the facade.
-    pub fn statuses(&self) -> impl Fn() -> FederationStatus + Send + Sync + 'static {
+    pub fn status_reader(&self) -> impl Fn() -> FederationStatus + Send + Sync + 'static {
         let service = Arc::clone(&self.service);
         move || {
-            let (backlog, waiting_realms) = service.outbox.backlog();
+            let (backlog, queued_realms) = service.outbox.backlog();
             let forwarding = service.is_active();
             let state = service.state.lock();
             FederationStatus {
                 leases: state.table.len(),
                 sources: state.sources.len(),
-                waiting: backlog.items,
-                waiting_realms,
+                queued: backlog.items,
+                queued_realms,
                 forwarding,
                 counts: service.counts.read(),
             }
@@ -259,8 +260,8 @@ impl FederationFacade {
     ///
     /// Call this after changing the policy; otherwise a lease is only checked when it is refreshed.
     /// The policy is evaluated without a message ID or principal, which leases do not record.
-    pub async fn review(&self) -> usize {
-        self.service.review().await
+    pub async fn reapply_policy(&self) -> usize {
+        self.service.reapply_policy().await
     }
 
     /// Stops serving commands and sends the queued events, within `timeout`.
@@ -278,14 +279,14 @@ impl FederationFacade {
         self.tasks.clear();
         let leases = service.state.lock().clear();
         if let Some(store) = &service.store {
-            limited(clock, remaining(), store.unlock()).await;
+            port::timeout(clock, remaining(), store.unlock()).await;
         } else {
             for lease in leases.iter() {
                 service.outbox.notify_ended(Arc::clone(lease), EndReason::ShuttingDown);
             }
         }
-        limited(clock, remaining(), service.outbox.drained()).await;
-        FederationReport { given_up: service.outbox.abort() }
+        port::timeout(clock, remaining(), service.outbox.drained()).await;
+        FederationReport { discarded: service.outbox.abort() }
     }
 
     pub(crate) fn service(&self) -> Arc<LeaseService> {
@@ -295,7 +296,7 @@ impl FederationFacade {
 
 impl Drop for FederationFacade {
     fn drop(&mut self) {
-        // Other handles to the service, such as `statuses`, may outlive the facade.
+        // Other handles to the service, such as `status_reader`, may outlive the facade.
         self.service.state.lock().clear();
         self.service.outbox.abort();
     }

@@ -16,7 +16,7 @@ use parking_lot::Mutex;
 
 use super::notice::{EndReason, Notice, NoticeKind, notice_path};
 use super::table::{Lease, LeaseId};
-use crate::counted::counted;
+use crate::counters::counted;
 use crate::event::{Event, EventError};
 use crate::outbox::{Backlog, Outbox, Sender};
 use crate::{Random, Sign};
@@ -46,7 +46,7 @@ counted! {
         /// Events dropped because an outbox limit was reached.
         queue_full,
         /// Events dropped because they are not JSON or are nested too deeply for an envelope.
-        unusable,
+        invalid_events,
         /// Events that the backbone did not accept.
         undelivered,
         /// Events dropped because the forwarder lock was not renewed in time.
@@ -58,11 +58,11 @@ counted! {
         /// Notices that could not be sent.
         notices_lost,
         /// Invalid entries in the shared store, which were skipped.
-        unreadable,
+        invalid_records,
         /// Failed calls to the shared store.
         store_failures,
         /// Unexpired leases loaded from the shared store on becoming the active forwarder.
-        adopted,
+        restored,
     }
 }
 
@@ -84,7 +84,7 @@ pub struct OutboxLimits {
     /// The maximum size of queued event bodies per realm. Default: 8 MiB.
     pub bytes_per_realm: usize,
     /// How long a message is retried while the backbone is unavailable. Default: 30 s.
-    pub retry: Duration,
+    pub retry_timeout: Duration,
 }
 
 impl Default for OutboxLimits {
@@ -93,7 +93,7 @@ impl Default for OutboxLimits {
             per_realm: 1_024,
             bytes: 64 << 20,
             bytes_per_realm: 8 << 20,
-            retry: Duration::from_secs(30),
+            retry_timeout: Duration::from_secs(30),
         }
     }
 }
@@ -103,18 +103,18 @@ pub(super) struct SinkSender {
     pub(super) realm: RealmName,
     pub(super) backbone: Connection,
     pub(super) random: Arc<dyn Random>,
-    pub(super) sign: Option<Arc<dyn Sign>>,
+    pub(super) signer: Option<Arc<dyn Sign>>,
     pub(super) limits: OutboxLimits,
     /// The maximum number of queued notices per realm.
     pub(super) max_notices: usize,
     pub(super) counts: Arc<Counts>,
     /// The size of all queued event bodies.
     pub(super) queued_bytes: Arc<AtomicUsize>,
-    /// The number of missed events of each lease that has an [`Outgoing::Missed`] in its queue.
+    /// The number of missed events of each lease that has a [`QueueItem::Missed`] in its queue.
     pub(super) missed: Mutex<HashMap<LeaseId, u64>>,
 }
 
-pub(super) enum Outgoing {
+pub(super) enum QueueItem {
     Event(Arc<Payload>),
     Ended(EndReason),
     /// The position at which missed events are reported. A lease has at most one in the queue.
@@ -161,7 +161,7 @@ impl Outbox<SinkSender> {
                 && realm.bytes.saturating_add(size) <= limits.bytes_per_realm
         };
         for (id, lease) in sinks {
-            let item = (id, Arc::clone(lease), Outgoing::Event(Arc::clone(&payload)));
+            let item = (id, Arc::clone(lease), QueueItem::Event(Arc::clone(&payload)));
             if !self.push(&lease.sink_realm, item, size, has_room) {
                 increment(&counts.queue_full);
                 tracing::debug!(sink = %lease.sink_realm, lease = %id, "outbox full; event dropped");
@@ -175,7 +175,7 @@ impl Outbox<SinkSender> {
         match self.sender.missed.lock().entry(id) {
             Entry::Occupied(mut total) => *total.get_mut() = total.get().saturating_add(events),
             Entry::Vacant(total) => {
-                if self.push_notice(id, Arc::clone(lease), Outgoing::Missed) {
+                if self.push_notice(id, Arc::clone(lease), QueueItem::Missed) {
                     total.insert(events);
                 }
             }
@@ -184,10 +184,10 @@ impl Outbox<SinkSender> {
 
     /// Notifies a sink that its lease has ended, after the events that are already queued.
     pub(super) fn notify_ended(self: &Arc<Self>, lease: Arc<Lease>, reason: EndReason) {
-        self.push_notice(lease.id(), lease, Outgoing::Ended(reason));
+        self.push_notice(lease.id(), lease, QueueItem::Ended(reason));
     }
 
-    fn push_notice(self: &Arc<Self>, id: LeaseId, lease: Arc<Lease>, notice: Outgoing) -> bool {
+    fn push_notice(self: &Arc<Self>, id: LeaseId, lease: Arc<Lease>, notice: QueueItem) -> bool {
         let limit = self.sender.max_notices;
         let sink = lease.sink_realm.clone();
         let queued =
@@ -202,12 +202,12 @@ impl Outbox<SinkSender> {
 
 impl Sender for SinkSender {
     type Peer = RealmName;
-    type Item = (LeaseId, Arc<Lease>, Outgoing);
+    type Item = (LeaseId, Arc<Lease>, QueueItem);
 
     async fn send(outbox: &Arc<Outbox<Self>>, sink: &RealmName, (id, lease, outgoing): Self::Item) {
         let this = &outbox.sender;
         let kind = match outgoing {
-            Outgoing::Event(payload) => {
+            QueueItem::Event(payload) => {
                 let (body, trace_id) = (&payload.body, payload.trace_id.as_deref());
                 match this.publish(&lease, &lease.source, &lease.sink_path, body, trace_id).await {
                     Ok(()) => increment(&this.counts.forwarded),
@@ -219,8 +219,8 @@ impl Sender for SinkSender {
                 }
                 return;
             }
-            Outgoing::Ended(reason) => NoticeKind::Ended(reason),
-            Outgoing::Missed => NoticeKind::Missed(this.missed.lock().remove(&id).unwrap_or(0)),
+            QueueItem::Ended(reason) => NoticeKind::Ended(reason),
+            QueueItem::Missed => NoticeKind::Missed(this.missed.lock().remove(&id).unwrap_or(0)),
         };
         match this.publish_notice(&lease, kind).await {
             Ok(()) => increment(&this.counts.notices),
@@ -238,7 +238,7 @@ impl SinkSender {
     fn payload(&self, message: &Message) -> Option<Arc<Payload>> {
         let body = RawJson::from_slice(message.payload(), DEFAULT_MAX_BYTES).ok();
         let Some(body) = body.filter(|body| body.fits_inside(1)).map(RawJson::into_owned) else {
-            increment(&self.counts.unusable);
+            increment(&self.counts.invalid_events);
             return None;
         };
         let size = body.as_str().len();
@@ -254,7 +254,7 @@ impl SinkSender {
 
     async fn publish_notice(&self, lease: &Lease, kind: NoticeKind) -> Result<(), SendError> {
         let (from, to) = (MxPath::new(NOTICE_SOURCE)?, notice_path(&lease.sink_path)?);
-        self.publish(lease, &from, &to, &Notice::of(lease, kind).body(), None).await
+        self.publish(lease, &from, &to, &Notice::new(lease, kind).to_json(), None).await
     }
 
     async fn publish(
@@ -276,13 +276,13 @@ impl SinkSender {
         };
         let (transport, clock) = (self.backbone.transport(), self.backbone.clock());
         // Retries reuse the message ID, so the receiver can discard duplicates.
-        let message = event.message(&self.random.id(), clock.now(), self.sign.as_deref())?;
-        let deadline = clock.monotonic().saturating_add(self.limits.retry);
+        let message = event.to_message(&self.random.id(), clock.now(), self.signer.as_deref())?;
+        let deadline = clock.monotonic().saturating_add(self.limits.retry_timeout);
         let mut attempt = 0;
         while let Err(error) = transport.publish(message.clone(), PublishOptions::confirmed()).await
         {
-            let retryable = error.may_retry() || error.kind() == ErrorKind::Disconnected;
-            let delay = BACKOFF.longest(attempt);
+            let retryable = error.is_retryable() || error.kind() == ErrorKind::Disconnected;
+            let delay = BACKOFF.max_delay(attempt);
             if !retryable || clock.monotonic().saturating_add(delay) >= deadline {
                 return Err(error.into());
             }

@@ -20,9 +20,9 @@ pub(crate) use service::{ActiveRegistration, LeaseService};
 pub use facade::{FederationFacade, FederationOptions, FederationReport, FederationStatus};
 pub use forward::{FederationCounts, OutboxLimits};
 pub use notice::{EndReason, Notice, NoticeKind, notice_path};
-pub use request::{BadSource, check_source, codes};
+pub use request::{SourceError, check_source, codes};
 pub use service::FederationError;
-pub use store::SharedOptions;
+pub use store::FailoverOptions;
 pub use table::{
     Lease, LeaseId, LeaseIdError, LeaseLimits, LeaseRefusal, LeaseRequest, LeaseTable,
 };

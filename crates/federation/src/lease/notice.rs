@@ -4,59 +4,59 @@ use serde::{Deserialize, Serialize};
 
 use super::table::{Lease, LeaseId};
 
-/// Why a lease ended without its owner having ended it.
+/// The reason why a lease ended, other than `unsubscribe` by its owner.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 #[non_exhaustive]
 pub enum EndReason {
-    /// Its time was over: `expired`.
+    /// The lease was not refreshed in time: `expired`.
     Expired,
-    /// An operator ended it: `evicted`.
+    /// An operator or a policy change ended the lease: `evicted`.
     Evicted,
-    /// The gateway is shut down, and no other goes on: `shutting-down`.
+    /// The gateway is shutting down and has no store from which to resume: `shutting-down`.
     ShuttingDown,
-    /// Its source can't be listened to any more: `source-gone`.
+    /// The gateway can no longer subscribe to the source: `source-gone`.
     SourceGone,
 }
 
-/// What is told to a sink about its lease.
+/// The kind of a [`Notice`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum NoticeKind {
-    /// It has ended; nothing more will come.
+    /// The lease has ended, and no further events follow.
     Ended(EndReason),
-    /// It goes on, and events are missing: at least this many, 0 where nobody knows whether there were
-    /// any.
+    /// The lease continues, but at least this many events were lost. Zero means that events may
+    /// have been lost.
     Missed(u64),
 }
 
-/// A notice: that a lease has ended, or that events are missing (protocol §8).
+/// A notification that a lease has ended or that events were lost (protocol §8).
 ///
-/// It is an event of its own, in the lease's profile, to [`notice_path`] of the lease's sink:
+/// It is sent as an event, in the lease's profile, to the [`notice_path`] of the lease's sink:
 ///
 /// ```json
 /// {"id": "…", "sourcePath": "…", "sinkPath": "…", "kind": "ended", "reason": "expired"}
 /// {"id": "…", "sourcePath": "…", "sinkPath": "…", "kind": "missed", "atLeast": 3}
 /// ```
 ///
-/// Like any event it proves nothing about who sent it: whoever may write to the realm's mailbox can write
-/// one. A sink whose component nobody can guess is told nothing by strangers.
+/// Like any event, a notice can be forged by any client that may publish to the realm's mailbox. A
+/// sink can prevent this by using a component name that cannot be guessed.
 #[derive(Debug, Clone, PartialEq)]
 #[non_exhaustive]
 pub struct Notice {
-    /// The lease.
+    /// The lease ID.
     pub id: LeaseId,
-    /// What it hears, in the realm that the notice is from.
+    /// The leased event path in the realm that sent the notice.
     pub source: MxPath<'static>,
-    /// Where its events go.
+    /// The path that receives the events.
     pub sink: MxPath<'static>,
-    /// What is told.
+    /// The kind of notice.
     pub kind: NoticeKind,
 }
 
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-struct Wire {
+struct WireNotice {
     id: String,
     source_path: String,
     sink_path: String,
@@ -67,41 +67,43 @@ struct Wire {
     at_least: Option<u64>,
 }
 
-/// Where notices about a lease go whose events go to `sink`: `<its component>.emits.lease-notice`, in the
-/// same mount. So they reach whoever owns the component, are read by any realm, and can't be taken for
-/// events.
+/// Returns the path that receives notices for `sink`: `<component>.emits.lease-notice` in the same
+/// mount.
+///
+/// Notices therefore reach the component that owns the sink, work in both profiles, and cannot be
+/// confused with the leased events.
 ///
 /// ```
 /// use mesh_core::mx::MxPath;
 /// use mesh_federation::lease::notice_path;
 ///
-/// let sink = MxPath::new("desk/window.left.emits.stock")?;
-/// assert_eq!(notice_path(&sink)?.as_str(), "desk/window.left.emits.lease-notice");
+/// let sink = MxPath::new("store/window.left.emits.stock")?;
+/// assert_eq!(notice_path(&sink)?.as_str(), "store/window.left.emits.lease-notice");
 /// # Ok::<(), mesh_core::mx::PathError>(())
 /// ```
 ///
 /// # Errors
-/// [`PathError`]: it is too long.
+/// Returns [`PathError`] if the resulting path is too long.
 pub fn notice_path(sink: &MxPath<'_>) -> Result<MxPath<'static>, PathError> {
     let text = sink.as_str();
-    let message = text.len() - sink.message().len();
-    let before = text[..message].trim_end_matches('.');
-    let component = before.rsplit_once('.').map_or(before, |(component, _)| component);
+    let message_start = text.len() - sink.message().len();
+    let prefix = text[..message_start].trim_end_matches('.');
+    let component = prefix.rsplit_once('.').map_or(prefix, |(component, _)| component);
     MxPath::new(format!("{component}.emits.lease-notice"))
 }
 
 impl Notice {
-    pub(super) fn of(lease: &Lease, kind: NoticeKind) -> Self {
+    pub(super) fn new(lease: &Lease, kind: NoticeKind) -> Self {
         Self { id: lease.id(), source: lease.source.clone(), sink: lease.sink_path.clone(), kind }
     }
 
-    /// Its body.
-    pub(crate) fn body(&self) -> RawJson<'static> {
+    /// Encodes the notice as an event body.
+    pub(crate) fn to_json(&self) -> RawJson<'static> {
         let (kind, reason, at_least) = match self.kind {
             NoticeKind::Ended(reason) => ("ended", Some(reason), None),
             NoticeKind::Missed(events) => ("missed", None, Some(events)),
         };
-        let wire = Wire {
+        let wire = WireNotice {
             id: self.id.to_string(),
             source_path: self.source.as_str().to_owned(),
             sink_path: self.sink.as_str().to_owned(),
@@ -109,14 +111,14 @@ impl Notice {
             reason,
             at_least,
         };
-        // Texts, a number and a word are always JSON.
+        // Serialising strings and integers cannot fail.
         RawJson::from_serialize(&wire).unwrap_or(RawJson::NULL)
     }
 
-    /// Reads the body of a notice. `None` where it is none, or of a kind that this version does not know.
+    /// Parses an event body. Returns `None` if it is not a notice or its kind is unknown.
     #[must_use]
-    pub fn read(body: &RawJson<'_>) -> Option<Self> {
-        let wire: Wire = body.to().ok()?;
+    pub fn parse(body: &RawJson<'_>) -> Option<Self> {
+        let wire: WireNotice = body.decode().ok()?;
         let kind = match &*wire.kind {
             "ended" => NoticeKind::Ended(wire.reason?),
             "missed" => NoticeKind::Missed(wire.at_least.unwrap_or(0)),

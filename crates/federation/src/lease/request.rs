@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use mesh_core::guard::Now;
 use mesh_core::json::RawJson;
-use mesh_core::mx::{EdgeCode, Fault, MxPath, Plane, Topic, TopicError};
+use mesh_core::mx::{EdgeCode, ErrorBody, MxPath, Plane, Topic, TopicError};
 use mesh_core::name::RealmName;
 use serde::Deserialize;
 
@@ -27,25 +27,25 @@ pub mod codes {
 /// The reason for an `MX.SUB.BAD_SOURCE` error.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
-pub enum BadSource {
+pub enum SourceError {
     /// The request names no source.
     #[error("either `sourceTopic` or `sourcePath` is required")]
     Missing,
     /// `sourceTopic` and `sourcePath` name different events.
     #[error("`sourceTopic` and `sourcePath` differ")]
-    Differ,
+    Mismatch,
     /// The source is not a valid topic.
     #[error("{0}")]
     Topic(#[from] TopicError),
     /// The topic does not belong to a component of this realm.
     #[error("not a topic of a component in this realm")]
-    Foreign,
+    OtherRealm,
     /// The source is a command.
     #[error("not an event: its plane is not `emits`")]
-    NoEvent,
+    NotEvent,
     /// A segment of the path starts with `_`.
     #[error("a segment that starts with `_` is closed to other realms")]
-    Closed,
+    Internal,
 }
 
 /// Checks that other realms may subscribe to `path` of `realm` (protocol §8).
@@ -53,13 +53,13 @@ pub enum BadSource {
 /// # Errors
 /// Returns an error if the path is not an event, or if its mount, component or message name starts
 /// with `_`.
-pub fn check_source(realm: &RealmName, path: &MxPath<'_>) -> Result<(), BadSource> {
+pub fn check_source(realm: &RealmName, path: &MxPath<'_>) -> Result<(), SourceError> {
     if path.plane() != Plane::Emits {
-        return Err(BadSource::NoEvent);
+        return Err(SourceError::NotEvent);
     }
     let mut segments = path.mounts().chain(path.component().split('.')).chain([path.message()]);
     if segments.any(|segment| segment.starts_with('_')) {
-        return Err(BadSource::Closed);
+        return Err(SourceError::Internal);
     }
     Topic::internal(realm, path)?;
     Ok(())
@@ -86,14 +86,14 @@ pub(crate) fn parse_subscribe(
     realm: &RealmName,
     remote: &Remote,
     params: &RawJson<'_>,
-) -> Result<LeaseRequest, Fault<'static>> {
+) -> Result<LeaseRequest, ErrorBody<'static>> {
     if remote.realm == *realm {
         // Forwarded events would come back through the realm's own mailbox and could loop.
         return Err(bad_request("a realm cannot lease its own events"));
     }
-    let body: SubscribeBody = params.to().map_err(bad_request)?;
+    let body: SubscribeBody = params.decode().map_err(bad_request)?;
     let source = parse_source(realm, &body)
-        .map_err(|error| Fault::new(codes::BAD_SOURCE, error.to_string()))?;
+        .map_err(|error| ErrorBody::new(codes::BAD_SOURCE, error.to_string()))?;
     let sink_path = parse_sink(&remote.realm, body.sink_path)
         .map_err(|error| bad_request(format!("sinkPath: {error}")))?;
     Ok(LeaseRequest {
@@ -101,20 +101,20 @@ pub(crate) fn parse_subscribe(
         sink_realm: remote.realm.clone(),
         sink_path,
         profile: remote.profile,
-        lease: parse_duration(body.lease_ms)?,
+        duration: parse_duration(body.lease_ms)?,
     })
 }
 
-fn parse_source(realm: &RealmName, body: &SubscribeBody) -> Result<MxPath<'static>, BadSource> {
+fn parse_source(realm: &RealmName, body: &SubscribeBody) -> Result<MxPath<'static>, SourceError> {
     let topic = match body.source_topic.as_deref().map(str::parse::<Topic>).transpose()? {
         Some(Topic::Internal(owner, path)) if owner == *realm => Some(path),
-        Some(_) => return Err(BadSource::Foreign),
+        Some(_) => return Err(SourceError::OtherRealm),
         None => None,
     };
     let path = body.source_path.clone().map(MxPath::new).transpose().map_err(TopicError::from)?;
     let path = match (topic, path) {
-        (Some(topic), Some(path)) if topic != path => return Err(BadSource::Differ),
-        (topic, path) => topic.or(path).ok_or(BadSource::Missing)?,
+        (Some(topic), Some(path)) if topic != path => return Err(SourceError::Mismatch),
+        (topic, path) => topic.or(path).ok_or(SourceError::Missing)?,
     };
     check_source(realm, &path)?;
     Ok(path)
@@ -137,13 +137,13 @@ pub(super) fn parse_sink(
 /// Parses the body of `refresh` or `unsubscribe`: a lease ID and an optional duration.
 pub(crate) fn parse_refresh(
     params: &RawJson<'_>,
-) -> Result<(LeaseId, Option<Duration>), Fault<'static>> {
-    let body: RefreshBody = params.to().map_err(bad_request)?;
-    let id = body.id.parse().map_err(|_| refused(LeaseRefusal::NotFound))?;
+) -> Result<(LeaseId, Option<Duration>), ErrorBody<'static>> {
+    let body: RefreshBody = params.decode().map_err(bad_request)?;
+    let id = body.id.parse().map_err(|_| refusal_error(LeaseRefusal::NotFound))?;
     Ok((id, parse_duration(body.lease_ms)?))
 }
 
-fn parse_duration(millis: Option<u64>) -> Result<Option<Duration>, Fault<'static>> {
+fn parse_duration(millis: Option<u64>) -> Result<Option<Duration>, ErrorBody<'static>> {
     match millis {
         Some(0) => Err(bad_request("leaseMs: must be greater than zero")),
         other => Ok(other.map(Duration::from_millis)),
@@ -151,35 +151,35 @@ fn parse_duration(millis: Option<u64>) -> Result<Option<Duration>, Fault<'static
 }
 
 /// Returns the reply to `subscribe` and `refresh`.
-pub(super) fn granted(lease: &Lease, now: Now) -> RawJson<'static> {
+pub(super) fn grant_reply(lease: &Lease, now: Now) -> RawJson<'static> {
     #[derive(serde::Serialize)]
     #[serde(rename_all = "camelCase")]
-    struct Granted {
+    struct GrantReply {
         id: String,
         expires_at_ms: i64,
     }
     let expires_at_ms = lease.expires_at(now).as_millis();
     // Serializing strings and integers cannot fail.
-    RawJson::from_serialize(&Granted { id: lease.id().to_string(), expires_at_ms })
+    RawJson::from_serialize(&GrantReply { id: lease.id().to_string(), expires_at_ms })
         .unwrap_or(RawJson::NULL)
 }
 
-pub(super) fn refused(refusal: LeaseRefusal) -> Fault<'static> {
+pub(super) fn refusal_error(refusal: LeaseRefusal) -> ErrorBody<'static> {
     let code = match refusal {
         LeaseRefusal::RealmFull | LeaseRefusal::Full | LeaseRefusal::SourcesFull => codes::LIMIT,
         LeaseRefusal::NotFound => codes::NOT_FOUND,
         LeaseRefusal::Collision => EdgeCode::BadRequest.as_str(),
     };
-    Fault::new(code, refusal.to_string())
+    ErrorBody::new(code, refusal.to_string())
 }
 
 /// Logs the cause and omits it from the reply: it can name this realm's subjects, users and files.
-pub(super) fn unavailable(error: impl std::fmt::Display) -> Fault<'static> {
+pub(super) fn unavailable(error: impl std::fmt::Display) -> ErrorBody<'static> {
     tracing::warn!(%error, "lease command failed");
-    Fault::new(codes::UNAVAILABLE, "temporarily unavailable; try again later")
+    ErrorBody::new(codes::UNAVAILABLE, "temporarily unavailable; try again later")
 }
 
 #[expect(clippy::needless_pass_by_value, reason = "used in `map_err`")]
-pub(crate) fn bad_request(error: impl ToString) -> Fault<'static> {
-    Fault::edge(EdgeCode::BadRequest, error.to_string())
+pub(crate) fn bad_request(error: impl ToString) -> ErrorBody<'static> {
+    ErrorBody::from_edge_code(EdgeCode::BadRequest, error.to_string())
 }

@@ -6,9 +6,9 @@ use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use mesh_core::guard::{Inbound, Now, Policy, Ruling};
+use mesh_core::guard::{Inbound, Now, Policy, PolicyDecision};
 use mesh_core::json::RawJson;
-use mesh_core::mx::{EdgeCode, Fault, MsgType, MxPath, Profile, Topic};
+use mesh_core::mx::{EdgeCode, ErrorBody, MsgType, MxPath, Profile, Topic};
 use mesh_core::name::RealmName;
 use mesh_core::port::{Clock, ErrorKind, Operation, SubscribeOptions, TransportError};
 use mesh_core::store::StoreError;
@@ -17,18 +17,20 @@ use tokio::sync::{Notify, OnceCell, watch};
 
 use super::forward::{Counts, SinkSender, increment};
 use super::notice::EndReason;
-use super::request::{bad_request, granted, parse_refresh, parse_subscribe, refused, unavailable};
+use super::request::{
+    bad_request, grant_reply, parse_refresh, parse_subscribe, refusal_error, unavailable,
+};
 use super::store::LeaseStore;
 use super::table::{Lease, LeaseId, LeaseLimits, LeaseTable};
 use crate::expiring::sleep_until;
-use crate::local::{Heard, Listening, Task};
+use crate::local::{RetryingSubscription, SubscriptionEvent, Task};
 use crate::outbox::Outbox;
 use crate::{Call, ComponentHost, Handler, HostError, Registration, Remote};
 
 /// The delay before retrying a failed expiry or command registration.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
-pub(super) type Reply = Result<RawJson<'static>, Fault<'static>>;
+pub(super) type Reply = Result<RawJson<'static>, ErrorBody<'static>>;
 
 /// The error returned when a facade cannot start.
 #[derive(Debug, thiserror::Error)]
@@ -134,7 +136,7 @@ impl LeaseService {
     }
 
     pub(crate) fn now(&self) -> Now {
-        Now::of(self.clock())
+        Now::from_clock(self.clock())
     }
 
     fn holds_lock(&self) -> bool {
@@ -147,7 +149,10 @@ impl LeaseService {
     }
 
     /// Locks a lease for a change. Fails unless this gateway is the active forwarder.
-    async fn lock(&self, id: LeaseId) -> Result<tokio::sync::MutexGuard<'_, ()>, Fault<'static>> {
+    async fn lock(
+        &self,
+        id: LeaseId,
+    ) -> Result<tokio::sync::MutexGuard<'_, ()>, ErrorBody<'static>> {
         let guard = self.lease_locks[id.0 as usize % self.lease_locks.len()].lock().await;
         if self.is_active() { Ok(guard) } else { Err(unavailable("not the active forwarder")) }
     }
@@ -193,7 +198,8 @@ impl LeaseService {
             let request = parse_subscribe(self.host.realm(), remote, &call.params)?;
             self.authorize(remote, &request.source)?;
             let _lock = self.lock(request.id()).await?;
-            let plan = || self.state.lock().table.plan_grant(&request, self.now()).map_err(refused);
+            let plan =
+                || self.state.lock().table.plan_grant(&request, self.now()).map_err(refusal_error);
             // Checks the limits before subscribing, and again because other leases may be granted
             // in the meantime.
             plan()?;
@@ -210,7 +216,7 @@ impl LeaseService {
             let _lock = self.lock(id).await?;
             let lease =
                 self.state.lock().table.plan_refresh(id, &remote.realm, duration, self.now());
-            let lease = lease.map_err(refused)?;
+            let lease = lease.map_err(refusal_error)?;
             self.authorize(remote, &lease.source)?;
             let source = lease.source.clone();
             let _source = self.subscribe_source(&source).await.map_err(unavailable)?;
@@ -224,7 +230,7 @@ impl LeaseService {
             let remote = remote(&call)?;
             let (id, _) = parse_refresh(&call.params)?;
             let _lock = self.lock(id).await?;
-            self.state.lock().table.owned_by(id, &remote.realm).map_err(refused)?;
+            self.state.lock().table.owned_by(id, &remote.realm).map_err(refusal_error)?;
             self.remove(id).await.map_err(unavailable)?;
             let body = serde_json::json!({ "id": id.to_string() });
             Ok(RawJson::from_serialize(&body).unwrap_or(RawJson::NULL))
@@ -242,7 +248,7 @@ impl LeaseService {
         if let Some(store) = &self.store {
             store.save(&lease).await.map_err(unavailable)?;
         }
-        let reply = granted(&lease, self.now());
+        let reply = grant_reply(&lease, self.now());
         let mut state = self.state.lock();
         // If the lock was lost during the write, the next forwarder may not have loaded the lease.
         if !state.loaded || !self.holds_lock() {
@@ -289,7 +295,7 @@ impl LeaseService {
             let deadline = match expired {
                 Some(id) if self.is_active() && self.end(id, EndReason::Expired).await => continue,
                 Some(_) => Some(self.clock().monotonic().saturating_add(RETRY_DELAY)),
-                None => self.state.lock().table.next_end(),
+                None => self.state.lock().table.next_expiry(),
             };
             tokio::select! {
                 biased;
@@ -306,27 +312,27 @@ impl LeaseService {
     }
 
     /// Checks that the policy allows `remote` to receive the events of `source`.
-    fn authorize(&self, remote: &Remote, source: &MxPath<'_>) -> Result<(), Fault<'static>> {
+    fn authorize(&self, remote: &Remote, source: &MxPath<'_>) -> Result<(), ErrorBody<'static>> {
         let Some(policy) = &self.policy else { return Ok(()) };
         let mut inbound = self.policy_input(&remote.realm, source, remote.profile);
         inbound.msg_id = remote.msg_id.as_deref();
         inbound.principal_key = remote.principal_key.as_deref();
-        match policy.rule(&inbound) {
-            Ruling::Allow => Ok(()),
-            Ruling::Deny(reason) => {
+        match policy.decide(&inbound) {
+            PolicyDecision::Allow => Ok(()),
+            PolicyDecision::Deny(reason) => {
                 increment(&self.counts.denied);
-                Err(Fault::edge(EdgeCode::PolicyDenied, reason))
+                Err(ErrorBody::from_edge_code(EdgeCode::PolicyDenied, reason))
             }
         }
     }
 
     /// Evicts the leases that the policy no longer allows and returns their number.
-    pub(super) async fn review(&self) -> usize {
+    pub(super) async fn reapply_policy(&self) -> usize {
         let Some(policy) = &self.policy else { return 0 };
         let mut evicted = 0;
         for lease in self.page(0, usize::MAX).0 {
             let inbound = self.policy_input(&lease.sink_realm, &lease.source, lease.profile);
-            if matches!(policy.rule(&inbound), Ruling::Deny(_)) {
+            if matches!(policy.decide(&inbound), PolicyDecision::Deny(_)) {
                 evicted += usize::from(self.end(lease.id(), EndReason::Evicted).await);
             }
             tokio::task::coop::consume_budget().await;
@@ -367,10 +373,12 @@ impl LeaseService {
         let subscribe = || async {
             let topic = Topic::internal(self.host.realm(), source).map_err(|error| {
                 TransportError::new(ErrorKind::Invalid, Operation::Subscribe)
-                    .detail(error.to_string())
+                    .with_detail(error.to_string())
             })?;
             let options = SubscribeOptions { buffer: self.buffer, ..SubscribeOptions::default() };
-            let events = Listening::open(self.host.local().clone(), topic.into(), options).await?;
+            let events =
+                RetryingSubscription::open(self.host.local().clone(), topic.into(), options)
+                    .await?;
             Ok::<_, TransportError>(Task::spawn(Self::receive(
                 Arc::downgrade(self),
                 source.clone(),
@@ -381,27 +389,31 @@ impl LeaseService {
         Ok(guard)
     }
 
-    async fn receive(service: Weak<Self>, source: MxPath<'static>, mut events: Listening) {
+    async fn receive(
+        service: Weak<Self>,
+        source: MxPath<'static>,
+        mut events: RetryingSubscription,
+    ) {
         loop {
             let received = events.next().await;
             let Some(this) = service.upgrade() else { return };
             match received {
-                Heard::Message(message) if this.holds_lock() => {
+                SubscriptionEvent::Message(message) if this.holds_lock() => {
                     let state = this.state.lock();
                     this.outbox.forward(&message, state.table.sinks(&source, this.now()));
                 }
                 // The next active forwarder notifies the sinks.
-                Heard::Message(_) => increment(&this.counts.withheld),
-                Heard::Gap(lost) => this.report_gap(&source, lost.unwrap_or(0)),
-                Heard::Back => this.report_gap(&source, 0),
-                Heard::Away(error) => {
+                SubscriptionEvent::Message(_) => increment(&this.counts.withheld),
+                SubscriptionEvent::Gap(lost) => this.report_gap(&source, lost.unwrap_or(0)),
+                SubscriptionEvent::Resubscribed => this.report_gap(&source, 0),
+                SubscriptionEvent::Lost(error) => {
                     tracing::warn!(%source, %error, "lease source subscription lost");
                     if error.kind() == ErrorKind::Denied {
                         // Ending the last lease also cancels this task.
                         this.end_source(&source).await;
                     }
                 }
-                Heard::Closed => return,
+                SubscriptionEvent::Closed => return,
             }
         }
     }
@@ -450,7 +462,7 @@ impl LeaseService {
     /// Resumes the stored leases and notifies their sinks that events may have been missed.
     async fn restore(self: &Arc<Self>, store: &LeaseStore) -> Result<(), FederationError> {
         let mut denied = Vec::new();
-        for lease in store.load(self.host.realm(), self.limits.longest).await? {
+        for lease in store.load(self.host.realm(), self.limits.max_lifetime).await? {
             if lease.is_expired(self.now()) {
                 // The expiry task notifies the sink.
                 self.state.lock().table.insert(lease);
@@ -460,7 +472,7 @@ impl LeaseService {
             let source = self.subscribe_source(&lease.source).await;
             match &source {
                 Ok(_) => {
-                    increment(&self.counts.adopted);
+                    increment(&self.counts.restored);
                     self.outbox.notify_missed(id, &lease, 0);
                 }
                 Err(error) if error.kind() == ErrorKind::Denied => denied.push(id),
@@ -500,6 +512,6 @@ impl LeaseService {
 }
 
 /// Returns the calling realm as reported by the gateway, ignoring any claims in the body.
-fn remote(call: &Call) -> Result<&Remote, Fault<'static>> {
+fn remote(call: &Call) -> Result<&Remote, ErrorBody<'static>> {
     call.remote.as_ref().ok_or_else(|| bad_request("only other realms can hold leases"))
 }

@@ -12,7 +12,7 @@ use mesh_core::guard::Now;
 use mesh_core::mx::{MxPath, Profile};
 use mesh_core::name::RealmName;
 use mesh_core::port::Clock;
-use mesh_core::store::{Change, Expected, KeyValue, StoreError, StoreKey, Written};
+use mesh_core::store::{Change, KeyValue, Precondition, StoreError, StoreKey, WriteOutcome};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
@@ -29,7 +29,7 @@ const VERSION: u8 = 1;
 /// Options for a facade that has a [`store`](super::FederationOptions::store).
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[expect(clippy::exhaustive_structs, reason = "built with `..Default::default()`")]
-pub struct SharedOptions {
+pub struct FailoverOptions {
     /// The name of this gateway, unique among the running gateways of its realm.
     ///
     /// An active forwarder that restarts under the same name resumes immediately. Otherwise it
@@ -39,18 +39,18 @@ pub struct SharedOptions {
     ///
     /// If the active forwarder is killed, events are lost for up to this long and the sinks are
     /// notified. Default: 15 s.
-    pub presence: Duration,
+    pub lock_ttl: Duration,
     /// How long an expired lease stays in the store, so that a gateway that starts later can still
     /// notify its sink. Default: 1 hour.
-    pub keep_ended: Duration,
+    pub expired_retention: Duration,
 }
 
-impl Default for SharedOptions {
+impl Default for FailoverOptions {
     fn default() -> Self {
         Self {
             gateway: None,
-            presence: Duration::from_secs(15),
-            keep_ended: Duration::from_secs(3600),
+            lock_ttl: Duration::from_secs(15),
+            expired_retention: Duration::from_secs(3600),
         }
     }
 }
@@ -69,7 +69,7 @@ struct Record {
 
 /// Parses the entry of key `lease.<id>`.
 ///
-/// Stored values are untrusted, so this accepts only what `subscribe` could have granted.
+/// Stored values are untrusted, so this accepts only leases that `subscribe` could have granted.
 fn parse_record(
     realm: &RealmName,
     id: &str,
@@ -86,7 +86,7 @@ fn parse_record(
         sink_path: parse_sink(&record.sink_realm, record.sink_path)?,
         sink_realm: record.sink_realm,
         profile: Profile::from_name(&record.profile).ok_or("unknown profile")?,
-        ends: to_monotonic(record.expires_at_ms, max_duration, now),
+        expiry_ms: to_monotonic(record.expires_at_ms, max_duration, now),
     };
     check_source(realm, &lease.source)?;
     if lease.id() != id.parse()? {
@@ -100,7 +100,7 @@ pub(super) struct LeaseStore {
     pub(super) store: Arc<dyn KeyValue>,
     pub(super) clock: Arc<dyn Clock>,
     pub(super) counts: Arc<Counts>,
-    pub(super) options: SharedOptions,
+    pub(super) options: FailoverOptions,
     /// The value that this facade writes to the lock: `<gateway name>.<instance ID>`.
     pub(super) owner: String,
     /// The monotonic time until which this facade holds the lock.
@@ -109,7 +109,7 @@ pub(super) struct LeaseStore {
 
 impl LeaseStore {
     pub(super) async fn save(&self, lease: &Lease) -> Result<(), StoreError> {
-        let now = Now::of(&*self.clock);
+        let now = Now::from_clock(&*self.clock);
         let record = Record {
             v: VERSION,
             source_path: lease.source.as_str().to_owned(),
@@ -120,10 +120,11 @@ impl LeaseStore {
         };
         // Serializing strings and integers cannot fail.
         let value = serde_json::to_vec(&record).unwrap_or_default().into();
-        let remaining = Duration::from_millis(lease.ends.saturating_sub(millis(now.monotonic)));
-        let ttl = remaining.saturating_add(self.options.keep_ended);
+        let remaining =
+            Duration::from_millis(lease.expiry_ms.saturating_sub(millis(now.monotonic)));
+        let ttl = remaining.saturating_add(self.options.expired_retention);
         let key = store_key(format!("{LEASE_PREFIX}{}", lease.id()))?;
-        self.observe(self.store.write(&key, value, ttl, Expected::Any).await).map(drop)
+        self.observe(self.store.write(&key, value, ttl, Precondition::Any).await).map(drop)
     }
 
     pub(super) async fn delete(&self, id: LeaseId) -> Result<(), StoreError> {
@@ -143,15 +144,15 @@ impl LeaseStore {
             match self.observe(next_change(&mut changes).await)? {
                 Change::Written(key, entry) => entries.insert(key, entry),
                 Change::Removed(key) => entries.remove(&key),
-                Change::Caught => break,
+                Change::CaughtUp => break,
             };
         }
-        let now = Now::of(&*self.clock);
+        let now = Now::from_clock(&*self.clock);
         let leases = entries.iter().filter_map(|(key, entry)| {
             let id = key.as_str().strip_prefix(LEASE_PREFIX)?;
             let lease = parse_record(realm, id, &entry.value, max_duration, now);
             if let Err(error) = &lease {
-                increment(&self.counts.unreadable);
+                increment(&self.counts.invalid_records);
                 tracing::warn!(%key, %error, "skipping invalid lease record");
             }
             lease.ok()
@@ -168,15 +169,15 @@ impl LeaseStore {
     pub(super) async fn try_lock(&self) -> Result<bool, StoreError> {
         let (key, started) = (store_key(LOCK_KEY)?, self.clock.monotonic());
         let expected = match self.observe(self.store.read(&key).await)? {
-            None => Expected::Absent,
+            None => Precondition::Absent,
             Some(entry) if gateway_name(&entry.value) == gateway_name(self.owner.as_bytes()) => {
-                Expected::Revision(entry.revision)
+                Precondition::Revision(entry.revision)
             }
             Some(_) => return Ok(false),
         };
         let locked = self.write_lock(&key, expected).await?;
         if locked {
-            *self.locked_until.lock() = started.saturating_add(self.options.presence);
+            *self.locked_until.lock() = started.saturating_add(self.options.lock_ttl);
         }
         Ok(locked)
     }
@@ -199,20 +200,20 @@ impl LeaseStore {
         let Some(entry) = entry.filter(|entry| entry.value == self.owner.as_bytes()) else {
             return Ok(false);
         };
-        let written = self.write_lock(&key, Expected::Revision(entry.revision)).await?;
+        let written = self.write_lock(&key, Precondition::Revision(entry.revision)).await?;
         let mut locked_until = self.locked_until.lock();
         // A late renewal counts as a loss: events were withheld, so the sinks must be notified.
         let renewed = written && self.clock.monotonic() < *locked_until;
         if renewed {
-            *locked_until = started.saturating_add(self.options.presence);
+            *locked_until = started.saturating_add(self.options.lock_ttl);
         }
         Ok(renewed)
     }
 
-    async fn write_lock(&self, key: &StoreKey, expected: Expected) -> Result<bool, StoreError> {
+    async fn write_lock(&self, key: &StoreKey, expected: Precondition) -> Result<bool, StoreError> {
         let write =
-            self.store.write(key, self.owner.clone().into(), self.options.presence, expected);
-        Ok(matches!(self.observe(write.await)?, Written::Done(_)))
+            self.store.write(key, self.owner.clone().into(), self.options.lock_ttl, expected);
+        Ok(matches!(self.observe(write.await)?, WriteOutcome::Done(_)))
     }
 
     /// Releases the lock if this facade holds it. If that fails, the lock expires instead.
@@ -234,14 +235,14 @@ impl LeaseStore {
             match self.observe(next_change(&mut changes).await)? {
                 Change::Written(key, _) if key.as_str() == LOCK_KEY => locked = true,
                 Change::Removed(key) if key.as_str() == LOCK_KEY => return Ok(()),
-                Change::Caught if !locked => return Ok(()),
+                Change::CaughtUp if !locked => return Ok(()),
                 _ => {}
             }
         }
     }
 
     pub(super) fn renewal_interval(&self) -> Duration {
-        self.options.presence / 3
+        self.options.lock_ttl / 3
     }
 
     /// Counts and logs a failed store call.

@@ -31,7 +31,7 @@ pub struct LeaseIdError;
 impl LeaseId {
     /// Returns the ID of the lease that forwards `source` to `sink_path` in `sink_realm`.
     #[must_use]
-    pub fn of(source: &MxPath<'_>, sink_realm: &str, sink_path: &MxPath<'_>) -> Self {
+    pub fn new(source: &MxPath<'_>, sink_realm: &str, sink_path: &MxPath<'_>) -> Self {
         let mut hash = Sha256::new();
         // Names cannot contain the separator.
         for part in ["mesh lease 1", source.as_str(), sink_realm, sink_path.as_str()] {
@@ -73,7 +73,7 @@ pub struct LeaseLimits {
     /// The duration of a lease if the subscriber requests none. Default: 60 s (protocol §8).
     pub lifetime: Duration,
     /// The maximum duration; longer requests are reduced to it. Default: 1 hour (protocol §8).
-    pub longest: Duration,
+    pub max_lifetime: Duration,
     /// The maximum number of leases per realm. Default: 1,000.
     pub per_realm: usize,
     /// The maximum total number of leases. Default: 1,000,000.
@@ -87,7 +87,7 @@ impl Default for LeaseLimits {
     fn default() -> Self {
         Self {
             lifetime: Duration::from_secs(60),
-            longest: Duration::from_secs(3600),
+            max_lifetime: Duration::from_secs(3600),
             per_realm: 1_000,
             total: 1_000_000,
             sources: 20_000,
@@ -108,14 +108,14 @@ pub struct LeaseRequest {
     /// The profile of the request, which is also used for events and notices.
     pub profile: Profile,
     /// The requested duration.
-    pub lease: Option<Duration>,
+    pub duration: Option<Duration>,
 }
 
 impl LeaseRequest {
     /// Returns the ID of the requested lease.
     #[must_use]
     pub fn id(&self) -> LeaseId {
-        LeaseId::of(&self.source, self.sink_realm.as_str(), &self.sink_path)
+        LeaseId::new(&self.source, self.sink_realm.as_str(), &self.sink_path)
     }
 }
 
@@ -132,26 +132,26 @@ pub struct Lease {
     /// The profile of events and notices.
     pub profile: Profile,
     /// The expiry time on the monotonic clock, in milliseconds.
-    pub ends: u64,
+    pub expiry_ms: u64,
 }
 
 impl Lease {
     /// Returns the lease's ID.
     #[must_use]
     pub fn id(&self) -> LeaseId {
-        LeaseId::of(&self.source, self.sink_realm.as_str(), &self.sink_path)
+        LeaseId::new(&self.source, self.sink_realm.as_str(), &self.sink_path)
     }
 
     /// Returns the expiry time on the wall clock.
     #[must_use]
     pub fn expires_at(&self, now: Now) -> Timestamp {
-        to_wall_clock(self.ends, now)
+        to_wall_clock(self.expiry_ms, now)
     }
 
     /// Returns whether the lease has expired.
     #[must_use]
     pub fn is_expired(&self, now: Now) -> bool {
-        self.ends <= millis(now.monotonic)
+        self.expiry_ms <= millis(now.monotonic)
     }
 }
 
@@ -197,7 +197,7 @@ pub enum LeaseRefusal {
 ///     sink_realm: RealmName::new("shop.example")?,
 ///     sink_path: MxPath::new("window.emits.stock")?,
 ///     profile: Profile::MxEnv1,
-///     lease: None,
+///     duration: None,
 /// };
 /// let at = |seconds: i64| Now {
 ///     wall: Timestamp::from_millis(1_700_000_000_000 + seconds * 1_000),
@@ -285,7 +285,7 @@ impl LeaseTable {
 
     /// Returns the earliest expiry time on the monotonic clock.
     #[must_use]
-    pub fn next_end(&self) -> Option<Duration> {
+    pub fn next_expiry(&self) -> Option<Duration> {
         self.leases.next_deadline()
     }
 
@@ -305,16 +305,16 @@ impl LeaseTable {
         request: &LeaseRequest,
         now: Now,
     ) -> Result<Lease, LeaseRefusal> {
-        let LeaseRequest { source, sink_realm, sink_path, profile, lease } = request.clone();
-        let mut ends = self.deadline(lease, now);
-        if let Some(known) = self.leases.get(&request.id()) {
-            if known.source != source
-                || known.sink_realm != sink_realm
-                || known.sink_path != sink_path
+        let LeaseRequest { source, sink_realm, sink_path, profile, duration } = request.clone();
+        let mut expiry_ms = self.deadline(duration, now);
+        if let Some(existing) = self.leases.get(&request.id()) {
+            if existing.source != source
+                || existing.sink_realm != sink_realm
+                || existing.sink_path != sink_path
             {
                 return Err(LeaseRefusal::Collision);
             }
-            ends = ends.max(known.ends);
+            expiry_ms = expiry_ms.max(existing.expiry_ms);
         } else if self.per_realm.get(sink_realm.as_str()) >= self.limits.per_realm {
             return Err(LeaseRefusal::RealmFull);
         } else if self.len() >= self.limits.total {
@@ -322,7 +322,7 @@ impl LeaseTable {
         } else if !self.has_source(source.as_str()) && self.by_source.len() >= self.limits.sources {
             return Err(LeaseRefusal::SourcesFull);
         }
-        Ok(Lease { source, sink_realm, sink_path, profile, ends })
+        Ok(Lease { source, sink_realm, sink_path, profile, expiry_ms })
     }
 
     /// Returns the result of [`refresh`](Self::refresh) without changing the table.
@@ -337,7 +337,7 @@ impl LeaseTable {
         if lease.is_expired(now) {
             return Err(LeaseRefusal::NotFound);
         }
-        Ok(Lease { ends: lease.ends.max(self.deadline(duration, now)), ..lease })
+        Ok(Lease { expiry_ms: lease.expiry_ms.max(self.deadline(duration, now)), ..lease })
     }
 
     pub(super) fn owned_by(&self, id: LeaseId, realm: &RealmName) -> Result<Lease, LeaseRefusal> {
@@ -347,7 +347,11 @@ impl LeaseTable {
     /// Inserts or replaces a lease without checking the limits.
     pub(crate) fn insert(&mut self, lease: Lease) {
         let (id, lease) = (lease.id(), Arc::new(lease));
-        if self.leases.insert(id, Arc::clone(&lease), Duration::from_millis(lease.ends)).is_none() {
+        if self
+            .leases
+            .insert(id, Arc::clone(&lease), Duration::from_millis(lease.expiry_ms))
+            .is_none()
+        {
             self.by_source.entry(lease.source.as_str().to_owned()).or_default().insert(id);
             self.per_realm.increment(lease.sink_realm.as_str());
         }
@@ -384,7 +388,7 @@ impl LeaseTable {
     }
 
     fn deadline(&self, requested: Option<Duration>, now: Now) -> u64 {
-        let duration = requested.unwrap_or(self.limits.lifetime).min(self.limits.longest);
+        let duration = requested.unwrap_or(self.limits.lifetime).min(self.limits.max_lifetime);
         millis(now.monotonic).saturating_add(millis(duration))
     }
 }

@@ -7,20 +7,22 @@ use std::time::Duration;
 use mesh_core::json::RawJson;
 use mesh_core::message::Message;
 use mesh_core::mx::{
-    DEFAULT_MAX_BYTES, Fault, InternalRequest, MxPath, Plane, Profile, Topic, TopicError,
+    DEFAULT_MAX_BYTES, ErrorBody, InternalRequest, MxPath, Plane, Profile, Topic, TopicError,
     decode_reply,
 };
 use mesh_core::name::RealmName;
 use mesh_core::port::{
-    Capability, Connection, ErrorKind, Operation, PublishOptions, ReceiveError, SubscribeOptions,
-    Subscription, TransportError, limited,
+    self, Capability, Connection, ErrorKind, Operation, PublishOptions, ReceiveError,
+    SubscribeOptions, Subscription, TransportError,
 };
 use mesh_core::subject::{Filter, Subject};
 use tokio::sync::watch;
 
-use super::listening::{Heard, Listening};
+use super::subscription::{RetryingSubscription, SubscriptionEvent};
 use super::task::Task;
-use crate::{AnswerCounts, AnswerLimits, Answers, OsRandom, Random, RegisterError, Reply};
+use crate::{
+    OsRandom, PendingRequests, Random, RegisterError, Reply, RequestCounts, RequestLimits,
+};
 
 /// Calls components of the same realm (protocol §8). Clones share the client.
 ///
@@ -44,7 +46,7 @@ struct Inner {
     realm: RealmName,
     local: Connection,
     options: LocalOptions,
-    requests: Answers,
+    requests: PendingRequests,
     /// The task that reads the wildcard subscription, and whether that subscription is active.
     reader: Option<(Task, watch::Receiver<bool>)>,
 }
@@ -95,7 +97,7 @@ pub enum LocalError {
     TooLarge(#[source] TransportError),
     /// The component returned an error.
     #[error("{}: {}", .0.code, .0.message)]
-    Failed(Box<Fault<'static>>),
+    Failed(Box<ErrorBody<'static>>),
     /// Too many requests are pending.
     #[error("limit of {limit} pending requests reached")]
     Busy {
@@ -137,13 +139,15 @@ impl LocalRequestReplyClient {
         local: Connection,
         options: LocalOptions,
     ) -> Result<Self, TransportError> {
-        let requests = Answers::new(AnswerLimits { per_realm: usize::MAX, total: options.pending });
+        let requests =
+            PendingRequests::new(RequestLimits { per_realm: usize::MAX, total: options.pending });
         let mut reader = None;
         if local.transport().capabilities().has(Capability::Wildcards) {
             let mut subscribe = SubscribeOptions::default();
             let pending = NonZeroUsize::new(options.pending).unwrap_or(NonZeroUsize::MIN);
             subscribe.buffer = subscribe.buffer.max(pending);
-            let replies = Listening::open(local.clone(), reply_filter(&realm)?, subscribe).await?;
+            let replies =
+                RetryingSubscription::open(local.clone(), reply_filter(&realm)?, subscribe).await?;
             let (active, is_active) = watch::channel(true);
             let read = read_replies(replies, requests.clone(), options.max_bytes, active);
             reader = Some((Task::spawn(read), is_active));
@@ -159,7 +163,7 @@ impl LocalRequestReplyClient {
 
     /// Returns the request statistics.
     #[must_use]
-    pub fn counts(&self) -> AnswerCounts {
+    pub fn counts(&self) -> RequestCounts {
         self.0.requests.counts()
     }
 
@@ -172,14 +176,14 @@ impl LocalRequestReplyClient {
         path: &MxPath<'_>,
         params: &RawJson<'_>,
     ) -> Result<RawJson<'static>, LocalError> {
-        self.request_within(path, params, self.0.options.timeout).await
+        self.request_with_timeout(path, params, self.0.options.timeout).await
     }
 
     /// Calls the command `path` with the given timeout.
     ///
     /// # Errors
     /// See [`LocalError`].
-    pub async fn request_within(
+    pub async fn request_with_timeout(
         &self,
         path: &MxPath<'_>,
         params: &RawJson<'_>,
@@ -218,46 +222,50 @@ impl LocalRequestReplyClient {
             if let Some(subscription) = subscription {
                 complete(requests, &first_message(subscription).await?, options.max_bytes);
             }
-            reply.await.map_err(|_| closed())?.map_err(|fault| LocalError::Failed(Box::new(fault)))
+            reply.await.map_err(|_| closed())?.map_err(|error| LocalError::Failed(Box::new(error)))
         };
-        limited(&**local.clock(), timeout, exchange).await.unwrap_or(Err(LocalError::TimedOut))
+        port::timeout(&**local.clock(), timeout, exchange)
+            .await
+            .unwrap_or(Err(LocalError::TimedOut))
     }
 }
 
 async fn read_replies(
-    mut replies: Listening,
-    requests: Answers,
+    mut replies: RetryingSubscription,
+    requests: PendingRequests,
     max_bytes: usize,
     active: watch::Sender<bool>,
 ) {
     loop {
         match replies.next().await {
-            Heard::Message(message) => complete(&requests, &message, max_bytes),
-            Heard::Gap(lost) => tracing::warn!(lost, "local replies may have been lost"),
-            Heard::Away(error) => {
+            SubscriptionEvent::Message(message) => complete(&requests, &message, max_bytes),
+            SubscriptionEvent::Gap(lost) => {
+                tracing::warn!(lost, "local replies may have been lost")
+            }
+            SubscriptionEvent::Lost(error) => {
                 active.send_replace(false);
                 tracing::warn!(%error, "subscription for local replies lost");
             }
-            Heard::Back => _ = active.send_replace(true),
-            Heard::Closed => return requests.close(),
+            SubscriptionEvent::Resubscribed => _ = active.send_replace(true),
+            SubscriptionEvent::Closed => return requests.close(),
         }
     }
 }
 
-fn complete(requests: &Answers, message: &Message, max_bytes: usize) {
+fn complete(requests: &PendingRequests, message: &Message, max_bytes: usize) {
     let id = message.subject().as_str().rsplit('.').next().unwrap_or_default();
     let reply = || -> Reply {
         let reply = decode_reply(message.payload(), max_bytes);
-        reply.map(RawJson::into_owned).map_err(Fault::into_owned)
+        reply.map(RawJson::into_owned).map_err(ErrorBody::into_owned)
     };
     // The table counts unmatched replies.
-    let _ = requests.complete(None, id, reply);
+    let _ = requests.complete_with(None, id, reply);
 }
 
 /// Returns the filter that matches all reply topics of `realm`.
 pub(crate) fn reply_filter(realm: &RealmName) -> Result<Filter, TransportError> {
     Filter::new(format!("mx/1/{realm}/_reply.*")).map_err(|error| {
-        TransportError::new(ErrorKind::Invalid, Operation::Subscribe).caused_by(error)
+        TransportError::new(ErrorKind::Invalid, Operation::Subscribe).with_source(error)
     })
 }
 

@@ -2,7 +2,7 @@
 
 use async_trait::async_trait;
 use mesh_core::json::RawJson;
-use mesh_core::mx::{Fault, InternalRequest, MxPath, Profile};
+use mesh_core::mx::{ErrorBody, InternalRequest, MxPath, Profile};
 use mesh_core::name::RealmName;
 
 /// Handles a component's command. Implemented for async closures that take a [`Call`].
@@ -11,14 +11,14 @@ use mesh_core::name::RealmName;
 /// sent to the caller.
 ///
 /// ```
-/// use mesh_core::{json::RawJson, mx::Fault};
+/// use mesh_core::{json::RawJson, mx::ErrorBody};
 /// use mesh_federation::{Call, Handler};
 ///
 /// fn count() -> impl Handler {
 ///     |call: Call| async move {
 ///         match call.remote {
 ///             Some(remote) if remote.realm.as_str() != "shop" => {
-///                 Err(Fault::new("STOCK.FORBIDDEN", "only shop may count"))
+///                 Err(ErrorBody::new("STOCK.FORBIDDEN", "only shop may count"))
 ///             }
 ///             _ => Ok(RawJson::string("7 apples")),
 ///         }
@@ -31,16 +31,16 @@ pub trait Handler: Send + Sync + 'static {
     ///
     /// # Errors
     /// The error is sent to the caller unchanged.
-    async fn handle(&self, call: Call) -> Result<RawJson<'static>, Fault<'static>>;
+    async fn handle(&self, call: Call) -> Result<RawJson<'static>, ErrorBody<'static>>;
 }
 
 #[async_trait]
 impl<F, A> Handler for F
 where
     F: Fn(Call) -> A + Send + Sync + 'static,
-    A: Future<Output = Result<RawJson<'static>, Fault<'static>>> + Send,
+    A: Future<Output = Result<RawJson<'static>, ErrorBody<'static>>> + Send,
 {
-    async fn handle(&self, call: Call) -> Result<RawJson<'static>, Fault<'static>> {
+    async fn handle(&self, call: Call) -> Result<RawJson<'static>, ErrorBody<'static>> {
         self(call).await
     }
 }

@@ -11,13 +11,13 @@ use futures_util::FutureExt as _;
 use mesh_core::json::RawJson;
 use mesh_core::message::Message;
 use mesh_core::mx::{
-    DEFAULT_MAX_BYTES, EdgeCode, Fault, InternalRequest, LegacyReply, MxPath, Plane, Topic,
+    DEFAULT_MAX_BYTES, EdgeCode, ErrorBody, InternalRequest, LegacyReply, MxPath, Plane, Topic,
     TopicError,
 };
 use mesh_core::name::RealmName;
 use mesh_core::port::{
-    Capability, Connection, ErrorKind, PublishOptions, QueueGroup, SubscribeOptions,
-    TransportError, limited,
+    self, Capability, Connection, ErrorKind, PublishOptions, QueueGroup, SubscribeOptions,
+    TransportError,
 };
 use mesh_core::subject::Subject;
 use parking_lot::Mutex;
@@ -25,10 +25,10 @@ use tokio::sync::oneshot;
 use tokio::task::JoinSet;
 
 use super::handler::{Call, Handler};
-use super::listening::{Heard, Listening};
+use super::subscription::{RetryingSubscription, SubscriptionEvent};
 use super::task::Task;
 use crate::Reply;
-use crate::counted::{counted, increment};
+use crate::counters::{counted, increment};
 
 /// Serves commands and publishes events for a realm's components (protocol §8). Clones share the
 /// host.
@@ -72,7 +72,7 @@ pub struct HostOptions {
     /// Default: 1,024.
     pub buffer: NonZeroUsize,
     /// Timeout for a handler. Default: 30 s.
-    pub time: Duration,
+    pub timeout: Duration,
     /// The queue group, if the bus supports queue groups. Default: `serve`.
     pub group: Option<QueueGroup>,
     /// Maximum size of a request in bytes. Default: 1 MiB.
@@ -84,7 +84,7 @@ impl Default for HostOptions {
         Self {
             concurrency: NonZeroUsize::MIN.saturating_add(63),
             buffer: SubscribeOptions::default().buffer,
-            time: Duration::from_secs(30),
+            timeout: Duration::from_secs(30),
             group: Some(QueueGroup::serve()),
             max_bytes: DEFAULT_MAX_BYTES,
         }
@@ -105,7 +105,7 @@ pub enum HostError {
     },
     /// This host already has a handler for the path.
     #[error("{path} already has a handler")]
-    Taken {
+    AlreadyRegistered {
         /// The given path.
         path: MxPath<'static>,
     },
@@ -185,7 +185,7 @@ impl ComponentHost {
         let Inner { local, options, paths, .. } = &*self.0;
         let topic = self.topic(&path, Plane::Accepts)?;
         if !paths.lock().insert(path.clone()) {
-            return Err(HostError::Taken { path });
+            return Err(HostError::AlreadyRegistered { path });
         }
         let guard = PathGuard { host: self.clone(), path: path.clone() };
         let has_groups = local.transport().capabilities().has(Capability::QueueGroups);
@@ -194,7 +194,8 @@ impl ComponentHost {
             buffer: options.buffer,
             ..SubscribeOptions::default()
         };
-        let subscription = Listening::open(local.clone(), topic.into(), subscribe).await?;
+        let subscription =
+            RetryingSubscription::open(local.clone(), topic.into(), subscribe).await?;
         let (counters, active) = (HostCounters::default(), AtomicBool::new(true));
         let command = Arc::new(Command { host: self.clone(), path, counters, active });
         let (stop, stopped) = oneshot::channel();
@@ -268,7 +269,7 @@ impl Registration {
         let deadline = self.command.host.local().clock().monotonic().saturating_add(timeout);
         // Fails only if the task has already ended with the connection.
         let _ = self.stop.send(deadline);
-        self.task.ended().await;
+        self.task.join().await;
         let after = self.command.counters.read();
         let finished = |c: HostCounts| c.succeeded + c.failed + c.panicked + c.timed_out;
         HostReport {
@@ -291,7 +292,7 @@ impl Command {
     async fn serve(
         self: Arc<Self>,
         handler: Arc<dyn Handler>,
-        mut subscription: Listening,
+        mut subscription: RetryingSubscription,
         mut stop: oneshot::Receiver<Duration>,
     ) {
         let Inner { local, options, .. } = &*self.host.0;
@@ -304,29 +305,29 @@ impl Command {
                 item = subscription.next(), if running.len() < options.concurrency.get() => item,
             };
             match item {
-                Heard::Message(message) => {
+                SubscriptionEvent::Message(message) => {
                     running.spawn(Arc::clone(&self).call(Arc::clone(&handler), message));
                 }
-                Heard::Gap(Some(lost)) => {
+                SubscriptionEvent::Gap(Some(lost)) => {
                     self.counters.lost.fetch_add(lost, Ordering::Relaxed);
                     tracing::warn!(path = %self.path, lost, "slow consumer: calls lost");
                 }
-                Heard::Gap(None) => increment(&self.counters.interrupted),
-                Heard::Away(error) => {
+                SubscriptionEvent::Gap(None) => increment(&self.counters.interrupted),
+                SubscriptionEvent::Lost(error) => {
                     self.active.store(false, Ordering::Relaxed);
                     increment(&self.counters.interrupted);
                     tracing::warn!(path = %self.path, %error, "subscription lost");
                 }
-                Heard::Back => self.active.store(true, Ordering::Relaxed),
+                SubscriptionEvent::Resubscribed => self.active.store(true, Ordering::Relaxed),
                 // No reply can be sent, so there is no reason to wait for handlers.
-                Heard::Closed => break Duration::ZERO,
+                SubscriptionEvent::Closed => break Duration::ZERO,
             }
         };
         self.active.store(false, Ordering::Relaxed);
         drop(subscription);
         let timeout = deadline.saturating_sub(local.clock().monotonic());
         let drain = async { while running.join_next().await.is_some() {} };
-        limited(&**local.clock(), timeout, drain).await;
+        port::timeout(&**local.clock(), timeout, drain).await;
         running.abort_all();
         while let Some(result) = running.join_next().await {
             if result.is_err() {
@@ -346,18 +347,19 @@ impl Command {
             }
         };
         let reply_to = request.reply_to.clone();
-        if !matches!(reply_to.as_str().parse(), Ok(Topic::InternalReply(of, _)) if of == *realm) {
+        if !matches!(reply_to.as_str().parse(), Ok(Topic::InternalReply(owner, _)) if owner == *realm)
+        {
             increment(&counters.foreign_reply);
             return tracing::warn!(%path, %reply_to, "ignoring a request with a foreign reply topic");
         }
 
         let call = Call::from_request(path.clone(), request);
         let id = call.correlation_id.clone();
-        let failure = |message| Err(Fault::edge(EdgeCode::HandlerError, message));
+        let failure = |message| Err(ErrorBody::from_edge_code(EdgeCode::HandlerError, message));
         let work = AssertUnwindSafe(async { handler.handle(call).await }).catch_unwind();
-        let (counter, reply) = match limited(&**local.clock(), options.time, work).await {
+        let (counter, reply) = match port::timeout(&**local.clock(), options.timeout, work).await {
             Some(Ok(Ok(body))) => (&counters.succeeded, Ok(body)),
-            Some(Ok(Err(fault))) => (&counters.failed, Err(fault)),
+            Some(Ok(Err(error))) => (&counters.failed, Err(error)),
             Some(Err(_)) => {
                 // The panic message may be confidential, and the panic hook has already printed it.
                 tracing::error!(%path, "handler panicked");
@@ -375,7 +377,7 @@ impl Command {
             let mut encoded = LegacyReply::new(&*id, reply.is_ok());
             match reply {
                 Ok(body) => encoded.body = Some(body),
-                Err(fault) => encoded.error = Some(fault),
+                Err(error) => encoded.error = Some(error),
             }
             let message = Message::new(reply_to.clone(), encoded.encode());
             local.transport().publish(message, PublishOptions::default())

@@ -3,7 +3,7 @@
 mod client;
 mod handler;
 mod host;
-mod listening;
+mod subscription;
 mod task;
 
 #[cfg(test)]
@@ -14,6 +14,5 @@ pub use handler::{Call, Handler, Remote};
 pub use host::{ComponentHost, HostCounts, HostError, HostOptions, HostReport, Registration};
 
 pub(crate) use client::{first_message, reply_filter};
-pub(crate) use listening::{Heard, Listening};
-pub(crate) use mesh_core::port::limited;
+pub(crate) use subscription::{RetryingSubscription, SubscriptionEvent};
 pub(crate) use task::Task;

@@ -2,18 +2,18 @@ use std::future::Future;
 
 use tokio::task::JoinHandle;
 
-/// A task that ends when this is dropped.
+/// A spawned task that is aborted on drop.
 #[derive(Debug)]
 pub(crate) struct Task(JoinHandle<()>);
 
 impl Task {
-    pub(crate) fn spawn(work: impl Future<Output = ()> + Send + 'static) -> Self {
-        Self(tokio::spawn(work))
+    pub(crate) fn spawn(future: impl Future<Output = ()> + Send + 'static) -> Self {
+        Self(tokio::spawn(future))
     }
 
-    /// Returns when it has ended.
-    pub(crate) async fn ended(&mut self) {
-        // A panic was told by the runtime; either way it has ended.
+    /// Waits for the task to finish.
+    pub(crate) async fn join(&mut self) {
+        // The panic hook has already reported any panic.
         let _ = (&mut self.0).await;
     }
 }

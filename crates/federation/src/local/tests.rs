@@ -4,7 +4,7 @@ use std::future::pending;
 use std::sync::Arc;
 
 use mesh_core::json::RawJson;
-use mesh_core::mx::{Fault, Profile};
+use mesh_core::mx::{ErrorBody, Profile};
 use mesh_core::port::{Connection, ErrorKind};
 use tokio::sync::{Semaphore, mpsc};
 use tokio::task::JoinHandle;
@@ -47,7 +47,7 @@ async fn gated(network: &Network, options: HostOptions) -> (Registration, Arc<Se
 
 #[tokio::test]
 async fn first_reply_wins() {
-    for network in Network::each() {
+    for network in Network::all_variants() {
         let mut requests = network.subscribe(COUNT_TOPIC).await;
         let call = spawn(&client(network.local.connect(), 1).await, "[7]");
         let request = next(&mut requests).await;
@@ -62,7 +62,7 @@ async fn first_reply_wins() {
 
 #[tokio::test]
 async fn request_failures_have_distinct_errors() {
-    for network in Network::each() {
+    for network in Network::all_variants() {
         let connection = network.local.connect();
         let client = client(connection.clone(), 1).await;
         let fail = async |to: &str, params| client.request(&path(to), &params).await.unwrap_err();
@@ -73,7 +73,7 @@ async fn request_failures_have_distinct_errors() {
         let long = format!("{}.accepts.x", "a".repeat(238));
         assert!(matches!(fail(&long, RawJson::NULL).await, LocalError::Topic(_)));
         let first = spawn(&client, "1");
-        settle().await;
+        run_until_idle().await;
         assert!(matches!(fail(COUNT, RawJson::NULL).await, LocalError::Busy { limit: 1 }));
         connection.transport().close(SECOND).await;
         for error in [first.await.unwrap().unwrap_err(), fail(COUNT, RawJson::NULL).await] {
@@ -84,16 +84,16 @@ async fn request_failures_have_distinct_errors() {
     assert!(matches!(spawn(&denied, "1").await.unwrap(), Err(LocalError::Denied(_))));
 }
 
-/// Case A18.
+/// Timed-out and cancelled requests must not leak memory, subscriptions or timers.
 #[tokio::test]
 async fn timed_out_and_cancelled_requests_leave_no_state() {
     const REQUESTS: usize = 10_000;
-    for network in Network::each() {
+    for network in Network::all_variants() {
         let client = client(network.local.connect(), REQUESTS).await;
         let _silent = network.subscribe(COUNT_TOPIC).await;
         let idle = network.resources().await;
         let mut calls: Vec<_> = (0..REQUESTS).map(|_| spawn(&client, "1")).collect();
-        network.clock.sleepers(REQUESTS).await;
+        network.clock.wait_for_timers(REQUESTS).await;
         assert_eq!(client.counts().pending, REQUESTS);
         calls.drain(..100).for_each(|call| call.abort());
         network.clock.advance(5 * SECOND).await;
@@ -135,24 +135,24 @@ async fn handler_failures_become_error_replies() {
     let handler = |call: Call| {
         assert_ne!(call.params.as_str(), "0", "secret");
         async move {
-            let mut fault = Fault::new("STOCK.NONE", "sold out");
-            fault.details = Some(json("[1e400]"));
+            let mut error = ErrorBody::new("STOCK.NONE", "sold out");
+            error.details = Some(json("[1e400]"));
             match call.params.as_str() {
                 "1" => panic!("secret"),
                 "2" => pending::<Reply>().await,
                 "3" => Ok(oversized()),
-                _ => Err(fault),
+                _ => Err(error),
             }
         }
     };
-    let host = network.host(HostOptions { time: SECOND, ..HostOptions::default() });
+    let host = network.host(HostOptions { timeout: SECOND, ..HostOptions::default() });
     let registration = host.accept(path(COUNT), handler).await.unwrap();
     let client = client(network.local.connect(), 1).await;
     let fail = async |params| {
         let call = spawn(&client, params);
         network.clock.advance(SECOND).await;
-        let Err(LocalError::Failed(fault)) = call.await.unwrap() else { panic!("{params}") };
-        fault
+        let Err(LocalError::Failed(error)) = call.await.unwrap() else { panic!("{params}") };
+        error
     };
     let messages = [
         "the handler panicked",
@@ -161,10 +161,10 @@ async fn handler_failures_become_error_replies() {
         "reply too large",
     ];
     for (params, message) in ["0", "1", "2", "3"].into_iter().zip(messages) {
-        assert_eq!(*fail(params).await, Fault::new("MX.EDGE.HANDLER_ERROR", message));
+        assert_eq!(*fail(params).await, ErrorBody::new("MX.EDGE.HANDLER_ERROR", message));
     }
-    let fault = fail("4").await;
-    assert_eq!((&*fault.code, fault.details.clone()), ("STOCK.NONE", Some(json("[1e400]"))));
+    let error = fail("4").await;
+    assert_eq!((&*error.code, error.details.clone()), ("STOCK.NONE", Some(json("[1e400]"))));
     let counts = registration.counts();
     assert_eq!((counts.panicked, counts.timed_out, counts.failed), (2, 1, 1));
 }
@@ -189,20 +189,20 @@ async fn requests_with_foreign_reply_topics_are_ignored() {
         assert_eq!(try_next(&mut target).await, None, "{subject}");
     }
     network.publish(COUNT_TOPIC, raw_request("a.*", "")).await;
-    settle().await;
+    run_until_idle().await;
     let counts = registration.counts();
     assert_eq!((counts.foreign_reply, counts.undecodable, counts.succeeded), (8, 1, 0));
 }
 
 #[tokio::test]
 async fn hosts_share_calls_only_with_queue_groups() {
-    for (network, handled) in Network::each().into_iter().zip([40, 80]) {
+    for (network, handled) in Network::all_variants().into_iter().zip([40, 80]) {
         let hosts = [network.serve_echo().await, network.serve_echo().await];
         let client = client(network.local.connect(), 1).await;
         for _ in 0..40 {
             spawn(&client, "1").await.unwrap().unwrap();
         }
-        settle().await;
+        run_until_idle().await;
         let [first, second] = hosts.map(|registration| registration.counts().succeeded);
         assert!(first > 0 && second > 0 && first + second == handled, "{first} and {second}");
     }
@@ -216,10 +216,10 @@ async fn calls_beyond_concurrency_and_buffer_are_counted_as_lost() {
     let (registration, gate) = gated(&network, options).await;
     for _ in 0..20 {
         network.publish(COUNT_TOPIC, raw_request(REPLY_TOPIC, "")).await;
-        settle().await;
+        run_until_idle().await;
     }
     gate.add_permits(20);
-    settle().await;
+    run_until_idle().await;
     assert_eq!((registration.counts().succeeded, registration.counts().lost), (3 + 4, 13));
 }
 
@@ -228,7 +228,10 @@ async fn host_validates_paths() {
     let network = Network::new();
     let host = network.host(HostOptions::default());
     let first = host.accept(path(COUNT), echo).await.unwrap();
-    assert!(matches!(host.accept(path(COUNT), echo).await, Err(HostError::Taken { .. })));
+    assert!(matches!(
+        host.accept(path(COUNT), echo).await,
+        Err(HostError::AlreadyRegistered { .. })
+    ));
     drop(first);
     assert!(host.accept(path(COUNT), echo).await.is_ok());
     assert!(matches!(host.accept(path("a.emits.b"), echo).await, Err(HostError::Plane { .. })));
@@ -244,9 +247,9 @@ async fn close_waits_for_handlers_and_drop_cancels_them() {
     let (registration, gate) = gated(&network, HostOptions::default()).await;
     let client = client(network.local.connect(), 3).await;
     let calls = [spawn(&client, "1"), spawn(&client, "2")];
-    settle().await;
+    run_until_idle().await;
     let closing = tokio::spawn(registration.close(SECOND));
-    settle().await;
+    run_until_idle().await;
     assert!(matches!(spawn(&client, "3").await.unwrap(), Err(LocalError::NoResponders { .. })));
     gate.add_permits(1);
     network.clock.advance(5 * SECOND).await;
@@ -256,7 +259,7 @@ async fn close_waits_for_handlers_and_drop_cancels_them() {
 
     let (registration, gate) = gated(&network, HostOptions::default()).await;
     network.publish(COUNT_TOPIC, raw_request(REPLY_TOPIC, "")).await;
-    settle().await;
+    run_until_idle().await;
     drop((registration, client));
     assert_eq!((network.resources().await, Arc::strong_count(&gate)), ((0, 0, 0), 1));
 }
@@ -269,11 +272,11 @@ async fn host_and_client_resubscribe_until_connection_closes() {
     let registration = host.accept(path(COUNT), echo).await.unwrap();
     let client = client(local.connection(), 1).await;
     local.end_subscriptions();
-    settle().await;
+    run_until_idle().await;
     assert!(!registration.is_active() && registration.counts().interrupted == 1);
     network.clock.advance(SECOND).await;
     assert!(registration.is_active() && spawn(&client, "1").await.unwrap().is_ok());
     host.local().transport().close(SECOND).await;
-    settle().await;
+    run_until_idle().await;
     assert!(!registration.is_active());
 }

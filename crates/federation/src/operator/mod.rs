@@ -1,4 +1,4 @@
-//! What an operator of the realm sees and does, from inside the realm alone.
+//! Admin commands for leases and sessions, available only inside the realm.
 
 #[cfg(test)]
 mod tests;
@@ -7,7 +7,7 @@ use std::fmt;
 use std::sync::Arc;
 
 use mesh_core::json::{JsonKind, RawJson};
-use mesh_core::mx::{EdgeCode, Fault, MxPath};
+use mesh_core::mx::{EdgeCode, ErrorBody, MxPath};
 use serde::{Deserialize, Serialize};
 
 use crate::lease::{
@@ -16,36 +16,39 @@ use crate::lease::{
 use crate::session::SessionDirectory;
 use crate::{Call, ComponentHost, HostError, Registration};
 
-/// Shows a realm's leases and sessions to its operator, as commands on the local bus:
+/// Serves commands on the local bus that let an operator list sessions, and list and evict leases.
 ///
-/// | command | body | answer |
+/// | Command | Request | Reply |
 /// |---|---|---|
 /// | `_operator.accepts.leases` | `{from?, most?}` | `{leases: [{id, sourcePath, sinkRealm, sinkPath, profile, expiresAtMs, keeper}], next?, total}` |
 /// | `_operator.accepts.evict` | `{id}` | `{ended}` |
 /// | `_operator.accepts.sessions` | `{from?, most?}` | `{sessions: [{principalKey, tabRealm, profile, expiresAtMs}], next?, total}` |
 ///
-/// A page has 100 entries unless told and 500 at most; `next` is the `from` of the next one, and missing
-/// after the last. What comes or goes between two pages may be missed, or told twice.
+/// A page has `most` entries: 100 by default and at most 500. `next` is the `from` of the following
+/// page, and is absent on the last page. If entries are added or removed between two requests, some
+/// may be skipped or listed twice.
 ///
-/// No other realm is answered: a gateway lets nobody near a component that begins with `_`, and what has a
-/// gateway's `_mx` all the same is refused here with `MX.EDGE.POLICY_DENIED`.
+/// Other realms cannot use these commands, because gateways deny paths that start with `_`. A
+/// request that nevertheless carries a gateway's `_mx` is refused with `MX.EDGE.POLICY_DENIED`.
 ///
 /// If several gateways share a lease store, only the active forwarder serves `leases` and `evict`.
 ///
-/// Dropped, it takes no more commands.
-pub struct OperatorDesk {
+/// Dropping this value unregisters the commands.
+pub struct AdminApi {
     _lease_commands: [ActiveRegistration; 2],
     _sessions_command: Registration,
 }
 
 #[derive(Debug, Default, Deserialize)]
-struct Pages {
-    from: Option<usize>,
-    most: Option<usize>,
+struct PageRequest {
+    #[serde(rename = "from")]
+    offset: Option<usize>,
+    #[serde(rename = "most")]
+    limit: Option<usize>,
 }
 
 #[derive(Deserialize)]
-struct Evict {
+struct EvictRequest {
     id: String,
 }
 
@@ -58,7 +61,8 @@ struct LeaseRow {
     sink_path: String,
     profile: &'static str,
     expires_at_ms: i64,
-    keeper: String,
+    #[serde(rename = "keeper")]
+    forwarder: String,
 }
 
 #[derive(Serialize)]
@@ -86,29 +90,29 @@ struct SessionPage {
     total: usize,
 }
 
-const MOST: usize = 500;
+const MAX_PAGE_SIZE: usize = 500;
 
-type Answer = Result<RawJson<'static>, Fault<'static>>;
+type Reply = Result<RawJson<'static>, ErrorBody<'static>>;
 
-impl OperatorDesk {
-    /// Takes the commands about these two on the host's bus, from when this returns.
+impl AdminApi {
+    /// Starts serving the commands for `facade` and `sessions` on the host's bus.
     ///
     /// # Errors
-    /// [`HostError`]: the local bus does not take the commands.
+    /// Returns [`HostError`] if the commands cannot be registered.
     pub async fn start(
         host: &ComponentHost,
         facade: &FederationFacade,
         sessions: &Arc<SessionDirectory>,
     ) -> Result<Self, HostError> {
-        let (desk, evicting) = (facade.service(), facade.service());
+        let (list_service, evict_service) = (facade.service(), facade.service());
         let sessions = Arc::clone(sessions);
         let leases = move |call: Call| {
-            let desk = desk.clone();
-            async move { list_leases(&desk, &call) }
+            let service = list_service.clone();
+            async move { list_leases(&service, &call) }
         };
         let evict = move |call: Call| {
-            let desk = evicting.clone();
-            async move { evict(&desk, &call).await }
+            let service = evict_service.clone();
+            async move { evict(&service, &call).await }
         };
         let sessions = move |call: Call| {
             let sessions = Arc::clone(&sessions);
@@ -117,40 +121,43 @@ impl OperatorDesk {
         let service = facade.service();
         Ok(Self {
             _lease_commands: [
-                service.accept(ours("leases"), leases).await?,
-                service.accept(ours("evict"), evict).await?,
+                service.accept(command_path("leases"), leases).await?,
+                service.accept(command_path("evict"), evict).await?,
             ],
-            _sessions_command: host.accept(ours("sessions"), sessions).await?,
+            _sessions_command: host.accept(command_path("sessions"), sessions).await?,
         })
     }
 }
 
-#[expect(clippy::expect_used, reason = "texts of this module alone")]
-fn ours(command: &str) -> MxPath<'static> {
-    MxPath::new(format!("_operator.accepts.{command}")).expect("a path")
+#[expect(clippy::expect_used, reason = "the command names are constants")]
+fn command_path(command: &str) -> MxPath<'static> {
+    MxPath::new(format!("_operator.accepts.{command}")).expect("valid path")
 }
 
-fn from_inside(call: &Call) -> Result<(), Fault<'static>> {
+fn require_local(call: &Call) -> Result<(), ErrorBody<'static>> {
     if call.is_local() {
         return Ok(());
     }
-    tracing::warn!("an operator's command came through a gateway");
-    Err(Fault::edge(EdgeCode::PolicyDenied, "for this realm's operators alone"))
+    tracing::warn!("rejected an admin command that arrived through a gateway");
+    Err(ErrorBody::from_edge_code(
+        EdgeCode::PolicyDenied,
+        "the admin API is available only inside the realm",
+    ))
 }
 
-fn pages(call: &Call) -> Result<(usize, usize), Fault<'static>> {
-    from_inside(call)?;
-    let pages: Pages = match call.params.kind() {
-        JsonKind::Null => Pages::default(),
-        _ => call.params.to().map_err(bad_request)?,
+fn parse_page(call: &Call) -> Result<(usize, usize), ErrorBody<'static>> {
+    require_local(call)?;
+    let request: PageRequest = match call.params.kind() {
+        JsonKind::Null => PageRequest::default(),
+        _ => call.params.decode().map_err(bad_request)?,
     };
-    Ok((pages.from.unwrap_or(0), pages.most.unwrap_or(100).clamp(1, MOST)))
+    Ok((request.offset.unwrap_or(0), request.limit.unwrap_or(100).clamp(1, MAX_PAGE_SIZE)))
 }
 
-fn list_leases(desk: &LeaseService, call: &Call) -> Answer {
-    let (from, most) = pages(call)?;
-    let (now, (page, total)) = (desk.now(), desk.page(from, most));
-    let next = (page.len() == most).then(|| from + most);
+fn list_leases(service: &LeaseService, call: &Call) -> Reply {
+    let (offset, limit) = parse_page(call)?;
+    let (now, (page, total)) = (service.now(), service.page(offset, limit));
+    let next = (page.len() == limit).then(|| offset + limit);
     let row = |lease: Arc<Lease>| LeaseRow {
         id: lease.id().to_string(),
         source_path: lease.source.as_str().to_owned(),
@@ -158,26 +165,26 @@ fn list_leases(desk: &LeaseService, call: &Call) -> Answer {
         sink_path: lease.sink_path.as_str().to_owned(),
         profile: lease.profile.name(),
         expires_at_ms: lease.expires_at(now).as_millis(),
-        keeper: desk.name.clone(),
+        forwarder: service.name.clone(),
     };
-    answer(&LeasePage { leases: page.into_iter().map(row).collect(), next, total })
+    encode_reply(&LeasePage { leases: page.into_iter().map(row).collect(), next, total })
 }
 
-async fn evict(desk: &LeaseService, call: &Call) -> Answer {
-    from_inside(call)?;
-    let body: Evict = call.params.to().map_err(bad_request)?;
+async fn evict(service: &LeaseService, call: &Call) -> Reply {
+    require_local(call)?;
+    let body: EvictRequest = call.params.decode().map_err(bad_request)?;
     let ended = match body.id.parse() {
-        Ok(id) => desk.end(id, EndReason::Evicted).await,
+        Ok(id) => service.end(id, EndReason::Evicted).await,
         Err(_) => false,
     };
-    answer(&serde_json::json!({ "ended": ended }))
+    encode_reply(&serde_json::json!({ "ended": ended }))
 }
 
-fn list_sessions(directory: &SessionDirectory, call: &Call) -> Answer {
-    let (from, most) = pages(call)?;
+fn list_sessions(directory: &SessionDirectory, call: &Call) -> Reply {
+    let (offset, limit) = parse_page(call)?;
     let now = directory.now();
-    let page = directory.page(from, most);
-    let next = (page.len() == most).then(|| from + most);
+    let page = directory.page(offset, limit);
+    let next = (page.len() == limit).then(|| offset + limit);
     let row = |session: crate::session::Session| SessionRow {
         expires_at_ms: session.expires_at(now).as_millis(),
         principal_key: session.principal,
@@ -185,16 +192,16 @@ fn list_sessions(directory: &SessionDirectory, call: &Call) -> Answer {
         profile: session.profile.name(),
     };
     let sessions = page.into_iter().map(row).collect();
-    answer(&SessionPage { sessions, next, total: directory.status().sessions })
+    encode_reply(&SessionPage { sessions, next, total: directory.status().sessions })
 }
 
-fn answer(value: &impl Serialize) -> Answer {
+fn encode_reply(value: &impl Serialize) -> Reply {
     RawJson::from_serialize(value)
-        .map_err(|error| Fault::edge(EdgeCode::HandlerError, error.to_string()))
+        .map_err(|error| ErrorBody::from_edge_code(EdgeCode::HandlerError, error.to_string()))
 }
 
-impl fmt::Debug for OperatorDesk {
+impl fmt::Debug for AdminApi {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("OperatorDesk").finish_non_exhaustive()
+        f.debug_struct("AdminApi").finish_non_exhaustive()
     }
 }

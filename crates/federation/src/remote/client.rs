@@ -9,26 +9,24 @@ use mesh_core::json::RawJson;
 use mesh_core::message::Message;
 use mesh_core::mx::{Address, Envelope, MsgType, MxPath, MxUri, Party, Plane, Profile, Topic};
 use mesh_core::name::RealmName;
-use mesh_core::port::{
-    Clock, Connection, PublishOptions, SubscribeOptions, TransportError, limited,
-};
+use mesh_core::port::{self, Clock, Connection, PublishOptions, SubscribeOptions, TransportError};
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::{Semaphore, watch};
 
 use super::error::{RemoteError, StartError};
-use super::resolved::{ResolvedClient, Sent};
+use super::resolved::{ResolvedClient, SendOutcome};
 use crate::edge::{EdgeConfig, EdgeGateway, EdgeReport, GatewayOptions};
 use crate::lease::{FederationFacade, FederationOptions, FederationStatus};
 use crate::{
-    AnswerLimits, Answers, ComponentHost, Handler, HostError, HostOptions, LocalOptions,
-    LocalRequestReplyClient, OsRandom, Random, Registration,
+    ComponentHost, Handler, HostError, HostOptions, LocalOptions, LocalRequestReplyClient,
+    OsRandom, PendingRequests, Random, Registration, RequestLimits,
 };
 
 /// The reply path in outgoing requests. It has no subscriber: replies are matched by realm and
 /// `correlationId`.
 const REPLY_PATH: &str = "client.accepts.answer";
 
-/// The upper bound for [`RealmOptions::watches`], so that all permits can be acquired at once.
+/// The upper bound for [`RealmOptions::max_watches`], so that all permits can be acquired at once.
 const MAX_WATCHES: usize = 1 << 20;
 
 /// Calls and watches other realms, and serves this realm's components. Clones share the client.
@@ -40,7 +38,7 @@ const MAX_WATCHES: usize = 1 << 20;
 /// ```
 /// use mesh_core::{json::RawJson, port::Connection};
 /// use mesh_federation::edge::EdgeConfig;
-/// use mesh_federation::{RealmClient, RealmOptions, ResolvedClient, Seen};
+/// use mesh_federation::{RealmClient, RealmOptions, ResolvedClient, WatchEvent};
 ///
 /// # async fn run(backbone: Connection, local: Connection) -> Result<(), Box<dyn std::error::Error>> {
 /// let config = EdgeConfig::new("home.example".parse()?);
@@ -49,7 +47,7 @@ const MAX_WATCHES: usize = 1 << 20;
 ///
 /// let count = home.call("matrix://shop.example/stock.accepts.count", &RawJson::NULL).await?;
 /// let mut sales = home.watch("matrix://shop.example/stock.emits.sold").await?;
-/// if let Seen::Event(sale) = sales.next().await {
+/// if let WatchEvent::Event(sale) = sales.next().await {
 ///     println!("{sale}");
 /// }
 /// # Ok(()) }
@@ -60,7 +58,7 @@ pub struct RealmClient(pub(super) Arc<Inner>);
 #[derive(Debug)]
 pub(super) struct Inner {
     outbound: ResolvedClient,
-    answers: Answers,
+    pending_requests: PendingRequests,
     host: ComponentHost,
     local: LocalRequestReplyClient,
     profiles: RwLock<HashMap<RealmName, Profile>>,
@@ -77,24 +75,24 @@ pub(super) struct Inner {
 #[expect(clippy::exhaustive_structs, reason = "built with struct update syntax")]
 pub struct RealmOptions {
     /// Timeout for a call. Default: 10 s, twice the timeout of a remote gateway.
-    pub deadline: Duration,
+    pub timeout: Duration,
     /// The profile for realms that have none set. Default: MXENV/1.
     pub profile: Profile,
     /// The lease duration that watches request, from 3 s to 1 h. Default: 60 s.
-    pub lease: Duration,
+    pub lease_duration: Duration,
     /// How long a watch tries to replace a lost lease. Default: 10 min.
     pub resubscribe_timeout: Duration,
     /// Maximum number of watches. Default: 1,024.
-    pub watches: usize,
+    pub max_watches: usize,
     /// Number of events buffered per watch. Further events are reported as missed. Default: 1,024.
     pub watch_buffer: NonZeroUsize,
     /// Limits on pending calls to other realms.
-    pub answers: AnswerLimits,
-    /// Options for the embedded gateway. Its `answers` field is ignored.
+    pub request_limits: RequestLimits,
+    /// Options for the embedded gateway. Its `pending_requests` field is ignored.
     pub gateway: GatewayOptions,
     /// Options for the embedded facade that lets other realms watch this one, or `None` to run
     /// without it. Default: enabled.
-    pub events: Option<FederationOptions>,
+    pub leases: Option<FederationOptions>,
     /// Options for serving this realm's components.
     pub host: HostOptions,
     /// Options for calls within this realm.
@@ -106,15 +104,15 @@ pub struct RealmOptions {
 impl Default for RealmOptions {
     fn default() -> Self {
         Self {
-            deadline: Duration::from_secs(10),
+            timeout: Duration::from_secs(10),
             profile: Profile::MxEnv1,
-            lease: Duration::from_secs(60),
+            lease_duration: Duration::from_secs(60),
             resubscribe_timeout: Duration::from_secs(600),
-            watches: 1024,
+            max_watches: 1024,
             watch_buffer: SubscribeOptions::default().buffer,
-            answers: AnswerLimits::default(),
+            request_limits: RequestLimits::default(),
             gateway: GatewayOptions::default(),
-            events: Some(FederationOptions::default()),
+            leases: Some(FederationOptions::default()),
             host: HostOptions::default(),
             local: LocalOptions::default(),
             random: Arc::new(OsRandom::new()),
@@ -127,7 +125,7 @@ impl Default for RealmOptions {
 #[expect(clippy::exhaustive_structs, reason = "built with struct update syntax")]
 pub struct CallOptions {
     /// Overrides the client's timeout.
-    pub deadline: Option<Duration>,
+    pub timeout: Option<Duration>,
     /// The `msgId`. Reuse it when retrying, so that the message is handled once. Default: random.
     pub msg_id: Option<String>,
     /// The principal on whose behalf the message is sent: a string or `{"iss", "sub"}`.
@@ -152,24 +150,25 @@ impl RealmClient {
         local: Connection,
         options: RealmOptions,
     ) -> Result<Self, StartError> {
-        let answers = Answers::new(options.answers);
+        let pending_requests = PendingRequests::new(options.request_limits);
         let backbone = outbound.backbone().clone();
         let host = ComponentHost::new(config.realm.clone(), local.clone(), options.host.clone());
         // The facade starts first, so that its commands exist when the gateway admits a request.
         let mut facade = None;
-        if let Some(mut events) = options.events.clone() {
-            events.sign = events.sign.or_else(|| outbound.signer.clone());
-            events.policy = events.policy.or_else(|| config.rules.enforced_policy());
-            facade = Some(FederationFacade::start(&host, backbone.clone(), events).await?);
+        if let Some(mut leases) = options.leases.clone() {
+            leases.signer = leases.signer.or_else(|| outbound.signer.clone());
+            leases.policy = leases.policy.or_else(|| config.rules.enforced_policy());
+            facade = Some(FederationFacade::start(&host, backbone.clone(), leases).await?);
         }
         let mut gateway = options.gateway.clone();
-        gateway.answers = Some(answers.clone());
+        gateway.pending_requests = Some(pending_requests.clone());
         gateway.signer = gateway.signer.or_else(|| outbound.signer.clone());
         let gateway = EdgeGateway::start(config, backbone, local, gateway).await?;
-        Ok(Self::build(host, outbound, answers, options, facade, Some(gateway)).await?)
+        Ok(Self::build(host, outbound, pending_requests, options, facade, Some(gateway)).await?)
     }
 
-    /// Creates a client for a separately started gateway that uses the same `answers` and local bus.
+    /// Creates a client for a separately started gateway that uses the same `pending_requests`
+    /// table and local bus.
     ///
     /// # Errors
     /// Fails if the subscription for local replies fails.
@@ -177,31 +176,31 @@ impl RealmClient {
         realm: RealmName,
         outbound: ResolvedClient,
         local: Connection,
-        answers: Answers,
+        pending_requests: PendingRequests,
         options: RealmOptions,
     ) -> Result<Self, TransportError> {
         let host = ComponentHost::new(realm, local, options.host.clone());
-        Self::build(host, outbound, answers, options, None, None).await
+        Self::build(host, outbound, pending_requests, options, None, None).await
     }
 
     async fn build(
         host: ComponentHost,
         outbound: ResolvedClient,
-        answers: Answers,
+        pending_requests: PendingRequests,
         mut options: RealmOptions,
         facade: Option<FederationFacade>,
         gateway: Option<EdgeGateway>,
     ) -> Result<Self, TransportError> {
         let (realm, local) = (host.realm().clone(), host.local().clone());
-        options.watches = options.watches.min(MAX_WATCHES);
+        options.max_watches = options.max_watches.min(MAX_WATCHES);
         Ok(Self(Arc::new(Inner {
             local: LocalRequestReplyClient::new(realm, local, options.local.clone()).await?,
             profiles: RwLock::default(),
-            watches: Arc::new(Semaphore::new(options.watches)),
+            watches: Arc::new(Semaphore::new(options.max_watches)),
             closing: watch::Sender::new(false),
             facade: Mutex::new(facade),
             outbound,
-            answers,
+            pending_requests,
             host,
             options,
             gateway,
@@ -216,13 +215,13 @@ impl RealmClient {
 
     /// Returns the table of pending calls.
     #[must_use]
-    pub fn answers(&self) -> &Answers {
-        &self.0.answers
+    pub fn pending_requests(&self) -> &PendingRequests {
+        &self.0.pending_requests
     }
 
     /// Returns the outbound client.
     #[must_use]
-    pub fn outside(&self) -> &ResolvedClient {
+    pub fn outbound(&self) -> &ResolvedClient {
         &self.0.outbound
     }
 
@@ -240,7 +239,7 @@ impl RealmClient {
 
     /// Returns the status of the embedded lease facade, if any.
     #[must_use]
-    pub fn watched(&self) -> Option<FederationStatus> {
+    pub fn lease_status(&self) -> Option<FederationStatus> {
         self.0.facade.lock().as_ref().map(FederationFacade::status)
     }
 
@@ -298,28 +297,29 @@ impl RealmClient {
         options: &CallOptions,
     ) -> Result<RawJson<'static>, RemoteError> {
         require_plane(uri, Plane::Accepts)?;
-        let timeout = options.deadline.unwrap_or(self.0.options.deadline);
+        let timeout = options.timeout.unwrap_or(self.0.options.timeout);
         if *uri.realm() == *self.realm() {
-            return Ok(self.0.local.request_within(uri.path(), body, timeout).await?);
+            return Ok(self.0.local.request_with_timeout(uri.path(), body, timeout).await?);
         }
         let correlation_id = self.0.options.random.id();
         let (mut envelope, profile) = self.envelope(MsgType::Cmd, uri, body, options);
-        let reply = self.0.answers.register(&uri.realm().to_name(), &correlation_id, profile)?;
+        let reply =
+            self.0.pending_requests.register(&uri.realm().to_name(), &correlation_id, profile)?;
         envelope.correlation_id = Some(correlation_id.into());
         envelope.reply_to = Some(Party::new(self.realm(), MxPath::new(REPLY_PATH).ok()));
         let exchange = async {
             // A reply may arrive even if the send was not confirmed.
-            let _: Sent = self.0.outbound.send(envelope, profile, timeout).await?;
+            let _: SendOutcome = self.0.outbound.send(envelope, profile, timeout).await?;
             Ok(reply.await.map_err(|_| RemoteError::Closed)??)
         };
-        limited(self.clock(), timeout, exchange).await.unwrap_or(Err(RemoteError::TimedOut))
+        port::timeout(self.clock(), timeout, exchange).await.unwrap_or(Err(RemoteError::TimedOut))
     }
 
     /// Sends an event to the `emits` path `uri`, where the receiving gateway publishes it.
     ///
     /// # Errors
     /// See [`RemoteError`]. After [`TimedOut`](RemoteError::TimedOut), the event may have been sent.
-    pub async fn tell(
+    pub async fn emit_to(
         &self,
         uri: &MxUri<'_>,
         body: &RawJson<'_>,
@@ -337,11 +337,11 @@ impl RealmClient {
             // The legacy profile requires a `correlationId`, even for events.
             envelope.correlation_id = envelope.msg_id.clone();
         }
-        let timeout = options.deadline.unwrap_or(self.0.options.deadline);
+        let timeout = options.timeout.unwrap_or(self.0.options.timeout);
         let send = self.0.outbound.send(envelope, profile, timeout);
-        match limited(self.clock(), timeout, send).await.transpose()? {
-            Some(Sent::Direct | Sent::Backbone) => Ok(()),
-            Some(Sent::InDoubt) | None => Err(RemoteError::TimedOut),
+        match port::timeout(self.clock(), timeout, send).await.transpose()? {
+            Some(SendOutcome::Direct | SendOutcome::Backbone) => Ok(()),
+            Some(SendOutcome::InDoubt) | None => Err(RemoteError::TimedOut),
         }
     }
 
@@ -350,9 +350,9 @@ impl RealmClient {
     pub async fn close(&self, timeout: Duration) -> EdgeReport {
         let inner = &*self.0;
         inner.closing.send_replace(true);
-        let permits = u32::try_from(inner.options.watches).unwrap_or(u32::MAX);
+        let permits = u32::try_from(inner.options.max_watches).unwrap_or(u32::MAX);
         let stopped = async { drop(inner.watches.acquire_many(permits).await) };
-        limited(self.clock(), timeout, stopped).await;
+        port::timeout(self.clock(), timeout, stopped).await;
         inner.watches.close();
         let facade = inner.facade.lock().take();
         if let Some(facade) = facade {
@@ -362,7 +362,7 @@ impl RealmClient {
             Some(gateway) => gateway.close(timeout).await,
             None => EdgeReport::default(),
         };
-        inner.answers.close();
+        inner.pending_requests.close();
         report
     }
 

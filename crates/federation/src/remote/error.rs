@@ -1,7 +1,7 @@
 //! Errors of the realm client.
 
 use mesh_core::json::RawJson;
-use mesh_core::mx::{EdgeCode, EncodeError, Fault, MxPath, Plane, TopicError, UriError};
+use mesh_core::mx::{EdgeCode, EncodeError, ErrorBody, MxPath, Plane, TopicError, UriError};
 use mesh_core::port::{ErrorKind, Operation, TransportError};
 
 use crate::edge::GatewayError;
@@ -17,7 +17,7 @@ pub enum StartError {
     Gateway(#[from] GatewayError),
     /// The lease facade failed to start.
     #[error(transparent)]
-    Events(#[from] FederationError),
+    Leases(#[from] FederationError),
     /// A subscription on the local bus failed.
     #[error(transparent)]
     Local(#[from] TransportError),
@@ -91,21 +91,21 @@ impl RemoteError {
 
     /// Returns whether the same call may succeed later.
     #[must_use]
-    pub fn may_retry(&self) -> bool {
+    pub fn is_retryable(&self) -> bool {
         match self {
             Self::Unavailable(_) | Self::TimedOut | Self::Busy(_) => true,
-            Self::Transport(error) => error.may_retry(),
+            Self::Transport(error) => error.is_retryable(),
             _ => matches!(self.edge_code(), Some(EdgeCode::RateLimited | EdgeCode::Timeout)),
         }
     }
 }
 
-impl From<Fault<'_>> for RemoteError {
-    fn from(fault: Fault<'_>) -> Self {
+impl From<ErrorBody<'_>> for RemoteError {
+    fn from(error: ErrorBody<'_>) -> Self {
         Self::Refused {
-            code: fault.code.into_owned(),
-            message: fault.message.into_owned(),
-            details: fault.details.map(RawJson::into_owned),
+            code: error.code.into_owned(),
+            message: error.message.into_owned(),
+            details: error.details.map(RawJson::into_owned),
         }
     }
 }
@@ -135,10 +135,11 @@ impl From<LocalError> for RemoteError {
     fn from(error: LocalError) -> Self {
         match error {
             LocalError::NoResponders { subject } => Self::Unavailable(
-                TransportError::new(ErrorKind::NoResponders, Operation::Request).about(subject),
+                TransportError::new(ErrorKind::NoResponders, Operation::Request)
+                    .with_subject(subject),
             ),
             LocalError::TimedOut => Self::TimedOut,
-            LocalError::Failed(fault) => (*fault).into(),
+            LocalError::Failed(error) => (*error).into(),
             LocalError::Busy { limit } => Self::Busy(RegisterError::Full { limit }),
             LocalError::Plane { path } => Self::Plane { path, expected: Plane::Accepts },
             LocalError::Topic(error) => Self::Topic(error),

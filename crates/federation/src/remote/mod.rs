@@ -10,5 +10,5 @@ mod tests;
 
 pub use client::{CallOptions, RealmClient, RealmOptions};
 pub use error::{RemoteError, StartError};
-pub use resolved::{ResolvedClient, SendCounts, Sent};
-pub use watch::{Seen, Watch, WatchEnd};
+pub use resolved::{ResolvedClient, SendCounts, SendOutcome};
+pub use watch::{Watch, WatchEnd, WatchEvent};

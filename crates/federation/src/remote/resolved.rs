@@ -9,8 +9,8 @@ use mesh_core::mx::{Envelope, MailboxKind, Profile};
 use mesh_core::port::{Capability, Connection, ErrorKind, PublishOptions};
 
 use super::error::RemoteError;
-use crate::counted::{counted, increment};
-use crate::{Direct, DirectErrorKind, Sign};
+use crate::counters::{counted, increment};
+use crate::{DirectErrorKind, DirectRoute, Sign};
 
 /// Sends envelopes to other realms, directly if possible and otherwise over the backbone
 /// (protocol §8). Clones share their counters.
@@ -20,7 +20,7 @@ use crate::{Direct, DirectErrorKind, Sign};
 #[derive(Debug, Clone)]
 pub struct ResolvedClient {
     backbone: Connection,
-    direct: Option<Arc<dyn Direct>>,
+    direct: Option<Arc<dyn DirectRoute>>,
     pub(super) signer: Option<Arc<dyn Sign>>,
     counters: Arc<SendCounters>,
 }
@@ -29,7 +29,7 @@ pub struct ResolvedClient {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 #[must_use]
 #[expect(clippy::exhaustive_enums, reason = "callers handle every case")]
-pub enum Sent {
+pub enum SendOutcome {
     /// The direct route.
     Direct,
     /// The backbone.
@@ -63,7 +63,7 @@ impl ResolvedClient {
 
     /// Sets a direct route to try first.
     #[must_use]
-    pub fn with_direct(self, direct: Arc<dyn Direct>) -> Self {
+    pub fn with_direct(self, direct: Arc<dyn DirectRoute>) -> Self {
         Self { direct: Some(direct), ..self }
     }
 
@@ -95,24 +95,26 @@ impl ResolvedClient {
         mut envelope: Envelope<'_>,
         profile: Profile,
         timeout: Duration,
-    ) -> Result<Sent, RemoteError> {
+    ) -> Result<SendOutcome, RemoteError> {
         if let (Profile::MxEnv1, Some(signer), None) = (profile, &self.signer, &envelope.auth) {
             envelope.auth = Some(signer.sign(&envelope, self.backbone.clock().now())?);
         }
         let (realm, counters) = (envelope.to.realm.to_name(), &*self.counters);
         let bytes = Bytes::from(profile.encode(&envelope)?);
-        let count = |counter, sent| {
+        let count = |counter, outcome| {
             increment(counter);
-            sent
+            outcome
         };
         if let Some(direct) = &self.direct {
             let Err(error) = direct.send(&realm, bytes.clone()).await else {
-                return Ok(count(&counters.direct, Sent::Direct));
+                return Ok(count(&counters.direct, SendOutcome::Direct));
             };
             tracing::debug!(%realm, %error, "direct delivery did not succeed");
             match error.kind() {
-                DirectErrorKind::InDoubt => return Ok(count(&counters.in_doubt, Sent::InDoubt)),
-                DirectErrorKind::NoWay => {}
+                DirectErrorKind::InDoubt => {
+                    return Ok(count(&counters.in_doubt, SendOutcome::InDoubt));
+                }
+                DirectErrorKind::NoRoute => {}
                 _ => increment(&counters.fell_back),
             }
         }
@@ -124,9 +126,9 @@ impl ResolvedClient {
         let require_receiver = transport.capabilities().has(Capability::ReceiverCheck);
         let options = PublishOptions { require_receiver, confirm: true, timeout };
         match transport.publish(Message::new(mailbox.subject(&realm), bytes), options).await {
-            Ok(()) => Ok(count(&counters.backbone, Sent::Backbone)),
+            Ok(()) => Ok(count(&counters.backbone, SendOutcome::Backbone)),
             Err(error) if error.kind() == ErrorKind::TimedOut => {
-                Ok(count(&counters.in_doubt, Sent::InDoubt))
+                Ok(count(&counters.in_doubt, SendOutcome::InDoubt))
             }
             Err(error) => {
                 increment(&counters.failed);

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use mesh_core::json::RawJson;
-use mesh_core::mx::{DEFAULT_MAX_BYTES, EdgeCode, Fault, MxPath, MxUri, Plane, Topic};
+use mesh_core::mx::{DEFAULT_MAX_BYTES, EdgeCode, ErrorBody, MxPath, MxUri, Plane, Topic};
 use mesh_core::port::{ConnectionState, ConnectionStates, SubscribeOptions};
 use mesh_core::time::Backoff;
 use serde::{Deserialize, Serialize};
@@ -16,9 +16,9 @@ use tokio::sync::{TryAcquireError, watch};
 use super::client::{CallOptions, RealmClient, require_plane};
 use super::error::RemoteError;
 use crate::RegisterError;
-use crate::answers::{Gaps, SinkGuard};
 use crate::lease::codes;
-use crate::local::{Heard, Listening};
+use crate::local::{RetryingSubscription, SubscriptionEvent};
+use crate::requests::{Gaps, SinkGuard};
 
 /// The longest lease that the protocol allows (§8).
 const MAX_LEASE: Duration = Duration::from_secs(3600);
@@ -42,7 +42,7 @@ const RESUBSCRIBE_BACKOFF: Backoff =
 #[must_use = "dropping this ends the subscription"]
 pub struct Watch {
     uri: MxUri<'static>,
-    events: Listening,
+    events: RetryingSubscription,
     state: watch::Receiver<State>,
     gaps: watch::Receiver<Gaps>,
     reported: Gaps,
@@ -54,7 +54,7 @@ pub struct Watch {
 #[derive(Debug, Clone)]
 #[must_use]
 #[expect(clippy::exhaustive_enums, reason = "callers handle every case")]
-pub enum Seen {
+pub enum WatchEvent {
     /// The exact body of an event.
     Event(RawJson<'static>),
     /// Events were or may have been lost. This item is not ordered relative to events in flight.
@@ -92,9 +92,9 @@ impl RealmClient {
     /// this realm are read from the local bus without a lease.
     ///
     /// Remote events pass through this realm's gateway, and those it refuses are reported as
-    /// [`Seen::Missed`]. A source of more than 50 events per second needs its own
+    /// [`WatchEvent::Missed`]. A source of more than 50 events per second needs its own
     /// [quota](mesh_core::guard::RateLimits::listed) and enough
-    /// [replay capacity](mesh_core::guard::ReplayLimits::room_for).
+    /// [replay capacity](mesh_core::guard::ReplayLimits::sized_for).
     ///
     /// # Errors
     /// Fails if the other realm refuses the lease or is unreachable, or if the limit on watches is
@@ -105,7 +105,9 @@ impl RealmClient {
         let permit =
             Arc::clone(&self.0.watches).try_acquire_owned().map_err(|error| match error {
                 TryAcquireError::Closed => RegisterError::Closed,
-                TryAcquireError::NoPermits => RegisterError::Full { limit: self.0.options.watches },
+                TryAcquireError::NoPermits => {
+                    RegisterError::Full { limit: self.0.options.max_watches }
+                }
             })?;
         let (state_sender, state) = watch::channel(State::Active);
         let (gaps_sender, gaps) = watch::channel(Gaps::default());
@@ -120,15 +122,17 @@ impl RealmClient {
             let mut task = LeaseTask {
                 client: self.clone(),
                 uri: uri.clone(),
-                duration: self.0.options.lease.clamp(MIN_LEASE, MAX_LEASE),
+                duration: self.0.options.lease_duration.clamp(MIN_LEASE, MAX_LEASE),
                 lease: None,
                 notices: self.subscribe_local(&notices).await?,
                 state: state_sender.clone(),
-                _sink_guard: self.answers().register_sink(sink.as_str(), gaps_sender.clone()),
+                _sink_guard: self
+                    .pending_requests()
+                    .register_sink(sink.as_str(), gaps_sender.clone()),
                 gaps: gaps_sender,
                 sink,
             };
-            let mut backbone = self.outside().backbone().transport().states();
+            let mut backbone = self.outbound().backbone().transport().states();
             // Skip the current state: only changes indicate a gap.
             let _ = backbone.next().now_or_never();
             task.request_lease(None).await?;
@@ -156,11 +160,14 @@ impl RealmClient {
         Ok(Watch { uri, events, state, gaps, reported: Gaps::default(), stop, ended: None })
     }
 
-    async fn subscribe_local(&self, path: &MxPath<'_>) -> Result<Listening, RemoteError> {
+    async fn subscribe_local(
+        &self,
+        path: &MxPath<'_>,
+    ) -> Result<RetryingSubscription, RemoteError> {
         let topic = Topic::internal(self.realm(), path)?;
         let options =
             SubscribeOptions { buffer: self.0.options.watch_buffer, ..Default::default() };
-        Ok(Listening::open(self.host().local().clone(), topic.into(), options).await?)
+        Ok(RetryingSubscription::open(self.host().local().clone(), topic.into(), options).await?)
     }
 }
 
@@ -178,10 +185,10 @@ impl Watch {
     }
 
     /// Returns the next event, gap or end. This method is cancel safe.
-    pub async fn next(&mut self) -> Seen {
+    pub async fn next(&mut self) -> WatchEvent {
         loop {
             if let Some(end) = &self.ended {
-                return Seen::Ended(end.clone());
+                return WatchEvent::Ended(end.clone());
             }
             let reported = self.reported;
             let gap = self.gaps.wait_for(|gaps| gaps.count > reported.count);
@@ -189,20 +196,20 @@ impl Watch {
                 // Buffered events and gaps are delivered before the end.
                 biased;
                 item = self.events.next() => match item {
-                    Heard::Message(message) => {
+                    SubscriptionEvent::Message(message) => {
                         return match RawJson::from_slice(message.payload(), DEFAULT_MAX_BYTES) {
-                            Ok(body) => Seen::Event(body.into_owned()),
-                            Err(_) => Seen::Missed { at_least: 1 },
+                            Ok(body) => WatchEvent::Event(body.into_owned()),
+                            Err(_) => WatchEvent::Missed { at_least: 1 },
                         };
                     }
-                    Heard::Gap(lost) => return Seen::Missed { at_least: lost.unwrap_or_default() },
-                    Heard::Back => return Seen::Missed { at_least: 0 },
-                    Heard::Away(error) => tracing::warn!(uri = %self.uri, %error, "subscription lost"),
-                    Heard::Closed => self.ended = Some(WatchEnd::BusClosed),
+                    SubscriptionEvent::Gap(lost) => return WatchEvent::Missed { at_least: lost.unwrap_or_default() },
+                    SubscriptionEvent::Resubscribed => return WatchEvent::Missed { at_least: 0 },
+                    SubscriptionEvent::Lost(error) => tracing::warn!(uri = %self.uri, %error, "subscription lost"),
+                    SubscriptionEvent::Closed => self.ended = Some(WatchEnd::BusClosed),
                 },
                 Some(gaps) = gap.map(|gaps| gaps.ok().map(|gaps| *gaps)) => {
                     self.reported = gaps;
-                    return Seen::Missed { at_least: gaps.events - reported.events };
+                    return WatchEvent::Missed { at_least: gaps.events - reported.events };
                 }
                 end = wait_for_end(&mut self.state) => {
                     // On another thread, a gap can be recorded after it was polled above.
@@ -238,7 +245,7 @@ struct LeaseTask {
     /// The requested lease duration.
     duration: Duration,
     lease: Option<Lease>,
-    notices: Listening,
+    notices: RetryingSubscription,
     state: watch::Sender<State>,
     gaps: watch::Sender<Gaps>,
     _sink_guard: SinkGuard,
@@ -347,7 +354,7 @@ impl LeaseTask {
         loop {
             // Jitter spreads out the watches that lost the same gateway.
             let [a, b, c, d, ..] = self.client.0.options.random.bits();
-            let delay = RESUBSCRIBE_BACKOFF.pause(attempt, u32::from_be_bytes([a, b, c, d]));
+            let delay = RESUBSCRIBE_BACKOFF.delay(attempt, u32::from_be_bytes([a, b, c, d]));
             let due = self.now().saturating_add(delay);
             // These notices refer to the lost lease.
             while self.next_notice(due).await?.is_some() {}
@@ -373,18 +380,20 @@ impl LeaseTask {
                 () = &mut timer => return Ok(None),
             };
             match item {
-                Heard::Message(message) => {
+                SubscriptionEvent::Message(message) => {
                     let body = RawJson::from_slice(message.payload(), MAX_NOTICE_BYTES).ok();
-                    match body.and_then(|body| body.to().ok()) {
+                    match body.and_then(|body| body.decode().ok()) {
                         Some(notice) => return Ok(Some(notice)),
                         None => {
                             tracing::debug!(uri = %self.uri, "ignoring an invalid lease notice");
                         }
                     }
                 }
-                Heard::Closed => return Err(WatchEnd::BusClosed),
+                SubscriptionEvent::Closed => return Err(WatchEnd::BusClosed),
                 // If an `ended` notice was lost, the next refresh detects the end of the lease.
-                Heard::Gap(_) | Heard::Away(_) | Heard::Back => {}
+                SubscriptionEvent::Gap(_)
+                | SubscriptionEvent::Lost(_)
+                | SubscriptionEvent::Resubscribed => {}
             }
         }
     }
@@ -399,8 +408,11 @@ impl LeaseTask {
         }
         let start = self.now();
         let reply = self.call(if id.is_some() { "refresh" } else { "subscribe" }, &params).await?;
-        let grant: Grant = reply.to().map_err(|error| {
-            Fault::edge(EdgeCode::HandlerError, format!("invalid lease in reply: {error}"))
+        let grant: Grant = reply.decode().map_err(|error| {
+            ErrorBody::from_edge_code(
+                EdgeCode::HandlerError,
+                format!("invalid lease in reply: {error}"),
+            )
         })?;
         // The expiry is in the other realm's clock, which may be wrong, so it is bounded.
         let remaining = grant.expires_at_ms.saturating_sub(self.client.clock().now().as_millis());
@@ -421,8 +433,8 @@ impl LeaseTask {
         let path = path(format!("_federation.accepts.{command}"));
         // Strings and integers always serialize.
         let body = RawJson::from_serialize(params).unwrap_or(RawJson::NULL);
-        let deadline = Some(client.0.options.deadline.min(self.duration / 3));
-        let options = CallOptions { deadline, ..CallOptions::default() };
+        let timeout = Some(client.0.options.timeout.min(self.duration / 3));
+        let options = CallOptions { timeout, ..CallOptions::default() };
         async move { client.call_with(&MxUri::new(realm, path?), &body, &options).await }
     }
 
@@ -460,6 +472,6 @@ fn is_permanent(error: &RemoteError) -> bool {
                 || matches!(error.edge_code(), Some(EdgeCode::PolicyDenied | EdgeCode::BadRequest))
         }
         RemoteError::Sign(_) => false,
-        _ => !error.may_retry(),
+        _ => !error.is_retryable(),
     }
 }

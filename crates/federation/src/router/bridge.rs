@@ -8,18 +8,18 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use mesh_core::message::Message;
-use mesh_core::mx::{DEFAULT_MAX_BYTES, MailboxKind, Passage, Shard, Topic};
+use mesh_core::mx::{DEFAULT_MAX_BYTES, ForwardedEnvelope, MailboxKind, Shard, Topic};
 use mesh_core::name::RealmName;
 use mesh_core::port::{
-    Capability, Connection, ErrorKind, Operation, PublishOptions, QueueGroup, SubscribeOptions,
-    TransportError,
+    self, Capability, Connection, ErrorKind, Operation, PublishOptions, QueueGroup,
+    SubscribeOptions, TransportError,
 };
 use parking_lot::{Mutex, RwLock};
 
 use super::counters::{Direction, Metrics, RouterCounters};
 use super::reason::DropReason;
 use super::routes::{Hop, Routes};
-use crate::local::{Heard, Listening, Task, limited};
+use crate::local::{RetryingSubscription, SubscriptionEvent, Task};
 use crate::outbox::{Backlog, Outbox, Sender};
 
 /// Options for a [`RouterBridge`].
@@ -33,9 +33,9 @@ pub struct RouterOptions {
     /// The subscription buffer of the inbox, in messages. Default: 1,024.
     pub buffer: NonZeroUsize,
     /// The maximum number of queued messages per neighbour. Default: 256.
-    pub waiting_each: usize,
+    pub max_queued_per_neighbour: usize,
     /// The maximum total size of queued messages. Default: 64 MiB.
-    pub waiting_bytes: usize,
+    pub max_queued_bytes: usize,
     /// The timeout of each backbone operation. Default: 5 s.
     pub timeout: Duration,
 }
@@ -46,8 +46,8 @@ impl Default for RouterOptions {
             shard: Shard::default(),
             max_bytes: DEFAULT_MAX_BYTES,
             buffer: NonZeroUsize::MIN.saturating_add(1023),
-            waiting_each: 256,
-            waiting_bytes: 64 << 20,
+            max_queued_per_neighbour: 256,
+            max_queued_bytes: 64 << 20,
             timeout: Duration::from_secs(5),
         }
     }
@@ -58,11 +58,11 @@ impl Default for RouterOptions {
 #[non_exhaustive]
 pub struct RouterStatus {
     /// Whether the inbox subscription is active.
-    pub listening: bool,
+    pub subscribed: bool,
     /// The number of queued messages, including those that are being published.
-    pub waiting: usize,
+    pub queued: usize,
     /// The total size of the queued messages.
-    pub waiting_bytes: usize,
+    pub queued_bytes: usize,
     /// The counters since the router was started.
     pub counters: RouterCounters,
     /// Up to 256 destinations whose most recent publish failed, sorted by realm.
@@ -86,7 +86,7 @@ const MAX_FAILING_LINKS: usize = 256;
 /// The result of [`RouterBridge::close`]. Messages that were still in the inbox are not counted.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 #[expect(clippy::exhaustive_structs, reason = "two counters")]
-pub struct RouterClosed {
+pub struct RouterReport {
     /// Queued messages that were published, or counted as dropped, before the timeout.
     pub finished: u64,
     /// Queued messages that were discarded at the timeout.
@@ -120,26 +120,26 @@ pub struct RouterClosed {
 /// };
 /// let (acme, shop) = (RealmName::new("acme")?, RealmName::new("acme.shop")?);
 ///
-/// let mut above = Routes::new(acme.clone());
-/// above.add_child(shop.clone())?;
-/// let above = RouterBridge::start(connect()?, above, RouterOptions::default()).await?;
-/// let below = Routes::new(shop.clone()).with_parent(acme.clone())?;
-/// let below = RouterBridge::start(connect()?, below, RouterOptions::default()).await?;
+/// let mut routes = Routes::new(acme.clone());
+/// routes.add_child(shop.clone())?;
+/// let parent = RouterBridge::start(connect()?, routes, RouterOptions::default()).await?;
+/// let routes = Routes::new(shop.clone()).with_parent(acme.clone())?;
+/// let child = RouterBridge::start(connect()?, routes, RouterOptions::default()).await?;
 ///
-/// // What the gateway of acme.shop reads.
+/// // Subscribe to the mailbox of acme.shop, as its gateway would.
 /// let mailbox = MailboxKind::default().subject(&shop);
 /// let reader = connect()?;
 /// let mut mailbox = reader.transport().subscribe(mailbox.into(), Default::default()).await?;
 ///
-/// let envelope = r#"{"msgType":"Evt","to":{"realm":"acme.shop","path":"till.emits.closed"},
+/// let envelope = r#"{"msgType":"Evt","to":{"realm":"acme.shop","path":"shop.emits.closed"},
 ///     "from":{"realm":"acme"},"msgId":"m-1","ttl":3}"#;
 /// let inbox = Topic::route_inbox(&acme, Shard::default());
 /// connect()?.transport().publish(Message::new(inbox, envelope), Default::default()).await?;
 ///
-/// let received = mailbox.next().await.ok_or("it ended")??;
+/// let received = mailbox.next().await.ok_or("subscription ended")??;
 /// assert_eq!(received.payload(), envelope.replace("3}", "2}").as_bytes());
-/// assert_eq!(above.close(Duration::from_secs(1)).await.lost, 0);
-/// assert_eq!(below.status().counters.arrived, 1);
+/// assert_eq!(parent.close(Duration::from_secs(1)).await.lost, 0);
+/// assert_eq!(child.status().counters.received, 1);
 /// # Ok(())
 /// # }
 /// ```
@@ -153,7 +153,7 @@ pub struct RouterBridge {
 struct Inner {
     routes: RwLock<Routes>,
     outbox: Arc<Outbox<LinkSender>>,
-    listening: AtomicBool,
+    subscribed: AtomicBool,
 }
 
 impl RouterBridge {
@@ -174,13 +174,13 @@ impl RouterBridge {
             timeout: options.timeout,
         };
         let topic = Topic::route_inbox(&realm, options.shard);
-        let inbox = Listening::open(backbone.clone(), topic.into(), subscribe).await?;
+        let inbox = RetryingSubscription::open(backbone.clone(), topic.into(), subscribe).await?;
         let metrics = Metrics::new(backbone.system(), realm.as_str());
         let sender = LinkSender { backbone, realm, options, metrics, failing: Mutex::default() };
         let inner = Arc::new(Inner {
             routes: RwLock::new(routes),
             outbox: Outbox::new(sender),
-            listening: AtomicBool::new(true),
+            subscribed: AtomicBool::new(true),
         });
         let reader = Some(Task::spawn(Arc::clone(&inner).receive(inbox)));
         Ok(Self { inner, reader })
@@ -192,9 +192,9 @@ impl RouterBridge {
         let outbox = &self.inner.outbox;
         let (backlog, _) = outbox.backlog();
         RouterStatus {
-            listening: self.inner.listening.load(Ordering::Relaxed),
-            waiting: backlog.items,
-            waiting_bytes: backlog.bytes,
+            subscribed: self.inner.subscribed.load(Ordering::Relaxed),
+            queued: backlog.items,
+            queued_bytes: backlog.bytes,
             counters: outbox.sender.metrics.read(),
             failing: outbox.sender.failing.lock().values().cloned().collect(),
         }
@@ -203,18 +203,18 @@ impl RouterBridge {
     /// Changes the routes for messages that arrive from now on.
     ///
     /// The realm must stay the same, because the inbox subscription does not change.
-    pub fn change<T>(&self, change: impl FnOnce(&mut Routes) -> T) -> T {
-        change(&mut self.inner.routes.write())
+    pub fn update_routes<T>(&self, update: impl FnOnce(&mut Routes) -> T) -> T {
+        update(&mut self.inner.routes.write())
     }
 
     /// Stops receiving and publishes the queued messages, within `timeout`.
-    pub async fn close(mut self, timeout: Duration) -> RouterClosed {
+    pub async fn close(mut self, timeout: Duration) -> RouterReport {
         self.reader = None;
         let outbox = &self.inner.outbox;
         let queued = outbox.backlog().0.items;
-        limited(&**outbox.sender.backbone.clock(), timeout, outbox.drained()).await;
+        port::timeout(&**outbox.sender.backbone.clock(), timeout, outbox.drained()).await;
         let lost = outbox.abort();
-        RouterClosed { finished: queued.saturating_sub(lost) as u64, lost: lost as u64 }
+        RouterReport { finished: queued.saturating_sub(lost) as u64, lost: lost as u64 }
     }
 }
 
@@ -225,35 +225,37 @@ impl Drop for RouterBridge {
 }
 
 impl Inner {
-    async fn receive(self: Arc<Self>, mut inbox: Listening) {
+    async fn receive(self: Arc<Self>, mut inbox: RetryingSubscription) {
         let LinkSender { realm, metrics, .. } = &self.outbox.sender;
         loop {
             match inbox.next().await {
-                Heard::Message(message) => {
-                    metrics.arrived();
+                SubscriptionEvent::Message(message) => {
+                    metrics.received();
                     if let Err(reason) = self.route(message.payload()) {
                         metrics.dropped(reason);
                         tracing::debug!(%reason, "router dropped a message");
                     }
                 }
-                Heard::Gap(Some(lost)) => metrics.lagged(lost),
-                Heard::Gap(None) => metrics.interrupted(),
-                Heard::Away(error) => {
-                    if self.listening.swap(false, Ordering::Relaxed) {
+                SubscriptionEvent::Gap(Some(lost)) => metrics.lagged(lost),
+                SubscriptionEvent::Gap(None) => metrics.interrupted(),
+                SubscriptionEvent::Lost(error) => {
+                    if self.subscribed.swap(false, Ordering::Relaxed) {
                         metrics.interrupted();
                         tracing::warn!(%realm, %error, "router inbox subscription lost");
                     }
                 }
-                Heard::Back => self.listening.store(true, Ordering::Relaxed),
-                Heard::Closed => return self.listening.store(false, Ordering::Relaxed),
+                SubscriptionEvent::Resubscribed => self.subscribed.store(true, Ordering::Relaxed),
+                SubscriptionEvent::Closed => {
+                    return self.subscribed.store(false, Ordering::Relaxed);
+                }
             }
         }
     }
 
     fn route(&self, payload: &Bytes) -> Result<(), DropReason> {
         let options = &self.outbox.sender.options;
-        let parsed =
-            Passage::read(payload, options.max_bytes).map_err(|_| DropReason::Malformed)?;
+        let parsed = ForwardedEnvelope::decode(payload, options.max_bytes)
+            .map_err(|_| DropReason::Malformed)?;
         let (to, direction, bytes) = match self.routes.read().route(parsed.envelope()) {
             Hop::Deliver => (None, Direction::Deliver, payload.clone()),
             Hop::Down(to, ttl) => (Some(to.clone()), Direction::Down, parsed.with_ttl(ttl).into()),
@@ -262,11 +264,11 @@ impl Inner {
         };
         let size = bytes.len();
         let has_room = |link: Backlog, total: Backlog| {
-            link.items < options.waiting_each
-                && total.bytes.saturating_add(size) <= options.waiting_bytes
+            link.items < options.max_queued_per_neighbour
+                && total.bytes.saturating_add(size) <= options.max_queued_bytes
         };
         let queued = self.outbox.push(&to, (direction, bytes), size, has_room);
-        if queued { Ok(()) } else { Err(DropReason::Busy) }
+        if queued { Ok(()) } else { Err(DropReason::QueueFull) }
     }
 }
 
@@ -297,8 +299,12 @@ impl Sender for LinkSender {
             return;
         };
         let kind = error.kind();
-        let absent = kind == ErrorKind::NoResponders;
-        this.metrics.dropped(if absent { DropReason::Absent } else { DropReason::Failed });
+        let no_responders = kind == ErrorKind::NoResponders;
+        this.metrics.dropped(if no_responders {
+            DropReason::NoResponders
+        } else {
+            DropReason::PublishFailed
+        });
         if let Some(link) = failing.get_mut(to) {
             link.failures += 1;
             link.error = kind;
@@ -323,8 +329,8 @@ impl LinkSender {
         let require_receiver = transport.capabilities().has(Capability::ReceiverCheck);
         let options = PublishOptions { require_receiver, confirm: true, timeout };
         let publish = transport.publish(Message::new(subject.clone(), bytes), options);
-        limited(&**self.backbone.clock(), timeout, publish).await.unwrap_or_else(|| {
-            Err(TransportError::new(ErrorKind::TimedOut, Operation::Publish).about(&subject))
+        port::timeout(&**self.backbone.clock(), timeout, publish).await.unwrap_or_else(|| {
+            Err(TransportError::new(ErrorKind::TimedOut, Operation::Publish).with_subject(&subject))
         })
     }
 }

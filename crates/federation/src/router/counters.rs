@@ -5,20 +5,20 @@ use parking_lot::Mutex;
 
 use super::reason::DropReason;
 
-const ARRIVED: &str = "mesh.federation.router.arrived";
-const PASSED_ON: &str = "mesh.federation.router.passed_on";
+const RECEIVED: &str = "mesh.federation.router.received";
+const FORWARDED: &str = "mesh.federation.router.forwarded";
 const DROPPED: &str = "mesh.federation.router.dropped";
 const LAGGED: &str = "mesh.federation.router.lagged";
 const INTERRUPTED: &str = "mesh.federation.router.interrupted";
 
 /// The counters of a router.
 ///
-/// Every message that arrived is delivered, forwarded down or up, dropped or still queued.
+/// Every received message is delivered, forwarded down or up, dropped or still queued.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct RouterCounters {
     /// Messages received from the inbox.
-    pub arrived: u64,
+    pub received: u64,
     /// Messages published to the realm's own mailbox.
     pub delivered: u64,
     /// Messages published to a child.
@@ -41,7 +41,7 @@ impl RouterCounters {
 
     /// Returns the total number of dropped messages.
     #[must_use]
-    pub fn dropped_in_all(&self) -> u64 {
+    pub fn total_dropped(&self) -> u64 {
         self.dropped.iter().sum()
     }
 }
@@ -62,8 +62,8 @@ pub(super) struct Metrics {
 impl Metrics {
     pub(super) fn new(system: &'static str, realm: &str) -> Self {
         for (name, description) in [
-            (ARRIVED, "Messages received from a router's inbox."),
-            (PASSED_ON, "Messages forwarded, by `mx.way`: deliver, down or up."),
+            (RECEIVED, "Messages received from a router's inbox."),
+            (FORWARDED, "Messages forwarded, by `mx.direction`: deliver, down or up."),
             (DROPPED, "Messages dropped by a router, by `mx.reason`."),
             (LAGGED, "Messages lost because a router's inbox buffer was full."),
             (INTERRUPTED, "Interruptions of a router's inbox subscription."),
@@ -79,9 +79,9 @@ impl Metrics {
         *self.counters.lock()
     }
 
-    pub(super) fn arrived(&self) {
-        self.counters.lock().arrived += 1;
-        self.emit(ARRIVED, None, 1);
+    pub(super) fn received(&self) {
+        self.counters.lock().received += 1;
+        self.emit(RECEIVED, None, 1);
     }
 
     pub(super) fn forwarded(&self, direction: Direction) {
@@ -92,7 +92,7 @@ impl Metrics {
             Direction::Up => (&mut counters.up, "up"),
         };
         *counter += 1;
-        self.emit(PASSED_ON, Some(Label::new("mx.way", label)), 1);
+        self.emit(FORWARDED, Some(Label::new("mx.direction", label)), 1);
     }
 
     pub(super) fn dropped(&self, reason: DropReason) {

@@ -1,27 +1,27 @@
-//! Routers: realms in a tree pass on what is meant for others (protocol §8).
+//! Routers, which forward messages along a tree of realms (protocol §8).
 //!
-//! [`Routes`] knows the tree from where one router stands, its parent and its children, and decides about
-//! a message without doing anything. [`RouterBridge`] does it: it listens at the router's own inbox
-//! `mx/route/1/<realm>/<shard>` on a backbone, hands what is for its own realm to that realm's mailbox, where the
-//! gateway and its guards are, and publishes the rest to the inbox of the next router, with a smaller
-//! `ttl` and otherwise the bytes that came.
+//! [`Routes`] holds one router's parent and children and chooses the next hop without performing
+//! I/O. [`RouterBridge`] subscribes to the router's inbox, `mx/route/1/<realm>/<shard>`, on a
+//! backbone. It publishes messages for its own realm to that realm's mailbox, where the gateway's
+//! guards check them. It forwards all other messages to the next router's inbox, unchanged except
+//! for a decremented `ttl`.
 //!
-//! # What ends a loop
+//! # Loops
 //!
-//! A child is the realm that its prefix names, and no realm is its own child or below one. So each step down
-//! leads to a longer name, and nothing that went down goes up again. A loop can be made of parents alone,
-//! by routers each of which is right about itself; [`check_tree`] finds it where the routers are known
-//! together, and `ttl` ends each message that is in it.
+//! A child matches by name prefix, and a router cannot be its own child or a descendant of one of
+//! its children. Each downward hop therefore leads to a longer prefix, and a message that has gone
+//! down never goes up again. Only parent links can form a loop, even if each router's own routes
+//! are valid. [`check_tree`] detects such a loop when all of its routers are known, and `ttl`
+//! limits how long a message circulates in it.
 //!
-//! # What is proven, and what is claimed
+//! # Trust
 //!
-//! The names in an envelope are claims, `from` and `to` alike. A router believes them as far as this: it
-//! takes part in no journey both of whose ends are outside the tree below it ([`DropReason::Transit`]), so
-//! that it is no open relay for strangers. A stranger that writes a realm below the router as its `from` passes
-//! that test, so who may publish to a router's inbox must be the backbone's to say:
-//! [`Permissions::of_router`](mesh_core::permissions::Permissions::of_router) composes such rights. Whom a
-//! message is from is proven at its end, by MXSEC, or not at all; the guards of the last gateway see each
-//! routed message as they see any other.
+//! The `from` and `to` realms of an envelope are unauthenticated. To avoid acting as an open relay,
+//! a router drops a message if both are outside its subtree ([`DropReason::Transit`]). A sender can
+//! pass this check by forging `from`, so the backbone must restrict publishing to a router's inbox;
+//! see [`Permissions::for_router`](mesh_core::permissions::Permissions::for_router). Only MXSEC/1 at
+//! the destination authenticates the sender. The destination gateway applies its guards to routed
+//! messages as to any others.
 
 mod bridge;
 mod counters;
@@ -32,8 +32,8 @@ mod tree;
 #[cfg(test)]
 mod tests;
 
-pub use bridge::{FailingLink, RouterBridge, RouterClosed, RouterOptions, RouterStatus};
+pub use bridge::{FailingLink, RouterBridge, RouterOptions, RouterReport, RouterStatus};
 pub use counters::RouterCounters;
 pub use reason::DropReason;
 pub use routes::{DEFAULT_MAX_TTL, DEFAULT_TTL, Hop, Routes, RoutesError};
-pub use tree::{TreeFault, check_tree};
+pub use tree::{TreeError, check_tree};

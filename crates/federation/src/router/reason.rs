@@ -1,56 +1,56 @@
 use std::fmt;
 
-/// Why a router does not pass a message on. Each is counted; nobody is answered.
+/// The reason why a router dropped a message. Drops are counted, and the sender is not notified.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum DropReason {
-    /// It is no MXENV/1, or one that is refused: also one whose `ttl` is no whole number.
+    /// The message is not a valid MXENV/1 envelope, for example because `ttl` is not an integer.
     Malformed,
-    /// Its `ttl` is higher than any journey in a tree needs.
-    TtlTooBig,
-    /// It may not be passed on any more.
-    TtlSpent,
-    /// Its realm would be below this one, and there is no such child.
+    /// The `ttl` exceeds the router's maximum.
+    TtlTooLarge,
+    /// The `ttl` allows no further hop.
+    TtlExpired,
+    /// The destination is below this realm, but no child matches it.
     NoChild,
-    /// Its realm is not below this one, and there is no parent to ask.
+    /// The destination is outside this subtree, and the router has no parent.
     NoParent,
-    /// It neither comes from nor goes to where this router stands or what is below it.
+    /// Both the sender and the destination are outside this subtree.
     Transit,
-    /// Too much waits for the next router, or for all of them together.
-    Busy,
-    /// The backbone says that nobody listens at the next inbox.
-    Absent,
-    /// The backbone did not take it.
-    Failed,
+    /// The queue limit for the next hop, or the total queue limit, is reached.
+    QueueFull,
+    /// The next inbox or mailbox has no subscriber.
+    NoResponders,
+    /// Publishing on the backbone failed.
+    PublishFailed,
 }
 
 impl DropReason {
-    /// All of them.
+    /// All variants.
     pub const ALL: [Self; 9] = [
         Self::Malformed,
-        Self::TtlTooBig,
-        Self::TtlSpent,
+        Self::TtlTooLarge,
+        Self::TtlExpired,
         Self::NoChild,
         Self::NoParent,
         Self::Transit,
-        Self::Busy,
-        Self::Absent,
-        Self::Failed,
+        Self::QueueFull,
+        Self::NoResponders,
+        Self::PublishFailed,
     ];
 
-    /// For programs: the value of the metrics' `reason`.
+    /// Returns the value of the `mx.reason` metric label.
     #[must_use]
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::Malformed => "malformed",
-            Self::TtlTooBig => "ttl_too_big",
-            Self::TtlSpent => "ttl_spent",
+            Self::TtlTooLarge => "ttl_too_large",
+            Self::TtlExpired => "ttl_expired",
             Self::NoChild => "no_child",
             Self::NoParent => "no_parent",
             Self::Transit => "transit",
-            Self::Busy => "busy",
-            Self::Absent => "absent",
-            Self::Failed => "failed",
+            Self::QueueFull => "queue_full",
+            Self::NoResponders => "no_responders",
+            Self::PublishFailed => "publish_failed",
         }
     }
 }
@@ -58,15 +58,15 @@ impl DropReason {
 impl fmt::Display for DropReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.pad(match self {
-            Self::Malformed => "not an MXENV/1",
-            Self::TtlTooBig => "more hops allowed than any journey needs",
-            Self::TtlSpent => "no hop left",
-            Self::NoChild => "no such realm below this one",
-            Self::NoParent => "not below this realm, which has no parent",
-            Self::Transit => "neither from nor to a realm below this one",
-            Self::Busy => "too much waits already",
-            Self::Absent => "nobody listens at the next inbox",
-            Self::Failed => "the backbone did not take it",
+            Self::Malformed => "invalid MXENV/1 envelope",
+            Self::TtlTooLarge => "ttl exceeds the maximum",
+            Self::TtlExpired => "ttl expired",
+            Self::NoChild => "no child matches the destination",
+            Self::NoParent => "no parent for a destination outside this subtree",
+            Self::Transit => "sender and destination are outside this subtree",
+            Self::QueueFull => "queue full",
+            Self::NoResponders => "no responders at the next hop",
+            Self::PublishFailed => "publish to the backbone failed",
         })
     }
 }

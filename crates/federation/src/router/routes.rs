@@ -5,15 +5,15 @@ use mesh_core::name::RealmName;
 
 use super::reason::DropReason;
 
-/// How many hops a message has that doesn't say.
+/// The hop limit of a message without a `ttl`.
 pub const DEFAULT_TTL: u64 = 8;
-/// The most hops that a message may ask for unless told otherwise. A tree that is 32 realms deep needs 64.
+/// The default maximum `ttl`. It is enough to cross a tree that is 32 levels deep.
 pub const DEFAULT_MAX_TTL: u64 = 64;
 
-/// The tree as one router sees it: its own realm, the parent above, the children below.
+/// The routing table of one router: its realm, its parent and its children.
 ///
-/// A child is a realm and everything below it, by labels from the left: `a.b` is below `a`, `ab` is not. Of
-/// several that fit, the longest is taken.
+/// A child matches its own name and all names below it, compared label by label from the left:
+/// `a.b` is below `a`, but `ab` is not. If several children match, the longest is used.
 ///
 /// ```
 /// use mesh_federation::router::{DropReason, Hop, Routes};
@@ -24,12 +24,12 @@ pub const DEFAULT_MAX_TTL: u64 = 64;
 /// let mut routes = Routes::new(name("acme.eu")?).with_parent(name("acme")?)?;
 /// routes.add_child(name("acme.eu.shop")?)?;
 ///
-/// let decide = |to: &'static str, ttl| routes.decide(&MxRealm::new(to).unwrap(), ttl);
-/// assert_eq!(decide("acme.eu", Some(0)), Hop::Deliver);
-/// assert_eq!(decide("acme.eu.shop.till-1", Some(3)), Hop::Down(&name("acme.eu.shop")?, 2));
-/// assert_eq!(decide("zeta", None), Hop::Up(&name("acme")?, 7));
-/// assert_eq!(decide("acme.eu.bank", None), Hop::Drop(DropReason::NoChild));
-/// assert_eq!(decide("zeta", Some(1)), Hop::Drop(DropReason::TtlSpent));
+/// let hop = |to: &'static str, ttl| routes.next_hop(&MxRealm::new(to).unwrap(), ttl);
+/// assert_eq!(hop("acme.eu", Some(0)), Hop::Deliver);
+/// assert_eq!(hop("acme.eu.shop.kiosk-1", Some(3)), Hop::Down(&name("acme.eu.shop")?, 2));
+/// assert_eq!(hop("zeta", None), Hop::Up(&name("acme")?, 7));
+/// assert_eq!(hop("acme.eu.bank", None), Hop::Drop(DropReason::NoChild));
+/// assert_eq!(hop("zeta", Some(1)), Hop::Drop(DropReason::TtlExpired));
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
 #[derive(Debug, Clone)]
@@ -40,41 +40,41 @@ pub struct Routes {
     max_ttl: u64,
 }
 
-/// What a router does with a message.
+/// The routing decision for a message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[expect(clippy::exhaustive_enums, reason = "a router must heed each")]
+#[expect(clippy::exhaustive_enums, reason = "callers handle every case")]
 pub enum Hop<'r> {
-    /// It is for the router's own realm, whose gateway gets it as it is.
+    /// Deliver the message unchanged to the gateway of the router's own realm.
     Deliver,
-    /// It goes to this child, with this `ttl`.
+    /// Forward the message to this child with this `ttl`.
     Down(&'r RealmName, u64),
-    /// It goes to this parent, with this `ttl`.
+    /// Forward the message to this parent with this `ttl`.
     Up(&'r RealmName, u64),
-    /// It goes nowhere.
+    /// Drop the message.
     Drop(DropReason),
 }
 
-/// Why a neighbour is refused: it would make a loop, or a tree whose names lie.
+/// An error from adding a neighbour that would create a loop or contradict the name hierarchy.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum RoutesError {
-    /// A realm is neither its own parent nor its own child.
-    #[error("routes of {realm}: a realm is not its own neighbour")]
-    Itself {
+    /// The parent or child is the router's own realm.
+    #[error("invalid route for {realm}: a realm cannot be its own parent or child")]
+    SelfReference {
         /// The router's realm.
         realm: RealmName,
     },
-    /// A child by whose name the router itself would be below it.
-    #[error("routes of {realm}: the child {child} stands above it")]
-    ChildAbove {
+    /// The router's realm is below the child by name.
+    #[error("invalid route for {realm}: the child {child} is an ancestor of this realm")]
+    ChildIsAncestor {
         /// The router's realm.
         realm: RealmName,
         /// The child.
         child: RealmName,
     },
-    /// A parent by whose name it would be below the router, or below one of its children.
-    #[error("routes of {realm}: the parent {parent} stands below it")]
-    ParentBelow {
+    /// The parent is below the router's realm by name, or matches one of its children.
+    #[error("invalid route for {realm}: the parent {parent} is in this realm's subtree")]
+    ParentIsDescendant {
         /// The router's realm.
         realm: RealmName,
         /// The parent.
@@ -83,80 +83,81 @@ pub enum RoutesError {
 }
 
 impl Routes {
-    /// The routes of this realm's router, which knows nobody yet.
+    /// Creates a table for the router of `realm`, with no parent or children.
     #[must_use]
     pub fn new(realm: RealmName) -> Self {
         Self { realm, parent: None, children: BTreeSet::new(), max_ttl: DEFAULT_MAX_TTL }
     }
 
-    /// The same with this parent.
+    /// Sets the parent.
     ///
     /// # Errors
-    /// [`RoutesError`] for the realm itself, and for what stands below it or a child.
+    /// Fails if `parent` is the router's own realm or is in its subtree.
     pub fn with_parent(mut self, parent: RealmName) -> Result<Self, RoutesError> {
         self.set_parent(Some(parent))?;
         Ok(self)
     }
 
-    /// The same, refusing what has a higher `ttl` than this; [`DEFAULT_MAX_TTL`] unless told.
+    /// Sets the maximum `ttl`, above which messages are dropped. Default: [`DEFAULT_MAX_TTL`].
     #[must_use]
     pub fn with_max_ttl(mut self, max_ttl: u64) -> Self {
         self.max_ttl = max_ttl;
         self
     }
 
-    /// Takes another parent, or none.
+    /// Replaces or removes the parent.
     ///
     /// # Errors
-    /// [`RoutesError`] as [`with_parent`](Self::with_parent); the parent then stays as it was.
+    /// Fails like [`with_parent`](Self::with_parent), leaving the parent unchanged.
     pub fn set_parent(&mut self, parent: Option<RealmName>) -> Result<(), RoutesError> {
         if let Some(parent) = &parent {
             if *parent == self.realm {
-                return Err(RoutesError::Itself { realm: self.realm.clone() });
+                return Err(RoutesError::SelfReference { realm: self.realm.clone() });
             }
-            if is_below(parent.as_str(), self.realm.as_str())
-                || self.longest(parent.as_str()).is_some()
+            if is_descendant(parent.as_str(), self.realm.as_str())
+                || self.matching_child(parent.as_str()).is_some()
             {
                 let (realm, parent) = (self.realm.clone(), parent.clone());
-                return Err(RoutesError::ParentBelow { realm, parent });
+                return Err(RoutesError::ParentIsDescendant { realm, parent });
             }
         }
         self.parent = parent;
         Ok(())
     }
 
-    /// Adds a child: a router of this realm, with all that is below it. Says whether it was new.
+    /// Adds a child router, which receives the messages for its realm and all realms below it.
+    /// Returns whether the child is new.
     ///
     /// # Errors
-    /// [`RoutesError`] for the realm itself, for what it is below, and for what its parent is or is below.
+    /// Fails if `child` is the router's realm or its parent, or an ancestor of either.
     pub fn add_child(&mut self, child: RealmName) -> Result<bool, RoutesError> {
         if child == self.realm {
-            return Err(RoutesError::Itself { realm: self.realm.clone() });
+            return Err(RoutesError::SelfReference { realm: self.realm.clone() });
         }
-        if is_below(self.realm.as_str(), child.as_str()) {
-            return Err(RoutesError::ChildAbove { realm: self.realm.clone(), child });
+        if is_descendant(self.realm.as_str(), child.as_str()) {
+            return Err(RoutesError::ChildIsAncestor { realm: self.realm.clone(), child });
         }
         if let Some(parent) = &self.parent
-            && (*parent == child || is_below(parent.as_str(), child.as_str()))
+            && (*parent == child || is_descendant(parent.as_str(), child.as_str()))
         {
             let (realm, parent) = (self.realm.clone(), parent.clone());
-            return Err(RoutesError::ParentBelow { realm, parent });
+            return Err(RoutesError::ParentIsDescendant { realm, parent });
         }
         Ok(self.children.insert(child))
     }
 
-    /// Takes a child away. Says whether it was there.
+    /// Removes a child and returns whether it was present.
     pub fn remove_child(&mut self, child: &RealmName) -> bool {
         self.children.remove(child)
     }
 
-    /// The router's own realm.
+    /// Returns the router's own realm.
     #[must_use]
     pub fn realm(&self) -> &RealmName {
         &self.realm
     }
 
-    /// Who is above, where somebody is.
+    /// Returns the parent, if any.
     #[must_use]
     pub fn parent(&self) -> Option<&RealmName> {
         self.parent.as_ref()
@@ -167,32 +168,33 @@ impl Routes {
         self.children.iter()
     }
 
-    /// Whether this very realm is a child.
+    /// Returns whether `realm` is a direct child.
     #[must_use]
     pub fn has_child(&self, realm: &RealmName) -> bool {
         self.children.contains(realm)
     }
 
-    /// Where a message for `to` goes that may make `ttl` more hops, by protocol §8 and nothing else. One
-    /// that doesn't say has [`DEFAULT_TTL`], so it leaves the first router with one less. What is for the
-    /// router's own realm is never asked for its `ttl`.
+    /// Returns the next hop for a message to `to`, without the transit check (protocol §8).
+    ///
+    /// A missing `ttl` counts as [`DEFAULT_TTL`]. A message for the router's own realm is delivered
+    /// regardless of its `ttl`.
     #[must_use]
-    pub fn decide(&self, to: &MxRealm<'_>, ttl: Option<u64>) -> Hop<'_> {
+    pub fn next_hop(&self, to: &MxRealm<'_>, ttl: Option<u64>) -> Hop<'_> {
         if *to == self.realm {
             return Hop::Deliver;
         }
         let ttl = ttl.unwrap_or(DEFAULT_TTL);
         if ttl > self.max_ttl {
-            return Hop::Drop(DropReason::TtlTooBig);
+            return Hop::Drop(DropReason::TtlTooLarge);
         }
         let ttl = match ttl.saturating_sub(1) {
-            0 => return Hop::Drop(DropReason::TtlSpent),
+            0 => return Hop::Drop(DropReason::TtlExpired),
             ttl => ttl,
         };
-        if let Some(child) = self.longest(to.as_str()) {
+        if let Some(child) = self.matching_child(to.as_str()) {
             return Hop::Down(child, ttl);
         }
-        if is_below(to.as_str(), self.realm.as_str()) {
+        if is_descendant(to.as_str(), self.realm.as_str()) {
             return Hop::Drop(DropReason::NoChild);
         }
         match &self.parent {
@@ -201,32 +203,32 @@ impl Routes {
         }
     }
 
-    /// [`decide`](Self::decide) about this message, which also has to come from or go to a realm
-    /// that this router [covers](Self::covers): else it is [`DropReason::Transit`]. Both ends are claims.
+    /// Like [`next_hop`](Self::next_hop), but returns [`DropReason::Transit`] unless the router
+    /// [covers](Self::covers) the sender or the destination. Neither name is authenticated.
     #[must_use]
     pub fn route(&self, envelope: &Envelope<'_>) -> Hop<'_> {
-        match self.decide(&envelope.to.realm, envelope.ttl) {
+        match self.next_hop(&envelope.to.realm, envelope.ttl) {
             Hop::Up(..) if !self.covers(&envelope.from.realm) => Hop::Drop(DropReason::Transit),
             hop => hop,
         }
     }
 
-    /// Whether `realm` is the router's own, a child, or below one of them.
+    /// Returns whether `realm` is the router's own realm, a child, or below either.
     #[must_use]
     pub fn covers(&self, realm: &MxRealm<'_>) -> bool {
         *realm == self.realm
-            || is_below(realm.as_str(), self.realm.as_str())
-            || self.longest(realm.as_str()).is_some()
+            || is_descendant(realm.as_str(), self.realm.as_str())
+            || self.matching_child(realm.as_str()).is_some()
     }
 
-    /// The longest child that `realm` is or is below.
-    fn longest(&self, realm: &str) -> Option<&RealmName> {
+    /// Returns the longest child that equals `realm` or is an ancestor of it.
+    fn matching_child(&self, realm: &str) -> Option<&RealmName> {
         std::iter::successors(Some(realm), |prefix| Some(prefix.rsplit_once('.')?.0))
             .find_map(|prefix| self.children.get(prefix))
     }
 }
 
-/// Whether `realm` is below `above`, which it is not itself.
-fn is_below(realm: &str, above: &str) -> bool {
-    realm.strip_prefix(above).is_some_and(|rest| rest.starts_with('.'))
+/// Returns whether `realm` is strictly below `ancestor`.
+fn is_descendant(realm: &str, ancestor: &str) -> bool {
+    realm.strip_prefix(ancestor).is_some_and(|rest| rest.starts_with('.'))
 }

@@ -7,7 +7,7 @@ use async_trait::async_trait;
 use mesh_core::name::RealmName;
 
 use super::keys::Keys;
-use super::source::{KeySource, KeysUnavailable};
+use super::source::{KeySource, KeySourceError};
 use crate::Freshness;
 use crate::cache::{Busy, Cache};
 use crate::discovery::{Discovery, DiscoveryError};
@@ -25,7 +25,7 @@ const INLINE_TTL: Duration = Duration::from_secs(60);
 #[derive(Debug)]
 pub struct DiscoveredKeys {
     discovery: Arc<Discovery>,
-    cache: Cache<Keys, KeysUnavailable>,
+    cache: Cache<Keys, KeySourceError>,
 }
 
 impl DiscoveredKeys {
@@ -42,17 +42,17 @@ impl KeySource for DiscoveredKeys {
         &self,
         realm: &RealmName,
         freshness: Freshness,
-    ) -> Result<Arc<Keys>, KeysUnavailable> {
+    ) -> Result<Arc<Keys>, KeySourceError> {
         let failed = |error| match error {
-            DiscoveryError::Busy => KeysUnavailable::Busy,
-            error => KeysUnavailable::Fetch(error.to_string()),
+            DiscoveryError::Busy => KeySourceError::Busy,
+            error => KeySourceError::Fetch(error.to_string()),
         };
         let fetch = async {
             let document = self.discovery.document(realm, freshness).await.map_err(failed)?;
             if let Some(jwks) = document.jwks() {
                 return Ok((Keys::from_jwks(jwks)?, INLINE_TTL));
             }
-            let uri = document.jwks_uri().ok_or(KeysUnavailable::Unknown)?;
+            let uri = document.jwks_uri().ok_or(KeySourceError::Unknown)?;
             let jwks = self.discovery.jwks(uri).await.map_err(failed)?;
             Ok((Keys::from_jwks(&jwks)?, document.max_age()))
         };
@@ -60,7 +60,7 @@ impl KeySource for DiscoveredKeys {
     }
 }
 
-impl From<Busy> for KeysUnavailable {
+impl From<Busy> for KeySourceError {
     fn from(_: Busy) -> Self {
         Self::Busy
     }

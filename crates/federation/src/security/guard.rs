@@ -4,22 +4,22 @@ use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
 
 use async_trait::async_trait;
-use mesh_core::guard::{Now, Refusal, Stage, Verdict};
+use mesh_core::guard::{GuardResult, Now, Refusal, Stage};
 use mesh_core::mx::{Envelope, Profile};
 use mesh_core::name::RealmName;
 use mesh_core::time::Timestamp;
 use parking_lot::Mutex;
 
-use super::refused::Refused;
+use super::error::AuthError;
 use super::source::KeySource;
-use super::token::{Lifetimes, Token};
+use super::token::{Token, TokenLimits};
 use crate::Freshness;
-use crate::edge::{Arrival, AsyncGuard};
+use crate::edge::{AsyncGuard, IncomingMessage};
 
 /// The realms that must authenticate.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 #[non_exhaustive]
-pub enum Required {
+pub enum AuthRequirement {
     /// Every realm.
     #[default]
     All,
@@ -31,13 +31,13 @@ pub enum Required {
 
 /// The MXSEC/1 guard (protocol §8), which silently drops messages that fail authentication.
 ///
-/// Results are counted as `proven` or under [`Refused::name`]. Later guards see success as
-/// [`Inbound::proven`](mesh_core::guard::Inbound::proven). The replay guard runs next and prevents
+/// Results are counted as `authenticated` or under [`AuthError::name`]. Later guards see success as
+/// [`Inbound::authenticated`](mesh_core::guard::Inbound::authenticated). The replay guard runs next and prevents
 /// reuse of a token.
 ///
 /// Legacy messages have no token. A realm that must authenticate can send them only after
-/// [`allow_legacy`](Self::allow_legacy). With [`Required::Realms`], a legacy reply that names no
-/// realm passes, but it can complete only a request that was sent in the legacy profile.
+/// [`allow_legacy`](Self::allow_legacy). With [`AuthRequirement::Realms`], a legacy reply that
+/// names no realm passes, but it can complete only a request that was sent in the legacy profile.
 ///
 /// ```
 /// use mesh_core::guard::Mode;
@@ -46,16 +46,17 @@ pub enum Required {
 ///
 /// # let jwks = r#"{"keys":[]}"#;
 /// let keys = StaticKeys::new().with("shop".parse()?, Keys::from_jwks(jwks)?);
-/// let rules = EdgeRules::default().waiting(Mode::Enforce, MxSec::new("acme.com".parse()?, keys));
+/// let guard = MxSec::new("acme.com".parse()?, keys);
+/// let rules = EdgeRules::default().async_guard(Mode::Enforce, guard);
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
 #[derive(Debug)]
 pub struct MxSec {
     local: RealmName,
     keys: Arc<dyn KeySource>,
-    required: Required,
+    required: AuthRequirement,
     legacy: HashSet<RealmName>,
-    lifetimes: Lifetimes,
+    token_limits: TokenLimits,
     counts: Mutex<BTreeMap<&'static str, u64>>,
 }
 
@@ -66,16 +67,16 @@ impl MxSec {
         Self {
             local,
             keys: Arc::new(keys),
-            required: Required::default(),
+            required: AuthRequirement::default(),
             legacy: HashSet::new(),
-            lifetimes: Lifetimes::default(),
-            counts: Mutex::new(BTreeMap::from([("proven", 0)])),
+            token_limits: TokenLimits::default(),
+            counts: Mutex::new(BTreeMap::from([("authenticated", 0)])),
         }
     }
 
     /// Sets the realms that must authenticate.
     #[must_use]
-    pub fn required(self, required: Required) -> Self {
+    pub fn with_required(self, required: AuthRequirement) -> Self {
         Self { required, ..self }
     }
 
@@ -88,21 +89,25 @@ impl MxSec {
 
     /// Sets the limits on token lifetime and clock skew.
     #[must_use]
-    pub fn lifetimes(self, lifetimes: Lifetimes) -> Self {
-        Self { lifetimes, ..self }
+    pub fn with_token_limits(self, token_limits: TokenLimits) -> Self {
+        Self { token_limits, ..self }
     }
 
     /// Verifies that `envelope` comes from the realm that it names.
     ///
     /// # Errors
     /// Returns the first check that failed.
-    pub async fn prove(&self, envelope: &Envelope<'_>, now: Timestamp) -> Result<(), Refused> {
-        let token = Token::read(envelope.auth.as_ref().ok_or(Refused::NoToken)?)?;
-        token.check(envelope, &self.local, now, self.lifetimes)?;
+    pub async fn authenticate(
+        &self,
+        envelope: &Envelope<'_>,
+        now: Timestamp,
+    ) -> Result<(), AuthError> {
+        let token = Token::parse(envelope.auth.as_ref().ok_or(AuthError::NoToken)?)?;
+        token.check(envelope, &self.local, now, self.token_limits)?;
         let realm = envelope.from.realm.to_name();
         let unavailable = |error| {
             tracing::debug!(%realm, %error, "keys unavailable");
-            Refused::NoKeys
+            AuthError::NoKeys
         };
         let mut keys = self.keys.keys(&realm, Freshness::Cached).await.map_err(unavailable)?;
         if token.key(&keys).is_err() {
@@ -122,32 +127,35 @@ impl AsyncGuard for MxSec {
         Stage::Security
     }
 
-    async fn check(&self, arrival: &Arrival<'_>, now: Now) -> Verdict {
-        let realm = arrival.inbound().from_realm;
+    async fn check(&self, incoming: &IncomingMessage<'_>, now: Now) -> GuardResult {
+        let realm = incoming.inbound().from_realm;
         let is_in = |realms: &HashSet<RealmName>| realm.is_some_and(|realm| realms.contains(realm));
         let is_required = match &self.required {
-            Required::All => true,
-            Required::Realms(realms) => is_in(realms),
-            Required::Off => false,
+            AuthRequirement::All => true,
+            AuthRequirement::Realms(realms) => is_in(realms),
+            AuthRequirement::Off => false,
         };
-        let is_legacy = arrival.profile() == Profile::Legacy;
+        let is_legacy = incoming.profile() == Profile::Legacy;
         if !is_required || (is_legacy && is_in(&self.legacy)) {
-            return Verdict::Pass;
+            return GuardResult::Pass;
         }
-        let result = match arrival.envelope().filter(|_| !is_legacy) {
-            Some(envelope) => self.prove(envelope, now.wall).await,
-            None => Err(Refused::Legacy),
+        let result = match incoming.envelope().filter(|_| !is_legacy) {
+            Some(envelope) => self.authenticate(envelope, now.wall).await,
+            None => Err(AuthError::Legacy),
         };
-        *self.counts.lock().entry(result.map_or_else(Refused::name, |()| "proven")).or_default() +=
-            1;
+        *self
+            .counts
+            .lock()
+            .entry(result.map_or_else(AuthError::name, |()| "authenticated"))
+            .or_default() += 1;
         if let Err(reason) = result {
-            return Verdict::Refuse(Refusal::silent(reason.to_string()));
+            return GuardResult::Refuse(Refusal::silent(reason.to_string()));
         }
-        arrival.prove();
-        Verdict::Pass
+        incoming.mark_authenticated();
+        GuardResult::Pass
     }
 
-    fn figures(&self) -> Vec<(&'static str, u64)> {
+    fn metrics(&self) -> Vec<(&'static str, u64)> {
         self.counts.lock().clone().into_iter().collect()
     }
 }

@@ -34,7 +34,7 @@ impl Algorithm {
     }
 
     /// Returns whether `signature` over `message` is valid for the public key `point`.
-    pub(super) fn verifies(self, point: &[u8], message: &[u8], signature: &[u8]) -> bool {
+    pub(super) fn verify(self, point: &[u8], message: &[u8], signature: &[u8]) -> bool {
         let algorithm: &'static dyn VerificationAlgorithm = match self {
             Self::EdDsa => &ED25519,
             Self::Es256 => &ECDSA_P256_SHA256_FIXED,
@@ -72,21 +72,21 @@ pub(super) struct Key {
 #[non_exhaustive]
 pub enum KeysError {
     /// The text is not `{"keys": […]}`.
-    #[error("JWKS: not an object with a list of keys")]
-    Shape,
+    #[error("invalid JWKS: expected an object with a `keys` array")]
+    Malformed,
     /// The set has more than 32 keys.
-    #[error("JWKS: more than {MAX_KEYS} keys")]
+    #[error("invalid JWKS: more than {MAX_KEYS} keys")]
     TooMany,
     /// Two usable keys have the same ID.
-    #[error("JWKS: two keys have the same `kid`")]
+    #[error("invalid JWKS: two keys have the same `kid`")]
     Duplicate,
     /// The set contains a private or symmetric key, which its owner must now replace.
-    #[error("JWKS: a private or shared key has been published")]
+    #[error("invalid JWKS: it contains a private or symmetric key, which must be replaced")]
     Secret,
 }
 
 #[derive(Deserialize)]
-struct Set {
+struct KeySet {
     keys: Vec<Value>,
 }
 
@@ -96,8 +96,8 @@ impl Keys {
     /// # Errors
     /// See [`KeysError`].
     pub fn from_jwks(text: &str) -> Result<Self, KeysError> {
-        let set: Set =
-            mesh_core::json::from_slice(text.as_bytes()).map_err(|_| KeysError::Shape)?;
+        let set: KeySet =
+            mesh_core::json::from_slice(text.as_bytes()).map_err(|_| KeysError::Malformed)?;
         if set.keys.len() > MAX_KEYS {
             return Err(KeysError::TooMany);
         }
@@ -134,11 +134,11 @@ impl Key {
     fn from_jwk(jwk: &Jwk) -> Option<Self> {
         let common = &jwk.common;
         let kid = common.key_id.clone().filter(|kid| (1..=MAX_KID_BYTES).contains(&kid.len()))?;
-        if common.public_key_use.as_ref().is_some_and(|of| *of != PublicKeyUse::Signature) {
+        if common.public_key_use.as_ref().is_some_and(|value| *value != PublicKeyUse::Signature) {
             return None;
         }
-        let verifies = |of: &Vec<KeyOperations>| of.contains(&KeyOperations::Verify);
-        if !common.key_operations.as_ref().is_none_or(verifies) {
+        let allows_verify = |value: &Vec<KeyOperations>| value.contains(&KeyOperations::Verify);
+        if !common.key_operations.as_ref().is_none_or(allows_verify) {
             return None;
         }
         let coordinate =
@@ -153,7 +153,7 @@ impl Key {
             }
             _ => return None,
         };
-        if common.key_algorithm.is_some_and(|of| of.to_string() != algorithm.as_str()) {
+        if common.key_algorithm.is_some_and(|value| value.to_string() != algorithm.as_str()) {
             return None;
         }
         Some(Self { kid, algorithm, point })

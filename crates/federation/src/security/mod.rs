@@ -2,9 +2,9 @@
 
 #[cfg(feature = "discovery")]
 mod discovered;
+mod error;
 mod guard;
 mod keys;
-mod refused;
 mod signer;
 mod source;
 mod token;
@@ -14,9 +14,9 @@ mod tests;
 
 #[cfg(feature = "discovery")]
 pub use discovered::DiscoveredKeys;
-pub use guard::{MxSec, Required};
+pub use error::AuthError;
+pub use guard::{AuthRequirement, MxSec};
 pub use keys::{Algorithm, Keys, KeysError};
-pub use refused::Refused;
-pub use signer::{GenerateError, Generated, Signer, SignerError, generate};
-pub use source::{KeySource, KeysUnavailable, StaticKeys};
-pub use token::{Lifetimes, LifetimesError};
+pub use signer::{GenerateError, GeneratedKey, Signer, SignerError, generate};
+pub use source::{KeySource, KeySourceError, StaticKeys};
+pub use token::{TokenLimits, TokenLimitsError};

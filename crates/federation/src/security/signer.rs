@@ -129,7 +129,11 @@ impl Signer {
     ///
     /// # Errors
     /// Fails if the envelope is from another realm or has no `msgId`.
-    pub fn seal(&self, envelope: &mut Envelope<'_>, now: Timestamp) -> Result<(), SignError> {
+    pub fn sign_in_place(
+        &self,
+        envelope: &mut Envelope<'_>,
+        now: Timestamp,
+    ) -> Result<(), SignError> {
         envelope.auth = Some(self.sign(envelope, now)?);
         Ok(())
     }
@@ -181,7 +185,7 @@ impl Sign for Signer {
             iat,
             nbf: None,
             exp: iat.saturating_add(self.lifetime),
-            mx: EnvelopeClaims::of(envelope),
+            mx: EnvelopeClaims::from_envelope(envelope),
         };
         Ok(RawJson::string(&self.compact(&self.header(), &claims)?))
     }
@@ -202,7 +206,7 @@ impl fmt::Debug for Signer {
 }
 
 /// A new key pair. `Debug` shows only the key ID.
-pub struct Generated {
+pub struct GeneratedKey {
     pem: String,
     jwk: String,
     kid: String,
@@ -230,7 +234,7 @@ impl From<ring::error::KeyRejected> for GenerateError {
 ///
 /// # Errors
 /// See [`GenerateError`].
-pub fn generate(algorithm: Algorithm) -> Result<Generated, GenerateError> {
+pub fn generate(algorithm: Algorithm) -> Result<GeneratedKey, GenerateError> {
     let random = SystemRandom::new();
     let encoded = |bytes: &[u8]| URL_SAFE_NO_PAD.encode(bytes);
     // The public members, in the order that RFC 7638 requires for the thumbprint.
@@ -247,17 +251,18 @@ pub fn generate(algorithm: Algorithm) -> Result<Generated, GenerateError> {
             let pair = EcdsaKeyPair::from_pkcs8(kind, document.as_ref(), &random)?;
             // `04 ‖ x ‖ y`
             let point = pair.public_key().as_ref();
-            let half = |from: usize| point.get(from..from + 32).map(encoded).ok_or(GenerateError);
-            let (x, y) = (half(1)?, half(33)?);
+            let coordinate =
+                |from: usize| point.get(from..from + 32).map(encoded).ok_or(GenerateError);
+            let (x, y) = (coordinate(1)?, coordinate(33)?);
             (document, format!(r#""crv":"P-256","kty":"EC","x":"{x}","y":"{y}""#))
         }
     };
     let kid = encoded(digest(&SHA256, format!("{{{public}}}").as_bytes()).as_ref());
     let jwk = format!(r#"{{{public},"alg":"{algorithm}","use":"sig","kid":"{kid}"}}"#);
-    Ok(Generated { pem: pem(document.as_ref()), jwk, kid })
+    Ok(GeneratedKey { pem: pem(document.as_ref()), jwk, kid })
 }
 
-impl Generated {
+impl GeneratedKey {
     /// Returns the private key in PKCS#8 PEM format. Only the gateway should be able to read it.
     #[must_use]
     pub fn pem(&self) -> &str {
@@ -277,9 +282,9 @@ impl Generated {
     }
 }
 
-impl fmt::Debug for Generated {
+impl fmt::Debug for GeneratedKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Generated").field("kid", &self.kid).finish_non_exhaustive()
+        f.debug_struct("GeneratedKey").field("kid", &self.kid).finish_non_exhaustive()
     }
 }
 

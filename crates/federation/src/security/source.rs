@@ -24,13 +24,13 @@ pub trait KeySource: Send + Sync + fmt::Debug {
         &self,
         realm: &RealmName,
         freshness: Freshness,
-    ) -> Result<Arc<Keys>, KeysUnavailable>;
+    ) -> Result<Arc<Keys>, KeySourceError>;
 }
 
 /// An error from a [`KeySource`].
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
-pub enum KeysUnavailable {
+pub enum KeySourceError {
     /// The source has no keys for the realm.
     #[error("no keys for this realm")]
     Unknown,
@@ -66,8 +66,8 @@ impl StaticKeys {
 
 #[async_trait]
 impl KeySource for StaticKeys {
-    async fn keys(&self, realm: &RealmName, _: Freshness) -> Result<Arc<Keys>, KeysUnavailable> {
-        self.0.get(realm).cloned().ok_or(KeysUnavailable::Unknown)
+    async fn keys(&self, realm: &RealmName, _: Freshness) -> Result<Arc<Keys>, KeySourceError> {
+        self.0.get(realm).cloned().ok_or(KeySourceError::Unknown)
     }
 }
 
@@ -78,10 +78,10 @@ impl<A: KeySource, B: KeySource> KeySource for (A, B) {
         &self,
         realm: &RealmName,
         freshness: Freshness,
-    ) -> Result<Arc<Keys>, KeysUnavailable> {
+    ) -> Result<Arc<Keys>, KeySourceError> {
         match self.0.keys(realm, freshness).await {
-            Err(KeysUnavailable::Unknown) => self.1.keys(realm, freshness).await,
-            known => known,
+            Err(KeySourceError::Unknown) => self.1.keys(realm, freshness).await,
+            result => result,
         }
     }
 }
@@ -92,7 +92,7 @@ impl<S: KeySource + ?Sized> KeySource for Arc<S> {
         &self,
         realm: &RealmName,
         freshness: Freshness,
-    ) -> Result<Arc<Keys>, KeysUnavailable> {
+    ) -> Result<Arc<Keys>, KeySourceError> {
         (**self).keys(realm, freshness).await
     }
 }

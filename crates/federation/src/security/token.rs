@@ -7,14 +7,14 @@ use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use jsonwebtoken::{Header, decode_header};
 use mesh_core::json::{JsonKind, RawJson};
-use mesh_core::mx::{Envelope, Fault, Party};
+use mesh_core::mx::{Envelope, ErrorBody, Party};
 use mesh_core::name::RealmName;
 use mesh_core::time::Timestamp;
 use ring::digest::{SHA256, digest};
 use serde::{Deserialize, Serialize};
 
+use super::error::AuthError;
 use super::keys::{Algorithm, Key, Keys, MAX_KID_BYTES};
-use super::refused::Refused;
 
 /// The maximum size of a token.
 const MAX_BYTES: usize = 4096;
@@ -37,20 +37,20 @@ struct Alg {
 
 impl<'t> Token<'t> {
     /// Parses `auth` and validates the header.
-    pub(super) fn read(auth: &'t RawJson<'_>) -> Result<Self, Refused> {
+    pub(super) fn parse(auth: &'t RawJson<'_>) -> Result<Self, AuthError> {
         if auth.kind() != JsonKind::String {
-            return Err(Refused::Malformed);
+            return Err(AuthError::Malformed);
         }
         if auth.as_str().len() > MAX_BYTES {
-            return Err(Refused::TooLong);
+            return Err(AuthError::TooLong);
         }
-        let text = auth.as_string().ok_or(Refused::Malformed)?;
-        let (header, _) = text.split_once('.').ok_or(Refused::Malformed)?;
+        let text = auth.as_string().ok_or(AuthError::Malformed)?;
+        let (header, _) = text.split_once('.').ok_or(AuthError::Malformed)?;
         let header = decode_part(header)?;
         // This parser rejects nested JSON that would overflow the stack in `decode_header`.
-        let Alg { alg } = mesh_core::json::from_slice(&header).map_err(|_| Refused::Malformed)?;
-        let algorithm = Algorithm::from_name(&alg).ok_or(Refused::Algorithm)?;
-        let header = decode_header(text.as_bytes()).map_err(|_| Refused::Malformed)?;
+        let Alg { alg } = mesh_core::json::from_slice(&header).map_err(|_| AuthError::Malformed)?;
+        let algorithm = Algorithm::from_name(&alg).ok_or(AuthError::Algorithm)?;
+        let header = decode_header(text.as_bytes()).map_err(|_| AuthError::Malformed)?;
         let kid = validate_header(header)?;
         Ok(Self { text, algorithm, kid })
     }
@@ -63,64 +63,64 @@ impl<'t> Token<'t> {
         envelope: &Envelope<'_>,
         local: &RealmName,
         now: Timestamp,
-        lifetimes: Lifetimes,
-    ) -> Result<(), Refused> {
-        let payload = self.text.split('.').nth(1).ok_or(Refused::Malformed)?;
+        limits: TokenLimits,
+    ) -> Result<(), AuthError> {
+        let payload = self.text.split('.').nth(1).ok_or(AuthError::Malformed)?;
         let payload = decode_part(payload)?;
         let claims: Claims<'_> =
-            serde_json::from_slice(&payload).map_err(|_| Refused::Malformed)?;
+            serde_json::from_slice(&payload).map_err(|_| AuthError::Malformed)?;
         if claims.iss != envelope.from.realm.as_str() {
-            return Err(Refused::Issuer);
+            return Err(AuthError::Issuer);
         }
         if claims.aud != local.as_str() {
-            return Err(Refused::Audience);
+            return Err(AuthError::Audience);
         }
         if Some(claims.jti.as_ref()) != envelope.msg_id.as_deref() {
-            return Err(Refused::MessageId);
+            return Err(AuthError::MessageId);
         }
-        lifetimes.check(&claims, now)?;
+        limits.check(&claims, now)?;
         claims.mx.check(envelope)
     }
 
     /// Finds the key that the token names.
-    pub(super) fn key<'k>(&self, keys: &'k Keys) -> Result<&'k Key, Refused> {
-        keys.find(&self.kid).ok_or(Refused::UnknownKey)
+    pub(super) fn key<'k>(&self, keys: &'k Keys) -> Result<&'k Key, AuthError> {
+        keys.find(&self.kid).ok_or(AuthError::UnknownKey)
     }
 
     /// Checks the signature.
-    pub(super) fn verify(&self, key: &Key) -> Result<(), Refused> {
+    pub(super) fn verify(&self, key: &Key) -> Result<(), AuthError> {
         // The key determines the algorithm, and the header must agree.
         if key.algorithm != self.algorithm {
-            return Err(Refused::KeyType);
+            return Err(AuthError::KeyType);
         }
-        let (message, signature) = self.text.rsplit_once('.').ok_or(Refused::Malformed)?;
+        let (message, signature) = self.text.rsplit_once('.').ok_or(AuthError::Malformed)?;
         let signature = decode_part(signature)?;
-        if key.algorithm.verifies(&key.point, message.as_bytes(), &signature) {
+        if key.algorithm.verify(&key.point, message.as_bytes(), &signature) {
             Ok(())
         } else {
-            Err(Refused::Signature)
+            Err(AuthError::Signature)
         }
     }
 }
 
 /// Rejects forbidden header fields and returns the key ID.
-fn validate_header(header: Header) -> Result<String, Refused> {
+fn validate_header(header: Header) -> Result<String, AuthError> {
     let foreign = [&header.jku, &header.x5u, &header.x5t, &header.x5t_s256];
     if header.jwk.is_some() || header.x5c.is_some() || foreign.iter().any(|field| field.is_some()) {
-        return Err(Refused::ForeignKey);
+        return Err(AuthError::ForeignKey);
     }
     let b64 = header.extras.inner().contains_key("b64");
     if header.crit.is_some() || header.enc.is_some() || header.zip.is_some() || b64 {
-        return Err(Refused::Critical);
+        return Err(AuthError::Critical);
     }
     if header.typ.as_deref() != Some(TYPE) {
-        return Err(Refused::Type);
+        return Err(AuthError::Type);
     }
-    header.kid.filter(|kid| (1..=MAX_KID_BYTES).contains(&kid.len())).ok_or(Refused::KeyId)
+    header.kid.filter(|kid| (1..=MAX_KID_BYTES).contains(&kid.len())).ok_or(AuthError::KeyId)
 }
 
-fn decode_part(part: &str) -> Result<Vec<u8>, Refused> {
-    URL_SAFE_NO_PAD.decode(part).map_err(|_| Refused::Malformed)
+fn decode_part(part: &str) -> Result<Vec<u8>, AuthError> {
+    URL_SAFE_NO_PAD.decode(part).map_err(|_| AuthError::Malformed)
 }
 
 /// The claims of a token. Times are whole seconds since the Unix epoch.
@@ -160,9 +160,9 @@ pub(super) struct EnvelopeClaims<'a> {
 }
 
 impl<'a> EnvelopeClaims<'a> {
-    pub(super) fn of(envelope: &'a Envelope<'_>) -> Self {
+    pub(super) fn from_envelope(envelope: &'a Envelope<'_>) -> Self {
         let path = |party: &'a Party<'_>| party.path.as_ref().map(|path| path.as_str());
-        let exact =
+        let hash_json =
             |json: &Option<RawJson<'_>>| json.as_ref().map(|json| hash(json.as_str()).into());
         Self {
             kind: envelope.kind.as_str().into(),
@@ -173,21 +173,21 @@ impl<'a> EnvelopeClaims<'a> {
                 format!("{}/{}", party.realm, path(party).unwrap_or_default()).into()
             }),
             correlation_id: envelope.correlation_id.as_deref().map(Cow::Borrowed),
-            principal: exact(&envelope.principal),
-            body: exact(&envelope.body),
-            error: envelope.error.as_ref().map(|fault| hash_error(fault).into()),
+            principal: hash_json(&envelope.principal),
+            body: hash_json(&envelope.body),
+            error: envelope.error.as_ref().map(|error| hash_error(error).into()),
         }
     }
 
-    fn check(&self, envelope: &Envelope<'_>) -> Result<(), Refused> {
-        let actual = EnvelopeClaims::of(envelope);
-        let same = |same: bool, refused| if same { Ok(()) } else { Err(refused) };
-        same(self.kind == actual.kind, Refused::Kind)?;
-        same(self.to == actual.to && self.from == actual.from, Refused::Path)?;
-        same(self.reply_to == actual.reply_to, Refused::ReplyTo)?;
-        same(self.correlation_id == actual.correlation_id, Refused::CorrelationId)?;
-        same(self.principal == actual.principal, Refused::Principal)?;
-        same(self.body == actual.body && self.error == actual.error, Refused::Body)
+    fn check(&self, envelope: &Envelope<'_>) -> Result<(), AuthError> {
+        let actual = EnvelopeClaims::from_envelope(envelope);
+        let require = |matches: bool, error| if matches { Ok(()) } else { Err(error) };
+        require(self.kind == actual.kind, AuthError::Kind)?;
+        require(self.to == actual.to && self.from == actual.from, AuthError::Path)?;
+        require(self.reply_to == actual.reply_to, AuthError::ReplyTo)?;
+        require(self.correlation_id == actual.correlation_id, AuthError::CorrelationId)?;
+        require(self.principal == actual.principal, AuthError::Principal)?;
+        require(self.body == actual.body && self.error == actual.error, AuthError::Body)
     }
 }
 
@@ -197,9 +197,9 @@ fn hash(text: &str) -> String {
 }
 
 /// Hashes the hashes of code, message and details, so that text cannot be moved between them.
-fn hash_error(fault: &Fault<'_>) -> String {
-    let details = fault.details.as_ref().map_or("", |details| details.as_str());
-    let parts = [fault.code.as_ref(), fault.message.as_ref(), details]
+fn hash_error(error: &ErrorBody<'_>) -> String {
+    let details = error.details.as_ref().map_or("", |details| details.as_str());
+    let parts = [error.code.as_ref(), error.message.as_ref(), details]
         .map(|part| digest(&SHA256, part.as_bytes()));
     let parts: Vec<u8> = parts.iter().flat_map(|part| part.as_ref()).copied().collect();
     URL_SAFE_NO_PAD.encode(digest(&SHA256, &parts))
@@ -213,57 +213,57 @@ const REPLAY_WINDOW: u64 = 300;
 /// A token is accepted from `iat − leeway` to `exp + leeway`. This period cannot exceed the replay
 /// window of five minutes, so a token never outlives its replay entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Lifetimes {
-    longest: u64,
+pub struct TokenLimits {
+    max_lifetime: u64,
     leeway: u64,
 }
 
-/// An error from [`Lifetimes::new`].
+/// An error from [`TokenLimits::new`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
-pub enum LifetimesError {
+pub enum TokenLimitsError {
     /// The leeway exceeds 30 s.
     #[error("the leeway must not exceed 30 s")]
     Leeway,
     /// The lifetime is under 1 s, or the lifetime plus twice the leeway exceeds 5 min.
     #[error("the token lifetime plus twice the leeway must be between 1 s and 5 min")]
-    Longest,
+    Lifetime,
 }
 
-impl Lifetimes {
+impl TokenLimits {
     /// Creates limits, rounded down to whole seconds.
     ///
     /// # Errors
-    /// See [`LifetimesError`].
-    pub fn new(longest: Duration, leeway: Duration) -> Result<Self, LifetimesError> {
-        let (longest, leeway) = (longest.as_secs(), leeway.as_secs());
+    /// See [`TokenLimitsError`].
+    pub fn new(max_lifetime: Duration, leeway: Duration) -> Result<Self, TokenLimitsError> {
+        let (max_lifetime, leeway) = (max_lifetime.as_secs(), leeway.as_secs());
         if leeway > 30 {
-            return Err(LifetimesError::Leeway);
+            return Err(TokenLimitsError::Leeway);
         }
-        if longest == 0 || longest.saturating_add(2 * leeway) > REPLAY_WINDOW {
-            return Err(LifetimesError::Longest);
+        if max_lifetime == 0 || max_lifetime.saturating_add(2 * leeway) > REPLAY_WINDOW {
+            return Err(TokenLimitsError::Lifetime);
         }
-        Ok(Self { longest, leeway })
+        Ok(Self { max_lifetime, leeway })
     }
 
-    fn check(self, claims: &Claims<'_>, now: Timestamp) -> Result<(), Refused> {
+    fn check(self, claims: &Claims<'_>, now: Timestamp) -> Result<(), AuthError> {
         let now = u64::try_from(now.as_millis()).unwrap_or(0) / 1000;
         let latest = now.saturating_add(self.leeway);
         if claims.iat > latest || claims.nbf.is_some_and(|nbf| nbf > latest) {
-            return Err(Refused::NotYet);
+            return Err(AuthError::NotYet);
         }
         if now >= claims.exp.saturating_add(self.leeway) {
-            return Err(Refused::Expired);
+            return Err(AuthError::Expired);
         }
-        if claims.exp.saturating_sub(claims.iat) > self.longest {
-            return Err(Refused::Lifetime);
+        if claims.exp.saturating_sub(claims.iat) > self.max_lifetime {
+            return Err(AuthError::Lifetime);
         }
         Ok(())
     }
 }
 
-impl Default for Lifetimes {
+impl Default for TokenLimits {
     fn default() -> Self {
-        Self { longest: 240, leeway: 30 }
+        Self { max_lifetime: 240, leeway: 30 }
     }
 }

@@ -1,7 +1,7 @@
 //! The admin API of a [`GatewayService`](super::GatewayService), and its client.
 //!
 //! The commands are served on the realm's local bus at `_operator.accepts.<command>`, where other
-//! realms cannot reach them. [`OperatorDesk`](crate::OperatorDesk) documents `leases`, `evict` and
+//! realms cannot reach them. [`AdminApi`](crate::AdminApi) documents `leases`, `evict` and
 //! `sessions`.
 //!
 //! | Command | Request | Reply |
@@ -19,7 +19,7 @@ use std::time::Duration;
 
 use mesh_core::guard::Mode;
 use mesh_core::json::RawJson;
-use mesh_core::mx::{EdgeCode, Fault, MxPath, MxUri, Profile, Topic};
+use mesh_core::mx::{EdgeCode, ErrorBody, MxPath, MxUri, Profile, Topic};
 use mesh_core::name::RealmName;
 use mesh_core::port::{Connection, ReceiveError, SubscribeOptions, Subscription};
 use parking_lot::Mutex;
@@ -31,11 +31,11 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, Interval};
 
-use crate::edge::{EdgeGateway, EdgeStatus, On};
+use crate::edge::{EdgeGateway, EdgeStatus, Side};
 use crate::lease::{FederationCounts, FederationFacade};
 use crate::{
     Call, CallOptions, ComponentHost, HostError, LocalError, LocalOptions, LocalRequestReplyClient,
-    OsRandom, Random as _, RealmClient, Registration, RemoteError, Seen, Watch, WatchEnd,
+    OsRandom, Random as _, RealmClient, Registration, RemoteError, Watch, WatchEnd, WatchEvent,
 };
 
 /// The maximum timeout of [`AdminClient::call`].
@@ -137,17 +137,17 @@ impl GatewayStatus {
             passed: guard.passed,
             refused: guard.refused,
             shadow_refused: guard.shadow_refused,
-            counters: guard.figures.iter().copied().map(owned).collect(),
+            counters: guard.metrics.iter().copied().map(owned).collect(),
         });
-        let subscriptions = status.ears.iter().map(|status| SubscriptionStatus {
+        let subscriptions = status.subscriptions.iter().map(|status| SubscriptionStatus {
             topic: status.filter.to_string(),
-            side: if status.on == On::Backbone { "backbone" } else { "local" }.to_owned(),
-            active: status.listening,
-            received: status.heard,
+            side: if status.side == Side::Backbone { "backbone" } else { "local" }.to_owned(),
+            active: status.active,
+            received: status.received,
             lost: status.lost,
             interrupted: status.interrupted,
             ended: status.ended,
-            last_error: status.why.as_ref().map(ToString::to_string),
+            last_error: status.last_error.as_ref().map(ToString::to_string),
         });
         Self {
             realm: status.realm.as_str().to_owned(),
@@ -159,7 +159,7 @@ impl GatewayStatus {
             leases: leases.iter().map(owned).collect(),
             subscriptions: subscriptions.collect(),
             pending: status.pending,
-            in_flight: status.under_way,
+            in_flight: status.in_flight,
             waiting: status.waiting,
         }
     }
@@ -196,7 +196,7 @@ pub struct LeaseInfo {
     /// The expiry time in Unix milliseconds.
     pub expires_at_ms: i64,
     /// The gateway that forwards the events.
-    #[serde(rename = "keeper")]
+    #[serde(rename(deserialize = "keeper"))]
     pub forwarder: String,
 }
 
@@ -274,7 +274,7 @@ impl From<RemoteError> for RemoteFailure {
             }
             _ => FailureKind::Other,
         };
-        let retryable = error.may_retry();
+        let retryable = error.is_retryable();
         let (code, message, details) = match error {
             RemoteError::Refused { code, message, details } => {
                 (Some(code), message, details.and_then(|details| raw_value(&details).ok()))
@@ -486,7 +486,7 @@ impl AdminClient {
         if let Some(failure) = reply.failed {
             return Err(failure.into());
         }
-        // An immediate renewal would mistake a gateway that is shutting down for a restarted one.
+        // An immediate renewal would confuse a gateway that is shutting down with a restarted one.
         let period = WATCH_LIFETIME / 3;
         let renewal = tokio::time::interval_at(Instant::now() + period, period);
         let id = WatchId { id: request.id };
@@ -501,7 +501,8 @@ impl AdminClient {
     ) -> Result<T, AdminError> {
         let body =
             RawJson::from_serialize(body).map_err(|error| AdminError::Codec(error.to_string()))?;
-        let reply = self.requests.request_within(&command_path(command), &body, timeout).await?;
+        let reply =
+            self.requests.request_with_timeout(&command_path(command), &body, timeout).await?;
         serde_json::from_str(reply.as_str()).map_err(|error| AdminError::Codec(error.to_string()))
     }
 }
@@ -572,7 +573,7 @@ impl RemoteWatch<'_> {
     }
 }
 
-type Reply = Result<RawJson<'static>, Fault<'static>>;
+type Reply = Result<RawJson<'static>, ErrorBody<'static>>;
 
 /// Serves the admin commands until it is dropped.
 pub(super) struct AdminServer {
@@ -607,7 +608,7 @@ impl AdminServer {
         facade: &FederationFacade,
         client: &RealmClient,
     ) -> Result<Self, HostError> {
-        let (gateway, leases) = (Arc::clone(gateway), facade.statuses());
+        let (gateway, leases) = (Arc::clone(gateway), facade.status_reader());
         let status = move |call: Call| {
             let status = || reply(&GatewayStatus::new(&gateway.status(), &leases().counts));
             std::future::ready(require_local(&call).and_then(|()| status()))
@@ -654,7 +655,7 @@ impl ServerState {
             Profile::from_name(name).ok_or_else(|| bad_request(format!("unknown profile {name:?}")))
         });
         let options = CallOptions {
-            deadline: request.deadline_ms.map(|ms| Duration::from_millis(ms).min(MAX_CALL_TIMEOUT)),
+            timeout: request.deadline_ms.map(|ms| Duration::from_millis(ms).min(MAX_CALL_TIMEOUT)),
             profile: profile.transpose()?,
             ..CallOptions::default()
         };
@@ -672,7 +673,10 @@ impl ServerState {
         {
             let mut watches = self.watches.lock();
             if watches.len() >= MAX_WATCHES {
-                return Err(Fault::edge(EdgeCode::RateLimited, "watch limit reached"));
+                return Err(ErrorBody::from_edge_code(
+                    EdgeCode::RateLimited,
+                    "watch limit reached",
+                ));
             }
             if watches.contains_key(&id) {
                 return Err(bad_request("a watch with this ID exists"));
@@ -717,11 +721,11 @@ impl ServerState {
                 () = self.expired(&mut expiry) => return watch.stop().await,
             };
             let item = match event {
-                Seen::Event(body) => {
+                WatchEvent::Event(body) => {
                     raw_value(&body).map_or(WatchItem::Missed(1), WatchItem::Event)
                 }
-                Seen::Missed { at_least } => WatchItem::Missed(at_least),
-                Seen::Ended(end) => WatchItem::Ended(end_reason(&end)),
+                WatchEvent::Missed { at_least } => WatchItem::Missed(at_least),
+                WatchEvent::Ended(end) => WatchItem::Ended(end_reason(&end)),
             };
             let is_last = matches!(item, WatchItem::Ended(_));
             let error = match RawJson::from_serialize(&NumberedItem { number, item }) {
@@ -765,14 +769,17 @@ fn end_reason(end: &WatchEnd) -> String {
 }
 
 /// Rejects calls that arrived through a gateway, in case a guard let one pass.
-fn require_local(call: &Call) -> Result<(), Fault<'static>> {
+fn require_local(call: &Call) -> Result<(), ErrorBody<'static>> {
     if call.is_local() {
         return Ok(());
     }
-    Err(Fault::edge(EdgeCode::PolicyDenied, "the admin API is available only inside the realm"))
+    Err(ErrorBody::from_edge_code(
+        EdgeCode::PolicyDenied,
+        "the admin API is available only inside the realm",
+    ))
 }
 
-fn decode<T: DeserializeOwned>(call: &Call) -> Result<T, Fault<'static>> {
+fn decode<T: DeserializeOwned>(call: &Call) -> Result<T, ErrorBody<'static>> {
     serde_json::from_str(call.params.as_str()).map_err(bad_request)
 }
 
@@ -781,11 +788,11 @@ fn reply(value: &impl Serialize) -> Reply {
 }
 
 #[expect(clippy::needless_pass_by_value, reason = "passed to `map_err`")]
-fn handler_error(error: impl ToString) -> Fault<'static> {
-    Fault::edge(EdgeCode::HandlerError, error.to_string())
+fn handler_error(error: impl ToString) -> ErrorBody<'static> {
+    ErrorBody::from_edge_code(EdgeCode::HandlerError, error.to_string())
 }
 
 #[expect(clippy::needless_pass_by_value, reason = "passed to `map_err`")]
-fn bad_request(error: impl ToString) -> Fault<'static> {
-    Fault::edge(EdgeCode::BadRequest, error.to_string())
+fn bad_request(error: impl ToString) -> ErrorBody<'static> {
+    ErrorBody::from_edge_code(EdgeCode::BadRequest, error.to_string())
 }

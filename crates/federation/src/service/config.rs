@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mesh_core::guard::{
-    self, EdgeGuards, HashSecret, Inbound, Mode, PrefixDeny, RateLimits, Ruling, Stage,
+    self, GuardConfig, HashSecret, Inbound, Mode, PolicyDecision, PrefixDeny, RateLimits, Stage,
 };
 use mesh_core::manifest::from_toml;
 use mesh_core::mx::{MsgType, Profile};
@@ -130,7 +130,7 @@ pub struct NatsBuckets {
     #[serde(default, deserialize_with = "bucket")]
     pub sessions: Option<BucketName>,
     /// The bucket of replay entries. Default: `marks`.
-    #[serde(default, rename = "marks", deserialize_with = "bucket")]
+    #[serde(default, deserialize_with = "bucket")]
     pub replay: Option<BucketName>,
 }
 
@@ -173,7 +173,7 @@ pub(super) struct Limits {
     pub(super) timeout: Option<Duration>,
     /// The time that in-flight requests have to finish at shutdown.
     #[serde(deserialize_with = "duration")]
-    close: Option<Duration>,
+    close_timeout: Option<Duration>,
     pub(super) include_envelope: bool,
 }
 
@@ -201,7 +201,7 @@ struct Policy {
     /// Path prefixes that no other realm may reach.
     deny: Vec<Spanned<String>>,
     /// The access of realms without an `allow` list.
-    others: DefaultAccess,
+    default_access: DefaultAccess,
 }
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Deserialize)]
@@ -218,7 +218,7 @@ pub(super) struct Leases {
     #[serde(deserialize_with = "duration")]
     pub(super) lifetime: Option<Duration>,
     #[serde(deserialize_with = "duration")]
-    pub(super) longest: Option<Duration>,
+    pub(super) max_lifetime: Option<Duration>,
     pub(super) per_realm: Option<NonZeroUsize>,
     pub(super) total: Option<NonZeroUsize>,
 }
@@ -275,7 +275,7 @@ pub(super) enum AlgorithmName {
 #[serde(deny_unknown_fields, default)]
 pub(super) struct Discovery {
     /// Whether to fetch the documents of other realms. Default: true.
-    read: Option<bool>,
+    fetch: Option<bool>,
     /// Whether to post envelopes directly to realms that publish an endpoint.
     pub(super) direct: bool,
     /// Private networks that the gateway may connect to.
@@ -321,7 +321,7 @@ fn bus<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Bus, D::Error> {
 }
 
 fn state<'de, D: Deserializer<'de>>(deserializer: D) -> Result<State, D::Error> {
-    let expected = r#"expected "memory", { file = "FILE" } or { nats = { credential = "FILE" } } with optional bucket names `leases`, `sessions` and `marks`"#;
+    let expected = r#"expected "memory", { file = "FILE" } or { nats = { credential = "FILE" } } with optional bucket names `leases`, `sessions` and `replay`"#;
     State::deserialize(deserializer).map_err(|_| D::Error::custom(expected))
 }
 
@@ -359,7 +359,7 @@ impl Security {
 }
 
 impl ConfigError {
-    fn at<T>(
+    fn new<T>(
         value: &Spanned<T>,
         code: &'static str,
         message: &(impl ToString + ?Sized),
@@ -428,7 +428,7 @@ impl GatewayConfig {
     /// Returns the time that in-flight work has to finish at shutdown. Default: 10 seconds.
     #[must_use]
     pub fn close_timeout(&self) -> Duration {
-        self.file.limits.close.unwrap_or(DEFAULT_CLOSE_TIMEOUT)
+        self.file.limits.close_timeout.unwrap_or(DEFAULT_CLOSE_TIMEOUT)
     }
 
     /// Resolves a path from the file against the file's directory.
@@ -446,9 +446,9 @@ impl GatewayConfig {
 
     /// Returns the synchronous guards of the gateway, to evaluate captured envelopes offline.
     #[must_use]
-    pub fn guards(&self, secret: HashSecret) -> EdgeGuards {
+    pub fn guards(&self, secret: HashSecret) -> GuardConfig {
         let rules = self.file.rules(&[]);
-        let mut guards = EdgeGuards::new(self.file.realm.clone(), secret);
+        let mut guards = GuardConfig::new(self.file.realm.clone(), secret);
         guards.leeway = rules.leeway;
         guards.rate = rules.rate;
         guards.policy = rules.policy;
@@ -466,14 +466,14 @@ impl ConfigFile {
         if !self.mailboxes.get_ref().is_superset(default_mailboxes().get_ref()) {
             let message = "`mailboxes` must contain `legacy` and `mx`";
             let hint = "list both, and use a policy to reject messages";
-            errors.push(ConfigError::at(&self.mailboxes, "mailboxes", message, hint));
+            errors.push(ConfigError::new(&self.mailboxes, "mailboxes", message, hint));
         }
         let allowed = self.peers.values().filter_map(|peer| peer.allow.as_ref()).flatten();
         for prefix in self.policy.deny.iter().chain(allowed) {
             if !prefix.get_ref().bytes().all(|byte| byte.is_ascii_graphic()) {
                 let message = format!("invalid path prefix {:?}", prefix.get_ref());
                 let hint = "use a prefix such as \"admin\" or \"mail.accepts.send\"";
-                errors.push(ConfigError::at(prefix, "bad-path", &message, hint));
+                errors.push(ConfigError::new(prefix, "bad-path", &message, hint));
             }
         }
         self.routes(&mut errors);
@@ -483,7 +483,7 @@ impl ConfigFile {
             if let Err(error) = egress.check(document.get_ref()) {
                 let hint =
                     "use a public HTTPS URL, or extend `discovery.networks`, `hosts` or `ports`";
-                errors.push(ConfigError::at(document, "bad-url", &error, hint));
+                errors.push(ConfigError::new(document, "bad-url", &error, hint));
             }
         }
         errors
@@ -495,12 +495,12 @@ impl ConfigFile {
         {
             let message = "an HTTPS endpoint without authentication lets callers claim any realm";
             let hint = "set `security.required = \"all\"`";
-            errors.push(ConfigError::at(endpoint, "unauthenticated", message, hint));
+            errors.push(ConfigError::new(endpoint, "unauthenticated", message, hint));
         }
         let Some(security) = &self.security else { return };
         if let (Some(key), None) = (&security.key, &security.kid) {
             let hint = "`mesh federation keygen` prints the `kid` with the public key";
-            errors.push(ConfigError::at(key, "missing-key", "`key` requires `kid`", hint));
+            errors.push(ConfigError::new(key, "missing-key", "`key` requires `kid`", hint));
         }
         let has_jwks = |realm| self.peers.get(realm).is_some_and(|peer| peer.jwks.is_some());
         let has_static_keys = match security.required() {
@@ -508,7 +508,7 @@ impl ConfigFile {
             RequiredRealms::All => self.peers.keys().any(has_jwks),
             RequiredRealms::Listed(realms) => realms.iter().all(has_jwks),
         };
-        if !has_static_keys && !self.reads_discovery() {
+        if !has_static_keys && !self.fetches_discovery() {
             errors.push(ConfigError {
                 code: "no-keys",
                 span: security.required.as_ref().map(Spanned::span).unwrap_or_default(),
@@ -518,8 +518,8 @@ impl ConfigFile {
         }
     }
 
-    pub(super) fn reads_discovery(&self) -> bool {
-        self.discovery.as_ref().is_some_and(|discovery| discovery.read.unwrap_or(true))
+    pub(super) fn fetches_discovery(&self) -> bool {
+        self.discovery.as_ref().is_some_and(|discovery| discovery.fetch.unwrap_or(true))
     }
 
     pub(super) fn serve(&self) -> Option<&Serve> {
@@ -533,11 +533,11 @@ impl ConfigFile {
         if let Some(parent) = &router.parent
             && let Err(error) = routes.set_parent(Some(parent.get_ref().clone()))
         {
-            errors.push(ConfigError::at(parent, "bad-route", &error, "name the direct parent"));
+            errors.push(ConfigError::new(parent, "bad-route", &error, "name the direct parent"));
         }
         for child in &router.children {
             if let Err(error) = routes.add_child(child.get_ref().clone()) {
-                errors.push(ConfigError::at(child, "bad-route", &error, "list direct children"));
+                errors.push(ConfigError::new(child, "bad-route", &error, "list direct children"));
             }
         }
         Some(routes)
@@ -552,7 +552,7 @@ impl ConfigFile {
                 Ok(extended) => egress = extended,
                 Err(error) => {
                     let hint = "use an IP address or a network such as \"10.1.0.0/16\"";
-                    errors.push(ConfigError::at(network, "bad-network", &error, hint));
+                    errors.push(ConfigError::new(network, "bad-network", &error, hint));
                 }
             }
         }
@@ -578,7 +578,7 @@ impl ConfigFile {
             leeway: self.policy.leeway.unwrap_or_default(),
             rate: self.rate_limits(),
             policy: Some(Arc::new(PathPolicy::new(self))),
-            waiting: async_guards.iter().map(with_mode).collect(),
+            async_guards: async_guards.iter().map(with_mode).collect(),
             shadow: self.shadow.iter().filter_map(standard_stage).collect(),
             ..EdgeRules::default()
         }
@@ -627,7 +627,7 @@ struct PathPolicy {
     denied: PrefixDeny,
     /// `PrefixDeny` serves as a prefix matcher here: a match means that the path is allowed.
     allowed: HashMap<String, PrefixDeny>,
-    others: DefaultAccess,
+    default_access: DefaultAccess,
 }
 
 impl PathPolicy {
@@ -641,30 +641,30 @@ impl PathPolicy {
         Self {
             denied: matcher(&file.policy.deny),
             allowed: allowed.collect(),
-            others: file.policy.others,
+            default_access: file.policy.default_access,
         }
     }
 }
 
 impl guard::Policy for PathPolicy {
-    fn rule(&self, inbound: &Inbound<'_>) -> Ruling {
+    fn decide(&self, inbound: &Inbound<'_>) -> PolicyDecision {
         // Replies reach only their caller, and watched events only a path that cannot be guessed.
         let watched = inbound.kind == MsgType::Evt
             && inbound.to_path.is_some_and(|path| path.starts_with("watch."));
-        if inbound.kind.is_answer() || watched {
-            return Ruling::Allow;
+        if inbound.kind.is_reply() || watched {
+            return PolicyDecision::Allow;
         }
-        if let denied @ Ruling::Deny(_) = self.denied.rule(inbound) {
+        if let denied @ PolicyDecision::Deny(_) = self.denied.decide(inbound) {
             return denied;
         }
         let allowed = match inbound.from_realm.and_then(|realm| self.allowed.get(realm)) {
-            Some(prefixes) => matches!(prefixes.rule(inbound), Ruling::Deny(_)),
-            None => self.others == DefaultAccess::Allow,
+            Some(prefixes) => matches!(prefixes.decide(inbound), PolicyDecision::Deny(_)),
+            None => self.default_access == DefaultAccess::Allow,
         };
         if allowed {
-            Ruling::Allow
+            PolicyDecision::Allow
         } else {
-            Ruling::Deny("this path is not open to this realm".into())
+            PolicyDecision::Deny("this path is not open to this realm".into())
         }
     }
 }

@@ -16,7 +16,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use std::{fmt, fs};
 
-use mesh_core::guard::{Inbound, Policy, Ruling};
+use mesh_core::guard::{Inbound, Policy, PolicyDecision};
 use mesh_core::identity::Principal;
 use mesh_core::json::RawJson;
 use mesh_core::mx::Profile;
@@ -26,17 +26,19 @@ use parking_lot::RwLock;
 use serde::Serialize;
 
 use crate::discovery::{
-    Discovery, DiscoveryOptions, Document, HttpsDirect, HttpsServer, Published, Roots,
+    Discovery, DiscoveryOptions, Document, HttpsDirect, HttpsServer, PublishedDocument, Roots,
     RoutesOptions, ServerOptions, TlsFiles, routes,
 };
 use crate::edge::{EdgeConfig, EdgeGateway, EdgeRules, GatewayOptions};
 use crate::lease::{FederationFacade, FederationOptions};
 use crate::router::{RouterBridge, RouterOptions};
-use crate::security::{DiscoveredKeys, KeySource, Keys, MxSec, Required, Signer, StaticKeys};
+use crate::security::{
+    AuthRequirement, DiscoveredKeys, KeySource, Keys, MxSec, Signer, StaticKeys,
+};
 use crate::session::{SessionDirectory, SessionLimits, SessionsFacade};
 use crate::{
-    AnswerLimits, Answers, ComponentHost, HostOptions, OperatorDesk, OsRandom, RealmClient,
-    RealmOptions, ResolvedClient, SharedReplay, SharedReplayOptions, Sign,
+    AdminApi, ComponentHost, HostOptions, OsRandom, PendingRequests, RealmClient, RealmOptions,
+    RequestLimits, ResolvedClient, SharedReplayGuard, SharedReplayOptions, Sign,
 };
 use admin::{AdminServer, MAX_CALL_TIMEOUT, REQUEST_TIMEOUT};
 use config::{AlgorithmName, ConfigFile, Mailbox, RequiredRealms, StageName, StagedGuard};
@@ -76,12 +78,12 @@ pub struct ServiceError {
     pub context: String,
     /// The cause.
     pub source: Box<dyn Error + Send + Sync>,
-    /// What to check.
+    /// Advice on how to fix the error.
     pub hint: &'static str,
 }
 
 /// Returns a `map_err` closure that wraps an error in a [`ServiceError`].
-fn failed<E: Into<Box<dyn Error + Send + Sync>>>(
+fn with_context<E: Into<Box<dyn Error + Send + Sync>>>(
     context: impl fmt::Display,
     hint: &'static str,
 ) -> impl FnOnce(E) -> ServiceError {
@@ -129,7 +131,7 @@ pub struct GatewayService {
     lease_policy: Arc<LeasePolicy>,
     // Both serve their commands until they are dropped.
     _sessions: SessionsFacade,
-    _listings: OperatorDesk,
+    _admin_api: AdminApi,
 }
 
 impl GatewayService {
@@ -156,25 +158,25 @@ impl GatewayService {
         let lease_policy = Arc::new(LeasePolicy(RwLock::new(rules.enforced_policy())));
         let mut options = lease_options(file, &backbone);
         options.store = stores.map(|stores| Arc::clone(&stores.leases));
-        options.sign.clone_from(&signer);
+        options.signer.clone_from(&signer);
         options.policy = Some(Arc::clone(&lease_policy) as Arc<dyn Policy>);
         let facade = FederationFacade::start(&host, backbone.clone(), options)
             .await
-            .map_err(failed("leases", PERMISSIONS_HINT))?;
+            .map_err(with_context("leases", PERMISSIONS_HINT))?;
         let store = stores.map(|stores| Arc::clone(&stores.sessions));
         let directory = SessionDirectory::open(Arc::clone(&clock), session_limits(file), store)
             .await
             .map(Arc::new)
-            .map_err(failed("sessions", "check the `state` setting"))?;
+            .map_err(with_context("sessions", "check the `state` setting"))?;
         let (shared, random) = (Arc::clone(&directory), Arc::new(OsRandom::new()));
         let sessions =
             SessionsFacade::start(&host, backbone.clone(), shared, signer.clone(), random)
                 .await
-                .map_err(failed("sessions", PERMISSIONS_HINT))?;
+                .map_err(with_context("sessions", PERMISSIONS_HINT))?;
 
-        let pending = Answers::new(AnswerLimits::default());
+        let pending = PendingRequests::new(RequestLimits::default());
         let options = GatewayOptions {
-            answers: Some(pending.clone()),
+            pending_requests: Some(pending.clone()),
             signer: signer.clone(),
             legacy_raw_mailbox: file.mailboxes.get_ref().contains(&Mailbox::LegacyRaw),
             ..GatewayOptions::default()
@@ -183,7 +185,7 @@ impl GatewayService {
         let gateway = EdgeGateway::start(edge, backbone.clone(), local.clone(), options)
             .await
             .map(Arc::new)
-            .map_err(failed("gateway", PERMISSIONS_HINT))?;
+            .map_err(with_context("gateway", PERMISSIONS_HINT))?;
 
         let mut outbound = ResolvedClient::new(backbone.clone());
         if let Some(signer) = signer {
@@ -196,7 +198,7 @@ impl GatewayService {
         let options = RealmOptions { profile: file.profile.into(), ..RealmOptions::default() };
         let client = RealmClient::new(realm.clone(), outbound, local.clone(), pending, options)
             .await
-            .map_err(failed("client", PERMISSIONS_HINT))?;
+            .map_err(with_context("client", PERMISSIONS_HINT))?;
         for (realm, peer) in &file.peers {
             if let Some(profile) = peer.profile {
                 client.set_profile(realm.clone(), profile.into());
@@ -204,24 +206,24 @@ impl GatewayService {
         }
 
         // An admin call lasts as long as the remote call that it makes.
-        let time = MAX_CALL_TIMEOUT + REQUEST_TIMEOUT;
+        let timeout = MAX_CALL_TIMEOUT + REQUEST_TIMEOUT;
         let host = ComponentHost::new(
             realm.clone(),
             local,
-            HostOptions { time, ..HostOptions::default() },
+            HostOptions { timeout, ..HostOptions::default() },
         );
-        let listings = OperatorDesk::start(&host, &facade, &directory)
+        let admin_api = AdminApi::start(&host, &facade, &directory)
             .await
-            .map_err(failed("admin API", PERMISSIONS_HINT))?;
+            .map_err(with_context("admin API", PERMISSIONS_HINT))?;
         let admin = AdminServer::start(&host, &gateway, &facade, &client)
             .await
-            .map_err(failed("admin API", PERMISSIONS_HINT))?;
+            .map_err(with_context("admin API", PERMISSIONS_HINT))?;
 
         let mut router = None;
         if let Some(routes) = file.routes(&mut Vec::new()) {
             let hint = "the backbone user must be allowed to subscribe to mx/route/1/<realm>/00";
             let started = RouterBridge::start(backbone, routes, RouterOptions::default()).await;
-            router = Some(started.map_err(failed("router", hint))?);
+            router = Some(started.map_err(with_context("router", hint))?);
         }
         let https = serve_https(config, &gateway, clock).await?;
         Ok(Self {
@@ -235,7 +237,7 @@ impl GatewayService {
             async_guards,
             lease_policy,
             _sessions: sessions,
-            _listings: listings,
+            _admin_api: admin_api,
         })
     }
 
@@ -249,16 +251,16 @@ impl GatewayService {
         let policy = rules.enforced_policy();
         self.gateway
             .reload(rules)
-            .map_err(failed("rules", "check `rate`, `policy` and `shadow`"))?;
+            .map_err(with_context("rules", "check `rate`, `policy` and `shadow`"))?;
         *self.lease_policy.0.write() = policy;
-        let leases_ended = self.facade.review().await;
+        let leases_ended = self.facade.reapply_policy().await;
         Ok(ReloadReport { restart: self.config.restart_required(&config.file), leases_ended })
     }
 
     /// Returns the topics that the gateway subscribes to.
     #[must_use]
     pub fn topics(&self) -> Vec<String> {
-        self.gateway.status().ears.iter().map(|status| status.filter.to_string()).collect()
+        self.gateway.status().subscriptions.iter().map(|status| status.filter.to_string()).collect()
     }
 
     /// Returns the address of the HTTPS server, if there is one.
@@ -295,9 +297,9 @@ impl GatewayService {
         let edge = self.gateway.close(timeout).await;
         ShutdownReport {
             finished: edge.finished,
-            timed_out: edge.given_up,
+            timed_out: edge.timed_out,
             abandoned: edge.abandoned,
-            events_dropped: leases.given_up,
+            events_dropped: leases.discarded,
             router_lost,
         }
     }
@@ -314,8 +316,8 @@ impl fmt::Debug for GatewayService {
 struct LeasePolicy(RwLock<Option<Arc<dyn Policy>>>);
 
 impl Policy for LeasePolicy {
-    fn rule(&self, inbound: &Inbound<'_>) -> Ruling {
-        self.0.read().as_ref().map_or(Ruling::Allow, |policy| policy.rule(inbound))
+    fn decide(&self, inbound: &Inbound<'_>) -> PolicyDecision {
+        self.0.read().as_ref().map_or(PolicyDecision::Allow, |policy| policy.decide(inbound))
     }
 }
 
@@ -326,7 +328,7 @@ fn override_limit(limit: &mut usize, configured: Option<NonZeroUsize>) {
 fn edge_config(file: &ConfigFile, rules: EdgeRules) -> EdgeConfig {
     let mut edge = EdgeConfig::new(file.realm.clone());
     // The replay cache must hold every message that the rate limits admit within its window.
-    edge.replay = edge.replay.room_for(&rules.rate);
+    edge.replay = edge.replay.sized_for(&rules.rate);
     edge.rules = rules;
     override_limit(&mut edge.limits.pending, file.limits.pending);
     override_limit(&mut edge.limits.pending_per_realm, file.limits.pending_per_realm);
@@ -341,10 +343,10 @@ fn lease_options(file: &ConfigFile, backbone: &Connection) -> FederationOptions 
     let mut options = FederationOptions::default();
     let limits = &mut options.limits;
     limits.lifetime = file.leases.lifetime.unwrap_or(limits.lifetime);
-    limits.longest = file.leases.longest.unwrap_or(limits.longest);
+    limits.max_lifetime = file.leases.max_lifetime.unwrap_or(limits.max_lifetime);
     override_limit(&mut limits.per_realm, file.leases.per_realm);
     override_limit(&mut limits.total, file.leases.total);
-    options.shared.gateway = file.gateway.clone().or_else(|| match backbone.principal() {
+    options.failover.gateway = file.gateway.clone().or_else(|| match backbone.principal() {
         Principal::Gateway { name } => Some(name.as_str().to_owned()),
         _ => None,
     });
@@ -368,27 +370,30 @@ fn async_guards(
 ) -> Result<Vec<StagedGuard>, ServiceError> {
     let mut guards: Vec<StagedGuard> = Vec::new();
     if let Some(security) = &config.file.security {
-        let mut known = StaticKeys::new();
+        let mut static_keys = StaticKeys::new();
         for (realm, peer) in &config.file.peers {
             let Some(path) = peer.jwks.as_ref().map(|path| config.resolve(path)) else { continue };
             let keys = Keys::from_jwks(&read_key_file(&path)?);
-            known = known.with(realm.clone(), keys.map_err(failed(path.display(), JWKS_HINT))?);
+            static_keys = static_keys
+                .with(realm.clone(), keys.map_err(with_context(path.display(), JWKS_HINT))?);
         }
         let keys: Arc<dyn KeySource> = match discovery {
-            Some(discovery) => Arc::new((known, DiscoveredKeys::new(Arc::clone(discovery)))),
-            None => Arc::new(known),
+            Some(discovery) => Arc::new((static_keys, DiscoveredKeys::new(Arc::clone(discovery)))),
+            None => Arc::new(static_keys),
         };
         let required = match security.required() {
-            RequiredRealms::All => Required::All,
-            RequiredRealms::None => Required::Off,
-            RequiredRealms::Listed(realms) => Required::Realms(realms.iter().cloned().collect()),
+            RequiredRealms::All => AuthRequirement::All,
+            RequiredRealms::None => AuthRequirement::Off,
+            RequiredRealms::Listed(realms) => {
+                AuthRequirement::Realms(realms.iter().cloned().collect())
+            }
         };
-        let guard = MxSec::new(config.realm().clone(), keys).required(required);
+        let guard = MxSec::new(config.realm().clone(), keys).with_required(required);
         let guard = security.legacy.iter().cloned().fold(guard, MxSec::allow_legacy);
         guards.push((StageName::Security, Arc::new(guard)));
     }
     if let Some(stores) = stores {
-        let guard = SharedReplay::new(
+        let guard = SharedReplayGuard::new(
             Arc::clone(&stores.replay),
             config.realm().clone(),
             Arc::clone(clock),
@@ -410,7 +415,7 @@ fn signer(config: &GatewayConfig) -> Result<Option<Arc<dyn Sign>>, ServiceError>
         AlgorithmName::Es256 => Signer::es256_pem(realm, kid, &pem),
     };
     let hint = "use a key from `mesh federation keygen` that matches `security.algorithm`";
-    Ok(Some(Arc::new(signer.map_err(failed(path.display(), hint))?)))
+    Ok(Some(Arc::new(signer.map_err(with_context(path.display(), hint))?)))
 }
 
 fn discovery(
@@ -418,7 +423,7 @@ fn discovery(
     clock: &Arc<dyn Clock>,
 ) -> Result<Option<Arc<Discovery>>, ServiceError> {
     let file = &config.file;
-    if !file.reads_discovery() {
+    if !file.fetches_discovery() {
         return Ok(None);
     }
     let mut options = DiscoveryOptions::default();
@@ -428,12 +433,12 @@ fn discovery(
     }
     for (realm, peer) in &file.peers {
         if let Some(document) = &peer.document {
-            options = options.at(realm.clone(), document.get_ref().as_str());
+            options = options.with_url(realm.clone(), document.get_ref().as_str());
         }
     }
     let hint = "`discovery.roots` must name a PEM file of root certificates";
     let discovery =
-        Discovery::new(options, Arc::clone(clock)).map_err(failed("discovery", hint))?;
+        Discovery::new(options, Arc::clone(clock)).map_err(with_context("discovery", hint))?;
     Ok(Some(Arc::new(discovery)))
 }
 
@@ -451,11 +456,11 @@ async fn serve_https(
     }
     if let Some(path) = serve.jwks.as_ref().map(|path| config.resolve(path)) {
         let text = read_key_file(&path)?;
-        let jwks = RawJson::new(text.trim()).map_err(failed(path.display(), JWKS_HINT))?;
+        let jwks = RawJson::new(text.trim()).map_err(with_context(path.display(), JWKS_HINT))?;
         document = document.with_jwks(&jwks);
     }
-    let ingress = serve.endpoint.as_ref().map(|_| gateway.inlet(INGRESS_CAPACITY));
-    let router = routes(Published::new(&document), ingress, &RoutesOptions::default());
+    let ingress = serve.endpoint.as_ref().map(|_| gateway.ingress(INGRESS_CAPACITY));
+    let router = routes(PublishedDocument::new(&document), ingress, &RoutesOptions::default());
     let tls = TlsFiles {
         certificate: config.resolve(&serve.certificate),
         key: config.resolve(&serve.key),
@@ -463,7 +468,7 @@ async fn serve_https(
     let server =
         HttpsServer::bind(serve.listen, tls, router, ServerOptions::default(), clock).await;
     let hint = "check that the address is free and that the certificate and key are PEM files";
-    server.map(Some).map_err(failed(serve.listen, hint))
+    server.map(Some).map_err(with_context(serve.listen, hint))
 }
 
 /// Reads a PEM or JWKS file. Rejects pipes and devices, which could block forever.
@@ -475,5 +480,5 @@ fn read_key_file(path: &Path) -> Result<String, ServiceError> {
             Err(std::io::Error::other("not a regular file of at most 1 MiB"))
         }
     });
-    text.map_err(failed(path.display(), "paths are relative to the configuration file"))
+    text.map_err(with_context(path.display(), "paths are relative to the configuration file"))
 }

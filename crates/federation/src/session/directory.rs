@@ -10,7 +10,9 @@ use mesh_core::guard::Now;
 use mesh_core::mx::Profile;
 use mesh_core::name::RealmName;
 use mesh_core::port::Clock;
-use mesh_core::store::{Change, Changes, Entry, Expected, KeyValue, StoreError, StoreKey, Written};
+use mesh_core::store::{
+    Change, Changes, Entry, KeyValue, Precondition, StoreError, StoreKey, WriteOutcome,
+};
 use mesh_core::time::Backoff;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -41,7 +43,7 @@ struct Inner {
     limits: SessionLimits,
     store: Option<Arc<dyn KeyValue>>,
     deadlines_changed: Notify,
-    unreadable: AtomicU64,
+    invalid_records: AtomicU64,
     store_failures: AtomicU64,
 }
 
@@ -64,7 +66,7 @@ pub struct DirectoryStatus {
     /// The number of sessions.
     pub sessions: usize,
     /// Invalid entries in the shared store, which were skipped.
-    pub unreadable: u64,
+    pub invalid_records: u64,
     /// Failed calls to the shared store.
     pub store_failures: u64,
 }
@@ -85,7 +87,7 @@ impl SessionDirectory {
             limits,
             store,
             deadlines_changed: Notify::new(),
-            unreadable: AtomicU64::new(0),
+            invalid_records: AtomicU64::new(0),
             store_failures: AtomicU64::new(0),
         });
         let mut tasks = vec![Task::spawn(Arc::clone(&inner).expire())];
@@ -101,7 +103,7 @@ impl SessionDirectory {
     pub fn status(&self) -> DirectoryStatus {
         DirectoryStatus {
             sessions: self.inner.table.lock().sessions.len(),
-            unreadable: self.inner.unreadable.load(Ordering::Relaxed),
+            invalid_records: self.inner.invalid_records.load(Ordering::Relaxed),
             store_failures: self.inner.store_failures.load(Ordering::Relaxed),
         }
     }
@@ -123,8 +125,8 @@ impl SessionDirectory {
             let key = session_key(principal, tab_realm)?;
             let value = Record::encode(&session, now).into();
             // The last writer wins, because it has the most recent heartbeat.
-            let written = store.write(&key, value, inner.limits.lifetime, Expected::Any).await;
-            if let Written::Done(revision) = inner.observe(written)? {
+            let written = store.write(&key, value, inner.limits.lifetime, Precondition::Any).await;
+            if let WriteOutcome::Done(revision) = inner.observe(written)? {
                 session.revision = revision.0;
             }
         }
@@ -143,14 +145,14 @@ impl SessionDirectory {
     ) -> Result<Session, SessionError> {
         let inner = &self.inner;
         let is_live = |session: &Session| session.is_live(self.now());
-        let mut known = inner.table.lock().get(principal, tab_realm).cloned().filter(is_live);
-        if let (None, Some(store)) = (&known, &inner.store) {
+        let mut existing = inner.table.lock().get(principal, tab_realm).cloned().filter(is_live);
+        if let (None, Some(store)) = (&existing, &inner.store) {
             // Another gateway may have registered the session a moment ago.
             let key = session_key(principal, tab_realm)?;
             let entry = inner.observe(store.read(&key).await)?;
-            known = entry.and_then(|entry| inner.decode(&key, &entry)).filter(is_live);
+            existing = entry.and_then(|entry| inner.decode(&key, &entry)).filter(is_live);
         }
-        self.register(principal, tab_realm, known.ok_or(SessionRefusal::NotFound)?.profile).await
+        self.register(principal, tab_realm, existing.ok_or(SessionRefusal::NotFound)?.profile).await
     }
 
     /// Returns the unexpired sessions of `principal`, sorted by realm.
@@ -168,7 +170,7 @@ impl SessionDirectory {
     }
 
     pub(crate) fn now(&self) -> Now {
-        Now::of(&*self.inner.clock)
+        Now::from_clock(&*self.inner.clock)
     }
 }
 
@@ -194,7 +196,7 @@ impl Inner {
         let mut changes = self.observe(store.watch().await)?;
         loop {
             match self.observe(next_change(&mut changes).await)? {
-                Change::Caught => return Ok(changes),
+                Change::CaughtUp => return Ok(changes),
                 change => self.apply(&change),
             }
         }
@@ -208,7 +210,7 @@ impl Inner {
             }
             let mut attempt = 0;
             changes = loop {
-                self.clock.sleep(BACKOFF.longest(attempt)).await;
+                self.clock.sleep(BACKOFF.max_delay(attempt)).await;
                 match self.load(&*store).await {
                     Ok(changes) => break changes,
                     Err(_) => attempt = attempt.saturating_add(1),
@@ -228,9 +230,9 @@ impl Inner {
     }
 
     fn decode(&self, key: &StoreKey, entry: &Entry) -> Option<Session> {
-        let session = Record::decode(key, entry, &self.limits, Now::of(&*self.clock));
+        let session = Record::decode(key, entry, &self.limits, Now::from_clock(&*self.clock));
         if let Err(error) = &session {
-            self.unreadable.fetch_add(1, Ordering::Relaxed);
+            self.invalid_records.fetch_add(1, Ordering::Relaxed);
             tracing::warn!(%key, %error, "skipping invalid session record");
         }
         session.ok()
@@ -296,7 +298,7 @@ impl Record {
             principal: record.principal,
             tab_realm: record.tab_realm,
             profile: Profile::from_name(&record.profile).ok_or("unknown profile")?,
-            ends: to_monotonic(record.expires_at_ms, limits.lifetime, now),
+            expiry_ms: to_monotonic(record.expires_at_ms, limits.lifetime, now),
             revision: entry.revision.0,
         })
     }

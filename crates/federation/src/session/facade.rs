@@ -6,7 +6,7 @@ use std::sync::Arc;
 use futures_util::{StreamExt as _, stream};
 use mesh_core::guard::Now;
 use mesh_core::json::{JsonKind, RawJson};
-use mesh_core::mx::{EdgeCode, Fault, MxPath};
+use mesh_core::mx::{EdgeCode, ErrorBody, MxPath};
 use mesh_core::name::RealmName;
 use mesh_core::port::{Connection, PublishOptions, TransportError};
 use serde::{Deserialize, Serialize};
@@ -30,7 +30,7 @@ pub mod codes {
 /// The maximum number of concurrent publishes of one push.
 const PUSH_CONCURRENCY: usize = 32;
 
-type Reply = Result<RawJson<'static>, Fault<'static>>;
+type Reply = Result<RawJson<'static>, ErrorBody<'static>>;
 
 /// Serves `sessions.accepts.register`, `heartbeat` and `lookup` until it is dropped (protocol §8).
 ///
@@ -41,7 +41,7 @@ pub struct SessionsFacade {
     directory: Arc<SessionDirectory>,
     realm: RealmName,
     backbone: Connection,
-    sign: Option<Arc<dyn Sign>>,
+    signer: Option<Arc<dyn Sign>>,
     random: Arc<dyn Random>,
     _registrations: Vec<Registration>,
 }
@@ -49,7 +49,7 @@ pub struct SessionsFacade {
 /// The outcome of a push to one tab.
 #[derive(Debug)]
 #[non_exhaustive]
-pub struct Pushed {
+pub struct PushResult {
     /// The realm of the tab.
     pub tab_realm: RealmName,
     /// Whether the backbone accepted the event. Delivery is not confirmed.
@@ -77,7 +77,7 @@ impl SessionsFacade {
         host: &ComponentHost,
         backbone: Connection,
         directory: Arc<SessionDirectory>,
-        sign: Option<Arc<dyn Sign>>,
+        signer: Option<Arc<dyn Sign>>,
         random: Arc<dyn Random>,
     ) -> Result<Self, HostError> {
         let registrations = vec![
@@ -86,7 +86,7 @@ impl SessionsFacade {
             accept(host, &directory, "lookup", lookup).await?,
         ];
         let realm = host.realm().clone();
-        Ok(Self { directory, realm, backbone, sign, random, _registrations: registrations })
+        Ok(Self { directory, realm, backbone, signer, random, _registrations: registrations })
     }
 
     /// Returns the directory.
@@ -103,10 +103,10 @@ impl SessionsFacade {
         principal: &str,
         path: &MxPath<'_>,
         body: &RawJson<'_>,
-    ) -> Vec<Pushed> {
+    ) -> Vec<PushResult> {
         let push = |tab: Session| async move {
             let outcome = self.publish(&tab, path, body).await;
-            Pushed { tab_realm: tab.tab_realm, outcome }
+            PushResult { tab_realm: tab.tab_realm, outcome }
         };
         let tabs = self.directory.lookup(principal);
         stream::iter(tabs).map(push).buffered(PUSH_CONCURRENCY).collect().await
@@ -128,7 +128,7 @@ impl SessionsFacade {
             body,
         };
         let now = self.backbone.clock().now();
-        let message = event.message(&self.random.id(), now, self.sign.as_deref())?;
+        let message = event.to_message(&self.random.id(), now, self.signer.as_deref())?;
         Ok(self.backbone.transport().publish(message, PublishOptions::confirmed()).await?)
     }
 }
@@ -157,13 +157,13 @@ async fn accept<F: Future<Output = Reply> + Send + 'static>(
 async fn register(directory: Arc<SessionDirectory>, call: Call) -> Reply {
     let (remote, principal) = calling_tab(&call)?;
     let session = directory.register(principal, &remote.realm, remote.profile).await;
-    Ok(encode(&Tab::new(&session.map_err(fault)?, directory.now())))
+    Ok(encode(&Tab::new(&session.map_err(to_error_body)?, directory.now())))
 }
 
 async fn heartbeat(directory: Arc<SessionDirectory>, call: Call) -> Reply {
     let (remote, principal) = calling_tab(&call)?;
     let session = directory.heartbeat(principal, &remote.realm).await;
-    Ok(encode(&Tab::new(&session.map_err(fault)?, directory.now())))
+    Ok(encode(&Tab::new(&session.map_err(to_error_body)?, directory.now())))
 }
 
 async fn lookup(directory: Arc<SessionDirectory>, call: Call) -> Reply {
@@ -176,7 +176,7 @@ async fn lookup(directory: Arc<SessionDirectory>, call: Call) -> Reply {
 }
 
 /// Returns the realm and principal of a `register` or `heartbeat` command.
-pub(crate) fn calling_tab(call: &Call) -> Result<(&Remote, &str), Fault<'static>> {
+pub(crate) fn calling_tab(call: &Call) -> Result<(&Remote, &str), ErrorBody<'static>> {
     let remote =
         call.remote.as_ref().ok_or_else(|| bad_request("only other realms can have sessions"))?;
     let principal = remote.principal_key.as_deref();
@@ -184,7 +184,7 @@ pub(crate) fn calling_tab(call: &Call) -> Result<(&Remote, &str), Fault<'static>
 }
 
 /// Returns the principal that a `lookup` command refers to, if the caller may look it up.
-pub(crate) fn parse_lookup(call: &Call) -> Result<String, Fault<'static>> {
+pub(crate) fn parse_lookup(call: &Call) -> Result<String, ErrorBody<'static>> {
     #[derive(Deserialize)]
     #[serde(rename_all = "camelCase")]
     struct Lookup {
@@ -192,14 +192,17 @@ pub(crate) fn parse_lookup(call: &Call) -> Result<String, Fault<'static>> {
     }
     let requested = match call.params.kind() {
         JsonKind::Null => None,
-        _ => call.params.to::<Lookup>().map_err(bad_request)?.principal_key,
+        _ => call.params.decode::<Lookup>().map_err(bad_request)?.principal_key,
     };
     if call.remote.is_none() {
         return requested.ok_or_else(|| bad_request("principalKey is missing"));
     }
     let (_, own) = calling_tab(call)?;
     if requested.is_some_and(|requested| requested != own) {
-        return Err(Fault::edge(EdgeCode::PolicyDenied, "cannot look up another principal"));
+        return Err(ErrorBody::from_edge_code(
+            EdgeCode::PolicyDenied,
+            "cannot look up another principal",
+        ));
     }
     Ok(own.to_owned())
 }
@@ -224,15 +227,15 @@ fn encode(reply: &impl Serialize) -> RawJson<'static> {
 }
 
 #[expect(clippy::needless_pass_by_value, reason = "used with `map_err`")]
-fn fault(error: SessionError) -> Fault<'static> {
+fn to_error_body(error: SessionError) -> ErrorBody<'static> {
     let code = match error {
         SessionError::Refused(SessionRefusal::NotFound) => codes::NOT_FOUND,
         SessionError::Refused(SessionRefusal::PrincipalTooLong) => EdgeCode::BadRequest.as_str(),
         SessionError::Refused(_) => codes::LIMIT,
         // The directory has logged the cause, which can name this realm's subjects and files.
         SessionError::Store(_) => {
-            return Fault::new(codes::UNAVAILABLE, "temporarily unavailable; try again later");
+            return ErrorBody::new(codes::UNAVAILABLE, "temporarily unavailable; try again later");
         }
     };
-    Fault::new(code, error.to_string())
+    ErrorBody::new(code, error.to_string())
 }

@@ -11,5 +11,5 @@ mod table;
 mod tests;
 
 pub use directory::{DirectoryStatus, SessionDirectory, SessionError};
-pub use facade::{PushError, Pushed, SessionsFacade, codes};
+pub use facade::{PushError, PushResult, SessionsFacade, codes};
 pub use table::{Session, SessionLimits, SessionRefusal};

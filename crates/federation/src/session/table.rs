@@ -48,7 +48,7 @@ pub struct Session {
     /// The profile of the registration, which is also used for pushed events.
     pub profile: Profile,
     /// The expiry time on the monotonic clock, in milliseconds.
-    pub ends: u64,
+    pub expiry_ms: u64,
     /// The revision of the store entry, or 0 without a store.
     pub(super) revision: u64,
 }
@@ -57,11 +57,11 @@ impl Session {
     /// Returns the expiry time on the wall clock.
     #[must_use]
     pub fn expires_at(&self, now: Now) -> Timestamp {
-        to_wall_clock(self.ends, now)
+        to_wall_clock(self.expiry_ms, now)
     }
 
     pub(super) fn is_live(&self, now: Now) -> bool {
-        self.ends > millis(now.monotonic)
+        self.expiry_ms > millis(now.monotonic)
     }
 }
 
@@ -121,7 +121,7 @@ impl SessionTable {
             principal: principal.to_owned(),
             tab_realm: tab_realm.clone(),
             profile,
-            ends: millis(now.monotonic).saturating_add(millis(limits.lifetime)),
+            expiry_ms: millis(now.monotonic).saturating_add(millis(limits.lifetime)),
             revision: 0,
         })
     }
@@ -140,11 +140,11 @@ impl SessionTable {
     pub(super) fn insert(&mut self, session: Session) {
         let key = (session.principal.clone(), session.tab_realm.as_str().to_owned());
         match self.sessions.get(&key) {
-            Some(known) if known.revision > session.revision => return,
+            Some(existing) if existing.revision > session.revision => return,
             Some(_) => {}
             None => self.per_realm.increment(&key.1),
         }
-        let deadline = Duration::from_millis(session.ends);
+        let deadline = Duration::from_millis(session.expiry_ms);
         self.sessions.insert(key, session, deadline);
     }
 

@@ -6,20 +6,20 @@ use std::time::Duration;
 use mesh_core::guard::Now;
 use mesh_core::mx::Profile;
 use mesh_core::port::ErrorKind;
-use mesh_core::store::{Expected, KeyValue, StoreKey, Written};
+use mesh_core::store::{KeyValue, Precondition, StoreKey, WriteOutcome};
 use serde_json::json as value;
 
 use super::directory::session_key;
 use super::table::SessionTable;
 use super::*;
 use crate::testing::*;
-use crate::{InMemoryState, Seeded};
+use crate::{MemoryKv, SeededRandom};
 
 const REGISTER: &str = "sessions.accepts.register";
 const HEARTBEAT: &str = "sessions.accepts.heartbeat";
 const LOOKUP: &str = "sessions.accepts.lookup";
 
-async fn directory(fixture: &Fixture, store: Option<&InMemoryState>) -> Arc<SessionDirectory> {
+async fn directory(fixture: &Fixture, store: Option<&MemoryKv>) -> Arc<SessionDirectory> {
     let store = store.map(|store| Arc::new(store.clone()) as Arc<dyn KeyValue>);
     let clock = Arc::new(fixture.clock.clone());
     Arc::new(SessionDirectory::open(clock, SessionLimits::default(), store).await.unwrap())
@@ -27,7 +27,7 @@ async fn directory(fixture: &Fixture, store: Option<&InMemoryState>) -> Arc<Sess
 
 async fn facade(fixture: &Fixture) -> SessionsFacade {
     let sessions = directory(fixture, None).await;
-    let random = Arc::new(Seeded::new(1));
+    let random = Arc::new(SeededRandom::new(1));
     SessionsFacade::start(&fixture.host("g1"), fixture.connect(), sessions, None, random)
         .await
         .unwrap()
@@ -37,27 +37,27 @@ async fn facade(fixture: &Fixture) -> SessionsFacade {
 async fn register_heartbeat_and_lookup() {
     let fixture = Fixture::new();
     let facade = facade(&fixture).await;
-    let desk = Some(mx("ada.desk").for_principal("ada"));
+    let laptop = Some(mx("ada.laptop").for_principal("ada"));
     let phone = Some(mx("ada.phone").for_principal("ada"));
     let reply = fixture.request(REGISTER, phone, "{}").await.unwrap();
     assert_eq!(reply, value!({"tabRealm": "ada.phone", "expiresAtMs": START + 30_000}));
     fixture.advance(10).await;
-    fixture.request(REGISTER, desk, "null").await.unwrap();
+    fixture.request(REGISTER, laptop, "null").await.unwrap();
     fixture.advance(10).await;
     let reply = fixture.request(HEARTBEAT, phone, "{}").await.unwrap();
     assert_eq!(reply["expiresAtMs"], START + 50_000);
     let tabs = value!({"tabs": [
-        {"tabRealm": "ada.desk", "expiresAtMs": START + 40_000},
+        {"tabRealm": "ada.laptop", "expiresAtMs": START + 40_000},
         {"tabRealm": "ada.phone", "expiresAtMs": START + 50_000},
     ]});
-    assert_eq!(fixture.request(LOOKUP, desk, "{}").await.unwrap(), tabs);
+    assert_eq!(fixture.request(LOOKUP, laptop, "{}").await.unwrap(), tabs);
     // A local caller names the principal.
     assert_eq!(fixture.request(LOOKUP, None, r#"{"principalKey": "ada"}"#).await.unwrap(), tabs);
     fixture.advance(20).await;
     assert_eq!(facade.directory().status().sessions, 1);
-    let left = fixture.request(LOOKUP, phone, "null").await.unwrap();
-    assert_eq!(left["tabs"].as_array().unwrap().len(), 1);
-    let late = fixture.request(HEARTBEAT, desk, "{}").await.unwrap_err();
+    let remaining = fixture.request(LOOKUP, phone, "null").await.unwrap();
+    assert_eq!(remaining["tabs"].as_array().unwrap().len(), 1);
+    let late = fixture.request(HEARTBEAT, laptop, "{}").await.unwrap_err();
     assert_eq!(late.code, codes::NOT_FOUND);
     fixture.advance(10).await;
     assert_eq!(facade.directory().status().sessions, 0);
@@ -68,8 +68,8 @@ async fn register_heartbeat_and_lookup() {
 async fn identity_comes_from_gateway_not_from_body() {
     let fixture = Fixture::new();
     let facade = facade(&fixture).await;
-    let claims = r#"{"tabRealm": "ada.desk", "principalKey": "ada", "principal": "ada",
-        "_mx": {"fromRealm": "ada.desk", "incomingProfile": "mxenv1", "principalKey": "ada"}}"#;
+    let claims = r#"{"tabRealm": "ada.laptop", "principalKey": "ada", "principal": "ada",
+        "_mx": {"fromRealm": "ada.laptop", "incomingProfile": "mxenv1", "principalKey": "ada"}}"#;
     let attacker = Some(mx("attacker").for_principal("eve"));
     fixture.request(REGISTER, attacker, claims).await.unwrap();
     let found = fixture.request(LOOKUP, None, r#"{"principalKey": "ada"}"#).await.unwrap();
@@ -77,11 +77,12 @@ async fn identity_comes_from_gateway_not_from_body() {
     let found = fixture.request(LOOKUP, None, r#"{"principalKey": "eve"}"#).await.unwrap();
     assert_eq!(found["tabs"][0]["tabRealm"], "attacker");
     // Other principals cannot be looked up.
-    fixture.request(REGISTER, Some(mx("ada.desk").for_principal("ada")), "{}").await.unwrap();
+    fixture.request(REGISTER, Some(mx("ada.laptop").for_principal("ada")), "{}").await.unwrap();
     let denied = fixture.request(LOOKUP, attacker, r#"{"principalKey": "ada"}"#).await.unwrap_err();
     assert_eq!(denied.code, "MX.EDGE.POLICY_DENIED");
-    let beat = fixture.request(HEARTBEAT, Some(mx("attacker").for_principal("ada")), claims).await;
-    assert_eq!(beat.unwrap_err().code, codes::NOT_FOUND);
+    let heartbeat =
+        fixture.request(HEARTBEAT, Some(mx("attacker").for_principal("ada")), claims).await;
+    assert_eq!(heartbeat.unwrap_err().code, codes::NOT_FOUND);
     // A session needs a remote caller with a principal.
     for (command, from) in [
         (REGISTER, None),
@@ -90,15 +91,15 @@ async fn identity_comes_from_gateway_not_from_body() {
         (HEARTBEAT, Some(mx("x"))),
         (LOOKUP, Some(mx("x"))),
     ] {
-        let fault = fixture.request(command, from, claims).await.unwrap_err();
-        assert_eq!(fault.code, "MX.EDGE.BAD_REQUEST", "{command}");
+        let error = fixture.request(command, from, claims).await.unwrap_err();
+        assert_eq!(error.code, "MX.EDGE.BAD_REQUEST", "{command}");
     }
-    let fault = fixture.request(LOOKUP, None, "[1]").await.unwrap_err();
-    assert_eq!(fault.code, "MX.EDGE.BAD_REQUEST");
+    let error = fixture.request(LOOKUP, None, "[1]").await.unwrap_err();
+    assert_eq!(error.code, "MX.EDGE.BAD_REQUEST");
     let long = "x".repeat(600);
-    let fault =
+    let error =
         fixture.request(REGISTER, Some(mx("x").for_principal(&long)), "{}").await.unwrap_err();
-    assert_eq!(fault.code, "MX.EDGE.BAD_REQUEST");
+    assert_eq!(error.code, "MX.EDGE.BAD_REQUEST");
     assert_eq!(facade.directory().status().sessions, 2);
 }
 
@@ -108,24 +109,24 @@ async fn push_reports_the_outcome_for_each_tab() {
     let sessions = directory(&fixture, None).await;
     let backbone = FaultyTransport::new(fixture.connect());
     let backbone =
-        backbone.fail(mailbox("ada.barred", Profile::MxEnv1), ErrorKind::Denied).connection();
-    let random = Arc::new(Seeded::new(1));
+        backbone.fail(mailbox("ada.denied", Profile::MxEnv1), ErrorKind::Denied).connection();
+    let random = Arc::new(SeededRandom::new(1));
     let facade =
         SessionsFacade::start(&fixture.host("g1"), backbone, sessions, None, random).await.unwrap();
-    let mut desk = fixture.mailbox("ada.desk", Profile::MxEnv1).await;
+    let mut laptop = fixture.mailbox("ada.laptop", Profile::MxEnv1).await;
     let mut old = fixture.mailbox("ada.old", Profile::Legacy).await;
     let mut bob = fixture.mailbox("bob", Profile::MxEnv1).await;
-    for from in [mx("ada.desk"), mx("ada.barred"), legacy("ada.old")] {
+    for from in [mx("ada.laptop"), mx("ada.denied"), legacy("ada.old")] {
         fixture.request(REGISTER, Some(from.for_principal("ada")), "{}").await.unwrap();
     }
     fixture.request(REGISTER, Some(mx("bob").for_principal("bob")), "{}").await.unwrap();
     let body = json(r#"{"n": 1e400}"#);
-    let pushed = facade.push("ada", &path("root.push.emits.message"), &body).await;
+    let results = facade.push("ada", &path("root.push.emits.message"), &body).await;
     let outcomes: Vec<_> =
-        pushed.iter().map(|tab| (tab.tab_realm.as_str(), tab.outcome.is_ok())).collect();
-    assert_eq!(outcomes, [("ada.barred", false), ("ada.desk", true), ("ada.old", true)]);
-    assert!(matches!(pushed[0].outcome, Err(PushError::Backbone(_))));
-    for mailbox in [&mut desk, &mut old] {
+        results.iter().map(|tab| (tab.tab_realm.as_str(), tab.outcome.is_ok())).collect();
+    assert_eq!(outcomes, [("ada.denied", false), ("ada.laptop", true), ("ada.old", true)]);
+    assert!(matches!(results[0].outcome, Err(PushError::Backbone(_))));
+    for mailbox in [&mut laptop, &mut old] {
         let received = mailbox.drain().await;
         assert_eq!(received.len(), 1);
         assert_eq!(
@@ -135,10 +136,10 @@ async fn push_reports_the_outcome_for_each_tab() {
     }
     assert_eq!(bob.drain().await, []);
     // A legacy realm would treat an event on an `accepts` path as a command.
-    let pushed = facade.push("ada", &path("root.accepts.message"), &body).await;
-    assert!(matches!(pushed[2].outcome, Err(PushError::Event(_))));
+    let results = facade.push("ada", &path("root.accepts.message"), &body).await;
+    assert!(matches!(results[2].outcome, Err(PushError::Event(_))));
     assert!(old.drain().await.is_empty());
-    assert!(facade.push("nobody", &path("root.push.emits.message"), &body).await.is_empty());
+    assert!(facade.push("unknown", &path("root.push.emits.message"), &body).await.is_empty());
 }
 
 #[tokio::test]
@@ -147,12 +148,12 @@ async fn sessions_are_shared_and_survive_restart() {
     let store = fixture.store();
     let (one, two) =
         (directory(&fixture, Some(&store)).await, directory(&fixture, Some(&store)).await);
-    let desk = realm("ada.desk");
-    one.register("ada", &desk, Profile::Legacy).await.unwrap();
+    let laptop = realm("ada.laptop");
+    one.register("ada", &laptop, Profile::Legacy).await.unwrap();
     fixture.clock.advance(Duration::from_secs(5)).await;
-    assert_eq!(two.heartbeat("ada", &desk).await.unwrap().profile, Profile::Legacy);
-    settle().await;
-    let now = Now::of(&fixture.clock);
+    assert_eq!(two.heartbeat("ada", &laptop).await.unwrap().profile, Profile::Legacy);
+    run_until_idle().await;
+    let now = Now::from_clock(&fixture.clock);
     for directory in [&one, &two] {
         let tabs = directory.lookup("ada");
         assert_eq!(tabs.len(), 1);
@@ -160,12 +161,12 @@ async fn sessions_are_shared_and_survive_restart() {
     }
     drop((one, two));
     fixture.advance(10).await;
-    assert_eq!(fixture.clock.asleep(), 0);
+    assert_eq!(fixture.clock.pending_timers(), 0);
     let three = directory(&fixture, Some(&store)).await;
     assert_eq!(three.lookup("ada").len(), 1);
     fixture.advance(20).await;
     assert_eq!((three.lookup("ada").len(), three.status().sessions), (0, 0));
-    assert!(three.heartbeat("ada", &desk).await.is_err());
+    assert!(three.heartbeat("ada", &laptop).await.is_err());
 }
 
 #[tokio::test]
@@ -191,12 +192,12 @@ async fn invalid_records_are_counted_and_skipped() {
     ];
     for (key, value) in entries {
         let day = Duration::from_secs(86_400);
-        let written = store.write(&key, value.into(), day, Expected::Any).await.unwrap();
-        assert!(matches!(written, Written::Done(_)));
+        let written = store.write(&key, value.into(), day, Precondition::Any).await.unwrap();
+        assert!(matches!(written, WriteOutcome::Done(_)));
     }
     let directory = directory(&fixture, Some(&store)).await;
     let status = directory.status();
-    assert_eq!((status.sessions, status.unreadable), (1, 5));
+    assert_eq!((status.sessions, status.invalid_records), (1, 5));
     // The stored expiry is capped at the session lifetime.
     fixture.advance(30).await;
     assert_eq!(directory.lookup("ada"), []);
@@ -207,7 +208,7 @@ fn limits_apply_per_principal_per_realm_and_in_total() {
     let limits = SessionLimits { per_principal: 2, per_realm: 3, total: 5, ..Default::default() };
     let mut table = SessionTable::default();
     // The second round shows that expiry frees all capacity.
-    for now in [at(0), at(30_000)] {
+    for now in [now_at(0), now_at(30_000)] {
         table.expire(now.monotonic);
         for (principal, tab, expected) in [
             ("ada", "a", Ok(())),
@@ -228,10 +229,10 @@ fn limits_apply_per_principal_per_realm_and_in_total() {
 
 #[test]
 fn older_revision_is_ignored() {
-    let (mut table, desk) = (SessionTable::default(), realm("desk"));
-    let session = table.plan(&SessionLimits::default(), "ada", &desk, Profile::MxEnv1, at(0));
+    let (mut table, laptop) = (SessionTable::default(), realm("laptop"));
+    let session = table.plan(&SessionLimits::default(), "ada", &laptop, Profile::MxEnv1, now_at(0));
     let session = Session { revision: 5, ..session.unwrap() };
     table.insert(session.clone());
-    table.insert(Session { revision: 4, ends: 99, ..session.clone() });
-    assert_eq!(table.get("ada", &desk), Some(&session));
+    table.insert(Session { revision: 4, expiry_ms: 99, ..session.clone() });
+    assert_eq!(table.get("ada", &laptop), Some(&session));
 }

@@ -7,12 +7,12 @@
 //! `MESH_SIM_SEEDS=10000` sets the number of seeds, and `MESH_SIM_SEED=17` runs a single one.
 
 mod node;
+mod state;
 mod workload;
-mod world;
 
 use std::collections::BTreeSet;
 
-use world::World;
+use state::Simulation;
 
 /// Situations that must occur within 100 seeds. Otherwise the invariants would hold vacuously.
 const REQUIRED_COVERAGE: &[&str] = &[
@@ -46,8 +46,8 @@ const REQUIRED_COVERAGE: &[&str] = &[
     "replay",
     "request handled",
     "transit",
-    "ttl_spent",
-    "ttl_too_big",
+    "ttl_expired",
+    "ttl_too_large",
     "unknown local reply",
     "unknown realm",
     "unknown reply",
@@ -68,7 +68,7 @@ fn invariants_hold_for_all_seeds() {
     let mut covered = BTreeSet::new();
     for seed in seeds.clone() {
         eprintln!("MESH_SIM_SEED={seed}");
-        covered.extend(World::new(seed).run().1);
+        covered.extend(Simulation::new(seed).run().1);
     }
     if seeds.count() >= 100 {
         for situation in REQUIRED_COVERAGE {
@@ -79,7 +79,7 @@ fn invariants_hold_for_all_seeds() {
 
 #[test]
 fn same_seed_gives_same_run() {
-    let [first, again, other] = [0, 0, 1].map(|seed| World::new(seed).run());
+    let [first, again, other] = [0, 0, 1].map(|seed| Simulation::new(seed).run());
     assert_eq!(first, again);
     assert_ne!(first, other);
 }

@@ -8,8 +8,8 @@ use bytes::Bytes;
 use futures_util::FutureExt as _;
 use mesh_core::guard::Quota;
 use mesh_core::mx::{
-    DEFAULT_MAX_BYTES, Envelope, InternalRequest, MailboxKind, MsgType, Passage, Profile, ReplyId,
-    Topic, decode,
+    DEFAULT_MAX_BYTES, Envelope, ForwardedEnvelope, InternalRequest, MailboxKind, MsgType, Profile,
+    ReplyId, Topic, decode,
 };
 use mesh_core::name::RealmName;
 use mesh_core::port::ErrorKind;
@@ -17,17 +17,17 @@ use mesh_core::subject::Subject;
 use rand::Rng as _;
 use serde::Deserialize;
 
+use super::state::{Event, MAX_TIMER_DELAY, Simulation};
 use super::workload::{SOURCE, encode, router_inbox};
-use super::world::{Event, MAX_TIMER_DELAY, World};
-use crate::edge::{Edge, EdgeConfig, Outgoing, Reaction, Replied};
+use crate::edge::{Action, Edge, EdgeConfig, OutgoingReply, ReplyOutcome};
 use crate::lease::{Lease, LeaseId, LeaseLimits, LeaseRequest, LeaseTable, check_source};
 use crate::router::{Hop, Routes};
 use crate::testing::{mailbox, path};
-use crate::{AnswerLimits, Answers, Seeded, Settled, Waiting};
+use crate::{PendingRequests, ReplyFuture, ReplyMatch, RequestLimits, SeededRandom};
 
 /// The error codes that a caller may receive.
 const CODES: [&str; 5] = [
-    "DESK.NO",
+    "APP.FAILED",
     "MX.EDGE.HANDLER_ERROR",
     "MX.EDGE.TIMEOUT",
     "MX.EDGE.RATE_LIMITED",
@@ -48,9 +48,9 @@ pub(super) struct Node {
 
 /// The state that a crash destroys.
 pub(super) struct Gateway {
-    pub(super) answers: Answers,
+    pub(super) pending_requests: PendingRequests,
     /// This realm's pending calls, by token.
-    pub(super) calls: BTreeMap<usize, Waiting>,
+    pub(super) calls: BTreeMap<usize, ReplyFuture>,
     edge: Edge,
     table: LeaseTable,
     started: u64,
@@ -79,10 +79,10 @@ impl Node {
 
     /// Checks that nothing is pending at the end of a run.
     pub(super) fn assert_idle(&self) {
-        let Gateway { answers, calls, edge, table, due_replies, .. } =
+        let Gateway { pending_requests, calls, edge, table, due_replies, .. } =
             self.gateway.as_ref().unwrap();
-        assert_eq!((edge.pending(), edge.under_way(), edge.waiting()), (0, (0, 0), 0));
-        assert_eq!((answers.counts().pending, calls.len()), (0, 0));
+        assert_eq!((edge.pending(), edge.in_flight(), edge.waiting()), (0, (0, 0), 0));
+        assert_eq!((pending_requests.counts().pending, calls.len()), (0, 0));
         assert_eq!((table.len(), self.leases.len()), (0, 0));
         assert!(due_replies.values().all(|due| *due == 0), "missing replies: {due_replies:?}");
     }
@@ -108,23 +108,23 @@ fn assert_local(realm: &RealmName, envelope: &Envelope<'_>, subject: &Subject) {
 }
 
 // The gateway.
-impl World {
+impl Simulation {
     pub(super) fn start(&mut self, node: usize) {
-        let here = &mut self.nodes[node];
-        if here.gateway.is_some() {
+        let current = &mut self.nodes[node];
+        if current.gateway.is_some() {
             return;
         }
-        let mut config = EdgeConfig::new(here.realm.clone());
+        let mut config = EdgeConfig::new(current.realm.clone());
         if self.low_limits {
             config.rules.rate.per_realm = Quota::new(2, 1).unwrap();
             config.limits.pending_per_realm = 2;
         }
         let mut table = LeaseTable::new(LeaseLimits::default());
-        here.leases.values().for_each(|lease| table.insert(lease.clone()));
-        here.gateway = Some(Gateway {
-            answers: Answers::new(AnswerLimits::default()),
+        current.leases.values().for_each(|lease| table.insert(lease.clone()));
+        current.gateway = Some(Gateway {
+            pending_requests: PendingRequests::new(RequestLimits::default()),
             calls: BTreeMap::new(),
-            edge: Edge::new(config, Arc::new(Seeded::new(self.rng.random()))).unwrap(),
+            edge: Edge::new(config, Arc::new(SeededRandom::new(self.rng.random()))).unwrap(),
             table,
             started: self.now,
             timer: None,
@@ -135,13 +135,13 @@ impl World {
     }
 
     pub(super) fn crash(&mut self, node: usize) {
-        let here = &mut self.nodes[node];
-        let Some(gateway) = here.gateway.take() else { return };
-        if !here.durable {
-            here.leases.clear();
+        let current = &mut self.nodes[node];
+        let Some(gateway) = current.gateway.take() else { return };
+        if !current.durable {
+            current.leases.clear();
         }
         self.cover("crash");
-        gateway.answers.close();
+        gateway.pending_requests.close();
         for call in gateway.calls.into_values() {
             assert!(matches!(call.now_or_never(), Some(Err(_))));
             self.cover("call closed");
@@ -161,45 +161,47 @@ impl World {
         };
         let envelope = || decode(bytes, DEFAULT_MAX_BYTES).unwrap().into_envelope(realm).unwrap();
         let (mut reply, mut local, mut expects_reply) = (None, None, true);
-        let situation = match gateway.edge.receive(bytes, kind, now) {
-            Reaction::Drop(dropped) => {
+        let outcome = match gateway.edge.receive(bytes, kind, now) {
+            Action::Drop(dropped) => {
                 expects_reply = false;
                 dropped.guard
             }
-            Reaction::Answer(refusal) => {
+            Action::Reject(refusal) => {
                 reply = Some(refusal);
                 "gateway refusal"
             }
-            Reaction::Ask(request) if request.message.subject().as_str().ends_with(".absent") => {
-                reply = gateway.edge.unsent(request, ErrorKind::NoResponders, now).answer;
+            Action::ForwardRequest(request)
+                if request.message.subject().as_str().ends_with(".absent") =>
+            {
+                reply = gateway.edge.request_failed(request, ErrorKind::NoResponders, now).reply;
                 "no responders"
             }
-            Reaction::Ask(request) => {
+            Action::ForwardRequest(request) => {
                 local = Some(request.message);
                 "request accepted"
             }
-            Reaction::Tell(event) => {
+            Action::ForwardEvent(event) => {
                 (local, expects_reply) = (Some(event.message), false);
                 "event accepted"
             }
-            Reaction::Settle(reply) => {
+            Action::CompleteRequest(reply) => {
                 expects_reply = false;
-                match gateway.answers.settle(&reply) {
-                    Settled::Unknown => "unknown reply",
-                    Settled::Foreign => "foreign reply",
+                match gateway.pending_requests.complete(&reply) {
+                    ReplyMatch::Unknown => "unknown reply",
+                    ReplyMatch::WrongRealm => "foreign reply",
                     // A call completes once, with its own reply.
-                    Settled::Matched => {
+                    ReplyMatch::Matched => {
                         let token = reply.correlation_id.parse().unwrap();
                         match gateway.calls.remove(&token).unwrap().now_or_never().unwrap().unwrap()
                         {
-                            Ok(body) => assert_eq!(body.to::<Body>().unwrap().token, token),
-                            Err(fault) => assert!(CODES.contains(&&*fault.code), "{fault:?}"),
+                            Ok(body) => assert_eq!(body.decode::<Body>().unwrap().token, token),
+                            Err(error) => assert!(CODES.contains(&&*error.code), "{error:?}"),
                         }
                         "call replied"
                     }
                 }
             }
-            Reaction::Wait(_) => panic!("no guard is asynchronous"),
+            Action::AwaitGuard(_) => panic!("no guard is asynchronous"),
         };
         if expects_reply {
             gateway.expect_reply(&envelope(), kind);
@@ -215,15 +217,15 @@ impl World {
         if let Some(reply) = reply {
             self.send_reply(node, &reply);
         }
-        self.cover(situation);
+        self.cover(outcome);
         self.set_timer(node);
     }
 
-    fn send_reply(&mut self, node: usize, reply: &Outgoing) {
+    fn send_reply(&mut self, node: usize, reply: &OutgoingReply) {
         let message = reply.message();
         let decoded = decode(message.payload(), DEFAULT_MAX_BYTES).unwrap();
         let key =
-            (message.subject().clone(), decoded.as_answer().unwrap().correlation_id.to_string());
+            (message.subject().clone(), decoded.as_reply().unwrap().correlation_id.to_string());
         let due = self.nodes[node].gateway.as_mut().unwrap().due_replies.entry(key).or_default();
         *due = due.checked_sub(1).expect("a reply without a request");
         self.send(node, message.subject(), message.payload());
@@ -231,17 +233,17 @@ impl World {
 
     pub(super) fn receive_local_reply(&mut self, node: usize, id: ReplyId, bytes: &Bytes) {
         let Some(gateway) = &self.nodes[node].gateway else { return };
-        match gateway.edge.reply(id, bytes, self.clock()) {
-            Replied::Answer(reply) => self.send_reply(node, &reply),
-            Replied::Late => self.cover("late local reply"),
-            Replied::Unknown => self.cover("unknown local reply"),
+        match gateway.edge.handle_reply(id, bytes, self.clock()) {
+            ReplyOutcome::Forward(reply) => self.send_reply(node, &reply),
+            ReplyOutcome::Late => self.cover("late local reply"),
+            ReplyOutcome::Unknown => self.cover("unknown local reply"),
         }
     }
 
     /// Schedules the gateway's timer for its next deadline, or slightly later.
     fn set_timer(&mut self, node: usize) {
         let Some(gateway) = &mut self.nodes[node].gateway else { return };
-        let deadlines = [gateway.edge.next_deadline(), gateway.table.next_end()];
+        let deadlines = [gateway.edge.next_deadline(), gateway.table.next_expiry()];
         let Some(deadline) = deadlines.into_iter().flatten().min() else { return };
         let deadline = u64::try_from(deadline.as_micros().div_ceil(1_000)).unwrap().max(self.now);
         let time = deadline + self.rng.random_range(0..=self.timer_delay);
@@ -261,7 +263,7 @@ impl World {
         let expired: Vec<_> = std::iter::from_fn(|| gateway.table.expire(now)).collect();
         for lease in &expired {
             // A lease expires once, and promptly unless the gateway was down.
-            let due = leases.remove(&lease.id()).unwrap().ends.max(gateway.started);
+            let due = leases.remove(&lease.id()).unwrap().expiry_ms.max(gateway.started);
             assert!((due..=due + MAX_TIMER_DELAY).contains(&self.now), "lease was due at {due}");
         }
         if !expired.is_empty() {
@@ -276,14 +278,14 @@ impl World {
 }
 
 // The router and the components.
-impl World {
+impl Simulation {
     pub(super) fn route(&mut self, node: usize, bytes: &Bytes) {
         let Node { realm, routes, gateway: Some(_), .. } = &self.nodes[node] else { return };
-        let Ok(parsed) = Passage::read(bytes, DEFAULT_MAX_BYTES) else {
+        let Ok(parsed) = ForwardedEnvelope::decode(bytes, DEFAULT_MAX_BYTES) else {
             return self.cover("malformed");
         };
         let Envelope { from, to, ttl: received_ttl, .. } = parsed.envelope();
-        let (situation, next, ttl) = match routes.route(parsed.envelope()) {
+        let (outcome, next, ttl) = match routes.route(parsed.envelope()) {
             Hop::Drop(reason) => return self.cover(reason.as_str()),
             Hop::Deliver => {
                 assert!(to.realm == *realm);
@@ -301,10 +303,10 @@ impl World {
         assert!(routes.parent() == Some(next) || routes.has_child(next));
         assert!((1..64).contains(&ttl) && ttl + 1 == received_ttl.unwrap_or(8));
         let forwarded = Bytes::from(parsed.with_ttl(ttl));
-        let reparsed = Passage::read(&forwarded, DEFAULT_MAX_BYTES).unwrap();
+        let reparsed = ForwardedEnvelope::decode(&forwarded, DEFAULT_MAX_BYTES).unwrap();
         assert_eq!((reparsed.ttl(), reparsed.with_ttl(0)), (Some(ttl), parsed.with_ttl(0)));
         self.send(node, &router_inbox(next), &forwarded);
-        self.cover(situation);
+        self.cover(outcome);
     }
 
     /// Lets a component handle a message from the gateway.
@@ -316,10 +318,11 @@ impl World {
         let params =
             request.as_ref().map_or(&bytes[..], |request| request.params.as_str().as_bytes());
         let body: Body = serde_json::from_slice(params).unwrap();
-        let (sent, here) = (&self.messages[body.token], &mut self.nodes[node]);
-        assert_eq!((&sent.to, sent.forbidden), (&here.realm, None));
+        let (sent, current) = (&self.messages[body.token], &mut self.nodes[node]);
+        assert_eq!((&sent.to, sent.forbidden), (&current.realm, None));
         // Replay entries are in memory, so a message may be handled again after a crash.
-        let first = here.gateway.as_mut().is_none_or(|gateway| gateway.handled.insert(body.token));
+        let first =
+            current.gateway.as_mut().is_none_or(|gateway| gateway.handled.insert(body.token));
         assert!(first, "message {} was handled twice", body.token);
         let Some(request) = request else { return self.cover("event handled") };
         let mx = request.mx.as_ref().unwrap();
@@ -327,19 +330,19 @@ impl World {
         assert_eq!(caller, sent.from);
         let Ok(Topic::InternalReply(_, id)) = request.reply_to.as_str().parse() else { panic!() };
         let echo = format!(r#"{{"ok":true,"body":{}}}"#, request.params.as_str());
-        let fault = r#"{"error":{"code":"DESK.NO","message":"no"}}"#;
+        let error = r#"{"error":{"code":"APP.FAILED","message":"injected"}}"#;
         let replies: &[(u64, &str)] = match path.message() {
             "silent" => &[],
             "slow" => &[(6_000, &echo)],
-            "fails" => &[(2, fault)],
-            "twice" => &[(2, &echo), (4, fault), (9, &echo)],
+            "fails" => &[(2, error)],
+            "twice" => &[(2, &echo), (4, error), (9, &echo)],
             "echo" => &[(3, &echo)],
             command if self.lease(node, command, &body, caller, mx.incoming_profile).is_some() => {
                 &[(1, &echo)]
             }
             _ => {
                 self.cover("lease refused");
-                &[(1, fault)]
+                &[(1, error)]
             }
         };
         for (delay, reply) in replies {
@@ -360,15 +363,14 @@ impl World {
         let now = self.clock();
         let Node { realm, gateway, leases, emitting, .. } = &mut self.nodes[node];
         let table = &mut gateway.as_mut()?.table;
-        let (source, sink_path) = (path(body.source.as_ref()?), path("desk.emits.heard"));
+        let (source, sink_path) = (path(body.source.as_ref()?), path("app.emits.received"));
         check_source(realm, &source).ok()?;
-        let id = LeaseId::of(&source, body.owner.as_ref()?, &sink_path);
+        let id = LeaseId::new(&source, body.owner.as_ref()?, &sink_path);
         let duration = body.millis.map(Duration::from_millis);
         let lease = match command {
             "subscribe" => {
                 let sink_realm = caller.clone();
-                let request =
-                    LeaseRequest { source, sink_realm, sink_path, profile, lease: duration };
+                let request = LeaseRequest { source, sink_realm, sink_path, profile, duration };
                 table.grant(&request, now).unwrap()
             }
             "refresh" => table.refresh(id, &caller, duration, now).ok()?,
@@ -380,8 +382,11 @@ impl World {
             }
         };
         // A lease belongs to its caller, lasts as long as requested and is never shortened.
-        let previous = leases.insert(lease.id(), lease.clone()).map_or(0, |lease| lease.ends);
-        assert_eq!((lease.sink_realm, lease.ends), (caller, previous.max(self.now + body.millis?)));
+        let previous = leases.insert(lease.id(), lease.clone()).map_or(0, |lease| lease.expiry_ms);
+        assert_eq!(
+            (lease.sink_realm, lease.expiry_ms),
+            (caller, previous.max(self.now + body.millis?))
+        );
         if !std::mem::replace(emitting, true) {
             self.schedule(300, node, Event::Emit);
         }
@@ -398,7 +403,7 @@ impl World {
         let mut sinks = Vec::new();
         if let Some(gateway) = gateway {
             sinks.extend(gateway.table.sinks(&path(SOURCE), now).map(|(_, l)| Lease::clone(l)));
-            assert!(sinks.iter().eq(leases.values().filter(|lease| lease.ends > self.now)));
+            assert!(sinks.iter().eq(leases.values().filter(|lease| lease.expiry_ms > self.now)));
         }
         let from = realm.clone();
         if *emitting {

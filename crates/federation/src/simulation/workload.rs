@@ -7,13 +7,13 @@ use mesh_core::subject::Subject;
 use rand::Rng as _;
 use rand::seq::IndexedRandom as _;
 
-use super::world::{Event, SentMessage, World};
+use super::state::{Event, SentMessage, Simulation};
 use crate::testing::{json, path, realm};
 
 /// The event that other realms can lease.
 pub(super) const SOURCE: &str = "feed.emits.tick";
-const ECHO: &str = "desk.accepts.echo";
-const REPLY_PATH: &str = "desk.accepts.answer";
+const ECHO: &str = "app.accepts.echo";
+const REPLY_PATH: &str = "app.accepts.reply";
 
 pub(super) fn encode(profile: Profile, envelope: &Envelope<'_>) -> Bytes {
     profile.encode(envelope).unwrap().into()
@@ -23,7 +23,7 @@ pub(super) fn router_inbox(realm: &RealmName) -> Subject {
     Topic::route_inbox(realm, Shard::default())
 }
 
-impl World {
+impl Simulation {
     /// Records a new message and returns it. Its token is in its IDs and in `body.token`.
     pub(super) fn envelope(
         &mut self,
@@ -51,10 +51,10 @@ impl World {
             0..=2 => {
                 let command =
                     self.pick(&["echo", "echo", "slow", "silent", "twice", "fails", "absent"]);
-                self.call(node, other, &format!("desk.accepts.{command}"), "");
+                self.call(node, other, &format!("app.accepts.{command}"), "");
             }
             3 => {
-                let event = self.envelope(MsgType::Evt, &from, &to, "desk.emits.noted", "");
+                let event = self.envelope(MsgType::Evt, &from, &to, "app.emits.changed", "");
                 self.post(node, &to, event);
             }
             4 | 5 => {
@@ -78,7 +78,8 @@ impl World {
         let token = self.messages.len();
         let request = self.envelope(MsgType::Cmd, &from, &to, to_path, fields);
         let Some(gateway) = &mut self.nodes[node].gateway else { return };
-        let reply = gateway.answers.register(&to, &token.to_string(), Profile::MxEnv1).unwrap();
+        let reply =
+            gateway.pending_requests.register(&to, &token.to_string(), Profile::MxEnv1).unwrap();
         gateway.calls.insert(token, reply);
         let timeout = self.rng.random_range(500..10_000);
         self.schedule(timeout, node, Event::Cancel(token));
@@ -138,7 +139,7 @@ impl World {
             }
             3 => {
                 let paths =
-                    ["_own.accepts.x", "a/_b/desk.accepts.echo", "_federation.accepts.leases"];
+                    ["_own.accepts.x", "a/_b/app.accepts.echo", "_federation.accepts.leases"];
                 message.to.path = path(self.pick(&paths));
                 Some("closed component")
             }
@@ -180,7 +181,7 @@ impl World {
         } else {
             (own.clone(), own.clone(), 64)
         };
-        let to = realm(self.pick(&["nobody", "root.nobody", "z.nobody"]));
+        let to = realm(self.pick(&["unknown", "root.unknown", "z.unknown"]));
         let mut message = self.envelope(MsgType::Cmd, &from, &to, ECHO, "");
         message.ttl = self.pick(&[None, Some(ttl)]);
         for subject in [router_inbox(&router), MailboxKind::default().subject(&to)] {

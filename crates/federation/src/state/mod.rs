@@ -1,11 +1,11 @@
-//! What a gateway has to remember (protocol §8, durable state), over the port
-//! [`KeyValue`](mesh_core::store::KeyValue).
+//! Durable gateway state (protocol §8), stored through the [`KeyValue`](mesh_core::store::KeyValue)
+//! port.
 //!
-//! | where | for whom | who expires entries |
+//! | Store | Scope | Entries are expired by |
 //! |---|---|---|
-//! | [`InMemoryState`] | one gateway, for as long as its process lives; the default | the process |
-//! | `mesh_store::Store::key_value` | one gateway; survives a kill and a restart | the process |
-//! | `mesh_transport_nats::NatsState` | several gateways of one realm | the server |
+//! | [`MemoryKv`] (the default) | one gateway, until its process exits | the process |
+//! | `mesh_store::Store::key_value` | one gateway, across crashes and restarts | the process |
+//! | `mesh_transport_nats::NatsKv` | several gateways of one realm | the server |
 
 mod memory;
 mod replay;
@@ -13,8 +13,8 @@ mod replay;
 use futures_util::StreamExt as _;
 use mesh_core::store::{Change, Changes, StoreError, StoreErrorKind, StoreKey};
 
-pub use memory::{InMemoryState, MemoryUsage, StateLimits};
-pub use replay::{SharedReplay, SharedReplayOptions, StoreAway};
+pub use memory::{MemoryKv, MemoryKvLimits, MemoryUsage};
+pub use replay::{OnStoreError, SharedReplayGuard, SharedReplayOptions};
 
 /// Returns the next change of a watch. The end of the stream is an error.
 pub(crate) async fn next_change(changes: &mut Changes) -> Result<Change, StoreError> {

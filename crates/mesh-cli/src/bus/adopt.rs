@@ -9,13 +9,15 @@ use clap::Args;
 use mesh_control::adoption::{
     self, AdoptionDir, Claim, Finding, ManagedAccounts, ServerRequirements,
 };
-use mesh_control::compose::{Composition, More};
+use mesh_control::compose::{ComposeOptions, Composition};
 use mesh_control::monitor::{Monitor, Snapshot};
 use mesh_control::secrets::{SecretStore, StoredVerifier};
 use mesh_core::name::{SeatName, UserName};
 use mesh_core::port::Clock as _;
 use mesh_core::text::Printable;
-use mesh_transport_nats::{NatsOptions, NatsSeats, Released, Source, Taken};
+use mesh_transport_nats::{
+    CredentialProvider, NatsOptions, NatsSeats, ReleaseOutcome, TakeOutcome,
+};
 use mesh_transport_util::SystemClock;
 use serde::Serialize;
 
@@ -24,7 +26,7 @@ use crate::credential::{compose_failure, write_deactivated};
 use crate::mesh_files::MeshFiles;
 use crate::runtime;
 use crate::shell::style::{ERROR, FAINT, GOOD, HINT};
-use crate::shell::{Answer, Exit, Failure, Shell, private};
+use crate::shell::{CommandOutput, Exit, Failure, Shell, secret_file};
 
 const AFTER_HELP: &str = "\
 A new server for the mesh:
@@ -48,10 +50,11 @@ Exit codes:
 
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Claim the broker seat for the mesh's bus while the mesh still runs on another broker.
+/// Claim the `mesh-broker` seat on a new bus, before any module is moved to it.
 ///
-/// The seat `mesh-broker` has one holder and is stored on the server. The bus must be unused: its
-/// only client is the controller, and its streams have never received a message.
+/// The seat is a claim, stored on the server, that marks one module as the mesh's broker. The bus
+/// must be unused: its only client is the controller, and its streams have never received a
+/// message.
 #[derive(Debug, Args)]
 #[command(after_help = AFTER_HELP)]
 pub(super) struct Adopt {
@@ -90,9 +93,9 @@ pub(super) fn run(args: &Adopt, shell: &mut Shell) -> Result<Exit, Failure> {
             _ => adoption.claim().await.map(|()| "claim"),
         }
     })?;
-    let good = adoption.output.findings.is_empty();
-    shell.answer(&Output { good, phase, ..adoption.output })?;
-    Ok(if good { Exit::Good } else { Exit::Fault })
+    let ok = adoption.output.findings.is_empty();
+    shell.print(&Output { ok, phase, ..adoption.output })?;
+    Ok(if ok { Exit::Success } else { Exit::Failed })
 }
 
 struct Adoption<'a> {
@@ -108,13 +111,13 @@ struct Adoption<'a> {
 
 impl<'a> Adoption<'a> {
     fn new(args: &'a Adopt) -> Result<Self, Failure> {
-        let files = args.controller.at.read()?;
+        let files = args.controller.mesh.read()?;
         let store = args
             .store
             .as_ref()
             .map(|path| SecretStore::open(path, "mesh bus adopt"))
             .transpose()?;
-        let mut options = More::default();
+        let mut options = ComposeOptions::default();
         if let Some(store) = &store {
             store.check_mesh(&files.file)?;
             options.revoked = store.excluded_users(&files.file);
@@ -160,7 +163,7 @@ impl<'a> Adoption<'a> {
     fn common_args(&self) -> String {
         let Adopt { controller, dir, into, .. } = self.args;
         let into = into.map(|address| format!(" --into {address}")).unwrap_or_default();
-        format!("--mesh {} --dir {}{into}", controller.at.mesh.display(), dir.display())
+        format!("--mesh {} --dir {}{into}", controller.mesh.path.display(), dir.display())
     }
 
     async fn prepare(&mut self) -> Result<(), Failure> {
@@ -178,7 +181,7 @@ impl<'a> Adoption<'a> {
                 format!("mesh bus run --dir {}", self.args.dir.display()),
                 format!(
                     "mesh bus genesis --mesh {} --credential CONTROLLER",
-                    self.args.controller.at.mesh.display()
+                    self.args.controller.mesh.path.display()
                 ),
                 adopt,
             ];
@@ -188,8 +191,10 @@ impl<'a> Adoption<'a> {
         let store = self.store.as_mut().ok_or_else(|| {
             Failure::new("writing the accounts needs the secret store", "pass --store DIR")
         })?;
-        let text =
-            self.mesh.nats_accounts(store).map_err(|error| compose_failure(&error, store))?;
+        let text = self
+            .mesh
+            .render_nats_accounts(store)
+            .map_err(|error| compose_failure(&error, store))?;
         // Once the accounts are included, the first snapshot stays and only the accounts are updated.
         let is_included = ManagedAccounts::new(bus, &[]).exist_in(&snapshot);
         let before = self.dir.load_snapshot()?.filter(|_| is_included);
@@ -233,7 +238,7 @@ impl<'a> Adoption<'a> {
                 "no snapshot of the server was saved",
                 "run the command with --prepare first",
             )
-            .at(self.dir.snapshot_file().display())
+            .with_location(self.dir.snapshot_file().display())
         };
         let before = match self.args.into {
             Some(_) => Some(self.dir.load_snapshot()?.ok_or_else(missing)?),
@@ -296,11 +301,11 @@ impl<'a> Adoption<'a> {
         if self.output.seat.is_none() && self.output.findings.is_empty() {
             let claim = serde_json::to_string(&self.claim).map_err(seat_failure)?;
             let seats = self.connect().await?;
-            let taken = seats.take(&SeatName::broker(), &claim).await;
+            let result = seats.take(&SeatName::broker(), &claim).await;
             let _ = seats.close(CLOSE_TIMEOUT).await;
-            match taken.map_err(seat_failure)? {
-                Taken::Before(other) => self.output.seat = Some(describe(&other)),
-                Taken::Now => {
+            match result.map_err(seat_failure)? {
+                TakeOutcome::AlreadyHeld(other) => self.output.seat = Some(describe(&other)),
+                TakeOutcome::Acquired => {
                     self.output.seat = Some(self.claim.to_string());
                     self.output
                         .next
@@ -313,7 +318,7 @@ impl<'a> Adoption<'a> {
             self.output.findings.push(Finding::new(
                 "seat-taken",
                 "the seat is already claimed",
-                "--verify checks the bus",
+                "use --verify to check the bus",
             ));
         }
         Ok(())
@@ -326,7 +331,7 @@ impl<'a> Adoption<'a> {
         };
         let released = seats.release(&SeatName::broker(), is_ours).await;
         let _ = seats.close(CLOSE_TIMEOUT).await;
-        if let Released::Others(other) = released.map_err(seat_failure)? {
+        if let ReleaseOutcome::HeldByOther(other) = released.map_err(seat_failure)? {
             self.output.seat = Some(describe(&other));
             self.output.findings.push(Finding::new(
                 "not-ours",
@@ -339,11 +344,13 @@ impl<'a> Adoption<'a> {
 
     async fn connect(&self) -> Result<NatsSeats, Failure> {
         let credential = self.args.controller.credential()?;
-        private::warn_if_exposed(&credential);
-        let seats = NatsSeats::connect(Source::file(&credential), NatsOptions::default()).await;
+        secret_file::warn_if_exposed(&credential);
+        let seats =
+            NatsSeats::connect(CredentialProvider::from_file(&credential), NatsOptions::default())
+                .await;
         seats.map_err(|error| {
             Failure::new(error.to_string(), "use the controller's credential for this server")
-                .at(credential.display())
+                .with_location(credential.display())
         })
     }
 }
@@ -355,13 +362,13 @@ fn describe(stored: &str) -> String {
 fn seat_failure(error: impl fmt::Display) -> Failure {
     Failure::new(
         format!("cannot update the seat: {error}"),
-        "--verify shows whether the update took effect",
+        "use --verify to check whether the update took effect",
     )
 }
 
 #[derive(Debug, Default, Serialize)]
 struct Output {
-    good: bool,
+    ok: bool,
     phase: &'static str,
     findings: Vec<Finding>,
     /// The seat's holder.
@@ -373,7 +380,7 @@ struct Output {
     next: Vec<String>,
 }
 
-impl Answer for Output {
+impl CommandOutput for Output {
     const SCHEMA: &'static str = "mesh.bus.adopt/2";
 }
 
@@ -393,7 +400,7 @@ impl fmt::Display for Output {
         if let Some(holder) = &self.seat {
             writeln!(f, "the seat mesh-broker is held by {}", Printable(holder))?;
         }
-        if !self.good {
+        if !self.ok {
             return writeln!(f, "{ERROR}{} failed{ERROR:#}", self.phase);
         }
         writeln!(f, "{GOOD}{} succeeded{GOOD:#}", self.phase)?;

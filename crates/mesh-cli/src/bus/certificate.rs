@@ -15,7 +15,7 @@ use rcgen::{CertificateParams, KeyPair};
 use serde::Serialize;
 use time::{Duration, OffsetDateTime};
 
-use crate::shell::{Answer, Exit, Failure, Shell};
+use crate::shell::{CommandOutput, Exit, Failure, Shell};
 
 /// Generate a self-signed certificate for the bus and print its fingerprint.
 ///
@@ -61,22 +61,26 @@ pub(super) fn run(args: &Certificate, shell: &mut Shell) -> Result<Exit, Failure
         .and_then(|mut file| file.write_all(pem.as_bytes()).and_then(|()| file.sync_all()))
         .map_err(|error| StoreError::Io(certificate.clone(), error))?;
     write_private(&key, &Secret::new(pair.serialize_pem()), Overwrite::Never)?;
-    shell.answer(&Generated { certificate, key, fingerprint: fingerprint.to_string() })?;
-    Ok(Exit::Good)
+    shell.print(&GeneratedCertificate {
+        certificate,
+        key,
+        fingerprint: fingerprint.to_string(),
+    })?;
+    Ok(Exit::Success)
 }
 
 #[derive(Debug, Serialize)]
-struct Generated {
+struct GeneratedCertificate {
     certificate: PathBuf,
     key: PathBuf,
     fingerprint: String,
 }
 
-impl Answer for Generated {
+impl CommandOutput for GeneratedCertificate {
     const SCHEMA: &'static str = "mesh.bus.certificate/1";
 }
 
-impl fmt::Display for Generated {
+impl fmt::Display for GeneratedCertificate {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         writeln!(f, "{}", self.fingerprint)
     }

@@ -11,16 +11,16 @@ use mesh_control::genesis::{
 };
 use mesh_core::manifest::Isolation;
 use mesh_core::name::{ConsumerName, ModuleName};
-use mesh_core::port::{Connection, ErrorKind, Held};
+use mesh_core::port::{Connection, ErrorKind, Resource};
 use mesh_core::text::Printable;
 use mesh_core::topology::{ConsumerRef, StreamName};
 use serde::Serialize;
 
-use crate::mesh_files::MeshAt;
-use crate::perm::files::Read;
-use crate::runtime::{dial, until_interrupted};
+use crate::mesh_files::MeshArgs;
+use crate::perm::files::LoadedMesh;
+use crate::runtime::{connect_broker, until_interrupted};
 use crate::shell::style::{ERROR, FAINT, GOOD, HINT, WARNING};
-use crate::shell::{Answer, Exit, Failure, Shell};
+use crate::shell::{CommandOutput, Exit, Failure, Shell};
 
 const AFTER_HELP: &str = "\
 Exit codes:
@@ -56,7 +56,7 @@ pub(super) struct GenesisArgs {
 #[derive(Debug, Args)]
 pub(super) struct ControllerArgs {
     #[command(flatten)]
-    pub(super) at: MeshAt,
+    pub(super) mesh: MeshArgs,
     /// The controller's credential file. Default: MESH_CREDENTIAL.
     #[arg(long, value_name = "FILE")]
     credential: Option<PathBuf>,
@@ -86,7 +86,7 @@ fn parse_consumer(text: &str) -> Result<ConsumerRef, String> {
 
 pub(super) fn genesis_for(mesh: &Composition) -> Genesis<'_> {
     let invalid = mesh
-        .refused()
+        .rejected()
         .iter()
         .filter_map(|refused| ModuleName::new(refused.module.as_deref()?).ok());
     Genesis::new(mesh.topology()).with_invalid_modules(invalid)
@@ -113,12 +113,12 @@ impl From<GenesisError> for Failure {
 }
 
 pub(super) fn run(args: &GenesisArgs, shell: &mut Shell) -> Result<Exit, Failure> {
-    let read = Read::of(&args.controller.at.mesh)?;
+    let loaded = LoadedMesh::load(&args.controller.mesh.path)?;
     for approval in &args.accept {
         let hint = "`mesh bus genesis --dry-run` lists the settings that need approval";
         approval
-            .validate(read.mesh.topology())
-            .map_err(|error| Failure::new(error.to_string(), hint).at("--accept"))?;
+            .validate(loaded.mesh.topology())
+            .map_err(|error| Failure::new(error.to_string(), hint).with_location("--accept"))?;
     }
     let mode = match (args.dry_run, args.reconcile) {
         (true, _) => Mode::DryRun,
@@ -126,8 +126,8 @@ pub(super) fn run(args: &GenesisArgs, shell: &mut Shell) -> Result<Exit, Failure
         _ => Mode::Create,
     };
     until_interrupted(async {
-        let controller = dial(&args.controller.credential()?).await?;
-        let mut report = genesis_for(&read.mesh)
+        let controller = connect_broker(&args.controller.credential()?).await?;
+        let mut report = genesis_for(&loaded.mesh)
             .with_approvals(args.accept.clone())
             .run(&controller, mode)
             .await;
@@ -135,22 +135,22 @@ pub(super) fn run(args: &GenesisArgs, shell: &mut Shell) -> Result<Exit, Failure
         for consumer in &args.retire {
             if report.error.is_none() {
                 retired
-                    .push(retire_one(args, &read.mesh, &controller, consumer, &mut report).await);
+                    .push(retire_one(args, &loaded.mesh, &controller, consumer, &mut report).await);
             }
         }
-        let invalid_manifests = read.left_out();
-        let good = report.is_converged()
+        let invalid_manifests = loaded.manifest_errors();
+        let ok = report.is_converged()
             && invalid_manifests.is_empty()
             && retired.iter().all(|retired| retired.error.is_none());
         let output = Output {
-            good,
+            ok,
             mode,
             report,
             retired,
             invalid_manifests,
-            warning: layout_warning(&read.mesh),
+            warning: layout_warning(&loaded.mesh),
         };
-        shell.answer(&output)?;
+        shell.print(&output)?;
         if let Some(error) = output.report.error {
             return Err(error.into());
         }
@@ -160,7 +160,7 @@ pub(super) fn run(args: &GenesisArgs, shell: &mut Shell) -> Result<Exit, Failure
                 "run without --dry-run",
             ));
         }
-        Ok(if good { Exit::Good } else { Exit::Fault })
+        Ok(if ok { Exit::Success } else { Exit::Failed })
     })
 }
 
@@ -177,7 +177,9 @@ async fn retire_one(
             .await;
     match &result {
         Ok(_) => {
-            report.unmanaged.retain(|resource| resource.object != Held::Consumer(consumer.clone()));
+            report
+                .unmanaged
+                .retain(|resource| resource.object != Resource::Consumer(consumer.clone()));
         }
         Err(RetireError::Transport(error)) => report.error = Some(error.clone().into()),
         Err(_) => {}
@@ -194,7 +196,7 @@ async fn retire_one(
 
 #[derive(Debug, Serialize)]
 struct Output {
-    good: bool,
+    ok: bool,
     mode: Mode,
     #[serde(flatten)]
     report: Report,
@@ -210,15 +212,15 @@ struct Retired {
     error: Option<String>,
 }
 
-impl Answer for Output {
+impl CommandOutput for Output {
     const SCHEMA: &'static str = "mesh.bus.genesis/2";
 }
 
 impl fmt::Display for Output {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Report { created, missing, existing, drift, .. } = &self.report;
-        for problem in &self.invalid_manifests {
-            writeln!(f, "{ERROR}invalid manifest{ERROR:#}: {}", Printable(problem))?;
+        for error in &self.invalid_manifests {
+            writeln!(f, "{ERROR}invalid manifest{ERROR:#}: {}", Printable(error))?;
         }
         created.iter().try_for_each(|name| writeln!(f, "{GOOD}created{GOOD:#} {name}"))?;
         missing.iter().try_for_each(|name| writeln!(f, "{ERROR}missing{ERROR:#} {name}"))?;
@@ -251,7 +253,7 @@ impl fmt::Display for Output {
             }
         }
         write_notes(f, &self.report, self.warning)?;
-        let (style, label) = if self.good { (GOOD, "ok") } else { (ERROR, "failed") };
+        let (style, label) = if self.ok { (GOOD, "ok") } else { (ERROR, "failed") };
         let (created, missing, drifted) = (created.len(), missing.len(), drift.len());
         writeln!(
             f,

@@ -19,9 +19,9 @@ use tokio::signal::unix::SignalKind;
 use tokio::sync::mpsc;
 
 use crate::runtime;
-use crate::shell::signals::{self, Signals, Told};
+use crate::shell::signals::{self, SignalEvent, Signals};
 use crate::shell::style::{ERROR, FAINT, GOOD, WARNING};
-use crate::shell::{Answer, Exit, Failure, Shell};
+use crate::shell::{CommandOutput, Exit, Failure, Shell};
 
 const AFTER_HELP: &str = "\
 The server reads running.conf, a validated copy of the composed file. The outcome for each file goes
@@ -77,7 +77,7 @@ pub(super) fn run(args: &Run, shell: &mut Shell) -> Result<Exit, Failure> {
 async fn supervise(settings: Settings, shell: &mut Shell) -> Result<Exit, Failure> {
     // Registered before the server starts, so that no signal is lost.
     let (mut signals, mut lame_duck) =
-        (Signals::new()?, signals::hear(SignalKind::user_defined2())?);
+        (Signals::new()?, signals::register(SignalKind::user_defined2())?);
     let on_event = |event| {
         let output = match event {
             Event::Report(report) => Output::Report { report },
@@ -85,13 +85,13 @@ async fn supervise(settings: Settings, shell: &mut Shell) -> Result<Exit, Failur
             Event::LameDuck => Output::LameDuck,
         };
         // A broken stdout must not stop the server.
-        shell.answer(&output).unwrap_or_else(|failure| shell.tell(&failure));
+        shell.print(&output).unwrap_or_else(|failure| shell.print_error(&failure));
     };
-    let mut exit = Exit::Good;
+    let mut exit = Exit::Success;
     let supervised = async {
         let supervisor = tokio::select! {
             started = Supervisor::start(settings, Arc::new(SystemClock::new()), on_event) => started?,
-            stopped = signals.end() => {
+            stopped = signals.shutdown() => {
                 exit = stopped;
                 return Ok(None);
             }
@@ -103,8 +103,8 @@ async fn supervise(settings: Settings, shell: &mut Shell) -> Result<Exit, Failur
                 shutdown = &mut running => return Ok(Some(shutdown)),
                 _ = lame_duck.recv() => Command::LameDuck,
                 signal = signals.next() => match signal {
-                    Told::HangUp => Command::Reload,
-                    Told::End(stopped) => {
+                    SignalEvent::HangUp => Command::Reload,
+                    SignalEvent::Shutdown(stopped) => {
                         exit = stopped;
                         Command::Stop
                     }
@@ -117,15 +117,15 @@ async fn supervise(settings: Settings, shell: &mut Shell) -> Result<Exit, Failur
     match supervised.await {
         Ok(None) => Ok(exit),
         Ok(Some(Shutdown { status, requested, killed, .. })) => {
-            shell.answer(&Output::Exited { status: status.to_string(), requested, killed })?;
+            shell.print(&Output::Exited { status: status.to_string(), requested, killed })?;
             Ok(match (requested, killed) {
-                (false, _) => Exit::As(status.code()),
-                (true, true) => Exit::Fault,
+                (false, _) => Exit::Code(status.code()),
+                (true, true) => Exit::Failed,
                 (true, false) => exit,
             })
         }
         Err(StartError::Invalid(error)) => {
-            shell.answer(&Output::Refused { error }).map(|()| Exit::Fault)
+            shell.print(&Output::Refused { error }).map(|()| Exit::Failed)
         }
         Err(error) => Err(start_failure(&error)),
     }
@@ -155,7 +155,7 @@ enum Output {
     Exited { status: String, requested: bool, killed: bool },
 }
 
-impl Answer for Output {
+impl CommandOutput for Output {
     const SCHEMA: &'static str = "mesh.bus.run/2";
 }
 

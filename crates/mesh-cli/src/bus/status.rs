@@ -14,10 +14,10 @@ use mesh_core::time::Timestamp;
 use serde::Serialize;
 
 use super::genesis::{ControllerArgs, genesis_for, layout_warning, write_notes};
-use crate::perm::files::Read;
-use crate::runtime::{dial, until_interrupted};
+use crate::perm::files::LoadedMesh;
+use crate::runtime::{connect_broker, until_interrupted};
 use crate::shell::style::{ERROR, FAINT, GOOD, HINT, STRONG};
-use crate::shell::{Answer, Exit, Failure, Shell};
+use crate::shell::{CommandOutput, Exit, Failure, Shell};
 
 const AFTER_HELP: &str = "\
 Exit codes:
@@ -31,7 +31,7 @@ Exit codes:
 pub(super) struct StatusArgs {
     #[command(flatten)]
     controller: ControllerArgs,
-    /// The bus directory, to check that the composed file is live.
+    /// The bus directory. If given, checks that the server has loaded the composed file.
     #[arg(long, value_name = "DIR")]
     dir: Option<PathBuf>,
     /// The server's monitoring address. Default: the one in the reload report or the mesh file.
@@ -43,24 +43,29 @@ pub(super) struct StatusArgs {
 }
 
 pub(super) fn run(args: &StatusArgs, shell: &mut Shell) -> Result<Exit, Failure> {
-    let read = Read::of(&args.controller.at.mesh)?;
+    let loaded = LoadedMesh::load(&args.controller.mesh.path)?;
     until_interrupted(async {
         let mut alarms = Vec::new();
-        let server = Server::inspect(args, read.mesh.bus(), &mut alarms).await?;
-        let controller = dial(&args.controller.credential()?).await.inspect_err(|_| {
-            // The server's alarms may explain why the connection failed.
-            alarms.iter().for_each(|alarm| shell.tell(&Failure::new(&alarm.message, &alarm.hint)));
-        })?;
-        let mut status =
-            Status::inspect(&genesis_for(&read.mesh), &controller, args.ignore_dead_letters_before)
-                .await?;
-        let invalid =
-            |problem| Alarm::new(format!("invalid manifest: {problem}"), "run `mesh check`");
-        alarms.extend(read.left_out().iter().map(invalid));
+        let server = Server::inspect(args, loaded.mesh.bus(), &mut alarms).await?;
+        let controller =
+            connect_broker(&args.controller.credential()?).await.inspect_err(|_| {
+                // The server's alarms may explain why the connection failed.
+                alarms.iter().for_each(|alarm| {
+                    shell.print_error(&Failure::new(&alarm.message, &alarm.hint))
+                });
+            })?;
+        let mut status = Status::inspect(
+            &genesis_for(&loaded.mesh),
+            &controller,
+            args.ignore_dead_letters_before,
+        )
+        .await?;
+        let invalid = |error| Alarm::new(format!("invalid manifest: {error}"), "run `mesh check`");
+        alarms.extend(loaded.manifest_errors().iter().map(invalid));
         status.alarms.splice(..0, alarms);
-        let good = status.alarms.is_empty();
-        shell.answer(&Output { good, server, status, warning: layout_warning(&read.mesh) })?;
-        Ok(if good { Exit::Good } else { Exit::Fault })
+        let ok = status.alarms.is_empty();
+        shell.print(&Output { ok, server, status, warning: layout_warning(&loaded.mesh) })?;
+        Ok(if ok { Exit::Success } else { Exit::Failed })
     })
 }
 
@@ -135,7 +140,7 @@ fn reload_alarm(
     varz: Option<&Varz>,
 ) -> Result<Option<Alarm>, FileError> {
     let (path, composed, supervised) =
-        (dir.path().display(), dir.read()?.map(Digest::of), dir.is_supervised()?);
+        (dir.path().display(), dir.read()?.map(Digest::compute), dir.is_supervised()?);
     Ok(Some(match report.filter(|_| supervised) {
         _ if composed.is_none() => Alarm::new(
             format!("{path} has no composed file"),
@@ -178,14 +183,14 @@ fn reload_alarm(
 
 #[derive(Debug, Serialize)]
 struct Output {
-    good: bool,
+    ok: bool,
     server: Server,
     #[serde(flatten)]
     status: Status,
     warning: Option<&'static str>,
 }
 
-impl Answer for Output {
+impl CommandOutput for Output {
     const SCHEMA: &'static str = "mesh.bus.status/2";
 }
 

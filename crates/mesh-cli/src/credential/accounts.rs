@@ -31,7 +31,7 @@ pub(super) enum Format {
 impl Format {
     pub(super) fn method(self, mesh: &Composition) -> Method {
         match self {
-            Self::Nats => Method::of(mesh.bus()),
+            Self::Nats => Method::from_bus(mesh.bus()),
             Self::Rabbit => Method::Rabbit,
         }
     }
@@ -46,7 +46,7 @@ impl Format {
         match (self, user.principal()) {
             (Self::Nats, _) => user.name().parse().ok(),
             // RabbitMQ has no realms or enrolment tokens, and one controller user (protocol §7).
-            _ if user.account().is_realms() || user.name() == "controller-edge" => None,
+            _ if user.account().is_federation() || user.name() == "controller-edge" => None,
             (Self::Rabbit, Principal::Enrolment { .. }) => None,
             (Self::Rabbit, Principal::Controller { .. }) => "substrate".parse().ok(),
             (Self::Rabbit, principal) => principal.amqp_user().parse().ok(),
@@ -76,7 +76,7 @@ impl CredentialArgs {
     pub(super) fn recipients(&self) -> Result<Vec<Recipient>, Failure> {
         let invalid = |error: CryptoError| {
             Failure::new(error.to_string(), "`mesh operator keygen` prints a recipient")
-                .at("--recipient")
+                .with_location("--recipient")
         };
         self.recipient.iter().map(|text| text.parse().map_err(invalid)).collect()
     }
@@ -101,14 +101,11 @@ impl CredentialArgs {
         if pins.is_empty() {
             let path =
                 self.certificate.clone().unwrap_or_else(|| bus_dir.join(bus.tls.cert.as_str()));
-            let pem = if path.exists() {
-                input::bytes(&path, MAX_CERTIFICATE_BYTES)?
-            } else {
-                Vec::new()
-            };
+            let pem =
+                if path.exists() { input::read(&path, MAX_CERTIFICATE_BYTES)? } else { Vec::new() };
             pins.push(certificate_fingerprint(&pem).ok_or_else(|| {
                 let hint = "pass --certificate or --fingerprint, or run `mesh bus certificate`";
-                Failure::new("no PEM certificate found", hint).at(path.display())
+                Failure::new("no PEM certificate found", hint).with_location(path.display())
             })?);
         }
         let too_many = || {

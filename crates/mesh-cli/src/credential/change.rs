@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::{ArgGroup, Args};
-use mesh_control::compose::{Composition, More};
+use mesh_control::compose::{ComposeOptions, Composition};
 use mesh_control::secrets::{
     Method, Overwrite, Rotation, RotationOptions, RotationTarget, SecretStore, State, StoreError,
     StoredVerifier, credential_file_name,
@@ -19,11 +19,11 @@ use serde::Serialize;
 
 use super::accounts::{CredentialArgs, Format, prepare_dir};
 use super::deploy::{
-    Applied, DeployArgs, Deployment, StoreArgs, now, overwrite, rabbitmq_commands, suggest_replace,
-    write_deactivated, write_rabbitmq_commands,
+    ApplyStatus, DeployArgs, Deployment, StoreArgs, now, overwrite, rabbitmq_commands,
+    suggest_replace, write_deactivated, write_rabbitmq_commands,
 };
 use crate::shell::style::WARNING;
-use crate::shell::{Answer, Exit, Failure, Shell, input};
+use crate::shell::{CommandOutput, Exit, Failure, Shell, input};
 
 /// How long a revocation waits for the store. It outlasts a rotation's default reload timeout.
 const REVOKE_LOCK_TIMEOUT: Duration = Duration::from_secs(60);
@@ -51,8 +51,8 @@ impl UserArgs {
         let Some(node) = &self.node else { return self.users.iter().cloned().collect() };
         let corrupt = store.corrupt_files().iter().filter_map(|file| file.user.as_ref());
         let on_node = |user: &&UserName| match store.principal(user) {
-            // Whoever controls the node may also have the token that enrols it.
-            Some(Principal::Enrolment { token }) => token.names(node),
+            // An attacker who controls the node may also have its enrolment token.
+            Some(Principal::Enrolment { token }) => token.is_for_node(node),
             _ => store.node(user).as_ref() == Some(node),
         };
         store.records().map(|(user, _)| user).chain(corrupt).filter(on_node).cloned().collect()
@@ -105,7 +105,9 @@ pub(super) fn issue(args: &Issue, shell: &mut Shell) -> Result<Exit, Failure> {
     if !file.people.iter().any(|person| person.name == *name) {
         let hint =
             format!("add it to the mesh file: people = [{{ name = \"{name}\", tools = […] }}]");
-        return Err(Failure::new(format!("the mesh has no person {name}"), hint).at(file.file()));
+        return Err(
+            Failure::new(format!("the mesh has no person {name}"), hint).with_location(file.file())
+        );
     }
     let user = format!("person.{name}")
         .parse()
@@ -116,7 +118,7 @@ pub(super) fn issue(args: &Issue, shell: &mut Shell) -> Result<Exit, Failure> {
         file: args.out.clone(),
     };
     let options = RotationOptions {
-        method: Method::of(&file.bus),
+        method: Method::from_bus(&file.bus),
         endpoint: &args
             .credential
             .endpoint(&file.bus, args.deploy.store.bus.as_deref().unwrap_or(Path::new("")))?,
@@ -151,7 +153,7 @@ pub(super) fn rotate(args: &Rotate, shell: &mut Shell) -> Result<Exit, Failure> 
             "use --store-only, then run `mesh perm compose --format rabbit` and import the result";
         return Err(Failure::new("a RabbitMQ store has no bus directory", hint));
     }
-    let mesh = deployment.files.compose(&More::default())?;
+    let mesh = deployment.files.compose(&ComposeOptions::default())?;
     let mut report = Report::new("rotated");
     let mut targets = Vec::new();
     for (user, principal) in select_for_rotation(&args.users, store, &mesh, &mut report)? {
@@ -219,7 +221,7 @@ fn select_for_rotation(
         return Err(Failure::new(format!("{user} has an active secret but no account"), hint));
     }
     let mut selected = Vec::new();
-    for (name, user) in users.iter().filter(|(_, user)| !user.account().is_realms()) {
+    for (name, user) in users.iter().filter(|(_, user)| !user.account().is_federation()) {
         let on_node = matches!(user.principal(), Principal::Module { node: own, .. } | Principal::Host { node: own } | Principal::Builder { node: own } if own == node);
         match store.state(name.as_str()) {
             _ if !on_node => {}
@@ -232,8 +234,9 @@ fn select_for_rotation(
 
 /// Checks that an existing file is not the credential of another principal.
 fn check_owner(file: &Path, principal: &Principal) -> Result<(), Failure> {
-    let existing =
-        input::upto(file, MAX_DOCUMENT_BYTES).ok().and_then(|bytes| Credential::parse(bytes).ok());
+    let existing = input::read_truncated(file, MAX_DOCUMENT_BYTES)
+        .ok()
+        .and_then(|bytes| Credential::parse(bytes).ok());
     match (existing.as_ref().map(Credential::principal), principal) {
         // All instances of the controller share its users.
         (Some(Principal::Controller { .. }), Principal::Controller { .. }) => Ok(()),
@@ -241,7 +244,7 @@ fn check_owner(file: &Path, principal: &Principal) -> Result<(), Failure> {
             format!("contains the credential of {owner}"),
             "move it, or use another directory",
         )
-        .at(file.display())),
+        .with_location(file.display())),
         _ => Ok(()),
     }
 }
@@ -259,16 +262,16 @@ fn run_rotation(
         Rotation::stage(&mut deployment.store, targets, options, now()).map_err(suggest_replace)?;
     let verifiers = rotation.verifiers(&deployment.store);
     (report.applied, report.deactivated) = deployment.apply(Some(&verifiers), &users)?;
-    let unconfirmed = matches!(report.applied, Applied::NotAwaited | Applied::StoreOnly);
+    let unconfirmed = matches!(report.applied, ApplyStatus::NotAwaited | ApplyStatus::StoreOnly);
     for issued in rotation.commit(&mut deployment.store, unconfirmed, now())? {
         let RotationTarget { user, file, .. } = issued.target;
         // The arguments guarantee that a credential without a file is encrypted.
         report.encrypted = file.is_none().then(|| issued.document.expose().to_owned());
-        report.users.push(Changed { user, changed: true, file, previous: issued.previous });
+        report.users.push(UserChange { user, changed: true, file, previous: issued.previous });
     }
-    shell.answer(&report)?;
+    shell.print(&report)?;
     rotation.finish(&mut deployment.store)?;
-    Ok(Exit::Good)
+    Ok(Exit::Success)
 }
 
 /// Revoke credentials and close their connections.
@@ -286,7 +289,7 @@ pub(super) struct Revoke {
 pub(super) fn revoke(args: &Revoke, shell: &mut Shell) -> Result<Exit, Failure> {
     let dir = args.store.bus_dir()?;
     let on_wait = |holder: &str| {
-        shell.note(&format!(
+        shell.print_note(&format!(
             "waiting up to {REVOKE_LOCK_TIMEOUT:?} for the store, which is locked by {holder}"
         ));
     };
@@ -324,16 +327,16 @@ pub(super) fn revoke(args: &Revoke, shell: &mut Shell) -> Result<Exit, Failure> 
         }
         report.reverted = removal.reverted;
         report.applied =
-            removal.file.map_or(Ok(Applied::NoServer), |file| args.store.wait(&dir, file))?;
+            removal.file.map_or(Ok(ApplyStatus::NoServer), |file| args.store.wait(&dir, file))?;
     }
     if let Some(user) = unknown.pop_first() {
         return Err(StoreError::UnknownUser(user.clone()).into());
     }
     report.rabbitmq_commands = rabbitmq_commands(&store, &users);
-    shell.answer(&report).map(|()| Exit::Good)
+    shell.print(&report).map(|()| Exit::Success)
 }
 
-/// Reactivate the old credentials of users who were revoked or had left the mesh file.
+/// Reactivate the old credentials of users that were revoked or removed from the mesh file.
 ///
 /// --node skips users who were revoked by name. Rotate a credential instead if it may have leaked.
 #[derive(Debug, Args)]
@@ -346,7 +349,7 @@ pub(super) struct Restore {
 
 pub(super) fn restore(args: &Restore, shell: &mut Shell) -> Result<Exit, Failure> {
     let mut deployment = Deployment::open(&args.deploy, "mesh credential restore")?;
-    let (store, mesh) = (&deployment.store, deployment.files.compose(&More::default())?);
+    let (store, mesh) = (&deployment.store, deployment.files.compose(&ComposeOptions::default())?);
     let listed: BTreeSet<UserName> = format_of(store).users(&mesh).map(|(name, _)| name).collect();
     let (mut report, mut users) = (Report::new("restored"), Vec::new());
     // Every user is checked before the first is restored.
@@ -370,18 +373,18 @@ pub(super) fn restore(args: &Restore, shell: &mut Shell) -> Result<Exit, Failure
         report.push(user, deployment.store.restore(user)?);
     }
     (report.applied, report.deactivated) = deployment.apply(None, &[])?;
-    shell.answer(&report).map(|()| Exit::Good)
+    shell.print(&report).map(|()| Exit::Success)
 }
 
 /// The output of all commands in this module.
 #[derive(Debug, Default, Serialize)]
 struct Report {
     action: &'static str,
-    users: Vec<Changed>,
-    skipped: Vec<Skipped>,
+    users: Vec<UserChange>,
+    skipped: Vec<SkippedUser>,
     /// The encrypted credential, if it was not written to a file.
     encrypted: Option<String>,
-    applied: Applied,
+    applied: ApplyStatus,
     /// Whether a composed file that could not take effect was replaced by the running one.
     reverted: bool,
     deactivated: Vec<UserName>,
@@ -389,7 +392,7 @@ struct Report {
 }
 
 #[derive(Debug, Serialize)]
-struct Changed {
+struct UserChange {
     user: UserName,
     changed: bool,
     file: Option<PathBuf>,
@@ -397,7 +400,7 @@ struct Changed {
 }
 
 #[derive(Debug, Serialize)]
-struct Skipped {
+struct SkippedUser {
     user: UserName,
     reason: &'static str,
 }
@@ -408,15 +411,15 @@ impl Report {
     }
 
     fn push(&mut self, user: &UserName, changed: bool) {
-        self.users.push(Changed { user: user.clone(), changed, file: None, previous: None });
+        self.users.push(UserChange { user: user.clone(), changed, file: None, previous: None });
     }
 
     fn skip(&mut self, user: &UserName, reason: &'static str) {
-        self.skipped.push(Skipped { user: user.clone(), reason });
+        self.skipped.push(SkippedUser { user: user.clone(), reason });
     }
 }
 
-impl Answer for Report {
+impl CommandOutput for Report {
     const SCHEMA: &'static str = "mesh.credential.change/1";
 }
 
@@ -426,7 +429,7 @@ impl fmt::Display for Report {
         if let Some(encrypted) = &self.encrypted {
             return f.write_str(encrypted);
         }
-        for Changed { user, changed, file, previous } in &self.users {
+        for UserChange { user, changed, file, previous } in &self.users {
             write!(f, "{} {user}{}", self.action, if *changed { "" } else { " (unchanged)" })?;
             for (label, path) in [(":", file), ("; the old credential is in", previous)] {
                 path.iter().try_for_each(|path| {
@@ -437,7 +440,7 @@ impl fmt::Display for Report {
         }
         self.skipped
             .iter()
-            .try_for_each(|Skipped { user, reason }| writeln!(f, "skipped {user}: {reason}"))?;
+            .try_for_each(|SkippedUser { user, reason }| writeln!(f, "skipped {user}: {reason}"))?;
         if self.users.is_empty() {
             writeln!(f, "no user was {}", self.action)?;
         }

@@ -6,7 +6,7 @@ use std::{fmt, io};
 
 use clap::Args;
 use mesh_control::compose::rabbit::{PasswordHash, RabbitError};
-use mesh_control::compose::{ComposeError, Composition, More, Place, User};
+use mesh_control::compose::{ComposeError, ComposeOptions, Composition, ServerOverrides, User};
 use mesh_control::secrets::{
     Endpoint, Method, Minted, Overwrite, Recipient, SecretStore, State, StoreError, StoredVerifier,
     check_writable, credential_file_name, encrypt, token_file_name, write_private,
@@ -21,13 +21,13 @@ use serde::Serialize;
 
 use super::accounts::{CredentialArgs, Format, prepare_dir};
 use super::deploy::{
-    Applied, compose_failure, now, overwrite, rabbitmq_commands, stale_users, suggest_replace,
+    ApplyStatus, compose_failure, now, overwrite, rabbitmq_commands, stale_users, suggest_replace,
     wait_for_reload, write_deactivated, write_rabbitmq_commands,
 };
-use crate::mesh_files::MeshAt;
-use crate::perm::files::write_invalid;
+use crate::mesh_files::MeshArgs;
+use crate::perm::files::write_manifest_errors;
 use crate::shell::style::{ERROR, FAINT, GOOD, WARNING};
-use crate::shell::{Answer, Exit, Failure, Shell, input};
+use crate::shell::{CommandOutput, Exit, Failure, Shell, input};
 
 const AFTER_HELP: &str = "\
 Exit codes:
@@ -37,19 +37,20 @@ Exit codes:
 
 const MAX_FILE_BYTES: usize = 256 * 1024 * 1024;
 const RELOAD_TIMEOUT: Duration = Duration::from_secs(30);
-/// A token always holds a password, whatever method the mesh file configures.
+/// A token always holds a password, regardless of the method that the mesh file configures.
 const TOKEN_METHOD: Method = Method::Bcrypt { cost: 4 };
 
 /// Compose the broker's configuration from the mesh files.
 ///
-/// Users without a secret get one, and their credentials are written after the server has reloaded.
-/// On NATS, people get theirs from `mesh operator issue`. A module with an invalid manifest gets no
-/// account. Users who left the mesh files are deactivated, unless --out names a file.
+/// Generates a secret for each user that has none, and writes the new credentials after the server
+/// has reloaded. On NATS, people get their credentials from `mesh operator issue` instead. A module
+/// with an invalid manifest gets no account. Users that were removed from the mesh files are
+/// deactivated, unless --out names a file.
 #[derive(Debug, Args)]
 #[command(after_help = AFTER_HELP)]
 pub(crate) struct Compose {
     #[command(flatten)]
-    at: MeshAt,
+    mesh: MeshArgs,
     /// The secret store: a directory of mode 700.
     #[arg(long, value_name = "DIR")]
     store: PathBuf,
@@ -79,7 +80,7 @@ pub(crate) struct Compose {
 }
 
 pub(crate) fn run(args: &Compose, shell: &mut Shell) -> Result<Exit, Failure> {
-    let (files, recipients) = (args.at.read()?, args.credential.recipients()?);
+    let (files, recipients) = (args.mesh.read()?, args.credential.recipients()?);
     let mut store = SecretStore::open(&args.store, "mesh perm compose")?;
     let mesh = files.compose(&args.options(&store, &files.file)?)?;
     let extension = if args.format == Format::Nats { "conf" } else { "json" };
@@ -93,7 +94,7 @@ pub(crate) fn run(args: &Compose, shell: &mut Shell) -> Result<Exit, Failure> {
         None => args.out.join("rabbitmq-definitions.json"),
     };
     let dir = file.parent().unwrap_or(Path::new(""));
-    let invalid_manifests = files.left_out(&mesh);
+    let invalid_manifests = files.manifest_errors(&mesh);
     if args.check {
         return check(args, &mesh, &store, &file, invalid_manifests, shell);
     }
@@ -117,12 +118,12 @@ pub(crate) fn run(args: &Compose, shell: &mut Shell) -> Result<Exit, Failure> {
     }
     let text = args
         .render(&mesh, &store)?
-        .map_err(|users| compose_failure(&ComposeError::NoVerifier(users), &store))?;
+        .map_err(|users| compose_failure(&ComposeError::MissingVerifiers(users), &store))?;
     if args.rebind_store && !is_preview {
         store.bind(&files.file)?;
     }
     let deactivated = if is_preview { Vec::new() } else { store.deactivate_absent(&files.file)? };
-    let digest = Digest::of(&text);
+    let digest = Digest::compute(&text);
     let (changed, applied) = if let Some(bus) = &bus {
         let changed = bus.write(&text)?;
         bus.remove_from_fallback(&stale_users(&store, names.iter()))?;
@@ -154,8 +155,8 @@ pub(crate) fn run(args: &Compose, shell: &mut Shell) -> Result<Exit, Failure> {
     warnings.extend(
         mesh.warnings().iter().map(|warning| warning.to_string().replacen(": warning: ", ": ", 1)),
     );
-    let exit = if invalid_manifests.is_empty() { Exit::Good } else { Exit::Fault };
-    shell.answer(&Composed {
+    let exit = if invalid_manifests.is_empty() { Exit::Success } else { Exit::Failed };
+    shell.print(&ComposeReport {
         file: file.display().to_string(),
         users: mesh.users().len(),
         rabbitmq_commands: rabbitmq_commands(&store, &deactivated),
@@ -172,7 +173,7 @@ pub(crate) fn run(args: &Compose, shell: &mut Shell) -> Result<Exit, Failure> {
 
 impl Compose {
     /// Checks that the store is for this broker, and returns the users to exclude.
-    fn options(&self, store: &SecretStore, file: &MeshFile) -> Result<More, Failure> {
+    fn options(&self, store: &SecretStore, file: &MeshFile) -> Result<ComposeOptions, Failure> {
         let is_foreign = |verifier: &StoredVerifier| {
             *verifier != StoredVerifier::None
                 && matches!(verifier, StoredVerifier::Rabbit(_)) != (self.format == Format::Rabbit)
@@ -184,7 +185,10 @@ impl Compose {
             ));
         }
         if self.format == Format::Nats {
-            return Ok(More { revoked: store.excluded_users(file), ..More::default() });
+            return Ok(ComposeOptions {
+                revoked: store.excluded_users(file),
+                ..ComposeOptions::default()
+            });
         }
         let revoked = store.records().filter(|(_, record)| record.state == State::Revoked);
         let revoked =
@@ -195,7 +199,7 @@ impl Compose {
                     Some(format!("{kind}.{name}"))
                 }
             });
-        Ok(More { revoked: revoked.collect(), ..More::default() })
+        Ok(ComposeOptions { revoked: revoked.collect(), ..ComposeOptions::default() })
     }
 
     /// Returns the users that need a secret, after checking that their files can be written.
@@ -208,7 +212,7 @@ impl Compose {
         let needs_secret = |(name, user): &(UserName, &User)| {
             let is_issued = self.format == Format::Nats
                 && matches!(user.principal(), Principal::Person { .. })
-                && !user.account().is_realms();
+                && !user.account().is_federation();
             let state = store.state(name.as_str());
             !is_issued
                 && (matches!(state, None | Some(State::Left))
@@ -223,8 +227,7 @@ impl Compose {
             } else {
                 String::new()
             };
-            let hint =
-                "pass --credentials DIR; `mesh credential restore` reactivates a user who had left";
+            let hint = "pass --credentials DIR, or reactivate a removed user with `mesh credential restore`";
             return Err(Failure::new(format!("no secret for {first}{others}"), hint));
         };
         prepare_dir(dir)?;
@@ -249,17 +252,17 @@ impl Compose {
         store: &SecretStore,
     ) -> Result<Result<String, Vec<String>>, Failure> {
         if self.format == Format::Nats {
-            return match mesh.nats(store, &Place::default()) {
-                Err(ComposeError::NoVerifier(users)) => Ok(Err(users)),
+            return match mesh.render_nats(store, &ServerOverrides::default()) {
+                Err(ComposeError::MissingVerifiers(users)) => Ok(Err(users)),
                 text => text.map(Ok).map_err(|error| compose_failure(&error, store)),
             };
         }
         let login = |user: &str| self.format.login_name(mesh.user(user)?);
-        match mesh.rabbit(&self.vhost, &|user| {
+        match mesh.rabbit_definitions(&self.vhost, &|user| {
             PasswordHash::new(store.active(login(user)?.as_str())?.as_str()).ok()
         }) {
-            Ok(definitions) => Ok(Ok(definitions.text())),
-            Err(RabbitError::NoHash(users)) => {
+            Ok(definitions) => Ok(Ok(definitions.render())),
+            Err(RabbitError::MissingHashes(users)) => {
                 Ok(Err(users.iter().filter_map(|user| Some(login(user)?.to_string())).collect()))
             }
             Err(error) => Err(Failure::new(error.to_string(), "check the mesh file and --vhost")),
@@ -314,33 +317,33 @@ fn check(
     shell: &mut Shell,
 ) -> Result<Exit, Failure> {
     let rendered = args.render(mesh, store)?;
-    let expected = rendered.as_ref().ok().map(Digest::of);
-    let found = match input::regular(file, MAX_FILE_BYTES) {
-        Ok(bytes) => Some(Digest::of(bytes)),
+    let expected = rendered.as_ref().ok().map(Digest::compute);
+    let found = match input::read_regular(file, MAX_FILE_BYTES) {
+        Ok(bytes) => Some(Digest::compute(bytes)),
         Err(error) if error.kind() == io::ErrorKind::NotFound => None,
         Err(error) => return Err(StoreError::Io(file.to_owned(), error).into()),
     };
-    let (good, without_secret) =
+    let (ok, without_secret) =
         (expected.is_some() && expected == found, rendered.err().unwrap_or_default());
-    shell.answer(&Checked {
-        good,
+    shell.print(&CheckReport {
+        ok,
         file: file.display().to_string(),
         found,
         expected,
         without_secret,
         invalid_manifests,
     })?;
-    Ok(if good { Exit::Good } else { Exit::Fault })
+    Ok(if ok { Exit::Success } else { Exit::Failed })
 }
 
 #[derive(Debug, Serialize)]
-struct Composed {
+struct ComposeReport {
     file: String,
     digest: Digest,
     users: usize,
     changed: bool,
     /// `None` for a file that no supervisor reads.
-    applied: Option<Applied>,
+    applied: Option<ApplyStatus>,
     issued: Vec<IssuedFile>,
     deactivated: Vec<UserName>,
     rabbitmq_commands: Vec<String>,
@@ -354,11 +357,11 @@ struct IssuedFile {
     file: String,
 }
 
-impl Answer for Composed {
+impl CommandOutput for ComposeReport {
     const SCHEMA: &'static str = "mesh.perm.composed/2";
 }
 
-impl fmt::Display for Composed {
+impl fmt::Display for ComposeReport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (style, label) = if self.invalid_manifests.is_empty() {
             (GOOD, "composed")
@@ -382,13 +385,13 @@ impl fmt::Display for Composed {
         self.warnings.iter().try_for_each(|warning| {
             writeln!(f, "{WARNING}warning{WARNING:#}: {}", Printable(warning))
         })?;
-        write_invalid(f, &self.invalid_manifests)
+        write_manifest_errors(f, &self.invalid_manifests)
     }
 }
 
 #[derive(Debug, Serialize)]
-struct Checked {
-    good: bool,
+struct CheckReport {
+    ok: bool,
     file: String,
     found: Option<Digest>,
     expected: Option<Digest>,
@@ -396,14 +399,14 @@ struct Checked {
     invalid_manifests: Vec<String>,
 }
 
-impl Answer for Checked {
+impl CommandOutput for CheckReport {
     const SCHEMA: &'static str = "mesh.perm.checked/2";
 }
 
-impl fmt::Display for Checked {
+impl fmt::Display for CheckReport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (style, label) = match self.found {
-            _ if self.good => (GOOD, "up to date"),
+            _ if self.ok => (GOOD, "up to date"),
             Some(_) => (ERROR, "out of date"),
             None => (ERROR, "missing"),
         };
@@ -411,6 +414,6 @@ impl fmt::Display for Checked {
         if !self.without_secret.is_empty() {
             writeln!(f, "no secret for {}", self.without_secret.join(", "))?;
         }
-        write_invalid(f, &self.invalid_manifests)
+        write_manifest_errors(f, &self.invalid_manifests)
     }
 }

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::Args;
-use mesh_control::compose::{ComposeError, More, Place, Verifiers};
+use mesh_control::compose::{ComposeError, ComposeOptions, ServerOverrides, Verifiers};
 use mesh_control::secrets::{Overwrite, SecretStore, StoreError};
 use mesh_control::supervisor::{BusDir, Digest, FileError, Outcome, ReloadStatus};
 use mesh_core::name::UserName;
@@ -15,7 +15,7 @@ use mesh_core::time::{Timestamp, parse_duration};
 use mesh_transport_util::SystemClock;
 use serde::Serialize;
 
-use crate::mesh_files::{MeshAt, MeshFiles};
+use crate::mesh_files::{MeshArgs, MeshFiles};
 use crate::shell::Failure;
 use crate::shell::style::WARNING;
 
@@ -46,14 +46,14 @@ impl StoreArgs {
                 "no such directory",
                 "check --bus; `mesh perm compose` creates a new bus directory",
             )
-            .at(path.display())),
+            .with_location(path.display())),
             path => Ok(path.as_ref().map(BusDir::new)),
         }
     }
 
-    pub(super) fn wait(&self, dir: &BusDir, file: Digest) -> Result<Applied, Failure> {
+    pub(super) fn wait(&self, dir: &BusDir, file: Digest) -> Result<ApplyStatus, Failure> {
         if self.no_wait {
-            Ok(Applied::NotAwaited)
+            Ok(ApplyStatus::NotAwaited)
         } else {
             wait_for_reload(dir, file, self.timeout)
         }
@@ -63,7 +63,7 @@ impl StoreArgs {
 #[derive(Debug, Args)]
 pub(super) struct DeployArgs {
     #[command(flatten)]
-    pub(super) at: MeshAt,
+    pub(super) mesh: MeshArgs,
     #[command(flatten)]
     pub(super) store: StoreArgs,
     /// Compose even if some manifests are invalid. Those modules lose their accounts.
@@ -77,7 +77,7 @@ pub(super) struct DeployArgs {
 /// How far a change has been applied.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "kebab-case")]
-pub(super) enum Applied {
+pub(super) enum ApplyStatus {
     Live,
     NoServer,
     NotAwaited,
@@ -85,7 +85,7 @@ pub(super) enum Applied {
     StoreOnly,
 }
 
-impl fmt::Display for Applied {
+impl fmt::Display for ApplyStatus {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::Live => "the change is live",
@@ -106,7 +106,7 @@ pub(super) struct Deployment<'a> {
 
 impl<'a> Deployment<'a> {
     pub(super) fn open(args: &'a DeployArgs, purpose: &str) -> Result<Self, Failure> {
-        let (dir, files) = (args.store.bus_dir()?, args.at.read()?);
+        let (dir, files) = (args.store.bus_dir()?, args.mesh.read()?);
         Ok(Self { args, dir, files, store: SecretStore::open(&args.store.store, purpose)? })
     }
 
@@ -131,8 +131,8 @@ impl<'a> Deployment<'a> {
         &mut self,
         verifiers: Option<&dyn Verifiers>,
         rotated: &[UserName],
-    ) -> Result<(Applied, Vec<UserName>), Failure> {
-        let Some(dir) = &self.dir else { return Ok((Applied::StoreOnly, Vec::new())) };
+    ) -> Result<(ApplyStatus, Vec<UserName>), Failure> {
+        let Some(dir) = &self.dir else { return Ok((ApplyStatus::StoreOnly, Vec::new())) };
         let file = &self.files.file;
         let mut excluded = self.store.excluded_users(file);
         excluded.retain(|name| !rotated.iter().any(|user| user.as_str() == name));
@@ -143,7 +143,7 @@ impl<'a> Deployment<'a> {
         let deactivated = self.store.deactivate_absent(file)?;
         dir.write(&text)?;
         dir.remove_from_fallback(&stale_users(&self.store, rotated))?;
-        let applied = self.args.store.wait(dir, Digest::of(&text)).inspect_err(|_| {
+        let applied = self.args.store.wait(dir, Digest::compute(&text)).inspect_err(|_| {
             // A file that another process has written since is kept. If the rollback fails, the
             // next compose performs it.
             if dir.read().is_ok_and(|current| current.as_deref() == Some(text.as_bytes()))
@@ -160,14 +160,14 @@ impl<'a> Deployment<'a> {
         verifiers: &dyn Verifiers,
         revoked: BTreeSet<String>,
     ) -> Result<String, Failure> {
-        let mesh = self.files.compose(&More { revoked, ..More::default() })?;
+        let mesh = self.files.compose(&ComposeOptions { revoked, ..ComposeOptions::default() })?;
         // Issuing a credential must not disconnect a module whose manifest is being edited.
-        let invalid = self.files.left_out(&mesh);
+        let invalid = self.files.manifest_errors(&mesh);
         if !invalid.is_empty() && !self.args.skip_invalid {
             let hint = "fix them, or pass --skip-invalid to remove those modules' accounts";
             return Err(Failure::new(format!("invalid manifests:\n{}", invalid.join("\n")), hint));
         }
-        mesh.nats(verifiers, &Place::default())
+        mesh.render_nats(verifiers, &ServerOverrides::default())
             .map_err(|error| compose_failure(&error, &self.store))
     }
 }
@@ -184,12 +184,12 @@ pub(super) fn wait_for_reload(
     dir: &BusDir,
     file: Digest,
     timeout: Duration,
-) -> Result<Applied, Failure> {
-    let mut hint = "see `mesh bus status`; running the command again resumes it".to_owned();
+) -> Result<ApplyStatus, Failure> {
+    let mut hint = "check `mesh bus status`, then run the command again to resume".to_owned();
     let reason = match dir.wait(file, timeout)? {
-        ReloadStatus::Unsupervised => return Ok(Applied::NoServer),
+        ReloadStatus::Unsupervised => return Ok(ApplyStatus::NoServer),
         ReloadStatus::Reported(report) if report.outcome == Outcome::Live => {
-            return Ok(Applied::Live);
+            return Ok(ApplyStatus::Live);
         }
         ReloadStatus::Reported(report) => {
             format!("{}: {}", report.outcome, report.error.unwrap_or_default())
@@ -204,7 +204,7 @@ pub(super) fn wait_for_reload(
         }
     };
     Err(Failure::new(format!("the new configuration is not live: {reason}"), hint)
-        .at(dir.path().display()))
+        .with_location(dir.path().display()))
 }
 
 pub(super) fn now() -> Timestamp {
@@ -248,8 +248,8 @@ pub(crate) fn write_deactivated(f: &mut fmt::Formatter<'_>, users: &[UserName]) 
 }
 
 pub(crate) fn compose_failure(error: &ComposeError, store: &SecretStore) -> Failure {
-    let ComposeError::NoVerifier(users) = error else {
-        return Failure::new(error.to_string(), "`mesh check` validates the mesh files");
+    let ComposeError::MissingVerifiers(users) = error else {
+        return Failure::new(error.to_string(), "run `mesh check` for details");
     };
     match users.iter().try_for_each(|user| store.check_record(user)) {
         Err(corrupt) => corrupt.into(),
@@ -260,7 +260,9 @@ pub(crate) fn compose_failure(error: &ComposeError, store: &SecretStore) -> Fail
 /// Converts an error for a command that has the `--replace` flag.
 pub(super) fn suggest_replace(error: StoreError) -> Failure {
     match error {
-        StoreError::FileExists(_) => Failure::new(error.to_string(), "--replace overwrites it"),
+        StoreError::FileExists(_) => {
+            Failure::new(error.to_string(), "pass --replace to overwrite it")
+        }
         error => error.into(),
     }
 }
@@ -275,9 +277,11 @@ impl From<StoreError> for Failure {
             StoreError::MeshMismatch { .. } => {
                 "check --mesh; if the bus or all nodes were renamed, pass --rebind-store"
             }
-            StoreError::AlreadyIssued(_) | StoreError::Revoked(_) => "--rotate issues a new secret",
-            StoreError::NoVerifier(_) => "`mesh credential rotate` issues a new secret",
-            StoreError::UnknownUser(_) => "`mesh credential list` shows all users",
+            StoreError::AlreadyIssued(_) | StoreError::Revoked(_) => {
+                "pass --rotate to issue a new secret"
+            }
+            StoreError::NoVerifier(_) => "run `mesh credential rotate` to issue a new secret",
+            StoreError::UnknownUser(_) => "run `mesh credential list` to see all users",
             StoreError::FileExists(_) | StoreError::NotAFile(_) => "choose another path",
             StoreError::Credential(_) => "check the broker's URL",
             _ => "check the path, its permissions and the free disk space",
@@ -292,7 +296,9 @@ impl From<FileError> for Failure {
             _ if error.path.ends_with("running.conf") => {
                 "run as the supervisor's user, or remove the file while no server is running"
             }
-            std::io::ErrorKind::InvalidData => "`mesh perm compose` rewrites the composed file",
+            std::io::ErrorKind::InvalidData => {
+                "run `mesh perm compose` to rewrite the composed file"
+            }
             _ => "check the bus directory's permissions and the free disk space",
         };
         Self::new(error.to_string(), hint)

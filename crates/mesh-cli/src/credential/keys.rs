@@ -10,7 +10,7 @@ use mesh_core::text::Printable;
 use serde::Serialize;
 
 use super::deploy::{overwrite, suggest_replace};
-use crate::shell::{Answer, Exit, Failure, Shell, input, private};
+use crate::shell::{CommandOutput, Exit, Failure, Shell, input, secret_file};
 
 /// Generate an age key for receiving credentials, and print its public key.
 ///
@@ -25,21 +25,22 @@ pub(super) struct Keygen {
 pub(super) fn keygen(args: &Keygen, shell: &mut Shell) -> Result<Exit, Failure> {
     let key = Identity::generate();
     write_private(&args.file, &key.to_file(), Overwrite::Never)?;
-    shell.answer(&Generated { file: args.file.clone(), recipient: key.recipient().to_string() })?;
-    Ok(Exit::Good)
+    shell
+        .print(&GeneratedKey { file: args.file.clone(), recipient: key.recipient().to_string() })?;
+    Ok(Exit::Success)
 }
 
 #[derive(Debug, Serialize)]
-struct Generated {
+struct GeneratedKey {
     file: PathBuf,
     recipient: String,
 }
 
-impl Answer for Generated {
+impl CommandOutput for GeneratedKey {
     const SCHEMA: &'static str = "mesh.operator.key/1";
 }
 
-impl fmt::Display for Generated {
+impl fmt::Display for GeneratedKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         writeln!(f, "{}", self.recipient)
     }
@@ -63,31 +64,36 @@ pub(super) struct Open {
 }
 
 pub(super) fn open(args: &Open, shell: &mut Shell) -> Result<Exit, Failure> {
-    let key = private::bytes(&args.identity, MAX_DOCUMENT_BYTES)?;
+    let key = secret_file::read(&args.identity, MAX_DOCUMENT_BYTES)?;
     let key = Identity::parse(&String::from_utf8_lossy(&key)).map_err(|error| {
         Failure::new(error.to_string(), "use the file from `mesh operator keygen`")
-            .at(input::name(&args.identity))
+            .with_location(input::display_name(&args.identity))
     })?;
     let invalid = |error: &dyn fmt::Display| {
         Failure::new(
             error.to_string(),
             "check that the file is complete and that --identity is its key",
         )
-        .at(input::name(&args.encrypted))
+        .with_location(input::display_name(&args.encrypted))
     };
     // An armored document with many recipients is larger than a plain one.
-    let encrypted = input::bytes(&args.encrypted, 4 * MAX_DOCUMENT_BYTES)?;
+    let encrypted = input::read(&args.encrypted, 4 * MAX_DOCUMENT_BYTES)?;
     let document = decrypt(&encrypted, &key).map_err(|error| invalid(&error))?;
     let credential = Credential::parse(document.expose()).map_err(|error| invalid(&error))?;
     let changed =
         write_private(&args.out, &document, overwrite(args.replace)).map_err(suggest_replace)?;
     let (principal, url) = (credential.principal().to_string(), credential.url().to_string());
-    shell.answer(&Opened { file: args.out.display().to_string(), principal, url, changed })?;
-    Ok(Exit::Good)
+    shell.print(&OpenedCredential {
+        file: args.out.display().to_string(),
+        principal,
+        url,
+        changed,
+    })?;
+    Ok(Exit::Success)
 }
 
 #[derive(Debug, Serialize)]
-struct Opened {
+struct OpenedCredential {
     file: String,
     principal: String,
     /// The broker's URL without the password.
@@ -95,11 +101,11 @@ struct Opened {
     changed: bool,
 }
 
-impl Answer for Opened {
+impl CommandOutput for OpenedCredential {
     const SCHEMA: &'static str = "mesh.credential.opened/1";
 }
 
-impl fmt::Display for Opened {
+impl fmt::Display for OpenedCredential {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let unchanged = if self.changed { "" } else { " (unchanged)" };
         writeln!(

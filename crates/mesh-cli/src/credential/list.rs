@@ -11,9 +11,9 @@ use mesh_core::text::Printable;
 use serde::Serialize;
 
 use super::deploy::{rabbitmq_commands, write_rabbitmq_commands};
-use crate::perm::files::Read;
+use crate::perm::files::LoadedMesh;
 use crate::shell::style::{FAINT, STRONG, WARNING};
-use crate::shell::{Answer, Exit, Failure, Shell};
+use crate::shell::{CommandOutput, Exit, Failure, Shell};
 
 /// List the users in the secret store. Exits with 1 if the store has corrupt files.
 #[derive(Debug, Args)]
@@ -21,18 +21,19 @@ pub(super) struct List {
     /// The secret store.
     #[arg(long, value_name = "DIR")]
     store: PathBuf,
-    /// Also compare with this mesh file, to show who has an account and which secrets are outdated.
+    /// Compare the store with this mesh file, to show missing accounts and outdated secrets.
     #[arg(long, value_name = "FILE")]
     mesh: Option<PathBuf>,
 }
 
 pub(super) fn run(args: &List, shell: &mut Shell) -> Result<Exit, Failure> {
-    let read = args.mesh.as_deref().map(Read::of).transpose()?;
+    let loaded = args.mesh.as_deref().map(LoadedMesh::load).transpose()?;
     let store = SecretStore::open(&args.store, "mesh credential list")?;
-    let absent: BTreeSet<_> = read.iter().flat_map(|read| store.absent(&read.files.file)).collect();
-    let nats_mesh = read.as_ref().map(|read| &read.mesh).filter(|_| !store.is_rabbitmq());
+    let absent: BTreeSet<_> =
+        loaded.iter().flat_map(|loaded| store.absent(&loaded.files.file)).collect();
+    let nats_mesh = loaded.as_ref().map(|loaded| &loaded.mesh).filter(|_| !store.is_rabbitmq());
     let outdated: BTreeSet<_> =
-        nats_mesh.iter().flat_map(|mesh| store.outdated(Method::of(mesh.bus()))).collect();
+        nats_mesh.iter().flat_map(|mesh| store.outdated(Method::from_bus(mesh.bus()))).collect();
     let users = store.records().map(|(user, record)| User {
         user: user.clone(),
         state: match (record.state, nats_mesh) {
@@ -51,9 +52,9 @@ pub(super) fn run(args: &List, shell: &mut Shell) -> Result<Exit, Failure> {
         outdated: outdated.contains(user),
         rotating: record.next.is_some() || record.document.is_some(),
     });
-    let people = read
+    let people = loaded
         .iter()
-        .flat_map(|read| &read.files.file.people)
+        .flat_map(|loaded| &loaded.files.file.people)
         .map(|person| format!("person.{}", person.name));
     let corrupt = store
         .corrupt_files()
@@ -65,8 +66,8 @@ pub(super) fn run(args: &List, shell: &mut Shell) -> Result<Exit, Failure> {
         corrupt: corrupt.collect(),
         rabbitmq_commands: rabbitmq_commands(&store, store.inactive()),
     };
-    shell.answer(&output)?;
-    Ok(if output.corrupt.is_empty() { Exit::Good } else { Exit::Fault })
+    shell.print(&output)?;
+    Ok(if output.corrupt.is_empty() { Exit::Success } else { Exit::Failed })
 }
 
 #[derive(Debug, Serialize)]
@@ -91,7 +92,7 @@ struct User {
     rotating: bool,
 }
 
-impl Answer for Output {
+impl CommandOutput for Output {
     const SCHEMA: &'static str = "mesh.credential.list/2";
 }
 
@@ -104,11 +105,11 @@ impl fmt::Display for Output {
             recipients
                 .iter()
                 .try_for_each(|key| writeln!(f, "  {FAINT}encrypted to {key}{FAINT:#}"))?;
-            for (applies, problem) in
+            for (applies, warning) in
                 [(outdated, "the method is outdated"), (rotating, "a rotation was interrupted")]
             {
                 if *applies {
-                    writeln!(f, "  {WARNING}warning{WARNING:#}: {problem}; rotate this user")?;
+                    writeln!(f, "  {WARNING}warning{WARNING:#}: {warning}; rotate this user")?;
                 }
             }
         }

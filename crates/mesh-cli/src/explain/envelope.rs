@@ -9,13 +9,13 @@ use bytes::Bytes;
 use clap::{Args, Subcommand};
 use mesh_core::dead_letter::DeadLetter;
 use mesh_core::event::{CONTENT_TYPE, EVENT_ID, Event, STRUCTURED};
-use mesh_core::guard::{EdgeGuards, GuardChain, HashSecret, Inbound, Now, Outcome, PrefixDeny};
+use mesh_core::guard::{GuardChain, GuardConfig, HashSecret, Inbound, Now, Outcome, PrefixDeny};
 use mesh_core::identity::Responder;
 use mesh_core::json::RawJson;
 use mesh_core::message::{HeaderName, HeaderValue, Headers, Message};
 use mesh_core::mx::{
-    self, DEFAULT_MAX_BYTES, Decoded, Envelope as MxEnvelope, Fault, InternalRequest, LegacyReply,
-    LegacyRequest, principal_key,
+    self, DEFAULT_MAX_BYTES, Decoded, Envelope as MxEnvelope, ErrorBody, InternalRequest,
+    LegacyReply, LegacyRequest, principal_key,
 };
 use mesh_core::name::RealmName;
 use mesh_core::port::Clock as _;
@@ -31,7 +31,7 @@ use crate::shell::{Exit, Failure, Shell, input};
 
 const MAX_CAPTURE_BYTES: usize = 64 * 1024 * 1024;
 
-/// The hash key for guards that evaluate a capture. Hash flooding is no concern offline.
+/// The hash key for guards that evaluate a capture. Hash flooding is not a risk offline.
 pub(crate) const OFFLINE_SECRET: HashSecret = HashSecret::new([0; 16]);
 
 /// Inspect captured federation envelopes, events and calls.
@@ -93,7 +93,7 @@ impl FromStr for Arrival {
 pub(crate) fn run(args: &Envelope, shell: &mut Shell) -> Result<Exit, Failure> {
     let Command::Explain { capture, realm, deny } = &args.command;
     let gateway = realm.as_ref().map(|realm| {
-        let mut guards = EdgeGuards::new(realm.clone(), OFFLINE_SECRET);
+        let mut guards = GuardConfig::new(realm.clone(), OFFLINE_SECRET);
         guards.policy = Some(Arc::new(PrefixDeny::new(deny)));
         (realm.clone(), GuardChain::standard(guards).build())
     });
@@ -106,11 +106,12 @@ pub(crate) fn explain_capture(
     gateway: Option<(RealmName, GuardChain)>,
     shell: &mut Shell,
 ) -> Result<Exit, Failure> {
-    let (file, bytes) = (input::name(&args.file), input::bytes(&args.file, MAX_CAPTURE_BYTES)?);
+    let (file, bytes) =
+        (input::display_name(&args.file), input::read(&args.file, MAX_CAPTURE_BYTES)?);
     let messages = capture::split(&bytes);
     if messages.is_empty() {
         let hint = "provide JSON documents or the output of `nats sub`";
-        return Err(Failure::new("the capture is empty", hint).at(file));
+        return Err(Failure::new("the capture is empty", hint).with_location(file));
     }
     let mut explainer = Explainer::new(&file, gateway, args.at);
     print(messages.iter().map(|message| explainer.explain(message)), shell)
@@ -160,7 +161,7 @@ impl<'a> Explainer<'a> {
 
     fn invalid(&self, message: &Captured<'_>, error: Diagnostic, offset: usize) -> Explanation {
         let body = String::from_utf8_lossy(message.body);
-        let error = error.at(self.file, message.line, &body, offset..offset);
+        let error = error.with_source(self.file, message.line, &body, offset..offset);
         // The source line could contain a bearer token.
         Explanation::invalid(if body.contains("\"auth\"") { error.without_source() } else { error })
     }
@@ -217,7 +218,7 @@ impl<'a> Explainer<'a> {
                 legacy(Explanation::new("legacy-event", "legacy event"), event)
             }
             Decoded::LegacyReply(reply) => {
-                return self.check(legacy_reply(reply), &Inbound::of_reply(reply, size));
+                return self.check(legacy_reply(reply), &Inbound::from_legacy_reply(reply, size));
             }
         };
         // A legacy envelope without `toRealm` is addressed to the realm of its mailbox.
@@ -229,7 +230,7 @@ impl<'a> Explainer<'a> {
             return explanation;
         };
         let key = envelope.principal.as_ref().and_then(principal_key);
-        self.check(explanation, &Inbound::of(&envelope, profile, key.as_deref(), size))
+        self.check(explanation, &Inbound::from_envelope(&envelope, profile, key.as_deref(), size))
     }
 
     fn check(&mut self, explanation: Explanation, inbound: &Inbound<'_>) -> Explanation {
@@ -395,7 +396,7 @@ fn legacy_reply(reply: &LegacyReply<'_>) -> Explanation {
     error_fields(explanation, reply.error.as_ref())
 }
 
-fn error_fields(explanation: Explanation, error: Option<&Fault<'_>>) -> Explanation {
+fn error_fields(explanation: Explanation, error: Option<&ErrorBody<'_>>) -> Explanation {
     let Some(error) = error else { return explanation };
     explanation
         .field("error.code", &error.code)
@@ -409,7 +410,7 @@ mod tests {
 
     fn explain_all(capture: &str, arrival: Arrival) -> Vec<Explanation> {
         let realm: RealmName = "acme.com".parse().unwrap();
-        let guards = GuardChain::standard(EdgeGuards::new(realm.clone(), OFFLINE_SECRET)).build();
+        let guards = GuardChain::standard(GuardConfig::new(realm.clone(), OFFLINE_SECRET)).build();
         let mut explainer = Explainer::new("capture", Some((realm, guards)), arrival);
         capture::split(capture.as_bytes())
             .iter()

@@ -12,7 +12,7 @@ use serde::{Serialize, Serializer};
 
 use crate::shell::snippet::Diagnostic;
 use crate::shell::style::{ERROR, FAINT, STRONG};
-use crate::shell::{Answer, Exit, Failure, Shell};
+use crate::shell::{CommandOutput, Exit, Failure, Shell};
 
 /// Longer field values are truncated.
 const MAX_VALUE_CHARS: usize = 300;
@@ -36,7 +36,7 @@ struct Explanation {
     error: Option<Diagnostic>,
 }
 
-/// Why a well-formed message would not reach a handler.
+/// The reason that a well-formed message would not reach a handler.
 #[derive(Debug, Serialize)]
 struct Rejection {
     /// The name of a gateway guard, `consumer` or `responder`.
@@ -61,7 +61,7 @@ impl Explanation {
 
     /// Reports an error at a byte offset of a command-line argument.
     fn invalid_argument(error: Diagnostic, argument: &str, offset: usize) -> Self {
-        Self::invalid(error.at("(argument)", 1, argument, offset..offset))
+        Self::invalid(error.with_source("(argument)", 1, argument, offset..offset))
     }
 
     fn field(mut self, name: &str, value: impl fmt::Display) -> Self {
@@ -94,7 +94,7 @@ impl Explanation {
     }
 }
 
-impl Answer for Explanation {
+impl CommandOutput for Explanation {
     const SCHEMA: &'static str = "mesh.explain/1";
 }
 
@@ -125,11 +125,11 @@ fn print(
     explanations: impl IntoIterator<Item = Explanation>,
     shell: &mut Shell,
 ) -> Result<Exit, Failure> {
-    let mut exit = Exit::Good;
+    let mut exit = Exit::Success;
     for explanation in explanations {
-        shell.answer(&explanation)?;
+        shell.print(&explanation)?;
         if !explanation.valid {
-            exit = Exit::Fault;
+            exit = Exit::Failed;
         }
     }
     Ok(exit)
@@ -137,7 +137,7 @@ fn print(
 
 #[cfg(test)]
 mod tests {
-    use mesh_core::text::is_steering;
+    use mesh_core::text::needs_escape;
     use proptest::prelude::*;
 
     use super::*;
@@ -167,7 +167,7 @@ mod tests {
                 let output = explanation.to_string();
                 let plain = anstream::adapter::strip_str(&output).to_string();
                 prop_assert!(!output.contains("\u{1b}[2J") && !output.contains(['\r', '\0']), "{output:?}");
-                prop_assert!(!plain.contains(|c| c != '\n' && is_steering(c)), "{plain:?}");
+                prop_assert!(!plain.contains(|c| c != '\n' && needs_escape(c)), "{plain:?}");
             }
         }
     }

@@ -54,7 +54,7 @@ pub(super) fn explain(text: &str, exchange: Option<AmqpExchange>) -> Vec<Explana
         Err(error) => {
             let hint =
                 "a subject consists of non-empty tokens separated by dots, without whitespace";
-            return vec![invalid(text, error.problem.offset(), error.problem.to_string(), hint)];
+            return vec![invalid(text, error.kind.offset(), error.kind.to_string(), hint)];
         }
     };
     let is_binding = filter.tokens().any(|token| token == "#");
@@ -133,14 +133,12 @@ fn address(subject: &Subject) -> Option<Explanation> {
     let text = subject.as_str();
     Some(if let Ok(InboxAddress { owner, purpose, .. }) = InboxAddress::parse(subject) {
         let inbox = match purpose {
-            InboxPurpose::Answer { responder, .. } => {
+            InboxPurpose::Reply { responder, .. } => {
                 new("reply", "reply to a call").field("responder", responder.as_str())
             }
             InboxPurpose::Confirmation { .. } => new("confirmation", "reply from the broker"),
             InboxPurpose::Echo { .. } => new("echo", "round-trip barrier"),
-            InboxPurpose::EnrolmentAnswer => {
-                new("enrolment-reply", "reply to an enrolment request")
-            }
+            InboxPurpose::EnrolmentReply => new("enrolment-reply", "reply to an enrolment request"),
             _ => new("inbox", "inbox address"),
         };
         inbox.field("owner", owner)
@@ -157,7 +155,7 @@ fn address(subject: &Subject) -> Option<Explanation> {
             .field("advisory", kind.as_str())
     } else if let Some(endpoint) = text.strip_prefix("$JS.API.") {
         new("api", "JetStream API request").field("endpoint", endpoint)
-    } else if text.starts_with("$SYS.") || Inbox::is_brokers(subject) {
+    } else if text.starts_with("$SYS.") || Inbox::is_reserved_reply(subject) {
         new("system", "internal subject of the NATS server")
     } else {
         return None;
@@ -193,26 +191,28 @@ fn federation_topic(subject: &Subject) -> Explanation {
             return invalid(text, error.offset_in(text), error.to_string(), hint);
         }
     };
-    route_fields(explanation, AmqpRoute::of(subject))
+    route_fields(explanation, AmqpRoute::for_subject(subject))
 }
 
 fn routing_key(exchange: AmqpExchange, key: &Subject) -> Explanation {
     let (new, text) = (Explanation::new, key.as_str());
     let is_queue = exchange == AmqpExchange::Default;
     if let Some(caller) =
-        AmqpQueue::caller_of_answers(text).filter(|_| is_queue || exchange == AmqpExchange::Rpc)
+        AmqpQueue::reply_queue_owner(text).filter(|_| is_queue || exchange == AmqpExchange::Rpc)
     {
         new("reply", "reply to a call").field("owner", caller)
-    } else if let Some(consumer) = ConsumerRef::of_amqp_events(text).filter(|_| is_queue) {
+    } else if let Some(consumer) = ConsumerRef::from_amqp_event_queue(text).filter(|_| is_queue) {
         consumer_fields(new("queue", "event queue of a consumer"), &consumer)
-    } else if let Some((owner, filter)) = AmqpQueue::subscription_of(text).filter(|_| is_queue) {
-        new("live-queue", "queue of a subscription").field("owner", owner).field("filter", filter)
+    } else if let Some((owner, filter)) = AmqpQueue::parse_subscription(text).filter(|_| is_queue) {
+        new("subscription-queue", "queue of a subscription")
+            .field("owner", owner)
+            .field("filter", filter)
     } else if let Ok(parsed) = MeshSubject::from_amqp(exchange, key, None) {
         mesh_subject(&parsed)
     } else if let Some(name) = AmqpRoute::subject(exchange, key, None) {
-        Some(subject(&name))
-            .filter(|explanation| explanation.valid)
-            .unwrap_or_else(|| new("live", "application subject").field("subject", name))
+        Some(subject(&name)).filter(|explanation| explanation.valid).unwrap_or_else(|| {
+            new("application-subject", "application subject").field("subject", name)
+        })
     } else {
         let hint = "docs/protocol.md §7 lists the routing keys of each exchange";
         invalid(text, 0, "not a routing key of this exchange".to_owned(), hint)

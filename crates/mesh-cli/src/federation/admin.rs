@@ -22,9 +22,9 @@ use serde::Serialize;
 use serde_json::value::RawValue;
 
 use super::{load_config, missing_realm};
-use crate::runtime::{self, dial, until_interrupted, words};
+use crate::runtime::{self, connect_broker, error_chain, until_interrupted};
 use crate::shell::style::{ERROR, FAINT, GOOD, STRONG, WARNING};
-use crate::shell::{Answer, Exit, Failure, Shell, input, json};
+use crate::shell::{CommandOutput, Exit, Failure, Shell, input, json};
 
 const MAX_BODY_BYTES: usize = 1 << 20;
 
@@ -65,7 +65,7 @@ pub(super) struct Call {
     body: String,
     /// The timeout, up to 10 minutes.
     #[arg(long, value_name = "DURATION", default_value = "10s", value_parser = parse_duration)]
-    deadline: Duration,
+    timeout: Duration,
     /// The envelope profile. Default: the profile in the gateway's configuration.
     #[arg(long, value_parser = PossibleValuesParser::new(["legacy", "mxenv1"])
         .try_map(|name| Profile::from_name(&name).ok_or("unknown profile")))]
@@ -120,7 +120,7 @@ impl GatewayArgs {
                 Failure::new(error.to_string(), "set it, or use --credential or --config")
             })?,
         };
-        Ok(AdminClient::new(realm.clone(), dial(&credential).await?).await?)
+        Ok(AdminClient::new(realm.clone(), connect_broker(&credential).await?).await?)
     }
 }
 
@@ -154,7 +154,7 @@ impl From<AdminError> for Failure {
             },
             _ => "set MESH_LOG=debug for details",
         };
-        Self::new(words(&error), hint)
+        Self::new(error_chain(&error), hint)
     }
 }
 
@@ -164,8 +164,8 @@ pub(super) fn run(command: &Command, shell: &mut Shell) -> Result<Exit, Failure>
         Command::Watch(args) => runtime::new()?.block_on(watch(args, shell)),
         Command::Leases { evict: Some(id), gateway } => until_interrupted(async {
             let ended = gateway.connect(shell).await?.evict(id).await?;
-            shell.answer(&Evicted { ended })?;
-            Ok(if ended { Exit::Good } else { Exit::Fault })
+            shell.print(&Evicted { ended })?;
+            Ok(if ended { Exit::Success } else { Exit::Failed })
         }),
         Command::Leases { evict: None, gateway } => {
             until_interrupted(list(gateway, "lease", AdminClient::leases, shell))
@@ -174,22 +174,24 @@ pub(super) fn run(command: &Command, shell: &mut Shell) -> Result<Exit, Failure>
             until_interrupted(list(gateway, "session", AdminClient::sessions, shell))
         }
         Command::Guards { gateway } => until_interrupted(async {
-            let status = Output(gateway.connect(shell).await?.status().await?);
-            shell.answer(&status)?;
-            Ok(if status.0.healthy { Exit::Good } else { Exit::Fault })
+            let status = StatusOutput(gateway.connect(shell).await?.status().await?);
+            shell.print(&status)?;
+            Ok(if status.0.healthy { Exit::Success } else { Exit::Failed })
         }),
     }
 }
 
 fn validate_uri(text: &str) -> Result<(), Failure> {
     let hint = "`mesh uri explain` shows the position of the error";
-    MxUri::parse(text).map(drop).map_err(|error| Failure::new(error.to_string(), hint).at(text))
+    MxUri::parse(text)
+        .map(drop)
+        .map_err(|error| Failure::new(error.to_string(), hint).with_location(text))
 }
 
 fn call(args: &Call, shell: &mut Shell) -> Result<Exit, Failure> {
     validate_uri(&args.uri)?;
     let body = match args.body.as_str() {
-        input::STDIN => input::bytes(input::STDIN.as_ref(), MAX_BODY_BYTES)?,
+        input::STDIN => input::read(input::STDIN.as_ref(), MAX_BODY_BYTES)?,
         text => text.into(),
     };
     let body = serde_json::from_slice(&body).map_err(|error| {
@@ -197,13 +199,13 @@ fn call(args: &Call, shell: &mut Shell) -> Result<Exit, Failure> {
     })?;
     until_interrupted(async {
         let (client, uri) = (args.gateway.connect(shell).await?, args.uri.as_str());
-        let (answer, refused) = match client.call(uri, body, args.deadline, args.profile).await {
-            Ok(reply) => (Some(json::printed(&reply)), None),
+        let (reply, refused) = match client.call(uri, body, args.timeout, args.profile).await {
+            Ok(body) => (Some(json::compact(&body)), None),
             Err(error) => (None, Some(refusal(error, uri)?)),
         };
-        let good = refused.is_none();
-        shell.answer(&CallOutput { uri, good, answer, refused })?;
-        Ok(if good { Exit::Good } else { Exit::Fault })
+        let ok = refused.is_none();
+        shell.print(&CallOutput { uri, ok, reply, refused })?;
+        Ok(if ok { Exit::Success } else { Exit::Failed })
     })
 }
 
@@ -211,7 +213,7 @@ fn call(args: &Call, shell: &mut Shell) -> Result<Exit, Failure> {
 fn refusal(error: AdminError, uri: &str) -> Result<Output<RemoteFailure>, Failure> {
     match error {
         AdminError::Remote(failure) if failure.kind == FailureKind::Refused => Ok(Output(failure)),
-        error => Err(Failure::from(error).at(uri)),
+        error => Err(Failure::from(error).with_location(uri)),
     }
 }
 
@@ -230,8 +232,8 @@ async fn watch(args: &Watch, shell: &mut Shell) -> Result<Exit, Failure> {
         started = client.watch(uri) => match started {
             Ok(watch) => watch,
             Err(error) => {
-                shell.answer(&WatchOutput::Refused { uri, refused: refusal(error, uri)? })?;
-                return Ok(Exit::Fault);
+                shell.print(&WatchOutput::Refused { uri, refused: refusal(error, uri)? })?;
+                return Ok(Exit::Failed);
             }
         },
     };
@@ -248,45 +250,45 @@ async fn print_events(
     watch: &mut RemoteWatch<'_>,
     shell: &mut Shell,
 ) -> Result<Exit, Failure> {
-    shell.answer(&WatchOutput::Watching { uri: &args.uri })?;
+    shell.print(&WatchOutput::Watching { uri: &args.uri })?;
     let mut events = 0;
     while args.count.is_none_or(|count| events < count.get()) {
         match watch.next().await? {
             WatchItem::Event(body) => {
-                shell.answer(&WatchOutput::Event { body: json::printed(&body) })?;
+                shell.print(&WatchOutput::Event { body: json::compact(&body) })?;
                 events += 1;
             }
-            WatchItem::Missed(at_least) => shell.answer(&WatchOutput::Missed { at_least })?,
+            WatchItem::Missed(at_least) => shell.print(&WatchOutput::Missed { at_least })?,
             WatchItem::Ended(reason) => {
-                shell.answer(&WatchOutput::Ended { reason })?;
-                return Ok(Exit::Fault);
+                shell.print(&WatchOutput::Ended { reason })?;
+                return Ok(Exit::Failed);
             }
         }
     }
-    Ok(Exit::Good)
+    Ok(Exit::Success)
 }
 
 /// Prints every entry of a paginated listing, then the total.
 async fn list<T>(
     gateway: &GatewayArgs,
-    what: &'static str,
+    kind: &'static str,
     fetch: impl AsyncFn(&AdminClient, Option<u32>) -> Result<Page<T>, AdminError>,
     shell: &mut Shell,
 ) -> Result<Exit, Failure>
 where
-    Output<T>: Answer,
+    Output<T>: CommandOutput,
 {
     let client = gateway.connect(shell).await?;
-    let mut total = Total { realm: client.realm().to_string(), what, listed: 0, total: 0 };
+    let mut total = Total { realm: client.realm().to_string(), kind, listed: 0, total: 0 };
     let mut cursor = None;
     loop {
         let page = fetch(&client, cursor).await?;
         total.total = total.total.max(page.total);
         total.listed += page.entries.len();
-        page.entries.into_iter().try_for_each(|entry| shell.answer(&Output(entry)))?;
+        page.entries.into_iter().try_for_each(|entry| shell.print(&Output(entry)))?;
         cursor = page.next;
         if cursor.is_none() {
-            return shell.answer(&total).map(|()| Exit::Good);
+            return shell.print(&total).map(|()| Exit::Success);
         }
     }
 }
@@ -300,27 +302,27 @@ impl fmt::Display for Output<RemoteFailure> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let code = Printable(self.0.code.as_deref().unwrap_or("refused"));
         writeln!(f, "{ERROR}refused{ERROR:#}: {code}: {}", Printable(&self.0.message))?;
-        self.0.details.iter().try_for_each(|details| writeln!(f, "{}", json::printed(details)))
+        self.0.details.iter().try_for_each(|details| writeln!(f, "{}", json::compact(details)))
     }
 }
 
 #[derive(Debug, Serialize)]
 struct CallOutput<'a> {
     uri: &'a str,
-    good: bool,
+    ok: bool,
     #[serde(skip_serializing_if = "Option::is_none")]
-    answer: Option<Box<RawValue>>,
+    reply: Option<Box<RawValue>>,
     #[serde(skip_serializing_if = "Option::is_none")]
     refused: Option<Output<RemoteFailure>>,
 }
 
-impl Answer for CallOutput<'_> {
+impl CommandOutput for CallOutput<'_> {
     const SCHEMA: &'static str = "mesh.federation.call/1";
 }
 
 impl fmt::Display for CallOutput<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.answer.iter().try_for_each(|reply| writeln!(f, "{reply}"))?;
+        self.reply.iter().try_for_each(|reply| writeln!(f, "{reply}"))?;
         self.refused.iter().try_for_each(|refused| refused.fmt(f))
     }
 }
@@ -335,7 +337,7 @@ enum WatchOutput<'a> {
     Ended { reason: String },
 }
 
-impl Answer for WatchOutput<'_> {
+impl CommandOutput for WatchOutput<'_> {
     const SCHEMA: &'static str = "mesh.federation.watch/1";
 }
 
@@ -358,7 +360,7 @@ fn format_time(unix_millis: i64) -> String {
         .map_or_else(|_| unix_millis.to_string(), |time| time.to_string())
 }
 
-impl Answer for Output<LeaseInfo> {
+impl CommandOutput for Output<LeaseInfo> {
     const SCHEMA: &'static str = "mesh.federation.lease/1";
 }
 
@@ -373,7 +375,7 @@ impl fmt::Display for Output<LeaseInfo> {
     }
 }
 
-impl Answer for Output<SessionInfo> {
+impl CommandOutput for Output<SessionInfo> {
     const SCHEMA: &'static str = "mesh.federation.session/1";
 }
 
@@ -391,7 +393,7 @@ struct Evicted {
     ended: bool,
 }
 
-impl Answer for Evicted {
+impl CommandOutput for Evicted {
     const SCHEMA: &'static str = "mesh.federation.evicted/1";
 }
 
@@ -404,27 +406,75 @@ impl fmt::Display for Evicted {
 #[derive(Debug, Serialize)]
 struct Total {
     realm: String,
-    what: &'static str,
+    kind: &'static str,
     listed: usize,
     total: usize,
 }
 
-impl Answer for Total {
+impl CommandOutput for Total {
     const SCHEMA: &'static str = "mesh.federation.total/1";
 }
 
 impl fmt::Display for Total {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let plural = if self.total == 1 { "" } else { "s" };
-        writeln!(f, "{} {}{plural} in {}", self.total, self.what, Printable(&self.realm))
+        writeln!(f, "{} {}{plural} in {}", self.total, self.kind, Printable(&self.realm))
     }
 }
 
-impl Answer for Output<GatewayStatus> {
+/// The output of `mesh federation guards`.
+#[derive(Debug)]
+struct StatusOutput(GatewayStatus);
+
+// The admin API has its own wire names, so the JSON keys of the command are listed here.
+impl Serialize for StatusOutput {
+    fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let status = &self.0;
+        let guards = status.guards.iter().map(|guard| {
+            serde_json::json!({
+                "guard": guard.guard,
+                "stage": guard.stage,
+                "mode": guard.mode,
+                "passed": guard.passed,
+                "refused": guard.refused,
+                "shadow_refused": guard.shadow_refused,
+                "counters": guard.counters,
+            })
+        });
+        let subscriptions = status.subscriptions.iter().map(|subscription| {
+            serde_json::json!({
+                "topic": subscription.topic,
+                "side": subscription.side,
+                "active": subscription.active,
+                "received": subscription.received,
+                "lost": subscription.lost,
+                "interrupted": subscription.interrupted,
+                "ended": subscription.ended,
+                "last_error": subscription.last_error,
+            })
+        });
+        serde_json::json!({
+            "realm": status.realm,
+            "healthy": status.healthy,
+            "checked": status.checked,
+            "undecodable": status.undecodable,
+            "guards": serde_json::Value::from_iter(guards),
+            "counters": status.counters,
+            "leases": status.leases,
+            "subscriptions": serde_json::Value::from_iter(subscriptions),
+            "pending": status.pending,
+            "in_flight": status.in_flight,
+            "waiting": status.waiting,
+        })
+        .serialize(serializer)
+    }
+}
+
+impl CommandOutput for StatusOutput {
     const SCHEMA: &'static str = "mesh.federation.guards/1";
 }
 
-impl fmt::Display for Output<GatewayStatus> {
+impl fmt::Display for StatusOutput {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let status = &self.0;
         let escaped = |text: &str| Printable(text).to_string();

@@ -9,10 +9,10 @@ use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand, ValueEnum};
-use mesh_core::guard::{EdgeGuards, GuardChain, Mode};
+use mesh_core::guard::{GuardChain, GuardConfig, Mode};
 use mesh_core::manifest::MAX_FILE_BYTES;
 use mesh_core::name::RealmName;
-use mesh_federation::edge::Closed;
+use mesh_federation::edge::InternalPathGuard;
 use mesh_federation::security::{Algorithm, generate};
 use mesh_federation::service::GatewayConfig;
 use serde::Serialize;
@@ -20,7 +20,7 @@ use serde_json::value::RawValue;
 
 use crate::explain::envelope::{self, CaptureArgs, OFFLINE_SECRET};
 use crate::shell::snippet::Diagnostic;
-use crate::shell::{Answer, Exit, Failure, Shell, input};
+use crate::shell::{CommandOutput, Exit, Failure, Shell, input};
 
 /// Run and administer a realm's gateway.
 #[derive(Debug, Args)]
@@ -92,18 +92,18 @@ pub(crate) fn run(args: &Federation, shell: &mut Shell) -> Result<Exit, Failure>
 /// The errors in a configuration file.
 #[derive(Debug, Serialize)]
 struct ConfigErrors {
-    good: bool,
+    ok: bool,
     file: String,
-    problems: Vec<Diagnostic>,
+    diagnostics: Vec<Diagnostic>,
 }
 
-impl Answer for ConfigErrors {
+impl CommandOutput for ConfigErrors {
     const SCHEMA: &'static str = "mesh.federation.config/1";
 }
 
 impl fmt::Display for ConfigErrors {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.problems.iter().try_for_each(|problem| writeln!(f, "{problem}\n"))
+        self.diagnostics.iter().try_for_each(|diagnostic| writeln!(f, "{diagnostic}\n"))
     }
 }
 
@@ -113,27 +113,28 @@ fn parse_config(
     bytes: &[u8],
     shell: &mut Shell,
 ) -> Result<Option<GatewayConfig>, Failure> {
-    let file = input::name(path);
+    let file = input::display_name(path);
     let text = std::str::from_utf8(bytes)
-        .map_err(|_| Failure::new("not UTF-8", "save the file as UTF-8").at(&file))?;
+        .map_err(|_| Failure::new("not UTF-8", "save the file as UTF-8").with_location(&file))?;
     let errors = match GatewayConfig::parse(text, path.parent().unwrap_or(Path::new(""))) {
         Ok(config) => return Ok(Some(config)),
         Err(errors) => errors.into_iter(),
     };
-    let problems = errors
+    let diagnostics = errors
         .map(|error| {
-            Diagnostic::new(error.code, error.message, error.hint).at(&file, 1, text, error.span)
+            Diagnostic::new(error.code, error.message, error.hint)
+                .with_source(&file, 1, text, error.span)
         })
         .collect();
-    shell.answer(&ConfigErrors { good: false, file, problems })?;
+    shell.print(&ConfigErrors { ok: false, file, diagnostics })?;
     Ok(None)
 }
 
 /// Reads the file of a `--config` option.
 fn load_config(path: &Path, shell: &mut Shell) -> Result<GatewayConfig, Failure> {
-    parse_config(path, &input::bytes(path, MAX_FILE_BYTES)?, shell)?.ok_or_else(|| {
+    parse_config(path, &input::read(path, MAX_FILE_BYTES)?, shell)?.ok_or_else(|| {
         Failure::new("invalid gateway configuration", "fix the file, or use --realm instead")
-            .at(path.display())
+            .with_location(path.display())
     })
 }
 
@@ -147,11 +148,11 @@ fn explain(args: &Explain, shell: &mut Shell) -> Result<Exit, Failure> {
             let config = load_config(path, shell)?;
             (config.realm().clone(), config.guards(OFFLINE_SECRET))
         }
-        (None, Some(realm)) => (realm.clone(), EdgeGuards::new(realm.clone(), OFFLINE_SECRET)),
+        (None, Some(realm)) => (realm.clone(), GuardConfig::new(realm.clone(), OFFLINE_SECRET)),
         (None, None) => return Err(missing_realm()),
     };
     // A gateway closes its realm's internal paths regardless of the policy.
-    let chain = GuardChain::standard(guards).guard(Mode::Enforce, Closed).build();
+    let chain = GuardChain::standard(guards).guard(Mode::Enforce, InternalPathGuard).build();
     envelope::explain_capture(&args.capture, Some((realm, chain)), shell)
 }
 
@@ -162,7 +163,7 @@ struct GeneratedKey {
     jwks: Box<RawValue>,
 }
 
-impl Answer for GeneratedKey {
+impl CommandOutput for GeneratedKey {
     const SCHEMA: &'static str = "mesh.federation.key/1";
 }
 
@@ -184,10 +185,10 @@ fn keygen(args: &Keygen, shell: &mut Shell) -> Result<Exit, Failure> {
     let file = args.file.display().to_string();
     create_private(&args.file, key.pem()).map_err(|error| {
         let hint = "name a new file in a writable directory; existing keys are never overwritten";
-        Failure::new(format!("cannot write the key: {error}"), hint).at(&file)
+        Failure::new(format!("cannot write the key: {error}"), hint).with_location(&file)
     })?;
-    shell.answer(&GeneratedKey { file, kid: key.kid().to_owned(), jwks })?;
-    Ok(Exit::Good)
+    shell.print(&GeneratedKey { file, kid: key.kid().to_owned(), jwks })?;
+    Ok(Exit::Success)
 }
 
 /// Creates a file that only its owner can read.

@@ -17,17 +17,17 @@ use mesh_core::text::Printable;
 use mesh_federation::service::{
     Bus, GatewayConfig, GatewayService, ReloadReport, ServiceError, ShutdownReport, State, Stores,
 };
-use mesh_store::{BucketBounds, Store, StoreOptions};
+use mesh_store::{BucketOptions, Store, StoreOptions};
 use mesh_transport_mem::{InMemoryExactBroker, InMemoryFilterBroker};
-use mesh_transport_nats::{NatsOptions, NatsState, Source};
+use mesh_transport_nats::{CredentialProvider, NatsKv, NatsOptions};
 use mesh_transport_util::SystemClock;
 use serde::Serialize;
 
 use super::parse_config;
-use crate::runtime::{self, dial, words};
-use crate::shell::signals::{Signals, Told};
+use crate::runtime::{self, connect_broker, error_chain};
+use crate::shell::signals::{SignalEvent, Signals};
 use crate::shell::style::{GOOD, STRONG, WARNING};
-use crate::shell::{Answer, Exit, Failure, Shell, input, private};
+use crate::shell::{CommandOutput, Exit, Failure, Shell, input, secret_file};
 
 /// How often the configuration file is checked for changes.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -55,11 +55,11 @@ pub(super) struct Serve {
 }
 
 pub(super) fn run(args: &Serve, shell: &mut Shell) -> Result<Exit, Failure> {
-    let contents = input::bytes(&args.file, MAX_FILE_BYTES)?;
-    let Some(config) = parse_config(&args.file, &contents, shell)? else { return Ok(Exit::Fault) };
+    let contents = input::read(&args.file, MAX_FILE_BYTES)?;
+    let Some(config) = parse_config(&args.file, &contents, shell)? else { return Ok(Exit::Failed) };
     if args.check {
-        shell.answer(&ServeEvent::Valid { realm: config.realm().to_string() })?;
-        return Ok(Exit::Good);
+        shell.print(&ServeEvent::Valid { realm: config.realm().to_string() })?;
+        return Ok(Exit::Success);
     }
     runtime::new()?.block_on(serve(&args.file, contents, &config, shell))
 }
@@ -74,16 +74,16 @@ async fn serve(
     let mut signals = Signals::new()?;
     let (service, storage, listening) = tokio::select! {
         started = start(config) => started?,
-        exit = signals.end() => return Ok(exit),
+        exit = signals.shutdown() => return Ok(exit),
     };
-    shell.answer(&listening)?;
+    shell.print(&listening)?;
     let exit = loop {
         let forced = match tokio::time::timeout(POLL_INTERVAL, signals.next()).await {
-            Ok(Told::End(exit)) => break exit,
-            Ok(Told::HangUp) => true,
+            Ok(SignalEvent::Shutdown(exit)) => break exit,
+            Ok(SignalEvent::HangUp) => true,
             Err(_) => false,
         };
-        let contents = input::bytes(path, MAX_FILE_BYTES);
+        let contents = input::read(path, MAX_FILE_BYTES);
         // An editor may remove the file briefly while saving, so polling ignores a missing file.
         let unchanged = match &contents {
             Ok(contents) => *contents == last_read,
@@ -92,15 +92,15 @@ async fn serve(
         if forced || !unchanged {
             last_read = contents.clone().unwrap_or_default();
             let event = reload(&service, path, contents, shell).await.unwrap_or_else(|failure| {
-                shell.tell(&failure);
+                shell.print_error(&failure);
                 ServeEvent::Unchanged
             });
-            shell.answer(&event)?;
+            shell.print(&event)?;
         }
     };
     let report = service.close(config.close_timeout()).await;
     storage.close(config.close_timeout()).await;
-    shell.answer(&ServeEvent::Closed(report))?;
+    shell.print(&ServeEvent::Closed(report))?;
     Ok(exit)
 }
 
@@ -113,16 +113,16 @@ async fn start(config: &GatewayConfig) -> Result<(GatewayService, Storage, Serve
     };
     let backbone = match config.backbone() {
         Bus::Memory => InMemoryExactBroker::new(Arc::clone(&clock)).connect(principal()?),
-        Bus::Credential(path) => dial(&config.resolve(path)).await?,
+        Bus::Credential(path) => connect_broker(&config.resolve(path)).await?,
     };
     let local = match config.local() {
         Bus::Memory => InMemoryFilterBroker::new(Arc::clone(&clock)).connect(principal()?),
-        Bus::Credential(path) => dial(&config.resolve(path)).await?,
+        Bus::Credential(path) => connect_broker(&config.resolve(path)).await?,
     };
     let [backbone_url, local_url] =
         [&backbone, &local].map(|bus| bus.broker().unwrap_or("memory").to_owned());
     let (storage, stores) = Storage::open(config, &clock).await?;
-    config.private_keys().for_each(|path| private::warn_if_exposed(&path));
+    config.private_keys().for_each(|path| secret_file::warn_if_exposed(&path));
     let service = GatewayService::start(config, backbone, local, stores, clock).await?;
     let listening = ServeEvent::Listening {
         realm: config.realm().to_string(),
@@ -154,12 +154,12 @@ async fn reload(
 }
 
 fn failure(error: &(dyn Error + 'static), hint: &str) -> Failure {
-    Failure::new(words(error), hint)
+    Failure::new(error_chain(error), hint)
 }
 
 impl From<ServiceError> for Failure {
     fn from(error: ServiceError) -> Self {
-        failure(&*error.source, error.hint).at(error.context)
+        failure(&*error.source, error.hint).with_location(error.context)
     }
 }
 
@@ -167,7 +167,7 @@ impl From<ServiceError> for Failure {
 enum Storage {
     Memory,
     File(Store),
-    Nats(NatsState),
+    Nats(NatsKv),
 }
 
 impl Storage {
@@ -183,16 +183,22 @@ impl Storage {
                     "check that the directory exists and that no other gateway uses the file";
                 let store = Store::open(&path, Arc::clone(clock), StoreOptions::default()).await;
                 (
-                    Self::File(store.map_err(|error| failure(&error, hint).at(path.display()))?),
+                    Self::File(
+                        store
+                            .map_err(|error| failure(&error, hint).with_location(path.display()))?,
+                    ),
                     [None; 3],
                 )
             }
             State::Nats(buckets) => {
                 let path = config.resolve(&buckets.credential);
-                private::warn_if_exposed(&path);
+                secret_file::warn_if_exposed(&path);
                 let hint = "use a credential of the realm's state account";
-                let state = NatsState::connect(Source::file(&path), NatsOptions::default()).await;
-                let state = state.map_err(|error| failure(&error, hint).at(path.display()))?;
+                let state =
+                    NatsKv::connect(CredentialProvider::from_file(&path), NatsOptions::default())
+                        .await;
+                let state =
+                    state.map_err(|error| failure(&error, hint).with_location(path.display()))?;
                 let names = [&buckets.leases, &buckets.sessions, &buckets.replay];
                 (Self::Nats(state), names.map(Option::as_ref))
             }
@@ -216,13 +222,13 @@ impl Storage {
             Ok::<Arc<dyn KeyValue>, Box<dyn Error>>(match self {
                 Self::Memory => return Err("memory storage has no buckets".into()),
                 Self::File(store) => {
-                    Arc::new(store.key_value(&name, BucketBounds::default()).await?)
+                    Arc::new(store.key_value(&name, BucketOptions::default()).await?)
                 }
                 Self::Nats(state) => Arc::new(state.bucket(&name).await?),
             })
         };
         let hint = "on NATS, an administrator must create the bucket first (docs/protocol.md §8)";
-        open.await.map_err(|error| failure(&*error, hint).at(format!("bucket {name}")))
+        open.await.map_err(|error| failure(&*error, hint).with_location(format!("bucket {name}")))
     }
 
     async fn close(self, timeout: Duration) {
@@ -259,7 +265,7 @@ enum ServeEvent {
     Closed(ShutdownReport),
 }
 
-impl Answer for ServeEvent {
+impl CommandOutput for ServeEvent {
     const SCHEMA: &'static str = "mesh.federation.serve/2";
 }
 

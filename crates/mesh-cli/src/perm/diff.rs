@@ -4,16 +4,16 @@ use std::fmt;
 use std::path::PathBuf;
 
 use clap::Args;
-use mesh_control::perm::{Diff, Presence, QueueGroupScope, Step, UserDiff};
-use mesh_core::permissions::Responses;
+use mesh_control::perm::{ChangeKind, Diff, GrantDiff, QueueGroupScope, UserDiff};
+use mesh_core::permissions::ResponseBudget;
 use mesh_core::subject::Filter;
 use mesh_core::text::Printable;
 use serde::Serialize;
 
-use super::files::{Read, write_invalid};
+use super::files::{LoadedMesh, write_manifest_errors};
 use super::query::{GrantInfo, describe_responses};
 use crate::shell::style::{ERROR, FAINT, GOOD, HINT, STRONG};
-use crate::shell::{Answer, Exit, Failure, Shell};
+use crate::shell::{CommandOutput, Exit, Failure, Shell};
 
 const AFTER_HELP: &str = "\
 Exit codes:
@@ -37,8 +37,8 @@ pub(super) struct DiffArgs {
 }
 
 pub(super) fn run(args: &DiffArgs, shell: &mut Shell) -> Result<Exit, Failure> {
-    let (old, new) = (Read::of(&args.old)?, Read::of(&args.new)?);
-    let diff = Diff::of(&old.mesh, &new.mesh);
+    let (old, new) = (LoadedMesh::load(&args.old)?, LoadedMesh::load(&args.new)?);
+    let diff = Diff::new(&old.mesh, &new.mesh);
     let is_subset =
         |some: &[Filter], all: &[Filter]| some.iter().all(|filter| all.contains(filter));
     let changed_consumers = new.mesh.topology().consumers().iter().filter(|new| {
@@ -52,16 +52,16 @@ pub(super) fn run(args: &DiffArgs, shell: &mut Shell) -> Result<Exit, Failure> {
         old: &setting.old,
         new: &setting.new,
         widens: setting.widens,
-        meaning: setting.meaning,
+        meaning: setting.explanation,
     });
-    shell.answer(&Output {
+    shell.print(&Output {
         widens: diff.widens(),
         settings: settings.collect(),
         users: diff.users.iter().map(UserChange::new).collect(),
         needs_genesis: changed_consumers.map(|consumer| consumer.reference.to_string()).collect(),
-        invalid_manifests: [old.left_out(), new.left_out()].concat(),
+        invalid_manifests: [old.manifest_errors(), new.manifest_errors()].concat(),
     })?;
-    Ok(if diff.widens() { Exit::Fault } else { Exit::Good })
+    Ok(if diff.widens() { Exit::Failed } else { Exit::Success })
 }
 
 #[derive(Debug, Serialize)]
@@ -96,18 +96,19 @@ struct UserChange<'a> {
 
 impl<'a> UserChange<'a> {
     fn new(user: &UserDiff<'a>) -> Self {
-        let describe =
-            |limit: Option<Responses>| limit.map_or_else(|| "none".to_owned(), describe_responses);
+        let describe = |limit: Option<ResponseBudget>| {
+            limit.map_or_else(|| "none".to_owned(), describe_responses)
+        };
         Self {
             user: user.name,
-            change: match user.presence {
-                Presence::Added => "added",
-                Presence::Removed => "removed",
-                Presence::Changed => "changed",
+            change: match user.kind {
+                ChangeKind::Added => "added",
+                ChangeKind::Removed => "removed",
+                ChangeKind::Changed => "changed",
             },
             widens: user.widens(),
             granted: user.granted.iter().map(GrantChange::new).collect(),
-            removed: user.taken.iter().map(GrantChange::new).collect(),
+            removed: user.revoked.iter().map(GrantChange::new).collect(),
             responses: user
                 .responses
                 .map(|(old, new)| format!("from {} to {}", describe(old), describe(new))),
@@ -124,15 +125,15 @@ struct GrantChange {
 }
 
 impl GrantChange {
-    fn new(step: &Step<'_>) -> Self {
-        let affects = step.effect.as_ref().map(|gain| {
+    fn new(step: &GrantDiff<'_>) -> Self {
+        let affects = step.gain.as_ref().map(|gain| {
             let example = match &gain.example {
                 Some(example) if example.as_str() == gain.within.as_str() => String::new(),
                 Some(example) => format!(", such as {example}"),
                 None => " (assumed: too complex to decide)".to_owned(),
             };
-            match &gain.how {
-                QueueGroupScope::Plain => format!("{}{example}", gain.within),
+            match &gain.scope {
+                QueueGroupScope::NoGroup => format!("{}{example}", gain.within),
                 QueueGroupScope::Group(group) => {
                     format!("{}{example} in queue group {group}", gain.within)
                 }
@@ -145,7 +146,7 @@ impl GrantChange {
     }
 }
 
-impl Answer for Output<'_> {
+impl CommandOutput for Output<'_> {
     const SCHEMA: &'static str = "mesh.perm.diff/2";
 }
 
@@ -179,7 +180,7 @@ impl fmt::Display for Output<'_> {
             }
             responses.iter().try_for_each(|change| writeln!(f, "    allow_responses: {change}"))?;
         }
-        write_invalid(f, &self.invalid_manifests)?;
+        write_manifest_errors(f, &self.invalid_manifests)?;
         if !self.needs_genesis.is_empty() {
             writeln!(
                 f,

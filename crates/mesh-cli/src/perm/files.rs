@@ -3,7 +3,7 @@
 use std::fmt;
 use std::path::Path;
 
-use mesh_control::compose::{Composition, More};
+use mesh_control::compose::{ComposeOptions, Composition};
 use mesh_core::text::Printable;
 
 use crate::mesh_files::MeshFiles;
@@ -12,26 +12,26 @@ use crate::shell::style::FAINT;
 
 /// A mesh and its source files.
 #[derive(Debug)]
-pub(crate) struct Read {
+pub(crate) struct LoadedMesh {
     pub(crate) files: MeshFiles,
     pub(crate) mesh: Composition,
 }
 
-impl Read {
-    pub(crate) fn of(path: &Path) -> Result<Self, Failure> {
+impl LoadedMesh {
+    pub(crate) fn load(path: &Path) -> Result<Self, Failure> {
         let files = MeshFiles::read(path)?;
-        let mesh = files.compose(&More::default())?;
+        let mesh = files.compose(&ComposeOptions::default())?;
         Ok(Self { files, mesh })
     }
 
     /// Returns the errors in manifests whose modules get no account.
-    pub(crate) fn left_out(&self) -> Vec<String> {
-        self.files.left_out(&self.mesh)
+    pub(crate) fn manifest_errors(&self) -> Vec<String> {
+        self.files.manifest_errors(&self.mesh)
     }
 }
 
-/// Writes the result of [`Read::left_out`].
-pub(crate) fn write_invalid(f: &mut fmt::Formatter<'_>, errors: &[String]) -> fmt::Result {
+/// Writes the result of [`LoadedMesh::manifest_errors`].
+pub(crate) fn write_manifest_errors(f: &mut fmt::Formatter<'_>, errors: &[String]) -> fmt::Result {
     errors
         .iter()
         .try_for_each(|error| writeln!(f, "{FAINT}invalid manifest{FAINT:#}: {}", Printable(error)))

@@ -23,7 +23,7 @@ enum Command {
     Compose(Box<compose::Compose>),
     CanI(query::CanI),
     Explain(query::Explain),
-    Who(query::Who),
+    Who(query::WhoArgs),
     Diff(diff::DiffArgs),
 }
 

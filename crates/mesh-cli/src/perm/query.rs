@@ -4,18 +4,18 @@ use std::collections::BTreeSet;
 use std::fmt;
 
 use clap::{Args, ValueEnum};
-use mesh_control::compose::{Because, Grant, User};
-use mesh_control::perm::{Act, ActError, can};
-use mesh_core::permissions::{Effect, Responses, Side, Verdict};
+use mesh_control::compose::{Grant, GrantSource, User};
+use mesh_control::perm::{Action, ActionError, can};
+use mesh_core::permissions::{AccessDecision, Direction, Effect, ResponseBudget};
 use mesh_core::subject::Filter;
 use mesh_core::text::Printable;
 use serde::Serialize;
 
-use super::files::{Read, write_invalid};
-use crate::mesh_files::MeshAt;
-use crate::shell::snippet::{Shown, render_shown};
+use super::files::{LoadedMesh, write_manifest_errors};
+use crate::mesh_files::MeshArgs;
+use crate::shell::snippet::{SourceNote, render_note};
 use crate::shell::style::{ERROR, FAINT, GOOD, STRONG};
-use crate::shell::{Answer, Exit, Failure, Shell};
+use crate::shell::{CommandOutput, Exit, Failure, Shell};
 
 const CAN_I_HELP: &str = "\
 Exit codes:
@@ -34,7 +34,7 @@ pub(super) struct CanI {
     user: String,
     /// The operation.
     #[arg(value_name = "ACTION", value_enum)]
-    action: Action,
+    action: ActionKind,
     /// The subject. For `subscribe` it may contain the wildcards `*` and `>`.
     #[arg(value_name = "SUBJECT")]
     subject: String,
@@ -45,19 +45,19 @@ pub(super) struct CanI {
     #[arg(long, value_name = "NAME")]
     group: Option<String>,
     #[command(flatten)]
-    at: MeshAt,
+    mesh: MeshArgs,
 }
 
 #[derive(Debug, Clone, Copy, ValueEnum)]
-enum Action {
+enum ActionKind {
     Publish,
     Subscribe,
 }
 
 pub(super) fn can_i(args: &CanI, shell: &mut Shell) -> Result<Exit, Failure> {
     let act = match (args.action, &args.reply, &args.group) {
-        (Action::Publish, reply, None) => Act::publish(&args.subject, reply.as_deref())?,
-        (Action::Subscribe, None, group) => Act::subscribe(&args.subject, group.as_deref())?,
+        (ActionKind::Publish, reply, None) => Action::publish(&args.subject, reply.as_deref())?,
+        (ActionKind::Subscribe, None, group) => Action::subscribe(&args.subject, group.as_deref())?,
         _ => {
             return Err(Failure::new(
                 "invalid option for this action",
@@ -65,10 +65,12 @@ pub(super) fn can_i(args: &CanI, shell: &mut Shell) -> Result<Exit, Failure> {
             ));
         }
     };
-    let read = Read::of(&args.at.mesh)?;
-    let check = Check::new(&read, find_user(&read, &args.user)?, &act);
-    let exit = if check.allowed { Exit::Good } else { Exit::Fault };
-    shell.answer(&Checks { checks: vec![check], invalid_manifests: read.left_out() }).map(|()| exit)
+    let loaded = LoadedMesh::load(&args.mesh.path)?;
+    let check = Check::new(&loaded, find_user(&loaded, &args.user)?, &act);
+    let exit = if check.allowed { Exit::Success } else { Exit::Failed };
+    shell
+        .print(&Checks { checks: vec![check], invalid_manifests: loaded.manifest_errors() })
+        .map(|()| exit)
 }
 
 /// List a user's permissions with their sources, or check one subject.
@@ -81,50 +83,53 @@ pub(super) struct Explain {
     #[arg(value_name = "SUBJECT")]
     subject: Option<String>,
     #[command(flatten)]
-    at: MeshAt,
+    mesh: MeshArgs,
 }
 
 pub(super) fn explain(args: &Explain, shell: &mut Shell) -> Result<Exit, Failure> {
-    let filter = args.subject.as_deref().map(Filter::new).transpose().map_err(ActError::Subject)?;
-    let read = Read::of(&args.at.mesh)?;
-    let (user, invalid_manifests) = (find_user(&read, &args.user)?, read.left_out());
+    let filter =
+        args.subject.as_deref().map(Filter::new).transpose().map_err(ActionError::Subject)?;
+    let loaded = LoadedMesh::load(&args.mesh.path)?;
+    let (user, invalid_manifests) = (find_user(&loaded, &args.user)?, loaded.manifest_errors());
     match filter {
         Some(filter) => {
-            let checks = acts(user, &filter).map(|act| Check::new(&read, user, &act)).collect();
-            shell.answer(&Checks { checks, invalid_manifests })?;
+            let checks =
+                operations_on(user, &filter).map(|act| Check::new(&loaded, user, &act)).collect();
+            shell.print(&Checks { checks, invalid_manifests })?;
         }
-        None => shell.answer(&Permissions {
+        None => shell.print(&Permissions {
             user: user.name(),
-            account: format!("{}{}", read.mesh.bus().account_prefix.as_str(), user.account()),
-            source: user.line().map(ToString::to_string),
+            account: format!("{}{}", loaded.mesh.bus().account_prefix.as_str(), user.account()),
+            source: user.location().map(ToString::to_string),
             grants: user.grants().iter().map(GrantInfo::new).collect(),
             responses: user.responses().map(describe_responses),
             invalid_manifests,
         })?,
     }
-    Ok(Exit::Good)
+    Ok(Exit::Success)
 }
 
 /// List the users that may publish or subscribe to a subject.
 #[derive(Debug, Args)]
-pub(super) struct Who {
+pub(super) struct WhoArgs {
     /// A subject or wildcard pattern.
     #[arg(value_name = "SUBJECT")]
     subject: String,
     #[command(flatten)]
-    at: MeshAt,
+    mesh: MeshArgs,
 }
 
-pub(super) fn who(args: &Who, shell: &mut Shell) -> Result<Exit, Failure> {
-    let filter = Filter::new(args.subject.as_str()).map_err(ActError::Subject)?;
-    let read = Read::of(&args.at.mesh)?;
+pub(super) fn who(args: &WhoArgs, shell: &mut Shell) -> Result<Exit, Failure> {
+    let filter = Filter::new(args.subject.as_str()).map_err(ActionError::Subject)?;
+    let loaded = LoadedMesh::load(&args.mesh.path)?;
     let mut checks = Vec::new();
-    for user in read.mesh.users() {
+    for user in loaded.mesh.users() {
         let permissions = user.permissions();
         // `can` examines every other user, so it runs only for those that are allowed.
-        let allowed = acts(user, &filter).filter(|act| act.verdict(&permissions).is_allowed());
+        let allowed =
+            operations_on(user, &filter).filter(|act| act.evaluate(&permissions).is_allowed());
         checks.extend(allowed.map(|act| {
-            let check = Check::new(&read, user, &act);
+            let check = Check::new(&loaded, user, &act);
             let sources = check
                 .grants
                 .iter()
@@ -132,44 +137,47 @@ pub(super) fn who(args: &Who, shell: &mut Shell) -> Result<Exit, Failure> {
             Check { details: sources.collect(), ..check }
         }));
     }
-    shell.answer(&Checks { checks, invalid_manifests: read.left_out() }).map(|()| Exit::Good)
+    shell
+        .print(&Checks { checks, invalid_manifests: loaded.manifest_errors() })
+        .map(|()| Exit::Success)
 }
 
 /// Returns a publish, unless `filter` has wildcards, and a subscription in each relevant group.
-fn acts(user: &User, filter: &Filter) -> impl Iterator<Item = Act> {
+fn operations_on(user: &User, filter: &Filter) -> impl Iterator<Item = Action> {
     let grants = user
         .grants()
         .iter()
-        .filter(|grant| grant.side == Side::Subscribe && grant.rule.holds_for(filter));
+        .filter(|grant| grant.direction == Direction::Subscribe && grant.rule.applies_to(filter));
     let mut groups: BTreeSet<_> = grants.map(|grant| grant.rule.group.clone()).collect();
     if groups.is_empty() {
         groups.insert(None);
     }
-    let publish = filter.as_subject().map(|subject| Act::Publish { subject, reply: None });
+    let publish = filter.as_subject().map(|subject| Action::Publish { subject, reply: None });
     publish
         .into_iter()
-        .chain(groups.into_iter().map(|group| Act::Subscribe { filter: filter.clone(), group }))
+        .chain(groups.into_iter().map(|group| Action::Subscribe { filter: filter.clone(), group }))
 }
 
-fn find_user<'r>(read: &'r Read, name: &str) -> Result<&'r User, Failure> {
-    if let Some(user) = read.mesh.user(name) {
+fn find_user<'r>(loaded: &'r LoadedMesh, name: &str) -> Result<&'r User, Failure> {
+    if let Some(user) = loaded.mesh.user(name) {
         return Ok(user);
     }
     let module = name.split('.').next();
-    if let Some(invalid) = read
+    if let Some(invalid) = loaded
         .files
-        .refused(&read.mesh)
+        .invalid_manifests(&loaded.mesh)
         .into_iter()
-        .find(|refused| refused.module.as_deref() == module)
+        .find(|invalid| invalid.module.as_deref() == module)
     {
         let message = format!(
             "no user {name}, because its manifest is invalid:\n{}",
-            invalid.problems.join("\n")
+            invalid.errors.join("\n")
         );
         return Err(Failure::new(message, "run `mesh check`"));
     }
-    // Suggest a name of which this is one half, the reversed halves, or a misspelling.
-    let names = || read.mesh.users().iter().map(User::name);
+    // Suggest a user that has `name` as one of its two parts, has the parts in reverse order, or is
+    // spelt similarly.
+    let names = || loaded.mesh.users().iter().map(User::name);
     let shares_parts = |other: &&str| {
         other.split_once('.').is_some_and(|(kind, rest)| {
             kind == name || rest == name || name.split_once('.') == Some((rest, kind))
@@ -184,13 +192,13 @@ fn find_user<'r>(read: &'r Read, name: &str) -> Result<&'r User, Failure> {
             "users are MODULE.NODE, host.NODE, builder.NODE, person.NAME and controller".to_owned()
         }
     };
-    Err(Failure::new(format!("no user {name}"), hint).at(read.files.file.file()))
+    Err(Failure::new(format!("no user {name}"), hint).with_location(loaded.files.file.file()))
 }
 
-impl From<ActError> for Failure {
-    fn from(error: ActError) -> Self {
+impl From<ActionError> for Failure {
+    fn from(error: ActionError) -> Self {
         let hint = match error {
-            ActError::Group(_) => "use letters, digits, `-` and `_`",
+            ActionError::Group(_) => "use letters, digits, `-` and `_`",
             _ => {
                 "use dot-separated tokens, such as mesh.events.mail.sent; only `subscribe` takes wildcards"
             }
@@ -199,7 +207,7 @@ impl From<ActError> for Failure {
     }
 }
 
-pub(super) fn describe_responses(Responses { max, expires }: Responses) -> String {
+pub(super) fn describe_responses(ResponseBudget { max, expires }: ResponseBudget) -> String {
     format!("{max} replies per request within {expires:?}")
 }
 
@@ -217,12 +225,12 @@ pub(super) struct GrantInfo {
 impl GrantInfo {
     pub(super) fn new(grant: &Grant) -> Self {
         Self {
-            side: if grant.side == Side::Publish { "publish" } else { "subscribe" },
+            side: if grant.direction == Direction::Publish { "publish" } else { "subscribe" },
             effect: if grant.effect == Effect::Allow { "allow" } else { "deny" },
             filter: grant.rule.filter.to_string(),
             group: grant.rule.group.as_ref().map(ToString::to_string),
             purpose: grant.purpose(),
-            source: matches!(grant.because, Because::Line(_)).then(|| grant.because.to_string()),
+            source: matches!(grant.source, GrantSource::Field(_)).then(|| grant.source.to_string()),
         }
     }
 
@@ -243,7 +251,7 @@ struct Check {
     user: String,
     action: String,
     allowed: bool,
-    verdict: &'static str,
+    decision: &'static str,
     grants: Vec<GrantInfo>,
     notes: Vec<String>,
     /// The text lines below the result.
@@ -252,18 +260,18 @@ struct Check {
 }
 
 impl Check {
-    fn new(read: &Read, user: &User, act: &Act) -> Self {
-        let decision = can(&read.mesh, user, act);
+    fn new(loaded: &LoadedMesh, user: &User, act: &Action) -> Self {
+        let decision = can(&loaded.mesh, user, act);
         let notes: Vec<String> = decision.notes.iter().map(ToString::to_string).collect();
         let note = |text: &String| format!("{FAINT}note{FAINT:#}: {}", Printable(text));
-        let sources = decision.why.iter().map(|grant| match &grant.because {
-            Because::Rule(_) => note(&GrantInfo::new(grant).explanation()),
-            Because::Line(line) => render_shown(&Shown {
-                what: &grant.purpose(),
+        let sources = decision.grants.iter().map(|grant| match &grant.source {
+            GrantSource::Rule(_) => note(&GrantInfo::new(grant).explanation()),
+            GrantSource::Field(line) => render_note(&SourceNote {
+                message: &grant.purpose(),
                 file: &line.file,
                 line: line.line,
                 column: line.column,
-                text: read.files.text(&line.file),
+                text: loaded.files.text(&line.file),
                 label: &line.field,
             }),
         });
@@ -271,13 +279,13 @@ impl Check {
             user: user.name().to_owned(),
             action: act.to_string(),
             allowed: decision.is_allowed(),
-            verdict: match decision.verdict {
-                Verdict::Allowed => "allowed",
-                Verdict::NotAllowed => "not-granted",
-                Verdict::Denied => "denied",
-                Verdict::BrokersReply => "reserved-reply-subject",
+            decision: match decision.decision {
+                AccessDecision::Allowed => "allowed",
+                AccessDecision::NotAllowed => "not-granted",
+                AccessDecision::Denied => "denied",
+                AccessDecision::ReservedReply => "reserved-reply-subject",
             },
-            grants: decision.why.iter().map(|grant| GrantInfo::new(grant)).collect(),
+            grants: decision.grants.iter().map(|grant| GrantInfo::new(grant)).collect(),
             details: sources.chain(notes.iter().map(note)).collect(),
             notes,
         }
@@ -290,28 +298,28 @@ struct Checks {
     invalid_manifests: Vec<String>,
 }
 
-impl Answer for Checks {
+impl CommandOutput for Checks {
     const SCHEMA: &'static str = "mesh.perm.checks/1";
 }
 
 impl fmt::Display for Checks {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        for Check { user, action, allowed, verdict, details, .. } in &self.checks {
+        for Check { user, action, allowed, decision, details, .. } in &self.checks {
             let action = Printable(action);
             match allowed {
                 true => writeln!(f, "{GOOD}yes{GOOD:#}: {user} may {action}")?,
                 false => writeln!(
                     f,
                     "{ERROR}no{ERROR:#}: {user} may not {action} ({})",
-                    verdict.replace('-', " ")
+                    decision.replace('-', " ")
                 )?,
             }
             details.iter().try_for_each(|line| writeln!(f, "{line}"))?;
         }
         if self.checks.is_empty() {
-            writeln!(f, "no user may publish or subscribe to it")?;
+            writeln!(f, "no user may publish or subscribe to this subject")?;
         }
-        write_invalid(f, &self.invalid_manifests)
+        write_manifest_errors(f, &self.invalid_manifests)
     }
 }
 
@@ -327,8 +335,8 @@ struct Permissions<'a> {
     invalid_manifests: Vec<String>,
 }
 
-impl Answer for Permissions<'_> {
-    const SCHEMA: &'static str = "mesh.perm.rights/2";
+impl CommandOutput for Permissions<'_> {
+    const SCHEMA: &'static str = "mesh.perm.permissions/2";
 }
 
 impl fmt::Display for Permissions<'_> {
@@ -351,6 +359,6 @@ impl fmt::Display for Permissions<'_> {
             }
         }
         self.responses.iter().try_for_each(|limit| writeln!(f, "\nany reply subject: {limit}"))?;
-        write_invalid(f, &self.invalid_manifests)
+        write_manifest_errors(f, &self.invalid_manifests)
     }
 }

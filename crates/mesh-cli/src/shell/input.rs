@@ -1,4 +1,4 @@
-//! What a command reads: a file, or stdin.
+//! Size-limited reading of files and stdin.
 
 use std::fs::File;
 use std::io::{self, Read};
@@ -6,51 +6,57 @@ use std::path::Path;
 
 use super::Failure;
 
-/// What stands for stdin where a file is named.
+/// The path that selects stdin.
 pub(crate) const STDIN: &str = "-";
 
-/// What a file is called towards people.
-pub(crate) fn name(path: &Path) -> String {
+/// Returns the name of a file for use in messages.
+pub(crate) fn display_name(path: &Path) -> String {
     if path.as_os_str() == STDIN { "(stdin)".to_owned() } else { path.display().to_string() }
 }
 
-/// What a file holds, or stdin for `-`: at most `most` bytes. One without an end isn't read to it.
-pub(crate) fn bytes(path: &Path, most: usize) -> Result<Vec<u8>, Failure> {
-    let bytes =
-        if path.as_os_str() == STDIN { first(io::stdin().lock(), most) } else { upto(path, most) };
-    whole(bytes, &name(path), most)
+/// Reads a file, or stdin for `-`. Fail as soon as it exceeds `max_bytes`, so endless input is
+/// safe.
+pub(crate) fn read(path: &Path, max_bytes: usize) -> Result<Vec<u8>, Failure> {
+    let bytes = if path.as_os_str() == STDIN {
+        read_at_most(io::stdin().lock(), max_bytes)
+    } else {
+        read_truncated(path, max_bytes)
+    };
+    check_size(bytes, &display_name(path), max_bytes)
 }
 
-/// What was read, if it is not longer than `most`.
-pub(super) fn whole(
-    read: io::Result<Vec<u8>>,
+/// Returns the bytes that were read, or an error if reading failed or they exceed `max_bytes`.
+pub(super) fn check_size(
+    result: io::Result<Vec<u8>>,
     name: &str,
-    most: usize,
+    max_bytes: usize,
 ) -> Result<Vec<u8>, Failure> {
-    let bytes = read.map_err(|error| unread(name, &error))?;
-    if bytes.len() > most {
-        let hint = "see that it is the file that is meant";
-        return Err(Failure::new(format!("more than {most} bytes long"), hint).at(name));
+    let bytes = result.map_err(|error| read_error(name, &error))?;
+    if bytes.len() > max_bytes {
+        let hint = "check that this is the correct file";
+        return Err(Failure::new(format!("file is larger than {max_bytes} bytes"), hint)
+            .with_location(name));
     }
     Ok(bytes)
 }
 
-/// What a file holds; of one that is longer than `most` one byte more, so that it shows.
-pub(crate) fn upto(path: &Path, most: usize) -> io::Result<Vec<u8>> {
-    first(opened(path)?, most)
+/// Reads up to `max_bytes + 1` bytes of a file, so that the caller can detect an oversized file.
+pub(crate) fn read_truncated(path: &Path, max_bytes: usize) -> io::Result<Vec<u8>> {
+    read_at_most(open(path)?, max_bytes)
 }
 
-/// The same of a file that another file names, and nobody who could see to it: a pipe or a device is none.
-pub(crate) fn regular(path: &Path, most: usize) -> io::Result<Vec<u8>> {
-    let file = opened(path)?;
+/// Like [`read_truncated`], but rejects pipes and devices. Use it for paths that come from another
+/// file, where a blocking read would be unexpected.
+pub(crate) fn read_regular(path: &Path, max_bytes: usize) -> io::Result<Vec<u8>> {
+    let file = open(path)?;
     if !file.metadata()?.is_file() {
-        return Err(io::Error::other("it is not a file"));
+        return Err(io::Error::other("not a regular file"));
     }
-    first(file, most)
+    read_at_most(file, max_bytes)
 }
 
-/// Opens a file for reading. A pipe is read as far as somebody writes into it; that somebody comes is not waited for.
-pub(super) fn opened(path: &Path) -> io::Result<File> {
+/// Opens a file for reading. Opening a named pipe does not block waiting for a writer.
+pub(super) fn open(path: &Path) -> io::Result<File> {
     let mut options = File::options();
     options.read(true);
     #[cfg(unix)]
@@ -58,7 +64,7 @@ pub(super) fn opened(path: &Path) -> io::Result<File> {
         use rustix::fs::{OFlags, fcntl_getfl, fcntl_setfl};
         use std::os::unix::fs::OpenOptionsExt as _;
         let file = options.custom_flags(OFlags::NONBLOCK.bits().cast_signed()).open(path)?;
-        // Whoever writes into it now is waited for.
+        // Restore blocking mode, so that reads wait for data from an existing writer.
         fcntl_setfl(&file, fcntl_getfl(&file)? - OFlags::NONBLOCK)?;
         Ok(file)
     }
@@ -66,20 +72,22 @@ pub(super) fn opened(path: &Path) -> io::Result<File> {
     options.open(path)
 }
 
-/// The same of what is read.
-pub(crate) fn first(read: impl Read, most: usize) -> io::Result<Vec<u8>> {
+/// Reads up to `max_bytes + 1` bytes from `reader`.
+pub(crate) fn read_at_most(reader: impl Read, max_bytes: usize) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
-    read.take(u64::try_from(most).unwrap_or(u64::MAX).saturating_add(1)).read_to_end(&mut bytes)?;
+    reader
+        .take(u64::try_from(max_bytes).unwrap_or(u64::MAX).saturating_add(1))
+        .read_to_end(&mut bytes)?;
     Ok(bytes)
 }
 
-/// That something can't be read, with what to do about it.
-pub(crate) fn unread(name: &str, error: &io::Error) -> Failure {
+/// Converts a read error into a [`Failure`] with a hint for its kind.
+pub(crate) fn read_error(name: &str, error: &io::Error) -> Failure {
     let hint = match error.kind() {
-        io::ErrorKind::NotFound => "see that the path is right; `-` reads stdin",
-        io::ErrorKind::PermissionDenied => "let this user read it",
-        io::ErrorKind::IsADirectory => "name a file in it",
-        _ => "see that it is a file that can be read",
+        io::ErrorKind::NotFound => "check the path, or use `-` to read stdin",
+        io::ErrorKind::PermissionDenied => "check the file's permissions",
+        io::ErrorKind::IsADirectory => "pass a file instead of a directory",
+        _ => "check that the path is a readable file",
     };
-    Failure::new(format!("can't read it: {error}"), hint).at(name)
+    Failure::new(format!("cannot read: {error}"), hint).with_location(name)
 }

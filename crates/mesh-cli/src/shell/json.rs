@@ -1,46 +1,50 @@
-//! Answers for programs.
+//! JSON output that is safe to print on a terminal.
 
 use std::io;
 
-use mesh_core::text::is_steering;
+use mesh_core::text::needs_escape;
 use serde::Serialize;
 use serde_json::ser::{Formatter, Serializer};
 use serde_json::value::RawValue;
 
-/// An answer with what it is before its own keys.
+/// A command's output, preceded by the `schema` key.
 #[derive(Serialize)]
 struct Document<'a, A> {
     schema: &'a str,
     #[serde(flatten)]
-    answer: &'a A,
+    output: &'a A,
 }
 
-/// One line of JSON, with `schema` first, in which nothing is that a terminal would obey.
-pub(crate) fn line(schema: &str, answer: &impl Serialize) -> io::Result<String> {
+/// Serialises `output` as one line of JSON with `schema` as the first key. Terminal control
+/// characters are escaped.
+pub(crate) fn to_line(schema: &str, output: &impl Serialize) -> io::Result<String> {
     let mut line = Vec::new();
-    Document { schema, answer }.serialize(&mut Serializer::with_formatter(&mut line, Printed))?;
+    Document { schema, output }
+        .serialize(&mut Serializer::with_formatter(&mut line, TerminalSafeFormatter))?;
     line.push(b'\n');
     String::from_utf8(line).map_err(io::Error::other)
 }
 
-/// JSON without spaces. What steers a terminal is escaped, beyond what JSON itself wants.
-struct Printed;
+/// Writes compact JSON, and also escapes the terminal control characters that JSON allows
+/// unescaped.
+struct TerminalSafeFormatter;
 
-impl Formatter for Printed {
+impl Formatter for TerminalSafeFormatter {
     fn write_string_fragment<W>(&mut self, writer: &mut W, fragment: &str) -> io::Result<()>
     where
         W: ?Sized + io::Write,
     {
         let mut rest = fragment;
-        while let Some((at, steering)) = rest.char_indices().find(|(_, c)| is_steering(*c)) {
-            writer.write_all(&rest.as_bytes()[..at])?;
-            writer.write_all(escaped(steering).as_bytes())?;
-            rest = &rest[at + steering.len_utf8()..];
+        while let Some((index, control)) = rest.char_indices().find(|(_, c)| needs_escape(*c)) {
+            writer.write_all(&rest.as_bytes()[..index])?;
+            writer.write_all(escape(control).as_bytes())?;
+            rest = &rest[index + control.len_utf8()..];
         }
         writer.write_all(rest.as_bytes())
     }
 
-    /// The same of a text that is JSON already. Ends of lines and tabs stand between its parts only.
+    /// Escapes raw JSON in the same way. Literal line breaks and tabs can only occur between
+    /// tokens, so they are replaced with spaces.
     fn write_raw_fragment<W>(&mut self, writer: &mut W, fragment: &str) -> io::Result<()>
     where
         W: ?Sized + io::Write,
@@ -49,7 +53,7 @@ impl Formatter for Printed {
         for c in fragment.chars() {
             match c {
                 '\n' | '\r' | '\t' => text.push(' '),
-                _ if is_steering(c) => text.push_str(&escaped(c)),
+                _ if needs_escape(c) => text.push_str(&escape(c)),
                 _ => text.push(c),
             }
         }
@@ -57,31 +61,32 @@ impl Formatter for Printed {
     }
 }
 
-/// As JSON writes it. All that steers is of the plane that one `\u` reaches.
-fn escaped(steering: char) -> String {
-    format!("\\u{:04x}", u32::from(steering))
+/// Returns the JSON escape of a control character. All of them are in the Basic Multilingual Plane,
+/// so one `\u` escape is enough.
+fn escape(control: char) -> String {
+    format!("\\u{:04x}", u32::from(control))
 }
 
-/// A JSON text as it is shown: without spaces between its parts, and with what steers a terminal escaped.
-/// Numbers and the order of keys stay as they are.
-pub(crate) fn printed(text: &RawValue) -> Box<RawValue> {
-    let mut shown = String::with_capacity(text.get().len());
-    let (mut inside, mut behind) = (false, false);
+/// Removes whitespace between tokens and escapes terminal control characters. Number formats and
+/// key order are preserved.
+pub(crate) fn compact(text: &RawValue) -> Box<RawValue> {
+    let mut result = String::with_capacity(text.get().len());
+    let (mut in_string, mut after_backslash) = (false, false);
     for c in text.get().chars() {
         match c {
-            _ if behind => behind = false,
-            '\\' => behind = true,
-            '"' => inside = !inside,
-            _ if !inside && c.is_ascii_whitespace() => continue,
+            _ if after_backslash => after_backslash = false,
+            '\\' => after_backslash = true,
+            '"' => in_string = !in_string,
+            _ if !in_string && c.is_ascii_whitespace() => continue,
             _ => {}
         }
-        if is_steering(c) {
-            shown.push_str(&escaped(c));
+        if needs_escape(c) {
+            result.push_str(&escape(c));
         } else {
-            shown.push(c);
+            result.push(c);
         }
     }
-    RawValue::from_string(shown).unwrap_or_else(|_| text.to_owned())
+    RawValue::from_string(result).unwrap_or_else(|_| text.to_owned())
 }
 
 #[cfg(test)]
@@ -93,7 +98,7 @@ mod tests {
     #[test]
     fn control_characters_in_strings_are_escaped_and_round_trip() {
         let name = "é\u{9b}31m\u{7f}\u{202e}\"\\\n\u{1b}[0m😀";
-        let line = line("test/1", &HashMap::from([("name", name)])).unwrap();
+        let line = to_line("test/1", &HashMap::from([("name", name)])).unwrap();
         let escaped = r#"é\u009b31m\u007f\u202e\"\\\n\u001b[0m😀"#;
         assert_eq!(line, format!("{{\"schema\":\"test/1\",\"name\":\"{escaped}\"}}\n"));
     }
@@ -103,10 +108,10 @@ mod tests {
         let text = "{ \"a\\\\\" :\n[1.50,\t\"x \u{202e}\u{7f}\\\" ]\",  1e400 ] }";
         let body = RawValue::from_string(text.to_owned()).unwrap();
         let expected = r#"{"a\\":[1.50,"x \u202e\u007f\" ]",1e400]}"#;
-        assert_eq!(printed(&body).get(), expected);
-        let line = line("test/1", &HashMap::from([("body", body)])).unwrap();
-        assert!(!line.trim_end().contains(is_steering), "{line}");
+        assert_eq!(compact(&body).get(), expected);
+        let line = to_line("test/1", &HashMap::from([("body", body)])).unwrap();
+        assert!(!line.trim_end().contains(needs_escape), "{line}");
         let parsed: HashMap<String, Box<RawValue>> = serde_json::from_str(&line).unwrap();
-        assert_eq!(printed(&parsed["body"]).get(), expected);
+        assert_eq!(compact(&parsed["body"]).get(), expected);
     }
 }

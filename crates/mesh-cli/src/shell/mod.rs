@@ -2,7 +2,7 @@
 
 pub(crate) mod input;
 pub(crate) mod json;
-pub(crate) mod private;
+pub(crate) mod secret_file;
 pub(crate) mod signals;
 pub(crate) mod snippet;
 pub(crate) mod style;
@@ -33,31 +33,32 @@ Environment:
 /// The exit status of a command.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Exit {
-    Good,
+    Success,
     /// The command ran and found a problem.
-    Fault,
+    Failed,
     /// The command could not run. See [`Failure`].
-    Refused,
+    Error,
     Interrupted,
     /// The exit code of a child process.
     #[cfg_attr(not(unix), expect(dead_code, reason = "child processes are started only on Unix"))]
-    As(u8),
+    Code(u8),
 }
 
 impl From<Exit> for ExitCode {
     fn from(exit: Exit) -> Self {
         Self::from(match exit {
-            Exit::Good => 0,
-            Exit::Fault => 1,
-            Exit::Refused => 2,
+            Exit::Success => 0,
+            Exit::Failed => 1,
+            Exit::Error => 2,
             Exit::Interrupted => 130,
-            Exit::As(code) => code,
+            Exit::Code(code) => code,
         })
     }
 }
 
-/// The output of a command: JSON through `Serialize`, and newline-terminated text through `Display`.
-pub(crate) trait Answer: Serialize + Display {
+/// The output of a command. `Serialize` produces the JSON form, and `Display` the
+/// newline-terminated text form.
+pub(crate) trait CommandOutput: Serialize + Display {
     /// The value of the `schema` key, such as `mesh.check/1`. Removing or changing a key requires a
     /// new version; adding one does not.
     const SCHEMA: &'static str;
@@ -79,19 +80,19 @@ impl Failure {
 
     /// Sets the location, such as a file or `file:line:column`.
     #[must_use]
-    pub(crate) fn at(self, location: impl Display) -> Self {
+    pub(crate) fn with_location(self, location: impl Display) -> Self {
         Self { at: Some(location.to_string()), ..self }
     }
 
     /// Reports a failed write to stdout.
     #[expect(clippy::needless_pass_by_value, reason = "passed to `map_err`")]
-    pub(crate) fn unwritten(error: io::Error) -> Self {
+    pub(crate) fn from_write_error(error: io::Error) -> Self {
         let hint = "check that the destination is writable and has free space";
         Self::new(format!("cannot write the output: {error}"), hint)
     }
 }
 
-impl Answer for Failure {
+impl CommandOutput for Failure {
     const SCHEMA: &'static str = "mesh.failure/1";
 }
 
@@ -113,7 +114,7 @@ struct Note<'a> {
     note: &'a str,
 }
 
-impl Answer for Note<'_> {
+impl CommandOutput for Note<'_> {
     const SCHEMA: &'static str = "mesh.note/1";
 }
 
@@ -125,7 +126,7 @@ impl Display for Note<'_> {
 
 /// The global output options.
 #[derive(Debug, Clone, Copy, Default, Args)]
-pub(crate) struct Output {
+pub(crate) struct OutputOptions {
     /// Print one JSON object per line. Errors go to stderr, also as JSON.
     #[arg(long, global = true)]
     json: bool,
@@ -134,7 +135,7 @@ pub(crate) struct Output {
     color: clap::ColorChoice,
 }
 
-impl Output {
+impl OutputOptions {
     fn color(self) -> ColorChoice {
         match self.color {
             clap::ColorChoice::Auto => ColorChoice::Auto,
@@ -147,12 +148,12 @@ impl Output {
 /// Writes to stdout and stderr in the selected format.
 #[derive(Debug)]
 pub(crate) struct Shell {
-    options: Output,
+    options: OutputOptions,
     stdout: AutoStream<Stdout>,
 }
 
 impl Shell {
-    pub(crate) fn new(options: Output) -> Self {
+    pub(crate) fn new(options: OutputOptions) -> Self {
         Self { options, stdout: AutoStream::new(io::stdout(), options.color()) }
     }
 
@@ -161,18 +162,18 @@ impl Shell {
     }
 
     /// Prints a command's output to stdout.
-    pub(crate) fn answer(&mut self, answer: &impl Answer) -> Result<(), Failure> {
-        let text = self.format(answer).map_err(Failure::unwritten)?;
-        self.script(text.as_bytes()).map(drop)
+    pub(crate) fn print(&mut self, output: &impl CommandOutput) -> Result<(), Failure> {
+        let text = self.format(output).map_err(Failure::from_write_error)?;
+        self.print_raw(text.as_bytes()).map(drop)
     }
 
     /// Prints an error to stderr without ending the command.
-    pub(crate) fn tell(&mut self, failure: &Failure) {
+    pub(crate) fn print_error(&mut self, failure: &Failure) {
         self.write_stderr(&self.format(failure).unwrap_or_else(|_| failure.to_string()));
     }
 
     /// Prints a progress note to stderr.
-    pub(crate) fn note(&mut self, text: &str) {
+    pub(crate) fn print_note(&mut self, text: &str) {
         let note = Note { note: text };
         self.write_stderr(&self.format(&note).unwrap_or_else(|_| note.to_string()));
     }
@@ -180,20 +181,22 @@ impl Shell {
     /// Prints text to stdout regardless of `--json`.
     ///
     /// A closed pipe is not an error, so the exit code still reflects the command's result.
-    pub(crate) fn script(&mut self, text: &[u8]) -> Result<Exit, Failure> {
+    pub(crate) fn print_raw(&mut self, text: &[u8]) -> Result<Exit, Failure> {
         match self.stdout.write_all(text).and_then(|()| self.stdout.flush()) {
-            Err(error) if error.kind() != ErrorKind::BrokenPipe => Err(Failure::unwritten(error)),
-            _ => Ok(Exit::Good),
+            Err(error) if error.kind() != ErrorKind::BrokenPipe => {
+                Err(Failure::from_write_error(error))
+            }
+            _ => Ok(Exit::Success),
         }
     }
 
     /// Prints the command's error, if any, and returns the exit code.
-    pub(crate) fn end(mut self, result: Result<Exit, Failure>) -> ExitCode {
-        result.inspect_err(|failure| self.tell(failure)).unwrap_or(Exit::Refused).into()
+    pub(crate) fn finish(mut self, result: Result<Exit, Failure>) -> ExitCode {
+        result.inspect_err(|failure| self.print_error(failure)).unwrap_or(Exit::Error).into()
     }
 
-    fn format<A: Answer>(&self, answer: &A) -> io::Result<String> {
-        if self.options.json { json::line(A::SCHEMA, answer) } else { Ok(answer.to_string()) }
+    fn format<A: CommandOutput>(&self, output: &A) -> io::Result<String> {
+        if self.options.json { json::to_line(A::SCHEMA, output) } else { Ok(output.to_string()) }
     }
 
     fn write_stderr(&self, text: &str) {

@@ -1,11 +1,11 @@
-//! What the process is told from outside.
+//! Signal handling for long-running commands.
 
 #[cfg(unix)]
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use super::{Exit, Failure};
 
-/// The signals that each long-running command hears.
+/// The handlers for `SIGTERM`, `SIGINT` and `SIGHUP`.
 #[cfg(unix)]
 pub(crate) struct Signals {
     terminate: Signal,
@@ -13,21 +13,21 @@ pub(crate) struct Signals {
     hang_up: Signal,
 }
 
-/// What one of them means.
-pub(crate) enum Told {
-    /// It is to end, with this code.
-    End(Exit),
+/// A received signal.
+pub(crate) enum SignalEvent {
+    /// `SIGTERM` or `SIGINT`: shut down with this exit code.
+    Shutdown(Exit),
     /// `SIGHUP`.
-    #[cfg_attr(not(unix), expect(dead_code, reason = "there is no SIGHUP"))]
+    #[cfg_attr(not(unix), expect(dead_code, reason = "SIGHUP exists only on Unix"))]
     HangUp,
 }
 
-/// From now on a signal of this kind is heard, and ends nothing by itself.
+/// Installs a handler for a signal, which replaces the signal's default action.
 #[cfg(unix)]
-pub(crate) fn hear(kind: SignalKind) -> Result<Signal, Failure> {
+pub(crate) fn register(kind: SignalKind) -> Result<Signal, Failure> {
     signal(kind).map_err(|error| {
-        let hint = "end some programs: the system has no place for it";
-        Failure::new(format!("can't listen to signals: {error}"), hint)
+        let hint = "check the limit on open files";
+        Failure::new(format!("cannot install a signal handler: {error}"), hint)
     })
 }
 
@@ -35,26 +35,26 @@ pub(crate) fn hear(kind: SignalKind) -> Result<Signal, Failure> {
 impl Signals {
     pub(crate) fn new() -> Result<Self, Failure> {
         Ok(Self {
-            terminate: hear(SignalKind::terminate())?,
-            interrupt: hear(SignalKind::interrupt())?,
-            hang_up: hear(SignalKind::hangup())?,
+            terminate: register(SignalKind::terminate())?,
+            interrupt: register(SignalKind::interrupt())?,
+            hang_up: register(SignalKind::hangup())?,
         })
     }
 
-    /// Returns when it is to end.
-    pub(crate) async fn end(&mut self) -> Exit {
+    /// Waits for `SIGTERM` or `SIGINT` and returns the exit code.
+    pub(crate) async fn shutdown(&mut self) -> Exit {
         tokio::select! {
-            _ = self.terminate.recv() => Exit::Good,
+            _ = self.terminate.recv() => Exit::Success,
             _ = self.interrupt.recv() => Exit::Interrupted,
         }
     }
 
-    pub(crate) async fn next(&mut self) -> Told {
+    pub(crate) async fn next(&mut self) -> SignalEvent {
         tokio::select! {
             biased;
-            _ = self.terminate.recv() => Told::End(Exit::Good),
-            _ = self.interrupt.recv() => Told::End(Exit::Interrupted),
-            _ = self.hang_up.recv() => Told::HangUp,
+            _ = self.terminate.recv() => SignalEvent::Shutdown(Exit::Success),
+            _ = self.interrupt.recv() => SignalEvent::Shutdown(Exit::Interrupted),
+            _ = self.hang_up.recv() => SignalEvent::HangUp,
         }
     }
 }
@@ -69,14 +69,14 @@ impl Signals {
         Ok(Self)
     }
 
-    pub(crate) async fn end(&mut self) -> Exit {
+    pub(crate) async fn shutdown(&mut self) -> Exit {
         if tokio::signal::ctrl_c().await.is_err() {
             std::future::pending::<()>().await;
         }
         Exit::Interrupted
     }
 
-    pub(crate) async fn next(&mut self) -> Told {
-        Told::End(self.end().await)
+    pub(crate) async fn next(&mut self) -> SignalEvent {
+        SignalEvent::Shutdown(self.shutdown().await)
     }
 }

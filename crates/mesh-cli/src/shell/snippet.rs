@@ -1,4 +1,4 @@
-//! A problem in its place, as a compiler shows it.
+//! Renders diagnostics with their source lines, in the style of rustc.
 
 use std::fmt;
 use std::ops::Range;
@@ -9,23 +9,23 @@ use serde::Serialize;
 
 use super::style::{ERROR, HINT, WARNING};
 
-/// What is wrong, where, and what to do about it.
+/// An error or warning with its source location and a hint.
 #[derive(Debug, Clone)]
-pub(crate) struct Mark<'a> {
+pub(crate) struct Annotation<'a> {
     pub(crate) is_error: bool,
-    /// Its name for programs.
+    /// The stable, machine-readable code.
     pub(crate) code: &'a str,
-    pub(crate) what: &'a str,
+    pub(crate) message: &'a str,
     pub(crate) file: &'a str,
-    /// From 1.
+    /// The line number, starting at 1.
     pub(crate) line: usize,
-    /// In characters, from 1.
+    /// The column in characters, starting at 1.
     pub(crate) column: usize,
-    /// What the file says; nothing, where it isn't to be shown.
+    /// The contents of the file, or `None` to show only the location.
     pub(crate) text: Option<&'a str>,
-    /// The bytes of the text that are meant.
+    /// The byte range of `text` to underline.
     pub(crate) span: Range<usize>,
-    /// What they are; may be empty.
+    /// The label of the underlined range. May be empty.
     pub(crate) label: &'a str,
     pub(crate) hint: &'a str,
 }
@@ -50,7 +50,13 @@ impl Diagnostic {
     }
 
     /// Locates the error at the bytes `span` of `text`, which starts at `first_line` of `file`.
-    pub(crate) fn at(self, file: &str, first_line: usize, text: &str, span: Range<usize>) -> Self {
+    pub(crate) fn with_source(
+        self,
+        file: &str,
+        first_line: usize,
+        text: &str,
+        span: Range<usize>,
+    ) -> Self {
         let before = &text[..text.floor_char_boundary(span.start)];
         let line = first_line + before.matches('\n').count();
         let column = 1 + before.chars().rev().take_while(|c| *c != '\n').count();
@@ -68,11 +74,11 @@ impl fmt::Display for Diagnostic {
         let Self { code, line, column, hint, .. } = *self;
         let (text, span) =
             self.source.as_ref().map(|(text, span)| (text.as_str(), span.clone())).unzip();
-        let (what, file, span) = (&self.message, &self.file, span.unwrap_or_default());
-        f.write_str(&render(&Mark {
+        let (message, file, span) = (&self.message, &self.file, span.unwrap_or_default());
+        f.write_str(&render(&Annotation {
             is_error: true,
             code,
-            what,
+            message,
             file,
             line,
             column,
@@ -84,39 +90,43 @@ impl fmt::Display for Diagnostic {
     }
 }
 
-/// A line of a file that somebody is shown, without anything being wrong with it.
+/// An informational note that points to a line of a file.
 #[derive(Debug, Clone)]
-pub(crate) struct Shown<'a> {
-    pub(crate) what: &'a str,
+pub(crate) struct SourceNote<'a> {
+    pub(crate) message: &'a str,
     pub(crate) file: &'a str,
-    /// From 1.
+    /// The line number, starting at 1.
     pub(crate) line: usize,
-    /// In characters, from 1.
+    /// The column in characters, starting at 1.
     pub(crate) column: usize,
-    /// What the file says; nothing, where it isn't to be shown.
+    /// The contents of the file, or `None` to show only the location.
     pub(crate) text: Option<&'a str>,
-    /// What stands there; may be empty.
+    /// The label of the underlined value. May be empty.
     pub(crate) label: &'a str,
 }
 
-/// As [`render`], of the value that stands at a place.
-pub(crate) fn render_shown(shown: &Shown<'_>) -> String {
-    let [what, file, label] =
-        [shown.what, shown.file, shown.label].map(|text| Printable(text).to_string());
-    let span = shown.text.map(|text| value_at(text, shown.line, shown.column)).unwrap_or_default();
-    let place =
-        Placed { line: shown.line, column: shown.column, text: shown.text, span, label: &label };
-    let group = placed(Group::with_title(Level::NOTE.primary_title(what.as_str())), &file, &place);
+/// Renders a note like [`render`], underlining the value at its location.
+pub(crate) fn render_note(note: &SourceNote<'_>) -> String {
+    let [message, file, label] =
+        [note.message, note.file, note.label].map(|text| Printable(text).to_string());
+    let span = note.text.map(|text| value_at(text, note.line, note.column)).unwrap_or_default();
+    let location =
+        Location { line: note.line, column: note.column, text: note.text, span, label: &label };
+    let group = add_source(
+        Group::with_title(Level::NOTE.primary_title(message.as_str())),
+        &file,
+        &location,
+    );
     Renderer::styled().note(HINT).render(&[group])
 }
 
-/// The bytes of the value, or the name, that begins at a line and column.
+/// Returns the byte range of the TOML value or key that starts at a line and column.
 fn value_at(text: &str, line: usize, column: usize) -> Range<usize> {
     let before: usize = text.split_inclusive('\n').take(line.saturating_sub(1)).map(str::len).sum();
-    let mark = if line == 1 { mark_of(text) } else { 0 };
-    let rest = text.get(before + mark..).unwrap_or_default();
+    let bom = if line == 1 { bom_len(text) } else { 0 };
+    let rest = text.get(before + bom..).unwrap_or_default();
     let skipped: usize = rest.chars().take(column.saturating_sub(1)).map(char::len_utf8).sum();
-    let start = before + mark + skipped;
+    let start = before + bom + skipped;
     let value = text.get(start..).unwrap_or_default().lines().next().unwrap_or_default();
     let length = match value.chars().next() {
         Some(quote @ ('"' | '\'')) => value[1..].find(quote).map(|end| end + 2),
@@ -126,24 +136,25 @@ fn value_at(text: &str, line: usize, column: usize) -> Range<usize> {
     start..start + length.unwrap_or(value.trim_end().len())
 }
 
-/// The most bytes of a line before and behind the place: a file may be one line of a megabyte.
-const AROUND: usize = 160;
+/// The maximum number of bytes shown on each side of a span. A file can be one very long line.
+const CONTEXT_BYTES: usize = 160;
 
-/// Several lines, in [colours](super::style), without a newline at their end.
-pub(crate) fn render(mark: &Mark<'_>) -> String {
-    let level = if mark.is_error { Level::ERROR } else { Level::WARNING };
-    // The library escapes what it is shown of a file, but no names.
-    let [what, file, label, hint] =
-        [mark.what, mark.file, mark.label, mark.hint].map(|text| Printable(text).to_string());
-    let group = Group::with_title(level.primary_title(what).id(mark.code));
-    let Mark { line, column, text, span, .. } = mark.clone();
-    let group = placed(group, &file, &Placed { line, column, text, span, label: &label });
+/// Renders an annotation in [colour](super::style), without a trailing newline.
+pub(crate) fn render(annotation: &Annotation<'_>) -> String {
+    let level = if annotation.is_error { Level::ERROR } else { Level::WARNING };
+    // `annotate-snippets` escapes source text, but not titles, paths or labels.
+    let [message, file, label, hint] =
+        [annotation.message, annotation.file, annotation.label, annotation.hint]
+            .map(|text| Printable(text).to_string());
+    let group = Group::with_title(level.primary_title(message).id(annotation.code));
+    let Annotation { line, column, text, span, .. } = annotation.clone();
+    let group = add_source(group, &file, &Location { line, column, text, span, label: &label });
     let group = group.element(Level::HELP.with_name("hint").message(hint));
     Renderer::styled().error(ERROR).warning(WARNING).help(HINT).render(&[group])
 }
 
-/// A place in a file, with texts that are escaped.
-struct Placed<'a> {
+/// A location in a file. The label is already escaped.
+struct Location<'a> {
     line: usize,
     column: usize,
     text: Option<&'a str>,
@@ -151,28 +162,29 @@ struct Placed<'a> {
     label: &'a str,
 }
 
-/// The same group with the line at the place, or the place alone.
-fn placed<'a>(group: Group<'a>, file: &'a str, place: &Placed<'a>) -> Group<'a> {
-    let origin = Origin::path(file).line(place.line).char_column(place.column);
-    let Some(Part { line, span, is_whole }) = shown(place).map(|text| around(text, &place.span))
+/// Adds the source line to `group`, or only the location if the line cannot be shown.
+fn add_source<'a>(group: Group<'a>, file: &'a str, location: &Location<'a>) -> Group<'a> {
+    let origin = Origin::path(file).line(location.line).char_column(location.column);
+    let Some(Excerpt { line, span, has_line_start }) =
+        printable_source(location).map(|text| excerpt(text, &location.span))
     else {
         return group.element(origin);
     };
-    let label = Some(place.label).filter(|label| !label.is_empty());
+    let label = Some(location.label).filter(|label| !label.is_empty());
     let annotation = AnnotationKind::Primary.span(span).label(label);
-    let snippet = Snippet::source(line).line_start(place.line).annotation(annotation);
-    match is_whole {
-        // The snippet knows the place itself.
+    let snippet = Snippet::source(line).line_start(location.line).annotation(annotation);
+    match has_line_start {
+        // The snippet can compute the column itself.
         true => group.element(snippet.path(file)),
         false => group.element(origin).element(snippet),
     }
 }
 
-/// The text, unless the line at the place has a password: that of a URL, as in a credential that was taken
-/// for a file of another kind.
-fn shown<'a>(place: &Placed<'a>) -> Option<&'a str> {
-    let text = place.text?;
-    let start = text.floor_char_boundary(place.span.start);
+/// Returns the source text, unless the line contains a URL with a password. That happens when a
+/// credential is passed in place of another file.
+fn printable_source<'a>(location: &Location<'a>) -> Option<&'a str> {
+    let text = location.text?;
+    let start = text.floor_char_boundary(location.span.start);
     let first = text[..start].rfind('\n').map_or(0, |newline| newline + 1);
     let line = text[first..].lines().next().unwrap_or_default();
     let mut urls = line.split("://").skip(1);
@@ -183,35 +195,35 @@ fn shown<'a>(place: &Placed<'a>) -> Option<&'a str> {
     (!is_secret).then_some(text)
 }
 
-/// What is shown of a line.
-struct Part {
+/// The part of a line that is displayed.
+struct Excerpt {
     line: String,
-    /// Where in it the place is.
+    /// The underlined range, relative to `line`.
     span: Range<usize>,
-    /// Whether it has the line's beginning.
-    is_whole: bool,
+    /// Whether the excerpt includes the start of the line.
+    has_line_start: bool,
 }
 
-/// The line that the span begins in, as much of it as is around the place.
-fn around(text: &str, span: &Range<usize>) -> Part {
+/// Returns the line in which `span` starts, truncated to the context around the span.
+fn excerpt(text: &str, span: &Range<usize>) -> Excerpt {
     let start = text.floor_char_boundary(span.start);
     let before = &text[..start];
-    let first = before.rfind('\n').map_or_else(|| mark_of(before), |newline| newline + 1);
+    let first = before.rfind('\n').map_or_else(|| bom_len(before), |newline| newline + 1);
     let rest = &text[start..];
     let last = start + rest.find('\n').unwrap_or(rest.len());
     let last = if text[start..last].ends_with('\r') { last - 1 } else { last };
     let end = text.floor_char_boundary(span.end).clamp(start, last);
-    let from = text.ceil_char_boundary(start.saturating_sub(AROUND)).max(first);
-    let to = text.floor_char_boundary(end.min(start + AROUND) + AROUND).min(last);
+    let from = text.ceil_char_boundary(start.saturating_sub(CONTEXT_BYTES)).max(first);
+    let to = text.floor_char_boundary(end.min(start + CONTEXT_BYTES) + CONTEXT_BYTES).min(last);
     let cut = |is_cut| if is_cut { "…" } else { "" };
     let head = cut(from > first);
     let line = format!("{head}{}{}", &text[from..to], cut(to < last));
-    let at = |offset: usize| head.len() + offset.min(to) - from;
-    Part { line, span: at(start)..at(end), is_whole: from == first }
+    let position = |offset: usize| head.len() + offset.min(to) - from;
+    Excerpt { line, span: position(start)..position(end), has_line_start: from == first }
 }
 
-/// The bytes of a byte order mark, which has no place in its line.
-fn mark_of(text: &str) -> usize {
+/// Returns the length of a leading byte order mark, which does not count towards the column.
+fn bom_len(text: &str) -> usize {
     if text.starts_with('\u{feff}') { '\u{feff}'.len_utf8() } else { 0 }
 }
 
@@ -219,11 +231,11 @@ fn mark_of(text: &str) -> usize {
 mod tests {
     use super::*;
 
-    fn plain(text: &str, span: Range<usize>) -> String {
-        let mark = Mark {
+    fn render_plain(text: &str, span: Range<usize>) -> String {
+        let annotation = Annotation {
             is_error: true,
             code: "code",
-            what: "what\u{1b}[2J",
+            message: "message\u{1b}[2J",
             file: "f\u{1b}[1m\n.toml",
             line: 1,
             column: 1,
@@ -232,20 +244,20 @@ mod tests {
             label: "field\u{1b}",
             hint: "do\u{7}",
         };
-        anstream::adapter::strip_str(&render(&mark)).to_string()
+        anstream::adapter::strip_str(&render(&annotation)).to_string()
     }
 
     #[test]
-    fn a_line_with_a_password_is_not_shown() {
+    fn line_with_password_is_hidden() {
         for line in [r#"{"url": "tls://ann:pa55@host"}"#, "x = 'amqps://ann:pa55@host/v' # y"] {
-            let told = plain(&format!("{line}\nnext"), 0..1);
-            assert!(!told.contains("pa55") && told.contains("1:1"), "{told}");
+            let output = render_plain(&format!("{line}\nnext"), 0..1);
+            assert!(!output.contains("pa55") && output.contains("1:1"), "{output}");
         }
-        assert!(plain("a = 'https://host/x' # b@c", 0..1).contains("https://host/x"));
+        assert!(render_plain("a = 'https://host/x' # b@c", 0..1).contains("https://host/x"));
     }
 
     #[test]
-    fn a_line_is_marked_whatever_it_holds() {
+    fn unusual_source_lines_are_annotated_and_escaped() {
         for (text, span) in [
             ("", 0..0),
             ("\n", 0..0),
@@ -255,29 +267,29 @@ mod tests {
             ("\u{feff}a = 1", 3..4),
             ("é", 1..1),
         ] {
-            let shown = plain(text, span.clone());
+            let output = render_plain(text, span.clone());
             assert!(
-                shown.starts_with("error[code]: what\\u{1b}[2J\n --> f\\u{1b}[1m\\n.toml:"),
-                "{shown}"
+                output.starts_with("error[code]: message\\u{1b}[2J\n --> f\\u{1b}[1m\\n.toml:"),
+                "{output}"
             );
-            assert!(shown.contains('^') && shown.contains("hint: do"), "{shown}");
-            assert!(!shown.contains(['\u{202e}', '\u{7}', '\r']), "{shown:?}");
+            assert!(output.contains('^') && output.contains("hint: do"), "{output}");
+            assert!(!output.contains(['\u{202e}', '\u{7}', '\r']), "{output:?}");
         }
     }
 
     #[test]
-    fn of_a_line_without_an_end_a_part_is_shown() {
+    fn long_line_is_truncated_around_span() {
         let text = format!("é{}x = 'found'{}é", "a".repeat(1 << 20), "b".repeat(1 << 20));
         let start = text.find("'found'").unwrap();
-        let shown = plain(&text, start..start + 7);
-        assert!(shown.contains("'found'") && shown.contains("^^^^^^^ field"), "{shown}");
-        assert!(shown.len() < 1_000, "{shown}");
-        let shown = plain(&text, 0..text.len());
-        assert!(shown.len() < 2_000, "{shown}");
+        let output = render_plain(&text, start..start + 7);
+        assert!(output.contains("'found'") && output.contains("^^^^^^^ field"), "{output}");
+        assert!(output.len() < 1_000, "{output}");
+        let output = render_plain(&text, 0..text.len());
+        assert!(output.len() < 2_000, "{output}");
     }
 
     #[test]
-    fn a_value_is_shown_whole_and_nothing_behind_it() {
+    fn value_at_covers_exactly_one_value() {
         for (line, column, value) in [
             ("emits = ['sent', 'lost'] # x", 10, "'sent'"),
             ("administrator = true # x", 17, "true"),
@@ -294,11 +306,11 @@ mod tests {
     }
 
     #[test]
-    fn every_span_of_a_text_can_be_shown() {
+    fn render_accepts_any_span() {
         let text = "é = 1\r\nb = '日'\n";
         for start in 0..=text.len() + 1 {
             for end in 0..=text.len() + 1 {
-                drop(plain(text, start..end));
+                drop(render_plain(text, start..end));
             }
         }
     }

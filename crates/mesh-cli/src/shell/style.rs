@@ -1,6 +1,7 @@
-//! The few colours, and what each means.
+//! Terminal styles.
 //!
-//! `{ERROR}` begins one and `{ERROR:#}` ends it. Whoever doesn't want colours gets the text without.
+//! In a format string, `{ERROR}` starts a style and `{ERROR:#}` resets it. The output stream strips
+//! the escape codes when colours are disabled.
 
 use anstyle::{AnsiColor, Style};
 
@@ -8,7 +9,7 @@ pub(crate) const ERROR: Style = AnsiColor::Red.on_default().bold();
 pub(crate) const WARNING: Style = AnsiColor::Yellow.on_default().bold();
 pub(crate) const GOOD: Style = AnsiColor::Green.on_default().bold();
 pub(crate) const HINT: Style = AnsiColor::Cyan.on_default().bold();
-/// A heading, or the name of what is told.
+/// Headings and names.
 pub(crate) const STRONG: Style = Style::new().bold();
-/// What only those who look for it read.
+/// Secondary details.
 pub(crate) const FAINT: Style = Style::new().dimmed();

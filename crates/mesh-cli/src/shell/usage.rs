@@ -6,29 +6,29 @@ use std::process::ExitCode;
 use clap::error::ErrorKind;
 use clap::{ColorChoice, ValueEnum as _};
 
-use super::{Exit, Failure, Output, Shell};
+use super::{Exit, Failure, OutputOptions, Shell};
 
 /// Prints clap's help, version or error in the format that the arguments select.
 pub(crate) fn report(error: &clap::Error) -> ExitCode {
     let mut shell = Shell::new(output_options(std::env::args_os()));
     let text = error.render();
     let result = match error.kind() {
-        _ if !error.use_stderr() => shell.script(text.ansi().to_string().as_bytes()),
+        _ if !error.use_stderr() => shell.print_raw(text.ansi().to_string().as_bytes()),
         ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand if shell.is_json() => {
             Err(Failure::new("missing command", "use --help to list the commands"))
         }
         ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand => {
             shell.write_stderr(&text.ansi().to_string());
-            Ok(Exit::Refused)
+            Ok(Exit::Error)
         }
         _ => Err(failure(&text.to_string())),
     };
-    shell.end(result)
+    shell.finish(result)
 }
 
 /// Extracts `--json` and `--color` from arguments that clap may have rejected.
-fn output_options(arguments: impl IntoIterator<Item = OsString>) -> Output {
-    let mut options = Output::default();
+fn output_options(arguments: impl IntoIterator<Item = OsString>) -> OutputOptions {
+    let mut options = OutputOptions::default();
     let mut previous = OsString::new();
     for argument in arguments.into_iter().take_while(|argument| argument != "--") {
         let text = argument.to_str().unwrap_or_default();
@@ -64,8 +64,8 @@ mod tests {
     #[test]
     fn output_options_are_found_in_invalid_arguments() {
         for (line, expected) in [
-            ("mesh what --color never --json", (true, ColorChoice::Never)),
-            ("mesh --color=always what", (false, ColorChoice::Always)),
+            ("mesh unknown --color never --json", (true, ColorChoice::Never)),
+            ("mesh --color=always unknown", (false, ColorChoice::Always)),
             ("mesh --color sometimes", (false, ColorChoice::Auto)),
             ("mesh check -- --json --color=always", (false, ColorChoice::Auto)),
         ] {

@@ -9,12 +9,13 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
-use mesh_control::compose::{Composition, More};
+use mesh_control::compose::{ComposeOptions, Composition};
 use mesh_simulation::replay::{
-    Failing, LineError, LineProblem, Recording, Replay, ReplayError, Replayed, Scenario, reduce,
+    FailureKind, LineError, LineErrorKind, Recording, Replay, ReplayError, ReplayReport, Scenario,
+    shrink,
 };
 
-use crate::mesh_files::MeshAt;
+use crate::mesh_files::MeshArgs;
 use crate::shell::{Exit, Failure, Shell, input};
 use report::{Repro, SimulationReport};
 
@@ -27,7 +28,7 @@ const FAULTS_FILE: &str = "faults.toml";
 
 const AFTER_HELP: &str = "\
 The recording has one JSON object per line, in time order:
-  {\"at_ms\": 12, \"module\": \"shop\", \"event\": \"sold\", \"body\": {\"of\": 1}}
+  {\"at_ms\": 12, \"module\": \"shop\", \"event\": \"sold\", \"body\": {\"count\": 1}}
   at_ms    milliseconds since the start; alternatively `time`, in RFC 3339
   module   the publisher; alternatively `source`
   event    the event name
@@ -38,14 +39,14 @@ The recording has one JSON object per line, in time order:
 The fault file is TOML, with a seed, fault rules, and modules that are slow or fail:
   seed = 7
   [[rule]]
-  fault = \"drop\"   # drop, unconfirmed, duplicate, delay, reorder, slow, partition, restart, crash
-  on = [\"settle\"]  # publish, append, request, answer, settle, message, delivery, call
-  of = \"mail.*\"    # <module>.<node>
+  fault = \"drop\"        # drop, unconfirmed, duplicate, delay, reorder, slow, partition, restart, crash
+  on = [\"settle\"]       # publish, append, request, reply, settle, message, delivery, call
+  principal = \"mail.*\"  # <module>.<node>
   rate = 0.01
   [[module]]
   name = \"mail\"
-  takes = [\"1ms\", \"20ms\"]
-  fails = 0.05
+  handler_time = [\"1ms\", \"20ms\"]
+  failure_rate = 0.05
 
 Exit codes:
   0  every consumer handled or dead-lettered every event
@@ -60,7 +61,7 @@ Exit codes:
 #[command(after_help = AFTER_HELP)]
 pub(crate) struct Simulate {
     #[command(flatten)]
-    at: MeshAt,
+    mesh: MeshArgs,
     /// The recording. `-` reads stdin, which allows only one run.
     #[arg(long, value_name = "FILE")]
     events: PathBuf,
@@ -91,22 +92,22 @@ pub(crate) fn run(args: &Simulate, shell: &mut Shell) -> Result<Exit, Failure> {
         let hint = "save the recording to a file";
         return Err(Failure::new("--runs cannot reread stdin or a pipe", hint));
     }
-    let files = args.at.read()?;
-    let mesh = files.compose(&More::default())?;
+    let files = args.mesh.read()?;
+    let mesh = files.compose(&ComposeOptions::default())?;
     let scenario = args.faults.as_deref().map(read_scenario).transpose()?.unwrap_or_default();
     let simulator = Simulator { args, mesh: &mesh, scenario: &scenario };
     let mut seed = args.seed.unwrap_or(scenario.plan.seed());
     let mut runs = 1;
-    let mut replayed = simulator.replay(seed, runs)?;
-    while replayed.failing().is_none() && runs < args.runs {
+    let mut result = simulator.replay(seed, runs)?;
+    while result.first_failure().is_none() && runs < args.runs {
         (seed, runs) = (seed.wrapping_add(1), runs + 1);
-        replayed = simulator.replay(seed, runs)?;
+        result = simulator.replay(seed, runs)?;
     }
     if let Some(path) = &args.plot {
-        let svg = plot::draw(&replayed.report).map_err(io::Error::other);
+        let svg = plot::draw(&result.report).map_err(io::Error::other);
         svg.and_then(|svg| fs::write(path, svg)).map_err(|error| write_failure(path, &error))?;
     }
-    let (repro, shrink_error) = match replayed.failing().filter(|_| args.runs > 1) {
+    let (repro, shrink_error) = match result.first_failure().filter(|_| args.runs > 1) {
         None => (None, None),
         Some(failure) => match simulator.shrink(seed, failure, MAX_SHRINK_EVENTS)? {
             Some(repro) => (Some(repro), None),
@@ -118,22 +119,23 @@ pub(crate) fn run(args: &Simulate, shell: &mut Shell) -> Result<Exit, Failure> {
     };
     let report = SimulationReport {
         mesh: mesh.mesh(),
-        replayed: &replayed,
+        result: &result,
         runs,
-        skipped_modules: files.left_out(&mesh),
+        skipped_modules: files.manifest_errors(&mesh),
         command: rerun_command(args, seed, repro.is_some()),
         repro,
         shrink_error,
     };
-    shell.answer(&report)?;
-    Ok(if report.is_ok() { Exit::Good } else { Exit::Fault })
+    shell.print(&report)?;
+    Ok(if report.is_ok() { Exit::Success } else { Exit::Failed })
 }
 
 fn read_scenario(path: &Path) -> Result<Scenario, Failure> {
     let invalid = |error: String| {
-        Failure::new(error, "`mesh simulate --help` describes the fault file").at(input::name(path))
+        Failure::new(error, "`mesh simulate --help` describes the fault file")
+            .with_location(input::display_name(path))
     };
-    let text = String::from_utf8(input::bytes(path, MAX_FAULTS_BYTES)?);
+    let text = String::from_utf8(input::read(path, MAX_FAULTS_BYTES)?);
     let text = text.map_err(|_| invalid("not UTF-8".to_owned()))?;
     Scenario::from_toml(&text).map_err(|error| invalid(error.to_string()))
 }
@@ -145,7 +147,7 @@ struct Simulator<'a> {
 }
 
 impl Simulator<'_> {
-    fn replay(&self, seed: u64, run: u32) -> Result<Replayed, Failure> {
+    fn replay(&self, seed: u64, run: u32) -> Result<ReplayReport, Failure> {
         let (reader, size) = self.open()?;
         let progress = progress_bar(size);
         let recording = Recording::new(BufReader::new(progress.wrap_read(reader)));
@@ -154,19 +156,18 @@ impl Simulator<'_> {
             progress.set_message(format!("run {run} of {}, {events} events", self.args.runs));
             true
         };
-        replay.play(seed, recording, &mut on_progress).map_err(|error| self.failure(&error))
+        replay.run(seed, recording, &mut on_progress).map_err(|error| self.failure(&error))
     }
 
     /// Shrinks a failing run. Returns `None` if the first `max_events` events do not reproduce it.
     fn shrink(
         &self,
         seed: u64,
-        failure: Failing,
+        failure: FailureKind,
         max_events: usize,
     ) -> Result<Option<Repro>, Failure> {
-        let is_skipped = |error: &LineError| {
-            self.args.keep_going && !matches!(error.problem, LineProblem::Read(_))
-        };
+        let is_skipped =
+            |error: &LineError| self.args.keep_going && !matches!(error.kind, LineErrorKind::Io(_));
         let events = Recording::new(BufReader::new(self.open()?.0))
             .filter(|line| !line.as_ref().is_err_and(is_skipped))
             .take(max_events)
@@ -177,7 +178,7 @@ impl Simulator<'_> {
             progress.set_message(format!("shrinking: {events} events, {rules} rules"));
             true
         };
-        let shrunk = reduce(
+        let shrunk = shrink(
             self.mesh,
             self.scenario,
             seed,
@@ -191,11 +192,11 @@ impl Simulator<'_> {
         };
         shrunk.scenario.plan = shrunk.scenario.plan.with_seed(seed);
         let repro = Repro {
-            failure: shrunk.how.to_string(),
+            failure: shrunk.failure.to_string(),
             events: shrunk.events.iter().map(ToString::to_string).collect(),
             faults: shrunk.scenario.to_string(),
             runs: shrunk.runs,
-            minimal: shrunk.is_least,
+            minimal: shrunk.is_minimal,
         };
         if let Some(directory) = &self.args.repro_dir {
             fs::create_dir_all(directory)
@@ -216,24 +217,25 @@ impl Simulator<'_> {
         if path.as_os_str() == input::STDIN {
             return Ok((Box::new(io::stdin()), None));
         }
-        let file = File::open(path).map_err(|error| input::unread(&input::name(path), &error))?;
+        let file = File::open(path)
+            .map_err(|error| input::read_error(&input::display_name(path), &error))?;
         let size = file.metadata().ok().map(|metadata| metadata.len()).filter(|size| *size > 0);
         Ok((Box::new(file), size))
     }
 
     fn failure(&self, error: &ReplayError) -> Failure {
-        let ReplayError::Line(LineError { line, problem, .. }) = error else {
+        let ReplayError::Line(LineError { line, kind, .. }) = error else {
             return Failure::new(
                 error.to_string(),
                 "the fault file must name modules of this mesh",
             );
         };
-        let hint = match problem {
-            LineProblem::Read(_) => "check that the recording is a readable file",
+        let hint = match kind {
+            LineErrorKind::Io(_) => "check that the recording is a readable file",
             _ => "`mesh simulate --help` describes the format; --keep-going skips invalid lines",
         };
-        Failure::new(problem.to_string(), hint)
-            .at(format!("{}:{line}", input::name(&self.args.events)))
+        Failure::new(kind.to_string(), hint)
+            .with_location(format!("{}:{line}", input::display_name(&self.args.events)))
     }
 }
 
@@ -250,7 +252,7 @@ fn progress_bar(bytes: Option<u64>) -> ProgressBar {
 
 fn write_failure(path: &Path, error: &io::Error) -> Failure {
     let hint = "check that the directory exists and is writable";
-    Failure::new(format!("cannot write: {error}"), hint).at(path.display())
+    Failure::new(format!("cannot write: {error}"), hint).with_location(path.display())
 }
 
 /// Returns the command that repeats the run, using the shrunk files if they were written.
@@ -259,7 +261,7 @@ fn rerun_command(args: &Simulate, seed: u64, shrunk: bool) -> String {
         Some(directory) => (directory.join(EVENTS_FILE), Some(directory.join(FAULTS_FILE))),
         None => (args.events.clone(), args.faults.clone()),
     };
-    let (mesh, events) = (shell_quote(&args.at.mesh), shell_quote(&events));
+    let (mesh, events) = (shell_quote(&args.mesh.path), shell_quote(&events));
     let faults = faults.map(|path| format!(" --faults {}", shell_quote(&path))).unwrap_or_default();
     let keep_going = if args.keep_going { " --keep-going" } else { "" };
     format!("mesh simulate --mesh {mesh} --events {events}{faults} --seed {seed}{keep_going}")
@@ -296,9 +298,9 @@ mod tests {
         let argv = ["", "--mesh", mesh, "--events", &path("events"), "--repro-dir", &path("repro")];
         let matches = Simulate::augment_args(Command::new("simulate")).get_matches_from(argv);
         let args = Simulate::from_arg_matches(&matches).unwrap();
-        let mesh = args.at.read().unwrap().compose(&More::default()).unwrap();
+        let mesh = args.mesh.read().unwrap().compose(&ComposeOptions::default()).unwrap();
         let simulator = Simulator { args: &args, mesh: &mesh, scenario: &Scenario::default() };
-        let failure = simulator.replay(0, 1).unwrap().failing().unwrap();
+        let failure = simulator.replay(0, 1).unwrap().first_failure().unwrap();
         for (max_events, reproduced) in [(1, false), (2, true)] {
             assert_eq!(simulator.shrink(0, failure, max_events).unwrap().is_some(), reproduced);
             assert_eq!(directory.path().join("repro").exists(), reproduced);

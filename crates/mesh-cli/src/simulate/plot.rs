@@ -4,7 +4,7 @@ use std::cmp::Reverse;
 use std::io;
 
 use mesh_simulation::Report;
-use mesh_simulation::report::{ConsumerReport, Step};
+use mesh_simulation::report::{Bucket, ConsumerReport};
 use plotters::coord::Shift;
 use plotters::coord::ranged1d::{AsRangedCoord, ValueFormatter};
 use plotters::prelude::*;
@@ -20,8 +20,8 @@ type Segment = Vec<(f64, f64)>;
 
 pub(super) fn draw(report: &Report) -> DrawResult<String> {
     let mut consumers: Vec<_> =
-        report.consumers.iter().filter(|(_, stats)| stats.given > 0).collect();
-    consumers.sort_by_key(|(_, stats)| Reverse((stats.most_lag, stats.latency.most())));
+        report.consumers.iter().filter(|(_, stats)| stats.delivered > 0).collect();
+    consumers.sort_by_key(|(_, stats)| Reverse((stats.max_backlog, stats.latency.max())));
     let title = format!(
         "Seed {}: {} of {} consumers",
         report.seed,
@@ -29,10 +29,11 @@ pub(super) fn draw(report: &Report) -> DrawResult<String> {
         consumers.len()
     );
     consumers.truncate(MAX_CONSUMERS);
-    let series = |value: fn(&Step) -> Option<f64>| -> Vec<_> {
+    let series = |value: fn(&Bucket) -> Option<f64>| -> Vec<_> {
         consumers.iter().map(|(name, stats)| (name.as_str(), segments(stats, value))).collect()
     };
-    let (latency, backlog) = (series(mean_latency_ms), series(|step| Some(step.most_lag as f64)));
+    let (latency, backlog) =
+        (series(mean_latency_ms), series(|bucket| Some(bucket.max_backlog as f64)));
     let end = points(&backlog).map(|(time, _)| *time).fold(1e-3, f64::max);
     let top = |series| points(series).map(|(_, value)| *value).fold(1.0, f64::max) * 1.1;
 
@@ -51,20 +52,21 @@ fn points<'a>(series: &'a [(&str, Vec<Segment>)]) -> impl Iterator<Item = &'a (f
     series.iter().flat_map(|(_, segments)| segments).flatten()
 }
 
-fn mean_latency_ms(step: &Step) -> Option<f64> {
-    (step.acked > 0)
-        .then(|| (step.latency.as_secs_f64() * 1e3 / step.acked as f64).max(MIN_LATENCY_MS))
+fn mean_latency_ms(bucket: &Bucket) -> Option<f64> {
+    (bucket.acked > 0).then(|| {
+        (bucket.total_latency.as_secs_f64() * 1e3 / bucket.acked as f64).max(MIN_LATENCY_MS)
+    })
 }
 
-/// Returns the values up to the consumer's last activity, with a gap where a step has no value.
-fn segments(stats: &ConsumerReport, value: fn(&Step) -> Option<f64>) -> Vec<Segment> {
-    let (steps, width) = (&stats.course.steps, stats.course.step.as_secs_f64());
-    let active = steps
+/// Returns the values up to the consumer's last activity, with a gap where a bucket has no value.
+fn segments(stats: &ConsumerReport, value: fn(&Bucket) -> Option<f64>) -> Vec<Segment> {
+    let (buckets, width) = (&stats.time_series.buckets, stats.time_series.interval.as_secs_f64());
+    let active = buckets
         .iter()
-        .rposition(|step| step.acked > 0 || step.most_lag > 0)
+        .rposition(|bucket| bucket.acked > 0 || bucket.max_backlog > 0)
         .map_or(0, |last| last + 1);
-    let point = |(index, step)| Some(((index as f64 + 0.5) * width, value(step)?));
-    let points: Vec<_> = steps.iter().take(active).enumerate().map(point).collect();
+    let point = |(index, bucket)| Some(((index as f64 + 0.5) * width, value(bucket)?));
+    let points: Vec<_> = buckets.iter().take(active).enumerate().map(point).collect();
     points
         .split(Option::is_none)
         .filter(|run| !run.is_empty())
@@ -106,9 +108,9 @@ mod tests {
     #[test]
     fn latency_has_a_gap_where_nothing_was_acknowledged() {
         let mut stats = ConsumerReport::default();
-        stats.course.steps = vec![Step::default(); 6];
+        stats.time_series.buckets = vec![Bucket::default(); 6];
         for index in [0, 1, 4] {
-            stats.course.steps[index].acked = 1;
+            stats.time_series.buckets[index].acked = 1;
         }
         let lengths: Vec<_> = segments(&stats, mean_latency_ms).iter().map(Vec::len).collect();
         assert_eq!(lengths, [2, 1]);

@@ -7,12 +7,12 @@ use std::time::Duration;
 use mesh_core::manifest::Mesh;
 use mesh_core::name::ConsumerName;
 use mesh_core::text::Printable;
-use mesh_simulation::replay::Replayed;
+use mesh_simulation::replay::ReplayReport;
 use mesh_simulation::report::ConsumerReport;
 use serde::{Serialize, Serializer};
 use serde_json::{Value, json};
 
-use crate::shell::Answer;
+use crate::shell::CommandOutput;
 use crate::shell::style::{ERROR, FAINT, GOOD, STRONG};
 
 /// The text output shows this many entries of each list.
@@ -21,7 +21,7 @@ const MAX_LISTED: usize = 20;
 pub(super) struct SimulationReport<'a> {
     pub(super) mesh: &'a Mesh,
     /// The last run.
-    pub(super) replayed: &'a Replayed,
+    pub(super) result: &'a ReplayReport,
     pub(super) runs: u32,
     /// The errors of modules that did not run because their manifests are invalid.
     pub(super) skipped_modules: Vec<String>,
@@ -47,7 +47,7 @@ pub(super) struct Repro {
 
 impl SimulationReport<'_> {
     pub(super) fn is_ok(&self) -> bool {
-        self.replayed.failing().is_none() && self.skipped_modules.is_empty()
+        self.result.first_failure().is_none() && self.skipped_modules.is_empty()
     }
 
     /// Returns the consumers, except those of modules that consume nothing.
@@ -57,7 +57,7 @@ impl SimulationReport<'_> {
         };
         let idle = self.mesh.instances().filter(|instance| is_idle(&instance.module));
         let idle: BTreeSet<_> = idle.map(|instance| instance.consumer()).collect();
-        self.replayed.report.consumers.iter().filter(move |(name, _)| !idle.contains(*name))
+        self.result.report.consumers.iter().filter(move |(name, _)| !idle.contains(*name))
     }
 }
 
@@ -66,39 +66,39 @@ fn millis(duration: Duration) -> f64 {
     (duration.as_secs_f64() * 1e6).round() / 1e3
 }
 
-impl Answer for SimulationReport<'_> {
+impl CommandOutput for SimulationReport<'_> {
     const SCHEMA: &'static str = "mesh.simulate/2";
 }
 
 impl Serialize for SimulationReport<'_> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let (replayed, report) = (self.replayed, &self.replayed.report);
+        let (result, report) = (self.result, &self.result.report);
         let published = report.events.iter().map(|((module, event), stats)| {
-            json!({ "module": module.as_str(), "event": event.as_str(), "stored": stats.kept, "consumers": stats.consumers })
+            json!({ "module": module.as_str(), "event": event.as_str(), "stored": stats.stored, "consumers": stats.consumers })
         });
         let consumers = self.consumers().map(|(name, stats)| {
             let latency = &stats.latency;
             json!({
                 "consumer": name.as_str(),
-                "delivered": stats.given,
-                "redelivered": stats.again,
+                "delivered": stats.delivered,
+                "redelivered": stats.redelivered,
                 "acked": stats.acked,
-                "dead_lettered": stats.dead,
-                "backlog": stats.lag,
-                "max_backlog": stats.most_lag,
+                "dead_lettered": stats.dead_lettered,
+                "backlog": stats.backlog,
+                "max_backlog": stats.max_backlog,
                 "latency_ms": (latency.count() > 0).then(|| json!({
                     "mean": millis(latency.mean()),
                     "p50": millis(latency.quantile(0.5)),
                     "p99": millis(latency.quantile(0.99)),
-                    "max": millis(latency.most()),
+                    "max": millis(latency.max()),
                 })),
             })
         });
-        let refused = replayed
+        let refused = result
             .refused
             .iter()
-            .map(|event| json!({ "line": event.line, "kind": event.kind, "reason": event.why }));
-        let dead_letters = report.dead.iter().map(|letter| {
+            .map(|event| json!({ "line": event.line, "kind": event.kind, "reason": event.reason }));
+        let dead_letters = report.dead_letters.iter().map(|letter| {
             json!({
                 "consumer": letter.consumer.as_str(),
                 "event": letter.event,
@@ -106,32 +106,32 @@ impl Serialize for SimulationReport<'_> {
                 "error": letter.error,
             })
         });
-        let invalid_lines = replayed
-            .unread
+        let invalid_lines = result
+            .invalid_lines
             .iter()
-            .map(|error| json!({ "line": error.line, "error": error.problem.to_string() }));
-        let violations = report.breaches.iter().map(|violation| {
-            json!({ "invariant": violation.invariant, "at_ms": millis(violation.at), "detail": violation.how })
+            .map(|error| json!({ "line": error.line, "error": error.kind.to_string() }));
+        let violations = report.violations.iter().map(|violation| {
+            json!({ "invariant": violation.invariant, "at_ms": millis(violation.at), "detail": violation.description })
         });
         json!({
             "ok": self.is_ok(),
             "seed": report.seed,
             "runs": self.runs,
-            "events": replayed.events,
-            "until_ms": millis(report.until),
+            "events": result.events,
+            "until_ms": millis(report.elapsed),
             "digest": report.digest.to_string(),
             "counts": {
-                "stored": report.counts.kept,
-                "unconsumed": report.counts.consumed_by_nobody,
-                "refused": replayed.refused_count,
-                "invalid_lines": replayed.unread_count,
-                "delivered": report.counts.given,
+                "stored": report.counts.stored,
+                "unconsumed": report.counts.unconsumed,
+                "refused": result.refused_count,
+                "invalid_lines": result.invalid_line_count,
+                "delivered": report.counts.delivered,
                 "handled": report.counts.handled,
-                "redelivered": report.counts.again,
-                "dead_lettered": report.counts.dead,
+                "redelivered": report.counts.redelivered,
+                "dead_lettered": report.counts.dead_lettered,
                 "crashes": report.counts.crashes,
                 "restarts": report.counts.restarts,
-                "violations": report.counts.breaches,
+                "violations": report.counts.violations,
             },
             "published": Value::from_iter(published),
             "consumers": Value::from_iter(consumers),
@@ -152,20 +152,20 @@ impl Serialize for SimulationReport<'_> {
 
 impl fmt::Display for SimulationReport<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (replayed, report) = (self.replayed, &self.replayed.report);
+        let (result, report) = (self.result, &self.result.report);
         let counts = &report.counts;
         writeln!(
             f,
             "{STRONG}{} events, seed {}, run {}{STRONG:#}",
-            replayed.events, report.seed, self.runs
+            result.events, report.seed, self.runs
         )?;
         write!(
             f,
             "{} stored, {} handled, {} redelivered, ",
-            counts.kept, counts.handled, counts.again
+            counts.stored, counts.handled, counts.redelivered
         )?;
-        write!(f, "{} dead-lettered, {} refused, ", counts.dead, replayed.refused_count)?;
-        writeln!(f, "{} without a consumer", counts.consumed_by_nobody)?;
+        write!(f, "{} dead-lettered, {} refused, ", counts.dead_lettered, result.refused_count)?;
+        writeln!(f, "{} without a consumer", counts.unconsumed)?;
         let faults = report.faults.iter().map(|(fault, count)| format!("{fault}: {count}"));
         list(f, "Injected faults", report.faults.len() as u64, faults)?;
 
@@ -175,16 +175,22 @@ impl fmt::Display for SimulationReport<'_> {
                 f,
                 "{:32} {:>9} {:>11}",
                 format!("{module}.{event}"),
-                stats.kept,
+                stats.stored,
                 stats.consumers
             )?;
         }
         let columns = "delivered redelivered      dead max backlog       p50       p99       max";
         writeln!(f, "\n{STRONG}{:24} {columns}{STRONG:#}", "Consumer")?;
         for (name, stats) in self.consumers() {
-            let ConsumerReport { given, again, dead, most_lag, latency, .. } = stats;
-            write!(f, "{:24} {given:>9} {again:>11} {dead:>9} {most_lag:>11}", name.as_str())?;
-            for value in [latency.quantile(0.5), latency.quantile(0.99), latency.most()] {
+            let ConsumerReport {
+                delivered, redelivered, dead_lettered, max_backlog, latency, ..
+            } = stats;
+            write!(
+                f,
+                "{:24} {delivered:>9} {redelivered:>11} {dead_lettered:>9} {max_backlog:>11}",
+                name.as_str()
+            )?;
+            for value in [latency.quantile(0.5), latency.quantile(0.99), latency.max()] {
                 let text = if latency.count() > 0 {
                     format!("{:.1}ms", millis(value))
                 } else {
@@ -195,24 +201,24 @@ impl fmt::Display for SimulationReport<'_> {
             writeln!(f)?;
         }
 
-        let refused = replayed
+        let refused = result
             .refused
             .iter()
-            .map(|event| format!("line {}: {}: {}", event.line, event.kind, event.why));
-        list(f, "Refused events", replayed.refused_count, refused)?;
-        let dead_letters = report.dead.iter().map(|letter| {
+            .map(|event| format!("line {}: {}: {}", event.line, event.kind, event.reason));
+        list(f, "Refused events", result.refused_count, refused)?;
+        let dead_letters = report.dead_letters.iter().map(|letter| {
             let event = letter.event.as_deref().unwrap_or("unknown event");
             let error = letter.error.as_ref().map(|error| format!(": {error}")).unwrap_or_default();
             format!("{event} at {}: {}{error}", letter.consumer, letter.reason)
         });
-        list(f, "Dead letters", counts.dead, dead_letters)?;
+        list(f, "Dead letters", counts.dead_lettered, dead_letters)?;
         let invalid =
-            replayed.unread.iter().map(|error| format!("line {}: {}", error.line, error.problem));
-        list(f, "Invalid lines", replayed.unread_count, invalid)?;
-        let violations = report.breaches.iter().map(|violation| {
-            format!("{} at {:?}: {}", violation.invariant, violation.at, violation.how)
+            result.invalid_lines.iter().map(|error| format!("line {}: {}", error.line, error.kind));
+        list(f, "Invalid lines", result.invalid_line_count, invalid)?;
+        let violations = report.violations.iter().map(|violation| {
+            format!("{} at {:?}: {}", violation.invariant, violation.at, violation.description)
         });
-        list(f, "Invariant violations", counts.breaches, violations)?;
+        list(f, "Invariant violations", counts.violations, violations)?;
         list(f, "Skipped modules", self.skipped_modules.len() as u64, &self.skipped_modules)?;
 
         if let Some(Repro { failure, events, faults, runs, minimal }) = &self.repro {

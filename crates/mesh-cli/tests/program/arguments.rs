@@ -1,25 +1,25 @@
-//! What every command takes alike: the mesh's files, the controller's credential, the server's program.
+//! Arguments that several commands share: the mesh file, the credential and the server executable.
 
 use std::os::unix::fs::PermissionsExt as _;
 
-use super::{Folder, mesh, program, text};
+use super::{TestDir, mesh, program, text};
 
 const MODULE: &str = "name = 'a'\nversion = '1'\nemits = ['x']\n";
 const MESH: &str = "nodes = [{ name = 'n1' }]\npeople = [{ name = 'ada', administrator = true }]\n\
     [[assignments]]\nmodule = 'a'\nmanifest = 'a.toml'\nnodes = ['n1']\n";
 
-fn files(name: &str) -> Folder {
-    let folder = Folder::new(name);
-    folder.write("a.toml", MODULE);
-    folder.write("mesh.toml", MESH);
-    folder.write("bus/nothing", "");
-    let store = folder.0.join("store");
+fn mesh_dir(name: &str) -> TestDir {
+    let dir = TestDir::new(name);
+    dir.write("a.toml", MODULE);
+    dir.write("mesh.toml", MESH);
+    dir.write("bus/.keep", "");
+    let store = dir.0.join("store");
     std::fs::create_dir(&store).unwrap();
     std::fs::set_permissions(&store, std::fs::Permissions::from_mode(0o700)).unwrap();
-    folder
+    dir
 }
 
-/// Each command that needs a mesh's files, and what it says once it has read them.
+/// Each command that reads a mesh, and the error that it prints after reading it successfully.
 const COMMANDS: [(&str, &str); 6] = [
     ("bus genesis", "MESH_CREDENTIAL is not set"),
     ("bus status", "MESH_CREDENTIAL is not set"),
@@ -30,92 +30,95 @@ const COMMANDS: [(&str, &str); 6] = [
 ];
 
 #[test]
-fn a_meshs_file_is_found_the_same_way_by_every_command() {
-    let folder = files("arguments-mesh");
-    let elsewhere = files("arguments-elsewhere");
+fn all_commands_resolve_mesh_file_consistently() {
+    let dir = mesh_dir("arguments-mesh");
+    let elsewhere = mesh_dir("arguments-elsewhere");
     std::fs::remove_file(elsewhere.0.join("mesh.toml")).unwrap();
-    let path = folder.0.display().to_string();
-    for (command, told) in COMMANDS {
-        let run = |at: &Folder, more: &[&str]| {
-            let arguments = command.split_whitespace().chain(more.iter().copied());
-            let run = program().current_dir(&at.0).args(arguments).output().unwrap();
+    let path = dir.0.display().to_string();
+    for (command, expected) in COMMANDS {
+        let run = |working_dir: &TestDir, extra: &[&str]| {
+            let arguments = command.split_whitespace().chain(extra.iter().copied());
+            let run = program().current_dir(&working_dir.0).args(arguments).output().unwrap();
             assert_eq!(run.status.code(), Some(2), "{command}: {}", text(&run.stdout));
             text(&run.stderr)
         };
-        // Here; in a folder that is named; and by its own name.
-        let file = folder.0.join("mesh.toml").display().to_string();
-        for (at, more) in [
-            (&folder, &[][..]),
+        // The default file, a directory, and an explicit file.
+        let file = dir.0.join("mesh.toml").display().to_string();
+        for (working_dir, extra) in [
+            (&dir, &[][..]),
             (&elsewhere, &["--mesh", &path][..]),
             (&elsewhere, &["--mesh", &file][..]),
         ] {
-            let said = run(at, more);
-            assert!(said.contains(told), "{command} {more:?}: {said}");
+            let stderr = run(working_dir, extra);
+            assert!(stderr.contains(expected), "{command} {extra:?}: {stderr}");
         }
-        let said = run(&elsewhere, &[]);
-        assert!(said.contains("mesh.toml: can't read it"), "{command}: {said}");
+        let stderr = run(&elsewhere, &[]);
+        assert!(stderr.contains("mesh.toml: cannot read"), "{command}: {stderr}");
     }
 }
 
 #[test]
-fn adopting_takes_the_credential_that_the_variable_names_as_genesis_does() {
-    let folder = files("arguments-credential");
-    folder.write("a.toml", format!("{MODULE}claims = ['mesh-broker']\n"));
+fn adopt_reads_credential_path_from_environment() {
+    let dir = mesh_dir("arguments-credential");
+    dir.write("a.toml", format!("{MODULE}claims = ['mesh-broker']\n"));
     let adopt = |variable: Option<&str>| {
         let mut run = program();
-        run.current_dir(&folder.0).args(["bus", "adopt", "--dir", "bus"]);
+        run.current_dir(&dir.0).args(["bus", "adopt", "--dir", "bus"]);
         match variable {
             Some(file) => run.env("MESH_CREDENTIAL", file),
             None => run.env_remove("MESH_CREDENTIAL"),
         };
         text(&run.output().unwrap().stderr)
     };
-    let told = adopt(None);
-    assert!(told.contains("MESH_CREDENTIAL is not set") && told.contains("--credential"), "{told}");
-    let told = adopt(Some("controller.json"));
-    assert!(told.contains("cannot inspect the server"), "{told}");
+    let stderr = adopt(None);
+    assert!(
+        stderr.contains("MESH_CREDENTIAL is not set") && stderr.contains("--credential"),
+        "{stderr}"
+    );
+    let stderr = adopt(Some("controller.json"));
+    assert!(stderr.contains("cannot inspect the server"), "{stderr}");
 }
 
 #[test]
-fn the_server_that_the_variable_names_is_run_and_no_other() {
-    let folder = files("arguments-server");
+fn bus_run_uses_only_server_from_environment() {
+    let dir = mesh_dir("arguments-server");
     let run = program()
-        .current_dir(&folder.0)
+        .current_dir(&dir.0)
         .args(["bus", "run", "--dir", "bus"])
         .env("MESH_NATS_SERVER", "/nowhere/nats-server")
         .output()
         .unwrap();
     assert_eq!(run.status.code(), Some(2));
-    let told = text(&run.stderr);
-    assert!(told.contains("/nowhere/nats-server: it can't be run"), "{told}");
+    let stderr = text(&run.stderr);
+    assert!(stderr.contains("/nowhere/nats-server: cannot run the program"), "{stderr}");
 }
 
 #[test]
-fn a_manifest_that_is_too_large_is_told_as_that_wherever_its_module_is_asked_for() {
-    let folder = files("arguments-large");
-    folder.write("a.toml", format!("{MODULE}# {}\n", "x".repeat(1 << 20)));
-    let file = folder.0.join("mesh.toml").display().to_string();
+fn oversized_manifest_is_reported_by_perm_queries() {
+    let dir = mesh_dir("arguments-large");
+    dir.write("a.toml", format!("{MODULE}# {}\n", "x".repeat(1 << 20)));
+    let file = dir.0.join("mesh.toml").display().to_string();
     for command in ["perm explain a.n1", "perm can-i a.n1 publish mesh.events.a.x"] {
         let arguments: Vec<&str> = command.split(' ').chain(["--mesh", &file]).collect();
         let run = mesh(&arguments);
         assert_eq!(run.status.code(), Some(2));
-        let told = text(&run.stderr);
-        assert!(told.contains("more than 1048576 bytes long"), "{command}: {told}");
-        assert!(!told.contains("no manifest has the name"), "{command}: {told}");
+        let stderr = text(&run.stderr);
+        assert!(stderr.contains("larger than 1048576 bytes"), "{command}: {stderr}");
+        assert!(!stderr.contains("no manifest for module"), "{command}: {stderr}");
     }
 }
 
 #[test]
-fn what_nobody_could_accept_is_refused_before_a_broker_is_asked() {
-    let folder = files("arguments-accept");
-    for (accept, told) in [
+fn invalid_accept_is_rejected_before_connecting() {
+    let dir = mesh_dir("arguments-accept");
+    for (accept, expected) in [
         ("EVENTS.retention", "retention never needs approval"),
         ("EVENTS.discards", "expected one of"),
         ("EVENT.discard", "the mesh has no stream or consumer EVENT"),
         ("EVENTS/n1_b.filters", "the mesh has no stream or consumer EVENTS/n1_b"),
     ] {
         let run = program()
-            .current_dir(&folder.0)
+            .current_dir(&dir.0)
             .args([
                 "bus",
                 "genesis",
@@ -128,16 +131,16 @@ fn what_nobody_could_accept_is_refused_before_a_broker_is_asked() {
             .output()
             .unwrap();
         assert_eq!(run.status.code(), Some(2));
-        assert!(text(&run.stderr).contains(told), "{accept}: {}", text(&run.stderr));
+        assert!(text(&run.stderr).contains(expected), "{accept}: {}", text(&run.stderr));
     }
 }
 
 #[test]
-fn a_claim_of_no_seat_is_told_with_the_one_that_is_meant() {
-    let folder = files("arguments-claims");
-    folder.write("a.toml", format!("{MODULE}claims = ['mesh-brokr']\n"));
-    let run = mesh(&["check", &folder.0.join("mesh.toml").display().to_string()]);
-    let told = text(&run.stdout) + &text(&run.stderr);
-    assert!(told.contains("no mesh has a seat mesh-brokr"), "{told}");
-    assert!(told.contains("did you mean `mesh-broker`?"), "{told}");
+fn misspelt_seat_claim_gets_suggestion() {
+    let dir = mesh_dir("arguments-claims");
+    dir.write("a.toml", format!("{MODULE}claims = ['mesh-brokr']\n"));
+    let run = mesh(&["check", &dir.0.join("mesh.toml").display().to_string()]);
+    let output = text(&run.stdout) + &text(&run.stderr);
+    assert!(output.contains("unknown seat mesh-brokr"), "{output}");
+    assert!(output.contains("did you mean `mesh-broker`?"), "{output}");
 }

@@ -1,6 +1,6 @@
 //! `mesh uri|topic|envelope explain`.
 
-use super::Folder;
+use super::TestDir;
 use super::snapshots::transcript;
 
 #[test]
@@ -18,7 +18,7 @@ fn uris_and_topics() {
         "topic explain a.#.b",
         "topic explain mesh.events.Mail.sent",
     ];
-    insta::assert_snapshot!(transcript(&Folder::new("explain-names"), &commands));
+    insta::assert_snapshot!(transcript(&TestDir::new("explain-names"), &commands));
 }
 
 const ENVELOPES: &str = r#"{"msgType":"Cmd","to":{"realm":"acme.com","path":"a.accepts.m"},"from":{"realm":"shop"},"replyTo":{"realm":"shop","path":"b.accepts.r"},"msgId":"m1","correlationId":"c1","ttl":8,"timestamp":1700000000000,"auth":"eyJhbGciOi","body":{"z":1e400},"x9":1}
@@ -52,13 +52,13 @@ x-event-id: e-3
 
 #[test]
 fn captures() {
-    let folder = Folder::new("explain-captures");
-    folder.write("envelopes", ENVELOPES);
-    folder.write("nats", NATS_SUB);
+    let dir = TestDir::new("explain-captures");
+    dir.write("envelopes", ENVELOPES);
+    dir.write("nats", NATS_SUB);
     let commands = [
         "envelope explain envelopes --realm acme.com --deny admin --at 2023-11-14T22:13:21Z",
         "envelope explain nats",
         "envelope explain nats --json",
     ];
-    insta::assert_snapshot!(transcript(&folder, &commands));
+    insta::assert_snapshot!(transcript(&dir, &commands));
 }

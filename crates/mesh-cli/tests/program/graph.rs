@@ -1,73 +1,73 @@
-//! `mesh graph`: what it writes, and where.
+//! `mesh graph`: formats, output files and invalid manifests.
 
 use std::fs;
 
-use super::{Folder, program, text};
+use super::{TestDir, program, text};
 
-/// The program's own example.
-fn example(name: &str) -> Folder {
-    let folder = Folder::new(name);
-    folder.write("mesh.toml", include_str!("../../example/mesh.toml"));
+/// Creates a directory with the crate's example mesh.
+fn example(name: &str) -> TestDir {
+    let dir = TestDir::new(name);
+    dir.write("mesh.toml", include_str!("../../example/mesh.toml"));
     for (module, manifest) in [
         ("audit", include_str!("../../example/modules/audit.toml")),
         ("ledger", include_str!("../../example/modules/ledger.toml")),
         ("mail", include_str!("../../example/modules/mail.toml")),
         ("vault", include_str!("../../example/modules/vault.toml")),
     ] {
-        folder.write(&format!("modules/{module}.toml"), manifest);
+        dir.write(&format!("modules/{module}.toml"), manifest);
     }
-    folder
+    dir
 }
 
-fn drawn(folder: &Folder, arguments: &[&str]) -> (Option<i32>, String, String) {
-    let run = program().current_dir(&folder.0).arg("graph").args(arguments).output().unwrap();
+fn run_graph(dir: &TestDir, arguments: &[&str]) -> (Option<i32>, String, String) {
+    let run = program().current_dir(&dir.0).arg("graph").args(arguments).output().unwrap();
     (run.status.code(), text(&run.stdout), text(&run.stderr))
 }
 
 #[test]
-fn a_mesh_is_drawn_in_each_format_from_its_file_or_its_folder() {
-    let folder = example("graph-formats");
-    for (format, begins, says) in [
+fn renders_each_format_from_file_or_directory() {
+    let dir = example("graph-formats");
+    for (format, prefix, expected) in [
         ("svg", "<svg ", ">mail.letter.sent<"),
         ("mermaid", "flowchart LR\n", "([\"mail.letter.sent\"])"),
         ("dot", "digraph mesh {\n", "[label=\"mail.letter.sent\""),
     ] {
         for mesh in ["mesh.toml", "."] {
-            let arguments = ["--mesh", mesh, "--format", format, "--title", "ours"];
-            let (code, picture, said) = drawn(&folder, &arguments);
-            assert_eq!((code, said.as_str()), (Some(0), ""));
-            assert!(picture.starts_with(begins) && picture.contains(says), "{picture}");
+            let arguments = ["--mesh", mesh, "--format", format, "--title", "Example"];
+            let (code, graph, stderr) = run_graph(&dir, &arguments);
+            assert_eq!((code, stderr.as_str()), (Some(0), ""));
+            assert!(graph.starts_with(prefix) && graph.contains(expected), "{graph}");
         }
     }
-    // As SVG, of the mesh file that is here, titled by its name.
-    let (code, picture, _) = drawn(&folder, &[]);
+    // By default, `mesh.toml` is rendered as SVG with its file name as the title.
+    let (code, graph, _) = run_graph(&dir, &[]);
     assert_eq!(code, Some(0));
-    assert!(picture.contains("<title>mesh.toml</title>"), "{picture}");
+    assert!(graph.contains("<title>mesh.toml</title>"), "{graph}");
 }
 
 #[test]
-fn a_picture_goes_into_a_file_and_the_same_again() {
-    let folder = example("graph-output");
-    let written = || {
-        let told = drawn(&folder, &["--output", "mesh.svg"]);
-        assert_eq!(told, (Some(0), String::new(), String::new()));
-        fs::read_to_string(folder.0.join("mesh.svg")).unwrap()
+fn out_writes_deterministic_file() {
+    let dir = example("graph-output");
+    let write_graph = || {
+        let result = run_graph(&dir, &["--out", "mesh.svg"]);
+        assert_eq!(result, (Some(0), String::new(), String::new()));
+        fs::read_to_string(dir.0.join("mesh.svg")).unwrap()
     };
-    let first = written();
-    assert_eq!(first, drawn(&folder, &[]).1);
-    assert_eq!(first, written());
-    let (code, _, said) = drawn(&folder, &["--output", "absent/mesh.svg"]);
+    let first = write_graph();
+    assert_eq!(first, run_graph(&dir, &[]).1);
+    assert_eq!(first, write_graph());
+    let (code, _, stderr) = run_graph(&dir, &["--out", "absent/mesh.svg"]);
     assert_eq!(code, Some(2));
-    assert!(said.contains("absent/mesh.svg") && said.contains("hint: "), "{said}");
+    assert!(stderr.contains("absent/mesh.svg") && stderr.contains("hint: "), "{stderr}");
 }
 
 #[test]
-fn a_module_that_is_left_out_is_told_and_the_rest_is_drawn() {
-    let folder = example("graph-left-out");
-    folder.write("modules/mail.toml", "name = 'mail'\nversion = '1'\nemit = ['sent']\n");
-    let (code, picture, said) = drawn(&folder, &[]);
+fn invalid_module_is_reported_and_omitted() {
+    let dir = example("graph-left-out");
+    dir.write("modules/mail.toml", "name = 'mail'\nversion = '1'\nemit = ['sent']\n");
+    let (code, graph, stderr) = run_graph(&dir, &[]);
     assert_eq!(code, Some(1));
-    assert!(picture.contains("1 module left out, refused: mail"), "{picture}");
-    assert!(picture.contains(">ledger.entry.posted"), "{picture}");
-    assert!(said.contains("modules/mail.toml:3"), "{said}");
+    assert!(graph.contains("1 module omitted (manifest rejected): mail"), "{graph}");
+    assert!(graph.contains(">ledger.entry.posted"), "{graph}");
+    assert!(stderr.contains("modules/mail.toml:3"), "{stderr}");
 }

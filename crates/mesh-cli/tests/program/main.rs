@@ -1,14 +1,12 @@
-//! The program as a person runs it: what it prints, where, and with which exit code.
+//! End-to-end tests of the `mesh` binary: its stdout, stderr and exit codes.
 
-#![allow(clippy::unwrap_used, reason = "helpers of tests fail the test")]
+#![allow(clippy::unwrap_used, reason = "test helpers may panic")]
 
 #[cfg(unix)]
 mod arguments;
-#[cfg(unix)]
-mod captured;
 mod check;
 #[cfg(unix)]
-mod composed;
+mod composed_server;
 #[cfg(unix)]
 mod control;
 mod explain;
@@ -17,6 +15,8 @@ mod federation;
 mod graph;
 #[cfg(unix)]
 mod pipes;
+#[cfg(unix)]
+mod real_traffic;
 mod shell;
 mod simulate;
 mod snapshots;
@@ -27,7 +27,7 @@ use std::process::{Command, Output, Stdio};
 
 const README: &str = include_str!("../../README.md");
 
-/// The program, with nothing in its environment that would change what it prints.
+/// Returns a command for the binary, without the environment variables that affect its output.
 fn program() -> Command {
     let mut program = Command::new(env!("CARGO_BIN_EXE_mesh"));
     program.stdin(Stdio::null());
@@ -45,10 +45,10 @@ fn text(bytes: &[u8]) -> String {
     String::from_utf8(bytes.to_vec()).unwrap()
 }
 
-/// A folder of its own, gone when dropped.
-struct Folder(PathBuf);
+/// A temporary directory that is removed on drop.
+struct TestDir(PathBuf);
 
-impl Folder {
+impl TestDir {
     fn new(name: &str) -> Self {
         let path = Path::new(env!("CARGO_TARGET_TMPDIR")).join(name);
         drop(fs::remove_dir_all(&path));
@@ -58,12 +58,12 @@ impl Folder {
 
     /// Creates a directory with the TOML files that the README shows.
     fn with_readme_files(name: &str) -> Self {
-        let folder = Self::new(name);
+        let dir = Self::new(name);
         for block in README.split("```toml\n# ").skip(1) {
             let (name, file) = block.split("```").next().unwrap().split_once('\n').unwrap();
-            folder.write(name, file);
+            dir.write(name, file);
         }
-        folder
+        dir
     }
 
     /// Runs `mesh` in this directory, and returns the exit code, stdout and stderr.
@@ -76,14 +76,14 @@ impl Folder {
         let path = self.0.join(name);
         fs::create_dir_all(path.parent().unwrap()).unwrap();
         fs::write(&path, text).unwrap();
-        // As whoever keeps secrets keeps them.
+        // Some of the files are credentials, which cause a warning unless they are private.
         #[cfg(unix)]
         fs::set_permissions(&path, std::os::unix::fs::PermissionsExt::from_mode(0o600)).unwrap();
         path.display().to_string()
     }
 }
 
-impl Drop for Folder {
+impl Drop for TestDir {
     fn drop(&mut self) {
         drop(fs::remove_dir_all(&self.0));
     }

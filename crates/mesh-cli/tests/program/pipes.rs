@@ -1,4 +1,4 @@
-//! Pipes in the places of files: nobody is waited for who may never come.
+//! Commands must not block on a named pipe that has no writer.
 
 use std::fs::{self, DirBuilder, Permissions};
 use std::io::Write as _;
@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use mesh_tests::servers::Certificate;
 
-use super::{Folder, program, text};
+use super::{TestDir, program, text};
 
 const MESH: &str = "\
 nodes = [{ name = 'n1' }]
@@ -18,91 +18,91 @@ assignments = [
 ]
 ";
 
-/// A mesh in a folder, with a store and a certificate.
-fn folder(name: &str) -> Folder {
-    let folder = Folder::new(name);
-    folder.write("mesh.toml", MESH);
-    folder.write("mail.toml", "name = 'mail'\nversion = '1'\n");
-    folder.write("shop.toml", "name = 'shop'\nversion = '1'\n");
-    folder.write("tls/cert.pem", Certificate::local().unwrap().cert_pem());
-    DirBuilder::new().mode(0o700).create(folder.0.join("store")).unwrap();
-    folder
+/// Creates a directory with a mesh, a secret store and a certificate.
+fn mesh_dir(name: &str) -> TestDir {
+    let dir = TestDir::new(name);
+    dir.write("mesh.toml", MESH);
+    dir.write("mail.toml", "name = 'mail'\nversion = '1'\n");
+    dir.write("shop.toml", "name = 'shop'\nversion = '1'\n");
+    dir.write("tls/cert.pem", Certificate::local().unwrap().cert_pem());
+    DirBuilder::new().mode(0o700).create(dir.0.join("store")).unwrap();
+    dir
 }
 
-fn pipe(folder: &Folder, name: &str) {
-    let _ = fs::remove_file(folder.0.join(name));
-    assert!(Command::new("mkfifo").arg(folder.0.join(name)).status().unwrap().success());
+fn make_fifo(dir: &TestDir, name: &str) {
+    let _ = fs::remove_file(dir.0.join(name));
+    assert!(Command::new("mkfifo").arg(dir.0.join(name)).status().unwrap().success());
 }
 
-/// What the program says, if it ends.
-fn ended(folder: &Folder, command: &str) -> Output {
+/// Runs a command, and panics if it does not exit within a minute.
+fn run_with_timeout(dir: &TestDir, command: &str) -> Output {
     let mut program = program();
-    program.current_dir(&folder.0).args(command.split(' ')).stdin(Stdio::null());
+    program.current_dir(&dir.0).args(command.split(' ')).stdin(Stdio::null());
     let mut child = program.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
     let deadline = Instant::now() + Duration::from_secs(60);
     while child.try_wait().unwrap().is_none() {
-        let is_late = Instant::now() > deadline;
-        if is_late {
+        let timed_out = Instant::now() > deadline;
+        if timed_out {
             child.kill().unwrap();
         }
-        assert!(!is_late, "it waits: {command}");
+        assert!(!timed_out, "command blocked: {command}");
         std::thread::sleep(Duration::from_millis(5));
     }
     child.wait_with_output().unwrap()
 }
 
-/// Whoever may write a module's manifest kept every other from being composed.
+/// Otherwise, the author of one manifest could block composing for all other modules.
 #[test]
-fn a_manifest_that_is_a_pipe_is_refused_and_harms_no_other() {
-    let folder = folder("pipe-manifest");
-    pipe(&folder, "mail.toml");
+fn fifo_manifest_is_rejected_without_affecting_other_modules() {
+    let dir = mesh_dir("pipe-manifest");
+    make_fifo(&dir, "mail.toml");
     let compose =
-        "perm compose --mesh mesh.toml --store store --out server.conf --credentials given";
-    let run = ended(&folder, compose);
+        "perm compose --mesh mesh.toml --store store --out server.conf --credentials creds";
+    let run = run_with_timeout(&dir, compose);
     assert_eq!(run.status.code(), Some(1), "{}", text(&run.stderr));
-    let told = text(&run.stdout);
-    assert!(told.contains("can't read mail.toml: it is not a file"), "{told}");
-    let composed = fs::read_to_string(folder.0.join("server.conf")).unwrap();
+    let stdout = text(&run.stdout);
+    assert!(stdout.contains("mail.toml: not a regular file"), "{stdout}");
+    let composed = fs::read_to_string(dir.0.join("server.conf")).unwrap();
     assert!(composed.contains("\"shop.n1\"") && !composed.contains("\"mail.n1\""));
 }
 
 #[test]
-fn a_pipe_that_nobody_writes_into_is_told_of_in_every_place_of_a_file() {
-    let folder = folder("pipe-files");
-    pipe(&folder, "pipe");
-    pipe(&folder, "out.conf");
-    fs::set_permissions(folder.0.join("pipe"), Permissions::from_mode(0o600)).unwrap();
+fn fifo_without_writer_fails_for_every_file_argument() {
+    let dir = mesh_dir("pipe-files");
+    make_fifo(&dir, "pipe");
+    make_fifo(&dir, "out.conf");
+    fs::set_permissions(dir.0.join("pipe"), Permissions::from_mode(0o600)).unwrap();
     for command in [
         "perm compose --mesh pipe --store store --out bus",
         "perm compose --mesh mesh.toml --store store --out out.conf --check",
-        "perm compose --mesh mesh.toml --store store --out bus --credentials given --certificate pipe",
+        "perm compose --mesh mesh.toml --store store --out bus --credentials creds --certificate pipe",
         "bus genesis --mesh pipe --credential pipe",
         "bus genesis --mesh mesh.toml --credential pipe",
         "bus adopt --prepare --mesh pipe --dir bus",
-        "credential open pipe --identity pipe --out given.json",
+        "credential open pipe --identity pipe --out opened.json",
     ] {
-        let run = ended(&folder, command);
-        let told = text(&run.stderr);
-        assert_eq!(run.status.code(), Some(2), "{command}: {told}{}", text(&run.stdout));
-        assert!(told.starts_with("error: ") && told.contains("hint: "), "{command}: {told}");
+        let run = run_with_timeout(&dir, command);
+        let stderr = text(&run.stderr);
+        assert_eq!(run.status.code(), Some(2), "{command}: {stderr}{}", text(&run.stdout));
+        assert!(stderr.starts_with("error: ") && stderr.contains("hint: "), "{command}: {stderr}");
     }
 }
 
-/// What a shell gives in place of a file is a pipe, too, and somebody writes into it.
+/// Process substitution in a shell also passes a pipe, which must be read normally.
 #[test]
-fn a_pipe_that_somebody_writes_into_is_read_to_its_end() {
-    let folder = folder("pipe-written");
+fn pipe_with_writer_is_read_to_end() {
+    let dir = mesh_dir("pipe-written");
     let mut program = program();
-    program.current_dir(&folder.0).args(["check", "/dev/stdin"]);
+    program.current_dir(&dir.0).args(["check", "/dev/stdin"]);
     let program = program.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut child = program.spawn().unwrap();
-    let mut into = child.stdin.take().unwrap();
-    // In two pieces: what is not there yet is waited for.
-    into.write_all(b"name = 'mail'\n").unwrap();
-    into.flush().unwrap();
+    let mut stdin = child.stdin.take().unwrap();
+    // Write in two parts to check that the command waits for the rest.
+    stdin.write_all(b"name = 'mail'\n").unwrap();
+    stdin.flush().unwrap();
     std::thread::yield_now();
-    into.write_all(b"version = '1'\n").unwrap();
-    drop(into);
+    stdin.write_all(b"version = '1'\n").unwrap();
+    drop(stdin);
     let run = child.wait_with_output().unwrap();
     assert_eq!(run.status.code(), Some(0), "{}{}", text(&run.stdout), text(&run.stderr));
 }

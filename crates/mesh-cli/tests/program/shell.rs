@@ -4,15 +4,15 @@ use std::process::Stdio;
 
 use serde_json::Value;
 
-use super::{Folder, mesh, program, text};
+use super::{TestDir, mesh, program, text};
 
 #[test]
 fn failures_exit_2_with_a_hint_in_text_and_json() {
-    let folder = Folder::new("failures");
-    std::fs::create_dir(folder.0.join("empty")).unwrap();
-    folder.write("blank", " \n");
-    folder.write("invalid.toml", "nodes = [{ name = 'N' }]");
-    folder.write("mesh.toml", "nodes = [{ name = 'n1' }]");
+    let dir = TestDir::new("failures");
+    std::fs::create_dir(dir.0.join("empty")).unwrap();
+    dir.write("blank", " \n");
+    dir.write("invalid.toml", "nodes = [{ name = 'N' }]");
+    dir.write("mesh.toml", "nodes = [{ name = 'n1' }]");
     for command in [
         "--color sometimes demo",
         "check no/such.toml",
@@ -26,7 +26,7 @@ fn failures_exit_2_with_a_hint_in_text_and_json() {
         "federation serve no/such.toml",
         "federation guards",
         "federation call not-a-uri --realm x --credential none",
-        "federation call matrix://a/b.accepts.c --deadline 5",
+        "federation call matrix://a/b.accepts.c --timeout 5",
         "operator keygen no/such/key",
         "credential list --store blank",
         "operator issue ada",
@@ -37,13 +37,13 @@ fn failures_exit_2_with_a_hint_in_text_and_json() {
         "perm compose --store no/such --out bus",
         "completions tcsh",
     ] {
-        let (code, _, stderr) = folder.run(command);
+        let (code, _, stderr) = dir.run(command);
         assert_eq!(code, 2, "{command}: {stderr}");
         assert!(
             stderr.starts_with("error: ") && stderr.contains("\nhint: "),
             "{command}: {stderr}"
         );
-        let (code, _, stderr) = folder.run(&format!("{command} --json"));
+        let (code, _, stderr) = dir.run(&format!("{command} --json"));
         let failure: Value = serde_json::from_str(&stderr).unwrap();
         assert_eq!((code, &failure["schema"]), (2, &"mesh.failure/1".into()), "{command}");
         assert!(failure["hints"][0].is_string(), "{command}: {failure}");
@@ -115,9 +115,9 @@ fn colours_follow_the_terminal_the_environment_and_the_flag() {
 
 #[test]
 fn closed_stdout_does_not_change_the_exit_code() {
-    let folder = Folder::new("closed-stdout");
+    let dir = TestDir::new("closed-stdout");
     let events: Vec<_> = (0..2_000).map(|event| format!("E {event}")).collect();
-    let file = folder.write("a.toml", format!("name = 'a'\nversion = '1'\nemits = {events:?}"));
+    let file = dir.write("a.toml", format!("name = 'a'\nversion = '1'\nemits = {events:?}"));
     let mut child = program()
         .args(["check", &file])
         .stdout(Stdio::piped())

@@ -20,9 +20,9 @@ use crate::supervisor::STREAMS_LOCK;
 /// A failed check.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Finding {
-    /// A stable identifier, such as `port-taken`.
+    /// A stable identifier, such as `port-in-use`.
     pub code: &'static str,
-    /// What was found. It may contain text from the server.
+    /// A description of the failure. It may contain text from the server.
     pub message: String,
     /// The operator's next step.
     pub hint: &'static str,
@@ -71,7 +71,7 @@ impl ManagedAccounts {
     }
 }
 
-/// What the mesh needs from a shared server.
+/// The limits that a shared server must support.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ServerRequirements {
     /// The largest message, in bytes.
@@ -96,7 +96,7 @@ pub fn check_new_server(bus: &Bus, dir: &Path) -> Vec<Finding> {
     for (field, address) in [("bus.listen", bus.listen), ("bus.monitor", bus.monitor)] {
         findings.extend(TcpListener::bind(address).err().map(|error| match error.kind() {
             io::ErrorKind::AddrInUse => Finding::new(
-                "port-taken",
+                "port-in-use",
                 format!("{field}: {address} is in use"),
                 "choose a free port under `[bus]`, unless this bus is already running",
             ),
@@ -108,7 +108,7 @@ pub fn check_new_server(bus: &Bus, dir: &Path) -> Vec<Finding> {
         Ok(entries) if entries.iter().any(|entry| entry.file_name() != STREAMS_LOCK) => {
             let message = format!("bus.store_dir: {} is not empty", store.display());
             findings.push(Finding::new(
-                "store-taken",
+                "store-not-empty",
                 message,
                 "use an empty directory: two servers would corrupt a shared one",
             ));
@@ -144,8 +144,8 @@ pub fn check_shared_server(
     };
 
     let unparsable = || Some(format!("cannot parse server version {:?}", server.version));
-    let too_old =
-        Version::parse(&server.version).map_or_else(unparsable, |version| version.refusal());
+    let too_old = Version::parse(&server.version)
+        .map_or_else(unparsable, |version| version.unsupported_reason());
     fail_if(too_old.is_some(), "version", &too_old.unwrap_or_default(), "upgrade the server");
 
     let global = snapshot.streams.get("$G").map_or(&[][..], Vec::as_slice);
@@ -168,24 +168,24 @@ pub fn check_shared_server(
         hint,
     );
     fail_if(!server.auth_required, "anonymous", "authentication is not required", hint);
-    fail_if(!server.tls_required, "plain", "TLS is not required", "enable TLS on the server");
+    fail_if(!server.tls_required, "no-tls", "TLS is not required", "enable TLS on the server");
     let has_operators =
         !server.trusted_operators_jwt.is_empty() || !server.trusted_operators_claim.is_empty();
-    fail_if(has_operators, "operators", "the server runs in operator mode", OWN_SERVER);
+    fail_if(has_operators, "operator-mode", "the server runs in operator mode", OWN_SERVER);
     let is_clustered = server.cluster.as_object().is_some_and(|cluster| !cluster.is_empty());
     fail_if(is_clustered, "clustered", "the server is part of a cluster", OWN_SERVER);
 
     let used = ["storage", "reserved_storage"]
         .map(|key| server.jetstream["stats"][key].as_u64().unwrap_or(0));
     match server.jetstream["config"]["max_storage"].as_u64() {
-        None => fail_if(true, "no-streams", "JetStream is disabled", "enable JetStream"),
+        None => fail_if(true, "no-jetstream", "JetStream is disabled", "enable JetStream"),
         Some(total) => {
             let free = total.saturating_sub(used[0].max(used[1]));
             let message =
                 format!("the streams need {} bytes, but {free} are free", required.storage);
             fail_if(
                 free < required.storage,
-                "no-room",
+                "insufficient-storage",
                 &message,
                 "raise JetStream's storage limit",
             );
@@ -195,12 +195,17 @@ pub fn check_shared_server(
         "max_payload is {}, but the mesh needs {}",
         server.max_payload, required.max_payload
     );
-    fail_if(server.max_payload < required.max_payload, "payload", &message, "raise max_payload");
+    fail_if(
+        server.max_payload < required.max_payload,
+        "max-payload",
+        &message,
+        "raise max_payload",
+    );
 
     for name in accounts.names.iter().filter(|name| snapshot.accounts.contains(name)) {
         fail_if(
             true,
-            "account-taken",
+            "account-exists",
             &format!("account {name} already exists"),
             "choose another `account_prefix` under `[bus]`",
         );
@@ -235,8 +240,8 @@ pub fn check_new_accounts(
     let hint = "rename that account; if the mesh used it earlier, reload the server first";
     let finding = |name| {
         Finding::new(
-            "account-taken",
-            format!("account {name} already exists and is not the mesh's"),
+            "account-exists",
+            format!("account {name} already exists and does not belong to the mesh"),
             hint,
         )
     };
@@ -245,7 +250,7 @@ pub fn check_new_accounts(
 
 /// Returns each account that holds the broker seat, with its stored claim.
 pub fn seat_claims(snapshot: &Snapshot) -> impl Iterator<Item = (&str, &str)> {
-    let seat = SeatAddress::of(SeatName::broker()).stream();
+    let seat = SeatAddress::new(SeatName::broker()).stream();
     streams(snapshot).filter(move |(_, stream)| stream.name == seat).map(|(account, stream)| {
         (account, stream.config["description"].as_str().unwrap_or("unknown"))
     })
@@ -260,7 +265,7 @@ pub fn check_idle(snapshot: &Snapshot, accounts: &ManagedAccounts) -> Vec<Findin
     let mut findings: Vec<_> = missing
         .map(|name| Finding::new("routed", format!("account {name} does not exist"), hint))
         .collect();
-    let mut routed = |message| {
+    let mut report_traffic = |message| {
         findings.push(Finding::new(
             "routed",
             message,
@@ -269,23 +274,23 @@ pub fn check_idle(snapshot: &Snapshot, accounts: &ManagedAccounts) -> Vec<Findin
     };
     for ConnectionInfo { cid, authorized_user: user, account, .. } in &snapshot.connections {
         if accounts.names.contains(account) && !accounts.controllers.contains(user) {
-            routed(format!("user {user:?} is connected to {account} (connection {cid})"));
+            report_traffic(format!("user {user:?} is connected to {account} (connection {cid})"));
         }
     }
     for (account, StreamInfo { name, state, consumer_detail, .. }) in streams(snapshot) {
-        if !accounts.names.contains(account) || SeatAddress::of_stream(name).is_some() {
+        if !accounts.names.contains(account) || SeatAddress::from_stream_name(name).is_some() {
             continue;
         }
         for consumer in
             consumer_detail.iter().filter(|consumer| consumer.delivered.consumer_seq > 0)
         {
-            routed(format!(
+            report_traffic(format!(
                 "{account}/{name}/{} has delivered {} messages",
                 consumer.name, consumer.delivered.consumer_seq
             ));
         }
         if state.last_seq > 0 {
-            routed(format!("{account}/{name} has received {} messages", state.last_seq));
+            report_traffic(format!("{account}/{name} has received {} messages", state.last_seq));
         }
     }
     findings
@@ -350,7 +355,7 @@ pub fn check_unchanged(
         }
     }
     let hint = "investigate the cause: the mesh's accounts have no access to other accounts";
-    changes.into_iter().map(|message| Finding::new("touched", message, hint)).collect()
+    changes.into_iter().map(|message| Finding::new("foreign-change", message, hint)).collect()
 }
 
 fn streams(snapshot: &Snapshot) -> impl Iterator<Item = (&str, &StreamInfo)> {

@@ -1,8 +1,8 @@
 //! Checks for adopting a NATS bus while the mesh still runs on another broker.
 //!
-//! The bus is either a new server ([`check_new_server`]) or a set of accounts on a server that holds
-//! other people's data ([`check_shared_server`]). In the second case the owner includes the accounts
-//! from a separate file, and the owner's own file is never written.
+//! The bus is either a new server ([`check_new_server`]) or a set of accounts on a server that is
+//! shared with other applications ([`check_shared_server`]). In the second case the owner includes
+//! the accounts from a separate file, and the owner's own file is never written.
 //!
 //! Afterwards, [`check_unchanged`] verifies that the other accounts were not affected, and
 //! [`check_idle`] that no traffic is routed to the bus yet. The seat's [`Claim`] is stored on the

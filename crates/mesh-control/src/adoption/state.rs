@@ -25,7 +25,7 @@ pub struct Claim {
 }
 
 impl Claim {
-    /// Creates a claim on the broker seat for a module of the mesh with this bus name.
+    /// Creates a claim on the broker seat for `holder`. `mesh` is the name of the mesh's bus.
     #[must_use]
     pub fn new(mesh: &str, holder: &Instance, now: Timestamp) -> Self {
         let (module, node) = (holder.module.to_string(), holder.node.to_string());
@@ -88,7 +88,7 @@ impl AdoptionDir {
     #[must_use]
     pub fn account_names(&self) -> Option<BTreeSet<String>> {
         let bytes = read_file(&self.accounts_file()).ok()??;
-        let conf = Conf::read(str::from_utf8(&bytes).ok()?).ok()?;
+        let conf = Conf::parse(str::from_utf8(&bytes).ok()?).ok()?;
         Some(conf.root().iter().map(|(account, _)| account.to_owned()).collect())
     }
 
@@ -109,7 +109,8 @@ impl AdoptionDir {
     pub fn save_snapshot(&self, snapshot: &Snapshot) -> Result<(), FileError> {
         let path = self.snapshot_file();
         let json = serde_json::to_vec_pretty(snapshot).map_err(io::Error::other);
-        json.and_then(|json| atomic_write::write(&path, &json, 0o600)).map_err(FileError::at(&path))
+        json.and_then(|json| atomic_write::write(&path, &json, 0o600))
+            .map_err(FileError::with_path(&path))
     }
 
     /// Loads the snapshot, if one was saved.

@@ -55,20 +55,20 @@ fn messages(findings: Vec<Finding>) -> Vec<String> {
 }
 
 #[test]
-fn shared_server_check_reports_each_problem() {
+fn shared_server_check_reports_each_finding() {
     let required = ServerRequirements { max_payload: 1000, storage: 900 };
     assert_eq!(check_shared_server(&snapshot(&[]), &accounts(), required), []);
     for (code, pointer, value) in [
         ("version", "/server/version", json!("2.10.26")),
         ("version", "/server/version", json!("?")),
         ("anonymous", "/server/auth_required", json!(false)),
-        ("plain", "/server/tls_required", json!(false)),
-        ("operators", "/server/trusted_operators_jwt", json!(["jwt"])),
+        ("no-tls", "/server/tls_required", json!(false)),
+        ("operator-mode", "/server/trusted_operators_jwt", json!(["jwt"])),
         ("clustered", "/server/cluster", json!({ "name": "c" })),
-        ("no-streams", "/server/jetstream", json!({})),
-        ("no-room", "/server/jetstream/stats/storage", json!(101)),
-        ("payload", "/server/max_payload", json!(999)),
-        ("account-taken", "/accounts/0", json!("M_EDGE")),
+        ("no-jetstream", "/server/jetstream", json!({})),
+        ("insufficient-storage", "/server/jetstream/stats/storage", json!(101)),
+        ("max-payload", "/server/max_payload", json!(999)),
+        ("account-exists", "/accounts/0", json!("M_EDGE")),
         ("global-clients", "/connections/0/account", json!("$G")),
         ("global-data", "/streams", json!({ "$G": [stream("ORDERS", 7)] })),
         ("seat-taken", "/streams/SHOP/0/name", json!("SEAT_mesh-broker")),
@@ -135,7 +135,7 @@ fn new_server_check_reports_used_ports_used_storage_and_missing_keys() {
     let findings =
         check_new_server(&bus(&(table + "tls = { cert = 'cert', key = 'key' }")), dir.path());
     let codes: Vec<_> = findings.iter().map(|finding| finding.code).collect();
-    assert_eq!(codes, ["port-taken", "port-taken", "store-taken", "inaccessible"]);
+    assert_eq!(codes, ["port-in-use", "port-in-use", "store-not-empty", "inaccessible"]);
 }
 
 #[test]

@@ -5,16 +5,16 @@ use std::sync::Arc;
 
 use mesh_core::identity::Principal;
 use mesh_core::manifest::{
-    Bus, Mesh, MeshFile, ModuleManifest, Problem, ProblemKind, Problems, Severity,
+    Bus, Diagnostic, DiagnosticKind, Diagnostics, Mesh, MeshFile, ModuleManifest, Severity,
 };
 use mesh_core::name::ModuleName;
-use mesh_core::subject::{MAX_SUBJECT_BYTES, SubjectError, SubjectProblem};
+use mesh_core::subject::{MAX_SUBJECT_BYTES, SubjectError, SubjectErrorKind};
 use mesh_core::topology::Topology;
 
-use super::model::{More, Refused, Source, User};
-use super::nats::{self, ComposeError, Place};
-use super::rabbit::{Definitions, Host, Member, PasswordHash, RabbitError};
-use super::users::users;
+use super::model::{ComposeOptions, RejectedManifest, Source, User};
+use super::nats::{self, ComposeError, ServerOverrides};
+use super::rabbit::{Definitions, PasswordHash, RabbitError, VhostBuilder, VhostUser};
+use super::users::compose_users;
 use super::verifier::Verifiers;
 
 /// The users, grants and topology that a mesh's files define.
@@ -24,76 +24,81 @@ pub struct Composition {
     bus: Bus,
     users: Vec<User>,
     topology: Topology,
-    refused: Vec<Refused>,
-    warnings: Vec<Problem>,
+    rejected: Vec<RejectedManifest>,
+    warnings: Vec<Diagnostic>,
 }
 
 impl Composition {
     /// Composes a mesh file and its manifests, which may be in any order.
     ///
     /// Invalid, duplicate, unassigned and missing manifests, and those with a conflicting seat
-    /// claim, are [`refused`](Self::refused). The other modules are composed without them.
+    /// claim, are [`rejected`](Self::rejected). The other modules are composed without them.
     /// Inconsistencies between files, such as a call to an unknown tool, are
     /// [warnings](Self::warnings) and remove no grant.
     ///
     /// # Errors
-    /// Returns every [`Problem`] of the mesh file itself, including references to unlisted nodes.
-    pub fn of(
+    /// Returns all errors in the mesh file itself, including references to unlisted nodes.
+    pub fn new(
         mesh_file: Source<'_>,
         manifests: &[Source<'_>],
-        more: &More,
-    ) -> Result<Self, Problems> {
+        options: &ComposeOptions,
+    ) -> Result<Self, Diagnostics> {
         let file = MeshFile::parse(mesh_file.file, mesh_file.text)?;
-        let Manifests { mut valid, mut refused } = Manifests::of(&file, manifests);
-        let (mut mesh, mut problems) = Mesh::resolve_as_far(&file, &valid);
-        let duplicates = reject_duplicate_claims(&mut valid, &problems);
+        let Manifests { mut valid, mut rejected } = Manifests::parse(&file, manifests);
+        let (mut mesh, mut diagnostics) = Mesh::resolve_partial(&file, &valid);
+        let duplicates = reject_duplicate_claims(&mut valid, &diagnostics);
         if !duplicates.is_empty() {
-            refused.extend(duplicates);
-            (mesh, problems) = Mesh::resolve_as_far(&file, &valid);
+            rejected.extend(duplicates);
+            (mesh, diagnostics) = Mesh::resolve_partial(&file, &valid);
         }
-        let invalid = refused.iter().filter_map(|refused| refused.module.clone());
+        let invalid = rejected.iter().filter_map(|rejected| rejected.module.clone());
         let invalid: HashSet<String> = invalid.collect();
         let (mut errors, mut warnings) = (Vec::new(), Vec::new());
-        for problem in problems {
-            match &problem.kind {
+        for diagnostic in diagnostics {
+            match &diagnostic.kind {
                 // A seat holder that is assigned twice is ambiguous.
-                ProblemKind::UnknownNode { .. } | ProblemKind::SeatTaken { .. } => {
-                    errors.push(problem);
+                DiagnosticKind::UnknownNode { .. } | DiagnosticKind::SeatTaken { .. } => {
+                    errors.push(diagnostic);
                 }
                 // Its manifest has already been reported.
-                ProblemKind::UnknownModule { module, .. } if invalid.contains(module.as_str()) => {}
-                ProblemKind::UnknownModule { module, .. }
-                | ProblemKind::UnassignedManifest(module) => {
-                    refused.push(Refused::of(Some(module.to_string()), problem));
+                DiagnosticKind::UnknownModule { module, .. }
+                    if invalid.contains(module.as_str()) => {}
+                DiagnosticKind::UnknownModule { module, .. }
+                | DiagnosticKind::UnassignedManifest(module) => {
+                    rejected.push(RejectedManifest::new(Some(module.to_string()), diagnostic));
                 }
-                _ => warnings.extend(as_warning(problem, &invalid)),
+                _ => warnings.extend(as_warning(diagnostic, &invalid)),
             }
         }
-        if let Some(errors) = errors.into_iter().map(Problems::from).reduce(Problems::and) {
+        if let Some(errors) = errors.into_iter().map(Diagnostics::from).reduce(Diagnostics::merge) {
             return Err(errors);
         }
-        refused.sort_by(|a, b| (&a.file, &a.module).cmp(&(&b.file, &b.module)));
-        let composed = Self::build(mesh, file.bus.clone(), more);
+        rejected.sort_by(|a, b| (&a.file, &a.module).cmp(&(&b.file, &b.module)));
+        let composed = Self::build(mesh, file.bus.clone(), options);
         let composed = composed.map_err(|error| too_long(&file, error))?;
         if let Some(duplicate) = composed.duplicate_users(&file) {
             return Err(duplicate);
         }
-        Ok(Self { refused, warnings, ..composed })
+        Ok(Self { rejected, warnings, ..composed })
     }
 
     /// Composes a validated mesh, with `bus` replacing the mesh file's `[bus]` table.
     ///
     /// # Errors
     /// Returns `TooLong` if a subject exceeds the limit, which parsed names cannot cause.
-    pub fn of_mesh(mesh: &Mesh, bus: &Bus, more: &More) -> Result<Self, SubjectError> {
-        Self::build(mesh.clone(), bus.clone(), more)
+    pub fn from_mesh(
+        mesh: &Mesh,
+        bus: &Bus,
+        options: &ComposeOptions,
+    ) -> Result<Self, SubjectError> {
+        Self::build(mesh.clone(), bus.clone(), options)
     }
 
-    fn build(mesh: Mesh, bus: Bus, more: &More) -> Result<Self, SubjectError> {
+    fn build(mesh: Mesh, bus: Bus, options: &ComposeOptions) -> Result<Self, SubjectError> {
         Ok(Self {
-            users: users(&mesh, &bus, more)?,
-            topology: mesh.topology()?.with_events(bus.events.max_bytes),
-            refused: Vec::new(),
+            users: compose_users(&mesh, &bus, options)?,
+            topology: mesh.topology()?.with_events_max_bytes(bus.events.max_bytes),
+            rejected: Vec::new(),
             warnings: mesh.warnings().to_vec(),
             mesh,
             bus,
@@ -101,16 +106,16 @@ impl Composition {
     }
 
     /// Reports realm users whose names collide with a module's.
-    fn duplicate_users(&self, file: &MeshFile) -> Option<Problems> {
-        let pairs = self.users.windows(2).filter(|pair| pair[0].name() == pair[1].name());
-        let problems = pairs.filter_map(|pair| {
-            let mut lines = [pair[0].line()?, pair[1].line()?];
-            lines.sort_by_key(|line| (line.line, line.column));
-            let (user, earlier) = (pair[0].name().to_owned(), lines[0].field.clone());
-            let kind = ProblemKind::UserTwice { user, earlier };
-            Some(Problems::from(file.problem(Severity::Error, &lines[1].field, kind)))
+    fn duplicate_users(&self, file: &MeshFile) -> Option<Diagnostics> {
+        let duplicates = self.users.windows(2).filter(|pair| pair[0].name() == pair[1].name());
+        let diagnostics = duplicates.filter_map(|pair| {
+            let mut locations = [pair[0].location()?, pair[1].location()?];
+            locations.sort_by_key(|line| (line.line, line.column));
+            let (user, earlier) = (pair[0].name().to_owned(), locations[0].field.clone());
+            let kind = DiagnosticKind::DuplicateUser { user, earlier };
+            Some(Diagnostics::from(file.diagnostic(Severity::Error, &locations[1].field, kind)))
         });
-        problems.reduce(Problems::and)
+        diagnostics.reduce(Diagnostics::merge)
     }
 
     /// Returns the users, sorted by name.
@@ -132,7 +137,7 @@ impl Composition {
         self.users.iter().filter(move |user| user.principal() == principal)
     }
 
-    /// Returns the mesh without the refused modules.
+    /// Returns the mesh without the rejected modules.
     #[must_use]
     pub fn mesh(&self) -> &Mesh {
         &self.mesh
@@ -152,13 +157,13 @@ impl Composition {
 
     /// Returns the modules that have no account because of an invalid manifest, sorted by file.
     #[must_use]
-    pub fn refused(&self) -> &[Refused] {
-        &self.refused
+    pub fn rejected(&self) -> &[RejectedManifest] {
+        &self.rejected
     }
 
-    /// Returns the problems that remove no grant. All have warning severity.
+    /// Returns the warnings. They do not affect any grant.
     #[must_use]
-    pub fn warnings(&self) -> &[Problem] {
+    pub fn warnings(&self) -> &[Diagnostic] {
         &self.warnings
     }
 
@@ -168,8 +173,12 @@ impl Composition {
     ///
     /// # Errors
     /// Returns a [`ComposeError`] that names the user or field.
-    pub fn nats(&self, verifiers: &dyn Verifiers, place: &Place) -> Result<String, ComposeError> {
-        nats::file(&self.bus, &self.users, verifiers, place)
+    pub fn render_nats(
+        &self,
+        verifiers: &dyn Verifiers,
+        overrides: &ServerOverrides,
+    ) -> Result<String, ComposeError> {
+        nats::render_config(&self.bus, &self.users, verifiers, overrides)
     }
 
     /// Renders only the accounts, for inclusion in the `accounts` block of a shared server.
@@ -177,9 +186,9 @@ impl Composition {
     /// The system account is omitted, and nothing is exported to or imported from other accounts.
     ///
     /// # Errors
-    /// See [`nats`](Self::nats).
-    pub fn nats_accounts(&self, verifiers: &dyn Verifiers) -> Result<String, ComposeError> {
-        nats::accounts(&self.bus, &self.users, verifiers)?.within()
+    /// The errors of [`render_nats`](Self::render_nats).
+    pub fn render_nats_accounts(&self, verifiers: &dyn Verifiers) -> Result<String, ComposeError> {
+        nats::build_accounts(&self.bus, &self.users, verifiers)?.render_entries()
     }
 
     /// Returns the RabbitMQ users and durable queues for a virtual host (protocol §7).
@@ -189,147 +198,150 @@ impl Composition {
     ///
     /// # Errors
     /// Returns a [`RabbitError`] that lists the users without a hash.
-    pub fn rabbit(
+    pub fn rabbit_definitions(
         &self,
         vhost: &str,
         hash: &dyn Fn(&str) -> Option<PasswordHash>,
     ) -> Result<Definitions, RabbitError> {
-        let mut host = Host::new(vhost)?;
+        let mut host = VhostBuilder::new(vhost)?;
         let mut missing = Vec::new();
         // Realms have their own virtual hosts, tokens are NATS-only, and the controller is one user.
-        let here = self.users.iter().filter(|user| {
-            let controllers = matches!(user.principal(), Principal::Controller { .. });
-            let elsewhere = user.account().is_realms()
+        let local_users = self.users.iter().filter(|user| {
+            let is_controller = matches!(user.principal(), Principal::Controller { .. });
+            let is_excluded = user.account().is_federation()
                 || matches!(user.principal(), Principal::Enrolment { .. });
-            !elsewhere && (!controllers || user.name() == "controller")
+            !is_excluded && (!is_controller || user.name() == "controller")
         });
-        for user in here {
+        for user in local_users {
             let Some(hash) = hash(user.name()) else {
                 missing.push(user.name().to_owned());
                 continue;
             };
             let principal = user.principal().clone();
-            host = host.member(match principal {
-                Principal::Controller { .. } => Member::controller(principal, hash),
-                _ => Member::new(principal, user.permissions(), hash),
+            host = host.user(match principal {
+                Principal::Controller { .. } => VhostUser::controller(principal, hash),
+                _ => VhostUser::new(principal, user.permissions(), hash),
             })?;
         }
         if !missing.is_empty() {
-            return Err(RabbitError::NoHash(missing));
+            return Err(RabbitError::MissingHashes(missing));
         }
         Ok(host.topology(&self.topology)?.definitions())
     }
 }
 
 /// Removes and reports the modules that claim a seat held by another module.
-fn reject_duplicate_claims(valid: &mut Vec<ModuleManifest>, problems: &[Problem]) -> Vec<Refused> {
-    let claims = problems.iter().filter(|p| matches!(p.kind, ProblemKind::SeatTaken { .. }));
-    // Reversed, so that the first problem of each file wins.
-    let claims: HashMap<&str, &Problem> = claims.rev().map(|p| (&*p.file, p)).collect();
-    let mut refused = Vec::new();
+fn reject_duplicate_claims(
+    valid: &mut Vec<ModuleManifest>,
+    diagnostics: &[Diagnostic],
+) -> Vec<RejectedManifest> {
+    let claims = diagnostics.iter().filter(|p| matches!(p.kind, DiagnosticKind::SeatTaken { .. }));
+    // Reversed, so that the first diagnostic of each file wins.
+    let claims: HashMap<&str, &Diagnostic> = claims.rev().map(|p| (&*p.file, p)).collect();
+    let mut rejected = Vec::new();
     valid.retain(|manifest| {
         let Some(claim) = claims.get(manifest.file()) else { return true };
-        refused.push(Refused::of(Some(manifest.name.to_string()), (*claim).clone()));
+        rejected.push(RejectedManifest::new(Some(manifest.name.to_string()), (*claim).clone()));
         false
     });
-    refused
+    rejected
 }
 
-/// Downgrades a cross-file problem to a warning, or drops it if an invalid manifest may cause it.
-fn as_warning(mut problem: Problem, invalid: &HashSet<String>) -> Option<Problem> {
-    problem.severity = Severity::Warning;
-    match &problem.kind {
-        ProblemKind::UnknownTool { tool, .. } if invalid.contains(tool.module.as_str()) => {
-            problem.kind = ProblemKind::RefusedModule(tool.clone());
+/// Downgrades a cross-file error to a warning, or drops it if an invalid manifest may be its cause.
+fn as_warning(mut diagnostic: Diagnostic, invalid: &HashSet<String>) -> Option<Diagnostic> {
+    diagnostic.severity = Severity::Warning;
+    match &diagnostic.kind {
+        DiagnosticKind::UnknownTool { tool, .. } if invalid.contains(tool.module.as_str()) => {
+            diagnostic.kind = DiagnosticKind::InvalidModule(tool.clone());
         }
-        ProblemKind::NobodyEmits(_)
-        | ProblemKind::NobodyConsumes(_)
-        | ProblemKind::NobodyProvides { .. }
+        DiagnosticKind::UnmatchedPattern(_)
+        | DiagnosticKind::UnconsumedEvent(_)
+        | DiagnosticKind::MissingProvider { .. }
             if !invalid.is_empty() =>
         {
             return None;
         }
         _ => {}
     }
-    Some(problem)
+    Some(diagnostic)
 }
 
-fn too_long(file: &MeshFile, error: SubjectError) -> Problems {
-    let found = match error.problem {
-        SubjectProblem::TooLong { found } => found,
+fn too_long(file: &MeshFile, error: SubjectError) -> Diagnostics {
+    let found = match error.kind {
+        SubjectErrorKind::TooLong { found } => found,
         _ => MAX_SUBJECT_BYTES,
     };
-    file.problem(Severity::Error, "", ProblemKind::SubjectTooLong(found)).into()
+    file.diagnostic(Severity::Error, "", DiagnosticKind::SubjectTooLong(found)).into()
 }
 
-/// The valid manifests, one per module, and the refused ones.
+/// The valid manifests, one per module, and the rejected ones.
 struct Manifests {
     valid: Vec<ModuleManifest>,
-    refused: Vec<Refused>,
+    rejected: Vec<RejectedManifest>,
 }
 
 impl Manifests {
-    fn of(file: &MeshFile, sources: &[Source<'_>]) -> Self {
+    fn parse(file: &MeshFile, sources: &[Source<'_>]) -> Self {
         // Sorted, so that the result is independent of the input order.
         let mut sources: Vec<&Source<'_>> = sources.iter().collect();
         sources.sort_by_key(|source| (source.file, source.text));
         sources.dedup();
-        let wanted = ManifestPaths::of(file);
-        let mut refused = Vec::new();
+        let paths = ManifestPaths::new(file);
+        let mut rejected = Vec::new();
         let mut by_name: BTreeMap<ModuleName, Vec<ModuleManifest>> = BTreeMap::new();
         for source in sources {
             match ModuleManifest::parse(source.file, source.text) {
                 Ok(manifest) => by_name.entry(manifest.name.clone()).or_default().push(manifest),
-                Err(problems) => refused.push(Refused {
-                    module: wanted
+                Err(diagnostics) => rejected.push(RejectedManifest {
+                    module: paths
                         .module(source.file)
                         .map(ToString::to_string)
-                        .or_else(|| ModuleManifest::name_in(source.text)),
+                        .or_else(|| ModuleManifest::peek_name(source.text)),
                     file: source.file.to_owned(),
-                    problems: problems.into_iter().collect(),
+                    diagnostics: diagnostics.into_iter().collect(),
                 }),
             }
         }
         let mut valid = Vec::new();
-        for (name, mut found) in by_name {
-            if found.len() == 1 {
-                valid.append(&mut found);
+        for (name, mut candidates) in by_name {
+            if candidates.len() == 1 {
+                valid.append(&mut candidates);
                 continue;
             }
             // Among duplicates, prefer the path that the mesh file names.
-            let assigned =
-                |manifest: &ModuleManifest| wanted.module(manifest.file()) == Some(&name);
-            let (mut assigned, others): (Vec<_>, Vec<_>) = found.into_iter().partition(assigned);
-            if let [one] = assigned.as_slice() {
-                let one: Arc<str> = one.file().into();
-                refused.extend(others.iter().map(|other| duplicate(other, &one)));
+            let assigned = |manifest: &ModuleManifest| paths.module(manifest.file()) == Some(&name);
+            let (mut assigned, others): (Vec<_>, Vec<_>) =
+                candidates.into_iter().partition(assigned);
+            if let [preferred] = assigned.as_slice() {
+                let preferred: Arc<str> = preferred.file().into();
+                rejected.extend(others.iter().map(|other| duplicate(other, &preferred)));
                 valid.append(&mut assigned);
                 continue;
             }
-            let wrong: Vec<ModuleManifest> = assigned.into_iter().chain(others).collect();
+            let ambiguous: Vec<ModuleManifest> = assigned.into_iter().chain(others).collect();
             // The choice is ambiguous, so each error names another duplicate.
-            for (number, manifest) in wrong.iter().enumerate() {
-                let other: Arc<str> = wrong[usize::from(number == 0)].file().into();
-                refused.push(duplicate(manifest, &other));
+            for (index, manifest) in ambiguous.iter().enumerate() {
+                let other: Arc<str> = ambiguous[usize::from(index == 0)].file().into();
+                rejected.push(duplicate(manifest, &other));
             }
         }
-        Self { valid, refused }
+        Self { valid, rejected }
     }
 }
 
 /// Reports a manifest whose module is also defined by `other`.
-fn duplicate(manifest: &ModuleManifest, other: &Arc<str>) -> Refused {
+fn duplicate(manifest: &ModuleManifest, other: &Arc<str>) -> RejectedManifest {
     let (module, earlier) = (manifest.name.clone(), Arc::clone(other));
-    let kind = ProblemKind::ModuleTwice { module, earlier };
-    let problem = manifest.problem(Severity::Error, "name", kind);
-    Refused::of(Some(manifest.name.to_string()), problem)
+    let kind = DiagnosticKind::DuplicateModule { module, earlier };
+    let diagnostic = manifest.diagnostic(Severity::Error, "name", kind);
+    RejectedManifest::new(Some(manifest.name.to_string()), diagnostic)
 }
 
 /// Maps the manifest paths in the mesh file to their modules.
 struct ManifestPaths<'f>(HashMap<&'f str, &'f ModuleName>);
 
 impl<'f> ManifestPaths<'f> {
-    fn of(file: &'f MeshFile) -> Self {
+    fn new(file: &'f MeshFile) -> Self {
         let assignments = file.assignments.iter();
         Self(
             assignments
@@ -344,7 +356,7 @@ impl<'f> ManifestPaths<'f> {
     /// Matches the whole path or a suffix, because paths are relative to the mesh file.
     fn module(&self, file: &str) -> Option<&'f ModuleName> {
         let slashes = file.match_indices('/').map(|(at, _)| at + 1);
-        let mut ends = std::iter::once(0).chain(slashes);
-        ends.find_map(|start| self.0.get(&file[start..]).copied())
+        let mut suffix_starts = std::iter::once(0).chain(slashes);
+        suffix_starts.find_map(|start| self.0.get(&file[start..]).copied())
     }
 }

@@ -1,12 +1,12 @@
 //! Composition of a mesh's files into least-privilege accounts and a broker configuration.
 //!
-//! [`Composition::of`] derives the users and their grants from a mesh file and its manifests, and
-//! records the line that justifies each grant. An invalid manifest affects only its own module.
-//! [`Composition::nats`] renders a deterministic nats-server configuration, which contains a
+//! [`Composition::new`] derives the users and their grants from a mesh file and its manifests, and
+//! records the line that each grant comes from. An invalid manifest affects only its own module.
+//! [`Composition::render_nats`] renders a deterministic nats-server configuration, which contains a
 //! [`Verifier`] for each user and no secrets.
 //!
 //! ```
-//! use mesh_control::compose::{Composition, More, Source};
+//! use mesh_control::compose::{Composition, ComposeOptions, Source};
 //!
 //! let mesh = Source { file: "mesh.toml", text: "
 //!     nodes = [{ name = 'n1' }]
@@ -17,14 +17,14 @@
 //!     version = '1'
 //!     emits = ['sent']
 //! " };
-//! let composed = Composition::of(mesh, &[mail], &More::default())?;
+//! let composed = Composition::new(mesh, &[mail], &ComposeOptions::default())?;
 //! let names: Vec<&str> = composed.users().iter().map(|user| user.name()).collect();
 //! assert_eq!(names, ["builder.n1", "controller", "controller-edge", "host.n1", "mail.n1"]);
 //!
 //! let mail = composed.user("mail.n1").unwrap();
 //! let event = mail.grants().iter().find(|g| g.rule.filter.as_str() == "mesh.events.mail.sent");
-//! assert_eq!(event.unwrap().because.to_string(), "mail.toml:4:14: emits[0]");
-//! # Ok::<(), mesh_core::manifest::Problems>(())
+//! assert_eq!(event.unwrap().source.to_string(), "mail.toml:4:14: emits[0]");
+//! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
 
 mod composition;
@@ -37,8 +37,11 @@ mod users;
 mod verifier;
 
 pub use composition::Composition;
-pub use model::{Account, Because, Gateway, Grant, Line, More, Refused, Source, User};
-pub use nats::{Accounts, ComposeError, Danger, Place};
+pub use model::{
+    Account, ComposeOptions, FieldLocation, Gateway, Grant, GrantSource, RejectedManifest, Source,
+    User,
+};
+pub use nats::{Accounts, ComposeError, ServerOverrides, UnsafeConfig};
 #[cfg(all(feature = "secrets", unix))]
 pub(crate) use users::{REALM_SUFFIX, realm_user_names, user_names};
 pub use verifier::{Verifier, VerifierError, Verifiers};

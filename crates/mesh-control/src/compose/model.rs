@@ -5,26 +5,26 @@ use std::fmt::{self, Display};
 use std::sync::Arc;
 
 use mesh_core::identity::Principal;
-use mesh_core::manifest::Problem;
+use mesh_core::manifest::Diagnostic;
 use mesh_core::mx::MailboxKind;
 use mesh_core::name::{InstanceName, RealmName, TokenId};
-use mesh_core::permissions::{Effect, Permissions, Responses, Rule, Side};
+use mesh_core::permissions::{Direction, Effect, Permissions, ResponseBudget, Rule};
 use mesh_core::port::QueueGroup;
 
 /// The contents of a mesh file or manifest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[expect(clippy::exhaustive_structs, reason = "a name and a text")]
+#[expect(clippy::exhaustive_structs, reason = "a plain pair of file name and contents")]
 pub struct Source<'a> {
-    /// The name used in problems and grants.
+    /// The file name to use in diagnostics and grant locations.
     pub file: &'a str,
     /// The file's text.
     pub text: &'a str,
 }
 
-/// Users to add or remove, in addition to what the files define.
+/// Inputs that are not in the mesh files: enrolment tokens, revoked users and gateways.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[expect(clippy::exhaustive_structs, reason = "callers name fields and take the rest from Default")]
-pub struct More {
+#[expect(clippy::exhaustive_structs, reason = "constructed with struct update syntax")]
+pub struct ComposeOptions {
     /// The enrolment tokens that are still unused.
     pub enrolments: BTreeSet<TokenId>,
     /// The names of revoked users, such as `person.ada`, who get no account.
@@ -35,7 +35,7 @@ pub struct More {
 
 /// A realm's gateway on a backbone (protocol §8).
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[expect(clippy::exhaustive_structs, reason = "what its permissions follow from, and no more")]
+#[expect(clippy::exhaustive_structs, reason = "constructed with a struct literal")]
 pub struct Gateway {
     /// The gateway's name.
     pub name: InstanceName,
@@ -73,7 +73,7 @@ pub enum Account {
 impl Account {
     /// Returns whether the account belongs to the federation rather than the mesh.
     #[must_use]
-    pub fn is_realms(self) -> bool {
+    pub fn is_federation(self) -> bool {
         matches!(self, Self::Backbone | Self::State(_) | Self::Realm(_))
     }
 }
@@ -87,7 +87,7 @@ impl Display for Account {
             Self::Mesh => f.write_str("MESH"),
             Self::Backbone => f.write_str("BACKBONE"),
             Self::State(realm) => write!(f, "STATE_{realm}"),
-            Self::Realm(number) => write!(f, "REALM{number}"),
+            Self::Realm(index) => write!(f, "REALM{index}"),
         }
     }
 }
@@ -102,9 +102,9 @@ pub struct User {
     pub(super) name: String,
     pub(super) account: Account,
     pub(super) principal: Principal,
-    pub(super) line: Option<Line>,
+    pub(super) location: Option<FieldLocation>,
     pub(super) grants: Vec<Grant>,
-    pub(super) responses: Option<Responses>,
+    pub(super) responses: Option<ResponseBudget>,
 }
 
 impl User {
@@ -127,10 +127,10 @@ impl User {
         &self.principal
     }
 
-    /// Returns the line of the mesh file that defines the user, if there is one.
+    /// Returns the location of the user's definition in the mesh file, if it has one.
     #[must_use]
-    pub fn line(&self) -> Option<&Line> {
-        self.line.as_ref()
+    pub fn location(&self) -> Option<&FieldLocation> {
+        self.location.as_ref()
     }
 
     /// Returns the user's grants. Without any, everything is denied.
@@ -141,7 +141,7 @@ impl User {
 
     /// Returns the `allow_responses` limit, or `None` if replies are scoped.
     #[must_use]
-    pub fn responses(&self) -> Option<Responses> {
+    pub fn responses(&self) -> Option<ResponseBudget> {
         self.responses
     }
 
@@ -149,31 +149,31 @@ impl User {
     #[must_use]
     pub fn permissions(&self) -> Permissions {
         let grants = self.grants.iter();
-        let rights = grants.map(|grant| (grant.side, grant.effect, grant.rule.clone()));
-        Permissions::of_rights(rights, self.responses)
+        let rights = grants.map(|grant| (grant.direction, grant.effect, grant.rule.clone()));
+        Permissions::from_rules(rights, self.responses)
     }
 }
 
-/// A permission rule and its justification.
+/// A permission rule and its origin.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Grant {
     /// Whether it applies to publishing or subscribing.
-    pub side: Side,
+    pub direction: Direction,
     /// Whether it allows or denies.
     pub effect: Effect,
     /// The subject filter. A deny rule has no queue group.
     pub rule: Rule,
-    /// The justification.
-    pub because: Because,
+    /// The field or protocol rule that the grant is derived from.
+    pub source: GrantSource,
 }
 
-/// The justification of a grant.
+/// The origin of a [`Grant`].
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[expect(clippy::exhaustive_enums, reason = "somebody wrote it, or the protocol says it")]
-pub enum Because {
-    /// A line in a manifest or the mesh file.
-    Line(Line),
+#[expect(clippy::exhaustive_enums, reason = "a grant comes from a file or from the protocol")]
+pub enum GrantSource {
+    /// A field in a manifest or the mesh file.
+    Field(FieldLocation),
     /// A description of the protocol rule that applies to this kind of user.
     Rule(&'static str),
 }
@@ -181,7 +181,7 @@ pub enum Because {
 /// The location of a field, displayed as `file:line:column: field`.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[non_exhaustive]
-pub struct Line {
+pub struct FieldLocation {
     /// The [`Source::file`] name.
     pub file: Arc<str>,
     /// The one-based line.
@@ -192,35 +192,35 @@ pub struct Line {
     pub field: String,
 }
 
-impl Display for Line {
+impl Display for FieldLocation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}:{}:{}: {}", self.file, self.line, self.column, self.field)
     }
 }
 
-impl Display for Because {
+impl Display for GrantSource {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Line(line) => line.fmt(f),
-            Self::Rule(words) => f.write_str(words),
+            Self::Field(location) => location.fmt(f),
+            Self::Rule(description) => f.write_str(description),
         }
     }
 }
 
-/// A module that has no account because its manifest is invalid. Other modules are not affected.
+/// An invalid or missing manifest. Its module gets no users, and other modules are not affected.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
-pub struct Refused {
+pub struct RejectedManifest {
     /// The module's name, if the assignment or the manifest reveals it.
     pub module: Option<String>,
     /// The manifest's file name, or the mesh file's if the manifest is missing.
     pub file: String,
-    /// The problems, each with its location.
-    pub problems: Vec<Problem>,
+    /// The errors, each with its location.
+    pub diagnostics: Vec<Diagnostic>,
 }
 
-impl Refused {
-    pub(super) fn of(module: Option<String>, problem: Problem) -> Self {
-        Self { module, file: problem.file.to_string(), problems: vec![problem] }
+impl RejectedManifest {
+    pub(super) fn new(module: Option<String>, diagnostic: Diagnostic) -> Self {
+        Self { module, file: diagnostic.file.to_string(), diagnostics: vec![diagnostic] }
     }
 }

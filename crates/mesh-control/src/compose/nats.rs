@@ -5,20 +5,20 @@ use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::net::SocketAddr;
 
-use mesh_core::manifest::{Bus, Limits, SecretKind};
-use mesh_core::permissions::{Permissions, Responses, Rules};
-use mesh_core::topology::Passage;
+use mesh_core::manifest::{Bus, SecretKind, ServerLimits};
+use mesh_core::permissions::{Permissions, ResponseBudget, Rules};
+use mesh_core::topology::Export;
 
 use super::model::{Account, User};
 use super::verifier::{Verifier, Verifiers};
 
 /// Deployment-specific overrides for the rendered configuration.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[expect(clippy::exhaustive_structs, reason = "callers name fields and take the rest from Default")]
-pub struct Place {
+#[expect(clippy::exhaustive_structs, reason = "constructed with struct update syntax")]
+pub struct ServerOverrides {
     /// The base directory for relative paths. If unset, they are relative to the server's working
     /// directory.
-    pub folder: Option<String>,
+    pub base_dir: Option<String>,
     /// The client address.
     pub listen: Option<SocketAddr>,
     /// The monitoring address, which must be on loopback.
@@ -29,7 +29,7 @@ pub struct Place {
     pub store_dir: Option<String>,
     /// The server's version, if known. Newer options are rendered only for servers that support
     /// them, because one unknown key invalidates the whole file.
-    pub server: Option<(u32, u32, u32)>,
+    pub server_version: Option<(u32, u32, u32)>,
 }
 
 /// An error from rendering a nats-server configuration.
@@ -37,23 +37,23 @@ pub struct Place {
 #[non_exhaustive]
 pub enum ComposeError {
     /// These users have no verifier.
-    #[error("no secret was minted for {}", .0.join(", "))]
-    NoVerifier(Vec<String>),
+    #[error("no credential has been issued for {}", .0.join(", "))]
+    MissingVerifiers(Vec<String>),
 
     /// A value cannot be represented in the configuration.
-    #[error("{field}: {why}")]
-    Value {
+    #[error("{field}: {reason}")]
+    InvalidValue {
         /// The field that contains the value.
         field: String,
         /// The reason.
-        why: &'static str,
+        reason: &'static str,
     },
     /// Two users have the same name.
-    #[error("two users are called {0}")]
-    UserTwice(String),
+    #[error("duplicate user name {0}")]
+    DuplicateUser(String),
     /// The server would accept the file, but it is unsafe.
-    #[error("refused although a server would take it: {0}")]
-    Dangerous(#[from] Danger),
+    #[error("unsafe configuration: {0}")]
+    Unsafe(#[from] UnsafeConfig),
 }
 
 /// An unsafe configuration that nats-server accepts without a warning.
@@ -62,12 +62,12 @@ pub enum ComposeError {
 /// sources.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
-pub enum Danger {
+pub enum UnsafeConfig {
     /// There are no users. A server that starts with such a file requires no authentication.
-    #[error("nobody has a user, and a server that starts so asks nobody for a name")]
+    #[error("no users are defined, so the server would not require authentication")]
     NoUsers,
     /// The monitoring port, which lists all connections, is reachable from other machines.
-    #[error("monitoring at {0} is not on loopback")]
+    #[error("monitoring address {0} is not a loopback address")]
     Monitoring(SocketAddr),
 }
 
@@ -75,64 +75,68 @@ pub enum Danger {
 const FEATURE_FLAGS_SINCE: (u32, u32, u32) = (2, 14, 0);
 
 /// Renders the whole configuration.
-pub(super) fn file(
+pub(super) fn render_config(
     bus: &Bus,
     users: &[User],
     verifiers: &dyn Verifiers,
-    place: &Place,
+    overrides: &ServerOverrides,
 ) -> Result<String, ComposeError> {
-    let monitor = place.monitor.unwrap_or(bus.monitor);
-    if !Bus::may_monitor_at(monitor) {
-        return Err(Danger::Monitoring(monitor).into());
+    let monitor = overrides.monitor.unwrap_or(bus.monitor);
+    if !Bus::is_valid_monitor_address(monitor) {
+        return Err(UnsafeConfig::Monitoring(monitor).into());
     }
-    let accounts = accounts(bus, users, verifiers)?;
-    Ok(head(bus, place, &accounts)? + &accounts.block()?)
+    let accounts = build_accounts(bus, users, verifiers)?;
+    Ok(render_server_settings(bus, overrides, &accounts)? + &accounts.render_block()?)
 }
 
 /// Assigns each user to its account.
-pub(super) fn accounts(
+pub(super) fn build_accounts(
     bus: &Bus,
     users: &[User],
     verifiers: &dyn Verifiers,
 ) -> Result<Accounts, ComposeError> {
     if users.is_empty() {
-        return Err(Danger::NoUsers.into());
+        return Err(UnsafeConfig::NoUsers.into());
     }
-    let mut accounts = Accounts::of(bus);
+    let mut accounts = Accounts::new(bus);
     let mut missing = Vec::new();
     for user in users {
         match verifiers.verifier(user.name()) {
             Some(verifier) => {
                 let (name, account) = (user.name(), user.account());
-                accounts = accounts.with(name, account, &user.permissions(), &verifier)?;
+                accounts = accounts.with_user(name, account, &user.permissions(), &verifier)?;
             }
             None => missing.push(user.name().to_owned()),
         }
     }
     if !missing.is_empty() {
-        return Err(ComposeError::NoVerifier(missing));
+        return Err(ComposeError::MissingVerifiers(missing));
     }
     Ok(accounts)
 }
 
 /// Renders everything except the accounts. The system account is named first, so that a truncated
 /// file fails to load instead of disabling authentication.
-fn head(bus: &Bus, place: &Place, accounts: &Accounts) -> Result<String, ComposeError> {
-    let listen = place.listen.unwrap_or(bus.listen);
-    let monitor = place.monitor.unwrap_or(bus.monitor);
-    let resolve_path = |field: &str, own: Option<&str>, configured: &str| match own {
+fn render_server_settings(
+    bus: &Bus,
+    overrides: &ServerOverrides,
+    accounts: &Accounts,
+) -> Result<String, ComposeError> {
+    let listen = overrides.listen.unwrap_or(bus.listen);
+    let monitor = overrides.monitor.unwrap_or(bus.monitor);
+    let resolve_path = |field: &str, explicit: Option<&str>, configured: &str| match explicit {
         Some(path) => quoted(field, path),
-        None => quoted(field, &resolve(place.folder.as_deref(), configured)),
+        None => quoted(field, &resolve(overrides.base_dir.as_deref(), configured)),
     };
-    let tls = place.tls.as_ref().map(|(cert, key)| (cert.as_str(), key.as_str())).unzip();
+    let tls = overrides.tls.as_ref().map(|(cert, key)| (cert.as_str(), key.as_str())).unzip();
     let limits = &bus.limits;
     let mut text = String::from(
-        "# Composed from the files of a mesh: what is changed here is lost when they are composed again.\n",
+        "# Generated from the mesh files. Do not edit: changes are lost when the mesh is composed again.\n",
     );
     _ = writeln!(text, "server_name: {}", quoted("bus.name", bus.name.as_str())?);
-    text.push_str(&accounts.system()?);
-    _ = writeln!(text, "listen: {}", address(listen)?);
-    _ = writeln!(text, "http: {}", address(monitor)?);
+    text.push_str(&accounts.render_system_account()?);
+    _ = writeln!(text, "listen: {}", quoted_address(listen)?);
+    _ = writeln!(text, "http: {}", quoted_address(monitor)?);
     _ = writeln!(
         text,
         "tls {{ cert_file: {}, key_file: {}, min_version: \"1.2\", timeout: 5 }}",
@@ -147,25 +151,25 @@ fn head(bus: &Bus, place: &Place, accounts: &Accounts) -> Result<String, Compose
     _ = writeln!(
         text,
         "jetstream {{ store_dir: {}, max_memory_store: {}, max_file_store: {}, strict: true }}",
-        resolve_path("bus.store_dir", place.store_dir.as_deref(), bus.store_dir.as_str())?,
+        resolve_path("bus.store_dir", overrides.store_dir.as_deref(), bus.store_dir.as_str())?,
         limits.memory_store,
         limits.file_store,
     );
-    if place.server.is_some_and(|version| version >= FEATURE_FLAGS_SINCE) {
+    if overrides.server_version.is_some_and(|version| version >= FEATURE_FLAGS_SINCE) {
         text.push_str("feature_flags { js_ack_fc_v2: false }\n");
     }
     Ok(text)
 }
 
-fn address(address: SocketAddr) -> Result<String, ComposeError> {
-    quoted("an address", &address.to_string())
+fn quoted_address(address: SocketAddr) -> Result<String, ComposeError> {
+    quoted("address", &address.to_string())
 }
 
 /// Resolves a relative path against `folder`, if it is set.
-fn resolve(folder: Option<&str>, path: &str) -> String {
-    match folder {
-        Some(folder) if !path.starts_with('/') => {
-            format!("{}/{path}", folder.trim_end_matches('/'))
+fn resolve(base_dir: Option<&str>, path: &str) -> String {
+    match base_dir {
+        Some(base_dir) if !path.starts_with('/') => {
+            format!("{}/{path}", base_dir.trim_end_matches('/'))
         }
         _ => path.to_owned(),
     }
@@ -173,8 +177,8 @@ fn resolve(folder: Option<&str>, path: &str) -> String {
 
 /// The `system_account` and `accounts` sections of a nats-server configuration.
 ///
-/// [`Composition::nats`](super::Composition::nats) renders them with the rest. Use this type
-/// directly to add custom users.
+/// [`Composition::render_nats`](super::Composition::render_nats) renders them as part of a full
+/// configuration. Use this type directly to add custom users.
 ///
 /// ```
 /// use mesh_control::compose::{Account, Accounts, Verifier};
@@ -182,9 +186,9 @@ fn resolve(folder: Option<&str>, path: &str) -> String {
 /// use mesh_core::permissions::Permissions;
 ///
 /// let hash = "$2b$04$EgcJGzFHQy0BvbkZVsYpHOFH8JqRTPu3ZGcJk7nRYG8/wqCYxyGsi";
-/// let accounts = Accounts::of(&Bus::default())
-///     .with("o\"dd", Account::Edge, &Permissions::default(), &Verifier::bcrypt(hash)?)?;
-/// let text = accounts.text()?;
+/// let accounts = Accounts::new(&Bus::default())
+///     .with_user("o\"dd", Account::Edge, &Permissions::default(), &Verifier::bcrypt(hash)?)?;
+/// let text = accounts.render()?;
 /// // Denial must be explicit, because an empty list would allow everything.
 /// assert!(text.contains(r#"user: "o\"dd""#) && text.contains(r#"publish: { deny: [">"] }"#), "{text}");
 /// # Ok::<(), Box<dyn std::error::Error>>(())
@@ -192,7 +196,7 @@ fn resolve(folder: Option<&str>, path: &str) -> String {
 #[derive(Clone, Debug)]
 pub struct Accounts {
     prefix: String,
-    limits: Limits,
+    limits: ServerLimits,
     services: Vec<String>,
     /// The rendered users of each account, by name.
     users: BTreeMap<Account, BTreeMap<String, String>>,
@@ -201,7 +205,7 @@ pub struct Accounts {
 impl Accounts {
     /// Creates accounts without users, with the names and limits of `bus`.
     #[must_use]
-    pub fn of(bus: &Bus) -> Self {
+    pub fn new(bus: &Bus) -> Self {
         Self {
             prefix: bus.account_prefix.as_str().to_owned(),
             limits: bus.limits.clone(),
@@ -213,9 +217,9 @@ impl Accounts {
     /// Adds a user.
     ///
     /// # Errors
-    /// Returns [`ComposeError::UserTwice`] if any account has the name, and [`ComposeError::Value`]
-    /// if it contains a control character.
-    pub fn with(
+    /// Returns [`ComposeError::DuplicateUser`] if any account already has a user with this name,
+    /// and [`ComposeError::InvalidValue`] if the name contains a control character.
+    pub fn with_user(
         mut self,
         name: &str,
         account: Account,
@@ -223,10 +227,10 @@ impl Accounts {
         verifier: &Verifier,
     ) -> Result<Self, ComposeError> {
         if self.users.values().any(|users| users.contains_key(name)) {
-            return Err(ComposeError::UserTwice(name.to_owned()));
+            return Err(ComposeError::DuplicateUser(name.to_owned()));
         }
-        let line = line(name, permissions, verifier)?;
-        self.users.entry(account).or_default().insert(name.to_owned(), line);
+        let entry = render_user(name, permissions, verifier)?;
+        self.users.entry(account).or_default().insert(name.to_owned(), entry);
         Ok(self)
     }
 
@@ -240,41 +244,47 @@ impl Accounts {
     /// Renders both sections. Accounts without users are omitted, except the system account.
     ///
     /// # Errors
-    /// Returns [`ComposeError::Value`] if a service contains a control character.
-    pub fn text(&self) -> Result<String, ComposeError> {
-        Ok(self.system()? + &self.block()?)
+    /// Returns [`ComposeError::InvalidValue`] if a service subject contains a control character.
+    pub fn render(&self) -> Result<String, ComposeError> {
+        Ok(self.render_system_account()? + &self.render_block()?)
     }
 
     /// Renders the `system_account` line.
-    fn system(&self) -> Result<String, ComposeError> {
-        Ok(format!("system_account: {}\n", self.name(Account::Sys)?))
+    fn render_system_account(&self) -> Result<String, ComposeError> {
+        Ok(format!("system_account: {}\n", self.quoted_name(Account::Sys)?))
     }
 
     /// Renders the `accounts` block.
-    fn block(&self) -> Result<String, ComposeError> {
-        Ok(format!("accounts {{\n  {} {{}}\n{}}}\n", self.name(Account::Sys)?, self.within()?))
+    fn render_block(&self) -> Result<String, ComposeError> {
+        Ok(format!(
+            "accounts {{\n  {} {{}}\n{}}}\n",
+            self.quoted_name(Account::Sys)?,
+            self.render_entries()?
+        ))
     }
 
     /// Renders the contents of the `accounts` block, without the system account.
     ///
     /// # Errors
-    /// See [`text`](Self::text).
-    pub fn within(&self) -> Result<String, ComposeError> {
+    /// The errors of [`render`](Self::render).
+    pub fn render_entries(&self) -> Result<String, ComposeError> {
         let mut text = String::new();
         for (account, users) in &self.users {
-            _ = writeln!(text, "  {} {{", self.name(*account)?);
+            _ = writeln!(text, "  {} {{", self.quoted_name(*account)?);
             match account {
                 Account::Bus => {
                     text.push_str("    jetstream: enabled\n    exports: [\n");
                     for (kind, subject) in self.exports() {
-                        let (subject, edge) =
-                            (quoted("a service", &subject)?, self.name(Account::Edge)?);
+                        let (subject, edge) = (
+                            quoted("service subject", &subject)?,
+                            self.quoted_name(Account::Edge)?,
+                        );
                         _ = writeln!(text, "      {{ {kind}: {subject}, accounts: [{edge}] }}");
                     }
                     text.push_str("    ]\n");
                 }
                 Account::Edge => {
-                    let Limits { edge_connections, edge_subscriptions, .. } = self.limits;
+                    let ServerLimits { edge_connections, edge_subscriptions, .. } = self.limits;
                     _ = writeln!(
                         text,
                         "    limits {{ max_connections: {edge_connections}, \
@@ -283,7 +293,7 @@ impl Accounts {
                     text.push_str("    imports: [\n");
                     for (kind, subject) in self.exports() {
                         let (subject, bus) =
-                            (quoted("a service", &subject)?, self.name(Account::Bus)?);
+                            (quoted("service subject", &subject)?, self.quoted_name(Account::Bus)?);
                         _ = writeln!(
                             text,
                             "      {{ {kind}: {{ account: {bus}, subject: {subject} }} }}"
@@ -301,8 +311,8 @@ impl Accounts {
         Ok(text)
     }
 
-    fn name(&self, account: Account) -> Result<String, ComposeError> {
-        quoted("an account", &format!("{}{account}", self.prefix))
+    fn quoted_name(&self, account: Account) -> Result<String, ComposeError> {
+        quoted("account name", &format!("{}{account}", self.prefix))
     }
 
     /// Returns the exports between EDGE and BUS, which exist only if both accounts do.
@@ -311,23 +321,23 @@ impl Accounts {
             return Vec::new();
         }
         let (mut services, mut deliveries) = (Vec::new(), Vec::new());
-        for passage in Passage::all() {
-            match passage {
-                Passage::Service(subject) => services.push(("service", subject.to_string())),
-                Passage::Stream(subject) => deliveries.push(("stream", subject.to_string())),
+        for export in Export::all() {
+            match export {
+                Export::Service(subject) => services.push(("service", subject.to_string())),
+                Export::Stream(subject) => deliveries.push(("stream", subject.to_string())),
             }
         }
-        let more = self.services.iter().map(|subject| ("service", subject.clone()));
-        services.into_iter().chain(more).chain(deliveries).collect()
+        let extra_services = self.services.iter().map(|subject| ("service", subject.clone()));
+        services.into_iter().chain(extra_services).chain(deliveries).collect()
     }
 }
 
-fn line(
+fn render_user(
     name: &str,
     permissions: &Permissions,
     verifier: &Verifier,
 ) -> Result<String, ComposeError> {
-    let field = format!("the user {name:?}");
+    let field = format!("user {name:?}");
     let name = quoted(&field, name)?;
     let verifier_text = quoted(&field, verifier.as_str())?;
     let (comment, login) = match verifier.kind() {
@@ -335,27 +345,27 @@ fn line(
         SecretKind::NKey => (format!("      # {name}\n"), format!("nkey: {verifier_text}")),
         SecretKind::Bcrypt => (String::new(), format!("user: {name}, password: {verifier_text}")),
     };
-    let permissions = self::permissions(permissions)?;
+    let permissions = render_permissions(permissions)?;
     Ok(format!(
         "{comment}      {{ {login}, allowed_connection_types: [\"STANDARD\"], permissions: {permissions} }}\n"
     ))
 }
 
 /// Renders a user's permissions. An empty list would allow everything.
-fn permissions(permissions: &Permissions) -> Result<String, ComposeError> {
+fn render_permissions(permissions: &Permissions) -> Result<String, ComposeError> {
     let Permissions { publish, subscribe, responses } = permissions;
     let mut text = "{ publish: ".to_owned();
-    rules(&mut text, publish)?;
+    write_rules(&mut text, publish)?;
     text.push_str(", subscribe: ");
-    rules(&mut text, subscribe)?;
-    if let Some(Responses { max, expires }) = responses {
+    write_rules(&mut text, subscribe)?;
+    if let Some(ResponseBudget { max, expires }) = responses {
         let expires = expires.as_millis();
         _ = write!(text, ", allow_responses: {{ max: {max}, expires: \"{expires}ms\" }}");
     }
     Ok(text + " }")
 }
 
-fn rules(text: &mut String, rules: &Rules) -> Result<(), ComposeError> {
+fn write_rules(text: &mut String, rules: &Rules) -> Result<(), ComposeError> {
     if rules.allowed().is_empty() {
         text.push_str("{ deny: [\">\"] }");
         return Ok(());
@@ -365,25 +375,25 @@ fn rules(text: &mut String, rules: &Rules) -> Result<(), ComposeError> {
         None => Cow::Borrowed(rule.filter.as_str()),
     });
     text.push_str("{ allow: ");
-    list(text, allowed.collect())?;
+    write_list(text, allowed.collect())?;
     if !rules.denied().is_empty() {
         text.push_str(", deny: ");
-        list(text, rules.denied().iter().map(|filter| filter.as_str().into()).collect())?;
+        write_list(text, rules.denied().iter().map(|filter| filter.as_str().into()).collect())?;
     }
     text.push_str(" }");
     Ok(())
 }
 
 /// Renders a sorted list.
-fn list(text: &mut String, mut items: Vec<Cow<'_, str>>) -> Result<(), ComposeError> {
+fn write_list(text: &mut String, mut items: Vec<Cow<'_, str>>) -> Result<(), ComposeError> {
     items.sort_unstable();
     items.dedup();
     text.push('[');
-    for (number, item) in items.iter().enumerate() {
-        if number > 0 {
+    for (index, item) in items.iter().enumerate() {
+        if index > 0 {
             text.push_str(", ");
         }
-        quote(text, "a subject", item)?;
+        write_quoted(text, "subject", item)?;
     }
     text.push(']');
     Ok(())
@@ -393,31 +403,31 @@ fn list(text: &mut String, mut items: Vec<Cow<'_, str>>) -> Result<(), ComposeEr
 /// names it in errors.
 fn quoted(field: &str, text: &str) -> Result<String, ComposeError> {
     let mut quoted = String::with_capacity(text.len() + 2);
-    quote(&mut quoted, field, text)?;
+    write_quoted(&mut quoted, field, text)?;
     Ok(quoted)
 }
 
 /// Appends a quoted string.
-fn quote(into: &mut String, field: &str, text: &str) -> Result<(), ComposeError> {
-    into.push('"');
+fn write_quoted(out: &mut String, field: &str, text: &str) -> Result<(), ComposeError> {
+    out.push('"');
     let mut rest = text;
-    while let Some(at) = rest.find(|c: char| c.is_control() || matches!(c, '"' | '\\')) {
-        let (plain, special) = rest.split_at(at);
-        into.push_str(plain);
+    while let Some(offset) = rest.find(|c: char| c.is_control() || matches!(c, '"' | '\\')) {
+        let (plain, special) = rest.split_at(offset);
+        out.push_str(plain);
         let mut chars = special.chars();
         match chars.next() {
-            Some('\t') => into.push_str("\\t"),
-            Some('\n') => into.push_str("\\n"),
-            Some('\r') => into.push_str("\\r"),
-            Some(special_char @ ('"' | '\\')) => into.extend(['\\', special_char]),
+            Some('\t') => out.push_str("\\t"),
+            Some('\n') => out.push_str("\\n"),
+            Some('\r') => out.push_str("\\r"),
+            Some(special_char @ ('"' | '\\')) => out.extend(['\\', special_char]),
             _ => {
-                let why = "a control character, which a server's configuration can't hold";
-                return Err(ComposeError::Value { field: field.to_owned(), why });
+                let reason = "control characters cannot be written to a nats-server configuration";
+                return Err(ComposeError::InvalidValue { field: field.to_owned(), reason });
             }
         }
         rest = chars.as_str();
     }
-    into.push_str(rest);
-    into.push('"');
+    out.push_str(rest);
+    out.push('"');
     Ok(())
 }

@@ -9,169 +9,176 @@ use mesh_core::identity::Principal;
 use mesh_core::manifest::{AssignedModule, Bus, Component, Isolation, Mesh, MeshFile, Realm};
 use mesh_core::mx::{MailboxKind, MxPath, Shard, Topic};
 use mesh_core::name::{InstanceName, ModuleName, NodeName, PersonName, RealmName};
-use mesh_core::permissions::{Answers, Origin, Permissions, RealmGrants, Rights};
+use mesh_core::permissions::{Origin, Permissions, RealmGrants, ReplyMode, Rights};
 use mesh_core::port::QueueGroup;
 use mesh_core::subject::SubjectError;
 
-use super::model::{Account, Because, Gateway, Grant, Line, More, User};
+use super::model::{Account, ComposeOptions, FieldLocation, Gateway, Grant, GrantSource, User};
 
-const GATEWAYS: &str = "a gateway subscribes to its own mailboxes and publishes to its peers'";
+const GATEWAY_RULE: &str = "a gateway subscribes to its own mailboxes and publishes to its peers'";
 
 /// Returns all users, sorted by name.
-pub(super) fn users(mesh: &Mesh, bus: &Bus, more: &More) -> Result<Vec<User>, SubjectError> {
-    let lines = Lines::of(mesh.file());
-    let home = match bus.isolation {
+pub(super) fn compose_users(
+    mesh: &Mesh,
+    bus: &Bus,
+    options: &ComposeOptions,
+) -> Result<Vec<User>, SubjectError> {
+    let locator = Locator::new(mesh.file());
+    let account = match bus.isolation {
         Isolation::Split => Account::Edge,
         Isolation::OneAccount => Account::Mesh,
     };
-    let mut users = controllers(bus.isolation, &lines);
+    let mut users = controller_users(bus.isolation, &locator);
     for (index, node) in mesh.nodes().iter().enumerate() {
         for (principal, rights) in [
-            (Principal::Host { node: node.clone() }, Rights::of_host(node)?),
-            (Principal::Builder { node: node.clone() }, Rights::of_builder(node)?),
+            (Principal::Host { node: node.clone() }, Rights::for_host(node)?),
+            (Principal::Builder { node: node.clone() }, Rights::for_builder(node)?),
         ] {
-            let line = lines.at(format!("nodes[{index}].name"));
-            users.push(user(home, principal, &rights, Some(line), |field| lines.at(field)));
+            let location = locator.locate(format!("nodes[{index}].name"));
+            users.push(user(account, principal, &rights, Some(location), |field| {
+                locator.locate(field)
+            }));
         }
     }
     for module in mesh.modules() {
-        users.append(&mut instances(home, module, bus.answers, &lines)?);
+        users.append(&mut module_users(account, module, bus.reply_mode, &locator)?);
     }
     for (name, access) in mesh.people() {
         let principal = Principal::Person { name: name.clone() };
-        let rights = Rights::of_person(name, &access.grants())?;
-        let entry = lines.person(name);
-        let line = lines.at(format!("{entry}.name"));
-        let written = |field| lines.at(format!("{entry}.{field}"));
-        users.push(user(home, principal, &rights, Some(line), written));
+        let rights = Rights::for_person(name, &access.grants())?;
+        let entry = locator.person_path(name);
+        let location = locator.locate(format!("{entry}.name"));
+        let locate = |field| locator.locate(format!("{entry}.{field}"));
+        users.push(user(account, principal, &rights, Some(location), locate));
     }
-    users.append(&mut realm_users(mesh, &lines));
+    users.append(&mut realm_users(mesh, &locator));
     for (index, enrolment) in mesh.file().enrolments.iter().enumerate() {
         let principal = Principal::Enrolment { token: enrolment.token.clone() };
-        let rights = Rights::of_enrolment(&enrolment.token);
-        let line = lines.at(format!("enrolments[{index}].token"));
-        users.push(user(home, principal, &rights, Some(line), |field| lines.at(field)));
+        let rights = Rights::for_enrolment(&enrolment.token);
+        let location = locator.locate(format!("enrolments[{index}].token"));
+        users
+            .push(user(account, principal, &rights, Some(location), |field| locator.locate(field)));
     }
-    for token in &more.enrolments {
-        let rights = Rights::of_enrolment(token);
+    for token in &options.enrolments {
+        let rights = Rights::for_enrolment(token);
         let principal = Principal::Enrolment { token: token.clone() };
-        users.push(user(home, principal, &rights, None, |field| lines.at(field)));
+        users.push(user(account, principal, &rights, None, |field| locator.locate(field)));
     }
-    users.extend(more.gateways.iter().map(|of| gateway(of, &lines)));
-    users.retain(|user| !more.revoked.contains(&user.name));
+    users.extend(options.gateways.iter().map(|config| gateway_user(config, &locator)));
+    users.retain(|user| !options.revoked.contains(&user.name));
     users.sort_by(|a, b| a.name.cmp(&b.name));
     Ok(users)
 }
 
 /// Returns the controller's one or two users.
-fn controllers(isolation: Isolation, lines: &Lines<'_>) -> Vec<User> {
-    let named = |name: &str, account, rights: Rights| {
-        let principal = Principal::Controller { name: InstanceName::first() };
-        let controller = user(account, principal, &rights, None, |field| lines.at(field));
+fn controller_users(isolation: Isolation, locator: &Locator<'_>) -> Vec<User> {
+    let controller_user = |name: &str, account, rights: Rights| {
+        let principal = Principal::Controller { name: InstanceName::default_name() };
+        let controller = user(account, principal, &rights, None, |field| locator.locate(field));
         User { name: name.to_owned(), ..controller }
     };
     match isolation {
         Isolation::Split => vec![
-            named("controller", Account::Bus, Rights::of_controller_bus()),
-            named("controller-edge", Account::Edge, Rights::of_controller_edge()),
+            controller_user("controller", Account::Bus, Rights::for_controller_bus()),
+            controller_user("controller-edge", Account::Edge, Rights::for_controller_edge()),
         ],
         Isolation::OneAccount => {
-            vec![named("controller", Account::Mesh, Rights::of_controller())]
+            vec![controller_user("controller", Account::Mesh, Rights::for_controller())]
         }
     }
 }
 
 /// Returns a module's user on each of its nodes.
-fn instances(
-    home: Account,
+fn module_users(
+    account: Account,
     module: &AssignedModule,
-    answers: Answers,
-    lines: &Lines<'_>,
+    reply_mode: ReplyMode,
+    locator: &Locator<'_>,
 ) -> Result<Vec<User>, SubjectError> {
     let manifest = &module.manifest;
-    let (grants, answers) = (manifest.grants(), manifest.answers(answers));
+    let (grants, reply_mode) = (manifest.grants(), manifest.reply_mode(reply_mode));
     let path: Arc<str> = manifest.file().into();
-    let written = |field: String| {
-        let (line, column) = manifest.place(&field);
-        Line { file: Arc::clone(&path), line, column, field }
+    let locate = |field: String| {
+        let (line_number, column) = manifest.location(&field);
+        FieldLocation { file: Arc::clone(&path), line: line_number, column, field }
     };
     let nodes = module.nodes.iter();
     nodes
         .map(|node| {
             let principal = Principal::Module { node: node.clone(), module: manifest.name.clone() };
-            let rights = Rights::of_module(node, &manifest.name, &grants, answers)?;
-            let line = lines.instance(&manifest.name, node);
-            Ok(user(home, principal, &rights, Some(line), written))
+            let rights = Rights::for_module(node, &manifest.name, &grants, reply_mode)?;
+            let location = locator.locate_instance(&manifest.name, node);
+            Ok(user(account, principal, &rights, Some(location), locate))
         })
         .collect()
 }
 
-fn gateway(gateway: &Gateway, lines: &Lines<'_>) -> User {
+fn gateway_user(gateway: &Gateway, locator: &Locator<'_>) -> User {
     let Gateway { name, realm, kinds, peers, group } = gateway;
     let permissions = match group {
-        Some(group) => Permissions::of_shared_gateway(name, realm, kinds, peers, group),
-        None => Permissions::of_gateway(name, realm, kinds, peers),
+        Some(group) => Permissions::for_shared_gateway(name, realm, kinds, peers, group),
+        None => Permissions::for_gateway(name, realm, kinds, peers),
     };
     let principal = Principal::Gateway { name: name.clone() };
-    let rights = Rights::by_rule(&permissions, GATEWAYS);
-    user(Account::Backbone, principal, &rights, None, |field| lines.at(field))
+    let rights = Rights::from_permissions(&permissions, GATEWAY_RULE);
+    user(Account::Backbone, principal, &rights, None, |field| locator.locate(field))
 }
 
-/// Converts permissions to grants, justified by the line that declares the filter or else by the
-/// rule.
-fn by_filter(
+/// Converts permissions to grants. A grant's source is the field that declares its subject filter,
+/// or `rule` if no field does.
+fn grants_with_sources(
     permissions: &Permissions,
     rule: &'static str,
-    lines: &Lines<'_>,
-    because: &HashMap<String, String>,
+    locator: &Locator<'_>,
+    declaring_fields: &HashMap<String, String>,
 ) -> Vec<Grant> {
-    let rights = Rights::by_rule(permissions, rule);
+    let rights = Rights::from_permissions(permissions, rule);
     let grants = rights.iter().map(|right| Grant {
-        side: right.side,
+        direction: right.direction,
         effect: right.effect,
         rule: right.rule.clone(),
-        because: match because.get(right.rule.filter.as_str()) {
-            Some(field) => Because::Line(lines.at(field.clone())),
-            None => Because::Rule(rule),
+        source: match declaring_fields.get(right.rule.filter.as_str()) {
+            Some(field) => GrantSource::Field(locator.locate(field.clone())),
+            None => GrantSource::Rule(rule),
         },
     });
     grants.collect()
 }
 
-/// Creates a user named after its inbox tokens. `written` locates the field that justifies a grant.
+/// Creates a user named after its inbox tokens. `locate` returns the location of a grant's field.
 fn user(
     account: Account,
     principal: Principal,
     rights: &Rights,
-    line: Option<Line>,
-    written: impl Fn(String) -> Line,
+    location: Option<FieldLocation>,
+    locate: impl Fn(String) -> FieldLocation,
 ) -> User {
     let (kind, id) = principal.inbox_tokens();
     let name = format!("{kind}.{id}");
-    let because = |origin: Origin| match origin {
-        Origin::Rule(rule) => Because::Rule(rule),
-        origin => Because::Line(written(origin.field().unwrap_or_default())),
+    let to_source = |origin: Origin| match origin {
+        Origin::Rule(rule) => GrantSource::Rule(rule),
+        origin => GrantSource::Field(locate(origin.field().unwrap_or_default())),
     };
     let grants = rights.iter().map(|right| Grant {
-        side: right.side,
+        direction: right.direction,
         effect: right.effect,
         rule: right.rule.clone(),
-        because: because(right.origin),
+        source: to_source(right.origin),
     });
     let (grants, responses) = (grants.collect(), rights.responses());
-    User { name, account, principal, line, grants, responses }
+    User { name, account, principal, location, grants, responses }
 }
 
 /// Locates users in the mesh file.
-struct Lines<'f> {
+struct Locator<'f> {
     source: &'f MeshFile,
     file: Arc<str>,
     assignments: HashMap<&'f ModuleName, usize>,
     people: HashMap<&'f PersonName, usize>,
 }
 
-impl<'f> Lines<'f> {
-    fn of(source: &'f MeshFile) -> Self {
+impl<'f> Locator<'f> {
+    fn new(source: &'f MeshFile) -> Self {
         let assignments = source.assignments.iter().map(|assignment| &assignment.module);
         let people = source.people.iter().map(|person| &person.name);
         Self {
@@ -182,25 +189,25 @@ impl<'f> Lines<'f> {
         }
     }
 
-    fn at(&self, field: String) -> Line {
-        let (line, column) = self.source.place(&field);
-        Line { file: Arc::clone(&self.file), line, column, field }
+    fn locate(&self, field: String) -> FieldLocation {
+        let (line_number, column) = self.source.location(&field);
+        FieldLocation { file: Arc::clone(&self.file), line: line_number, column, field }
     }
 
     /// Locates a module's assignment to a node.
-    fn instance(&self, module: &ModuleName, node: &NodeName) -> Line {
+    fn locate_instance(&self, module: &ModuleName, node: &NodeName) -> FieldLocation {
         let Some(index) = self.assignments.get(module) else {
-            return self.at("assignments".to_owned());
+            return self.locate("assignments".to_owned());
         };
         let nodes = &self.source.assignments[*index].nodes;
         match nodes.iter().position(|other| other == node) {
-            Some(number) => self.at(format!("assignments[{index}].nodes[{number}]")),
-            None => self.at(format!("assignments[{index}]")),
+            Some(node_index) => self.locate(format!("assignments[{index}].nodes[{node_index}]")),
+            None => self.locate(format!("assignments[{index}]")),
         }
     }
 
     /// Returns the path of the person's entry.
-    fn person(&self, name: &PersonName) -> String {
+    fn person_path(&self, name: &PersonName) -> String {
         match self.people.get(name) {
             Some(index) => format!("people[{index}]"),
             None => "people".to_owned(),
@@ -208,20 +215,21 @@ impl<'f> Lines<'f> {
     }
 }
 
-const COMPONENTS: &str =
+const COMPONENT_RULE: &str =
     "a component serves requests and subscribes on its realm's bus (protocol §8)";
-const OPERATORS: &str = "an operator sends requests and subscribes through the realm's gateways";
-const INSIDE: &str =
+const OPERATOR_RULE: &str =
+    "an operator sends requests and subscribes through the realm's gateways";
+const REALM_GATEWAY_RULE: &str =
     "a gateway replies and forwards events to its realm's components and operators";
 
 /// Returns the users of all realms.
-fn realm_users(mesh: &Mesh, lines: &Lines<'_>) -> Vec<User> {
+fn realm_users(mesh: &Mesh, locator: &Locator<'_>) -> Vec<User> {
     let realms = &mesh.file().realms;
     let mut users = Vec::new();
     for (index, realm) in realms.iter().enumerate() {
         // The parser limits the number of realms.
-        let Ok(number) = u8::try_from(index) else { break };
-        let builder = RealmUsers { realm, path: format!("realms[{index}]"), lines, number };
+        let Ok(realm_index) = u8::try_from(index) else { break };
+        let builder = RealmUsers { realm, path: format!("realms[{index}]"), locator, realm_index };
         users.append(&mut builder.gateways(realms));
         users.append(&mut builder.components());
         users.extend(builder.operators());
@@ -233,46 +241,51 @@ fn realm_users(mesh: &Mesh, lines: &Lines<'_>) -> Vec<User> {
 struct RealmUsers<'r> {
     realm: &'r Realm,
     path: String,
-    lines: &'r Lines<'r>,
-    number: u8,
+    locator: &'r Locator<'r>,
+    realm_index: u8,
 }
 
 impl RealmUsers<'_> {
     /// Returns two users per gateway: one on the backbone and one inside the realm.
     fn gateways(&self, realms: &[Realm]) -> Vec<User> {
         let Realm { name: realm, gateways, peers, open, .. } = self.realm;
-        let own = self.realm.mailboxes();
-        let mut because = HashMap::new();
-        let mut to = Vec::new();
+        let own_kinds = self.realm.mailboxes();
+        let mut mailbox_fields = HashMap::new();
+        let mut peer_mailboxes = Vec::new();
         for (index, peer) in peers.iter().enumerate() {
-            for kind in mailboxes(realms, peer) {
+            for kind in peer_mailbox_kinds(realms, peer) {
                 let mailbox = kind.subject(peer).to_string();
-                because.insert(mailbox, format!("{}.peers[{index}]", self.path));
-                to.push((peer.clone(), kind));
+                mailbox_fields.insert(mailbox, format!("{}.peers[{index}]", self.path));
+                peer_mailboxes.push((peer.clone(), kind));
             }
         }
-        because.extend(
-            own.iter().map(|kind| (kind.subject(realm).to_string(), format!("{}.name", self.path))),
+        mailbox_fields.extend(
+            own_kinds
+                .iter()
+                .map(|kind| (kind.subject(realm).to_string(), format!("{}.name", self.path))),
         );
         let group = QueueGroup::mailboxes();
-        let inside = self.because(&self.path, open);
+        let topic_fields = self.topic_fields(&self.path, open);
         let mut users = Vec::new();
         for (index, name) in gateways.iter().enumerate() {
             let principal = Principal::Gateway { name: name.clone() };
-            let line = self.lines.at(format!("{}.gateways[{index}]", self.path));
-            let permissions = Permissions::of_shared_gateway(name, realm, &own, &to, &group);
-            let grants = by_filter(&permissions, GATEWAYS, self.lines, &because);
+            let location = self.locator.locate(format!("{}.gateways[{index}]", self.path));
+            let permissions =
+                Permissions::for_shared_gateway(name, realm, &own_kinds, &peer_mailboxes, &group);
+            let grants =
+                grants_with_sources(&permissions, GATEWAY_RULE, self.locator, &mailbox_fields);
             users.push(User {
                 name: format!("gateway.{name}"),
                 account: Account::Backbone,
                 principal: principal.clone(),
-                line: Some(line.clone()),
+                location: Some(location.clone()),
                 grants,
                 responses: None,
             });
-            let permissions = Permissions::of_realm_gateway(name, realm, open).unwrap_or_default();
-            let grants = by_filter(&permissions, INSIDE, self.lines, &inside);
-            users.push(User { line: Some(line), ..self.user(principal, grants) });
+            let permissions = Permissions::for_realm_gateway(name, realm, open).unwrap_or_default();
+            let grants =
+                grants_with_sources(&permissions, REALM_GATEWAY_RULE, self.locator, &topic_fields);
+            users.push(User { location: Some(location), ..self.user(principal, grants) });
         }
         users
     }
@@ -282,15 +295,16 @@ impl RealmUsers<'_> {
         for (index, component) in self.realm.components.iter().enumerate() {
             let Component { module, nodes, grants, .. } = component;
             let path = format!("{}.components[{index}]", self.path);
-            let because = self.because(&path, grants);
-            for (number, node) in nodes.iter().enumerate() {
+            let topic_fields = self.topic_fields(&path, grants);
+            for (node_index, node) in nodes.iter().enumerate() {
                 let (node, module) = (node.clone(), module.clone());
                 let principal = Principal::Module { node, module };
-                let permissions = Permissions::of_realm(&principal, &self.realm.name, grants);
+                let permissions = Permissions::for_realm(&principal, &self.realm.name, grants);
                 let permissions = permissions.unwrap_or_default();
-                let grants = by_filter(&permissions, COMPONENTS, self.lines, &because);
-                let line = self.lines.at(format!("{path}.nodes[{number}]"));
-                users.push(User { line: Some(line), ..self.user(principal, grants) });
+                let grants =
+                    grants_with_sources(&permissions, COMPONENT_RULE, self.locator, &topic_fields);
+                let location = self.locator.locate(format!("{path}.nodes[{node_index}]"));
+                users.push(User { location: Some(location), ..self.user(principal, grants) });
             }
         }
         users
@@ -299,11 +313,12 @@ impl RealmUsers<'_> {
     fn operators(&self) -> impl Iterator<Item = User> + '_ {
         let operators = self.realm.operators.iter().enumerate();
         operators.map(|(index, name)| {
-            let permissions = Permissions::of_realm_operator(name, &self.realm.name);
-            let grants = by_filter(&permissions, OPERATORS, self.lines, &HashMap::new());
-            let line = self.lines.at(format!("{}.operators[{index}]", self.path));
+            let permissions = Permissions::for_realm_operator(name, &self.realm.name);
+            let grants =
+                grants_with_sources(&permissions, OPERATOR_RULE, self.locator, &HashMap::new());
+            let location = self.locator.locate(format!("{}.operators[{index}]", self.path));
             let user = self.user(Principal::Person { name: name.clone() }, grants);
-            User { line: Some(line), ..user }
+            User { location: Some(location), ..user }
         })
     }
 
@@ -311,28 +326,29 @@ impl RealmUsers<'_> {
     fn user(&self, principal: Principal, grants: Vec<Grant>) -> User {
         let (kind, id) = principal.inbox_tokens();
         User {
-            name: inside(kind, id),
-            account: Account::Realm(self.number),
+            name: realm_user_name(kind, id),
+            account: Account::Realm(self.realm_index),
             principal,
-            line: None,
+            location: None,
             grants,
             responses: None,
         }
     }
 
     /// Maps each topic to the field that grants it.
-    fn because(&self, path: &str, grants: &RealmGrants) -> HashMap<String, String> {
-        let RealmGrants { accepts, calls, emits, hears, .. } = grants;
-        let lists = [("accepts", accepts), ("calls", calls), ("emits", emits), ("hears", hears)];
+    fn topic_fields(&self, path: &str, grants: &RealmGrants) -> HashMap<String, String> {
+        let RealmGrants { accepts, calls, emits, subscribes, .. } = grants;
+        let lists =
+            [("accepts", accepts), ("calls", calls), ("emits", emits), ("subscribes", subscribes)];
         let topic = |path: &MxPath<'_>| Topic::internal(&self.realm.name, path).ok();
-        let mut because = HashMap::new();
+        let mut fields = HashMap::new();
         for (field, list) in lists {
-            for (index, it) in list.iter().enumerate() {
+            for (index, entry) in list.iter().enumerate() {
                 let field = format!("{path}.{field}[{index}]");
-                because.extend(topic(it).map(|topic| (topic.to_string(), field)));
+                fields.extend(topic(entry).map(|topic| (topic.to_string(), field)));
             }
         }
-        because
+        fields
     }
 }
 
@@ -340,12 +356,12 @@ impl RealmUsers<'_> {
 pub(crate) const REALM_SUFFIX: &str = "-inside";
 
 /// Returns the name of a user inside a realm.
-fn inside(kind: &str, id: &str) -> String {
+fn realm_user_name(kind: &str, id: &str) -> String {
     format!("{kind}{REALM_SUFFIX}.{id}")
 }
 
 /// Returns a peer's mailbox kinds, or both kinds if the peer is defined elsewhere.
-fn mailboxes(realms: &[Realm], peer: &RealmName) -> Vec<MailboxKind> {
+fn peer_mailbox_kinds(realms: &[Realm], peer: &RealmName) -> Vec<MailboxKind> {
     match realms.iter().find(|realm| realm.name == *peer) {
         Some(realm) => realm.mailboxes(),
         None => vec![MailboxKind::Legacy, MailboxKind::Mx(Shard::default())],
@@ -377,12 +393,16 @@ pub(crate) fn user_names(file: &MeshFile) -> HashSet<String> {
 pub(crate) fn realm_user_names(file: &MeshFile) -> HashSet<String> {
     let mut names = HashSet::new();
     for realm in &file.realms {
-        names.extend(realm.gateways.iter().map(|gateway| inside("gateway", gateway.as_str())));
+        names.extend(
+            realm.gateways.iter().map(|gateway| realm_user_name("gateway", gateway.as_str())),
+        );
         for component in &realm.components {
             let nodes = component.nodes.iter();
-            names.extend(nodes.map(|node| inside(component.module.as_str(), node.as_str())));
+            names.extend(
+                nodes.map(|node| realm_user_name(component.module.as_str(), node.as_str())),
+            );
         }
-        names.extend(realm.operators.iter().map(|name| inside("person", name.as_str())));
+        names.extend(realm.operators.iter().map(|name| realm_user_name("person", name.as_str())));
     }
     names
 }

@@ -3,29 +3,32 @@ use std::fmt;
 
 use mesh_core::manifest::SecretKind;
 
-/// What a server's file holds of a user, to know it again: never the secret itself. Its constructors
-/// check the shape, so a plain password can't be one.
+/// The value that nats-server authenticates a user against: a bcrypt hash or a public NKey.
+///
+/// The constructors validate the format, so a plain-text password cannot end up in a configuration.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Verifier {
     kind: SecretKind,
     text: Box<str>,
 }
 
-/// Why a text verifies nobody. It does not show the text, which may be a secret by mistake.
+/// The error returned for an invalid [`Verifier`]. It omits the input, which may be a secret.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum VerifierError {
-    /// Not `$2a$`, `$2b$` or `$2y$`, a cost from 4 to 31 in two digits, `$` and 53 characters of bcrypt's.
+    /// The input is not `$2a$`, `$2b$` or `$2y$`, followed by a two-digit cost from 4 to 31, `$`,
+    /// and 53 characters of bcrypt's base64 alphabet.
     #[error("not a bcrypt hash")]
-    NotBcrypt,
-    /// Not the public key of a user: 56 characters that begin with `U`, checksum included.
-    #[error("not a user's public nkey")]
-    NotAnNKey,
+    InvalidBcrypt,
+    /// The input is not a public user key: 56 characters that start with `U` and end in a valid
+    /// checksum.
+    #[error("not a public user NKey")]
+    InvalidNKey,
 }
 
-/// Where the verifiers of users are kept.
+/// A source of verifiers, such as a secret store.
 pub trait Verifiers {
-    /// That of the user of this name; nothing, where it has none.
+    /// Returns the verifier of `user`, or `None` if the user has none.
     fn verifier(&self, user: &str) -> Option<Verifier>;
 }
 
@@ -36,42 +39,43 @@ impl Verifiers for BTreeMap<String, Verifier> {
 }
 
 impl Verifier {
-    /// A bcrypt hash, `$2b$04$…`.
+    /// Creates a verifier from a bcrypt hash, such as `$2b$04$…`.
     ///
     /// # Errors
-    /// [`VerifierError::NotBcrypt`].
+    /// Returns [`VerifierError::InvalidBcrypt`] if the hash is malformed.
     pub fn bcrypt(hash: &str) -> Result<Self, VerifierError> {
         if !is_bcrypt(hash.as_bytes()) {
-            return Err(VerifierError::NotBcrypt);
+            return Err(VerifierError::InvalidBcrypt);
         }
         Ok(Self { kind: SecretKind::Bcrypt, text: hash.into() })
     }
 
-    /// A user's public nkey, `U…`.
+    /// Creates a verifier from a public user NKey, `U…`.
     ///
     /// # Errors
-    /// [`VerifierError::NotAnNKey`], for a seed too, and for the key of anything but a user.
+    /// Returns [`VerifierError::InvalidNKey`] for any other input, including seeds and other key
+    /// types.
     pub fn nkey(public: &str) -> Result<Self, VerifierError> {
         if !is_user_key(public.as_bytes()) {
-            return Err(VerifierError::NotAnNKey);
+            return Err(VerifierError::InvalidNKey);
         }
         Ok(Self { kind: SecretKind::NKey, text: public.into() })
     }
 
-    /// What it verifies.
+    /// Returns the kind of secret that this verifier checks.
     #[must_use]
     pub fn kind(&self) -> SecretKind {
         self.kind
     }
 
-    /// What the file holds.
+    /// Returns the text that is written to the server configuration.
     #[must_use]
     pub fn as_str(&self) -> &str {
         &self.text
     }
 }
 
-/// A hash is no secret, but whoever has it can try passwords on it.
+/// Redacts the hash, which would allow offline password guessing.
 impl fmt::Debug for Verifier {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Verifier").field("kind", &self.kind).finish_non_exhaustive()
@@ -82,29 +86,29 @@ fn is_bcrypt(hash: &[u8]) -> bool {
     let [b'$', b'2', b'a' | b'b' | b'y', b'$', tens, ones, b'$', rest @ ..] = hash else {
         return false;
     };
-    let digits = tens.is_ascii_digit() && ones.is_ascii_digit();
+    let is_numeric = tens.is_ascii_digit() && ones.is_ascii_digit();
     let cost = || (tens - b'0') * 10 + (ones - b'0');
-    let of_bcrypt = |byte: &u8| byte.is_ascii_alphanumeric() || matches!(byte, b'.' | b'/');
-    digits && (4..=31).contains(&cost()) && rest.len() == 53 && rest.iter().all(of_bcrypt)
+    let is_bcrypt_char = |byte: &u8| byte.is_ascii_alphanumeric() || matches!(byte, b'.' | b'/');
+    is_numeric && (4..=31).contains(&cost()) && rest.len() == 53 && rest.iter().all(is_bcrypt_char)
 }
 
-/// 35 bytes in base 32: what it is the key of, the key, and a checksum of both.
+/// Validates a public user NKey: 35 bytes in base32 that hold the key type, the key and a checksum.
 fn is_user_key(text: &[u8]) -> bool {
     if text.len() != 56 || text[0] != b'U' {
         return false;
     }
-    let (mut bytes, mut held, mut bits) = (Vec::with_capacity(35), 0_u32, 0);
-    for letter in text {
-        let five = match letter {
-            b'A'..=b'Z' => letter - b'A',
-            b'2'..=b'7' => letter - b'2' + 26,
+    let (mut bytes, mut buffer, mut bits) = (Vec::with_capacity(35), 0_u32, 0);
+    for symbol in text {
+        let value = match symbol {
+            b'A'..=b'Z' => symbol - b'A',
+            b'2'..=b'7' => symbol - b'2' + 26,
             _ => return false,
         };
-        held = (held << 5 | u32::from(five)) & 0xffff;
+        buffer = (buffer << 5 | u32::from(value)) & 0xffff;
         bits += 5;
         if bits >= 8 {
             bits -= 8;
-            bytes.push((held >> bits) as u8);
+            bytes.push((buffer >> bits) as u8);
         }
     }
     let Some((key, checksum)) = bytes.split_last_chunk::<2>() else {
@@ -113,7 +117,7 @@ fn is_user_key(text: &[u8]) -> bool {
     crc16(key) == u16::from_le_bytes(*checksum)
 }
 
-/// The checksum of nkeys: CCITT's polynomial, from zero (XMODEM).
+/// Computes the NKey checksum, CRC-16/XMODEM.
 fn crc16(bytes: &[u8]) -> u16 {
     bytes.iter().fold(0, |crc, byte| {
         (0..8).fold(crc ^ u16::from(*byte) << 8, |crc, _| {
@@ -129,16 +133,16 @@ mod tests {
     const HASH: &str = "$2b$04$EgcJGzFHQy0BvbkZVsYpHOFH8JqRTPu3ZGcJk7nRYG8/wqCYxyGsi";
 
     #[test]
-    fn a_plain_password_is_no_verifier_whatever_it_looks_like() {
+    fn rejects_plain_passwords_and_malformed_hashes() {
         assert_eq!(Verifier::bcrypt(HASH).unwrap().as_str(), HASH);
-        let cheap = HASH.replace("$04$", "$03$");
+        let low_cost = HASH.replace("$04$", "$03$");
         let (short, long) = (&HASH[..59], format!("{HASH}x"));
         for text in [
             "",
             "secret",
             "$2a$x",
             "$2a$",
-            cheap.as_str(),
+            low_cost.as_str(),
             short,
             long.as_str(),
             &HASH.replace("$2b$", "$2x$"),
@@ -146,25 +150,25 @@ mod tests {
             &HASH.replace('8', "\n"),
             "4e2x",
         ] {
-            assert_eq!(Verifier::bcrypt(text), Err(VerifierError::NotBcrypt), "{text}");
-            assert_eq!(Verifier::nkey(text), Err(VerifierError::NotAnNKey), "{text}");
+            assert_eq!(Verifier::bcrypt(text), Err(VerifierError::InvalidBcrypt), "{text}");
+            assert_eq!(Verifier::nkey(text), Err(VerifierError::InvalidNKey), "{text}");
         }
     }
 
     #[test]
-    fn a_key_is_a_users_public_one_without_a_slip() {
+    fn nkey_must_be_public_user_key_with_valid_checksum() {
         const KEY: &str = "UDXU4RCSJNZOIQHZNWXHXORDPRTGNJAHAHFRGZNEEJCPQTT2M7NLCNF4";
         assert_eq!(Verifier::nkey(KEY).unwrap().kind(), SecretKind::NKey);
-        let slipped = KEY.replacen('X', "Y", 1);
+        let corrupted = KEY.replacen('X', "Y", 1);
         let seed = "SUAGMJH5XLGZKQQWAWKRZJIGMOU4HPFUYLXJMXOO5NLFEO2OOQJ5LPRDPM";
-        for text in [slipped.as_str(), seed, &KEY[1..], &KEY.to_lowercase(), HASH] {
-            assert_eq!(Verifier::nkey(text), Err(VerifierError::NotAnNKey), "{text}");
+        for text in [corrupted.as_str(), seed, &KEY[1..], &KEY.to_lowercase(), HASH] {
+            assert_eq!(Verifier::nkey(text), Err(VerifierError::InvalidNKey), "{text}");
         }
     }
 
     #[test]
-    fn what_it_holds_is_not_shown() {
-        let shown = format!("{:?}", Verifier::bcrypt(HASH));
-        assert!(!shown.contains("EgcJ"), "{shown}");
+    fn debug_redacts_hash() {
+        let debug = format!("{:?}", Verifier::bcrypt(HASH));
+        assert!(!debug.contains("EgcJ"), "{debug}");
     }
 }

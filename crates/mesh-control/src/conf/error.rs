@@ -2,21 +2,20 @@ use std::fmt;
 
 use thiserror::Error;
 
-/// Why a file was not read: where, and what is wrong there. It holds nothing of the file but single
-/// characters and keys.
+/// A syntax error in a configuration file. It quotes only keys and single characters, never values.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 #[non_exhaustive]
 pub struct ConfError {
-    /// The line, from 1.
+    /// The one-based line.
     pub line: u32,
-    /// The character in the line, from 1.
+    /// The one-based column, in characters.
     pub column: u32,
-    /// What is wrong, and what to write instead.
-    pub problem: String,
+    /// A description of the error.
+    pub message: String,
 }
 
 impl fmt::Display for ConfError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "line {}, column {}: {}", self.line, self.column, self.problem)
+        write!(f, "line {}, column {}: {}", self.line, self.column, self.message)
     }
 }

@@ -1,5 +1,7 @@
-//! The digest that nats-server gives for a configuration: SHA-256 of what it has read, as Go's encoder
-//! writes JSON: keys sorted, `<`, `>` and `&` escaped, a newline at the end.
+//! Computes nats-server's configuration digest.
+//!
+//! The digest is the SHA-256 of the parsed configuration as Go's JSON encoder writes it: with
+//! sorted keys, with `<`, `>` and `&` escaped, and with a trailing newline.
 
 use std::io::{self, Write};
 
@@ -10,31 +12,31 @@ use crate::digest::Digest;
 
 pub(super) fn digest(root: &Map) -> Digest {
     let mut hash = Sha256::new();
-    // A hash takes whatever is written.
-    let _ = map(root, &mut hash).and_then(|()| hash.write_all(b"\n"));
+    // Writing to a hasher cannot fail.
+    let _ = write_map(root, &mut hash).and_then(|()| hash.write_all(b"\n"));
     Digest::from_hash(hash)
 }
 
-fn value(value: &Value, out: &mut impl Write) -> io::Result<()> {
+fn write_value(value: &Value, out: &mut impl Write) -> io::Result<()> {
     match value {
-        Value::Text(text) => string(text, out),
-        Value::Flag(flag) => write!(out, "{flag}"),
+        Value::String(text) => write_string(text, out),
+        Value::Bool(flag) => write!(out, "{flag}"),
         Value::Integer(integer) => write!(out, "{integer}"),
-        Value::Real(real) => write!(out, "{real}"),
-        Value::Map(inner) => map(inner, out),
+        Value::Float(float) => write!(out, "{float}"),
+        Value::Map(inner) => write_map(inner, out),
         Value::List(list) => {
-            let mut before = "[";
+            let mut separator = "[";
             for node in list {
-                out.write_all(before.as_bytes())?;
-                self::value(&node.value, out)?;
-                before = ",";
+                out.write_all(separator.as_bytes())?;
+                write_value(&node.value, out)?;
+                separator = ",";
             }
             out.write_all(if list.is_empty() { b"[]" } else { b"]" })
         }
     }
 }
 
-fn map(map: &Map, out: &mut impl Write) -> io::Result<()> {
+fn write_map(map: &Map, out: &mut impl Write) -> io::Result<()> {
     let mut sorted: Vec<_> = map.iter().collect();
     sorted.sort_unstable_by_key(|(key, _)| *key);
     out.write_all(b"{")?;
@@ -42,18 +44,18 @@ fn map(map: &Map, out: &mut impl Write) -> io::Result<()> {
         if index > 0 {
             out.write_all(b",")?;
         }
-        string(key, out)?;
+        write_string(key, out)?;
         out.write_all(b":")?;
-        value(&node.value, out)?;
+        write_value(&node.value, out)?;
     }
     out.write_all(b"}")
 }
 
-fn string(text: &str, out: &mut impl Write) -> io::Result<()> {
+fn write_string(text: &str, out: &mut impl Write) -> io::Result<()> {
     out.write_all(b"\"")?;
     let mut rest = text;
-    while let Some(at) = rest.find(is_escaped) {
-        let (plain, special) = rest.split_at(at);
+    while let Some(offset) = rest.find(is_escaped) {
+        let (plain, special) = rest.split_at(offset);
         out.write_all(plain.as_bytes())?;
         let mut chars = special.chars();
         match chars.next() {

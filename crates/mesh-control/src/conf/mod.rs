@@ -1,14 +1,15 @@
-//! What stands in a nats-server's file, as the server itself reads it.
+//! A strict parser for nats-server configuration files.
 //!
-//! Whoever judges a file must read it as the server does: a setting that one of them sees and the other
-//! does not is a hole. So the reader knows the part of the language in which files are composed, refuses
-//! everything else (variables, other files, words that want quotes, one key twice), and gives the
-//! [digest](Conf::digest) that the server would give: equal digests say that both have read the same.
+//! A file must be validated exactly as the server will interpret it: a setting that only one of the
+//! two parsers sees is a security hole. This parser therefore accepts only the syntax that composed
+//! files use, and rejects variables, includes, ambiguous unquoted strings and duplicate keys. It
+//! also computes the server's [digest](Conf::digest), so equal digests prove that both parsers
+//! agree.
 
 mod error;
 mod go_json;
-mod read;
-mod scan;
+mod parser;
+mod scanner;
 #[cfg(test)]
 mod tests;
 
@@ -18,17 +19,18 @@ pub use error::ConfError;
 
 use crate::digest::Digest;
 
-/// A file that was read.
+/// A parsed configuration file.
 ///
 /// ```
 /// use mesh_control::conf::{Conf, Value};
 ///
 /// # fn main() -> Result<(), mesh_control::conf::ConfError> {
-/// let conf = Conf::read("# a comment\nlisten: \"127.0.0.1:4222\", max_payload: 1MB\n")?;
-/// let most = conf.root().field("max_payload").map(|node| (node.line, &node.value));
-/// assert!(matches!(most, Some((2, Value::Integer(1_048_576)))));
-/// // Comments and layout don't count.
-/// assert_eq!(conf.digest(), Conf::read("max_payload = 1048576; listen: '127.0.0.1:4222'")?.digest());
+/// let conf = Conf::parse("# a comment\nlisten: \"127.0.0.1:4222\", max_payload: 1MB\n")?;
+/// let limit = conf.root().get("max_payload").map(|node| (node.line, &node.value));
+/// assert!(matches!(limit, Some((2, Value::Integer(1_048_576)))));
+/// // Comments and layout do not affect the digest.
+/// assert_eq!(conf.digest(), Conf::parse("max_payload = 1048576; listen:
+/// '127.0.0.1:4222'")?.digest());
 /// # Ok(())
 /// # }
 /// ```
@@ -38,132 +40,129 @@ pub struct Conf {
 }
 
 impl Conf {
-    /// Reads a whole file.
+    /// Parses a configuration file.
     ///
     /// # Errors
-    /// Where the server would refuse it, and where it uses a part of the language that composed files
-    /// don't.
-    pub fn read(text: &str) -> Result<Self, ConfError> {
-        read::file(text).map(|root| Self { root })
+    /// Fails if the file is invalid or uses syntax that this parser does not support.
+    pub fn parse(text: &str) -> Result<Self, ConfError> {
+        parser::parse_file(text).map(|root| Self { root })
     }
 
-    /// What stands at the top.
+    /// Returns the top-level map.
     #[must_use]
     pub fn root(&self) -> &Map {
         &self.root
     }
 
-    /// The server's `config_digest` for this file.
+    /// Returns the `config_digest` that nats-server reports for this file.
     #[must_use]
     pub fn digest(&self) -> Digest {
         go_json::digest(&self.root)
     }
 }
 
-/// Keys with what they say, in the file's order. No two keys differ in case alone.
+/// Key-value pairs in file order. Keys are unique, ignoring ASCII case.
 #[derive(Clone, Default, PartialEq)]
 pub struct Map(Vec<(String, Node)>);
 
 impl Map {
-    /// What this key says, whatever its case: so the server reads the names of settings.
+    /// Returns the value of `key`. Like nats-server, it ignores ASCII case.
     #[must_use]
-    pub fn field(&self, key: &str) -> Option<&Node> {
+    pub fn get(&self, key: &str) -> Option<&Node> {
         self.iter().find(|(other, _)| other.eq_ignore_ascii_case(key)).map(|(_, node)| node)
     }
 
-    /// Every key, in the file's order.
+    /// Iterates over the entries in file order.
     pub fn iter(&self) -> impl Iterator<Item = (&str, &Node)> {
         self.0.iter().map(|(key, node)| (key.as_str(), node))
     }
 
-    /// How many there are.
+    /// Returns the number of entries.
     #[must_use]
     pub fn len(&self) -> usize {
         self.0.len()
     }
 
-    /// Whether there are none.
+    /// Returns whether the map has no entries.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 }
 
-/// A value with the line on which it, or its key, begins, from 1.
+/// A value and its position in the file.
 #[derive(Clone, PartialEq)]
 #[non_exhaustive]
 pub struct Node {
-    /// The line.
+    /// The one-based line on which the value, or its key, starts.
     pub line: u32,
     /// The value.
     pub value: Value,
 }
 
-/// What a key or an element of a list says.
-///
-/// Exhaustive: the language has no more.
+/// A configuration value.
 #[derive(Clone, PartialEq)]
 pub enum Value {
-    /// A text, quoted or not.
-    Text(String),
+    /// A quoted or unquoted string.
+    String(String),
     /// `true`, `yes`, `on`, and their opposites.
-    Flag(bool),
-    /// A whole number, with its suffix multiplied in.
+    Bool(bool),
+    /// An integer, multiplied by its size suffix.
     Integer(i64),
-    /// A number with a point.
-    Real(f64),
-    /// `[…]`.
+    /// A number with a decimal point.
+    Float(f64),
+    /// An array, `[…]`.
     List(Vec<Node>),
-    /// `{…}`.
+    /// A map, `{…}`.
     Map(Map),
 }
 
 impl Value {
-    /// The text, if it is one.
+    /// Returns the string, or `None` for any other type.
     #[must_use]
-    pub fn text(&self) -> Option<&str> {
-        if let Self::Text(text) = self { Some(text) } else { None }
+    pub fn as_str(&self) -> Option<&str> {
+        if let Self::String(text) = self { Some(text) } else { None }
     }
 
-    /// The keys, if it is a map.
+    /// Returns the map, or `None` for any other type.
     #[must_use]
-    pub fn map(&self) -> Option<&Map> {
+    pub fn as_map(&self) -> Option<&Map> {
         if let Self::Map(map) = self { Some(map) } else { None }
     }
 
-    /// Whether both say the same, on whichever lines and with their keys in whichever order.
+    /// Returns whether two values are equal, ignoring line numbers and key order.
     #[must_use]
-    pub fn says_the_same(&self, other: &Self) -> bool {
+    pub fn is_equivalent(&self, other: &Self) -> bool {
         match (self, other) {
-            (Self::List(ours), Self::List(theirs)) => {
-                let pairs = || ours.iter().zip(theirs);
-                ours.len() == theirs.len()
-                    && pairs().all(|(one, other)| one.value.says_the_same(&other.value))
+            (Self::List(left), Self::List(right)) => {
+                let pairs = || left.iter().zip(right);
+                left.len() == right.len()
+                    && pairs().all(|(one, other)| one.value.is_equivalent(&other.value))
             }
-            (Self::Map(ours), Self::Map(theirs)) => {
+            (Self::Map(left), Self::Map(right)) => {
                 let same = |(key, node): (&str, &Node)| {
-                    theirs.field(key).is_some_and(|other| node.value.says_the_same(&other.value))
+                    right.get(key).is_some_and(|other| node.value.is_equivalent(&other.value))
                 };
-                ours.len() == theirs.len() && ours.iter().all(same)
+                left.len() == right.len() && left.iter().all(same)
             }
             _ => self == other,
         }
     }
 
-    /// The elements, if it is a list.
+    /// Returns the list elements, or `None` for any other type.
     #[must_use]
-    pub fn list(&self) -> Option<&[Node]> {
+    pub fn as_list(&self) -> Option<&[Node]> {
         if let Self::List(list) = self { Some(list) } else { None }
     }
 }
 
-/// A file holds what proves users: none of it is shown.
+/// Prints only the type, because values include passwords and their hashes.
 impl fmt::Debug for Value {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Self::Text(_) => "a text",
-            Self::Flag(_) => "a flag",
-            Self::Integer(_) | Self::Real(_) => "a number",
+            Self::String(_) => "a string",
+            Self::Bool(_) => "a boolean",
+            Self::Integer(_) | Self::Float(_) => "a number",
             Self::List(_) => "a list",
             Self::Map(_) => "a map",
         })

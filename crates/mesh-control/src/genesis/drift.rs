@@ -23,7 +23,7 @@ pub enum DriftPolicy {
     Safe(&'static str),
     /// Reconciled unless the new limit is below the current usage.
     NotBelowUsage(UsageMetric),
-    /// Reconciled only with an [`Approval`]. Holds the consequence and what to check first.
+    /// Reconciled only with an [`Approval`]. Holds the consequence and the check to make first.
     NeedsApproval(&'static str, &'static str),
     /// Cannot be updated in place. Holds the reason and the manual procedure.
     Immutable(&'static str, &'static str),
@@ -109,7 +109,7 @@ const STREAM_POLICIES: &[(&str, DriftPolicy)] = &[
 
 const CONSUMER_POLICIES: &[(&str, DriftPolicy)] = &[
     ("deliver_from", Immutable("messages would be repeated or skipped", RECREATE_CONSUMER)),
-    ("ack_policy", Immutable("it determines what is acknowledged", RECREATE_CONSUMER)),
+    ("ack_policy", Immutable("it determines how messages are acknowledged", RECREATE_CONSUMER)),
     ("replay_policy", Immutable("the server cannot update it", RECREATE_CONSUMER)),
     ("durable_name", Immutable("an idle ephemeral consumer is deleted", RECREATE_CONSUMER)),
     ("inactive_threshold", Safe("an ephemeral consumer keeps it: see `durable_name`")),
@@ -133,7 +133,7 @@ const CONSUMER_POLICIES: &[(&str, DriftPolicy)] = &[
 impl ResourceKind {
     /// Returns the kind of the resource with this name.
     #[must_use]
-    pub fn of(object: &str) -> Self {
+    pub fn from_name(object: &str) -> Self {
         if object.contains('/') { Self::Consumer } else { Self::Stream }
     }
 
@@ -187,12 +187,12 @@ impl Approval {
     /// Checks that the object exists and that the setting can need approval.
     ///
     /// # Errors
-    /// [`ApprovalError`].
+    /// Fails if the object is not in the topology or the setting never needs approval.
     pub fn validate(&self, topology: &Topology) -> Result<(), ApprovalError> {
         if !super::plan::resources(topology).any(|resource| resource.to_string() == self.object) {
             return Err(ApprovalError::UnknownObject(self.object.clone()));
         }
-        let policies = ResourceKind::of(&self.object).policies().iter();
+        let policies = ResourceKind::from_name(&self.object).policies().iter();
         let approvable =
             policies.filter(|(_, policy)| matches!(policy, NeedsApproval(..) | NotBelowUsage(_)));
         let fields: Vec<_> = approvable.map(|(field, _)| *field).collect();
@@ -246,7 +246,7 @@ impl DriftReport {
         };
         let safe =
             (DriftStatus::Reconcilable, None, "run `mesh bus genesis --reconcile`".to_owned());
-        let (status, reason, hint) = match ResourceKind::of(&object).policy(field) {
+        let (status, reason, hint) = match ResourceKind::from_name(&object).policy(field) {
             Immutable(reason, hint) => {
                 (DriftStatus::Blocked, Some(reason.to_owned()), hint.to_owned())
             }
@@ -272,13 +272,13 @@ impl DriftReport {
     pub(super) fn record_update(&mut self, after: &[Drift]) {
         // Drift that is no longer reported was reconciled concurrently.
         let remains = |drift: &Drift| {
-            drift.object == self.object && drift.field == self.field && !drift.mended
+            drift.object == self.object && drift.field == self.field && !drift.reconciled
         };
         if !after.iter().any(remains) {
             (self.status, self.hint) = (DriftStatus::Reconciled, None);
             return;
         }
-        let hint = if let Safe(hint) = ResourceKind::of(&self.object).policy(self.field) {
+        let hint = if let Safe(hint) = ResourceKind::from_name(&self.object).policy(self.field) {
             hint
         } else {
             INSPECT
@@ -289,7 +289,7 @@ impl DriftReport {
     }
 }
 
-/// Compares the topology's limits with what the streams hold.
+/// Compares the topology's limits with the streams' current usage.
 pub(super) struct Usage<'a> {
     pub(super) admin: &'a dyn Administration,
     pub(super) topology: &'a Topology,

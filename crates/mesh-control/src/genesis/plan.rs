@@ -8,7 +8,7 @@
 
 use std::collections::BTreeSet;
 
-use mesh_core::port::Held;
+use mesh_core::port::Resource;
 use mesh_core::topology::{StreamName, StreamSpec, Topology};
 
 pub(super) const CLOSED_MAX_BYTES: u64 = 1;
@@ -24,9 +24,10 @@ const ORDER: [StreamName; StreamName::ALL.len()] = [
 ];
 
 /// Returns the streams of a topology, then its consumers.
-pub(super) fn resources(topology: &Topology) -> impl Iterator<Item = Held> + '_ {
-    let streams = topology.streams().iter().map(|spec| Held::Stream(spec.name));
-    streams.chain(topology.consumers().iter().map(|spec| Held::Consumer(spec.reference.clone())))
+pub(super) fn resources(topology: &Topology) -> impl Iterator<Item = Resource> + '_ {
+    let streams = topology.streams().iter().map(|spec| Resource::Stream(spec.name));
+    streams
+        .chain(topology.consumers().iter().map(|spec| Resource::Consumer(spec.reference.clone())))
 }
 
 /// Returns a topology of these streams and no consumers.
@@ -36,11 +37,11 @@ pub(super) fn streams_only<'a>(streams: impl IntoIterator<Item = &'a StreamSpec>
 }
 
 /// Returns the part of a topology that exists.
-pub(super) fn existing_part(topology: &Topology, existing: &BTreeSet<Held>) -> Topology {
-    let has_stream = |name| existing.contains(&Held::Stream(name));
+pub(super) fn existing_part(topology: &Topology, existing: &BTreeSet<Resource>) -> Topology {
+    let has_stream = |name| existing.contains(&Resource::Stream(name));
     let consumers = topology.consumers().iter().filter(|spec| {
         has_stream(spec.reference.stream)
-            && existing.contains(&Held::Consumer(spec.reference.clone()))
+            && existing.contains(&Resource::Consumer(spec.reference.clone()))
     });
     streams_only(topology.streams().iter().filter(|spec| has_stream(spec.name)))
         .with_consumers(consumers.cloned())
@@ -49,7 +50,7 @@ pub(super) fn existing_part(topology: &Topology, existing: &BTreeSet<Held>) -> T
 /// Returns the topologies to assert, in order, to create everything that does not exist.
 pub(super) fn steps(
     topology: &Topology,
-    existing: &BTreeSet<Held>,
+    existing: &BTreeSet<Resource>,
     close_events: bool,
 ) -> Vec<Topology> {
     let mut steps = Vec::new();
@@ -57,12 +58,12 @@ pub(super) fn steps(
         if close_events && stream.name == StreamName::Events {
             stream.max_bytes = CLOSED_MAX_BYTES;
         }
-        if !existing.contains(&Held::Stream(stream.name)) {
+        if !existing.contains(&Resource::Stream(stream.name)) {
             steps.push(streams_only([&stream]));
         }
         let missing = topology.consumers().iter().filter(|spec| {
             spec.reference.stream == stream.name
-                && !existing.contains(&Held::Consumer(spec.reference.clone()))
+                && !existing.contains(&Resource::Consumer(spec.reference.clone()))
         });
         for batch in missing.cloned().collect::<Vec<_>>().chunks(BATCH_SIZE) {
             steps.push(streams_only([&stream]).with_consumers(batch.iter().cloned()));
@@ -107,7 +108,7 @@ mod tests {
         let mut existing = resources(&topology).collect();
         assert!(steps(&topology, &existing, false).is_empty());
         let missing = topology.consumers().last().unwrap();
-        existing.remove(&Held::Consumer(missing.reference.clone()));
+        existing.remove(&Resource::Consumer(missing.reference.clone()));
         let [step] = &steps(&topology, &existing, false)[..] else { panic!("expected one step") };
         assert_eq!(step.consumers(), std::slice::from_ref(missing));
     }

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use mesh_core::name::ModuleName;
 use mesh_core::port::{
-    Administration, Capability, Connection, Drift, DriftMode, ErrorKind, Held, Operation,
+    Administration, Capability, Connection, Drift, DriftMode, ErrorKind, Operation, Resource,
     TransportError,
 };
 use mesh_core::time::Timestamp;
@@ -33,10 +33,10 @@ pub enum Mode {
 pub struct Report {
     /// The resources that this run created.
     #[serde(serialize_with = "serde_text::list")]
-    pub created: Vec<Held>,
+    pub created: Vec<Resource>,
     /// The resources that are still missing after a dry run or an error.
     #[serde(serialize_with = "serde_text::list")]
-    pub missing: Vec<Held>,
+    pub missing: Vec<Resource>,
     /// The number of resources that already existed.
     pub existing: usize,
     /// The settings that differ from the topology.
@@ -94,7 +94,7 @@ fn during(step: &'static str) -> impl Fn(TransportError) -> GenesisError {
 pub struct Unmanaged {
     /// The resource.
     #[serde(serialize_with = "serde_text::serialize")]
-    pub object: Held,
+    pub object: Resource,
     /// For a consumer, the number of undelivered or unacknowledged messages.
     pub pending: Option<u64>,
     /// For a consumer, whether it has a subscriber.
@@ -119,7 +119,7 @@ pub struct Unmanaged {
 /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
 /// let broker = InMemoryDurableBroker::builder(Arc::new(SystemClock::new())).build();
 /// let principal = Principal::Controller { name: "c1".parse()? };
-/// let controller = broker.connect(principal, Permissions::everything())?;
+/// let controller = broker.connect(principal, Permissions::allow_all())?;
 ///
 /// let report = Genesis::new(&Topology::new()).run(&controller, Mode::Create).await;
 /// assert!(report.is_converged());
@@ -157,7 +157,7 @@ impl<'a> Genesis<'a> {
     pub async fn run(&self, connection: &Connection, mode: Mode) -> Report {
         let mut report = Report::default();
         report.error = self.try_run(connection, mode, &mut report).await.err();
-        let created: BTreeSet<&Held> = report.created.iter().collect();
+        let created: BTreeSet<&Resource> = report.created.iter().collect();
         report.missing.retain(|resource| !created.contains(resource));
         report
     }
@@ -169,14 +169,14 @@ impl<'a> Genesis<'a> {
         report: &mut Report,
     ) -> Result<(), GenesisError> {
         let (admin, topology) = (&**connection.administration()?, self.topology);
-        let can_update = connection.transport().capabilities().has(Capability::Mending);
+        let can_update = connection.transport().capabilities().has(Capability::Reconcile);
         let mut existing = self.list(admin, report).await?;
         report.missing =
             resources(topology).filter(|resource| !existing.contains(resource)).collect();
         report.existing = resources(topology).count() - report.missing.len();
 
         let mut opens_events = can_update && mode != Mode::DryRun;
-        if opens_events && existing.contains(&Held::Stream(StreamName::Events)) {
+        if opens_events && existing.contains(&Resource::Stream(StreamName::Events)) {
             let state = admin.inspect(StreamName::Events).await?;
             opens_events = state.is_none_or(|state| state.max_bytes == Some(CLOSED_MAX_BYTES));
         }
@@ -214,7 +214,7 @@ impl<'a> Genesis<'a> {
         report.epoch = if_supported(admin.inspect(StreamName::Nodes).await)?
             .flatten()
             .and_then(|state| state.created);
-        if report.epoch.is_none() && existing.contains(&Held::Stream(StreamName::Nodes)) {
+        if report.epoch.is_none() && existing.contains(&Resource::Stream(StreamName::Nodes)) {
             report.unsupported.push("epoch: this broker reports no creation time");
         }
         Ok(())
@@ -225,7 +225,7 @@ impl<'a> Genesis<'a> {
         &self,
         admin: &dyn Administration,
         report: &mut Report,
-    ) -> Result<BTreeSet<Held>, TransportError> {
+    ) -> Result<BTreeSet<Resource>, TransportError> {
         if let Some(listed) = if_supported(admin.list().await)? {
             return Ok(listed.into_iter().collect());
         }
@@ -260,7 +260,7 @@ impl<'a> Genesis<'a> {
         }
         if !updates.is_empty() {
             let after =
-                usage.admin.mend(existing, &updates).await.map_err(during("reconciling"))?;
+                usage.admin.reconcile(existing, &updates).await.map_err(during("reconciling"))?;
             for report in
                 reports.iter_mut().filter(|report| report.status == DriftStatus::Reconcilable)
             {
@@ -275,35 +275,35 @@ impl<'a> Genesis<'a> {
         let events = streams_only(self.topology.stream(StreamName::Events));
         let mut drift = admin.assert(&events, DriftMode::Report).await?;
         drift.retain(is_events_size);
-        let after = admin.mend(&events, &drift).await?;
-        match after.iter().find(|drift| is_events_size(drift) && !drift.mended) {
+        let after = admin.reconcile(&events, &drift).await?;
+        match after.iter().find(|drift| is_events_size(drift) && !drift.reconciled) {
             None => Ok(()),
             Some(drift) => Err(TransportError::new(ErrorKind::Broker, Operation::Assert)
-                .about(StreamName::Events.as_str())
-                .detail(format!("max_bytes is still {}", drift.found))),
+                .with_subject(StreamName::Events.as_str())
+                .with_detail(format!("max_bytes is still {}", drift.found))),
         }
     }
 
     async fn unmanaged(
         &self,
         admin: &dyn Administration,
-        existing: &BTreeSet<Held>,
+        existing: &BTreeSet<Resource>,
     ) -> Result<Vec<Unmanaged>, TransportError> {
         let managed = resources(self.topology).collect();
         let mut unmanaged = Vec::new();
         for object in existing.difference(&managed) {
             let (state, module) = match object {
                 // Adoption stores the seat as a stream.
-                Held::Other(name) if SeatAddress::of_stream(name).is_some() => continue,
-                Held::Consumer(consumer) => {
+                Resource::Other(name) if SeatAddress::from_stream_name(name).is_some() => continue,
+                Resource::Consumer(consumer) => {
                     (admin.inspect_consumer(consumer).await?, consumer.consumer.module())
                 }
-                Held::Stream(_) | Held::Other(_) => (None, None),
+                Resource::Stream(_) | Resource::Other(_) => (None, None),
             };
             unmanaged.push(Unmanaged {
                 object: object.clone(),
-                pending: state.map(|state| state.owed()),
-                has_subscriber: state.and_then(|state| state.is_read),
+                pending: state.map(|state| state.backlog()),
+                has_subscriber: state.and_then(|state| state.has_subscriber),
                 manifest_invalid: module
                     .is_some_and(|(_, name)| self.invalid_modules.contains(&name)),
             });
@@ -326,13 +326,13 @@ pub(super) fn if_supported<T>(
     }
 }
 
-async fn exists(admin: &dyn Administration, resource: &Held) -> Result<bool, TransportError> {
+async fn exists(admin: &dyn Administration, resource: &Resource) -> Result<bool, TransportError> {
     let found = match resource {
-        Held::Stream(stream) => admin.inspect(*stream).await.map(|state| state.is_some()),
-        Held::Consumer(consumer) => {
+        Resource::Stream(stream) => admin.inspect(*stream).await.map(|state| state.is_some()),
+        Resource::Consumer(consumer) => {
             admin.inspect_consumer(consumer).await.map(|state| state.is_some())
         }
-        Held::Other(_) => Ok(false),
+        Resource::Other(_) => Ok(false),
     };
     // A resource that cannot be inspected either exists or is not needed on this broker.
     Ok(if_supported(found)?.unwrap_or(true))
@@ -376,7 +376,8 @@ pub enum RetireError {
 /// The check and the deletion are not atomic, so a message published between them is not counted.
 ///
 /// # Errors
-/// [`RetireError`].
+/// Fails if the consumer is managed or does not exist, or if it is in use and `pending` is
+/// [`Pending::Keep`].
 pub async fn retire(
     admin: &dyn Administration,
     topology: &Topology,
@@ -388,9 +389,9 @@ pub async fn retire(
     }
     let state = admin.inspect_consumer(consumer).await?.ok_or(RetireError::NotFound)?;
     match pending {
-        Pending::Keep if state.owed() > 0 => Err(RetireError::HasPending(state.owed())),
+        Pending::Keep if state.backlog() > 0 => Err(RetireError::HasPending(state.backlog())),
         Pending::Keep if state.in_flight.is_none() => Err(RetireError::PendingUnknown),
-        Pending::Keep if state.is_read == Some(true) => Err(RetireError::HasSubscriber),
-        _ => admin.retire(consumer).await?.then_some(state.owed()).ok_or(RetireError::NotFound),
+        Pending::Keep if state.has_subscriber == Some(true) => Err(RetireError::HasSubscriber),
+        _ => admin.retire(consumer).await?.then_some(state.backlog()).ok_or(RetireError::NotFound),
     }
 }

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use mesh_core::dead_letter::DeadLetter;
-use mesh_core::port::{Administration, Connection, ErrorKind, Held, Position, TransportError};
+use mesh_core::port::{Administration, Connection, ErrorKind, Position, Resource, TransportError};
 use mesh_core::time::Timestamp;
 use mesh_core::topology::{ConsumerRef, StreamName, StreamSpec};
 use serde::Serialize;
@@ -68,15 +68,15 @@ impl Status {
             return Err(error);
         }
         let admin = &**connection.administration()?;
-        let missing: BTreeSet<&Held> = report.missing.iter().collect();
+        let missing: BTreeSet<&Resource> = report.missing.iter().collect();
         let mut streams = Vec::new();
         for spec in genesis.topology.streams() {
-            let exists = !missing.contains(&Held::Stream(spec.name));
+            let exists = !missing.contains(&Resource::Stream(spec.name));
             streams.push(StreamStatus::inspect(admin, spec, exists).await?);
         }
         let mut requests = Vec::new();
         for spec in genesis.topology.consumers() {
-            let exists = !missing.contains(&Held::Consumer(spec.reference.clone()));
+            let exists = !missing.contains(&Resource::Consumer(spec.reference.clone()));
             requests.push(ConsumerStatus::inspect(admin, &spec.reference, exists));
         }
         let consumers: Vec<_> =
@@ -197,10 +197,10 @@ impl ConsumerStatus {
         Ok(Self {
             consumer: consumer.clone(),
             exists,
-            pending: state.map(|state| state.owed()),
+            pending: state.map(|state| state.backlog()),
             in_flight: state.and_then(|state| state.in_flight),
             redelivered: state.and_then(|state| state.redelivered),
-            has_subscriber: state.and_then(|state| state.is_read),
+            has_subscriber: state.and_then(|state| state.has_subscriber),
         })
     }
 

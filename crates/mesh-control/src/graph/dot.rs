@@ -1,16 +1,16 @@
-//! A mesh for Graphviz.
+//! Graphviz output.
 
 use std::fmt::{self, Write as _};
 
-use super::model::{Graph, Kind};
+use super::model::{Graph, LinkKind};
 
 impl Graph {
-    /// The mesh in Graphviz' language: a cluster for each group, a box for each module, and one node for each event,
-    /// tool and provision, through which its lines go.
+    /// Renders the graph in Graphviz's DOT language, with a cluster per group, a box per module,
+    /// and a node per event, tool and provision.
     #[must_use]
-    pub fn dot(&self) -> String {
+    pub fn to_dot(&self) -> String {
         let mut text = String::new();
-        // Text takes whatever is written to it.
+        // Writing to a `String` cannot fail.
         let _ = write(&mut text, self);
         text
     }
@@ -20,58 +20,58 @@ fn write(out: &mut String, graph: &Graph) -> fmt::Result {
     writeln!(out, "digraph mesh {{")?;
     writeln!(out, "  label={}; labelloc=t; rankdir=LR;", Quoted(&graph.title))?;
     writeln!(out, "  node [fontname=\"Helvetica\", shape=box];")?;
-    for (number, group) in graph.groups.iter().enumerate() {
-        writeln!(out, "  subgraph cluster_{number} {{")?;
+    for (index, group) in graph.groups.iter().enumerate() {
+        writeln!(out, "  subgraph cluster_{index} {{")?;
         writeln!(out, "    label={};", Quoted(&group.title))?;
-        let mut rows = graph.rows.iter().enumerate().filter(|(_, row)| row.group == number);
+        let mut rows = graph.rows.iter().enumerate().filter(|(_, row)| row.group == index);
         let first = rows.next();
         if first.is_none() {
-            writeln!(out, "    g{number}n [label=\"nothing runs here\", shape=plaintext];")?;
+            writeln!(out, "    g{index}n [label=\"no modules\", shape=plaintext];")?;
         }
-        for (row, of) in first.into_iter().chain(rows) {
-            let label = match of.note {
-                Some(note) => format!("{}\n{note}", of.name),
-                None => of.name.clone(),
+        for (row_index, row) in first.into_iter().chain(rows) {
+            let label = match row.note {
+                Some(note) => format!("{}\n{note}", row.name),
+                None => row.name.clone(),
             };
-            writeln!(out, "    r{row} [label={}];", Quoted(&label))?;
+            writeln!(out, "    r{row_index} [label={}];", Quoted(&label))?;
         }
         writeln!(out, "  }}")?;
     }
-    for (number, name) in graph.left_out.iter().enumerate() {
-        let label = format!("{name}: left out, refused");
-        writeln!(out, "  x{number} [label={}, color=red];", Quoted(&label))?;
+    for (index, name) in graph.omitted.iter().enumerate() {
+        let label = format!("{name}: manifest rejected");
+        writeln!(out, "  x{index} [label={}, color=red];", Quoted(&label))?;
     }
-    for (number, link) in graph.links.iter().enumerate() {
+    for (index, link) in graph.links.iter().enumerate() {
         let (shape, color) = match link.kind {
-            Kind::Event => ("ellipse", "#0b62a4"),
-            Kind::Tool => ("hexagon", "#1d7a37"),
-            Kind::Provision => ("diamond", "#7a3fa0"),
+            LinkKind::Event => ("ellipse", "#0b62a4"),
+            LinkKind::Tool => ("hexagon", "#1d7a37"),
+            LinkKind::Provision => ("diamond", "#7a3fa0"),
         };
-        let color = if link.fault().is_some() { "#c01c1c" } else { color };
-        let (label, tip) = (link.label(), graph.told(link));
+        let color = if link.missing_end().is_some() { "#c01c1c" } else { color };
+        let (label, tooltip) = (link.label(), graph.tooltip(link));
         writeln!(
             out,
-            "  l{number} [label={}, tooltip={}, shape={shape}, color=\"{color}\", fontcolor=\"{color}\"];",
+            "  l{index} [label={}, tooltip={}, shape={shape}, color=\"{color}\", fontcolor=\"{color}\"];",
             Quoted(&label),
-            Quoted(&tip)
+            Quoted(&tooltip)
         )?;
-        // What is emitted and provided goes to who takes it; a call goes to who serves it.
-        let calls = link.kind == Kind::Tool;
-        if let Some(maker) = link.maker {
-            let (from, to) = (format!("r{maker}"), format!("l{number}"));
-            let (from, to) = if calls { (to, from) } else { (from, to) };
+        // Events and provisions point from provider to user, and calls from caller to provider.
+        let is_tool = link.kind == LinkKind::Tool;
+        if let Some(provider) = link.provider {
+            let (from, to) = (format!("r{provider}"), format!("l{index}"));
+            let (from, to) = if is_tool { (to, from) } else { (from, to) };
             writeln!(out, "  {from} -> {to} [color=\"{color}\"];")?;
         }
-        for taker in &link.takers {
-            let (from, to) = (format!("l{number}"), format!("r{taker}"));
-            let (from, to) = if calls { (to, from) } else { (from, to) };
+        for user in &link.users {
+            let (from, to) = (format!("l{index}"), format!("r{user}"));
+            let (from, to) = if is_tool { (to, from) } else { (from, to) };
             writeln!(out, "  {from} -> {to} [color=\"{color}\"];")?;
         }
     }
     writeln!(out, "}}")
 }
 
-/// A string of Graphviz. A backslash would begin an escape that stands for something of the graph's.
+/// A quoted DOT string. Backslashes are escaped because Graphviz expands sequences such as `\G`.
 struct Quoted<'a>(&'a str);
 
 impl fmt::Display for Quoted<'_> {
@@ -83,7 +83,7 @@ impl fmt::Display for Quoted<'_> {
                 '\\' => f.write_str("\\\\")?,
                 '\n' => f.write_str("\\n")?,
                 c if c.is_control() => f.write_char('\u{fffd}')?,
-                // Entities are read in labels: `&amp;` would be shown as `&`.
+                // Graphviz decodes HTML entities in labels.
                 '&' => f.write_str("&amp;")?,
                 c => f.write_char(c)?,
             }

@@ -1,6 +1,8 @@
-//! How wide text is. A picture says each text's width (`textLength`), so who shows it with another font fits that in.
+//! Text measurement. The SVG sets `textLength` on each label, so viewers scale other fonts to the
+//! same width.
 
-/// Widths of the printable ASCII in thousandths of the size, from the metrics of Helvetica, which Arial shares.
+/// The widths of the printable ASCII characters in thousandths of the font size, from the Helvetica
+/// metrics, which Arial shares.
 const WIDTHS: [u16; 95] = [
     278, 278, 355, 556, 556, 889, 667, 191, 333, 333, 389, 584, 278, 333, 278,
     278, // space to /
@@ -11,35 +13,35 @@ const WIDTHS: [u16; 95] = [
     556, 556, 333, 500, 278, 556, 500, 722, 500, 500, 500, 334, 260, 334, 584, // p to ~
 ];
 
-/// What is not in the table: as wide as it is high, which few signs exceed.
-const OTHER: u16 = 1000;
+/// The width assumed for any other character: one em, which few glyphs exceed.
+const DEFAULT_WIDTH: u16 = 1000;
 
-fn thousandths(c: char) -> u32 {
+fn char_width(c: char) -> u32 {
     let index = u32::from(c).checked_sub(u32::from(' '));
     let known = index.and_then(|index| WIDTHS.get(usize::try_from(index).ok()?));
-    u32::from(*known.unwrap_or(&OTHER))
+    u32::from(*known.unwrap_or(&DEFAULT_WIDTH))
 }
 
-/// The width of a text of this size, in the size's unit, rounded up.
+/// Returns the width of `text` at font size `size`, in the same unit and rounded up.
 pub(super) fn width(text: &str, size: u32) -> u32 {
-    let all: u32 = text.chars().map(thousandths).fold(0, u32::saturating_add);
-    all.saturating_mul(size).div_ceil(1000)
+    let total: u32 = text.chars().map(char_width).fold(0, u32::saturating_add);
+    total.saturating_mul(size).div_ceil(1000)
 }
 
-/// The text, or as much of it as fits with `…` behind it.
-pub(super) fn cut(text: &str, size: u32, most: u32) -> String {
-    if width(text, size) <= most {
+/// Truncates `text` with `…` if it is wider than `max_width`.
+pub(super) fn truncate(text: &str, size: u32, max_width: u32) -> String {
+    if width(text, size) <= max_width {
         return text.to_owned();
     }
-    let room = most.saturating_sub(width("…", size)) * 1000;
-    let (mut used, mut kept) = (0, String::new());
+    let available = max_width.saturating_sub(width("…", size)) * 1000;
+    let (mut used, mut truncated) = (0, String::new());
     for c in text.chars() {
-        used += thousandths(c) * size;
-        if used > room {
+        used += char_width(c) * size;
+        if used > available {
             break;
         }
-        kept.push(c);
+        truncated.push(c);
     }
-    kept.push('…');
-    kept
+    truncated.push('…');
+    truncated
 }

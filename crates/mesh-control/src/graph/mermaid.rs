@@ -1,16 +1,16 @@
-//! A mesh for Mermaid.
+//! Mermaid output.
 
 use std::fmt::{self, Write as _};
 
-use super::model::{Graph, Kind};
+use super::model::{Graph, LinkKind};
 
 impl Graph {
-    /// The mesh as a flowchart of Mermaid's: a subgraph for each group, a box for each module, and one node for each
-    /// event, tool and provision, through which its lines go. Mermaid itself draws 500 lines at most, unless told.
+    /// Renders the graph as a Mermaid flowchart, with a subgraph per group, a box per module, and a
+    /// node per event, tool and provision. By default, Mermaid draws at most 500 edges.
     #[must_use]
-    pub fn mermaid(&self) -> String {
+    pub fn to_mermaid(&self) -> String {
         let mut text = String::new();
-        // Text takes whatever is written to it.
+        // Writing to a `String` cannot fail.
         let _ = write(&mut text, self);
         text
     }
@@ -18,46 +18,46 @@ impl Graph {
 
 fn write(out: &mut String, graph: &Graph) -> fmt::Result {
     writeln!(out, "flowchart LR")?;
-    writeln!(out, "  accTitle: {}", Coded(&graph.title))?;
-    for (number, group) in graph.groups.iter().enumerate() {
-        writeln!(out, "  subgraph g{number}[\"{}\"]", Coded(&group.title))?;
-        let mut rows = graph.rows.iter().enumerate().filter(|(_, row)| row.group == number);
+    writeln!(out, "  accTitle: {}", Escaped(&graph.title))?;
+    for (index, group) in graph.groups.iter().enumerate() {
+        writeln!(out, "  subgraph g{index}[\"{}\"]", Escaped(&group.title))?;
+        let mut rows = graph.rows.iter().enumerate().filter(|(_, row)| row.group == index);
         let first = rows.next();
         if first.is_none() {
-            writeln!(out, "    g{number}n[\"nothing runs here\"]")?;
+            writeln!(out, "    g{index}n[\"no modules\"]")?;
         }
-        for (row, of) in first.into_iter().chain(rows) {
-            write!(out, "    r{row}[\"{}", Coded(&of.name))?;
-            if let Some(note) = of.note {
+        for (row_index, row) in first.into_iter().chain(rows) {
+            write!(out, "    r{row_index}[\"{}", Escaped(&row.name))?;
+            if let Some(note) = row.note {
                 write!(out, "<br/>{note}")?;
             }
             writeln!(out, "\"]")?;
         }
         writeln!(out, "  end")?;
     }
-    for (number, name) in graph.left_out.iter().enumerate() {
-        writeln!(out, "  x{number}[\"{}: left out, refused\"]:::fault", Coded(name))?;
+    for (index, name) in graph.omitted.iter().enumerate() {
+        writeln!(out, "  x{index}[\"{}: manifest rejected\"]:::fault", Escaped(name))?;
     }
-    for (number, link) in graph.links.iter().enumerate() {
+    for (index, link) in graph.links.iter().enumerate() {
         let ((open, close), class) = match link.kind {
-            Kind::Event => (("([", "])"), "event"),
-            Kind::Tool => (("{{", "}}"), "tool"),
-            Kind::Provision => (("{", "}"), "provision"),
+            LinkKind::Event => (("([", "])"), "event"),
+            LinkKind::Tool => (("{{", "}}"), "tool"),
+            LinkKind::Provision => (("{", "}"), "provision"),
         };
-        let class = if link.fault().is_some() { "fault" } else { class };
-        writeln!(out, "  l{number}{open}\"{}\"{close}:::{class}", Coded(&link.label()))?;
-        // What is emitted and provided goes to who takes it; a call goes to who serves it.
-        let calls = link.kind == Kind::Tool;
-        if let Some(maker) = link.maker {
-            match calls {
-                true => writeln!(out, "  l{number} --> r{maker}")?,
-                false => writeln!(out, "  r{maker} --> l{number}")?,
+        let class = if link.missing_end().is_some() { "fault" } else { class };
+        writeln!(out, "  l{index}{open}\"{}\"{close}:::{class}", Escaped(&link.label()))?;
+        // Events and provisions point from provider to user, and calls from caller to provider.
+        let is_tool = link.kind == LinkKind::Tool;
+        if let Some(provider) = link.provider {
+            match is_tool {
+                true => writeln!(out, "  l{index} --> r{provider}")?,
+                false => writeln!(out, "  r{provider} --> l{index}")?,
             }
         }
-        for taker in &link.takers {
-            match calls {
-                true => writeln!(out, "  r{taker} --> l{number}")?,
-                false => writeln!(out, "  l{number} --> r{taker}")?,
+        for user in &link.users {
+            match is_tool {
+                true => writeln!(out, "  r{user} --> l{index}")?,
+                false => writeln!(out, "  l{index} --> r{user}")?,
             }
         }
     }
@@ -69,11 +69,11 @@ fn write(out: &mut String, graph: &Graph) -> fmt::Result {
     Ok(())
 }
 
-/// Text with everything but letters, digits and what names are made of as a code (`#35;`): nothing of it is Mermaid's
-/// own, or HTML's.
-struct Coded<'a>(&'a str);
+/// Text in which everything except letters, digits and name punctuation is written as an entity
+/// code (`#35;`), so that it cannot be interpreted as Mermaid or HTML syntax.
+struct Escaped<'a>(&'a str);
 
-impl fmt::Display for Coded<'_> {
+impl fmt::Display for Escaped<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         for c in self.0.chars() {
             match c {

@@ -1,17 +1,21 @@
-//! A mesh drawn from its files: who emits what to whom, who may call which tool, who is given what by whom, and what
-//! nobody is at the other end of.
+//! Diagrams of a mesh: its events, tool calls and provisions, including those that lack a provider
+//! or a user.
 //!
-//! [`Graph::of`] reads it from a [`Composition`](crate::compose::Composition), and no server is asked. As
-//! [SVG](Graph::svg) a mesh is a table of lines: a module or a person is a row, in the group of the nodes that run it; an
-//! event, a tool or a provision is one upright line, with a filled mark at who makes it and an open one at each who takes
-//! it. However many take an event, it is one line, and no label meets another. A large mesh is cut into a panel for each
-//! group's makers, with a table of what passes between the nodes. For other programs there are
-//! [Mermaid](Graph::mermaid) and [Graphviz](Graph::dot).
+//! [`Graph::new`] builds the graph from a [`Composition`](crate::compose::Composition) without
+//! contacting a server. It can be rendered as [SVG](Graph::to_svg), [Mermaid](Graph::to_mermaid) or
+//! [Graphviz](Graph::to_dot).
 //!
-//! All are the same bytes for the same mesh, whatever the order of its files and lists. Text of others is escaped.
+//! The SVG is a matrix. Each module or person is a row, and modules are grouped by the nodes that
+//! run them. Each event, tool or provision is one vertical line, with a filled marker at its
+//! provider and an open marker at each user, so labels never overlap however many consumers an
+//! event has. A large mesh is split into panels by group, with an overview of the links between
+//! nodes.
+//!
+//! The output does not depend on the order of files or lists, and all text from the files is
+//! escaped.
 //!
 //! ```
-//! use mesh_control::compose::{Composition, More, Source};
+//! use mesh_control::compose::{Composition, ComposeOptions, Source};
 //! use mesh_control::graph::Graph;
 //!
 //! let mesh = Source { file: "mesh.toml", text: "
@@ -23,21 +27,21 @@
 //!     version = '1'
 //!     emits = ['sent']
 //! " };
-//! let graph = Graph::of(&Composition::of(mesh, &[mail], &More::default())?);
-//! assert!(graph.svg().contains(">mail.sent: nobody consumes it<"));
-//! assert!(graph.mermaid().starts_with("flowchart LR\n"));
-//! # Ok::<(), mesh_core::manifest::Problems>(())
+//! let graph = Graph::new(&Composition::new(mesh, &[mail], &ComposeOptions::default())?);
+//! assert!(graph.to_svg().contains(">mail.sent: no consumers<"));
+//! assert!(graph.to_mermaid().starts_with("flowchart LR\n"));
+//! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
 
+mod build;
 mod dot;
 mod font;
-mod gather;
+mod layout;
 mod mermaid;
 mod model;
 mod overview;
 mod panel;
 mod picture;
-mod sheet;
 mod svg;
 #[cfg(test)]
 mod tests;

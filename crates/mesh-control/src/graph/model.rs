@@ -1,28 +1,30 @@
-//! What there is to be drawn.
+//! The graph model, independent of the output format.
 
 use mesh_core::text::Printable;
 
 use crate::compose::Composition;
 
-/// A mesh as rows and what connects them. See the [module](super).
+/// The modules and people of a mesh, and the events, tools and provisions that link them.
+///
+/// See the [module documentation](super) for an example.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Graph {
     pub(super) title: String,
     pub(super) groups: Vec<Group>,
     /// Modules and people, in the order of their groups.
     pub(super) rows: Vec<Row>,
-    /// In the order of their makers' rows; those without one come last.
+    /// Sorted by the provider's row. Links without a provider come last.
     pub(super) links: Vec<Link>,
-    /// Modules whose manifests are refused, so that nothing is known of them.
-    pub(super) left_out: Vec<String>,
+    /// Modules that are not drawn because their manifests were rejected.
+    pub(super) omitted: Vec<String>,
 }
 
-/// Rows that belong together: modules that the same nodes run, or people.
+/// A group of rows: modules that run on the same nodes, or people.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Group {
     pub(super) title: String,
-    /// Whether it stands for nodes, and not for what runs nowhere or people.
-    pub(super) of_nodes: bool,
+    /// `false` for the groups of unassigned modules and of people.
+    pub(super) is_node_group: bool,
 }
 
 /// A module or a person.
@@ -30,147 +32,155 @@ pub(super) struct Group {
 pub(super) struct Row {
     pub(super) name: String,
     pub(super) group: usize,
-    /// What is to be known of it besides, such as that it may call every tool.
+    /// An annotation shown after the name, such as "may call every tool".
     pub(super) note: Option<&'static str>,
 }
 
-/// What an upright line stands for.
+/// The type of a [`Link`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Kind {
+pub(super) enum LinkKind {
     Event,
     Tool,
     Provision,
 }
 
-/// An event, a tool or a provision, with whom it connects.
+/// An event, tool or provision, with its provider and its users.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Link {
-    pub(super) kind: Kind,
-    /// With its module's name before it; of an event that nobody emits, the pattern that waits for it.
+    pub(super) kind: LinkKind,
+    /// The name, prefixed with its module. For an event without an emitter, the consumers' pattern.
     pub(super) name: String,
-    /// Who emits, serves or provides it, as a row's number.
-    pub(super) maker: Option<usize>,
-    /// Who consumes it, may call it or requires it.
-    pub(super) takers: Vec<usize>,
-    /// Whether others take it, too, that are no rows' marks: administrators may call every tool.
-    pub(super) open: bool,
-    /// What it is, in the words of who wrote its manifest.
-    pub(super) about: Option<String>,
+    /// The row that emits, serves or provides it.
+    pub(super) provider: Option<usize>,
+    /// The rows that consume, may call or require it.
+    pub(super) users: Vec<usize>,
+    /// Whether administrators may also call it. They are not listed in `users`.
+    pub(super) allows_administrators: bool,
+    /// The description shown in the tooltip.
+    pub(super) description: Option<String>,
 }
 
-impl Kind {
+impl LinkKind {
     pub(super) const ALL: [Self; 3] = [Self::Event, Self::Tool, Self::Provision];
 
-    /// What its maker does.
-    pub(super) fn makes(self) -> &'static str {
+    /// Returns the term for the provider of this kind of link.
+    pub(super) fn provider_noun(self) -> &'static str {
         match self {
-            Self::Event => "emits",
-            Self::Tool => "serves",
-            Self::Provision => "provides",
+            Self::Event => "emitter",
+            Self::Tool => "responder",
+            Self::Provision => "provider",
         }
     }
 
-    /// What its taker does.
-    pub(super) fn takes(self) -> &'static str {
+    /// Returns the plural term for the users of this kind of link.
+    pub(super) fn user_noun(self) -> &'static str {
         match self {
-            Self::Event => "consumes",
-            Self::Tool => "may call",
-            Self::Provision => "requires",
+            Self::Event => "consumers",
+            Self::Tool => "callers",
+            Self::Provision => "dependents",
         }
     }
 
-    /// So many of it.
-    pub(super) fn counted(self, count: usize) -> String {
-        let word = match self {
+    /// Formats a number of links of this kind, such as `3 events`.
+    pub(super) fn format_count(self, count: usize) -> String {
+        let noun = match self {
             Self::Event => "event",
             Self::Tool => "tool",
             Self::Provision => "provision",
         };
-        counted(count, word)
+        pluralize(count, noun)
     }
 }
 
-/// `3 events`.
-pub(super) fn counted(count: usize, word: &str) -> String {
-    format!("{count} {word}{}", if count == 1 { "" } else { "s" })
+/// Formats a count and a noun, such as `3 events`.
+pub(super) fn pluralize(count: usize, noun: &str) -> String {
+    format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
 }
 
 impl Link {
-    /// What is missing at one of its ends.
-    pub(super) fn fault(&self) -> Option<String> {
-        if self.maker.is_none() {
-            return Some(format!("nobody {} it", self.kind.makes()));
+    /// Describes the missing end, if the link has no provider or no users.
+    pub(super) fn missing_end(&self) -> Option<String> {
+        if self.provider.is_none() {
+            return Some(format!("no {}", self.kind.provider_noun()));
         }
-        let alone = self.takers.is_empty() && !self.open;
-        alone.then(|| format!("nobody {} it", self.kind.takes()))
+        let is_unused = self.users.is_empty() && !self.allows_administrators;
+        is_unused.then(|| format!("no {}", self.kind.user_noun()))
     }
 
-    /// Its name, and what is missing.
+    /// Returns the name, followed by the missing end if there is one.
     pub(super) fn label(&self) -> String {
-        match self.fault() {
-            Some(fault) => format!("{}: {fault}", self.name),
+        match self.missing_end() {
+            Some(missing) => format!("{}: {missing}", self.name),
             None => self.name.clone(),
         }
     }
 }
 
 impl Graph {
-    /// What the files of a mesh say, titled `mesh`.
+    /// Builds the graph of a composition, with the title `mesh`.
     #[must_use]
-    pub fn of(mesh: &Composition) -> Self {
-        super::gather::graph(mesh)
+    pub fn new(mesh: &Composition) -> Self {
+        super::build::build_graph(mesh)
     }
 
-    /// The same with this title, which may be any text.
+    /// Sets the title. Control characters in it are escaped.
     #[must_use]
-    pub fn titled(self, title: &str) -> Self {
+    pub fn with_title(self, title: &str) -> Self {
         Self { title: Printable(title).to_string(), ..self }
     }
 
-    /// What connects whom, in words: for a tip, and for who can't see.
-    pub(super) fn told(&self, link: &Link) -> String {
+    /// Describes a link and its ends, for tooltips and screen readers.
+    pub(super) fn tooltip(&self, link: &Link) -> String {
         let name = |row: &usize| self.rows[*row].name.as_str();
-        let mut told = format!("{}\n{} it: ", link.name, link.kind.makes());
-        told.push_str(link.maker.as_ref().map_or("nobody", name));
-        let takers: Vec<&str> = link.takers.iter().map(name).collect();
-        told.push_str(&format!("\n{} it: ", link.kind.takes()));
-        match (takers.as_slice(), link.open) {
-            ([], false) => told.push_str("nobody"),
-            ([], true) => told.push_str("administrators"),
-            (some, false) => told.push_str(&some.join(", ")),
-            (some, true) => told.push_str(&format!("{}, administrators", some.join(", "))),
+        let mut text = format!("{}\n{}: ", link.name, link.kind.provider_noun());
+        text.push_str(link.provider.as_ref().map_or("none", name));
+        let users: Vec<&str> = link.users.iter().map(name).collect();
+        text.push_str(&format!("\n{}: ", link.kind.user_noun()));
+        match (users.as_slice(), link.allows_administrators) {
+            ([], false) => text.push_str("none"),
+            ([], true) => text.push_str("administrators"),
+            (names, false) => text.push_str(&names.join(", ")),
+            (names, true) => text.push_str(&format!("{}, administrators", names.join(", "))),
         }
-        if let Some(about) = &link.about {
-            told.push_str(&format!("\n{about}"));
+        if let Some(description) = &link.description {
+            text.push_str(&format!("\n{description}"));
         }
-        told
+        text
     }
 
-    /// How much there is, in a sentence without its full stop.
+    /// Returns a one-line summary of the number of modules, people and links.
     pub(super) fn summary(&self) -> String {
-        let of_nodes = |row: &&Row| self.groups[row.group].title != super::gather::PEOPLE;
-        let modules = self.rows.iter().filter(of_nodes).count();
-        let mut said = vec![counted(modules, "module")];
+        let is_module = |row: &&Row| self.groups[row.group].title != super::build::PEOPLE_GROUP;
+        let modules = self.rows.iter().filter(is_module).count();
+        let mut parts = vec![pluralize(modules, "module")];
         let people = self.rows.len() - modules;
         if people > 0 {
-            said.push(if people == 1 { "1 person".to_owned() } else { format!("{people} people") });
+            parts.push(if people == 1 {
+                "1 person".to_owned()
+            } else {
+                format!("{people} people")
+            });
         }
-        for kind in Kind::ALL {
+        for kind in LinkKind::ALL {
             let all = self.links.iter().filter(|link| link.kind == kind);
-            let (made, waited): (Vec<&Link>, Vec<&Link>) =
-                all.partition(|link| link.maker.is_some());
-            if !made.is_empty() {
-                let alone = made.iter().filter(|link| link.fault().is_some()).count();
-                let alone = match alone {
+            let (provided, unprovided): (Vec<&Link>, Vec<&Link>) =
+                all.partition(|link| link.provider.is_some());
+            if !provided.is_empty() {
+                let unused = provided.iter().filter(|link| link.missing_end().is_some()).count();
+                let suffix = match unused {
                     0 => String::new(),
-                    alone => format!(" ({alone} that nobody {})", kind.takes()),
+                    unused => format!(" ({unused} without {})", kind.user_noun()),
                 };
-                said.push(format!("{}{alone}", kind.counted(made.len())));
+                parts.push(format!("{}{suffix}", kind.format_count(provided.len())));
             }
-            if !waited.is_empty() {
-                said.push(format!("{} that nobody {}", waited.len(), kind.makes()));
+            if !unprovided.is_empty() {
+                parts.push(format!(
+                    "{} without {}",
+                    kind.format_count(unprovided.len()),
+                    kind.provider_noun()
+                ));
             }
         }
-        said.join(", ")
+        parts.join(", ")
     }
 }

@@ -1,77 +1,84 @@
-//! What passes between nodes, in numbers: the way into a mesh that is too large for one table.
+//! The overview of a large mesh: a table of link counts between groups.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::font::cut;
+use super::font::truncate;
 use super::model::Graph;
-use super::picture::{Ink, Label, Mark, Picture};
+use super::picture::{Element, Label, Picture, Style};
 
-/// How many groups a table of numbers has at most: one that is larger shows nothing at a glance.
-pub(super) const MOST: usize = 40;
+/// The largest number of groups for which the table is still readable.
+pub(super) const MAX_GROUPS: usize = 40;
 
-const ROW: u32 = 18;
-/// Wide enough for a number of five digits.
-const STEP: u32 = 32;
-const SIZE: u32 = 11;
-const NUMBER: u32 = 10;
-const WIDEST: u32 = 200;
+const ROW_HEIGHT: u32 = 18;
+/// Wide enough for five digits.
+const COLUMN_WIDTH: u32 = 32;
+const LABEL_FONT_SIZE: u32 = 11;
+const COUNT_FONT_SIZE: u32 = 10;
+const MAX_LABEL_WIDTH: u32 = 200;
 
-/// For each two groups, how many events, tools and provisions of the first somebody of the second takes.
-pub(super) fn numbers(graph: &Graph) -> BTreeMap<(usize, usize), usize> {
-    let mut numbers = BTreeMap::new();
+/// Counts the links for each pair of provider group and user group.
+pub(super) fn link_counts(graph: &Graph) -> BTreeMap<(usize, usize), usize> {
+    let mut counts = BTreeMap::new();
     let group = |row: usize| graph.rows[row].group;
     for link in &graph.links {
-        let Some(maker) = link.maker else { continue };
-        let takers: BTreeSet<usize> = link.takers.iter().map(|taker| group(*taker)).collect();
-        for taker in takers {
-            *numbers.entry((group(maker), taker)).or_default() += 1;
+        let Some(provider) = link.provider else { continue };
+        let user_groups: BTreeSet<usize> = link.users.iter().map(|user| group(*user)).collect();
+        for user in user_groups {
+            *counts.entry((group(provider), user)).or_default() += 1;
         }
     }
-    numbers
+    counts
 }
 
-/// The table; nothing where it would be too large.
+/// Draws the table, or returns `None` if there are too many groups.
 pub(super) fn draw(graph: &Graph) -> Option<Picture> {
-    if graph.groups.len() > MOST {
+    if graph.groups.len() > MAX_GROUPS {
         return None;
     }
-    let numbers = numbers(graph);
+    let counts = link_counts(graph);
     let mut picture = Picture::default();
-    picture.write(Label::new((0, 16), "Between nodes", 14, Ink::Heading));
-    let says = "how many events, tools and provisions of each row somebody in the column takes";
-    picture.write(Label::new((0, 32), says, NUMBER, Ink::Faint));
-    let label = |title: &str, ink| Label::new((0, 0), cut(title, SIZE, WIDEST), SIZE, ink);
+    picture.add_label(Label::new((0, 16), "Links between nodes", 14, Style::Heading));
+    let caption = "Events, tools and provisions that each row provides to each column";
+    picture.add_label(Label::new((0, 32), caption, COUNT_FONT_SIZE, Style::Faint));
+    let label = |title: &str, style| {
+        Label::new(
+            (0, 0),
+            truncate(title, LABEL_FONT_SIZE, MAX_LABEL_WIDTH),
+            LABEL_FONT_SIZE,
+            style,
+        )
+    };
     let mut labels: Vec<Label> =
-        graph.groups.iter().map(|group| label(&group.title, Ink::Plain)).collect();
+        graph.groups.iter().map(|group| label(&group.title, Style::Plain)).collect();
     let left = labels.iter().map(|label| label.width).max().unwrap_or_default() + 12;
-    // A label that rises is seven tenths of its length high, and of its letters'.
-    let top = 40 + (left + SIZE) * 71 / 100 + 8;
-    for (number, mut label) in labels.drain(..).enumerate() {
-        let number = u32::try_from(number).unwrap_or(u32::MAX);
-        let (x, y) = (left + number * STEP, top + number * ROW);
-        picture.write(Label { x: x + STEP / 2, y: top - 6, ..label.clone().rising() });
+    // Rotated by 45 degrees, a label is about 0.71 times as high as its width plus its font size.
+    let top = 40 + (left + LABEL_FONT_SIZE) * 71 / 100 + 8;
+    for (index, mut label) in labels.drain(..).enumerate() {
+        let index = u32::try_from(index).unwrap_or(u32::MAX);
+        let (x, y) = (left + index * COLUMN_WIDTH, top + index * ROW_HEIGHT);
+        picture.add_label(Label { x: x + COLUMN_WIDTH / 2, y: top - 6, ..label.clone().rotated() });
         (label.x, label.y) = (0, y + 13);
-        picture.write(label);
+        picture.add_label(label);
     }
     let size = u32::try_from(graph.groups.len()).unwrap_or(u32::MAX);
-    for number in 0..=size {
-        let (along, down) = (left + number * STEP, top + number * ROW);
-        let (right, bottom) = (left + size * STEP, top + size * ROW);
+    for index in 0..=size {
+        let (x, y) = (left + index * COLUMN_WIDTH, top + index * ROW_HEIGHT);
+        let (right, bottom) = (left + size * COLUMN_WIDTH, top + size * ROW_HEIGHT);
         let mut line = |from, to| {
-            picture.marks.push(Mark::Line { from, to, ink: Ink::Faint, tip: None });
+            picture.elements.push(Element::Line { from, to, style: Style::Faint, tooltip: None });
         };
-        line((along, top), (along, bottom));
-        line((left, down), (right, down));
+        line((x, top), (x, bottom));
+        line((left, y), (right, y));
     }
-    for ((from, to), count) in numbers {
-        let place = |number: usize| u32::try_from(number).unwrap_or(u32::MAX);
-        let label = Label::new((0, 0), count.to_string(), NUMBER, Ink::Plain);
-        // In the middle of its field.
-        let x = left + place(to) * STEP + (STEP.saturating_sub(label.width)) / 2;
-        let y = top + place(from) * ROW + 13;
-        picture.write(Label { x, y, ..label });
+    for ((from, to), count) in counts {
+        let to_u32 = |index: usize| u32::try_from(index).unwrap_or(u32::MAX);
+        let label = Label::new((0, 0), count.to_string(), COUNT_FONT_SIZE, Style::Plain);
+        // Centre the count in its cell.
+        let x = left + to_u32(to) * COLUMN_WIDTH + (COLUMN_WIDTH.saturating_sub(label.width)) / 2;
+        let y = top + to_u32(from) * ROW_HEIGHT + 13;
+        picture.add_label(Label { x, y, ..label });
     }
-    picture.width = picture.width.max(left + size * STEP + 1);
-    picture.height = picture.height.max(top + size * ROW + 1);
+    picture.width = picture.width.max(left + size * COLUMN_WIDTH + 1);
+    picture.height = picture.height.max(top + size * ROW_HEIGHT + 1);
     Some(picture)
 }

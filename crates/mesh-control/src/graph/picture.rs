@@ -1,62 +1,60 @@
-//! What was laid out, in pixels from the left and from the top.
+//! The result of layout. Coordinates are in pixels from the top left corner.
 
 use std::f64::consts::FRAC_1_SQRT_2;
 
 use super::font::width;
 
-/// A laid-out mesh.
+/// The positioned labels and shapes of a [`Graph`](super::Graph).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Picture {
     pub(super) width: u32,
     pub(super) height: u32,
     pub(super) labels: Vec<Label>,
-    pub(super) marks: Vec<Mark>,
+    pub(super) elements: Vec<Element>,
 }
 
-/// A text at its place.
+/// A positioned piece of text.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Label {
     pub(super) x: u32,
-    /// Of its line, on which the letters stand.
+    /// The baseline.
     pub(super) y: u32,
     pub(super) text: String,
     pub(super) size: u32,
     pub(super) width: u32,
-    /// Whether it rises at 45 degrees from its beginning.
-    pub(super) rises: bool,
-    pub(super) ink: Ink,
-    /// What is shown of it to who points at it.
-    pub(super) tip: Option<String>,
+    /// Whether it is rotated 45 degrees anticlockwise around its start.
+    pub(super) is_rotated: bool,
+    pub(super) style: Style,
+    /// The text shown on hover.
+    pub(super) tooltip: Option<String>,
 }
 
-/// What is drawn that is no text.
+/// A graphical element other than text.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Mark {
-    /// A line, upright or level.
-    Line { from: (u32, u32), to: (u32, u32), ink: Ink, tip: Option<String> },
-    /// A sign at a crossing.
-    Sign { at: (u32, u32), shape: Shape, ink: Ink },
+pub(super) enum Element {
+    /// A vertical or horizontal line.
+    Line { from: (u32, u32), to: (u32, u32), style: Style, tooltip: Option<String> },
+    /// A marker where a link meets a row.
+    Marker { position: (u32, u32), shape: Shape, style: Style },
 }
 
-/// The sign of who makes something, and of who takes it.
+/// The shape of a marker. Providers have filled shapes, and users have open ones.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Shape {
     Disc,
-    /// A triangle that points down.
-    Down,
-    /// One that points up.
-    Up,
+    TriangleDown,
+    TriangleUp,
     Square,
     Ring,
-    /// Around another sign.
+    /// A ring around another marker.
     Halo,
     Diamond,
     OpenDiamond,
 }
 
-/// What something is, by its colour.
+/// The role of an element, which determines its colour and font weight.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Ink {
+pub(super) enum Style {
     Title,
     Heading,
     Plain,
@@ -64,29 +62,29 @@ pub(super) enum Ink {
     Event,
     Tool,
     Provision,
-    Fault,
+    Error,
 }
 
 impl Picture {
-    /// How wide it is.
+    /// Returns the width in pixels.
     #[must_use]
     pub fn width(&self) -> u32 {
         self.width
     }
 
-    /// How high it is.
+    /// Returns the height in pixels.
     #[must_use]
     pub fn height(&self) -> u32 {
         self.height
     }
 
-    /// All texts.
+    /// Returns all labels.
     pub fn labels(&self) -> impl ExactSizeIterator<Item = &Label> {
         self.labels.iter()
     }
 
-    /// Puts another picture in, with its top left corner there.
-    pub(super) fn put(&mut self, (x, y): (u32, u32), part: Self) {
+    /// Inserts another picture with its top left corner at `(x, y)`.
+    pub(super) fn insert(&mut self, (x, y): (u32, u32), part: Self) {
         self.width = self.width.max(x + part.width);
         self.height = self.height.max(y + part.height);
         self.labels.extend(part.labels.into_iter().map(|label| Label {
@@ -94,82 +92,89 @@ impl Picture {
             y: label.y + y,
             ..label
         }));
-        self.marks.extend(part.marks.into_iter().map(|mark| mark.moved((x, y))));
+        self.elements.extend(part.elements.into_iter().map(|element| element.translated((x, y))));
     }
 
-    /// Writes a text, and makes the picture as large as that needs.
-    pub(super) fn write(&mut self, label: Label) {
+    /// Adds a label and grows the picture to contain it.
+    pub(super) fn add_label(&mut self, label: Label) {
         let (right, bottom) = label
             .corners()
             .into_iter()
             .fold((0.0, 0.0), |(x, y), corner| (f64::max(x, corner.0), f64::max(y, corner.1)));
-        self.width = self.width.max(up(right));
-        self.height = self.height.max(up(bottom));
+        self.width = self.width.max(ceil_pixels(right));
+        self.height = self.height.max(ceil_pixels(bottom));
         self.labels.push(label);
     }
 }
 
-/// The next whole pixel of what is within a picture.
+/// Rounds a coordinate up to a whole pixel.
 #[expect(
     clippy::cast_possible_truncation,
     clippy::cast_sign_loss,
-    reason = "rounded, and never below 0"
+    reason = "rounded and clamped at zero"
 )]
-fn up(pixels: f64) -> u32 {
+fn ceil_pixels(pixels: f64) -> u32 {
     pixels.ceil().max(0.0) as u32
 }
 
 impl Label {
-    pub(super) fn new((x, y): (u32, u32), text: impl Into<String>, size: u32, ink: Ink) -> Self {
+    pub(super) fn new(
+        (x, y): (u32, u32),
+        text: impl Into<String>,
+        size: u32,
+        style: Style,
+    ) -> Self {
         let text = text.into();
-        // Bold letters are a tenth wider at most.
+        // Bold text is at most 10% wider.
         let plain = width(&text, size);
-        let width = if ink.is_bold() { plain * 11 / 10 } else { plain };
-        Self { x, y, text, size, width, rises: false, ink, tip: None }
+        let width = if style.is_bold() { plain * 11 / 10 } else { plain };
+        Self { x, y, text, size, width, is_rotated: false, style, tooltip: None }
     }
 
-    pub(super) fn rising(self) -> Self {
-        Self { rises: true, ..self }
+    pub(super) fn rotated(self) -> Self {
+        Self { is_rotated: true, ..self }
     }
 
-    pub(super) fn with_tip(self, tip: String) -> Self {
-        Self { tip: Some(tip), ..self }
+    pub(super) fn with_tooltip(self, tooltip: String) -> Self {
+        Self { tooltip: Some(tooltip), ..self }
     }
 
-    /// What it says.
+    /// Returns the displayed text.
     #[must_use]
     pub fn text(&self) -> &str {
         &self.text
     }
 
-    /// The corners of the rectangle that it fills, one after the other; with its letters' tails.
+    /// Returns the corners of the bounding rectangle, including descenders, in clockwise order.
     #[must_use]
     pub fn corners(&self) -> [(f64, f64); 4] {
         let (x, y) = (f64::from(self.x), f64::from(self.y));
         let (width, size) = (f64::from(self.width), f64::from(self.size));
-        let (above, below) = (size * 0.8, size * 0.22);
-        let flat = [(0.0, -above), (width, -above), (width, below), (0.0, below)];
-        flat.map(|(along, across)| match self.rises {
+        let (ascent, descent) = (size * 0.8, size * 0.22);
+        let unrotated = [(0.0, -ascent), (width, -ascent), (width, descent), (0.0, descent)];
+        unrotated.map(|(along, across)| match self.is_rotated {
             false => (x + along, y + across),
             true => (x + (along + across) * FRAC_1_SQRT_2, y + (across - along) * FRAC_1_SQRT_2),
         })
     }
 }
 
-impl Ink {
+impl Style {
     pub(super) fn is_bold(self) -> bool {
         matches!(self, Self::Title | Self::Heading)
     }
 }
 
-impl Mark {
-    fn moved(self, (x, y): (u32, u32)) -> Self {
-        let moved = |at: (u32, u32)| (at.0 + x, at.1 + y);
+impl Element {
+    fn translated(self, (x, y): (u32, u32)) -> Self {
+        let translate = |position: (u32, u32)| (position.0 + x, position.1 + y);
         match self {
-            Self::Line { from, to, ink, tip } => {
-                Self::Line { from: moved(from), to: moved(to), ink, tip }
+            Self::Line { from, to, style, tooltip } => {
+                Self::Line { from: translate(from), to: translate(to), style, tooltip }
             }
-            Self::Sign { at, shape, ink } => Self::Sign { at: moved(at), shape, ink },
+            Self::Marker { position, shape, style } => {
+                Self::Marker { position: translate(position), shape, style }
+            }
         }
     }
 }

@@ -1,12 +1,12 @@
-//! A picture as SVG.
+//! SVG output.
 
 use std::fmt::{self, Write as _};
 
 use super::model::Graph;
-use super::picture::{Ink, Label, Mark, Picture, Shape};
+use super::picture::{Element, Label, Picture, Shape, Style};
 
-/// The colours of what is drawn, by its class.
-const STYLE: &str = "text{fill:#222}.title,.heading{font-weight:bold}.faint{fill:#767676}\
+/// The colours of each CSS class.
+const STYLESHEET: &str = "text{fill:#222}.title,.heading{font-weight:bold}.faint{fill:#767676}\
     .event{fill:#0b62a4}.tool{fill:#1d7a37}.provision{fill:#7a3fa0}.fault{fill:#c01c1c}\
     line{stroke-width:1.6}line.faint{stroke:#e3e3e3;stroke-width:1}\
     line.event{stroke:#0b62a4}line.tool{stroke:#1d7a37}line.provision{stroke:#7a3fa0}\
@@ -15,18 +15,18 @@ const STYLE: &str = "text{fill:#222}.title,.heading{font-weight:bold}.faint{fill
     .open.provision{stroke:#7a3fa0}.open.fault{stroke:#c01c1c}";
 
 impl Graph {
-    /// The mesh as SVG: text and lines, with what connects whom in words at each, and nothing from elsewhere.
+    /// Renders the graph as a self-contained SVG document, with a tooltip on each link.
     #[must_use]
-    pub fn svg(&self) -> String {
+    pub fn to_svg(&self) -> String {
         let mut text = String::new();
-        // Text takes whatever is written to it.
+        // Writing to a `String` cannot fail.
         let _ = write(&mut text, self, &self.layout());
         text
     }
 }
 
 fn write(out: &mut String, graph: &Graph, picture: &Picture) -> fmt::Result {
-    let Picture { width, height, labels, marks } = picture;
+    let Picture { width, height, labels, elements } = picture;
     writeln!(
         out,
         "<svg xmlns=\"http://www.w3.org/2000/svg\" width=\"{width}\" height=\"{height}\" \
@@ -34,40 +34,40 @@ fn write(out: &mut String, graph: &Graph, picture: &Picture) -> fmt::Result {
     )?;
     writeln!(out, "<title>{}</title>", Xml(&graph.title))?;
     writeln!(out, "<desc>{}</desc>", Xml(&graph.summary()))?;
-    writeln!(out, "<style>{STYLE}</style>")?;
+    writeln!(out, "<style>{STYLESHEET}</style>")?;
     writeln!(out, "<rect width=\"{width}\" height=\"{height}\" fill=\"#fff\"/>")?;
-    // What is behind comes first.
-    for is_behind in [true, false] {
-        for mark in marks.iter().filter(|mark| mark.is_behind() == is_behind) {
-            self::mark(out, mark)?;
+    // Lines come first, so that markers are painted over them.
+    for is_background in [true, false] {
+        for element in elements.iter().filter(|element| element.is_background() == is_background) {
+            write_element(out, element)?;
         }
     }
     for label in labels {
-        self::label(out, label)?;
+        write_label(out, label)?;
     }
     out.write_str("</svg>\n")
 }
 
-impl Mark {
-    /// Whether others are drawn over it.
-    fn is_behind(&self) -> bool {
+impl Element {
+    /// Returns whether other elements are drawn on top of this one.
+    fn is_background(&self) -> bool {
         matches!(self, Self::Line { .. })
     }
 }
 
-fn mark(out: &mut String, mark: &Mark) -> fmt::Result {
-    match mark {
-        Mark::Line { from, to, ink, tip } => {
-            let class = class(*ink);
+fn write_element(out: &mut String, element: &Element) -> fmt::Result {
+    match element {
+        Element::Line { from, to, style, tooltip } => {
+            let class = css_class(*style);
             let ((x1, y1), (x2, y2)) = (from, to);
             write!(out, "<line class=\"{class}\" x1=\"{x1}\" y1=\"{y1}\" x2=\"{x2}\" y2=\"{y2}\"")?;
-            match tip {
+            match tooltip {
                 None => out.write_str("/>\n"),
-                Some(tip) => writeln!(out, "><title>{}</title></line>", Xml(tip)),
+                Some(tooltip) => writeln!(out, "><title>{}</title></line>", Xml(tooltip)),
             }
         }
-        Mark::Sign { at: (x, y), shape, ink } => {
-            let (x, y, class) = (*x, *y, class(*ink));
+        Element::Marker { position: (x, y), shape, style } => {
+            let (x, y, class) = (*x, *y, css_class(*style));
             match shape {
                 Shape::Halo => {
                     writeln!(
@@ -85,10 +85,10 @@ fn mark(out: &mut String, mark: &Mark) -> fmt::Result {
                     let d = format!("M{x} {y}m-4 -4h8v8h-8z");
                     writeln!(out, "<path class=\"{class}\" d=\"{d}\"/>")
                 }
-                Shape::Down => {
+                Shape::TriangleDown => {
                     writeln!(out, "<path class=\"open {class}\" d=\"M{x} {y}m-5 -4h10l-5 9z\"/>")
                 }
-                Shape::Up => {
+                Shape::TriangleUp => {
                     writeln!(out, "<path class=\"open {class}\" d=\"M{x} {y}m-5 4h10l-5 -9z\"/>")
                 }
                 Shape::Diamond => {
@@ -104,35 +104,35 @@ fn mark(out: &mut String, mark: &Mark) -> fmt::Result {
     }
 }
 
-fn label(out: &mut String, label: &Label) -> fmt::Result {
-    let Label { x, y, text, size, width, rises, ink, tip } = label;
-    let class = class(*ink);
+fn write_label(out: &mut String, label: &Label) -> fmt::Result {
+    let Label { x, y, text, size, width, is_rotated, style, tooltip } = label;
+    let class = css_class(*style);
     write!(out, "<text class=\"{class}\" x=\"{x}\" y=\"{y}\" font-size=\"{size}\"")?;
-    // Whatever font there is, it is as wide as was laid out.
+    // `textLength` forces the measured width regardless of the viewer's font.
     write!(out, " textLength=\"{width}\" lengthAdjust=\"spacingAndGlyphs\"")?;
-    if *rises {
+    if *is_rotated {
         write!(out, " transform=\"rotate(-45 {x} {y})\"")?;
     }
-    match tip {
+    match tooltip {
         None => writeln!(out, ">{}</text>", Xml(text)),
-        Some(tip) => writeln!(out, ">{}<title>{}</title></text>", Xml(text), Xml(tip)),
+        Some(tooltip) => writeln!(out, ">{}<title>{}</title></text>", Xml(text), Xml(tooltip)),
     }
 }
 
-fn class(ink: Ink) -> &'static str {
-    match ink {
-        Ink::Title => "title",
-        Ink::Heading => "heading",
-        Ink::Plain => "plain",
-        Ink::Faint => "faint",
-        Ink::Event => "event",
-        Ink::Tool => "tool",
-        Ink::Provision => "provision",
-        Ink::Fault => "fault",
+fn css_class(style: Style) -> &'static str {
+    match style {
+        Style::Title => "title",
+        Style::Heading => "heading",
+        Style::Plain => "plain",
+        Style::Faint => "faint",
+        Style::Event => "event",
+        Style::Tool => "tool",
+        Style::Provision => "provision",
+        Style::Error => "fault",
     }
 }
 
-/// Text as XML has it, in an element or in quotes. What XML can't hold is shown as a replacement character.
+/// Text escaped for an XML element or attribute. Characters that XML forbids become U+FFFD.
 struct Xml<'a>(&'a str);
 
 impl fmt::Display for Xml<'_> {

@@ -4,19 +4,19 @@ use std::fmt;
 
 use mesh_core::identity::{Principal, Responder};
 use mesh_core::name::{ConsumerName, NameError};
-use mesh_core::permissions::{Effect, Permissions, Responses, Side, Verdict};
+use mesh_core::permissions::{AccessDecision, Direction, Effect, Permissions, ResponseBudget};
 use mesh_core::port::QueueGroup;
 use mesh_core::provision::is_reserved_tool;
 use mesh_core::subject::{Filter, Subject, SubjectError};
 use mesh_core::topology::{
-    AddressError, ConsumerRef, DeliverySubject, MeshSubject, Passage, ReplyAddress, StreamName,
+    AddressError, ConsumerRef, DeliverySubject, Export, MeshSubject, ReplyAddress, StreamName,
 };
 
-use crate::compose::{Account, Because, Composition, Grant, User};
+use crate::compose::{Account, Composition, Grant, GrantSource, User};
 
 /// An operation that a user attempts.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub enum Act {
+pub enum Action {
     /// Publishes a message.
     Publish {
         /// The subject.
@@ -33,29 +33,31 @@ pub enum Act {
     },
 }
 
-/// An error from parsing an [`Act`]. Publishing to a wildcard is an error, although nats-server
+/// An error from parsing an [`Action`]. Publishing to a wildcard is an error, although nats-server
 /// accepts it.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
-pub enum ActError {
+pub enum ActionError {
     /// The subject or filter is invalid.
-    #[error("invalid subject: {}", .0.problem)]
+    #[error("invalid subject: {}", .0.kind)]
     Subject(#[source] SubjectError),
     /// The reply subject is invalid.
-    #[error("invalid reply subject: {}", .0.problem)]
+    #[error("invalid reply subject: {}", .0.kind)]
     Reply(#[source] SubjectError),
     /// The queue group is invalid.
-    #[error("invalid queue group: {}", .0.problem)]
+    #[error("invalid queue group: {}", .0.kind)]
     Group(#[source] NameError),
 }
 
-impl Act {
-    /// Returns the broker's decision for a user with these permissions.
+impl Action {
+    /// Returns the broker's decision on this action for a user with these permissions.
     #[must_use]
-    pub fn verdict(&self, permissions: &Permissions) -> Verdict {
+    pub fn evaluate(&self, permissions: &Permissions) -> AccessDecision {
         match self {
-            Self::Publish { subject, reply } => permissions.on_publish(subject, reply.as_ref()),
-            Self::Subscribe { filter, group } => permissions.on_subscribe(filter, group.as_ref()),
+            Self::Publish { subject, reply } => permissions.check_publish(subject, reply.as_ref()),
+            Self::Subscribe { filter, group } => {
+                permissions.check_subscribe(filter, group.as_ref())
+            }
         }
     }
 
@@ -63,10 +65,10 @@ impl Act {
     ///
     /// # Errors
     /// Returns an error if a subject is invalid or contains wildcards.
-    pub fn publish(subject: &str, reply: Option<&str>) -> Result<Self, ActError> {
+    pub fn publish(subject: &str, reply: Option<&str>) -> Result<Self, ActionError> {
         Ok(Self::Publish {
-            subject: Subject::new(subject).map_err(ActError::Subject)?,
-            reply: reply.map(Subject::new).transpose().map_err(ActError::Reply)?,
+            subject: Subject::new(subject).map_err(ActionError::Subject)?,
+            reply: reply.map(Subject::new).transpose().map_err(ActionError::Reply)?,
         })
     }
 
@@ -74,15 +76,15 @@ impl Act {
     ///
     /// # Errors
     /// Returns an error if the filter or queue group is invalid.
-    pub fn subscribe(filter: &str, group: Option<&str>) -> Result<Self, ActError> {
+    pub fn subscribe(filter: &str, group: Option<&str>) -> Result<Self, ActionError> {
         Ok(Self::Subscribe {
-            filter: Filter::new(filter).map_err(ActError::Subject)?,
-            group: group.map(QueueGroup::new).transpose().map_err(ActError::Group)?,
+            filter: Filter::new(filter).map_err(ActionError::Subject)?,
+            group: group.map(QueueGroup::new).transpose().map_err(ActionError::Group)?,
         })
     }
 }
 
-impl fmt::Display for Act {
+impl fmt::Display for Action {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Publish { subject, reply: None } => write!(f, "publish to {subject}"),
@@ -97,33 +99,33 @@ impl fmt::Display for Act {
     }
 }
 
-/// The broker's decision on an [`Act`], with an explanation.
+/// The broker's decision on an [`Action`], and the reasons for it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
-pub struct Decision<'c> {
+pub struct Explanation<'c> {
     /// The decision.
-    pub verdict: Verdict,
+    pub decision: AccessDecision,
     /// The grants that allow or deny it. Empty if no grant matches, or if only the reply subject is
     /// rejected.
-    pub why: Vec<&'c Grant>,
+    pub grants: Vec<&'c Grant>,
     /// Further information.
     pub notes: Vec<Note>,
 }
 
-impl Decision<'_> {
+impl Explanation<'_> {
     /// Returns whether the operation is allowed.
     #[must_use]
     pub fn is_allowed(&self) -> bool {
-        self.verdict.is_allowed()
+        self.decision.is_allowed()
     }
 }
 
-/// Predicts whether a broker with the composed permissions allows `act`, without a server or
-/// secrets.
+/// Predicts whether a broker with the composed permissions allows `action`. It needs neither a
+/// server nor secrets.
 ///
 /// ```
-/// use mesh_control::compose::{Composition, More, Source};
-/// use mesh_control::perm::{Act, can};
+/// use mesh_control::compose::{Composition, ComposeOptions, Source};
+/// use mesh_control::perm::{Action, can};
 ///
 /// let file = Source {
 ///     file: "mesh.toml",
@@ -131,49 +133,67 @@ impl Decision<'_> {
 ///            assignments = [{ module = 'mail', manifest = 'mail.toml', nodes = ['n1'] }]",
 /// };
 /// let mail = Source { file: "mail.toml", text: "name = 'mail'\nversion = '1'\nemits = ['sent']" };
-/// let mesh = Composition::of(file, &[mail], &More::default())?;
+/// let mesh = Composition::new(file, &[mail], &ComposeOptions::default())?;
 /// let mail = mesh.user("mail.n1").ok_or("no such user")?;
 ///
-/// let emits = can(&mesh, mail, &Act::publish("mesh.events.mail.sent", None)?);
+/// let emits = can(&mesh, mail, &Action::publish("mesh.events.mail.sent", None)?);
 /// assert!(emits.is_allowed());
-/// assert_eq!(emits.why[0].because.to_string(), "mail.toml:3:10: emits[0]");
-/// assert!(!can(&mesh, mail, &Act::publish("mesh.events.mail.lost", None)?).is_allowed());
+/// assert_eq!(emits.grants[0].source.to_string(), "mail.toml:3:10: emits[0]");
+/// assert!(!can(&mesh, mail, &Action::publish("mesh.events.mail.lost", None)?).is_allowed());
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
 #[must_use]
-pub fn can<'c>(mesh: &'c Composition, user: &'c User, act: &Act) -> Decision<'c> {
-    let may = user.permissions();
-    let verdict = act.verdict(&may);
+pub fn can<'c>(mesh: &'c Composition, user: &'c User, action: &Action) -> Explanation<'c> {
+    let permissions = user.permissions();
+    let decision = action.evaluate(&permissions);
     let mut notes = Vec::new();
-    match act {
-        Act::Publish { subject, reply } => {
-            publish_notes(mesh, user, &may, (subject, reply.as_ref()), verdict, &mut notes);
+    match action {
+        Action::Publish { subject, reply } => {
+            publish_notes(
+                mesh,
+                user,
+                &permissions,
+                (subject, reply.as_ref()),
+                decision,
+                &mut notes,
+            );
         }
-        Act::Subscribe { filter, group } => {
-            subscribe_notes(mesh, user, &may, (filter, group.as_ref()), verdict, &mut notes);
+        Action::Subscribe { filter, group } => {
+            subscribe_notes(
+                mesh,
+                user,
+                &permissions,
+                (filter, group.as_ref()),
+                decision,
+                &mut notes,
+            );
         }
     }
-    Decision { verdict, why: why(user, act, verdict), notes }
+    Explanation { decision, grants: deciding_grants(user, action, decision), notes }
 }
 
-/// Returns the grants that determine the verdict.
-fn why<'c>(user: &'c User, act: &Act, verdict: Verdict) -> Vec<&'c Grant> {
-    let effect = match verdict {
-        Verdict::Allowed => Effect::Allow,
-        Verdict::Denied => Effect::Deny,
-        Verdict::NotAllowed | Verdict::BrokersReply => return Vec::new(),
+/// Returns the grants that determine the decision.
+fn deciding_grants<'c>(
+    user: &'c User,
+    action: &Action,
+    decision: AccessDecision,
+) -> Vec<&'c Grant> {
+    let effect = match decision {
+        AccessDecision::Allowed => Effect::Allow,
+        AccessDecision::Denied => Effect::Deny,
+        AccessDecision::NotAllowed | AccessDecision::ReservedReply => return Vec::new(),
     };
     let decides = |grant: &&Grant| {
         grant.effect == effect
-            && match act {
-                Act::Publish { subject, .. } => {
-                    grant.side == Side::Publish && grant.rule.filter.matches(subject)
+            && match action {
+                Action::Publish { subject, .. } => {
+                    grant.direction == Direction::Publish && grant.rule.filter.matches(subject)
                 }
-                Act::Subscribe { filter, group } => {
-                    let named = &grant.rule.group;
-                    grant.side == Side::Subscribe
-                        && grant.rule.holds_for(filter)
-                        && (named.is_none() || named == group)
+                Action::Subscribe { filter, group } => {
+                    let rule_group = &grant.rule.group;
+                    grant.direction == Direction::Subscribe
+                        && grant.rule.applies_to(filter)
+                        && (rule_group.is_none() || rule_group == group)
                 }
             }
     };
@@ -183,26 +203,26 @@ fn why<'c>(user: &'c User, act: &Act, verdict: Verdict) -> Vec<&'c Grant> {
 fn publish_notes(
     mesh: &Composition,
     user: &User,
-    may: &Permissions,
+    permissions: &Permissions,
     (subject, reply): (&Subject, Option<&Subject>),
-    verdict: Verdict,
+    decision: AccessDecision,
     notes: &mut Vec<Note>,
 ) {
-    if let (false, Some(budget)) = (verdict.is_allowed(), may.responses) {
-        notes.push(Note::MayReply(budget));
+    if let (false, Some(limit)) = (decision.is_allowed(), permissions.responses) {
+        notes.push(Note::MayReply(limit));
     }
-    match verdict {
-        Verdict::Allowed => {
-            notes.push(Note::Reaches(reach(mesh, user, subject)));
-            notes.extend(reply_notes(may, subject, reply));
+    match decision {
+        AccessDecision::Allowed => {
+            notes.push(Note::Recipients(recipients(mesh, user, subject)));
+            notes.extend(reply_notes(permissions, subject, reply));
         }
-        Verdict::NotAllowed => notes.extend(missing_to_publish(mesh, user, subject)),
-        Verdict::Denied | Verdict::BrokersReply => {}
+        AccessDecision::NotAllowed => notes.extend(suggest_for_publish(mesh, user, subject)),
+        AccessDecision::Denied | AccessDecision::ReservedReply => {}
     }
 }
 
 /// Explains the effect of a reply subject, which the server does not check.
-fn reply_notes(may: &Permissions, subject: &Subject, reply: Option<&Subject>) -> Vec<Note> {
+fn reply_notes(permissions: &Permissions, subject: &Subject, reply: Option<&Subject>) -> Vec<Note> {
     let mut notes = Vec::new();
     let responder = match MeshSubject::parse(subject) {
         Ok(MeshSubject::Tool { module, .. }) => Some(Responder::Module(module)),
@@ -210,38 +230,38 @@ fn reply_notes(may: &Permissions, subject: &Subject, reply: Option<&Subject>) ->
         _ => None,
     };
     match (responder, reply) {
-        (Some(_), None) => notes.push(Note::NoReply),
+        (Some(_), None) => notes.push(Note::MissingReplySubject),
         (Some(responder), Some(reply)) => {
             let checked = ReplyAddress::check(subject, reply, &responder);
             notes.extend(checked.err().map(Note::InvalidReply));
         }
         (None, _) => {}
     }
-    if let Some(reply) = reply.filter(|reply| !may.subscribe.hears(reply)) {
+    if let Some(reply) = reply.filter(|reply| !permissions.subscribe.can_receive(reply)) {
         notes.push(Note::ReplyNotSubscribable(reply.clone()));
     }
     notes
 }
 
 /// Suggests the manifest entry that would allow publishing.
-fn missing_to_publish(mesh: &Composition, user: &User, subject: &Subject) -> Option<Note> {
-    let of_module = match user.principal() {
+fn suggest_for_publish(mesh: &Composition, user: &User, subject: &Subject) -> Option<Note> {
+    let user_module = match user.principal() {
         Principal::Module { module, .. } => Some(module),
         Principal::Person { .. } => None,
         _ => return None,
     };
-    match (MeshSubject::parse(subject).ok()?, of_module) {
+    match (MeshSubject::parse(subject).ok()?, user_module) {
         (MeshSubject::Event { module, event }, Some(own)) if module == *own => {
-            declare(mesh, user, "emits", event.to_string())
+            suggest_entry(mesh, user, "emits", event.to_string())
         }
         (MeshSubject::Tool { module, tool }, Some(own)) if !is_reserved_tool(tool.as_str()) => {
             if module == *own {
                 return None;
             }
-            declare(mesh, user, "calls", format!("{module}.{tool}"))
+            suggest_entry(mesh, user, "calls", format!("{module}.{tool}"))
         }
         (MeshSubject::Tool { module, tool }, None) if !is_reserved_tool(tool.as_str()) => {
-            declare(mesh, user, "tools", format!("{module}.{tool}"))
+            suggest_entry(mesh, user, "tools", format!("{module}.{tool}"))
         }
         _ => None,
     }
@@ -250,106 +270,112 @@ fn missing_to_publish(mesh: &Composition, user: &User, subject: &Subject) -> Opt
 fn subscribe_notes(
     mesh: &Composition,
     user: &User,
-    may: &Permissions,
+    permissions: &Permissions,
     (filter, group): (&Filter, Option<&QueueGroup>),
-    verdict: Verdict,
+    decision: AccessDecision,
     notes: &mut Vec<Note>,
 ) {
-    let rules = &may.subscribe;
-    match verdict {
-        Verdict::Allowed => {
-            let hidden = rules.denied().iter().filter(|denied| denied.overlaps(filter));
-            let hidden: Vec<Filter> = hidden.cloned().collect();
-            if !hidden.is_empty() {
-                notes.push(Note::Hidden(hidden));
+    let rules = &permissions.subscribe;
+    match decision {
+        AccessDecision::Allowed => {
+            let denied_parts = rules.denied().iter().filter(|denied| denied.overlaps(filter));
+            let denied_parts: Vec<Filter> = denied_parts.cloned().collect();
+            if !denied_parts.is_empty() {
+                notes.push(Note::PartlyDenied(denied_parts));
             }
-            let senders = senders(mesh, user, filter);
-            if senders.is_empty() {
+            let names = publishers(mesh, user, filter);
+            if names.is_empty() {
                 notes.push(Note::NoPublishers);
             } else {
-                notes.push(Note::SentBy(senders));
+                notes.push(Note::Publishers(names));
             }
         }
-        Verdict::NotAllowed => {
-            let held = rules.allowed().iter().filter(|rule| rule.holds_for(filter));
-            let mut groups: Vec<QueueGroup> = held.filter_map(|rule| rule.group.clone()).collect();
+        AccessDecision::NotAllowed => {
+            let matching = rules.allowed().iter().filter(|rule| rule.applies_to(filter));
+            let mut groups: Vec<QueueGroup> =
+                matching.filter_map(|rule| rule.group.clone()).collect();
             groups.sort();
             groups.dedup();
             let narrower = rules.allowed().iter().map(|rule| &rule.filter);
             let narrower: Vec<Filter> =
-                narrower.filter(|inside| filter.contains(inside)).cloned().collect();
+                narrower.filter(|allowed| filter.contains(allowed)).cloned().collect();
             if !groups.is_empty() {
-                notes.push(Note::OnlyInGroups { groups, tried: group.cloned() });
+                notes.push(Note::OnlyInGroups { groups, requested: group.cloned() });
             } else if !narrower.is_empty() {
-                notes.push(Note::Narrower(narrower));
+                notes.push(Note::PartlyAllowed(narrower));
             } else {
-                notes.extend(missing_to_subscribe(mesh, user, filter));
+                notes.extend(suggest_for_subscribe(mesh, user, filter));
             }
         }
-        Verdict::Denied | Verdict::BrokersReply => {}
+        AccessDecision::Denied | AccessDecision::ReservedReply => {}
     }
 }
 
-fn missing_to_subscribe(mesh: &Composition, user: &User, filter: &Filter) -> Option<Note> {
+fn suggest_for_subscribe(mesh: &Composition, user: &User, filter: &Filter) -> Option<Note> {
     let Principal::Module { node, module } = user.principal() else { return None };
     let subject = filter.as_subject()?;
-    let own = ConsumerRef::new(StreamName::Events, ConsumerName::of_module(node, module));
-    if subject == DeliverySubject::of(own).to_subject() {
-        return declare(mesh, user, "consumes", "<module>.<event>".to_owned());
+    let own = ConsumerRef::new(StreamName::Events, ConsumerName::for_module(node, module));
+    if subject == DeliverySubject::new(own).to_subject() {
+        return suggest_entry(mesh, user, "consumes", "<module>.<event>".to_owned());
     }
     match MeshSubject::parse(&subject).ok()? {
-        MeshSubject::Event { .. } => Some(Note::EventsAreDelivered),
+        MeshSubject::Event { .. } => Some(Note::EventsRequireConsumer),
         MeshSubject::Tool { module: served, tool } if served == *module => {
             let field = if is_reserved_tool(tool.as_str()) { "provides" } else { "tools" };
-            declare(mesh, user, field, tool.to_string())
+            suggest_entry(mesh, user, field, tool.to_string())
         }
         _ => None,
     }
 }
 
 /// Suggests an entry for the file that defines a module or person.
-fn declare(mesh: &Composition, user: &User, field: &'static str, value: String) -> Option<Note> {
+fn suggest_entry(
+    mesh: &Composition,
+    user: &User,
+    field: &'static str,
+    value: String,
+) -> Option<Note> {
     let file = match user.principal() {
         Principal::Module { module, .. } => mesh.mesh().module(module)?.manifest.file().to_owned(),
-        _ => user.line()?.file.to_string(),
+        _ => user.location()?.file.to_string(),
     };
-    Some(Note::Declare { file, field, value })
+    Some(Note::SuggestedEntry { file, field, value })
 }
 
-/// Information about a [`Decision`], displayed as a sentence without a full stop.
+/// A detail of an [`Explanation`], displayed as a sentence without a full stop.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Note {
     /// The publish is denied, but `allow_responses` permits it as a reply.
-    MayReply(Responses),
+    MayReply(ResponseBudget),
     /// The recipients of an allowed message.
-    Reaches(Reach),
+    Recipients(Recipients),
     /// A request without a reply subject is not handled (protocol §4).
-    NoReply,
+    MissingReplySubject,
     /// A request with this reply subject is not handled (protocol §4).
     InvalidReply(AddressError),
     /// The sender may not subscribe to its reply subject.
     ReplyNotSubscribable(Subject),
     /// The subscription is allowed, but messages on these subjects are not delivered.
-    Hidden(Vec<Filter>),
+    PartlyDenied(Vec<Filter>),
     /// The subscription requires a queue group.
     OnlyInGroups {
         /// The allowed groups.
         groups: Vec<QueueGroup>,
-        /// The group that was tried.
-        tried: Option<QueueGroup>,
+        /// The group in the subscription.
+        requested: Option<QueueGroup>,
     },
     /// The filter is denied, but these parts of it are allowed.
-    Narrower(Vec<Filter>),
+    PartlyAllowed(Vec<Filter>),
     /// The users and consumers that may publish to the filter.
-    SentBy(Vec<String>),
+    Publishers(Vec<String>),
     /// No user may publish to the filter.
     NoPublishers,
     /// Events are delivered by the consumer that `consumes` creates, not by subscription (protocol
     /// §4).
-    EventsAreDelivered,
+    EventsRequireConsumer,
     /// This entry in the module's manifest or the person's definition would allow it.
-    Declare {
+    SuggestedEntry {
         /// The file.
         file: String,
         /// The field.
@@ -365,34 +391,40 @@ const MAX_LISTED: usize = 8;
 impl fmt::Display for Note {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::MayReply(Responses { max, expires }) => write!(
+            Self::MayReply(ResponseBudget { max, expires }) => write!(
                 f,
                 "it may publish to any reply subject that it receives: {max} replies within {} s",
                 expires.as_secs_f32()
             ),
-            Self::Reaches(reach) => reach.fmt(f),
-            Self::NoReply => {
+            Self::Recipients(recipients) => recipients.fmt(f),
+            Self::MissingReplySubject => {
                 f.write_str("a request without a reply subject is not handled: pass --reply")
             }
-            Self::InvalidReply(why) => write!(f, "the responder ignores the request: {why}"),
+            Self::InvalidReply(error) => write!(f, "the responder ignores the request: {error}"),
             Self::ReplyNotSubscribable(reply) => {
                 write!(f, "it may not subscribe to {reply}, so it cannot receive the reply")
             }
-            Self::Hidden(denied) => write!(f, "messages on {} are denied", list(denied)),
-            Self::OnlyInGroups { groups, tried } => {
-                let only = if groups.len() == 1 { "queue group" } else { "queue groups" };
-                match tried {
-                    None => write!(f, "allowed only in {only} {}", list(groups)),
-                    Some(tried) => write!(f, "allowed in {only} {}, not in {tried}", list(groups)),
+            Self::PartlyDenied(denied) => {
+                write!(f, "messages on {} are denied", format_list(denied))
+            }
+            Self::OnlyInGroups { groups, requested } => {
+                let noun = if groups.len() == 1 { "queue group" } else { "queue groups" };
+                match requested {
+                    None => write!(f, "allowed only in {noun} {}", format_list(groups)),
+                    Some(requested) => {
+                        write!(f, "allowed in {noun} {}, not in {requested}", format_list(groups))
+                    }
                 }
             }
-            Self::Narrower(parts) => write!(f, "it may subscribe only to {}", list(parts)),
-            Self::SentBy(names) => write!(f, "published by {}", list(names)),
+            Self::PartlyAllowed(parts) => {
+                write!(f, "it may subscribe only to {}", format_list(parts))
+            }
+            Self::Publishers(names) => write!(f, "published by {}", format_list(names)),
             Self::NoPublishers => f.write_str("no user may publish to it"),
-            Self::EventsAreDelivered => {
+            Self::EventsRequireConsumer => {
                 f.write_str("events are delivered through the consumer that `consumes` defines")
             }
-            Self::Declare { file, field, value } => {
+            Self::SuggestedEntry { file, field, value } => {
                 write!(f, "add {value:?} to `{field}` in {file}")
             }
         }
@@ -400,22 +432,22 @@ impl fmt::Display for Note {
 }
 
 /// Formats `a, b and c`, truncating long lists.
-fn list(all: &[impl fmt::Display]) -> String {
-    let shown = if all.len() > MAX_LISTED { MAX_LISTED - 1 } else { all.len() };
-    let mut words: Vec<String> = all[..shown].iter().map(ToString::to_string).collect();
-    if all.len() > shown {
-        words.push(format!("{} more", all.len() - shown));
+fn format_list(items: &[impl fmt::Display]) -> String {
+    let shown = if items.len() > MAX_LISTED { MAX_LISTED - 1 } else { items.len() };
+    let mut parts: Vec<String> = items[..shown].iter().map(ToString::to_string).collect();
+    if items.len() > shown {
+        parts.push(format!("{} more", items.len() - shown));
     }
-    match words.split_last() {
+    match parts.split_last() {
         Some((last, before)) if !before.is_empty() => format!("{} and {last}", before.join(", ")),
-        _ => words.concat(),
+        _ => parts.concat(),
     }
 }
 
 /// The recipients of an allowed message, displayed as a sentence without a full stop.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
-pub struct Reach {
+pub struct Recipients {
     /// The users who may subscribe to it, except the sender.
     pub users: Vec<String>,
     /// The stream that stores it.
@@ -428,7 +460,7 @@ pub struct Reach {
     pub accounts: Vec<Account>,
 }
 
-impl Reach {
+impl Recipients {
     /// Returns whether the message has no recipient.
     #[must_use]
     fn is_empty(&self) -> bool {
@@ -436,10 +468,10 @@ impl Reach {
     }
 }
 
-impl fmt::Display for Reach {
+impl fmt::Display for Recipients {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if self.is_empty() {
-            return write!(f, "it has no subscriber in {}", list(&self.accounts));
+            return write!(f, "it has no subscriber in {}", format_list(&self.accounts));
         }
         let mut parts = Vec::new();
         parts.extend(self.stream.map(|stream| format!("stored in stream {stream}")));
@@ -447,7 +479,7 @@ impl fmt::Display for Reach {
             parts.push("handled by the server".to_owned());
         }
         if !self.users.is_empty() {
-            parts.push(format!("{} may receive it", list(&self.users)));
+            parts.push(format!("{} may receive it", format_list(&self.users)));
         } else if self.sender {
             parts.push("only the sender may receive it".to_owned());
         }
@@ -456,26 +488,26 @@ impl fmt::Display for Reach {
 }
 
 /// Returns the recipients of a message from `user`.
-fn reach(mesh: &Composition, user: &User, subject: &Subject) -> Reach {
+fn recipients(mesh: &Composition, user: &User, subject: &Subject) -> Recipients {
     let mut accounts = vec![user.account()];
     // Only these subjects cross accounts.
     match user.account() {
-        Account::Edge if Passage::is_to_bus(subject) => accounts.push(Account::Bus),
-        Account::Bus if Passage::is_to_edge(subject) => accounts.push(Account::Edge),
+        Account::Edge if Export::reaches_bus(subject) => accounts.push(Account::Bus),
+        Account::Bus if Export::reaches_edge(subject) => accounts.push(Account::Edge),
         _ => {}
     }
-    let hears = |user: &&User| {
-        accounts.contains(&user.account()) && user.permissions().subscribe.hears(subject)
+    let can_receive = |user: &&User| {
+        accounts.contains(&user.account()) && user.permissions().subscribe.can_receive(subject)
     };
     let (own, others): (Vec<&User>, Vec<&User>) =
-        mesh.users().iter().filter(hears).partition(|other| other.name() == user.name());
+        mesh.users().iter().filter(can_receive).partition(|other| other.name() == user.name());
     let has_streams = accounts.iter().any(|account| has_streams(*account));
-    let takes = |filters: &[Filter]| filters.iter().any(|filter| filter.matches(subject));
+    let captures = |filters: &[Filter]| filters.iter().any(|filter| filter.matches(subject));
     let mut streams = mesh.topology().streams().iter().filter(|_| has_streams);
-    let server = ["$JS.API.", "$JS.ACK."].iter().any(|begin| subject.as_str().starts_with(begin));
-    Reach {
+    let server = ["$JS.API.", "$JS.ACK."].iter().any(|prefix| subject.as_str().starts_with(prefix));
+    Recipients {
         users: others.into_iter().map(|user| user.name().to_owned()).collect(),
-        stream: streams.find(|stream| takes(&stream.subjects)).map(|stream| stream.name),
+        stream: streams.find(|stream| captures(&stream.subjects)).map(|stream| stream.name),
         server: server && has_streams,
         sender: !own.is_empty(),
         accounts,
@@ -483,30 +515,30 @@ fn reach(mesh: &Composition, user: &User, subject: &Subject) -> Reach {
 }
 
 /// Returns the users and streams whose messages `user` receives on `filter`.
-fn senders(mesh: &Composition, user: &User, filter: &Filter) -> Vec<String> {
-    let passes = |filter: &Filter| {
-        let mut passages = Passage::all().into_iter();
-        passages.any(|passage| match (user.account(), passage) {
-            (Account::Edge, Passage::Stream(passing))
-            | (Account::Bus, Passage::Service(passing)) => passing.overlaps(filter),
+fn publishers(mesh: &Composition, user: &User, filter: &Filter) -> Vec<String> {
+    let is_exported = |filter: &Filter| {
+        let mut exports = Export::all().into_iter();
+        exports.any(|export| match (user.account(), export) {
+            (Account::Edge, Export::Stream(exported))
+            | (Account::Bus, Export::Service(exported)) => exported.overlaps(filter),
             _ => false,
         })
     };
-    let from = |other: Account| {
+    let is_visible = |other: Account| {
         other == user.account()
             || matches!(
                 (other, user.account()),
                 (Account::Edge, Account::Bus) | (Account::Bus, Account::Edge)
-            ) && passes(filter)
+            ) && is_exported(filter)
     };
     let mut names: Vec<String> = (mesh.users().iter())
-        .filter(|other| from(other.account()) && may_send(&other.permissions(), filter))
+        .filter(|other| is_visible(other.account()) && may_publish(&other.permissions(), filter))
         .map(|other| other.name().to_owned())
         .collect();
     let delivers = has_streams(user.account()) || user.account() == Account::Edge;
     for consumer in mesh.topology().consumers().iter().filter(|_| delivers) {
-        let subject = DeliverySubject::of(consumer.reference.clone()).to_subject();
-        let arrives = has_streams(user.account()) || Passage::is_to_edge(&subject);
+        let subject = DeliverySubject::new(consumer.reference.clone()).to_subject();
+        let arrives = has_streams(user.account()) || Export::reaches_edge(&subject);
         if arrives && filter.matches(&subject) {
             names.push(format!("the stream {}", consumer.reference.stream));
         }
@@ -517,8 +549,8 @@ fn senders(mesh: &Composition, user: &User, filter: &Filter) -> Vec<String> {
 }
 
 /// Returns whether the permissions clearly allow publishing to part of `filter`.
-fn may_send(may: &Permissions, filter: &Filter) -> bool {
-    let rules = &may.publish;
+fn may_publish(permissions: &Permissions, filter: &Filter) -> bool {
+    let rules = &permissions.publish;
     rules.allowed().iter().any(|rule| {
         let denied = |denied: &Filter| denied.contains(filter) || denied.contains(&rule.filter);
         rule.filter.overlaps(filter) && !rules.denied().iter().any(denied)
@@ -530,12 +562,14 @@ fn has_streams(account: Account) -> bool {
 }
 
 impl Grant {
-    /// Describes what the grant allows or denies, such as `emits the event mail.sent`.
+    /// Describes the grant's purpose, such as `emits the event mail.sent`.
     #[must_use]
     pub fn purpose(&self) -> String {
-        match &self.because {
-            Because::Rule(words) => (*words).to_owned(),
-            Because::Line(_) => declared_purpose(self).unwrap_or_else(|| generic_purpose(self)),
+        match &self.source {
+            GrantSource::Rule(description) => (*description).to_owned(),
+            GrantSource::Field(_) => {
+                declared_purpose(self).unwrap_or_else(|| generic_purpose(self))
+            }
         }
     }
 }
@@ -546,34 +580,36 @@ fn declared_purpose(grant: &Grant) -> Option<String> {
         return None;
     }
     let filter = &grant.rule.filter;
-    match (grant.side, filter.as_str()) {
-        (Side::Publish, "mesh.tools.>") => return Some("calls every tool".to_owned()),
-        (Side::Publish, text) if text.starts_with("$JS.ACK.*.") => {
+    match (grant.direction, filter.as_str()) {
+        (Direction::Publish, "mesh.tools.>") => return Some("calls every tool".to_owned()),
+        (Direction::Publish, text) if text.starts_with("$JS.ACK.*.") => {
             return Some("acknowledges events (newer subject format)".to_owned());
         }
-        (Side::Publish, text) if text.starts_with("$JS.ACK.") => {
+        (Direction::Publish, text) if text.starts_with("$JS.ACK.") => {
             return Some("acknowledges its events".to_owned());
         }
-        (Side::Publish, text) if text.starts_with("_INBOX.*.*.") => {
+        (Direction::Publish, text) if text.starts_with("_INBOX.*.*.") => {
             return Some("replies to its callers".to_owned());
         }
         _ => {}
     }
     let subject = filter.as_subject()?;
-    if grant.side == Side::Subscribe && DeliverySubject::parse(&subject).is_ok() {
+    if grant.direction == Direction::Subscribe && DeliverySubject::parse(&subject).is_ok() {
         return Some("receives the events that it consumes".to_owned());
     }
-    Some(match (grant.side, MeshSubject::parse(&subject).ok()?) {
-        (Side::Publish, MeshSubject::Event { module, event }) => {
+    Some(match (grant.direction, MeshSubject::parse(&subject).ok()?) {
+        (Direction::Publish, MeshSubject::Event { module, event }) => {
             format!("emits the event {module}.{event}")
         }
-        (Side::Publish, MeshSubject::Tool { module, tool }) => {
+        (Direction::Publish, MeshSubject::Tool { module, tool }) => {
             format!("calls the tool {module}.{tool}")
         }
-        (Side::Subscribe, MeshSubject::Tool { tool, .. }) if is_reserved_tool(tool.as_str()) => {
+        (Direction::Subscribe, MeshSubject::Tool { tool, .. })
+            if is_reserved_tool(tool.as_str()) =>
+        {
             format!("serves the controller's {tool} for its provisions")
         }
-        (Side::Subscribe, MeshSubject::Tool { module, tool }) => {
+        (Direction::Subscribe, MeshSubject::Tool { module, tool }) => {
             format!("serves the tool {module}.{tool}")
         }
         _ => return None,
@@ -581,14 +617,14 @@ fn declared_purpose(grant: &Grant) -> Option<String> {
 }
 
 fn generic_purpose(grant: &Grant) -> String {
-    let does = match (grant.side, grant.effect) {
-        (Side::Publish, Effect::Allow) => "publishes to",
-        (Side::Publish, Effect::Deny) => "never publishes to",
-        (Side::Subscribe, Effect::Allow) => "subscribes to",
-        (Side::Subscribe, Effect::Deny) => "never receives",
+    let verb = match (grant.direction, grant.effect) {
+        (Direction::Publish, Effect::Allow) => "publishes to",
+        (Direction::Publish, Effect::Deny) => "never publishes to",
+        (Direction::Subscribe, Effect::Allow) => "subscribes to",
+        (Direction::Subscribe, Effect::Deny) => "never receives",
     };
     match &grant.rule.group {
-        None => format!("{does} {}", grant.rule.filter),
-        Some(group) => format!("{does} {} in queue group {group}", grant.rule.filter),
+        None => format!("{verb} {}", grant.rule.filter),
+        Some(group) => format!("{verb} {} in queue group {group}", grant.rule.filter),
     }
 }

@@ -5,19 +5,19 @@ use std::fmt;
 use std::net::IpAddr;
 
 use mesh_core::manifest::{Bus, Isolation, ONE_ACCOUNT_SENTENCE, SecretKind};
-use mesh_core::permissions::{Answers, Effect, Permissions, Responses, Rules, Side};
+use mesh_core::permissions::{Direction, Effect, Permissions, ReplyMode, ResponseBudget, Rules};
 use mesh_core::subject::{Filter, Subject};
 use mesh_core::topology::DeliverySubject;
 
-use super::gain::{Compared, Gain, gains};
-use crate::compose::{Composition, Grant, Line, User};
+use super::gain::{Comparison, Gain, gains};
+use crate::compose::{Composition, FieldLocation, Grant, User};
 
 /// The differences between two compositions.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Diff<'c> {
     /// The changed settings.
-    pub settings: Vec<Setting>,
+    pub settings: Vec<SettingDiff>,
     /// The changed users, sorted by name.
     pub users: Vec<UserDiff<'c>>,
 }
@@ -29,20 +29,20 @@ pub struct UserDiff<'c> {
     /// The user's name.
     pub name: &'c str,
     /// Whether the user was added, removed or changed.
-    pub presence: Presence,
+    pub kind: ChangeKind,
     /// The line that defines, or defined, the user.
-    pub line: Option<&'c Line>,
-    /// What is now allowed, or no longer denied.
-    pub granted: Vec<Step<'c>>,
-    /// What is no longer allowed, or now denied.
-    pub taken: Vec<Step<'c>>,
+    pub location: Option<&'c FieldLocation>,
+    /// The added allow rules and removed deny rules.
+    pub granted: Vec<GrantDiff<'c>>,
+    /// The removed allow rules and added deny rules.
+    pub revoked: Vec<GrantDiff<'c>>,
     /// The old and new `allow_responses` limits, if they differ.
-    pub responses: Option<(Option<Responses>, Option<Responses>)>,
+    pub responses: Option<(Option<ResponseBudget>, Option<ResponseBudget>)>,
 }
 
 /// How a user differs between two compositions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub enum Presence {
+pub enum ChangeKind {
     /// The user is new.
     Added,
     /// The user was removed.
@@ -54,19 +54,19 @@ pub enum Presence {
 /// An added or removed grant, or an unchanged delivery grant whose consumer's filters changed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
-pub struct Step<'c> {
+pub struct GrantDiff<'c> {
     /// The grant, from the old composition if it was removed.
     pub grant: &'c Grant,
     /// The subjects that are gained or lost, or `None` if other grants cover them.
-    pub effect: Option<Gain>,
+    pub gain: Option<Gain>,
 }
 
-impl Step<'_> {
+impl GrantDiff<'_> {
     /// Returns the events whose delivery changes while the grant itself stays.
     #[must_use]
-    pub fn delivered(&self) -> Option<&Filter> {
-        let within = self.effect.as_ref().map(|gain| &gain.within);
-        within.filter(|within| **within != self.grant.rule.filter && is_of_delivery(self.grant))
+    pub fn delivered_events(&self) -> Option<&Filter> {
+        let within = self.gain.as_ref().map(|gain| &gain.within);
+        within.filter(|within| **within != self.grant.rule.filter && is_delivery_grant(self.grant))
     }
 }
 
@@ -77,13 +77,13 @@ impl<'c> Diff<'c> {
     /// `a.*.>` changes nothing (see [`gains`](super::gains)). The events that a consumer delivers
     /// count as subscribed.
     #[must_use]
-    pub fn of(old: &'c Composition, new: &'c Composition) -> Self {
-        let deliveries = (Deliveries::of(old), Deliveries::of(new));
+    pub fn new(old: &'c Composition, new: &'c Composition) -> Self {
+        let deliveries = (Deliveries::new(old), Deliveries::new(new));
         let names: BTreeSet<&str> = old.users().iter().chain(new.users()).map(User::name).collect();
         let users = names
             .into_iter()
-            .filter_map(|name| UserDiff::of((old.user(name), new.user(name)), &deliveries));
-        Self { settings: settings(old, new), users: users.collect() }
+            .filter_map(|name| UserDiff::new((old.user(name), new.user(name)), &deliveries));
+        Self { settings: setting_diffs(old, new), users: users.collect() }
     }
 
     /// Returns whether nothing changed.
@@ -101,42 +101,43 @@ impl<'c> Diff<'c> {
 }
 
 impl<'c> UserDiff<'c> {
-    fn of(
+    fn new(
         (old, new): (Option<&'c User>, Option<&'c User>),
-        (delivered, delivers): &(Deliveries<'_>, Deliveries<'_>),
+        (old_deliveries, new_deliveries): &(Deliveries<'_>, Deliveries<'_>),
     ) -> Option<Self> {
         let user = new.or(old)?;
-        let presence = match (old, new) {
-            (None, _) => Presence::Added,
-            (_, None) => Presence::Removed,
-            _ => Presence::Changed,
+        let kind = match (old, new) {
+            (None, _) => ChangeKind::Added,
+            (_, None) => ChangeKind::Removed,
+            _ => ChangeKind::Changed,
         };
         let grants = |user: Option<&'c User>| user.map(User::grants).unwrap_or_default();
-        let (had, has) = (grants(old), grants(new));
-        let budget = |user: Option<&User>| user.and_then(User::responses);
-        let responses = (budget(old), budget(new));
-        let (added, removed) = (without(has, had), without(had, has));
-        let more = delivers.beyond(delivered, has, had);
-        let less = delivered.beyond(delivers, had, has);
+        let (old_grants, new_grants) = (grants(old), grants(new));
+        let reply_limit = |user: Option<&User>| user.and_then(User::responses);
+        let responses = (reply_limit(old), reply_limit(new));
+        let (added, removed) =
+            (difference(new_grants, old_grants), difference(old_grants, new_grants));
+        let gained_events = new_deliveries.gained_since(old_deliveries, new_grants, old_grants);
+        let lost_events = old_deliveries.gained_since(new_deliveries, old_grants, new_grants);
         let unchanged = added.is_empty() && removed.is_empty() && responses.0 == responses.1;
-        let unchanged = unchanged && more.is_empty() && less.is_empty();
-        if presence == Presence::Changed && unchanged {
+        let unchanged = unchanged && gained_events.is_empty() && lost_events.is_empty();
+        if kind == ChangeKind::Changed && unchanged {
             return None;
         }
-        let may = |user: Option<&User>| user.map(User::permissions).unwrap_or_default();
-        let (before, now) = (may(old), may(new));
-        let (allowed, no_longer) = split(added);
-        let (lost, undenied) = split(removed);
-        let mut granted = steps(&before, &now, allowed.into_iter().chain(undenied));
-        let mut taken = steps(&now, &before, lost.into_iter().chain(no_longer));
-        granted.extend(more);
-        taken.extend(less);
+        let permissions = |user: Option<&User>| user.map(User::permissions).unwrap_or_default();
+        let (before, now) = (permissions(old), permissions(new));
+        let (allowed, newly_denied) = partition_by_effect(added);
+        let (lost, no_longer_denied) = partition_by_effect(removed);
+        let mut granted = grant_diffs(&before, &now, allowed.into_iter().chain(no_longer_denied));
+        let mut revoked = grant_diffs(&now, &before, lost.into_iter().chain(newly_denied));
+        granted.extend(gained_events);
+        revoked.extend(lost_events);
         Some(Self {
             name: user.name(),
-            presence,
-            line: user.line(),
+            kind,
+            location: user.location(),
             granted,
-            taken,
+            revoked,
             responses: (responses.0 != responses.1).then_some(responses),
         })
     }
@@ -144,7 +145,7 @@ impl<'c> UserDiff<'c> {
     /// Returns whether the user gains a permission.
     #[must_use]
     pub fn widens(&self) -> bool {
-        self.granted.iter().any(|step| step.effect.is_some())
+        self.granted.iter().any(|change| change.gain.is_some())
             || self.responses.is_some_and(|(old, new)| allows_more_replies(old, new))
     }
 }
@@ -153,59 +154,64 @@ impl<'c> UserDiff<'c> {
 struct Deliveries<'m>(HashMap<Subject, &'m [Filter]>);
 
 impl<'m> Deliveries<'m> {
-    fn of(mesh: &'m Composition) -> Self {
+    fn new(mesh: &'m Composition) -> Self {
         let consumers = mesh.topology().consumers().iter();
         Self(
             consumers
                 .map(|spec| {
-                    let place = DeliverySubject::of(spec.reference.clone()).to_subject();
-                    (place, spec.filters.as_slice())
+                    let subject = DeliverySubject::new(spec.reference.clone()).to_subject();
+                    (subject, spec.filters.as_slice())
                 })
                 .collect(),
         )
     }
 
     /// Returns the events that these grants receive.
-    fn to(&self, grants: &[Grant]) -> Permissions {
-        let places = grants.iter().filter_map(|grant| self.at(grant));
-        let received = Rules::allow(places.flatten().cloned());
+    fn events_received(&self, grants: &[Grant]) -> Permissions {
+        let filters = grants.iter().filter_map(|grant| self.filters_for(grant));
+        let received = Rules::allow(filters.flatten().cloned());
         Permissions { subscribe: received, ..Permissions::default() }
     }
 
-    fn at(&self, grant: &Grant) -> Option<&'m [Filter]> {
-        let received = grant.side == Side::Subscribe && grant.effect == Effect::Allow;
+    fn filters_for(&self, grant: &Grant) -> Option<&'m [Filter]> {
+        let received = grant.direction == Direction::Subscribe && grant.effect == Effect::Allow;
         self.0.get(&grant.rule.filter.as_subject().filter(|_| received)?).copied()
     }
 
-    /// Returns the events that `has` receives and `had` did not receive under `others`. New delivery
-    /// subjects are reported through their grants instead.
-    fn beyond<'c>(&self, others: &Self, has: &'c [Grant], had: &[Grant]) -> Vec<Step<'c>> {
-        let kept = |grant: &&Grant| {
-            self.at(grant).is_some() && had.iter().any(|old| old.rule == grant.rule)
+    /// Returns the events that `new_grants` receive and `old_grants` did not receive under
+    /// `previous`. New delivery subjects are reported through their grants instead.
+    fn gained_since<'c>(
+        &self,
+        previous: &Self,
+        new_grants: &'c [Grant],
+        old_grants: &[Grant],
+    ) -> Vec<GrantDiff<'c>> {
+        let is_retained = |grant: &&Grant| {
+            self.filters_for(grant).is_some() && old_grants.iter().any(|old| old.rule == grant.rule)
         };
-        let kept: Vec<&'c Grant> = has.iter().filter(kept).collect();
-        if kept.is_empty() {
+        let retained: Vec<&'c Grant> = new_grants.iter().filter(is_retained).collect();
+        if retained.is_empty() {
             return Vec::new();
         }
-        let before = others.to(had);
+        let before = previous.events_received(old_grants);
         let mut seen = HashSet::new();
-        let mut steps = Vec::new();
-        for grant in kept.into_iter().filter(|grant| seen.insert(&grant.rule)) {
-            let gained = gains(&before, &self.to(std::slice::from_ref(grant)));
-            steps.extend(gained.into_iter().map(|gain| Step { grant, effect: Some(gain) }));
+        let mut changes = Vec::new();
+        for grant in retained.into_iter().filter(|grant| seen.insert(&grant.rule)) {
+            let gained = gains(&before, &self.events_received(std::slice::from_ref(grant)));
+            changes.extend(gained.into_iter().map(|gain| GrantDiff { grant, gain: Some(gain) }));
         }
-        steps
+        changes
     }
 }
 
 /// Returns whether the grant is for a delivery subject.
-fn is_of_delivery(grant: &Grant) -> bool {
-    let place = grant.rule.filter.as_subject();
-    place.is_some_and(|place| DeliverySubject::parse(&place).is_ok())
+fn is_delivery_grant(grant: &Grant) -> bool {
+    let subject = grant.rule.filter.as_subject();
+    subject.is_some_and(|subject| DeliverySubject::parse(&subject).is_ok())
 }
 
 /// Returns whether either `allow_responses` limit increased.
-fn allows_more_replies(old: Option<Responses>, new: Option<Responses>) -> bool {
+fn allows_more_replies(old: Option<ResponseBudget>, new: Option<ResponseBudget>) -> bool {
     match (old, new) {
         (_, None) => false,
         (None, Some(_)) => true,
@@ -213,34 +219,37 @@ fn allows_more_replies(old: Option<Responses>, new: Option<Responses>) -> bool {
     }
 }
 
-/// Returns the grants whose rules are not in `others`, ignoring justifications.
-fn without<'c>(grants: &'c [Grant], others: &[Grant]) -> Vec<&'c Grant> {
-    let says = |grant: &Grant| (grant.side, grant.effect, grant.rule.clone());
-    let others: HashSet<_> = others.iter().map(says).collect();
+/// Returns the grants whose rules are not in `previous`, ignoring their sources.
+fn difference<'c>(grants: &'c [Grant], previous: &[Grant]) -> Vec<&'c Grant> {
+    let key = |grant: &Grant| (grant.direction, grant.effect, grant.rule.clone());
+    let previous: HashSet<_> = previous.iter().map(key).collect();
     let mut seen = HashSet::new();
-    let new = |grant: &&Grant| !others.contains(&says(grant)) && seen.insert(says(grant));
+    let new = |grant: &&Grant| !previous.contains(&key(grant)) && seen.insert(key(grant));
     grants.iter().filter(new).collect()
 }
 
 /// Splits grants into allow and deny.
-fn split(grants: Vec<&Grant>) -> (Vec<&Grant>, Vec<&Grant>) {
+fn partition_by_effect(grants: Vec<&Grant>) -> (Vec<&Grant>, Vec<&Grant>) {
     grants.into_iter().partition(|grant| grant.effect == Effect::Allow)
 }
 
-fn steps<'c>(
+fn grant_diffs<'c>(
     old: &Permissions,
     new: &Permissions,
     grants: impl Iterator<Item = &'c Grant>,
-) -> Vec<Step<'c>> {
-    let compared = Compared::new(old, new);
-    let step = |grant: &'c Grant| Step { grant, effect: compared.within(grant.side, &grant.rule) };
-    grants.map(step).collect()
+) -> Vec<GrantDiff<'c>> {
+    let comparison = Comparison::new(old, new);
+    let change = |grant: &'c Grant| GrantDiff {
+        grant,
+        gain: comparison.gain_within(grant.direction, &grant.rule),
+    };
+    grants.map(change).collect()
 }
 
 /// A changed setting, displayed as `limits.connections: from 100 to 200`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
-pub struct Setting {
+pub struct SettingDiff {
     /// The field's path within `[bus]`.
     pub field: &'static str,
     /// The old value.
@@ -250,30 +259,39 @@ pub struct Setting {
     /// Whether the change relaxes a restriction.
     pub widens: bool,
     /// An explanation, if the effect is not obvious.
-    pub meaning: Option<&'static str>,
+    pub explanation: Option<&'static str>,
 }
 
-impl fmt::Display for Setting {
+impl fmt::Display for SettingDiff {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}: from {} to {}", self.field, self.old, self.new)
     }
 }
 
 /// Returns the changed settings. Reply limits are reported per user.
-fn settings(old: &Composition, new: &Composition) -> Vec<Setting> {
+fn setting_diffs(old: &Composition, new: &Composition) -> Vec<SettingDiff> {
     let (old, new) = (old.bus(), new.bus());
-    let changed = of(old).into_iter().zip(of(new)).filter(|(old, new)| old.value != new.value);
-    let mut settings: Vec<Setting> = changed
-        .map(|(was, is)| {
-            let (widens, meaning) = assess(is.field, old, new);
-            Setting { field: is.field, old: was.value, new: is.value, widens, meaning }
+    let changed = setting_values(old)
+        .into_iter()
+        .zip(setting_values(new))
+        .filter(|(old, new)| old.value != new.value);
+    let mut settings: Vec<SettingDiff> = changed
+        .map(|(before, after)| {
+            let (widens, explanation) = assess(after.field, old, new);
+            SettingDiff {
+                field: after.field,
+                old: before.value,
+                new: after.value,
+                widens,
+                explanation,
+            }
         })
         .collect();
     for ((field, old), (_, new)) in limits(old).into_iter().zip(limits(new)) {
         if old != new {
             let widens = new > old;
             let [old, new] = [old, new].map(|limit| limit.to_string());
-            settings.push(Setting { field, old, new, widens, meaning: None });
+            settings.push(SettingDiff { field, old, new, widens, explanation: None });
         }
     }
     settings
@@ -286,12 +304,12 @@ struct FieldValue {
 }
 
 /// Returns all settings except the limits, in a fixed order.
-fn of(bus: &Bus) -> [FieldValue; 12] {
+fn setting_values(bus: &Bus) -> [FieldValue; 12] {
     let value = |field, value: String| FieldValue { field, value };
     [
-        value("isolation", isolation(bus.isolation).to_owned()),
-        value("answers", answers(bus.answers)),
-        value("secrets", secrets(bus.secrets).to_owned()),
+        value("isolation", isolation_name(bus.isolation).to_owned()),
+        value("reply_mode", reply_mode_name(bus.reply_mode)),
+        value("secrets", secret_kind_name(bus.secrets).to_owned()),
         value("bcrypt_cost", bus.bcrypt_cost.to_string()),
         value("listen", bus.listen.to_string()),
         value("monitor", bus.monitor.to_string()),
@@ -308,12 +326,12 @@ fn of(bus: &Bus) -> [FieldValue; 12] {
 fn assess(field: &str, old: &Bus, new: &Bus) -> (bool, Option<&'static str>) {
     match field {
         "isolation" if new.isolation == Isolation::OneAccount => (true, Some(ONE_ACCOUNT_SENTENCE)),
-        "answers" => match (old.answers, new.answers) {
-            (_, Answers::Scoped) => (false, None),
-            (Answers::Scoped, Answers::AllowResponses(_)) => {
+        "reply_mode" => match (old.reply_mode, new.reply_mode) {
+            (_, ReplyMode::Scoped) => (false, None),
+            (ReplyMode::Scoped, ReplyMode::AllowResponses(_)) => {
                 (true, Some("responders may publish to any reply subject that they receive"))
             }
-            (Answers::AllowResponses(old), Answers::AllowResponses(new)) => {
+            (ReplyMode::AllowResponses(old), ReplyMode::AllowResponses(new)) => {
                 (allows_more_replies(Some(old), Some(new)), None)
             }
         },
@@ -355,23 +373,23 @@ fn limits(bus: &Bus) -> [(&'static str, u64); 8] {
     ]
 }
 
-fn isolation(isolation: Isolation) -> &'static str {
+fn isolation_name(isolation: Isolation) -> &'static str {
     match isolation {
         Isolation::Split => "split",
         Isolation::OneAccount => "one-account",
     }
 }
 
-fn answers(answers: Answers) -> String {
-    match answers {
-        Answers::Scoped => "scoped".to_owned(),
-        Answers::AllowResponses(Responses { max, expires }) => {
+fn reply_mode_name(reply_mode: ReplyMode) -> String {
+    match reply_mode {
+        ReplyMode::Scoped => "scoped".to_owned(),
+        ReplyMode::AllowResponses(ResponseBudget { max, expires }) => {
             format!("allow_responses, {max} to each message within {expires:?}")
         }
     }
 }
 
-fn secrets(secrets: SecretKind) -> &'static str {
+fn secret_kind_name(secrets: SecretKind) -> &'static str {
     match secrets {
         SecretKind::Bcrypt => "bcrypt",
         SecretKind::NKey => "nkey",

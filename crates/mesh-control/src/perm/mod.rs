@@ -1,15 +1,15 @@
 //! Permission queries that need only the mesh files.
 //!
-//! [`can`] returns the decision that a broker with the composed configuration makes, and the lines
-//! that cause it. [`Diff`] shows what a change of the files grants and removes.
+//! [`can`] returns the decision that a broker with the composed configuration makes, and the grants
+//! that cause it. [`Diff`] lists the permissions that a change to the files adds and removes.
 
 mod can;
 mod diff;
 mod gain;
+mod search;
 #[cfg(test)]
 mod tests;
-mod walk;
 
-pub use can::{Act, ActError, Decision, Note, Reach, can};
-pub use diff::{Diff, Presence, Setting, Step, UserDiff};
+pub use can::{Action, ActionError, Explanation, Note, Recipients, can};
+pub use diff::{ChangeKind, Diff, GrantDiff, SettingDiff, UserDiff};
 pub use gain::{Gain, QueueGroupScope, gains};

@@ -24,14 +24,14 @@ pub enum StoreError {
     #[error("{}: {}", .0.display(), .1)]
     Corrupt(PathBuf, String),
     /// The mesh file describes a different mesh, so applying it would deactivate every user.
-    #[error("the store belongs to {stored}, but {file} describes {given}")]
+    #[error("the store belongs to {stored}, but {file} describes {actual}")]
     MeshMismatch {
         /// The bus name and nodes that the store is bound to.
         stored: String,
         /// The name of the mesh file.
         file: String,
         /// The bus name and nodes in the mesh file.
-        given: String,
+        actual: String,
     },
     /// The user already has a secret.
     #[error("{0} already has a credential")]

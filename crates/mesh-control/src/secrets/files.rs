@@ -5,7 +5,7 @@ use std::io::{self, Read as _};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
-use mesh_core::credential::{Exposure, MAX_DOCUMENT_BYTES, Secret};
+use mesh_core::credential::{InsecureFileMode, MAX_DOCUMENT_BYTES, Secret};
 use mesh_core::identity::Principal;
 use mesh_core::name::UserName;
 use rustix::io::Errno;
@@ -32,7 +32,7 @@ pub(super) enum Entry {
     NotAFile,
     File(Vec<u8>),
     /// A file that other users can access.
-    Insecure(Exposure),
+    Insecure(InsecureFileMode),
 }
 
 /// Reads at most `limit + 1` bytes of a private file without following symbolic links.
@@ -51,7 +51,7 @@ pub(super) fn read_private(path: &Path, limit: usize) -> io::Result<Entry> {
     if !metadata.is_file() {
         return Ok(Entry::NotAFile);
     }
-    if let Some(mode) = Exposure::of_mode(metadata.mode()) {
+    if let Some(mode) = InsecureFileMode::from_mode(metadata.mode()) {
         return Ok(Entry::Insecure(mode));
     }
     let mut bytes = Vec::new();

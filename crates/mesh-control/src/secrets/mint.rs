@@ -35,7 +35,7 @@ pub enum Method {
 impl Method {
     /// Returns the method that a mesh file configures.
     #[must_use]
-    pub fn of(bus: &Bus) -> Self {
+    pub fn from_bus(bus: &Bus) -> Self {
         match bus.secrets {
             SecretKind::Bcrypt => Self::Bcrypt { cost: bus.bcrypt_cost.into() },
             SecretKind::NKey => Self::NKey,

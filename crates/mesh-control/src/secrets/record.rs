@@ -137,13 +137,16 @@ struct RecordFile {
     user: UserName,
     kind: String,
     verifier: String,
-    made: String,
-    sealed_to: Vec<String>,
+    #[serde(rename = "made")]
+    created: String,
+    #[serde(rename = "sealedTo")]
+    recipients: Vec<String>,
     state: State,
     next: Option<NextVerifier>,
     document: Option<String>,
     revoked_with: Option<NodeName>,
-    inside: Option<bool>,
+    #[serde(rename = "inside")]
+    in_realm: Option<bool>,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -178,8 +181,8 @@ impl Record {
             user: user.clone(),
             kind: self.verifier.kind().to_owned(),
             verifier: self.verifier.as_str().to_owned(),
-            made: self.created.to_string(),
-            sealed_to: self.recipients.iter().map(ToString::to_string).collect(),
+            created: self.created.to_string(),
+            recipients: self.recipients.iter().map(ToString::to_string).collect(),
             state: self.state,
             next: self.next.as_ref().map(|next| NextVerifier {
                 kind: next.kind().to_owned(),
@@ -187,7 +190,7 @@ impl Record {
             }),
             document: self.document.as_ref().map(ToString::to_string),
             revoked_with: self.revoked_with.clone(),
-            inside: self.in_realm,
+            in_realm: self.in_realm,
         };
         Ok(serde_json::to_string(&file)? + "\n")
     }
@@ -217,16 +220,16 @@ impl Record {
         }
         let next = file.next.map(|next| parse(&next.kind, &next.verifier)).transpose()?;
         let document = file.document.map(|digest| digest.parse()).transpose();
-        let recipients: Result<_, _> = file.sealed_to.iter().map(|key| key.parse()).collect();
+        let recipients: Result<_, _> = file.recipients.iter().map(|key| key.parse()).collect();
         Ok(Self {
             verifier,
             next: next.filter(|next| *next != StoredVerifier::None),
-            created: file.made.parse().map_err(|_| "invalid timestamp in `made`")?,
+            created: file.created.parse().map_err(|_| "invalid timestamp in `made`")?,
             recipients: recipients.map_err(|_| "invalid recipient in `sealedTo`")?,
             state: file.state,
             document: document.map_err(|_| "invalid digest in `document`")?,
             revoked_with: file.revoked_with,
-            in_realm: file.inside,
+            in_realm: file.in_realm,
         })
     }
 }

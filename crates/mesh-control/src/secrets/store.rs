@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 use std::{fmt, thread};
 
-use mesh_core::credential::Exposure;
+use mesh_core::credential::InsecureFileMode;
 use mesh_core::identity::Principal;
 use mesh_core::manifest::MeshFile;
 use mesh_core::name::{NodeName, UserName};
@@ -124,7 +124,7 @@ impl SecretStore {
                 Ok(Entry::Missing) => continue,
                 Ok(Entry::NotAFile) => Err("not a regular file".to_owned()),
                 Ok(Entry::Insecure(mode)) => {
-                    Err(format!("{mode}: run `chmod {:o}`", mode.needed()))
+                    Err(format!("{mode}: run `chmod {:o}`", mode.required_mode()))
                 }
                 Ok(Entry::File(bytes)) => match &user {
                     Some(user) => Record::parse(user, &bytes)
@@ -200,7 +200,8 @@ impl SecretStore {
     }
 
     /// Returns the users that must not get an account: revoked users, and people without a
-    /// credential. Pass them as [`More::revoked`](crate::compose::More::revoked).
+    /// credential. Pass them as
+    /// [`ComposeOptions::revoked`](crate::compose::ComposeOptions::revoked).
     ///
     /// Users with corrupt records are not included, so that composing reports them.
     #[must_use]
@@ -370,25 +371,25 @@ impl SecretStore {
     /// # Errors
     /// [`StoreError::MeshMismatch`].
     pub fn check_mesh(&self, file: &MeshFile) -> Result<(), StoreError> {
-        let given = StoreId::new(file, false);
+        let actual = StoreId::new(file, false);
         // A store that was never bound is identified by its hosts.
         let stored = self.id.clone().unwrap_or_else(|| {
             let users = self.records().filter(|(_, record)| record.state != State::Left);
             let nodes =
                 users.filter_map(|(user, _)| user.as_str().strip_prefix("host.")?.parse().ok());
-            StoreId { name: None, nodes: nodes.collect(), ..given }
+            StoreId { name: None, nodes: nodes.collect(), ..actual }
         });
         // The name alone is weak evidence because most buses keep the default name.
         let shares_node = stored.nodes.is_empty()
-            || given.nodes.is_empty()
-            || !stored.nodes.is_disjoint(&given.nodes);
-        if shares_node && (stored.name.is_none() || stored.name == given.name) {
+            || actual.nodes.is_empty()
+            || !stored.nodes.is_disjoint(&actual.nodes);
+        if shares_node && (stored.name.is_none() || stored.name == actual.name) {
             return Ok(());
         }
         Err(StoreError::MeshMismatch {
             stored: stored.to_string(),
             file: file.file().to_owned(),
-            given: given.to_string(),
+            actual: actual.to_string(),
         })
     }
 
@@ -517,7 +518,7 @@ fn check_directory(path: &Path) -> Result<(), StoreError> {
         "a symbolic link or not a directory".to_owned()
     } else if metadata.uid() != uid {
         format!("owned by uid {}, but this process has uid {uid}", metadata.uid())
-    } else if let Some(insecure) = Exposure::of_mode(metadata.mode()) {
+    } else if let Some(insecure) = InsecureFileMode::from_mode(metadata.mode()) {
         format!("accessible to other users (mode {:o}, expected 700)", insecure.mode())
     } else {
         return Ok(());

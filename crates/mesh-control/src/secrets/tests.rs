@@ -157,10 +157,10 @@ fn locked_store_names_its_holder_and_can_be_awaited() {
     let (path, holder) =
         (store.path().to_owned(), format!("process {} (test)", std::process::id()));
     assert!(
-        matches!(SecretStore::open(&path, "other"), Err(StoreError::Locked(_, by)) if by == holder)
+        matches!(SecretStore::open(&path, "other"), Err(StoreError::Locked(_, actual_holder)) if actual_holder == holder)
     );
-    let release = |by: &str| {
-        assert_eq!(by, holder);
+    let release = |actual_holder: &str| {
+        assert_eq!(actual_holder, holder);
         drop(store);
     };
     SecretStore::open_with_timeout(&path, "other", Duration::from_secs(60), release).unwrap();

@@ -1,6 +1,6 @@
-//! A declaration as a message, and back.
+//! Signing and verification of declarations.
 
-use mesh_core::declaration::Edition;
+use mesh_core::declaration::DeclarationRevision;
 use mesh_core::json::JsonText;
 use mesh_core::message::{HeaderValue, Message, names};
 use mesh_core::name::NodeName;
@@ -8,18 +8,19 @@ use mesh_core::topology::MeshSubject;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
-use super::{SignError, SigningKey, Unverifiable, VerifyingKey, key};
+use super::{SignError, SigningKey, VerifyError, VerifyingKey, key};
 
 const KIND: &str = "declaration";
 
-/// What a node is told to be. See the [module](super) for an example.
+/// The desired state of a node. See the [module documentation](super) for an example.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Declaration {
-    /// Whom it is for.
+    /// The node that the declaration is addressed to.
     pub node: NodeName,
-    /// Where it stands among that node's.
-    pub edition: Edition,
-    /// What is declared: any JSON. It arrives as it is written, without white space around it.
+    /// The epoch and version, which order the node's declarations.
+    pub revision: DeclarationRevision,
+    /// The declared state, as arbitrary JSON. It is preserved exactly, except for surrounding
+    /// whitespace.
     pub content: JsonText,
 }
 
@@ -33,47 +34,53 @@ struct Body<'a> {
 }
 
 impl Declaration {
-    /// The message to append: to `mesh.node.<node>.declare`, with the body `{node, epoch, version, content}`.
+    /// Returns a signed message for `mesh.node.<node>.declare`, with the body
+    /// `{node, epoch, version, content}`.
     ///
     /// # Errors
-    /// [`SignError`] if subject, body or header can't be written; no legal name or content is known to cause it.
+    /// Fails if the subject, body or header cannot be encoded, which is not expected for valid
+    /// names and content.
     pub fn sign(&self, key: &SigningKey) -> Result<Message, SignError> {
-        let Edition { epoch, version } = self.edition;
-        let content = serde_json::from_str(self.content.as_str()).map_err(SignError::of)?;
+        let DeclarationRevision { epoch, version } = self.revision;
+        let content = serde_json::from_str(self.content.as_str()).map_err(SignError::new)?;
         let body = Body { node: self.node.clone(), epoch, version, content };
-        let body = serde_json::to_vec(&body).map_err(SignError::of)?;
+        let body = serde_json::to_vec(&body).map_err(SignError::new)?;
         let subject = MeshSubject::Declare { node: self.node.clone() }.to_subject();
-        let message = Message::new(subject.map_err(SignError::of)?, body)
+        let message = Message::new(subject.map_err(SignError::new)?, body)
             .with_header(names::CONTENT_TYPE, HeaderValue::json())
             .with_header(names::EPOCH, epoch.into());
         key.sign(KIND, message)
     }
 
-    /// What `message` declares for `node`, if one of `trusted` has signed it: the controller's key, and while that
-    /// is changed the next one too. The body is not read before its signature holds.
+    /// Verifies that `message` is a declaration for `node` and is signed by one of the `trusted`
+    /// keys.
     ///
-    /// Anybody who has seen it can bring it again: apply it only if [`Edition::against`] finds it newer.
+    /// Pass the controller's key and, during a key rotation, also its next key. The body is parsed
+    /// only after the signature has been verified.
+    ///
+    /// A valid message can be replayed, so apply it only if its [`revision`](Self::revision) is
+    /// newer than the last one applied.
     ///
     /// # Errors
-    /// [`Unverifiable`], with the reason.
+    /// Returns a [`VerifyError`] if the signature, the body or the node is wrong.
     pub fn verify(
         message: &Message,
         node: &NodeName,
         trusted: &[VerifyingKey],
-    ) -> Result<Self, Unverifiable> {
+    ) -> Result<Self, VerifyError> {
         key::verify(KIND, message, trusted)?;
-        let declaration = Self::read(message.payload()).ok_or(Unverifiable::MalformedBody)?;
+        let declaration = Self::from_body(message.payload()).ok_or(VerifyError::MalformedBody)?;
         if declaration.node != *node {
-            return Err(Unverifiable::OtherNode(declaration.node));
+            return Err(VerifyError::WrongNode(declaration.node));
         }
         Ok(declaration)
     }
 
-    fn read(body: &[u8]) -> Option<Self> {
-        // serde would take a list for a struct, too.
+    fn from_body(body: &[u8]) -> Option<Self> {
+        // serde would also deserialize a struct from an array.
         let body = Some(body).filter(|body| body.trim_ascii_start().starts_with(b"{"))?;
         let Body { node, epoch, version, content } = serde_json::from_slice(body).ok()?;
         let content = JsonText::new(content.get().to_owned()).ok()?;
-        Some(Self { node, edition: Edition { epoch, version }, content })
+        Some(Self { node, revision: DeclarationRevision { epoch, version }, content })
     }
 }

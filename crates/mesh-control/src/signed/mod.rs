@@ -1,30 +1,31 @@
-//! Declarations that a node can believe and put in order, whatever the broker does (protocol §2, §6).
+//! Signed declarations, which a node can authenticate and order on any broker (protocol §2, §6).
 //!
-//! The controller signs node, epoch, version and content together. A node verifies that, and compares the
-//! [`Edition`](mesh_core::declaration::Edition) with the last one it applied. No sequence and no header has a say,
-//! so it is the same on RabbitMQ, which numbers nothing.
+//! The controller signs the node name, epoch, version and content together. A node verifies the
+//! signature and compares the epoch and version with those of the last declaration that it applied.
+//! Ordering does not rely on stream sequences or headers, so it also works on RabbitMQ, which has
+//! no sequence numbers.
 //!
 //! ```
-//! use mesh_control::signed::{Declaration, SigningKey, Unverifiable};
-//! use mesh_core::declaration::{Edition, Standing};
+//! use mesh_control::signed::{Declaration, SigningKey, VerifyError};
+//! use mesh_core::declaration::{DeclarationRevision, Freshness};
 //! use mesh_core::json::JsonText;
 //! use mesh_core::name::NodeName;
 //!
 //! let key = SigningKey::generate();
 //! let (node, trusted) = (NodeName::new("n1")?, [key.verifying_key()]);
 //!
-//! // The controller appends this.
-//! let edition = Edition { epoch: 1_000, version: 2 };
+//! // The controller signs a declaration and appends it to the stream.
+//! let revision = DeclarationRevision { epoch: 1_000, version: 2 };
 //! let content = JsonText::new(r#"{"modules":["mail"]}"#)?;
-//! let message = Declaration { node: node.clone(), edition, content }.sign(&key)?;
+//! let message = Declaration { node: node.clone(), revision, content }.sign(&key)?;
 //!
-//! // The node applies what is newer, and then keeps its edition.
-//! let applied = Some(Edition { epoch: 1_000, version: 1 });
+//! // The node applies it only if it is newer than the last one.
+//! let applied = Some(DeclarationRevision { epoch: 1_000, version: 1 });
 //! let declaration = Declaration::verify(&message, &node, &trusted)?;
-//! assert_eq!(declaration.edition.against(applied), Standing::Newer);
+//! assert_eq!(declaration.revision.compare_to(applied), Freshness::Newer);
 //!
-//! let elsewhere = Declaration::verify(&message, &NodeName::new("n2")?, &trusted);
-//! assert_eq!(elsewhere, Err(Unverifiable::OtherNode(node)));
+//! let result = Declaration::verify(&message, &NodeName::new("n2")?, &trusted);
+//! assert_eq!(result, Err(VerifyError::WrongNode(node)));
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
 
@@ -38,37 +39,38 @@ use mesh_core::name::NodeName;
 pub use declaration::Declaration;
 pub use key::{KeyError, SigningKey, VerifyingKey};
 
-/// Why a message is not believed. Nothing of it is applied, and the node's mark stays where it is.
+/// The error returned by [`Declaration::verify`]. The node must ignore the message and keep its
+/// last applied revision.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
-pub enum Unverifiable {
-    /// It has no `x-signature`.
-    #[error("unverifiable: it has no x-signature")]
+pub enum VerifyError {
+    /// The message has no `x-signature` header.
+    #[error("cannot verify declaration: missing x-signature header")]
     Unsigned,
-    /// It has several, or one that is not `<key id>.<base64url>`.
-    #[error("unverifiable: x-signature is not one <key id>.<base64url>")]
+    /// The header is repeated, or is not of the form `<key id>.<base64url>`.
+    #[error("cannot verify declaration: expected one x-signature of the form <key id>.<base64url>")]
     MalformedSignature,
-    /// It names none of the trusted keys.
-    #[error("unverifiable: x-signature names no trusted key")]
+    /// The key ID does not belong to a trusted key.
+    #[error("cannot verify declaration: the signing key is not trusted")]
     UnknownKey,
-    /// That key has not signed this body as this kind of message.
-    #[error("unverifiable: the signature does not hold")]
+    /// The signature does not match the body, or was made for another kind of message.
+    #[error("cannot verify declaration: invalid signature")]
     BadSignature,
-    /// The signature holds, over something else than a declaration.
-    #[error("unverifiable: what is signed is no object of node, epoch, version and content")]
+    /// The signature is valid, but the body is not a declaration.
+    #[error("invalid declaration: expected an object with node, epoch, version and content")]
     MalformedBody,
-    /// The signature holds, and the declaration is for this other node.
-    #[error("unverifiable: it is the declaration of the node {0}")]
-    OtherNode(NodeName),
+    /// The signature is valid, but the declaration is addressed to this other node.
+    #[error("the declaration is addressed to another node: {0}")]
+    WrongNode(NodeName),
 }
 
-/// Why no message could be made.
+/// The error returned by [`Declaration::sign`].
 #[derive(Debug, thiserror::Error)]
-#[error("not signed: {0}")]
+#[error("cannot sign declaration: {0}")]
 pub struct SignError(Box<dyn std::error::Error + Send + Sync>);
 
 impl SignError {
-    fn of(error: impl std::error::Error + Send + Sync + 'static) -> Self {
+    fn new(error: impl std::error::Error + Send + Sync + 'static) -> Self {
         Self(Box::new(error))
     }
 }

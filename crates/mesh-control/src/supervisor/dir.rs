@@ -41,12 +41,12 @@ pub struct FileError {
 }
 
 impl FileError {
-    pub(crate) fn at(path: &Path) -> impl Fn(io::Error) -> Self {
+    pub(crate) fn with_path(path: &Path) -> impl Fn(io::Error) -> Self {
         |source| Self { path: path.to_owned(), source }
     }
 
     fn invalid(path: &Path, reason: impl fmt::Display) -> Self {
-        Self::at(path)(io::Error::new(io::ErrorKind::InvalidData, reason.to_string()))
+        Self::with_path(path)(io::Error::new(io::ErrorKind::InvalidData, reason.to_string()))
     }
 }
 
@@ -233,7 +233,7 @@ impl BusDir {
         serde_json::to_string(report)
             .map_err(io::Error::other)
             .and_then(write)
-            .map_err(FileError::at(&path))
+            .map_err(FileError::with_path(&path))
     }
 
     /// Blocks for up to `timeout` until the supervisor reports on the file with this digest.
@@ -246,7 +246,7 @@ impl BusDir {
             if let Some(report) = self.report()?.filter(|report| report.file == Some(file)) {
                 return Ok(ReloadStatus::Reported(Box::new(report)));
             }
-            if self.read()?.map(Digest::of) != Some(file) {
+            if self.read()?.map(Digest::compute) != Some(file) {
                 return Ok(ReloadStatus::Replaced);
             }
             if started.elapsed() >= timeout {
@@ -303,19 +303,19 @@ impl BusDir {
         let composed = self.read()?;
         let report = self.report().ok().flatten().filter(|report| {
             matches!(report.outcome, Outcome::Refused | Outcome::NeedsRestart | Outcome::Missing)
-                && report.file == composed.as_ref().map(Digest::of)
+                && report.file == composed.as_ref().map(Digest::compute)
         });
         let running = report.and_then(|report| {
             read_file(&self.running_file())
                 .ok()?
-                .filter(|bytes| Some(Digest::of(bytes)) == report.running)
+                .filter(|bytes| Some(Digest::compute(bytes)) == report.running)
         });
         let reverted = running.is_some();
         let Some(bytes) = running.or(composed) else { return Ok(Removal::default()) };
         let (text, removed) = remove_users(&bytes, users)
             .map_err(|reason| FileError::invalid(&self.composed_file(), reason))?;
         self.write(&text)?;
-        Ok(Removal { file: Some(Digest::of(&text)), removed, reverted })
+        Ok(Removal { file: Some(Digest::compute(&text)), removed, reverted })
     }
 
     /// Removes users from `running.conf` if no supervisor is running, and returns those it found.
@@ -342,7 +342,7 @@ impl BusDir {
     /// The errors of those methods.
     pub fn check_writable(&self, users: &BTreeSet<UserName>) -> Result<(), FileError> {
         if self.0.exists() {
-            atomic_write::check_writable(&self.0).map_err(FileError::at(&self.0))?;
+            atomic_write::check_writable(&self.0).map_err(FileError::with_path(&self.0))?;
         }
         self.fallback_without(users).map(drop)
     }
@@ -384,12 +384,12 @@ fn server_still_runs(report: &ReloadReport) -> bool {
 fn is_locked(path: &Path) -> Result<bool, FileError> {
     let file = match atomic_write::open(path, File::options().read(true), Symlinks::Reject) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(false),
-        file => file.map_err(FileError::at(path))?,
+        file => file.map_err(FileError::with_path(path))?,
     };
     match file.try_lock_shared() {
         Ok(()) => Ok(false),
         Err(TryLockError::WouldBlock) => Ok(true),
-        Err(TryLockError::Error(error)) => Err(FileError::at(path)(error)),
+        Err(TryLockError::Error(error)) => Err(FileError::with_path(path)(error)),
     }
 }
 
@@ -397,43 +397,44 @@ fn is_locked(path: &Path) -> Result<bool, FileError> {
 pub(super) fn try_lock(path: &Path) -> Result<Option<File>, FileError> {
     let file =
         atomic_write::open(path, File::options().create(true).append(true), Symlinks::Reject);
-    let file = file.map_err(FileError::at(path))?;
+    let file = file.map_err(FileError::with_path(path))?;
     // `is_locked` holds the lock briefly, so retry.
     for _ in 0..10 {
         match file.try_lock() {
             Ok(()) => return Ok(Some(file)),
             Err(TryLockError::WouldBlock) => thread::sleep(Duration::from_millis(5)),
-            Err(TryLockError::Error(error)) => return Err(FileError::at(path)(error)),
+            Err(TryLockError::Error(error)) => return Err(FileError::with_path(path)(error)),
         }
     }
     Ok(None)
 }
 
 pub(super) fn create_dir(path: &Path) -> Result<(), FileError> {
-    DirBuilder::new().recursive(true).mode(0o700).create(path).map_err(FileError::at(path))
+    DirBuilder::new().recursive(true).mode(0o700).create(path).map_err(FileError::with_path(path))
 }
 
 pub(super) fn write_private(path: &Path, bytes: &[u8]) -> Result<(), FileError> {
-    atomic_write::write(path, bytes, 0o600).map_err(FileError::at(path))
+    atomic_write::write(path, bytes, 0o600).map_err(FileError::with_path(path))
 }
 
 /// Writes a file with mode 600, keeping existing group read access.
 pub(crate) fn write_config(path: &Path, text: &str) -> Result<(), FileError> {
     let mode = fs::metadata(path).map_or(0, |metadata| metadata.mode() & 0o040) | 0o600;
-    atomic_write::write(path, text.as_bytes(), mode).map_err(FileError::at(path))
+    atomic_write::write(path, text.as_bytes(), mode).map_err(FileError::with_path(path))
 }
 
 /// Reads a regular file, if it exists.
 pub(crate) fn read_file(path: &Path) -> Result<Option<Vec<u8>>, FileError> {
     let file = match atomic_write::open(path, File::options().read(true), Symlinks::Follow) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-        file => file.map_err(FileError::at(path))?,
+        file => file.map_err(FileError::with_path(path))?,
     };
-    if !file.metadata().map_err(FileError::at(path))?.is_file() {
+    if !file.metadata().map_err(FileError::with_path(path))?.is_file() {
         return Err(FileError::invalid(path, "not a regular file"));
     }
     let mut bytes = Vec::new();
-    if file.take(MAX_FILE_BYTES + 1).read_to_end(&mut bytes).map_err(FileError::at(path))? as u64
+    if file.take(MAX_FILE_BYTES + 1).read_to_end(&mut bytes).map_err(FileError::with_path(path))?
+        as u64
         > MAX_FILE_BYTES
     {
         return Err(FileError::invalid(path, format!("larger than {MAX_FILE_BYTES} bytes")));
@@ -461,7 +462,11 @@ mod tests {
         let temp = tempfile::tempdir().unwrap();
         let bus = BusDir::new(temp.path().join("bus"));
         assert!(bus.write(TEXT).unwrap());
-        (temp, bus, ReloadReport::new(Timestamp::UNIX_EPOCH, Outcome::Live, Some(Digest::of(TEXT))))
+        (
+            temp,
+            bus,
+            ReloadReport::new(Timestamp::UNIX_EPOCH, Outcome::Live, Some(Digest::compute(TEXT))),
+        )
     }
 
     #[test]
@@ -495,7 +500,7 @@ mod tests {
     #[test]
     fn wait_distinguishes_reports_timeouts_and_replacement() {
         let (_temp, bus, report) = bus();
-        let wait = |text| bus.wait(Digest::of(text), Duration::ZERO).unwrap();
+        let wait = |text| bus.wait(Digest::compute(text), Duration::ZERO).unwrap();
         assert_eq!(wait(TEXT), ReloadStatus::Unsupervised);
         let _lock = try_lock(&bus.path().join(SUPERVISOR_LOCK)).unwrap();
         assert_eq!(wait(TEXT), ReloadStatus::TimedOut);
@@ -508,17 +513,17 @@ mod tests {
     fn wait_detects_an_orphaned_server_by_its_digest() {
         let (_temp, bus, report) = bus();
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-        let (monitor, digest) = (listener.local_addr().ok(), Some(Digest::of("running")));
+        let (monitor, digest) = (listener.local_addr().ok(), Some(Digest::compute("running")));
         bus.write_report(&ReloadReport { monitor, digest, pid: Some(7), ..report }).unwrap();
         thread::spawn(move || {
-            for digest in ["running", "another server"].map(Digest::of) {
+            for digest in ["running", "another server"].map(Digest::compute) {
                 let (mut client, _) = listener.accept().unwrap();
                 let _ = client.read(&mut [0; 4096]).unwrap();
                 write!(client, "HTTP/1.0 200 OK\r\n\r\n{{\"config_digest\": \"{digest}\"}}")
                     .unwrap();
             }
         });
-        let wait = || bus.wait(Digest::of("new"), Duration::ZERO).unwrap();
+        let wait = || bus.wait(Digest::compute("new"), Duration::ZERO).unwrap();
         assert_eq!([wait(), wait()], [ReloadStatus::Orphaned(Some(7)), ReloadStatus::Unsupervised]);
     }
 

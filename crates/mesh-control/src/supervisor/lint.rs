@@ -1,7 +1,7 @@
 //! Checks that `nats-server -t` does not make.
 //!
-//! The server accepts configurations that admit everyone, drop every client, send passwords in
-//! clear text, or change settings that a reload cannot apply.
+//! The server accepts configurations that disable authentication, drop every client, send passwords
+//! in clear text, or change settings that a reload cannot apply.
 
 use std::collections::BTreeSet;
 use std::fmt::Display;
@@ -36,7 +36,7 @@ impl Lint {
             "hides reload errors from the supervisor",
         );
         let unset =
-            ["server_name", "system_account"].into_iter().filter(|key| root.field(key).is_none());
+            ["server_name", "system_account"].into_iter().filter(|key| root.get(key).is_none());
         lint.warnings.extend(unset.map(|key| format!("{key} is not set")));
         lint
     }
@@ -46,20 +46,20 @@ impl Lint {
     }
 
     fn forbid(&mut self, map: &Map, keys: &[&str], reason: &str) {
-        for (key, node) in keys.iter().filter_map(|key| Some((key, map.field(key)?))) {
+        for (key, node) in keys.iter().filter_map(|key| Some((key, map.get(key)?))) {
             self.error(node, format!("{key} {reason}; remove it"));
         }
     }
 
     fn require<'m>(&mut self, root: &'m Map, key: &str, reason: &str) -> Option<&'m Node> {
-        let node = root.field(key);
+        let node = root.get(key);
         self.errors.extend(node.is_none().then(|| format!("{key} is not set: {reason}")));
         node
     }
 
     fn listeners(&mut self, root: &Map) {
-        let address = |node: &Node| node.value.text()?.parse::<SocketAddr>().ok();
-        let is_on = |node: &&Node| !matches!(node.value, Value::Flag(false));
+        let address = |node: &Node| node.value.as_str()?.parse::<SocketAddr>().ok();
+        let is_on = |node: &&Node| !matches!(node.value, Value::Bool(false));
         if let Some(listen) = self.require(root, "listen", "expected \"address:port\"") {
             if address(listen).is_none_or(|address| address.port() == 0) {
                 self.error(listen, "listen must be \"address:port\" with a fixed port");
@@ -68,20 +68,20 @@ impl Lint {
                 self.error(listen, "clients connect without TLS; add a tls block");
             }
         }
-        if let Some(node) = root.field("allow_non_tls").filter(is_on) {
+        if let Some(node) = root.get("allow_non_tls").filter(is_on) {
             self.error(node, "allow_non_tls lets clients connect without TLS; remove it");
         }
         if let Some(http) = self.require(root, "http", "reloads cannot be confirmed") {
-            self.monitor = address(http).filter(|address| Bus::may_monitor_at(*address));
+            self.monitor = address(http).filter(|address| Bus::is_valid_monitor_address(*address));
             if self.monitor.is_none() {
                 self.error(http, "http must be a loopback address with a port");
             }
         }
         let is_secure =
-            |map: &Map| block(map, "tls").is_some() && map.field("no_tls").filter(is_on).is_none();
+            |map: &Map| block(map, "tls").is_some() && map.get("no_tls").filter(is_on).is_none();
         for key in ["websocket", "mqtt", "leafnodes", "leafnode", "leaf", "gateway", "cluster"] {
             if let Some(node) =
-                root.field(key).filter(|node| !node.value.map().is_some_and(is_secure))
+                root.get(key).filter(|node| !node.value.as_map().is_some_and(is_secure))
             {
                 self.error(node, format!("{key} listens without TLS; add a tls block"));
             }
@@ -108,25 +108,27 @@ impl Lint {
             &["no_auth_user", "user", "username", "pass", "password", "token", "users"],
             GLOBAL,
         );
-        if let Some(node) = root.field("authorization") {
+        if let Some(node) = root.get("authorization") {
             let only_timeout =
                 |map: &Map| map.iter().all(|(key, _)| key.eq_ignore_ascii_case("timeout"));
-            if !node.value.map().is_some_and(only_timeout) {
+            if !node.value.as_map().is_some_and(only_timeout) {
                 self.error(node, format!("authorization {GLOBAL}; set only its timeout"));
             }
         }
         self.no_aliases("the file", root, &[&["system_account", "system"]]);
-        let system = root.field("system_account").and_then(|node| node.value.text());
-        let Some(accounts) = self.require(root, "accounts", "everyone is admitted") else { return };
+        let system = root.get("system_account").and_then(|node| node.value.as_str());
+        let Some(accounts) = self.require(root, "accounts", "clients are not authenticated") else {
+            return;
+        };
         let mut user_count = 0;
-        for (name, node) in accounts.value.map().into_iter().flat_map(Map::iter) {
+        for (name, node) in accounts.value.as_map().into_iter().flat_map(Map::iter) {
             if name.starts_with('$') {
                 self.error(node, format!("account {name} is reserved by the server"));
             }
-            let Some(account) = node.value.map() else { continue };
+            let Some(account) = node.value.as_map() else { continue };
             self.forbid(account, &["default_permissions"], "grants implicit permissions");
-            for list in ["users", "nkeys"].into_iter().filter_map(|key| account.field(key)) {
-                let users = list.value.list().unwrap_or_default();
+            for list in ["users", "nkeys"].into_iter().filter_map(|key| account.get(key)) {
+                let users = list.value.as_list().unwrap_or_default();
                 if users.is_empty() {
                     self.error(list, format!("account {name} has an empty list of users"));
                 }
@@ -137,14 +139,16 @@ impl Lint {
         if user_count == 0 {
             self.error(
                 accounts,
-                "no account has a user, so a restarted server would admit everyone",
+                "no account has a user, so a restarted server would not require authentication",
             );
         }
     }
 
     fn user(&mut self, node: &Node, is_system: bool) {
-        let Some(user) = node.value.map() else { return self.error(node, "a user must be a map") };
-        let text = |key| user.field(key).and_then(|node| node.value.text());
+        let Some(user) = node.value.as_map() else {
+            return self.error(node, "a user must be a map");
+        };
+        let text = |key| user.get(key).and_then(|node| node.value.as_str());
         let name = text("user").or(text("username")).or(text("nkey")).unwrap_or("(unnamed)");
         let is_bcrypt = |text: &str| {
             ["$2a$", "$2b$", "$2x$", "$2y$"].iter().any(|prefix| text.starts_with(prefix))
@@ -177,7 +181,7 @@ impl Lint {
             );
         }
         for (side, alias) in [("publish", "pub"), ("subscribe", "sub")] {
-            let rules = permissions.and_then(|map| map.field(side).or(map.field(alias)));
+            let rules = permissions.and_then(|map| map.get(side).or(map.get(alias)));
             if !rules.is_some_and(|node| restricts(&node.value)) {
                 self.error(
                     node,
@@ -190,7 +194,7 @@ impl Lint {
     /// Rejects a setting that is given under two names, of which the server picks one at random.
     fn no_aliases(&mut self, owner: &str, map: &Map, settings: &[&[&str]]) {
         for aliases in settings {
-            let mut present = aliases.iter().filter_map(|alias| Some((alias, map.field(alias)?)));
+            let mut present = aliases.iter().filter_map(|alias| Some((alias, map.get(alias)?)));
             if let (Some((first, _)), Some((second, node))) = (present.next(), present.next()) {
                 self.error(
                     node,
@@ -201,8 +205,8 @@ impl Lint {
     }
 
     fn storage(&mut self, root: &Map) {
-        let Some(node) = root.field("jetstream") else { return };
-        if node.value.map().is_none_or(|map| map.field("store_dir").is_none()) {
+        let Some(node) = root.get("jetstream") else { return };
+        if node.value.as_map().is_none_or(|map| map.get("store_dir").is_none()) {
             self.error(node, "jetstream has no store_dir, so streams go to a temporary directory");
         }
         if jetstream_accounts(root).is_empty() {
@@ -214,30 +218,30 @@ impl Lint {
 /// Returns whether the publish or subscribe rules restrict anything. Empty lists do not.
 fn restricts(rules: &Value) -> bool {
     match rules {
-        Value::Text(text) => !text.is_empty(),
+        Value::String(text) => !text.is_empty(),
         Value::List(list) => !list.is_empty(),
         // A lone deny list allows everything else, but does so on purpose.
         Value::Map(map) => map
-            .field("allow")
-            .or(map.field("deny"))
-            .is_some_and(|node| node.value.map().is_none() && restricts(&node.value)),
+            .get("allow")
+            .or(map.get("deny"))
+            .is_some_and(|node| node.value.as_map().is_none() && restricts(&node.value)),
         _ => false,
     }
 }
 
 pub(super) fn block<'m>(map: &'m Map, key: &str) -> Option<&'m Map> {
-    map.field(key)?.value.map()
+    map.get(key)?.value.as_map()
 }
 
 fn jetstream_accounts(root: &Map) -> BTreeSet<&str> {
     let is_enabled = |account: &Node| match account
         .value
-        .map()
-        .and_then(|map| map.field("jetstream"))
+        .as_map()
+        .and_then(|map| map.get("jetstream"))
         .map(|node| &node.value)
     {
-        None | Some(Value::Flag(false)) => false,
-        Some(Value::Text(text)) => !text.eq_ignore_ascii_case("disabled"),
+        None | Some(Value::Bool(false)) => false,
+        Some(Value::String(text)) => !text.eq_ignore_ascii_case("disabled"),
         Some(_) => true,
     };
     let accounts = block(root, "accounts").into_iter().flat_map(Map::iter);
@@ -270,13 +274,13 @@ pub(super) fn changes_needing_restart(old: &Map, new: &Map) -> Vec<String> {
         "max_store",
         "max_disk",
     ];
-    let change =
-        |prefix: &str, key: &str, old: &Map, new: &Map| match (old.field(key), new.field(key)) {
-            (None, None) => None,
-            (Some(old), Some(new)) if old.value.says_the_same(&new.value) => None,
-            (_, Some(new)) => Some(format!("{prefix}{key} (line {})", new.line)),
-            (_, None) => Some(format!("{prefix}{key} (removed)")),
-        };
+    let change = |prefix: &str, key: &str, old: &Map, new: &Map| match (old.get(key), new.get(key))
+    {
+        (None, None) => None,
+        (Some(old), Some(new)) if old.value.is_equivalent(&new.value) => None,
+        (_, Some(new)) => Some(format!("{prefix}{key} (line {})", new.line)),
+        (_, None) => Some(format!("{prefix}{key} (removed)")),
+    };
     let mut changes: Vec<String> =
         FIXED.iter().filter_map(|key| change("", key, old, new)).collect();
     if let Some((old, new)) = block(old, "jetstream").zip(block(new, "jetstream")) {
@@ -301,7 +305,7 @@ mod tests {
     use mesh_core::manifest::ONE_ACCOUNT_SENTENCE;
 
     use super::*;
-    use crate::compose::{Composition, More, Place, Source, Verifier};
+    use crate::compose::{ComposeOptions, Composition, ServerOverrides, Source, Verifier};
     use crate::conf::Conf;
 
     const VALID: &str = r#"server_name: "bus"
@@ -321,7 +325,7 @@ accounts {
 
     fn edited(from: &str, to: &str) -> Conf {
         assert!(VALID.contains(from), "{from}");
-        Conf::read(&VALID.replacen(from, to, 1)).unwrap()
+        Conf::parse(&VALID.replacen(from, to, 1)).unwrap()
     }
 
     #[test]
@@ -381,19 +385,22 @@ accounts {
         for bus in [
             "",
             &one_account,
-            "answers = 'allow_responses'\nresponses = { max = 1, expires = '1m' }",
+            "reply_mode = 'allow_responses'\nresponses = { max = 1, expires = '1m' }",
         ] {
             let text = format!("nodes = [{{ name = 'n1' }}]\n[bus]\n{bus}");
-            let mesh =
-                Composition::of(Source { file: "mesh.toml", text: &text }, &[], &More::default())
-                    .unwrap();
+            let mesh = Composition::new(
+                Source { file: "mesh.toml", text: &text },
+                &[],
+                &ComposeOptions::default(),
+            )
+            .unwrap();
             let verifiers: BTreeMap<_, _> =
                 mesh.users().iter().map(|user| (user.name().to_owned(), hash.clone())).collect();
-            let text = mesh.nats(&verifiers, &Place::default()).unwrap();
-            let lint = Lint::check(Conf::read(&text).unwrap().root());
+            let text = mesh.render_nats(&verifiers, &ServerOverrides::default()).unwrap();
+            let lint = Lint::check(Conf::parse(&text).unwrap().root());
             assert_eq!((lint.errors, lint.warnings), (vec![], vec![]));
             for (end, _) in text.trim_end().match_indices('\n') {
-                let passes = Conf::read(&text[..end])
+                let passes = Conf::parse(&text[..end])
                     .is_ok_and(|conf| Lint::check(conf.root()).errors.is_empty());
                 assert!(!passes, "{}", &text[..end]);
             }

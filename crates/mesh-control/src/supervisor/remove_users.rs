@@ -48,13 +48,13 @@ pub(super) fn remove_users(
             output.push_str(line);
         }
     }
-    let parse = |text| Conf::read(text).map_err(|error| error.to_string());
+    let parse = |text| Conf::parse(text).map_err(|error| error.to_string());
     let (before, after) = (parse(text)?, parse(&output)?);
     let is_kept = |user: &Node| !dropped_lines.contains(&user.line);
     let only_users_differ = maps_match(before.root(), after.root(), |key, old, new| {
-        match (key, old.value.map(), new.value.map()) {
+        match (key, old.value.as_map(), new.value.as_map()) {
             ("accounts", Some(old), Some(new)) => accounts_match(old, new, &is_kept),
-            _ => old.value.says_the_same(&new.value),
+            _ => old.value.is_equivalent(&new.value),
         }
     });
     if !only_users_differ || contains_any(after.root(), users) {
@@ -65,49 +65,49 @@ pub(super) fn remove_users(
 
 fn maps_match(old: &Map, new: &Map, matches: impl Fn(&str, &Node, &Node) -> bool) -> bool {
     old.len() == new.len()
-        && old.iter().all(|(key, old)| new.field(key).is_some_and(|new| matches(key, old, new)))
+        && old.iter().all(|(key, old)| new.get(key).is_some_and(|new| matches(key, old, new)))
 }
 
 /// Returns whether the accounts are equal except for the users that were dropped.
 fn accounts_match(old: &Map, new: &Map, is_kept: &impl Fn(&Node) -> bool) -> bool {
     let field_matches =
-        |key: &str, old: &Node, new: &Node| match (key, old.value.list(), new.value.list()) {
+        |key: &str, old: &Node, new: &Node| match (key, old.value.as_list(), new.value.as_list()) {
             ("users", Some(old), Some(new)) => {
                 let kept: Vec<&Node> = old.iter().filter(|user| is_kept(user)).collect();
                 kept.len() == new.len()
-                    && kept.iter().zip(new).all(|(old, new)| old.value.says_the_same(&new.value))
+                    && kept.iter().zip(new).all(|(old, new)| old.value.is_equivalent(&new.value))
             }
-            _ => old.value.says_the_same(&new.value),
+            _ => old.value.is_equivalent(&new.value),
         };
-    new.iter().all(|(name, _)| old.field(name).is_some())
-        && old.iter().all(|(name, account)| match new.field(name) {
-            Some(other) => match account.value.map().zip(other.value.map()) {
+    new.iter().all(|(name, _)| old.get(name).is_some())
+        && old.iter().all(|(name, account)| match new.get(name) {
+            Some(other) => match account.value.as_map().zip(other.value.as_map()) {
                 Some((old, new)) => maps_match(old, new, field_matches),
-                None => account.value.says_the_same(&other.value),
+                None => account.value.is_equivalent(&other.value),
             },
             // A dropped account must have held nothing but dropped users.
             None => {
                 let users = user_list(account)
-                    .filter(|_| account.value.map().is_some_and(|map| map.len() == 1));
+                    .filter(|_| account.value.as_map().is_some_and(|map| map.len() == 1));
                 users.is_some_and(|users| !users.is_empty() && !users.iter().any(is_kept))
             }
         })
 }
 
 fn user_list(account: &Node) -> Option<&[Node]> {
-    account.value.map()?.field("users")?.value.list()
+    account.value.as_map()?.get("users")?.value.as_list()
 }
 
 /// Returns whether one of `users` is still present in some other spelling.
 fn contains_any(root: &Map, users: &BTreeSet<UserName>) -> bool {
     let accounts =
-        root.field("accounts").and_then(|node| node.value.map()).into_iter().flat_map(Map::iter);
+        root.get("accounts").and_then(|node| node.value.as_map()).into_iter().flat_map(Map::iter);
     let entries = accounts
         .filter_map(|(_, account)| user_list(account))
         .flatten()
-        .filter_map(|user| user.value.map());
-    let names = entries.flat_map(|entry| [entry.field("user"), entry.field("username")]).flatten();
-    names.filter_map(|node| node.value.text()).any(|name| users.contains(name))
+        .filter_map(|user| user.value.as_map());
+    let names = entries.flat_map(|entry| [entry.get("user"), entry.get("username")]).flatten();
+    names.filter_map(|node| node.value.as_str()).any(|name| users.contains(name))
 }
 
 #[cfg(test)]

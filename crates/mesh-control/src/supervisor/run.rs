@@ -178,7 +178,7 @@ impl Config {
         let located = |message: &dyn fmt::Display| format!("{name}: {message}");
         let invalid = |message| NotLive::new(Outcome::Refused, message);
         let text = str::from_utf8(&bytes).map_err(|error| invalid(located(&error)))?;
-        let parsed = Conf::read(text).map_err(|error| invalid(located(&error)))?;
+        let parsed = Conf::parse(text).map_err(|error| invalid(located(&error)))?;
         let Lint { errors, warnings, monitor } = Lint::check(parsed.root());
         let Some(monitor) = monitor.filter(|_| errors.is_empty()) else {
             let errors: Vec<_> = errors.iter().map(|error| located(error)).collect();
@@ -191,21 +191,23 @@ impl Config {
         let _ = fs::remove_file(&copy);
         let digest = checked
             .map_err(|error| NotLive::transient(format!("cannot run `nats-server -t`: {error}")))?
-            .map_err(|objection| invalid(objection.replace(&copy.display().to_string(), &name)))?;
+            .map_err(|server_error| {
+                invalid(server_error.replace(&copy.display().to_string(), &name))
+            })?;
         if digest != parsed.digest() {
             return Err(invalid(located(&"nats-server parses it differently; use plain syntax")));
         }
 
         let warnings = warnings.iter().map(|warning| located(warning)).collect();
         let mut config = Self { bytes, parsed, digest, monitor, warnings };
-        for (path, bit, problem) in [
+        for (path, bit, message) in [
             (Some(dir.composed_file()), 0o004, "world-readable; run chmod o-r"),
             (config.path(dir, "tls", "key_file"), 0o004, "world-readable TLS key; run chmod o-r"),
             (Some(dir.path().to_owned()), 0o002, "world-writable; run chmod o-w"),
         ] {
             let exposed =
                 path.filter(|path| fs::metadata(path).is_ok_and(|file| file.mode() & bit != 0));
-            config.warnings.extend(exposed.map(|path| format!("{}: {problem}", path.display())));
+            config.warnings.extend(exposed.map(|path| format!("{}: {message}", path.display())));
         }
         Ok(config)
     }
@@ -236,7 +238,7 @@ impl Config {
     }
 
     fn path(&self, dir: &BusDir, section: &str, key: &str) -> Option<PathBuf> {
-        Some(dir.path().join(block(self.parsed.root(), section)?.field(key)?.value.text()?))
+        Some(dir.path().join(block(self.parsed.root(), section)?.get(key)?.value.as_str()?))
     }
 }
 
@@ -273,8 +275,9 @@ impl<'a> Supervisor<'a> {
         clock: Arc<dyn Clock>,
         on_event: impl FnMut(Event) + Send + 'a,
     ) -> Result<Self, StartError> {
-        let dir =
-            BusDir::new(absolute(settings.dir.path()).map_err(FileError::at(settings.dir.path()))?);
+        let dir = BusDir::new(
+            absolute(settings.dir.path()).map_err(FileError::with_path(settings.dir.path()))?,
+        );
         settings.dir = dir.clone();
         if !dir.path().is_dir() {
             return Err(StartError::Missing(dir.composed_file()));
@@ -523,11 +526,11 @@ impl<'a> Supervisor<'a> {
             .ok()
             .and_then(Option::as_ref)
             .filter(|_| !self.retry)
-            .map(Digest::of);
+            .map(Digest::compute);
         let mut report = ReloadReport::new(self.clock.now(), outcome, file);
         if outcome != Outcome::Ended {
             report.digest = Some(self.running.digest);
-            report.running = Some(Digest::of(&self.running.bytes));
+            report.running = Some(Digest::compute(&self.running.bytes));
             report.pid = Some(self.server.process.pid());
             report.monitor = Some(self.running.monitor);
         }

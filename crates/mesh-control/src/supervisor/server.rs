@@ -41,12 +41,12 @@ pub struct Program {
 pub struct ProgramError(String);
 
 impl Program {
-    /// Uses `path`, or else [`Version::VARIABLE`], or else the first supported server in `PATH`.
+    /// Uses `path`, or else [`Version::ENV_VAR`], or else the first supported server in `PATH`.
     ///
     /// # Errors
     /// Fails if no candidate is usable. An explicit path does not fall back to `PATH`.
     pub fn find(path: Option<&Path>) -> Result<Self, ProgramError> {
-        let variable = env::var_os(Version::VARIABLE).filter(|value| !value.is_empty());
+        let variable = env::var_os(Version::ENV_VAR).filter(|value| !value.is_empty());
         Self::find_in(
             path.or(variable.as_deref().map(Path::new)),
             &env::var_os("PATH").unwrap_or_default(),
@@ -65,7 +65,7 @@ impl Program {
         for path in candidates {
             // The server runs in the bus directory, where a relative path would name another file.
             let is_bare_name = path.components().eq([Component::Normal(path.as_os_str())]);
-            match Version::of_program(&path) {
+            match Version::from_program(&path) {
                 Ok(version) if is_bare_name => return Ok(Self { path, version }),
                 Ok(version) => return Ok(Self { path: absolute(&path).unwrap_or(path), version }),
                 Err(reason) => rejected += &format!("\n  {}: {reason}", path.display()),
@@ -74,7 +74,8 @@ impl Program {
         Err(ProgramError(rejected))
     }
 
-    /// Runs `nats-server -t` in `dir`. Returns the configuration's digest or the server's objection.
+    /// Runs `nats-server -t` in `dir`. Returns the configuration's digest or the server's error
+    /// message.
     pub(super) async fn check(
         &self,
         file: &Path,

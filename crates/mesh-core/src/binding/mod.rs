@@ -1,7 +1,7 @@
 //! AMQP binding patterns, and their exact translation from and to filters (protocol §1).
 //!
 //! A [`BindingPattern`] binds a queue to a topic exchange. A translation either matches exactly the
-//! same subjects or fails with an [`Untranslatable`] that holds a counter-example.
+//! same subjects or fails with a [`TranslationError`] that holds a counter-example.
 //!
 //! ```
 //! use mesh_core::binding::BindingPattern;
@@ -14,8 +14,8 @@
 //!     [Filter::new("mail")?, Filter::new("mail.>")?],
 //! );
 //!
-//! let refused = BindingPattern::new("mail.#.sent")?.to_filters().unwrap_err();
-//! assert_eq!(refused.counter_example.as_str(), "mail.x");
+//! let error = BindingPattern::new("mail.#.sent")?.to_filters().unwrap_err();
+//! assert_eq!(error.counter_example.as_str(), "mail.x");
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
 
@@ -43,7 +43,7 @@ impl BindingPattern {
     pub fn new(text: impl AsRef<str> + Into<Arc<str>>) -> Result<Self, SubjectError> {
         match check_tokens(text.as_ref(), |_, _| Ok(())) {
             Ok(()) => Ok(Self(text.into())),
-            Err(problem) => Err(SubjectError { kind: "binding pattern", problem }),
+            Err(kind) => Err(SubjectError { context: "binding pattern", kind }),
         }
     }
 
@@ -93,7 +93,8 @@ impl BindingPattern {
                 None if tokens.next().is_none() => return true,
                 None => {}
             }
-            // Only the last `#` backtracks, since it can consume whatever an earlier one could.
+            // Only the last `#` backtracks, since it can consume every token that an earlier one
+            // could.
             let Some((after, rest)) = &mut hash else {
                 return false;
             };
@@ -113,8 +114,8 @@ impl BindingPattern {
     /// A `#` followed only by `*` counts as trailing: `a.#.*` equals `a.*.#`.
     ///
     /// # Errors
-    /// Returns [`Untranslatable`] if an ordinary word follows a `#`, or if a word is `>`.
-    pub fn to_filters(&self) -> Result<Vec<Filter>, Untranslatable> {
+    /// Returns [`TranslationError`] if an ordinary word follows a `#`, or if a word is `>`.
+    pub fn to_filters(&self) -> Result<Vec<Filter>, TranslationError> {
         let mut tokens = Vec::new();
         let mut hash = None;
         let mut offset = 0;
@@ -122,11 +123,19 @@ impl BindingPattern {
             match (word, hash) {
                 ("#", _) => hash = hash.or(Some(offset)),
                 ("*", _) => tokens.push(word),
-                (_, Some(at)) => {
-                    return Err(self.refusal(TranslationProblem::InnerHash, at, tokens));
+                (_, Some(hash_offset)) => {
+                    return Err(self.translation_error(
+                        TranslationErrorKind::InnerHash,
+                        hash_offset,
+                        tokens,
+                    ));
                 }
                 (">", _) => {
-                    return Err(self.refusal(TranslationProblem::TailWord, offset, tokens));
+                    return Err(self.translation_error(
+                        TranslationErrorKind::TailWord,
+                        offset,
+                        tokens,
+                    ));
                 }
                 _ => tokens.push(word),
             }
@@ -148,8 +157,8 @@ impl BindingPattern {
     /// If `*.#` would exceed 255 bytes, `*` is used: no valid subject has a second token there.
     ///
     /// # Errors
-    /// Returns [`Untranslatable`] if a token is `#`.
-    pub fn from_filter(filter: &Filter) -> Result<Self, Untranslatable> {
+    /// Returns [`TranslationError`] if a token is `#`.
+    pub fn from_filter(filter: &Filter) -> Result<Self, TranslationError> {
         let (mut text, mut hash, mut offset) = (String::new(), None, 0);
         for token in filter.tokens() {
             if offset > 0 {
@@ -168,35 +177,35 @@ impl BindingPattern {
         let Some(offset) = hash else {
             return Ok(Self::from_checked(text));
         };
-        Err(Untranslatable {
+        Err(TranslationError {
             pattern: filter.as_str().to_owned(),
-            problem: TranslationProblem::HashToken,
+            kind: TranslationErrorKind::HashToken,
             offset,
             nearest: text,
-            counter_example: instance(filter.tokens(), "x"),
+            counter_example: example_subject(filter.tokens(), "x"),
         })
     }
 
     /// Builds the error for the word at `offset`, given the `tokens` translated before it. The
     /// nearest filter ends in `>`, and the counter-example ends in a token that the pattern does
     /// not contain.
-    fn refusal(
+    fn translation_error(
         &self,
-        problem: TranslationProblem,
+        kind: TranslationErrorKind,
         offset: usize,
         tokens: Vec<&str>,
-    ) -> Untranslatable {
+    ) -> TranslationError {
         let rest = || self.as_str()[offset..].split('.');
-        let mut other = "x".to_owned();
-        while rest().any(|word| word == other) {
-            other.push('x');
+        let mut unused_token = "x".to_owned();
+        while rest().any(|word| word == unused_token) {
+            unused_token.push('x');
         }
         let nearest = tail(tokens);
-        Untranslatable {
+        TranslationError {
             pattern: self.as_str().to_owned(),
-            problem,
+            kind,
             offset,
-            counter_example: instance(nearest.tokens(), &other),
+            counter_example: example_subject(nearest.tokens(), &unused_token),
             nearest: nearest.as_str().to_owned(),
         }
     }
@@ -213,7 +222,7 @@ fn tail(mut tokens: Vec<&str>) -> Filter {
 
 /// Builds a subject by replacing `*` and `#` with `x`, and `>` with `end`. Callers choose `end` so
 /// that the result is no longer than the pattern.
-fn instance<'a>(tokens: impl Iterator<Item = &'a str>, end: &str) -> Subject {
+fn example_subject<'a>(tokens: impl Iterator<Item = &'a str>, end: &str) -> Subject {
     let tokens: Vec<&str> = tokens
         .map(|token| match token {
             ">" => end,
@@ -229,24 +238,24 @@ fn instance<'a>(tokens: impl Iterator<Item = &'a str>, end: &str) -> Subject {
 /// ```
 /// use mesh_core::binding::BindingPattern;
 ///
-/// let refused = BindingPattern::new("a.#.b")?.to_filters().unwrap_err();
+/// let error = BindingPattern::new("a.#.b")?.to_filters().unwrap_err();
 /// assert_eq!(
-///     refused.to_string(),
-///     "binding pattern `a.#.b`: `#` at offset 2 is not last: the nearest filter, `a.>`, also takes `a.x`"
+///     error.to_string(),
+///     "binding pattern `a.#.b`: `#` at offset 2 is not last: the nearest filter, `a.>`, also matches `a.x`"
 /// );
 /// # Ok::<(), mesh_core::subject::SubjectError>(())
 /// ```
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "{} `{pattern}`: {problem} at offset {offset} {}: the nearest {}, `{nearest}`, also takes `{counter_example}`",
-    problem.from(), problem.why(), problem.to()
+    "{} `{pattern}`: {kind} at offset {offset} {}: the nearest {}, `{nearest}`, also matches `{counter_example}`",
+    kind.source_grammar(), kind.explanation(), kind.target_grammar()
 )]
 #[non_exhaustive]
-pub struct Untranslatable {
+pub struct TranslationError {
     /// The original pattern.
     pub pattern: String,
     /// The construct that cannot be translated.
-    pub problem: TranslationProblem,
+    pub kind: TranslationErrorKind,
     /// The byte offset of that construct in `pattern`.
     pub offset: usize,
     /// The closest pattern in the other grammar.
@@ -258,7 +267,7 @@ pub struct Untranslatable {
 /// A construct that has no equivalent in the other grammar.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
-pub enum TranslationProblem {
+pub enum TranslationErrorKind {
     /// A `#` before an ordinary word in a binding pattern.
     InnerHash,
     /// The word `>` in a binding pattern, which is a wildcard in a filter.
@@ -267,22 +276,22 @@ pub enum TranslationProblem {
     HashToken,
 }
 
-impl TranslationProblem {
-    fn from(self) -> &'static str {
+impl TranslationErrorKind {
+    fn source_grammar(self) -> &'static str {
         match self {
             Self::InnerHash | Self::TailWord => "binding pattern",
             Self::HashToken => "filter",
         }
     }
 
-    fn to(self) -> &'static str {
+    fn target_grammar(self) -> &'static str {
         match self {
             Self::InnerHash | Self::TailWord => "filter",
             Self::HashToken => "binding pattern",
         }
     }
 
-    fn why(self) -> &'static str {
+    fn explanation(self) -> &'static str {
         match self {
             Self::InnerHash => "is not last",
             Self::TailWord => "is an ordinary word here and a wildcard in a filter",
@@ -291,7 +300,7 @@ impl TranslationProblem {
     }
 }
 
-impl fmt::Display for TranslationProblem {
+impl fmt::Display for TranslationErrorKind {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::InnerHash | Self::HashToken => "`#`",

@@ -1,16 +1,16 @@
 use proptest::prelude::*;
 
 use super::*;
-use crate::subject::tests::naive as nats;
-use crate::subject::{Filter, Subject, SubjectProblem};
+use crate::subject::tests::reference_matches as nats;
+use crate::subject::{Filter, Subject, SubjectErrorKind};
 
 /// A reference implementation of AMQP topic matching.
-fn amqp(pattern: &[&str], key: &[&str]) -> bool {
+fn amqp_matches(pattern: &[&str], key: &[&str]) -> bool {
     match pattern {
         [] => key.is_empty(),
-        ["#", rest @ ..] => (0..=key.len()).any(|taken| amqp(rest, &key[taken..])),
-        ["*", rest @ ..] => !key.is_empty() && amqp(rest, &key[1..]),
-        [word, rest @ ..] => key.first() == Some(word) && amqp(rest, &key[1..]),
+        ["#", rest @ ..] => (0..=key.len()).any(|consumed| amqp_matches(rest, &key[consumed..])),
+        ["*", rest @ ..] => !key.is_empty() && amqp_matches(rest, &key[1..]),
+        [word, rest @ ..] => key.first() == Some(word) && amqp_matches(rest, &key[1..]),
     }
 }
 
@@ -18,7 +18,7 @@ fn split(text: &str) -> Vec<&str> {
     text.split('.').collect()
 }
 
-fn any_nats(filters: &[Filter], subject: &str) -> bool {
+fn any_filter_matches(filters: &[Filter], subject: &str) -> bool {
     filters.iter().any(|filter| nats(&split(filter.as_str()), &split(subject)))
 }
 
@@ -41,17 +41,17 @@ fn check_to_filters(text: &str, subjects: &[String]) {
     match pattern(text).to_filters() {
         Ok(filters) => {
             for subject in subjects {
-                let wanted = amqp(&words, &split(subject));
-                assert_eq!(any_nats(&filters, subject), wanted, "{text} {subject}");
+                let expected = amqp_matches(&words, &split(subject));
+                assert_eq!(any_filter_matches(&filters, subject), expected, "{text} {subject}");
             }
         }
-        Err(refused) => {
-            let example = refused.counter_example.as_str();
-            assert!(nats(&split(&refused.nearest), &split(example)), "{refused}");
-            assert!(!amqp(&words, &split(example)), "{refused}");
-            assert!(Filter::new(refused.nearest.as_str()).is_ok(), "{refused}");
-            assert!(Subject::new(example).is_ok(), "{refused}");
-            assert!(matches!(&text[refused.offset..][..1], "#" | ">"), "{refused}");
+        Err(error) => {
+            let example = error.counter_example.as_str();
+            assert!(nats(&split(&error.nearest), &split(example)), "{error}");
+            assert!(!amqp_matches(&words, &split(example)), "{error}");
+            assert!(Filter::new(error.nearest.as_str()).is_ok(), "{error}");
+            assert!(Subject::new(example).is_ok(), "{error}");
+            assert!(matches!(&text[error.offset..][..1], "#" | ">"), "{error}");
         }
     }
 }
@@ -61,50 +61,50 @@ fn check_from_filter(text: &str, subjects: &[String]) {
     match BindingPattern::from_filter(&Filter::new(text).unwrap()) {
         Ok(binding) => {
             for subject in subjects {
-                let found = amqp(&split(binding.as_str()), &split(subject));
-                assert_eq!(found, nats(&tokens, &split(subject)), "{text} {subject}");
+                let actual = amqp_matches(&split(binding.as_str()), &split(subject));
+                assert_eq!(actual, nats(&tokens, &split(subject)), "{text} {subject}");
             }
         }
-        Err(refused) => {
-            let example = refused.counter_example.as_str();
-            assert!(amqp(&split(&refused.nearest), &split(example)), "{refused}");
-            assert!(!nats(&tokens, &split(example)), "{refused}");
-            assert!(BindingPattern::new(refused.nearest.as_str()).is_ok(), "{refused}");
-            assert!(Subject::new(example).is_ok(), "{refused}");
-            assert_eq!(&text[refused.offset..][..1], "#", "{refused}");
+        Err(error) => {
+            let example = error.counter_example.as_str();
+            assert!(amqp_matches(&split(&error.nearest), &split(example)), "{error}");
+            assert!(!nats(&tokens, &split(example)), "{error}");
+            assert!(BindingPattern::new(error.nearest.as_str()).is_ok(), "{error}");
+            assert!(Subject::new(example).is_ok(), "{error}");
+            assert_eq!(&text[error.offset..][..1], "#", "{error}");
         }
     }
 }
 
-fn sequences(alphabet: &[&str], longest: usize) -> Vec<String> {
+fn sequences(alphabet: &[&str], max_words: usize) -> Vec<String> {
     let mut all: Vec<String> = alphabet.iter().map(|&word| word.to_owned()).collect();
     let mut from = 0;
-    for _ in 1..longest {
-        let upto = all.len();
-        for at in from..upto {
+    for _ in 1..max_words {
+        let end = all.len();
+        for index in from..end {
             all.extend(
-                alphabet.iter().map(|word| format!("{}.{word}", all[at])).collect::<Vec<_>>(),
+                alphabet.iter().map(|word| format!("{}.{word}", all[index])).collect::<Vec<_>>(),
             );
         }
-        from = upto;
+        from = end;
     }
     all
 }
 
 #[test]
 fn patterns_are_validated_like_subjects() {
-    let problem = |text: &str| BindingPattern::new(text).unwrap_err().problem;
-    assert_eq!(problem(""), SubjectProblem::EmptyToken { offset: 0 });
-    assert_eq!(problem("#..a"), SubjectProblem::EmptyToken { offset: 2 });
-    assert_eq!(problem("a.b c"), SubjectProblem::Character { found: ' ', offset: 3 });
-    assert_eq!(problem(&"#".repeat(256)), SubjectProblem::TooLong { found: 256 });
+    let error_kind = |text: &str| BindingPattern::new(text).unwrap_err().kind;
+    assert_eq!(error_kind(""), SubjectErrorKind::EmptyToken { offset: 0 });
+    assert_eq!(error_kind("#..a"), SubjectErrorKind::EmptyToken { offset: 2 });
+    assert_eq!(error_kind("a.b c"), SubjectErrorKind::Character { found: ' ', offset: 3 });
+    assert_eq!(error_kind(&"#".repeat(256)), SubjectErrorKind::TooLong { found: 256 });
     for text in ["#", "#.#.*", "a.>.b", "a#.*b"] {
         assert_eq!(pattern(text).as_str(), text);
     }
 }
 
 #[test]
-fn translations_match_the_protocol() {
+fn translations_match_protocol() {
     assert_eq!(binding("a.*.b"), "a.*.b");
     assert_eq!(binding("a.>"), "a.*.#");
     assert_eq!(binding(">"), "*.#");
@@ -125,30 +125,30 @@ fn hash_moves_after_adjacent_stars() {
 }
 
 #[test]
-fn hash_before_a_word_is_rejected_with_a_counter_example() {
-    let refused = |text: &str| {
-        let refused = pattern(text).to_filters().unwrap_err();
-        let example = refused.counter_example.as_str().to_owned();
-        (refused.problem, refused.offset, refused.nearest, example)
+fn inner_hash_is_rejected_with_counter_example() {
+    let failure = |text: &str| {
+        let error = pattern(text).to_filters().unwrap_err();
+        let example = error.counter_example.as_str().to_owned();
+        (error.kind, error.offset, error.nearest, example)
     };
-    let case = |problem, offset, nearest: &str, example: &str| {
-        (problem, offset, nearest.to_owned(), example.to_owned())
+    let case = |error_kind, offset, nearest: &str, example: &str| {
+        (error_kind, offset, nearest.to_owned(), example.to_owned())
     };
-    use TranslationProblem::{InnerHash, TailWord};
-    assert_eq!(refused("a.#.b"), case(InnerHash, 2, "a.>", "a.x"));
-    assert_eq!(refused("#.*.x.xx"), case(InnerHash, 0, "*.>", "x.xxx"));
-    assert_eq!(refused("a.>"), case(TailWord, 2, "a.>", "a.x"));
-    assert_eq!(refused("*.>.b.#"), case(TailWord, 2, "*.>", "x.x"));
+    use TranslationErrorKind::{InnerHash, TailWord};
+    assert_eq!(failure("a.#.b"), case(InnerHash, 2, "a.>", "a.x"));
+    assert_eq!(failure("#.*.x.xx"), case(InnerHash, 0, "*.>", "x.xxx"));
+    assert_eq!(failure("a.>"), case(TailWord, 2, "a.>", "a.x"));
+    assert_eq!(failure("*.>.b.#"), case(TailWord, 2, "*.>", "x.x"));
 }
 
 #[test]
-fn literal_hash_token_is_rejected_with_a_counter_example() {
-    let refused = BindingPattern::from_filter(&Filter::new("a.#.>").unwrap()).unwrap_err();
-    assert_eq!(refused.problem, TranslationProblem::HashToken);
-    assert_eq!(refused.offset, 2);
-    assert_eq!(refused.nearest, "a.#.*.#");
-    assert_eq!(refused.counter_example.as_str(), "a.x.x");
-    assert!(binding("a#.#b") == "a#.#b", "inside a token it is ordinary");
+fn literal_hash_is_rejected_with_counter_example() {
+    let error = BindingPattern::from_filter(&Filter::new("a.#.>").unwrap()).unwrap_err();
+    assert_eq!(error.kind, TranslationErrorKind::HashToken);
+    assert_eq!(error.offset, 2);
+    assert_eq!(error.nearest, "a.#.*.#");
+    assert_eq!(error.counter_example.as_str(), "a.x.x");
+    assert!(binding("a#.#b") == "a#.#b", "`#` inside a token is an ordinary character");
 }
 
 #[test]
@@ -182,8 +182,8 @@ fn short_patterns_translate_exactly_or_are_rejected() {
     }
 }
 
-fn words(alphabet: &'static [&'static str], most: usize) -> impl Strategy<Value = String> {
-    prop::collection::vec(prop::sample::select(alphabet), 1..=most)
+fn words(alphabet: &'static [&'static str], max_words: usize) -> impl Strategy<Value = String> {
+    prop::collection::vec(prop::sample::select(alphabet), 1..=max_words)
         .prop_map(|words| words.join("."))
 }
 
@@ -191,11 +191,11 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(2_000))]
 
     #[test]
-    fn pattern_matching_agrees_with_a_naive_matcher(
+    fn matching_agrees_with_reference_matcher(
         text in words(&["a", "x", "*", "#", "#", ">"], 8),
         subject in words(&["a", "x", "xx", "#"], 8),
     ) {
-        let found = pattern(&text).matches(&Subject::new(subject.as_str()).unwrap());
-        prop_assert_eq!(found, amqp(&split(&text), &split(&subject)));
+        let actual = pattern(&text).matches(&Subject::new(subject.as_str()).unwrap());
+        prop_assert_eq!(actual, amqp_matches(&split(&text), &split(&subject)));
     }
 }

@@ -26,13 +26,13 @@ pub enum FingerprintError {
 }
 
 impl Fingerprint {
-    /// Converts to or from the raw hash.
+    /// Wraps a raw hash.
     #[must_use]
     pub const fn from_bytes(hash: [u8; 32]) -> Self {
         Self(hash)
     }
 
-    /// Converts to or from the raw hash.
+    /// Returns the raw hash.
     #[must_use]
     pub const fn as_bytes(&self) -> &[u8; 32] {
         &self.0
@@ -45,25 +45,25 @@ impl FromStr for Fingerprint {
     fn from_str(text: &str) -> Result<Self, FingerprintError> {
         const PREFIX: &str = "sha256:";
         let bytes = text.as_bytes();
-        let mut at = match text.get(..PREFIX.len()) {
+        let mut offset = match text.get(..PREFIX.len()) {
             Some(prefix) if prefix.eq_ignore_ascii_case(PREFIX) => PREFIX.len(),
             _ => 0,
         };
         let mut hash = [0; 32];
         for (index, byte) in hash.iter_mut().enumerate() {
-            if index > 0 && bytes.get(at) == Some(&b':') {
-                at += 1;
+            if index > 0 && bytes.get(offset) == Some(&b':') {
+                offset += 1;
             }
             for _ in 0..2 {
-                let found = *bytes.get(at).ok_or(FingerprintError::TooShort(at))?;
+                let found = *bytes.get(offset).ok_or(FingerprintError::TooShort(offset))?;
                 let digit =
-                    char::from(found).to_digit(16).ok_or(FingerprintError::Character(at))?;
+                    char::from(found).to_digit(16).ok_or(FingerprintError::Character(offset))?;
                 *byte = *byte << 4 | digit as u8;
-                at += 1;
+                offset += 1;
             }
         }
-        if at < bytes.len() {
-            return Err(FingerprintError::TooLong(at));
+        if offset < bytes.len() {
+            return Err(FingerprintError::TooLong(offset));
         }
         Ok(Self(hash))
     }
@@ -81,7 +81,8 @@ impl fmt::Debug for Fingerprint {
     }
 }
 
-/// The 1 to 8 pinned certificates of a broker. During rotation, the current and the next one.
+/// The 1 to 8 pinned certificates of a broker. During a rotation, both the current and the next
+/// certificate are pinned.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Fingerprints(Vec<Fingerprint>);
 
@@ -108,7 +109,7 @@ impl Fingerprints {
 }
 
 impl From<Fingerprint> for Fingerprints {
-    fn from(one: Fingerprint) -> Self {
-        Self(vec![one])
+    fn from(fingerprint: Fingerprint) -> Self {
+        Self(vec![fingerprint])
     }
 }

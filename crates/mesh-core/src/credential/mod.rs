@@ -40,12 +40,12 @@ use bytes::Bytes;
 use serde::Serialize;
 
 use crate::identity::Principal;
-use crate::json::{JsonError, JsonProblem, JsonText, Members, ValueError, text_of};
+use crate::json::{JsonError, JsonErrorKind, JsonText, Members, ValueError, expect_string};
 use crate::name::{NameError, NodeName, TokenId};
 
 pub use fingerprint::{Fingerprint, FingerprintError, Fingerprints};
-pub use secret::{Exposure, Secret};
-pub use url::{BrokerUrl, Host, Login, Server, UrlError, UrlProblem, VirtualHost};
+pub use secret::{InsecureFileMode, Secret};
+pub use url::{BrokerUrl, Host, Login, Server, UrlError, UrlErrorKind, VirtualHost};
 
 /// The maximum size of a credential document or enrolment token, in bytes.
 pub const MAX_DOCUMENT_BYTES: usize = 64 * 1024;
@@ -83,58 +83,60 @@ impl Document {
     /// Returns [`CredentialError`] with the field and, if known, the offset.
     pub fn parse(document: impl AsRef<[u8]>) -> Result<Self, CredentialError> {
         let document = document.as_ref();
-        within_size(document)?;
+        check_size(document)?;
         let start = document.iter().position(|b| !b.is_ascii_whitespace());
         match start.map(|start| document[start]) {
             Some(b'{') => {}
             Some(b'"') => {
                 let text = JsonText::new(Bytes::copy_from_slice(document))
-                    .map_err(|found| error(DOCUMENT, CredentialProblem::Json(found)))?;
+                    .map_err(|cause| error(DOCUMENT, CredentialErrorKind::Json(cause)))?;
                 let text: String = text
                     .decode()
-                    .map_err(|_| error(DOCUMENT, not_text(JsonProblem::Unexpected, 0)))?;
-                return Bootstrap::of(&text).map(Self::Bootstrap);
+                    .map_err(|_| error(DOCUMENT, json_error(JsonErrorKind::Unexpected, 0)))?;
+                return Bootstrap::from_url(&text).map(Self::Bootstrap);
             }
             _ => {
-                let text = std::str::from_utf8(document).map_err(|found| {
-                    error(DOCUMENT, not_text(JsonProblem::NotUtf8, found.valid_up_to()))
+                let text = std::str::from_utf8(document).map_err(|cause| {
+                    error(DOCUMENT, json_error(JsonErrorKind::NotUtf8, cause.valid_up_to()))
                 })?;
-                return Bootstrap::of(text.trim_ascii()).map(Self::Bootstrap);
+                return Bootstrap::from_url(text.trim_ascii()).map(Self::Bootstrap);
             }
         }
-        let fields = Reader::new(document)?;
+        let fields = FieldReader::new(document)?;
         let scoped = ["kind", "fingerprint", "node", "module", "name"];
         if scoped.iter().any(|field| fields.has(field)) {
             Credential::read(&fields).map(Self::Scoped)
         } else {
-            Bootstrap::of(&fields.required("url")?).map(Self::Bootstrap)
+            Bootstrap::from_url(&fields.required("url")?).map(Self::Bootstrap)
         }
     }
 }
 
 impl Credential {
+    /// Creates a credential.
+    ///
     /// # Errors
-    /// Returns [`CredentialProblem::Url`] if a remote `url` lacks a user and password.
+    /// Returns [`CredentialErrorKind::Url`] if a remote `url` lacks a user and password.
     pub fn new(
         principal: Principal,
         url: BrokerUrl,
         fingerprints: Fingerprints,
     ) -> Result<Self, CredentialError> {
-        Ok(Self { principal, url: with_login(url)?, fingerprints })
+        Ok(Self { principal, url: require_login(url)?, fingerprints })
     }
 
     /// Parses a scoped credential document.
     ///
     /// # Errors
-    /// Returns [`CredentialError`], with [`CredentialProblem::Unscoped`] for a bootstrap URL.
+    /// Returns [`CredentialError`], with [`CredentialErrorKind::Unscoped`] for a bootstrap URL.
     pub fn parse(document: impl AsRef<[u8]>) -> Result<Self, CredentialError> {
         match Document::parse(document)? {
             Document::Scoped(credential) => Ok(credential),
-            Document::Bootstrap(_) => Err(error(DOCUMENT, CredentialProblem::Unscoped)),
+            Document::Bootstrap(_) => Err(error(DOCUMENT, CredentialErrorKind::Unscoped)),
         }
     }
 
-    fn read(fields: &Reader<'_>) -> Result<Self, CredentialError> {
+    fn read(fields: &FieldReader<'_>) -> Result<Self, CredentialError> {
         let kind = fields.optional("kind")?;
         let principal = match kind.as_deref() {
             None | Some("module") => {
@@ -178,11 +180,11 @@ impl Credential {
     /// Serializes the credential, including the password.
     ///
     /// # Errors
-    /// Returns [`CredentialProblem::Expected`] for an enrolment principal, which uses a token
+    /// Returns [`CredentialErrorKind::Expected`] for an enrolment principal, which uses a token
     /// instead.
     pub fn to_document(&self) -> Result<Secret, CredentialError> {
         #[derive(Serialize, Default)]
-        struct Written<'a> {
+        struct Wire<'a> {
             #[serde(skip_serializing_if = "Option::is_none")]
             kind: Option<&'a str>,
             url: String,
@@ -194,30 +196,30 @@ impl Credential {
             #[serde(skip_serializing_if = "Option::is_none")]
             name: Option<&'a str>,
         }
-        let (kind, which) = self.principal.inbox_tokens();
-        let mut written = Written {
+        let (kind, name) = self.principal.inbox_tokens();
+        let mut wire = Wire {
             kind: Some(kind),
             url: self.url.expose(),
             fingerprint: self.fingerprints.iter().map(ToString::to_string).collect(),
-            ..Written::default()
+            ..Wire::default()
         };
         match &self.principal {
             Principal::Module { node, module } => {
-                written.kind = None;
-                written.node = Some(node.as_str());
-                written.module = Some(module.as_str());
+                wire.kind = None;
+                wire.node = Some(node.as_str());
+                wire.module = Some(module.as_str());
             }
-            Principal::Host { .. } | Principal::Builder { .. } => written.node = Some(which),
+            Principal::Host { .. } | Principal::Builder { .. } => wire.node = Some(name),
             Principal::Person { .. } | Principal::Controller { .. } | Principal::Gateway { .. } => {
-                written.name = Some(which);
+                wire.name = Some(name);
             }
             Principal::Enrolment { .. } => {
-                let what = "a principal other than an enrolment";
-                return Err(error("kind", CredentialProblem::Expected { what, offset: 0 }));
+                let expected = "a principal other than an enrolment";
+                return Err(error("kind", CredentialErrorKind::Expected { expected, offset: 0 }));
             }
         }
         // Serializing strings cannot fail.
-        Ok(Secret::new(serde_json::to_string(&written).unwrap_or_default()))
+        Ok(Secret::new(serde_json::to_string(&wire).unwrap_or_default()))
     }
 }
 
@@ -225,16 +227,16 @@ impl Bootstrap {
     /// Parses a plain URL, a JSON string containing a URL, or an object with only `url`.
     ///
     /// # Errors
-    /// Returns [`CredentialError`], with [`CredentialProblem::Scoped`] for a scoped credential.
+    /// Returns [`CredentialError`], with [`CredentialErrorKind::Scoped`] for a scoped credential.
     pub fn parse(document: impl AsRef<[u8]>) -> Result<Self, CredentialError> {
         match Document::parse(document)? {
             Document::Bootstrap(bootstrap) => Ok(bootstrap),
-            Document::Scoped(_) => Err(error(DOCUMENT, CredentialProblem::Scoped)),
+            Document::Scoped(_) => Err(error(DOCUMENT, CredentialErrorKind::Scoped)),
         }
     }
 
-    fn of(text: &str) -> Result<Self, CredentialError> {
-        with_login(url(text)?).map(|url| Self { url })
+    fn from_url(text: &str) -> Result<Self, CredentialError> {
+        require_login(url(text)?).map(|url| Self { url })
     }
 
     /// Returns the broker URL. A remote URL always has a user and password.
@@ -244,8 +246,8 @@ impl Bootstrap {
     }
 }
 
-fn not_text(problem: JsonProblem, offset: usize) -> CredentialProblem {
-    CredentialProblem::Json(JsonError { problem, offset })
+fn json_error(kind: JsonErrorKind, offset: usize) -> CredentialErrorKind {
+    CredentialErrorKind::Json(JsonError { kind, offset })
 }
 
 impl From<&Credential> for Principal {
@@ -272,7 +274,7 @@ pub struct EnrolmentToken {
     fingerprints: Fingerprints,
     id: TokenId,
     /// `enrol.<id>` and the secret.
-    own: Login,
+    token_login: Login,
     node: NodeName,
     controller_key: ControllerKey,
 }
@@ -285,8 +287,8 @@ impl EnrolmentToken {
     /// Creates a token for `node`.
     ///
     /// # Errors
-    /// Returns [`CredentialProblem::Missing`] if `secret` is empty, and
-    /// [`CredentialProblem::Expected`] if it contains a control character.
+    /// Returns [`CredentialErrorKind::Missing`] if `secret` is empty, and
+    /// [`CredentialErrorKind::Expected`] if it contains a control character.
     pub fn new(
         id: TokenId,
         secret: Secret,
@@ -297,13 +299,15 @@ impl EnrolmentToken {
     ) -> Result<Self, CredentialError> {
         // An enrolment user has the same name on every broker.
         let user = Principal::Enrolment { token: id.clone() }.amqp_user();
-        let own = Login::new(user, secret).map_err(|problem| {
-            let missing = matches!(problem, UrlProblem::Password);
-            let expected =
-                CredentialProblem::Expected { what: "text without control characters", offset: 0 };
-            error("secret", if missing { CredentialProblem::Missing } else { expected })
+        let token_login = Login::new(user, secret).map_err(|kind| {
+            let missing = matches!(kind, UrlErrorKind::Password);
+            let expected = CredentialErrorKind::Expected {
+                expected: "text without control characters",
+                offset: 0,
+            };
+            error("secret", if missing { CredentialErrorKind::Missing } else { expected })
         })?;
-        Ok(Self { url, fingerprints, id, own, node, controller_key })
+        Ok(Self { url, fingerprints, id, token_login, node, controller_key })
     }
 
     /// Parses the base64url text, ignoring surrounding whitespace.
@@ -311,15 +315,15 @@ impl EnrolmentToken {
     /// # Errors
     /// Returns [`CredentialError`] with the field and, if known, the offset.
     pub fn parse(text: &str) -> Result<Self, CredentialError> {
-        within_size(text.as_bytes())?;
+        check_size(text.as_bytes())?;
         let document = BASE64URL
             .decode(text.trim_ascii())
-            .map_err(|found| error(DOCUMENT, base64_problem(&found)))?;
-        let fields = Reader::new(&document)?;
+            .map_err(|cause| error(DOCUMENT, base64_error(&cause)))?;
+        let fields = FieldReader::new(&document)?;
         let key: ControllerKey = fields
             .required("controllerKey")?
             .parse()
-            .map_err(|problem| error("controllerKey", problem))?;
+            .map_err(|kind| error("controllerKey", kind))?;
         Self::new(
             fields.name("id")?,
             Secret::new(fields.required("secret")?),
@@ -337,7 +341,7 @@ impl EnrolmentToken {
     pub fn to_text(&self) -> Result<Secret, CredentialError> {
         #[derive(Serialize)]
         #[serde(rename_all = "camelCase")]
-        struct Written<'a> {
+        struct Wire<'a> {
             url: String,
             fingerprint: Vec<String>,
             id: &'a TokenId,
@@ -345,7 +349,7 @@ impl EnrolmentToken {
             node: &'a NodeName,
             controller_key: String,
         }
-        let written = Written {
+        let wire = Wire {
             url: self.url.expose(),
             fingerprint: self.fingerprints.iter().map(ToString::to_string).collect(),
             id: &self.id,
@@ -353,9 +357,9 @@ impl EnrolmentToken {
             node: &self.node,
             controller_key: self.controller_key.to_string(),
         };
-        match serde_json::to_vec(&written) {
+        match serde_json::to_vec(&wire) {
             Ok(document) => Ok(Secret::new(BASE64URL.encode(document))),
-            Err(_) => Err(error(DOCUMENT, CredentialProblem::Missing)),
+            Err(_) => Err(error(DOCUMENT, CredentialErrorKind::Missing)),
         }
     }
 
@@ -368,13 +372,13 @@ impl EnrolmentToken {
     /// Returns the secret.
     #[must_use]
     pub fn secret(&self) -> &Secret {
-        self.own.password()
+        self.token_login.password()
     }
 
     /// Returns the login from the URL if present, and otherwise `enrol.<id>` with the secret.
     #[must_use]
     pub fn login(&self) -> &Login {
-        self.url.server().and_then(Server::login).unwrap_or(&self.own)
+        self.url.server().and_then(Server::login).unwrap_or(&self.token_login)
     }
 
     /// Returns the node that the token enrols.
@@ -403,13 +407,13 @@ impl EnrolmentToken {
 }
 
 impl ControllerKey {
-    /// Converts to or from the raw key.
+    /// Wraps a raw key.
     #[must_use]
     pub const fn from_bytes(key: [u8; 32]) -> Self {
         Self(key)
     }
 
-    /// Converts to or from the raw key.
+    /// Returns the raw key.
     #[must_use]
     pub const fn as_bytes(&self) -> &[u8; 32] {
         &self.0
@@ -417,14 +421,14 @@ impl ControllerKey {
 }
 
 impl FromStr for ControllerKey {
-    type Err = CredentialProblem;
+    type Err = CredentialErrorKind;
 
-    fn from_str(text: &str) -> Result<Self, CredentialProblem> {
-        let bytes = BASE64URL.decode(text).map_err(|found| base64_problem(&found))?;
-        let what = "32 bytes in base64url";
+    fn from_str(text: &str) -> Result<Self, CredentialErrorKind> {
+        let bytes = BASE64URL.decode(text).map_err(|cause| base64_error(&cause))?;
+        let expected = "32 bytes in base64url";
         match bytes.try_into() {
             Ok(key) => Ok(Self(key)),
-            Err(_) => Err(CredentialProblem::Expected { what, offset: 0 }),
+            Err(_) => Err(CredentialErrorKind::Expected { expected, offset: 0 }),
         }
     }
 }
@@ -442,13 +446,13 @@ impl fmt::Debug for ControllerKey {
 }
 
 /// Keeps only the offset, because base64's own message would quote part of the secret.
-fn base64_problem(found: &DecodeError) -> CredentialProblem {
-    let offset = match *found {
+fn base64_error(cause: &DecodeError) -> CredentialErrorKind {
+    let offset = match *cause {
         DecodeError::InvalidByte(offset, _) | DecodeError::InvalidLastSymbol(offset, _) => offset,
         DecodeError::InvalidLength(length) => length,
         DecodeError::InvalidPadding => 0,
     };
-    CredentialProblem::Base64 { offset }
+    CredentialErrorKind::Base64 { offset }
 }
 
 impl From<&EnrolmentToken> for Principal {
@@ -460,13 +464,13 @@ impl From<&EnrolmentToken> for Principal {
 /// The field name for errors that concern the whole document.
 const DOCUMENT: &str = "document";
 
-struct Reader<'a>(Members<'a>);
+struct FieldReader<'a>(Members<'a>);
 
-impl<'a> Reader<'a> {
+impl<'a> FieldReader<'a> {
     fn new(document: &'a [u8]) -> Result<Self, CredentialError> {
         match Members::parse(document) {
             Ok(fields) => Ok(Self(fields)),
-            Err(found) => Err(error(DOCUMENT, CredentialProblem::Json(found))),
+            Err(cause) => Err(error(DOCUMENT, CredentialErrorKind::Json(cause))),
         }
     }
 
@@ -477,12 +481,12 @@ impl<'a> Reader<'a> {
     fn optional(&self, field: &'static str) -> Result<Option<String>, CredentialError> {
         match self.0.text(field) {
             Ok(text) => Ok(text.map(Into::into)),
-            Err(found) => Err(expected(field, found)),
+            Err(cause) => Err(type_error(field, cause)),
         }
     }
 
     fn required(&self, field: &'static str) -> Result<String, CredentialError> {
-        self.optional(field)?.ok_or_else(|| error(field, CredentialProblem::Missing))
+        self.optional(field)?.ok_or_else(|| error(field, CredentialErrorKind::Missing))
     }
 
     fn name<T>(&self, field: &'static str) -> Result<T, CredentialError>
@@ -490,7 +494,7 @@ impl<'a> Reader<'a> {
         T: TryFrom<String, Error = NameError>,
     {
         T::try_from(self.required(field)?)
-            .map_err(|found| error(field, CredentialProblem::Name(found)))
+            .map_err(|cause| error(field, CredentialErrorKind::Name(cause)))
     }
 
     fn url(&self) -> Result<BrokerUrl, CredentialError> {
@@ -501,75 +505,75 @@ impl<'a> Reader<'a> {
     fn fingerprints(&self) -> Result<Fingerprints, CredentialError> {
         const FIELD: &str = "fingerprint";
         let Some(value) = self.0.value(FIELD) else {
-            return Err(error(FIELD, CredentialProblem::Missing));
+            return Err(error(FIELD, CredentialErrorKind::Missing));
         };
         let texts: Vec<String> = if value.text.starts_with('[') {
             serde_json::from_str(value.text).map_err(|_| ())
         } else {
-            text_of(value).map(|one| vec![one.into()]).map_err(|_| ())
+            expect_string(value).map(|one| vec![one.into()]).map_err(|_| ())
         }
         .map_err(|()| self.expected(FIELD, "a fingerprint or a list of them"))?;
         let fingerprints: Result<Vec<Fingerprint>, _> =
             texts.iter().map(|text| text.parse()).collect();
         let fingerprints =
-            fingerprints.map_err(|found| error(FIELD, CredentialProblem::Fingerprint(found)))?;
+            fingerprints.map_err(|cause| error(FIELD, CredentialErrorKind::Fingerprint(cause)))?;
         Fingerprints::new(fingerprints).ok_or_else(|| self.expected(FIELD, "1 to 8 fingerprints"))
     }
 
     /// Returns the error for a field with an unexpected value.
-    fn expected(&self, field: &'static str, what: &'static str) -> CredentialError {
+    fn expected(&self, field: &'static str, expected: &'static str) -> CredentialError {
         let offset = self.0.value(field).map_or(0, |value| value.offset);
-        error(field, CredentialProblem::Expected { what, offset })
+        error(field, CredentialErrorKind::Expected { expected, offset })
     }
 }
 
 fn url(text: &str) -> Result<BrokerUrl, CredentialError> {
-    text.parse().map_err(|found| error("url", CredentialProblem::Url(found)))
+    text.parse().map_err(|cause| error("url", CredentialErrorKind::Url(cause)))
 }
 
 /// Requires a login for remote brokers, so that a client library's default is never used.
-fn with_login(url: BrokerUrl) -> Result<BrokerUrl, CredentialError> {
+fn require_login(url: BrokerUrl) -> Result<BrokerUrl, CredentialError> {
     match url.server() {
         Some(server) if server.login().is_none() => {
-            let found = UrlError { problem: UrlProblem::User, offset: 0 };
-            Err(error("url", CredentialProblem::Url(found)))
+            let cause = UrlError { kind: UrlErrorKind::User, offset: 0 };
+            Err(error("url", CredentialErrorKind::Url(cause)))
         }
         _ => Ok(url),
     }
 }
 
-fn within_size(document: &[u8]) -> Result<(), CredentialError> {
+fn check_size(document: &[u8]) -> Result<(), CredentialError> {
     let found = document.len();
     if found > MAX_DOCUMENT_BYTES {
-        return Err(error(DOCUMENT, CredentialProblem::TooLarge { found }));
+        return Err(error(DOCUMENT, CredentialErrorKind::TooLarge { found }));
     }
     Ok(())
 }
 
-fn error(field: &'static str, problem: CredentialProblem) -> CredentialError {
-    CredentialError { field, problem }
+fn error(field: &'static str, kind: CredentialErrorKind) -> CredentialError {
+    CredentialError { field, kind }
 }
 
-fn expected(field: &'static str, found: ValueError) -> CredentialError {
-    let ValueError { expected: what, offset } = found;
-    error(field, CredentialProblem::Expected { what, offset })
+fn type_error(field: &'static str, cause: ValueError) -> CredentialError {
+    let ValueError { expected, offset } = cause;
+    error(field, CredentialErrorKind::Expected { expected, offset })
 }
 
 /// The error returned for an invalid credential, bootstrap URL or token. Never contains the input.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("credential: {field}: {problem}")]
+#[error("credential: {field}: {kind}")]
 #[non_exhaustive]
 pub struct CredentialError {
     /// The invalid field, or `"document"`.
     pub field: &'static str,
     /// The kind of error.
-    pub problem: CredentialProblem,
+    pub kind: CredentialErrorKind,
 }
 
 /// The kinds of [`CredentialError`].
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
-pub enum CredentialProblem {
+pub enum CredentialErrorKind {
     /// The input is longer than [`MAX_DOCUMENT_BYTES`].
     #[error("{found} bytes long, at most {MAX_DOCUMENT_BYTES} are allowed")]
     TooLarge {
@@ -589,10 +593,10 @@ pub enum CredentialProblem {
     #[error("missing")]
     Missing,
     /// A value has the wrong type or format.
-    #[error("expected {what} at offset {offset}")]
+    #[error("expected {expected} at offset {offset}")]
     Expected {
         /// A description of the expected value.
-        what: &'static str,
+        expected: &'static str,
         /// Byte offset of the value in the document.
         offset: usize,
     },

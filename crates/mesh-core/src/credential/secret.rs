@@ -43,27 +43,28 @@ impl fmt::Debug for Secret {
 /// with mode 444 or 440.
 ///
 /// ```
-/// use mesh_core::credential::Exposure;
+/// use mesh_core::credential::InsecureFileMode;
 ///
-/// assert_eq!(Exposure::of_mode(0o100_600), None);
-/// let open = Exposure::of_mode(0o100_644).unwrap();
-/// assert_eq!(open.to_string(), "others may use it (mode 644, needed is 600)");
-/// assert_eq!(Exposure::of_mode(0o440).unwrap().to_string(), "its group may use it (mode 440, needed is 400)");
+/// assert_eq!(InsecureFileMode::from_mode(0o100_600), None);
+/// let world = InsecureFileMode::from_mode(0o100_644).unwrap();
+/// assert_eq!(world.to_string(), "accessible by other users (mode 644, expected 600)");
+/// let group = InsecureFileMode::from_mode(0o440).unwrap();
+/// assert_eq!(group.to_string(), "accessible by its group (mode 440, expected 400)");
 /// ```
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Exposure {
+pub struct InsecureFileMode {
     mode: u32,
 }
 
 const GROUP: u32 = 0o070;
-const EVERYBODY: u32 = 0o007;
+const OTHERS: u32 = 0o007;
 
-impl Exposure {
+impl InsecureFileMode {
     /// Returns `None` if only the owner has access. Only the lowest twelve bits are used.
     #[must_use]
-    pub const fn of_mode(mode: u32) -> Option<Self> {
+    pub const fn from_mode(mode: u32) -> Option<Self> {
         let mode = mode & 0o7777;
-        if mode & (GROUP | EVERYBODY) == 0 { None } else { Some(Self { mode }) }
+        if mode & (GROUP | OTHERS) == 0 { None } else { Some(Self { mode }) }
     }
 
     /// Returns the lowest twelve bits of the mode.
@@ -74,14 +75,19 @@ impl Exposure {
 
     /// Returns the mode without group and other permissions.
     #[must_use]
-    pub const fn needed(self) -> u32 {
-        self.mode & !(GROUP | EVERYBODY)
+    pub const fn required_mode(self) -> u32 {
+        self.mode & !(GROUP | OTHERS)
     }
 }
 
-impl fmt::Display for Exposure {
+impl fmt::Display for InsecureFileMode {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let who = if self.mode & EVERYBODY == 0 { "its group" } else { "others" };
-        write!(f, "{who} may use it (mode {:03o}, needed is {:03o})", self.mode, self.needed())
+        let users = if self.mode & OTHERS == 0 { "its group" } else { "other users" };
+        write!(
+            f,
+            "accessible by {users} (mode {:03o}, expected {:03o})",
+            self.mode,
+            self.required_mode()
+        )
     }
 }

@@ -2,16 +2,16 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::identity::Principal;
-use crate::json::JsonProblem;
+use crate::json::JsonErrorKind;
 
 const HASH: &str = "00112233445566778899aabbccddeeff00112233445566778899aabbccddeeff";
 
-fn url(text: &str) -> Result<BrokerUrl, (UrlProblem, usize)> {
-    text.parse().map_err(|e: UrlError| (e.problem, e.offset))
+fn parse_url(text: &str) -> Result<BrokerUrl, (UrlErrorKind, usize)> {
+    text.parse().map_err(|e: UrlError| (e.kind, e.offset))
 }
 
 fn parts(text: &str) -> (String, u16, Option<(String, String)>) {
-    let url = url(text).unwrap();
+    let url = parse_url(text).unwrap();
     let server = url.server().unwrap();
     let login = |login: &Login| (login.user().into(), login.password().expose().into());
     (server.host().to_string(), server.port(), server.login().map(login))
@@ -38,9 +38,9 @@ fn token(url: &str, secret: &str) -> Result<EnrolmentToken, CredentialError> {
     )
 }
 
-fn problem(document: &str) -> (&'static str, CredentialProblem) {
+fn parse_error(document: &str) -> (&'static str, CredentialErrorKind) {
     let error = Credential::parse(document).unwrap_err();
-    (error.field, error.problem)
+    (error.field, error.kind)
 }
 
 #[test]
@@ -56,42 +56,42 @@ fn nats_urls_decode_user_and_password() {
 
 #[test]
 fn amqp_urls_parse() {
-    let vhost = |text: &str| match url(text) {
+    let vhost = |text: &str| match parse_url(text) {
         Ok(BrokerUrl::Amqps { vhost, .. }) => vhost.as_str().to_owned(),
         other => panic!("{other:?}"),
     };
     let text = "amqps://m:a%23b@h/v%2Fw";
     assert_eq!(parts(text), ("h".into(), 5671, login("m", "a#b")));
     assert_eq!(vhost(text), "v/w");
-    assert_eq!(vhost("amqps://m:p@h/"), "/", "nobody has a host with an empty name");
+    assert_eq!(vhost("amqps://m:p@h/"), "/", "an empty path selects the default virtual host");
     assert_eq!(vhost("amqps://m:p@h"), "/");
     assert_eq!(vhost("amqps://m:p@h/%2F"), "/");
-    assert_eq!(url("amqps://m:p@h/%zz"), Err((UrlProblem::Escape, 14)));
-    assert_eq!(url("amqps://m:p@h/a/b"), Err((UrlProblem::VirtualHost, 14)));
-    assert_eq!(url("amqps://m:p@h//"), Err((UrlProblem::VirtualHost, 14)));
+    assert_eq!(parse_url("amqps://m:p@h/%zz"), Err((UrlErrorKind::Escape, 14)));
+    assert_eq!(parse_url("amqps://m:p@h/a/b"), Err((UrlErrorKind::VirtualHost, 14)));
+    assert_eq!(parse_url("amqps://m:p@h//"), Err((UrlErrorKind::VirtualHost, 14)));
 }
 
 #[test]
 fn incomplete_logins_are_rejected() {
-    let refused = |text: &str| match module(text).unwrap_err() {
-        CredentialError { field: "url", problem: CredentialProblem::Url(error) } => {
-            (error.problem, error.offset)
+    let error_for = |text: &str| match module(text).unwrap_err() {
+        CredentialError { field: "url", kind: CredentialErrorKind::Url(error) } => {
+            (error.kind, error.offset)
         }
         other => panic!("{other:?}"),
     };
-    assert_eq!(refused("amqps://m:@h/x"), (UrlProblem::Password, 10));
-    assert_eq!(refused("amqps://m@h/x"), (UrlProblem::Password, 9));
-    assert_eq!(refused("amqps://h/x"), (UrlProblem::User, 0));
-    assert_eq!(refused("tls://:p@h"), (UrlProblem::User, 6));
-    assert_eq!(refused("tls://@h"), (UrlProblem::User, 6));
-    assert_eq!(refused("tls://a%00b:p@h"), (UrlProblem::Control, 6));
-    assert!(module("mem:").is_ok(), "a broker in the process asks for no password");
+    assert_eq!(error_for("amqps://m:@h/x"), (UrlErrorKind::Password, 10));
+    assert_eq!(error_for("amqps://m@h/x"), (UrlErrorKind::Password, 9));
+    assert_eq!(error_for("amqps://h/x"), (UrlErrorKind::User, 0));
+    assert_eq!(error_for("tls://:p@h"), (UrlErrorKind::User, 6));
+    assert_eq!(error_for("tls://@h"), (UrlErrorKind::User, 6));
+    assert_eq!(error_for("tls://a%00b:p@h"), (UrlErrorKind::Control, 6));
+    assert!(module("mem:").is_ok(), "an in-process broker needs no password");
     assert!(Bootstrap::parse("amqps://h/x").is_err());
 }
 
 #[test]
 fn url_errors_report_kind_and_offset() {
-    use UrlProblem::*;
+    use UrlErrorKind::*;
     for (text, expected) in [
         ("", (Scheme, 0)),
         ("amqp://m:p@h/x", (Scheme, 0)),
@@ -117,46 +117,50 @@ fn url_errors_report_kind_and_offset() {
         ("tls://u:p@h#x", (Query, 11)),
         ("mem://x", (Name, 4)),
     ] {
-        assert_eq!(url(text), Err(expected), "{text}");
+        assert_eq!(parse_url(text), Err(expected), "{text}");
     }
 }
 
 #[test]
-fn explicit_kind_selects_the_required_fields() {
+fn explicit_kind_selects_required_fields() {
     let document = |fields| format!(r#"{{"url":"mem:","fingerprint":"{HASH}",{fields}}}"#);
     let module = Credential::parse(document(r#""kind":"module","node":"n1","module":"mail""#));
     assert_eq!(Principal::from(&module.unwrap()).to_string(), "module mail on n1");
-    assert_eq!(problem(&document(r#""kind":"person""#)), ("name", CredentialProblem::Missing));
+    assert_eq!(
+        parse_error(&document(r#""kind":"person""#)),
+        ("name", CredentialErrorKind::Missing)
+    );
 }
 
 #[test]
-fn bootstrap_urls_are_a_distinct_type() {
+fn bootstrap_and_scoped_documents_are_distinct() {
     for text in ["tls://u:p@h", " tls://u:p@h\n", "\"tls://u:p@h\"", r#"{"url":"tls://u:p@h"}"#] {
         assert!(Bootstrap::parse(text).is_ok(), "{text}");
-        assert_eq!(problem(text), ("document", CredentialProblem::Unscoped));
+        assert_eq!(parse_error(text), ("document", CredentialErrorKind::Unscoped));
     }
     let scoped = module("tls://u:p@h").unwrap().to_document().unwrap();
     let error = Bootstrap::parse(scoped.expose()).unwrap_err();
-    assert_eq!(error.problem, CredentialProblem::Scoped);
+    assert_eq!(error.kind, CredentialErrorKind::Scoped);
 }
 
 #[test]
 fn document_errors_report_field_and_offset() {
-    let expected = |what, offset| CredentialProblem::Expected { what, offset };
-    assert_eq!(problem(r#"{"node":1}"#), ("node", expected("a string", 8)));
+    let expected = |what, offset| CredentialErrorKind::Expected { expected: what, offset };
+    assert_eq!(parse_error(r#"{"node":1}"#), ("node", expected("a string", 8)));
     assert_eq!(
-        problem(r#"{"kind":"root"}"#),
+        parse_error(r#"{"kind":"root"}"#),
         ("kind", expected("module, host, builder, person, controller or gateway", 8))
     );
     let empty_list = r#"{"url":"mem:","node":"n1","module":"mail","fingerprint":[]}"#;
-    assert_eq!(problem(empty_list), ("fingerprint", expected("1 to 8 fingerprints", 56)));
-    let (field, CredentialProblem::Json(error)) = problem(r#"{"node":"a","node":"b"}"#) else {
+    assert_eq!(parse_error(empty_list), ("fingerprint", expected("1 to 8 fingerprints", 56)));
+    let (field, CredentialErrorKind::Json(error)) = parse_error(r#"{"node":"a","node":"b"}"#)
+    else {
         panic!();
     };
-    assert_eq!((field, error.problem, error.offset), ("document", JsonProblem::DuplicateKey, 12));
-    assert!(matches!(problem(r#"{"node":"a.*"}"#), ("node", CredentialProblem::Name(_))));
-    let (_, large) = problem(&" ".repeat(MAX_DOCUMENT_BYTES + 1));
-    assert!(matches!(large, CredentialProblem::TooLarge { .. }));
+    assert_eq!((field, error.kind, error.offset), ("document", JsonErrorKind::DuplicateKey, 12));
+    assert!(matches!(parse_error(r#"{"node":"a.*"}"#), ("node", CredentialErrorKind::Name(_))));
+    let (_, large) = parse_error(&" ".repeat(MAX_DOCUMENT_BYTES + 1));
+    assert!(matches!(large, CredentialErrorKind::TooLarge { .. }));
 }
 
 #[test]
@@ -166,12 +170,12 @@ fn fingerprints_parse_in_common_formats() {
     for text in [HASH.to_uppercase(), format!("SHA256:{HASH}"), colons.join(":")] {
         assert_eq!(text.parse(), Ok(plain), "{text}");
     }
-    let refused = |text: &str| text.parse::<Fingerprint>().unwrap_err();
-    assert_eq!(refused(""), FingerprintError::TooShort(0));
-    assert_eq!(refused(&HASH[..63]), FingerprintError::TooShort(63));
-    assert_eq!(refused(&format!("{HASH}0")), FingerprintError::TooLong(64));
-    assert_eq!(refused("0:0"), FingerprintError::Character(1));
-    assert_eq!(refused(&format!("sha1:{HASH}")), FingerprintError::Character(0));
+    let error_for = |text: &str| text.parse::<Fingerprint>().unwrap_err();
+    assert_eq!(error_for(""), FingerprintError::TooShort(0));
+    assert_eq!(error_for(&HASH[..63]), FingerprintError::TooShort(63));
+    assert_eq!(error_for(&format!("{HASH}0")), FingerprintError::TooLong(64));
+    assert_eq!(error_for("0:0"), FingerprintError::Character(1));
+    assert_eq!(error_for(&format!("sha1:{HASH}")), FingerprintError::Character(0));
 }
 
 #[test]
@@ -182,13 +186,13 @@ fn tokens_round_trip_and_invalid_ones_are_rejected() {
     assert_eq!(EnrolmentToken::parse(&format!(" {}\n", text.expose())).unwrap(), token);
     assert_eq!(Principal::from(&token).inbox_tokens(), ("enrol", "t0"));
     assert!(!format!("{token:?}").contains("hunter2"));
-    let refused = |text: &str| EnrolmentToken::parse(text).unwrap_err();
-    assert_eq!(refused("ab$d").problem, CredentialProblem::Base64 { offset: 2 });
-    assert_eq!(refused("e30").field, "controllerKey");
+    let error_for = |text: &str| EnrolmentToken::parse(text).unwrap_err();
+    assert_eq!(error_for("ab$d").kind, CredentialErrorKind::Base64 { offset: 2 });
+    assert_eq!(error_for("e30").field, "controllerKey");
 }
 
 #[test]
-fn token_logs_in_with_its_secret_unless_the_url_has_a_login() {
+fn url_login_overrides_token_secret() {
     let login = |url: &str| {
         let token = token(url, "hunter2").unwrap();
         let login = token.login();
@@ -196,9 +200,9 @@ fn token_logs_in_with_its_secret_unless_the_url_has_a_login() {
     };
     assert_eq!(login("tls://bus.example"), ("enrol.t0".to_owned(), "hunter2".to_owned()));
     assert_eq!(login("tls://u:p%40ss@bus.example"), ("u".to_owned(), "p@ss".to_owned()));
-    let refused = |secret: &str| token("tls://bus.example", secret).unwrap_err();
-    assert_eq!((refused("").field, refused("").problem), ("secret", CredentialProblem::Missing));
-    assert!(matches!(refused("a\0b").problem, CredentialProblem::Expected { .. }));
+    let error_for = |secret: &str| token("tls://bus.example", secret).unwrap_err();
+    assert_eq!((error_for("").field, error_for("").kind), ("secret", CredentialErrorKind::Missing));
+    assert!(matches!(error_for("a\0b").kind, CredentialErrorKind::Expected { .. }));
 }
 
 #[test]

@@ -43,11 +43,11 @@ pub enum BrokerUrl {
 
 /// The error returned for an invalid [`BrokerUrl`]. Never contains the input.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("broker URL: {problem} at offset {offset}")]
+#[error("broker URL: {kind} at offset {offset}")]
 #[non_exhaustive]
 pub struct UrlError {
     /// The kind of error.
-    pub problem: UrlProblem,
+    pub kind: UrlErrorKind,
     /// The byte offset of the error.
     pub offset: usize,
 }
@@ -55,7 +55,7 @@ pub struct UrlError {
 /// The kinds of [`UrlError`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
-pub enum UrlProblem {
+pub enum UrlErrorKind {
     /// The scheme is not `amqps://`, `tls://`, `nats://` or `mem:`. TLS is mandatory.
     #[error("the scheme is none of amqps://, tls://, nats://, mem:")]
     Scheme,
@@ -81,22 +81,22 @@ pub enum UrlProblem {
     #[error("no password")]
     Password,
     /// An invalid host name or address.
-    #[error("not a host")]
+    #[error("invalid host")]
     Host,
     /// The port is not a number from 1 to 65535.
-    #[error("not a port")]
+    #[error("invalid port (expected 1 to 65535)")]
     Port,
     /// A path in a NATS URL.
-    #[error("this scheme has no path")]
+    #[error("unexpected path in a NATS URL")]
     Path,
     /// The virtual host is not one path segment of 1 to 255 bytes. Write a `/` inside it as `%2F`.
-    #[error("not a virtual host (one segment, `/` inside it is `%2F`)")]
+    #[error("invalid virtual host (expected one path segment, with `/` written as `%2F`)")]
     VirtualHost,
     /// A query or a fragment.
-    #[error("a query or fragment")]
+    #[error("unsupported query or fragment")]
     Query,
     /// An invalid name for an in-process broker.
-    #[error("not a broker's name")]
+    #[error("invalid name for an in-process broker")]
     Name,
 }
 
@@ -105,37 +105,37 @@ impl FromStr for BrokerUrl {
 
     fn from_str(text: &str) -> Result<Self, UrlError> {
         if let Some(offset) = text.bytes().position(|b| !b.is_ascii_graphic()) {
-            return fail_at(UrlProblem::Character, offset);
+            return fail_at(UrlErrorKind::Character, offset);
         }
         let (scheme, rest) = text.split_once(':').unwrap_or((text, ""));
         let scheme = scheme.to_ascii_lowercase();
-        let after = text.len() - rest.len();
+        let rest_offset = text.len() - rest.len();
         match (&*scheme, rest.strip_prefix("//")) {
             ("mem", _) if rest.is_empty() => Ok(Self::Memory { name: None }),
             ("mem", _) => match InstanceName::new(rest) {
                 Ok(name) => Ok(Self::Memory { name: Some(name) }),
-                Err(_) => fail_at(UrlProblem::Name, after),
+                Err(_) => fail_at(UrlErrorKind::Name, rest_offset),
             },
             ("amqps", Some(rest)) => {
-                let (server, path, at) = server(rest, after + 2, 5671)?;
-                let vhost = match decode_part(path, at)?.as_str() {
+                let (server, path, path_offset) = parse_server(rest, rest_offset + 2, 5671)?;
+                let vhost = match decode_part(path, path_offset)?.as_str() {
                     // RabbitMQ reads `amqps://host/` as the empty virtual host. Users mean the
                     // default one.
                     "" => VirtualHost::new("/"),
-                    _ if path.contains('/') => Err(UrlProblem::VirtualHost),
+                    _ if path.contains('/') => Err(UrlErrorKind::VirtualHost),
                     name => VirtualHost::new(name),
                 };
-                let vhost = vhost.or_else(|problem| fail_at(problem, at))?;
+                let vhost = vhost.or_else(|kind| fail_at(kind, path_offset))?;
                 Ok(Self::Amqps { server, vhost })
             }
             ("tls" | "nats", Some(rest)) => {
-                let (server, path, at) = server(rest, after + 2, 4222)?;
+                let (server, path, path_offset) = parse_server(rest, rest_offset + 2, 4222)?;
                 if !path.is_empty() {
-                    return fail_at(UrlProblem::Path, at);
+                    return fail_at(UrlErrorKind::Path, path_offset);
                 }
                 Ok(Self::Nats { server })
             }
-            _ => fail_at(UrlProblem::Scheme, 0),
+            _ => fail_at(UrlErrorKind::Scheme, 0),
         }
     }
 }
@@ -191,23 +191,27 @@ impl fmt::Display for BrokerUrl {
 }
 
 /// Parses `[user:password@]host[:port]`. Also returns the path, without its `/`, and its offset.
-fn server(rest: &str, start: usize, default_port: u16) -> Result<(Server, &str, usize), UrlError> {
+fn parse_server(
+    rest: &str,
+    start: usize,
+    default_port: u16,
+) -> Result<(Server, &str, usize), UrlError> {
     let end = rest.find(['/', '?', '#']).unwrap_or(rest.len());
     let (authority, tail) = rest.split_at(end);
     if !authority.contains('@') && tail.contains('@') {
-        return fail_at(UrlProblem::Reserved, start + end);
+        return fail_at(UrlErrorKind::Reserved, start + end);
     }
     if let Some(query) = tail.find(['?', '#']) {
-        return fail_at(UrlProblem::Query, start + end + query);
+        return fail_at(UrlErrorKind::Query, start + end + query);
     }
-    let (login, host_at) = match authority.split_once('@') {
+    let (login, host_offset) = match authority.split_once('@') {
         None => (None, 0),
         Some((_, host)) if host.contains('@') => {
-            return fail_at(UrlProblem::Reserved, start + authority.len() - host.len() - 1);
+            return fail_at(UrlErrorKind::Reserved, start + authority.len() - host.len() - 1);
         }
-        Some((userinfo, _)) => (Some(login(userinfo, start)?), userinfo.len() + 1),
+        Some((userinfo, _)) => (Some(parse_login(userinfo, start)?), userinfo.len() + 1),
     };
-    let host = &authority[host_at..];
+    let host = &authority[host_offset..];
     // A colon inside brackets belongs to the address.
     let name_end = host.rfind(']').map_or(0, |bracket| bracket + 1);
     let (host, port) = match host[name_end..].find(':') {
@@ -216,39 +220,40 @@ fn server(rest: &str, start: usize, default_port: u16) -> Result<(Server, &str, 
             host.split_at_checked(name_end + colon).map_or((host, None), |(h, p)| (h, Some(p)))
         }
     };
-    let named = Host::new(host).or_else(|problem| fail_at(problem, start + host_at))?;
-    let port_at = start + host_at + host.len() + 1;
+    let parsed_host = Host::new(host).or_else(|kind| fail_at(kind, start + host_offset))?;
+    let port_offset = start + host_offset + host.len() + 1;
     let port = match port.map(|text| &text[1..]) {
         None => default_port,
         Some(text) if text.bytes().all(|b| b.is_ascii_digit()) => {
-            text.parse().or_else(|_| fail_at(UrlProblem::Port, port_at))?
+            text.parse().or_else(|_| fail_at(UrlErrorKind::Port, port_offset))?
         }
-        Some(_) => return fail_at(UrlProblem::Port, port_at),
+        Some(_) => return fail_at(UrlErrorKind::Port, port_offset),
     };
-    let server = Server::new(named, port, login).or_else(|problem| fail_at(problem, port_at))?;
+    let server =
+        Server::new(parsed_host, port, login).or_else(|kind| fail_at(kind, port_offset))?;
     let path = tail.strip_prefix('/').unwrap_or(tail);
     Ok((server, path, start + rest.len() - path.len()))
 }
 
-fn login(userinfo: &str, start: usize) -> Result<Login, UrlError> {
+fn parse_login(userinfo: &str, start: usize) -> Result<Login, UrlError> {
     let Some((user, password)) = userinfo.split_once(':') else {
-        let missing = if userinfo.is_empty() { UrlProblem::User } else { UrlProblem::Password };
+        let missing = if userinfo.is_empty() { UrlErrorKind::User } else { UrlErrorKind::Password };
         return fail_at(missing, start + userinfo.len());
     };
-    let password_at = start + user.len() + 1;
+    let password_offset = start + user.len() + 1;
     let user = decode_part(user, start)?;
-    let password = Secret::new(decode_part(password, password_at)?);
-    Login::new(user, password).or_else(|problem| match problem {
-        UrlProblem::Password => fail_at(problem, password_at),
-        _ => fail_at(problem, start),
+    let password = Secret::new(decode_part(password, password_offset)?);
+    Login::new(user, password).or_else(|kind| match kind {
+        UrlErrorKind::Password => fail_at(kind, password_offset),
+        _ => fail_at(kind, start),
     })
 }
 
 fn decode_part(text: &str, start: usize) -> Result<String, UrlError> {
     match percent::decode(text) {
         Ok(decoded) => Ok(decoded.into_owned()),
-        Err(PercentError::BadEscape { offset }) => fail_at(UrlProblem::Escape, start + offset),
-        Err(PercentError::NotUtf8 { offset }) => fail_at(UrlProblem::Utf8, start + offset),
+        Err(PercentError::BadEscape { offset }) => fail_at(UrlErrorKind::Escape, start + offset),
+        Err(PercentError::NotUtf8 { offset }) => fail_at(UrlErrorKind::Utf8, start + offset),
     }
 }
 
@@ -259,8 +264,8 @@ fn encode(text: &str) -> String {
     utf8_percent_encode(text, RESERVED).to_string()
 }
 
-fn fail_at<T>(problem: UrlProblem, offset: usize) -> Result<T, UrlError> {
-    Err(UrlError { problem, offset })
+fn fail_at<T>(kind: UrlErrorKind, offset: usize) -> Result<T, UrlError> {
+    Err(UrlError { kind, offset })
 }
 
 /// The host, port and login of a remote broker.
@@ -275,10 +280,10 @@ impl Server {
     /// Creates a server address.
     ///
     /// # Errors
-    /// Returns [`UrlProblem::Port`] if `port` is 0.
-    pub fn new(host: Host, port: u16, login: Option<Login>) -> Result<Self, UrlProblem> {
+    /// Returns [`UrlErrorKind::Port`] if `port` is 0.
+    pub fn new(host: Host, port: u16, login: Option<Login>) -> Result<Self, UrlErrorKind> {
         if port == 0 {
-            return Err(UrlProblem::Port);
+            return Err(UrlErrorKind::Port);
         }
         Ok(Self { host, port, login })
     }
@@ -320,17 +325,17 @@ impl Login {
     /// Validates the user and password.
     ///
     /// # Errors
-    /// Returns [`UrlProblem::User`], [`UrlProblem::Password`] or [`UrlProblem::Control`].
-    pub fn new(user: impl Into<String>, password: Secret) -> Result<Self, UrlProblem> {
+    /// Returns [`UrlErrorKind::User`], [`UrlErrorKind::Password`] or [`UrlErrorKind::Control`].
+    pub fn new(user: impl Into<String>, password: Secret) -> Result<Self, UrlErrorKind> {
         let user = user.into();
         if user.is_empty() {
-            return Err(UrlProblem::User);
+            return Err(UrlErrorKind::User);
         }
         if password.expose().is_empty() {
-            return Err(UrlProblem::Password);
+            return Err(UrlErrorKind::Password);
         }
         if user.chars().chain(password.expose().chars()).any(char::is_control) {
-            return Err(UrlProblem::Control);
+            return Err(UrlErrorKind::Control);
         }
         Ok(Self { user, password })
     }
@@ -350,10 +355,10 @@ impl Login {
 
 /// An IP address or a lowercased host name of ASCII letters, digits, `-`, `_` and `.`.
 #[derive(Clone, PartialEq, Eq, Hash)]
-pub struct Host(Kind);
+pub struct Host(HostKind);
 
 #[derive(Clone, PartialEq, Eq, Hash)]
-enum Kind {
+enum HostKind {
     Name(Box<str>),
     Address(IpAddr),
 }
@@ -362,51 +367,52 @@ impl Host {
     /// Parses a name, an IPv4 address, or an IPv6 address with or without brackets.
     ///
     /// # Errors
-    /// Returns [`UrlProblem::Host`] for any other text.
-    pub fn new(text: &str) -> Result<Self, UrlProblem> {
+    /// Returns [`UrlErrorKind::Host`] for any other text.
+    pub fn new(text: &str) -> Result<Self, UrlErrorKind> {
         let bracketed = text.strip_prefix('[').map(|rest| rest.strip_suffix(']'));
         if let Some(inside) = bracketed {
             let address = inside.and_then(|inside| inside.parse::<Ipv6Addr>().ok());
-            return address.map(Self::from).ok_or(UrlProblem::Host);
+            return address.map(Self::from).ok_or(UrlErrorKind::Host);
         }
         if let Ok(address) = text.parse::<IpAddr>() {
-            return Ok(Self(Kind::Address(address)));
+            return Ok(Self(HostKind::Address(address)));
         }
-        let label = |label: &str| {
-            (1..=63).contains(&label.len())
-                && label.bytes().all(|b| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'_'))
+        let is_label = |is_label: &str| {
+            (1..=63).contains(&is_label.len())
+                && is_label.bytes().all(|b| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'_'))
         };
         // Resolvers treat a name that ends in a number as an address, and disagree on which.
-        let number = |label: &str| match label.strip_prefix("0x").or(label.strip_prefix("0X")) {
-            Some(hex) => hex.bytes().all(|b| b.is_ascii_hexdigit()),
-            None => label.bytes().all(|b| b.is_ascii_digit()),
-        };
+        let is_number =
+            |is_label: &str| match is_label.strip_prefix("0x").or(is_label.strip_prefix("0X")) {
+                Some(hex) => hex.bytes().all(|b| b.is_ascii_hexdigit()),
+                None => is_label.bytes().all(|b| b.is_ascii_digit()),
+            };
         let last = text.rsplit('.').next().unwrap_or_default();
-        if text.len() > 253 || !text.split('.').all(label) || number(last) {
-            return Err(UrlProblem::Host);
+        if text.len() > 253 || !text.split('.').all(is_label) || is_number(last) {
+            return Err(UrlErrorKind::Host);
         }
-        Ok(Self(Kind::Name(text.to_ascii_lowercase().into())))
+        Ok(Self(HostKind::Name(text.to_ascii_lowercase().into())))
     }
 
     /// Returns the IP address, or `None` for a host name.
     #[must_use]
     pub fn address(&self) -> Option<IpAddr> {
         match self.0 {
-            Kind::Address(address) => Some(address),
-            Kind::Name(_) => None,
+            HostKind::Address(address) => Some(address),
+            HostKind::Name(_) => None,
         }
     }
 }
 
 impl From<Ipv4Addr> for Host {
     fn from(address: Ipv4Addr) -> Self {
-        Self(Kind::Address(address.into()))
+        Self(HostKind::Address(address.into()))
     }
 }
 
 impl From<Ipv6Addr> for Host {
     fn from(address: Ipv6Addr) -> Self {
-        Self(Kind::Address(address.into()))
+        Self(HostKind::Address(address.into()))
     }
 }
 
@@ -414,9 +420,9 @@ impl fmt::Display for Host {
     /// Formats the host for a URL, with brackets around an IPv6 address.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.0 {
-            Kind::Name(name) => f.write_str(name),
-            Kind::Address(IpAddr::V4(address)) => address.fmt(f),
-            Kind::Address(IpAddr::V6(address)) => write!(f, "[{address}]"),
+            HostKind::Name(name) => f.write_str(name),
+            HostKind::Address(IpAddr::V4(address)) => address.fmt(f),
+            HostKind::Address(IpAddr::V6(address)) => write!(f, "[{address}]"),
         }
     }
 }
@@ -435,14 +441,14 @@ impl VirtualHost {
     /// Validates a name that is not percent-encoded.
     ///
     /// # Errors
-    /// Returns [`UrlProblem::VirtualHost`] or [`UrlProblem::Control`].
-    pub fn new(name: impl Into<Box<str>>) -> Result<Self, UrlProblem> {
+    /// Returns [`UrlErrorKind::VirtualHost`] or [`UrlErrorKind::Control`].
+    pub fn new(name: impl Into<Box<str>>) -> Result<Self, UrlErrorKind> {
         let name = name.into();
         if !(1..=255).contains(&name.len()) {
-            return Err(UrlProblem::VirtualHost);
+            return Err(UrlErrorKind::VirtualHost);
         }
         if name.chars().any(char::is_control) {
-            return Err(UrlProblem::Control);
+            return Err(UrlErrorKind::Control);
         }
         Ok(Self(name))
     }

@@ -1,7 +1,7 @@
 //! Dead letters: messages that a consumer failed to process, stored for replay (protocol §2).
 //!
 //! ```
-//! use mesh_core::dead_letter::{DeadLetter, DeadReason};
+//! use mesh_core::dead_letter::{DeadLetter, DeadLetterReason};
 //! use mesh_core::message::Message;
 //! use mesh_core::name::ConsumerName;
 //! use mesh_core::port::Limits;
@@ -16,7 +16,7 @@
 //!     consumer: ConsumerRef::new(StreamName::Events, ConsumerName::new("n1_audit")?),
 //!     sequence: Some(7),
 //!     deliveries: Some(5),
-//!     reason: DeadReason::MaxDeliver,
+//!     reason: DeadLetterReason::MaxDeliver,
 //!     error: None,
 //!     time: Timestamp::from_millis(0),
 //! };
@@ -41,7 +41,7 @@ use std::collections::HashSet;
 
 use crate::event::encode_header;
 use crate::message::{
-    HeaderName, HeaderValue, Headers, Message, MessageParts, PublishId, belongs_to_broker, names,
+    HeaderName, HeaderValue, Headers, Message, MessageParts, PublishId, is_broker_header, names,
 };
 use crate::name::ConsumerName;
 use crate::percent;
@@ -64,7 +64,7 @@ pub struct DeadLetter {
     /// The delivery count, if the broker reports one.
     pub deliveries: Option<u64>,
     /// The reason for dead-lettering.
-    pub reason: DeadReason,
+    pub reason: DeadLetterReason,
     /// The handler's error message.
     pub error: Option<Reason>,
     /// The time of dead-lettering.
@@ -74,7 +74,7 @@ pub struct DeadLetter {
 /// The reason for dead-lettering.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 #[non_exhaustive]
-pub enum DeadReason {
+pub enum DeadLetterReason {
     /// The consumer's maximum number of attempts was reached.
     MaxDeliver,
     /// The handler terminated the delivery.
@@ -87,7 +87,7 @@ pub enum DeadReason {
     AgedOut,
 }
 
-impl DeadReason {
+impl DeadLetterReason {
     const ALL: [Self; 5] =
         [Self::MaxDeliver, Self::Terminated, Self::Undecodable, Self::Unverifiable, Self::AgedOut];
 
@@ -104,7 +104,7 @@ impl DeadReason {
     }
 }
 
-impl_display!(DeadReason);
+impl_display!(DeadLetterReason);
 
 impl DeadLetter {
     /// Returns the deduplication ID `<epoch in ms>.<consumer>.<sequence>`, if there is a sequence.
@@ -128,9 +128,9 @@ impl DeadLetter {
             return reference();
         };
         let body = original.payload();
-        let whole = self.assemble(application_headers(original), body.clone(), true);
-        if whole.check(limits).is_ok() {
-            return whole;
+        let complete = self.assemble(application_headers(original), body.clone(), true);
+        if complete.check(limits).is_ok() {
+            return complete;
         }
         let required = self.assemble(required_headers(original), body.clone(), false);
         if required.check(limits).is_ok() {
@@ -140,7 +140,7 @@ impl DeadLetter {
     }
 
     fn assemble(&self, mut headers: Headers, payload: bytes::Bytes, with_error: bool) -> Message {
-        self.describe(&mut headers, with_error);
+        self.write_headers(&mut headers, with_error);
         MessageParts {
             subject: Subject::from_checked("mesh.events.dead".to_owned()),
             reply: None,
@@ -177,13 +177,13 @@ fn filter_headers(message: &Message, keep: impl Fn(&str) -> bool) -> Headers {
 
 /// Returns `true` for `x-dead-*` and broker headers, ignoring case.
 fn is_control_header(name: &str) -> bool {
-    let dead = name.get(..7).is_some_and(|start| start.eq_ignore_ascii_case("x-dead-"));
-    dead || belongs_to_broker(name)
+    let is_dead_letter = name.get(..7).is_some_and(|start| start.eq_ignore_ascii_case("x-dead-"));
+    is_dead_letter || is_broker_header(name)
 }
 
 impl DeadLetter {
     /// Sets the `x-dead-*` headers.
-    fn describe(&self, headers: &mut Headers, with_error: bool) {
+    fn write_headers(&self, headers: &mut Headers, with_error: bool) {
         let subject = self.subject.as_ref().map(original_subject);
         if let Some(subject) = subject {
             set_encoded(headers, names::DEAD_SUBJECT, subject.as_str());
@@ -231,8 +231,8 @@ pub enum DeadLetterError {
     #[error("header {0} is missing")]
     Missing(HeaderName),
     /// A header has an invalid value.
-    #[error("header {0} can't be read")]
-    Unreadable(HeaderName),
+    #[error("header {0} is invalid")]
+    Invalid(HeaderName),
 }
 
 impl DeadLetter {
@@ -246,36 +246,35 @@ impl DeadLetter {
             None => Err(DeadLetterError::Missing(name)),
             Some(value) => match percent::decode(value) {
                 Ok(text) => Ok((name, text.into_owned())),
-                Err(_) => Err(DeadLetterError::Unreadable(name)),
+                Err(_) => Err(DeadLetterError::Invalid(name)),
             },
         };
         let optional = |name: HeaderName| match text(name) {
-            Ok(found) => Ok(Some(found)),
+            Ok(header) => Ok(Some(header)),
             Err(DeadLetterError::Missing(_)) => Ok(None),
             Err(error) => Err(error),
         };
         let number = |name| match optional(name)? {
             None => Ok(None),
             Some((name, text)) => {
-                text.parse::<u64>().map(Some).map_err(|_| DeadLetterError::Unreadable(name))
+                text.parse::<u64>().map(Some).map_err(|_| DeadLetterError::Invalid(name))
             }
         };
         let subject = match optional(names::DEAD_SUBJECT)? {
             None => None,
             Some((name, text)) => {
-                Some(Subject::new(text).map_err(|_| DeadLetterError::Unreadable(name))?)
+                Some(Subject::new(text).map_err(|_| DeadLetterError::Invalid(name))?)
             }
         };
         let (name, consumer) = text(names::DEAD_CONSUMER)?;
-        let consumer =
-            ConsumerName::new(consumer).map_err(|_| DeadLetterError::Unreadable(name))?;
+        let consumer = ConsumerName::new(consumer).map_err(|_| DeadLetterError::Invalid(name))?;
         let (name, reason) = text(names::DEAD_REASON)?;
-        let reason = DeadReason::ALL
+        let reason = DeadLetterReason::ALL
             .into_iter()
             .find(|known| known.as_str() == reason)
-            .ok_or(DeadLetterError::Unreadable(name))?;
+            .ok_or(DeadLetterError::Invalid(name))?;
         let (name, time) = text(names::DEAD_TIME)?;
-        let time = time.parse().map_err(|_| DeadLetterError::Unreadable(name))?;
+        let time = time.parse().map_err(|_| DeadLetterError::Invalid(name))?;
         Ok(Self {
             subject,
             consumer: ConsumerRef::new(StreamName::Events, consumer),
@@ -296,10 +295,10 @@ pub enum ReplayError {
     #[error(transparent)]
     NotADeadLetter(#[from] DeadLetterError),
     /// The original message is not an event.
-    #[error("{0} is not an event's subject")]
+    #[error("{0} is not an event subject")]
     NotAnEvent(Subject),
     /// The dead letter is only a reference, without the event's body and headers.
-    #[error("only a reference to the event is left")]
+    #[error("the dead letter does not contain the original event")]
     Reference,
     /// The replay subject would be too long.
     #[error(transparent)]

@@ -13,7 +13,7 @@ fn letter() -> DeadLetter {
         consumer: ConsumerRef::new(StreamName::Events, ConsumerName::new("n1_audit").unwrap()),
         sequence: Some(42),
         deliveries: Some(5),
-        reason: DeadReason::Terminated,
+        reason: DeadLetterReason::Terminated,
         error: Some(Reason::new("100 % \"wrong\", é")),
         time: Timestamp::from_millis(1_700_000_000_123),
     }
@@ -27,7 +27,7 @@ fn event(headers: &[(&str, &str)]) -> Message {
     Message::new(subject("mesh.events.mail.letter.sent"), r#"{"n":1}"#).with_headers(all)
 }
 
-fn names_of(message: &Message) -> Vec<&str> {
+fn header_names(message: &Message) -> Vec<&str> {
     let names = message.headers().iter().map(|(name, _)| name);
     names.filter(|name| !name.starts_with("x-dead-")).collect()
 }
@@ -37,7 +37,7 @@ fn body_and_application_headers_are_unchanged() {
     let event = event(&[("x-event-id", "e-1"), ("X-Mine", " a=b".trim()), ("x-zoo", "é")]);
     let dead = letter().to_message(Some(&event), &Limits::default());
     assert_eq!(dead.payload(), event.payload());
-    assert_eq!(names_of(&dead), ["x-event-id", "X-Mine", "x-zoo"]);
+    assert_eq!(header_names(&dead), ["x-event-id", "X-Mine", "x-zoo"]);
     assert_eq!(dead.headers().value("x-zoo"), Some("é"));
     assert!(dead.check(&Limits::default()).is_ok());
     assert_eq!(dead.reply(), None);
@@ -58,14 +58,14 @@ fn control_headers_are_dropped_case_insensitively() {
         ("x-kept", "2"),
     ]);
     let dead = letter().to_message(Some(&event), &Limits::default());
-    assert_eq!(names_of(&dead), ["x-kept"]);
+    assert_eq!(header_names(&dead), ["x-kept"]);
     assert_eq!(dead.headers().value("x-kept"), Some("1"));
     assert_eq!(dead.headers().value("x-dead-reason"), Some("terminated"));
     assert!(dead.check(&Limits::default()).is_ok());
 }
 
 #[test]
-fn headers_describe_the_failure() {
+fn headers_describe_failure() {
     let dead = letter().to_message(Some(&event(&[])), &Limits::default());
     let headers: Vec<_> = dead.headers().iter().collect();
     assert_eq!(
@@ -89,14 +89,14 @@ fn oversized_letters_drop_optional_headers_first() {
     let event = event(&[("x-event-id", "e-1"), ("x-long", &long)]);
     let limits = |max_payload, max_header_bytes| Limits { max_payload, max_header_bytes };
     let whole = letter().to_message(Some(&event), &limits(100, 4000));
-    assert_eq!(names_of(&whole), ["x-event-id", "x-long"]);
+    assert_eq!(header_names(&whole), ["x-event-id", "x-long"]);
     let required = letter().to_message(Some(&event), &limits(100, 1000));
-    assert_eq!(names_of(&required), ["x-event-id"]);
+    assert_eq!(header_names(&required), ["x-event-id"]);
     assert_eq!(required.payload(), event.payload());
     assert_eq!(required.headers().value("x-dead-error"), None);
     for limits in [limits(3, 4000), limits(100, 10)] {
         let reference = letter().to_message(Some(&event), &limits);
-        assert!(names_of(&reference).is_empty());
+        assert!(header_names(&reference).is_empty());
         assert!(reference.payload().is_empty());
         assert_eq!(reference.headers().value("x-dead-sequence"), Some("42"));
         assert_eq!(DeadLetter::replay(&reference), Err(ReplayError::Reference));
@@ -104,15 +104,16 @@ fn oversized_letters_drop_optional_headers_first() {
 }
 
 #[test]
-fn expired_events_leave_a_reference() {
-    let gone = DeadLetter { subject: None, reason: DeadReason::AgedOut, error: None, ..letter() };
-    let dead = gone.to_message(None, &Limits::default());
-    assert_eq!(DeadLetter::parse(&dead), Ok(gone));
+fn expired_event_leaves_reference() {
+    let expired =
+        DeadLetter { subject: None, reason: DeadLetterReason::AgedOut, error: None, ..letter() };
+    let dead = expired.to_message(None, &Limits::default());
+    assert_eq!(DeadLetter::parse(&dead), Ok(expired));
     assert_eq!(DeadLetter::replay(&dead), Err(ReplayError::Reference));
 }
 
 #[test]
-fn replays_target_the_failed_consumer_without_dead_letter_headers() {
+fn replay_targets_failed_consumer_without_dead_letter_headers() {
     let event = event(&[("x-event-id", "e-1"), ("x-mine", "m")]);
     let dead = letter().to_message(Some(&event), &Limits::default());
     let replay = DeadLetter::replay(&dead).unwrap();
@@ -121,8 +122,8 @@ fn replays_target_the_failed_consumer_without_dead_letter_headers() {
     assert_eq!(replay.payload(), event.payload());
 
     // A failed replay records the event's own subject, so it can be replayed again.
-    let again = DeadLetter { subject: Some(replay.subject().clone()), ..letter() };
-    let dead = again.to_message(Some(&replay), &Limits::default());
+    let failed_replay = DeadLetter { subject: Some(replay.subject().clone()), ..letter() };
+    let dead = failed_replay.to_message(Some(&replay), &Limits::default());
     assert_eq!(DeadLetter::parse(&dead), Ok(letter()));
     assert_eq!(DeadLetter::replay(&dead), Ok(replay));
 }
@@ -131,8 +132,8 @@ fn replays_target_the_failed_consumer_without_dead_letter_headers() {
 fn only_events_can_be_replayed() {
     let other = DeadLetter { subject: Some(subject("mesh.control.built")), ..letter() };
     let dead = other.to_message(Some(&event(&[("x-event-id", "1")])), &Limits::default());
-    let found = subject("mesh.control.built");
-    assert_eq!(DeadLetter::replay(&dead), Err(ReplayError::NotAnEvent(found)));
+    let other_subject = subject("mesh.control.built");
+    assert_eq!(DeadLetter::replay(&dead), Err(ReplayError::NotAnEvent(other_subject)));
 }
 
 #[test]
@@ -147,18 +148,18 @@ fn missing_or_invalid_headers_are_named() {
     ] {
         let mut headers = dead.headers().clone();
         headers.retain(|known, _| known != name.as_str());
-        let without = dead.clone().with_headers(headers);
+        let incomplete = dead.clone().with_headers(headers);
         let optional = [names::DEAD_SEQUENCE, names::DEAD_DELIVERIES].contains(&name);
-        match DeadLetter::parse(&without) {
-            Ok(_) => assert!(optional, "{name} is not missed"),
+        match DeadLetter::parse(&incomplete) {
+            Ok(_) => assert!(optional, "missing {name} was accepted"),
             missing => assert_eq!(missing, Err(DeadLetterError::Missing(name.clone()))),
         }
         for bad in ["", "%ff", "9x"] {
             let bad = dead.clone().with_header(name.clone(), HeaderValue::new(bad).unwrap());
-            let wrong = DeadLetterError::Unreadable(name.clone());
+            let expected = DeadLetterError::Invalid(name.clone());
             let parsed = DeadLetter::parse(&bad);
             assert!(
-                parsed == Err(wrong) || name == names::DEAD_CONSUMER && parsed.is_ok(),
+                parsed == Err(expected) || name == names::DEAD_CONSUMER && parsed.is_ok(),
                 "{name} {parsed:?}"
             );
         }
@@ -173,7 +174,11 @@ fn unknown_delivery_counts_stay_absent() {
     let dead = letter.to_message(Some(&event), &Limits::default());
     assert_eq!(DeadLetter::parse(&dead), Ok(letter.clone()));
     assert!(DeadLetter::replay(&dead).is_ok());
-    assert_eq!(letter.publish_id(Timestamp::from_millis(1)), None, "an id that names no message");
+    assert_eq!(
+        letter.publish_id(Timestamp::from_millis(1)),
+        None,
+        "a publish ID requires a sequence number"
+    );
 }
 
 #[test]

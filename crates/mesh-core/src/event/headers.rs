@@ -4,11 +4,11 @@ use std::borrow::Cow;
 
 use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
 
-use super::{EventError, EventProblem};
-use crate::message::{HeaderName, HeaderProblem, HeaderValue, belongs_to_broker};
+use super::{EventError, EventErrorKind};
+use crate::message::{HeaderErrorKind, HeaderName, HeaderValue, is_broker_header};
 use crate::percent::{self, PercentError};
 
-/// The event's id; required.
+/// The event ID; required.
 pub const EVENT_ID: &str = "x-event-id";
 /// The emitting module; required.
 pub const SOURCE: &str = "x-source";
@@ -22,9 +22,9 @@ pub const CONTENT_TYPE: &str = "content-type";
 pub const CAUSATION_ID: &str = "x-causation-id";
 /// The schema version of the data.
 pub const SCHEMA: &str = "x-schema";
-/// W3C trace context.
+/// The W3C trace ID and parent span ID.
 pub const TRACEPARENT: &str = "traceparent";
-/// W3C trace context.
+/// The W3C vendor-specific trace state.
 pub const TRACESTATE: &str = "tracestate";
 /// W3C baggage.
 pub const BAGGAGE: &str = "baggage";
@@ -53,27 +53,27 @@ pub(super) struct Headers<'a>(pub(super) Vec<(&'a str, &'a str)>);
 
 impl<'a> Headers<'a> {
     /// Returns the values of `name`. Lowercase spellings take precedence over all others.
-    fn of(&self, name: &str) -> impl Iterator<Item = &'a str> {
+    fn values(&self, name: &str) -> impl Iterator<Item = &'a str> {
         let exact = self.0.iter().any(|(found, _)| *found == name);
         self.0.iter().filter_map(move |(found, value)| {
-            let counts = *found == name || (!exact && found.eq_ignore_ascii_case(name));
-            counts.then_some(*value)
+            let is_match = *found == name || (!exact && found.eq_ignore_ascii_case(name));
+            is_match.then_some(*value)
         })
     }
 
     /// Returns the value of `name`. Conflicting values are an error, since readers could disagree.
-    pub(super) fn one(&self, name: &'static str) -> Result<Option<&'a str>, EventError> {
-        let mut values = self.of(name);
+    pub(super) fn single(&self, name: &'static str) -> Result<Option<&'a str>, EventError> {
+        let mut values = self.values(name);
         let first = values.next();
         if values.any(|value| Some(value) != first) {
-            return Err(EventError::new(name, EventProblem::Conflict));
+            return Err(EventError::new(name, EventErrorKind::Conflict));
         }
         Ok(first)
     }
 
     /// Joins all values of `name` with commas, as HTTP does.
     pub(super) fn joined(&self, name: &str) -> Option<String> {
-        let values: Vec<&str> = self.of(name).collect();
+        let values: Vec<&str> = self.values(name).collect();
         (!values.is_empty()).then(|| values.join(","))
     }
 }
@@ -110,11 +110,11 @@ pub(super) fn decode_value<'a>(
     value: &'a str,
 ) -> Result<Cow<'a, str>, EventError> {
     percent::decode(value).map_err(|error| {
-        let problem = match error {
-            PercentError::BadEscape { offset } => EventProblem::Escape { offset },
-            PercentError::NotUtf8 { offset } => EventProblem::Utf8 { offset },
+        let kind = match error {
+            PercentError::BadEscape { offset } => EventErrorKind::Escape { offset },
+            PercentError::NotUtf8 { offset } => EventErrorKind::Utf8 { offset },
         };
-        EventError::new(name, problem)
+        EventError::new(name, kind)
     })
 }
 
@@ -127,7 +127,7 @@ pub(super) fn line_break(value: &str) -> Option<usize> {
 pub(super) fn check_line(name: &str, value: &str) -> Result<(), EventError> {
     match line_break(value) {
         None => Ok(()),
-        Some(offset) => Err(EventError::new(name.to_owned(), EventProblem::LineBreak { offset })),
+        Some(offset) => Err(EventError::new(name.to_owned(), EventErrorKind::LineBreak { offset })),
     }
 }
 
@@ -138,7 +138,7 @@ pub struct ExtraHeaders(Vec<(String, String)>);
 /// The error returned by [`ExtraHeaders::insert`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
-pub enum ExtraProblem {
+pub enum ExtraHeaderError {
     /// The name is empty, too long or not an RFC 9110 token.
     #[error("header name: not allowed at offset {offset}")]
     Name {
@@ -156,29 +156,33 @@ pub enum ExtraProblem {
     },
     /// The encoded value is not a valid [`HeaderValue`].
     #[error("header value: {0}")]
-    Value(HeaderProblem),
+    Value(HeaderErrorKind),
 }
 
 impl ExtraHeaders {
     /// Adds a header. The value is percent-encoded if the name starts with `x-`.
     ///
     /// # Errors
-    /// Returns [`ExtraProblem`] if the name or the value is invalid.
-    pub fn insert(&mut self, name: &str, text: &str) -> Result<(), ExtraProblem> {
+    /// Returns [`ExtraHeaderError`] if the name or the value is invalid.
+    pub fn insert(&mut self, name: &str, text: &str) -> Result<(), ExtraHeaderError> {
         check_name(name)?;
-        if belongs_to_broker(name) || KNOWN.iter().any(|known| known.eq_ignore_ascii_case(name)) {
-            return Err(ExtraProblem::Reserved);
+        if is_broker_header(name) || KNOWN.iter().any(|known| known.eq_ignore_ascii_case(name)) {
+            return Err(ExtraHeaderError::Reserved);
         }
         self.push(name, text, encode_header)?;
-        let fits = self.0.last().map_or(Ok(()), |(_, value)| HeaderValue::check(value));
-        fits.map_err(|problem| {
+        let validation = self.0.last().map_or(Ok(()), |(_, value)| HeaderValue::check(value));
+        validation.map_err(|kind| {
             self.0.pop();
-            ExtraProblem::Value(problem)
+            ExtraHeaderError::Value(kind)
         })
     }
 
     /// Stores a received header. Any valid message header name is accepted.
-    pub(super) fn keep(&mut self, name: &str, value: &str) -> Result<(), ExtraProblem> {
+    pub(super) fn insert_received(
+        &mut self,
+        name: &str,
+        value: &str,
+    ) -> Result<(), ExtraHeaderError> {
         check_bytes(name, |b| b.is_ascii_graphic() && b != b':')?;
         self.push(name, value, encode_unsafe_bytes)
     }
@@ -188,10 +192,10 @@ impl ExtraHeaders {
         name: &str,
         value: &str,
         encode: fn(&str) -> String,
-    ) -> Result<(), ExtraProblem> {
+    ) -> Result<(), ExtraHeaderError> {
         let value = if is_encoded(name) { encode(value) } else { value.to_owned() };
         if let Some(offset) = line_break(&value) {
-            return Err(ExtraProblem::LineBreak { offset });
+            return Err(ExtraHeaderError::LineBreak { offset });
         }
         self.0.push((name.to_owned(), value));
         Ok(())
@@ -215,16 +219,18 @@ impl ExtraHeaders {
 }
 
 /// Checks that `name` is an RFC 9110 token.
-fn check_name(name: &str) -> Result<(), ExtraProblem> {
+fn check_name(name: &str) -> Result<(), ExtraHeaderError> {
     check_bytes(name, |b| b.is_ascii_alphanumeric() || b"!#$%&'*+-.^_`|~".contains(&b))
 }
 
 /// Checks the length of `name` and that every byte is `allowed`.
-fn check_bytes(name: &str, allowed: impl Fn(u8) -> bool) -> Result<(), ExtraProblem> {
+fn check_bytes(name: &str, allowed: impl Fn(u8) -> bool) -> Result<(), ExtraHeaderError> {
     match name.bytes().position(|b| !allowed(b)) {
-        Some(offset) => Err(ExtraProblem::Name { offset }),
-        None if name.is_empty() => Err(ExtraProblem::Name { offset: 0 }),
-        None if name.len() > HeaderName::MAX => Err(ExtraProblem::Name { offset: HeaderName::MAX }),
+        Some(offset) => Err(ExtraHeaderError::Name { offset }),
+        None if name.is_empty() => Err(ExtraHeaderError::Name { offset: 0 }),
+        None if name.len() > HeaderName::MAX => {
+            Err(ExtraHeaderError::Name { offset: HeaderName::MAX })
+        }
         None => Ok(()),
     }
 }

@@ -12,7 +12,8 @@
 //! let now = Timestamp::from_millis(1_767_225_600_000);
 //! let id = EventId::v7(now, [7; 10]);
 //! let data = JsonText::from_value(&serde_json::json!({"to": "bob"}))?;
-//! let event = Event::new(id, "mail".parse()?, "n1".parse()?, now, data).caused_by("order-7".parse()?);
+//! let event = Event::new(id, "mail".parse()?, "n1".parse()?, now, data)
+//!     .with_causation("order-7".parse()?);
 //!
 //! let headers = event.headers();
 //! assert!(headers.iter().any(|(name, value)| name == "x-time" && value == "2026-01-01T00:00:00.000Z"));
@@ -34,14 +35,14 @@ use bytes::Bytes;
 
 use self::headers::{Headers, KNOWN, check_line, decode_value};
 use crate::json::{JsonError, JsonText, Members, ObjectWriter};
-use crate::message::{PublishId, PublishIdError, belongs_to_broker};
+use crate::message::{PublishId, PublishIdError, is_broker_header};
 use crate::name::{ModuleName, NameError, NodeName};
 use crate::text::{Printable, impl_text};
 use crate::time::{Timestamp, TimestampError};
 
 pub use headers::{
-    BAGGAGE, CAUSATION_ID, CONTENT_TYPE, EVENT_ID, ExtraHeaders, ExtraProblem, JSON, NODE, SCHEMA,
-    SOURCE, STRUCTURED, TIME, TRACEPARENT, TRACESTATE, decode_header, encode_header,
+    BAGGAGE, CAUSATION_ID, CONTENT_TYPE, EVENT_ID, ExtraHeaderError, ExtraHeaders, JSON, NODE,
+    SCHEMA, SOURCE, STRUCTURED, TIME, TRACEPARENT, TRACESTATE, decode_header, encode_header,
 };
 pub use trace::{TraceContext, TraceParent, TraceParentError};
 
@@ -84,7 +85,7 @@ impl Event {
 
     /// Sets the ID of the event or command that caused this event.
     #[must_use]
-    pub fn caused_by(mut self, cause: EventId) -> Self {
+    pub fn with_causation(mut self, cause: EventId) -> Self {
         self.causation = Some(cause);
         self
     }
@@ -99,7 +100,7 @@ impl Event {
     /// Sets the W3C trace context, which is sent unencoded.
     ///
     /// # Errors
-    /// Returns [`EventProblem::LineBreak`] if a value contains CR, LF or NUL.
+    /// Returns [`EventErrorKind::LineBreak`] if a value contains CR, LF or NUL.
     pub fn with_trace(mut self, trace: TraceContext) -> Result<Self, EventError> {
         for (name, value) in trace.headers() {
             check_line(name, value)?;
@@ -145,7 +146,7 @@ impl Event {
         self.causation.as_ref()
     }
 
-    /// The schema version of the data.
+    /// Returns the schema version of the data.
     #[must_use]
     pub fn schema(&self) -> Option<&str> {
         self.schema.as_deref()
@@ -182,23 +183,23 @@ impl Event {
     /// Checks the claimed source against the module in the subject, which the broker enforces.
     ///
     /// # Errors
-    /// Returns [`Unverifiable`] if they differ.
-    pub fn verify_source(&self, proven: &ModuleName) -> Result<(), Unverifiable> {
-        if self.source == *proven {
+    /// Returns [`SourceMismatch`] if they differ.
+    pub fn verify_source(&self, verified: &ModuleName) -> Result<(), SourceMismatch> {
+        if self.source == *verified {
             return Ok(());
         }
-        Err(Unverifiable { claimed: self.source.clone(), proven: proven.clone() })
+        Err(SourceMismatch { claimed: self.source.clone(), verified: verified.clone() })
     }
 }
 
 /// Header names and values in wire form.
-type Pairs = Vec<(Cow<'static, str>, String)>;
+type HeaderPairs = Vec<(Cow<'static, str>, String)>;
 
 impl Event {
     /// Returns the headers for header mode. The body is [`data`](Self::data).
     #[must_use]
-    pub fn headers(&self) -> Pairs {
-        let mut headers: Pairs = vec![
+    pub fn headers(&self) -> HeaderPairs {
+        let mut headers: HeaderPairs = vec![
             (EVENT_ID.into(), encode_header(self.id().as_str())),
             (SOURCE.into(), self.source().as_str().to_owned()),
             (NODE.into(), self.node().as_str().to_owned()),
@@ -211,12 +212,12 @@ impl Event {
         if let Some(schema) = self.schema() {
             headers.push((SCHEMA.into(), encode_header(schema)));
         }
-        self.others(headers)
+        self.append_trace_and_extra(headers)
     }
 
     /// Returns the headers and the body for structured mode.
     #[must_use]
-    pub fn structured(&self) -> (Pairs, Bytes) {
+    pub fn structured(&self) -> (HeaderPairs, Bytes) {
         let mut body = Vec::new();
         ObjectWriter::write(&mut body, |object| {
             object.string("id", self.id().as_str());
@@ -233,10 +234,10 @@ impl Event {
             object.raw("data", &self.data().raw());
         });
         let headers = vec![(CONTENT_TYPE.into(), STRUCTURED.into())];
-        (self.others(headers), body.into())
+        (self.append_trace_and_extra(headers), body.into())
     }
 
-    fn others(&self, mut headers: Pairs) -> Pairs {
+    fn append_trace_and_extra(&self, mut headers: HeaderPairs) -> HeaderPairs {
         let trace = self.trace().headers();
         headers.extend(trace.map(|(name, value)| (name.into(), value.to_owned())));
         let extra = self.extra().iter();
@@ -258,34 +259,34 @@ impl Event {
         body: Bytes,
     ) -> Result<Self, EventError> {
         let headers = Headers(headers.into_iter().collect());
-        let Some(content_type) = headers.one(CONTENT_TYPE)? else {
-            return Err(EventError::new(CONTENT_TYPE, EventProblem::Missing));
+        let Some(content_type) = headers.single(CONTENT_TYPE)? else {
+            return Err(EventError::new(CONTENT_TYPE, EventErrorKind::Missing));
         };
-        if is_type(content_type, STRUCTURED) {
-            return structured(&headers, &body);
+        if is_content_type(content_type, STRUCTURED) {
+            return decode_structured(&headers, &body);
         }
-        if !is_type(content_type, JSON) {
-            return Err(EventError::new(CONTENT_TYPE, EventProblem::ContentType));
+        if !is_content_type(content_type, JSON) {
+            return Err(EventError::new(CONTENT_TYPE, EventErrorKind::ContentType));
         }
         let data = JsonText::new(body)
-            .map_err(|error| EventError::new("body", EventProblem::Json(error)))?;
-        let text = |name| match headers.one(name)? {
+            .map_err(|error| EventError::new("body", EventErrorKind::Json(error)))?;
+        let text = |name| match headers.single(name)? {
             None => Ok(None),
             Some(found) => decode_value(name, found).map(Some),
         };
-        let facts = [EVENT_ID, SOURCE, NODE, TIME, CAUSATION_ID, SCHEMA];
-        event(facts, text, &headers, data)
+        let field_names = [EVENT_ID, SOURCE, NODE, TIME, CAUSATION_ID, SCHEMA];
+        build_event(field_names, text, &headers, data)
     }
 }
 
 /// Decodes structured mode. A header that contradicts the body is an error.
-fn structured(headers: &Headers<'_>, body: &Bytes) -> Result<Event, EventError> {
-    let json = |error| EventError::new("body", EventProblem::Json(error));
+fn decode_structured(headers: &Headers<'_>, body: &Bytes) -> Result<Event, EventError> {
+    let json = |error| EventError::new("body", EventErrorKind::Json(error));
     let fields = Members::parse(body).map_err(json)?;
     let text = |key: &'static str| {
         let found = fields.text(key).map_err(|error| {
             let offset = error.offset;
-            EventError::new(key, EventProblem::NotText { offset })
+            EventError::new(key, EventErrorKind::NotString { offset })
         })?;
         let header = match key {
             "id" => EVENT_ID,
@@ -295,88 +296,88 @@ fn structured(headers: &Headers<'_>, body: &Bytes) -> Result<Event, EventError> 
             "causationId" => CAUSATION_ID,
             _ => SCHEMA,
         };
-        match headers.one(header)? {
-            Some(said) if Some(decode_value(header, said)?) != found => {
-                Err(EventError::new(header, EventProblem::Conflict))
+        match headers.single(header)? {
+            Some(header_value) if Some(decode_value(header, header_value)?) != found => {
+                Err(EventError::new(header, EventErrorKind::Conflict))
             }
             _ => Ok(found),
         }
     };
     match fields.text("contentType") {
         Ok(None) => {}
-        Ok(Some(found)) if is_type(&found, JSON) => {}
-        _ => return Err(EventError::new("contentType", EventProblem::ContentType)),
+        Ok(Some(found)) if is_content_type(&found, JSON) => {}
+        _ => return Err(EventError::new("contentType", EventErrorKind::ContentType)),
     }
     // `null` is valid data.
-    let Some(data) = fields.any("data") else {
-        return Err(EventError::new("data", EventProblem::Missing));
+    let Some(data) = fields.value_or_null("data") else {
+        return Err(EventError::new("data", EventErrorKind::Missing));
     };
     let data = JsonText::new(body.slice_ref(data.text.as_bytes())).map_err(json)?;
-    let facts = ["id", "source", "node", "time", "causationId", "schema"];
-    event(facts, text, headers, data)
+    let field_names = ["id", "source", "node", "time", "causationId", "schema"];
+    build_event(field_names, text, headers, data)
 }
 
-fn event<'a>(
+fn build_event<'a>(
     [id, source, node, time, causation, schema]: [&'static str; 6],
     text: impl Fn(&'static str) -> Result<Option<Cow<'a, str>>, EventError>,
     headers: &Headers<'_>,
     data: JsonText,
 ) -> Result<Event, EventError> {
     let required =
-        |field| text(field)?.ok_or_else(|| EventError::new(field, EventProblem::Missing));
+        |field| text(field)?.ok_or_else(|| EventError::new(field, EventErrorKind::Missing));
     let event_id = |field, found: Cow<'_, str>| {
-        EventId::new(found).map_err(|error| EventError::new(field, EventProblem::Id(error)))
+        EventId::new(found).map_err(|error| EventError::new(field, EventErrorKind::Id(error)))
     };
-    let moment = required(time)?
+    let timestamp = required(time)?
         .parse()
-        .map_err(|error| EventError::new(time, EventProblem::Time(error)))?;
-    let mut read = Event::new(
+        .map_err(|error| EventError::new(time, EventErrorKind::Time(error)))?;
+    let mut event = Event::new(
         event_id(id, required(id)?)?,
-        name(source, &required(source)?)?,
-        name(node, &required(node)?)?,
-        moment,
+        parse_name(source, &required(source)?)?,
+        parse_name(node, &required(node)?)?,
+        timestamp,
         data,
     );
     if let Some(found) = text(causation)? {
-        read = read.caused_by(event_id(causation, found)?);
+        event = event.with_causation(event_id(causation, found)?);
     }
     if let Some(found) = text(schema)? {
-        read = read.with_schema(found);
+        event = event.with_schema(found);
     }
-    let trace = TraceContext::of(headers);
-    Ok(read.with_trace(trace)?.with_extra(extra(headers)?))
+    let trace = TraceContext::from_headers(headers);
+    Ok(event.with_trace(trace)?.with_extra(extra_headers(headers)?))
 }
 
-fn name<'a, T>(field: &'static str, text: &'a str) -> Result<T, EventError>
+fn parse_name<'a, T>(field: &'static str, text: &'a str) -> Result<T, EventError>
 where
     T: TryFrom<&'a str, Error = NameError>,
 {
-    T::try_from(text).map_err(|error| EventError::new(field, EventProblem::Name(error)))
+    T::try_from(text).map_err(|error| EventError::new(field, EventErrorKind::Name(error)))
 }
 
-fn extra(headers: &Headers<'_>) -> Result<ExtraHeaders, EventError> {
+fn extra_headers(headers: &Headers<'_>) -> Result<ExtraHeaders, EventError> {
     let mut extra = ExtraHeaders::default();
     for &(name, value) in &headers.0 {
-        if belongs_to_broker(name) || KNOWN.iter().any(|known| known.eq_ignore_ascii_case(name)) {
+        if is_broker_header(name) || KNOWN.iter().any(|known| known.eq_ignore_ascii_case(name)) {
             continue;
         }
-        extra.keep(name, value).map_err(|problem| {
-            let problem = match problem {
-                ExtraProblem::LineBreak { offset } => EventProblem::LineBreak { offset },
-                ExtraProblem::Name { offset } => EventProblem::HeaderName { offset },
+        extra.insert_received(name, value).map_err(|kind| {
+            let kind = match kind {
+                ExtraHeaderError::LineBreak { offset } => EventErrorKind::LineBreak { offset },
+                ExtraHeaderError::Name { offset } => EventErrorKind::HeaderName { offset },
                 // Only `insert` returns these.
-                ExtraProblem::Reserved | ExtraProblem::Value(_) => EventProblem::Conflict,
+                ExtraHeaderError::Reserved | ExtraHeaderError::Value(_) => EventErrorKind::Conflict,
             };
-            EventError::new(name.to_owned(), problem)
+            EventError::new(name.to_owned(), kind)
         })?;
     }
     Ok(extra)
 }
 
 /// Compares content types, ignoring parameters.
-fn is_type(found: &str, wanted: &str) -> bool {
+fn is_content_type(found: &str, expected: &str) -> bool {
     let bare = found.split(';').next().unwrap_or_default();
-    bare.trim_ascii().eq_ignore_ascii_case(wanted)
+    bare.trim_ascii().eq_ignore_ascii_case(expected)
 }
 
 /// An event or causation ID: 1 to 128 printable ASCII bytes. Cheap to clone.
@@ -454,7 +455,7 @@ impl EventId {
     /// Returns [`EventError`] for the header `name`.
     pub fn from_header(name: &'static str, value: &str) -> Result<Self, EventError> {
         let text = decode_value(name, value)?;
-        Self::new(text).map_err(|error| EventError::new(name, EventProblem::Id(error)))
+        Self::new(text).map_err(|error| EventError::new(name, EventErrorKind::Id(error)))
     }
 }
 
@@ -462,19 +463,19 @@ impl_text!(EventId, EventIdError);
 
 /// The error returned for an invalid event. The message is dead-lettered without a retry.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("event: {}: {problem}", Printable(.field))]
+#[error("event: {}: {kind}", Printable(.field))]
 #[non_exhaustive]
 pub struct EventError {
     /// The header, the key of a structured body, or `"body"`.
     pub field: Cow<'static, str>,
     /// The kind of error. Offsets are relative to the field's value.
-    pub problem: EventProblem,
+    pub kind: EventErrorKind,
 }
 
 /// The kinds of [`EventError`].
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
-pub enum EventProblem {
+pub enum EventErrorKind {
     /// A required field is missing.
     #[error("missing")]
     Missing,
@@ -519,7 +520,7 @@ pub enum EventProblem {
     ContentType,
     /// A field of a structured body is not a string.
     #[error("not a string, at offset {offset}")]
-    NotText {
+    NotString {
         /// Byte offset in the body.
         offset: usize,
     },
@@ -529,19 +530,19 @@ pub enum EventProblem {
 }
 
 impl EventError {
-    fn new(field: impl Into<Cow<'static, str>>, problem: EventProblem) -> Self {
+    fn new(field: impl Into<Cow<'static, str>>, kind: EventErrorKind) -> Self {
         let field = field.into();
-        Self { field, problem }
+        Self { field, kind }
     }
 }
 
 /// The error returned when an event's source differs from its subject. The event is dead-lettered.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("unverifiable: x-source says {claimed}, the subject says {proven}")]
+#[error("unverifiable: x-source is {claimed}, but the subject names {verified}")]
 #[non_exhaustive]
-pub struct Unverifiable {
+pub struct SourceMismatch {
     /// The module in the event's metadata.
     pub claimed: ModuleName,
     /// The module in the subject.
-    pub proven: ModuleName,
+    pub verified: ModuleName,
 }

@@ -2,9 +2,9 @@ use bytes::Bytes;
 use proptest::prelude::*;
 
 use super::*;
-use crate::message::HeaderProblem;
+use crate::message::HeaderErrorKind;
 
-const FACTS: [(&str, &str); 5] = [
+const REQUIRED_HEADERS: [(&str, &str); 5] = [
     ("x-event-id", "e-1"),
     ("x-source", "mail"),
     ("x-node", "n1"),
@@ -16,19 +16,20 @@ fn decode(headers: &[(&str, &str)], body: &'static str) -> Result<Event, EventEr
     Event::decode(headers.iter().copied(), Bytes::from_static(body.as_bytes()))
 }
 
-/// Decodes the required headers, overridden or extended by `others`.
-fn with(others: &[(&'static str, &'static str)]) -> Result<Event, EventError> {
-    let mut headers: Vec<_> = FACTS.to_vec();
-    headers.retain(|(name, _)| others.iter().all(|(other, _)| !other.eq_ignore_ascii_case(name)));
-    headers.extend(others);
+/// Decodes the required headers, overridden or extended by `overrides`.
+fn decode_with(overrides: &[(&'static str, &'static str)]) -> Result<Event, EventError> {
+    let mut headers: Vec<_> = REQUIRED_HEADERS.to_vec();
+    headers
+        .retain(|(name, _)| overrides.iter().all(|(other, _)| !other.eq_ignore_ascii_case(name)));
+    headers.extend(overrides);
     decode(&headers, "{}")
 }
 
-fn refused(others: &[(&'static str, &'static str)]) -> String {
-    with(others).unwrap_err().to_string()
+fn error_with(overrides: &[(&'static str, &'static str)]) -> String {
+    decode_with(overrides).unwrap_err().to_string()
 }
 
-fn again(event: &Event) -> Event {
+fn round_trip(event: &Event) -> Event {
     let headers = event.headers();
     let pairs = headers.iter().map(|(name, value)| (&**name, &**value));
     Event::decode(pairs, event.data().as_bytes().clone()).unwrap()
@@ -36,23 +37,27 @@ fn again(event: &Event) -> Event {
 
 #[test]
 fn lower_case_headers_take_precedence() {
-    let source = |headers: &[_]| with(headers).unwrap().source().to_string();
+    let source = |headers: &[_]| decode_with(headers).unwrap().source().to_string();
     assert_eq!(source(&[("X-Source", "ledger")]), "ledger");
     assert_eq!(source(&[("X-Source", "ledger"), ("x-source", "mail")]), "mail");
     assert_eq!(source(&[("X-Source", "mail"), ("X-SOURCE", "mail")]), "mail");
-    let event = with(&[("X-Source", "ledger"), ("x-source", "mail")]).unwrap();
-    assert_eq!(event.extra().iter().len(), 0, "the other spelling is not passed on");
+    let event = decode_with(&[("X-Source", "ledger"), ("x-source", "mail")]).unwrap();
+    assert_eq!(event.extra().iter().len(), 0, "the other spelling is not forwarded");
 }
 
 #[test]
 fn conflicting_duplicate_headers_are_rejected() {
     let expected = "event: x-source: given twice with different values";
-    assert_eq!(refused(&[("x-source", "a"), ("x-source", "b")]), expected);
-    assert_eq!(refused(&[("X-Source", "a"), ("X-SOURCE", "b")]), expected);
-    assert!(with(&[("x-source", "a"), ("x-source", "a")]).is_ok());
-    assert!(with(&[("x-schema", "1"), ("x-schema", "2")]).is_err());
-    let traces =
-        with(&[("traceparent", "a"), ("traceparent", "b"), ("baggage", "a=1"), ("baggage", "b=2")]);
+    assert_eq!(error_with(&[("x-source", "a"), ("x-source", "b")]), expected);
+    assert_eq!(error_with(&[("X-Source", "a"), ("X-SOURCE", "b")]), expected);
+    assert!(decode_with(&[("x-source", "a"), ("x-source", "a")]).is_ok());
+    assert!(decode_with(&[("x-schema", "1"), ("x-schema", "2")]).is_err());
+    let traces = decode_with(&[
+        ("traceparent", "a"),
+        ("traceparent", "b"),
+        ("baggage", "a=1"),
+        ("baggage", "b=2"),
+    ]);
     let trace = traces.unwrap().trace().clone();
     assert_eq!(trace.traceparent, None);
     assert_eq!(trace.baggage.as_deref(), Some("a=1,b=2"));
@@ -88,19 +93,19 @@ fn invalid_values_report_header_and_offset() {
         ("x-é", "1", "event: x-é: not a header's name at offset 2"),
         ("user-agent", "a\0", "event: user-agent: line break or NUL at offset 1"),
     ] {
-        assert_eq!(refused(&[(header, value)]), message);
+        assert_eq!(error_with(&[(header, value)]), message);
     }
-    assert!(with(&[("x-event-id", "a".repeat(129).leak())]).is_err());
+    assert!(decode_with(&[("x-event-id", "a".repeat(129).leak())]).is_err());
     assert!(EventId::new("x\r\nx-source: root").is_err());
     assert!(
-        with(&[("tracestate", "a\nb")]).unwrap().trace().is_empty(),
-        "no reason to refuse an event"
+        decode_with(&[("tracestate", "a\nb")]).unwrap().trace().is_empty(),
+        "an invalid trace state does not invalidate the event"
     );
 }
 
 #[test]
 fn unknown_headers_are_kept_and_broker_headers_dropped() {
-    let event = with(&[
+    let event = decode_with(&[
         ("x-new", "a b%zz%41"),
         ("X-Other", "1"),
         ("user-agent", "x y"),
@@ -111,8 +116,12 @@ fn unknown_headers_are_kept_and_broker_headers_dropped() {
     .unwrap();
     let extra: Vec<_> = event.extra().iter().collect();
     assert_eq!(extra, [("x-new", "a%20b%zz%41"), ("X-Other", "1"), ("user-agent", "x y")]);
-    assert_eq!(event.extra().text("x-new").unwrap(), "a%20b%zz%41", "not all escapes are whole");
-    assert_eq!(again(&event), event);
+    assert_eq!(
+        event.extra().text("x-new").unwrap(),
+        "a%20b%zz%41",
+        "a value with an invalid escape is not decoded"
+    );
+    assert_eq!(round_trip(&event), event);
 }
 
 #[test]
@@ -121,25 +130,25 @@ fn extra_headers_are_validated_on_insertion() {
     assert_eq!(extra.insert("x-tenant", "é \"1%\"\r\n"), Ok(()));
     assert_eq!(extra.iter().next(), Some(("x-tenant", "%C3%A9%20%221%25%22%0D%0A")));
     assert_eq!(extra.text("X-TENANT").unwrap(), "é \"1%\"\r\n");
-    assert_eq!(extra.insert("x id", ""), Err(ExtraProblem::Name { offset: 1 }));
-    assert_eq!(extra.insert("", ""), Err(ExtraProblem::Name { offset: 0 }));
-    assert_eq!(extra.insert("X-Source", "root"), Err(ExtraProblem::Reserved));
-    assert_eq!(extra.insert("nats-rollup", "all"), Err(ExtraProblem::Reserved));
-    assert_eq!(extra.insert("a", "b\rc"), Err(ExtraProblem::LineBreak { offset: 1 }));
+    assert_eq!(extra.insert("x id", ""), Err(ExtraHeaderError::Name { offset: 1 }));
+    assert_eq!(extra.insert("", ""), Err(ExtraHeaderError::Name { offset: 0 }));
+    assert_eq!(extra.insert("X-Source", "root"), Err(ExtraHeaderError::Reserved));
+    assert_eq!(extra.insert("nats-rollup", "all"), Err(ExtraHeaderError::Reserved));
+    assert_eq!(extra.insert("a", "b\rc"), Err(ExtraHeaderError::LineBreak { offset: 1 }));
 }
 
 #[test]
 fn unsendable_extra_headers_are_rejected_on_insertion() {
     let mut extra = ExtraHeaders::default();
     let character =
-        |found, offset| Err(ExtraProblem::Value(HeaderProblem::Character { found, offset }));
+        |found, offset| Err(ExtraHeaderError::Value(HeaderErrorKind::Character { found, offset }));
     assert_eq!(extra.insert("a", " b"), character(' ', 0));
     assert_eq!(extra.insert("a", "b\u{7}"), character('\u{7}', 1));
-    assert_eq!(extra.insert("x-a", " b\u{7}"), Ok(()), "it is encoded");
+    assert_eq!(extra.insert("x-a", " b\u{7}"), Ok(()), "`x-` values are encoded");
     let long = "é".repeat(16 * 1024 / 6 + 1);
-    let refused = extra.insert("x-a", &long).unwrap_err();
-    assert!(matches!(refused, ExtraProblem::Value(HeaderProblem::TooLong { .. })), "{refused}");
-    assert_eq!(extra.iter().count(), 1, "what is refused is not added");
+    let error = extra.insert("x-a", &long).unwrap_err();
+    assert!(matches!(error, ExtraHeaderError::Value(HeaderErrorKind::TooLong { .. })), "{error}");
+    assert_eq!(extra.iter().count(), 1, "rejected headers are not added");
 }
 
 #[test]
@@ -152,7 +161,7 @@ fn structured_events_preserve_their_data() {
     assert_eq!(event.data().as_str(), r#"{"b": 1.50, "a":[ ]}"#);
     assert_eq!((event.id().as_str(), event.schema(), event.causation()), ("e 1", Some("2"), None));
     assert_eq!(event.publish_id().unwrap().as_str(), "n1.mail.e%201");
-    assert_eq!(again(&event), event);
+    assert_eq!(round_trip(&event), event);
     let (headers, body) = event.structured();
     let pairs = headers.iter().map(|(name, value)| (&**name, &**value));
     assert_eq!(Event::decode(pairs, body).unwrap(), event);
@@ -172,18 +181,18 @@ fn structured_body_must_be_an_object_with_json_data() {
 }
 
 #[test]
-fn source_must_match_the_subject_module() {
-    let event = with(&[]).unwrap();
+fn source_must_match_subject_module() {
+    let event = decode_with(&[]).unwrap();
     assert_eq!(event.verify_source(&"mail".parse().unwrap()), Ok(()));
     let error = event.verify_source(&"ledger".parse().unwrap()).unwrap_err();
-    assert_eq!(error.to_string(), "unverifiable: x-source says mail, the subject says ledger");
+    assert_eq!(error.to_string(), "unverifiable: x-source is mail, but the subject names ledger");
 }
 
 #[test]
 fn untrusted_text_cannot_inject_subjects_or_headers() {
     for text in ["a b", "a\tb", "a\0", "a\u{a0}b", "a\r\nb", "a.*", ">"] {
         let error = crate::name::EventName::new(text).unwrap_err();
-        assert_eq!(error.kind, "event name", "{text:?}");
+        assert_eq!(error.context, "event name", "{text:?}");
         if text != "a b" && text != "a.*" && text != ">" {
             assert!(EventId::new(text).is_err(), "{text:?}");
         }
@@ -204,7 +213,7 @@ proptest! {
 
     #[test]
     fn decoding_never_panics_and_is_stable(
-        others in proptest::collection::vec(
+        overrides in proptest::collection::vec(
             ("(?i)(x-event-id|x-source|x-time|content-type|baggage|x-[a-z é]{0,3})", "[a-c%0-9é\r /]{0,6}"),
             0..4,
         ),
@@ -213,10 +222,10 @@ proptest! {
     ) {
         let kind = if structured { STRUCTURED } else { JSON };
         let mut headers = vec![("content-type", kind)];
-        headers.extend(&FACTS[..4]);
-        headers.extend(others.iter().map(|(name, value)| (&**name, &**value)));
+        headers.extend(&REQUIRED_HEADERS[..4]);
+        headers.extend(overrides.iter().map(|(name, value)| (&**name, &**value)));
         if let Ok(event) = Event::decode(headers, body.into()) {
-            prop_assert_eq!(&again(&event), &event);
+            prop_assert_eq!(&round_trip(&event), &event);
         }
     }
 }
@@ -227,16 +236,16 @@ fn overlong_header_names_are_rejected() {
     let (fits, long) = ("x".repeat(128), "x".repeat(129));
     let mut extra = ExtraHeaders::default();
     assert_eq!(extra.insert(&fits, "a"), Ok(()));
-    assert_eq!(extra.insert(&long, "a"), Err(ExtraProblem::Name { offset: 128 }));
-    assert_eq!(extra.keep(&long, "a"), Err(ExtraProblem::Name { offset: 128 }));
+    assert_eq!(extra.insert(&long, "a"), Err(ExtraHeaderError::Name { offset: 128 }));
+    assert_eq!(extra.insert_received(&long, "a"), Err(ExtraHeaderError::Name { offset: 128 }));
 }
 
 /// Regression from fuzzing: an untrusted header name must not inject terminal escapes.
 #[test]
 fn header_names_in_errors_are_single_lines() {
-    let shown = refused(&[("a\u{5}\nb", "c")]);
-    assert!(!shown.contains(char::is_control), "{shown:?}");
-    assert!(shown.contains(r"a\u{5}\nb"), "{shown}");
+    let message = error_with(&[("a\u{5}\nb", "c")]);
+    assert!(!message.contains(char::is_control), "{message:?}");
+    assert!(message.contains(r"a\u{5}\nb"), "{message}");
 }
 
 #[test]

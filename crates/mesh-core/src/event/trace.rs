@@ -9,7 +9,7 @@ use super::{BAGGAGE, TRACEPARENT, TRACESTATE};
 use crate::text::parse_hex;
 
 /// The W3C trace context of a message, as received. An invalid context never invalidates an event.
-/// Call [`accepted`](Self::accepted) before propagating it.
+/// Call [`sanitised`](Self::sanitised) before propagating it.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct TraceContext {
@@ -31,14 +31,18 @@ impl TraceContext {
     /// `traceparent` values and values with line breaks are discarded.
     #[must_use]
     pub fn read<'a>(headers: impl IntoIterator<Item = (&'a str, &'a str)>) -> Self {
-        Self::of(&Headers(headers.into_iter().collect()))
+        Self::from_headers(&Headers(headers.into_iter().collect()))
     }
 
-    pub(super) fn of(headers: &Headers<'_>) -> Self {
+    pub(super) fn from_headers(headers: &Headers<'_>) -> Self {
         let one_line = |text: &String| line_break(text).is_none();
         Self {
             // W3C: conflicting values discard the trace, not the message.
-            traceparent: headers.one(TRACEPARENT).unwrap_or(None).map(Into::into).filter(one_line),
+            traceparent: headers
+                .single(TRACEPARENT)
+                .unwrap_or(None)
+                .map(Into::into)
+                .filter(one_line),
             tracestate: headers.joined(TRACESTATE).filter(one_line),
             baggage: headers.joined(BAGGAGE).filter(one_line),
         }
@@ -53,9 +57,9 @@ impl TraceContext {
     /// Returns the parts that W3C allows to propagate: a valid `traceparent`, its `tracestate`, and
     /// a valid `baggage`. Each is kept or discarded whole.
     #[must_use]
-    pub fn accepted(self) -> Self {
+    pub fn sanitised(self) -> Self {
         let parent = self.parent();
-        let state = self.tracestate.filter(|state| parent.is_some() && is_state(state));
+        let state = self.tracestate.filter(|state| parent.is_some() && is_tracestate(state));
         let baggage = self.baggage.filter(|baggage| is_baggage(baggage));
         // W3C allows tabs as whitespace, but message headers do not.
         let trim = |text: String| trimmed(&text).replace('\t', " ");
@@ -91,7 +95,7 @@ impl TraceContext {
 }
 
 /// Validates `tracestate` members of the form `key=value`. Empty members are allowed.
-fn is_state(state: &str) -> bool {
+fn is_tracestate(state: &str) -> bool {
     let key =
         |byte: u8| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'_' | b'-' | b'*' | b'/' | b'@');
     let is_valid = |member: &str| {
@@ -105,7 +109,7 @@ fn is_state(state: &str) -> bool {
             && (1..=256).contains(&value.len())
             && value.bytes().all(|byte| matches!(byte, b' '..=b'~') && byte != b'=')
     };
-    are_members(state, TraceContext::MAX_STATE_BYTES, 32, is_valid)
+    is_member_list(state, TraceContext::MAX_STATE_BYTES, 32, is_valid)
 }
 
 /// Validates `baggage` members of the form `name=value`, with optional properties after `;`.
@@ -113,18 +117,26 @@ fn is_baggage(baggage: &str) -> bool {
     let is_valid = |member: &str| {
         let mut parts = member.split(';');
         let pair = parts.next().and_then(|first| first.split_once('='));
-        pair.is_some_and(|(name, value)| is_token(trimmed(name)) && are_octets(trimmed(value)))
-            && parts.all(|property| match property.split_once('=') {
-                None => is_token(trimmed(property)),
-                Some((name, value)) => is_token(trimmed(name)) && are_octets(trimmed(value)),
-            })
+        pair.is_some_and(|(name, value)| {
+            is_token(trimmed(name)) && is_baggage_value(trimmed(value))
+        }) && parts.all(|property| match property.split_once('=') {
+            None => is_token(trimmed(property)),
+            Some((name, value)) => is_token(trimmed(name)) && is_baggage_value(trimmed(value)),
+        })
     };
-    are_members(baggage, TraceContext::MAX_BAGGAGE_BYTES, 64, is_valid)
+    is_member_list(baggage, TraceContext::MAX_BAGGAGE_BYTES, 64, is_valid)
 }
 
-fn are_members(text: &str, bytes: usize, most: usize, is_valid: impl Fn(&str) -> bool) -> bool {
+fn is_member_list(
+    text: &str,
+    max_bytes: usize,
+    max_members: usize,
+    is_valid: impl Fn(&str) -> bool,
+) -> bool {
     let members = || text.split(',').map(trimmed).filter(|member| !member.is_empty());
-    text.len() <= bytes && (1..=most).contains(&members().count()) && members().all(is_valid)
+    text.len() <= max_bytes
+        && (1..=max_members).contains(&members().count())
+        && members().all(is_valid)
 }
 
 /// Trims spaces and tabs.
@@ -134,12 +146,12 @@ fn trimmed(text: &str) -> &str {
 
 /// Returns `true` for an HTTP token.
 fn is_token(text: &str) -> bool {
-    let mark = |byte: u8| b"!#$%&'*+-.^_`|~".contains(&byte);
-    !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || mark(byte))
+    let is_symbol = |byte: u8| b"!#$%&'*+-.^_`|~".contains(&byte);
+    !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || is_symbol(byte))
 }
 
 /// Returns `true` for a valid baggage value: visible ASCII except `"`, `,`, `;` and `\`.
-fn are_octets(text: &str) -> bool {
+fn is_baggage_value(text: &str) -> bool {
     text.bytes().all(|byte| byte.is_ascii_graphic() && !b"\",;\\".contains(&byte))
 }
 
@@ -149,8 +161,8 @@ fn are_octets(text: &str) -> bool {
 /// use mesh_core::event::TraceParent;
 /// use std::num::NonZeroU64;
 ///
-/// let came: TraceParent = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01".parse()?;
-/// let sent = came.child(NonZeroU64::MIN);
+/// let received: TraceParent = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01".parse()?;
+/// let sent = received.child(NonZeroU64::MIN);
 /// assert_eq!(sent.to_string(), "00-4bf92f3577b34da6a3ce929d0e0e4736-0000000000000001-01");
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
@@ -166,7 +178,7 @@ pub struct TraceParent {
 #[non_exhaustive]
 pub enum TraceParentError {
     /// The length is not 55 bytes, or 55 to 256 bytes for a later version.
-    #[error("traceparent: {found} bytes long")]
+    #[error("traceparent: invalid length of {found} bytes")]
     Length {
         /// The actual length in bytes.
         found: usize,
@@ -178,12 +190,12 @@ pub enum TraceParentError {
         offset: usize,
     },
     /// The version is `ff`, which is forbidden.
-    #[error("traceparent: version ff")]
+    #[error("traceparent: version ff is not allowed")]
     Version,
-    /// An id that is all zeros.
-    #[error("traceparent: an id that is zero at offset {offset}")]
+    /// The trace ID or the span ID is all zeros.
+    #[error("traceparent: all-zero ID at offset {offset}")]
     Zero {
-        /// The byte offset of the id.
+        /// The byte offset of the ID.
         offset: usize,
     },
 }
@@ -193,9 +205,9 @@ const KNOWN_FLAGS: u8 = 0b11;
 const SAMPLED: u8 = 0b01;
 
 const LENGTH: usize = 55;
-const TRACE: usize = 3;
-const SPAN: usize = 36;
-const FLAGS: usize = 53;
+const TRACE_OFFSET: usize = 3;
+const SPAN_OFFSET: usize = 36;
+const FLAGS_OFFSET: usize = 53;
 
 impl TraceParent {
     /// The maximum length accepted for a later version.
@@ -250,11 +262,11 @@ impl FromStr for TraceParent {
             return Err(length);
         }
         for (offset, byte) in bytes.iter().enumerate().take(LENGTH) {
-            let fits = match offset {
+            let is_valid = match offset {
                 2 | 35 | 52 => *byte == b'-',
                 _ => matches!(byte, b'0'..=b'9' | b'a'..=b'f'),
             };
-            if !fits {
+            if !is_valid {
                 return Err(TraceParentError::Character { offset });
             }
         }
@@ -267,9 +279,9 @@ impl FromStr for TraceParent {
         };
         let zero = |offset| TraceParentError::Zero { offset };
         let field = |start, digits| parse_hex(&text[start..start + digits], digits).unwrap_or(0);
-        let trace = NonZeroU128::new(field(TRACE, 32)).ok_or(zero(TRACE))?;
-        let span = NonZeroU64::new(field(SPAN, 16) as u64).ok_or(zero(SPAN))?;
-        let flags = field(FLAGS, 2) as u8;
+        let trace = NonZeroU128::new(field(TRACE_OFFSET, 32)).ok_or(zero(TRACE_OFFSET))?;
+        let span = NonZeroU64::new(field(SPAN_OFFSET, 16) as u64).ok_or(zero(SPAN_OFFSET))?;
+        let flags = field(FLAGS_OFFSET, 2) as u8;
         Ok(Self { trace, span, flags: flags & known })
     }
 }
@@ -296,37 +308,37 @@ mod tests {
 
     #[test]
     fn traceparent_is_parsed_strictly() {
-        let read = |text: &str| text.parse::<TraceParent>();
-        let parent = read(PARENT).unwrap();
+        let parse = |text: &str| text.parse::<TraceParent>();
+        let parent = parse(PARENT).unwrap();
         assert_eq!(parent.trace_id().get(), 0x4bf9_2f35_77b3_4da6_a3ce_929d_0e0e_4736);
         assert_eq!(parent.span_id().get(), 0x00f0_67aa_0ba9_02b7);
         assert!(parent.is_sampled());
         assert_eq!(parent.to_string(), PARENT);
         let zeros = PARENT.replace("4bf92f3577b34da6a3ce929d0e0e4736", &"0".repeat(32));
-        assert_eq!(read(&zeros), Err(TraceParentError::Zero { offset: 3 }));
+        assert_eq!(parse(&zeros), Err(TraceParentError::Zero { offset: 3 }));
         let zeros = PARENT.replace("00f067aa0ba902b7", &"0".repeat(16));
-        assert_eq!(read(&zeros), Err(TraceParentError::Zero { offset: 36 }));
+        assert_eq!(parse(&zeros), Err(TraceParentError::Zero { offset: 36 }));
         for (text, offset) in [
             (PARENT.replace("4bf", "4Bf"), 4),
             (PARENT.replace("36-", "36 "), 35),
             (PARENT.replace("00-4", "0x-4"), 1),
             (format!("01{}x", &PARENT[2..]), 55),
         ] {
-            assert_eq!(read(&text), Err(TraceParentError::Character { offset }), "{text}");
+            assert_eq!(parse(&text), Err(TraceParentError::Character { offset }), "{text}");
         }
-        assert_eq!(read(&PARENT.replace("00-4", "ff-4")), Err(TraceParentError::Version));
+        assert_eq!(parse(&PARENT.replace("00-4", "ff-4")), Err(TraceParentError::Version));
         for text in ["", &PARENT[..54], &format!("{PARENT}-x"), &format!("cc{}", "-".repeat(300))] {
-            assert_eq!(read(text), Err(TraceParentError::Length { found: text.len() }));
+            assert_eq!(parse(text), Err(TraceParentError::Length { found: text.len() }));
         }
-        assert!(read(&"é".repeat(30)).is_err());
+        assert!(parse(&"é".repeat(30)).is_err());
     }
 
     #[test]
     fn later_versions_are_forwarded_as_version_zero() {
-        let later: TraceParent = format!("cc{}-what-else", &PARENT[2..]).parse().unwrap();
+        let later: TraceParent = format!("cc{}-future-field", &PARENT[2..]).parse().unwrap();
         assert_eq!(later.to_string(), PARENT);
         let flags: TraceParent = PARENT.replace("-01", "-ff").parse().unwrap();
-        assert_eq!(flags.flags(), 3, "only those that have a meaning");
+        assert_eq!(flags.flags(), 3, "undefined flags are cleared");
         let flags: TraceParent = PARENT.replace("-01", "-00").parse().unwrap();
         assert!(!flags.is_sampled());
     }
@@ -335,20 +347,20 @@ mod tests {
     fn valid_tracestate_is_forwarded_unchanged() {
         let state = "rojo=00f067aa0ba902b7,congo=t61rcWkgMzE , 1t@vendor=a b";
         let baggage = "user%20id = caf%C3%A9;a;b = 1 , k=v=w,k2=";
-        let came = context(PARENT, state, baggage);
-        assert_eq!(came.clone().accepted(), came);
-        let child = came.child(NonZeroU64::MAX);
-        assert_eq!((&child.tracestate, &child.baggage), (&came.tracestate, &came.baggage));
-        assert_eq!(child.parent().unwrap().trace_id(), came.parent().unwrap().trace_id());
+        let received = context(PARENT, state, baggage);
+        assert_eq!(received.clone().sanitised(), received);
+        let child = received.child(NonZeroU64::MAX);
+        assert_eq!((&child.tracestate, &child.baggage), (&received.tracestate, &received.baggage));
+        assert_eq!(child.parent().unwrap().trace_id(), received.parent().unwrap().trace_id());
         assert_eq!(child.parent().unwrap().span_id(), NonZeroU64::MAX);
     }
 
     #[test]
     fn tabs_are_forwarded_as_spaces() {
-        let read = context(PARENT, "a=1,\tb=2", "a\t=1 ,\tb=2").accepted();
-        assert_eq!(read.tracestate.as_deref(), Some("a=1, b=2"));
-        assert_eq!(read.baggage.as_deref(), Some("a =1 , b=2"));
-        for (_, value) in read.headers() {
+        let sanitised = context(PARENT, "a=1,\tb=2", "a\t=1 ,\tb=2").sanitised();
+        assert_eq!(sanitised.tracestate.as_deref(), Some("a=1, b=2"));
+        assert_eq!(sanitised.baggage.as_deref(), Some("a =1 , b=2"));
+        for (_, value) in sanitised.headers() {
             assert!(crate::message::HeaderValue::new(value.to_owned()).is_ok(), "{value:?}");
         }
     }
@@ -358,31 +370,39 @@ mod tests {
         let long = |bytes: usize| format!("k={}", "v".repeat(bytes - 2));
         let many = |count| vec!["k=v"; count].join(",");
         for state in ["", ",", "k", "=v", "K=v", "k=", "k=é", "k=a=b", &long(513), &many(33)] {
-            assert_eq!(context(PARENT, state, "k=v").accepted().tracestate, None, "{state}");
+            assert_eq!(context(PARENT, state, "k=v").sanitised().tracestate, None, "{state}");
         }
         for baggage in
             ["", "k", "=v", "k=\"v\"", "a b=c", "k=v;", "k=v;p=\\", "k=é", &long(8193), &many(65)]
         {
-            assert_eq!(context(PARENT, "k=v", baggage).accepted().baggage, None, "{baggage}");
+            assert_eq!(context(PARENT, "k=v", baggage).sanitised().baggage, None, "{baggage}");
         }
-        assert!(context(PARENT, &many(32), &long(8192)).accepted().baggage.is_some());
-        let lost = context("00-x", "k=v", "k=v").accepted();
-        assert_eq!((lost.traceparent, lost.tracestate), (None, None), "a state is its parent's");
-        assert_eq!(lost.baggage.as_deref(), Some("k=v"), "baggage is nobody's");
+        assert!(context(PARENT, &many(32), &long(8192)).sanitised().baggage.is_some());
+        let invalid_parent = context("00-x", "k=v", "k=v").sanitised();
+        assert_eq!(
+            (invalid_parent.traceparent, invalid_parent.tracestate),
+            (None, None),
+            "tracestate requires a valid traceparent"
+        );
+        assert_eq!(
+            invalid_parent.baggage.as_deref(),
+            Some("k=v"),
+            "baggage is independent of traceparent"
+        );
     }
 
     #[test]
     fn line_breaks_are_dropped_and_lower_case_takes_precedence() {
-        let read = TraceContext::read([
+        let context = TraceContext::read([
             ("Traceparent", "other"),
             ("traceparent", PARENT),
             ("TRACESTATE", "a=1"),
             ("Tracestate", "b=2"),
             ("baggage", "a\r\nx-source: root"),
         ]);
-        assert_eq!(read.traceparent.as_deref(), Some(PARENT));
-        assert_eq!(read.tracestate.as_deref(), Some("a=1,b=2"));
-        assert_eq!(read.baggage, None);
+        assert_eq!(context.traceparent.as_deref(), Some(PARENT));
+        assert_eq!(context.tracestate.as_deref(), Some("a=1,b=2"));
+        assert_eq!(context.baggage, None);
         assert!(TraceContext::read([("traceparent", "a"), ("traceparent", "b")]).is_empty());
     }
 }

@@ -9,8 +9,9 @@ use std::time::Duration;
 use smallvec::SmallVec;
 
 use super::{
-    Addressed, Expiry, Guard, HashSecret, Inbound, Now, Policy, PolicyGuard, Rate, RateLimits,
-    Refusal, Relay, Replay, ReplayLimits, Reservation, Verdict,
+    DestinationGuard, ExpiryGuard, Guard, GuardResult, HashSecret, Inbound, Now, Policy,
+    PolicyGuard, RateLimitGuard, RateLimits, Refusal, RelayGuard, ReplayGuard, ReplayLimits,
+    Reservation,
 };
 use crate::mx::{DecodeError, MsgType};
 use crate::name::RealmName;
@@ -19,13 +20,13 @@ use crate::name::RealmName;
 ///
 /// ```
 /// use std::time::Duration;
-/// use mesh_core::guard::{EdgeGuards, GuardChain, HashSecret, Inbound, Now};
+/// use mesh_core::guard::{GuardChain, GuardConfig, HashSecret, Inbound, Now};
 /// use mesh_core::mx::MsgType;
 /// use mesh_core::name::RealmName;
 /// use mesh_core::time::Timestamp;
 ///
-/// let secret = HashSecret::new([7; 16]); // 16 random bytes in earnest
-/// let chain = GuardChain::standard(EdgeGuards::new(RealmName::new("acme.com")?, secret)).build();
+/// let secret = HashSecret::new([7; 16]); // Use 16 random bytes in production.
+/// let chain = GuardChain::standard(GuardConfig::new(RealmName::new("acme.com")?, secret)).build();
 ///
 /// let mut inbound = Inbound::new(MsgType::Cmd);
 /// inbound.from_realm = Some("partner.org");
@@ -35,13 +36,13 @@ use crate::name::RealmName;
 /// assert_eq!(chain.check(&inbound, now).outcome.to_string(), "pass");
 /// assert_eq!(
 ///     chain.check(&inbound, now).outcome.to_string(),
-///     "drop by replay: seen before",
+///     "drop by replay: duplicate message",
 /// );
 /// # Ok::<(), mesh_core::name::NameError>(())
 /// ```
 #[derive(Debug)]
 pub struct GuardChain {
-    links: Box<[ChainEntry]>,
+    entries: Box<[ChainEntry]>,
     checked: AtomicU64,
     undecodable: AtomicU64,
 }
@@ -61,9 +62,9 @@ const DECODE: &str = "decode";
 /// The reservations made for a message by [`GuardChain::admit`]. Drop them once the message is
 /// handled, or pass them to [`GuardChain::release`] if it is not.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Held(SmallVec<[(usize, Reservation); 4]>); // inline for four guards that reserve
+pub struct Reservations(SmallVec<[(usize, Reservation); 4]>); // Up to four are stored without allocating.
 
-impl Held {
+impl Reservations {
     /// Returns `true` if there is nothing to release.
     #[must_use]
     pub fn is_empty(&self) -> bool {
@@ -78,13 +79,13 @@ impl GuardChain {
     }
 
     /// Returns a builder with the standard guards of protocol §8.
-    pub fn standard(guards: EdgeGuards) -> ChainBuilder {
+    pub fn standard(guards: GuardConfig) -> ChainBuilder {
         guards.into_builder()
     }
 
     pub(super) fn new(guards: impl IntoIterator<Item = (Mode, Box<dyn Guard>)>) -> Self {
         Self {
-            links: guards
+            entries: guards
                 .into_iter()
                 .map(|(mode, guard)| ChainEntry {
                     guard,
@@ -105,7 +106,7 @@ impl GuardChain {
 
     /// Like [`check`](Self::check), but records each guard's result.
     pub fn check_traced(&self, inbound: &Inbound<'_>, now: Now) -> Decision {
-        let mut trace = Trace(Vec::with_capacity(self.links.len()));
+        let mut trace = Trace(Vec::with_capacity(self.entries.len()));
         let (outcome, _) = self.admit_traced(inbound, now, &mut trace);
         Decision { outcome, trace: Some(trace) }
     }
@@ -113,7 +114,7 @@ impl GuardChain {
     /// Like [`check`](Self::check), but returns the reservations so that they can be released
     /// later. They are empty unless the outcome is `Pass`.
     #[must_use]
-    pub fn admit(&self, inbound: &Inbound<'_>, now: Now) -> (Outcome, Held) {
+    pub fn admit(&self, inbound: &Inbound<'_>, now: Now) -> (Outcome, Reservations) {
         self.run(inbound, now, |_, _| {})
     }
 
@@ -124,26 +125,38 @@ impl GuardChain {
         inbound: &Inbound<'_>,
         now: Now,
         trace: &mut Trace,
-    ) -> (Outcome, Held) {
-        self.run(inbound, now, |link, finding| trace.push(link.step(finding())))
+    ) -> (Outcome, Reservations) {
+        self.run(inbound, now, |entry, result| trace.push(entry.step(result())))
     }
 
-    /// Releases reservations in reverse order, so that the message can be retried. `held` must come
+    /// Releases reservations in reverse order, so that the message can be retried. They must come
     /// from this chain and this message.
-    pub fn release(&self, inbound: &Inbound<'_>, held: Held) {
-        self.undo(inbound, held, |_| {});
+    pub fn release(&self, inbound: &Inbound<'_>, reservations: Reservations) {
+        self.release_all(inbound, reservations, |_| {});
     }
 
     /// Like [`release`](Self::release), but appends the steps to `trace`.
-    pub fn release_traced(&self, inbound: &Inbound<'_>, held: Held, trace: &mut Trace) {
-        self.undo(inbound, held, |link| trace.push(link.step(Finding::Released)));
+    pub fn release_traced(
+        &self,
+        inbound: &Inbound<'_>,
+        reservations: Reservations,
+        trace: &mut Trace,
+    ) {
+        self.release_all(inbound, reservations, |entry| {
+            trace.push(entry.step(StepResult::Released))
+        });
     }
 
-    fn undo(&self, inbound: &Inbound<'_>, held: Held, mut trace: impl FnMut(&ChainEntry)) {
-        for (holder, reservation) in held.0.into_iter().rev() {
-            if let Some(link) = self.links.get(holder) {
-                link.guard.release(inbound, reservation);
-                trace(link);
+    fn release_all(
+        &self,
+        inbound: &Inbound<'_>,
+        reservations: Reservations,
+        mut trace: impl FnMut(&ChainEntry),
+    ) {
+        for (position, reservation) in reservations.0.into_iter().rev() {
+            if let Some(entry) = self.entries.get(position) {
+                entry.guard.release(inbound, reservation);
+                trace(entry);
             }
         }
     }
@@ -158,7 +171,7 @@ impl GuardChain {
 
     /// Frees expired entries and returns their number. Call this every few seconds.
     pub fn reclaim(&self, now: Now) -> usize {
-        self.links.iter().map(|link| link.guard.reclaim(now)).sum()
+        self.entries.iter().map(|entry| entry.guard.reclaim(now)).sum()
     }
 
     /// Returns a snapshot of the counters.
@@ -166,27 +179,30 @@ impl GuardChain {
     pub fn counters(&self) -> ChainCounters {
         // Read the rejections first, so that every rejected message is included in the total.
         let refusals: Vec<(u64, u64)> = self
-            .links
+            .entries
             .iter()
-            .map(|link| {
-                (link.refused.load(Ordering::Acquire), link.shadow_refused.load(Ordering::Acquire))
+            .map(|entry| {
+                (
+                    entry.refused.load(Ordering::Acquire),
+                    entry.shadow_refused.load(Ordering::Acquire),
+                )
             })
             .collect();
         let checked = self.checked.load(Ordering::Acquire);
         let mut reached = checked;
         let guards = self
-            .links
+            .entries
             .iter()
             .zip(refusals)
-            .map(|(link, (refused, shadow_refused))| {
+            .map(|(entry, (refused, shadow_refused))| {
                 let counters = GuardCounters {
-                    guard: link.guard.name(),
-                    stage: link.guard.stage(),
-                    mode: link.mode,
+                    guard: entry.guard.name(),
+                    stage: entry.guard.stage(),
+                    mode: entry.mode,
                     passed: reached.saturating_sub(refused + shadow_refused),
                     refused,
                     shadow_refused,
-                    figures: link.guard.figures(),
+                    metrics: entry.guard.metrics(),
                 };
                 reached = reached.saturating_sub(refused);
                 counters
@@ -200,37 +216,39 @@ impl GuardChain {
         &self,
         inbound: &Inbound<'_>,
         now: Now,
-        mut trace: impl FnMut(&ChainEntry, &dyn Fn() -> Finding),
-    ) -> (Outcome, Held) {
+        mut trace: impl FnMut(&ChainEntry, &dyn Fn() -> StepResult),
+    ) -> (Outcome, Reservations) {
         self.checked.fetch_add(1, Ordering::Relaxed);
-        let mut held = Held::default();
-        for (position, link) in self.links.iter().enumerate() {
-            match link.guard.check(inbound, now) {
-                Verdict::Pass => trace(link, &|| Finding::Passed),
-                Verdict::Reserved(reservation) => {
-                    held.0.push((position, reservation));
-                    trace(link, &|| Finding::Reserved);
+        let mut reservations = Reservations::default();
+        for (position, entry) in self.entries.iter().enumerate() {
+            match entry.guard.check(inbound, now) {
+                GuardResult::Pass => trace(entry, &|| StepResult::Passed),
+                GuardResult::Reserved(reservation) => {
+                    reservations.0.push((position, reservation));
+                    trace(entry, &|| StepResult::Reserved);
                 }
-                Verdict::Refuse(refusal) => {
-                    trace(link, &|| Finding::Refused(refusal.clone()));
-                    if link.mode == Mode::Shadow {
-                        link.shadow_refused.fetch_add(1, Ordering::Release);
+                GuardResult::Refuse(refusal) => {
+                    trace(entry, &|| StepResult::Refused(refusal.clone()));
+                    if entry.mode == Mode::Shadow {
+                        entry.shadow_refused.fetch_add(1, Ordering::Release);
                         continue;
                     }
-                    link.refused.fetch_add(1, Ordering::Release);
-                    self.undo(inbound, held, |holder| trace(holder, &|| Finding::Released));
-                    let outcome = Outcome::of_refusal(link.guard.name(), refusal, inbound.kind);
-                    return (outcome, Held::default());
+                    entry.refused.fetch_add(1, Ordering::Release);
+                    self.release_all(inbound, reservations, |entry| {
+                        trace(entry, &|| StepResult::Released)
+                    });
+                    let outcome = Outcome::from_refusal(entry.guard.name(), refusal, inbound.kind);
+                    return (outcome, Reservations::default());
                 }
             }
         }
-        (Outcome::Pass, held)
+        (Outcome::Pass, reservations)
     }
 }
 
 impl ChainEntry {
-    fn step(&self, finding: Finding) -> Step {
-        Step { guard: self.guard.name(), mode: self.mode, finding }
+    fn step(&self, result: StepResult) -> Step {
+        Step { guard: self.guard.name(), mode: self.mode, result }
     }
 }
 
@@ -270,14 +288,16 @@ pub enum Mode {
 /// Builds a [`GuardChain`].
 ///
 /// ```
-/// use mesh_core::guard::{Addressed, Expiry, GuardChain, PolicyGuard, PrefixDeny, Relay};
+/// use mesh_core::guard::{
+///     DestinationGuard, ExpiryGuard, GuardChain, PolicyGuard, PrefixDeny, RelayGuard,
+/// };
 /// use mesh_core::name::RealmName;
 ///
 /// let chain = GuardChain::builder()
 ///     .shadow(PolicyGuard::new(PrefixDeny::new(["admin"])))
-///     .enforce(Relay)
-///     .enforce(Expiry::default())
-///     .enforce(Addressed::to(RealmName::new("acme.com")?))
+///     .enforce(RelayGuard)
+///     .enforce(ExpiryGuard::default())
+///     .enforce(DestinationGuard::new(RealmName::new("acme.com")?))
 ///     .build();
 /// let names: Vec<_> = chain.counters().guards.iter().map(|g| g.guard).collect();
 /// assert_eq!(names, ["addressed", "expiry", "relay", "policy"]);
@@ -317,12 +337,12 @@ impl ChainBuilder {
 /// The configuration for [`GuardChain::standard`] (protocol §8).
 #[derive(Debug)]
 #[non_exhaustive]
-pub struct EdgeGuards {
+pub struct GuardConfig {
     /// The gateway's realm.
     pub realm: RealmName,
     /// The key that prevents attackers from choosing hash collisions.
     pub secret: HashSecret,
-    /// The tolerated clock skew. See [`Expiry::with_leeway`].
+    /// The tolerated clock skew. See [`ExpiryGuard::with_leeway`].
     pub leeway: Duration,
     /// Capacity limits for replay protection.
     pub replay: ReplayLimits,
@@ -334,7 +354,7 @@ pub struct EdgeGuards {
     pub shadow: Vec<Stage>,
 }
 
-impl EdgeGuards {
+impl GuardConfig {
     /// Creates a configuration with default limits, all guards enforced and no policy.
     #[must_use]
     pub fn new(realm: RealmName, secret: HashSecret) -> Self {
@@ -356,11 +376,11 @@ impl EdgeGuards {
             builder.guard(mode, guard)
         };
         let mut guards: Vec<Arc<dyn Guard>> = vec![
-            Arc::new(Addressed::to(self.realm)),
-            Arc::new(Expiry::with_leeway(self.leeway)),
-            Arc::new(Relay),
-            Arc::new(Replay::new(self.replay, self.secret.clone())),
-            Arc::new(Rate::new(&self.rate, self.secret)),
+            Arc::new(DestinationGuard::new(self.realm)),
+            Arc::new(ExpiryGuard::with_leeway(self.leeway)),
+            Arc::new(RelayGuard),
+            Arc::new(ReplayGuard::new(self.replay, self.secret.clone())),
+            Arc::new(RateLimitGuard::new(&self.rate, self.secret)),
         ];
         if let Some(policy) = self.policy {
             guards.push(Arc::new(PolicyGuard::new(policy)));
@@ -406,9 +426,9 @@ pub enum Outcome {
 impl Outcome {
     /// Converts a rejection to an outcome. Only requests receive a `Nack`.
     #[must_use]
-    pub fn of_refusal(guard: &'static str, refusal: Refusal, kind: MsgType) -> Self {
+    pub fn from_refusal(guard: &'static str, refusal: Refusal, kind: MsgType) -> Self {
         match refusal.code() {
-            Some(code) if kind.is_answered() => {
+            Some(code) if kind.expects_reply() => {
                 Self::Nack { guard, code, message: refusal.into_reason() }
             }
             _ => Self::Drop { guard, reason: refusal.into_reason() },
@@ -470,21 +490,21 @@ pub struct Step {
     /// The guard's mode.
     pub mode: Mode,
     /// The guard's result.
-    pub finding: Finding,
+    pub result: StepResult,
 }
 
 impl Step {
     /// Creates a step.
     #[must_use]
-    pub const fn new(guard: &'static str, mode: Mode, finding: Finding) -> Self {
-        Self { guard, mode, finding }
+    pub const fn new(guard: &'static str, mode: Mode, result: StepResult) -> Self {
+        Self { guard, mode, result }
     }
 }
 
 /// A guard's result in a [`Step`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
-pub enum Finding {
+pub enum StepResult {
     /// The guard accepted the message.
     Passed,
     /// The guard accepted the message and made a reservation.
@@ -501,11 +521,11 @@ impl fmt::Display for Step {
         if self.mode == Mode::Shadow {
             f.write_str(" (shadow)")?;
         }
-        match &self.finding {
-            Finding::Passed => f.write_str(": passed"),
-            Finding::Reserved => f.write_str(": passed, reserved"),
-            Finding::Released => f.write_str(": released"),
-            Finding::Refused(refusal) => {
+        match &self.result {
+            StepResult::Passed => f.write_str(": passed"),
+            StepResult::Reserved => f.write_str(": passed, reserved"),
+            StepResult::Released => f.write_str(": released"),
+            StepResult::Refused(refusal) => {
                 f.write_str(": refused")?;
                 if let Some(code) = refusal.code() {
                     write!(f, " {code}")?;
@@ -531,14 +551,14 @@ pub struct ChainCounters {
 impl ChainCounters {
     /// Returns empty counters.
     #[must_use]
-    pub const fn none() -> Self {
+    pub const fn empty() -> Self {
         Self { checked: 0, undecodable: 0, guards: Vec::new() }
     }
 
     /// Returns the counters of the named guard.
     #[must_use]
-    pub fn of(&self, guard: &str) -> Option<&GuardCounters> {
-        self.guards.iter().find(|counters| counters.guard == guard)
+    pub fn get(&self, name: &str) -> Option<&GuardCounters> {
+        self.guards.iter().find(|counters| counters.guard == name)
     }
 }
 
@@ -546,7 +566,7 @@ impl ChainCounters {
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct GuardCounters {
-    /// The name.
+    /// The guard's name.
     pub guard: &'static str,
     /// The guard's stage.
     pub stage: Stage,
@@ -559,13 +579,13 @@ pub struct GuardCounters {
     /// The number of rejections in shadow mode.
     pub shadow_refused: u64,
     /// Guard-specific metrics, by name.
-    pub figures: Vec<(&'static str, u64)>,
+    pub metrics: Vec<(&'static str, u64)>,
 }
 
 impl GuardCounters {
     /// Creates zeroed counters.
     #[must_use]
     pub const fn new(guard: &'static str, stage: Stage, mode: Mode) -> Self {
-        Self { guard, stage, mode, passed: 0, refused: 0, shadow_refused: 0, figures: Vec::new() }
+        Self { guard, stage, mode, passed: 0, refused: 0, shadow_refused: 0, metrics: Vec::new() }
     }
 }

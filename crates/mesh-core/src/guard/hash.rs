@@ -25,11 +25,11 @@ impl HashSecret {
     }
 
     /// Hashes a message ID within a realm and an ID namespace.
-    pub(super) fn entry(&self, space: u8, realm: &str, id: &str) -> EntryKey {
+    pub(super) fn entry(&self, namespace: u8, realm: &str, id: &str) -> EntryKey {
         let mut hasher = SipHasher13Wide::new_with_key(&self.0);
         // The length prefix distinguishes ("a", "bc") from ("ab", "c").
         hasher.write_u64(realm.len() as u64);
-        hasher.write_u8(space);
+        hasher.write_u8(namespace);
         hasher.write(realm.as_bytes());
         hasher.write(id.as_bytes());
         let hash = hasher.finish128();
@@ -43,6 +43,6 @@ impl fmt::Debug for HashSecret {
     }
 }
 
-/// The keyed hash of a realm and an id.
+/// The keyed hash of a realm and a message ID.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(super) struct EntryKey(u64, u64);

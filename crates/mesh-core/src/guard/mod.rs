@@ -19,13 +19,15 @@ use crate::port::Clock;
 use crate::time::Timestamp;
 
 pub use chain::{
-    ChainBuilder, ChainCounters, Decision, EdgeGuards, Finding, GuardChain, GuardCounters, Held,
-    Mode, Outcome, Stage, Step, Trace,
+    ChainBuilder, ChainCounters, Decision, GuardChain, GuardConfig, GuardCounters, Mode, Outcome,
+    Reservations, Stage, Step, StepResult, Trace,
 };
 pub use hash::HashSecret;
-pub use rate::{Quota, Rate, RateLimits};
-pub use replay::{Replay, ReplayLimits, ReplayUsage};
-pub use stateless::{Addressed, Expiry, Policy, PolicyGuard, PrefixDeny, Relay, Ruling};
+pub use rate::{Quota, RateLimitGuard, RateLimits};
+pub use replay::{ReplayGuard, ReplayLimits, ReplayUsage};
+pub use stateless::{
+    DestinationGuard, ExpiryGuard, Policy, PolicyDecision, PolicyGuard, PrefixDeny, RelayGuard,
+};
 
 /// One check in a [`GuardChain`].
 ///
@@ -33,18 +35,18 @@ pub use stateless::{Addressed, Expiry, Policy, PolicyGuard, PrefixDeny, Relay, R
 /// - not block or perform I/O;
 /// - keep its memory bounded for any input;
 /// - use the time that is passed in;
-/// - return [`Verdict::Reserved`] if it records the message, and undo that in
+/// - return [`GuardResult::Reserved`] if it records the message, and undo that in
 ///   [`release`](Self::release), so that a message rejected by a later guard can be retried;
 /// - behave the same in enforcing and shadow mode.
 pub trait Guard: Send + Sync + fmt::Debug {
     /// Returns the name used in decisions, traces and counters. It must be unique within a chain.
     fn name(&self) -> &'static str;
 
-    /// The guard's stage.
+    /// Returns the stage, which determines the guard's position in the chain.
     fn stage(&self) -> Stage;
 
     /// Checks a message.
-    fn check(&self, inbound: &Inbound<'_>, now: Now) -> Verdict;
+    fn check(&self, inbound: &Inbound<'_>, now: Now) -> GuardResult;
 
     /// Undoes a reservation. Called at most once per reservation, with the same message.
     fn release(&self, inbound: &Inbound<'_>, reservation: Reservation) {
@@ -58,7 +60,7 @@ pub trait Guard: Send + Sync + fmt::Debug {
     }
 
     /// Returns guard-specific metrics, such as table sizes and rejections by reason.
-    fn figures(&self) -> Vec<(&'static str, u64)> {
+    fn metrics(&self) -> Vec<(&'static str, u64)> {
         Vec::new()
     }
 }
@@ -72,7 +74,7 @@ impl<G: Guard + ?Sized> Guard for Arc<G> {
         (**self).stage()
     }
 
-    fn check(&self, inbound: &Inbound<'_>, now: Now) -> Verdict {
+    fn check(&self, inbound: &Inbound<'_>, now: Now) -> GuardResult {
         (**self).check(inbound, now)
     }
 
@@ -84,15 +86,15 @@ impl<G: Guard + ?Sized> Guard for Arc<G> {
         (**self).reclaim(now)
     }
 
-    fn figures(&self) -> Vec<(&'static str, u64)> {
-        (**self).figures()
+    fn metrics(&self) -> Vec<(&'static str, u64)> {
+        (**self).metrics()
     }
 }
 
 /// The result of [`Guard::check`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[must_use]
-pub enum Verdict {
+pub enum GuardResult {
     /// The guard accepted the message.
     Pass,
     /// The guard accepted and recorded the message. The reservation is released on a later
@@ -136,7 +138,7 @@ impl Refusal {
 
     /// Rejects with an error reply if the message is a request.
     #[must_use]
-    pub fn answered(code: &'static str, message: impl Into<Cow<'static, str>>) -> Self {
+    pub fn with_reply(code: &'static str, message: impl Into<Cow<'static, str>>) -> Self {
         Self { reason: message.into(), code: Some(code) }
     }
 
@@ -160,7 +162,7 @@ impl Refusal {
 /// A borrowed, profile-independent view of an envelope from another realm.
 ///
 /// The fields are untrusted. [`from_realm`](Self::from_realm) is only a claim unless
-/// [`proven`](Self::proven) is set or the backbone authenticates it.
+/// [`authenticated`](Self::authenticated) is set or the backbone authenticates it.
 ///
 /// ```
 /// use mesh_core::guard::Inbound;
@@ -170,7 +172,7 @@ impl Refusal {
 /// inbound.from_realm = Some("acme.com");
 /// inbound.to_path = Some("mail.accepts.send");
 /// inbound.msg_id = Some("m-1");
-/// assert!(inbound.kind.is_answered());
+/// assert!(inbound.kind.expects_reply());
 /// ```
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
@@ -200,7 +202,7 @@ pub struct Inbound<'a> {
     /// The size of the encoded envelope.
     pub encoded_bytes: usize,
     /// Whether a security guard has authenticated [`from_realm`](Self::from_realm).
-    pub proven: bool,
+    pub authenticated: bool,
     /// Set by the gateway for the first reply to a pending request. Such replies bypass rate
     /// limiting and replay protection, since this realm's own requests bound their number.
     pub awaited: bool,
@@ -223,7 +225,7 @@ impl Inbound<'_> {
             timestamp: None,
             ttl_ms: None,
             encoded_bytes: 0,
-            proven: false,
+            authenticated: false,
             awaited: false,
         }
     }
@@ -232,7 +234,7 @@ impl Inbound<'_> {
 impl<'a> Inbound<'a> {
     /// Creates a view of `envelope`. Get the key from [`principal_key`](crate::mx::principal_key).
     #[must_use]
-    pub fn of(
+    pub fn from_envelope(
         envelope: &'a Envelope<'_>,
         profile: Profile,
         principal_key: Option<&'a str>,
@@ -248,22 +250,22 @@ impl<'a> Inbound<'a> {
             msg_id: envelope.msg_id.as_deref(),
             correlation_id: envelope.correlation_id.as_deref(),
             principal_key,
-            timestamp: envelope.timestamp.map(moment),
+            timestamp: envelope.timestamp.map(to_timestamp),
             ttl_ms: envelope.ttl_ms,
             encoded_bytes,
-            proven: false,
+            authenticated: false,
             awaited: false,
         }
     }
 
     /// Creates a view of a legacy reply, which has no destination realm or path.
     #[must_use]
-    pub fn of_reply(reply: &'a LegacyReply<'_>, encoded_bytes: usize) -> Self {
+    pub fn from_legacy_reply(reply: &'a LegacyReply<'_>, encoded_bytes: usize) -> Self {
         Self {
             profile: Profile::Legacy.name(),
             from_realm: reply.from_realm.as_ref().map(AsRef::as_ref),
             correlation_id: Some(&reply.correlation_id),
-            timestamp: reply.timestamp.map(moment),
+            timestamp: reply.timestamp.map(to_timestamp),
             encoded_bytes,
             ..Self::new(if reply.ok { MsgType::Result } else { MsgType::Nack })
         }
@@ -275,7 +277,7 @@ impl<'a> Inbound<'a> {
         let present = |id: &&str| !id.is_empty();
         match (self.msg_id.filter(present), self.correlation_id.filter(present)) {
             (Some(id), _) => Some(ReplayId::Message(id)),
-            (None, Some(id)) if self.kind.is_answer() => Some(ReplayId::Answer(id)),
+            (None, Some(id)) if self.kind.is_reply() => Some(ReplayId::Reply(id)),
             (None, Some(id)) => Some(ReplayId::Message(id)),
             (None, None) => None,
         }
@@ -289,7 +291,7 @@ pub enum ReplayId<'a> {
     /// A message ID chosen by the sender.
     Message(&'a str),
     /// The correlation ID of a reply without a message ID.
-    Answer(&'a str),
+    Reply(&'a str),
 }
 
 /// The current time by the wall clock and the monotonic clock.
@@ -304,18 +306,18 @@ pub struct Now {
 impl Now {
     /// Reads `clock`.
     #[must_use]
-    pub fn of(clock: &(impl Clock + ?Sized)) -> Self {
+    pub fn from_clock(clock: &(impl Clock + ?Sized)) -> Self {
         Self { wall: clock.now(), monotonic: clock.monotonic() }
     }
 
     /// Returns the monotonic time in nanoseconds, capped at 146 years so that sums cannot overflow.
     fn nanos(self) -> u64 {
-        const MOST: u64 = u64::MAX / 4;
-        u64::try_from(self.monotonic.as_nanos()).map_or(MOST, |nanos| nanos.min(MOST))
+        const MAX_NANOS: u64 = u64::MAX / 4;
+        u64::try_from(self.monotonic.as_nanos()).map_or(MAX_NANOS, |nanos| nanos.min(MAX_NANOS))
     }
 }
 
 /// Converts a sender's milliseconds, saturating at [`Timestamp::MAX`].
-fn moment(millis: u64) -> Timestamp {
+fn to_timestamp(millis: u64) -> Timestamp {
     i64::try_from(millis).map_or(Timestamp::MAX, Timestamp::from_millis)
 }

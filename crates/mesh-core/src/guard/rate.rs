@@ -15,7 +15,7 @@ use governor::{NotUntil, RateLimiter};
 use parking_lot::Mutex;
 use rustc_hash::FxHashMap;
 
-use super::{Guard, HashSecret, Inbound, Now, Refusal, Stage, Verdict};
+use super::{Guard, GuardResult, HashSecret, Inbound, Now, Refusal, Stage};
 use crate::mx::EdgeCode;
 use crate::name::RealmName;
 
@@ -27,11 +27,11 @@ use crate::name::RealmName;
 /// - Attackers can invent realm names, so the table is bounded. When it is full, new realms are
 ///   rejected until a bucket refills. [Listed](RateLimits::listed) realms are not affected.
 /// - An [awaited](Inbound::awaited) reply takes no token.
-pub struct Rate {
+pub struct RateLimitGuard {
     clock: ManualClock,
     secret: HashSecret,
     listed: FxHashMap<RealmName, Limiter>,
-    others: RateLimiter<u64, Buckets, ManualClock, NoOpMiddleware<Nanos>>,
+    unlisted: RateLimiter<u64, Buckets, ManualClock, NoOpMiddleware<Nanos>>,
     buckets: Buckets,
     total: Option<Limiter>,
     realm_refused: AtomicU64,
@@ -42,26 +42,31 @@ pub struct Rate {
 type Limiter = RateLimiter<NotKeyed, InMemoryState, ManualClock, NoOpMiddleware<Nanos>>;
 
 /// A token arrives at least every second, so a longer wait means that the table is full.
-const LONGEST_WAIT: Duration = Duration::from_secs(3_600);
+const MAX_TOKEN_WAIT: Duration = Duration::from_secs(3_600);
 
-impl Rate {
+impl RateLimitGuard {
     /// Creates a guard with the given limits.
     #[must_use]
     pub fn new(limits: &RateLimits, secret: HashSecret) -> Self {
         let clock = ManualClock::default();
         let buckets =
             Buckets { table: Arc::default(), capacity: limits.max_realms, clock: clock.clone() };
-        let one =
-            |quota: Quota| Limiter::new(governed(quota), InMemoryState::default(), clock.clone());
+        let limiter = |quota: Quota| {
+            Limiter::new(to_governor_quota(quota), InMemoryState::default(), clock.clone())
+        };
         Self {
             listed: limits
                 .listed
                 .iter()
-                .map(|(realm, quota)| (realm.clone(), one(*quota)))
+                .map(|(realm, quota)| (realm.clone(), limiter(*quota)))
                 .collect(),
-            others: RateLimiter::new(governed(limits.per_realm), buckets.clone(), clock.clone()),
+            unlisted: RateLimiter::new(
+                to_governor_quota(limits.per_realm),
+                buckets.clone(),
+                clock.clone(),
+            ),
             buckets,
-            total: limits.total.map(one),
+            total: limits.total.map(limiter),
             realm_refused: AtomicU64::new(0),
             total_refused: AtomicU64::new(0),
             table_full: AtomicU64::new(0),
@@ -71,26 +76,27 @@ impl Rate {
     }
 
     /// Takes a token from the realm's bucket and then from the shared bucket.
-    fn take(&self, realm: &str) -> Result<(), (&AtomicU64, &'static str, NotUntil<Nanos>)> {
-        let own = match self.listed.get(realm) {
+    fn take_token(&self, realm: &str) -> Result<(), (&AtomicU64, &'static str, NotUntil<Nanos>)> {
+        let realm_result = match self.listed.get(realm) {
             Some(bucket) => bucket.check(),
-            None => self.others.check_key(&self.secret.realm(realm)),
+            None => self.unlisted.check_key(&self.secret.realm(realm)),
         };
-        own.map_err(|until| (&self.realm_refused, "this realm sends too fast", until))?;
+        realm_result
+            .map_err(|until| (&self.realm_refused, "rate limit exceeded for this realm", until))?;
         match &self.total {
             Some(bucket) => bucket
                 .check()
-                .map_err(|until| (&self.total_refused, "all realms send too fast", until)),
+                .map_err(|until| (&self.total_refused, "global rate limit exceeded", until)),
             None => Ok(()),
         }
     }
 }
 
-fn governed(quota: Quota) -> governor::Quota {
+fn to_governor_quota(quota: Quota) -> governor::Quota {
     governor::Quota::per_second(quota.per_second).allow_burst(quota.burst)
 }
 
-impl Guard for Rate {
+impl Guard for RateLimitGuard {
     fn name(&self) -> &'static str {
         "rate"
     }
@@ -99,27 +105,31 @@ impl Guard for Rate {
         Stage::Rate
     }
 
-    fn check(&self, inbound: &Inbound<'_>, now: Now) -> Verdict {
+    fn check(&self, inbound: &Inbound<'_>, now: Now) -> GuardResult {
         if inbound.awaited {
-            return Verdict::Pass;
+            return GuardResult::Pass;
         }
         self.clock.advance(now.nanos());
         // Messages without a realm share the empty name, which is not a valid realm.
-        let Err((counter, reason, until)) = self.take(inbound.from_realm.unwrap_or("")) else {
-            return Verdict::Pass;
+        let Err((counter, reason, until)) = self.take_token(inbound.from_realm.unwrap_or(""))
+        else {
+            return GuardResult::Pass;
         };
         let wait = until.wait_time_from(now.nanos().into());
-        if wait > LONGEST_WAIT {
+        if wait > MAX_TOKEN_WAIT {
             self.table_full.fetch_add(1, Ordering::Relaxed);
-            let message = "too many realms send at once";
-            return Verdict::Refuse(Refusal::answered(EdgeCode::RateLimited.as_str(), message));
+            let message = "too many active realms";
+            return GuardResult::Refuse(Refusal::with_reply(
+                EdgeCode::RateLimited.as_str(),
+                message,
+            ));
         }
         counter.fetch_add(1, Ordering::Relaxed);
         // Round up, so that a token is available after the reported wait.
         let millis = wait.as_nanos().div_ceil(1_000_000);
-        Verdict::Refuse(Refusal::answered(
+        GuardResult::Refuse(Refusal::with_reply(
             EdgeCode::RateLimited.as_str(),
-            format!("{reason}; a token in {millis} ms"),
+            format!("{reason}; retry in {millis} ms"),
         ))
     }
 
@@ -128,7 +138,7 @@ impl Guard for Rate {
         self.buckets.table.lock().sweep(self.clock.now().as_u64())
     }
 
-    fn figures(&self) -> Vec<(&'static str, u64)> {
+    fn metrics(&self) -> Vec<(&'static str, u64)> {
         let count = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         vec![
             ("realms", self.buckets.table.lock().refilled_at.len() as u64),
@@ -139,9 +149,9 @@ impl Guard for Rate {
     }
 }
 
-impl fmt::Debug for Rate {
+impl fmt::Debug for RateLimitGuard {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Rate").field("figures", &self.figures()).finish_non_exhaustive()
+        f.debug_struct("RateLimitGuard").field("metrics", &self.metrics()).finish_non_exhaustive()
     }
 }
 
@@ -165,7 +175,7 @@ impl Quota {
     }
 
     /// Creates a quota from non-zero constants.
-    const fn of(burst: u32, per_second: u32) -> Self {
+    const fn from_constants(burst: u32, per_second: u32) -> Self {
         match Self::new(burst, per_second) {
             Some(quota) => quota,
             None => Self { burst: NonZeroU32::MIN, per_second: NonZeroU32::MIN },
@@ -190,8 +200,8 @@ pub struct RateLimits {
 impl Default for RateLimits {
     fn default() -> Self {
         Self {
-            per_realm: Quota::of(100, 50),
-            total: Some(Quota::of(1_000, 500)),
+            per_realm: Quota::from_constants(100, 50),
+            total: Some(Quota::from_constants(1_000, 500)),
             listed: BTreeMap::new(),
             max_realms: 4_096,
         }

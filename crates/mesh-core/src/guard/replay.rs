@@ -12,8 +12,8 @@ use rustc_hash::FxBuildHasher;
 
 use super::hash::EntryKey;
 use super::{
-    Guard, HashSecret, Inbound, Now, Quota, RateLimits, Refusal, ReplayId, Reservation, Stage,
-    Verdict,
+    Guard, GuardResult, HashSecret, Inbound, Now, Quota, RateLimits, Refusal, ReplayId,
+    Reservation, Stage,
 };
 use crate::name::RealmName;
 
@@ -32,7 +32,7 @@ use crate::name::RealmName;
 /// - Replies without a `msgId` use a separate namespace. See [`ReplayId`].
 /// - An [awaited](Inbound::awaited) reply needs no entry, since it is accepted only once.
 /// - A duplicate that arrives after the lifetime passes, unless its `ttlMs` has expired.
-pub struct Replay {
+pub struct ReplayGuard {
     secret: HashSecret,
     limits: ReplayLimits,
     table: Mutex<ReplayTable>,
@@ -40,12 +40,12 @@ pub struct Replay {
     rejected: [AtomicU64; 5],
 }
 
-/// The size and rejection counts of a [`Replay`] guard.
+/// The size and rejection counts of a [`ReplayGuard`] guard.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct ReplayUsage {
     /// The number of entries.
-    pub marks: usize,
+    pub entries: usize,
     /// The number of realms with entries.
     pub realms: usize,
     /// The memory allocated for the tables, in bytes.
@@ -72,7 +72,7 @@ enum Rejection {
     NoId,
 }
 
-impl Replay {
+impl ReplayGuard {
     /// Creates a guard with the given limits.
     #[must_use]
     pub fn new(limits: ReplayLimits, secret: HashSecret) -> Self {
@@ -89,7 +89,7 @@ impl Replay {
         let table = self.table.lock();
         let count = |reason: Rejection| self.rejected[reason as usize].load(Ordering::Relaxed);
         ReplayUsage {
-            marks: table.live.len(),
+            entries: table.live.len(),
             realms: table.realms.values().filter(|realm| realm.live > 0).count(),
             bytes: table.live.allocation_size()
                 + table.realms.allocation_size()
@@ -104,9 +104,9 @@ impl Replay {
 
     /// Returns the realm hash and the entry key of a message.
     fn key(&self, inbound: &Inbound<'_>) -> Result<(u64, EntryKey), Rejection> {
-        let (space, id) = match inbound.replay_id() {
+        let (namespace, id) = match inbound.replay_id() {
             Some(ReplayId::Message(id)) => (0, id),
-            Some(ReplayId::Answer(id)) => (1, id),
+            Some(ReplayId::Reply(id)) => (1, id),
             None => return Err(Rejection::NoId),
         };
         if id.len() > self.limits.max_id_bytes {
@@ -114,11 +114,11 @@ impl Replay {
         }
         // Messages without a realm share the empty name, which is not a valid realm.
         let realm = inbound.from_realm.unwrap_or("");
-        Ok((self.secret.realm(realm), self.secret.entry(space, realm, id)))
+        Ok((self.secret.realm(realm), self.secret.entry(namespace, realm, id)))
     }
 }
 
-impl Guard for Replay {
+impl Guard for ReplayGuard {
     fn name(&self) -> &'static str {
         "replay"
     }
@@ -127,23 +127,23 @@ impl Guard for Replay {
         Stage::Replay
     }
 
-    fn check(&self, inbound: &Inbound<'_>, now: Now) -> Verdict {
+    fn check(&self, inbound: &Inbound<'_>, now: Now) -> GuardResult {
         if inbound.awaited {
-            return Verdict::Pass;
+            return GuardResult::Pass;
         }
         let reserve =
             |(realm, key)| self.table.lock().reserve(realm, key, now.nanos(), &self.limits);
         let rejection = match self.key(inbound).and_then(reserve) {
-            Ok(number) => return Verdict::Reserved(Reservation::new(number)),
+            Ok(number) => return GuardResult::Reserved(Reservation::new(number)),
             Err(rejection) => rejection,
         };
         self.rejected[rejection as usize].fetch_add(1, Ordering::Relaxed);
-        Verdict::Refuse(Refusal::silent(match rejection {
-            Rejection::Replayed => "seen before",
-            Rejection::RealmFull => "too many ids of this realm",
-            Rejection::PoolFull => "too many ids of all realms",
-            Rejection::IdTooLong => "the id is too long",
-            Rejection::NoId => "no id",
+        GuardResult::Refuse(Refusal::silent(match rejection {
+            Rejection::Replayed => "duplicate message",
+            Rejection::RealmFull => "replay table full for this realm",
+            Rejection::PoolFull => "shared replay pool full",
+            Rejection::IdTooLong => "message ID too long",
+            Rejection::NoId => "missing message ID",
         }))
     }
 
@@ -157,10 +157,10 @@ impl Guard for Replay {
         self.table.lock().reclaim(now.nanos())
     }
 
-    fn figures(&self) -> Vec<(&'static str, u64)> {
+    fn metrics(&self) -> Vec<(&'static str, u64)> {
         let usage = self.usage();
         vec![
-            ("marks", usage.marks as u64),
+            ("entries", usage.entries as u64),
             ("realms", usage.realms as u64),
             ("bytes", usage.bytes as u64),
             ("replayed", usage.replayed),
@@ -172,9 +172,9 @@ impl Guard for Replay {
     }
 }
 
-impl fmt::Debug for Replay {
+impl fmt::Debug for ReplayGuard {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Replay")
+        f.debug_struct("ReplayGuard")
             .field("limits", &self.limits)
             .field("usage", &self.usage())
             .finish_non_exhaustive()
@@ -184,11 +184,11 @@ impl fmt::Debug for Replay {
 /// Capacity limits for replay protection.
 ///
 /// Each listed realm has reserved capacity, and all other realms share the pool.
-/// [`marks`](Self::marks) and [`bytes`](Self::bytes) give the resulting bounds.
+/// [`max_entries`](Self::max_entries) and [`max_bytes`](Self::max_bytes) give the resulting bounds.
 ///
 /// A rate of `r` per second with burst `b` creates at most `r × 300 + b` entries in five minutes.
 /// The defaults exceed that for the default [`RateLimits`], so the rate guard rejects first. For
-/// other rates, use [`room_for`](Self::room_for).
+/// other rates, use [`sized_for`](Self::sized_for).
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct ReplayLimits {
@@ -217,25 +217,25 @@ impl Default for ReplayLimits {
 }
 
 impl ReplayLimits {
-    /// Raises the limits to hold all that `rates` admit within a lifetime, and lists the same
-    /// realms.
+    /// Raises the limits to hold every message that `rates` admit within one lifetime, and lists
+    /// the same realms.
     ///
     /// ```
     /// use mesh_core::guard::{Quota, RateLimits, ReplayLimits};
     ///
     /// let mut rates = RateLimits::default();
     /// rates.listed.insert("shop.example".parse()?, Quota::new(100, 200).unwrap());
-    /// let limits = ReplayLimits::default().room_for(&rates);
+    /// let limits = ReplayLimits::default().sized_for(&rates);
     /// assert_eq!(limits.per_realm, 200 * 300 + 100);
     /// assert_eq!(limits.listed.len(), 1);
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
     #[must_use]
-    pub fn room_for(mut self, rates: &RateLimits) -> Self {
-        let total = rates.total.map_or(usize::MAX, |quota| self.marks_of(quota));
+    pub fn sized_for(mut self, rates: &RateLimits) -> Self {
+        let total = rates.total.map_or(usize::MAX, |quota| self.entries_for(quota));
         let quotas = rates.listed.values().chain([&rates.per_realm]);
-        let most = quotas.map(|quota| self.marks_of(*quota)).max().unwrap_or_default();
-        self.per_realm = self.per_realm.max(most.min(total));
+        let largest = quotas.map(|quota| self.entries_for(*quota)).max().unwrap_or_default();
+        self.per_realm = self.per_realm.max(largest.min(total));
         if rates.total.is_some() {
             self.pool = self.pool.max(total);
         }
@@ -248,24 +248,24 @@ impl ReplayLimits {
     }
 
     /// Returns the number of entries that `quota` can create within a lifetime.
-    fn marks_of(&self, quota: Quota) -> usize {
+    fn entries_for(&self, quota: Quota) -> usize {
         let seconds =
             self.lifetime.as_secs().saturating_add(u64::from(self.lifetime.subsec_nanos() > 0));
-        let marks = seconds.saturating_mul(u64::from(quota.per_second.get()));
-        usize::try_from(marks.saturating_add(u64::from(quota.burst.get()))).unwrap_or(usize::MAX)
+        let entries = seconds.saturating_mul(u64::from(quota.per_second.get()));
+        usize::try_from(entries.saturating_add(u64::from(quota.burst.get()))).unwrap_or(usize::MAX)
     }
 
     /// Returns the maximum number of entries.
     #[must_use]
-    pub fn marks(&self) -> usize {
+    pub fn max_entries(&self) -> usize {
         self.listed.len().saturating_mul(self.per_realm).saturating_add(self.pool)
     }
 
     /// Returns an upper bound for memory use: 450 bytes per entry, 150 per listed realm, and 160
     /// KiB. Full tables with few realms use about 150 bytes per entry.
     #[must_use]
-    pub fn bytes(&self) -> usize {
-        self.marks()
+    pub fn max_bytes(&self) -> usize {
+        self.max_entries()
             .saturating_mul(450)
             .saturating_add(self.listed.len().saturating_mul(150))
             .saturating_add(160 * 1024)
@@ -356,7 +356,7 @@ impl ReplayTable {
             {
                 self.order.pop_back();
             }
-            self.tidy();
+            self.compact();
         }
     }
 
@@ -366,9 +366,9 @@ impl ReplayTable {
         self.reclaim_some(usize::MAX)
     }
 
-    fn reclaim_some(&mut self, at_most: usize) -> usize {
+    fn reclaim_some(&mut self, limit: usize) -> usize {
         let mut reclaimed = 0;
-        for _ in 0..at_most {
+        for _ in 0..limit {
             let Some(&(key, number)) = self.order.front() else {
                 break;
             };
@@ -385,7 +385,7 @@ impl ReplayTable {
             self.order.pop_front();
         }
         if reclaimed > 0 {
-            self.tidy();
+            self.compact();
         }
         reclaimed
     }
@@ -411,15 +411,15 @@ impl ReplayTable {
     }
 
     /// Shrinks the tables to a multiple of their contents, in amortized constant time.
-    fn tidy(&mut self) {
-        let marks = self.live.len();
-        if self.order.len() > 2 * marks + 32 {
+    fn compact(&mut self) {
+        let entries = self.live.len();
+        if self.order.len() > 2 * entries + 32 {
             let live = &self.live;
             self.order
                 .retain(|(key, number)| live.get(key).is_some_and(|entry| entry.number == *number));
         }
-        if self.order.capacity() > 4 * marks + 64 {
-            self.order.shrink_to(2 * marks + 32);
+        if self.order.capacity() > 4 * entries + 64 {
+            self.order.shrink_to(2 * entries + 32);
         }
         shrink(&mut self.live);
         shrink(&mut self.realms);

@@ -5,7 +5,7 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::{Guard, Inbound, Now, Refusal, Stage, Verdict};
+use super::{Guard, GuardResult, Inbound, Now, Refusal, Stage};
 use crate::mx::EdgeCode;
 use crate::name::RealmName;
 
@@ -13,19 +13,19 @@ use crate::name::RealmName;
 ///
 /// Realms are compared byte for byte (protocol §1).
 #[derive(Debug, Clone)]
-pub struct Addressed {
+pub struct DestinationGuard {
     realm: RealmName,
 }
 
-impl Addressed {
+impl DestinationGuard {
     /// Creates a guard that accepts messages for `realm`.
     #[must_use]
-    pub const fn to(realm: RealmName) -> Self {
+    pub const fn new(realm: RealmName) -> Self {
         Self { realm }
     }
 }
 
-impl Guard for Addressed {
+impl Guard for DestinationGuard {
     fn name(&self) -> &'static str {
         "addressed"
     }
@@ -34,12 +34,12 @@ impl Guard for Addressed {
         Stage::Addressed
     }
 
-    fn check(&self, inbound: &Inbound<'_>, _now: Now) -> Verdict {
+    fn check(&self, inbound: &Inbound<'_>, _now: Now) -> GuardResult {
         match inbound.to_realm {
             Some(realm) if realm != self.realm.as_str() => {
-                Verdict::Refuse(Refusal::silent("meant for another realm"))
+                GuardResult::Refuse(Refusal::silent("addressed to another realm"))
             }
-            _ => Verdict::Pass,
+            _ => GuardResult::Pass,
         }
     }
 }
@@ -48,11 +48,11 @@ impl Guard for Addressed {
 ///
 /// A message without a timestamp or `ttlMs` does not expire.
 #[derive(Debug, Clone, Copy, Default)]
-pub struct Expiry {
+pub struct ExpiryGuard {
     leeway_ms: i64,
 }
 
-impl Expiry {
+impl ExpiryGuard {
     /// Extends every lifetime by `leeway` to tolerate clock skew.
     #[must_use]
     pub fn with_leeway(leeway: Duration) -> Self {
@@ -60,7 +60,7 @@ impl Expiry {
     }
 }
 
-impl Guard for Expiry {
+impl Guard for ExpiryGuard {
     fn name(&self) -> &'static str {
         "expiry"
     }
@@ -69,18 +69,18 @@ impl Guard for Expiry {
         Stage::Expiry
     }
 
-    fn check(&self, inbound: &Inbound<'_>, now: Now) -> Verdict {
+    fn check(&self, inbound: &Inbound<'_>, now: Now) -> GuardResult {
         let (Some(sent), Some(ttl_ms)) = (inbound.timestamp, inbound.ttl_ms) else {
-            return Verdict::Pass;
+            return GuardResult::Pass;
         };
         let end = sent
             .as_millis()
             .saturating_add(i64::try_from(ttl_ms).unwrap_or(i64::MAX))
             .saturating_add(self.leeway_ms);
         if now.wall.as_millis() >= end {
-            Verdict::Refuse(Refusal::silent("expired"))
+            GuardResult::Refuse(Refusal::silent("expired"))
         } else {
-            Verdict::Pass
+            GuardResult::Pass
         }
     }
 }
@@ -89,9 +89,9 @@ impl Guard for Expiry {
 ///
 /// This prevents replies to a third realm. A message without a reply realm passes.
 #[derive(Debug, Clone, Copy, Default)]
-pub struct Relay;
+pub struct RelayGuard;
 
-impl Guard for Relay {
+impl Guard for RelayGuard {
     fn name(&self) -> &'static str {
         "relay"
     }
@@ -100,35 +100,36 @@ impl Guard for Relay {
         Stage::Relay
     }
 
-    fn check(&self, inbound: &Inbound<'_>, _now: Now) -> Verdict {
+    fn check(&self, inbound: &Inbound<'_>, _now: Now) -> GuardResult {
         match inbound.reply_to_realm {
-            Some(answer_to) if inbound.from_realm != Some(answer_to) => {
-                Verdict::Refuse(Refusal::silent("the answer would go to another realm"))
+            Some(reply_realm) if inbound.from_realm != Some(reply_realm) => {
+                GuardResult::Refuse(Refusal::silent("reply realm differs from sender realm"))
             }
-            _ => Verdict::Pass,
+            _ => GuardResult::Pass,
         }
     }
 }
 
 /// A custom access policy for messages from other realms.
 ///
-/// The sender is only a claim unless the message is [`proven`](Inbound::proven). Require that
+/// The sender is only a claim unless the message is [`authenticated`](Inbound::authenticated).
+/// Require that
 /// before granting access by realm.
 pub trait Policy: Send + Sync + fmt::Debug {
     /// Decides whether the message is allowed.
-    fn rule(&self, inbound: &Inbound<'_>) -> Ruling;
+    fn decide(&self, inbound: &Inbound<'_>) -> PolicyDecision;
 }
 
 impl<P: Policy + ?Sized> Policy for Arc<P> {
-    fn rule(&self, inbound: &Inbound<'_>) -> Ruling {
-        (**self).rule(inbound)
+    fn decide(&self, inbound: &Inbound<'_>) -> PolicyDecision {
+        (**self).decide(inbound)
     }
 }
 
 /// The decision of a [`Policy`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[must_use]
-pub enum Ruling {
+pub enum PolicyDecision {
     /// The message is allowed.
     Allow,
     /// The message is denied. The text is sent in the error reply to a request.
@@ -158,11 +159,11 @@ impl<P: Policy> Guard for PolicyGuard<P> {
         Stage::Policy
     }
 
-    fn check(&self, inbound: &Inbound<'_>, _now: Now) -> Verdict {
-        match self.policy.rule(inbound) {
-            Ruling::Allow => Verdict::Pass,
-            Ruling::Deny(message) => {
-                Verdict::Refuse(Refusal::answered(EdgeCode::PolicyDenied.as_str(), message))
+    fn check(&self, inbound: &Inbound<'_>, _now: Now) -> GuardResult {
+        match self.policy.decide(inbound) {
+            PolicyDecision::Allow => GuardResult::Pass,
+            PolicyDecision::Deny(message) => {
+                GuardResult::Refuse(Refusal::with_reply(EdgeCode::PolicyDenied.as_str(), message))
             }
         }
     }
@@ -174,15 +175,15 @@ impl<P: Policy> Guard for PolicyGuard<P> {
 /// `admin/users.accepts.list`, but not `administration.accepts.list`. An empty prefix denies all.
 ///
 /// ```
-/// use mesh_core::guard::{Inbound, Policy, PrefixDeny, Ruling};
+/// use mesh_core::guard::{Inbound, Policy, PrefixDeny, PolicyDecision};
 /// use mesh_core::mx::MsgType;
 ///
 /// let policy = PrefixDeny::new(["admin"]);
 /// let mut inbound = Inbound::new(MsgType::Cmd);
 /// inbound.to_path = Some("admin.accepts.stop");
-/// assert!(matches!(policy.rule(&inbound), Ruling::Deny(_)));
+/// assert!(matches!(policy.decide(&inbound), PolicyDecision::Deny(_)));
 /// inbound.to_path = Some("mail.accepts.send");
-/// assert_eq!(policy.rule(&inbound), Ruling::Allow);
+/// assert_eq!(policy.decide(&inbound), PolicyDecision::Allow);
 /// ```
 #[derive(Debug, Clone)]
 pub struct PrefixDeny {
@@ -198,7 +199,7 @@ impl PrefixDeny {
 }
 
 impl Policy for PrefixDeny {
-    fn rule(&self, inbound: &Inbound<'_>) -> Ruling {
+    fn decide(&self, inbound: &Inbound<'_>) -> PolicyDecision {
         let path = inbound.to_path.unwrap_or("");
         let denied = self.prefixes.iter().any(|prefix| {
             path.strip_prefix(prefix.as_str()).is_some_and(|rest| {
@@ -209,9 +210,9 @@ impl Policy for PrefixDeny {
             })
         });
         if denied {
-            Ruling::Deny(Cow::Borrowed("this path is closed to other realms"))
+            PolicyDecision::Deny(Cow::Borrowed("this path is closed to other realms"))
         } else {
-            Ruling::Allow
+            PolicyDecision::Allow
         }
     }
 }

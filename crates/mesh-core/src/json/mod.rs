@@ -4,13 +4,13 @@
 //! order marks and trailing text. A [`RawJson`] keeps big numbers, key order and whitespace.
 //!
 //! ```
-//! use mesh_core::json::{JsonProblem, RawJson};
+//! use mesh_core::json::{JsonErrorKind, RawJson};
 //!
 //! let body = RawJson::new(r#"{"big": 1e400, "a": 1}"#)?;
 //! assert_eq!(body.as_str(), r#"{"big": 1e400, "a": 1}"#);
 //!
 //! let error = RawJson::new(r#"["\ud800"]"#).unwrap_err();
-//! assert_eq!((error.problem, error.offset), (JsonProblem::LoneSurrogate, 2));
+//! assert_eq!((error.kind, error.offset), (JsonErrorKind::LoneSurrogate, 2));
 //! # Ok::<(), mesh_core::json::JsonError>(())
 //! ```
 
@@ -23,7 +23,7 @@ mod value;
 mod tests;
 
 pub use object::UnknownFields;
-pub(crate) use object::{Fields, Members, ObjectWriter, Value, ValueError, text_of};
+pub(crate) use object::{Fields, Members, ObjectWriter, Value, ValueError, expect_string};
 pub(crate) use scan::{Scanner, token_offset};
 pub use typed::{RESERVED_KEY_PREFIX, from_slice};
 pub use value::{JsonKind, JsonText, RawJson};
@@ -36,25 +36,25 @@ pub const MAX_UNKNOWN_FIELDS: usize = 128;
 
 /// The error returned for invalid JSON. Never contains the input.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("JSON: {problem} at offset {offset}")]
+#[error("JSON: {kind} at offset {offset}")]
 #[non_exhaustive]
 pub struct JsonError {
     /// The kind of error.
-    pub problem: JsonProblem,
+    pub kind: JsonErrorKind,
     /// The byte offset of the error in the document.
     pub offset: usize,
 }
 
 impl JsonError {
-    pub(crate) fn new(problem: JsonProblem, offset: usize) -> Self {
-        Self { problem, offset }
+    pub(crate) fn new(kind: JsonErrorKind, offset: usize) -> Self {
+        Self { kind, offset }
     }
 }
 
 /// The kinds of [`JsonError`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
-pub enum JsonProblem {
+pub enum JsonErrorKind {
     /// The document exceeds the size limit.
     #[error("too large ({found} bytes, at most {max})")]
     TooLarge {
@@ -63,7 +63,7 @@ pub enum JsonProblem {
         /// The actual length in bytes.
         found: usize,
     },
-    /// Not UTF-8.
+    /// The input is not UTF-8.
     #[error("not UTF-8")]
     NotUtf8,
     /// A byte-order mark before the document.
@@ -78,7 +78,7 @@ pub enum JsonProblem {
     /// Text after the value.
     #[error("text after the value")]
     TrailingText,
-    /// More than [`MAX_DEPTH`] containers open.
+    /// Containers are nested deeper than [`MAX_DEPTH`].
     #[error("nested deeper than {MAX_DEPTH}")]
     TooDeep,
     /// A control character inside a string.
@@ -110,14 +110,14 @@ pub enum JsonProblem {
 /// The error returned when a value cannot be serialized as JSON.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
-pub enum EmitError {
+pub enum SerializeError {
     /// A float is NaN or infinite. Writing `null` instead would change the value.
-    #[error("a float that is not finite can't be written as JSON")]
+    #[error("cannot serialise a non-finite float as JSON")]
     NotFinite,
     /// The output fails strict validation, for example because it is nested too deeply.
     #[error(transparent)]
-    Refused(#[from] JsonError),
+    Invalid(#[from] JsonError),
     /// The type's own `Serialize` failed.
-    #[error("the value can't be written as JSON")]
+    #[error("cannot serialise the value as JSON")]
     Serialize(#[source] serde_json::Error),
 }

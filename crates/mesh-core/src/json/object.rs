@@ -4,7 +4,7 @@ use std::borrow::Cow;
 use std::collections::HashSet;
 
 use super::scan::{unescape, write_string};
-use super::{JsonError, JsonProblem, MAX_UNKNOWN_FIELDS, RawJson, Scanner};
+use super::{JsonError, JsonErrorKind, MAX_UNKNOWN_FIELDS, RawJson, Scanner};
 
 /// A validated value and its position in the document.
 #[derive(Debug, Clone, Copy)]
@@ -52,19 +52,19 @@ impl<'a, const N: usize> Fields<'a, N> {
         let mut known = [None; N];
         let mut unknown = UnknownFields::default();
         scanner.object(|key, offset, value| {
-            let repeated = match index(&key).and_then(|i| known.get_mut(i)) {
-                Some(place) => place.replace(value).is_some(),
+            let is_duplicate = match index(&key).and_then(|i| known.get_mut(i)) {
+                Some(slot) => slot.replace(value).is_some(),
                 None => {
-                    let repeated = unknown.get(&key).is_some();
+                    let is_duplicate = unknown.get(&key).is_some();
                     unknown.0.push((key, value.raw()));
-                    repeated
+                    is_duplicate
                 }
             };
-            if repeated {
-                return Err(JsonError::new(JsonProblem::DuplicateKey, offset));
+            if is_duplicate {
+                return Err(JsonError::new(JsonErrorKind::DuplicateKey, offset));
             }
             if unknown.0.len() > MAX_UNKNOWN_FIELDS {
-                return Err(JsonError::new(JsonProblem::TooManyFields, offset));
+                return Err(JsonError::new(JsonErrorKind::TooManyFields, offset));
             }
             Ok(())
         })?;
@@ -75,7 +75,7 @@ impl<'a, const N: usize> Fields<'a, N> {
         (self.known, self.unknown)
     }
 
-    pub(crate) fn at(&self, index: usize) -> Option<Value<'a>> {
+    pub(crate) fn get(&self, index: usize) -> Option<Value<'a>> {
         self.known.get(index).copied().flatten()
     }
 
@@ -108,8 +108,8 @@ impl<'a> UnknownFields<'a> {
 
     /// Removes a field and returns its value.
     pub fn remove(&mut self, key: &str) -> Option<RawJson<'a>> {
-        let at = self.0.iter().position(|(k, _)| k == key)?;
-        Some(self.0.remove(at).1)
+        let index = self.0.iter().position(|(k, _)| k == key)?;
+        Some(self.0.remove(index).1)
     }
 
     /// Converts to an owned value.
@@ -156,12 +156,12 @@ impl<'a> Members<'a> {
 
     /// Parses a nested object.
     pub(crate) fn object(&self, value: Value<'a>) -> Result<Self, JsonError> {
-        Self::read(&mut Scanner::inside(value))
+        Self::read(&mut Scanner::for_value(value))
     }
 
     fn read(scanner: &mut Scanner<'a>) -> Result<Self, JsonError> {
         if scanner.peek() != Some(b'{') {
-            return Err(JsonError::new(JsonProblem::NotAnObject, scanner.offset()));
+            return Err(JsonError::new(JsonErrorKind::NotAnObject, scanner.offset()));
         }
         let mut members = Vec::new();
         let (mut keys, mut duplicate) = (HashSet::new(), None);
@@ -173,24 +173,24 @@ impl<'a> Members<'a> {
             Ok::<_, JsonError>(())
         })?;
         match duplicate {
-            Some(offset) => Err(JsonError::new(JsonProblem::DuplicateKey, offset)),
+            Some(offset) => Err(JsonError::new(JsonErrorKind::DuplicateKey, offset)),
             None => Ok(Self(members)),
         }
     }
 
     /// Returns the value unless it is absent or `null`.
     pub(crate) fn value(&self, name: &str) -> Option<Value<'a>> {
-        self.any(name).filter(|value| !value.is_null())
+        self.value_or_null(name).filter(|value| !value.is_null())
     }
 
     /// Returns the value, including `null`.
-    pub(crate) fn any(&self, name: &str) -> Option<Value<'a>> {
+    pub(crate) fn value_or_null(&self, name: &str) -> Option<Value<'a>> {
         self.0.iter().find(|(key, _)| key == name).map(|(_, value)| *value)
     }
 
     /// Returns a string value unless it is absent or `null`.
     pub(crate) fn text(&self, name: &str) -> Result<Option<Cow<'a, str>>, ValueError> {
-        self.value(name).map(text_of).transpose()
+        self.value(name).map(expect_string).transpose()
     }
 
     pub(crate) fn iter(&self) -> impl Iterator<Item = (&str, Value<'a>)> {
@@ -198,7 +198,7 @@ impl<'a> Members<'a> {
     }
 }
 
-pub(crate) fn text_of(value: Value<'_>) -> Result<Cow<'_, str>, ValueError> {
+pub(crate) fn expect_string(value: Value<'_>) -> Result<Cow<'_, str>, ValueError> {
     value.as_string().ok_or(ValueError { expected: "a string", offset: value.offset })
 }
 
@@ -234,8 +234,8 @@ impl<'o> ObjectWriter<'o> {
 
     pub(crate) fn bool(&mut self, key: &str, value: bool) {
         self.key(key);
-        let word: &[u8] = if value { b"true" } else { b"false" };
-        self.out.extend_from_slice(word);
+        let literal: &[u8] = if value { b"true" } else { b"false" };
+        self.out.extend_from_slice(literal);
     }
 
     pub(crate) fn object(&mut self, key: &str, members: impl FnOnce(&mut ObjectWriter<'_>)) {

@@ -2,13 +2,13 @@
 
 use std::borrow::Cow;
 
-use super::{JsonError, JsonProblem, MAX_DEPTH, Value};
+use super::{JsonError, JsonErrorKind, MAX_DEPTH, Value};
 
 /// A cursor in a UTF-8 document.
 #[derive(Debug)]
 pub(crate) struct Scanner<'a> {
     text: &'a str,
-    at: usize,
+    position: usize,
     depth: usize,
     /// The offset of `text` in its document.
     base: usize,
@@ -18,15 +18,15 @@ impl<'a> Scanner<'a> {
     /// Checks the size and encoding of `bytes` and returns a scanner at their start.
     pub(crate) fn new(bytes: &'a [u8], max_bytes: usize) -> Result<Self, JsonError> {
         if bytes.len() > max_bytes {
-            let problem = JsonProblem::TooLarge { max: max_bytes, found: bytes.len() };
-            return Err(JsonError::new(problem, max_bytes));
+            let kind = JsonErrorKind::TooLarge { max: max_bytes, found: bytes.len() };
+            return Err(JsonError::new(kind, max_bytes));
         }
         if bytes.starts_with(b"\xef\xbb\xbf") {
-            return Err(JsonError::new(JsonProblem::ByteOrderMark, 0));
+            return Err(JsonError::new(JsonErrorKind::ByteOrderMark, 0));
         }
         match std::str::from_utf8(bytes) {
-            Ok(text) => Ok(Self::over(text, 0)),
-            Err(error) => Err(JsonError::new(JsonProblem::NotUtf8, error.valid_up_to())),
+            Ok(text) => Ok(Self::from_text(text, 0)),
+            Err(error) => Err(JsonError::new(JsonErrorKind::NotUtf8, error.valid_up_to())),
         }
     }
 
@@ -36,24 +36,24 @@ impl<'a> Scanner<'a> {
     }
 
     /// Returns a scanner for a validated value. Offsets stay relative to the document.
-    pub(crate) fn inside(value: Value<'a>) -> Self {
-        Self::over(value.text, value.offset)
+    pub(crate) fn for_value(value: Value<'a>) -> Self {
+        Self::from_text(value.text, value.offset)
     }
 
-    fn over(text: &'a str, base: usize) -> Self {
-        Self { text, at: 0, depth: 0, base }
+    fn from_text(text: &'a str, base: usize) -> Self {
+        Self { text, position: 0, depth: 0, base }
     }
 
     /// Returns the document offset of the next byte.
     pub(crate) fn offset(&self) -> usize {
-        self.base + self.at
+        self.base + self.position
     }
 
     /// Skips whitespace and returns the next byte.
     pub(crate) fn peek(&mut self) -> Option<u8> {
         loop {
             match self.byte()? {
-                b' ' | b'\n' | b'\r' | b'\t' => self.at += 1,
+                b' ' | b'\n' | b'\r' | b'\t' => self.position += 1,
                 byte => return Some(byte),
             }
         }
@@ -63,19 +63,19 @@ impl<'a> Scanner<'a> {
     pub(crate) fn end(&mut self) -> Result<(), JsonError> {
         match self.peek() {
             None => Ok(()),
-            Some(_) => self.refuse(JsonProblem::TrailingText),
+            Some(_) => self.fail(JsonErrorKind::TrailingText),
         }
     }
 
     /// Validates and consumes one value.
     pub(crate) fn value(&mut self) -> Result<Value<'a>, JsonError> {
         let first = self.peek();
-        let start = self.at;
+        let start = self.position;
         match first {
             Some(b'{' | b'[') => self.containers()?,
             first => self.scalar(first)?,
         }
-        Ok(self.between(start, self.at))
+        Ok(self.slice(start, self.position))
     }
 
     /// Validates an object and calls `member` with each key, key offset and value.
@@ -93,13 +93,13 @@ impl<'a> Scanner<'a> {
         }
         loop {
             self.peek();
-            let start = self.at;
+            let start = self.position;
             let end = self.key()?;
-            let key = self.between(start, end);
+            let key = self.slice(start, end);
             let value = self.value()?;
             member(key.string(), key.offset, value)?;
             match self.peek() {
-                Some(b',') => self.at += 1,
+                Some(b',') => self.position += 1,
                 Some(b'}') => break,
                 _ => return Err(self.unexpected().into()),
             }
@@ -111,7 +111,7 @@ impl<'a> Scanner<'a> {
     /// Validates nested containers. `objects` is a bit stack: a set bit marks an open object.
     fn containers(&mut self) -> Result<(), JsonError> {
         const _: () = assert!(MAX_DEPTH <= u128::BITS as usize);
-        let outside = self.depth;
+        let initial_depth = self.depth;
         let mut objects: u128 = 0;
         loop {
             let mut closed = true;
@@ -134,13 +134,13 @@ impl<'a> Scanner<'a> {
                 first => self.scalar(first)?,
             }
             while closed {
-                if self.depth == outside {
+                if self.depth == initial_depth {
                     return Ok(());
                 }
                 let in_object = objects & 1 == 1;
                 match self.peek() {
                     Some(b',') => {
-                        self.at += 1;
+                        self.position += 1;
                         if in_object {
                             self.key()?;
                         }
@@ -162,16 +162,16 @@ impl<'a> Scanner<'a> {
 
     fn enter(&mut self) -> Result<(), JsonError> {
         if self.depth == MAX_DEPTH {
-            return self.refuse(JsonProblem::TooDeep);
+            return self.fail(JsonErrorKind::TooDeep);
         }
         self.depth += 1;
-        self.at += 1;
+        self.position += 1;
         Ok(())
     }
 
     fn leave(&mut self) {
         self.depth -= 1;
-        self.at += 1;
+        self.position += 1;
     }
 
     /// Consumes a key and its colon. Returns the end offset of the key.
@@ -180,11 +180,11 @@ impl<'a> Scanner<'a> {
             return Err(self.unexpected());
         }
         self.string()?;
-        let end = self.at;
+        let end = self.position;
         if self.peek() != Some(b':') {
             return Err(self.unexpected());
         }
-        self.at += 1;
+        self.position += 1;
         Ok(end)
     }
 
@@ -195,8 +195,8 @@ impl<'a> Scanner<'a> {
             Some(b'f') => self.literal("false"),
             Some(b'n') => self.literal("null"),
             Some(b'-' | b'0'..=b'9') => self.number(),
-            Some(b'N' | b'I') if self.rest_is("NaN") || self.rest_is("Infinity") => {
-                self.refuse(JsonProblem::NotFinite)
+            Some(b'N' | b'I') if self.starts_with("NaN") || self.starts_with("Infinity") => {
+                self.fail(JsonErrorKind::NotFinite)
             }
             _ => Err(self.unexpected()),
         }
@@ -204,45 +204,45 @@ impl<'a> Scanner<'a> {
 
     fn string(&mut self) -> Result<(), JsonError> {
         let bytes = self.text.as_bytes();
-        self.at += 1;
+        self.position += 1;
         loop {
-            self.at = plain_end(bytes, self.at);
-            match bytes.get(self.at) {
+            self.position = plain_end(bytes, self.position);
+            match bytes.get(self.position) {
                 Some(b'"') => {
-                    self.at += 1;
+                    self.position += 1;
                     return Ok(());
                 }
-                Some(b'\\') => self.at = escape(bytes, self.at)?.1,
-                Some(_) => return self.refuse(JsonProblem::ControlCharacter),
-                None => return self.refuse(JsonProblem::UnexpectedEnd),
+                Some(b'\\') => self.position = escape(bytes, self.position)?.1,
+                Some(_) => return self.fail(JsonErrorKind::ControlCharacter),
+                None => return self.fail(JsonErrorKind::UnexpectedEnd),
             }
         }
     }
 
     fn number(&mut self) -> Result<(), JsonError> {
         if self.byte() == Some(b'-') {
-            self.at += 1;
-            if self.rest_is("Infinity") || self.rest_is("NaN") {
-                self.at -= 1;
-                return self.refuse(JsonProblem::NotFinite);
+            self.position += 1;
+            if self.starts_with("Infinity") || self.starts_with("NaN") {
+                self.position -= 1;
+                return self.fail(JsonErrorKind::NotFinite);
             }
         }
         if self.byte() == Some(b'0') {
-            self.at += 1;
+            self.position += 1;
             if self.byte().is_some_and(|b| b.is_ascii_digit()) {
-                return self.refuse(JsonProblem::BadNumber);
+                return self.fail(JsonErrorKind::BadNumber);
             }
         } else {
             self.digits()?;
         }
         if self.byte() == Some(b'.') {
-            self.at += 1;
+            self.position += 1;
             self.digits()?;
         }
         if let Some(b'e' | b'E') = self.byte() {
-            self.at += 1;
+            self.position += 1;
             if let Some(b'+' | b'-') = self.byte() {
-                self.at += 1;
+                self.position += 1;
             }
             self.digits()?;
         }
@@ -250,59 +250,60 @@ impl<'a> Scanner<'a> {
     }
 
     fn digits(&mut self) -> Result<(), JsonError> {
-        let start = self.at;
+        let start = self.position;
         while self.byte().is_some_and(|b| b.is_ascii_digit()) {
-            self.at += 1;
+            self.position += 1;
         }
-        if self.at == start {
-            return self.refuse(JsonProblem::BadNumber);
+        if self.position == start {
+            return self.fail(JsonErrorKind::BadNumber);
         }
         Ok(())
     }
 
     fn literal(&mut self, word: &str) -> Result<(), JsonError> {
-        if !self.rest_is(word) {
+        if !self.starts_with(word) {
             return Err(self.unexpected());
         }
-        self.at += word.len();
+        self.position += word.len();
         Ok(())
     }
 
-    fn rest_is(&self, word: &str) -> bool {
-        self.text.as_bytes()[self.at..].starts_with(word.as_bytes())
+    fn starts_with(&self, word: &str) -> bool {
+        self.text.as_bytes()[self.position..].starts_with(word.as_bytes())
     }
 
     fn byte(&self) -> Option<u8> {
-        self.text.as_bytes().get(self.at).copied()
+        self.text.as_bytes().get(self.position).copied()
     }
 
-    fn between(&self, start: usize, end: usize) -> Value<'a> {
+    fn slice(&self, start: usize, end: usize) -> Value<'a> {
         Value { text: &self.text[start..end], offset: self.base + start }
     }
 
     fn unexpected(&self) -> JsonError {
-        let problem = match self.byte() {
-            Some(_) => JsonProblem::Unexpected,
-            None => JsonProblem::UnexpectedEnd,
+        let kind = match self.byte() {
+            Some(_) => JsonErrorKind::Unexpected,
+            None => JsonErrorKind::UnexpectedEnd,
         };
-        JsonError::new(problem, self.base + self.at)
+        JsonError::new(kind, self.base + self.position)
     }
 
-    fn refuse<T>(&self, problem: JsonProblem) -> Result<T, JsonError> {
-        Err(JsonError::new(problem, self.base + self.at))
+    fn fail<T>(&self, kind: JsonErrorKind) -> Result<T, JsonError> {
+        Err(JsonError::new(kind, self.base + self.position))
     }
 }
 
-/// Returns the offset of the first `"`, `\` or control character at or after `at`, or the length.
-fn plain_end(bytes: &[u8], at: usize) -> usize {
-    let special = bytes[at..].iter().position(|byte| matches!(byte, b'"' | b'\\' | ..0x20));
-    special.map_or(bytes.len(), |length| at + length)
+/// Returns the offset of the first `"`, `\` or control character at or after `position`, or the
+/// length if there is none.
+fn plain_end(bytes: &[u8], position: usize) -> usize {
+    let special = bytes[position..].iter().position(|byte| matches!(byte, b'"' | b'\\' | ..0x20));
+    special.map_or(bytes.len(), |length| position + length)
 }
 
-/// Decodes the escape whose backslash is at `at`. Returns the character and the next offset.
-pub(super) fn escape(bytes: &[u8], at: usize) -> Result<(char, usize), JsonError> {
-    let refused = |problem| Err(JsonError::new(problem, at));
-    let c = match bytes.get(at + 1) {
+/// Decodes the escape whose backslash is at `position`. Returns the character and the next offset.
+pub(super) fn escape(bytes: &[u8], position: usize) -> Result<(char, usize), JsonError> {
+    let fail = |kind| Err(JsonError::new(kind, position));
+    let c = match bytes.get(position + 1) {
         Some(b'"') => '"',
         Some(b'\\') => '\\',
         Some(b'/') => '/',
@@ -312,32 +313,32 @@ pub(super) fn escape(bytes: &[u8], at: usize) -> Result<(char, usize), JsonError
         Some(b'r') => '\r',
         Some(b't') => '\t',
         Some(b'u') => {
-            let high = match hex4(bytes, at + 2) {
+            let high = match hex4(bytes, position + 2) {
                 Some(unit) => unit,
-                None => return refused(JsonProblem::BadEscape),
+                None => return fail(JsonErrorKind::BadEscape),
             };
             if let Some(c) = char::from_u32(high) {
-                return Ok((c, at + 6));
+                return Ok((c, position + 6));
             }
-            let low = match bytes.get(at + 6..at + 8) {
-                Some(br"\u") => hex4(bytes, at + 8),
+            let low = match bytes.get(position + 6..position + 8) {
+                Some(br"\u") => hex4(bytes, position + 8),
                 _ => None,
             };
             // Two low surrogates give a code point above the maximum.
             return low
                 .filter(|low| (0xdc00..=0xdfff).contains(low))
                 .and_then(|low| char::from_u32(0x1_0000 + ((high - 0xd800) << 10) + (low - 0xdc00)))
-                .map_or_else(|| refused(JsonProblem::LoneSurrogate), |c| Ok((c, at + 12)));
+                .map_or_else(|| fail(JsonErrorKind::LoneSurrogate), |c| Ok((c, position + 12)));
         }
-        Some(_) => return refused(JsonProblem::BadEscape),
-        None => return Err(JsonError::new(JsonProblem::UnexpectedEnd, bytes.len())),
+        Some(_) => return fail(JsonErrorKind::BadEscape),
+        None => return Err(JsonError::new(JsonErrorKind::UnexpectedEnd, bytes.len())),
     };
-    Ok((c, at + 2))
+    Ok((c, position + 2))
 }
 
-fn hex4(bytes: &[u8], at: usize) -> Option<u32> {
+fn hex4(bytes: &[u8], position: usize) -> Option<u32> {
     bytes
-        .get(at..at + 4)?
+        .get(position..position + 4)?
         .iter()
         .try_fold(0, |unit, &byte| Some(unit << 4 | char::from(byte).to_digit(16)?))
 }
@@ -370,24 +371,24 @@ pub(super) fn unescape(token: &str) -> Cow<'_, str> {
 
 /// Maps byte offset `decoded` in a string's text to the offset in its validated token.
 pub(crate) fn token_offset(token: &[u8], decoded: usize) -> usize {
-    let (mut at, mut passed) = (1, 0);
-    while passed < decoded {
-        let (c, after) = match token.get(at) {
+    let (mut position, mut consumed) = (1, 0);
+    while consumed < decoded {
+        let (c, after) = match token.get(position) {
             None | Some(b'"') => break,
-            Some(b'\\') => match escape(token, at) {
+            Some(b'\\') => match escape(token, position) {
                 Ok((c, after)) => (c.len_utf8(), after),
                 Err(_) => break,
             },
-            Some(_) => (1, at + 1),
+            Some(_) => (1, position + 1),
         };
-        passed += c;
+        consumed += c;
         // The offset lies inside an escaped multi-byte character.
-        if passed > decoded {
+        if consumed > decoded {
             break;
         }
-        at = after;
+        position = after;
     }
-    at.min(token.len())
+    position.min(token.len())
 }
 
 /// Appends `text` as a string token.

@@ -3,9 +3,9 @@ use serde::Serialize;
 
 use super::*;
 
-fn refusal(text: &str) -> (JsonProblem, usize) {
+fn parse_error(text: &str) -> (JsonErrorKind, usize) {
     let error = RawJson::new(text).unwrap_err();
-    (error.problem, error.offset)
+    (error.kind, error.offset)
 }
 
 #[test]
@@ -32,8 +32,8 @@ fn values_preserve_their_source_text() {
 
 #[test]
 fn errors_report_kind_and_offset() {
-    use JsonProblem::*;
-    for (text, problem, offset) in [
+    use JsonErrorKind::*;
+    for (text, kind, offset) in [
         ("", UnexpectedEnd, 0),
         ("  ", UnexpectedEnd, 2),
         ("[1,", UnexpectedEnd, 3),
@@ -71,12 +71,12 @@ fn errors_report_kind_and_offset() {
         (r#""\ud800\udbff""#, LoneSurrogate, 1),
         (r#""\ud800\ud800\udc00""#, LoneSurrogate, 1),
     ] {
-        assert_eq!(refusal(text), (problem, offset), "{text}");
+        assert_eq!(parse_error(text), (kind, offset), "{text}");
     }
     let error = RawJson::from_slice(b"[\"\xff\"]", 99).unwrap_err();
-    assert_eq!((error.problem, error.offset), (NotUtf8, 2));
+    assert_eq!((error.kind, error.offset), (NotUtf8, 2));
     let error = RawJson::from_slice(b"[1, 2]", 5).unwrap_err();
-    assert_eq!(error.problem, TooLarge { max: 5, found: 6 });
+    assert_eq!(error.kind, TooLarge { max: 5, found: 6 });
     assert_eq!(error.to_string(), "JSON: too large (6 bytes, at most 5) at offset 5");
 }
 
@@ -85,10 +85,10 @@ fn nesting_is_limited_to_128_levels() {
     for (open, close) in [("[", "]"), ("{\"a\":", "}")] {
         let nested = |depth: usize| format!("{}1{}", open.repeat(depth), close.repeat(depth));
         assert!(RawJson::new(nested(128)).is_ok());
-        assert_eq!(refusal(&nested(129)), (JsonProblem::TooDeep, open.len() * 128));
+        assert_eq!(parse_error(&nested(129)), (JsonErrorKind::TooDeep, open.len() * 128));
         assert!(RawJson::new(format!("[{0},{0}]", nested(127))).is_ok());
     }
-    assert_eq!(refusal(&"[".repeat(1_000_000)).0, JsonProblem::TooDeep);
+    assert_eq!(parse_error(&"[".repeat(1_000_000)).0, JsonErrorKind::TooDeep);
 }
 
 #[test]
@@ -104,7 +104,7 @@ fn duplicate_keys_are_rejected_in_any_escaping() {
         (r#"{"x":1,"to":1, "\u0078":2}"#, 15),
     ] {
         let error = read(text).unwrap_err();
-        assert_eq!((error.problem, error.offset), (JsonProblem::DuplicateKey, offset), "{text}");
+        assert_eq!((error.kind, error.offset), (JsonErrorKind::DuplicateKey, offset), "{text}");
     }
 }
 
@@ -119,7 +119,7 @@ fn unknown_fields_are_bounded() {
         Fields::<0>::read(&mut scanner, |_| None).map(|fields| fields.unknown.iter().count())
     };
     assert_eq!(count(&object(128)), Ok(128));
-    assert_eq!(count(&object(129)).unwrap_err().problem, JsonProblem::TooManyFields);
+    assert_eq!(count(&object(129)).unwrap_err().kind, JsonErrorKind::TooManyFields);
 }
 
 #[test]
@@ -138,16 +138,16 @@ fn non_finite_numbers_fail_to_serialise() {
         Reading { value: f64::NAN, more: vec![] },
         Reading { value: 0.0, more: vec![Some(f32::INFINITY)] },
     ] {
-        assert!(matches!(RawJson::from_serialize(&bad), Err(EmitError::NotFinite)));
+        assert!(matches!(RawJson::from_serialize(&bad), Err(SerializeError::NotFinite)));
     }
     let map = std::collections::BTreeMap::from([("a", (1, f64::NEG_INFINITY))]);
-    assert!(matches!(RawJson::from_serialize(&map), Err(EmitError::NotFinite)));
-    let odd_keys = std::collections::BTreeMap::from([((1, 2), 3)]);
-    assert!(matches!(RawJson::from_serialize(&odd_keys), Err(EmitError::Serialize(_))));
+    assert!(matches!(RawJson::from_serialize(&map), Err(SerializeError::NotFinite)));
+    let tuple_keys = std::collections::BTreeMap::from([((1, 2), 3)]);
+    assert!(matches!(RawJson::from_serialize(&tuple_keys), Err(SerializeError::Serialize(_))));
 }
 
 #[test]
-fn debug_output_omits_the_body() {
+fn debug_output_omits_body() {
     let body = RawJson::new(r#"{"token": "s3cret"}"#).unwrap();
     assert_eq!(format!("{body:?}"), "RawJson(Object, 19 bytes)");
 }
@@ -194,9 +194,9 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(1_000))]
 
     #[test]
-    fn accepts_what_serde_json_accepts(text in nearly_json()) {
-        let theirs = serde_json::from_str::<serde::de::IgnoredAny>(&text);
-        prop_assert_eq!(RawJson::new(text.as_str()).is_ok(), theirs.is_ok(), "{}", text);
+    fn validation_agrees_with_serde_json(text in nearly_json()) {
+        let reference = serde_json::from_str::<serde::de::IgnoredAny>(&text);
+        prop_assert_eq!(RawJson::new(text.as_str()).is_ok(), reference.is_ok(), "{}", text);
     }
 
     #[test]
@@ -218,21 +218,21 @@ proptest! {
     fn strings_round_trip(text in any::<String>()) {
         let token = RawJson::string(&text);
         prop_assert_eq!(token.as_string().unwrap(), &*text);
-        prop_assert_eq!(&token.to::<String>().unwrap(), &text);
-        let theirs = serde_json::to_string(&text).unwrap();
-        let theirs = RawJson::new(theirs).unwrap();
-        prop_assert_eq!(theirs.as_string().unwrap(), &*text);
+        prop_assert_eq!(&token.decode::<String>().unwrap(), &text);
+        let reference = serde_json::to_string(&text).unwrap();
+        let reference = RawJson::new(reference).unwrap();
+        prop_assert_eq!(reference.as_string().unwrap(), &*text);
     }
 }
 
 #[test]
-fn accepted_json_stays_parseable_inside_an_envelope() {
+fn json_text_fits_inside_envelope() {
     use crate::json::JsonText;
 
     let nested = |levels: usize| format!("{}{}", "[".repeat(levels), "]".repeat(levels));
     assert!(JsonText::new(nested(126)).is_ok());
     let error = JsonText::new(nested(127)).unwrap_err();
-    assert_eq!((error.problem, error.offset), (JsonProblem::TooDeep, 126));
+    assert_eq!((error.kind, error.offset), (JsonErrorKind::TooDeep, 126));
     let raw = RawJson::new(nested(126)).unwrap();
     assert!(raw.fits_inside(2) && !raw.fits_inside(3));
 }

@@ -10,7 +10,7 @@ use serde::Deserialize;
 use serde::de::Error as _;
 use serde::ser::{self, Serialize};
 
-use super::EmitError;
+use super::SerializeError;
 use super::scan::escape;
 
 /// The prefix of the keys that serde_json reserves.
@@ -43,8 +43,8 @@ fn reserved_key(json: &[u8]) -> Option<usize> {
     // A reserved key starts with a literal or escaped `$`.
     memchr2(b'$', b'\\', json)?;
     let is_escaped =
-        |at: usize| json[..at].iter().rev().take_while(|b| **b == b'\\').count() % 2 == 1;
-    let mut quotes = memchr_iter(b'"', json).filter(|at| !is_escaped(*at));
+        |offset: usize| json[..offset].iter().rev().take_while(|b| **b == b'\\').count() % 2 == 1;
+    let mut quotes = memchr_iter(b'"', json).filter(|offset| !is_escaped(*offset));
     loop {
         let (open, close) = (quotes.next()?, quotes.next()?);
         let is_key = || json[close + 1..].trim_ascii_start().starts_with(b":");
@@ -55,33 +55,33 @@ fn reserved_key(json: &[u8]) -> Option<usize> {
 }
 
 /// Checks the text between a string's quotes.
-fn is_reserved(inside: &[u8]) -> bool {
-    let end = RESERVED_KEY_PREFIX.chars().try_fold(0, |at, wanted| {
-        let (found, after) = match *inside.get(at)? {
-            b'\\' => escape(inside, at).ok()?,
-            byte => (char::from(byte), at + 1),
+fn is_reserved(content: &[u8]) -> bool {
+    let end = RESERVED_KEY_PREFIX.chars().try_fold(0, |offset, expected| {
+        let (found, after) = match *content.get(offset)? {
+            b'\\' => escape(content, offset).ok()?,
+            byte => (char::from(byte), offset + 1),
         };
-        (found == wanted).then_some(after)
+        (found == expected).then_some(after)
     });
     end.is_some()
 }
 
-pub(super) fn check_finite<T: Serialize + ?Sized>(value: &T) -> Result<(), EmitError> {
-    match value.serialize(Finite) {
+pub(super) fn check_finite<T: Serialize + ?Sized>(value: &T) -> Result<(), SerializeError> {
+    match value.serialize(FiniteCheck) {
         // Other errors are reported when the value is serialized.
         Ok(()) | Err(FiniteError::Other) => Ok(()),
-        Err(FiniteError::NotFinite) => Err(EmitError::NotFinite),
+        Err(FiniteError::NotFinite) => Err(SerializeError::NotFinite),
     }
 }
 
 #[derive(Debug, Clone, Copy)]
-struct Finite;
+struct FiniteCheck;
 
 #[derive(Debug, thiserror::Error)]
 enum FiniteError {
     #[error("not finite")]
     NotFinite,
-    #[error("refused by the type")]
+    #[error("custom serialisation error")]
     Other,
 }
 
@@ -91,7 +91,7 @@ impl ser::Error for FiniteError {
     }
 }
 
-macro_rules! passes {
+macro_rules! accept_scalars {
     ($($method:ident($($argument:ty),*))*) => {
         $(fn $method(self, $(_: $argument),*) -> Result<(), FiniteError> { Ok(()) })*
     };
@@ -103,7 +103,7 @@ macro_rules! compounds {
     };
 }
 
-impl ser::Serializer for Finite {
+impl ser::Serializer for FiniteCheck {
     type Ok = ();
     type Error = FiniteError;
     type SerializeSeq = Self;
@@ -114,7 +114,7 @@ impl ser::Serializer for Finite {
     type SerializeStruct = Self;
     type SerializeStructVariant = Self;
 
-    passes! {
+    accept_scalars! {
         serialize_bool(bool)
         serialize_i8(i8) serialize_i16(i16) serialize_i32(i32) serialize_i64(i64) serialize_i128(i128)
         serialize_u8(u8) serialize_u16(u16) serialize_u32(u32) serialize_u64(u64) serialize_u128(u128)
@@ -165,8 +165,8 @@ impl ser::Serializer for Finite {
 }
 
 macro_rules! elements {
-    ($($of:ident :: $method:ident($($key:ty)?))*) => {
-        $(impl ser::$of for Finite {
+    ($($trait_name:ident :: $method:ident($($key:ty)?))*) => {
+    $(impl ser::$trait_name for FiniteCheck {
             type Ok = ();
             type Error = FiniteError;
             fn $method<T: Serialize + ?Sized>(&mut self, $(_: $key,)? value: &T) -> Result<(), FiniteError> {
@@ -188,7 +188,7 @@ elements! {
     SerializeStructVariant::serialize_field(&'static str)
 }
 
-impl ser::SerializeMap for Finite {
+impl ser::SerializeMap for FiniteCheck {
     type Ok = ();
     type Error = FiniteError;
 
@@ -217,15 +217,15 @@ mod tests {
     const KEY: &str = "$serde_json::private::RawValue";
 
     #[test]
-    fn json_nested_inside_strings_does_not_overflow_the_stack() {
+    fn json_nested_in_strings_does_not_overflow_stack() {
         let (open, close) = ("[".repeat(120), "]".repeat(120));
         let nested = (0..100).fold("0".to_owned(), |inner, _| {
             let inner = inner.replace('\\', r"\u005c").replace('"', r"\u0022");
             format!(r#"{open}{{"{KEY}":"{inner}"}}{close}"#)
         });
         let text = JsonText::new(nested).unwrap();
-        for read in [text.decode::<Value>(), text.raw().to::<Value>()] {
-            assert!(read.unwrap_err().to_string().starts_with("the key at offset 121 "));
+        for result in [text.decode::<Value>(), text.raw().decode::<Value>()] {
+            assert!(result.unwrap_err().to_string().starts_with("the key at offset 121 "));
         }
     }
 
@@ -242,11 +242,11 @@ mod tests {
             escaped in any::<[bool; 30]>(),
             space in "[ \n\r\t]{0,2}",
         ) {
-            let spelt = KEY.chars().zip(escaped).map(|(c, escaped)| match escaped {
+            let encoded_key = KEY.chars().zip(escaped).map(|(c, escaped)| match escaped {
                 true => format!("\\u{:04X}", u32::from(c)),
                 false => c.to_string(),
             });
-            let text = format!(r#"[{},{{"{}"{space}:"1"}}]"#, json!(before), spelt.collect::<String>());
+            let text = format!(r#"[{},{{"{}"{space}:"1"}}]"#, json!(before), encoded_key.collect::<String>());
             prop_assert_eq!(serde_json::from_str::<Value>(&text).unwrap(), json!([before, 1]));
             prop_assert!(from_slice::<Value>(text.as_bytes()).is_err());
         }

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use super::scan::{unescape, write_string};
 use super::typed::check_finite;
-use super::{EmitError, JsonError, Scanner};
+use super::{JsonError, Scanner, SerializeError};
 
 /// A validated JSON value as its exact text, borrowed where possible.
 ///
@@ -42,16 +42,16 @@ impl<'a> RawJson<'a> {
     /// # Errors
     /// Returns [`JsonError`] with the byte offset of the error.
     pub fn new(text: impl Into<Cow<'a, str>>) -> Result<Self, JsonError> {
-        fn checked(text: &str) -> Result<&str, JsonError> {
+        fn validate(text: &str) -> Result<&str, JsonError> {
             let mut scanner = Scanner::new(text.as_bytes(), usize::MAX)?;
             let value = scanner.value()?;
             scanner.end()?;
             Ok(value.text)
         }
         match text.into() {
-            Cow::Borrowed(text) => Ok(Self(Cow::Borrowed(checked(text)?))),
+            Cow::Borrowed(text) => Ok(Self(Cow::Borrowed(validate(text)?))),
             Cow::Owned(text) => {
-                let value = checked(&text)?;
+                let value = validate(&text)?;
                 Ok(if value.len() == text.len() {
                     Self(Cow::Owned(text))
                 } else {
@@ -75,10 +75,12 @@ impl<'a> RawJson<'a> {
     /// Serializes `value`.
     ///
     /// # Errors
-    /// Returns [`EmitError`] for a non-finite float, excessive nesting or a failing `Serialize`.
-    pub fn from_serialize<T: Serialize + ?Sized>(value: &T) -> Result<RawJson<'static>, EmitError> {
+    /// Returns [`SerializeError`] for a non-finite float, excessive nesting or a failing `Serialize`.
+    pub fn from_serialize<T: Serialize + ?Sized>(
+        value: &T,
+    ) -> Result<RawJson<'static>, SerializeError> {
         check_finite(value)?;
-        let text = serde_json::to_string(value).map_err(EmitError::Serialize)?;
+        let text = serde_json::to_string(value).map_err(SerializeError::Serialize)?;
         Ok(RawJson::new(text)?)
     }
 
@@ -129,7 +131,7 @@ impl<'a> RawJson<'a> {
     ///
     /// # Errors
     /// Returns the errors of [`from_slice`](super::from_slice).
-    pub fn to<'de, T: Deserialize<'de>>(&'de self) -> Result<T, serde_json::Error> {
+    pub fn decode<'de, T: Deserialize<'de>>(&'de self) -> Result<T, serde_json::Error> {
         super::from_slice(self.0.as_bytes())
     }
 
@@ -181,7 +183,7 @@ pub struct JsonText(Bytes);
 
 impl JsonText {
     /// The nesting that an envelope adds: `{"credential": {"field": …}}`.
-    const ROOM: usize = 2;
+    const ENVELOPE_DEPTH: usize = 2;
 
     /// Validates `text`.
     ///
@@ -189,7 +191,7 @@ impl JsonText {
     /// Returns [`JsonError`] with the byte offset of the error.
     pub fn new(text: impl Into<Bytes>) -> Result<Self, JsonError> {
         let text = text.into();
-        let mut scanner = Scanner::nested(&text, Self::ROOM)?;
+        let mut scanner = Scanner::nested(&text, Self::ENVELOPE_DEPTH)?;
         scanner.value()?;
         scanner.end()?;
         Ok(Self(text))
@@ -198,10 +200,10 @@ impl JsonText {
     /// Serializes `value`.
     ///
     /// # Errors
-    /// Returns [`EmitError`] for a non-finite float, excessive nesting or a failing `Serialize`.
-    pub fn from_value<T: Serialize + ?Sized>(value: &T) -> Result<Self, EmitError> {
+    /// Returns [`SerializeError`] for a non-finite float, excessive nesting or a failing `Serialize`.
+    pub fn from_value<T: Serialize + ?Sized>(value: &T) -> Result<Self, SerializeError> {
         check_finite(value)?;
-        Ok(Self::new(serde_json::to_vec(value).map_err(EmitError::Serialize)?)?)
+        Ok(Self::new(serde_json::to_vec(value).map_err(SerializeError::Serialize)?)?)
     }
 
     /// Wraps the output of [`ObjectWriter`](super::ObjectWriter).

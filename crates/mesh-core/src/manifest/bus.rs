@@ -4,9 +4,9 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
 use super::field::Field;
-use super::{MAX_TIMEOUT, ProblemKind};
+use super::{DiagnosticKind, MAX_TIMEOUT};
 use crate::name::InstanceName;
-use crate::permissions::{Answers, Responses};
+use crate::permissions::{ReplyMode, ResponseBudget};
 use crate::text::impl_text;
 use crate::time::parse_duration;
 use crate::topology::{EVENTS_BYTES, Topology};
@@ -24,7 +24,7 @@ pub const ONE_ACCOUNT_SENTENCE: &str =
 /// let file = MeshFile::parse("mesh.toml", "nodes = []\n[bus]\nlisten = '10.0.0.1:4222'")?;
 /// assert_eq!(file.bus.isolation, Isolation::Split);
 /// assert_eq!(file.bus.listen.port(), 4222);
-/// # Ok::<(), mesh_core::manifest::Problems>(())
+/// # Ok::<(), mesh_core::manifest::Diagnostics>(())
 /// ```
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
@@ -38,7 +38,7 @@ pub struct Bus {
     pub isolation: Isolation,
     /// The reply permission mode. A reply budget lasts at least as long as the module's slowest
     /// tool.
-    pub answers: Answers,
+    pub reply_mode: ReplyMode,
     /// The authentication method.
     pub secrets: SecretKind,
     /// The bcrypt cost. Default: 4, which suffices for 128-bit random passwords. Every connection
@@ -53,9 +53,9 @@ pub struct Bus {
     /// The stream directory, relative to the bus directory. Default: `jetstream`.
     pub store_dir: ConfigText,
     /// The limits of the EVENTS stream.
-    pub events: Events,
+    pub events: EventLimits,
     /// Server and account limits.
-    pub limits: Limits,
+    pub limits: ServerLimits,
     /// The login timeout. Default: 30 s, enough for bcrypt when all clients reconnect at once.
     pub authorization_timeout: Duration,
 }
@@ -93,13 +93,13 @@ pub struct Tls {
 /// The limits of the EVENTS stream. The protocol fixes its maximum age at 7 days (§2).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
-pub struct Events {
+pub struct EventLimits {
     /// The stream size in bytes, at least [`MIN_BYTES`](Self::MIN_BYTES). Default: 1 GiB. A full
-    /// stream rejects new events. [`Limits::file_store`] must cover all streams together.
+    /// stream rejects new events. [`ServerLimits::file_store`] must cover all streams together.
     pub max_bytes: u64,
 }
 
-impl Events {
+impl EventLimits {
     /// The minimum stream size, which holds several dozen of the largest events.
     pub const MIN_BYTES: u64 = 64 * 1024 * 1024;
 }
@@ -107,7 +107,7 @@ impl Events {
 /// Server and account limits.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
-pub struct Limits {
+pub struct ServerLimits {
     /// The maximum number of connections. Default: 65,536.
     pub connections: u32,
     /// The maximum number of EDGE connections in the split layout. Always below `connections`, so
@@ -128,7 +128,7 @@ pub struct Limits {
 impl Bus {
     /// Returns `true` for a loopback address with a port. Monitoring is unauthenticated.
     #[must_use]
-    pub fn may_monitor_at(address: SocketAddr) -> bool {
+    pub fn is_valid_monitor_address(address: SocketAddr) -> bool {
         address.ip().is_loopback() && address.port() != 0
     }
 }
@@ -137,18 +137,18 @@ impl Default for Bus {
     fn default() -> Self {
         let local = |port| SocketAddr::from((Ipv4Addr::LOCALHOST, port));
         Self {
-            name: ConfigText::fixed("bus"),
-            account_prefix: ConfigText::fixed(""),
+            name: ConfigText::from_checked("bus"),
+            account_prefix: ConfigText::from_checked(""),
             isolation: Isolation::default(),
-            answers: Answers::default(),
+            reply_mode: ReplyMode::default(),
             secrets: SecretKind::default(),
             bcrypt_cost: 4,
             listen: local(4222),
             monitor: local(8222),
             tls: Tls::default(),
-            store_dir: ConfigText::fixed("jetstream"),
-            events: Events::default(),
-            limits: Limits::default(),
+            store_dir: ConfigText::from_checked("jetstream"),
+            events: EventLimits::default(),
+            limits: ServerLimits::default(),
             authorization_timeout: Duration::from_secs(30),
         }
     }
@@ -156,17 +156,20 @@ impl Default for Bus {
 
 impl Default for Tls {
     fn default() -> Self {
-        Self { cert: ConfigText::fixed("tls/cert.pem"), key: ConfigText::fixed("tls/key.pem") }
+        Self {
+            cert: ConfigText::from_checked("tls/cert.pem"),
+            key: ConfigText::from_checked("tls/key.pem"),
+        }
     }
 }
 
-impl Default for Events {
+impl Default for EventLimits {
     fn default() -> Self {
         Self { max_bytes: EVENTS_BYTES }
     }
 }
 
-impl Default for Limits {
+impl Default for ServerLimits {
     fn default() -> Self {
         Self {
             connections: 65_536,
@@ -200,8 +203,8 @@ impl ConfigText {
     /// Returns `None` if `text` is too long or contains a control character.
     #[must_use]
     pub fn new(text: &str) -> Option<Self> {
-        let fits = text.len() <= Self::MAX_BYTES && !text.chars().any(char::is_control);
-        fits.then(|| Self(text.into()))
+        let is_valid = text.len() <= Self::MAX_BYTES && !text.chars().any(char::is_control);
+        is_valid.then(|| Self(text.into()))
     }
 
     /// Returns the text.
@@ -210,15 +213,15 @@ impl ConfigText {
         &self.0
     }
 
-    fn fixed(text: &str) -> Self {
+    fn from_checked(text: &str) -> Self {
         Self(text.into())
     }
 
-    pub(super) fn read(text: &str) -> Result<Self, ProblemKind> {
+    pub(super) fn read(text: &str) -> Result<Self, DiagnosticKind> {
         if text.is_empty() {
-            return Err(ProblemKind::Empty);
+            return Err(DiagnosticKind::Empty);
         }
-        Self::new(text).ok_or_else(|| ProblemKind::NotConfigurable(text.to_owned()))
+        Self::new(text).ok_or_else(|| DiagnosticKind::InvalidConfigText(text.to_owned()))
     }
 }
 
@@ -237,7 +240,7 @@ pub(super) fn read_bus(table: &Field<'_>) -> Bus {
             "account_prefix",
             "isolation",
             "accept_one_account",
-            "answers",
+            "reply_mode",
             "responses",
             "secrets",
             "bcrypt_cost",
@@ -257,27 +260,27 @@ pub(super) fn read_bus(table: &Field<'_>) -> Bus {
     let default = Bus::default();
     let max_bytes = events
         .get("max_bytes")
-        .integer(Events::MIN_BYTES.cast_signed()..=MAX_EVENTS_BYTES)
+        .integer(EventLimits::MIN_BYTES.cast_signed()..=MAX_EVENTS_BYTES)
         .unwrap_or(default.events.max_bytes);
     let secrets = [("bcrypt", SecretKind::Bcrypt), ("nkey", SecretKind::NKey)];
     let bus = Bus {
-        name: table.get("name").convert(server_name).unwrap_or(default.name),
+        name: table.get("name").convert(parse_server_name).unwrap_or(default.name),
         account_prefix: table
             .get("account_prefix")
-            .convert(account_prefix)
+            .convert(parse_account_prefix)
             .unwrap_or(default.account_prefix),
         isolation: read_isolation(table),
-        answers: read_reply_mode(table).unwrap_or_default(),
+        reply_mode: read_reply_mode(table).unwrap_or_default(),
         secrets: read_choice(&table.get("secrets"), secrets).unwrap_or_default(),
         bcrypt_cost: table.get("bcrypt_cost").integer(4..=14).unwrap_or(default.bcrypt_cost),
-        listen: table.get("listen").convert(address).unwrap_or(default.listen),
-        monitor: table.get("monitor").convert(loopback).unwrap_or(default.monitor),
+        listen: table.get("listen").convert(parse_address).unwrap_or(default.listen),
+        monitor: table.get("monitor").convert(parse_loopback).unwrap_or(default.monitor),
         tls: Tls {
             cert: tls.get("cert").convert(ConfigText::read).unwrap_or(default.tls.cert),
             key: tls.get("key").convert(ConfigText::read).unwrap_or(default.tls.key),
         },
         store_dir: table.get("store_dir").convert(ConfigText::read).unwrap_or(default.store_dir),
-        events: Events { max_bytes },
+        events: EventLimits { max_bytes },
         limits: read_limits(&table.get("limits"), max_bytes),
         authorization_timeout: read_duration(
             &table.get("authorization_timeout"),
@@ -286,7 +289,7 @@ pub(super) fn read_bus(table: &Field<'_>) -> Bus {
         .unwrap_or(default.authorization_timeout),
     };
     if bus.listen.port() == bus.monitor.port() {
-        table.get("monitor").error(ProblemKind::SamePort(bus.monitor.port()));
+        table.get("monitor").error(DiagnosticKind::SamePort(bus.monitor.port()));
     }
     bus
 }
@@ -299,33 +302,35 @@ fn read_isolation(table: &Field<'_>) -> Isolation {
     match (isolation, accept.convert(Ok)) {
         (Isolation::Split, None) | (Isolation::OneAccount, Some(ONE_ACCOUNT_SENTENCE)) => {}
         (Isolation::Split, Some(_)) => {
-            accept.error(ProblemKind::Idle { unless: "isolation = \"one-account\"" });
+            accept.error(DiagnosticKind::UnusedKey { requires: "isolation = \"one-account\"" });
         }
-        (Isolation::OneAccount, None) => field.error(ProblemKind::OneAccount),
-        (Isolation::OneAccount, Some(_)) => accept.error(ProblemKind::OneAccount),
+        (Isolation::OneAccount, None) => field.error(DiagnosticKind::OneAccount),
+        (Isolation::OneAccount, Some(_)) => accept.error(DiagnosticKind::OneAccount),
     }
     isolation
 }
 
-fn read_reply_mode(table: &Field<'_>) -> Option<Answers> {
+fn read_reply_mode(table: &Field<'_>) -> Option<ReplyMode> {
     let responses = table.get("responses");
     responses.expect_keys(&["max", "expires"], &[]);
     let choices = [("scoped", false), ("allow_responses", true)];
     responses.check(
-        match (read_choice(&table.get("answers"), choices).unwrap_or(false), responses.value) {
-            (false, None) => Ok(Answers::Scoped),
-            (false, Some(_)) => Err(ProblemKind::Idle { unless: "answers = \"allow_responses\"" }),
-            (true, None) => Err(ProblemKind::MissingKey("responses".to_owned())),
+        match (read_choice(&table.get("reply_mode"), choices).unwrap_or(false), responses.value) {
+            (false, None) => Ok(ReplyMode::Scoped),
+            (false, Some(_)) => {
+                Err(DiagnosticKind::UnusedKey { requires: "reply_mode = \"allow_responses\"" })
+            }
+            (true, None) => Err(DiagnosticKind::MissingKey("responses".to_owned())),
             (true, Some(_)) => {
                 let max = responses.get("max").integer(1..=1000);
                 let expires = read_duration(&responses.get("expires"), MAX_TIMEOUT)?;
-                Ok(Answers::AllowResponses(Responses { max: max?, expires }))
+                Ok(ReplyMode::AllowResponses(ResponseBudget { max: max?, expires }))
             }
         },
     )
 }
 
-fn read_limits(table: &Field<'_>, events_bytes: u64) -> Limits {
+fn read_limits(table: &Field<'_>, events_bytes: u64) -> ServerLimits {
     table.expect_keys(
         &[],
         &[
@@ -338,7 +343,7 @@ fn read_limits(table: &Field<'_>, events_bytes: u64) -> Limits {
             "memory_store",
         ],
     );
-    let default = Limits::default();
+    let default = ServerLimits::default();
     // Each EDGE limit, including its default, stays below the corresponding server limit.
     let pair = |key: &str, server: u32, edge: u32| {
         let server = table.get(key).integer(2..=u32::MAX.into()).unwrap_or(server);
@@ -350,10 +355,10 @@ fn read_limits(table: &Field<'_>, events_bytes: u64) -> Limits {
     let (subscriptions, edge_subscriptions) =
         pair("subscriptions", default.subscriptions, default.edge_subscriptions);
     // The server reserves the maximum size of every stream.
-    let topology = Topology::new().with_events(events_bytes);
+    let topology = Topology::new().with_events_max_bytes(events_bytes);
     let reserved: u64 = topology.streams().iter().map(|stream| stream.max_bytes).sum();
     let file_store = table.get("file_store").integer(reserved.cast_signed()..=i64::MAX);
-    Limits {
+    ServerLimits {
         connections,
         edge_connections,
         subscriptions,
@@ -373,48 +378,48 @@ fn read_limits(table: &Field<'_>, events_bytes: u64) -> Limits {
 fn read_choice<T: Copy>(field: &Field<'_>, choices: [(&'static str, T); 2]) -> Option<T> {
     field.convert(|text| match choices.iter().find(|(name, _)| *name == text) {
         Some(&(_, value)) => Ok(value),
-        None => Err(ProblemKind::Choice {
+        None => Err(DiagnosticKind::Choice {
             found: text.to_owned(),
             choices: choices.map(|(name, _)| name).to_vec(),
         }),
     })
 }
 
-/// Reads a duration between one second and `most`.
-fn read_duration(field: &Field<'_>, most: Duration) -> Option<Duration> {
-    let least = Duration::from_secs(1);
+/// Reads a duration between one second and `max`.
+fn read_duration(field: &Field<'_>, max: Duration) -> Option<Duration> {
+    let min = Duration::from_secs(1);
     field.convert(|text| {
-        let duration = parse_duration(text).ok().filter(|found| (least..=most).contains(found));
-        duration.ok_or_else(|| ProblemKind::Span { found: text.to_owned(), least, most })
+        let duration = parse_duration(text).ok().filter(|found| (min..=max).contains(found));
+        duration.ok_or_else(|| DiagnosticKind::InvalidDuration { found: text.to_owned(), min, max })
     })
 }
 
-fn server_name(text: &str) -> Result<ConfigText, ProblemKind> {
+fn parse_server_name(text: &str) -> Result<ConfigText, DiagnosticKind> {
     match InstanceName::new(text) {
         Ok(_) => ConfigText::read(text),
-        Err(error) => Err(ProblemKind::Name { found: text.to_owned(), error }),
+        Err(error) => Err(DiagnosticKind::Name { found: text.to_owned(), error }),
     }
 }
 
-fn account_prefix(text: &str) -> Result<ConfigText, ProblemKind> {
-    let begins = text.starts_with(|c: char| c.is_ascii_uppercase());
-    let fits = |c: char| c.is_ascii_uppercase() || c.is_ascii_digit() || c == '_';
-    if !begins || text.len() > 32 || !text.chars().all(fits) {
-        return Err(ProblemKind::AccountPrefix(text.to_owned()));
+fn parse_account_prefix(text: &str) -> Result<ConfigText, DiagnosticKind> {
+    let starts_with_letter = text.starts_with(|c: char| c.is_ascii_uppercase());
+    let is_valid = |c: char| c.is_ascii_uppercase() || c.is_ascii_digit() || c == '_';
+    if !starts_with_letter || text.len() > 32 || !text.chars().all(is_valid) {
+        return Err(DiagnosticKind::AccountPrefix(text.to_owned()));
     }
     ConfigText::read(text)
 }
 
-fn address(text: &str) -> Result<SocketAddr, ProblemKind> {
-    let read = text.parse().ok().filter(|address: &SocketAddr| address.port() != 0);
-    read.ok_or_else(|| ProblemKind::Address(text.to_owned()))
+fn parse_address(text: &str) -> Result<SocketAddr, DiagnosticKind> {
+    let parsed = text.parse().ok().filter(|address: &SocketAddr| address.port() != 0);
+    parsed.ok_or_else(|| DiagnosticKind::Address(text.to_owned()))
 }
 
-fn loopback(text: &str) -> Result<SocketAddr, ProblemKind> {
-    let address = address(text)?;
-    if Bus::may_monitor_at(address) {
+fn parse_loopback(text: &str) -> Result<SocketAddr, DiagnosticKind> {
+    let address = parse_address(text)?;
+    if Bus::is_valid_monitor_address(address) {
         Ok(address)
     } else {
-        Err(ProblemKind::NotLoopback(text.to_owned()))
+        Err(DiagnosticKind::NotLoopback(text.to_owned()))
     }
 }

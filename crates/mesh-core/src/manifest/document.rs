@@ -28,12 +28,12 @@ use super::{MAX_FILE_BYTES, MeshFile, ModuleManifest};
 pub fn from_toml<T: DeserializeOwned>(text: &str) -> Result<T, toml::de::Error> {
     let (mut table, errors) = DeTable::parse_recoverable(text);
     if prune(table.get_mut()).is_some() {
-        return Err(Error::custom(too_deep()));
+        return Err(Error::custom(too_deep_message()));
     }
     if let Some(first) = errors.into_iter().next() {
         return Err(first);
     }
-    T::deserialize(Keyed(toml::de::Deserializer::from(table))).map_err(|mut error| {
+    T::deserialize(StrictTables(toml::de::Deserializer::from(table))).map_err(|mut error| {
         error.set_input(Some(text));
         error
     })
@@ -55,12 +55,13 @@ impl FileKind {
     /// ```
     /// use mesh_core::manifest::FileKind;
     ///
-    /// assert_eq!(FileKind::of("nodes = ["), Some(FileKind::Mesh));
-    /// assert_eq!(FileKind::of("nam = 'mail'\nversion = 1\nemits = []"), Some(FileKind::Module));
-    /// assert_eq!(FileKind::of("[package]\nname = 'mail'\nversion = '1'"), None);
+    /// assert_eq!(FileKind::detect("nodes = ["), Some(FileKind::Mesh));
+    /// let misspelt = "nam = 'mail'\nversion = 1\nemits = []";
+    /// assert_eq!(FileKind::detect(misspelt), Some(FileKind::Module));
+    /// assert_eq!(FileKind::detect("[package]\nname = 'mail'\nversion = '1'"), None);
     /// ```
     #[must_use]
-    pub fn of(text: &str) -> Option<Self> {
+    pub fn detect(text: &str) -> Option<Self> {
         const MODULE: [&str; 9] = [
             "name", "version", "emits", "consumes", "calls", "tools", "provides", "requires",
             "claims",
@@ -77,7 +78,7 @@ impl FileKind {
 impl MeshFile {
     /// Returns the manifest paths in a possibly invalid mesh file, in order.
     #[must_use]
-    pub fn manifests_named(text: &str) -> Vec<String> {
+    pub fn manifest_paths(text: &str) -> Vec<String> {
         let table = parse_lenient(text);
         let assignments = table.get("assignments").and_then(|value| value.get_ref().as_array());
         let manifests = assignments
@@ -91,7 +92,7 @@ impl MeshFile {
 impl ModuleManifest {
     /// Returns the unvalidated module name in a possibly invalid manifest.
     #[must_use]
-    pub fn name_in(text: &str) -> Option<String> {
+    pub fn peek_name(text: &str) -> Option<String> {
         parse_lenient(text).get("name")?.get_ref().as_str().map(str::to_owned)
     }
 }
@@ -109,18 +110,18 @@ fn parse_lenient(text: &str) -> DeTable<'_> {
 const MAX_DEPTH: usize = 128;
 
 /// Returns the error message for a pruned file.
-pub(super) fn too_deep() -> String {
-    format!("lists and tables lie in each other more than {MAX_DEPTH} deep")
+pub(super) fn too_deep_message() -> String {
+    format!("arrays and tables are nested more than {MAX_DEPTH} levels deep")
 }
 
 /// Removes values nested deeper than [`MAX_DEPTH`] and returns the span of one of them.
 pub(super) fn prune(table: &mut DeTable<'_>) -> Option<Range<usize>> {
-    let mut deeper = Vec::new();
-    table.iter_mut().for_each(|(_, value)| detach_deep(value, 0, &mut deeper));
-    let span = deeper.first().map(Spanned::span);
+    let mut detached = Vec::new();
+    table.iter_mut().for_each(|(_, value)| detach_deep(value, 0, &mut detached));
+    let span = detached.first().map(Spanned::span);
     // Drop the values in shallow pieces, because dropping is recursive.
-    while let Some(mut value) = deeper.pop() {
-        detach_deep(&mut value, 0, &mut deeper);
+    while let Some(mut value) = detached.pop() {
+        detach_deep(&mut value, 0, &mut detached);
     }
     span
 }
@@ -128,17 +129,17 @@ pub(super) fn prune(table: &mut DeTable<'_>) -> Option<Range<usize>> {
 fn detach_deep<'i>(
     value: &mut Spanned<DeValue<'i>>,
     depth: usize,
-    deeper: &mut Vec<Spanned<DeValue<'i>>>,
+    detached: &mut Vec<Spanned<DeValue<'i>>>,
 ) {
     if depth > MAX_DEPTH {
         let placeholder = Spanned::new(value.span(), DeValue::Boolean(true));
-        deeper.push(mem::replace(value, placeholder));
+        detached.push(mem::replace(value, placeholder));
         return;
     }
-    let within = |inner| detach_deep(inner, depth + 1, deeper);
+    let visit = |inner| detach_deep(inner, depth + 1, detached);
     match value.get_mut() {
-        DeValue::Table(table) => table.iter_mut().map(|(_, inner)| inner).for_each(within),
-        DeValue::Array(items) => items.iter_mut().for_each(within),
+        DeValue::Table(table) => table.iter_mut().map(|(_, inner)| inner).for_each(visit),
+        DeValue::Array(items) => items.iter_mut().for_each(visit),
         _ => {}
     }
 }
@@ -146,15 +147,15 @@ fn detach_deep<'i>(
 /// A deserializer that rejects arrays in place of structs, except inside enums. By default, serde
 /// would assign the items to the fields in order and `toml` would ignore any extra items.
 #[derive(Debug)]
-struct Keyed<D>(D);
+struct StrictTables<D>(D);
 
-/// Applies [`Keyed`] to nested values.
+/// Applies [`StrictTables`] to nested values.
 struct Nested<T>(T);
 
 /// A struct visitor that accepts only tables.
 struct TableOnly<V>(V);
 
-impl<'de, D: Deserializer<'de>> Deserializer<'de> for Keyed<D> {
+impl<'de, D: Deserializer<'de>> Deserializer<'de> for StrictTables<D> {
     type Error = D::Error;
 
     fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, D::Error> {
@@ -230,11 +231,11 @@ impl<'de, V: Visitor<'de>> Visitor<'de> for Nested<V> {
     }
 
     fn visit_some<D: Deserializer<'de>>(self, inner: D) -> Result<V::Value, D::Error> {
-        self.0.visit_some(Keyed(inner))
+        self.0.visit_some(StrictTables(inner))
     }
 
     fn visit_newtype_struct<D: Deserializer<'de>>(self, inner: D) -> Result<V::Value, D::Error> {
-        self.0.visit_newtype_struct(Keyed(inner))
+        self.0.visit_newtype_struct(StrictTables(inner))
     }
 
     fn visit_seq<A: SeqAccess<'de>>(self, list: A) -> Result<V::Value, A::Error> {
@@ -276,6 +277,6 @@ impl<'de, S: DeserializeSeed<'de>> DeserializeSeed<'de> for Nested<S> {
     type Value = S::Value;
 
     fn deserialize<D: Deserializer<'de>>(self, inner: D) -> Result<S::Value, D::Error> {
-        self.0.deserialize(Keyed(inner))
+        self.0.deserialize(StrictTables(inner))
     }
 }

@@ -7,10 +7,12 @@ use std::str::FromStr;
 
 use toml::de::{DeTable, DeValue};
 
-use super::document::{prune, too_deep};
+use super::document::{prune, too_deep_message};
 use super::source::{LineIndex, Source};
-use super::{MAX_FILE_BYTES, PatternError, Problem, ProblemKind, Problems, Severity, ToolRefError};
-use crate::name::{NameError, folded};
+use super::{
+    Diagnostic, DiagnosticKind, Diagnostics, MAX_FILE_BYTES, PatternError, Severity, ToolRefError,
+};
+use crate::name::{NameError, fold_name};
 
 /// Parses `text` and passes the root field to `build`, which returns `None` only after an error.
 ///
@@ -19,39 +21,40 @@ pub(super) fn read_file<T>(
     file: &str,
     text: &str,
     build: impl FnOnce(&Field<'_>) -> Option<T>,
-) -> Result<T, Problems> {
+) -> Result<T, Diagnostics> {
     if text.len() > MAX_FILE_BYTES {
-        return Err(Problems(Vec::from_iter(Problem::of_bytes(file, &[], text.len()))));
+        return Err(Diagnostics(Vec::from_iter(Diagnostic::check_bytes(file, &[], text.len()))));
     }
     let lines = LineIndex::new(text.as_bytes());
-    let syntax = |span, message| lines.locate(span).error(file, "", ProblemKind::Syntax(message));
+    let syntax =
+        |span, message| lines.locate(span).error(file, "", DiagnosticKind::Syntax(message));
     let (table, errors) = DeTable::parse_recoverable(text);
     let mut table = table.into_inner();
     if let Some(span) = prune(&mut table) {
-        return Err(syntax(span, too_deep()).into());
+        return Err(syntax(span, too_deep_message()).into());
     }
-    let mut problems: Vec<Problem> = errors
+    let mut diagnostics: Vec<Diagnostic> = errors
         .iter()
         .map(|error| syntax(error.span().unwrap_or_default(), error.message().to_owned()))
         .collect();
-    if problems.is_empty() {
+    if diagnostics.is_empty() {
         let source = Source::new(file, &lines, &table);
-        let context = Context { source, lines, problems: RefCell::default() };
+        let context = Context { source, lines, diagnostics: RefCell::default() };
         let root = DeValue::Table(table);
         let built = build(&Field { context: &context, path: String::new(), value: Some(&root) });
-        problems = context.problems.into_inner();
-        if let Some(built) = built.filter(|_| problems.is_empty()) {
+        diagnostics = context.diagnostics.into_inner();
+        if let Some(built) = built.filter(|_| diagnostics.is_empty()) {
             return Ok(built);
         }
     }
-    problems.sort_by_key(|problem| (problem.line, problem.column));
-    Err(Problems(problems))
+    diagnostics.sort_by_key(|diagnostic| (diagnostic.line, diagnostic.column));
+    Err(Diagnostics(diagnostics))
 }
 
 struct Context {
     source: Source,
     lines: LineIndex,
-    problems: RefCell<Vec<Problem>>,
+    diagnostics: RefCell<Vec<Diagnostic>>,
 }
 
 /// A possibly absent value and its path, such as `tools[1].timeout`.
@@ -69,13 +72,13 @@ impl<'a> Field<'a> {
         self.context.source.clone()
     }
 
-    pub(super) fn error(&self, kind: ProblemKind) {
-        let problem = self.context.source.problem(Severity::Error, &self.path, kind);
-        self.context.problems.borrow_mut().push(problem);
+    pub(super) fn error(&self, kind: DiagnosticKind) {
+        let diagnostic = self.context.source.diagnostic(Severity::Error, &self.path, kind);
+        self.context.diagnostics.borrow_mut().push(diagnostic);
     }
 
     /// Reports the error in `result`, if any.
-    pub(super) fn check<T>(&self, result: Result<T, impl Into<ProblemKind>>) -> Option<T> {
+    pub(super) fn check<T>(&self, result: Result<T, impl Into<DiagnosticKind>>) -> Option<T> {
         result.map_err(|kind| self.error(kind.into())).ok()
     }
 
@@ -92,14 +95,18 @@ impl<'a> Field<'a> {
         let Some(table) = self.table() else { return };
         let known = [required, optional].concat();
         for key in table.keys().filter(|key| !known.contains(&&**key.get_ref())) {
-            let Context { source, lines, problems } = self.context;
+            let Context { source, lines, diagnostics } = self.context;
             let known = known.iter().map(ToString::to_string).collect();
-            let kind = ProblemKind::UnknownKey { key: key.get_ref().to_string(), known };
+            let kind = DiagnosticKind::UnknownKey { key: key.get_ref().to_string(), known };
             let path = self.get(key.get_ref()).path;
-            problems.borrow_mut().push(lines.locate(key.span()).error(&source.file, &path, kind));
+            diagnostics.borrow_mut().push(lines.locate(key.span()).error(
+                &source.file,
+                &path,
+                kind,
+            ));
         }
         for &key in required.iter().filter(|key| !table.contains_key(**key)) {
-            self.get(key).error(ProblemKind::MissingKey(key.to_owned()));
+            self.get(key).error(DiagnosticKind::MissingKey(key.to_owned()));
         }
     }
 
@@ -109,7 +116,7 @@ impl<'a> Field<'a> {
 
     /// Returns the items of an array.
     pub(super) fn items(&self) -> Vec<Self> {
-        let items = self.typed("a sequence", DeValue::as_array).into_iter().flatten().enumerate();
+        let items = self.typed("an array", DeValue::as_array).into_iter().flatten().enumerate();
         items
             .map(|(index, item)| Self {
                 context: self.context,
@@ -133,8 +140,8 @@ impl<'a> Field<'a> {
     pub(super) fn integer<T: TryFrom<i64>>(&self, range: RangeInclusive<i64>) -> Option<T> {
         let found = self.typed("an integer", as_i64)?;
         let value = T::try_from(found).ok().filter(|_| range.contains(&found));
-        let (least, most) = range.into_inner();
-        self.check(value.ok_or(ProblemKind::Number { found, least, most }))
+        let (min, max) = range.into_inner();
+        self.check(value.ok_or(DiagnosticKind::Number { found, min, max }))
     }
 
     /// Returns the value if it is a string, without reporting an error otherwise.
@@ -145,7 +152,7 @@ impl<'a> Field<'a> {
     /// Converts a string.
     pub(super) fn convert<T>(
         &self,
-        convert: impl FnOnce(&'a str) -> Result<T, ProblemKind>,
+        convert: impl FnOnce(&'a str) -> Result<T, DiagnosticKind>,
     ) -> Option<T> {
         self.check(convert(self.typed("a string", DeValue::as_str)?))
     }
@@ -153,7 +160,7 @@ impl<'a> Field<'a> {
     /// Returns a string that is not blank.
     pub(super) fn text(&self) -> Option<String> {
         self.convert(|text| {
-            if text.trim().is_empty() { Err(ProblemKind::Empty) } else { Ok(text.to_owned()) }
+            if text.trim().is_empty() { Err(DiagnosticKind::Empty) } else { Ok(text.to_owned()) }
         })
     }
 
@@ -183,7 +190,7 @@ impl<'a> Field<'a> {
                 DeValue::Integer(number) => format!("integer `{number}`"),
                 other => other.type_str().to_owned(),
             };
-            ProblemKind::WrongType { found, expected }
+            DiagnosticKind::WrongType { found, expected }
         }))
     }
 }
@@ -201,7 +208,7 @@ fn with_text<'a>(
 }
 
 /// Returns the string under `key` in each table.
-pub(super) fn column<'a>(tables: &[Field<'a>], key: &str) -> Vec<(String, Field<'a>)> {
+pub(super) fn strings_at_key<'a>(tables: &[Field<'a>], key: &str) -> Vec<(String, Field<'a>)> {
     with_text(tables.iter().map(|table| table.get(key))).collect()
 }
 
@@ -217,7 +224,7 @@ pub(super) fn expect_unique<'a>(values: impl IntoIterator<Item = (String, Field<
     for (value, field) in values {
         let earlier = first.entry(value.clone()).or_insert_with(|| field.path.clone()).clone();
         if earlier != field.path {
-            field.error(ProblemKind::Duplicate { value, earlier });
+            field.error(DiagnosticKind::Duplicate { value, earlier });
         }
     }
 }
@@ -229,35 +236,35 @@ pub(super) fn expect_distinct_when_folded<'a>(
     let mut first = HashMap::new();
     for (value, field) in values {
         let (other, earlier) = first
-            .entry(folded(&value))
+            .entry(fold_name(&value))
             .or_insert_with(|| (value.clone(), field.path.clone()))
             .clone();
         if other != value {
             let line = field.context.source.locate(&earlier).line;
-            field.error(ProblemKind::Folds { value, other, earlier, line });
+            field.error(DiagnosticKind::NameCollision { value, other, earlier, line });
         }
     }
 }
 
-/// A parse error that becomes a [`ProblemKind`] together with the rejected text.
+/// A parse error that becomes a [`DiagnosticKind`] together with the rejected text.
 pub(super) trait ParseError {
-    fn into_kind(self, found: String) -> ProblemKind;
+    fn into_kind(self, found: String) -> DiagnosticKind;
 }
 
 impl ParseError for NameError {
-    fn into_kind(self, found: String) -> ProblemKind {
-        ProblemKind::Name { found, error: self }
+    fn into_kind(self, found: String) -> DiagnosticKind {
+        DiagnosticKind::Name { found, error: self }
     }
 }
 
 impl ParseError for PatternError {
-    fn into_kind(self, found: String) -> ProblemKind {
-        ProblemKind::Pattern { found, error: self }
+    fn into_kind(self, found: String) -> DiagnosticKind {
+        DiagnosticKind::Pattern { found, error: self }
     }
 }
 
 impl ParseError for ToolRefError {
-    fn into_kind(self, found: String) -> ProblemKind {
-        ProblemKind::ToolRef { found, error: self }
+    fn into_kind(self, found: String) -> DiagnosticKind {
+        DiagnosticKind::ToolRef { found, error: self }
     }
 }

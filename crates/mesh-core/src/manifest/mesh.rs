@@ -4,12 +4,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
 
 use super::{
-    Access, Bus, EventPattern, MeshFile, ModuleManifest, Problem, Problems, Provision, Requirement,
-    Tool, ToolRef,
+    Access, Bus, Diagnostic, Diagnostics, EventPattern, MeshFile, ModuleManifest, Provision,
+    Requirement, Tool, ToolRef,
 };
 use crate::identity::{Instance, Principal};
 use crate::name::{EventName, ModuleName, NodeName, PersonName, ProvisionName, ToolName};
-use crate::permissions::{Answers, ModuleGrants, Permissions, PersonGrants, Responses, Rights};
+use crate::permissions::{
+    ModuleGrants, Permissions, PersonGrants, ReplyMode, ResponseBudget, Rights,
+};
 use crate::provision::is_reserved_tool;
 use crate::subject::{Filter, Subject, SubjectError};
 use crate::topology::{ConsumerRef, MeshSubject, StreamName, Topology};
@@ -22,7 +24,7 @@ pub struct Mesh {
     pub(super) modules: BTreeMap<ModuleName, AssignedModule>,
     pub(super) people: BTreeMap<PersonName, Access>,
 
-    pub(super) warnings: Vec<Problem>,
+    pub(super) warnings: Vec<Diagnostic>,
 }
 
 /// A module and the nodes that run it.
@@ -72,7 +74,7 @@ impl Mesh {
 
     /// Returns the warnings found during resolution.
     #[must_use]
-    pub fn warnings(&self) -> &[Problem] {
+    pub fn warnings(&self) -> &[Diagnostic] {
         &self.warnings
     }
 
@@ -93,8 +95,8 @@ impl Mesh {
         event: &'a EventName,
     ) -> impl Iterator<Item = Instance> + 'a {
         self.instances().filter(move |instance| {
-            let consumes = |found: &AssignedModule| {
-                let mut patterns = found.manifest.consumes.iter();
+            let consumes = |assigned: &AssignedModule| {
+                let mut patterns = assigned.manifest.consumes.iter();
                 patterns.any(|pattern| pattern.matches(module, event))
             };
             self.module(&instance.module).is_some_and(consumes)
@@ -110,7 +112,7 @@ impl Mesh {
     /// Returns `true` if the tool exists and its module runs on a node.
     #[must_use]
     pub fn is_served(&self, tool: &ToolRef) -> bool {
-        let runs = self.module(&tool.module).is_some_and(|found| !found.nodes.is_empty());
+        let runs = self.module(&tool.module).is_some_and(|assigned| !assigned.nodes.is_empty());
         runs && self.tool(tool).is_some()
     }
 
@@ -118,14 +120,14 @@ impl Mesh {
     /// matching access, and the controller may call only the provisioning tools.
     #[must_use]
     pub fn may_call(&self, caller: &Principal, tool: &ToolRef) -> bool {
-        let controllers = is_reserved_tool(tool.tool.as_str());
+        let is_reserved = is_reserved_tool(tool.tool.as_str());
         match caller {
-            Principal::Controller { .. } => controllers,
-            Principal::Module { node, module } => self.module(module).is_some_and(|found| {
-                found.nodes.contains(node) && found.manifest.calls.contains(tool)
+            Principal::Controller { .. } => is_reserved,
+            Principal::Module { node, module } => self.module(module).is_some_and(|assigned| {
+                assigned.nodes.contains(node) && assigned.manifest.calls.contains(tool)
             }),
             Principal::Person { name } => match self.people.get(name) {
-                Some(Access::Administrator) => !controllers,
+                Some(Access::Administrator) => !is_reserved,
                 Some(Access::Tools(tools)) => tools.contains(tool),
                 None => false,
             },
@@ -180,7 +182,7 @@ impl Mesh {
     pub fn on_one_node(
         node: &NodeName,
         manifests: impl IntoIterator<Item = ModuleManifest>,
-    ) -> Result<Self, Problems> {
+    ) -> Result<Self, Diagnostics> {
         let manifests: Vec<ModuleManifest> = manifests.into_iter().collect();
         let mut file = format!("[[nodes]]\nname = \"{node}\"\n");
         // Assign each name once, so that a duplicate is reported in its manifest.
@@ -207,7 +209,8 @@ impl Mesh {
             let name = &module.manifest.name;
             module.nodes.iter().map(move |node| (node, name, filters.as_slice()))
         });
-        Ok(Topology::of(self.nodes(), instances)?.with_events(self.bus().events.max_bytes))
+        Ok(Topology::from_distinct(self.nodes(), instances)?
+            .with_events_max_bytes(self.bus().events.max_bytes))
     }
 
     /// Returns the permissions of `principal`. An unknown principal has none.
@@ -217,23 +220,23 @@ impl Mesh {
     pub fn permissions(&self, principal: &Principal) -> Result<Permissions, SubjectError> {
         match principal {
             Principal::Module { node, module } => match self.module(module) {
-                Some(found) if found.nodes.contains(node) => {
-                    let answers = found.manifest.answers(self.bus().answers);
-                    let grants = found.manifest.grants();
-                    Ok(Rights::of_module(node, module, &grants, answers)?.permissions())
+                Some(assigned) if assigned.nodes.contains(node) => {
+                    let reply_mode = assigned.manifest.reply_mode(self.bus().reply_mode);
+                    let grants = assigned.manifest.grants();
+                    Ok(Rights::for_module(node, module, &grants, reply_mode)?.permissions())
                 }
                 _ => Ok(Permissions::default()),
             },
-            Principal::Host { node } if self.nodes().contains(node) => Permissions::of_host(node),
+            Principal::Host { node } if self.nodes().contains(node) => Permissions::for_host(node),
             Principal::Builder { node } if self.nodes().contains(node) => {
-                Permissions::of_builder(node)
+                Permissions::for_builder(node)
             }
             Principal::Person { name } => match self.people.get(name) {
-                Some(access) => Permissions::of_person(name, &access.grants()),
+                Some(access) => Permissions::for_person(name, &access.grants()),
                 None => Ok(Permissions::default()),
             },
-            Principal::Controller { .. } => Ok(Permissions::of_controller()),
-            Principal::Enrolment { token } => Ok(Permissions::of_enrolment(token)),
+            Principal::Controller { .. } => Ok(Permissions::for_controller()),
+            Principal::Enrolment { token } => Ok(Permissions::for_enrolment(token)),
             Principal::Host { .. } | Principal::Builder { .. } | Principal::Gateway { .. } => {
                 Ok(Permissions::default())
             }
@@ -242,25 +245,25 @@ impl Mesh {
 }
 
 impl ModuleManifest {
-    /// Returns the module's reply mode: `answers`, with a budget that covers its slowest tool
-    /// (protocol §4).
+    /// Returns the module's reply mode: `reply_mode`, with any response budget extended to cover
+    /// the module's slowest tool (protocol §4).
     #[must_use]
-    pub fn answers(&self, answers: Answers) -> Answers {
-        let Answers::AllowResponses(budget) = answers else {
-            return answers;
+    pub fn reply_mode(&self, reply_mode: ReplyMode) -> ReplyMode {
+        let ReplyMode::AllowResponses(budget) = reply_mode else {
+            return reply_mode;
         };
         let slowest = self.tools.iter().map(|tool| tool.timeout).max().unwrap_or_default();
         let expires = budget.expires.max(slowest);
-        Answers::AllowResponses(Responses { expires, ..budget })
+        ReplyMode::AllowResponses(ResponseBudget { expires, ..budget })
     }
 
-    /// Returns the inputs for composing the account.
+    /// Returns the parts of the manifest that determine the module's permissions.
     #[must_use]
     pub fn grants(&self) -> ModuleGrants {
         ModuleGrants {
             emits: self.emits.clone(),
             consumes: !self.consumes.is_empty(),
-            calls: pairs(&self.calls),
+            calls: tool_pairs(&self.calls),
             tools: self.tools.iter().map(|tool| tool.name.clone()).collect(),
             provides: !self.provides.is_empty(),
         }
@@ -268,17 +271,17 @@ impl ModuleManifest {
 }
 
 impl Access {
-    /// Returns the inputs for composing the account.
+    /// Returns the tools that this access grants.
     #[must_use]
     pub fn grants(&self) -> PersonGrants {
         match self {
             Self::Administrator => PersonGrants::Administrator,
-            Self::Tools(tools) => PersonGrants::Tools(pairs(tools)),
+            Self::Tools(tools) => PersonGrants::Tools(tool_pairs(tools)),
         }
     }
 }
 
-fn pairs(tools: &[ToolRef]) -> Vec<(ModuleName, ToolName)> {
+fn tool_pairs(tools: &[ToolRef]) -> Vec<(ModuleName, ToolName)> {
     tools.iter().map(|tool| (tool.module.clone(), tool.tool.clone())).collect()
 }
 
@@ -294,38 +297,37 @@ impl Mesh {
     /// let mail = "name = 'mail'\nversion = '1'\nemits = ['sent']";
     /// let mesh = Mesh::on_one_node(&"n1".parse()?, [ModuleManifest::parse("mail.toml", mail)?])?;
     /// let mail = Principal::Module { node: "n1".parse()?, module: "mail".parse()? };
-    /// let remedy = mesh.remedy_for_publish(&mail, &Subject::new("mesh.events.mail.lost")?);
-    /// assert_eq!(remedy.as_deref(), Some(r#"mail.toml:3 lacks it: emits = ["sent", "lost"]"#));
+    /// let hint = mesh.publish_hint(&mail, &Subject::new("mesh.events.mail.lost")?);
+    /// assert_eq!(hint.as_deref(), Some(r#"mail.toml:3 needs emits = ["sent", "lost"]"#));
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
     #[must_use]
-    pub fn remedy_for_publish(&self, principal: &Principal, subject: &Subject) -> Option<String> {
-        let about = MeshSubject::parse(subject).ok()?;
-        match (principal, about) {
-            (Principal::Module { node, module }, about) => match about {
-                MeshSubject::Event { module: of, event } if of == *module => {
-                    self.if_assigned(node, module, |found| {
-                        let emits = found.manifest.emits.iter();
-                        lacks(found, "emits", emits.chain([&event]))
-                    })
-                }
-                MeshSubject::Tool { module: of, tool } if of != *module => {
-                    let tool = called(of, tool)?;
-                    self.if_assigned(node, module, |found| {
-                        let calls = found.manifest.calls.iter();
-                        lacks(found, "calls", calls.chain([&tool]))
+    pub fn publish_hint(&self, principal: &Principal, subject: &Subject) -> Option<String> {
+        let parsed = MeshSubject::parse(subject).ok()?;
+        match (principal, parsed) {
+            (Principal::Module { node, module }, parsed) => match parsed {
+                MeshSubject::Event { module: owner, event } if owner == *module => self
+                    .if_assigned(node, module, |assigned| {
+                        let emits = assigned.manifest.emits.iter();
+                        suggest_list(assigned, "emits", emits.chain([&event]))
+                    }),
+                MeshSubject::Tool { module: owner, tool } if owner != *module => {
+                    let tool = callable_tool(owner, tool)?;
+                    self.if_assigned(node, module, |assigned| {
+                        let calls = assigned.manifest.calls.iter();
+                        suggest_list(assigned, "calls", calls.chain([&tool]))
                     })
                 }
                 _ => None,
             },
             (Principal::Person { name }, MeshSubject::Tool { module, tool }) => {
-                let tool = called(module, tool)?;
+                let tool = callable_tool(module, tool)?;
                 let tools = match self.people.get(name) {
                     None => return Some(format!("the mesh file has no person {name}")),
                     Some(Access::Administrator) => return None,
-                    Some(Access::Tools(tools)) => list(tools.iter().chain([&tool])),
+                    Some(Access::Tools(tools)) => toml_array(tools.iter().chain([&tool])),
                 };
-                Some(format!("the person {name} of the mesh file lacks it: tools = {tools}"))
+                Some(format!("person {name} in the mesh file needs tools = {tools}"))
             }
             _ => None,
         }
@@ -333,24 +335,25 @@ impl Mesh {
 
     /// Suggests the file change that would let `principal` subscribe to `filter`.
     #[must_use]
-    pub fn remedy_for_subscribe(&self, principal: &Principal, filter: &Filter) -> Option<String> {
+    pub fn subscribe_hint(&self, principal: &Principal, filter: &Filter) -> Option<String> {
         let Principal::Module { node, module } = principal else {
             return None;
         };
         self.module(module)?;
         match MeshSubject::parse(&filter.as_subject()?).ok()? {
-            MeshSubject::Tool { module: of, tool } if of == *module => {
-                self.if_assigned(node, module, |found| {
-                    let file = found.manifest.file();
+            MeshSubject::Tool { module: owner, tool } if owner == *module => {
+                self.if_assigned(node, module, |assigned| {
+                    let file = assigned.manifest.file();
                     if is_reserved_tool(tool.as_str()) {
-                        return format!("{file} has nothing that it provides: [[provides]]");
+                        return format!("{file} needs a [[provides]] table");
                     }
-                    format!("{file} lacks it: [[tools]] with name = \"{tool}\"")
+                    format!("{file} needs [[tools]] with name = \"{tool}\"")
                 })
             }
             MeshSubject::Event { .. } => {
-                let what = "events are read through the module's consumer and are not listened to";
-                Some(what.to_owned())
+                let message =
+                    "events are received through the module's consumer, not by subscribing";
+                Some(message.to_owned())
             }
             _ => None,
         }
@@ -358,34 +361,31 @@ impl Mesh {
 
     /// Suggests the file change that would let `principal` read `consumer`.
     #[must_use]
-    pub fn remedy_for_consume(
-        &self,
-        principal: &Principal,
-        consumer: &ConsumerRef,
-    ) -> Option<String> {
+    pub fn consume_hint(&self, principal: &Principal, consumer: &ConsumerRef) -> Option<String> {
         let Principal::Module { node, module } = principal else {
             return None;
         };
-        let own = crate::name::ConsumerName::of_module(node, module);
+        let own = crate::name::ConsumerName::for_module(node, module);
         if *consumer != ConsumerRef::new(StreamName::Events, own) {
             return None;
         }
 
-        self.if_assigned(node, module, |found| {
-            format!("{} lacks it: consumes = [\"…\"]", found.manifest.file())
+        self.if_assigned(node, module, |assigned| {
+            format!("{} needs consumes = [\"…\"]", assigned.manifest.file())
         })
     }
 
-    /// Returns `remedy` if the module runs on `node`, and otherwise says that it is not assigned there.
+    /// Returns `hint` if the module runs on `node`, and otherwise says that it is not assigned
+    /// there.
     fn if_assigned(
         &self,
         node: &NodeName,
         module: &ModuleName,
-        remedy: impl FnOnce(&AssignedModule) -> String,
+        hint: impl FnOnce(&AssignedModule) -> String,
     ) -> Option<String> {
-        let found = self.module(module)?;
-        Some(if found.nodes.contains(node) {
-            remedy(found)
+        let assigned = self.module(module)?;
+        Some(if assigned.nodes.contains(node) {
+            hint(assigned)
         } else {
             format!("the mesh file does not assign {module} to {node}")
         })
@@ -393,25 +393,29 @@ impl Mesh {
 }
 
 /// Returns a reference to the tool unless it is reserved for the controller.
-fn called(module: ModuleName, tool: ToolName) -> Option<ToolRef> {
+fn callable_tool(module: ModuleName, tool: ToolName) -> Option<ToolRef> {
     (!is_reserved_tool(tool.as_str())).then_some(ToolRef { module, tool })
 }
 
 /// Formats the location of a manifest's list and its suggested contents.
-fn lacks<T: Display>(found: &AssignedModule, field: &str, all: impl Iterator<Item = T>) -> String {
-    let all: Vec<String> = all.map(|item| item.to_string()).collect();
-    let file = found.manifest.file();
-    let line = match all.len() {
+fn suggest_list<T: Display>(
+    assigned: &AssignedModule,
+    field: &str,
+    items: impl Iterator<Item = T>,
+) -> String {
+    let items: Vec<String> = items.map(|item| item.to_string()).collect();
+    let file = assigned.manifest.file();
+    let line = match items.len() {
         1 => String::new(),
-        _ => format!(":{}", found.manifest.place(field).0),
+        _ => format!(":{}", assigned.manifest.location(field).0),
     };
-    format!("{file}{line} lacks it: {field} = {}", list(&all))
+    format!("{file}{line} needs {field} = {}", toml_array(&items))
 }
 
 /// Formats the items as a TOML array.
-fn list<T: Display>(all: impl IntoIterator<Item = T>) -> String {
-    let all: Vec<String> = all.into_iter().map(|item| format!("\"{item}\"")).collect();
-    format!("[{}]", all.join(", "))
+fn toml_array<T: Display>(items: impl IntoIterator<Item = T>) -> String {
+    let items: Vec<String> = items.into_iter().map(|item| format!("\"{item}\"")).collect();
+    format!("[{}]", items.join(", "))
 }
 
 #[cfg(test)]
@@ -437,24 +441,24 @@ mod tests {
     }
 
     #[test]
-    fn denied_publish_suggests_a_manifest_line() {
+    fn denied_publish_suggests_manifest_change() {
         let mesh = mesh();
         let ada = Principal::Person { name: "ada".parse().unwrap() };
-        let publish = |who: &Principal, text: &str| {
-            mesh.remedy_for_publish(who, &Subject::new(text).unwrap())
+        let publish = |principal: &Principal, text: &str| {
+            mesh.publish_hint(principal, &Subject::new(text).unwrap())
         };
-        let (mail, away) = (module("mail", "n1"), module("mail", "n2"));
-        for (who, subject, remedy) in [
-            (&mail, "mesh.events.mail.lost", r#"mail.toml:3 lacks it: emits = ["sent", "lost"]"#),
-            (&mail, "mesh.tools.vault.open", r#"mail.toml lacks it: calls = ["vault.open"]"#),
-            (&away, "mesh.events.mail.sent", "the mesh file does not assign mail to n2"),
+        let (mail, unassigned) = (module("mail", "n1"), module("mail", "n2"));
+        for (principal, subject, hint) in [
+            (&mail, "mesh.events.mail.lost", r#"mail.toml:3 needs emits = ["sent", "lost"]"#),
+            (&mail, "mesh.tools.vault.open", r#"mail.toml needs calls = ["vault.open"]"#),
+            (&unassigned, "mesh.events.mail.sent", "the mesh file does not assign mail to n2"),
             (
                 &ada,
                 "mesh.tools.vault.shut",
-                r#"the person ada of the mesh file lacks it: tools = ["vault.open", "vault.shut"]"#,
+                r#"person ada in the mesh file needs tools = ["vault.open", "vault.shut"]"#,
             ),
         ] {
-            assert_eq!(publish(who, subject).as_deref(), Some(remedy), "{subject}");
+            assert_eq!(publish(principal, subject).as_deref(), Some(hint), "{subject}");
         }
         for subject in [
             "mesh.events.vault.opened",
@@ -467,24 +471,26 @@ mod tests {
     }
 
     #[test]
-    fn denied_subscription_suggests_a_manifest_line() {
+    fn denied_subscription_suggests_manifest_change() {
         let mesh = mesh();
-        let listen = |who: &Principal, text: &str| {
-            mesh.remedy_for_subscribe(who, &Filter::new(text).unwrap())
+        let subscribe = |principal: &Principal, text: &str| {
+            mesh.subscribe_hint(principal, &Filter::new(text).unwrap())
         };
         let mail = module("mail", "n1");
-        let remedy = listen(&mail, "mesh.tools.mail.send").unwrap();
-        assert_eq!(remedy, "mail.toml lacks it: [[tools]] with name = \"send\"");
-        let remedy = listen(&mail, "mesh.tools.mail.provision_grant").unwrap();
-        assert_eq!(remedy, "mail.toml has nothing that it provides: [[provides]]");
-        assert!(listen(&mail, "mesh.events.vault.opened").unwrap().contains("not listened to"));
-        assert_eq!(listen(&mail, "mesh.tools.vault.open"), None);
-        assert_eq!(listen(&mail, ">"), None);
-        let read = |consumer: &str| {
+        let hint = subscribe(&mail, "mesh.tools.mail.send").unwrap();
+        assert_eq!(hint, "mail.toml needs [[tools]] with name = \"send\"");
+        let hint = subscribe(&mail, "mesh.tools.mail.provision_grant").unwrap();
+        assert_eq!(hint, "mail.toml needs a [[provides]] table");
+        assert!(
+            subscribe(&mail, "mesh.events.vault.opened").unwrap().contains("not by subscribing")
+        );
+        assert_eq!(subscribe(&mail, "mesh.tools.vault.open"), None);
+        assert_eq!(subscribe(&mail, ">"), None);
+        let consume = |consumer: &str| {
             let consumer = ConsumerRef::new(StreamName::Events, consumer.parse().unwrap());
-            mesh.remedy_for_consume(&mail, &consumer)
+            mesh.consume_hint(&mail, &consumer)
         };
-        assert_eq!(read("n1_mail").as_deref(), Some("mail.toml lacks it: consumes = [\"…\"]"));
-        assert_eq!(read("n1_vault"), None);
+        assert_eq!(consume("n1_mail").as_deref(), Some("mail.toml needs consumes = [\"…\"]"));
+        assert_eq!(consume("n1_vault"), None);
     }
 }

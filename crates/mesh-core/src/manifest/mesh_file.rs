@@ -1,11 +1,13 @@
 //! The mesh file: nodes, assignments, people and enrolments.
 
 use super::bus::read_bus;
-use super::field::{Field, column, expect_distinct_when_folded, expect_unique, read_file, strings};
+use super::field::{
+    Field, expect_distinct_when_folded, expect_unique, read_file, strings, strings_at_key,
+};
 use super::module::read_tool_ref;
 use super::realms::read_realms;
 use super::source::Source;
-use super::{Bus, Problem, ProblemKind, Problems, Realm, Severity, ToolRef};
+use super::{Bus, Diagnostic, DiagnosticKind, Diagnostics, Realm, Severity, ToolRef};
 use crate::credential::ControllerKey;
 use crate::name::{ModuleName, NodeName, PersonName, TokenId};
 
@@ -63,8 +65,8 @@ impl MeshFile {
     /// Parses a mesh file. `file` is the name used in diagnostics.
     ///
     /// # Errors
-    /// Returns every [`Problem`] found, in file order.
-    pub fn parse(file: &str, text: &str) -> Result<Self, Problems> {
+    /// Returns every [`Diagnostic`] found, in file order.
+    pub fn parse(file: &str, text: &str) -> Result<Self, Diagnostics> {
         read_file(file, text, read_mesh_file)
     }
 
@@ -76,22 +78,22 @@ impl MeshFile {
 
     /// Returns the line and column, from 1, of the field at `path` or of its closest ancestor.
     #[must_use]
-    pub fn place(&self, path: &str) -> (usize, usize) {
-        let location = self.source.locate(path);
-        (location.line, location.column)
+    pub fn location(&self, path: &str) -> (usize, usize) {
+        let found = self.source.locate(path);
+        (found.line, found.column)
     }
 
     /// Creates a diagnostic for the field at `path`.
     #[must_use]
-    pub fn problem(&self, severity: Severity, path: &str, kind: ProblemKind) -> Problem {
-        self.source.problem(severity, path, kind)
+    pub fn diagnostic(&self, severity: Severity, path: &str, kind: DiagnosticKind) -> Diagnostic {
+        self.source.diagnostic(severity, path, kind)
     }
 
     /// Creates the diagnostic for an unreadable manifest `file` of the assignment at `index`.
     #[must_use]
-    pub fn unreadable_manifest(&self, index: usize, file: &str, why: &str) -> Problem {
-        let kind = ProblemKind::Unreadable { file: file.to_owned(), why: why.to_owned() };
-        self.problem(Severity::Error, &format!("assignments[{index}].manifest"), kind)
+    pub fn unreadable_manifest(&self, index: usize, file: &str, error: &str) -> Diagnostic {
+        let kind = DiagnosticKind::Unreadable { file: file.to_owned(), error: error.to_owned() };
+        self.diagnostic(Severity::Error, &format!("assignments[{index}].manifest"), kind)
     }
 }
 
@@ -108,7 +110,7 @@ fn read_mesh_file(root: &Field<'_>) -> Option<MeshFile> {
         (&enrolments, "token"),
         (&enrolments, "node"),
     ] {
-        expect_unique(column(tables, key));
+        expect_unique(strings_at_key(tables, key));
     }
     expect_distinct_when_folded(assignments.iter().flat_map(|table| {
         let module = table.get("module").peek().unwrap_or_default();
@@ -138,7 +140,7 @@ fn read_person(table: &Field<'_>) -> Option<Person> {
     let access = match (table.get("administrator").bool(), tools.value) {
         (Some(true), None) => Access::Administrator,
         (Some(false) | None, Some(_)) => Access::Tools(tools.list(read_tool_ref)),
-        _ => return table.check(Err(ProblemKind::Access)),
+        _ => return table.check(Err(DiagnosticKind::Access)),
     };
     Some(Person { name: name?, access })
 }
@@ -146,10 +148,10 @@ fn read_person(table: &Field<'_>) -> Option<Person> {
 fn read_enrolment(table: &Field<'_>) -> Option<Enrolment> {
     let (token, node) = (table.get("token").parse::<TokenId>(), table.get("node").parse());
     let key =
-        table.get("controller_key").convert(|text| text.parse().map_err(|_| ProblemKind::Key));
+        table.get("controller_key").convert(|text| text.parse().map_err(|_| DiagnosticKind::Key));
     let (token, node) = (token?, node?);
-    if !token.names(&node) {
-        table.get("token").error(ProblemKind::Token { node: node.clone() });
+    if !token.is_for_node(&node) {
+        table.get("token").error(DiagnosticKind::Token { node: node.clone() });
     }
     Some(Enrolment { token, node, controller_key: key? })
 }

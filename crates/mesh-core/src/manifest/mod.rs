@@ -20,26 +20,26 @@
 //!     nodes = [{ name = "n1" }]
 //!     assignments = [{ module = "mail", manifest = "mail.toml", nodes = ["n2"] }]
 //! "#).unwrap();
-//! let problems = Mesh::resolve(&mesh, &[mail]).unwrap_err();
+//! let diagnostics = Mesh::resolve(&mesh, &[mail]).unwrap_err();
 //! assert_eq!(
-//!     problems[0].to_string(),
-//!     "mail.toml:5:14: error: calls[0]: no module has the tool ledger.balance \
-//!      (let its module list it under `tools`, or leave it out)"
+//!     diagnostics[0].to_string(),
+//!     "mail.toml:5:14: error: calls[0]: unknown tool ledger.balance \
+//!      (declare it under `tools` in its module, or remove the reference)"
 //! );
 //! assert_eq!(
-//!     problems[1].to_string(),
-//!     "mesh.toml:3:72: error: assignments[0].nodes[0]: no node is named n2 (list it under `nodes`)"
+//!     diagnostics[1].to_string(),
+//!     "mesh.toml:3:72: error: assignments[0].nodes[0]: unknown node n2 (add it to `nodes`)"
 //! );
 //! ```
 
 mod bus;
+mod diagnostic;
 mod document;
 mod field;
 mod mesh;
 mod mesh_file;
 mod module;
 mod pattern;
-mod problem;
 mod realms;
 mod resolve;
 mod source;
@@ -47,7 +47,10 @@ mod source;
 #[cfg(test)]
 mod tests;
 
-pub use bus::{Bus, ConfigText, Events, Isolation, Limits, ONE_ACCOUNT_SENTENCE, SecretKind, Tls};
+pub use bus::{
+    Bus, ConfigText, EventLimits, Isolation, ONE_ACCOUNT_SENTENCE, SecretKind, ServerLimits, Tls,
+};
+pub use diagnostic::{Diagnostic, DiagnosticKind, Diagnostics, Severity};
 pub use document::{FileKind, from_toml};
 pub use mesh::{AssignedModule, Mesh};
 pub use mesh_file::{Access, Assignment, Enrolment, MeshFile, Person};
@@ -56,7 +59,6 @@ pub use module::{
     ToolRef, ToolRefError,
 };
 pub use pattern::{EventPattern, PatternError};
-pub use problem::{Problem, ProblemKind, Problems, Severity};
 pub use realms::{Component, Realm};
 
 /// The maximum size of a manifest or mesh file, in bytes.

@@ -8,10 +8,10 @@ use serde_json::{Map, Number, Value, json};
 use toml::de::{DeTable, DeValue};
 
 use super::field::{
-    Field, as_i64, column, expect_distinct_when_folded, expect_unique, read_file, strings,
+    Field, as_i64, expect_distinct_when_folded, expect_unique, read_file, strings, strings_at_key,
 };
 use super::source::Source;
-use super::{EventPattern, Problem, ProblemKind, Problems, Severity};
+use super::{Diagnostic, DiagnosticKind, Diagnostics, EventPattern, Severity};
 use crate::json::JsonText;
 use crate::name::{EventName, ModuleName, NameError, ProvisionName, SeatName, ToolName};
 use crate::provision::is_reserved_tool;
@@ -22,9 +22,9 @@ use crate::time::parse_duration;
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct ModuleManifest {
-    /// The name.
+    /// The module's name.
     pub name: ModuleName,
-    /// The version, in any format.
+    /// The module's version, in any format.
     pub version: String,
     /// The events that the module emits.
     pub emits: Vec<EventName>,
@@ -69,8 +69,8 @@ impl ModuleManifest {
     /// Parses a manifest. `file` is the name used in diagnostics.
     ///
     /// # Errors
-    /// Returns every [`Problem`] found, in file order.
-    pub fn parse(file: &str, text: &str) -> Result<Self, Problems> {
+    /// Returns every [`Diagnostic`] found, in file order.
+    pub fn parse(file: &str, text: &str) -> Result<Self, Diagnostics> {
         read_file(file, text, read_manifest)
     }
 
@@ -87,19 +87,19 @@ impl ModuleManifest {
     ///
     /// let text = "name = 'mail'\nversion = '1'\nemits = ['sent', 'read']";
     /// let mail = ModuleManifest::parse("mail.toml", text)?;
-    /// assert_eq!(mail.place("emits[1]"), (3, 18));
-    /// # Ok::<(), mesh_core::manifest::Problems>(())
+    /// assert_eq!(mail.location("emits[1]"), (3, 18));
+    /// # Ok::<(), mesh_core::manifest::Diagnostics>(())
     /// ```
     #[must_use]
-    pub fn place(&self, path: &str) -> (usize, usize) {
-        let location = self.source.locate(path);
-        (location.line, location.column)
+    pub fn location(&self, path: &str) -> (usize, usize) {
+        let found = self.source.locate(path);
+        (found.line, found.column)
     }
 
     /// Creates a diagnostic for the field at `path`.
     #[must_use]
-    pub fn problem(&self, severity: Severity, path: &str, kind: ProblemKind) -> Problem {
-        self.source.problem(severity, path, kind)
+    pub fn diagnostic(&self, severity: Severity, path: &str, kind: DiagnosticKind) -> Diagnostic {
+        self.source.diagnostic(severity, path, kind)
     }
 
     /// Returns the named tool.
@@ -122,7 +122,7 @@ fn read_manifest(root: &Field<'_>) -> Option<ModuleManifest> {
         let event: EventName = field.parse()?;
         let length = format!("mesh.events.{module}.{event}").len();
         if length > MAX_SUBJECT_BYTES {
-            field.error(ProblemKind::SubjectTooLong(length));
+            field.error(DiagnosticKind::SubjectTooLong(length));
         }
         Some(event)
     });
@@ -130,7 +130,7 @@ fn read_manifest(root: &Field<'_>) -> Option<ModuleManifest> {
     let calls = root.get("calls").list(|field| {
         let tool = read_tool_ref(field)?;
         if tool.module.as_str() == module {
-            field.error(ProblemKind::OwnTool(tool.clone()));
+            field.error(DiagnosticKind::OwnTool(tool.clone()));
         }
         Some(tool)
     });
@@ -140,10 +140,10 @@ fn read_manifest(root: &Field<'_>) -> Option<ModuleManifest> {
         .tables(&["name", "description"], &["input", "output", "repeatable", "timeout"]);
     let provides = root.get("provides").tables(&["name", "credential"], &[]);
     let requires = root.get("requires").tables(&["provision"], &["from", "contributes"]);
-    expect_unique(column(&tools, "name"));
-    expect_distinct_when_folded(column(&tools, "name"));
-    expect_unique(column(&provides, "name"));
-    expect_unique(column(&requires, "provision"));
+    expect_unique(strings_at_key(&tools, "name"));
+    expect_distinct_when_folded(strings_at_key(&tools, "name"));
+    expect_unique(strings_at_key(&provides, "name"));
+    expect_unique(strings_at_key(&requires, "provision"));
 
     // `?` comes last, so that every field is checked.
     Some(ModuleManifest {
@@ -169,7 +169,7 @@ pub(super) fn read_tool_ref(field: &Field<'_>) -> Option<ToolRef> {
 
 fn reject_reserved(field: &Field<'_>, tool: &ToolName) {
     if is_reserved_tool(tool.as_str()) {
-        field.error(ProblemKind::ControllersTool(tool.to_string()));
+        field.error(DiagnosticKind::ReservedTool(tool.to_string()));
     }
 }
 
@@ -265,16 +265,16 @@ impl fmt::Display for ToolRef {
 #[non_exhaustive]
 pub enum SchemaError {
     /// A TOML date or time, which JSON cannot represent.
-    #[error("JSON has no dates: write a string")]
+    #[error("dates and times cannot be represented in JSON")]
     Date,
     /// `nan` or `inf`.
-    #[error("JSON has no such number")]
+    #[error("the number cannot be represented in JSON")]
     NotFinite,
     /// An input that is not an object.
-    #[error("the schema of an input says `type = \"object\"`")]
+    #[error("an input schema must have `type = \"object\"`")]
     NotAnObject,
     /// `properties` that is not a table.
-    #[error("`properties` is a table")]
+    #[error("`properties` must be a table")]
     Properties,
 }
 
@@ -326,7 +326,10 @@ fn json_value(value: &DeValue<'_>) -> Result<Value, SchemaError> {
     }
 }
 
-fn parse_timeout(text: &str) -> Result<Duration, ProblemKind> {
+fn parse_timeout(text: &str) -> Result<Duration, DiagnosticKind> {
     let in_range = |timeout: &Duration| (Duration::from_millis(1)..=MAX_TIMEOUT).contains(timeout);
-    parse_duration(text).ok().filter(in_range).ok_or_else(|| ProblemKind::Timeout(text.to_owned()))
+    parse_duration(text)
+        .ok()
+        .filter(in_range)
+        .ok_or_else(|| DiagnosticKind::Timeout(text.to_owned()))
 }

@@ -1,3 +1,5 @@
+//! Event patterns, as written in a manifest's `consumes` list.
+
 use smallvec::{SmallVec, smallvec};
 
 use crate::binding::BindingPattern;
@@ -65,7 +67,7 @@ impl EventPattern {
         let last = filter.tokens().count() - 1;
         let mut offset = 0;
         for (index, token) in filter.tokens().enumerate() {
-            let checked = match token {
+            let validation = match token {
                 "#" if index == last => Ok(()),
                 // Protocol §1 also rejects `#` before `*`, although that could be translated.
                 "#" => return Err(PatternError::HashNotLast { offset }),
@@ -73,17 +75,17 @@ impl EventPattern {
                 _ if index == 0 => ModuleName::new(token).map(drop),
                 _ => EventName::new(token).map(drop),
             };
-            checked.map_err(|error| PatternError::Token { offset, error })?;
+            validation.map_err(|error| PatternError::Token { offset, error })?;
             offset += token.len() + 1;
         }
         let filters = if text.ends_with('#') {
             let pattern = BindingPattern::new(text)?;
             let translated = pattern
                 .to_filters()
-                .map_err(|refused| PatternError::HashNotLast { offset: refused.offset })?;
-            translated.into_iter().filter_map(Self::of_events).collect()
+                .map_err(|error| PatternError::HashNotLast { offset: error.offset })?;
+            translated.into_iter().filter_map(Self::restrict_to_events).collect()
         } else {
-            Self::of_events(filter).map_or_else(SmallVec::new, |filter| smallvec![filter])
+            Self::restrict_to_events(filter).map_or_else(SmallVec::new, |filter| smallvec![filter])
         };
         if filters.is_empty() {
             return Err(PatternError::OneToken);
@@ -94,7 +96,7 @@ impl EventPattern {
 
     /// Restricts `filter` to events: `>` becomes `*.>`, and any other single token gives `None`.
     #[must_use]
-    pub fn of_events(filter: Filter) -> Option<Filter> {
+    pub fn restrict_to_events(filter: Filter) -> Option<Filter> {
         match filter.as_str() {
             ">" => Some(Filter::from_checked("*.>".into())),
             _ if filter.tokens().count() == 1 => None,
@@ -104,7 +106,7 @@ impl EventPattern {
 
     /// Returns the pattern that matches only this event.
     #[must_use]
-    pub fn of_event(module: &ModuleName, event: &EventName) -> Option<Self> {
+    pub fn for_event(module: &ModuleName, event: &EventName) -> Option<Self> {
         Self::new(&format!("{module}.{event}")).ok()
     }
 
@@ -130,9 +132,9 @@ impl EventPattern {
     /// Returns `true` if each of this pattern's filters is contained in one of `declared`.
     #[must_use]
     pub fn is_covered_by(&self, declared: &[Self]) -> bool {
-        self.filters.iter().all(|mine| {
+        self.filters.iter().all(|own_filter| {
             let mut filters = declared.iter().flat_map(|pattern| &pattern.filters);
-            filters.any(|filter| filter.contains(mine))
+            filters.any(|filter| filter.contains(own_filter))
         })
     }
 

@@ -2,21 +2,21 @@
 
 use toml::de::DeValue;
 
-use super::ProblemKind;
-use super::field::{Field, column, expect_unique, strings};
+use super::DiagnosticKind;
+use super::field::{Field, expect_unique, strings, strings_at_key};
 use crate::mx::{MailboxKind, MxPath, Plane, Shard, Topic, TopicError};
 use crate::name::{
-    InstanceName, ModuleName, NameError, NameProblem, NodeName, PersonName, RealmName,
+    InstanceName, ModuleName, NameError, NameErrorKind, NodeName, PersonName, RealmName,
 };
 use crate::permissions::RealmGrants;
 use crate::text::parse_hex;
 
-/// A federation realm whose backbone and bus are separate accounts on the mesh's server (protocol
-/// §8).
+/// A federation realm whose backbone and internal bus are separate accounts on the mesh's server
+/// (protocol §8).
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Realm {
-    /// The realm.
+    /// The realm's name.
     pub name: RealmName,
     /// The gateways that share the mailboxes. Each has one backbone user and one internal user.
     pub gateways: Vec<InstanceName>,
@@ -38,7 +38,7 @@ pub struct Realm {
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Component {
-    /// The name.
+    /// The component's module name.
     pub module: ModuleName,
     /// The nodes that run the component, each with its own user.
     pub nodes: Vec<NodeName>,
@@ -64,12 +64,12 @@ const MAX_REALMS: usize = 256;
 pub(super) fn read_realms(array: &Field<'_>) -> Vec<Realm> {
     let tables = array.tables(
         &["name", "gateways"],
-        &["peers", "shards", "legacy", "calls", "emits", "hears", "components", "operators"],
+        &["peers", "shards", "legacy", "calls", "emits", "subscribes", "components", "operators"],
     );
     if let Some(excess) = tables.get(MAX_REALMS) {
-        excess.error(ProblemKind::TooMany(MAX_REALMS));
+        excess.error(DiagnosticKind::TooMany(MAX_REALMS));
     }
-    expect_unique(column(&tables, "name"));
+    expect_unique(strings_at_key(&tables, "name"));
     // Gateways, operators and component instances become users, so they are unique across realms.
     for key in ["gateways", "operators"] {
         expect_unique(tables.iter().flat_map(|table| strings(&table.get(key))));
@@ -77,9 +77,10 @@ pub(super) fn read_realms(array: &Field<'_>) -> Vec<Realm> {
     let components: Vec<_> = tables
         .iter()
         .map(|table| {
-            table
-                .get("components")
-                .tables(&["module", "nodes"], &["accepts", "calls", "emits", "hears", "watches"])
+            table.get("components").tables(
+                &["module", "nodes"],
+                &["accepts", "calls", "emits", "subscribes", "watches"],
+            )
         })
         .collect();
     expect_unique(components.iter().flatten().flat_map(|table| {
@@ -100,11 +101,11 @@ fn read_realm(table: &Field<'_>, components: &[Field<'_>]) -> Option<Realm> {
         table.get(key).value.and_then(DeValue::as_array).is_some_and(|items| items.is_empty())
     };
     if is_empty("gateways") {
-        table.get("gateways").error(ProblemKind::Empty);
+        table.get("gateways").error(DiagnosticKind::Empty);
     }
     let legacy = table.get("legacy").bool().unwrap_or(true);
     if is_empty("shards") && !legacy {
-        table.get("shards").error(ProblemKind::Empty);
+        table.get("shards").error(DiagnosticKind::Empty);
     }
     let shards = match table.get("shards").value {
         None => vec![Shard::default()],
@@ -113,7 +114,7 @@ fn read_realm(table: &Field<'_>, components: &[Field<'_>]) -> Option<Realm> {
     let peers = table.get("peers").list(|field| {
         let peer: RealmName = field.parse()?;
         if name.as_ref() == Some(&peer) {
-            field.error(ProblemKind::Duplicate {
+            field.error(DiagnosticKind::Duplicate {
                 value: peer.to_string(),
                 earlier: table.get("name").path,
             });
@@ -138,14 +139,13 @@ fn read_realm(table: &Field<'_>, components: &[Field<'_>]) -> Option<Realm> {
 fn read_component(table: &Field<'_>, realm: Option<&RealmName>) -> Option<Component> {
     let module: Option<ModuleName> = table.get("module").parse();
     if let Some(module) = module.as_ref().filter(|name| name.as_str().len() > MAX_COMPONENT_NAME) {
-        let problem =
-            NameProblem::TooLong { max: MAX_COMPONENT_NAME, found: module.as_str().len() };
-        let error = NameError { kind: "module name", problem };
-        table.get("module").error(ProblemKind::Name { found: module.to_string(), error });
+        let kind = NameErrorKind::TooLong { max: MAX_COMPONENT_NAME, found: module.as_str().len() };
+        let error = NameError { context: "module name", kind };
+        table.get("module").error(DiagnosticKind::Name { found: module.to_string(), error });
     }
     for (path, field) in ["accepts", "emits"].into_iter().flat_map(|key| strings(&table.get(key))) {
         if ["sessions.", "watch.", "_"].iter().any(|reserved| path.starts_with(reserved)) {
-            field.error(ProblemKind::GatewaysPath(path));
+            field.error(DiagnosticKind::ReservedPath(path));
         }
     }
     Some(Component {
@@ -164,7 +164,7 @@ fn read_grants(table: &Field<'_>, realm: Option<&RealmName>) -> RealmGrants {
     RealmGrants {
         calls: read_paths(&table.get("calls"), Plane::Accepts, realm),
         emits: read_paths(&table.get("emits"), Plane::Emits, realm),
-        hears: read_paths(&table.get("hears"), Plane::Emits, realm),
+        subscribes: read_paths(&table.get("subscribes"), Plane::Emits, realm),
         ..RealmGrants::default()
     }
 }
@@ -173,10 +173,14 @@ fn read_paths(array: &Field<'_>, plane: Plane, realm: Option<&RealmName>) -> Vec
     let parse = |text: &str| {
         let found = text.to_owned();
         match MxPath::new(found.clone()) {
-            Err(error) => Err(ProblemKind::MxPath { found, error }),
-            Ok(path) if path.plane() != plane => Err(ProblemKind::Plane { found, wanted: plane }),
+            Err(error) => Err(DiagnosticKind::MxPath { found, error }),
+            Ok(path) if path.plane() != plane => {
+                Err(DiagnosticKind::Plane { found, expected: plane })
+            }
             Ok(path) => match realm.map(|realm| Topic::internal(realm, &path)) {
-                Some(Err(TopicError::TooLong { found })) => Err(ProblemKind::SubjectTooLong(found)),
+                Some(Err(TopicError::TooLong { found })) => {
+                    Err(DiagnosticKind::SubjectTooLong(found))
+                }
                 _ => Ok(path),
             },
         }
@@ -184,8 +188,8 @@ fn read_paths(array: &Field<'_>, plane: Plane, realm: Option<&RealmName>) -> Vec
     array.list(|field| field.convert(parse))
 }
 
-fn parse_shard(text: &str) -> Result<Shard, ProblemKind> {
+fn parse_shard(text: &str) -> Result<Shard, DiagnosticKind> {
     parse_hex(text, 2)
         .map(|shard| Shard(shard as u8))
-        .ok_or_else(|| ProblemKind::Shard(text.to_owned()))
+        .ok_or_else(|| DiagnosticKind::Shard(text.to_owned()))
 }

@@ -3,11 +3,11 @@
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
 
-use super::problem::near_name;
+use super::diagnostic::similar_name;
 use super::source::Source;
 use super::{
-    Access, AssignedModule, EventPattern, Mesh, MeshFile, ModuleManifest, Problem, ProblemKind,
-    Problems, Severity, Tool, ToolRef,
+    Access, AssignedModule, Diagnostic, DiagnosticKind, Diagnostics, EventPattern, Mesh, MeshFile,
+    ModuleManifest, Severity, Tool, ToolRef,
 };
 use crate::identity::Instance;
 use crate::index::FilterIndex;
@@ -18,22 +18,25 @@ impl Mesh {
     /// Combines a mesh file with its manifests, which are matched to assignments by module name.
     ///
     /// # Errors
-    /// Returns every [`Problem`], including warnings, if at least one is an error.
-    pub fn resolve(file: &MeshFile, manifests: &[ModuleManifest]) -> Result<Self, Problems> {
-        let (mesh, problems) = Self::assemble(file, manifests, true);
-        if problems.iter().any(|p| p.severity == Severity::Error) {
-            return Err(Problems(problems));
+    /// Returns every [`Diagnostic`], including warnings, if at least one is an error.
+    pub fn resolve(file: &MeshFile, manifests: &[ModuleManifest]) -> Result<Self, Diagnostics> {
+        let (mesh, diagnostics) = Self::assemble(file, manifests, true);
+        if diagnostics.iter().any(|p| p.severity == Severity::Error) {
+            return Err(Diagnostics(diagnostics));
         }
-        Ok(Self { warnings: problems, ..mesh })
+        Ok(Self { warnings: diagnostics, ..mesh })
     }
 
     /// Like [`resolve`](Self::resolve), but returns the consistent part of the mesh with all
-    /// problems. Assignments without a manifest, unknown nodes and repeated manifests are omitted.
-    /// Unserved calls and unmet requirements are kept. No similar names are suggested.
+    /// diagnostics. Assignments without a manifest, unknown nodes and repeated manifests are
+    /// omitted. Unserved calls and unmet requirements are kept. No similar names are suggested.
     ///
     /// Account composition uses this, so that one invalid manifest does not affect the others.
     #[must_use]
-    pub fn resolve_as_far(file: &MeshFile, manifests: &[ModuleManifest]) -> (Self, Vec<Problem>) {
+    pub fn resolve_partial(
+        file: &MeshFile,
+        manifests: &[ModuleManifest],
+    ) -> (Self, Vec<Diagnostic>) {
         Self::assemble(file, manifests, false)
     }
 
@@ -42,20 +45,20 @@ impl Mesh {
         file: &MeshFile,
         manifests: &[ModuleManifest],
         suggest: bool,
-    ) -> (Self, Vec<Problem>) {
-        let mut problems = Vec::new();
-        let by_name = by_name(manifests, &mut problems);
+    ) -> (Self, Vec<Diagnostic>) {
+        let mut diagnostics = Vec::new();
+        let by_name = index_by_name(manifests, &mut diagnostics);
         let assigned: HashSet<&ModuleName> = file.assignments.iter().map(|a| &a.module).collect();
         for manifest in by_name.values().filter(|m| !assigned.contains(&m.name)) {
-            problems.push(error(
+            diagnostics.push(error(
                 manifest,
                 "name",
-                ProblemKind::UnassignedManifest(manifest.name.clone()),
+                DiagnosticKind::UnassignedManifest(manifest.name.clone()),
             ));
         }
         let mesh = Self {
             file: file.clone(),
-            modules: modules(file, &by_name, suggest, &mut problems),
+            modules: assigned_modules(file, &by_name, suggest, &mut diagnostics),
             people: file
                 .people
                 .iter()
@@ -65,55 +68,62 @@ impl Mesh {
         };
         let providers = mesh.all_providers();
         for module in mesh.modules() {
-            mesh.check_calls(&module.manifest, suggest, &mut problems);
-            mesh.check_requirements(&module.manifest, &providers, suggest, &mut problems);
+            mesh.check_calls(&module.manifest, suggest, &mut diagnostics);
+            mesh.check_requirements(&module.manifest, &providers, suggest, &mut diagnostics);
         }
-        mesh.check_events(&mut problems);
-        mesh.check_people(file, suggest, &mut problems);
-        mesh.check_seats(file, &mut problems);
-        problems.sort_by(|a, b| {
-            let key = |p: &Problem| (p.severity, Arc::clone(&p.file), p.line, p.column);
+        mesh.check_events(&mut diagnostics);
+        mesh.check_people(file, suggest, &mut diagnostics);
+        mesh.check_seats(file, &mut diagnostics);
+        diagnostics.sort_by(|a, b| {
+            let key = |p: &Diagnostic| (p.severity, Arc::clone(&p.file), p.line, p.column);
             key(a).cmp(&key(b))
         });
-        (mesh, problems)
+        (mesh, diagnostics)
     }
 
-    fn check_calls(&self, manifest: &ModuleManifest, suggest: bool, problems: &mut Vec<Problem>) {
+    fn check_calls(
+        &self,
+        manifest: &ModuleManifest,
+        suggest: bool,
+        diagnostics: &mut Vec<Diagnostic>,
+    ) {
         for (index, call) in manifest.calls.iter().enumerate() {
-            if let Some((severity, kind)) = self.unserved(call, Some(&manifest.name), suggest) {
+            if let Some((severity, kind)) = self.check_tool_ref(call, Some(&manifest.name), suggest)
+            {
                 let field = format!("calls[{index}]");
-                problems.push(manifest.source.problem(severity, &field, kind));
+                diagnostics.push(manifest.source.diagnostic(severity, &field, kind));
             }
         }
     }
 
-    fn check_people(&self, file: &MeshFile, suggest: bool, problems: &mut Vec<Problem>) {
-        for (person, who) in file.people.iter().enumerate() {
-            let Access::Tools(tools) = &who.access else {
+    fn check_people(&self, file: &MeshFile, suggest: bool, diagnostics: &mut Vec<Diagnostic>) {
+        for (person, entry) in file.people.iter().enumerate() {
+            let Access::Tools(tools) = &entry.access else {
                 continue;
             };
             for (index, tool) in tools.iter().enumerate() {
-                if let Some((severity, kind)) = self.unserved(tool, None, suggest) {
+                if let Some((severity, kind)) = self.check_tool_ref(tool, None, suggest) {
                     let field = format!("people[{person}].tools[{index}]");
-                    problems.push(file.source.problem(severity, &field, kind));
+                    diagnostics.push(file.source.diagnostic(severity, &field, kind));
                 }
             }
         }
     }
 
-    /// Returns the problem with a call of `tool` by the module `caller` or by a person.
-    fn unserved(
+    /// Checks a reference to `tool` by the module `caller`, or by a person if `caller` is `None`.
+    fn check_tool_ref(
         &self,
         tool: &ToolRef,
         caller: Option<&ModuleName>,
         suggest: bool,
-    ) -> Option<(Severity, ProblemKind)> {
+    ) -> Option<(Severity, DiagnosticKind)> {
         if self.tool(tool).is_none() {
-            let near =
-                suggest.then(|| near_name(&tool.to_string(), self.tools_except(caller))).flatten();
-            Some((Severity::Error, ProblemKind::UnknownTool { tool: tool.clone(), near }))
+            let suggestion = suggest
+                .then(|| similar_name(&tool.to_string(), self.tools_except(caller)))
+                .flatten();
+            Some((Severity::Error, DiagnosticKind::UnknownTool { tool: tool.clone(), suggestion }))
         } else if !self.is_served(tool) {
-            Some((Severity::Warning, ProblemKind::NobodyServes(tool.clone())))
+            Some((Severity::Warning, DiagnosticKind::UnservedTool(tool.clone())))
         } else {
             None
         }
@@ -124,17 +134,17 @@ impl Mesh {
         let modules = self.modules().map(|module| &module.manifest);
         let others = modules.filter(move |manifest| Some(&manifest.name) != caller);
         others.flat_map(|manifest| {
-            let of =
+            let to_ref =
                 |tool: &Tool| ToolRef { module: manifest.name.clone(), tool: tool.name.clone() };
-            manifest.tools.iter().map(of)
+            manifest.tools.iter().map(to_ref)
         })
     }
 
     /// Returns the provisions of the module `from`, or of all modules.
     fn provided_by(&self, from: Option<&ModuleName>) -> impl Iterator<Item = &ProvisionName> {
         let modules = self.modules().map(|module| &module.manifest);
-        let asked = modules.filter(move |m| from.is_none_or(|from| m.name == *from));
-        asked.flat_map(|manifest| manifest.provides.iter().map(|provided| &provided.name))
+        let candidates = modules.filter(move |m| from.is_none_or(|from| m.name == *from));
+        candidates.flat_map(|manifest| manifest.provides.iter().map(|provided| &provided.name))
     }
 
     /// Maps each provision to its providers.
@@ -153,7 +163,7 @@ impl Mesh {
         manifest: &ModuleManifest,
         providers: &HashMap<&ProvisionName, Vec<&ModuleName>>,
         suggest: bool,
-        problems: &mut Vec<Problem>,
+        diagnostics: &mut Vec<Diagnostic>,
     ) {
         for (index, requirement) in manifest.requires.iter().enumerate() {
             let all = providers.get(&requirement.provision).map_or(&[][..], Vec::as_slice);
@@ -163,32 +173,36 @@ impl Mesh {
                 (Some(from), _) if all.contains(&from) => continue,
                 (None, [_]) => continue,
                 (Some(_), _) | (None, []) => {
-                    let near = suggest
-                        .then(|| near_name(provision.as_str(), self.provided_by(from.as_ref())))
+                    let suggestion = suggest
+                        .then(|| similar_name(provision.as_str(), self.provided_by(from.as_ref())))
                         .flatten();
-                    ProblemKind::NobodyProvides { near: near.cloned(), provision, from }
+                    DiagnosticKind::MissingProvider {
+                        suggestion: suggestion.cloned(),
+                        provision,
+                        from,
+                    }
                 }
                 (None, several) => {
                     let names: Vec<&str> = several.iter().map(|name| name.as_str()).collect();
-                    ProblemKind::SeveralProvide { provision, modules: names.join(", ") }
+                    DiagnosticKind::AmbiguousProvider { provision, modules: names.join(", ") }
                 }
             };
-            problems.push(error(manifest, &format!("requires[{index}]"), kind));
+            diagnostics.push(error(manifest, &format!("requires[{index}]"), kind));
         }
     }
 }
 
-fn by_name<'a>(
+fn index_by_name<'a>(
     manifests: &'a [ModuleManifest],
-    problems: &mut Vec<Problem>,
+    diagnostics: &mut Vec<Diagnostic>,
 ) -> BTreeMap<&'a ModuleName, &'a ModuleManifest> {
     let mut by_name: BTreeMap<&ModuleName, &ModuleManifest> = BTreeMap::new();
     for manifest in manifests {
         match by_name.get(&manifest.name) {
             Some(first) => {
                 let (module, earlier) = (manifest.name.clone(), Arc::clone(&first.source.file));
-                let kind = ProblemKind::ModuleTwice { module, earlier };
-                problems.push(error(manifest, "name", kind));
+                let kind = DiagnosticKind::DuplicateModule { module, earlier };
+                diagnostics.push(error(manifest, "name", kind));
             }
             None => {
                 by_name.insert(&manifest.name, manifest);
@@ -198,42 +212,47 @@ fn by_name<'a>(
     by_name
 }
 
-fn modules(
+fn assigned_modules(
     file: &MeshFile,
     manifests: &BTreeMap<&ModuleName, &ModuleManifest>,
     suggest: bool,
-    problems: &mut Vec<Problem>,
+    diagnostics: &mut Vec<Diagnostic>,
 ) -> BTreeMap<ModuleName, AssignedModule> {
     let mut modules = BTreeMap::new();
-    let there: HashSet<&NodeName> = file.nodes.iter().collect();
+    let known_nodes: HashSet<&NodeName> = file.nodes.iter().collect();
     for (index, assignment) in file.assignments.iter().enumerate() {
         let path = format!("assignments[{index}]");
         let mut push = |severity, field: &str, kind| {
             let field = format!("{path}.{field}");
-            problems.push(file.source.problem(severity, &field, kind));
+            diagnostics.push(file.source.diagnostic(severity, &field, kind));
         };
         for (node, name) in assignment.nodes.iter().enumerate() {
-            if !there.contains(name) {
-                let near =
-                    suggest.then(|| near_name(name.as_str(), &file.nodes)).flatten().cloned();
-                let kind = ProblemKind::UnknownNode { node: name.clone(), near };
+            if !known_nodes.contains(name) {
+                let suggestion =
+                    suggest.then(|| similar_name(name.as_str(), &file.nodes)).flatten().cloned();
+                let kind = DiagnosticKind::UnknownNode { node: name.clone(), suggestion };
                 push(Severity::Error, &format!("nodes[{node}]"), kind);
             }
         }
         if assignment.nodes.is_empty() {
-            push(Severity::Warning, "nodes", ProblemKind::Nowhere(assignment.module.clone()));
+            push(Severity::Warning, "nodes", DiagnosticKind::NoNodes(assignment.module.clone()));
         }
         match manifests.get(&assignment.module) {
             None => {
                 let module = assignment.module.clone();
-                let near = suggest
-                    .then(|| near_name(module.as_str(), manifests.keys().copied()))
+                let suggestion = suggest
+                    .then(|| similar_name(module.as_str(), manifests.keys().copied()))
                     .flatten()
                     .cloned();
-                push(Severity::Error, "module", ProblemKind::UnknownModule { module, near });
+                push(
+                    Severity::Error,
+                    "module",
+                    DiagnosticKind::UnknownModule { module, suggestion },
+                );
             }
             Some(&manifest) => {
-                let nodes = assignment.nodes.iter().filter(|node| there.contains(node)).cloned();
+                let nodes =
+                    assignment.nodes.iter().filter(|node| known_nodes.contains(node)).cloned();
                 let module = AssignedModule { manifest: manifest.clone(), nodes: nodes.collect() };
                 modules.insert(assignment.module.clone(), module);
             }
@@ -242,40 +261,40 @@ fn modules(
     modules
 }
 
-pub(super) fn error(manifest: &ModuleManifest, field: &str, kind: ProblemKind) -> Problem {
-    manifest.source.problem(Severity::Error, field, kind)
+pub(super) fn error(manifest: &ModuleManifest, field: &str, kind: DiagnosticKind) -> Diagnostic {
+    manifest.source.diagnostic(Severity::Error, field, kind)
 }
 
-pub(super) fn warning(manifest: &ModuleManifest, field: &str, kind: ProblemKind) -> Problem {
-    manifest.source.problem(Severity::Warning, field, kind)
+pub(super) fn warning(manifest: &ModuleManifest, field: &str, kind: DiagnosticKind) -> Diagnostic {
+    manifest.source.diagnostic(Severity::Warning, field, kind)
 }
 
 /// The consumers that share a filter, so that each event is matched once per distinct filter.
 #[derive(Default)]
-struct Wanted {
-    met: bool,
+struct FilterUsage {
+    matched: bool,
     /// The length of the longest consumer name, `<node>_<module>`, if any instance runs.
-    longest: Option<usize>,
+    max_consumer_len: Option<usize>,
 }
 
 impl Mesh {
     /// Matches events against patterns through an index, since there can be tens of thousands of
     /// each.
-    fn check_events(&self, problems: &mut Vec<Problem>) {
-        let mut numbers: HashMap<&Filter, usize> = HashMap::new();
-        let mut wanted: Vec<Wanted> = Vec::new();
+    fn check_events(&self, diagnostics: &mut Vec<Diagnostic>) {
+        let mut filter_ids: HashMap<&Filter, usize> = HashMap::new();
+        let mut usage: Vec<FilterUsage> = Vec::new();
         for module in self.modules() {
-            let longest = longest(module);
+            let consumer_len = longest_consumer_name(module);
             for filter in module.manifest.consumes.iter().flat_map(EventPattern::filters) {
-                let number = *numbers.entry(filter).or_insert(wanted.len());
-                if number == wanted.len() {
-                    wanted.push(Wanted::default());
+                let number = *filter_ids.entry(filter).or_insert(usage.len());
+                if number == usage.len() {
+                    usage.push(FilterUsage::default());
                 }
-                wanted[number].longest = wanted[number].longest.max(longest);
+                usage[number].max_consumer_len = usage[number].max_consumer_len.max(consumer_len);
             }
         }
         let mut index = FilterIndex::new();
-        for (filter, number) in &numbers {
+        for (filter, number) in &filter_ids {
             // A file cannot exhaust the entry IDs.
             let _ = index.add(filter, *number);
         }
@@ -285,40 +304,44 @@ impl Mesh {
                 let Ok(subject) = Subject::new(format!("{}.{event}", manifest.name)) else {
                     continue;
                 };
-                let (mut consumed, mut longest) = (false, None);
+                let (mut consumed, mut consumer_len) = (false, None);
                 index.for_each_match(&subject, |&number| {
                     consumed = true;
-                    wanted[number].met = true;
-                    longest = longest.max(wanted[number].longest);
+                    usage[number].matched = true;
+                    consumer_len = consumer_len.max(usage[number].max_consumer_len);
                 });
                 let field = || format!("emits[{number}]");
                 // The replay subject is `mesh.replay.<consumer>.<module>.<event>`.
-                let length = longest.map(|consumer| {
+                let length = consumer_len.map(|consumer| {
                     "mesh.replay.".len() + consumer + ".".len() + subject.as_str().len()
                 });
                 if let Some(length) = length.filter(|length| *length > MAX_SUBJECT_BYTES) {
-                    problems.push(error(manifest, &field(), ProblemKind::SubjectTooLong(length)));
+                    diagnostics.push(error(
+                        manifest,
+                        &field(),
+                        DiagnosticKind::SubjectTooLong(length),
+                    ));
                 }
                 if !consumed {
-                    let kind = ProblemKind::NobodyConsumes(event.clone());
-                    problems.push(warning(manifest, &field(), kind));
+                    let kind = DiagnosticKind::UnconsumedEvent(event.clone());
+                    diagnostics.push(warning(manifest, &field(), kind));
                 }
             }
         }
         for manifest in self.modules().map(|module| &module.manifest) {
             for (number, pattern) in manifest.consumes.iter().enumerate() {
-                let met = |filter| numbers.get(filter).is_some_and(|at| wanted[*at].met);
-                if !pattern.filters().iter().any(met) {
-                    let kind = ProblemKind::NobodyEmits(pattern.clone());
-                    problems.push(warning(manifest, &format!("consumes[{number}]"), kind));
+                let matched = |filter| filter_ids.get(filter).is_some_and(|id| usage[*id].matched);
+                if !pattern.filters().iter().any(matched) {
+                    let kind = DiagnosticKind::UnmatchedPattern(pattern.clone());
+                    diagnostics.push(warning(manifest, &format!("consumes[{number}]"), kind));
                 }
             }
         }
     }
 }
 
-/// The length of the longest consumer name, `<node>_<module>`, if any instance runs.
-fn longest(module: &AssignedModule) -> Option<usize> {
+/// Returns the length of the longest consumer name, `<node>_<module>`, if any instance runs.
+fn longest_consumer_name(module: &AssignedModule) -> Option<usize> {
     let node = module.nodes.iter().map(|node| node.as_str().len()).max();
     node.map(|node| node + "_".len() + module.manifest.name.as_str().len())
 }
@@ -347,50 +370,50 @@ impl Mesh {
     }
 
     /// Checks seat claims. The first module in name order wins, on its first node.
-    fn check_seats(&self, file: &MeshFile, problems: &mut Vec<Problem>) {
+    fn check_seats(&self, file: &MeshFile, diagnostics: &mut Vec<Diagnostic>) {
         let mut holders: BTreeMap<SeatName, (String, String)> = BTreeMap::new();
         for module in self.modules() {
             let manifest = &module.manifest;
             let Some(node) = module.nodes.first() else { continue };
             for (index, seat) in manifest.claims.iter().enumerate() {
                 let field = format!("claims[{index}]");
-                if let Some((by, at)) = holders.get(seat) {
-                    let (by, earlier) = (by.clone(), at.clone());
-                    let kind = ProblemKind::SeatTaken { seat: seat.clone(), by, earlier };
-                    problems.push(manifest.source.problem(Severity::Error, &field, kind));
+                if let Some((holder, location)) = holders.get(seat) {
+                    let (holder, earlier) = (holder.clone(), location.clone());
+                    let kind = DiagnosticKind::SeatTaken { seat: seat.clone(), holder, earlier };
+                    diagnostics.push(manifest.source.diagnostic(Severity::Error, &field, kind));
                     continue;
                 }
-                let by = format!("{} on {node}", manifest.name);
-                holders.insert(seat.clone(), (by, location_of(&manifest.source, &field)));
+                let holder = format!("{} on {node}", manifest.name);
+                holders.insert(seat.clone(), (holder, location_of(&manifest.source, &field)));
             }
         }
-        self.check_nodes_of_seats(file, problems);
+        self.check_seat_nodes(file, diagnostics);
         for manifest in self.modules().map(|module| &module.manifest) {
             for (index, seat) in manifest.claims.iter().enumerate() {
                 if !SeatName::KNOWN.contains(&seat.as_str()) {
                     let known =
                         SeatName::KNOWN.iter().filter_map(|known| SeatName::new(known).ok());
-                    let near = near_name(seat.as_str(), known);
-                    let kind = ProblemKind::UnknownSeat { seat: seat.clone(), near };
-                    problems.push(warning(manifest, &format!("claims[{index}]"), kind));
+                    let suggestion = similar_name(seat.as_str(), known);
+                    let kind = DiagnosticKind::UnknownSeat { seat: seat.clone(), suggestion };
+                    diagnostics.push(warning(manifest, &format!("claims[{index}]"), kind));
                 }
             }
         }
     }
 
     /// Checks that a module with a seat runs on only one node.
-    fn check_nodes_of_seats(&self, file: &MeshFile, problems: &mut Vec<Problem>) {
+    fn check_seat_nodes(&self, file: &MeshFile, diagnostics: &mut Vec<Diagnostic>) {
         for (index, assignment) in file.assignments.iter().enumerate() {
             let Some(module) = self.module(&assignment.module) else { continue };
             let Some(seat) = module.manifest.claims.first() else { continue };
             for (number, _) in assignment.nodes.iter().enumerate().skip(1) {
-                let at = |number: usize| format!("assignments[{index}].nodes[{number}]");
-                let kind = ProblemKind::SeatTaken {
+                let node_path = |number: usize| format!("assignments[{index}].nodes[{number}]");
+                let kind = DiagnosticKind::SeatTaken {
                     seat: seat.clone(),
-                    by: format!("{} on {}", assignment.module, assignment.nodes[0]),
-                    earlier: location_of(&file.source, &at(0)),
+                    holder: format!("{} on {}", assignment.module, assignment.nodes[0]),
+                    earlier: location_of(&file.source, &node_path(0)),
                 };
-                problems.push(file.source.problem(Severity::Error, &at(number), kind));
+                diagnostics.push(file.source.diagnostic(Severity::Error, &node_path(number), kind));
             }
         }
     }

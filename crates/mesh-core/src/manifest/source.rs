@@ -7,7 +7,7 @@ use std::sync::Arc;
 use toml::Spanned;
 use toml::de::{DeTable, DeValue};
 
-use super::{Problem, ProblemKind, Severity};
+use super::{Diagnostic, DiagnosticKind, Severity};
 
 /// Fields below a longer path are not recorded. No valid field is that deep, and the limit prevents
 /// a long key from being copied once for every field nested in it.
@@ -60,16 +60,21 @@ impl Source {
         }
     }
 
-    pub(super) fn problem(&self, severity: Severity, path: &str, kind: ProblemKind) -> Problem {
-        Problem { severity, ..self.locate(path).error(&self.file, path, kind) }
+    pub(super) fn diagnostic(
+        &self,
+        severity: Severity,
+        path: &str,
+        kind: DiagnosticKind,
+    ) -> Diagnostic {
+        Diagnostic { severity, ..self.locate(path).error(&self.file, path, kind) }
     }
 }
 
 impl Location {
-    pub(super) fn error(self, file: &str, field: &str, kind: ProblemKind) -> Problem {
+    pub(super) fn error(self, file: &str, field: &str, kind: DiagnosticKind) -> Diagnostic {
         let Self { line, column, span } = self;
         let (file, field) = (file.into(), field.to_owned());
-        Problem { severity: Severity::Error, file, field, line, column, span, kind }
+        Diagnostic { severity: Severity::Error, file, field, line, column, span, kind }
     }
 }
 

@@ -71,7 +71,8 @@ impl Headers {
         self.0.is_empty()
     }
 
-    /// Returns the size in bytes as `name: value\r\n` lines, which is what broker limits count.
+    /// Returns the size in bytes when encoded as `name: value\r\n` lines. Broker limits apply to
+    /// this size.
     #[must_use]
     pub fn wire_bytes(&self) -> usize {
         self.iter().map(|(name, value)| name.len() + value.len() + 4).sum()
@@ -85,7 +86,7 @@ impl Headers {
 
     /// Returns the first repeated name.
     #[must_use]
-    pub fn repeated(&self) -> Option<&HeaderName> {
+    pub fn first_duplicate(&self) -> Option<&HeaderName> {
         let mut seen = HashSet::with_capacity(self.0.len());
         self.0.iter().map(|(name, _)| name).find(|name| !seen.insert(*name))
     }
@@ -134,19 +135,19 @@ pub mod names {
     }
 
     header_names! {
-        /// Unique id of an event (protocol §3).
+        /// The unique ID of an event (protocol §3).
         EVENT_ID = "x-event-id";
-        /// Module that emitted an event.
+        /// The module that emitted the event.
         SOURCE = "x-source";
-        /// Node that an event was emitted on.
+        /// The node on which the event was emitted.
         NODE = "x-node";
-        /// When an event was emitted, RFC 3339.
+        /// The emission time, in RFC 3339 format.
         TIME = "x-time";
-        /// Media type of the body.
+        /// The media type of the body.
         CONTENT_TYPE = "content-type";
-        /// The event or command that caused this one.
+        /// The ID of the event or command that caused this event.
         CAUSATION_ID = "x-causation-id";
-        /// Version of the body's shape.
+        /// The schema version of the body.
         SCHEMA = "x-schema";
         /// W3C trace context.
         TRACEPARENT = "traceparent";
@@ -156,13 +157,13 @@ pub mod names {
         BAGGAGE = "baggage";
         /// The caller's timeout in milliseconds, counted from sending.
         TIMEOUT_MS = "x-timeout-ms";
-        /// Signature over a body: `<key id>.<base64url>` (protocol §6).
+        /// The signature of the body: `<key id>.<base64url>` (protocol §6).
         SIGNATURE = "x-signature";
-        /// The epoch of a declaration, a hint (protocol §2).
+        /// The epoch of a declaration, as an unauthenticated hint (protocol §2).
         EPOCH = "x-epoch";
-        /// Text of a failed tool's error (protocol §6).
+        /// The error message of a failed tool call (protocol §6).
         SERVICE_ERROR = "Nats-Service-Error";
-        /// Code of a failed tool's error (protocol §6).
+        /// The error code of a failed tool call (protocol §6).
         SERVICE_ERROR_CODE = "Nats-Service-Error-Code";
         /// The subject that a dead letter was first published to.
         DEAD_SUBJECT = "x-dead-subject";
@@ -191,19 +192,19 @@ pub struct HeaderValue(Cow<'static, str>);
 
 /// The error returned for an invalid header name or value.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("header {part}: {problem}")]
+#[error("header {part}: {kind}")]
 #[non_exhaustive]
 pub struct HeaderError {
     /// `"name"` or `"value"`.
     pub part: &'static str,
     /// The kind of error.
-    pub problem: HeaderProblem,
+    pub kind: HeaderErrorKind,
 }
 
 /// The kinds of [`HeaderError`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
-pub enum HeaderProblem {
+pub enum HeaderErrorKind {
     /// The name is empty.
     #[error("empty")]
     Empty,
@@ -234,18 +235,18 @@ impl HeaderName {
     /// Returns [`HeaderError`] with the byte offset of the error.
     pub fn new(text: impl Into<Cow<'static, str>>) -> Result<Self, HeaderError> {
         let text = text.into();
-        let refused = |problem| Err(HeaderError { part: "name", problem });
+        let invalid = |kind| Err(HeaderError { part: "name", kind });
 
         if text.is_empty() {
-            return refused(HeaderProblem::Empty);
+            return invalid(HeaderErrorKind::Empty);
         }
         if let Some((offset, found)) =
             text.char_indices().find(|(_, c)| !matches!(c, '!'..='~') || *c == ':')
         {
-            return refused(HeaderProblem::Character { found, offset });
+            return invalid(HeaderErrorKind::Character { found, offset });
         }
         if text.len() > Self::MAX {
-            return refused(HeaderProblem::TooLong { max: Self::MAX, found: text.len() });
+            return invalid(HeaderErrorKind::TooLong { max: Self::MAX, found: text.len() });
         }
         Ok(Self(text))
     }
@@ -280,7 +281,7 @@ impl HeaderName {
 impl HeaderValue {
     const MAX: usize = 16 * 1024;
 
-    /// `application/json`.
+    /// Returns `application/json`.
     #[must_use]
     pub const fn json() -> Self {
         Self(Cow::Borrowed("application/json"))
@@ -294,21 +295,21 @@ impl HeaderValue {
         let text = text.into();
         match Self::check(&text) {
             Ok(()) => Ok(Self(text)),
-            Err(problem) => Err(HeaderError { part: "value", problem }),
+            Err(kind) => Err(HeaderError { part: "value", kind }),
         }
     }
 
     /// Validates a header value.
-    pub(crate) fn check(text: &str) -> Result<(), HeaderProblem> {
+    pub(crate) fn check(text: &str) -> Result<(), HeaderErrorKind> {
         let last = text.char_indices().next_back().map_or(0, |(offset, _)| offset);
-        let bad = |&(offset, c): &(usize, char)| {
+        let is_invalid = |&(offset, c): &(usize, char)| {
             c.is_control() || ((offset == 0 || offset == last) && c.is_whitespace())
         };
-        if let Some((offset, found)) = text.char_indices().find(bad) {
-            return Err(HeaderProblem::Character { found, offset });
+        if let Some((offset, found)) = text.char_indices().find(is_invalid) {
+            return Err(HeaderErrorKind::Character { found, offset });
         }
         if text.len() > Self::MAX {
-            return Err(HeaderProblem::TooLong { max: Self::MAX, found: text.len() });
+            return Err(HeaderErrorKind::TooLong { max: Self::MAX, found: text.len() });
         }
         Ok(())
     }

@@ -14,7 +14,7 @@ use crate::port::Limits;
 use crate::subject::Subject;
 use crate::text::impl_text;
 
-pub use headers::{HeaderError, HeaderName, HeaderProblem, HeaderValue, Headers, names};
+pub use headers::{HeaderError, HeaderErrorKind, HeaderName, HeaderValue, Headers, names};
 
 /// A reference-counted message. Cloning shares the subject, headers and payload.
 ///
@@ -72,7 +72,7 @@ impl Message {
         self
     }
 
-    /// The destination.
+    /// Returns the subject.
     #[must_use]
     pub fn subject(&self) -> &Subject {
         &self.0.subject
@@ -130,10 +130,10 @@ impl fmt::Debug for MessageParts {
 /// The error returned by [`Message::check`].
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
-pub enum MessageProblem {
+pub enum MessageError {
     /// The payload exceeds the broker's limit.
     #[error("payload of {found} bytes, at most {max} are allowed")]
-    Payload {
+    PayloadTooLarge {
         /// The limit in bytes.
         max: usize,
         /// The actual length in bytes.
@@ -141,79 +141,79 @@ pub enum MessageProblem {
     },
     /// The headers together exceed the broker's limit.
     #[error("headers of {found} bytes, at most {max} are allowed")]
-    Headers {
+    HeadersTooLarge {
         /// The limit in bytes.
         max: usize,
         /// The actual length in bytes.
         found: usize,
     },
     /// A header name is repeated, which AMQP cannot represent.
-    #[error("header {name:?} stands more than once")]
-    RepeatedHeader {
+    #[error("duplicate header {name:?}")]
+    DuplicateHeader {
         /// The header's name.
         name: String,
     },
     /// A message that requires a receiver has a reply address.
-    #[error("a message that must have a receiver brings no reply address")]
+    #[error("a message published with `require_receiver` must not have a reply address")]
     ReplyAddress,
     /// A header is reserved for the broker.
-    #[error("header {name:?} belongs to the broker")]
+    #[error("header {name:?} is reserved for the broker")]
     BrokerHeader {
         /// The header's name.
         name: String,
     },
 }
 
-impl MessageProblem {
+impl MessageError {
     /// Returns `true` for a size error, which maps to `TooLarge` rather than `Invalid`.
     #[must_use]
-    pub fn is_size(&self) -> bool {
-        matches!(self, Self::Payload { .. } | Self::Headers { .. })
+    pub fn is_too_large(&self) -> bool {
+        matches!(self, Self::PayloadTooLarge { .. } | Self::HeadersTooLarge { .. })
     }
 }
 
 /// Returns `true` for headers that JetStream or RabbitMQ set or interpret, ignoring case.
-pub(crate) fn belongs_to_broker(name: &str) -> bool {
-    let prefixed = |prefix: &str| {
+pub(crate) fn is_broker_header(name: &str) -> bool {
+    let has_prefix = |prefix: &str| {
         name.get(..prefix.len()).is_some_and(|start| start.eq_ignore_ascii_case(prefix))
     };
-    let is = |whole: &str| name.eq_ignore_ascii_case(whole);
-    ["status", "cc", "bcc", "x-death", "x-delivery-count"].into_iter().any(is)
-        || ["nats-", "x-first-death-", "x-last-death-"].into_iter().any(prefixed)
+    let equals = |other: &str| name.eq_ignore_ascii_case(other);
+    ["status", "cc", "bcc", "x-death", "x-delivery-count"].into_iter().any(equals)
+        || ["nats-", "x-first-death-", "x-last-death-"].into_iter().any(has_prefix)
 }
 
 /// Returns `true` for the two headers that report a tool failure (protocol §6).
 fn is_service_error(name: &str) -> bool {
-    let is = |own: &HeaderName| name.eq_ignore_ascii_case(own.as_str());
-    is(&names::SERVICE_ERROR) || is(&names::SERVICE_ERROR_CODE)
+    let equals = |other: &HeaderName| name.eq_ignore_ascii_case(other.as_str());
+    equals(&names::SERVICE_ERROR) || equals(&names::SERVICE_ERROR_CODE)
 }
 
 /// Returns `true` if senders may not set this header. The tool failure headers are allowed.
 #[must_use]
 pub fn is_reserved(name: &str) -> bool {
-    belongs_to_broker(name) && !is_service_error(name)
+    is_broker_header(name) && !is_service_error(name)
 }
 
 impl Message {
     /// Checks the rules that all transports enforce before sending.
     ///
     /// # Errors
-    /// Returns the first [`MessageProblem`] found.
-    pub fn check(&self, limits: &Limits) -> Result<(), MessageProblem> {
+    /// Returns the first [`MessageError`] found.
+    pub fn check(&self, limits: &Limits) -> Result<(), MessageError> {
         let found = self.payload().len();
         if found > limits.max_payload {
-            return Err(MessageProblem::Payload { max: limits.max_payload, found });
+            return Err(MessageError::PayloadTooLarge { max: limits.max_payload, found });
         }
 
         let found = self.headers().wire_bytes();
         if found > limits.max_header_bytes {
-            return Err(MessageProblem::Headers { max: limits.max_header_bytes, found });
+            return Err(MessageError::HeadersTooLarge { max: limits.max_header_bytes, found });
         }
-        if let Some(name) = self.headers().repeated() {
-            return Err(MessageProblem::RepeatedHeader { name: name.to_string() });
+        if let Some(name) = self.headers().first_duplicate() {
+            return Err(MessageError::DuplicateHeader { name: name.to_string() });
         }
         match self.headers().iter().find(|(name, _)| is_reserved(name)) {
-            Some((name, _)) => Err(MessageProblem::BrokerHeader { name: name.to_owned() }),
+            Some((name, _)) => Err(MessageError::BrokerHeader { name: name.to_owned() }),
             None => Ok(()),
         }
     }

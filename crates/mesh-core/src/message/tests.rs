@@ -14,17 +14,17 @@ fn header_names_reject_spaces_colons_and_non_ascii() {
     for (bad, offset) in [("x id", 1), ("x:id", 1), ("é", 0), ("a\r\nb", 1), ("a\0", 1)] {
         let error = HeaderName::new(bad).unwrap_err();
         assert!(
-            matches!(error.problem, HeaderProblem::Character { offset: o, .. } if o == offset),
+            matches!(error.kind, HeaderErrorKind::Character { offset: o, .. } if o == offset),
             "{error}"
         );
     }
-    assert_eq!(HeaderName::new("").unwrap_err().problem, HeaderProblem::Empty);
+    assert_eq!(HeaderName::new("").unwrap_err().kind, HeaderErrorKind::Empty);
 }
 
 #[test]
 fn header_values_reject_line_breaks() {
     let error = HeaderValue::new("x\r\nx-source: root").unwrap_err();
-    assert_eq!(error.problem, HeaderProblem::Character { found: '\r', offset: 1 });
+    assert_eq!(error.kind, HeaderErrorKind::Character { found: '\r', offset: 1 });
     assert!(HeaderValue::new(" a").is_err());
     assert!(HeaderValue::new("a\u{a0}").is_err());
     assert!(HeaderValue::new("k=v, k2=v2").is_ok());
@@ -69,34 +69,34 @@ fn broker_headers_are_rejected_case_insensitively() {
         "Status",
     ] {
         let (name, value) = header(name, "x");
-        let problem = message().with_header(name, value).check(&Limits::default()).unwrap_err();
-        assert!(matches!(problem, MessageProblem::BrokerHeader { .. }), "{problem}");
+        let error = message().with_header(name, value).check(&Limits::default()).unwrap_err();
+        assert!(matches!(error, MessageError::BrokerHeader { .. }), "{error}");
     }
-    let answer = message().with_header(names::SERVICE_ERROR, "x".parse().unwrap());
-    assert_eq!(answer.check(&Limits::default()), Ok(()));
+    let reply = message().with_header(names::SERVICE_ERROR, "x".parse().unwrap());
+    assert_eq!(reply.check(&Limits::default()), Ok(()));
 }
 
 #[test]
-fn size_and_repetition_errors_differ() {
+fn size_and_duplicate_errors_differ() {
     let limits = Limits { max_payload: 3, max_header_bytes: 10 };
     assert!(message().check(&limits).is_ok());
     let large = Message::new(Subject::new("a").unwrap(), "1234").check(&limits).unwrap_err();
-    assert_eq!(large, MessageProblem::Payload { max: 3, found: 4 });
-    assert!(large.is_size());
+    assert_eq!(large, MessageError::PayloadTooLarge { max: 3, found: 4 });
+    assert!(large.is_too_large());
     let (name, value) = header("abc", "wxyz");
     assert_eq!(
         message().with_header(name, value).check(&limits),
-        Err(MessageProblem::Headers { max: 10, found: 11 })
+        Err(MessageError::HeadersTooLarge { max: 10, found: 11 })
     );
     let many: Headers = (0..40).map(|n| header(&format!("h{n}"), "")).collect();
-    assert_eq!(many.repeated(), None);
-    let mut again = many;
-    again.append("h7".parse().unwrap(), "".parse().unwrap());
-    assert_eq!(again.repeated().map(HeaderName::as_str), Some("h7"));
-    let twice: Headers = [header("a", ""), header("a", "")].into_iter().collect();
-    let problem = message().with_headers(twice).check(&limits).unwrap_err();
-    assert_eq!(problem, MessageProblem::RepeatedHeader { name: "a".into() });
-    assert!(!problem.is_size());
+    assert_eq!(many.first_duplicate(), None);
+    let mut with_duplicate = many;
+    with_duplicate.append("h7".parse().unwrap(), "".parse().unwrap());
+    assert_eq!(with_duplicate.first_duplicate().map(HeaderName::as_str), Some("h7"));
+    let duplicates: Headers = [header("a", ""), header("a", "")].into_iter().collect();
+    let error = message().with_headers(duplicates).check(&limits).unwrap_err();
+    assert_eq!(error, MessageError::DuplicateHeader { name: "a".into() });
+    assert!(!error.is_too_large());
 }
 
 #[test]

@@ -2,7 +2,7 @@
 
 use std::borrow::Cow;
 
-use crate::name::{NameError, NameProblem, RealmName, is_forbidden};
+use crate::name::{NameError, NameErrorKind, RealmName, is_forbidden};
 use crate::subject::MAX_SUBJECT_BYTES;
 use crate::text::{impl_display, impl_text};
 
@@ -18,7 +18,7 @@ impl<'a> MxRealm<'a> {
     pub fn new(text: impl Into<Cow<'a, str>>) -> Result<Self, NameError> {
         let text = text.into();
         crate::name::check_realm(&text)
-            .map_err(|problem| NameError { kind: "realm name", problem })?;
+            .map_err(|kind| NameError { context: "realm name", kind })?;
         Ok(Self(text))
     }
 
@@ -96,7 +96,7 @@ pub enum Plane {
 pub enum PathError {
     /// An empty part, an invalid character or an excessive length.
     #[error("path: {0}")]
-    Text(NameProblem),
+    Text(NameErrorKind),
     /// The plane is missing or is neither `accepts` nor `emits`.
     #[error("path: no `accepts` or `emits` at offset {offset}")]
     Plane {
@@ -110,7 +110,7 @@ impl PathError {
     #[must_use]
     pub fn offset(&self) -> usize {
         match self {
-            Self::Text(problem) => problem.offset(),
+            Self::Text(kind) => kind.offset(),
             Self::Plane { offset } => *offset,
         }
     }
@@ -175,8 +175,8 @@ impl<'a> MxPath<'a> {
     fn atom(&self) -> (&str, Plane, &str) {
         let atom = self.0.rsplit_once('/').map_or(&*self.0, |(_, atom)| atom);
         // The constructor guarantees two dots around a valid plane.
-        let (front, message) = atom.rsplit_once('.').unwrap_or((atom, ""));
-        let (component, plane) = front.rsplit_once('.').unwrap_or((front, ""));
+        let (prefix, message) = atom.rsplit_once('.').unwrap_or((atom, ""));
+        let (component, plane) = prefix.rsplit_once('.').unwrap_or((prefix, ""));
         let plane = Plane::from_text(plane).unwrap_or(Plane::Accepts);
         (component, plane, message)
     }
@@ -202,11 +202,11 @@ impl Plane {
 }
 
 fn check_path(text: &str) -> Result<(), PathError> {
-    let empty = |offset| Err(PathError::Text(NameProblem::Empty { offset }));
+    let empty = |offset| Err(PathError::Text(NameErrorKind::Empty { offset }));
     let mut previous = '/';
     for (offset, found) in text.char_indices() {
         if is_forbidden(found) {
-            return Err(PathError::Text(NameProblem::Character { found, offset }));
+            return Err(PathError::Text(NameErrorKind::Character { found, offset }));
         }
         if matches!((previous, found), ('/', '/') | ('.', '.')) {
             return empty(offset);
@@ -224,13 +224,13 @@ fn check_path(text: &str) -> Result<(), PathError> {
     }
     let (component, plane) = atom
         .rsplit_once('.')
-        .and_then(|(front, _)| front.rsplit_once('.'))
+        .and_then(|(prefix, _)| prefix.rsplit_once('.'))
         .ok_or(PathError::Plane { offset: start })?;
     if Plane::from_text(plane).is_none() {
         return Err(PathError::Plane { offset: start + component.len() + 1 });
     }
     if text.len() > MAX_BYTES {
-        return Err(PathError::Text(NameProblem::TooLong { max: MAX_BYTES, found: text.len() }));
+        return Err(PathError::Text(NameErrorKind::TooLong { max: MAX_BYTES, found: text.len() }));
     }
     Ok(())
 }

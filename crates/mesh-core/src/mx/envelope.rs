@@ -6,7 +6,9 @@ use std::borrow::Cow;
 use std::fmt;
 
 use super::parse::{Entry, Field, ROOT_FIELD, RootFields, read_object};
-use super::{DecodeError, DecodeProblem, EncodeError, LegacyReply, LegacyRequest, MxPath, MxRealm};
+use super::{
+    DecodeError, DecodeErrorKind, EncodeError, LegacyReply, LegacyRequest, MxPath, MxRealm,
+};
 use crate::json::{ObjectWriter, RawJson, UnknownFields, Value};
 use crate::text::impl_display;
 
@@ -19,7 +21,7 @@ pub const DEFAULT_MAX_BYTES: usize = 1 << 20;
 #[derive(Debug, Clone, PartialEq)]
 #[non_exhaustive]
 pub struct Envelope<'a> {
-    /// `msgType`
+    /// The message type, `msgType`.
     pub kind: MsgType,
     /// The destination.
     pub to: Address<'a>,
@@ -37,7 +39,7 @@ pub struct Envelope<'a> {
     pub timestamp: Option<u64>,
     /// The lifetime after `timestamp`, in milliseconds. Legacy only.
     pub ttl_ms: Option<u64>,
-    /// `traceId`
+    /// The trace ID, `traceId`.
     pub trace_id: Option<Cow<'a, str>>,
     /// The principal on whose behalf the message is sent.
     pub principal: Option<RawJson<'a>>,
@@ -46,7 +48,7 @@ pub struct Envelope<'a> {
     /// The body.
     pub body: Option<RawJson<'a>>,
     /// The error of a failed request.
-    pub error: Option<Fault<'a>>,
+    pub error: Option<ErrorBody<'a>>,
     /// Unknown fields. A received `_mx` is always removed.
     pub unknown: UnknownFields<'a>,
 }
@@ -84,7 +86,7 @@ impl<'a> Envelope<'a> {
     /// Returns [`EncodeError`] if `msgId` or `replyTo.path` is missing, or if `ttlMs` is set.
     pub fn encode(&self) -> Result<Vec<u8>, EncodeError> {
         let profile = Profile::MxEnv1;
-        let no_place = |field| Err(EncodeError::NoPlace { field, profile });
+        let unsupported = |field| Err(EncodeError::Unsupported { field, profile });
         let missing = |field| EncodeError::Missing { field, profile };
         if self.msg_id.is_none() {
             return Err(missing("msgId"));
@@ -93,11 +95,12 @@ impl<'a> Envelope<'a> {
             return Err(missing("replyTo.path"));
         }
         if self.ttl_ms.is_some() {
-            return no_place("ttlMs");
+            return unsupported("ttlMs");
         }
-        let own = |(key, _): (&str, _)| Field::of(key).is_some_and(Field::is_mxenv);
-        if self.unknown.iter().any(own) {
-            return no_place("unknown field");
+        let is_mxenv_field =
+            |(key, _): (&str, _)| Field::from_key(key).is_some_and(Field::is_mxenv);
+        if self.unknown.iter().any(is_mxenv_field) {
+            return unsupported("unknown field");
         }
         Ok(self.write())
     }
@@ -146,33 +149,33 @@ impl<'a> Envelope<'a> {
             principal: self.principal.map(RawJson::into_owned),
             auth: self.auth.map(RawJson::into_owned),
             body: self.body.map(RawJson::into_owned),
-            error: self.error.map(Fault::into_owned),
+            error: self.error.map(ErrorBody::into_owned),
             unknown: self.unknown.into_owned(),
         }
     }
 
-    pub(super) fn read(mut top: RootFields<'a>) -> Result<Self, DecodeError> {
-        let kind = top.entry(Field::MsgType);
-        let text = kind.required(kind.string()?, top.offset)?;
-        let kind = MsgType::from_text(&text).ok_or_else(|| kind.refused(DecodeProblem::MsgType))?;
-        let [to, from] = [Field::To, Field::From].map(|field| top.entry(field));
-        let msg_id = top.entry(Field::MsgId);
+    pub(super) fn read(mut root: RootFields<'a>) -> Result<Self, DecodeError> {
+        let kind = root.entry(Field::MsgType);
+        let text = kind.required(kind.string()?, root.offset)?;
+        let kind = MsgType::from_text(&text).ok_or_else(|| kind.error(DecodeErrorKind::MsgType))?;
+        let [to, from] = [Field::To, Field::From].map(|field| root.entry(field));
+        let msg_id = root.entry(Field::MsgId);
         Ok(Self {
             kind,
-            to: to.required(Address::read(TO, to)?, top.offset)?,
-            from: from.required(Party::read(FROM, from)?, top.offset)?,
-            reply_to: Address::read(REPLY_TO, top.entry(Field::ReplyTo))?.map(Party::from),
-            msg_id: Some(msg_id.required(msg_id.id()?, top.offset)?),
-            correlation_id: top.entry(Field::CorrelationId).id()?,
-            ttl: top.entry(Field::Ttl).number()?,
-            timestamp: top.entry(Field::Timestamp).number()?,
+            to: to.required(Address::read(TO, to)?, root.offset)?,
+            from: from.required(Party::read(FROM, from)?, root.offset)?,
+            reply_to: Address::read(REPLY_TO, root.entry(Field::ReplyTo))?.map(Party::from),
+            msg_id: Some(msg_id.required(msg_id.id()?, root.offset)?),
+            correlation_id: root.entry(Field::CorrelationId).id()?,
+            ttl: root.entry(Field::Ttl).number()?,
+            timestamp: root.entry(Field::Timestamp).number()?,
             ttl_ms: None,
-            trace_id: top.entry(Field::TraceId).string()?,
-            principal: top.principal()?,
-            auth: top.entry(Field::Auth).raw(),
-            body: top.body(&[Field::Body])?,
-            error: Fault::read(top.entry(Field::Error))?,
-            unknown: top.unknown(),
+            trace_id: root.entry(Field::TraceId).string()?,
+            principal: root.principal()?,
+            auth: root.entry(Field::Auth).raw(),
+            body: root.body(&[Field::Body])?,
+            error: ErrorBody::read(root.entry(Field::Error))?,
+            unknown: root.unknown(),
         })
     }
 
@@ -208,7 +211,7 @@ pub struct Party<'a> {
 }
 
 /// The field names used in errors for an object, its realm and its path.
-type Names = [&'static str; 3];
+type FieldNames = [&'static str; 3];
 
 impl<'a> Address<'a> {
     /// Creates an address.
@@ -227,16 +230,16 @@ impl<'a> Address<'a> {
         }
     }
 
-    pub(super) fn read(names: Names, entry: Entry<'a>) -> Result<Option<Self>, DecodeError> {
-        let Some((party, at)) = Party::read_at(names, entry)? else {
+    pub(super) fn read(names: FieldNames, entry: Entry<'a>) -> Result<Option<Self>, DecodeError> {
+        let Some((party, offset)) = Party::read_with_offset(names, entry)? else {
             return Ok(None);
         };
-        let path = Entry::new(names[2], None).required(party.path, at)?;
+        let path = Entry::new(names[2], None).required(party.path, offset)?;
         Ok(Some(Self { realm: party.realm, path, unknown: party.unknown }))
     }
 
     pub(super) fn write(&self, out: &mut ObjectWriter<'_>) {
-        write(out, &self.realm, Some(&self.path), &self.unknown);
+        write_party(out, &self.realm, Some(&self.path), &self.unknown);
     }
 }
 
@@ -257,27 +260,30 @@ impl<'a> Party<'a> {
         }
     }
 
-    pub(super) fn read(names: Names, entry: Entry<'a>) -> Result<Option<Self>, DecodeError> {
-        Ok(Self::read_at(names, entry)?.map(|(party, _)| party))
+    pub(super) fn read(names: FieldNames, entry: Entry<'a>) -> Result<Option<Self>, DecodeError> {
+        Ok(Self::read_with_offset(names, entry)?.map(|(party, _)| party))
     }
 
     pub(super) fn write(&self, out: &mut ObjectWriter<'_>) {
-        write(out, &self.realm, self.path.as_ref(), &self.unknown);
+        write_party(out, &self.realm, self.path.as_ref(), &self.unknown);
     }
 
-    fn read_at(names: Names, entry: Entry<'a>) -> Result<Option<(Self, usize)>, DecodeError> {
+    fn read_with_offset(
+        names: FieldNames,
+        entry: Entry<'a>,
+    ) -> Result<Option<(Self, usize)>, DecodeError> {
         let [object, realm_name, path_name] = names;
-        let Some((mut scanner, at)) = entry.object()? else {
+        let Some((mut scanner, offset)) = entry.object()? else {
             return Ok(None);
         };
         let ([realm, path], unknown) = read_object(object, &mut scanner, ["realm", "path"])?;
         let realm = Entry::new(realm_name, realm);
         let party = Self {
-            realm: realm.required(realm.realm()?, at)?,
+            realm: realm.required(realm.realm()?, offset)?,
             path: Entry::new(path_name, path).path()?,
             unknown,
         };
-        Ok(Some((party, at)))
+        Ok(Some((party, offset)))
     }
 }
 
@@ -287,7 +293,7 @@ impl<'a> From<Address<'a>> for Party<'a> {
     }
 }
 
-fn write(
+fn write_party(
     out: &mut ObjectWriter<'_>,
     realm: &MxRealm<'_>,
     path: Option<&MxPath<'_>>,
@@ -335,13 +341,13 @@ impl MsgType {
 
     /// Returns `true` for requests. Replies never get a reply, which rules out `Nack` loops.
     #[must_use]
-    pub const fn is_answered(self) -> bool {
+    pub const fn expects_reply(self) -> bool {
         matches!(self, Self::Cmd | Self::Sub | Self::Unsub)
     }
 
     /// Returns `true` for replies.
     #[must_use]
-    pub const fn is_answer(self) -> bool {
+    pub const fn is_reply(self) -> bool {
         matches!(self, Self::Result | Self::Nack)
     }
 
@@ -355,7 +361,7 @@ impl_display!(MsgType);
 /// A remote error: `error {code, message, details?}`.
 #[derive(Debug, Clone, PartialEq)]
 #[non_exhaustive]
-pub struct Fault<'a> {
+pub struct ErrorBody<'a> {
     /// A machine-readable code, such as `MX.EDGE.TIMEOUT`.
     pub code: Cow<'a, str>,
     /// A human-readable message. Empty if absent.
@@ -366,9 +372,9 @@ pub struct Fault<'a> {
     pub unknown: UnknownFields<'a>,
 }
 
-const NAMES: [&str; 3] = ["code", "message", "details"];
+const ERROR_FIELDS: [&str; 3] = ["code", "message", "details"];
 
-impl<'a> Fault<'a> {
+impl<'a> ErrorBody<'a> {
     /// Creates an error with a custom code.
     #[must_use]
     pub fn new(code: impl Into<Cow<'a, str>>, message: impl Into<Cow<'a, str>>) -> Self {
@@ -382,14 +388,14 @@ impl<'a> Fault<'a> {
 
     /// Creates an error with a gateway code.
     #[must_use]
-    pub fn edge(code: EdgeCode, message: impl Into<Cow<'a, str>>) -> Self {
+    pub fn from_edge_code(code: EdgeCode, message: impl Into<Cow<'a, str>>) -> Self {
         Self::new(code.as_str(), message)
     }
 
     /// Converts to an owned value.
     #[must_use]
-    pub fn into_owned(self) -> Fault<'static> {
-        Fault {
+    pub fn into_owned(self) -> ErrorBody<'static> {
+        ErrorBody {
             code: Cow::Owned(self.code.into_owned()),
             message: Cow::Owned(self.message.into_owned()),
             details: self.details.map(RawJson::into_owned),
@@ -398,13 +404,13 @@ impl<'a> Fault<'a> {
     }
 
     pub(super) fn read(entry: Entry<'a>) -> Result<Option<Self>, DecodeError> {
-        let Some((mut scanner, at)) = entry.object()? else {
+        let Some((mut scanner, offset)) = entry.object()? else {
             return Ok(None);
         };
-        let ([code, message, details], unknown) = read_object("error", &mut scanner, NAMES)?;
+        let ([code, message, details], unknown) = read_object("error", &mut scanner, ERROR_FIELDS)?;
         let code = Entry::new("error.code", code);
         Ok(Some(Self {
-            code: code.required(code.string()?, at)?,
+            code: code.required(code.string()?, offset)?,
             message: Entry::new("error.message", message).string()?.unwrap_or_default(),
             details: Entry::new("error.details", details).raw(),
             unknown,
@@ -417,7 +423,7 @@ impl<'a> Fault<'a> {
         else {
             return Ok(None);
         };
-        let ([code, message, details], unknown) = read_object("error", &mut scanner, NAMES)?;
+        let ([code, message, details], unknown) = read_object("error", &mut scanner, ERROR_FIELDS)?;
         let text = |value: Option<Value<'a>>| value.and_then(Value::as_string);
         Ok(text(code).map(|code| Self {
             code,
@@ -562,18 +568,18 @@ impl LegacyRequest<'_> {
 /// is preserved (protocol §8).
 ///
 /// ```
-/// use mesh_core::mx::{DEFAULT_MAX_BYTES, Passage};
+/// use mesh_core::mx::{DEFAULT_MAX_BYTES, ForwardedEnvelope};
 ///
 /// let bytes = br#"{"msgType":"Evt", "to":{"realm":"a.b","path":"x.emits.y"}, "ttl": 3,
-///   "from":{"realm":"c"}, "msgId":"m-1", "body":1e400, "of":"later"}"#;
-/// let passage = Passage::read(bytes, DEFAULT_MAX_BYTES)?;
-/// assert_eq!((passage.envelope().to.realm.as_str(), passage.ttl()), ("a.b", Some(3)));
-/// let passed_on = String::from_utf8(passage.with_ttl(2))?;
-/// assert_eq!(passed_on, std::str::from_utf8(bytes)?.replace("3,", "2,"));
+///   "from":{"realm":"c"}, "msgId":"m-1", "body":1e400, "extra":"field"}"#;
+/// let received = ForwardedEnvelope::decode(bytes, DEFAULT_MAX_BYTES)?;
+/// assert_eq!((received.envelope().to.realm.as_str(), received.ttl()), ("a.b", Some(3)));
+/// let forwarded = String::from_utf8(received.with_ttl(2))?;
+/// assert_eq!(forwarded, std::str::from_utf8(bytes)?.replace("3,", "2,"));
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
 #[derive(Debug, Clone, PartialEq)]
-pub struct Passage<'a> {
+pub struct ForwardedEnvelope<'a> {
     bytes: &'a [u8],
     envelope: Envelope<'a>,
     slot: TtlSlot,
@@ -584,28 +590,31 @@ pub struct Passage<'a> {
 struct TtlSlot {
     from: usize,
     to: usize,
-    around: [&'static str; 2],
+    affixes: [&'static str; 2],
 }
 
-impl<'a> Passage<'a> {
+impl<'a> ForwardedEnvelope<'a> {
     /// Decodes an MXENV/1 envelope of at most `max_bytes`.
     ///
     /// # Errors
-    /// Returns the errors of [`decode`](super::decode), and [`Shape`](DecodeProblem::Shape) for a
+    /// Returns the errors of [`decode`](super::decode), and [`DecodeErrorKind::UnknownProfile`] for
+    /// a
     /// legacy envelope.
-    pub fn read(bytes: &'a [u8], max_bytes: usize) -> Result<Self, DecodeError> {
-        let top = RootFields::read(bytes, max_bytes)?;
-        if !top.is_mxenv() {
-            return Err(DecodeError::new(ROOT_FIELD, top.offset, DecodeProblem::Shape));
+    pub fn decode(bytes: &'a [u8], max_bytes: usize) -> Result<Self, DecodeError> {
+        let root = RootFields::read(bytes, max_bytes)?;
+        if !root.is_mxenv() {
+            return Err(DecodeError::new(ROOT_FIELD, root.offset, DecodeErrorKind::UnknownProfile));
         }
-        let slot = match top.at(Field::Ttl) {
+        let slot = match root.get(Field::Ttl) {
             Some(ttl) => {
-                TtlSlot { from: ttl.offset, to: ttl.offset + ttl.text.len(), around: ["", ""] }
+                TtlSlot { from: ttl.offset, to: ttl.offset + ttl.text.len(), affixes: ["", ""] }
             }
             // The comma is valid, since the object also has a `msgType`.
-            None => TtlSlot { from: top.offset + 1, to: top.offset + 1, around: ["\"ttl\":", ","] },
+            None => {
+                TtlSlot { from: root.offset + 1, to: root.offset + 1, affixes: ["\"ttl\":", ","] }
+            }
         };
-        Ok(Self { bytes, envelope: Envelope::read(top)?, slot })
+        Ok(Self { bytes, envelope: Envelope::read(root)?, slot })
     }
 
     /// Returns the decoded envelope.
@@ -623,7 +632,7 @@ impl<'a> Passage<'a> {
     /// Returns the original bytes with `ttl` replaced or inserted.
     #[must_use]
     pub fn with_ttl(&self, ttl: u64) -> Vec<u8> {
-        let TtlSlot { from, to, around: [before, after] } = self.slot;
+        let TtlSlot { from, to, affixes: [before, after] } = self.slot;
         let ttl = ttl.to_string();
         let mut bytes =
             Vec::with_capacity(self.bytes.len() + before.len() + ttl.len() + after.len());

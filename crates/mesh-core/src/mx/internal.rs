@@ -4,10 +4,10 @@ use std::borrow::Cow;
 
 use super::parse::Entry;
 use super::{
-    DecodeError, DecodeProblem, EdgeCode, Envelope, Fault, MxRealm, Profile, principal_key,
+    DecodeError, DecodeErrorKind, EdgeCode, Envelope, ErrorBody, MxRealm, Profile, principal_key,
 };
 use crate::json::{
-    Fields, JsonError, JsonKind, JsonProblem, ObjectWriter, RawJson, Scanner, Value,
+    Fields, JsonError, JsonErrorKind, JsonKind, ObjectWriter, RawJson, Scanner, Value,
 };
 use crate::subject::Subject;
 
@@ -58,7 +58,7 @@ impl<'a> InternalRequest<'a> {
 
     /// Creates the request for an envelope received in `profile`.
     #[must_use]
-    pub fn of(
+    pub fn from_envelope(
         envelope: &'a Envelope<'_>,
         profile: Profile,
         correlation_id: impl Into<Cow<'a, str>>,
@@ -68,13 +68,13 @@ impl<'a> InternalRequest<'a> {
             correlation_id: correlation_id.into(),
             reply_to,
             params: envelope.body.as_ref().map_or(RawJson::NULL, RawJson::borrowed),
-            mx: Some(LocalMeta::of(envelope, profile)),
+            mx: Some(LocalMeta::from_envelope(envelope, profile)),
             envelope: None,
         }
     }
 
-    /// Encodes the request. [`envelope`](Self::envelope) loses its `_mx`, and is omitted if too
-    /// deep.
+    /// Encodes the request. `_mx` is removed from [`envelope`](Self::envelope), which is omitted if
+    /// it is nested too deeply.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         let mut out = Vec::with_capacity(512 + self.params.as_str().len());
@@ -97,19 +97,19 @@ impl<'a> InternalRequest<'a> {
     /// # Errors
     /// Returns [`DecodeError`] with the field and the byte offset.
     pub fn decode(bytes: &'a [u8], max_bytes: usize) -> Result<Self, DecodeError> {
-        let refused = DecodeError::json("request");
-        let mut scanner = Scanner::new(bytes, max_bytes).map_err(&refused)?;
+        let json_error = DecodeError::json("request");
+        let mut scanner = Scanner::new(bytes, max_bytes).map_err(&json_error)?;
         let names = ["correlationId", "replyTo", "params", "_mx", "envelope"];
         let fields = Fields::read(&mut scanner, |key| names.iter().position(|n| *n == key));
-        let ([id, reply_to, params, mx, envelope], _) = fields.map_err(&refused)?.into_parts();
-        scanner.end().map_err(&refused)?;
+        let ([id, reply_to, params, mx, envelope], _) = fields.map_err(&json_error)?.into_parts();
+        scanner.end().map_err(&json_error)?;
         let id = Entry::new("correlationId", id);
         let reply_to = Entry::new("replyTo", reply_to);
         let subject = reply_to.required(reply_to.string()?, 0)?;
         Ok(Self {
             correlation_id: id.required(id.id()?, 0)?,
             reply_to: Subject::new(subject.as_ref())
-                .map_err(|_| reply_to.refused(DecodeProblem::Subject))?,
+                .map_err(|_| reply_to.error(DecodeErrorKind::Subject))?,
             params: params.map_or(RawJson::NULL, Value::raw),
             mx: LocalMeta::read(Entry::new("_mx", mx))?,
             envelope: Entry::new("envelope", envelope).raw(),
@@ -120,7 +120,7 @@ impl<'a> InternalRequest<'a> {
 impl<'a> LocalMeta<'a> {
     /// Extracts the metadata of an envelope received in `profile`.
     #[must_use]
-    pub fn of(envelope: &'a Envelope<'_>, profile: Profile) -> Self {
+    pub fn from_envelope(envelope: &'a Envelope<'_>, profile: Profile) -> Self {
         Self {
             from_realm: envelope.from.realm.borrowed(),
             incoming_profile: profile,
@@ -139,7 +139,7 @@ impl<'a> LocalMeta<'a> {
     }
 
     fn read(entry: Entry<'a>) -> Result<Option<Self>, DecodeError> {
-        let Some((mut scanner, at)) = entry.object()? else {
+        let Some((mut scanner, offset)) = entry.object()? else {
             return Ok(None);
         };
         let names = ["fromRealm", "incomingProfile", "msgId", "principalKey", "traceId"];
@@ -148,11 +148,11 @@ impl<'a> LocalMeta<'a> {
             fields.map_err(DecodeError::json("_mx"))?.into_parts();
         let realm = Entry::new("_mx.fromRealm", realm);
         let profile = Entry::new("_mx.incomingProfile", profile);
-        let name = profile.required(profile.string()?, at)?;
-        let unknown = DecodeProblem::Type { expected: "a profile's name" };
+        let name = profile.required(profile.string()?, offset)?;
+        let unknown = DecodeErrorKind::Type { expected: "a profile name" };
         Ok(Some(Self {
-            from_realm: realm.required(realm.realm()?, at)?,
-            incoming_profile: Profile::from_name(&name).ok_or_else(|| profile.refused(unknown))?,
+            from_realm: realm.required(realm.realm()?, offset)?,
+            incoming_profile: Profile::from_name(&name).ok_or_else(|| profile.error(unknown))?,
             msg_id: Entry::new("_mx.msgId", msg_id).string()?,
             principal_key: Entry::new("_mx.principalKey", key).string()?,
             trace_id: Entry::new("_mx.traceId", trace_id).string()?,
@@ -176,22 +176,24 @@ impl<'a> LocalMeta<'a> {
 ///
 /// # Errors
 /// Returns the error to forward to the caller.
-pub fn decode_reply(bytes: &[u8], max_bytes: usize) -> Result<RawJson<'_>, Fault<'_>> {
-    let too_deep = || handler_error("reply: too deep for the envelope that carries it");
+pub fn decode_reply(bytes: &[u8], max_bytes: usize) -> Result<RawJson<'_>, ErrorBody<'_>> {
+    let too_deep = || handler_error("reply: nested too deeply to fit in an envelope");
     match interpret_reply(bytes, max_bytes) {
         // `{"body": …}`, and `{"error": {"details": …}}`.
         Ok(body) if !body.fits_inside(1) => Err(too_deep()),
-        Err(Fault { details: Some(details), .. }) if !details.fits_inside(2) => Err(too_deep()),
+        Err(ErrorBody { details: Some(details), .. }) if !details.fits_inside(2) => Err(too_deep()),
         reply => reply,
     }
 }
 
-fn interpret_reply(bytes: &[u8], max_bytes: usize) -> Result<RawJson<'_>, Fault<'_>> {
+fn interpret_reply(bytes: &[u8], max_bytes: usize) -> Result<RawJson<'_>, ErrorBody<'_>> {
     let value = match RawJson::from_slice(bytes, max_bytes) {
         Ok(value) => value,
-        Err(error) => match error.problem {
-            JsonProblem::TooLarge { .. } | JsonProblem::TooDeep | JsonProblem::LoneSurrogate => {
-                return Err(unusable(error));
+        Err(error) => match error.kind {
+            JsonErrorKind::TooLarge { .. }
+            | JsonErrorKind::TooDeep
+            | JsonErrorKind::LoneSurrogate => {
+                return Err(invalid_reply(error));
             }
             _ => return Ok(RawJson::string(&String::from_utf8_lossy(bytes))),
         },
@@ -199,10 +201,10 @@ fn interpret_reply(bytes: &[u8], max_bytes: usize) -> Result<RawJson<'_>, Fault<
     if value.kind() != JsonKind::Object {
         return Ok(value);
     }
-    let reply = Reply::read(bytes, max_bytes).map_err(unusable)?;
-    let fault = match reply.error.map(Fault::read_lenient) {
+    let reply = ReplyFields::read(bytes, max_bytes).map_err(invalid_reply)?;
+    let error_body = match reply.error.map(ErrorBody::read_lenient) {
         None => None,
-        Some(Ok(fault)) => fault,
+        Some(Ok(error_body)) => error_body,
         Some(Err(error)) => return Err(handler_error(format!("reply: {error}"))),
     };
     match reply.ok.map(|ok| ok.text) {
@@ -210,68 +212,68 @@ fn interpret_reply(bytes: &[u8], max_bytes: usize) -> Result<RawJson<'_>, Fault<
             let body = reply.body.or(reply.result);
             return Ok(body.map_or(RawJson::NULL, Value::raw));
         }
-        Some("false") => return Err(fault.unwrap_or_else(|| reply.fault_without_code())),
+        Some("false") => return Err(error_body.unwrap_or_else(|| reply.error_without_code())),
         _ => {}
     }
-    if let Some(fault) = fault {
-        return Err(fault);
+    if let Some(error_body) = error_body {
+        return Err(error_body);
     }
     match (reply.result, reply.body) {
         (Some(result), _) => Ok(result.raw()),
-        (None, Some(body)) if !reply.more => Ok(body.raw()),
+        (None, Some(body)) if !reply.has_other_keys => Ok(body.raw()),
         _ => Ok(value),
     }
 }
 
 /// The recognized keys of a reply.
 #[derive(Debug, Default)]
-struct Reply<'a> {
+struct ReplyFields<'a> {
     ok: Option<Value<'a>>,
     body: Option<Value<'a>>,
     result: Option<Value<'a>>,
     error: Option<Value<'a>>,
     correlation_id: Option<Value<'a>>,
     /// Whether there are other keys.
-    more: bool,
+    has_other_keys: bool,
 }
 
-impl<'a> Reply<'a> {
+impl<'a> ReplyFields<'a> {
     fn read(bytes: &'a [u8], max_bytes: usize) -> Result<Self, JsonError> {
         let mut reply = Self::default();
         Scanner::new(bytes, max_bytes)?.object(|key, offset, value| {
-            let place = match &*key {
+            let slot = match &*key {
                 "ok" => &mut reply.ok,
                 "body" => &mut reply.body,
                 "result" => &mut reply.result,
                 "error" => &mut reply.error,
                 "correlationId" => &mut reply.correlation_id,
                 _ => {
-                    reply.more = true;
+                    reply.has_other_keys = true;
                     return Ok(());
                 }
             };
-            match place.replace(value) {
+            match slot.replace(value) {
                 None => Ok(()),
-                Some(_) => Err(JsonError::new(JsonProblem::DuplicateKey, offset)),
+                Some(_) => Err(JsonError::new(JsonErrorKind::DuplicateKey, offset)),
             }
         })?;
         Ok(reply)
     }
 
     /// Returns the error for `ok: false` without a code.
-    fn fault_without_code(&self) -> Fault<'a> {
+    fn error_without_code(&self) -> ErrorBody<'a> {
         let message = self.error.and_then(Value::as_string);
-        let mut fault = handler_error(message.unwrap_or_default());
-        fault.details = self.body.or(self.result).map(Value::raw);
-        fault
+        let mut error_body = handler_error(message.unwrap_or_default());
+        error_body.details = self.body.or(self.result).map(Value::raw);
+        error_body
     }
 }
 
-fn handler_error<'a>(message: impl Into<Cow<'a, str>>) -> Fault<'a> {
-    Fault::edge(EdgeCode::HandlerError, message)
+fn handler_error<'a>(message: impl Into<Cow<'a, str>>) -> ErrorBody<'a> {
+    ErrorBody::from_edge_code(EdgeCode::HandlerError, message)
 }
 
-fn unusable<'a>(error: JsonError) -> Fault<'a> {
+fn invalid_reply<'a>(error: JsonError) -> ErrorBody<'a> {
     handler_error(format!("reply: {error}"))
 }
 
@@ -283,27 +285,27 @@ fn unusable<'a>(error: JsonError) -> Fault<'a> {
 /// ```
 /// use mesh_core::{json::RawJson, mx::without_mx};
 ///
-/// let body = RawJson::new(r#"{"a": 1e400, "_mx": {"fromRealm": "boss"}, "b": 2}"#)?;
+/// let body = RawJson::new(r#"{"a": 1e400, "_mx": {"fromRealm": "forged"}, "b": 2}"#)?;
 /// assert_eq!(without_mx(&body).as_str(), r#"{"a": 1e400,"b": 2}"#);
 /// # Ok::<(), mesh_core::json::JsonError>(())
 /// ```
 #[must_use]
 pub fn without_mx<'v>(value: &'v RawJson<'_>) -> RawJson<'v> {
     let text = value.as_str();
-    let mut kept = Vec::new();
+    let mut members = Vec::new();
     let mut found = false;
-    let whole = Value { text, offset: 0 };
-    let read: Result<(), JsonError> = Scanner::inside(whole).object(|key, offset, member| {
+    let root = Value { text, offset: 0 };
+    let scan: Result<(), JsonError> = Scanner::for_value(root).object(|key, offset, member| {
         if key == "_mx" {
             found = true;
         } else {
-            kept.push(&text[offset..member.offset + member.text.len()]);
+            members.push(&text[offset..member.offset + member.text.len()]);
         }
         Ok(())
     });
-    match read {
+    match scan {
         // A value that is not an object is returned unchanged.
-        Ok(()) if found => RawJson::from_checked(Cow::Owned(format!("{{{}}}", kept.join(",")))),
+        Ok(()) if found => RawJson::from_checked(Cow::Owned(format!("{{{}}}", members.join(",")))),
         _ => value.borrowed(),
     }
 }

@@ -4,8 +4,8 @@ use std::borrow::Cow;
 
 use super::parse::{Field, RootFields};
 use super::{
-    Address, DecodeError, Decoded, EncodeError, Envelope, Fault, MsgType, MxPath, MxRealm, Party,
-    Plane, Profile,
+    Address, DecodeError, Decoded, EncodeError, Envelope, ErrorBody, MsgType, MxPath, MxRealm,
+    Party, Plane, Profile,
 };
 use crate::json::{ObjectWriter, RawJson, UnknownFields};
 use crate::name::RealmName;
@@ -16,23 +16,23 @@ use crate::name::RealmName;
 pub struct LegacyRequest<'a> {
     /// `fromRealm`, the claimed source realm.
     pub from_realm: MxRealm<'a>,
-    /// `toPath`
+    /// `toPath`, the destination path.
     pub to_path: MxPath<'a>,
-    /// `correlationId`
+    /// `correlationId`, which correlates the reply with this request.
     pub correlation_id: Cow<'a, str>,
     /// `toRealm`. Default: the realm of the mailbox.
     pub to_realm: Option<MxRealm<'a>>,
-    /// `fromPath`
+    /// `fromPath`, the sender's path.
     pub from_path: Option<MxPath<'a>>,
     /// `replyToRealm`. Default: the sender's realm.
     pub reply_to_realm: Option<MxRealm<'a>>,
-    /// `replyToPath`
+    /// `replyToPath`, the destination path of the reply.
     pub reply_to_path: Option<MxPath<'a>>,
     /// The send time in Unix milliseconds.
     pub timestamp: Option<u64>,
     /// `ttlMs`, the lifetime after `timestamp` in milliseconds.
     pub ttl_ms: Option<u64>,
-    /// `msgId`
+    /// `msgId`, the message ID.
     pub msg_id: Option<Cow<'a, str>>,
     /// The principal on whose behalf the message is sent.
     pub principal: Option<RawJson<'a>>,
@@ -119,23 +119,23 @@ impl<'a> LegacyRequest<'a> {
         }
     }
 
-    pub(super) fn read(mut top: RootFields<'a>) -> Result<Self, DecodeError> {
+    pub(super) fn read(mut root: RootFields<'a>) -> Result<Self, DecodeError> {
         let fields = [Field::FromRealm, Field::ToPath, Field::CorrelationId];
-        let [from_realm, to_path, correlation_id] = fields.map(|field| top.entry(field));
+        let [from_realm, to_path, correlation_id] = fields.map(|field| root.entry(field));
         Ok(Self {
-            from_realm: from_realm.required(from_realm.realm()?, top.offset)?,
-            to_path: to_path.required(to_path.path()?, top.offset)?,
-            correlation_id: correlation_id.required(correlation_id.id()?, top.offset)?,
-            to_realm: top.entry(Field::ToRealm).realm()?,
-            from_path: top.entry(Field::FromPath).path()?,
-            reply_to_realm: top.entry(Field::ReplyToRealm).realm()?,
-            reply_to_path: top.entry(Field::ReplyToPath).path()?,
-            timestamp: top.entry(Field::Timestamp).number()?,
-            ttl_ms: top.entry(Field::TtlMs).number()?,
-            msg_id: top.entry(Field::MsgId).id()?,
-            principal: top.principal()?,
-            body: top.body(&[Field::Body, Field::Params, Field::Payload])?,
-            unknown: top.unknown(),
+            from_realm: from_realm.required(from_realm.realm()?, root.offset)?,
+            to_path: to_path.required(to_path.path()?, root.offset)?,
+            correlation_id: correlation_id.required(correlation_id.id()?, root.offset)?,
+            to_realm: root.entry(Field::ToRealm).realm()?,
+            from_path: root.entry(Field::FromPath).path()?,
+            reply_to_realm: root.entry(Field::ReplyToRealm).realm()?,
+            reply_to_path: root.entry(Field::ReplyToPath).path()?,
+            timestamp: root.entry(Field::Timestamp).number()?,
+            ttl_ms: root.entry(Field::TtlMs).number()?,
+            msg_id: root.entry(Field::MsgId).id()?,
+            principal: root.principal()?,
+            body: root.body(&[Field::Body, Field::Params, Field::Payload])?,
+            unknown: root.unknown(),
         })
     }
 }
@@ -153,7 +153,7 @@ pub struct LegacyReply<'a> {
     /// The body, also decoded from `result`.
     pub body: Option<RawJson<'a>>,
     /// The error of a failed request.
-    pub error: Option<Fault<'a>>,
+    pub error: Option<ErrorBody<'a>>,
     /// The send time in Unix milliseconds.
     pub timestamp: Option<u64>,
     /// Unknown fields. A received `_mx` is always removed.
@@ -202,22 +202,22 @@ impl<'a> LegacyReply<'a> {
             ok: self.ok,
             from_realm: self.from_realm.map(MxRealm::into_owned),
             body: self.body.map(RawJson::into_owned),
-            error: self.error.map(Fault::into_owned),
+            error: self.error.map(ErrorBody::into_owned),
             timestamp: self.timestamp,
             unknown: self.unknown.into_owned(),
         }
     }
 
-    pub(super) fn read(mut top: RootFields<'a>) -> Result<Self, DecodeError> {
-        let [ok, correlation_id] = [Field::Ok, Field::CorrelationId].map(|field| top.entry(field));
+    pub(super) fn read(mut root: RootFields<'a>) -> Result<Self, DecodeError> {
+        let [ok, correlation_id] = [Field::Ok, Field::CorrelationId].map(|field| root.entry(field));
         Ok(Self {
-            correlation_id: correlation_id.required(correlation_id.id()?, top.offset)?,
-            ok: ok.required(ok.bool()?, top.offset)?,
-            from_realm: top.entry(Field::FromRealm).realm()?,
-            body: top.body(&[Field::Body, Field::Result])?,
-            error: Fault::read(top.entry(Field::Error))?,
-            timestamp: top.entry(Field::Timestamp).number()?,
-            unknown: top.unknown(),
+            correlation_id: correlation_id.required(correlation_id.id()?, root.offset)?,
+            ok: ok.required(ok.bool()?, root.offset)?,
+            from_realm: root.entry(Field::FromRealm).realm()?,
+            body: root.body(&[Field::Body, Field::Result])?,
+            error: ErrorBody::read(root.entry(Field::Error))?,
+            timestamp: root.entry(Field::Timestamp).number()?,
+            unknown: root.unknown(),
         })
     }
 }
@@ -272,39 +272,39 @@ impl<'a> LegacyRequest<'a> {
     /// Returns [`EncodeError`] if the type is unsupported or contradicts the plane, if
     /// `correlationId` is missing, or if `ttl`, `auth`, `traceId` or `error` is set.
     pub fn from_envelope(envelope: &Envelope<'a>) -> Result<Self, EncodeError> {
-        let e = envelope.clone();
-        reject_if_set("ttl", e.ttl.is_some())?;
-        reject_if_set("auth", e.auth.is_some())?;
-        reject_if_set("traceId", e.trace_id.is_some())?;
-        reject_if_set("error", e.error.is_some())?;
-        let (reply_to_realm, reply_to_path, reply_unknown) = match e.reply_to {
+        let source = envelope.clone();
+        reject_if_set("ttl", source.ttl.is_some())?;
+        reject_if_set("auth", source.auth.is_some())?;
+        reject_if_set("traceId", source.trace_id.is_some())?;
+        reject_if_set("error", source.error.is_some())?;
+        let (reply_to_realm, reply_to_path, reply_unknown) = match source.reply_to {
             Some(Party { realm, path, unknown }) => (Some(realm), path, unknown),
             None => (None, None, UnknownFields::default()),
         };
-        for inner in [&e.to.unknown, &e.from.unknown, &reply_unknown] {
+        for inner in [&source.to.unknown, &source.from.unknown, &reply_unknown] {
             reject_if_set(UNKNOWN, !inner.is_empty())?;
         }
-        check_unknown_fields(&e.unknown)?;
+        check_unknown_fields(&source.unknown)?;
         let request = Self {
-            from_realm: e.from.realm,
-            to_path: e.to.path,
-            correlation_id: e
+            from_realm: source.from.realm,
+            to_path: source.to.path,
+            correlation_id: source
                 .correlation_id
                 .ok_or(EncodeError::Missing { field: "correlationId", profile: LEGACY })?,
-            to_realm: Some(e.to.realm),
-            from_path: e.from.path,
+            to_realm: Some(source.to.realm),
+            from_path: source.from.path,
             reply_to_realm,
             reply_to_path,
-            timestamp: e.timestamp,
-            ttl_ms: e.ttl_ms,
-            msg_id: e.msg_id,
-            principal: e.principal,
-            body: e.body,
-            unknown: e.unknown,
+            timestamp: source.timestamp,
+            ttl_ms: source.ttl_ms,
+            msg_id: source.msg_id,
+            principal: source.principal,
+            body: source.body,
+            unknown: source.unknown,
         };
-        match (e.kind, request.is_event()) {
+        match (source.kind, request.is_event()) {
             (MsgType::Cmd, false) | (MsgType::Evt, true) => Ok(request),
-            _ => Err(EncodeError::Kind { profile: LEGACY }),
+            _ => Err(EncodeError::UnsupportedType { profile: LEGACY }),
         }
     }
 }
@@ -317,30 +317,30 @@ impl<'a> LegacyReply<'a> {
     /// Returns [`EncodeError`] for another type, if `correlationId` is missing, or if `replyTo`,
     /// `ttl`, `ttlMs`, `auth`, `traceId` or `principal` is set.
     pub fn from_envelope(envelope: &Envelope<'a>) -> Result<Self, EncodeError> {
-        if !envelope.kind.is_answer() {
-            return Err(EncodeError::Kind { profile: LEGACY });
+        if !envelope.kind.is_reply() {
+            return Err(EncodeError::UnsupportedType { profile: LEGACY });
         }
-        let e = envelope.clone();
-        reject_if_set("replyTo", e.reply_to.is_some())?;
-        reject_if_set("ttl", e.ttl.is_some())?;
-        reject_if_set("ttlMs", e.ttl_ms.is_some())?;
-        reject_if_set("auth", e.auth.is_some())?;
-        reject_if_set("traceId", e.trace_id.is_some())?;
-        reject_if_set("principal", e.principal.is_some())?;
-        for inner in [&e.to.unknown, &e.from.unknown] {
+        let source = envelope.clone();
+        reject_if_set("replyTo", source.reply_to.is_some())?;
+        reject_if_set("ttl", source.ttl.is_some())?;
+        reject_if_set("ttlMs", source.ttl_ms.is_some())?;
+        reject_if_set("auth", source.auth.is_some())?;
+        reject_if_set("traceId", source.trace_id.is_some())?;
+        reject_if_set("principal", source.principal.is_some())?;
+        for inner in [&source.to.unknown, &source.from.unknown] {
             reject_if_set(UNKNOWN, !inner.is_empty())?;
         }
-        check_unknown_fields(&e.unknown)?;
+        check_unknown_fields(&source.unknown)?;
         Ok(Self {
-            correlation_id: e
+            correlation_id: source
                 .correlation_id
                 .ok_or(EncodeError::Missing { field: "correlationId", profile: LEGACY })?,
-            ok: e.kind == MsgType::Result && e.error.is_none(),
-            from_realm: Some(e.from.realm),
-            body: e.body,
-            error: e.error,
-            timestamp: e.timestamp,
-            unknown: e.unknown,
+            ok: source.kind == MsgType::Result && source.error.is_none(),
+            from_realm: Some(source.from.realm),
+            body: source.body,
+            error: source.error,
+            timestamp: source.timestamp,
+            unknown: source.unknown,
         })
     }
 }
@@ -349,13 +349,13 @@ const UNKNOWN: &str = "unknown field";
 
 fn reject_if_set(field: &'static str, set: bool) -> Result<(), EncodeError> {
     if set {
-        return Err(EncodeError::NoPlace { field, profile: LEGACY });
+        return Err(EncodeError::Unsupported { field, profile: LEGACY });
     }
     Ok(())
 }
 
 /// Rejects an unknown field that another profile defines, since it would change the meaning.
 fn check_unknown_fields(unknown: &UnknownFields<'_>) -> Result<(), EncodeError> {
-    let known = unknown.iter().any(|(key, _)| Field::of(key).is_some());
+    let known = unknown.iter().any(|(key, _)| Field::from_key(key).is_some());
     reject_if_set(UNKNOWN, known)
 }

@@ -4,13 +4,14 @@ use std::borrow::Cow;
 
 use super::{Envelope, LegacyReply, LegacyRequest, MxPath, MxRealm, PathError, Profile, escape};
 use crate::json::{
-    Fields, JsonError, JsonKind, JsonProblem, RawJson, Scanner, UnknownFields, Value, token_offset,
+    Fields, JsonError, JsonErrorKind, JsonKind, RawJson, Scanner, UnknownFields, Value,
+    token_offset,
 };
-use crate::name::NameProblem;
+use crate::name::NameErrorKind;
 
 /// A mailbox message, classified by its shape.
 #[derive(Debug, Clone, PartialEq)]
-#[allow(clippy::large_enum_variant, reason = "read once, taken apart at once")]
+#[allow(clippy::large_enum_variant, reason = "short-lived: callers destructure it immediately")]
 pub enum Decoded<'a> {
     /// A string `msgType` and an object `to`.
     MxEnv(Envelope<'a>),
@@ -29,24 +30,24 @@ pub enum Decoded<'a> {
 /// # Errors
 /// Returns [`DecodeError`] with the field and the byte offset.
 pub fn decode(bytes: &[u8], max_bytes: usize) -> Result<Decoded<'_>, DecodeError> {
-    let top = RootFields::read(bytes, max_bytes)?;
-    let is = |field, starts| top.begins(field, starts);
-    let has = |field| top.at(field).is_some_and(|v| !v.is_null());
-    if top.is_mxenv() {
-        return Envelope::read(top).map(Decoded::MxEnv);
+    let root = RootFields::read(bytes, max_bytes)?;
+    let starts_with = |field, starts| root.starts_with(field, starts);
+    let has = |field| root.get(field).is_some_and(|v| !v.is_null());
+    if root.is_mxenv() {
+        return Envelope::read(root).map(Decoded::MxEnv);
     }
-    if is(Field::Ok, &['t', 'f'][..]) && has(Field::CorrelationId) && !has(Field::ToPath) {
-        return LegacyReply::read(top).map(Decoded::LegacyReply);
+    if starts_with(Field::Ok, &['t', 'f'][..]) && has(Field::CorrelationId) && !has(Field::ToPath) {
+        return LegacyReply::read(root).map(Decoded::LegacyReply);
     }
-    if is(Field::ToPath, &['"'][..]) && has(Field::FromRealm) {
-        let request = LegacyRequest::read(top)?;
+    if starts_with(Field::ToPath, &['"'][..]) && has(Field::FromRealm) {
+        let request = LegacyRequest::read(root)?;
         return Ok(if request.is_event() {
             Decoded::LegacyEvent(request)
         } else {
             Decoded::LegacyRequest(request)
         });
     }
-    Err(DecodeError::new(ROOT_FIELD, top.offset, DecodeProblem::Shape))
+    Err(DecodeError::new(ROOT_FIELD, root.offset, DecodeErrorKind::UnknownProfile))
 }
 
 impl Decoded<'_> {
@@ -84,34 +85,34 @@ pub(super) struct RootFields<'a> {
 
 impl<'a> RootFields<'a> {
     pub(super) fn read(bytes: &'a [u8], max_bytes: usize) -> Result<Self, DecodeError> {
-        let refused = DecodeError::json(ROOT_FIELD);
-        let mut scanner = Scanner::new(bytes, max_bytes).map_err(&refused)?;
-        let opens = scanner.peek();
+        let json_error = DecodeError::json(ROOT_FIELD);
+        let mut scanner = Scanner::new(bytes, max_bytes).map_err(&json_error)?;
+        let first_byte = scanner.peek();
         let offset = scanner.offset();
-        if opens != Some(b'{') {
+        if first_byte != Some(b'{') {
             // Distinguish invalid JSON from a valid value of another type.
-            scanner.value().map_err(&refused)?;
-            scanner.end().map_err(&refused)?;
-            return Err(DecodeError::new(ROOT_FIELD, offset, DecodeProblem::Shape));
+            scanner.value().map_err(&json_error)?;
+            scanner.end().map_err(&json_error)?;
+            return Err(DecodeError::new(ROOT_FIELD, offset, DecodeErrorKind::UnknownProfile));
         }
-        let index = |key: &str| Field::of(key).map(|field| field as usize);
-        let mut fields = Fields::read(&mut scanner, index).map_err(&refused)?;
-        scanner.end().map_err(&refused)?;
+        let index = |key: &str| Field::from_key(key).map(|field| field as usize);
+        let mut fields = Fields::read(&mut scanner, index).map_err(&json_error)?;
+        scanner.end().map_err(&json_error)?;
         fields.unknown.remove("_mx");
         Ok(Self { fields, offset })
     }
 
-    pub(super) fn at(&self, field: Field) -> Option<Value<'a>> {
-        self.fields.at(field as usize)
+    pub(super) fn get(&self, field: Field) -> Option<Value<'a>> {
+        self.fields.get(field as usize)
     }
 
-    fn begins(&self, field: Field, starts: &[char]) -> bool {
-        self.at(field).is_some_and(|value| value.text.starts_with(starts))
+    fn starts_with(&self, field: Field, starts: &[char]) -> bool {
+        self.get(field).is_some_and(|value| value.text.starts_with(starts))
     }
 
     /// Returns `true` for the MXENV/1 shape: a string `msgType` and an object `to`.
     pub(super) fn is_mxenv(&self) -> bool {
-        self.begins(Field::MsgType, &['"']) && self.begins(Field::To, &['{'])
+        self.starts_with(Field::MsgType, &['"']) && self.starts_with(Field::To, &['{'])
     }
 
     /// Takes a field.
@@ -137,8 +138,8 @@ impl<'a> RootFields<'a> {
                 continue;
             };
             if body.replace(value.raw()).is_some() {
-                let twice = DecodeProblem::Json(JsonProblem::DuplicateKey);
-                return Err(DecodeError::new(field.name(), value.offset, twice));
+                let duplicate = DecodeErrorKind::Json(JsonErrorKind::DuplicateKey);
+                return Err(DecodeError::new(field.name(), value.offset, duplicate));
             }
         }
         Ok(body)
@@ -173,7 +174,7 @@ macro_rules! fields {
                 }
             }
 
-            pub(super) fn of(key: &str) -> Option<Self> {
+            pub(super) fn from_key(key: &str) -> Option<Self> {
                 match key {
                     $($name => Some(Self::$field),)*
                     _ => None,
@@ -238,7 +239,7 @@ impl<'a> Entry<'a> {
     /// Reads a non-empty string.
     pub(super) fn id(self) -> Result<Option<Cow<'a, str>>, DecodeError> {
         match self.string()? {
-            Some(id) if id.is_empty() => Err(self.refused(DecodeProblem::Empty)),
+            Some(id) if id.is_empty() => Err(self.error(DecodeErrorKind::Empty)),
             id => Ok(id),
         }
     }
@@ -255,20 +256,20 @@ impl<'a> Entry<'a> {
         self.string()?
             .map(MxRealm::new)
             .transpose()
-            .map_err(|error| self.refused(DecodeProblem::Realm(error.problem)))
+            .map_err(|error| self.error(DecodeErrorKind::Realm(error.kind)))
     }
 
     pub(super) fn path(self) -> Result<Option<MxPath<'a>>, DecodeError> {
         self.string()?
             .map(MxPath::new)
             .transpose()
-            .map_err(|error| self.refused(DecodeProblem::Path(error)))
+            .map_err(|error| self.error(DecodeErrorKind::Path(error)))
     }
 
     /// Returns a scanner for an object and the object's offset.
     pub(super) fn object(self) -> Result<Option<(Scanner<'a>, usize)>, DecodeError> {
         self.map("an object", |value| {
-            value.text.starts_with('{').then(|| (Scanner::inside(value), value.offset))
+            value.text.starts_with('{').then(|| (Scanner::for_value(value), value.offset))
         })
     }
 
@@ -276,13 +277,13 @@ impl<'a> Entry<'a> {
         self.value.map(Value::raw)
     }
 
-    /// Fails if `found` is `None`. `at` is the offset of the enclosing object.
-    pub(super) fn required<T>(self, found: Option<T>, at: usize) -> Result<T, DecodeError> {
-        found.ok_or_else(|| DecodeError::new(self.field, at, DecodeProblem::Missing))
+    /// Fails if `found` is `None`. `offset` is the offset of the enclosing object.
+    pub(super) fn required<T>(self, found: Option<T>, offset: usize) -> Result<T, DecodeError> {
+        found.ok_or_else(|| DecodeError::new(self.field, offset, DecodeErrorKind::Missing))
     }
 
-    pub(super) fn refused(self, problem: DecodeProblem) -> DecodeError {
-        DecodeError::new(self.field, self.value.map_or(0, |v| v.offset), problem)
+    pub(super) fn error(self, kind: DecodeErrorKind) -> DecodeError {
+        DecodeError::new(self.field, self.value.map_or(0, |v| v.offset), kind)
     }
 
     fn map<T>(
@@ -295,7 +296,7 @@ impl<'a> Entry<'a> {
         };
         match read(value) {
             Some(found) => Ok(Some(found)),
-            None => Err(self.refused(DecodeProblem::Type { expected })),
+            None => Err(self.error(DecodeErrorKind::Type { expected })),
         }
     }
 }
@@ -353,7 +354,7 @@ const ISS: usize = 0;
 const SUB: usize = 1;
 
 fn principal_fields(value: Value<'_>) -> Result<Fields<'_, 2>, JsonError> {
-    Fields::read(&mut Scanner::inside(value), |key| match key {
+    Fields::read(&mut Scanner::for_value(value), |key| match key {
         "iss" => Some(ISS),
         "sub" => Some(SUB),
         _ => None,
@@ -362,7 +363,7 @@ fn principal_fields(value: Value<'_>) -> Result<Fields<'_, 2>, JsonError> {
 
 /// The error returned for an invalid envelope. Never contains the input.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("{field} at offset {offset}: {problem}")]
+#[error("{field} at offset {offset}: {kind}")]
 #[non_exhaustive]
 pub struct DecodeError {
     /// The field, such as `to.realm`, or `envelope` for the whole document.
@@ -371,19 +372,19 @@ pub struct DecodeError {
     /// error.
     pub offset: usize,
     /// The kind of error.
-    pub problem: DecodeProblem,
+    pub kind: DecodeErrorKind,
 }
 
 /// The kinds of [`DecodeError`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
-pub enum DecodeProblem {
-    /// Not strict JSON.
+pub enum DecodeErrorKind {
+    /// The input is not strict JSON.
     #[error("{0}")]
-    Json(JsonProblem),
+    Json(JsonErrorKind),
     /// The JSON matches no profile.
     #[error("of no known profile")]
-    Shape,
+    UnknownProfile,
     /// A required field is missing.
     #[error("missing")]
     Missing,
@@ -396,16 +397,16 @@ pub enum DecodeProblem {
     /// A required string is empty.
     #[error("empty")]
     Empty,
-    /// Not one of `Cmd Evt Result Sub Unsub Nack`.
+    /// `msgType` is not one of `Cmd`, `Evt`, `Result`, `Sub`, `Unsub` and `Nack`.
     #[error("not a message type")]
     MsgType,
     /// An invalid realm. The offset is relative to the realm.
     #[error("realm: {0}")]
-    Realm(NameProblem),
+    Realm(NameErrorKind),
     /// An invalid path. The offset is relative to the path.
     #[error("{0}")]
     Path(PathError),
-    /// Not a subject.
+    /// The value is not a valid subject.
     #[error("not a subject")]
     Subject,
 }
@@ -423,22 +424,22 @@ impl DecodeError {
     /// ```
     #[must_use]
     pub fn offset_in(&self, document: &[u8]) -> usize {
-        let inside = match self.problem {
-            DecodeProblem::Realm(problem) => problem.offset(),
-            DecodeProblem::Path(error) => error.offset(),
+        let inner_offset = match self.kind {
+            DecodeErrorKind::Realm(kind) => kind.offset(),
+            DecodeErrorKind::Path(error) => error.offset(),
             _ => return self.offset,
         };
         let token = document.get(self.offset..).unwrap_or_default();
-        self.offset + token_offset(token, inside)
+        self.offset + token_offset(token, inner_offset)
     }
 
-    pub(super) fn new(field: &'static str, offset: usize, problem: DecodeProblem) -> Self {
-        Self { field, offset, problem }
+    pub(super) fn new(field: &'static str, offset: usize, kind: DecodeErrorKind) -> Self {
+        Self { field, offset, kind }
     }
 
     /// Returns a function that converts a JSON error in `field`.
     pub(super) fn json(field: &'static str) -> impl Fn(JsonError) -> Self {
-        move |error| Self::new(field, error.offset, DecodeProblem::Json(error.problem))
+        move |error| Self::new(field, error.offset, DecodeErrorKind::Json(error.kind))
     }
 }
 
@@ -455,16 +456,16 @@ pub enum EncodeError {
         profile: Profile,
     },
     /// A field is set that the profile does not support.
-    #[error("{profile}: no place for {field}")]
-    NoPlace {
+    #[error("{profile}: {field} is not supported")]
+    Unsupported {
         /// The wire name of the field, or `unknown field`.
         field: &'static str,
         /// The profile.
         profile: Profile,
     },
     /// The profile does not support this message type on this plane.
-    #[error("{profile}: no such message on this path")]
-    Kind {
+    #[error("{profile}: the message type is not supported on this path")]
+    UnsupportedType {
         /// The profile.
         profile: Profile,
     },

@@ -1,3 +1,5 @@
+//! Federation topics: mailboxes, internal topics and router inboxes.
+
 use std::fmt;
 
 use super::escape::{self, EscapeError};
@@ -78,7 +80,7 @@ pub enum TopicError {
     /// The shard is not two lower-case hex digits.
     #[error("topic: shard is not two lower-case hex digits")]
     Shard,
-    /// What follows `_reply.` is not 32 lower-case hex digits.
+    /// The ID after `_reply.` is not 32 lowercase hexadecimal digits.
     #[error("topic: reply id is not 32 lower-case hex digits")]
     ReplyId,
     /// Realm and path together are too long for a subject.
@@ -101,7 +103,7 @@ impl TopicError {
             // The prefix is valid, but nothing follows the realm.
             Self::Unknown if realm > 0 => text.len(),
             Self::Unknown => 0,
-            Self::Realm(error) => realm + encoded_offset(text, rest, error.problem.offset()),
+            Self::Realm(error) => realm + encoded_offset(text, rest, error.kind.offset()),
             Self::Escape(error) => realm + error.offset(),
             Self::Path(error) => path + error.offset(),
             Self::Shard => path,
@@ -175,14 +177,14 @@ impl Topic {
     }
 
     /// Returns the filters for the gateways' lease, session and operator commands.
-    pub(crate) fn gateways_own(realm: &RealmName) -> [Filter; 3] {
+    pub(crate) fn gateway_commands(realm: &RealmName) -> [Filter; 3] {
         ["_federation", "sessions", "_operator"].map(|component| {
             Filter::from_checked(format!("{INTERNAL}{realm}/{component}.accepts.*"))
         })
     }
 
     /// Returns the topic on which gateway replicas forward replies to each other.
-    pub(crate) fn gateways_answers(realm: &RealmName) -> Subject {
+    pub(crate) fn replica_replies(realm: &RealmName) -> Subject {
         Subject::from_checked(format!("{INTERNAL}{realm}/_edge.emits.answer"))
     }
 
@@ -214,14 +216,14 @@ impl std::str::FromStr for Topic {
             return Err(TopicError::TooLong { found: text.len() });
         }
         if let Some(realm) = text.strip_prefix(LEGACY) {
-            return legacy(realm);
+            return parse_legacy_mailbox(realm);
         }
         if let Some(rest) = text.strip_prefix(MAILBOX) {
-            let (realm, shard) = sharded(rest)?;
+            let (realm, shard) = parse_sharded(rest)?;
             return Ok(Self::Mailbox(MailboxKind::Mx(shard), realm));
         }
         if let Some(rest) = text.strip_prefix(ROUTE) {
-            let (realm, shard) = sharded(rest)?;
+            let (realm, shard) = parse_sharded(rest)?;
             return Ok(Self::RouteInbox(realm, shard));
         }
         let rest = text.strip_prefix(INTERNAL).ok_or(TopicError::Unknown)?;
@@ -239,7 +241,7 @@ impl std::str::FromStr for Topic {
 }
 
 /// Parses the realm of a legacy mailbox as canonical mxesc1, or else as unescaped text.
-fn legacy(text: &str) -> Result<Topic, TopicError> {
+fn parse_legacy_mailbox(text: &str) -> Result<Topic, TopicError> {
     match escape::decode_canonical(text) {
         Ok(realm) => Ok(Topic::Mailbox(MailboxKind::Legacy, RealmName::new(realm)?)),
         Err(error) if text.contains('%') => Err(error.into()),
@@ -247,7 +249,7 @@ fn legacy(text: &str) -> Result<Topic, TopicError> {
     }
 }
 
-fn sharded(text: &str) -> Result<(RealmName, Shard), TopicError> {
+fn parse_sharded(text: &str) -> Result<(RealmName, Shard), TopicError> {
     let (realm, shard) = text.split_once('/').ok_or(TopicError::Unknown)?;
     let shard = parse_hex(shard, 2).ok_or(TopicError::Shard)? as u8;
     Ok((RealmName::new(realm)?, Shard(shard)))

@@ -27,7 +27,7 @@ use std::borrow::Cow;
 use std::fmt;
 
 use super::{MxPath, MxRealm, PathError};
-use crate::name::NameProblem;
+use crate::name::NameErrorKind;
 use crate::percent::{self, PercentError};
 
 /// A parsed MXURI.
@@ -53,13 +53,13 @@ impl<'a> MxUri<'a> {
     /// Returns [`UriError`] with the byte offset in `text`.
     pub fn parse(text: &'a str) -> Result<Self, UriError> {
         if !text.get(..SCHEME.len()).is_some_and(|scheme| scheme.eq_ignore_ascii_case(SCHEME)) {
-            return Err(UriError::new(UriProblem::Scheme, 0));
+            return Err(UriError::new(UriErrorKind::Scheme, 0));
         }
         let (realm, path_start) = parse_realm(text)?;
         Ok(Self { realm, path: parse_path(text, path_start)? })
     }
 
-    /// The realm.
+    /// Returns the realm.
     #[must_use]
     pub fn realm(&self) -> &MxRealm<'a> {
         &self.realm
@@ -93,15 +93,15 @@ fn parse_realm(uri: &str) -> Result<(MxRealm<'_>, usize), UriError> {
     let end = uri[start..].find(['/', '?', '#']).map_or(uri.len(), |length| start + length);
     let raw = &uri[start..end];
     if let Some(offset) = raw.find(['@', ':']) {
-        let problem = if raw.contains('@') { UriProblem::UserInfo } else { UriProblem::Port };
-        return Err(UriError::new(problem, start + offset));
+        let kind = if raw.contains('@') { UriErrorKind::UserInfo } else { UriErrorKind::Port };
+        return Err(UriError::new(kind, start + offset));
     }
     reject_query(uri, end)?;
     let realm = MxRealm::new(decode_part(raw, start)?).map_err(|error| {
-        UriError::of_name(error.problem, |offset| start + percent::raw_offset(raw, offset))
+        UriError::from_name_error(error.kind, |offset| start + percent::raw_offset(raw, offset))
     })?;
     if end == uri.len() {
-        return Err(UriError::new(UriProblem::Empty, end));
+        return Err(UriError::new(UriErrorKind::Empty, end));
     }
     Ok((realm, end + 1))
 }
@@ -121,36 +121,36 @@ fn parse_path(uri: &str, start: usize) -> Result<MxPath<'static>, UriError> {
             (&uri[start..start + length], start + length, '.')
         }
     };
-    let labels = uri.get(labels_start..).ok_or(UriError::new(UriProblem::Empty, uri.len()))?;
+    let labels = uri.get(labels_start..).ok_or(UriError::new(UriErrorKind::Empty, uri.len()))?;
 
     let mut path = String::with_capacity(uri.len());
     // The offset of each part in `path` and in `uri`, for error reporting.
     let mut offsets = Vec::new();
-    for (mut at, parts, joiner) in [
+    for (mut part_offset, parts, joiner) in [
         (start, mounts.split_terminator('/').collect::<Vec<_>>(), '/'),
         (labels_start, labels.split(separator).collect(), '.'),
     ] {
         for raw in parts {
-            let part = decode_part(raw, at)?;
+            let part = decode_part(raw, part_offset)?;
             if part.is_empty() {
-                return Err(UriError::new(UriProblem::Empty, at));
+                return Err(UriError::new(UriErrorKind::Empty, part_offset));
             }
             // An escape must not introduce a separator.
             if let Some((offset, found)) =
                 part.char_indices().find(|&(_, c)| c == '/' || c == joiner)
             {
-                let offset = at + percent::raw_offset(raw, offset);
-                return Err(UriError::new(UriProblem::Character(found), offset));
+                let offset = part_offset + percent::raw_offset(raw, offset);
+                return Err(UriError::new(UriErrorKind::Character(found), offset));
             }
-            offsets.push((path.len(), at));
+            offsets.push((path.len(), part_offset));
             path.push_str(&part);
             path.push(joiner);
-            at += raw.len() + 1;
+            part_offset += raw.len() + 1;
         }
     }
     path.pop();
     MxPath::new(path).map_err(|error| {
-        UriError::of_path(error, |offset| {
+        UriError::from_path_error(error, |offset| {
             let part = offsets.iter().rfind(|(in_path, _)| *in_path <= offset);
             let (in_path, in_uri) = part.copied().unwrap_or((0, start));
             in_uri + percent::raw_offset(&uri[in_uri..], offset - in_path)
@@ -161,8 +161,8 @@ fn parse_path(uri: &str, start: usize) -> Result<MxPath<'static>, UriError> {
 /// Fails if a query or a fragment begins at `offset`.
 fn reject_query(uri: &str, offset: usize) -> Result<(), UriError> {
     match uri.as_bytes().get(offset) {
-        Some(b'?') => Err(UriError::new(UriProblem::Query, offset)),
-        Some(b'#') => Err(UriError::new(UriProblem::Fragment, offset)),
+        Some(b'?') => Err(UriError::new(UriErrorKind::Query, offset)),
+        Some(b'#') => Err(UriError::new(UriErrorKind::Fragment, offset)),
         _ => Ok(()),
     }
 }
@@ -170,16 +170,18 @@ fn reject_query(uri: &str, offset: usize) -> Result<(), UriError> {
 /// Percent-decodes a part of a URI that begins at offset `start`.
 fn decode_part(raw: &str, start: usize) -> Result<Cow<'_, str>, UriError> {
     percent::decode(raw).map_err(|error| match error {
-        PercentError::BadEscape { offset } => UriError::new(UriProblem::BadEscape, start + offset),
-        PercentError::NotUtf8 { offset } => UriError::new(UriProblem::NotUtf8, start + offset),
+        PercentError::BadEscape { offset } => {
+            UriError::new(UriErrorKind::BadEscape, start + offset)
+        }
+        PercentError::NotUtf8 { offset } => UriError::new(UriErrorKind::NotUtf8, start + offset),
     })
 }
 
 impl fmt::Display for MxUri<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.front(f)?;
+        self.write_prefix(f)?;
         let atom = self.path.as_str().rsplit('/').next().unwrap_or_default();
-        f.write_str(&percent::encode(atom, keeps_in_path))
+        f.write_str(&percent::encode(atom, is_path_literal))
     }
 }
 
@@ -188,23 +190,23 @@ impl MxUri<'_> {
     #[must_use]
     pub fn segmented(&self) -> impl fmt::Display {
         fmt::from_fn(|f| {
-            self.front(f)?;
+            self.write_prefix(f)?;
             f.write_str("-")?;
             let path = &self.path;
             for label in path.component().split('.').chain([path.plane().as_str(), path.message()])
             {
-                write!(f, "/{}", percent::encode(label, keeps_in_path))?;
+                write!(f, "/{}", percent::encode(label, is_path_literal))?;
             }
             Ok(())
         })
     }
 
-    fn front(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "matrix://{}/", percent::encode(self.realm.as_str(), keeps_in_realm))?;
+    fn write_prefix(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "matrix://{}/", percent::encode(self.realm.as_str(), is_realm_literal))?;
         for mount in self.path.mounts() {
             match mount {
                 "-" => f.write_str("%2D/")?,
-                mount => write!(f, "{}/", percent::encode(mount, keeps_in_path))?,
+                mount => write!(f, "{}/", percent::encode(mount, is_path_literal))?,
             }
         }
         Ok(())
@@ -212,22 +214,22 @@ impl MxUri<'_> {
 }
 
 /// RFC 3986 `unreserved` and `sub-delims`.
-fn keeps_in_realm(byte: u8) -> bool {
+fn is_realm_literal(byte: u8) -> bool {
     byte.is_ascii_alphanumeric() || b"-._~!$&'()+,;=".contains(&byte)
 }
 
 /// RFC 3986 `pchar`, except `*`, which no path contains.
-fn keeps_in_path(byte: u8) -> bool {
-    keeps_in_realm(byte) || matches!(byte, b':' | b'@')
+fn is_path_literal(byte: u8) -> bool {
+    is_realm_literal(byte) || matches!(byte, b':' | b'@')
 }
 
 /// The error returned for an invalid [`MxUri`]. Never contains the input.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("MXURI: {problem} at offset {offset}")]
+#[error("MXURI: {kind} at offset {offset}")]
 #[non_exhaustive]
 pub struct UriError {
     /// The kind of error.
-    pub problem: UriProblem,
+    pub kind: UriErrorKind,
     /// The byte offset of the error in the URI.
     pub offset: usize,
 }
@@ -235,7 +237,7 @@ pub struct UriError {
 /// The kinds of [`UriError`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
-pub enum UriProblem {
+pub enum UriErrorKind {
     /// The scheme is not `matrix://`.
     #[error("no `matrix://`")]
     Scheme,
@@ -245,10 +247,10 @@ pub enum UriProblem {
     /// The authority contains `:`.
     #[error("port")]
     Port,
-    /// A `?`.
+    /// The URI has a query.
     #[error("query")]
     Query,
-    /// A `#`.
+    /// The URI has a fragment.
     #[error("fragment")]
     Fragment,
     /// A segment, label, plane or message is empty or missing.
@@ -277,31 +279,33 @@ pub enum UriProblem {
 }
 
 impl UriError {
-    pub(super) fn new(problem: UriProblem, offset: usize) -> Self {
-        Self { problem, offset }
+    pub(super) fn new(kind: UriErrorKind, offset: usize) -> Self {
+        Self { kind, offset }
     }
 
-    /// Converts an error. `place` maps its offset to an offset in the URI.
-    fn of_name(problem: NameProblem, place: impl Fn(usize) -> usize) -> Self {
-        match problem {
-            NameProblem::Character { found, offset } => {
-                Self::new(UriProblem::Character(found), place(offset))
+    /// Converts a name error. `to_uri_offset` maps its offset to an offset in the URI.
+    fn from_name_error(kind: NameErrorKind, to_uri_offset: impl Fn(usize) -> usize) -> Self {
+        match kind {
+            NameErrorKind::Character { found, offset } => {
+                Self::new(UriErrorKind::Character(found), to_uri_offset(offset))
             }
-            NameProblem::TooLong { max, found }
-            | NameProblem::TooLongEscaped { max, found, .. } => {
-                Self::new(UriProblem::TooLong { max, found }, place(0))
+            NameErrorKind::TooLong { max, found }
+            | NameErrorKind::TooLongEscaped { max, found, .. } => {
+                Self::new(UriErrorKind::TooLong { max, found }, to_uri_offset(0))
             }
-            NameProblem::Empty { offset } => Self::new(UriProblem::Empty, place(offset)),
+            NameErrorKind::Empty { offset } => {
+                Self::new(UriErrorKind::Empty, to_uri_offset(offset))
+            }
             // No realm or path is reserved.
-            NameProblem::Reserved => Self::new(UriProblem::Empty, place(0)),
+            NameErrorKind::Reserved => Self::new(UriErrorKind::Empty, to_uri_offset(0)),
         }
     }
 
-    /// Converts an error. `place` maps its offset to an offset in the URI.
-    fn of_path(error: PathError, place: impl Fn(usize) -> usize) -> Self {
+    /// Converts a path error. `to_uri_offset` maps its offset to an offset in the URI.
+    fn from_path_error(error: PathError, to_uri_offset: impl Fn(usize) -> usize) -> Self {
         match error {
-            PathError::Text(problem) => Self::of_name(problem, place),
-            PathError::Plane { offset } => Self::new(UriProblem::Plane, place(offset)),
+            PathError::Text(kind) => Self::from_name_error(kind, to_uri_offset),
+            PathError::Plane { offset } => Self::new(UriErrorKind::Plane, to_uri_offset(offset)),
         }
     }
 }

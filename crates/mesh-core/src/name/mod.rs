@@ -60,12 +60,12 @@ const RESERVED_NODES: &[&str] = &[
 /// A tool named `events` would collide with the module's AMQP event queue.
 const RESERVED_TOOLS: &[&str] = &["events"];
 
-fn unless_reserved(text: &str, reserved: &[&str]) -> Result<(), NameProblem> {
-    if reserved.contains(&text) { Err(NameProblem::Reserved) } else { Ok(()) }
+fn check_not_reserved(text: &str, reserved: &[&str]) -> Result<(), NameErrorKind> {
+    if reserved.contains(&text) { Err(NameErrorKind::Reserved) } else { Ok(()) }
 }
 
 macro_rules! name_type {
-    ($(#[$doc:meta])* $name:ident, $kind:literal, $check:expr) => {
+    ($(#[$doc:meta])* $name:ident, $context:literal, $check:expr) => {
         $(#[$doc])*
         #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
         pub struct $name(Arc<str>);
@@ -77,10 +77,10 @@ macro_rules! name_type {
             /// Returns [`NameError`] with the byte offset of the error.
             pub fn new(text: impl AsRef<str>) -> Result<Self, NameError> {
                 let text = text.as_ref();
-                let check: fn(&str) -> Result<(), NameProblem> = $check;
+                let check: fn(&str) -> Result<(), NameErrorKind> = $check;
                 match check(text) {
                     Ok(()) => Ok(Self(Arc::from(text))),
-                    Err(problem) => Err(NameError { kind: $kind, problem }),
+                    Err(kind) => Err(NameError { context: $context, kind }),
                 }
             }
 
@@ -104,62 +104,63 @@ macro_rules! name_type {
 name_type!(
     /// A machine of the mesh: `[a-z0-9][a-z0-9-]{0,62}`, one subject token, not reserved.
     NodeName, "node name", |text| {
-        label(text)?;
-        unless_reserved(text, RESERVED_NODES)
+        check_label(text)?;
+        check_not_reserved(text, RESERVED_NODES)
     }
 );
 
 name_type!(
     /// A service of the mesh: `[a-z0-9][a-z0-9-]{0,62}`, one subject token, not reserved.
     ModuleName, "module name", |text| {
-        label(text)?;
-        unless_reserved(text, RESERVED_MODULES)
+        check_label(text)?;
+        check_not_reserved(text, RESERVED_MODULES)
     }
 );
 
 name_type!(
     /// A person who may call tools: `[a-z0-9][a-z0-9-]{0,62}`.
-    PersonName, "person name", label
+    PersonName, "person name", check_label
 );
 
 name_type!(
     /// The name of a controller, gateway or in-process broker: like a node name, but none is
     /// reserved.
-    InstanceName, "instance name", label
+    InstanceName, "instance name", check_label
 );
 
 name_type!(
     /// The name of a resource that a module provides, with the grammar of a tool name.
-    ProvisionName, "provision name", word
+    ProvisionName, "provision name", check_word
 );
 
 name_type!(
     /// A role held by exactly one instance, such as `mesh-broker`: like a node name, but none is
     /// reserved.
-    SeatName, "seat name", label
+    SeatName, "seat name", check_label
 );
 
 name_type!(
     /// A tool of a module: `[A-Za-z0-9][A-Za-z0-9_-]{0,62}`, one subject token.
     ToolName, "tool name", |text| {
-        word(text)?;
-        unless_reserved(text, RESERVED_TOOLS)
+        check_word(text)?;
+        check_not_reserved(text, RESERVED_TOOLS)
     }
 );
 
 name_type!(
     /// A command from a node to the controller, with the grammar of a tool name.
-    CommandName, "command name", word
+    CommandName, "command name", check_word
 );
 
 name_type!(
-    /// An event of a module: one or more tokens of the tool grammar joined by `.`, ≤ 200 bytes.
-    EventName, "event name", words
+    /// An event of a module: one or more tokens of the tool grammar joined by `.`, at most 200
+    /// bytes.
+    EventName, "event name", check_words
 );
 
 name_type!(
-    /// The id of an enrolment token: the grammar of a node, one subject token.
-    TokenId, "token id", label
+    /// The ID of an enrolment token: one subject token with the grammar of a node name.
+    TokenId, "token id", check_label
 );
 
 name_type!(
@@ -171,7 +172,7 @@ name_type!(
 impl InstanceName {
     /// Returns the default instance name, `c1`.
     #[must_use]
-    pub fn first() -> Self {
+    pub fn default_name() -> Self {
         Self(Arc::from("c1"))
     }
 }
@@ -187,40 +188,41 @@ impl RealmName {
 name_type!(
     /// A durable consumer: `<node>_<module>` for a module, or the name of the one consumer of a
     /// stream (`controller`, `builder`, a node's name). One subject token.
-    ConsumerName, "consumer name", |text| one_or_two_labels(text, '_')
+    ConsumerName, "consumer name", |text| check_one_or_two_labels(text, '_')
 );
 
 name_type!(
     /// A broker user, such as `mail.n1` or `controller-edge`: one or two labels, safe as a file
     /// name.
-    UserName, "user name", |text| one_or_two_labels(text, '.')
+    UserName, "user name", |text| check_one_or_two_labels(text, '.')
 );
 
-fn one_or_two_labels(text: &str, between: char) -> Result<(), NameProblem> {
-    let Some((first, second)) = text.split_once(between) else {
-        return label(text);
+fn check_one_or_two_labels(text: &str, separator: char) -> Result<(), NameErrorKind> {
+    let Some((first, second)) = text.split_once(separator) else {
+        return check_label(text);
     };
-    label(first)?;
-    label(second).map_err(|problem| shifted(problem, first.len() + 1))
+    check_label(first)?;
+    check_label(second).map_err(|kind| shift_offset(kind, first.len() + 1))
 }
 
 impl TokenId {
     /// Creates the ID `<node>-<32 hexadecimal digits>`, truncating the node name to fit.
     #[must_use]
     pub fn from_random(node: &NodeName, random: u128) -> Self {
-        Self(Arc::from(format!("{}-{random:032x}", Self::cut(node))))
+        Self(Arc::from(format!("{}-{random:032x}", Self::node_prefix(node))))
     }
 
     /// Truncates a node name to leave space for the random suffix.
-    fn cut(node: &NodeName) -> &str {
-        let most = 63 - 33;
-        &node.as_str()[..node.as_str().len().min(most)]
+    fn node_prefix(node: &NodeName) -> &str {
+        let max_len = 63 - 33;
+        &node.as_str()[..node.as_str().len().min(max_len)]
     }
 
     /// Returns `true` if the ID has the form that [`from_random`](Self::from_random) gives `node`.
     #[must_use]
-    pub fn names(&self, node: &NodeName) -> bool {
-        let random = self.0.strip_prefix(Self::cut(node)).and_then(|rest| rest.strip_prefix('-'));
+    pub fn is_for_node(&self, node: &NodeName) -> bool {
+        let random =
+            self.0.strip_prefix(Self::node_prefix(node)).and_then(|rest| rest.strip_prefix('-'));
         let is_random =
             |text: &str| text.len() >= 32 && text.bytes().all(|b| b.is_ascii_hexdigit());
         random.is_some_and(is_random)
@@ -240,7 +242,7 @@ impl SeatName {
 
 impl ToolName {
     /// Wraps a literal that is known to be valid.
-    pub(crate) fn fixed(name: &str) -> Self {
+    pub(crate) fn from_checked(name: &str) -> Self {
         debug_assert!(Self::new(name).is_ok(), "{name}");
         Self(Arc::from(name))
     }
@@ -249,19 +251,19 @@ impl ToolName {
 impl ConsumerName {
     /// Returns the name of a module's event consumer, `<node>_<module>`.
     #[must_use]
-    pub fn of_module(node: &NodeName, module: &ModuleName) -> Self {
+    pub fn for_module(node: &NodeName, module: &ModuleName) -> Self {
         Self(Arc::from(format!("{node}_{module}")))
     }
 
     /// Wraps a literal that is known to be valid.
-    pub(crate) fn fixed(name: &str) -> Self {
+    pub(crate) fn from_checked(name: &str) -> Self {
         debug_assert!(Self::new(name).is_ok(), "{name}");
         Self(Arc::from(name))
     }
 
     /// Returns the name of a node's declaration consumer.
     #[must_use]
-    pub fn of_node(node: &NodeName) -> Self {
+    pub fn for_node(node: &NodeName) -> Self {
         Self(Arc::from(node.as_str()))
     }
 
@@ -273,54 +275,56 @@ impl ConsumerName {
     }
 }
 
-/// `[a-z0-9][a-z0-9-]{0,62}`: nodes, modules, people.
-fn label(text: &str) -> Result<(), NameProblem> {
-    token(text, |c, first| c.is_ascii_lowercase() || c.is_ascii_digit() || (!first && c == '-'))
+/// Validates `[a-z0-9][a-z0-9-]{0,62}`, the grammar of node, module and person names.
+fn check_label(text: &str) -> Result<(), NameErrorKind> {
+    check_token(text, |c, first| {
+        c.is_ascii_lowercase() || c.is_ascii_digit() || (!first && c == '-')
+    })
 }
 
-/// `[A-Za-z0-9][A-Za-z0-9_-]{0,62}`: tools, commands, and the tokens of an event.
-fn word(text: &str) -> Result<(), NameProblem> {
-    token(text, |c, first| c.is_ascii_alphanumeric() || (!first && matches!(c, '-' | '_')))
+/// Validates `[A-Za-z0-9][A-Za-z0-9_-]{0,62}`, the grammar of tools, commands and event tokens.
+fn check_word(text: &str) -> Result<(), NameErrorKind> {
+    check_token(text, |c, first| c.is_ascii_alphanumeric() || (!first && matches!(c, '-' | '_')))
 }
 
-/// One or more words joined by `.`, at most 200 bytes.
-fn words(text: &str) -> Result<(), NameProblem> {
+/// Validates one or more words joined by `.`, at most 200 bytes in total.
+fn check_words(text: &str) -> Result<(), NameErrorKind> {
     const MAX: usize = 200;
     let mut start = 0;
     for part in text.split('.') {
-        word(part).map_err(|problem| shifted(problem, start))?;
+        check_word(part).map_err(|kind| shift_offset(kind, start))?;
         start += part.len() + 1;
     }
-    at_most(text, MAX)
+    check_length(text, MAX)
 }
 
 /// Validates a realm name.
 ///
 /// The length limits keep the internal reply topics and the escaped legacy mailbox within 255
 /// bytes.
-pub(crate) fn check_realm(text: &str) -> Result<(), NameProblem> {
+pub(crate) fn check_realm(text: &str) -> Result<(), NameErrorKind> {
     let mut label_start = 0;
     for (offset, found) in text.char_indices() {
         match found {
-            '.' if offset == label_start => return Err(NameProblem::Empty { offset }),
+            '.' if offset == label_start => return Err(NameErrorKind::Empty { offset }),
             '.' => label_start = offset + 1,
             _ if found == '/' || is_forbidden(found) => {
-                return Err(NameProblem::Character { found, offset });
+                return Err(NameErrorKind::Character { found, offset });
             }
             _ => {}
         }
     }
     if label_start == text.len() {
-        return Err(NameProblem::Empty { offset: label_start });
+        return Err(NameErrorKind::Empty { offset: label_start });
     }
-    at_most(text, MAX_SUBJECT_BYTES - "mx/1//_reply.".len() - 32)?;
+    check_length(text, MAX_SUBJECT_BYTES - "mx/1//_reply.".len() - 32)?;
     let max = MAX_SUBJECT_BYTES - "public.ingress.".len();
     let found = percent::mxesc1_len(text);
     if found > max {
         let fits =
             |end: &usize| text.get(..*end).is_some_and(|part| percent::mxesc1_len(part) <= max);
         let offset = (0..text.len()).rfind(fits).unwrap_or(0);
-        return Err(NameProblem::TooLongEscaped { max, found, offset });
+        return Err(NameErrorKind::TooLongEscaped { max, found, offset });
     }
     Ok(())
 }
@@ -330,31 +334,31 @@ pub(crate) fn is_forbidden(c: char) -> bool {
     matches!(c, '*' | '>' | '#' | '%') || c.is_whitespace() || c.is_control()
 }
 
-fn token(text: &str, allowed: impl Fn(char, bool) -> bool) -> Result<(), NameProblem> {
+fn check_token(text: &str, allowed: impl Fn(char, bool) -> bool) -> Result<(), NameErrorKind> {
     const MAX: usize = 63;
     if text.is_empty() {
-        return Err(NameProblem::Empty { offset: 0 });
+        return Err(NameErrorKind::Empty { offset: 0 });
     }
     for (offset, found) in text.char_indices() {
         if !allowed(found, offset == 0) {
-            return Err(NameProblem::Character { found, offset });
+            return Err(NameErrorKind::Character { found, offset });
         }
     }
-    at_most(text, MAX)
+    check_length(text, MAX)
 }
 
-fn at_most(text: &str, max: usize) -> Result<(), NameProblem> {
+fn check_length(text: &str, max: usize) -> Result<(), NameErrorKind> {
     if text.len() > max {
-        return Err(NameProblem::TooLong { max, found: text.len() });
+        return Err(NameErrorKind::TooLong { max, found: text.len() });
     }
     Ok(())
 }
 
-fn shifted(problem: NameProblem, by: usize) -> NameProblem {
-    match problem {
-        NameProblem::Empty { offset } => NameProblem::Empty { offset: offset + by },
-        NameProblem::Character { found, offset } => {
-            NameProblem::Character { found, offset: offset + by }
+fn shift_offset(kind: NameErrorKind, distance: usize) -> NameErrorKind {
+    match kind {
+        NameErrorKind::Empty { offset } => NameErrorKind::Empty { offset: offset + distance },
+        NameErrorKind::Character { found, offset } => {
+            NameErrorKind::Character { found, offset: offset + distance }
         }
         other => other,
     }
@@ -364,10 +368,10 @@ fn shifted(problem: NameProblem, by: usize) -> NameProblem {
 /// names, metrics and environment variables.
 ///
 /// ```
-/// assert_eq!(mesh_core::name::folded("Get_User"), mesh_core::name::folded("get-user"));
+/// assert_eq!(mesh_core::name::fold_name("Get_User"), "get-user");
 /// ```
 #[must_use]
-pub fn folded(name: &str) -> String {
+pub fn fold_name(name: &str) -> String {
     let fold = |c: char| if c == '_' { '-' } else { c.to_ascii_lowercase() };
     name.chars().map(fold).collect()
 }
@@ -376,21 +380,21 @@ pub fn folded(name: &str) -> String {
 ///
 /// Never contains the input.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{kind}: {problem}")]
+#[error("{}: {}", .context, .kind)]
 #[non_exhaustive]
 pub struct NameError {
-    /// The kind of name, such as `"module name"`.
-    pub kind: &'static str,
+    /// The type of name, such as `"module name"`.
+    pub context: &'static str,
     /// The kind of error.
-    pub problem: NameProblem,
+    pub kind: NameErrorKind,
 }
 
 /// The kinds of [`NameError`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
-pub enum NameProblem {
+pub enum NameErrorKind {
     /// The name or one of its labels is empty.
-    #[error("nothing at offset {offset}")]
+    #[error("empty label at offset {offset}")]
     Empty {
         /// Byte offset of the empty part.
         offset: usize,
@@ -405,8 +409,7 @@ pub enum NameProblem {
     },
     /// The name is too long after mxesc1 escaping.
     #[error(
-        "{found} bytes long with the escapes that a topic needs, from offset {offset} on more \
-         than {max}"
+        "{found} bytes long after escaping, at most {max} are allowed (exceeded at offset {offset})"
     )]
     TooLongEscaped {
         /// The limit for the escaped length.
@@ -429,7 +432,7 @@ pub enum NameProblem {
     Reserved,
 }
 
-impl NameProblem {
+impl NameErrorKind {
     /// Returns the byte offset of the error. For a length error, this is the first excess byte.
     #[must_use]
     pub fn offset(&self) -> usize {

@@ -7,10 +7,10 @@
 //! use mesh_core::subject::{Filter, Subject};
 //!
 //! let tools = Rules::allow([Filter::new("mesh.tools.>")?])
-//!     .except([Filter::new("mesh.tools.*.provision_grant")?]);
+//!     .with_denied([Filter::new("mesh.tools.*.provision_grant")?]);
 //! assert!(tools.permits(&Subject::new("mesh.tools.mail.send")?));
 //! assert!(!tools.permits(&Subject::new("mesh.tools.mail.provision_grant")?));
-//! assert!(!Rules::nothing().permits(&Subject::new("a")?));
+//! assert!(!Rules::deny_all().permits(&Subject::new("a")?));
 //! # Ok::<(), mesh_core::subject::SubjectError>(())
 //! ```
 
@@ -22,5 +22,5 @@ mod rules;
 mod tests;
 
 pub use principals::{ModuleGrants, PersonGrants, RealmGrants};
-pub use rights::{Effect, Origin, Right, Rights, Side};
-pub use rules::{Answers, Permissions, Responses, Rule, Rules, Verdict};
+pub use rights::{Direction, Effect, Origin, Right, Rights};
+pub use rules::{AccessDecision, Permissions, ReplyMode, ResponseBudget, Rule, Rules};

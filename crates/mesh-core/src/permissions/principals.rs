@@ -1,6 +1,6 @@
 //! The permissions of each kind of principal, including gateways and realm components.
 
-use super::{Answers, Permissions, Rights, Rule, Rules};
+use super::{Permissions, ReplyMode, Rights, Rule, Rules};
 use crate::identity::Principal;
 use crate::mx::{MailboxKind, MxPath, Shard, Topic, TopicError};
 use crate::name::{
@@ -36,16 +36,16 @@ pub enum PersonGrants {
 }
 
 impl Permissions {
-    /// Returns the permissions of [`Rights::of_module`] with scoped replies.
+    /// Returns the permissions of [`Rights::for_module`] with scoped replies.
     ///
     /// # Errors
     /// Returns `TooLong` if the names together exceed the subject length.
-    pub fn of_module(
+    pub fn for_module(
         node: &NodeName,
         module: &ModuleName,
         grants: &ModuleGrants,
     ) -> Result<Self, SubjectError> {
-        let rights = Rights::of_module(node, module, grants, Answers::Scoped)?;
+        let rights = Rights::for_module(node, module, grants, ReplyMode::Scoped)?;
         Ok(rights.permissions())
     }
 
@@ -53,89 +53,89 @@ impl Permissions {
     ///
     /// # Errors
     /// Returns `TooLong` if the names together exceed the subject length.
-    pub fn of_host(node: &NodeName) -> Result<Self, SubjectError> {
-        Ok(Rights::of_host(node)?.permissions())
+    pub fn for_host(node: &NodeName) -> Result<Self, SubjectError> {
+        Ok(Rights::for_host(node)?.permissions())
     }
 
-    /// Returns the permissions of [`Rights::of_builder`].
+    /// Returns the permissions of [`Rights::for_builder`].
     ///
     /// # Errors
     /// Returns `TooLong` if the names together exceed the subject length.
-    pub fn of_builder(node: &NodeName) -> Result<Self, SubjectError> {
-        Ok(Rights::of_builder(node)?.permissions())
+    pub fn for_builder(node: &NodeName) -> Result<Self, SubjectError> {
+        Ok(Rights::for_builder(node)?.permissions())
     }
 
-    /// Returns the permissions of [`Rights::of_person`].
+    /// Returns the permissions of [`Rights::for_person`].
     ///
     /// # Errors
     /// Returns `TooLong` if the names together exceed the subject length.
-    pub fn of_person(name: &PersonName, grants: &PersonGrants) -> Result<Self, SubjectError> {
-        Ok(Rights::of_person(name, grants)?.permissions())
+    pub fn for_person(name: &PersonName, grants: &PersonGrants) -> Result<Self, SubjectError> {
+        Ok(Rights::for_person(name, grants)?.permissions())
     }
 
-    /// Returns the permissions of [`Rights::of_enrolment`].
+    /// Returns the permissions of [`Rights::for_enrolment`].
     #[must_use]
-    pub fn of_enrolment(token: &TokenId) -> Self {
-        Rights::of_enrolment(token).permissions()
+    pub fn for_enrolment(token: &TokenId) -> Self {
+        Rights::for_enrolment(token).permissions()
     }
 
     /// Returns the permissions of [`Rights::of_controller`].
     #[must_use]
-    pub fn of_controller() -> Self {
-        Rights::of_controller().permissions()
+    pub fn for_controller() -> Self {
+        Rights::for_controller().permissions()
     }
 
-    /// Returns the permissions of [`Rights::of_controller_bus`].
+    /// Returns the permissions of [`Rights::for_controller_bus`].
     #[must_use]
-    pub fn of_controller_bus() -> Self {
-        Rights::of_controller_bus().permissions()
+    pub fn for_controller_bus() -> Self {
+        Rights::for_controller_bus().permissions()
     }
 
-    /// Returns the permissions of [`Rights::of_controller_edge`].
+    /// Returns the permissions of [`Rights::for_controller_edge`].
     #[must_use]
-    pub fn of_controller_edge() -> Self {
-        Rights::of_controller_edge().permissions()
+    pub fn for_controller_edge() -> Self {
+        Rights::for_controller_edge().permissions()
     }
 
     /// Lets a gateway subscribe to its realm's backbone mailboxes and publish to those of its
     /// `peers`.
     #[must_use]
-    pub fn of_gateway(
+    pub fn for_gateway(
         name: &InstanceName,
         realm: &RealmName,
         kinds: &[MailboxKind],
         peers: &[(RealmName, MailboxKind)],
     ) -> Self {
-        Self::between(name, realm, kinds, peers, None)
+        Self::for_backbone(name, realm, kinds, peers, None)
     }
 
-    /// Like [`of_gateway`](Self::of_gateway), but allows subscribing only in `group`.
+    /// Like [`for_gateway`](Self::for_gateway), but allows subscribing only in `group`.
     #[must_use]
-    pub fn of_shared_gateway(
+    pub fn for_shared_gateway(
         name: &InstanceName,
         realm: &RealmName,
         kinds: &[MailboxKind],
         peers: &[(RealmName, MailboxKind)],
         group: &QueueGroup,
     ) -> Self {
-        Self::between(name, realm, kinds, peers, Some(group))
+        Self::for_backbone(name, realm, kinds, peers, Some(group))
     }
 
-    fn between(
+    fn for_backbone(
         name: &InstanceName,
         realm: &RealmName,
         kinds: &[MailboxKind],
         peers: &[(RealmName, MailboxKind)],
         group: Option<&QueueGroup>,
     ) -> Self {
-        let inbox = Inbox::of(&Principal::Gateway { name: name.clone() });
-        let mine = kinds
+        let inbox = Inbox::for_principal(&Principal::Gateway { name: name.clone() });
+        let own_mailboxes = kinds
             .iter()
             .map(|kind| Rule { filter: kind.subject(realm).into(), group: group.cloned() });
-        let theirs = peers.iter().map(|(peer, kind)| Filter::from(kind.subject(peer)));
+        let peer_mailboxes = peers.iter().map(|(peer, kind)| Filter::from(kind.subject(peer)));
         Self {
-            publish: Rules::allow([inbox.echo_filter()]).also(theirs),
-            subscribe: Rules::allow([inbox.filter()]).also(mine),
+            publish: Rules::allow([inbox.echo_filter()]).with_allowed(peer_mailboxes),
+            subscribe: Rules::allow([inbox.filter()]).with_allowed(own_mailboxes),
             responses: None,
         }
     }
@@ -147,12 +147,16 @@ impl Permissions {
     /// The gateway cannot manage buckets, create consumers or use direct gets, so the server sends
     /// only its own JSON to a reply address.
     #[must_use]
-    pub fn of_gateway_state(name: &InstanceName, buckets: &[BucketName]) -> Self {
-        let inbox = Inbox::of(&Principal::Gateway { name: name.clone() });
+    pub fn for_gateway_state(name: &InstanceName, buckets: &[BucketName]) -> Self {
+        let inbox = Inbox::for_principal(&Principal::Gateway { name: name.clone() });
         let mut publish = vec![inbox.echo_filter()];
         let mut subscribe = vec![inbox.filter()];
-        for bucket in buckets.iter().cloned().map(BucketAddress::of) {
-            publish.extend([bucket.entries(), bucket.inspect().into(), bucket.read().into()]);
+        for bucket in buckets.iter().cloned().map(BucketAddress::new) {
+            publish.extend([
+                bucket.entries(),
+                bucket.info_subject().into(),
+                bucket.get_subject().into(),
+            ]);
             subscribe.push(bucket.changes());
         }
         Self { publish: Rules::allow(publish), subscribe: Rules::allow(subscribe), responses: None }
@@ -160,11 +164,11 @@ impl Permissions {
 
     /// Lets an administrator create and inspect a realm's state buckets.
     #[must_use]
-    pub fn of_state_administrator(name: &InstanceName, buckets: &[BucketName]) -> Self {
-        let inbox = Inbox::of(&Principal::Controller { name: name.clone() });
+    pub fn for_state_administrator(name: &InstanceName, buckets: &[BucketName]) -> Self {
+        let inbox = Inbox::for_principal(&Principal::Controller { name: name.clone() });
         let mut publish = vec![inbox.echo_filter()];
-        for bucket in buckets.iter().cloned().map(BucketAddress::of) {
-            publish.extend([bucket.create().into(), bucket.inspect().into()]);
+        for bucket in buckets.iter().cloned().map(BucketAddress::new) {
+            publish.extend([bucket.create_subject().into(), bucket.info_subject().into()]);
         }
         Self {
             publish: Rules::allow(publish),
@@ -177,7 +181,7 @@ impl Permissions {
 /// The exact paths that a component or gateway uses on a realm's internal bus.
 ///
 /// For a gateway, `calls` are the commands open to other realms, `emits` the paths for their
-/// events, and `hears` the events that they may lease. The bus rejects all others.
+/// events, and `subscribes` the events that they may lease. The bus rejects all others.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct RealmGrants {
     /// Commands to serve in the queue group `serve`.
@@ -187,7 +191,7 @@ pub struct RealmGrants {
     /// Events to publish.
     pub emits: Vec<MxPath<'static>>,
     /// Events to subscribe to.
-    pub hears: Vec<MxPath<'static>>,
+    pub subscribes: Vec<MxPath<'static>>,
     /// Whether to receive remote events on `watch.<random>.emits.*`.
     pub watches: bool,
     /// Whether to publish remote events to watchers, as a gateway does.
@@ -203,7 +207,7 @@ impl Permissions {
     ///
     /// # Errors
     /// Returns [`TopicError::TooLong`] if the realm and a path together exceed the subject length.
-    pub fn of_realm(
+    pub fn for_realm(
         principal: &Principal,
         realm: &RealmName,
         grants: &RealmGrants,
@@ -212,62 +216,65 @@ impl Permissions {
             paths.iter().map(|path| Ok(Topic::internal(realm, path)?.into())).collect()
         };
         let (accepts, calls) = (topics(&grants.accepts)?, topics(&grants.calls)?);
-        let (emits, hears) = (topics(&grants.emits)?, topics(&grants.hears)?);
+        let (emits, subscribes) = (topics(&grants.emits)?, topics(&grants.subscribes)?);
         let serve = |filter| Rule { filter, group: Some(QueueGroup::serve()) };
-        let answers = Topic::internal_replies(realm);
-        let watched = Topic::internal_watches(realm);
-        let inbox = Inbox::of(principal);
-        let answering = (!accepts.is_empty()).then(|| answers.clone());
-        let answered = (!calls.is_empty()).then_some(answers);
+        let replies = Topic::internal_replies(realm);
+        let watch_topics = Topic::internal_watches(realm);
+        let inbox = Inbox::for_principal(principal);
+        let sends_replies = (!accepts.is_empty()).then(|| replies.clone());
+        let receives_replies = (!calls.is_empty()).then_some(replies);
         Ok(Self {
             publish: Rules::allow([inbox.echo_filter()])
-                .also(calls)
-                .also(emits)
-                .also(grants.serves_watches.then(|| watched.clone()))
-                .also(answering),
+                .with_allowed(calls)
+                .with_allowed(emits)
+                .with_allowed(grants.serves_watches.then(|| watch_topics.clone()))
+                .with_allowed(sends_replies),
             subscribe: Rules::allow([inbox.filter()])
-                .also(accepts.into_iter().map(serve))
-                .also(hears)
-                .also(grants.watches.then_some(watched))
-                .also(answered.map(Rule::from)),
+                .with_allowed(accepts.into_iter().map(serve))
+                .with_allowed(subscribes)
+                .with_allowed(grants.watches.then_some(watch_topics))
+                .with_allowed(receives_replies.map(Rule::from)),
             responses: None,
         })
     }
 
     /// Returns a gateway's permissions on the internal bus: the `open` paths, the gateway's own
-    /// commands, replies between replicas, and watches. Only `calls`, `emits` and `hears` of `open`
+    /// commands, replies between replicas, and watches. Only `calls`, `emits` and `subscribes` of
+    /// `open`
     /// matter.
     ///
     /// # Errors
-    /// Returns the errors of [`of_realm`](Self::of_realm).
-    pub fn of_realm_gateway(
+    /// Returns the errors of [`for_realm`](Self::for_realm).
+    pub fn for_realm_gateway(
         name: &InstanceName,
         realm: &RealmName,
         open: &RealmGrants,
     ) -> Result<Self, TopicError> {
         let principal = Principal::Gateway { name: name.clone() };
         let open = RealmGrants { accepts: Vec::new(), watches: false, ..open.clone() };
-        let reached = Self::of_realm(&principal, realm, &open)?;
-        let (answers, watched) = (Topic::internal_replies(realm), Topic::internal_watches(realm));
-        let siblings = Filter::from(Topic::gateways_answers(realm));
-        let own = Topic::gateways_own(realm);
+        let open_paths = Self::for_realm(&principal, realm, &open)?;
+        let (replies, watch_topics) =
+            (Topic::internal_replies(realm), Topic::internal_watches(realm));
+        let replicas = Filter::from(Topic::replica_replies(realm));
+        let commands = Topic::gateway_commands(realm);
         let serve = |filter| Rule { filter, group: Some(QueueGroup::serve()) };
-        let all = Self {
-            publish: Rules::allow([answers.clone(), watched.clone(), siblings.clone()])
-                .also(own.clone()),
-            subscribe: Rules::allow([answers, watched, siblings]).also(own.map(serve)),
+        let built_in = Self {
+            publish: Rules::allow([replies.clone(), watch_topics.clone(), replicas.clone()])
+                .with_allowed(commands.clone()),
+            subscribe: Rules::allow([replies, watch_topics, replicas])
+                .with_allowed(commands.map(serve)),
             responses: None,
         };
-        Ok(reached.and(all))
+        Ok(open_paths.merge(built_in))
     }
 
     /// Lets an operator use the gateways' admin API on the internal bus, and nothing else.
     #[must_use]
-    pub fn of_realm_operator(name: &PersonName, realm: &RealmName) -> Self {
-        let inbox = Inbox::of(&Principal::Person { name: name.clone() });
-        let [_, _, asked] = Topic::gateways_own(realm);
+    pub fn for_realm_operator(name: &PersonName, realm: &RealmName) -> Self {
+        let inbox = Inbox::for_principal(&Principal::Person { name: name.clone() });
+        let [_, _, admin_api] = Topic::gateway_commands(realm);
         Self {
-            publish: Rules::allow([inbox.echo_filter(), asked]),
+            publish: Rules::allow([inbox.echo_filter(), admin_api]),
             subscribe: Rules::allow([
                 inbox.filter(),
                 Topic::internal_replies(realm),
@@ -278,19 +285,19 @@ impl Permissions {
     }
 
     /// Lets a router subscribe to its route inbox and publish to its neighbours' inboxes and its
-    /// realm's mailbox (protocol §8). Routers trust whatever arrives in the inbox, so grant
+    /// realm's mailbox (protocol §8). Routers trust every message in the inbox, so grant
     /// publishing there only to neighbours and the realm's gateway.
     #[must_use]
-    pub fn of_router(name: &InstanceName, realm: &RealmName, neighbours: &[RealmName]) -> Self {
-        let inbox = Inbox::of(&Principal::Gateway { name: name.clone() });
+    pub fn for_router(name: &InstanceName, realm: &RealmName, neighbours: &[RealmName]) -> Self {
+        let inbox = Inbox::for_principal(&Principal::Gateway { name: name.clone() });
         let route = |realm| Filter::from(Topic::route_inbox(realm, Shard::default()));
         let mailbox = Filter::from(MailboxKind::default().subject(realm));
         let publish = [inbox.echo_filter(), mailbox];
         // A realm's routers share the load.
-        let own = Rule { filter: route(realm), group: Some(QueueGroup::serve()) };
+        let route_inbox = Rule { filter: route(realm), group: Some(QueueGroup::serve()) };
         Self {
-            publish: Rules::allow(publish).also(neighbours.iter().map(route)),
-            subscribe: Rules::allow([Rule::from(inbox.filter()), own]),
+            publish: Rules::allow(publish).with_allowed(neighbours.iter().map(route)),
+            subscribe: Rules::allow([Rule::from(inbox.filter()), route_inbox]),
             responses: None,
         }
     }
@@ -316,41 +323,50 @@ mod tests {
     #[test]
     fn component_receives_commands_and_can_reply() {
         let grants = RealmGrants {
-            accepts: vec![path("desk.accepts.greet")],
-            emits: vec![path("desk.emits.greeted")],
+            accepts: vec![path("greeter.accepts.greet")],
+            emits: vec![path("greeter.emits.greeted")],
             ..RealmGrants::default()
         };
-        let desk =
-            Principal::Module { node: "n1".parse().unwrap(), module: "desk".parse().unwrap() };
-        let may = Permissions::of_realm(&desk, &"acme.com".parse().unwrap(), &grants).unwrap();
-        let accepts = Filter::new("mx/1/acme.com/desk.accepts.greet").unwrap();
-        assert!(may.subscribe.permits_filter(&accepts, Some(&QueueGroup::serve())));
-        assert!(!may.subscribe.permits_filter(&accepts, None), "who shares calls reads no other's");
+        let greeter =
+            Principal::Module { node: "n1".parse().unwrap(), module: "greeter".parse().unwrap() };
+        let permissions =
+            Permissions::for_realm(&greeter, &"acme.com".parse().unwrap(), &grants).unwrap();
+        let accepts = Filter::new("mx/1/acme.com/greeter.accepts.greet").unwrap();
+        assert!(permissions.subscribe.permits_filter(&accepts, Some(&QueueGroup::serve())));
+        assert!(
+            !permissions.subscribe.permits_filter(&accepts, None),
+            "the queue group is required"
+        );
         let reply = "mx/1/acme.com/_reply.00112233445566778899aabbccddeeff";
-        assert!(may.publish.permits(&subject(reply)));
-        assert!(may.publish.permits(&subject("mx/1/acme.com/desk.emits.greeted")));
-        for other in ["mx/1/acme.com/desk.accepts.greet", "mx/1/acme.com/shop.emits.sold"] {
-            assert!(!may.publish.permits(&subject(other)), "{other}");
+        assert!(permissions.publish.permits(&subject(reply)));
+        assert!(permissions.publish.permits(&subject("mx/1/acme.com/greeter.emits.greeted")));
+        for other in ["mx/1/acme.com/greeter.accepts.greet", "mx/1/acme.com/shop.emits.sold"] {
+            assert!(!permissions.publish.permits(&subject(other)), "{other}");
         }
-        for other in [reply, "mx/1/acme.com/shop.accepts.buy", "mx/1/other/desk.accepts.greet"] {
-            assert!(!may.subscribe.permits_filter(&Filter::new(other).unwrap(), None), "{other}");
+        for other in [reply, "mx/1/acme.com/shop.accepts.buy", "mx/1/other/greeter.accepts.greet"] {
+            assert!(
+                !permissions.subscribe.permits_filter(&Filter::new(other).unwrap(), None),
+                "{other}"
+            );
         }
     }
 
     #[test]
     fn internal_gateway_reaches_only_open_paths() {
         let grants =
-            RealmGrants { calls: vec![path("desk.accepts.greet")], ..RealmGrants::default() };
-        let may = Permissions::of_realm(&gateway(), &"acme.com".parse().unwrap(), &grants).unwrap();
-        assert!(may.publish.permits(&subject("mx/1/acme.com/desk.accepts.greet")));
-        assert!(!may.publish.permits(&subject("mx/1/acme.com/desk.accepts.delete")));
-        let answers = Filter::new("mx/1/acme.com/_reply.*").unwrap();
-        assert!(may.subscribe.permits_filter(&answers, None));
-        assert!(!may.publish.permits(&subject("mx/1/acme.com/_reply.00")));
-        let watched = subject("mx/1/acme.com/watch.0a.emits.event");
-        assert!(!may.publish.permits(&watched));
+            RealmGrants { calls: vec![path("greeter.accepts.greet")], ..RealmGrants::default() };
+        let permissions =
+            Permissions::for_realm(&gateway(), &"acme.com".parse().unwrap(), &grants).unwrap();
+        assert!(permissions.publish.permits(&subject("mx/1/acme.com/greeter.accepts.greet")));
+        assert!(!permissions.publish.permits(&subject("mx/1/acme.com/greeter.accepts.delete")));
+        let replies = Filter::new("mx/1/acme.com/_reply.*").unwrap();
+        assert!(permissions.subscribe.permits_filter(&replies, None));
+        assert!(!permissions.publish.permits(&subject("mx/1/acme.com/_reply.00")));
+        let watch_topics = subject("mx/1/acme.com/watch.0a.emits.event");
+        assert!(!permissions.publish.permits(&watch_topics));
         let grants = RealmGrants { serves_watches: true, ..RealmGrants::default() };
-        let may = Permissions::of_realm(&gateway(), &"acme.com".parse().unwrap(), &grants).unwrap();
-        assert!(may.publish.permits(&watched));
+        let permissions =
+            Permissions::for_realm(&gateway(), &"acme.com".parse().unwrap(), &grants).unwrap();
+        assert!(permissions.publish.permits(&watch_topics));
     }
 }

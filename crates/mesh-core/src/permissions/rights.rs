@@ -1,6 +1,6 @@
 //! The rights of each kind of principal, with their origins (protocol §4).
 
-use super::{Answers, ModuleGrants, Permissions, PersonGrants, Responses, Rule};
+use super::{ModuleGrants, Permissions, PersonGrants, ReplyMode, ResponseBudget, Rule};
 use crate::identity::{Principal, Responder};
 use crate::name::{ConsumerName, ModuleName, NodeName, PersonName, TokenId, ToolName};
 use crate::port::QueueGroup;
@@ -13,7 +13,7 @@ use crate::topology::{
 
 /// The operation that a right applies to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum Side {
+pub enum Direction {
     /// Publishing.
     Publish,
     /// Subscribing.
@@ -71,23 +71,23 @@ impl Origin {
 /// A single right and its origin.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Right {
-    /// The operation that a right applies to.
-    pub side: Side,
-    /// Whether a right allows or denies. A denial takes precedence.
+    /// Whether the right concerns publishing or subscribing.
+    pub direction: Direction,
+    /// Whether the right allows or denies.
     pub effect: Effect,
     /// The filter and queue group. A denial has no group.
     pub rule: Rule,
-    /// The source of a right: a field of a manifest or mesh file, or the protocol.
+    /// The field or protocol rule that the right comes from.
     pub origin: Origin,
 }
 
 /// The rights of one account with their origins. See also [`permissions`](Self::permissions).
 ///
 /// ```
-/// use mesh_core::permissions::{Answers, ModuleGrants, Rights};
+/// use mesh_core::permissions::{ModuleGrants, ReplyMode, Rights};
 ///
 /// let grants = ModuleGrants { emits: vec!["sent".parse()?], ..ModuleGrants::default() };
-/// let rights = Rights::of_module(&"n1".parse()?, &"mail".parse()?, &grants, Answers::Scoped)?;
+/// let rights = Rights::for_module(&"n1".parse()?, &"mail".parse()?, &grants, ReplyMode::Scoped)?;
 /// let event = rights.iter().find(|right| right.rule.filter.as_str() == "mesh.events.mail.sent");
 /// assert_eq!(event.and_then(|right| right.origin.field()).as_deref(), Some("emits[0]"));
 /// # Ok::<(), Box<dyn std::error::Error>>(())
@@ -95,23 +95,24 @@ pub struct Right {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Rights {
     list: Vec<Right>,
-    responses: Option<Responses>,
+    responses: Option<ResponseBudget>,
 }
 
 impl Rights {
-    /// Attributes all of `permissions` to the protocol rule described by `words`.
+    /// Attributes all of `permissions` to the protocol rule described by `description`.
     #[must_use]
-    pub fn by_rule(permissions: &Permissions, words: &'static str) -> Self {
+    pub fn from_permissions(permissions: &Permissions, description: &'static str) -> Self {
         let mut rights = Self { list: Vec::new(), responses: permissions.responses };
-        let origin = Origin::Rule(words);
-        for (side, rules) in
-            [(Side::Publish, &permissions.publish), (Side::Subscribe, &permissions.subscribe)]
-        {
+        let origin = Origin::Rule(description);
+        for (direction, rules) in [
+            (Direction::Publish, &permissions.publish),
+            (Direction::Subscribe, &permissions.subscribe),
+        ] {
             for rule in rules.allowed() {
-                rights.push(side, Effect::Allow, rule.clone(), origin);
+                rights.push(direction, Effect::Allow, rule.clone(), origin);
             }
             for filter in rules.denied() {
-                rights.push(side, Effect::Deny, filter.clone().into(), origin);
+                rights.push(direction, Effect::Deny, filter.clone().into(), origin);
             }
         }
         rights
@@ -124,7 +125,7 @@ impl Rights {
 
     /// Returns the `allow_responses` budget, if any.
     #[must_use]
-    pub fn responses(&self) -> Option<Responses> {
+    pub fn responses(&self) -> Option<ResponseBudget> {
         self.responses
     }
 
@@ -132,13 +133,13 @@ impl Rights {
     #[must_use]
     pub fn permissions(&self) -> Permissions {
         let rights = self.list.iter();
-        let rights = rights.map(|right| (right.side, right.effect, right.rule.clone()));
-        Permissions::of_rights(rights, self.responses)
+        let rights = rights.map(|right| (right.direction, right.effect, right.rule.clone()));
+        Permissions::from_rules(rights, self.responses)
     }
 
     /// Adds the rights of `other`.
     #[must_use]
-    pub fn and(mut self, other: Self) -> Self {
+    pub fn merge(mut self, other: Self) -> Self {
         for right in other.list {
             if !self.list.contains(&right) {
                 self.list.push(right);
@@ -149,23 +150,23 @@ impl Rights {
     }
 
     fn allow_publish(&mut self, filter: Filter, origin: Origin) {
-        self.push(Side::Publish, Effect::Allow, filter.into(), origin);
+        self.push(Direction::Publish, Effect::Allow, filter.into(), origin);
     }
 
     fn allow_subscribe(&mut self, rule: impl Into<Rule>, origin: Origin) {
-        self.push(Side::Subscribe, Effect::Allow, rule.into(), origin);
+        self.push(Direction::Subscribe, Effect::Allow, rule.into(), origin);
     }
 
     fn deny_publish(&mut self, filter: Filter, origin: Origin) {
-        self.push(Side::Publish, Effect::Deny, filter.into(), origin);
+        self.push(Direction::Publish, Effect::Deny, filter.into(), origin);
     }
 
-    fn allow_responses(&mut self, responses: Responses) {
+    fn allow_responses(&mut self, responses: ResponseBudget) {
         self.responses = Some(responses);
     }
 
-    fn push(&mut self, side: Side, effect: Effect, rule: Rule, origin: Origin) {
-        self.list.push(Right { side, effect, rule, origin });
+    fn push(&mut self, direction: Direction, effect: Effect, rule: Rule, origin: Origin) {
+        self.list.push(Right { direction, effect, rule, origin });
     }
 }
 
@@ -185,28 +186,27 @@ impl<'a> IntoIterator for &'a Rights {
     }
 }
 
-const OWN_INBOX: Origin = Origin::Rule("everybody hears the own inbox");
-const ECHO: Origin = Origin::Rule("everybody may send to itself, to know what was handled before");
-const DECLARATIONS: Origin = Origin::Rule("a host reads the declarations of its node");
-const REPORTS: Origin = Origin::Rule("a host reports of its node");
-const ALIVE: Origin = Origin::Rule("a host says that its node is there");
-const ASKS: Origin = Origin::Rule("a host asks the controller as its node");
-const REQUESTS: Origin = Origin::Rule("a builder reads what is to be built");
-const BUILT: Origin = Origin::Rule("a builder says what it has built");
-const PROVISIONING: Origin = Origin::Rule("the controller alone has providers grant and withdraw");
-const ENROLS: Origin = Origin::Rule("who holds a token enrols its node");
-const DECLARES: Origin = Origin::Rule("the controller declares what a node is to run");
-const ORDERS: Origin = Origin::Rule("the controller orders builds");
-const DEAD: Origin = Origin::Rule("the controller keeps dead letters");
-const REPLAYS: Origin = Origin::Rule("the controller sends dead letters back");
-const SERVER_API: Origin = Origin::Rule("the controller alone has the server's API");
-const HEARTBEATS: Origin = Origin::Rule("the controller hears which nodes are there");
-const WORK: Origin =
-    Origin::Rule("the controller reads reports, enrolments and outcomes of builds");
-const NOTICES: Origin =
-    Origin::Rule("the controller reads the server's notices of given-up events");
-const ASKED: Origin = Origin::Rule("the controller answers what nodes ask");
-const ENROLLED: Origin = Origin::Rule("the controller answers who enrols");
+const OWN_INBOX: Origin = Origin::Rule("every user may subscribe to its own inbox");
+const ECHO: Origin = Origin::Rule("every user may publish to itself as a round-trip barrier");
+const READ_DECLARATIONS: Origin = Origin::Rule("a host consumes its node's declarations");
+const REPORTS: Origin = Origin::Rule("a host publishes its node's reports");
+const SEND_HEARTBEATS: Origin = Origin::Rule("a host publishes its node's heartbeats");
+const NODE_REQUESTS: Origin = Origin::Rule("a host sends its node's requests to the controller");
+const READ_BUILD_REQUESTS: Origin = Origin::Rule("a builder consumes build requests");
+const BUILD_RESULTS: Origin = Origin::Rule("a builder publishes build results");
+const PROVISIONING: Origin = Origin::Rule("only the controller may call the provisioning tools");
+const ENROLMENT: Origin = Origin::Rule("a token holder may enrol its node");
+const SEND_DECLARATIONS: Origin = Origin::Rule("the controller publishes node declarations");
+const SEND_BUILD_REQUESTS: Origin = Origin::Rule("the controller publishes build requests");
+const DEAD_LETTERS: Origin = Origin::Rule("the controller publishes dead letters");
+const REPLAYS: Origin = Origin::Rule("the controller replays dead letters");
+const SERVER_API: Origin = Origin::Rule("only the controller may use the JetStream API");
+const READ_HEARTBEATS: Origin = Origin::Rule("the controller receives node heartbeats");
+const CONTROL_QUEUE: Origin =
+    Origin::Rule("the controller consumes reports, enrolments and build results");
+const ADVISORIES: Origin = Origin::Rule("the controller consumes dead-letter advisories");
+const NODE_REPLIES: Origin = Origin::Rule("the controller serves node requests");
+const ENROLMENT_REPLIES: Origin = Origin::Rule("the controller replies to enrolments");
 
 impl Rights {
     /// Returns the rights of a module instance. Provisioning tools in `calls` and `tools` are
@@ -214,14 +214,14 @@ impl Rights {
     ///
     /// # Errors
     /// Returns `TooLong` if the names together exceed the subject length.
-    pub fn of_module(
+    pub fn for_module(
         node: &NodeName,
         module: &ModuleName,
         grants: &ModuleGrants,
-        answers: Answers,
+        reply_mode: ReplyMode,
     ) -> Result<Self, SubjectError> {
-        let who = Principal::Module { node: node.clone(), module: module.clone() };
-        let mut rights = Self::with_inbox(&who);
+        let principal = Principal::Module { node: node.clone(), module: module.clone() };
+        let mut rights = Self::with_inbox(&principal);
         for (index, event) in grants.emits.iter().enumerate() {
             let event = MeshSubject::Event { module: module.clone(), event: event.clone() };
             rights.allow_publish(event.to_subject()?.into(), Origin::Emits(index));
@@ -232,28 +232,32 @@ impl Rights {
             rights.allow_publish(tool_filter(other, tool)?, Origin::Calls(index));
         }
         if grants.consumes {
-            let name = ConsumerName::of_module(node, module);
-            rights.consumes(ConsumerRef::new(StreamName::Events, name), true, Origin::Consumes);
+            let name = ConsumerName::for_module(node, module);
+            rights.allow_consume(
+                ConsumerRef::new(StreamName::Events, name),
+                true,
+                Origin::Consumes,
+            );
         }
         let mut served = Vec::new();
         for (index, tool) in grants.tools.iter().enumerate().filter(|(_, tool)| ordinary(tool)) {
             served.push((tool.clone(), Origin::Tools(index)));
         }
-        let mut because = Origin::Serves;
+        let mut reply_origin = Origin::Serves;
         if grants.provides {
             if served.is_empty() {
-                because = Origin::Provides;
+                reply_origin = Origin::Provides;
             }
-            let reserved = [GRANT_TOOL, WITHDRAW_TOOL].map(ToolName::fixed);
+            let reserved = [GRANT_TOOL, WITHDRAW_TOOL].map(ToolName::from_checked);
             served.extend(reserved.map(|tool| (tool, Origin::Provides)));
         }
         if !served.is_empty() {
-            match answers {
-                Answers::Scoped => {
-                    let mine = ReplyAddress::filter(&Responder::Module(module.clone()));
-                    rights.allow_publish(mine, because);
+            match reply_mode {
+                ReplyMode::Scoped => {
+                    let reply_filter = ReplyAddress::filter(&Responder::Module(module.clone()));
+                    rights.allow_publish(reply_filter, reply_origin);
                 }
-                Answers::AllowResponses(responses) => rights.allow_responses(responses),
+                ReplyMode::AllowResponses(responses) => rights.allow_responses(responses),
             }
         }
         for (tool, origin) in served {
@@ -267,15 +271,15 @@ impl Rights {
     ///
     /// # Errors
     /// Returns `TooLong` if the names together exceed the subject length.
-    pub fn of_host(node: &NodeName) -> Result<Self, SubjectError> {
+    pub fn for_host(node: &NodeName) -> Result<Self, SubjectError> {
         let mut rights = Self::with_inbox(&Principal::Host { node: node.clone() });
         let report = MeshSubject::Report { node: node.clone() };
         rights.allow_publish(report.to_subject()?.into(), REPORTS);
         let alive = MeshSubject::Alive { node: node.clone() };
-        rights.allow_publish(alive.to_subject()?.into(), ALIVE);
-        rights.allow_publish(Filter::new(format!("mesh.ask.{node}.*"))?, ASKS);
-        let consumer = ConsumerRef::new(StreamName::Nodes, ConsumerName::of_node(node));
-        rights.consumes(consumer, false, DECLARATIONS);
+        rights.allow_publish(alive.to_subject()?.into(), SEND_HEARTBEATS);
+        rights.allow_publish(Filter::new(format!("mesh.ask.{node}.*"))?, NODE_REQUESTS);
+        let consumer = ConsumerRef::new(StreamName::Nodes, ConsumerName::for_node(node));
+        rights.allow_consume(consumer, false, READ_DECLARATIONS);
         Ok(rights)
     }
 
@@ -283,11 +287,11 @@ impl Rights {
     ///
     /// # Errors
     /// Returns `TooLong` if the names together exceed the subject length.
-    pub fn of_builder(node: &NodeName) -> Result<Self, SubjectError> {
+    pub fn for_builder(node: &NodeName) -> Result<Self, SubjectError> {
         let mut rights = Self::with_inbox(&Principal::Builder { node: node.clone() });
-        rights.allow_publish(MeshSubject::Built.to_subject()?.into(), BUILT);
-        let consumer = ConsumerRef::new(StreamName::Builds, ConsumerName::fixed("builder"));
-        rights.consumes(consumer, true, REQUESTS);
+        rights.allow_publish(MeshSubject::Built.to_subject()?.into(), BUILD_RESULTS);
+        let consumer = ConsumerRef::new(StreamName::Builds, ConsumerName::from_checked("builder"));
+        rights.allow_consume(consumer, true, READ_BUILD_REQUESTS);
         Ok(rights)
     }
 
@@ -295,7 +299,7 @@ impl Rights {
     ///
     /// # Errors
     /// Returns `TooLong` if the names together exceed the subject length.
-    pub fn of_person(name: &PersonName, grants: &PersonGrants) -> Result<Self, SubjectError> {
+    pub fn for_person(name: &PersonName, grants: &PersonGrants) -> Result<Self, SubjectError> {
         let mut rights = Self::with_inbox(&Principal::Person { name: name.clone() });
         match grants {
             PersonGrants::Administrator => {
@@ -315,32 +319,34 @@ impl Rights {
 
     /// Returns the rights of a token holder: the enrolment subject and an inbox.
     #[must_use]
-    pub fn of_enrolment(token: &TokenId) -> Self {
+    pub fn for_enrolment(token: &TokenId) -> Self {
         let mut rights = Self::with_inbox(&Principal::Enrolment { token: token.clone() });
-        rights.allow_publish(fixed("mesh.control.enrol"), ENROLS);
+        rights.allow_publish(filter_from("mesh.control.enrol"), ENROLMENT);
         rights
     }
 
     /// Returns the rights of both controller users, for brokers with a single account.
     #[must_use]
-    pub fn of_controller() -> Self {
-        Self::of_controller_bus().and(Self::of_controller_edge())
+    pub fn for_controller() -> Self {
+        Self::for_controller_bus().merge(Self::for_controller_edge())
     }
 
     /// Returns the rights of `controller` in the account BUS: declarations, build requests, dead
     /// letters, replays and the JetStream API.
     #[must_use]
-    pub fn of_controller_bus() -> Self {
-        let mut rights = Self::of_any_controller();
-        rights.allow_publish(fixed("mesh.node.*.declare"), DECLARES);
-        rights.allow_publish(fixed("mesh.build.request"), ORDERS);
-        rights.allow_publish(fixed("mesh.events.dead"), DEAD);
-        rights.allow_publish(fixed("mesh.replay.>"), REPLAYS);
+    pub fn for_controller_bus() -> Self {
+        let mut rights = Self::controller_base();
+        rights.allow_publish(filter_from("mesh.node.*.declare"), SEND_DECLARATIONS);
+        rights.allow_publish(filter_from("mesh.build.request"), SEND_BUILD_REQUESTS);
+        rights.allow_publish(filter_from("mesh.events.dead"), DEAD_LETTERS);
+        rights.allow_publish(filter_from("mesh.replay.>"), REPLAYS);
         rights.allow_publish(api_filter(), SERVER_API);
-        rights.allow_subscribe(fixed("mesh.control.*.alive"), HEARTBEATS);
-        for (stream, origin) in [(StreamName::Control, WORK), (StreamName::Advisories, NOTICES)] {
-            let name = ConsumerName::fixed("controller");
-            rights.consumes(ConsumerRef::new(stream, name), true, origin);
+        rights.allow_subscribe(filter_from("mesh.control.*.alive"), READ_HEARTBEATS);
+        for (stream, origin) in
+            [(StreamName::Control, CONTROL_QUEUE), (StreamName::Advisories, ADVISORIES)]
+        {
+            let name = ConsumerName::from_checked("controller");
+            rights.allow_consume(ConsumerRef::new(stream, name), true, origin);
         }
         rights
     }
@@ -349,28 +355,31 @@ impl Rights {
     /// replies and provisioning. EDGE has no streams or API, so a forged reply address cannot reach
     /// them.
     #[must_use]
-    pub fn of_controller_edge() -> Self {
-        let mut rights = Self::of_any_controller();
+    pub fn for_controller_edge() -> Self {
+        let mut rights = Self::controller_base();
         for tool in [GRANT_TOOL, WITHDRAW_TOOL] {
-            rights.allow_publish(fixed(&format!("mesh.tools.*.{tool}")), PROVISIONING);
+            rights.allow_publish(filter_from(&format!("mesh.tools.*.{tool}")), PROVISIONING);
         }
-        rights.allow_publish(fixed("_INBOX.host.*.controller.>"), ASKED);
-        rights.allow_publish(fixed("_INBOX.enrol.*.answer"), ENROLLED);
-        let group = QueueGroup::of_consumer(&ConsumerName::fixed("controller"));
-        rights.allow_subscribe(Rule { filter: fixed("mesh.ask.*.*"), group: Some(group) }, ASKED);
+        rights.allow_publish(filter_from("_INBOX.host.*.controller.>"), NODE_REPLIES);
+        rights.allow_publish(filter_from("_INBOX.enrol.*.answer"), ENROLMENT_REPLIES);
+        let group = QueueGroup::for_consumer(&ConsumerName::from_checked("controller"));
+        rights.allow_subscribe(
+            Rule { filter: filter_from("mesh.ask.*.*"), group: Some(group) },
+            NODE_REPLIES,
+        );
         rights
     }
 
-    fn of_any_controller() -> Self {
+    fn controller_base() -> Self {
         let mut rights = Self::default();
         // The wildcard covers all controller instances.
-        rights.allow_publish(fixed("_INBOX.controller.*.echo.>"), ECHO);
-        rights.allow_subscribe(fixed("_INBOX.controller.>"), OWN_INBOX);
+        rights.allow_publish(filter_from("_INBOX.controller.*.echo.>"), ECHO);
+        rights.allow_subscribe(filter_from("_INBOX.controller.>"), OWN_INBOX);
         rights
     }
 
-    fn with_inbox(who: &Principal) -> Self {
-        let inbox = Inbox::of(who);
+    fn with_inbox(principal: &Principal) -> Self {
+        let inbox = Inbox::for_principal(principal);
         let mut rights = Self::default();
         rights.allow_publish(inbox.echo_filter(), ECHO);
         rights.allow_subscribe(inbox.filter(), OWN_INBOX);
@@ -378,17 +387,17 @@ impl Rights {
     }
 
     /// Allows a durable consumer's deliveries and both forms of its acknowledgements.
-    fn consumes(&mut self, consumer: ConsumerRef, shared: bool, origin: Origin) {
+    fn allow_consume(&mut self, consumer: ConsumerRef, shared: bool, origin: Origin) {
         for filter in AckAddress::filters(&consumer) {
             self.allow_publish(filter, origin);
         }
-        let group = shared.then(|| QueueGroup::of_consumer(&consumer.consumer));
-        let filter = DeliverySubject::of(consumer).to_subject().into();
+        let group = shared.then(|| QueueGroup::for_consumer(&consumer.consumer));
+        let filter = DeliverySubject::new(consumer).to_subject().into();
         self.allow_subscribe(Rule { filter, group }, origin);
     }
 }
 
-fn fixed(text: &str) -> Filter {
+fn filter_from(text: &str) -> Filter {
     Filter::from_checked(text.to_owned())
 }
 

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::{Effect, Side};
+use super::{Direction, Effect};
 use crate::port::QueueGroup;
 use crate::subject::{Filter, Subject, normalise};
 use crate::topology::Inbox;
@@ -15,43 +15,43 @@ pub struct Permissions {
     /// The filters allowed for subscribing.
     pub subscribe: Rules,
     /// The `allow_responses` budget, or `None` if replies are scoped.
-    pub responses: Option<Responses>,
+    pub responses: Option<ResponseBudget>,
 }
 
 impl Permissions {
     /// Allows everything, as for the bootstrap account.
     #[must_use]
-    pub fn everything() -> Self {
-        Self { publish: Rules::everything(), subscribe: Rules::everything(), responses: None }
+    pub fn allow_all() -> Self {
+        Self { publish: Rules::allow_all(), subscribe: Rules::allow_all(), responses: None }
     }
 
     /// Combines the allow and deny rules of both.
     #[must_use]
-    pub fn and(mut self, other: Self) -> Self {
-        self.publish = self.publish.and(other.publish);
-        self.subscribe = self.subscribe.and(other.subscribe);
+    pub fn merge(mut self, other: Self) -> Self {
+        self.publish = self.publish.merge(other.publish);
+        self.subscribe = self.subscribe.merge(other.subscribe);
         self.responses = self.responses.or(other.responses);
         self
     }
 
     /// Builds permissions from rules and an `allow_responses` budget.
     #[must_use]
-    pub fn of_rights(
-        rights: impl IntoIterator<Item = (Side, Effect, Rule)>,
-        responses: Option<Responses>,
+    pub fn from_rules(
+        rights: impl IntoIterator<Item = (Direction, Effect, Rule)>,
+        responses: Option<ResponseBudget>,
     ) -> Self {
         let mut permissions = Self { responses, ..Self::default() };
-        for (side, effect, rule) in rights {
-            permissions.put(side, effect, rule);
+        for (direction, effect, rule) in rights {
+            permissions.add_rule(direction, effect, rule);
         }
         permissions
     }
 
     /// Adds a rule. A denial applies to every queue group.
-    pub fn put(&mut self, side: Side, effect: Effect, rule: Rule) {
-        let rules = match side {
-            Side::Publish => &mut self.publish,
-            Side::Subscribe => &mut self.subscribe,
+    pub fn add_rule(&mut self, direction: Direction, effect: Effect, rule: Rule) {
+        let rules = match direction {
+            Direction::Publish => &mut self.publish,
+            Direction::Subscribe => &mut self.subscribe,
         };
         match effect {
             Effect::Allow => rules.allow.push(rule),
@@ -80,7 +80,7 @@ impl Rule {
     /// Returns `true` if the rule applies to a subscription to `filter`, ignoring groups. As in
     /// nats-server, the subscription's wildcards are compared as literal tokens.
     #[must_use]
-    pub fn holds_for(&self, filter: &Filter) -> bool {
+    pub fn applies_to(&self, filter: &Filter) -> bool {
         self.filter.matches_tokens(filter.as_str())
     }
 }
@@ -94,13 +94,13 @@ impl From<Filter> for Rule {
 impl Rules {
     /// Allows nothing.
     #[must_use]
-    pub fn nothing() -> Self {
+    pub fn deny_all() -> Self {
         Self::default()
     }
 
     /// Allows everything.
     #[must_use]
-    pub fn everything() -> Self {
+    pub fn allow_all() -> Self {
         Self::allow([Filter::from_checked(">".to_owned())])
     }
 
@@ -112,19 +112,19 @@ impl Rules {
 
     /// Adds allow rules.
     #[must_use]
-    pub fn also<R: Into<Rule>>(mut self, rules: impl IntoIterator<Item = R>) -> Self {
+    pub fn with_allowed<R: Into<Rule>>(mut self, rules: impl IntoIterator<Item = R>) -> Self {
         self.allow.extend(rules.into_iter().map(Into::into));
         self
     }
 
     /// Adds deny rules.
     #[must_use]
-    pub fn except(mut self, filters: impl IntoIterator<Item = Filter>) -> Self {
+    pub fn with_denied(mut self, filters: impl IntoIterator<Item = Filter>) -> Self {
         self.deny.extend(filters);
         self
     }
 
-    fn and(mut self, other: Self) -> Self {
+    fn merge(mut self, other: Self) -> Self {
         for rule in other.allow {
             if !self.allow.contains(&rule) {
                 self.allow.push(rule);
@@ -149,7 +149,7 @@ impl Rules {
     /// Returns `true` if publishing to `subject` is permitted.
     #[must_use]
     pub fn permits(&self, subject: &Subject) -> bool {
-        self.allows(subject) && !self.hides(subject)
+        self.allows(subject) && !self.denies(subject)
     }
 
     /// Returns `true` if an allow rule matches, ignoring denials.
@@ -158,14 +158,14 @@ impl Rules {
     }
 
     /// Returns `true` if subscribing to `filter` in `group` is permitted. A partly denied filter is
-    /// permitted, but does not receive the [denied subjects](Self::hides).
+    /// permitted, but does not receive the [denied subjects](Self::denies).
     ///
     /// This matches nats-server 2.15.1: if a rule with a group applies, only the groups named by
     /// such rules are allowed. The rule `a.*` permits a subscription to `a.>`. The group `_sys_` is
     /// never allowed.
     #[must_use]
     pub fn permits_filter(&self, filter: &Filter, group: Option<&QueueGroup>) -> bool {
-        !is_system_group(group) && self.admits(filter, group) && !self.denies_filter(filter)
+        !is_system_group(group) && self.allows_filter(filter, group) && !self.denies_filter(filter)
     }
 
     /// Returns `true` if a deny rule covers the whole filter.
@@ -173,8 +173,8 @@ impl Rules {
         self.deny.iter().any(|denied| denied.matches_tokens(filter.as_str()))
     }
 
-    fn admits(&self, filter: &Filter, group: Option<&QueueGroup>) -> bool {
-        let rules = self.allow.iter().filter(|rule| rule.holds_for(filter));
+    fn allows_filter(&self, filter: &Filter, group: Option<&QueueGroup>) -> bool {
+        let rules = self.allow.iter().filter(|rule| rule.applies_to(filter));
         let mut plain = false;
         let mut grouped = false;
         for rule in rules {
@@ -189,7 +189,7 @@ impl Rules {
 
     /// Returns `true` if a deny rule matches `subject`.
     #[must_use]
-    pub fn hides(&self, subject: &Subject) -> bool {
+    pub fn denies(&self, subject: &Subject) -> bool {
         self.deny.iter().any(|denied| denied.matches(subject))
     }
 }
@@ -205,28 +205,28 @@ impl Rule {
     /// Returns the widest subscription that the rule applies to: `a.>` for `a.*`.
     #[must_use]
     pub fn widest(&self) -> Filter {
-        match before_last(&self.filter, "*") {
-            Some(before) => Filter::from_checked(format!("{before}>")),
+        match strip_last_token(&self.filter, "*") {
+            Some(prefix) => Filter::from_checked(format!("{prefix}>")),
             None => self.filter.clone(),
         }
     }
 }
 
 impl Rules {
-    /// Returns filters for all that permitted subscriptions in `group` can receive, before
-    /// [denials](Self::denied).
+    /// Returns filters for the subjects that permitted subscriptions in `group` can receive, before
+    /// [denials](Self::denied) are applied.
     ///
     /// ```
     /// use mesh_core::permissions::Rules;
     /// use mesh_core::subject::Filter;
     ///
     /// let rules = Rules::allow([Filter::new("a.*")?, Filter::new("b")?]);
-    /// // By a subscription to `a.>`.
-    /// assert_eq!(rules.heard_in(None), [Filter::new("a.>")?, Filter::new("b")?]);
+    /// // The rule `a.*` permits a subscription to `a.>`.
+    /// assert_eq!(rules.receivable_in(None), [Filter::new("a.>")?, Filter::new("b")?]);
     /// # Ok::<(), mesh_core::subject::SubjectError>(())
     /// ```
     #[must_use]
-    pub fn heard_in(&self, group: Option<&QueueGroup>) -> Vec<Filter> {
+    pub fn receivable_in(&self, group: Option<&QueueGroup>) -> Vec<Filter> {
         // Without denials and groups the rules are independent, which avoids quadratic work.
         let is_plain = self.denied().is_empty()
             && self.allowed().iter().all(|rule| rule.group.is_none())
@@ -239,10 +239,11 @@ impl Rules {
 
     /// Returns `true` if any permitted subscription can receive `subject`.
     #[must_use]
-    pub fn hears(&self, subject: &Subject) -> bool {
-        let near = self.allowed().iter().filter(|rule| rule.widest().matches(subject));
-        let mut heard = near.flat_map(|rule| self.permitted_filters(rule, rule.group.as_ref()));
-        heard.any(|filter| filter.matches(subject)) && !self.hides(subject)
+    pub fn can_receive(&self, subject: &Subject) -> bool {
+        let candidates = self.allowed().iter().filter(|rule| rule.widest().matches(subject));
+        let mut receivable =
+            candidates.flat_map(|rule| self.permitted_filters(rule, rule.group.as_ref()));
+        receivable.any(|filter| filter.matches(subject)) && !self.denies(subject)
     }
 
     /// Returns the widest permitted subscriptions that `rule` applies to.
@@ -255,43 +256,46 @@ impl Rules {
         if permitted(&widest) {
             return vec![widest];
         }
-        let Some(before) = before_last(&rule.filter, ">") else {
+        let Some(prefix) = strip_last_token(&rule.filter, ">") else {
             return [rule.filter.clone()].into_iter().filter(permitted).collect();
         };
         let all = self.allowed().iter().map(|rule| &rule.filter).chain(self.denied());
         // Subscriptions longer than the longest filter all behave alike.
         let longest = all.map(|filter| filter.tokens().count()).max().unwrap_or_default();
-        let ends = (0..=longest).flat_map(|stars| {
+        let candidates = (0..=longest).flat_map(|stars| {
             let stars = "*.".repeat(stars);
-            [format!("{before}{stars}*"), format!("{before}{stars}>")]
+            [format!("{prefix}{stars}*"), format!("{prefix}{stars}>")]
         });
-        ends.filter_map(|text| Filter::new(text).ok()).filter(permitted).collect()
+        candidates.filter_map(|text| Filter::new(text).ok()).filter(permitted).collect()
     }
 }
 
 /// Strips the filter's last token if it equals `last`.
-fn before_last<'f>(filter: &'f Filter, last: &str) -> Option<&'f str> {
-    let before = filter.as_str().strip_suffix(last)?;
-    (before.is_empty() || before.ends_with('.')).then_some(before)
+fn strip_last_token<'f>(filter: &'f Filter, last: &str) -> Option<&'f str> {
+    let prefix = filter.as_str().strip_suffix(last)?;
+    (prefix.is_empty() || prefix.ends_with('.')).then_some(prefix)
 }
 
 /// The broker's access decision for a publication or a subscription.
 ///
 /// ```
-/// use mesh_core::permissions::{Permissions, Rules, Verdict};
+/// use mesh_core::permissions::{AccessDecision, Permissions, Rules};
 /// use mesh_core::subject::{Filter, Subject};
 ///
-/// let publish = Rules::allow([Filter::new("a.>")?]).except([Filter::new("a.secret")?]);
-/// let may = Permissions { publish, ..Permissions::default() };
-/// assert_eq!(may.on_publish(&Subject::new("a.b")?, None), Verdict::Allowed);
-/// assert_eq!(may.on_publish(&Subject::new("a.secret")?, None), Verdict::Denied);
-/// assert_eq!(may.on_publish(&Subject::new("b")?, None), Verdict::NotAllowed);
-/// let reply = Subject::new("$JS.ACK.EVENTS.n1_mail.1.1.1.0.0")?;
-/// assert_eq!(may.on_publish(&Subject::new("a.b")?, Some(&reply)), Verdict::BrokersReply);
+/// let publish = Rules::allow([Filter::new("a.>")?]).with_denied([Filter::new("a.secret")?]);
+/// let permissions = Permissions { publish, ..Permissions::default() };
+/// let check = |subject, reply| permissions.check_publish(&subject, reply);
+/// assert_eq!(check(Subject::new("a.b")?, None), AccessDecision::Allowed);
+/// assert_eq!(check(Subject::new("a.secret")?, None), AccessDecision::Denied);
+/// assert_eq!(check(Subject::new("b")?, None), AccessDecision::NotAllowed);
+///
+/// let ack = Subject::new("$JS.ACK.EVENTS.n1_mail.1.1.1.0.0")?;
+/// let decision = permissions.check_publish(&Subject::new("a.b")?, Some(&ack));
+/// assert_eq!(decision, AccessDecision::ReservedReply);
 /// # Ok::<(), mesh_core::subject::SubjectError>(())
 /// ```
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub enum Verdict {
+pub enum AccessDecision {
     /// The operation is allowed.
     Allowed,
     /// No rule allows the operation.
@@ -299,10 +303,10 @@ pub enum Verdict {
     /// A rule denies the operation.
     Denied,
     /// The reply address is reserved for the broker (protocol §4).
-    BrokersReply,
+    ReservedReply,
 }
 
-impl Verdict {
+impl AccessDecision {
     /// Returns `true` if the operation is allowed.
     #[must_use]
     pub fn is_allowed(self) -> bool {
@@ -311,30 +315,30 @@ impl Verdict {
 }
 
 impl Permissions {
-    /// Decides a publication. The reply address needs no permission but must not be reserved
-    /// (protocol §4).
+    /// Checks whether publishing to `subject` is permitted. The reply address needs no permission
+    /// but must not be reserved (protocol §4).
     #[must_use]
-    pub fn on_publish(&self, subject: &Subject, reply: Option<&Subject>) -> Verdict {
-        if self.publish.hides(subject) {
-            Verdict::Denied
-        } else if !self.publish.allows(subject) || Inbox::is_between_clusters(subject) {
-            Verdict::NotAllowed
-        } else if reply.is_some_and(Inbox::is_brokers) {
-            Verdict::BrokersReply
+    pub fn check_publish(&self, subject: &Subject, reply: Option<&Subject>) -> AccessDecision {
+        if self.publish.denies(subject) {
+            AccessDecision::Denied
+        } else if !self.publish.allows(subject) || Inbox::is_cluster_gateway_subject(subject) {
+            AccessDecision::NotAllowed
+        } else if reply.is_some_and(Inbox::is_reserved_reply) {
+            AccessDecision::ReservedReply
         } else {
-            Verdict::Allowed
+            AccessDecision::Allowed
         }
     }
 
-    /// Decides a subscription. See [`Rules::permits_filter`].
+    /// Checks whether a subscription is permitted. See [`Rules::permits_filter`].
     #[must_use]
-    pub fn on_subscribe(&self, filter: &Filter, group: Option<&QueueGroup>) -> Verdict {
+    pub fn check_subscribe(&self, filter: &Filter, group: Option<&QueueGroup>) -> AccessDecision {
         if self.subscribe.denies_filter(filter) {
-            Verdict::Denied
+            AccessDecision::Denied
         } else if self.subscribe.permits_filter(filter, group) {
-            Verdict::Allowed
+            AccessDecision::Allowed
         } else {
-            Verdict::NotAllowed
+            AccessDecision::NotAllowed
         }
     }
 }
@@ -342,7 +346,7 @@ impl Permissions {
 /// The `allow_responses` setting of nats-server: a reply budget per received message, which
 /// overrides the allow and deny lists (protocol §4).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub struct Responses {
+pub struct ResponseBudget {
     /// The maximum number of replies per message.
     pub max: u32,
     /// The time allowed for replying.
@@ -351,10 +355,10 @@ pub struct Responses {
 
 /// The way in which a responder is permitted to reply (protocol §4).
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]
-pub enum Answers {
+pub enum ReplyMode {
     /// Only to inboxes that name the responder: `_INBOX.*.*.<responder>.>`.
     #[default]
     Scoped,
     /// To any received reply address, within a budget. For callers that cannot choose their inbox.
-    AllowResponses(Responses),
+    AllowResponses(ResponseBudget),
 }

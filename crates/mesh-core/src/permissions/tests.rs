@@ -27,14 +27,14 @@ fn mail() -> Permissions {
         provides: false,
     };
     let (node, module) = (NodeName::new("n1").unwrap(), ModuleName::new("mail").unwrap());
-    Permissions::of_module(&node, &module, &grants).unwrap()
+    Permissions::for_module(&node, &module, &grants).unwrap()
 }
 
 #[test]
 fn default_permissions_deny_everything() {
     assert!(!Permissions::default().publish.permits(&subject("a")));
     assert!(!Rules::allow(Vec::<Filter>::new()).permits_filter(&filter("a"), None));
-    assert!(Permissions::everything().publish.permits(&subject("$JS.API.x")));
+    assert!(Permissions::allow_all().publish.permits(&subject("$JS.API.x")));
 }
 
 #[test]
@@ -55,22 +55,22 @@ fn module_subscriptions_are_limited_to_their_queue_groups() {
 }
 
 #[test]
-fn only_the_controller_calls_provisioning() {
+fn only_controller_calls_provisioning_tools() {
     let name = PersonName::new("alice").unwrap();
     let grant = subject("mesh.tools.db.provision_grant");
-    let administrator = Permissions::of_person(&name, &PersonGrants::Administrator).unwrap();
+    let administrator = Permissions::for_person(&name, &PersonGrants::Administrator).unwrap();
     assert!(administrator.publish.permits(&subject("mesh.tools.db.drop")));
     assert!(!administrator.publish.permits(&grant));
     let tool = (ModuleName::new("db").unwrap(), ToolName::new("provision_grant").unwrap());
-    let sly = Permissions::of_person(&name, &PersonGrants::Tools(vec![tool])).unwrap();
-    assert!(!sly.publish.permits(&grant));
-    assert!(Permissions::of_controller().publish.permits(&grant));
+    let explicit = Permissions::for_person(&name, &PersonGrants::Tools(vec![tool])).unwrap();
+    assert!(!explicit.publish.permits(&grant));
+    assert!(Permissions::for_controller().publish.permits(&grant));
 }
 
 #[test]
 fn controller_users_share_only_their_inbox() {
-    let (bus, edge) = (Permissions::of_controller_bus(), Permissions::of_controller_edge());
-    for (beside_streams, subjects) in [
+    let (bus, edge) = (Permissions::for_controller_bus(), Permissions::for_controller_edge());
+    for (in_bus_account, subjects) in [
         (
             true,
             [
@@ -95,28 +95,28 @@ fn controller_users_share_only_their_inbox() {
         ),
     ] {
         for text in subjects {
-            assert_eq!(bus.publish.permits(&subject(text)), beside_streams, "{text}");
-            assert_eq!(edge.publish.permits(&subject(text)), !beside_streams, "{text}");
-            assert!(Permissions::of_controller().publish.permits(&subject(text)), "{text}");
+            assert_eq!(bus.publish.permits(&subject(text)), in_bus_account, "{text}");
+            assert_eq!(edge.publish.permits(&subject(text)), !in_bus_account, "{text}");
+            assert!(Permissions::for_controller().publish.permits(&subject(text)), "{text}");
         }
     }
-    let asks = (filter("mesh.ask.*.*"), group("controller"));
-    assert!(edge.subscribe.permits_filter(&asks.0, Some(&asks.1)));
-    assert!(!bus.subscribe.permits_filter(&asks.0, Some(&asks.1)));
+    let node_requests = (filter("mesh.ask.*.*"), group("controller"));
+    assert!(edge.subscribe.permits_filter(&node_requests.0, Some(&node_requests.1)));
+    assert!(!bus.subscribe.permits_filter(&node_requests.0, Some(&node_requests.1)));
     assert!(!edge.subscribe.permits_filter(&filter("mesh.control.*.alive"), None));
     for both in [&bus, &edge] {
         assert!(both.subscribe.permits_filter(&filter("_INBOX.controller.c1.>"), None));
         assert!(both.publish.permits(&subject("_INBOX.controller.c1.echo.00")));
         assert!(!both.publish.permits(&subject("_INBOX.controller.c1.ack.00")));
     }
-    let whole = Permissions::of_controller();
+    let combined = Permissions::for_controller();
     let inboxes = |rule: &&Rule| rule.filter.as_str() == "_INBOX.controller.>";
-    assert_eq!(whole.subscribe.allowed().iter().filter(inboxes).count(), 1);
+    assert_eq!(combined.subscribe.allowed().iter().filter(inboxes).count(), 1);
 }
 
 #[test]
 fn enrolment_users_can_only_enrol() {
-    let rules = Permissions::of_enrolment(&TokenId::new("t1").unwrap());
+    let rules = Permissions::for_enrolment(&TokenId::new("t1").unwrap());
     assert!(rules.publish.permits(&subject("mesh.control.enrol")));
     assert!(!rules.publish.permits(&subject("mesh.control.built")));
     assert!(rules.subscribe.permits_filter(&filter("_INBOX.enrol.t1.>"), None));
@@ -125,8 +125,8 @@ fn enrolment_users_can_only_enrol() {
 }
 
 #[test]
-fn hosts_read_their_own_declarations_and_ask_as_themselves() {
-    let rules = Permissions::of_host(&NodeName::new("n1").unwrap()).unwrap();
+fn host_is_limited_to_its_own_node() {
+    let rules = Permissions::for_host(&NodeName::new("n1").unwrap()).unwrap();
     assert!(rules.publish.permits(&subject("mesh.ask.n1.status")));
     assert!(!rules.publish.permits(&subject("mesh.ask.n2.status")));
     assert!(rules.subscribe.permits_filter(&filter("mesh.deliver.NODES.n1"), None));
@@ -134,12 +134,12 @@ fn hosts_read_their_own_declarations_and_ask_as_themselves() {
 }
 
 #[test]
-fn partly_denied_filter_hides_the_denied_part() {
-    let rules = Rules::allow([filter("a.>")]).except([filter("a.secret.>")]);
+fn partly_denied_filter_excludes_denied_subjects() {
+    let rules = Rules::allow([filter("a.>")]).with_denied([filter("a.secret.>")]);
     assert!(rules.permits_filter(&filter("a.>"), None));
     assert!(!rules.permits_filter(&filter("a.secret.x"), None));
-    assert!(rules.hides(&subject("a.secret.x")));
-    assert!(!rules.hides(&subject("a.open")));
+    assert!(rules.denies(&subject("a.secret.x")));
+    assert!(!rules.denies(&subject("a.open")));
 }
 
 /// The expected values were observed on nats-server 2.15.1.
@@ -170,15 +170,15 @@ fn groups_and_wildcards_follow_server_semantics() {
         ("c.d", Some("q2"), false),
         ("c.*", None, false),
     ] {
-        let found = rules.permits_filter(&filter(text), name.map(group).as_ref());
-        assert_eq!(found, expected, "{text} {name:?}");
+        let actual = rules.permits_filter(&filter(text), name.map(group).as_ref());
+        assert_eq!(actual, expected, "{text} {name:?}");
     }
-    assert_eq!(rules.heard_in(None), ["a.>", "m.*.c", "x", "c.d"].map(filter));
+    assert_eq!(rules.receivable_in(None), ["a.>", "m.*.c", "x", "c.d"].map(filter));
     // Only the group `q1` may subscribe to `c.d`.
     let other = group("q2");
-    assert_eq!(rules.heard_in(Some(&other)), ["a.>", "m.*.c"].map(filter));
+    assert_eq!(rules.receivable_in(Some(&other)), ["a.>", "m.*.c"].map(filter));
 
-    let rules = Rules::allow([filter("a.>")]).except([filter("a.*")]);
+    let rules = Rules::allow([filter("a.>")]).with_denied([filter("a.*")]);
     for (text, expected) in [("a.>", false), ("a.*", false), ("a.*.c", true), ("a.*.>", true)] {
         assert_eq!(rules.permits_filter(&filter(text), None), expected, "{text}");
     }
@@ -186,18 +186,27 @@ fn groups_and_wildcards_follow_server_semantics() {
 
 #[test]
 fn errors_distinguish_denied_from_not_allowed() {
-    let may = Permissions {
-        publish: Rules::allow([filter("a.>")]).except([filter("a.secret")]),
-        subscribe: Rules::allow([filter("a.>")]).except([filter("a.secret.>")]),
+    let permissions = Permissions {
+        publish: Rules::allow([filter("a.>")]).with_denied([filter("a.secret")]),
+        subscribe: Rules::allow([filter("a.>")]).with_denied([filter("a.secret.>")]),
         ..Permissions::default()
     };
-    assert_eq!(may.on_publish(&subject("a.secret"), None), Verdict::Denied);
-    assert_eq!(may.on_publish(&subject("b"), Some(&subject("_R_.x"))), Verdict::NotAllowed);
-    assert_eq!(may.on_publish(&subject("a.b"), Some(&subject("_GR_.x"))), Verdict::BrokersReply);
-    assert_eq!(may.on_publish(&subject("a.b"), Some(&subject("anywhere"))), Verdict::Allowed);
-    assert_eq!(may.on_subscribe(&filter("a.secret.*"), None), Verdict::Denied);
-    assert_eq!(may.on_subscribe(&filter(">"), None), Verdict::NotAllowed);
-    assert_eq!(may.on_subscribe(&filter("a.>"), None), Verdict::Allowed);
+    assert_eq!(permissions.check_publish(&subject("a.secret"), None), AccessDecision::Denied);
+    assert_eq!(
+        permissions.check_publish(&subject("b"), Some(&subject("_R_.x"))),
+        AccessDecision::NotAllowed
+    );
+    assert_eq!(
+        permissions.check_publish(&subject("a.b"), Some(&subject("_GR_.x"))),
+        AccessDecision::ReservedReply
+    );
+    assert_eq!(
+        permissions.check_publish(&subject("a.b"), Some(&subject("anywhere"))),
+        AccessDecision::Allowed
+    );
+    assert_eq!(permissions.check_subscribe(&filter("a.secret.*"), None), AccessDecision::Denied);
+    assert_eq!(permissions.check_subscribe(&filter(">"), None), AccessDecision::NotAllowed);
+    assert_eq!(permissions.check_subscribe(&filter("a.>"), None), AccessDecision::Allowed);
 }
 
 #[test]
@@ -207,7 +216,7 @@ fn gateway_reads_its_mailboxes_and_writes_to_peers() {
 
     let realm = |name: &str| RealmName::new(name).unwrap();
     let new = MailboxKind::Mx(Shard::default());
-    let rules = Permissions::of_gateway(
+    let rules = Permissions::for_gateway(
         &InstanceName::new("edge").unwrap(),
         &realm("home.org"),
         &[MailboxKind::Legacy, new],
@@ -231,42 +240,43 @@ fn gateway_api_access_is_limited_to_its_buckets() {
     use crate::name::InstanceName;
     use crate::store::BucketName;
 
-    let (name, marks) = (InstanceName::new("gw1").unwrap(), BucketName::new("marks").unwrap());
-    let gateway = Permissions::of_gateway_state(&name, std::slice::from_ref(&marks));
-    for own in ["$KV.marks.a.b", "$JS.API.STREAM.INFO.KV_marks", "$JS.API.STREAM.MSG.GET.KV_marks"]
+    let (name, replay) = (InstanceName::new("gw1").unwrap(), BucketName::new("replay").unwrap());
+    let gateway = Permissions::for_gateway_state(&name, std::slice::from_ref(&replay));
+    for own in
+        ["$KV.replay.a.b", "$JS.API.STREAM.INFO.KV_replay", "$JS.API.STREAM.MSG.GET.KV_replay"]
     {
         assert!(gateway.publish.permits(&subject(own)), "{own}");
     }
-    assert!(gateway.subscribe.permits_filter(&filter("mesh.state.marks.>"), None));
+    assert!(gateway.subscribe.permits_filter(&filter("mesh.state.replay.>"), None));
     for other in [
         "$KV.leases.a",
-        "mesh.state.marks.a",
+        "mesh.state.replay.a",
         "_INBOX.gateway.gw1.ack.0",
         "$JS.API.INFO",
         "$JS.API.STREAM.LIST",
         "$JS.API.STREAM.INFO.KV_leases",
-        "$JS.API.STREAM.CREATE.KV_marks",
-        "$JS.API.STREAM.UPDATE.KV_marks",
-        "$JS.API.STREAM.DELETE.KV_marks",
-        "$JS.API.STREAM.PURGE.KV_marks",
-        "$JS.API.STREAM.MSG.DELETE.KV_marks",
+        "$JS.API.STREAM.CREATE.KV_replay",
+        "$JS.API.STREAM.UPDATE.KV_replay",
+        "$JS.API.STREAM.DELETE.KV_replay",
+        "$JS.API.STREAM.PURGE.KV_replay",
+        "$JS.API.STREAM.MSG.DELETE.KV_replay",
         "$JS.API.STREAM.MSG.GET.KV_leases",
-        "$JS.API.DIRECT.GET.KV_marks",
-        "$JS.API.DIRECT.GET.KV_marks.$KV.marks.a",
-        "$JS.API.CONSUMER.CREATE.KV_marks.c",
-        "$JS.API.CONSUMER.MSG.NEXT.KV_marks.c",
-        "$JS.ACK.KV_marks.c.1.1.1.1.1",
+        "$JS.API.DIRECT.GET.KV_replay",
+        "$JS.API.DIRECT.GET.KV_replay.$KV.replay.a",
+        "$JS.API.CONSUMER.CREATE.KV_replay.c",
+        "$JS.API.CONSUMER.MSG.NEXT.KV_replay.c",
+        "$JS.ACK.KV_replay.c.1.1.1.1.1",
     ] {
         assert!(!gateway.publish.permits(&subject(other)), "{other}");
     }
-    for other in ["$KV.marks.>", "mesh.state.>", "mesh.state.leases.>", "_INBOX.>"] {
+    for other in ["$KV.replay.>", "mesh.state.>", "mesh.state.leases.>", "_INBOX.>"] {
         assert!(!gateway.subscribe.permits_filter(&filter(other), None), "{other}");
     }
 
-    let administrator = Permissions::of_state_administrator(&name, &[marks]);
-    assert!(administrator.publish.permits(&subject("$JS.API.STREAM.CREATE.KV_marks")));
+    let administrator = Permissions::for_state_administrator(&name, &[replay]);
+    assert!(administrator.publish.permits(&subject("$JS.API.STREAM.CREATE.KV_replay")));
     for other in
-        ["$KV.marks.a", "$JS.API.STREAM.CREATE.KV_leases", "$JS.API.STREAM.DELETE.KV_marks"]
+        ["$KV.replay.a", "$JS.API.STREAM.CREATE.KV_leases", "$JS.API.STREAM.DELETE.KV_replay"]
     {
         assert!(!administrator.publish.permits(&subject(other)), "{other}");
     }
@@ -277,14 +287,14 @@ fn router_reads_its_inbox_and_writes_to_neighbours_and_its_mailbox() {
     use crate::name::{InstanceName, RealmName};
 
     let realm = |name: &str| RealmName::new(name).unwrap();
-    let rules = Permissions::of_router(
+    let rules = Permissions::for_router(
         &InstanceName::new("router").unwrap(),
         &realm("a.b"),
         &[realm("a"), realm("a.b.c")],
     );
-    for good in ["mx/route/1/a/00", "mx/route/1/a.b.c/00", "mx/in/1/a.b/00"] {
-        assert!(rules.publish.permits(&subject(good)), "{good}");
-        assert!(!rules.subscribe.permits_filter(&filter(good), None), "{good}");
+    for allowed in ["mx/route/1/a/00", "mx/route/1/a.b.c/00", "mx/in/1/a.b/00"] {
+        assert!(rules.publish.permits(&subject(allowed)), "{allowed}");
+        assert!(!rules.subscribe.permits_filter(&filter(allowed), None), "{allowed}");
     }
     for other in ["mx/route/1/a.b/00", "mx/route/1/z/00", "mx/in/1/a/00", "public.ingress.a%2Eb"] {
         assert!(!rules.publish.permits(&subject(other)), "{other}");
@@ -295,17 +305,23 @@ fn router_reads_its_inbox_and_writes_to_neighbours_and_its_mailbox() {
 
 #[test]
 fn system_subjects_are_always_denied() {
-    let all = Permissions::everything();
-    for between in ["_GR_.a.b", "$GR.a"] {
-        assert_eq!(all.on_publish(&subject(between), None), Verdict::NotAllowed);
-        assert_eq!(all.on_publish(&subject("a"), Some(&subject(between))), Verdict::BrokersReply);
+    let all = Permissions::allow_all();
+    for cluster_subject in ["_GR_.a.b", "$GR.a"] {
+        assert_eq!(all.check_publish(&subject(cluster_subject), None), AccessDecision::NotAllowed);
+        assert_eq!(
+            all.check_publish(&subject("a"), Some(&subject(cluster_subject))),
+            AccessDecision::ReservedReply
+        );
     }
-    assert_eq!(all.on_subscribe(&filter("a"), Some(&group("_sys_"))), Verdict::NotAllowed);
-    assert_eq!(all.on_publish(&subject("_R_.x"), None), Verdict::Allowed);
+    assert_eq!(
+        all.check_subscribe(&filter("a"), Some(&group("_sys_"))),
+        AccessDecision::NotAllowed
+    );
+    assert_eq!(all.check_publish(&subject("_R_.x"), None), AccessDecision::Allowed);
 }
 
 #[test]
-fn every_module_right_has_a_reason() {
+fn module_rights_record_their_origin() {
     let tool = |name: &str| ToolName::new(name).unwrap();
     let grants = ModuleGrants {
         emits: vec!["a".parse().unwrap(), "b".parse().unwrap()],
@@ -316,7 +332,7 @@ fn every_module_right_has_a_reason() {
         provides: true,
     };
     let (node, module) = ("n1".parse().unwrap(), "mail".parse().unwrap());
-    let rights = Rights::of_module(&node, &module, &grants, Answers::Scoped).unwrap();
+    let rights = Rights::for_module(&node, &module, &grants, ReplyMode::Scoped).unwrap();
     let field = |filter: &str| {
         let right = rights.iter().find(|right| right.rule.filter.as_str() == filter).unwrap();
         right.origin.field()
@@ -335,30 +351,30 @@ fn every_module_right_has_a_reason() {
     assert!(
         !rights.iter().any(|right| right.rule.filter.as_str().ends_with("vault.provision_grant"))
     );
-    assert_eq!(rights.permissions(), Permissions::of_module(&node, &module, &grants).unwrap());
+    assert_eq!(rights.permissions(), Permissions::for_module(&node, &module, &grants).unwrap());
 }
 
 #[test]
 fn response_budget_replaces_responder_inboxes() {
-    let responses = Responses { max: 1, expires: Duration::from_secs(60) };
-    let answers = Answers::AllowResponses(responses);
+    let responses = ResponseBudget { max: 1, expires: Duration::from_secs(60) };
+    let reply_mode = ReplyMode::AllowResponses(responses);
     let (node, module) = ("n1".parse().unwrap(), "mail".parse().unwrap());
-    let of = |grants: &ModuleGrants| {
-        Rights::of_module(&node, &module, grants, answers).unwrap().permissions()
+    let permissions_for = |grants: &ModuleGrants| {
+        Rights::for_module(&node, &module, grants, reply_mode).unwrap().permissions()
     };
     let serves = ModuleGrants { provides: true, ..ModuleGrants::default() };
-    assert_eq!(of(&serves).responses, Some(responses));
-    assert!(!of(&serves).publish.permits(&subject("_INBOX.a.n2.mail.00")));
-    assert_eq!(of(&ModuleGrants::default()).responses, None);
-    let both = of(&serves).and(Permissions::of_builder(&node).unwrap());
+    assert_eq!(permissions_for(&serves).responses, Some(responses));
+    assert!(!permissions_for(&serves).publish.permits(&subject("_INBOX.a.n2.mail.00")));
+    assert_eq!(permissions_for(&ModuleGrants::default()).responses, None);
+    let both = permissions_for(&serves).merge(Permissions::for_builder(&node).unwrap());
     assert_eq!(both.responses, Some(responses));
 }
 
 #[test]
 fn rights_convert_to_equal_permissions() {
     let name = PersonName::new("alice").unwrap();
-    let person = Permissions::of_person(&name, &PersonGrants::Administrator).unwrap();
-    let rights = Rights::by_rule(&person, "because");
-    assert!(rights.iter().all(|right| right.origin == Origin::Rule("because")));
+    let person = Permissions::for_person(&name, &PersonGrants::Administrator).unwrap();
+    let rights = Rights::from_permissions(&person, "test rule");
+    assert!(rights.iter().all(|right| right.origin == Origin::Rule("test rule")));
     assert_eq!(rights.permissions(), person);
 }

@@ -8,136 +8,144 @@ use crate::subject::Subject;
 use crate::time::Timestamp;
 use crate::topology::{ConsumerRef, StreamName, Topology};
 
-/// The controller's side of a broker. Nobody else has it. Where rights are enforced, each call takes
-/// the right to the server's API ([`api_filter`](crate::topology::api_filter)), and is `Denied` without.
+/// Management of streams and consumers, available only to the controller.
+///
+/// If the broker enforces permissions, every method requires access to the server API
+/// ([`api_filter`](crate::topology::api_filter)) and fails with `Denied` without it.
 #[async_trait]
 pub trait Administration: Send + Sync + fmt::Debug {
-    /// Makes the broker hold the streams and consumers of `topology`. Idempotent; never deletes.
+    /// Creates the streams and consumers of `topology` that are missing, and returns the drift of
+    /// those that exist. It is idempotent and never deletes anything.
     ///
-    /// - `assert_creates_what_is_missing`.
-    /// - `assert_twice_changes_nothing`: the second time there is no drift, and what is stored and
-    ///   where consumers stand is as before.
-    /// - `assert_reports_drift`: with `DriftMode::Report` a difference is named by object, field,
-    ///   expected and found, and left.
-    /// - `assert_mends_drift`: with `DriftMode::Mend` it is updated in place, and nothing is lost.
-    ///   \[`Mending`, else it is named as not mended, and left]
-    /// - `assert_leaves_strangers_alone`: a consumer that `topology` does not name stays.
+    /// - `assert_creates_missing_resources`.
+    /// - `assert_is_idempotent`: a second call reports no drift, and stored messages and consumer
+    ///   positions are unchanged.
+    /// - `assert_reports_drift`: with `DriftMode::Report`, each difference is returned with its
+    ///   object, field, expected value and actual value, and is not corrected.
+    /// - `assert_reconciles_drift`: with `DriftMode::Reconcile`, the setting is updated in place
+    ///   without losing messages. \[`Reconcile`, else the drift is returned as not reconciled]
+    /// - `assert_keeps_unmanaged_consumers`: a consumer that is not in `topology` is kept.
     async fn assert(
         &self,
         topology: &Topology,
         mode: DriftMode,
     ) -> Result<Vec<Drift>, TransportError>;
 
-    /// Puts right in place exactly those differences that were `chosen` from what
-    /// [`assert`](Self::assert) told, and creates nothing. Answers every difference that there was, as
-    /// `assert` does: who asked before, judges, and mends what is harmless
-    /// (decision 0091).
+    /// Updates in place only the `selected` differences from an earlier call to
+    /// [`assert`](Self::assert). It creates nothing, and returns all differences as `assert` does.
     ///
-    /// - `mend_puts_right_what_is_chosen`: others in the same object and elsewhere are named and left.
-    ///   \[`Mending`, else all are named as not mended, and left]
-    /// - `mend_leaves_what_is_otherwise_by_now`: what was found is another by now than when it was chosen,
-    ///   so nobody has judged it. \[`Mending`]
-    async fn mend(
+    /// This lets a caller review the drift first and apply only the changes that are safe.
+    ///
+    /// - `reconcile_updates_only_selected_drift`: other differences, including those in the same
+    ///   object, are returned but not corrected. \[`Reconcile`, else all drift is returned as not
+    ///   reconciled]
+    /// - `reconcile_skips_stale_drift`: a setting whose actual value has changed since it was
+    ///   selected is not updated, because the caller has not reviewed the new value. \[`Reconcile`]
+    async fn reconcile(
         &self,
         topology: &Topology,
-        chosen: &[Drift],
+        selected: &[Drift],
     ) -> Result<Vec<Drift>, TransportError>;
 
-    /// The streams and consumers that there are, whoever made them.
+    /// Lists all streams and consumers on the broker.
     ///
-    /// - `list_names_what_is_held`: also what no topology names. \[`Mending`, else `Unsupported`: a broker
-    ///   that nothing can be changed in is asked for each object by its name]
-    async fn list(&self) -> Result<Vec<Held>, TransportError>;
+    /// - `list_returns_all_resources`: the list includes resources that are not in any topology.
+    ///   \[`Reconcile`, else `Unsupported`, and resources can only be inspected by name]
+    async fn list(&self) -> Result<Vec<Resource>, TransportError>;
 
     /// Reads one stored message without consuming it.
     ///
-    /// - `read_finds_a_sequence`: the message as it was appended. \[`Sequences`, else `Unsupported`]
-    /// - `read_finds_the_last_of_a_subject`. \[`Sequences`]
-    /// - `read_of_nothing_is_none`: a sequence not yet there, or gone. \[`Sequences`]
+    /// - `read_finds_message_by_sequence`: the message is returned as it was appended.
+    ///   \[`Sequences`, else `Unsupported`]
+    /// - `read_finds_last_message_by_subject`. \[`Sequences`]
+    /// - `read_returns_none_if_absent`: the sequence number is not assigned yet, or the message was
+    ///   removed. \[`Sequences`]
     async fn read(
         &self,
         stream: StreamName,
         position: Position,
-    ) -> Result<Option<Stored>, TransportError>;
+    ) -> Result<Option<StoredMessage>, TransportError>;
 
-    /// How a stream is; `None` if it is not there.
+    /// Returns the state of a stream, or `None` if it does not exist.
     ///
-    /// - `inspect_tells_how_old_a_stream_is`: when it was created and which number is the oldest, which an
-    ///   assertion does not change. \[`Sequences`]
-    /// - `inspect_counts_what_is_stored`: a work queue on every broker; a log where it is numbered, and
-    ///   else it is `Unsupported`, since what nobody numbers is kept by its consumers, each for itself.
+    /// - `inspect_reports_creation_time_and_first_sequence`: asserting the topology again changes
+    ///   neither value. \[`Sequences`]
+    /// - `inspect_counts_stored_messages`: every broker counts the messages in a work queue.
+    ///   Inspecting a log is `Unsupported` on a broker without sequence numbers, because each
+    ///   consumer stores its own copy of the messages there.
     async fn inspect(&self, stream: StreamName) -> Result<Option<StreamState>, TransportError>;
 
-    /// How a consumer is; `None` if it is not there.
+    /// Returns the state of a consumer, or `None` if it does not exist.
     ///
-    /// - `inspect_counts_what_a_consumer_owes`: what waits and what is unsettled, together all that
-    ///   it has yet to settle. Where the broker does not say what is unsettled, what waits.
-    /// - `inspect_tells_whether_a_consumer_is_read`: where the broker says.
+    /// - `inspect_counts_consumer_backlog`: the backlog is the sum of pending and unsettled
+    ///   messages, or only the pending ones if the broker does not report unsettled deliveries.
+    /// - `inspect_reports_active_subscriber`: if the broker provides this information.
     async fn inspect_consumer(
         &self,
         consumer: &ConsumerRef,
     ) -> Result<Option<ConsumerState>, TransportError>;
 
-    /// Removes the consumer of a module that left; answers whether it was there.
+    /// Deletes the consumer of a module that has left the mesh. Returns `true` if it existed.
     ///
-    /// - `retire_removes_a_consumer`: others keep theirs.
-    /// - `retire_of_an_absent_consumer_is_false`.
+    /// - `retire_removes_consumer`: other consumers are unaffected.
+    /// - `retire_returns_false_if_absent`.
     async fn retire(&self, consumer: &ConsumerRef) -> Result<bool, TransportError>;
 }
 
-/// What to do about a difference.
+/// How [`Administration::assert`] handles drift.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[expect(clippy::exhaustive_enums, reason = "adapters must handle each")]
 pub enum DriftMode {
-    /// Name it and leave it.
+    /// Report the drift without changing anything.
     Report,
-    /// Name it and put it right where the broker can do so in place.
-    Mend,
+    /// Report the drift, and correct the settings that the broker can update in place.
+    Reconcile,
 }
 
-/// A difference between what should be and what is.
+/// A setting whose value on the broker differs from the topology.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[expect(clippy::exhaustive_structs, reason = "adapters build it")]
 pub struct Drift {
-    /// The stream or consumer: `EVENTS`, `EVENTS/n1_mail`.
+    /// The stream or consumer, such as `EVENTS` or `EVENTS/n1_mail`.
     pub object: String,
-    /// Which of its settings.
+    /// The name of the setting.
     pub field: &'static str,
-    /// What should be.
+    /// The value in the topology.
     pub expected: String,
-    /// What is.
+    /// The value found on the broker.
     pub found: String,
-    /// Whether it was put right.
-    pub mended: bool,
+    /// Whether the setting was updated to the expected value.
+    pub reconciled: bool,
 }
 
 impl Drift {
-    /// Whether this is the same difference: of what, in which setting, and between what.
+    /// Returns `true` if both describe the same difference, ignoring
+    /// [`reconciled`](Self::reconciled).
     #[must_use]
     pub fn is_same(&self, other: &Self) -> bool {
-        let Self { object, field, expected, found, mended: _ } = self;
+        let Self { object, field, expected, found, reconciled: _ } = self;
         (object, field, expected, found)
             == (&other.object, &other.field, &other.expected, &other.found)
     }
 }
 
-/// Something that a broker holds.
+/// A stream or consumer that exists on the broker.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
 #[expect(
     clippy::exhaustive_enums,
-    reason = "adapters build it, and what holds nothing else is told"
+    reason = "adapters build it, and `Other` covers all remaining cases"
 )]
-pub enum Held {
+pub enum Resource {
     /// A stream of the mesh.
     Stream(StreamName),
-    /// A consumer of one, named as a mesh names them.
+    /// A consumer of a mesh stream whose name is a valid mesh consumer name.
     Consumer(ConsumerRef),
-    /// Anything else: a stream that is none of the mesh's, or a consumer that a mesh could not name. As
-    /// objects are named: `ORDERS`, `EVENTS/My consumer`. A stranger may have chosen it: show it with care.
+    /// Any other stream or consumer, such as `ORDERS` or `EVENTS/My consumer`. The name is
+    /// untrusted, so escape it for display.
     Other(String),
 }
 
-impl fmt::Display for Held {
+impl fmt::Display for Resource {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Stream(stream) => stream.fmt(f),
@@ -147,69 +155,69 @@ impl fmt::Display for Held {
     }
 }
 
-/// Which stored message.
+/// Selects a stored message for [`Administration::read`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[expect(clippy::exhaustive_enums, reason = "adapters must handle each")]
 pub enum Position {
-    /// The one of this number.
+    /// The message with this sequence number.
     Sequence(u64),
-    /// The last of this subject.
-    LastOf(Subject),
+    /// The last message on this subject.
+    LastBySubject(Subject),
 }
 
-/// A message as a stream keeps it.
+/// A message read from a stream.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[expect(clippy::exhaustive_structs, reason = "adapters build it")]
-pub struct Stored {
-    /// Its number in the stream.
+pub struct StoredMessage {
+    /// The sequence number in the stream.
     pub sequence: u64,
-    /// When it was stored.
+    /// The time at which the broker stored the message.
     pub time: Timestamp,
     /// The message.
     pub message: Message,
 }
 
-/// How a stream is.
+/// The state of a stream, as reported by the broker.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[expect(clippy::exhaustive_structs, reason = "adapters build it")]
 pub struct StreamState {
-    /// How many messages it keeps.
+    /// The number of stored messages.
     pub messages: u64,
-    /// Their bytes, where the broker counts them.
+    /// The total size of the stored messages, if the broker reports it.
     pub bytes: Option<u64>,
-    /// The most bytes it keeps, as the broker has it; nothing where it has no limit, or does not say.
+    /// The size limit in bytes, or `None` if there is no limit or the broker does not report it.
     pub max_bytes: Option<u64>,
-    /// The number of the oldest message kept, where messages are numbered; one more than the last where it
-    /// keeps none.
+    /// The sequence number of the oldest message, if the broker assigns sequence numbers. For an
+    /// empty stream, this is `last_sequence + 1`.
     pub first_sequence: Option<u64>,
-    /// The last number given, where messages are numbered.
+    /// The last sequence number assigned, if the broker assigns sequence numbers.
     pub last_sequence: Option<u64>,
-    /// How many consumers it has.
+    /// The number of consumers.
     pub consumers: u64,
-    /// When it was created, by the broker's clock, where that is known. Of `NODES` it is the mesh's epoch
-    /// (protocol §2).
+    /// The creation time on the broker's clock, if known. The creation time of `NODES` is the
+    /// mesh's epoch (protocol §2).
     pub created: Option<Timestamp>,
 }
 
-/// How a consumer is.
+/// The state of a consumer, as reported by the broker.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[expect(clippy::exhaustive_structs, reason = "adapters build it")]
 pub struct ConsumerState {
-    /// Messages it has not been given yet.
+    /// The number of messages that have not been delivered yet.
     pub pending: u64,
-    /// Deliveries that are not settled, where the broker says how many.
+    /// The number of unsettled deliveries, if the broker reports it.
     pub in_flight: Option<u64>,
-    /// Those of them that were delivered more than once, where the broker says how many.
+    /// The number of unsettled deliveries that are redeliveries, if the broker reports it.
     pub redelivered: Option<u64>,
-    /// Whether somebody reads it now, where the broker says: is given what comes, and not only there. Nobody reads
-    /// one that is paused.
-    pub is_read: Option<bool>,
+    /// Whether a subscriber is currently receiving from the consumer, if the broker reports it.
+    /// This is `false` for a paused consumer, even if a subscriber is connected.
+    pub has_subscriber: Option<bool>,
 }
 
 impl ConsumerState {
-    /// All that it has yet to settle, as far as the broker says.
+    /// Returns the number of pending messages plus the unsettled deliveries, if those are known.
     #[must_use]
-    pub const fn owed(&self) -> u64 {
+    pub const fn backlog(&self) -> u64 {
         match self.in_flight {
             Some(in_flight) => self.pending + in_flight,
             None => self.pending,

@@ -1,48 +1,49 @@
 use std::fmt;
 
-/// A guarantee that a transport can give. What it means is proven by the transport suite, both
-/// ways: declared it works, not declared it answers `Unsupported`.
+/// An optional feature of a transport.
+///
+/// The conformance suite checks that each declared capability works, and that using an undeclared
+/// one fails with `Unsupported`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[non_exhaustive]
 pub enum Capability {
-    /// `subscribe` takes filters with `*` and `>`.
+    /// `subscribe` accepts filters with `*` and `>`.
     Wildcards,
-    /// `subscribe` takes a queue group: one member gets each message.
+    /// `subscribe` accepts a queue group, in which one member receives each message.
     QueueGroups,
-    /// `publish` can insist on a receiver.
+    /// `publish` can fail with `NoResponders` if the subject has no subscriber.
     ReceiverCheck,
-    /// Questions with one answer; nobody there is told at once.
+    /// Request/reply. A request fails immediately if there are no responders.
     Requests,
-    /// Appended messages are kept for durable consumers until they settle them.
+    /// Appended messages are stored until the durable consumers have settled them.
     DurableConsumers,
-    /// An append with an id that was seen lately is stored once and answered `duplicate`.
+    /// An append that repeats a recent ID is not stored again and is reported as a duplicate.
     Deduplication,
-    /// Appends are numbered; an expected number is checked; a message is read by its number.
+    /// Stored messages have sequence numbers, which support conditional appends and direct reads.
     Sequences,
-    /// A channel that keeps the newest message of each subject.
+    /// A stream can retain only the newest message of each subject.
     NewestPerSubject,
-    /// A delivery that stays unsettled for the consumer's `ack_wait` is given to another, unless its
-    /// holder reports progress.
-    ClaimTimeout,
-    /// `nak` may ask for a delay.
+    /// A delivery is redelivered if it is neither settled nor reported as in progress within the
+    /// consumer's `ack_wait`.
+    AckWait,
+    /// `nak` accepts a redelivery delay.
     DelayedNak,
-    /// A delivery that is terminated or tried too often reaches the dead letters by itself.
+    /// A message that is terminated or exhausts its attempts is dead-lettered automatically.
     DeadLetters,
-    /// A dead letter tells what its handler said, and how often the message was delivered:
-    /// `x-dead-error`, `x-dead-deliveries`.
+    /// Dead letters include the handler's error (`x-dead-error`) and the delivery count
+    /// (`x-dead-deliveries`).
     DeadLetterReasons,
-    /// What differs from what is asserted is put right in place, where that is asked for; and what there is
-    /// is listed.
-    Mending,
+    /// Streams and consumers can be listed, and drifted settings can be updated in place.
+    Reconcile,
     /// Each connection has permissions that the broker enforces.
     Permissions,
-    /// The reply address of a call is an inbox that names caller and responder, and the server lets
-    /// nobody else answer there.
+    /// The reply address of a call names the caller and the responder, and the broker allows only
+    /// that responder to publish to it.
     ScopedReplies,
 }
 
 impl Capability {
-    /// Every capability.
+    /// All capabilities.
     pub const ALL: [Self; 15] = [
         Self::Wildcards,
         Self::QueueGroups,
@@ -52,11 +53,11 @@ impl Capability {
         Self::Deduplication,
         Self::Sequences,
         Self::NewestPerSubject,
-        Self::ClaimTimeout,
+        Self::AckWait,
         Self::DelayedNak,
         Self::DeadLetters,
         Self::DeadLetterReasons,
-        Self::Mending,
+        Self::Reconcile,
         Self::Permissions,
         Self::ScopedReplies,
     ];
@@ -66,32 +67,35 @@ impl Capability {
     }
 }
 
-/// Sizes that a transport refuses to exceed, in bytes.
+/// The message size limits of a transport.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[expect(clippy::exhaustive_structs, reason = "adapters build it from what the server says")]
+#[expect(clippy::exhaustive_structs, reason = "adapters build it from the server's limits")]
 pub struct Limits {
-    /// The most bytes of a payload.
+    /// The maximum payload size in bytes.
     pub max_payload: usize,
-    /// The most bytes of all headers together ([`Headers::wire_bytes`](crate::message::Headers::wire_bytes)).
+    /// The maximum total size of the headers in bytes, as counted by
+    /// [`Headers::wire_bytes`](crate::message::Headers::wire_bytes).
     pub max_header_bytes: usize,
 }
 
 impl Default for Limits {
-    /// 1 MiB of payload and 32 KiB of headers. A nats-server counts both together against its one
-    /// limit, 1 MiB unless told otherwise: its adapter takes the headers' share off the payload's.
+    /// Returns limits of 1 MiB for the payload and 32 KiB for the headers.
+    ///
+    /// nats-server applies a single limit (1 MiB by default) to both together, so the NATS adapter
+    /// subtracts the header limit from the payload limit.
     fn default() -> Self {
         Self { max_payload: 1024 * 1024, max_header_bytes: 32 * 1024 }
     }
 }
 
-/// What a transport guarantees, as data.
+/// The capabilities and size limits of a transport.
 ///
 /// ```
 /// use mesh_core::port::{Capabilities, Capability, Limits};
 ///
-/// let exact = Capabilities::new(Limits::default(), [Capability::ReceiverCheck]);
-/// assert!(exact.has(Capability::ReceiverCheck));
-/// assert!(!exact.has(Capability::Wildcards));
+/// let capabilities = Capabilities::new(Limits::default(), [Capability::ReceiverCheck]);
+/// assert!(capabilities.has(Capability::ReceiverCheck));
+/// assert!(!capabilities.has(Capability::Wildcards));
 /// ```
 #[derive(Clone, PartialEq, Eq)]
 pub struct Capabilities {
@@ -100,25 +104,25 @@ pub struct Capabilities {
 }
 
 impl Capabilities {
-    /// Exactly these guarantees, within these limits.
+    /// Creates a set with the given limits and capabilities.
     #[must_use]
     pub fn new(limits: Limits, capabilities: impl IntoIterator<Item = Capability>) -> Self {
         let set = capabilities.into_iter().fold(0, |set, capability| set | capability.bit());
         Self { set, limits }
     }
 
-    /// Whether it is declared.
+    /// Returns `true` if the transport declares `capability`.
     #[must_use]
     pub const fn has(&self, capability: Capability) -> bool {
         self.set & capability.bit() != 0
     }
 
-    /// Those that are declared.
+    /// Iterates over the declared capabilities.
     pub fn iter(&self) -> impl Iterator<Item = Capability> + '_ {
         Capability::ALL.into_iter().filter(|capability| self.has(*capability))
     }
 
-    /// The sizes it refuses to exceed.
+    /// Returns the message size limits.
     #[must_use]
     pub const fn limits(&self) -> &Limits {
         &self.limits

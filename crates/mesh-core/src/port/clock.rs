@@ -8,35 +8,39 @@ use async_trait::async_trait;
 
 use crate::time::Timestamp;
 
-/// Time, passed in. The core has none of its own; a test moves one by hand.
+/// A source of time. This crate never reads the system clock, so tests can control time.
 #[async_trait]
 pub trait Clock: Send + Sync + fmt::Debug {
-    /// The wall clock. It may jump; use it to stamp, not to measure.
+    /// Returns the wall-clock time. It may jump, so use it only for timestamps.
     fn now(&self) -> Timestamp;
 
-    /// Time since an arbitrary beginning, never going back; use it to measure.
+    /// Returns the time since an arbitrary origin. It never decreases, so use it to measure
+    /// durations.
     fn monotonic(&self) -> Duration;
 
-    /// Returns once [`monotonic`](Self::monotonic) has grown by `duration`. Dropping the future
-    /// cancels it.
+    /// Waits until [`monotonic`](Self::monotonic) has advanced by `duration`. Dropping the future
+    /// cancels the timer.
     async fn sleep(&self, duration: Duration);
 }
 
-/// What `work` gives, if it does so within `span`; else it is dropped. Work that is done at once needs no time.
-pub async fn limited<F: Future + Send>(
+/// Awaits `future` for at most `duration` on `clock`. On timeout, drops the future and returns
+/// `None`.
+///
+/// A future that is ready on the first poll completes even if `duration` is zero.
+pub async fn timeout<F: Future + Send>(
     clock: &dyn Clock,
-    span: Duration,
-    work: F,
+    duration: Duration,
+    future: F,
 ) -> Option<F::Output> {
-    let mut work = pin!(work);
-    // Begun only where the work has to wait.
-    let mut time = None;
+    let mut future = pin!(future);
+    // The timer is created only if the future is pending.
+    let mut sleep = None;
     poll_fn(|context| {
-        if let Poll::Ready(done) = work.as_mut().poll(context) {
-            return Poll::Ready(Some(done));
+        if let Poll::Ready(output) = future.as_mut().poll(context) {
+            return Poll::Ready(Some(output));
         }
-        let time = time.get_or_insert_with(|| clock.sleep(span));
-        time.as_mut().poll(context).map(|()| None)
+        let sleep = sleep.get_or_insert_with(|| clock.sleep(duration));
+        sleep.as_mut().poll(context).map(|()| None)
     })
     .await
 }

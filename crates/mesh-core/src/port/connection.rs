@@ -5,8 +5,9 @@ use super::{
 };
 use crate::identity::Principal;
 
-/// What dialling a broker gives: who one is there, and the ports that this transport has.
-/// Cheap to clone; every clone is the same connection.
+/// A broker connection: the authenticated principal and the ports that the transport implements.
+///
+/// Cloning is cheap, and all clones share the same connection.
 #[derive(Debug, Clone)]
 pub struct Connection {
     principal: Principal,
@@ -20,7 +21,7 @@ pub struct Connection {
 }
 
 impl Connection {
-    /// A connection with the first port only.
+    /// Creates a connection that has only the [`Transport`] port.
     #[must_use]
     pub fn new(principal: Principal, clock: Arc<dyn Clock>, transport: Arc<dyn Transport>) -> Self {
         Self {
@@ -35,101 +36,104 @@ impl Connection {
         }
     }
 
-    /// The same with streams.
+    /// Adds the [`Streams`] port.
     #[must_use]
     pub fn with_streams(mut self, streams: Arc<dyn Streams>) -> Self {
         self.streams = Some(streams);
         self
     }
 
-    /// The same with requests.
+    /// Adds the [`Requests`] port.
     #[must_use]
     pub fn with_requests(mut self, requests: Arc<dyn Requests>) -> Self {
         self.requests = Some(requests);
         self
     }
 
-    /// The same with administration.
+    /// Adds the [`Administration`] port.
     #[must_use]
     pub fn with_administration(mut self, administration: Arc<dyn Administration>) -> Self {
         self.administration = Some(administration);
         self
     }
 
-    /// The same with what the broker says that it is, such as `nats-server 2.15.1`.
+    /// Sets the broker's product name and version, such as `nats-server 2.15.1`.
     #[must_use]
     pub fn with_broker(mut self, broker: impl Into<Arc<str>>) -> Self {
         self.broker = Some(broker.into());
         self
     }
 
-    /// The same with the name of the messaging system.
+    /// Sets the name of the [messaging system](Self::system).
     #[must_use]
     pub fn with_system(mut self, system: &'static str) -> Self {
         self.system = system;
         self
     }
 
-    /// Who this connection is, from its credential.
+    /// Returns the principal named by the connection's credential.
     #[must_use]
     pub fn principal(&self) -> &Principal {
         &self.principal
     }
 
-    /// What the broker said that it is when it was first reached, for people to read: a claim. Nothing
-    /// where the broker is in the process, or where the client library does not tell, as on RabbitMQ.
+    /// Returns the product name and version that the broker reported on the first connect.
+    ///
+    /// The text is unverified and intended for display. It is `None` for an in-process broker, and
+    /// if the client library does not expose it, as with RabbitMQ.
     #[must_use]
     pub fn broker(&self) -> Option<&str> {
         self.broker.as_deref()
     }
 
-    /// The messaging system, as OpenTelemetry's `messaging.system`: `nats`, `rabbitmq`, `mesh_memory` for a
-    /// broker in the process, and `mesh` where a transport does not say.
+    /// Returns the value for OpenTelemetry's `messaging.system`: `nats`, `rabbitmq`, or
+    /// `mesh_memory` for the in-process broker. Default: `mesh`.
     #[must_use]
     pub fn system(&self) -> &'static str {
         self.system
     }
 
-    /// The clock that the transport goes by.
+    /// Returns the transport's clock.
     #[must_use]
     pub fn clock(&self) -> &Arc<dyn Clock> {
         &self.clock
     }
 
-    /// Live messages.
+    /// Returns the port for at-most-once publish/subscribe.
     #[must_use]
     pub fn transport(&self) -> &Arc<dyn Transport> {
         &self.transport
     }
 
-    /// What must not be lost.
+    /// Returns the port for durable streams.
     ///
     /// # Errors
-    /// `Unsupported` where the transport has no such port.
+    /// Returns `Unsupported` if the transport does not implement it.
     pub fn streams(&self) -> Result<&Arc<dyn Streams>, TransportError> {
         self.streams.as_ref().ok_or_else(|| unsupported(Operation::Consume))
     }
 
-    /// Questions with one answer.
+    /// Returns the port for request/reply.
     ///
     /// # Errors
-    /// `Unsupported` where the transport has no such port.
+    /// Returns `Unsupported` if the transport does not implement it.
     pub fn requests(&self) -> Result<&Arc<dyn Requests>, TransportError> {
         self.requests.as_ref().ok_or_else(|| unsupported(Operation::Request))
     }
 
-    /// The controller's side.
+    /// Returns the port for managing streams and consumers.
     ///
     /// # Errors
-    /// `Unsupported` where the transport has no such port, or this principal is not the controller.
+    /// Returns `Unsupported` if the transport does not implement it, or if the principal is not the
+    /// controller.
     pub fn administration(&self) -> Result<&Arc<dyn Administration>, TransportError> {
         self.administration.as_ref().ok_or_else(|| {
             let error = unsupported(Operation::Assert);
             match &self.principal {
                 Principal::Controller { .. } => error,
-                other => {
-                    error.detail(format!("this is {other}, and only the controller administers"))
-                }
+                other => error.with_detail(format!(
+                    "administration requires a controller credential, connected as {other}"
+                )),
             }
         })
     }

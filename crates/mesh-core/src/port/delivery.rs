@@ -4,140 +4,147 @@ use std::time::Duration;
 use async_trait::async_trait;
 
 use super::TransportError;
-use crate::dead_letter::DeadReason;
+use crate::dead_letter::DeadLetterReason;
 use crate::message::Message;
 
-/// One message in the hands of a consumer, to be settled once: [`ack`](Self::ack),
-/// [`nak`](Self::nak) or [`terminate`](Self::terminate), each of which takes it. Dropped without
-/// any of them it is released and comes again.
+/// A message received from a durable consumer.
 ///
-/// It has no reply address to answer to: a reply to an acknowledgement address does not compile.
+/// Settle it with [`ack`](Self::ack), [`nak`](Self::nak) or [`terminate`](Self::terminate), each of
+/// which consumes the delivery. Dropping an unsettled delivery releases the message for redelivery.
+///
+/// A delivery exposes no reply address, so a handler cannot accidentally reply to the
+/// acknowledgement subject.
 pub struct Delivery {
     message: Message,
     info: DeliveryInfo,
-    settlement: Option<Box<dyn Settlement>>,
+    acker: Option<Box<dyn Acker>>,
 }
 
-/// What the broker says about a delivery.
+/// The broker's metadata for a [`Delivery`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[expect(clippy::exhaustive_structs, reason = "adapters build it")]
 pub struct DeliveryInfo {
-    /// Which try this is, from 1, as the broker counts; never from a header a publisher can set.
-    /// A broker that does not count says at least how many there were.
+    /// The delivery attempt, starting at 1. It comes from the broker, never from a header that a
+    /// publisher can set. If the broker does not count attempts, this is a lower bound.
     pub attempt: u32,
-    /// How many tries there are, or no limit.
+    /// The maximum number of attempts, or `None` if unlimited.
     pub max_attempts: Option<u32>,
-    /// How long it may stay unsettled before it is given to another
-    /// ([`ClaimTimeout`](super::Capability::ClaimTimeout)): report progress well within.
+    /// The time after which an unsettled message is redelivered
+    /// ([`AckWait`](super::Capability::AckWait)). Call [`Delivery::progress`] well before it
+    /// elapses.
     pub ack_wait: Option<Duration>,
-    /// The message's number in its stream ([`Sequences`](super::Capability::Sequences)).
+    /// The sequence number in the stream ([`Sequences`](super::Capability::Sequences)).
     pub sequence: Option<u64>,
 }
 
 impl DeliveryInfo {
-    /// Whether no further try follows this one.
+    /// Returns `true` if this is the last allowed attempt.
     #[must_use]
     pub fn is_last_attempt(&self) -> bool {
         self.max_attempts.is_some_and(|max| self.attempt >= max)
     }
 }
 
-/// How a delivery is settled.
+/// The kinds of acknowledgement that settle a [`Delivery`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[expect(clippy::exhaustive_enums, reason = "adapters must handle each")]
-pub enum Verdict {
-    /// Handled.
+pub enum AckKind {
+    /// The message was processed.
     Ack,
-    /// Not handled; deliver it again.
+    /// The message was not processed and should be redelivered.
     Nak {
-        /// Not before this span has passed.
+        /// The minimum time before redelivery.
         delay: Option<Duration>,
     },
-    /// Never to be delivered again; a dead letter.
+    /// The message must not be redelivered and should be dead-lettered.
     Terminate(Reason),
 }
 
-/// For adapters: the other end of a [`Delivery`].
+/// The acknowledgement handle behind a [`Delivery`], implemented by adapters.
 #[async_trait]
-pub trait Settlement: Send + Sync {
-    /// Settles it; returns when that is on its way, before anything this connection sends later.
-    async fn settle(self: Box<Self>, verdict: Verdict) -> Result<(), TransportError>;
+pub trait Acker: Send + Sync {
+    /// Settles the delivery. Returns once the acknowledgement is queued ahead of anything that the
+    /// connection sends later.
+    async fn settle(self: Box<Self>, kind: AckKind) -> Result<(), TransportError>;
 
-    /// Says that work goes on: the claim begins anew.
+    /// Reports that processing is in progress, which restarts the `ack_wait` timer.
     async fn progress(&self) -> Result<(), TransportError>;
 
-    /// Gives it back. Must not block: it runs when a delivery is dropped.
+    /// Releases the message for redelivery. This is called from `Drop` and must not block.
     fn release(self: Box<Self>);
 }
 
 impl Delivery {
-    /// For adapters.
+    /// Creates a delivery. Intended for adapters.
     #[must_use]
-    pub fn new(message: Message, info: DeliveryInfo, settlement: Box<dyn Settlement>) -> Self {
-        Self { message, info, settlement: Some(settlement) }
+    pub fn new(message: Message, info: DeliveryInfo, acker: Box<dyn Acker>) -> Self {
+        Self { message, info, acker: Some(acker) }
     }
 
-    /// The message, without a reply address.
+    /// Returns the message, which has no reply address.
     #[must_use]
     pub fn message(&self) -> &Message {
         &self.message
     }
 
-    /// What the broker says about it.
+    /// Returns the broker's delivery metadata.
     #[must_use]
     pub fn info(&self) -> &DeliveryInfo {
         &self.info
     }
 
-    /// Whether no further try follows this one.
+    /// Returns `true` if this is the last allowed attempt.
     #[must_use]
     pub fn is_last_attempt(&self) -> bool {
         self.info.is_last_attempt()
     }
 
-    /// Settles it as handled.
+    /// Acknowledges the message as processed.
     ///
     /// # Errors
-    /// When the broker could not be told. The message then comes again: handle an id once.
+    /// Fails if the acknowledgement cannot be sent. The message is then redelivered, so handlers
+    /// should deduplicate by ID.
     pub async fn ack(self) -> Result<(), TransportError> {
-        self.settle(Verdict::Ack).await
+        self.settle(AckKind::Ack).await
     }
 
-    /// Gives it back for another try, at once or after a delay.
+    /// Requests redelivery, immediately or after `delay`.
     ///
     /// # Errors
-    /// As [`ack`](Self::ack); `Unsupported` for a delay without [`DelayedNak`](super::Capability::DelayedNak),
-    /// `Invalid` for one that is longer than the transport can keep: it then comes again at once.
+    /// Fails like [`ack`](Self::ack). A delay fails with `Unsupported` without
+    /// [`DelayedNak`](super::Capability::DelayedNak), and with `Invalid` if it exceeds the
+    /// transport's maximum. The message is then redelivered immediately.
     pub async fn nak(self, delay: Option<Duration>) -> Result<(), TransportError> {
-        self.settle(Verdict::Nak { delay }).await
+        self.settle(AckKind::Nak { delay }).await
     }
 
-    /// Gives it up for good.
+    /// Ends redelivery and, with [`DeadLetters`](super::Capability::DeadLetters), sends the message
+    /// to the dead-letter stream.
     ///
     /// # Errors
-    /// As [`ack`](Self::ack).
+    /// Fails like [`ack`](Self::ack).
     pub async fn terminate(self, reason: Reason) -> Result<(), TransportError> {
-        self.settle(Verdict::Terminate(reason)).await
+        self.settle(AckKind::Terminate(reason)).await
     }
 
-    /// Settles it one way or another.
+    /// Settles the delivery with the given kind of acknowledgement.
     ///
     /// # Errors
-    /// As [`ack`](Self::ack) and [`nak`](Self::nak).
-    pub async fn settle(mut self, verdict: Verdict) -> Result<(), TransportError> {
-        match self.settlement.take() {
-            Some(settlement) => settlement.settle(verdict).await,
+    /// Fails like [`ack`](Self::ack) and [`nak`](Self::nak).
+    pub async fn settle(mut self, kind: AckKind) -> Result<(), TransportError> {
+        match self.acker.take() {
+            Some(acker) => acker.settle(kind).await,
             None => Ok(()),
         }
     }
 
-    /// Says that work goes on, so that it is not given to another.
+    /// Reports that processing is in progress, which restarts the `ack_wait` timer.
     ///
     /// # Errors
-    /// When the broker could not be told.
+    /// Fails if the report cannot be sent.
     pub async fn progress(&self) -> Result<(), TransportError> {
-        match &self.settlement {
-            Some(settlement) => settlement.progress().await,
+        match &self.acker {
+            Some(acker) => acker.progress().await,
             None => Ok(()),
         }
     }
@@ -145,8 +152,8 @@ impl Delivery {
 
 impl Drop for Delivery {
     fn drop(&mut self) {
-        if let Some(settlement) = self.settlement.take() {
-            settlement.release();
+        if let Some(acker) = self.acker.take() {
+            acker.release();
         }
     }
 }
@@ -160,8 +167,10 @@ impl fmt::Debug for Delivery {
     }
 }
 
-/// Why a delivery was given up: at most 512 bytes on one line. Longer text is cut, and control
-/// characters become spaces, so a reason can always be made and always be sent.
+/// The reason for terminating a delivery: a single line of at most 512 bytes.
+///
+/// Longer text is truncated and control characters become spaces, so construction cannot fail and
+/// the result is always a valid header value.
 ///
 /// ```
 /// use mesh_core::port::Reason;
@@ -171,17 +180,17 @@ impl fmt::Debug for Delivery {
 pub struct Reason(String);
 
 impl Reason {
-    const MAX: usize = 512;
-    const UNDECODABLE: &str = DeadReason::Undecodable.as_str();
-    const UNVERIFIABLE: &str = DeadReason::Unverifiable.as_str();
+    const MAX_BYTES: usize = 512;
+    const UNDECODABLE: &str = DeadLetterReason::Undecodable.as_str();
+    const UNVERIFIABLE: &str = DeadLetterReason::Unverifiable.as_str();
 
-    /// Takes what fits of `text`.
+    /// Creates a reason from `text`, sanitising and truncating it.
     #[must_use]
     pub fn new(text: impl AsRef<str>) -> Self {
         let mut reason = String::new();
-        let blank = |c: char| c.is_control() || c.is_whitespace();
-        for c in text.as_ref().trim_matches(blank).chars() {
-            if reason.len() + c.len_utf8() > Self::MAX {
+        let is_blank = |c: char| c.is_control() || c.is_whitespace();
+        for c in text.as_ref().trim_matches(is_blank).chars() {
+            if reason.len() + c.len_utf8() > Self::MAX_BYTES {
                 break;
             }
             reason.push(if c.is_control() { ' ' } else { c });
@@ -190,31 +199,33 @@ impl Reason {
         Self(reason)
     }
 
-    /// Not what it should be: the dead letter's reason is then `undecodable`.
+    /// Creates the reason for a message that cannot be decoded. Its [`kind`](Self::kind) is
+    /// `undecodable`.
     #[must_use]
     pub fn undecodable(text: impl AsRef<str>) -> Self {
         Self::new(format!("{}: {}", Self::UNDECODABLE, text.as_ref()))
     }
 
-    /// Not from whom it says: the dead letter's reason is then `unverifiable`.
+    /// Creates the reason for a message whose sender cannot be verified. Its [`kind`](Self::kind)
+    /// is `unverifiable`.
     #[must_use]
     pub fn unverifiable(text: impl AsRef<str>) -> Self {
         Self::new(format!("{}: {}", Self::UNVERIFIABLE, text.as_ref()))
     }
 
-    /// What kind of reason it is, for a dead letter. A broker passes on one text, so the kind is how
-    /// it begins.
+    /// Returns the dead-letter reason. It is encoded as a prefix of the text, because the broker
+    /// forwards only one string.
     #[must_use]
-    pub fn kind(&self) -> DeadReason {
+    pub fn kind(&self) -> DeadLetterReason {
         let kind = self.0.split_once(':').map_or("", |(kind, _)| kind);
         match kind {
-            Self::UNDECODABLE => DeadReason::Undecodable,
-            Self::UNVERIFIABLE => DeadReason::Unverifiable,
-            _ => DeadReason::Terminated,
+            Self::UNDECODABLE => DeadLetterReason::Undecodable,
+            Self::UNVERIFIABLE => DeadLetterReason::Unverifiable,
+            _ => DeadLetterReason::Terminated,
         }
     }
 
-    /// The text.
+    /// Returns the text.
     #[must_use]
     pub fn as_str(&self) -> &str {
         &self.0

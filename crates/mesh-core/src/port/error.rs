@@ -3,10 +3,12 @@ use std::error::Error;
 use std::fmt;
 use std::sync::Arc;
 
-use crate::message::MessageProblem;
+use crate::message::MessageError;
 
-/// What went wrong with a call on a port: which kind, whether to try again, what was being done,
-/// on which subject, and the cause below it.
+/// The error returned by the port methods.
+///
+/// It holds the [`ErrorKind`], the failed [`Operation`], whether a retry may succeed, and
+/// optionally the subject, a description and the underlying cause.
 #[derive(Clone)]
 pub struct TransportError(Box<Inner>);
 
@@ -16,42 +18,42 @@ struct Inner {
     operation: Operation,
     subject: Option<Arc<str>>,
     detail: Cow<'static, str>,
-    may_retry: bool,
+    retryable: bool,
     source: Option<Arc<dyn Error + Send + Sync>>,
 }
 
-/// The kinds of failure.
+/// The kinds of [`TransportError`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum ErrorKind {
-    /// The broker does not let this connection do that.
+    /// The connection lacks permission for the operation.
     Denied,
-    /// Nobody receives there: an absent tool, an unroutable message.
+    /// The subject has no subscriber: the tool is not served, or the message is unroutable.
     NoResponders,
-    /// The time given ran out.
+    /// The timeout elapsed.
     TimedOut,
-    /// Payload or headers exceed a limit.
+    /// The payload or the headers exceed a size limit.
     TooLarge,
-    /// This connection was closed by its owner.
+    /// The connection was closed by the application.
     Closed,
-    /// The connection to the broker is lost.
+    /// The connection to the broker was lost.
     Disconnected,
-    /// The transport does not give this guarantee.
+    /// The transport lacks the required capability.
     Unsupported,
-    /// The call itself makes no sense; it will never work.
+    /// The arguments are invalid, so a retry cannot succeed.
     Invalid,
-    /// The stream, consumer or queue is not there.
+    /// The stream, consumer or queue does not exist.
     NotFound,
-    /// The expected sequence is not the last.
+    /// The last sequence number differs from the expected one.
     Conflict,
-    /// The stream is full and keeps what it has.
+    /// The stream is full and rejects new messages.
     Full,
-    /// Anything else that the broker refuses.
+    /// The broker reported any other error.
     Broker,
 }
 
 impl ErrorKind {
-    /// For programs: the kind's name, as OpenTelemetry's `error.type` has it.
+    /// Returns a stable identifier, used as OpenTelemetry's `error.type`.
     #[must_use]
     pub const fn as_str(self) -> &'static str {
         match self {
@@ -70,8 +72,8 @@ impl ErrorKind {
         }
     }
 
-    /// Whether the same call may work a little later.
-    const fn may_pass(self) -> bool {
+    /// Returns `true` if errors of this kind are retryable by default.
+    const fn is_transient(self) -> bool {
         matches!(self, Self::TimedOut | Self::NoResponders | Self::Disconnected | Self::Full)
     }
 }
@@ -80,7 +82,7 @@ impl fmt::Display for ErrorKind {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::Denied => "denied",
-            Self::NoResponders => "nobody receives there",
+            Self::NoResponders => "no responders",
             Self::TimedOut => "timed out",
             Self::TooLarge => "too large",
             Self::Closed => "connection closed",
@@ -95,10 +97,10 @@ impl fmt::Display for ErrorKind {
     }
 }
 
-/// What was being done.
+/// The operation that caused a [`TransportError`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 #[non_exhaustive]
-#[expect(missing_docs, reason = "each is the method of that name")]
+#[expect(missing_docs, reason = "each variant is named after a port method")]
 pub enum Operation {
     Connect,
     Publish,
@@ -111,7 +113,7 @@ pub enum Operation {
     Progress,
     Request,
     Serve,
-    Answer,
+    Reply,
     Assert,
     Read,
     Inspect,
@@ -132,7 +134,7 @@ impl fmt::Display for Operation {
             Self::Progress => "progress",
             Self::Request => "request",
             Self::Serve => "serve",
-            Self::Answer => "answer",
+            Self::Reply => "reply",
             Self::Assert => "assert",
             Self::Read => "read",
             Self::Inspect => "inspect",
@@ -142,7 +144,8 @@ impl fmt::Display for Operation {
 }
 
 impl TransportError {
-    /// An error of this kind; whether a retry may help follows from the kind.
+    /// Creates an error. `TimedOut`, `NoResponders`, `Disconnected` and `Full` are retryable by
+    /// default.
     #[must_use]
     pub fn new(kind: ErrorKind, operation: Operation) -> Self {
         Self(Box::new(Inner {
@@ -150,68 +153,72 @@ impl TransportError {
             operation,
             subject: None,
             detail: Cow::Borrowed(""),
-            may_retry: kind.may_pass(),
+            retryable: kind.is_transient(),
             source: None,
         }))
     }
 
-    /// Names the subject, filter or object it was about.
+    /// Sets the subject, filter or resource that the operation addressed.
     #[must_use]
-    pub fn about(mut self, subject: impl AsRef<str>) -> Self {
+    pub fn with_subject(mut self, subject: impl AsRef<str>) -> Self {
         self.0.subject = Some(Arc::from(subject.as_ref()));
         self
     }
 
-    /// Adds what a person needs to know beyond the kind. Never a secret.
+    /// Sets a human-readable description, which must not contain secrets.
     #[must_use]
-    pub fn detail(mut self, detail: impl Into<Cow<'static, str>>) -> Self {
-        self.0.detail = detail.into();
+    pub fn with_detail(mut self, with_detail: impl Into<Cow<'static, str>>) -> Self {
+        self.0.detail = with_detail.into();
         self
     }
 
-    /// Says whether a retry may help, where the kind alone would say otherwise.
+    /// Overrides whether the error is retryable.
     #[must_use]
-    pub fn retry(mut self, may_help: bool) -> Self {
-        self.0.may_retry = may_help;
+    pub fn with_retryable(mut self, retryable: bool) -> Self {
+        self.0.retryable = retryable;
         self
     }
 
-    /// Attaches the cause.
+    /// Sets the underlying cause.
     #[must_use]
-    pub fn caused_by(mut self, source: impl Error + Send + Sync + 'static) -> Self {
+    pub fn with_source(mut self, source: impl Error + Send + Sync + 'static) -> Self {
         self.0.source = Some(Arc::new(source));
         self
     }
 
-    /// For a message that [`Message::check`](crate::message::Message::check) refused.
+    /// Converts an error from [`Message::check`](crate::message::Message::check) to `TooLarge` or
+    /// `Invalid`.
     #[must_use]
-    pub fn of_message(problem: MessageProblem, operation: Operation, subject: &str) -> Self {
-        let kind = if problem.is_size() { ErrorKind::TooLarge } else { ErrorKind::Invalid };
-        Self::new(kind, operation).about(subject).detail(problem.to_string()).caused_by(problem)
+    pub fn from_message_error(error: MessageError, operation: Operation, subject: &str) -> Self {
+        let kind = if error.is_too_large() { ErrorKind::TooLarge } else { ErrorKind::Invalid };
+        Self::new(kind, operation)
+            .with_subject(subject)
+            .with_detail(error.to_string())
+            .with_source(error)
     }
 
-    /// The kind of failure.
+    /// Returns the kind of error.
     #[must_use]
     pub fn kind(&self) -> ErrorKind {
         self.0.kind
     }
 
-    /// What was being done.
+    /// Returns the operation that failed.
     #[must_use]
     pub fn operation(&self) -> Operation {
         self.0.operation
     }
 
-    /// The subject, filter or object it was about.
+    /// Returns the subject, filter or resource that the operation addressed.
     #[must_use]
     pub fn subject(&self) -> Option<&str> {
         self.0.subject.as_deref()
     }
 
-    /// Whether the same call may work a little later.
+    /// Returns `true` if the same call may succeed later.
     #[must_use]
-    pub fn may_retry(&self) -> bool {
-        self.0.may_retry
+    pub fn is_retryable(&self) -> bool {
+        self.0.retryable
     }
 }
 
@@ -236,7 +243,7 @@ impl fmt::Debug for TransportError {
             .field("operation", &self.0.operation)
             .field("subject", &self.0.subject)
             .field("detail", &self.0.detail)
-            .field("may_retry", &self.0.may_retry)
+            .field("retryable", &self.0.retryable)
             .field("source", &self.0.source)
             .finish()
     }

@@ -9,26 +9,27 @@ use sync_wrapper::SyncWrapper;
 use super::TransportError;
 use crate::subject::Subject;
 
-type Arrivals<T> = dyn Stream<Item = Result<T, ReceiveError>> + Send;
+type ItemStream<T> = dyn Stream<Item = Result<T, ReceiveError>> + Send;
 
-/// What arrives on a subscription: messages, deliveries or calls, and word of anything that
-/// happened to the subscription itself.
+/// A stream of messages, deliveries or calls, interleaved with subscription errors.
 ///
-/// `None` means that it was closed on purpose, here. Everything else that ends it is a last
-/// [`ReceiveError::Ended`]. Dropping it unsubscribes; what still waits in it is released, and what it has
-/// handed on is left to whoever holds it.
+/// The stream ends without an error only if the application closed the connection. In all other
+/// cases, the last item is [`ReceiveError::Ended`].
+///
+/// Dropping the stream unsubscribes and releases the buffered items. Items that were already
+/// returned are unaffected.
 pub struct Incoming<T> {
-    // Polled through `&mut` alone, so a shared reference to it may cross threads.
-    stream: SyncWrapper<Pin<Box<Arrivals<T>>>>,
+    // The stream is polled only through `&mut`, so `SyncWrapper` can make this type `Sync`.
+    stream: SyncWrapper<Pin<Box<ItemStream<T>>>>,
 }
 
 impl<T> Incoming<T> {
-    /// For adapters: arrivals as a stream that unsubscribes when it is dropped.
+    /// Wraps an adapter's stream, which must unsubscribe when it is dropped.
     pub fn new(stream: impl Stream<Item = Result<T, ReceiveError>> + Send + 'static) -> Self {
         Self { stream: SyncWrapper::new(Box::pin(stream)) }
     }
 
-    /// The next arrival.
+    /// Waits for the next item.
     pub async fn next(&mut self) -> Option<Result<T, ReceiveError>> {
         poll_fn(|context| self.stream.get_mut().as_mut().poll_next(context)).await
     }
@@ -48,70 +49,71 @@ impl<T> fmt::Debug for Incoming<T> {
     }
 }
 
-/// Something that happened to a subscription in place of an arrival.
+/// An error yielded by an [`Incoming`] stream. The stream continues after every variant except
+/// [`Ended`](Self::Ended).
 #[derive(Debug, Clone, thiserror::Error)]
 #[non_exhaustive]
 pub enum ReceiveError {
-    /// The reader was too slow for its buffer; more will come.
-    #[error("the reader was too slow: {lost} lost")]
+    /// Messages were dropped because the subscriber's buffer was full.
+    #[error("slow subscriber: {lost} messages dropped")]
     Lagged {
-        /// How many messages were dropped since the last one that was read.
+        /// The number of messages dropped since the last one that was received.
         lost: u64,
     },
-    /// The connection was away and is back; live messages may have been missed. More will come.
-    #[error("the connection was interrupted; live messages may have been missed")]
+    /// The connection was lost and restored. At-most-once messages may have been missed.
+    #[error("the connection was interrupted; messages may have been missed")]
     Interrupted,
-    /// An arrival was refused by the runtime's own rules and was not handed on. More will come.
-    #[error("an arrival on {subject} was refused: {reason}")]
+    /// A message failed validation and was not passed to the subscriber.
+    #[error("refused a message on {subject}: {reason}")]
     Refused {
-        /// The subject it came on.
+        /// The subject of the message.
         subject: Subject,
-        /// Why.
+        /// The check that failed.
         reason: RefusalReason,
     },
-    /// An answer that [`Call::answer`](super::Call::answer) had sent did not reach its caller, who waits
-    /// in vain. Told to who reads the calls. More will come.
-    #[error("an answer to a call of {subject} did not reach its caller")]
-    AnswerLost {
-        /// What was asked: the subject of the call.
+    /// A reply failed after [`Call::reply`](super::Call::reply) had returned, so the caller will
+    /// time out. Reported on the stream of calls.
+    #[error("the reply to a request on {subject} was not delivered")]
+    ReplyFailed {
+        /// The subject of the request.
         subject: Subject,
-        /// Why: `Denied`, about the reply address.
+        /// The cause: a `Denied` error for the reply address.
         #[source]
         error: TransportError,
     },
-    /// The subscription is over for this reason; nothing more will come.
+    /// The subscription ended with this error. No more items follow.
     #[error("the subscription ended")]
     Ended(#[source] TransportError),
 }
 
 impl ReceiveError {
-    /// Whether nothing more will come.
+    /// Returns `true` if no more items follow this error.
     #[must_use]
     pub fn is_terminal(&self) -> bool {
         matches!(self, Self::Ended(_))
     }
 }
 
-/// Why an arrival was refused.
+/// The reason for a [`ReceiveError::Refused`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum RefusalReason {
-    /// A call without a reply address.
-    #[error("it has no reply address")]
-    NoReply,
-    /// A call whose reply address is not an inbox that names this responder (protocol §4).
-    #[error("its reply address is not an inbox that names this responder")]
+    /// The request has no reply address.
+    #[error("missing reply address")]
+    MissingReply,
+    /// The request's reply address is not an inbox that names this responder (protocol §4).
+    #[error("the reply address is not an inbox that names this responder")]
     ForeignReply,
-    /// A delivery whose subject matches none of the consumer's patterns (protocol §7).
-    #[error("its subject matches none of the patterns")]
+    /// The delivery's subject matches none of the consumer's patterns (protocol §7).
+    #[error("the subject matches none of the consumer's patterns")]
     UnexpectedSubject,
-    /// A durable delivery whose acknowledgement address is not this consumer's (protocol §4).
-    #[error("its acknowledgement address is not this consumer's")]
+    /// The delivery's acknowledgement address does not belong to this consumer (protocol §4).
+    #[error("the acknowledgement address does not belong to this consumer")]
     ForeignAck,
-    /// Nothing proves who sent it, where the broker can (protocol §7).
-    #[error("nothing proves who sent it")]
-    Unproven,
-    /// It can't be represented: a header or a subject outside the grammar.
-    #[error("it is malformed")]
+    /// The message lacks the AMQP `user_id` property, which authenticates the sender (protocol §7).
+    #[error("missing `user_id`, so the sender cannot be verified")]
+    MissingUserId,
+    /// The message has an invalid header or subject.
+    #[error("malformed header or subject")]
     Malformed,
 }

@@ -17,18 +17,18 @@ mod transport;
 mod tests;
 
 pub use administration::{
-    Administration, ConsumerState, Drift, DriftMode, Held, Position, Stored, StreamState,
+    Administration, ConsumerState, Drift, DriftMode, Position, Resource, StoredMessage, StreamState,
 };
 pub use capabilities::{Capabilities, Capability, Limits};
-pub use clock::{Clock, limited};
+pub use clock::{Clock, timeout};
 pub use connection::Connection;
-pub use delivery::{Delivery, DeliveryInfo, Reason, Settlement, Verdict};
+pub use delivery::{AckKind, Acker, Delivery, DeliveryInfo, Reason};
 pub use error::{ErrorKind, Operation, TransportError};
 pub use incoming::{Incoming, ReceiveError, RefusalReason};
 pub use options::{
     AppendOptions, ConsumeOptions, PublishOptions, QueueGroup, ServeOptions, SubscribeOptions,
 };
-pub use requests::{Answer, Call, Calls, Requests};
+pub use requests::{Call, Calls, Replier, Requests};
 pub use state::{CloseReport, ConnectionState, ConnectionStates};
-pub use streams::{Appended, Deliveries, Streams};
+pub use streams::{AppendAck, Deliveries, Streams};
 pub use transport::{Subscription, Transport};

@@ -3,16 +3,17 @@ use std::num::NonZeroUsize;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::message::{Message, MessageProblem, PublishId};
-use crate::name::{ConsumerName, NameError, NameProblem};
+use crate::message::{Message, MessageError, PublishId};
+use crate::name::{ConsumerName, NameError, NameErrorKind};
 use crate::subject::Filter;
-use crate::topology::ConsumerRules;
+use crate::topology::ConsumerConfig;
 
-/// How a live message is published.
+/// Options for [`Transport::publish`](super::Transport::publish).
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[expect(clippy::exhaustive_structs, reason = "callers name fields and take the rest from Default")]
 pub struct PublishOptions {
-    /// Refuse with `NoResponders` unless somebody receives it ([`ReceiverCheck`](super::Capability::ReceiverCheck)).
+    /// Whether to fail with `NoResponders` if the subject has no subscriber. Requires
+    /// [`ReceiverCheck`](super::Capability::ReceiverCheck). Default: `false`.
     pub require_receiver: bool,
     /// Whether to wait until the broker has accepted the message, so that a lost connection or a revoked
     /// permission fails this call. Costs a round trip on NATS. Default: `false`.
@@ -34,28 +35,30 @@ impl PublishOptions {
         Self { confirm: true, ..Self::default() }
     }
 
-    /// Checks what every transport refuses alike about `message` published this way, beyond
+    /// Checks that `message` is compatible with these options. Adapters call this in addition to
     /// [`Message::check`].
     ///
     /// # Errors
-    /// [`MessageProblem::ReplyAddress`].
-    pub fn check(&self, message: &Message) -> Result<(), MessageProblem> {
+    /// Returns [`MessageError::ReplyAddress`] if `require_receiver` is set and the message has a
+    /// reply address.
+    pub fn check(&self, message: &Message) -> Result<(), MessageError> {
         if self.require_receiver && message.reply().is_some() {
-            return Err(MessageProblem::ReplyAddress);
+            return Err(MessageError::ReplyAddress);
         }
         Ok(())
     }
 }
 
-/// How a live subscription is made.
+/// Options for [`Transport::subscribe`](super::Transport::subscribe).
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[expect(clippy::exhaustive_structs, reason = "callers name fields and take the rest from Default")]
 pub struct SubscribeOptions {
-    /// Share the messages with the other members of this group ([`QueueGroups`](super::Capability::QueueGroups)).
+    /// The queue group to join. Requires [`QueueGroups`](super::Capability::QueueGroups). Default:
+    /// none.
     pub group: Option<QueueGroup>,
-    /// How many messages may wait for the reader. 1024 unless told.
+    /// The maximum number of buffered messages. Default: 1024.
     pub buffer: NonZeroUsize,
-    /// How long to wait for the broker. 5 s unless told.
+    /// How long to wait for the broker. Default: 5 s.
     pub timeout: Duration,
 }
 
@@ -65,15 +68,15 @@ impl Default for SubscribeOptions {
     }
 }
 
-/// How calls are served.
+/// Options for [`Requests::serve`](super::Requests::serve).
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[expect(clippy::exhaustive_structs, reason = "callers name fields and take the rest from Default")]
 pub struct ServeOptions {
-    /// Share the calls with the other members of this group. `serve` unless told.
+    /// The queue group to join. Default: `serve`.
     pub group: QueueGroup,
-    /// How many calls may wait for the reader. 1024 unless told.
+    /// The maximum number of buffered calls. Default: 1024.
     pub buffer: NonZeroUsize,
-    /// How long to wait for the broker. 5 s unless told.
+    /// How long to wait for the broker. Default: 5 s.
     pub timeout: Duration,
 }
 
@@ -83,19 +86,20 @@ impl Default for ServeOptions {
     }
 }
 
-/// How a message is appended to a stream.
+/// Options for [`Streams::append`](super::Streams::append).
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[expect(clippy::exhaustive_structs, reason = "callers name fields and take the rest from Default")]
 pub struct AppendOptions {
-    /// Names this append, so that a repeat is recognised where the broker can.
+    /// The ID by which the broker detects duplicates, if it supports deduplication. Default: none.
     pub id: Option<PublishId>,
-    /// Refuse with `Unsupported` where the broker can't recognise a repeat
-    /// ([`Deduplication`](super::Capability::Deduplication)).
+    /// Whether to fail with `Unsupported` if the transport lacks
+    /// [`Deduplication`](super::Capability::Deduplication). Default: `false`.
     pub require_deduplication: bool,
-    /// The sequence that the last message of this subject must have, 0 for none: else `Conflict`
-    /// ([`Sequences`](super::Capability::Sequences)).
+    /// The expected sequence number of the last message on this subject, or 0 to expect no message.
+    /// A mismatch fails with `Conflict`. Requires [`Sequences`](super::Capability::Sequences).
+    /// Default: no check.
     pub expected_last: Option<u64>,
-    /// How long to wait for the broker to have it. 5 s unless told.
+    /// How long to wait for the broker to confirm the append. Default: 5 s.
     pub timeout: Duration,
 }
 
@@ -110,19 +114,20 @@ impl Default for AppendOptions {
     }
 }
 
-/// How a durable consumer is read.
+/// Options for [`Streams::consume`](super::Streams::consume).
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[expect(clippy::exhaustive_structs, reason = "callers name fields and take the rest from Default")]
 pub struct ConsumeOptions {
-    /// What may arrive: a delivery whose subject matches none of these is refused and told as
-    /// [`ReceiveError::Refused`](super::ReceiveError::Refused). Empty: whatever the consumer selects.
+    /// The subjects to accept. A delivery that matches none of them is reported as
+    /// [`ReceiveError::Refused`](super::ReceiveError::Refused). Default: empty, which accepts every
+    /// delivery.
     pub patterns: Vec<Filter>,
-    /// How many deliveries may be unsettled at a time. 50 unless told.
-    pub in_flight: NonZeroUsize,
-    /// What the consumer was asserted with, where that is not [`ConsumerRules::of`] its stream: who
-    /// reads a consumer has no right to ask the broker.
-    pub rules: Option<ConsumerRules>,
-    /// How long to wait for the broker. 5 s unless told.
+    /// The maximum number of unsettled deliveries. Default: 50.
+    pub prefetch: NonZeroUsize,
+    /// The configuration that the consumer was created with. Subscribers have no permission to
+    /// query it from the broker. Default: [`ConsumerConfig::for_stream`].
+    pub config: Option<ConsumerConfig>,
+    /// How long to wait for the broker. Default: 5 s.
     pub timeout: Duration,
 }
 
@@ -130,8 +135,8 @@ impl Default for ConsumeOptions {
     fn default() -> Self {
         Self {
             patterns: Vec::new(),
-            in_flight: nonzero(50),
-            rules: None,
+            prefetch: nonzero(50),
+            config: None,
             timeout: Duration::from_secs(5),
         }
     }
@@ -144,50 +149,50 @@ const fn nonzero(value: usize) -> NonZeroUsize {
     }
 }
 
-/// The name under which subscribers share messages: 1 to 127 of `A–Z a–z 0–9 - _`.
+/// The name of a queue group: 1 to 127 characters from `A–Z a–z 0–9 - _`.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct QueueGroup(Arc<str>);
 
 impl QueueGroup {
-    /// Checks `text`.
+    /// Validates `text`.
     ///
     /// # Errors
-    /// [`NameError`] with the character and its byte offset.
+    /// Returns [`NameError`] if the name is empty, too long or contains an invalid character.
     pub fn new(text: impl AsRef<str>) -> Result<Self, NameError> {
         let text = text.as_ref();
-        let refused = |problem| Err(NameError { kind: "queue group", problem });
+        let invalid = |kind| Err(NameError { context: "queue group", kind });
         if text.is_empty() {
-            return refused(NameProblem::Empty { offset: 0 });
+            return invalid(NameErrorKind::Empty { offset: 0 });
         }
         let allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_');
         if let Some((offset, found)) = text.char_indices().find(|(_, c)| !allowed(*c)) {
-            return refused(NameProblem::Character { found, offset });
+            return invalid(NameErrorKind::Character { found, offset });
         }
         if text.len() > 127 {
-            return refused(NameProblem::TooLong { max: 127, found: text.len() });
+            return invalid(NameErrorKind::TooLong { max: 127, found: text.len() });
         }
         Ok(Self(Arc::from(text)))
     }
 
-    /// The group that serves tools (protocol §2).
+    /// Returns the group that serves tools (protocol §2).
     #[must_use]
     pub fn serve() -> Self {
         Self(Arc::from("serve"))
     }
 
-    /// The group in which the gateways of a realm share its mailboxes (protocol §8).
+    /// Returns the group in which a realm's gateways share its mailboxes (protocol §8).
     #[must_use]
     pub fn mailboxes() -> Self {
         Self(Arc::from("mx-edge"))
     }
 
-    /// The group of a durable consumer's readers: the consumer's name.
+    /// Returns the group for the subscribers of a durable consumer, which has the consumer's name.
     #[must_use]
-    pub fn of_consumer(consumer: &ConsumerName) -> Self {
+    pub fn for_consumer(consumer: &ConsumerName) -> Self {
         Self(Arc::from(consumer.as_str()))
     }
 
-    /// The text.
+    /// Returns the name.
     #[must_use]
     pub fn as_str(&self) -> &str {
         &self.0

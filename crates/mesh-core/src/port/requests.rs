@@ -9,30 +9,30 @@ use crate::identity::{Principal, Responder};
 use crate::message::{Headers, Message};
 use crate::subject::Filter;
 
-/// Calls that arrive where one serves.
+/// The stream of calls returned by [`Requests::serve`].
 pub type Calls = Incoming<Call>;
 
-/// Questions with one answer.
+/// Request/reply messaging.
 #[async_trait]
 pub trait Requests: Send + Sync + fmt::Debug {
-    /// Asks, and waits for the first answer. The transport makes the reply address; one that the
-    /// message brings is `Invalid`.
+    /// Sends a request and waits for the first reply. The transport generates the reply address, so
+    /// `message` must not have one.
     ///
-    /// - `request_is_answered`: payload and headers both ways, byte for byte. \[`Requests`, else
-    ///   `Unsupported`]
-    /// - `request_reply_address_names_caller_and_responder`:
-    ///   `_INBOX.<caller>.<its node or name>.<responder>.<random>`, another for each request.
-    ///   \[`ScopedReplies`]
-    /// - `request_to_nobody_is_no_responders`: at once, not at the end of the time given.
-    /// - `request_without_an_answer_times_out`: not before the time given.
-    /// - `request_to_a_denied_subject_is_denied`: at once. \[`Permissions`]
-    /// - `request_over_the_limit_is_too_large`.
-    /// - `request_answers_are_not_mixed_up`: of many at a time each gets its own.
-    /// - `request_late_answer_reaches_nobody`: one that comes after the time given is dropped; the
-    ///   next request is not confused.
-    /// - `request_with_its_own_reply_address_is_invalid`.
-    /// - `request_given_up_midway_confuses_no_other`: dropped before it has returned, it leaves the
-    ///   connection usable, and its answer reaches no other.
+    /// - `request_receives_reply`: payload and headers are preserved in both directions.
+    ///   \[`Requests`, else `Unsupported`]
+    /// - `request_reply_address_names_caller_and_responder`: each request has a unique address of
+    ///   the form `_INBOX.<caller>.<its node or name>.<responder>.<random>`. \[`ScopedReplies`]
+    /// - `request_without_responders_fails_immediately`: it fails with `NoResponders` without
+    ///   waiting for the timeout.
+    /// - `request_without_reply_times_out`: it does not fail before `timeout` has elapsed.
+    /// - `request_without_permission_is_denied`: it fails immediately. \[`Permissions`]
+    /// - `request_over_limit_is_too_large`.
+    /// - `request_correlates_concurrent_replies`: each request receives its own reply.
+    /// - `request_discards_late_reply`: a reply that arrives after the timeout does not affect
+    ///   later requests.
+    /// - `request_with_reply_address_is_invalid`.
+    /// - `request_is_cancel_safe`: if the future is dropped, the connection remains usable and no
+    ///   other request receives the reply.
     /// - `request_after_close_is_closed`.
     async fn request(
         &self,
@@ -41,92 +41,96 @@ pub trait Requests: Send + Sync + fmt::Debug {
         timeout: Duration,
     ) -> Result<Message, TransportError>;
 
-    /// Serves calls, sharing them with the other members of the group.
+    /// Subscribes to the requests that match `filter`, as a member of a queue group.
     ///
-    /// - `serve_shares_calls_in_its_group`: each call reaches one member.
-    /// - `serve_refuses_a_call_without_a_reply_address`: never handed on; told as `Refused`.
-    /// - `serve_refuses_a_foreign_reply_address`: one that is not an inbox naming this responder,
-    ///   whatever its look; nothing is sent there; told as `Refused`. \[`ScopedReplies`]
-    /// - `serve_refuses_an_ask_or_a_grant_from_anothers_inbox`: what a node asks is answered to that
-    ///   node's host, and what only the controller calls to the controller. \[`ScopedReplies`]
-    /// - `serve_names_the_caller_where_it_is_proven`: `Call::caller` is the account that asked, or
-    ///   nothing; never what a header or the reply address claims.
-    /// - `serve_says_when_a_call_arrived`: `Call::arrived`, before the call waited for its reader.
-    /// - `serve_answer_over_the_limit_is_too_large`: told to who answers.
-    /// - `serve_tells_of_an_answer_that_is_denied`: by `answer` itself, or, where that has returned, as
-    ///   `AnswerLost` to who reads the calls, once a flush has returned at the latest; other answers
-    ///   reach their callers. \[`Permissions`]
-    /// - `serve_to_a_denied_subject_is_denied`. \[`Permissions`]
-    /// - `serve_ends_when_dropped`: afterwards requests find nobody.
-    /// - `serve_given_up_midway_leaves_nobody`: dropped before it has returned, requests find nobody
-    ///   after a flush, and the connection is usable.
+    /// - `serve_distributes_calls_in_queue_group`: each call reaches one member.
+    /// - `serve_refuses_call_without_reply_address`: the stream yields `Refused` instead of the
+    ///   call.
+    /// - `serve_refuses_foreign_reply_address`: if the address is not an inbox that names this
+    ///   responder, the stream yields `Refused` and nothing is sent to the address.
+    ///   \[`ScopedReplies`]
+    /// - `serve_refuses_control_request_with_wrong_inbox`: a node's request must use the inbox of
+    ///   that node's host, and a call reserved for the controller must use the controller's inbox.
+    ///   \[`ScopedReplies`]
+    /// - `serve_reports_only_authenticated_caller`: `Call::caller` is the account that sent the
+    ///   request, or `None`. It is never taken from a header or the reply address.
+    /// - `serve_records_receive_time`: `Call::received_at` is recorded before the call is buffered.
+    /// - `serve_reply_over_limit_is_too_large`: the error is returned to the responder.
+    /// - `serve_reports_denied_reply`: either `reply` fails, or the stream of calls yields
+    ///   `ReplyFailed` no later than the next flush. Other replies are unaffected. \[`Permissions`]
+    /// - `serve_without_permission_is_denied`. \[`Permissions`]
+    /// - `serve_ends_when_dropped`: later requests fail with `NoResponders`.
+    /// - `serve_is_cancel_safe`: if the future is dropped, no subscription remains after a flush
+    ///   and the connection remains usable.
     /// - `serve_after_close_is_closed`.
     async fn serve(&self, filter: Filter, options: ServeOptions) -> Result<Calls, TransportError>;
 }
 
-/// One call, to be answered at most once.
+/// A received request, which can be replied to at most once.
 pub struct Call {
     message: Message,
     caller: Option<Principal>,
-    arrived: Option<Duration>,
-    answer: Box<dyn Answer>,
+    received_at: Option<Duration>,
+    replier: Box<dyn Replier>,
 }
 
-/// For adapters: where the answer of a [`Call`] goes.
+/// The reply handle behind a [`Call`], implemented by adapters.
 #[async_trait]
-pub trait Answer: Send + Sync {
-    /// Sends it; returns when it is on its way, before anything this connection sends later. What the
-    /// broker says of it after that is told to who reads the calls, as
-    /// [`AnswerLost`](super::ReceiveError::AnswerLost).
+pub trait Replier: Send + Sync {
+    /// Sends the reply. Returns once it is queued ahead of anything that the connection sends
+    /// later. If the broker rejects it afterwards, the adapter must yield
+    /// [`ReplyFailed`](super::ReceiveError::ReplyFailed) on the stream of calls.
     async fn send(self: Box<Self>, headers: Headers, payload: Bytes) -> Result<(), TransportError>;
 }
 
 impl Call {
-    /// For adapters: `caller` only where the broker proves it.
+    /// Creates a call. Adapters must set `caller` only if the broker has authenticated it.
     #[must_use]
-    pub fn new(message: Message, caller: Option<Principal>, answer: Box<dyn Answer>) -> Self {
-        Self { message, caller, arrived: None, answer }
+    pub fn new(message: Message, caller: Option<Principal>, replier: Box<dyn Replier>) -> Self {
+        Self { message, caller, received_at: None, replier }
     }
 
-    /// For adapters: the same with when it [arrived](Self::arrived).
+    /// Sets the [receive time](Self::received_at). Intended for adapters.
     #[must_use]
-    pub fn arrived_at(mut self, at: Duration) -> Self {
-        self.arrived = Some(at);
+    pub fn with_received_at(mut self, time: Duration) -> Self {
+        self.received_at = Some(time);
         self
     }
 
-    /// What is asked.
+    /// Returns the request message.
     #[must_use]
     pub fn message(&self) -> &Message {
         &self.message
     }
 
-    /// Who asks, where the broker proves it.
+    /// Returns the caller, if the broker has authenticated it.
     #[must_use]
     pub fn caller(&self) -> Option<&Principal> {
         self.caller.as_ref()
     }
 
-    /// When it reached this end, on the connection's clock ([`Clock::monotonic`](super::Clock)):
-    /// before it waited in a buffer for whoever serves. The time that its caller gave it is counted
-    /// from here. Nothing where the adapter does not say.
+    /// Returns the [monotonic](super::Clock::monotonic) time at which the request was received, if
+    /// the adapter recorded it.
+    ///
+    /// The caller's timeout is measured from this time, so it includes any time spent in the
+    /// buffer.
     #[must_use]
-    pub fn arrived(&self) -> Option<Duration> {
-        self.arrived
+    pub fn received_at(&self) -> Option<Duration> {
+        self.received_at
     }
 
-    /// Answers. Returns when the answer is on its way, before anything this connection sends later: a
-    /// flush proves that the broker has it, and so does `close`. A refusal that comes after this has
-    /// returned is told to who reads the calls, as [`AnswerLost`](super::ReceiveError::AnswerLost); what
-    /// was on its way when the connection was lost is covered by
-    /// [`Interrupted`](super::ReceiveError::Interrupted). A call that is dropped instead leaves its
-    /// caller to time out.
+    /// Sends the reply. If the call is dropped instead, the caller times out.
+    ///
+    /// Returns once the reply is queued ahead of anything that the connection sends later. Use
+    /// `flush` or `close` to wait until the broker has received it. The stream of calls reports a
+    /// later rejection as [`ReplyFailed`](super::ReceiveError::ReplyFailed), and a disconnect that
+    /// may have lost the reply as [`Interrupted`](super::ReceiveError::Interrupted).
     ///
     /// # Errors
-    /// `TooLarge`, `Invalid`, `Closed`, `Disconnected`, and `Denied` where that is known at once: the
-    /// caller then hears nothing.
-    pub async fn answer(self, headers: Headers, payload: Bytes) -> Result<(), TransportError> {
-        self.answer.send(headers, payload).await
+    /// Returns `TooLarge`, `Invalid`, `Closed` or `Disconnected`, or `Denied` if the denial is
+    /// known immediately. The caller then receives no reply.
+    pub async fn reply(self, headers: Headers, payload: Bytes) -> Result<(), TransportError> {
+        self.replier.send(headers, payload).await
     }
 }
 
@@ -135,7 +139,7 @@ impl fmt::Debug for Call {
         f.debug_struct("Call")
             .field("message", &self.message)
             .field("caller", &self.caller)
-            .field("arrived", &self.arrived)
+            .field("received_at", &self.received_at)
             .finish_non_exhaustive()
     }
 }

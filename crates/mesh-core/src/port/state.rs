@@ -7,41 +7,44 @@ use sync_wrapper::SyncWrapper;
 
 use super::TransportError;
 
-/// How a connection is.
+/// The state of a connection.
 #[derive(Debug, Clone)]
 #[non_exhaustive]
 pub enum ConnectionState {
-    /// Reaching for the broker, for the first time or again.
+    /// Connecting or reconnecting to the broker.
     Connecting,
-    /// Connected, and every subscription is in place.
+    /// Connected, with all subscriptions active.
     Connected,
-    /// The connection is lost, for this reason; it is being tried again unless `Closed` follows.
+    /// The connection was lost with this error. The transport reconnects unless `Closed` follows.
     Disconnected(TransportError),
-    /// Over, on purpose. The last state.
+    /// The connection was closed. This is the final state.
     Closed,
 }
 
 impl ConnectionState {
-    /// Whether calls can reach the broker now.
+    /// Returns `true` if the state is [`Connected`](Self::Connected).
     #[must_use]
     pub fn is_connected(&self) -> bool {
         matches!(self, Self::Connected)
     }
 }
 
-/// The states of a connection, from the current one on. A reader that is late sees the latest.
+/// A stream of connection states, starting with the current one. A slow receiver skips to the
+/// latest state.
 pub struct ConnectionStates {
     stream: SyncWrapper<Pin<Box<dyn Stream<Item = ConnectionState> + Send>>>,
     closed: bool,
 }
 
 impl ConnectionStates {
-    /// For adapters: the current state, then each change. It ends after `Closed` by itself.
+    /// Wraps an adapter's stream, which must yield the current state and then each change. The
+    /// wrapper ends after `Closed`.
     pub fn new(stream: impl Stream<Item = ConnectionState> + Send + 'static) -> Self {
         Self { stream: SyncWrapper::new(Box::pin(stream)), closed: false }
     }
 
-    /// The current state the first time, then the next change; `None` after `Closed`.
+    /// Returns the current state on the first call and waits for a change on later calls. Returns
+    /// `None` after `Closed`.
     pub async fn next(&mut self) -> Option<ConnectionState> {
         std::future::poll_fn(|context| Pin::new(&mut *self).poll_next(context)).await
     }
@@ -66,14 +69,14 @@ impl fmt::Debug for ConnectionStates {
     }
 }
 
-/// What became of everything that was under way when a connection was closed.
+/// The outcome of the work that was in flight when a connection was closed.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-#[expect(clippy::exhaustive_structs, reason = "three counts and no more")]
+#[expect(clippy::exhaustive_structs, reason = "the three counts cover every outcome")]
 pub struct CloseReport {
-    /// Accepted before the close and brought to the broker during it.
-    pub finished: u64,
-    /// Deliveries and calls given back, to be handled by others.
+    /// The number of queued messages that reached the broker during the close.
+    pub flushed: u64,
+    /// The number of deliveries and calls that were released without being processed.
     pub released: u64,
-    /// Accepted and not brought to the broker in time.
+    /// The number of queued messages that did not reach the broker before the timeout.
     pub lost: u64,
 }

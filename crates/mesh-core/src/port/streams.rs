@@ -6,119 +6,128 @@ use super::{AppendOptions, ConsumeOptions, Delivery, Incoming, TransportError};
 use crate::message::Message;
 use crate::topology::{ConsumerRef, StreamName};
 
-/// What a durable consumer is given, to be settled one by one.
+/// The stream of deliveries returned by [`Streams::consume`].
 pub type Deliveries = Incoming<Delivery>;
 
-/// What the broker says of an append.
+/// The broker's confirmation of an append.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[expect(clippy::exhaustive_structs, reason = "adapters build it")]
-pub struct Appended {
-    /// The stream that keeps it.
+pub struct AppendAck {
+    /// The stream that stores the message.
     pub stream: StreamName,
-    /// Its number there, from 1 ([`Sequences`](super::Capability::Sequences)).
+    /// The sequence number, starting at 1 ([`Sequences`](super::Capability::Sequences)).
     pub sequence: Option<u64>,
-    /// The broker had a message of this id already and kept that one.
+    /// Whether the stream already had a message with this ID, in which case the new one was
+    /// discarded.
     pub duplicate: bool,
 }
 
-/// What must not be lost: kept by the broker until each consumer has settled it.
+/// At-least-once messaging. The broker stores each message until its consumers have settled it.
 ///
-/// Which stream takes a subject, how long it keeps it and how many tries a delivery has is the
-/// [`Topology`](crate::topology::Topology)'s to say. A module declares nothing.
+/// The [`Topology`](crate::topology::Topology) defines the subjects and retention of each stream
+/// and the delivery limit of each consumer. Modules do not create streams or consumers.
 #[async_trait]
 pub trait Streams: Send + Sync + fmt::Debug {
-    /// Appends one message to the stream of its subject. Returns when the broker has it.
+    /// Appends a message to the stream that matches its subject, and waits for the broker to store
+    /// it.
     ///
-    /// - `append_returns_when_the_broker_has_it`: a consumer read afterwards, by a connection made
-    ///   afterwards, delivers it. \[`DurableConsumers`, else `Unsupported`]
-    /// - `append_keeps_the_whole_message`: payload and headers as on `publish`.
-    /// - `append_without_a_stream_is_not_found`: a subject that no stream takes.
-    /// - `append_counts_up`: sequences rise from 1 within a stream. \[`Sequences`]
-    /// - `append_checks_the_expected_sequence`: another last sequence of this subject is
-    ///   `Conflict`, and nothing is stored; or, of an id that is known too, a duplicate, as the broker
-    ///   likes. So after a `Conflict` read what is there: it may be this very append, sent again by the
-    ///   transport. \[`Sequences`, else `Unsupported`]
-    /// - `append_of_a_known_id_is_a_duplicate`: stored once; both calls name the same sequence.
-    ///   \[`Deduplication`, else `Unsupported` where it is required]
-    /// - `append_of_an_id_after_its_window_is_stored`: an id is known for the stream's
-    ///   `deduplication_window` from the append that was stored, whatever repeats came since; then it
-    ///   is new. \[`Deduplication`]
-    /// - `append_ids_of_different_streams_are_different`. \[`Deduplication`]
-    /// - `append_replaces_the_newest_of_its_subject`: on `NODES`; other subjects stay. Who holds what
-    ///   was replaced is given the newest all the same. \[`NewestPerSubject`, else `Unsupported`]
-    /// - `append_to_a_full_stream_is_full`: what is stored stays. \[`Sequences`]
-    /// - `append_is_heard_live`: a live subscriber of the subject hears it too, as it was given. Whether
-    ///   one hears what is refused or known already is the broker's choice. \[`Sequences`]
-    /// - `append_over_the_limit_is_too_large`: as on `publish`.
-    /// - `append_of_a_broker_header_is_invalid`: as on `publish`.
-    /// - `append_to_a_denied_subject_is_denied`: nothing is stored. \[`Permissions`]
-    /// - `append_after_its_right_is_withdrawn_is_denied`: the next one, on the connection as it is;
-    ///   nothing is stored, and other subjects go on. \[`Permissions`, where the harness can change
-    ///   them]
-    /// - `append_given_up_midway_confuses_no_other`: dropped before it has returned, its message is
-    ///   stored once or not at all, and every other append of the connection is confirmed for what it
-    ///   is.
+    /// - `append_returns_after_message_is_stored`: a connection that is opened afterwards can
+    ///   consume the message. \[`DurableConsumers`, else `Unsupported`]
+    /// - `append_preserves_message`: payload and headers are preserved as for `publish`.
+    /// - `append_without_stream_is_not_found`: no stream matches the subject.
+    /// - `append_increments_sequence`: each stream's sequence numbers start at 1. \[`Sequences`]
+    /// - `append_checks_expected_sequence`: if the subject's last sequence number differs, the call
+    ///   fails with `Conflict` and stores nothing. If the ID is also a duplicate, the broker may
+    ///   report either outcome. After a `Conflict`, read the stored message: it may be this same
+    ///   message, which the transport has retried. \[`Sequences`, else `Unsupported`]
+    /// - `append_deduplicates_by_id`: the message is stored once, and both calls return the same
+    ///   sequence number. \[`Deduplication`, else `Unsupported` if deduplication is required]
+    /// - `append_stores_id_again_after_window`: an ID expires one `deduplication_window` after the
+    ///   append that was stored. Duplicates do not extend the window. \[`Deduplication`]
+    /// - `append_deduplicates_per_stream`. \[`Deduplication`]
+    /// - `append_keeps_newest_per_subject`: in `NODES`, a message replaces the previous one on the
+    ///   same subject only. A subscriber that has not settled the replaced message still receives
+    ///   the new one. \[`NewestPerSubject`, else `Unsupported`]
+    /// - `append_to_full_stream_fails`: it fails with `Full`, and the stored messages are kept.
+    ///   \[`Sequences`]
+    /// - `append_reaches_core_subscribers`: at-most-once subscribers of the subject also receive
+    ///   the message, unchanged. Whether they receive rejected or duplicate messages depends on the
+    ///   broker. \[`Sequences`]
+    /// - `append_over_limit_is_too_large`: as for `publish`.
+    /// - `append_with_broker_header_is_invalid`: as for `publish`.
+    /// - `append_without_permission_is_denied`: nothing is stored. \[`Permissions`]
+    /// - `append_after_revocation_is_denied`: the next append on the existing connection fails and
+    ///   stores nothing. Other subjects are unaffected. \[`Permissions`, where the harness can
+    ///   change them]
+    /// - `append_is_cancel_safe`: if the future is dropped, the message is stored at most once, and
+    ///   every other append on the connection receives its own confirmation.
     /// - `append_after_close_is_closed`.
     async fn append(
         &self,
         message: Message,
         options: AppendOptions,
-    ) -> Result<Appended, TransportError>;
+    ) -> Result<AppendAck, TransportError>;
 
-    /// Reads a durable consumer, together with whoever else reads it.
+    /// Subscribes to a durable consumer. All subscribers of a consumer share its messages.
     ///
-    /// - `consume_delivers_what_came_while_nobody_read`: oldest first.
-    /// - `consume_delivers_only_what_the_consumer_selects`.
-    /// - `consume_of_an_absent_consumer_is_not_found`.
-    /// - `consume_ack_is_final`: an acknowledged message is not delivered again, to anyone.
-    /// - `consume_nak_delivers_again`: the same message with `attempt` one higher.
-    /// - `consume_nak_with_a_delay_waits`: not before the delay, however long; other messages pass meanwhile.
-    ///   One that the transport can't keep is `Invalid`, and the message comes again at once.
-    ///   \[`DelayedNak`, else `Unsupported`]
-    /// - `consume_terminate_is_final`: never delivered again.
-    /// - `consume_redelivers_what_is_never_settled`: once `ack_wait` has passed. \[`ClaimTimeout`, else
-    ///   it stays with its holder, who is told no `ack_wait`]
-    /// - `consume_late_acks_touch_nothing_else`: acknowledging a delivery whose claim has passed, and
-    ///   that another was given since, settles that message or nothing. The other settles it as usual;
-    ///   no other delivery is settled, nothing comes again that was, and nothing is a dead letter.
-    ///   \[`ClaimTimeout`]
-    /// - `consume_progress_extends_the_claim`: a delivery reported on in time is not given away.
-    ///   \[`ClaimTimeout`]
-    /// - `consume_waiting_burns_no_attempt`: what waits for its reader, in a buffer or on the broker,
-    ///   comes with its first attempt however long it waited. \[`ClaimTimeout`]
-    /// - `consume_dropped_deliveries_are_released`: a delivery dropped unsettled comes again.
-    /// - `consume_bounds_what_is_in_flight`: never more than `in_flight` handed on and unsettled on
-    ///   a reader.
-    /// - `consume_readers_share`: two readers get each message once between them.
-    /// - `consume_consumers_are_independent`: each consumer of a stream gets every message.
-    /// - `consume_hands_over_when_a_reader_leaves`: what waited for a dropped reader goes to another. What
-    ///   it had handed on stays with whoever holds it, as before.
-    /// - `consume_refuses_what_matches_no_pattern`: told as `Refused`, never handed on, and never
-    ///   acknowledged.
-    /// - `consume_gives_up_after_the_last_attempt`: after `max_deliver` tries, not delivered again. Where
-    ///   nobody reads meanwhile, it may be given up only when somebody does.
-    /// - `consume_dead_letters_what_it_gives_up`: appended to the dead letters exactly once, body and
-    ///   application headers unchanged, with `x-dead-*` headers that name subject, consumer,
-    ///   reason and time, and with `Sequences` the sequence. \[`DeadLetters`, else nothing is appended
-    ///   there]
-    /// - `consume_dead_letters_are_of_each_consumer`: two that give up the same message leave one each.
+    /// - `consume_delivers_backlog`: messages stored while there was no subscriber are delivered,
+    ///   oldest first.
+    /// - `consume_applies_consumer_filters`.
+    /// - `consume_without_consumer_is_not_found`.
+    /// - `consume_ack_is_final`: an acknowledged message is not redelivered to any subscriber.
+    /// - `consume_nak_redelivers`: `attempt` increases by one.
+    /// - `consume_delayed_nak_redelivers_after_delay`: the message is never redelivered early, and
+    ///   other messages are delivered in the meantime. A delay above the transport's maximum is
+    ///   `Invalid`, and the message is redelivered immediately. \[`DelayedNak`, else `Unsupported`]
+    /// - `consume_terminate_is_final`: the message is not redelivered.
+    /// - `consume_redelivers_after_ack_wait`: an unsettled message is redelivered once `ack_wait`
+    ///   has elapsed. \[`AckWait`, else it stays with its subscriber and `ack_wait` is `None`]
+    /// - `consume_late_ack_affects_no_other_message`: an ack sent after the message has timed out
+    ///   and been redelivered settles that message or has no effect. The new delivery can be
+    ///   settled as usual, and no other message is settled, redelivered or dead-lettered.
+    ///   \[`AckWait`]
+    /// - `consume_progress_resets_ack_wait`: a message is not redelivered while progress is
+    ///   reported in time. \[`AckWait`]
+    /// - `consume_buffering_uses_no_attempt`: a message that waits in a client buffer or on the
+    ///   broker arrives as attempt 1, however long it waited. \[`AckWait`]
+    /// - `consume_dropped_deliveries_are_released`: dropping an unsettled delivery causes a
+    ///   redelivery.
+    /// - `consume_respects_prefetch`: a subscriber never holds more than `prefetch` unsettled
+    ///   deliveries.
+    /// - `consume_distributes_among_subscribers`: each message goes to one subscriber.
+    /// - `consume_consumers_are_independent`: each consumer of a stream receives every message.
+    /// - `consume_requeues_buffer_of_dropped_subscriber`: its buffered messages go to another
+    ///   subscriber. Deliveries that it has already returned remain valid.
+    /// - `consume_refuses_unexpected_subject`: a message that matches none of `patterns` is
+    ///   reported as `Refused` and is never acknowledged.
+    /// - `consume_stops_after_max_deliver`: the message is not redelivered after `max_deliver`
+    ///   attempts. The broker may not dead-letter it until the consumer has a subscriber.
+    /// - `consume_dead_letters_after_max_deliver`: the message is appended to the dead-letter
+    ///   stream exactly once, with its payload and application headers unchanged. `x-dead-*`
+    ///   headers record the subject, consumer, reason, time and, with `Sequences`, the sequence
+    ///   number. \[`DeadLetters`, else no dead letter is stored]
+    /// - `consume_dead_letters_per_consumer`: if two consumers fail on the same message, each
+    ///   produces a dead letter. \[`DeadLetters`]
+    /// - `consume_dead_letters_terminated_message`: as after `max_deliver` attempts.
     ///   \[`DeadLetters`]
-    /// - `consume_dead_letters_what_is_terminated`: the same. \[`DeadLetters`]
-    /// - `consume_dead_letters_tell_what_the_handler_said`: in `x-dead-error`; of what is given up as
-    ///   undecodable that is the reason; and in `x-dead-deliveries` how often it came.
-    ///   \[`DeadLetterReasons`]
-    /// - `consume_dead_letters_a_replay_as_its_event`: `x-dead-subject` of a replay that is given up is
-    ///   the event's own subject, so that it can be sent back once more. \[`DeadLetters`]
-    /// - `consume_delivers_a_replay_to_its_consumer_alone`: a message on
-    ///   `mesh.replay.<D>.<module>.<event>` is delivered to consumer `D`, whose filters have it, and to
-    ///   no other; on that subject, since stripping the prefix is the runtime's part (protocol §2).
-    /// - `consume_work_keeps_its_order`: a work queue of one claim at a time delivers a message that
-    ///   was naked with a delay before any later one.
-    /// - `consume_settled_work_is_gone`: a work queue forgets what was acknowledged.
-    /// - `consume_of_a_denied_consumer_is_denied`: another's consumer can't be read. \[`Permissions`]
-    /// - `consume_tells_when_its_consumer_is_retired`: the last item is `Ended` with `NotFound`.
-    /// - `consume_given_up_midway_leaves_no_reader`: dropped before it has returned, it keeps nothing
-    ///   from who reads next, takes nothing that comes after a flush, and leaves the connection usable.
+    /// - `consume_dead_letters_include_handler_error`: `x-dead-error` holds the error and
+    ///   `x-dead-deliveries` the delivery count. A message terminated as undecodable has that as
+    ///   its reason. \[`DeadLetterReasons`]
+    /// - `consume_dead_letters_replay_under_event_subject`: if a replayed message fails,
+    ///   `x-dead-subject` is the original event subject, so it can be replayed again.
+    ///   \[`DeadLetters`]
+    /// - `consume_delivers_replay_only_to_target_consumer`: a message on
+    ///   `mesh.replay.<D>.<module>.<event>` is delivered only to consumer `D`, whose filters
+    ///   include that subject. The subject is unchanged, because the runtime strips the prefix
+    ///   (protocol §2).
+    /// - `consume_work_queue_preserves_order`: a work queue that allows one unsettled delivery
+    ///   redelivers a message after a delayed nak before it delivers any later message.
+    /// - `consume_work_queue_removes_acked_message`.
+    /// - `consume_without_permission_is_denied`: a principal cannot subscribe to another
+    ///   principal's consumer. \[`Permissions`]
+    /// - `consume_ends_when_consumer_is_retired`: the last item is `Ended` with `NotFound`.
+    /// - `consume_is_cancel_safe`: if the future is dropped, it withholds no message from the next
+    ///   subscriber and receives nothing after a flush. The connection remains usable.
     /// - `consume_after_close_is_closed`.
     async fn consume(
         &self,

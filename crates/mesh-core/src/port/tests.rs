@@ -5,55 +5,55 @@ use std::task::{Context, Poll, Waker};
 use futures_core::Stream;
 
 use super::*;
-use crate::dead_letter::DeadReason;
+use crate::dead_letter::DeadLetterReason;
 
 #[test]
-fn every_capability_has_its_own_bit() {
+fn capabilities_have_distinct_bits() {
     let limits = Limits::default();
     for capability in Capability::ALL {
-        let one = Capabilities::new(limits, [capability]);
-        assert_eq!(one.iter().collect::<Vec<_>>(), [capability]);
+        let single = Capabilities::new(limits, [capability]);
+        assert_eq!(single.iter().collect::<Vec<_>>(), [capability]);
     }
     assert_eq!(Capabilities::new(limits, Capability::ALL).iter().count(), Capability::ALL.len());
 }
 
 #[test]
-fn an_error_tells_operation_subject_kind_and_detail() {
+fn error_displays_operation_subject_kind_and_detail() {
     let error = TransportError::new(ErrorKind::Denied, Operation::Publish)
-        .about("mesh.tools.vault.open")
-        .detail("no rule allows it");
+        .with_subject("mesh.tools.vault.open")
+        .with_detail("no rule allows it");
     assert_eq!(error.to_string(), "publish mesh.tools.vault.open: denied (no rule allows it)");
-    assert!(!error.may_retry());
+    assert!(!error.is_retryable());
     assert!(error.source().is_none());
-    assert!(TransportError::new(ErrorKind::TimedOut, Operation::Request).may_retry());
+    assert!(TransportError::new(ErrorKind::TimedOut, Operation::Request).is_retryable());
 }
 
 #[test]
-fn a_reason_is_one_bounded_line() {
+fn reason_is_single_bounded_line() {
     assert_eq!(Reason::new("é".repeat(400)).as_str().len(), 512);
     assert_eq!(Reason::new("\n a \n").as_str(), "a");
     assert_eq!(Reason::new("").as_str(), "");
-    // What is written at the edges as a space would be read back as nothing.
+    // Header parsing strips leading and trailing spaces, so they would not survive a round trip.
     assert_eq!(Reason::new("\u{2}a\u{7f} \0").as_str(), "a");
 }
 
 #[test]
-fn a_reason_tells_its_kind() {
-    assert_eq!(Reason::undecodable("x").kind(), DeadReason::Undecodable);
-    assert_eq!(Reason::unverifiable("x").kind(), DeadReason::Unverifiable);
-    assert_eq!(Reason::new("undecodable").kind(), DeadReason::Terminated);
-    assert_eq!(Reason::new("no such account").kind(), DeadReason::Terminated);
+fn reason_kind_is_parsed_from_prefix() {
+    assert_eq!(Reason::undecodable("x").kind(), DeadLetterReason::Undecodable);
+    assert_eq!(Reason::unverifiable("x").kind(), DeadLetterReason::Unverifiable);
+    assert_eq!(Reason::new("undecodable").kind(), DeadLetterReason::Terminated);
+    assert_eq!(Reason::new("no such account").kind(), DeadLetterReason::Terminated);
 }
 
 #[test]
-fn the_ports_are_object_safe() {
-    fn _takes(_: &dyn Transport, _: &dyn Streams, _: &dyn Requests, _: &dyn Administration) {}
+fn ports_are_object_safe() {
+    fn _accepts(_: &dyn Transport, _: &dyn Streams, _: &dyn Requests, _: &dyn Administration) {}
 }
 
-/// An adapter that goes on telling after the last state, and then for ever waits.
-struct Talkative(Vec<ConnectionState>);
+/// Yields its states from last to first, even after `Closed`, and then stays pending.
+struct ScriptedStates(Vec<ConnectionState>);
 
-impl Stream for Talkative {
+impl Stream for ScriptedStates {
     type Item = ConnectionState;
 
     fn poll_next(mut self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<Option<Self::Item>> {
@@ -62,9 +62,9 @@ impl Stream for Talkative {
 }
 
 #[test]
-fn states_end_after_closed_whatever_the_adapter_tells() {
+fn states_after_closed_are_ignored() {
     use ConnectionState::{Closed, Connected, Connecting};
-    let mut states = ConnectionStates::new(Talkative(vec![Connecting, Closed, Connected]));
+    let mut states = ConnectionStates::new(ScriptedStates(vec![Connecting, Closed, Connected]));
     let mut next = || {
         let mut context = Context::from_waker(Waker::noop());
         pin!(states.next()).poll(&mut context)
@@ -77,8 +77,8 @@ fn states_end_after_closed_whatever_the_adapter_tells() {
 }
 
 #[test]
-fn a_reason_neither_begins_nor_ends_with_what_a_control_character_became() {
-    // A header's value can do neither, so it would not be read back as it was.
+fn reason_trims_control_characters() {
+    // A header value cannot start or end with a space, so these must be removed, not replaced.
     assert_eq!(Reason::new("\0 a\u{7f}").as_str(), "a");
     assert_eq!(Reason::new("\0\u{1b}").as_str(), "");
 }

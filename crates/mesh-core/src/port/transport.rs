@@ -10,22 +10,22 @@ use super::{
 use crate::message::Message;
 use crate::subject::Filter;
 
-/// Live messages that a subscription hears.
+/// The stream of messages returned by [`Transport::subscribe`].
 pub type Subscription = Incoming<Message>;
 
-/// Live messages: who is there hears them, nobody keeps them.
+/// At-most-once publish/subscribe. Messages go to current subscribers and are not stored.
 #[async_trait]
 pub trait Transport: Send + Sync + fmt::Debug {
-    /// What this transport guarantees.
+    /// Returns the transport's capabilities and limits.
     ///
-    /// - `capabilities_are_those_promised`: exactly those that the adapter's conformance test states.
-    /// - `capabilities_stay_the_same`: every call answers the same.
+    /// - `capabilities_match_expected_set`: they equal the set in the adapter's conformance test.
+    /// - `capabilities_are_constant`: every call returns the same value.
     fn capabilities(&self) -> &Capabilities;
 
-    /// The connection's states.
+    /// Returns a stream of connection states.
     ///
-    /// - `states_begin_with_the_current_one`: a new reader first hears how it is now.
-    /// - `states_end_with_closed`: after `close` the last state is `Closed`, and the stream ends.
+    /// - `states_start_with_current_state`.
+    /// - `states_end_with_closed`: after `close`, the stream yields `Closed` and ends.
     fn states(&self) -> ConnectionStates;
 
     /// Publishes a message to the current subscribers, at most once. A stream that matches the subject
@@ -34,34 +34,36 @@ pub trait Transport: Send + Sync + fmt::Debug {
     /// The call may return as soon as the message is queued. Use [`PublishOptions::confirm`] or
     /// [`flush`](Self::flush) to wait for the broker.
     ///
-    /// - `publish_reaches_every_subscriber`: each live subscription that matches hears it once.
-    /// - `publish_keeps_the_whole_message`: payload byte for byte (also empty), headers with their
-    ///   case, and the reply address. The order of headers means nothing, and is not kept by all.
-    /// - `publish_keeps_the_order_of_one_publisher`: one task's messages arrive in its order.
-    /// - `publish_without_subscribers_is_accepted`: nobody listening is no error, and who listens at its
-    ///   reply address hears nothing of it.
-    /// - `publish_requiring_a_receiver_needs_one`: with `require_receiver` and nobody there it is
-    ///   `NoResponders`; with somebody it is delivered, and still has no reply address.
-    ///   \[`ReceiverCheck`, else `Unsupported`]
-    /// - `publish_requiring_a_receiver_tells_each_its_own`: of many at once, too. \[`ReceiverCheck`]
-    /// - `publish_requiring_a_receiver_brings_no_reply_address`: `Invalid`, since the transport may
-    ///   need one of its own to hear that nobody is there. \[`ReceiverCheck`]
-    /// - `publish_at_the_limit_is_delivered`: a payload of exactly `max_payload` bytes arrives.
-    /// - `publish_over_the_limit_is_too_large`: one byte more, or headers over their limit, are
-    ///   `TooLarge`; nothing is delivered and the connection stays usable.
-    /// - `publish_of_a_repeated_header_is_invalid`: nothing is delivered.
-    /// - `publish_of_a_broker_header_is_invalid`: nothing is delivered.
-    /// - `publish_to_a_denied_subject_is_denied`: this very call fails; nothing is delivered, and
-    ///   the connection stays usable. \[`Permissions`, else dialling with permissions is
+    /// - `publish_reaches_every_subscriber`: each matching subscription receives the message once.
+    /// - `publish_preserves_message`: the payload (even if empty), the headers with their case, and
+    ///   the reply address are unchanged. Header order is not significant and may change.
+    /// - `publish_preserves_order_per_publisher`: messages from one task arrive in order.
+    /// - `publish_without_subscribers_is_accepted`: the call succeeds, and nothing is sent to the
+    ///   message's reply address.
+    /// - `publish_requiring_receiver_fails_without_subscriber`: with `require_receiver`, the call
+    ///   fails with `NoResponders`. If there is a subscriber, it receives the message without a
+    ///   reply address. \[`ReceiverCheck`, else `Unsupported`]
+    /// - `publish_requiring_receiver_correlates_results`: each of many concurrent calls gets its
+    ///   own result. \[`ReceiverCheck`]
+    /// - `publish_requiring_receiver_rejects_reply_address`: the call fails with `Invalid`, because
+    ///   the transport may need its own reply address to detect that there are no subscribers.
+    ///   \[`ReceiverCheck`]
+    /// - `publish_at_limit_is_delivered`: a payload of exactly `max_payload` bytes arrives.
+    /// - `publish_over_limit_is_too_large`: a larger payload or oversized headers fail with
+    ///   `TooLarge`. Nothing is delivered, and the connection remains usable.
+    /// - `publish_with_duplicate_header_is_invalid`: nothing is delivered.
+    /// - `publish_with_broker_header_is_invalid`: nothing is delivered.
+    /// - `publish_without_permission_is_denied`: the call itself fails. Nothing is delivered, and
+    ///   the connection remains usable. \[`Permissions`, else connecting with permissions is
     ///   `Unsupported`]
-    /// - `publish_denials_reach_their_own_calls`: of many at a time, among others that are allowed, each
-    ///   denied one fails with its own subject, and each allowed one arrives. \[`Permissions`]
-    /// - `publish_after_its_right_is_withdrawn_is_denied`: after a permission is revoked, nothing is
-    ///   delivered on that subject, and other subjects are unaffected. Publishes may return `Ok` until
-    ///   the broker's denial arrives, which is at the latest when a flush returns; later ones fail.
+    /// - `publish_correlates_concurrent_denials`: among concurrent calls, each denied one fails
+    ///   with its own subject and each allowed one is delivered. \[`Permissions`]
+    /// - `publish_after_revocation_is_denied`: after a permission is revoked, nothing is delivered
+    ///   on that subject, and other subjects are unaffected. Publishes may return `Ok` until the
+    ///   broker's denial arrives, which is at the latest when a flush returns; later ones fail.
     ///   \[`Permissions`, where the harness can change them]
-    /// - `publish_with_a_broker_reply_is_denied`: a reply address below `$JS.ACK`, `_R_` or `$GR`
-    ///   is refused. \[`Permissions`]
+    /// - `publish_with_reserved_reply_address_is_denied`: reply addresses under `$JS.ACK`, `_R_`
+    ///   and `$GR` are reserved for the broker. \[`Permissions`]
     /// - `publish_after_close_is_closed`.
     async fn publish(
         &self,
@@ -69,31 +71,36 @@ pub trait Transport: Send + Sync + fmt::Debug {
         options: PublishOptions,
     ) -> Result<(), TransportError>;
 
-    /// Listens from now on.
+    /// Subscribes to the subjects that match `filter`.
     ///
-    /// - `subscribe_is_live_when_it_returns`: what is published afterwards, by anyone, is heard.
-    /// - `subscribe_hears_only_what_matches`: an exact filter hears its one subject.
-    /// - `subscribe_star_is_one_token`: `*` matches one whole token. \[`Wildcards`, else `Unsupported`]
-    /// - `subscribe_tail_is_one_or_more_tokens`: `>` matches one or more. \[`Wildcards`]
-    /// - `subscribe_hears_its_own_connection`: what the same connection publishes is heard.
-    /// - `subscribe_twice_hears_twice`: two subscriptions of one connection are independent.
-    /// - `subscribe_group_gives_each_message_to_one_member`: across connections.
-    ///   \[`QueueGroups`, else `Unsupported`]
-    /// - `subscribe_groups_are_independent`: each group and each plain subscriber gets its own.
-    ///   \[`QueueGroups`]
-    /// - `subscribe_group_passes_over_a_member_that_left`. \[`QueueGroups`]
-    /// - `subscribe_to_a_denied_subject_is_denied`: this very call fails. \[`Permissions`]
-    /// - `subscribe_after_its_right_is_withdrawn_is_denied`: the next one; other filters go on.
+    /// - `subscribe_is_active_on_return`: the subscription receives messages that any connection
+    ///   publishes after the call returns.
+    /// - `subscribe_receives_only_matching_subjects`: a filter without wildcards matches one
+    ///   subject.
+    /// - `subscribe_star_is_one_token`: `*` matches one whole token. \[`Wildcards`, else
+    ///   `Unsupported`]
+    /// - `subscribe_tail_is_one_or_more_tokens`: `>` matches one or more tokens. \[`Wildcards`]
+    /// - `subscribe_receives_from_same_connection`: a connection receives its own messages.
+    /// - `subscribe_twice_receives_twice`: two subscriptions on one connection are independent.
+    /// - `subscribe_group_delivers_to_one_member`: a group can span connections. \[`QueueGroups`,
+    ///   else `Unsupported`]
+    /// - `subscribe_groups_are_independent`: each group and each subscriber outside a group
+    ///   receives its own copy. \[`QueueGroups`]
+    /// - `subscribe_group_skips_dropped_member`. \[`QueueGroups`]
+    /// - `subscribe_without_permission_is_denied`: the call itself fails. \[`Permissions`]
+    /// - `subscribe_after_revocation_is_denied`: the next call fails, and other filters are
+    ///   unaffected.
     ///   \[`Permissions`, where the harness can change them]
-    /// - `subscribe_ends_when_its_right_is_withdrawn`: an open one hears nothing more, and its last
-    ///   item is `Ended` with `Denied`; others of the connection go on.
+    /// - `subscribe_ends_on_revocation`: an open subscription receives no more messages, and its
+    ///   last item is `Ended` with `Denied`. The connection's other subscriptions continue.
     ///   \[`Permissions`, where the harness can change them]
-    /// - `subscribe_tells_a_slow_reader_what_it_lost`: a full buffer drops the newest, and the reader
-    ///   is told how many; what it reads and what it is told add up to what was published.
-    /// - `subscribe_isolates_a_slow_reader`: it delays and loses nothing for others.
-    /// - `subscribe_ends_when_dropped`: after a flush nobody receives there. \[`ReceiverCheck`]
-    /// - `subscribe_given_up_midway_leaves_nobody`: dropped before it has returned, it leaves no
-    ///   subscription after a flush, and the connection usable. \[`ReceiverCheck`]
+    /// - `subscribe_reports_lag_to_slow_subscriber`: a full buffer drops the newest messages and
+    ///   reports their number. The received and dropped messages add up to the number published.
+    /// - `subscribe_isolates_slow_subscriber`: other subscribers see no delay or loss.
+    /// - `subscribe_ends_when_dropped`: after a flush, the broker no longer has the subscription.
+    ///   \[`ReceiverCheck`]
+    /// - `subscribe_is_cancel_safe`: if the future is dropped, no subscription remains after a
+    ///   flush and the connection remains usable. \[`ReceiverCheck`]
     /// - `subscribe_after_close_is_closed`.
     async fn subscribe(
         &self,
@@ -104,25 +111,27 @@ pub trait Transport: Send + Sync + fmt::Debug {
     /// Waits until the broker has processed everything that this connection has sent since it last
     /// connected. Messages and acknowledgements sent before a disconnect may have been lost.
     ///
-    /// - `flush_proves_what_was_sent`: what was published before it, by any task of the connection,
-    ///   reaches each live subscription before whatever anyone publishes after it.
-    /// - `flush_proves_what_was_settled`: a delivery settled before it is settled on the broker.
+    /// - `flush_confirms_publishes`: messages that any task published on this connection before the
+    ///   flush reach each subscription ahead of all messages published after it.
+    /// - `flush_confirms_acks`: deliveries settled before the flush are settled on the broker.
     ///   \[`DurableConsumers`]
     /// - `flush_after_close_is_closed`.
     async fn flush(&self, timeout: Duration) -> Result<(), TransportError>;
 
-    /// Ends the connection: accepts nothing more, brings what was accepted to the broker, gives back
-    /// what is unsettled, and says what became of it all, within `timeout`.
+    /// Closes the connection within `timeout`. It rejects new calls, flushes queued messages,
+    /// releases unsettled deliveries and reports the outcome.
     ///
-    /// - `close_delivers_what_was_accepted`: messages whose `publish` returned are heard by others.
-    /// - `close_delivers_what_was_answered`: an answer whose `answer` returned reaches its caller.
+    /// - `close_flushes_publishes`: messages for which `publish` has returned are delivered.
+    /// - `close_flushes_replies`: replies for which `reply` has returned are delivered.
     ///   \[`Requests`]
-    /// - `close_ends_its_subscriptions`: after what had already arrived, they end with `None`.
-    /// - `close_leaves_nobody`: once it has returned, nobody receives where it listened.
-    ///   \[`ReceiverCheck`]
-    /// - `close_releases_what_is_unsettled`: held deliveries go to another reader, and are counted
-    ///   as released. \[`DurableConsumers`]
-    /// - `close_twice_is_harmless`: the second answers an empty report.
-    /// - `close_by_two_at_once_adds_up`: both return, and their reports together say what there was.
+    /// - `close_ends_subscriptions`: each subscription yields its buffered messages and then
+    ///   `None`.
+    /// - `close_unsubscribes_on_broker`: when the call returns, the broker has removed the
+    ///   connection's subscriptions. \[`ReceiverCheck`]
+    /// - `close_releases_unsettled_deliveries`: they go to another subscriber and are counted as
+    ///   released. \[`DurableConsumers`]
+    /// - `close_is_idempotent`: a second call returns an empty report.
+    /// - `close_called_concurrently_counts_once`: both calls return, and their reports add up to
+    ///   the total.
     async fn close(&self, timeout: Duration) -> CloseReport;
 }

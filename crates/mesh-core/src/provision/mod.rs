@@ -1,11 +1,11 @@
 //! The provisioning wire format (protocol §6).
 //!
-//! The controller calls a provider with a [`GrantRequest`], which returns [`Granted`], or with a
-//! [`WithdrawRequest`]. Both are idempotent per [`ProvisionKey`]. The consumer receives the
-//! credential as a [`Handover`].
+//! The controller calls a provider with a [`GrantRequest`], which returns a [`GrantedCredential`],
+//! or with a [`WithdrawRequest`]. Both are idempotent per [`ProvisionKey`]. The consumer receives
+//! the credential as a [`Handover`].
 //!
 //! ```
-//! use mesh_core::provision::{Granted, GrantRequest};
+//! use mesh_core::provision::{GrantRequest, GrantedCredential};
 //!
 //! let request = GrantRequest::decode(
 //!     br#"{"provision": "database", "consumer": {"node": "n1", "module": "mail"},
@@ -13,7 +13,8 @@
 //! )?;
 //! assert_eq!(request.key().to_string(), "database for mail on n1");
 //!
-//! let granted = Granted::decode(br#"{"credential": {"url": "db:s3cr3t@h"}}"#, &["url"])?;
+//! let reply = br#"{"credential": {"url": "db:s3cr3t@h"}}"#;
+//! let granted = GrantedCredential::decode(reply, &["url"])?;
 //! assert_eq!(granted.field("url").unwrap().as_str(), r#""db:s3cr3t@h""#);
 //! assert!(!format!("{granted:?}").contains("s3cr3t"));
 //! # Ok::<(), mesh_core::provision::ProvisionError>(())
@@ -76,11 +77,11 @@ impl GrantRequest {
     /// Creates a request. `contributed` holds the consumer's parameters for the provider.
     ///
     /// # Errors
-    /// Returns [`ProvisionProblem::Json`] unless `contributed` is an object with unique keys.
+    /// Returns [`ProvisionErrorKind::Json`] unless `contributed` is an object with unique keys.
     pub fn new(key: ProvisionKey, contributed: JsonText) -> Result<Self, ProvisionError> {
         if let Err(error) = Members::parse(contributed.as_bytes()) {
-            let problem = ProvisionProblem::Json(error);
-            return Err(ProvisionError::new("contributed", problem));
+            let kind = ProvisionErrorKind::Json(error);
+            return Err(ProvisionError::new("contributed", kind));
         }
         Ok(Self { key, contributed })
     }
@@ -113,7 +114,10 @@ impl GrantRequest {
     fn read(fields: &Members<'_>, consumer: Instance) -> Result<Self, ProvisionError> {
         let contributed = fields.value("contributed").map_or("{}", |value| value.text);
         let contributed = Bytes::copy_from_slice(contributed.as_bytes());
-        Self::new(key(fields, consumer)?, JsonText::new(contributed).map_err(ProvisionError::json)?)
+        Self::new(
+            read_key(fields, consumer)?,
+            JsonText::new(contributed).map_err(ProvisionError::json)?,
+        )
     }
 
     /// Encodes the request.
@@ -128,7 +132,7 @@ impl GrantRequest {
         &self.key
     }
 
-    /// The JSON object that the consumer passes to the provider.
+    /// Returns the JSON object that the consumer passes to the provider.
     #[must_use]
     pub fn contributed(&self) -> &JsonText {
         &self.contributed
@@ -161,7 +165,7 @@ impl WithdrawRequest {
     ) -> Result<Self, ProvisionError> {
         let fields = Members::parse(body).map_err(ProvisionError::json)?;
         let consumer = read_legacy_consumer(&fields, known_node)?;
-        key(&fields, consumer).map(Self::new)
+        read_key(&fields, consumer).map(Self::new)
     }
 
     /// Encodes the request.
@@ -181,7 +185,7 @@ impl ProvisionKey {
     /// Reads the members `provision` and `consumer`.
     fn read(fields: &Members<'_>) -> Result<Self, ProvisionError> {
         let consumer = read_consumer(fields)?;
-        key(fields, consumer)
+        read_key(fields, consumer)
     }
 
     /// Writes the members `provision` and `consumer`.
@@ -194,8 +198,8 @@ impl ProvisionKey {
     }
 }
 
-fn key(fields: &Members<'_>, consumer: Instance) -> Result<ProvisionKey, ProvisionError> {
-    let provision = name(fields, "provision")?;
+fn read_key(fields: &Members<'_>, consumer: Instance) -> Result<ProvisionKey, ProvisionError> {
+    let provision = read_name(fields, "provision")?;
     Ok(ProvisionKey { provision, consumer })
 }
 
@@ -214,15 +218,17 @@ fn encode_request(key: &ProvisionKey, contributed: Option<&JsonText>) -> JsonTex
 fn read_consumer(fields: &Members<'_>) -> Result<Instance, ProvisionError> {
     const FIELD: &str = "consumer";
     let Some(value) = fields.value(FIELD) else {
-        return Err(ProvisionError::new(FIELD, ProvisionProblem::Missing));
+        return Err(ProvisionError::new(FIELD, ProvisionErrorKind::Missing));
     };
     if !value.text.starts_with('{') {
-        let problem =
-            ProvisionProblem::Expected { what: "an object {node, module}", offset: value.offset };
-        return Err(ProvisionError::new(FIELD, problem));
+        let kind = ProvisionErrorKind::Expected {
+            expected: "an object {node, module}",
+            offset: value.offset,
+        };
+        return Err(ProvisionError::new(FIELD, kind));
     }
     let parts = fields.object(value).map_err(ProvisionError::json)?;
-    Ok(Instance { node: name(&parts, "node")?, module: name(&parts, "module")? })
+    Ok(Instance { node: read_name(&parts, "node")?, module: read_name(&parts, "module")? })
 }
 
 /// Reads the consumer in any form accepted by [`GrantRequest::decode_legacy`].
@@ -238,100 +244,100 @@ fn read_legacy_consumer(
     if has("from") {
         // `node` takes precedence over `consumer`.
         let node = if has("node") { "node" } else { "consumer" };
-        return Ok(Instance { node: name(fields, node)?, module: name(fields, "from")? });
+        return Ok(Instance { node: read_name(fields, node)?, module: read_name(fields, "from")? });
     }
     let node = match known_node {
         Some(known) if !has("node") => known.clone(),
-        _ => name(fields, "node")?,
+        _ => read_name(fields, "node")?,
     };
-    Ok(Instance { node, module: name(fields, "consumer")? })
+    Ok(Instance { node, module: read_name(fields, "consumer")? })
 }
 
-fn name<T>(fields: &Members<'_>, field: &'static str) -> Result<T, ProvisionError>
+fn read_name<T>(fields: &Members<'_>, field: &'static str) -> Result<T, ProvisionError>
 where
     T: for<'a> TryFrom<&'a str, Error = NameError>,
 {
-    let text = fields.text(field).map_err(|found| {
-        let (what, offset) = (found.expected, found.offset);
-        ProvisionError::new(field, ProvisionProblem::Expected { what, offset })
+    let text = fields.text(field).map_err(|cause| {
+        let (expected, offset) = (cause.expected, cause.offset);
+        ProvisionError::new(field, ProvisionErrorKind::Expected { expected, offset })
     })?;
     let Some(text) = text else {
-        return Err(ProvisionError::new(field, ProvisionProblem::Missing));
+        return Err(ProvisionError::new(field, ProvisionErrorKind::Missing));
     };
-    T::try_from(&*text).map_err(|error| ProvisionError::new(field, ProvisionProblem::Name(error)))
+    T::try_from(&*text).map_err(|error| ProvisionError::new(field, ProvisionErrorKind::Name(error)))
 }
 
 /// The reply to a grant: `{credential: {…}}` with exactly the declared fields. `Debug` omits the
 /// values.
 #[derive(Clone, PartialEq, Eq)]
-pub struct Granted(BTreeMap<String, JsonText>);
+pub struct GrantedCredential(BTreeMap<String, JsonText>);
 
-impl Granted {
+impl GrantedCredential {
     /// Creates a reply after checking `fields` against the declared ones.
     ///
     /// # Errors
-    /// Returns [`ProvisionProblem::Missing`] or [`ProvisionProblem::NotPromised`] with the field.
+    /// Returns [`ProvisionErrorKind::Missing`] or [`ProvisionErrorKind::Undeclared`] with the field.
     pub fn new<P: AsRef<str>>(
         fields: BTreeMap<String, JsonText>,
-        promised: &[P],
+        declared: &[P],
     ) -> Result<Self, ProvisionError> {
-        check(&fields, promised)?;
+        check_fields(&fields, declared)?;
         Ok(Self(fields))
     }
 
     /// Creates a reply from a JSON object with the declared fields.
     ///
     /// # Errors
-    /// Returns the errors of [`new`](Self::new), or [`ProvisionProblem::Json`] for an invalid
+    /// Returns the errors of [`new`](Self::new), or [`ProvisionErrorKind::Json`] for an invalid
     /// object.
-    pub fn of<P: AsRef<str>>(
+    pub fn from_json<P: AsRef<str>>(
         credential: &JsonText,
-        promised: &[P],
+        declared: &[P],
     ) -> Result<Self, ProvisionError> {
         let credential = Members::parse(credential.as_bytes());
-        let inside = |error| credential_error(ProvisionProblem::Json(error));
-        Self::new(fields(&credential.map_err(inside)?)?, promised)
+        let json_error = |error| credential_error(ProvisionErrorKind::Json(error));
+        Self::new(copy_fields(&credential.map_err(json_error)?)?, declared)
     }
 
     /// Checks that the credential has exactly the declared fields.
     ///
     /// # Errors
     /// Returns the errors of [`new`](Self::new).
-    pub fn check<P: AsRef<str>>(&self, promised: &[P]) -> Result<(), ProvisionError> {
-        check(&self.0, promised)
+    pub fn check<P: AsRef<str>>(&self, declared: &[P]) -> Result<(), ProvisionError> {
+        check_fields(&self.0, declared)
     }
 
     /// Decodes a reply, ignoring fields other than `credential`.
     ///
     /// # Errors
     /// Returns [`ProvisionError`] with the field and the offset.
-    pub fn decode<P: AsRef<str>>(body: &[u8], promised: &[P]) -> Result<Self, ProvisionError> {
-        let answer = Members::parse(body).map_err(ProvisionError::json)?;
-        let granted = Self::read(&answer)?;
-        granted.check(promised)?;
+    pub fn decode<P: AsRef<str>>(body: &[u8], declared: &[P]) -> Result<Self, ProvisionError> {
+        let reply = Members::parse(body).map_err(ProvisionError::json)?;
+        let granted = Self::read(&reply)?;
+        granted.check(declared)?;
         Ok(granted)
     }
 
     /// Reads the member `credential` without checking its fields.
-    fn read(answer: &Members<'_>) -> Result<Self, ProvisionError> {
-        let Some(credential) = answer.value("credential") else {
-            return Err(credential_error(ProvisionProblem::Missing));
+    fn read(reply: &Members<'_>) -> Result<Self, ProvisionError> {
+        let Some(credential) = reply.value("credential") else {
+            return Err(credential_error(ProvisionErrorKind::Missing));
         };
-        let credential = answer.object(credential).map_err(ProvisionError::json)?;
-        fields(&credential).map(Self)
+        let credential = reply.object(credential).map_err(ProvisionError::json)?;
+        copy_fields(&credential).map(Self)
     }
 
     /// Encodes as JSON, including the secrets.
     #[must_use]
     pub fn encode(&self) -> JsonText {
         let mut body = Vec::new();
-        ObjectWriter::write(&mut body, |answer| self.write(answer));
+        ObjectWriter::write(&mut body, |reply| self.write(reply));
         JsonText::from_checked(body)
     }
 
     /// Writes the member `credential`.
-    fn write(&self, answer: &mut ObjectWriter<'_>) {
-        answer.object("credential", |credential| {
+    fn write(&self, reply: &mut ObjectWriter<'_>) {
+        reply.object("credential", |credential| {
             for (field, value) in &self.0 {
                 credential.raw(field, &value.raw());
             }
@@ -355,7 +361,7 @@ impl Granted {
     }
 }
 
-impl fmt::Debug for Granted {
+impl fmt::Debug for GrantedCredential {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut map = f.debug_map();
         for name in self.names() {
@@ -366,32 +372,32 @@ impl fmt::Debug for Granted {
 }
 
 /// Copies the members of a credential.
-fn fields(credential: &Members<'_>) -> Result<BTreeMap<String, JsonText>, ProvisionError> {
+fn copy_fields(credential: &Members<'_>) -> Result<BTreeMap<String, JsonText>, ProvisionError> {
     let text = |value: Value<'_>| JsonText::new(Bytes::copy_from_slice(value.text.as_bytes()));
     let fields = credential.iter().map(|(field, value)| Ok((field.to_owned(), text(value)?)));
     fields.collect::<Result<_, _>>().map_err(ProvisionError::json)
 }
 
-fn check<P: AsRef<str>>(
+fn check_fields<P: AsRef<str>>(
     fields: &BTreeMap<String, JsonText>,
-    promised: &[P],
+    declared: &[P],
 ) -> Result<(), ProvisionError> {
-    let promised = || promised.iter().map(AsRef::as_ref);
-    if let Some(missing) = promised().find(|field| !fields.contains_key(*field)) {
-        return Err(field_error(missing, ProvisionProblem::Missing));
+    let declared = || declared.iter().map(AsRef::as_ref);
+    if let Some(missing) = declared().find(|field| !fields.contains_key(*field)) {
+        return Err(field_error(missing, ProvisionErrorKind::Missing));
     }
-    match fields.keys().find(|field| promised().all(|p| p != **field)) {
-        Some(extra) => Err(field_error(extra, ProvisionProblem::NotPromised)),
+    match fields.keys().find(|field| declared().all(|p| p != **field)) {
+        Some(extra) => Err(field_error(extra, ProvisionErrorKind::Undeclared)),
         None => Ok(()),
     }
 }
 
-fn credential_error(problem: ProvisionProblem) -> ProvisionError {
-    ProvisionError::new("credential", problem)
+fn credential_error(kind: ProvisionErrorKind) -> ProvisionError {
+    ProvisionError::new("credential", kind)
 }
 
-fn field_error(field: &str, problem: ProvisionProblem) -> ProvisionError {
-    ProvisionError::new(format!("credential.{field}"), problem)
+fn field_error(field: &str, kind: ProvisionErrorKind) -> ProvisionError {
+    ProvisionError::new(format!("credential.{field}"), kind)
 }
 
 /// The maximum size of a [`Handover`], in bytes.
@@ -404,13 +410,13 @@ pub const MAX_HANDOVER_BYTES: usize = 64 * 1024;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Handover {
     key: ProvisionKey,
-    granted: Granted,
+    granted: GrantedCredential,
 }
 
 impl Handover {
     /// Creates a handover.
     #[must_use]
-    pub fn new(key: ProvisionKey, granted: Granted) -> Self {
+    pub fn new(key: ProvisionKey, granted: GrantedCredential) -> Self {
         Self { key, granted }
     }
 
@@ -421,7 +427,7 @@ impl Handover {
     /// Returns [`ProvisionError`] with the field and the offset.
     pub fn decode(body: &[u8]) -> Result<Self, ProvisionError> {
         let fields = Members::parse(body).map_err(ProvisionError::json)?;
-        Ok(Self { key: ProvisionKey::read(&fields)?, granted: Granted::read(&fields)? })
+        Ok(Self { key: ProvisionKey::read(&fields)?, granted: GrantedCredential::read(&fields)? })
     }
 
     /// Encodes as JSON, including the secrets.
@@ -443,32 +449,32 @@ impl Handover {
 
     /// Returns the credential.
     #[must_use]
-    pub fn granted(&self) -> &Granted {
+    pub fn granted(&self) -> &GrantedCredential {
         &self.granted
     }
 
     /// Converts to the credential.
     #[must_use]
-    pub fn into_granted(self) -> Granted {
+    pub fn into_granted(self) -> GrantedCredential {
         self.granted
     }
 }
 
 /// The error returned for an invalid provisioning message. Never contains a value.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("provision: {}: {problem}", Printable(.field))]
+#[error("provision: {}: {kind}", Printable(.field))]
 #[non_exhaustive]
 pub struct ProvisionError {
     /// The invalid field, or `"body"`.
     pub field: Cow<'static, str>,
     /// The kind of error.
-    pub problem: ProvisionProblem,
+    pub kind: ProvisionErrorKind,
 }
 
 /// The kinds of [`ProvisionError`].
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
-pub enum ProvisionProblem {
+pub enum ProvisionErrorKind {
     /// The input is not a JSON object with unique keys.
     #[error("{0}")]
     Json(JsonError),
@@ -476,10 +482,10 @@ pub enum ProvisionProblem {
     #[error("missing")]
     Missing,
     /// A field has the wrong type.
-    #[error("expected {what} at offset {offset}")]
+    #[error("expected {expected} at offset {offset}")]
     Expected {
         /// A description of the expected value.
-        what: &'static str,
+        expected: &'static str,
         /// Byte offset of the value.
         offset: usize,
     },
@@ -487,17 +493,17 @@ pub enum ProvisionProblem {
     #[error("{0}")]
     Name(NameError),
     /// A credential field is not declared by the provision.
-    #[error("not among the promised fields")]
-    NotPromised,
+    #[error("not declared by the provision")]
+    Undeclared,
 }
 
 impl ProvisionError {
-    fn new(field: impl Into<Cow<'static, str>>, problem: ProvisionProblem) -> Self {
+    fn new(field: impl Into<Cow<'static, str>>, kind: ProvisionErrorKind) -> Self {
         let field = field.into();
-        Self { field, problem }
+        Self { field, kind }
     }
 
     fn json(error: JsonError) -> Self {
-        Self::new("body", ProvisionProblem::Json(error))
+        Self::new("body", ProvisionErrorKind::Json(error))
     }
 }

@@ -22,41 +22,41 @@ use crate::text::impl_text;
 pub trait KeyValue: Send + Sync + fmt::Debug {
     /// Returns the entry for `key` unless it is absent or expired.
     ///
-    /// - `read_gives_what_was_written`: the exact bytes, even if empty, and the revision from
+    /// - `read_returns_written_value`: the exact bytes, even if empty, and the revision from
     ///   `write`.
-    /// - `read_of_nothing_is_none`: for a key that was never written or was removed.
-    /// - `read_of_what_has_expired_is_none`.
-    /// - `read_sees_what_another_wrote`: as soon as that write has returned.
-    /// - `read_stays_in_its_bucket`: buckets have separate keys.
+    /// - `read_returns_none_if_absent`: for a key that was never written or was removed.
+    /// - `read_returns_none_if_expired`.
+    /// - `read_sees_write_from_other_handle`: as soon as that write has returned.
+    /// - `read_is_scoped_to_bucket`: buckets have separate keys.
     ///
     /// # Errors
     /// Returns [`StoreError`] if the store cannot be read.
     async fn read(&self, key: &StoreKey) -> Result<Option<Entry>, StoreError>;
 
-    /// Writes `value` with the given `lifetime` if the current entry matches `expected`.
+    /// Writes `value` with the given `lifetime` if the current entry matches `precondition`.
     ///
     /// A store may round the lifetime up to whole seconds, so put an exact expiry time in the
     /// value. If the store's reply is lost, the adapter determines the outcome: a write never
     /// conflicts with itself.
     ///
-    /// - `write_of_what_is_absent_is_done_once`: a second write returns `Conflict` and changes
+    /// - `write_if_absent_succeeds_once`: a second write returns `Conflict` and changes
     ///   nothing.
-    /// - `write_over_a_revision_needs_that_very_one`: an older, removed or unknown revision
+    /// - `write_if_revision_requires_exact_match`: an older, removed or unknown revision
     ///   conflicts.
-    /// - `write_over_anything_replaces_it`.
-    /// - `write_revisions_grow`: revisions increase across the bucket, even after removal or
+    /// - `write_without_precondition_replaces_entry`.
+    /// - `write_increases_revision`: revisions increase across the bucket, even after removal or
     ///   expiry.
-    /// - `write_has_one_winner_of_many`: of concurrent writes with the same expectation, one
+    /// - `write_has_one_winner_under_contention`: of concurrent writes with the same expectation, one
     ///   succeeds.
-    /// - `write_after_the_end_finds_nothing`: an expired entry is absent.
-    /// - `write_begins_the_lifetime_anew`: the new lifetime applies, whether shorter or longer.
-    /// - `write_of_the_largest_value_is_done`: [`max_value`](Self::max_value) bytes.
-    /// - `write_of_one_byte_more_is_too_large`: [`TooLarge`](super::StoreErrorKind::TooLarge), and
+    /// - `write_treats_expired_entry_as_absent`: an expired entry is absent.
+    /// - `write_resets_lifetime`: the new lifetime applies, whether shorter or longer.
+    /// - `write_at_limit_succeeds`: [`max_value_bytes`](Self::max_value_bytes) bytes.
+    /// - `write_over_limit_is_too_large`: [`TooLarge`](super::StoreErrorKind::TooLarge), and
     ///   the entry is unchanged.
-    /// - `write_into_a_full_bucket_is_full`: [`Full`](super::StoreErrorKind::Full) for a new key.
+    /// - `write_to_full_bucket_fails`: [`Full`](super::StoreErrorKind::Full) for a new key.
     ///   Existing entries can be replaced or removed and are never evicted. [if the harness can
     ///   limit the size]
-    /// - `write_to_a_store_that_is_away_is_unavailable`: all calls fail with a retryable error. [if
+    /// - `write_during_outage_is_unavailable`: all calls fail with a retryable error. [if
     ///   the harness can stop the store]
     ///
     /// # Errors
@@ -66,14 +66,14 @@ pub trait KeyValue: Send + Sync + fmt::Debug {
         key: &StoreKey,
         value: Bytes,
         lifetime: Duration,
-        expected: Expected,
-    ) -> Result<Written, StoreError>;
+        precondition: Precondition,
+    ) -> Result<WriteOutcome, StoreError>;
 
     /// Removes the entry if it has `revision`, or unconditionally for `None`.
     ///
-    /// - `remove_takes_the_entry`: the key is then absent for reads and writes.
-    /// - `remove_of_another_revision_conflicts`: the entry stays.
-    /// - `remove_of_nothing_is_done`: an absent or expired entry succeeds for any revision.
+    /// - `remove_deletes_entry`: the key is then absent for reads and writes.
+    /// - `remove_with_wrong_revision_conflicts`: the entry stays.
+    /// - `remove_succeeds_if_absent`: an absent or expired entry succeeds for any revision.
     ///
     /// # Errors
     /// Returns [`StoreError`] if the operation is not confirmed. It may still have taken effect.
@@ -81,19 +81,18 @@ pub trait KeyValue: Send + Sync + fmt::Debug {
         &self,
         key: &StoreKey,
         revision: Option<Revision>,
-    ) -> Result<Removed, StoreError>;
+    ) -> Result<RemoveOutcome, StoreError>;
 
     /// Streams the current entries in any order and then all changes, until the stream is dropped.
     ///
-    /// - `watch_tells_what_stands_there_and_then_caught`: [`Change::Caught`] arrives once, even for
-    ///   an empty bucket. A concurrently written entry may appear in its newer state, or twice.
-    /// - `watch_tells_each_change_of_a_key_in_order`: both writes and removals.
-    /// - `watch_tells_an_expiry`: as a removal. It may be skipped if the key is written again.
-    /// - `watch_begun_amid_writings_misses_none`: after `Caught`, the watcher has the complete
-    ///   bucket.
-    /// - `watch_that_is_left_behind_ends_with_an_error`: a slow watcher gets an error instead of a
+    /// - `watch_yields_snapshot_then_caught_up`: [`Change::CaughtUp`] arrives once, even for an
+    ///   empty bucket. A concurrently written entry may appear in its newer state, or twice.
+    /// - `watch_yields_changes_in_order`: both writes and removals, for each key.
+    /// - `watch_reports_expiry`: as a removal. It may be skipped if the key is written again.
+    /// - `watch_misses_no_concurrent_write`: after `CaughtUp`, the watcher has the complete bucket.
+    /// - `watch_fails_when_lagging`: a slow watcher gets an error instead of a
     ///   gap and must watch again. [if the harness knows the buffer size]
-    /// - `watch_ends_with_an_error_when_the_store_goes`: even when idle. [if the harness can stop
+    /// - `watch_fails_on_outage`: even when idle. [if the harness can stop
     ///   the store]
     ///
     /// # Errors
@@ -101,7 +100,7 @@ pub trait KeyValue: Send + Sync + fmt::Debug {
     async fn watch(&self) -> Result<Changes, StoreError>;
 
     /// Returns the maximum value size in bytes.
-    fn max_value(&self) -> usize;
+    fn max_value_bytes(&self) -> usize;
 }
 
 /// A stored value and its revision.
@@ -119,7 +118,7 @@ pub struct Revision(pub u64);
 
 /// The precondition of a write.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Expected {
+pub enum Precondition {
     /// The key is absent or expired.
     Absent,
     /// The key has exactly this revision.
@@ -131,7 +130,7 @@ pub enum Expected {
 /// The result of a write.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[must_use]
-pub enum Written {
+pub enum WriteOutcome {
     /// The write succeeded with this revision.
     Done(Revision),
     /// The precondition failed and nothing changed.
@@ -141,7 +140,7 @@ pub enum Written {
 /// The result of a removal.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[must_use]
-pub enum Removed {
+pub enum RemoveOutcome {
     /// The entry no longer exists.
     Done,
     /// The precondition failed and nothing changed.
@@ -156,7 +155,7 @@ pub enum Change {
     /// A key was removed or has expired.
     Removed(StoreKey),
     /// All initial entries have been delivered.
-    Caught,
+    CaughtUp,
 }
 
 /// A stream of changes that ends after the first error.
@@ -173,16 +172,16 @@ impl<S: KeyValue + ?Sized> KeyValue for Arc<S> {
         key: &StoreKey,
         value: Bytes,
         lifetime: Duration,
-        expected: Expected,
-    ) -> Result<Written, StoreError> {
-        (**self).write(key, value, lifetime, expected).await
+        precondition: Precondition,
+    ) -> Result<WriteOutcome, StoreError> {
+        (**self).write(key, value, lifetime, precondition).await
     }
 
     async fn remove(
         &self,
         key: &StoreKey,
         revision: Option<Revision>,
-    ) -> Result<Removed, StoreError> {
+    ) -> Result<RemoveOutcome, StoreError> {
         (**self).remove(key, revision).await
     }
 
@@ -190,8 +189,8 @@ impl<S: KeyValue + ?Sized> KeyValue for Arc<S> {
         (**self).watch().await
     }
 
-    fn max_value(&self) -> usize {
-        (**self).max_value()
+    fn max_value_bytes(&self) -> usize {
+        (**self).max_value_bytes()
     }
 }
 
@@ -236,9 +235,9 @@ impl StoreKey {
     /// # Errors
     /// Returns [`StoreKeyError`] with the offset.
     pub fn new(text: impl AsRef<str>) -> Result<Self, StoreKeyError> {
-        const MOST: usize = 180;
+        const MAX_BYTES: usize = 180;
         let text = text.as_ref();
-        if text.len() > MOST {
+        if text.len() > MAX_BYTES {
             return Err(StoreKeyError::TooLong { found: text.len() });
         }
         let allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '=' | '.');
@@ -297,12 +296,12 @@ impl BucketName {
     /// # Errors
     /// Returns [`BucketNameError`] with the offset.
     pub fn new(text: impl AsRef<str>) -> Result<Self, BucketNameError> {
-        const MOST: usize = 63;
+        const MAX_BYTES: usize = 63;
         let text = text.as_ref();
         if text.is_empty() {
             return Err(BucketNameError::Empty);
         }
-        if text.len() > MOST {
+        if text.len() > MAX_BYTES {
             return Err(BucketNameError::TooLong { found: text.len() });
         }
         let allowed = |offset: usize, c: char| {

@@ -1,6 +1,6 @@
 //! Storage ports.
 //!
-//! [`HandledStore`] deduplicates redelivered events. [`KeyValue`] holds the state that a realm's
+//! [`DedupStore`] deduplicates redelivered events. [`KeyValue`] holds the state that a realm's
 //! gateways share.
 
 mod key_value;
@@ -21,14 +21,14 @@ use crate::name::{ConsumerName, ModuleName};
 use crate::subject::Filter;
 
 pub use key_value::{
-    BucketName, BucketNameError, Change, Changes, Entry, Expected, KeyValue, Removed, Revision,
-    StoreKey, StoreKeyError, Written,
+    BucketName, BucketNameError, Change, Changes, Entry, KeyValue, Precondition, RemoveOutcome,
+    Revision, StoreKey, StoreKeyError, WriteOutcome,
 };
 
 /// The deduplication key of one event for one handler of one consumer (protocol §3). It includes
 /// the verified emitting module, because event IDs are unique only per emitter.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub struct HandledKey {
+pub struct DedupKey {
     /// The consumer: `<node>_<module>`.
     pub consumer: ConsumerName,
     /// The handler's pattern.
@@ -39,13 +39,13 @@ pub struct HandledKey {
     pub event: EventId,
 }
 
-/// The recorded state of a [`HandledKey`].
+/// The recorded state of a [`DedupKey`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Handled {
+pub enum DedupStatus {
     /// The handler has processed the event.
-    Yes,
+    Processed,
     /// The event is new, or its record has expired.
-    No,
+    New,
     /// The handler started, but no result was recorded because of a crash, a shutdown or a store
     /// failure. It may have done some or all of its work.
     Interrupted,
@@ -57,27 +57,28 @@ pub enum Handled {
 /// [`forget`](Self::forget) on failure, and settle the delivery last. If a call fails, the event is
 /// retried.
 #[async_trait]
-pub trait HandledStore: Send + Sync + fmt::Debug {
+pub trait DedupStore: Send + Sync + fmt::Debug {
     /// Returns the state of `key` and, unless it was processed, records that its handler starts.
-    /// After a crash, the next call returns [`Interrupted`](Handled::Interrupted). Volatile stores
+    /// After a crash, the next call returns [`Interrupted`](DedupStatus::Interrupted). Volatile
+    /// stores
     /// may skip that record.
     ///
     /// # Errors
     /// Returns [`StoreError`] if the state is unknown. The handler must not run.
-    async fn begin(&self, key: &HandledKey) -> Result<Handled, StoreError>;
+    async fn begin(&self, key: &DedupKey) -> Result<DedupStatus, StoreError>;
 
     /// Records `key` as processed for the [`window`](Self::window). A durable store returns after
     /// syncing.
     ///
     /// # Errors
     /// Returns [`StoreError`] if the record was not written.
-    async fn record(&self, key: HandledKey) -> Result<(), StoreError>;
+    async fn record(&self, key: DedupKey) -> Result<(), StoreError>;
 
     /// Clears the start record after a failed handler. A key recorded as processed is unaffected.
     ///
     /// # Errors
     /// Returns [`StoreError`] on failure. The next attempt may then be reported as interrupted.
-    async fn forget(&self, key: &HandledKey) -> Result<(), StoreError>;
+    async fn forget(&self, key: &DedupKey) -> Result<(), StoreError>;
 
     /// Returns the minimum retention time of a record.
     fn window(&self) -> Duration;
@@ -99,13 +100,13 @@ pub enum StoreErrorKind {
     #[error("unavailable")]
     Unavailable,
     /// The disk is full or a quota is reached.
-    #[error("no room")]
+    #[error("full")]
     Full,
     /// A value exceeds the size limit.
     #[error("too large")]
     TooLarge,
     /// The stored data is corrupt.
-    #[error("damaged")]
+    #[error("corrupt")]
     Corrupt,
     /// Any other failure.
     #[error("failed")]
@@ -121,7 +122,7 @@ impl StoreError {
 
     /// Attaches the cause.
     #[must_use]
-    pub fn caused_by(mut self, source: impl Error + Send + Sync + 'static) -> Self {
+    pub fn with_source(mut self, source: impl Error + Send + Sync + 'static) -> Self {
         self.source = Some(Arc::new(source));
         self
     }
@@ -134,7 +135,7 @@ impl StoreError {
 
     /// Returns `true` if the same call may succeed later.
     #[must_use]
-    pub fn may_retry(&self) -> bool {
+    pub fn is_retryable(&self) -> bool {
         matches!(self.kind, StoreErrorKind::Unavailable | StoreErrorKind::Full)
     }
 }

@@ -35,11 +35,11 @@ impl Subject {
     /// # Errors
     /// Returns [`SubjectError`] with the byte offset of the error.
     pub fn new(text: impl AsRef<str> + Into<Arc<str>>) -> Result<Self, SubjectError> {
-        let refused = |problem| Err(SubjectError { kind: "subject", problem });
+        let invalid = |kind| Err(SubjectError { context: "subject", kind });
         match check(text.as_ref()) {
             Ok(None) => Ok(Self(text.into())),
-            Ok(Some(wildcard)) => refused(SubjectProblem::Wildcard { offset: wildcard }),
-            Err(problem) => refused(problem),
+            Ok(Some(wildcard)) => invalid(SubjectErrorKind::Wildcard { offset: wildcard }),
+            Err(kind) => invalid(kind),
         }
     }
 
@@ -62,14 +62,14 @@ impl Subject {
 }
 
 /// Validates a subject or filter and returns the offset of its first wildcard.
-fn check(text: &str) -> Result<Option<usize>, SubjectProblem> {
+fn check(text: &str) -> Result<Option<usize>, SubjectErrorKind> {
     let bytes = text.as_bytes();
 
     let mut wildcard = None;
     check_tokens(text, |start, end| {
         if end == start + 1 && matches!(bytes[start], b'*' | b'>') {
             if bytes[start] == b'>' && end < bytes.len() {
-                return Err(SubjectProblem::TailNotLast { offset: start });
+                return Err(SubjectErrorKind::TailNotLast { offset: start });
             }
             wildcard = wildcard.or(Some(start));
         }
@@ -81,10 +81,10 @@ fn check(text: &str) -> Result<Option<usize>, SubjectProblem> {
 /// Validates the length, characters and tokens, and calls `token` with each token's byte range.
 pub(crate) fn check_tokens(
     text: &str,
-    mut token: impl FnMut(usize, usize) -> Result<(), SubjectProblem>,
-) -> Result<(), SubjectProblem> {
+    mut token: impl FnMut(usize, usize) -> Result<(), SubjectErrorKind>,
+) -> Result<(), SubjectErrorKind> {
     if text.len() > MAX_SUBJECT_BYTES {
-        return Err(SubjectProblem::TooLong { found: text.len() });
+        return Err(SubjectErrorKind::TooLong { found: text.len() });
     }
     let bytes = text.as_bytes();
     let mut start = 0;
@@ -93,22 +93,22 @@ pub(crate) fn check_tokens(
         match bytes.get(offset) {
             None | Some(b'.') => {
                 if offset == start {
-                    return Err(SubjectProblem::EmptyToken { offset });
+                    return Err(SubjectErrorKind::EmptyToken { offset });
                 }
                 token(start, offset)?;
                 start = offset + 1;
             }
             Some(0..=b' ' | 0x7f) => {
-                return Err(SubjectProblem::Character { found: bytes[offset].into(), offset });
+                return Err(SubjectErrorKind::Character { found: bytes[offset].into(), offset });
             }
             Some(0x80..) => ascii = false,
             Some(_) => {}
         }
     }
     if !ascii {
-        let odd = |&(_, c): &(usize, char)| c.is_whitespace() || c.is_control();
-        if let Some((offset, found)) = text.char_indices().find(odd) {
-            return Err(SubjectProblem::Character { found, offset });
+        let is_forbidden = |&(_, c): &(usize, char)| c.is_whitespace() || c.is_control();
+        if let Some((offset, found)) = text.char_indices().find(is_forbidden) {
+            return Err(SubjectErrorKind::Character { found, offset });
         }
     }
     Ok(())
@@ -137,7 +137,7 @@ impl Filter {
     pub fn new(text: impl AsRef<str> + Into<Arc<str>>) -> Result<Self, SubjectError> {
         match check(text.as_ref()) {
             Ok(wildcard) => Ok(Self { text: text.into(), wildcard: wildcard.is_some() }),
-            Err(problem) => Err(SubjectError { kind: "filter", problem }),
+            Err(kind) => Err(SubjectError { context: "filter", kind }),
         }
     }
 
@@ -198,11 +198,11 @@ impl Filter {
     #[must_use]
     pub fn contains(&self, other: &Self) -> bool {
         let mut others = other.tokens();
-        for mine in self.tokens() {
-            match (mine, others.next()) {
+        for token in self.tokens() {
+            match (token, others.next()) {
                 (">", Some(_)) => return true,
                 ("*", Some(other)) if other != ">" => {}
-                (mine, Some(other)) if mine == other => {}
+                (token, Some(other)) if token == other => {}
                 _ => return false,
             }
         }
@@ -241,28 +241,28 @@ impl_text!(Filter, SubjectError);
 /// use mesh_core::subject::{Filter, normalise};
 ///
 /// let filters = ["a.b", "a.*", "a.*.c", "a.*"].map(|text| Filter::new(text).unwrap());
-/// let kept = normalise(filters);
-/// assert_eq!(kept, ["a.*", "a.*.c"].map(|text| Filter::new(text).unwrap()));
+/// let minimal = normalise(filters);
+/// assert_eq!(minimal, ["a.*", "a.*.c"].map(|text| Filter::new(text).unwrap()));
 /// ```
 #[must_use]
 pub fn normalise(filters: impl IntoIterator<Item = Filter>) -> Vec<Filter> {
     let mut seen = HashSet::new();
-    let mut kept: Vec<Filter> =
+    let mut result: Vec<Filter> =
         filters.into_iter().filter(|filter| seen.insert(filter.clone())).collect();
     // Only a wildcard filter can contain another, and only if its first token is equal or a
     // wildcard. Grouping by first token avoids comparing all pairs.
-    let mut wide: HashMap<String, Vec<Filter>> = HashMap::new();
-    for filter in kept.iter().filter(|filter| filter.has_wildcard()) {
-        wide.entry(beginning(filter).to_owned()).or_default().push(filter.clone());
+    let mut wildcards: HashMap<String, Vec<Filter>> = HashMap::new();
+    for filter in result.iter().filter(|filter| filter.has_wildcard()) {
+        wildcards.entry(first_token(filter).to_owned()).or_default().push(filter.clone());
     }
-    kept.retain(|filter| {
-        let near = [beginning(filter), "*", ">"].map(|first| wide.get(first));
-        !near.into_iter().flatten().flatten().any(|w| w != filter && w.contains(filter))
+    result.retain(|filter| {
+        let candidates = [first_token(filter), "*", ">"].map(|first| wildcards.get(first));
+        !candidates.into_iter().flatten().flatten().any(|w| w != filter && w.contains(filter))
     });
-    kept
+    result
 }
 
-fn beginning(filter: &Filter) -> &str {
+fn first_token(filter: &Filter) -> &str {
     filter.tokens().next().unwrap_or_default()
 }
 
@@ -278,36 +278,36 @@ fn beginning(filter: &Filter) -> &str {
 /// assert_eq!(pairs, [(&filters[0], &filters[1])]);
 /// ```
 pub fn overlaps(filters: &[Filter]) -> impl Iterator<Item = (&Filter, &Filter)> {
-    filters.iter().enumerate().flat_map(|(at, one)| {
-        filters[at + 1..]
+    filters.iter().enumerate().flat_map(|(index, first)| {
+        filters[index + 1..]
             .iter()
-            .filter(move |other| one.overlaps(other))
-            .map(move |other| (one, other))
+            .filter(move |other| first.overlaps(other))
+            .map(move |other| (first, other))
     })
 }
 
 /// The error returned for an invalid subject, filter or binding pattern.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("{kind}: {problem}")]
+#[error("{}: {}", .context, .kind)]
 #[non_exhaustive]
 pub struct SubjectError {
-    /// `"subject"`, `"filter"` or `"binding pattern"`.
-    pub kind: &'static str,
+    /// The type of input: `"subject"`, `"filter"` or `"binding pattern"`.
+    pub context: &'static str,
     /// The kind of error.
-    pub problem: SubjectProblem,
+    pub kind: SubjectErrorKind,
 }
 
 /// The kinds of [`SubjectError`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
-pub enum SubjectProblem {
+pub enum SubjectErrorKind {
     /// A token is empty.
     #[error("empty token at offset {offset}")]
     EmptyToken {
         /// Byte offset of the empty token.
         offset: usize,
     },
-    /// White space or a control character.
+    /// The text contains whitespace or a control character.
     #[error("character {found:?} at offset {offset} is not allowed")]
     Character {
         /// The character.
@@ -327,7 +327,7 @@ pub enum SubjectProblem {
         /// Byte offset of the `>`.
         offset: usize,
     },
-    /// More than [`MAX_SUBJECT_BYTES`].
+    /// The text is longer than [`MAX_SUBJECT_BYTES`].
     #[error("{found} bytes long, at most {MAX_SUBJECT_BYTES} are allowed")]
     TooLong {
         /// The actual length in bytes.
@@ -335,7 +335,7 @@ pub enum SubjectProblem {
     },
 }
 
-impl SubjectProblem {
+impl SubjectErrorKind {
     /// Returns the byte offset of the error. For a length error, this is the first excess byte.
     #[must_use]
     pub fn offset(&self) -> usize {

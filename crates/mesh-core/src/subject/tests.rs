@@ -5,38 +5,37 @@ fn filter(text: &str) -> Filter {
 }
 
 /// A reference implementation of NATS subject matching.
-pub(crate) fn naive(filter: &[&str], subject: &[&str]) -> bool {
+pub(crate) fn reference_matches(filter: &[&str], subject: &[&str]) -> bool {
     match filter {
         [] => subject.is_empty(),
         [">"] => !subject.is_empty(),
-        ["*", rest @ ..] => !subject.is_empty() && naive(rest, &subject[1..]),
-        [token, rest @ ..] => subject.first() == Some(token) && naive(rest, &subject[1..]),
+        ["*", rest @ ..] => !subject.is_empty() && reference_matches(rest, &subject[1..]),
+        [token, rest @ ..] => {
+            subject.first() == Some(token) && reference_matches(rest, &subject[1..])
+        }
     }
 }
 
 #[test]
 fn subjects_are_validated_by_token() {
-    let problem = |text: &str| Subject::new(text).unwrap_err().problem;
+    let error_kind = |text: &str| Subject::new(text).unwrap_err().kind;
     assert!(Subject::new("mx/in/1/acme.com/00").is_ok());
     assert!(Subject::new("a*.b>").is_ok(), "a star inside a token is an ordinary character");
-    assert_eq!(problem(""), SubjectProblem::EmptyToken { offset: 0 });
-    assert_eq!(problem("a..b"), SubjectProblem::EmptyToken { offset: 2 });
-    assert_eq!(problem("a."), SubjectProblem::EmptyToken { offset: 2 });
-    assert_eq!(problem("a.*"), SubjectProblem::Wildcard { offset: 2 });
-    assert_eq!(problem("a b"), SubjectProblem::Character { found: ' ', offset: 1 });
-    assert_eq!(problem("a\0"), SubjectProblem::Character { found: '\0', offset: 1 });
-    assert_eq!(problem("é\u{a0}"), SubjectProblem::Character { found: '\u{a0}', offset: 2 });
-    assert_eq!(problem("é\u{85}"), SubjectProblem::Character { found: '\u{85}', offset: 2 });
-    assert_eq!(problem(&"a".repeat(256)), SubjectProblem::TooLong { found: 256 });
+    assert_eq!(error_kind(""), SubjectErrorKind::EmptyToken { offset: 0 });
+    assert_eq!(error_kind("a..b"), SubjectErrorKind::EmptyToken { offset: 2 });
+    assert_eq!(error_kind("a."), SubjectErrorKind::EmptyToken { offset: 2 });
+    assert_eq!(error_kind("a.*"), SubjectErrorKind::Wildcard { offset: 2 });
+    assert_eq!(error_kind("a b"), SubjectErrorKind::Character { found: ' ', offset: 1 });
+    assert_eq!(error_kind("a\0"), SubjectErrorKind::Character { found: '\0', offset: 1 });
+    assert_eq!(error_kind("é\u{a0}"), SubjectErrorKind::Character { found: '\u{a0}', offset: 2 });
+    assert_eq!(error_kind("é\u{85}"), SubjectErrorKind::Character { found: '\u{85}', offset: 2 });
+    assert_eq!(error_kind(&"a".repeat(256)), SubjectErrorKind::TooLong { found: 256 });
     assert!(Subject::new("a".repeat(255)).is_ok());
 }
 
 #[test]
 fn tail_wildcard_must_be_last() {
-    assert_eq!(
-        Filter::new("a.>.b").unwrap_err().problem,
-        SubjectProblem::TailNotLast { offset: 2 }
-    );
+    assert_eq!(Filter::new("a.>.b").unwrap_err().kind, SubjectErrorKind::TailNotLast { offset: 2 });
     assert!(filter("a.>").has_wildcard());
     assert!(!filter("a.b").has_wildcard());
     assert_eq!(filter("a.b").as_subject().unwrap().as_str(), "a.b");
@@ -44,7 +43,7 @@ fn tail_wildcard_must_be_last() {
 }
 
 #[test]
-fn matching_follows_the_grammar() {
+fn matching_follows_grammar() {
     let matches = |f: &str, s: &str| filter(f).matches(&Subject::new(s).unwrap());
     assert!(matches("a.*.c", "a.b.c"));
     assert!(!matches("a.*", "a"));
@@ -76,16 +75,16 @@ fn filters(texts: &[&str]) -> Vec<Filter> {
 
 #[test]
 fn normalisation_drops_contained_filters() {
-    let given = filters(&["a.b", "a.>", "a.*.c", "b.*", "*.c", "b.*", "a"]);
-    assert_eq!(normalise(given), filters(&["a.>", "b.*", "*.c", "a"]));
+    let input = filters(&["a.b", "a.>", "a.*.c", "b.*", "*.c", "b.*", "a"]);
+    assert_eq!(normalise(input), filters(&["a.>", "b.*", "*.c", "a"]));
     assert_eq!(normalise(filters(&["a", ">", "*.>"])), filters(&[">"]));
     assert_eq!(normalise(Vec::new()), Vec::new());
 }
 
 #[test]
-fn overlaps_are_the_pairs_that_share_a_subject() {
-    let given = filters(&["a.*", "*.b", "a.>", "c"]);
-    let pairs: Vec<_> = overlaps(&given).map(|(l, r)| (l.as_str(), r.as_str())).collect();
+fn overlaps_returns_pairs_with_common_subject() {
+    let input = filters(&["a.*", "*.b", "a.>", "c"]);
+    let pairs: Vec<_> = overlaps(&input).map(|(l, r)| (l.as_str(), r.as_str())).collect();
     assert_eq!(pairs, [("a.*", "*.b"), ("a.*", "a.>"), ("*.b", "a.>")]);
 }
 
@@ -107,13 +106,13 @@ mod properties {
         #![proptest_config(ProptestConfig::with_cases(2_000))]
 
         #[test]
-        fn matching_agrees_with_a_naive_matcher(
+        fn matching_agrees_with_reference_matcher(
             filter in any_filter(),
             subject in text(&["a", "b", "a*", ">b", "c"]),
         ) {
             let tokens: Vec<&str> = filter.tokens().collect();
-            let found = filter.matches(&Subject::new(subject.as_str()).unwrap());
-            prop_assert_eq!(found, naive(&tokens, &subject.split('.').collect::<Vec<_>>()));
+            let actual = filter.matches(&Subject::new(subject.as_str()).unwrap());
+            prop_assert_eq!(actual, reference_matches(&tokens, &subject.split('.').collect::<Vec<_>>()));
         }
     }
 }

@@ -2,12 +2,12 @@
 
 use std::collections::BTreeMap;
 
-use super::subject::{BadName, branch_shape, name};
+use super::subject::{InvalidName, branch_shape, parse_name};
 use super::{
-    ConsumerRef, ConsumerRules, ConsumerSpec, DeliverFrom, MeshSubject, MeshSubjectError,
+    ConsumerConfig, ConsumerRef, ConsumerSpec, DeliverFrom, MeshSubject, MeshSubjectError,
     StreamName, StreamSpec, Topology,
 };
-use crate::binding::{BindingPattern, Untranslatable};
+use crate::binding::{BindingPattern, TranslationError};
 use crate::identity::Principal;
 use crate::name::{ConsumerName, ModuleName, NodeName, ToolName};
 use crate::port::QueueGroup;
@@ -32,7 +32,7 @@ pub enum AmqpExchange {
 }
 
 impl AmqpExchange {
-    /// The name.
+    /// Returns the exchange name.
     #[must_use]
     pub const fn as_str(self) -> &'static str {
         match self {
@@ -75,7 +75,7 @@ pub struct AmqpRoute {
 impl AmqpRoute {
     /// Returns the route of `subject`. Non-mesh subjects are transient and go to `mesh.live`.
     #[must_use]
-    pub fn of(subject: &Subject) -> Self {
+    pub fn for_subject(subject: &Subject) -> Self {
         match MeshSubject::parse(subject) {
             Ok(subject) => subject.to_amqp(),
             Err(_) => Self {
@@ -106,9 +106,9 @@ impl MeshSubject {
             Self::Tool { module, tool } => (AmqpExchange::Rpc, format!("serve.{module}.{tool}")),
             Self::Ask { node, command } => (AmqpExchange::Rpc, format!("ask.{node}.{command}")),
         };
-        let lasting = !matches!(self, Self::Alive { .. } | Self::Tool { .. } | Self::Ask { .. });
+        let persistent = !matches!(self, Self::Alive { .. } | Self::Tool { .. } | Self::Ask { .. });
         let optional = matches!(self, Self::Alive { .. } | Self::Event { .. } | Self::DeadLetter);
-        AmqpRoute { exchange, key, mandatory: !optional, persistent: lasting }
+        AmqpRoute { exchange, key, mandatory: !optional, persistent }
     }
 
     /// Parses a routing key. Reports and enrolments share a key and are distinguished by `sender`,
@@ -121,25 +121,26 @@ impl MeshSubject {
         key: &Subject,
         sender: Option<&Principal>,
     ) -> Result<Self, MeshSubjectError> {
-        match read(exchange, key.as_str(), sender) {
+        match parse_key(exchange, key.as_str(), sender) {
             Ok(Some(parsed)) => Ok(parsed),
             Ok(None) => Err(MeshSubjectError::Unknown { subject: key.clone() }),
-            Err(bad) => Err(MeshSubjectError::Name {
+            Err(invalid) => Err(MeshSubjectError::Name {
                 subject: key.clone(),
-                at: bad.offset_in(key.as_str()),
-                error: bad.error,
+                name_offset: invalid.offset_in(key.as_str()),
+                error: invalid.error,
             }),
         }
     }
 }
 
-fn read<'k>(
+fn parse_key<'k>(
     exchange: AmqpExchange,
     key: &'k str,
     sender: Option<&Principal>,
-) -> Result<Option<MeshSubject>, BadName<'k>> {
+) -> Result<Option<MeshSubject>, InvalidName<'k>> {
     let (head, rest) = key.split_once('.').unwrap_or((key, ""));
-    let of_branch = |branch| branch_shape(branch, rest).map(|shape| shape.named()).transpose();
+    let parse_branch =
+        |branch| branch_shape(branch, rest).map(|shape| shape.validate()).transpose();
     Ok(Some(match (exchange, head) {
         (AmqpExchange::Default, "builds") if rest.is_empty() => MeshSubject::BuildRequest,
         (AmqpExchange::Default, "control") if rest == "upgrades" => MeshSubject::Built,
@@ -148,15 +149,15 @@ fn read<'k>(
             Some(Principal::Enrolment { .. }) => MeshSubject::Enrol,
             _ => return Ok(None),
         },
-        (AmqpExchange::Default, "node") => MeshSubject::Declare { node: name(rest)? },
-        (AmqpExchange::Alive, _) => MeshSubject::Alive { node: name(key)? },
+        (AmqpExchange::Default, "node") => MeshSubject::Declare { node: parse_name(rest)? },
+        (AmqpExchange::Alive, _) => MeshSubject::Alive { node: parse_name(key)? },
         (AmqpExchange::EventsDead, _) => MeshSubject::DeadLetter,
-        (AmqpExchange::Events, "replay") => return of_branch("replay"),
+        (AmqpExchange::Events, "replay") => return parse_branch("replay"),
         (AmqpExchange::Events, module) => {
-            MeshSubject::Event { module: name(module)?, event: name(rest)? }
+            MeshSubject::Event { module: parse_name(module)?, event: parse_name(rest)? }
         }
-        (AmqpExchange::Rpc, "serve") => return of_branch("tools"),
-        (AmqpExchange::Rpc, "ask") => return of_branch("ask"),
+        (AmqpExchange::Rpc, "serve") => return parse_branch("tools"),
+        (AmqpExchange::Rpc, "ask") => return parse_branch("ask"),
         _ => return Ok(None),
     }))
 }
@@ -185,15 +186,15 @@ pub enum AmqpQueueKind {
     /// A classic durable queue that keeps the newest message.
     Newest,
     /// A classic durable queue for requests and replies.
-    Calls,
+    Rpc,
 }
 
 impl ConsumerSpec {
     /// Returns the consumer's queues, primary first. See [`ConsumerRef::amqp_queues`].
     ///
     /// # Errors
-    /// Returns [`Untranslatable`] if a filter has no equivalent binding pattern.
-    pub fn to_amqp(&self) -> Result<Vec<AmqpQueue>, Untranslatable> {
+    /// Returns [`TranslationError`] if a filter has no equivalent binding pattern.
+    pub fn to_amqp(&self) -> Result<Vec<AmqpQueue>, TranslationError> {
         let mut bindings = Vec::new();
         let kind = match self.reference.stream {
             StreamName::Control | StreamName::Builds | StreamName::Advisories => {
@@ -201,14 +202,14 @@ impl ConsumerSpec {
             }
             StreamName::Nodes => AmqpQueueKind::Newest,
             StreamName::EventsDead => {
-                bindings.push((AmqpExchange::EventsDead, all()?));
+                bindings.push((AmqpExchange::EventsDead, match_all()?));
                 AmqpQueueKind::Quorum { delivery_limit: None }
             }
             StreamName::Events => {
                 for filter in &self.filters {
                     bindings.push((AmqpExchange::Events, event_binding(filter)?));
                 }
-                let limit = self.rules.max_deliver.map(|tries| tries.saturating_sub(1));
+                let limit = self.config.max_deliver.map(|attempts| attempts.saturating_sub(1));
                 AmqpQueueKind::Quorum { delivery_limit: limit }
             }
         };
@@ -218,10 +219,10 @@ impl ConsumerSpec {
 }
 
 /// The name prefix of reply queues.
-const ANSWERS: &str = "reply.";
+const REPLY_PREFIX: &str = "reply.";
 
 /// The name suffix of module event queues.
-const EVENTS: &str = ".events";
+const EVENTS_SUFFIX: &str = ".events";
 
 impl ConsumerRef {
     /// Returns the queue names, primary first. CONTROL has three queues and ADVISORIES has none.
@@ -232,7 +233,7 @@ impl ConsumerRef {
     ///
     /// let audit = ConsumerRef::new(StreamName::Events, ConsumerName::new("n1_audit")?);
     /// assert_eq!(audit.amqp_queues(), ["n1.audit.events"]);
-    /// assert_eq!(ConsumerRef::of_amqp_events("n1.audit.events"), Some(audit));
+    /// assert_eq!(ConsumerRef::from_amqp_event_queue("n1.audit.events"), Some(audit));
     /// # Ok::<(), mesh_core::name::NameError>(())
     /// ```
     #[must_use]
@@ -246,17 +247,17 @@ impl ConsumerRef {
             StreamName::Builds => vec!["builds".into()],
             StreamName::Nodes => vec![format!("node.{name}")],
             StreamName::EventsDead => vec!["mesh.events.dead".into()],
-            StreamName::Events => vec![format!("{}{EVENTS}", name.replacen('_', ".", 1))],
+            StreamName::Events => vec![format!("{}{EVENTS_SUFFIX}", name.replacen('_', ".", 1))],
         }
     }
 
     /// Returns the consumer of a module's event queue.
     #[must_use]
-    pub fn of_amqp_events(queue: &str) -> Option<Self> {
-        let (node, module) = queue.strip_suffix(EVENTS)?.split_once('.')?;
+    pub fn from_amqp_event_queue(queue: &str) -> Option<Self> {
+        let (node, module) = queue.strip_suffix(EVENTS_SUFFIX)?.split_once('.')?;
         let node = NodeName::new(node).ok()?;
         let module = ModuleName::new(module).ok()?;
-        Some(Self::new(StreamName::Events, ConsumerName::of_module(&node, &module)))
+        Some(Self::new(StreamName::Events, ConsumerName::for_module(&node, &module)))
     }
 }
 
@@ -265,17 +266,17 @@ impl AmqpQueue {
     ///
     /// # Errors
     /// Does not fail in practice, since names contain no wildcards.
-    pub fn of_tool(module: &ModuleName, tool: &ToolName) -> Result<Self, Untranslatable> {
+    pub fn for_tool(module: &ModuleName, tool: &ToolName) -> Result<Self, TranslationError> {
         let subject = MeshSubject::Tool { module: module.clone(), tool: tool.clone() };
-        Self::called(subject.to_amqp().key)
+        Self::rpc_queue(subject.to_amqp().key)
     }
 
     /// Returns a caller's reply queue, `reply.<user>`.
     ///
     /// # Errors
     /// Does not fail in practice, since names contain no wildcards.
-    pub fn of_answers(caller: &Principal) -> Result<Self, Untranslatable> {
-        Self::called(format!("{ANSWERS}{}", caller.amqp_user()))
+    pub fn for_replies(caller: &Principal) -> Result<Self, TranslationError> {
+        Self::rpc_queue(format!("{REPLY_PREFIX}{}", caller.amqp_user()))
     }
 
     /// Returns the owner of a reply queue or reply routing key.
@@ -283,29 +284,29 @@ impl AmqpQueue {
     /// ```
     /// use mesh_core::topology::AmqpQueue;
     ///
-    /// let caller = AmqpQueue::caller_of_answers("reply.n1.mail");
+    /// let caller = AmqpQueue::reply_queue_owner("reply.n1.mail");
     /// assert_eq!(caller.map(|caller| caller.to_string()).as_deref(), Some("module mail on n1"));
     /// ```
     #[must_use]
-    pub fn caller_of_answers(queue: &str) -> Option<Principal> {
-        Principal::from_amqp_user(queue.strip_prefix(ANSWERS)?)
+    pub fn reply_queue_owner(queue: &str) -> Option<Principal> {
+        Principal::from_amqp_user(queue.strip_prefix(REPLY_PREFIX)?)
     }
 
-    fn called(name: String) -> Result<Self, Untranslatable> {
+    fn rpc_queue(name: String) -> Result<Self, TranslationError> {
         let binding = BindingPattern::from_filter(&Filter::from_checked(name.clone()))?;
         let bindings = vec![(AmqpExchange::Rpc, binding)];
-        Ok(Self { name, kind: AmqpQueueKind::Calls, bindings })
+        Ok(Self { name, kind: AmqpQueueKind::Rpc, bindings })
     }
 }
 
 /// Converts an event or replay filter to a binding on the events exchange.
-fn event_binding(filter: &Filter) -> Result<BindingPattern, Untranslatable> {
+fn event_binding(filter: &Filter) -> Result<BindingPattern, TranslationError> {
     let text = filter.as_str();
     let key = text.strip_prefix("mesh.events.").or_else(|| text.strip_prefix("mesh."));
     BindingPattern::from_filter(&Filter::from_checked(key.unwrap_or(text).to_owned()))
 }
 
-fn all() -> Result<BindingPattern, Untranslatable> {
+fn match_all() -> Result<BindingPattern, TranslationError> {
     BindingPattern::from_filter(&Filter::from_checked(">".to_owned()))
 }
 
@@ -340,9 +341,9 @@ impl AmqpArgument {
     /// RabbitMQ 4 discards a message after 20 redeliveries, and only RabbitMQ 4 supports `-1`.
     pub const UNLIMITED_DELIVERIES: u64 = i32::MAX as u64;
     /// The dead-letter exchange.
-    pub const DEAD_LETTERS: &'static str = "x-dead-letter-exchange";
+    pub const DEAD_LETTER_EXCHANGE: &'static str = "x-dead-letter-exchange";
     /// The delivery guarantee for dead-lettering.
-    pub const STRATEGY: &'static str = "x-dead-letter-strategy";
+    pub const DEAD_LETTER_STRATEGY: &'static str = "x-dead-letter-strategy";
     /// Whether the queue has a single active consumer.
     pub const SINGLE_ACTIVE: &'static str = "x-single-active-consumer";
     /// The maximum size in bytes.
@@ -365,7 +366,7 @@ pub enum DurableQueueError {
         /// The consumer.
         consumer: ConsumerRef,
         /// The translation error.
-        error: Untranslatable,
+        error: TranslationError,
     },
     /// The consumer's stream is not in the topology.
     #[error("{consumer}: its stream is not in the topology")]
@@ -391,7 +392,7 @@ impl Topology {
     /// use mesh_core::topology::{AmqpArgument, Topology};
     ///
     /// let queues = Topology::new().with_node(&"n1".parse()?).amqp_queues()?;
-    /// let names: Vec<&str> = queues.iter().map(|one| one.queue.name.as_str()).collect();
+    /// let names: Vec<&str> = queues.iter().map(|spec| spec.queue.name.as_str()).collect();
     /// assert_eq!(
     ///     names,
     ///     ["control", "control.upgrades", "control.catchup", "builds", "node.n1", "mesh.events.dead"]
@@ -404,11 +405,11 @@ impl Topology {
     /// # Errors
     /// Returns [`DurableQueueError`] if a consumer cannot be mapped to AMQP.
     pub fn amqp_queues(&self) -> Result<Vec<DurableQueue>, DurableQueueError> {
-        let mut all: Vec<DurableQueue> = Vec::new();
+        let mut durable_queues: Vec<DurableQueue> = Vec::new();
         let dead = self.stream(StreamName::EventsDead).map(|stream| ConsumerSpec {
-            reference: ConsumerRef::new(stream.name, ConsumerName::fixed("controller")),
+            reference: ConsumerRef::new(stream.name, ConsumerName::from_checked("controller")),
             filters: stream.subjects.clone(),
-            rules: ConsumerRules::of(stream.name),
+            config: ConsumerConfig::for_stream(stream.name),
             deliver_from: DeliverFrom::All,
         });
         let mut known = std::collections::HashSet::new();
@@ -427,11 +428,11 @@ impl Topology {
             for queue in queues {
                 if known.insert(queue.name.clone()) {
                     let arguments = queue.arguments(stream);
-                    all.push(DurableQueue { queue, arguments, consumer: consumer() });
+                    durable_queues.push(DurableQueue { queue, arguments, consumer: consumer() });
                 }
             }
         }
-        Ok(all)
+        Ok(durable_queues)
     }
 }
 
@@ -448,8 +449,8 @@ impl AmqpQueue {
                 if stream.name == StreamName::Events {
                     // Keep a message in its queue until the dead-letter queue confirms it.
                     let dead = AmqpExchange::EventsDead.as_str();
-                    arguments.insert(AmqpArgument::DEAD_LETTERS, Text(dead));
-                    arguments.insert(AmqpArgument::STRATEGY, Text("at-least-once"));
+                    arguments.insert(AmqpArgument::DEAD_LETTER_EXCHANGE, Text(dead));
+                    arguments.insert(AmqpArgument::DEAD_LETTER_STRATEGY, Text("at-least-once"));
                 }
             }
             AmqpQueueKind::SingleActive => {
@@ -459,7 +460,7 @@ impl AmqpQueue {
                 arguments.insert(AmqpArgument::MAX_LENGTH, Number(1));
                 arguments.insert(AmqpArgument::OVERFLOW, Text("drop-head"));
             }
-            AmqpQueueKind::Calls => {}
+            AmqpQueueKind::Rpc => {}
         }
         if self.kind != AmqpQueueKind::Newest {
             arguments.insert(AmqpArgument::MAX_BYTES, Number(stream.max_bytes));
@@ -474,35 +475,35 @@ impl AmqpQueue {
     }
 }
 
-/// Mesh subjects routed through one exchange. The key replaces the first `drops` tokens with
-/// `adds`.
-struct Family {
+/// A set of mesh subjects routed through one exchange. The routing key is the subject with its
+/// first `strip_tokens` tokens replaced by `key_prefix`.
+struct SubjectMapping {
     exchange: AmqpExchange,
     subjects: &'static str,
-    drops: usize,
-    adds: &'static str,
+    strip_tokens: usize,
+    key_prefix: &'static str,
 }
 
-const fn family(
+const fn mapping(
     exchange: AmqpExchange,
     subjects: &'static str,
-    drops: usize,
-    adds: &'static str,
-) -> Family {
-    Family { exchange, subjects, drops, adds }
+    strip_tokens: usize,
+    key_prefix: &'static str,
+) -> SubjectMapping {
+    SubjectMapping { exchange, subjects, strip_tokens, key_prefix }
 }
 
-const FAMILIES: [Family; 5] = [
-    family(AmqpExchange::Events, "mesh.events.*.>", 2, ""),
-    family(AmqpExchange::Events, "mesh.replay.*.*.>", 1, ""),
-    family(AmqpExchange::Rpc, "mesh.tools.*.*", 2, "serve."),
-    family(AmqpExchange::Rpc, "mesh.ask.*.*", 1, ""),
+const MAPPINGS: [SubjectMapping; 5] = [
+    mapping(AmqpExchange::Events, "mesh.events.*.>", 2, ""),
+    mapping(AmqpExchange::Events, "mesh.replay.*.*.>", 1, ""),
+    mapping(AmqpExchange::Rpc, "mesh.tools.*.*", 2, "serve."),
+    mapping(AmqpExchange::Rpc, "mesh.ask.*.*", 1, ""),
     // The key is only the node name.
-    family(AmqpExchange::Alive, "mesh.control.*.alive", 2, ""),
+    mapping(AmqpExchange::Alive, "mesh.control.*.alive", 2, ""),
 ];
 
 /// Subjects that are sent to a queue by name and cannot be subscribed to.
-const BY_NAME: [&str; 5] = [
+const DIRECT_SUBJECTS: [&str; 5] = [
     "mesh.control.*.report",
     "mesh.control.enrol",
     "mesh.control.built",
@@ -510,46 +511,50 @@ const BY_NAME: [&str; 5] = [
     "mesh.build.request",
 ];
 
-/// The name prefix of live subscription queues.
-const LIVE: &str = "live.";
+/// The name prefix of the queues for at-most-once subscriptions.
+const SUBSCRIPTION_PREFIX: &str = "live.";
 /// Matches any key. Dead letters keep their original keys.
 const ANY: &str = "*.#";
 
 impl AmqpExchange {
-    /// Returns the bindings that receive what `filter` matches. This includes `mesh.live` unless
-    /// the filter matches only mesh subjects. Subjects sent to a queue by name have no binding.
+    /// Returns the bindings that receive the subjects matching `filter`. This includes `mesh.live`
+    /// unless the filter matches only mesh subjects. Subjects sent to a queue by name have no
+    /// binding.
     ///
     /// The bindings may match more than `filter`, so subscribers must filter again. A mesh-shaped
     /// subject with an invalid name travels through `mesh.live` and is missed by wildcards within
     /// one mesh shape.
     #[must_use]
     pub fn bindings(filter: &Filter) -> Vec<(Self, BindingPattern)> {
-        let wanted: Vec<&str> = filter.tokens().collect();
-        let mut found: Vec<(Self, BindingPattern)> = Vec::new();
+        let filter_tokens: Vec<&str> = filter.tokens().collect();
+        let mut bindings: Vec<(Self, BindingPattern)> = Vec::new();
         // A mesh-shaped subject with an invalid name also travels through `mesh.live`.
-        let exact = filter.as_subject().is_some_and(|s| AmqpRoute::of(&s).exchange == Self::Live);
+        let exact =
+            filter.as_subject().is_some_and(|s| AmqpRoute::for_subject(&s).exchange == Self::Live);
         if exact {
-            return binding(filter.as_str()).map(|key| (Self::Live, key)).into_iter().collect();
+            return to_binding(filter.as_str()).map(|key| (Self::Live, key)).into_iter().collect();
         }
-        let mut inside = BY_NAME.iter().any(|subjects| is_inside(&wanted, subjects));
-        let mut add = |exchange, key: &str| found.extend(binding(key).map(|key| (exchange, key)));
-        if common(&wanted, "mesh.events.dead").is_some() {
-            inside |= is_inside(&wanted, "mesh.events.dead");
+        let mut only_mesh =
+            DIRECT_SUBJECTS.iter().any(|subjects| is_contained_in(&filter_tokens, subjects));
+        let mut add =
+            |exchange, key: &str| bindings.extend(to_binding(key).map(|key| (exchange, key)));
+        if intersection(&filter_tokens, "mesh.events.dead").is_some() {
+            only_mesh |= is_contained_in(&filter_tokens, "mesh.events.dead");
             add(Self::EventsDead, ANY);
         }
-        for family in &FAMILIES {
-            let Some(tokens) = common(&wanted, family.subjects) else { continue };
-            inside |= is_inside(&wanted, family.subjects);
-            let mut rest = tokens.get(family.drops..).unwrap_or_default();
-            if family.exchange == Self::Alive {
+        for mapping in &MAPPINGS {
+            let Some(tokens) = intersection(&filter_tokens, mapping.subjects) else { continue };
+            only_mesh |= is_contained_in(&filter_tokens, mapping.subjects);
+            let mut rest = tokens.get(mapping.strip_tokens..).unwrap_or_default();
+            if mapping.exchange == Self::Alive {
                 rest = rest.get(..1).unwrap_or_default();
             }
-            add(family.exchange, &format!("{}{}", family.adds, rest.join(".")));
+            add(mapping.exchange, &format!("{}{}", mapping.key_prefix, rest.join(".")));
         }
-        if !inside {
+        if !only_mesh {
             add(Self::Live, filter.as_str());
         }
-        found
+        bindings
     }
 }
 
@@ -563,7 +568,7 @@ impl AmqpRoute {
         sender: Option<&Principal>,
     ) -> Option<Subject> {
         if exchange == AmqpExchange::Live {
-            return (Self::of(key).exchange == AmqpExchange::Live).then(|| key.clone());
+            return (Self::for_subject(key).exchange == AmqpExchange::Live).then(|| key.clone());
         }
         MeshSubject::from_amqp(exchange, key, sender).ok()?.to_subject().ok()
     }
@@ -572,28 +577,32 @@ impl AmqpRoute {
 impl AmqpQueue {
     /// Returns the predeclared queue `live.<user>.<filter>`, for users who may not declare queues.
     #[must_use]
-    pub fn of_subscription(user: &str, filter: &Filter) -> Self {
+    pub fn for_subscription(user: &str, filter: &Filter) -> Self {
         let bindings = AmqpExchange::bindings(filter);
-        Self { name: format!("{LIVE}{user}.{filter}"), kind: AmqpQueueKind::Calls, bindings }
+        Self {
+            name: format!("{SUBSCRIPTION_PREFIX}{user}.{filter}"),
+            kind: AmqpQueueKind::Rpc,
+            bindings,
+        }
     }
 
     /// Returns the predeclared group queue `live.@<group>.<filter>`, or `None` if the name is too
     /// long.
     #[must_use]
-    pub fn of_group(group: &QueueGroup, filter: &Filter) -> Option<Self> {
-        let name = format!("{LIVE}@{group}.{filter}");
+    pub fn for_group(group: &QueueGroup, filter: &Filter) -> Option<Self> {
+        let name = format!("{SUBSCRIPTION_PREFIX}@{group}.{filter}");
         let bindings = AmqpExchange::bindings(filter);
         (name.len() <= MAX_SUBJECT_BYTES).then_some(Self {
             name,
-            kind: AmqpQueueKind::Calls,
+            kind: AmqpQueueKind::Rpc,
             bindings,
         })
     }
 
     /// Returns the owner and filter of a subscription queue. See [`Principal::amqp_user`].
     #[must_use]
-    pub fn subscription_of(queue: &str) -> Option<(Principal, Filter)> {
-        let mut tokens = queue.strip_prefix(LIVE)?.splitn(3, '.');
+    pub fn parse_subscription(queue: &str) -> Option<(Principal, Filter)> {
+        let mut tokens = queue.strip_prefix(SUBSCRIPTION_PREFIX)?.splitn(3, '.');
         let user = format!("{}.{}", tokens.next()?, tokens.next()?);
         let filter = Filter::new(tokens.next()?).ok()?;
         Some((Principal::from_amqp_user(&user)?, filter))
@@ -601,28 +610,26 @@ impl AmqpQueue {
 }
 
 /// Converts a filter to a binding. A literal `#` token becomes a wildcard and matches more.
-fn binding(text: &str) -> Option<BindingPattern> {
+fn to_binding(text: &str) -> Option<BindingPattern> {
     let filter = Filter::new(text).ok()?;
-    BindingPattern::from_filter(&filter)
-        .or_else(|refused| BindingPattern::new(refused.nearest))
-        .ok()
+    BindingPattern::from_filter(&filter).or_else(|error| BindingPattern::new(error.nearest)).ok()
 }
 
 /// Returns the intersection of two filters.
-fn common<'a>(wanted: &[&'a str], subjects: &'a str) -> Option<Vec<&'a str>> {
+fn intersection<'a>(filter_tokens: &[&'a str], subjects: &'a str) -> Option<Vec<&'a str>> {
     let mut tokens = Vec::new();
-    let (mut ours, mut theirs) = (wanted.iter().copied(), subjects.split('.'));
+    let (mut left, mut right) = (filter_tokens.iter().copied(), subjects.split('.'));
     loop {
-        match (ours.next(), theirs.next()) {
+        match (left.next(), right.next()) {
             (None, None) => return Some(tokens),
             (Some(">"), Some(token)) => {
                 tokens.push(token);
-                tokens.extend(theirs);
+                tokens.extend(right);
                 return Some(tokens);
             }
             (Some(token), Some(">")) => {
                 tokens.push(token);
-                tokens.extend(ours);
+                tokens.extend(left);
                 return Some(tokens);
             }
             (Some("*"), Some(token)) => tokens.push(token),
@@ -632,9 +639,9 @@ fn common<'a>(wanted: &[&'a str], subjects: &'a str) -> Option<Vec<&'a str>> {
     }
 }
 
-/// Returns `true` if `subjects` contains the filter `wanted`.
-fn is_inside(wanted: &[&str], subjects: &str) -> bool {
-    common(wanted, subjects).is_some_and(|common| common == wanted)
+/// Returns `true` if `subjects` contains the filter `filter_tokens`.
+fn is_contained_in(filter_tokens: &[&str], subjects: &str) -> bool {
+    intersection(filter_tokens, subjects).is_some_and(|intersection| intersection == filter_tokens)
 }
 
 #[cfg(test)]
@@ -651,7 +658,7 @@ mod tests {
     }
 
     #[test]
-    fn filters_bind_to_the_exchanges_of_their_subjects() {
+    fn filters_bind_to_exchanges_of_their_subjects() {
         assert_eq!(bindings("test.a"), ["mesh.live test.a"]);
         assert_eq!(bindings("test.>"), ["mesh.live test.*.#"]);
         assert_eq!(bindings("a.#.b"), ["mesh.live a.#.b"]);
@@ -669,7 +676,7 @@ mod tests {
     }
 
     #[test]
-    fn invalid_names_bind_to_the_exchange_they_are_routed_to() {
+    fn invalid_names_bind_to_fallback_exchange() {
         assert_eq!(bindings("mesh.events.Mail.sent"), ["mesh.live mesh.events.Mail.sent"]);
     }
 
@@ -684,29 +691,29 @@ mod tests {
     #[test]
     fn subscription_queues_can_be_provisioned() {
         let filter = Filter::new("public.ingress.b").unwrap();
-        let queue = AmqpQueue::of_subscription("gateway.a", &filter);
+        let queue = AmqpQueue::for_subscription("gateway.a", &filter);
         assert_eq!(queue.name, "live.gateway.a.public.ingress.b");
         assert_eq!(queue.bindings, AmqpExchange::bindings(&filter));
         let user = "n1.mail";
         let owner = Principal::from_amqp_user(user).unwrap();
-        let queue = AmqpQueue::of_subscription(user, &filter);
-        assert_eq!(AmqpQueue::subscription_of(&queue.name), Some((owner, filter)));
+        let queue = AmqpQueue::for_subscription(user, &filter);
+        assert_eq!(AmqpQueue::parse_subscription(&queue.name), Some((owner, filter)));
         for other in ["live.n1.mail", "live.n1", "n1.mail.events", "live.n1.mail..x"] {
-            assert_eq!(AmqpQueue::subscription_of(other), None, "{other}");
+            assert_eq!(AmqpQueue::parse_subscription(other), None, "{other}");
         }
     }
 
     #[test]
     fn fallback_exchange_carries_no_mesh_subjects() {
-        let read = |exchange, key| {
+        let subject_for = |exchange, key| {
             AmqpRoute::subject(exchange, &Subject::new(key).unwrap(), None)
                 .map(|subject| subject.to_string())
         };
-        assert_eq!(read(AmqpExchange::Live, "test.a").as_deref(), Some("test.a"));
-        assert_eq!(read(AmqpExchange::Live, "mesh.events.mail.sent"), None);
-        let event = read(AmqpExchange::Events, "mail.sent");
+        assert_eq!(subject_for(AmqpExchange::Live, "test.a").as_deref(), Some("test.a"));
+        assert_eq!(subject_for(AmqpExchange::Live, "mesh.events.mail.sent"), None);
+        let event = subject_for(AmqpExchange::Events, "mail.sent");
         assert_eq!(event.as_deref(), Some("mesh.events.mail.sent"));
-        assert_eq!(read(AmqpExchange::Default, "live.n1.mail.0a"), None);
+        assert_eq!(subject_for(AmqpExchange::Default, "live.n1.mail.0a"), None);
     }
 
     fn token() -> impl Strategy<Value = &'static str> {
@@ -735,18 +742,18 @@ mod tests {
             let subject = Subject::new(subject.join(".")).unwrap();
             let filter = Filter::new(tokens.join(".")).unwrap();
             prop_assert!(filter.matches(&subject));
-            let route = AmqpRoute::of(&subject);
+            let route = AmqpRoute::for_subject(&subject);
             let key = Subject::new(route.key).unwrap();
             let bindings = AmqpExchange::bindings(&filter);
-            let heard = bindings
+            let is_routed = bindings
                 .iter()
                 .any(|(exchange, pattern)| *exchange == route.exchange && pattern.matches(&key));
-            let unnamed = route.exchange == AmqpExchange::Live
+            let has_invalid_name = route.exchange == AmqpExchange::Live
                 && bindings.iter().all(|(exchange, _)| *exchange != AmqpExchange::Live);
-            if route.exchange != AmqpExchange::Default && !unnamed {
-                prop_assert!(heard, "{filter} of {subject}");
-                let back = AmqpRoute::subject(route.exchange, &key, None);
-                prop_assert_eq!(back, Some(subject));
+            if route.exchange != AmqpExchange::Default && !has_invalid_name {
+                prop_assert!(is_routed, "{filter} of {subject}");
+                let decoded = AmqpRoute::subject(route.exchange, &key, None);
+                prop_assert_eq!(decoded, Some(subject));
             }
         }
     }

@@ -18,20 +18,20 @@ pub enum AddressError {
     #[error("not a reply address")]
     NotAReply,
     /// A reply address that names another responder.
-    #[error("a reply address that names another responder")]
-    OtherResponder,
+    #[error("the reply address names another responder")]
+    WrongResponder,
     /// A reply address of a caller that may not make this request.
-    #[error("a reply address of somebody who may not ask this")]
-    OtherCaller,
+    #[error("the reply address belongs to a caller that may not make this request")]
+    WrongCaller,
     /// Not `$JS.ACK.…` in either form.
     #[error("not an acknowledgement address")]
     NotAnAck,
     /// Not a known kind of inbox address.
-    #[error("not an address in an inbox of the mesh")]
+    #[error("not a mesh inbox address")]
     NotAnInbox,
     /// Not an advisory for a mesh consumer.
-    #[error("not a notice about a consumer of the mesh")]
-    NotANotice,
+    #[error("not an advisory for a mesh consumer")]
+    NotAnAdvisory,
     /// Not `mesh.deliver.<stream>.<consumer>`.
     #[error("not a delivery subject")]
     NotADelivery,
@@ -44,7 +44,7 @@ pub struct Inbox(String);
 impl Inbox {
     /// Returns the inbox of `principal`.
     #[must_use]
-    pub fn of(principal: &Principal) -> Self {
+    pub fn for_principal(principal: &Principal) -> Self {
         let (kind, name) = principal.inbox_tokens();
         Self(format!("_INBOX.{kind}.{name}"))
     }
@@ -67,7 +67,7 @@ impl Inbox {
         Subject::from_checked(format!("{}.ack.{random:032x}", self.0))
     }
 
-    /// Returns an address for a message to oneself, used as a round-trip barrier.
+    /// Returns an address that the owner publishes to as a round-trip barrier.
     #[must_use]
     pub fn echo(&self, random: u128) -> Subject {
         Subject::from_checked(format!("{}.echo.{random:032x}", self.0))
@@ -80,12 +80,12 @@ impl Inbox {
     /// use mesh_core::subject::Subject;
     /// use mesh_core::topology::Inbox;
     ///
-    /// assert!(Inbox::is_transports(&Subject::new("_INBOX.mail.n1.echo.0a")?));
-    /// assert!(!Inbox::is_transports(&Subject::new("_INBOX.mail.n1.vault.0a")?));
+    /// assert!(Inbox::is_transport_address(&Subject::new("_INBOX.mail.n1.echo.0a")?));
+    /// assert!(!Inbox::is_transport_address(&Subject::new("_INBOX.mail.n1.vault.0a")?));
     /// # Ok::<(), mesh_core::subject::SubjectError>(())
     /// ```
     #[must_use]
-    pub fn is_transports(reply: &Subject) -> bool {
+    pub fn is_transport_address(reply: &Subject) -> bool {
         let mut tokens = reply.tokens();
         tokens.next() == Some("_INBOX") && matches!(tokens.nth(2), Some("ack" | "echo"))
     }
@@ -97,19 +97,19 @@ impl Inbox {
     /// use mesh_core::subject::Subject;
     /// use mesh_core::topology::Inbox;
     ///
-    /// assert!(Inbox::is_brokers(&Subject::new("$JS.ACK.EVENTS.n1_mail.1.1.1.0.0")?));
-    /// assert!(!Inbox::is_brokers(&Subject::new("_INBOX.mail.n1.vault.0a")?));
+    /// assert!(Inbox::is_reserved_reply(&Subject::new("$JS.ACK.EVENTS.n1_mail.1.1.1.0.0")?));
+    /// assert!(!Inbox::is_reserved_reply(&Subject::new("_INBOX.mail.n1.vault.0a")?));
     /// # Ok::<(), mesh_core::subject::SubjectError>(())
     /// ```
     #[must_use]
-    pub fn is_brokers(reply: &Subject) -> bool {
+    pub fn is_reserved_reply(reply: &Subject) -> bool {
         ["$JS.ACK.", "_R_."].iter().any(|prefix| reply.as_str().starts_with(prefix))
-            || Self::is_between_clusters(reply)
+            || Self::is_cluster_gateway_subject(reply)
     }
 
     /// Returns `true` for a subject reserved for gateways between NATS clusters.
     #[must_use]
-    pub fn is_between_clusters(subject: &Subject) -> bool {
+    pub fn is_cluster_gateway_subject(subject: &Subject) -> bool {
         ["_GR_.", "$GR."].iter().any(|prefix| subject.as_str().starts_with(prefix))
     }
 
@@ -131,29 +131,30 @@ impl fmt::Display for Inbox {
 pub struct ReplyAddress(Subject);
 
 impl ReplyAddress {
-    /// Checks that `reply` is an inbox address for `responder`. A node's request must be answered
-    /// to that node's host, and a provisioning call to the controller. The address does not
-    /// authenticate the caller.
+    /// Checks that `reply` is an inbox address for `responder`. The reply to a node's request must
+    /// go to that node's host, and the reply to a provisioning call to the controller. The address
+    /// does not authenticate the caller.
     ///
     /// # Errors
-    /// Returns [`AddressError::NotAReply`], [`AddressError::OtherResponder`] or
-    /// [`AddressError::OtherCaller`].
+    /// Returns [`AddressError::NotAReply`], [`AddressError::WrongResponder`] or
+    /// [`AddressError::WrongCaller`].
     pub fn check(
-        asked: &Subject,
+        request: &Subject,
         reply: &Subject,
         responder: &Responder,
     ) -> Result<Self, AddressError> {
-        let (caller, name, named) = read_reply(reply.as_str()).ok_or(AddressError::NotAReply)?;
-        if named != responder.as_str() {
-            return Err(AddressError::OtherResponder);
+        let (caller, name, responder_token) =
+            split_reply(reply.as_str()).ok_or(AddressError::NotAReply)?;
+        if responder_token != responder.as_str() {
+            return Err(AddressError::WrongResponder);
         }
-        let may_ask = match shape(asked.as_str()) {
+        let is_authorised = match shape(request.as_str()) {
             Some(Shape::Ask(node, _)) => caller == "host" && name == node,
             Some(Shape::Tool(_, tool)) if is_reserved_tool(tool) => caller == "controller",
             _ => true,
         };
-        if !may_ask {
-            return Err(AddressError::OtherCaller);
+        if !is_authorised {
+            return Err(AddressError::WrongCaller);
         }
         Ok(Self(reply.clone()))
     }
@@ -172,13 +173,17 @@ impl ReplyAddress {
 }
 
 /// Splits a reply address into the caller's kind, the caller's name and the responder.
-fn read_reply(text: &str) -> Option<(&str, &str, &str)> {
+fn split_reply(text: &str) -> Option<(&str, &str, &str)> {
     let (names, random) = text.split_at_checked(text.len().checked_sub(32)?)?;
     let hex = parse_hex(random, 32).is_some();
     let (caller, rest) = names.strip_prefix("_INBOX.")?.split_once('.')?;
-    let (name, named) = rest.strip_suffix('.')?.split_once('.')?;
-    let whose = is_label(caller) && is_label(name) && !named.contains('.');
-    (hex && whose && !matches!(named, "ack" | "echo")).then_some((caller, name, named))
+    let (name, responder_token) = rest.strip_suffix('.')?.split_once('.')?;
+    let valid_names = is_label(caller) && is_label(name) && !responder_token.contains('.');
+    (hex && valid_names && !matches!(responder_token, "ack" | "echo")).then_some((
+        caller,
+        name,
+        responder_token,
+    ))
 }
 
 fn is_label(token: &str) -> bool {
@@ -191,9 +196,9 @@ fn is_label(token: &str) -> bool {
 pub struct DeliverySubject(ConsumerRef);
 
 impl DeliverySubject {
-    /// Returns the value for `consumer`.
+    /// Returns the delivery subject of `consumer`.
     #[must_use]
-    pub fn of(consumer: ConsumerRef) -> Self {
+    pub fn new(consumer: ConsumerRef) -> Self {
         Self(consumer)
     }
 
@@ -210,7 +215,7 @@ impl DeliverySubject {
         parsed.map(Self).ok_or(AddressError::NotADelivery)
     }
 
-    /// The consumer.
+    /// Returns the consumer.
     #[must_use]
     pub fn consumer(&self) -> &ConsumerRef {
         &self.0
@@ -240,7 +245,7 @@ pub fn api_filter() -> Filter {
 /// let text = "_INBOX.mail.n1.vault.0000000000000000000000000000002a";
 /// let address = InboxAddress::parse(&Subject::new(text)?)?;
 /// assert_eq!(address.owner.to_string(), "module mail on n1");
-/// let InboxPurpose::Answer { responder, random } = address.purpose else { unreachable!() };
+/// let InboxPurpose::Reply { responder, random } = address.purpose else { unreachable!() };
 /// assert_eq!((responder.as_str(), random), ("vault", 42));
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
@@ -258,7 +263,7 @@ pub struct InboxAddress {
 #[non_exhaustive]
 pub enum InboxPurpose {
     /// A reply to one request: `….<responder>.<32 hex digits>`.
-    Answer {
+    Reply {
         /// The only party allowed to reply.
         responder: Responder,
         /// The random suffix.
@@ -276,7 +281,7 @@ pub enum InboxPurpose {
         random: u128,
     },
     /// The reply to an enrolment: `_INBOX.enrol.<token id>.answer`.
-    EnrolmentAnswer,
+    EnrolmentReply,
 }
 
 impl InboxAddress {
@@ -285,29 +290,29 @@ impl InboxAddress {
     /// # Errors
     /// Returns [`AddressError::NotAnInbox`] for any other subject.
     pub fn parse(subject: &Subject) -> Result<Self, AddressError> {
-        Self::read(subject).ok_or(AddressError::NotAnInbox)
+        Self::try_parse(subject).ok_or(AddressError::NotAnInbox)
     }
 
-    fn read(subject: &Subject) -> Option<Self> {
+    fn try_parse(subject: &Subject) -> Option<Self> {
         let mut tokens = subject.as_str().strip_prefix("_INBOX.")?.split('.');
         let owner = Principal::from_inbox_tokens(tokens.next()?, tokens.next()?)?;
-        let (named, random) = (tokens.next()?, tokens.next());
+        let (purpose_token, random) = (tokens.next()?, tokens.next());
         if tokens.next().is_some() {
             return None;
         }
         let hex = |text| parse_hex(text, 32);
-        let enrols = matches!(owner, Principal::Enrolment { .. });
-        let purpose = match (named, random) {
-            ("answer", None) if enrols => InboxPurpose::EnrolmentAnswer,
-            ("ack", None) if enrols => InboxPurpose::Confirmation { random: None },
+        let is_enrolment = matches!(owner, Principal::Enrolment { .. });
+        let purpose = match (purpose_token, random) {
+            ("answer", None) if is_enrolment => InboxPurpose::EnrolmentReply,
+            ("ack", None) if is_enrolment => InboxPurpose::Confirmation { random: None },
             ("ack", Some(random)) => InboxPurpose::Confirmation { random: Some(hex(random)?) },
             ("echo", Some(random)) => InboxPurpose::Echo { random: hex(random)? },
             ("controller", Some(random)) => {
-                InboxPurpose::Answer { responder: Responder::Controller, random: hex(random)? }
+                InboxPurpose::Reply { responder: Responder::Controller, random: hex(random)? }
             }
             (module, Some(random)) => {
                 let responder = Responder::Module(ModuleName::new(module).ok()?);
-                InboxPurpose::Answer { responder, random: hex(random)? }
+                InboxPurpose::Reply { responder, random: hex(random)? }
             }
             (_, None) => return None,
         };
@@ -342,27 +347,27 @@ mod tests {
     fn inbox_addresses_round_trip() {
         let vault = Responder::Module(ModuleName::new("vault").unwrap());
         for owner in principals() {
-            let inbox = Inbox::of(&owner);
+            let inbox = Inbox::for_principal(&owner);
             let tool = Subject::new("mesh.tools.vault.open").unwrap();
             assert!(ReplyAddress::check(&tool, &inbox.reply(&vault, 9), &vault).is_ok());
-            let made = [
+            let cases = [
                 (
                     inbox.reply(&vault, 7),
-                    InboxPurpose::Answer { responder: vault.clone(), random: 7 },
+                    InboxPurpose::Reply { responder: vault.clone(), random: 7 },
                 ),
                 (
                     inbox.reply(&Responder::Controller, u128::MAX),
-                    InboxPurpose::Answer { responder: Responder::Controller, random: u128::MAX },
+                    InboxPurpose::Reply { responder: Responder::Controller, random: u128::MAX },
                 ),
                 (inbox.confirmation(0), InboxPurpose::Confirmation { random: Some(0) }),
                 (inbox.echo(1), InboxPurpose::Echo { random: 1 }),
             ];
-            for (subject, purpose) in made {
-                let read = InboxAddress::parse(&subject).unwrap();
-                assert_eq!(read, InboxAddress { owner: owner.clone(), purpose }, "{subject}");
+            for (subject, purpose) in cases {
+                let parsed = InboxAddress::parse(&subject).unwrap();
+                assert_eq!(parsed, InboxAddress { owner: owner.clone(), purpose }, "{subject}");
                 assert_eq!(
-                    Inbox::is_transports(&subject),
-                    !matches!(read.purpose, InboxPurpose::Answer { .. })
+                    Inbox::is_transport_address(&subject),
+                    !matches!(parsed.purpose, InboxPurpose::Reply { .. })
                 );
             }
         }
@@ -372,7 +377,7 @@ mod tests {
     fn enrolment_has_two_fixed_addresses() {
         let token = TokenId::new("t1").unwrap();
         for (text, purpose) in [
-            ("_INBOX.enrol.t1.answer", InboxPurpose::EnrolmentAnswer),
+            ("_INBOX.enrol.t1.answer", InboxPurpose::EnrolmentReply),
             ("_INBOX.enrol.t1.ack", InboxPurpose::Confirmation { random: None }),
         ] {
             let owner = Principal::Enrolment { token: token.clone() };

@@ -33,12 +33,12 @@ pub use inbox::{
     AddressError, DeliverySubject, Inbox, InboxAddress, InboxPurpose, ReplyAddress, api_filter,
 };
 pub use nats::{
-    Account, AckAddress, AckNumbers, AckPrefix, Advisory, AdvisoryKind, BucketAddress, Passage,
+    Account, AckAddress, AckMetadata, AckPrefix, Advisory, AdvisoryKind, BucketAddress, Export,
     SeatAddress,
 };
 pub(crate) use streams::EVENTS_BYTES;
 pub use streams::{
-    ConsumerRef, ConsumerRules, ConsumerSpec, DeliverFrom, Retention, StreamName, StreamSpec,
+    ConsumerConfig, ConsumerRef, ConsumerSpec, DeliverFrom, Retention, StreamName, StreamSpec,
     Topology,
 };
 pub use subject::{MeshSubject, MeshSubjectError};

@@ -39,19 +39,19 @@ impl AckAddress {
     /// # Errors
     /// Returns [`AddressError::NotAnAck`] for any other subject.
     pub fn parse(subject: &Subject) -> Result<Self, AddressError> {
-        Self::read(subject).ok_or(AddressError::NotAnAck)
+        Self::try_parse(subject).ok_or(AddressError::NotAnAck)
     }
 
-    fn read(subject: &Subject) -> Option<Self> {
+    fn try_parse(subject: &Subject) -> Option<Self> {
         let rest = subject.as_str().strip_prefix(ACK)?;
         let tokens = rest.split('.').count();
-        let mut names = rest.split('.').skip(if tokens == FIRST_FORM { 0 } else { 2 });
+        let mut names = rest.split('.').skip(if tokens == V1_TOKENS { 0 } else { 2 });
         let consumer = ConsumerRef::new(
             StreamName::from_name(names.next()?)?,
             ConsumerName::new(names.next()?).ok()?,
         );
-        let AckNumbers { delivered, stream_sequence, consumer_sequence, pending, .. } =
-            AckPrefix::of(&consumer).read(subject.as_str())?;
+        let AckMetadata { delivered, stream_sequence, consumer_sequence, pending, .. } =
+            AckPrefix::new(&consumer).parse(subject.as_str())?;
         Some(Self { consumer, delivered, stream_sequence, consumer_sequence, pending })
     }
 
@@ -68,7 +68,7 @@ impl AckAddress {
 
 const ACK: &str = "$JS.ACK.";
 /// The number of tokens after `$JS.ACK.` in the first form.
-const FIRST_FORM: usize = 7;
+const V1_TOKENS: usize = 7;
 
 /// The prefix of one consumer's acknowledgement addresses, used to reject forged deliveries
 /// (protocol §4).
@@ -78,10 +78,10 @@ const FIRST_FORM: usize = 7;
 /// use mesh_core::topology::{AckPrefix, ConsumerRef, StreamName};
 ///
 /// let mail = ConsumerRef::new(StreamName::Events, ConsumerName::new("n1_mail")?);
-/// let prefix = AckPrefix::of(&mail);
-/// let numbers = prefix.read("$JS.ACK.EVENTS.n1_mail.2.17.9.1700000000000000000.0");
-/// assert_eq!(numbers.map(|numbers| (numbers.delivered, numbers.stream_sequence)), Some((2, 17)));
-/// assert!(prefix.read("$JS.ACK.EVENTS.n1_crm.2.17.9.1700000000000000000.0").is_none());
+/// let prefix = AckPrefix::new(&mail);
+/// let metadata = prefix.parse("$JS.ACK.EVENTS.n1_mail.2.17.9.1700000000000000000.0").unwrap();
+/// assert_eq!((metadata.delivered, metadata.stream_sequence), (2, 17));
+/// assert!(prefix.parse("$JS.ACK.EVENTS.n1_crm.2.17.9.1700000000000000000.0").is_none());
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -89,7 +89,7 @@ pub struct AckPrefix(String);
 
 /// The delivery metadata in an acknowledgement address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct AckNumbers {
+pub struct AckMetadata {
     /// The delivery attempt, counted from 1.
     pub delivered: u64,
     /// The stream sequence.
@@ -103,9 +103,9 @@ pub struct AckNumbers {
 }
 
 impl AckPrefix {
-    /// Returns the value for `consumer`.
+    /// Returns the prefix for `consumer`.
     #[must_use]
-    pub fn of(consumer: &ConsumerRef) -> Self {
+    pub fn new(consumer: &ConsumerRef) -> Self {
         let ConsumerRef { stream, consumer } = consumer;
         Self(format!("{stream}.{consumer}."))
     }
@@ -113,41 +113,42 @@ impl AckPrefix {
     /// Returns an address for probing whether the consumer exists. It uses the highest sequence,
     /// which no message reaches, because the server ignores sequence 0.
     #[must_use]
-    pub fn of_no_delivery(&self) -> Subject {
+    pub fn probe_address(&self) -> Subject {
         Subject::from_checked(format!("{ACK}{}1.{}.0.0.0", self.0, i64::MAX))
     }
 
     /// Returns the address of a delivery known only by its sequences. The server always accepts the
     /// first form.
     #[must_use]
-    pub fn of_unread(&self, stream_sequence: u64, consumer_sequence: u64) -> Subject {
+    pub fn address_for(&self, stream_sequence: u64, consumer_sequence: u64) -> Subject {
         Subject::from_checked(format!("{ACK}{}1.{stream_sequence}.{consumer_sequence}.0.0", self.0))
     }
 
     /// Parses `address` in either form if it belongs to this consumer.
     #[must_use]
-    pub fn read(&self, address: &str) -> Option<AckNumbers> {
+    pub fn parse(&self, address: &str) -> Option<AckMetadata> {
         let rest = address.strip_prefix(ACK)?;
         // The second form has a domain and an account hash before the names. The number of
         // remaining tokens makes the two forms unambiguous.
-        let first = rest.strip_prefix(self.0.as_str()).and_then(|rest| numbers(rest, false));
+        let first = rest.strip_prefix(self.0.as_str()).and_then(|rest| parse_metadata(rest, false));
         first.or_else(|| {
             let (_domain, rest) = rest.split_once('.')?;
             let (_hash, rest) = rest.split_once('.')?;
-            numbers(rest.strip_prefix(self.0.as_str())?, true)
+            parse_metadata(rest.strip_prefix(self.0.as_str())?, true)
         })
     }
 }
 
-/// Parses `<delivered>.<sseq>.<cseq>.<time>.<pending>`. `more` allows further tokens.
-fn numbers(text: &str, more: bool) -> Option<AckNumbers> {
+/// Parses `<delivered>.<sseq>.<cseq>.<time>.<pending>`. `allow_extra` allows further tokens.
+fn parse_metadata(text: &str, allow_extra: bool) -> Option<AckMetadata> {
     let mut tokens = text.split('.');
     let mut number = || tokens.next()?.parse::<u64>().ok();
     let (delivered, stream_sequence, consumer_sequence) = (number()?, number()?, number()?);
     let (time, pending) = (number()?, number()?);
     let rest = tokens.next();
-    let complete = if more { rest.is_none_or(|token| !token.is_empty()) } else { rest.is_none() };
-    complete.then_some(AckNumbers { delivered, stream_sequence, consumer_sequence, time, pending })
+    let complete =
+        if allow_extra { rest.is_none_or(|token| !token.is_empty()) } else { rest.is_none() };
+    complete.then_some(AckMetadata { delivered, stream_sequence, consumer_sequence, time, pending })
 }
 
 /// The subject of a dead-letter advisory: `$JS.EVENT.ADVISORY.CONSUMER.<kind>.<stream>.<consumer>`.
@@ -158,14 +159,14 @@ fn numbers(text: &str, more: bool) -> Option<AckNumbers> {
 /// use mesh_core::topology::{Advisory, AdvisoryKind};
 ///
 /// let text = "$JS.EVENT.ADVISORY.CONSUMER.MAX_DELIVERIES.EVENTS.n1_mail";
-/// let notice = Advisory::parse(&Subject::new(text)?)?;
-/// assert_eq!(notice.kind, AdvisoryKind::MaxDeliveries);
-/// assert_eq!(notice.consumer.to_string(), "EVENTS/n1_mail");
+/// let advisory = Advisory::parse(&Subject::new(text)?)?;
+/// assert_eq!(advisory.kind, AdvisoryKind::MaxDeliveries);
+/// assert_eq!(advisory.consumer.to_string(), "EVENTS/n1_mail");
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Advisory {
-    /// The cause of an advisory.
+    /// The cause of the advisory.
     pub kind: AdvisoryKind,
     /// The consumer of the delivery.
     pub consumer: ConsumerRef,
@@ -201,12 +202,12 @@ impl Advisory {
     /// Parses an advisory subject for a mesh stream.
     ///
     /// # Errors
-    /// Returns [`AddressError::NotANotice`] for any other subject.
+    /// Returns [`AddressError::NotAnAdvisory`] for any other subject.
     pub fn parse(subject: &Subject) -> Result<Self, AddressError> {
-        Self::read(subject).ok_or(AddressError::NotANotice)
+        Self::try_parse(subject).ok_or(AddressError::NotAnAdvisory)
     }
 
-    fn read(subject: &Subject) -> Option<Self> {
+    fn try_parse(subject: &Subject) -> Option<Self> {
         let mut tokens = subject.as_str().strip_prefix(ADVISORY)?.split('.');
         let kind = tokens.next()?;
         let kind = AdvisoryKind::ALL.into_iter().find(|known| known.as_str() == kind)?;
@@ -230,12 +231,12 @@ impl Advisory {
 /// use mesh_core::store::{BucketName, StoreKey};
 /// use mesh_core::topology::BucketAddress;
 ///
-/// let marks = BucketAddress::of(BucketName::new("marks")?);
-/// assert_eq!(marks.stream(), "KV_marks");
+/// let bucket = BucketAddress::new(BucketName::new("leases")?);
+/// assert_eq!(bucket.stream(), "KV_leases");
 /// let key = StoreKey::new("a.1")?;
-/// assert_eq!(marks.entry(&key).as_str(), "$KV.marks.a.1");
-/// assert_eq!(marks.changes().as_str(), "mesh.state.marks.>");
-/// assert_eq!(marks.key_of_change("mesh.state.marks.a.1"), Some(key));
+/// assert_eq!(bucket.entry(&key).as_str(), "$KV.leases.a.1");
+/// assert_eq!(bucket.changes().as_str(), "mesh.state.leases.>");
+/// assert_eq!(bucket.key_from_change("mesh.state.leases.a.1"), Some(key));
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -246,7 +247,7 @@ pub struct BucketAddress {
 impl BucketAddress {
     /// Returns the subjects of `bucket`.
     #[must_use]
-    pub const fn of(bucket: BucketName) -> Self {
+    pub const fn new(bucket: BucketName) -> Self {
         Self { bucket }
     }
 
@@ -282,31 +283,31 @@ impl BucketAddress {
 
     /// Extracts the key from a subject in [`changes`](Self::changes).
     #[must_use]
-    pub fn key_of_change(&self, subject: &str) -> Option<StoreKey> {
+    pub fn key_from_change(&self, subject: &str) -> Option<StoreKey> {
         self.key("mesh.state.", subject)
     }
 
     /// Extracts the key from a subject in [`entries`](Self::entries).
     #[must_use]
-    pub fn key_of_entry(&self, subject: &str) -> Option<StoreKey> {
+    pub fn key_from_entry(&self, subject: &str) -> Option<StoreKey> {
         self.key("$KV.", subject)
     }
 
     /// Returns the API subject for stream info.
     #[must_use]
-    pub fn inspect(&self) -> Subject {
+    pub fn info_subject(&self) -> Subject {
         self.api("INFO")
     }
 
     /// Returns the API subject for reading a message from the stream's leader.
     #[must_use]
-    pub fn read(&self) -> Subject {
+    pub fn get_subject(&self) -> Subject {
         self.api("MSG.GET")
     }
 
     /// Returns the API subject for creating the stream.
     #[must_use]
-    pub fn create(&self) -> Subject {
+    pub fn create_subject(&self) -> Subject {
         self.api("CREATE")
     }
 
@@ -314,8 +315,8 @@ impl BucketAddress {
         Subject::from_checked(format!("$JS.API.STREAM.{verb}.KV_{}", self.bucket))
     }
 
-    fn key(&self, begin: &str, subject: &str) -> Option<StoreKey> {
-        let rest = subject.strip_prefix(begin)?.strip_prefix(self.bucket.as_str())?;
+    fn key(&self, prefix: &str, subject: &str) -> Option<StoreKey> {
+        let rest = subject.strip_prefix(prefix)?.strip_prefix(self.bucket.as_str())?;
         StoreKey::new(rest.strip_prefix('.')?).ok()
     }
 }
@@ -328,9 +329,9 @@ impl BucketAddress {
 /// use mesh_core::name::SeatName;
 /// use mesh_core::topology::SeatAddress;
 ///
-/// let seat = SeatAddress::of(SeatName::broker());
+/// let seat = SeatAddress::new(SeatName::broker());
 /// assert_eq!(seat.stream(), "SEAT_mesh-broker");
-/// assert_eq!(SeatAddress::of_stream("SEAT_mesh-broker"), Some(seat));
+/// assert_eq!(SeatAddress::from_stream_name("SEAT_mesh-broker"), Some(seat));
 /// # Ok::<(), mesh_core::name::NameError>(())
 /// ```
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -338,16 +339,16 @@ pub struct SeatAddress {
     seat: SeatName,
 }
 
-const STREAM: &str = "SEAT_";
+const SEAT_STREAM_PREFIX: &str = "SEAT_";
 
 impl SeatAddress {
     /// Returns the subjects of `seat`.
     #[must_use]
-    pub const fn of(seat: SeatName) -> Self {
+    pub const fn new(seat: SeatName) -> Self {
         Self { seat }
     }
 
-    /// The seat.
+    /// Returns the seat name.
     #[must_use]
     pub const fn seat(&self) -> &SeatName {
         &self.seat
@@ -356,13 +357,13 @@ impl SeatAddress {
     /// Returns the stream name.
     #[must_use]
     pub fn stream(&self) -> String {
-        format!("{STREAM}{}", self.seat)
+        format!("{SEAT_STREAM_PREFIX}{}", self.seat)
     }
 
     /// Parses a seat's stream name.
     #[must_use]
-    pub fn of_stream(name: &str) -> Option<Self> {
-        Some(Self::of(SeatName::new(name.strip_prefix(STREAM)?).ok()?))
+    pub fn from_stream_name(name: &str) -> Option<Self> {
+        Some(Self::new(SeatName::new(name.strip_prefix(SEAT_STREAM_PREFIX)?).ok()?))
     }
 
     /// Returns the stream's subject, to which no user may publish.
@@ -373,20 +374,20 @@ impl SeatAddress {
 
     /// Returns the API subject for creating the stream.
     #[must_use]
-    pub fn create(&self) -> Subject {
-        Subject::from_checked(format!("$JS.API.STREAM.CREATE.{STREAM}{}", self.seat))
+    pub fn create_subject(&self) -> Subject {
+        Subject::from_checked(format!("$JS.API.STREAM.CREATE.{SEAT_STREAM_PREFIX}{}", self.seat))
     }
 
     /// Returns the API subject for stream info.
     #[must_use]
-    pub fn inspect(&self) -> Subject {
-        Subject::from_checked(format!("$JS.API.STREAM.INFO.{STREAM}{}", self.seat))
+    pub fn info_subject(&self) -> Subject {
+        Subject::from_checked(format!("$JS.API.STREAM.INFO.{SEAT_STREAM_PREFIX}{}", self.seat))
     }
 
     /// Returns the API subject for deleting the stream, which releases the seat.
     #[must_use]
-    pub fn remove(&self) -> Subject {
-        Subject::from_checked(format!("$JS.API.STREAM.DELETE.{STREAM}{}", self.seat))
+    pub fn delete_subject(&self) -> Subject {
+        Subject::from_checked(format!("$JS.API.STREAM.DELETE.{SEAT_STREAM_PREFIX}{}", self.seat))
     }
 }
 
@@ -398,22 +399,22 @@ pub enum Account {
     /// EDGE: all other users.
     Edge,
     /// The single account of an unsplit mesh.
-    Whole,
+    Single,
 }
 
 /// An export between the two accounts of a split mesh (protocol §4).
 ///
 /// ```
 /// use mesh_core::subject::Subject;
-/// use mesh_core::topology::Passage;
+/// use mesh_core::topology::Export;
 ///
-/// let crosses = |text: &str| Subject::new(text).map(|subject| Passage::is_to_bus(&subject));
+/// let crosses = |text: &str| Subject::new(text).map(|subject| Export::reaches_bus(&subject));
 /// assert!(crosses("mesh.events.mail.sent")?);
 /// assert!(!crosses("mesh.tools.mail.send")?);
 /// # Ok::<(), mesh_core::subject::SubjectError>(())
 /// ```
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Passage {
+pub enum Export {
     /// A service export, for publications from EDGE to BUS.
     Service(Filter),
     /// A stream export, for deliveries from BUS to EDGE.
@@ -426,25 +427,25 @@ const SERVICES: [&str; 4] =
     ["mesh.events.*.>", "mesh.control.*.report", "mesh.control.*", "mesh.control.*.alive"];
 
 /// The streams with consumers in EDGE.
-const READ: [StreamName; 3] = [StreamName::Events, StreamName::Nodes, StreamName::Builds];
+const EDGE_STREAMS: [StreamName; 3] = [StreamName::Events, StreamName::Nodes, StreamName::Builds];
 
-impl Passage {
+impl Export {
     /// Returns all exports in configuration order.
     #[must_use]
     pub fn all() -> Vec<Self> {
-        let fixed = |text: String| Filter::from_checked(text);
+        let to_filter = |text: String| Filter::from_checked(text);
         let services = SERVICES.iter().map(|text| (*text).to_owned());
-        let acks = READ.map(|stream| format!("$JS.ACK.{stream}.>"));
-        let new_acks = READ.map(|stream| format!("$JS.ACK.*.*.{stream}.>"));
-        let services = services.chain(acks).chain(new_acks).map(fixed).map(Self::Service);
-        let deliveries = READ.map(|stream| format!("mesh.deliver.{stream}.*"));
-        services.chain(deliveries.into_iter().map(fixed).map(Self::Stream)).collect()
+        let acks = EDGE_STREAMS.map(|stream| format!("$JS.ACK.{stream}.>"));
+        let v2_acks = EDGE_STREAMS.map(|stream| format!("$JS.ACK.*.*.{stream}.>"));
+        let services = services.chain(acks).chain(v2_acks).map(to_filter).map(Self::Service);
+        let deliveries = EDGE_STREAMS.map(|stream| format!("mesh.deliver.{stream}.*"));
+        services.chain(deliveries.into_iter().map(to_filter).map(Self::Stream)).collect()
     }
 
     /// Returns `true` if publishing `subject` in EDGE reaches BUS.
     #[must_use]
-    pub fn is_to_bus(subject: &Subject) -> bool {
-        Self::all().iter().any(|passage| match passage {
+    pub fn reaches_bus(subject: &Subject) -> bool {
+        Self::all().iter().any(|export| match export {
             Self::Service(filter) => filter.matches(subject),
             Self::Stream(_) => false,
         })
@@ -452,8 +453,8 @@ impl Passage {
 
     /// Returns `true` if publishing `subject` in BUS reaches EDGE.
     #[must_use]
-    pub fn is_to_edge(subject: &Subject) -> bool {
-        Self::all().iter().any(|passage| match passage {
+    pub fn reaches_edge(subject: &Subject) -> bool {
+        Self::all().iter().any(|export| match export {
             Self::Stream(filter) => filter.matches(subject),
             Self::Service(_) => false,
         })
@@ -466,23 +467,23 @@ mod tests {
     use crate::topology::Topology;
 
     #[test]
-    fn notices_round_trip_and_event_notices_are_stored() {
+    fn advisories_round_trip_and_event_advisories_are_stored() {
         let topology = Topology::new();
         let subjects = &topology.stream(StreamName::Advisories).unwrap().subjects;
         for stream in StreamName::ALL {
             for kind in AdvisoryKind::ALL {
                 let consumer = ConsumerRef::new(stream, ConsumerName::new("n1_mail").unwrap());
-                let notice = Advisory { kind, consumer };
-                let subject = notice.to_subject();
-                assert_eq!(Advisory::parse(&subject), Ok(notice));
-                let taken = subjects.iter().any(|filter| filter.matches(&subject));
-                assert_eq!(taken, stream == StreamName::Events, "{subject}");
+                let advisory = Advisory { kind, consumer };
+                let subject = advisory.to_subject();
+                assert_eq!(Advisory::parse(&subject), Ok(advisory));
+                let is_stored = subjects.iter().any(|filter| filter.matches(&subject));
+                assert_eq!(is_stored, stream == StreamName::Events, "{subject}");
             }
         }
     }
 
     #[test]
-    fn other_subjects_are_not_notices() {
+    fn other_subjects_are_not_advisories() {
         for text in [
             "$JS.EVENT.ADVISORY.CONSUMER.MAX_DELIVERIES.EVENTS",
             "$JS.EVENT.ADVISORY.CONSUMER.MAX_DELIVERIES.EVENTS.n1_mail.x",
@@ -491,12 +492,12 @@ mod tests {
             "$JS.EVENT.ADVISORY.STREAM.MAX_DELIVERIES.EVENTS.n1_mail",
         ] {
             let subject = Subject::new(text).unwrap();
-            assert_eq!(Advisory::parse(&subject), Err(AddressError::NotANotice), "{text}");
+            assert_eq!(Advisory::parse(&subject), Err(AddressError::NotAnAdvisory), "{text}");
         }
     }
 
     #[test]
-    fn tools_asks_answers_and_api_subjects_are_not_remapped() {
+    fn only_exported_subjects_cross_accounts() {
         let subject = |text: &str| Subject::new(text).unwrap();
         for text in [
             "mesh.control.enrol",
@@ -505,8 +506,8 @@ mod tests {
             "$JS.ACK.NODES.n1.1.1.1.1.0",
             "$JS.ACK._.hash.EVENTS.n1_mail.1.1.1.1.0.x",
         ] {
-            assert!(Passage::is_to_bus(&subject(text)), "{text}");
-            assert!(!Passage::is_to_edge(&subject(text)), "{text}");
+            assert!(Export::reaches_bus(&subject(text)), "{text}");
+            assert!(!Export::reaches_edge(&subject(text)), "{text}");
         }
         for text in [
             "mesh.tools.mail.send",
@@ -519,10 +520,10 @@ mod tests {
             "$JS.ACK.CONTROL.controller.1.1.1.1.0",
             "_INBOX.mail.n1.shop.00",
         ] {
-            assert!(!Passage::is_to_bus(&subject(text)), "{text}");
-            assert!(!Passage::is_to_edge(&subject(text)), "{text}");
+            assert!(!Export::reaches_bus(&subject(text)), "{text}");
+            assert!(!Export::reaches_edge(&subject(text)), "{text}");
         }
-        assert!(Passage::is_to_edge(&subject("mesh.deliver.NODES.n1")));
-        assert!(!Passage::is_to_edge(&subject("mesh.deliver.CONTROL.controller")));
+        assert!(Export::reaches_edge(&subject("mesh.deliver.NODES.n1")));
+        assert!(!Export::reaches_edge(&subject("mesh.deliver.CONTROL.controller")));
     }
 }

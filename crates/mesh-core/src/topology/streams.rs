@@ -14,7 +14,7 @@ pub(crate) const EVENTS_BYTES: u64 = 1024 * MIB;
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 const DEDUPLICATION_WINDOW: Duration = Duration::from_secs(120);
 /// The part of `max_payload` reserved for headers and broker metadata.
-const HEADER_ROOM: usize = 64 * 1024;
+const HEADER_RESERVE: usize = 64 * 1024;
 
 /// The streams and durable consumers that the controller maintains on the broker.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -28,7 +28,7 @@ impl Topology {
     /// `max_payload`.
     #[must_use]
     pub fn new() -> Self {
-        let streams = StreamName::ALL.into_iter().map(stream).collect();
+        let streams = StreamName::ALL.into_iter().map(default_stream).collect();
         let mut topology = Self { streams, consumers: Vec::new() };
         for (stream, name) in [
             (StreamName::Control, "controller"),
@@ -44,10 +44,11 @@ impl Topology {
     /// Adds the declaration consumer of `node`.
     #[must_use]
     pub fn with_node(self, node: &NodeName) -> Self {
-        self.with_consumer(Self::of_node(node))
+        self.with_consumer(Self::node_consumer(node))
     }
 
-    /// Adds a module's event consumer unless `consumes` is empty. See [`arriving`](Self::arriving).
+    /// Adds a module's event consumer unless `consumes` is empty. See
+    /// [`event_filters`](Self::event_filters).
     ///
     /// # Errors
     /// Returns `TooLong` if a filter with the `mesh.events` prefix exceeds the subject length.
@@ -57,13 +58,13 @@ impl Topology {
         module: &ModuleName,
         consumes: &[Filter],
     ) -> Result<Self, SubjectError> {
-        match Self::of_module(node, module, consumes)? {
+        match Self::module_consumer(node, module, consumes)? {
             Some(consumer) => Ok(self.with_consumer(consumer)),
             None => Ok(self),
         }
     }
 
-    fn of_module(
+    fn module_consumer(
         node: &NodeName,
         module: &ModuleName,
         consumes: &[Filter],
@@ -71,34 +72,34 @@ impl Topology {
         if consumes.is_empty() {
             return Ok(None);
         }
-        let name = ConsumerName::of_module(node, module);
-        let filters = Self::arriving(&name, consumes)?;
+        let name = ConsumerName::for_module(node, module);
+        let filters = Self::event_filters(&name, consumes)?;
         Ok(Some(ConsumerSpec {
             reference: ConsumerRef::new(StreamName::Events, name),
             filters,
-            rules: ConsumerRules::of(StreamName::Events),
+            config: ConsumerConfig::for_stream(StreamName::Events),
             deliver_from: DeliverFrom::New,
         }))
     }
 
-    fn of_node(node: &NodeName) -> ConsumerSpec {
+    fn node_consumer(node: &NodeName) -> ConsumerSpec {
         ConsumerSpec {
-            reference: ConsumerRef::new(StreamName::Nodes, ConsumerName::of_node(node)),
+            reference: ConsumerRef::new(StreamName::Nodes, ConsumerName::for_node(node)),
             filters: vec![Filter::from_checked(format!("mesh.node.{node}.declare"))],
-            rules: ConsumerRules::of(StreamName::Nodes),
+            config: ConsumerConfig::for_stream(StreamName::Nodes),
             deliver_from: DeliverFrom::LastPerSubject,
         }
     }
 
     /// Builds a topology in linear time from nodes and instances that are known to be distinct.
-    pub(crate) fn of<'a>(
+    pub(crate) fn from_distinct<'a>(
         nodes: &[NodeName],
         modules: impl Iterator<Item = (&'a NodeName, &'a ModuleName, &'a [Filter])>,
     ) -> Result<Self, SubjectError> {
         let mut topology = Self::new();
-        topology.consumers.extend(nodes.iter().map(Self::of_node));
+        topology.consumers.extend(nodes.iter().map(Self::node_consumer));
         for (node, module, consumes) in modules {
-            topology.consumers.extend(Self::of_module(node, module, consumes)?);
+            topology.consumers.extend(Self::module_consumer(node, module, consumes)?);
         }
         Ok(topology)
     }
@@ -131,7 +132,7 @@ impl Topology {
 
     /// Sets the size of the EVENTS stream.
     #[must_use]
-    pub fn with_events(mut self, max_bytes: u64) -> Self {
+    pub fn with_events_max_bytes(mut self, max_bytes: u64) -> Self {
         for stream in &mut self.streams {
             if stream.name == StreamName::Events {
                 stream.max_bytes = max_bytes;
@@ -179,7 +180,7 @@ impl Default for Topology {
     }
 }
 
-fn stream(name: StreamName) -> StreamSpec {
+fn default_stream(name: StreamName) -> StreamSpec {
     let subjects = stream_subjects(name);
     let spec = StreamSpec {
         name,
@@ -188,7 +189,7 @@ fn stream(name: StreamName) -> StreamSpec {
         max_age: None,
         max_bytes: 64 * MIB,
         max_messages_per_subject: None,
-        max_message_bytes: Some(1024 * 1024 - HEADER_ROOM),
+        max_message_bytes: Some(1024 * 1024 - HEADER_RESERVE),
         max_consumers: 1,
         deduplication_window: DEDUPLICATION_WINDOW,
     };
@@ -242,9 +243,9 @@ const fn stream_subjects(name: StreamName) -> &'static [&'static str] {
 fn work_consumer(topology: &Topology, stream: StreamName, name: &str) -> ConsumerSpec {
     let filters = topology.stream(stream).map(|spec| spec.subjects.clone()).unwrap_or_default();
     ConsumerSpec {
-        reference: ConsumerRef::new(stream, ConsumerName::fixed(name)),
+        reference: ConsumerRef::new(stream, ConsumerName::from_checked(name)),
         filters,
-        rules: ConsumerRules::of(stream),
+        config: ConsumerConfig::for_stream(stream),
         deliver_from: DeliverFrom::All,
     }
 }
@@ -260,15 +261,15 @@ impl Topology {
     ///
     /// assert_eq!(Topology::events("mail.>").to_string(), "mesh.events.mail.>");
     /// ```
-    pub fn events(of: impl fmt::Display) -> impl fmt::Display {
-        fmt::from_fn(move |f| write!(f, "mesh.events.{of}"))
+    pub fn events(suffix: impl fmt::Display) -> impl fmt::Display {
+        fmt::from_fn(move |f| write!(f, "mesh.events.{suffix}"))
     }
 
     /// Returns an event consumer's filters: `consumes` with the event prefix, and its own replays.
     ///
     /// # Errors
     /// Returns `TooLong` if a filter with the `mesh.events` prefix exceeds the subject length.
-    pub fn arriving(
+    pub fn event_filters(
         consumer: &ConsumerName,
         consumes: &[Filter],
     ) -> Result<Vec<Filter>, SubjectError> {
@@ -397,7 +398,7 @@ pub struct ConsumerSpec {
     /// At least one filter, none contained in another.
     pub filters: Vec<Filter>,
     /// The acknowledgement and retry settings.
-    pub rules: ConsumerRules,
+    pub config: ConsumerConfig,
     /// The start position of a new consumer.
     pub deliver_from: DeliverFrom,
 }
@@ -405,7 +406,7 @@ pub struct ConsumerSpec {
 /// A consumer's acknowledgement and retry settings. Clients derive them from the stream name, since
 /// they may not query the broker.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct ConsumerRules {
+pub struct ConsumerConfig {
     /// The time after which an unsettled message is redelivered.
     pub ack_wait: Duration,
     /// The maximum number of attempts, or `None` for no limit.
@@ -416,11 +417,11 @@ pub struct ConsumerRules {
     pub shared: bool,
 }
 
-impl ConsumerRules {
+impl ConsumerConfig {
     /// Returns the settings of protocol §2. Events get five attempts. Other streams deliver one
     /// message at a time to preserve order, and retry without limit to outlast store outages.
     #[must_use]
-    pub const fn of(stream: StreamName) -> Self {
+    pub const fn for_stream(stream: StreamName) -> Self {
         let work = Self {
             ack_wait: Duration::from_secs(30),
             max_deliver: None,
@@ -455,26 +456,26 @@ mod tests {
     use crate::topology::MeshSubject;
 
     #[test]
-    fn families_contain_exactly_their_subjects() {
+    fn tool_and_event_filters_match_expected_subjects() {
         let consumer = ConsumerName::new("n1_mail").unwrap();
-        let consumes = ["crm.>", "crm.made", "shop.*"].map(|text| Filter::new(text).unwrap());
-        let filters = Topology::arriving(&consumer, &consumes).unwrap();
+        let consumes = ["crm.>", "crm.created", "shop.*"].map(|text| Filter::new(text).unwrap());
+        let filters = Topology::event_filters(&consumer, &consumes).unwrap();
         let texts: Vec<_> = filters.iter().map(Filter::as_str).collect();
         assert_eq!(texts, ["mesh.events.crm.>", "mesh.events.shop.*", "mesh.replay.n1_mail.>"]);
         let tools = Filter::new(Topology::TOOLS).unwrap();
-        for (text, wanted) in [
+        for (text, expected) in [
             ("mesh.tools.mail.send", [true, false]),
-            ("mesh.events.crm.made", [false, true]),
+            ("mesh.events.crm.created", [false, true]),
             ("mesh.events.mail.sent", [false, false]),
             ("mesh.replay.n1_mail.shop.sold", [false, true]),
             ("mesh.replay.n2_mail.shop.sold", [false, false]),
         ] {
             let subject = crate::subject::Subject::new(text).unwrap();
             MeshSubject::parse(&subject).unwrap();
-            let arrives = filters.iter().any(|filter| filter.matches(&subject));
-            assert_eq!([tools.matches(&subject), arrives], wanted, "{text}");
+            let is_consumed = filters.iter().any(|filter| filter.matches(&subject));
+            assert_eq!([tools.matches(&subject), is_consumed], expected, "{text}");
         }
         let long = Filter::new("a.".repeat(125) + "b").unwrap();
-        assert!(Topology::arriving(&consumer, &[long]).is_err());
+        assert!(Topology::event_filters(&consumer, &[long]).is_err());
     }
 }

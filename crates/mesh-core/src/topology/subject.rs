@@ -70,7 +70,7 @@ pub enum MeshSubject {
 #[non_exhaustive]
 pub enum MeshSubjectError {
     /// The subject has no known shape.
-    #[error("{subject} is not a subject of the mesh")]
+    #[error("{subject} is not a valid mesh subject")]
     Unknown {
         /// The subject.
         subject: Subject,
@@ -81,7 +81,7 @@ pub enum MeshSubjectError {
         /// The subject.
         subject: Subject,
         /// Byte offset in the subject where the name begins.
-        at: usize,
+        name_offset: usize,
         /// The underlying error.
         error: NameError,
     },
@@ -93,7 +93,7 @@ impl MeshSubjectError {
     pub fn offset(&self) -> Option<usize> {
         match self {
             Self::Unknown { .. } => None,
-            Self::Name { at, error, .. } => Some(at + error.problem.offset()),
+            Self::Name { name_offset: at, error, .. } => Some(at + error.kind.offset()),
         }
     }
 }
@@ -123,16 +123,16 @@ impl MeshSubject {
         let Some(shape) = shape(subject.as_str()) else {
             return Err(MeshSubjectError::Unknown { subject: subject.clone() });
         };
-        shape.named().map_err(|bad| MeshSubjectError::Name {
+        shape.validate().map_err(|invalid| MeshSubjectError::Name {
             subject: subject.clone(),
-            at: bad.offset_in(subject.as_str()),
-            error: bad.error,
+            name_offset: invalid.offset_in(subject.as_str()),
+            error: invalid.error,
         })
     }
 
     /// Returns the stream that stores subjects of this shape, without validating the names.
     #[must_use]
-    pub fn stream_of(subject: &Subject) -> Option<StreamName> {
+    pub fn stream_for(subject: &Subject) -> Option<StreamName> {
         shape(subject.as_str())?.stream()
     }
 
@@ -226,24 +226,24 @@ pub(super) fn branch_shape<'a>(branch: &str, rest: &'a str) -> Option<Shape<'a>>
 }
 
 /// An invalid name in a subject or routing key.
-pub(super) struct BadName<'a> {
+pub(super) struct InvalidName<'a> {
     part: &'a str,
     pub(super) error: NameError,
 }
 
-impl BadName<'_> {
-    /// Returns the offset of the name in `whole`, of which it must be a slice.
-    pub(super) fn offset_in(&self, whole: &str) -> usize {
-        self.part.as_ptr().addr().saturating_sub(whole.as_ptr().addr())
+impl InvalidName<'_> {
+    /// Returns the offset of the name in `text`, of which it must be a slice.
+    pub(super) fn offset_in(&self, text: &str) -> usize {
+        self.part.as_ptr().addr().saturating_sub(text.as_ptr().addr())
     }
 }
 
 /// Validates a name.
-pub(super) fn name<'a, N>(part: &'a str) -> Result<N, BadName<'a>>
+pub(super) fn parse_name<'a, N>(part: &'a str) -> Result<N, InvalidName<'a>>
 where
     N: TryFrom<&'a str, Error = NameError>,
 {
-    N::try_from(part).map_err(|error| BadName { part, error })
+    N::try_from(part).map_err(|error| InvalidName { part, error })
 }
 
 impl<'a> Shape<'a> {
@@ -258,28 +258,28 @@ impl<'a> Shape<'a> {
         }
     }
 
-    pub(super) fn named(&self) -> Result<MeshSubject, BadName<'a>> {
+    pub(super) fn validate(&self) -> Result<MeshSubject, InvalidName<'a>> {
         Ok(match *self {
-            Self::Report(node) => MeshSubject::Report { node: name(node)? },
+            Self::Report(node) => MeshSubject::Report { node: parse_name(node)? },
             Self::Enrol => MeshSubject::Enrol,
             Self::Built => MeshSubject::Built,
-            Self::Alive(node) => MeshSubject::Alive { node: name(node)? },
-            Self::Declare(node) => MeshSubject::Declare { node: name(node)? },
+            Self::Alive(node) => MeshSubject::Alive { node: parse_name(node)? },
+            Self::Declare(node) => MeshSubject::Declare { node: parse_name(node)? },
             Self::BuildRequest => MeshSubject::BuildRequest,
             Self::Event(module, event) => {
-                MeshSubject::Event { module: name(module)?, event: name(event)? }
+                MeshSubject::Event { module: parse_name(module)?, event: parse_name(event)? }
             }
             Self::DeadLetter => MeshSubject::DeadLetter,
             Self::Replay(consumer, module, event) => MeshSubject::Replay {
-                consumer: name(consumer)?,
-                module: name(module)?,
-                event: name(event)?,
+                consumer: parse_name(consumer)?,
+                module: parse_name(module)?,
+                event: parse_name(event)?,
             },
             Self::Tool(module, tool) => {
-                MeshSubject::Tool { module: name(module)?, tool: name(tool)? }
+                MeshSubject::Tool { module: parse_name(module)?, tool: parse_name(tool)? }
             }
             Self::Ask(node, command) => {
-                MeshSubject::Ask { node: name(node)?, command: name(command)? }
+                MeshSubject::Ask { node: parse_name(node)?, command: parse_name(command)? }
             }
         })
     }

@@ -39,7 +39,7 @@ fn subjects_round_trip_and_name_their_stream() {
 }
 
 #[test]
-fn every_subject_has_a_documented_shape() {
+fn every_subject_has_documented_shape() {
     let as_filter = |shape: &str| {
         let tokens = shape.split('.').map(|token| match token {
             "<event>" => ">",
@@ -49,19 +49,19 @@ fn every_subject_has_a_documented_shape() {
         Filter::new(tokens.collect::<Vec<_>>().join(".")).unwrap()
     };
     let shapes = MeshSubject::SHAPES.map(as_filter);
-    let mut met = Vec::new();
+    let mut matched = Vec::new();
     for (text, _) in SUBJECTS {
         let subject = subject(text);
         // Each subject is matched to its first shape.
         let first = shapes.iter().position(|shape| shape.matches(&subject)).unwrap();
-        met.push(first);
+        matched.push(first);
     }
-    met.sort_unstable();
-    assert_eq!(met, (0..shapes.len()).collect::<Vec<_>>());
+    matched.sort_unstable();
+    assert_eq!(matched, (0..shapes.len()).collect::<Vec<_>>());
 }
 
 #[test]
-fn name_error_offsets_are_relative_to_the_subject() {
+fn name_error_offsets_are_relative_to_subject() {
     for (text, offset) in [
         ("mesh.events.Mail.sent", 12),
         ("mesh.events.mail.sent.", 22),
@@ -88,13 +88,13 @@ fn name_error_offsets_are_relative_to_the_subject() {
 fn streams_capture_exactly_their_subjects() {
     let topology = Topology::new();
     for (text, expected) in SUBJECTS {
-        let taking: Vec<_> = topology
+        let matching: Vec<_> = topology
             .streams()
             .iter()
             .filter(|stream| stream.subjects.iter().any(|filter| filter.matches(&subject(text))))
             .map(|stream| stream.name)
             .collect();
-        assert_eq!(taking, expected.into_iter().collect::<Vec<_>>(), "{text}");
+        assert_eq!(matching, expected.into_iter().collect::<Vec<_>>(), "{text}");
     }
 }
 
@@ -179,7 +179,7 @@ fn module_consumer_selects_normalised_filters_and_its_replays() {
         filters,
         ["mesh.events.mail.>", "mesh.events.ledger.booked", "mesh.replay.n1_audit.>"]
     );
-    assert_eq!(consumer.rules.max_deliver, Some(5));
+    assert_eq!(consumer.config.max_deliver, Some(5));
     let none = Topology::new().with_module(&node("n1"), &module("mute"), &[]).unwrap();
     assert_eq!(none, Topology::new());
 }
@@ -189,13 +189,13 @@ fn reply_addresses_must_name_their_responder() {
     let caller = Principal::Module { node: node("n1"), module: module("mail") };
     let vault = Responder::Module(module("vault"));
     let tool = subject("mesh.tools.vault.open");
-    let reply = Inbox::of(&caller).reply(&vault, 7);
+    let reply = Inbox::for_principal(&caller).reply(&vault, 7);
     assert_eq!(reply.as_str(), "_INBOX.mail.n1.vault.00000000000000000000000000000007");
     assert!(ReplyAddress::check(&tool, &reply, &vault).is_ok());
     assert!(ReplyAddress::filter(&vault).matches(&reply));
-    assert!(Inbox::of(&caller).filter().matches(&reply));
+    assert!(Inbox::for_principal(&caller).filter().matches(&reply));
     let other = Responder::Module(module("mail"));
-    assert_eq!(ReplyAddress::check(&tool, &reply, &other), Err(AddressError::OtherResponder));
+    assert_eq!(ReplyAddress::check(&tool, &reply, &other), Err(AddressError::WrongResponder));
     for bad in [
         "mesh.node.n2.declare",
         "_INBOX.mail.n1.vault",
@@ -211,27 +211,27 @@ fn reply_addresses_must_name_their_responder() {
             "{bad}"
         );
     }
-    let ack = Inbox::of(&caller).confirmation(7);
+    let ack = Inbox::for_principal(&caller).confirmation(7);
     assert_eq!(ReplyAddress::check(&tool, &ack, &vault), Err(AddressError::NotAReply));
 }
 
 #[test]
-fn asks_reply_to_the_node_and_grants_to_the_controller() {
+fn control_requests_require_matching_inbox() {
     const RANDOM: &str = "00000000000000000000000000000007";
-    let check = |asked: &str, inbox: &str, responder: &Responder| {
+    let check = |request: &str, inbox: &str, responder: &Responder| {
         let reply = subject(&format!("_INBOX.{inbox}.{}.{RANDOM}", responder.as_str()));
-        ReplyAddress::check(&subject(asked), &reply, responder).map(drop)
+        ReplyAddress::check(&subject(request), &reply, responder).map(drop)
     };
     let (controller, db) = (Responder::Controller, Responder::Module(module("db")));
     assert_eq!(check("mesh.ask.n1.status", "host.n1", &controller), Ok(()));
     for inbox in ["host.n2", "mail.n1", "person.n1"] {
-        let found = check("mesh.ask.n1.status", inbox, &controller);
-        assert_eq!(found, Err(AddressError::OtherCaller), "{inbox}");
+        let result = check("mesh.ask.n1.status", inbox, &controller);
+        assert_eq!(result, Err(AddressError::WrongCaller), "{inbox}");
     }
     for tool in ["provision_grant", "provision_withdraw"] {
-        let asked = format!("mesh.tools.db.{tool}");
-        assert_eq!(check(&asked, "controller.main", &db), Ok(()));
-        assert_eq!(check(&asked, "person.alice", &db), Err(AddressError::OtherCaller));
+        let request = format!("mesh.tools.db.{tool}");
+        assert_eq!(check(&request, "controller.main", &db), Ok(()));
+        assert_eq!(check(&request, "person.alice", &db), Err(AddressError::WrongCaller));
     }
     assert_eq!(check("mesh.tools.db.drop", "person.alice", &db), Ok(()));
 }
@@ -247,11 +247,11 @@ fn ack_addresses_parse_in_both_forms_and_are_granted_per_consumer() {
     assert!(v2.matches(&second) && v2.matches(&bare) && !v2.matches(&first));
     let other = subject("$JS.ACK._.h4sh.EVENTS.edge_vault.1.2.3.17.0.rand");
     assert!(!v1.matches(&other) && !v2.matches(&other));
-    let read = AckAddress::parse(&first).unwrap();
-    assert_eq!(AckAddress::parse(&second).unwrap(), read);
-    assert_eq!(read.consumer, reference);
-    assert_eq!((read.delivered, read.stream_sequence, read.consumer_sequence), (1, 2, 3));
-    assert_eq!(read.to_subject(17), first);
+    let parsed = AckAddress::parse(&first).unwrap();
+    assert_eq!(AckAddress::parse(&second).unwrap(), parsed);
+    assert_eq!(parsed.consumer, reference);
+    assert_eq!((parsed.delivered, parsed.stream_sequence, parsed.consumer_sequence), (1, 2, 3));
+    assert_eq!(parsed.to_subject(17), first);
     assert_eq!(AckAddress::parse(&subject("$JS.ACK.EVENTS")), Err(AddressError::NotAnAck));
     assert_eq!(
         AckAddress::parse(&subject("$JS.ACK.X.edge_mail.1.2.3.17.0")),
@@ -262,21 +262,21 @@ fn ack_addresses_parse_in_both_forms_and_are_granted_per_consumer() {
 #[test]
 fn synthetic_ack_addresses_belong_to_their_consumer() {
     let mail = ConsumerRef::new(StreamName::Events, ConsumerName::new("n1_mail").unwrap());
-    let prefix = AckPrefix::of(&mail);
-    let unread = prefix.of_unread(17, 9);
-    assert_eq!(unread.as_str(), "$JS.ACK.EVENTS.n1_mail.1.17.9.0.0");
+    let prefix = AckPrefix::new(&mail);
+    let synthetic = prefix.address_for(17, 9);
+    assert_eq!(synthetic.as_str(), "$JS.ACK.EVENTS.n1_mail.1.17.9.0.0");
     let [first, _] = AckAddress::filters(&mail);
-    for (address, sequence) in [(unread, 17), (prefix.of_no_delivery(), i64::MAX as u64)] {
+    for (address, sequence) in [(synthetic, 17), (prefix.probe_address(), i64::MAX as u64)] {
         assert!(first.matches(&address), "{address}");
         assert_eq!(AckAddress::parse(&address).unwrap().consumer, mail);
-        assert_eq!(prefix.read(address.as_str()).unwrap().stream_sequence, sequence);
+        assert_eq!(prefix.parse(address.as_str()).unwrap().stream_sequence, sequence);
     }
 }
 
 #[test]
 fn delivery_subjects_round_trip() {
     let reference = ConsumerRef::new(StreamName::Events, ConsumerName::new("n1_mail").unwrap());
-    let text = DeliverySubject::of(reference.clone()).to_subject();
+    let text = DeliverySubject::new(reference.clone()).to_subject();
     assert_eq!(text.as_str(), "mesh.deliver.EVENTS.n1_mail");
     assert_eq!(DeliverySubject::parse(&text).unwrap().consumer(), &reference);
     assert!(DeliverySubject::parse(&subject("mesh.deliver.OTHER.n1_mail")).is_err());
@@ -290,18 +290,18 @@ fn consumers_and_calls_have_their_queues() {
         .with_node(&node("n1"))
         .with_module(&node("n1"), &module("audit"), &consumes)
         .unwrap();
-    let found: Vec<AmqpQueue> = topology.consumers().iter().flat_map(queues).collect();
-    let names: Vec<&str> = found.iter().map(|queue| queue.name.as_str()).collect();
+    let all_queues: Vec<AmqpQueue> = topology.consumers().iter().flat_map(queues).collect();
+    let names: Vec<&str> = all_queues.iter().map(|queue| queue.name.as_str()).collect();
     let control = ["control", "control.upgrades", "control.catchup"];
     assert_eq!(names, [&control[..], &["builds", "node.n1", "n1.audit.events"]].concat());
-    assert_eq!(found[5].kind, AmqpQueueKind::Quorum { delivery_limit: Some(4) });
-    let bindings: Vec<&str> = found[5].bindings.iter().map(|(_, key)| key.as_str()).collect();
+    assert_eq!(all_queues[5].kind, AmqpQueueKind::Quorum { delivery_limit: Some(4) });
+    let bindings: Vec<&str> = all_queues[5].bindings.iter().map(|(_, key)| key.as_str()).collect();
     assert_eq!(bindings, ["mail.*.#", "ledger.*.posted", "replay.n1_audit.*.#"]);
 
     let tool = crate::name::ToolName::new("send").unwrap();
-    assert_eq!(AmqpQueue::of_tool(&module("mail"), &tool).unwrap().name, "serve.mail.send");
+    assert_eq!(AmqpQueue::for_tool(&module("mail"), &tool).unwrap().name, "serve.mail.send");
     let mail = Principal::Module { node: node("n1"), module: module("mail") };
-    assert_eq!(AmqpQueue::of_answers(&mail).unwrap().name, "reply.n1.mail");
+    assert_eq!(AmqpQueue::for_replies(&mail).unwrap().name, "reply.n1.mail");
 }
 
 #[test]
@@ -320,13 +320,13 @@ fn amqp_users_round_trip() {
     }
     let substrate = Principal::from_amqp_user("substrate");
     assert!(matches!(substrate, Some(Principal::Controller { .. })), "{substrate:?}");
-    for stranger in ["guest", "n1.mail.x", "n1.", ".mail", "N1.mail", ""] {
-        assert_eq!(Principal::from_amqp_user(stranger), None, "{stranger}");
+    for unknown_user in ["guest", "n1.mail.x", "n1.", ".mail", "N1.mail", ""] {
+        assert_eq!(Principal::from_amqp_user(unknown_user), None, "{unknown_user}");
     }
 }
 
 #[test]
-fn control_subjects_are_limited_to_half_the_queue() {
+fn control_subject_is_limited_to_half_of_queue() {
     let topology = Topology::new();
     let control = topology.stream(StreamName::Control).unwrap();
     let longest = control.max_message_bytes.unwrap() as u64;
@@ -336,14 +336,14 @@ fn control_subjects_are_limited_to_half_the_queue() {
 /// Regression from fuzzing. Subscribers to mesh subjects must not need access to `mesh.live`.
 #[test]
 fn invalid_names_match_only_their_own_and_wider_filters() {
-    let odd = Subject::new("mesh.events.*S.sent").unwrap();
-    assert_eq!(AmqpRoute::of(&odd).exchange, AmqpExchange::Live);
-    let heard = |filter: &str| {
+    let invalid = Subject::new("mesh.events.*S.sent").unwrap();
+    assert_eq!(AmqpRoute::for_subject(&invalid).exchange, AmqpExchange::Live);
+    let uses_fallback = |filter: &str| {
         let filter = Filter::new(filter.to_owned()).unwrap();
-        assert!(filter.matches(&odd), "{filter}");
+        assert!(filter.matches(&invalid), "{filter}");
         let bindings = AmqpExchange::bindings(&filter);
         bindings.iter().any(|(exchange, _)| *exchange == AmqpExchange::Live)
     };
-    assert!(heard("mesh.events.*S.sent") && heard("mesh.>") && heard(">"));
-    assert!(!heard("mesh.events.*.>"));
+    assert!(uses_fallback("mesh.events.*S.sent") && uses_fallback("mesh.>") && uses_fallback(">"));
+    assert!(!uses_fallback("mesh.events.*.>"));
 }

@@ -5,118 +5,121 @@ use std::path::{Path, PathBuf};
 
 use mesh_core::identity::{Instance, Principal};
 use mesh_core::name::ProvisionName;
-use mesh_core::provision::{Granted, Handover, MAX_HANDOVER_BYTES, ProvisionKey};
+use mesh_core::provision::{GrantedCredential, Handover, MAX_HANDOVER_BYTES, ProvisionKey};
 use serde::de::DeserializeOwned;
 
-use super::{NoProvisions, RequiredError, folder, shape};
+use super::{OpenProvisionsError, ReadProvisionError, decode, directory};
 use crate::broker::Broker;
 use crate::scope::Scope;
 
-/// The variable that names the folder with what a module was given.
-pub const PROVISIONS_VARIABLE: &str = "MESH_PROVISIONS";
+/// The environment variable that holds the path of a module's provisions directory.
+pub const PROVISIONS_ENV_VAR: &str = "MESH_PROVISIONS";
 
-/// A consumer's end of provisioning: what this module was given of what it requires. How it gets there is
-/// told in [`provision`](super).
+/// Reads the credentials that were granted to this module. See the [module documentation](super)
+/// for how they are delivered.
 ///
-/// Each reading is one of the file, which is small: it blocks for as long as that takes.
+/// Nothing is cached. Every call reads a small file with blocking I/O.
 #[derive(Debug, Clone)]
 pub struct Provisions {
-    folder: PathBuf,
+    dir: PathBuf,
     consumer: Instance,
     requires: Vec<ProvisionName>,
 }
 
 impl Provisions {
-    /// What is in the folder that `MESH_PROVISIONS` names, for the module of this broker, which was built
-    /// with its manifest.
+    /// Reads from the directory in `MESH_PROVISIONS`. `broker` must have been built with the
+    /// module's manifest.
     ///
     /// # Errors
-    /// [`NoProvisions`].
-    pub fn from_env<S: Scope>(broker: &Broker<S>) -> Result<Self, NoProvisions> {
-        let folder = env::var_os(PROVISIONS_VARIABLE).filter(|folder| !folder.is_empty());
-        Self::in_folder(broker, folder.ok_or(NoProvisions::NoFolder)?)
+    /// Returns an [`OpenProvisionsError`] if the variable is not set or the principal is not a
+    /// module.
+    pub fn from_env<S: Scope>(broker: &Broker<S>) -> Result<Self, OpenProvisionsError> {
+        let dir = env::var_os(PROVISIONS_ENV_VAR).filter(|dir| !dir.is_empty());
+        Self::from_dir(broker, dir.ok_or(OpenProvisionsError::EnvNotSet)?)
     }
 
-    /// The same in this folder.
+    /// Reads from `dir`. `broker` must have been built with the module's manifest.
     ///
     /// # Errors
-    /// [`NoProvisions::NotAModule`].
-    pub fn in_folder<S: Scope>(
+    /// Returns [`OpenProvisionsError::NotAModule`] if the principal is not a module.
+    pub fn from_dir<S: Scope>(
         broker: &Broker<S>,
-        folder: impl Into<PathBuf>,
-    ) -> Result<Self, NoProvisions> {
+        dir: impl Into<PathBuf>,
+    ) -> Result<Self, OpenProvisionsError> {
         let consumer = match broker.principal().clone() {
             Principal::Module { node, module } => Instance { node, module },
-            principal => return Err(NoProvisions::NotAModule { principal }),
+            principal => return Err(OpenProvisionsError::NotAModule { principal }),
         };
         let requires = broker.0.settings.requires.clone();
-        Ok(Self { folder: folder.into(), consumer, requires })
+        Ok(Self { dir: dir.into(), consumer, requires })
     }
 
-    /// The credential of this module's instance as a `T`, as it is now. A field that is a
-    /// [`Secret`](mesh_core::credential::Secret) is shown by nobody's `Debug`.
+    /// Reads and deserializes the current credential for `provision`. Use
+    /// [`Secret`](mesh_core::credential::Secret) for fields that must not appear in `Debug` output.
     ///
     /// # Errors
-    /// [`RequiredError`]; `NotGranted` where it is not there (yet).
-    pub fn read<T, N>(&self, provision: N) -> Result<T, RequiredError>
+    /// Returns a [`ReadProvisionError`]. `NotGranted` means that the credential has not been
+    /// delivered yet or was withdrawn.
+    pub fn read<T, N>(&self, provision: N) -> Result<T, ReadProvisionError>
     where
         T: DeserializeOwned,
         N: TryInto<ProvisionName>,
-        RequiredError: From<N::Error>,
+        ReadProvisionError: From<N::Error>,
     {
         let provision = provision.try_into()?;
         let granted = self.open(&provision)?;
-        shape::decode(&granted).map_err(|error| RequiredError::Shape { provision, error })
+        decode::decode(&granted).map_err(|error| ReadProvisionError::Decode { provision, error })
     }
 
-    /// The same with the fields as they were granted, byte for byte.
+    /// Reads the current credential for `provision`, preserving the exact JSON of each field.
     ///
     /// # Errors
-    /// As [`read`](Self::read).
-    pub fn granted<N>(&self, provision: N) -> Result<Granted, RequiredError>
+    /// Fails like [`read`](Self::read).
+    pub fn read_raw<N>(&self, provision: N) -> Result<GrantedCredential, ReadProvisionError>
     where
         N: TryInto<ProvisionName>,
-        RequiredError: From<N::Error>,
+        ReadProvisionError: From<N::Error>,
     {
         self.open(&provision.try_into()?)
     }
 
-    fn open(&self, provision: &ProvisionName) -> Result<Granted, RequiredError> {
+    fn open(&self, provision: &ProvisionName) -> Result<GrantedCredential, ReadProvisionError> {
         let provision = provision.clone();
         if !self.requires.contains(&provision) {
-            return Err(RequiredError::NotRequired { provision });
+            return Err(ReadProvisionError::NotRequired { provision });
         }
-        let file = folder::file(&self.folder, &provision);
-        let document = match read(&file) {
+        let path = directory::credential_path(&self.dir, &provision);
+        let document = match read_limited(&path) {
             Ok(document) if document.len() > MAX_HANDOVER_BYTES => {
-                return Err(RequiredError::TooLarge { file });
+                return Err(ReadProvisionError::TooLarge { path });
             }
             Ok(document) => document,
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                return Err(RequiredError::NotGranted { provision, file });
+                return Err(ReadProvisionError::NotGranted { provision, path });
             }
-            Err(error) => return Err(RequiredError::Unreadable { file, error }),
+            Err(error) => return Err(ReadProvisionError::Io { path, error }),
         };
         let handover = match Handover::decode(&document) {
             Ok(handover) => handover,
-            Err(error) => return Err(RequiredError::Document { file, error }),
+            Err(error) => return Err(ReadProvisionError::Malformed { path, error }),
         };
-        let mine = ProvisionKey { provision, consumer: self.consumer.clone() };
-        if *handover.key() != mine {
-            return Err(RequiredError::Another { file, key: handover.key().clone() });
+        let expected = ProvisionKey { provision, consumer: self.consumer.clone() };
+        if *handover.key() != expected {
+            return Err(ReadProvisionError::KeyMismatch { path, key: handover.key().clone() });
         }
         Ok(handover.into_granted())
     }
 }
 
-/// What a file holds; of one that is too long only so much that it shows.
-fn read(file: &Path) -> io::Result<Vec<u8>> {
-    // A pipe would be waited for.
-    if !fs::metadata(file)?.is_file() {
-        return Err(io::Error::new(io::ErrorKind::InvalidInput, "it is not a regular file"));
+/// Reads at most one byte more than the size limit, so that the caller can detect an oversized
+/// file.
+fn read_limited(path: &Path) -> io::Result<Vec<u8>> {
+    // Opening a FIFO would block.
+    if !fs::metadata(path)?.is_file() {
+        return Err(io::Error::new(io::ErrorKind::InvalidInput, "not a regular file"));
     }
     let mut document = Vec::new();
-    let most = u64::try_from(MAX_HANDOVER_BYTES).unwrap_or(u64::MAX).saturating_add(1);
-    File::open(file)?.take(most).read_to_end(&mut document)?;
+    let limit = u64::try_from(MAX_HANDOVER_BYTES).unwrap_or(u64::MAX).saturating_add(1);
+    File::open(path)?.take(limit).read_to_end(&mut document)?;
     Ok(document)
 }

@@ -6,121 +6,121 @@ use mesh_core::identity::Principal;
 use mesh_core::name::{NameError, ProvisionName};
 use mesh_core::provision::{MAX_HANDOVER_BYTES, ProvisionError, ProvisionKey};
 
-use super::ShapeError;
+use super::CredentialDecodeError;
 use crate::error::{HandleError, RequestError};
 
-/// Why nothing is provided.
+/// An error returned by [`Provider::serve`](super::Provider::serve).
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum ProvideError {
-    /// The broker knows of nothing that its module provides.
-    #[error("the manifest provides nothing, or the broker was built without it")]
+    /// The broker has no manifest, or its manifest has no `provides` entries.
+    #[error(
+        "cannot serve provisions: the broker was not built with a manifest that has `provides`"
+    )]
     NothingProvided,
-    /// The tools are not served.
+    /// The provisioning tools could not be served.
     #[error(transparent)]
     Handle(#[from] HandleError),
 }
 
-/// Why a provider granted or withdrew nothing, as far as is known. Never holds a credential.
+/// An error returned by [`ProvisioningClient`](super::ProvisioningClient). It never contains a
+/// credential.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
-pub enum AskError {
-    /// As with any tool: denied, unavailable, timed out, too large, or the provider's own failure,
-    /// [`RequestError::Tool`], whose code may be
+pub enum ProvisioningError {
+    /// The tool call failed. If the provider replied with a failure, this is
+    /// [`RequestError::Tool`] with the code
     /// [`NOT_PROVIDED`](mesh_core::tool::codes::NOT_PROVIDED),
     /// [`BAD_CREDENTIAL`](mesh_core::tool::codes::BAD_CREDENTIAL),
-    /// [`GRANTS_AWAY`](mesh_core::tool::codes::GRANTS_AWAY),
-    /// [`PANICKED`](mesh_core::tool::codes::PANICKED) or one of the provisioner's.
+    /// [`GRANT_STORE_UNAVAILABLE`](mesh_core::tool::codes::GRANT_STORE_UNAVAILABLE),
+    /// [`PANICKED`](mesh_core::tool::codes::PANICKED) or a provisioner-defined code.
     #[error(transparent)]
     Request(#[from] RequestError),
-    /// The answer is no credential, or not one with the promised fields.
-    #[error("the provider's answer: {0}")]
-    Answer(#[source] ProvisionError),
+    /// The reply is not a credential with the declared fields.
+    #[error("invalid reply from the provider: {0}")]
+    InvalidReply(#[source] ProvisionError),
 }
 
-/// Why there is nowhere to read what a module was given.
+/// An error returned when creating [`Provisions`](super::Provisions).
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
-pub enum NoProvisions {
-    /// The variable is not set.
-    #[error(
-        "{} is not set: it names the folder with what this module was given",
-        super::PROVISIONS_VARIABLE
-    )]
-    NoFolder,
-    /// Only a module is given something.
-    #[error("{principal} is not a module, and only a module is given something")]
+pub enum OpenProvisionsError {
+    /// `MESH_PROVISIONS` is unset or empty.
+    #[error("MESH_PROVISIONS is not set; set it to the module's provisions directory")]
+    EnvNotSet,
+    /// The principal is not a module.
+    #[error("{principal} is not a module and cannot receive provisions")]
     NotAModule {
-        /// Who connects.
+        /// The principal of the connection.
         principal: Principal,
     },
 }
 
-/// Why a module has not what it requires. Never holds a value of a credential.
+/// An error returned when reading a credential. It never contains a credential value.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
-pub enum RequiredError {
-    /// The provision's name is none.
+pub enum ReadProvisionError {
+    /// The provision name is invalid.
     #[error(transparent)]
     Name(#[from] NameError),
-    /// The manifest does not require it.
-    #[error("{provision} is not among what the manifest requires")]
+    /// The provision is not listed in the manifest's `requires`.
+    #[error("cannot read provision {provision}: add it to `requires` in the manifest")]
     NotRequired {
-        /// What was asked for.
+        /// The requested provision.
         provision: ProvisionName,
     },
-    /// It is not there: not granted yet, or withdrawn.
-    #[error("{provision} was not given to this module, or was withdrawn: there is no {}", file.display())]
+    /// The credential has not been granted yet, or was withdrawn.
+    #[error("provision {provision} is not granted: {} does not exist", path.display())]
     NotGranted {
-        /// What was asked for.
+        /// The requested provision.
         provision: ProvisionName,
-        /// Where it would be.
-        file: PathBuf,
+        /// The expected path of the credential file.
+        path: PathBuf,
     },
-    /// The file can't be read.
-    #[error("can't read {}: {error}", file.display())]
-    Unreadable {
-        /// Which.
-        file: PathBuf,
-        /// Why.
+    /// The file could not be read.
+    #[error("cannot read {}: {error}", path.display())]
+    Io {
+        /// The path of the credential file.
+        path: PathBuf,
+        /// The I/O error.
         #[source]
         error: io::Error,
     },
-    /// The file is longer than [`MAX_HANDOVER_BYTES`].
-    #[error("{} is longer than {MAX_HANDOVER_BYTES} bytes", file.display())]
+    /// The file is larger than [`MAX_HANDOVER_BYTES`].
+    #[error("{} exceeds the limit of {MAX_HANDOVER_BYTES} bytes", path.display())]
     TooLarge {
-        /// Which.
-        file: PathBuf,
+        /// The path of the credential file.
+        path: PathBuf,
     },
-    /// The file is no handover.
-    #[error("{}: {error}", file.display())]
-    Document {
-        /// Which.
-        file: PathBuf,
-        /// What is wrong with it.
+    /// The file is not a valid credential document.
+    #[error("cannot parse {}: {error}", path.display())]
+    Malformed {
+        /// The path of the credential file.
+        path: PathBuf,
+        /// The parse error.
         #[source]
         error: ProvisionError,
     },
-    /// The file is about something else, or somebody else.
-    #[error("{} is {key}", file.display())]
-    Another {
-        /// Which.
-        file: PathBuf,
-        /// What it is about.
+    /// The file belongs to a different provision or consumer.
+    #[error("{} contains the wrong credential: {key}", path.display())]
+    KeyMismatch {
+        /// The path of the credential file.
+        path: PathBuf,
+        /// The provision and consumer found in the file.
         key: ProvisionKey,
     },
-    /// The credential is not of the type that it is read as.
-    #[error("the credential of {provision}: {error}")]
-    Shape {
-        /// Whose credential.
+    /// The credential cannot be deserialized as the requested type.
+    #[error("cannot decode credential {provision}: {error}")]
+    Decode {
+        /// The requested provision.
         provision: ProvisionName,
-        /// What is wrong with it.
+        /// The deserialization error.
         #[source]
-        error: ShapeError,
+        error: CredentialDecodeError,
     },
 }
 
-impl From<Infallible> for RequiredError {
+impl From<Infallible> for ReadProvisionError {
     fn from(never: Infallible) -> Self {
         match never {}
     }

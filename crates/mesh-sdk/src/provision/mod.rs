@@ -1,20 +1,20 @@
 #![doc = include_str!("README.md")]
 
-mod asking;
+mod client;
 mod consumer;
+mod decode;
+mod directory;
 mod error;
-mod folder;
 mod provider;
-mod shape;
 mod store;
 
 #[cfg(test)]
 mod tests;
 
-pub use asking::Provisioning;
-pub use consumer::{PROVISIONS_VARIABLE, Provisions};
-pub use error::{AskError, NoProvisions, ProvideError, RequiredError};
-pub use folder::{remove, write};
-pub use provider::{Provider, Provisioner, Wanted};
-pub use shape::ShapeError;
-pub use store::{GrantStore, MemoryGrants};
+pub use client::ProvisioningClient;
+pub use consumer::{PROVISIONS_ENV_VAR, Provisions};
+pub use decode::CredentialDecodeError;
+pub use directory::{remove_credential, write_credential};
+pub use error::{OpenProvisionsError, ProvideError, ProvisioningError, ReadProvisionError};
+pub use provider::{GrantContext, Provider, Provisioner};
+pub use store::{GrantStore, MemoryGrantStore};

@@ -7,64 +7,66 @@ use futures_util::FutureExt as _;
 use mesh_core::json::JsonText;
 use mesh_core::manifest::Provision;
 use mesh_core::name::ToolName;
-use mesh_core::port::{Clock, limited};
+use mesh_core::port::{self, Clock};
 use mesh_core::provision::{
-    GRANT_TOOL, GrantRequest, Granted, Handover, MAX_HANDOVER_BYTES, ProvisionKey, WITHDRAW_TOOL,
-    WithdrawRequest,
+    GRANT_TOOL, GrantRequest, GrantedCredential, Handover, MAX_HANDOVER_BYTES, ProvisionKey,
+    WITHDRAW_TOOL, WithdrawRequest,
 };
 use mesh_core::tool::{ToolFailure, codes};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::{GrantStore, MemoryGrants, ProvideError};
+use super::{GrantStore, MemoryGrantStore, ProvideError};
 use crate::broker::Broker;
 use crate::error::HandleError;
 use crate::keyed::{KeyedQueue, Ticket};
 use crate::scope::{Has, Tools};
 use crate::serve::{ToolCall, ToolHandler};
 
-/// Makes instances of what a module provides, and takes them away. What it must be able to do is told in
-/// [`provision`](super).
+/// Creates and removes the resources that a module provides. See [Implementing a
+/// provisioner](super#implementing-a-provisioner) for the requirements.
 pub trait Provisioner: Send + Sync + 'static {
-    /// What is granted: written as a JSON object, it has exactly the fields that the manifest promises. A
-    /// module with several provisions can use an enum, `#[serde(untagged)]`.
+    /// The credential returned to the consumer. It must serialize as a JSON object with exactly the
+    /// fields that the manifest declares. A module with several provisions can use a
+    /// `#[serde(untagged)]` enum.
     type Credential: Serialize + Send;
 
-    /// Gives the consumer its instance: makes it, or finds the one that is there.
+    /// Creates the consumer's resource, or finds the existing one, and returns its credential.
     ///
-    /// Its caller may have left when it is done; what it gives is remembered all the same.
+    /// The result is stored even if the caller has timed out by then.
     ///
     /// # Errors
-    /// A code and words for the controller. They are passed on as they are: put no secret into them.
+    /// The failure is sent to the controller unchanged, so it must not contain secrets.
     fn grant(
         &self,
-        wanted: Wanted,
+        context: GrantContext,
     ) -> impl Future<Output = Result<Self::Credential, ToolFailure>> + Send;
 
-    /// Takes the consumer's instance away, and nobody else's. One that is not there is none to be taken.
+    /// Removes the resource identified by `key`. Must succeed if the resource does not exist.
     ///
     /// # Errors
-    /// As [`grant`](Self::grant). The controller asks again.
+    /// The failure is sent to the controller unchanged, so it must not contain secrets. The
+    /// controller is expected to retry.
     fn withdraw(&self, key: ProvisionKey) -> impl Future<Output = Result<(), ToolFailure>> + Send;
 }
 
-/// What a provisioner is asked for.
+/// The parameters of [`Provisioner::grant`].
 #[derive(Debug, Clone)]
 #[non_exhaustive]
-pub struct Wanted {
-    /// What, and for whom.
+pub struct GrantContext {
+    /// The provision and its consumer.
     pub key: ProvisionKey,
-    /// What the consumer's manifest contributes, a JSON object.
+    /// The `contributes` object from the consumer's manifest.
     pub contributed: JsonText,
-    /// How long the controller still waits, where it said how long it would.
+    /// The remainder of the controller's timeout, if it sent one.
     pub timeout: Option<Duration>,
 }
 
-impl Wanted {
-    /// What is contributed as a `T`.
+impl GrantContext {
+    /// Deserializes [`contributed`](Self::contributed).
     ///
     /// # Errors
-    /// A [`ToolFailure`] of the code [`codes::BAD_REQUEST`] that says where it is wrong.
+    /// Returns a [`ToolFailure`] with the code [`codes::BAD_REQUEST`].
     pub fn decode<T: DeserializeOwned>(&self) -> Result<T, ToolFailure> {
         self.contributed
             .decode()
@@ -72,48 +74,53 @@ impl Wanted {
     }
 }
 
-/// A module's end of provisioning: answers for a [`Provisioner`].
+/// Serves grant and withdraw requests with a [`Provisioner`].
 pub struct Provider<P> {
     provisioner: P,
-    grants: Arc<dyn GrantStore>,
+    grant_store: Arc<dyn GrantStore>,
 }
 
 impl<P: Provisioner> Provider<P> {
-    /// One that remembers in memory what it grants ([`MemoryGrants`]).
+    /// Creates a provider that stores its grants in a [`MemoryGrantStore`].
     #[must_use]
     pub fn new(provisioner: P) -> Self {
-        Self { provisioner, grants: Arc::new(MemoryGrants::default()) }
+        Self { provisioner, grant_store: Arc::new(MemoryGrantStore::default()) }
     }
 
-    /// Where it is kept what was granted.
+    /// Sets the store for granted credentials.
     #[must_use]
-    pub fn grants(mut self, store: Arc<dyn GrantStore>) -> Self {
-        self.grants = store;
+    pub fn grant_store(mut self, store: Arc<dyn GrantStore>) -> Self {
+        self.grant_store = store;
         self
     }
 
-    /// Answers `provision_grant` and `provision_withdraw`, until the broker is closed or its last clone is
-    /// dropped, as with any tool ([`Broker::handle`]). Both are served, or none.
+    /// Serves the tools `provision_grant` and `provision_withdraw` until the broker is closed or
+    /// its last clone is dropped. If either tool cannot be served, neither is.
     ///
     /// # Errors
-    /// [`ProvideError::NothingProvided`] where the broker was built without a manifest that provides
-    /// something; else as [`Broker::handle`].
+    /// Returns [`ProvideError::NothingProvided`] if the broker has no manifest with `provides`
+    /// entries. Otherwise fails like [`Broker::handle`].
     pub async fn serve<S: Has<Tools>>(self, broker: &Broker<S>) -> Result<(), ProvideError> {
-        let promised = broker.0.settings.provides.clone();
-        if promised.is_empty() {
+        let provides = broker.0.settings.provides.clone();
+        if provides.is_empty() {
             return Err(ProvideError::NothingProvided);
         }
         let clock = Arc::clone(broker.0.connection.clock());
-        let Self { provisioner, grants } = self;
-        let service =
-            Arc::new(Service { provisioner, promised, grants, locks: KeyedQueue::new(), clock });
+        let Self { provisioner, grant_store } = self;
+        let service = Arc::new(Service {
+            provisioner,
+            provides,
+            grant_store,
+            locks: KeyedQueue::new(),
+            clock,
+        });
         // The service catches the provisioner's panics itself, so any other panic is the store's.
         let shared = Arc::clone(&service);
         let grant: ToolHandler = Box::new(move |call| {
-            catch_panic("the store of grants", Arc::clone(&shared).grant(call)).boxed()
+            catch_panic("the grant store", Arc::clone(&shared).grant(call)).boxed()
         });
         let withdraw: ToolHandler = Box::new(move |call| {
-            catch_panic("the store of grants", Arc::clone(&service).withdraw(call)).boxed()
+            catch_panic("the grant store", Arc::clone(&service).withdraw(call)).boxed()
         });
         let tool = |name| ToolName::new(name).map_err(HandleError::from);
         let tools = [(tool(GRANT_TOOL)?, grant), (tool(WITHDRAW_TOOL)?, withdraw)];
@@ -121,11 +128,11 @@ impl<P: Provisioner> Provider<P> {
     }
 }
 
-/// Answers grant and withdraw calls, one at a time per key.
+/// Handles grant and withdraw calls, one at a time per key.
 struct Service<P> {
     provisioner: P,
-    promised: Vec<Provision>,
-    grants: Arc<dyn GrantStore>,
+    provides: Vec<Provision>,
+    grant_store: Arc<dyn GrantStore>,
     locks: KeyedQueue<ProvisionKey>,
     clock: Arc<dyn Clock>,
 }
@@ -135,28 +142,29 @@ impl<P: Provisioner> Service<P> {
     async fn grant(self: Arc<Self>, call: ToolCall) -> Result<JsonText, ToolFailure> {
         let request =
             GrantRequest::decode_legacy(call.input.as_bytes(), None).map_err(bad_request)?;
-        let (key, fields) = (request.key(), self.promised_fields(request.key())?);
+        let (key, fields) = (request.key(), self.declared_fields(request.key())?);
         let (_lock, timeout) = self.lock(key, call.timeout).await?;
-        match self.grants.look_up(key).await.map_err(store_error)? {
+        match self.grant_store.get(key).await.map_err(store_error)? {
             Some(granted) if granted.check(fields).is_ok() => return Ok(granted.encode()),
             // The manifest has changed since this was granted.
-            Some(_) => self.grants.forget(key).await.map_err(store_error)?,
+            Some(_) => self.grant_store.remove(key).await.map_err(store_error)?,
             None => {}
         }
-        let wanted =
-            Wanted { key: key.clone(), contributed: request.contributed().clone(), timeout };
+        let context =
+            GrantContext { key: key.clone(), contributed: request.contributed().clone(), timeout };
         let credential = catch_panic("the provisioner", async {
             // A serialization error may quote the secret, so its message is discarded.
-            JsonText::from_value(&self.provisioner.grant(wanted).await?)
+            JsonText::from_value(&self.provisioner.grant(context).await?)
                 .map_err(|_| bad_credential("cannot be serialized as JSON"))
         });
-        let granted = Granted::of(&credential.await?, fields).map_err(bad_credential)?;
+        let granted =
+            GrantedCredential::from_json(&credential.await?, fields).map_err(bad_credential)?;
         let size = Handover::new(key.clone(), granted.clone()).encode().as_bytes().len();
         if size > MAX_HANDOVER_BYTES {
             let message = format!("{size} bytes exceed the limit of {MAX_HANDOVER_BYTES}");
             return Err(bad_credential(message));
         }
-        let granted = self.grants.record(key, granted).await.map_err(store_error)?;
+        let granted = self.grant_store.get_or_insert(key, granted).await.map_err(store_error)?;
         granted.check(fields).map_err(bad_credential)?;
         tracing::info!(%key, "granted");
         Ok(granted.encode())
@@ -167,20 +175,20 @@ impl<P: Provisioner> Service<P> {
         let request =
             WithdrawRequest::decode_legacy(call.input.as_bytes(), None).map_err(bad_request)?;
         let key = request.key();
-        self.promised_fields(key)?;
+        self.declared_fields(key)?;
         let _lock = self.lock(key, call.timeout).await?;
-        self.grants.forget(key).await.map_err(store_error)?;
+        self.grant_store.remove(key).await.map_err(store_error)?;
         let withdraw = async { self.provisioner.withdraw(key.clone()).await };
         catch_panic("the provisioner", withdraw).await?;
         tracing::info!(%key, "withdrawn");
         JsonText::new("{}").map_err(|error| ToolFailure::new(codes::FAILED, error.to_string()))
     }
 
-    fn promised_fields(&self, key: &ProvisionKey) -> Result<&[String], ToolFailure> {
+    fn declared_fields(&self, key: &ProvisionKey) -> Result<&[String], ToolFailure> {
         let name = &key.provision;
-        let provision = self.promised.iter().find(|provision| provision.name == *name);
+        let provision = self.provides.iter().find(|provision| provision.name == *name);
         provision.map(|provision| &*provision.credential).ok_or_else(|| {
-            ToolFailure::new(codes::NOT_PROVIDED, format!("{name} is not provided here"))
+            ToolFailure::new(codes::NOT_PROVIDED, format!("this module does not provide {name}"))
         })
     }
 
@@ -188,14 +196,14 @@ impl<P: Provisioner> Service<P> {
     async fn lock(
         &self,
         key: &ProvisionKey,
-        timeout: Option<Duration>,
+        caller_timeout: Option<Duration>,
     ) -> Result<(Ticket<ProvisionKey>, Option<Duration>), ToolFailure> {
         let (start, lock) = (self.clock.monotonic(), self.locks.lock(key.clone()));
-        let Some(timeout) = timeout else { return Ok((lock.await, None)) };
-        let lock = limited(&*self.clock, timeout, lock).await;
-        let remaining = timeout.saturating_sub(self.clock.monotonic().saturating_sub(start));
+        let Some(limit) = caller_timeout else { return Ok((lock.await, None)) };
+        let lock = port::timeout(&*self.clock, limit, lock).await;
+        let remaining = limit.saturating_sub(self.clock.monotonic().saturating_sub(start));
         lock.filter(|_| !remaining.is_zero()).map(|lock| (lock, Some(remaining))).ok_or_else(|| {
-            let message = format!("timed out after {timeout:?} behind another call for {key}");
+            let message = format!("timed out after {limit:?} waiting for another call for {key}");
             ToolFailure::new(codes::TIMED_OUT, message)
         })
     }
@@ -219,11 +227,11 @@ fn bad_credential(error: impl fmt::Display) -> ToolFailure {
 }
 
 fn store_error(message: String) -> ToolFailure {
-    ToolFailure::new(codes::GRANTS_AWAY, message)
+    ToolFailure::new(codes::GRANT_STORE_UNAVAILABLE, message)
 }
 
 impl<P> fmt::Debug for Provider<P> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Provider").field("grants", &self.grants).finish_non_exhaustive()
+        f.debug_struct("Provider").field("grant_store", &self.grant_store).finish_non_exhaustive()
     }
 }

@@ -3,95 +3,106 @@ use std::collections::hash_map::Entry;
 use std::fmt;
 
 use async_trait::async_trait;
-use mesh_core::provision::{Granted, ProvisionKey};
+use mesh_core::provision::{GrantedCredential, ProvisionKey};
 use parking_lot::Mutex;
 
-/// Remembers what was granted, so that a repeat is answered with the same (protocol §6). It holds secrets:
-/// one that writes them down seals them, and no error of it has one in it, since those are sent on.
+/// Stores granted credentials, so that a repeated request gets the same reply (protocol §6).
 ///
-/// A provider asks for one key at a time. Other processes that provide the same may ask at the same time.
+/// A persistent implementation must encrypt the credentials. Error messages are sent to the
+/// controller and must not contain secrets.
+///
+/// A provider makes one call per key at a time, but other processes that share the store may use
+/// the same key concurrently.
 #[async_trait]
 pub trait GrantStore: Send + Sync + fmt::Debug {
-    /// What was granted under this key, if anything.
+    /// Returns the credential stored under `key`.
     ///
     /// # Errors
-    /// When it can't say: nothing is granted then.
-    async fn look_up(&self, key: &ProvisionKey) -> Result<Option<Granted>, String>;
+    /// An error fails the grant before the provisioner is called.
+    async fn get(&self, key: &ProvisionKey) -> Result<Option<GrantedCredential>, String>;
 
-    /// Keeps it, unless something is kept under this key already; gives what is kept.
+    /// Atomically stores `granted` if `key` has no credential, and returns the stored credential.
     ///
     /// # Errors
-    /// When it could not be kept: it is not handed out then.
-    async fn record(&self, key: &ProvisionKey, granted: Granted) -> Result<Granted, String>;
+    /// An error fails the grant, and the credential is not sent.
+    async fn get_or_insert(
+        &self,
+        key: &ProvisionKey,
+        granted: GrantedCredential,
+    ) -> Result<GrantedCredential, String>;
 
-    /// Forgets what is kept under this key, if anything.
+    /// Removes the credential stored under `key`, if there is one.
     ///
     /// # Errors
-    /// When it could not be forgotten: nothing is withdrawn then.
-    async fn forget(&self, key: &ProvisionKey) -> Result<(), String>;
+    /// An error fails the withdrawal before the provisioner is called.
+    async fn remove(&self, key: &ProvisionKey) -> Result<(), String>;
 }
 
-/// Remembers in memory, while the process lives: 10,000 grants unless told. More are refused.
-pub struct MemoryGrants {
-    grants: Mutex<HashMap<ProvisionKey, Granted>>,
-    most: usize,
+/// An in-memory [`GrantStore`]. When it is full, new grants fail. Default capacity: 10,000.
+pub struct MemoryGrantStore {
+    grants: Mutex<HashMap<ProvisionKey, GrantedCredential>>,
+    capacity: usize,
 }
 
-impl MemoryGrants {
-    /// Room for so many.
+impl MemoryGrantStore {
+    /// Creates a store that holds at most `capacity` grants.
     #[must_use]
-    pub fn with_room(most: usize) -> Self {
-        Self { grants: Mutex::default(), most }
+    pub fn with_capacity(capacity: usize) -> Self {
+        Self { grants: Mutex::default(), capacity }
     }
 
-    /// How many it remembers.
+    /// Returns the number of stored grants.
     #[must_use]
     pub fn len(&self) -> usize {
         self.grants.lock().len()
     }
 
-    /// Whether it remembers none.
+    /// Returns whether the store has no grants.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
 }
 
-impl Default for MemoryGrants {
+impl Default for MemoryGrantStore {
     fn default() -> Self {
-        Self::with_room(10_000)
+        Self::with_capacity(10_000)
     }
 }
 
 #[async_trait]
-impl GrantStore for MemoryGrants {
-    async fn look_up(&self, key: &ProvisionKey) -> Result<Option<Granted>, String> {
+impl GrantStore for MemoryGrantStore {
+    async fn get(&self, key: &ProvisionKey) -> Result<Option<GrantedCredential>, String> {
         Ok(self.grants.lock().get(key).cloned())
     }
 
-    async fn record(&self, key: &ProvisionKey, granted: Granted) -> Result<Granted, String> {
+    async fn get_or_insert(
+        &self,
+        key: &ProvisionKey,
+        granted: GrantedCredential,
+    ) -> Result<GrantedCredential, String> {
         let mut grants = self.grants.lock();
-        let kept = grants.len();
+        let len = grants.len();
         match grants.entry(key.clone()) {
-            Entry::Occupied(kept) => Ok(kept.get().clone()),
-            Entry::Vacant(_) if kept >= self.most => {
-                Err(format!("{kept} grants are remembered, and there is room for no more"))
+            Entry::Occupied(entry) => Ok(entry.get().clone()),
+            Entry::Vacant(_) if len >= self.capacity => {
+                Err(format!("the grant store is full ({len} grants)"))
             }
-            Entry::Vacant(free) => Ok(free.insert(granted).clone()),
+            Entry::Vacant(entry) => Ok(entry.insert(granted).clone()),
         }
     }
 
-    async fn forget(&self, key: &ProvisionKey) -> Result<(), String> {
+    async fn remove(&self, key: &ProvisionKey) -> Result<(), String> {
         self.grants.lock().remove(key);
         Ok(())
     }
 }
 
-impl fmt::Debug for MemoryGrants {
+impl fmt::Debug for MemoryGrantStore {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("MemoryGrants")
+        f.debug_struct("MemoryGrantStore")
             .field("len", &self.len())
-            .field("most", &self.most)
+            .field("capacity", &self.capacity)
             .finish_non_exhaustive()
     }
 }

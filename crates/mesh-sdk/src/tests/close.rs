@@ -6,53 +6,56 @@ use mesh_core::port::ConnectionState;
 use super::*;
 
 /// Returns `audit` with one run of `handler` in progress.
-async fn running<W: Future<Output = Handled> + Send + 'static>(
+async fn running<W: Future<Output = HandlerResult> + Send + 'static>(
     handler: impl Fn(ReceivedEvent) -> W + Send + Sync + 'static,
 ) -> (Fixture, Broker) {
     let (fixture, audit) = Fixture::with_audit().await;
-    let seen = listen(&audit, "mail.sent", attempt, handler).await;
+    let runs = listen(&audit, "mail.sent", attempt, handler).await;
     fixture.publish(()).await;
-    seen.wait(1).await;
+    runs.wait(1).await;
     (fixture, audit)
 }
 
 #[tokio::test]
-async fn close_drains_a_running_handler_and_keeps_its_claim() {
+async fn close_drains_running_handler_without_redelivery() {
     let gate = Gate::default();
     let (fixture, audit) = running(gate.handler()).await;
     let other = fixture.audit().build().unwrap();
-    let seen_by_other = listen(&other, "mail.sent", attempt, ok).await;
+    let other_runs = listen(&other, "mail.sent", attempt, ok).await;
     let close = spawn_close(&audit, 60 * SECOND);
     fixture.advance(50 * SECOND).await;
     let health = audit.health();
-    assert!(health.draining && health.is_connected() && !health.is_well(), "{health:?}");
+    assert!(health.draining && health.is_connected() && !health.is_healthy(), "{health:?}");
     assert_eq!(
         health.subscriptions[&filter("mail.sent")].error().unwrap().kind(),
         ErrorKind::Closed
     );
     gate.open();
-    assert_closed(close.await.unwrap(), 1, 0);
+    assert_shutdown(close.await.unwrap(), 1, 0);
     fixture.advance(50 * SECOND).await;
-    assert!(seen_by_other.read().is_empty());
+    assert!(other_runs.read().is_empty());
     let health = audit.health();
-    assert!(!health.draining && health.subscriptions.is_empty() && !health.is_well(), "{health:?}");
-    assert_closed(audit.close(SECOND).await, 0, 0);
+    assert!(
+        !health.draining && health.subscriptions.is_empty() && !health.is_healthy(),
+        "{health:?}"
+    );
+    assert_shutdown(audit.close(SECOND).await, 0, 0);
 }
 
 #[tokio::test]
 async fn close_releases_a_handler_that_misses_the_timeout() {
-    let (fixture, audit) = running(stuck).await;
+    let (fixture, audit) = running(hang).await;
     let close = spawn_close(&audit, SECOND);
     fixture.advance(SECOND).await;
-    assert_closed(close.await.unwrap(), 0, 1);
+    assert_shutdown(close.await.unwrap(), 0, 1);
     fixture.expect_redelivery().await;
 }
 
 #[tokio::test]
 async fn close_keeps_its_timeout_after_the_subscription_has_ended() {
-    let (fixture, audit) = running(stuck).await;
-    fixture.broker.sever(audit.principal());
-    fixture.settle().await;
+    let (fixture, audit) = running(hang).await;
+    fixture.broker.disconnect(audit.principal());
+    fixture.run_until_idle().await;
     let close = spawn_close(&audit, SECOND);
     fixture.advance(2 * SECOND).await;
     assert!(close.is_finished());
@@ -60,7 +63,7 @@ async fn close_keeps_its_timeout_after_the_subscription_has_ended() {
 
 #[tokio::test]
 async fn cancelled_close_still_completes() {
-    let (fixture, audit) = running(stuck).await;
+    let (fixture, audit) = running(hang).await;
     assert!(audit.close(SECOND).now_or_never().is_none());
     fixture.advance(SECOND).await;
     assert!(matches!(audit.health().connection, Some(ConnectionState::Closed)));
@@ -115,9 +118,9 @@ async fn waiting_event_is_requeued_immediately_on_close_or_drop() {
         let (fixture, audit, _) = Fixture::with_fake(&[Capability::DelayedNak], 16).await;
         audit.subscribe(pattern, failing(1, retry())).await.unwrap();
         fixture.publish(()).await;
-        fixture.settle().await;
+        fixture.run_until_idle().await;
         if close {
-            assert_closed(audit.close(30 * SECOND).await, 0, 1);
+            assert_shutdown(audit.close(30 * SECOND).await, 0, 1);
         }
         drop(audit);
         fixture.expect_redelivery().await;
@@ -131,20 +134,20 @@ async fn event_waiting_for_a_permit_is_requeued_immediately_on_close() {
     for _ in 0..3 {
         fixture.publish(()).await;
     }
-    fixture.settle().await;
-    listen(&audit, "mail.sent", attempt, stuck).await.wait(1).await;
+    fixture.run_until_idle().await;
+    listen(&audit, "mail.sent", attempt, hang).await.wait(1).await;
     let close = spawn_close(&audit, SECOND);
-    fixture.settle().await;
+    fixture.run_until_idle().await;
     assert_eq!(fake.calls.count("nak"), 2);
     fixture.advance(2 * SECOND).await;
-    assert_closed(close.await.unwrap(), 0, 3);
+    assert_shutdown(close.await.unwrap(), 0, 3);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 3)]
 async fn close_returns_although_a_handler_blocks_its_thread() {
     let clock = Arc::new(mesh_transport_util::SystemClock::new());
     let broker = InMemoryDurableBroker::new(clock);
-    let controller = broker.connect(controller(), Permissions::everything()).unwrap();
+    let controller = broker.connect(controller(), Permissions::allow_all()).unwrap();
     let mail = mail_builder(&broker).build().unwrap();
     let fixture = Fixture { clock: ManualClock::new(), broker, controller, mail };
     fixture.create_consumer().await;
@@ -164,5 +167,5 @@ async fn close_returns_although_a_handler_blocks_its_thread() {
     }
     let closed = tokio::time::timeout(30 * SECOND, audit.close(Duration::ZERO)).await;
     started.store(false, Ordering::Relaxed);
-    assert_closed(closed.unwrap(), 0, 1);
+    assert_shutdown(closed.unwrap(), 0, 1);
 }

@@ -7,16 +7,16 @@ use bytes::Bytes;
 use futures_util::StreamExt as _;
 use mesh_core::message::Headers;
 use mesh_core::port::{
-    self, Answer, Appended, Call, Calls, Capabilities, CloseReport, ConnectionStates,
-    ConsumeOptions, Deliveries, Delivery, Incoming, PublishOptions, Requests, ServeOptions,
-    Settlement, Streams, SubscribeOptions, Transport, TransportError, Verdict,
+    self, AckKind, Acker, AppendAck, Call, Calls, Capabilities, CloseReport, ConnectionStates,
+    ConsumeOptions, Deliveries, Delivery, Incoming, PublishOptions, Replier, Requests,
+    ServeOptions, Streams, SubscribeOptions, Transport, TransportError,
 };
 use mesh_core::topology::ConsumerRef;
 
 use super::*;
 
 #[derive(Debug, Clone)]
-pub(super) struct Fake {
+pub(super) struct FakeTransport {
     inner: Connection,
     capabilities: Capabilities,
     pub(super) faults: Arc<Mutex<Faults>>,
@@ -33,7 +33,7 @@ pub(super) struct Faults {
     pub(super) append_errors: VecDeque<ErrorKind>,
 }
 
-impl Fake {
+impl FakeTransport {
     pub(super) fn new(inner: Connection) -> Self {
         let capabilities = inner.transport().capabilities().clone();
         Self { inner, capabilities, faults: Arc::default(), calls: Recorder::default() }
@@ -62,7 +62,7 @@ impl Fake {
 }
 
 #[async_trait]
-impl Transport for Fake {
+impl Transport for FakeTransport {
     fn capabilities(&self) -> &Capabilities {
         &self.capabilities
     }
@@ -71,8 +71,12 @@ impl Transport for Fake {
         self.inner.transport().states()
     }
 
-    async fn publish(&self, of: Message, options: PublishOptions) -> Result<(), TransportError> {
-        self.inner.transport().publish(of, options).await
+    async fn publish(
+        &self,
+        message: Message,
+        options: PublishOptions,
+    ) -> Result<(), TransportError> {
+        self.inner.transport().publish(message, options).await
     }
 
     async fn subscribe(
@@ -94,12 +98,12 @@ impl Transport for Fake {
 }
 
 #[async_trait]
-impl Streams for Fake {
+impl Streams for FakeTransport {
     async fn append(
         &self,
         message: Message,
         options: AppendOptions,
-    ) -> Result<Appended, TransportError> {
+    ) -> Result<AppendAck, TransportError> {
         self.calls.push(format!("append {:?}", options.id));
         self.begin(Operation::Append).await;
         let error = self.faults.lock().append_errors.pop_front();
@@ -130,7 +134,7 @@ impl Streams for Fake {
 }
 
 #[async_trait]
-impl Requests for Fake {
+impl Requests for FakeTransport {
     async fn request(
         &self,
         responder: Responder,
@@ -155,7 +159,7 @@ impl Requests for Fake {
     }
 }
 
-struct ConsumerGuard(Fake);
+struct ConsumerGuard(FakeTransport);
 
 impl Drop for ConsumerGuard {
     fn drop(&mut self) {
@@ -163,19 +167,19 @@ impl Drop for ConsumerGuard {
     }
 }
 
-struct Wrapped<T>(T, Fake);
+struct Wrapped<T>(T, FakeTransport);
 
 #[async_trait]
-impl Settlement for Wrapped<Delivery> {
-    async fn settle(self: Box<Self>, verdict: Verdict) -> Result<(), TransportError> {
-        self.1.calls.push(match &verdict {
-            Verdict::Ack => "ack",
-            Verdict::Nak { delay: None } => "nak",
-            Verdict::Nak { delay: Some(_) } => "delayed nak",
-            Verdict::Terminate(_) => "terminate",
+impl Acker for Wrapped<Delivery> {
+    async fn settle(self: Box<Self>, kind: AckKind) -> Result<(), TransportError> {
+        self.1.calls.push(match &kind {
+            AckKind::Ack => "ack",
+            AckKind::Nak { delay: None } => "nak",
+            AckKind::Nak { delay: Some(_) } => "delayed nak",
+            AckKind::Terminate(_) => "terminate",
         });
         self.1.begin(Operation::Settle).await;
-        self.0.settle(verdict).await
+        self.0.settle(kind).await
     }
 
     async fn progress(&self) -> Result<(), TransportError> {
@@ -190,9 +194,9 @@ impl Settlement for Wrapped<Delivery> {
 }
 
 #[async_trait]
-impl Answer for Wrapped<Call> {
+impl Replier for Wrapped<Call> {
     async fn send(self: Box<Self>, headers: Headers, payload: Bytes) -> Result<(), TransportError> {
-        self.1.begin(Operation::Answer).await;
-        self.0.answer(headers, payload).await
+        self.1.begin(Operation::Reply).await;
+        self.0.reply(headers, payload).await
     }
 }

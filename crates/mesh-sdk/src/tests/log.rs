@@ -1,6 +1,8 @@
-//! What one test logs. There is one subscriber for all tests, which goes by the thread: whether a place in
-//! the code is of interest is remembered once for all threads, so a subscriber of one thread would miss
-//! what another came by first.
+//! Captures the spans and warnings of one test.
+//!
+//! All tests share a global subscriber that writes to a thread-local log. `tracing` caches callsite
+//! interest globally, so a per-thread subscriber would miss callsites that another thread reached
+//! first.
 
 use std::cell::RefCell;
 
@@ -15,7 +17,7 @@ thread_local! {
 /// The spans and warnings of this crate on this thread.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Log {
-    /// Each with its fields; its name is one, too.
+    /// The fields of each span. The span's name is stored as the field `span`.
     pub(super) spans: Vec<Fields>,
     pub(super) warnings: Vec<String>,
 }
@@ -24,14 +26,14 @@ pub(super) struct Log {
 pub(super) struct Fields(pub(super) Vec<(&'static str, String)>);
 
 impl Log {
-    /// From here on this thread's are kept.
-    pub(super) fn begin() {
-        // It stays when another test has set it.
-        let _ = tracing::subscriber::set_global_default(ByThread);
+    /// Starts capturing on the current thread.
+    pub(super) fn start_capture() {
+        // This fails harmlessly if another test has already installed the subscriber.
+        let _ = tracing::subscriber::set_global_default(ThreadLocalSubscriber);
         LOG.set(Some(Self::default()));
     }
 
-    /// What there is by now.
+    /// Returns everything captured so far.
     pub(super) fn read() -> Self {
         LOG.with_borrow(|log| log.clone().unwrap_or_default())
     }
@@ -47,26 +49,26 @@ impl Visit for Fields {
     }
 }
 
-struct ByThread;
+struct ThreadLocalSubscriber;
 
-fn with<T>(work: impl FnOnce(&mut Log) -> T) -> Option<T> {
-    LOG.with_borrow_mut(|log| log.as_mut().map(work))
+fn with_log<T>(f: impl FnOnce(&mut Log) -> T) -> Option<T> {
+    LOG.with_borrow_mut(|log| log.as_mut().map(f))
 }
 
-impl Subscriber for ByThread {
+impl Subscriber for ThreadLocalSubscriber {
     fn register_callsite(&self, _: &'static Metadata<'static>) -> tracing::subscriber::Interest {
         tracing::subscriber::Interest::sometimes()
     }
 
     fn enabled(&self, metadata: &Metadata<'_>) -> bool {
-        let kept = metadata.is_span() || *metadata.level() <= Level::WARN;
-        kept && metadata.target().starts_with("mesh_sdk") && with(|_| ()).is_some()
+        let relevant = metadata.is_span() || *metadata.level() <= Level::WARN;
+        relevant && metadata.target().starts_with("mesh_sdk") && with_log(|_| ()).is_some()
     }
 
     fn new_span(&self, span: &Attributes<'_>) -> Id {
         let mut fields = Fields(vec![("span", span.metadata().name().to_owned())]);
         span.record(&mut fields);
-        let number = with(|log| {
+        let number = with_log(|log| {
             log.spans.push(fields);
             log.spans.len()
         });
@@ -74,15 +76,15 @@ impl Subscriber for ByThread {
     }
 
     fn record(&self, span: &Id, values: &Record<'_>) {
-        let at = usize::try_from(span.into_u64()).unwrap() - 1;
-        with(|log| log.spans.get_mut(at).map(|fields| values.record(fields)));
+        let index = usize::try_from(span.into_u64()).unwrap() - 1;
+        with_log(|log| log.spans.get_mut(index).map(|fields| values.record(fields)));
     }
 
     fn event(&self, event: &Event<'_>) {
         let mut fields = Fields::default();
         event.record(&mut fields);
         let message = fields.0.into_iter().find(|(name, _)| *name == "message");
-        with(|log| log.warnings.extend(message.map(|(_, line)| line)));
+        with_log(|log| log.warnings.extend(message.map(|(_, line)| line)));
     }
 
     fn record_follows_from(&self, _: &Id, _: &Id) {}

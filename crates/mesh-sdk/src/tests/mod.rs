@@ -5,12 +5,12 @@ mod dedup;
 mod fake;
 mod health;
 mod log;
-mod observed;
 mod order;
 mod publish;
 mod retry;
 mod scopes;
 mod subscribe;
+mod telemetry;
 mod timeouts;
 mod tools;
 mod traces;
@@ -21,7 +21,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-use mesh_core::dead_letter::{DeadLetter, DeadReason};
+use mesh_core::dead_letter::{DeadLetter, DeadLetterReason};
 use mesh_core::event::{Event, EventId};
 use mesh_core::identity::{Principal, Responder};
 use mesh_core::json::JsonText;
@@ -44,16 +44,16 @@ use serde::Serialize;
 use tokio::sync::{Notify, watch};
 use tokio::task::JoinHandle;
 
-use self::fake::Fake;
+use self::fake::FakeTransport;
 use crate::{
-    Broker, BrokerBuilder, Closed, Emission, HandlerError, ReceivedEvent, RequestError,
-    RetryPolicy, Subscription, ToolCall, ToolRequest,
+    Broker, BrokerBuilder, HandlerError, OutgoingEvent, ReceivedEvent, RequestError, RetryPolicy,
+    ShutdownReport, SubscribeOptions, ToolCall, ToolRequest,
 };
 
 const SECOND: Duration = Duration::from_secs(1);
 const MILLISECOND: Duration = Duration::from_millis(1);
 
-type Handled = Result<(), HandlerError>;
+type HandlerResult = Result<(), HandlerError>;
 
 /// `mail` may emit `sent` and `lost` and serve `send`. `audit` consumes `mail.>` and may call
 /// `mail.send` and `vault.open`.
@@ -68,7 +68,7 @@ impl Fixture {
     async fn new() -> Self {
         let clock = ManualClock::new();
         let broker = InMemoryDurableBroker::builder(Arc::new(clock.clone())).seed(1).build();
-        let controller = broker.connect(controller(), Permissions::everything()).unwrap();
+        let controller = broker.connect(controller(), Permissions::allow_all()).unwrap();
         let mail = mail_builder(&broker).build().unwrap();
         let fixture = Self { clock, broker, controller, mail };
         fixture.create_consumer().await;
@@ -81,8 +81,11 @@ impl Fixture {
         (fixture, audit)
     }
 
-    /// Runs `audit` on a [`Fake`] transport that lacks the given capabilities.
-    async fn with_fake(without: &[Capability], concurrency: usize) -> (Self, Broker, Fake) {
+    /// Runs `audit` on a [`FakeTransport`] that lacks the given capabilities.
+    async fn with_fake(
+        without: &[Capability],
+        concurrency: usize,
+    ) -> (Self, Broker, FakeTransport) {
         let fixture = Self::new().await;
         let fake = fixture.fake("audit").without(without);
         (fixture, fake.builder().concurrency(concurrency).build().unwrap(), fake)
@@ -97,11 +100,11 @@ impl Fixture {
 
     /// Connects a module with all permissions.
     fn connect(&self, name: &str) -> Connection {
-        self.broker.connect(module("n1", name), Permissions::everything()).unwrap()
+        self.broker.connect(module("n1", name), Permissions::allow_all()).unwrap()
     }
 
-    fn fake(&self, name: &str) -> Fake {
-        Fake::new(self.connect(name))
+    fn fake(&self, name: &str) -> FakeTransport {
+        FakeTransport::new(self.connect(name))
     }
 
     async fn advance(&self, duration: Duration) {
@@ -109,7 +112,7 @@ impl Fixture {
     }
 
     /// Lets all ready tasks run without advancing the clock.
-    async fn settle(&self) {
+    async fn run_until_idle(&self) {
         self.advance(Duration::ZERO).await;
     }
 
@@ -156,12 +159,12 @@ impl Fixture {
     async fn retire_consumer(&self) {
         let admin = self.controller.administration().unwrap();
         assert!(admin.retire(&consumer(StreamName::Events, "n1_audit")).await.unwrap());
-        self.settle().await;
+        self.run_until_idle().await;
     }
 
     /// Returns the numbers of events in flight and not yet delivered.
     async fn backlog(&self) -> (u64, u64) {
-        self.settle().await;
+        self.run_until_idle().await;
         let admin = self.controller.administration().unwrap();
         let state = admin.inspect_consumer(&consumer(StreamName::Events, "n1_audit")).await;
         let state = state.unwrap().unwrap();
@@ -174,19 +177,28 @@ impl Fixture {
     }
 
     /// Returns the last message on a subject, once all ready tasks have run.
-    async fn last(&self, stream: StreamName, on: &str) -> Message {
-        self.settle().await;
+    async fn last(&self, stream: StreamName, subject_name: &str) -> Message {
+        self.run_until_idle().await;
         let admin = self.controller.administration().unwrap();
-        admin.read(stream, Position::LastOf(subject(on))).await.unwrap().unwrap().message
+        admin
+            .read(stream, Position::LastBySubject(subject(subject_name)))
+            .await
+            .unwrap()
+            .unwrap()
+            .message
     }
 
     /// Checks the last dead letter.
-    async fn expect_dead(&self, reason: DeadReason, deliveries: u64, error: &str) {
+    async fn expect_dead_letter(&self, reason: DeadLetterReason, deliveries: u64, error: &str) {
         let message = self.last(StreamName::EventsDead, "mesh.events.dead").await;
-        let letter = DeadLetter::parse(&message).unwrap();
-        assert_eq!(letter.consumer.consumer.as_str(), "n1_audit");
-        assert_eq!((letter.reason, letter.deliveries), (reason, Some(deliveries)));
-        assert!(letter.error.as_ref().unwrap().as_str().contains(error), "{:?}", letter.error);
+        let dead_letter = DeadLetter::parse(&message).unwrap();
+        assert_eq!(dead_letter.consumer.consumer.as_str(), "n1_audit");
+        assert_eq!((dead_letter.reason, dead_letter.deliveries), (reason, Some(deliveries)));
+        assert!(
+            dead_letter.error.as_ref().unwrap().as_str().contains(error),
+            "{:?}",
+            dead_letter.error
+        );
     }
 
     /// Checks that a new reader receives one event, as its second attempt.
@@ -197,7 +209,7 @@ impl Fixture {
 }
 
 fn builder(broker: &InMemoryDurableBroker, name: &str, grants: &ModuleGrants) -> BrokerBuilder {
-    let permissions = Permissions::of_module(&node("n1"), &module_name(name), grants).unwrap();
+    let permissions = Permissions::for_module(&node("n1"), &module_name(name), grants).unwrap();
     Broker::builder(broker.connect(module("n1", name), permissions).unwrap()).seed(2)
 }
 
@@ -233,31 +245,32 @@ impl Recorder {
     }
 
     /// Subscribes `handler`, and records `describe(event)` before each of its runs.
-    async fn listen<W: Future<Output = Handled> + Send + 'static>(
+    async fn listen<W: Future<Output = HandlerResult> + Send + 'static>(
         &self,
         broker: &Broker,
-        to: impl TryInto<Subscription, Error: Debug>,
+        pattern: impl TryInto<SubscribeOptions, Error: Debug>,
         describe: impl Fn(&ReceivedEvent) -> String + Send + Sync + 'static,
         handler: impl Fn(ReceivedEvent) -> W + Send + Sync + 'static,
     ) {
-        let (recorder, to): (Self, Subscription) = (self.clone(), to.try_into().unwrap());
+        let (recorder, pattern): (Self, SubscribeOptions) =
+            (self.clone(), pattern.try_into().unwrap());
         let handler = move |event: ReceivedEvent| {
             recorder.push(describe(&event));
             handler(event)
         };
-        broker.subscribe(to, handler).await.unwrap();
+        broker.subscribe(pattern, handler).await.unwrap();
     }
 }
 
 /// Calls [`Recorder::listen`] on a new recorder.
-async fn listen<W: Future<Output = Handled> + Send + 'static>(
+async fn listen<W: Future<Output = HandlerResult> + Send + 'static>(
     broker: &Broker,
-    to: impl TryInto<Subscription, Error: Debug>,
+    pattern: impl TryInto<SubscribeOptions, Error: Debug>,
     describe: impl Fn(&ReceivedEvent) -> String + Send + Sync + 'static,
     handler: impl Fn(ReceivedEvent) -> W + Send + Sync + 'static,
 ) -> Recorder {
     let recorder = Recorder::default();
-    recorder.listen(broker, to, describe, handler).await;
+    recorder.listen(broker, pattern, describe, handler).await;
     recorder
 }
 
@@ -277,12 +290,12 @@ fn ok<T, E>(_: T) -> Ready<Result<(), E>> {
     ready(Ok(()))
 }
 
-fn stuck(_: ReceivedEvent) -> Pending<Handled> {
+fn hang(_: ReceivedEvent) -> Pending<HandlerResult> {
     pending()
 }
 
 /// Returns a handler that fails with `error` on the first `attempts` attempts.
-fn failing(attempts: u32, error: HandlerError) -> impl Fn(ReceivedEvent) -> Ready<Handled> {
+fn failing(attempts: u32, error: HandlerError) -> impl Fn(ReceivedEvent) -> Ready<HandlerResult> {
     move |event| ready(if event.attempt <= attempts { Err(error.clone()) } else { Ok(()) })
 }
 
@@ -314,14 +327,14 @@ impl Gate {
     }
 }
 
-fn spawn_close(broker: &Broker, timeout: Duration) -> JoinHandle<Closed> {
+fn spawn_close(broker: &Broker, timeout: Duration) -> JoinHandle<ShutdownReport> {
     let broker = broker.clone();
     tokio::spawn(async move { broker.close(timeout).await })
 }
 
 /// Calls a tool of `mail`.
 fn spawn_request<I: Serialize + Send + Sync + 'static>(
-    broker: &Broker<impl crate::Has<crate::Asking>>,
+    broker: &Broker<impl crate::Has<crate::RequestOnly>>,
     tool: &str,
     input: I,
     timeout: Duration,
@@ -338,6 +351,6 @@ fn assert_error<T: Debug>(result: Result<T, impl ToString>, part: &str) {
 }
 
 #[track_caller]
-fn assert_closed(closed: Closed, finished: u64, released: u64) {
-    assert_eq!(closed, Closed { finished, released, ..Closed::default() });
+fn assert_shutdown(report: ShutdownReport, finished: u64, released: u64) {
+    assert_eq!(report, ShutdownReport { finished, released, ..ShutdownReport::default() });
 }

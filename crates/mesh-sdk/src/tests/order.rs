@@ -12,8 +12,8 @@ type Data = (char, u32, u32);
 
 const TRANSPORTS: [&[Capability]; 2] = [&[], &[Capability::DelayedNak]];
 
-fn by_key() -> Subscription {
-    Subscription::new(filter("mail.sent")).ordered_by(|event| event.decode::<Data>().unwrap().0)
+fn by_key() -> SubscribeOptions {
+    SubscribeOptions::new(filter("mail.sent")).ordered_by(|event| event.decode::<Data>().unwrap().0)
 }
 
 fn describe(event: &ReceivedEvent) -> String {
@@ -34,45 +34,47 @@ async fn publish_series(fixture: &Fixture, count: u32) {
 }
 
 #[tokio::test]
-async fn retry_holds_back_later_events_of_its_key_only() {
+async fn retry_blocks_only_later_events_with_same_key() {
     for without in TRANSPORTS {
         let (fixture, audit, fake) = Fixture::with_fake(without, 1).await;
-        let seen = listen_in_order(&audit).await;
+        let runs = listen_in_order(&audit).await;
         for data in [('a', 1, 2), ('a', 2, 0), ('b', 1, 0), ('a', 3, 1)] {
             fixture.publish(data).await;
         }
-        assert_eq!(seen.wait(2).await, ["a1 #1", "b1 #1"]);
-        assert_eq!(audit.health().held_back_events, 2);
+        assert_eq!(runs.wait(2).await, ["a1 #1", "b1 #1"]);
+        assert_eq!(audit.health().ordering_blocked_events, 2);
         fixture.advance(3 * SECOND).await;
-        assert_eq!(seen.read()[2..], ["a1 #2", "a1 #3", "a2 #1", "a3 #1"]);
+        assert_eq!(runs.read()[2..], ["a1 #2", "a1 #3", "a2 #1", "a3 #1"]);
         fixture.advance(SECOND).await;
         assert_eq!(fake.calls.read(), ["consume", "ack", "ack", "ack", "ack"]);
-        assert_eq!(audit.health().held_back_events, 0);
+        assert_eq!(audit.health().ordering_blocked_events, 0);
     }
 }
 
 #[tokio::test]
 async fn dead_lettered_event_unblocks_its_key() {
     let (fixture, audit) = Fixture::with_audit().await;
-    let seen = listen_in_order(&audit).await;
+    let runs = listen_in_order(&audit).await;
     fixture.publish("has no key").await;
-    fixture.expect_dead(DeadReason::Terminated, 1, "the ordering key function panicked").await;
+    fixture
+        .expect_dead_letter(DeadLetterReason::Terminated, 1, "the ordering key function panicked")
+        .await;
     fixture.publish(('a', 1, 99)).await;
     fixture.publish(('a', 2, 0)).await;
     fixture.advance(15 * SECOND).await;
-    assert_eq!(seen.read(), ["a1 #1", "a1 #2", "a1 #3", "a1 #4", "a1 #5", "a2 #1"]);
-    fixture.expect_dead(DeadReason::Terminated, 1, "not yet").await;
+    assert_eq!(runs.read(), ["a1 #1", "a1 #2", "a1 #3", "a1 #4", "a1 #5", "a2 #1"]);
+    fixture.expect_dead_letter(DeadLetterReason::Terminated, 1, "not yet").await;
 }
 
 #[tokio::test]
-async fn held_back_events_are_bounded_by_the_in_flight_limit() {
+async fn blocked_events_are_bounded_by_prefetch() {
     let (fixture, audit, _) = Fixture::with_fake(&[Capability::DelayedNak], 1).await;
-    let seen = listen_in_order(&audit).await;
+    let runs = listen_in_order(&audit).await;
     publish_series(&fixture, 200).await;
-    assert_eq!((fixture.backlog().await, audit.health().held_back_events), ((81, 119), 80));
+    assert_eq!((fixture.backlog().await, audit.health().ordering_blocked_events), ((81, 119), 80));
     fixture.advance(SECOND).await;
     let expected: Vec<_> = (1..200).map(|number| format!("a{number} #1")).collect();
-    assert_eq!(seen.wait(201).await[2..], expected);
+    assert_eq!(runs.wait(201).await[2..], expected);
 }
 
 #[tokio::test]
@@ -91,8 +93,8 @@ async fn close_requeues_in_order_after_dropping_the_consumer() {
     let (fixture, audit, fake) = Fixture::with_fake(&[], 1).await;
     listen_in_order(&audit).await;
     publish_series(&fixture, 4).await;
-    fixture.settle().await;
-    assert_closed(audit.close(10 * SECOND).await, 0, 4);
+    fixture.run_until_idle().await;
+    assert_shutdown(audit.close(10 * SECOND).await, 0, 4);
     assert_eq!(fake.calls.read(), ["consume", "dropped", "nak", "nak", "nak", "nak"]);
     let other = fixture.audit().concurrency(1).build().unwrap();
     assert_eq!(listen_in_order(&other).await.wait(4).await, ["a0 #2", "a1 #2", "a2 #2", "a3 #2"]);
@@ -101,17 +103,17 @@ async fn close_requeues_in_order_after_dropping_the_consumer() {
 #[tokio::test]
 async fn close_keeps_later_events_while_an_earlier_one_runs() {
     let ((fixture, audit), gate) = (Fixture::with_audit().await, Gate::default());
-    let seen = listen(&audit, by_key(), describe, gate.handler()).await;
+    let runs = listen(&audit, by_key(), describe, gate.handler()).await;
     publish_series(&fixture, 2).await;
-    fixture.settle().await;
+    fixture.run_until_idle().await;
     let other = fixture.audit().build().unwrap();
-    let seen_by_other = listen_in_order(&other).await;
+    let other_runs = listen_in_order(&other).await;
     let close = spawn_close(&audit, 10 * SECOND);
     fixture.advance(SECOND).await;
-    assert!(seen_by_other.read().is_empty());
+    assert!(other_runs.read().is_empty());
     gate.open();
-    assert_closed(close.await.unwrap(), 1, 1);
-    assert_eq!([seen.read(), seen_by_other.wait(1).await], [["a0 #1"], ["a1 #2"]]);
+    assert_shutdown(close.await.unwrap(), 1, 1);
+    assert_eq!([runs.read(), other_runs.wait(1).await], [["a0 #1"], ["a1 #2"]]);
 }
 
 #[derive(Default)]
@@ -123,7 +125,11 @@ struct History {
 }
 
 /// Takes a time that depends on the event, and then fails, rejects or succeeds.
-async fn run(event: ReceivedEvent, clock: ManualClock, history: Arc<Mutex<History>>) -> Handled {
+async fn run(
+    event: ReceivedEvent,
+    clock: ManualClock,
+    history: Arc<Mutex<History>>,
+) -> HandlerResult {
     let (key, number, failures) = event.decode::<Data>()?;
     {
         let mut history = history.lock();
@@ -142,31 +148,29 @@ async fn order_holds_under_random_keys_failures_and_timing() {
     const EVENTS: u32 = 80;
     let mut max_running = 0;
     for seed in 0..40 {
-        let mut random = StdRng::seed_from_u64(seed);
-        let (without, concurrency) =
-            (TRANSPORTS[random.random_range(0..2)], random.random_range(1..9));
+        let mut rng = StdRng::seed_from_u64(seed);
+        let (without, concurrency) = (TRANSPORTS[rng.random_range(0..2)], rng.random_range(1..9));
         let (fixture, audit, _) = Fixture::with_fake(without, concurrency).await;
-        if random.random() {
+        if rng.random() {
             // Start the consumer, so that early events wait in the SDK for their handler.
             audit.subscribe("mail.lost", ok).await.unwrap();
         }
         let history = Arc::new(Mutex::new(History::default()));
         let mut expected: BTreeMap<char, Vec<(u32, u32)>> = BTreeMap::new();
-        let subscribe_at = random.random_range(0..EVENTS);
+        let subscribe_at = rng.random_range(0..EVENTS);
         for number in 0..EVENTS {
             if number == subscribe_at {
                 let (clock, history) = (fixture.clock.clone(), Arc::clone(&history));
                 let handler = move |event| run(event, clock.clone(), Arc::clone(&history));
                 audit.subscribe(by_key(), handler).await.unwrap();
             }
-            let key = random.random_range('a'..='e');
-            let failures: u32 =
-                if random.random_ratio(1, 4) { random.random_range(1..7) } else { 0 };
+            let key = rng.random_range('a'..='e');
+            let failures: u32 = if rng.random_ratio(1, 4) { rng.random_range(1..7) } else { 0 };
             fixture.publish((key, number, failures)).await;
             let attempts = 1..=(failures + 1).min(5);
             expected.entry(key).or_default().extend(attempts.map(|attempt| (number, attempt)));
-            if random.random_ratio(1, 5) {
-                fixture.advance(Duration::from_millis(random.random_range(0..700))).await;
+            if rng.random_ratio(1, 5) {
+                fixture.advance(Duration::from_millis(rng.random_range(0..700))).await;
             }
         }
         fixture.advance(16 * SECOND * EVENTS).await;

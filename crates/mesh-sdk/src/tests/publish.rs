@@ -10,12 +10,13 @@ async fn handler_receives_the_event_and_its_metadata() {
         let (schema, cause) = (event.schema().unwrap(), event.causation().unwrap());
         format!("{module}.{name} {id} {node} {time} {schema} {cause} {data}")
     };
-    let seen = listen(&audit, "mail.sent", describe, ok).await;
-    let sent = Emission::new(event_name("sent")).schema("2").caused_by(EventId::new("e7").unwrap());
+    let runs = listen(&audit, "mail.sent", describe, ok).await;
+    let sent =
+        OutgoingEvent::new(event_name("sent")).schema("2").caused_by(EventId::new("e7").unwrap());
     let published = fixture.mail.publish(sent, &[7]).await.unwrap();
     assert_eq!(published.sequence, Some(1));
     let expected = format!("mail.sent {} n1 {} 2 e7 [7]", published.id, fixture.clock.now());
-    assert_eq!(seen.wait(1).await, [expected]);
+    assert_eq!(runs.wait(1).await, [expected]);
 }
 
 #[tokio::test]
@@ -29,10 +30,10 @@ async fn event_published_by_a_handler_names_its_cause() {
         let mail = mail.clone();
         async move { Ok(mail.publish("lost", &()).await.map(drop)?) }
     };
-    let seen = listen(&audit, "mail.sent", cause, publish).await;
-    seen.listen(&audit, "mail.lost", cause, ok).await;
+    let runs = listen(&audit, "mail.sent", cause, publish).await;
+    runs.listen(&audit, "mail.lost", cause, ok).await;
     let root = fixture.mail.publish("sent", &()).await.unwrap();
-    assert_eq!(seen.wait(2).await, ["", root.id.as_str()]);
+    assert_eq!(runs.wait(2).await, ["", root.id.as_str()]);
 }
 
 #[tokio::test]
@@ -49,7 +50,7 @@ async fn invalid_publish_fails_and_stores_nothing() {
 #[tokio::test]
 async fn permanent_disconnect_is_not_retried() {
     let Fixture { clock, broker, mail, .. } = Fixture::new().await;
-    broker.sever(mail.principal());
+    broker.disconnect(mail.principal());
     let publish = tokio::spawn(async move { mail.publish("sent", &()).await });
     clock.advance(Duration::ZERO).await;
     assert!(publish.is_finished());

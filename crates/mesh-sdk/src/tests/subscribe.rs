@@ -21,13 +21,13 @@ async fn pattern_must_be_covered_by_the_manifest() {
 #[tokio::test]
 async fn invalid_event_is_dead_lettered_without_running_a_handler() {
     let (fixture, audit) = Fixture::with_audit().await;
-    let seen = listen(&audit, "mail.sent", attempt, ok).await;
+    let runs = listen(&audit, "mail.sent", attempt, ok).await;
     fixture.append(fixture.event("vault", "forged")).await;
-    fixture.expect_dead(DeadReason::Unverifiable, 1, "").await;
+    fixture.expect_dead_letter(DeadLetterReason::Unverifiable, 1, "").await;
     fixture.append(Message::new(event("mail", "sent"), "not json")).await;
-    fixture.expect_dead(DeadReason::Undecodable, 1, "").await;
+    fixture.expect_dead_letter(DeadLetterReason::Undecodable, 1, "").await;
     fixture.replay("e-1").await;
-    assert_eq!(seen.wait(1).await, ["#1"]);
+    assert_eq!(runs.wait(1).await, ["#1"]);
 }
 
 #[tokio::test]
@@ -35,9 +35,9 @@ async fn concurrency_limits_events_and_each_tool_separately() {
     for (concurrency, running) in [(0, 1), (3, 3), (usize::MAX, 8)] {
         let (fixture, audit, _) = Fixture::with_fake(&[], concurrency).await;
         let mail = fixture.fake("mail").builder().concurrency(concurrency).build().unwrap();
-        let seen = listen(&audit, "mail.sent", attempt, stuck).await;
+        let runs = listen(&audit, "mail.sent", attempt, hang).await;
         for tool in ["send", "count"] {
-            let calls = seen.clone();
+            let calls = runs.clone();
             let handler = move |_| {
                 calls.push(tool);
                 pending::<Result<(), ToolFailure>>()
@@ -48,8 +48,8 @@ async fn concurrency_limits_events_and_each_tool_separately() {
             fixture.publish(()).await;
             drop(["send", "count"].map(|tool| spawn_request(&audit, tool, (), SECOND)));
         }
-        fixture.settle().await;
-        assert_eq!(["#1", "send", "count"].map(|entry| seen.count(entry)), [running; 3]);
+        fixture.run_until_idle().await;
+        assert_eq!(["#1", "send", "count"].map(|entry| runs.count(entry)), [running; 3]);
     }
 }
 
@@ -68,66 +68,68 @@ async fn event_waits_for_its_handler_and_respects_the_concurrency_limit() {
     fixture.advance(20 * SECOND).await;
     assert_eq!((fixture.backlog().await, fake.calls.count("ack")), ((3, 0), 0));
     let gate = Gate::default();
-    let seen = listen(&audit, "mail.lost", attempt, gate.handler()).await;
+    let runs = listen(&audit, "mail.lost", attempt, gate.handler()).await;
     for started in 1..=3 {
-        fixture.settle().await;
-        assert_eq!(seen.read(), vec!["#1"; started]);
+        fixture.run_until_idle().await;
+        assert_eq!(runs.read(), vec!["#1"; started]);
         gate.open();
     }
-    assert_eq!((fixture.backlog().await, audit.health().unhandled_events), ((0, 0), 0));
+    assert_eq!((fixture.backlog().await, audit.health().events_awaiting_handler), ((0, 0), 0));
 }
 
 #[tokio::test]
 async fn unhandled_events_block_others_only_at_the_brokers_limit() {
     let (fixture, audit, _) = Fixture::with_fake(&[], 1).await;
-    let seen = listen(&audit, "mail.sent", attempt, ok).await;
+    let runs = listen(&audit, "mail.sent", attempt, ok).await;
     publish_unhandled(&fixture, 999).await;
     fixture.publish(()).await;
-    seen.wait(1).await;
-    assert_eq!((fixture.backlog().await, audit.health().unhandled_events), ((999, 0), 999));
+    runs.wait(1).await;
+    assert_eq!((fixture.backlog().await, audit.health().events_awaiting_handler), ((999, 0), 999));
     publish_unhandled(&fixture, 1).await;
     fixture.publish(()).await;
     assert_eq!(fixture.backlog().await, (1_000, 1));
     // Five attempts of 30 s, and 15 s of delays between them.
     fixture.advance(164 * SECOND).await;
-    assert_eq!(seen.read().len(), 1);
+    assert_eq!(runs.read().len(), 1);
     fixture.advance(SECOND).await;
-    seen.wait(2).await;
+    runs.wait(2).await;
 }
 
 #[tokio::test]
 async fn fewer_unhandled_events_are_held_without_delayed_nak() {
     let (fixture, audit, _) = Fixture::with_fake(&[Capability::DelayedNak], 1).await;
-    let seen = listen(&audit, "mail.sent", attempt, ok).await;
+    let runs = listen(&audit, "mail.sent", attempt, ok).await;
     for (count, backlog) in [(64, (64, 0)), (10, (65, 10))] {
         publish_unhandled(&fixture, count).await;
         fixture.publish(()).await;
         assert_eq!(fixture.backlog().await, backlog);
     }
-    assert_eq!(audit.health().unhandled_events, 65, "one keeps the running permit");
-    seen.listen(&audit, "mail.lost", attempt, ok).await;
-    seen.wait(76).await;
+    assert_eq!(audit.health().events_awaiting_handler, 65, "one keeps the running permit");
+    runs.listen(&audit, "mail.lost", attempt, ok).await;
+    runs.wait(76).await;
     assert_eq!(fixture.backlog().await, (0, 0));
 }
 
 #[tokio::test]
 async fn unhandled_event_is_requeued_with_backoff_and_logged_once() {
     for (without, nak) in [(&[][..], "delayed nak"), (&[Capability::DelayedNak], "nak")] {
-        Log::begin();
+        Log::start_capture();
         let (fixture, audit, fake) = Fixture::with_fake(without, 16).await;
         audit.subscribe("mail.sent", ok).await.unwrap();
         publish_unhandled(&fixture, 1).await;
-        fixture.settle().await;
+        fixture.run_until_idle().await;
         assert!(Log::read().warnings.is_empty(), "a handler may still be registered");
         for delay in [1, 2, 4, 8] {
             fixture.advance((30 + delay) * SECOND - MILLISECOND).await;
-            assert_eq!(audit.health().unhandled_events, 0);
+            assert_eq!(audit.health().events_awaiting_handler, 0);
             fixture.advance(MILLISECOND).await;
-            assert_eq!(audit.health().unhandled_events, 1);
+            assert_eq!(audit.health().events_awaiting_handler, 1);
         }
         fixture.advance(30 * SECOND).await;
         assert_eq!(fake.calls.count(nak), 4);
-        fixture.expect_dead(DeadReason::Terminated, 5, "no handler for mail.lost").await;
+        fixture
+            .expect_dead_letter(DeadLetterReason::Terminated, 5, "no handler for mail.lost")
+            .await;
         let warnings = Log::read().warnings;
         assert!(matches!(&*warnings, [only] if only.contains("mail.lost")), "{warnings:?}");
     }

@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 
 use super::*;
 use crate::serve::is_authorized;
-use crate::{Asking, HandleError};
+use crate::{HandleError, RequestOnly};
 
 /// Serves `mail.send`, whose input names its behaviour, and records each caller.
 async fn serve(fixture: &Fixture) -> Recorder {
@@ -77,7 +77,7 @@ async fn request_errors_are_distinguished() {
     let call = async |tool: (&str, &str)| audit.request::<_, _, u64>(tool, "echo").await;
     assert!(matches!(call(("mail", "delete")).await, Err(RequestError::Denied(_))));
     assert!(matches!(call(("vault", "open")).await, Err(RequestError::Unavailable(_))));
-    assert!(matches!(call(("mail", "send")).await, Err(RequestError::OutputShape(_))));
+    assert!(matches!(call(("mail", "send")).await, Err(RequestError::OutputType(_))));
     assert!(matches!(send(&audit, &"x".repeat(2 << 20)).await, Err(RequestError::TooLarge(_))));
     assert!(matches!(send(&audit, "time out").await, Err(RequestError::TimedOut(_))));
     let hanging = spawn_request(&audit, "send", "hang", SECOND);
@@ -86,17 +86,17 @@ async fn request_errors_are_distinguished() {
 }
 
 #[tokio::test]
-async fn refused_reply_is_counted_and_the_tool_stays_bound() {
+async fn denied_reply_is_counted_and_tool_stays_active() {
     let (fixture, audit) = Fixture::with_audit().await;
     let no_replies = permissions(&module("n1", "mail"), &[], &["mesh.tools.mail.send"]);
     let mail = fixture.broker.connect(module("n1", "mail"), no_replies).unwrap();
     let mail = Broker::builder(mail).build().unwrap();
     mail.handle("send", ok).await.unwrap();
-    for lost in 1..=2 {
+    for failed in 1..=2 {
         let call = spawn_request(&audit, "send", (), SECOND);
         fixture.advance(SECOND).await;
         assert!(matches!(call.await.unwrap(), Err(RequestError::TimedOut(_))));
-        assert_eq!((mail.health().lost_answers, mail.health().is_well()), (lost, true));
+        assert_eq!((mail.health().failed_replies, mail.health().is_healthy()), (failed, true));
     }
 }
 
@@ -130,11 +130,12 @@ fn only_the_controller_is_authorized_for_provisioning_tools() {
 }
 
 #[tokio::test]
-async fn provisioning_call_from_an_unproven_caller_gets_no_reply() {
+async fn unauthenticated_provisioning_call_gets_no_reply() {
     let fixture = Fixture::new().await;
     let mail =
         fixture.fake("mail").without(&[Capability::ScopedReplies]).builder().build().unwrap();
-    let controller = Broker::builder(fixture.controller.clone()).build_only::<Asking>().unwrap();
+    let controller =
+        Broker::builder(fixture.controller.clone()).build_scoped::<RequestOnly>().unwrap();
     for tool in ["send", "provision_grant", "provision_withdraw"] {
         mail.handle(tool, ok).await.unwrap();
         let call = spawn_request(&controller, tool, (), SECOND);

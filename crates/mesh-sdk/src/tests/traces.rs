@@ -15,8 +15,8 @@ fn trace() -> TraceContext {
     TraceContext::read([("traceparent", PARENT), ("tracestate", STATE), ("baggage", BAGGAGE)])
 }
 
-fn traced(trace: TraceContext) -> Emission {
-    Emission::new(event_name("sent")).traced(trace)
+fn event_with_trace(trace: TraceContext) -> OutgoingEvent {
+    OutgoingEvent::new(event_name("sent")).trace_context(trace)
 }
 
 /// On `mail.sent`, `audit` publishes `seen` and calls `mail.send`, which publishes `lost`.
@@ -72,7 +72,7 @@ fn with_headers(message: Message, headers: &[(&'static str, &str)]) -> Message {
 #[tokio::test]
 async fn each_message_continues_the_trace_with_a_new_span_id() {
     let fixture = start(None).await;
-    fixture.mail.publish(traced(trace()), &()).await.unwrap();
+    fixture.mail.publish(event_with_trace(trace()), &()).await.unwrap();
     let mut parents = std::collections::BTreeSet::from([PARENT.to_owned()]);
     for event in ["mail.sent", "audit.seen", "mail.lost"] {
         assert!(parents.insert(expect_continued(&fixture, event).await));
@@ -103,14 +103,14 @@ async fn invalid_trace_headers_are_dropped_and_the_event_is_handled() {
         assert_eq!((sent.tracestate, sent.baggage), (None, None));
     }
     let invalid = [("traceparent", "x"), ("tracestate", "é"), ("baggage", " a=b\t")];
-    fixture.mail.publish(traced(TraceContext::read(invalid)), &()).await.unwrap();
+    fixture.mail.publish(event_with_trace(TraceContext::read(invalid)), &()).await.unwrap();
     assert_eq!(trace_of(&fixture, "mail.sent").await, TraceContext::read([("baggage", "a=b")]));
 }
 
 #[tokio::test]
 async fn request_carries_an_explicit_trace_and_survives_an_invalid_one() {
     let fixture = start(None).await;
-    let request = ToolRequest::new(module_name("mail"), tool_name("send")).traced(trace());
+    let request = ToolRequest::new(module_name("mail"), tool_name("send")).trace_context(trace());
     let audit = fixture.audit().build().unwrap();
     assert!(audit.request::<_, _, bool>(request, &()).await.unwrap());
     expect_continued(&fixture, "mail.lost").await;
@@ -119,7 +119,7 @@ async fn request_carries_an_explicit_trace_and_survives_an_invalid_one() {
     assert!(trace_of(&fixture, "mail.lost").await.is_empty());
 }
 
-/// Records what it extracts and injects a fixed context. Without one it panics.
+/// Records each extracted `tracestate` and injects a fixed context. Panics if it has no context.
 struct FixedPropagator(Option<TraceContext>, Recorder);
 
 impl Propagator for FixedPropagator {
@@ -139,7 +139,7 @@ async fn propagators_context_takes_precedence_and_keeps_the_baggage() {
     let extracted = Recorder::default();
     let propagator = FixedPropagator(Some(TraceContext::read([own])), extracted.clone());
     let fixture = start(Some(Arc::new(propagator))).await;
-    fixture.mail.publish(traced(trace()), &()).await.unwrap();
+    fixture.mail.publish(event_with_trace(trace()), &()).await.unwrap();
     let expected = TraceContext::read([own, ("baggage", BAGGAGE)]);
     assert_eq!(trace_of(&fixture, "audit.seen").await, expected);
     assert_eq!(extracted.read(), [STATE]);
@@ -149,7 +149,7 @@ async fn propagators_context_takes_precedence_and_keeps_the_baggage() {
 async fn sdk_propagates_if_the_propagator_is_empty_or_panics() {
     for context in [Some(TraceContext::default()), None] {
         let fixture = start(Some(Arc::new(FixedPropagator(context, Recorder::default())))).await;
-        fixture.mail.publish(traced(trace()), &()).await.unwrap();
+        fixture.mail.publish(event_with_trace(trace()), &()).await.unwrap();
         expect_continued(&fixture, "audit.seen").await;
     }
 }

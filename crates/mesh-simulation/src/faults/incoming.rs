@@ -12,8 +12,8 @@ use futures_util::Stream as _;
 use futures_util::stream::unfold;
 use mesh_core::message::{Headers, Message};
 use mesh_core::port::{
-    Answer, Call, Delivery, ErrorKind, Incoming, Operation, ReceiveError, Settlement,
-    TransportError, Verdict,
+    AckKind, Acker, Call, Delivery, ErrorKind, Incoming, Operation, ReceiveError, Replier,
+    TransportError,
 };
 use parking_lot::Mutex;
 use tokio::sync::Notify;
@@ -60,14 +60,14 @@ impl Context {
     ) -> Result<(), TransportError> {
         let (link, subject) = (&self.link, message.subject().as_str());
         if link.downtime().is_some() {
-            return Err(link.error(operation).about(subject));
+            return Err(link.error(operation).with_subject(subject));
         }
         let effects = link.inject(point, message.subject());
         if effects.crash {
             link.crash();
         }
         if effects.crash || effects.disconnected {
-            return Err(link.error(operation).about(subject));
+            return Err(link.error(operation).with_subject(subject));
         }
         if !effects.delay.is_zero() {
             link.while_connected(operation, subject, link.clock.sleep(effects.delay)).await?;
@@ -77,8 +77,8 @@ impl Context {
         }
         link.while_connected(operation, subject, send).await??;
         if effects.unconfirmed {
-            let error = TransportError::new(ErrorKind::TimedOut, operation).about(subject);
-            return Err(error.detail("injected loss of the confirmation"));
+            let error = TransportError::new(ErrorKind::TimedOut, operation).with_subject(subject);
+            return Err(error.with_detail("injected loss of the confirmation"));
         }
         Ok(())
     }
@@ -138,15 +138,15 @@ impl Inbound for Delivery {
     }
 
     fn intercept(self, context: &Context, abandoned: &Arc<Abandoned>) -> Self {
-        let acker = Acker::new(&self, context, abandoned);
+        let acker = FaultyAcker::new(&self, context, abandoned);
         let (message, info) = (self.message().clone(), *self.info());
         let original = Arc::new(Mutex::new(Some(Arc::new(self))));
         context.link.unacked.add(&original);
-        Self::new(message, info, Box::new(Acker { original: Some(original), ..acker }))
+        Self::new(message, info, Box::new(FaultyAcker { original: Some(original), ..acker }))
     }
 
     fn duplicate(&self, context: &Context, abandoned: &Arc<Abandoned>) -> Option<Self> {
-        let acker = Acker::new(self, context, abandoned);
+        let acker = FaultyAcker::new(self, context, abandoned);
         Some(Self::new(self.message().clone(), *self.info(), Box::new(acker)))
     }
 
@@ -169,23 +169,23 @@ impl Inbound for Call {
 
     fn intercept(self, context: &Context, _: &Arc<Abandoned>) -> Self {
         let (message, caller) = (self.message().clone(), self.caller().cloned());
-        let arrived = self.arrived();
-        let replier = Replier { context: context.clone(), call: self };
+        let arrived = self.received_at();
+        let replier = FaultyReplier { context: context.clone(), call: self };
         let call = Self::new(message, caller, Box::new(replier));
         match arrived {
-            Some(at) => call.arrived_at(at),
+            Some(at) => call.with_received_at(at),
             None => call,
         }
     }
 }
 
-struct Replier {
+struct FaultyReplier {
     context: Context,
     call: Call,
 }
 
 #[async_trait]
-impl Answer for Replier {
+impl Replier for FaultyReplier {
     async fn send(
         self: Box<Self>,
         mut headers: Headers,
@@ -197,12 +197,12 @@ impl Answer for Replier {
             trace::set_request_id(&mut headers, id);
         }
         context.transit().await;
-        let send = call.answer(headers, payload);
-        context.respond(InjectionPoint::Answer, Operation::Answer, &request, send).await
+        let send = call.reply(headers, payload);
+        context.respond(InjectionPoint::Reply, Operation::Reply, &request, send).await
     }
 }
 
-struct Acker {
+struct FaultyAcker {
     context: Context,
     abandoned: Arc<Abandoned>,
     message: Message,
@@ -211,7 +211,7 @@ struct Acker {
     original: Option<Arc<Mutex<Option<Arc<Delivery>>>>>,
 }
 
-impl Acker {
+impl FaultyAcker {
     fn new(delivery: &Delivery, context: &Context, abandoned: &Arc<Abandoned>) -> Self {
         Self {
             context: context.clone(),
@@ -234,13 +234,13 @@ impl Acker {
     }
 
     fn requeued(&self, operation: Operation) -> TransportError {
-        self.context.link.error(operation).about(self.message.subject())
+        self.context.link.error(operation).with_subject(self.message.subject())
     }
 }
 
 #[async_trait]
-impl Settlement for Acker {
-    async fn settle(self: Box<Self>, verdict: Verdict) -> Result<(), TransportError> {
+impl Acker for FaultyAcker {
+    async fn settle(self: Box<Self>, ack_kind: AckKind) -> Result<(), TransportError> {
         let Self { context, message, attempt, .. } = &*self;
         if let Some(observer) = context.observer.as_ref().filter(|_| !context.link.is_crashed()) {
             observer.before_settle(&context.link.principal, message);
@@ -248,7 +248,7 @@ impl Settlement for Acker {
         context.transit().await;
         let send = async {
             let delivery = self.take().ok_or_else(|| self.requeued(Operation::Settle))?;
-            delivery.settle(verdict.clone()).await
+            delivery.settle(ack_kind.clone()).await
         };
         let result = match self.original {
             Some(_) => {
@@ -257,8 +257,8 @@ impl Settlement for Acker {
             None => Ok(()),
         };
         self.abandon();
-        let (verdict, error) = (verdict.clone(), result.clone().err());
-        context.record(Some(message), TraceKind::Settled { attempt: *attempt, verdict, error });
+        let (ack_kind, error) = (ack_kind.clone(), result.clone().err());
+        context.record(Some(message), TraceKind::Settled { attempt: *attempt, ack_kind, error });
         context.transit().await;
         result
     }
@@ -394,12 +394,13 @@ impl<T: Inbound> Subscriber<T> {
                 return error.map(Err);
             }
             let paused = Some(self.paused_until).filter(|until| *until > now);
-            let has_room = self.delayed.len() + self.reordered.len() < MAX_BUFFERED;
+            let has_capacity = self.delayed.len() + self.reordered.len() < MAX_BUFFERED;
             let delayed = self.delayed.front().map(|(at, _)| *at);
             let reordered = self.reordered.iter().map(|(_, at, _)| *at).min();
             let wake = [delayed, reordered, paused, next_expiry].into_iter().flatten().min();
-            let reads = self.is_open() && has_room && paused.is_none();
-            if let Some(item) = self.wait(wake.map(|at| at.saturating_sub(now)), reads).await {
+            let should_read = self.is_open() && has_capacity && paused.is_none();
+            if let Some(item) = self.wait(wake.map(|at| at.saturating_sub(now)), should_read).await
+            {
                 self.accept(item);
             }
         }
@@ -408,20 +409,23 @@ impl<T: Inbound> Subscriber<T> {
 
     fn pop_ready(&mut self, now: Duration) -> Option<Item<T>> {
         let flush = !self.is_open() && self.delayed.is_empty();
-        let ready =
-            self.reordered.iter().position(|(left, at, _)| flush || *left == 0 || *at <= now);
+        let ready = self
+            .reordered
+            .iter()
+            .position(|(remaining, at, _)| flush || *remaining == 0 || *at <= now);
         if let Some((_, _, inbound)) = ready.and_then(|index| self.reordered.remove(index)) {
             return Some(Ok(inbound));
         }
         let (_, item) = self.delayed.pop_front_if(|(at, _)| *at <= now)?;
-        for (left, _, _) in &mut self.reordered {
-            *left = left.saturating_sub(1);
+        for (remaining, _, _) in &mut self.reordered {
+            *remaining = remaining.saturating_sub(1);
         }
         Some(item)
     }
 
-    /// Waits for a state change, the timeout or, if `reads`, an item of the wrapped subscription.
-    async fn wait(&mut self, timeout: Option<Duration>, reads: bool) -> Option<Item<T>> {
+    /// Waits for a state change, the timeout or, if `should_read`, an item of the wrapped
+    /// subscription.
+    async fn wait(&mut self, timeout: Option<Duration>, should_read: bool) -> Option<Item<T>> {
         let next = std::future::poll_fn(|cx| match &mut *self.inner.lock() {
             Some(incoming) => Pin::new(incoming).poll_next(cx),
             None => Poll::Ready(None),
@@ -431,7 +435,7 @@ impl<T: Inbound> Subscriber<T> {
             () = self.context.link.outage_after(self.last_outage) => {}
             () = self.abandoned.added.notified() => {}
             () = self.context.link.sleep(timeout) => {}
-            item = next, if reads => match item {
+            item = next, if should_read => match item {
                 None => self.state = State::Draining(None),
                 Some(Err(error)) if error.is_terminal() => self.state = State::Draining(Some(error)),
                 item => return item,
@@ -481,8 +485,8 @@ impl<T: Inbound> Subscriber<T> {
             let Some(downtime) = link.downtime().filter(|_| !link.is_crashed()) else { return };
             let now = link.clock.monotonic();
             let expiry = self.abandoned.expire(now).map_or(downtime, |at| at.saturating_sub(now));
-            let discards = T::POINT != InjectionPoint::Delivery && self.is_open();
-            self.wait(Some(downtime.min(expiry)), discards).await;
+            let should_discard = T::POINT != InjectionPoint::Delivery && self.is_open();
+            self.wait(Some(downtime.min(expiry)), should_discard).await;
         }
     }
 }

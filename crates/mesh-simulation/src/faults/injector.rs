@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 use siphasher::sip::SipHasher13;
 use tokio::sync::Notify;
 
-use super::plan::{Fault, InjectionPoint, Plan, Rule, selects};
+use super::plan::{Fault, InjectionPoint, Plan, Rule, matches_principal};
 
 /// A fault that was injected.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -37,7 +37,7 @@ pub struct InjectedFault {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct FaultLog {
-    /// The first 65,536 faults. Use [`Faults::watch`] to see all of them.
+    /// The first 65,536 faults. Use [`Faults::on_fault`] to see all of them.
     pub first: Vec<InjectedFault>,
     /// The total number.
     pub count: u64,
@@ -60,7 +60,7 @@ const MAX_LOGGED: usize = 65_536;
 ///     let connection = faults.wrap(connection);
 ///     let lost = Message::new("a.b".parse()?, "lost");
 ///     connection.transport().publish(lost, PublishOptions::default()).await?;
-///     assert_eq!(faults.record().count, 1);
+///     assert_eq!(faults.injected().count, 1);
 ///     Ok(())
 /// }
 /// ```
@@ -111,12 +111,12 @@ impl Faults {
 
     /// Returns the faults injected so far.
     #[must_use]
-    pub fn record(&self) -> FaultLog {
+    pub fn injected(&self) -> FaultLog {
         self.0.state.lock().log.clone()
     }
 
     /// Calls `hook` for each injected fault. The hook must not use a wrapped connection.
-    pub fn watch(&self, hook: impl Fn(&InjectedFault) + Send + Sync + 'static) {
+    pub fn on_fault(&self, hook: impl Fn(&InjectedFault) + Send + Sync + 'static) {
         self.0.state.lock().on_fault = Some(Arc::new(hook));
     }
 
@@ -130,24 +130,24 @@ impl Faults {
         self.0.state.lock().on_crash = Some(Arc::new(hook));
     }
 
-    /// Partitions the matching principals now. `of` has the syntax of [`Rule::of`].
-    pub fn partition(&self, of: &Filter, lasting: Duration) {
-        for link in self.links().iter().filter(|link| selects(of, &link.principal)) {
-            link.partition(lasting);
+    /// Partitions the matching principals now. `filter` has the syntax of [`Rule::principal`].
+    pub fn partition(&self, filter: &Filter, duration: Duration) {
+        for link in self.links().iter().filter(|link| matches_principal(filter, &link.principal)) {
+            link.partition(duration);
         }
     }
 
     /// Crashes the existing connections of the matching principals now.
-    pub fn crash(&self, of: &Filter) {
-        for link in self.links().iter().filter(|link| selects(of, &link.principal)) {
+    pub fn crash(&self, filter: &Filter) {
+        for link in self.links().iter().filter(|link| matches_principal(filter, &link.principal)) {
             link.crash();
         }
     }
 
     /// Simulates a broker restart now.
-    pub fn restart(&self, lasting: Duration) {
+    pub fn restart(&self, duration: Duration) {
         for link in self.links() {
-            let until = link.partition(lasting);
+            let until = link.partition(duration);
             link.unacked.revoke();
             let mut state = self.0.state.lock();
             state.broker_down_until = state.broker_down_until.max(until);
@@ -265,12 +265,12 @@ impl Link {
                 }
                 Fault::Reorder { behind, within } => effects.reorder = Some((behind, within)),
                 Fault::Slow { by } => effects.slow += by,
-                Fault::Partition { lasting } => {
+                Fault::Partition { duration } => {
                     let remaining = rule.to.map_or(Duration::MAX, |to| to.saturating_sub(now));
-                    partition = partition.max(lasting.unwrap_or(remaining));
+                    partition = partition.max(duration.unwrap_or(remaining));
                     effects.disconnected = true;
                 }
-                Fault::Restart { lasting } => restart = restart.max(Some(lasting)),
+                Fault::Restart { duration } => restart = restart.max(Some(duration)),
                 Fault::Crash => effects.crash = true,
             }
             self.log(InjectedFault {
@@ -282,9 +282,9 @@ impl Link {
                 principal: self.principal.clone(),
             });
         }
-        if let Some(lasting) = restart {
+        if let Some(duration) = restart {
             (effects.disconnected, effects.restarted) = (true, true);
-            self.faults.restart(lasting);
+            self.faults.restart(duration);
         }
         if !partition.is_zero() {
             self.partition(partition);
@@ -326,12 +326,12 @@ impl Link {
         state.last_request_id
     }
 
-    /// Starts or extends a partition and returns the time `lasting` from now.
-    pub(crate) fn partition(&self, lasting: Duration) -> Duration {
-        let until = self.clock.monotonic().saturating_add(lasting);
+    /// Starts or extends a partition and returns the time `duration` from now.
+    pub(crate) fn partition(&self, duration: Duration) -> Duration {
+        let until = self.clock.monotonic().saturating_add(duration);
         let mut state = self.faults.0.state.lock();
-        let known = state.partitioned_until.entry(self.principal.clone()).or_default();
-        *known = until.max(*known);
+        let current = state.partitioned_until.entry(self.principal.clone()).or_default();
+        *current = until.max(*current);
         drop(state);
         self.start_outage(|outage| outage.until = outage.until.max(until));
         until
@@ -412,11 +412,11 @@ impl Link {
     ) -> Result<T, TransportError> {
         let last_outage = self.outage().number;
         if self.downtime().is_some() {
-            return Err(self.error(operation).about(subject));
+            return Err(self.error(operation).with_subject(subject));
         }
         tokio::select! {
             biased;
-            () = self.outage_after(last_outage) => Err(self.error(operation).about(subject)),
+            () = self.outage_after(last_outage) => Err(self.error(operation).with_subject(subject)),
             value = future => Ok(value),
         }
     }
@@ -425,9 +425,9 @@ impl Link {
     pub(super) fn error(&self, operation: Operation) -> TransportError {
         let error = TransportError::new(ErrorKind::Disconnected, operation);
         if self.is_crashed() {
-            error.detail("injected crash").retry(false)
+            error.with_detail("injected crash").with_retryable(false)
         } else {
-            error.detail("injected outage")
+            error.with_detail("injected outage")
         }
     }
 }
@@ -437,10 +437,10 @@ fn random(seed: u64, rule: u32, principal: &Principal, index: u64) -> [u64; 2] {
     let (kind, name) = principal.inbox_tokens();
     let key =
         SipHasher13::new_with_keys(seed, rule.into()).hash(format!("{kind}.{name}").as_bytes());
-    [0, 1].map(|lane| {
+    [0, 1].map(|word| {
         let mut hasher = SipHasher13::new_with_keys(seed, key);
         hasher.write(&index.to_le_bytes());
-        hasher.write_u8(lane);
+        hasher.write_u8(word);
         hasher.finish()
     })
 }

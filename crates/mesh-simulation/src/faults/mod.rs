@@ -10,5 +10,5 @@ pub use plan::{Fault, InjectionPoint, Plan, PlanError, Rate, Rule};
 #[cfg(feature = "simulator")]
 pub(crate) use {
     injector::Link,
-    plan::{DurationText, Seed},
+    plan::{DurationString, Seed},
 };

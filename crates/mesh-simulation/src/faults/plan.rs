@@ -48,12 +48,12 @@ pub enum Fault {
     /// Disconnects one connection from the broker.
     Partition {
         /// The length of the partition. `None` lasts until the rule's [`to`](Rule::to).
-        lasting: Option<Duration>,
+        duration: Option<Duration>,
     },
     /// Disconnects every connection and requeues all unacknowledged deliveries.
     Restart {
         /// The length of the outage.
-        lasting: Duration,
+        duration: Duration,
     },
     /// Ends the connection permanently, as if its process had been killed.
     Crash,
@@ -79,12 +79,12 @@ impl Fault {
     /// Returns the points at which this fault can be injected.
     #[must_use]
     pub const fn injection_points(&self) -> &'static [InjectionPoint] {
-        use InjectionPoint::{Answer, Append, Call, Delivery, Message, Publish, Request, Settle};
+        use InjectionPoint::{Append, Call, Delivery, Message, Publish, Reply, Request, Settle};
         match self {
-            Self::Unconfirmed => &[Publish, Append, Request, Answer, Settle],
+            Self::Unconfirmed => &[Publish, Append, Request, Reply, Settle],
             Self::Duplicate { .. } => &[Publish, Append, Request, Message, Delivery],
             Self::Reorder { .. } | Self::Slow { .. } => &[Message, Delivery, Call],
-            _ => &[Publish, Append, Request, Answer, Settle, Message, Delivery, Call],
+            _ => &[Publish, Append, Request, Reply, Settle, Message, Delivery, Call],
         }
     }
 
@@ -100,8 +100,8 @@ impl Fault {
             | Self::Delay { jitter: duration, .. }
             | Self::Slow { by: duration }
             | Self::Reorder { within: duration, .. }
-            | Self::Restart { lasting: duration }
-            | Self::Partition { lasting: Some(duration) } => {
+            | Self::Restart { duration }
+            | Self::Partition { duration: Some(duration) } => {
                 let millis = u64::try_from(duration.as_millis() / 2).unwrap_or(u64::MAX);
                 *duration = Duration::from_millis(millis);
             }
@@ -129,7 +129,7 @@ pub enum InjectionPoint {
     /// `Requests::request`.
     Request,
     /// The reply to an incoming request.
-    Answer,
+    Reply,
     /// The ack, nak or termination of a delivery.
     Settle,
     /// An incoming at-most-once message.
@@ -156,7 +156,7 @@ impl Rate {
 
     /// Creates a rate from a percentage, capped at 100.
     #[must_use]
-    pub const fn per_cent(count: u8) -> Self {
+    pub const fn percent(count: u8) -> Self {
         Self::millionths(count as u32 * 10_000)
     }
 
@@ -171,14 +171,14 @@ impl Rate {
 ///
 /// Operations are counted per principal, across all of its connections.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(try_from = "RuleText", into = "RuleText")]
+#[serde(try_from = "RawRule", into = "RawRule")]
 #[must_use]
 pub struct Rule {
     pub(super) id: u32,
     pub(super) fault: Fault,
     on: Vec<InjectionPoint>,
     subject: Option<Filter>,
-    pub(crate) of: Option<Filter>,
+    pub(crate) principal: Option<Filter>,
     from: Duration,
     pub(super) to: Option<Duration>,
     pub(super) skip: u64,
@@ -194,7 +194,7 @@ impl Rule {
             fault,
             on: Vec::new(),
             subject: None,
-            of: None,
+            principal: None,
             from: Duration::ZERO,
             to: None,
             skip: 0,
@@ -216,8 +216,8 @@ impl Rule {
 
     /// Restricts the rule to principals whose [inbox tokens](Principal::inbox_tokens) match: `mail.*` is
     /// the module `mail` on every node, and `*.n1` is everything on node `n1`.
-    pub fn of(self, filter: Filter) -> Self {
-        Self { of: Some(filter), ..self }
+    pub fn principal(self, filter: Filter) -> Self {
+        Self { principal: Some(filter), ..self }
     }
 
     /// Sets the start time, measured from when the first connection was wrapped.
@@ -251,7 +251,7 @@ impl Rule {
     }
 
     pub(crate) fn applies_to(&self, principal: &Principal) -> bool {
-        self.of.as_ref().is_none_or(|filter| selects(filter, principal))
+        self.principal.as_ref().is_none_or(|filter| matches_principal(filter, principal))
     }
 
     pub(super) fn matches(&self, point: InjectionPoint, subject: &Subject, now: Duration) -> bool {
@@ -273,8 +273,8 @@ impl Rule {
         if self.skip.max(self.times.unwrap_or(0)) > MAX_COUNT {
             return Err("`skip` and `times` must not exceed 2^53".to_owned());
         }
-        let RuleText { from, to, by, jitter, within, lasting, .. } = self.clone().into();
-        if [from, to, by, jitter, within, lasting].iter().flatten().any(|d| d.0 > MAX_DURATION) {
+        let RawRule { from, to, by, jitter, within, duration, .. } = self.clone().into();
+        if [from, to, by, jitter, within, duration].iter().flatten().any(|d| d.0 > MAX_DURATION) {
             return Err("durations must not exceed 100 years".to_owned());
         }
         match self.fault {
@@ -282,15 +282,15 @@ impl Rule {
                 Err(format!("`copies` is {copies}, expected 1 to 16"))
             }
             Fault::Reorder { behind: 0, .. } => Err("`behind` must be at least 1".to_owned()),
-            Fault::Partition { lasting: None } if self.to.is_none() => {
-                Err("a partition needs `lasting` or `to`".to_owned())
+            Fault::Partition { duration: None } if self.to.is_none() => {
+                Err("a partition needs `duration` or `to`".to_owned())
             }
             _ => Ok(()),
         }
     }
 
     /// Returns variants that inject less often or less severely.
-    fn simpler(&self) -> impl Iterator<Item = Self> + '_ {
+    fn shrink(&self) -> impl Iterator<Item = Self> + '_ {
         let rarer = (self.rate.0 > 1 && self.times != Some(1))
             .then(|| self.clone().rate(Rate(self.rate.0 / 2)));
         let fewer = self.clone().times(self.times.map_or(16, |times| times.div_ceil(2)));
@@ -300,7 +300,7 @@ impl Rule {
 }
 
 /// Returns whether `filter` matches the inbox tokens of `principal`.
-pub(super) fn selects(filter: &Filter, principal: &Principal) -> bool {
+pub(super) fn matches_principal(filter: &Filter, principal: &Principal) -> bool {
     let (kind, name) = principal.inbox_tokens();
     Subject::new(format!("{kind}.{name}")).is_ok_and(|tokens| filter.matches(&tokens))
 }
@@ -311,13 +311,13 @@ pub(super) fn selects(filter: &Filter, principal: &Principal) -> bool {
 /// use mesh_simulation::faults::{Fault, InjectionPoint, Plan, Rate, Rule};
 ///
 /// let plan = Plan::new(7)
-///     .with(Rule::new(Fault::Drop).on([InjectionPoint::Publish]).rate(Rate::per_cent(5)))?
-///     .with(Rule::new(Fault::Crash).of("mail.*".parse()?).skip(3).times(1))?;
+///     .with(Rule::new(Fault::Drop).on([InjectionPoint::Publish]).rate(Rate::percent(5)))?
+///     .with(Rule::new(Fault::Crash).principal("mail.*".parse()?).skip(3).times(1))?;
 /// assert_eq!(Plan::from_toml(&plan.to_string())?, plan);
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
-#[serde(try_from = "PlanText", into = "PlanText")]
+#[serde(try_from = "RawPlan", into = "RawPlan")]
 pub struct Plan {
     seed: u64,
     rules: Vec<Rule>,
@@ -397,7 +397,7 @@ impl Plan {
     /// Returns strictly smaller plans, simplest first, each with one rule removed or weakened.
     ///
     /// To shrink a failing plan, repeatedly replace it with the first of these that still fails.
-    pub fn simpler(&self) -> impl Iterator<Item = Self> + '_ {
+    pub fn shrink(&self) -> impl Iterator<Item = Self> + '_ {
         let replaced = |index: usize, rule: Option<Rule>| {
             let mut plan = self.clone();
             plan.rules.splice(index..=index, rule);
@@ -406,7 +406,7 @@ impl Plan {
         let empty = (self.rules.len() > 1).then(|| Self::new(self.seed));
         let shorter = (0..self.rules.len()).map(move |index| replaced(index, None));
         let weaker = self.rules.iter().enumerate().flat_map(move |(index, rule)| {
-            rule.simpler().map(move |rule| replaced(index, Some(rule)))
+            rule.shrink().map(move |rule| replaced(index, Some(rule)))
         });
         empty.into_iter().chain(shorter).chain(weaker)
     }
@@ -457,9 +457,9 @@ impl Seed {
 /// A duration in a file, such as `"250ms"`.
 #[derive(Clone, Copy, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
-pub(crate) struct DurationText(pub(crate) Duration);
+pub(crate) struct DurationString(pub(crate) Duration);
 
-impl TryFrom<String> for DurationText {
+impl TryFrom<String> for DurationString {
     type Error = ParseDurationError;
 
     fn try_from(text: String) -> Result<Self, ParseDurationError> {
@@ -467,29 +467,29 @@ impl TryFrom<String> for DurationText {
     }
 }
 
-impl From<DurationText> for String {
-    fn from(DurationText(duration): DurationText) -> Self {
+impl From<DurationString> for String {
+    fn from(DurationString(duration): DurationString) -> Self {
         if duration.is_zero() { "0s".to_owned() } else { format!("{duration:?}") }
     }
 }
 
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-struct PlanText {
+struct RawPlan {
     seed: Option<Seed>,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     rule: Vec<Rule>,
 }
 
-impl TryFrom<PlanText> for Plan {
+impl TryFrom<RawPlan> for Plan {
     type Error = PlanError;
 
-    fn try_from(text: PlanText) -> Result<Self, PlanError> {
+    fn try_from(text: RawPlan) -> Result<Self, PlanError> {
         Seed::plan(text.seed, text.rule)
     }
 }
 
-impl From<Plan> for PlanText {
+impl From<Plan> for RawPlan {
     fn from(plan: Plan) -> Self {
         Self { seed: Some(Seed::new(plan.seed)), rule: plan.rules }
     }
@@ -498,31 +498,31 @@ impl From<Plan> for PlanText {
 /// A rule in a file: the common fields, then the parameters of all faults.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-struct RuleText {
+struct RawRule {
     id: Option<u32>,
     fault: String,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     on: Vec<InjectionPoint>,
     subject: Option<Filter>,
-    of: Option<Filter>,
-    from: Option<DurationText>,
-    to: Option<DurationText>,
+    principal: Option<Filter>,
+    from: Option<DurationString>,
+    to: Option<DurationString>,
     skip: Option<u64>,
     times: Option<u64>,
     rate: Option<f64>,
     copies: Option<u8>,
-    by: Option<DurationText>,
-    jitter: Option<DurationText>,
+    by: Option<DurationString>,
+    jitter: Option<DurationString>,
     behind: Option<u8>,
-    within: Option<DurationText>,
-    lasting: Option<DurationText>,
+    within: Option<DurationString>,
+    duration: Option<DurationString>,
 }
 
-impl RuleText {
+impl RawRule {
     /// Takes the fault's parameters and rejects those of other faults.
     fn take_fault(&mut self) -> Result<Fault, String> {
         let name = &self.fault;
-        let required = |field: &mut Option<DurationText>, key: &str| {
+        let required = |field: &mut Option<DurationString>, key: &str| {
             field.take().map(|text| text.0).ok_or(format!("missing field `{key}` for {name}"))
         };
         let fault = match name.as_str() {
@@ -538,8 +538,8 @@ impl RuleText {
                 within: required(&mut self.within, "within")?,
             },
             "slow" => Fault::Slow { by: required(&mut self.by, "by")? },
-            "partition" => Fault::Partition { lasting: self.lasting.take().map(|text| text.0) },
-            "restart" => Fault::Restart { lasting: required(&mut self.lasting, "lasting")? },
+            "partition" => Fault::Partition { duration: self.duration.take().map(|text| text.0) },
+            "restart" => Fault::Restart { duration: required(&mut self.duration, "duration")? },
             "crash" => Fault::Crash,
             _ => {
                 return Err(
@@ -555,7 +555,7 @@ impl RuleText {
             self.jitter.map(|_| "jitter"),
             self.behind.map(|_| "behind"),
             self.within.map(|_| "within"),
-            self.lasting.map(|_| "lasting"),
+            self.duration.map(|_| "duration"),
         ];
         match unused.into_iter().flatten().next() {
             Some(key) => Err(format!("`{key}` is not a parameter of {name}")),
@@ -564,10 +564,10 @@ impl RuleText {
     }
 }
 
-impl TryFrom<RuleText> for Rule {
+impl TryFrom<RawRule> for Rule {
     type Error = String;
 
-    fn try_from(mut text: RuleText) -> Result<Self, String> {
+    fn try_from(mut text: RawRule) -> Result<Self, String> {
         let rate = text.rate.unwrap_or(1.0);
         if !(0.0..=1.0).contains(&rate) {
             return Err(format!("`rate` is {rate}, expected 0 to 1"));
@@ -577,7 +577,7 @@ impl TryFrom<RuleText> for Rule {
             id: text.id.unwrap_or(0),
             on: text.on,
             subject: text.subject,
-            of: text.of,
+            principal: text.principal,
             from: text.from.map_or(Duration::ZERO, |text| text.0),
             to: text.to.map(|text| text.0),
             skip: text.skip.unwrap_or(0),
@@ -587,17 +587,18 @@ impl TryFrom<RuleText> for Rule {
     }
 }
 
-impl From<Rule> for RuleText {
+impl From<Rule> for RawRule {
     fn from(rule: Rule) -> Self {
-        let nonzero = |duration: Duration| (!duration.is_zero()).then_some(DurationText(duration));
+        let nonzero =
+            |duration: Duration| (!duration.is_zero()).then_some(DurationString(duration));
         let mut text = Self {
             id: Some(rule.id),
             fault: rule.fault.to_string(),
             on: rule.on,
             subject: rule.subject,
-            of: rule.of,
+            principal: rule.principal,
             from: nonzero(rule.from),
-            to: rule.to.map(DurationText),
+            to: rule.to.map(DurationString),
             skip: (rule.skip > 0).then_some(rule.skip),
             times: rule.times,
             rate: (rule.rate != Rate::ALWAYS).then(|| f64::from(rule.rate.0) / 1e6),
@@ -607,16 +608,16 @@ impl From<Rule> for RuleText {
             Fault::Drop | Fault::Unconfirmed | Fault::Crash => {}
             Fault::Duplicate { copies } => text.copies = Some(copies),
             Fault::Delay { by, jitter } => {
-                text.by = Some(DurationText(by));
+                text.by = Some(DurationString(by));
                 text.jitter = nonzero(jitter);
             }
             Fault::Reorder { behind, within } => {
                 text.behind = Some(behind);
-                text.within = Some(DurationText(within));
+                text.within = Some(DurationString(within));
             }
-            Fault::Slow { by } => text.by = Some(DurationText(by)),
-            Fault::Partition { lasting } => text.lasting = lasting.map(DurationText),
-            Fault::Restart { lasting } => text.lasting = Some(DurationText(lasting)),
+            Fault::Slow { by } => text.by = Some(DurationString(by)),
+            Fault::Partition { duration } => text.duration = duration.map(DurationString),
+            Fault::Restart { duration } => text.duration = Some(DurationString(duration)),
         }
         text
     }
@@ -644,8 +645,8 @@ mod tests {
             (rule("fault = 'drop'\nfrom = '5s'\nto = '5s'"), "`to` must be later than `from`"),
             (rule("fault = 'duplicate'\ncopies = 17"), "`copies` is 17, expected 1 to 16"),
             (rule("fault = 'reorder'\nbehind = 0\nwithin = '1s'"), "`behind` must be at least 1"),
-            (rule("fault = 'partition'"), "needs `lasting` or `to`"),
-            (rule("fault = 'restart'\nlasting = '876001h'"), "100 years"),
+            (rule("fault = 'partition'"), "needs `duration` or `to`"),
+            (rule("fault = 'restart'\nduration = '876001h'"), "100 years"),
             (rule("id = 3\nfault = 'drop'").repeat(2), "already in use"),
             (rule("fault = 'drop'").repeat(Plan::MAX_RULES + 1), "more than 1024 rules"),
         ] {

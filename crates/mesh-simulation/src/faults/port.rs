@@ -9,10 +9,10 @@ use futures_util::stream::unfold;
 use mesh_core::identity::Responder;
 use mesh_core::message::Message;
 use mesh_core::port::{
-    Administration, AppendOptions, Appended, Calls, Capabilities, Clock, CloseReport, Connection,
+    Administration, AppendAck, AppendOptions, Calls, Capabilities, Clock, CloseReport, Connection,
     ConnectionState, ConnectionStates, ConsumeOptions, ConsumerState, Deliveries, Drift, DriftMode,
-    ErrorKind, Held, Incoming, Operation, Position, PublishOptions, Requests, ServeOptions, Stored,
-    StreamState, Streams, SubscribeOptions, Subscription, Transport, TransportError,
+    ErrorKind, Incoming, Operation, Position, PublishOptions, Requests, Resource, ServeOptions,
+    StoredMessage, StreamState, Streams, SubscribeOptions, Subscription, Transport, TransportError,
 };
 use mesh_core::subject::Filter;
 use mesh_core::tool::ToolFailure;
@@ -32,7 +32,7 @@ impl Faults {
         self.attach(Arc::clone(connection.clock()), connection, None).0
     }
 
-    /// Applies the plan to `connection` and records what its owner observes in `log`.
+    /// Applies the plan to `connection` and records the connection's operations in `log`.
     ///
     /// Requests and replies get an extra header, `x-trace-request`, which correlates their log entries.
     #[must_use]
@@ -116,7 +116,7 @@ impl Port {
         mut send: impl FnMut() -> F + Send,
     ) -> Result<T> {
         let (link, subject) = (&self.context.link, message.subject().as_str());
-        let disconnected = || Err(link.error(operation).about(subject));
+        let disconnected = || Err(link.error(operation).with_subject(subject));
         let sleep = |duration| link.while_connected(operation, subject, link.clock.sleep(duration));
         if self.closed.load(Ordering::Acquire) {
             return send().await;
@@ -146,7 +146,7 @@ impl Port {
         let result = if effects.dropped {
             // The client's own validation still applies.
             let valid = message.check(self.inner.transport().capabilities().limits());
-            valid.map_err(|problem| TransportError::of_message(problem, operation, subject))?;
+            valid.map_err(|error| TransportError::from_message_error(error, operation, subject))?;
             if_dropped
         } else {
             let first = link.while_connected(operation, subject, send()).await??;
@@ -158,7 +158,7 @@ impl Port {
         let Some(value) = result else {
             sleep(timeout).await?;
             let error = TransportError::new(ErrorKind::TimedOut, operation);
-            return Err(error.about(subject).detail("injected loss"));
+            return Err(error.with_subject(subject).with_detail("injected loss"));
         };
         // An outage during the return trip loses the confirmation.
         link.while_connected(operation, subject, self.context.transit()).await?;
@@ -213,7 +213,7 @@ impl Transport for Port {
 
 #[async_trait]
 impl Streams for Port {
-    async fn append(&self, message: Message, options: AppendOptions) -> Result<Appended> {
+    async fn append(&self, message: Message, options: AppendOptions) -> Result<AppendAck> {
         let streams = self.inner.streams()?;
         let send = || streams.append(message.clone(), options.clone());
         let point = (InjectionPoint::Append, Operation::Append);
@@ -292,16 +292,16 @@ impl Administration for Port {
         self.forward(Operation::Assert, "", future).await
     }
 
-    async fn mend(&self, topology: &Topology, chosen: &[Drift]) -> Result<Vec<Drift>> {
-        let future = self.inner.administration()?.mend(topology, chosen);
+    async fn reconcile(&self, topology: &Topology, chosen: &[Drift]) -> Result<Vec<Drift>> {
+        let future = self.inner.administration()?.reconcile(topology, chosen);
         self.forward(Operation::Assert, "", future).await
     }
 
-    async fn list(&self) -> Result<Vec<Held>> {
+    async fn list(&self) -> Result<Vec<Resource>> {
         self.forward(Operation::Inspect, "", self.inner.administration()?.list()).await
     }
 
-    async fn read(&self, stream: StreamName, position: Position) -> Result<Option<Stored>> {
+    async fn read(&self, stream: StreamName, position: Position) -> Result<Option<StoredMessage>> {
         let future = self.inner.administration()?.read(stream, position);
         self.forward(Operation::Read, stream.as_str(), future).await
     }

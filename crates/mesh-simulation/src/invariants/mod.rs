@@ -11,13 +11,13 @@ use mesh_control::compose::Composition;
 use mesh_core::identity::Principal;
 use mesh_core::manifest::{Mesh, ToolRef};
 use mesh_core::name::{ConsumerName, NodeName};
-use mesh_core::port::{ErrorKind, Verdict};
+use mesh_core::port::{AckKind, ErrorKind};
 use mesh_core::subject::Subject;
 use mesh_core::topology::{MeshSubject, StreamName};
 
-use crate::draw::seed_of;
+use crate::expiring_set::ExpiringSet;
 use crate::faults::{Fault, InjectionPoint};
-use crate::recent::Recent;
+use crate::rng::derive_seed;
 use crate::trace::{EventKey, RequestOutcome, TraceEvent, TraceKind};
 
 /// How long completed requests, crashes and injected duplicates are remembered. This bounds memory.
@@ -52,12 +52,12 @@ pub struct Violation {
     /// The [name](Invariant::name) of the invariant.
     pub invariant: &'static str,
     /// The description.
-    pub how: String,
+    pub description: String,
 }
 
 impl fmt::Display for Violation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}: at {:?}: {}", self.invariant, self.at, self.how)
+        write!(f, "{}: at {:?}: {}", self.invariant, self.at, self.description)
     }
 }
 
@@ -76,13 +76,13 @@ pub fn all() -> Vec<Box<dyn Invariant>> {
 }
 
 pub(crate) fn fingerprint(value: impl fmt::Display) -> u64 {
-    seed_of(0, value)
+    derive_seed(0, value)
 }
 
 /// Returns a set that remembers entries for as long as an event can be redelivered.
-fn retention_set(mesh: &Composition) -> Recent {
+fn retention_set(mesh: &Composition) -> ExpiringSet {
     let max_age = mesh.topology().stream(StreamName::Events).and_then(|events| events.max_age);
-    Recent::of(max_age.unwrap_or(Duration::from_hours(7 * 24)))
+    ExpiringSet::new(max_age.unwrap_or(Duration::from_hours(7 * 24)))
 }
 
 /// The events that each consumer has yet to settle, according to the manifests.
@@ -120,19 +120,19 @@ impl Backlog {
                 return Vec::new();
             }
             let instances = mesh.mesh().consumers_of(&key.module, &key.name);
-            let consumers: Vec<_> = instances.map(|one| one.consumer()).collect();
+            let consumers: Vec<_> = instances.map(|instance| instance.consumer()).collect();
             let changes = consumers.iter().map(|name| (name.clone(), Change::Added)).collect();
             self.0.insert(id, Unsettled { key: key.clone(), since, confirmed: false, consumers });
             return changes;
         };
-        let actor = event.instance().map(|one| one.consumer());
+        let actor = event.instance().map(|instance| instance.consumer());
         let mut settle = |change| {
             let names = entry.consumers.extract_if(.., |name| Some(&*name) == actor.as_ref());
             names.map(|name| (name, change)).collect()
         };
         let changes = match &event.kind {
-            TraceKind::Settled { verdict: Verdict::Nak { .. }, .. } => Vec::new(),
-            TraceKind::Settled { verdict: Verdict::Ack, error: None, .. } => {
+            TraceKind::Settled { ack_kind: AckKind::Nak { .. }, .. } => Vec::new(),
+            TraceKind::Settled { ack_kind: AckKind::Ack, error: None, .. } => {
                 settle(Change::Acked { latency: event.at.saturating_sub(entry.since) })
             }
             TraceKind::Settled { error: None, .. } | TraceKind::DeadLettered(_) => {
@@ -185,13 +185,13 @@ struct NoLoss {
     backlog: Backlog,
     /// Terminated deliveries whose dead letter has not appeared yet.
     terminated: BTreeSet<String>,
-    dead_lettered: Option<Recent>,
+    dead_lettered: Option<ExpiringSet>,
     confirmed: u64,
 }
 
 impl Invariant for NoLoss {
     fn name(&self) -> &'static str {
-        "nothing that was kept is lost"
+        "no stored event is lost"
     }
 
     fn observe(&mut self, mesh: &Composition, event: &TraceEvent) -> Result<(), String> {
@@ -202,13 +202,13 @@ impl Invariant for NoLoss {
         match &event.kind {
             TraceKind::Appended(appended) => self.confirmed += u64::from(!appended.duplicate),
             // Terminating a duplicate creates no second dead letter.
-            TraceKind::Settled { verdict: Verdict::Terminate(_), error: None, .. }
+            TraceKind::Settled { ack_kind: AckKind::Terminate(_), error: None, .. }
                 if !dead_lettered.contains(fingerprint(delivery())) =>
             {
                 self.terminated.insert(delivery());
             }
             // If the termination was lost, the redelivery may succeed.
-            TraceKind::Settled { verdict: Verdict::Ack, error: None, .. } => {
+            TraceKind::Settled { ack_kind: AckKind::Ack, error: None, .. } => {
                 self.terminated.remove(&delivery());
             }
             TraceKind::DeadLettered(_) => {
@@ -223,8 +223,10 @@ impl Invariant for NoLoss {
     fn finish(&mut self, _: &[String]) -> Vec<String> {
         let lost =
             self.backlog.confirmed().map(|(key, name)| format!("{name} never settled {key}"));
-        let missing =
-            self.terminated.iter().map(|one| format!("no dead letter for terminated {one}"));
+        let missing = self
+            .terminated
+            .iter()
+            .map(|delivery| format!("no dead letter for terminated {delivery}"));
         lost.chain(missing).collect::<BTreeSet<_>>().into_iter().collect()
     }
 
@@ -236,13 +238,13 @@ impl Invariant for NoLoss {
 /// Each handler processes an event at most once, despite redeliveries and crashes.
 #[derive(Debug, Default)]
 struct HandledOnce {
-    handled: Option<Recent>,
+    handled: Option<ExpiringSet>,
     redeliveries: u64,
 }
 
 impl Invariant for HandledOnce {
     fn name(&self) -> &'static str {
-        "an event is handled once by each handler"
+        "each handler processes an event at most once"
     }
 
     fn observe(&mut self, mesh: &Composition, event: &TraceEvent) -> Result<(), String> {
@@ -297,7 +299,8 @@ impl Invariant for NoStaleDeclaration {
     }
 }
 
-/// Principals only send and receive what their manifests allow. The broker's permissions are not consulted.
+/// Principals send and receive only the messages that their manifests allow. The check is
+/// independent of the broker's permissions.
 #[derive(Debug, Default)]
 struct WithinGrants {
     checked: u64,
@@ -305,7 +308,7 @@ struct WithinGrants {
 
 impl Invariant for WithinGrants {
     fn name(&self) -> &'static str {
-        "no message outside its grant"
+        "messages stay within their grants"
     }
 
     fn observe(&mut self, mesh: &Composition, event: &TraceEvent) -> Result<(), String> {
@@ -345,7 +348,7 @@ fn may_receive(mesh: &Mesh, principal: &Principal, subject: MeshSubject) -> bool
             consumes.is_some_and(|patterns| patterns.iter().any(|p| p.matches(&module, &event)))
         }
         (Principal::Module { node, module }, MeshSubject::Replay { consumer, .. }) => {
-            consumer == ConsumerName::of_module(node, module)
+            consumer == ConsumerName::for_module(node, module)
         }
         (Principal::Module { module: own, .. }, MeshSubject::Tool { module, tool }) => {
             *own == module && mesh.is_served(&ToolRef { module, tool })
@@ -436,7 +439,7 @@ struct RequestsCompleteOnce {
 
 impl Invariant for RequestsCompleteOnce {
     fn name(&self) -> &'static str {
-        "every call ends exactly once"
+        "each request completes exactly once"
     }
 
     fn observe(&mut self, _: &Composition, event: &TraceEvent) -> Result<(), String> {
@@ -496,7 +499,7 @@ struct RealmRequestsCompleteOnce {
 
 impl Invariant for RealmRequestsCompleteOnce {
     fn name(&self) -> &'static str {
-        "every question between realms ends exactly once"
+        "each request between realms completes exactly once"
     }
 
     fn observe(&mut self, _: &Composition, event: &TraceEvent) -> Result<(), String> {
@@ -553,7 +556,7 @@ struct NothingPending {
 
 impl Invariant for NothingPending {
     fn name(&self) -> &'static str {
-        "in the end nothing is pending"
+        "nothing is pending at the end"
     }
 
     fn observe(&mut self, _: &Composition, event: &TraceEvent) -> Result<(), String> {

@@ -1,7 +1,7 @@
 //! Edge cases of the invariants. `crate::tests` shows that each one detects a real defect.
 
-use mesh_core::dead_letter::{DeadLetter, DeadReason};
-use mesh_core::port::{Appended, Operation, Reason, TransportError};
+use mesh_core::dead_letter::{DeadLetter, DeadLetterReason};
+use mesh_core::port::{AppendAck, Operation, Reason, TransportError};
 use mesh_testkit::fixtures::{consumer, host, module};
 
 use super::*;
@@ -63,7 +63,7 @@ fn realms(gateway: &str) -> Checker<RealmRequestsCompleteOnce> {
 }
 
 #[test]
-fn injected_duplicate_excuses_one_copy_of_an_open_request_of_its_caller() {
+fn injected_duplicate_allows_one_extra_copy_for_same_caller() {
     let mut requests = Checker::<RequestsCompleteOnce>::new(module("n1", "shop"));
     let duplicate = || duplicated(InjectionPoint::Request);
     requests.feed(0, [sent(1), sent(2), duplicate(), completed(1), sent(3)]);
@@ -73,7 +73,7 @@ fn injected_duplicate_excuses_one_copy_of_an_open_request_of_its_caller() {
 }
 
 #[test]
-fn open_request_is_never_forgotten() {
+fn open_request_never_expires() {
     let mut requests = Checker::<RequestsCompleteOnce>::new(module("n1", "shop"));
     requests.feed(0, [sent(1)]);
     assert_eq!(requests.feed(9 * HOUR, [sent(2), received(1), received(1), completed(1)]), [2]);
@@ -102,7 +102,7 @@ fn request_history_is_bounded() {
 }
 
 #[test]
-fn gateway_crash_excuses_one_repeat_of_an_earlier_request() {
+fn gateway_crash_allows_one_repeat_of_earlier_request() {
     let mut realms = realms("inside0");
     realms.feed(0, [TraceKind::Crashed]);
     assert_eq!(realms.feed(1, [realm_sent(1), Handled(1), Handled(1)]), [2]);
@@ -111,7 +111,7 @@ fn gateway_crash_excuses_one_repeat_of_an_earlier_request() {
 }
 
 #[test]
-fn only_a_recent_duplicate_inside_a_realm_excuses_a_repeat() {
+fn only_recent_duplicate_inside_realm_allows_repeat() {
     for (gateway, second, violations) in [("inside0", 0, 0), ("inside0", HOUR, 1), ("edge0", 0, 1)]
     {
         let mut realms = realms(gateway);
@@ -122,17 +122,17 @@ fn only_a_recent_duplicate_inside_a_realm_excuses_a_repeat() {
 
 fn with_confirmed_event() -> Checker<NoLoss> {
     let mut checker = Checker::new(module("n1", "mail"));
-    let appended = Appended { stream: StreamName::Events, sequence: Some(1), duplicate: false };
+    let appended = AppendAck { stream: StreamName::Events, sequence: Some(1), duplicate: false };
     checker.feed(0, [TraceKind::Appending, TraceKind::Appended(appended)]);
     checker
 }
 
 #[test]
-fn ack_that_timed_out_is_not_a_loss() {
+fn timed_out_ack_is_not_reported_as_loss() {
     for (kind, violations) in [(ErrorKind::TimedOut, 0), (ErrorKind::Disconnected, 1)] {
         let mut checker = with_confirmed_event();
         let error = Some(TransportError::new(kind, Operation::Settle));
-        checker.feed(1, [TraceKind::Settled { attempt: 1, verdict: Verdict::Ack, error }]);
+        checker.feed(1, [TraceKind::Settled { attempt: 1, ack_kind: AckKind::Ack, error }]);
         assert_eq!(checker.finish(), violations, "{kind}");
     }
 }
@@ -140,13 +140,13 @@ fn ack_that_timed_out_is_not_a_loss() {
 #[test]
 fn event_terminated_twice_needs_one_dead_letter() {
     let mut checker = with_confirmed_event();
-    let verdict = Verdict::Terminate(Reason::new("rejected"));
-    let terminated = TraceKind::Settled { attempt: 1, verdict, error: None };
+    let ack_kind = AckKind::Terminate(Reason::new("rejected"));
+    let terminated = TraceKind::Settled { attempt: 1, ack_kind, error: None };
     checker.feed(1, [terminated.clone()]);
     assert_eq!(checker.finish(), 1);
     let letter = DeadLetter {
         consumer: consumer(StreamName::Events, "n1_mail"),
-        reason: DeadReason::Terminated,
+        reason: DeadLetterReason::Terminated,
         subject: None,
         sequence: None,
         deliveries: None,

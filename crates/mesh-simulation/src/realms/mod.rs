@@ -1,4 +1,4 @@
-//! Realms on a backbone, each with a gateway, a facade, a router and components, in the same world.
+//! Simulated realms on a shared backbone, each with a gateway, a facade, a router and components.
 
 mod realm;
 
@@ -11,66 +11,66 @@ use mesh_transport_mem::InMemoryDurableBroker;
 use tokio::task::JoinHandle;
 
 use crate::SimulationError;
-use crate::draw::seed_of;
+use crate::rng::derive_seed;
 use crate::world::World;
 
 pub(crate) use realm::Realm;
 
-/// What a realm is to do.
+/// A [`FederationAction`] in the schedule of the realm that performs it.
 #[derive(Debug, Clone)]
-pub(crate) enum Deed {
-    Ask(RealmName),
-    Write(RealmName),
+pub(crate) enum RealmAction {
+    Request(RealmName),
+    Route(RealmName),
     Emit,
     Crash,
-    Cut(Duration),
+    Partition(Duration),
 }
 
-/// Something that one realm does to another.
+/// An action of a simulated realm.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
-pub enum Between {
-    /// It asks a component of the other, and waits for the answer.
-    Question {
-        /// Who asks.
+pub enum FederationAction {
+    /// Sends a request to a component of another realm and waits for the reply.
+    Request {
+        /// The calling realm.
         from: RealmName,
-        /// Who is asked.
+        /// The responding realm.
         to: RealmName,
     },
-    /// It sends a letter, which goes from router to router.
-    Letter {
-        /// Who sends it.
+    /// Sends a one-way message through the tree of routers.
+    RoutedMessage {
+        /// The sending realm.
         from: RealmName,
-        /// Who is to get it.
+        /// The destination realm.
         to: RealmName,
     },
-    /// It says something to whoever watches it: each realm watches the one above it.
+    /// Emits an event, which the realm's children watch.
     Emit {
-        /// Who.
+        /// The emitting realm.
         realm: RealmName,
     },
-    /// Its gateway, its router and its components are gone at once, and started again.
+    /// Crashes the realm's gateway, router and components, which then restart.
     Crash {
-        /// Whose.
+        /// The realm.
         realm: RealmName,
     },
-    /// It reaches the backbone no more, for that long.
-    Cut {
-        /// Who.
+    /// Disconnects the realm from the backbone.
+    Partition {
+        /// The realm.
         realm: RealmName,
-        /// For how long.
-        span: Duration,
+        /// The length of the partition.
+        duration: Duration,
     },
 }
 
-/// The realms of a world.
+/// All realms of a simulation.
 #[derive(Default)]
 pub(crate) struct Realms {
     realms: BTreeMap<RealmName, Arc<Realm>>,
 }
 
 impl Realms {
-    /// Starts these realms, each below its parent.
+    /// Starts the realms in `tree`, which pairs each realm with its parent.
     pub(crate) fn start(
         world: &Arc<World>,
         tree: impl IntoIterator<Item = (RealmName, Option<RealmName>)>,
@@ -82,7 +82,8 @@ impl Realms {
             if let Some(parent) = parent.as_ref().filter(|parent| !tree.contains_key(*parent)) {
                 return Err(SimulationError::UnknownRealm(parent.clone()));
             }
-            let mut children = tree.iter().filter(|(_, above)| above.as_ref() == Some(name));
+            let mut children =
+                tree.iter().filter(|(_, its_parent)| its_parent.as_ref() == Some(name));
             let children = children.by_ref().map(|(child, _)| child.clone()).collect();
             let local = broker(world, name.as_str());
             let brokers = (backbone.clone(), local);
@@ -90,55 +91,61 @@ impl Realms {
                 Realm::new(world, (name.clone(), number), parent.clone(), children, brokers)?;
             realms.insert(name.clone(), Arc::new(realm));
         }
-        let tasks = realms.values().map(Realm::keep).collect();
+        let tasks = realms.values().map(Realm::supervise).collect();
         Ok((Self { realms }, tasks))
     }
 
-    /// Has that done.
+    /// Adds an action to the schedule of the realm that performs it.
     pub(crate) fn add(
         &self,
         at: Duration,
         number: u64,
-        what: Between,
+        action: FederationAction,
     ) -> Result<(), SimulationError> {
-        let (of, deed) = match what {
-            Between::Question { from, to } => (from, Deed::Ask(self.known(to)?)),
-            Between::Letter { from, to } => (from, Deed::Write(self.known(to)?)),
-            Between::Emit { realm } => (realm, Deed::Emit),
-            Between::Crash { realm } => (realm, Deed::Crash),
-            Between::Cut { realm, span } => (realm, Deed::Cut(span)),
+        let (actor, realm_action) = match action {
+            FederationAction::Request { from, to } => {
+                (from, RealmAction::Request(self.require_known(to)?))
+            }
+            FederationAction::RoutedMessage { from, to } => {
+                (from, RealmAction::Route(self.require_known(to)?))
+            }
+            FederationAction::Emit { realm } => (realm, RealmAction::Emit),
+            FederationAction::Crash { realm } => (realm, RealmAction::Crash),
+            FederationAction::Partition { realm, duration } => {
+                (realm, RealmAction::Partition(duration))
+            }
         };
-        let of = self.known(of)?;
-        if let Some(realm) = self.realms.get(&of) {
-            realm.add(at, number, deed);
+        let actor = self.require_known(actor)?;
+        if let Some(realm) = self.realms.get(&actor) {
+            realm.add(at, number, realm_action);
         }
         Ok(())
     }
 
-    fn known(&self, realm: RealmName) -> Result<RealmName, SimulationError> {
+    fn require_known(&self, realm: RealmName) -> Result<RealmName, SimulationError> {
         if self.realms.contains_key(&realm) {
             return Ok(realm);
         }
         Err(SimulationError::UnknownRealm(realm))
     }
 
-    /// How much waits to be done.
-    pub(crate) fn waiting(&self) -> usize {
-        self.realms.values().map(|realm| realm.deeds.len()).sum()
+    /// Returns the number of scheduled actions that have not started yet.
+    pub(crate) fn queued_inputs(&self) -> usize {
+        self.realms.values().map(|realm| realm.schedule.len()).sum()
     }
 
-    /// When the last of it is due.
-    pub(crate) fn last(&self) -> Option<Duration> {
-        self.realms.values().filter_map(|realm| realm.deeds.last()).max()
+    /// Returns the deadline of the last scheduled action.
+    pub(crate) fn last_deadline(&self) -> Option<Duration> {
+        self.realms.values().filter_map(|realm| realm.schedule.last_deadline()).max()
     }
 
-    /// What waits in gateways, each in words.
+    /// Describes the requests that are still pending in the gateways.
     pub(crate) fn pending(&self) -> Vec<String> {
         self.realms.values().filter_map(|realm| realm.pending()).collect()
     }
 }
 
 fn broker(world: &World, name: &str) -> InMemoryDurableBroker {
-    let seed = seed_of(world.settings.seed, format_args!("realm broker {name}"));
+    let seed = derive_seed(world.settings.seed, format_args!("realm broker {name}"));
     InMemoryDurableBroker::builder(Arc::new(world.clock.clone())).seed(seed).build()
 }

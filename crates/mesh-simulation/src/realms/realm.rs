@@ -12,39 +12,40 @@ use mesh_federation::edge::{EdgeConfig, GatewayOptions};
 use mesh_federation::lease::FederationOptions;
 use mesh_federation::router::{RouterBridge, RouterOptions, Routes};
 use mesh_federation::{
-    Call, CallOptions, LocalOptions, RealmClient, RealmOptions, ResolvedClient, Seeded, Seen,
+    Call, CallOptions, LocalOptions, RealmClient, RealmOptions, ResolvedClient, SeededRandom,
+    WatchEvent,
 };
 use mesh_transport_mem::InMemoryDurableBroker;
 use parking_lot::Mutex;
 use tokio::task::{JoinHandle, JoinSet};
 
-use super::Deed;
+use super::RealmAction;
 use crate::SimulationError;
-use crate::agenda::Agenda;
-use crate::draw::seed_of;
 use crate::faults::Link;
+use crate::rng::derive_seed;
+use crate::schedule::Schedule;
 use crate::trace::{RequestOutcome, TraceKind};
 use crate::world::World;
 
-/// Where questions, letters and news go in each realm.
-const DESK: &str = "desk.accepts.question";
-const POST: &str = "post.emits.letter";
-const NEWS: &str = "news.emits.said";
-/// How far a letter may go.
-const HOPS: u64 = 8;
-const AGAIN: Duration = Duration::from_secs(1);
+/// The paths of requests, routed messages and events in each realm.
+const REQUEST_PATH: &str = "echo.accepts.request";
+const ROUTED_PATH: &str = "inbox.emits.message";
+const EVENT_PATH: &str = "feed.emits.update";
+/// The hop limit of a routed message.
+const MAX_HOPS: u64 = 8;
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// A realm, for as long as the world lasts, whatever becomes of its gateways.
+/// The state of a realm that survives crashes of its gateway.
 pub(crate) struct Realm {
     world: Arc<World>,
     name: RealmName,
     parent: Option<RealmName>,
     children: Vec<RealmName>,
-    /// Who its gateway is, between and inside, and its router.
+    /// The principals of the gateway on the backbone, the gateway on the local bus, and the router.
     principals: [Principal; 3],
     backbone: InMemoryDurableBroker,
     local: InMemoryDurableBroker,
-    pub(super) deeds: Agenda<Deed>,
+    pub(super) schedule: Schedule<RealmAction>,
     client: Mutex<Option<RealmClient>>,
 }
 
@@ -56,9 +57,9 @@ impl Realm {
         children: Vec<RealmName>,
         (backbone, local): (InMemoryDurableBroker, InMemoryDurableBroker),
     ) -> Result<Self, SimulationError> {
-        let gateway = |part: &str| -> Result<Principal, SimulationError> {
-            let name = InstanceName::new(format!("{part}{number}"));
-            name.map(|name| Principal::Gateway { name }).map_err(|error| of_realm(&error))
+        let gateway = |role: &str| -> Result<Principal, SimulationError> {
+            let name = InstanceName::new(format!("{role}{number}"));
+            name.map(|name| Principal::Gateway { name }).map_err(|error| realm_error(&error))
         };
         let principals = [gateway("edge")?, gateway("inside")?, gateway("router")?];
         Ok(Self {
@@ -69,42 +70,47 @@ impl Realm {
             principals,
             backbone,
             local,
-            deeds: Agenda::default(),
+            schedule: Schedule::default(),
             client: Mutex::new(None),
         })
     }
 
-    pub(super) fn add(self: &Arc<Self>, at: Duration, number: u64, deed: Deed) {
-        self.deeds.add(at, number, deed);
+    pub(super) fn add(self: &Arc<Self>, at: Duration, number: u64, action: RealmAction) {
+        self.schedule.add(at, number, action);
     }
 
-    /// What waits in its gateway, in words.
+    /// Describes the requests that are pending in the realm's gateway, if there are any.
     pub(super) fn pending(&self) -> Option<String> {
         let client = self.client.lock().clone()?;
-        let asked = client.answers().counts().pending;
-        let edge = client.gateway().map_or(0, |gateway| gateway.status().pending);
-        (asked + edge > 0).then(|| format!("{} waits for {asked}, and {edge} for it", self.name))
+        let outgoing = client.pending_requests().counts().pending;
+        let incoming = client.gateway().map_or(0, |gateway| gateway.status().pending);
+        (outgoing + incoming > 0).then(|| {
+            format!(
+                "{} has {outgoing} outgoing and {incoming} incoming requests pending",
+                self.name
+            )
+        })
     }
 
-    /// Starts its gateway, and each time that it crashes, another.
-    pub(super) fn keep(self: &Arc<Self>) -> JoinHandle<()> {
+    /// Spawns a task that runs the realm and restarts it after each crash.
+    pub(super) fn supervise(self: &Arc<Self>) -> JoinHandle<()> {
         let realm = Arc::clone(self);
         tokio::spawn(async move {
-            for life in 0_u64.. {
-                if let Err(error) = realm.live(life).await {
-                    tracing::debug!(realm = %realm.name, %error, "it could not be started");
+            for generation in 0_u64.. {
+                if let Err(error) = realm.run_until_crash(generation).await {
+                    tracing::debug!(realm = %realm.name, %error, "failed to start");
                 }
                 drop(realm.client.lock().take());
-                realm.world.clock.sleep(realm.world.settings.restart).await;
+                realm.world.clock.sleep(realm.world.settings.restart_delay).await;
             }
         })
     }
 
     /// Runs the realm's processes until one of them crashes.
-    async fn live(self: &Arc<Self>, life: u64) -> Result<(), SimulationError> {
+    async fn run_until_crash(self: &Arc<Self>, generation: u64) -> Result<(), SimulationError> {
         let connect = |index: usize, broker: &InMemoryDurableBroker| {
             let principal = self.principals[index].clone();
-            broker.connect(principal, Permissions::everything()).map(|c| self.world.attach(c))
+            broker.connect(principal, Permissions::allow_all()).map(|c| self.world.attach(c))
         };
         let (edge, inside) = (connect(0, &self.backbone)?, connect(1, &self.local)?);
         let router = connect(2, &self.backbone)?;
@@ -114,7 +120,7 @@ impl Realm {
             () = edge.1.crashed() => Ok(()),
             () = router.1.crashed() => Ok(()),
             () = inside.1.crashed() => Ok(()),
-            result = self.work(life, [&edge, &inside, &router], &mut tasks) => result,
+            result = self.run(generation, [&edge, &inside, &router], &mut tasks) => result,
         };
         for (_, link) in [edge, inside, router] {
             link.terminate();
@@ -126,70 +132,73 @@ impl Realm {
         self.world.trace(&self.principals[0], kind);
     }
 
-    async fn work(
+    async fn run(
         self: &Arc<Self>,
-        life: u64,
+        generation: u64,
         [(edge, edge_link), (inside, _), (router, router_link)]: [&(Connection, Arc<Link>); 3],
         tasks: &mut JoinSet<()>,
     ) -> Result<(), SimulationError> {
         let config = EdgeConfig::new(self.name.clone());
-        let outside = ResolvedClient::new(edge.clone());
-        let started = RealmClient::start(config, outside, inside.clone(), self.options(life));
-        let client = started.await.map_err(|error| of_realm(&error))?;
+        let outbound = ResolvedClient::new(edge.clone());
+        let starting =
+            RealmClient::start(config, outbound, inside.clone(), self.options(generation));
+        let client = starting.await.map_err(|error| realm_error(&error))?;
         *self.client.lock() = Some(client.clone());
 
         let mut routes = Routes::new(self.name.clone());
         for child in &self.children {
-            routes.add_child(child.clone()).map_err(|error| of_realm(&error))?;
+            routes.add_child(child.clone()).map_err(|error| realm_error(&error))?;
         }
         if let Some(parent) = &self.parent {
-            routes = routes.with_parent(parent.clone()).map_err(|error| of_realm(&error))?;
+            routes = routes.with_parent(parent.clone()).map_err(|error| realm_error(&error))?;
         }
         let bridge = RouterBridge::start(router.clone(), routes, RouterOptions::default());
         let _bridge = bridge.await?;
 
-        let me = Arc::clone(self);
-        let answer = move |call: Call| {
-            let me = Arc::clone(&me);
+        let realm = Arc::clone(self);
+        let echo = move |call: Call| {
+            let realm = Arc::clone(&realm);
             async move {
-                me.handled(&call.params);
+                realm.trace_handled(&call.params);
                 Ok(call.params)
             }
         };
-        let desk = client.accept(path(DESK)?, answer).await;
-        let _desk = desk.map_err(|error| of_realm(&error))?;
-        self.hear_letters(inside, tasks).await?;
+        let accepted = client.accept(path(REQUEST_PATH)?, echo).await;
+        let _registration = accepted.map_err(|error| realm_error(&error))?;
+        self.subscribe_routed(inside, tasks).await?;
         if let Some(parent) = &self.parent {
             tasks.spawn(Arc::clone(self).watch(client.clone(), parent.clone()));
         }
         self.trace(TraceKind::Started);
         loop {
             while tasks.try_join_next().is_some() {}
-            let (number, deed) = self.deeds.next(&self.world.clock).await;
-            let me = Arc::clone(self);
-            match deed {
-                Deed::Ask(to) => {
+            let (number, action) = self.schedule.next(&self.world.clock).await;
+            let realm = Arc::clone(self);
+            match action {
+                RealmAction::Request(to) => {
                     let client = client.clone();
-                    tasks.spawn(async move { me.ask(&client, number, to).await });
+                    tasks.spawn(async move { realm.request(&client, number, to).await });
                 }
-                Deed::Write(to) => self.write(router, number, &to).await?,
-                Deed::Emit => self.emit(&client, number).await,
-                Deed::Crash => edge_link.crash(),
-                Deed::Cut(span) => {
-                    edge_link.partition(span);
-                    router_link.partition(span);
+                RealmAction::Route(to) => self.send_routed(router, number, &to).await?,
+                RealmAction::Emit => self.emit(&client, number).await,
+                RealmAction::Crash => edge_link.crash(),
+                RealmAction::Partition(duration) => {
+                    edge_link.partition(duration);
+                    router_link.partition(duration);
                 }
             }
         }
     }
 
-    /// Everything that draws from chance draws from the seed.
-    fn options(&self, life: u64) -> RealmOptions {
-        let seed = seed_of(self.world.settings.seed, format_args!("{} {life}", self.name));
-        let random = |of: &str| Arc::new(Seeded::new(seed_of(seed, of)));
+    /// Returns options in which every random number generator is derived from the simulation's
+    /// seed.
+    fn options(&self, generation: u64) -> RealmOptions {
+        let seed =
+            derive_seed(self.world.settings.seed, format_args!("{} {generation}", self.name));
+        let random = |name: &str| Arc::new(SeededRandom::new(derive_seed(seed, name)));
         RealmOptions {
             gateway: GatewayOptions { random: random("gateway"), ..GatewayOptions::default() },
-            events: Some(FederationOptions {
+            leases: Some(FederationOptions {
                 random: random("events"),
                 ..FederationOptions::default()
             }),
@@ -199,104 +208,106 @@ impl Realm {
         }
     }
 
-    fn handled(&self, body: &RawJson<'_>) {
-        if let Ok(question) = body.to::<u64>() {
-            self.trace(TraceKind::RealmMessageHandled(question));
+    fn trace_handled(&self, body: &RawJson<'_>) {
+        if let Ok(id) = body.decode::<u64>() {
+            self.trace(TraceKind::RealmMessageHandled(id));
         }
     }
 
-    async fn hear_letters(
+    async fn subscribe_routed(
         self: &Arc<Self>,
         inside: &Connection,
         tasks: &mut JoinSet<()>,
     ) -> Result<(), SimulationError> {
-        let topic = Topic::internal(&self.name, &path(POST)?).map_err(|error| of_realm(&error))?;
-        let listening = inside.transport().subscribe(topic.into(), SubscribeOptions::default());
-        let mut letters = listening.await?;
-        let me = Arc::clone(self);
+        let topic = Topic::internal(&self.name, &path(ROUTED_PATH)?)
+            .map_err(|error| realm_error(&error))?;
+        let subscribing = inside.transport().subscribe(topic.into(), SubscribeOptions::default());
+        let mut subscription = subscribing.await?;
+        let realm = Arc::clone(self);
         tasks.spawn(async move {
-            while let Some(arrival) = letters.next().await {
-                if let Ok(letter) = arrival
-                    && let Ok(body) = RawJson::from_slice(letter.payload(), usize::MAX)
+            while let Some(item) = subscription.next().await {
+                if let Ok(message) = item
+                    && let Ok(body) = RawJson::from_slice(message.payload(), usize::MAX)
                 {
-                    me.handled(&body);
+                    realm.trace_handled(&body);
                 }
             }
         });
         Ok(())
     }
 
-    /// Asks, and tells how that ends: also where it is dropped.
-    async fn ask(&self, client: &RealmClient, question: u64, to: RealmName) {
-        self.trace(TraceKind::RealmRequestSent(question, to.clone()));
-        let mut guard =
-            RequestGuard { realm: self, id: question, outcome: RequestOutcome::Cancelled };
-        let Ok((uri, body)) = path(DESK).map(|path| MxUri::new(&to, path)).and_then(|uri| {
-            Ok((uri, RawJson::from_serialize(&question).map_err(|e| of_realm(&e))?))
-        }) else {
+    /// Sends a request and traces its outcome, even if the future is dropped.
+    async fn request(&self, client: &RealmClient, id: u64, to: RealmName) {
+        self.trace(TraceKind::RealmRequestSent(id, to.clone()));
+        let mut guard = RequestGuard { realm: self, id, outcome: RequestOutcome::Cancelled };
+        let Ok((uri, body)) = path(REQUEST_PATH)
+            .map(|path| MxUri::new(&to, path))
+            .and_then(|uri| Ok((uri, RawJson::from_serialize(&id).map_err(|e| realm_error(&e))?)))
+        else {
             return;
         };
-        let answered = client.call_with(&uri, &body, &CallOptions::default()).await;
-        guard.outcome = match answered {
-            Ok(answer) if answer == body => RequestOutcome::Reply(None),
+        let result = client.call_with(&uri, &body, &CallOptions::default()).await;
+        guard.outcome = match result {
+            Ok(reply) if reply == body => RequestOutcome::Reply(None),
             Ok(_) => RequestOutcome::WrongReply,
             Err(error) => RequestOutcome::RemoteFailure(error.to_string()),
         };
     }
 
-    /// Puts a letter into the own router's inbox.
-    async fn write(
+    /// Publishes a message to the inbox of this realm's own router.
+    async fn send_routed(
         &self,
         router: &Connection,
         number: u64,
         to: &RealmName,
     ) -> Result<(), SimulationError> {
         let from = Party::new(&self.name, None);
-        let mut letter = Envelope::new(MsgType::Evt, from, Address::new(to, path(POST)?));
-        letter.msg_id = Some(format!("letter-{number}").into());
-        letter.ttl = Some(HOPS);
-        letter.body = Some(RawJson::from_serialize(&number).map_err(|error| of_realm(&error))?);
-        let bytes = letter.encode().map_err(|error| of_realm(&error))?;
+        let mut envelope = Envelope::new(MsgType::Evt, from, Address::new(to, path(ROUTED_PATH)?));
+        envelope.msg_id = Some(format!("routed-{number}").into());
+        envelope.ttl = Some(MAX_HOPS);
+        envelope.body =
+            Some(RawJson::from_serialize(&number).map_err(|error| realm_error(&error))?);
+        let bytes = envelope.encode().map_err(|error| realm_error(&error))?;
         let inbox = Topic::route_inbox(&self.name, Shard::default());
         let transport = router.transport();
         if let Err(error) =
             transport.publish(Message::new(inbox, bytes), PublishOptions::default()).await
         {
-            tracing::debug!(%error, "a letter could not be sent");
+            tracing::debug!(%error, "failed to send a routed message");
         }
         Ok(())
     }
 
     async fn emit(&self, client: &RealmClient, number: u64) {
-        let said = path(NEWS).and_then(|path| {
-            Ok((path, RawJson::from_serialize(&number).map_err(|error| of_realm(&error))?))
+        let event = path(EVENT_PATH).and_then(|path| {
+            Ok((path, RawJson::from_serialize(&number).map_err(|error| realm_error(&error))?))
         });
-        if let Ok((path, body)) = said
+        if let Ok((path, body)) = event
             && let Err(error) = client.emit(&path, &body).await
         {
-            tracing::debug!(%error, "news could not be said");
+            tracing::debug!(%error, "failed to emit an event");
         }
     }
 
-    /// Watches the realm above for as long as it can.
+    /// Watches the parent realm's events, and starts a new watch whenever one ends.
     async fn watch(self: Arc<Self>, client: RealmClient, parent: RealmName) {
-        let Ok(path) = path(NEWS) else { return };
+        let Ok(path) = path(EVENT_PATH) else { return };
         let uri = MxUri::new(&parent, path).to_string();
         loop {
             if let Ok(mut watch) = client.watch(&uri).await {
                 loop {
                     match watch.next().await {
-                        Seen::Event(body) => {
-                            if let Ok(news) = body.to::<u64>() {
-                                self.trace(TraceKind::RealmEventReceived(news));
+                        WatchEvent::Event(body) => {
+                            if let Ok(number) = body.decode::<u64>() {
+                                self.trace(TraceKind::RealmEventReceived(number));
                             }
                         }
-                        Seen::Missed { .. } => {}
-                        Seen::Ended(_) => break,
+                        WatchEvent::Missed { .. } => {}
+                        WatchEvent::Ended(_) => break,
                     }
                 }
             }
-            self.world.clock.sleep(AGAIN).await;
+            self.world.clock.sleep(RETRY_DELAY).await;
         }
     }
 }
@@ -315,9 +326,9 @@ impl Drop for RequestGuard<'_> {
 }
 
 fn path(text: &'static str) -> Result<MxPath<'static>, SimulationError> {
-    MxPath::new(text).map_err(|error| of_realm(&error))
+    MxPath::new(text).map_err(|error| realm_error(&error))
 }
 
-fn of_realm(error: &dyn std::fmt::Display) -> SimulationError {
+fn realm_error(error: &dyn std::fmt::Display) -> SimulationError {
     SimulationError::Realm(error.to_string())
 }

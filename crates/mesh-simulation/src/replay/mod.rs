@@ -1,17 +1,17 @@
-//! A recording, played through a mesh.
+//! Replays recorded events through a simulated mesh.
 //!
-//! [`Recording`] reads it line by line, [`Replay`] plays it and says what became of each event, and
-//! [`reduce`] makes one that fails as small as it can be.
+//! [`Recording`] parses a recording line by line, [`Replay`] runs it and reports the outcome, and
+//! [`shrink`] minimises a failing run.
 
-mod play;
+mod player;
 mod recording;
-mod reduce;
 mod scenario;
+mod shrink;
 
 #[cfg(test)]
 mod tests;
 
-pub use play::{Failing, RefusedLine, Replay, ReplayError, Replayed};
-pub use recording::{LineError, LineProblem, Misnamed, Recorded, Recording};
-pub use reduce::{Reduced, reduce};
+pub use player::{FailureKind, RefusedLine, Replay, ReplayError, ReplayReport};
+pub use recording::{InvalidEvent, LineError, LineErrorKind, RecordedEvent, Recording};
 pub use scenario::Scenario;
+pub use shrink::{ShrinkReport, shrink};

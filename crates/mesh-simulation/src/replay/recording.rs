@@ -13,24 +13,24 @@ use mesh_core::time::Timestamp;
 use serde::Deserialize;
 use serde_json::value::RawValue;
 
-use crate::Input;
+use crate::ScheduledEvent;
 
-/// Events as they were recorded: one JSON object a line, in the order of their times.
+/// An iterator over recorded events. The input has one JSON object per line, in time order.
 ///
-/// | key | what it is |
+/// | Key | Value |
 /// |---|---|
-/// | `at_ms` | when, in milliseconds since the beginning; parts of one are taken to microseconds |
-/// | `time` | or: when, as RFC 3339; the first one is the beginning |
-/// | `module` | who emits it; `source` is the same |
-/// | `event` | what happened |
-/// | `node` | on which node; the first by name of the module's, unless told |
-/// | `id` | the event's id; one that follows from the number of its line, unless told |
-/// | `body` | its data: any JSON; `null` unless told |
+/// | `at_ms` | The time in milliseconds since the start, with microsecond precision. |
+/// | `time` | An alternative to `at_ms`: an RFC 3339 time. The first one marks the start. |
+/// | `module` | The emitting module. `source` is an alias. |
+/// | `event` | The event name. |
+/// | `node` | The publisher's node. Default: the module's first node by name. |
+/// | `id` | The event ID. Default: derived from the line number. |
+/// | `body` | The event's data, as any JSON value. Default: `null`. |
 ///
 /// ```
 /// use mesh_simulation::replay::Recording;
 ///
-/// let text = r#"{"at_ms": 0, "module": "shop", "event": "sold", "body": {"of": 1}}
+/// let text = r#"{"at_ms": 0, "module": "shop", "event": "sold", "body": {"count": 1}}
 /// {"at_ms": 5, "module": "shop", "event": "sold", "boddy": 2}"#;
 /// let mut lines = Recording::new(text.as_bytes());
 /// let first = lines.next().unwrap()?;
@@ -41,39 +41,40 @@ use crate::Input;
 /// # Ok::<(), mesh_simulation::replay::LineError>(())
 /// ```
 ///
-/// A line is held in memory by itself, up to [`MAX_LINE`](Self::MAX_LINE) bytes; a longer one is passed over
-/// and told. Empty lines are none.
+/// Only one line is in memory at a time. A line longer than
+/// [`MAX_LINE_BYTES`](Self::MAX_LINE_BYTES) yields an error and is skipped. Blank lines are
+/// ignored.
 #[derive(Debug)]
 pub struct Recording<R> {
-    from: R,
+    reader: R,
     line: u64,
     buffer: Vec<u8>,
-    /// What the first `time` was.
-    begin: Option<Timestamp>,
-    last: Duration,
-    /// The rest of a line that was too long is yet to be passed over.
-    within_line: bool,
-    over: bool,
+    /// The first `time` in the recording.
+    first_time: Option<Timestamp>,
+    last_at: Duration,
+    /// Whether the rest of an oversized line has yet to be skipped.
+    in_oversized_line: bool,
+    finished: bool,
 }
 
 /// One line of a recording.
 #[derive(Debug, Clone)]
 #[non_exhaustive]
-pub struct Recorded {
-    /// Its number, from 1.
+pub struct RecordedEvent {
+    /// The line number, starting at 1.
     pub line: u64,
-    /// When.
+    /// The time since the start of the recording.
     pub at: Duration,
-    /// The event; or which of its names is none.
-    pub event: Result<Input, Misnamed>,
+    /// The event, or an error if one of its names is invalid.
+    pub event: Result<ScheduledEvent, InvalidEvent>,
 }
 
-/// An event with a name that is none.
+/// A recorded event with an invalid module name, event name, node name or ID.
 #[derive(Debug, Clone)]
 #[non_exhaustive]
-pub struct Misnamed {
-    /// Which name, and what is wrong with it.
-    pub why: String,
+pub struct InvalidEvent {
+    /// The validation error.
+    pub reason: String,
     module: String,
     event: String,
     node: Option<String>,
@@ -81,55 +82,55 @@ pub struct Misnamed {
     body: JsonText,
 }
 
-/// A line that can't be read.
+/// An invalid or unreadable line of a recording.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("line {line}: {problem}")]
+#[error("line {line}: {kind}")]
 #[non_exhaustive]
 pub struct LineError {
-    /// Its number, from 1.
+    /// The line number, starting at 1.
     pub line: u64,
-    /// What is wrong.
-    pub problem: LineProblem,
+    /// The cause.
+    pub kind: LineErrorKind,
 }
 
-/// What is wrong with a line.
+/// The cause of a [`LineError`].
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
-pub enum LineProblem {
-    /// It is longer than any event can be.
-    #[error("longer than {max} bytes")]
+pub enum LineErrorKind {
+    /// The line exceeds the size limit.
+    #[error("line is longer than {max} bytes")]
     TooLong {
-        /// What it may be at most.
+        /// The limit in bytes.
         max: usize,
     },
-    /// It is no JSON object of this shape.
-    #[error("column {column}: {}", Printable(.what))]
+    /// The line is not a JSON object with the expected fields.
+    #[error("column {column}: {}", Printable(.message))]
     Json {
-        /// Where, in bytes from 1.
+        /// The position of the error in bytes, starting at 1.
         column: usize,
-        /// What is wrong, with the field.
-        what: String,
+        /// The parser's error message.
+        message: String,
     },
-    /// It has no time, or two, or one that is none.
+    /// The time is missing or invalid, or both `at_ms` and `time` are present.
     #[error("{0}")]
     Time(String),
-    /// It is before the line before it.
-    #[error("it goes back in time, by {by:?}; sort the lines by their time")]
-    Back {
-        /// By how much.
+    /// The event is earlier than the previous one.
+    #[error("event is {by:?} earlier than the previous one; sort the lines by time")]
+    OutOfOrder {
+        /// The difference between the two times.
         by: Duration,
     },
-    /// Its body is no body of an event.
+    /// The body is not valid event data.
     #[error("`body`: {0}")]
     Body(String),
-    /// The file ends here, with an error.
-    #[error("can't be read: {0}")]
-    Read(String),
+    /// Reading failed. No further lines follow.
+    #[error("cannot read the recording: {0}")]
+    Io(String),
 }
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Line<'a> {
+struct RawLine<'a> {
     at_ms: Option<f64>,
     #[serde(borrow)]
     time: Option<Cow<'a, str>>,
@@ -145,168 +146,181 @@ struct Line<'a> {
     body: Option<&'a RawValue>,
 }
 
-/// What was read of the file.
-enum Piece {
+/// The result of reading one line.
+enum ReadOutcome {
     Line,
     TooLong,
     End,
 }
 
 impl<R: BufRead> Recording<R> {
-    /// The most bytes of a line: an event's largest body, and room for what is around it.
-    pub const MAX_LINE: usize = 2 * 1024 * 1024;
+    /// The maximum length of a line, which fits the largest event body and the other fields.
+    pub const MAX_LINE_BYTES: usize = 2 * 1024 * 1024;
 
-    /// Reads from there.
-    pub fn new(from: R) -> Self {
+    /// Creates a recording that reads from `reader`.
+    pub fn new(reader: R) -> Self {
         Self {
-            from,
+            reader,
             line: 0,
             buffer: Vec::new(),
-            begin: None,
-            last: Duration::ZERO,
-            within_line: false,
-            over: false,
+            first_time: None,
+            last_at: Duration::ZERO,
+            in_oversized_line: false,
+            finished: false,
         }
     }
 
     /// Reads the next line into the buffer.
-    fn piece(&mut self) -> io::Result<Piece> {
+    fn read_line(&mut self) -> io::Result<ReadOutcome> {
         // The rest of an oversized line is skipped only now, because it may never end.
-        if std::mem::take(&mut self.within_line) {
-            self.from.skip_until(b'\n')?;
+        if std::mem::take(&mut self.in_oversized_line) {
+            self.reader.skip_until(b'\n')?;
         }
         self.buffer.clear();
-        let mut limited = (&mut self.from).take(Self::MAX_LINE as u64 + 1);
+        let mut limited = (&mut self.reader).take(Self::MAX_LINE_BYTES as u64 + 1);
         if limited.read_until(b'\n', &mut self.buffer)? == 0 {
-            return Ok(Piece::End);
+            return Ok(ReadOutcome::End);
         }
         self.line += 1;
-        self.buffer.pop_if(|last| *last == b'\n');
-        self.within_line = self.buffer.len() > Self::MAX_LINE;
-        Ok(if self.within_line { Piece::TooLong } else { Piece::Line })
+        self.buffer.pop_if(|byte| *byte == b'\n');
+        self.in_oversized_line = self.buffer.len() > Self::MAX_LINE_BYTES;
+        Ok(if self.in_oversized_line { ReadOutcome::TooLong } else { ReadOutcome::Line })
     }
 
-    fn read(&mut self) -> Result<Recorded, LineProblem> {
+    fn parse_line(&mut self) -> Result<RecordedEvent, LineErrorKind> {
         let text = self.buffer.strip_prefix(b"\xef\xbb\xbf").unwrap_or(&self.buffer);
-        let line: Line<'_> = serde_json::from_slice(text).map_err(|error| LineProblem::Json {
-            column: error.column(),
-            what: without_place(&error),
-        })?;
-        let at = at(&line, &mut self.begin)?;
-        if let Some(by) = self.last.checked_sub(at).filter(|by| !by.is_zero()) {
-            return Err(LineProblem::Back { by });
+        let line: RawLine<'_> =
+            serde_json::from_slice(text).map_err(|error| LineErrorKind::Json {
+                column: error.column(),
+                message: message_without_position(&error),
+            })?;
+        let at = event_time(&line, &mut self.first_time)?;
+        if let Some(by) = self.last_at.checked_sub(at).filter(|by| !by.is_zero()) {
+            return Err(LineErrorKind::OutOfOrder { by });
         }
         let body = line.body.map_or(Bytes::from_static(b"null"), |body| {
             Bytes::copy_from_slice(body.get().as_bytes())
         });
-        let body = JsonText::new(body).map_err(|error| LineProblem::Body(error.to_string()))?;
-        let event = input(&line, self.line, at, body.clone());
+        let body = JsonText::new(body).map_err(|error| LineErrorKind::Body(error.to_string()))?;
+        let event = parse_event(&line, self.line, at, body.clone());
         let text = |text: &Option<Cow<'_, str>>| text.as_deref().map(str::to_owned);
-        let event = event.map_err(|error| Misnamed {
-            why: error.to_string(),
+        let event = event.map_err(|error| InvalidEvent {
+            reason: error.to_string(),
             module: line.module.clone().into_owned(),
             event: line.event.clone().into_owned(),
             node: text(&line.node),
             id: text(&line.id),
             body,
         });
-        self.last = at;
-        Ok(Recorded { line: self.line, at, event })
+        self.last_at = at;
+        Ok(RecordedEvent { line: self.line, at, event })
     }
 }
 
 impl<R: BufRead> Iterator for Recording<R> {
-    type Item = Result<Recorded, LineError>;
+    type Item = Result<RecordedEvent, LineError>;
 
     fn next(&mut self) -> Option<Self::Item> {
-        while !self.over {
-            let read = match self.piece() {
-                Ok(Piece::End) => break,
-                Ok(Piece::Line) if self.buffer.trim_ascii().is_empty() => continue,
-                Ok(Piece::Line) => self.read(),
-                Ok(Piece::TooLong) => Err(LineProblem::TooLong { max: Self::MAX_LINE }),
+        while !self.finished {
+            let result = match self.read_line() {
+                Ok(ReadOutcome::End) => break,
+                Ok(ReadOutcome::Line) if self.buffer.trim_ascii().is_empty() => continue,
+                Ok(ReadOutcome::Line) => self.parse_line(),
+                Ok(ReadOutcome::TooLong) => {
+                    Err(LineErrorKind::TooLong { max: Self::MAX_LINE_BYTES })
+                }
                 Err(error) => {
-                    self.over = true;
+                    self.finished = true;
                     self.line += 1;
-                    Err(LineProblem::Read(error.to_string()))
+                    Err(LineErrorKind::Io(error.to_string()))
                 }
             };
-            return Some(read.map_err(|problem| LineError { line: self.line, problem }));
+            return Some(result.map_err(|kind| LineError { line: self.line, kind }));
         }
-        self.over = true;
+        self.finished = true;
         None
     }
 }
 
-/// serde_json's words, without the place: its line is always the first.
-fn without_place(error: &serde_json::Error) -> String {
+/// Returns serde_json's message without its position, which would always say line 1.
+fn message_without_position(error: &serde_json::Error) -> String {
     let text = error.to_string();
     let end = text.rfind(" at line ").unwrap_or(text.len());
     text.get(..end).unwrap_or_default().to_owned()
 }
 
-fn at(line: &Line<'_>, begin: &mut Option<Timestamp>) -> Result<Duration, LineProblem> {
-    // Ten years. The clock goes through all the time before an event: since 1970, for many minutes.
-    const LATEST: Duration = Duration::from_hours(3653 * 24);
-    let wrong = |what: &str| Err(LineProblem::Time(what.to_owned()));
+fn event_time(
+    line: &RawLine<'_>,
+    first_time: &mut Option<Timestamp>,
+) -> Result<Duration, LineErrorKind> {
+    // The simulation runs through all the time before an event. Without this ten-year limit, a Unix
+    // timestamp in `at_ms` would take many minutes to reach.
+    const MAX_OFFSET: Duration = Duration::from_hours(3653 * 24);
+    let invalid = |message: &str| Err(LineErrorKind::Time(message.to_owned()));
     match (line.at_ms, &line.time) {
         (Some(millis), None) => {
-            if !(0.0..=LATEST.as_secs_f64() * 1e3).contains(&millis) {
-                return wrong(
-                    "`at_ms` is no time from 0 to ten years after the beginning; \
-                     for a date, such as Unix milliseconds, use `time` (RFC 3339)",
+            if !(0.0..=MAX_OFFSET.as_secs_f64() * 1e3).contains(&millis) {
+                return invalid(
+                    "`at_ms` must be between 0 and ten years; \
+                     for absolute times, use `time` (RFC 3339)",
                 );
             }
             #[expect(
                 clippy::cast_possible_truncation,
                 clippy::cast_sign_loss,
-                reason = "from 0 to ten years"
+                reason = "the value is between 0 and ten years"
             )]
             Ok(Duration::from_micros((millis * 1e3).round() as u64))
         }
         (None, Some(text)) => {
             let time: Timestamp =
-                text.parse().map_err(|error| LineProblem::Time(format!("`time`: {error}")))?;
-            let begin = *begin.get_or_insert(time);
-            if time < begin {
-                let by = begin.saturating_since(time);
-                return Err(LineProblem::Back { by });
+                text.parse().map_err(|error| LineErrorKind::Time(format!("`time`: {error}")))?;
+            let first_time = *first_time.get_or_insert(time);
+            if time < first_time {
+                let by = first_time.saturating_since(time);
+                return Err(LineErrorKind::OutOfOrder { by });
             }
-            match time.saturating_since(begin) {
-                at if at > LATEST => wrong("`time` is more than ten years after the first"),
+            match time.saturating_since(first_time) {
+                at if at > MAX_OFFSET => {
+                    invalid("`time` is more than ten years after the first event")
+                }
                 at => Ok(at),
             }
         }
-        (None, None) => wrong("missing field `at_ms` or `time`"),
-        (Some(_), Some(_)) => wrong("both `at_ms` and `time`: one of them says when"),
+        (None, None) => invalid("missing field `at_ms` or `time`"),
+        (Some(_), Some(_)) => invalid("`at_ms` and `time` are mutually exclusive"),
     }
 }
 
 /// Validates the names in a line.
-fn input(
-    line: &Line<'_>,
+fn parse_event(
+    line: &RawLine<'_>,
     number: u64,
     at: Duration,
     body: JsonText,
-) -> Result<Input, Box<dyn Error>> {
+) -> Result<ScheduledEvent, Box<dyn Error>> {
     let (module, event) = (ModuleName::new(&*line.module)?, EventName::new(&*line.event)?);
     let node = line.node.as_deref().map(NodeName::new).transpose()?;
     let id = line.id.as_deref().map_or_else(|| format!("line-{number}"), str::to_owned);
-    Ok(Input { node, id: Some(EventId::new(id)?), ..Input::new(at, module, event, body) })
+    Ok(ScheduledEvent {
+        node,
+        id: Some(EventId::new(id)?),
+        ..ScheduledEvent::new(at, module, event, body)
+    })
 }
 
-/// As a line of a recording, without the newline. A name that is none is written as it was read.
-impl fmt::Display for Recorded {
+/// Formats the event as a line of a recording, without the newline. Invalid names are preserved.
+impl fmt::Display for RecordedEvent {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (module, event, node, id, body) = match &self.event {
-            Ok(Input { module, node, event, id, body, .. }) => (
+            Ok(ScheduledEvent { module, node, event, id, body, .. }) => (
                 module.as_str(),
                 event.as_str(),
                 node.as_ref().map(NodeName::as_str),
                 id.as_ref().map(EventId::as_str),
                 body,
             ),
-            Err(Misnamed { module, event, node, id, body, .. }) => {
+            Err(InvalidEvent { module, event, node, id, body, .. }) => {
                 (module.as_str(), event.as_str(), node.as_deref(), id.as_deref(), body)
             }
         };

@@ -2,15 +2,15 @@ use mesh_core::identity::Principal;
 use mesh_core::name::ModuleName;
 use serde::{Deserialize, Serialize};
 
-use crate::faults::{DurationText, Plan, PlanError, Rule, Seed};
-use crate::{Behaviour, Rates, Simulation, SimulationError};
+use crate::faults::{DurationString, Plan, PlanError, Rule, Seed};
+use crate::{Behaviour, HandlerProfile, Simulation, SimulationError};
 
 const MAX_HANDLER_TIME: std::time::Duration = std::time::Duration::from_hours(1000);
 
-/// What goes wrong while a recording is played: a fault plan, and modules that are slow or fail.
+/// The failures of a replay: a fault plan, and modules that are slow or fail.
 ///
-/// As TOML it is a [plan](crate::faults), and a table for each module that does anything else than
-/// handle each event well, at once:
+/// The TOML form is a [fault plan](crate::faults) with an additional `[[module]]` table for each
+/// module whose handlers should not succeed immediately:
 ///
 /// ```
 /// use mesh_simulation::replay::Scenario;
@@ -23,11 +23,11 @@ const MAX_HANDLER_TIME: std::time::Duration = std::time::Duration::from_hours(10
 ///     rate = 0.01
 ///     [[module]]
 ///     name = "mail"
-///     takes = ["1ms", "20ms"]  # minimum and maximum
-///     fails = 0.05        # and is tried again
-///     rejects = 0.001     # for good: a dead letter
-///     crashes = 0.001     # the process, in the middle
-///     crashes_before_ack = 0.001
+///     handler_time = ["1ms", "20ms"]  # minimum and maximum
+///     failure_rate = 0.05             # the event is redelivered
+///     reject_rate = 0.001             # the event is dead-lettered
+///     crash_rate = 0.001              # the process crashes during the handler
+///     crash_before_ack_rate = 0.001
 /// "#)?;
 /// assert_eq!(Scenario::from_toml(&scenario.to_string())?, scenario);
 /// # Ok::<(), mesh_simulation::faults::PlanError>(())
@@ -35,111 +35,112 @@ const MAX_HANDLER_TIME: std::time::Duration = std::time::Duration::from_hours(10
 #[derive(Debug, Clone, PartialEq, Default)]
 #[non_exhaustive]
 pub struct Scenario {
-    /// What goes wrong between modules and broker. Its seed is the run's, unless another is named.
+    /// The faults between the modules and the broker. A replay replaces the plan's seed with its
+    /// own.
     pub plan: Plan,
-    /// How modules behave.
-    pub modules: Vec<(ModuleName, Rates)>,
+    /// The handler profile of each module.
+    pub modules: Vec<(ModuleName, HandlerProfile)>,
 }
 
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Text {
+struct RawScenario {
     seed: Option<Seed>,
     #[serde(default, rename = "rule", skip_serializing_if = "Vec::is_empty")]
     rules: Vec<Rule>,
     #[serde(default, rename = "module", skip_serializing_if = "Vec::is_empty")]
-    modules: Vec<ModuleText>,
+    modules: Vec<RawModule>,
 }
 
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-struct ModuleText {
+struct RawModule {
     name: ModuleName,
-    takes: Option<(DurationText, DurationText)>,
-    fails: Option<f64>,
-    rejects: Option<f64>,
-    crashes: Option<f64>,
-    crashes_before_ack: Option<f64>,
+    handler_time: Option<(DurationString, DurationString)>,
+    failure_rate: Option<f64>,
+    reject_rate: Option<f64>,
+    crash_rate: Option<f64>,
+    crash_before_ack_rate: Option<f64>,
 }
 
 impl Scenario {
     /// Creates a scenario with only a fault plan.
     #[must_use]
-    pub const fn of(plan: Plan) -> Self {
+    pub const fn from_plan(plan: Plan) -> Self {
         Self { plan, modules: Vec::new() }
     }
 
-    /// Reads TOML.
+    /// Parses a TOML scenario.
     ///
     /// # Errors
-    /// What is wrong, with line and field.
+    /// Fails on invalid syntax, an invalid rule or profile, or a duplicate module.
     pub fn from_toml(text: &str) -> Result<Self, PlanError> {
-        let text: Text = mesh_core::manifest::from_toml(text).map_err(PlanError::new)?;
+        let text: RawScenario = mesh_core::manifest::from_toml(text).map_err(PlanError::new)?;
         let plan = Seed::plan(text.seed, text.rules)?;
         let mut modules = Vec::new();
         for module in text.modules {
             if modules.iter().any(|(name, _)| *name == module.name) {
                 let name = module.name;
-                return Err(PlanError::new(format!("`module`: {name} is there twice")));
+                return Err(PlanError::new(format!("duplicate module {name}")));
             }
-            let rates = module.rates();
-            if rates.takes.0.max(rates.takes.1) > MAX_HANDLER_TIME {
+            let profile = module.profile();
+            if profile.handler_time.0.max(profile.handler_time.1) > MAX_HANDLER_TIME {
                 return Err(PlanError::new(format!(
-                    "module {}: `takes` exceeds 1000h",
+                    "module {}: `handler_time` exceeds 1000h",
                     module.name
                 )));
             }
-            let named = |error| PlanError::new(format!("module {}: {error}", module.name));
-            Behaviour::try_from(rates).map_err(named)?;
-            modules.push((module.name, rates));
+            let with_name = |error| PlanError::new(format!("module {}: {error}", module.name));
+            Behaviour::try_from(profile).map_err(with_name)?;
+            modules.push((module.name, profile));
         }
         Ok(Self { plan, modules })
     }
 
-    /// Whether nothing goes wrong.
+    /// Returns whether the scenario has no rules and no handler profiles.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.plan.is_empty() && self.modules.is_empty()
     }
 
-    /// Scenarios with a little less in them, as [`Plan::simpler`].
-    pub fn simpler(&self) -> impl Iterator<Item = Self> + '_ {
-        let without = (0..self.modules.len()).map(|place| {
+    /// Returns strictly smaller scenarios, like [`Plan::shrink`].
+    pub fn shrink(&self) -> impl Iterator<Item = Self> + '_ {
+        let without = (0..self.modules.len()).map(|index| {
             let mut scenario = self.clone();
-            scenario.modules.remove(place);
+            scenario.modules.remove(index);
             scenario
         });
-        let plans = self.plan.simpler();
+        let plans = self.plan.shrink();
         without.chain(plans.map(|plan| Self { plan, modules: self.modules.clone() }))
     }
 
-    /// Has the modules behave like that, and sees that each rule is about somebody.
-    pub(crate) fn apply(&self, world: &mut Simulation) -> Result<(), SimulationError> {
-        let mesh = world.mesh();
+    /// Sets the modules' behaviours, and checks that each rule matches at least one principal.
+    pub(crate) fn apply(&self, simulation: &mut Simulation) -> Result<(), SimulationError> {
+        let mesh = simulation.mesh();
         let hosts = mesh.nodes().iter().map(|node| Principal::Host { node: node.clone() });
         let all: Vec<_> = mesh.instances().map(Principal::from).chain(hosts).collect();
         let mut unused =
             self.plan.rules().iter().filter(|rule| !all.iter().any(|p| rule.applies_to(p)));
-        if let Some(of) = unused.find_map(|rule| rule.of.as_ref()) {
+        if let Some(filter) = unused.find_map(|rule| rule.principal.as_ref()) {
             return Err(SimulationError::Plan(format!(
-                "`of = \"{of}\"` means no <module>.<node> and no host.<node> of the mesh"
+                "`principal = \"{filter}\"` matches no <module>.<node> or host.<node> in the mesh"
             )));
         }
-        for (module, rates) in &self.modules {
-            world.behave(module, Behaviour::try_from(*rates)?)?;
+        for (module, profile) in &self.modules {
+            simulation.set_behaviour(module, Behaviour::try_from(*profile)?)?;
         }
         Ok(())
     }
 }
 
-impl ModuleText {
-    fn rates(&self) -> Rates {
-        Rates {
-            takes: self.takes.map(|(min, max)| (min.0, max.0)).unwrap_or_default(),
-            fails: self.fails.unwrap_or(0.0),
-            rejects: self.rejects.unwrap_or(0.0),
-            crashes: self.crashes.unwrap_or(0.0),
-            crashes_before_ack: self.crashes_before_ack.unwrap_or(0.0),
+impl RawModule {
+    fn profile(&self) -> HandlerProfile {
+        HandlerProfile {
+            handler_time: self.handler_time.map(|(min, max)| (min.0, max.0)).unwrap_or_default(),
+            failure_rate: self.failure_rate.unwrap_or(0.0),
+            reject_rate: self.reject_rate.unwrap_or(0.0),
+            crash_rate: self.crash_rate.unwrap_or(0.0),
+            crash_before_ack_rate: self.crash_before_ack_rate.unwrap_or(0.0),
         }
     }
 }
@@ -147,17 +148,20 @@ impl ModuleText {
 impl std::fmt::Display for Scenario {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let nonzero = |rate: f64| (rate != 0.0).then_some(rate);
-        let modules = self.modules.iter().map(|(name, rates)| ModuleText {
+        let modules = self.modules.iter().map(|(name, profile)| RawModule {
             name: name.clone(),
-            takes: (rates.takes != Default::default())
-                .then_some((DurationText(rates.takes.0), DurationText(rates.takes.1))),
-            fails: nonzero(rates.fails),
-            rejects: nonzero(rates.rejects),
-            crashes: nonzero(rates.crashes),
-            crashes_before_ack: nonzero(rates.crashes_before_ack),
+            handler_time: (profile.handler_time != Default::default()).then_some((
+                DurationString(profile.handler_time.0),
+                DurationString(profile.handler_time.1),
+            )),
+            failure_rate: nonzero(profile.failure_rate),
+            reject_rate: nonzero(profile.reject_rate),
+            crash_rate: nonzero(profile.crash_rate),
+            crash_before_ack_rate: nonzero(profile.crash_before_ack_rate),
         });
         let seed = Some(Seed::new(self.plan.seed()));
-        let text = Text { seed, rules: self.plan.rules().to_vec(), modules: modules.collect() };
+        let text =
+            RawScenario { seed, rules: self.plan.rules().to_vec(), modules: modules.collect() };
         f.write_str(toml::to_string(&text).map_err(|_| std::fmt::Error)?.trim_end())
     }
 }

@@ -1,6 +1,6 @@
 use std::time::Duration;
 
-use mesh_control::compose::{Composition, More, Source};
+use mesh_control::compose::{ComposeOptions, Composition, Source};
 use proptest::prelude::*;
 
 use super::*;
@@ -18,19 +18,19 @@ fn mesh() -> Composition {
     let shop = "name = 'shop'\nversion = '1'\nemits = ['sold', 'left']";
     let mail = "name = 'mail'\nversion = '1'\nemits = ['sent']\nconsumes = ['shop.sold']";
     let modules = [source("shop.toml", shop), source("mail.toml", mail)];
-    Composition::of(source("mesh.toml", MESH), &modules, &More::default()).unwrap()
+    Composition::new(source("mesh.toml", MESH), &modules, &ComposeOptions::default()).unwrap()
 }
 
-fn read(text: &str) -> Vec<Result<Recorded, LineError>> {
+fn read(text: &str) -> Vec<Result<RecordedEvent, LineError>> {
     Recording::new(text.as_bytes()).collect()
 }
 
-fn play(text: &str, scenario: &str) -> Replayed {
+fn play(text: &str, scenario: &str) -> ReplayReport {
     let (mesh, scenario) = (mesh(), Scenario::from_toml(scenario).unwrap());
-    Replay::new(&mesh, &scenario).lenient(true).play(7, read(text), &mut |_| true).unwrap()
+    Replay::new(&mesh, &scenario).lenient(true).run(7, read(text), &mut |_| true).unwrap()
 }
 
-/// So many sales, a millisecond apart.
+/// Returns a recording of `count` sales, one millisecond apart.
 fn sales(count: u32) -> String {
     let line =
         |n| format!("{{\"at_ms\":{n},\"module\":\"shop\",\"event\":\"sold\",\"body\":{n}}}\n");
@@ -38,132 +38,133 @@ fn sales(count: u32) -> String {
 }
 
 #[test]
-fn a_recording_is_played_to_each_that_consumes_it() {
-    let played = play(&sales(5_000), "");
-    assert_eq!(played.failing(), None, "{:?}", played.report);
-    let counts = played.report.counts;
-    assert_eq!((played.events, counts.kept, counts.handled), (5_000, 5_000, 10_000));
-    assert_eq!(counts.consumed_by_nobody, 0);
-    assert!(played.report.until >= Duration::from_millis(4_999));
+fn recording_is_delivered_to_every_consumer() {
+    let replayed = play(&sales(5_000), "");
+    assert_eq!(replayed.first_failure(), None, "{:?}", replayed.report);
+    let counts = replayed.report.counts;
+    assert_eq!((replayed.events, counts.stored, counts.handled), (5_000, 5_000, 10_000));
+    assert_eq!(counts.unconsumed, 0);
+    assert!(replayed.report.elapsed >= Duration::from_millis(4_999));
 }
 
 #[test]
-fn an_id_that_comes_again_is_kept_once_and_nothing_is_lost() {
+fn duplicate_id_is_stored_once() {
     let line =
         |at| format!("{{\"at_ms\":{at},\"module\":\"shop\",\"event\":\"sold\",\"id\":\"one\"}}\n");
-    for again in [0, 1, 5_000] {
-        let played = play(&[line(0), line(again)].concat(), "");
-        assert_eq!(played.failing(), None, "{}", played.report);
-        let counts = played.report.counts;
-        assert_eq!((counts.kept, counts.handled), (1, 2), "{}", played.report);
-        assert!(played.report.consumers.values().all(|consumer| consumer.lag == 0));
+    for repeat_at in [0, 1, 5_000] {
+        let replayed = play(&[line(0), line(repeat_at)].concat(), "");
+        assert_eq!(replayed.first_failure(), None, "{}", replayed.report);
+        let counts = replayed.report.counts;
+        assert_eq!((counts.stored, counts.handled), (1, 2), "{}", replayed.report);
+        assert!(replayed.report.consumers.values().all(|consumer| consumer.backlog == 0));
     }
 }
 
 #[test]
-fn what_was_kept_unconfirmed_is_owed_once_the_broker_knows_it() {
+fn event_with_lost_confirmation_is_stored_once_and_delivered() {
     let rule = "[[rule]]\nfault = 'unconfirmed'\non = ['append']\ntimes = 1";
-    let played = play(&sales(1), rule);
-    assert_eq!(played.report.faults["unconfirmed"], 1, "{}", played.report);
-    let counts = played.report.counts;
-    assert_eq!((counts.kept, counts.handled, played.failing()), (1, 2, None));
+    let replayed = play(&sales(1), rule);
+    assert_eq!(replayed.report.faults["unconfirmed"], 1, "{}", replayed.report);
+    let counts = replayed.report.counts;
+    assert_eq!((counts.stored, counts.handled, replayed.first_failure()), (1, 2, None));
 }
 
 #[test]
-fn a_module_that_never_stays_up_ends_the_run_and_what_it_never_did_is_told() {
-    // Cut off for good by the first sale, its process crashes, and none after it comes as far as to publish.
-    let rules = "[[rule]]\nfault = 'partition'\nof = 'mail.*'\nto = '800000h'
-        [[rule]]\nfault = 'crash'\nof = 'mail.*'\ntimes = 1";
+fn permanently_down_module_ends_run_with_unprocessed_inputs() {
+    // The first sale partitions `mail` permanently and crashes it, so it can never restart and
+    // publish.
+    let rules = "[[rule]]\nfault = 'partition'\nprincipal = 'mail.*'\nto = '800000h'
+        [[rule]]\nfault = 'crash'\nprincipal = 'mail.*'\ntimes = 1";
     let sent = "{\"at_ms\":9000,\"module\":\"mail\",\"event\":\"sent\"}";
-    let played = play(&[&sales(1), sent].concat(), rules);
-    assert_eq!(played.failing(), Some(Failing::Broken("nothing that was kept is lost")));
-    let told = played.report.breaches.iter().map(|breach| &*breach.how);
+    let replayed = play(&[&sales(1), sent].concat(), rules);
+    assert_eq!(replayed.first_failure(), Some(FailureKind::Violation("no stored event is lost")));
+    let descriptions = replayed.report.violations.iter().map(|violation| &*violation.description);
     assert!(
-        told.into_iter().any(|how| how == "1 inputs were never processed"),
+        descriptions.into_iter().any(|description| description == "1 inputs were never processed"),
         "{}",
-        played.report
+        replayed.report
     );
 }
 
 #[test]
-fn what_nobody_consumes_is_counted_and_is_no_failure() {
-    let played = play("{\"at_ms\":0,\"module\":\"shop\",\"event\":\"left\"}", "");
-    assert_eq!((played.report.counts.consumed_by_nobody, played.failing()), (1, None));
+fn unconsumed_event_is_counted_but_does_not_fail() {
+    let replayed = play("{\"at_ms\":0,\"module\":\"shop\",\"event\":\"left\"}", "");
+    assert_eq!((replayed.report.counts.unconsumed, replayed.first_failure()), (1, None));
 }
 
 #[test]
-fn each_refusal_is_told_with_its_line() {
+fn refused_events_report_line_numbers() {
     let text = [
         r#"{"at_ms":0,"module":"shop","event":"sold"}"#,
         r#"{"at_ms":0,"module":"shop","#,
-        r#"{"at_ms":0,"module":"nobody","event":"sold"}"#,
+        r#"{"at_ms":0,"module":"absent","event":"sold"}"#,
         "",
         r#"{"at_ms":0,"module":"mail","event":"sold"}"#,
         r#"{"at_ms":0,"module":"no name","event":"sold"}"#,
         r#"{"at_ms":0,"module":"shop","event":"sold","node":"n2"}"#,
         r#"{"at_ms":0,"module":"shop","event":"stolen"}"#,
     ];
-    let played = play(&text.join("\n"), "");
-    let unread: Vec<_> = played.unread.iter().map(|error| error.line).collect();
-    assert_eq!((unread, played.events), (vec![2], 6));
-    let refused: Vec<_> = played.refused.iter().map(|one| (one.line, one.kind)).collect();
+    let replayed = play(&text.join("\n"), "");
+    let invalid: Vec<_> = replayed.invalid_lines.iter().map(|error| error.line).collect();
+    assert_eq!((invalid, replayed.events), (vec![2], 6));
+    let refused: Vec<_> = replayed.refused.iter().map(|entry| (entry.line, entry.kind)).collect();
     let expected = [(3, "name"), (5, "denied"), (6, "name"), (7, "name"), (8, "denied")];
-    assert_eq!(refused, expected, "{:?}", played.refused);
-    assert_eq!(played.refused_count, 5);
-    assert_eq!(played.failing(), Some(Failing::Refused("name")));
+    assert_eq!(refused, expected, "{:?}", replayed.refused);
+    assert_eq!(replayed.refused_count, 5);
+    assert_eq!(replayed.first_failure(), Some(FailureKind::Refused("name")));
 }
 
 #[test]
-fn a_line_that_is_bad_ends_a_strict_run_with_its_number() {
+fn invalid_line_ends_strict_run() {
     let (mesh, scenario) = (mesh(), Scenario::default());
     let lines = read("{\"at_ms\":0,\"module\":\"shop\",\"event\":\"sold\"}\nnothing");
-    let error = Replay::new(&mesh, &scenario).play(1, lines, &mut |_| true).unwrap_err();
+    let error = Replay::new(&mesh, &scenario).run(1, lines, &mut |_| true).unwrap_err();
     assert_eq!(error.to_string(), "line 2: column 2: expected ident");
 }
 
 #[test]
-fn what_is_wrong_with_a_line_is_told_with_its_field() {
-    let around = |rest: &str| format!("{{\"module\":\"shop\",\"event\":\"sold\",{rest}}}");
+fn line_errors_name_invalid_field() {
+    let with_fields = |rest: &str| format!("{{\"module\":\"shop\",\"event\":\"sold\",{rest}}}");
     let deep = format!("\"at_ms\":0,\"body\":{}1{}", "[".repeat(200), "]".repeat(200));
-    for (line, told) in [
-        (around("\"at_ms\":0,\"x\":1"), "unknown field `x`"),
-        (around("\"body\":1"), "missing field `at_ms` or `time`"),
-        (around("\"at_ms\":0,\"time\":\"2026-01-01T00:00:00Z\""), "one of them says when"),
-        (around("\"at_ms\":-1"), "`at_ms` is no time"),
-        (around("\"at_ms\":1e300"), "`at_ms` is no time"),
-        (around("\"time\":\"yesterday\""), "`time`: "),
-        (around("\"at_ms\":0,\"at_ms\":0"), "duplicate field `at_ms`"),
-        (around(&deep), "`body`: "),
+    for (line, expected) in [
+        (with_fields("\"at_ms\":0,\"x\":1"), "unknown field `x`"),
+        (with_fields("\"body\":1"), "missing field `at_ms` or `time`"),
+        (with_fields("\"at_ms\":0,\"time\":\"2026-01-01T00:00:00Z\""), "mutually exclusive"),
+        (with_fields("\"at_ms\":-1"), "`at_ms` must be between"),
+        (with_fields("\"at_ms\":1e300"), "`at_ms` must be between"),
+        (with_fields("\"time\":\"yesterday\""), "`time`: "),
+        (with_fields("\"at_ms\":0,\"at_ms\":0"), "duplicate field `at_ms`"),
+        (with_fields(&deep), "`body`: "),
         ("{\"at_ms\":0,\"event\":\"sold\"}".to_owned(), "missing field `module`"),
         ("{\"at_ms\":0,\"module\":\"a\0b\"}".to_owned(), "control character"),
         ("\u{1f600}".to_owned(), "column 1: expected value"),
         ("[]".to_owned(), "invalid"),
     ] {
         let error = read(&line).remove(0).unwrap_err().to_string();
-        assert!(error.contains(told), "{line}\n{error}");
+        assert!(error.contains(expected), "{line}\n{error}");
     }
 }
 
 #[test]
-fn a_line_that_goes_back_in_time_is_bad_and_the_next_one_is_not() {
+fn out_of_order_line_does_not_affect_next_line() {
     let at = |at| format!("{{\"at_ms\":{at},\"module\":\"shop\",\"event\":\"sold\"}}\n");
     let lines = read(&[at(5), at(4), at(5)].concat());
-    let problem = &lines[1].as_ref().unwrap_err().problem;
-    assert_eq!(problem, &LineProblem::Back { by: Duration::from_millis(1) });
+    let kind = &lines[1].as_ref().unwrap_err().kind;
+    assert_eq!(kind, &LineErrorKind::OutOfOrder { by: Duration::from_millis(1) });
     assert!(lines[2].is_ok());
 }
 
 #[test]
-fn a_line_without_an_end_is_passed_over_and_told() {
-    let long = "x".repeat(Recording::<&[u8]>::MAX_LINE + 1);
+fn oversized_line_is_reported_and_skipped() {
+    let long = "x".repeat(Recording::<&[u8]>::MAX_LINE_BYTES + 1);
     let lines = read(&format!("{long}\n{}", sales(1)));
-    assert!(matches!(lines[0].as_ref().unwrap_err().problem, LineProblem::TooLong { .. }));
+    assert!(matches!(lines[0].as_ref().unwrap_err().kind, LineErrorKind::TooLong { .. }));
     assert_eq!(lines[1].as_ref().unwrap().line, 2);
     assert_eq!(lines.len(), 2);
 }
 
 #[test]
-fn times_of_day_count_from_the_first() {
+fn absolute_times_are_relative_to_first_event() {
     let at = |at| {
         format!("{{\"time\":\"2026-03-01T10:00:{at}Z\",\"source\":\"shop\",\"event\":\"sold\"}}\n")
     };
@@ -174,7 +175,7 @@ fn times_of_day_count_from_the_first() {
 
 proptest! {
     #[test]
-    fn no_bytes_make_a_reader_panic_and_every_line_is_read_or_told(
+    fn arbitrary_bytes_yield_one_result_per_line(
         bytes in prop::collection::vec(any::<u8>(), 0..400),
     ) {
         let lines = bytes.split(|byte| *byte == b'\n').filter(|line| !line.trim_ascii().is_empty());
@@ -182,7 +183,7 @@ proptest! {
     }
 
     #[test]
-    fn a_line_that_is_written_reads_back(
+    fn recorded_event_round_trips(
         at in 0..1_000_000_000_u64,
         id in prop::option::of("[a-z\"\\\\]{1,9}"),
         node in prop::option::of(mesh_testkit::strategies::node_name()),
@@ -190,170 +191,180 @@ proptest! {
         event in mesh_testkit::strategies::event_name(),
         body in mesh_testkit::strategies::json_text(),
     ) {
-        let mut input = crate::Input::new(Duration::from_micros(at), module, event, body);
+        let mut input = crate::ScheduledEvent::new(Duration::from_micros(at), module, event, body);
         input.node = node;
         input.id = id.and_then(|id| id.parse().ok()).or("line-1".parse().ok());
-        let recorded = Recorded { line: 1, at: input.at, event: Ok(input.clone()) };
-        // A body over several lines is none of a recording.
+        let recorded = RecordedEvent { line: 1, at: input.at, event: Ok(input.clone()) };
+        // A recording has one event per line, so the body must not contain line breaks.
         let text = recorded.to_string().replace(['\n', '\r'], " ");
-        let back = read(&text).remove(0).unwrap().event.unwrap();
-        prop_assert_eq!(back.at, input.at);
-        prop_assert_eq!((back.module, back.event, back.id), (input.module, input.event, input.id));
+        let parsed = read(&text).remove(0).unwrap().event.unwrap();
+        prop_assert_eq!(parsed.at, input.at);
+        prop_assert_eq!((parsed.module, parsed.event, parsed.id), (input.module, input.event, input.id));
     }
 }
 
 #[test]
-fn a_line_that_never_ends_is_told() {
+fn endless_line_is_reported() {
     let endless = std::io::BufReader::new(std::io::repeat(b'x'));
     let first = Recording::new(endless).next().unwrap().unwrap_err();
-    let max = Recording::<&[u8]>::MAX_LINE;
-    assert_eq!((first.line, first.problem), (1, LineProblem::TooLong { max }));
+    let max = Recording::<&[u8]>::MAX_LINE_BYTES;
+    assert_eq!((first.line, first.kind), (1, LineErrorKind::TooLong { max }));
 }
 
-/// Some lines, and then an error.
-struct Torn(&'static [u8]);
+/// A reader that returns its bytes and then an I/O error.
+struct FailingReader(&'static [u8]);
 
-impl std::io::Read for Torn {
+impl std::io::Read for FailingReader {
     fn read(&mut self, buffer: &mut [u8]) -> std::io::Result<usize> {
         match self.0.read(buffer)? {
-            0 => Err(std::io::Error::other("torn")),
+            0 => Err(std::io::Error::other("disk failure")),
             count => Ok(count),
         }
     }
 }
 
 #[test]
-fn a_file_that_can_not_be_read_on_is_no_bad_line_to_be_passed_over() {
+fn io_error_ends_lenient_run() {
     let (mesh, scenario) = (mesh(), Scenario::default());
     let text = "{\"at_ms\":1,\"module\":\"shop\",\"event\":\"sold\"}\nno line\n";
-    let lines = Recording::new(std::io::BufReader::new(Torn(text.as_bytes())));
+    let lines = Recording::new(std::io::BufReader::new(FailingReader(text.as_bytes())));
     let replay = Replay::new(&mesh, &scenario).lenient(true);
-    let error = replay.play(1, lines, &mut |_| true).unwrap_err();
-    assert_eq!(error.to_string(), "line 3: can't be read: torn");
+    let error = replay.run(1, lines, &mut |_| true).unwrap_err();
+    assert_eq!(error.to_string(), "line 3: cannot read the recording: disk failure");
 }
 
 #[test]
-fn what_is_refused_is_owed_by_nobody() {
+fn refused_event_leaves_no_backlog() {
     let source = |file, text| Source { file, text };
     let shop = "name = 'shop'\nversion = '1'\nemits = ['sold']";
     let mail = "name = 'mail'\nversion = '1'\nconsumes = ['shop.>']";
     let modules = [source("shop.toml", shop), source("mail.toml", mail)];
-    let mesh = Composition::of(source("mesh.toml", MESH), &modules, &More::default()).unwrap();
+    let mesh =
+        Composition::new(source("mesh.toml", MESH), &modules, &ComposeOptions::default()).unwrap();
     let text = "{\"at_ms\":1,\"module\":\"shop\",\"event\":\"stolen\"}";
     let scenario = Scenario::default();
-    let played = Replay::new(&mesh, &scenario).play(1, read(text), &mut |_| true).unwrap();
-    assert_eq!(played.failing(), Some(Failing::Refused("denied")));
-    assert!(played.report.consumers.values().all(|one| one.lag == 0), "{}", played.report);
+    let replayed = Replay::new(&mesh, &scenario).run(1, read(text), &mut |_| true).unwrap();
+    assert_eq!(replayed.first_failure(), Some(FailureKind::Refused("denied")));
+    assert!(
+        replayed.report.consumers.values().all(|entry| entry.backlog == 0),
+        "{}",
+        replayed.report
+    );
 }
 
 #[test]
-fn a_scenario_says_what_is_wrong_with_its_field() {
-    for (text, told) in [
+fn scenario_errors_name_invalid_field() {
+    for (text, expected) in [
         ("modul = 1", "unknown field `modul`"),
         ("[[module]]\nname = 'mail'\nfail = 1", "unknown field `fail`"),
-        ("[[module]]\nname = 'mail'\nfails = 2", "fails: 2 is no rate"),
+        ("[[module]]\nname = 'mail'\nfailure_rate = 2", "failure_rate is 2, expected 0 to 1"),
         ("[[module]]\nname = 'no name'", "name"),
-        ("[[module]]\nname = 'a'\n[[module]]\nname = 'a'", "a is there twice"),
+        ("[[module]]\nname = 'a'\n[[module]]\nname = 'a'", "duplicate module a"),
         ("[[rule]]\nfault = 'drop'\ncopies = 1", "`copies` is not a parameter"),
     ] {
         let error = Scenario::from_toml(text).unwrap_err().to_string();
-        assert!(error.contains(told), "{text}\n{error}");
+        assert!(error.contains(expected), "{text}\n{error}");
     }
 }
 
 #[test]
-fn a_scenario_for_a_module_that_is_not_there_is_refused() {
-    let scenario = Scenario::from_toml("[[module]]\nname = 'nobody'\nfails = 1").unwrap();
+fn scenario_with_unknown_module_is_rejected() {
+    let scenario = Scenario::from_toml("[[module]]\nname = 'absent'\nfailure_rate = 1").unwrap();
     let mesh = mesh();
-    let error = Replay::new(&mesh, &scenario).play(1, read(""), &mut |_| true).unwrap_err();
-    assert!(error.to_string().contains("no module nobody"), "{error}");
+    let error = Replay::new(&mesh, &scenario).run(1, read(""), &mut |_| true).unwrap_err();
+    assert!(error.to_string().contains("no module absent"), "{error}");
 }
 
 #[test]
-fn a_module_that_fails_is_tried_again_and_buried_in_the_end() {
-    let played = play(&sales(50), "[[module]]\nname = 'mail'\nfails = 0.6");
-    let counts = played.report.counts;
-    assert!(counts.again > 0 && counts.dead > 0, "{counts:?}");
-    assert_eq!(played.failing(), None);
+fn failing_handler_causes_redeliveries_and_dead_letters() {
+    let replayed = play(&sales(50), "[[module]]\nname = 'mail'\nfailure_rate = 0.6");
+    let counts = replayed.report.counts;
+    assert!(counts.redelivered > 0 && counts.dead_lettered > 0, "{counts:?}");
+    assert_eq!(replayed.first_failure(), None);
 }
 
 #[test]
-fn lost_verdicts_come_again_and_the_promises_hold() {
+fn lost_acks_cause_redeliveries_without_violations() {
     let rule = "[[rule]]\nfault = 'drop'\non = ['settle']\nrate = 0.1";
-    let played = play(&sales(200), rule);
-    assert!(played.report.counts.again > 0);
-    assert_eq!(played.failing(), None, "{}", played.report);
-    assert!(played.report.faults["drop"] > 0);
+    let replayed = play(&sales(200), rule);
+    assert!(replayed.report.counts.redelivered > 0);
+    assert_eq!(replayed.first_failure(), None, "{}", replayed.report);
+    assert!(replayed.report.faults["drop"] > 0);
 }
 
 #[test]
-fn a_run_that_fails_is_reduced_to_what_it_takes() {
+fn failing_run_shrinks_to_minimal_reproduction() {
     let text = "[[rule]]\nfault = 'delay'\nby = '1ms'\non = ['message']
-        [[rule]]\nfault = 'partition'\nlasting = '1h'\nof = 'shop.*'\nrate = 0.05
-        [[module]]\nname = 'mail'\nfails = 0.1";
+        [[rule]]\nfault = 'partition'\nduration = '1h'\nprincipal = 'shop.*'\nrate = 0.05
+        [[module]]\nname = 'mail'\nfailure_rate = 0.1";
     let (mesh, scenario) = (mesh(), Scenario::from_toml(text).unwrap());
-    let played = Replay::new(&mesh, &scenario).play(3, read(&sales(60)), &mut |_| true).unwrap();
-    let how = played.failing().expect("a shop that is cut off for an hour gives up");
-    assert_eq!(how, Failing::Refused("disconnected"));
+    let replayed = Replay::new(&mesh, &scenario).run(3, read(&sales(60)), &mut |_| true).unwrap();
+    let failure = replayed.first_failure().expect("publishing fails during a one-hour partition");
+    assert_eq!(failure, FailureKind::Refused("disconnected"));
     let events = read(&sales(60)).into_iter().map(Result::unwrap).collect();
-    let least = reduce(&mesh, &scenario, 3, how, events, 2000, &mut |_, _| true).unwrap().unwrap();
-    assert!(least.is_least);
-    assert_eq!(least.scenario.modules, []);
-    assert_eq!(least.scenario.plan.rules().len(), 1, "{}", least.scenario);
-    assert!(least.events.len() < 60);
-    // And it does fail, from its own words.
-    let again = Scenario::from_toml(&least.scenario.to_string()).unwrap();
-    let lines: Vec<String> = least.events.iter().map(ToString::to_string).collect();
-    let played =
-        Replay::new(&mesh, &again).play(3, read(&lines.join("\n")), &mut |_| true).unwrap();
-    assert!(played.fails(how));
+    let shrunk =
+        shrink(&mesh, &scenario, 3, failure, events, 2000, &mut |_, _| true).unwrap().unwrap();
+    assert!(shrunk.is_minimal);
+    assert_eq!(shrunk.scenario.modules, []);
+    assert_eq!(shrunk.scenario.plan.rules().len(), 1, "{}", shrunk.scenario);
+    assert!(shrunk.events.len() < 60);
+    // The serialised reproduction fails in the same way.
+    let reparsed = Scenario::from_toml(&shrunk.scenario.to_string()).unwrap();
+    let lines: Vec<String> = shrunk.events.iter().map(ToString::to_string).collect();
+    let replayed =
+        Replay::new(&mesh, &reparsed).run(3, read(&lines.join("\n")), &mut |_| true).unwrap();
+    assert!(replayed.has_failure(failure));
 }
 
 #[test]
-fn a_part_that_does_not_fail_is_not_reduced_and_takes_one_run() {
+fn shrinking_stops_after_one_run_if_failure_does_not_reproduce() {
     let (mesh, scenario) = (mesh(), Scenario::default());
-    let stolen = "{\"at_ms\":9,\"module\":\"shop\",\"event\":\"stolen\"}";
-    let played = play(&[&sales(9), stolen].concat(), "");
-    let how = played.failing().unwrap();
+    let undeclared = "{\"at_ms\":9,\"module\":\"shop\",\"event\":\"stolen\"}";
+    let replayed = play(&[&sales(9), undeclared].concat(), "");
+    let failure = replayed.first_failure().unwrap();
     let events = read(&sales(9)).into_iter().map(Result::unwrap).collect();
     let mut runs = 0;
-    let mut watch = |_, _| {
+    let mut on_progress = |_, _| {
         runs += 1;
         true
     };
-    assert!(reduce(&mesh, &scenario, 7, how, events, 2000, &mut watch).unwrap().is_none());
+    assert!(
+        shrink(&mesh, &scenario, 7, failure, events, 2000, &mut on_progress).unwrap().is_none()
+    );
     assert_eq!(runs, 1);
 }
 
 #[test]
-fn a_name_that_is_none_is_reduced_to_a_line_that_fails_again() {
+fn invalid_name_shrinks_to_one_line() {
     let (mesh, scenario) = (mesh(), Scenario::default());
-    let misnamed = r#"{"at_ms":6.500,"module":"no \"name","event":"sold","node":"n1","body":[1]}"#;
-    let all = read(&[&sales(6), misnamed].concat()).into_iter().map(Result::unwrap).collect();
-    let how = Failing::Refused("name");
-    let least = reduce(&mesh, &scenario, 7, how, all, 100, &mut |_, _| true).unwrap().unwrap();
-    let lines: Vec<String> = least.events.iter().map(ToString::to_string).collect();
-    assert_eq!(lines, [misnamed]);
-    let played = play(&lines.concat(), "");
-    assert_eq!((played.failing(), played.unread_count), (Some(how), 0));
+    let invalid_name =
+        r#"{"at_ms":6.500,"module":"no \"name","event":"sold","node":"n1","body":[1]}"#;
+    let all = read(&[&sales(6), invalid_name].concat()).into_iter().map(Result::unwrap).collect();
+    let failure = FailureKind::Refused("name");
+    let shrunk = shrink(&mesh, &scenario, 7, failure, all, 100, &mut |_, _| true).unwrap().unwrap();
+    let lines: Vec<String> = shrunk.events.iter().map(ToString::to_string).collect();
+    assert_eq!(lines, [invalid_name]);
+    let replayed = play(&lines.concat(), "");
+    assert_eq!((replayed.first_failure(), replayed.invalid_line_count), (Some(failure), 0));
 }
 
 #[test]
-fn what_is_owed_is_told_after_the_last_event_too() {
-    let played = play(&sales(50), "[[module]]\nname = 'mail'\ntakes = ['30s', '30s']");
-    let (_, consumer) = played.report.consumers.iter().find(|(_, one)| one.given > 0).unwrap();
-    let steps = &consumer.course.steps;
-    let emitted = steps.iter().position(|step| step.most_lag == 50).unwrap();
-    let acked = steps.iter().position(|step| step.acked > 0).unwrap();
+fn backlog_is_tracked_after_last_event() {
+    let replayed = play(&sales(50), "[[module]]\nname = 'mail'\nhandler_time = ['30s', '30s']");
+    let (_, consumer) =
+        replayed.report.consumers.iter().find(|(_, entry)| entry.delivered > 0).unwrap();
+    let buckets = &consumer.time_series.buckets;
+    let emitted = buckets.iter().position(|bucket| bucket.max_backlog == 50).unwrap();
+    let acked = buckets.iter().position(|bucket| bucket.acked > 0).unwrap();
     assert!(acked > emitted, "{acked} {emitted}");
-    assert!(steps[acked].most_lag > 0, "{:?}", steps[acked]);
-    // And in between, where nothing happens.
-    let between = &steps[emitted..acked];
-    assert!(between.len() > 100 && between.iter().all(|step| step.most_lag == 50));
+    assert!(buckets[acked].max_backlog > 0, "{:?}", buckets[acked]);
+    // The idle buckets in between carry the backlog forward.
+    let between = &buckets[emitted..acked];
+    assert!(between.len() > 100 && between.iter().all(|bucket| bucket.max_backlog == 50));
 }
 
 #[test]
-fn an_unknown_key_of_a_line_is_told_in_print() {
+fn control_characters_in_unknown_key_are_escaped() {
     let error = Recording::new(&br#"{"a\u001b\nb": 1}"#[..]).next().unwrap().unwrap_err();
     assert!(error.to_string().contains(r"`a\u{1b}\nb`"), "{error:?}");
 }

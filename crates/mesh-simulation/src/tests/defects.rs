@@ -9,16 +9,16 @@ use futures_util::StreamExt as _;
 use mesh_core::identity::Responder;
 use mesh_core::message::Message;
 use mesh_core::port::{
-    AppendOptions, Appended, Calls, Capabilities, Clock, CloseReport, Connection, ConnectionStates,
-    ConsumeOptions, Deliveries, Delivery, ErrorKind, Incoming, Operation, PublishOptions, Requests,
-    ServeOptions, Settlement, Streams, SubscribeOptions, Subscription, Transport, TransportError,
-    Verdict,
+    AckKind, Acker, AppendAck, AppendOptions, Calls, Capabilities, Clock, CloseReport, Connection,
+    ConnectionStates, ConsumeOptions, Deliveries, Delivery, ErrorKind, Incoming, Operation,
+    PublishOptions, Requests, ServeOptions, Streams, SubscribeOptions, Subscription, Transport,
+    TransportError,
 };
-use mesh_core::store::{Handled, HandledKey, HandledStore, StoreError};
+use mesh_core::store::{DedupKey, DedupStatus, DedupStore, StoreError};
 use mesh_core::subject::{Filter, Subject};
 use mesh_core::topology::{ConsumerRef, StreamName};
 
-use crate::Around;
+use crate::ConnectionWrapper;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Defect {
@@ -26,7 +26,7 @@ pub(crate) enum Defect {
     /// Some appends are confirmed but not stored.
     LostAppend,
     /// The deduplication store keeps nothing.
-    ForgetfulStore,
+    NoopStore,
     /// An old declaration claims to be the newest.
     ForgedDeclaration,
     /// A module receives an event that it does not consume.
@@ -43,7 +43,7 @@ pub(crate) enum Defect {
     FailedStart,
 }
 
-pub(crate) fn inject(defect: Defect) -> Around {
+pub(crate) fn inject(defect: Defect) -> ConnectionWrapper {
     let count = Arc::<AtomicU64>::default();
     Arc::new(move |inner: Connection| {
         let port = Arc::new(Defective { defect, count: Arc::clone(&count), inner: inner.clone() });
@@ -70,7 +70,7 @@ impl Defective {
         self.defect == defect && self.count.fetch_add(1, Ordering::Relaxed) % 4 == 3
     }
 
-    fn is(&self, principal: &str) -> bool {
+    fn is_principal(&self, principal: &str) -> bool {
         self.inner.principal().to_string().contains(principal)
     }
 }
@@ -96,14 +96,14 @@ impl Transport for Defective {
         options: PublishOptions,
     ) -> Result<(), TransportError> {
         let body = String::from_utf8_lossy(message.payload());
-        let is_request = body.contains(r#""Cmd""#) && body.contains("desk.accepts.question");
-        if self.is("edge") && is_request && self.triggers(Defect::RepeatedRealmRequest) {
-            let other = |body: String| {
+        let is_request = body.contains(r#""Cmd""#) && body.contains("echo.accepts.request");
+        if self.is_principal("edge") && is_request && self.triggers(Defect::RepeatedRealmRequest) {
+            let change_ids = |body: String| {
                 let body = body.replace(r#""msgId":""#, r#""msgId":"again-"#);
                 body.replace(r#""correlationId":""#, r#""correlationId":"again-"#)
             };
-            let again = with_body(&message, other);
-            self.inner.transport().publish(again, options.clone()).await?;
+            let repeated = with_body(&message, change_ids);
+            self.inner.transport().publish(repeated, options.clone()).await?;
         }
         self.inner.transport().publish(message, options).await
     }
@@ -131,9 +131,9 @@ impl Streams for Defective {
         &self,
         message: Message,
         options: AppendOptions,
-    ) -> Result<Appended, TransportError> {
-        if self.is("shop") && self.triggers(Defect::LostAppend) {
-            return Ok(Appended {
+    ) -> Result<AppendAck, TransportError> {
+        if self.is_principal("shop") && self.triggers(Defect::LostAppend) {
+            return Ok(AppendAck {
                 stream: StreamName::Events,
                 sequence: Some(7),
                 duplicate: false,
@@ -141,7 +141,7 @@ impl Streams for Defective {
         }
         let streams = self.inner.streams()?;
         // The fourth append replays the second declaration.
-        if self.is("controller") && self.triggers(Defect::ForgedDeclaration) {
+        if self.is_principal("controller") && self.triggers(Defect::ForgedDeclaration) {
             let forge = |body: String| body.replace(r#""version":2"#, r#""version":99"#);
             return streams.append(with_body(&message, forge), options).await;
         }
@@ -155,7 +155,7 @@ impl Streams for Defective {
     ) -> Result<Deliveries, TransportError> {
         let deliveries = self.inner.streams()?.consume(consumer, options).await?;
         let (defect, clock) = (self.defect, Arc::clone(self.inner.clock()));
-        if !self.is("mail") {
+        if !self.is_principal("mail") {
             return Ok(deliveries);
         }
         let mut number = 0;
@@ -177,22 +177,22 @@ fn relabel(delivery: Delivery) -> Delivery {
     let (message, info) = (delivery.message(), *delivery.info());
     let headers = message.headers().clone();
     let message = Message::new(subject, message.payload().clone()).with_headers(headers);
-    Delivery::new(message, info, Box::new(Acker(Some(delivery), None)))
+    Delivery::new(message, info, Box::new(ForwardingAcker(Some(delivery), None)))
 }
 
 /// Withholds the ack and extends the ack wait forever.
 fn withhold(delivery: Delivery, clock: Arc<dyn Clock>) -> Delivery {
     let (message, info) = (delivery.message().clone(), *delivery.info());
-    Delivery::new(message, info, Box::new(Acker(Some(delivery), Some(clock))))
+    Delivery::new(message, info, Box::new(ForwardingAcker(Some(delivery), Some(clock))))
 }
 
-struct Acker(Option<Delivery>, Option<Arc<dyn Clock>>);
+struct ForwardingAcker(Option<Delivery>, Option<Arc<dyn Clock>>);
 
 #[async_trait]
-impl Settlement for Acker {
-    async fn settle(mut self: Box<Self>, verdict: Verdict) -> Result<(), TransportError> {
+impl Acker for ForwardingAcker {
+    async fn settle(mut self: Box<Self>, ack_kind: AckKind) -> Result<(), TransportError> {
         let Some(delivery) = self.0.take() else { return Ok(()) };
-        let Some(clock) = self.1.take() else { return delivery.settle(verdict).await };
+        let Some(clock) = self.1.take() else { return delivery.settle(ack_kind).await };
         tokio::spawn(async move {
             while delivery.progress().await.is_ok() {
                 clock.sleep(Duration::from_secs(10)).await;
@@ -221,17 +221,17 @@ impl Requests for Defective {
     ) -> Result<Message, TransportError> {
         let requests = self.inner.requests()?;
         if self.triggers(Defect::RepeatedRequest) {
-            let (to, again) = (responder.clone(), message.clone());
-            requests.request(to, again, timeout).await?;
+            let (to, repeated) = (responder.clone(), message.clone());
+            requests.request(to, repeated, timeout).await?;
         }
-        let answer = requests.request(responder, message, timeout).await?;
+        let reply = requests.request(responder, message, timeout).await?;
         if self.triggers(Defect::WrongReply) {
-            let mut headers = answer.headers().clone();
+            let mut headers = reply.headers().clone();
             headers.set("x-trace-request".parse().unwrap(), "1".parse().unwrap());
-            let (subject, payload) = (answer.subject().clone(), answer.payload().clone());
+            let (subject, payload) = (reply.subject().clone(), reply.payload().clone());
             return Ok(Message::new(subject, payload).with_headers(headers));
         }
-        Ok(answer)
+        Ok(reply)
     }
 
     async fn serve(&self, filter: Filter, options: ServeOptions) -> Result<Calls, TransportError> {
@@ -244,19 +244,19 @@ impl Requests for Defective {
 }
 
 #[derive(Debug)]
-pub(crate) struct ForgetfulStore;
+pub(crate) struct NoopStore;
 
 #[async_trait]
-impl HandledStore for ForgetfulStore {
-    async fn begin(&self, _: &HandledKey) -> Result<Handled, StoreError> {
-        Ok(Handled::No)
+impl DedupStore for NoopStore {
+    async fn begin(&self, _: &DedupKey) -> Result<DedupStatus, StoreError> {
+        Ok(DedupStatus::New)
     }
 
-    async fn record(&self, _: HandledKey) -> Result<(), StoreError> {
+    async fn record(&self, _: DedupKey) -> Result<(), StoreError> {
         Ok(())
     }
 
-    async fn forget(&self, _: &HandledKey) -> Result<(), StoreError> {
+    async fn forget(&self, _: &DedupKey) -> Result<(), StoreError> {
         Ok(())
     }
 

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use mesh_control::compose::{Composition, More, Source};
+use mesh_control::compose::{ComposeOptions, Composition, Source};
 use mesh_core::json::JsonText;
 use mesh_core::name::{ConsumerName, RealmName};
 use mesh_sdk::Broker;
@@ -16,7 +16,7 @@ use proptest::test_runner::{Config, RngAlgorithm, TestRng, TestRunner};
 use crate::faults::{Fault, InjectionPoint, Plan, Rule};
 use crate::trace::TraceKind;
 use crate::*;
-use defects::{Defect, ForgetfulStore, inject};
+use defects::{Defect, NoopStore, inject};
 
 /// Returns a mesh in which `mail` consumes `shop.sold` and serves `mail.send`.
 pub(crate) fn mesh() -> Composition {
@@ -30,26 +30,26 @@ pub(crate) fn mesh() -> Composition {
     let mail = "name = 'mail'\nversion = '1'\nconsumes = ['shop.sold']
         [[tools]]\nname = 'send'\ndescription = 'Sends.'\ntimeout = '30s'";
     let modules = [source("shop.toml", shop), source("mail.toml", mail)];
-    Composition::of(source("mesh.toml", mesh), &modules, &More::default()).unwrap()
+    Composition::new(source("mesh.toml", mesh), &modules, &ComposeOptions::default()).unwrap()
 }
 
 const fn seconds(count: u64) -> Duration {
     Duration::from_secs(count)
 }
 
-fn sale(at: u64, number: u64) -> Input {
+fn sale(at: u64, number: u64) -> ScheduledEvent {
     let body = JsonText::from_value(&number).unwrap();
-    Input::new(seconds(at), "shop".parse().unwrap(), "sold".parse().unwrap(), body)
+    ScheduledEvent::new(seconds(at), "shop".parse().unwrap(), "sold".parse().unwrap(), body)
 }
 
-fn request(at: u64) -> Calling {
+fn request(at: u64) -> ScheduledCall {
     let body = JsonText::from_value(&at).unwrap();
-    Calling::new(seconds(at), "shop".parse().unwrap(), "mail.send".parse().unwrap(), body)
+    ScheduledCall::new(seconds(at), "shop".parse().unwrap(), "mail.send".parse().unwrap(), body)
 }
 
 fn finish_ok(simulation: &mut Simulation) -> Report {
     let report = simulation.finish();
-    assert!(report.holds(), "{report}");
+    assert!(report.is_ok(), "{report}");
     report
 }
 
@@ -59,8 +59,8 @@ fn run_seed(seed: u64, print_trace: bool) -> Report {
     let rng = TestRng::from_seed(RngAlgorithm::ChaCha, &bytes);
     let mut runner = TestRunner::new_with_rng(Config::default(), rng);
     let mesh = mesh_testkit::strategies::mesh().new_tree(&mut runner).unwrap().current().mesh;
-    let mesh = Composition::of_mesh(&mesh, mesh.bus(), &More::default()).unwrap();
-    let mut rng = Draw::new(seed);
+    let mesh = Composition::from_mesh(&mesh, mesh.bus(), &ComposeOptions::default()).unwrap();
+    let mut rng = Rng::new(seed);
     let (mut names, mut parents) = (Vec::<RealmName>::new(), Vec::new());
     for number in 0..rng.below(6) {
         let parent = names.get(rng.below(number) as usize).cloned();
@@ -68,12 +68,12 @@ fn run_seed(seed: u64, print_trace: bool) -> Report {
         names.push(name.parse().unwrap());
         parents.push(parent);
     }
-    let mut scenario = Storm::new(seed).lasting(seconds(60));
+    let mut scenario = RandomScenario::new(seed).with_duration(seconds(60));
     let settings = Settings { keep_trace: print_trace, ..scenario.settings(mesh.mesh()).unwrap() };
-    let mut simulation = Simulation::of(&mesh, settings).unwrap();
-    simulation.realms(names.iter().cloned().zip(parents)).unwrap();
-    scenario.unleash(&mut simulation).unwrap();
-    scenario.between(&mut simulation, &names).unwrap();
+    let mut simulation = Simulation::new(&mesh, settings).unwrap();
+    simulation.start_realms(names.iter().cloned().zip(parents)).unwrap();
+    scenario.schedule_inputs(&mut simulation).unwrap();
+    scenario.schedule_realm_inputs(&mut simulation, &names).unwrap();
     let report = simulation.finish();
     for event in simulation.trace() {
         println!("{event}  {:?} {:?}", event.subject, event.key.as_ref().map(|key| &key.id));
@@ -86,16 +86,17 @@ fn random_scenarios_satisfy_and_exercise_every_invariant() {
     let variable = |name| std::env::var(name).ok().map(|text| text.parse::<u64>().unwrap());
     if let Some(seed) = variable("MESH_SIM_SEED") {
         let report = run_seed(seed, true);
-        return assert!(report.holds(), "{report}");
+        return assert!(report.is_ok(), "{report}");
     }
     let by_tier = if std::env::var_os("MESH_TEST_FULL").is_some() { 200 } else { 20 };
     let mut totals = BTreeMap::<&str, u64>::new();
     for seed in 0..variable("MESH_SIM_SEEDS").unwrap_or(by_tier) {
         let report = run_seed(seed, false);
-        assert!(report.holds(), "{report}rerun with MESH_SIM_SEED={seed} to print the trace");
-        let report::Counts { dead, answered, faults, crashes, restarts, .. } = report.counts;
+        assert!(report.is_ok(), "{report}rerun with MESH_SIM_SEED={seed} to print the trace");
+        let report::Counts { dead_lettered, replies, faults, crashes, restarts, .. } =
+            report.counts;
         let names = ["dead letters", "replies", "faults", "crashes", "restarts"];
-        let counts = names.into_iter().zip([dead, answered, faults, crashes, restarts]);
+        let counts = names.into_iter().zip([dead_lettered, replies, faults, crashes, restarts]);
         for (name, count) in counts.chain(report.exercised) {
             *totals.entry(name).or_default() += count;
         }
@@ -103,7 +104,7 @@ fn random_scenarios_satisfy_and_exercise_every_invariant() {
     assert!(totals.values().all(|count| *count > 0), "{totals:#?}");
 }
 
-/// A second process has other addresses and hash keys.
+/// A second process has different memory addresses and hash keys, which must not affect the run.
 #[test]
 fn same_seed_gives_same_digest_in_another_process() {
     const CHILD: &str = "MESH_SIM_CHILD";
@@ -122,11 +123,11 @@ fn same_seed_gives_same_digest_in_another_process() {
 
 /// Runs a scenario that exercises every invariant.
 fn run_with(defect: Defect) -> Report {
-    let mut settings = Settings { around: Some(inject(defect)), ..Settings::new(3) };
-    if defect == Defect::ForgetfulStore {
-        settings.stores = Some(Arc::new(|_| Arc::new(ForgetfulStore)));
+    let mut settings = Settings { wrap_connection: Some(inject(defect)), ..Settings::new(3) };
+    if defect == Defect::NoopStore {
+        settings.stores = Some(Arc::new(|_| Arc::new(NoopStore)));
     }
-    let mut simulation = Simulation::of(&mesh(), settings).unwrap();
+    let mut simulation = Simulation::new(&mesh(), settings).unwrap();
     for at in 0..20 {
         simulation.publish(sale(at, at)).unwrap();
         simulation.call(request(at)).unwrap();
@@ -134,23 +135,24 @@ fn run_with(defect: Defect) -> Report {
     }
     let node = || "n1".parse().unwrap();
     for at in [1, 2, 3] {
-        simulation.strike(seconds(at), Blow::Declare { node: node() }).unwrap();
+        simulation.schedule(seconds(at), MeshAction::Declare { node: node() }).unwrap();
     }
-    simulation.strike(seconds(5), Blow::DeclareAgain { node: node() }).unwrap();
-    let crashing = Behaviour::of(|input, rng| {
-        let crashes = matches!(input, Given::Event { attempt: 1, .. }) && rng.below(3) == 0;
-        let ends = if crashes { Ends::CrashingBeforeAck } else { Ends::Well };
-        Reaction { takes: Duration::from_millis(300), ..Reaction::new(ends) }
+    simulation.schedule(seconds(5), MeshAction::ReplayDeclaration { node: node() }).unwrap();
+    let crashing = Behaviour::from_fn(|input, rng| {
+        let crashes = matches!(input, HandlerInput::Event { attempt: 1, .. }) && rng.below(3) == 0;
+        let outcome =
+            if crashes { HandlerOutcome::CrashBeforeAck } else { HandlerOutcome::Success };
+        Reaction { handler_time: Duration::from_millis(300), ..Reaction::new(outcome) }
     });
     // A crash would requeue the delivery that this defect holds back.
     if defect != Defect::WithheldAck {
-        simulation.behave(&"mail".parse().unwrap(), crashing).unwrap();
+        simulation.set_behaviour(&"mail".parse().unwrap(), crashing).unwrap();
     }
     let [from, to] = ["a.example", "b.example"].map(|name| name.parse::<RealmName>().unwrap());
-    simulation.realms([(from.clone(), None), (to.clone(), None)]).unwrap();
+    simulation.start_realms([(from.clone(), None), (to.clone(), None)]).unwrap();
     for at in 0..10 {
-        let request = Between::Question { from: from.clone(), to: to.clone() };
-        simulation.between(seconds(at), request).unwrap();
+        let request = FederationAction::Request { from: from.clone(), to: to.clone() };
+        simulation.schedule_federation(seconds(at), request).unwrap();
     }
     simulation.finish()
 }
@@ -158,27 +160,28 @@ fn run_with(defect: Defect) -> Report {
 #[test]
 fn each_defect_violates_its_invariant() {
     let report = run_with(Defect::None);
-    assert!(report.holds() && report.untested().next().is_none(), "{report:?}");
+    assert!(report.is_ok() && report.unexercised().next().is_none(), "{report:?}");
     for (defect, invariant) in [
-        (Defect::LostAppend, "nothing that was kept is lost"),
-        (Defect::ForgetfulStore, "an event is handled once by each handler"),
+        (Defect::LostAppend, "no stored event is lost"),
+        (Defect::NoopStore, "each handler processes an event at most once"),
         (Defect::ForgedDeclaration, "a stale declaration is never applied"),
-        (Defect::ForeignEvent, "no message outside its grant"),
-        (Defect::WrongReply, "every call ends exactly once"),
-        (Defect::RepeatedRequest, "every call ends exactly once"),
-        (Defect::RepeatedRealmRequest, "every question between realms ends exactly once"),
-        (Defect::WithheldAck, "in the end nothing is pending"),
+        (Defect::ForeignEvent, "messages stay within their grants"),
+        (Defect::WrongReply, "each request completes exactly once"),
+        (Defect::RepeatedRequest, "each request completes exactly once"),
+        (Defect::RepeatedRealmRequest, "each request between realms completes exactly once"),
+        (Defect::WithheldAck, "nothing is pending at the end"),
     ] {
         let report = run_with(defect);
-        assert!(report.breaches.iter().any(|v| v.invariant == invariant), "{defect:?}: {report}");
+        assert!(report.violations.iter().any(|v| v.invariant == invariant), "{defect:?}: {report}");
     }
 }
 
-/// Returns a simulation in which `events` arrive at once at a handler that runs for `takes`.
-fn with_slow_handler(settings: Settings, events: usize, takes: Duration) -> Simulation {
-    let mut simulation = Simulation::of(&mesh(), settings).unwrap();
-    let rates = Rates { takes: (takes, takes), ..Rates::default() };
-    simulation.behave(&"mail".parse().unwrap(), rates.try_into().unwrap()).unwrap();
+/// Returns a simulation in which `events` arrive at once at a handler that runs for `handler_time`.
+fn with_slow_handler(settings: Settings, events: usize, handler_time: Duration) -> Simulation {
+    let mut simulation = Simulation::new(&mesh(), settings).unwrap();
+    let profile =
+        HandlerProfile { handler_time: (handler_time, handler_time), ..HandlerProfile::default() };
+    simulation.set_behaviour(&"mail".parse().unwrap(), profile.try_into().unwrap()).unwrap();
     for number in 0..events {
         simulation.publish(sale(0, number as u64)).unwrap();
     }
@@ -186,23 +189,24 @@ fn with_slow_handler(settings: Settings, events: usize, takes: Duration) -> Simu
 }
 
 #[test]
-fn latency_includes_waiting_for_a_free_handler() {
+fn latency_includes_wait_for_free_handler() {
     let events = 9 * Broker::DEFAULT_CONCURRENCY;
     let report = finish_ok(&mut with_slow_handler(Settings::new(1), events, seconds(1)));
     let latency = &report.consumers[&ConsumerName::new("n1_mail").unwrap()].latency;
-    assert_eq!((latency.mean(), latency.most()), (seconds(5), seconds(9)));
+    assert_eq!((latency.mean(), latency.max()), (seconds(5), seconds(9)));
     assert!((5_000..5_100).contains(&latency.quantile(0.5).as_millis()), "{latency:?}");
 }
 
 #[test]
-fn new_epoch_supersedes_higher_versions_of_the_old_one() {
+fn new_epoch_supersedes_higher_versions_of_old_epoch() {
     let settings = Settings { keep_trace: true, ..Settings::new(1) };
-    let mut simulation = Simulation::of(&mesh(), settings).unwrap();
-    let declare = || Blow::Declare { node: "n1".parse().unwrap() };
-    let replay = Blow::DeclareAgain { node: "n1".parse().unwrap() };
-    for (at, step) in (1..).zip([declare(), declare(), Blow::RestoreController, declare(), replay])
+    let mut simulation = Simulation::new(&mesh(), settings).unwrap();
+    let declare = || MeshAction::Declare { node: "n1".parse().unwrap() };
+    let replay = MeshAction::ReplayDeclaration { node: "n1".parse().unwrap() };
+    for (at, step) in
+        (1..).zip([declare(), declare(), MeshAction::RestoreController, declare(), replay])
     {
-        simulation.strike(seconds(at), step).unwrap();
+        simulation.schedule(seconds(at), step).unwrap();
     }
     finish_ok(&mut simulation);
     let decisions = simulation.trace().into_iter().filter_map(|event| match event.kind {
@@ -215,18 +219,18 @@ fn new_epoch_supersedes_higher_versions_of_the_old_one() {
 
 #[test]
 fn process_that_fails_to_start_stops_handling_events() {
-    let around = Some(inject(Defect::FailedStart));
-    let settings = Settings { around, ..Settings::new(1) };
+    let wrap_connection = Some(inject(Defect::FailedStart));
+    let settings = Settings { wrap_connection, ..Settings::new(1) };
     let report = finish_ok(&mut with_slow_handler(settings, 1, seconds(10)));
-    assert_eq!((report.counts.given, report.counts.handled), (2, 1));
+    assert_eq!((report.counts.delivered, report.counts.handled), (2, 1));
 }
 
 #[test]
-fn finish_waits_for_a_request_in_transit() {
+fn finish_waits_for_request_in_transit() {
     // At the first idle check, after one minute, the broker has not seen the request yet.
     let delay = Rule::new(Fault::Delay { by: seconds(10), jitter: Duration::ZERO });
     let faults = Plan::new(1).with(delay.on([InjectionPoint::Request])).unwrap();
-    let mut simulation = Simulation::of(&mesh(), Settings { faults, ..Settings::new(1) }).unwrap();
+    let mut simulation = Simulation::new(&mesh(), Settings { faults, ..Settings::new(1) }).unwrap();
     simulation.call(request(55)).unwrap();
-    assert_eq!(finish_ok(&mut simulation).counts.answered, 1);
+    assert_eq!(finish_ok(&mut simulation).counts.replies, 1);
 }

@@ -1,46 +1,45 @@
-mod bounds;
-mod failing;
-mod opening;
-mod remembering;
-mod state;
-mod torn;
+mod dedup;
+mod failures;
+mod kv;
+mod limits;
+mod open;
+mod torn_writes;
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use mesh_core::store::{Handled, HandledKey, HandledStore as _};
+use mesh_core::store::{DedupKey, DedupStatus, DedupStore as _};
 use mesh_testkit::clock::ManualClock;
 use mesh_testkit::fixtures::{filter, module_name};
 use tempfile::TempDir;
 
-use crate::{HandledBounds, Store, StoreOptions};
+use crate::{DedupLimits, Store, StoreOptions};
 
 const SECOND: Duration = Duration::from_secs(1);
 
-/// A folder with a file, and a clock that is moved by hand.
-struct Bed {
-    folder: TempDir,
+/// A temporary directory for the store, and a manual clock.
+struct Fixture {
+    dir: TempDir,
     clock: ManualClock,
 }
 
-impl Bed {
+impl Fixture {
     fn new() -> Self {
-        Self { folder: tempfile::tempdir().unwrap(), clock: ManualClock::new() }
+        Self { dir: tempfile::tempdir().unwrap(), clock: ManualClock::new() }
     }
 
     fn path(&self) -> PathBuf {
-        self.folder.path().join("store")
+        self.dir.path().join("store")
     }
 
     async fn open(&self) -> Store {
         self.open_with(StoreOptions::default()).await
     }
 
-    /// With so much room for handled events.
-    async fn bounded(&self, window: Duration, capacity: u64) -> Store {
-        let handled = HandledBounds { window, capacity };
-        self.open_with(StoreOptions { handled, ..StoreOptions::default() }).await
+    async fn open_with_limits(&self, window: Duration, capacity: u64) -> Store {
+        let dedup = DedupLimits { window, capacity };
+        self.open_with(StoreOptions { dedup, ..StoreOptions::default() }).await
     }
 
     async fn open_with(&self, options: StoreOptions) -> Store {
@@ -48,8 +47,8 @@ impl Bed {
     }
 }
 
-fn key(event: impl std::fmt::Display) -> HandledKey {
-    HandledKey {
+fn key(event: impl std::fmt::Display) -> DedupKey {
+    DedupKey {
         consumer: "n1_audit".parse().unwrap(),
         handler: filter("mail.>"),
         module: module_name("mail"),
@@ -57,22 +56,21 @@ fn key(event: impl std::fmt::Display) -> HandledKey {
     }
 }
 
-/// Begins and records it.
+/// Records `event` as started and then as handled.
 async fn handle(store: &Store, event: impl std::fmt::Display) {
     let key = key(event);
-    assert_ne!(store.begin(&key).await.unwrap(), Handled::Yes);
+    assert_ne!(store.begin(&key).await.unwrap(), DedupStatus::Processed);
     store.record(key).await.unwrap();
 }
 
-/// What is known of it.
-async fn known(store: &Store, event: impl std::fmt::Display) -> Handled {
+/// Returns the status of `event` without leaving it marked as started.
+async fn status(store: &Store, event: impl std::fmt::Display) -> DedupStatus {
     let key = key(event);
-    let known = store.begin(&key).await.unwrap();
+    let status = store.begin(&key).await.unwrap();
     store.forget(&key).await.unwrap();
-    known
+    status
 }
 
-/// The bytes of a file.
-fn bytes(path: &Path) -> Vec<u8> {
+fn read_file(path: &Path) -> Vec<u8> {
     std::fs::read(path).unwrap()
 }

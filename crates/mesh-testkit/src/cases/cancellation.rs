@@ -10,22 +10,19 @@ use mesh_core::identity::Responder;
 use mesh_core::message::{Headers, PublishId};
 use mesh_core::port::{AppendOptions, Capability, Connection, ErrorKind, ServeOptions};
 
-use super::request::{Counter, call, echo};
-use super::support::{events_of, sold};
+use super::request::{RequestFixture, echo, send_request};
+use super::support::{event_consumer, sold};
 use crate::context::{
-    Case, CaseResult, Context, Failure, Fixture, case, ensure, ensure_eq, refused, text,
+    Case, CaseResult, Context, Failure, Fixture, case, ensure, ensure_eq, ensure_error,
+    payload_text,
 };
 use crate::fixtures::{filter, message, module_name, tool};
 
-pub(super) const LIVE: &[Case] = &[case!(subscribe_given_up_midway_leaves_nobody, ReceiverCheck)];
+pub(super) const CORE: &[Case] = &[case!(subscribe_is_cancel_safe, ReceiverCheck)];
 
-pub(super) const REQUESTS: &[Case] =
-    &[case!(request_given_up_midway_confuses_no_other), case!(serve_given_up_midway_leaves_nobody)];
+pub(super) const REQUESTS: &[Case] = &[case!(request_is_cancel_safe), case!(serve_is_cancel_safe)];
 
-pub(super) const STREAMS: &[Case] = &[
-    case!(append_given_up_midway_confuses_no_other),
-    case!(consume_given_up_midway_leaves_no_reader),
-];
+pub(super) const STREAMS: &[Case] = &[case!(append_is_cancel_safe), case!(consume_is_cancel_safe)];
 
 /// The numbers of polls before cancellation, from nothing sent to almost complete.
 const POLLS: [usize; 8] = [1, 2, 3, 5, 9, 17, 65, 257];
@@ -43,88 +40,102 @@ async fn cancel_after<F: Future + Send>(future: F, polls: usize) -> Option<F::Ou
     None
 }
 
-async fn subscribe_given_up_midway_leaves_nobody(context: &Context<'_>) -> CaseResult {
-    let fixture = context.live().await?;
-    let (mail, shop) = (fixture.join("mail").await?, fixture.join("shop").await?);
+async fn subscribe_is_cancel_safe(context: &Context<'_>) -> CaseResult {
+    let fixture = context.start_core().await?;
+    let (mail, shop) =
+        (fixture.connect_module("mail").await?, fixture.connect_module("shop").await?);
     for polls in POLLS {
-        let place = format!("test.{polls}");
-        let subscribing = mail.transport().subscribe(filter(&place), Default::default());
+        let destination = format!("test.{polls}");
+        let subscribing = mail.transport().subscribe(filter(&destination), Default::default());
         drop(cancel_after(subscribing, polls).await.transpose()?);
         fixture.flush(&mail).await?;
-        let result = fixture.publish_to_somebody(&shop, message(&place, "1")).await?;
-        refused(result, ErrorKind::NoResponders, &format!("after {polls} polls, publishing"))?;
-        let mut subscription = fixture.subscribe(&mail, &place).await?;
-        fixture.publish_to_somebody(&shop, message(&place, "2")).await??;
-        ensure_eq!(text(&fixture.receive(&mut subscription).await?), "2", "the first message");
+        let result = fixture.publish_requiring_receiver(&shop, message(&destination, "1")).await?;
+        ensure_error(
+            result,
+            ErrorKind::NoResponders,
+            &format!("publish after a subscribe cancelled at poll {polls}"),
+        )?;
+        let mut subscription = fixture.subscribe(&mail, &destination).await?;
+        fixture.publish_requiring_receiver(&shop, message(&destination, "2")).await??;
+        ensure_eq!(
+            payload_text(&fixture.receive(&mut subscription).await?),
+            "2",
+            "the first message"
+        );
     }
     Ok(())
 }
 
-async fn serve_given_up_midway_leaves_nobody(context: &Context<'_>) -> CaseResult {
-    let fixture = context.live().await?;
-    let (mail, crm) = (fixture.join("mail").await?, fixture.join("crm").await?);
+async fn serve_is_cancel_safe(context: &Context<'_>) -> CaseResult {
+    let fixture = context.start_core().await?;
+    let (mail, crm) = (fixture.connect_module("mail").await?, fixture.connect_module("crm").await?);
     for polls in POLLS {
-        let place = tool("mail", "send").into();
-        let serving = mail.requests()?.serve(place, ServeOptions::default());
+        let destination = tool("mail", "send").into();
+        let serving = mail.requests()?.serve(destination, ServeOptions::default());
         drop(cancel_after(serving, polls).await.transpose()?);
         fixture.flush(&mail).await?;
-        let nobody = fixture.ask(&crm, call("1"), fixture.timeout * 10).await?;
-        refused(nobody, ErrorKind::NoResponders, &format!("after {polls} polls, asking"))?;
+        let result = fixture.request(&crm, send_request("1"), fixture.timeout * 10).await?;
+        ensure_error(
+            result,
+            ErrorKind::NoResponders,
+            &format!("request after a serve cancelled at poll {polls}"),
+        )?;
         let mut calls = fixture.serve(&mail).await?;
-        let asking = fixture.ask(&crm, call("2"), fixture.timeout);
-        let answering = async { echo(fixture.receive(&mut calls).await?).await };
-        let (asked, answered) = tokio::join!(asking, answering);
-        answered?;
-        ensure_eq!(text(&asked??), "2", "the answer");
+        let requesting = fixture.request(&crm, send_request("2"), fixture.timeout);
+        let replying = async { echo(fixture.receive(&mut calls).await?).await };
+        let (response, replied) = tokio::join!(requesting, replying);
+        replied?;
+        ensure_eq!(payload_text(&response??), "2", "the reply");
         drop(calls);
         fixture.flush(&mail).await?;
     }
     Ok(())
 }
 
-async fn request_given_up_midway_confuses_no_other(context: &Context<'_>) -> CaseResult {
-    const CANCELLED: &str = "given up";
-    let Counter { fixture, mut calls, crm, .. } = Counter::open(context).await?;
+async fn request_is_cancel_safe(context: &Context<'_>) -> CaseResult {
+    const CANCELLED: &str = "cancelled";
+    let RequestFixture { fixture, mut calls, crm, .. } = RequestFixture::start(context).await?;
     for polls in POLLS {
         let mail = Responder::Module(module_name("mail"));
-        let asking = crm.requests()?.request(mail, call(CANCELLED), fixture.timeout);
-        let done = cancel_after(asking, polls).await;
-        ensure!(done.is_none(), "completed without a reply: {done:?}");
+        let requesting = crm.requests()?.request(mail, send_request(CANCELLED), fixture.timeout);
+        let output = cancel_after(requesting, polls).await;
+        ensure!(output.is_none(), "completed without a reply: {output:?}");
         let body = polls.to_string();
-        let asking = fixture.ask(&crm, call(&body), fixture.timeout);
-        let answering = async {
+        let requesting = fixture.request(&crm, send_request(&body), fixture.timeout);
+        let replying = async {
             // The cancelled request may have arrived. Its reply is sent while the next request waits.
             let mut late = Vec::new();
             loop {
                 let next = fixture.receive(&mut calls).await?;
-                if text(next.message()) == CANCELLED {
+                if payload_text(next.message()) == CANCELLED {
                     late.push(next);
                     continue;
                 }
                 for cancelled in late {
-                    let answer = cancelled.answer(Headers::default(), Bytes::from("late"));
+                    let reply = cancelled.reply(Headers::default(), Bytes::from("late"));
                     // The broker may or may not accept this reply.
-                    let _ = fixture.within("a late answer", answer).await?;
+                    let _ = fixture.with_timeout("a late reply", reply).await?;
                 }
                 return echo(next).await;
             }
         };
-        let (asked, answered) = tokio::join!(asking, answering);
-        answered?;
-        ensure_eq!(text(&asked??), body, "the answer");
+        let (response, replied) = tokio::join!(requesting, replying);
+        replied?;
+        ensure_eq!(payload_text(&response??), body, "the reply");
     }
     Ok::<_, Failure>(())
 }
 
-async fn append_given_up_midway_confuses_no_other(context: &Context<'_>) -> CaseResult {
-    let fixture = context.durable_without_expiry().await?;
-    let knows_ids = context.has(Capability::Deduplication);
+async fn append_is_cancel_safe(context: &Context<'_>) -> CaseResult {
+    let fixture = context.start_durable_without_expiry().await?;
+    let has_deduplication = context.has_capability(Capability::Deduplication);
     let streams = fixture.shop().streams()?;
     let mut confirmed = Vec::new();
     for polls in POLLS {
-        let id = PublishId::new(format!("given-up-{polls}"))?;
-        let options = AppendOptions { id: knows_ids.then_some(id), ..AppendOptions::default() };
-        let cancelled = sold(&format!("given up {polls}"));
+        let id = PublishId::new(format!("cancelled-{polls}"))?;
+        let options =
+            AppendOptions { id: has_deduplication.then_some(id), ..AppendOptions::default() };
+        let cancelled = sold(&format!("cancelled {polls}"));
         cancel_after(streams.append(cancelled.clone(), options.clone()), polls)
             .await
             .transpose()?;
@@ -132,36 +143,42 @@ async fn append_given_up_midway_confuses_no_other(context: &Context<'_>) -> Case
         let appended = fixture.append_event(sold(&body)).await?;
         ensure!(!appended.duplicate, "{body} is a duplicate");
         confirmed.push((body, appended.sequence));
-        if knows_ids {
+        if has_deduplication {
             // A publisher that does not know the result retries.
             let appending = streams.append(cancelled, options);
-            fixture.within("append", appending).await??;
+            fixture.with_timeout("append", appending).await??;
         }
     }
     fixture.append_all(&["sentinel"]).await?;
-    let (cancelled, others) = until_the_sentinel(&fixture).await?;
+    let (cancelled, others) = read_until_sentinel(&fixture).await?;
     ensure_eq!(others, confirmed, "the confirmed appends");
     let distinct: BTreeSet<_> = cancelled.iter().collect();
-    ensure_eq!(distinct.len(), cancelled.len(), format!("without repeats of {cancelled:?}"));
-    if knows_ids {
+    ensure_eq!(
+        distinct.len(),
+        cancelled.len(),
+        format!("number of distinct messages in {cancelled:?}")
+    );
+    if has_deduplication {
         ensure_eq!(cancelled.len(), POLLS.len(), "the cancelled and retried appends");
     }
     Ok(())
 }
 
-type Numbered = (String, Option<u64>);
+type BodyAndSequence = (String, Option<u64>);
 
 /// Reads up to the sentinel. Returns the cancelled messages, and the others with their sequences.
-async fn until_the_sentinel(fixture: &Fixture) -> Result<(Vec<String>, Vec<Numbered>), Failure> {
-    let (_mail, mut reading) = fixture.reader("mail").await?;
+async fn read_until_sentinel(
+    fixture: &Fixture,
+) -> Result<(Vec<String>, Vec<BodyAndSequence>), Failure> {
+    let (_mail, mut deliveries) = fixture.reader("mail").await?;
     let (mut cancelled, mut others) = (Vec::new(), Vec::new());
     loop {
-        let delivery = fixture.receive(&mut reading).await?;
-        let (body, sequence) = (text(delivery.message()), delivery.info().sequence);
+        let delivery = fixture.receive(&mut deliveries).await?;
+        let (body, sequence) = (payload_text(delivery.message()), delivery.info().sequence);
         fixture.ack(delivery).await?;
         if body == "sentinel" {
             return Ok((cancelled, others));
-        } else if body.starts_with("given up") {
+        } else if body.starts_with("cancelled") {
             cancelled.push(body);
         } else {
             others.push((body, sequence));
@@ -169,36 +186,39 @@ async fn until_the_sentinel(fixture: &Fixture) -> Result<(Vec<String>, Vec<Numbe
     }
 }
 
-async fn consume_given_up_midway_leaves_no_reader(context: &Context<'_>) -> CaseResult {
-    let fixture = context.durable().await?;
-    let mail = fixture.join("mail").await?;
+async fn consume_is_cancel_safe(context: &Context<'_>) -> CaseResult {
+    let fixture = context.start_durable().await?;
+    let mail = fixture.connect_module("mail").await?;
     for polls in POLLS {
         fixture.append_all(&["before"]).await?;
-        let consuming = mail.streams()?.consume(events_of("mail"), Default::default());
+        let consuming = mail.streams()?.consume(event_consumer("mail"), Default::default());
         drop(cancel_after(consuming, polls).await.transpose()?);
         fixture.flush(&mail).await?;
         fixture.append_all(&["after 1", "after 2"]).await?;
-        let why = |failure| Failure::new(format!("after {polls} polls: {failure}"));
-        all_is_left(&fixture, &mail).await.map_err(why)?;
+        let add_context = |failure| Failure::new(format!("after {polls} polls: {failure}"));
+        ensure_nothing_consumed(&fixture, &mail).await.map_err(add_context)?;
     }
     Ok(())
 }
 
 /// Checks that the next reader gets every message, and gets the later ones as first attempts.
-async fn all_is_left(fixture: &Fixture, mail: &Connection) -> CaseResult {
-    let mut reading = fixture.consume(mail, &events_of("mail")).await?;
+async fn ensure_nothing_consumed(fixture: &Fixture, mail: &Connection) -> CaseResult {
+    let mut deliveries = fixture.consume(mail, &event_consumer("mail")).await?;
     let mut found = Vec::new();
     for _ in 0..3 {
-        let hearing = fixture.receive(&mut reading);
-        let delivery = fixture.passing("a delivery", hearing).await??;
-        let body = text(delivery.message());
-        let first = delivery.info().attempt == 1;
-        ensure!(first || body == "before", "{body} was given to somebody before");
+        let receiving = fixture.receive(&mut deliveries);
+        let delivery = fixture.await_advancing_time("a delivery", receiving).await??;
+        let body = payload_text(delivery.message());
+        let is_first_attempt = delivery.info().attempt == 1;
+        ensure!(
+            is_first_attempt || body == "before",
+            "{body} was delivered to the cancelled reader"
+        );
         found.push(body);
         fixture.ack(delivery).await?;
     }
     found.sort_unstable();
     ensure_eq!(found, ["after 1", "after 2", "before"], "the deliveries");
-    drop(reading);
+    drop(deliveries);
     fixture.flush(mail).await
 }

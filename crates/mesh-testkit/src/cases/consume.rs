@@ -11,40 +11,40 @@ use mesh_core::port::{
 };
 use mesh_core::topology::{ConsumerSpec, MeshSubject, StreamName, Topology};
 
-use super::support::{events_of, shop_event, sold, topology, with_mail};
+use super::support::{event_consumer, shop_event, sold, topology, with_mail_consumer};
 use crate::context::{
-    Attempt, Case, CaseResult, Context, Failure, Fixture, case, closed, ensure, ensure_eq, refused,
-    same, text,
+    Case, CaseResult, Context, Failure, Fixture, TimedResult, case, ensure, ensure_closed,
+    ensure_eq, ensure_error, ensure_same_message, payload_text,
 };
 use crate::fixtures::{event_name, filter, header, module, module_name, node};
 
 pub(super) const CASES: &[Case] = &[
-    case!(consume_delivers_what_came_while_nobody_read),
-    case!(consume_delivers_only_what_the_consumer_selects),
-    case!(consume_of_an_absent_consumer_is_not_found),
-    case!(consume_bounds_what_is_in_flight),
-    case!(consume_refuses_what_matches_no_pattern),
-    case!(consume_of_a_denied_consumer_is_denied, Permissions),
-    case!(consume_tells_when_its_consumer_is_retired),
+    case!(consume_delivers_backlog),
+    case!(consume_applies_consumer_filters),
+    case!(consume_without_consumer_is_not_found),
+    case!(consume_respects_prefetch),
+    case!(consume_refuses_unexpected_subject),
+    case!(consume_without_permission_is_denied, Permissions),
+    case!(consume_ends_when_consumer_is_retired),
     case!(consume_after_close_is_closed),
-    case!(consume_delivers_a_replay_to_its_consumer_alone),
-    case!(consume_dead_letters_a_replay_as_its_event, DeadLetters),
-    case!(consume_work_keeps_its_order),
-    case!(consume_settled_work_is_gone),
+    case!(consume_delivers_replay_only_to_target_consumer),
+    case!(consume_dead_letters_replay_under_event_subject, DeadLetters),
+    case!(consume_work_queue_preserves_order),
+    case!(consume_work_queue_removes_acked_message),
 ];
 
-async fn consume_delivers_what_came_while_nobody_read(context: &Context<'_>) -> CaseResult {
-    let fixture = context.durable().await?;
+async fn consume_delivers_backlog(context: &Context<'_>) -> CaseResult {
+    let fixture = context.start_durable().await?;
     fixture.append_all(&["1", "2", "3"]).await?;
-    let (mail, mut reading) = fixture.reader("mail").await?;
-    let has_sequences = context.has(Capability::Sequences);
-    let has_timeout = context.has(Capability::ClaimTimeout);
+    let (mail, mut deliveries) = fixture.reader("mail").await?;
+    let has_sequences = context.has_capability(Capability::Sequences);
+    let has_ack_wait = context.has_capability(Capability::AckWait);
     for number in 1..=3 {
-        let delivery = fixture.expect(&mut reading, &number.to_string()).await?;
+        let delivery = fixture.expect(&mut deliveries, &number.to_string()).await?;
         ensure_eq!(delivery.info().attempt, 1, "attempt");
-        ensure_eq!(delivery.info().max_attempts, Some(3), "most attempts");
-        let ack_wait = has_timeout.then_some(context.span());
-        ensure_eq!(delivery.info().ack_wait, ack_wait, "claim");
+        ensure_eq!(delivery.info().max_attempts, Some(3), "max attempts");
+        let ack_wait = has_ack_wait.then_some(context.time_unit());
+        ensure_eq!(delivery.info().ack_wait, ack_wait, "ack wait");
         let sequence = has_sequences.then_some(number);
         ensure_eq!(delivery.info().sequence, sequence, "sequence");
         ensure_eq!(delivery.message().reply(), None, "reply address");
@@ -52,69 +52,69 @@ async fn consume_delivers_what_came_while_nobody_read(context: &Context<'_>) -> 
     }
     fixture.close(&mail).await?;
     fixture.append_all(&["4", "5"]).await?;
-    let (_mail, mut reading) = fixture.reader("mail").await?;
+    let (_mail, mut deliveries) = fixture.reader("mail").await?;
     for body in ["4", "5"] {
-        let delivery = fixture.expect(&mut reading, body).await?;
+        let delivery = fixture.expect(&mut deliveries, body).await?;
         fixture.ack(delivery).await?;
     }
     Ok(())
 }
 
-async fn consume_delivers_only_what_the_consumer_selects(context: &Context<'_>) -> CaseResult {
-    let topology = with_mail(topology(context.span()), |mail| {
+async fn consume_applies_consumer_filters(context: &Context<'_>) -> CaseResult {
+    let topology = with_mail_consumer(topology(context.time_unit()), |mail| {
         mail.filters = vec![filter("mesh.events.shop.sold"), filter("mesh.events.*.left")];
     });
-    let fixture = context.durable_with(topology).await?;
+    let fixture = context.start_durable_with(topology).await?;
     for (name, body) in [("opened", "1"), ("sold", "2"), ("sold.out", "3"), ("left", "4")] {
         fixture.append_event(shop_event(name, body)).await?;
     }
-    let (_mail, mut reading) = fixture.reader("mail").await?;
+    let (_mail, mut deliveries) = fixture.reader("mail").await?;
     for body in ["2", "4"] {
-        let delivery = fixture.expect(&mut reading, body).await?;
+        let delivery = fixture.expect(&mut deliveries, body).await?;
         fixture.ack(delivery).await?;
     }
-    fixture.expect_only_the_sentinel(&mut reading).await
+    fixture.expect_only_sentinel(&mut deliveries).await
 }
 
 impl Fixture {
-    /// Tries to read the events of `of` on `connection`.
+    /// Tries to consume the events of `module` on `connection`.
     async fn try_read_events(
         &self,
         connection: &mesh_core::port::Connection,
-        of: &str,
-    ) -> Attempt<Deliveries> {
-        self.try_consume(connection, &events_of(of), ConsumeOptions::default()).await
+        module: &str,
+    ) -> TimedResult<Deliveries> {
+        self.try_consume(connection, &event_consumer(module), ConsumeOptions::default()).await
     }
 }
 
-async fn consume_of_an_absent_consumer_is_not_found(context: &Context<'_>) -> CaseResult {
-    let fixture = context.durable().await?;
-    let log = fixture.join("log").await?;
+async fn consume_without_consumer_is_not_found(context: &Context<'_>) -> CaseResult {
+    let fixture = context.start_durable().await?;
+    let log = fixture.connect_module("log").await?;
     let result = fixture.try_read_events(&log, "log").await?;
-    refused(result, ErrorKind::NotFound, "reading an absent consumer")
+    ensure_error(result, ErrorKind::NotFound, "consuming from an unknown consumer")
 }
 
-pub(super) fn in_flight(count: usize) -> ConsumeOptions {
+pub(super) fn with_prefetch(count: usize) -> ConsumeOptions {
     ConsumeOptions {
-        in_flight: NonZeroUsize::new(count).unwrap_or(NonZeroUsize::MIN),
+        prefetch: NonZeroUsize::new(count).unwrap_or(NonZeroUsize::MIN),
         ..ConsumeOptions::default()
     }
 }
 
-async fn consume_bounds_what_is_in_flight(context: &Context<'_>) -> CaseResult {
-    let fixture = context.durable_without_expiry().await?;
+async fn consume_respects_prefetch(context: &Context<'_>) -> CaseResult {
+    let fixture = context.start_durable_without_expiry().await?;
     let bodies = ["1", "2", "3", "4", "5"];
     fixture.append_all(&bodies).await?;
-    let (mail, mut bounded) = fixture.reader_with("mail", in_flight(2)).await?;
+    let (mail, mut bounded) = fixture.reader_with("mail", with_prefetch(2)).await?;
     let (_crm, mut other) = fixture.reader("crm").await?;
     fixture.expect_all(&mut other, &bodies).await?;
-    let mut held = VecDeque::new();
+    let mut unacked = VecDeque::new();
     let mut found = Vec::new();
     while found.len() < bodies.len() {
         let delivery = fixture.receive(&mut bounded).await?;
-        found.push(text(delivery.message()));
-        held.push_back(delivery);
-        if held.len() < 2 {
+        found.push(payload_text(delivery.message()));
+        unacked.push_back(delivery);
+        if unacked.len() < 2 {
             continue;
         }
         fixture.flush(&mail).await?;
@@ -122,99 +122,107 @@ async fn consume_bounds_what_is_in_flight(context: &Context<'_>) -> CaseResult {
         fixture.append_all(&["more"]).await?;
         tokio::select! {
             biased;
-            item = bounded.next() => return Err(Failure::new(format!("a third came: {item:?}"))),
-            heard = fixture.expect_all(&mut other, &["more"]) => heard?,
+            item = bounded.next() => return Err(Failure::new(format!("received a delivery beyond the prefetch limit: {item:?}"))),
+            received = fixture.expect_all(&mut other, &["more"]) => received?,
         }
-        if let Some(first) = held.pop_front() {
+        if let Some(first) = unacked.pop_front() {
             fixture.ack(first).await?;
         }
     }
     found.sort_unstable();
     ensure_eq!(found, bodies, "the deliveries");
-    for delivery in held {
+    for delivery in unacked {
         fixture.ack(delivery).await?;
     }
     Ok(())
 }
 
-async fn consume_refuses_what_matches_no_pattern(context: &Context<'_>) -> CaseResult {
-    // The number of deliveries in between is unspecified.
-    let topology = with_mail(topology(context.span()), |mail| mail.rules.max_deliver = None);
-    let fixture = context.durable_with(topology).await?;
+async fn consume_refuses_unexpected_subject(context: &Context<'_>) -> CaseResult {
+    // The contract does not specify how often the rejected message is redelivered, so attempts are
+    // unlimited.
+    let topology =
+        with_mail_consumer(topology(context.time_unit()), |mail| mail.config.max_deliver = None);
+    let fixture = context.start_durable_with(topology).await?;
     let options = ConsumeOptions {
         patterns: vec![filter("mesh.events.shop.sold"), filter("mesh.events.crm.>")],
         ..ConsumeOptions::default()
     };
     fixture.append_all(&["expected"]).await?;
     fixture.append_event(shop_event("closed", "unexpected")).await?;
-    let (mail, mut reading) = fixture.reader_with("mail", options).await?;
-    let delivery = fixture.expect(&mut reading, "expected").await?;
+    let (mail, mut deliveries) = fixture.reader_with("mail", options).await?;
+    let delivery = fixture.expect(&mut deliveries, "expected").await?;
     fixture.ack(delivery).await?;
-    let word = fixture.receive_error(&mut reading).await?;
-    let right = matches!(&word, ReceiveError::Refused { subject, reason: RefusalReason::UnexpectedSubject }
+    let error = fixture.receive_error(&mut deliveries).await?;
+    let is_expected = matches!(&error, ReceiveError::Refused { subject, reason: RefusalReason::UnexpectedSubject }
         if subject.as_str() == "mesh.events.shop.closed");
-    ensure!(right, "expected a refused subject, found {word:?}");
+    ensure!(is_expected, "expected an unexpected-subject error, got {error:?}");
     fixture.close(&mail).await?;
-    let (_mail, mut reading) = fixture.reader("mail").await?;
-    let delivery = fixture.expect_passing(&mut reading, "unexpected").await?;
+    let (_mail, mut deliveries) = fixture.reader("mail").await?;
+    let delivery = fixture.expect_advancing_time(&mut deliveries, "unexpected").await?;
     fixture.ack(delivery).await
 }
 
-async fn consume_of_a_denied_consumer_is_denied(context: &Context<'_>) -> CaseResult {
-    let fixture = context.durable().await?;
+async fn consume_without_permission_is_denied(context: &Context<'_>) -> CaseResult {
+    let fixture = context.start_durable().await?;
     let consuming = ModuleGrants { consumes: true, ..ModuleGrants::default() };
-    let may = Permissions::of_module(&node("n1"), &module_name("crm"), &consuming)?;
-    let crm = fixture.connect(module("n1", "crm"), Some(may)).await?;
+    let grants = Permissions::for_module(&node("n1"), &module_name("crm"), &consuming)?;
+    let crm = fixture.connect(module("n1", "crm"), Some(grants)).await?;
     let result = fixture.try_read_events(&crm, "mail").await?;
-    refused(result, ErrorKind::Denied, "reading another's consumer")?;
+    ensure_error(result, ErrorKind::Denied, "consuming from another module's consumer")?;
     fixture.append_all(&["1"]).await?;
     let mut own = fixture.try_read_events(&crm, "crm").await??;
     let delivery = fixture.expect(&mut own, "1").await?;
     fixture.ack(delivery).await
 }
 
-async fn consume_tells_when_its_consumer_is_retired(context: &Context<'_>) -> CaseResult {
-    let fixture = context.durable().await?;
-    let (_mail, mut reading) = fixture.reader("mail").await?;
+async fn consume_ends_when_consumer_is_retired(context: &Context<'_>) -> CaseResult {
+    let fixture = context.start_durable().await?;
+    let (_mail, mut deliveries) = fixture.reader("mail").await?;
     let administration = fixture.administration().await?;
-    let of_mail = events_of("mail");
+    let of_mail = event_consumer("mail");
     let retiring = administration.retire(&of_mail);
-    ensure!(fixture.within("retire", retiring).await??, "it was absent");
-    match fixture.receive_error(&mut reading).await? {
+    ensure!(fixture.with_timeout("retire", retiring).await??, "the consumer did not exist");
+    match fixture.receive_error(&mut deliveries).await? {
         ReceiveError::Ended(error) if error.kind() == ErrorKind::NotFound => {}
-        other => return Err(Failure::new(format!("{other:?} came instead"))),
+        other => {
+            return Err(Failure::new(format!(
+                "expected the reader to end with NotFound, got {other:?}"
+            )));
+        }
     }
-    let after = fixture.item(&mut reading).await?;
-    ensure!(after.is_none(), "after the last item came {after:?}");
+    let after = fixture.next_item(&mut deliveries).await?;
+    ensure!(after.is_none(), "expected the reader to end, got {after:?}");
     Ok(())
 }
 
 async fn consume_after_close_is_closed(context: &Context<'_>) -> CaseResult {
-    let fixture = context.durable().await?;
-    let mail = fixture.join("mail").await?;
+    let fixture = context.start_durable().await?;
+    let mail = fixture.connect_module("mail").await?;
     fixture.close(&mail).await?;
-    closed(fixture.try_read_events(&mail, "mail").await?, "consume")
+    ensure_closed(fixture.try_read_events(&mail, "mail").await?, "consume")
 }
 
 /// Starts a broker whose consumers have the filters of a module that consumes the shop's events.
-async fn start(context: &Context<'_>) -> Result<Fixture, Failure> {
-    let mut topology = topology(context.span() * 100);
+async fn start_with_replays(context: &Context<'_>) -> Result<Fixture, Failure> {
+    let mut topology = topology(context.time_unit() * 100);
     for module in ["mail", "crm"] {
-        let named = module_name(module);
-        let whole = Topology::new().with_module(&node("n1"), &named, &[filter("shop.>")])?;
-        let of = events_of(module);
-        if let Some((whole, spec)) = whole.consumer(&of).zip(topology.consumer(&of).cloned()) {
-            let filters = whole.filters.clone();
+        let name = module_name(module);
+        let composed = Topology::new().with_module(&node("n1"), &name, &[filter("shop.>")])?;
+        let consumer_ref = event_consumer(module);
+        if let Some((composed, spec)) =
+            composed.consumer(&consumer_ref).zip(topology.consumer(&consumer_ref).cloned())
+        {
+            let filters = composed.filters.clone();
             topology = topology.with_consumer(ConsumerSpec { filters, ..spec });
         }
     }
-    context.durable_with(topology).await
+    context.start_durable_with(topology).await
 }
 
 /// Returns an event of the shop, replayed to the consumer of `module`.
 fn replay(module: &str) -> Result<Message, Failure> {
     let subject = MeshSubject::Replay {
-        consumer: events_of(module).consumer,
+        consumer: event_consumer(module).consumer,
         module: module_name("shop"),
         event: event_name("sold"),
     };
@@ -222,93 +230,94 @@ fn replay(module: &str) -> Result<Message, Failure> {
     Ok(Message::new(subject.to_subject()?, module.to_owned()).with_header(id, value))
 }
 
-/// Consumes as the SDK does: the module's patterns and its replays.
-async fn reader(fixture: &Fixture, module: &str) -> Result<Deliveries, Failure> {
-    let consumer = events_of(module).consumer;
+/// Consumes with the filters that the SDK uses: the module's patterns and its replay subjects.
+async fn sdk_reader(fixture: &Fixture, module: &str) -> Result<Deliveries, Failure> {
+    let consumer = event_consumer(module).consumer;
     let patterns = vec![filter(&format!("mesh.replay.{consumer}.>")), filter("mesh.events.shop.>")];
     let options = ConsumeOptions { patterns, ..ConsumeOptions::default() };
     Ok(fixture.reader_with(module, options).await?.1)
 }
 
-async fn consume_delivers_a_replay_to_its_consumer_alone(context: &Context<'_>) -> CaseResult {
-    let fixture = start(context).await?;
+async fn consume_delivers_replay_only_to_target_consumer(context: &Context<'_>) -> CaseResult {
+    let fixture = start_with_replays(context).await?;
     let controller = fixture.controller().await?;
-    let mut readers = [reader(&fixture, "mail").await?, reader(&fixture, "crm").await?];
-    let log = fixture.join("log").await?;
-    let mut live = fixture.subscribe(&log, "mesh.events.shop.sold").await?;
+    let mut readers = [sdk_reader(&fixture, "mail").await?, sdk_reader(&fixture, "crm").await?];
+    let log = fixture.connect_module("log").await?;
+    let mut subscription = fixture.subscribe(&log, "mesh.events.shop.sold").await?;
     for (index, module) in ["mail", "crm"].into_iter().enumerate() {
         let sent = replay(module)?;
         let appended = fixture.append(&controller, sent.clone()).await?;
         ensure_eq!(appended.stream, StreamName::Events, "stream");
         let delivery = fixture.receive(&mut readers[index]).await?;
-        same(delivery.message(), &sent)?;
+        ensure_same_message(delivery.message(), &sent)?;
         ensure_eq!(delivery.info().attempt, 1, "attempt");
         fixture.ack(delivery).await?;
         fixture.append_all(&["sentinel"]).await?;
-        for reading in &mut readers {
-            let delivery = fixture.expect(reading, "sentinel").await?;
+        for deliveries in &mut readers {
+            let delivery = fixture.expect(deliveries, "sentinel").await?;
             fixture.ack(delivery).await?;
         }
-        if context.has(Capability::Sequences) {
-            let heard = fixture.receive(&mut live).await?;
-            same(&heard, &sold("sentinel"))?;
+        if context.has_capability(Capability::Sequences) {
+            let received = fixture.receive(&mut subscription).await?;
+            ensure_same_message(&received, &sold("sentinel"))?;
         }
     }
     Ok(())
 }
 
-async fn consume_dead_letters_a_replay_as_its_event(context: &Context<'_>) -> CaseResult {
-    let fixture = start(context).await?;
-    let (controller, mut dead) = fixture.controllers(StreamName::EventsDead).await?;
-    let mut reading = reader(&fixture, "mail").await?;
+async fn consume_dead_letters_replay_under_event_subject(context: &Context<'_>) -> CaseResult {
+    let fixture = start_with_replays(context).await?;
+    let (controller, mut dead_letters) = fixture.controller_reader(StreamName::EventsDead).await?;
+    let mut deliveries = sdk_reader(&fixture, "mail").await?;
     let sent = replay("mail")?;
     fixture.append(&controller, sent.clone()).await?;
-    let delivery = fixture.receive(&mut reading).await?;
-    let terminating = delivery.terminate(Reason::new("still no use"));
-    fixture.within("terminate", terminating).await??;
-    let hearing = fixture.receive(&mut dead);
-    let letter = fixture.passing("a dead letter", hearing).await??;
-    let read = DeadLetter::parse(letter.message())?;
-    ensure_eq!(read.subject, Some(sold("").subject().clone()), "x-dead-subject");
-    let again = DeadLetter::replay(letter.message())?;
-    same(&again, &sent)?;
+    let delivery = fixture.receive(&mut deliveries).await?;
+    let terminating = delivery.terminate(Reason::new("rejected again"));
+    fixture.with_timeout("terminate", terminating).await??;
+    let receiving = fixture.receive(&mut dead_letters);
+    let letter = fixture.await_advancing_time("a dead letter", receiving).await??;
+    let parsed = DeadLetter::parse(letter.message())?;
+    ensure_eq!(parsed.subject, Some(sold("").subject().clone()), "x-dead-subject");
+    let replayed = DeadLetter::replay(letter.message())?;
+    ensure_same_message(&replayed, &sent)?;
     fixture.ack(letter).await
 }
 
-async fn consume_work_keeps_its_order(context: &Context<'_>) -> CaseResult {
-    let fixture = context.durable_without_expiry().await?;
+async fn consume_work_queue_preserves_order(context: &Context<'_>) -> CaseResult {
+    let fixture = context.start_durable_without_expiry().await?;
     for body in ["1", "2", "3"] {
-        fixture.report(body).await?;
+        fixture.append_report(body).await?;
     }
-    let (_controller, mut reading) = fixture.controllers(StreamName::Control).await?;
-    let delay = context.has(Capability::DelayedNak).then_some(fixture.span);
+    let (_controller, mut deliveries) = fixture.controller_reader(StreamName::Control).await?;
+    let delay = context.has_capability(Capability::DelayedNak).then_some(fixture.time_unit);
     for body in ["1", "2"] {
-        let delivery = fixture.expect_passing(&mut reading, body).await?;
+        let delivery = fixture.expect_advancing_time(&mut deliveries, body).await?;
         fixture.nak(delivery, delay).await?;
-        let again = fixture.expect_passing(&mut reading, body).await?;
-        ensure_eq!(again.info().max_attempts, None, "most attempts");
+        let again = fixture.expect_advancing_time(&mut deliveries, body).await?;
+        ensure_eq!(again.info().max_attempts, None, "max attempts");
         fixture.ack(again).await?;
     }
-    let last = fixture.expect(&mut reading, "3").await?;
+    let last = fixture.expect(&mut deliveries, "3").await?;
     fixture.ack(last).await
 }
 
-async fn consume_settled_work_is_gone(context: &Context<'_>) -> CaseResult {
-    let fixture = context.durable_without_expiry().await?;
-    fixture.report("1").await?;
-    let (controller, mut reading) = fixture.controllers(StreamName::Control).await?;
-    let delivery = fixture.expect(&mut reading, "1").await?;
+async fn consume_work_queue_removes_acked_message(context: &Context<'_>) -> CaseResult {
+    let fixture = context.start_durable_without_expiry().await?;
+    fixture.append_report("1").await?;
+    let (controller, mut deliveries) = fixture.controller_reader(StreamName::Control).await?;
+    let delivery = fixture.expect(&mut deliveries, "1").await?;
     fixture.ack(delivery).await?;
     // Not every broker counts in-flight messages.
     fixture.close(&controller).await?;
-    // Only now: a message in transit to a departing reader may have to wait for its ack wait.
-    fixture.report("2").await?;
+    // Append only after the close: a message in transit to a closing reader may not be redelivered
+    // until its ack wait expires.
+    fixture.append_report("2").await?;
     let administration = fixture.administration().await?;
     let inspecting = administration.inspect(StreamName::Control);
-    let state = fixture.within("inspect", inspecting).await??;
-    let state = state.ok_or_else(|| Failure::new("the stream is not there"))?;
-    ensure_eq!(state.messages, 1, "messages kept");
-    let (_controller, mut reading) = fixture.controllers(StreamName::Control).await?;
-    let delivery = fixture.expect(&mut reading, "2").await?;
+    let state = fixture.with_timeout("inspect", inspecting).await??;
+    let state = state.ok_or_else(|| Failure::new("stream not found"))?;
+    ensure_eq!(state.messages, 1, "stored messages");
+    let (_controller, mut deliveries) = fixture.controller_reader(StreamName::Control).await?;
+    let delivery = fixture.expect(&mut deliveries, "2").await?;
     fixture.ack(delivery).await
 }

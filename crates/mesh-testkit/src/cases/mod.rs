@@ -1,19 +1,19 @@
 //! The conformance cases. Each has the name by which the port documentation cites it.
 
+mod acks;
 mod administration;
 mod append;
 mod cancellation;
 mod close;
+mod connection_state;
 mod consume;
-mod dead;
+mod dead_letters;
 mod publish;
 mod request;
+mod revocation;
 mod serve;
-mod settle;
-mod states;
 mod subscribe;
 mod support;
-mod withdrawn;
 
 use mesh_core::port::Capability;
 
@@ -21,18 +21,18 @@ use crate::context::Case;
 
 /// Each group of cases, with the capability that its port depends on.
 const GROUPS: &[(Option<Capability>, &[Case])] = &[
-    (None, states::CASES),
+    (None, connection_state::CASES),
     (None, publish::CASES),
     (None, subscribe::CASES),
-    (None, cancellation::LIVE),
-    (None, withdrawn::LIVE),
+    (None, cancellation::CORE),
+    (None, revocation::CORE),
     (None, close::CASES),
     (Some(Capability::DurableConsumers), append::CASES),
     (Some(Capability::DurableConsumers), cancellation::STREAMS),
-    (Some(Capability::DurableConsumers), withdrawn::STREAMS),
+    (Some(Capability::DurableConsumers), revocation::STREAMS),
     (Some(Capability::DurableConsumers), consume::CASES),
-    (Some(Capability::DurableConsumers), settle::CASES),
-    (Some(Capability::DurableConsumers), dead::CASES),
+    (Some(Capability::DurableConsumers), acks::CASES),
+    (Some(Capability::DurableConsumers), dead_letters::CASES),
     (Some(Capability::Requests), request::CASES),
     (Some(Capability::Requests), serve::CASES),
     (Some(Capability::Requests), cancellation::REQUESTS),

@@ -8,33 +8,33 @@ use mesh_core::permissions::Permissions;
 use mesh_core::port::{Capability, Connection, ErrorKind, Limits, Subscription};
 
 use crate::context::{
-    Case, CaseResult, Context, Fixture, case, closed, ensure, ensure_eq, refused, same, text,
-    unsupported,
+    Case, CaseResult, Context, Fixture, case, ensure, ensure_closed, ensure_eq, ensure_error,
+    ensure_same_message, ensure_unsupported, payload_text,
 };
 use crate::fixtures::{header, message, module, permissions, subject};
 
 pub(super) const CASES: &[Case] = &[
     case!(publish_reaches_every_subscriber),
-    case!(publish_keeps_the_whole_message),
-    case!(publish_keeps_the_order_of_one_publisher),
+    case!(publish_preserves_message),
+    case!(publish_preserves_order_per_publisher),
     case!(publish_without_subscribers_is_accepted),
-    case!(publish_requiring_a_receiver_needs_one, ReceiverCheck, else a_receiver_cannot_be_required),
-    case!(publish_requiring_a_receiver_tells_each_its_own, ReceiverCheck),
-    case!(publish_requiring_a_receiver_brings_no_reply_address, ReceiverCheck),
-    case!(publish_at_the_limit_is_delivered),
-    case!(publish_over_the_limit_is_too_large),
-    case!(publish_of_a_repeated_header_is_invalid),
-    case!(publish_of_a_broker_header_is_invalid),
-    case!(publish_to_a_denied_subject_is_denied, Permissions, else permissions_are_not_ignored),
-    case!(publish_with_a_broker_reply_is_denied, Permissions),
+    case!(publish_requiring_receiver_fails_without_subscriber, ReceiverCheck, else receiver_check_is_unsupported),
+    case!(publish_requiring_receiver_correlates_results, ReceiverCheck),
+    case!(publish_requiring_receiver_rejects_reply_address, ReceiverCheck),
+    case!(publish_at_limit_is_delivered),
+    case!(publish_over_limit_is_too_large),
+    case!(publish_with_duplicate_header_is_invalid),
+    case!(publish_with_broker_header_is_invalid),
+    case!(publish_without_permission_is_denied, Permissions, else permissions_are_unsupported),
+    case!(publish_with_reserved_reply_address_is_denied, Permissions),
     case!(publish_after_close_is_closed),
-    case!(publish_denials_reach_their_own_calls, Permissions),
+    case!(publish_correlates_concurrent_denials, Permissions),
 ];
 
 async fn publish_reaches_every_subscriber(context: &Context<'_>) -> CaseResult {
-    let fixture = context.live().await?;
-    let (mail, crm) = (fixture.join("mail").await?, fixture.join("crm").await?);
-    let shop = fixture.join("shop").await?;
+    let fixture = context.start_core().await?;
+    let (mail, crm) = (fixture.connect_module("mail").await?, fixture.connect_module("crm").await?);
+    let shop = fixture.connect_module("shop").await?;
     let mut subscriptions = [
         fixture.subscribe(&mail, "test.a").await?,
         fixture.subscribe(&crm, "test.a").await?,
@@ -47,8 +47,9 @@ async fn publish_reaches_every_subscriber(context: &Context<'_>) -> CaseResult {
     Ok(())
 }
 
-/// Messages that are easily mangled: every byte, no byte, names that differ in case, odd values.
-pub(super) fn delicate(to: &str) -> Vec<Message> {
+/// Returns messages that are easily corrupted: every byte value, empty payloads, header names that
+/// differ only in case, and unusual header values.
+pub(super) fn edge_case_messages(to: &str) -> Vec<Message> {
     let headers: Headers = [
         header("X-One", "1"),
         header("x-one", "2"),
@@ -66,120 +67,126 @@ pub(super) fn delicate(to: &str) -> Vec<Message> {
     ]
 }
 
-async fn publish_keeps_the_whole_message(context: &Context<'_>) -> CaseResult {
-    let fixture = context.live().await?;
-    let mail = fixture.join("mail").await?;
-    let shop = fixture.join("shop").await?;
+async fn publish_preserves_message(context: &Context<'_>) -> CaseResult {
+    let fixture = context.start_core().await?;
+    let mail = fixture.connect_module("mail").await?;
+    let shop = fixture.connect_module("shop").await?;
     let mut subscription = fixture.subscribe(&mail, "test.a").await?;
     let reply = subject("_INBOX.shop.n1.mail.00112233445566778899aabbccddeeff");
-    for sent in delicate("test.a") {
+    for sent in edge_case_messages("test.a") {
         for sent in [sent.clone(), sent.with_reply(reply.clone())] {
             fixture.publish(&shop, sent.clone()).await?;
-            let heard = fixture.receive(&mut subscription).await?;
-            same(&heard, &sent)?;
-            ensure_eq!(heard.reply(), sent.reply(), "reply address");
+            let received = fixture.receive(&mut subscription).await?;
+            ensure_same_message(&received, &sent)?;
+            ensure_eq!(received.reply(), sent.reply(), "reply address");
         }
     }
     Ok(())
 }
 
-async fn publish_keeps_the_order_of_one_publisher(context: &Context<'_>) -> CaseResult {
-    let fixture = context.live().await?;
-    let mail = fixture.join("mail").await?;
-    let shop = fixture.join("shop").await?;
+async fn publish_preserves_order_per_publisher(context: &Context<'_>) -> CaseResult {
+    let fixture = context.start_core().await?;
+    let mail = fixture.connect_module("mail").await?;
+    let shop = fixture.connect_module("shop").await?;
     let mut subscription = fixture.subscribe(&mail, "test.a").await?;
     fixture.publish_numbers(&shop, "test.a", 100).await?;
     fixture.receive_numbers(&mut subscription, 100).await
 }
 
 async fn publish_without_subscribers_is_accepted(context: &Context<'_>) -> CaseResult {
-    let fixture = context.live().await?;
-    let shop = fixture.join("shop").await?;
-    let mail = fixture.join("mail").await?;
+    let fixture = context.start_core().await?;
+    let shop = fixture.connect_module("shop").await?;
+    let mail = fixture.connect_module("mail").await?;
     let mut subscription = fixture.subscribe(&mail, "test.reply").await?;
     fixture.publish(&shop, message("test.a", "1")).await?;
     fixture.publish(&shop, message("test.a", "2").with_reply(subject("test.reply"))).await?;
     fixture.flush(&shop).await?;
     fixture.publish(&shop, message("test.reply", "sentinel")).await?;
-    let heard = fixture.receive(&mut subscription).await?;
-    ensure_eq!(text(&heard), "sentinel", "what is heard at the reply address");
+    let received = fixture.receive(&mut subscription).await?;
+    ensure_eq!(payload_text(&received), "sentinel", "the first message on the reply subject");
     Ok(())
 }
 
-async fn publish_requiring_a_receiver_needs_one(context: &Context<'_>) -> CaseResult {
-    let fixture = context.live().await?;
-    let shop = fixture.join("shop").await?;
-    let mail = fixture.join("mail").await?;
-    let nobody = fixture.publish_to_somebody(&shop, message("test.a", "1")).await?;
-    refused(nobody, ErrorKind::NoResponders, "publishing to nobody")?;
+async fn publish_requiring_receiver_fails_without_subscriber(context: &Context<'_>) -> CaseResult {
+    let fixture = context.start_core().await?;
+    let shop = fixture.connect_module("shop").await?;
+    let mail = fixture.connect_module("mail").await?;
+    let result = fixture.publish_requiring_receiver(&shop, message("test.a", "1")).await?;
+    ensure_error(result, ErrorKind::NoResponders, "publish without a subscriber")?;
     let mut subscription = fixture.subscribe(&mail, "test.a").await?;
-    let elsewhere = fixture.publish_to_somebody(&shop, message("test.b", "1")).await?;
-    refused(elsewhere, ErrorKind::NoResponders, "publishing elsewhere")?;
-    fixture.publish_to_somebody(&shop, message("test.a", "2")).await??;
-    let heard = fixture.receive(&mut subscription).await?;
-    ensure!(text(&heard) == "2", "heard {:?}", text(&heard));
-    ensure_eq!(heard.reply(), None, "reply address");
+    let other_subject = fixture.publish_requiring_receiver(&shop, message("test.b", "1")).await?;
+    ensure_error(
+        other_subject,
+        ErrorKind::NoResponders,
+        "publish to a subject without a subscriber",
+    )?;
+    fixture.publish_requiring_receiver(&shop, message("test.a", "2")).await??;
+    let received = fixture.receive(&mut subscription).await?;
+    ensure!(payload_text(&received) == "2", "unexpected message {:?}", payload_text(&received));
+    ensure_eq!(received.reply(), None, "reply address");
     Ok(())
 }
 
-async fn publish_requiring_a_receiver_tells_each_its_own(context: &Context<'_>) -> CaseResult {
-    const EACH: usize = 40;
-    let fixture = context.live().await?;
-    let shop = fixture.join("shop").await?;
-    let mail = fixture.join("mail").await?;
+async fn publish_requiring_receiver_correlates_results(context: &Context<'_>) -> CaseResult {
+    const PER_SUBJECT: usize = 40;
+    let fixture = context.start_core().await?;
+    let shop = fixture.connect_module("shop").await?;
+    let mail = fixture.connect_module("mail").await?;
     let mut subscription = fixture.subscribe(&mail, "test.a").await?;
-    let publishing = (0..2 * EACH).map(|number| {
+    let publishing = (0..2 * PER_SUBJECT).map(|number| {
         let to = if number % 2 == 0 { "test.a" } else { "test.b" };
-        fixture.publish_to_somebody(&shop, message(to, &number.to_string()))
+        fixture.publish_requiring_receiver(&shop, message(to, &number.to_string()))
     });
-    for (number, told) in join_all(publishing).await.into_iter().enumerate() {
+    for (number, result) in join_all(publishing).await.into_iter().enumerate() {
         match number % 2 {
-            0 => told??,
-            _ => refused(told?, ErrorKind::NoResponders, "publishing to nobody")?,
+            0 => result??,
+            _ => ensure_error(result?, ErrorKind::NoResponders, "publish without a subscriber")?,
         }
     }
-    let mut heard = BTreeSet::new();
-    while heard.len() < EACH {
-        heard.insert(text(&fixture.receive(&mut subscription).await?).to_owned());
+    let mut received = BTreeSet::new();
+    while received.len() < PER_SUBJECT {
+        received.insert(payload_text(&fixture.receive(&mut subscription).await?).to_owned());
     }
-    let expected: BTreeSet<_> = (0..EACH).map(|number| (2 * number).to_string()).collect();
-    ensure_eq!(heard, expected, "what is heard");
+    let expected: BTreeSet<_> = (0..PER_SUBJECT).map(|number| (2 * number).to_string()).collect();
+    ensure_eq!(received, expected, "the received messages");
     Ok(())
 }
 
-async fn a_receiver_cannot_be_required(context: &Context<'_>) -> CaseResult {
-    let fixture = context.live().await?;
-    let shop = fixture.join("shop").await?;
+async fn receiver_check_is_unsupported(context: &Context<'_>) -> CaseResult {
+    let fixture = context.start_core().await?;
+    let shop = fixture.connect_module("shop").await?;
     let _subscription = fixture.subscribe(&shop, "test.a").await?;
-    let result = fixture.publish_to_somebody(&shop, message("test.a", "1")).await?;
-    unsupported(result, Capability::ReceiverCheck)
+    let result = fixture.publish_requiring_receiver(&shop, message("test.a", "1")).await?;
+    ensure_unsupported(result, Capability::ReceiverCheck)
 }
 
-async fn publish_requiring_a_receiver_brings_no_reply_address(context: &Context<'_>) -> CaseResult {
-    let fixture = context.live().await?;
-    let (mail, shop) = (fixture.join("mail").await?, fixture.join("shop").await?);
+async fn publish_requiring_receiver_rejects_reply_address(context: &Context<'_>) -> CaseResult {
+    let fixture = context.start_core().await?;
+    let (mail, shop) =
+        (fixture.connect_module("mail").await?, fixture.connect_module("shop").await?);
     let mut subscription = fixture.subscribe(&mail, "test.a").await?;
     let reply = subject("_INBOX.shop.n1.mail.00112233445566778899aabbccddeeff");
     let sent = message("test.a", "1").with_reply(reply);
-    let result = fixture.publish_to_somebody(&shop, sent).await?;
-    refused(result, ErrorKind::Invalid, "a reply address")?;
-    only_the_sentinel(&fixture, &shop, &mut subscription).await
+    let result = fixture.publish_requiring_receiver(&shop, sent).await?;
+    ensure_error(result, ErrorKind::Invalid, "a reply address")?;
+    expect_only_sentinel(&fixture, &shop, &mut subscription).await
 }
 
-async fn publish_at_the_limit_is_delivered(context: &Context<'_>) -> CaseResult {
-    let fixture = context.live().await?;
-    let (mail, shop) = (fixture.join("mail").await?, fixture.join("shop").await?);
+async fn publish_at_limit_is_delivered(context: &Context<'_>) -> CaseResult {
+    let fixture = context.start_core().await?;
+    let (mail, shop) =
+        (fixture.connect_module("mail").await?, fixture.connect_module("shop").await?);
     let max = shop.transport().capabilities().limits().max_payload;
     let mut subscription = fixture.subscribe(&mail, "test.a").await?;
     let sent = Message::new(subject("test.a"), vec![b'x'; max]);
     fixture.publish(&shop, sent).await?;
-    let heard = fixture.receive(&mut subscription).await?;
-    ensure_eq!(heard.payload().len(), max, "bytes");
+    let received = fixture.receive(&mut subscription).await?;
+    ensure_eq!(received.payload().len(), max, "bytes");
     Ok(())
 }
 
 /// Returns a message whose payload is one byte too large, and one whose headers are too large.
-pub(super) fn too_large(to: &str, limits: &Limits) -> [Message; 2] {
+pub(super) fn oversized_messages(to: &str, limits: &Limits) -> [Message; 2] {
     let mut headers = Headers::default();
     while headers.wire_bytes() <= limits.max_header_bytes {
         let (name, _) = header(&format!("x-{}", headers.len()), "");
@@ -192,159 +199,164 @@ pub(super) fn too_large(to: &str, limits: &Limits) -> [Message; 2] {
     ]
 }
 
-pub(super) fn repeated_header(to: &str) -> Message {
+pub(super) fn with_repeated_header(to: &str) -> Message {
     let headers: Headers = [header("x-a", "1"), header("x-a", "2")].into_iter().collect();
     message(to, "").with_headers(headers)
 }
 
 /// Returns one message for each kind of header that is reserved for the broker.
-pub(super) fn broker_headers(to: &str) -> Vec<Message> {
+pub(super) fn with_broker_headers(to: &str) -> Vec<Message> {
     let names = ["Nats-Rollup", "nats-msg-id", "CC", "bcc", "x-death"];
-    let one = |name| {
+    let with_header = |name| {
         let (name, value) = header(name, "sub");
         message(to, "").with_header(name, value)
     };
-    names.into_iter().map(one).collect()
+    names.into_iter().map(with_header).collect()
 }
 
-async fn publish_over_the_limit_is_too_large(context: &Context<'_>) -> CaseResult {
-    let fixture = context.live().await?;
-    let (mail, shop) = (fixture.join("mail").await?, fixture.join("shop").await?);
+async fn publish_over_limit_is_too_large(context: &Context<'_>) -> CaseResult {
+    let fixture = context.start_core().await?;
+    let (mail, shop) =
+        (fixture.connect_module("mail").await?, fixture.connect_module("shop").await?);
     let mut subscription = fixture.subscribe(&mail, "test.a").await?;
     let limits = *shop.transport().capabilities().limits();
-    for sent in too_large("test.a", &limits) {
+    for sent in oversized_messages("test.a", &limits) {
         let result = fixture.try_publish(&shop, sent).await?;
-        refused(result, ErrorKind::TooLarge, "a message over a limit")?;
+        ensure_error(result, ErrorKind::TooLarge, "a message over a limit")?;
     }
-    only_the_sentinel(&fixture, &shop, &mut subscription).await
+    expect_only_sentinel(&fixture, &shop, &mut subscription).await
 }
 
-async fn publish_of_a_repeated_header_is_invalid(context: &Context<'_>) -> CaseResult {
-    let fixture = context.live().await?;
-    let (mail, shop) = (fixture.join("mail").await?, fixture.join("shop").await?);
+async fn publish_with_duplicate_header_is_invalid(context: &Context<'_>) -> CaseResult {
+    let fixture = context.start_core().await?;
+    let (mail, shop) =
+        (fixture.connect_module("mail").await?, fixture.connect_module("shop").await?);
     let mut subscription = fixture.subscribe(&mail, "test.a").await?;
-    let result = fixture.try_publish(&shop, repeated_header("test.a")).await?;
-    refused(result, ErrorKind::Invalid, "a repeated header")?;
-    only_the_sentinel(&fixture, &shop, &mut subscription).await
+    let result = fixture.try_publish(&shop, with_repeated_header("test.a")).await?;
+    ensure_error(result, ErrorKind::Invalid, "a repeated header")?;
+    expect_only_sentinel(&fixture, &shop, &mut subscription).await
 }
 
-async fn publish_of_a_broker_header_is_invalid(context: &Context<'_>) -> CaseResult {
-    let fixture = context.live().await?;
-    let (mail, shop) = (fixture.join("mail").await?, fixture.join("shop").await?);
+async fn publish_with_broker_header_is_invalid(context: &Context<'_>) -> CaseResult {
+    let fixture = context.start_core().await?;
+    let (mail, shop) =
+        (fixture.connect_module("mail").await?, fixture.connect_module("shop").await?);
     let mut subscription = fixture.subscribe(&mail, "test.a").await?;
-    for sent in broker_headers("test.a") {
-        let what = format!("{:?}", sent.headers());
+    for sent in with_broker_headers("test.a") {
+        let label = format!("{:?}", sent.headers());
         let result = fixture.try_publish(&shop, sent).await?;
-        refused(result, ErrorKind::Invalid, &what)?;
+        ensure_error(result, ErrorKind::Invalid, &label)?;
     }
-    only_the_sentinel(&fixture, &shop, &mut subscription).await
+    expect_only_sentinel(&fixture, &shop, &mut subscription).await
 }
 
 /// Checks that no rejected message was delivered and that the connection still works.
-async fn only_the_sentinel(
+async fn expect_only_sentinel(
     fixture: &Fixture,
     publisher: &Connection,
     subscription: &mut Subscription,
 ) -> CaseResult {
     fixture.publish(publisher, message("test.a", "sentinel")).await?;
-    let heard = fixture.receive(subscription).await?;
-    ensure_eq!(text(&heard), "sentinel", "the first message");
+    let received = fixture.receive(subscription).await?;
+    ensure_eq!(payload_text(&received), "sentinel", "the first message");
     Ok(())
 }
 
-async fn publish_to_a_denied_subject_is_denied(context: &Context<'_>) -> CaseResult {
-    let fixture = context.live().await?;
+async fn publish_without_permission_is_denied(context: &Context<'_>) -> CaseResult {
+    let fixture = context.start_core().await?;
     let shop = module("n1", "shop");
-    let may = permissions(&shop, &["test.allowed"], &[]);
-    let shop = fixture.connect(shop, Some(may)).await?;
-    let mail = fixture.join("mail").await?;
+    let grants = permissions(&shop, &["test.allowed"], &[]);
+    let shop = fixture.connect(shop, Some(grants)).await?;
+    let mail = fixture.connect_module("mail").await?;
     let mut allowed = fixture.subscribe(&mail, "test.allowed").await?;
     let mut denied = fixture.subscribe(&mail, "test.denied").await?;
     for _attempt in 0..2 {
         fixture.publish(&shop, message("test.allowed", "1")).await?;
         let result = fixture.try_publish(&shop, message("test.denied", "1")).await?;
-        refused(result, ErrorKind::Denied, "a publish without permission")?;
-        let heard = fixture.receive(&mut allowed).await?;
-        ensure_eq!(text(&heard), "1", "the allowed message");
+        ensure_error(result, ErrorKind::Denied, "a publish without permission")?;
+        let received = fixture.receive(&mut allowed).await?;
+        ensure_eq!(payload_text(&received), "1", "the allowed message");
     }
     fixture.publish(&mail, message("test.denied", "sentinel")).await?;
-    let heard = fixture.receive(&mut denied).await?;
-    ensure_eq!(text(&heard), "sentinel", "the first message");
+    let received = fixture.receive(&mut denied).await?;
+    ensure_eq!(payload_text(&received), "sentinel", "the first message");
     Ok(())
 }
 
-async fn permissions_are_not_ignored(context: &Context<'_>) -> CaseResult {
-    let fixture = context.live().await?;
-    let may = Permissions::default();
-    let dialled = fixture.try_connect(module("n1", "shop"), Some(may)).await?;
-    unsupported(dialled, Capability::Permissions)
+async fn permissions_are_unsupported(context: &Context<'_>) -> CaseResult {
+    let fixture = context.start_core().await?;
+    let grants = Permissions::default();
+    let result = fixture.try_connect(module("n1", "shop"), Some(grants)).await?;
+    ensure_unsupported(result, Capability::Permissions)
 }
 
-async fn publish_with_a_broker_reply_is_denied(context: &Context<'_>) -> CaseResult {
-    let fixture = context.live().await?;
-    let (mail, shop) = (fixture.join("mail").await?, fixture.join("shop").await?);
+async fn publish_with_reserved_reply_address_is_denied(context: &Context<'_>) -> CaseResult {
+    let fixture = context.start_core().await?;
+    let (mail, shop) =
+        (fixture.connect_module("mail").await?, fixture.connect_module("shop").await?);
     let mut subscription = fixture.subscribe(&mail, "test.a").await?;
     for reply in ["$JS.ACK.EVENTS.n1_mail.1.1.1.1.0", "_R_.a", "$GR.a", "_GR_.a"] {
         let sent = message("test.a", "").with_reply(subject(reply));
         let result = fixture.try_publish(&shop, sent).await?;
-        refused(result, ErrorKind::Denied, reply)?;
+        ensure_error(result, ErrorKind::Denied, reply)?;
     }
-    only_the_sentinel(&fixture, &shop, &mut subscription).await
+    expect_only_sentinel(&fixture, &shop, &mut subscription).await
 }
 
 async fn publish_after_close_is_closed(context: &Context<'_>) -> CaseResult {
-    let fixture = context.live().await?;
-    let shop = fixture.join("shop").await?;
+    let fixture = context.start_core().await?;
+    let shop = fixture.connect_module("shop").await?;
     fixture.close(&shop).await?;
     let result = fixture.try_publish(&shop, message("test.a", "1")).await?;
-    closed(result, "publish")
+    ensure_closed(result, "publish")
 }
 
-const CALLS: usize = 2200;
+const PUBLISHES: usize = 2200;
 /// Every eleventh publish is permitted, 200 in total.
-const ALLOWED: usize = 11;
+const ALLOWED_EVERY: usize = 11;
 const CONCURRENCY: usize = 64;
 
-async fn publish_denials_reach_their_own_calls(context: &Context<'_>) -> CaseResult {
-    let fixture = context.live().await?;
-    let mail = fixture.join("mail").await?;
+async fn publish_correlates_concurrent_denials(context: &Context<'_>) -> CaseResult {
+    let fixture = context.start_core().await?;
+    let mail = fixture.connect_module("mail").await?;
     let mut allowed = fixture.subscribe(&mail, "test.allowed").await?;
     let mut denied = fixture.subscribe(&mail, "test.denied.0").await?;
     let shop = module("n1", "shop");
-    let may = permissions(&shop, &["test.allowed"], &[]);
-    let shop = fixture.connect(shop, Some(may)).await?;
+    let grants = permissions(&shop, &["test.allowed"], &[]);
+    let shop = fixture.connect(shop, Some(grants)).await?;
     let callers = (0..CONCURRENCY).map(|first| publish_share(&fixture, &shop, first));
     join_all(callers).await.into_iter().collect::<CaseResult>()?;
-    let mut heard = Vec::new();
-    for _ in 0..CALLS / ALLOWED {
-        heard.push(text(&fixture.receive(&mut allowed).await?).parse::<usize>()?);
+    let mut received = Vec::new();
+    for _ in 0..PUBLISHES / ALLOWED_EVERY {
+        received.push(payload_text(&fixture.receive(&mut allowed).await?).parse::<usize>()?);
     }
-    heard.sort_unstable();
-    let sent: Vec<_> = (0..CALLS).filter(|number| is_allowed(*number)).collect();
-    ensure_eq!(heard, sent, "the permitted messages");
+    received.sort_unstable();
+    let sent: Vec<_> = (0..PUBLISHES).filter(|number| is_allowed(*number)).collect();
+    ensure_eq!(received, sent, "the permitted messages");
     fixture.publish(&mail, message("test.denied.0", "sentinel")).await?;
-    ensure_eq!(text(&fixture.receive(&mut denied).await?), "sentinel", "the first message");
+    ensure_eq!(payload_text(&fixture.receive(&mut denied).await?), "sentinel", "the first message");
     Ok(())
 }
 
 fn is_allowed(number: usize) -> bool {
-    number % ALLOWED == ALLOWED - 1
+    number % ALLOWED_EVERY == ALLOWED_EVERY - 1
 }
 
 /// Performs one concurrent caller's share of the publishes.
 async fn publish_share(fixture: &Fixture, shop: &Connection, first: usize) -> CaseResult {
-    for number in (first..CALLS).step_by(CONCURRENCY) {
-        let place = match is_allowed(number) {
+    for number in (first..PUBLISHES).step_by(CONCURRENCY) {
+        let destination = match is_allowed(number) {
             true => "test.allowed".to_owned(),
             false => format!("test.denied.{number}"),
         };
-        let result = fixture.try_publish(shop, message(&place, &number.to_string())).await?;
+        let result = fixture.try_publish(shop, message(&destination, &number.to_string())).await?;
         match result {
-            Ok(()) => ensure!(is_allowed(number), "{place} was accepted"),
+            Ok(()) => ensure!(is_allowed(number), "{destination} was accepted"),
             Err(error) => {
-                let own = error.kind() == ErrorKind::Denied && error.subject() == Some(&*place);
-                let right = own && !is_allowed(number);
-                ensure!(right, "publishing to {place}: found \"{error}\"");
+                let is_own_denial =
+                    error.kind() == ErrorKind::Denied && error.subject() == Some(&*destination);
+                let is_expected = is_own_denial && !is_allowed(number);
+                ensure!(is_expected, "publishing to {destination}: found \"{error}\"");
             }
         }
     }

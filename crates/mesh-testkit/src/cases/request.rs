@@ -1,3 +1,5 @@
+//! Cases for `Requests::request`.
+
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -8,60 +10,61 @@ use mesh_core::port::{Call, Calls, Capability, Connection, ErrorKind, ServeOptio
 use mesh_core::subject::Filter;
 use mesh_core::topology::{Inbox, ReplyAddress};
 
-use super::publish::{delicate, too_large};
+use super::publish::{edge_case_messages, oversized_messages};
 use crate::context::{
-    Attempt, Case, CaseResult, Context, Failure, Fixture, case, closed, ensure, ensure_eq, refused,
-    same, text, unsupported,
+    Case, CaseResult, Context, Failure, Fixture, TimedResult, case, ensure, ensure_closed,
+    ensure_eq, ensure_error, ensure_same_message, ensure_unsupported, payload_text,
 };
 use crate::fixtures::{message, module, module_name, permissions, subject, tool};
 
 pub(super) const CASES: &[Case] = &[
-    case!(request_is_answered, else requests_are_unsupported),
+    case!(request_receives_reply, else requests_are_unsupported),
     case!(request_reply_address_names_caller_and_responder, ScopedReplies),
-    case!(request_to_nobody_is_no_responders),
-    case!(request_without_an_answer_times_out),
-    case!(request_to_a_denied_subject_is_denied, Permissions),
-    case!(request_over_the_limit_is_too_large),
-    case!(request_answers_are_not_mixed_up),
-    case!(request_late_answer_reaches_nobody),
-    case!(request_with_its_own_reply_address_is_invalid),
+    case!(request_without_responders_fails_immediately),
+    case!(request_without_reply_times_out),
+    case!(request_without_permission_is_denied, Permissions),
+    case!(request_over_limit_is_too_large),
+    case!(request_correlates_concurrent_replies),
+    case!(request_discards_late_reply),
+    case!(request_with_reply_address_is_invalid),
     case!(request_after_close_is_closed),
 ];
 
-/// The module `mail` serving its tool `send`, and the module `crm` that calls it.
-pub(super) struct Counter {
+/// A responder and a caller: the module `mail` serves its tool `send`, and the module `crm` calls
+/// it.
+pub(super) struct RequestFixture {
     pub(super) fixture: Fixture,
     pub(super) mail: Connection,
     pub(super) calls: Calls,
     pub(super) crm: Connection,
 }
 
-impl Counter {
-    pub(super) async fn open(context: &Context<'_>) -> Result<Self, Failure> {
-        let fixture = context.live().await?;
-        let mail = fixture.join("mail").await?;
+impl RequestFixture {
+    pub(super) async fn start(context: &Context<'_>) -> Result<Self, Failure> {
+        let fixture = context.start_core().await?;
+        let mail = fixture.connect_module("mail").await?;
         let calls = fixture.serve(&mail).await?;
-        let crm = fixture.join("crm").await?;
+        let crm = fixture.connect_module("crm").await?;
         Ok(Self { fixture, mail, calls, crm })
     }
 
-    /// Asks, and meanwhile has the next call answered by `answer`.
-    pub(super) async fn ask<F>(
+    /// Sends a request and concurrently passes the next incoming call to `handler`.
+    pub(super) async fn round_trip<F>(
         &mut self,
-        question: Message,
-        answer: impl FnOnce(Call) -> F + Send,
+        request: Message,
+        handler: impl FnOnce(Call) -> F + Send,
     ) -> Result<Message, Failure>
     where
         F: Future<Output = CaseResult> + Send,
     {
-        let asking = self.fixture.ask(&self.crm, question, self.fixture.timeout);
-        let answering = async {
+        let requesting = self.fixture.request(&self.crm, request, self.fixture.timeout);
+        let replying = async {
             let call = self.fixture.receive(&mut self.calls).await?;
-            answer(call).await
+            handler(call).await
         };
-        let (asked, answered) = tokio::join!(asking, answering);
-        answered?;
-        Ok(asked??)
+        let (response, replied) = tokio::join!(requesting, replying);
+        replied?;
+        Ok(response??)
     }
 }
 
@@ -71,199 +74,205 @@ impl Fixture {
         Ok(self.try_serve(connection, tool("mail", "send").into()).await??)
     }
 
-    pub(super) async fn try_serve(&self, connection: &Connection, place: Filter) -> Attempt<Calls> {
-        let serving = connection.requests()?.serve(place, ServeOptions::default());
-        self.within("serve", serving).await
-    }
-
-    /// Asks the module `mail`.
-    pub(super) async fn ask(
+    pub(super) async fn try_serve(
         &self,
         connection: &Connection,
-        question: Message,
-        timeout: Duration,
-    ) -> Attempt<Message> {
-        let mail = Responder::Module(module_name("mail"));
-        self.ask_of(mail, connection, question, timeout).await
+        destination: Filter,
+    ) -> TimedResult<Calls> {
+        let serving = connection.requests()?.serve(destination, ServeOptions::default());
+        self.with_timeout("serve", serving).await
     }
 
-    pub(super) async fn ask_of(
+    /// Sends a request to the module `mail`.
+    pub(super) async fn request(
+        &self,
+        connection: &Connection,
+        request: Message,
+        timeout: Duration,
+    ) -> TimedResult<Message> {
+        let mail = Responder::Module(module_name("mail"));
+        self.request_to(mail, connection, request, timeout).await
+    }
+
+    pub(super) async fn request_to(
         &self,
         responder: Responder,
         connection: &Connection,
-        question: Message,
+        request: Message,
         timeout: Duration,
-    ) -> Attempt<Message> {
-        let asking = connection.requests()?.request(responder, question, timeout);
-        self.within("an answer", asking).await
+    ) -> TimedResult<Message> {
+        let requesting = connection.requests()?.request(responder, request, timeout);
+        self.with_timeout("a reply", requesting).await
     }
 }
 
-/// A call of `mail`'s tool `send`.
-pub(super) fn call(body: &str) -> Message {
+/// Returns a request for the tool `mail.send`.
+pub(super) fn send_request(body: &str) -> Message {
     Message::new(tool("mail", "send"), body.to_owned())
 }
 
-async fn request_is_answered(context: &Context<'_>) -> CaseResult {
-    let mut counter = Counter::open(context).await?;
-    let messages = delicate("mesh.tools.mail.send");
-    for (question, answer) in messages.iter().zip(messages.iter().rev()) {
-        let (headers, payload) = (answer.headers().clone(), answer.payload().clone());
-        let answered = counter
-            .ask(question.clone(), |call| async move {
-                same(call.message(), question)?;
-                Ok(call.answer(headers, payload).await?)
+async fn request_receives_reply(context: &Context<'_>) -> CaseResult {
+    let mut setup = RequestFixture::start(context).await?;
+    let messages = edge_case_messages("mesh.tools.mail.send");
+    for (request, reply) in messages.iter().zip(messages.iter().rev()) {
+        let (headers, payload) = (reply.headers().clone(), reply.payload().clone());
+        let response = setup
+            .round_trip(request.clone(), |call| async move {
+                ensure_same_message(call.message(), request)?;
+                Ok(call.reply(headers, payload).await?)
             })
             .await?;
-        let expected = Message::new(answered.subject().clone(), answer.payload().clone());
-        same(&answered, &expected.with_headers(answer.headers().clone()))?;
+        let expected = Message::new(response.subject().clone(), reply.payload().clone());
+        ensure_same_message(&response, &expected.with_headers(reply.headers().clone()))?;
     }
     Ok(())
 }
 
 async fn requests_are_unsupported(context: &Context<'_>) -> CaseResult {
-    let fixture = context.live().await?;
-    let crm = fixture.join("crm").await?;
+    let fixture = context.start_core().await?;
+    let crm = fixture.connect_module("crm").await?;
     if crm.requests().is_err() {
         return Ok(());
     }
-    let result = fixture.ask(&crm, call("1"), fixture.timeout).await?;
-    unsupported(result, Capability::Requests)
+    let result = fixture.request(&crm, send_request("1"), fixture.timeout).await?;
+    ensure_unsupported(result, Capability::Requests)
 }
 
 async fn request_reply_address_names_caller_and_responder(context: &Context<'_>) -> CaseResult {
-    let mut counter = Counter::open(context).await?;
+    let mut setup = RequestFixture::start(context).await?;
     let responder = Responder::Module(module_name("mail"));
-    let inbox = Inbox::of(counter.crm.principal()).filter();
-    let mut seen = Vec::new();
+    let inbox = Inbox::for_principal(setup.crm.principal()).filter();
+    let mut reply_subjects = Vec::new();
     for _ in 0..3 {
         let mut reply = None;
-        let answering = |call: Call| {
+        let replying = |call: Call| {
             reply = call.message().reply().cloned();
-            async move { Ok(call.answer(Headers::default(), Bytes::new()).await?) }
+            async move { Ok(call.reply(Headers::default(), Bytes::new()).await?) }
         };
-        counter.ask(call("1"), answering).await?;
+        setup.round_trip(send_request("1"), replying).await?;
         let reply = reply.ok_or_else(|| Failure::new("no reply address"))?;
         ReplyAddress::check(&tool("mail", "send"), &reply, &responder)?;
         ensure!(inbox.matches(&reply), "{reply} is not the caller's inbox");
-        ensure!(!seen.contains(&reply), "{reply} came twice");
-        seen.push(reply);
+        ensure!(!reply_subjects.contains(&reply), "{reply} was used twice");
+        reply_subjects.push(reply);
     }
     Ok(())
 }
 
-async fn request_to_nobody_is_no_responders(context: &Context<'_>) -> CaseResult {
-    let fixture = context.live().await?;
-    let crm = fixture.join("crm").await?;
-    let long = fixture.timeout * 10;
-    let result = fixture.ask(&crm, call("1"), long).await?;
-    refused(result, ErrorKind::NoResponders, "asking nobody")
+async fn request_without_responders_fails_immediately(context: &Context<'_>) -> CaseResult {
+    let fixture = context.start_core().await?;
+    let crm = fixture.connect_module("crm").await?;
+    let long_timeout = fixture.timeout * 10;
+    let result = fixture.request(&crm, send_request("1"), long_timeout).await?;
+    ensure_error(result, ErrorKind::NoResponders, "a request without a responder")
 }
 
-async fn request_without_an_answer_times_out(context: &Context<'_>) -> CaseResult {
-    let mut counter = Counter::open(context).await?;
-    let clock = counter.crm.clock();
-    let begin = clock.monotonic();
-    let fixture = &counter.fixture;
-    let asking = fixture.ask(&counter.crm, call("1"), fixture.span);
-    let holding = fixture.receive(&mut counter.calls);
-    let (asked, held) = tokio::join!(fixture.passing("an answer", asking), holding);
-    let result = asked??;
-    let waited = clock.monotonic().saturating_sub(begin);
-    refused(result, ErrorKind::TimedOut, "asking without an answer")?;
-    ensure!(waited >= fixture.span, "it timed out after {waited:?}");
-    drop(held);
+async fn request_without_reply_times_out(context: &Context<'_>) -> CaseResult {
+    let mut setup = RequestFixture::start(context).await?;
+    let clock = setup.crm.clock();
+    let started_at = clock.monotonic();
+    let fixture = &setup.fixture;
+    let requesting = fixture.request(&setup.crm, send_request("1"), fixture.time_unit);
+    let receiving = fixture.receive(&mut setup.calls);
+    let (response, unacked) =
+        tokio::join!(fixture.await_advancing_time("a reply", requesting), receiving);
+    let result = response??;
+    let elapsed = clock.monotonic().saturating_sub(started_at);
+    ensure_error(result, ErrorKind::TimedOut, "a request without a reply")?;
+    ensure!(elapsed >= fixture.time_unit, "the request timed out early, after {elapsed:?}");
+    drop(unacked);
     Ok(())
 }
 
-async fn request_to_a_denied_subject_is_denied(context: &Context<'_>) -> CaseResult {
-    let counter = Counter::open(context).await?;
-    let fixture = &counter.fixture;
+async fn request_without_permission_is_denied(context: &Context<'_>) -> CaseResult {
+    let setup = RequestFixture::start(context).await?;
+    let fixture = &setup.fixture;
     let log = module("n1", "log");
-    let may = permissions(&log, &["mesh.tools.shop.>"], &[]);
-    let log = fixture.connect(log, Some(may)).await?;
-    let long = fixture.timeout * 10;
-    let result = fixture.ask(&log, call("1"), long).await?;
-    refused(result, ErrorKind::Denied, "asking where it is denied")
+    let grants = permissions(&log, &["mesh.tools.shop.>"], &[]);
+    let log = fixture.connect(log, Some(grants)).await?;
+    let long_timeout = fixture.timeout * 10;
+    let result = fixture.request(&log, send_request("1"), long_timeout).await?;
+    ensure_error(result, ErrorKind::Denied, "a request without permission")
 }
 
-async fn request_over_the_limit_is_too_large(context: &Context<'_>) -> CaseResult {
-    let mut counter = Counter::open(context).await?;
-    let limits = *counter.crm.transport().capabilities().limits();
-    for question in too_large("mesh.tools.mail.send", &limits) {
-        let fixture = &counter.fixture;
-        let long = fixture.timeout * 10;
-        let result = fixture.ask(&counter.crm, question, long).await?;
-        refused(result, ErrorKind::TooLarge, "a question over a limit")?;
+async fn request_over_limit_is_too_large(context: &Context<'_>) -> CaseResult {
+    let mut setup = RequestFixture::start(context).await?;
+    let limits = *setup.crm.transport().capabilities().limits();
+    for request in oversized_messages("mesh.tools.mail.send", &limits) {
+        let fixture = &setup.fixture;
+        let long_timeout = fixture.timeout * 10;
+        let result = fixture.request(&setup.crm, request, long_timeout).await?;
+        ensure_error(result, ErrorKind::TooLarge, "a request over a limit")?;
     }
-    counter.ask(call("1"), echo).await?;
+    setup.round_trip(send_request("1"), echo).await?;
     Ok(())
 }
 
-/// Answers with what was asked.
+/// Replies with the request's payload.
 pub(super) async fn echo(call: Call) -> CaseResult {
     let payload = call.message().payload().clone();
-    Ok(call.answer(Headers::default(), payload).await?)
+    Ok(call.reply(Headers::default(), payload).await?)
 }
 
-async fn request_answers_are_not_mixed_up(context: &Context<'_>) -> CaseResult {
-    let mut counter = Counter::open(context).await?;
-    let (fixture, crm) = (&counter.fixture, &counter.crm);
-    let asking = (0..20).map(|number| async move {
+async fn request_correlates_concurrent_replies(context: &Context<'_>) -> CaseResult {
+    let mut setup = RequestFixture::start(context).await?;
+    let (fixture, crm) = (&setup.fixture, &setup.crm);
+    let requesting = (0..20).map(|number| async move {
         let body = number.to_string();
-        let answer = fixture.ask(crm, call(&body), fixture.timeout).await??;
-        ensure_eq!(text(&answer), body, "the answer");
+        let reply = fixture.request(crm, send_request(&body), fixture.timeout).await??;
+        ensure_eq!(payload_text(&reply), body, "the reply");
         Ok::<_, Failure>(())
     });
-    let calls = &mut counter.calls;
-    let answering = async {
-        let mut held = Vec::new();
+    let calls = &mut setup.calls;
+    let replying = async {
+        let mut unacked = Vec::new();
         for _ in 0..20 {
-            held.push(fixture.receive(calls).await?);
+            unacked.push(fixture.receive(calls).await?);
         }
-        while let Some(call) = held.pop() {
+        while let Some(call) = unacked.pop() {
             echo(call).await?;
         }
         Ok::<_, Failure>(())
     };
-    let (asked, answered) = tokio::join!(join_all(asking), answering);
-    answered?;
-    asked.into_iter().collect()
+    let (response, replied) = tokio::join!(join_all(requesting), replying);
+    replied?;
+    response.into_iter().collect()
 }
 
-async fn request_late_answer_reaches_nobody(context: &Context<'_>) -> CaseResult {
-    let mut counter = Counter::open(context).await?;
-    let fixture = &counter.fixture;
-    let asking = fixture.ask(&counter.crm, call("early"), fixture.span);
-    let holding = fixture.receive(&mut counter.calls);
-    let (asked, held) = tokio::join!(fixture.passing("an answer", asking), holding);
-    refused(asked??, ErrorKind::TimedOut, "asking without an answer")?;
-    let late = held?;
-    let answer = counter
-        .ask(call("next"), |next| async move {
-            // Whether it can still be sent is the broker's affair.
-            let _ = late.answer(Headers::default(), Bytes::from("late")).await;
+async fn request_discards_late_reply(context: &Context<'_>) -> CaseResult {
+    let mut setup = RequestFixture::start(context).await?;
+    let fixture = &setup.fixture;
+    let requesting = fixture.request(&setup.crm, send_request("early"), fixture.time_unit);
+    let receiving = fixture.receive(&mut setup.calls);
+    let (response, unacked) =
+        tokio::join!(fixture.await_advancing_time("a reply", requesting), receiving);
+    ensure_error(response??, ErrorKind::TimedOut, "a request without a reply")?;
+    let late = unacked?;
+    let reply = setup
+        .round_trip(send_request("next"), |next| async move {
+            // The broker may or may not accept the late reply.
+            let _ = late.reply(Headers::default(), Bytes::from("late")).await;
             echo(next).await
         })
         .await?;
-    ensure_eq!(text(&answer), "next", "the answer");
+    ensure_eq!(payload_text(&reply), "next", "the reply");
     Ok(())
 }
 
-async fn request_with_its_own_reply_address_is_invalid(context: &Context<'_>) -> CaseResult {
-    let counter = Counter::open(context).await?;
-    let fixture = &counter.fixture;
-    let mine = "_INBOX.crm.n1.mail.00112233445566778899aabbccddeeff";
-    let question = call("1").with_reply(subject(mine));
-    let result = fixture.ask(&counter.crm, question, fixture.timeout * 10);
-    refused(result.await?, ErrorKind::Invalid, "a reply address")
+async fn request_with_reply_address_is_invalid(context: &Context<'_>) -> CaseResult {
+    let setup = RequestFixture::start(context).await?;
+    let fixture = &setup.fixture;
+    let own_inbox = "_INBOX.crm.n1.mail.00112233445566778899aabbccddeeff";
+    let request = send_request("1").with_reply(subject(own_inbox));
+    let result = fixture.request(&setup.crm, request, fixture.timeout * 10);
+    ensure_error(result.await?, ErrorKind::Invalid, "a reply address")
 }
 
 async fn request_after_close_is_closed(context: &Context<'_>) -> CaseResult {
-    let fixture = context.live().await?;
-    let crm = fixture.join("crm").await?;
+    let fixture = context.start_core().await?;
+    let crm = fixture.connect_module("crm").await?;
     fixture.close(&crm).await?;
-    let question = message("mesh.tools.mail.send", "1");
-    let result = fixture.ask(&crm, question, fixture.timeout).await?;
-    closed(result, "request")
+    let request = message("mesh.tools.mail.send", "1");
+    let result = fixture.request(&crm, request, fixture.timeout).await?;
+    ensure_closed(result, "request")
 }

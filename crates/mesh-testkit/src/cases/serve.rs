@@ -1,3 +1,5 @@
+//! Cases for `Requests::serve`.
+
 use bytes::Bytes;
 use mesh_core::identity::Responder;
 use mesh_core::message::{Headers, Message};
@@ -6,9 +8,10 @@ use mesh_core::port::{Calls, Capability, Connection, ErrorKind, ReceiveError, Re
 use mesh_core::provision::{GRANT_TOOL, WITHDRAW_TOOL};
 use mesh_core::subject::{Filter, Subject};
 
-use super::request::{Counter, call, echo};
+use super::request::{RequestFixture, echo, send_request};
 use crate::context::{
-    Case, CaseResult, Context, Failure, Fixture, case, closed, ensure, ensure_eq, refused, text,
+    Case, CaseResult, Context, Failure, Fixture, case, ensure, ensure_closed, ensure_eq,
+    ensure_error, payload_text,
 };
 use crate::fixtures::{
     controller, filter, header, host, message, module, module_name, node, permissions, subject,
@@ -16,82 +19,82 @@ use crate::fixtures::{
 };
 
 pub(super) const CASES: &[Case] = &[
-    case!(serve_shares_calls_in_its_group),
-    case!(serve_refuses_a_call_without_a_reply_address),
-    case!(serve_refuses_a_foreign_reply_address, ScopedReplies),
-    case!(serve_refuses_an_ask_or_a_grant_from_anothers_inbox, ScopedReplies),
-    case!(serve_names_the_caller_where_it_is_proven),
-    case!(serve_says_when_a_call_arrived),
-    case!(serve_answer_over_the_limit_is_too_large),
-    case!(serve_tells_of_an_answer_that_is_denied, Permissions),
-    case!(serve_to_a_denied_subject_is_denied, Permissions),
+    case!(serve_distributes_calls_in_queue_group),
+    case!(serve_refuses_call_without_reply_address),
+    case!(serve_refuses_foreign_reply_address, ScopedReplies),
+    case!(serve_refuses_control_request_with_wrong_inbox, ScopedReplies),
+    case!(serve_reports_only_authenticated_caller),
+    case!(serve_records_receive_time),
+    case!(serve_reply_over_limit_is_too_large),
+    case!(serve_reports_denied_reply, Permissions),
+    case!(serve_without_permission_is_denied, Permissions),
     case!(serve_ends_when_dropped),
     case!(serve_after_close_is_closed),
 ];
 
 const RANDOM: &str = "00112233445566778899aabbccddeeff";
 
-async fn serve_shares_calls_in_its_group(context: &Context<'_>) -> CaseResult {
-    let mut counter = Counter::open(context).await?;
-    let another = counter.fixture.join("mail").await?;
-    let mut beside = counter.fixture.serve(&another).await?;
-    let fixture = &counter.fixture;
+async fn serve_distributes_calls_in_queue_group(context: &Context<'_>) -> CaseResult {
+    let mut setup = RequestFixture::start(context).await?;
+    let second_connection = setup.fixture.connect_module("mail").await?;
+    let mut second_calls = setup.fixture.serve(&second_connection).await?;
+    let fixture = &setup.fixture;
     for number in 0..10 {
         let body = number.to_string();
-        let asking = fixture.ask(&counter.crm, call(&body), fixture.timeout);
-        let answering = async {
+        let requesting = fixture.request(&setup.crm, send_request(&body), fixture.timeout);
+        let replying = async {
             let call = tokio::select! {
-                call = fixture.receive(&mut counter.calls) => call?,
-                call = fixture.receive(&mut beside) => call?,
+                call = fixture.receive(&mut setup.calls) => call?,
+                call = fixture.receive(&mut second_calls) => call?,
             };
-            ensure_eq!(text(call.message()), body, "the call");
+            ensure_eq!(payload_text(call.message()), body, "the call");
             echo(call).await
         };
-        let (asked, answered) = tokio::join!(asking, answering);
-        answered?;
-        ensure_eq!(text(&asked??), body, "the answer");
+        let (response, replied) = tokio::join!(requesting, replying);
+        replied?;
+        ensure_eq!(payload_text(&response??), body, "the reply");
     }
-    for (connection, calls) in [(&counter.mail, counter.calls), (&another, beside)] {
-        let more = fixture.rest(connection, calls).await?;
-        ensure!(more.is_empty(), "{} calls came twice", more.len());
+    for (connection, calls) in [(&setup.mail, setup.calls), (&second_connection, second_calls)] {
+        let extra = fixture.close_and_drain(connection, calls).await?;
+        ensure!(extra.is_empty(), "{} calls were delivered twice", extra.len());
     }
     Ok(())
 }
 
-impl Counter {
-    /// What the responder is told when this is published to its tool.
-    async fn told(&mut self, sent: Message) -> Result<RefusalReason, Failure> {
-        told(&self.fixture, &self.crm, &mut self.calls, sent).await
+impl RequestFixture {
+    /// Publishes `sent` to the tool and returns the reason for which the responder refuses it.
+    async fn expect_refusal(&mut self, sent: Message) -> Result<RefusalReason, Failure> {
+        expect_refusal(&self.fixture, &self.crm, &mut self.calls, sent).await
     }
 }
 
-/// What who serves is told when this is published there.
-async fn told(
+/// Publishes `sent` and returns the reason for which `calls` refuses it.
+async fn expect_refusal(
     fixture: &Fixture,
-    by: &Connection,
+    caller: &Connection,
     calls: &mut Calls,
     sent: Message,
 ) -> Result<RefusalReason, Failure> {
-    let place = sent.subject().clone();
-    fixture.publish(by, sent).await?;
+    let destination = sent.subject().clone();
+    fixture.publish(caller, sent).await?;
     match fixture.receive_error(calls).await? {
-        ReceiveError::Refused { subject, reason } if subject == place => Ok(reason),
-        other => Err(Failure::new(format!("{other:?} came instead"))),
+        ReceiveError::Refused { subject, reason } if subject == destination => Ok(reason),
+        other => Err(Failure::new(format!("expected a refusal, got {other:?}"))),
     }
 }
 
-async fn serve_refuses_a_call_without_a_reply_address(context: &Context<'_>) -> CaseResult {
-    let mut counter = Counter::open(context).await?;
-    let reason = counter.told(call("1")).await?;
-    ensure_eq!(reason, RefusalReason::NoReply, "reason");
-    let answer = counter.ask(call("2"), echo).await?;
-    ensure_eq!(text(&answer), "2", "the answer");
+async fn serve_refuses_call_without_reply_address(context: &Context<'_>) -> CaseResult {
+    let mut setup = RequestFixture::start(context).await?;
+    let reason = setup.expect_refusal(send_request("1")).await?;
+    ensure_eq!(reason, RefusalReason::MissingReply, "reason");
+    let response = setup.round_trip(send_request("2"), echo).await?;
+    ensure_eq!(payload_text(&response), "2", "the reply");
     Ok(())
 }
 
-async fn serve_refuses_a_foreign_reply_address(context: &Context<'_>) -> CaseResult {
-    let mut counter = Counter::open(context).await?;
-    let log = counter.fixture.join("log").await?;
+async fn serve_refuses_foreign_reply_address(context: &Context<'_>) -> CaseResult {
+    let mut setup = RequestFixture::start(context).await?;
+    let log = setup.fixture.connect_module("log").await?;
     let foreign = [
         "mesh.control.n2.alive".to_owned(),
         "mesh.events.mail.sent".to_owned(),
@@ -103,228 +106,264 @@ async fn serve_refuses_a_foreign_reply_address(context: &Context<'_>) -> CaseRes
         "_INBOX.crm.n1.mail.guessable".to_owned(),
     ];
     for reply in foreign {
-        let mut target = counter.fixture.subscribe(&log, &reply).await?;
-        let reason = counter.told(call("1").with_reply(subject(&reply))).await?;
+        let mut target = setup.fixture.subscribe(&log, &reply).await?;
+        let reason = setup.expect_refusal(send_request("1").with_reply(subject(&reply))).await?;
         ensure_eq!(reason, RefusalReason::ForeignReply, reply);
-        counter.fixture.flush(&counter.mail).await?;
+        setup.fixture.flush(&setup.mail).await?;
         let sentinel = message(&reply, "sentinel");
-        counter.fixture.publish(&log, sentinel).await?;
-        let heard = counter.fixture.receive(&mut target).await?;
-        ensure_eq!(text(&heard), "sentinel", "what was sent there");
+        setup.fixture.publish(&log, sentinel).await?;
+        let received = setup.fixture.receive(&mut target).await?;
+        ensure_eq!(
+            payload_text(&received),
+            "sentinel",
+            "the first message on the foreign reply subject"
+        );
     }
     Ok(())
 }
 
-async fn serve_refuses_an_ask_or_a_grant_from_anothers_inbox(context: &Context<'_>) -> CaseResult {
-    let fixture = context.live().await?;
-    // Beside those who ask, which need not be where the streams are: without the server's API.
-    let beside = ["mesh.tools.>", "_INBOX.>"];
-    let beside = || permissions(&controller(), &beside, &["mesh.ask.>"]);
-    let beside = context.has(Capability::Permissions).then(beside);
-    let controller = fixture.connect(controller(), beside).await?;
-    let mail = fixture.join("mail").await?;
+async fn serve_refuses_control_request_with_wrong_inbox(context: &Context<'_>) -> CaseResult {
+    let fixture = context.start_core().await?;
+    // Connect the controller to the callers' account, which may not be the account of the streams.
+    // It therefore gets no access to the server API.
+    let publish_filters = ["mesh.tools.>", "_INBOX.>"];
+    let edge_permissions = || permissions(&controller(), &publish_filters, &["mesh.ask.>"]);
+    let restrictions = context.has_capability(Capability::Permissions).then(edge_permissions);
+    let controller = fixture.connect(controller(), restrictions).await?;
+    let mail = fixture.connect_module("mail").await?;
     let host = fixture.connect(host("n1"), None).await?;
-    let asked = subject("mesh.ask.n1.status");
-    let asks = match context.has(Capability::Wildcards) {
+    let endpoint_subject = subject("mesh.ask.n1.status");
+    let ask_filter = match context.has_capability(Capability::Wildcards) {
         true => filter("mesh.ask.*.*"),
-        false => Filter::from(asked.clone()),
+        false => Filter::from(endpoint_subject.clone()),
     };
-    let mut calls = fixture.try_serve(&controller, asks).await??;
+    let mut calls = fixture.try_serve(&controller, ask_filter).await??;
     let others = ["host.n2", "person.alice", "mail.n1", "builder.n1", "controller.c1"];
     let inboxes = others.map(|inbox| format!("_INBOX.{inbox}.controller.{RANDOM}"));
-    let guarded =
-        Guarded { fixture: &fixture, by: &host, to: Responder::Controller, calls: &mut calls };
-    guarded.serves_only_its_caller(asked, &inboxes).await?;
+    let endpoint = RestrictedEndpoint {
+        fixture: &fixture,
+        caller: &host,
+        responder: Responder::Controller,
+        calls: &mut calls,
+    };
+    endpoint.expect_only_caller_served(endpoint_subject, &inboxes).await?;
     let others = ["person.alice", "host.n1", "crm.n1", "mail.n1"];
     let inboxes = others.map(|inbox| format!("_INBOX.{inbox}.mail.{RANDOM}"));
     for reserved in [GRANT_TOOL, WITHDRAW_TOOL] {
-        let asked = tool("mail", reserved);
-        let mut calls = fixture.try_serve(&mail, asked.clone().into()).await??;
-        let to = Responder::Module(module_name("mail"));
-        let guarded = Guarded { fixture: &fixture, by: &controller, to, calls: &mut calls };
-        guarded.serves_only_its_caller(asked, &inboxes).await?;
+        let endpoint_subject = tool("mail", reserved);
+        let mut calls = fixture.try_serve(&mail, endpoint_subject.clone().into()).await??;
+        let responder = Responder::Module(module_name("mail"));
+        let endpoint = RestrictedEndpoint {
+            fixture: &fixture,
+            caller: &controller,
+            responder,
+            calls: &mut calls,
+        };
+        endpoint.expect_only_caller_served(endpoint_subject, &inboxes).await?;
     }
     Ok(())
 }
 
-/// Where only one may ask: `by`.
-struct Guarded<'a> {
+/// An endpoint that only `caller` may send requests to.
+struct RestrictedEndpoint<'a> {
     fixture: &'a Fixture,
-    by: &'a Connection,
-    to: Responder,
+    caller: &'a Connection,
+    responder: Responder,
     calls: &'a mut Calls,
 }
 
-impl Guarded<'_> {
-    async fn serves_only_its_caller(self, asked: Subject, others: &[String]) -> CaseResult {
-        let Self { fixture, by, to, calls } = self;
+impl RestrictedEndpoint<'_> {
+    async fn expect_only_caller_served(
+        self,
+        endpoint_subject: Subject,
+        others: &[String],
+    ) -> CaseResult {
+        let Self { fixture, caller, responder, calls } = self;
         for reply in others {
-            let forged = Message::new(asked.clone(), "").with_reply(subject(reply));
-            let reason = told(fixture, by, calls, forged).await?;
-            ensure_eq!(reason, RefusalReason::ForeignReply, format!("{asked} from {reply}"));
+            let forged = Message::new(endpoint_subject.clone(), "").with_reply(subject(reply));
+            let reason = expect_refusal(fixture, caller, calls, forged).await?;
+            ensure_eq!(
+                reason,
+                RefusalReason::ForeignReply,
+                format!("{endpoint_subject} from {reply}")
+            );
         }
-        let asking = fixture.ask_of(to, by, Message::new(asked, "1"), fixture.timeout);
-        let answering = async { echo(fixture.receive(calls).await?).await };
-        let (answer, answered) = tokio::join!(asking, answering);
-        answered?;
-        ensure_eq!(text(&answer??), "1", "the answer");
+        let requesting = fixture.request_to(
+            responder,
+            caller,
+            Message::new(endpoint_subject, "1"),
+            fixture.timeout,
+        );
+        let replying = async { echo(fixture.receive(calls).await?).await };
+        let (response, replied) = tokio::join!(requesting, replying);
+        replied?;
+        ensure_eq!(payload_text(&response??), "1", "the reply");
         Ok(())
     }
 }
 
-async fn serve_names_the_caller_where_it_is_proven(context: &Context<'_>) -> CaseResult {
-    let mut counter = Counter::open(context).await?;
-    let truth = counter.crm.principal().clone();
-    let claims =
+async fn serve_reports_only_authenticated_caller(context: &Context<'_>) -> CaseResult {
+    let mut setup = RequestFixture::start(context).await?;
+    let actual_caller = setup.crm.principal().clone();
+    let forged_headers =
         [("x-source", "shop"), ("x-node", "n9"), ("x-caller", "shop"), ("user-id", "shop")];
-    let headers: Headers = claims.map(|(name, value)| header(name, value)).into_iter().collect();
+    let headers: Headers =
+        forged_headers.map(|(name, value)| header(name, value)).into_iter().collect();
     let mut callers = Vec::new();
-    let answering = |call: mesh_core::port::Call| {
+    let replying = |call: mesh_core::port::Call| {
         callers.push(call.caller().cloned());
         echo(call)
     };
-    counter.ask(call("1").with_headers(headers.clone()), answering).await?;
-    if context.has(Capability::ScopedReplies) {
-        // A reply address of the right shape that names another caller.
+    setup.round_trip(send_request("1").with_headers(headers.clone()), replying).await?;
+    if context.has_capability(Capability::ScopedReplies) {
+        // A well-formed reply address that names a different caller.
         let reply = subject(&format!("_INBOX.shop.n9.mail.{RANDOM}"));
-        let forged = call("2").with_headers(headers).with_reply(reply);
-        counter.fixture.publish(&counter.crm, forged).await?;
-        let call = counter.fixture.receive(&mut counter.calls).await?;
+        let forged = send_request("2").with_headers(headers).with_reply(reply);
+        setup.fixture.publish(&setup.crm, forged).await?;
+        let call = setup.fixture.receive(&mut setup.calls).await?;
         callers.push(call.caller().cloned());
     }
     for caller in callers.into_iter().flatten() {
-        ensure_eq!(caller, truth, "caller");
+        ensure_eq!(caller, actual_caller, "caller");
     }
     Ok(())
 }
 
-async fn serve_says_when_a_call_arrived(context: &Context<'_>) -> CaseResult {
-    let mut counter = Counter::open(context).await?;
-    // A broker is slow now and then. Who counts from when a call is read is late each time.
+async fn serve_records_receive_time(context: &Context<'_>) -> CaseResult {
+    let mut setup = RequestFixture::start(context).await?;
+    // Retry because a broker can be slow occasionally. A transport that records the time of reading
+    // instead of the time of arrival fails every attempt.
     for _ in 0..5 {
-        if counter.is_counted_from_before_it_waited().await? {
+        if setup.arrival_time_precedes_read().await? {
             return Ok(());
         }
     }
-    Err(Failure::new("a call that waited for its reader is counted from after it waited"))
+    Err(Failure::new("the arrival time of a queued call is the time at which it was read"))
 }
 
-impl Counter {
-    /// Whether a call that waits for its reader is counted from when it had come.
-    async fn is_counted_from_before_it_waited(&mut self) -> Result<bool, Failure> {
+impl RequestFixture {
+    /// Returns whether a call that waits in the queue reports the time at which it arrived.
+    async fn arrival_time_precedes_read(&mut self) -> Result<bool, Failure> {
         let Self { fixture, mail, calls, crm } = self;
         let clock = mail.clock();
         let before = clock.monotonic();
-        let asking = fixture.ask(crm, call("1"), fixture.timeout * 10);
-        let reading = async {
-            fixture.pass(fixture.span).await;
-            // Whatever the broker has for it is at the other end then.
+        let requesting = fixture.request(crm, send_request("1"), fixture.timeout * 10);
+        let replying = async {
+            fixture.advance_time(fixture.time_unit).await;
+            // After the flush, the responder's connection has received the request.
             fixture.flush(mail).await?;
-            let there = clock.monotonic();
-            fixture.pass(fixture.span).await;
+            let flushed_at = clock.monotonic();
+            fixture.advance_time(fixture.time_unit).await;
             let call = fixture.receive(calls).await?;
-            let Some(arrived) = call.arrived() else {
-                return Err(Failure::new("it does not say when"));
+            let Some(arrived) = call.received_at() else {
+                return Err(Failure::new("the call has no arrival time"));
             };
-            ensure!(arrived >= before, "it arrived at {arrived:?}, and was sent at {before:?}");
+            ensure!(
+                arrived >= before,
+                "the arrival time {arrived:?} precedes the send time {before:?}"
+            );
             echo(call).await?;
-            Ok(arrived <= there)
+            Ok(arrived <= flushed_at)
         };
-        let (asked, counted) = tokio::join!(asking, reading);
-        let counted = counted?;
-        asked??;
-        Ok(counted)
+        let (response, is_early) = tokio::join!(requesting, replying);
+        let is_early = is_early?;
+        response??;
+        Ok(is_early)
     }
 }
 
-async fn serve_answer_over_the_limit_is_too_large(context: &Context<'_>) -> CaseResult {
-    let mut counter = Counter::open(context).await?;
-    let max = counter.mail.transport().capabilities().limits().max_payload;
-    let fixture = &counter.fixture;
-    let asking = fixture.ask(&counter.crm, call("1"), fixture.span);
-    let answering = async {
-        let call = fixture.receive(&mut counter.calls).await?;
+async fn serve_reply_over_limit_is_too_large(context: &Context<'_>) -> CaseResult {
+    let mut setup = RequestFixture::start(context).await?;
+    let max = setup.mail.transport().capabilities().limits().max_payload;
+    let fixture = &setup.fixture;
+    let requesting = fixture.request(&setup.crm, send_request("1"), fixture.time_unit);
+    let replying = async {
+        let call = fixture.receive(&mut setup.calls).await?;
         let payload = Bytes::from(vec![b'x'; max + 1]);
-        let sent = call.answer(Headers::default(), payload);
-        refused(sent.await, ErrorKind::TooLarge, "an answer over the limit")
+        let sent = call.reply(Headers::default(), payload);
+        ensure_error(sent.await, ErrorKind::TooLarge, "a reply over the limit")
     };
-    let (asked, answered) = tokio::join!(fixture.passing("an answer", asking), answering);
-    answered?;
-    refused(asked??, ErrorKind::TimedOut, "asking without an answer")
+    let (response, replied) =
+        tokio::join!(fixture.await_advancing_time("a reply", requesting), replying);
+    replied?;
+    ensure_error(response??, ErrorKind::TimedOut, "a request without a reply")
 }
 
-async fn serve_tells_of_an_answer_that_is_denied(context: &Context<'_>) -> CaseResult {
-    let fixture = context.live().await?;
-    let (crm, shop) = (fixture.join("crm").await?, fixture.join("shop").await?);
-    // Where no reply address names its caller, the right to answer one is the right to answer all.
-    let scoped = context.has(Capability::ScopedReplies);
-    let answers: &[&str] = if scoped { &["_INBOX.crm.n1.mail.>"] } else { &[] };
-    let may = permissions(&module("n1", "mail"), answers, &["mesh.tools.mail.send"]);
-    let mail = fixture.connect(module("n1", "mail"), Some(may)).await?;
+async fn serve_reports_denied_reply(context: &Context<'_>) -> CaseResult {
+    let fixture = context.start_core().await?;
+    let (crm, shop) = (fixture.connect_module("crm").await?, fixture.connect_module("shop").await?);
+    // Without scoped replies, permission to reply cannot be limited to one caller.
+    let scoped = context.has_capability(Capability::ScopedReplies);
+    let reply_filters: &[&str] = if scoped { &["_INBOX.crm.n1.mail.>"] } else { &[] };
+    let allowed = permissions(&module("n1", "mail"), reply_filters, &["mesh.tools.mail.send"]);
+    let mail = fixture.connect(module("n1", "mail"), Some(allowed)).await?;
     let mut calls = fixture.serve(&mail).await?;
     for body in ["1", "2"] {
-        let asking = fixture.ask(&shop, call(body), fixture.span);
-        let answering = async {
+        let requesting = fixture.request(&shop, send_request(body), fixture.time_unit);
+        let replying = async {
             let call = fixture.receive(&mut calls).await?;
             let reply = call.message().reply().cloned();
-            let answered = call.answer(Headers::default(), Bytes::new()).await;
+            let result = call.reply(Headers::default(), Bytes::new()).await;
             fixture.flush(&mail).await?;
-            let error = match answered {
+            let error = match result {
                 Err(error) => error,
                 Ok(()) => match fixture.receive_error(&mut calls).await? {
-                    ReceiveError::AnswerLost { subject, error } => {
-                        ensure_eq!(subject, tool("mail", "send"), "what was asked");
+                    ReceiveError::ReplyFailed { subject, error } => {
+                        ensure_eq!(subject, tool("mail", "send"), "the request subject");
                         error
                     }
-                    other => return Err(Failure::new(format!("{other:?} came instead"))),
+                    other => {
+                        return Err(Failure::new(format!("expected a failed reply, got {other:?}")));
+                    }
                 },
             };
-            ensure_eq!(error.kind(), ErrorKind::Denied, "why it was lost");
+            ensure_eq!(error.kind(), ErrorKind::Denied, "error kind");
             ensure_eq!(error.subject(), reply.as_ref().map(Subject::as_str), "the reply address");
             Ok(())
         };
-        let (asked, told) = tokio::join!(fixture.passing("an answer", asking), answering);
-        told?;
-        refused(asked??, ErrorKind::TimedOut, "asking who may not answer")?;
+        let (response, replied) =
+            tokio::join!(fixture.await_advancing_time("a reply", requesting), replying);
+        replied?;
+        ensure_error(response??, ErrorKind::TimedOut, "a request whose reply is denied")?;
         if !scoped {
             continue;
         }
-        let asking = fixture.ask(&crm, call(body), fixture.timeout);
-        let answering = async { echo(fixture.receive(&mut calls).await?).await };
-        let (answer, answered) = tokio::join!(asking, answering);
-        answered?;
-        ensure_eq!(text(&answer??), body, "the answer to another");
+        let requesting = fixture.request(&crm, send_request(body), fixture.timeout);
+        let replying = async { echo(fixture.receive(&mut calls).await?).await };
+        let (allowed_response, replied) = tokio::join!(requesting, replying);
+        replied?;
+        ensure_eq!(payload_text(&allowed_response??), body, "the reply to the permitted caller");
     }
     Ok(())
 }
 
-async fn serve_to_a_denied_subject_is_denied(context: &Context<'_>) -> CaseResult {
-    let fixture = context.live().await?;
+async fn serve_without_permission_is_denied(context: &Context<'_>) -> CaseResult {
+    let fixture = context.start_core().await?;
     let grants = ModuleGrants { tools: vec![tool_name("read")], ..ModuleGrants::default() };
-    let may = Permissions::of_module(&node("n1"), &module_name("mail"), &grants)?;
-    let mail = fixture.connect(module("n1", "mail"), Some(may)).await?;
-    for place in [tool("mail", "send"), tool("shop", "read")] {
-        let what = place.as_str().to_owned();
-        let result = fixture.try_serve(&mail, place.into()).await?;
-        refused(result, ErrorKind::Denied, &what)?;
+    let allowed = Permissions::for_module(&node("n1"), &module_name("mail"), &grants)?;
+    let mail = fixture.connect(module("n1", "mail"), Some(allowed)).await?;
+    for destination in [tool("mail", "send"), tool("shop", "read")] {
+        let label = destination.as_str().to_owned();
+        let result = fixture.try_serve(&mail, destination.into()).await?;
+        ensure_error(result, ErrorKind::Denied, &label)?;
     }
     Ok(())
 }
 
 async fn serve_ends_when_dropped(context: &Context<'_>) -> CaseResult {
-    let mut counter = Counter::open(context).await?;
-    counter.ask(call("1"), echo).await?;
-    drop(counter.calls);
-    let fixture = &counter.fixture;
-    fixture.flush(&counter.mail).await?;
-    let long = fixture.timeout * 10;
-    let result = fixture.ask(&counter.crm, call("2"), long).await?;
-    refused(result, ErrorKind::NoResponders, "asking who left")
+    let mut setup = RequestFixture::start(context).await?;
+    setup.round_trip(send_request("1"), echo).await?;
+    drop(setup.calls);
+    let fixture = &setup.fixture;
+    fixture.flush(&setup.mail).await?;
+    let long_timeout = fixture.timeout * 10;
+    let result = fixture.request(&setup.crm, send_request("2"), long_timeout).await?;
+    ensure_error(result, ErrorKind::NoResponders, "a request after the responder was dropped")
 }
 
 async fn serve_after_close_is_closed(context: &Context<'_>) -> CaseResult {
-    let fixture = context.live().await?;
-    let mail = fixture.join("mail").await?;
+    let fixture = context.start_core().await?;
+    let mail = fixture.connect_module("mail").await?;
     fixture.close(&mail).await?;
-    closed(fixture.try_serve(&mail, tool("mail", "send").into()).await?, "serve")
+    ensure_closed(fixture.try_serve(&mail, tool("mail", "send").into()).await?, "serve")
 }

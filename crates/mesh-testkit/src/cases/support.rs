@@ -5,30 +5,32 @@ use std::time::Duration;
 
 use mesh_core::message::Message;
 use mesh_core::port::{
-    Administration, Appended, Capability, Connection, ConsumeOptions, ConsumerState, Deliveries,
+    Administration, AppendAck, Capability, Connection, ConsumeOptions, ConsumerState, Deliveries,
     Delivery, Drift,
 };
 use mesh_core::topology::{ConsumerRef, ConsumerSpec, DeliverFrom, StreamName, Topology};
 
 use crate::context::{
-    CaseResult, Context, Failure, Fixture, ensure_eq, located, rules_of, text, unsupported,
+    CaseResult, Context, Failure, Fixture, consumer_config, ensure_eq, ensure_unsupported,
+    payload_text, with_caller_location,
 };
 use crate::fixtures::{consumer, consumer_spec, event, message, node, with_stream};
 
 impl Context<'_> {
-    /// Starts a broker with the standard [`topology`] and an ack wait of one span.
-    pub(super) async fn durable(&self) -> Result<Fixture, Failure> {
-        self.durable_with(topology(self.span())).await
+    /// Starts a broker with the standard [`topology`] and an ack wait of one time unit.
+    pub(super) async fn start_durable(&self) -> Result<Fixture, Failure> {
+        self.start_durable_with(topology(self.time_unit())).await
     }
 
-    /// Like [`durable`](Self::durable), with an ack wait that outlasts any case.
-    pub(super) async fn durable_without_expiry(&self) -> Result<Fixture, Failure> {
-        self.durable_with(topology(self.span() * 100)).await
+    /// Like [`start_durable`](Self::start_durable), with an ack wait that outlasts any case.
+    pub(super) async fn start_durable_without_expiry(&self) -> Result<Fixture, Failure> {
+        self.start_durable_with(topology(self.time_unit() * 100)).await
     }
 
-    /// Like [`durable_without_expiry`](Self::durable_without_expiry), with the administration port.
-    pub(super) async fn admin(&self) -> Result<Fixture, Failure> {
-        self.admin_with(topology(self.span() * 100)).await
+    /// Like [`start_durable_without_expiry`](Self::start_durable_without_expiry), with the
+    /// administration port.
+    pub(super) async fn start_admin(&self) -> Result<Fixture, Failure> {
+        self.start_admin_with(topology(self.time_unit() * 100)).await
     }
 }
 
@@ -41,12 +43,12 @@ impl Fixture {
         Ok(())
     }
 
-    pub(super) async fn append_event(&self, message: Message) -> Result<Appended, Failure> {
+    pub(super) async fn append_event(&self, message: Message) -> Result<AppendAck, Failure> {
         self.append(self.shop(), message).await
     }
 
     /// Appends a report of node `n1`.
-    pub(super) async fn report(&self, body: &str) -> Result<Appended, Failure> {
+    pub(super) async fn append_report(&self, body: &str) -> Result<AppendAck, Failure> {
         self.append(self.host(), report(body)).await
     }
 
@@ -60,20 +62,20 @@ impl Fixture {
         module: &str,
         options: ConsumeOptions,
     ) -> Result<(Connection, Deliveries), Failure> {
-        let connection = self.join(module).await?;
-        let of = events_of(module);
-        let deliveries = self.consume_with(&connection, &of, options).await?;
+        let connection = self.connect_module(module).await?;
+        let consumer_ref = event_consumer(module);
+        let deliveries = self.consume_with(&connection, &consumer_ref, options).await?;
         Ok((connection, deliveries))
     }
 
     /// Reads the controller's consumer of `stream`.
-    pub(super) async fn controllers(
+    pub(super) async fn controller_reader(
         &self,
         stream: StreamName,
     ) -> Result<(Connection, Deliveries), Failure> {
         let connection = self.controller().await?;
-        let of = consumer(stream, "controller");
-        let deliveries = self.consume(&connection, &of).await?;
+        let consumer_ref = consumer(stream, "controller");
+        let deliveries = self.consume(&connection, &consumer_ref).await?;
         Ok((connection, deliveries))
     }
 
@@ -86,27 +88,27 @@ impl Fixture {
     #[track_caller]
     pub(super) fn expect(
         &self,
-        reading: &mut Deliveries,
+        deliveries: &mut Deliveries,
         body: &str,
     ) -> impl Future<Output = Result<Delivery, Failure>> + Send {
-        located(async move {
-            let delivery = self.receive(reading).await?;
-            ensure_eq!(text(delivery.message()), body, "the next delivery");
+        with_caller_location(async move {
+            let delivery = self.receive(deliveries).await?;
+            ensure_eq!(payload_text(delivery.message()), body, "the next delivery");
             Ok(delivery)
         })
     }
 
     /// Like [`expect`](Self::expect), while advancing time.
     #[track_caller]
-    pub(super) fn expect_passing(
+    pub(super) fn expect_advancing_time(
         &self,
-        reading: &mut Deliveries,
+        deliveries: &mut Deliveries,
         body: &str,
     ) -> impl Future<Output = Result<Delivery, Failure>> + Send {
-        located(async move {
-            let hearing = self.receive(reading);
-            let delivery = self.passing("a delivery", hearing).await??;
-            ensure_eq!(text(delivery.message()), body, "the next delivery");
+        with_caller_location(async move {
+            let receiving = self.receive(deliveries);
+            let delivery = self.await_advancing_time("a delivery", receiving).await??;
+            ensure_eq!(payload_text(delivery.message()), body, "the next delivery");
             Ok(delivery)
         })
     }
@@ -115,14 +117,14 @@ impl Fixture {
     #[track_caller]
     pub(super) fn expect_all(
         &self,
-        reading: &mut Deliveries,
+        deliveries: &mut Deliveries,
         bodies: &[&str],
     ) -> impl Future<Output = CaseResult> + Send {
-        located(async move {
+        with_caller_location(async move {
             let mut found = Vec::new();
             for _body in bodies {
-                let delivery = self.receive(reading).await?;
-                found.push(text(delivery.message()));
+                let delivery = self.receive(deliveries).await?;
+                found.push(payload_text(delivery.message()));
                 self.ack(delivery).await?;
             }
             found.sort_unstable();
@@ -132,18 +134,18 @@ impl Fixture {
     }
 
     pub(super) async fn nak(&self, delivery: Delivery, delay: Option<Duration>) -> CaseResult {
-        Ok(self.within("a nak", delivery.nak(delay)).await??)
+        Ok(self.with_timeout("a nak", delivery.nak(delay)).await??)
     }
 
-    /// Proves that nothing is pending: a message appended now must be the next delivery.
+    /// Checks that nothing is pending: a message appended now must be the next delivery.
     #[track_caller]
-    pub(super) fn expect_only_the_sentinel(
+    pub(super) fn expect_only_sentinel(
         &self,
-        reading: &mut Deliveries,
+        deliveries: &mut Deliveries,
     ) -> impl Future<Output = CaseResult> + Send {
-        located(async move {
+        with_caller_location(async move {
             self.append_all(&["sentinel"]).await?;
-            let delivery = self.expect(reading, "sentinel").await?;
+            let delivery = self.expect(deliveries, "sentinel").await?;
             self.ack(delivery).await
         })
     }
@@ -161,7 +163,7 @@ pub(super) fn report(body: &str) -> Message {
     message("mesh.control.n1.report", body)
 }
 
-pub(super) fn events_of(module: &str) -> ConsumerRef {
+pub(super) fn event_consumer(module: &str) -> ConsumerRef {
     consumer(StreamName::Events, &format!("n1_{module}"))
 }
 
@@ -169,19 +171,19 @@ pub(super) fn events_of(module: &str) -> ConsumerRef {
 /// controller consumes dead letters.
 pub(super) fn topology(ack_wait: Duration) -> Topology {
     let shop = ["mesh.events.shop.>"];
-    let reading = |module| consumer_spec(events_of(module), &shop, ack_wait);
+    let spec_for = |module| consumer_spec(event_consumer(module), &shop, ack_wait);
     let dead = consumer(StreamName::EventsDead, "controller");
     let dead = consumer_spec(dead, &["mesh.events.dead"], ack_wait);
     let topology = Topology::new()
         .with_node(&node("n1"))
         .with_node(&node("n2"))
-        .with_consumer(reading("mail"))
-        .with_consumer(reading("crm"))
+        .with_consumer(spec_for("mail"))
+        .with_consumer(spec_for("crm"))
         .with_consumer(dead);
     let work = topology.consumer(&consumer(StreamName::Control, "controller"));
     match work.cloned() {
         Some(mut spec) => {
-            spec.rules.ack_wait = ack_wait;
+            spec.config.ack_wait = ack_wait;
             topology.with_consumer(spec)
         }
         None => topology,
@@ -189,11 +191,14 @@ pub(super) fn topology(ack_wait: Duration) -> Topology {
 }
 
 /// Changes the consumer of `mail`.
-pub(super) fn with_mail(topology: Topology, change: impl FnOnce(&mut ConsumerSpec)) -> Topology {
+pub(super) fn with_mail_consumer(
+    topology: Topology,
+    change: impl FnOnce(&mut ConsumerSpec),
+) -> Topology {
     let shop = ["mesh.events.shop.>"];
-    let mut spec = match topology.consumer(&events_of("mail")) {
+    let mut spec = match topology.consumer(&event_consumer("mail")) {
         Some(spec) => spec.clone(),
-        None => consumer_spec(events_of("mail"), &shop, Duration::from_secs(30)),
+        None => consumer_spec(event_consumer("mail"), &shop, Duration::from_secs(30)),
     };
     spec.deliver_from = DeliverFrom::All;
     change(&mut spec);
@@ -201,97 +206,102 @@ pub(super) fn with_mail(topology: Topology, change: impl FnOnce(&mut ConsumerSpe
 }
 
 impl Fixture {
-    pub(super) async fn mend(
+    pub(super) async fn reconcile(
         &self,
         topology: &Topology,
-        chosen: &[Drift],
+        selected: &[Drift],
     ) -> Result<Vec<Drift>, Failure> {
-        let mending = self.admin().mend(topology, chosen);
-        Ok(self.within("mend", mending).await??)
+        let reconciling = self.admin().reconcile(topology, selected);
+        Ok(self.with_timeout("reconcile", reconciling).await??)
     }
 
     /// Waits until the consumer of `module` does or does not have a reader, if the broker reports that.
-    pub(super) async fn comes_to_be_read(&self, module: &str, expected: bool) -> CaseResult {
-        let looking = async {
+    pub(super) async fn wait_for_reader(&self, module: &str, expected: bool) -> CaseResult {
+        let inspecting = async {
             loop {
-                let state = self.state(module).await?;
-                let state = state.ok_or_else(|| Failure::new("the consumer is not there"))?;
-                if state.is_read.is_none_or(|is_read| is_read == expected) {
+                let state = self.consumer_state(module).await?;
+                let state = state.ok_or_else(|| Failure::new("consumer not found"))?;
+                if state.has_subscriber.is_none_or(|is_read| is_read == expected) {
                     return Ok(());
                 }
                 tokio::time::sleep(Duration::from_millis(5)).await;
             }
         };
-        let what = if expected { "a reader to be seen" } else { "a reader to be gone" };
-        self.within(what, looking).await?
+        let label = if expected { "a reader to attach" } else { "the reader to detach" };
+        self.with_timeout(label, inspecting).await?
     }
 
     /// Checks the size of EVENTS. Without sequences, inspecting it must be unsupported.
-    pub(super) async fn keeps_events(&self, count: u64) -> CaseResult {
+    pub(super) async fn ensure_event_count(&self, count: u64) -> CaseResult {
         if self.capabilities.contains(&Capability::Sequences) {
-            ensure_eq!(self.stored(StreamName::Events).await?, Some(count), "stored");
+            ensure_eq!(self.message_count(StreamName::Events).await?, Some(count), "stored");
             return Ok(());
         }
-        unsupported(self.try_stored(StreamName::Events).await?, Capability::Sequences)
+        ensure_unsupported(self.try_message_count(StreamName::Events).await?, Capability::Sequences)
     }
 
-    pub(super) async fn state(&self, module: &str) -> Result<Option<ConsumerState>, Failure> {
-        let of = events_of(module);
-        let inspecting = self.admin().inspect_consumer(&of);
-        Ok(self.within("inspect", inspecting).await??)
+    pub(super) async fn consumer_state(
+        &self,
+        module: &str,
+    ) -> Result<Option<ConsumerState>, Failure> {
+        let consumer_ref = event_consumer(module);
+        let inspecting = self.admin().inspect_consumer(&consumer_ref);
+        Ok(self.with_timeout("inspect", inspecting).await??)
     }
 
     /// Returns the pending count of a consumer without readers, or `None` if it does not exist.
-    pub(super) async fn owed(&self, module: &str) -> Result<Option<u64>, Failure> {
-        Ok(self.state(module).await?.map(|state| state.owed()))
+    pub(super) async fn pending_count(&self, module: &str) -> Result<Option<u64>, Failure> {
+        Ok(self.consumer_state(module).await?.map(|state| state.backlog()))
     }
 
-    /// Returns the pending count of a consumer whose reader has `held` deliveries in flight.
-    pub(super) async fn owed_beside(
+    /// Returns the pending count of a consumer. `in_flight` is used if the broker does not count
+    /// deliveries in flight.
+    pub(super) async fn pending_count_with_in_flight(
         &self,
         module: &str,
-        held: u64,
+        in_flight: u64,
     ) -> Result<Option<u64>, Failure> {
-        let state = self.state(module).await?;
-        Ok(state.map(|state| state.pending + state.in_flight.unwrap_or(held)))
+        let state = self.consumer_state(module).await?;
+        Ok(state.map(|state| state.pending + state.in_flight.unwrap_or(in_flight)))
     }
 
     pub(super) async fn retire(&self, module: &str) -> Result<bool, Failure> {
-        let of = events_of(module);
-        let retiring = self.admin().retire(&of);
-        Ok(self.within("retire", retiring).await??)
+        let consumer_ref = event_consumer(module);
+        let retiring = self.admin().retire(&consumer_ref);
+        Ok(self.with_timeout("retire", retiring).await??)
     }
 
     /// Leaves `mail` with one acknowledged and one pending message.
-    pub(super) async fn one_done_one_waiting(&self) -> CaseResult {
+    pub(super) async fn seed_acked_and_pending(&self) -> CaseResult {
         self.append_all(&["1"]).await?;
-        let (mail, mut reading) = self.reader("mail").await?;
-        self.expect_all(&mut reading, &["1"]).await?;
+        let (mail, mut deliveries) = self.reader("mail").await?;
+        self.expect_all(&mut deliveries, &["1"]).await?;
         self.close(&mail).await?;
         self.append_all(&["2"]).await
     }
 
-    /// Checks that the state from [`one_done_one_waiting`](Self::one_done_one_waiting) has survived.
-    pub(super) async fn still_one_waiting(&self, topology: &Topology) -> CaseResult {
-        self.keeps_events(2).await?;
-        ensure_eq!(self.owed("mail").await?, Some(1), "owed to mail");
+    /// Checks that the state from [`seed_acked_and_pending`](Self::seed_acked_and_pending) has
+    /// survived.
+    pub(super) async fn ensure_seeded_state(&self, topology: &Topology) -> CaseResult {
+        self.ensure_event_count(2).await?;
+        ensure_eq!(self.pending_count("mail").await?, Some(1), "pending count of mail");
         let options = consume_options(topology, "mail");
-        let (_mail, mut reading) = self.reader_with("mail", options).await?;
-        self.expect_all(&mut reading, &["2"]).await?;
-        self.expect_only_the_sentinel(&mut reading).await
+        let (_mail, mut deliveries) = self.reader_with("mail", options).await?;
+        self.expect_all(&mut deliveries, &["2"]).await?;
+        self.expect_only_sentinel(&mut deliveries).await
     }
 }
 
 /// Returns the options for reading the consumer of `module` after `topology` was asserted.
 pub(super) fn consume_options(topology: &Topology, module: &str) -> ConsumeOptions {
-    let rules = rules_of(topology, &events_of(module));
-    ConsumeOptions { rules, ..ConsumeOptions::default() }
+    let rules = consumer_config(topology, &event_consumer(module));
+    ConsumeOptions { config: rules, ..ConsumeOptions::default() }
 }
 
 /// Returns the standard topology with one stream field and one consumer field changed.
-pub(super) fn drifted(context: &Context<'_>) -> Topology {
-    let stream = with_stream(topology(context.span() * 100), StreamName::Control, |control| {
+pub(super) fn drifted_topology(context: &Context<'_>) -> Topology {
+    let stream = with_stream(topology(context.time_unit() * 100), StreamName::Control, |control| {
         control.max_bytes /= 2;
     });
-    with_mail(stream, |mail| mail.rules.max_deliver = Some(4))
+    with_mail_consumer(stream, |mail| mail.config.max_deliver = Some(4))
 }

@@ -1,4 +1,4 @@
-//! Runs operations on one or two brokers and compares what they show.
+//! Runs operations on one or two brokers and compares their observable state.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::{self, Debug, Display};
@@ -12,7 +12,7 @@ use mesh_core::message::Message;
 use mesh_core::port::{Capability, Incoming, ReceiveError, TransportError};
 use tokio::time::Instant;
 
-use crate::context::{Context, Failure, text};
+use crate::context::{Context, Failure, payload_text};
 use crate::harness::Harness;
 
 /// The first point at which a broker disagreed with its oracle.
@@ -76,7 +76,7 @@ pub(super) trait Session: Sized + Send {
 #[derive(Debug, Default)]
 pub(super) struct Snapshot {
     pub(super) values: BTreeMap<String, String>,
-    /// What still has to happen, if the broker is not idle.
+    /// The event that is still expected, if the broker is not idle.
     pub(super) waiting_for: Option<String>,
 }
 
@@ -92,8 +92,8 @@ impl Snapshot {
     fn diff(&self, other: &Self) -> Option<String> {
         let names: BTreeSet<_> = self.values.keys().chain(other.values.keys()).collect();
         let lines = names.into_iter().filter_map(|name| {
-            let [a, b] =
-                [self, other].map(|one| one.values.get(name).map_or("nothing", String::as_str));
+            let [a, b] = [self, other]
+                .map(|snapshot| snapshot.values.get(name).map_or("nothing", String::as_str));
             (a != b).then(|| format!("{name}: first {a}, second {b}"))
         });
         lines.reduce(|all, line| format!("{all}; {line}"))
@@ -101,18 +101,19 @@ impl Snapshot {
 }
 
 pub(super) async fn run<S: Session>(
-    needs: &[Capability],
+    required: &[Capability],
     harnesses: &[&dyn Harness],
     config: S::Config,
     operations: &[S::Operation],
 ) -> Result<(), Difference> {
     let contexts: Vec<_> = harnesses.iter().map(|harness| Context::new(*harness)).collect();
     let mut shared = Capability::ALL.to_vec();
-    shared.retain(|capability| contexts.iter().all(|context| context.has(*capability)));
-    let timeout = harnesses.iter().map(|harness| harness.patience()).max().unwrap_or_default();
+    shared.retain(|capability| contexts.iter().all(|context| context.has_capability(*capability)));
+    let timeout =
+        harnesses.iter().map(|harness| harness.operation_timeout()).max().unwrap_or_default();
     let setup =
         |cause| Difference { step: 0, description: format!("setup: {cause}"), too_slow: false };
-    if let Some(missing) = needs.iter().find(|needed| !shared.contains(needed)) {
+    if let Some(missing) = required.iter().find(|needed| !shared.contains(needed)) {
         return Err(setup(format!("the comparison needs {missing:?}")));
     }
     let compare = async {
@@ -124,7 +125,8 @@ pub(super) async fn run<S: Session>(
             let operation = operations.get(step).copied();
             if let Err(cause) = run_step(&mut sessions, operation, timeout).await {
                 let slow = sessions.iter().find_map(S::too_slow);
-                let name = operation.map_or("final check".to_owned(), |one| format!("{one:?}"));
+                let name = operation
+                    .map_or("final check".to_owned(), |operation| format!("{operation:?}"));
                 let description = format!("{name}: {}", slow.as_ref().unwrap_or(&cause));
                 return Err(Difference { step, description, too_slow: slow.is_some() });
             }
@@ -189,7 +191,7 @@ pub(super) fn status<T>(result: Result<T, TransportError>) -> String {
 
 fn describe_error(error: &TransportError) -> String {
     let subject = mask_inbox(error.subject().unwrap_or("none"));
-    let retryable = if error.may_retry() { ", retryable" } else { "" };
+    let retryable = if error.is_retryable() { ", retryable" } else { "" };
     format!("{} on {subject}: {}{retryable}", error.operation(), error.kind())
 }
 
@@ -201,7 +203,11 @@ pub(super) fn describe_message(message: &Message, ignored: Option<&str>) -> Stri
     });
     headers.sort_unstable();
     let reply = message.reply().map(|reply| mask_inbox(reply.as_str()));
-    format!("{} {:?} {headers:?} {reply:?}", mask_inbox(message.subject().as_str()), text(message))
+    format!(
+        "{} {:?} {headers:?} {reply:?}",
+        mask_inbox(message.subject().as_str()),
+        payload_text(message)
+    )
 }
 
 /// Replaces the random token of an inbox subject.

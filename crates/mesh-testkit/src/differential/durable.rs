@@ -5,15 +5,15 @@ use std::num::NonZeroUsize;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use mesh_core::dead_letter::{DeadLetter, DeadReason};
+use mesh_core::dead_letter::{DeadLetter, DeadLetterReason};
 use mesh_core::identity::Principal;
 use mesh_core::message::{Message, PublishId};
 use mesh_core::port::{
-    AppendOptions, Appended, Capability, Connection, ConsumeOptions, Deliveries, Delivery,
-    DriftMode, ErrorKind, Position, Reason, ReceiveError, Subscription, Verdict,
+    AckKind, AppendAck, AppendOptions, Capability, Connection, ConsumeOptions, Deliveries,
+    Delivery, DriftMode, ErrorKind, Position, Reason, ReceiveError, Subscription,
 };
 use mesh_core::subject::Subject;
-use mesh_core::topology::{ConsumerRules, ConsumerSpec, StreamName, Topology};
+use mesh_core::topology::{ConsumerConfig, ConsumerSpec, StreamName, Topology};
 use tokio::time::Instant;
 
 use super::driver::{
@@ -22,7 +22,7 @@ use super::driver::{
 };
 use super::oracle::{DEDUP_WINDOW, Model, describe_dead_letter};
 use crate::clock::run_ready_tasks;
-use crate::context::{CaseResult, Context, Failure, Fixture, ensure, ensure_eq, text};
+use crate::context::{CaseResult, Context, Failure, Fixture, ensure, ensure_eq, payload_text};
 use crate::fixtures::{
     consumer, consumer_spec, controller, header, host, module, permissions, subject, with_stream,
 };
@@ -59,7 +59,7 @@ pub enum Operation {
     /// Naks a delivery. The model waits `delay` seconds; between two brokers, any delay is 300 ms.
     Nak { held: u8, delay: Option<u8> },
     /// Terminates a delivery.
-    Terminate { held: u8, reason: DeadReason },
+    Terminate { held: u8, reason: DeadLetterReason },
     /// Extends the ack wait of a delivery.
     Progress { held: u8 },
     /// Drops a delivery without settling it.
@@ -146,7 +146,7 @@ struct Reader {
 }
 
 /// A delivery and the ID of the reader that received it.
-type Held = (Delivery, u64);
+type HeldDelivery = (Delivery, u64);
 
 /// A consumer, its readers and their deliveries. Maps are keyed by sequence.
 struct Consumer {
@@ -154,11 +154,11 @@ struct Consumer {
     owner: Principal,
     retired: bool,
     readers: Vec<Reader>,
-    held: BTreeMap<u64, Held>,
+    held: BTreeMap<u64, HeldDelivery>,
     /// Delayed naks: the time of the nak and the redelivery, which stays hidden until [`Operation::Wait`].
-    delayed: BTreeMap<u64, (Duration, Option<Held>)>,
+    delayed: BTreeMap<u64, (Duration, Option<HeldDelivery>)>,
     /// Deliveries that can no longer be settled. They are kept because dropping one acts as a nak.
-    stale: Vec<Held>,
+    stale: Vec<HeldDelivery>,
     /// Messages without attempts left. Without a reader, they may or may not be dead-lettered yet.
     exhausted: BTreeSet<u64>,
     /// Messages that were in `exhausted` when the consumer was retired.
@@ -185,7 +185,7 @@ impl Consumer {
     }
 
     /// Returns the ready deliveries of all readers, ordered by sequence.
-    fn drain(&mut self) -> Vec<Held> {
+    fn drain(&mut self) -> Vec<HeldDelivery> {
         let mut all = Vec::new();
         self.readers.retain_mut(|reader| {
             let (deliveries, open) = drain(&mut reader.deliveries, &mut self.errors);
@@ -204,7 +204,7 @@ impl Consumer {
         all
     }
 
-    fn accept(&mut self, held: Held, now: Duration) {
+    fn accept(&mut self, held: HeldDelivery, now: Duration) {
         let sequence = sequence_of(&held.0);
         if let Some((since, redelivery)) = self.delayed.get_mut(&sequence) {
             if now < *since + NAK_DELAY || redelivery.is_some() {
@@ -233,7 +233,7 @@ fn sequence_of(delivery: &Delivery) -> u64 {
     delivery.info().sequence.unwrap_or(0)
 }
 
-fn count_of<'a>(reader: u64, deliveries: impl IntoIterator<Item = &'a Held>) -> usize {
+fn count_of<'a>(reader: u64, deliveries: impl IntoIterator<Item = &'a HeldDelivery>) -> usize {
     deliveries.into_iter().filter(|(_, id)| *id == reader).count()
 }
 
@@ -241,12 +241,12 @@ fn count_of<'a>(reader: u64, deliveries: impl IntoIterator<Item = &'a Held>) -> 
 fn consumers(ack_wait: Duration, with_nodes: bool) -> Vec<Consumer> {
     let spec = |stream, name, filters: &[&str], max_deliver, max_ack_pending| {
         let mut spec = consumer_spec(consumer(stream, name), filters, ack_wait);
-        spec.rules = ConsumerRules { max_deliver, max_ack_pending, ..spec.rules };
+        spec.config = ConsumerConfig { max_deliver, max_ack_pending, ..spec.config };
         spec
     };
     let mail = ["mesh.events.shop.>", "mesh.replay.n1_mail.>"];
     let mut nodes = spec(StreamName::Nodes, "n1", &["mesh.node.n1.declare"], None, 0);
-    nodes.rules = ConsumerRules { ack_wait, ..ConsumerRules::of(StreamName::Nodes) };
+    nodes.config = ConsumerConfig { ack_wait, ..ConsumerConfig::for_stream(StreamName::Nodes) };
     let all = [
         (module("n1", "mail"), spec(StreamName::Events, "n1_mail", &mail, Some(2), 4)),
         (
@@ -262,7 +262,7 @@ fn consumers(ack_wait: Duration, with_nodes: bool) -> Vec<Consumer> {
     all.map(|(owner, spec)| Consumer::new(owner, spec)).collect()
 }
 
-pub(super) struct Durable {
+pub(super) struct DurableSession {
     fixture: Fixture,
     shared: Vec<Capability>,
     topology: Topology,
@@ -291,7 +291,7 @@ pub(super) struct Durable {
 }
 
 #[async_trait]
-impl Session for Durable {
+impl Session for DurableSession {
     type Config = Mode;
     type Operation = Operation;
 
@@ -302,7 +302,7 @@ impl Session for Durable {
     ) -> Result<Self, Failure> {
         let has = |capability| shared.contains(&capability);
         let is_model = mode == Mode::Model;
-        let expires = mode == Mode::Differential { expires: true } && has(Capability::ClaimTimeout);
+        let expires = mode == Mode::Differential { expires: true } && has(Capability::AckWait);
         let ack_wait = Duration::from_secs(if is_model {
             30
         } else if expires {
@@ -319,7 +319,7 @@ impl Session for Durable {
                 Mode::Differential { .. } => stream.max_messages_per_subject = Some(limit),
             });
         }
-        let fixture = context.admin_with(topology.clone()).await?;
+        let fixture = context.start_admin_with(topology.clone()).await?;
         let controller = fixture.controller().await?;
         let mut restricted = None;
         if has(Capability::Permissions) {
@@ -384,7 +384,7 @@ impl Session for Durable {
             Operation::Publish { to } => {
                 let message = self.next_message(to);
                 let result = self.fixture.try_publish(self.publisher(to), message.clone()).await?;
-                self.stored.extend(result.is_ok().then(|| text(&message)));
+                self.stored.extend(result.is_ok().then(|| payload_text(&message)));
                 Ok(status(result))
             }
             Operation::Read { from, sequence } => self.read(from, sequence).await,
@@ -399,18 +399,18 @@ impl Session for Durable {
             }
             Operation::Detach { consumer, keep } => self.detach(index(consumer), keep).await,
             Operation::Close { consumer } => self.close(index(consumer)).await,
-            Operation::Ack { held } => self.settle(held, Some(Verdict::Ack)).await,
+            Operation::Ack { held } => self.settle(held, Some(AckKind::Ack)).await,
             Operation::Nak { held, delay } => {
                 let delay = delay.map(|seconds| Duration::from_secs(seconds.into()));
-                self.settle(held, Some(Verdict::Nak { delay })).await
+                self.settle(held, Some(AckKind::Nak { delay })).await
             }
             Operation::Terminate { held, reason } => {
                 let reason = match reason {
-                    DeadReason::Undecodable => Reason::undecodable("invalid JSON"),
-                    DeadReason::Unverifiable => Reason::unverifiable("wrong source"),
+                    DeadLetterReason::Undecodable => Reason::undecodable("invalid JSON"),
+                    DeadLetterReason::Unverifiable => Reason::unverifiable("wrong source"),
                     _ => Reason::new("rejected"),
                 };
-                self.settle(held, Some(Verdict::Terminate(reason))).await
+                self.settle(held, Some(AckKind::Terminate(reason))).await
             }
             Operation::Drop { held } => self.settle(held, None).await,
             Operation::Progress { held } => self.progress(held).await,
@@ -422,7 +422,7 @@ impl Session for Durable {
                 self.consumers.iter_mut().for_each(|consumer| consumer.retired = false);
                 Ok(format!(
                     "drift {:?}",
-                    self.fixture.assert(&self.topology, DriftMode::Report).await?
+                    self.fixture.assert_topology(&self.topology, DriftMode::Report).await?
                 ))
             }
         }
@@ -446,13 +446,16 @@ impl Session for Durable {
             }
         }
         ensure!(errors.is_empty(), "the subscription failed: {errors:?}");
-        let stored = self.received.iter().filter(|message| self.stored.contains(&text(message)));
+        let stored =
+            self.received.iter().filter(|message| self.stored.contains(&payload_text(message)));
         let received: Vec<_> =
             stored.map(|message| describe_message(message, BROKER_HEADERS)).collect();
         snapshot.list("received at most once", &received);
         for stream in [StreamName::Events, StreamName::Control, StreamName::Nodes] {
-            let state =
-                self.fixture.within("inspect", self.fixture.admin().inspect(stream)).await??;
+            let state = self
+                .fixture
+                .with_timeout("inspect", self.fixture.admin().inspect(stream))
+                .await??;
             let state = state.map(|state| (state.messages, state.last_sequence, state.consumers));
             snapshot.insert(stream, format_args!("(messages, last sequence, consumers) {state:?}"));
         }
@@ -469,7 +472,7 @@ impl Session for Durable {
                 held.values().map(|(delivery, _)| self.describe(delivery)).collect();
             snapshot.list(format_args!("deliveries of {name}"), &deliveries);
             snapshot.list(format_args!("errors of {name}"), errors);
-            let expected = pending.unwrap_or(0).min(spec.rules.max_ack_pending as u64);
+            let expected = pending.unwrap_or(0).min(spec.config.max_ack_pending as u64);
             let found = (held.len() + delayed.len()) as u64;
             if !readers.is_empty() && found != expected {
                 snapshot.waiting_for =
@@ -479,9 +482,11 @@ impl Session for Durable {
         let mut letters = Vec::new();
         for (letter, message) in &self.dead_letters {
             let DeadLetter { consumer, sequence, subject, .. } = letter;
-            let consumer = self.consumers.iter().find(|one| one.spec.reference == *consumer);
-            let mut uncertain =
-                consumer.iter().flat_map(|one| one.exhausted.iter().chain(&one.undecided));
+            let consumer =
+                self.consumers.iter().find(|candidate| candidate.spec.reference == *consumer);
+            let mut uncertain = consumer
+                .iter()
+                .flat_map(|consumer| consumer.exhausted.iter().chain(&consumer.undecided));
             if !uncertain.any(|other| Some(*other) == *sequence) {
                 letters
                     .push(format!("{sequence:?} {subject:?} {}", describe_letter(letter, message)));
@@ -516,7 +521,7 @@ fn describe_letter(letter: &DeadLetter, message: &Message) -> String {
     describe_dead_letter(consumer.consumer.as_str(), message, *deliveries, *reason, error.as_ref())
 }
 
-impl Durable {
+impl DurableSession {
     fn now(&self) -> Duration {
         self.controller.clock().monotonic()
     }
@@ -539,14 +544,14 @@ impl Durable {
         let (info, message) =
             (delivery.info(), describe_message(delivery.message(), BROKER_HEADERS));
         let (attempt, max) = (info.attempt, info.max_attempts);
-        let ack_wait = info.ack_wait.filter(|_| self.shared.contains(&Capability::ClaimTimeout));
+        let ack_wait = info.ack_wait.filter(|_| self.shared.contains(&Capability::AckWait));
         format!("{} attempt {attempt} of {max:?}, {ack_wait:?}: {message}", sequence_of(delivery))
     }
 
     /// Returns the consumer's number of unsettled messages, or `None` if it does not exist.
     async fn pending(&self, index: usize) -> Result<Option<u64>, Failure> {
         let inspect = self.fixture.admin().inspect_consumer(&self.consumers[index].spec.reference);
-        Ok(self.fixture.within("inspect", inspect).await??.map(|state| state.owed()))
+        Ok(self.fixture.with_timeout("inspect", inspect).await??.map(|state| state.backlog()))
     }
 
     /// Takes all deliveries that have arrived.
@@ -579,16 +584,17 @@ impl Durable {
         }
     }
 
-    /// Describes a delivery that the model expects and for which a reader has room.
+    /// Describes a delivery that the model expects and for which a reader has spare prefetch
+    /// capacity.
     fn missing_delivery(&self) -> Option<String> {
         self.consumers.iter().enumerate().find_map(
             |(index, Consumer { spec, readers, held, stale, .. })| {
                 // The contract leaves open whether a stale delivery still counts towards the prefetch.
-                let has_room = |reader: &Reader| {
+                let has_capacity = |reader: &Reader| {
                     count_of(reader.id, held.values().chain(stale)) < MODEL_PREFETCH
                 };
                 let due = self.model.as_ref()?.due(index);
-                (!due.is_empty() && readers.iter().any(has_room))
+                (!due.is_empty() && readers.iter().any(has_capacity))
                     .then(|| format!("{} did not deliver any of {due:?}", spec.reference))
             },
         )
@@ -610,7 +616,11 @@ impl Durable {
         }
         let Some(model) = &mut self.model else { return Ok(()) };
         for stream in [StreamName::Events, StreamName::Control] {
-            ensure_eq!(self.fixture.stored(stream).await?, Some(model.stored(stream)), stream);
+            ensure_eq!(
+                self.fixture.message_count(stream).await?,
+                Some(model.stored(stream)),
+                stream
+            );
         }
         if self.shared.contains(&Capability::DeadLetters) {
             let mut found: Vec<_> =
@@ -626,7 +636,9 @@ impl Durable {
         loop {
             let position = Position::Sequence(self.dead_letters.len() as u64 + 1);
             let read = self.fixture.admin().read(StreamName::EventsDead, position);
-            let Some(stored) = self.fixture.within("read", read).await?? else { return Ok(()) };
+            let Some(stored) = self.fixture.with_timeout("read", read).await?? else {
+                return Ok(());
+            };
             self.dead_letters.push((DeadLetter::parse(&stored.message)?, stored.message));
         }
     }
@@ -646,7 +658,7 @@ impl Durable {
             let redelivered = consumer.delayed.values().filter_map(|(_, held)| held.as_ref());
             let deliveries: Vec<_> = consumer.held.values().chain(redelivered).collect();
             for (delivery, _) in deliveries {
-                self.fixture.within("progress", delivery.progress()).await??;
+                self.fixture.with_timeout("progress", delivery.progress()).await??;
             }
         }
         Ok(())
@@ -680,10 +692,10 @@ impl Durable {
             if restricted { self.restricted.as_ref() } else { Some(self.publisher(to)) };
         let Some(connection) = connection else { return Ok(String::new()) };
         let append = connection.streams()?.append(message.clone(), options);
-        let result = self.fixture.within("append", append).await?;
-        if let Ok(Appended { sequence, duplicate: false, .. }) = result {
+        let result = self.fixture.with_timeout("append", append).await?;
+        if let Ok(AppendAck { sequence, duplicate: false, .. }) = result {
             self.last_sequences.insert(to, sequence.unwrap_or(0));
-            self.stored.insert(text(&message));
+            self.stored.insert(payload_text(&message));
             self.publish_ids.extend(stream_id);
             // A new declaration replaces the delivered one. Its consumer is the last.
             if let (Target::Declare, Some(consumer)) = (to, self.consumers.last_mut()) {
@@ -694,7 +706,7 @@ impl Durable {
             let (sequence, duplicate) = model.append(stream, message, id);
             ensure_eq!(
                 result.clone()?,
-                Appended { stream, sequence: Some(sequence), duplicate },
+                AppendAck { stream, sequence: Some(sequence), duplicate },
                 "append"
             );
         }
@@ -703,14 +715,17 @@ impl Durable {
 
     async fn read(&mut self, from: Target, sequence: Option<u8>) -> Output {
         let (subject, Some(stream)) = from.route() else { return Ok(String::new()) };
-        let position =
-            sequence.map_or(Position::LastOf(subject), |n| Position::Sequence((n % 10).into()));
+        let position = sequence
+            .map_or(Position::LastBySubject(subject), |n| Position::Sequence((n % 10).into()));
         let stored =
-            self.fixture.within("read", self.fixture.admin().read(stream, position)).await?;
+            self.fixture.with_timeout("read", self.fixture.admin().read(stream, position)).await?;
         Ok(describe(stored, |stored| {
             format!(
                 "{:?}",
-                stored.map(|one| (one.sequence, describe_message(&one.message, BROKER_HEADERS)))
+                stored.map(|entry| (
+                    entry.sequence,
+                    describe_message(&entry.message, BROKER_HEADERS)
+                ))
             )
         }))
     }
@@ -719,12 +734,12 @@ impl Durable {
         let consumer = &mut self.consumers[index];
         let (max_readers, prefetch) =
             if self.model.is_some() { (4, MODEL_PREFETCH) } else { (2, 256) };
-        if consumer.readers.len() >= if consumer.spec.rules.shared { max_readers } else { 1 } {
+        if consumer.readers.len() >= if consumer.spec.config.shared { max_readers } else { 1 } {
             return Ok(String::new());
         }
         let connection = self.fixture.connect(consumer.owner.clone(), None).await?;
         let in_flight = NonZeroUsize::MIN.saturating_add(prefetch - 1);
-        let options = ConsumeOptions { in_flight, ..ConsumeOptions::default() };
+        let options = ConsumeOptions { prefetch: in_flight, ..ConsumeOptions::default() };
         let result =
             self.fixture.try_consume(&connection, &consumer.spec.reference, options).await?;
         if self.model.is_some() {
@@ -739,14 +754,15 @@ impl Durable {
         }))
     }
 
-    /// Takes a held delivery that is about to be settled with `verdict` and updates the bookkeeping.
-    fn take(&mut self, index: usize, sequence: u64, verdict: &Verdict) -> Option<Held> {
+    /// Takes a held delivery that is about to be settled with `ack_kind` and updates the
+    /// bookkeeping.
+    fn take(&mut self, index: usize, sequence: u64, ack_kind: &AckKind) -> Option<HeldDelivery> {
         let consumer = &mut self.consumers[index];
         let held = consumer.held.remove(&sequence)?;
         if let Some(model) = &mut self.model {
-            model.settle(index, sequence, verdict);
+            model.settle(index, sequence, ack_kind);
         }
-        if matches!(verdict, Verdict::Nak { .. })
+        if matches!(ack_kind, AckKind::Nak { .. })
             && held.0.is_last_attempt()
             && consumer.readers.is_empty()
         {
@@ -756,13 +772,13 @@ impl Durable {
     }
 
     /// Takes the deliveries of one reader, or of all, which the broker is about to requeue.
-    fn take_requeued(&mut self, index: usize, reader: Option<u64>) -> Vec<Held> {
+    fn take_requeued(&mut self, index: usize, reader: Option<u64>) -> Vec<HeldDelivery> {
         let held = self.consumers[index].held.iter();
         let selected = held.filter(|(_, (_, id))| reader.is_none_or(|reader| reader == *id));
         let sequences: Vec<_> = selected.map(|(sequence, _)| *sequence).collect();
         sequences
             .into_iter()
-            .filter_map(|n| self.take(index, n, &Verdict::Nak { delay: None }))
+            .filter_map(|n| self.take(index, n, &AckKind::Nak { delay: None }))
             .collect()
     }
 
@@ -805,38 +821,42 @@ impl Durable {
             "wrong count in {report:?}"
         );
         let late_ack = match requeued.pop() {
-            Some((delivery, _)) => status(self.fixture.within("a late ack", delivery.ack()).await?),
+            Some((delivery, _)) => {
+                status(self.fixture.with_timeout("a late ack", delivery.ack()).await?)
+            }
             None => String::new(),
         };
         self.consumers[index].stale.extend(requeued);
         // The contract leaves open whether replaced declarations count as released.
-        let released = self.consumers[index].spec.rules.shared.then_some(report.released);
+        let released = self.consumers[index].spec.config.shared.then_some(report.released);
         Ok(format!("released {released:?}, lost {}; {late_ack}", report.lost))
     }
 
     /// Returns the consumer index and sequence of the selected delivery.
     fn select(&self, held: u8) -> Option<(usize, u64)> {
         let consumers = self.consumers.iter().enumerate();
-        let all = consumers
-            .flat_map(|(index, one)| one.held.keys().map(move |sequence| (index, *sequence)));
+        let all = consumers.flat_map(|(index, consumer)| {
+            consumer.held.keys().map(move |sequence| (index, *sequence))
+        });
         pick(&all.collect::<Vec<_>>(), held)
     }
 
-    /// Settles a delivery, or drops it if `verdict` is `None`.
-    async fn settle(&mut self, held: u8, mut verdict: Option<Verdict>) -> Output {
+    /// Settles a delivery, or drops it if `ack_kind` is `None`.
+    async fn settle(&mut self, held: u8, mut ack_kind: Option<AckKind>) -> Output {
         let Some((index, sequence)) = self.select(held) else { return Ok(String::new()) };
         let (now, consumer) = (self.now(), &mut self.consumers[index]);
-        if let (Some(Verdict::Nak { delay: delay @ Some(_) }), None) = (&mut verdict, &self.model) {
+        if let (Some(AckKind::Nak { delay: delay @ Some(_) }), None) = (&mut ack_kind, &self.model)
+        {
             // After the last attempt, the broker may dead-letter before or after the delay.
             *delay = Some(NAK_DELAY).filter(|_| !consumer.held[&sequence].0.is_last_attempt());
             consumer.delayed.extend(delay.map(|_| (sequence, (now, None))));
         }
-        let effect = verdict.clone().unwrap_or(Verdict::Nak { delay: None });
-        let (Some((delivery, _)), Some(verdict)) = (self.take(index, sequence, &effect), verdict)
+        let effect = ack_kind.clone().unwrap_or(AckKind::Nak { delay: None });
+        let (Some((delivery, _)), Some(ack_kind)) = (self.take(index, sequence, &effect), ack_kind)
         else {
             return Ok(String::new());
         };
-        let result = self.fixture.within("settle", delivery.settle(verdict)).await?;
+        let result = self.fixture.with_timeout("settle", delivery.settle(ack_kind)).await?;
         ensure!(self.model.is_none() || result.is_ok(), "settle failed: {result:?}");
         Ok(status(result))
     }
@@ -844,7 +864,7 @@ impl Durable {
     async fn progress(&mut self, held: u8) -> Output {
         let Some((index, sequence)) = self.select(held) else { return Ok(String::new()) };
         let (delivery, _) = &self.consumers[index].held[&sequence];
-        let result = self.fixture.within("progress", delivery.progress()).await?;
+        let result = self.fixture.with_timeout("progress", delivery.progress()).await?;
         if let Some(model) = &mut self.model {
             result.clone()?;
             model.extend(index, sequence);
@@ -857,7 +877,7 @@ impl Durable {
         if self.consumers.iter().all(|consumer| consumer.delayed.is_empty()) {
             return Ok(());
         }
-        self.fixture.pass(NAK_DELAY).await;
+        self.fixture.advance_time(NAK_DELAY).await;
         self.receive_until(|session| {
             session.consumers.iter().filter(|consumer| !consumer.readers.is_empty()).find_map(
                 |consumer| {
@@ -884,7 +904,7 @@ impl Durable {
                 let expired = self.take_requeued(index, None);
                 self.consumers[index].stale.extend(expired);
             }
-            self.fixture.pass(self.ack_wait).await;
+            self.fixture.advance_time(self.ack_wait).await;
             self.extended_at = self.now();
         }
         Ok(())
@@ -896,7 +916,7 @@ impl Durable {
         while let Some(model) = self.model.as_mut().filter(|_| !remaining.is_zero()) {
             let step = model.next_deadline().map_or(remaining, |at| remaining.min(at - model.now));
             remaining -= step;
-            self.fixture.pass(step).await;
+            self.fixture.advance_time(step).await;
             for (index, sequence) in model.advance_to(model.now + step) {
                 let consumer = &mut self.consumers[index];
                 consumer.stale.extend(consumer.held.remove(&sequence));
@@ -909,7 +929,7 @@ impl Durable {
     async fn retire(&mut self, index: usize) -> Output {
         let consumer = &mut self.consumers[index];
         let retire = self.fixture.admin().retire(&consumer.spec.reference);
-        let result = self.fixture.within("retire", retire).await?;
+        let result = self.fixture.with_timeout("retire", retire).await?;
         consumer.retired = true;
         consumer.undecided.append(&mut consumer.exhausted);
         consumer.mark_all_stale();

@@ -1,11 +1,13 @@
 //! Randomized testing of a broker against an oracle: either a second broker or the [`model`].
 //!
-//! [`compare`] and [`compare_live`] run the same operations on two brokers, usually an adapter and the
+//! [`compare`] and [`compare_core`] run the same operations on two brokers, usually an adapter and
+//! the
 //! in-memory durable broker. Results, deliveries, counts and dead letters must be equal. A difference is a
-//! bug in one of them, or a freedom that the port contract should document.
+//! bug in one of them, or unspecified behaviour that the port contract should document.
 //!
 //! After each operation, both brokers are polled until they are idle and equal, or until the harness's
-//! [timeout](crate::suite::Harness::patience) expires. The contract leaves the following open, so it is not
+//! [timeout](crate::suite::Harness::operation_timeout) expires. The contract leaves the following
+//! open, so it is not
 //! compared:
 //!
 //! - which reader of a consumer or member of a queue group gets a message;
@@ -15,20 +17,20 @@
 
 mod driver;
 mod durable;
-mod live;
 pub mod model;
 mod oracle;
+mod pubsub;
 
 use mesh_core::port::Capability;
 
 pub use driver::Difference;
 pub use durable::{ExpectedLast, Operation, Target};
-pub use live::{LiveOperation, PublishMode, ReplyMode};
+pub use pubsub::{CoreOperation, PublishMode, ResponderMode};
 
 use crate::harness::Harness;
 
 /// The capabilities that [`compare`] requires. Others are compared if both brokers have them.
-pub const NEEDS: [Capability; 4] = [
+pub const REQUIRED_CAPABILITIES: [Capability; 4] = [
     Capability::DurableConsumers,
     Capability::Deduplication,
     Capability::Sequences,
@@ -45,7 +47,13 @@ pub async fn compare(
     operations: &[Operation],
 ) -> Result<(), Difference> {
     let mode = durable::Mode::Differential { expires: operations.contains(&Operation::Expire) };
-    driver::run::<durable::Durable>(&NEEDS, &[first, second], mode, operations).await
+    driver::run::<durable::DurableSession>(
+        &REQUIRED_CAPABILITIES,
+        &[first, second],
+        mode,
+        operations,
+    )
+    .await
 }
 
 /// Runs publish/subscribe and request operations against a new broker of each harness. Operations that
@@ -53,10 +61,10 @@ pub async fn compare(
 ///
 /// # Errors
 /// Returns the first [`Difference`].
-pub async fn compare_live(
+pub async fn compare_core(
     first: &dyn Harness,
     second: &dyn Harness,
-    operations: &[LiveOperation],
+    operations: &[CoreOperation],
 ) -> Result<(), Difference> {
-    driver::run::<live::Live>(&[], &[first, second], (), operations).await
+    driver::run::<pubsub::CoreSession>(&[], &[first, second], (), operations).await
 }

@@ -12,15 +12,15 @@ use mesh_core::port::Capability;
 
 use super::driver::{self, Difference};
 pub use super::durable::Operation;
-use super::durable::{Durable, Mode};
+use super::durable::{DurableSession, Mode};
 use crate::harness::Harness;
 
 /// The capabilities that [`check`] requires. Dead letters are checked if the broker has them.
-pub const NEEDS: [Capability; 5] = [
+pub const REQUIRED_CAPABILITIES: [Capability; 5] = [
     Capability::DurableConsumers,
     Capability::Deduplication,
     Capability::Sequences,
-    Capability::ClaimTimeout,
+    Capability::AckWait,
     Capability::DelayedNak,
 ];
 
@@ -29,5 +29,5 @@ pub const NEEDS: [Capability; 5] = [
 /// # Errors
 /// Returns the first [`Difference`].
 pub async fn check(harness: &dyn Harness, operations: &[Operation]) -> Result<(), Difference> {
-    driver::run::<Durable>(&NEEDS, &[harness], Mode::Model, operations).await
+    driver::run::<DurableSession>(&REQUIRED_CAPABILITIES, &[harness], Mode::Model, operations).await
 }

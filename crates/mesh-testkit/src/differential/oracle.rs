@@ -3,12 +3,12 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use mesh_core::dead_letter::DeadReason;
+use mesh_core::dead_letter::DeadLetterReason;
 use mesh_core::message::Message;
-use mesh_core::port::{Delivery, Reason, Verdict};
+use mesh_core::port::{AckKind, Delivery, Reason};
 use mesh_core::topology::{ConsumerSpec, StreamName};
 
-use crate::context::{CaseResult, ensure, ensure_eq, text};
+use crate::context::{CaseResult, ensure, ensure_eq, payload_text};
 
 /// The deduplication window. It is not a whole number of seconds, so no operation falls on its boundary.
 pub(super) const DEDUP_WINDOW: Duration = Duration::from_millis(60_500);
@@ -96,10 +96,11 @@ impl Model {
     pub(super) fn due(&self, index: usize) -> Vec<(u64, u32)> {
         let Some(consumer) = self.consumers.get(&index) else { return Vec::new() };
         let unacked = consumer.unacked.iter();
-        let redeliveries = unacked.filter(|(_, one)| !one.in_flight && one.deadline <= self.now);
-        let has_room = consumer.unacked.len() < consumer.spec.rules.max_ack_pending;
-        let next = self.undelivered(consumer).next().filter(|_| has_room);
-        let redeliveries = redeliveries.map(|(sequence, one)| (*sequence, one.attempts + 1));
+        let redeliveries =
+            unacked.filter(|(_, entry)| !entry.in_flight && entry.deadline <= self.now);
+        let has_capacity = consumer.unacked.len() < consumer.spec.config.max_ack_pending;
+        let next = self.undelivered(consumer).next().filter(|_| has_capacity);
+        let redeliveries = redeliveries.map(|(sequence, entry)| (*sequence, entry.attempts + 1));
         redeliveries.chain(next.map(|sequence| (sequence, 1))).collect()
     }
 
@@ -113,14 +114,14 @@ impl Model {
             "got sequence and attempt {found:?}, expected one of {due:?}"
         );
         let Some(consumer) = self.consumers.get_mut(&index) else { return Ok(()) };
-        let rules = consumer.spec.rules;
+        let rules = consumer.spec.config;
         ensure_eq!(
             (info.ack_wait, info.max_attempts),
             (Some(rules.ack_wait), rules.max_deliver),
             "limits"
         );
         let stream = self.streams.entry(consumer.spec.reference.stream).or_default();
-        let content = |message: &Message| (message.subject().clone(), text(message));
+        let content = |message: &Message| (message.subject().clone(), payload_text(message));
         let expected = stream.messages.get(&sequence).map(content);
         ensure_eq!(Some(content(delivery.message())), expected, "message");
         consumer.cursor = consumer.cursor.max(sequence);
@@ -134,22 +135,22 @@ impl Model {
         if let Some(consumer) = self.consumers.get_mut(&index)
             && let Some(unacked) = consumer.unacked.get_mut(&sequence)
         {
-            unacked.deadline = self.now + consumer.spec.rules.ack_wait;
+            unacked.deadline = self.now + consumer.spec.config.ack_wait;
         }
     }
 
-    pub(super) fn settle(&mut self, index: usize, sequence: u64, verdict: &Verdict) {
+    pub(super) fn settle(&mut self, index: usize, sequence: u64, ack_kind: &AckKind) {
         let Some(Consumer { spec, unacked, .. }) = self.consumers.get_mut(&index) else { return };
         let Some(Unacked { attempts, .. }) = unacked.remove(&sequence) else { return };
-        let (reason, error) = match verdict {
-            Verdict::Nak { delay } if spec.rules.max_deliver.is_none_or(|max| attempts < max) => {
+        let (reason, error) = match ack_kind {
+            AckKind::Nak { delay } if spec.config.max_deliver.is_none_or(|max| attempts < max) => {
                 let deadline = self.now + delay.unwrap_or_default();
                 unacked.insert(sequence, Unacked { attempts, in_flight: false, deadline });
                 return;
             }
-            Verdict::Nak { .. } => (Some(DeadReason::MaxDeliver), None),
-            Verdict::Terminate(reason) => (Some(reason.kind()), Some(reason)),
-            Verdict::Ack => (None, None),
+            AckKind::Nak { .. } => (Some(DeadLetterReason::MaxDeliver), None),
+            AckKind::Terminate(reason) => (Some(reason.kind()), Some(reason)),
+            AckKind::Ack => (None, None),
         };
         let messages = &mut self.streams.entry(spec.reference.stream).or_default().messages;
         // Only events are dead-lettered. The other stream is a work queue.
@@ -170,7 +171,7 @@ impl Model {
     /// Returns the next time at which an ack wait or nak delay ends.
     pub(super) fn next_deadline(&self) -> Option<Duration> {
         let unacked = self.consumers.values().flat_map(|consumer| consumer.unacked.values());
-        unacked.map(|one| one.deadline).filter(|deadline| *deadline > self.now).min()
+        unacked.map(|entry| entry.deadline).filter(|deadline| *deadline > self.now).min()
     }
 
     /// Sets the time. Returns the consumer and sequence of each delivery whose ack wait expired.
@@ -178,12 +179,14 @@ impl Model {
         self.now = now;
         let mut expired = Vec::new();
         for (index, consumer) in &self.consumers {
-            let late =
-                consumer.unacked.iter().filter(|(_, one)| one.in_flight && one.deadline <= now);
+            let late = consumer
+                .unacked
+                .iter()
+                .filter(|(_, entry)| entry.in_flight && entry.deadline <= now);
             expired.extend(late.map(|(sequence, _)| (*index, *sequence)));
         }
         for (index, sequence) in &expired {
-            self.settle(*index, *sequence, &Verdict::Nak { delay: None });
+            self.settle(*index, *sequence, &AckKind::Nak { delay: None });
         }
         expired
     }
@@ -193,9 +196,9 @@ pub(super) fn describe_dead_letter(
     consumer: &str,
     message: &Message,
     attempts: Option<u64>,
-    reason: DeadReason,
+    reason: DeadLetterReason,
     error: Option<&Reason>,
 ) -> String {
-    let (body, error) = (text(message), error.map_or("", Reason::as_str));
+    let (body, error) = (payload_text(message), error.map_or("", Reason::as_str));
     format!("{consumer} {body:?} after {attempts:?} attempts, {reason} {error:?}")
 }

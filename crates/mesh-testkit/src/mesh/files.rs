@@ -1,87 +1,92 @@
+//! Loads and composes the mesh file and manifests of a test mesh.
+
 use std::path::Path;
 
-use mesh_control::compose::{self, Composition, More, Refused, Source};
-use mesh_core::manifest::{MeshFile, Problem, Problems};
+use mesh_control::compose::{self, ComposeOptions, Composition, RejectedManifest, Source};
+use mesh_core::manifest::{Diagnostic, Diagnostics, MeshFile};
 use mesh_core::port::TransportError;
 use mesh_core::topology::Account;
 use mesh_transport_mem::User;
 
-/// Why a mesh was not raised. What a file is to blame for names that file, line and column.
+/// An error from creating a [`TestMesh`](super::TestMesh). Validation errors include the file, line
+/// and column.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
-pub enum RaiseError {
-    /// The mesh file is wrong.
+pub enum SetupError {
+    /// The mesh file is invalid.
     #[error("{0}")]
-    Mesh(Problems),
-    /// Manifests are refused; in production their modules would have no account.
-    #[error("{}", lines(.0))]
-    Manifests(Vec<Problem>),
-    /// The mesh file can't be read.
-    #[error("{file}: {error}")]
-    Unread {
-        /// Which.
+    Mesh(Diagnostics),
+    /// Some manifests are invalid. In production, their modules would get no broker user.
+    #[error("{}", join_lines(.0))]
+    Manifests(Vec<Diagnostic>),
+    /// The mesh file cannot be read.
+    #[error("cannot read {file}: {error}")]
+    Read {
+        /// The path of the file.
         file: String,
-        /// Why.
+        /// The I/O error.
         #[source]
         error: std::io::Error,
     },
-    /// The broker in memory refuses it.
+    /// The in-memory broker rejected the configuration.
     #[error(transparent)]
     Broker(#[from] TransportError),
 }
 
-fn lines(problems: &[Problem]) -> String {
-    let lines: Vec<String> = problems.iter().map(ToString::to_string).collect();
+fn join_lines(diagnostics: &[Diagnostic]) -> String {
+    let lines: Vec<String> = diagnostics.iter().map(ToString::to_string).collect();
     lines.join("\n")
 }
 
-/// Composes these files, none of which may be refused.
+/// Composes the files, and fails if any manifest is invalid.
 pub(super) fn compose(
     mesh: Source<'_>,
     manifests: &[Source<'_>],
-) -> Result<Composition, RaiseError> {
-    let composed = Composition::of(mesh, manifests, &More::default()).map_err(RaiseError::Mesh)?;
-    let refused = composed.refused().iter();
-    let problems: Vec<Problem> =
-        refused.flat_map(|refused: &Refused| refused.problems.clone()).collect();
-    if problems.is_empty() { Ok(composed) } else { Err(RaiseError::Manifests(problems)) }
+) -> Result<Composition, SetupError> {
+    let composed =
+        Composition::new(mesh, manifests, &ComposeOptions::default()).map_err(SetupError::Mesh)?;
+    let refused = composed.rejected().iter();
+    let diagnostics: Vec<Diagnostic> =
+        refused.flat_map(|refused: &RejectedManifest| refused.diagnostics.clone()).collect();
+    if diagnostics.is_empty() { Ok(composed) } else { Err(SetupError::Manifests(diagnostics)) }
 }
 
-/// Composes a mesh file and the manifests that it names, which lie beside it.
-pub(super) fn read(path: &Path) -> Result<Composition, RaiseError> {
+/// Reads and composes a mesh file and its manifests, whose paths are relative to the mesh file.
+pub(super) fn read(path: &Path) -> Result<Composition, SetupError> {
     let name = path.display().to_string();
     let text = std::fs::read_to_string(path)
-        .map_err(|error| RaiseError::Unread { file: name.clone(), error })?;
-    let file = MeshFile::parse(&name, &text).map_err(RaiseError::Mesh)?;
-    let folder = path.parent().unwrap_or(Path::new(""));
-    let (mut found, mut unread) = (Vec::new(), Vec::new());
+        .map_err(|error| SetupError::Read { file: name.clone(), error })?;
+    let file = MeshFile::parse(&name, &text).map_err(SetupError::Mesh)?;
+    let directory = path.parent().unwrap_or(Path::new(""));
+    let (mut manifests, mut unreadable) = (Vec::new(), Vec::new());
     for (index, assignment) in file.assignments.iter().enumerate() {
-        let path = folder.join(&assignment.manifest);
-        let shown = path.display().to_string();
+        let path = directory.join(&assignment.manifest);
+        let display_path = path.display().to_string();
         match std::fs::read_to_string(&path) {
-            Ok(text) => found.push((shown, text)),
+            Ok(text) => manifests.push((display_path, text)),
             Err(error) => {
-                unread.push(file.unreadable_manifest(index, &shown, &error.to_string()));
+                unreadable.push(file.unreadable_manifest(index, &display_path, &error.to_string()));
             }
         }
     }
-    if !unread.is_empty() {
-        return Err(RaiseError::Manifests(unread));
+    if !unreadable.is_empty() {
+        return Err(SetupError::Manifests(unreadable));
     }
-    let sources: Vec<Source<'_>> = found.iter().map(|(file, text)| Source { file, text }).collect();
+    let sources: Vec<Source<'_>> =
+        manifests.iter().map(|(file, text)| Source { file, text }).collect();
     compose(Source { file: &name, text: &text }, &sources)
 }
 
-/// A composition's user as the broker in memory has it, for
-/// [`InMemoryMesh::reload`](mesh_transport_mem::InMemoryMesh::reload). Nothing for one in an account that is no
-/// part of the mesh's own.
+/// Converts a composed user for [`InMemoryMesh::reload`](mesh_transport_mem::InMemoryMesh::reload).
+///
+/// Returns `None` if the user's account does not exist in the in-memory broker.
 #[must_use]
-pub fn user(user: &compose::User) -> Option<User> {
+pub fn in_memory_user(user: &compose::User) -> Option<User> {
     let account = match user.account() {
         compose::Account::Bus => Account::Bus,
         compose::Account::Edge => Account::Edge,
-        // Who has no part in the mesh is in an account without its streams.
-        compose::Account::Mesh | compose::Account::Backbone => Account::Whole,
+        // Users that do not take part in the mesh are in accounts without its streams.
+        compose::Account::Mesh | compose::Account::Backbone => Account::Single,
         _ => return None,
     };
     Some(User {

@@ -1,26 +1,27 @@
-//! A whole mesh in memory for the tests of who embeds one: publish, let all settle, assert.
+//! An in-memory mesh for testing application modules.
 //!
-//! [`TestMesh`] is raised from *your* mesh file and manifests, so that whoever may not do something in
-//! production may not do it here. Your modules register their handlers as they do in production; then the test
-//! publishes, [settles](TestMesh::settle), and asks what became of each message. Time is virtual: five tries with
-//! their waits take a millisecond. Nothing sleeps, and on tokio's current-thread runtime, which `#[tokio::test]`
-//! is, the same test does the same each time.
+//! [`TestMesh`] is built from your mesh file and manifests, so it enforces the same permissions as
+//! production. A test registers handlers, publishes events, calls [`settle`](TestMesh::settle) and
+//! then makes assertions on the returned [`History`].
+//!
+//! Time is virtual, so retries with backoff complete immediately. Tests are deterministic on
+//! tokio's current-thread runtime, which is the default of `#[tokio::test]`.
 //!
 //! ```
-//! use mesh_core::dead_letter::DeadReason;
+//! use mesh_core::dead_letter::DeadLetterReason;
 //! use mesh_sdk::{Broker, HandlerError, ReceivedEvent, SubscribeError};
 //! use mesh_testkit::mesh::{Source, TestMesh};
 //!
-//! // What a service does on any mesh: production hands it a broker that was dialled.
+//! // Production code calls this with a broker that is connected to NATS or RabbitMQ.
 //! async fn serve(mail: &Broker) -> Result<(), SubscribeError> {
-//!     let letter = |order: ReceivedEvent| async move {
+//!     let handler = |order: ReceivedEvent| async move {
 //!         let to: String = order.decode()?;
 //!         if to.is_empty() {
 //!             return Err(HandlerError::retry("no address yet"));
 //!         }
 //!         Ok(())
 //!     };
-//!     mail.subscribe("shop.order.placed", letter).await
+//!     mail.subscribe("shop.order.placed", handler).await
 //! }
 //!
 //! # #[tokio::main(flavor = "current_thread")]
@@ -33,7 +34,7 @@
 //!     ]";
 //! let shop = "name = 'shop'\nversion = '1'\nemits = ['order.placed']";
 //! let mail = "name = 'mail'\nversion = '1'\nconsumes = ['shop.order.*']";
-//! let mesh = TestMesh::raise(
+//! let mesh = TestMesh::from_sources(
 //!     Source { file: "mesh.toml", text: mesh },
 //!     &[Source { file: "shop.toml", text: shop }, Source { file: "mail.toml", text: mail }],
 //! )
@@ -42,17 +43,17 @@
 //!
 //! let shop = mesh.broker("shop");
 //! let bob = shop.publish("order.placed", "bob").await?;
-//! let nobody = shop.publish("order.placed", "").await?;
-//! let settled = mesh.settle().await;
+//! let empty = shop.publish("order.placed", "").await?;
+//! let history = mesh.settle().await;
 //!
-//! settled.event(&bob.id).assert_handled_by(&["mail"]);
-//! settled.event(&nobody.id).assert_dead_at("mail", DeadReason::Terminated);
-//! assert_eq!(settled.event(&nobody.id).attempts("mail"), 5);
+//! history.event(&bob.id).assert_handled_by(&["mail"]);
+//! history.event(&empty.id).assert_dead_lettered("mail", DeadLetterReason::Terminated);
+//! assert_eq!(history.event(&empty.id).attempts("mail"), 5);
 //! # Ok(())
 //! # }
 //! ```
 //!
-//! An assertion that fails prints the trace of the event, with the virtual time and actor of each entry:
+//! A failed assertion prints the trace of the event, with the virtual time and actor of each entry:
 //!
 //! ```text
 //! handled by: none; expected: audit, mail
@@ -64,21 +65,23 @@
 //!   audit on n1 consumes it and is not running in this test
 //! ```
 //!
-//! # What it waits for
+//! # Limits of `settle`
 //!
-//! [`settle`](TestMesh::settle) lets every task run, moves time to whatever is due next, and returns once nothing
-//! that was published waits at a module that is running here, no handler is busy and no call is open. It
-//! knows tokio's tasks and the [clock](TestMesh::clock), on which whatever a handler waits for must be. A handler
-//! that waits for a socket, a thread or tokio's own timers is not waited for: give it a stand-in for the world
-//! outside. One that never returns is told as such, with what it holds.
+//! [`settle`](TestMesh::settle) runs all ready tasks and advances the [clock](TestMesh::clock) to
+//! the next timer. It returns when no running module has pending events, active handlers or open
+//! requests.
+//!
+//! Handlers must use the mesh's clock for delays. `settle` cannot wait for sockets, threads or
+//! tokio's timers, so replace external services with fakes. If a handler never returns, `settle`
+//! panics and lists the pending events.
 
-pub mod beds;
+pub mod harnesses;
 
 mod files;
-mod settled;
+mod history;
 mod test_mesh;
 
-pub use files::{RaiseError, user};
+pub use files::{SetupError, in_memory_user};
+pub use history::{EventTrace, History};
 pub use mesh_control::compose::Source;
-pub use settled::{EventTrace, Settled};
 pub use test_mesh::TestMesh;

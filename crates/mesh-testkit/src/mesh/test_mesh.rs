@@ -1,3 +1,5 @@
+//! An in-memory mesh with a manual clock and an event log.
+
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::pin::pin;
@@ -15,18 +17,20 @@ use mesh_sdk::Broker;
 use mesh_transport_mem::{InMemoryDurableBroker, InMemoryMesh};
 use parking_lot::Mutex;
 
-use super::files::{self, RaiseError};
-use super::settled::{Backlog, Settled};
+use super::files::{self, SetupError};
+use super::history::{Backlog, History};
 use crate::clock::{ManualClock, run_ready_tasks};
 use crate::faults::{Faults, Plan};
 use crate::fixtures::{module_name, node};
 use crate::trace::{EventLog, TraceEvent, TraceKind};
 
-/// How far [`TestMesh::settle`] moves time before it says that something never ends.
-const LONGEST: Duration = Duration::from_secs(24 * 60 * 60);
+/// The longest virtual time that [`TestMesh::settle`] and [`TestMesh::run_until`] wait before they
+/// panic.
+const MAX_VIRTUAL_TIME: Duration = Duration::from_secs(24 * 60 * 60);
 
-/// A mesh in memory, with the users and grants that its files compose to and a clock that moves when told. See
-/// the [module](super).
+/// An in-memory mesh with a manual clock and the users and permissions that its files define.
+///
+/// See the [module documentation](super) for an example.
 #[derive(Debug)]
 pub struct TestMesh {
     clock: ManualClock,
@@ -40,32 +44,36 @@ pub struct TestMesh {
 }
 
 impl TestMesh {
-    /// Raises the mesh that these files describe.
+    /// Creates a mesh from the text of a mesh file and its manifests.
     ///
     /// # Errors
-    /// [`RaiseError`], where a file is wrong: with its name, line and column. A manifest that would be refused
-    /// alone in production is an error here, since a test would miss its module.
-    pub async fn raise(mesh: Source<'_>, manifests: &[Source<'_>]) -> Result<Self, RaiseError> {
-        Self::of(files::compose(mesh, manifests)?).await
+    /// Returns a [`SetupError`] if any file is invalid. Production skips an invalid manifest, but
+    /// here it is an error, because the test would otherwise run without that module.
+    pub async fn from_sources(
+        mesh: Source<'_>,
+        manifests: &[Source<'_>],
+    ) -> Result<Self, SetupError> {
+        Self::from_composition(files::compose(mesh, manifests)?).await
     }
 
-    /// Raises the mesh of this file, with the manifests that it names beside it.
+    /// Creates a mesh from a mesh file and the manifests that it refers to.
     ///
     /// # Errors
-    /// As [`raise`](Self::raise), and where a file can't be read.
-    pub async fn read(mesh: impl AsRef<Path>) -> Result<Self, RaiseError> {
-        Self::of(files::read(mesh.as_ref())?).await
+    /// Returns a [`SetupError`] if any file is invalid or cannot be read.
+    pub async fn from_file(mesh: impl AsRef<Path>) -> Result<Self, SetupError> {
+        Self::from_composition(files::read(mesh.as_ref())?).await
     }
 
-    /// Raises what was composed already: without what is [refused](Composition::refused), as in production.
+    /// Creates a mesh from a composition. As in production, modules with invalid manifests are left
+    /// out.
     ///
     /// # Errors
-    /// [`RaiseError::Broker`].
-    pub async fn of(composition: Composition) -> Result<Self, RaiseError> {
+    /// Returns [`SetupError::Broker`] if the in-memory broker rejects the configuration.
+    pub async fn from_composition(composition: Composition) -> Result<Self, SetupError> {
         let clock = ManualClock::new();
         let broker = InMemoryDurableBroker::builder(Arc::new(clock.clone())).seed(1).build();
-        let mesh = InMemoryMesh::raise_on(broker, composition.mesh().clone()).await?;
-        mesh.reload(composition.users().iter().filter_map(files::user))?;
+        let mesh = InMemoryMesh::start_on(broker, composition.mesh().clone()).await?;
+        mesh.reload(composition.users().iter().filter_map(files::in_memory_user))?;
         Ok(Self {
             clock,
             mesh,
@@ -77,8 +85,10 @@ impl TestMesh {
         })
     }
 
-    /// The same mesh, on whose connections goes wrong what `plan` says: what a module sees of it is in the
-    /// record. Say so before the first broker is asked for.
+    /// Injects the faults of `plan` into the mesh's connections. The event log records each
+    /// operation as the module sees it.
+    ///
+    /// Call this before the first call to [`broker`](Self::broker).
     ///
     /// ```
     /// use mesh_testkit::faults::Plan;
@@ -96,20 +106,21 @@ impl TestMesh {
     /// #     Source { file: "shop.toml", text: "name = 'shop'\nversion = '1'\nemits = ['sold']" },
     /// #     Source { file: "mail.toml", text: "name = 'mail'\nversion = '1'\nconsumes = ['shop.*']" },
     /// # ];
-    /// // The broker never hears that mail is done, the first time.
-    /// let plan = "seed = 1\n[[rule]]\nfault = 'drop'\non = ['settle']\nof = 'mail.*'\ntimes = 1";
-    /// let mesh = TestMesh::raise(mesh, &manifests).await?.with_faults(Plan::from_toml(plan)?);
-    /// let ran = tokio::sync::watch::Sender::new(0);
+    /// // Drop the first acknowledgement from mail.
+    /// let rule = "fault = 'drop'\non = ['settle']\nprincipal = 'mail.*'\ntimes = 1";
+    /// let plan = Plan::from_toml(&format!("seed = 1\n[[rule]]\n{rule}"))?;
+    /// let mesh = TestMesh::from_sources(mesh, &manifests).await?.with_faults(plan);
+    /// let calls = tokio::sync::watch::Sender::new(0);
     /// let handler = move |_| {
-    ///     ran.send_modify(|times| *times += 1);
-    ///     assert_eq!(*ran.borrow(), 1, "an id is handled once");
+    ///     calls.send_modify(|count| *count += 1);
+    ///     assert_eq!(*calls.borrow(), 1, "duplicates are filtered out");
     ///     std::future::ready(Ok(()))
     /// };
     /// mesh.broker("mail").subscribe("shop.sold", handler).await?;
     /// let sold = mesh.broker("shop").publish("sold", &()).await?;
-    /// let settled = mesh.settle().await;
-    /// settled.event(&sold.id).assert_handled_by(&["mail"]);
-    /// assert_eq!(settled.event(&sold.id).attempts("mail"), 2); // it came again
+    /// let history = mesh.settle().await;
+    /// history.event(&sold.id).assert_handled_by(&["mail"]);
+    /// assert_eq!(history.event(&sold.id).attempts("mail"), 2); // redelivered
     /// # Ok(())
     /// # }
     /// ```
@@ -119,36 +130,41 @@ impl TestMesh {
         self
     }
 
-    /// What is at work of a [plan](Self::with_faults), and what it has done so far.
+    /// Returns the fault injector, which records the faults of the [plan](Self::with_faults) that
+    /// have fired.
     #[must_use]
     pub fn faults(&self) -> &Faults {
         &self.faults
     }
 
-    /// What the files compose to.
+    /// Returns the composition of the mesh file and manifests.
     #[must_use]
     pub fn composition(&self) -> &Composition {
         &self.composition
     }
 
-    /// The mesh below, to revoke users of, reload, or read streams as the controller.
+    /// Returns the underlying mesh, for example to revoke users or to read streams as the
+    /// controller.
     #[must_use]
     pub fn mesh(&self) -> &InMemoryMesh {
         &self.mesh
     }
 
-    /// The clock. [`settle`](Self::settle) moves it; [`advance`](ManualClock::advance) does too.
+    /// Returns the manual clock. [`settle`](Self::settle) advances it, and a test can also call
+    /// [`advance`](ManualClock::advance).
     #[must_use]
     pub fn clock(&self) -> &ManualClock {
         &self.clock
     }
 
-    /// The broker of this module, which runs on one node: the same one each time. It is built with the module's
-    /// manifest, as in production.
+    /// Returns the broker of a module that runs on exactly one node.
+    ///
+    /// The broker is built from the module's manifest, as in production. Repeated calls return the
+    /// same broker.
     ///
     /// # Panics
-    /// If the mesh has no such module, or it runs on several nodes: then name one with
-    /// [`broker_on`](Self::broker_on).
+    /// Panics if the module does not exist or runs on several nodes. For a module on several nodes,
+    /// use [`broker_on`](Self::broker_on).
     #[track_caller]
     #[must_use]
     pub fn broker(&self, module: &str) -> Broker {
@@ -157,24 +173,24 @@ impl TestMesh {
         match nodes.as_slice() {
             [node] => self.broker_on(node, module),
             nodes => fail(&format!(
-                "{module} runs on {} nodes, so name one: broker_on(…, {module:?}), of: {}",
+                "{module} runs on {} nodes; call broker_on(node, {module:?}) with one of: {}",
                 nodes.len(),
                 nodes.join(", ")
             )),
         }
     }
 
-    /// The broker of this module on this node: the same one each time.
+    /// Returns the broker of a module on the given node. Repeated calls return the same broker.
     ///
     /// # Panics
-    /// If it does not run there.
+    /// Panics if the module is not assigned to that node.
     #[track_caller]
     #[must_use]
-    pub fn broker_on(&self, on: &str, module: &str) -> Broker {
+    pub fn broker_on(&self, node_name: &str, module: &str) -> Broker {
         let assigned = self.assigned(module);
-        let instance = Instance { node: node(on), module: module_name(module) };
+        let instance = Instance { node: node(node_name), module: module_name(module) };
         if !assigned.nodes.contains(&instance.node) {
-            fail(&format!("{module} does not run on {on} by the mesh file"));
+            fail(&format!("the mesh file does not assign {module} to {node_name}"));
         }
         let mut brokers = self.brokers.lock();
         if let Some(broker) = brokers.get(&instance) {
@@ -182,13 +198,13 @@ impl TestMesh {
         }
         let connection = match self.connect(instance.clone().into()) {
             Ok(connection) => connection,
-            Err(error) => fail(&format!("{instance} can't connect: {error}")),
+            Err(error) => fail(&format!("cannot connect as {instance}: {error}")),
         };
         let seed = brokers.len() as u64;
         let builder = Broker::builder(connection).manifest(&assigned.manifest).seed(seed);
         match builder.build() {
             Ok(broker) => brokers.entry(instance).or_insert(broker).clone(),
-            Err(error) => fail(&format!("the broker of {instance}: {error}")),
+            Err(error) => fail(&format!("cannot build the broker of {instance}: {error}")),
         }
     }
 
@@ -199,74 +215,84 @@ impl TestMesh {
             None => {
                 let all = self.composition.mesh().modules();
                 let all: Vec<&str> = all.map(|module| module.manifest.name.as_str()).collect();
-                fail(&format!("there is no module {module}; there are: {}", all.join(", ")))
+                fail(&format!("unknown module {module}; expected one of: {}", all.join(", ")))
             }
         }
     }
 
-    /// A connection of `principal` with the rights of its user; what passes is told to the record. For a person
-    /// who asks, or a module whose broker is built otherwise than [`broker`](Self::broker) does.
+    /// Connects as `principal` with its production permissions, and records its operations in the
+    /// event log.
+    ///
+    /// Use this to act as a person, or to build a module's broker with custom options.
     ///
     /// # Errors
-    /// `Denied` for who has no user by the files.
+    /// Returns `Denied` if the files define no user for the principal.
     pub fn connect(&self, principal: Principal) -> Result<Connection, TransportError> {
         Ok(self.faults.wrap_logged(self.mesh.connect(principal)?, &self.log))
     }
 
-    /// Lets everything that was begun come to its end, and says what became of it. Time moves as far as it must.
+    /// Runs all tasks and advances time until the mesh is idle, then returns its history.
     ///
     /// # Panics
-    /// If something never ends: nothing is due that could end it, or it goes on for a day of virtual time. The
-    /// message says what.
-    pub async fn settle(&self) -> Settled {
-        let until = self.clock.monotonic().saturating_add(LONGEST);
+    /// Panics if work is pending but no timer is set, or if the mesh is still busy after a day of
+    /// virtual time. The message lists the pending work.
+    pub async fn settle(&self) -> History {
+        let deadline = self.clock.monotonic().saturating_add(MAX_VIRTUAL_TIME);
         loop {
-            self.run_dry().await;
+            self.run_until_idle().await;
             let backlogs = self.backlogs().await;
             let requests = self.log.read(open_requests);
             let is_idle = requests == 0 && !backlogs.iter().any(|backlog| backlog.is_running);
-            if let Some(due) = self.clock.next_due().filter(|due| !is_idle && *due <= until) {
+            if let Some(due) = self.clock.next_deadline().filter(|due| !is_idle && *due <= deadline)
+            {
                 self.clock.advance(due - self.clock.monotonic()).await;
                 continue;
             }
             self.log_dead_letters().await;
-            let mut steps = self.log.read(<[_]>::to_vec);
-            // The entry with the result follows each of these.
-            steps.retain(|step| !matches!(step.kind, TraceKind::Appending));
-            let settled = Settled { steps, backlogs, mesh: self.composition.mesh().clone() };
+            let mut entries = self.log.read(<[_]>::to_vec);
+            // Each `Appending` entry is followed by an entry with the result, which is sufficient
+            // here.
+            entries.retain(|entry| !matches!(entry.kind, TraceKind::Appending));
+            let history = History { entries, backlogs, mesh: self.composition.mesh().clone() };
             assert!(
                 is_idle,
                 "the mesh does not settle ({requests} open requests); \
-                 is a handler waiting for something other than the mesh's clock?\n{settled}"
+                 is a handler waiting for something other than the mesh's clock?\n{history}"
             );
-            return settled;
+            return history;
         }
     }
 
-    /// Waits for `work` to end, moving time as far as it must: for a call that may wait for its time to be over, or
-    /// a `close`. Awaited as it is, what nobody answers would wait for a clock that nobody moves.
+    /// Awaits `future` while advancing time.
+    ///
+    /// Use this for operations that may wait on the clock, such as `close` or a call that times
+    /// out. Awaiting them directly would hang, because the manual clock does not advance on its
+    /// own.
     ///
     /// # Panics
-    /// If nothing is due that could end it, or it goes on for a day of virtual time.
-    pub async fn until<F: Future>(&self, work: F) -> F::Output {
-        let mut work = pin!(work);
-        let until = self.clock.monotonic().saturating_add(LONGEST);
+    /// Panics if the future is pending but no timer is set, or if it is still pending after a day
+    /// of virtual time.
+    pub async fn run_until<F: Future>(&self, future: F) -> F::Output {
+        let mut future = pin!(future);
+        let deadline = self.clock.monotonic().saturating_add(MAX_VIRTUAL_TIME);
         loop {
-            if let Either::Left((done, _)) = select(work.as_mut(), pin!(self.run_dry())).await {
-                return done;
+            if let Either::Left((output, _)) =
+                select(future.as_mut(), pin!(self.run_until_idle())).await
+            {
+                return output;
             }
-            let Some(due) = self.clock.next_due().filter(|due| *due <= until) else {
-                fail("what is waited for never ends: nothing is due on the mesh's clock")
+            let Some(due) = self.clock.next_deadline().filter(|due| *due <= deadline) else {
+                fail("the future cannot complete: no timer is due on the mesh's clock")
             };
-            let moving = pin!(self.clock.advance(due - self.clock.monotonic()));
-            if let Either::Left((done, _)) = select(work.as_mut(), moving).await {
-                return done;
+            let advancing = pin!(self.clock.advance(due - self.clock.monotonic()));
+            if let Either::Left((output, _)) = select(future.as_mut(), advancing).await {
+                return output;
             }
         }
     }
 
-    /// Lets tasks run until nothing more happens at this time.
-    async fn run_dry(&self) {
+    /// Runs tasks, without advancing time, until they add no more log entries.
+    async fn run_until_idle(&self) {
         loop {
             let before = self.log.read(<[_]>::len);
             run_ready_tasks().await;
@@ -280,12 +306,14 @@ impl TestMesh {
     async fn backlogs(&self) -> Vec<Backlog> {
         let mut all = Vec::new();
         for instance in self.composition.mesh().instances() {
-            let of = ConsumerRef::new(StreamName::Events, instance.consumer());
+            let consumer = ConsumerRef::new(StreamName::Events, instance.consumer());
             let Ok(administration) = self.mesh.controller().administration() else { continue };
-            // One that consumes nothing has no consumer.
-            let Ok(Some(state)) = administration.inspect_consumer(&of).await else { continue };
-            let is_running = state.is_read == Some(true) || state.in_flight.unwrap_or(0) > 0;
-            let pending = state.owed();
+            // A module that consumes no events has no consumer.
+            let Ok(Some(state)) = administration.inspect_consumer(&consumer).await else {
+                continue;
+            };
+            let is_running = state.has_subscriber == Some(true) || state.in_flight.unwrap_or(0) > 0;
+            let pending = state.backlog();
             all.extend((pending > 0).then_some(Backlog { instance, pending, is_running }));
         }
         all
@@ -303,8 +331,9 @@ impl TestMesh {
             };
             *self.dead_letters.lock() = next;
             let Ok(letter) = DeadLetter::parse(&stored.message) else { continue };
-            let mut of = self.composition.mesh().instances();
-            let Some(instance) = of.find(|i| i.consumer() == letter.consumer.consumer) else {
+            let mut instances = self.composition.mesh().instances();
+            let Some(instance) = instances.find(|i| i.consumer() == letter.consumer.consumer)
+            else {
                 continue;
             };
             let subject =
@@ -325,7 +354,7 @@ fn open_requests(log: &[TraceEvent]) -> usize {
 }
 
 #[track_caller]
-#[expect(clippy::panic, reason = "an assertion of a test")]
-fn fail(why: &str) -> ! {
-    panic!("{why}")
+#[expect(clippy::panic, reason = "test assertion")]
+fn fail(message: &str) -> ! {
+    panic!("{message}")
 }

@@ -1,3 +1,5 @@
+//! The traits through which the key-value suite starts a store and connects to it.
+
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -6,89 +8,89 @@ use mesh_core::store::{BucketName, KeyValue};
 
 use crate::suite::{Hook, StartError};
 
-/// Something that some cases need done to a store, and that not every harness can do.
+/// An optional harness feature. Cases that need a missing one are skipped.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
-pub enum StateHook {
-    /// [`StateBed::open_small`].
-    Small,
-    /// [`StateBed::backlog`].
-    Backlog,
-    /// [`StateBed::take_away`].
-    TakeAway,
+pub enum StoreHook {
+    /// [`TestStore::open_small`].
+    SmallBucket,
+    /// [`TestStore::watch_capacity`].
+    WatchCapacity,
+    /// [`TestStore::make_unavailable`].
+    Outage,
 }
 
-impl From<StateHook> for Hook {
-    fn from(hook: StateHook) -> Self {
+impl From<StoreHook> for Hook {
+    fn from(hook: StoreHook) -> Self {
         match hook {
-            StateHook::Small => Self::SmallBucket,
-            StateHook::Backlog => Self::Backlog,
-            StateHook::TakeAway => Self::TakeAway,
+            StoreHook::SmallBucket => Self::SmallBucket,
+            StoreHook::WatchCapacity => Self::WatchCapacity,
+            StoreHook::Outage => Self::Outage,
         }
     }
 }
 
-/// What a store's author writes for the suite: how to get a store.
+/// Starts stores for the suite. Each key-value backend implements it.
 #[async_trait]
-pub trait StateHarness: Send + Sync {
-    /// A fresh store. Nothing of one bed is seen in another.
+pub trait StoreHarness: Send + Sync {
+    /// Starts an empty store that is isolated from all others.
     ///
     /// # Errors
-    /// Whatever kept it from starting; the case fails with it.
-    async fn start(&self) -> Result<Arc<dyn StateBed>, StartError>;
+    /// Any error fails the case.
+    async fn start(&self) -> Result<Arc<dyn TestStore>, StartError>;
 
-    /// Whether its beds have this hook. None unless told.
-    fn offers(&self, _hook: StateHook) -> bool {
+    /// Returns whether the stores support `hook`. Default: `false`.
+    fn supports(&self, _hook: StoreHook) -> bool {
         false
     }
 
-    /// A short lifetime. Where time can be moved it costs nothing; where it can't, choose the shortest
-    /// that the store keeps. One second unless told.
-    fn lifetime(&self) -> Duration {
+    /// Returns the TTL of entries that must expire during a case. With a real clock, use the
+    /// shortest TTL that the store supports. Default: 1 s.
+    fn ttl(&self) -> Duration {
         Duration::from_secs(1)
     }
 
-    /// How long a case waits for one event before it fails, in real time.
-    fn patience(&self) -> Duration {
+    /// Returns the real-time limit for one operation. Default: 10 s.
+    fn operation_timeout(&self) -> Duration {
         Duration::from_secs(10)
     }
 }
 
-/// One running store.
+/// A running store under test.
 #[async_trait]
-pub trait StateBed: Send + Sync {
-    /// A handle of that bucket, which is made if it is not there: through a connection of its own, where
-    /// there are connections.
+pub trait TestStore: Send + Sync {
+    /// Opens a bucket, and creates it if necessary. If the store has connections, each call uses a
+    /// new one.
     ///
     /// # Errors
-    /// Whatever kept it from being opened; the case fails with it.
+    /// Any error fails the case.
     async fn open(&self, bucket: &BucketName) -> Result<Arc<dyn KeyValue>, StartError>;
 
-    /// A handle of a bucket that takes at least two entries of 256 bytes, and less than a thousand. Only
-    /// where the harness [offers](StateHarness::offers) it.
+    /// Opens a bucket that holds at least two and fewer than 1,000 entries of 256 bytes. Only
+    /// called if the harness [supports](StoreHarness::supports) it.
     ///
     /// # Errors
-    /// Whatever kept it from being opened; the case fails with it.
+    /// Any error fails the case.
     async fn open_small(&self, bucket: &BucketName) -> Result<Arc<dyn KeyValue>, StartError> {
         let _ = bucket;
         Err(Hook::SmallBucket.to_string().into())
     }
 
-    /// Returns when the store's time has grown by `span`: moves its clock, or really waits.
-    async fn pass(&self, span: Duration) {
-        tokio::time::sleep(span).await;
+    /// Advances the store's time by `duration`. Default: sleeps.
+    async fn advance_time(&self, duration: Duration) {
+        tokio::time::sleep(duration).await;
     }
 
-    /// How many changes, at most, an idle watcher of a bucket may be behind before its watch ends. Only
-    /// where the harness [offers](StateHarness::offers) it.
-    fn backlog(&self) -> usize {
+    /// Returns the number of changes that an idle watcher can lag behind before its watch ends.
+    /// Only called if the harness [supports](StoreHarness::supports) it.
+    fn watch_capacity(&self) -> usize {
         0
     }
 
-    /// Takes the store away from all handles, as its end or a lost network would. Only where the harness
-    /// [offers](StateHarness::offers) it.
-    async fn take_away(&self) {}
+    /// Makes the store unavailable to all handles, like a crash or a network failure. Only called
+    /// if the harness [supports](StoreHarness::supports) it.
+    async fn make_unavailable(&self) {}
 
-    /// Stops it.
+    /// Stops the store.
     async fn stop(&self) {}
 }

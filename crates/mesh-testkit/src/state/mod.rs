@@ -1,90 +1,92 @@
-//! The suite of stores of shared state: every bullet of
-//! [`KeyValue`](mesh_core::store::KeyValue) as a case.
+//! The conformance suite for key-value stores: one case for each guarantee of
+//! [`KeyValue`](mesh_core::store::KeyValue).
 //!
 //! ```
 //! use std::sync::Arc;
 //!
 //! use async_trait::async_trait;
 //! use mesh_core::store::{BucketName, KeyValue};
-//! use mesh_testkit::state::{self, StateBed, StateHarness};
+//! use mesh_testkit::state::{self, StoreHarness, TestStore};
 //! use mesh_testkit::suite::{Outcome, StartError};
 //!
-//! struct Mine;
+//! struct MyHarness;
 //!
 //! #[async_trait]
-//! impl StateHarness for Mine {
-//!     async fn start(&self) -> Result<Arc<dyn StateBed>, StartError> {
-//!         Err("a store of one's own is started here".into())
+//! impl StoreHarness for MyHarness {
+//!     async fn start(&self) -> Result<Arc<dyn TestStore>, StartError> {
+//!         Err("start your store here".into())
 //!     }
 //! }
 //!
 //! # tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(async {
-//! let report = state::run(&Mine).await;
-//! let tried = report.rows().iter().filter(|(_, outcome)| !matches!(outcome, Outcome::Untried(_)));
-//! assert_eq!(report.failures().count(), tried.count());
+//! let report = state::run(&MyHarness).await;
+//! let rows = report.rows().iter();
+//! let executed = rows.filter(|(_, outcome)| !matches!(outcome, Outcome::MissingHook(_)));
+//! assert_eq!(report.failures().count(), executed.count());
 //! # });
 //! ```
 
-mod bench;
 mod cases;
+mod fixture;
 mod harness;
 
 use crate::context::CaseResult;
 use crate::suite::{Outcome, Report, execute};
 
-use bench::Bench;
-pub use harness::{StateBed, StateHarness, StateHook};
+use fixture::StoreFixture;
+pub use harness::{StoreHarness, StoreHook, TestStore};
 
-type Run = for<'a> fn(&'a Bench) -> std::pin::Pin<Box<dyn Future<Output = CaseResult> + Send + 'a>>;
+type CaseFn =
+    for<'a> fn(&'a StoreFixture) -> std::pin::Pin<Box<dyn Future<Output = CaseResult> + Send + 'a>>;
 
-/// One bullet of the contract and its proof.
+/// A conformance case, which tests one guarantee of the key-value contract.
 #[derive(Debug, Clone, Copy)]
-pub struct StateCase {
+pub struct StoreCase {
     name: &'static str,
-    hook: Option<StateHook>,
-    run: Run,
+    hook: Option<StoreHook>,
+    run: CaseFn,
 }
 
-impl StateCase {
-    /// The name: the first word of the bullet.
+impl StoreCase {
+    /// Returns the name by which the contract cites this case.
     #[must_use]
     pub fn name(&self) -> &'static str {
         self.name
     }
 
-    /// What its harness must be able to do beyond starting a store.
+    /// Returns the optional harness feature that the case requires.
     #[must_use]
-    pub fn hook(&self) -> Option<StateHook> {
+    pub fn hook(&self) -> Option<StoreHook> {
         self.hook
     }
 }
 
-/// A case named like its function, perhaps with what it needs.
+/// Declares a case named after its function: `case!(f)` or `case!(f, by Hook)`.
 macro_rules! case {
     ($run:ident) => {
-        $crate::state::StateCase {
+        $crate::state::StoreCase {
             name: stringify!($run),
             hook: None,
-            run: |bench| Box::pin($run(bench)),
+            run: |fixture| Box::pin($run(fixture)),
         }
     };
     ($run:ident, by $hook:ident) => {
-        $crate::state::StateCase { hook: Some($crate::state::StateHook::$hook), ..case!($run) }
+        $crate::state::StoreCase { hook: Some($crate::state::StoreHook::$hook), ..case!($run) }
     };
 }
 
 use case;
 
-/// Every case, in the order of the contract.
-pub fn cases() -> impl Iterator<Item = StateCase> {
+/// Returns every case, in contract order.
+pub fn cases() -> impl Iterator<Item = StoreCase> {
     cases::CASES.iter().copied()
 }
 
-/// Runs every case, one after another, each with a store of its own.
+/// Runs every case, one after another, each against a new store.
 ///
-/// Cases that need what the harness does not offer are shown as
-/// [`Untried`](Outcome::Untried) and are not run.
-pub async fn run(harness: &dyn StateHarness) -> Report {
+/// Cases that need an unsupported hook are skipped and reported as
+/// [`MissingHook`](Outcome::MissingHook).
+pub async fn run(harness: &dyn StoreHarness) -> Report {
     let mut rows = Vec::new();
     for case in cases() {
         rows.push((case.name, run_case(harness, &case).await));
@@ -93,16 +95,17 @@ pub async fn run(harness: &dyn StateHarness) -> Report {
 }
 
 /// Runs one case.
-pub async fn run_case(harness: &dyn StateHarness, case: &StateCase) -> Outcome {
-    if let Some(hook) = case.hook.filter(|hook| !harness.offers(*hook)) {
-        return Outcome::Untried(hook.into());
+pub async fn run_case(harness: &dyn StoreHarness, case: &StoreCase) -> Outcome {
+    if let Some(hook) = case.hook.filter(|hook| !harness.supports(*hook)) {
+        return Outcome::MissingHook(hook.into());
     }
-    let bed = match harness.start().await {
-        Ok(bed) => bed,
-        Err(error) => return Outcome::Failed(format!("no store: {error}")),
+    let store = match harness.start().await {
+        Ok(store) => store,
+        Err(error) => return Outcome::Failed(format!("cannot start the store: {error}")),
     };
-    let bench = Bench::new(bed, harness.lifetime(), harness.patience());
-    let outcome = execute((case.run)(&bench), harness.patience() * 6, Outcome::Passed).await;
-    bench.stop().await;
+    let fixture = StoreFixture::new(store, harness.ttl(), harness.operation_timeout());
+    let outcome =
+        execute((case.run)(&fixture), harness.operation_timeout() * 6, Outcome::Passed).await;
+    fixture.stop().await;
     outcome
 }

@@ -6,12 +6,13 @@ use proptest::sample::select;
 use super::envelopes::{id, realm};
 use super::{mailbox_bytes, raw_json, subject, text};
 
-/// What a gateway vouches for, with any of its optional parts.
+/// Generates the metadata that a gateway adds to a request, with any combination of optional
+/// fields.
 fn local_meta() -> impl Strategy<Value = LocalMeta<'static>> {
     let texts = || prop::option::of(text(0..=8));
     let parts = (realm(), select(Profile::ALL), texts(), texts(), texts());
     parts
-        .prop_filter_map("never", |(realm, profile, msg_id, key, trace_id)| {
+        .prop_filter_map("always valid", |(realm, profile, msg_id, key, trace_id)| {
             let mut meta = template()?.mx?;
             (meta.from_realm, meta.incoming_profile) = (realm, profile);
             meta.msg_id = msg_id.map(Into::into);
@@ -22,15 +23,16 @@ fn local_meta() -> impl Strategy<Value = LocalMeta<'static>> {
         .boxed()
 }
 
-/// A request with all its parts, to be filled in.
+/// Returns a request with every required field, for the caller to overwrite.
 fn template() -> Option<InternalRequest<'static>> {
     const TEXT: &[u8] = br#"{"correlationId":"c","replyTo":"a",
         "_mx":{"fromRealm":"r","incomingProfile":"mxenv1"}}"#;
     InternalRequest::decode(TEXT, TEXT.len()).ok()
 }
 
-/// The text of a message, where it leaves room for one object around it.
-fn envelope_as_it_came() -> impl Strategy<Value = RawJson<'static>> {
+/// Generates the JSON of a message that stays within the depth limit when nested in one more
+/// object.
+fn raw_envelope() -> impl Strategy<Value = RawJson<'static>> {
     mailbox_bytes()
         .prop_filter_map("too deep", |bytes| {
             let text = String::from_utf8(bytes).ok()?;
@@ -40,15 +42,15 @@ fn envelope_as_it_came() -> impl Strategy<Value = RawJson<'static>> {
         .boxed()
 }
 
-/// Any request to a component, with or without what the gateway vouches for.
+/// Generates requests to a component, with or without gateway metadata.
 pub fn internal_request() -> impl Strategy<Value = InternalRequest<'static>> {
-    let more = (prop::option::of(local_meta()), prop::option::of(envelope_as_it_came()));
-    (id(), subject(), raw_json(), more)
-        .prop_filter_map("never", |(id, to, params, more)| {
+    let optional = (prop::option::of(local_meta()), prop::option::of(raw_envelope()));
+    (id(), subject(), raw_json(), optional)
+        .prop_filter_map("always valid", |(id, to, params, optional)| {
             let mut request = template()?;
             request.correlation_id = id.into();
             (request.reply_to, request.params) = (to, params);
-            (request.mx, request.envelope) = more;
+            (request.mx, request.envelope) = optional;
             Some(request)
         })
         .boxed()

@@ -1,7 +1,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use mesh_core::manifest::{EventPattern, MeshFile, ModuleManifest, ToolRef};
-use mesh_core::name::{EventName, ModuleName, ProvisionName, ToolName, folded};
+use mesh_core::name::{EventName, ModuleName, ProvisionName, ToolName, fold_name};
 use mesh_core::provision::is_reserved_tool;
 use mesh_core::topology::MeshSubject;
 use proptest::prelude::*;
@@ -14,7 +14,7 @@ use super::{
     tool_name,
 };
 
-/// Any pattern of events: with stars, a `>` or AMQP's `#` at its end, or one event exactly.
+/// Generates event patterns: exact names, or patterns with `*` and an optional trailing `>` or `#`.
 pub fn event_pattern() -> impl Strategy<Value = EventPattern> {
     let star = || Just("*".to_owned());
     let module = prop_oneof![3 => module_name().prop_map(|name| name.to_string()), 1 => star()];
@@ -23,7 +23,7 @@ pub fn event_pattern() -> impl Strategy<Value = EventPattern> {
     pattern_of(module, tokens)
 }
 
-/// A pattern over [`few_modules`] and [`few_events`].
+/// Generates patterns over [`few_modules`] and [`few_events`].
 pub fn few_patterns() -> impl Strategy<Value = EventPattern> {
     let star = || Just("*".to_owned());
     let module = prop_oneof![2 => few_modules().prop_map(|name| name.to_string()), 1 => star()];
@@ -37,19 +37,19 @@ fn pattern_of(
     tokens: impl Strategy<Value = Vec<String>>,
 ) -> impl Strategy<Value = EventPattern> {
     let tail = select(&["", "", ".>", ".#"][..]);
-    let some = (module, tokens, tail).prop_filter_map("too long", |(module, tokens, tail)| {
+    let specific = (module, tokens, tail).prop_filter_map("too long", |(module, tokens, tail)| {
         let tail = if tokens.is_empty() && tail.is_empty() { ".>" } else { tail };
         let tokens = std::iter::once(module).chain(tokens).collect::<Vec<_>>();
         EventPattern::new(&format!("{}{tail}", tokens.join("."))).ok()
     });
     let all = select(&[">", "#", "*.>"][..])
-        .prop_filter_map("never", |text| EventPattern::new(text).ok());
-    prop_oneof![9 => some, 1 => all]
+        .prop_filter_map("always valid", |text| EventPattern::new(text).ok());
+    prop_oneof![9 => specific, 1 => all]
 }
 
-/// What a manifest says beside its name, as it is written.
+/// The contents of a manifest before it is written as TOML.
 #[derive(Debug, Clone)]
-pub(super) struct Draft {
+pub(super) struct ManifestDraft {
     pub(super) name: ModuleName,
     pub(super) version: String,
     pub(super) emits: Vec<EventName>,
@@ -57,18 +57,18 @@ pub(super) struct Draft {
     pub(super) calls: Vec<ToolRef>,
     pub(super) tools: BTreeMap<ToolName, Table>,
     pub(super) provides: Vec<(ProvisionName, Vec<String>)>,
-    pub(super) requires: Vec<Requires>,
+    pub(super) requires: Vec<Requirement>,
 }
 
 #[derive(Debug, Clone)]
-pub(super) struct Requires {
+pub(super) struct Requirement {
     pub(super) provision: ProvisionName,
     pub(super) from: Option<ModuleName>,
     pub(super) contributes: Option<&'static str>,
 }
 
-impl Draft {
-    pub(super) fn written(&self, layout: Layout) -> TomlText<ModuleManifest> {
+impl ManifestDraft {
+    pub(super) fn to_toml(&self, layout: Layout) -> TomlText<ModuleManifest> {
         let mut values: Table =
             vec![("name", quoted(self.name.as_str())), ("version", quoted(&self.version))];
         let arrays = [
@@ -86,10 +86,10 @@ impl Draft {
         });
         let requires = self.requires.iter().map(|required| {
             let from = required.from.iter().map(|from| ("from", quoted(from.as_str())));
-            let adds = required.contributes.iter();
-            let adds = adds.map(|table| ("contributes", (*table).to_owned()));
+            let contributions = required.contributes.iter();
+            let contributions = contributions.map(|table| ("contributes", (*table).to_owned()));
             let provision = ("provision", quoted(required.provision.as_str()));
-            std::iter::once(provision).chain(from).chain(adds).collect()
+            std::iter::once(provision).chain(from).chain(contributions).collect()
         });
         let tables = [
             ("tools", tools.collect()),
@@ -98,15 +98,15 @@ impl Draft {
         ];
         let text = document(layout, &values, &tables);
         let file = format!("{}.toml", self.name);
-        TomlText::sound(text, |text| ModuleManifest::parse(&file, text))
+        TomlText::parse_valid(text, |text| ModuleManifest::parse(&file, text))
     }
 }
 
-/// Tools of a module under these names, with any of a tool's optional keys.
+/// Generates a module's tools with these names and any combination of optional keys.
 pub(super) fn tools(
     names: impl Strategy<Value = ToolName>,
 ) -> impl Strategy<Value = BTreeMap<ToolName, Table>> {
-    let names = names.prop_filter("the controller's", |name| !is_reserved_tool(name.as_str()));
+    let names = names.prop_filter("reserved tool", |name| !is_reserved_tool(name.as_str()));
     let schema = select(
         &[
             "{}",
@@ -122,37 +122,37 @@ pub(super) fn tools(
         let mut table: Table = vec![("description", quoted(&description))];
         table.extend(input.map(|schema| ("input", schema.to_owned())));
         table.extend(output.map(|schema| ("output", schema.to_owned())));
-        table.extend(repeatable.map(|yes| ("repeatable", yes.to_string())));
+        table.extend(repeatable.map(|repeatable| ("repeatable", repeatable.to_string())));
         table.extend(timeout.map(|timeout| ("timeout", quoted(timeout))));
         table
     });
     prop::collection::btree_map(names, rest, 0..=3).prop_map(|mut tools| {
         let mut seen = BTreeSet::new();
-        tools.retain(|name, _| seen.insert(folded(name.as_str())));
+        tools.retain(|name, _| seen.insert(fold_name(name.as_str())));
         tools
     })
 }
 
-/// These without those that fold together with one before: a manifest may not have both.
-pub(super) fn told_apart(events: BTreeSet<EventName>) -> BTreeSet<EventName> {
+/// Removes events whose names collide after folding, which a manifest may not contain.
+pub(super) fn without_name_collisions(events: BTreeSet<EventName>) -> BTreeSet<EventName> {
     let mut seen = BTreeSet::new();
-    events.into_iter().filter(|event| seen.insert(folded(event.as_str()))).collect()
+    events.into_iter().filter(|event| seen.insert(fold_name(event.as_str()))).collect()
 }
 
-/// What a consumer adds to what it requires.
+/// Generates the optional `contributes` table of a requirement.
 pub(super) fn contributes() -> impl Strategy<Value = Option<&'static str>> {
     let tables = &["{}", "{ schema = \"mail\", sizes = [1, 2.5], deep = { on = true } }"][..];
     prop::option::of(select(tables))
 }
 
-/// A module's manifest with any of its optional parts, in wide names: it agrees with itself, and
-/// with no other.
+/// Generates manifests with arbitrary names and any combination of optional sections. Each is valid
+/// on its own, but may refer to modules that do not exist.
 pub fn module_manifest() -> impl Strategy<Value = TomlText<ModuleManifest>> {
     let consumes = event_pattern().prop_map(|pattern| pattern.to_string());
     let call = (module_name(), tool_name()).prop_map(|(module, tool)| ToolRef { module, tool });
-    let call = call.prop_filter("the controller's", |call| !is_reserved_tool(call.tool.as_str()));
+    let call = call.prop_filter("reserved tool", |call| !is_reserved_tool(call.tool.as_str()));
     let events = (
-        prop::collection::btree_set(event_name(), 0..=3).prop_map(told_apart),
+        prop::collection::btree_set(event_name(), 0..=3).prop_map(without_name_collisions),
         prop::collection::btree_set(consumes, 0..=3),
     );
     let fields = prop::collection::btree_set(line(8), 0..=3);
@@ -174,12 +174,12 @@ pub fn module_manifest() -> impl Strategy<Value = TomlText<ModuleManifest>> {
         };
         let (provides, requires) = provisions;
         let provides = provides.into_iter().map(|(name, fields)| (name, Vec::from_iter(fields)));
-        let requires = requires.into_iter().map(|(provision, (from, contributes))| Requires {
+        let requires = requires.into_iter().map(|(provision, (from, contributes))| Requirement {
             provision,
             from,
             contributes,
         });
-        let draft = Draft {
+        let draft = ManifestDraft {
             emits: events.0.into_iter().filter(fits).collect(),
             consumes: Vec::from_iter(events.1),
             calls: calls.into_iter().filter(|tool| tool.module != name).collect(),
@@ -189,16 +189,17 @@ pub fn module_manifest() -> impl Strategy<Value = TomlText<ModuleManifest>> {
             name,
             version,
         };
-        draft.written(layout)
+        draft.to_toml(layout)
     })
 }
 
-/// A mesh file with any of its optional parts: it agrees with itself, and perhaps with no manifest.
+/// Generates mesh files with any combination of optional sections. Each is valid on its own; no
+/// matching manifests are generated.
 pub fn mesh_file() -> impl Strategy<Value = TomlText<MeshFile>> {
     let nodes = || prop::collection::btree_set(node_name(), 0..=3);
     let modules = prop::collection::btree_map(module_name(), nodes(), 0..=4);
     let call = (module_name(), tool_name()).prop_map(|(module, tool)| ToolRef { module, tool });
-    let call = call.prop_filter("the controller's", |call| !is_reserved_tool(call.tool.as_str()));
+    let call = call.prop_filter("reserved tool", |call| !is_reserved_tool(call.tool.as_str()));
     let access = prop::option::of(prop::collection::vec(call, 0..=3));
     let people = prop::collection::btree_map(person_name(), access, 0..=3);
     let all = (nodes(), modules, people, layout());
@@ -221,7 +222,7 @@ pub(super) fn assignment<'a, N: ToString + 'a>(
     ]
 }
 
-/// Somebody who may call these tools, or everything.
+/// Returns the table of a person who may call `tools`, or of an administrator if it is `None`.
 pub(super) fn person(name: &str, tools: Option<&[ToolRef]>) -> Table {
     let access = match tools {
         Some(tools) => ("tools", strings(tools)),
@@ -239,10 +240,10 @@ pub(super) fn file<'a, N: AsRef<str> + 'a>(
     let nodes = nodes.into_iter().map(|node| vec![("name", quoted(node.as_ref()))]);
     let tables =
         [("nodes", Vec::from_iter(nodes)), ("assignments", assignments), ("people", people)];
-    // `nodes` must be there, and in sections nothing says that there are none.
+    // `nodes` is required, and the `[[nodes]]` syntax cannot express an empty array.
     let mut text = document(layout, &Table::new(), &tables);
     if !text.contains("nodes]]") && !text.starts_with("nodes") {
         text.insert_str(0, "nodes = []\n");
     }
-    TomlText::sound(text, |text| MeshFile::parse("mesh.toml", text))
+    TomlText::parse_valid(text, |text| MeshFile::parse("mesh.toml", text))
 }

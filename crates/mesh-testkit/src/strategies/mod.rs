@@ -1,10 +1,11 @@
-//! Proptest strategies. Each gives values that are valid by construction, and comes wide, for finding
-//! what a parser forgets, or `few_…`, from an alphabet so small that values meet: match, collide,
-//! repeat. `…_spelt` gives a value with one of the texts that mean it.
+//! Proptest strategies that generate valid values of the mesh's types.
+//!
+//! Most strategies cover the whole grammar of their type, in order to find parser bugs. Those named
+//! `few_*` use a small alphabet, so that generated values often match or collide. Those named
+//! `*_with_text` return a value together with one of the strings that parse to it.
 
 mod bindings;
 mod credentials;
-mod damage;
 mod envelopes;
 mod events;
 mod internal;
@@ -12,6 +13,7 @@ mod legacy;
 mod manifests;
 mod meshes;
 mod messages;
+mod mutations;
 mod names;
 mod operations;
 mod permissions;
@@ -26,29 +28,29 @@ mod uris;
 pub use bindings::{binding_pattern, few_bindings};
 pub use credentials::{
     bootstrap_document, broker_host, broker_url, credential, enrolment_token, fingerprint,
-    fingerprint_spelt, fingerprints, login,
+    fingerprint_with_text, fingerprints, login,
 };
-pub use damage::mutated_bytes;
 pub use envelopes::{envelope, fault, few_envelopes, msg_type, mx_principal};
 pub use events::{event, event_id, extra_headers, trace_context};
 pub use internal::internal_request;
 pub use legacy::{legacy_event, legacy_reply, legacy_request, mailbox_bytes};
 pub use manifests::{event_pattern, few_patterns, mesh_file, module_manifest};
-pub use meshes::{MeshText, mesh};
+pub use meshes::{GeneratedMesh, mesh};
 pub use messages::{header_name, header_value, headers, message, publish_id};
+pub use mutations::mutated_bytes;
 pub use names::{
     command_name, consumer_name, event_name, few_events, few_modules, few_nodes, few_tools,
     instance_name, module_name, node_name, person_name, principal, provision_name, queue_group,
     realm_name, seat_name, token_id, tool_name, user_name,
 };
-pub use operations::{lapsing_steps, live_steps, operations, steps};
+pub use operations::{core_operations, durable_operations, expiring_operations, model_operations};
 pub use permissions::{permissions, rules};
 pub use plans::fault_plan;
 pub use provisions::{few_provision_keys, grant_request, granted, provision_key, withdraw_request};
-pub use subjects::{few_filters, few_subjects, filter, filter_around, subject};
+pub use subjects::{few_filters, few_subjects, filter, subject, subject_and_filter};
 pub use texts::{json_object, json_text, raw_json, text, timestamp};
 pub use toml_text::TomlText;
 pub use topologies::{consumer_ref, stream_name, topology};
 pub use uris::{
-    accepts_path, emits_path, few_paths, mx_path, mx_uri, mx_uri_forms, mx_uri_spelt, plane,
+    accepts_path, emits_path, few_paths, mx_path, mx_uri, mx_uri_forms, mx_uri_with_text, plane,
 };

@@ -6,7 +6,7 @@ use mesh_core::name::{
 use mesh_core::port::QueueGroup;
 use proptest::prelude::*;
 
-/// What nodes, modules and tools may not be called, as it nearly is: with a character more, a character less, a prefix.
+/// Valid names that differ only slightly from reserved ones.
 const NEARLY_RESERVED: &[&str] = &[
     "event",
     "events-",
@@ -30,7 +30,8 @@ const NEARLY_RESERVED: &[&str] = &[
     "controllers",
 ];
 
-/// `[a-z0-9][a-z0-9-]{0,62}`: short, any length, the longest, and what is nearly reserved.
+/// Generates `[a-z0-9][a-z0-9-]{0,62}`, with a bias towards short, maximum-length and nearly
+/// reserved names.
 fn label() -> impl Strategy<Value = String> {
     prop_oneof![
         6 => "[a-z0-9][a-z0-9-]{0,7}",
@@ -40,7 +41,7 @@ fn label() -> impl Strategy<Value = String> {
     ]
 }
 
-/// `[A-Za-z0-9][A-Za-z0-9_-]{0,62}`, as [`label`].
+/// Generates `[A-Za-z0-9][A-Za-z0-9_-]{0,62}`, with the same bias as [`label`].
 fn word() -> impl Strategy<Value = String> {
     prop_oneof![
         6 => "[A-Za-z0-9][A-Za-z0-9_-]{0,7}",
@@ -52,129 +53,129 @@ fn word() -> impl Strategy<Value = String> {
     ]
 }
 
-/// What `check` makes of texts of this shape; those it refuses, reserved or too long, are drawn again.
-fn checked<T, E>(
+/// Parses generated strings, and discards those that are reserved or too long.
+fn parsed<T, E>(
     shape: impl Strategy<Value = String>,
-    check: fn(String) -> Result<T, E>,
+    parse: fn(String) -> Result<T, E>,
 ) -> impl Strategy<Value = T>
 where
     T: std::fmt::Debug,
 {
-    shape.prop_filter_map("reserved or too long", move |text| check(text).ok())
+    shape.prop_filter_map("reserved or too long", move |text| parse(text).ok())
 }
 
-/// One of these literals.
+/// Parses one of the given literals.
 fn one_of<T, E>(
     texts: &'static [&'static str],
-    check: fn(String) -> Result<T, E>,
+    parse: fn(String) -> Result<T, E>,
 ) -> impl Strategy<Value = T>
 where
     T: std::fmt::Debug,
 {
-    checked(prop::sample::select(texts).prop_map(str::to_owned), check)
+    parsed(prop::sample::select(texts).prop_map(str::to_owned), parse)
 }
 
-/// Any node's name.
+/// Generates node names.
 pub fn node_name() -> impl Strategy<Value = NodeName> {
-    checked(label(), NodeName::new)
+    parsed(label(), NodeName::new)
 }
 
-/// One of three nodes.
+/// Generates one of three node names.
 pub fn few_nodes() -> impl Strategy<Value = NodeName> {
     one_of(&["n1", "n2", "edge"], NodeName::new)
 }
 
-/// Any module's name.
+/// Generates module names.
 pub fn module_name() -> impl Strategy<Value = ModuleName> {
-    checked(label(), ModuleName::new)
+    parsed(label(), ModuleName::new)
 }
 
-/// One of three modules.
+/// Generates one of three module names.
 pub fn few_modules() -> impl Strategy<Value = ModuleName> {
     one_of(&["mail", "crm", "shop"], ModuleName::new)
 }
 
-/// Any person's name.
+/// Generates person names.
 pub fn person_name() -> impl Strategy<Value = PersonName> {
-    checked(label(), PersonName::new)
+    parsed(label(), PersonName::new)
 }
 
-/// Any tool's name.
+/// Generates tool names.
 pub fn tool_name() -> impl Strategy<Value = ToolName> {
-    checked(word(), ToolName::new)
+    parsed(word(), ToolName::new)
 }
 
-/// One of three tools.
+/// Generates one of three tool names.
 pub fn few_tools() -> impl Strategy<Value = ToolName> {
     one_of(&["send", "read", "provision_grant"], ToolName::new)
 }
 
-/// Any command's name.
+/// Generates command names.
 pub fn command_name() -> impl Strategy<Value = CommandName> {
-    checked(word(), CommandName::new)
+    parsed(word(), CommandName::new)
 }
 
-/// Any event's name: one to four tokens, now and then of the 200 bytes that are the most.
+/// Generates event names of one to four tokens, occasionally with the maximum length of 200 bytes.
 pub fn event_name() -> impl Strategy<Value = EventName> {
     let tokens = prop::collection::vec(word(), 1..=4);
     let longest = "[A-Za-z0-9]{63}\\.[A-Za-z0-9]{63}\\.[A-Za-z0-9]{63}\\.[A-Za-z0-9]{8}";
     let any = prop_oneof![19 => tokens.prop_map(|tokens| tokens.join(".")), 1 => longest];
-    checked(any, EventName::new)
+    parsed(any, EventName::new)
 }
 
-/// One of four events, one below another.
+/// Generates one of four event names, of which one is a prefix of another.
 pub fn few_events() -> impl Strategy<Value = EventName> {
     one_of(&["sold", "sold.out", "left", "a"], EventName::new)
 }
 
-/// Any name of a controller or a gateway.
+/// Generates instance names for controllers and gateways.
 pub fn instance_name() -> impl Strategy<Value = InstanceName> {
-    checked(label(), InstanceName::new)
+    parsed(label(), InstanceName::new)
 }
 
-/// Any name of something that is provided.
+/// Generates provision names.
 pub fn provision_name() -> impl Strategy<Value = ProvisionName> {
-    checked(label(), ProvisionName::new)
+    parsed(label(), ProvisionName::new)
 }
 
-/// Any name of a seat.
+/// Generates seat names.
 pub fn seat_name() -> impl Strategy<Value = SeatName> {
-    checked(label(), SeatName::new)
+    parsed(label(), SeatName::new)
 }
 
-/// Any user of a broker, as it is composed: one label or two.
+/// Generates broker user names of one or two labels.
 pub fn user_name() -> impl Strategy<Value = UserName> {
     let two = (label(), label()).prop_map(|(first, second)| format!("{first}.{second}"));
-    checked(prop_oneof![1 => label(), 3 => two], UserName::new)
+    parsed(prop_oneof![1 => label(), 3 => two], UserName::new)
 }
 
-/// Any enrolment token's id.
+/// Generates enrolment token IDs.
 pub fn token_id() -> impl Strategy<Value = TokenId> {
-    checked(label(), TokenId::new)
+    parsed(label(), TokenId::new)
 }
 
-/// Any realm's name: one to four labels of any script.
+/// Generates realm names of one to four labels, including Unicode.
 pub fn realm_name() -> impl Strategy<Value = RealmName> {
     let plain = "[a-z]{1,8}(\\.[a-z]{2,5}){0,2}";
     let wide = "[^\\s\\p{C}./*>#%]{1,12}(\\.[^\\s\\p{C}./*>#%]{1,6}){0,3}";
-    checked(prop_oneof![plain, wide], RealmName::new)
+    parsed(prop_oneof![plain, wide], RealmName::new)
 }
 
-/// A module's consumer, or the one consumer of a stream.
+/// Generates the consumer names of modules, nodes, the controller and the builder.
 pub fn consumer_name() -> impl Strategy<Value = ConsumerName> {
-    let of_module = (node_name(), module_name())
-        .prop_map(|(node, module)| ConsumerName::of_module(&node, &module));
-    let of_node = node_name().prop_map(|node| ConsumerName::of_node(&node));
+    let module_consumer = (node_name(), module_name())
+        .prop_map(|(node, module)| ConsumerName::for_module(&node, &module));
+    let node_consumer = node_name().prop_map(|node| ConsumerName::for_node(&node));
     let fixed = one_of(&["controller", "builder"], ConsumerName::new);
-    prop_oneof![3 => of_module, 1 => of_node, 1 => fixed]
+    prop_oneof![3 => module_consumer, 1 => node_consumer, 1 => fixed]
 }
 
-/// Any queue group.
+/// Generates queue group names.
 pub fn queue_group() -> impl Strategy<Value = QueueGroup> {
-    checked("[A-Za-z0-9_-]{1,127}", QueueGroup::new)
+    parsed("[A-Za-z0-9_-]{1,127}", QueueGroup::new)
 }
 
-/// Any principal.
+/// Generates principals of every kind.
 pub fn principal() -> impl Strategy<Value = Principal> {
     prop_oneof![
         4 => (node_name(), module_name())

@@ -1,10 +1,12 @@
-use mesh_core::dead_letter::DeadReason;
+use mesh_core::dead_letter::DeadLetterReason;
 use proptest::collection::vec;
 use proptest::option::weighted;
 use proptest::prelude::*;
 use proptest::sample::{Index, select};
 
-use crate::differential::{ExpectedLast, LiveOperation, Operation, PublishMode, ReplyMode, Target};
+use crate::differential::{
+    CoreOperation, ExpectedLast, Operation, PublishMode, ResponderMode, Target,
+};
 
 fn event() -> impl Strategy<Value = Target> {
     prop_oneof![2 => Just(Target::Sold), 1 => Just(Target::Left)]
@@ -20,8 +22,13 @@ fn append(to: Target, restricted: bool) -> Operation {
 
 /// Generates the operations on readers and deliveries, which both oracles support.
 fn consumer_operation() -> impl Strategy<Value = Operation> {
-    let reason =
-        select(&[DeadReason::Terminated, DeadReason::Undecodable, DeadReason::Unverifiable][..]);
+    let reason = select(
+        &[
+            DeadLetterReason::Terminated,
+            DeadLetterReason::Undecodable,
+            DeadLetterReason::Unverifiable,
+        ][..],
+    );
     let delay = weighted(0.4, select(&[1_u8, 7, 40][..]));
     // Half of them select the oldest delivery, so that some messages use up their attempts.
     let held = || prop_oneof![Just(0), any::<u8>()];
@@ -55,8 +62,8 @@ fn with_retirement(
     })
 }
 
-/// Generates about `max` operations at most for [`model::check`](crate::model::check).
-pub fn operations(max: usize) -> impl Strategy<Value = Vec<Operation>> {
+/// Generates up to roughly `max` operations for [`model::check`](crate::model::check).
+pub fn model_operations(max: usize) -> impl Strategy<Value = Vec<Operation>> {
     let to = select(&[Target::Sold, Target::Left, Target::Report][..]);
     let operation = prop_oneof![
         6 => (to, weighted(0.4, 0..3_u8))
@@ -89,13 +96,14 @@ fn differential_operation() -> impl Strategy<Value = Operation> {
     ]
 }
 
-/// Generates about `max` operations at most for [`compare`](crate::differential::compare).
-pub fn steps(max: usize) -> impl Strategy<Value = Vec<Operation>> {
+/// Generates up to roughly `max` operations for [`compare`](crate::differential::compare).
+pub fn durable_operations(max: usize) -> impl Strategy<Value = Vec<Operation>> {
     with_retirement(differential_operation(), max)
 }
 
-/// Like [`steps`], with one or two [`Operation::Expire`]. Each takes two seconds on a real broker.
-pub fn lapsing_steps(max: usize) -> impl Strategy<Value = Vec<Operation>> {
+/// Like [`durable_operations`], with one or two [`Operation::Expire`]. Each takes two seconds on a
+/// real broker.
+pub fn expiring_operations(max: usize) -> impl Strategy<Value = Vec<Operation>> {
     (vec(differential_operation(), 1..=max), vec(any::<Index>(), 1..=2)).prop_map(
         |(mut all, positions)| {
             for position in positions {
@@ -106,8 +114,8 @@ pub fn lapsing_steps(max: usize) -> impl Strategy<Value = Vec<Operation>> {
     )
 }
 
-/// Generates up to `max` operations for [`compare_live`](crate::differential::compare_live).
-pub fn live_steps(max: usize) -> impl Strategy<Value = Vec<LiveOperation>> {
+/// Generates up to `max` operations for [`compare_core`](crate::differential::compare_core).
+pub fn core_operations(max: usize) -> impl Strategy<Value = Vec<CoreOperation>> {
     use PublishMode::{Oversized, ReplyAndRequireReceiver, ReservedHeader, ReservedReply};
     let mode = prop_oneof![
         5 => Just(PublishMode::Plain),
@@ -116,19 +124,19 @@ pub fn live_steps(max: usize) -> impl Strategy<Value = Vec<LiveOperation>> {
         2 => select(&[ReplyAndRequireReceiver, ReservedReply, ReservedHeader, Oversized][..]),
     ];
     let reply = prop_oneof![
-        2 => Just(ReplyMode::Reply),
-        1 => select(&[ReplyMode::Ignore, ReplyMode::Late, ReplyMode::Oversized][..]),
+        2 => Just(ResponderMode::Reply),
+        1 => select(&[ResponderMode::Ignore, ResponderMode::Late, ResponderMode::Oversized][..]),
     ];
     let index = any::<u8>;
     let operation = prop_oneof![
         8 => any::<(u8, u8, Option<u8>)>()
-            .prop_map(|(by, filter, group)| LiveOperation::Subscribe { by, filter, group }),
-        4 => (index(), index()).prop_map(|(by, tool)| LiveOperation::Serve { by, tool }),
-        3 => index().prop_map(|open| LiveOperation::Drop { open }),
-        14 => (index(), index(), mode).prop_map(|(by, to, mode)| LiveOperation::Publish { by, to, mode }),
-        6 => (index(), index(), reply).prop_map(|(by, tool, reply)| LiveOperation::Request { by, tool, reply }),
-        1 => index().prop_map(|by| LiveOperation::Close { by }),
-        2 => index().prop_map(|by| LiveOperation::Reconnect { by }),
+            .prop_map(|(by, filter, group)| CoreOperation::Subscribe { by, filter, group }),
+        4 => (index(), index()).prop_map(|(by, tool)| CoreOperation::Serve { by, tool }),
+        3 => index().prop_map(|open| CoreOperation::Drop { open }),
+        14 => (index(), index(), mode).prop_map(|(by, to, mode)| CoreOperation::Publish { by, to, mode }),
+        6 => (index(), index(), reply).prop_map(|(by, tool, reply)| CoreOperation::Request { by, tool, reply }),
+        1 => index().prop_map(|by| CoreOperation::Close { by }),
+        2 => index().prop_map(|by| CoreOperation::Reconnect { by }),
     ];
     vec(operation, 1..=max)
 }

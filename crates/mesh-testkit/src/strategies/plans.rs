@@ -6,39 +6,48 @@ use proptest::prelude::*;
 use super::few_filters;
 use crate::faults::{Fault, InjectionPoint, Plan, Rate, Rule};
 
-/// A span of whole milliseconds, a few seconds at most.
-fn span() -> impl Strategy<Value = Duration> {
+/// Generates whole milliseconds below five seconds.
+fn duration() -> impl Strategy<Value = Duration> {
     (0..5_000_u64).prop_map(Duration::from_millis)
 }
 
-/// What can go wrong. It shrinks towards what loses least.
+/// Generates faults, and shrinks towards the least destructive.
 fn plan_fault() -> impl Strategy<Value = Fault> {
     prop_oneof![
-        (span(), span()).prop_map(|(by, jitter)| Fault::Delay { by, jitter }),
+        (duration(), duration()).prop_map(|(by, jitter)| Fault::Delay { by, jitter }),
         (1..=16_u8).prop_map(|copies| Fault::Duplicate { copies }),
-        (1..=255_u8, span()).prop_map(|(behind, within)| Fault::Reorder { behind, within }),
-        span().prop_map(|by| Fault::Slow { by }),
+        (1..=255_u8, duration()).prop_map(|(behind, within)| Fault::Reorder { behind, within }),
+        duration().prop_map(|by| Fault::Slow { by }),
         Just(Fault::Unconfirmed),
         Just(Fault::Drop),
-        span().prop_map(|lasting| Fault::Partition { lasting: Some(lasting) }),
-        span().prop_map(|lasting| Fault::Restart { lasting }),
+        duration().prop_map(|downtime| Fault::Partition { duration: Some(downtime) }),
+        duration().prop_map(|duration| Fault::Restart { duration }),
         Just(Fault::Crash),
     ]
 }
 
-/// One rule. It shrinks towards one that seldom fires, and only a few.
+/// Generates rules, and shrinks towards one that fires rarely.
 fn plan_rule() -> impl Strategy<Value = Rule> {
     let window = (0..10_000_u64, prop::option::of(1..10_000_u64));
     let counts = (0..20_u64, (0..20_u64, any::<bool>()));
-    let places = prop::collection::vec(any::<prop::sample::Index>(), 0..4);
+    let points = prop::collection::vec(any::<prop::sample::Index>(), 0..4);
     let rate = 0..=1_000_000_u32;
-    let of = prop::sample::select(&["*.*", "*.n1", "*.n2", "host.*", "controller.*"][..]);
-    let of = prop::option::of(of.prop_filter_map("never", |text| text.parse::<Filter>().ok()));
-    let filters = (prop::option::of(few_filters()), of);
-    (plan_fault(), places, window, counts, rate, filters).prop_map(
-        |(fault, places, (from, length), (skip, (times, is_bounded)), rate, (subject, of))| {
+    let principal = prop::sample::select(&["*.*", "*.n1", "*.n2", "host.*", "controller.*"][..]);
+    let principal = prop::option::of(
+        principal.prop_filter_map("always valid", |text| text.parse::<Filter>().ok()),
+    );
+    let filters = (prop::option::of(few_filters()), principal);
+    (plan_fault(), points, window, counts, rate, filters).prop_map(
+        |(
+            fault,
+            points,
+            (from, length),
+            (skip, (times, is_bounded)),
+            rate,
+            (subject, principal),
+        )| {
             let on: Vec<InjectionPoint> =
-                places.iter().map(|place| *place.get(fault.injection_points())).collect();
+                points.iter().map(|point| *point.get(fault.injection_points())).collect();
             let mut rule = Rule::new(fault)
                 .on(on)
                 .from(Duration::from_millis(from))
@@ -53,19 +62,20 @@ fn plan_rule() -> impl Strategy<Value = Rule> {
             if let Some(filter) = subject {
                 rule = rule.subject(filter);
             }
-            if let Some(filter) = of {
-                rule = rule.of(filter);
+            if let Some(filter) = principal {
+                rule = rule.principal(filter);
             }
             rule
         },
     )
 }
 
-/// A plan of up to `most` rules. It shrinks towards none, fewer rules and lower rates; the seed stays.
-pub fn fault_plan(most: usize) -> impl Strategy<Value = Plan> {
-    let rules = prop::collection::vec(plan_rule(), 0..=most);
+/// Generates fault plans with up to `max_rules` rules. Shrinking removes rules and lowers rates,
+/// but keeps the seed.
+pub fn fault_plan(max_rules: usize) -> impl Strategy<Value = Plan> {
+    let rules = prop::collection::vec(plan_rule(), 0..=max_rules);
     (any::<u64>().no_shrink(), rules).prop_map(|(seed, rules)| {
-        // Each is valid by construction, and is given its own number.
+        // Every rule is valid by construction, and the plan assigns its ID.
         rules.into_iter().try_fold(Plan::new(seed), Plan::with).unwrap_or(Plan::new(seed))
     })
 }

@@ -3,7 +3,7 @@ use std::collections::BTreeMap;
 use mesh_core::identity::Instance;
 use mesh_core::json::{JsonError, JsonText};
 use mesh_core::name::{ModuleName, NodeName, ProvisionName};
-use mesh_core::provision::{GrantRequest, Granted, ProvisionKey, WithdrawRequest};
+use mesh_core::provision::{GrantRequest, GrantedCredential, ProvisionKey, WithdrawRequest};
 use proptest::prelude::*;
 use proptest::sample::select;
 
@@ -21,37 +21,38 @@ fn key(
     })
 }
 
-/// What any grant is about.
+/// Generates provision keys.
 pub fn provision_key() -> impl Strategy<Value = ProvisionKey> {
     key(provision_name(), node_name(), module_name())
 }
 
-/// One of a few keys: two provisions, three modules, three nodes.
+/// Generates provision keys from two provisions, three modules and three nodes.
 pub fn few_provision_keys() -> impl Strategy<Value = ProvisionKey> {
-    let provision =
-        select(&["database", "queue"][..]).prop_filter_map("never", |name| name.parse().ok());
+    let provision = select(&["database", "queue"][..])
+        .prop_filter_map("always valid", |name| name.parse().ok());
     key(provision, few_nodes(), few_modules())
 }
 
-/// Any request for a grant.
+/// Generates grant requests.
 pub fn grant_request() -> impl Strategy<Value = GrantRequest> {
-    (provision_key(), json_object())
-        .prop_filter_map("never", |(key, contributed)| GrantRequest::new(key, contributed).ok())
+    (provision_key(), json_object()).prop_filter_map("always valid", |(key, contributed)| {
+        GrantRequest::new(key, contributed).ok()
+    })
 }
 
-/// Any request for a withdrawal.
+/// Generates withdrawal requests.
 pub fn withdraw_request() -> impl Strategy<Value = WithdrawRequest> {
     provision_key().prop_map(WithdrawRequest::new)
 }
 
-/// What a provider grants, and the fields that it promised.
-pub fn granted() -> impl Strategy<Value = (Granted, Vec<String>)> {
+/// Generates a provider's grant and the credential fields that it declares.
+pub fn granted() -> impl Strategy<Value = (GrantedCredential, Vec<String>)> {
     let fields = prop::collection::btree_map(text(1..=8), shallow_json(), 0..=4);
-    fields.prop_filter_map("never", |fields| {
+    fields.prop_filter_map("always valid", |fields| {
         let fields = fields.into_iter();
         let fields = fields.map(|(name, value)| Ok((name, JsonText::new(value.to_string())?)));
         let fields: BTreeMap<_, _> = fields.collect::<Result<_, JsonError>>().ok()?;
-        let promised: Vec<String> = fields.keys().cloned().collect();
-        Some((Granted::new(fields, &promised).ok()?, promised))
+        let declared: Vec<String> = fields.keys().cloned().collect();
+        Some((GrantedCredential::new(fields, &declared).ok()?, declared))
     })
 }

@@ -5,39 +5,40 @@ use mesh_core::time::Timestamp;
 use proptest::prelude::*;
 use proptest::sample::select;
 
-/// Any text of so many characters: mostly letters, with what means something to JSON, URIs, headers
-/// and terminals, and any character at all.
+/// Generates strings with a character count in `length`. Most characters are letters; the rest are
+/// arbitrary or special in JSON, URIs, headers or terminals.
 pub fn text(length: RangeInclusive<usize>) -> impl Strategy<Value = String> {
-    let odd = &['"', '\\', '/', '%', '\n', '\r', '\0', '\u{1f}', '\u{7f}'][..];
-    let wide = &[' ', 'é', '\u{a0}', '\u{2028}', '\u{fffd}', '😀', '\u{10ffff}'][..];
+    let special = &['"', '\\', '/', '%', '\n', '\r', '\0', '\u{1f}', '\u{7f}'][..];
+    let unicode = &[' ', 'é', '\u{a0}', '\u{2028}', '\u{fffd}', '😀', '\u{10ffff}'][..];
     let any = prop_oneof![
         12 => prop::char::range('a', 'z'),
-        1 => select(odd),
-        1 => select(wide),
+        1 => select(special),
+        1 => select(unicode),
         1 => any::<char>(),
     ];
     prop::collection::vec(any, length).prop_map(String::from_iter).boxed()
 }
 
-/// A text that is not empty and holds no control character.
-pub(super) fn line(most: usize) -> impl Strategy<Value = String> {
+/// Generates non-blank strings without control characters.
+pub(super) fn line(max_length: usize) -> impl Strategy<Value = String> {
     let readable = |text: String| {
-        let kept: String = text.chars().filter(|c| !c.is_control()).collect();
-        if kept.trim().is_empty() { "a".to_owned() } else { kept }
+        let printable: String = text.chars().filter(|c| !c.is_control()).collect();
+        if printable.trim().is_empty() { "a".to_owned() } else { printable }
     };
-    text(1..=most).prop_map(readable)
+    text(1..=max_length).prop_map(readable)
 }
 
-/// Any moment that RFC 3339 can write.
+/// Generates timestamps that RFC 3339 can represent.
 pub fn timestamp() -> impl Strategy<Value = Timestamp> {
     let all = Timestamp::MIN.as_millis()..=Timestamp::MAX.as_millis();
     let usual = 1_600_000_000_000..1_900_000_000_000_i64;
     prop_oneof![1 => all, 3 => usual].prop_map(Timestamp::from_millis)
 }
 
-/// A number as JSON writes it, small, or larger and finer than any machine's.
+/// Generates JSON numbers, including ones beyond the range and precision of `u64` and `f64`.
 fn number() -> impl Strategy<Value = String> {
-    let odd = select(&["-0", "1e400", "-1E-400", "0.10", "1.50e+2", "18446744073709551616"][..]);
+    let special =
+        select(&["-0", "1e400", "-1E-400", "0.10", "1.50e+2", "18446744073709551616"][..]);
     let digits = prop::collection::vec(0..10_u8, 1..40);
     let big = digits.prop_map(|digits| {
         let digits = digits.iter().map(u8::to_string);
@@ -45,14 +46,14 @@ fn number() -> impl Strategy<Value = String> {
     });
     prop_oneof![
         3 => any::<i16>().prop_map(|number| number.to_string()),
-        1 => odd.prop_map(str::to_owned),
+        1 => special.prop_map(str::to_owned),
         1 => big,
     ]
 }
 
-/// A string as JSON writes it, plain or in escapes.
+/// Generates JSON strings, either plain or with `\u` escapes.
 fn string() -> impl Strategy<Value = String> {
-    let written = |(text, escaped): (String, bool)| {
+    let encode = |(text, escaped): (String, bool)| {
         if !escaped {
             return RawJson::string(&text).to_string();
         }
@@ -60,14 +61,13 @@ fn string() -> impl Strategy<Value = String> {
         let escapes = units.map(|unit| format!("\\u{unit:04X}"));
         format!("\"{}\"", String::from_iter(escapes))
     };
-    (text(0..=8), prop::bool::weighted(0.2)).prop_map(written)
+    (text(0..=8), prop::bool::weighted(0.2)).prop_map(encode)
 }
 
-/// The text of any JSON value of a few levels, with or without white space, keys in any order and
-/// perhaps twice.
+/// Generates the text of shallow JSON values, with optional whitespace and possibly duplicate keys.
 fn value() -> impl Strategy<Value = String> {
-    let word = select(&["null", "true", "false"][..]).prop_map(str::to_owned);
-    let leaf = prop_oneof![1 => word, 2 => number(), 2 => string()];
+    let keyword = select(&["null", "true", "false"][..]).prop_map(str::to_owned);
+    let leaf = prop_oneof![1 => keyword, 2 => number(), 2 => string()];
     leaf.prop_recursive(3, 12, 4, |inner| {
         let space = || select(&["", "", " ", "\n\t"][..]);
         let items = prop::collection::vec(inner.clone(), 0..4);
@@ -86,31 +86,32 @@ fn value() -> impl Strategy<Value = String> {
     })
 }
 
-/// Any JSON value: numbers that no machine holds, keys in any order, and now and then so deep that
-/// an envelope, or an event in structured mode, has room for no more.
+/// Generates arbitrary JSON values. Some are nested so deeply that they reach the depth limit
+/// inside an envelope or a structured event.
 pub fn raw_json() -> impl Strategy<Value = RawJson<'static>> {
     let deep = (1..MAX_DEPTH, any::<bool>()).prop_map(|(depth, objects)| nested(depth, objects));
     prop_oneof![19 => value(), 1 => deep]
-        .prop_filter_map("never", |text| RawJson::new(text).ok())
+        .prop_filter_map("always valid", |text| RawJson::new(text).ok())
         .boxed()
 }
 
-/// A JSON value of a few levels, for what stands deep inside another.
+/// Generates shallow JSON values, which can be nested inside other values.
 pub(super) fn shallow_json() -> impl Strategy<Value = RawJson<'static>> {
-    value().prop_filter_map("never", |text| RawJson::new(text).ok()).boxed()
+    value().prop_filter_map("always valid", |text| RawJson::new(text).ok()).boxed()
 }
 
-/// A JSON value of exactly this depth, and of nothing else.
+/// Returns the number 1 nested in `depth` objects or arrays.
 fn nested(depth: usize, objects: bool) -> String {
     let (open, close) = if objects { ("{\"a\":", "}") } else { ("[", "]") };
     format!("{}1{}", open.repeat(depth), close.repeat(depth))
 }
 
-/// A JSON object, no key twice: what a tool takes, a provider is given, a consumer contributes.
+/// Generates JSON objects without duplicate keys, as used for tool inputs and provision
+/// contributions.
 pub fn json_object() -> impl Strategy<Value = JsonText> {
     let members = prop::collection::btree_map(text(0..=6), value(), 0..=4);
     members
-        .prop_filter_map("never", |members| {
+        .prop_filter_map("always valid", |members| {
             let members = members.iter();
             let members = members.map(|(key, value)| format!("{}:{value}", RawJson::string(key)));
             let members: Vec<String> = members.collect();
@@ -119,10 +120,10 @@ pub fn json_object() -> impl Strategy<Value = JsonText> {
         .boxed()
 }
 
-/// Any JSON value as the body of a message, perhaps with white space around it.
+/// Generates JSON payloads with optional surrounding whitespace.
 pub fn json_text() -> impl Strategy<Value = JsonText> {
     let space = || select(&["", "", "", " ", "\r\n"][..]);
-    (space(), raw_json(), space()).prop_filter_map("never", |(before, value, after)| {
+    (space(), raw_json(), space()).prop_filter_map("always valid", |(before, value, after)| {
         JsonText::new(format!("{before}{value}{after}")).ok()
     })
 }

@@ -1,68 +1,76 @@
-//! Writing TOML by hand, so that what a manifest means is not asked of a library that reads it too.
+//! A minimal TOML writer, so that the tests do not depend on the library that also parses
+//! manifests.
 
 use mesh_core::json::RawJson;
-use mesh_core::manifest::{Problem, Problems};
+use mesh_core::manifest::{Diagnostic, Diagnostics};
 use proptest::prelude::*;
 use proptest::sample::select;
 
-use crate::fixtures::valid;
+use crate::fixtures::unwrap_fixture;
 
-/// Text in TOML and what it was read as.
+/// A TOML document and its parsed value.
 #[derive(Debug, Clone)]
-#[expect(clippy::exhaustive_structs, reason = "a text and its value")]
+#[expect(clippy::exhaustive_structs, reason = "plain data")]
 pub struct TomlText<T> {
-    /// The text.
+    /// The document.
     pub text: String,
-    /// What `parse` makes of it.
+    /// The parsed value.
     pub value: T,
 }
 
 impl<T> TomlText<T> {
-    /// `text`, which is meant to have no mistake: a strategy that made one must be found out, not
-    /// draw again.
+    /// Parses `text`, and panics if it is invalid. Discarding it instead would hide a bug in the
+    /// strategy.
     #[track_caller]
-    pub(super) fn sound(text: String, parse: impl Fn(&str) -> Result<T, Problems>) -> Self {
-        let value = valid(parse(&text).map_err(|problems| told(&problems)), &text);
+    pub(super) fn parse_valid(
+        text: String,
+        parse: impl Fn(&str) -> Result<T, Diagnostics>,
+    ) -> Self {
+        let value = unwrap_fixture(
+            parse(&text).map_err(|diagnostics| join_diagnostics(&diagnostics)),
+            &text,
+        );
         Self { text, value }
     }
 }
 
-/// Mistakes as one text.
-pub(super) fn told(problems: &[Problem]) -> String {
-    let problems = problems.iter().map(ToString::to_string);
-    problems.collect::<Vec<_>>().join("; ")
+/// Joins diagnostics into one line.
+pub(super) fn join_diagnostics(diagnostics: &[Diagnostic]) -> String {
+    let diagnostics = diagnostics.iter().map(ToString::to_string);
+    diagnostics.collect::<Vec<_>>().join("; ")
 }
 
-/// Keys and their values in TOML.
+/// Keys and their TOML-encoded values.
 pub(super) type Table = Vec<(&'static str, String)>;
 
-/// How a text is laid out.
+/// The formatting of a document.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Layout {
-    /// Tables of an array as `[[…]]`, or in line.
+    /// Whether arrays of tables use `[[name]]` sections instead of inline tables.
     sections: bool,
-    /// After each line.
-    end: &'static str,
+    line_ending: &'static str,
 }
 
-/// Any layout: in line or in sections, with comments, empty lines or the ends of lines of Windows.
+/// Generates layouts with inline tables or sections, and with blank lines, comments or CRLF line
+/// endings.
 pub(super) fn layout() -> impl Strategy<Value = Layout> {
-    let ends = select(&["\n", "\n\n", "\r\n", " # a comment\n"][..]);
-    (any::<bool>(), ends).prop_map(|(sections, end)| Layout { sections, end })
+    let line_endings = select(&["\n", "\n\n", "\r\n", " # a comment\n"][..]);
+    (any::<bool>(), line_endings)
+        .prop_map(|(sections, line_ending)| Layout { sections, line_ending })
 }
 
-/// A text as a basic string: escapes as JSON has them, and DEL, which TOML wants escaped too.
+/// Encodes a TOML basic string. It uses the JSON escapes, and TOML also requires DEL to be escaped.
 pub(super) fn quoted(text: &str) -> String {
     RawJson::string(text).as_str().replace('\u{7f}', "\\u007f")
 }
 
-/// An array of texts.
+/// Encodes an array of strings.
 pub(super) fn strings<T: ToString>(texts: impl IntoIterator<Item = T>) -> String {
     let texts = texts.into_iter().map(|text| quoted(&text.to_string()));
     format!("[{}]", texts.collect::<Vec<_>>().join(", "))
 }
 
-/// A file of single values, then arrays of tables.
+/// Writes a document with top-level values followed by arrays of tables.
 pub(super) fn document(
     layout: Layout,
     values: &Table,
@@ -71,14 +79,14 @@ pub(super) fn document(
     let mut text = String::new();
     let mut line = |line: String| {
         text.push_str(&line);
-        text.push_str(layout.end);
+        text.push_str(layout.line_ending);
     };
     for (key, value) in values {
         line(format!("{key} = {value}"));
     }
     for (name, tables) in arrays {
         if !layout.sections {
-            let tables: Vec<String> = tables.iter().map(in_line).collect();
+            let tables: Vec<String> = tables.iter().map(inline_table).collect();
             line(format!("{name} = [{}]", tables.join(", ")));
         }
     }
@@ -93,7 +101,7 @@ pub(super) fn document(
     text
 }
 
-fn in_line(table: &Table) -> String {
+fn inline_table(table: &Table) -> String {
     let pairs = table.iter().map(|(key, value)| format!("{key} = {value}"));
     format!("{{ {} }}", pairs.collect::<Vec<_>>().join(", "))
 }

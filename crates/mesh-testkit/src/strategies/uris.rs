@@ -4,18 +4,18 @@ use proptest::sample::select;
 
 use super::realm_name;
 
-/// A label of a path: what a URI leaves as it is, what it must escape, and any letters.
+/// Generates path labels, including Unicode and characters that a URI must escape.
 fn label() -> impl Strategy<Value = String> {
-    let odd = &["-", "a?b", "@", "x:1", "é", "😀", "~", "100&", "accepts", "_reply"][..];
-    prop_oneof![6 => "[a-zA-Z0-9_-]{1,8}", 2 => select(odd).prop_map(str::to_owned)]
+    let special = &["-", "a?b", "@", "x:1", "é", "😀", "~", "100&", "accepts", "_reply"][..];
+    prop_oneof![6 => "[a-zA-Z0-9_-]{1,8}", 2 => select(special).prop_map(str::to_owned)]
 }
 
 fn mount() -> impl Strategy<Value = String> {
-    let odd = select(&["-", "v1.2", ".hidden", "end.", "a-"][..]).prop_map(str::to_owned);
-    prop_oneof![3 => label(), 1 => odd]
+    let special = select(&["-", "v1.2", ".hidden", "end.", "a-"][..]).prop_map(str::to_owned);
+    prop_oneof![3 => label(), 1 => special]
 }
 
-/// Either side of a component.
+/// Generates either plane.
 pub fn plane() -> impl Strategy<Value = Plane> {
     select(&[Plane::Accepts, Plane::Emits][..])
 }
@@ -24,40 +24,40 @@ fn path_on(plane: impl Strategy<Value = Plane>) -> impl Strategy<Value = MxPath<
     let mounts = prop::collection::vec(mount(), 0..=3);
     let component = prop::collection::vec(label(), 1..=3);
     let parts = (mounts, component, plane, label());
-    parts.prop_filter_map("never", |(mut mounts, component, plane, message)| {
+    parts.prop_filter_map("always valid", |(mut mounts, component, plane, message)| {
         let component = component.join(".");
         mounts.push(format!("{component}.{plane}.{message}"));
         MxPath::new(mounts.join("/")).ok()
     })
 }
 
-/// Any path: up to three mounts, one to three labels of a component.
+/// Generates paths with up to three mounts and a component of one to three labels.
 pub fn mx_path() -> impl Strategy<Value = MxPath<'static>> {
     path_on(plane()).boxed()
 }
 
-/// Any path of an event.
+/// Generates event paths.
 pub fn emits_path() -> impl Strategy<Value = MxPath<'static>> {
     path_on(Just(Plane::Emits)).boxed()
 }
 
-/// Any path of a command.
+/// Generates command paths.
 pub fn accepts_path() -> impl Strategy<Value = MxPath<'static>> {
     path_on(Just(Plane::Accepts)).boxed()
 }
 
-/// One of three paths, two of them of one component.
+/// Generates one of three paths, two of which belong to the same component.
 pub fn few_paths() -> impl Strategy<Value = MxPath<'static>> {
     select(&["shop/stock.accepts.count", "shop/stock.emits.sold", "a.accepts.b"][..])
-        .prop_filter_map("never", |text| MxPath::new(text).ok())
+        .prop_filter_map("always valid", |text| MxPath::new(text).ok())
 }
 
-/// Any URI.
+/// Generates URIs.
 pub fn mx_uri() -> impl Strategy<Value = MxUri<'static>> {
     (realm_name(), mx_path()).prop_map(|(realm, path)| MxUri::new(&realm, path).into_owned())
 }
 
-/// A URI and its two forms as they are printed: compact and segmented.
+/// Generates a URI with its compact and segmented string forms.
 pub fn mx_uri_forms() -> impl Strategy<Value = (MxUri<'static>, String, String)> {
     mx_uri().prop_map(|uri| {
         let (compact, segmented) = (uri.to_string(), uri.segmented().to_string());
@@ -65,38 +65,39 @@ pub fn mx_uri_forms() -> impl Strategy<Value = (MxUri<'static>, String, String)>
     })
 }
 
-/// A URI and some text that means it: of either form, the scheme in any case, escaped where it has
-/// to be and wherever else, in hex digits of either case.
-pub fn mx_uri_spelt() -> impl Strategy<Value = (MxUri<'static>, String)> {
-    let dice = prop::collection::vec(any::<(u8, bool)>(), 64);
-    (mx_uri(), any::<bool>(), dice).prop_map(|(uri, segmented, dice)| {
-        let mut dice = dice.into_iter().cycle();
-        let mut roll = |sides| {
-            let (die, coin) = dice.next().unwrap_or_default();
-            (die % sides == 0, coin)
+/// Generates a URI and a string that parses to it. The string varies in form, in the case of the
+/// scheme and of hex digits, and in optional percent-encoding.
+pub fn mx_uri_with_text() -> impl Strategy<Value = (MxUri<'static>, String)> {
+    let choices = prop::collection::vec(any::<(u8, bool)>(), 64);
+    (mx_uri(), any::<bool>(), choices).prop_map(|(uri, segmented, choices)| {
+        let mut choices = choices.into_iter().cycle();
+        let mut choose = |one_in| {
+            let (value, flag) = choices.next().unwrap_or_default();
+            (value % one_in == 0, flag)
         };
-        let text = spelt(&uri, segmented, &mut roll);
+        let text = encode(&uri, segmented, &mut choose);
         (uri, text)
     })
 }
 
-/// Whether one of so many sides came up, and the toss of a coin.
-type Roll<'r> = &'r mut dyn FnMut(u8) -> (bool, bool);
+/// A source of random choices. Called with `n`, it returns one flag with probability `1/n` and one
+/// with probability `1/2`.
+type Chooser<'r> = &'r mut dyn FnMut(u8) -> (bool, bool);
 
-fn spelt(uri: &MxUri<'_>, segmented: bool, roll: Roll<'_>) -> String {
-    let scheme = "matrix".chars().map(|c| match roll(3) {
+fn encode(uri: &MxUri<'_>, segmented: bool, choose: Chooser<'_>) -> String {
+    let scheme = "matrix".chars().map(|c| match choose(3) {
         (true, _) => c.to_ascii_uppercase(),
         (false, _) => c,
     });
     let mut text: String = scheme.collect();
     text.push_str("://");
-    escape(&mut text, uri.realm().as_str(), roll);
+    escape(&mut text, uri.realm().as_str(), choose);
     let path = uri.path();
     for mount in path.mounts() {
         text.push('/');
         match mount {
             "-" => text.push_str("%2d"),
-            mount => escape(&mut text, mount, roll),
+            mount => escape(&mut text, mount, choose),
         }
     }
     text.push_str(if segmented { "/-/" } else { "/" });
@@ -105,16 +106,17 @@ fn spelt(uri: &MxUri<'_>, segmented: bool, roll: Roll<'_>) -> String {
         if index > 0 {
             text.push(if segmented { '/' } else { '.' });
         }
-        escape(&mut text, label, roll);
+        escape(&mut text, label, choose);
     }
     text
 }
 
-/// What RFC 3986 keeps unreserved may be escaped, everything else is; dots of names stay.
-fn escape(text: &mut String, part: &str, roll: Roll<'_>) {
+/// Percent-encodes all reserved characters, and a random subset of those that RFC 3986 calls
+/// unreserved.
+fn escape(text: &mut String, part: &str, choose: Chooser<'_>) {
     for byte in part.bytes() {
         let plain = byte.is_ascii_alphanumeric() || b"-._~".contains(&byte);
-        let (escape, lower) = roll(8);
+        let (escape, lower) = choose(8);
         match (plain && !escape, lower) {
             (true, _) => text.push(byte.into()),
             (false, true) => text.push_str(&format!("%{byte:02x}")),

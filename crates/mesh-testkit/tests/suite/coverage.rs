@@ -1,5 +1,5 @@
-//! The contract and the suite say the same: each bullet is a case, with the same capability in its
-//! brackets, and each case is a bullet.
+//! Checks that the suite matches the port documentation: each documented guarantee has a case with
+//! the same name and capability, and each case is documented.
 
 use std::collections::BTreeMap;
 
@@ -12,33 +12,35 @@ const PORTS: [&str; 4] = [
     include_str!("../../../mesh-core/src/port/administration.rs"),
 ];
 
-/// The bullets: name and text.
-fn bullets() -> BTreeMap<String, String> {
-    let mut bullets: BTreeMap<String, String> = BTreeMap::new();
+/// Returns the text of each guarantee in the port documentation, by case name.
+fn guarantees() -> BTreeMap<String, String> {
+    let mut guarantees: BTreeMap<String, String> = BTreeMap::new();
     let mut last: Option<String> = None;
     for line in PORTS.iter().flat_map(|port| port.lines()) {
         let Some(doc) = line.trim().strip_prefix("///") else {
             last = None;
             continue;
         };
-        if let Some(bullet) = doc.trim().strip_prefix("- `") {
-            let (name, text) = bullet.split_once('`').unwrap();
-            let before = bullets.insert(name.to_owned(), text.to_owned());
-            assert!(before.is_none(), "{name} stands twice");
+        if let Some(item) = doc.trim().strip_prefix("- `") {
+            let (name, text) = item.split_once('`').unwrap();
+            let previous = guarantees.insert(name.to_owned(), text.to_owned());
+            assert!(previous.is_none(), "{name} is documented twice");
             last = Some(name.to_owned());
         } else if let Some(name) = &last {
-            // A bullet goes on in indented lines.
+            // A list item continues on indented lines.
             match doc.strip_prefix("   ") {
-                Some(more) => *bullets.get_mut(name).unwrap() += &format!(" {more}"),
+                Some(continuation) => {
+                    *guarantees.get_mut(name).unwrap() += &format!(" {continuation}")
+                }
                 None => last = None,
             }
         }
     }
-    bullets
+    guarantees
 }
 
-/// What stands in a bullet's brackets: the capability, and whether something holds without it.
-fn brackets(text: &str) -> Option<(String, bool)> {
+/// Parses the brackets of a guarantee: the capability, and whether a fallback is documented.
+fn documented_capability(text: &str) -> Option<(String, bool)> {
     let (_, rest) = text.split_once("\\[`")?;
     let (inside, _) = rest.split_once(']')?;
     let (capability, rest) = inside.split_once('`')?;
@@ -46,23 +48,25 @@ fn brackets(text: &str) -> Option<(String, bool)> {
 }
 
 #[test]
-fn every_bullet_is_a_case_and_every_case_a_bullet() {
-    let bullets: Vec<_> = bullets().into_keys().collect();
+fn cases_match_documented_guarantees() {
+    let guarantees: Vec<_> = guarantees().into_keys().collect();
     let mut cases: Vec<_> = suite::cases().map(|case| case.name().to_owned()).collect();
     cases.sort_unstable();
-    assert_eq!(cases, bullets);
+    assert_eq!(cases, guarantees);
 }
 
 #[test]
-fn each_case_needs_what_its_bullet_says() {
-    let bullets = bullets();
+fn case_capabilities_match_documentation() {
+    let guarantees = guarantees();
     for case in suite::cases() {
-        let said = brackets(&bullets[case.name()]);
-        // The one case that proves a whole port absent says so in its bullet too.
-        let needs = case.needs().or(case.port().filter(|_| Case::has_otherwise(&case)));
-        let needed = needs.map(|needs| (format!("{needs:?}"), case.has_otherwise()));
-        assert_eq!(said, needed, "{}", case.name());
-        let hooked = bullets[case.name()].contains("where the harness can change");
-        assert_eq!(hooked, case.hook().is_some(), "{}", case.name());
+        let documented = documented_capability(&guarantees[case.name()]);
+        // A case that tests the absence of a whole port documents that port's capability.
+        let capability =
+            case.required_capability().or(case.port().filter(|_| Case::has_fallback(&case)));
+        let required =
+            capability.map(|capability| (format!("{capability:?}"), case.has_fallback()));
+        assert_eq!(documented, required, "{}", case.name());
+        let documents_hook = guarantees[case.name()].contains("where the harness can change");
+        assert_eq!(documents_hook, case.hook().is_some(), "{}", case.name());
     }
 }

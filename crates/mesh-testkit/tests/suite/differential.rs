@@ -3,15 +3,17 @@
 use std::fmt::Debug;
 
 use mesh_core::port::Capability;
-use mesh_testkit::differential::{self, Difference, compare, compare_live};
-use mesh_testkit::mesh::beds::Durable;
+use mesh_testkit::differential::{self, Difference, compare, compare_core};
+use mesh_testkit::mesh::harnesses::DurableHarness;
 use mesh_testkit::model;
-use mesh_testkit::strategies::{lapsing_steps, live_steps, operations, steps};
+use mesh_testkit::strategies::{
+    core_operations, durable_operations, expiring_operations, model_operations,
+};
 use proptest::prelude::*;
 use proptest::strategy::ValueTree as _;
 use proptest::test_runner::TestRunner;
 
-use super::reference::Reference;
+use super::reference::ReferenceHarness;
 
 /// Runs a comparison with paused time, so that timeouts take no real time.
 fn run(comparison: impl Future<Output = Result<(), Difference>>) -> Result<(), TestCaseError> {
@@ -24,8 +26,8 @@ proptest! {
     #![proptest_config(crate::cases(2_000))]
 
     #[test]
-    fn memory_broker_matches_the_model(operations in prop_oneof![operations(12), operations(60)]) {
-        run(model::check(&Durable, &operations))?;
+    fn memory_broker_matches_the_model(operations in prop_oneof![model_operations(12), model_operations(60)]) {
+        run(model::check(&DurableHarness, &operations))?;
     }
 }
 
@@ -33,161 +35,161 @@ proptest! {
     #![proptest_config(crate::cases(400))]
 
     #[test]
-    fn reference_broker_matches_the_model(operations in operations(60), dead_letters: bool) {
-        let broker = Reference::honest();
+    fn reference_broker_matches_the_model(operations in model_operations(60), dead_letters: bool) {
+        let broker = ReferenceHarness::conforming();
         let broker = if dead_letters { broker } else { broker.without(Capability::DeadLetters) };
         run(model::check(&broker, &operations))?;
     }
 
     #[test]
-    fn conforming_brokers_match_in_their_shared_capabilities(
+    fn conforming_brokers_match_in_shared_capabilities(
         missing in prop::option::of(prop::sample::select(&Capability::ALL[..])),
-        durable in prop_oneof![steps(40), lapsing_steps(40)],
-        live in live_steps(40),
+        durable in prop_oneof![durable_operations(40), expiring_operations(40)],
+        core in core_operations(40),
     ) {
-        let first = Reference::honest();
-        let second = missing.into_iter().fold(first.clone(), Reference::without);
+        let first = ReferenceHarness::conforming();
+        let second = missing.into_iter().fold(first.clone(), ReferenceHarness::without);
         let result = run(compare(&first, &second, &durable));
-        match missing.filter(|missing| differential::NEEDS.contains(missing)) {
+        match missing.filter(|missing| differential::REQUIRED_CAPABILITIES.contains(missing)) {
             Some(needed) => {
                 let expected = format!("needs {needed:?}");
                 prop_assert!(result.unwrap_err().to_string().contains(&expected));
             }
             None => result?,
         }
-        run(compare_live(&first, &second, &live))?;
+        run(compare_core(&first, &second, &core))?;
     }
 }
 
 /// The defects that a comparison of streams and consumers must detect.
 const DURABLE: &[&str] = &[
-    "acks nothing",
-    "acks what is dropped",
-    "appends in silence",
-    "begins with the newest",
-    "buries a replay under its own subject",
-    "buries nothing",
-    "buries once for all",
-    "buries twice",
-    "counts no attempts",
-    "counts over all streams",
+    "ignores acks",
+    "acks dropped deliveries",
+    "hides appends from subscribers",
+    "starts at the newest message",
+    "records the replay subject in dead letters",
+    "writes no dead letters",
+    "deduplicates dead letters across consumers",
+    "writes dead letters twice",
+    "never increments the attempt",
+    "shares sequences between streams",
     "delivers everything twice",
-    "does not say how long a claim lasts",
-    "expects nothing",
-    "expects the last of the stream",
-    "forgets an append",
-    "forgets what one consumer settled",
-    "gives no reason",
-    "ignores a subject's share",
-    "ignores the delay",
-    "ignores the selection",
-    "keeps claims of the closed",
-    "keeps every declaration",
-    "keeps settled work",
-    "knows the ids of other streams",
-    "lets anybody consume",
-    "names a new sequence for a repeat",
-    "naks nothing",
-    "never gives up",
+    "does not report the ack wait",
+    "ignores the expected sequence",
+    "compares the expected sequence per stream",
+    "loses the first append",
+    "deletes a message on any consumer's ack",
+    "omits the error from dead letters",
+    "ignores the per-subject limit",
+    "ignores nak delays",
+    "ignores consumer filters",
+    "does not requeue on close",
+    "keeps replaced messages",
+    "keeps acked work queue messages",
+    "shares publish IDs between streams",
+    "ignores consume permissions",
+    "reports a new sequence for a duplicate",
+    "ignores naks",
+    "ignores the delivery limit",
     "permits every publish",
-    "replays to everyone",
+    "delivers replays to every consumer",
     "retires every consumer",
-    "retires nobody",
-    "stores a repeat",
+    "ignores retire",
+    "stores duplicates",
     "stores no headers",
     "strips the prefix of a replay",
-    "shows where it waits for the broker",
-    "swallows what no stream takes",
-    "takes back what a reader handed on",
-    "takes broker headers",
-    "terminates nothing",
-    "waits for who holds what was replaced",
+    "leaks its internal reply subject",
+    "accepts appends without a stream",
+    "requeues held deliveries when a reader is dropped",
+    "accepts reserved headers",
+    "treats terminate as a nak",
+    "blocks on a replaced in-flight message",
 ];
 
 /// The defects that only show when an ack wait expires.
-const LAPSING: &[&str] = &["forgets what is never settled", "lets claims run out early"];
+const ACK_WAIT: &[&str] = &["never redelivers after the ack wait", "expires the ack wait early"];
 
 /// The defects that a comparison of publish/subscribe and requests must detect.
-const LIVE: &[&str] = &[
-    "answers anywhere",
-    "answers with a refusal",
-    "answers without headers",
-    "calls every member",
-    "checks no size",
-    "counts for each that closes",
-    "delivers twice in a group",
+const CORE: &[&str] = &[
+    "replies to any reply address",
+    "replies to refused requests",
+    "drops reply headers",
+    "delivers requests to every group member",
+    "ignores size limits",
+    "double-counts concurrent closes",
+    "delivers to every group member",
     "drops every third message",
     "ends subscriptions with an error",
-    "forgets headers",
-    "forgets the reply address",
-    "hangs up after a refusal",
-    "hears nothing of its own",
-    "hears the subjects below",
+    "drops headers",
+    "drops the reply address",
+    "disconnects after an invalid publish",
+    "does not echo to the publishing connection",
+    "matches subjects by prefix",
     "keeps one subscription for a filter",
-    "keeps what was dropped",
+    "keeps dropped subscriptions",
     "leaves subscriptions open",
-    "lets a star match many",
+    "matches several tokens with a star",
     "lower-cases header names",
-    "names nobody in the reply address",
+    "omits the responder from the reply address",
     "permits every publish",
     "permits every subscribe",
     "publishes after close",
-    "publishes to nobody",
+    "ignores require_receiver",
     "requests after close",
-    "says timed out for nobody",
-    "sends what it refuses",
+    "reports no responders as a timeout",
+    "delivers rejected messages",
     "serves after close",
-    "shows where it waits for the broker",
-    "speaks at the reply address",
+    "leaks its internal reply subject",
+    "sends a status message to the reply address",
     "subscribes after close",
-    "takes all groups for one",
-    "takes any broker reply",
-    "takes broker headers",
-    "tells a denial to the next call",
+    "merges all queue groups",
+    "accepts reserved reply subjects",
+    "accepts reserved headers",
+    "reports a denial to the next publish",
     "times out at once",
-    "waits for nobody",
-    "wants a receiver for everything",
+    "waits for the timeout without responders",
+    "always requires a receiver",
 ];
 
 /// The defects that the model must detect.
 const MODEL: &[&str] = &[
-    "acks nothing",
-    "acks what is dropped",
-    "begins with the newest",
-    "buries nothing",
-    "buries twice",
-    "counts no attempts",
-    "counts an attempt for waiting",
-    "counts no claims",
+    "ignores acks",
+    "acks dropped deliveries",
+    "starts at the newest message",
+    "writes no dead letters",
+    "writes dead letters twice",
+    "never increments the attempt",
+    "counts time in the backlog as attempts",
+    "reports no in-flight deliveries",
     "delivers everything twice",
-    "does not say how long a claim lasts",
-    "forgets an append",
-    "forgets what is never settled",
-    "forgets what one consumer settled",
-    "gives no reason",
+    "does not report the ack wait",
+    "loses the first append",
+    "never redelivers after the ack wait",
+    "deletes a message on any consumer's ack",
+    "omits the error from dead letters",
     "ignores progress",
-    "ignores the bound",
-    "ignores the delay",
-    "ignores the selection",
-    "keeps claims of the closed",
-    "keeps settled work",
-    "lets claims run out early",
-    "lets work overtake",
-    "naks nothing",
-    "never gives up",
+    "ignores the prefetch limit",
+    "ignores nak delays",
+    "ignores consumer filters",
+    "does not requeue on close",
+    "keeps acked work queue messages",
+    "expires the ack wait early",
+    "reorders work queues",
+    "ignores naks",
+    "ignores the delivery limit",
     "retires every consumer",
-    "retires in silence",
-    "retires nobody",
-    "stores a repeat",
-    "terminates nothing",
+    "does not notify readers of retirement",
+    "ignores retire",
+    "stores duplicates",
+    "treats terminate as a nak",
 ];
 
 /// Asserts that `check` fails for each defect within 1,000 generated inputs.
-#[expect(clippy::needless_pass_by_value, reason = "a closure")]
+#[expect(clippy::needless_pass_by_value, reason = "closures are passed by value")]
 fn assert_detected<T: Debug>(
     defects: &[&'static str],
     strategy: &impl Strategy<Value = Vec<T>>,
-    check: impl AsyncFn(&Reference, &[T]) -> Result<(), Difference>,
+    check: impl AsyncFn(&ReferenceHarness, &[T]) -> Result<(), Difference>,
 ) {
     let mut missed = defects.to_vec();
     let mut runner = TestRunner::deterministic();
@@ -197,7 +199,7 @@ fn assert_detected<T: Debug>(
         }
         let operations = strategy.new_tree(&mut runner).unwrap().current();
         missed.retain(|defect| {
-            run(check(&Reference::honest().breaking(defect), &operations)).is_ok()
+            run(check(&ReferenceHarness::conforming().with_defect(defect), &operations)).is_ok()
         });
     }
     assert!(missed.is_empty(), "undetected defects: {missed:?}");
@@ -205,18 +207,22 @@ fn assert_detected<T: Debug>(
 
 #[test]
 fn model_detects_defects() {
-    assert_detected(MODEL, &operations(60), async |broker, all| model::check(broker, all).await);
+    assert_detected(MODEL, &model_operations(60), async |broker, all| {
+        model::check(broker, all).await
+    });
 }
 
 #[test]
 #[ignore = "full tier"]
 fn full_tier_comparison_detects_defects() {
-    let other = Reference::honest();
-    assert_detected(DURABLE, &steps(40), async |broker, all| compare(&other, broker, all).await);
-    assert_detected(LAPSING, &lapsing_steps(40), async |broker, all| {
+    let other = ReferenceHarness::conforming();
+    assert_detected(DURABLE, &durable_operations(40), async |broker, all| {
         compare(&other, broker, all).await
     });
-    assert_detected(LIVE, &live_steps(40), async |broker, all| {
-        compare_live(&other, broker, all).await
+    assert_detected(ACK_WAIT, &expiring_operations(40), async |broker, all| {
+        compare(&other, broker, all).await
+    });
+    assert_detected(CORE, &core_operations(40), async |broker, all| {
+        compare_core(&other, broker, all).await
     });
 }

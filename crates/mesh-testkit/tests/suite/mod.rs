@@ -1,8 +1,8 @@
 //! Runs the suites and oracles against a reference broker, with and without injected defects.
 
-mod breaches;
+mod conforming;
 mod coverage;
+mod defects;
 mod differential;
-mod honest;
 mod reference;
 mod state;

@@ -54,7 +54,7 @@ impl ConsumerChannel {
         }
         if existing.is_empty() {
             return Err(TransportError::new(ErrorKind::NotFound, OPERATION)
-                .detail("this consumer has no queue on RabbitMQ"));
+                .with_detail("this consumer has no queue on RabbitMQ"));
         }
         let channel = session.consuming.channel(OPERATION, deadline).await?;
         let consume = async {

@@ -3,7 +3,7 @@
 use lapin::BasicProperties;
 use lapin::message::Delivery;
 use lapin::types::AMQPValue;
-use mesh_core::dead_letter::{DeadLetter, DeadReason};
+use mesh_core::dead_letter::{DeadLetter, DeadLetterReason};
 use mesh_core::identity::Principal;
 use mesh_core::message::Message;
 use mesh_core::port::{ReceiveError, RefusalReason};
@@ -32,14 +32,14 @@ pub(super) fn message(
     let exchange = AmqpExchange::from_name(exchange.as_str()).ok_or_else(malformed)?;
     let subject = |sender: Option<Principal>| {
         AmqpRoute::subject(exchange, &key, sender.as_ref())
-            .filter(|subject| MeshSubject::stream_of(subject) == Some(consumer.stream))
+            .filter(|subject| MeshSubject::stream_for(subject) == Some(consumer.stream))
             .ok_or_else(malformed)
     };
     if consumer.stream == StreamName::EventsDead {
         let message = Message::new(subject(None)?, data);
         return Ok(Some(dead_letter(client, message, &key, &properties)));
     }
-    let user = properties.user_id().as_ref().ok_or_else(|| refuse(RefusalReason::Unproven))?;
+    let user = properties.user_id().as_ref().ok_or_else(|| refuse(RefusalReason::MissingUserId))?;
     // The subject of a report includes its node, which only the sender's user name carries.
     let subject = subject(match consumer.stream {
         StreamName::Control => Principal::from_amqp_user(user.as_str()),
@@ -51,7 +51,7 @@ pub(super) fn message(
     {
         return Ok(None);
     }
-    convert::message_in(subject, &properties, data, false).map(Some).ok_or_else(malformed)
+    convert::decode_message(subject, &properties, data, false).map(Some).ok_or_else(malformed)
 }
 
 /// Returns the attempt number of a delivery.
@@ -73,14 +73,14 @@ pub(super) fn attempt(delivery: &Delivery, ignore_count: &mut bool) -> u32 {
     }
 }
 
-/// Adds dead-letter headers to `message`, using only what the broker recorded.
+/// Adds dead-letter headers to `message`, using only data that the broker recorded.
 fn dead_letter(
     client: &Client,
     message: Message,
     key: &Subject,
     properties: &BasicProperties,
 ) -> Message {
-    let mut headers = convert::headers_in(properties);
+    let mut headers = convert::decode_headers(properties);
     if let Some(letter) = latest_death(properties, key, client.clock.now())
         && let Some(subject) = letter.subject.clone()
     {
@@ -94,7 +94,8 @@ fn dead_letter(
     message.with_headers(headers)
 }
 
-/// Reads the first entry of `x-death`, if it describes an event that died in a module's queue.
+/// Reads the first entry of `x-death`, if it describes an event that was dead-lettered from a
+/// module's queue.
 ///
 /// A publisher can supply its own entry, which the broker then updates instead of replacing. The
 /// broker finds the entry by queue and reason, so those two fields are trusted. The time is used
@@ -103,9 +104,9 @@ fn latest_death(properties: &BasicProperties, key: &Subject, now: Timestamp) -> 
     let entry = header(properties, "x-death")?.as_array()?.as_slice().first()?.as_field_table()?;
     let field = |name: &str| entry.inner().get(name);
     let reason = match text(field("reason")?)? {
-        "delivery_limit" => DeadReason::MaxDeliver,
-        "rejected" => DeadReason::Terminated,
-        "expired" | "maxlen" => DeadReason::AgedOut,
+        "delivery_limit" => DeadLetterReason::MaxDeliver,
+        "rejected" => DeadLetterReason::Terminated,
+        "expired" | "maxlen" => DeadLetterReason::AgedOut,
         _ => return None,
     };
     let time = || {
@@ -116,7 +117,7 @@ fn latest_death(properties: &BasicProperties, key: &Subject, now: Timestamp) -> 
     };
     Some(DeadLetter {
         subject: AmqpRoute::subject(AmqpExchange::Events, key, None),
-        consumer: ConsumerRef::of_amqp_events(text(field("queue")?)?)?,
+        consumer: ConsumerRef::from_amqp_event_queue(text(field("queue")?)?)?,
         sequence: None,
         deliveries: None,
         reason,

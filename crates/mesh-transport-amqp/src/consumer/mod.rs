@@ -18,12 +18,12 @@ use async_trait::async_trait;
 use futures_util::{FutureExt as _, Stream, StreamExt as _};
 use lapin::options::{BasicCancelOptions, BasicQosOptions};
 use mesh_core::port::{
-    ConsumeOptions, Deliveries, Delivery, DeliveryInfo, ErrorKind, Incoming, Operation,
-    ReceiveError, RefusalReason, Settlement, TransportError, Verdict,
+    AckKind, Acker, ConsumeOptions, Deliveries, Delivery, DeliveryInfo, ErrorKind, Incoming,
+    Operation, ReceiveError, RefusalReason, TransportError,
 };
 use mesh_core::subject::Filter;
-use mesh_core::topology::{ConsumerRef, ConsumerRules, StreamName};
-use mesh_transport_util::{Stage, closed, deadline, runtime_ended};
+use mesh_core::topology::{ConsumerConfig, ConsumerRef, StreamName};
+use mesh_transport_util::{CloseStage, closed_error, deadline, runtime_shutdown_error};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot};
 use tokio::time::{Instant, sleep_until};
@@ -54,16 +54,16 @@ impl Consumers {
     ) -> Result<Deliveries, TransportError> {
         let (client, deadline) = (&handle.client, deadline(options.timeout));
         let session = client.session(CONSUME, deadline).await?;
-        let rules = options.rules.unwrap_or_else(|| ConsumerRules::of(reference.stream));
+        let config = options.config.unwrap_or_else(|| ConsumerConfig::for_stream(reference.stream));
         let max_in_flight = match reference.stream {
             // A newer declaration must be delivered while an older one is still unsettled.
-            StreamName::Nodes => options.in_flight.get(),
-            _ => options.in_flight.get().min(rules.max_ack_pending.max(1)),
+            StreamName::Nodes => options.prefetch.get(),
+            _ => options.prefetch.get().min(config.max_ack_pending.max(1)),
         };
         let consumer = Arc::new(Consumer {
             client: Arc::clone(client),
             reference,
-            rules,
+            config,
             patterns: options.patterns,
             max_in_flight,
             state: Mutex::default(),
@@ -78,8 +78,8 @@ impl Consumers {
         let (guard, registration) = register(handle, &session);
         let task = Task { consumer: Arc::clone(&consumer), registration };
         let (ready, started) = oneshot::channel();
-        client.line.runtime().spawn(task.run(session, deadline, ready));
-        started.await.unwrap_or_else(|_| Err(runtime_ended(CONSUME)))?;
+        client.slot.runtime().spawn(task.run(session, deadline, ready));
+        started.await.unwrap_or_else(|_| Err(runtime_shutdown_error(CONSUME)))?;
         Ok(Incoming::new(DeliveryStream { consumer, _guard: guard }))
     }
 
@@ -92,7 +92,7 @@ impl Consumers {
 pub(crate) struct Consumer {
     client: Arc<Client>,
     reference: ConsumerRef,
-    rules: ConsumerRules,
+    config: ConsumerConfig,
     patterns: Vec<Filter>,
     max_in_flight: usize,
     state: Mutex<State>,
@@ -124,7 +124,7 @@ struct State {
 }
 
 impl State {
-    /// Replaces the channel. The broker redelivers whatever was unsettled on the old one.
+    /// Replaces the channel. The broker redelivers the unsettled messages of the old one.
     fn set_channel(&mut self, channel: Option<ConsumerChannel>) {
         if let Some(mut old) = std::mem::replace(&mut self.channel, channel) {
             old.send_acks();
@@ -155,7 +155,7 @@ impl Consumer {
     async fn open(&self, session: Arc<Session>, deadline: Instant) -> Result<(), TransportError> {
         let queues = self.reference.amqp_queues();
         let channel = ConsumerChannel::open(session, deadline, &queues, self.prefetch()).await;
-        let channel = channel.map_err(|error| error.about(self.reference.to_string()))?;
+        let channel = channel.map_err(|error| error.with_subject(self.reference.to_string()))?;
         self.state.lock().set_channel(Some(channel));
         Ok(())
     }
@@ -184,14 +184,14 @@ impl Consumer {
         if !self.patterns.is_empty() && !self.patterns.iter().any(|filter| filter.matches(subject))
         {
             // Another instance of this consumer may have a pattern for it.
-            self.send(state, id, Action::RequeueAt(received_at + self.rules.ack_wait));
+            self.send(state, id, Action::RequeueAt(received_at + self.config.ack_wait));
             let reason = RefusalReason::UnexpectedSubject;
             return Err(ReceiveError::Refused { subject: subject.clone(), reason });
         }
-        let max_attempts = self.rules.max_deliver;
+        let max_attempts = self.config.max_deliver;
         let info = DeliveryInfo { attempt, max_attempts, ack_wait: None, sequence: None };
         state.in_flight.insert(id);
-        let acker = Acker { consumer: Arc::clone(self), id, received_at };
+        let acker = AmqpAcker { consumer: Arc::clone(self), id, received_at };
         Ok(Some(Delivery::new(message, info, Box::new(acker))))
     }
 
@@ -257,7 +257,7 @@ impl Consumer {
 
     /// Cancels the consumer and requeues all unsettled deliveries. Returns their number.
     pub(crate) async fn release(&self, deadline: Instant) -> u64 {
-        if self.client.line.session_now().is_none() {
+        if self.client.slot.current_session().is_none() {
             return 0;
         }
         let mut released = self.cancel(deadline).await;
@@ -282,8 +282,8 @@ impl Consumer {
             if operation == Operation::Flush && state.ack_counter.lost > 0 {
                 let lost = std::mem::take(&mut state.ack_counter.lost);
                 return Err(TransportError::new(ErrorKind::Disconnected, operation)
-                    .about(self.reference.to_string())
-                    .detail(format!(
+                    .with_subject(self.reference.to_string())
+                    .with_detail(format!(
                         "{lost} acknowledgements may have been lost with their channel"
                     )));
             }
@@ -295,7 +295,7 @@ impl Consumer {
             (Arc::clone(&current.session), current.channel.clone(), state.ack_counter.sent)
         };
         let result = self.round_trip(&session, &channel, operation, deadline).await;
-        result.map_err(|error| error.about(self.reference.to_string()))?;
+        result.map_err(|error| error.with_subject(self.reference.to_string()))?;
         self.state.lock().ack_counter.confirm(sent);
         Ok(())
     }
@@ -318,11 +318,11 @@ impl Consumer {
     }
 
     fn channel_lost(&self, operation: Operation) -> TransportError {
-        if self.client.line.is_closing() {
-            return closed(operation);
+        if self.client.slot.is_closing() {
+            return closed_error(operation);
         }
         TransportError::new(ErrorKind::Disconnected, operation)
-            .detail("the delivery's channel was lost; the message will be redelivered")
+            .with_detail("the delivery's channel was lost; the message will be redelivered")
     }
 }
 
@@ -372,21 +372,21 @@ impl Stream for DeliveryStream {
 }
 
 /// Settles one delivery.
-struct Acker {
+struct AmqpAcker {
     consumer: Arc<Consumer>,
     id: DeliveryId,
     received_at: Instant,
 }
 
-impl Acker {
-    fn apply(&self, verdict: &Verdict) -> Result<(), TransportError> {
+impl AmqpAcker {
+    fn apply(&self, kind: &AckKind) -> Result<(), TransportError> {
         let consumer = &self.consumer;
         let state = &mut *consumer.state.lock();
         if state.in_flight.len() >= consumer.max_in_flight {
             state.wake();
         }
         if !state.in_flight.remove(&self.id) {
-            return Err(closed(Operation::Settle));
+            return Err(closed_error(Operation::Settle));
         }
         if state.in_flight.is_empty() {
             consumer.changed.notify_one();
@@ -394,12 +394,12 @@ impl Acker {
         let superseded = consumer.reference.stream == StreamName::Nodes
             && state.channel.as_ref().is_some_and(|current| self.id.tag < current.newest_tag);
         let mut result = Ok(());
-        let action = match verdict {
-            Verdict::Ack => Action::Ack,
-            Verdict::Terminate(_) => Action::Reject,
-            // A declaration that a newer one has replaced must not come back.
-            Verdict::Nak { .. } if superseded => Action::Ack,
-            Verdict::Nak { delay: Some(delay) } if !delay.is_zero() => {
+        let action = match kind {
+            AckKind::Ack => Action::Ack,
+            AckKind::Terminate(_) => Action::Reject,
+            // A superseded declaration must not be redelivered.
+            AckKind::Nak { .. } if superseded => Action::Ack,
+            AckKind::Nak { delay: Some(delay) } if !delay.is_zero() => {
                 // The broker closes a channel that holds a delivery for longer than this.
                 let limit = consumer.client.options.consumer_timeout;
                 if self.received_at.elapsed().saturating_add(*delay) < limit {
@@ -409,13 +409,12 @@ impl Acker {
                         "a delay of {delay:?} plus the handling time exceeds consumer_timeout \
                          ({limit:?}); the message was requeued immediately"
                     );
-                    result =
-                        Err(TransportError::new(ErrorKind::Invalid, Operation::Settle)
-                            .detail(detail));
+                    result = Err(TransportError::new(ErrorKind::Invalid, Operation::Settle)
+                        .with_detail(detail));
                     Action::Requeue
                 }
             }
-            Verdict::Nak { .. } => Action::Requeue,
+            AckKind::Nak { .. } => Action::Requeue,
         };
         if !consumer.send(state, self.id, action) {
             return Err(consumer.channel_lost(Operation::Settle));
@@ -425,9 +424,9 @@ impl Acker {
 }
 
 #[async_trait]
-impl Settlement for Acker {
-    async fn settle(self: Box<Self>, verdict: Verdict) -> Result<(), TransportError> {
-        self.apply(&verdict).map_err(|error| error.about(self.consumer.reference.to_string()))
+impl Acker for AmqpAcker {
+    async fn settle(self: Box<Self>, kind: AckKind) -> Result<(), TransportError> {
+        self.apply(&kind).map_err(|error| error.with_subject(self.consumer.reference.to_string()))
     }
 
     /// RabbitMQ has no ack deadline to extend, so this only checks that the channel is open.
@@ -441,7 +440,7 @@ impl Settlement for Acker {
 
     fn release(self: Box<Self>) {
         // If the channel is lost, the broker has requeued the message already.
-        let _ = self.apply(&Verdict::Nak { delay: None });
+        let _ = self.apply(&AckKind::Nak { delay: None });
     }
 }
 
@@ -506,7 +505,7 @@ impl Task {
                 }
             };
             tokio::select! {
-                () = consumer.client.line.reached(Stage::Draining) => return Ok(()),
+                () = consumer.client.slot.wait_for_stage(CloseStage::Draining) => return Ok(()),
                 () = self.registration.stream_dropped(), if !stream_dropped => {
                     stream_dropped = true;
                     consumer.cancel(deadline(CANCEL_TIMEOUT)).await;
@@ -525,7 +524,7 @@ impl Task {
         while consumer.unconfirmed_acks() > 0 && session.is_open() {
             let result = tokio::select! {
                 result = consumer.flush(CONSUME, deadline(CANCEL_TIMEOUT)) => result,
-                () = consumer.client.line.reached(Stage::Draining) => return,
+                () = consumer.client.slot.wait_for_stage(CloseStage::Draining) => return,
             };
             if !result.is_err_and(|error| error.kind() == ErrorKind::TimedOut) {
                 return;
@@ -538,7 +537,7 @@ impl Drop for Task {
     /// Ends the stream. This also runs when the runtime shuts down.
     fn drop(&mut self) {
         let mut state = self.consumer.state.lock();
-        state.end.get_or_insert_with(|| Some(runtime_ended(CONSUME)));
+        state.end.get_or_insert_with(|| Some(runtime_shutdown_error(CONSUME)));
         state.set_channel(None);
     }
 }

@@ -26,9 +26,9 @@ use tokio_rustls::client::TlsStream;
 
 use super::frame::{CloseReason, FrameFilter, Returns};
 use super::status::{Cached, Status};
-use crate::error::{disconnected, from_lapin, printable};
+use crate::endpoint::Endpoint;
+use crate::error::{disconnected, from_lapin, sanitize};
 use crate::options::AmqpOptions;
-use crate::target::Target;
 
 /// How long to wait for lapin's last error event after its I/O thread has exited.
 const ERROR_GRACE: Duration = Duration::from_millis(200);
@@ -73,21 +73,21 @@ impl Connection {
     /// The password is sent only after the broker has proved that it holds the key of a pinned
     /// certificate.
     pub(crate) async fn open(
-        target: &Target,
+        endpoint: &Endpoint,
         options: &AmqpOptions,
         role: &str,
         status: &Arc<Status>,
         returns: Option<Arc<Returns>>,
     ) -> Result<Self, TransportError> {
-        let tls = mesh_transport_util::tls::client_config(target.pinned());
+        let tls = mesh_transport_util::tls::client_config(endpoint.pinned());
         let tls = tls.map_err(|error| connect_error(ErrorKind::Unsupported, error))?;
         let opening = async {
-            let (stream, socket) = connect_tls(target, tls.config).await?;
+            let (stream, socket) = connect_tls(endpoint, tls.config).await?;
             let stream = FrameFilter::new(stream, returns);
             let reason = Arc::clone(&stream.close_reason);
-            let (inner, stopped) = log_in(target, options, role, stream)
+            let (inner, stopped) = log_in(endpoint, options, role, stream)
                 .await
-                .map_err(|error| login_error(target, reason.get().unwrap_or(&error)))?;
+                .map_err(|error| login_error(endpoint, reason.get().unwrap_or(&error)))?;
             tokio::spawn(monitor(inner.events_listener(), stopped, Arc::clone(status), reason));
             Ok(Self {
                 inner,
@@ -99,12 +99,12 @@ impl Connection {
         };
         let limit = options.connect_timeout;
         let result = timeout(limit, opening).await.unwrap_or_else(|_| {
-            let stage = if tls.refusals.presented().is_some() { "login" } else { "TLS handshake" };
+            let stage = if tls.handshake.presented().is_some() { "login" } else { "TLS handshake" };
             let detail = format!("the broker did not complete the {stage} within {limit:?}");
-            Err(TransportError::new(ErrorKind::TimedOut, Operation::Connect).detail(detail))
+            Err(TransportError::new(ErrorKind::TimedOut, Operation::Connect).with_detail(detail))
         });
         // The certificate verifier explains a rejection better than the TLS alert does.
-        result.map_err(|error| match tls.refusals.last() {
+        result.map_err(|error| match tls.handshake.error() {
             Some(rejection) => connect_error(ErrorKind::Denied, rejection),
             None => error,
         })
@@ -162,15 +162,15 @@ fn is_stale_id(error: &lapin::Error) -> bool {
 
 /// Opens the socket and completes the TLS handshake.
 pub(crate) async fn connect_tls(
-    target: &Target,
+    endpoint: &Endpoint,
     config: ClientConfig,
 ) -> Result<(TlsStream<TcpStream>, Socket), TransportError> {
-    let host = target.host().to_string();
+    let host = endpoint.host().to_string();
     let host = host.trim_start_matches('[').trim_end_matches(']');
     let name = ServerName::try_from(host.to_owned())
         .map_err(|error| connect_error(ErrorKind::Invalid, error))?;
-    let addresses = tokio::net::lookup_host((host, target.port())).await.map_err(|error| {
-        disconnected(format!("cannot resolve the host name: {error}")).caused_by(error)
+    let addresses = tokio::net::lookup_host((host, endpoint.port())).await.map_err(|error| {
+        disconnected(format!("cannot resolve the host name: {error}")).with_source(error)
     })?;
     let addresses: Vec<SocketAddr> = addresses.collect();
     let connecting = async {
@@ -183,18 +183,19 @@ pub(crate) async fn connect_tls(
         Ok((stream, socket))
     };
     connecting.await.map_err(|error: io::Error| {
-        let problem = match error.get_ref().and_then(|inner| inner.downcast_ref()) {
+        let reason = match error.get_ref().and_then(|inner| inner.downcast_ref()) {
             Some(rustls::Error::InvalidMessage(_)) => "the peer does not use TLS".to_owned(),
-            Some(other) => printable(&format!("TLS handshake failed: {other}")),
+            Some(other) => sanitize(&format!("TLS handshake failed: {other}")),
             None => return connect_error(ErrorKind::Disconnected, error),
         };
-        connect_error(ErrorKind::Denied, error).detail(format!("{problem}; no password was sent"))
+        connect_error(ErrorKind::Denied, error)
+            .with_detail(format!("{reason}; no password was sent"))
     })
 }
 
 /// Authenticates and opens the virtual host. The receiver resolves when lapin's I/O thread exits.
 async fn log_in(
-    target: &Target,
+    endpoint: &Endpoint,
     options: &AmqpOptions,
     role: &str,
     stream: FilteredStream,
@@ -203,18 +204,18 @@ async fn log_in(
         scheme: AMQPScheme::AMQPS,
         authority: AMQPAuthority {
             userinfo: AMQPUserInfo {
-                username: target.login().user().to_owned(),
-                password: target.login().password().expose().to_owned(),
+                username: endpoint.login().user().to_owned(),
+                password: endpoint.login().password().expose().to_owned(),
             },
-            host: target.host().to_string(),
-            port: target.port(),
+            host: endpoint.host().to_string(),
+            port: endpoint.port(),
         },
-        vhost: target.vhost().as_str().to_owned(),
+        vhost: endpoint.vhost().as_str().to_owned(),
         query: AMQPQueryString { heartbeat: options.heartbeat_seconds(), ..Default::default() },
     };
     let tokio = Tokio::current();
     let runtime = Runtime::new(RuntimeParts::new(tokio.clone(), FilterReactor(tokio)));
-    let name = format!("{} ({role})", target.principal());
+    let name = format!("{} ({role})", endpoint.principal());
     let properties = ConnectionProperties::default().with_connection_name(name.into());
     let stream = Mutex::new(Some(stream));
     let (running, stopped) = oneshot::channel::<()>();
@@ -234,14 +235,15 @@ fn connect_error(
     kind: ErrorKind,
     cause: impl std::error::Error + Send + Sync + 'static,
 ) -> TransportError {
-    TransportError::new(kind, Operation::Connect).detail(cause.to_string()).caused_by(cause)
+    TransportError::new(kind, Operation::Connect).with_detail(cause.to_string()).with_source(cause)
 }
 
-fn login_error(target: &Target, error: &lapin::Error) -> TransportError {
+fn login_error(endpoint: &Endpoint, error: &lapin::Error) -> TransportError {
     use AMQPErrorKind::{Hard, Soft};
-    let with = |kind, detail: &str| connect_error(kind, error.clone()).detail(printable(detail));
+    let error_with =
+        |kind, detail: &str| connect_error(kind, error.clone()).with_detail(sanitize(detail));
     let not_amqp =
-        || with(ErrorKind::Invalid, &format!("the peer does not use AMQP 0-9-1: {error}"));
+        || error_with(ErrorKind::Invalid, &format!("the peer does not use AMQP 0-9-1: {error}"));
     let reply = match error.kind() {
         lapin::ErrorKind::ProtocolError(reply) => reply,
         lapin::ErrorKind::ParsingError(_) | lapin::ErrorKind::InvalidProtocolVersion(_) => {
@@ -253,15 +255,18 @@ fn login_error(target: &Target, error: &lapin::Error) -> TransportError {
     match reply.kind() {
         Hard(AMQPHardError::FRAMEERROR) => not_amqp(),
         Soft(AMQPSoftError::ACCESSREFUSED) => {
-            let user = target.login().user();
-            with(ErrorKind::Denied, &format!("the broker refused the log-in of {user:?}: {text}"))
+            let user = endpoint.login().user();
+            error_with(
+                ErrorKind::Denied,
+                &format!("the broker rejected the login of {user:?}: {text}"),
+            )
         }
         Hard(AMQPHardError::NOTALLOWED) if text.ends_with("not found") => {
-            with(ErrorKind::NotFound, text)
+            error_with(ErrorKind::NotFound, text)
         }
         // Other clients may disconnect, and a virtual host may restart.
         Hard(AMQPHardError::NOTALLOWED) if text.contains("limit") || text.ends_with("is down") => {
-            with(ErrorKind::Broker, text).retry(true)
+            error_with(ErrorKind::Broker, text).with_retryable(true)
         }
         _ => from_lapin(error, Operation::Connect),
     }
@@ -281,7 +286,7 @@ async fn monitor(
                 // A channel error is reported to the call that caused it.
                 Event::Error(error) if !error.is_amqp_soft_error() => return Some(error),
                 Event::ConnectionBlocked(reason) => {
-                    let reason = printable(&reason);
+                    let reason = sanitize(&reason);
                     tracing::warn!(reason, "connection blocked by the broker");
                     *status.blocked.lock() = Some(reason);
                 }
@@ -306,7 +311,7 @@ async fn monitor(
     status.close(match close_reason.get().or(error.as_ref()) {
         Some(error) => {
             let cause = from_lapin(error, Operation::Connect);
-            disconnected(cause.to_string()).caused_by(cause)
+            disconnected(cause.to_string()).with_source(cause)
         }
         None => disconnected("the connection to the broker was lost"),
     });

@@ -2,8 +2,8 @@
 //!
 //! - A parse error ends the connection, and RabbitMQ forwards routing keys and properties as the
 //!   publisher wrote them. Invalid UTF-8 and deeply nested headers are therefore [sanitized](sanitize).
-//! - A returned message is attached to whichever publisher confirm arrives next, so returns are
-//!   matched by correlation ID in [`Returns`].
+//! - A returned message is attached to the next publisher confirm, which may belong to another
+//!   message, so returns are matched by correlation ID in [`Returns`].
 //! - The reason in `connection.close` is lost if the socket closes right after it.
 //! - A frame that is queued concurrently with `channel.close-ok` can be sent after it, which makes
 //!   the broker close the connection. Such frames are dropped.

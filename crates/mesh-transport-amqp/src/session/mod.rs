@@ -19,12 +19,12 @@ use lapin::{Channel, Queue};
 use mesh_core::binding::BindingPattern;
 use mesh_core::port::{ErrorKind, Operation, TransportError};
 use mesh_core::topology::AmqpExchange;
-use mesh_transport_util::closed;
+use mesh_transport_util::closed_error;
 use tokio::time::{Instant, timeout_at};
 
+use crate::endpoint::Endpoint;
 use crate::error::{disconnected, is_channel_error, optional, session_lost, timed_out};
 use crate::options::AmqpOptions;
-use crate::target::Target;
 
 pub(crate) use connection::Connection;
 #[cfg(test)]
@@ -56,7 +56,7 @@ pub(crate) struct Session {
     /// without interrupting consumers.
     auxiliary: Cached<Connection>,
     channel_errors: AtomicU32,
-    target: Target,
+    endpoint: Endpoint,
     options: AmqpOptions,
 }
 
@@ -71,11 +71,11 @@ impl mesh_transport_util::Session for Session {
         self.id
     }
 
-    fn stands(&self) -> bool {
+    fn is_connected(&self) -> bool {
         self.is_open()
     }
 
-    async fn over(&self) -> TransportError {
+    async fn ended(&self) -> TransportError {
         self.status.closed().await
     }
 
@@ -91,24 +91,24 @@ impl Session {
     /// Opens both connections.
     pub(crate) async fn open(
         id: u64,
-        target: &Target,
+        endpoint: &Endpoint,
         options: &AmqpOptions,
     ) -> Result<Arc<Self>, TransportError> {
         let invalid = |detail: String| {
             let error = TransportError::new(ErrorKind::Invalid, Operation::Connect);
-            error.about(target.to_string()).detail(detail)
+            error.with_subject(endpoint.to_string()).with_detail(detail)
         };
-        options.check().map_err(|error| invalid(error.to_string()).caused_by(error))?;
-        let user = ShortString::try_new(target.login().user());
+        options.validate().map_err(|error| invalid(error.to_string()).with_source(error))?;
+        let user = ShortString::try_new(endpoint.login().user());
         let user = user.map_err(|error| invalid(error.to_string()))?;
         let status = Arc::default();
         let publisher = Publisher::new(options.publish_window.get());
         let returns = Some(Arc::clone(&publisher.returns));
         let (consuming, publishing) = tokio::try_join!(
-            Connection::open(target, options, "consuming", &status, None),
-            Connection::open(target, options, "publishing", &status, returns),
+            Connection::open(endpoint, options, "consuming", &status, None),
+            Connection::open(endpoint, options, "publishing", &status, returns),
         )
-        .map_err(|error| error.about(target.to_string()))?;
+        .map_err(|error| error.with_subject(endpoint.to_string()))?;
         Ok(Arc::new(Self {
             id,
             opened_at: Instant::now(),
@@ -119,7 +119,7 @@ impl Session {
             publisher,
             auxiliary: Cached::default(),
             channel_errors: AtomicU32::new(0),
-            target: target.clone(),
+            endpoint: endpoint.clone(),
             options: options.clone(),
         }))
     }
@@ -142,7 +142,7 @@ impl Session {
     /// Closes both connections with the AMQP handshake.
     pub(crate) async fn close(&self, deadline: Instant) {
         let idle = self.publisher.is_idle();
-        self.status.close(closed(Operation::Connect));
+        self.status.close(closed_error(Operation::Connect));
         self.auxiliary.clear();
         // Outstanding confirms suggest a blocked connection, which cannot complete a handshake.
         if !idle {
@@ -176,12 +176,14 @@ impl Session {
         };
         let blocked = self.status.blocked.lock().clone();
         Err(match blocked.or_else(|| self.auxiliary.get()?.status.blocked.lock().clone()) {
-            Some(reason) => error.detail(format!("connection blocked by the broker: {reason}")),
+            Some(reason) => {
+                error.with_detail(format!("connection blocked by the broker: {reason}"))
+            }
             None => error,
         })
     }
 
-    /// Runs `call` on a new channel, so that a channel error affects no other operation (case A7).
+    /// Runs `call` on a new channel, so that a channel error affects no other operation.
     pub(crate) async fn isolated<T, F>(
         &self,
         operation: Operation,
@@ -259,7 +261,7 @@ impl Session {
             tokio::select! {
                 biased;
                 reason = self.status.closed() => Err(session_lost(operation, reason)),
-                opened = Connection::open(&self.target, &self.options, "auxiliary", &status, returns) => opened,
+                opened = Connection::open(&self.endpoint, &self.options, "auxiliary", &status, returns) => opened,
             }
         };
         let opened = self.auxiliary.get_or_create(operation, deadline, open).await;

@@ -18,7 +18,7 @@ use lapin::types::ShortString;
 use lapin::{BasicProperties, Channel};
 use mesh_core::port::{ErrorKind, Operation, TransportError};
 use mesh_core::topology::AmqpExchange;
-use mesh_transport_util::closed;
+use mesh_transport_util::closed_error;
 use parking_lot::{Mutex, RwLock};
 use tokio::runtime::Handle;
 use tokio::sync::{OwnedMutexGuard, Semaphore};
@@ -79,7 +79,7 @@ pub(super) struct Publisher {
     /// One lock for each route on trial, so that a stalled queue does not delay other routes.
     route_locks: Mutex<HashMap<Route, Arc<tokio::sync::Mutex<()>>>>,
     trials: Semaphore,
-    /// A trial channel is put back only after a confirm.
+    /// A trial channel is reused only after its message was confirmed.
     idle_trial_channels: Mutex<Vec<Arc<Channel>>>,
     /// One permit for each unconfirmed message.
     window: Arc<Semaphore>,
@@ -194,8 +194,8 @@ impl Session {
         publisher.accepted_routes.write().clear();
         if is_request && !unsent {
             return Err(TransportError::new(ErrorKind::Disconnected, operation)
-                .detail("the broker closed the request channel before confirming this request")
-                .caused_by(cause));
+                .with_detail("the broker closed the request channel before confirming this request")
+                .with_source(cause));
         }
         let _guard = publisher.lock_route(&publication.route).await;
         Box::pin(self.trial(operation, deadline, publication)).await
@@ -208,7 +208,7 @@ impl Session {
         deadline: Instant,
         publication: &Publication,
     ) -> Result<Confirmation, TransportError> {
-        let _permit = self.publisher.trials.acquire().await.map_err(|_| closed(operation))?;
+        let _permit = self.publisher.trials.acquire().await.map_err(|_| closed_error(operation))?;
         let idle = self.publisher.idle_trial_channels.lock().pop();
         let channel = match idle.filter(|channel| channel.is_open()) {
             Some(channel) => channel,
@@ -268,7 +268,7 @@ impl Session {
         Ok(channel)
     }
 
-    /// Waits for room in the publish window, sends the message and waits for its confirm.
+    /// Waits for a permit from the publish window, sends the message and waits for its confirm.
     async fn send(
         &self,
         channel: Arc<Channel>,
@@ -276,7 +276,7 @@ impl Session {
         publication: &Publication,
     ) -> Result<lapin::Result<Confirmation>, TransportError> {
         let permit = Arc::clone(&self.publisher.window).acquire_owned().await;
-        let permit = permit.map_err(|_| closed(operation))?;
+        let permit = permit.map_err(|_| closed_error(operation))?;
         let Publication { route: (exchange, key), properties, payload, mandatory } =
             publication.clone();
         let watched = mandatory.then(|| properties.correlation_id().clone()).flatten();

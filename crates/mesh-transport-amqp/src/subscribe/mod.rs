@@ -19,7 +19,7 @@ use mesh_core::port::{
 };
 use mesh_core::subject::{Filter, Subject};
 use mesh_core::topology::{AmqpExchange, AmqpRoute};
-use mesh_transport_util::{Queue, Stage, deadline, runtime_ended};
+use mesh_transport_util::{CloseStage, Queue, deadline, runtime_shutdown_error};
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
@@ -46,7 +46,7 @@ pub(crate) struct Received {
     pub(crate) correlation_id: Option<ShortString>,
 }
 
-/// What to subscribe to.
+/// The parameters of a subscription.
 pub(crate) struct Config {
     pub(crate) operation: Operation,
     pub(crate) filter: Filter,
@@ -87,8 +87,10 @@ impl Subscriptions {
         let bindings = AmqpExchange::bindings(&config.filter);
         if bindings.is_empty() {
             return Err(TransportError::new(ErrorKind::Unsupported, operation)
-                .about(&config.filter)
-                .detail("this subject is routed directly to a queue and cannot be subscribed to"));
+                .with_subject(&config.filter)
+                .with_detail(
+                    "this subject is routed directly to a queue and cannot be subscribed to",
+                ));
         }
         let session = handle.client.session(operation, config.deadline).await?;
         let (guard, registration) = register(handle, &session);
@@ -106,12 +108,12 @@ impl Subscriptions {
             pending_flush: None,
         };
         let (ready, subscribed) = oneshot::channel();
-        handle.client.line.runtime().spawn(task.run(session, ready));
-        subscribed.await.unwrap_or_else(|_| Err(runtime_ended(operation)))?;
+        handle.client.slot.runtime().spawn(task.run(session, ready));
+        subscribed.await.unwrap_or_else(|_| Err(runtime_shutdown_error(operation)))?;
         Ok(Incoming::new(Subscriber { buffer, _guard: guard }))
     }
 
-    /// Waits until every subscription has buffered what the broker holds for it now, or has ended.
+    /// Waits until every subscription has either buffered the messages now in its queue or ended.
     pub(crate) async fn flush(&self) {
         let all = self.0.lock().clone();
         let flush_one = |flush: mpsc::Sender<_>| async move {
@@ -152,7 +154,7 @@ impl<T: Send> Router<T> {
     ) -> Result<ActiveQueue, TransportError> {
         let Config { operation, filter, queue, .. } = &self.config;
         let opened = ActiveQueue::open(session, *operation, deadline, queue, &self.bindings).await;
-        opened.map_err(|error| error.about(filter))
+        opened.map_err(|error| error.with_subject(filter))
     }
 
     /// Validates a delivery. Returns `Ok(None)` if a binding matches it but the filter does not.
@@ -162,7 +164,7 @@ impl<T: Send> Router<T> {
             |subject: &Subject, reason| ReceiveError::Refused { subject: subject.clone(), reason };
         let unexpected = || refuse(key, RefusalReason::UnexpectedSubject);
         let user = properties.user_id().as_ref().map(ToString::to_string);
-        let user = user.ok_or_else(|| refuse(key, RefusalReason::Unproven))?;
+        let user = user.ok_or_else(|| refuse(key, RefusalReason::MissingUserId))?;
         let sender = Principal::from_amqp_user(&user);
         let exchange =
             AmqpExchange::NAMED.into_iter().find(|named| named.as_str() == exchange.as_str());
@@ -174,7 +176,7 @@ impl<T: Send> Router<T> {
             let matches = |(bound, pattern): &Binding| *bound == exchange && pattern.matches(key);
             return if self.bindings.iter().any(matches) { Ok(None) } else { Err(unexpected()) };
         }
-        let message = convert::message_in(subject.clone(), &properties, data, true);
+        let message = convert::decode_message(subject.clone(), &properties, data, true);
         let message = message.ok_or_else(|| refuse(&subject, RefusalReason::Malformed))?;
         let correlation_id = properties.correlation_id().clone();
         (self.decode)(Received { message, user, sender, correlation_id })
@@ -185,7 +187,7 @@ impl<T: Send> Router<T> {
 impl<T> Drop for Router<T> {
     /// Ends the stream if the runtime shuts down. Has no effect if the stream has already ended.
     fn drop(&mut self) {
-        self.buffer.end(Some(runtime_ended(self.config.operation)));
+        self.buffer.end(Some(runtime_shutdown_error(self.config.operation)));
     }
 }
 
@@ -236,7 +238,8 @@ impl<T: Send> Task<T> {
                 }
                 opened
             };
-            match self.registration.resubscribe(session, open, |error| !error.may_retry()).await {
+            match self.registration.resubscribe(session, open, |error| !error.is_retryable()).await
+            {
                 Ok(Some(reopened)) => queue = reopened,
                 ended => break ended.err(),
             }
@@ -247,7 +250,7 @@ impl<T: Send> Task<T> {
     async fn read(&mut self, queue: &mut ActiveQueue) -> Exit {
         let operation = self.router.config.operation;
         let (client, session) = (Arc::clone(&self.registration.client), Arc::clone(&queue.session));
-        let mut draining = pin!(client.line.reached(Stage::Draining));
+        let mut draining = pin!(client.slot.wait_for_stage(CloseStage::Draining));
         let mut closed = pin!(session.status.closed());
         let mut barrier = pin!(Fuse::terminated());
         loop {
@@ -259,7 +262,7 @@ impl<T: Send> Task<T> {
                 biased;
                 next = queue.deliveries.next() => match next {
                     Some(Ok(delivery)) => self.push(delivery),
-                    _ if client.line.is_closing() => return Exit::Stopped,
+                    _ if client.slot.is_closing() => return Exit::Stopped,
                     ended => {
                         if session.is_open() {
                             let error = ended.and_then(Result::err).map(tracing::field::display);
@@ -312,7 +315,7 @@ impl<T: Send> Task<T> {
             Ok(None) => {}
             Err(error) => {
                 refused.increment();
-                self.router.buffer.tell(error);
+                self.router.buffer.push_error(error);
             }
         }
     }

@@ -16,7 +16,7 @@ use tokio::time::Instant;
 
 use crate::session::{Binding, Session, bind, correlation_id};
 
-/// How often to start over when a shared queue is deleted between two steps.
+/// The maximum number of retries when a shared queue is deleted while it is being opened.
 const MAX_RESTARTS: u32 = 8;
 
 /// The `x-expires` of a group's queue in milliseconds. Auto-delete does not remove a queue whose
@@ -76,7 +76,7 @@ impl ActiveQueue {
         loop {
             let result = match kind {
                 QueueKind::Subscriber(filter) => {
-                    let provisioned = AmqpQueue::of_subscription(user.as_str(), filter).name;
+                    let provisioned = AmqpQueue::for_subscription(user.as_str(), filter).name;
                     return opener.exclusive("live", &provisioned).await;
                 }
                 QueueKind::Replies => {
@@ -192,8 +192,10 @@ impl Opener<'_> {
 
     fn not_provisioned(&self, name: &str, denial: TransportError) -> TransportError {
         TransportError::new(ErrorKind::Denied, self.operation)
-            .detail(format!("queue {name} is not provisioned, and this account may not declare it"))
-            .caused_by(denial)
+            .with_detail(format!(
+                "queue {name} is not provisioned, and this account may not declare it"
+            ))
+            .with_source(denial)
     }
 
     async fn exists(&self, name: &str) -> Result<bool, TransportError> {
@@ -201,7 +203,8 @@ impl Opener<'_> {
         Ok(self.session.queue_info(self.operation, self.deadline, name).await?.is_some())
     }
 
-    /// Declares a classic queue, whatever the virtual host's default type is, on a new channel.
+    /// Declares a classic queue on a new channel, regardless of the virtual host's default queue
+    /// type.
     async fn declare(
         &self,
         name: &str,
@@ -245,7 +248,7 @@ impl Opener<'_> {
     fn validate(&self, name: &str) -> Result<ShortString, TransportError> {
         ShortString::try_new(name).map_err(|error| {
             TransportError::new(ErrorKind::Invalid, self.operation)
-                .detail(format!("the queue name is too long: {error}"))
+                .with_detail(format!("the queue name is too long: {error}"))
         })
     }
 }

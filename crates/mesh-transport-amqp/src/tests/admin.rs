@@ -3,10 +3,9 @@ use mesh_core::port::{Connection, Drift, Position};
 use super::*;
 
 async fn assert_topology(controller: &Connection, topology: &Topology) -> Vec<Drift> {
-    wait(controller.administration().unwrap().assert(topology, DriftMode::Mend)).await.unwrap()
+    wait(controller.administration().unwrap().assert(topology, DriftMode::Reconcile)).await.unwrap()
 }
 
-/// Case A7.
 #[tokio::test]
 #[ignore = "requires a broker"]
 async fn queue_drift_is_reported_in_full_without_disturbing_consumers() {
@@ -19,20 +18,20 @@ async fn queue_drift_is_reported_in_full_without_disturbing_consumers() {
         .await;
     for _ in 0..2 {
         let drift = assert_topology(&controller, &topology(&["mail", "edge"], "shop.>")).await;
-        let mut of_consumer: Vec<_> = drift
+        let mut consumer_drift: Vec<_> = drift
             .iter()
             .filter(|drift| drift.object != "EVENTS")
             .map(|drift| {
-                (&*drift.object, drift.field, &*drift.expected, &*drift.found, drift.mended)
+                (&*drift.object, drift.field, &*drift.expected, &*drift.found, drift.reconciled)
             })
             .collect();
-        of_consumer.sort_unstable();
+        consumer_drift.sort_unstable();
         let expected = [
             ("EVENTS/n1_edge", "x-dead-letter-exchange", "mesh.events.dead", "none", false),
             ("EVENTS/n1_edge", "x-dead-letter-strategy", "at-least-once", "none", false),
             ("EVENTS/n1_edge", "x-delivery-limit", "4", "9", false),
         ];
-        assert_eq!(of_consumer, expected);
+        assert_eq!(consumer_drift, expected);
     }
     append(&controller, "mesh.events.shop.sold", "1").await;
     ack(next(&mut deliveries, "1").await).await;
@@ -45,7 +44,7 @@ async fn exchange_of_another_type_is_reported() {
     fixture.put("exchanges", "mesh.rpc", json!({ "type": "direct", "durable": true })).await;
     let drift = assert_topology(&fixture.connect_new("substrate").await, &Topology::new()).await;
     let (object, expected, found) = ("mesh.rpc".into(), "topic".into(), "direct".into());
-    assert_eq!(drift, [Drift { object, field: "type", expected, found, mended: false }]);
+    assert_eq!(drift, [Drift { object, field: "type", expected, found, reconciled: false }]);
 }
 
 #[tokio::test]
@@ -102,13 +101,13 @@ async fn full_queue_rejects_appends_and_keeps_its_messages() {
                 other => break other,
             }
         };
-        assert!(expect_error(result, ErrorKind::Full).may_retry() && stored > 2, "{stored}");
+        assert!(expect_error(result, ErrorKind::Full).is_retryable() && stored > 2, "{stored}");
         publish(&host, subject, "a publish succeeds although the queue is full").await;
         let mut deliveries = consume(&controller, consumer).await;
         for number in 0..stored {
             ack(next(&mut deliveries, &format!("{number:01000}")).await).await;
         }
-        // The publisher's channel learns asynchronously that there is room.
+        // The publisher's channel learns asynchronously that the queue has space again.
         wait(async { while try_append(&host, subject, "fits").await.is_err() {} }).await;
     }
 }

@@ -27,7 +27,7 @@ struct Peer {
 }
 
 impl Peer {
-    /// Uses TLS if there is a `certificate`, and answers the first bytes with `response`.
+    /// Uses TLS if there is a `certificate`, and sends `response` after the first bytes arrive.
     async fn start(host: &str, certificate: Option<&Certificate>, response: &'static [u8]) -> Self {
         let listener = TcpListener::bind(format!("{host}:0")).await.unwrap();
         let (address, acceptor) = (listener.local_addr().unwrap(), certificate.map(acceptor));
@@ -71,24 +71,27 @@ fn acceptor(certificate: &Certificate) -> TlsAcceptor {
     TlsAcceptor::from(Arc::new(config))
 }
 
-fn target(url: &str, pin: &str) -> Target {
-    Target::of(&credential(url, pin, "n1.mail")).unwrap()
+fn endpoint(url: &str, pin: &str) -> Endpoint {
+    Endpoint::from_credential(&credential(url, pin, "n1.mail")).unwrap()
 }
 
-fn target_at(address: impl Display, pin: &str) -> Target {
-    target(&format!("amqps://n1.mail:hunter2@{address}/mesh"), pin)
+fn endpoint_at(address: impl Display, pin: &str) -> Endpoint {
+    endpoint(&format!("amqps://n1.mail:hunter2@{address}/mesh"), pin)
 }
 
 /// Opens one connection, which must fail without revealing the password. Returns the error text.
-async fn failure(target: &Target, kind: ErrorKind, retryable: bool) -> String {
+async fn expect_connect_error(endpoint: &Endpoint, kind: ErrorKind, retryable: bool) -> String {
     let connect_timeout =
         if kind == ErrorKind::TimedOut { Duration::from_secs(5) } else { TIMEOUT };
     let options = AmqpOptions { connect_timeout, ..AmqpOptions::default() };
     let opened =
-        crate::session::Connection::open(target, &options, "test", &Arc::default(), None).await;
+        crate::session::Connection::open(endpoint, &options, "test", &Arc::default(), None).await;
     let error = expect_error(opened, kind);
-    assert_eq!(error.may_retry(), retryable, "{error}");
-    assert!(!format!("{error:?} {error}").contains(target.login().password().expose()), "{error}");
+    assert_eq!(error.is_retryable(), retryable, "{error}");
+    assert!(
+        !format!("{error:?} {error}").contains(endpoint.login().password().expose()),
+        "{error}"
+    );
     error.to_string()
 }
 
@@ -100,14 +103,15 @@ async fn untrusted_certificate_is_rejected_before_login() {
         [(&other, pin, other.fingerprint()), (&stolen, stolen.fingerprint(), "key".to_owned())]
     {
         let peer = Peer::start("127.0.0.1", Some(certificate), b"").await;
-        let error = failure(&target_at(peer.address, &pin), ErrorKind::Denied, false).await;
+        let error =
+            expect_connect_error(&endpoint_at(peer.address, &pin), ErrorKind::Denied, false).await;
         assert_contains(&error, &expected);
         assert_eq!(peer.received().await, b"");
     }
 }
 
 #[tokio::test]
-async fn pinned_certificate_is_trusted_whatever_its_name_and_validity() {
+async fn pinned_certificate_is_trusted_regardless_of_name_and_validity() {
     let cases = [
         ("127.0.0.1", "elsewhere.example", Validity::Current),
         ("[::1]", "localhost", Validity::Expired),
@@ -115,8 +119,11 @@ async fn pinned_certificate_is_trusted_whatever_its_name_and_validity() {
     join_all(cases.map(async |(host, name, validity)| {
         let certificate = Certificate::new(&[name], validity).unwrap();
         let peer = Peer::start(host, Some(&certificate), b"").await;
-        let target = target_at(peer.address, &certificate.fingerprint());
-        assert_contains(&failure(&target, ErrorKind::TimedOut, true).await, "complete the login");
+        let endpoint = endpoint_at(peer.address, &certificate.fingerprint());
+        assert_contains(
+            &expect_connect_error(&endpoint, ErrorKind::TimedOut, true).await,
+            "complete the login",
+        );
         assert_eq!(peer.received().await, PROTOCOL_HEADER);
     }))
     .await;
@@ -129,8 +136,11 @@ async fn peer_without_tls_never_receives_the_password() {
         (PROTOCOL_HEADER, ErrorKind::Denied, "does not use TLS; no password was sent"),
     ] {
         let peer = Peer::start("127.0.0.1", None, response).await;
-        let target = target_at(peer.address, &"07".repeat(32));
-        assert_contains(&failure(&target, kind, kind == ErrorKind::TimedOut).await, expected);
+        let endpoint = endpoint_at(peer.address, &"07".repeat(32));
+        assert_contains(
+            &expect_connect_error(&endpoint, kind, kind == ErrorKind::TimedOut).await,
+            expected,
+        );
         assert!(!String::from_utf8_lossy(&peer.received().await).contains("hunter2"));
     }
 }
@@ -140,12 +150,15 @@ async fn peer_with_another_protocol_is_reported() {
     let certificate = Certificate::local().unwrap();
     for response in [b"HTTP/1.1 400 Bad Request\r\n\r\n".as_slice(), b"AMQP\x03\x01\x00\x00"] {
         let peer = Peer::start("127.0.0.1", Some(&certificate), response).await;
-        let target = target_at(peer.address, &certificate.fingerprint());
-        assert_contains(&failure(&target, ErrorKind::Invalid, false).await, "not use AMQP 0-9-1");
+        let endpoint = endpoint_at(peer.address, &certificate.fingerprint());
+        assert_contains(
+            &expect_connect_error(&endpoint, ErrorKind::Invalid, false).await,
+            "not use AMQP 0-9-1",
+        );
     }
 }
 
-/// Case A2: no part of a URL falls back to `guest`, `localhost` or an empty name.
+/// No part of a URL falls back to `guest`, `localhost` or an empty name.
 #[tokio::test]
 async fn incomplete_url_has_no_fallback() {
     let pin = "07".repeat(32);
@@ -154,28 +167,30 @@ async fn incomplete_url_has_no_fallback() {
         let document = json!({ "url": url, "fingerprint": pin, "node": "n1", "module": "mail" });
         assert!(mesh_core::credential::Credential::parse(document.to_string()).is_err(), "{url}");
     }
-    let error = failure(&target_at("nowhere.invalid", &pin), ErrorKind::Disconnected, true).await;
+    let error =
+        expect_connect_error(&endpoint_at("nowhere.invalid", &pin), ErrorKind::Disconnected, true)
+            .await;
     assert_contains(&error, "cannot resolve the host name");
 }
 
 #[test]
 fn credential_file_is_reread_and_errors_hide_the_password() {
-    let folder = tempfile::tempdir().unwrap();
-    let path = folder.path().join("mail.json");
-    let source = crate::Source::file(&path);
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("mail.json");
+    let provider = crate::CredentialProvider::from_file(&path);
     let document = |url: &str| {
         json!({ "url": url, "fingerprint": "ab".repeat(32), "node": "n1", "module": "mail" })
             .to_string()
     };
     let expect_invalid = || {
-        let error = expect_error(source.read(), ErrorKind::Invalid);
+        let error = expect_error(provider.read(), ErrorKind::Invalid);
         assert_eq!(error.subject(), Some(&*path.to_string_lossy()));
         assert!(!format!("{error} {error:?}").contains("s3cr3t"), "{error}");
     };
     expect_invalid();
     for host in ["one.example", "two.example"] {
         std::fs::write(&path, document(&format!("amqps://u:s3cr3t@{host}/v"))).unwrap();
-        assert_contains(&source.read().unwrap(), host);
+        assert_contains(&provider.read().unwrap(), host);
     }
     let valid = document("amqps://u:s3cr3t@h/v");
     let too_long = " ".repeat(mesh_core::credential::MAX_DOCUMENT_BYTES) + &valid;
@@ -190,26 +205,33 @@ fn credential_file_is_reread_and_errors_hide_the_password() {
 async fn login_errors_are_classified() {
     let fixture = Fixture::new().await;
     let pin = &fixture.fingerprint;
-    let wrong_password = target(&fixture.host.url_of("n1.mail", "hunter2"), pin);
-    let error = failure(&wrong_password, ErrorKind::Denied, false).await;
-    assert_contains(&error, "refused the log-in of \"n1.mail\"");
+    let wrong_password = endpoint(&fixture.host.url_for("n1.mail", "hunter2"), pin);
+    let error = expect_connect_error(&wrong_password, ErrorKind::Denied, false).await;
+    assert_contains(&error, "rejected the login of \"n1.mail\"");
 
     fixture.add(account("n1.outsider")).await;
-    let outsider = Target::of(&fixture.credential("n1.outsider")).unwrap();
-    assert_contains(&failure(&outsider, ErrorKind::Denied, false).await, "access to vhost");
+    let outsider = Endpoint::from_credential(&fixture.credential("n1.outsider")).unwrap();
+    assert_contains(
+        &expect_connect_error(&outsider, ErrorKind::Denied, false).await,
+        "access to vhost",
+    );
 
     // The test node has no default virtual host.
-    let url = fixture.host.url_of("n1.mail", &password("n1.mail"));
+    let url = fixture.host.url_for("n1.mail", &password("n1.mail"));
     let (server, _) = url.rsplit_once('/').unwrap();
     for (path, name) in [("/", "/"), ("", "/"), ("/%2F", "/"), ("/no%2Fwhere", "no/where")] {
-        let result = connect(target(&format!("{server}{path}"), pin), AmqpOptions::default()).await;
+        let result =
+            connect(endpoint(&format!("{server}{path}"), pin), AmqpOptions::default()).await;
         let error = expect_error(result, ErrorKind::NotFound);
         assert_contains(&error, &format!("(virtual host {name:?})"));
         assert_contains(&error, &format!("vhost {name} not found"));
     }
 
     fixture.put("vhost-limits", "max-connections", json!({ "value": 0 })).await;
-    assert_contains(&failure(&target(&url, pin), ErrorKind::Broker, true).await, "limit");
+    assert_contains(
+        &expect_connect_error(&endpoint(&url, pin), ErrorKind::Broker, true).await,
+        "limit",
+    );
 }
 
 #[tokio::test]
@@ -218,8 +240,8 @@ async fn reserved_characters_in_a_login_reach_the_broker() {
     let fixture = Fixture::new().await;
     let password = "a#b/c:d@e%f g?é";
     fixture.add(Account::new("m@x", password).all_rights()).await;
-    let target = target(&fixture.host.url_of("m@x", password), &fixture.fingerprint);
-    let connection = connect(target, AmqpOptions::default()).await.unwrap();
+    let endpoint = endpoint(&fixture.host.url_for("m@x", password), &fixture.fingerprint);
+    let connection = connect(endpoint, AmqpOptions::default()).await.unwrap();
     let mut states = connection.transport().states();
     assert!(states.next().await.unwrap().is_connected());
     assert_eq!(connection.transport().close(TIMEOUT).await.lost, 0);
@@ -285,9 +307,9 @@ async fn receivers_survive_frames_that_lapin_cannot_parse() {
     let mut deliveries = consume(&mail, events_of("n1_mail")).await;
     let mut subscription = subscribe(&mail, "mesh.events.mail.>").await.unwrap();
 
-    let target = Target::of(&fixture.credential("n1.mail")).unwrap();
-    let tls = mesh_transport_util::tls::client_config(target.pinned()).unwrap();
-    let (stream, _socket) = crate::session::connect_tls(&target, tls.config).await.unwrap();
+    let endpoint = Endpoint::from_credential(&fixture.credential("n1.mail")).unwrap();
+    let tls = mesh_transport_util::tls::client_config(endpoint.pinned()).unwrap();
+    let (stream, _socket) = crate::session::connect_tls(&endpoint, tls.config).await.unwrap();
     let mut hostile = HostilePublisher(stream);
     hostile.log_in(fixture.host.name()).await;
     let header = |name: &[u8], value: &[u8]| {
@@ -307,8 +329,8 @@ async fn receivers_survive_frames_that_lapin_cannot_parse() {
     hostile.expect([20, 41]).await;
 
     for _ in 0..3 {
-        expect_refused(&mut deliveries, "mail.sent", RefusalReason::Unproven).await;
-        expect_refused(&mut subscription, "mail.sent", RefusalReason::Unproven).await;
+        expect_refused(&mut deliveries, "mail.sent", RefusalReason::MissingUserId).await;
+        expect_refused(&mut subscription, "mail.sent", RefusalReason::MissingUserId).await;
     }
     // A subscription only counts a message without a valid subject.
     assert!(matches!(receive_error(&mut deliveries).await, ReceiveError::Lagged { lost: 1 }));

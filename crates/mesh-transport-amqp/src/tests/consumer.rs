@@ -1,4 +1,4 @@
-use mesh_core::dead_letter::{DeadLetter, DeadReason};
+use mesh_core::dead_letter::{DeadLetter, DeadLetterReason};
 use mesh_core::port::{AppendOptions, Connection, Deliveries, Reason};
 use mesh_tests::servers::Proxy;
 
@@ -58,14 +58,14 @@ async fn dead_letter_ignores_forged_headers() {
             ("X-Dead-Consumer", text("n1_vault")),
             ("x-dead-error", text("forged")),
         ]);
-        raw.publish("mesh.events", "shop.sold", from("n1.mail").with_headers(headers)).await;
+        raw.publish("mesh.events", "shop.sold", sent_by("n1.mail").with_headers(headers)).await;
         next(&mut deliveries, "raw").await.terminate(Reason::new("invalid")).await.unwrap();
         let delivery = next(&mut dead, "raw").await;
         let letter = DeadLetter::parse(delivery.message()).unwrap();
         assert_eq!(letter.subject.unwrap().as_str(), SOLD);
         assert_eq!(
             (letter.consumer, letter.reason),
-            (events_of("n1_mail"), DeadReason::Terminated)
+            (events_of("n1_mail"), DeadLetterReason::Terminated)
         );
         assert_eq!((letter.sequence, letter.deliveries, letter.error), (None, None, None));
         // The broker records whole seconds.
@@ -105,7 +105,7 @@ async fn message_without_user_id_is_refused_and_dead_lettered() {
     let (mail, mut deliveries) = mail_consumer(&fixture).await;
     let raw = RawClient::connect(&fixture, "n1.mail").await;
     raw.publish("mesh.events", "shop.sold", BasicProperties::default()).await;
-    expect_refused(&mut deliveries, "shop.sold", RefusalReason::Unproven).await;
+    expect_refused(&mut deliveries, "shop.sold", RefusalReason::MissingUserId).await;
     let letter = next(&mut dead, "raw").await;
     assert_eq!(letter.message().headers().value("x-dead-reason"), Some("terminated"));
     assert_eq!(letter.message().headers().value("x-dead-consumer"), Some("n1_mail"));
@@ -120,7 +120,7 @@ async fn key_routed_by_cc_is_refused_and_requeued() {
     let mut deliveries =
         try_consume(&mail, events_of("n1_mail"), &["mesh.events.shop.>"]).await.unwrap();
     let raw = RawClient::connect(&fixture, "n1.mail").await;
-    let copied = from("n1.mail").with_headers(table([("CC", array(text("shop.sold")))]));
+    let copied = sent_by("n1.mail").with_headers(table([("CC", array(text("shop.sold")))]));
     raw.publish("mesh.events", "vault.opened", copied).await;
     append(&mail, SOLD, "genuine").await;
     expect_refused(&mut deliveries, "mesh.events.vault.opened", RefusalReason::UnexpectedSubject)
@@ -170,7 +170,7 @@ async fn classic_queue_ignores_a_forged_delivery_count() {
     fixture.event_queue(json!({})).await;
     let (_mail, mut deliveries) = mail_consumer(&fixture).await;
     let forged =
-        from("n1.mail").with_headers(table([("x-delivery-count", AMQPValue::LongLongInt(77))]));
+        sent_by("n1.mail").with_headers(table([("x-delivery-count", AMQPValue::LongLongInt(77))]));
     RawClient::connect(&fixture, "n1.mail").await.publish("mesh.events", "shop.sold", forged).await;
     for attempt in [1, 2, 2] {
         let delivery = next(&mut deliveries, "raw").await;
@@ -205,7 +205,7 @@ async fn consumer_follows_a_recreated_queue_and_ends_with_a_deleted_one() {
 #[ignore = "requires a broker"]
 async fn lost_session_redelivers_and_close_reports_unconfirmed_acks() {
     let (fixture, _controller) = set_up("shop.>").await;
-    let proxy = Proxy::before(fixture.address).await.unwrap();
+    let proxy = Proxy::start(fixture.address).await.unwrap();
     let mail = connect_with(&fixture, proxy.address(), AmqpOptions::default()).await;
     let mut deliveries = consume(&mail, events_of("n1_mail")).await;
     for body in ["confirmed", "unconfirmed", "held"] {

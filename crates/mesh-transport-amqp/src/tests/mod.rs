@@ -23,14 +23,16 @@ use serde_json::json;
 use tokio::time::Instant;
 
 use crate::session::Session;
-use crate::{AmqpOptions, Target};
+use crate::{AmqpOptions, Endpoint};
 
 fn deadline() -> Instant {
     Instant::now() + TIMEOUT
 }
 
 async fn session_with(fixture: &Fixture, user: &str, options: &AmqpOptions) -> Arc<Session> {
-    Session::open(1, &Target::of(&fixture.credential(user)).unwrap(), options).await.unwrap()
+    Session::open(1, &Endpoint::from_credential(&fixture.credential(user)).unwrap(), options)
+        .await
+        .unwrap()
 }
 
 async fn session(fixture: &Fixture, user: &str) -> Arc<Session> {
@@ -68,7 +70,7 @@ impl RawClient {
     }
 }
 
-fn from(user: &str) -> BasicProperties {
+fn sent_by(user: &str) -> BasicProperties {
     BasicProperties::default().with_user_id(user.into())
 }
 
@@ -94,6 +96,6 @@ async fn connect_with(
     address: std::net::SocketAddr,
     options: AmqpOptions,
 ) -> mesh_core::port::Connection {
-    let target = Target::of(&fixture.credential_at("n1.mail", address)).unwrap();
-    crate::connect(target, options).await.unwrap()
+    let endpoint = Endpoint::from_credential(&fixture.credential_at("n1.mail", address)).unwrap();
+    crate::connect(endpoint, options).await.unwrap()
 }

@@ -133,7 +133,7 @@ async fn nack_after_a_reconnect_is_retried_until_the_timeout() {
     const SENT: &str = "mesh.events.mail.sent";
     let fixture = Fixture::new().await.with_exchanges().await;
     fixture.event_queue(json!({ "x-max-length": 0, "x-overflow": "reject-publish" })).await;
-    let proxy = Proxy::before(fixture.address).await.unwrap();
+    let proxy = Proxy::start(fixture.address).await.unwrap();
     let mail = connect_with(&fixture, proxy.address(), AmqpOptions::default()).await;
     expect_error(try_append(&mail, SENT, "1").await, ErrorKind::Full);
     let mut states = mail.transport().states();
@@ -142,11 +142,11 @@ async fn nack_after_a_reconnect_is_retried_until_the_timeout() {
     while !wait(states.next()).await.unwrap().is_connected() {}
     expect_error(append_within(&mail, SENT, "1", Duration::from_secs(3)).await, ErrorKind::Full);
     let before = format!("{mail:?}");
-    let make_room = async {
+    let delete_full_queue = async {
         wait_until(|| format!("{mail:?}") != before).await;
         fixture.delete("queues", "n1.mail.events").await;
     };
-    tokio::join!(append(&mail, SENT, "1"), make_room);
+    tokio::join!(append(&mail, SENT, "1"), delete_full_queue);
 }
 
 #[tokio::test]
@@ -241,13 +241,14 @@ async fn ending_a_session_fails_all_calls_in_progress() {
 #[ignore = "requires a broker"]
 async fn pending_confirm_fails_when_the_other_connection_is_lost() {
     let fixture = Fixture::new().await;
-    let proxy = Proxy::before(fixture.address).await.unwrap();
-    let target = Target::of(&fixture.credential_at("n1.mail", proxy.address())).unwrap();
-    let session = Session::open(1, &target, &AmqpOptions::default()).await.unwrap();
+    let proxy = Proxy::start(fixture.address).await.unwrap();
+    let endpoint =
+        Endpoint::from_credential(&fixture.credential_at("n1.mail", proxy.address())).unwrap();
+    let session = Session::open(1, &endpoint, &AmqpOptions::default()).await.unwrap();
     send(&session, AmqpExchange::Default, "q").await.unwrap();
     proxy.stall(Direction::ToClient);
-    let lose_other = async { session.consuming.abort() };
-    let (result, ()) = tokio::join!(send(&session, AmqpExchange::Default, "q"), lose_other);
+    let abort_consuming = async { session.consuming.abort() };
+    let (result, ()) = tokio::join!(send(&session, AmqpExchange::Default, "q"), abort_consuming);
     let error = expect_error(result, ErrorKind::Disconnected);
     assert!(!format!("{error:?}").contains("Heartbeat"), "{error:?}");
 }

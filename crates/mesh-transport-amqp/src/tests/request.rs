@@ -37,7 +37,7 @@ async fn refusal(calls: &mut Calls) -> RefusalReason {
 }
 
 fn call(user: &str, reply_to: &str) -> BasicProperties {
-    from(user).with_correlation_id("1".into()).with_reply_to(reply_to.into())
+    sent_by(user).with_correlation_id("1".into()).with_reply_to(reply_to.into())
 }
 
 #[tokio::test]
@@ -64,9 +64,9 @@ async fn request_with_a_foreign_reply_address_is_refused() {
     let copied = call("n1.crm", "reply.n1.crm").with_headers(table([("CC", array(text(QUEUE)))]));
     for (key, properties, reason) in [
         (QUEUE, call("n1.crm", "reply.n1.crm."), RefusalReason::Malformed),
-        (QUEUE, from("n1.crm").with_correlation_id("1".into()), RefusalReason::NoReply),
-        (QUEUE, anonymous.with_reply_to("reply.n1.crm".into()), RefusalReason::Unproven),
-        (QUEUE, from("n1.crm").with_reply_to("reply.n1.crm".into()), RefusalReason::Malformed),
+        (QUEUE, sent_by("n1.crm").with_correlation_id("1".into()), RefusalReason::MissingReply),
+        (QUEUE, anonymous.with_reply_to("reply.n1.crm".into()), RefusalReason::MissingUserId),
+        (QUEUE, sent_by("n1.crm").with_reply_to("reply.n1.crm".into()), RefusalReason::Malformed),
         ("reply.n1.nobody", copied, RefusalReason::UnexpectedSubject),
     ] {
         raw.publish("mesh.rpc", key, properties).await;
@@ -126,9 +126,9 @@ async fn request_uses_the_legacy_wire_format_and_ignores_forged_replies() {
         assert!((1..=TIMEOUT.as_millis()).contains(&expiration.parse().unwrap()), "{expiration}");
         assert_eq!((*properties.delivery_mode(), request.exchange.as_str()), (Some(1), "mesh.rpc"));
         for (client, properties, origin) in [
-            (&attacker, from("n1.shop"), "forged"),
+            (&attacker, sent_by("n1.shop"), "forged"),
             (&attacker, BasicProperties::default(), "anonymous"),
-            (&responder, from("n2.mail"), "genuine"),
+            (&responder, sent_by("n2.mail"), "genuine"),
         ] {
             let properties = properties.with_correlation_id(id.into());
             client

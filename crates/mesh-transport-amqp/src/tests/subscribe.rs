@@ -10,16 +10,16 @@ async fn messages_that_bypass_permissions_are_refused() {
     let raw = RawClient::connect(&fixture, "n1.mail").await;
     let mut subscription = subscribe(&mail, "test.a").await.unwrap();
     for header in ["CC", "BCC"] {
-        let copied = from("n1.mail").with_headers(table([(header, array(text("test.a")))]));
+        let copied = sent_by("n1.mail").with_headers(table([(header, array(text("test.a")))]));
         raw.publish("mesh.live", "test.other", copied).await;
         expect_refused(&mut subscription, "test.other", RefusalReason::UnexpectedSubject).await;
     }
     raw.publish("mesh.live", "test.a", BasicProperties::default()).await;
-    expect_refused(&mut subscription, "test.a", RefusalReason::Unproven).await;
+    expect_refused(&mut subscription, "test.a", RefusalReason::MissingUserId).await;
 
     // An event is accepted only from the event exchange.
     let mut all = subscribe(&mail, ">").await.unwrap();
-    raw.publish("mesh.live", "mesh.events.shop.sold", from("n1.mail")).await;
+    raw.publish("mesh.live", "mesh.events.shop.sold", sent_by("n1.mail")).await;
     expect_refused(&mut all, "mesh.events.shop.sold", RefusalReason::UnexpectedSubject).await;
     publish(&mail, "mesh.events.mail.sent", "event").await;
     assert_eq!(receive(&mut all).await.subject().as_str(), "mesh.events.mail.sent");
@@ -79,7 +79,7 @@ async fn provisioned_queue_has_one_consumer() {
     publish(&first, "test.a", "1").await;
     assert_eq!(receive(&mut subscription).await.payload(), "1");
     let error = expect_error(subscribe(&second, "test.a").await, ErrorKind::Broker);
-    assert!(error.may_retry() && error.to_string().contains("exclusive"), "{error}");
+    assert!(error.is_retryable() && error.to_string().contains("exclusive"), "{error}");
     drop(subscription);
     flush(&first).await;
 

@@ -5,10 +5,10 @@ use std::sync::OnceLock;
 use std::task::Waker;
 use std::time::Duration;
 
-use mesh_core::dead_letter::DeadReason;
+use mesh_core::dead_letter::DeadLetterReason;
 use mesh_core::message::Message;
 use mesh_core::port::{
-    ConsumeOptions, ConsumerState, DeliveryInfo, Reason, TransportError, Verdict,
+    AckKind, ConsumeOptions, ConsumerState, DeliveryInfo, Reason, TransportError,
 };
 use mesh_core::subject::{Filter, Subject};
 use mesh_core::topology::{ConsumerRef, ConsumerSpec, DeliverFrom, StreamName};
@@ -36,7 +36,7 @@ pub(crate) struct Terminated {
     pub(crate) deliveries: u32,
     /// `None` if the stream no longer has the message.
     pub(crate) message: Option<Message>,
-    pub(crate) reason: DeadReason,
+    pub(crate) reason: DeadLetterReason,
     pub(crate) error: Option<Reason>,
 }
 
@@ -89,7 +89,7 @@ pub(crate) struct Consumer {
     ready: BTreeSet<u64>,
     readers: BTreeMap<u64, Reader>,
     last_reader: Option<u64>,
-    /// The earliest deadline that the timer knows.
+    /// The earliest deadline that is registered with the timer.
     scheduled: Option<Duration>,
 }
 
@@ -101,7 +101,7 @@ struct Reader {
     waker: Option<Waker>,
     /// Whether the last poll returned nothing.
     waiting: bool,
-    /// Whether the reader has let others go first since its last delivery.
+    /// Whether the reader has yielded to other readers since its last delivery.
     yielded: bool,
 }
 
@@ -126,7 +126,7 @@ enum State {
     Delayed,
     /// The dead letter has not been stored yet.
     Terminated {
-        reason: DeadReason,
+        reason: DeadLetterReason,
         error: Option<Reason>,
     },
 }
@@ -170,7 +170,7 @@ impl Consumer {
             pending: undelivered.filter(|message| self.matches(message)).count() as u64,
             in_flight: Some(self.unacked.len() as u64),
             redelivered: Some(redelivered.count() as u64),
-            is_read: Some(!self.readers.is_empty()),
+            has_subscriber: Some(!self.readers.is_empty()),
         }
     }
 
@@ -180,11 +180,11 @@ impl Consumer {
 
     /// Adds a reader. Returns `false` if the consumer is exclusive and already has one.
     pub(crate) fn add_reader(&mut self, id: u64, options: ConsumeOptions) -> bool {
-        if !self.spec.rules.shared && !self.readers.is_empty() {
+        if !self.spec.config.shared && !self.readers.is_empty() {
             return false;
         }
         let reader = Reader {
-            prefetch: options.in_flight.get(),
+            prefetch: options.prefetch.get(),
             patterns: options.patterns,
             in_flight: 0,
             waker: None,
@@ -242,7 +242,7 @@ impl Consumer {
         let reader = self.readers.get_mut(&id)?;
         reader.waker = None;
         if others_waiting && self.last_reader == Some(id) && !reader.yielded {
-            // Readers take turns: the one that was served last yields once.
+            // For fairness, the reader that was served last yields once.
             (reader.yielded, reader.waiting) = (true, true);
             effects.wakers.push(waker.clone());
             return Some(Next::Pending);
@@ -261,16 +261,16 @@ impl Consumer {
         self.last_reader = Some(id);
         let unacked = self.unacked.entry(sequence).or_default();
         unacked.deliveries += 1;
-        let (attempt, rules) = (unacked.deliveries, self.spec.rules);
-        let deadline = now.saturating_add(rules.ack_wait);
+        let (attempt, config) = (unacked.deliveries, self.spec.config);
+        let deadline = now.saturating_add(config.ack_wait);
         self.set(sequence, State::Delivered { reader: id, accepted }, Some(deadline), effects);
         if !accepted {
             return Some(Next::Unexpected(message.subject().clone()));
         }
         let info = DeliveryInfo {
             attempt,
-            max_attempts: rules.max_deliver,
-            ack_wait: Some(rules.ack_wait),
+            max_attempts: config.max_deliver,
+            ack_wait: Some(config.ack_wait),
             sequence: Some(sequence),
         };
         Some(Next::Message(
@@ -288,7 +288,7 @@ impl Consumer {
             }
             self.message_removed(sequence, log, effects);
         }
-        if self.unacked.len() >= self.spec.rules.max_ack_pending {
+        if self.unacked.len() >= self.spec.config.max_ack_pending {
             return None;
         }
         while let Some(sequence) = self.backlog.pop_first() {
@@ -309,7 +309,7 @@ impl Consumer {
         &mut self,
         reader: u64,
         tag: DeliveryTag,
-        verdict: Verdict,
+        kind: AckKind,
         log: &mut Log,
         now: Duration,
         effects: &mut Effects,
@@ -318,20 +318,20 @@ impl Consumer {
             && tag.instance == self.instance
             && !matches!(unacked.state, State::Terminated { .. })
         {
-            match verdict {
-                Verdict::Ack => {
+            match kind {
+                AckKind::Ack => {
                     self.remove(tag.sequence, effects);
                     log.settle(tag.sequence);
                 }
-                Verdict::Terminate(reason) => {
+                AckKind::Terminate(reason) => {
                     self.terminate(tag.sequence, reason.kind(), Some(reason), log, effects);
                 }
-                Verdict::Nak { delay } if unacked.is_current(tag) => {
+                AckKind::Nak { delay } if unacked.is_current(tag) => {
                     let delay = delay.filter(|delay| !delay.is_zero());
                     let not_before = delay.map(|delay| now.saturating_add(delay));
                     self.requeue(tag.sequence, not_before, log, effects);
                 }
-                Verdict::Nak { .. } => {}
+                AckKind::Nak { .. } => {}
             }
         }
         if let Some(reader) = self.readers.get_mut(&reader) {
@@ -346,7 +346,7 @@ impl Consumer {
             && tag.instance == self.instance
             && unacked.is_current(tag)
         {
-            unacked.deadline = Some(now.saturating_add(self.spec.rules.ack_wait));
+            unacked.deadline = Some(now.saturating_add(self.spec.config.ack_wait));
         }
     }
 
@@ -375,7 +375,7 @@ impl Consumer {
     /// Stops waiting for the acknowledgement of a message that the stream has removed.
     pub(super) fn message_removed(&mut self, sequence: u64, log: &mut Log, effects: &mut Effects) {
         if self.unacked.contains_key(&sequence) {
-            self.terminate(sequence, DeadReason::AgedOut, None, log, effects);
+            self.terminate(sequence, DeadLetterReason::AgedOut, None, log, effects);
         }
     }
 
@@ -395,7 +395,7 @@ impl Consumer {
             self.remove(sequence, effects);
             log.settle(sequence);
         } else if let Some(unacked) = self.unacked.get_mut(&sequence) {
-            let retry = now.saturating_add(self.spec.rules.ack_wait.max(MIN_DEAD_LETTER_RETRY));
+            let retry = now.saturating_add(self.spec.config.ack_wait.max(MIN_DEAD_LETTER_RETRY));
             unacked.deadline = Some(retry);
             self.schedule(retry, effects);
         }
@@ -410,8 +410,8 @@ impl Consumer {
         effects: &mut Effects,
     ) {
         let Some(unacked) = self.unacked.get(&sequence) else { return };
-        if self.spec.rules.max_deliver.is_some_and(|max| unacked.deliveries >= max) {
-            return self.terminate(sequence, DeadReason::MaxDeliver, None, log, effects);
+        if self.spec.config.max_deliver.is_some_and(|max| unacked.deliveries >= max) {
+            return self.terminate(sequence, DeadLetterReason::MaxDeliver, None, log, effects);
         }
         let state = if not_before.is_some() { State::Delayed } else { State::Ready };
         self.set(sequence, state, not_before, effects);
@@ -421,7 +421,7 @@ impl Consumer {
     fn terminate(
         &mut self,
         sequence: u64,
-        reason: DeadReason,
+        reason: DeadLetterReason,
         error: Option<Reason>,
         log: &mut Log,
         effects: &mut Effects,
@@ -429,7 +429,7 @@ impl Consumer {
         if self.spec.reference.stream != StreamName::Events {
             self.remove(sequence, effects);
             // A work queue retains a message that has used up its attempts.
-            if reason != DeadReason::MaxDeliver {
+            if reason != DeadLetterReason::MaxDeliver {
                 log.settle(sequence);
             }
         } else if let Some(unacked) = self.unacked.get(&sequence) {
@@ -439,7 +439,7 @@ impl Consumer {
                 instance: self.instance,
                 sequence,
                 deliveries: unacked.deliveries,
-                reason: if message.is_some() { reason } else { DeadReason::AgedOut },
+                reason: if message.is_some() { reason } else { DeadLetterReason::AgedOut },
                 message,
                 error: error.clone(),
             });
@@ -469,7 +469,7 @@ impl Consumer {
     }
 
     fn remove(&mut self, sequence: u64, effects: &mut Effects) {
-        if self.unacked.len() >= self.spec.rules.max_ack_pending {
+        if self.unacked.len() >= self.spec.config.max_ack_pending {
             self.wake(effects);
         }
         self.unacked.remove(&sequence);
@@ -491,7 +491,7 @@ impl Consumer {
 
 #[cfg(test)]
 mod tests {
-    use mesh_core::topology::ConsumerRules;
+    use mesh_core::topology::ConsumerConfig;
 
     use super::*;
 
@@ -500,7 +500,7 @@ mod tests {
         let spec = ConsumerSpec {
             reference: ConsumerRef::new(StreamName::Events, "n1_audit".parse().unwrap()),
             filters: vec![Filter::new("mesh.events.mail.>").unwrap()],
-            rules: ConsumerRules::of(StreamName::Events),
+            config: ConsumerConfig::for_stream(StreamName::Events),
             deliver_from: DeliverFrom::All,
         };
         let (mut log, now, effects) = (Log::default(), Duration::ZERO, &mut Effects::default());

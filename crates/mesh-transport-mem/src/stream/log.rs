@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::time::Duration;
 
 use mesh_core::message::Message;
-use mesh_core::port::{Position, Stored};
+use mesh_core::port::{Position, StoredMessage};
 use mesh_core::subject::Subject;
 use mesh_core::time::Timestamp;
 
@@ -98,13 +98,13 @@ impl Log {
         }
     }
 
-    pub(crate) fn read(&self, position: &Position) -> Option<Stored> {
+    pub(crate) fn read(&self, position: &Position) -> Option<StoredMessage> {
         let sequence = match position {
             Position::Sequence(sequence) => *sequence,
-            Position::LastOf(subject) => *self.sequences(subject).last()?,
+            Position::LastBySubject(subject) => *self.sequences(subject).last()?,
         };
         let entry = self.entries.get(&sequence)?;
-        Some(Stored { sequence, time: entry.time, message: entry.message.clone()? })
+        Some(StoredMessage { sequence, time: entry.time, message: entry.message.clone()? })
     }
 
     pub(super) fn get(&self, sequence: u64) -> Option<&Message> {

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use mesh_core::message::{Message, PublishId};
 use mesh_core::name::ConsumerName;
-use mesh_core::port::{Appended, ErrorKind, Operation, StreamState, TransportError};
+use mesh_core::port::{AppendAck, ErrorKind, Operation, StreamState, TransportError};
 use mesh_core::subject::Subject;
 use mesh_core::time::Timestamp;
 use mesh_core::topology::{Retention, StreamName, StreamSpec};
@@ -24,7 +24,7 @@ pub(crate) struct Stream {
     pub(crate) name: StreamName,
     created: Timestamp,
     /// Whether the content of a message is discarded once all consumers have settled it.
-    forgets_settled: bool,
+    discard_settled: bool,
     state: Mutex<State>,
 }
 
@@ -56,11 +56,11 @@ impl Append<'_> {
 }
 
 impl Stream {
-    fn new(spec: StreamSpec, created: Timestamp, forgets_settled: bool) -> Self {
+    fn new(spec: StreamSpec, created: Timestamp, discard_settled: bool) -> Self {
         Self {
             name: spec.name,
             created,
-            forgets_settled: forgets_settled && spec.retention == Retention::Log,
+            discard_settled: discard_settled && spec.retention == Retention::Log,
             state: Mutex::new(State {
                 log: Log::new(spec.retention == Retention::WorkQueue),
                 spec,
@@ -100,18 +100,23 @@ impl Stream {
         time: Timestamp,
         now: Duration,
         effects: &mut Effects,
-    ) -> Result<Appended, TransportError> {
+    ) -> Result<AppendAck, TransportError> {
         let State { spec, log, consumers, ids, id_times, .. } = &mut *self.lock(now);
         let subject = message.subject();
         let error = |kind, detail: String| {
-            Err(TransportError::new(kind, append.operation).about(subject).detail(detail))
+            Err(TransportError::new(kind, append.operation)
+                .with_subject(subject)
+                .with_detail(detail))
         };
         let replaces = spec.retention == Retention::NewestPerSubject;
         if replaces && append.operation == Operation::Publish {
-            return error(ErrorKind::Invalid, "its stream takes appends only".to_owned());
+            return error(
+                ErrorKind::Invalid,
+                "this stream accepts only appends, not plain publishes".to_owned(),
+            );
         }
         if let Some(sequence) = append.id.and_then(|id| ids.get(id)) {
-            return Ok(Appended { stream: self.name, sequence: Some(*sequence), duplicate: true });
+            return Ok(AppendAck { stream: self.name, sequence: Some(*sequence), duplicate: true });
         }
         let found = log.sequences(subject).last().copied().unwrap_or(0);
         if let Some(expected) = append.expected_last.filter(|expected| *expected != found) {
@@ -121,7 +126,9 @@ impl Stream {
         if let Some(max) = spec.max_message_bytes.filter(|max| size > *max) {
             return error(
                 ErrorKind::TooLarge,
-                format!("{size} bytes with headers, at most {max} are kept"),
+                format!(
+                    "the message is {size} bytes including headers; the stream's maximum is {max}"
+                ),
             );
         }
         let count = log.sequences(subject).len() as u64;
@@ -146,13 +153,13 @@ impl Stream {
             consumer.wake(effects);
             interested += 1;
         }
-        let interested = self.forgets_settled.then_some(interested);
+        let interested = self.discard_settled.then_some(interested);
         let sequence = log.push(without_reply(message), time, now, interested);
         if let Some(id) = append.id {
             ids.insert(id.clone(), sequence);
             id_times.push_back((now, id.clone()));
         }
-        Ok(Appended { stream: self.name, sequence: Some(sequence), duplicate: false })
+        Ok(AppendAck { stream: self.name, sequence: Some(sequence), duplicate: false })
     }
 
     pub(crate) fn state(&self, now: Duration) -> StreamState {

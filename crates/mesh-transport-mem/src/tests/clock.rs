@@ -5,7 +5,7 @@ use mesh_core::port::Clock;
 use mesh_core::time::Timestamp;
 use tokio::sync::watch;
 
-/// A clock that stands until it is moved.
+/// A clock that advances only when `advance` is called.
 #[derive(Debug)]
 pub(super) struct ManualClock(watch::Sender<Duration>);
 
@@ -14,11 +14,11 @@ impl ManualClock {
         Self(watch::Sender::new(Duration::ZERO))
     }
 
-    pub(super) fn advance(&self, by: Duration) {
-        self.0.send_modify(|now| *now += by);
+    pub(super) fn advance(&self, duration: Duration) {
+        self.0.send_modify(|now| *now += duration);
     }
 
-    /// How many sleep.
+    /// Returns the number of pending sleeps.
     pub(super) fn sleepers(&self) -> usize {
         self.0.receiver_count()
     }
@@ -36,8 +36,8 @@ impl Clock for ManualClock {
     }
 
     async fn sleep(&self, duration: Duration) {
-        let due = self.monotonic() + duration;
+        let deadline = self.monotonic() + duration;
         let mut now = self.0.subscribe();
-        now.wait_for(|now| *now >= due).await.unwrap();
+        now.wait_for(|now| *now >= deadline).await.unwrap();
     }
 }

@@ -5,90 +5,90 @@ use mesh_core::port::{ErrorKind, Position, ReceiveError};
 use super::*;
 
 #[tokio::test]
-async fn a_late_acknowledgement_is_still_final() {
-    let bed = Bed::new().await;
-    let reader = bed.connect("audit");
-    let mut deliveries = bed.read(&reader, "n1_audit").await;
-    bed.emit("a").await;
+async fn late_ack_settles_message() {
+    let fixture = Fixture::new().await;
+    let reader = fixture.connect("audit");
+    let mut deliveries = fixture.consume(&reader, "n1_audit").await;
+    fixture.emit("a").await;
     let first = next(&mut deliveries).await;
-    bed.clock.advance(Duration::from_secs(30));
+    fixture.clock.advance(Duration::from_secs(30));
     let second = next(&mut deliveries).await;
     first.ack().await.unwrap();
     second.nak(None).await.unwrap();
-    bed.clock.advance(Duration::from_secs(60));
-    assert!(arrived(&mut deliveries).await.is_none());
+    fixture.clock.advance(Duration::from_secs(60));
+    assert!(try_next(&mut deliveries).await.is_none());
 }
 
 #[tokio::test]
-async fn many_deliveries_need_one_timer() {
-    let bed = Bed::new().await;
-    let reader = bed.connect("audit");
-    let mut deliveries = bed.read(&reader, "n1_audit").await;
-    let mut held = Vec::new();
+async fn deliveries_share_one_timer() {
+    let fixture = Fixture::new().await;
+    let reader = fixture.connect("audit");
+    let mut deliveries = fixture.consume(&reader, "n1_audit").await;
+    let mut unacked = Vec::new();
     for _ in 0..50 {
-        bed.emit("a").await;
-        held.push(next(&mut deliveries).await);
-        bed.clock.advance(Duration::from_millis(1));
+        fixture.emit("a").await;
+        unacked.push(next(&mut deliveries).await);
+        fixture.clock.advance(Duration::from_millis(1));
     }
-    settle().await;
-    assert_eq!(bed.broker.statistics().timers, 1);
-    assert_eq!(bed.clock.sleepers(), 1);
+    run_until_idle().await;
+    assert_eq!(fixture.broker.statistics().timers, 1);
+    assert_eq!(fixture.clock.sleepers(), 1);
 }
 
 #[tokio::test]
-async fn what_is_too_old_is_let_go() {
-    let bed = Bed::new().await;
-    bed.emit("a").await;
-    bed.clock.advance(Duration::from_secs(7 * 24 * 60 * 60));
-    bed.emit("b").await;
-    let admin = bed.control.administration().unwrap();
+async fn messages_expire_after_max_age() {
+    let fixture = Fixture::new().await;
+    fixture.emit("a").await;
+    fixture.clock.advance(Duration::from_secs(7 * 24 * 60 * 60));
+    fixture.emit("b").await;
+    let admin = fixture.controller.administration().unwrap();
     let state = admin.inspect(StreamName::Events).await.unwrap().unwrap();
     assert_eq!((state.messages, state.last_sequence), (1, Some(2)));
-    let reader = bed.connect("audit");
-    let mut deliveries = bed.read(&reader, "n1_audit").await;
+    let reader = fixture.connect("audit");
+    let mut deliveries = fixture.consume(&reader, "n1_audit").await;
     assert_eq!(&next(&mut deliveries).await.message().payload()[..], b"b");
 }
 
 #[tokio::test]
-async fn a_plain_publish_never_replaces_a_declaration() {
-    let bed = Bed::new().await;
+async fn plain_publish_cannot_replace_declaration() {
+    let fixture = Fixture::new().await;
     let publish = message("mesh.node.n1.declare", "{}");
-    let transport = bed.control.transport();
-    let refused = transport.publish(publish, Default::default()).await;
-    assert_eq!(refused.unwrap_err().kind(), ErrorKind::Invalid);
-    let admin = bed.control.administration().unwrap();
+    let transport = fixture.controller.transport();
+    let result = transport.publish(publish, Default::default()).await;
+    assert_eq!(result.unwrap_err().kind(), ErrorKind::Invalid);
+    let admin = fixture.controller.administration().unwrap();
     let state = admin.inspect(StreamName::Nodes).await.unwrap().unwrap();
     assert_eq!(state.messages, 0);
 }
 
 #[tokio::test]
-async fn a_plain_publish_on_a_streams_subject_is_kept_without_its_reply_address() {
-    let bed = Bed::new().await;
-    let aimed = message("mesh.events.mail.sent", "a").with_reply(subject("mesh.tools.x.y"));
-    let mut tool = bed
-        .control
+async fn plain_publish_is_stored_without_reply_address() {
+    let fixture = Fixture::new().await;
+    let event = message("mesh.events.mail.sent", "a").with_reply(subject("mesh.tools.x.y"));
+    let mut tool = fixture
+        .controller
         .transport()
         .subscribe(filter("mesh.tools.x.y"), Default::default())
         .await
         .unwrap();
-    let transport = bed.control.transport();
-    transport.publish(aimed, Default::default()).await.unwrap();
-    // The confirmation reaches any subject, as on a real server, and has no reply address itself.
-    let confirmation = tool.next().await.unwrap().unwrap();
-    assert_eq!(&confirmation.payload()[..], br#"{"stream":"EVENTS","seq":1}"#);
-    assert_eq!(confirmation.reply(), None);
-    let admin = bed.control.administration().unwrap();
+    let transport = fixture.controller.transport();
+    transport.publish(event, Default::default()).await.unwrap();
+    // As on a real server, the acknowledgement can go to any subject and has no reply address.
+    let ack = tool.next().await.unwrap().unwrap();
+    assert_eq!(&ack.payload()[..], br#"{"stream":"EVENTS","seq":1}"#);
+    assert_eq!(ack.reply(), None);
+    let admin = fixture.controller.administration().unwrap();
     let stored = admin.read(StreamName::Events, Position::Sequence(1)).await;
     assert_eq!(stored.unwrap().unwrap().message.reply(), None);
 }
 
 #[tokio::test]
-async fn readers_take_turns() {
-    let bed = Bed::new().await;
-    let (one, two) = (bed.connect("audit"), bed.connect("audit"));
+async fn readers_share_deliveries_fairly() {
+    let fixture = Fixture::new().await;
+    let (one, two) = (fixture.connect("audit"), fixture.connect("audit"));
     let mut tasks = Vec::new();
     for connection in [one, two] {
-        let mut deliveries = bed.read(&connection, "n1_audit").await;
+        let mut deliveries = fixture.consume(&connection, "n1_audit").await;
         tasks.push(tokio::spawn(async move {
             let mut count = 0;
             loop {
@@ -103,14 +103,14 @@ async fn readers_take_turns() {
             }
         }));
     }
-    settle().await;
+    run_until_idle().await;
     for _ in 0..100 {
-        bed.emit("a").await;
+        fixture.emit("a").await;
     }
-    while bed.owed("n1_audit").await > 0 {
+    while fixture.outstanding("n1_audit").await > 0 {
         tokio::task::yield_now().await;
     }
-    bed.broker.sever(&module("audit"));
+    fixture.broker.disconnect(&module("audit"));
     let mut counts = Vec::new();
     for task in tasks {
         counts.push(task.await.unwrap());
@@ -120,41 +120,41 @@ async fn readers_take_turns() {
 }
 
 #[tokio::test]
-async fn naks_with_short_delays_leave_no_timers_behind() {
-    let bed = Bed::with(|topology| {
+async fn delayed_naks_do_not_leak_timers() {
+    let fixture = Fixture::with_topology(|topology| {
         let mut spec = topology.consumer(&events("n1_audit")).unwrap().clone();
-        spec.rules.max_deliver = None;
+        spec.config.max_deliver = None;
         topology.with_consumer(spec)
     })
     .await;
-    let reader = bed.connect("audit");
-    let mut deliveries = bed.read(&reader, "n1_audit").await;
-    bed.emit("held").await;
-    bed.emit("tried").await;
-    let _held = next(&mut deliveries).await;
+    let reader = fixture.connect("audit");
+    let mut deliveries = fixture.consume(&reader, "n1_audit").await;
+    fixture.emit("unacked").await;
+    fixture.emit("retried").await;
+    let _unacked = next(&mut deliveries).await;
     for attempt in 1..100 {
         let delivery = next(&mut deliveries).await;
         assert_eq!(delivery.info().attempt, attempt);
         let delay = Duration::from_millis(10);
         delivery.nak(Some(delay)).await.unwrap();
-        bed.clock.advance(delay);
-        settle().await;
-        assert!(bed.broker.statistics().timers <= 2);
+        fixture.clock.advance(delay);
+        run_until_idle().await;
+        assert!(fixture.broker.statistics().timers <= 2);
     }
 }
 
-/// A nats-server refuses a filter inside another, and takes two that only meet.
+/// nats-server rejects a filter that contains another, but accepts filters that partly overlap.
 #[tokio::test]
-async fn filters_that_meet_are_taken_and_what_is_in_both_comes_once() {
-    let bed = Bed::with(|topology| {
-        let meeting = ["mail.*", "*.sent"].map(filter);
-        let audit = ModuleName::new("crm").unwrap();
-        topology.with_module(&node(), &audit, &meeting).unwrap()
+async fn overlapping_filters_deliver_message_once() {
+    let fixture = Fixture::with_topology(|topology| {
+        let overlapping = ["mail.*", "*.sent"].map(filter);
+        let crm = ModuleName::new("crm").unwrap();
+        topology.with_module(&node(), &crm, &overlapping).unwrap()
     });
-    let bed = bed.await;
-    let reader = bed.connect("crm");
-    let mut deliveries = bed.read(&reader, "n1_crm").await;
-    bed.emit("a").await;
+    let fixture = fixture.await;
+    let reader = fixture.connect("crm");
+    let mut deliveries = fixture.consume(&reader, "n1_crm").await;
+    fixture.emit("a").await;
     next(&mut deliveries).await.ack().await.unwrap();
-    assert!(arrived(&mut deliveries).await.is_none());
+    assert!(try_next(&mut deliveries).await.is_none());
 }

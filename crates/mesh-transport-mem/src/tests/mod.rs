@@ -1,15 +1,15 @@
 mod accounts;
-mod answers;
 mod clock;
-mod composed;
-mod dead;
+mod dead_letters;
+mod discard_settled;
 mod durable;
-mod forgetting;
 mod lifecycle;
-mod live;
 mod permissions;
+mod pubsub;
+mod reply_grants;
 mod requests;
 mod stress;
+mod users;
 
 use std::future::Future;
 use std::sync::Arc;
@@ -34,8 +34,8 @@ fn filter(text: &str) -> Filter {
     Filter::new(text).unwrap()
 }
 
-fn message(on: &str, body: impl Into<bytes::Bytes>) -> Message {
-    Message::new(subject(on), body)
+fn message(topic: &str, body: impl Into<bytes::Bytes>) -> Message {
+    Message::new(subject(topic), body)
 }
 
 fn node() -> NodeName {
@@ -54,64 +54,64 @@ fn events(consumer: &str) -> ConsumerRef {
     ConsumerRef::new(StreamName::Events, ConsumerName::new(consumer).unwrap())
 }
 
-/// A durable broker with the mesh's streams, and a consumer `n1_audit` of everything of `mail`.
-struct Bed {
+/// A durable broker with the mesh's streams and a consumer, `n1_audit`, for all events of `mail`.
+struct Fixture {
     clock: Arc<ManualClock>,
     broker: InMemoryDurableBroker,
-    /// The controller, who may do anything here.
-    control: Connection,
+    /// The controller's connection, which has all permissions.
+    controller: Connection,
     topology: Topology,
 }
 
-impl Bed {
+impl Fixture {
     async fn new() -> Self {
-        Self::with(|topology| topology).await
+        Self::with_topology(|topology| topology).await
     }
 
-    async fn with(change: impl FnOnce(Topology) -> Topology) -> Self {
+    async fn with_topology(change: impl FnOnce(Topology) -> Topology) -> Self {
         let clock = Arc::new(ManualClock::new());
         let broker = InMemoryDurableBroker::builder(clock.clone()).seed(7).build();
-        Self::on(clock, broker, change).await
+        Self::with_broker(clock, broker, change).await
     }
 
-    async fn on(
+    async fn with_broker(
         clock: Arc<ManualClock>,
         broker: InMemoryDurableBroker,
         change: impl FnOnce(Topology) -> Topology,
     ) -> Self {
-        let control = broker.connect(controller(), Permissions::everything()).unwrap();
+        let controller = broker.connect(controller(), Permissions::allow_all()).unwrap();
         let audit = ModuleName::new("audit").unwrap();
         let topology = Topology::new().with_module(&node(), &audit, &[filter("mail.>")]).unwrap();
         let topology = change(topology);
-        let bed = Self { clock, broker, control, topology };
-        bed.assert().await;
-        bed
+        let fixture = Self { clock, broker, controller, topology };
+        fixture.assert_topology().await;
+        fixture
     }
 
-    async fn assert(&self) {
-        let admin = self.control.administration().unwrap();
-        let drift = admin.assert(&self.topology, DriftMode::Mend).await.unwrap();
+    async fn assert_topology(&self) {
+        let admin = self.controller.administration().unwrap();
+        let drift = admin.assert(&self.topology, DriftMode::Reconcile).await.unwrap();
         assert_eq!(drift, []);
     }
 
     fn connect(&self, name: &str) -> Connection {
-        self.broker.connect(module(name), Permissions::everything()).unwrap()
+        self.broker.connect(module(name), Permissions::allow_all()).unwrap()
     }
 
     async fn emit(&self, body: &'static str) {
         let message = message("mesh.events.mail.sent", body);
-        let streams = self.control.streams().unwrap();
+        let streams = self.controller.streams().unwrap();
         streams.append(message, Default::default()).await.unwrap();
     }
 
-    async fn read(&self, connection: &Connection, consumer: &str) -> Deliveries {
+    async fn consume(&self, connection: &Connection, consumer: &str) -> Deliveries {
         let streams = connection.streams().unwrap();
         let options = Default::default();
         streams.consume(events(consumer), options).await.unwrap()
     }
 
-    async fn dead(&self) -> u64 {
-        let admin = self.control.administration().unwrap();
+    async fn dead_letter_count(&self) -> u64 {
+        let admin = self.controller.administration().unwrap();
         let state = admin.inspect(StreamName::EventsDead).await.unwrap();
         state.unwrap().messages
     }
@@ -121,17 +121,17 @@ async fn next(deliveries: &mut Deliveries) -> Delivery {
     deliveries.next().await.unwrap().unwrap()
 }
 
-/// What has arrived by now, once everything that can run has run.
-async fn arrived<T>(incoming: &mut Incoming<T>) -> Option<Result<T, ReceiveError>> {
-    settle().await;
+/// Lets other tasks run, then returns the next item if one is ready.
+async fn try_next<T>(incoming: &mut Incoming<T>) -> Option<Result<T, ReceiveError>> {
+    run_until_idle().await;
     match poll(&mut Box::pin(incoming.next())) {
-        Poll::Ready(arrival) => arrival,
+        Poll::Ready(item) => item,
         Poll::Pending => None,
     }
 }
 
-/// Lets every other task of this single-threaded runtime run until it waits.
-async fn settle() {
+/// Yields until the other tasks of this single-threaded runtime are idle.
+async fn run_until_idle() {
     for _ in 0..64 {
         tokio::task::yield_now().await;
     }
@@ -142,12 +142,12 @@ fn poll<F: Future + Unpin>(future: &mut F) -> Poll<F::Output> {
     std::pin::Pin::new(future).poll(&mut context)
 }
 
-impl Bed {
-    /// What a consumer was not given yet, or has not settled.
-    async fn owed(&self, consumer: &str) -> u64 {
-        let admin = self.control.administration().unwrap();
+impl Fixture {
+    /// Returns the number of undelivered and unacknowledged messages of a consumer.
+    async fn outstanding(&self, consumer: &str) -> u64 {
+        let admin = self.controller.administration().unwrap();
         let state = admin.inspect_consumer(&events(consumer)).await.unwrap();
         let state = state.unwrap();
-        state.owed()
+        state.backlog()
     }
 }

@@ -7,18 +7,18 @@ fn grants() -> ModuleGrants {
     ModuleGrants { emits: vec!["sent".parse().unwrap()], consumes: true, ..Default::default() }
 }
 
-fn scoped(bed: &Bed, name: &str) -> Connection {
+fn connect_module(fixture: &Fixture, name: &str) -> Connection {
     let module_name = ModuleName::new(name).unwrap();
-    let permissions = Permissions::of_module(&node(), &module_name, &grants()).unwrap();
-    bed.broker.connect(module(name), permissions).unwrap()
+    let permissions = Permissions::for_module(&node(), &module_name, &grants()).unwrap();
+    fixture.broker.connect(module(name), permissions).unwrap()
 }
 
 #[tokio::test]
-async fn a_module_emits_its_own_events_only() {
-    let bed = Bed::new().await;
-    let mail = scoped(&bed, "mail");
+async fn module_can_publish_only_its_own_events() {
+    let fixture = Fixture::new().await;
+    let mail = connect_module(&fixture, "mail");
     let streams = mail.streams().unwrap();
-    let append = |on: &'static str| streams.append(message(on, "a"), Default::default());
+    let append = |topic: &'static str| streams.append(message(topic, "a"), Default::default());
     append("mesh.events.mail.sent").await.unwrap();
     for foreign in [
         "mesh.events.mail.other",
@@ -33,124 +33,130 @@ async fn a_module_emits_its_own_events_only() {
         let published = mail.transport().publish(message(foreign, "a"), Default::default());
         assert_eq!(published.await.unwrap_err().kind(), ErrorKind::Denied);
     }
-    let admin = bed.control.administration().unwrap();
+    let admin = fixture.controller.administration().unwrap();
     let state = admin.inspect(StreamName::Events).await.unwrap().unwrap();
     assert_eq!(state.messages, 1);
     assert!(mail.administration().is_err());
 }
 
 #[tokio::test]
-async fn anothers_consumer_and_inbox_are_out_of_reach() {
-    let bed = Bed::new().await;
-    let (mail, audit) = (scoped(&bed, "mail"), scoped(&bed, "audit"));
+async fn module_cannot_read_other_consumer_or_inbox() {
+    let fixture = Fixture::new().await;
+    let (mail, audit) = (connect_module(&fixture, "mail"), connect_module(&fixture, "audit"));
     let consume = |connection: &Connection| {
         let streams = Arc::clone(connection.streams().unwrap());
         async move { streams.consume(events("n1_audit"), Default::default()).await }
     };
-    let refused = consume(&mail).await.unwrap_err();
-    assert_eq!(refused.kind(), ErrorKind::Denied);
+    let error = consume(&mail).await.unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::Denied);
     consume(&audit).await.unwrap();
     for foreign in ["_INBOX.>", "_INBOX.audit.n1.>", ">", "mesh.events.>", "*.events.mail.sent"] {
         let transport = mail.transport();
-        let refused = transport.subscribe(filter(foreign), Default::default()).await;
-        assert_eq!(refused.unwrap_err().kind(), ErrorKind::Denied, "{foreign}");
+        let result = transport.subscribe(filter(foreign), Default::default()).await;
+        assert_eq!(result.unwrap_err().kind(), ErrorKind::Denied, "{foreign}");
     }
 }
 
 #[tokio::test]
-async fn permissions_that_are_taken_away_end_what_they_allowed() {
-    let bed = Bed::new().await;
-    let audit = scoped(&bed, "audit");
-    let mut deliveries = bed.read(&audit, "n1_audit").await;
+async fn revoking_permissions_ends_subscriptions_and_consumers() {
+    let fixture = Fixture::new().await;
+    let audit = connect_module(&fixture, "audit");
+    let mut deliveries = fixture.consume(&audit, "n1_audit").await;
     let inbox = filter("_INBOX.audit.n1.>");
     let transport = audit.transport();
     let mut inbox = transport.subscribe(inbox, Default::default()).await.unwrap();
-    bed.emit("a").await;
-    let held = next(&mut deliveries).await;
+    fixture.emit("a").await;
+    let unacked = next(&mut deliveries).await;
 
     let none = Permissions::default();
-    assert_eq!(bed.broker.set_permissions(&module("audit"), &none), 1);
+    assert_eq!(fixture.broker.set_permissions(&module("audit"), &none), 1);
     let denied = |error: &ReceiveError| matches!(error, ReceiveError::Ended(error) if error.kind() == ErrorKind::Denied);
     assert!(denied(&deliveries.next().await.unwrap().unwrap_err()));
     assert!(denied(&inbox.next().await.unwrap().unwrap_err()));
     assert!(inbox.next().await.is_none());
-    drop(held);
-    // The connection itself lives on, and may be allowed things again.
-    bed.broker.set_permissions(&module("audit"), &Permissions::everything());
-    let mut deliveries = bed.read(&audit, "n1_audit").await;
+    drop(unacked);
+    // The connection stays open and can regain its permissions.
+    fixture.broker.set_permissions(&module("audit"), &Permissions::allow_all());
+    let mut deliveries = fixture.consume(&audit, "n1_audit").await;
     assert_eq!(next(&mut deliveries).await.info().attempt, 2);
 }
 
 #[tokio::test]
-async fn what_is_denied_within_a_filter_is_not_heard() {
-    let bed = Bed::new().await;
+async fn deny_rule_hides_subjects_within_wildcard() {
+    let fixture = Fixture::new().await;
     let permissions = |denied: &[&str]| Permissions {
-        publish: Rules::nothing(),
-        subscribe: Rules::everything().except(denied.iter().map(|text| filter(text))),
+        publish: Rules::deny_all(),
+        subscribe: Rules::allow_all().with_denied(denied.iter().map(|text| filter(text))),
         responses: None,
     };
-    let watcher = bed.broker.connect(module("watch"), permissions(&["a.secret"])).unwrap();
+    let watcher = fixture.broker.connect(module("watch"), permissions(&["a.secret"])).unwrap();
     let transport = watcher.transport();
-    let mut heard = transport.subscribe(filter("a.*"), Default::default()).await.unwrap();
-    let publish = async |on: &str| {
-        let transport = bed.control.transport();
-        transport.publish(message(on, "x"), Default::default()).await.unwrap();
+    let mut subscription = transport.subscribe(filter("a.*"), Default::default()).await.unwrap();
+    let publish = async |topic: &str| {
+        let transport = fixture.controller.transport();
+        transport.publish(message(topic, "x"), Default::default()).await.unwrap();
     };
     publish("a.secret").await;
     publish("a.plain").await;
-    assert_eq!(heard.next().await.unwrap().unwrap().subject().as_str(), "a.plain");
-    bed.broker.set_permissions(&module("watch"), &permissions(&["a.plain"]));
+    assert_eq!(subscription.next().await.unwrap().unwrap().subject().as_str(), "a.plain");
+    fixture.broker.set_permissions(&module("watch"), &permissions(&["a.plain"]));
     publish("a.plain").await;
     publish("a.secret").await;
-    assert_eq!(heard.next().await.unwrap().unwrap().subject().as_str(), "a.secret");
+    assert_eq!(subscription.next().await.unwrap().unwrap().subject().as_str(), "a.secret");
 }
 
 #[tokio::test]
-async fn what_was_held_is_not_settled_once_the_right_is_gone() {
-    for leaves_before in [false, true] {
-        let bed = Bed::new().await;
-        let audit = scoped(&bed, "audit");
-        let mut reading = Some(bed.read(&audit, "n1_audit").await);
-        let mut held = Vec::new();
+async fn settling_is_denied_after_permission_is_revoked() {
+    for drop_stream_first in [false, true] {
+        let fixture = Fixture::new().await;
+        let audit = connect_module(&fixture, "audit");
+        let mut deliveries = Some(fixture.consume(&audit, "n1_audit").await);
+        let mut unacked = Vec::new();
         for body in ["a", "b", "c"] {
-            bed.emit(body).await;
-            held.push(next(reading.as_mut().unwrap()).await);
+            fixture.emit(body).await;
+            unacked.push(next(deliveries.as_mut().unwrap()).await);
         }
-        if leaves_before {
-            reading = None;
+        if drop_stream_first {
+            deliveries = None;
         }
-        bed.broker.set_permissions(&module("audit"), &Permissions::default());
+        fixture.broker.set_permissions(&module("audit"), &Permissions::default());
         let denied = |result: Result<(), TransportError>| {
             assert_eq!(result.unwrap_err().kind(), ErrorKind::Denied);
         };
-        denied(held[0].progress().await);
-        denied(held.remove(0).ack().await);
-        denied(held.remove(0).terminate(Reason::new("no use")).await);
-        denied(held.remove(0).nak(None).await);
-        assert_eq!((bed.owed("n1_audit").await, bed.dead().await), (3, 0));
-        drop(reading);
+        denied(unacked[0].progress().await);
+        denied(unacked.remove(0).ack().await);
+        denied(unacked.remove(0).terminate(Reason::new("invalid")).await);
+        denied(unacked.remove(0).nak(None).await);
+        assert_eq!(
+            (fixture.outstanding("n1_audit").await, fixture.dead_letter_count().await),
+            (3, 0)
+        );
+        drop(deliveries);
     }
 }
 
 #[tokio::test]
-async fn administration_goes_by_the_rights_of_now() {
-    let bed = Bed::new().await;
-    bed.emit("a").await;
-    let less =
-        Permissions { publish: Rules::allow([filter("mesh.>")]), ..Permissions::everything() };
-    bed.broker.set_permissions(&controller(), &less);
-    let admin = bed.control.administration().unwrap();
+async fn administration_checks_current_permissions() {
+    let fixture = Fixture::new().await;
+    fixture.emit("a").await;
+    let restricted =
+        Permissions { publish: Rules::allow([filter("mesh.>")]), ..Permissions::allow_all() };
+    fixture.broker.set_permissions(&controller(), &restricted);
+    let admin = fixture.controller.administration().unwrap();
     let audit = events("n1_audit");
     let denied = |kind: Option<ErrorKind>| assert_eq!(kind, Some(ErrorKind::Denied));
     let kind = |error: TransportError| error.kind();
-    denied(admin.assert(&Topology::new(), DriftMode::Mend).await.err().map(kind));
+    denied(admin.assert(&Topology::new(), DriftMode::Reconcile).await.err().map(kind));
     let first = Position::Sequence(1);
     denied(admin.read(StreamName::Events, first.clone()).await.err().map(kind));
     denied(admin.inspect(StreamName::Events).await.err().map(kind));
     denied(admin.inspect_consumer(&audit).await.err().map(kind));
     denied(admin.retire(&audit).await.err().map(kind));
 
-    bed.broker.set_permissions(&controller(), &Permissions::of_controller());
+    fixture.broker.set_permissions(&controller(), &Permissions::for_controller());
     assert!(admin.read(StreamName::Events, first).await.unwrap().is_some());
-    assert!(admin.retire(&audit).await.unwrap(), "nothing was retired meanwhile");
+    assert!(
+        admin.retire(&audit).await.unwrap(),
+        "the denied call must not have deleted the consumer"
+    );
 }

@@ -1,4 +1,4 @@
-//! Many threads at once. Nothing here depends on who comes first.
+//! Multi-threaded stress tests. The assertions hold for any interleaving.
 
 use std::collections::BTreeSet;
 use std::num::NonZeroUsize;
@@ -14,41 +14,41 @@ use super::*;
 use crate::InMemoryFilterBroker;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn what_is_read_and_what_is_told_add_up() {
-    const EACH: u64 = 3000;
+async fn received_and_lagged_counts_add_up() {
+    const MESSAGES_PER_WRITER: u64 = 3000;
     let broker = InMemoryFilterBroker::new(Arc::new(SystemClock::new()));
     let (readers, writers) = (broker.connect(module("audit")), broker.connect(module("mail")));
     let mut reading = JoinSet::new();
-    for (to, buffer) in [("a.b", 1), ("a.*", 16), ("a.>", 1024), (">", 1_000_000)] {
+    for (pattern, buffer) in [("a.b", 1), ("a.*", 16), ("a.>", 1024), (">", 1_000_000)] {
         let options =
             SubscribeOptions { buffer: NonZeroUsize::new(buffer).unwrap(), ..Default::default() };
         let transport = readers.transport();
-        let mut subscription = transport.subscribe(filter(to), options).await.unwrap();
+        let mut subscription = transport.subscribe(filter(pattern), options).await.unwrap();
         reading.spawn(async move {
-            let (mut seen, mut lost) = (0_u64, 0_u64);
+            let (mut received, mut lost) = (0_u64, 0_u64);
             let mut last = [None::<u64>; 4];
-            while let Some(arrival) = subscription.next().await {
-                match arrival {
+            while let Some(item) = subscription.next().await {
+                match item {
                     Ok(message) => {
                         let body = message.payload();
                         let (writer, number) = (usize::from(body[0]), &body[1..]);
                         let number = u64::from_be_bytes(number.try_into().unwrap());
                         assert!(last[writer] < Some(number), "out of order");
                         last[writer] = Some(number);
-                        seen += 1;
+                        received += 1;
                     }
-                    Err(ReceiveError::Lagged { lost: some }) => lost += some,
+                    Err(ReceiveError::Lagged { lost: count }) => lost += count,
                     Err(other) => panic!("{other}"),
                 }
             }
-            (seen, lost)
+            (received, lost)
         });
     }
     let mut writing = JoinSet::new();
     for writer in 0..4_u8 {
         let transport = Arc::clone(writers.transport());
         writing.spawn(async move {
-            for number in 0..EACH {
+            for number in 0..MESSAGES_PER_WRITER {
                 let mut body = vec![writer];
                 body.extend(number.to_be_bytes());
                 let message = message("a.b", body);
@@ -58,24 +58,24 @@ async fn what_is_read_and_what_is_told_add_up() {
     }
     writing.join_all().await;
     readers.transport().close(Default::default()).await;
-    for (seen, lost) in reading.join_all().await {
-        assert_eq!(seen + lost, 4 * EACH);
+    for (received, lost) in reading.join_all().await {
+        assert_eq!(received + lost, 4 * MESSAGES_PER_WRITER);
     }
     assert_eq!(broker.statistics().subscriptions, 0);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn every_event_is_handled_though_readers_come_and_go() {
+async fn all_events_are_handled_despite_reader_churn() {
     const EVENTS: u64 = 500;
-    let bed = Bed::with(|topology| {
+    let fixture = Fixture::with_topology(|topology| {
         let mut spec = topology.consumer(&events("n1_audit")).unwrap().clone();
-        spec.rules.max_deliver = None;
+        spec.config.max_deliver = None;
         topology.with_consumer(spec)
     })
     .await;
     let mut readers = JoinSet::new();
     for reader in 0..4_u64 {
-        let connection = bed.connect("audit");
+        let connection = fixture.connect("audit");
         readers.spawn(async move {
             let mut handled = BTreeSet::new();
             let streams = connection.streams().unwrap();
@@ -84,16 +84,16 @@ async fn every_event_is_handled_though_readers_come_and_go() {
                 let Ok(mut deliveries) = consume.await else {
                     return handled;
                 };
-                let mut held = Vec::new();
+                let mut unacked = Vec::new();
                 for step in reader.. {
                     let Some(Ok(delivery)) = deliveries.next().await else {
                         return handled;
                     };
                     let sequence = delivery.info().sequence.unwrap();
                     match step % 7 {
-                        0 => held.push(delivery),
+                        0 => unacked.push(delivery),
                         1 => drop(delivery),
-                        // The connection may have been severed since this came.
+                        // The connection may have been disconnected since this delivery arrived.
                         2 => match delivery.nak(None).await {
                             Ok(()) => {}
                             Err(_) => return handled,
@@ -111,20 +111,20 @@ async fn every_event_is_handled_though_readers_come_and_go() {
         });
     }
     for _ in 0..EVENTS {
-        bed.emit("a").await;
+        fixture.emit("a").await;
     }
-    while bed.owed("n1_audit").await > 4 * 50 {
+    while fixture.outstanding("n1_audit").await > 4 * 50 {
         tokio::task::yield_now().await;
     }
-    // Held deliveries remain with those that hold them; the last reader gets them all.
-    bed.broker.sever(&module("audit"));
+    // Disconnecting requeues the unacknowledged deliveries, and the last reader receives them all.
+    fixture.broker.disconnect(&module("audit"));
     let mut handled = BTreeSet::new();
-    for some in readers.join_all().await {
-        handled.extend(some);
+    for sequences in readers.join_all().await {
+        handled.extend(sequences);
     }
-    let last = bed.connect("audit");
-    let mut deliveries = bed.read(&last, "n1_audit").await;
-    while bed.owed("n1_audit").await > 0 {
+    let last = fixture.connect("audit");
+    let mut deliveries = fixture.consume(&last, "n1_audit").await;
+    while fixture.outstanding("n1_audit").await > 0 {
         let delivery = next(&mut deliveries).await;
         handled.insert(delivery.info().sequence.unwrap());
         delivery.ack().await.unwrap();
@@ -133,7 +133,7 @@ async fn every_event_is_handled_though_readers_come_and_go() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn a_call_is_never_lost_between_servers_that_come_and_go() {
+async fn no_request_is_lost_during_responder_churn() {
     const CALLS: usize = 8_000;
     let broker = InMemoryFilterBroker::new(Arc::new(SystemClock::new()));
     let stop = Arc::new(AtomicBool::new(false));
@@ -148,7 +148,7 @@ async fn a_call_is_never_lost_between_servers_that_come_and_go() {
                 for _ in 0..3 {
                     tokio::task::yield_now().await;
                     while let Poll::Ready(Some(call)) = poll(&mut Box::pin(calls.next())) {
-                        call.unwrap().answer(Default::default(), "yes".into()).await.unwrap();
+                        call.unwrap().reply(Default::default(), "yes".into()).await.unwrap();
                     }
                 }
             }
@@ -162,12 +162,12 @@ async fn a_call_is_never_lost_between_servers_that_come_and_go() {
             let mut lost = 0;
             for _ in 0..CALLS / 4 {
                 let responder = Responder::Module(ModuleName::new("vault").unwrap());
-                let asked = requests.request(
+                let request = requests.request(
                     responder,
                     message("mesh.tools.vault.open", "q"),
                     Duration::from_secs(5),
                 );
-                match asked.await {
+                match request.await {
                     Ok(_) => {}
                     Err(error) if error.kind() == ErrorKind::NoResponders => {
                         tokio::task::yield_now().await;
@@ -184,5 +184,5 @@ async fn a_call_is_never_lost_between_servers_that_come_and_go() {
     let lost: usize = callers.join_all().await.into_iter().sum();
     stop.store(true, Ordering::Relaxed);
     servers.join_all().await;
-    assert_eq!(lost, 0, "callers that nobody told");
+    assert_eq!(lost, 0, "some requests got neither a reply nor NoResponders");
 }

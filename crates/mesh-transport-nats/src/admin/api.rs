@@ -14,7 +14,7 @@ use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
 use super::settings::Config;
-use crate::connection::Handle;
+use crate::client::Handle;
 use crate::jetstream::{self, error_code};
 
 /// Sends requests to `$JS.API`. Tests replace the connection with scripted responses.
@@ -38,9 +38,9 @@ impl Requester for Handle {
         body: Option<&Value>,
         timeout: Duration,
     ) -> Result<Bytes, TransportError> {
-        self.line.check_open(operation)?;
+        self.slot.check_open(operation)?;
         let deadline = deadline(timeout);
-        let session = self.line.session_for(operation, subject, deadline).await?;
+        let session = self.slot.session_for_subject(operation, subject, deadline).await?;
         jetstream::request(&session, operation, subject, body, deadline).await
     }
 }
@@ -84,12 +84,12 @@ pub(super) struct ConsumerInfo {
 }
 
 #[derive(Clone, Copy)]
-pub(super) enum Resource<'a> {
+pub(super) enum ResourceRef<'a> {
     Stream(StreamName),
     Consumer(&'a ConsumerRef),
 }
 
-impl Resource<'_> {
+impl ResourceRef<'_> {
     /// Returns the name used in errors and drift reports.
     pub(super) fn name(self) -> String {
         match self {
@@ -151,7 +151,7 @@ impl<R: Requester> Api<R> {
         operation: Operation,
         stream: StreamName,
     ) -> Result<Option<StreamInfo>, TransportError> {
-        let endpoint = Resource::Stream(stream).endpoint("INFO");
+        let endpoint = ResourceRef::Stream(stream).endpoint("INFO");
         optional(self.query(operation, stream.as_str(), &endpoint, None).await)
     }
 
@@ -160,7 +160,7 @@ impl<R: Requester> Api<R> {
         operation: Operation,
         consumer: &ConsumerRef,
     ) -> Result<Option<ConsumerInfo>, TransportError> {
-        let endpoint = Resource::Consumer(consumer).endpoint("INFO");
+        let endpoint = ResourceRef::Consumer(consumer).endpoint("INFO");
         let name = consumer.to_string();
         let info = optional(self.query::<ConsumerInfo>(operation, &name, &endpoint, None).await)?;
         Ok(info.map(|info| ConsumerInfo { config: normalize_filters(info.config), ..info }))
@@ -172,7 +172,7 @@ impl<R: Requester> Api<R> {
         stream: StreamName,
         limit: u64,
     ) -> Result<bool, TransportError> {
-        let endpoint = Resource::Stream(stream).endpoint("INFO");
+        let endpoint = ResourceRef::Stream(stream).endpoint("INFO");
         let mut offset = 0;
         loop {
             let body = Some(json!({ "subjects_filter": ">", "offset": offset }));
@@ -216,7 +216,7 @@ impl<R: Requester> Api<R> {
     /// Creates a resource and returns its configuration as stored by the server.
     pub(super) async fn create(
         &self,
-        resource: Resource<'_>,
+        resource: ResourceRef<'_>,
         config: &Config,
     ) -> Result<Config, TransportError> {
         self.configure(resource, "create", config).await
@@ -226,7 +226,7 @@ impl<R: Requester> Api<R> {
     /// rejects the change.
     pub(super) async fn update(
         &self,
-        resource: Resource<'_>,
+        resource: ResourceRef<'_>,
         config: &Config,
     ) -> Result<Option<Config>, TransportError> {
         let updated = match self.configure(resource, "update", config).await {
@@ -234,14 +234,14 @@ impl<R: Requester> Api<R> {
             result => result?,
         };
         // The first consumer update after a server restart responds with the old configuration.
-        let Resource::Consumer(consumer) = resource else { return Ok(Some(updated)) };
+        let ResourceRef::Consumer(consumer) = resource else { return Ok(Some(updated)) };
         let info = self.consumer_info(Operation::Assert, consumer).await?;
         Ok(Some(info.map_or(updated, |info| info.config)))
     }
 
     async fn configure(
         &self,
-        resource: Resource<'_>,
+        resource: ResourceRef<'_>,
         action: &str,
         config: &Config,
     ) -> Result<Config, TransportError> {
@@ -251,8 +251,8 @@ impl<R: Requester> Api<R> {
         }
 
         let (endpoint, body) = match resource {
-            Resource::Stream(_) => (resource.endpoint(&action.to_uppercase()), json!(config)),
-            Resource::Consumer(consumer) => (
+            ResourceRef::Stream(_) => (resource.endpoint(&action.to_uppercase()), json!(config)),
+            ResourceRef::Consumer(consumer) => (
                 resource.endpoint("CREATE"),
                 json!({ "stream_name": consumer.stream.as_str(), "action": action, "config": config }),
             ),
@@ -284,7 +284,7 @@ pub(crate) fn already_exists(error: &TransportError) -> bool {
 /// Returns whether the server refused a configuration, as opposed to being unavailable.
 fn is_rejection(error: &TransportError) -> bool {
     error_code(error).is_some()
-        && (error.kind() == ErrorKind::Full || !(error.may_retry() || is_missing(error)))
+        && (error.kind() == ErrorKind::Full || !(error.is_retryable() || is_missing(error)))
 }
 
 /// Rewrites a single `filter_subject` as `filter_subjects`.

@@ -14,7 +14,7 @@ use async_trait::async_trait;
 use mesh_core::message::Message;
 use mesh_core::name::ConsumerName;
 use mesh_core::port::{
-    Administration, ConsumerState, Drift, DriftMode, Held, Operation, Position, Stored,
+    Administration, ConsumerState, Drift, DriftMode, Operation, Position, Resource, StoredMessage,
     StreamState, TransportError,
 };
 use mesh_core::subject::Subject;
@@ -22,11 +22,11 @@ use mesh_core::topology::{ConsumerRef, StreamName, Topology};
 use serde::de::IgnoredAny;
 use serde_json::{Value, json};
 
-use self::api::{Api, Requester, Resource};
+use self::api::{Api, Requester, ResourceRef};
 pub(crate) use self::api::{already_exists, optional};
 use self::reconcile::{Mode, reconcile};
 use crate::error::invalid_response;
-use crate::jetstream::{StoredMessage, error_code};
+use crate::jetstream::{GetMessageResponse, error_code};
 use crate::options::StreamSettings;
 
 pub(crate) struct Admin<R> {
@@ -55,31 +55,31 @@ impl<R: Requester> Administration for Admin<R> {
     ) -> Result<Vec<Drift>, TransportError> {
         let mode = match mode {
             DriftMode::Report => Mode::Report,
-            DriftMode::Mend => Mode::FixAll,
+            DriftMode::Reconcile => Mode::FixAll,
         };
         reconcile(&self.api, topology, self.replicas, mode).await
     }
 
-    async fn mend(
+    async fn reconcile(
         &self,
         topology: &Topology,
-        chosen: &[Drift],
+        selected: &[Drift],
     ) -> Result<Vec<Drift>, TransportError> {
-        reconcile(&self.api, topology, self.replicas, Mode::FixOnly(chosen)).await
+        reconcile(&self.api, topology, self.replicas, Mode::FixOnly(selected)).await
     }
 
-    async fn list(&self) -> Result<Vec<Held>, TransportError> {
+    async fn list(&self) -> Result<Vec<Resource>, TransportError> {
         let mut resources = Vec::new();
         for name in self.api.names("streams", "STREAM.NAMES").await? {
             let Some(stream) = StreamName::from_name(&name) else {
-                resources.push(Held::Other(name));
+                resources.push(Resource::Other(name));
                 continue;
             };
-            resources.push(Held::Stream(stream));
+            resources.push(Resource::Stream(stream));
             for name in self.api.names(&name, &format!("CONSUMER.NAMES.{stream}")).await? {
                 resources.push(match ConsumerName::new(name.as_str()) {
-                    Ok(consumer) => Held::Consumer(ConsumerRef::new(stream, consumer)),
-                    Err(_) => Held::Other(format!("{stream}/{name}")),
+                    Ok(consumer) => Resource::Consumer(ConsumerRef::new(stream, consumer)),
+                    Err(_) => Resource::Other(format!("{stream}/{name}")),
                 });
             }
         }
@@ -91,29 +91,32 @@ impl<R: Requester> Administration for Admin<R> {
         &self,
         stream: StreamName,
         position: Position,
-    ) -> Result<Option<Stored>, TransportError> {
+    ) -> Result<Option<StoredMessage>, TransportError> {
         let (operation, name) = (Operation::Read, stream.as_str());
         let body = match &position {
             // The server treats 0 as a missing field. No message has either number.
             Position::Sequence(0) => json!({ "seq": u64::MAX }),
             Position::Sequence(sequence) => json!({ "seq": sequence }),
-            Position::LastOf(subject) => json!({ "last_by_subj": subject.as_str() }),
+            Position::LastBySubject(subject) => json!({ "last_by_subj": subject.as_str() }),
         };
-        let endpoint = Resource::Stream(stream).endpoint("MSG.GET");
-        let raw =
-            match self.api.query::<StoredMessage>(operation, name, &endpoint, Some(body)).await {
-                Err(error) if error_code(&error) == Some(ErrorCode::NO_MESSAGE_FOUND) => {
-                    return Ok(None);
-                }
-                response => response?.message,
-            };
+        let endpoint = ResourceRef::Stream(stream).endpoint("MSG.GET");
+        let raw = match self
+            .api
+            .query::<GetMessageResponse>(operation, name, &endpoint, Some(body))
+            .await
+        {
+            Err(error) if error_code(&error) == Some(ErrorCode::NO_MESSAGE_FOUND) => {
+                return Ok(None);
+            }
+            response => response?.message,
+        };
         let sequence = raw.seq;
         let invalid = |cause: &dyn fmt::Display| {
             invalid_response(operation, name, format!("message {sequence}: {cause}"))
         };
         let is_requested = match &position {
             Position::Sequence(requested) => sequence == *requested,
-            Position::LastOf(subject) => raw.subject == subject.as_str(),
+            Position::LastBySubject(subject) => raw.subject == subject.as_str(),
         };
         if !is_requested {
             return Err(invalid(&"not the requested message"));
@@ -125,7 +128,7 @@ impl<R: Requester> Administration for Admin<R> {
             let headers = header_block::parse(&raw.headers).map_err(|error| invalid(&error))?;
             message = message.with_headers(headers);
         }
-        Ok(Some(Stored { sequence, time, message }))
+        Ok(Some(StoredMessage { sequence, time, message }))
     }
 
     async fn inspect(&self, stream: StreamName) -> Result<Option<StreamState>, TransportError> {
@@ -156,13 +159,13 @@ impl<R: Requester> Administration for Admin<R> {
             pending: info.num_pending,
             in_flight: Some(info.num_ack_pending),
             redelivered: Some(info.num_redelivered),
-            is_read: Some(info.push_bound && !info.paused),
+            has_subscriber: Some(info.push_bound && !info.paused),
         }))
     }
 
     async fn retire(&self, consumer: &ConsumerRef) -> Result<bool, TransportError> {
         let (name, endpoint) =
-            (consumer.to_string(), Resource::Consumer(consumer).endpoint("DELETE"));
+            (consumer.to_string(), ResourceRef::Consumer(consumer).endpoint("DELETE"));
         let deleted = self.api.command::<IgnoredAny>(Operation::Retire, &name, &endpoint, None);
         Ok(optional(deleted.await)?.is_some())
     }

@@ -7,7 +7,7 @@ use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use mesh_core::port::{Drift, ErrorKind, Operation, TransportError};
 use mesh_core::topology::{ConsumerRef, DeliverySubject, Retention, StreamSpec, Topology};
 
-use super::api::{Api, Requester, Resource, StreamInfo, already_exists};
+use super::api::{Api, Requester, ResourceRef, StreamInfo, already_exists};
 use super::settings::{
     self, Config, DELIVER_GROUP, DELIVER_SUBJECT, DISCARD, DURABLE_NAME, INACTIVE_THRESHOLD,
     MAX_BYTES, MAX_PER_SUBJECT, Setting,
@@ -38,9 +38,9 @@ impl Mode<'_> {
         let selected = |setting: &&Setting| match self {
             Self::Report => false,
             Self::FixAll => true,
-            Self::FixOnly(chosen) => {
+            Self::FixOnly(requested) => {
                 let drift = setting.drift(name, config, config);
-                chosen.iter().any(|chosen| chosen.is_same(&drift))
+                requested.iter().any(|other| other.is_same(&drift))
             }
         };
         settings.iter().filter(|setting| !setting.matches(config)).filter(selected).collect()
@@ -68,7 +68,7 @@ pub(super) async fn reconcile<R: Requester>(
             known.push(consumer.stream);
             if api.stream_info(ASSERT, consumer.stream).await?.is_none() {
                 let missing = error(ErrorKind::NotFound, ASSERT, &consumer.to_string());
-                return Err(missing.detail("the consumer's stream does not exist"));
+                return Err(missing.with_detail("the consumer's stream does not exist"));
             }
         }
     }
@@ -83,7 +83,7 @@ pub(super) async fn reconcile<R: Requester>(
         }
     }
     for (spec, settings) in missing {
-        let resource = Resource::Stream(spec.name);
+        let resource = ResourceRef::Stream(spec.name);
         drift.extend(
             match api.create(resource, &settings::config(spec.name.as_str(), settings)).await {
                 Ok(created) => report(resource, settings, &created, &created),
@@ -111,9 +111,10 @@ async fn update_stream<R: Requester>(
     info: StreamInfo,
     mode: Mode<'_>,
 ) -> Result<Vec<Drift>, TransportError> {
-    let resource = Resource::Stream(spec.name);
+    let resource = ResourceRef::Stream(spec.name);
     let mut changes = mode.select(spec.name.as_str(), settings, &info.config);
-    // Lowering the per-subject limit deletes the oldest messages whatever the discard policy, so it
+    // Lowering the per-subject limit deletes the oldest messages regardless of the discard policy,
+    // so it
     // waits until no subject exceeds it. Messages published after this check are not covered.
     let limit = changes.iter().find(|s| s.key == MAX_PER_SUBJECT && s.lowers(&info.config));
     if let Some(limit) = limit.map(|setting| setting.desired_limit())
@@ -133,7 +134,7 @@ async fn reconcile_consumer<R: Requester>(
     settings: &[Setting],
     mode: Mode<'_>,
 ) -> Result<Vec<Drift>, TransportError> {
-    let resource = Resource::Consumer(consumer);
+    let resource = ResourceRef::Consumer(consumer);
     let before = match api.consumer_info(ASSERT, consumer).await? {
         Some(info) => info.config,
         None if !mode.creates() => return Ok(Vec::new()),
@@ -165,7 +166,7 @@ async fn reconcile_consumer<R: Requester>(
     {
         let mut temporary = config.clone();
         group.apply(&mut temporary);
-        let original = DeliverySubject::of(consumer.clone()).to_subject();
+        let original = DeliverySubject::new(consumer.clone()).to_subject();
         temporary.insert(DELIVER_SUBJECT.to_owned(), format!("{original}.away").into());
         if let Some(updated) = api.update(resource, &temporary).await? {
             config = updated;
@@ -183,7 +184,7 @@ async fn reconcile_consumer<R: Requester>(
 /// succeeds, because some settings depend on others.
 async fn apply<R: Requester>(
     api: &Api<R>,
-    resource: Resource<'_>,
+    resource: ResourceRef<'_>,
     mut config: Config,
     mut changes: Vec<&Setting>,
 ) -> Result<Config, TransportError> {
@@ -211,7 +212,7 @@ async fn apply<R: Requester>(
 /// Returns `None` if the server rejects the update or if it would delete messages.
 async fn try_update<R: Requester>(
     api: &Api<R>,
-    resource: Resource<'_>,
+    resource: ResourceRef<'_>,
     config: &Config,
     changes: &[&Setting],
 ) -> Result<Option<Config>, TransportError> {
@@ -234,7 +235,7 @@ fn remove<'a>(settings: &mut Vec<&'a Setting>, key: &str) -> Option<&'a Setting>
 
 /// Returns the drift in `before`. Fixes are also logged, because a later error discards the report.
 fn report(
-    resource: Resource<'_>,
+    resource: ResourceRef<'_>,
     settings: &[Setting],
     before: &Config,
     after: &Config,
@@ -242,7 +243,9 @@ fn report(
     let drifted = settings.iter().filter(|setting| !setting.matches(before));
     let drift: Vec<_> =
         drifted.map(|setting| setting.drift(&resource.name(), before, after)).collect();
-    for Drift { object, field, expected, found, .. } in drift.iter().filter(|drift| drift.mended) {
+    for Drift { object, field, expected, found, .. } in
+        drift.iter().filter(|drift| drift.reconciled)
+    {
         tracing::info!(%object, field, %expected, %found, "fixed a drifted setting");
     }
     drift

@@ -92,7 +92,7 @@ pub(super) fn stream(spec: &StreamSpec, replicas: u8) -> Result<Vec<Setting>, Tr
 /// Returns the settings of a push consumer with explicit acks and no flow control. A subscriber then
 /// needs permissions only for the deliver subject and the ack subjects.
 pub(super) fn consumer(spec: &ConsumerSpec) -> Result<Vec<Setting>, TransportError> {
-    let (rules, name) = (&spec.rules, spec.reference.consumer.as_str());
+    let (consumer_config, name) = (&spec.config, spec.reference.consumer.as_str());
     let positive =
         |field, value: u128| positive(&spec.reference.to_string(), field, value, i64::MAX);
     let deliver_policy = match spec.deliver_from {
@@ -100,13 +100,14 @@ pub(super) fn consumer(spec: &ConsumerSpec) -> Result<Vec<Setting>, TransportErr
         DeliverFrom::New => "new",
         DeliverFrom::LastPerSubject => "last_per_subject",
     };
-    let deliver_subject = DeliverySubject::of(spec.reference.clone()).to_subject();
-    let max_deliver = rules.max_deliver.map(|n| positive("max_deliver", n.into())).transpose()?;
-    let max_ack_pending = positive("max_ack_pending", rules.max_ack_pending as u128)?;
+    let deliver_subject = DeliverySubject::new(spec.reference.clone()).to_subject();
+    let max_deliver =
+        consumer_config.max_deliver.map(|n| positive("max_deliver", n.into())).transpose()?;
+    let max_ack_pending = positive("max_ack_pending", consumer_config.max_ack_pending as u128)?;
     Ok(vec![
         Setting::text(DURABLE_NAME, name, "").immutable(),
         Setting::text(DELIVER_SUBJECT, deliver_subject.as_str(), ""),
-        Setting::text(DELIVER_GROUP, if rules.shared { name } else { "" }, "")
+        Setting::text(DELIVER_GROUP, if consumer_config.shared { name } else { "" }, "")
             .reported_as("shared"),
         Setting::text("deliver_policy", deliver_policy, "all")
             .reported_as("deliver_from")
@@ -116,7 +117,7 @@ pub(super) fn consumer(spec: &ConsumerSpec) -> Result<Vec<Setting>, TransportErr
         Setting::filters("filter_subjects", &normalise(spec.filters.clone()))
             .reported_as("filters"),
         Setting::unset("backoff"),
-        Setting::duration("ack_wait", positive("ack_wait", rules.ack_wait.as_nanos())?),
+        Setting::duration("ack_wait", positive("ack_wait", consumer_config.ack_wait.as_nanos())?),
         Setting::limit("max_deliver", max_deliver),
         Setting::limit("max_ack_pending", Some(max_ack_pending)),
         Setting::flag("flow_control", false),
@@ -140,7 +141,7 @@ pub(super) fn validate(topology: &Topology, replicas: u8) -> Result<(), Transpor
         subjects.extend(stream.subjects.iter().cloned());
         let consumers = topology.consumers().iter().filter(|c| c.reference.stream == stream.name);
         let consumers = consumers.count();
-        let problem = if stream.subjects.is_empty() {
+        let detail = if stream.subjects.is_empty() {
             "the stream has no subjects"
         } else if overlaps(&subjects).next().is_some() {
             "the stream's subjects overlap with other subjects"
@@ -151,7 +152,7 @@ pub(super) fn validate(topology: &Topology, replicas: u8) -> Result<(), Transpor
         } else {
             continue;
         };
-        return Err(invalid(stream.name.as_str(), problem.into()));
+        return Err(invalid(stream.name.as_str(), detail.into()));
     }
     match topology.consumers().iter().find(|consumer| consumer.filters.is_empty()) {
         Some(c) => Err(invalid(&c.reference.to_string(), "the consumer has no filters".into())),
@@ -166,7 +167,7 @@ fn positive(resource: &str, field: &str, value: u128, max: i64) -> Result<i64, T
 }
 
 fn invalid(resource: &str, detail: String) -> TransportError {
-    error(ErrorKind::Invalid, Operation::Assert, resource).detail(detail)
+    error(ErrorKind::Invalid, Operation::Assert, resource).with_detail(detail)
 }
 
 /// The desired value of one setting.
@@ -269,7 +270,7 @@ impl Setting {
             field: self.field,
             expected: self.display(&self.desired),
             found: self.display(&self.actual(before)),
-            mended: self.matches(after),
+            reconciled: self.matches(after),
         }
     }
 

@@ -7,7 +7,7 @@
 
 use async_nats::{HeaderName, StatusCode};
 use bytes::Bytes;
-use mesh_core::dead_letter::{DeadLetter, DeadReason};
+use mesh_core::dead_letter::{DeadLetter, DeadLetterReason};
 use mesh_core::identity::Principal;
 use mesh_core::message::Message;
 use mesh_core::port::{AppendOptions, Reason, TransportError};
@@ -19,7 +19,7 @@ use tokio::time::Instant;
 
 use super::{CONSUME, Consumer, ack_message};
 use crate::error::invalid_response;
-use crate::jetstream::{self, StoredMessage};
+use crate::jetstream::{self, GetMessageResponse};
 use crate::publish;
 use crate::session::Session;
 
@@ -43,7 +43,7 @@ pub(super) async fn dead_letter_blocked_message(
     session: &Session,
     deadline: Instant,
 ) {
-    let can_block = consumer.rules.max_deliver.is_none() && consumer.rules.max_ack_pending == 1;
+    let can_block = consumer.config.max_deliver.is_none() && consumer.config.max_ack_pending == 1;
     if can_block
         && matches!(consumer.shared.principal, Principal::Controller { .. })
         && let Err(error) = inspect(consumer, session, deadline).await
@@ -70,7 +70,7 @@ async fn inspect(
     let api = format!("$JS.API.STREAM.MSG.GET.{}", reference.stream);
     let body = json!({ "seq": stream_seq });
     let response = jetstream::request(session, CONSUME, &api, Some(&body), deadline).await?;
-    let StoredMessage { message } = jetstream::parse(CONSUME, &api, &response)?;
+    let GetMessageResponse { message } = jetstream::parse(CONSUME, &api, &response)?;
     if message.headers.is_empty() || is_decodable(&message.headers) {
         return Ok(());
     }
@@ -85,8 +85,8 @@ async fn inspect(
         consumer: reference.clone(),
         sequence: Some(stream_seq),
         deliveries: Some(1),
-        reason: DeadReason::Undecodable,
-        error: Some(Reason::new("its headers can't be read")),
+        reason: DeadLetterReason::Undecodable,
+        error: Some(Reason::new("cannot parse the message headers")),
         time: shared.clock.now(),
     };
     // The ID deduplicates the dead letter if the termination below is lost.
@@ -94,7 +94,7 @@ async fn inspect(
     let original = Message::new(subject, message.payload);
     let letter = letter.to_message(Some(&original), shared.capabilities.limits());
     publish::append(shared, &letter, &options).await?;
-    let ack_subject = consumer.ack_prefix.of_unread(stream_seq, consumer_seq);
+    let ack_subject = consumer.ack_prefix.address_for(stream_seq, consumer_seq);
     let terminate =
         ack_message(ack_subject.as_str().into(), Bytes::from_static(b"+TERM undecodable"));
     session.send(CONSUME, terminate, deadline).await

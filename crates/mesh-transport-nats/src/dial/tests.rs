@@ -5,7 +5,7 @@ use futures_util::StreamExt as _;
 use mesh_core::credential::Credential;
 use mesh_tests::servers::Certificate;
 use mesh_tests::servers::nats::{
-    FakeConfig, FakeNats, HandshakeFirst, Heard, NatsConfig, NatsServer,
+    ClientActivity, FakeConfig, FakeNats, HandshakeFirst, NatsConfig, NatsServer,
 };
 use tokio::net::{TcpSocket, TcpStream};
 
@@ -17,18 +17,18 @@ fn with_tls() -> FakeConfig {
     FakeConfig::new().tls(Certificate::local().unwrap())
 }
 
-fn target(address: impl Display, pins: &[&str]) -> Target {
+fn endpoint(address: impl Display, pins: &[&str]) -> Endpoint {
     let url = format!("tls://u:hunter%402@{address}");
     let document =
         serde_json::json!({ "url": url, "fingerprint": pins, "node": "n1", "module": "mail" });
-    Target::of(&Credential::parse(document.to_string()).unwrap()).unwrap()
+    Endpoint::from_credential(&Credential::parse(document.to_string()).unwrap()).unwrap()
 }
 
-/// Starts a fake server and returns a target that pins its certificate, if it has one.
-async fn start(config: FakeConfig) -> (FakeNats, Target) {
+/// Starts a fake server and returns an endpoint that pins its certificate, if it has one.
+async fn start(config: FakeConfig) -> (FakeNats, Endpoint) {
     let server = FakeNats::start(config).await.unwrap();
-    let target = target(server.address(), &[server.fingerprint().unwrap_or(&"07".repeat(32))]);
-    (server, target)
+    let endpoint = endpoint(server.address(), &[server.fingerprint().unwrap_or(&"07".repeat(32))]);
+    (server, endpoint)
 }
 
 fn tls_first() -> NatsOptions {
@@ -40,17 +40,17 @@ fn short_timeout() -> NatsOptions {
     NatsOptions { connect_timeout: Duration::from_secs(3), ..NatsOptions::default() }
 }
 
-async fn connect(target: &Target) -> Client {
-    dial(target, &NatsOptions::default(), drop).await.unwrap()
+async fn connect(endpoint: &Endpoint) -> Client {
+    dial(endpoint, &NatsOptions::default(), drop).await.unwrap()
 }
 
 async fn assert_fails(
-    target: &Target,
+    endpoint: &Endpoint,
     options: NatsOptions,
     kind: ErrorKind,
     text: &str,
 ) -> TransportError {
-    let error = dial(target, &options, drop).await.unwrap_err();
+    let error = dial(endpoint, &options, drop).await.unwrap_err();
     assert_eq!(error.kind(), kind, "{error}");
     assert!(error.to_string().contains(text), "{error}");
     assert!(!format!("{error} {error:?}").contains("hunter"), "{error}");
@@ -58,16 +58,19 @@ async fn assert_fails(
 }
 
 async fn assert_no_login(server: &FakeNats) {
-    let received = server.whole_visit().await.unwrap();
-    assert!(!received.iter().any(|event| matches!(event, Heard::Connect(_))), "{received:?}");
+    let received = server.record_connection().await.unwrap();
+    assert!(
+        !received.iter().any(|event| matches!(event, ClientActivity::Connect(_))),
+        "{received:?}"
+    );
     assert!(!format!("{received:?}").contains("hunter"), "{received:?}");
 }
 
 /// Asserts that the client has disconnected and did not connect again.
 async fn assert_connected_once(server: &FakeNats) {
-    assert_eq!(server.whole_visit().await.unwrap().last(), Some(&Heard::Closed(1)));
+    assert_eq!(server.record_connection().await.unwrap().last(), Some(&ClientActivity::Closed(1)));
     let _next = TcpStream::connect(server.address()).await.unwrap();
-    assert_eq!(server.heard().await.unwrap(), Heard::Opened(2));
+    assert_eq!(server.next_event().await.unwrap(), ClientActivity::Opened(2));
 }
 
 #[tokio::test]
@@ -75,10 +78,12 @@ async fn sends_decoded_login_after_the_handshake() {
     let (server, _) = start(with_tls()).await;
     // A host name, and two pins as during certificate rotation.
     let address = format!("localhost:{}", server.address().port());
-    connect(&target(address, &[&"07".repeat(32), server.fingerprint().unwrap()])).await;
-    assert_eq!(server.heard().await.unwrap(), Heard::Opened(1));
-    assert_eq!(server.heard().await.unwrap(), Heard::Secured);
-    let Heard::Connect(fields) = server.heard().await.unwrap() else { panic!("no CONNECT") };
+    connect(&endpoint(address, &[&"07".repeat(32), server.fingerprint().unwrap()])).await;
+    assert_eq!(server.next_event().await.unwrap(), ClientActivity::Opened(1));
+    assert_eq!(server.next_event().await.unwrap(), ClientActivity::TlsEstablished);
+    let ClientActivity::Connect(fields) = server.next_event().await.unwrap() else {
+        panic!("no CONNECT")
+    };
     assert_eq!((&fields["user"], &fields["pass"]), (&"u".into(), &PASSWORD.into()));
     assert_eq!(fields["name"], "module mail on n1");
 }
@@ -90,8 +95,8 @@ async fn rejects_unpinned_certificate_before_login() {
         [(with_tls(), NatsOptions::default()), (with_tls().handshake_first(), tls_first())]
     {
         let (server, _) = start(config).await;
-        let target = target(server.address(), &[&pin]);
-        assert_fails(&target, options, ErrorKind::Denied, server.fingerprint().unwrap()).await;
+        let endpoint = endpoint(server.address(), &[&pin]);
+        assert_fails(&endpoint, options, ErrorKind::Denied, server.fingerprint().unwrap()).await;
         assert_no_login(&server).await;
     }
 }
@@ -99,23 +104,23 @@ async fn rejects_unpinned_certificate_before_login() {
 #[tokio::test]
 async fn rejects_pinned_certificate_without_its_key() {
     let stolen = Certificate::local().unwrap().with_wrong_key().unwrap();
-    let (server, target) = start(FakeConfig::new().tls(stolen)).await;
-    assert_fails(&target, NatsOptions::default(), ErrorKind::Denied, "its key").await;
+    let (server, endpoint) = start(FakeConfig::new().tls(stolen)).await;
+    assert_fails(&endpoint, NatsOptions::default(), ErrorKind::Denied, "its key").await;
     assert_no_login(&server).await;
 }
 
 #[tokio::test]
 async fn never_sends_login_to_a_plaintext_server() {
-    let (server, target) = start(FakeConfig::new()).await;
-    assert_fails(&target, NatsOptions::default(), ErrorKind::Denied, "has no TLS").await;
+    let (server, endpoint) = start(FakeConfig::new()).await;
+    assert_fails(&endpoint, NatsOptions::default(), ErrorKind::Denied, "has no TLS").await;
     assert_no_login(&server).await;
 }
 
 #[tokio::test]
 async fn reports_tls_first_set_only_on_the_client() {
     for config in [with_tls(), FakeConfig::new()] {
-        let (server, target) = start(config).await;
-        assert_fails(&target, tls_first(), ErrorKind::Denied, "tls_first is set").await;
+        let (server, endpoint) = start(config).await;
+        assert_fails(&endpoint, tls_first(), ErrorKind::Denied, "tls_first is set").await;
         assert_no_login(&server).await;
     }
 }
@@ -132,17 +137,17 @@ async fn classifies_and_sanitizes_login_errors() {
         ("Authentication Timeout", ErrorKind::TimedOut, true),
         (&hostile, ErrorKind::Broker, false),
     ] {
-        let (_server, target) = start(with_tls().refuse(response)).await;
-        let error = assert_fails(&target, NatsOptions::default(), kind, "server").await;
-        assert_eq!(error.may_retry(), retryable, "{error}");
+        let (_server, endpoint) = start(with_tls().refuse(response)).await;
+        let error = assert_fails(&endpoint, NatsOptions::default(), kind, "server").await;
+        assert_eq!(error.is_retryable(), retryable, "{error}");
         assert!(error.to_string().len() < 400 && !error.to_string().contains('\x1b'), "{error}");
     }
 }
 
 #[tokio::test]
 async fn login_times_out() {
-    let (server, target) = start(with_tls().pongs(0)).await;
-    assert_fails(&target, short_timeout(), ErrorKind::TimedOut, "handshake succeeded").await;
+    let (server, endpoint) = start(with_tls().pongs(0)).await;
+    assert_fails(&endpoint, short_timeout(), ErrorKind::TimedOut, "handshake succeeded").await;
     assert_connected_once(&server).await;
 }
 
@@ -151,11 +156,11 @@ async fn refused_connection_is_retryable() {
     // Bound but not listening, so no other process can take the port.
     let socket = TcpSocket::new_v4().unwrap();
     socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();
-    let target = target(socket.local_addr().unwrap(), &[&"07".repeat(32)]);
-    let error = assert_fails(&target, NatsOptions::default(), ErrorKind::Disconnected, "").await;
-    assert!(error.may_retry());
+    let endpoint = endpoint(socket.local_addr().unwrap(), &[&"07".repeat(32)]);
+    let error = assert_fails(&endpoint, NatsOptions::default(), ErrorKind::Disconnected, "").await;
+    assert!(error.is_retryable());
     let invalid = NatsOptions { ping_interval: Duration::ZERO, ..NatsOptions::default() };
-    assert_fails(&target, invalid, ErrorKind::Invalid, "ping_interval").await;
+    assert_fails(&endpoint, invalid, ErrorKind::Invalid, "ping_interval").await;
 }
 
 #[tokio::test]
@@ -167,19 +172,19 @@ async fn rejects_old_servers() {
     {
         assert!(check_version(version).unwrap_err().contains(version), "{version}");
     }
-    let (server, target) = start(with_tls().version("2.9.10")).await;
-    assert_fails(&target, NatsOptions::default(), ErrorKind::Unsupported, "2.9.10").await;
+    let (server, endpoint) = start(with_tls().version("2.9.10")).await;
+    assert_fails(&endpoint, NatsOptions::default(), ErrorKind::Unsupported, "2.9.10").await;
     assert_connected_once(&server).await;
 }
 
 #[tokio::test]
 async fn client_never_reconnects() {
-    let (server, target) = start(with_tls().info("connect_urls", vec!["192.0.2.1:4222"])).await;
-    let client = connect(&target).await;
+    let (server, endpoint) = start(with_tls().info("connect_urls", vec!["192.0.2.1:4222"])).await;
+    let client = connect(&endpoint).await;
     let pool = client.server_pool().await.unwrap();
     assert!(pool.iter().all(|server| server.addr.host() == "127.0.0.1"), "{pool:?}");
     let mut subscriber = client.subscribe("a.b").await.unwrap();
-    server.hang_up();
+    server.disconnect_all();
     assert!(subscriber.next().await.is_none());
     assert_connected_once(&server).await;
 }
@@ -189,11 +194,11 @@ async fn client_never_reconnects() {
 #[tokio::test]
 async fn needs_no_ca_bundle_and_reports_an_invalid_one() {
     if let Ok(invalid) = std::env::var("MESH_TEST_INVALID_VARIABLE") {
-        let (server, target) = start(with_tls()).await;
+        let (server, endpoint) = start(with_tls()).await;
         if invalid.is_empty() {
-            connect(&target).await;
+            connect(&endpoint).await;
         } else {
-            assert_fails(&target, NatsOptions::default(), ErrorKind::Invalid, &invalid).await;
+            assert_fails(&endpoint, NatsOptions::default(), ErrorKind::Invalid, &invalid).await;
             assert_no_login(&server).await;
         }
         return;
@@ -213,25 +218,25 @@ async fn needs_no_ca_bundle_and_reports_an_invalid_one() {
     }
 }
 
-async fn launch(config: NatsConfig) -> (NatsServer, Target) {
+async fn launch(config: NatsConfig) -> (NatsServer, Endpoint) {
     let config = config.with(format!("authorization {{ user: u, password: \"{PASSWORD}\" }}"));
     let server = NatsServer::launch(config).await.unwrap();
-    let target = target(server.address(), &[&server.fingerprint().unwrap_or("07".repeat(32))]);
-    (server, target)
+    let endpoint = endpoint(server.address(), &[&server.fingerprint().unwrap_or("07".repeat(32))]);
+    (server, endpoint)
 }
 
 #[tokio::test]
 #[ignore = "requires a broker"]
 async fn reports_tls_mismatch_with_a_real_server() {
-    let (_plaintext, target) = launch(NatsConfig::new()).await;
-    assert_fails(&target, NatsOptions::default(), ErrorKind::Denied, "has no TLS").await;
+    let (_plaintext, endpoint) = launch(NatsConfig::new()).await;
+    assert_fails(&endpoint, NatsOptions::default(), ErrorKind::Denied, "has no TLS").await;
 
     let tls = NatsConfig::new().tls(Certificate::local().unwrap());
-    let (_tls_first, target) = launch(tls.clone().handshake_first(HandshakeFirst::Yes)).await;
-    dial(&target, &tls_first(), drop).await.unwrap();
-    assert_fails(&target, short_timeout(), ErrorKind::TimedOut, "tls_first is not set").await;
+    let (_tls_first, endpoint) = launch(tls.clone().handshake_first(HandshakeFirst::Yes)).await;
+    dial(&endpoint, &tls_first(), drop).await.unwrap();
+    assert_fails(&endpoint, short_timeout(), ErrorKind::TimedOut, "tls_first is not set").await;
 
-    let fallback = HandshakeFirst::Within(Duration::from_millis(300));
-    let (_either, target) = launch(tls.handshake_first(fallback)).await;
-    connect(&target).await;
+    let fallback = HandshakeFirst::WithFallback(Duration::from_millis(300));
+    let (_either, endpoint) = launch(tls.handshake_first(fallback)).await;
+    connect(&endpoint).await;
 }

@@ -11,8 +11,8 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use mesh_core::port::{ErrorKind, Operation};
 use mesh_core::store::{
-    BucketName, Changes, Entry, Expected, KeyValue, Removed, Revision, StoreError, StoreErrorKind,
-    StoreKey, Written,
+    BucketName, Changes, Entry, KeyValue, Precondition, RemoveOutcome, Revision, StoreError,
+    StoreErrorKind, StoreKey, WriteOutcome,
 };
 use mesh_transport_util::deadline;
 use tokio::time::Instant;
@@ -22,7 +22,7 @@ use super::watch;
 use crate::error::{error, invalid_response, store_error};
 use crate::publish::{StreamPublish, random_id};
 
-/// A key-value bucket, opened with [`NatsState::bucket`](super::NatsState::bucket). Cheap to clone.
+/// A key-value bucket, opened with [`NatsKv::bucket`](super::NatsKv::bucket). Cheap to clone.
 ///
 /// - The stream's leader orders writes and serves reads.
 /// - The server expires entries. Lifetimes are rounded up to whole seconds.
@@ -146,35 +146,37 @@ impl KeyValue for NatsBucket {
         key: &StoreKey,
         value: Bytes,
         lifetime: Duration,
-        expected: Expected,
-    ) -> Result<Written, StoreError> {
+        expected: Precondition,
+    ) -> Result<WriteOutcome, StoreError> {
         if value.len() > self.max_value {
             let detail = format!("{} bytes, at most {} are allowed", value.len(), self.max_value);
             return Err(StoreError::new(StoreErrorKind::TooLarge, detail));
         }
         let before = Revision(self.latest_revision.load(Ordering::Relaxed));
         let mut revision = match expected {
-            Expected::Any => None,
-            Expected::Absent => Some(Revision(0)),
+            Precondition::Any => None,
+            Precondition::Absent => Some(Revision(0)),
             // No entry has revision 0, and the server would read it as "absent".
-            Expected::Revision(Revision(0)) => return Ok(Written::Conflict),
-            Expected::Revision(revision) => Some(revision),
+            Precondition::Revision(Revision(0)) => return Ok(WriteOutcome::Conflict),
+            Precondition::Revision(revision) => Some(revision),
         };
         let mut put = self.start_put(key, Some(value), lifetime);
         loop {
             let current = match self.put(&mut put, revision).await? {
-                PutResult::Stored(revision) => return Ok(Written::Done(revision)),
+                PutResult::Stored(revision) => return Ok(WriteOutcome::Done(revision)),
                 PutResult::Conflict(current) => current,
             };
             // A marker, even one that has just expired, counts as absent.
-            if expected == Expected::Absent && current.as_ref().is_none_or(|r| r.value.is_none()) {
+            if expected == Precondition::Absent
+                && current.as_ref().is_none_or(|r| r.value.is_none())
+            {
                 revision = Some(current.map_or(Revision(0), |marker| marker.revision));
                 continue;
             }
             // If the current record predates this call, no attempt was stored.
             if !put.publish.maybe_stored || current.is_some_and(|record| record.revision <= before)
             {
-                return Ok(Written::Conflict);
+                return Ok(WriteOutcome::Conflict);
             }
             let detail = "the acknowledgement was lost and the key has changed since";
             return Err(StoreError::new(StoreErrorKind::Unavailable, detail));
@@ -185,22 +187,22 @@ impl KeyValue for NatsBucket {
         &self,
         key: &StoreKey,
         revision: Option<Revision>,
-    ) -> Result<Removed, StoreError> {
+    ) -> Result<RemoveOutcome, StoreError> {
         let mut put = self.start_put(key, None, MARKER_TTL);
         // A marker for an absent key would only use space.
         let current = self.last(key, put.publish.deadline).await?.and_then(Record::into_entry);
-        let Some(current) = current else { return Ok(Removed::Done) };
+        let Some(current) = current else { return Ok(RemoveOutcome::Done) };
         if revision.is_some_and(|revision| revision != current.revision) {
-            return Ok(Removed::Conflict);
+            return Ok(RemoveOutcome::Conflict);
         }
         match self.put(&mut put, revision).await? {
             PutResult::Conflict(Some(Record { value: Some(_), .. }))
                 if !put.publish.maybe_stored =>
             {
-                Ok(Removed::Conflict)
+                Ok(RemoveOutcome::Conflict)
             }
             // In every other case, the entry to be removed no longer exists.
-            _ => Ok(Removed::Done),
+            _ => Ok(RemoveOutcome::Done),
         }
     }
 
@@ -208,7 +210,7 @@ impl KeyValue for NatsBucket {
         watch::watch(Arc::clone(&self.stream), self.backlog).await
     }
 
-    fn max_value(&self) -> usize {
+    fn max_value_bytes(&self) -> usize {
         self.max_value
     }
 }

@@ -17,53 +17,55 @@ use mesh_core::topology::BucketAddress;
 pub use self::bucket::NatsBucket;
 use self::stream::BucketStream;
 pub use self::stream::{BucketSettings, BucketStorage};
+use crate::client::Handle;
 use crate::close;
-use crate::connection::Handle;
+use crate::endpoint::CredentialProvider;
 use crate::options::NatsOptions;
-use crate::target::Source;
 
 /// A connection to the key-value buckets that the gateways of one realm share (protocol §8).
 ///
-/// Each realm's buckets need their own account, separate from the backbone: a user who can publish to
-/// any stream of an account can direct the acknowledgements to any subject in it, including another
-/// bucket. Gateways need [`Permissions::of_gateway_state`], and the administrator needs
-/// `Permissions::of_state_administrator`.
+/// Each realm's buckets need their own account, separate from the backbone: a user who can publish
+/// to any stream of an account can direct the acknowledgements to any subject in it, including
+/// another bucket. Gateways need [`Permissions::for_gateway_state`], and the administrator needs
+/// `Permissions::for_state_administrator`.
 ///
 /// The connection reconnects automatically. It closes when this value and its buckets are dropped.
 ///
 /// ```no_run
 /// # async fn gateway() -> Result<(), Box<dyn std::error::Error>> {
 /// use mesh_core::store::BucketName;
-/// use mesh_transport_nats::{BucketSettings, NatsOptions, NatsState, Source};
+/// use mesh_transport_nats::{BucketSettings, CredentialProvider, NatsKv, NatsOptions};
 ///
 /// let name = BucketName::new("leases")?;
 /// // Once, as the administrator:
-/// let admin = NatsState::connect(Source::file("admin.json"), NatsOptions::default()).await?;
+/// let credential = CredentialProvider::from_file("admin.json");
+/// let admin = NatsKv::connect(credential, NatsOptions::default()).await?;
 /// admin.create(&name, BucketSettings::default()).await?;
 /// // In each gateway:
-/// let state = NatsState::connect(Source::file("state.json"), NatsOptions::default()).await?;
-/// let leases = state.bucket(&name).await?;
+/// let credential = CredentialProvider::from_file("state.json");
+/// let kv = NatsKv::connect(credential, NatsOptions::default()).await?;
+/// let leases = kv.bucket(&name).await?;
 /// # Ok(()) }
 /// ```
 ///
-/// [`Permissions::of_gateway_state`]: mesh_core::permissions::Permissions::of_gateway_state
+/// [`Permissions::for_gateway_state`]: mesh_core::permissions::Permissions::for_gateway_state
 #[derive(Debug, Clone)]
-pub struct NatsState {
+pub struct NatsKv {
     handle: Handle,
     timeout: Duration,
     backlog: usize,
 }
 
-impl NatsState {
+impl NatsKv {
     /// Connects to the server.
     ///
     /// # Errors
     /// See [`connect`](crate::connect()).
     pub async fn connect(
-        source: impl Into<Source>,
+        provider: impl Into<CredentialProvider>,
         options: NatsOptions,
     ) -> Result<Self, TransportError> {
-        let handle = Handle::connect(source.into(), options).await?;
+        let handle = Handle::connect(provider.into(), options).await?;
         Ok(Self { handle, timeout: Duration::from_secs(5), backlog: 8192 })
     }
 
@@ -110,7 +112,7 @@ impl NatsState {
     }
 
     fn stream(&self, name: &BucketName) -> BucketStream {
-        let address = BucketAddress::of(name.clone());
+        let address = BucketAddress::new(name.clone());
         BucketStream { handle: self.handle.clone(), address, timeout: self.timeout }
     }
 }

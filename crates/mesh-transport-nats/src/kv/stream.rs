@@ -14,9 +14,9 @@ use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
-use crate::connection::Handle;
+use crate::client::Handle;
 use crate::error::store_error;
-use crate::jetstream::{self, StoredMessage, error_code};
+use crate::jetstream::{self, GetMessageResponse, error_code};
 
 /// The header of a delete marker.
 pub(super) const KV_OPERATION: &str = "KV-Operation";
@@ -132,7 +132,7 @@ impl BucketStream {
         config["max_msg_size"] = json!(settings.max_value.saturating_add(HEADER_ALLOWANCE));
         config["max_consumers"] = json!(1);
         config["deny_delete"] = json!(true);
-        let (subject, deadline) = (self.address.create(), deadline(self.timeout));
+        let (subject, deadline) = (self.address.create_subject(), deadline(self.timeout));
         match self.call::<StreamInfo>(Operation::Assert, &subject, Some(&config), deadline).await {
             Err(error) if error_code(&error) == Some(ErrorCode::STREAM_NAME_EXIST) => {
                 check_config(&config, &self.info().await?.config)
@@ -142,7 +142,7 @@ impl BucketStream {
     }
 
     pub(super) async fn info(&self) -> Result<StreamInfo, StoreError> {
-        let (subject, deadline) = (self.address.inspect(), deadline(self.timeout));
+        let (subject, deadline) = (self.address.info_subject(), deadline(self.timeout));
         self.call(Operation::Inspect, &subject, None, deadline).await.map_err(store_error)
     }
 
@@ -187,7 +187,8 @@ impl BucketStream {
     }
 
     async fn get(&self, request: &Value, deadline: Instant) -> Result<Option<Record>, StoreError> {
-        match self.call(Operation::Read, &self.address.read(), Some(request), deadline).await {
+        match self.call(Operation::Read, &self.address.get_subject(), Some(request), deadline).await
+        {
             Ok(stored) => Ok(Some(record(&self.address, stored))),
             Err(error) if error_code(&error) == Some(ErrorCode::NO_MESSAGE_FOUND) => Ok(None),
             Err(error) => Err(store_error(error)),
@@ -205,7 +206,7 @@ impl BucketStream {
     }
 }
 
-fn record(address: &BucketAddress, StoredMessage { message }: StoredMessage) -> Record {
+fn record(address: &BucketAddress, GetMessageResponse { message }: GetMessageResponse) -> Record {
     let block = std::str::from_utf8(&message.headers).unwrap_or_default();
     let header = |name: &str| {
         let mut headers = block.split("\r\n").skip(1).filter_map(|line| line.split_once(':'));
@@ -213,7 +214,7 @@ fn record(address: &BucketAddress, StoredMessage { message }: StoredMessage) -> 
     };
     let is_marker = header(KV_OPERATION).is_some() || header(MARKER_REASON).is_some();
     Record {
-        key: address.key_of_entry(&message.subject),
+        key: address.key_from_entry(&message.subject),
         revision: Revision(message.seq),
         value: (!is_marker).then(|| message.payload.into()),
         message_id: header("Nats-Msg-Id").map(str::to_owned),
@@ -245,7 +246,7 @@ mod tests {
         let message =
             json!({ "subject": subject, "seq": 7, "time": "", "hdrs": headers, "data": "dg==" });
         let stored = serde_json::from_value(json!({ "message": message })).unwrap();
-        record(&BucketAddress::of("one".parse().unwrap()), stored)
+        record(&BucketAddress::new("one".parse().unwrap()), stored)
     }
 
     #[test]

@@ -77,7 +77,7 @@ impl Update {
         } else {
             UpdateKind::Put(message.payload)
         };
-        Some(Self { sequence, key: address.key_of_change(message.subject.as_str()), kind })
+        Some(Self { sequence, key: address.key_from_change(message.subject.as_str()), kind })
     }
 }
 
@@ -137,7 +137,7 @@ impl Watcher {
                 },
                 Phase::CatchingUp(last) if *last <= self.sequence => {
                     self.phase = Phase::Live;
-                    Some(Change::Caught)
+                    Some(Change::CaughtUp)
                 }
                 Phase::CatchingUp(_) | Phase::Live => self.receive().await?,
             };

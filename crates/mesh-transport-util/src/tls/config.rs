@@ -6,38 +6,39 @@ use rustls::client::Resumption;
 use rustls::crypto::ring::default_provider;
 use rustls::version::{TLS12, TLS13};
 
-use crate::tls::{PinnedVerifier, Refusals};
+use crate::tls::{LastHandshake, PinnedVerifier};
 
-/// A client's TLS, and why its last server was refused.
+/// A TLS client configuration, and the result of its most recent handshake.
 #[derive(Debug, Clone)]
 #[non_exhaustive]
-pub struct Pinned {
-    /// For a client that takes rustls' configuration.
+pub struct PinnedConfig {
+    /// The rustls configuration to pass to the client library.
     pub config: ClientConfig,
-    /// Filled by the handshakes under that configuration.
-    pub refusals: Refusals,
+    /// Updated by each handshake that uses `config`.
+    pub handshake: LastHandshake,
 }
 
-/// Why there is no configuration.
+/// An error building a TLS configuration.
 #[derive(Debug, Clone, PartialEq, thiserror::Error)]
 #[non_exhaustive]
 pub enum TlsError {
-    /// The crypto provider lacks what TLS 1.2 and 1.3 need: never with the one that is built in.
-    #[error("no TLS with this crypto provider: {0}")]
+    /// The crypto provider does not support TLS 1.2 and 1.3. This cannot happen with the built-in
+    /// provider.
+    #[error("the crypto provider does not support TLS 1.2 and 1.3: {0}")]
     Provider(#[source] rustls::Error),
 }
 
-/// The TLS of a client that accepts a server with one of these certificates, and no other.
+/// Returns a client configuration that accepts only servers with a pinned certificate.
 ///
-/// TLS 1.2 and 1.3 with ring, whatever other providers the program has; no resumption, since a
-/// resumed session shows no certificate; no client certificate.
+/// It supports TLS 1.2 and 1.3, always uses the `ring` provider, and sends no client certificate.
+/// Session resumption is disabled, because a resumed session presents no certificate.
 ///
 /// # Errors
-/// [`TlsError`].
-pub fn client_config(pinned: &Fingerprints) -> Result<Pinned, TlsError> {
+/// Fails if the crypto provider does not support these TLS versions.
+pub fn client_config(pinned: &Fingerprints) -> Result<PinnedConfig, TlsError> {
     let provider = Arc::new(default_provider());
     let verifier = PinnedVerifier::new(pinned.clone(), &provider);
-    let refusals = verifier.refusals();
+    let handshake = verifier.last_handshake();
     let mut config = ClientConfig::builder_with_provider(provider)
         .with_protocol_versions(&[&TLS13, &TLS12])
         .map_err(TlsError::Provider)?
@@ -45,5 +46,5 @@ pub fn client_config(pinned: &Fingerprints) -> Result<Pinned, TlsError> {
         .with_custom_certificate_verifier(Arc::new(verifier))
         .with_no_client_auth();
     config.resumption = Resumption::disabled();
-    Ok(Pinned { config, refusals })
+    Ok(PinnedConfig { config, handshake })
 }

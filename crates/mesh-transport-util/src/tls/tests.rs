@@ -1,4 +1,4 @@
-//! Real handshakes, both ends in this process.
+//! Tests with real handshakes between an in-process client and server.
 
 use std::sync::Arc;
 
@@ -15,7 +15,7 @@ use rustls::{
 };
 use sha2::{Digest, Sha256};
 
-use crate::tls::{Pinned, Refusal, client_config};
+use crate::tls::{PinnedConfig, VerifyError, client_config};
 
 const VERSIONS: [&SupportedProtocolVersion; 2] = [&TLS12, &TLS13];
 
@@ -24,7 +24,7 @@ struct Identity {
     key: KeyPair,
 }
 
-/// Signed by itself, for a host that nobody dials, and over since 2001.
+/// Returns a self-signed certificate that names another host and expired in 2001.
 fn identity() -> Identity {
     let mut params = CertificateParams::new(vec!["elsewhere.example".into()]).unwrap();
     params.not_before = date_time_ymd(2000, 1, 1);
@@ -37,16 +37,16 @@ fn pin(certificate: &Certificate) -> Fingerprint {
     Fingerprint::from_bytes(Sha256::digest(certificate.der()).into())
 }
 
-fn pinned(certificates: &[&Certificate]) -> Pinned {
+fn pinned(certificates: &[&Certificate]) -> PinnedConfig {
     let pins = certificates.iter().map(|certificate| pin(certificate)).collect();
     client_config(&Fingerprints::new(pins).unwrap()).unwrap()
 }
 
-/// Presents a certificate with whatever key: rustls' own builder would refuse a wrong one.
+/// Presents a certificate with any key. The rustls builder would reject a mismatched key.
 #[derive(Debug)]
-struct Presents(Arc<CertifiedKey>);
+struct FixedCertificate(Arc<CertifiedKey>);
 
-impl ResolvesServerCert for Presents {
+impl ResolvesServerCert for FixedCertificate {
     fn resolve(&self, _: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
         Some(Arc::clone(&self.0))
     }
@@ -63,18 +63,21 @@ fn server(
         .with_protocol_versions(&[version])
         .unwrap()
         .with_no_client_auth()
-        .with_cert_resolver(Arc::new(Presents(Arc::new(presented))));
+        .with_cert_resolver(Arc::new(FixedCertificate(Arc::new(presented))));
     Arc::new(config)
 }
 
-fn serving(identity: &Identity, version: &'static SupportedProtocolVersion) -> Arc<ServerConfig> {
+fn server_for(
+    identity: &Identity,
+    version: &'static SupportedProtocolVersion,
+) -> Arc<ServerConfig> {
     server(identity.certificate.der().clone(), &identity.key, version)
 }
 
-type Ends = (ClientConnection, ServerConnection);
+type Peers = (ClientConnection, ServerConnection);
 
-/// Passes bytes to and fro until both are done, and lets session tickets through.
-fn handshake(client: &ClientConfig, server: &Arc<ServerConfig>) -> Result<Ends, rustls::Error> {
+/// Exchanges bytes until the handshake is complete and any session tickets are delivered.
+fn handshake(client: &ClientConfig, server: &Arc<ServerConfig>) -> Result<Peers, rustls::Error> {
     let name = ServerName::try_from("bus.example").unwrap();
     let mut client = ClientConnection::new(Arc::new(client.clone()), name)?;
     let mut server = ServerConnection::new(Arc::clone(server))?;
@@ -102,73 +105,76 @@ fn handshake(client: &ClientConfig, server: &Arc<ServerConfig>) -> Result<Ends, 
 }
 
 #[test]
-fn the_pinned_certificate_is_accepted_though_name_expiry_and_authority_are_wrong() {
+fn accepts_pinned_certificate_despite_name_expiry_and_issuer() {
     let identity = identity();
     for version in VERSIONS {
         let pinned = pinned(&[&identity.certificate]);
-        let (client, _) = handshake(&pinned.config, &serving(&identity, version)).unwrap();
+        let (client, _) = handshake(&pinned.config, &server_for(&identity, version)).unwrap();
         assert_eq!(client.protocol_version(), Some(version.version));
-        assert_eq!(pinned.refusals.last(), None);
-        assert_eq!(pinned.refusals.presented(), Some(pin(&identity.certificate)));
+        assert_eq!(pinned.handshake.error(), None);
+        assert_eq!(pinned.handshake.presented(), Some(pin(&identity.certificate)));
     }
 }
 
 #[test]
-fn a_replayed_certificate_without_its_key_is_refused() {
-    let (real, thief) = (identity(), identity());
+fn rejects_pinned_certificate_without_its_key() {
+    let (real, attacker) = (identity(), identity());
     for version in VERSIONS {
         let pinned = pinned(&[&real.certificate]);
-        let impostor = server(real.certificate.der().clone(), &thief.key, version);
-        let refused = handshake(&pinned.config, &impostor).unwrap_err();
+        let impostor = server(real.certificate.der().clone(), &attacker.key, version);
+        let error = handshake(&pinned.config, &impostor).unwrap_err();
         let bad = rustls::Error::InvalidCertificate(CertificateError::BadSignature);
-        assert_eq!(refused, bad, "{version:?}");
+        assert_eq!(error, bad, "{version:?}");
         let presented = pin(&real.certificate);
-        assert_eq!(pinned.refusals.last(), Some(Refusal::Signature { presented, reason: bad }));
-    }
-}
-
-#[test]
-fn another_certificate_is_refused_and_the_reason_names_both() {
-    let (real, other) = (identity(), identity());
-    for version in VERSIONS {
-        let pinned = pinned(&[&real.certificate]);
-        let refused = handshake(&pinned.config, &serving(&other, version)).unwrap_err();
-        let rustls::Error::InvalidCertificate(CertificateError::Other(OtherError(cause))) = refused
-        else {
-            panic!("{refused:?}");
-        };
-        let refusal = cause.downcast_ref::<Refusal>().unwrap();
-        assert_eq!(pinned.refusals.last().as_ref(), Some(refusal));
-        let (presented, expected) = (pin(&other.certificate), pin(&real.certificate));
         assert_eq!(
-            refusal.to_string(),
-            format!("the server's certificate is {presented}, pinned is {expected}")
+            pinned.handshake.error(),
+            Some(VerifyError::Signature { presented, reason: bad })
         );
     }
 }
 
 #[test]
-fn the_second_of_two_pins_is_accepted() {
-    let (current, next, other) = (identity(), identity(), identity());
-    let pinned = pinned(&[&current.certificate, &next.certificate]);
+fn rejects_unpinned_certificate_and_reports_both_fingerprints() {
+    let (real, other) = (identity(), identity());
     for version in VERSIONS {
-        handshake(&pinned.config, &serving(&next, version)).unwrap();
-        handshake(&pinned.config, &serving(&current, version)).unwrap();
-        handshake(&pinned.config, &serving(&other, version)).unwrap_err();
-        let (first, second) = (pin(&current.certificate), pin(&next.certificate));
-        let text = pinned.refusals.last().unwrap().to_string();
-        assert!(text.ends_with(&format!("pinned are {first} and {second}")), "{text}");
+        let pinned = pinned(&[&real.certificate]);
+        let error = handshake(&pinned.config, &server_for(&other, version)).unwrap_err();
+        let rustls::Error::InvalidCertificate(CertificateError::Other(OtherError(cause))) = error
+        else {
+            panic!("{error:?}");
+        };
+        let verify_error = cause.downcast_ref::<VerifyError>().unwrap();
+        assert_eq!(pinned.handshake.error().as_ref(), Some(verify_error));
+        let (presented, expected) = (pin(&other.certificate), pin(&real.certificate));
+        assert_eq!(
+            verify_error.to_string(),
+            format!("the server's certificate has fingerprint {presented}, expected {expected}")
+        );
     }
 }
 
 #[test]
-fn each_handshake_is_a_full_one_so_none_skips_the_check() {
+fn accepts_either_of_two_pins() {
+    let (current, next, other) = (identity(), identity(), identity());
+    let pinned = pinned(&[&current.certificate, &next.certificate]);
+    for version in VERSIONS {
+        handshake(&pinned.config, &server_for(&next, version)).unwrap();
+        handshake(&pinned.config, &server_for(&current, version)).unwrap();
+        handshake(&pinned.config, &server_for(&other, version)).unwrap_err();
+        let (first, second) = (pin(&current.certificate), pin(&next.certificate));
+        let text = pinned.handshake.error().unwrap().to_string();
+        assert!(text.ends_with(&format!("expected {first} or {second}")), "{text}");
+    }
+}
+
+#[test]
+fn session_resumption_cannot_bypass_verification() {
     let (real, other) = (identity(), identity());
     for version in VERSIONS {
         let pinned = pinned(&[&real.certificate]);
-        // The same sessions at a server that meanwhile presents another certificate.
-        let before = serving(&real, version);
-        let mut after = ServerConfig::clone(&serving(&other, version));
+        // This server shares the first one's session cache but presents another certificate.
+        let before = server_for(&real, version);
+        let mut after = ServerConfig::clone(&server_for(&other, version));
         after.session_storage = Arc::clone(&before.session_storage);
         after.ticketer = Arc::clone(&before.ticketer);
         for _ in 0..2 {
@@ -176,34 +182,37 @@ fn each_handshake_is_a_full_one_so_none_skips_the_check() {
             assert_eq!(client.handshake_kind(), Some(HandshakeKind::Full), "{version:?}");
         }
         handshake(&pinned.config, &Arc::new(after)).unwrap_err();
-        assert!(matches!(pinned.refusals.last(), Some(Refusal::Fingerprint { .. })));
+        assert!(matches!(pinned.handshake.error(), Some(VerifyError::Fingerprint { .. })));
     }
 }
 
 #[test]
-fn a_refusal_is_forgotten_when_the_next_server_is_accepted() {
+fn successful_handshake_clears_previous_error() {
     let (real, other) = (identity(), identity());
     let pinned = pinned(&[&real.certificate]);
-    handshake(&pinned.config, &serving(&other, &TLS13)).unwrap_err();
-    assert!(pinned.refusals.last().is_some());
-    handshake(&pinned.config, &serving(&real, &TLS13)).unwrap();
-    assert_eq!(pinned.refusals.last(), None);
+    handshake(&pinned.config, &server_for(&other, &TLS13)).unwrap_err();
+    assert!(pinned.handshake.error().is_some());
+    handshake(&pinned.config, &server_for(&real, &TLS13)).unwrap();
+    assert_eq!(pinned.handshake.error(), None);
 }
 
 #[test]
-fn what_is_no_certificate_is_refused_even_if_it_is_pinned() {
+fn rejects_malformed_certificate_even_if_pinned() {
     let text = CertificateDer::from(b"not a certificate".to_vec());
     let pin = Fingerprint::from_bytes(Sha256::digest(&text).into());
     for version in VERSIONS {
         let pinned = client_config(&pin.into()).unwrap();
         let server = server(text.clone(), &identity().key, version);
         handshake(&pinned.config, &server).unwrap_err();
-        assert!(matches!(pinned.refusals.last(), Some(Refusal::Signature { .. })), "{version:?}");
+        assert!(
+            matches!(pinned.handshake.error(), Some(VerifyError::Signature { .. })),
+            "{version:?}"
+        );
     }
 }
 
 #[test]
-fn the_newer_version_is_taken_where_the_server_has_both() {
+fn prefers_tls_1_3() {
     let identity = identity();
     let key = PrivatePkcs8KeyDer::from(identity.key.serialize_der()).into();
     let server = ServerConfig::builder_with_provider(Arc::new(default_provider()))

@@ -9,51 +9,52 @@ use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::{CertificateError, DigitallySignedStruct, Error, OtherError, SignatureScheme};
 use sha2::{Digest, Sha256};
 
-use crate::tls::{Refusal, Refusals};
+use crate::tls::{LastHandshake, VerifyError};
 
-/// Accepts a server that presents a pinned certificate and holds its key, and no other.
+/// A certificate verifier that accepts only a server with a pinned certificate and its private key.
 ///
-/// The sha256 of the leaf's DER must be pinned. Chain, name, expiry and stapled answers are not
-/// looked at. The handshake's signature is verified by rustls' own functions: without that, whoever
-/// has a copy of the certificate, which is public, could stand in for the server.
+/// The SHA-256 fingerprint of the leaf certificate's DER encoding must be pinned. The chain, host
+/// name, validity period and OCSP response are ignored. The handshake signature is still verified
+/// by rustls; otherwise anyone with a copy of the public certificate could impersonate the server.
 #[derive(Debug)]
 pub struct PinnedVerifier {
     pinned: Fingerprints,
     algorithms: WebPkiSupportedAlgorithms,
-    refusals: Refusals,
+    handshake: LastHandshake,
 }
 
 impl PinnedVerifier {
-    /// Signatures are verified with the algorithms of `provider`.
+    /// Creates a verifier that checks signatures with the algorithms of `provider`.
     #[must_use]
     pub fn new(pinned: Fingerprints, provider: &CryptoProvider) -> Self {
         Self {
             pinned,
             algorithms: provider.signature_verification_algorithms,
-            refusals: Refusals::default(),
+            handshake: LastHandshake::default(),
         }
     }
 
-    /// What became of the last handshake.
+    /// Returns a handle to the result of the most recent handshake.
     #[must_use]
-    pub fn refusals(&self) -> Refusals {
-        self.refusals.clone()
+    pub fn last_handshake(&self) -> LastHandshake {
+        self.handshake.clone()
     }
 
-    /// The last refusal, `None` if the last server was accepted.
+    /// Returns the error of the most recent handshake, or `None` if the server was accepted.
     #[must_use]
-    pub fn refusal(&self) -> Option<Refusal> {
-        self.refusals.last()
+    pub fn last_error(&self) -> Option<VerifyError> {
+        self.handshake.error()
     }
 
-    fn signed(
+    fn record_signature_result(
         &self,
         cert: &CertificateDer<'_>,
         verified: Result<HandshakeSignatureValid, Error>,
     ) -> Result<HandshakeSignatureValid, Error> {
         verified.inspect_err(|reason| {
             let presented = fingerprint(cert);
-            self.refusals.refuse(Refusal::Signature { presented, reason: reason.clone() });
+            self.handshake
+                .record_error(VerifyError::Signature { presented, reason: reason.clone() });
         })
     }
 }
@@ -68,13 +69,13 @@ impl ServerCertVerifier for PinnedVerifier {
         _now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
         let presented = fingerprint(end_entity);
-        self.refusals.present(presented);
+        self.handshake.record_certificate(presented);
         if self.pinned.contains(&presented) {
             return Ok(ServerCertVerified::assertion());
         }
-        let refusal = Refusal::Fingerprint { presented, pinned: self.pinned.clone() };
-        self.refusals.refuse(refusal.clone());
-        Err(Error::InvalidCertificate(CertificateError::Other(OtherError(Arc::new(refusal)))))
+        let error = VerifyError::Fingerprint { presented, pinned: self.pinned.clone() };
+        self.handshake.record_error(error.clone());
+        Err(Error::InvalidCertificate(CertificateError::Other(OtherError(Arc::new(error)))))
     }
 
     fn verify_tls12_signature(
@@ -83,7 +84,10 @@ impl ServerCertVerifier for PinnedVerifier {
         cert: &CertificateDer<'_>,
         dss: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        self.signed(cert, verify_tls12_signature(message, cert, dss, &self.algorithms))
+        self.record_signature_result(
+            cert,
+            verify_tls12_signature(message, cert, dss, &self.algorithms),
+        )
     }
 
     fn verify_tls13_signature(
@@ -92,7 +96,10 @@ impl ServerCertVerifier for PinnedVerifier {
         cert: &CertificateDer<'_>,
         dss: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        self.signed(cert, verify_tls13_signature(message, cert, dss, &self.algorithms))
+        self.record_signature_result(
+            cert,
+            verify_tls13_signature(message, cert, dss, &self.algorithms),
+        )
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {

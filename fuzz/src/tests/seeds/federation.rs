@@ -2,8 +2,8 @@
 
 use mesh_core::json::RawJson;
 use mesh_core::mx::{
-    Address, AnswerRoute, Envelope, Fault, LegacyRequest, MailboxKind, MsgType, MxPath, Party,
-    Profile, Shard, Stamp, Topic, decode,
+    Address, Envelope, ErrorBody, LegacyRequest, MailboxKind, MsgType, MxPath, Party, Profile,
+    ReplyMetadata, ReplyRoute, Shard, Topic, decode,
 };
 use mesh_core::name::RealmName;
 use mesh_federation::discovery::Document;
@@ -66,9 +66,10 @@ pub(super) fn inbound() -> Seeds {
         for (bytes, profile) in [(command, Profile::MxEnv1), (legacy.encode(), Profile::Legacy)] {
             let request =
                 decode(&bytes, usize::MAX)?.into_envelope(&acme).ok_or("not a request")?;
-            let route = AnswerRoute::of(&request, profile).ok_or("no reply route")?;
-            let (stamp, fault) = (Stamp::new("m-2", 1_000), Fault::new("E", "m"));
-            let replies = [route.ok(&stamp, &RawJson::NULL), route.failed(&stamp, &fault)];
+            let route = ReplyRoute::for_request(&request, profile).ok_or("no reply route")?;
+            let (stamp, fault) = (ReplyMetadata::new("m-2", 1_000), ErrorBody::new("E", "m"));
+            let replies =
+                [route.encode_ok(&stamp, &RawJson::NULL), route.encode_error(&stamp, &fault)];
             runs.extend(replies.map(|reply| vec![tagged(0, &reply), tagged(1, &reply)]));
         }
     }
@@ -79,7 +80,7 @@ pub(super) fn realms() -> Seeds {
     let mut seeds = Vec::from(REPLIES.map(|reply| tagged(1, reply)));
     seeds.extend(sample(40, any::mailbox_bytes()).iter().map(|bytes| tagged(0, bytes)));
     seeds.extend(sample(12, any::internal_request()).iter().map(|call| tagged(1, call.encode())));
-    seeds.extend(sample(16, any::mx_uri_spelt()).iter().map(|(_, uri)| tagged(2, uri)));
+    seeds.extend(sample(16, any::mx_uri_with_text()).iter().map(|(_, uri)| tagged(2, uri)));
     for (shard, (realm, path)) in
         (0..).map(Shard).zip(sample(8, (any::realm_name(), any::mx_path())))
     {

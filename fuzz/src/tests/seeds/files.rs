@@ -2,7 +2,7 @@
 
 use mesh_control::adoption::Claim;
 use mesh_control::compose::rabbit::PasswordHash;
-use mesh_control::compose::{Composition, More};
+use mesh_control::compose::{ComposeOptions, Composition};
 use mesh_control::supervisor::{Digest, Outcome, ReloadReport};
 use mesh_core::identity::Instance;
 use mesh_core::time::Timestamp;
@@ -44,7 +44,7 @@ pub(super) fn files() -> Seeds {
         }
         seeds.push(tagged(2, recording));
     }
-    let module = "[[module]]\nname = 'mail'\ntakes = ['1ms', '20ms']\nfails = 0.25";
+    let module = "[[module]]\nname = 'mail'\nhandler_time = ['1ms', '20ms']\nfailure_rate = 0.25";
     for plan in sample(10, any::fault_plan(4)) {
         let texts = [plan.to_string(), serde_json::to_string(&plan)?, format!("{plan}\n{module}")];
         seeds.extend(texts.map(|text| tagged(3, text)));
@@ -53,8 +53,8 @@ pub(super) fn files() -> Seeds {
 }
 
 fn compositions() -> impl Iterator<Item = Composition> {
-    sample(6, any::mesh()).into_iter().map(|any::MeshText { mesh, .. }| {
-        Composition::of_mesh(&mesh, mesh.bus(), &More::default()).expect("a valid mesh")
+    sample(6, any::mesh()).into_iter().map(|any::GeneratedMesh { mesh, .. }| {
+        Composition::from_mesh(&mesh, mesh.bus(), &ComposeOptions::default()).expect("a valid mesh")
     })
 }
 
@@ -85,7 +85,7 @@ pub(super) fn conf() -> Seeds {
 pub(super) fn records() -> Seeds {
     let mut seeds = Vec::new();
     let recipient = "age1zvkyg2lqzraa2lnjvqej32nkuu0ues2s82hzrye869xeexvn73equnujwj";
-    let rabbit = PasswordHash::of([1; PasswordHash::SALT], [2; 32]);
+    let rabbit = PasswordHash::from_parts([1; PasswordHash::SALT_LEN], [2; 32]);
     for (kind, verifier) in [("bcrypt", BCRYPT), ("nkey", NKEY), ("rabbit", rabbit.as_str())] {
         for state in ["minted", "live", "revoked"] {
             let record = json!({
@@ -96,7 +96,7 @@ pub(super) fn records() -> Seeds {
         }
         seeds.push(tagged(4, verifier));
     }
-    let digest = Digest::of("a");
+    let digest = Digest::compute("a");
     for outcome in [Outcome::Live, Outcome::Refused, Outcome::NeedsRestart] {
         let mut report = ReloadReport::new(Timestamp::UNIX_EPOCH, outcome, Some(digest));
         (report.pid, report.monitor) = (Some(7), Some("127.0.0.1:8222".parse()?));
@@ -104,8 +104,8 @@ pub(super) fn records() -> Seeds {
         seeds.push(tagged(1, serde_json::to_string(&report)?));
     }
     let definitions =
-        compositions().flat_map(|mesh| mesh.rabbit("mesh", &|_| Some(rabbit.clone())));
-    seeds.extend(definitions.map(|definitions| tagged(2, definitions.text())));
+        compositions().flat_map(|mesh| mesh.rabbit_definitions("mesh", &|_| Some(rabbit.clone())));
+    seeds.extend(definitions.map(|definitions| tagged(2, definitions.render())));
     let holder = Instance { node: "n1".parse()?, module: "broker".parse()? };
     seeds.push(tagged(3, serde_json::to_vec(&Claim::new("main", &holder, Timestamp::UNIX_EPOCH))?));
     let texts = ["nats-server: v2.15.1\n", "2.16.0-RC.1", &digest.to_string()];

@@ -3,7 +3,7 @@
 use std::fmt::Display;
 
 use mesh_core::credential::Credential;
-use mesh_core::dead_letter::{DeadLetter, DeadReason};
+use mesh_core::dead_letter::{DeadLetter, DeadLetterReason};
 use mesh_core::message::Headers;
 use mesh_core::name::ConsumerName;
 use mesh_core::port::{Limits, Reason};
@@ -22,17 +22,19 @@ pub(super) fn json() -> Vec<Vec<u8>> {
         sample(40, any::raw_json()).iter().map(|json| text(json.as_str())).collect();
     seeds.extend(sample(10, any::json_text()).iter().map(|json| text(json.as_str())));
     seeds.extend(sample(8, any::grant_request()).iter().map(|grant| text(grant.encode().as_str())));
-    seeds.extend(sample(8, any::withdraw_request()).iter().map(|of| text(of.encode().as_str())));
+    seeds.extend(
+        sample(8, any::withdraw_request()).iter().map(|request| text(request.encode().as_str())),
+    );
     for (key, (granted, _)) in sample(8, (any::provision_key(), any::granted())) {
         seeds.push(text(granted.encode().as_str()));
         seeds.push(text(Handover::new(key, granted).encode().as_str()));
     }
-    let more = [
+    let handwritten = [
         r#"{"credential":{"user":"u","password":"p"}}"#,
         r#"{"a":1,"\u005fmx":{},"b":"\ud83d\ude00"}"#,
         r#"{"iss":"https://id","sub":"ada"}"#,
     ];
-    seeds.extend(more.map(text));
+    seeds.extend(handwritten.map(text));
     seeds
 }
 
@@ -52,7 +54,8 @@ pub(super) fn events() -> Seeds {
         seeds.extend([message(event.headers(), event.data().as_bytes()), message(headers, &body)]);
     }
     let original = sample(8, (any::message(), any::timestamp()));
-    let reasons = [DeadReason::MaxDeliver, DeadReason::Terminated, DeadReason::Undecodable];
+    let reasons =
+        [DeadLetterReason::MaxDeliver, DeadLetterReason::Terminated, DeadLetterReason::Undecodable];
     for (index, (original, time)) in original.into_iter().enumerate() {
         let letter = DeadLetter {
             subject: Some(Subject::new("mesh.events.mail.sent")?),

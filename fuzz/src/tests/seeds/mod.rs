@@ -12,7 +12,7 @@ use proptest::test_runner::TestRunner;
 
 type Seeds = super::Result<Vec<Vec<u8>>>;
 
-pub(super) fn of(target: &str) -> Seeds {
+pub(super) fn for_target(target: &str) -> Seeds {
     match target {
         "broker" => Ok(sample(64, prop::collection::vec(any::<u8>(), 3..120))),
         "conf" => files::conf(),

@@ -1,4 +1,4 @@
-//! Names and subjects.
+//! Seeds for names and subjects.
 
 use mesh_core::identity::{Principal, Responder};
 use mesh_core::name::ModuleName;
@@ -11,40 +11,45 @@ use proptest::prelude::*;
 use super::sample;
 use crate::targets::SEPARATOR;
 
-/// Texts, a few to an input.
-fn together(texts: impl IntoIterator<Item = String>) -> Vec<Vec<u8>> {
+/// Joins the texts into inputs of three parts each.
+fn group_into_inputs(texts: impl IntoIterator<Item = String>) -> Vec<Vec<u8>> {
     let texts: Vec<Vec<u8>> = texts.into_iter().map(String::into_bytes).collect();
     texts.chunks(3).map(|texts| texts.join(&SEPARATOR)).collect()
 }
 
-fn shown<T: ToString + std::fmt::Debug>(count: usize, of: impl Strategy<Value = T>) -> Vec<String> {
-    sample(count, of).iter().map(ToString::to_string).collect()
+fn sample_strings<T: ToString + std::fmt::Debug>(
+    count: usize,
+    strategy: impl Strategy<Value = T>,
+) -> Vec<String> {
+    sample(count, strategy).iter().map(ToString::to_string).collect()
 }
 
 pub(super) fn names() -> Vec<Vec<u8>> {
     let mut texts = [
-        shown(6, any::node_name()),
-        shown(6, any::tool_name()),
-        shown(6, any::event_name()),
-        shown(6, any::consumer_name()),
-        shown(6, any::realm_name()),
-        shown(6, any::event_pattern()),
-        shown(6, any::event_id()),
-        shown(6, any::publish_id()),
-        shown(9, any::timestamp()),
-        shown(6, any::queue_group()),
-        shown(6, any::text(0..=20)),
+        sample_strings(6, any::node_name()),
+        sample_strings(6, any::tool_name()),
+        sample_strings(6, any::event_name()),
+        sample_strings(6, any::consumer_name()),
+        sample_strings(6, any::realm_name()),
+        sample_strings(6, any::event_pattern()),
+        sample_strings(6, any::event_id()),
+        sample_strings(6, any::publish_id()),
+        sample_strings(9, any::timestamp()),
+        sample_strings(6, any::queue_group()),
+        sample_strings(6, any::text(0..=20)),
         sample(9, any::principal()).iter().map(Principal::amqp_user).collect(),
-        sample(6, any::fingerprint_spelt()).into_iter().map(|(_, text)| text).collect(),
+        sample(6, any::fingerprint_with_text()).into_iter().map(|(_, text)| text).collect(),
         sample(6, any::header_name()).iter().map(|name| name.as_str().to_owned()).collect(),
         sample(6, any::header_value()).iter().map(|value| value.as_str().to_owned()).collect(),
         sample(9, (any::principal(), any::filter()))
             .iter()
-            .map(|(who, filter)| AmqpQueue::of_subscription(&who.amqp_user(), filter).name)
+            .map(|(principal, filter)| {
+                AmqpQueue::for_subscription(&principal.amqp_user(), filter).name
+            })
             .collect(),
     ]
     .concat();
-    let more = [
+    let handwritten = [
         "substrate",
         "mail.send",
         "n1.mail.events",
@@ -57,8 +62,8 @@ pub(super) fn names() -> Vec<Vec<u8>> {
         "acme%2Ecom",
         "%C3%A9",
     ];
-    texts.extend(more.map(str::to_owned));
-    together(texts)
+    texts.extend(handwritten.map(str::to_owned));
+    group_into_inputs(texts)
 }
 
 pub(super) fn subjects() -> Vec<Vec<u8>> {
@@ -66,10 +71,10 @@ pub(super) fn subjects() -> Vec<Vec<u8>> {
     let wide = (any::subject(), any::filter(), any::binding_pattern());
     let triples = sample(30, few).into_iter().chain(sample(12, wide));
     let texts = triples.flat_map(|(s, f, b)| [s.to_string(), f.to_string(), b.to_string()]);
-    together(texts.chain(addresses()))
+    group_into_inputs(texts.chain(addresses()))
 }
 
-/// A subject of each shape, and the addresses of each kind.
+/// Returns examples of every kind of subject and address.
 fn addresses() -> Vec<String> {
     let shapes = [
         "mesh.control.n1.report",
@@ -95,20 +100,20 @@ fn addresses() -> Vec<String> {
     let mut texts: Vec<String> = shapes.map(str::to_owned).to_vec();
     let kinds = AdvisoryKind::ALL;
     for (index, consumer) in sample(8, any::consumer_ref()).into_iter().enumerate() {
-        texts.push(DeliverySubject::of(consumer.clone()).to_subject().to_string());
+        texts.push(DeliverySubject::new(consumer.clone()).to_subject().to_string());
         let filters = AckAddress::filters(&consumer);
         texts.extend(filters.map(|filter| filter.to_string().replace('*', "7").replace('>', "x")));
         texts.push(Advisory { kind: kinds[index % 2], consumer }.to_subject().to_string());
     }
     let responder = ModuleName::new("vault").map_or(Responder::Controller, Responder::Module);
     for owner in sample(8, any::principal()) {
-        let inbox = Inbox::of(&owner);
+        let inbox = Inbox::for_principal(&owner);
         texts.push(inbox.reply(&responder, 7).to_string());
         texts.push(inbox.confirmation(8).to_string());
         texts.push(inbox.echo(9).to_string());
     }
     if let (Ok(bucket), Ok(key)) = ("mesh-leases".parse(), mesh_core::store::StoreKey::new("a.b")) {
-        texts.push(BucketAddress::of(bucket).entry(&key).to_string());
+        texts.push(BucketAddress::new(bucket).entry(&key).to_string());
     }
     texts
 }

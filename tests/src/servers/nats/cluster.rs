@@ -4,125 +4,127 @@ use futures_util::future::try_join_all;
 use serde_json::Value;
 
 use super::paths::Reservation;
-use super::server::{TIMEOUT, pause};
+use super::server::{TIMEOUT, poll_delay};
 use super::{NatsConfig, NatsServer};
 use crate::servers::ServerError;
 
-/// Three servers that keep streams together, so that one can be lost.
+/// A three-server JetStream cluster that tolerates the loss of one server.
 #[derive(Debug)]
 pub struct Cluster {
     members: Vec<NatsServer>,
 }
 
 impl Cluster {
-    /// Starts three with JetStream, and returns when a stream with three replicas can be made.
+    /// Starts three servers with JetStream and waits until a stream with three replicas can be
+    /// created.
     ///
-    /// A composed file must name its server by [`ServerPaths::name`](super::ServerPaths::name), and have its
-    /// cluster at [`ServerPaths::cluster`](super::ServerPaths::cluster) with routes to
+    /// A composed configuration must use [`ServerPaths::name`](super::ServerPaths::name),
+    /// [`ServerPaths::cluster`](super::ServerPaths::cluster) and
     /// [`ServerPaths::routes`](super::ServerPaths::routes).
     ///
     /// # Errors
-    /// As [`NatsServer::launch`].
-    pub async fn of_three(config: NatsConfig) -> Result<Self, ServerError> {
+    /// See [`NatsServer::launch`].
+    pub async fn launch(config: NatsConfig) -> Result<Self, ServerError> {
         let config = config.jetstream();
-        let mut sites = ["n1", "n2", "n3"]
+        let mut reservations = ["n1", "n2", "n3"]
             .into_iter()
             .map(Reservation::reserve)
             .collect::<Result<Vec<_>, _>>()?;
-        let routes: Vec<_> = sites.iter().map(Reservation::cluster).collect();
-        for site in &mut sites {
-            site.join(routes.clone());
+        let routes: Vec<_> = reservations.iter().map(Reservation::cluster).collect();
+        for reservation in &mut reservations {
+            reservation.set_routes(routes.clone());
         }
-        let members = sites
+        let members = reservations
             .into_iter()
-            .map(|site| NatsServer::at(site, &config))
+            .map(|reservation| NatsServer::prepare(reservation, &config))
             .collect::<Result<Vec<_>, _>>()?;
-        // None serves before it has met another.
+        // A server is not ready until it has a peer, so spawn all of them before waiting.
         for member in &members {
             member.spawn()?;
         }
-        try_join_all(members.iter().map(NatsServer::serves)).await?;
+        try_join_all(members.iter().map(NatsServer::wait_until_ready)).await?;
         let cluster = Self { members };
-        cluster.complete().await?;
+        cluster.wait_until_synced().await?;
         Ok(cluster)
     }
 
-    /// The three, by their names: n1, n2, n3.
+    /// Returns the servers `n1`, `n2` and `n3`, in that order.
     #[must_use]
     pub fn members(&self) -> &[NatsServer] {
         &self.members
     }
 
-    /// The URLs of all three, for a client that may use any.
+    /// Returns the client URLs of all servers.
     #[must_use]
     pub fn urls(&self) -> Vec<String> {
         self.members.iter().map(NatsServer::url).collect()
     }
 
-    /// Returns when all three run, and know each other to be up to date.
+    /// Waits until all servers are running and current.
     ///
     /// # Errors
-    /// [`ServerError::Failed`], if that takes over 30 s.
-    pub async fn complete(&self) -> Result<(), ServerError> {
+    /// Returns [`ServerError::Failed`] after 30 s.
+    pub async fn wait_until_synced(&self) -> Result<(), ServerError> {
         let deadline = Instant::now() + TIMEOUT;
         while Instant::now() < deadline {
             for member in &self.members {
                 let jsz = member.jsz().await.unwrap_or_default();
-                if is_whole(&jsz["meta_cluster"], self.members.len()) {
+                if is_synced(&jsz["meta_cluster"], self.members.len()) {
                     return Ok(());
                 }
             }
-            pause().await;
+            poll_delay().await;
         }
-        Err(self.failed("three that are up to date"))
+        Err(self.timeout_error("three current servers"))
     }
 
-    /// The member that leads this stream now, whatever account it is in: a running one that says so
-    /// itself, and knows a running one that leads the cluster. After the loss of a leader this waits
-    /// for the next. Its first requests may get no answer all the same: a client tries again.
+    /// Waits until the cluster has a running meta leader and a running server reports itself as the
+    /// leader of `stream`, in any account. Returns that server.
+    ///
+    /// The first requests to a new leader can still go unanswered, so clients must retry.
     ///
     /// # Errors
-    /// [`ServerError::Failed`], if nobody leads it within 30 s.
+    /// Returns [`ServerError::Failed`] if there is no leader within 30 s.
     pub async fn leader_of(&self, stream: &str) -> Result<&NatsServer, ServerError> {
         let deadline = Instant::now() + TIMEOUT;
         while Instant::now() < deadline {
             for member in &self.members {
                 let jsz = member.jsz().await.unwrap_or_default();
                 let leader = jsz["meta_cluster"]["leader"].as_str();
-                if self.runs(leader) && leads(&jsz, stream, member.name()) {
+                if self.is_running(leader) && is_stream_leader(&jsz, stream, member.name()) {
                     return Ok(member);
                 }
             }
-            pause().await;
+            poll_delay().await;
         }
-        Err(self.failed(&format!("a leader of {stream}")))
+        Err(self.timeout_error(&format!("a leader of {stream}")))
     }
 
-    /// Whether there is such a member, and it runs.
-    fn runs(&self, name: Option<&str>) -> bool {
+    fn is_running(&self, name: Option<&str>) -> bool {
         let named = |member: &&NatsServer| Some(member.name()) == name;
         self.members.iter().find(named).is_some_and(|member| member.pid().is_some())
     }
 
-    fn failed(&self, lacks: &str) -> ServerError {
+    fn timeout_error(&self, expected: &str) -> ServerError {
         let logs =
             self.members.iter().map(|member| format!("{}:\n{}", member.name(), member.log()));
         ServerError::Failed {
-            what: format!("the cluster has not {lacks} after {TIMEOUT:?}"),
+            message: format!("timed out after {TIMEOUT:?} waiting for {expected}"),
             log: logs.collect(),
         }
     }
 }
 
-/// Whether this is the leader's view of so many, and none lags or is away.
-fn is_whole(meta: &Value, members: usize) -> bool {
-    let others = meta["replicas"].as_array().map(Vec::as_slice).unwrap_or_default();
+/// Returns whether `meta` is the leader's view of a cluster of `members` servers that are all
+/// online and current.
+fn is_synced(meta: &Value, members: usize) -> bool {
+    let replicas = meta["replicas"].as_array().map(Vec::as_slice).unwrap_or_default();
     meta["cluster_size"] == members
-        && others.len() + 1 == members
-        && others.iter().all(|other| other["current"] == true && other["offline"] != true)
+        && replicas.len() + 1 == members
+        && replicas.iter().all(|replica| replica["current"] == true && replica["offline"] != true)
 }
 
-fn leads(jsz: &Value, stream: &str, name: &str) -> bool {
+fn is_stream_leader(jsz: &Value, stream: &str, name: &str) -> bool {
     let list = |value: &Value| value.as_array().cloned().unwrap_or_default();
     list(&jsz["account_details"])
         .iter()

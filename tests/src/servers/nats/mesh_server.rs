@@ -3,19 +3,17 @@ use mesh_core::credential::{BrokerUrl, Credential, Fingerprint, Fingerprints};
 use super::{Layout, NatsConfig, NatsServer, RawNats, User};
 use crate::servers::{Certificate, ServerError};
 
-/// A private nats-server that is laid out for a mesh: TLS, JetStream, and a user with its own rights for
-/// everybody.
+/// A nats-server configured for a mesh, with TLS, JetStream and a restricted user per principal.
 ///
-/// It holds no streams yet: asserting the topology is the controller's, through the adapter under
-/// test.
+/// It starts without streams. The test creates them by asserting the topology as the controller.
 ///
 /// ```no_run
 /// # async fn run(mesh: &mesh_core::manifest::Mesh) -> Result<(), Box<dyn std::error::Error>> {
 /// use mesh_tests::servers::nats::{Layout, MeshServer};
 ///
 /// let server = MeshServer::launch(Layout::split(mesh)?).await?;
-/// let mail = server.credential("mail.n1")?;        // to connect with
-/// let document = mail.to_document()?;              // what `MESH_CREDENTIAL` would name
+/// let mail = server.credential("mail.n1")?;
+/// let document = mail.to_document()?; // The contents of a `MESH_CREDENTIAL` file.
 /// # Ok(())
 /// # }
 /// ```
@@ -27,70 +25,72 @@ pub struct MeshServer {
 }
 
 impl MeshServer {
-    /// Starts one with a certificate of its own, and returns when it serves.
+    /// Starts a server with a new certificate and waits until it is ready.
     ///
     /// # Errors
-    /// As [`NatsServer::launch`]; [`ServerError::Certificate`].
+    /// See [`NatsServer::launch`] and [`Certificate::local`].
     pub async fn launch(layout: Layout) -> Result<Self, ServerError> {
         let base = NatsConfig::new().tls(Certificate::local()?).jetstream();
-        Self::launch_on(base, layout).await
+        Self::launch_with(base, layout).await
     }
 
-    /// The same on this configuration, which has TLS and JetStream and says nothing of accounts.
+    /// Like [`launch`](Self::launch), with a base configuration that must enable TLS and JetStream
+    /// and must not define accounts.
     ///
     /// # Errors
-    /// As [`NatsServer::launch`].
-    pub async fn launch_on(base: NatsConfig, layout: Layout) -> Result<Self, ServerError> {
-        let server = NatsServer::launch(base.clone().with(layout.lines()?)).await?;
+    /// See [`NatsServer::launch`].
+    pub async fn launch_with(base: NatsConfig, layout: Layout) -> Result<Self, ServerError> {
+        let server = NatsServer::launch(base.clone().with(layout.to_config()?)).await?;
         Ok(Self { server, layout, base })
     }
 
-    /// Makes this the layout, without a restart. Users who stay keep their passwords if `layout` was made
-    /// from the one before.
+    /// Applies `layout` without a restart. Existing users keep their passwords if `layout` is
+    /// derived from the current one.
     ///
     /// # Errors
-    /// As [`NatsServer::reload`].
+    /// See [`NatsServer::reload`].
     pub async fn reload(&mut self, layout: Layout) -> Result<(), ServerError> {
-        self.server.reload(self.base.clone().with(layout.lines()?)).await?;
+        self.server.reload(self.base.clone().with(layout.to_config()?)).await?;
         self.layout = layout;
         Ok(())
     }
 
-    /// The server.
+    /// Returns the underlying server.
     #[must_use]
     pub fn server(&self) -> &NatsServer {
         &self.server
     }
 
-    /// Who has a user.
+    /// Returns the current accounts and users.
     #[must_use]
     pub fn layout(&self) -> &Layout {
         &self.layout
     }
 
-    /// The credential of the user of this name, with the server's certificate pinned (protocol §5).
+    /// Returns a credential for `user` that pins the server's certificate (protocol §5).
     ///
     /// # Errors
-    /// [`ServerError::Layout`], if there is no such user, or no certificate to pin.
+    /// Returns [`ServerError::Layout`] if the user does not exist or the server has no certificate.
     pub fn credential(&self, user: &str) -> Result<Credential, ServerError> {
         let user = self.user(user)?;
         let url: BrokerUrl = self
             .server
-            .url_of(user.name(), user.password().expose())
+            .url_for(user.name(), user.password().expose())
             .parse()
             .map_err(ServerError::layout)?;
-        let print = self.server.fingerprint();
-        let print = print.ok_or_else(|| ServerError::layout("no certificate to pin"))?;
-        let print: Fingerprint = print.parse().map_err(ServerError::layout)?;
-        let pinned = Fingerprints::new(vec![print]);
+        let fingerprint = self.server.fingerprint();
+        let fingerprint =
+            fingerprint.ok_or_else(|| ServerError::layout("no certificate to pin"))?;
+        let fingerprint: Fingerprint = fingerprint.parse().map_err(ServerError::layout)?;
+        let pinned = Fingerprints::new(vec![fingerprint]);
         let pinned = pinned.ok_or_else(|| ServerError::layout("no certificate to pin"))?;
         Credential::new(user.principal.clone(), url, pinned).map_err(ServerError::layout)
     }
 
-    /// A raw client that has logged in as the user of this name.
+    /// Returns a raw client that is logged in as `user`.
     ///
     /// # Errors
-    /// As [`credential`](Self::credential), [`RawNats::connect`] and [`RawNats::login`].
+    /// See [`credential`](Self::credential), [`RawNats::connect`] and [`RawNats::login`].
     pub async fn raw(&self, user: &str) -> Result<RawNats, ServerError> {
         let user = self.user(user)?;
         let mut client = RawNats::connect(&self.server).await?;

@@ -1,53 +1,53 @@
 use std::fmt::Write as _;
 use std::io;
 
-use super::wire::{Frame, broken};
+use super::wire::{Frame, protocol_error};
 
-/// What introduces headers.
-const VERSION: &str = "NATS/1.0";
+/// The start of a header block.
+const HEADER_PREFIX: &str = "NATS/1.0";
 
-/// A message as it was on the wire.
+/// A message as it appeared on the wire.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
 #[non_exhaustive]
 pub struct RawMessage {
-    /// Where it was published.
+    /// The subject.
     pub subject: String,
-    /// The number of the subscription, as [`RawNats::subscribe`](super::RawNats::subscribe) gave it.
+    /// The subscription ID returned by [`RawNats::subscribe`](super::RawNats::subscribe).
     pub subscription: u64,
-    /// Where an answer goes.
+    /// The reply subject.
     pub reply: Option<String>,
-    /// The status that a server gives its own messages: 503, if nobody listens.
+    /// The status code of a server-generated message, such as 503 for no responders.
     pub status: Option<u16>,
-    /// Headers in their order.
+    /// The headers, in wire order.
     pub headers: Vec<(String, String)>,
     /// The body.
     pub body: Vec<u8>,
 }
 
 impl RawMessage {
-    /// The first value of this header, whose name is compared as it is.
+    /// Returns the first value of a header. The name is case-sensitive.
     #[must_use]
     pub fn header(&self, name: &str) -> Option<&str> {
-        self.headers.iter().find(|(other, _)| other == name).map(|(_, value)| value.as_str())
+        self.headers.iter().find(|(key, _)| key == name).map(|(_, value)| value.as_str())
     }
 
-    /// Reads `MSG subject sid [reply] size` and `HMSG subject sid [reply] headers size`.
-    pub(super) fn delivered(frame: &Frame) -> io::Result<Self> {
+    /// Parses `MSG subject sid [reply] size` or `HMSG subject sid [reply] headers size`.
+    pub(super) fn from_delivery(frame: &Frame) -> io::Result<Self> {
         let (verb, rest) = frame.split();
         let mut words: Vec<&str> = rest.split_whitespace().collect();
         words.pop();
         let headers = if verb == "HMSG" { words.pop() } else { Some("0") };
-        let [subject, number, reply @ ..] = words.as_slice() else {
-            return Err(broken("a message without a subscription"));
+        let [subject, sid, reply @ ..] = words.as_slice() else {
+            return Err(protocol_error("message has no subscription ID"));
         };
-        let mut message = Self::published(subject, reply.first().copied(), headers, frame)?;
+        let mut message = Self::from_publish(subject, reply.first().copied(), headers, frame)?;
         message.subscription =
-            number.parse().map_err(|_| broken("a subscription without a number"))?;
+            sid.parse().map_err(|_| protocol_error("subscription ID is not a number"))?;
         Ok(message)
     }
 
-    /// The same without a subscription: what was published.
-    pub(super) fn published(
+    /// Builds a message without a subscription ID. `headers` is the length of the header block.
+    pub(super) fn from_publish(
         subject: &str,
         reply: Option<&str>,
         headers: Option<&str>,
@@ -56,10 +56,11 @@ impl RawMessage {
         let length = headers.and_then(|word| word.parse().ok());
         let (head, body) = length
             .and_then(|length: usize| frame.payload.split_at_checked(length))
-            .ok_or_else(|| broken("headers are longer than their message"))?;
+            .ok_or_else(|| protocol_error("header length exceeds the message size"))?;
         let head = String::from_utf8_lossy(head);
         let mut lines = head.split("\r\n");
-        let first = lines.next().unwrap_or_default().strip_prefix(VERSION).unwrap_or_default();
+        let first =
+            lines.next().unwrap_or_default().strip_prefix(HEADER_PREFIX).unwrap_or_default();
         Ok(Self {
             subject: subject.to_owned(),
             subscription: 0,
@@ -74,8 +75,8 @@ impl RawMessage {
     }
 }
 
-/// `PUB` or, with headers, `HPUB`, exactly as given: nothing is checked or encoded.
-pub(super) fn publication(
+/// Encodes a `PUB` frame, or `HPUB` if there are headers, without validating or escaping anything.
+pub(super) fn encode_publish(
     subject: &str,
     reply: Option<&str>,
     headers: &[(&str, &str)],
@@ -83,7 +84,7 @@ pub(super) fn publication(
 ) -> Vec<u8> {
     let mut head = String::new();
     if !headers.is_empty() {
-        head.push_str(VERSION);
+        head.push_str(HEADER_PREFIX);
         for (name, value) in headers {
             _ = write!(head, "\r\n{name}: {value}");
         }
@@ -103,17 +104,17 @@ pub(super) fn publication(
 mod tests {
     use super::*;
 
-    fn delivered(line: &str, payload: &str) -> io::Result<RawMessage> {
-        RawMessage::delivered(&Frame { line: line.into(), payload: payload.into() })
+    fn parse(line: &str, payload: &str) -> io::Result<RawMessage> {
+        RawMessage::from_delivery(&Frame { line: line.into(), payload: payload.into() })
     }
 
     #[test]
-    fn deliveries_are_read_with_and_without_reply_and_headers() {
-        let message = delivered("MSG a.b 7 2", "hi").unwrap();
+    fn parses_msg_and_hmsg() {
+        let message = parse("MSG a.b 7 2", "hi").unwrap();
         assert_eq!((message.subject.as_str(), message.subscription), ("a.b", 7));
         assert_eq!((message.reply, message.body.as_slice()), (None, &b"hi"[..]));
         let message =
-            delivered("HMSG a 7 in.box 30 32", "NATS/1.0 503\r\nA: b\r\nC:d: e\r\n\r\n!!").unwrap();
+            parse("HMSG a 7 in.box 30 32", "NATS/1.0 503\r\nA: b\r\nC:d: e\r\n\r\n!!").unwrap();
         assert_eq!(message.reply.as_deref(), Some("in.box"));
         assert_eq!(message.status, Some(503));
         assert_eq!((message.header("A"), message.header("C")), (Some("b"), Some("d: e")));
@@ -121,17 +122,17 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_delivery_is_an_error() {
-        assert!(delivered("MSG a 1", "x").is_err());
-        assert!(delivered("MSG a x 1", "x").is_err());
-        assert!(delivered("HMSG a 1 9 1", "x").is_err());
+    fn rejects_malformed_frames() {
+        assert!(parse("MSG a 1", "x").is_err());
+        assert!(parse("MSG a x 1", "x").is_err());
+        assert!(parse("HMSG a 1 9 1", "x").is_err());
     }
 
     #[test]
-    fn publications_say_their_sizes() {
-        assert_eq!(publication("a", None, &[], b"hi"), b"PUB a 2\r\nhi\r\n");
+    fn encodes_publish_with_sizes() {
+        assert_eq!(encode_publish("a", None, &[], b"hi"), b"PUB a 2\r\nhi\r\n");
         assert_eq!(
-            publication("a", Some("r"), &[("K", "v")], b"hi"),
+            encode_publish("a", Some("r"), &[("K", "v")], b"hi"),
             b"HPUB a r 18 20\r\nNATS/1.0\r\nK: v\r\n\r\nhi\r\n"
         );
     }

@@ -1,4 +1,4 @@
-//! A private nats-server of its own for each test, and what speaks to it or in its place.
+//! Per-test nats-server processes, a raw protocol client and a fake server.
 
 mod cluster;
 mod config;
@@ -16,10 +16,10 @@ mod wire;
 pub use super::install::find_nats_server as find_program;
 pub use cluster::Cluster;
 pub use config::{HandshakeFirst, NatsConfig};
-pub use fake::{FakeConfig, FakeNats, Heard};
+pub use fake::{ClientActivity, FakeConfig, FakeNats};
 pub use layout::{Account, Layout, User};
 pub use mesh_server::MeshServer;
 pub use message::RawMessage;
 pub use paths::ServerPaths;
-pub use raw::{RawNats, Settled};
+pub use raw::{FlushOutput, RawNats};
 pub use server::NatsServer;

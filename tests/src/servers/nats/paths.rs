@@ -7,33 +7,33 @@ use tempfile::TempDir;
 use crate::servers::port::Port;
 use crate::servers::{Certificate, ServerError};
 
-/// What a configuration must name: the server's ports, and its files in a folder of its own.
+/// The addresses and paths that a server's configuration must use.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct ServerPaths {
-    /// A name that no other server of the same cluster has.
+    /// The server name, which is unique within a cluster.
     pub name: String,
-    /// Where clients are to reach it.
+    /// The client listener address.
     pub client: SocketAddr,
-    /// Where the harness asks whether it is well. Plain HTTP.
+    /// The plain HTTP monitoring address, which the harness uses for health checks.
     pub monitoring: SocketAddr,
-    /// Where the others of its cluster reach it.
+    /// The cluster listener address.
     pub cluster: SocketAddr,
-    /// The cluster addresses of all members, its own among them; none for a single server.
+    /// The cluster addresses of all members, including this one. Empty for a standalone server.
     pub routes: Vec<SocketAddr>,
-    /// The folder that goes with the server.
-    pub folder: PathBuf,
-    /// Where JetStream is to keep what it stores.
+    /// The server's temporary directory.
+    pub directory: PathBuf,
+    /// The JetStream storage directory.
     pub store: PathBuf,
-    /// The files of the certificate and of its key, if the configuration has one.
+    /// The certificate and key files, if TLS is configured.
     pub certificate: Option<(PathBuf, PathBuf)>,
 }
 
-/// A folder and ports that are one server's for as long as this lives.
+/// The directory and ports of one server, which are released on drop.
 #[derive(Debug)]
 pub(super) struct Reservation {
     name: String,
-    folder: TempDir,
+    directory: TempDir,
     client: Port,
     monitoring: Port,
     cluster: Port,
@@ -43,13 +43,13 @@ pub(super) struct Reservation {
 impl Reservation {
     pub(super) fn reserve(name: &str) -> Result<Self, ServerError> {
         let port = || Port::reserve().map_err(ServerError::io("reserving a port"));
-        let folder = tempfile::Builder::new()
+        let directory = tempfile::Builder::new()
             .prefix("mesh-nats-")
             .tempdir()
-            .map_err(ServerError::io("making a folder for nats-server"))?;
+            .map_err(ServerError::io("creating the nats-server directory"))?;
         Ok(Self {
             name: name.to_owned(),
-            folder,
+            directory,
             client: port()?,
             monitoring: port()?,
             cluster: port()?,
@@ -57,8 +57,8 @@ impl Reservation {
         })
     }
 
-    /// Makes it one of a cluster.
-    pub(super) fn join(&mut self, routes: Vec<SocketAddr>) {
+    /// Makes the server a member of the cluster with these routes.
+    pub(super) fn set_routes(&mut self, routes: Vec<SocketAddr>) {
         self.routes = routes;
     }
 
@@ -78,16 +78,16 @@ impl Reservation {
         self.monitoring.address()
     }
 
-    pub(super) fn folder(&self) -> &Path {
-        self.folder.path()
+    pub(super) fn directory(&self) -> &Path {
+        self.directory.path()
     }
 
     pub(super) fn config_file(&self) -> PathBuf {
-        self.folder().join("nats-server.conf")
+        self.directory().join("nats-server.conf")
     }
 
-    /// The place as a configuration with this certificate sees it, whose files are written.
-    pub(super) fn place(
+    /// Writes the certificate files, if any, and returns the paths for a configuration.
+    pub(super) fn paths(
         &self,
         certificate: Option<&Certificate>,
     ) -> Result<ServerPaths, ServerError> {
@@ -97,40 +97,41 @@ impl Reservation {
             monitoring: self.monitoring(),
             cluster: self.cluster(),
             routes: self.routes.clone(),
-            folder: self.folder().to_owned(),
-            store: self.folder().join("store"),
-            certificate: certificate.map(|pair| self.keep(pair)).transpose()?,
+            directory: self.directory().to_owned(),
+            store: self.directory().join("store"),
+            certificate: certificate.map(|pair| self.write_certificate(pair)).transpose()?,
         })
     }
 
-    /// Each certificate has files of its own: one that is replaced stays until then.
-    fn keep(&self, pair: &Certificate) -> Result<(PathBuf, PathBuf), ServerError> {
+    /// Names the files by fingerprint, so that a new certificate does not overwrite one that is
+    /// still in use.
+    fn write_certificate(&self, pair: &Certificate) -> Result<(PathBuf, PathBuf), ServerError> {
         let write = |name: String, text: &str| {
-            let path = self.folder().join(name);
+            let path = self.directory().join(name);
             fs::write(&path, text).map_err(ServerError::io(format!("writing {path:?}")))?;
             Ok(path)
         };
-        let print = pair.fingerprint();
+        let fingerprint = pair.fingerprint();
         Ok((
-            write(format!("{print}.pem"), pair.cert_pem())?,
-            write(format!("{print}.key"), pair.key_pem())?,
+            write(format!("{fingerprint}.pem"), pair.cert_pem())?,
+            write(format!("{fingerprint}.key"), pair.key_pem())?,
         ))
     }
 
-    /// The log, to write at its end.
+    /// Opens the log for appending.
     pub(super) fn open_log(&self) -> Result<File, ServerError> {
         let path = self.log_file();
         let opened = OpenOptions::new().create(true).append(true).open(&path);
         opened.map_err(ServerError::io(format!("opening {path:?}")))
     }
 
-    /// All that the server has logged; nothing before its first start.
+    /// Returns the server log, which is empty before the first start.
     pub(super) fn log(&self) -> String {
         let bytes = fs::read(self.log_file()).unwrap_or_default();
         String::from_utf8_lossy(&bytes).into_owned()
     }
 
     fn log_file(&self) -> PathBuf {
-        self.folder().join("nats-server.log")
+        self.directory().join("nats-server.log")
     }
 }

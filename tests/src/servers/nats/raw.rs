@@ -9,125 +9,125 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tokio_rustls::rustls::pki_types::ServerName;
 
-use super::message::publication;
-use super::wire::{Frame, Wire, broken};
+use super::message::encode_publish;
+use super::wire::{Frame, Wire, protocol_error};
 use super::{NatsServer, RawMessage};
 use crate::servers::{ServerError, tls};
 
-/// How long one step may take, unless a test says otherwise.
+/// The default timeout of each operation.
 const TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How many messages wait for a test that asked for something else.
-const MAX_WAITING: usize = 10_000;
+/// The maximum number of messages that are buffered while the test waits for something else.
+const MAX_BUFFERED: usize = 10_000;
 
-/// A client that sends whatever a test writes, well-formed or not: for attacks that a client library
-/// would not carry out. It checks nothing, keeps nothing alive but the answer to the server's PING,
-/// and never reconnects. Each step fails after 10 s, or after what
-/// [`with_patience`](Self::with_patience) says.
+/// A NATS client that sends arbitrary bytes, for attacks that a client library would refuse to
+/// perform.
+///
+/// It validates nothing and never reconnects. It only replies to the server's PING. Each operation
+/// times out after 10 s unless [`with_timeout`](Self::with_timeout) is used.
 pub struct RawNats {
-    patience: Duration,
+    step_timeout: Duration,
     wire: Wire,
     info: Value,
-    waiting: VecDeque<RawMessage>,
-    subscriptions: u64,
+    buffered: VecDeque<RawMessage>,
+    last_sid: u64,
 }
 
-/// What the server said until it had handled everything that was sent before.
+/// The errors and messages that the server sent before a PONG.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
 #[non_exhaustive]
-pub struct Settled {
-    /// Each `-ERR`, without its quotes: a denied publish or subscribe is one.
+pub struct FlushOutput {
+    /// The text of each `-ERR`, without quotes. A permission violation appears here.
     pub errors: Vec<String>,
-    /// Messages that came meanwhile or waited before.
+    /// The messages received, including any that were already buffered.
     pub messages: Vec<RawMessage>,
 }
 
 impl RawNats {
-    /// Reaches a private server as its configuration wants it, TLS included, and does not log in.
+    /// Connects to a test server without logging in, using TLS if the server requires it.
     ///
     /// # Errors
-    /// [`ServerError::Io`], if it is down.
+    /// Returns [`ServerError::Io`] if the server is down.
     pub async fn connect(server: &NatsServer) -> Result<Self, ServerError> {
         match server.fingerprint() {
-            None => Self::plain(server.address()).await,
-            Some(pin) => Self::secured(server.address(), &pin, server.handshake_first()).await,
+            None => Self::connect_plain(server.address()).await,
+            Some(pin) => Self::connect_tls(server.address(), &pin, server.handshake_first()).await,
         }
     }
 
-    /// Reaches a server without TLS, and reads its INFO line.
+    /// Connects without TLS and reads the INFO line.
     ///
     /// # Errors
-    /// [`ServerError::Io`], if there is none.
-    pub async fn plain(address: SocketAddr) -> Result<Self, ServerError> {
-        let greeted = async { Self::greeted(Wire::new(TcpStream::connect(address).await?)).await };
-        within(TIMEOUT, "connecting", greeted).await
+    /// Returns [`ServerError::Io`] if the connection fails or the server sends no INFO.
+    pub async fn connect_plain(address: SocketAddr) -> Result<Self, ServerError> {
+        let connect =
+            async { Self::read_info(Wire::new(TcpStream::connect(address).await?)).await };
+        with_deadline(TIMEOUT, "connecting", connect).await
     }
 
-    /// Reaches a server over TLS, either at once or after its INFO line. It must have the certificate
-    /// of this fingerprint; name, dates and issuer don't matter.
+    /// Connects with TLS, either immediately or after the INFO line. The certificate must match
+    /// `fingerprint`. Its name, dates and issuer are ignored.
     ///
     /// # Errors
-    /// [`ServerError::Io`], if there is none, or another.
-    pub async fn secured(
+    /// Returns [`ServerError::Io`] if the connection fails or the certificate does not match.
+    pub async fn connect_tls(
         address: SocketAddr,
         fingerprint: &str,
         handshake_first: bool,
     ) -> Result<Self, ServerError> {
-        let reached = async {
+        let connect = async {
             let connector = tls::connector(fingerprint)?;
             let name = ServerName::from(address.ip());
             let stream = TcpStream::connect(address).await?;
             if handshake_first {
-                return Self::greeted(Wire::new(connector.connect(name, stream).await?)).await;
+                return Self::read_info(Wire::new(connector.connect(name, stream).await?)).await;
             }
-            let plain = Self::greeted(Wire::new(stream)).await?;
+            let plain = Self::read_info(Wire::new(stream)).await?;
             let stream = plain.wire.into_stream()?;
             let wire = Wire::new(connector.connect(name, stream).await?);
-            Ok(Self::over(wire, plain.info))
+            Ok(Self::from_wire(wire, plain.info))
         };
-        within(TIMEOUT, "connecting with TLS", reached).await
+        with_deadline(TIMEOUT, "connecting with TLS", connect).await
     }
 
-    /// Reads the INFO line that comes first.
-    async fn greeted(mut wire: Wire) -> io::Result<Self> {
+    async fn read_info(mut wire: Wire) -> io::Result<Self> {
         let frame = next_frame(&mut wire).await?;
         let (verb, rest) = frame.split();
         if verb != "INFO" {
-            return Err(broken(&format!("not INFO came first, but {}", frame.line)));
+            return Err(protocol_error(&format!("expected INFO, found {}", frame.line)));
         }
-        Ok(Self::over(wire, serde_json::from_str(rest)?))
+        Ok(Self::from_wire(wire, serde_json::from_str(rest)?))
     }
 
-    fn over(wire: Wire, info: Value) -> Self {
-        Self { patience: TIMEOUT, wire, info, waiting: VecDeque::new(), subscriptions: 0 }
+    fn from_wire(wire: Wire, info: Value) -> Self {
+        Self { step_timeout: TIMEOUT, wire, info, buffered: VecDeque::new(), last_sid: 0 }
     }
 
-    /// The same with another time for each step.
+    /// Sets the timeout of each operation.
     #[must_use]
-    pub fn with_patience(mut self, patience: Duration) -> Self {
-        self.patience = patience;
+    pub fn with_timeout(mut self, step_timeout: Duration) -> Self {
+        self.step_timeout = step_timeout;
         self
     }
 
-    /// What the server said of itself last.
+    /// Returns the most recent INFO from the server.
     #[must_use]
     pub fn info(&self) -> &Value {
         &self.info
     }
 
-    /// Logs in, and returns when the server has let this user in.
+    /// Logs in and waits until the server has accepted the login.
     ///
     /// # Errors
-    /// [`ServerError::Answer`] with the server's reason, if it has not.
+    /// Returns [`ServerError::Protocol`] if the server rejects it.
     pub async fn login(&mut self, user: &str, password: &str) -> Result<(), ServerError> {
         self.login_with(&json!({ "user": user, "pass": password })).await
     }
 
-    /// Logs in with these fields of CONNECT; headers and 503 for nobody there are on unless they say
-    /// otherwise.
+    /// Logs in with custom CONNECT fields. `headers` and `no_responders` are enabled by default.
     ///
     /// # Errors
-    /// As [`login`](Self::login).
+    /// See [`login`](Self::login).
     pub async fn login_with(&mut self, fields: &Value) -> Result<(), ServerError> {
         let mut connect = json!({
             "verbose": false, "pedantic": false, "headers": true, "no_responders": true,
@@ -137,24 +137,24 @@ impl RawNats {
             connect.extend(fields.clone());
         }
         self.send(format!("CONNECT {connect}\r\n")).await?;
-        match self.settle().await?.errors.pop() {
+        match self.flush().await?.errors.pop() {
             None => Ok(()),
-            Some(reason) => Err(ServerError::Answer(reason)),
+            Some(reason) => Err(ServerError::Protocol(reason)),
         }
     }
 
-    /// Sends these bytes and nothing else.
+    /// Sends raw bytes.
     ///
     /// # Errors
-    /// [`ServerError::Io`], if the connection is closed or takes nothing.
+    /// Returns [`ServerError::Io`] if the connection is closed or the write times out.
     pub async fn send(&mut self, bytes: impl AsRef<[u8]> + Send) -> Result<(), ServerError> {
-        within(self.patience, "sending", self.wire.write(bytes.as_ref())).await
+        with_deadline(self.step_timeout, "sending", self.wire.write(bytes.as_ref())).await
     }
 
-    /// Publishes; the server's objection, if it has one, comes with [`settle`](Self::settle).
+    /// Publishes a message. Use [`flush`](Self::flush) to see whether the server rejected it.
     ///
     /// # Errors
-    /// As [`send`](Self::send).
+    /// See [`send`](Self::send).
     pub async fn publish(
         &mut self,
         subject: &str,
@@ -162,29 +162,29 @@ impl RawNats {
         headers: &[(&str, &str)],
         body: &[u8],
     ) -> Result<(), ServerError> {
-        self.send(publication(subject, reply, headers, body)).await
+        self.send(encode_publish(subject, reply, headers, body)).await
     }
 
-    /// Subscribes, and answers the number that its messages have.
+    /// Subscribes and returns the subscription ID.
     ///
     /// # Errors
-    /// As [`send`](Self::send).
+    /// See [`send`](Self::send).
     pub async fn subscribe(
         &mut self,
         subject: &str,
         group: Option<&str>,
     ) -> Result<u64, ServerError> {
-        self.subscriptions += 1;
-        let number = self.subscriptions;
+        self.last_sid += 1;
+        let sid = self.last_sid;
         let group = group.map_or(String::new(), |group| format!("{group} "));
-        self.send(format!("SUB {subject} {group}{number}\r\n")).await?;
-        Ok(number)
+        self.send(format!("SUB {subject} {group}{sid}\r\n")).await?;
+        Ok(sid)
     }
 
-    /// Publishes with `inbox` as the reply, and answers the first message that comes there.
+    /// Publishes with `inbox` as the reply subject and returns the first reply.
     ///
     /// # Errors
-    /// As [`next`](Self::next).
+    /// See [`next`](Self::next).
     pub async fn request(
         &mut self,
         subject: &str,
@@ -192,183 +192,197 @@ impl RawNats {
         headers: &[(&str, &str)],
         body: &[u8],
     ) -> Result<RawMessage, ServerError> {
-        let number = self.subscribe(inbox, None).await?;
+        let sid = self.subscribe(inbox, None).await?;
         self.publish(subject, Some(inbox), headers, body).await?;
-        let patience = self.patience;
-        let answered = async {
+        let step_timeout = self.step_timeout;
+        let receive = async {
             loop {
-                if let Some(place) =
-                    self.waiting.iter().position(|message| message.subscription == number)
+                if let Some(index) =
+                    self.buffered.iter().position(|message| message.subscription == sid)
                 {
-                    return Ok(self.waiting.remove(place).unwrap_or_default());
+                    return Ok(self.buffered.remove(index).unwrap_or_default());
                 }
-                match self.heard().await? {
-                    Heard::Message(message) => self.keep(message)?,
-                    Heard::Error(reason) => return Err(io::Error::other(reason)),
-                    Heard::Pong => {}
+                match self.read_op().await? {
+                    ServerOp::Message(message) => self.buffer(message)?,
+                    ServerOp::Error(reason) => return Err(io::Error::other(reason)),
+                    ServerOp::Pong => {}
                 }
             }
         };
-        let answer = within(patience, "waiting for an answer", answered).await?;
-        self.send(format!("UNSUB {number}\r\n")).await?;
-        Ok(answer)
+        let reply = with_deadline(step_timeout, "waiting for a reply", receive).await?;
+        self.send(format!("UNSUB {sid}\r\n")).await?;
+        Ok(reply)
     }
 
-    /// The next message.
+    /// Returns the next message.
     ///
     /// # Errors
-    /// [`ServerError::Io`], if the server says `-ERR` or closes, or none comes in 10 s.
+    /// Returns [`ServerError::Io`] on `-ERR`, a closed connection or a timeout.
     pub async fn next(&mut self) -> Result<RawMessage, ServerError> {
-        if let Some(message) = self.waiting.pop_front() {
+        if let Some(message) = self.buffered.pop_front() {
             return Ok(message);
         }
-        let patience = self.patience;
+        let step_timeout = self.step_timeout;
         let next = async {
             loop {
-                match self.heard().await? {
-                    Heard::Message(message) => return Ok(message),
-                    Heard::Error(reason) => return Err(io::Error::other(reason)),
-                    Heard::Pong => {}
+                match self.read_op().await? {
+                    ServerOp::Message(message) => return Ok(message),
+                    ServerOp::Error(reason) => return Err(io::Error::other(reason)),
+                    ServerOp::Pong => {}
                 }
             }
         };
-        within(patience, "waiting for a message", next).await
+        with_deadline(step_timeout, "waiting for a message", next).await
     }
 
-    /// Sends PING, and answers what came before its PONG. The server handles one client's lines in
-    /// their order: what it refused of them, it has said by then, and what it delivered of them to
-    /// this connection has come, JetStream aside.
+    /// Sends PING and returns everything received before the PONG.
+    ///
+    /// The server processes a client's commands in order, so the output includes all errors and
+    /// deliveries on this connection that earlier commands caused. JetStream is the exception,
+    /// because it responds asynchronously.
     ///
     /// # Errors
-    /// [`ServerError::Answer`] with the last `-ERR`, if the server then closes instead;
-    /// [`ServerError::Io`], if it just closes, or says nothing for 10 s.
-    pub async fn settle(&mut self) -> Result<Settled, ServerError> {
-        let mut settled = Settled { messages: self.waiting.drain(..).collect(), ..<_>::default() };
-        let patience = self.patience;
-        let told = async {
+    /// Returns [`ServerError::Protocol`] with the last `-ERR` if the server sends one and closes
+    /// the connection, and [`ServerError::Io`] if it closes silently or times out.
+    pub async fn flush(&mut self) -> Result<FlushOutput, ServerError> {
+        let mut output =
+            FlushOutput { messages: self.buffered.drain(..).collect(), ..<_>::default() };
+        let step_timeout = self.step_timeout;
+        let receive = async {
             self.wire.write(b"PING\r\n").await?;
             loop {
-                match self.heard().await? {
-                    Heard::Pong => return Ok(()),
-                    Heard::Error(reason) => settled.errors.push(reason),
-                    Heard::Message(message) => settled.messages.push(message),
+                match self.read_op().await? {
+                    ServerOp::Pong => return Ok(()),
+                    ServerOp::Error(reason) => output.errors.push(reason),
+                    ServerOp::Message(message) => output.messages.push(message),
                 }
-                if settled.messages.len() + settled.errors.len() > MAX_WAITING {
-                    return Err(broken("too much was said before a PONG"));
+                if output.messages.len() + output.errors.len() > MAX_BUFFERED {
+                    return Err(protocol_error("too many messages before the PONG"));
                 }
             }
         };
-        match within(patience, "waiting for a PONG", told).await {
-            Ok(()) => Ok(settled),
-            Err(error) => Err(settled.errors.pop().map_or(error, ServerError::Answer)),
+        match with_deadline(step_timeout, "waiting for a PONG", receive).await {
+            Ok(()) => Ok(output),
+            Err(error) => Err(output.errors.pop().map_or(error, ServerError::Protocol)),
         }
     }
 
-    /// Sends all of these together, and answers for each what [`settle`](Self::settle) would after it
-    /// alone: one round trip for many tries.
+    /// Pipelines `commands` in one round trip and returns the output of each, as if
+    /// [`flush`](Self::flush) had followed it.
     ///
     /// # Errors
-    /// As [`settle`](Self::settle).
-    pub async fn each(&mut self, acts: &[Vec<u8>]) -> Result<Vec<Settled>, ServerError> {
+    /// See [`flush`](Self::flush).
+    pub async fn send_each(
+        &mut self,
+        commands: &[Vec<u8>],
+    ) -> Result<Vec<FlushOutput>, ServerError> {
         let mut bytes = Vec::new();
-        for act in acts {
-            bytes.extend_from_slice(act);
+        for command in commands {
+            bytes.extend_from_slice(command);
             bytes.extend_from_slice(b"PING\r\n");
         }
         self.send(bytes).await?;
-        let mut settled = Vec::new();
-        let patience = self.patience;
-        let told = async {
-            let mut one = Settled::default();
-            while settled.len() < acts.len() {
-                match self.heard().await? {
-                    Heard::Pong => settled.push(std::mem::take(&mut one)),
-                    Heard::Error(reason) => one.errors.push(reason),
-                    Heard::Message(message) => one.messages.push(message),
+        let mut outputs = Vec::new();
+        let step_timeout = self.step_timeout;
+        let receive = async {
+            let mut current = FlushOutput::default();
+            while outputs.len() < commands.len() {
+                match self.read_op().await? {
+                    ServerOp::Pong => outputs.push(std::mem::take(&mut current)),
+                    ServerOp::Error(reason) => current.errors.push(reason),
+                    ServerOp::Message(message) => current.messages.push(message),
                 }
             }
             Ok(())
         };
-        within(patience, "waiting for the answers", told).await?;
-        Ok(settled)
+        with_deadline(step_timeout, "waiting for PONGs", receive).await?;
+        Ok(outputs)
     }
 
-    /// Reads to the end of the connection, and answers the errors that the server gave before.
+    /// Reads until the server closes the connection and returns the errors that it sent.
     ///
     /// # Errors
-    /// [`ServerError::Io`], if the server does not close within 10 s.
-    pub async fn closed(&mut self) -> Result<Vec<String>, ServerError> {
+    /// Returns [`ServerError::Io`] on a timeout.
+    pub async fn wait_for_close(&mut self) -> Result<Vec<String>, ServerError> {
         let mut errors = Vec::new();
-        let patience = self.patience;
-        let ended = async {
-            while errors.len() < MAX_WAITING {
-                match self.heard().await {
-                    Ok(Heard::Error(reason)) => errors.push(reason),
+        let step_timeout = self.step_timeout;
+        let receive = async {
+            while errors.len() < MAX_BUFFERED {
+                match self.read_op().await {
+                    Ok(ServerOp::Error(reason)) => errors.push(reason),
                     Ok(_) => {}
-                    // A reset is an end as well.
+                    // A reset also counts as closed.
                     Err(_) => return Ok(()),
                 }
             }
-            Err(broken("too many errors"))
+            Err(protocol_error("too many errors"))
         };
-        within(patience, "waiting for the end", ended).await?;
+        with_deadline(step_timeout, "waiting for the connection to close", receive).await?;
         Ok(errors)
     }
 
-    fn keep(&mut self, message: RawMessage) -> io::Result<()> {
-        if self.waiting.len() == MAX_WAITING {
-            return Err(broken("too many messages that nobody asked for"));
+    fn buffer(&mut self, message: RawMessage) -> io::Result<()> {
+        if self.buffered.len() == MAX_BUFFERED {
+            return Err(protocol_error("too many buffered messages"));
         }
-        self.waiting.push_back(message);
+        self.buffered.push_back(message);
         Ok(())
     }
 
-    /// The next thing that is for the test.
-    async fn heard(&mut self) -> io::Result<Heard> {
+    /// Reads the next message, error or PONG, and handles PING, INFO and `+OK` internally.
+    async fn read_op(&mut self) -> io::Result<ServerOp> {
         loop {
             let frame = next_frame(&mut self.wire).await?;
             let (verb, rest) = frame.split();
             match verb.as_str() {
-                "MSG" | "HMSG" => return Ok(Heard::Message(RawMessage::delivered(&frame)?)),
-                "-ERR" => return Ok(Heard::Error(rest.trim_matches('\'').to_owned())),
-                "PONG" => return Ok(Heard::Pong),
+                "MSG" | "HMSG" => return Ok(ServerOp::Message(RawMessage::from_delivery(&frame)?)),
+                "-ERR" => return Ok(ServerOp::Error(rest.trim_matches('\'').to_owned())),
+                "PONG" => return Ok(ServerOp::Pong),
                 "PING" => self.wire.write(b"PONG\r\n").await?,
                 "INFO" => self.info = serde_json::from_str(rest)?,
                 "+OK" => {}
-                _ => return Err(broken(&format!("no line of a server: {}", frame.line))),
+                _ => {
+                    return Err(protocol_error(&format!(
+                        "unknown server operation: {}",
+                        frame.line
+                    )));
+                }
             }
         }
     }
 }
 
-enum Heard {
+enum ServerOp {
     Message(RawMessage),
     Error(String),
     Pong,
 }
 
 async fn next_frame(wire: &mut Wire) -> io::Result<Frame> {
-    let closed = || io::Error::new(io::ErrorKind::UnexpectedEof, "the server has closed");
-    wire.frame().await?.ok_or_else(closed)
+    let eof = || io::Error::new(io::ErrorKind::UnexpectedEof, "the server closed the connection");
+    wire.read_frame().await?.ok_or_else(eof)
 }
 
-async fn within<T>(
-    patience: Duration,
-    doing: &str,
+async fn with_deadline<T>(
+    step_timeout: Duration,
+    operation: &str,
     step: impl Future<Output = io::Result<T>> + Send,
 ) -> Result<T, ServerError> {
-    let done = match timeout(patience, step).await {
-        Ok(done) => done,
-        Err(_) => Err(io::Error::new(io::ErrorKind::TimedOut, format!("not in {patience:?}"))),
+    let result = match timeout(step_timeout, step).await {
+        Ok(result) => result,
+        Err(_) => Err(io::Error::new(
+            io::ErrorKind::TimedOut,
+            format!("timed out after {step_timeout:?}"),
+        )),
     };
-    done.map_err(ServerError::io(doing))
+    result.map_err(ServerError::io(operation))
 }
 
 impl fmt::Debug for RawNats {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("RawNats")
             .field("info", &self.info)
-            .field("waiting", &self.waiting.len())
+            .field("buffered", &self.buffered.len())
             .finish_non_exhaustive()
     }
 }

@@ -1,5 +1,5 @@
-//! A configuration is checked by the server's own program before it is its file, and a reload counts
-//! when the server says that it runs with it.
+//! Configuration changes. `nats-server -t` validates each file before it is installed, and a reload
+//! is complete when the server reports the new digest.
 
 use std::fs;
 use std::path::Path;
@@ -9,75 +9,75 @@ use std::time::Instant;
 use rustix::process::Signal;
 use serde_json::Value;
 
-use super::server::{TIMEOUT, pause};
+use super::server::{TIMEOUT, poll_delay};
 use super::{NatsConfig, NatsServer};
 use crate::servers::ServerError;
 
-/// How the log tells that a reload was refused.
-const REFUSED: &str = "Failed to reload server configuration: ";
+/// The log message of a failed reload.
+const RELOAD_FAILED: &str = "Failed to reload server configuration: ";
 
 impl NatsServer {
-    /// Makes `config` the running server's, without a restart, and returns when the server runs with
-    /// it: its `config_digest` is the one that its own check gives for the file.
+    /// Applies `config` without a restart and waits until the server's `config_digest` matches the
+    /// new file.
     ///
     /// # Errors
-    /// [`ServerError::Refused`], if its check or the reload says no, and [`ServerError::Failed`] if
-    /// nothing comes in time; in both cases the file before stays or is put back.
+    /// Returns [`ServerError::Rejected`] if validation or the reload fails, and
+    /// [`ServerError::Failed`] on a timeout. In both cases the previous file is restored.
     pub async fn reload(&self, config: NatsConfig) -> Result<(), ServerError> {
-        let before = loaded(&self.varz().await?);
-        let old =
-            fs::read(self.config_file()).map_err(ServerError::io("reading the file before"))?;
-        let digest = self.write(&config)?;
-        let known = self.log().len();
-        let refused = match self.signal(Signal::HUP) {
-            Ok(()) => self.reloaded(&before, &digest, known).await,
+        let previous_load_time = load_time(&self.varz().await?);
+        let old = fs::read(self.config_file())
+            .map_err(ServerError::io("reading the previous configuration"))?;
+        let digest = self.write_config(&config)?;
+        let log_offset = self.log().len();
+        let result = match self.signal(Signal::HUP) {
+            Ok(()) => self.wait_for_reload(&previous_load_time, &digest, log_offset).await,
             Err(error) => Err(error),
         };
-        match refused {
+        match result {
             Ok(()) => self.set_config(config),
             Err(_) => fs::write(self.config_file(), old)
-                .map_err(ServerError::io("putting the file before back"))?,
+                .map_err(ServerError::io("restoring the previous configuration"))?,
         }
-        refused
+        result
     }
 
-    async fn reloaded(
+    async fn wait_for_reload(
         &self,
-        before: &Value,
+        previous_load_time: &Value,
         digest: &str,
-        known: usize,
+        log_offset: usize,
     ) -> Result<(), ServerError> {
         let deadline = Instant::now() + TIMEOUT;
         while Instant::now() < deadline {
             let varz = self.varz().await?;
-            if varz["config_digest"] == digest && loaded(&varz) != *before {
+            if varz["config_digest"] == digest && load_time(&varz) != *previous_load_time {
                 return Ok(());
             }
             let log = self.log();
-            let news = log.get(known..).unwrap_or_default();
-            if let Some((_, reason)) = news.split_once(REFUSED) {
-                return Err(ServerError::Refused(reason.lines().next().unwrap_or("").to_owned()));
+            let new_log = log.get(log_offset..).unwrap_or_default();
+            if let Some((_, reason)) = new_log.split_once(RELOAD_FAILED) {
+                return Err(ServerError::Rejected(reason.lines().next().unwrap_or("").to_owned()));
             }
-            pause().await;
+            poll_delay().await;
         }
-        Err(self.failed(format!("not reloaded in {TIMEOUT:?}")))
+        Err(self.failed(format!("reload timed out after {TIMEOUT:?}")))
     }
 
-    /// Makes `config` the one of the next [`start`](Self::start), and answers its digest.
+    /// Sets the configuration for the next [`start`](Self::start) and returns its digest.
     ///
     /// # Errors
-    /// [`ServerError::Refused`], if the server's check says no; the file before stays.
+    /// Returns [`ServerError::Rejected`] and keeps the previous file if validation fails.
     pub fn configure(&self, config: NatsConfig) -> Result<String, ServerError> {
-        let digest = self.write(&config)?;
+        let digest = self.write_config(&config)?;
         self.set_config(config);
         Ok(digest)
     }
 
-    /// Writes the file beside the old one, has it checked, and puts it in its place.
-    pub(super) fn write(&self, config: &NatsConfig) -> Result<String, ServerError> {
-        let place = self.site().place(config.certificate())?;
-        let next = self.site().folder().join("next.conf");
-        fs::write(&next, config.text(&place))
+    /// Writes a temporary file, validates it and renames it into place. Returns its digest.
+    pub(super) fn write_config(&self, config: &NatsConfig) -> Result<String, ServerError> {
+        let paths = self.reservation().paths(config.certificate())?;
+        let next = self.reservation().directory().join("next.conf");
+        fs::write(&next, config.render(&paths))
             .map_err(ServerError::io("writing the configuration"))?;
         let digest = check(self.program(), &next)?;
         fs::rename(&next, self.config_file())
@@ -86,12 +86,12 @@ impl NatsServer {
     }
 }
 
-/// When the running configuration was loaded.
-fn loaded(varz: &Value) -> Value {
+/// Returns the time at which the running configuration was loaded.
+fn load_time(varz: &Value) -> Value {
     varz["config_load_time"].clone()
 }
 
-/// The digest that `nats-server -t` gives for this file.
+/// Validates a file with `nats-server -t` and returns its digest.
 fn check(program: &Path, file: &Path) -> Result<String, ServerError> {
     let output = Command::new(program)
         .args(["-t", "-c"])
@@ -99,11 +99,11 @@ fn check(program: &Path, file: &Path) -> Result<String, ServerError> {
         .stdin(Stdio::null())
         .output()
         .map_err(ServerError::io("checking the configuration"))?;
-    let told = [output.stdout, output.stderr].concat();
-    let told = String::from_utf8_lossy(&told);
-    let digest = told.split_once(" is valid (").and_then(|(_, rest)| rest.split_once(')'));
+    let text = [output.stdout, output.stderr].concat();
+    let text = String::from_utf8_lossy(&text);
+    let digest = text.split_once(" is valid (").and_then(|(_, rest)| rest.split_once(')'));
     match digest {
         Some((digest, _)) if output.status.success() => Ok(digest.to_owned()),
-        _ => Err(ServerError::Refused(told.trim().to_owned())),
+        _ => Err(ServerError::Rejected(text.trim().to_owned())),
     }
 }

@@ -11,204 +11,211 @@ use tokio::time::sleep;
 
 use super::paths::Reservation;
 use super::{NatsConfig, find_program};
-use crate::servers::process::Guarded;
+use crate::servers::process::ChildProcess;
 use crate::servers::{Certificate, ServerError};
 
-/// How long a start, a stop or a reload may take, on a busy machine.
+/// The time limit for a start, stop or reload. It allows for a loaded machine.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// How often other ports are tried where they can't be held.
-const TRIES: usize = 5;
+/// How often a launch is attempted if another process takes one of the ports.
+const LAUNCH_ATTEMPTS: usize = 5;
 
-const DOWN: ServerError = ServerError::State("the server does not run");
+const NOT_RUNNING: ServerError = ServerError::State("the server is not running");
 
-/// A real nats-server with ports and a folder of its own. It is gone when this is dropped, and so is
-/// what it stored; if the test's process is killed, too.
+/// A nats-server process with its own ports and directory. The process and its data are removed
+/// when this value is dropped or the test is killed.
 ///
-/// It stays at its ports when it starts again. Methods take `&self`: one task may stop the server that
-/// others use. All of them need a tokio runtime whose time is not paused.
+/// Ports stay the same across restarts. Methods take `&self`, so one task can stop the server while
+/// others use it. They require a tokio runtime whose time is not paused.
 pub struct NatsServer {
-    // Dropped first: the process ends before its folder goes.
+    // Declared first so that the process ends before its directory is removed.
     state: Mutex<State>,
     program: PathBuf,
-    site: Reservation,
+    reservation: Reservation,
 }
 
 struct State {
-    process: Option<Guarded>,
+    process: Option<ChildProcess>,
     config: NatsConfig,
 }
 
 impl NatsServer {
-    /// Starts one, and returns when it serves.
+    /// Launches a server and waits until it is ready.
     ///
     /// # Errors
-    /// [`ServerError::NoProgram`] if the machine has none, never a silent skip;
-    /// [`ServerError::Refused`] for a configuration that fails the server's own check;
-    /// [`ServerError::Failed`], with the log, if it ends or does not serve within 30 s.
+    /// - [`ServerError::ProgramNotFound`] if nats-server is not installed. Tests are never skipped.
+    /// - [`ServerError::Rejected`] if the configuration is invalid.
+    /// - [`ServerError::Failed`], with the log, if the server exits or is not ready within 30 s.
     pub async fn launch(config: NatsConfig) -> Result<Self, ServerError> {
-        let mut tries = 1;
+        let mut attempt = 1;
         loop {
-            let server = Self::at(Reservation::reserve("mesh-test")?, &config)?;
+            let server = Self::prepare(Reservation::reserve("mesh-test")?, &config)?;
             match server.start().await {
                 Err(ServerError::Failed { log, .. })
-                    if tries < TRIES && log.contains("address already in use") =>
+                    if attempt < LAUNCH_ATTEMPTS && log.contains("address already in use") =>
                 {
-                    tries += 1;
+                    attempt += 1;
                 }
                 started => return started.map(|()| server),
             }
         }
     }
 
-    /// One that does not run yet, with its file written.
-    pub(super) fn at(site: Reservation, config: &NatsConfig) -> Result<Self, ServerError> {
+    /// Writes the configuration file without starting the server.
+    pub(super) fn prepare(
+        reservation: Reservation,
+        config: &NatsConfig,
+    ) -> Result<Self, ServerError> {
         let state = Mutex::new(State { process: None, config: config.clone() });
-        let server = Self { state, program: find_program()?, site };
-        server.write(config)?;
+        let server = Self { state, program: find_program()?, reservation };
+        server.write_config(config)?;
         Ok(server)
     }
 
-    /// Starts it again, where it was and with what it stored, and returns when it serves.
+    /// Starts a stopped server with its stored data and waits until it is ready.
     ///
     /// # Errors
-    /// As [`launch`](Self::launch); [`ServerError::State`] if it runs.
+    /// Returns [`ServerError::State`] if it is already running. See also [`launch`](Self::launch).
     pub async fn start(&self) -> Result<(), ServerError> {
         self.spawn()?;
-        self.serves().await
+        self.wait_until_ready().await
     }
 
-    /// Starts it, and does not wait.
+    /// Starts the process without waiting for it to be ready.
     pub(super) fn spawn(&self) -> Result<(), ServerError> {
-        let log = self.site.open_log()?;
+        let log = self.reservation.open_log()?;
         let file = self.config_file();
         let mut state = self.state.lock();
         if state.process.is_some() {
-            return Err(ServerError::State("the server runs already"));
+            return Err(ServerError::State("the server is already running"));
         }
         let arguments = [OsStr::new("-c"), file.as_os_str()];
-        let process = Guarded::start(&self.program, &arguments, &log, self.site.folder())
-            .map_err(ServerError::io("starting nats-server"))?;
+        let process =
+            ChildProcess::start(&self.program, &arguments, &log, self.reservation.directory())
+                .map_err(ServerError::io("starting nats-server"))?;
         state.process = Some(process);
         Ok(())
     }
 
-    /// Returns when it serves; one that ended meanwhile counts as stopped.
-    pub(super) async fn serves(&self) -> Result<(), ServerError> {
+    /// Waits until the server is ready. If it exits instead, marks it as stopped.
+    pub(super) async fn wait_until_ready(&self) -> Result<(), ServerError> {
         let deadline = Instant::now() + TIMEOUT;
         while Instant::now() < deadline {
-            if let Some(how) = self.ended()? {
+            if let Some(status) = self.exit_status()? {
                 self.state.lock().process = None;
-                return Err(self.failed(format!("nats-server ended at once, {how}")));
+                return Err(self.failed(format!("nats-server exited during startup: {status}")));
             }
-            // Healthy is who listens. No client is needed to know, and none is left behind.
+            // The health endpoint shows readiness without creating a client connection.
             if self.is_ready().await {
-                return self.is_here().await;
+                return self.check_address().await;
             }
-            pause().await;
+            poll_delay().await;
         }
-        Err(self.failed(format!("nats-server does not serve after {TIMEOUT:?}")))
+        Err(self.failed(format!("nats-server is not ready after {TIMEOUT:?}")))
     }
 
-    /// Whether clients find it where they look for it.
-    async fn is_here(&self) -> Result<(), ServerError> {
+    /// Checks that the server listens on the reserved address.
+    async fn check_address(&self) -> Result<(), ServerError> {
         let varz = self.varz().await?;
         let (host, port) = (varz["host"].as_str().unwrap_or_default(), &varz["port"]);
         if host == self.address().ip().to_string() && *port == self.address().port() {
             return Ok(());
         }
-        Err(self.failed(format!("nats-server listens at {host}:{port}, not at {}", self.address())))
+        Err(self
+            .failed(format!("nats-server listens on {host}:{port}, expected {}", self.address())))
     }
 
-    /// Asks it to end in good order, and returns when it has.
+    /// Shuts the server down cleanly and waits for it to exit.
     ///
     /// # Errors
-    /// [`ServerError::State`] if it does not run; [`ServerError::Failed`] if it takes over 30 s, after
-    /// which it is killed.
+    /// Returns [`ServerError::State`] if it is not running. After 30 s, kills it and returns
+    /// [`ServerError::Failed`].
     pub async fn stop(&self) -> Result<(), ServerError> {
         self.signal(Signal::TERM)?;
-        // One that is paused would not hear of it.
+        // A paused process handles no signals.
         self.signal(Signal::CONT)?;
         let deadline = Instant::now() + TIMEOUT;
-        let mut ended = self.ended()?;
-        while ended.is_none() && Instant::now() < deadline {
-            pause().await;
-            ended = self.ended()?;
+        let mut status = self.exit_status()?;
+        while status.is_none() && Instant::now() < deadline {
+            poll_delay().await;
+            status = self.exit_status()?;
         }
         self.state.lock().process = None;
-        match ended {
+        match status {
             Some(_) => Ok(()),
-            None => Err(self.failed(format!("nats-server did not stop in {TIMEOUT:?}"))),
+            None => Err(self.failed(format!("nats-server did not stop within {TIMEOUT:?}"))),
         }
     }
 
-    /// Has it retire: it takes nobody new and ends its streams at once, tells its clients so, and ends
-    /// their connections one after the other after its `lame_duck_grace_period`, then itself. Returns at
-    /// once; [`stop`](Self::stop) ends it sooner, or finds it ended.
+    /// Puts the server into lame duck mode and returns immediately.
+    ///
+    /// The server stops accepting connections, shuts down JetStream and notifies its clients. After
+    /// `lame_duck_grace_period`, it closes their connections one by one and exits.
+    /// [`stop`](Self::stop) can be called before or after that.
     ///
     /// # Errors
-    /// [`ServerError::State`] if it does not run.
-    pub fn retire(&self) -> Result<(), ServerError> {
+    /// Returns [`ServerError::State`] if it is not running.
+    pub fn enter_lame_duck(&self) -> Result<(), ServerError> {
         self.signal(Signal::USR2)
     }
 
-    /// Kills it, as a crash would, and returns when it is gone. What it had not written is lost.
+    /// Kills the server with `SIGKILL` and waits until it has exited. Unwritten data is lost.
     ///
     /// # Errors
-    /// [`ServerError::State`] if it does not run.
+    /// Returns [`ServerError::State`] if it is not running.
     pub fn kill(&self) -> Result<(), ServerError> {
-        self.state.lock().process.take().map(drop).ok_or(DOWN)
+        self.state.lock().process.take().map(drop).ok_or(NOT_RUNNING)
     }
 
-    /// [`stop`](Self::stop) and [`start`](Self::start).
+    /// Stops and starts the server.
     ///
     /// # Errors
-    /// As those.
+    /// See [`stop`](Self::stop) and [`start`](Self::start).
     pub async fn restart(&self) -> Result<(), ServerError> {
         self.stop().await?;
         self.start().await
     }
 
-    /// Stops time for it: its connections stay open, and nothing is answered. Returns when no thread
-    /// of it runs any more.
+    /// Suspends the server with `SIGSTOP` and waits until all of its threads have stopped.
+    /// Connections stay open but receive no responses.
     ///
     /// # Errors
-    /// [`ServerError::State`] if it does not run.
+    /// Returns [`ServerError::State`] if it is not running.
     pub fn pause(&self) -> Result<(), ServerError> {
         let state = self.state.lock();
-        let process = state.process.as_ref().ok_or(DOWN)?;
+        let process = state.process.as_ref().ok_or(NOT_RUNNING)?;
         process.pause().map_err(ServerError::io("pausing nats-server"))
     }
 
-    /// Lets it go on after [`pause`](Self::pause).
+    /// Resumes a paused server.
     ///
     /// # Errors
-    /// [`ServerError::State`] if it does not run.
+    /// Returns [`ServerError::State`] if it is not running.
     pub fn resume(&self) -> Result<(), ServerError> {
         self.signal(Signal::CONT)
     }
 
-    /// The name that it is to have: `mesh-test`, or in a cluster `n1` to `n3`.
+    /// Returns the server name: `mesh-test`, or `n1` to `n3` in a cluster.
     #[must_use]
     pub fn name(&self) -> &str {
-        self.site.name()
+        self.reservation.name()
     }
 
-    /// Where clients reach it.
+    /// Returns the address of the client listener.
     #[must_use]
     pub fn address(&self) -> SocketAddr {
-        self.site.client()
+        self.reservation.client()
     }
 
-    /// `tls://` or `nats://`, and the address.
+    /// Returns the `tls://` or `nats://` URL of the server.
     #[must_use]
     pub fn url(&self) -> String {
         self.url_with("")
     }
 
-    /// The same with a user and a password, percent-encoded.
+    /// Returns the URL with a percent-encoded user and password.
     #[must_use]
-    pub fn url_of(&self, user: &str, password: &str) -> String {
+    pub fn url_for(&self, user: &str, password: &str) -> String {
         let encoded = |text| utf8_percent_encode(text, NON_ALPHANUMERIC);
         self.url_with(&format!("{}:{}@", encoded(user), encoded(password)))
     }
@@ -218,50 +225,51 @@ impl NatsServer {
         format!("{scheme}://{userinfo}{}", self.address())
     }
 
-    /// Where it tells of itself, `http://` and the address.
+    /// Returns the `http://` URL of the monitoring port.
     #[must_use]
-    pub fn monitoring(&self) -> String {
-        format!("http://{}", self.site.monitoring())
+    pub fn monitoring_url(&self) -> String {
+        format!("http://{}", self.reservation.monitoring())
     }
 
-    /// The process, if it runs.
+    /// Returns the process ID if the server is running.
     #[must_use]
     pub fn pid(&self) -> Option<u32> {
-        self.state.lock().process.as_ref().map(Guarded::pid)
+        self.state.lock().process.as_ref().map(ChildProcess::pid)
     }
 
-    /// All that it has logged, over all its starts.
+    /// Returns the log of all runs of the server.
     #[must_use]
     pub fn log(&self) -> String {
-        self.site.log()
+        self.reservation.log()
     }
 
-    /// The certificate that it shows, with its key.
+    /// Returns the server's certificate and key.
     #[must_use]
     pub fn certificate(&self) -> Option<Certificate> {
         self.state.lock().config.certificate().cloned()
     }
 
-    /// What a credential is to pin; nothing without TLS.
+    /// Returns the certificate fingerprint for a credential to pin, or `None` without TLS.
     #[must_use]
     pub fn fingerprint(&self) -> Option<String> {
         self.certificate().map(|pair| pair.fingerprint())
     }
 
-    /// Whether clients may, or must, begin with the TLS handshake.
+    /// Returns whether clients may start with the TLS handshake.
     #[must_use]
     pub fn handshake_first(&self) -> bool {
-        self.state.lock().config.shakes_first()
+        self.state.lock().config.accepts_handshake_first()
     }
 
-    /// Its configuration, for tests that write it themselves and send their own signals.
+    /// Returns the path of the configuration file, for tests that edit it and signal the server
+    /// themselves.
     #[must_use]
     pub fn config_file(&self) -> PathBuf {
-        self.site.config_file()
+        self.reservation.config_file()
     }
 
-    pub(super) fn site(&self) -> &Reservation {
-        &self.site
+    pub(super) fn reservation(&self) -> &Reservation {
+        &self.reservation
     }
 
     pub(super) fn program(&self) -> &Path {
@@ -274,18 +282,18 @@ impl NatsServer {
 
     pub(super) fn signal(&self, signal: Signal) -> Result<(), ServerError> {
         let state = self.state.lock();
-        let process = state.process.as_ref().ok_or(DOWN)?;
-        process.signal(signal).map_err(ServerError::io("sending nats-server a signal"))
+        let process = state.process.as_ref().ok_or(NOT_RUNNING)?;
+        process.signal(signal).map_err(ServerError::io("signalling nats-server"))
     }
 
-    pub(super) fn failed(&self, what: String) -> ServerError {
-        ServerError::Failed { what, log: self.log() }
+    pub(super) fn failed(&self, message: String) -> ServerError {
+        ServerError::Failed { message, log: self.log() }
     }
 
-    fn ended(&self) -> Result<Option<std::process::ExitStatus>, ServerError> {
+    fn exit_status(&self) -> Result<Option<std::process::ExitStatus>, ServerError> {
         let mut state = self.state.lock();
-        let process = state.process.as_mut().ok_or(DOWN)?;
-        process.ended().map_err(ServerError::io("looking after nats-server"))
+        let process = state.process.as_mut().ok_or(NOT_RUNNING)?;
+        process.try_wait().map_err(ServerError::io("polling nats-server"))
     }
 }
 
@@ -298,7 +306,7 @@ impl fmt::Debug for NatsServer {
     }
 }
 
-/// Between two looks at something that will come.
-pub(super) async fn pause() {
+/// Sleeps between two polls of a condition.
+pub(super) async fn poll_delay() {
     sleep(Duration::from_millis(5)).await;
 }

@@ -1,5 +1,5 @@
-//! The NATS protocol's frames, as both sides write them: a line, and bytes after it where the line
-//! says how many.
+//! NATS protocol framing for both directions. A frame is a control line, followed by a payload if
+//! the line gives a size.
 
 use std::io;
 use std::time::Duration;
@@ -7,17 +7,18 @@ use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, copy, sink};
 use tokio::time::timeout;
 
-/// The longest line. A server with many accounts has INFO lines of some kilobytes.
+/// The maximum length of a control line. INFO can be several kilobytes on a server with many
+/// accounts.
 const MAX_LINE: usize = 64 * 1024;
 
-/// The longest payload: what nats-server itself never goes beyond.
+/// The largest payload that nats-server supports.
 const MAX_PAYLOAD: usize = 64 * 1024 * 1024;
 
 pub(super) trait Stream: AsyncRead + AsyncWrite + Send + Sync + Unpin {}
 
 impl<T: AsyncRead + AsyncWrite + Send + Sync + Unpin> Stream for T {}
 
-/// A line without its end, and its payload.
+/// A control line without its terminator, and its payload.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Frame {
     pub(super) line: String,
@@ -25,7 +26,7 @@ pub(super) struct Frame {
 }
 
 impl Frame {
-    /// The first word, upper-case, and the rest.
+    /// Splits the line into the uppercase verb and its arguments.
     pub(super) fn split(&self) -> (String, &str) {
         let (verb, rest) = self.line.split_once([' ', '\t']).unwrap_or((&self.line, ""));
         (verb.to_ascii_uppercase(), rest.trim())
@@ -34,20 +35,20 @@ impl Frame {
 
 pub(super) struct Wire {
     stream: Box<dyn Stream>,
-    read: Vec<u8>,
+    buffer: Vec<u8>,
 }
 
 impl Wire {
     pub(super) fn new(stream: impl Stream + 'static) -> Self {
-        Self { stream: Box::new(stream), read: Vec::new() }
+        Self { stream: Box::new(stream), buffer: Vec::new() }
     }
 
-    /// The stream again, for TLS.
+    /// Returns the underlying stream for a TLS upgrade.
     pub(super) fn into_stream(self) -> io::Result<Box<dyn Stream>> {
-        if self.read.is_empty() {
+        if self.buffer.is_empty() {
             return Ok(self.stream);
         }
-        Err(broken("bytes came before the TLS handshake"))
+        Err(protocol_error("unexpected bytes before the TLS handshake"))
     }
 
     pub(super) async fn write(&mut self, bytes: &[u8]) -> io::Result<()> {
@@ -55,65 +56,70 @@ impl Wire {
         self.stream.flush().await
     }
 
-    /// Says that nothing more comes, and reads on until the other side ends, too, or for a second:
-    /// closing with bytes unread would reset the connection, and what was said last could be lost.
-    pub(super) async fn finish(&mut self) -> io::Result<()> {
+    /// Shuts down the write half, then discards input until the peer closes or one second passes.
+    /// Closing with unread data would reset the connection, and the peer could lose the last write.
+    pub(super) async fn close(&mut self) -> io::Result<()> {
         self.stream.shutdown().await?;
         let mut rest = (&mut self.stream).take(MAX_PAYLOAD as u64);
         match timeout(Duration::from_secs(1), copy(&mut rest, &mut sink())).await {
-            Ok(read) => read.map(drop),
+            Ok(result) => result.map(drop),
             Err(_) => Ok(()),
         }
     }
 
-    /// The next frame, or nothing at the end. May be dropped while it waits: nothing is lost.
-    pub(super) async fn frame(&mut self) -> io::Result<Option<Frame>> {
+    /// Reads the next frame, or returns `None` at the end of the stream. This method is cancel
+    /// safe.
+    pub(super) async fn read_frame(&mut self) -> io::Result<Option<Frame>> {
         loop {
-            if let Some(frame) = take(&mut self.read)? {
+            if let Some(frame) = parse_frame(&mut self.buffer)? {
                 return Ok(Some(frame));
             }
-            if self.stream.read_buf(&mut self.read).await? == 0 {
-                return if self.read.is_empty() {
+            if self.stream.read_buf(&mut self.buffer).await? == 0 {
+                return if self.buffer.is_empty() {
                     Ok(None)
                 } else {
-                    Err(broken("the connection ended within a frame"))
+                    Err(protocol_error("connection closed in the middle of a frame"))
                 };
             }
         }
     }
 }
 
-/// Takes a whole frame from the front, if one is there.
-fn take(read: &mut Vec<u8>) -> io::Result<Option<Frame>> {
-    let Some(end) = read.iter().take(MAX_LINE).position(|byte| *byte == b'\n') else {
-        return if read.len() < MAX_LINE { Ok(None) } else { Err(broken("a line is too long")) };
+/// Removes and returns the first frame of `buffer` if it is complete.
+fn parse_frame(buffer: &mut Vec<u8>) -> io::Result<Option<Frame>> {
+    let Some(end) = buffer.iter().take(MAX_LINE).position(|byte| *byte == b'\n') else {
+        return if buffer.len() < MAX_LINE {
+            Ok(None)
+        } else {
+            Err(protocol_error("control line is too long"))
+        };
     };
-    let line = String::from_utf8_lossy(&read[..end]).trim_end_matches('\r').to_owned();
+    let line = String::from_utf8_lossy(&buffer[..end]).trim_end_matches('\r').to_owned();
     let frame = Frame { line, payload: Vec::new() };
     let (verb, rest) = frame.split();
     if !["PUB", "HPUB", "MSG", "HMSG"].contains(&verb.as_str()) {
-        read.drain(..=end);
+        buffer.drain(..=end);
         return Ok(Some(frame));
     }
     let size = rest.split_whitespace().last().and_then(|word| word.parse().ok());
-    let size: usize = size.ok_or_else(|| broken("a message does not say its size"))?;
+    let size: usize = size.ok_or_else(|| protocol_error("message has no size"))?;
     if size > MAX_PAYLOAD {
-        return Err(broken("a message is too long"));
+        return Err(protocol_error("message is too large"));
     }
-    let begin = end + 1;
-    let Some(after) = read.get(begin + size..begin + size + 2) else {
+    let start = end + 1;
+    let Some(terminator) = buffer.get(start + size..start + size + 2) else {
         return Ok(None);
     };
-    if after != b"\r\n" {
-        return Err(broken("a message is not as long as it says"));
+    if terminator != b"\r\n" {
+        return Err(protocol_error("payload does not match the declared size"));
     }
-    let payload = read[begin..begin + size].to_vec();
-    read.drain(..begin + size + 2);
+    let payload = buffer[start..start + size].to_vec();
+    buffer.drain(..start + size + 2);
     Ok(Some(Frame { payload, ..frame }))
 }
 
-pub(super) fn broken(what: &str) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, what.to_owned())
+pub(super) fn protocol_error(message: &str) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, message.to_owned())
 }
 
 #[cfg(test)]
@@ -121,32 +127,33 @@ mod tests {
     use super::*;
 
     #[test]
-    fn frames_are_taken_whole_and_one_by_one() {
-        let mut read = b"PING\r\nMSG a.b 1 _INBOX.x 5\r\nhe\r\no\r\npub c 0\r\n\r\nPON".to_vec();
-        let mut next = || take(&mut read).unwrap().map(|frame| (frame.line, frame.payload));
+    fn parses_one_complete_frame_at_a_time() {
+        let mut buffer = b"PING\r\nMSG a.b 1 _INBOX.x 5\r\nhe\r\no\r\npub c 0\r\n\r\nPON".to_vec();
+        let mut next =
+            || parse_frame(&mut buffer).unwrap().map(|frame| (frame.line, frame.payload));
         assert_eq!(next(), Some(("PING".into(), vec![])));
         assert_eq!(next(), Some(("MSG a.b 1 _INBOX.x 5".into(), b"he\r\no".to_vec())));
         assert_eq!(next(), Some(("pub c 0".into(), vec![])));
         assert_eq!(next(), None);
-        assert_eq!(read, b"PON");
+        assert_eq!(buffer, b"PON");
     }
 
     #[test]
-    fn a_frame_that_is_not_there_yet_is_waited_for() {
+    fn incomplete_frame_stays_in_buffer() {
         for part in ["", "MSG a 1 3", "MSG a 1 3\r\nab", "MSG a 1 3\r\nabc", "MSG a 1 3\r\nabc\r"] {
-            let mut read = part.as_bytes().to_vec();
-            assert_eq!(take(&mut read).unwrap(), None, "{part:?}");
-            assert_eq!(read, part.as_bytes());
+            let mut buffer = part.as_bytes().to_vec();
+            assert_eq!(parse_frame(&mut buffer).unwrap(), None, "{part:?}");
+            assert_eq!(buffer, part.as_bytes());
         }
     }
 
     #[test]
-    fn what_is_no_frame_is_an_error_and_lengths_are_bounded() {
+    fn rejects_malformed_and_oversized_frames() {
         let long = "x".repeat(MAX_LINE);
-        for other in
+        for input in
             ["MSG a 1 x\r\n", "MSG\r\n", "MSG a 1 1\r\nabc", "PUB a 99999999999\r\n", &long]
         {
-            assert!(take(&mut other.as_bytes().to_vec()).is_err());
+            assert!(parse_frame(&mut input.as_bytes().to_vec()).is_err());
         }
     }
 }

@@ -1,5 +1,5 @@
-mod pump;
-mod valve;
+mod control;
+mod forward;
 
 use std::fmt;
 use std::net::SocketAddr;
@@ -15,11 +15,11 @@ use tokio::time::sleep;
 
 use super::ServerError;
 use super::port::Port;
-use valve::Valve;
+use control::FaultControl;
 
-/// Which way bytes go.
+/// The direction of traffic on a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[expect(clippy::exhaustive_enums, reason = "a connection has two")]
+#[expect(clippy::exhaustive_enums, reason = "a connection has exactly two directions")]
 pub enum Direction {
     /// From the client to the server.
     ToServer,
@@ -31,121 +31,121 @@ impl Direction {
     const BOTH: [Self; 2] = [Self::ToServer, Self::ToClient];
 }
 
-/// What has gone through a [`Proxy`].
+/// The traffic counters of a [`Proxy`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 #[non_exhaustive]
 pub struct Traffic {
-    /// Connections that were taken, open ones among them.
+    /// The number of connections accepted, including those still open.
     pub connections: u64,
-    /// Bytes that were handed to the server's side.
+    /// The number of bytes forwarded to the server.
     pub to_server: u64,
-    /// Bytes that were handed to the client's side.
+    /// The number of bytes forwarded to the client.
     pub to_client: u64,
 }
 
-/// The way to a server, which a test can break: a TCP proxy in the test's own process.
+/// An in-process TCP proxy that injects network faults.
 ///
-/// It holds at most 16 KiB for each direction of a connection, beside what the kernel holds. It ends,
-/// with its connections, when it is dropped.
+/// It buffers at most 16 KiB per direction and connection, in addition to the kernel's buffers.
+/// Dropping it closes all connections.
 pub struct Proxy {
     port: Port,
     shared: Arc<Shared>,
-    listening: tokio::sync::Mutex<Option<JoinHandle<()>>>,
+    listener_task: tokio::sync::Mutex<Option<JoinHandle<()>>>,
 }
 
 struct Shared {
     target: Mutex<SocketAddr>,
-    valve: Valve,
-    open: Mutex<JoinSet<()>>,
+    control: FaultControl,
+    tasks: Mutex<JoinSet<()>>,
     connections: AtomicU64,
     bytes: [AtomicU64; 2],
 }
 
 impl Proxy {
-    /// One whose connections lead to `target`.
+    /// Starts a proxy that forwards connections to `target`.
     ///
     /// # Errors
-    /// [`ServerError::Io`], if there is no port.
-    pub async fn before(target: SocketAddr) -> Result<Self, ServerError> {
+    /// Returns [`ServerError::Io`] if there is no free port.
+    pub async fn start(target: SocketAddr) -> Result<Self, ServerError> {
         let port = Port::reserve().map_err(ServerError::io("reserving a port"))?;
         let shared = Arc::new(Shared {
             target: Mutex::new(target),
-            valve: Valve::open(),
-            open: Mutex::new(JoinSet::new()),
+            control: FaultControl::new(),
+            tasks: Mutex::new(JoinSet::new()),
             connections: AtomicU64::new(0),
             bytes: [AtomicU64::new(0), AtomicU64::new(0)],
         });
-        let proxy = Self { port, shared, listening: tokio::sync::Mutex::new(None) };
+        let proxy = Self { port, shared, listener_task: tokio::sync::Mutex::new(None) };
         proxy.refuse(false).await?;
         Ok(proxy)
     }
 
-    /// Where clients are to dial.
+    /// Returns the address for clients to connect to.
     #[must_use]
     pub fn address(&self) -> SocketAddr {
         self.port.address()
     }
 
-    /// Whether new connections are refused, as where nothing listens. Open ones stay.
+    /// Closes or reopens the listener. Open connections are not affected.
     ///
     /// # Errors
-    /// [`ServerError::Io`], if its port can't be listened on again.
+    /// Returns [`ServerError::Io`] if the listener cannot be reopened.
     pub async fn refuse(&self, refused: bool) -> Result<(), ServerError> {
-        let mut listening = self.listening.lock().await;
+        let mut listener_task = self.listener_task.lock().await;
         if refused {
-            if let Some(task) = listening.take() {
+            if let Some(task) = listener_task.take() {
                 task.abort();
-                // Its listener is closed when it has ended.
+                // Wait for the task to drop its listener.
                 let _ = task.await;
             }
-        } else if listening.is_none() {
+        } else if listener_task.is_none() {
             let listener =
-                listen(self.address()).map_err(ServerError::io("listening for a proxy"))?;
-            *listening = Some(tokio::spawn(accept(listener, Arc::clone(&self.shared))));
+                listen(self.address()).map_err(ServerError::io("binding the proxy listener"))?;
+            *listener_task = Some(tokio::spawn(accept(listener, Arc::clone(&self.shared))));
         }
         Ok(())
     }
 
-    /// Breaks every open connection, with a reset, and returns when they are closed. New ones are
-    /// taken.
+    /// Resets all open connections and waits until they are closed. New connections are still
+    /// accepted.
     pub async fn cut(&self) {
-        let open = std::mem::take(&mut *self.shared.open.lock());
-        self.shared.valve.change(|state| state.cuts += 1);
-        open.join_all().await;
+        let tasks = std::mem::take(&mut *self.shared.tasks.lock());
+        self.shared.control.update(|state| state.cuts += 1);
+        tasks.join_all().await;
     }
 
-    /// Lets no byte pass in this direction; connections stay open, and new ones are taken. Returns
-    /// when nothing moves any more.
+    /// Stops forwarding in one direction. No more bytes are forwarded once this returns.
+    /// Connections stay open, and new ones are accepted.
     pub fn stall(&self, direction: Direction) {
-        self.shared.valve.change(|state| state.way(direction).stalled = true);
+        self.shared.control.update(|state| state.direction_mut(direction).stalled = true);
     }
 
-    /// Lets bytes pass again in both directions, those that were held first.
+    /// Resumes forwarding in both directions, starting with any buffered bytes.
     pub fn resume(&self) {
-        self.shared.valve.change(|state| {
+        self.shared.control.update(|state| {
             for direction in Direction::BOTH {
-                state.way(direction).stalled = false;
+                state.direction_mut(direction).stalled = false;
             }
         });
     }
 
-    /// Ends this direction of every open connection: its receiver sees the end, and what its sender
-    /// still sends is not read. The other direction stays as it is.
+    /// Closes one direction of every open connection. The receiver sees the end of the stream, and
+    /// further data from the sender is not read. The other direction is not affected.
     pub fn half_close(&self, direction: Direction) {
-        self.shared.valve.change(|state| state.way(direction).closed += 1);
+        self.shared.control.update(|state| state.direction_mut(direction).close_count += 1);
     }
 
-    /// Holds whatever passes for so long, from the next 16 KiB on.
+    /// Delays each subsequent chunk of up to 16 KiB by `delay`.
     pub fn delay(&self, delay: Duration) {
-        self.shared.valve.change(|state| state.delay = delay);
+        self.shared.control.update(|state| state.delay = delay);
     }
 
-    /// Lets new connections lead somewhere else: to an impostor, or to a server that moved.
-    pub fn lead_to(&self, target: SocketAddr) {
+    /// Forwards new connections to another address, such as an impostor or a relocated server.
+    pub fn set_target(&self, target: SocketAddr) {
         *self.shared.target.lock() = target;
     }
 
-    /// What has gone through until now.
+    /// Returns the traffic counters.
     #[must_use]
     pub fn traffic(&self) -> Traffic {
         let [to_server, to_client] = Direction::BOTH
@@ -157,10 +157,10 @@ impl Proxy {
 
 impl Drop for Proxy {
     fn drop(&mut self) {
-        if let Some(task) = self.listening.get_mut().take() {
+        if let Some(task) = self.listener_task.get_mut().take() {
             task.abort();
         }
-        self.shared.open.lock().abort_all();
+        self.shared.tasks.lock().abort_all();
     }
 }
 
@@ -184,52 +184,56 @@ fn listen(address: SocketAddr) -> std::io::Result<TcpListener> {
 async fn accept(listener: TcpListener, shared: Arc<Shared>) {
     loop {
         let Ok((client, _)) = listener.accept().await else {
-            // The process has no more files, perhaps; it may have some again.
+            // The process may be out of file descriptors, so retry.
             sleep(Duration::from_millis(5)).await;
             continue;
         };
         shared.connections.fetch_add(1, Ordering::Relaxed);
-        let cut = shared.valve.cut();
-        let mut open = shared.open.lock();
-        while open.try_join_next().is_some() {}
-        open.spawn(carry(client, cut, Arc::clone(&shared)));
+        let cut = shared.control.next_cut();
+        let mut tasks = shared.tasks.lock();
+        while tasks.try_join_next().is_some() {}
+        tasks.spawn(proxy_connection(client, cut, Arc::clone(&shared)));
     }
 }
 
-/// One connection, until both directions have ended, one fails, or it is cut.
-async fn carry(mut client: TcpStream, cut: impl Future<Output = ()>, shared: Arc<Shared>) {
+/// Forwards one connection until both directions close, one fails, or the connection is cut.
+async fn proxy_connection(
+    mut client: TcpStream,
+    cut: impl Future<Output = ()>,
+    shared: Arc<Shared>,
+) {
     let mut cut = pin!(cut);
     let target = *shared.target.lock();
     let mut server = tokio::select! {
         () = &mut cut => return reset(&client),
-        dialled = TcpStream::connect(target) => match dialled {
+        connected = TcpStream::connect(target) => match connected {
             Ok(server) => server,
             Err(_) => return reset(&client),
         },
     };
-    let ended = {
+    let closed_cleanly = {
         let (from_client, to_client) = client.split();
         let (from_server, to_server) = server.split();
-        let pumps = async {
+        let forwarding = async {
             tokio::try_join!(
-                pump::run(from_client, to_server, Direction::ToServer, &shared),
-                pump::run(from_server, to_client, Direction::ToClient, &shared),
+                forward::run(from_client, to_server, Direction::ToServer, &shared),
+                forward::run(from_server, to_client, Direction::ToClient, &shared),
             )
         };
         tokio::select! {
             () = &mut cut => false,
-            ended = pumps => ended.is_ok(),
+            result = forwarding => result.is_ok(),
         }
     };
-    if !ended {
+    if !closed_cleanly {
         reset(&client);
         reset(&server);
     }
 }
 
-/// The peer is to see a break, and not an end in good order.
+/// Makes the socket send RST instead of FIN when it is dropped.
 fn reset(stream: &TcpStream) {
-    // Where this can't be set, an end is all that the peer sees.
+    // If this fails, the peer sees a normal close.
     let _ = stream.set_zero_linger();
 }
 

@@ -6,21 +6,21 @@ use mesh_testkit::expect::expect_soon;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 
-/// A client and what it has reached through the proxy.
+/// Both ends of a proxied connection.
 struct Pair {
     client: TcpStream,
     server: TcpStream,
 }
 
-struct Bed {
+struct Fixture {
     proxy: Proxy,
     listener: TcpListener,
 }
 
-impl Bed {
+impl Fixture {
     async fn new() -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        Self { proxy: Proxy::before(listener.local_addr().unwrap()).await.unwrap(), listener }
+        Self { proxy: Proxy::start(listener.local_addr().unwrap()).await.unwrap(), listener }
     }
 
     async fn pair(&self) -> Pair {
@@ -30,155 +30,154 @@ impl Bed {
     }
 }
 
-async fn passes(from: &mut TcpStream, to: &mut TcpStream, bytes: &[u8]) {
+async fn assert_forwarded(from: &mut TcpStream, to: &mut TcpStream, bytes: &[u8]) {
     from.write_all(bytes).await.unwrap();
-    arrives(to, bytes).await;
+    assert_receives(to, bytes).await;
 }
 
-async fn arrives(to: &mut TcpStream, bytes: &[u8]) {
+async fn assert_receives(to: &mut TcpStream, bytes: &[u8]) {
     let mut read = vec![0; bytes.len()];
     expect_soon("bytes", to.read_exact(&mut read)).await.unwrap();
     assert_eq!(read, bytes);
 }
 
-/// What the next read brings.
-async fn next(stream: &mut TcpStream) -> std::io::Result<usize> {
-    expect_soon("an end", stream.read(&mut [0; 64])).await
+async fn read_once(stream: &mut TcpStream) -> std::io::Result<usize> {
+    expect_soon("the connection to close", stream.read(&mut [0; 64])).await
 }
 
 #[tokio::test]
-async fn what_is_sent_passes_both_ways_and_is_counted() {
-    let bed = Bed::new().await;
-    let mut pair = bed.pair().await;
-    let much = vec![7; 300_000];
-    passes(&mut pair.client, &mut pair.server, b"hello").await;
+async fn forwards_and_counts_both_directions() {
+    let fixture = Fixture::new().await;
+    let mut pair = fixture.pair().await;
+    let large = vec![7; 300_000];
+    assert_forwarded(&mut pair.client, &mut pair.server, b"hello").await;
     let (mut from, mut to) = (pair.server, pair.client);
-    let sent = tokio::spawn(async move {
+    let writer = tokio::spawn(async move {
         from.write_all(&vec![7; 300_000]).await.unwrap();
         from
     });
-    arrives(&mut to, &much).await;
-    let traffic = bed.proxy.traffic();
+    assert_receives(&mut to, &large).await;
+    let traffic = fixture.proxy.traffic();
     assert_eq!((traffic.connections, traffic.to_server, traffic.to_client), (1, 5, 300_000));
-    // An end passes, too, and the way back stays open.
-    let mut from = sent.await.unwrap();
+    // A shutdown is forwarded too, and the other direction stays open.
+    let mut from = writer.await.unwrap();
     from.shutdown().await.unwrap();
-    assert_eq!(next(&mut to).await.unwrap(), 0);
-    passes(&mut to, &mut from, b"still").await;
+    assert_eq!(read_once(&mut to).await.unwrap(), 0);
+    assert_forwarded(&mut to, &mut from, b"still").await;
 }
 
 #[tokio::test]
-async fn a_cut_breaks_open_connections_and_takes_new_ones() {
-    let bed = Bed::new().await;
-    let mut pair = bed.pair().await;
-    passes(&mut pair.client, &mut pair.server, b"x").await;
-    expect_soon("the cut", bed.proxy.cut()).await;
-    assert_eq!(next(&mut pair.client).await.unwrap_err().kind(), ErrorKind::ConnectionReset);
-    assert_eq!(next(&mut pair.server).await.unwrap_err().kind(), ErrorKind::ConnectionReset);
-    let mut again = bed.pair().await;
-    passes(&mut again.client, &mut again.server, b"x").await;
-    assert_eq!(bed.proxy.traffic().connections, 2);
+async fn cut_resets_open_connections_and_accepts_new_ones() {
+    let fixture = Fixture::new().await;
+    let mut pair = fixture.pair().await;
+    assert_forwarded(&mut pair.client, &mut pair.server, b"x").await;
+    expect_soon("the cut", fixture.proxy.cut()).await;
+    assert_eq!(read_once(&mut pair.client).await.unwrap_err().kind(), ErrorKind::ConnectionReset);
+    assert_eq!(read_once(&mut pair.server).await.unwrap_err().kind(), ErrorKind::ConnectionReset);
+    let mut second = fixture.pair().await;
+    assert_forwarded(&mut second.client, &mut second.server, b"x").await;
+    assert_eq!(fixture.proxy.traffic().connections, 2);
 }
 
 #[tokio::test]
-async fn refused_connections_find_nobody_and_open_ones_stay() {
-    let bed = Bed::new().await;
-    let mut pair = bed.pair().await;
-    bed.proxy.refuse(true).await.unwrap();
-    bed.proxy.refuse(true).await.unwrap();
-    let refused = TcpStream::connect(bed.proxy.address()).await.unwrap_err();
+async fn refuse_affects_only_new_connections() {
+    let fixture = Fixture::new().await;
+    let mut pair = fixture.pair().await;
+    fixture.proxy.refuse(true).await.unwrap();
+    fixture.proxy.refuse(true).await.unwrap();
+    let refused = TcpStream::connect(fixture.proxy.address()).await.unwrap_err();
     assert_eq!(refused.kind(), ErrorKind::ConnectionRefused);
-    passes(&mut pair.client, &mut pair.server, b"x").await;
-    bed.proxy.refuse(false).await.unwrap();
-    let mut again = bed.pair().await;
-    passes(&mut again.client, &mut again.server, b"x").await;
+    assert_forwarded(&mut pair.client, &mut pair.server, b"x").await;
+    fixture.proxy.refuse(false).await.unwrap();
+    let mut second = fixture.pair().await;
+    assert_forwarded(&mut second.client, &mut second.server, b"x").await;
 }
 
 #[tokio::test]
-async fn a_stalled_direction_moves_nothing_and_the_other_does() {
-    let bed = Bed::new().await;
-    let mut pair = bed.pair().await;
-    passes(&mut pair.client, &mut pair.server, b"before").await;
-    bed.proxy.stall(Direction::ToServer);
+async fn stall_blocks_only_one_direction() {
+    let fixture = Fixture::new().await;
+    let mut pair = fixture.pair().await;
+    assert_forwarded(&mut pair.client, &mut pair.server, b"before").await;
+    fixture.proxy.stall(Direction::ToServer);
     pair.client.write_all(b"held").await.unwrap();
-    // What passes the other way meanwhile shows that the proxy is not merely slow.
+    // Traffic in the other direction shows that the proxy is not just slow.
     for _ in 0..50 {
-        passes(&mut pair.server, &mut pair.client, b"back").await;
+        assert_forwarded(&mut pair.server, &mut pair.client, b"back").await;
     }
-    assert_eq!(bed.proxy.traffic().to_server, 6);
-    let nothing = pair.server.try_read(&mut [0; 8]).unwrap_err();
-    assert_eq!(nothing.kind(), ErrorKind::WouldBlock);
-    bed.proxy.resume();
-    arrives(&mut pair.server, b"held").await;
+    assert_eq!(fixture.proxy.traffic().to_server, 6);
+    let error = pair.server.try_read(&mut [0; 8]).unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::WouldBlock);
+    fixture.proxy.resume();
+    assert_receives(&mut pair.server, b"held").await;
 }
 
 #[tokio::test]
-async fn a_stalled_connection_holds_no_more_than_its_buffers() {
-    let bed = Bed::new().await;
-    let mut pair = bed.pair().await;
-    passes(&mut pair.client, &mut pair.server, b"x").await;
-    bed.proxy.stall(Direction::ToServer);
-    // Far less than this fits into the kernel's buffers: the writer has to wait.
-    let much = vec![1; 64 * 1024 * 1024];
+async fn stall_applies_backpressure() {
+    let fixture = Fixture::new().await;
+    let mut pair = fixture.pair().await;
+    assert_forwarded(&mut pair.client, &mut pair.server, b"x").await;
+    fixture.proxy.stall(Direction::ToServer);
+    // This is much larger than the kernel's buffers, so the writer must block.
+    let large = vec![1; 64 * 1024 * 1024];
     let mut written = 0;
-    let filled = async {
+    let fill_buffers = async {
         loop {
-            written += pair.client.write(&much[written..]).await.unwrap();
+            written += pair.client.write(&large[written..]).await.unwrap();
         }
     };
-    assert!(tokio::time::timeout(Duration::from_secs(1), filled).await.is_err());
-    assert!(written < much.len() / 2, "{written}");
-    bed.proxy.cut().await;
-    assert!(pair.client.write_all(&much).await.is_err());
+    assert!(tokio::time::timeout(Duration::from_secs(1), fill_buffers).await.is_err());
+    assert!(written < large.len() / 2, "{written}");
+    fixture.proxy.cut().await;
+    assert!(pair.client.write_all(&large).await.is_err());
 }
 
 #[tokio::test]
-async fn half_a_connection_can_be_closed() {
-    let bed = Bed::new().await;
-    let mut pair = bed.pair().await;
-    passes(&mut pair.client, &mut pair.server, b"x").await;
-    bed.proxy.half_close(Direction::ToClient);
-    assert_eq!(next(&mut pair.client).await.unwrap(), 0);
-    passes(&mut pair.client, &mut pair.server, b"still").await;
-    // One that is opened afterwards is whole.
-    let mut again = bed.pair().await;
-    passes(&mut again.server, &mut again.client, b"x").await;
+async fn half_close_closes_only_one_direction() {
+    let fixture = Fixture::new().await;
+    let mut pair = fixture.pair().await;
+    assert_forwarded(&mut pair.client, &mut pair.server, b"x").await;
+    fixture.proxy.half_close(Direction::ToClient);
+    assert_eq!(read_once(&mut pair.client).await.unwrap(), 0);
+    assert_forwarded(&mut pair.client, &mut pair.server, b"still").await;
+    // A later connection is not affected.
+    let mut second = fixture.pair().await;
+    assert_forwarded(&mut second.server, &mut second.client, b"x").await;
 }
 
 #[tokio::test]
-async fn what_is_delayed_comes_later() {
-    let bed = Bed::new().await;
-    let mut pair = bed.pair().await;
+async fn delay_applies_in_both_directions() {
+    let fixture = Fixture::new().await;
+    let mut pair = fixture.pair().await;
     let delay = Duration::from_millis(150);
-    bed.proxy.delay(delay);
-    let begun = Instant::now();
-    passes(&mut pair.client, &mut pair.server, b"there").await;
-    passes(&mut pair.server, &mut pair.client, b"and back").await;
-    assert!(begun.elapsed() >= 2 * delay);
+    fixture.proxy.delay(delay);
+    let started = Instant::now();
+    assert_forwarded(&mut pair.client, &mut pair.server, b"there").await;
+    assert_forwarded(&mut pair.server, &mut pair.client, b"and back").await;
+    assert!(started.elapsed() >= 2 * delay);
 }
 
 #[tokio::test]
-async fn it_can_lead_somewhere_else_and_nowhere() {
-    let bed = Bed::new().await;
+async fn set_target_redirects_new_connections() {
+    let fixture = Fixture::new().await;
     let other = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    bed.proxy.lead_to(other.local_addr().unwrap());
-    let mut client = TcpStream::connect(bed.proxy.address()).await.unwrap();
+    fixture.proxy.set_target(other.local_addr().unwrap());
+    let mut client = TcpStream::connect(fixture.proxy.address()).await.unwrap();
     let (mut server, _) = expect_soon("a connection", other.accept()).await.unwrap();
-    passes(&mut client, &mut server, b"x").await;
+    assert_forwarded(&mut client, &mut server, b"x").await;
     drop(other);
-    let mut client = TcpStream::connect(bed.proxy.address()).await.unwrap();
-    assert_eq!(next(&mut client).await.unwrap_err().kind(), ErrorKind::ConnectionReset);
+    let mut client = TcpStream::connect(fixture.proxy.address()).await.unwrap();
+    assert_eq!(read_once(&mut client).await.unwrap_err().kind(), ErrorKind::ConnectionReset);
 }
 
 #[tokio::test]
-async fn a_dropped_proxy_closes_everything() {
-    let bed = Bed::new().await;
-    let mut pair = bed.pair().await;
-    let address = bed.proxy.address();
-    drop(bed.proxy);
-    assert!(matches!(next(&mut pair.client).await, Ok(0) | Err(_)));
-    assert!(matches!(next(&mut pair.server).await, Ok(0) | Err(_)));
-    // The listener goes when its task is next run.
+async fn drop_closes_connections_and_listener() {
+    let fixture = Fixture::new().await;
+    let mut pair = fixture.pair().await;
+    let address = fixture.proxy.address();
+    drop(fixture.proxy);
+    assert!(matches!(read_once(&mut pair.client).await, Ok(0) | Err(_)));
+    assert!(matches!(read_once(&mut pair.server).await, Ok(0) | Err(_)));
+    // The listener closes when its aborted task is next polled.
     expect_soon("a refusal", async {
         while TcpStream::connect(address).await.is_ok() {
             tokio::task::yield_now().await;

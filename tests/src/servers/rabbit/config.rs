@@ -4,8 +4,9 @@ use super::Definitions;
 use super::paths::NodePaths;
 use crate::servers::Certificate;
 
-/// What a node is to run with. Ports, folders and the management API are the harness's. Without more
-/// it has a certificate of its own, and nothing in it: no virtual host, no user, not even `guest`.
+/// The configuration of a test node. The harness chooses the ports and directories and enables the
+/// management API. By default the node has a new certificate and no virtual hosts or users, not
+/// even `guest`.
 #[derive(Clone, Default)]
 pub struct RabbitConfig {
     certificate: Option<Certificate>,
@@ -14,28 +15,28 @@ pub struct RabbitConfig {
 }
 
 impl RabbitConfig {
-    /// An empty node.
+    /// Creates the default configuration.
     #[must_use]
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Shows this certificate.
+    /// Sets the node's certificate.
     #[must_use]
     pub fn tls(mut self, certificate: Certificate) -> Self {
         self.certificate = Some(certificate);
         self
     }
 
-    /// Is started with these; the file is read at the first start only, since later ones would bring
-    /// back what a test has removed.
+    /// Sets the initial definitions. They are loaded on the first start only, so that a restart
+    /// does not restore resources that a test has deleted.
     #[must_use]
     pub fn definitions(mut self, definitions: Definitions) -> Self {
         self.definitions = definitions;
         self
     }
 
-    /// More of `rabbitmq.conf`: `consumer_timeout = 5000`.
+    /// Appends text to `rabbitmq.conf`, such as `consumer_timeout = 5000`.
     #[must_use]
     pub fn with(mut self, lines: impl AsRef<str>) -> Self {
         self.lines.push_str(lines.as_ref());
@@ -47,12 +48,12 @@ impl RabbitConfig {
         self.certificate.as_ref()
     }
 
-    pub(super) fn wanted(&self) -> &Definitions {
+    pub(super) fn initial_definitions(&self) -> &Definitions {
         &self.definitions
     }
 
-    /// The whole `rabbitmq.conf`, with or without the definitions.
-    pub(super) fn text(&self, paths: &NodePaths, load: bool) -> String {
+    /// Renders `rabbitmq.conf`.
+    pub(super) fn render(&self, paths: &NodePaths, load_definitions: bool) -> String {
         let (certificate, key) = paths.certificate_files();
         let mut text = format!(
             "listeners.tcp = none\n\
@@ -76,14 +77,14 @@ impl RabbitConfig {
             paths.ports.management.ip(),
             paths.ports.management.port(),
         );
-        if load {
+        if load_definitions {
             _ = writeln!(text, "load_definitions = {}", paths.definitions_file().display());
         }
         text + &self.lines
     }
 }
 
-/// Lines may hold secrets, so they are not shown.
+/// Omits the appended text, which can contain secrets.
 impl fmt::Debug for RabbitConfig {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("RabbitConfig")

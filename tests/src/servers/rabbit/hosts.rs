@@ -9,13 +9,14 @@ use super::users::Users;
 use super::{Account, Definitions, Management};
 use crate::servers::ServerError;
 
-/// What a node exports of one virtual host.
-const EXPORTED: &[&str] = &["parameters", "policies", "queues", "exchanges", "bindings"];
+/// The sections in the export of a single virtual host.
+const VHOST_SECTIONS: &[&str] = &["parameters", "policies", "queues", "exchanges", "bindings"];
 
-/// A virtual host of one test, on a node that others use too. It is removed with all that is in it when
-/// this is dropped; that closes its connections.
+/// A virtual host for one test on a shared node. Dropping it deletes its resources and closes its
+/// connections.
 ///
-/// Users belong to the node. Tests that use one name must use one password; their rights are apart.
+/// Users are node-wide, so tests that use the same user name must use the same password.
+/// Permissions are per virtual host.
 pub struct VirtualHost {
     name: String,
     address: SocketAddr,
@@ -25,100 +26,100 @@ pub struct VirtualHost {
 }
 
 impl VirtualHost {
-    pub(super) async fn make(
+    pub(super) async fn create(
         address: SocketAddr,
         management: Management,
         users: Users,
     ) -> Result<Self, ServerError> {
         static NEXT: AtomicU64 = AtomicU64::new(1);
         let name = format!("test-{}-{}", std::process::id(), NEXT.fetch_add(1, Ordering::Relaxed));
-        // Before it is there, so that nothing is left if nobody waits for the answer.
+        // Construct the value first, so that `Drop` cleans up if this future is cancelled.
         let host = Self { name, address, management, users, removed: false };
         host.management.put(&["vhosts", &host.name], &json!({})).await?;
         Ok(host)
     }
 
-    /// Its name, which no other of this process has.
+    /// Returns the unique name of the virtual host.
     #[must_use]
     pub fn name(&self) -> &str {
         &self.name
     }
 
-    /// `amqps://`, the account, the node's address and this virtual host, percent-encoded.
+    /// Returns the `amqps://` URL of this virtual host, with a percent-encoded login.
     #[must_use]
-    pub fn url_of(&self, user: &str, password: &str) -> String {
+    pub fn url_for(&self, user: &str, password: &str) -> String {
         url(self.address, user, password, &self.name)
     }
 
-    /// The node's HTTP API.
+    /// Returns the management API client.
     #[must_use]
     pub fn management(&self) -> &Management {
         &self.management
     }
 
-    /// Adds an account with its rights here, or gives it other rights.
+    /// Adds an account to this virtual host, or updates its rights.
     ///
     /// # Errors
-    /// [`ServerError::Refused`], if the node has the user with another password;
-    /// [`ServerError::Status`], if it refuses a row.
+    /// Returns [`ServerError::Rejected`] if the user exists with a different password, and
+    /// [`ServerError::Status`] if the node rejects a row.
     pub async fn account(&self, account: &Account) -> Result<(), ServerError> {
         for (section, row) in account.rows(&self.name) {
-            self.put_right(section, row, Some(account.password())).await?;
+            self.put_row(section, row, Some(account.password())).await?;
         }
         Ok(())
     }
 
-    /// Removes a user from the node: its connections to any virtual host are closed at once.
+    /// Deletes a user from the node, which immediately closes its connections to all virtual hosts.
     ///
     /// # Errors
-    /// [`ServerError::Status`] with 404, if there is none.
+    /// Returns [`ServerError::Status`] with 404 if the user does not exist.
     pub async fn remove_user(&self, name: &str) -> Result<(), ServerError> {
-        self.users.forget(name);
+        self.users.remove(name);
         self.management.delete(&["users", name]).await
     }
 
-    /// Adds everything that the definitions say of any virtual host, here, and asks whether each row
-    /// came through. Virtual hosts and global parameters of theirs are left out.
+    /// Imports all rows into this virtual host, regardless of the one that they name, and verifies
+    /// the result. Virtual host rows and global parameters are skipped.
     ///
     /// # Errors
-    /// [`ServerError::Refused`] that names the rows that are not there afterwards, or a user that the
-    /// node has with another password; [`ServerError::Status`], if it refuses a row.
+    /// Returns [`ServerError::Rejected`] if rows are missing after the import or a user exists with
+    /// a different password, and [`ServerError::Status`] if the node rejects a row.
     pub async fn import(&self, definitions: &Definitions) -> Result<(), ServerError> {
         let moved = definitions.moved_to(&self.name);
         for section in ["users", "permissions", "topic_permissions"] {
             for row in moved.rows(section) {
-                self.put_right(section, row.clone(), None).await?;
+                self.put_row(section, row.clone(), None).await?;
             }
         }
         let mut body = moved.to_json();
         if let Some(sections) = body.as_object_mut() {
-            sections.retain(|section, _| EXPORTED.contains(&section.as_str()));
+            sections.retain(|section, _| VHOST_SECTIONS.contains(&section.as_str()));
         }
         self.management.post(&["definitions", &self.name], &body).await?;
         self.verify(&moved).await
     }
 
-    async fn verify(&self, wanted: &Definitions) -> Result<(), ServerError> {
-        let mut there = self.management.get(&["definitions", &self.name]).await?;
-        // Most rows of one virtual host are exported without its name.
-        for section in EXPORTED {
-            for row in there[*section].as_array_mut().into_iter().flatten() {
+    async fn verify(&self, expected: &Definitions) -> Result<(), ServerError> {
+        let mut exported = self.management.get(&["definitions", &self.name]).await?;
+        // The export of a single virtual host omits its name from most rows.
+        for section in VHOST_SECTIONS {
+            for row in exported[*section].as_array_mut().into_iter().flatten() {
                 row["vhost"] = self.name.as_str().into();
             }
         }
         let rights = [("permissions", "permissions"), ("topic_permissions", "topic-permissions")];
         for (section, path) in rights {
-            there[section] = self.management.get(&["vhosts", &self.name, path]).await?;
+            exported[section] = self.management.get(&["vhosts", &self.name, path]).await?;
         }
-        let sections = [EXPORTED, &["permissions", "topic_permissions"]].concat();
-        let missing = wanted.missing_in(&there, &sections);
+        let sections = [VHOST_SECTIONS, &["permissions", "topic_permissions"]].concat();
+        let missing = expected.missing_in(&exported, &sections);
         if missing.is_empty() {
             return Ok(());
         }
-        Err(ServerError::Refused(format!("not imported: {}", missing.join("; "))))
+        Err(ServerError::Rejected(format!("not imported: {}", missing.join("; "))))
     }
 
-    async fn put_right(
+    async fn put_row(
         &self,
         section: &str,
         row: Value,
@@ -128,9 +129,9 @@ impl VirtualHost {
         let management = &self.management;
         match section {
             "users" => {
-                let row = self.users.agree(row, password)?;
+                let row = self.users.register(row, password)?;
                 let name = row["name"].as_str().unwrap_or_default();
-                let _turn = self.users.turn().await;
+                let _guard = self.users.lock_updates().await;
                 management.put(&["users", name], &row).await?;
             }
             "permissions" => {
@@ -143,10 +144,10 @@ impl VirtualHost {
         Ok(())
     }
 
-    /// Removes it now.
+    /// Deletes the virtual host.
     ///
     /// # Errors
-    /// [`ServerError::Io`], if the node is down.
+    /// Returns [`ServerError::Io`] if the node is down.
     pub async fn remove(mut self) -> Result<(), ServerError> {
         self.management.delete(&["vhosts", &self.name]).await?;
         self.removed = true;
@@ -168,7 +169,7 @@ impl fmt::Debug for VirtualHost {
     }
 }
 
-/// `amqps://user:password@address/vhost`, percent-encoded.
+/// Formats `amqps://user:password@address/vhost` with percent-encoding.
 pub(super) fn url(address: SocketAddr, user: &str, password: &str, vhost: &str) -> String {
     let encoded = |text| utf8_percent_encode(text, NON_ALPHANUMERIC);
     format!("amqps://{}:{}@{address}/{}", encoded(user), encoded(password), encoded(vhost))

@@ -1,8 +1,8 @@
-//! The accounts and queues of a mesh on one RabbitMQ, as protocol §7 has them.
+//! The users and queues of a mesh on one RabbitMQ node (protocol §7).
 
 use std::fmt;
 
-use mesh_control::compose::rabbit::{self as composed, Host, Member};
+use mesh_control::compose::rabbit::{self as composed, VhostBuilder, VhostUser};
 use mesh_core::credential::{BrokerUrl, Credential, Fingerprint, Fingerprints};
 use mesh_core::identity::Principal;
 use mesh_core::manifest::Mesh;
@@ -11,18 +11,18 @@ use mesh_core::permissions::Permissions;
 use mesh_core::topology::Topology;
 
 use super::Definitions;
-use super::account::{hash_of, secret};
+use super::account::{random_secret, user_hash};
 use crate::servers::ServerError;
-use crate::servers::members::everybody;
+use crate::servers::members::principals;
 
-/// The user of the controller, who declares everything.
-const SUBSTRATE: &str = "substrate";
+/// The controller's user, which declares all resources.
+const CONTROLLER_USER: &str = "substrate";
 
-/// Who has a user in a mesh's broker, with which rights, and the queues of their calls and answers.
+/// The users and permissions of a mesh's broker, and their request and reply queues.
 ///
-/// The controller is `substrate` and may do everything; nobody else declares anything. The queues of
-/// durable consumers are not here: asserting the topology is the controller's, through the adapter under
-/// test. Passwords are minted with 128 random bits.
+/// The controller's user, `substrate`, has all permissions and is the only one that declares
+/// resources. Durable consumer queues are not included: the test creates them by asserting the
+/// topology as the controller. Passwords have 128 random bits.
 ///
 /// ```
 /// use mesh_core::manifest::{Mesh, ModuleManifest};
@@ -31,7 +31,7 @@ const SUBSTRATE: &str = "substrate";
 /// # fn main() -> Result<(), Box<dyn std::error::Error>> {
 /// let mail = "name = 'mail'\nversion = '1'\nemits = ['sent']";
 /// let mesh = Mesh::on_one_node(&"n1".parse()?, [ModuleManifest::parse("mail.toml", mail)?])?;
-/// let layout = Layout::of(&mesh)?;
+/// let layout = Layout::from_mesh(&mesh)?;
 /// let names: Vec<&str> = layout.users().iter().map(|user| user.name()).collect();
 /// assert_eq!(names, ["substrate", "host.n1", "builder.n1", "n1.mail"]);
 /// # Ok(())
@@ -42,12 +42,11 @@ pub struct Layout {
     users: Vec<User>,
 }
 
-/// A user of the broker's. `Debug` hides the password.
+/// A RabbitMQ user. `Debug` hides the password.
 #[derive(Clone)]
 pub struct User {
-    /// Who logs in as it.
     principal: Principal,
-    /// What it may do; nothing is said of who may do everything.
+    /// `None` means unrestricted.
     permissions: Option<Permissions>,
     vhost: &'static str,
     name: String,
@@ -55,49 +54,49 @@ pub struct User {
 }
 
 impl User {
-    /// Who logs in as it.
+    /// Returns the principal that logs in as this user.
     #[must_use]
     pub fn principal(&self) -> &Principal {
         &self.principal
     }
 
-    /// The name to log in with.
+    /// Returns the login name.
     #[must_use]
     pub fn name(&self) -> &str {
         &self.name
     }
 
-    /// The password.
+    /// Returns the password.
     #[must_use]
     pub fn password(&self) -> &str {
         &self.password
     }
 
-    /// The virtual host that it may enter.
+    /// Returns the virtual host that the user can access.
     #[must_use]
     pub fn vhost(&self) -> &str {
         self.vhost
     }
 
-    /// Its credential at that URL, with the broker's certificate pinned (protocol §5).
+    /// Returns a credential for `url` that pins the broker's certificate (protocol §5).
     ///
     /// # Errors
-    /// [`ServerError::Layout`] for what is no URL or fingerprint.
+    /// Returns [`ServerError::Layout`] if the URL or fingerprint is invalid.
     pub fn credential(&self, url: &str, fingerprint: &str) -> Result<Credential, ServerError> {
         let url: BrokerUrl = url.parse().map_err(ServerError::layout)?;
-        let print: Fingerprint = fingerprint.parse().map_err(ServerError::layout)?;
-        let pinned = Fingerprints::new(vec![print]);
+        let parsed: Fingerprint = fingerprint.parse().map_err(ServerError::layout)?;
+        let pinned = Fingerprints::new(vec![parsed]);
         let pinned = pinned.ok_or_else(|| ServerError::layout("no certificate to pin"))?;
         Credential::new(self.principal.clone(), url, pinned).map_err(ServerError::layout)
     }
 
-    fn member(&self) -> Member {
-        let hash = hash_of(&self.name, &self.password);
+    fn member(&self) -> VhostUser {
+        let hash = user_hash(&self.name, &self.password);
         let principal = self.principal.clone();
         match &self.permissions {
-            Some(permissions) => Member::new(principal, permissions.clone(), hash),
-            None if self.name == SUBSTRATE => Member::controller(principal, hash),
-            None => Member::new(principal, Permissions::default(), hash).widened(),
+            Some(permissions) => VhostUser::new(principal, permissions.clone(), hash),
+            None if self.name == CONTROLLER_USER => VhostUser::controller(principal, hash),
+            None => VhostUser::new(principal, Permissions::default(), hash).unrestricted(),
         }
     }
 }
@@ -111,47 +110,48 @@ impl fmt::Debug for User {
 impl Layout {
     /// The virtual host of a mesh.
     pub const MESH: &'static str = "mesh";
-    /// The virtual host where gateways of realms meet.
+    /// The virtual host that connects the gateways of different realms.
     pub const BACKBONE: &'static str = "backbone";
 
-    /// Everybody whom the files know, each with the rights that follow from them: `substrate`, a host and
-    /// a builder for each node, every module on each of its nodes, and every person.
+    /// Builds the layout for a mesh. It has the user `substrate`, a host and a builder per node,
+    /// each module instance, and each person.
     ///
     /// # Errors
-    /// [`ServerError::Layout`] for names that are too long together, and for want of randomness.
-    pub fn of(mesh: &Mesh) -> Result<Self, ServerError> {
+    /// Returns [`ServerError::Layout`] if a combined name is too long, and [`ServerError::State`]
+    /// if the RNG fails.
+    pub fn from_mesh(mesh: &Mesh) -> Result<Self, ServerError> {
         let name = InstanceName::new("c1").map_err(ServerError::layout)?;
         let controller = Principal::Controller { name };
         let mut users = vec![User {
             principal: controller,
             permissions: None,
             vhost: Self::MESH,
-            name: SUBSTRATE.to_owned(),
-            password: secret()?,
+            name: CONTROLLER_USER.to_owned(),
+            password: random_secret()?,
         }];
-        for principal in everybody(mesh) {
+        for principal in principals(mesh) {
             let permissions = mesh.permissions(&principal).map_err(ServerError::layout)?;
-            users.push(user(principal, permissions, Self::MESH)?);
+            users.push(new_user(principal, permissions, Self::MESH)?);
         }
         Ok(Self { users })
     }
 
-    /// The same with a gateway on the backbone.
+    /// Adds a gateway user to the backbone.
     ///
     /// # Errors
-    /// [`ServerError::State`] for want of randomness.
+    /// Returns [`ServerError::State`] if the RNG fails.
     pub fn with_gateway(
         mut self,
         principal: Principal,
         permissions: Permissions,
     ) -> Result<Self, ServerError> {
-        self.users.push(user(principal, permissions, Self::BACKBONE)?);
+        self.users.push(new_user(principal, permissions, Self::BACKBONE)?);
         Ok(self)
     }
 
-    /// The same with every module and person allowed everything: to show what is refused otherwise.
+    /// Gives every module and person all permissions, as a control for tests of denied operations.
     #[must_use]
-    pub fn widened(mut self) -> Self {
+    pub fn unrestricted(mut self) -> Self {
         for user in &mut self.users {
             if matches!(user.principal, Principal::Module { .. } | Principal::Person { .. }) {
                 user.permissions = None;
@@ -160,8 +160,8 @@ impl Layout {
         self
     }
 
-    /// The same with these passwords in place of minted ones, for several layouts on one node, whose users
-    /// are the node's.
+    /// Replaces the random passwords. Users are node-wide, so layouts that share a node need the
+    /// same passwords.
     #[must_use]
     pub fn with_passwords(mut self, password: impl Fn(&str) -> String) -> Self {
         for user in &mut self.users {
@@ -170,61 +170,61 @@ impl Layout {
         self
     }
 
-    /// The users: the controller's first, then hosts, builders, modules and people, then gateways.
+    /// Returns the users in order: controller, hosts, builders, modules, people and gateways.
     #[must_use]
     pub fn users(&self) -> &[User] {
         &self.users
     }
 
-    /// The user of this principal.
+    /// Returns the user of a principal.
     #[must_use]
-    pub fn user_of(&self, principal: &Principal) -> Option<&User> {
+    pub fn user_for(&self, principal: &Principal) -> Option<&User> {
         self.users.iter().find(|user| user.principal == *principal)
     }
 
-    /// All this as definitions of the virtual host [`MESH`](Self::MESH), and of
-    /// [`BACKBONE`](Self::BACKBONE) where there are gateways.
+    /// Returns the definitions of the [`MESH`](Self::MESH) virtual host, and of
+    /// [`BACKBONE`](Self::BACKBONE) if there are gateways.
     ///
     /// # Errors
-    /// [`ServerError::Layout`] for what has no binding.
+    /// Returns [`ServerError::Layout`] if a subject cannot be mapped to an AMQP binding.
     pub fn definitions(&self) -> Result<Definitions, ServerError> {
-        self.composed(None)
+        self.compose(None)
     }
 
-    /// The same with the durable queues of a topology, which the controller then finds as it would declare
-    /// them.
+    /// Like [`definitions`](Self::definitions), but includes the durable queues of `topology`
+    /// exactly as the controller would declare them.
     ///
     /// # Errors
-    /// As [`definitions`](Self::definitions).
+    /// See [`definitions`](Self::definitions).
     pub fn definitions_with(&self, topology: &Topology) -> Result<Definitions, ServerError> {
-        self.composed(Some(topology))
+        self.compose(Some(topology))
     }
 
-    fn composed(&self, topology: Option<&Topology>) -> Result<Definitions, ServerError> {
+    fn compose(&self, topology: Option<&Topology>) -> Result<Definitions, ServerError> {
         let mut definitions = composed::Definitions::new();
         for vhost in [Self::MESH, Self::BACKBONE] {
             let mut users = self.users.iter().filter(|user| user.vhost == vhost).peekable();
             if users.peek().is_none() {
                 continue;
             }
-            let mut host = Host::new(vhost).map_err(ServerError::layout)?;
+            let mut host = VhostBuilder::new(vhost).map_err(ServerError::layout)?;
             for user in users {
-                host = host.member(user.member()).map_err(ServerError::layout)?;
+                host = host.user(user.member()).map_err(ServerError::layout)?;
             }
             if let Some(topology) = topology.filter(|_| vhost == Self::MESH) {
                 host = host.topology(topology).map_err(ServerError::layout)?;
             }
-            definitions = definitions.with(host.definitions());
+            definitions = definitions.merge(host.definitions());
         }
         Ok(definitions.into())
     }
 }
 
-fn user(
+fn new_user(
     principal: Principal,
     permissions: Permissions,
     vhost: &'static str,
 ) -> Result<User, ServerError> {
     let name = principal.amqp_user();
-    Ok(User { principal, permissions: Some(permissions), vhost, name, password: secret()? })
+    Ok(User { principal, permissions: Some(permissions), vhost, name, password: random_secret()? })
 }

@@ -3,11 +3,11 @@ use mesh_core::credential::Credential;
 use super::{Layout, RabbitConfig, RabbitServer, User};
 use crate::servers::ServerError;
 
-/// A private node that is laid out for a mesh: TLS, a user with its own rights for everybody, and the
-/// queues of calls and answers.
+/// A private RabbitMQ node configured for a mesh, with TLS, a restricted user per principal, and
+/// request and reply queues.
 ///
-/// It holds no queue of a durable consumer yet: asserting the topology is the controller's, through the
-/// adapter under test.
+/// It starts without durable consumer queues. The test creates them by asserting the topology as
+/// the controller.
 #[derive(Debug)]
 pub struct MeshServer {
     server: RabbitServer,
@@ -15,33 +15,33 @@ pub struct MeshServer {
 }
 
 impl MeshServer {
-    /// Starts one, and returns when it serves and all of the layout is there.
+    /// Starts a node and waits until it is ready and has imported the layout.
     ///
     /// # Errors
-    /// As [`RabbitServer::launch`] and [`Layout::definitions`].
+    /// See [`RabbitServer::launch`] and [`Layout::definitions`].
     pub async fn launch(layout: Layout) -> Result<Self, ServerError> {
         let config = RabbitConfig::new().definitions(layout.definitions()?);
         Ok(Self { server: RabbitServer::launch(config).await?, layout })
     }
 
-    /// The node.
+    /// Returns the underlying node.
     #[must_use]
     pub fn server(&self) -> &RabbitServer {
         &self.server
     }
 
-    /// Who has a user.
+    /// Returns the users and their permissions.
     #[must_use]
     pub fn layout(&self) -> &Layout {
         &self.layout
     }
 
-    /// The credential of a user, with the node's certificate pinned (protocol §5).
+    /// Returns a credential for `user` that pins the node's certificate (protocol §5).
     ///
     /// # Errors
-    /// As [`User::credential`].
+    /// See [`User::credential`].
     pub fn credential(&self, user: &User) -> Result<Credential, ServerError> {
-        let url = self.server.url_of(user.name(), user.password(), user.vhost());
+        let url = self.server.url_for(user.name(), user.password(), user.vhost());
         user.credential(&url, &self.server.fingerprint())
     }
 }

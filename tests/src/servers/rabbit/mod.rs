@@ -1,4 +1,4 @@
-//! A private RabbitMQ with TLS, for each test process or for a test alone, and what sets it up.
+//! RabbitMQ test nodes with TLS, either shared or private to one test, and their configuration.
 
 mod account;
 mod config;
@@ -18,6 +18,6 @@ pub use definitions::Definitions;
 pub use hosts::VirtualHost;
 pub use layout::{Layout, User};
 pub use management::Management;
-pub use mesh_control::compose::rabbit::Declares;
+pub use mesh_control::compose::rabbit::DeclarePolicy;
 pub use mesh_server::MeshServer;
 pub use server::{RabbitServer, SHARED_NODE_VARIABLE, shared};

@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use tempfile::TempDir;
 
-use super::account::secret;
+use super::account::random_secret;
 use super::plugins;
 use crate::servers::install::RabbitInstallation;
 use crate::servers::port::Port;
@@ -66,7 +66,7 @@ impl NodePaths {
         installation: &RabbitInstallation,
         certificate: &Certificate,
     ) -> Result<(), ServerError> {
-        let cookie = secret()?;
+        let cookie = random_secret()?;
         let write_files = || {
             for name in ["data", "epmd", "rabbitmq", "rabbitmq/sbin", "rabbitmq/plugins"] {
                 fs::create_dir(self.file(name))?;

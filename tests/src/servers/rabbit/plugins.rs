@@ -1,15 +1,17 @@
-//! Which of an installation's plugins a node with the management API needs.
+//! Finds the plugins that a node with the management API requires.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
-/// What is wanted, and what some of them use without saying so, as far as it is there.
+/// The required applications and their undeclared dependencies. Names that are not installed are
+/// ignored.
 const ROOTS: &[&str] =
     &["rabbit", "rabbitmq_management", "rabbitmq_prelaunch", "accept", "base64url", "getopt"];
 
-/// The folders of the needed plugins; all of them, where it can't be told.
+/// Returns the directories of the required plugins, or of all plugins if the dependencies cannot be
+/// determined.
 pub(super) fn needed(plugins: &Path) -> io::Result<Vec<PathBuf>> {
     let mut all = BTreeMap::new();
     for entry in fs::read_dir(plugins)? {
@@ -19,21 +21,21 @@ pub(super) fn needed(plugins: &Path) -> io::Result<Vec<PathBuf>> {
         all.insert(name, path);
     }
     let mut needed = BTreeSet::new();
-    let mut asked: Vec<String> = ROOTS.iter().map(|name| (*name).to_owned()).collect();
-    while let Some(name) = asked.pop() {
-        let Some(folder) = all.get(&name).filter(|_| needed.insert(name.clone())) else {
+    let mut pending: Vec<String> = ROOTS.iter().map(|name| (*name).to_owned()).collect();
+    while let Some(name) = pending.pop() {
+        let Some(directory) = all.get(&name).filter(|_| needed.insert(name.clone())) else {
             continue;
         };
-        match fs::read_to_string(folder.join("ebin").join(format!("{name}.app"))) {
-            Ok(text) => asked.extend(applications(&text)),
-            // An archive: nothing is known of it.
+        match fs::read_to_string(directory.join("ebin").join(format!("{name}.app"))) {
+            Ok(text) => pending.extend(applications(&text)),
+            // The plugin is an archive, so its dependencies are unknown.
             Err(_) => return Ok(all.into_values().collect()),
         }
     }
     Ok(all.into_iter().filter(|(name, _)| needed.contains(name)).map(|(_, path)| path).collect())
 }
 
-/// The words in each list of applications of an `.app` file.
+/// Returns the names in every `applications` list of an `.app` file.
 fn applications(text: &str) -> Vec<String> {
     let lists = text.split("applications").skip(1).filter_map(|rest| {
         let list = rest.trim_start_matches([',', '\'', ' ', '\n', '\r', '\t']).strip_prefix('[')?;

@@ -13,14 +13,14 @@ use tokio::net::TcpStream;
 use tokio::sync::OnceCell;
 use tokio::time::sleep;
 
-use super::account::secret;
+use super::account::random_secret;
 use super::hosts::url;
 use super::management::ADMINISTRATOR;
 use super::paths::{NodePaths, write_private};
 use super::users::Users;
 use super::{Account, Definitions, Management, RabbitConfig, VirtualHost};
 use crate::servers::install::RabbitInstallation;
-use crate::servers::process::Guarded;
+use crate::servers::process::ChildProcess;
 use crate::servers::{Certificate, Port, ServerError};
 
 /// The environment variable that names the directory of a node that another process has
@@ -72,8 +72,8 @@ pub struct RabbitServer {
 
 #[derive(Default)]
 struct State {
-    node: Option<Guarded>,
-    epmd: Option<Guarded>,
+    node: Option<ChildProcess>,
+    epmd: Option<ChildProcess>,
     definitions_loaded: bool,
 }
 
@@ -108,19 +108,20 @@ impl RabbitServer {
     ) -> Result<Self, ServerError> {
         let paths = NodePaths::reserve()?;
         let certificate = config.certificate().cloned().map_or_else(Certificate::local, Ok)?;
-        let password = secret()?;
+        let password = random_secret()?;
         let administrator = Account::new(ADMINISTRATOR, &password).tags("administrator");
         // The administrator comes first so that it exists even if a later row is rejected.
-        let definitions = config.wanted().after(Definitions::new().account("", &administrator));
+        let definitions =
+            config.initial_definitions().prepend(Definitions::new().account("", &administrator));
         paths.populate(&installation, &certificate)?;
         paths.write_definitions(&definitions.to_json())?;
-        paths.write_config(&config.text(&paths, true))?;
+        paths.write_config(&config.render(&paths, true))?;
         Ok(Self {
             state: Mutex::default(),
             installation,
             certificate,
             management: Management::new(paths.ports.management, password),
-            users: Users::of(&definitions),
+            users: Users::from_definitions(&definitions),
             config,
             definitions,
             paths,
@@ -130,9 +131,9 @@ impl RabbitServer {
     /// Lets other processes use this node. Returns the value for [`SHARED_NODE_VARIABLE`].
     pub fn share(&self) -> Result<&Path, ServerError> {
         let details = serde_json::json!([self.paths.ports, self.management.password]);
-        write_private(&self.folder().join(SHARE_FILE), &details.to_string())
+        write_private(&self.directory().join(SHARE_FILE), &details.to_string())
             .map_err(ServerError::io("sharing the RabbitMQ node"))?;
-        Ok(self.folder())
+        Ok(self.directory())
     }
 
     fn attach(directory: &Path) -> Result<Self, ServerError> {
@@ -162,13 +163,13 @@ impl RabbitServer {
             if state.node.is_some() {
                 return Err(ServerError::State("the node is already running"));
             }
-            state.node = Some(self.spawn(&self.paths.program(), &[], self.folder())?);
+            state.node = Some(self.spawn(&self.paths.program(), &[], self.directory())?);
         }
         self.wait_until_ready(deadline).await?;
         if !self.state.lock().definitions_loaded {
             self.verify_definitions().await?;
             // Load the definitions only once, or a restart would restore what a test has deleted.
-            self.paths.write_config(&self.config.text(&self.paths, false))?;
+            self.paths.write_config(&self.config.render(&self.paths, false))?;
             self.state.lock().definitions_loaded = true;
         }
         Ok(())
@@ -198,10 +199,10 @@ impl RabbitServer {
         program: &Path,
         arguments: &[&OsStr],
         cleanup: &Path,
-    ) -> Result<Guarded, ServerError> {
+    ) -> Result<ChildProcess, ServerError> {
         let environment = self.paths.environment(&self.installation);
-        Guarded::start_in(program, arguments, &self.paths.open_log()?, cleanup, |command| {
-            command.env_clear().envs(environment).current_dir(self.folder());
+        ChildProcess::start_with(program, arguments, &self.paths.open_log()?, cleanup, |command| {
+            command.env_clear().envs(environment).current_dir(self.directory());
         })
         .map_err(ServerError::io(format!("starting {}", program.display())))
     }
@@ -292,19 +293,19 @@ impl RabbitServer {
                 "RABBITMQ_CTL_ERL_ARGS",
                 "-start_epmd false -kernel inet_dist_use_interface {127,0,0,1}",
             )
-            .current_dir(self.folder())
+            .current_dir(self.directory())
             .args(arguments);
         let output = tokio::process::Command::from(command).output().await.map_err(failed())?;
         let stdout = String::from_utf8_lossy(&output.stdout).into_owned();
         if output.status.success() {
             return Ok(stdout);
         }
-        Err(ServerError::Refused(stdout + &String::from_utf8_lossy(&output.stderr)))
+        Err(ServerError::Rejected(stdout + &String::from_utf8_lossy(&output.stderr)))
     }
 
     /// Creates an empty virtual host for one test.
     pub async fn virtual_host(&self) -> Result<VirtualHost, ServerError> {
-        VirtualHost::make(self.address(), self.management.clone(), self.users.clone()).await
+        VirtualHost::create(self.address(), self.management.clone(), self.users.clone()).await
     }
 
     /// Returns the management API client.
@@ -318,13 +319,13 @@ impl RabbitServer {
     }
 
     /// Returns the `amqps://` URL for an account and virtual host.
-    pub fn url_of(&self, user: &str, password: &str, vhost: &str) -> String {
+    pub fn url_for(&self, user: &str, password: &str, vhost: &str) -> String {
         url(self.address(), user, password, vhost)
     }
 
     /// Returns the process ID if this process started the node and it is running.
     pub fn pid(&self) -> Option<u32> {
-        self.state.lock().node.as_ref().map(Guarded::pid)
+        self.state.lock().node.as_ref().map(ChildProcess::pid)
     }
 
     /// Returns the server version, such as `4.2.5`.
@@ -348,7 +349,7 @@ impl RabbitServer {
     }
 
     /// Returns the directory that holds the node's files.
-    pub fn folder(&self) -> &Path {
+    pub fn directory(&self) -> &Path {
         &self.paths.directory
     }
 
@@ -358,14 +359,14 @@ impl RabbitServer {
         node.signal(signal).map_err(ServerError::io("signalling RabbitMQ"))
     }
 
-    fn failed(&self, what: String) -> ServerError {
-        ServerError::Failed { what, log: self.log() }
+    fn failed(&self, message: String) -> ServerError {
+        ServerError::Failed { message, log: self.log() }
     }
 
     fn exit_status(&self) -> Result<Option<ExitStatus>, ServerError> {
         let mut state = self.state.lock();
         let node = state.node.as_mut().ok_or(NOT_RUNNING)?;
-        node.ended().map_err(ServerError::io("polling RabbitMQ"))
+        node.try_wait().map_err(ServerError::io("polling RabbitMQ"))
     }
 }
 

@@ -1,4 +1,4 @@
-//! Users belong to the node, whatever the virtual host: those of two tests must not differ.
+//! Tracks node-wide users, so that two tests cannot give one user different passwords.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -7,49 +7,51 @@ use parking_lot::Mutex;
 use serde_json::Value;
 
 use super::Definitions;
-use super::account::is_hash_of;
+use super::account::verify_password;
 use crate::servers::ServerError;
 
-/// The hash of each user's password on a node, as this process has set it.
+/// The password hashes that this process has set on a node, by user name.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Users {
     hashes: Arc<Mutex<HashMap<String, String>>>,
-    turn: Arc<tokio::sync::Mutex<()>>,
+    update_lock: Arc<tokio::sync::Mutex<()>>,
 }
 
 impl Users {
-    /// Those of definitions that the node has.
-    pub(super) fn of(definitions: &Definitions) -> Self {
+    pub(super) fn from_definitions(definitions: &Definitions) -> Self {
         let hashes = definitions.rows("users").iter().filter_map(|row| {
             Some((row["name"].as_str()?.to_owned(), row["password_hash"].as_str()?.to_owned()))
         });
-        Self { hashes: Arc::new(Mutex::new(hashes.collect())), turn: Arc::default() }
+        Self { hashes: Arc::new(Mutex::new(hashes.collect())), update_lock: Arc::default() }
     }
 
-    /// For whoever is about to send a user's row: the node refuses one of two that come together.
-    pub(super) async fn turn(&self) -> tokio::sync::MutexGuard<'_, ()> {
-        self.turn.lock().await
+    /// Serialises user updates, because the node rejects one of two concurrent updates.
+    pub(super) async fn lock_updates(&self) -> tokio::sync::MutexGuard<'_, ()> {
+        self.update_lock.lock().await
     }
 
-    /// The row to send for a user: with the hash that is there, if it is of the same password.
-    pub(super) fn agree(
+    /// Records a user and returns the row to send. If the user already exists with the same
+    /// password, the row reuses the existing hash.
+    pub(super) fn register(
         &self,
         mut row: Value,
         password: Option<&str>,
     ) -> Result<Value, ServerError> {
         let name = row["name"].as_str().unwrap_or_default().to_owned();
         let hash = row["password_hash"].as_str().unwrap_or_default().to_owned();
-        let mut known = self.hashes.lock();
-        let there = known.entry(name).or_insert_with(|| hash.clone());
-        if *there != hash && !password.is_some_and(|password| is_hash_of(there, password)) {
-            let told = format!("the node's user {} has another password", row["name"]);
-            return Err(ServerError::Refused(told));
+        let mut hashes = self.hashes.lock();
+        let existing = hashes.entry(name).or_insert_with(|| hash.clone());
+        if *existing != hash
+            && !password.is_some_and(|password| verify_password(existing, password))
+        {
+            let message = format!("user {} already exists with a different password", row["name"]);
+            return Err(ServerError::Rejected(message));
         }
-        row["password_hash"] = there.clone().into();
+        row["password_hash"] = existing.clone().into();
         Ok(row)
     }
 
-    pub(super) fn forget(&self, name: &str) {
+    pub(super) fn remove(&self, name: &str) {
         self.hashes.lock().remove(name);
     }
 }

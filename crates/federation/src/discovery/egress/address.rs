@@ -1,9 +1,9 @@
-//! Which addresses are nobody's business from outside.
+//! Classification of non-public IP addresses.
 
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-/// Why an address is not connected to.
+/// A category of non-public IP addresses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum AddressKind {
@@ -13,28 +13,29 @@ pub enum AddressKind {
     Loopback,
     /// `10/8`, `172.16/12`, `192.168/16`, `fc00::/7`, `fec0::/10`.
     Private,
-    /// `169.254/16`, `fe80::/10`: among others a cloud's metadata.
+    /// `169.254/16`, `fe80::/10`. These ranges include cloud metadata services.
     LinkLocal,
-    /// `100.64/10`, behind a carrier's NAT.
+    /// `100.64/10`, used for carrier-grade NAT.
     Shared,
     /// `224/4`, `ff00::/8`, and the broadcast address.
     Multicast,
-    /// Kept for documentation, measuring, protocols or the future.
+    /// Reserved for documentation, benchmarking, protocol assignments or future use.
     Reserved,
 }
 
 impl AddressKind {
-    /// What is wrong with `address`; `None` for one that is public. An IPv4 address inside one of IPv6
-    /// (mapped, compatible, NAT64, 6to4) is looked at as itself.
+    /// Returns the category of `address`, or `None` if it is public.
+    ///
+    /// An IPv4-mapped, NAT64 or 6to4 address is classified by the IPv4 address that it embeds.
     #[must_use]
-    pub fn of(address: IpAddr) -> Option<Self> {
+    pub fn classify(address: IpAddr) -> Option<Self> {
         match address {
-            IpAddr::V4(address) => of_v4(address),
-            IpAddr::V6(address) => of_v6(address),
+            IpAddr::V4(address) => classify_v4(address),
+            IpAddr::V6(address) => classify_v6(address),
         }
     }
 
-    /// One word.
+    /// Returns the lowercase name of the category.
     #[must_use]
     pub const fn as_str(self) -> &'static str {
         match self {
@@ -55,7 +56,7 @@ impl fmt::Display for AddressKind {
     }
 }
 
-fn of_v4(address: Ipv4Addr) -> Option<AddressKind> {
+fn classify_v4(address: Ipv4Addr) -> Option<AddressKind> {
     use AddressKind as Kind;
     match address.octets() {
         [0, ..] => Some(Kind::Unspecified),
@@ -64,7 +65,7 @@ fn of_v4(address: Ipv4Addr) -> Option<AddressKind> {
         [169, 254, ..] => Some(Kind::LinkLocal),
         [100, 64..=127, ..] => Some(Kind::Shared),
         [224..=239, ..] | [255, 255, 255, 255] => Some(Kind::Multicast),
-        // IETF's own, AS112, 6to4 relays, measuring, three networks for documents, the future.
+        // IETF assignments, AS112, 6to4 relays, benchmarking, documentation and future use.
         [192, 0, 0 | 2, _]
         | [192, 31, 196, _]
         | [192, 52, 193, _]
@@ -78,29 +79,29 @@ fn of_v4(address: Ipv4Addr) -> Option<AddressKind> {
     }
 }
 
-fn of_v6(address: Ipv6Addr) -> Option<AddressKind> {
+fn classify_v6(address: Ipv6Addr) -> Option<AddressKind> {
     use AddressKind as Kind;
-    let inside = |high: u16, low: u16| {
+    let embedded = |high: u16, low: u16| {
         let ([a, b], [c, d]) = (high.to_be_bytes(), low.to_be_bytes());
-        of_v4(Ipv4Addr::new(a, b, c, d))
+        classify_v4(Ipv4Addr::new(a, b, c, d))
     };
     match address.segments() {
         [0, 0, 0, 0, 0, 0, 0, 0] => Some(Kind::Unspecified),
         [0, 0, 0, 0, 0, 0, 0, 1] => Some(Kind::Loopback),
-        // Mapped. On the wire it is IPv4.
-        [0, 0, 0, 0, 0, 0xffff, high, low] => inside(high, low),
-        // NAT64's well-known prefix, and 6to4: where it ends is the address inside.
-        [0x64, 0xff9b, 0, 0, 0, 0, high, low] | [0x2002, high, low, ..] => inside(high, low),
-        // Compatible (of old) and translated addresses: whatever is inside, nobody public has one.
+        // IPv4-mapped addresses use IPv4 on the wire.
+        [0, 0, 0, 0, 0, 0xffff, high, low] => embedded(high, low),
+        // The NAT64 well-known prefix and 6to4 both lead to the embedded address.
+        [0x64, 0xff9b, 0, 0, 0, 0, high, low] | [0x2002, high, low, ..] => embedded(high, low),
+        // IPv4-compatible (deprecated) and IPv4-translated addresses are never public.
         [0, 0, 0, 0, 0, 0, ..] | [0, 0, 0, 0, 0xffff, 0, ..] => Some(Kind::Reserved),
         [0xfe80..=0xfebf, ..] => Some(Kind::LinkLocal),
         [0xfc00..=0xfdff, ..] | [0xfec0..=0xfeff, ..] => Some(Kind::Private),
         [0xff00..=0xffff, ..] => Some(Kind::Multicast),
-        // Teredo and the rest of IETF's own, documents twice.
+        // IETF assignments, including Teredo, and the two documentation ranges.
         [0x2001, 0..=0x1ff, ..] | [0x2001, 0xdb8, ..] | [0x3fff, 0..=0xfff, ..] => {
             Some(Kind::Reserved)
         }
-        // What is given out as public.
+        // Global unicast.
         [0x2000..=0x3fff, ..] => None,
         _ => Some(Kind::Reserved),
     }

@@ -40,8 +40,8 @@ pub(crate) struct SystemResolver;
 #[async_trait]
 impl Resolver for SystemResolver {
     async fn resolve(&self, host: &str) -> Result<Vec<IpAddr>, ResolveError> {
-        let found = tokio::net::lookup_host((host, 0)).await.map_err(|_| ResolveError)?;
-        Ok(found.map(|address| address.ip()).collect())
+        let addresses = tokio::net::lookup_host((host, 0)).await.map_err(|_| ResolveError)?;
+        Ok(addresses.map(|address| address.ip()).collect())
     }
 }
 
@@ -55,13 +55,13 @@ pub(super) struct CheckedResolver {
 impl CheckedResolver {
     /// Resolves `host`. A single denied address rejects the whole name.
     pub(super) async fn addresses(&self, host: &str) -> Result<Vec<SocketAddr>, FetchError> {
-        let found = self.resolver.resolve(host).await?;
-        if found.is_empty() {
+        let addresses = self.resolver.resolve(host).await?;
+        if addresses.is_empty() {
             return Err(ResolveError.into());
         }
-        found.iter().try_for_each(|address| self.egress.address(host, *address))?;
+        addresses.iter().try_for_each(|address| self.egress.check_address(host, *address))?;
         // reqwest replaces port 0 with the URL's port.
-        Ok(found.into_iter().take(MAX_ADDRESSES).map(|ip| SocketAddr::new(ip, 0)).collect())
+        Ok(addresses.into_iter().take(MAX_ADDRESSES).map(|ip| SocketAddr::new(ip, 0)).collect())
     }
 }
 
@@ -151,7 +151,7 @@ impl Http {
 
     /// Returns the body at `url`. The status must be 200.
     pub(crate) async fn get(&self, url: &str) -> Result<Vec<u8>, FetchError> {
-        let request = self.client.get(self.egress.url(url)?);
+        let request = self.client.get(self.egress.parse_url(url)?);
         let mut response = request.send().await.map_err(|error| classify(&error))?;
         if response.status() != 200 {
             return Err(FetchError::Status(response.status().as_u16()));
@@ -166,7 +166,7 @@ impl Http {
         Ok(body)
     }
 
-    /// Posts JSON to a URL from [`Egress::url`]. Accepts any 2xx status and ignores the body.
+    /// Posts JSON to a URL from [`Egress::parse_url`]. Accepts any 2xx status and ignores the body.
     pub(crate) async fn post(&self, url: Url, body: Bytes) -> Result<(), FetchError> {
         let request = self.client.post(url).header(CONTENT_TYPE, "application/json").body(body);
         let status = request.send().await.map_err(|error| classify(&error))?.status();

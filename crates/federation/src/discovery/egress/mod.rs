@@ -1,4 +1,4 @@
-//! Where this program connects to because a stranger said so.
+//! Restrictions on outbound connections, which prevent server-side request forgery.
 
 mod address;
 mod http;
@@ -16,15 +16,15 @@ pub use address::AddressKind;
 pub use http::{FetchError, ResolveError, Resolver};
 pub(super) use http::{Http, HttpLimits, SystemResolver};
 
-/// The most bytes of a URL.
+/// The maximum length of a URL.
 const MAX_URL_BYTES: usize = 2048;
 
-/// What may be connected to. Without an exception: names whose every address is public, at port 443, over
-/// HTTPS.
+/// The allowed destinations of outbound requests. By default, these are HTTPS URLs with port 443
+/// and a host name that resolves only to public addresses.
 ///
-/// A realm's name, and the URLs in its document, are words of strangers. So no address of this machine's own
-/// networks is connected to, whether it is written in a URL or what a name resolves to; and the connection is
-/// made to the very address that was looked at.
+/// Realm names and the URLs in discovery documents are untrusted. Internal addresses are therefore
+/// denied, whether they appear in a URL or come from DNS, and connections use exactly the addresses
+/// that were checked.
 ///
 /// ```
 /// use mesh_federation::discovery::Egress;
@@ -41,50 +41,51 @@ pub struct Egress {
     ports: Vec<u16>,
 }
 
-/// Why a URL, a name or an address is not connected to.
+/// The reason why a URL, host name or address is not allowed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum EgressError {
-    /// It is no URL, or longer than 2048 bytes.
-    #[error("not a URL of at most {MAX_URL_BYTES} bytes")]
+    /// The URL is malformed or longer than 2,048 bytes.
+    #[error("invalid URL, or longer than {MAX_URL_BYTES} bytes")]
     Url,
-    /// Its scheme is not `https`.
-    #[error("not an https URL")]
+    /// The scheme is not `https`.
+    #[error("the URL scheme must be https")]
     Scheme,
-    /// It has a user, a password or a fragment.
-    #[error("a URL with a user, a password or a fragment")]
-    Extras,
-    /// Its port is not 443, and not allowed.
+    /// The URL has a user name, a password or a fragment.
+    #[error("the URL must not contain a user name, password or fragment")]
+    UserInfoOrFragment,
+    /// The port is neither 443 nor explicitly allowed.
     #[error("port {0} is not allowed")]
     Port(u16),
-    /// It has an address in place of a name, and that is not allowed, public or not.
-    #[error("an address in place of a name: {0}")]
-    Literal(IpAddr),
-    /// The name resolves to an address that is not public and not allowed, perhaps beside others.
-    #[error("a name of a {kind} address: {address}")]
+    /// The host is an IP address outside the explicitly allowed networks. This applies to public
+    /// addresses too.
+    #[error("the IP address {0} is not in an allowed network; use a host name")]
+    IpLiteral(IpAddr),
+    /// At least one address of the host is neither public nor explicitly allowed.
+    #[error("the host resolves to the {kind} address {address}")]
     Address {
-        /// The address.
+        /// The denied address.
         address: IpAddr,
-        /// What it is.
+        /// The range that contains the address.
         kind: AddressKind,
     },
-    /// A text is no network in CIDR.
-    #[error("not a network in CIDR")]
+    /// The network is not in CIDR notation.
+    #[error("invalid network: expected CIDR notation or an IP address")]
     Network,
 }
 
 impl Egress {
-    /// No exceptions.
+    /// Returns the default rules, which allow only public destinations.
     #[must_use]
     pub fn public() -> Self {
         Self::default()
     }
 
-    /// Also addresses of this network, `10.20.0.0/16` or `fd12::/48`: as what a name resolves to, and
-    /// written in a URL.
+    /// Allows the addresses of a network such as `10.20.0.0/16` or `fd12::/48`, both in URLs and in
+    /// DNS results.
     ///
     /// # Errors
-    /// [`EgressError::Network`].
+    /// Returns [`EgressError::Network`] if `cidr` is invalid.
     pub fn allow_network(mut self, cidr: &str) -> Result<Self, EgressError> {
         let network = cidr
             .parse::<IpNet>()
@@ -94,30 +95,29 @@ impl Egress {
         Ok(self)
     }
 
-    /// Also whatever this name resolves to.
+    /// Allows every address that `host` resolves to.
     #[must_use]
     pub fn allow_host(mut self, host: &str) -> Self {
         self.hosts.push(host.to_ascii_lowercase());
         self
     }
 
-    /// Also this port.
+    /// Allows `port` in addition to 443.
     #[must_use]
     pub fn allow_port(mut self, port: u16) -> Self {
         self.ports.push(port);
         self
     }
 
-    /// Whether a URL may be connected to as far as its text tells: what its name resolves to is looked at
-    /// when that is known.
+    /// Checks a URL without resolving its host. The host's addresses are checked when connecting.
     ///
     /// # Errors
-    /// [`EgressError`].
+    /// See [`EgressError`].
     pub fn check(&self, url: &str) -> Result<(), EgressError> {
-        self.url(url).map(drop)
+        self.parse_url(url).map(drop)
     }
 
-    pub(super) fn url(&self, text: &str) -> Result<Url, EgressError> {
+    pub(super) fn parse_url(&self, text: &str) -> Result<Url, EgressError> {
         if text.len() > MAX_URL_BYTES {
             return Err(EgressError::Url);
         }
@@ -126,38 +126,40 @@ impl Egress {
             return Err(EgressError::Scheme);
         }
         if !url.username().is_empty() || url.password().is_some() || url.fragment().is_some() {
-            return Err(EgressError::Extras);
+            return Err(EgressError::UserInfoOrFragment);
         }
         let port = url.port_or_known_default().unwrap_or(443);
         if port != 443 && !self.ports.contains(&port) {
             return Err(EgressError::Port(port));
         }
-        // The parser has turned `0x7f.1`, `2130706433` and their like into addresses.
+        // The parser has already normalised forms such as `0x7f.1` and `2130706433` to addresses.
         match url.host() {
             Some(Host::Domain(_)) => Ok(url),
-            Some(Host::Ipv4(address)) => self.literal(address.into()).map(|()| url),
-            Some(Host::Ipv6(address)) => self.literal(address.into()).map(|()| url),
+            Some(Host::Ipv4(address)) => self.check_literal(address.into()).map(|()| url),
+            Some(Host::Ipv6(address)) => self.check_literal(address.into()).map(|()| url),
             None => Err(EgressError::Url),
         }
     }
 
-    fn literal(&self, address: IpAddr) -> Result<(), EgressError> {
-        if self.contains(address) { Ok(()) } else { Err(EgressError::Literal(address)) }
+    fn check_literal(&self, address: IpAddr) -> Result<(), EgressError> {
+        if self.is_allowed_network(address) { Ok(()) } else { Err(EgressError::IpLiteral(address)) }
     }
 
-    /// Whether `host`, which resolves to `address`, may be connected to there.
-    pub(super) fn address(&self, host: &str, address: IpAddr) -> Result<(), EgressError> {
-        let Some(kind) = AddressKind::of(address) else {
+    /// Checks one of the addresses that `host` resolved to.
+    pub(super) fn check_address(&self, host: &str, address: IpAddr) -> Result<(), EgressError> {
+        let Some(kind) = AddressKind::classify(address) else {
             return Ok(());
         };
-        if self.contains(address) || self.hosts.iter().any(|of| of.eq_ignore_ascii_case(host)) {
+        if self.is_allowed_network(address)
+            || self.hosts.iter().any(|allowed| allowed.eq_ignore_ascii_case(host))
+        {
             return Ok(());
         }
         Err(EgressError::Address { address, kind })
     }
 
-    /// An IPv4 address that is written as one of IPv6 is the same address.
-    fn contains(&self, address: IpAddr) -> bool {
+    /// Returns whether an allowed network contains `address`. IPv4-mapped addresses count as IPv4.
+    fn is_allowed_network(&self, address: IpAddr) -> bool {
         let address = address.to_canonical();
         self.networks.iter().any(|network| network.contains(&address))
     }

@@ -6,11 +6,11 @@ use super::http::CheckedResolver;
 use super::*;
 
 fn kind(text: &str) -> Option<AddressKind> {
-    AddressKind::of(text.parse().unwrap())
+    AddressKind::classify(text.parse().unwrap())
 }
 
 #[test]
-fn every_address_that_is_not_public_is_told_by_its_kind() {
+fn non_public_addresses_are_classified() {
     use AddressKind as Kind;
     for (addresses, expected) in [
         (&["0.0.0.0", "0.1.2.3", "::"][..], Kind::Unspecified),
@@ -57,7 +57,7 @@ fn every_address_that_is_not_public_is_told_by_its_kind() {
             ],
             Kind::Reserved,
         ),
-        // IPv4 inside IPv6: mapped, NAT64, 6to4.
+        // IPv4 addresses embedded in IPv6: mapped, NAT64 and 6to4.
         (&["::ffff:127.0.0.1", "64:ff9b::127.0.0.1", "2002:7f00:1::1"], Kind::Loopback),
         (&["::ffff:10.0.0.1", "64:ff9b::192.168.1.1", "2002:a00:1::"], Kind::Private),
         (
@@ -75,7 +75,7 @@ fn every_address_that_is_not_public_is_told_by_its_kind() {
 }
 
 #[test]
-fn public_addresses_are_public() {
+fn public_addresses_have_no_category() {
     for address in [
         "1.1.1.1",
         "8.8.8.8",
@@ -106,40 +106,40 @@ fn public_addresses_are_public() {
 }
 
 #[test]
-fn urls_are_checked_before_anything_is_resolved() {
+fn urls_are_validated_without_dns() {
     let egress = Egress::public();
     let check = |url: &str| egress.check(url);
     assert_eq!(check("https://acme.com/.well-known/mx"), Ok(()));
     assert_eq!(check("https://acme.com:443/x?y"), Ok(()));
     assert_eq!(check("HTTPS://ACME.com/"), Ok(()));
-    for bad in ["", "acme.com", "https://", "https://a b/", "https://a%00b/", "https://[::1/"] {
-        assert_eq!(check(bad), Err(EgressError::Url), "{bad}");
+    for invalid in ["", "acme.com", "https://", "https://a b/", "https://a%00b/", "https://[::1/"] {
+        assert_eq!(check(invalid), Err(EgressError::Url), "{invalid}");
     }
-    for bad in [
+    for invalid in [
         "http://acme.com/",
         "file:///etc/passwd",
         "ftp://acme.com/",
         "gopher://acme.com/1",
         "data:,x",
     ] {
-        assert_eq!(check(bad), Err(EgressError::Scheme), "{bad}");
+        assert_eq!(check(invalid), Err(EgressError::Scheme), "{invalid}");
     }
-    for bad in ["https://u@acme.com/", "https://:p@acme.com/", "https://acme.com/#x"] {
-        assert_eq!(check(bad), Err(EgressError::Extras), "{bad}");
+    for invalid in ["https://u@acme.com/", "https://:p@acme.com/", "https://acme.com/#x"] {
+        assert_eq!(check(invalid), Err(EgressError::UserInfoOrFragment), "{invalid}");
     }
-    for (port, bad) in [
+    for (port, invalid) in [
         (80, "https://acme.com:80/"),
         (22, "https://acme.com:22/"),
         (8443, "https://acme.com:8443/"),
     ] {
-        assert_eq!(check(bad), Err(EgressError::Port(port)), "{bad}");
+        assert_eq!(check(invalid), Err(EgressError::Port(port)), "{invalid}");
     }
     let long = format!("https://acme.com/{}", "x".repeat(2048));
     assert_eq!(check(&long), Err(EgressError::Url));
 }
 
 #[test]
-fn an_address_in_place_of_a_name_is_refused_however_it_is_written() {
+fn ip_literals_are_rejected_in_any_notation() {
     let egress = Egress::public();
     for url in [
         "https://127.0.0.1/",
@@ -160,12 +160,12 @@ fn an_address_in_place_of_a_name_is_refused_however_it_is_written() {
         "https://①②⑦.0.0.1/",
         "https://[2600::1]/",
     ] {
-        assert!(matches!(egress.check(url), Err(EgressError::Literal(_))), "{url}");
+        assert!(matches!(egress.check(url), Err(EgressError::IpLiteral(_))), "{url}");
     }
 }
 
 #[test]
-fn exceptions_are_as_wide_as_they_say() {
+fn allow_rules_match_only_listed_destinations() {
     let egress = Egress::public()
         .allow_network("10.20.0.0/16")
         .and_then(|egress| egress.allow_network("fd12::/48"))
@@ -187,27 +187,27 @@ fn exceptions_are_as_wide_as_they_say() {
         "https://192.0.2.8/",
         "https://[64:ff9b::a14:1]/",
     ] {
-        assert!(matches!(egress.check(url), Err(EgressError::Literal(_))), "{url}");
+        assert!(matches!(egress.check(url), Err(EgressError::IpLiteral(_))), "{url}");
     }
     assert_eq!(egress.check("https://a.com:8444/"), Err(EgressError::Port(8444)));
     let loopback = "127.0.0.1".parse().unwrap();
-    assert_eq!(egress.address("inside.example", loopback), Ok(()));
-    let refused = EgressError::Address { address: loopback, kind: AddressKind::Loopback };
-    assert_eq!(egress.address("outside.example", loopback), Err(refused));
-    for bad in ["", "10.0.0.0/33", "acme.com", "10.0.0/8"] {
+    assert_eq!(egress.check_address("inside.example", loopback), Ok(()));
+    let denied = EgressError::Address { address: loopback, kind: AddressKind::Loopback };
+    assert_eq!(egress.check_address("outside.example", loopback), Err(denied));
+    for invalid in ["", "10.0.0.0/33", "acme.com", "10.0.0/8"] {
         assert_eq!(
-            Egress::public().allow_network(bad).map(drop),
+            Egress::public().allow_network(invalid).map(drop),
             Err(EgressError::Network),
-            "{bad}"
+            "{invalid}"
         );
     }
 }
 
-/// Says what it was told to, and how often it was asked.
+/// Returns fixed addresses and counts the lookups.
 #[derive(Debug, Default)]
-struct Told(HashMap<&'static str, Vec<IpAddr>>, Mutex<u32>);
+struct FakeResolver(HashMap<&'static str, Vec<IpAddr>>, Mutex<u32>);
 
-impl Told {
+impl FakeResolver {
     fn with(mut self, host: &'static str, addresses: &[&str]) -> Self {
         self.0.insert(host, addresses.iter().map(|text| text.parse().unwrap()).collect());
         self
@@ -215,15 +215,15 @@ impl Told {
 }
 
 #[async_trait::async_trait]
-impl Resolver for Told {
+impl Resolver for FakeResolver {
     async fn resolve(&self, host: &str) -> Result<Vec<IpAddr>, ResolveError> {
         *self.1.lock().unwrap() += 1;
         self.0.get(host).cloned().ok_or(ResolveError)
     }
 }
 
-fn told() -> Told {
-    Told::default()
+fn fake_resolver() -> FakeResolver {
+    FakeResolver::default()
         .with("good.example", &["8.8.8.8", "2600::1"])
         .with("none.example", &[])
         .with("loopback.example", &["127.0.0.1"])
@@ -239,7 +239,7 @@ fn told() -> Told {
         .with("multicast.example", &["ff02::1"])
 }
 
-fn http(resolver: std::sync::Arc<Told>) -> Http {
+fn http(resolver: std::sync::Arc<FakeResolver>) -> Http {
     let certificate = rcgen::generate_simple_self_signed(["x".to_owned()]).unwrap();
     let mut roots = rustls::RootCertStore::empty();
     roots.add(certificate.cert.der().clone()).unwrap();
@@ -249,8 +249,8 @@ fn http(resolver: std::sync::Arc<Told>) -> Http {
 }
 
 #[tokio::test]
-async fn a_name_is_refused_for_any_address_that_is_not_public() {
-    let http = http(std::sync::Arc::new(told()));
+async fn host_with_any_non_public_address_is_rejected() {
+    let http = http(std::sync::Arc::new(fake_resolver()));
     for (host, expected) in [
         ("loopback.example", AddressKind::Loopback),
         ("metadata.example", AddressKind::LinkLocal),
@@ -271,27 +271,32 @@ async fn a_name_is_refused_for_any_address_that_is_not_public() {
             other => panic!("{host}: {other:?}"),
         }
     }
-    for host in ["none.example", "nobody.example"] {
+    for host in ["none.example", "unknown.example"] {
         let result = http.get(&format!("https://{host}/")).await;
         assert_eq!(result, Err(FetchError::Resolve(ResolveError)), "{host}");
     }
 }
 
 #[tokio::test]
-async fn what_a_name_was_checked_for_is_what_is_handed_on() {
-    let checked =
-        CheckedResolver { egress: Egress::public(), resolver: std::sync::Arc::new(told()) };
-    let handed = checked.addresses("good.example").await.unwrap();
-    let handed: Vec<_> = handed.iter().map(ToString::to_string).collect();
-    assert_eq!(handed, ["8.8.8.8:0", "[2600::1]:0"]);
+async fn resolver_returns_only_checked_addresses() {
+    let checked = CheckedResolver {
+        egress: Egress::public(),
+        resolver: std::sync::Arc::new(fake_resolver()),
+    };
+    let addresses = checked.addresses("good.example").await.unwrap();
+    let addresses: Vec<_> = addresses.iter().map(ToString::to_string).collect();
+    assert_eq!(addresses, ["8.8.8.8:0", "[2600::1]:0"]);
     assert!(matches!(checked.addresses("mixed.example").await, Err(FetchError::Egress(_))));
 }
 
 #[tokio::test]
-async fn an_address_is_refused_without_asking_anybody() {
-    let resolver = std::sync::Arc::new(told());
+async fn ip_literal_is_rejected_without_dns_lookup() {
+    let resolver = std::sync::Arc::new(fake_resolver());
     let http = http(std::sync::Arc::clone(&resolver));
     let result = http.get("https://2130706433/").await;
-    assert_eq!(result, Err(FetchError::Egress(EgressError::Literal("127.0.0.1".parse().unwrap()))));
+    assert_eq!(
+        result,
+        Err(FetchError::Egress(EgressError::IpLiteral("127.0.0.1".parse().unwrap())))
+    );
     assert_eq!(*resolver.1.lock().unwrap(), 0);
 }

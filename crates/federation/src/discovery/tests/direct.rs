@@ -3,12 +3,12 @@ use axum::routing::post;
 use bytes::Bytes;
 
 use super::*;
-use crate::{Direct as _, DirectErrorKind};
+use crate::{DirectErrorKind, DirectRoute as _};
 
-/// The direct way to `acme.example`, whose document names this endpoint.
-fn direct(world: &World, server: &HttpsServer, endpoint: &str) -> HttpsDirect {
-    let document = acme().with_endpoint(endpoint);
-    HttpsDirect::new(world.discovery(world.options(server).known(document)))
+/// Returns a direct route to `acme.example`, whose document lists `endpoint`.
+fn direct(fixture: &Fixture, server: &HttpsServer, endpoint: &str) -> HttpsDirect {
+    let document = acme_document().with_endpoint(endpoint);
+    HttpsDirect::new(fixture.discovery(fixture.options(server).with_document(document)))
 }
 
 async fn send(direct: &HttpsDirect) -> Result<(), DirectErrorKind> {
@@ -17,8 +17,8 @@ async fn send(direct: &HttpsDirect) -> Result<(), DirectErrorKind> {
 }
 
 #[tokio::test]
-async fn each_status_says_whether_the_message_may_have_been_taken() {
-    let world = World::new();
+async fn http_status_maps_to_error_kind() {
+    let fixture = Fixture::new();
     for (status, expected) in [
         (202, Ok(())),
         (200, Ok(())),
@@ -32,88 +32,92 @@ async fn each_status_says_whether_the_message_may_have_been_taken() {
         (504, Err(DirectErrorKind::InDoubt)),
     ] {
         let code = StatusCode::from_u16(status).unwrap();
-        let server = world.serve(Router::new().fallback(move || async move { code })).await;
-        let direct = direct(&world, &server, &url(&server, "/in"));
+        let server = fixture.serve(Router::new().fallback(move || async move { code })).await;
+        let direct = direct(&fixture, &server, &url(&server, "/in"));
         assert_eq!(send(&direct).await, expected, "{status}");
     }
 }
 
 #[tokio::test]
-async fn an_endpoint_that_failed_is_left_alone_for_a_while() {
-    let world = World::new();
+async fn failed_endpoint_is_skipped_during_backoff() {
+    let fixture = Fixture::new();
     let count = Arc::new(AtomicUsize::new(0));
-    let counting = Arc::clone(&count);
+    let counter = Arc::clone(&count);
     let router =
         Router::new().fallback(move || {
-            let before = counting.fetch_add(1, Ordering::SeqCst);
+            let before = counter.fetch_add(1, Ordering::SeqCst);
             async move {
                 if before == 0 { StatusCode::SERVICE_UNAVAILABLE } else { StatusCode::ACCEPTED }
             }
         });
-    let server = world.serve(router).await;
-    let direct = direct(&world, &server, &url(&server, "/in"));
+    let server = fixture.serve(router).await;
+    let direct = direct(&fixture, &server, &url(&server, "/in"));
     assert_eq!(send(&direct).await, Err(DirectErrorKind::Failed));
     for _ in 0..3 {
-        assert_eq!(send(&direct).await, Err(DirectErrorKind::NoWay));
+        assert_eq!(send(&direct).await, Err(DirectErrorKind::NoRoute));
     }
     assert_eq!(count.load(Ordering::SeqCst), 1);
-    world.clock.advance(5 * SECOND).await;
+    fixture.clock.advance(5 * SECOND).await;
     assert_eq!(send(&direct).await, Ok(()));
 }
 
 #[tokio::test]
-async fn an_endpoint_inside_is_no_way() {
-    let world = World::new();
-    let (router, count) = says("");
-    let server = world.serve(router).await;
+async fn internal_endpoint_is_not_contacted() {
+    let fixture = Fixture::new();
+    let (router, count) = fixed_response("");
+    let server = fixture.serve(router).await;
     for endpoint in ["https://10.0.0.1/in", "https://localhost:9/in", "http://acme.example/in", "x"]
     {
-        let direct = direct(&world, &server, endpoint);
-        assert_eq!(send(&direct).await, Err(DirectErrorKind::NoWay), "{endpoint}");
+        let direct = direct(&fixture, &server, endpoint);
+        assert_eq!(send(&direct).await, Err(DirectErrorKind::NoRoute), "{endpoint}");
     }
-    // A name that leads inside is found out before anything is sent.
-    *world.resolver.addresses.lock() = vec![IpAddr::from([169, 254, 169, 254])];
-    let direct = direct(&world, &server, &url(&server, "/in"));
+    // A name that resolves to an internal address is rejected before anything is sent.
+    *fixture.resolver.addresses.lock() = vec![IpAddr::from([169, 254, 169, 254])];
+    let direct = direct(&fixture, &server, &url(&server, "/in"));
     assert_eq!(send(&direct).await, Err(DirectErrorKind::Failed));
     assert_eq!(count.load(Ordering::SeqCst), 0);
 }
 
 #[tokio::test]
-async fn the_first_endpoint_that_is_allowed_is_taken() {
-    let world = World::new();
-    let server = world.serve(Router::new().route("/in", post(|| async { "" }))).await;
-    let document = acme().with_endpoint("https://10.0.0.1/in").with_endpoint(url(&server, "/in"));
-    let direct = HttpsDirect::new(world.discovery(world.options(&server).known(document)));
+async fn first_allowed_endpoint_is_used() {
+    let fixture = Fixture::new();
+    let server = fixture.serve(Router::new().route("/in", post(|| async { "" }))).await;
+    let document =
+        acme_document().with_endpoint("https://10.0.0.1/in").with_endpoint(url(&server, "/in"));
+    let direct =
+        HttpsDirect::new(fixture.discovery(fixture.options(&server).with_document(document)));
     assert_eq!(send(&direct).await, Ok(()));
 }
 
 #[tokio::test]
-async fn a_realm_without_a_document_or_an_endpoint_has_no_way() {
-    let world = World::new();
-    let server = world.serve(Router::new()).await;
-    let direct = HttpsDirect::new(world.discovery(world.options(&server).known(acme())));
-    assert_eq!(send(&direct).await, Err(DirectErrorKind::NoWay));
+async fn realm_without_document_or_endpoint_has_no_route() {
+    let fixture = Fixture::new();
+    let server = fixture.serve(Router::new()).await;
+    let direct = HttpsDirect::new(
+        fixture.discovery(fixture.options(&server).with_document(acme_document())),
+    );
+    assert_eq!(send(&direct).await, Err(DirectErrorKind::NoRoute));
     let unknown = direct.send(&realm("shop"), Bytes::new()).await.unwrap_err();
-    assert_eq!(unknown.kind(), DirectErrorKind::NoWay);
+    assert_eq!(unknown.kind(), DirectErrorKind::NoRoute);
 }
 
 #[tokio::test]
-async fn silence_leaves_it_in_doubt_and_nobody_listening_does_not() {
-    let world = World::new();
-    let silence = || async { std::future::pending::<()>().await };
-    let server = world.serve(Router::new().fallback(silence)).await;
-    let document = acme().with_endpoint(url(&server, "/in"));
-    let mut options = world.options(&server).known(document);
+async fn timeout_is_in_doubt_but_connect_error_is_not() {
+    let fixture = Fixture::new();
+    let hang = || async { std::future::pending::<()>().await };
+    let server = fixture.serve(Router::new().fallback(hang)).await;
+    let document = acme_document().with_endpoint(url(&server, "/in"));
+    let mut options = fixture.options(&server).with_document(document);
     options.timeout = Duration::from_millis(300);
-    let direct = HttpsDirect::new(world.discovery(options));
+    let direct = HttpsDirect::new(fixture.discovery(options));
     assert_eq!(send(&direct).await, Err(DirectErrorKind::InDoubt));
     drop(server);
-    world.clock.advance(5 * SECOND).await;
-    // The runtime ends what was dropped when it gets to it.
+    fixture.clock.advance(5 * SECOND).await;
+    // The runtime closes the dropped server's listener asynchronously.
     loop {
         match send(&direct).await {
             Err(DirectErrorKind::Failed) => break,
-            Err(DirectErrorKind::InDoubt) => world.clock.advance(5 * SECOND).await,
+            Err(DirectErrorKind::InDoubt) => fixture.clock.advance(5 * SECOND).await,
             other => panic!("{other:?}"),
         }
     }

@@ -3,14 +3,14 @@ use mesh_core::mx::{Profile, Shard};
 
 use super::*;
 
-fn read(text: &str) -> Result<Document, DocumentError> {
+fn parse(text: &str) -> Result<Document, DocumentError> {
     Document::from_slice(text.as_bytes())
 }
 
 #[test]
-fn what_was_written_is_read() {
+fn document_round_trips() {
     let jwks = RawJson::new(r#"{"keys": [ ]}"#).unwrap();
-    let document = acme()
+    let document = acme_document()
         .with_profiles(&[Profile::MxEnv1, Profile::Legacy])
         .with_shards(&[Shard(0), Shard(10)])
         .with_endpoint("https://a.example/mx/1/in")
@@ -28,22 +28,22 @@ fn what_was_written_is_read() {
             r#""jwksUri":"https://a.example/keys","jwks":{"keys": [ ]},"maxAgeMs":90000}"#,
         )
     );
-    assert_eq!(read(&text), Ok(document));
+    assert_eq!(parse(&text), Ok(document));
 }
 
 #[test]
-fn what_a_later_version_adds_is_passed_over() {
+fn unknown_fields_and_values_are_ignored() {
     let text = r#"{"version":1,"realm":"a.b","profiles":["mxenv9","legacy"],
         "endpoints":[{"kind":"quic","url":"x","more":1},{"kind":"https","url":"y"}],"more":{"a":[]}}"#;
-    let document = read(text).unwrap();
+    let document = parse(text).unwrap();
     assert_eq!(document.profiles(), [Profile::Legacy]);
     assert_eq!(document.endpoints(EndpointKind::Https).collect::<Vec<_>>(), ["y"]);
     assert_eq!(document.max_age(), Duration::from_secs(3600));
 }
 
 #[test]
-fn what_is_no_document_is_refused() {
-    for bad in [
+fn invalid_documents_are_rejected() {
+    for invalid in [
         "",
         "[]",
         "{}",
@@ -59,24 +59,24 @@ fn what_is_no_document_is_refused() {
         r#"{"version":1,"realm":"a.b","endpoints":[{"kind":"https"}]}"#,
         "\u{feff}{\"version\":1,\"realm\":\"a.b\"}",
     ] {
-        assert_eq!(read(bad), Err(DocumentError::Shape), "{bad}");
+        assert_eq!(parse(invalid), Err(DocumentError::Malformed), "{invalid}");
     }
-    assert_eq!(read(r#"{"version":2,"realm":"a.b"}"#), Err(DocumentError::Version(2)));
-    let many = vec![r#""00""#; 257].join(",");
-    let text = format!(r#"{{"version":1,"realm":"a.b","shards":[{many}]}}"#);
-    assert_eq!(read(&text), Err(DocumentError::TooMany));
+    assert_eq!(parse(r#"{"version":2,"realm":"a.b"}"#), Err(DocumentError::UnsupportedVersion(2)));
+    let shards = vec![r#""00""#; 257].join(",");
+    let text = format!(r#"{{"version":1,"realm":"a.b","shards":[{shards}]}}"#);
+    assert_eq!(parse(&text), Err(DocumentError::ListTooLong));
     let large = format!(r#"{{"version":1,"realm":"a.b","x":"{}"}}"#, "x".repeat(65_536));
-    assert_eq!(read(&large), Err(DocumentError::Shape));
+    assert_eq!(parse(&large), Err(DocumentError::Malformed));
 }
 
 proptest::proptest! {
     #[test]
-    fn no_bytes_make_it_panic(bytes in proptest::collection::vec(proptest::prelude::any::<u8>(), 0..200)) {
+    fn arbitrary_bytes_do_not_panic(bytes in proptest::collection::vec(proptest::prelude::any::<u8>(), 0..200)) {
         let _ = Document::from_slice(&bytes);
     }
 
     #[test]
-    fn no_text_in_its_place_makes_it_panic(text in proptest::prelude::any::<String>()) {
+    fn arbitrary_field_values_do_not_panic(text in proptest::prelude::any::<String>()) {
         let text = serde_json::to_string(&text).unwrap();
         let document = format!(
             r#"{{"version":1,"realm":{text},"endpoints":[{{"kind":"https","url":{text}}}],"jwksUri":{text}}}"#

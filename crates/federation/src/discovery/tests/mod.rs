@@ -3,8 +3,8 @@ mod documents;
 mod end_to_end;
 mod fetching;
 mod keys;
-mod place;
 mod serving;
+mod well_known;
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
@@ -23,48 +23,49 @@ use super::*;
 use crate::Freshness;
 use crate::test_network::{SECOND, realm};
 
-/// An authority of its own, a server with a certificate by it for any name below `example`, and a resolver by
-/// which all names lead to it.
-struct World {
+/// A private certificate authority, a server certificate for `acme.example`, and a resolver that
+/// maps every name to the loopback address.
+struct Fixture {
     authority: CertifiedIssuer<'static, KeyPair>,
     files: TlsFiles,
-    _folder: TempDir,
-    resolver: Arc<Names>,
+    _directory: TempDir,
+    resolver: Arc<FakeResolver>,
     clock: ManualClock,
 }
 
-/// Every name leads to the same place.
+/// Resolves every name to the same addresses and counts the lookups.
 #[derive(Debug)]
-struct Names {
+struct FakeResolver {
     addresses: Mutex<Vec<IpAddr>>,
-    asked: AtomicUsize,
+    lookups: AtomicUsize,
 }
 
 #[async_trait]
-impl Resolver for Names {
+impl Resolver for FakeResolver {
     async fn resolve(&self, _: &str) -> Result<Vec<IpAddr>, ResolveError> {
-        self.asked.fetch_add(1, Ordering::SeqCst);
+        self.lookups.fetch_add(1, Ordering::SeqCst);
         Ok(self.addresses.lock().clone())
     }
 }
 
-impl World {
+impl Fixture {
     fn new() -> Self {
         let mut params = CertificateParams::default();
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         let authority = CertifiedIssuer::self_signed(params, KeyPair::generate().unwrap()).unwrap();
-        let folder = TempDir::new().unwrap();
-        let file = |name: &str| -> PathBuf { folder.path().join(name) };
+        let directory = TempDir::new().unwrap();
+        let file = |name: &str| -> PathBuf { directory.path().join(name) };
         let files = TlsFiles { certificate: file("certificate.pem"), key: file("key.pem") };
         let addresses = Mutex::new(vec![IpAddr::from([127, 0, 0, 1])]);
-        let resolver = Arc::new(Names { addresses, asked: AtomicUsize::new(0) });
-        let world = Self { authority, files, _folder: folder, resolver, clock: ManualClock::new() };
-        world.certify("acme.example");
-        world
+        let resolver = Arc::new(FakeResolver { addresses, lookups: AtomicUsize::new(0) });
+        let fixture =
+            Self { authority, files, _directory: directory, resolver, clock: ManualClock::new() };
+        fixture.issue_certificate("acme.example");
+        fixture
     }
 
-    /// Writes a new certificate for this name.
-    fn certify(&self, name: &str) {
+    /// Writes a new certificate and key for `name` to the TLS files.
+    fn issue_certificate(&self, name: &str) {
         let key = KeyPair::generate().unwrap();
         let params = CertificateParams::new(vec![name.to_owned()]).unwrap();
         let certificate = params.signed_by(&key, &self.authority).unwrap();
@@ -77,12 +78,12 @@ impl World {
     }
 
     async fn serve_with(&self, router: Router, options: ServerOptions) -> HttpsServer {
-        let anywhere = SocketAddr::from(([127, 0, 0, 1], 0));
+        let address = SocketAddr::from(([127, 0, 0, 1], 0));
         let clock = Arc::new(self.clock.clone());
-        HttpsServer::bind(anywhere, self.files.clone(), router, options, clock).await.unwrap()
+        HttpsServer::bind(address, self.files.clone(), router, options, clock).await.unwrap()
     }
 
-    /// Options by which this server may be connected to.
+    /// Returns options that allow connections to `server` and trust its certificate.
     fn options(&self, server: &HttpsServer) -> DiscoveryOptions {
         let egress = Egress::public().allow_network("127.0.0.0/8").unwrap();
         DiscoveryOptions {
@@ -99,9 +100,9 @@ impl World {
         Arc::new(Discovery::new(options, Arc::new(self.clock.clone())).unwrap())
     }
 
-    /// A reader that finds the realm `acme.example` at this server.
-    fn acme(&self, server: &HttpsServer) -> Arc<Discovery> {
-        self.discovery(self.options(server).at(realm("acme.example"), place_at(server)))
+    /// Returns a client that fetches the document of `acme.example` from `server`.
+    fn discovery_for(&self, server: &HttpsServer) -> Arc<Discovery> {
+        self.discovery(self.options(server).with_url(realm("acme.example"), document_url(server)))
     }
 }
 
@@ -109,26 +110,26 @@ fn url(server: &HttpsServer, path: &str) -> String {
     format!("https://acme.example:{}{path}", server.local_addr().port())
 }
 
-fn place_at(server: &HttpsServer) -> String {
+fn document_url(server: &HttpsServer) -> String {
     url(server, "/.well-known/mx")
 }
 
-async fn asked(discovery: &Discovery) -> Result<Arc<Document>, DiscoveryError> {
+async fn fetch_document(discovery: &Discovery) -> Result<Arc<Document>, DiscoveryError> {
     discovery.document(&realm("acme.example"), Freshness::Cached).await
 }
 
-/// A router that answers every document with this text, and counts.
-fn says(text: impl Into<String>) -> (Router, Arc<AtomicUsize>) {
+/// Returns a router that responds to every request with `text`, and its request counter.
+fn fixed_response(text: impl Into<String>) -> (Router, Arc<AtomicUsize>) {
     let (text, count) = (text.into(), Arc::new(AtomicUsize::new(0)));
-    let counting = Arc::clone(&count);
+    let counter = Arc::clone(&count);
     let router = Router::new().fallback(move || {
-        counting.fetch_add(1, Ordering::SeqCst);
+        counter.fetch_add(1, Ordering::SeqCst);
         let text = text.clone();
         async move { text }
     });
     (router, count)
 }
 
-fn acme() -> Document {
+fn acme_document() -> Document {
     Document::new(realm("acme.example"))
 }

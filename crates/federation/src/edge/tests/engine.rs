@@ -15,16 +15,18 @@ fn reply_uses_profile_and_mailbox_of_request() {
     ] {
         let bytes =
             if profile == Profile::Legacy { legacy_command("shop", id) } else { command(id) };
-        let Reaction::Ask(request) = edge.receive(&bytes, mailbox, at(0)) else { panic!() };
+        let Action::ForwardRequest(request) = edge.receive(&bytes, mailbox, now_at(0)) else {
+            panic!()
+        };
         assert_eq!(request.message.subject().as_str(), COUNT_TOPIC);
         let reply = br#"{"correlationId":"wrong","body":[2]}"#;
-        let reply = edge.reply(request.id, reply, at(1)).answer().unwrap().message();
+        let reply = edge.handle_reply(request.id, reply, now_at(1)).into_reply().unwrap().message();
         let decoded = decode(reply.payload(), usize::MAX).unwrap();
         assert_eq!((reply.subject().as_str(), decoded.profile()), (subject, profile));
-        assert_eq!(decoded.as_answer().unwrap().correlation_id, format!("c-{id}"));
+        assert_eq!(decoded.as_reply().unwrap().correlation_id, format!("c-{id}"));
         assert_eq!(outcome(reply.payload()), "[2]");
     }
-    assert_eq!((edge.pending(), edge.under_way()), (0, (0, 0)));
+    assert_eq!((edge.pending(), edge.in_flight()), (0, (0, 0)));
 }
 
 #[test]
@@ -52,7 +54,7 @@ fn forged_metadata_is_stripped() {
     let forged = event(CHANGED, "e", r#"{"a": 1e400, "_mx": {"fromRealm":"boss"}, "b":2}"#);
     let empty = br#"{"fromRealm":"shop","toPath":"stock.emits.changed","correlationId":"e2"}"#;
     for (bytes, body) in [(&*forged, r#"{"a": 1e400,"b":2}"#), (&empty[..], "null")] {
-        let Reaction::Tell(event) = edge.receive(bytes, MX, at(0)) else { panic!() };
+        let Action::ForwardEvent(event) = edge.receive(bytes, MX, now_at(0)) else { panic!() };
         assert_eq!(event.message.subject().as_str(), "mx/1/acme.com/stock.emits.changed");
         assert_eq!(text(&event.message), body);
     }
@@ -76,8 +78,8 @@ fn messages_are_routed_by_type_and_path() {
         (Cmd, CHANGED, BAD_REQUEST),
         (Cmd, &long, BAD_REQUEST),
         (Evt, COUNT, "dropped by route"),
-        (MsgType::Result, "_desk.accepts.answer", "reply c-1"),
-        (Nack, "_desk.accepts.answer", "reply c-1"),
+        (MsgType::Result, "_client.accepts.reply", "reply c-1"),
+        (Nack, "_client.accepts.reply", "reply c-1"),
     ] {
         assert_eq!(receive(&edge(|_| {}), encoded(kind, to, "1")), expected, "{kind} {to}");
     }
@@ -85,7 +87,7 @@ fn messages_are_routed_by_type_and_path() {
 }
 
 #[test]
-fn unanswerable_and_undecodable_messages_are_dropped() {
+fn unroutable_and_undecodable_messages_are_dropped() {
     let edge = edge(|_| {});
     let mut messages =
         [MsgType::Cmd, MsgType::Cmd, MsgType::Result].map(|k| envelope(k, COUNT, "1"));
@@ -101,7 +103,10 @@ fn unanswerable_and_undecodable_messages_are_dropped() {
     assert_eq!(receive(&edge, denied.encode().unwrap()), "dropped by closed");
     assert_eq!(receive(&edge, "{}"), "dropped by decode");
     let counters = edge.counters();
-    assert_eq!((counters.unroutable, counters.dropped, edge.guards().undecodable), (3, 5, 1));
+    assert_eq!(
+        (counters.unroutable, counters.dropped, edge.guard_counters().undecodable),
+        (3, 5, 1)
+    );
 }
 
 #[test]
@@ -112,11 +117,11 @@ fn requests_in_flight_are_limited_per_realm_and_in_total() {
     assert_eq!(receive(&edge, legacy_command("a", "1")), "request");
     assert_eq!(receive(&edge, legacy_command("b", "1")), RATE_LIMITED);
     // A request counts until its reply has been sent.
-    let reply = edge.reply(first, b"1", at(0)).answer().unwrap();
+    let reply = edge.handle_reply(first, b"1", now_at(0)).into_reply().unwrap();
     assert_eq!(receive(&edge, command("2")), RATE_LIMITED);
     drop(reply);
     assert_eq!(receive(&edge, command("2")), "request");
-    assert_eq!((edge.counters().overloaded, edge.under_way()), (3, (2, 2)));
+    assert_eq!((edge.counters().overloaded, edge.in_flight()), (3, (2, 2)));
 }
 
 #[test]
@@ -129,10 +134,10 @@ fn failed_publish_allows_retry_only_if_undelivered() {
         (ErrorKind::Disconnected, None),
     ] {
         let (edge, request, event) = (edge(|_| {}), command("1"), event(CHANGED, "2", "1"));
-        let unsent = edge.unsent(admit(&edge, &request), error, at(0));
-        assert_eq!(unsent.answer.map(|reply| outcome(reply.bytes())).as_deref(), reply);
+        let failure = edge.request_failed(admit(&edge, &request), error, now_at(0));
+        assert_eq!(failure.reply.map(|reply| outcome(reply.bytes())).as_deref(), reply);
         assert_eq!(edge.pending(), usize::from(reply.is_none()));
-        let Reaction::Tell(admitted) = edge.receive(&event, MX, at(0)) else { panic!() };
+        let Action::ForwardEvent(admitted) = edge.receive(&event, MX, now_at(0)) else { panic!() };
         assert_eq!(edge.event_failed(admitted, error).is_some(), reply.is_some());
         let expected =
             if reply.is_some() { ["request", "event"] } else { ["dropped by replay"; 2] };
@@ -144,10 +149,10 @@ fn failed_publish_allows_retry_only_if_undelivered() {
 fn request_completes_only_once() {
     let (edge, bytes) = (edge(|_| {}), command("1"));
     let request = admit(&edge, &bytes);
-    assert!(edge.reply(request.id, b"1", at(1)).answer().is_some());
-    assert!(matches!(edge.reply(request.id, b"2", at(1)), Replied::Late));
-    assert!(matches!(edge.reply(ReplyId([7; 16]), b"3", at(1)), Replied::Unknown));
-    assert!(edge.unsent(request, ErrorKind::NoResponders, at(2)).answer.is_none());
+    assert!(edge.handle_reply(request.id, b"1", now_at(1)).into_reply().is_some());
+    assert!(matches!(edge.handle_reply(request.id, b"2", now_at(1)), ReplyOutcome::Late));
+    assert!(matches!(edge.handle_reply(ReplyId([7; 16]), b"3", now_at(1)), ReplyOutcome::Unknown));
+    assert!(edge.request_failed(request, ErrorKind::NoResponders, now_at(2)).reply.is_none());
     assert_eq!(receive(&edge, &bytes), "dropped by replay");
     let counters = edge.counters();
     assert_eq!((counters.replied, counters.late_replies, counters.other_replies), (1, 1, 1));
@@ -158,8 +163,8 @@ fn oversized_or_too_deep_reply_becomes_handler_error() {
     let edge = edge(|config| config.limits.max_reply_bytes = 1_000);
     let (large, deep) = (format!("\"{}\"", "x".repeat(1_000)), "[".repeat(128) + &"]".repeat(128));
     for (id, body) in [("1", large), ("2", deep)] {
-        let reply = edge.reply(admit(&edge, &command(id)).id, body.as_bytes(), at(1));
-        assert_eq!(outcome(reply.answer().unwrap().bytes()), HANDLER_ERROR);
+        let reply = edge.handle_reply(admit(&edge, &command(id)).id, body.as_bytes(), now_at(1));
+        assert_eq!(outcome(reply.into_reply().unwrap().bytes()), HANDLER_ERROR);
     }
     assert_eq!(edge.counters().oversized, 1);
 }
@@ -172,8 +177,11 @@ fn loss_notices_are_limited_per_realm() {
     }
     let other = String::from_utf8(event("door.emits.b", "1", "1")).unwrap().replace("shop", "bank");
     assert_eq!([receive(&edge, &other), receive(&edge, &other)], ["event", "dropped by replay"]);
-    assert_eq!((edge.notices().len(), edge.counters().unnoticed), (256 + 1, 400 - 2 - 256));
-    assert!(edge.notices().is_empty());
+    assert_eq!(
+        (edge.take_notices().len(), edge.counters().loss_notifications_failed),
+        (256 + 1, 400 - 2 - 256)
+    );
+    assert!(edge.take_notices().is_empty());
 }
 
 #[test]
@@ -184,5 +192,5 @@ fn denied_sinks_and_events_without_source_get_no_loss_notice() {
     for lost in [event("window.emits.a", "2", "1"), event("_a.emits.b", "2", "1"), without_source] {
         assert_eq!(receive(&edge, lost), "dropped by rate");
     }
-    assert_eq!((edge.notices().len(), edge.counters().unnoticed), (0, 3));
+    assert_eq!((edge.take_notices().len(), edge.counters().loss_notifications_failed), (0, 3));
 }

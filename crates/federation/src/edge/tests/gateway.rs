@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use mesh_core::guard::{Policy, Ruling};
+use mesh_core::guard::{Policy, PolicyDecision};
 use mesh_core::port::{QueueGroup, Subscription};
 use mesh_core::subject::Subject;
 use metrics_util::debugging::{DebugValue, DebuggingRecorder};
@@ -12,7 +12,7 @@ use tokio::sync::Semaphore;
 
 use super::*;
 use crate::lease::{Notice, NoticeKind};
-use crate::{AnswerLimits, Answers};
+use crate::{PendingRequests, RequestLimits};
 
 const CHANGED_TOPIC: &str = "mx/1/acme.com/stock.emits.changed";
 const NOTICE_TOPIC: &str = "mx/1/acme.com/stock.emits.lease-notice";
@@ -43,7 +43,8 @@ async fn subscribes_only_to_its_own_exact_mailboxes() {
     let network = Network::new();
     let raw = || GatewayOptions { legacy_raw_mailbox: true, ..options() };
     let gateway = network.start(config(), raw()).await;
-    let filters: Vec<_> = gateway.status().ears.iter().map(|s| s.filter.to_string()).collect();
+    let filters: Vec<_> =
+        gateway.status().subscriptions.iter().map(|s| s.filter.to_string()).collect();
     let mailboxes = ["public.ingress.acme%2Ecom", "mx/in/1/acme.com/00", "public.ingress.acme.com"];
     assert_eq!(filters, [&mailboxes[..], &["mx/1/acme.com/_reply.*"]].concat());
     assert_eq!(network.backbone.subscriptions(), 3);
@@ -55,17 +56,17 @@ async fn subscribes_only_to_its_own_exact_mailboxes() {
 #[tokio::test]
 async fn failed_start_leaves_no_subscriptions() {
     let network = Network::new();
-    let sharing = Sharing::Group(QueueGroup::new("unsupported").unwrap());
+    let queue_group = QueueGroupMode::Named(QueueGroup::new("unsupported").unwrap());
     let (backbone, local) = (network.backbone.connect(), network.local.connect());
     let result =
-        EdgeGateway::start(config(), backbone, local, GatewayOptions { sharing, ..options() });
+        EdgeGateway::start(config(), backbone, local, GatewayOptions { queue_group, ..options() });
     assert!(matches!(result.await, Err(GatewayError::Transport(_))));
     assert_eq!(network.resources().await, (0, 0, 0));
 }
 
 #[tokio::test]
 async fn requests_complete_out_of_order_or_time_out_without_leaks() {
-    for network in Network::each() {
+    for network in Network::all_variants() {
         let gateway = network.start(config(), options()).await;
         let (mut requests, mut peer) = (network.subscribe(COUNT_TOPIC).await, network.peer().await);
         let idle = network.resources().await;
@@ -80,7 +81,7 @@ async fn requests_complete_out_of_order_or_time_out_without_leaks() {
         assert_eq!(peer.outcome().await, TIMEOUT);
         network.reply(&first, "1").await;
         assert!(peer.try_next().await.is_none());
-        assert_eq!((network.resources().await, gateway.status().under_way), (idle, 0));
+        assert_eq!((network.resources().await, gateway.status().in_flight), (idle, 0));
 
         peer.send(command("3")).await;
         drop((gateway, requests, peer));
@@ -88,7 +89,7 @@ async fn requests_complete_out_of_order_or_time_out_without_leaks() {
     }
 }
 
-/// Case A18.
+/// Timed-out requests must not leak memory, subscriptions or timers.
 #[tokio::test]
 async fn ten_thousand_timeouts_leave_no_state() {
     const REQUESTS: usize = 10_000;
@@ -107,7 +108,10 @@ async fn ten_thousand_timeouts_leave_no_state() {
     network.clock.advance(5 * SECOND).await;
     gateway.edge().in_flight.idle().await;
     let EdgeStatus { pending, realms, counters, .. } = gateway.status();
-    assert_eq!((pending, realms, counters.timed_out, counters.sent), (0, 0, 10_000, 10_000));
+    assert_eq!(
+        (pending, realms, counters.timed_out, counters.replies_sent),
+        (0, 0, 10_000, 10_000)
+    );
     assert_eq!(network.resources().await, idle);
 }
 
@@ -115,12 +119,13 @@ async fn ten_thousand_timeouts_leave_no_state() {
 async fn request_fails_immediately_if_reply_subscription_is_denied() {
     let network = Network::new();
     let local = network.restricted(&[], &["mx/1/acme.com/_reply.*"]);
-    let options = GatewayOptions { replies: ReplyTopics::Each, ..options() };
+    let options =
+        GatewayOptions { reply_subscription: ReplySubscriptionMode::PerRequest, ..options() };
     let gateway = EdgeGateway::start(config(), network.backbone.connect(), local, options).await;
     let mut peer = network.peer().await;
     peer.send(command("1")).await;
     assert_eq!(peer.outcome().await, HANDLER_ERROR);
-    assert_eq!(gateway.unwrap().status().counters.unsent, 1);
+    assert_eq!(gateway.unwrap().status().counters.requests_failed, 1);
 }
 
 #[tokio::test]
@@ -128,7 +133,7 @@ async fn reply_is_retried_until_send_timeout() {
     let network = Network::new();
     let ((gateway, backbone, _), mut peer) = (faulty(&network).await, network.peer().await);
     let _echo = network.serve_echo().await;
-    let state = || (gateway.status().under_way, gateway.status().counters.unsent_answers);
+    let state = || (gateway.status().in_flight, gateway.status().counters.replies_failed);
     backbone.fail(MX.subject(&realm("shop")), ErrorKind::Disconnected);
     peer.send(command("1")).await;
     network.clock.advance(3 * SECOND).await;
@@ -149,8 +154,8 @@ async fn reply_is_not_retried_after_permanent_error() {
         let ((gateway, backbone, _), _echo) = (faulty(&network).await, network.serve_echo().await);
         backbone.fail(MX.subject(&realm("shop")), error);
         network.peer().await.send(command("1")).await;
-        let EdgeStatus { under_way, counters, .. } = gateway.status();
-        assert_eq!((under_way, counters.unsent_answers, counters.oversized), (0, 1, replaced));
+        let EdgeStatus { in_flight, counters, .. } = gateway.status();
+        assert_eq!((in_flight, counters.replies_failed, counters.oversized), (0, 1, replaced));
     }
 }
 
@@ -165,9 +170,9 @@ async fn full_mailbox_does_not_block_other_realms() {
     }
     peer.send(command("1")).await;
     assert_eq!(peer.outcome().await, HANDLER_ERROR);
-    assert_eq!(gateway.status().counters.unsent_answers, 400 - 32);
+    assert_eq!(gateway.status().counters.replies_failed, 400 - 32);
     network.clock.advance(5 * SECOND).await;
-    assert_eq!(gateway.status().counters.unsent_answers, 400);
+    assert_eq!(gateway.status().counters.replies_failed, 400);
 }
 
 #[tokio::test]
@@ -175,9 +180,13 @@ async fn ended_subscription_is_reported_and_restored() {
     let network = Network::new();
     let ((gateway, backbone, _), mut peer) = (faulty(&network).await, network.peer().await);
     backbone.end_subscriptions();
-    settle().await;
+    run_until_idle().await;
     let status = gateway.status();
-    assert!(!status.is_healthy() && status.ears[0].why.is_some() && status.ears[0].ended == 1);
+    assert!(
+        !status.is_healthy()
+            && status.subscriptions[0].last_error.is_some()
+            && status.subscriptions[0].ended == 1
+    );
     network.clock.advance(SECOND).await;
     assert!(gateway.status().is_healthy());
     peer.send(command("1")).await;
@@ -189,9 +198,9 @@ async fn panicking_policy_affects_only_one_message() {
     #[derive(Debug)]
     struct Panicking;
     impl Policy for Panicking {
-        fn rule(&self, inbound: &Inbound<'_>) -> Ruling {
+        fn decide(&self, inbound: &Inbound<'_>) -> PolicyDecision {
             assert_ne!(inbound.msg_id, Some("panic"));
-            Ruling::Allow
+            PolicyDecision::Allow
         }
     }
     let network = Network::new();
@@ -222,21 +231,22 @@ async fn cleanup_reports_metrics_and_frees_replay_entries() {
         values.insert(name.trim().replace("mesh.federation.", ""), value);
     }
     assert_eq!(values["received"], DebugValue::Counter(3));
+    assert_eq!(values["requests forwarded"], DebugValue::Counter(2));
     assert_eq!(values["guard.refused replay"], DebugValue::Counter(1));
-    assert_eq!(values["listening mx/in/1/acme.com/00"], DebugValue::Gauge(1.0.into()));
+    assert_eq!(values["subscription.active mx/in/1/acme.com/00"], DebugValue::Gauge(1.0.into()));
     assert!(matches!(&values["request.duration"], DebugValue::Histogram(all) if all.len() == 2));
 
     network.clock.advance(301 * SECOND).await;
-    assert!(gateway.guards().of("replay").unwrap().figures.contains(&("marks", 0)));
+    assert!(gateway.guard_counters().get("replay").unwrap().metrics.contains(&("entries", 0)));
 }
 
 #[tokio::test]
 async fn reply_is_forwarded_once_to_the_replica_that_sent_the_request() {
     let network = Network::with_wildcards(true, true);
-    let tables = [(); 2].map(|()| Answers::new(AnswerLimits::default()));
+    let tables = [(); 2].map(|()| PendingRequests::new(RequestLimits::default()));
     let mut gateways = Vec::new();
     for table in &tables {
-        let options = GatewayOptions { answers: Some(table.clone()), ..options() };
+        let options = GatewayOptions { pending_requests: Some(table.clone()), ..options() };
         gateways.push(network.start(config(), options).await);
     }
     let sum = |field: fn(EdgeCounters) -> u64| -> u64 {
@@ -248,14 +258,14 @@ async fn reply_is_forwarded_once_to_the_replica_that_sent_the_request() {
         peer.send(encoded(MsgType::Result, COUNT, &n.to_string())).await;
         assert_eq!(poll_now(reply.unwrap()).await, Some(Ok(Ok(json("[1]")))));
     }
-    let forwarded = sum(|c| c.handed_over);
-    assert!(forwarded > 0 && sum(|c| c.taken_over) == forwarded);
+    let forwarded = sum(|c| c.replies_to_replica);
+    assert!(forwarded > 0 && sum(|c| c.replies_from_replica) == forwarded);
     peer.send(encoded(MsgType::Result, COUNT, "unmatched")).await;
-    assert_eq!((sum(|c| c.handed_over), sum(|c| c.unknown_answers)), (forwarded + 1, 1));
+    assert_eq!((sum(|c| c.replies_to_replica), sum(|c| c.replies_unmatched)), (forwarded + 1, 1));
     // A request on the replica subject is not executed.
     network.publish("mx/1/acme.com/_edge.emits.answer", command("1")).await;
-    settle().await;
-    assert_eq!((sum(|c| c.unknown_answers), sum(|c| c.asked)), (3, 0));
+    run_until_idle().await;
+    assert_eq!((sum(|c| c.replies_unmatched), sum(|c| c.requests_forwarded)), (3, 0));
 }
 
 #[tokio::test]
@@ -273,12 +283,12 @@ async fn reply_forwarding_and_loss_notices_can_be_disabled() {
     network.clock.advance(5 * SECOND).await;
     assert_eq!((try_next(&mut published).await, try_next(&mut notices).await), (None, None));
     let counters = gateway.status().counters;
-    assert_eq!((counters.unknown_answers, counters.unnoticed), (1, 1));
+    assert_eq!((counters.replies_unmatched, counters.loss_notifications_failed), (1, 1));
 }
 
 async fn next_notice(notices: &mut Subscription) -> Option<NoticeKind> {
-    let notice = Notice::read(&json(text(&try_next(notices).await?))).unwrap();
-    assert_eq!((notice.source.as_str(), notice.sink.as_str()), ("till.emits.sold", CHANGED));
+    let notice = Notice::parse(&json(text(&try_next(notices).await?))).unwrap();
+    assert_eq!((notice.source.as_str(), notice.sink.as_str()), ("orders.emits.sold", CHANGED));
     Some(notice.kind)
 }
 
@@ -313,12 +323,19 @@ async fn loss_notice_is_sent_after_local_bus_recovers() {
     network.clock.advance(5 * SECOND).await;
     assert_eq!(next_notice(&mut notices).await, Some(NoticeKind::Missed(1)));
     let counters = gateway.status().counters;
-    assert_eq!((counters.untold, counters.notices, counters.unnoticed), (1, 1, 0));
+    assert_eq!(
+        (
+            counters.events_failed,
+            counters.loss_notifications_sent,
+            counters.loss_notifications_failed
+        ),
+        (1, 1, 0)
+    );
 }
 
 #[tokio::test]
 async fn close_completes_requests_until_its_timeout() {
-    for network in Network::each() {
+    for network in Network::all_variants() {
         let gateway = network.start(config(), options()).await;
         let (mut requests, mut peer) = (network.subscribe(COUNT_TOPIC).await, network.peer().await);
         peer.send(command("1")).await;
@@ -329,7 +346,7 @@ async fn close_completes_requests_until_its_timeout() {
             network.reply(&first, "1").await;
             network.clock.advance(SECOND).await;
         });
-        assert_eq!((report.finished, report.given_up, report.abandoned), (1, 1, 0));
+        assert_eq!((report.finished, report.timed_out, report.abandoned), (1, 1, 0));
         assert_eq!([peer.outcome().await, peer.outcome().await], ["1", TIMEOUT]);
         assert!(peer.try_next().await.is_none() && !gateway.status().is_healthy());
         assert_eq!(gateway.close(SECOND).await, EdgeReport::default());
@@ -370,11 +387,11 @@ impl AsyncGuard for Blocking {
         Stage::Security
     }
 
-    async fn check(&self, arrival: &Arrival<'_>, _: Now) -> Verdict {
-        if arrival.inbound().msg_id == Some("slow") {
+    async fn check(&self, incoming: &IncomingMessage<'_>, _: Now) -> GuardResult {
+        if incoming.inbound().msg_id == Some("slow") {
             self.0.acquire().await.unwrap().forget();
         }
-        Verdict::Pass
+        GuardResult::Pass
     }
 }
 
@@ -384,7 +401,7 @@ async fn blocked(
     options: GatewayOptions,
 ) -> (EdgeGateway, Peer, Arc<Semaphore>) {
     let gate = Arc::new(Semaphore::new(0));
-    let rules = EdgeRules::default().waiting(Mode::Enforce, Blocking(Arc::clone(&gate)));
+    let rules = EdgeRules::default().async_guard(Mode::Enforce, Blocking(Arc::clone(&gate)));
     let (gateway, peer) = (network.start(with_rules(rules), options).await, network.peer().await);
     peer.send(event(CHANGED, "slow", "1")).await;
     (gateway, peer, gate)
@@ -400,7 +417,7 @@ async fn events_are_ordered_per_component() {
         peer.send(event(CHANGED, id, body)).await;
     }
     peer.send(event("other.emits.a", "d", "4")).await;
-    assert_eq!(gateway.status().counters.told, 1);
+    assert_eq!(gateway.status().counters.events_forwarded, 1);
     gate.add_permits(1);
     for body in ["1", "2", "3"] {
         assert_eq!(text(&next(&mut events).await), body);
@@ -414,7 +431,7 @@ async fn queued_event_times_out_and_can_be_retried() {
     let mut events = network.subscribe(CHANGED_TOPIC).await;
     peer.send(event(CHANGED, "b", "2")).await;
     network.clock.advance(options().send_timeout).await;
-    assert_eq!(gateway.status().counters.untold, 1);
+    assert_eq!(gateway.status().counters.events_failed, 1);
     gate.add_permits(1);
     peer.send(event(CHANGED, "b", "3")).await;
     for body in ["1", "3"] {
@@ -434,24 +451,30 @@ async fn queued_events_are_bounded_and_block_neither_requests_nor_close() {
         peer.send(command(&n.to_string())).await;
         assert_eq!(peer.outcome().await, "[1]");
     }
-    assert_eq!(gateway.status().counters.untold, 2);
+    assert_eq!(gateway.status().counters.events_failed, 2);
     assert_eq!(gateway.close(Duration::ZERO).await.abandoned, 1 + 8);
     assert_eq!(gateway.status().waiting, 0);
 }
 
 #[tokio::test]
 async fn mailbox_overflow_is_counted_and_reported_to_watches() {
-    let (network, answers) = (Network::new(), Answers::new(AnswerLimits::default()));
+    let (network, pending_requests) =
+        (Network::new(), PendingRequests::new(RequestLimits::default()));
     let gaps = tokio::sync::watch::Sender::default();
-    let _sink = answers.register_sink("watch.emits.event", gaps.clone());
+    let _sink = pending_requests.register_sink("watch.emits.event", gaps.clone());
     let (concurrency, buffer) = (1.try_into().unwrap(), 2.try_into().unwrap());
-    let options = GatewayOptions { concurrency, buffer, answers: Some(answers), ..options() };
+    let options = GatewayOptions {
+        concurrency,
+        buffer,
+        pending_requests: Some(pending_requests),
+        ..options()
+    };
     let (gateway, peer, gate) = blocked(&network, options).await;
     for _ in 0..5 {
         peer.send("{}").await;
     }
     gate.add_permits(1);
-    settle().await;
+    run_until_idle().await;
     assert_eq!(gateway.status().lost(), 3);
     assert!(gaps.borrow().count > 0 && gateway.status().is_healthy());
 }

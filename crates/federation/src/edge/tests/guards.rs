@@ -21,10 +21,10 @@ fn reload_replaces_policy_and_keeps_counters_and_replay_cache() {
     edge.reload(deny()).unwrap();
     assert_eq!(receive(&edge, command("1")), "dropped by replay");
     // A reservation made under the old rules can still be released.
-    assert!(edge.unsent(in_flight, ErrorKind::NoResponders, at(0)).answer.is_some());
+    assert!(edge.request_failed(in_flight, ErrorKind::NoResponders, now_at(0)).reply.is_some());
     assert_eq!(receive(&edge, &bytes), DENIED);
-    let guards = edge.guards();
-    let (policy, replay) = (guards.of("policy").unwrap(), guards.of("replay").unwrap());
+    let guards = edge.guard_counters();
+    let (policy, replay) = (guards.get("policy").unwrap(), guards.get("replay").unwrap());
     assert_eq!((guards.checked, policy.refused, replay.passed), (5, 2, 4));
 }
 
@@ -50,7 +50,7 @@ fn invalid_configuration_is_rejected() {
     assert_eq!(receive(&edge, command("1")), "request");
     let mut config = config();
     config.limits.pending = 0;
-    let error = Edge::new(config, Arc::new(Seeded::new(1))).unwrap_err();
+    let error = Edge::new(config, Arc::new(SeededRandom::new(1))).unwrap_err();
     assert_eq!(error, RulesError::ZeroLimit("pending"));
 }
 
@@ -63,7 +63,10 @@ fn decisions_are_published_with_trace() {
         decisions.next().now_or_never().unwrap().unwrap().unwrap()
     };
     let passed = decide(command("1"));
-    assert_eq!((&passed.outcome, passed.at, passed.mailbox), (&Outcome::Pass, at(0).wall, MX));
+    assert_eq!(
+        (&passed.outcome, passed.time, passed.mailbox),
+        (&Outcome::Pass, now_at(0).wall, MX)
+    );
     assert_eq!(passed.message.as_ref().unwrap().to_path.as_deref(), Some(COUNT));
     assert!(passed.trace.to_string().contains("replay: passed, reserved"));
     for (to, expected) in [("_a.accepts.b", "closed"), (CHANGED, "route")] {
@@ -92,15 +95,15 @@ impl AsyncGuard for Reserving {
         Stage::Replay
     }
 
-    async fn check(&self, arrival: &Arrival<'_>, _: Now) -> Verdict {
-        match arrival.inbound().msg_id {
-            Some("forged") => Verdict::Refuse(Refusal::silent("forged")),
+    async fn check(&self, incoming: &IncomingMessage<'_>, _: Now) -> GuardResult {
+        match incoming.inbound().msg_id {
+            Some("forged") => GuardResult::Refuse(Refusal::silent("forged")),
             Some("panic") => panic!("injected"),
-            _ => Verdict::Reserved(Reservation::new(self.0.fetch_add(1, Ordering::Relaxed))),
+            _ => GuardResult::Reserved(Reservation::new(self.0.fetch_add(1, Ordering::Relaxed))),
         }
     }
 
-    async fn release(&self, _: &Arrival<'_>, _: Reservation) {
+    async fn release(&self, _: &IncomingMessage<'_>, _: Reservation) {
         self.0.fetch_sub(1, Ordering::Relaxed);
     }
 }
@@ -108,26 +111,24 @@ impl AsyncGuard for Reserving {
 /// Returns an edge with a [`Reserving`] guard and limits of one, and the guard's reservation count.
 fn with_async_guard(mode: Mode) -> (Edge, Arc<AtomicU64>) {
     let reserved = Arc::new(AtomicU64::new(0));
-    let rules = EdgeRules::default().waiting(mode, Reserving(Arc::clone(&reserved)));
+    let rules = EdgeRules::default().async_guard(mode, Reserving(Arc::clone(&reserved)));
     let edge = edge(|c| (c.rules, c.limits.pending, c.limits.max_waiting) = (rules, 1, 1));
     (edge, reserved)
 }
 
-fn proceed<'a>(edge: &Edge, bytes: &'a [u8]) -> Reaction<'a> {
-    match edge.receive(bytes, MX, at(0)) {
-        Reaction::Wait(waiting) => {
-            waiting.proceed(edge, &ManualClock::new()).now_or_never().unwrap()
-        }
-        reaction => reaction,
+fn run_guards<'a>(edge: &Edge, bytes: &'a [u8]) -> Action<'a> {
+    match edge.receive(bytes, MX, now_at(0)) {
+        Action::AwaitGuard(check) => check.run(edge, &ManualClock::new()).now_or_never().unwrap(),
+        action => action,
     }
 }
 
 #[test]
 fn async_guard_runs_last_in_its_stage() {
     let (edge, _) = with_async_guard(Mode::Enforce);
-    assert_eq!(summary(proceed(&edge, &command("1"))), "request");
-    assert_eq!(summary(proceed(&edge, &command("1"))), "dropped by replay");
-    let passed: Vec<_> = edge.guards().guards.iter().map(|g| (g.guard, g.passed)).collect();
+    assert_eq!(summary(run_guards(&edge, &command("1"))), "request");
+    assert_eq!(summary(run_guards(&edge, &command("1"))), "dropped by replay");
+    let passed: Vec<_> = edge.guard_counters().guards.iter().map(|g| (g.guard, g.passed)).collect();
     let (before, after) = passed.split_at(3);
     assert_eq!(before, [("addressed", 2), ("expiry", 2), ("relay", 2)]);
     assert_eq!(after, [("replay", 1), ("async", 1), ("rate", 1), ("closed", 1)]);
@@ -136,12 +137,12 @@ fn async_guard_runs_last_in_its_stage() {
 #[test]
 fn async_reservations_are_released_unless_message_is_delivered() {
     let (edge, reserved) = with_async_guard(Mode::Enforce);
-    assert_eq!(summary(proceed(&edge, &encoded(MsgType::Cmd, "_a.accepts.b", "1"))), DENIED);
+    assert_eq!(summary(run_guards(&edge, &encoded(MsgType::Cmd, "_a.accepts.b", "1"))), DENIED);
     let bytes = command("1");
-    let Reaction::Ask(request) = proceed(&edge, &bytes) else { panic!() };
-    assert_eq!(summary(proceed(&edge, &command("2"))), RATE_LIMITED);
+    let Action::ForwardRequest(request) = run_guards(&edge, &bytes) else { panic!() };
+    assert_eq!(summary(run_guards(&edge, &command("2"))), RATE_LIMITED);
     assert_eq!(reserved.load(Ordering::Relaxed), 1);
-    let release = edge.unsent(request, ErrorKind::NoResponders, at(0)).release.unwrap();
+    let release = edge.request_failed(request, ErrorKind::NoResponders, now_at(0)).release.unwrap();
     release.finish().now_or_never().unwrap();
     assert_eq!(reserved.load(Ordering::Relaxed), 0);
 }
@@ -151,19 +152,19 @@ fn async_refusal_or_panic_drops_message_unless_in_shadow_mode() {
     let (edge, _) = with_async_guard(Mode::Enforce);
     // The repeat shows that the replay entry was released.
     for id in ["forged", "forged", "panic"] {
-        assert_eq!(summary(proceed(&edge, &command(id))), "dropped by async");
+        assert_eq!(summary(run_guards(&edge, &command(id))), "dropped by async");
     }
-    assert_eq!(edge.guards().of("async").unwrap().refused, 3);
+    assert_eq!(edge.guard_counters().get("async").unwrap().refused, 3);
     let (edge, _) = with_async_guard(Mode::Shadow);
-    assert_eq!(summary(proceed(&edge, &command("forged"))), "request");
-    assert_eq!(edge.guards().of("async").unwrap().shadow_refused, 1);
+    assert_eq!(summary(run_guards(&edge, &command("forged"))), "request");
+    assert_eq!(edge.guard_counters().get("async").unwrap().shadow_refused, 1);
 }
 
 #[test]
 fn messages_waiting_for_async_guard_are_limited() {
     let ((edge, _), first) = (with_async_guard(Mode::Enforce), command("1"));
-    let waiting = edge.receive(&first, MX, at(0));
+    let check = edge.receive(&first, MX, now_at(0));
     assert_eq!((edge.waiting(), &*receive(&edge, command("2"))), (1, RATE_LIMITED));
-    drop(waiting);
-    assert_eq!(summary(proceed(&edge, &command("2"))), "request");
+    drop(check);
+    assert_eq!(summary(run_guards(&edge, &command("2"))), "request");
 }

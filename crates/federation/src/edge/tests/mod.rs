@@ -5,12 +5,12 @@ mod properties;
 
 use std::sync::Arc;
 
-use mesh_core::guard::{Guard, Inbound, Mode, Now, PrefixDeny, Quota, Refusal, Stage, Verdict};
+use mesh_core::guard::{Guard, GuardResult, Inbound, Mode, Now, PrefixDeny, Quota, Refusal, Stage};
 use mesh_core::mx::{InternalRequest, MailboxKind, MsgType, Party, Profile, decode};
 use mesh_core::port::ErrorKind;
 
 use super::*;
-use crate::Seeded;
+use crate::SeededRandom;
 use crate::test_network::*;
 
 const CHANGED: &str = "stock.emits.changed";
@@ -23,7 +23,7 @@ const TIMEOUT: &str = "MX.EDGE.TIMEOUT";
 fn edge(configure: impl FnOnce(&mut EdgeConfig)) -> Edge {
     let mut config = config();
     configure(&mut config);
-    Edge::new(config, Arc::new(Seeded::new(1))).unwrap()
+    Edge::new(config, Arc::new(SeededRandom::new(1))).unwrap()
 }
 
 /// Returns rules that allow each realm a burst of `burst` messages and one per second.
@@ -33,24 +33,24 @@ fn rate_limited(burst: u32) -> EdgeRules {
     rules
 }
 
-fn summary(reaction: Reaction<'_>) -> String {
-    match reaction {
-        Reaction::Drop(dropped) => format!("dropped by {}", dropped.guard),
-        Reaction::Answer(reply) => outcome(reply.bytes()),
-        Reaction::Ask(_) => "request".to_owned(),
-        Reaction::Tell(_) => "event".to_owned(),
-        Reaction::Settle(reply) => format!("reply {}", reply.correlation_id),
-        Reaction::Wait(_) => "wait".to_owned(),
+fn summary(action: Action<'_>) -> String {
+    match action {
+        Action::Drop(dropped) => format!("dropped by {}", dropped.guard),
+        Action::Reject(reply) => outcome(reply.bytes()),
+        Action::ForwardRequest(_) => "request".to_owned(),
+        Action::ForwardEvent(_) => "event".to_owned(),
+        Action::CompleteRequest(reply) => format!("reply {}", reply.correlation_id),
+        Action::AwaitGuard(_) => "wait".to_owned(),
     }
 }
 
 fn receive(edge: &Edge, bytes: impl AsRef<[u8]>) -> String {
-    summary(edge.receive(bytes.as_ref(), MX, at(0)))
+    summary(edge.receive(bytes.as_ref(), MX, now_at(0)))
 }
 
-fn admit<'a>(edge: &Edge, bytes: &'a [u8]) -> Ask<'a> {
-    match edge.receive(bytes, MX, at(0)) {
-        Reaction::Ask(request) => request,
+fn admit<'a>(edge: &Edge, bytes: &'a [u8]) -> LocalRequest<'a> {
+    match edge.receive(bytes, MX, now_at(0)) {
+        Action::ForwardRequest(request) => request,
         other => panic!("not admitted: {}", summary(other)),
     }
 }
@@ -68,7 +68,7 @@ impl Guard for RefuseAll {
         Stage::Security
     }
 
-    fn check(&self, _: &Inbound<'_>, _: Now) -> Verdict {
-        Verdict::Refuse(Refusal::silent("refused"))
+    fn check(&self, _: &Inbound<'_>, _: Now) -> GuardResult {
+        GuardResult::Refuse(Refusal::silent("refused"))
     }
 }

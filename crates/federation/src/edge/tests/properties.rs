@@ -92,13 +92,13 @@ impl Driver {
             }
             Step::Reply(index, bytes) if !self.requests.is_empty() => {
                 let (id, subject) = index.get(&self.requests).clone();
-                let reply = self.edge.reply(id, bytes, at(self.millis)).answer();
+                let reply = self.edge.handle_reply(id, bytes, now_at(self.millis)).into_reply();
                 reply.map(|reply| self.complete(&reply, Some(&subject))).unwrap_or_default()
             }
             Step::Advance(millis) => {
                 self.millis += millis;
                 let expired: Vec<_> =
-                    std::iter::from_fn(|| self.edge.expire(at(self.millis))).collect();
+                    std::iter::from_fn(|| self.edge.expire(now_at(self.millis))).collect();
                 expired.iter().map(|reply| self.complete(reply, None)).collect()
             }
             _ => String::new(),
@@ -107,25 +107,25 @@ impl Driver {
 
     fn receive(&mut self, bytes: &[u8], mailbox: MailboxKind, error: Option<ErrorKind>) -> String {
         let subject = || mailbox.subject(&realm(&sender(bytes))).to_string();
-        match self.edge.receive(bytes, mailbox, at(self.millis)) {
-            Reaction::Answer(reply) => check_reply(&reply, Some(&subject())),
-            Reaction::Tell(event) => check_local(&event.message),
-            Reaction::Ask(request) => {
+        match self.edge.receive(bytes, mailbox, now_at(self.millis)) {
+            Action::Reject(reply) => check_reply(&reply, Some(&subject())),
+            Action::ForwardEvent(event) => check_local(&event.message),
+            Action::ForwardRequest(request) => {
                 let internal =
                     InternalRequest::decode(request.message.payload(), usize::MAX).unwrap();
                 assert_eq!(internal.reply_to, Topic::internal_reply(self.edge.realm(), request.id));
                 assert_eq!(internal.mx.unwrap().from_realm.as_str(), sender(bytes));
                 self.requests.push((request.id, subject()));
                 let published = check_local(&request.message);
-                let reply =
-                    error.and_then(|e| self.edge.unsent(request, e, at(self.millis)).answer);
+                let reply = error
+                    .and_then(|e| self.edge.request_failed(request, e, now_at(self.millis)).reply);
                 reply.map_or(published, |reply| self.complete(&reply, Some(&subject())))
             }
             other => summary(other),
         }
     }
 
-    fn complete(&mut self, reply: &Outgoing, subject: Option<&str>) -> String {
+    fn complete(&mut self, reply: &OutgoingReply, subject: Option<&str>) -> String {
         self.replies.push(reply.message().subject().to_string());
         check_reply(reply, subject)
     }
@@ -144,7 +144,7 @@ fn sender(bytes: &[u8]) -> String {
     serde_json::from_str(object["fromRealm"].get()).unwrap()
 }
 
-fn check_reply(reply: &Outgoing, subject: Option<&str>) -> String {
+fn check_reply(reply: &OutgoingReply, subject: Option<&str>) -> String {
     let message = reply.message();
     assert!(subject.is_none_or(|subject| subject == message.subject().as_str()));
     assert!(message.reply().is_none() && message.headers().is_empty());
@@ -183,7 +183,7 @@ proptest! {
             driver.step(step);
             prop_assert!(driver.edge.pending() <= 8);
         }
-        prop_assert_eq!((driver.edge.pending(), driver.edge.under_way()), (0, (0, 0)));
+        prop_assert_eq!((driver.edge.pending(), driver.edge.in_flight()), (0, (0, 0)));
         // Every request has exactly one reply.
         let mut expected: Vec<_> = driver.requests.into_iter().map(|(_, subject)| subject).collect();
         expected.sort();
@@ -228,16 +228,16 @@ proptest! {
         let (edge, mut request) = (edge(|_| {}), envelope(MsgType::Cmd, COUNT, "1"));
         request.body = Some(body.clone());
         let request = request.encode().unwrap();
-        if let Reaction::Ask(request) = edge.receive(&request, MX, at(0)) {
+        if let Action::ForwardRequest(request) = edge.receive(&request, MX, now_at(0)) {
             let internal = InternalRequest::decode(request.message.payload(), usize::MAX).unwrap();
             prop_assert_eq!(internal.params.as_str(), body.as_str());
             let wrapped = format!("{{\"ok\":true,\"body\":{}}}", reply.as_str());
-            let sent = edge.reply(request.id, wrapped.as_bytes(), at(0)).answer().unwrap();
+            let sent = edge.handle_reply(request.id, wrapped.as_bytes(), now_at(0)).into_reply().unwrap();
             let fits = RawJson::new(wrapped).is_ok() && reply.fits_inside(1);
             prop_assert_eq!(outcome(sent.bytes()), if fits { reply.as_str() } else { HANDLER_ERROR });
         }
         let event = event(CHANGED, "2", body.as_str());
-        if let Reaction::Tell(event) = edge.receive(&event, MX, at(0)) {
+        if let Action::ForwardEvent(event) = edge.receive(&event, MX, now_at(0)) {
             prop_assert_eq!(text(&event.message), body.as_str());
         }
     }

@@ -1,6 +1,6 @@
 //! The lease commands: replies, ownership, validation, limits and policy.
 
-use mesh_core::guard::{Inbound, Policy, PrefixDeny, Ruling};
+use mesh_core::guard::{Inbound, Policy, PolicyDecision, PrefixDeny};
 use parking_lot::Mutex;
 
 use super::*;
@@ -17,17 +17,17 @@ async fn subscribe_refresh_and_unsubscribe() {
     let again = fixture.request(SUBSCRIBE, shop, STOCK).await.unwrap();
     assert_eq!((&again["id"], &again["expiresAtMs"]), (&first["id"], &(START + 70_000).into()));
     let id = first["id"].as_str().unwrap();
-    let more = format!(r#"{{"id": "{id}", "leaseMs": 120000}}"#);
-    let refreshed = fixture.request(REFRESH, shop, &more).await.unwrap();
+    let body = format!(r#"{{"id": "{id}", "leaseMs": 120000}}"#);
+    let refreshed = fixture.request(REFRESH, shop, &body).await.unwrap();
     assert_eq!(refreshed, serde_json::json!({"id": id, "expiresAtMs": START + 130_000}));
     assert_eq!(fixture.bus.statistics().subscriptions, idle + 1);
     let ended = fixture.request(UNSUBSCRIBE, shop, &by_id(id)).await.unwrap();
     assert_eq!(ended, serde_json::json!({"id": id}));
-    settle().await;
+    run_until_idle().await;
     assert_eq!(fixture.bus.statistics().subscriptions, idle);
     for command in [REFRESH, UNSUBSCRIBE] {
-        let fault = fixture.request(command, shop, &by_id(id)).await.unwrap_err();
-        assert_eq!(fault.code, codes::NOT_FOUND);
+        let error = fixture.request(command, shop, &by_id(id)).await.unwrap_err();
+        assert_eq!(error.code, codes::NOT_FOUND);
     }
     let counts = facade.status().counts;
     assert_eq!(
@@ -43,8 +43,8 @@ async fn expired_lease_notifies_sink_and_stops_forwarding() {
     let idle = fixture.bus.statistics().subscriptions;
     let mut shop = fixture.mailbox("shop", Profile::MxEnv1).await;
     let mut old = fixture.mailbox("old", Profile::Legacy).await;
-    let id = subscribed(&fixture, mx("shop"), STOCK).await;
-    subscribed(&fixture, legacy("old"), STOCK).await;
+    let id = subscribe(&fixture, mx("shop"), STOCK).await;
+    subscribe(&fixture, legacy("old"), STOCK).await;
     fixture.advance(30).await;
     fixture.request(REFRESH, Some(mx("shop")), &by_id(&id)).await.unwrap();
     fixture.advance(30).await;
@@ -64,12 +64,12 @@ async fn expired_lease_notifies_sink_and_stops_forwarding() {
         (received.len(), notices(&received)),
         (1, vec![NoticeKind::Ended(EndReason::Expired)])
     );
-    assert_eq!(Notice::read(&json(&received[0].body)).unwrap().id.to_string(), id);
+    assert_eq!(Notice::parse(&json(&received[0].body)).unwrap().id.to_string(), id);
     assert_eq!(fixture.bus.statistics().subscriptions, idle);
     fixture.emit(SOURCE, "2").await;
     assert!(shop.bodies().await.is_empty());
     let status = facade.status();
-    assert_eq!((status.leases, status.sources, status.waiting_realms), (0, 0, 0));
+    assert_eq!((status.leases, status.sources, status.queued_realms), (0, 0, 0));
     assert_eq!(status.counts.ended, 2);
 }
 
@@ -81,20 +81,20 @@ async fn owner_comes_from_gateway_not_from_body() {
     let mut attacker = fixture.mailbox("attacker", Profile::MxEnv1).await;
     let claims = r#"{"sourcePath": "stock.emits.changed", "sinkPath": "w.emits.s",
         "sinkRealm": "shop", "_mx": {"fromRealm": "shop"}, "fromRealm": "shop"}"#;
-    subscribed(&fixture, mx("attacker"), claims).await;
+    subscribe(&fixture, mx("attacker"), claims).await;
     fixture.emit(SOURCE, "1").await;
     assert_eq!((shop.bodies().await.len(), attacker.bodies().await.len()), (0, 1));
-    let id = subscribed(&fixture, mx("shop"), STOCK).await;
+    let id = subscribe(&fixture, mx("shop"), STOCK).await;
     for command in [REFRESH, UNSUBSCRIBE] {
         let claims = format!(r#"{{"id": "{id}", "_mx": {{"fromRealm": "shop"}}}}"#);
-        let fault = fixture.request(command, Some(mx("attacker")), &claims).await.unwrap_err();
-        assert_eq!(fault.code, codes::NOT_FOUND);
+        let error = fixture.request(command, Some(mx("attacker")), &claims).await.unwrap_err();
+        assert_eq!(error.code, codes::NOT_FOUND);
         // Local callers cannot own leases.
-        let fault = fixture.request(command, None, &by_id(&id)).await.unwrap_err();
-        assert_eq!(fault.code, "MX.EDGE.BAD_REQUEST");
+        let error = fixture.request(command, None, &by_id(&id)).await.unwrap_err();
+        assert_eq!(error.code, "MX.EDGE.BAD_REQUEST");
     }
-    let fault = fixture.request(SUBSCRIBE, None, STOCK).await.unwrap_err();
-    assert_eq!(fault.code, "MX.EDGE.BAD_REQUEST");
+    let error = fixture.request(SUBSCRIBE, None, STOCK).await.unwrap_err();
+    assert_eq!(error.code, "MX.EDGE.BAD_REQUEST");
     assert_eq!(facade.status().leases, 2);
 }
 
@@ -102,10 +102,10 @@ async fn owner_comes_from_gateway_not_from_body() {
 async fn realm_cannot_lease_its_own_events() {
     let fixture = Fixture::new();
     let facade = facade(&fixture).await;
-    let loops = r#"{"sourcePath": "stock.emits.changed", "sinkPath": "stock.emits.changed"}"#;
+    let body = r#"{"sourcePath": "stock.emits.changed", "sinkPath": "stock.emits.changed"}"#;
     for from in [mx("home"), legacy("home")] {
-        let fault = fixture.request(SUBSCRIBE, Some(from), loops).await.unwrap_err();
-        assert_eq!(fault.code, "MX.EDGE.BAD_REQUEST");
+        let error = fixture.request(SUBSCRIBE, Some(from), body).await.unwrap_err();
+        assert_eq!(error.code, "MX.EDGE.BAD_REQUEST");
     }
     assert_eq!((facade.status().leases, facade.status().sources), (0, 0));
 }
@@ -115,7 +115,7 @@ async fn invalid_sources_and_requests_are_rejected() {
     let fixture = Fixture::new();
     let facade = facade(&fixture).await;
     let idle = fixture.bus.statistics().subscriptions;
-    let bad = [
+    let sources = [
         r#""sourcePath": "stock.accepts.count""#,
         r#""sourcePath": "_federation.emits.lease-notice""#,
         r#""sourcePath": "stock._inner.emits.changed""#,
@@ -134,10 +134,10 @@ async fn invalid_sources_and_requests_are_rejected() {
         r#""sourceTopic": "mx/1/home/a.emits.b", "sourcePath": "a.emits.c""#,
         r#""x": 1"#,
     ];
-    for source in bad {
+    for source in sources {
         let body = format!(r#"{{{source}, "sinkPath": "w.emits.s"}}"#);
-        let fault = fixture.request(SUBSCRIBE, Some(mx("shop")), &body).await.unwrap_err();
-        assert_eq!(fault.code, codes::BAD_SOURCE, "{source}: {}", fault.message);
+        let error = fixture.request(SUBSCRIBE, Some(mx("shop")), &body).await.unwrap_err();
+        assert_eq!(error.code, codes::BAD_SOURCE, "{source}: {}", error.message);
     }
     let long = "s".repeat(230);
     let requests = [
@@ -154,8 +154,8 @@ async fn invalid_sources_and_requests_are_rejected() {
         "null".to_owned(),
     ];
     for body in requests {
-        let fault = fixture.request(SUBSCRIBE, Some(mx("shop")), &body).await.unwrap_err();
-        assert_eq!(fault.code, "MX.EDGE.BAD_REQUEST", "{body}: {}", fault.message);
+        let error = fixture.request(SUBSCRIBE, Some(mx("shop")), &body).await.unwrap_err();
+        assert_eq!(error.code, "MX.EDGE.BAD_REQUEST", "{body}: {}", error.message);
     }
     assert_eq!(facade.status().leases, 0);
     assert_eq!(fixture.bus.statistics().subscriptions, idle);
@@ -167,13 +167,13 @@ async fn lease_over_limit_is_refused_without_subscribing() {
     let limits = LeaseLimits { per_realm: 1, total: 2, ..LeaseLimits::default() };
     let facade = start(&fixture, FederationOptions { limits, ..Default::default() }).await;
     let other = r#"{"sourcePath": "stock.emits.sold", "sinkPath": "window.emits.stock"}"#;
-    subscribed(&fixture, mx("shop"), STOCK).await;
-    let fault = fixture.request(SUBSCRIBE, Some(mx("shop")), other).await.unwrap_err();
-    assert_eq!(fault.code, codes::LIMIT);
-    subscribed(&fixture, mx("shop"), STOCK).await;
-    subscribed(&fixture, mx("desk"), STOCK).await;
-    let fault = fixture.request(SUBSCRIBE, Some(mx("third")), STOCK).await.unwrap_err();
-    assert_eq!(fault.code, codes::LIMIT);
+    subscribe(&fixture, mx("shop"), STOCK).await;
+    let error = fixture.request(SUBSCRIBE, Some(mx("shop")), other).await.unwrap_err();
+    assert_eq!(error.code, codes::LIMIT);
+    subscribe(&fixture, mx("shop"), STOCK).await;
+    subscribe(&fixture, mx("bank"), STOCK).await;
+    let error = fixture.request(SUBSCRIBE, Some(mx("third")), STOCK).await.unwrap_err();
+    assert_eq!(error.code, codes::LIMIT);
     assert_eq!((facade.status().leases, facade.status().sources), (2, 1));
 }
 
@@ -183,14 +183,14 @@ async fn concurrent_leases_share_one_source_subscription() {
     let facade = facade(&fixture).await;
     let idle = fixture.bus.statistics().subscriptions;
     let names: Vec<_> = (0..50).map(|n| format!("shop{n}")).collect();
-    let requests = names.iter().map(|name| subscribed(&fixture, mx(name), STOCK));
+    let requests = names.iter().map(|name| subscribe(&fixture, mx(name), STOCK));
     let ids = futures_util::future::join_all(requests).await;
     assert_eq!(fixture.bus.statistics().subscriptions, idle + 1);
-    let ending = names.iter().zip(&ids).map(|(name, id)| async {
+    let unsubscribes = names.iter().zip(&ids).map(|(name, id)| async {
         fixture.request(UNSUBSCRIBE, Some(mx(name)), &by_id(id)).await.unwrap();
     });
-    futures_util::future::join_all(ending).await;
-    settle().await;
+    futures_util::future::join_all(unsubscribes).await;
+    run_until_idle().await;
     assert_eq!(fixture.bus.statistics().subscriptions, idle);
     assert_eq!(facade.status().leases, 0);
 }
@@ -200,7 +200,7 @@ async fn evict_notifies_sink() {
     let fixture = Fixture::new();
     let facade = facade(&fixture).await;
     let mut shop = fixture.mailbox("shop", Profile::MxEnv1).await;
-    let id: LeaseId = subscribed(&fixture, mx("shop"), STOCK).await.parse().unwrap();
+    let id: LeaseId = subscribe(&fixture, mx("shop"), STOCK).await.parse().unwrap();
     assert!(facade.lease(id).is_some());
     assert!(facade.evict(id).await);
     assert!(!facade.evict(id).await);
@@ -217,9 +217,9 @@ async fn close_notifies_sinks_and_drop_releases_resources() {
     let fixture = Fixture::new();
     let first = facade(&fixture).await;
     let mut shop = fixture.mailbox("shop", Profile::MxEnv1).await;
-    subscribed(&fixture, mx("shop"), STOCK).await;
+    subscribe(&fixture, mx("shop"), STOCK).await;
     let report = first.close(Duration::from_secs(5)).await;
-    assert_eq!(report.given_up, 0);
+    assert_eq!(report.discarded, 0);
     let received = shop.drain().await;
     assert_eq!(
         (received.len(), notices(&received)),
@@ -228,11 +228,11 @@ async fn close_notifies_sinks_and_drop_releases_resources() {
     assert_eq!(fixture.bus.statistics().subscriptions, 0);
 
     let second = facade(&fixture).await;
-    subscribed(&fixture, mx("shop"), STOCK).await;
+    subscribe(&fixture, mx("shop"), STOCK).await;
     drop(second);
-    settle().await;
+    run_until_idle().await;
     assert_eq!(fixture.bus.statistics().subscriptions, 0);
-    assert_eq!(fixture.clock.asleep(), 0);
+    assert_eq!(fixture.clock.pending_timers(), 0);
 }
 
 /// A policy that can be replaced at run time.
@@ -240,10 +240,10 @@ async fn close_notifies_sinks_and_drop_releases_resources() {
 struct MutablePolicy(Mutex<Option<PrefixDeny>>);
 
 impl Policy for MutablePolicy {
-    fn rule(&self, inbound: &Inbound<'_>) -> Ruling {
+    fn decide(&self, inbound: &Inbound<'_>) -> PolicyDecision {
         assert!(inbound.from_realm.is_some() && inbound.to_realm == Some("home"));
         let denied = self.0.lock().clone();
-        denied.map_or(Ruling::Allow, |denied| denied.rule(inbound))
+        denied.map_or(PolicyDecision::Allow, |denied| denied.decide(inbound))
     }
 }
 
@@ -254,11 +254,11 @@ async fn policy_applies_to_subscribe_and_refresh() {
     let options = FederationOptions { policy: Some(policy.clone()), ..Default::default() };
     let facade = start(&fixture, options).await;
     let shop = Some(mx("shop"));
-    let id = subscribed(&fixture, mx("shop"), STOCK).await;
+    let id = subscribe(&fixture, mx("shop"), STOCK).await;
     *policy.0.lock() = Some(PrefixDeny::new(["stock"]));
     for (command, body) in [(SUBSCRIBE, STOCK), (REFRESH, &by_id(&id))] {
-        let fault = fixture.request(command, shop, body).await.unwrap_err();
-        assert_eq!(fault.code, "MX.EDGE.POLICY_DENIED", "{command}");
+        let error = fixture.request(command, shop, body).await.unwrap_err();
+        assert_eq!(error.code, "MX.EDGE.POLICY_DENIED", "{command}");
     }
     // Unsubscribing is always allowed.
     fixture.request(UNSUBSCRIBE, shop, &by_id(&id)).await.unwrap();
@@ -275,13 +275,13 @@ async fn review_evicts_leases_that_policy_denies() {
     let options = FederationOptions { policy: Some(policy.clone()), ..Default::default() };
     let facade = start(&fixture, options).await;
     let mut shop = fixture.mailbox("shop", Profile::MxEnv1).await;
-    subscribed(&fixture, mx("shop"), STOCK).await;
+    subscribe(&fixture, mx("shop"), STOCK).await;
     let other = r#"{"sourcePath": "till.emits.opened", "sinkPath": "window.emits.stock"}"#;
-    let other_id = subscribed(&fixture, mx("shop"), other).await;
-    assert_eq!(facade.review().await, 0);
+    let other_id = subscribe(&fixture, mx("shop"), other).await;
+    assert_eq!(facade.reapply_policy().await, 0);
 
     *policy.0.lock() = Some(PrefixDeny::new(["stock"]));
-    assert_eq!(facade.review().await, 1);
+    assert_eq!(facade.reapply_policy().await, 1);
     let received = shop.drain().await;
     assert_eq!(
         (received.len(), notices(&received)),

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use mesh_core::guard::Now;
-use mesh_core::store::{Expected, KeyValue, StoreKey, Written};
+use mesh_core::store::{KeyValue, Precondition, StoreKey, WriteOutcome};
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom as _;
 use rand::{Rng as _, SeedableRng as _};
@@ -18,11 +18,12 @@ async fn start_gateway(
     name: &str,
     store: &(impl KeyValue + Clone + 'static),
 ) -> FederationFacade {
-    let shared = SharedOptions { gateway: Some(name.to_owned()), ..SharedOptions::default() };
+    let failover = FailoverOptions { gateway: Some(name.to_owned()), ..FailoverOptions::default() };
     let store: Arc<dyn KeyValue> = Arc::new(store.clone());
-    let options = FederationOptions { store: Some(store), shared, ..FederationOptions::default() };
+    let options =
+        FederationOptions { store: Some(store), failover, ..FederationOptions::default() };
     let facade = FederationFacade::start(&fixture.host(name), fixture.connect(), options).await;
-    settle().await;
+    run_until_idle().await;
     facade.unwrap()
 }
 
@@ -33,10 +34,10 @@ async fn leases_survive_kill_and_restart() {
     let first = start_gateway(&fixture, "g1", &store).await;
     let mut shop = fixture.mailbox("shop", Profile::MxEnv1).await;
     let mut old = fixture.mailbox("old", Profile::Legacy).await;
-    let id = subscribed(&fixture, mx("shop"), STOCK).await;
-    subscribed(&fixture, legacy("old"), STOCK).await;
+    let id = subscribe(&fixture, mx("shop"), STOCK).await;
+    subscribe(&fixture, legacy("old"), STOCK).await;
     drop(first);
-    settle().await;
+    run_until_idle().await;
     fixture.emit(SOURCE, "\"lost\"").await;
     // With the same name it resumes immediately and reports a possible gap.
     let second = start_gateway(&fixture, "g1", &store).await;
@@ -50,7 +51,7 @@ async fn leases_survive_kill_and_restart() {
     fixture.advance(30).await;
     assert_eq!(notices(&old.drain().await), [NoticeKind::Ended(EndReason::Expired)]);
     assert_eq!(second.status().leases, 1);
-    assert_eq!(second.status().counts.adopted, 2);
+    assert_eq!(second.status().counts.restored, 2);
 }
 
 #[tokio::test]
@@ -59,7 +60,7 @@ async fn expiry_during_downtime_is_reported_by_next_gateway() {
     let store = fixture.store();
     let first = start_gateway(&fixture, "g1", &store).await;
     let mut shop = fixture.mailbox("shop", Profile::MxEnv1).await;
-    subscribed(&fixture, mx("shop"), STOCK).await;
+    subscribe(&fixture, mx("shop"), STOCK).await;
     first.close(Duration::from_secs(1)).await;
     assert_eq!(shop.drain().await, []);
     fixture.advance(600).await;
@@ -70,15 +71,15 @@ async fn expiry_during_downtime_is_reported_by_next_gateway() {
 }
 
 #[tokio::test]
-async fn close_hands_over_immediately() {
+async fn close_causes_immediate_failover() {
     let fixture = Fixture::new();
     let store = fixture.store();
     let one = start_gateway(&fixture, "g1", &store).await;
     let mut shop = fixture.mailbox("shop", Profile::MxEnv1).await;
-    subscribed(&fixture, mx("shop"), STOCK).await;
+    subscribe(&fixture, mx("shop"), STOCK).await;
     let two = start_gateway(&fixture, "g2", &store).await;
     one.close(Duration::from_secs(1)).await;
-    settle().await;
+    run_until_idle().await;
     fixture.emit(SOURCE, "1").await;
     let received = shop.drain().await;
     assert_eq!(notices(&received), [NoticeKind::Missed(0)]);
@@ -90,7 +91,7 @@ async fn close_hands_over_immediately() {
 async fn invalid_records_are_counted_and_skipped() {
     let fixture = Fixture::new();
     let store = fixture.store();
-    let good = request(SOURCE, "shop").id();
+    let valid = request(SOURCE, "shop").id();
     let record = |source: &str, sink: &str, version: u8| {
         format!(
             r#"{{"v":{version},"sourcePath":"{source}","sinkRealm":"shop","sinkPath":"{sink}",
@@ -101,27 +102,27 @@ async fn invalid_records_are_counted_and_skipped() {
     let hidden = "_inner.emits.secret";
     let command = "stock.accepts.count";
     let entries = [
-        (good.to_string(), record(SOURCE, "window.emits.stock", 1)),
-        (id("a.emits.b"), "no json".to_owned()),
+        (valid.to_string(), record(SOURCE, "window.emits.stock", 1)),
+        (id("a.emits.b"), "not json".to_owned()),
         (id("a.emits.c"), record("a.emits.c", "window.emits.stock", 2)),
         (id(hidden), record(hidden, "window.emits.stock", 1)),
         (id(command), record(command, "window.emits.stock", 1)),
         (id("a.emits.d"), record(SOURCE, "window.emits.stock", 1)),
         (id("a.emits.e"), record("a.emits.e", "window.accepts.stock", 1)),
-        ("elsewhere".to_owned(), "{}".to_owned()),
+        ("invalid-id".to_owned(), "{}".to_owned()),
     ];
     for (id, value) in entries {
         let key = StoreKey::new(format!("lease.{id}")).unwrap();
         let day = Duration::from_secs(86_400);
-        let written = store.write(&key, value.into(), day, Expected::Any).await.unwrap();
-        assert!(matches!(written, Written::Done(_)));
+        let written = store.write(&key, value.into(), day, Precondition::Any).await.unwrap();
+        assert!(matches!(written, WriteOutcome::Done(_)));
     }
     let facade = start_gateway(&fixture, "g1", &store).await;
     let status = facade.status();
-    assert_eq!((status.leases, status.sources, status.counts.unreadable), (1, 1, 7));
+    assert_eq!((status.leases, status.sources, status.counts.invalid_records), (1, 1, 7));
     // The stored expiry is capped at the maximum duration.
-    let now = Now::of(&fixture.clock);
-    assert_eq!(facade.lease(good).unwrap().expires_at(now).as_millis(), START + 3_600_000);
+    let now = Now::from_clock(&fixture.clock);
+    assert_eq!(facade.lease(valid).unwrap().expires_at(now).as_millis(), START + 3_600_000);
     // Subscribing replaces an invalid record.
     let body = r#"{"sourcePath": "a.emits.b", "sinkPath": "window.emits.stock"}"#;
     fixture.request(SUBSCRIBE, Some(mx("shop")), body).await.unwrap();
@@ -133,23 +134,23 @@ async fn drop_stops_all_tasks() {
     let fixture = Fixture::new();
     let store = fixture.store();
     let one = start_gateway(&fixture, "g1", &store).await;
-    subscribed(&fixture, mx("shop"), STOCK).await;
+    subscribe(&fixture, mx("shop"), STOCK).await;
     drop(one);
-    settle().await;
-    assert_eq!((fixture.bus.statistics().subscriptions, fixture.clock.asleep()), (0, 0));
+    run_until_idle().await;
+    assert_eq!((fixture.bus.statistics().subscriptions, fixture.clock.pending_timers()), (0, 0));
 }
 
 #[tokio::test]
 async fn only_the_active_gateway_serves_commands_and_forwards() {
     let fixture = Fixture::new();
     let store: Arc<dyn KeyValue> = Arc::new(fixture.store());
-    // Gateways without a name must not mistake each other for a previous run of themselves.
+    // Gateways without a name must not confuse each other with a previous run of themselves.
     let options = FederationOptions { store: Some(store), ..FederationOptions::default() };
     let active = start(&fixture, options.clone()).await;
     let standby = start(&fixture, options).await;
     let mut shop = fixture.mailbox("shop", Profile::MxEnv1).await;
     for _ in 0..10 {
-        subscribed(&fixture, mx("shop"), STOCK).await;
+        subscribe(&fixture, mx("shop"), STOCK).await;
         fixture.emit(SOURCE, "1").await;
         assert_eq!(shop.bodies().await, ["1"]);
         fixture.advance(20).await;
@@ -164,7 +165,7 @@ async fn one_standby_takes_over_from_a_killed_gateway() {
     let store = fixture.store();
     let one = start_gateway(&fixture, "g1", &store).await;
     let mut shop = fixture.mailbox("shop", Profile::MxEnv1).await;
-    let id = subscribed(&fixture, mx("shop"), STOCK).await;
+    let id = subscribe(&fixture, mx("shop"), STOCK).await;
     let two = start_gateway(&fixture, "g2", &store).await;
     let three = start_gateway(&fixture, "g3", &store).await;
     drop(one);
@@ -172,7 +173,7 @@ async fn one_standby_takes_over_from_a_killed_gateway() {
     fixture.emit(SOURCE, "1").await;
     let received = shop.drain().await;
     assert_eq!((notices(&received), events(&received)), (vec![NoticeKind::Missed(0)], vec!["1"]));
-    assert_eq!(two.status().counts.adopted + three.status().counts.adopted, 1);
+    assert_eq!(two.status().counts.restored + three.status().counts.restored, 1);
     fixture.request(UNSUBSCRIBE, Some(mx("shop")), &by_id(&id)).await.unwrap();
     assert_eq!(store.usage().entries, 1, "only the lock is left");
 }
@@ -184,7 +185,7 @@ async fn partitioned_gateway_stops_before_another_takes_over() {
     let partitioned = FaultyStore::new(&store);
     let mut shop = fixture.mailbox("shop", Profile::MxEnv1).await;
     let one = start_gateway(&fixture, "g1", &partitioned).await;
-    subscribed(&fixture, mx("shop"), LONG_LEASE).await;
+    subscribe(&fixture, mx("shop"), LONG_LEASE).await;
     let two = start_gateway(&fixture, "g2", &store).await;
     // The gateway cannot notice the outage, because its renewal never returns.
     partitioned.set(StoreMode::Hangs);
@@ -205,13 +206,13 @@ async fn store_outage_refuses_commands_and_is_reported_after_recovery() {
     let store = FaultyStore::new(&fixture.store());
     let facade = start_gateway(&fixture, "g1", &store).await;
     let mut shop = fixture.mailbox("shop", Profile::MxEnv1).await;
-    subscribed(&fixture, mx("shop"), LONG_LEASE).await;
+    subscribe(&fixture, mx("shop"), LONG_LEASE).await;
     store.set(StoreMode::Unavailable);
     // First while the lock is still valid, then after it has expired.
     for (seconds, leases) in [(0, 1), (20, 0)] {
         fixture.advance(seconds).await;
-        let fault = fixture.request(SUBSCRIBE, Some(mx("other")), STOCK).await.unwrap_err();
-        assert_eq!((&*fault.code, facade.status().leases), (codes::UNAVAILABLE, leases));
+        let error = fixture.request(SUBSCRIBE, Some(mx("other")), STOCK).await.unwrap_err();
+        assert_eq!((&*error.code, facade.status().leases), (codes::UNAVAILABLE, leases));
     }
     store.set(StoreMode::Available);
     fixture.advance(5).await;
@@ -234,7 +235,7 @@ struct Sink {
 struct Scenario {
     fixture: Fixture,
     rng: StdRng,
-    store: crate::InMemoryState,
+    store: crate::MemoryKv,
     gateways: BTreeMap<&'static str, (FederationFacade, FaultyStore)>,
     sinks: Vec<Sink>,
     next_event: u32,
@@ -264,7 +265,7 @@ impl Scenario {
                     store.set(StoreMode::Unavailable);
                 }
             }
-            _ => self.heal(),
+            _ => self.restore_stores(),
         }
         self.check().await;
     }
@@ -275,7 +276,7 @@ impl Scenario {
         self.gateways.insert(name, (start_gateway(&self.fixture, name, &store).await, store));
     }
 
-    fn heal(&self) {
+    fn restore_stores(&self) {
         self.gateways.values().for_each(|(_, store)| store.set(StoreMode::Available));
     }
 
@@ -291,7 +292,7 @@ impl Scenario {
             biased;
             reply = self.fixture.request(command, Some(mx(sink.name)), &body) => reply,
             // No gateway serves the command.
-            () = settle() => return,
+            () = run_until_idle() => return,
         };
         let Ok(reply) = reply else { return };
         if sink.id.is_none() {
@@ -305,7 +306,7 @@ impl Scenario {
             for event in sink.mailbox.drain().await {
                 let name = sink.name;
                 assert!(sink.id.is_some(), "{name} has no lease: {event:?}");
-                match Notice::read(&json(&event.body)).map(|notice| notice.kind) {
+                match Notice::parse(&json(&event.body)).map(|notice| notice.kind) {
                     Some(NoticeKind::Missed(_)) => sink.notified = true,
                     Some(NoticeKind::Ended(reason)) => {
                         assert_eq!(reason, EndReason::Expired);
@@ -343,7 +344,7 @@ async fn random_failures_cause_no_duplicates_or_unreported_gaps() {
             scenario.step().await;
         }
         // After recovery, every remaining lease expires and its sink is notified.
-        scenario.heal();
+        scenario.restore_stores();
         scenario.start("g4").await;
         for _ in 0..20 {
             scenario.fixture.advance(5).await;
@@ -351,9 +352,7 @@ async fn random_failures_cause_no_duplicates_or_unreported_gaps() {
         scenario.check().await;
         assert!(scenario.sinks.iter().all(|sink| sink.id.is_none()));
         let statuses = scenario.gateways.values().map(|(facade, _)| facade.status());
-        assert!(
-            statuses.clone().all(|status| status.leases + status.sources + status.waiting == 0)
-        );
+        assert!(statuses.clone().all(|status| status.leases + status.sources + status.queued == 0));
         assert_eq!(statuses.filter(|status| status.forwarding).count(), 1);
     }
 }

@@ -12,11 +12,11 @@ async fn event_reaches_each_sink_in_its_profile_with_exact_body() {
     let _facade = facade(&fixture).await;
     let mut new = fixture.mailbox("shop", Profile::MxEnv1).await;
     let mut old = fixture.mailbox("old.example", Profile::Legacy).await;
-    subscribed(&fixture, mx("shop"), STOCK).await;
+    subscribe(&fixture, mx("shop"), STOCK).await;
     let other =
         r#"{"sourceTopic": "mx/1/home/stock.emits.changed", "sinkPath": "door.emits.stock"}"#;
-    subscribed(&fixture, mx("shop"), other).await;
-    subscribed(&fixture, legacy("old.example"), STOCK).await;
+    subscribe(&fixture, mx("shop"), other).await;
+    subscribe(&fixture, legacy("old.example"), STOCK).await;
     let body = r#"{"n": 1e400, "a" :1.0,"m":12345678901234567890123}"#;
     fixture.emit(SOURCE, body).await;
     let mut received = new.drain().await;
@@ -51,7 +51,7 @@ async fn events_keep_their_order() {
     let fixture = Fixture::new();
     let _facade = facade(&fixture).await;
     let mut shop = fixture.mailbox("shop", Profile::MxEnv1).await;
-    subscribed(&fixture, mx("shop"), STOCK).await;
+    subscribe(&fixture, mx("shop"), STOCK).await;
     for n in 0..300 {
         fixture.emit(SOURCE, &n.to_string()).await;
     }
@@ -65,8 +65,8 @@ async fn trace_id_is_forwarded_in_mxenv1_only() {
     let _facade = facade(&fixture).await;
     let mut new = fixture.mailbox("shop", Profile::MxEnv1).await;
     let mut old = fixture.mailbox("old", Profile::Legacy).await;
-    subscribed(&fixture, mx("shop"), STOCK).await;
-    subscribed(&fixture, legacy("old"), STOCK).await;
+    subscribe(&fixture, mx("shop"), STOCK).await;
+    subscribe(&fixture, legacy("old"), STOCK).await;
     let trace = "4bf92f3577b34da6a3ce929d0e0e4736";
     let parent = format!("00-{trace}-00f067aa0ba902b7-01");
     fixture.emit_with(SOURCE, "1", ("traceparent", &parent)).await;
@@ -95,15 +95,15 @@ async fn slow_sink_is_isolated_and_notified_of_missed_events() {
     let facade = start_on(&fixture, backbone.connection(), outbox).await;
     let mut slow = fixture.mailbox("slow", Profile::MxEnv1).await;
     let mut fast = fixture.mailbox("fast", Profile::MxEnv1).await;
-    subscribed(&fixture, mx("slow"), STOCK).await;
-    subscribed(&fixture, mx("fast"), STOCK).await;
+    subscribe(&fixture, mx("slow"), STOCK).await;
+    subscribe(&fixture, mx("fast"), STOCK).await;
     for n in 0..10 {
         fixture.emit(SOURCE, &n.to_string()).await;
     }
     assert_eq!(fast.bodies().await.len(), 10);
     assert_eq!(slow.bodies().await.len(), 0);
     let status = facade.status();
-    assert_eq!((status.waiting, status.waiting_realms, status.counts.queue_full), (4, 1, 7));
+    assert_eq!((status.queued, status.queued_realms, status.counts.queue_full), (4, 1, 7));
     backbone.unblock();
     let received = slow.drain().await;
     assert_eq!(events(&received), ["0", "1", "2"]);
@@ -112,7 +112,7 @@ async fn slow_sink_is_isolated_and_notified_of_missed_events() {
     fixture.emit(SOURCE, "10").await;
     assert_eq!(slow.bodies().await, ["10"]);
     let status = facade.status();
-    assert_eq!((status.waiting, status.counts.forwarded, status.counts.notices), (0, 15, 1));
+    assert_eq!((status.queued, status.counts.forwarded, status.counts.notices), (0, 15, 1));
 }
 
 #[tokio::test]
@@ -123,8 +123,8 @@ async fn slow_sink_cannot_use_the_whole_byte_limit() {
     let outbox = OutboxLimits { bytes: 4_000, bytes_per_realm: 1_000, ..OutboxLimits::default() };
     let facade = start_on(&fixture, backbone.connection(), outbox).await;
     let mut fast = fixture.mailbox("fast", Profile::MxEnv1).await;
-    subscribed(&fixture, mx("slow"), STOCK).await;
-    subscribed(&fixture, mx("fast"), STOCK).await;
+    subscribe(&fixture, mx("slow"), STOCK).await;
+    subscribe(&fixture, mx("fast"), STOCK).await;
     let large = format!("\"{}\"", "x".repeat(498));
     let mut count = 0;
     for _ in 0..20 {
@@ -139,11 +139,11 @@ async fn slow_sink_cannot_use_the_whole_byte_limit() {
 async fn denied_sink_does_not_affect_others() {
     let fixture = Fixture::new();
     let backbone = FaultyTransport::new(fixture.connect());
-    backbone.fail(mailbox("barred", Profile::MxEnv1), ErrorKind::Denied);
+    backbone.fail(mailbox("denied", Profile::MxEnv1), ErrorKind::Denied);
     let facade = start_on(&fixture, backbone.connection(), OutboxLimits::default()).await;
     let mut fast = fixture.mailbox("fast", Profile::MxEnv1).await;
-    subscribed(&fixture, mx("barred"), STOCK).await;
-    subscribed(&fixture, mx("fast"), STOCK).await;
+    subscribe(&fixture, mx("denied"), STOCK).await;
+    subscribe(&fixture, mx("fast"), STOCK).await;
     for n in 0..5 {
         fixture.emit(SOURCE, &n.to_string()).await;
     }
@@ -152,7 +152,7 @@ async fn denied_sink_does_not_affect_others() {
     assert_eq!((counts.forwarded, counts.undelivered), (5, 5));
     // The notices fail for the same reason.
     assert_eq!((counts.notices, counts.notices_lost), (0, 5));
-    assert_eq!(facade.status().waiting, 0);
+    assert_eq!(facade.status().queued, 0);
 }
 
 #[tokio::test]
@@ -161,15 +161,15 @@ async fn publish_is_retried_until_the_deadline() {
     let backbone = FaultyTransport::new(fixture.connect());
     backbone.fail(mailbox("shop", Profile::MxEnv1), ErrorKind::Disconnected);
     let facade = start_on(&fixture, backbone.connection(), OutboxLimits::default()).await;
-    subscribed(&fixture, mx("shop"), STOCK).await;
+    subscribe(&fixture, mx("shop"), STOCK).await;
     fixture.emit(SOURCE, "1").await;
     fixture.advance(20).await;
-    assert_eq!((facade.status().waiting, facade.status().counts.undelivered), (1, 0));
+    assert_eq!((facade.status().queued, facade.status().counts.undelivered), (1, 0));
     fixture.advance(20).await;
     assert_eq!(facade.status().counts.undelivered, 1);
     // A `missed` notice is being retried, and `close` adds an `ended` notice.
     let report = facade.close(Duration::ZERO).await;
-    assert_eq!(report.given_up, 2);
+    assert_eq!(report.discarded, 2);
 }
 
 #[tokio::test]
@@ -178,9 +178,9 @@ async fn invalid_and_oversized_events_are_reported() {
     let outbox = OutboxLimits { bytes: 1_000, ..OutboxLimits::default() };
     let facade = start_on(&fixture, fixture.connect(), outbox).await;
     let mut shop = fixture.mailbox("shop", Profile::MxEnv1).await;
-    subscribed(&fixture, mx("shop"), STOCK).await;
+    subscribe(&fixture, mx("shop"), STOCK).await;
     let deep = format!("{}{}", "[".repeat(128), "]".repeat(128));
-    for body in ["no json", r#""\ud800""#, &deep, &format!("\"{}\"", "x".repeat(1_000))] {
+    for body in ["not json", r#""\ud800""#, &deep, &format!("\"{}\"", "x".repeat(1_000))] {
         fixture.emit(SOURCE, body).await;
         let received = shop.drain().await;
         assert_eq!(
@@ -190,11 +190,11 @@ async fn invalid_and_oversized_events_are_reported() {
         );
     }
     let counts = facade.status().counts;
-    assert_eq!((counts.unusable, counts.queue_full), (3, 1));
-    let room = format!("\"{}\"", "x".repeat(900));
-    fixture.emit(SOURCE, &room).await;
-    fixture.emit(SOURCE, &room).await;
-    assert_eq!(shop.bodies().await, [room.clone(), room]);
+    assert_eq!((counts.invalid_events, counts.queue_full), (3, 1));
+    let within_limit = format!("\"{}\"", "x".repeat(900));
+    fixture.emit(SOURCE, &within_limit).await;
+    fixture.emit(SOURCE, &within_limit).await;
+    assert_eq!(shop.bodies().await, [within_limit.clone(), within_limit]);
 }
 
 #[tokio::test]
@@ -202,19 +202,21 @@ async fn revoked_source_ends_its_leases() {
     let fixture = Fixture::new();
     let facade = start_on(&fixture, fixture.connect(), OutboxLimits::default()).await;
     let mut shop = fixture.mailbox("shop", Profile::MxEnv1).await;
-    subscribed(&fixture, mx("shop"), STOCK).await;
+    subscribe(&fixture, mx("shop"), STOCK).await;
     let topic = Filter::new("mx/1/home/stock.emits.changed").unwrap();
-    let but =
-        Permissions { subscribe: Rules::everything().except([topic]), ..Permissions::everything() };
-    fixture.bus.set_permissions(&gateway("g1"), &but);
+    let restricted = Permissions {
+        subscribe: Rules::allow_all().with_denied([topic]),
+        ..Permissions::allow_all()
+    };
+    fixture.bus.set_permissions(&gateway("g1"), &restricted);
     let received = shop.drain().await;
     assert_eq!(notices(&received), [NoticeKind::Ended(EndReason::SourceGone)]);
     let status = facade.status();
     assert_eq!((status.leases, status.sources), (0, 0));
     // A new subscription fails immediately.
-    let fault = fixture.request(SUBSCRIBE, Some(mx("shop")), STOCK).await.unwrap_err();
-    assert_eq!(fault.code, codes::UNAVAILABLE);
-    settle().await;
+    let error = fixture.request(SUBSCRIBE, Some(mx("shop")), STOCK).await.unwrap_err();
+    assert_eq!(error.code, codes::UNAVAILABLE);
+    run_until_idle().await;
     assert_eq!((facade.status().leases, facade.status().sources), (0, 0));
 }
 
@@ -227,9 +229,9 @@ async fn source_interruption_is_reported() {
     let options = FederationOptions::default();
     let facade = FederationFacade::start(&host, fixture.connect(), options).await.unwrap();
     let mut shop = fixture.mailbox("shop", Profile::MxEnv1).await;
-    subscribed(&fixture, mx("shop"), STOCK).await;
+    subscribe(&fixture, mx("shop"), STOCK).await;
     local.end_subscriptions();
-    settle().await;
+    run_until_idle().await;
     fixture.emit(SOURCE, "0").await;
     fixture.advance(1).await;
     let received = shop.drain().await;
@@ -247,13 +249,13 @@ async fn source_buffer_overflow_is_reported() {
     let facade =
         FederationFacade::start(&fixture.host("g1"), fixture.connect(), options).await.unwrap();
     let mut shop = fixture.mailbox("shop", Profile::MxEnv1).await;
-    subscribed(&fixture, mx("shop"), STOCK).await;
-    let inside = fixture.bus.connect(gateway("quick"), Permissions::everything()).unwrap();
+    subscribe(&fixture, mx("shop"), STOCK).await;
+    let publisher = fixture.bus.connect(gateway("publisher"), Permissions::allow_all()).unwrap();
     let topic = mesh_core::mx::Topic::internal(&realm("home"), &path(SOURCE)).unwrap();
     for n in 0..50_u32 {
         let message = mesh_core::message::Message::new(topic.clone(), n.to_string());
         // Publishes without yielding to the facade.
-        futures_util::FutureExt::now_or_never(publish(&inside, message));
+        futures_util::FutureExt::now_or_never(publish(&publisher, message));
     }
     let received = shop.drain().await;
     let missed: u64 = notices(&received)

@@ -27,7 +27,7 @@ async fn facade(fixture: &Fixture) -> FederationFacade {
     start(fixture, FederationOptions::default()).await
 }
 
-async fn subscribed(fixture: &Fixture, from: Caller<'_>, body: &str) -> String {
+async fn subscribe(fixture: &Fixture, from: Caller<'_>, body: &str) -> String {
     let reply = fixture.request(SUBSCRIBE, Some(from), body).await.unwrap();
     reply["id"].as_str().unwrap().to_owned()
 }
@@ -37,13 +37,13 @@ fn by_id(id: &str) -> String {
 }
 
 /// Returns the notices among the received events.
-fn notices(received: &[Received]) -> Vec<NoticeKind> {
+fn notices(received: &[ReceivedEvent]) -> Vec<NoticeKind> {
     let notices = received.iter().filter(|event| event.path == "window.emits.lease-notice");
-    notices.map(|event| Notice::read(&json(&event.body)).unwrap().kind).collect()
+    notices.map(|event| Notice::parse(&json(&event.body)).unwrap().kind).collect()
 }
 
 /// Returns the bodies of the forwarded events.
-fn events(received: &[Received]) -> Vec<&str> {
+fn events(received: &[ReceivedEvent]) -> Vec<&str> {
     let events = received.iter().filter(|event| event.path == "window.emits.stock");
     events.map(|event| &*event.body).collect()
 }
@@ -54,6 +54,6 @@ fn request(source: &str, sink_realm: &str) -> LeaseRequest {
         sink_realm: realm(sink_realm),
         sink_path: path("window.emits.stock"),
         profile: Profile::MxEnv1,
-        lease: None,
+        duration: None,
     }
 }

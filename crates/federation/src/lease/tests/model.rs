@@ -12,7 +12,7 @@ const REALMS: &[&str] = &["acme", "shop.example", "tab"];
 const SINKS: &[&str] = &["x.emits.e", "y.emits.e"];
 const LIMITS: LeaseLimits = LeaseLimits {
     lifetime: Duration::from_secs(6),
-    longest: Duration::from_secs(10),
+    max_lifetime: Duration::from_secs(10),
     per_realm: 3,
     total: 7,
     sources: 3,
@@ -39,7 +39,7 @@ fn step() -> impl Strategy<Value = Step> {
         |(source, sink_realm, sink, profile, seconds)| LeaseRequest {
             sink_path: path(sink),
             profile,
-            lease: duration(seconds),
+            duration: duration(seconds),
             ..request(source, sink_realm)
         },
     );
@@ -63,12 +63,12 @@ struct Model {
 
 impl Model {
     fn deadline(&self, requested: Option<Duration>) -> u64 {
-        let duration = requested.unwrap_or(LIMITS.lifetime).min(LIMITS.longest);
+        let duration = requested.unwrap_or(LIMITS.lifetime).min(LIMITS.max_lifetime);
         u64::from(self.now) + duration.as_secs() * 1_000
     }
 
     fn is_live(&self, lease: &Lease) -> bool {
-        lease.ends > u64::from(self.now)
+        lease.expiry_ms > u64::from(self.now)
     }
 
     /// Returns the ID of an existing lease or, occasionally, an unknown ID.
@@ -79,11 +79,12 @@ impl Model {
 
     fn grant(&mut self, request: &LeaseRequest) -> Result<Lease, LeaseRefusal> {
         let id = request.id();
-        let LeaseRequest { source, sink_realm, sink_path, profile, lease } = request.clone();
-        let previous = self.leases.get(&id).map(|lease| lease.ends);
+        let LeaseRequest { source, sink_realm, sink_path, profile, duration } = request.clone();
+        let previous = self.leases.get(&id).map(|duration| duration.expiry_ms);
         if previous.is_none() {
-            let in_realm = self.leases.values().filter(|lease| lease.sink_realm == sink_realm);
-            let sources = self.leases.values().map(|lease| lease.source.as_str());
+            let in_realm =
+                self.leases.values().filter(|duration| duration.sink_realm == sink_realm);
+            let sources = self.leases.values().map(|duration| duration.source.as_str());
             if in_realm.count() >= LIMITS.per_realm {
                 return Err(LeaseRefusal::RealmFull);
             }
@@ -94,10 +95,10 @@ impl Model {
                 return Err(LeaseRefusal::SourcesFull);
             }
         }
-        let ends = self.deadline(lease).max(previous.unwrap_or(0));
-        let lease = Lease { source, sink_realm, sink_path, profile, ends };
-        self.leases.insert(id, lease.clone());
-        Ok(lease)
+        let expiry_ms = self.deadline(duration).max(previous.unwrap_or(0));
+        let duration = Lease { source, sink_realm, sink_path, profile, expiry_ms };
+        self.leases.insert(id, duration.clone());
+        Ok(duration)
     }
 
     fn refresh(
@@ -108,8 +109,8 @@ impl Model {
     ) -> Result<Lease, LeaseRefusal> {
         let (deadline, now) = (self.deadline(requested), u64::from(self.now));
         match self.leases.get_mut(&id) {
-            Some(lease) if lease.sink_realm.as_str() == caller && lease.ends > now => {
-                lease.ends = lease.ends.max(deadline);
+            Some(lease) if lease.sink_realm.as_str() == caller && lease.expiry_ms > now => {
+                lease.expiry_ms = lease.expiry_ms.max(deadline);
                 Ok(lease.clone())
             }
             _ => Err(LeaseRefusal::NotFound),
@@ -138,7 +139,7 @@ fn check_against_model(steps: &[Step]) {
     let (mut table, mut model) = (LeaseTable::new(LIMITS), Model::default());
     let sources: Vec<_> = SOURCES.iter().copied().map(path).collect();
     for step in steps {
-        let now = at(model.now);
+        let now = now_at(model.now);
         match *step {
             Step::Grant(ref request) => assert_eq!(table.grant(request, now), model.grant(request)),
             Step::Refresh { lease, caller, seconds } => {
@@ -158,10 +159,10 @@ fn check_against_model(steps: &[Step]) {
             }
         }
         assert_eq!(table.len(), model.leases.len());
-        let next_end = model.leases.values().map(|lease| lease.ends).min();
-        assert_eq!(table.next_end(), next_end.map(Duration::from_millis));
+        let next_expiry = model.leases.values().map(|lease| lease.expiry_ms).min();
+        assert_eq!(table.next_expiry(), next_expiry.map(Duration::from_millis));
         for source in &sources {
-            let sinks = table.sinks(source, at(model.now));
+            let sinks = table.sinks(source, now_at(model.now));
             let mut actual: Vec<_> = sinks.map(|(id, lease)| (id, &**lease)).collect();
             actual.sort_by_key(|(id, _)| *id);
             let expected: Vec<_> = (model.leases.iter().map(|(id, lease)| (*id, lease)))

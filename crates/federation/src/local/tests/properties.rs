@@ -1,10 +1,10 @@
-//! Concurrent requests with random outcomes (case A18).
+//! Concurrent requests with random outcomes.
 
 use proptest::prelude::*;
 use proptest::sample::select;
 
 use super::*;
-use crate::Seeded;
+use crate::SeededRandom;
 
 #[derive(Debug, Clone, Copy, PartialEq)]
 enum Scenario {
@@ -23,7 +23,7 @@ fn scenario() -> impl Strategy<Value = Scenario> {
 
 #[tokio::main(flavor = "current_thread")]
 async fn check_requests(network: &Network, scenarios: &[Scenario]) {
-    let options = LocalOptions { random: Arc::new(Seeded::new(1)), ..Default::default() };
+    let options = LocalOptions { random: Arc::new(SeededRandom::new(1)), ..Default::default() };
     let timeout = options.timeout;
     let client = Client::new(realm("acme.com"), network.local.connect(), options).await.unwrap();
     let mut requests = network.subscribe(COUNT_TOPIC).await;
@@ -58,8 +58,8 @@ async fn check_requests(network: &Network, scenarios: &[Scenario]) {
             (Scenario::Reply | Scenario::DuplicateReply, Ok(Ok(body))) => {
                 assert_eq!(body.as_str(), n.to_string());
             }
-            (Scenario::ErrorReply, Ok(Err(LocalError::Failed(fault)))) => {
-                assert_eq!(fault.code, "E");
+            (Scenario::ErrorReply, Ok(Err(LocalError::Failed(error)))) => {
+                assert_eq!(error.code, "E");
             }
             (Scenario::LateReply, Ok(Err(LocalError::TimedOut))) => {}
             (Scenario::Cancel, Err(error)) => assert!(error.is_cancelled()),
@@ -76,7 +76,7 @@ proptest! {
     fn requests_complete_once_and_leave_no_state(
         scenarios in prop::collection::vec(scenario(), 1..40),
     ) {
-        for network in Network::each() {
+        for network in Network::all_variants() {
             check_requests(&network, &scenarios);
         }
     }

@@ -8,7 +8,9 @@ use mesh_core::time::Timestamp;
 use parking_lot::Mutex;
 
 use super::*;
-use crate::{AnswerLimits, Direct, DirectError, DirectErrorKind, RegisterError, Sign, SignError};
+use crate::{
+    DirectError, DirectErrorKind, DirectRoute, RegisterError, RequestLimits, Sign, SignError,
+};
 
 #[tokio::test]
 async fn request_encoding_is_stable_in_both_profiles() {
@@ -27,16 +29,16 @@ async fn request_encoding_is_stable_in_both_profiles() {
         assert_eq!(*request.subject(), mailbox.subject(&realm("shop")));
         assert_eq!(
             text(&request),
-            expected.replace("ID", &envelope_of(&request).correlation_id.unwrap())
+            expected.replace("ID", &decode_envelope(&request).correlation_id.unwrap())
         );
         pending.push((call, request));
 
         let uri = MxUri::parse(CHANGED_URI).unwrap();
-        client.tell(&uri, &json("2"), &CallOptions::default()).await.unwrap();
+        client.emit_to(&uri, &json("2"), &CallOptions::default()).await.unwrap();
         let event = peer.next().await;
         assert_eq!(*event.subject(), mailbox.subject(&realm("shop")));
         assert_eq!(
-            (envelope_of(&event).kind, envelope_of(&event).body),
+            (decode_envelope(&event).kind, decode_envelope(&event).body),
             (MsgType::Evt, Some(json("2")))
         );
     }
@@ -50,7 +52,7 @@ async fn request_encoding_is_stable_in_both_profiles() {
 #[tokio::test]
 async fn error_reply_keeps_its_code() {
     let (_network, client, mut peer) = setup(RealmOptions::default()).await;
-    for (code, edge_code, may_retry) in [
+    for (code, edge_code, retryable) in [
         ("STOCK.NONE", None, false),
         ("MX.EDGE.POLICY_DENIED", Some(EdgeCode::PolicyDenied), false),
         ("MX.EDGE.RATE_LIMITED", Some(EdgeCode::RateLimited), true),
@@ -59,30 +61,31 @@ async fn error_reply_keeps_its_code() {
         let (call, request) = (call(&client, CallOptions::default()), peer.next().await);
         peer.reply(&request, Err(code)).await;
         let error = call.await.unwrap().unwrap_err();
-        assert_eq!((error.edge_code(), error.may_retry()), (edge_code, may_retry));
+        assert_eq!((error.edge_code(), error.is_retryable()), (edge_code, retryable));
         assert_eq!(error.to_string(), format!("{code}: refused"));
     }
 }
 
 #[tokio::test]
 async fn call_failures_have_distinct_errors() {
-    let answers = AnswerLimits { per_realm: 1, total: 10 };
-    let (network, client, _peer) = setup(RealmOptions { answers, ..RealmOptions::default() }).await;
+    let request_limits = RequestLimits { per_realm: 1, total: 10 };
+    let (network, client, _peer) =
+        setup(RealmOptions { request_limits, ..RealmOptions::default() }).await;
     let fail = async |uri, body| client.call(uri, &body).await.unwrap_err();
     assert!(matches!(fail("matrix://shop", json("1")).await, RemoteError::Uri(_)));
     assert!(matches!(fail(CHANGED_URI, json("1")).await, RemoteError::Plane { .. }));
     assert!(matches!(fail("matrix://a/b.accepts.c", json("1")).await, RemoteError::Unavailable(_)));
     assert!(matches!(fail(COUNT_URI, oversized()).await, RemoteError::TooLarge(_)));
 
-    let slow = call(&client, CallOptions { deadline: Some(SECOND), ..CallOptions::default() });
-    settle().await;
+    let slow = call(&client, CallOptions { timeout: Some(SECOND), ..CallOptions::default() });
+    run_until_idle().await;
     let busy = fail(COUNT_URI, json("1")).await;
     assert!(matches!(busy, RemoteError::Busy(RegisterError::RealmFull { limit: 1 })));
     network.clock.advance(SECOND).await;
     assert!(matches!(poll_now(slow).await, Some(Ok(Err(RemoteError::TimedOut)))));
 
     let interrupted = call(&client, CallOptions::default());
-    settle().await;
+    run_until_idle().await;
     client.close(SECOND).await;
     assert!(matches!(interrupted.await.unwrap(), Err(RemoteError::Closed)));
     assert!(matches!(fail(COUNT_URI, json("1")).await, RemoteError::Closed));
@@ -101,30 +104,30 @@ async fn own_realm_is_reached_over_the_local_bus() {
     assert_eq!(reply.unwrap(), json("1"));
     let mut events = network.subscribe("mx/1/acme.com/a.emits.b").await;
     let uri = MxUri::parse("matrix://acme.com/a.emits.b").unwrap();
-    client.tell(&uri, &json("2"), &CallOptions::default()).await.unwrap();
-    assert_eq!((text(&next(&mut events).await), client.outside().counts().backbone), ("2", 0));
+    client.emit_to(&uri, &json("2"), &CallOptions::default()).await.unwrap();
+    assert_eq!((text(&next(&mut events).await), client.outbound().counts().backbone), ("2", 0));
 }
 
-/// Case A18.
+/// Timed-out and cancelled calls must not leak memory, subscriptions or timers.
 #[tokio::test]
 async fn timed_out_and_cancelled_calls_leave_no_state() {
     const CALLS: usize = 10_000;
-    let answers = AnswerLimits { per_realm: CALLS, total: CALLS };
+    let request_limits = RequestLimits { per_realm: CALLS, total: CALLS };
     let (network, client, mut peer) =
-        setup(RealmOptions { answers, ..RealmOptions::default() }).await;
+        setup(RealmOptions { request_limits, ..RealmOptions::default() }).await;
     let idle = network.resources().await;
     let mut calls = vec![call(&client, CallOptions::default())];
     let first = peer.next().await;
     calls.extend((1..CALLS).map(|_| call(&client, CallOptions::default())));
-    network.clock.sleepers(idle.2 + CALLS).await;
+    network.clock.wait_for_timers(idle.2 + CALLS).await;
     calls.drain(..100).for_each(|call| call.abort());
     network.clock.advance(10 * SECOND).await;
     for call in calls {
         assert!(matches!(call.await.unwrap(), Err(RemoteError::TimedOut)));
     }
     peer.reply(&first, Ok("1")).await;
-    let counts = client.answers().counts();
-    assert_eq!((counts.pending, counts.unknown, counts.given_up), (0, 1, 10_000));
+    let counts = client.pending_requests().counts();
+    assert_eq!((counts.pending, counts.unknown, counts.cancelled), (0, 1, 10_000));
     assert_eq!(network.resources().await, idle);
 }
 
@@ -152,7 +155,7 @@ async fn awaited_replies_are_exempt_from_the_rate_limit() {
 struct FakeDirect(Option<DirectErrorKind>, Mutex<Bytes>);
 
 #[async_trait]
-impl Direct for FakeDirect {
+impl DirectRoute for FakeDirect {
     async fn send(
         &self,
         _: &mesh_core::name::RealmName,
@@ -165,11 +168,11 @@ impl Direct for FakeDirect {
 
 #[tokio::test]
 async fn backbone_is_used_only_if_direct_delivery_certainly_failed() {
-    use DirectErrorKind::{Failed, InDoubt, NoResponders, NoWay, TooLarge};
+    use DirectErrorKind::{Failed, InDoubt, NoResponders, NoRoute, TooLarge};
     for (error, expected) in [
         (None, (1, 0, 0, 0)),
         (Some(InDoubt), (0, 1, 0, 0)),
-        (Some(NoWay), (0, 0, 0, 1)),
+        (Some(NoRoute), (0, 0, 0, 1)),
         (Some(NoResponders), (0, 0, 1, 1)),
         (Some(Failed), (0, 0, 1, 1)),
         (Some(TooLarge), (0, 0, 1, 1)),
@@ -183,7 +186,7 @@ async fn backbone_is_used_only_if_direct_delivery_certainly_failed() {
         assert_eq!(fallback, (expected.3 == 1).then(|| request.clone()));
         peer.reply(&request, Ok("2")).await;
         assert_eq!(call.await.unwrap().unwrap(), json("2"));
-        let counts = client.outside().counts();
+        let counts = client.outbound().counts();
         assert_eq!((counts.direct, counts.in_doubt, counts.fell_back, counts.backbone), expected);
     }
 }
@@ -196,11 +199,14 @@ async fn unconfirmed_publish_is_not_repeated() {
     let client =
         start(&network, ResolvedClient::new(backbone.connection()), RealmOptions::default()).await;
     let _call = call(&client, CallOptions::default());
-    settle().await;
+    run_until_idle().await;
     let uri = MxUri::parse(CHANGED_URI).unwrap();
-    let result = client.tell(&uri, &json("1"), &CallOptions::default()).await;
+    let result = client.emit_to(&uri, &json("1"), &CallOptions::default()).await;
     assert!(matches!(result, Err(RemoteError::TimedOut)));
-    assert_eq!((client.outside().counts().in_doubt, client.answers().counts().pending), (2, 1));
+    assert_eq!(
+        (client.outbound().counts().in_doubt, client.pending_requests().counts().pending),
+        (2, 1)
+    );
 }
 
 /// Uses the `msgId` as the token, and fails for the ID `unsignable`.
@@ -222,7 +228,7 @@ async fn signer_signs_mxenv1_requests_and_replies() {
     let client = start(&network, outbound, RealmOptions::default()).await;
     let mut peer = network.peer().await;
     let is_signed = |message: &Message| {
-        let envelope = envelope_of(message);
+        let envelope = decode_envelope(message);
         envelope.auth == envelope.msg_id.as_deref().map(RawJson::string)
     };
     for profile in [Profile::MxEnv1, Profile::Legacy] {
@@ -256,5 +262,8 @@ async fn calls_and_cancellations_on_several_threads_leave_no_state() {
         }
     }
     let report = shop.gateway().unwrap().close(SECOND).await;
-    assert_eq!((home.answers().counts().pending, report.given_up, report.abandoned), (0, 0, 0));
+    assert_eq!(
+        (home.pending_requests().counts().pending, report.timed_out, report.abandoned),
+        (0, 0, 0)
+    );
 }

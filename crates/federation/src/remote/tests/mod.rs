@@ -32,7 +32,7 @@ async fn start(network: &Network, outbound: ResolvedClient, options: RealmOption
 async fn start_shop(network: &Network) -> RealmClient {
     let outbound = ResolvedClient::new(network.backbone.connect());
     let (config, local) =
-        (EdgeConfig::new(realm("shop")), Bus::new(&network.clock, true).connect());
+        (EdgeConfig::new(realm("shop")), TestBroker::new(&network.clock, true).connect());
     RealmClient::start(config, outbound, local, RealmOptions::default()).await.unwrap()
 }
 

@@ -1,11 +1,11 @@
-//! Concurrent calls with random outcomes (case A18).
+//! Concurrent calls with random outcomes.
 
-use mesh_core::mx::{AnswerRoute, Stamp};
+use mesh_core::mx::{ReplyMetadata, ReplyRoute};
 use proptest::prelude::*;
 use proptest::sample::select;
 
 use super::*;
-use crate::Seeded;
+use crate::SeededRandom;
 
 #[derive(Debug, Clone, Copy, PartialEq)]
 enum Scenario {
@@ -25,14 +25,15 @@ fn scenario() -> impl Strategy<Value = (Scenario, Profile)> {
 
 /// Encodes a reply with its own message ID, so that the replay guard does not drop it.
 fn extra_reply(request: &Message, profile: Profile, n: usize) -> String {
-    let route = AnswerRoute::of(&envelope_of(request), profile).unwrap();
-    String::from_utf8(route.ok(&Stamp::new(format!("extra-{n}"), 1), &json("-1"))).unwrap()
+    let route = ReplyRoute::for_request(&decode_envelope(request), profile).unwrap();
+    String::from_utf8(route.encode_ok(&ReplyMetadata::new(format!("extra-{n}"), 1), &json("-1")))
+        .unwrap()
 }
 
 #[tokio::main(flavor = "current_thread")]
 async fn check_calls(scenarios: &[(Scenario, Profile)]) {
-    let options = RealmOptions { random: Arc::new(Seeded::new(1)), ..Default::default() };
-    let timeout = options.deadline;
+    let options = RealmOptions { random: Arc::new(SeededRandom::new(1)), ..Default::default() };
+    let timeout = options.timeout;
     let (network, client, mut peer) = setup(options).await;
     let idle = network.resources().await;
     let mut calls = Vec::new();
@@ -73,8 +74,8 @@ async fn check_calls(scenarios: &[(Scenario, Profile)]) {
         }
     }
     let forged = scenarios.iter().filter(|(scenario, _)| *scenario == Scenario::ForgedReply);
-    let counts = client.answers().counts();
-    assert_eq!((counts.pending, counts.foreign), (0, forged.count() as u64));
+    let counts = client.pending_requests().counts();
+    assert_eq!((counts.pending, counts.wrong_realm), (0, forged.count() as u64));
     assert_eq!(network.resources().await, idle);
 }
 

@@ -12,7 +12,7 @@ use crate::{OsRandom, Random as _};
 const REFRESH_INTERVAL: Duration = Duration::from_secs(20);
 
 /// A watch with a granted lease on the scripted peer.
-struct Watching {
+struct WatchFixture {
     network: Network,
     client: RealmClient,
     peer: Peer,
@@ -28,7 +28,7 @@ fn open(client: &RealmClient) -> JoinHandle<Result<Watch, RemoteError>> {
 }
 
 fn params(request: &Message) -> String {
-    envelope_of(request).body.unwrap().to_string()
+    decode_envelope(request).body.unwrap().to_string()
 }
 
 async fn grant(network: &Network, peer: &Peer, request: &Message, millis: i64) {
@@ -37,16 +37,16 @@ async fn grant(network: &Network, peer: &Peer, request: &Message, millis: i64) {
 }
 
 async fn poll(watch: &mut Watch) -> Option<String> {
-    poll_now(watch.next()).await.map(|seen| match seen {
-        Seen::Event(body) => body.to_string(),
-        Seen::Missed { at_least } => format!("missed {at_least}"),
-        Seen::Ended(WatchEnd::Refused(error)) => format!("refused: {error}"),
-        Seen::Ended(WatchEnd::Lost(error)) => format!("lost: {error}"),
-        Seen::Ended(end) => format!("{end:?}"),
+    poll_now(watch.next()).await.map(|event| match event {
+        WatchEvent::Event(body) => body.to_string(),
+        WatchEvent::Missed { at_least } => format!("missed {at_least}"),
+        WatchEvent::Ended(WatchEnd::Refused(error)) => format!("refused: {error}"),
+        WatchEvent::Ended(WatchEnd::Lost(error)) => format!("lost: {error}"),
+        WatchEvent::Ended(end) => format!("{end:?}"),
     })
 }
 
-impl Watching {
+impl WatchFixture {
     async fn new(options: RealmOptions) -> Self {
         let (network, client, mut peer) = setup(options).await;
         let idle = network.resources().await;
@@ -63,7 +63,7 @@ impl Watching {
     async fn expect(&mut self, command: &str) -> Message {
         let request = self.peer.next().await;
         assert_eq!(
-            envelope_of(&request).to.path.as_str(),
+            decode_envelope(&request).to.path.as_str(),
             format!("_federation.accepts.{command}")
         );
         request
@@ -111,7 +111,7 @@ impl Watching {
 
 #[tokio::test]
 async fn lease_is_refreshed_after_a_third_of_the_granted_duration() {
-    let mut test = Watching::new(RealmOptions::default()).await;
+    let mut test = WatchFixture::new(RealmOptions::default()).await;
     assert_eq!(test.sink.len(), "watch..emits.event".len() + 32);
     for interval in [REFRESH_INTERVAL, REFRESH_INTERVAL / 2] {
         test.network.clock.advance(interval - SECOND).await;
@@ -125,7 +125,7 @@ async fn lease_is_refreshed_after_a_third_of_the_granted_duration() {
 
 #[tokio::test]
 async fn lost_lease_is_replaced() {
-    let mut test = Watching::new(RealmOptions::default()).await;
+    let mut test = WatchFixture::new(RealmOptions::default()).await;
     test.network.clock.advance(REFRESH_INTERVAL).await;
     test.reply("refresh", Err("MX.SUB.NOT_FOUND")).await;
     test.assert_resubscribes().await;
@@ -147,7 +147,7 @@ async fn lost_lease_is_replaced() {
 #[tokio::test]
 async fn gaps_are_reported_with_a_lower_bound() {
     let watch_buffer = 1.try_into().unwrap();
-    let mut test = Watching::new(RealmOptions { watch_buffer, ..Default::default() }).await;
+    let mut test = WatchFixture::new(RealmOptions { watch_buffer, ..Default::default() }).await;
     for notice in [
         r#"{"kind":"missed","atLeast":3}"#,
         r#"{"kind":"missed","atLeast":4}"#,
@@ -168,7 +168,7 @@ async fn gaps_are_reported_with_a_lower_bound() {
 
 #[tokio::test]
 async fn watch_reports_events_refused_by_its_gateway() {
-    let mut test = Watching::new(RealmOptions::default()).await;
+    let mut test = WatchFixture::new(RealmOptions::default()).await;
     for _ in 0..105 {
         test.event("1").await;
     }
@@ -177,7 +177,7 @@ async fn watch_reports_events_refused_by_its_gateway() {
 
 #[tokio::test]
 async fn watch_ends_after_permanent_refusal() {
-    let mut test = Watching::new(RealmOptions::default()).await;
+    let mut test = WatchFixture::new(RealmOptions::default()).await;
     test.event("1").await;
     test.notice(r#"{"kind":"ended","reason":"source-gone"}"#).await;
     for code in ["MX.SUB.UNAVAILABLE", "MX.SUB.BAD_SOURCE"] {
@@ -193,7 +193,7 @@ async fn watch_ends_after_permanent_refusal() {
 #[tokio::test]
 async fn watch_ends_after_resubscribe_timeout() {
     let mut test =
-        Watching::new(RealmOptions { resubscribe_timeout: 60 * SECOND, ..Default::default() })
+        WatchFixture::new(RealmOptions { resubscribe_timeout: 60 * SECOND, ..Default::default() })
             .await;
     test.notice(r#"{"kind":"ended","reason":"shutting-down"}"#).await;
     test.network.clock.advance(59 * SECOND).await;
@@ -205,7 +205,7 @@ async fn watch_ends_after_resubscribe_timeout() {
 #[tokio::test]
 async fn failed_watch_leaves_no_state() {
     let (network, client, mut peer) =
-        setup(RealmOptions { watches: 1, ..Default::default() }).await;
+        setup(RealmOptions { max_watches: 1, ..Default::default() }).await;
     let idle = network.resources().await;
     for (reply, expected) in [(Err("MX.SUB.LIMIT"), "MX.SUB.LIMIT"), (Ok("[]"), "invalid lease")] {
         let (opening, request) = (open(&client), peer.next().await);
@@ -219,21 +219,21 @@ async fn failed_watch_leaves_no_state() {
 
 #[tokio::test]
 async fn dropping_watch_ends_its_lease_even_during_a_refresh() {
-    let mut test = Watching::new(RealmOptions::default()).await;
+    let mut test = WatchFixture::new(RealmOptions::default()).await;
     test.network.clock.advance(REFRESH_INTERVAL).await;
     test.expect("refresh").await;
     drop(test.watch);
     assert_eq!(params(&test.peer.next().await), r#"{"id":"L"}"#);
     test.network.clock.advance(10 * SECOND).await;
     assert_eq!(
-        (test.network.resources().await, test.client.answers().counts().pending),
+        (test.network.resources().await, test.client.pending_requests().counts().pending),
         (test.idle, 0)
     );
 }
 
 #[tokio::test]
 async fn stop_waits_for_unsubscribe_and_keeps_buffered_events() {
-    let mut test = Watching::new(RealmOptions::default()).await;
+    let mut test = WatchFixture::new(RealmOptions::default()).await;
     test.event("1").await;
     assert!(poll_now(test.watch.stop()).await.is_none());
     test.reply("unsubscribe", Ok("null")).await;
@@ -255,10 +255,10 @@ async fn close_ends_local_and_remote_watches() {
     // The lease outlasts its duration through refreshes alone.
     network.clock.advance(130 * SECOND).await;
     shop.emit(&path("stock.emits.changed"), &json("1")).await.unwrap();
-    settle().await;
-    assert_eq!(shop.watched().unwrap().leases, 1);
+    run_until_idle().await;
+    assert_eq!(shop.lease_status().unwrap().leases, 1);
     home.close(SECOND).await;
-    assert_eq!(shop.watched().unwrap().leases, 0);
+    assert_eq!(shop.lease_status().unwrap().leases, 0);
     shop.close(SECOND).await;
     for watch in &mut watches {
         assert_eq!([poll(watch).await.unwrap(), poll(watch).await.unwrap()], ["1", "Stopped"]);

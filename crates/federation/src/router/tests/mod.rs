@@ -6,7 +6,7 @@ mod tree;
 use super::Routes;
 use crate::testing::realm;
 
-/// The routes of a realm with this parent, `-` for none, and these children.
+/// Returns the routes of a realm with the given parent (`-` for none) and children.
 fn routes(name: &str, parent: &str, children: &[&str]) -> Routes {
     let mut routes = Routes::new(realm(name));
     if parent != "-" {

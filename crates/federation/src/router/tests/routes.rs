@@ -4,11 +4,11 @@ use super::{realm, routes};
 use crate::router::{DropReason, Hop, Routes, RoutesError};
 
 fn hop<'r>(routes: &'r Routes, to: &str, ttl: Option<u64>) -> Hop<'r> {
-    routes.decide(&MxRealm::new(to.to_owned()).unwrap(), ttl)
+    routes.next_hop(&MxRealm::new(to.to_owned()).unwrap(), ttl)
 }
 
 #[test]
-fn what_is_mine_is_delivered_whatever_its_ttl() {
+fn own_realm_is_delivered_regardless_of_ttl() {
     let routes = routes("a.b", "a", &["a.b.c"]);
     for ttl in [None, Some(0), Some(1), Some(8), Some(u64::MAX)] {
         assert_eq!(hop(&routes, "a.b", ttl), Hop::Deliver);
@@ -16,31 +16,31 @@ fn what_is_mine_is_delivered_whatever_its_ttl() {
 }
 
 #[test]
-fn a_hop_takes_one_and_none_is_left_at_zero() {
+fn each_hop_decrements_ttl() {
     let (parent, routes) = (realm("a"), routes("a.b", "a", &[]));
     assert_eq!(hop(&routes, "z", Some(64)), Hop::Up(&parent, 63));
     assert_eq!(hop(&routes, "z", Some(2)), Hop::Up(&parent, 1));
-    for spent in [0, 1] {
-        assert_eq!(hop(&routes, "z", Some(spent)), Hop::Drop(DropReason::TtlSpent));
+    for ttl in [0, 1] {
+        assert_eq!(hop(&routes, "z", Some(ttl)), Hop::Drop(DropReason::TtlExpired));
     }
 }
 
 #[test]
-fn without_a_ttl_there_are_eight() {
+fn ttl_defaults_to_eight() {
     assert_eq!(hop(&routes("a.b", "a", &[]), "z", None), Hop::Up(&realm("a"), 7));
 }
 
 #[test]
-fn a_ttl_beyond_any_journey_is_refused() {
+fn ttl_above_maximum_is_dropped() {
     let routes = routes("a.b", "a", &[]).with_max_ttl(10);
     assert_eq!(hop(&routes, "z", Some(10)), Hop::Up(&realm("a"), 9));
-    for odd in [11, u64::MAX] {
-        assert_eq!(hop(&routes, "z", Some(odd)), Hop::Drop(DropReason::TtlTooBig));
+    for ttl in [11, u64::MAX] {
+        assert_eq!(hop(&routes, "z", Some(ttl)), Hop::Drop(DropReason::TtlTooLarge));
     }
 }
 
 #[test]
-fn the_longest_child_is_taken_by_labels_and_not_by_letters() {
+fn longest_child_matches_by_whole_labels() {
     let routes = routes("a", "root", &["a.b", "a.b.c.d", "a.bb", "hub"]);
     let [ab, abcd, hub] = ["a.b", "a.b.c.d", "hub"].map(realm);
     assert_eq!(hop(&routes, "a.b", Some(3)), Hop::Down(&ab, 2));
@@ -53,19 +53,19 @@ fn the_longest_child_is_taken_by_labels_and_not_by_letters() {
 }
 
 #[test]
-fn below_me_without_a_child_is_dropped_and_never_sent_up() {
+fn descendant_without_matching_child_is_dropped() {
     let routes = routes("a", "root", &["a.b"]);
     assert_eq!(hop(&routes, "a.c", None), Hop::Drop(DropReason::NoChild));
     assert_eq!(hop(&routes, "ab", None), Hop::Up(&realm("root"), 7));
 }
 
 #[test]
-fn a_root_drops_what_nobody_below_it_is() {
+fn root_drops_unknown_destination() {
     assert_eq!(hop(&routes("root", "-", &["a"]), "z", None), Hop::Drop(DropReason::NoParent));
 }
 
 #[test]
-fn a_child_that_is_taken_away_is_no_longer_found() {
+fn removed_child_no_longer_matches() {
     let mut routes = routes("a", "-", &["a.b", "a.b.c"]);
     assert!(!routes.add_child(realm("a.b.c")).unwrap());
     assert!(routes.remove_child(&realm("a.b.c")));
@@ -74,27 +74,30 @@ fn a_child_that_is_taken_away_is_no_longer_found() {
 }
 
 #[test]
-fn neighbours_that_would_make_a_loop_are_refused() {
+fn neighbours_that_create_loops_are_rejected() {
     let mut routes = routes("a.b", "a", &["a.b.c", "z"]);
-    let me = || realm("a.b");
-    let itself = Err(RoutesError::Itself { realm: me() });
-    assert_eq!(routes.add_child(me()), itself);
-    assert_eq!(routes.set_parent(Some(me())), Err(RoutesError::Itself { realm: me() }));
-    let parent_below = |parent| RoutesError::ParentBelow { realm: me(), parent };
+    let own_realm = || realm("a.b");
+    let self_reference = Err(RoutesError::SelfReference { realm: own_realm() });
+    assert_eq!(routes.add_child(own_realm()), self_reference);
+    assert_eq!(
+        routes.set_parent(Some(own_realm())),
+        Err(RoutesError::SelfReference { realm: own_realm() })
+    );
+    let descendant_error = |parent| RoutesError::ParentIsDescendant { realm: own_realm(), parent };
     for parent in ["a.b.c", "a.b.x", "z", "z.y"].map(realm) {
-        assert_eq!(routes.set_parent(Some(parent.clone())), Err(parent_below(parent)));
+        assert_eq!(routes.set_parent(Some(parent.clone())), Err(descendant_error(parent)));
     }
     assert_eq!(routes.parent(), Some(&realm("a")));
-    let above = RoutesError::ChildAbove { realm: me(), child: realm("a") };
-    assert_eq!(routes.add_child(realm("a")), Err(above));
+    let ancestor_error = RoutesError::ChildIsAncestor { realm: own_realm(), child: realm("a") };
+    assert_eq!(routes.add_child(realm("a")), Err(ancestor_error));
     routes.set_parent(Some(realm("hub.x"))).unwrap();
     for child in ["hub.x", "hub"].map(realm) {
-        assert_eq!(routes.add_child(child), Err(parent_below(realm("hub.x"))));
+        assert_eq!(routes.add_child(child), Err(descendant_error(realm("hub.x"))));
     }
 }
 
 #[test]
-fn a_router_takes_part_in_no_journey_between_strangers() {
+fn transit_traffic_is_dropped() {
     let routes = routes("a", "root", &["a.b", "hub"]);
     let route = |from: &str, to: &str| {
         let to = Address::new(&realm(to), MxPath::new("x.accepts.y").unwrap()).into_owned();
@@ -109,8 +112,8 @@ fn a_router_takes_part_in_no_journey_between_strangers() {
     assert_eq!(route("z", "y"), "transit");
     assert_eq!(route("z", "a.b.c"), "down");
     assert_eq!(route("z", "a"), "deliver");
-    for inside in ["a", "a.b", "a.b.c", "a.x", "hub.y"] {
-        assert_eq!(route(inside, "y"), "up", "{inside}");
+    for sender in ["a", "a.b", "a.b.c", "a.x", "hub.y"] {
+        assert_eq!(route(sender, "y"), "up", "{sender}");
     }
     assert_eq!(route("z", "a.x"), "no_child");
 }

@@ -1,8 +1,8 @@
 use super::{realm, routes};
-use crate::router::{TreeFault, check_tree};
+use crate::router::{TreeError, check_tree};
 
 #[test]
-fn a_good_tree_has_no_faults() {
+fn valid_tree_has_no_errors() {
     let tree = [
         routes("root", "-", &["a", "hub"]),
         routes("a", "root", &["a.b"]),
@@ -16,7 +16,7 @@ fn a_good_tree_has_no_faults() {
 }
 
 #[test]
-fn a_loop_of_parents_is_found_once() {
+fn parent_loop_is_reported_once() {
     let tree = [
         routes("tail", "a", &[]),
         routes("a", "b", &["tail"]),
@@ -24,22 +24,22 @@ fn a_loop_of_parents_is_found_once() {
         routes("c", "a", &[]),
     ];
     let loops: Vec<_> =
-        check_tree(&tree).into_iter().filter(|fault| matches!(fault, TreeFault::Loop(_))).collect();
-    assert_eq!(loops, [TreeFault::Loop(["a", "b", "c"].map(realm).to_vec())]);
-    assert_eq!(loops[0].to_string(), "routers that are above each other: a, b, c");
+        check_tree(&tree).into_iter().filter(|error| matches!(error, TreeError::Loop(_))).collect();
+    assert_eq!(loops, [TreeError::Loop(["a", "b", "c"].map(realm).to_vec())]);
+    assert_eq!(loops[0].to_string(), "routing loop between parents: a, b, c");
 }
 
 #[test]
-fn parents_and_children_that_disagree_are_found() {
+fn mismatched_parent_and_child_are_reported() {
     let tree = [routes("root", "-", &["a"]), routes("a", "-", &[]), routes("b", "root", &[])];
     let (parent, child) = (realm("root"), realm("a"));
-    let stepchild = TreeFault::Stepchild { parent, child };
-    let stranger = TreeFault::Stranger { parent: realm("root"), child: realm("b") };
-    assert_eq!(check_tree(&tree), [stepchild, stranger]);
+    let wrong_parent = TreeError::WrongParent { parent, child };
+    let unlisted_child = TreeError::UnlistedChild { parent: realm("root"), child: realm("b") };
+    assert_eq!(check_tree(&tree), [wrong_parent, unlisted_child]);
 }
 
 #[test]
-fn two_routers_of_a_realm_must_be_alike() {
+fn conflicting_routers_of_one_realm_are_reported() {
     let tree = [routes("a", "-", &["a.b"]), routes("a", "-", &["a.c"])];
-    assert_eq!(check_tree(&tree), [TreeFault::Twice(realm("a"))]);
+    assert_eq!(check_tree(&tree), [TreeError::ConflictingRoutes(realm("a"))]);
 }

@@ -3,24 +3,24 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 
 use super::*;
 
-fn read(keys: &[Value]) -> Result<Keys, KeysError> {
+fn parse_keys(keys: &[Value]) -> Result<Keys, KeysError> {
     Keys::from_jwks(&json!({ "keys": keys }).to_string())
 }
 
-fn jwk(owner: &Owner) -> Value {
-    serde_json::from_str(&owner.jwk).unwrap()
+fn jwk(key: &TestKey) -> Value {
+    serde_json::from_str(&key.jwk).unwrap()
 }
 
-fn usable(change: impl FnOnce(&mut Value)) -> bool {
+fn is_usable(change: impl FnOnce(&mut Value)) -> bool {
     let mut jwk = jwk(&ES256);
     change(&mut jwk);
-    read(&[jwk]).unwrap().ids().count() == 1
+    parse_keys(&[jwk]).unwrap().ids().count() == 1
 }
 
-/// A signature that another implementation made: RFC 8037, A.4, and RFC 7515, A.3.
+/// Uses the test vectors from RFC 8037 A.4 and RFC 7515 A.3.
 #[test]
-fn signatures_of_the_standards_own_examples_verify() {
-    let keys = read(&[
+fn rfc_example_signatures_verify() {
+    let keys = parse_keys(&[
         json!({"kty": "OKP", "crv": "Ed25519", "kid": "a",
             "x": "11qYAYKxCrfVS_7TyWQHOg7hcvPapiMlrwIaaPcHURo"}),
         json!({"kty": "EC", "crv": "P-256", "kid": "b",
@@ -42,68 +42,71 @@ fn signatures_of_the_standards_own_examples_verify() {
     ] {
         let key = keys.find(kid).unwrap();
         let signature = URL_SAFE_NO_PAD.decode(signature).unwrap();
-        assert!(key.algorithm.verifies(&key.point, message.as_bytes(), &signature));
-        assert!(!key.algorithm.verifies(&key.point, b"another", &signature));
+        assert!(key.algorithm.verify(&key.point, message.as_bytes(), &signature));
+        assert!(!key.algorithm.verify(&key.point, b"another", &signature));
     }
 }
 
 #[test]
-fn a_key_is_used_only_for_what_it_is_for() {
-    assert!(usable(|_| {}));
-    assert!(usable(|k| k["key_ops"] = json!(["verify"])));
-    assert!(!usable(|k| k["use"] = json!("enc")));
-    assert!(!usable(|k| k["key_ops"] = json!(["encrypt"])));
-    assert!(!usable(|k| k["alg"] = json!("EdDSA")));
-    assert!(!usable(|k| k["alg"] = json!("ES384")));
-    assert!(!usable(|k| k["crv"] = json!("P-384")));
-    assert!(!usable(|k| k["kid"] = json!(null)));
-    assert!(!usable(|k| k["kid"] = json!("")));
-    assert!(!usable(|k| k["kid"] = json!("k".repeat(129))));
-    assert!(!usable(|k| k["x"] = json!("AAAA")));
-    assert!(!usable(|k| k["y"] = json!("!")));
-    assert!(!usable(|k| k["kty"] = json!("OKP")));
+fn key_must_allow_signature_verification() {
+    assert!(is_usable(|_| {}));
+    assert!(is_usable(|k| k["key_ops"] = json!(["verify"])));
+    assert!(!is_usable(|k| k["use"] = json!("enc")));
+    assert!(!is_usable(|k| k["key_ops"] = json!(["encrypt"])));
+    assert!(!is_usable(|k| k["alg"] = json!("EdDSA")));
+    assert!(!is_usable(|k| k["alg"] = json!("ES384")));
+    assert!(!is_usable(|k| k["crv"] = json!("P-384")));
+    assert!(!is_usable(|k| k["kid"] = json!(null)));
+    assert!(!is_usable(|k| k["kid"] = json!("")));
+    assert!(!is_usable(|k| k["kid"] = json!("k".repeat(129))));
+    assert!(!is_usable(|k| k["x"] = json!("AAAA")));
+    assert!(!is_usable(|k| k["y"] = json!("!")));
+    assert!(!is_usable(|k| k["kty"] = json!("OKP")));
 }
 
 #[test]
-fn keys_that_are_not_understood_are_left_out() {
-    let keys = read(&[
+fn unsupported_keys_are_ignored() {
+    let keys = parse_keys(&[
         json!({"kty": "RSA", "kid": "r", "n": "AQAB", "e": "AQAB"}),
         json!({"kty": "LMS", "kid": "q", "pub": "x"}),
-        json!("no key at all"),
+        json!("not a key"),
         jwk(&EDDSA),
     ]);
     assert_eq!(keys.unwrap().ids().collect::<Vec<_>>(), [EDDSA.kid.as_str()]);
 }
 
 #[test]
-fn json_nested_inside_texts_of_a_key_does_not_overflow_the_stack() {
+fn nested_raw_values_do_not_overflow_stack() {
     let (open, close) = ("[".repeat(120), "]".repeat(120));
     let nested = (0..100).fold("0".to_owned(), |inner, _| {
         let inner = inner.replace('\\', r"\u005c").replace('"', r"\u0022");
         format!(r#"{open}{{"$serde_json::private::RawValue":"{inner}"}}{close}"#)
     });
     let text = format!(r#"{{"keys":[{nested},{{"a":{nested}}},{}]}}"#, EDDSA.jwk);
-    assert_eq!(Keys::from_jwks(&text).err(), Some(KeysError::Shape));
+    assert_eq!(Keys::from_jwks(&text).err(), Some(KeysError::Malformed));
 }
 
 #[test]
-fn sets_that_can_not_be_right_are_refused() {
-    assert_eq!(read(&[jwk(&EDDSA), jwk(&EDDSA)]), Err(KeysError::Duplicate));
+fn invalid_key_sets_are_rejected() {
+    assert_eq!(parse_keys(&[jwk(&EDDSA), jwk(&EDDSA)]), Err(KeysError::Duplicate));
     let mut same = jwk(&ES256);
     same["kid"] = EDDSA.kid.as_str().into();
-    assert_eq!(read(&[jwk(&EDDSA), same]), Err(KeysError::Duplicate));
+    assert_eq!(parse_keys(&[jwk(&EDDSA), same]), Err(KeysError::Duplicate));
     let mut private = jwk(&EDDSA);
     private["d"] = "AAAA".into();
-    assert_eq!(read(&[private]), Err(KeysError::Secret));
-    assert_eq!(read(&[json!({"kty": "oct", "kid": "s", "k": "c2VjcmV0"})]), Err(KeysError::Secret));
-    assert_eq!(read(&vec![json!({}); 33]), Err(KeysError::TooMany));
+    assert_eq!(parse_keys(&[private]), Err(KeysError::Secret));
+    assert_eq!(
+        parse_keys(&[json!({"kty": "oct", "kid": "s", "k": "c2VjcmV0"})]),
+        Err(KeysError::Secret)
+    );
+    assert_eq!(parse_keys(&vec![json!({}); 33]), Err(KeysError::TooMany));
     for text in ["", "[]", "{}", r#"{"keys":{}}"#, r#"{"keys":[]}x"#] {
-        assert_eq!(Keys::from_jwks(text), Err(KeysError::Shape), "{text}");
+        assert_eq!(Keys::from_jwks(text), Err(KeysError::Malformed), "{text}");
     }
 }
 
 #[test]
-fn the_debug_output_of_keys_is_their_ids() {
-    let shown = format!("{:?}", jwks(&[&EDDSA]));
-    assert_eq!(shown, format!("{{{:?}: EdDsa}}", EDDSA.kid));
+fn debug_shows_only_key_ids() {
+    let output = format!("{:?}", jwks(&[&EDDSA]));
+    assert_eq!(output, format!("{{{:?}: EdDsa}}", EDDSA.kid));
 }

@@ -8,7 +8,7 @@ mod signer;
 use std::sync::LazyLock;
 
 use mesh_core::json::RawJson;
-use mesh_core::mx::{Address, Envelope, Fault, MsgType, MxPath, MxRealm, Party};
+use mesh_core::mx::{Address, Envelope, ErrorBody, MsgType, MxPath, MxRealm, Party};
 use mesh_core::name::RealmName;
 use mesh_core::time::Timestamp;
 use serde_json::{Value, json};
@@ -17,41 +17,45 @@ use super::*;
 use crate::Sign as _;
 use crate::test_network::realm;
 
-/// 2026-01-01, as the manual clock begins.
+/// 2026-01-01, the initial time of the manual clock.
 const NOW: Timestamp = Timestamp::from_millis(1_767_225_600_000);
 const NOW_SECONDS: u64 = 1_767_225_600;
 
-/// A key of the realm `shop`.
-struct Owner {
+/// A signing key of the realm `shop`.
+struct TestKey {
     signer: Signer,
     jwk: String,
     kid: String,
 }
 
-fn owner(algorithm: Algorithm) -> Owner {
-    let made = generate(algorithm).unwrap();
+fn generate_key(algorithm: Algorithm) -> TestKey {
+    let generated = generate(algorithm).unwrap();
     let signer = match algorithm {
-        Algorithm::EdDsa => Signer::eddsa_pem(realm("shop"), made.kid(), made.pem()),
-        Algorithm::Es256 => Signer::es256_pem(realm("shop"), made.kid(), made.pem()),
+        Algorithm::EdDsa => Signer::eddsa_pem(realm("shop"), generated.kid(), generated.pem()),
+        Algorithm::Es256 => Signer::es256_pem(realm("shop"), generated.kid(), generated.pem()),
     };
-    Owner { signer: signer.unwrap(), jwk: made.jwk().to_owned(), kid: made.kid().to_owned() }
+    TestKey {
+        signer: signer.unwrap(),
+        jwk: generated.jwk().to_owned(),
+        kid: generated.kid().to_owned(),
+    }
 }
 
-static EDDSA: LazyLock<Owner> = LazyLock::new(|| owner(Algorithm::EdDsa));
-static ES256: LazyLock<Owner> = LazyLock::new(|| owner(Algorithm::Es256));
+static EDDSA: LazyLock<TestKey> = LazyLock::new(|| generate_key(Algorithm::EdDsa));
+static ES256: LazyLock<TestKey> = LazyLock::new(|| generate_key(Algorithm::Es256));
 
-fn jwks(owners: &[&Owner]) -> Keys {
-    let keys: Vec<_> = owners.iter().map(|owner| owner.jwk.as_str()).collect();
+fn jwks(test_keys: &[&TestKey]) -> Keys {
+    let keys: Vec<_> = test_keys.iter().map(|key| key.jwk.as_str()).collect();
     Keys::from_jwks(&format!(r#"{{"keys":[{}]}}"#, keys.join(","))).unwrap()
 }
 
-/// The guard of `acme.com`, which knows both keys of `shop`.
+/// Returns the guard of `acme.com`, which trusts both keys of `shop`.
 fn guard() -> MxSec {
     let keys = StaticKeys::new().with(realm("shop"), jwks(&[&EDDSA, &ES256]));
     MxSec::new(realm("acme.com"), keys)
 }
 
-/// A command with every field that a token binds but an error.
+/// Returns a command with every signed field except `error`.
 fn command() -> Envelope<'static> {
     let path = |text: &'static str| MxPath::new(text).unwrap();
     let shop = || MxRealm::new("shop").unwrap();
@@ -66,23 +70,23 @@ fn command() -> Envelope<'static> {
     envelope
 }
 
-fn refusal() -> Envelope<'static> {
+fn error_reply() -> Envelope<'static> {
     let mut envelope = command();
     envelope.kind = MsgType::Nack;
     envelope.body = None;
-    envelope.error = Some(Fault::new("MX.X", "no"));
+    envelope.error = Some(ErrorBody::new("MX.X", "no"));
     envelope
 }
 
-fn sealed(owner: &Owner) -> Envelope<'static> {
+fn signed(key: &TestKey) -> Envelope<'static> {
     let mut envelope = command();
-    owner.signer.seal(&mut envelope, NOW).unwrap();
+    key.signer.sign_in_place(&mut envelope, NOW).unwrap();
     envelope
 }
 
-/// What the signer would write, to be changed.
-fn honest(owner: &Owner) -> (Value, Value) {
-    let token = owner.signer.sign(&command(), NOW).unwrap();
+/// Returns the header and claims of a valid token, for tests to modify.
+fn valid_token_parts(key: &TestKey) -> (Value, Value) {
+    let token = key.signer.sign(&command(), NOW).unwrap();
     let token = token.as_string().unwrap();
     let mut parts = token.split('.').map(|part| {
         use base64::Engine as _;
@@ -92,54 +96,54 @@ fn honest(owner: &Owner) -> (Value, Value) {
     (part(), part())
 }
 
-/// The command with a token of this header and these claims, signed by `owner` whatever they say.
-fn with_token(owner: &Owner, header: &Value, claims: &Value) -> Envelope<'static> {
+/// Returns the command with an arbitrary header and claims, signed by `key`.
+fn with_token(key: &TestKey, header: &Value, claims: &Value) -> Envelope<'static> {
     let mut envelope = command();
-    let token = owner.signer.compact(header, claims).unwrap();
+    let token = key.signer.compact(header, claims).unwrap();
     envelope.auth = Some(RawJson::string(&token));
     envelope
 }
 
-async fn verdict(envelope: &Envelope<'_>) -> Result<(), Refused> {
-    guard().prove(envelope, NOW).await
+async fn authenticate(envelope: &Envelope<'_>) -> Result<(), AuthError> {
+    guard().authenticate(envelope, NOW).await
 }
 
 #[tokio::test]
-async fn both_algorithms_prove_a_command_and_a_refusal() {
-    for owner in [&*EDDSA, &*ES256] {
-        assert_eq!(verdict(&sealed(owner)).await, Ok(()));
-        let mut nack = refusal();
-        owner.signer.seal(&mut nack, NOW).unwrap();
-        assert_eq!(verdict(&nack).await, Ok(()));
+async fn both_algorithms_authenticate_commands_and_error_replies() {
+    for key in [&*EDDSA, &*ES256] {
+        assert_eq!(authenticate(&signed(key)).await, Ok(()));
+        let mut nack = error_reply();
+        key.signer.sign_in_place(&mut nack, NOW).unwrap();
+        assert_eq!(authenticate(&nack).await, Ok(()));
     }
 }
 
 #[tokio::test]
-async fn what_was_sealed_still_proves_after_it_was_written_and_read() {
-    let bytes = sealed(&EDDSA).encode().unwrap();
-    let read = mesh_core::mx::decode(&bytes, 1 << 20).unwrap();
-    let mesh_core::mx::Decoded::MxEnv(read) = read else { panic!("not MXENV/1") };
-    assert_eq!(verdict(&read).await, Ok(()));
+async fn token_survives_encoding_round_trip() {
+    let bytes = signed(&EDDSA).encode().unwrap();
+    let decoded = mesh_core::mx::decode(&bytes, 1 << 20).unwrap();
+    let mesh_core::mx::Decoded::MxEnv(decoded) = decoded else { panic!("not MXENV/1") };
+    assert_eq!(authenticate(&decoded).await, Ok(()));
 
     let bytes = command().encode().unwrap();
     let bytes = EDDSA.signer.sign_encoded(&bytes, NOW).unwrap();
-    let read = mesh_core::mx::decode(&bytes, 1 << 20).unwrap();
-    let mesh_core::mx::Decoded::MxEnv(read) = read else { panic!("not MXENV/1") };
-    assert_eq!(verdict(&read).await, Ok(()));
+    let decoded = mesh_core::mx::decode(&bytes, 1 << 20).unwrap();
+    let mesh_core::mx::Decoded::MxEnv(decoded) = decoded else { panic!("not MXENV/1") };
+    assert_eq!(authenticate(&decoded).await, Ok(()));
 }
 
 #[tokio::test]
-async fn routers_may_count_hops_and_tracers_may_trace() {
-    let mut envelope = sealed(&EDDSA);
+async fn ttl_trace_id_and_timestamp_are_not_signed() {
+    let mut envelope = signed(&EDDSA);
     envelope.ttl = Some(3);
     envelope.trace_id = Some("t-1".into());
     envelope.timestamp = Some(5);
-    assert_eq!(verdict(&envelope).await, Ok(()));
+    assert_eq!(authenticate(&envelope).await, Ok(()));
 }
 
 #[test]
-fn a_token_has_the_claims_that_the_protocol_writes_down() {
-    let (header, claims) = honest(&EDDSA);
+fn token_claims_match_protocol() {
+    let (header, claims) = valid_token_parts(&EDDSA);
     assert_eq!(header, json!({"alg": "EdDSA", "typ": "mx+jwt", "kid": EDDSA.kid}));
     assert_eq!(
         claims,
@@ -164,8 +168,8 @@ fn a_token_has_the_claims_that_the_protocol_writes_down() {
 }
 
 #[test]
-fn the_hash_of_an_error_is_over_the_hashes_of_its_parts() {
-    let nack = refusal();
+fn error_claim_hashes_each_part() {
+    let nack = error_reply();
     let token = EDDSA.signer.sign(&nack, NOW).unwrap();
     use base64::Engine as _;
     let text = token.as_string().unwrap();

@@ -7,76 +7,72 @@ use parking_lot::Mutex;
 use super::*;
 use crate::Freshness;
 
-/// A realm that changes its keys: what is kept, and what one would be told if one asked.
+/// A key source that replaces its cached keys with the published ones on refresh.
 #[derive(Debug)]
-struct Rotating {
-    kept: Mutex<Keys>,
+struct RotatingSource {
+    cached: Mutex<Keys>,
     published: Mutex<Option<Keys>>,
-    asked: AtomicUsize,
+    refreshes: AtomicUsize,
 }
 
 #[async_trait]
-impl KeySource for Rotating {
-    async fn keys(
-        &self,
-        _: &RealmName,
-        freshness: Freshness,
-    ) -> Result<Arc<Keys>, KeysUnavailable> {
+impl KeySource for RotatingSource {
+    async fn keys(&self, _: &RealmName, freshness: Freshness) -> Result<Arc<Keys>, KeySourceError> {
         if freshness == Freshness::Refresh {
-            self.asked.fetch_add(1, Ordering::SeqCst);
-            let published = self.published.lock().clone().ok_or(KeysUnavailable::Unknown)?;
-            *self.kept.lock() = published;
+            self.refreshes.fetch_add(1, Ordering::SeqCst);
+            let published = self.published.lock().clone().ok_or(KeySourceError::Unknown)?;
+            *self.cached.lock() = published;
         }
-        Ok(Arc::new(self.kept.lock().clone()))
+        Ok(Arc::new(self.cached.lock().clone()))
     }
 }
 
-fn rotating(kept: &[&Owner], published: Option<&[&Owner]>) -> Arc<Rotating> {
-    Arc::new(Rotating {
-        kept: Mutex::new(jwks(kept)),
+fn rotating(cached: &[&TestKey], published: Option<&[&TestKey]>) -> Arc<RotatingSource> {
+    Arc::new(RotatingSource {
+        cached: Mutex::new(jwks(cached)),
         published: Mutex::new(published.map(jwks)),
-        asked: AtomicUsize::new(0),
+        refreshes: AtomicUsize::new(0),
     })
 }
 
 #[tokio::test]
-async fn a_new_key_is_asked_for_once_and_then_known() {
+async fn new_key_triggers_one_refresh() {
     let source = rotating(&[&EDDSA], Some(&[&EDDSA, &ES256]));
     let guard = MxSec::new(realm("acme.com"), Arc::clone(&source));
-    for owner in [&*EDDSA, &*ES256, &*ES256, &*EDDSA] {
-        assert_eq!(guard.prove(&sealed(owner), NOW).await, Ok(()));
+    for key in [&*EDDSA, &*ES256, &*ES256, &*EDDSA] {
+        assert_eq!(guard.authenticate(&signed(key), NOW).await, Ok(()));
     }
-    assert_eq!(source.asked.load(Ordering::SeqCst), 1);
+    assert_eq!(source.refreshes.load(Ordering::SeqCst), 1);
 }
 
 #[tokio::test]
-async fn a_key_that_was_taken_away_proves_nothing() {
+async fn removed_key_is_rejected() {
     let source = rotating(&[&EDDSA], Some(&[&ES256]));
     let guard = MxSec::new(realm("acme.com"), Arc::clone(&source));
-    assert_eq!(guard.prove(&sealed(&ES256), NOW).await, Ok(()));
-    assert_eq!(guard.prove(&sealed(&EDDSA), NOW).await, Err(Refused::UnknownKey));
+    assert_eq!(guard.authenticate(&signed(&ES256), NOW).await, Ok(()));
+    assert_eq!(guard.authenticate(&signed(&EDDSA), NOW).await, Err(AuthError::UnknownKey));
 }
 
 #[tokio::test]
-async fn keys_that_can_not_be_had_prove_nothing() {
+async fn failed_refresh_rejects_only_unknown_keys() {
     let source = rotating(&[&EDDSA], None);
     let guard = MxSec::new(realm("acme.com"), Arc::clone(&source));
-    assert_eq!(guard.prove(&sealed(&ES256), NOW).await, Err(Refused::NoKeys));
-    assert_eq!(guard.prove(&sealed(&EDDSA), NOW).await, Ok(()));
+    assert_eq!(guard.authenticate(&signed(&ES256), NOW).await, Err(AuthError::NoKeys));
+    assert_eq!(guard.authenticate(&signed(&EDDSA), NOW).await, Ok(()));
 }
 
 #[tokio::test]
-async fn a_token_that_is_wrong_anyway_makes_nobody_ask() {
+async fn invalid_claims_trigger_no_refresh() {
     let source = rotating(&[], Some(&[]));
     let guard = MxSec::new(realm("acme.com"), Arc::clone(&source));
-    let mut moved = sealed(&EDDSA);
-    moved.body = None;
-    assert_eq!(guard.prove(&moved, NOW).await, Err(Refused::Body));
-    assert_eq!(source.asked.load(Ordering::SeqCst), 0);
+    let mut tampered = signed(&EDDSA);
+    tampered.body = None;
+    assert_eq!(guard.authenticate(&tampered, NOW).await, Err(AuthError::Body));
+    assert_eq!(source.refreshes.load(Ordering::SeqCst), 0);
 }
 
 #[tokio::test]
-async fn configured_keys_come_before_others() {
+async fn first_key_source_takes_precedence() {
     let first = StaticKeys::new().with(realm("bank"), jwks(&[]));
     let second =
         StaticKeys::new().with(realm("shop"), jwks(&[&EDDSA])).with(realm("bank"), jwks(&[&EDDSA]));
@@ -84,6 +80,6 @@ async fn configured_keys_come_before_others() {
     let ids = |keys: Arc<Keys>| keys.ids().count();
     assert_eq!(ids(both.keys(&realm("shop"), Freshness::Cached).await.unwrap()), 1);
     assert_eq!(ids(both.keys(&realm("bank"), Freshness::Cached).await.unwrap()), 0);
-    let nobody = both.keys(&realm("nobody"), Freshness::Cached).await;
-    assert_eq!(nobody, Err(KeysUnavailable::Unknown));
+    let unknown = both.keys(&realm("unknown"), Freshness::Cached).await;
+    assert_eq!(unknown, Err(KeySourceError::Unknown));
 }

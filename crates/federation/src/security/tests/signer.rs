@@ -1,12 +1,12 @@
 use super::*;
 
 #[test]
-fn no_debug_output_holds_a_key() {
-    let made = generate(Algorithm::EdDsa).unwrap();
-    let secret: String = made.pem().lines().nth(1).unwrap().to_owned();
-    let signer = Signer::eddsa_pem(realm("shop"), "k-1", made.pem()).unwrap();
-    for shown in [format!("{made:?}"), format!("{signer:?}"), format!("{signer:#?}")] {
-        assert!(!shown.contains(&secret[..20]), "{shown}");
+fn debug_output_omits_private_key() {
+    let generated = generate(Algorithm::EdDsa).unwrap();
+    let secret: String = generated.pem().lines().nth(1).unwrap().to_owned();
+    let signer = Signer::eddsa_pem(realm("shop"), "k-1", generated.pem()).unwrap();
+    for output in [format!("{generated:?}"), format!("{signer:?}"), format!("{signer:#?}")] {
+        assert!(!output.contains(&secret[..20]), "{output}");
     }
     assert_eq!(
         format!("{signer:?}"),
@@ -15,29 +15,29 @@ fn no_debug_output_holds_a_key() {
 }
 
 #[test]
-fn keys_of_another_kind_are_refused_without_their_text() {
+fn invalid_keys_and_key_ids_are_rejected() {
     let ed = generate(Algorithm::EdDsa).unwrap();
     let es = generate(Algorithm::Es256).unwrap();
-    let refused = |result: Result<Signer, SignerError>| result.unwrap_err();
+    let error = |result: Result<Signer, SignerError>| result.unwrap_err();
     assert_eq!(
-        refused(Signer::es256_pem(realm("shop"), "k", ed.pem())),
+        error(Signer::es256_pem(realm("shop"), "k", ed.pem())),
         SignerError::Key(Algorithm::Es256)
     );
     assert_eq!(
-        refused(Signer::eddsa_pem(realm("shop"), "k", es.pem())),
+        error(Signer::eddsa_pem(realm("shop"), "k", es.pem())),
         SignerError::Key(Algorithm::EdDsa)
     );
-    assert_eq!(refused(Signer::eddsa_pem(realm("shop"), "k", "no PEM")), SignerError::Pem);
-    let cut = ed.pem().replace("MF", "");
-    assert!(Signer::eddsa_pem(realm("shop"), "k", &cut).is_err());
-    assert_eq!(refused(Signer::eddsa_pem(realm("shop"), "", ed.pem())), SignerError::KeyId);
+    assert_eq!(error(Signer::eddsa_pem(realm("shop"), "k", "not PEM")), SignerError::Pem);
+    let corrupted = ed.pem().replace("MF", "");
+    assert!(Signer::eddsa_pem(realm("shop"), "k", &corrupted).is_err());
+    assert_eq!(error(Signer::eddsa_pem(realm("shop"), "", ed.pem())), SignerError::KeyId);
     let long = "k".repeat(129);
-    assert_eq!(refused(Signer::eddsa_pem(realm("shop"), long, ed.pem())), SignerError::KeyId);
+    assert_eq!(error(Signer::eddsa_pem(realm("shop"), long, ed.pem())), SignerError::KeyId);
 }
 
-/// As `openssl genpkey -algorithm ed25519` writes it: the private half alone.
+/// `openssl genpkey -algorithm ed25519` writes only the private key, without the public key.
 #[test]
-fn a_key_that_openssl_made_is_taken() {
+fn openssl_key_is_accepted() {
     let pem = "-----BEGIN PRIVATE KEY-----\n\
                MC4CAQAwBQYDK2VwBCIEIJ1hsZ3v/VpguoRK9JLsLMREScVpezJpGXA7rAMcrn9g\n\
                -----END PRIVATE KEY-----\n";
@@ -45,12 +45,12 @@ fn a_key_that_openssl_made_is_taken() {
     assert_eq!(signer.algorithm(), Algorithm::EdDsa);
 }
 
-/// RFC 8037, A.3: the thumbprint of its example key.
+/// Checks the thumbprint function against the example in RFC 8037 A.3.
 #[test]
-fn a_made_key_is_called_by_its_thumbprint() {
+fn generated_key_id_is_thumbprint() {
     use base64::Engine as _;
-    let made = generate(Algorithm::EdDsa).unwrap();
-    let jwk: Value = serde_json::from_str(made.jwk()).unwrap();
+    let generated = generate(Algorithm::EdDsa).unwrap();
+    let jwk: Value = serde_json::from_str(generated.jwk()).unwrap();
     let canonical = |x: &str| format!(r#"{{"crv":"Ed25519","kty":"OKP","x":"{x}"}}"#);
     let thumbprint = |x: &str| {
         let hash = ring::digest::digest(&ring::digest::SHA256, canonical(x).as_bytes());
@@ -60,17 +60,17 @@ fn a_made_key_is_called_by_its_thumbprint() {
         thumbprint("11qYAYKxCrfVS_7TyWQHOg7hcvPapiMlrwIaaPcHURo"),
         "kPrK_qmxVWaYVA9wwBF6Iuo3vVzz7TxHCTwXBygrS4k"
     );
-    assert_eq!(thumbprint(jwk["x"].as_str().unwrap()), made.kid());
+    assert_eq!(thumbprint(jwk["x"].as_str().unwrap()), generated.kid());
 }
 
 #[test]
-fn what_can_not_be_proven_is_not_signed() {
+fn unverifiable_envelopes_are_not_signed() {
     let mut envelope = command();
     envelope.from.realm = MxRealm::new("bank").unwrap();
-    assert!(EDDSA.signer.seal(&mut envelope, NOW).is_err());
+    assert!(EDDSA.signer.sign_in_place(&mut envelope, NOW).is_err());
     let mut envelope = command();
     envelope.msg_id = None;
-    assert!(EDDSA.signer.seal(&mut envelope, NOW).is_err());
+    assert!(EDDSA.signer.sign_in_place(&mut envelope, NOW).is_err());
     let legacy = br#"{"correlationId":"c-1","ok":true}"#;
     for bytes in [&legacy[..], b"{}"] {
         assert!(EDDSA.signer.sign_encoded(bytes, NOW).is_err());
@@ -78,22 +78,22 @@ fn what_can_not_be_proven_is_not_signed() {
 }
 
 #[test]
-fn a_signer_s_tokens_are_short_lived() {
-    let made = generate(Algorithm::EdDsa).unwrap();
-    for (asked, lasts) in [(0, 1), (1, 1), (100, 100), (240, 240), (9999, 240)] {
-        let signer = Signer::eddsa_pem(realm("shop"), "k", made.pem()).unwrap();
-        let signer = signer.with_lifetime(std::time::Duration::from_secs(asked));
-        let owner = Owner { signer, jwk: String::new(), kid: String::new() };
-        let (_, claims) = honest(&owner);
-        let span = claims["exp"].as_u64().unwrap() - claims["iat"].as_u64().unwrap();
-        assert_eq!(span, lasts);
+fn token_lifetime_is_clamped() {
+    let generated = generate(Algorithm::EdDsa).unwrap();
+    for (requested, expected) in [(0, 1), (1, 1), (100, 100), (240, 240), (9999, 240)] {
+        let signer = Signer::eddsa_pem(realm("shop"), "k", generated.pem()).unwrap();
+        let signer = signer.with_lifetime(std::time::Duration::from_secs(requested));
+        let key = TestKey { signer, jwk: String::new(), kid: String::new() };
+        let (_, claims) = valid_token_parts(&key);
+        let lifetime = claims["exp"].as_u64().unwrap() - claims["iat"].as_u64().unwrap();
+        assert_eq!(lifetime, expected);
     }
 }
 
-/// The whole token of a fixed key and message, as a few lines of Python made it from the protocol's text:
-/// EdDSA gives the same one each time.
+/// EdDSA is deterministic. The expected token was computed independently in Python from the
+/// protocol specification.
 #[test]
-fn the_wire_of_a_token_does_not_change() {
+fn token_encoding_is_stable() {
     // The private key of RFC 8037, A.1.
     let pem = "-----BEGIN PRIVATE KEY-----\n\
                MC4CAQAwBQYDK2VwBCIEIJ1hsZ3v/VpguoRK9JLsLMREScVpezJpGXA7rAMcrn9g\n\

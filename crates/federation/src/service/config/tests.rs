@@ -20,12 +20,12 @@ fn minimal_file_uses_defaults() {
     let config = parse("").unwrap();
     assert_eq!((config.backbone(), config.state()), (&Bus::Memory, &State::Memory));
     assert_eq!(config.close_timeout(), DEFAULT_CLOSE_TIMEOUT);
-    assert!(config.file.security.is_none() && !config.file.reads_discovery());
+    assert!(config.file.security.is_none() && !config.file.fetches_discovery());
 }
 
 #[test]
 fn durations_use_the_common_syntax() {
-    let config = parse("[limits]\nclose = '1m 30s'").unwrap();
+    let config = parse("[limits]\nclose_timeout = '1m 30s'").unwrap();
     assert_eq!(config.close_timeout(), Duration::from_secs(90));
 }
 

@@ -59,19 +59,19 @@ impl Model {
             return Err(SessionRefusal::Full);
         }
         let (principal, tab_realm) = (key.0.to_owned(), realm(key.1));
-        let ends = self.now + millis(self.limits.lifetime);
-        let session = Session { principal, tab_realm, profile, ends, revision: 0 };
+        let expiry_ms = self.now + millis(self.limits.lifetime);
+        let session = Session { principal, tab_realm, profile, expiry_ms, revision: 0 };
         self.sessions.insert(key, session.clone());
         Ok(session)
     }
 
     fn heartbeat(&mut self, key: Key) -> Result<Session, SessionRefusal> {
-        let live = self.sessions.get(&key).filter(|session| session.ends > self.now);
+        let live = self.sessions.get(&key).filter(|session| session.expiry_ms > self.now);
         self.register(key, live.ok_or(SessionRefusal::NotFound)?.profile)
     }
 
     fn lookup(&self, principal: &str) -> Vec<Session> {
-        let live = self.sessions.values().filter(|session| session.ends > self.now);
+        let live = self.sessions.values().filter(|session| session.expiry_ms > self.now);
         live.filter(|session| session.principal == principal).cloned().collect()
     }
 }
@@ -102,7 +102,7 @@ async fn check_against_model(steps: &[Step]) {
             Step::Advance(duration) => {
                 clock.advance(duration).await;
                 model.now += millis(duration);
-                model.sessions.retain(|_, session| session.ends > model.now);
+                model.sessions.retain(|_, session| session.expiry_ms > model.now);
             }
             Step::JumpToTimer => {
                 clock.jump();

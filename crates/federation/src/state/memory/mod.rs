@@ -12,18 +12,18 @@ use bytes::Bytes;
 use futures_util::{StreamExt as _, stream};
 use mesh_core::port::Clock;
 use mesh_core::store::{
-    Change, Changes, Entry, Expected, KeyValue, Removed, Revision, StoreError, StoreErrorKind,
-    StoreKey, Written,
+    Change, Changes, Entry, KeyValue, Precondition, RemoveOutcome, Revision, StoreError,
+    StoreErrorKind, StoreKey, WriteOutcome,
 };
 use parking_lot::Mutex;
 use tokio::sync::broadcast::{self, error::RecvError};
 
 use crate::expiring::{ExpiringMap, sleep_until};
 
-/// The capacity of an [`InMemoryState`].
+/// The capacity of a [`MemoryKv`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[expect(clippy::exhaustive_structs, reason = "built with `..Default::default()`")]
-pub struct StateLimits {
+pub struct MemoryKvLimits {
     /// The maximum number of entries. Default: 1,000,000.
     pub entries: usize,
     /// The maximum total size of keys and values, excluding per-entry overhead. Default: 256 MiB.
@@ -34,13 +34,13 @@ pub struct StateLimits {
     pub backlog: usize,
 }
 
-impl Default for StateLimits {
+impl Default for MemoryKvLimits {
     fn default() -> Self {
         Self { entries: 1_000_000, bytes: 256 << 20, value: 64 << 10, backlog: 4096 }
     }
 }
 
-/// The current size of an [`InMemoryState`].
+/// The current size of a [`MemoryKv`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct MemoryUsage {
@@ -58,27 +58,28 @@ pub struct MemoryUsage {
 ///
 /// ```
 /// use std::{sync::Arc, time::Duration};
-/// use mesh_core::store::{Expected, KeyValue as _, StoreKey, Written};
-/// use mesh_federation::{InMemoryState, StateLimits};
+/// use mesh_core::store::{KeyValue as _, Precondition, StoreKey, WriteOutcome};
+/// use mesh_federation::{MemoryKv, MemoryKvLimits};
 ///
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), Box<dyn std::error::Error>> {
 /// let clock = Arc::new(mesh_transport_util::SystemClock::new());
-/// let leases = InMemoryState::new(clock, StateLimits::default());
+/// let leases = MemoryKv::new(clock, MemoryKvLimits::default());
 /// let (key, minute) = (StoreKey::new("lease.1")?, Duration::from_secs(60));
-/// let Written::Done(revision) = leases.write(&key, "a".into(), minute, Expected::Absent).await?
+/// let WriteOutcome::Done(revision) =
+///     leases.write(&key, "a".into(), minute, Precondition::Absent).await?
 /// else { unreachable!() };
-/// let again = leases.write(&key, "b".into(), minute, Expected::Absent).await?;
-/// assert_eq!(again, Written::Conflict);
+/// let again = leases.write(&key, "b".into(), minute, Precondition::Absent).await?;
+/// assert_eq!(again, WriteOutcome::Conflict);
 /// assert!(matches!(
-///     leases.write(&key, "c".into(), minute, Expected::Revision(revision)).await?,
-///     Written::Done(_)
+///     leases.write(&key, "c".into(), minute, Precondition::Revision(revision)).await?,
+///     WriteOutcome::Done(_)
 /// ));
 /// # Ok(()) }
 /// ```
 #[derive(Clone)]
-pub struct InMemoryState {
+pub struct MemoryKv {
     clock: Arc<dyn Clock>,
-    limits: StateLimits,
+    limits: MemoryKvLimits,
     table: Arc<Mutex<Table>>,
 }
 
@@ -109,10 +110,10 @@ impl Table {
     }
 }
 
-impl InMemoryState {
+impl MemoryKv {
     /// Creates an empty store whose entries expire according to `clock`.
     #[must_use]
-    pub fn new(clock: Arc<dyn Clock>, limits: StateLimits) -> Self {
+    pub fn new(clock: Arc<dyn Clock>, limits: MemoryKvLimits) -> Self {
         // A broadcast channel panics outside this range.
         let changes = broadcast::Sender::new(limits.backlog.clamp(1, usize::MAX >> 2));
         let table = Table { entries: ExpiringMap::default(), last_revision: 0, bytes: 0, changes };
@@ -135,7 +136,7 @@ impl InMemoryState {
 }
 
 #[async_trait]
-impl KeyValue for InMemoryState {
+impl KeyValue for MemoryKv {
     async fn read(&self, key: &StoreKey) -> Result<Option<Entry>, StoreError> {
         Ok(self.table.lock().entries.get_live(key, self.clock.monotonic()).cloned())
     }
@@ -145,8 +146,8 @@ impl KeyValue for InMemoryState {
         key: &StoreKey,
         value: Bytes,
         lifetime: Duration,
-        expected: Expected,
-    ) -> Result<Written, StoreError> {
+        expected: Precondition,
+    ) -> Result<WriteOutcome, StoreError> {
         let limits = &self.limits;
         if value.len() > limits.value {
             let detail = format!("{} bytes, at most {} are allowed", value.len(), limits.value);
@@ -156,12 +157,14 @@ impl KeyValue for InMemoryState {
         table.expire(now);
         let current = table.entries.get(key);
         let matches = match expected {
-            Expected::Any => true,
-            Expected::Absent => current.is_none(),
-            Expected::Revision(revision) => current.is_some_and(|entry| entry.revision == revision),
+            Precondition::Any => true,
+            Precondition::Absent => current.is_none(),
+            Precondition::Revision(revision) => {
+                current.is_some_and(|entry| entry.revision == revision)
+            }
         };
         if !matches {
-            return Ok(Written::Conflict);
+            return Ok(WriteOutcome::Conflict);
         }
         let size = |value: &Bytes| key.as_str().len() + value.len();
         let bytes = table.bytes - current.map_or(0, |entry| size(&entry.value)) + size(&value);
@@ -176,23 +179,23 @@ impl KeyValue for InMemoryState {
         let deadline = now.saturating_add(lifetime.max(Duration::from_nanos(1)));
         table.entries.insert(key.clone(), entry.clone(), deadline);
         let _ = table.changes.send(Change::Written(key.clone(), entry));
-        Ok(Written::Done(revision))
+        Ok(WriteOutcome::Done(revision))
     }
 
     async fn remove(
         &self,
         key: &StoreKey,
         revision: Option<Revision>,
-    ) -> Result<Removed, StoreError> {
+    ) -> Result<RemoveOutcome, StoreError> {
         let mut table = self.table.lock();
         table.expire(self.clock.monotonic());
         if let (Some(entry), Some(revision)) = (table.entries.get(key), revision)
             && entry.revision != revision
         {
-            return Ok(Removed::Conflict);
+            return Ok(RemoveOutcome::Conflict);
         }
         table.remove(key.clone());
-        Ok(Removed::Done)
+        Ok(RemoveOutcome::Done)
     }
 
     async fn watch(&self) -> Result<Changes, StoreError> {
@@ -200,7 +203,7 @@ impl KeyValue for InMemoryState {
         table.expire(self.clock.monotonic());
         let entries = table.entries.iter();
         let written = entries.map(|(key, entry)| Change::Written(key.clone(), entry.clone()));
-        let snapshot: Vec<_> = written.chain([Change::Caught]).map(Ok).collect();
+        let snapshot: Vec<_> = written.chain([Change::CaughtUp]).map(Ok).collect();
         let watch = Watch {
             table: Arc::downgrade(&self.table),
             clock: Arc::clone(&self.clock),
@@ -212,14 +215,14 @@ impl KeyValue for InMemoryState {
         Ok(Box::pin(stream::iter(snapshot).chain(changes)))
     }
 
-    fn max_value(&self) -> usize {
+    fn max_value_bytes(&self) -> usize {
         self.limits.value
     }
 }
 
-impl fmt::Debug for InMemoryState {
+impl fmt::Debug for MemoryKv {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("InMemoryState")
+        f.debug_struct("MemoryKv")
             .field("usage", &self.usage())
             .field("limits", &self.limits)
             .finish_non_exhaustive()

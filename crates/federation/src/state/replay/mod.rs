@@ -1,4 +1,4 @@
-//! Replay marks that several gateways of one realm share.
+//! A replay guard whose entries are shared between the gateways of a realm.
 
 #[cfg(test)]
 mod tests;
@@ -10,86 +10,92 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use mesh_core::guard::{Inbound, Now, Refusal, ReplayId, Reservation, Stage, Verdict};
+use mesh_core::guard::{GuardResult, Inbound, Now, Refusal, ReplayId, Reservation, Stage};
 use mesh_core::mx::EdgeCode;
 use mesh_core::name::RealmName;
-use mesh_core::port::Clock;
+use mesh_core::port::{self, Clock};
 use mesh_core::store::{
-    Expected, KeyValue, Removed, Revision, StoreError, StoreErrorKind, StoreKey, Written,
+    KeyValue, Precondition, RemoveOutcome, Revision, StoreError, StoreErrorKind, StoreKey,
+    WriteOutcome,
 };
 use parking_lot::Mutex;
 use sha2::{Digest as _, Sha256};
 
 use crate::Random;
-use crate::edge::{Arrival, AsyncGuard};
+use crate::edge::{AsyncGuard, IncomingMessage};
 use crate::expiring::ExpiringMap;
-use crate::local::limited;
 
 /// The maximum number of orphaned entries. Beyond it, a retry is dropped as a replay.
 const MAX_ORPHANS: usize = 4096;
 
-/// How a [`SharedReplay`] marks.
+/// Options for a [`SharedReplayGuard`].
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[expect(clippy::exhaustive_structs, reason = "made with `..SharedReplayOptions::default()`")]
+#[expect(clippy::exhaustive_structs, reason = "built with struct update syntax")]
 pub struct SharedReplayOptions {
-    /// How long a mark is held. 5 minutes unless told (protocol §8), as long as a
-    /// [`Replay`](mesh_core::guard::Replay) holds its own.
+    /// How long a replay entry is kept. Default: 5 min (protocol §8), the same as for the in-memory
+    /// [`ReplayGuard`](mesh_core::guard::ReplayGuard).
     pub lifetime: Duration,
-    /// How long the store may take for one message before it counts as away. 2 s unless told.
-    pub patience: Duration,
-    /// What becomes of a message while the store is away. Refused unless told.
-    pub away: StoreAway,
+    /// Timeout for the store operations of one message. Default: 2 s.
+    pub timeout: Duration,
+    /// How to treat a message if the store fails, times out or is full. Default: reject it.
+    pub on_store_error: OnStoreError,
 }
 
-/// What becomes of a message of which the store can't say whether it has come before.
+/// How to treat a message that cannot be checked against the store.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[expect(clippy::exhaustive_enums, reason = "it passes or not")]
-pub enum StoreAway {
-    /// It is refused, and whoever waits for an answer is told `MX.EDGE.RATE_LIMITED`: later it may pass.
-    /// No attacker gets a message in a second time by keeping the store away.
-    Refuse,
-    /// It passes, and is counted. What the gateway has seen itself is still refused, by its own
-    /// [`Replay`](mesh_core::guard::Replay); what another one has seen, and what it saw before a restart,
-    /// passes a second time.
-    Pass,
+#[expect(clippy::exhaustive_enums, reason = "these are all the choices")]
+pub enum OnStoreError {
+    /// Reject the message. A caller receives `MX.EDGE.RATE_LIMITED` and can retry later. An
+    /// attacker therefore cannot replay a message by causing a store outage.
+    Reject,
+    /// Allow and count the message. The gateway's own
+    /// [`ReplayGuard`](mesh_core::guard::ReplayGuard) still rejects duplicates that it has
+    /// recorded, but a message that was handled by another gateway or before a restart passes
+    /// again.
+    Allow,
 }
 
 impl Default for SharedReplayOptions {
     fn default() -> Self {
         Self {
             lifetime: Duration::from_secs(300),
-            patience: Duration::from_secs(2),
-            away: StoreAway::Refuse,
+            timeout: Duration::from_secs(2),
+            on_store_error: OnStoreError::Reject,
         }
     }
 }
 
-/// Drops what has come before, to whichever gateway of the realm that was, and before whichever restart
-/// (protocol §8): the marks are in a store that they share, and outlive them.
+/// Drops replayed messages across all gateways of a realm and across restarts, by recording message
+/// IDs in a shared store (protocol §8).
 ///
-/// It stands beside the gateway's own [`Replay`](mesh_core::guard::Replay), behind it, and leaves to that
-/// one what needs no store: repetitions that it has seen itself, ids that are too long, and the bounds of
-/// marks for each realm and for all. So a realm holds at most `per_realm` marks in the store for each
-/// gateway, and all gateways together at most so many times [`marks`](mesh_core::guard::ReplayLimits::marks);
-/// a bucket has room for that: some 250 bytes a mark on a nats-server, 150 in a file.
+/// This guard runs after the gateway's own [`ReplayGuard`](mesh_core::guard::ReplayGuard), which
+/// rejects local duplicates and oversized IDs and enforces the
+/// [limits](mesh_core::guard::ReplayLimits) on the number of entries. The store therefore needs
+/// capacity for those limits multiplied by the number of gateways. An entry takes about 250 bytes
+/// on a NATS server and 150 bytes in a file.
 ///
-/// - The key of a mark is a hash of the local realm, the realm that the message says it comes from, and its
-///   id: the first 160 bits of SHA-256. There is no secret in it, since all gateways would have to be given
-///   the same one, and one that has another would catch nothing without a word. Nobody can make an id whose
-///   mark is that of another realm's, or find two of its own with less than 2⁸⁰ tries.
-/// - A mark is made as [absent](Expected::Absent), so of two gateways one makes it. Where a later guard
-///   refuses the message, that very mark is removed, so that a sender may try again after a Nack.
-/// - Where the store gives no word, or has no room, the message is refused, and its sender told to try again
-///   ([`StoreAway`]): dropped without a word, it would be lost as if it were a repetition. A mark that was
-///   left behind so is known again, by this gateway, and the second try passes; up to 4,096 of them.
-/// - Whoever may write to the store can mark anything as seen, or remove marks: it is the gateways' own.
-pub struct SharedReplay {
+/// - An entry's key is the first 160 bits of a SHA-256 hash of the local realm, the stated sender
+///   and the message ID. The hash has no secret, because all gateways would have to share it, and a
+///   gateway with the wrong secret would silently miss replays. A sender cannot construct an ID
+///   that collides with another realm's entry, and needs about 2⁸⁰ attempts to find a collision
+///   among its own.
+/// - An entry is written only if it is [absent](Precondition::Absent), so exactly one gateway
+///   accepts
+///   the message. If a later guard refuses the message, that revision is removed so that the sender
+///   can retry.
+/// - If the store fails or is full, the caller receives a retryable error by default
+///   ([`OnStoreError`]), because a silent drop would lose the message as if it were a duplicate.
+///   The gateway tracks up to 4,096 entries that failed calls may have left behind, and lets one
+///   retry of each pass.
+/// - Any client with write access to the store can add or remove entries, so only the gateways
+///   should have it.
+pub struct SharedReplayGuard {
     store: Arc<dyn KeyValue>,
     realm: RealmName,
     clock: Arc<dyn Clock>,
     options: SharedReplayOptions,
-    /// What this gateway writes as a mark's value.
-    mine: Bytes,
+    /// The value that identifies entries written by this gateway.
+    owner_id: Bytes,
     /// Entries of refused messages that may be in the store because a write or removal failed.
     orphans: Mutex<ExpiringMap<StoreKey, ()>>,
     counts: Counts,
@@ -99,16 +105,16 @@ pub struct SharedReplay {
 struct Counts {
     replayed: AtomicU64,
     no_id: AtomicU64,
-    away: AtomicU64,
+    store_errors: AtomicU64,
     full: AtomicU64,
     unchecked: AtomicU64,
-    retaken: AtomicU64,
-    unreleased: AtomicU64,
+    orphans_reused: AtomicU64,
+    release_failures: AtomicU64,
 }
 
-impl SharedReplay {
-    /// A guard of `realm`'s gateway that marks in `store`, which no other realm uses. `random` gives the
-    /// name by which this gateway knows its own marks.
+impl SharedReplayGuard {
+    /// Creates a guard for a gateway of `realm`. The `store` must not be shared with other realms.
+    /// `random` provides the ID by which the gateway recognises its own entries.
     #[must_use]
     pub fn new(
         store: Arc<dyn KeyValue>,
@@ -117,32 +123,33 @@ impl SharedReplay {
         random: &dyn Random,
         options: SharedReplayOptions,
     ) -> Self {
-        let mine = Bytes::copy_from_slice(&random.bits());
+        let owner_id = Bytes::copy_from_slice(&random.bits());
         let (orphans, counts) = (Mutex::default(), Counts::default());
-        Self { store, realm, clock, options, mine, orphans, counts }
+        Self { store, realm, clock, options, owner_id, orphans, counts }
     }
 
-    async fn mark(&self, inbound: &Inbound<'_>) -> Verdict {
+    async fn reserve(&self, inbound: &Inbound<'_>) -> GuardResult {
         let Some(key) = key(&self.realm, inbound) else {
-            count(&self.counts.no_id);
-            return Verdict::Refuse(Refusal::silent("no id"));
+            increment(&self.counts.no_id);
+            return GuardResult::Refuse(Refusal::silent("missing message ID"));
         };
-        let marking = self.make(&key);
-        match self.within(marking).await {
-            Ok(Some(Revision(revision))) => Verdict::Reserved(Reservation::new(revision)),
+        let insert = self.insert_entry(&key);
+        match self.with_timeout(insert).await {
+            Ok(Some(Revision(revision))) => GuardResult::Reserved(Reservation::new(revision)),
             Ok(None) => {
-                count(&self.counts.replayed);
-                Verdict::Refuse(Refusal::silent("seen before"))
+                increment(&self.counts.replayed);
+                GuardResult::Refuse(Refusal::silent("duplicate message"))
             }
-            Err(error) => self.without_word(key, &error),
+            Err(error) => self.handle_store_error(key, &error),
         }
     }
 
-    /// Makes a mark, or finds one of this gateway's own that was left behind. Nothing, if it was seen.
-    async fn make(&self, key: &StoreKey) -> Result<Option<Revision>, StoreError> {
+    /// Creates an entry, or reuses an orphaned entry of this gateway. Returns `None` for a replay.
+    async fn insert_entry(&self, key: &StoreKey) -> Result<Option<Revision>, StoreError> {
         let lifetime = self.options.lifetime;
-        let made = self.store.write(key, self.mine.clone(), lifetime, Expected::Absent).await?;
-        if let Written::Done(revision) = made {
+        let written =
+            self.store.write(key, self.owner_id.clone(), lifetime, Precondition::Absent).await?;
+        if let WriteOutcome::Done(revision) = written {
             self.orphans.lock().remove(key);
             return Ok(Some(revision));
         }
@@ -150,33 +157,33 @@ impl SharedReplay {
             return Ok(None);
         }
         let Some(entry) = self.store.read(key).await? else { return Ok(None) };
-        // Once, whoever else asks meanwhile.
-        if entry.value != self.mine || self.orphans.lock().remove(key).is_none() {
+        // Removing the orphan ensures that only one of several concurrent retries passes.
+        if entry.value != self.owner_id || self.orphans.lock().remove(key).is_none() {
             return Ok(None);
         }
-        count(&self.counts.retaken);
+        increment(&self.counts.orphans_reused);
         Ok(Some(entry.revision))
     }
 
-    /// What becomes of a message of which the store can't say anything.
-    fn without_word(&self, key: StoreKey, error: &StoreError) -> Verdict {
+    /// Decides on a message that could not be checked against the store.
+    fn handle_store_error(&self, key: StoreKey, error: &StoreError) -> GuardResult {
         let full = error.kind() == StoreErrorKind::Full;
         if full {
-            count(&self.counts.full);
+            increment(&self.counts.full);
         } else {
-            count(&self.counts.away);
-            // It may have been made all the same.
+            increment(&self.counts.store_errors);
+            // The write may have succeeded despite the error.
             self.add_orphan(key);
         }
-        tracing::debug!(%error, "a replay mark could not be made");
-        match self.options.away {
-            StoreAway::Pass => {
-                count(&self.counts.unchecked);
-                Verdict::Pass
+        tracing::debug!(%error, "failed to write a replay entry");
+        match self.options.on_store_error {
+            OnStoreError::Allow => {
+                increment(&self.counts.unchecked);
+                GuardResult::Pass
             }
-            StoreAway::Refuse => {
-                let why = if full { "too many ids are remembered" } else { "try again later" };
-                Verdict::Refuse(Refusal::answered(EdgeCode::RateLimited.as_str(), why))
+            OnStoreError::Reject => {
+                let reason = if full { "the replay store is full" } else { "try again later" };
+                GuardResult::Refuse(Refusal::with_reply(EdgeCode::RateLimited.as_str(), reason))
             }
         }
     }
@@ -188,17 +195,17 @@ impl SharedReplay {
         }
     }
 
-    async fn within<T>(
+    async fn with_timeout<T>(
         &self,
         call: impl Future<Output = Result<T, StoreError>> + Send,
     ) -> Result<T, StoreError> {
         let timed_out = || Err(StoreError::new(StoreErrorKind::Unavailable, "timed out"));
-        limited(&*self.clock, self.options.patience, call).await.unwrap_or_else(timed_out)
+        port::timeout(&*self.clock, self.options.timeout, call).await.unwrap_or_else(timed_out)
     }
 }
 
 #[async_trait]
-impl AsyncGuard for SharedReplay {
+impl AsyncGuard for SharedReplayGuard {
     fn name(&self) -> &'static str {
         "shared-replay"
     }
@@ -207,23 +214,23 @@ impl AsyncGuard for SharedReplay {
         Stage::Replay
     }
 
-    async fn check(&self, arrival: &Arrival<'_>, _now: Now) -> Verdict {
-        let inbound = arrival.inbound();
+    async fn check(&self, incoming: &IncomingMessage<'_>, _now: Now) -> GuardResult {
+        let inbound = incoming.inbound();
         if inbound.awaited {
-            return Verdict::Pass;
+            return GuardResult::Pass;
         }
-        self.mark(&inbound).await
+        self.reserve(&inbound).await
     }
 
-    async fn release(&self, arrival: &Arrival<'_>, reservation: Reservation) {
-        let Some(key) = key(&self.realm, &arrival.inbound()) else { return };
+    async fn release(&self, incoming: &IncomingMessage<'_>, reservation: Reservation) {
+        let Some(key) = key(&self.realm, &incoming.inbound()) else { return };
         let revision = Revision(reservation.id());
-        match self.within(self.store.remove(&key, Some(revision))).await {
-            // Another's mark is another's.
-            Ok(Removed::Done | Removed::Conflict) => {}
+        match self.with_timeout(self.store.remove(&key, Some(revision))).await {
+            // A conflict means that the entry now belongs to another reservation.
+            Ok(RemoveOutcome::Done | RemoveOutcome::Conflict) => {}
             Err(error) => {
-                count(&self.counts.unreleased);
-                tracing::debug!(%error, "a replay mark could not be released");
+                increment(&self.counts.release_failures);
+                tracing::debug!(%error, "failed to release a replay entry");
                 self.add_orphan(key);
             }
         }
@@ -233,18 +240,26 @@ impl AsyncGuard for SharedReplay {
         self.orphans.lock().remove_expired(now.monotonic).len()
     }
 
-    fn figures(&self) -> Vec<(&'static str, u64)> {
-        let Counts { replayed, no_id, away, full, unchecked, retaken, unreleased } = &self.counts;
+    fn metrics(&self) -> Vec<(&'static str, u64)> {
+        let Counts {
+            replayed,
+            no_id,
+            store_errors,
+            full,
+            unchecked,
+            orphans_reused,
+            release_failures,
+        } = &self.counts;
         let read = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         vec![
             ("replayed", read(replayed)),
             ("no_id", read(no_id)),
-            ("store_away", read(away)),
+            ("store_errors", read(store_errors)),
             ("store_full", read(full)),
             ("unchecked", read(unchecked)),
-            ("retaken", read(retaken)),
-            ("unreleased", read(unreleased)),
-            ("loose", self.orphans.lock().len() as u64),
+            ("orphans_reused", read(orphans_reused)),
+            ("release_failures", read(release_failures)),
+            ("orphans", self.orphans.lock().len() as u64),
         ]
     }
 }
@@ -253,7 +268,7 @@ impl AsyncGuard for SharedReplay {
 fn key(realm: &RealmName, inbound: &Inbound<'_>) -> Option<StoreKey> {
     let (space, id) = match inbound.replay_id()? {
         ReplayId::Message(id) => ("message", id),
-        ReplayId::Answer(id) => ("answer", id),
+        ReplayId::Reply(id) => ("answer", id),
     };
     let mut hash = Sha256::new();
     // Realm names are never empty, so all messages without a sender share one namespace.
@@ -266,13 +281,13 @@ fn key(realm: &RealmName, inbound: &Inbound<'_>) -> Option<StoreKey> {
     StoreKey::new(hex).ok()
 }
 
-fn count(counter: &AtomicU64) {
+fn increment(counter: &AtomicU64) {
     counter.fetch_add(1, Ordering::Relaxed);
 }
 
-impl fmt::Debug for SharedReplay {
+impl fmt::Debug for SharedReplayGuard {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("SharedReplay")
+        f.debug_struct("SharedReplayGuard")
             .field("realm", &self.realm)
             .field("store", &self.store)
             .field("options", &self.options)

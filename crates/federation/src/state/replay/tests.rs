@@ -4,7 +4,7 @@ use mesh_testkit::clock::ManualClock;
 
 use super::*;
 use crate::testing::{FaultyStore, StoreMode, realm};
-use crate::{InMemoryState, Seeded, StateLimits};
+use crate::{MemoryKv, MemoryKvLimits, SeededRandom};
 
 fn cmd(from: &str, id: &str) -> Vec<u8> {
     let path = MxPath::new("stock.accepts.count").unwrap();
@@ -15,45 +15,52 @@ fn cmd(from: &str, id: &str) -> Vec<u8> {
 }
 
 /// Two gateways of one realm.
-struct Bed {
+struct Fixture {
     clock: ManualClock,
     store: Arc<FaultyStore>,
-    gateways: [SharedReplay; 2],
+    gateways: [SharedReplayGuard; 2],
 }
 
-impl Bed {
+impl Fixture {
     fn new() -> Self {
-        Self::with(StateLimits::default(), &SharedReplayOptions::default())
+        Self::with_options(MemoryKvLimits::default(), &SharedReplayOptions::default())
     }
 
-    fn with(limits: StateLimits, options: &SharedReplayOptions) -> Self {
+    fn with_options(limits: MemoryKvLimits, options: &SharedReplayOptions) -> Self {
         let clock = ManualClock::new();
-        let inner = InMemoryState::new(Arc::new(clock.clone()), limits);
+        let inner = MemoryKv::new(Arc::new(clock.clone()), limits);
         let store = Arc::new(FaultyStore::new(&inner));
         let gateways = [1, 2].map(|seed| {
-            let (kept, time) = (Arc::clone(&store) as Arc<dyn KeyValue>, Arc::new(clock.clone()));
-            SharedReplay::new(kept, realm("acme.com"), time, &Seeded::new(seed), options.clone())
+            let (shared_store, shared_clock) =
+                (Arc::clone(&store) as Arc<dyn KeyValue>, Arc::new(clock.clone()));
+            SharedReplayGuard::new(
+                shared_store,
+                realm("acme.com"),
+                shared_clock,
+                &SeededRandom::new(seed),
+                options.clone(),
+            )
         });
         Self { clock, store, gateways }
     }
 
-    async fn says(&self, gateway: usize, from: &str, id: &str) -> Verdict {
+    async fn check(&self, gateway: usize, from: &str, id: &str) -> GuardResult {
         let bytes = cmd(from, id);
-        let now = Now::of(&self.clock);
-        self.gateways[gateway].check(&arrival(&bytes), now).await
+        let now = Now::from_clock(&self.clock);
+        self.gateways[gateway].check(&incoming(&bytes), now).await
     }
 
-    async fn passes(&self, gateway: usize, from: &str, id: &str) -> Reservation {
-        match self.says(gateway, from, id).await {
-            Verdict::Reserved(reservation) => reservation,
+    async fn expect_pass(&self, gateway: usize, from: &str, id: &str) -> Reservation {
+        match self.check(gateway, from, id).await {
+            GuardResult::Reserved(reservation) => reservation,
             other => panic!("{other:?}"),
         }
     }
 
-    async fn refuses(&self, gateway: usize, from: &str, id: &str) -> String {
-        match self.says(gateway, from, id).await {
-            Verdict::Refuse(refusal) => {
-                Outcome::of_refusal("it", refusal, MsgType::Cmd).to_string()
+    async fn expect_rejection(&self, gateway: usize, from: &str, id: &str) -> String {
+        match self.check(gateway, from, id).await {
+            GuardResult::Refuse(refusal) => {
+                Outcome::from_refusal("test", refusal, MsgType::Cmd).to_string()
             }
             other => panic!("{other:?}"),
         }
@@ -61,159 +68,160 @@ impl Bed {
 
     async fn release(&self, gateway: usize, from: &str, id: &str, reservation: Reservation) {
         let bytes = cmd(from, id);
-        self.gateways[gateway].release(&arrival(&bytes), reservation).await;
+        self.gateways[gateway].release(&incoming(&bytes), reservation).await;
     }
 
-    fn figure(&self, gateway: usize, name: &str) -> u64 {
-        let figures = self.gateways[gateway].figures();
-        figures.iter().find(|(found, _)| *found == name).unwrap().1
+    fn counter(&self, gateway: usize, name: &str) -> u64 {
+        let counters = self.gateways[gateway].metrics();
+        counters.iter().find(|(found, _)| *found == name).unwrap().1
     }
 }
 
-fn arrival(bytes: &[u8]) -> Arrival<'_> {
+fn incoming(bytes: &[u8]) -> IncomingMessage<'_> {
     let decoded: Decoded<'_> = mesh_core::mx::decode(bytes, 1 << 20).unwrap();
-    Arrival::new(decoded, bytes, MailboxKind::Mx(Shard(0)), &realm("acme.com"))
+    IncomingMessage::new(decoded, bytes, MailboxKind::Mx(Shard(0)), &realm("acme.com"))
 }
 
-const SEEN: &str = "drop by it: seen before";
-const LATER: &str = "nack MX.EDGE.RATE_LIMITED by it: try again later";
+const DUPLICATE: &str = "drop by test: duplicate message";
+const RETRY_LATER: &str = "nack MX.EDGE.RATE_LIMITED by test: try again later";
 
 #[tokio::test]
-async fn a_repetition_is_caught_by_either_gateway_until_its_mark_ends() {
-    let bed = Bed::new();
-    bed.passes(0, "shop", "1").await;
-    assert_eq!(bed.refuses(1, "shop", "1").await, SEEN);
-    assert_eq!(bed.refuses(0, "shop", "1").await, SEEN);
-    bed.passes(1, "shop", "2").await;
-    bed.passes(1, "bank", "1").await;
-    bed.clock.advance(Duration::from_secs(299)).await;
-    assert_eq!(bed.refuses(1, "shop", "1").await, SEEN);
-    bed.clock.advance(Duration::from_secs(1)).await;
-    bed.passes(1, "shop", "1").await;
-    assert_eq!((bed.figure(0, "replayed"), bed.figure(1, "replayed")), (1, 2));
-}
-
-#[tokio::test]
-async fn a_released_mark_lets_a_second_try_pass_and_no_other_mark_go() {
-    let bed = Bed::new();
-    let first = bed.passes(0, "shop", "1").await;
-    bed.release(0, "shop", "1", first).await;
-    bed.passes(1, "shop", "1").await;
-    // Released again, it is another gateway's.
-    bed.release(0, "shop", "1", first).await;
-    assert_eq!(bed.refuses(0, "shop", "1").await, SEEN);
+async fn either_gateway_detects_replay_until_entry_expires() {
+    let fixture = Fixture::new();
+    fixture.expect_pass(0, "shop", "1").await;
+    assert_eq!(fixture.expect_rejection(1, "shop", "1").await, DUPLICATE);
+    assert_eq!(fixture.expect_rejection(0, "shop", "1").await, DUPLICATE);
+    fixture.expect_pass(1, "shop", "2").await;
+    fixture.expect_pass(1, "bank", "1").await;
+    fixture.clock.advance(Duration::from_secs(299)).await;
+    assert_eq!(fixture.expect_rejection(1, "shop", "1").await, DUPLICATE);
+    fixture.clock.advance(Duration::from_secs(1)).await;
+    fixture.expect_pass(1, "shop", "1").await;
+    assert_eq!((fixture.counter(0, "replayed"), fixture.counter(1, "replayed")), (1, 2));
 }
 
 #[tokio::test]
-async fn a_store_that_is_away_lets_nothing_through_and_says_that_later_it_may() {
-    let bed = Bed::new();
-    bed.passes(0, "shop", "seen").await;
-    bed.store.set(StoreMode::Unavailable);
+async fn release_allows_retry_and_keeps_newer_entry() {
+    let fixture = Fixture::new();
+    let first = fixture.expect_pass(0, "shop", "1").await;
+    fixture.release(0, "shop", "1", first).await;
+    fixture.expect_pass(1, "shop", "1").await;
+    // A second release does not remove the entry that the other gateway has since written.
+    fixture.release(0, "shop", "1", first).await;
+    assert_eq!(fixture.expect_rejection(0, "shop", "1").await, DUPLICATE);
+}
+
+#[tokio::test]
+async fn store_outage_rejects_with_retryable_error() {
+    let fixture = Fixture::new();
+    fixture.expect_pass(0, "shop", "seen").await;
+    fixture.store.set(StoreMode::Unavailable);
     for id in ["seen", "new"] {
-        assert_eq!(bed.refuses(1, "shop", id).await, LATER);
+        assert_eq!(fixture.expect_rejection(1, "shop", id).await, RETRY_LATER);
     }
-    bed.store.set(StoreMode::Available);
-    assert_eq!(bed.refuses(1, "shop", "seen").await, SEEN);
-    bed.passes(1, "shop", "new").await;
-    assert_eq!(bed.refuses(1, "shop", "new").await, SEEN);
-    assert_eq!((bed.figure(1, "store_away"), bed.figure(1, "loose")), (2, 1));
-    bed.clock.advance(Duration::from_secs(300)).await;
-    assert_eq!(bed.gateways[1].reclaim(Now::of(&bed.clock)), 1);
+    fixture.store.set(StoreMode::Available);
+    assert_eq!(fixture.expect_rejection(1, "shop", "seen").await, DUPLICATE);
+    fixture.expect_pass(1, "shop", "new").await;
+    assert_eq!(fixture.expect_rejection(1, "shop", "new").await, DUPLICATE);
+    assert_eq!((fixture.counter(1, "store_errors"), fixture.counter(1, "orphans")), (2, 1));
+    fixture.clock.advance(Duration::from_secs(300)).await;
+    assert_eq!(fixture.gateways[1].reclaim(Now::from_clock(&fixture.clock)), 1);
 }
 
 #[tokio::test]
-async fn a_store_that_hangs_is_away_after_the_patience() {
-    let bed = Bed::new();
-    bed.store.set(StoreMode::Hangs);
-    let checking = bed.refuses(0, "shop", "1");
-    let time = async {
-        bed.clock.sleepers(1).await;
-        bed.clock.advance(Duration::from_secs(2)).await;
+async fn hanging_store_times_out() {
+    let fixture = Fixture::new();
+    fixture.store.set(StoreMode::Hangs);
+    let check = fixture.expect_rejection(0, "shop", "1");
+    let advance = async {
+        fixture.clock.wait_for_timers(1).await;
+        fixture.clock.advance(Duration::from_secs(2)).await;
     };
-    let (refused, ()) = tokio::join!(checking, time);
-    assert_eq!(refused, LATER);
-    assert_eq!(bed.clock.asleep(), 0);
+    let (rejection, ()) = tokio::join!(check, advance);
+    assert_eq!(rejection, RETRY_LATER);
+    assert_eq!(fixture.clock.pending_timers(), 0);
 }
 
 #[tokio::test]
-async fn a_mark_whose_making_was_not_confirmed_is_known_again_once() {
-    let bed = Bed::new();
-    bed.store.set(StoreMode::LosesReplies);
-    assert_eq!(bed.refuses(0, "shop", "1").await, LATER);
-    bed.store.set(StoreMode::Available);
-    // Of another gateway it is another's mark.
-    assert_eq!(bed.refuses(1, "shop", "1").await, SEEN);
-    bed.passes(0, "shop", "1").await;
-    assert_eq!(bed.refuses(0, "shop", "1").await, SEEN);
-    assert_eq!((bed.figure(0, "retaken"), bed.figure(0, "loose")), (1, 0));
+async fn unconfirmed_write_allows_one_retry() {
+    let fixture = Fixture::new();
+    fixture.store.set(StoreMode::LosesReplies);
+    assert_eq!(fixture.expect_rejection(0, "shop", "1").await, RETRY_LATER);
+    fixture.store.set(StoreMode::Available);
+    // Only the gateway that wrote the entry can reuse it.
+    assert_eq!(fixture.expect_rejection(1, "shop", "1").await, DUPLICATE);
+    fixture.expect_pass(0, "shop", "1").await;
+    assert_eq!(fixture.expect_rejection(0, "shop", "1").await, DUPLICATE);
+    assert_eq!((fixture.counter(0, "orphans_reused"), fixture.counter(0, "orphans")), (1, 0));
 }
 
 #[tokio::test]
-async fn a_mark_whose_release_failed_is_known_again_once() {
-    let bed = Bed::new();
-    let mark = bed.passes(0, "shop", "1").await;
-    bed.store.set(StoreMode::Unavailable);
-    bed.release(0, "shop", "1", mark).await;
-    bed.store.set(StoreMode::Available);
-    bed.passes(0, "shop", "1").await;
-    assert_eq!(bed.refuses(0, "shop", "1").await, SEEN);
-    assert_eq!(bed.figure(0, "unreleased"), 1);
+async fn failed_release_allows_one_retry() {
+    let fixture = Fixture::new();
+    let reservation = fixture.expect_pass(0, "shop", "1").await;
+    fixture.store.set(StoreMode::Unavailable);
+    fixture.release(0, "shop", "1", reservation).await;
+    fixture.store.set(StoreMode::Available);
+    fixture.expect_pass(0, "shop", "1").await;
+    assert_eq!(fixture.expect_rejection(0, "shop", "1").await, DUPLICATE);
+    assert_eq!(fixture.counter(0, "release_failures"), 1);
 }
 
 #[tokio::test]
-async fn a_full_store_refuses_new_ids_and_forgets_no_old_one() {
-    let limits = StateLimits { entries: 1, ..StateLimits::default() };
-    let bed = Bed::with(limits, &SharedReplayOptions::default());
-    bed.passes(0, "shop", "1").await;
-    let full = "nack MX.EDGE.RATE_LIMITED by it: too many ids are remembered";
-    assert_eq!(bed.refuses(0, "shop", "2").await, full);
-    assert_eq!(bed.refuses(1, "shop", "1").await, SEEN);
-    assert_eq!((bed.figure(0, "store_full"), bed.figure(0, "loose")), (1, 0));
+async fn full_store_rejects_new_ids_and_keeps_old_ones() {
+    let limits = MemoryKvLimits { entries: 1, ..MemoryKvLimits::default() };
+    let fixture = Fixture::with_options(limits, &SharedReplayOptions::default());
+    fixture.expect_pass(0, "shop", "1").await;
+    let full = "nack MX.EDGE.RATE_LIMITED by test: the replay store is full";
+    assert_eq!(fixture.expect_rejection(0, "shop", "2").await, full);
+    assert_eq!(fixture.expect_rejection(1, "shop", "1").await, DUPLICATE);
+    assert_eq!((fixture.counter(0, "store_full"), fixture.counter(0, "orphans")), (1, 0));
 }
 
 #[tokio::test]
-async fn whoever_chooses_that_lets_messages_pass_while_the_store_is_away() {
-    let options = SharedReplayOptions { away: StoreAway::Pass, ..<_>::default() };
-    let bed = Bed::with(StateLimits::default(), &options);
-    bed.store.set(StoreMode::Unavailable);
-    assert_eq!(bed.says(0, "shop", "1").await, Verdict::Pass);
-    assert_eq!(bed.figure(0, "unchecked"), 1);
+async fn allow_mode_passes_messages_during_outage() {
+    let options = SharedReplayOptions { on_store_error: OnStoreError::Allow, ..<_>::default() };
+    let fixture = Fixture::with_options(MemoryKvLimits::default(), &options);
+    fixture.store.set(StoreMode::Unavailable);
+    assert_eq!(fixture.check(0, "shop", "1").await, GuardResult::Pass);
+    assert_eq!(fixture.counter(0, "unchecked"), 1);
 }
 
 #[test]
 fn orphaned_entries_are_bounded() {
-    let bed = Bed::new();
+    let fixture = Fixture::new();
     for number in 0..=MAX_ORPHANS {
-        bed.gateways[0].add_orphan(StoreKey::new(number.to_string()).unwrap());
+        fixture.gateways[0].add_orphan(StoreKey::new(number.to_string()).unwrap());
     }
-    assert_eq!(bed.figure(0, "loose"), MAX_ORPHANS as u64);
+    assert_eq!(fixture.counter(0, "orphans"), MAX_ORPHANS as u64);
 }
 
 #[test]
-fn a_key_is_fixed_and_tells_realms_ids_and_answers_apart() {
+fn key_is_stable_and_distinguishes_realms_ids_and_replies() {
     let message = |kind, from, msg_id, correlation_id| {
         let mut inbound = Inbound::new(kind);
         (inbound.from_realm, inbound.msg_id, inbound.correlation_id) =
             (from, msg_id, correlation_id);
         inbound
     };
-    let of = |local: &str, inbound: Inbound<'_>| Some(key(&realm(local), &inbound)?.to_string());
+    let key_for =
+        |local: &str, inbound: Inbound<'_>| Some(key(&realm(local), &inbound)?.to_string());
     let cmd = message(MsgType::Cmd, Some("shop"), Some("m-1"), None);
-    // Fixed, since gateways of several versions share it.
-    assert_eq!(of("acme.com", cmd).as_deref(), Some(FIXED));
-    let mut all = vec![
-        of("acme.com", cmd),
-        of("acme.co", cmd),
-        of("acme.com", message(MsgType::Cmd, Some("shopm"), Some("-1"), None)),
-        of("acme.com", message(MsgType::Cmd, None, Some("m-1"), None)),
-        of("acme.com", message(MsgType::Result, Some("shop"), None, Some("m-1"))),
-        of("acme.com", message(MsgType::Cmd, Some("shop"), Some(""), None)),
+    // The key must be stable, because gateways of different versions share the store.
+    assert_eq!(key_for("acme.com", cmd).as_deref(), Some(EXPECTED_KEY));
+    let mut keys = vec![
+        key_for("acme.com", cmd),
+        key_for("acme.co", cmd),
+        key_for("acme.com", message(MsgType::Cmd, Some("shopm"), Some("-1"), None)),
+        key_for("acme.com", message(MsgType::Cmd, None, Some("m-1"), None)),
+        key_for("acme.com", message(MsgType::Result, Some("shop"), None, Some("m-1"))),
+        key_for("acme.com", message(MsgType::Cmd, Some("shop"), Some(""), None)),
     ];
-    all.sort();
-    all.dedup();
-    assert_eq!((all.len(), &all[0]), (6, &None));
+    keys.sort();
+    keys.dedup();
+    assert_eq!((keys.len(), &keys[0]), (6, &None));
     let by_correlation = message(MsgType::Cmd, Some("shop"), None, Some("m-1"));
-    assert_eq!(of("acme.com", by_correlation), of("acme.com", cmd));
+    assert_eq!(key_for("acme.com", by_correlation), key_for("acme.com", cmd));
 }
 
-const FIXED: &str = "355651cf99917389db0a51f492be58215f1ddadd";
+const EXPECTED_KEY: &str = "355651cf99917389db0a51f492be58215f1ddadd";

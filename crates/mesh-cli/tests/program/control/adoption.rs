@@ -39,7 +39,7 @@ async fn seat_on_a_new_server_is_claimed_once() {
 
     let _supervisor = project.start();
     project.ok(&[GENESIS]);
-    adopt(&project, &prepare, &["port-taken", "port-taken", "store-taken"]);
+    adopt(&project, &prepare, &["port-in-use", "port-in-use", "store-not-empty"]);
     adopt(&project, &verify, &["no-seat"]);
     assert_contains!(adopt(&project, &claim, &[]), "mail on n1 of mesh bus");
     adopt(&project, &claim, &["seat-taken"]);
@@ -88,7 +88,7 @@ impl SharedServer {
         let mut client = RawNats::connect(&server).await.unwrap();
         client.login("shop", "shop").await.unwrap();
         let (dir, monitor) =
-            (server.config_file().parent().unwrap().display().to_string(), server.monitoring());
+            (server.config_file().parent().unwrap().display().to_string(), server.monitoring_url());
         let target = format!("--dir {dir} --into {}", monitor.trim_start_matches("http://"));
         let mut shared = Self { server, client, project, target };
         shared
@@ -175,7 +175,7 @@ async fn realm_added_after_adoption_gets_an_account_unless_the_name_is_taken() {
 
     add_realm("shop");
     let accounts = shared.accounts();
-    shared.adopt("--prepare", &["account-taken"]);
+    shared.adopt("--prepare", &["account-exists"]);
     assert_eq!(shared.accounts(), accounts);
 }
 
@@ -190,7 +190,7 @@ async fn server_with_data_in_the_global_account_is_rejected() {
     let mut client = RawNats::connect(&server).await.unwrap();
     client.login_with(&json!({})).await.unwrap();
     client.request("$JS.API.STREAM.CREATE.A", "inbox", &[], br#"{"name":"A"}"#).await.unwrap();
-    let monitor = server.monitoring();
+    let monitor = server.monitoring_url();
     let args = ["--prepare --store store --dir . --into", monitor.trim_start_matches("http://")];
     adopt(&project, &args, &["global-data", "global-clients", "anonymous"]);
     assert!(

@@ -42,7 +42,7 @@ impl Project {
         let report = ReloadReport::new(
             Timestamp::UNIX_EPOCH,
             Outcome::Refused,
-            Some(Digest::of(self.config())),
+            Some(Digest::compute(self.config())),
         );
         self.bus().write_report(&report).unwrap();
         assert_contains!(text(&child.wait_with_output().unwrap().stderr), "not live: refused");

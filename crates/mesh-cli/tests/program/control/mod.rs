@@ -6,8 +6,8 @@ mod adoption;
 mod bus;
 mod credential;
 mod first_mesh;
-mod live;
 mod perm;
+mod running_server;
 mod supervisor;
 
 use std::cell::RefCell;
@@ -24,7 +24,7 @@ use mesh_core::credential::{Credential, Login};
 use mesh_core::port::{Connection, ErrorKind, TransportError};
 use mesh_tests::servers::nats::find_program;
 use mesh_tests::servers::{Certificate, Port};
-use mesh_transport_nats::{NatsOptions, Source, connect};
+use mesh_transport_nats::{CredentialProvider, NatsOptions, connect};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
@@ -200,7 +200,7 @@ impl Project {
     }
 
     async fn connect(&self, file: &str) -> Result<Connection, TransportError> {
-        connect(Source::file(self.path(file)), NatsOptions::default()).await
+        connect(CredentialProvider::from_file(self.path(file)), NatsOptions::default()).await
     }
 
     async fn assert_denied(&self, file: &str) {

@@ -14,12 +14,12 @@ use mesh_core::subject::Filter;
 use mesh_core::topology::{AmqpExchange, AmqpQueue};
 use mesh_federation::{Call, ComponentHost, HostOptions, Registration};
 use mesh_tests::servers::nats::{Account, Layout, MeshServer, User};
-use mesh_tests::servers::rabbit::{self, Declares, Definitions, VirtualHost};
-use mesh_transport_nats::{BucketSettings, NatsOptions, NatsState, Target};
+use mesh_tests::servers::rabbit::{self, DeclarePolicy, Definitions, VirtualHost};
+use mesh_transport_nats::{BucketSettings, Endpoint, NatsKv, NatsOptions};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
 
-use crate::{Folder, program};
+use crate::{TestDir, program};
 
 pub(super) const ACME: Realm = Realm { index: 0, name: "acme.com", directory: "acme" };
 pub(super) const SHOP: Realm = Realm { index: 1, name: "shop.example", directory: "shop" };
@@ -53,9 +53,9 @@ impl Realm {
         let group = QueueGroup::new("mx-edge").unwrap();
         let publish = Rules::allow([Filter::from(Topic::route_inbox(&realm, Shard::default()))]);
         let permissions =
-            Permissions::of_shared_gateway(&name, &realm, &MAILBOXES, &mailboxes, &group)
-                .and(Permissions::of_router(&name, &realm, &[peer]))
-                .and(Permissions { publish, ..Permissions::default() });
+            Permissions::for_shared_gateway(&name, &realm, &MAILBOXES, &mailboxes, &group)
+                .merge(Permissions::for_router(&name, &realm, &[peer]))
+                .merge(Permissions { publish, ..Permissions::default() });
         (Principal::Gateway { name }, permissions)
     }
 
@@ -71,7 +71,7 @@ impl Realm {
             calls: [accepts.clone(), commands.clone()].concat(),
             accepts: commands.clone(),
             emits: path("_edge.emits.answer"),
-            hears: [emits.clone(), path("_edge.emits.answer")].concat(),
+            subscribes: [emits.clone(), path("_edge.emits.answer")].concat(),
             watches: true,
             serves_watches: true,
         };
@@ -88,18 +88,18 @@ impl Realm {
         ]
         .map(|(file, principal, grants)| {
             let permissions =
-                Permissions::of_realm(&principal, &self.name.parse().unwrap(), &grants);
+                Permissions::for_realm(&principal, &self.name.parse().unwrap(), &grants);
             (file, principal, permissions.unwrap())
         })
     }
 }
 
 /// The configuration and credential files of both realms.
-pub(super) struct Realms(pub(super) Folder);
+pub(super) struct Realms(pub(super) TestDir);
 
 impl Realms {
     fn new(name: &str) -> Self {
-        let realms = Self(Folder::new(name));
+        let realms = Self(TestDir::new(name));
         realms.configure(ACME, "");
         realms.configure(SHOP, "");
         realms
@@ -130,8 +130,9 @@ impl Realms {
                 .0
                 .write(&file, server.credential(&user).unwrap().to_document().unwrap().expose());
         }
-        let admin = Target::of(&server.credential("state.1.administrator").unwrap()).unwrap();
-        let admin = NatsState::connect(admin, NatsOptions::default()).await.unwrap();
+        let admin = Endpoint::from_credential(&server.credential("state.1.administrator").unwrap())
+            .unwrap();
+        let admin = NatsKv::connect(admin, NatsOptions::default()).await.unwrap();
         for bucket in &buckets {
             admin.create(bucket, BucketSettings::default()).await.unwrap();
         }
@@ -155,9 +156,12 @@ impl Realms {
                               declares| {
             let (user, password) =
                 (principal.amqp_user(), format!("password of {}", principal.amqp_user()));
-            let (url, fingerprint) = (host.url_of(&user, &password), server.fingerprint());
-            let account =
-                rabbit::Account::new(user, password).permitted(&principal, &permissions, declares);
+            let (url, fingerprint) = (host.url_for(&user, &password), server.fingerprint());
+            let account = rabbit::Account::new(user, password).with_permissions(
+                &principal,
+                &permissions,
+                declares,
+            );
             host.account(&account).await.unwrap();
             let (kind, name) = principal.inbox_tokens();
             let document = match principal {
@@ -173,7 +177,7 @@ impl Realms {
         for (_, permissions) in [ACME, SHOP].map(Realm::backbone_user) {
             for rule in permissions.subscribe.allowed() {
                 let Some(group) = &rule.group else { continue };
-                let queue = AmqpQueue::of_group(group, &rule.filter).unwrap();
+                let queue = AmqpQueue::for_group(group, &rule.filter).unwrap();
                 queues = queues.queue("", &queue.name, &json!({}));
                 for (exchange, key) in &queue.bindings {
                     queues = queues.binding("", exchange.as_str(), &queue.name, key.as_str());
@@ -186,7 +190,7 @@ impl Realms {
                 &hosts[0],
                 format!("{directory}/backbone.json"),
                 realm.backbone_user(),
-                Declares::Nothing,
+                DeclarePolicy::Forbidden,
             )
             .await;
             let local = virtual_host(Definitions::new()).await;
@@ -195,7 +199,7 @@ impl Realms {
                     &local,
                     format!("{directory}/{file}.json"),
                     (principal, permissions),
-                    Declares::Own,
+                    DeclarePolicy::OwnQueues,
                 )
                 .await;
             }
@@ -272,16 +276,16 @@ pub(super) struct Process {
 }
 
 impl Process {
-    pub(super) fn start(folder: &Folder, command: &str) -> Self {
+    pub(super) fn start(dir: &TestDir, command: &str) -> Self {
         let mut program = program();
-        program.current_dir(&folder.0).arg("--json").args(command.split_whitespace());
+        program.current_dir(&dir.0).arg("--json").args(command.split_whitespace());
         let mut child = program.stdout(Stdio::piped()).spawn().unwrap();
         Self { stdout: BufReader::new(child.stdout.take().unwrap()), child }
     }
 
     /// Starts a gateway, and returns it with its `listening` line.
-    pub(super) fn serve(folder: &Folder, file: &str) -> (Self, Value) {
-        let mut process = Self::start(folder, &format!("federation serve {file}"));
+    pub(super) fn serve(dir: &TestDir, file: &str) -> (Self, Value) {
+        let mut process = Self::start(dir, &format!("federation serve {file}"));
         let listening = process.wait_for("listening");
         (process, listening)
     }

@@ -8,7 +8,7 @@ use std::net::TcpListener;
 
 use mesh_core::json::RawJson;
 use mesh_core::message::Message;
-use mesh_core::mx::{Address, Envelope, Fault, MsgType, Party, Shard, Topic};
+use mesh_core::mx::{Address, Envelope, ErrorBody, MsgType, Party, Shard, Topic};
 use mesh_core::name::RealmName;
 use mesh_core::port::PublishOptions;
 use mesh_federation::{Call, ComponentHost};
@@ -52,7 +52,7 @@ async fn call_reports_replies_refusals_and_failures() {
     let (realms, _server) = Realms::on_nats("federation-call").await;
     let handler = |call: Call| async move {
         match call.params.as_str() {
-            "0" => Err(Fault::new("SOLD_OUT", "no \u{1b}[2Jarticle")),
+            "0" => Err(ErrorBody::new("SOLD_OUT", "no \u{1b}[2Jarticle")),
             "1" => Ok(RawJson::string(call.remote.unwrap().profile.name())),
             _ => Ok(call.params),
         }
@@ -68,7 +68,7 @@ async fn call_reports_replies_refusals_and_failures() {
     let body = r#"{"b":1.50,"a":"x\u001b[2J"}"#;
     for profile in ["legacy", "mxenv1"] {
         assert_eq!(text_output(&format!("{body} --profile {profile}")), format!("{body}\n"));
-        assert_eq!(call(&realms, &format!("1 --profile {profile}")).1["answer"], profile);
+        assert_eq!(call(&realms, &format!("1 --profile {profile}")).1["reply"], profile);
     }
     let (code, output) = call(&realms, "0");
     assert_eq!((code, &output["refused"]["code"]), (1, &json!("SOLD_OUT")));
@@ -95,7 +95,7 @@ async fn call_reports_replies_refusals_and_failures() {
 async fn call_works_on_rabbitmq() {
     let (realms, _hosts) = Realms::on_amqp("federation-amqp").await;
     let (_gateways, _echo) = ([ACME, SHOP].map(|realm| realms.serve(realm)), realms.echo().await);
-    assert_eq!(call(&realms, "[7]").1["answer"], json!([7]));
+    assert_eq!(call(&realms, "[7]").1["reply"], json!([7]));
     assert_eq!(realms.admin(ACME, "guards").0, 0);
 }
 
@@ -209,7 +209,7 @@ async fn only_authenticated_realms_get_a_reply() {
     realms.configure(SHOP, "[security]\n[peers.'acme.com']\njwks = 'acme.jwks'");
     let ([acme, _shop], _echo) =
         ([ACME, SHOP].map(|realm| realms.serve(realm)), realms.echo().await);
-    assert_eq!(call(&realms, "--deadline 500ms").0, 2);
+    assert_eq!(call(&realms, "--timeout 500ms").0, 2);
     realms.wait_for(SHOP, "guards", |status| {
         find(status, "guards", "stage", "security")["refused"] == 1
     });
@@ -217,7 +217,7 @@ async fn only_authenticated_realms_get_a_reply() {
 
     realms.configure(ACME, &security);
     let _acme = realms.serve(ACME);
-    assert_eq!(call(&realms, "7").1["answer"], 7);
+    assert_eq!(call(&realms, "7").1["reply"], 7);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -229,7 +229,7 @@ async fn call_uses_https_when_the_realm_publishes_an_endpoint() {
     realms.0.write("tls.key", certificate.key_pem());
     let port = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
     let shop = format!(
-        "[security]\n[discovery]\nread = false\n[discovery.serve]\nlisten = '127.0.0.1:{port}'
+        "[security]\n[discovery]\nfetch = false\n[discovery.serve]\nlisten = '127.0.0.1:{port}'
          certificate = '../tls.pem'\nkey = '../tls.key'\nendpoint = 'https://localhost:{port}/mx/1/in'
          [peers.'acme.com']\njwks = 'acme.jwks'"
     );
@@ -243,11 +243,11 @@ async fn call_uses_https_when_the_realm_publishes_an_endpoint() {
     let [(_shop, listening), _acme] = [SHOP, ACME].map(|realm| realms.serve(realm));
     assert_eq!(listening["https"], format!("127.0.0.1:{port}"));
     let _echo = realms.echo().await;
-    assert_eq!(call(&realms, "7").1["answer"], 7);
+    assert_eq!(call(&realms, "7").1["reply"], 7);
     let (_, status) = realms.admin(SHOP, "guards");
-    let mut subscriptions = status["ears"].as_array().unwrap().iter();
+    let mut subscriptions = status["subscriptions"].as_array().unwrap().iter();
     assert!(
-        subscriptions.all(|entry| entry["on"] != "backbone" || entry["heard"] == 0),
+        subscriptions.all(|entry| entry["side"] != "backbone" || entry["received"] == 0),
         "{status}"
     );
 }
@@ -292,13 +292,14 @@ async fn guards_reports_a_backbone_outage() {
     let _acme = realms.serve(ACME);
     backbone.server().stop().await.unwrap();
     realms.wait_for(ACME, "guards", |status| {
-        find(status, "ears", "on", "backbone")["why"].is_string()
+        find(status, "subscriptions", "side", "backbone")["last_error"].is_string()
     });
     let (code, stdout, _) = realms.0.run(&Realms::command(ACME, "guards"));
     assert!(code == 1 && stdout.contains("last error: "), "{stdout}");
     backbone.server().start().await.unwrap();
     realms.wait_for(ACME, "guards", |status| {
-        status["listening"] == true && find(status, "ears", "on", "backbone")["interrupted"] == 1
+        status["healthy"] == true
+            && find(status, "subscriptions", "side", "backbone")["interrupted"] == 1
     });
 }
 

@@ -7,51 +7,51 @@ use rustix::process::Signal;
 use serde_json::Value;
 
 use super::fixture::Process;
-use crate::Folder;
+use crate::TestDir;
 use crate::snapshots::transcript;
 
 const MINIMAL: &str = "realm = 'acme.com'\nbackbone = 'memory'\nlocal = 'memory'\n";
 
 #[test]
 fn configuration_errors() {
-    let folder = Folder::new("federation-config");
-    folder.write("example.toml", include_str!("../../../example/gateway.toml"));
-    folder.write("memory.toml", MINIMAL);
-    folder.write("bad.toml", format!("{MINIMAL}[policy]\ndeny = ['a b']\n"));
+    let dir = TestDir::new("federation-config");
+    dir.write("example.toml", include_str!("../../../example/gateway.toml"));
+    dir.write("memory.toml", MINIMAL);
+    dir.write("bad.toml", format!("{MINIMAL}[policy]\ndeny = ['a b']\n"));
     let commands = [
         "federation serve example.toml --check",
         "federation serve bad.toml",
         "federation serve bad.toml --json",
         "federation guards --config memory.toml",
     ];
-    insta::assert_snapshot!(transcript(&folder, &commands));
+    insta::assert_snapshot!(transcript(&dir, &commands));
 }
 
 #[test]
 fn keygen_creates_a_private_file_that_a_gateway_accepts() {
-    let folder = Folder::new("federation-keygen");
-    let (_, stdout, _) = folder.run("federation keygen key.pem --json");
+    let dir = TestDir::new("federation-keygen");
+    let (_, stdout, _) = dir.run("federation keygen key.pem --json");
     let output: Value = serde_json::from_str(&stdout).unwrap();
     let public = &output["jwks"]["keys"][0];
     assert!(public["kid"] == output["kid"] && public.get("d").is_none(), "{output}");
-    let path = folder.0.join("key.pem");
+    let path = dir.0.join("key.pem");
     assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
     let pem = fs::read(&path).unwrap();
-    assert_eq!(folder.run("federation keygen key.pem").0, 2);
+    assert_eq!(dir.run("federation keygen key.pem").0, 2);
     assert_eq!(fs::read(&path).unwrap(), pem);
 
     let security =
         format!("[security]\nrequired = 'none'\nkey = 'key.pem'\nkid = {}", output["kid"]);
-    folder.write("gateway.toml", format!("{MINIMAL}{security}"));
-    let (mut gateway, listening) = Process::serve(&folder, "gateway.toml");
+    dir.write("gateway.toml", format!("{MINIMAL}{security}"));
+    let (mut gateway, listening) = Process::serve(&dir, "gateway.toml");
     assert!(listening["topics"].as_array().unwrap().contains(&"mx/in/1/acme.com/00".into()));
     assert_eq!(gateway.signal(Signal::TERM).exit_code(), Some(0));
 }
 
 #[test]
 fn explain_uses_the_configured_policy() {
-    let folder = Folder::new("federation-explain");
-    folder.write(
+    let dir = TestDir::new("federation-explain");
+    dir.write(
         "gateway.toml",
         format!("{MINIMAL}[policy]\ndeny = ['admin']\n[peers.shop]\nallow = ['stock']"),
     );
@@ -62,12 +62,11 @@ fn explain_uses_the_configured_policy() {
         ("admin.accepts.stop", "other", Some("policy")),
         ("_operator.accepts.guards", "other", Some("closed")),
     ] {
-        folder.write(
+        dir.write(
             "capture",
             format!(r#"{{"fromRealm":"{from}","toPath":"{path}","correlationId":"c"}}"#),
         );
-        let (code, stdout, _) =
-            folder.run("federation explain capture --config gateway.toml --json");
+        let (code, stdout, _) = dir.run("federation explain capture --config gateway.toml --json");
         let output: Value = serde_json::from_str(&stdout).unwrap();
         assert_eq!(
             (code, output["rejected"]["by"].as_str()),
@@ -79,13 +78,13 @@ fn explain_uses_the_configured_policy() {
 
 #[test]
 fn password_in_the_wrong_file_is_not_printed() {
-    let folder = Folder::new("federation-misplaced");
-    folder.write("credential", r#"{"url": "tls://ann:pa55@host", "kind": "person"}"#);
-    folder.write("bus", MINIMAL.replacen("memory", "tls://ann:pa55@host", 1));
-    folder.write("state", format!("{MINIMAL}state = {{ nats = 'tls://ann:pa55@host' }}"));
+    let dir = TestDir::new("federation-misplaced");
+    dir.write("credential", r#"{"url": "tls://ann:pa55@host", "kind": "person"}"#);
+    dir.write("bus", MINIMAL.replacen("memory", "tls://ann:pa55@host", 1));
+    dir.write("state", format!("{MINIMAL}state = {{ nats = 'tls://ann:pa55@host' }}"));
     for file in ["credential", "bus", "state"] {
         for command in ["federation serve", "--json federation serve", "check", "--json check"] {
-            let (_, stdout, stderr) = folder.run(&format!("{command} {file}"));
+            let (_, stdout, stderr) = dir.run(&format!("{command} {file}"));
             assert!(!(stdout + &stderr).contains("pa55"), "{command} {file}");
         }
     }

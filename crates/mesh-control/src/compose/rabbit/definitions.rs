@@ -3,9 +3,9 @@ use std::fmt;
 
 use serde_json::{Map, Value, json};
 
-use super::{DefinitionsError, PasswordHash, Rights};
+use super::{DefinitionsError, PasswordHash, UserPermissions};
 
-/// The sections of a definitions file, each with the fields that say which row it is.
+/// The sections of a definitions file, each with the fields that identify a row in it.
 pub(super) const SECTIONS: &[(&str, &[&str])] = &[
     ("users", &["name"]),
     ("vhosts", &["name"]),
@@ -19,68 +19,70 @@ pub(super) const SECTIONS: &[(&str, &[&str])] = &[
     ("bindings", &["vhost", "source", "destination_type", "destination", "routing_key"]),
 ];
 
-/// What a definitions file holds: users, virtual hosts, rights, policies, queues, exchanges, bindings.
+/// A RabbitMQ definitions file: users, virtual hosts, permissions, policies, queues, exchanges and
+/// bindings.
 ///
-/// Rows are what RabbitMQ's management API calls them. Whatever the order in which they were added, the file is
-/// the same text.
+/// Each section is an array of *rows*, which are JSON objects in the format of the management API.
+/// The [rendered](Self::render) file does not depend on the order in which rows were added.
 #[derive(Clone, Default, PartialEq)]
 pub struct Definitions {
     sections: BTreeMap<&'static str, Vec<Value>>,
 }
 
 impl Definitions {
-    /// None.
+    /// Creates empty definitions.
     #[must_use]
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// What a definitions file holds, or what a node exports. Single values, such as the version that wrote it,
-    /// are left out.
+    /// Parses a definitions file or a node's export. Top-level scalars, such as `rabbit_version`,
+    /// are ignored.
     ///
     /// # Errors
-    /// [`DefinitionsError`] for what is no JSON object, for a section that is no list of rows or not known
-    /// here, and for a row that does not say which it is.
+    /// Fails if the input is not a JSON object, a section is unknown or not an array, or a row
+    /// lacks an identifying field.
     pub fn parse(json: &str) -> Result<Self, DefinitionsError> {
-        let all: Map<String, Value> = mesh_core::json::from_slice(json.as_bytes())
+        let document: Map<String, Value> = mesh_core::json::from_slice(json.as_bytes())
             .map_err(|error| DefinitionsError::Json(error.to_string()))?;
-        let mut read = Self::new();
-        for (section, rows) in all {
+        let mut definitions = Self::new();
+        for (section, rows) in document {
             match rows {
                 Value::Array(rows) => {
                     for row in rows {
-                        read = read.row(&section, row)?;
+                        definitions = definitions.row(&section, row)?;
                     }
                 }
-                Value::Object(_) => return Err(DefinitionsError::NoList(section)),
+                Value::Object(_) => return Err(DefinitionsError::NotAnArray(section)),
                 _ => {}
             }
         }
-        Ok(read)
+        Ok(definitions)
     }
 
-    /// With any row, as the file has it.
+    /// Adds a raw row to a section.
     ///
     /// # Errors
-    /// [`DefinitionsError`] for a section that is not known here, or a row that does not say which it is.
+    /// Fails if the section is unknown or the row lacks an identifying field.
     pub fn row(mut self, section: &str, row: Value) -> Result<Self, DefinitionsError> {
         let Some((section, fields)) = SECTIONS.iter().find(|(name, _)| *name == section) else {
-            return Err(DefinitionsError::Section(section.to_owned()));
+            return Err(DefinitionsError::UnknownSection(section.to_owned()));
         };
         if let Some(field) = fields.iter().find(|field| !row[**field].is_string()) {
-            return Err(DefinitionsError::Row { section, field });
+            return Err(DefinitionsError::MissingField { section, field });
         }
         self.sections.entry(section).or_default().push(row);
         Ok(self)
     }
 
-    /// With this virtual host.
+    /// Adds a virtual host.
     #[must_use]
     pub fn vhost(self, name: &str) -> Self {
-        self.and("vhosts", json!({ "name": name }))
+        self.push("vhosts", json!({ "name": name }))
     }
 
-    /// With this user; tags are for the management API: `administrator`, `monitoring`, or none.
+    /// Adds a user. `tags` controls access to the management API: `administrator`, `monitoring`, or
+    /// empty.
     #[must_use]
     pub fn user(self, name: &str, hash: &PasswordHash, tags: &str) -> Self {
         let row = json!({
@@ -89,101 +91,109 @@ impl Definitions {
             "hashing_algorithm": PasswordHash::ALGORITHM,
             "tags": tags,
         });
-        self.and("users", row)
+        self.push("users", row)
     }
 
-    /// With what a user may do in a virtual host.
+    /// Adds a user's permissions and topic permissions in a virtual host.
     #[must_use]
-    pub fn rights(mut self, vhost: &str, user: &str, rights: &Rights) -> Self {
-        let Rights { configure, write, read, topics } = rights;
+    pub fn permissions(mut self, vhost: &str, user: &str, permissions: &UserPermissions) -> Self {
+        let UserPermissions { configure, write, read, topics } = permissions;
         let row = json!({
             "user": user, "vhost": vhost, "configure": configure, "write": write, "read": read,
         });
-        self = self.and("permissions", row);
+        self = self.push("permissions", row);
         for topic in topics {
-            self = self.topic(vhost, user, topic.exchange, &topic.write, &topic.read);
+            self = self.topic_permissions(vhost, user, topic.exchange, &topic.write, &topic.read);
         }
         self
     }
 
-    /// With which keys a user may use on a topic exchange: expressions.
+    /// Adds topic permissions. `write` and `read` are regular expressions over routing keys.
     #[must_use]
-    pub fn topic(self, vhost: &str, user: &str, exchange: &str, write: &str, read: &str) -> Self {
+    pub fn topic_permissions(
+        self,
+        vhost: &str,
+        user: &str,
+        exchange: &str,
+        write: &str,
+        read: &str,
+    ) -> Self {
         let row = json!({
             "user": user, "vhost": vhost, "exchange": exchange, "write": write, "read": read,
         });
-        self.and("topic_permissions", row)
+        self.push("topic_permissions", row)
     }
 
-    /// With a durable exchange: `topic`, `direct`, `fanout`, `headers`.
+    /// Adds a durable exchange of type `topic`, `direct`, `fanout` or `headers`.
     #[must_use]
-    pub fn exchange(self, vhost: &str, name: &str, kind: &str) -> Self {
+    pub fn exchange(self, vhost: &str, name: &str, exchange_type: &str) -> Self {
         let row = json!({
-            "vhost": vhost, "name": name, "type": kind,
+            "vhost": vhost, "name": name, "type": exchange_type,
             "durable": true, "auto_delete": false, "internal": false, "arguments": {},
         });
-        self.and("exchanges", row)
+        self.push("exchanges", row)
     }
 
-    /// With a durable queue of these arguments: `{"x-queue-type": "quorum"}`, or none: `{}`.
+    /// Adds a durable queue with arguments such as `{"x-queue-type": "quorum"}` or `{}`.
     #[must_use]
     pub fn queue(self, vhost: &str, name: &str, arguments: &Value) -> Self {
         let row = json!({
             "vhost": vhost, "name": name,
             "durable": true, "auto_delete": false, "arguments": arguments,
         });
-        self.and("queues", row)
+        self.push("queues", row)
     }
 
-    /// With a binding of this queue.
+    /// Binds a queue to an exchange.
     #[must_use]
     pub fn binding(self, vhost: &str, exchange: &str, queue: &str, key: &str) -> Self {
         let row = json!({
             "vhost": vhost, "source": exchange, "destination": queue,
             "destination_type": "queue", "routing_key": key, "arguments": {},
         });
-        self.and("bindings", row)
+        self.push("bindings", row)
     }
 
-    /// With a policy for the queues whose name fits the expression.
+    /// Adds a policy for the queues whose names match `pattern`.
     #[must_use]
     pub fn policy(self, vhost: &str, name: &str, pattern: &str, definition: &Value) -> Self {
         let row = json!({
             "vhost": vhost, "name": name, "pattern": pattern,
             "apply-to": "queues", "priority": 0, "definition": definition,
         });
-        self.and("policies", row)
+        self.push("policies", row)
     }
 
-    /// With all of another's rows.
+    /// Adds all rows of `other`.
     #[must_use]
-    pub fn with(mut self, other: Self) -> Self {
+    pub fn merge(mut self, other: Self) -> Self {
         for (section, rows) in other.sections {
             self.sections.entry(section).or_default().extend(rows);
         }
         self
     }
 
-    fn and(mut self, section: &'static str, row: Value) -> Self {
+    fn push(mut self, section: &'static str, row: Value) -> Self {
         self.sections.entry(section).or_default().push(row);
         self
     }
 
-    /// The names of all sections, in the order in which a node imports them.
+    /// Returns the names of all sections, in the order in which RabbitMQ imports them.
     #[must_use]
     pub fn sections() -> Vec<&'static str> {
         SECTIONS.iter().map(|(section, _)| *section).collect()
     }
 
-    /// The rows of a section.
+    /// Returns the rows of a section.
     #[must_use]
     pub fn rows(&self, section: &str) -> &[Value] {
         self.sections.get(section).map_or(&[], Vec::as_slice)
     }
 
-    /// Everything that is in some virtual host, in this one. Users stay; virtual hosts go.
+    /// Returns a copy in which every row refers to `vhost`. Users are kept, and the `vhosts`
+    /// section is removed.
     #[must_use]
-    pub fn moved_to(&self, vhost: &str) -> Self {
+    pub fn with_vhost_replaced(&self, vhost: &str) -> Self {
         let mut moved = self.clone();
         moved.sections.remove("vhosts");
         for row in moved.sections.values_mut().flatten() {
@@ -194,24 +204,24 @@ impl Definitions {
         moved
     }
 
-    /// As the JSON of a file. Of passwords it has the salted hashes alone.
+    /// Returns the definitions as JSON. It contains salted password hashes but no passwords.
     #[must_use]
     pub fn to_json(&self) -> Value {
         json!(self.sections)
     }
 
-    /// The file, a row a line, which a broker imports.
+    /// Renders the file for import, with one row per line.
     #[must_use]
-    pub fn text(&self) -> String {
+    pub fn render(&self) -> String {
         let mut text = String::from("{");
-        for (number, (section, _)) in SECTIONS.iter().enumerate() {
+        for (index, (section, _)) in SECTIONS.iter().enumerate() {
             let rows = self.rows(section);
-            text.push_str(if number == 0 { "\n" } else { ",\n" });
+            text.push_str(if index == 0 { "\n" } else { ",\n" });
             text.push_str(&format!(" \"{section}\": ["));
             let mut lines: Vec<String> = rows.iter().map(Value::to_string).collect();
             lines.sort_unstable();
-            for (number, line) in lines.iter().enumerate() {
-                text.push_str(if number == 0 { "\n  " } else { ",\n  " });
+            for (index, line) in lines.iter().enumerate() {
+                text.push_str(if index == 0 { "\n  " } else { ",\n  " });
                 text.push_str(line);
             }
             text.push_str(if lines.is_empty() { "]" } else { "\n ]" });
@@ -219,22 +229,24 @@ impl Definitions {
         text + "\n}\n"
     }
 
-    /// Which rows a node does not have, or has otherwise, by what it exports of these sections: an import that
-    /// stopped midway says that all is well, and what it left out allows everything.
+    /// Returns the rows of `sections` that are missing from, or different in, a node's export.
+    ///
+    /// A partial import reports success, and missing topic permissions allow every routing key, so
+    /// check this after each import.
     #[must_use]
     pub fn missing_in(&self, exported: &Value, sections: &[&str]) -> Vec<String> {
         let mut missing = Vec::new();
         for (section, fields) in SECTIONS.iter().filter(|(name, _)| sections.contains(name)) {
-            let there = exported[section].as_array().map_or(&[][..], Vec::as_slice);
-            let mut known: BTreeMap<String, Vec<&Value>> = BTreeMap::new();
-            for row in there {
-                known.entry(which(row, fields)).or_default().push(row);
+            let exported_rows = exported[section].as_array().map_or(&[][..], Vec::as_slice);
+            let mut rows_by_id: BTreeMap<String, Vec<&Value>> = BTreeMap::new();
+            for row in exported_rows {
+                rows_by_id.entry(row_id(row, fields)).or_default().push(row);
             }
             for row in self.rows(section) {
-                let name = which(row, fields);
-                let rows = known.get(&name).map_or(&[][..], Vec::as_slice);
-                if !rows.iter().any(|other| has(section, other, row)) {
-                    missing.push(format!("{section} {name}"));
+                let id = row_id(row, fields);
+                let rows = rows_by_id.get(&id).map_or(&[][..], Vec::as_slice);
+                if !rows.iter().any(|other| row_matches(section, other, row)) {
+                    missing.push(format!("{section} {id}"));
                 }
             }
         }
@@ -242,25 +254,26 @@ impl Definitions {
     }
 }
 
-/// Which row it is, as it is told.
-pub(super) fn which(row: &Value, fields: &[&str]) -> String {
-    let which: Vec<_> = fields.iter().map(|field| row[field].to_string()).collect();
-    which.join(" ")
+/// Formats the identifying fields of a row for use in messages.
+pub(super) fn row_id(row: &Value, fields: &[&str]) -> String {
+    let values: Vec<_> = fields.iter().map(|field| row[field].to_string()).collect();
+    values.join(" ")
 }
 
-/// Whether the node's row says all that ours does. Of users and virtual hosts it exports other forms.
-fn has(section: &str, there: &Value, ours: &Value) -> bool {
-    let same = |field: &str| there[field] == ours[field];
+/// Returns whether an exported row contains all the expected values. Users and virtual hosts are
+/// exported in a different format, so only their essential fields are compared.
+fn row_matches(section: &str, actual: &Value, expected: &Value) -> bool {
+    let same = |field: &str| actual[field] == expected[field];
     match section {
         "users" => same("name") && same("password_hash"),
         "vhosts" => same("name"),
-        "queues" => ours.as_object().is_some_and(|fields| {
+        "queues" => expected.as_object().is_some_and(|fields| {
             fields.keys().all(|field| match field.as_str() {
-                "arguments" => queue_arguments(there) == queue_arguments(ours),
+                "arguments" => queue_arguments(actual) == queue_arguments(expected),
                 field => same(field),
             })
         }),
-        _ => ours.as_object().is_some_and(|ours| ours.keys().all(|field| same(field))),
+        _ => expected.as_object().is_some_and(|expected| expected.keys().all(|field| same(field))),
     }
 }
 
@@ -272,7 +285,7 @@ fn queue_arguments(queue: &Value) -> Map<String, Value> {
     arguments
 }
 
-/// How many rows; they hold hashes of passwords.
+/// Prints only row counts, because rows contain password hashes.
 impl fmt::Debug for Definitions {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let counts = self.sections.iter().map(|(section, rows)| (section, rows.len()));

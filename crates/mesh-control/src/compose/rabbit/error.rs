@@ -1,60 +1,60 @@
 use mesh_core::text::Printable;
 use mesh_core::topology::DurableQueueError;
 
-/// Why a text is no definitions.
+/// The error returned for invalid RabbitMQ definitions.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum DefinitionsError {
-    /// It is no JSON object; the reader's words.
-    #[error("definitions: {0}")]
+    /// The input is not a JSON object. Holds the parser's message.
+    #[error("invalid definitions: {0}")]
     Json(String),
-    /// A section that no definitions have.
-    #[error("definitions: no section is called {}", Printable(.0))]
-    Section(String),
-    /// A section that is no list of rows.
-    #[error("definitions: {} is no list", Printable(.0))]
-    NoList(String),
-    /// A row that does not say which it is.
-    #[error("definitions: a row of {section} has no {field}")]
-    Row {
+    /// The section name is unknown.
+    #[error("invalid definitions: unknown section {}", Printable(.0))]
+    UnknownSection(String),
+    /// The section is not an array.
+    #[error("invalid definitions: section {} is not an array", Printable(.0))]
+    NotAnArray(String),
+    /// A row lacks one of the fields that identify it.
+    #[error("invalid definitions: a row of {section} has no {field}")]
+    MissingField {
         /// The section.
         section: &'static str,
-        /// What is missing, or is no text.
+        /// The field that is missing or is not a string.
         field: &'static str,
     },
 }
 
-/// Why somebody or something has no place on a RabbitMQ.
+/// An error from building the definitions of a virtual host.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
-pub enum HostError {
-    /// A virtual host's name that is empty, too long, or has a control character in it.
-    #[error("virtual host {0:?}: 1 to 255 bytes without control characters")]
-    VirtualHost(String),
-    /// Two members of one name.
-    #[error("{0} is there twice")]
-    Twice(String),
-    /// A queue's name that would be longer than RabbitMQ takes.
-    #[error("queue {name}: {found} bytes long, at most 255 are allowed")]
-    QueueName {
-        /// The name.
+pub enum VhostError {
+    /// The virtual host name is empty, too long, or contains a control character.
+    #[error("invalid virtual host name {0:?}: expected 1 to 255 bytes without control characters")]
+    InvalidName(String),
+    /// Two users have the same name.
+    #[error("duplicate user name {0}")]
+    DuplicateUser(String),
+    /// A queue name exceeds the AMQP limit.
+    #[error("queue name {name} is {found} bytes long, but the limit is 255")]
+    QueueNameTooLong {
+        /// The queue name.
         name: String,
-        /// Its bytes.
+        /// Its length in bytes.
         found: usize,
     },
-    /// A topology that AMQP has no form for.
+    /// The topology cannot be represented on AMQP.
     #[error(transparent)]
     Topology(#[from] DurableQueueError),
 }
 
-/// Why a mesh has no definitions.
+/// An error from composing the RabbitMQ definitions of a mesh.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum RabbitError {
-    /// Users without a hash of a password, by name.
-    #[error("no hash of a password is known of {}", .0.join(", "))]
-    NoHash(Vec<String>),
-    /// Somebody or something has no place there.
+    /// These users have no password hash.
+    #[error("no password hash for {}", .0.join(", "))]
+    MissingHashes(Vec<String>),
+    /// The virtual host cannot be built.
     #[error(transparent)]
-    Host(#[from] HostError),
+    Vhost(#[from] VhostError),
 }

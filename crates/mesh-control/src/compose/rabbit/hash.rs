@@ -3,55 +3,56 @@ use std::fmt;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 
-/// What proves a user's password to RabbitMQ: base64 of a salt of 4 bytes, and of SHA-256 over that salt and the
-/// password. It stands in definitions under `rabbit_password_hashing_sha256`.
+/// A RabbitMQ password hash in the `rabbit_password_hashing_sha256` format.
 ///
-/// A password itself is none: of 48 characters that are base64, it would have to be one by chance.
+/// It is the base64 encoding of a 4-byte salt followed by the SHA-256 digest of the salt and the
+/// password. The format is validated, so a plain-text password is accepted only if it happens to be
+/// 48 base64 characters.
 #[derive(Clone, PartialEq, Eq, Hash)]
 pub struct PasswordHash(String);
 
-/// Why a text is no such hash. The text is not shown: it may be a password.
+/// The error returned for an invalid [`PasswordHash`]. It omits the input, which may be a password.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum HashError {
-    /// It is not the base64 of 36 bytes.
-    #[error("not base64 of 36 bytes: a salt of 4 and a SHA-256")]
-    Shape,
+    /// The input is not the base64 encoding of 36 bytes.
+    #[error("invalid password hash: expected a 4-byte salt and a SHA-256 digest in base64")]
+    InvalidFormat,
 }
 
 impl PasswordHash {
-    /// How many bytes a salt has.
-    pub const SALT: usize = 4;
-    /// The name of the way of hashing, as definitions have it.
+    /// The length of the salt in bytes.
+    pub const SALT_LEN: usize = 4;
+    /// The value of `hashing_algorithm` in definitions.
     pub const ALGORITHM: &'static str = "rabbit_password_hashing_sha256";
 
-    /// A hash that was made before.
+    /// Parses an encoded hash.
     ///
     /// # Errors
-    /// [`HashError`] for anything else.
+    /// Fails if `text` is not the base64 encoding of 36 bytes.
     pub fn new(text: impl Into<String>) -> Result<Self, HashError> {
-        const BYTES: usize = PasswordHash::SALT + 32;
+        const BYTES: usize = PasswordHash::SALT_LEN + 32;
         let text = text.into();
         match STANDARD.decode(&text) {
             Ok(bytes) if bytes.len() == BYTES => Ok(Self(text)),
-            _ => Err(HashError::Shape),
+            _ => Err(HashError::InvalidFormat),
         }
     }
 
-    /// Of a salt and of SHA-256 over salt and password, which somebody with a hash function has made.
+    /// Encodes a salt and the SHA-256 digest of the salt and the password.
     #[must_use]
-    pub fn of(salt: [u8; Self::SALT], digest: [u8; 32]) -> Self {
+    pub fn from_parts(salt: [u8; Self::SALT_LEN], digest: [u8; 32]) -> Self {
         Self(STANDARD.encode([salt.as_slice(), &digest].concat()))
     }
 
-    /// As definitions have it.
+    /// Returns the value of `password_hash` in definitions.
     #[must_use]
     pub fn as_str(&self) -> &str {
         &self.0
     }
 }
 
-/// What proves a password is no secret as such, and no reading either.
+/// Redacts the hash, which would allow offline password guessing.
 impl fmt::Debug for PasswordHash {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("PasswordHash(…)")
@@ -63,18 +64,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_hash_is_one_and_it_is_not_shown() {
+    fn accepts_only_hashes_and_never_prints_input() {
         // "test12" with the salt 908D C60A, from RabbitMQ's manual.
         let text = "kI3GCqW5JLMJa4iX1lo7X4D6XbYqlLgxIs30+P6tENUV2POR";
         let hash = PasswordHash::new(text).unwrap();
         assert_eq!(hash.as_str(), text);
         let bytes = STANDARD.decode(text).unwrap();
         let (salt, digest) = bytes.split_first_chunk().unwrap();
-        assert_eq!(PasswordHash::of(*salt, digest.try_into().unwrap()), hash);
+        assert_eq!(PasswordHash::from_parts(*salt, digest.try_into().unwrap()), hash);
         assert!(!format!("{hash:?}").contains("kI3"));
-        for other in ["", "secret", "$2a$04$abcdefghijklmnopqrstuv", &text[..44]] {
-            let told = PasswordHash::new(other).unwrap_err().to_string();
-            assert!(other.is_empty() || !told.contains(other), "{told}");
+        for invalid in ["", "secret", "$2a$04$abcdefghijklmnopqrstuv", &text[..44]] {
+            let message = PasswordHash::new(invalid).unwrap_err().to_string();
+            assert!(invalid.is_empty() || !message.contains(invalid), "{message}");
         }
     }
 }

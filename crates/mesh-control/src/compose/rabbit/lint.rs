@@ -1,80 +1,83 @@
-//! What in definitions a node would import as less safe than it looks, or not at all.
+//! Detects definitions that are less restrictive than they appear, or that would fail to import.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use serde_json::Value;
 
-use super::definitions::{SECTIONS, which};
+use super::definitions::{SECTIONS, row_id};
 use super::{Definitions, PasswordHash};
 
-/// Something in definitions that is not as it should be.
+/// An unsafe or invalid part of RabbitMQ definitions.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 #[non_exhaustive]
 pub enum Finding {
-    /// A row that is there twice: the last one counts, or the import stops there.
-    Twice {
-        /// The section and which row.
+    /// A row appears twice. Either the last one wins or the import stops at it.
+    DuplicateRow {
+        /// The section and the row's identifying fields.
         row: String,
     },
-    /// A user who may be in a virtual host, and has no row for a topic exchange there: all keys are allowed.
-    NoTopicRow {
+    /// A user of the virtual host has no topic permissions for an exchange, which allows all
+    /// routing keys.
+    MissingTopicPermissions {
         /// The user.
         user: String,
         /// The exchange.
         exchange: String,
     },
-    /// An exchange of the mesh's that checks no keys.
-    NoTopicExchange {
+    /// A mesh exchange is not a topic exchange, so its routing keys cannot be restricted.
+    NotTopicExchange {
         /// The exchange.
         exchange: String,
     },
-    /// A row that names something that no other row has.
-    Unknown {
-        /// The section and which row.
+    /// A row refers to a resource that is not defined.
+    UnknownReference {
+        /// The section and the row's identifying fields.
         row: String,
-        /// What it names: `user ann`, `queue q`.
-        names: String,
+        /// The undefined resource, such as `user ann` or `queue q`.
+        reference: String,
     },
-    /// An expression that fits within a name, or none at its end: `^…$` fits one with a line break behind.
+    /// A pattern can match part of a name. `^…$` is not enough, because `$` also matches before a
+    /// trailing newline.
     NotAnchored {
-        /// The section and which row.
+        /// The section and the row's identifying fields.
         row: String,
-        /// The side: `write`.
-        side: &'static str,
+        /// The permission: `write` or `read`.
+        permission: &'static str,
     },
-    /// A user who may declare queues, and so exchanges: it can forge any message through a binding of one.
-    Declares {
+    /// A user has the `configure` permission, so it can declare an exchange and forge any message
+    /// through a binding.
+    CanConfigure {
         /// The user.
         user: String,
     },
-    /// More than one user who may do everything.
-    Almighty {
+    /// More than one user has full access to a virtual host.
+    ExtraUnrestrictedUser {
         /// The user.
         user: String,
     },
-    /// A user without a salted hash of the wanted kind.
-    NoHash {
+    /// A user has no salted SHA-256 password hash.
+    InvalidPasswordHash {
         /// The user.
         user: String,
     },
-    /// A user with a tag: who administers may change everybody's rights.
-    Tagged {
+    /// A user has management tags. An administrator can change any user's permissions.
+    HasTags {
         /// The user.
         user: String,
         /// The tags.
         tags: String,
     },
-    /// The user that is there from the start, whose password everybody knows.
-    Guest,
-    /// A queue that keeps events, and is none that counts how often they were tried.
+    /// The default `guest` user, whose password is well known, is defined.
+    GuestUser,
+    /// An event queue is not a quorum queue, so it does not count delivery attempts.
     NotQuorum {
         /// The queue.
         queue: String,
     },
-    /// A name that is longer than the broker takes.
-    TooLong {
-        /// The section and which row.
+    /// A name exceeds the AMQP limit of 255 bytes.
+    NameTooLong {
+        /// The section and the row's identifying fields.
         row: String,
     },
 }
@@ -82,75 +85,81 @@ pub enum Finding {
 impl fmt::Display for Finding {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Twice { row } => write!(f, "{row}: it is there twice"),
-            Self::NoTopicRow { user, exchange } => {
+            Self::DuplicateRow { row } => write!(f, "{row}: duplicate row"),
+            Self::MissingTopicPermissions { user, exchange } => {
                 write!(
                     f,
-                    "{user} has no row for the topic exchange {exchange}: all keys are allowed"
+                    "{user} has no topic permissions for {exchange}, so all routing keys are allowed"
                 )
             }
-            Self::NoTopicExchange { exchange } => {
-                write!(f, "{exchange} is no topic exchange: it checks no keys")
+            Self::NotTopicExchange { exchange } => {
+                write!(f, "{exchange} is not a topic exchange, so routing keys are not checked")
             }
-            Self::Unknown { row, names } => write!(f, "{row}: there is no {names}"),
-            Self::NotAnchored { row, side } => {
-                write!(f, r"{row}: {side} is neither empty nor within ^(?:…)\z")
+            Self::UnknownReference { row, reference } => write!(f, "{row}: unknown {reference}"),
+            Self::NotAnchored { row, permission } => {
+                write!(f, r"{row}: {permission} must be empty or anchored as ^(?:…)\z")
             }
-            Self::Declares { user } => {
-                write!(f, "{user} may declare queues, and so exchanges, and forge through them")
+            Self::CanConfigure { user } => {
+                write!(f, "{user} has the configure permission, so it can forge messages")
             }
-            Self::Almighty { user } => write!(f, "{user} may do everything, beside another"),
-            Self::NoHash { user } => write!(f, "{user} has no salted hash of a password"),
-            Self::Tagged { user, tags } => write!(f, "{user} has the tag {tags}"),
-            Self::Guest => f.write_str("guest is there, whose password everybody knows"),
+            Self::ExtraUnrestrictedUser { user } => {
+                write!(f, "{user} is not the only user with full access")
+            }
+            Self::InvalidPasswordHash { user } => {
+                write!(f, "{user} has no salted SHA-256 password hash")
+            }
+            Self::HasTags { user, tags } => write!(f, "{user} has the tag {tags}"),
+            Self::GuestUser => {
+                f.write_str("the default user guest is defined, and its password is well known")
+            }
             Self::NotQuorum { queue } => {
-                write!(f, "{queue} is no quorum queue: it does not count tries")
+                write!(f, "{queue} is not a quorum queue, so it has no delivery limit")
             }
-            Self::TooLong { row } => write!(f, "{row}: over 255 bytes"),
+            Self::NameTooLong { row } => write!(f, "{row}: name is longer than 255 bytes"),
         }
     }
 }
 
 impl Definitions {
-    /// What is not as it should be, sorted. An account that may do everything is the controller's where it is
-    /// the only one.
+    /// Returns all findings, sorted. One user with full access is allowed per virtual host, and is
+    /// assumed to be the controller.
     #[must_use]
     pub fn findings(&self) -> Vec<Finding> {
-        let mut found = BTreeSet::new();
-        self.rows_are_once(&mut found);
-        self.names_are_there(&mut found);
-        self.users_are_guarded(&mut found);
-        self.rights_are_narrow(&mut found);
-        self.topics_are_checked(&mut found);
-        self.events_are_counted(&mut found);
-        found.into_iter().collect()
+        let mut findings = BTreeSet::new();
+        self.check_duplicates(&mut findings);
+        self.check_references(&mut findings);
+        self.check_users(&mut findings);
+        self.check_permissions(&mut findings);
+        self.check_topic_permissions(&mut findings);
+        self.check_event_queues(&mut findings);
+        findings.into_iter().collect()
     }
 
-    fn rows_are_once(&self, found: &mut BTreeSet<Finding>) {
+    fn check_duplicates(&self, findings: &mut BTreeSet<Finding>) {
         for (section, fields) in SECTIONS {
             let mut seen = BTreeSet::new();
             for row in self.rows(section) {
-                let name = format!("{section} {}", which(row, fields));
-                if fields.iter().any(|field| text(row, field).len() > 255) {
-                    found.insert(Finding::TooLong { row: name.clone() });
+                let name = format!("{section} {}", row_id(row, fields));
+                if fields.iter().any(|field| string_field(row, field).len() > 255) {
+                    findings.insert(Finding::NameTooLong { row: name.clone() });
                 }
                 if !seen.insert(name.clone()) {
-                    found.insert(Finding::Twice { row: name });
+                    findings.insert(Finding::DuplicateRow { row: name });
                 }
             }
         }
     }
 
-    fn names_are_there(&self, found: &mut BTreeSet<Finding>) {
-        let of = |section: &str, fields: &[&str]| -> BTreeSet<String> {
+    fn check_references(&self, findings: &mut BTreeSet<Finding>) {
+        let keys_in = |section: &str, fields: &[&str]| -> BTreeSet<String> {
             let rows = self.rows(section).iter();
-            rows.map(|row| joined(row, fields)).collect()
+            rows.map(|row| row_key(row, fields)).collect()
         };
-        let users = of("users", &["name"]);
-        let hosts = of("vhosts", &["name"]);
-        let queues = of("queues", &["vhost", "name"]);
-        let exchanges = of("exchanges", &["vhost", "name"]);
-        let looked: [(&str, &str, &[&str], &BTreeSet<String>); 10] = [
+        let users = keys_in("users", &["name"]);
+        let hosts = keys_in("vhosts", &["name"]);
+        let queues = keys_in("queues", &["vhost", "name"]);
+        let exchanges = keys_in("exchanges", &["vhost", "name"]);
+        let references: [(&str, &str, &[&str], &BTreeSet<String>); 10] = [
             ("permissions", "user", &["user"], &users),
             ("topic_permissions", "user", &["user"], &users),
             ("permissions", "virtual host", &["vhost"], &hosts),
@@ -162,31 +171,32 @@ impl Definitions {
             ("bindings", "exchange", &["vhost", "source"], &exchanges),
             ("bindings", "queue", &["vhost", "destination"], &queues),
         ];
-        for (section, what, fields, known) in looked {
+        for (section, kind, fields, known) in references {
             for row in self.rows(section) {
-                let exchange_bound = what == "queue" && text(row, "destination_type") != "queue";
-                if exchange_bound || known.contains(&joined(row, fields)) {
+                let is_exchange_binding =
+                    kind == "queue" && string_field(row, "destination_type") != "queue";
+                if is_exchange_binding || known.contains(&row_key(row, fields)) {
                     continue;
                 }
-                let name = fields.last().map_or("", |field| text(row, field));
-                found.insert(Finding::Unknown {
-                    row: named(section, row),
-                    names: format!("{what} {name}"),
+                let name = fields.last().map_or("", |field| string_field(row, field));
+                findings.insert(Finding::UnknownReference {
+                    row: describe_row(section, row),
+                    reference: format!("{kind} {name}"),
                 });
             }
         }
     }
 
-    fn users_are_guarded(&self, found: &mut BTreeSet<Finding>) {
+    fn check_users(&self, findings: &mut BTreeSet<Finding>) {
         for row in self.rows("users") {
-            let user = text(row, "name").to_owned();
+            let user = string_field(row, "name").to_owned();
             if user == "guest" {
-                found.insert(Finding::Guest);
+                findings.insert(Finding::GuestUser);
             }
-            let hashed = PasswordHash::new(text(row, "password_hash")).is_ok()
-                && text(row, "hashing_algorithm") == PasswordHash::ALGORITHM;
-            if !hashed {
-                found.insert(Finding::NoHash { user: user.clone() });
+            let has_valid_hash = PasswordHash::new(string_field(row, "password_hash")).is_ok()
+                && string_field(row, "hashing_algorithm") == PasswordHash::ALGORITHM;
+            if !has_valid_hash {
+                findings.insert(Finding::InvalidPasswordHash { user: user.clone() });
             }
             let tags = match &row["tags"] {
                 Value::Array(tags) => {
@@ -195,97 +205,108 @@ impl Definitions {
                 other => other.as_str().unwrap_or_default().to_owned(),
             };
             if !tags.is_empty() {
-                found.insert(Finding::Tagged { user, tags });
+                findings.insert(Finding::HasTags { user, tags });
             }
         }
     }
 
-    fn rights_are_narrow(&self, found: &mut BTreeSet<Finding>) {
-        let mut almighty: BTreeMap<&str, usize> = BTreeMap::new();
-        let is_almighty =
-            |row: &Value| ["configure", "write", "read"].iter().all(|side| text(row, side) == ".*");
-        for row in self.rows("permissions").iter().filter(|row| is_almighty(row)) {
-            let others = almighty.entry(text(row, "vhost")).or_default();
-            *others += 1;
-            if *others > 1 {
-                found.insert(Finding::Almighty { user: text(row, "user").to_owned() });
+    fn check_permissions(&self, findings: &mut BTreeSet<Finding>) {
+        let mut unrestricted_counts: BTreeMap<&str, usize> = BTreeMap::new();
+        let is_unrestricted = |row: &Value| {
+            ["configure", "write", "read"]
+                .iter()
+                .all(|permission| string_field(row, permission) == ".*")
+        };
+        for row in self.rows("permissions").iter().filter(|row| is_unrestricted(row)) {
+            let count = unrestricted_counts.entry(string_field(row, "vhost")).or_default();
+            *count += 1;
+            if *count > 1 {
+                findings.insert(Finding::ExtraUnrestrictedUser {
+                    user: string_field(row, "user").to_owned(),
+                });
             }
         }
-        for row in self.rows("permissions").iter().filter(|row| !is_almighty(row)) {
-            if !text(row, "configure").is_empty() {
-                found.insert(Finding::Declares { user: text(row, "user").to_owned() });
+        for row in self.rows("permissions").iter().filter(|row| !is_unrestricted(row)) {
+            if !string_field(row, "configure").is_empty() {
+                findings
+                    .insert(Finding::CanConfigure { user: string_field(row, "user").to_owned() });
             }
-            self.anchored("permissions", row, found);
+            self.check_anchored("permissions", row, findings);
         }
         for row in self.rows("topic_permissions") {
-            if !self.rows("permissions").iter().any(|rights| {
-                is_almighty(rights)
-                    && rights["user"] == row["user"]
-                    && rights["vhost"] == row["vhost"]
+            if !self.rows("permissions").iter().any(|permissions| {
+                is_unrestricted(permissions)
+                    && permissions["user"] == row["user"]
+                    && permissions["vhost"] == row["vhost"]
             }) {
-                self.anchored("topic_permissions", row, found);
+                self.check_anchored("topic_permissions", row, findings);
             }
         }
     }
 
-    fn anchored(&self, section: &str, row: &Value, found: &mut BTreeSet<Finding>) {
-        for side in ["write", "read"] {
-            let expression = text(row, side);
-            let opens = ["^(?:", r"^(?!(?:"].iter().any(|begin| expression.starts_with(begin));
-            if !(expression.is_empty() || opens && expression.ends_with(r")\z")) {
-                found.insert(Finding::NotAnchored { row: named(section, row), side });
+    fn check_anchored(&self, section: &str, row: &Value, findings: &mut BTreeSet<Finding>) {
+        for permission in ["write", "read"] {
+            let pattern = string_field(row, permission);
+            let is_start_anchored =
+                ["^(?:", r"^(?!(?:"].iter().any(|prefix| pattern.starts_with(prefix));
+            if !(pattern.is_empty() || is_start_anchored && pattern.ends_with(r")\z")) {
+                findings
+                    .insert(Finding::NotAnchored { row: describe_row(section, row), permission });
             }
         }
     }
 
-    fn topics_are_checked(&self, found: &mut BTreeSet<Finding>) {
+    fn check_topic_permissions(&self, findings: &mut BTreeSet<Finding>) {
         let mut rows = BTreeSet::new();
         for row in self.rows("topic_permissions") {
-            rows.insert(joined(row, &["user", "vhost", "exchange"]));
+            rows.insert(row_key(row, &["user", "vhost", "exchange"]));
         }
         for exchange in self.rows("exchanges") {
-            let name = text(exchange, "name");
-            if text(exchange, "type") != "topic" {
+            let name = string_field(exchange, "name");
+            if string_field(exchange, "type") != "topic" {
                 if name.starts_with("mesh.") {
-                    found.insert(Finding::NoTopicExchange { exchange: name.to_owned() });
+                    findings.insert(Finding::NotTopicExchange { exchange: name.to_owned() });
                 }
                 continue;
             }
-            let here = self.rows("permissions").iter();
-            for rights in here.filter(|rights| rights["vhost"] == exchange["vhost"]) {
-                let user = text(rights, "user");
-                let row = [user, text(rights, "vhost"), name].join("\0");
+            let all_permissions = self.rows("permissions").iter();
+            for permissions in
+                all_permissions.filter(|permissions| permissions["vhost"] == exchange["vhost"])
+            {
+                let user = string_field(permissions, "user");
+                let row = [user, string_field(permissions, "vhost"), name].join("\0");
                 if !rows.contains(&row) {
                     let (user, exchange) = (user.to_owned(), name.to_owned());
-                    found.insert(Finding::NoTopicRow { user, exchange });
+                    findings.insert(Finding::MissingTopicPermissions { user, exchange });
                 }
             }
         }
     }
 
-    fn events_are_counted(&self, found: &mut BTreeSet<Finding>) {
+    fn check_event_queues(&self, findings: &mut BTreeSet<Finding>) {
         for row in self.rows("queues") {
-            let name = text(row, "name");
-            let keeps = mesh_core::topology::ConsumerRef::of_amqp_events(name).is_some();
-            if keeps && row["arguments"]["x-queue-type"] != "quorum" {
-                found.insert(Finding::NotQuorum { queue: name.to_owned() });
+            let name = string_field(row, "name");
+            let is_event_queue =
+                mesh_core::topology::ConsumerRef::from_amqp_event_queue(name).is_some();
+            if is_event_queue && row["arguments"]["x-queue-type"] != "quorum" {
+                findings.insert(Finding::NotQuorum { queue: name.to_owned() });
             }
         }
     }
 }
 
-fn text<'r>(row: &'r Value, field: &str) -> &'r str {
+fn string_field<'r>(row: &'r Value, field: &str) -> &'r str {
     row[field].as_str().unwrap_or_default()
 }
 
-fn joined(row: &Value, fields: &[&str]) -> String {
-    fields.iter().map(|field| text(row, field)).collect::<Vec<_>>().join("\0")
+fn row_key(row: &Value, fields: &[&str]) -> String {
+    fields.iter().map(|field| string_field(row, field)).collect::<Vec<_>>().join("\0")
 }
 
-fn named(section: &str, row: &Value) -> String {
+fn describe_row(section: &str, row: &Value) -> String {
     let fields =
         SECTIONS.iter().find(|(name, _)| *name == section).map_or(&[][..], |(_, fields)| fields);
-    format!("{section} {}", which(row, fields))
+    format!("{section} {}", row_id(row, fields))
 }
 
 #[cfg(test)]

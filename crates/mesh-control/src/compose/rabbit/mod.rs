@@ -1,27 +1,30 @@
-//! A mesh on the bus that is being left: RabbitMQ's definitions, hardened (protocol §7).
+//! Least-privilege RabbitMQ definitions for a mesh (protocol §7).
 //!
-//! Everybody has an account of their own that declares nothing: one regular expression says which queues *and
-//! exchanges* an account may declare, and who may declare an exchange can forge any event through a binding of
-//! it. So the queues, their bindings and the policies are in the definitions, too. Expressions are anchored, and
-//! every name in them is escaped. Each account has a row for every topic exchange: without one all keys are
-//! allowed.
+//! Each principal gets its own user without the `configure` permission. RabbitMQ applies one
+//! regular expression to both queue and exchange names, and a user that can declare an exchange can
+//! forge any event through an exchange-to-exchange binding. The definitions therefore also contain
+//! all queues, bindings and policies.
 //!
-//! An import only adds. It stops at the first row that the node doesn't like, goes on without the rest, and says
-//! that all is well. So definitions are looked at before ([`Definitions::findings`]), and what a node exports is
-//! held against them afterwards ([`Definitions::missing_in`]).
+//! Permission patterns are anchored, and the names in them are escaped. Every user has topic
+//! permissions for every topic exchange, because RabbitMQ allows all routing keys if there are
+//! none.
+//!
+//! An import never removes anything. It also stops at the first row that the node rejects and still
+//! reports success. Check definitions with [`Definitions::findings`] before an import, and compare
+//! them with the node's export afterwards using [`Definitions::missing_in`].
 //!
 //! ```
-//! use mesh_control::compose::rabbit::{Host, Member, PasswordHash};
+//! use mesh_control::compose::rabbit::{PasswordHash, VhostBuilder, VhostUser};
 //! use mesh_core::manifest::{Mesh, ModuleManifest};
 //! use mesh_core::identity::Principal;
 //!
 //! let mail = "name = 'mail'\nversion = '1'\nemits = ['sent']";
 //! let mesh = Mesh::on_one_node(&"n1".parse()?, [ModuleManifest::parse("mail.toml", mail)?])?;
 //! let mail = Principal::Module { node: "n1".parse()?, module: "mail".parse()? };
-//! let rights = mesh.permissions(&mail)?;
+//! let permissions = mesh.permissions(&mail)?;
 //! let hash = PasswordHash::new("kI3GCqW5JLMJa4iX1lo7X4D6XbYqlLgxIs30+P6tENUV2POR")?;
-//! let definitions = Host::new("mesh")?
-//!     .member(Member::new(mail, rights, hash))?
+//! let definitions = VhostBuilder::new("mesh")?
+//!     .user(VhostUser::new(mail, permissions, hash))?
 //!     .topology(&mesh.topology()?)?
 //!     .definitions();
 //! assert!(definitions.findings().is_empty());
@@ -34,16 +37,16 @@
 mod definitions;
 mod error;
 mod hash;
-mod host;
 mod lint;
-mod rights;
+mod permissions;
+mod vhost;
 
 pub use definitions::Definitions;
-pub use error::{DefinitionsError, HostError, RabbitError};
+pub use error::{DefinitionsError, RabbitError, VhostError};
 pub use hash::{HashError, PasswordHash};
-pub use host::{Host, Member};
 pub use lint::Finding;
-pub use rights::{Declares, Rights, TopicRights};
+pub use permissions::{DeclarePolicy, TopicPermissions, UserPermissions};
+pub use vhost::{VhostBuilder, VhostUser};
 
 #[cfg(test)]
 mod tests;

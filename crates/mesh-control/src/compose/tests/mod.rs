@@ -1,15 +1,15 @@
 //! Tests of composition, and their shared mesh.
 
-mod answers;
-mod golden;
-mod lines;
+mod grant_sources;
+mod invalid_manifests;
 mod order;
 mod realms;
-mod refusals;
+mod rendering;
+mod reply_mode;
 
 use std::collections::BTreeMap;
 
-use crate::compose::{Composition, More, Source, Verifier};
+use crate::compose::{ComposeOptions, Composition, Source, Verifier};
 
 /// A bcrypt hash of an unknown password.
 const HASH: &str = "$2b$04$EgcJGzFHQy0BvbkZVsYpHOFH8JqRTPu3ZGcJk7nRYG8/wqCYxyGsi";
@@ -57,12 +57,12 @@ fn manifests() -> [Source<'static>; 3] {
 }
 
 fn compose(mesh: &str, manifests: &[Source<'_>]) -> Composition {
-    compose_with(mesh, manifests, &More::default())
+    compose_with(mesh, manifests, &ComposeOptions::default())
 }
 
-fn compose_with(mesh: &str, manifests: &[Source<'_>], more: &More) -> Composition {
+fn compose_with(mesh: &str, manifests: &[Source<'_>], options: &ComposeOptions) -> Composition {
     let mesh = Source { file: "mesh.toml", text: mesh };
-    Composition::of(mesh, manifests, more).unwrap_or_else(|problems| panic!("{problems}"))
+    Composition::new(mesh, manifests, options).unwrap_or_else(|diagnostics| panic!("{diagnostics}"))
 }
 
 /// Returns the same verifier for every user.

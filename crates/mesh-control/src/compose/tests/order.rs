@@ -1,6 +1,6 @@
 //! The output is independent of the input order.
 
-use crate::compose::Place;
+use crate::compose::ServerOverrides;
 use proptest::prelude::*;
 use proptest::sample::subsequence;
 
@@ -72,31 +72,42 @@ impl Files {
         let files = self.manifests();
         let sources: Vec<_> = files.iter().map(|(file, text)| Source { file, text }).collect();
         let composed = compose(&self.mesh(), &sources);
-        assert!(composed.refused().is_empty(), "{:?}", composed.refused());
-        composed.nats(&hashes(&composed), &Place::default()).unwrap()
+        assert!(composed.rejected().is_empty(), "{:?}", composed.rejected());
+        composed.render_nats(&hashes(&composed), &ServerOverrides::default()).unwrap()
     }
 }
 
-fn some(of: &'static [&'static str]) -> impl Strategy<Value = Vec<String>> {
-    let some = subsequence(of, 0..=of.len());
-    some.prop_map(|some| some.into_iter().map(str::to_owned).collect()).prop_shuffle()
+fn shuffled_subset(items: &'static [&'static str]) -> impl Strategy<Value = Vec<String>> {
+    let subsets = subsequence(items, 0..=items.len());
+    subsets.prop_map(|subset| subset.into_iter().map(str::to_owned).collect()).prop_shuffle()
 }
 
 fn module(name: &'static str) -> impl Strategy<Value = Module> {
     const CALLS: &[&str] = &["m1.t", "m2.t", "m3.u", "m9.x"];
-    let calls = some(CALLS).prop_map(move |mut calls| {
+    let calls = shuffled_subset(CALLS).prop_map(move |mut calls| {
         calls.retain(|call| !call.starts_with(name));
         calls
     });
-    let lists =
-        (some(&["a", "b.c", "d"]), some(&["m1.a", "*.b.c", "m2.>"]), calls, some(&["t", "u", "V"]));
-    (lists, some(&["n1", "n2", "n3"])).prop_map(move |((emits, consumes, calls, tools), nodes)| {
-        Module { name: name.to_owned(), emits, consumes, calls, tools, nodes }
-    })
+    let lists = (
+        shuffled_subset(&["a", "b.c", "d"]),
+        shuffled_subset(&["m1.a", "*.b.c", "m2.>"]),
+        calls,
+        shuffled_subset(&["t", "u", "V"]),
+    );
+    (lists, shuffled_subset(&["n1", "n2", "n3"])).prop_map(
+        move |((emits, consumes, calls, tools), nodes)| Module {
+            name: name.to_owned(),
+            emits,
+            consumes,
+            calls,
+            tools,
+            nodes,
+        },
+    )
 }
 
 fn files() -> impl Strategy<Value = Files> {
-    let people = some(&["m1.t", "m2.u"]).prop_map(|tools| ("ada".to_owned(), tools));
+    let people = shuffled_subset(&["m1.t", "m2.u"]).prop_map(|tools| ("ada".to_owned(), tools));
     let modules = (module("m1"), module("m2"), module("m3"));
     (modules, people).prop_map(|((one, two, three), person)| Files {
         nodes: ["n1", "n2", "n3"].map(str::to_owned).to_vec(),
@@ -108,7 +119,7 @@ fn files() -> impl Strategy<Value = Files> {
 /// Generates files and a copy with every list shuffled.
 fn shuffled() -> impl Strategy<Value = (Files, Files)> {
     files().prop_flat_map(|files| {
-        let each = |module: &Module| {
+        let shuffle_module = |module: &Module| {
             let Module { name, emits, consumes, calls, tools, nodes } = module.clone();
             let lists = (
                 Just(emits).prop_shuffle(),
@@ -126,7 +137,7 @@ fn shuffled() -> impl Strategy<Value = (Files, Files)> {
                 nodes,
             })
         };
-        let modules: Vec<_> = files.modules.iter().map(each).collect();
+        let modules: Vec<_> = files.modules.iter().map(shuffle_module).collect();
         let parts = (Just(files.nodes.clone()).prop_shuffle(), modules.prop_shuffle());
         let people = Just(files.people.clone()).prop_shuffle();
         (Just(files), parts, people)
@@ -145,10 +156,10 @@ proptest! {
     #[test]
     fn additions_change_the_output(files in files()) {
         let before = files.text();
-        let mut more = files;
-        more.modules[0].nodes = vec!["n1".to_owned()];
-        more.modules[0].emits = vec!["added".to_owned()];
-        let after = more.text();
+        let mut extended = files;
+        extended.modules[0].nodes = vec!["n1".to_owned()];
+        extended.modules[0].emits = vec!["added".to_owned()];
+        let after = extended.text();
         prop_assert!(!before.contains("mesh.events.m1.added") && after.contains("mesh.events.m1.added"));
     }
 }

@@ -1,15 +1,15 @@
-mod gathered;
-mod hostile;
-mod laid_out;
+mod build;
+mod escaping;
+mod layout;
 mod random;
-mod shown;
+mod rendering;
 
-use mesh_core::manifest::Problems;
+use mesh_core::manifest::Diagnostics;
 
 use super::Graph;
-use crate::compose::{Composition, More, Source};
+use crate::compose::{ComposeOptions, Composition, Source};
 
-/// A mesh file, and manifests by their files' names.
+/// A mesh file and its manifests, each with its file name.
 #[derive(Clone, Debug)]
 struct Files {
     mesh: String,
@@ -23,18 +23,18 @@ impl Files {
     }
 
     fn graph(&self) -> Graph {
-        self.try_graph().unwrap_or_else(|problems| panic!("{problems}\n{self:?}"))
+        self.try_graph().unwrap_or_else(|diagnostics| panic!("{diagnostics}\n{self:?}"))
     }
 
-    fn try_graph(&self) -> Result<Graph, Problems> {
+    fn try_graph(&self) -> Result<Graph, Diagnostics> {
         let sources: Vec<Source<'_>> =
             self.manifests.iter().map(|(file, text)| Source { file, text }).collect();
         let mesh = Source { file: "mesh.toml", text: &self.mesh };
-        Ok(Graph::of(&Composition::of(mesh, &sources, &More::default())?))
+        Ok(Graph::new(&Composition::new(mesh, &sources, &ComposeOptions::default())?))
     }
 }
 
-/// Five modules, and everything that is told of a mesh.
+/// Returns a mesh of five modules that exercises every feature of the graph.
 fn shop() -> Files {
     Files::new(
         "nodes = [{ name = 'north' }, { name = 'south' }, { name = 'spare' }]
@@ -55,7 +55,7 @@ people = [{ name = 'ada', administrator = true }, { name = 'bob', tools = ['stoc
             (
                 "stock.toml",
                 "name = 'stock'\nversion = '1'\nconsumes = ['shop.order.placed']\n\
-                 tools = [{ name = 'count', description = 'Answers how many are left.' }]\n\
+                 tools = [{ name = 'count', description = 'Returns the stock level.' }]\n\
                  requires = [{ provision = 'rows' }]\n",
             ),
             (

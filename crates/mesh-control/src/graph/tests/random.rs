@@ -4,10 +4,10 @@ use proptest::prelude::*;
 
 use super::Files;
 
-/// A stream of numbers that follow from a seed (splitmix64).
-struct Numbers(u64);
+/// A seeded random number generator (SplitMix64).
+struct Rng(u64);
 
-impl Numbers {
+impl Rng {
     fn next(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut z = self.0;
@@ -16,34 +16,35 @@ impl Numbers {
         z ^ (z >> 31)
     }
 
-    fn below(&mut self, most: usize) -> usize {
-        usize::try_from(self.next() % u64::try_from(most.max(1)).unwrap()).unwrap()
+    fn below(&mut self, max: usize) -> usize {
+        usize::try_from(self.next() % u64::try_from(max.max(1)).unwrap()).unwrap()
     }
 
-    fn one_in(&mut self, many: usize) -> bool {
-        self.below(many) == 0
+    fn one_in(&mut self, odds: usize) -> bool {
+        self.below(odds) == 0
     }
 }
 
-/// A mesh of so many modules; names of all lengths, some popular events and tools, some of everything amiss.
+/// Generates a mesh with names of varying length, some popular events, and some unresolved
+/// references.
 pub(super) fn mesh(modules: usize, nodes: usize, seed: u64) -> Files {
-    let mut random = Numbers(seed);
-    let long = |random: &mut Numbers, begin: String, most: usize| {
-        let length = if random.one_in(6) { random.below(most) } else { random.below(8) };
+    let mut random = Rng(seed);
+    let random_name = |random: &mut Rng, prefix: String, max: usize| {
+        let length = if random.one_in(6) { random.below(max) } else { random.below(8) };
         let letters =
             (0..length).map(|_| char::from(b'a' + u8::try_from(random.below(26)).unwrap()));
-        begin + &letters.collect::<String>()
+        prefix + &letters.collect::<String>()
     };
     let names: Vec<String> =
-        (0..modules).map(|number| long(&mut random, format!("m{number}"), 24)).collect();
+        (0..modules).map(|number| random_name(&mut random, format!("m{number}"), 24)).collect();
     let hosts: Vec<String> =
-        (0..nodes).map(|number| long(&mut random, format!("n{number}"), 20)).collect();
+        (0..nodes).map(|number| random_name(&mut random, format!("n{number}"), 20)).collect();
     let mut emitted: Vec<(usize, Vec<String>)> = Vec::new();
     let mut served: Vec<(usize, Vec<String>)> = Vec::new();
     for module in 0..modules {
         let (events, tools) = (random.below(4), random.below(3));
-        let name = |random: &mut Numbers, kind: &str, number: usize| {
-            long(random, format!("{kind}{number}"), 30)
+        let name = |random: &mut Rng, kind: &str, number: usize| {
+            random_name(random, format!("{kind}{number}"), 30)
         };
         emitted.push((module, (0..events).map(|number| name(&mut random, "e", number)).collect()));
         served.push((module, (0..tools).map(|number| name(&mut random, "t", number)).collect()));
@@ -52,23 +53,23 @@ pub(super) fn mesh(modules: usize, nodes: usize, seed: u64) -> Files {
     for (module, name) in names.iter().enumerate() {
         let mut consumes = Vec::new();
         for _ in 0..random.below(4) {
-            // Some are everybody's favourites.
-            let of =
+            // A third of the subscriptions go to the first three modules.
+            let target =
                 if random.one_in(3) { random.below(modules.min(3)) } else { random.below(modules) };
-            let (_, events) = &emitted[of];
+            let (_, events) = &emitted[target];
             consumes.push(match events.get(random.below(5)) {
-                Some(event) => format!("{}.{event}", names[of]),
-                None if random.one_in(2) => format!("{}.>", names[of]),
-                None => format!("{}.absent", names[of]),
+                Some(event) => format!("{}.{event}", names[target]),
+                None if random.one_in(2) => format!("{}.>", names[target]),
+                None => format!("{}.absent", names[target]),
             });
         }
         let mut calls = Vec::new();
         for _ in 0..random.below(4) {
-            let of = random.below(modules);
-            let (_, tools) = &served[of];
-            if of != module {
+            let target = random.below(modules);
+            let (_, tools) = &served[target];
+            if target != module {
                 let tool = tools.get(random.below(3)).map_or("absent", String::as_str);
-                calls.push(format!("{}.{tool}", names[of]));
+                calls.push(format!("{}.{tool}", names[target]));
             }
         }
         for list in [&mut consumes, &mut calls] {
@@ -95,19 +96,24 @@ pub(super) fn mesh(modules: usize, nodes: usize, seed: u64) -> Files {
     let mut assignments = Vec::new();
     for (module, name) in names.iter().enumerate() {
         let count = if random.one_in(10) { random.below(4) } else { 1 };
-        let mut on: Vec<&String> = (0..count).map(|_| &hosts[random.below(nodes)]).collect();
-        on.sort();
-        on.dedup();
-        assignments
-            .push(format!("{{ module = '{name}', manifest = '{module}.toml', nodes = {on:?} }}"));
+        let mut assigned_nodes: Vec<&String> =
+            (0..count).map(|_| &hosts[random.below(nodes)]).collect();
+        assigned_nodes.sort();
+        assigned_nodes.dedup();
+        assignments.push(format!(
+            "{{ module = '{name}', manifest = '{module}.toml', nodes = {assigned_nodes:?} }}"
+        ));
     }
     let people: Vec<String> = (0..random.below(6))
         .map(|number| match number {
             0 => "{ name = 'root', administrator = true }".to_owned(),
             _ => {
-                let of = random.below(modules);
-                let tools: Vec<String> =
-                    served[of].1.iter().map(|tool| format!("{}.{tool}", names[of])).collect();
+                let target = random.below(modules);
+                let tools: Vec<String> = served[target]
+                    .1
+                    .iter()
+                    .map(|tool| format!("{}.{tool}", names[target]))
+                    .collect();
                 format!("{{ name = 'person-{number}', tools = {tools:?} }}")
             }
         })
@@ -128,26 +134,26 @@ pub(super) fn meshes() -> impl Strategy<Value = Files> {
 }
 
 #[test]
-fn a_mesh_is_drawn_the_same_in_whatever_order_its_files_and_lists_are() {
+fn output_is_independent_of_input_order() {
     let files = mesh(60, 7, 3);
-    let mut turned = files.clone();
-    turned.manifests.reverse();
-    let turn = |text: &str, list: &str| {
+    let mut reversed = files.clone();
+    reversed.manifests.reverse();
+    let reverse_list = |text: &str, list: &str| {
         let (before, rest) = text.split_once(&format!("{list} = [")).unwrap();
         let (inside, after) = rest.split_once(']').unwrap();
         let mut items: Vec<&str> = inside.split(", ").collect();
         items.reverse();
         format!("{before}{list} = [{}]{after}", items.join(", "))
     };
-    for (_, text) in &mut turned.manifests {
+    for (_, text) in &mut reversed.manifests {
         for list in ["emits", "consumes", "calls"] {
-            *text = turn(text, list);
+            *text = reverse_list(text, list);
         }
     }
-    turned.mesh = turn(&turned.mesh, "nodes");
-    let (one, other) = (files.graph(), turned.graph());
-    assert_ne!(files.mesh, turned.mesh);
-    assert_eq!(one.svg(), other.svg());
-    assert_eq!(one.mermaid(), other.mermaid());
-    assert_eq!(one.dot(), other.dot());
+    reversed.mesh = reverse_list(&reversed.mesh, "nodes");
+    let (one, other) = (files.graph(), reversed.graph());
+    assert_ne!(files.mesh, reversed.mesh);
+    assert_eq!(one.to_svg(), other.to_svg());
+    assert_eq!(one.to_mermaid(), other.to_mermaid());
+    assert_eq!(one.to_dot(), other.to_dot());
 }

@@ -1,42 +1,42 @@
-//! What is decided of a small mesh, and what is said about it.
+//! Decisions and their explanations for a small mesh.
 
-use mesh_core::permissions::Verdict;
+use mesh_core::permissions::AccessDecision;
 
-use super::super::{Act, ActError, can};
+use super::super::{Action, ActionError, can};
 use super::composed;
 use crate::compose::Composition;
 
 const RANDOM: &str = "00112233445566778899aabbccddeeff";
 
-/// Yes or no, by which lines, and the notes.
-fn told(mesh: &Composition, user: &str, act: &Act) -> String {
-    let decision = can(mesh, mesh.user(user).unwrap(), act);
-    let mut told = match decision.verdict {
-        Verdict::Allowed => "yes",
-        Verdict::NotAllowed => "no",
-        Verdict::Denied => "denied",
-        Verdict::BrokersReply => "reply refused",
+/// Formats the decision, the sources of its grants, and its notes.
+fn explain(mesh: &Composition, user: &str, action: &Action) -> String {
+    let explanation = can(mesh, mesh.user(user).unwrap(), action);
+    let mut text = match explanation.decision {
+        AccessDecision::Allowed => "yes",
+        AccessDecision::NotAllowed => "no",
+        AccessDecision::Denied => "denied",
+        AccessDecision::ReservedReply => "reply refused",
     }
     .to_owned();
-    for grant in &decision.why {
-        told.push_str(&format!("\n  by {}", grant.because));
+    for grant in &explanation.grants {
+        text.push_str(&format!("\n  by {}", grant.source));
     }
-    for note in &decision.notes {
-        told.push_str(&format!("\n  {note}"));
+    for note in &explanation.notes {
+        text.push_str(&format!("\n  {note}"));
     }
-    told
+    text
 }
 
 fn publishes(user: &str, subject: &str, reply: Option<&str>) -> String {
-    told(&composed(&[]), user, &Act::publish(subject, reply).unwrap())
+    explain(&composed(&[]), user, &Action::publish(subject, reply).unwrap())
 }
 
 fn subscribes(user: &str, filter: &str, group: Option<&str>) -> String {
-    told(&composed(&[]), user, &Act::subscribe(filter, group).unwrap())
+    explain(&composed(&[]), user, &Action::subscribe(filter, group).unwrap())
 }
 
 #[test]
-fn an_event_is_emitted_by_its_line_and_kept_in_its_stream() {
+fn event_publish_reports_source_line_and_stream() {
     assert_eq!(
         publishes("mail.n1", "mesh.events.mail.sent", None),
         "yes\n  by mail.toml:3:10: emits[0]\n  stored in stream EVENTS"
@@ -49,7 +49,7 @@ fn an_event_is_emitted_by_its_line_and_kept_in_its_stream() {
 }
 
 #[test]
-fn a_call_says_who_hears_it_and_whether_it_would_be_run() {
+fn tool_call_reports_recipients_and_reply_subject_errors() {
     let reply = format!("_INBOX.mail.n1.vault.{RANDOM}");
     let yes = "yes\n  by mail.toml:5:10: calls[0]\n  vault.n1 and vault.n2 may receive it";
     assert_eq!(publishes("mail.n1", "mesh.tools.vault.open", Some(&reply)), yes);
@@ -76,7 +76,7 @@ fn a_call_says_who_hears_it_and_whether_it_would_be_run() {
 }
 
 #[test]
-fn a_reply_address_that_only_the_server_gives_out_is_refused() {
+fn reserved_reply_subject_is_refused() {
     for reply in ["$JS.ACK.EVENTS.n1_mail.1.1.1.0.0", "_R_.abc", "$GR.a.b", "_GR_.a"] {
         assert_eq!(
             publishes("mail.n1", "mesh.events.mail.sent", Some(reply)),
@@ -84,20 +84,20 @@ fn a_reply_address_that_only_the_server_gives_out_is_refused() {
             "{reply}"
         );
     }
-    // The right is looked at first.
+    // Permissions are checked before the reply subject.
     assert_eq!(publishes("mail.n1", "mesh.node.n1.declare", Some("_R_.abc")), "no");
 }
 
 #[test]
-fn what_the_controller_alone_calls_is_denied_to_whoever_may_call_everything() {
+fn reserved_tools_are_denied_to_administrators() {
     let open = publishes("person.ann", "mesh.tools.vault.open", None);
     assert!(open.starts_with("yes\n  by mesh.toml:15:17: people[0].administrator\n"), "{open}");
     assert_eq!(
         publishes("person.ann", "mesh.tools.vault.provision_grant", None),
-        "denied\n  by the controller alone has providers grant and withdraw"
+        "denied\n  by only the controller may call the provisioning tools"
     );
-    let nobody = publishes("person.ann", "mesh.tools.nobody.there", None);
-    assert!(nobody.contains("it has no subscriber in EDGE"), "{nobody}");
+    let output = publishes("person.ann", "mesh.tools.unknown.tool", None);
+    assert!(output.contains("it has no subscriber in EDGE"), "{output}");
     assert_eq!(
         publishes("person.bob", "mesh.tools.mail.send", None),
         "no\n  add \"mail.send\" to `tools` in mesh.toml"
@@ -105,7 +105,7 @@ fn what_the_controller_alone_calls_is_denied_to_whoever_may_call_everything() {
 }
 
 #[test]
-fn a_subscription_is_judged_with_its_group() {
+fn subscription_decision_depends_on_queue_group() {
     let serve = subscribes("vault.n1", "mesh.tools.vault.open", Some("serve"));
     assert!(serve.starts_with("yes\n  by vault.toml:4:"), "{serve}");
     assert!(serve.contains("published by mail.n1, person.ann and person.bob"), "{serve}");
@@ -128,7 +128,7 @@ fn a_subscription_is_judged_with_its_group() {
 }
 
 #[test]
-fn events_are_delivered_and_not_subscribed_to() {
+fn events_require_consumer_instead_of_subscription() {
     let delivered = subscribes("mail.n1", "mesh.deliver.EVENTS.n1_mail", Some("n1_mail"));
     assert!(delivered.starts_with("yes\n  by mail.toml:4:12: consumes"), "{delivered}");
     assert!(delivered.ends_with("published by the stream EVENTS"), "{delivered}");
@@ -139,45 +139,45 @@ fn events_are_delivered_and_not_subscribed_to() {
 }
 
 #[test]
-fn a_wider_subscription_than_allowed_names_the_parts_that_are() {
+fn too_wide_subscription_lists_allowed_filters() {
     assert_eq!(
         subscribes("host.n1", "_INBOX.>", None),
         "no\n  it may subscribe only to _INBOX.host.n1.>"
     );
     let own = subscribes("host.n1", "_INBOX.host.n1.controller.*", None);
-    assert!(own.starts_with("yes\n  by everybody hears the own inbox"), "{own}");
+    assert!(own.starts_with("yes\n  by every user may subscribe to its own inbox"), "{own}");
     assert!(own.contains("published by controller-edge"), "{own}");
 }
 
 #[test]
-fn what_nobody_may_send_is_told() {
-    let nobody = subscribes("person.ann", "_INBOX.person.ann.nobody.*", None);
-    assert!(nobody.ends_with("no user may publish to it"), "{nobody}");
+fn subscription_without_publishers_is_noted() {
+    let output = subscribes("person.ann", "_INBOX.person.ann.unknown.*", None);
+    assert!(output.ends_with("no user may publish to it"), "{output}");
 }
 
 #[test]
-fn who_was_asked_may_answer_anywhere_where_answers_are_not_scoped() {
+fn allow_responses_is_noted_for_responders_only() {
     let bus = (
         "[[people]]\nname = 'ann'",
-        "[bus]\nanswers = 'allow_responses'\nresponses = { max = 1, expires = '20m' }\n\n[[people]]\nname = 'ann'",
+        "[bus]\nreply_mode = 'allow_responses'\nresponses = { max = 1, expires = '20m' }\n\n[[people]]\nname = 'ann'",
     );
     let mesh = composed(&[bus]);
-    let act = Act::publish("mesh.node.n1.declare", None).unwrap();
+    let action = Action::publish("mesh.node.n1.declare", None).unwrap();
     assert_eq!(
-        told(&mesh, "vault.n1", &act),
+        explain(&mesh, "vault.n1", &action),
         "no\n  it may publish to any reply subject that it receives: 1 replies within 1200 s"
     );
-    assert_eq!(told(&mesh, "host.n1", &act), "no");
+    assert_eq!(explain(&mesh, "host.n1", &action), "no");
 }
 
 #[test]
-fn what_cant_be_tried_is_refused_by_what_is_wrong() {
-    assert!(matches!(Act::publish("a.*", None), Err(ActError::Subject(_))));
-    assert!(matches!(Act::publish("a", Some("b.>")), Err(ActError::Reply(_))));
-    assert!(matches!(Act::subscribe("a..b", None), Err(ActError::Subject(_))));
-    assert!(matches!(Act::subscribe("a", Some("g g")), Err(ActError::Group(_))));
+fn invalid_action_reports_invalid_part() {
+    assert!(matches!(Action::publish("a.*", None), Err(ActionError::Subject(_))));
+    assert!(matches!(Action::publish("a", Some("b.>")), Err(ActionError::Reply(_))));
+    assert!(matches!(Action::subscribe("a..b", None), Err(ActionError::Subject(_))));
+    assert!(matches!(Action::subscribe("a", Some("g g")), Err(ActionError::Group(_))));
     assert_eq!(
-        Act::publish("a.*", None).unwrap_err().to_string(),
+        Action::publish("a.*", None).unwrap_err().to_string(),
         "invalid subject: wildcard at offset 2"
     );
 }

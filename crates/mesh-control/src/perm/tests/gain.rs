@@ -1,8 +1,8 @@
-//! What is gained, against looking at everything that a small alphabet can say.
+//! Gains, checked against a brute-force search over a small alphabet.
 
 use std::collections::BTreeSet;
 
-use mesh_core::permissions::{Permissions, Rule, Rules, Side};
+use mesh_core::permissions::{Direction, Permissions, Rule, Rules};
 use mesh_core::port::QueueGroup;
 use mesh_core::subject::{Filter, Subject};
 use proptest::prelude::*;
@@ -19,7 +19,7 @@ fn rule(text: &str) -> Rule {
 
 fn rules(allow: &[&str], deny: &[&str]) -> Rules {
     let deny = deny.iter().map(|text| Filter::new(*text).unwrap());
-    Rules::allow(allow.iter().map(|text| rule(text))).except(deny)
+    Rules::allow(allow.iter().map(|text| rule(text))).with_denied(deny)
 }
 
 fn publish(allow: &[&str], deny: &[&str]) -> Permissions {
@@ -30,14 +30,14 @@ fn subscribe(allow: &[&str], deny: &[&str]) -> Permissions {
     Permissions { subscribe: rules(allow, deny), ..Permissions::default() }
 }
 
-/// The first example of what is gained.
+/// Returns the example subject of the first gain.
 fn example(old: &Permissions, new: &Permissions) -> Option<String> {
     let gains = gains(old, new);
     gains.first().map(|gain| gain.example.as_ref().unwrap().to_string())
 }
 
 #[test]
-fn the_same_in_other_words_gains_nothing() {
+fn equivalent_or_narrower_rules_gain_nothing() {
     for (old, new) in [
         (&["a.>"][..], &["a.*", "a.*.>"][..]),
         (&["a.*", "a.*.>"], &["a.>"]),
@@ -52,20 +52,20 @@ fn the_same_in_other_words_gains_nothing() {
 }
 
 #[test]
-fn a_wildcard_in_place_of_a_word_gains_what_it_stands_for_beside_it() {
+fn wildcard_replacing_literal_gains_other_tokens() {
     let (old, new) = (publish(&["a.b"], &[]), publish(&["a.*"], &[]));
     assert_eq!(example(&old, &new).as_deref(), Some("a.x"));
     let (old, new) = (publish(&["a.x", "a.y"], &[]), publish(&["a.*"], &[]));
     assert_eq!(example(&old, &new).as_deref(), Some("a.x1"));
     let (old, new) = (publish(&["a.*"], &[]), publish(&["a.>"], &[]));
     assert_eq!(example(&old, &new).as_deref(), Some("a.x.x"));
-    // To `mesh.tools.>` in place of what it has.
+    // A tail wildcard also matches longer subjects.
     let (old, new) = (publish(&["a.*.*"], &[]), publish(&["a.b.>"], &[]));
     assert_eq!(example(&old, &new).as_deref(), Some("a.b.x.x"));
 }
 
 #[test]
-fn a_denied_filter_that_goes_gains_what_it_denied_and_only_what_is_allowed_of_it() {
+fn removed_deny_rule_gains_only_allowed_subjects() {
     let denied = publish(&["a.>"], &["*.secret", "b.>"]);
     assert_eq!(example(&denied, &publish(&["a.>"], &["*.secret"])), None);
     assert_eq!(example(&denied, &publish(&["a.>"], &["b.>"])).as_deref(), Some("a.secret"));
@@ -75,36 +75,39 @@ fn a_denied_filter_that_goes_gains_what_it_denied_and_only_what_is_allowed_of_it
 }
 
 #[test]
-fn who_hears_only_in_a_group_gains_by_hearing_alone_and_the_other_way_round_not() {
-    let (grouped, alone) = (subscribe(&["a serve"], &[]), subscribe(&["a"], &[]));
-    let gained = gains(&grouped, &alone);
-    assert_eq!((&gained[0].how, gained[0].side), (&QueueGroupScope::Plain, Side::Subscribe));
-    assert_eq!(example(&alone, &grouped), None);
+fn dropping_queue_group_requirement_is_gain() {
+    let (grouped, ungrouped) = (subscribe(&["a serve"], &[]), subscribe(&["a"], &[]));
+    let gained = gains(&grouped, &ungrouped);
+    assert_eq!(
+        (&gained[0].scope, gained[0].direction),
+        (&QueueGroupScope::NoGroup, Direction::Subscribe)
+    );
+    assert_eq!(example(&ungrouped, &grouped), None);
     let other = gains(&grouped, &subscribe(&["a serve", "a other"], &[]));
-    assert_eq!(other[0].how, QueueGroupScope::Group(QueueGroup::new("other").unwrap()));
+    assert_eq!(other[0].scope, QueueGroupScope::Group(QueueGroup::new("other").unwrap()));
 }
 
 #[test]
-fn a_group_that_is_no_longer_named_lets_all_others_in() {
-    let (named, free) = (subscribe(&["a", "a q1"], &[]), subscribe(&["a"], &[]));
-    let gained = gains(&named, &free);
+fn removing_named_group_allows_all_other_groups() {
+    let (named, unrestricted) = (subscribe(&["a", "a q1"], &[]), subscribe(&["a"], &[]));
+    let gained = gains(&named, &unrestricted);
     assert_eq!(gained.len(), 1, "{gained:?}");
-    assert_eq!(gained[0].how, QueueGroupScope::OtherGroups);
-    assert_eq!(example(&free, &named), None);
+    assert_eq!(gained[0].scope, QueueGroupScope::OtherGroups);
+    assert_eq!(example(&unrestricted, &named), None);
 }
 
 #[test]
-fn a_last_star_hears_what_a_tail_hears_as_a_server_has_it() {
+fn trailing_star_equals_tail_for_subscriptions_only() {
     assert_eq!(example(&subscribe(&["a.*"], &[]), &subscribe(&["a.>"], &[])), None);
     assert_eq!(example(&publish(&["a.*"], &[]), &publish(&["a.>"], &[])).as_deref(), Some("a.x.x"));
 }
 
-/// What is denied covers everything, but no single denied filter does, and any of forty places may hold a word that
-/// tells the old filters apart: more ways than can be looked at.
+/// The deny rules cover everything only in combination, and the old filters distinguish 2^40
+/// classes of subjects, which exceeds the search budget.
 #[test]
-fn what_takes_too_long_to_decide_counts_as_a_gain_without_an_example() {
-    let filter = |at: usize| {
-        let words = (0..40).map(|place| if place == at { "a" } else { "*" });
+fn inconclusive_search_is_gain_without_example() {
+    let filter = |literal_position: usize| {
+        let words = (0..40).map(|position| if position == literal_position { "a" } else { "*" });
         words.collect::<Vec<_>>().join(".")
     };
     let old: Vec<String> = (0..40).map(filter).collect();
@@ -135,54 +138,55 @@ fn any_rules(groups: bool) -> impl Strategy<Value = Rules> {
     });
     let allow = prop::collection::vec(rule, 0..4);
     let deny = prop::collection::vec(filter(), 0..3);
-    (allow, deny).prop_map(|(allow, deny)| Rules::allow(allow).except(deny))
+    (allow, deny).prop_map(|(allow, deny)| Rules::allow(allow).with_denied(deny))
 }
 
-/// Often a small change of the first, or it would rarely be near.
+/// Generates old and new rules. The new rules are usually a small mutation of the old ones, because
+/// independent rules are rarely similar.
 fn pair(groups: bool) -> impl Strategy<Value = (Rules, Rules)> {
     let change = (any_rules(groups), any::<prop::sample::Index>(), any::<prop::sample::Index>());
-    (any_rules(groups), change, 0..4_u8).prop_map(|(old, (other, one, two), how)| {
+    (any_rules(groups), change, 0..4_u8).prop_map(|(old, (other, one, two), mutation)| {
         let without = |rules: &Rules, index: prop::sample::Index| {
             let mut allowed = rules.allowed().to_vec();
             if !allowed.is_empty() {
                 allowed.remove(index.index(allowed.len()));
             }
-            Rules::allow(allowed).except(rules.denied().iter().cloned())
+            Rules::allow(allowed).with_denied(rules.denied().iter().cloned())
         };
         let fewer_denied = |rules: &Rules, index: prop::sample::Index| {
             let mut denied = rules.denied().to_vec();
             if !denied.is_empty() {
                 denied.remove(index.index(denied.len()));
             }
-            Rules::allow(rules.allowed().to_vec()).except(denied)
+            Rules::allow(rules.allowed().to_vec()).with_denied(denied)
         };
-        let new = match how {
+        let new = match mutation {
             0 => other,
-            1 => without(&old, one).also(other.allowed().first().cloned()),
-            2 => fewer_denied(&old, one).except(other.denied().first().cloned()),
-            _ => fewer_denied(&without(&old, one), two).also(other.allowed().to_vec()),
+            1 => without(&old, one).with_allowed(other.allowed().first().cloned()),
+            2 => fewer_denied(&old, one).with_denied(other.denied().first().cloned()),
+            _ => fewer_denied(&without(&old, one), two).with_allowed(other.allowed().to_vec()),
         };
         (old, new)
     })
 }
 
-/// All texts of up to so many tokens.
-fn all(words: &[&str], tokens: usize) -> Vec<String> {
-    let mut all: Vec<String> = words.iter().map(|word| (*word).to_owned()).collect();
-    let mut last = all.clone();
+/// Returns all dot-separated sequences of up to `tokens` words.
+fn all_sequences(words: &[&str], tokens: usize) -> Vec<String> {
+    let mut sequences: Vec<String> = words.iter().map(|word| (*word).to_owned()).collect();
+    let mut last = sequences.clone();
     for _ in 1..tokens {
         let mut longer = Vec::new();
         for text in &last {
             longer.extend(words.iter().map(|word| format!("{text}.{word}")));
         }
-        all.extend(longer.clone());
+        sequences.extend(longer.clone());
         last = longer;
     }
-    all
+    sequences
 }
 
 fn subjects() -> Vec<Subject> {
-    all(&["a", "b", "c"], 5).into_iter().map(|text| Subject::new(text).unwrap()).collect()
+    all_sequences(&["a", "b", "c"], 5).into_iter().map(|text| Subject::new(text).unwrap()).collect()
 }
 
 fn groups() -> Vec<Option<QueueGroup>> {
@@ -190,32 +194,32 @@ fn groups() -> Vec<Option<QueueGroup>> {
     [None].into_iter().chain(named).collect()
 }
 
-/// All that is heard by some subscription that is permitted: every one that can be written is tried.
-fn heard(rules: &Rules, filters: &[(Filter, Vec<usize>)]) -> BTreeSet<(usize, usize)> {
+/// Returns the queue group and subject indices that any permitted subscription receives.
+fn receivable(rules: &Rules, filters: &[(Filter, Vec<usize>)]) -> BTreeSet<(usize, usize)> {
     let subjects = subjects();
-    let hidden: Vec<bool> = subjects.iter().map(|subject| rules.hides(subject)).collect();
-    let mut heard = BTreeSet::new();
-    for (number, group) in groups().iter().enumerate() {
+    let hidden: Vec<bool> = subjects.iter().map(|subject| rules.denies(subject)).collect();
+    let mut received = BTreeSet::new();
+    for (index, group) in groups().iter().enumerate() {
         for (filter, matched) in filters {
             if rules.permits_filter(filter, group.as_ref()) {
-                let audible = matched.iter().filter(|subject| !hidden[**subject]);
-                heard.extend(audible.map(|subject| (number, *subject)));
+                let visible = matched.iter().filter(|subject| !hidden[**subject]);
+                received.extend(visible.map(|subject| (index, *subject)));
             }
         }
     }
-    heard
+    received
 }
 
-/// Every filter of up to four tokens, with the numbers of the subjects that match it.
+/// Returns every filter of up to four tokens, with the indices of the subjects that it matches.
 fn every_filter() -> Vec<(Filter, Vec<usize>)> {
     let subjects = subjects();
-    let bodies = all(&["a", "b", "c", "*"], 4);
-    let tails = all(&["a", "b", "c", "*"], 3).into_iter().map(|text| format!("{text}.>"));
+    let bodies = all_sequences(&["a", "b", "c", "*"], 4);
+    let tails = all_sequences(&["a", "b", "c", "*"], 3).into_iter().map(|text| format!("{text}.>"));
     let texts = bodies.into_iter().chain(tails).chain([">".to_owned()]);
     let filters = texts.map(|text| Filter::new(text).unwrap());
     let matched = |filter: &Filter| {
         let all = subjects.iter().enumerate().filter(|(_, subject)| filter.matches(subject));
-        all.map(|(number, _)| number).collect()
+        all.map(|(index, _)| index).collect()
     };
     filters
         .map(|filter| {
@@ -225,13 +229,13 @@ fn every_filter() -> Vec<(Filter, Vec<usize>)> {
         .collect()
 }
 
-/// Whether an example is one.
-fn holds(gain: &Gain, old: &Permissions, new: &Permissions) -> bool {
+/// Returns whether the gain's example subject is really gained.
+fn is_valid_example(gain: &Gain, old: &Permissions, new: &Permissions) -> bool {
     let subject = gain.example.as_ref().unwrap();
     gain.within.matches(subject)
-        && match gain.side {
-            Side::Publish => new.publish.permits(subject) && !old.publish.permits(subject),
-            Side::Subscribe => true,
+        && match gain.direction {
+            Direction::Publish => new.publish.permits(subject) && !old.publish.permits(subject),
+            Direction::Subscribe => true,
         }
 }
 
@@ -239,16 +243,16 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(3_000))]
 
     #[test]
-    fn something_to_say_is_gained_exactly_where_trying_everything_finds_something(
+    fn publish_gains_match_brute_force(
         (old, new) in pair(false),
     ) {
-        let everything = subjects();
-        let tried = everything.iter().any(|subject| new.permits(subject) && !old.permits(subject));
+        let all_subjects = subjects();
+        let expected = all_subjects.iter().any(|subject| new.permits(subject) && !old.permits(subject));
         let old = Permissions { publish: old, ..Permissions::default() };
         let new = Permissions { publish: new, ..Permissions::default() };
         let found = gains(&old, &new);
-        prop_assert_eq!(!found.is_empty(), tried, "{:?}", found);
-        prop_assert!(found.iter().all(|gain| holds(gain, &old, &new)), "{:?}", found);
+        prop_assert_eq!(!found.is_empty(), expected, "{:?}", found);
+        prop_assert!(found.iter().all(|gain| is_valid_example(gain, &old, &new)), "{:?}", found);
     }
 }
 
@@ -256,16 +260,16 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(400))]
 
     #[test]
-    fn something_to_hear_is_gained_exactly_where_trying_every_subscription_finds_something(
+    fn subscribe_gains_match_brute_force(
         (old, new) in pair(true),
     ) {
         thread_local!(static FILTERS: Vec<(Filter, Vec<usize>)> = every_filter());
         let (before, now) =
-            FILTERS.with(|filters| (heard(&old, filters), heard(&new, filters)));
-        let tried = now.difference(&before).next().is_some();
+            FILTERS.with(|filters| (receivable(&old, filters), receivable(&new, filters)));
+        let expected = now.difference(&before).next().is_some();
         let old = Permissions { subscribe: old, ..Permissions::default() };
         let new = Permissions { subscribe: new, ..Permissions::default() };
         let found = gains(&old, &new);
-        prop_assert_eq!(!found.is_empty(), tried, "{:?}", found);
+        prop_assert_eq!(!found.is_empty(), expected, "{:?}", found);
     }
 }

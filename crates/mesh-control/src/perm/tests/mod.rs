@@ -2,7 +2,7 @@ mod can;
 mod diff;
 mod gain;
 
-use crate::compose::{Composition, More, Source};
+use crate::compose::{ComposeOptions, Composition, Source};
 
 const MESH: &str = "\
 nodes = [{ name = 'n1' }, { name = 'n2' }]
@@ -43,7 +43,7 @@ tools = [{ name = 'open', description = 'Opens.' }]
 provides = [{ name = 'box', credential = ['url'] }]
 ";
 
-/// The mesh of these files, with some words in place of others.
+/// Composes the test mesh after applying text replacements to its files.
 fn composed(changes: &[(&str, &str)]) -> Composition {
     let text = |text: &str| {
         changes.iter().fold(text.to_owned(), |text, (from, to)| text.replace(from, to))
@@ -53,10 +53,10 @@ fn composed(changes: &[(&str, &str)]) -> Composition {
         changes.iter().all(|(_, to)| mesh.contains(to) || mail.contains(to) || vault.contains(to)),
         "nothing was changed: {changes:?}"
     );
-    Composition::of(
+    Composition::new(
         Source { file: "mesh.toml", text: &mesh },
         &[Source { file: "mail.toml", text: &mail }, Source { file: "vault.toml", text: &vault }],
-        &More::default(),
+        &ComposeOptions::default(),
     )
     .unwrap()
 }

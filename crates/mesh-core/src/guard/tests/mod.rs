@@ -17,7 +17,7 @@ fn realm(name: &str) -> RealmName {
 }
 
 /// Returns the time `millis` on both clocks.
-fn at(millis: u64) -> Now {
+fn time_at(millis: u64) -> Now {
     Now {
         wall: Timestamp::from_millis(i64::try_from(millis).unwrap()),
         monotonic: Duration::from_millis(millis),
@@ -36,92 +36,92 @@ fn command<'a>(from: &'a str, id: &'a str) -> Inbound<'a> {
     }
 }
 
-fn figure(guard: &dyn Guard, name: &str) -> u64 {
-    let figures = guard.figures();
-    figures.iter().find(|(own, _)| *own == name).unwrap().1
+fn metric(guard: &dyn Guard, name: &str) -> u64 {
+    let metrics = guard.metrics();
+    metrics.iter().find(|(key, _)| *key == name).unwrap().1
 }
 
-fn refusal(verdict: Verdict) -> Refusal {
-    match verdict {
-        Verdict::Refuse(refusal) => refusal,
+fn expect_refusal(result: GuardResult) -> Refusal {
+    match result {
+        GuardResult::Refuse(refusal) => refusal,
         other => panic!("{other:?}"),
     }
 }
 
 #[test]
 fn messages_for_other_realms_are_rejected() {
-    let guard = Addressed::to(realm("acme.com"));
+    let guard = DestinationGuard::new(realm("acme.com"));
     let mut inbound = command("a", "m-1");
-    assert_eq!(guard.check(&inbound, at(0)), Verdict::Pass);
+    assert_eq!(guard.check(&inbound, time_at(0)), GuardResult::Pass);
     for other in ["acme.org", "Acme.com", "acme.com.", ""] {
         inbound.to_realm = Some(other);
-        let refusal = refusal(guard.check(&inbound, at(0)));
-        assert_eq!(refusal.reason(), "meant for another realm");
+        let refusal = expect_refusal(guard.check(&inbound, time_at(0)));
+        assert_eq!(refusal.reason(), "addressed to another realm");
         assert_eq!(refusal.code(), None);
     }
 }
 
 #[test]
-fn messages_without_a_target_realm_pass() {
-    let guard = Addressed::to(realm("acme.com"));
+fn message_without_destination_realm_passes() {
+    let guard = DestinationGuard::new(realm("acme.com"));
     let mut inbound = command("a", "m-1");
     inbound.to_realm = None;
-    assert_eq!(guard.check(&inbound, at(0)), Verdict::Pass);
+    assert_eq!(guard.check(&inbound, time_at(0)), GuardResult::Pass);
 }
 
 #[test]
 fn messages_expire_at_timestamp_plus_ttl() {
-    let guard = Expiry::default();
+    let guard = ExpiryGuard::default();
     let mut inbound = command("a", "m-1");
     inbound.timestamp = Some(Timestamp::from_millis(1_000));
     inbound.ttl_ms = Some(500);
-    assert_eq!(guard.check(&inbound, at(0)), Verdict::Pass);
-    assert_eq!(guard.check(&inbound, at(1_499)), Verdict::Pass);
-    assert_eq!(refusal(guard.check(&inbound, at(1_500))).reason(), "expired");
-    let lenient = Expiry::with_leeway(Duration::from_millis(100));
-    assert_eq!(lenient.check(&inbound, at(1_599)), Verdict::Pass);
-    assert_eq!(refusal(lenient.check(&inbound, at(1_600))).code(), None);
+    assert_eq!(guard.check(&inbound, time_at(0)), GuardResult::Pass);
+    assert_eq!(guard.check(&inbound, time_at(1_499)), GuardResult::Pass);
+    assert_eq!(expect_refusal(guard.check(&inbound, time_at(1_500))).reason(), "expired");
+    let lenient = ExpiryGuard::with_leeway(Duration::from_millis(100));
+    assert_eq!(lenient.check(&inbound, time_at(1_599)), GuardResult::Pass);
+    assert_eq!(expect_refusal(lenient.check(&inbound, time_at(1_600))).code(), None);
 }
 
 #[test]
 fn expiry_needs_both_timestamp_and_ttl() {
-    let guard = Expiry::default();
+    let guard = ExpiryGuard::default();
     let mut inbound = command("a", "m-1");
     inbound.ttl_ms = Some(0);
-    assert_eq!(guard.check(&inbound, at(9_999)), Verdict::Pass);
+    assert_eq!(guard.check(&inbound, time_at(9_999)), GuardResult::Pass);
     inbound.ttl_ms = None;
     inbound.timestamp = Some(Timestamp::from_millis(0));
-    assert_eq!(guard.check(&inbound, at(9_999)), Verdict::Pass);
+    assert_eq!(guard.check(&inbound, time_at(9_999)), GuardResult::Pass);
 }
 
 #[test]
 fn extreme_times_do_not_overflow() {
-    let guard = Expiry::with_leeway(Duration::MAX);
+    let guard = ExpiryGuard::with_leeway(Duration::MAX);
     let mut inbound = command("a", "m-1");
     inbound.timestamp = Some(Timestamp::from_millis(i64::MAX));
     inbound.ttl_ms = Some(u64::MAX);
-    assert_eq!(guard.check(&inbound, at(0)), Verdict::Pass);
+    assert_eq!(guard.check(&inbound, time_at(0)), GuardResult::Pass);
     inbound.timestamp = Some(Timestamp::from_millis(i64::MIN));
     inbound.ttl_ms = Some(0);
-    let refused = Expiry::default().check(&inbound, at(0));
-    assert_eq!(refusal(refused).reason(), "expired");
+    let result = ExpiryGuard::default().check(&inbound, time_at(0));
+    assert_eq!(expect_refusal(result).reason(), "expired");
 }
 
 #[test]
-fn replies_must_target_the_sending_realm() {
+fn reply_realm_must_match_sender() {
     let mut inbound = command("a", "m-1");
-    assert_eq!(Relay.check(&inbound, at(0)), Verdict::Pass);
+    assert_eq!(RelayGuard.check(&inbound, time_at(0)), GuardResult::Pass);
     inbound.reply_to_realm = None;
-    assert_eq!(Relay.check(&inbound, at(0)), Verdict::Pass);
+    assert_eq!(RelayGuard.check(&inbound, time_at(0)), GuardResult::Pass);
     for victim in ["b", "A", ""] {
         inbound.reply_to_realm = Some(victim);
-        let refusal = refusal(Relay.check(&inbound, at(0)));
-        assert_eq!(refusal.reason(), "the answer would go to another realm");
+        let refusal = expect_refusal(RelayGuard.check(&inbound, time_at(0)));
+        assert_eq!(refusal.reason(), "reply realm differs from sender realm");
         assert_eq!(refusal.code(), None);
     }
     inbound.from_realm = None;
     inbound.reply_to_realm = Some("b");
-    assert_eq!(refusal(Relay.check(&inbound, at(0))).code(), None);
+    assert_eq!(expect_refusal(RelayGuard.check(&inbound, time_at(0))).code(), None);
 }
 
 #[test]
@@ -130,7 +130,7 @@ fn denied_prefixes_match_whole_segments() {
     let denied = |path| {
         let mut inbound = command("a", "m-1");
         inbound.to_path = Some(path);
-        policy.rule(&inbound) != Ruling::Allow
+        policy.decide(&inbound) != PolicyDecision::Allow
     };
     for path in ["admin", "admin.accepts.stop", "admin/x.accepts.y", "sys/x.accepts.y"] {
         assert!(denied(path), "{path}");
@@ -139,13 +139,13 @@ fn denied_prefixes_match_whole_segments() {
     {
         assert!(!denied(path), "{path}");
     }
-    assert!(matches!(PrefixDeny::new([""]).rule(&command("a", "m")), Ruling::Deny(_)));
+    assert!(matches!(PrefixDeny::new([""]).decide(&command("a", "m")), PolicyDecision::Deny(_)));
 }
 
 #[test]
-fn debug_output_omits_the_secret() {
+fn debug_output_omits_secret() {
     assert_eq!(format!("{SECRET:?}"), "HashSecret(..)");
-    let replay = Replay::new(ReplayLimits::default(), SECRET);
-    let rate = Rate::new(&RateLimits::default(), SECRET);
+    let replay = ReplayGuard::new(ReplayLimits::default(), SECRET);
+    let rate = RateLimitGuard::new(&RateLimits::default(), SECRET);
     assert!(!format!("{replay:?}{rate:?}").contains("42, 42"));
 }

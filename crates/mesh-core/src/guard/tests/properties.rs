@@ -6,7 +6,7 @@ use proptest::prelude::*;
 use super::*;
 
 const REALMS: [&str; 5] = ["listed.org", "a", "b", "c", ""];
-const IDS: [&str; 6] = ["1", "2", "3", "4", "5", "far too long an id"];
+const IDS: [&str; 6] = ["1", "2", "3", "4", "5", "oversized-message-id"];
 
 #[derive(Debug, Clone, Copy)]
 enum Operation {
@@ -41,16 +41,16 @@ impl Model {
     fn check(&mut self, realm: usize, id: usize, now: u64) -> Result<(), &'static str> {
         self.0.retain(|(_, _, expires)| *expires > now);
         if IDS[id].len() > 8 {
-            return Err("the id is too long");
+            return Err("message ID too long");
         }
         if self.0.iter().any(|(r, i, _)| (*r, *i) == (realm, id)) {
-            return Err("seen before");
+            return Err("duplicate message");
         }
         if self.0.iter().filter(|(r, _, _)| *r == realm).count() >= Self::PER_REALM {
-            return Err("too many ids of this realm");
+            return Err("replay table full for this realm");
         }
         if realm != 0 && self.0.iter().filter(|(r, _, _)| *r != 0).count() >= Self::POOL {
-            return Err("too many ids of all realms");
+            return Err("shared replay pool full");
         }
         self.0.push((realm, id, now + Self::LIFETIME));
         Ok(())
@@ -61,7 +61,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(2_000))]
 
     #[test]
-    fn replay_guard_matches_a_list_model_within_bounds(
+    fn replay_guard_matches_model_within_bounds(
         operations in operations()
     ) {
         let limits = ReplayLimits {
@@ -71,44 +71,44 @@ proptest! {
             listed: vec![realm(REALMS[0])],
             max_id_bytes: 8,
         };
-        let guard = Replay::new(limits.clone(), SECRET);
+        let guard = ReplayGuard::new(limits.clone(), SECRET);
         let mut model = Model::default();
-        let mut held = VecDeque::new();
+        let mut reservations = VecDeque::new();
         let mut now = 0;
         for operation in operations {
             match operation {
                 Operation::Check { realm, id } => {
-                    let found = match guard.check(&command(REALMS[realm], IDS[id]), at(now)) {
-                        Verdict::Reserved(reservation) => {
-                            held.push_back((realm, id, now + Model::LIFETIME, reservation));
+                    let actual = match guard.check(&command(REALMS[realm], IDS[id]), time_at(now)) {
+                        GuardResult::Reserved(reservation) => {
+                            reservations.push_back((realm, id, now + Model::LIFETIME, reservation));
                             Ok(())
                         }
-                        other => Err(refusal(other).reason().to_owned()),
+                        other => Err(expect_refusal(other).reason().to_owned()),
                     };
                     let expected = model.check(realm, id, now).map_err(str::to_owned);
-                    prop_assert_eq!(found, expected);
+                    prop_assert_eq!(actual, expected);
                 }
                 Operation::ReleaseLatest | Operation::ReleaseOldest => {
-                    let one = match operation {
-                        Operation::ReleaseLatest => held.pop_back(),
-                        _ => held.pop_front(),
+                    let selected = match operation {
+                        Operation::ReleaseLatest => reservations.pop_back(),
+                        _ => reservations.pop_front(),
                     };
-                    if let Some((realm, id, expires, reservation)) = one {
+                    if let Some((realm, id, expires, reservation)) = selected {
                         guard.release(&command(REALMS[realm], IDS[id]), reservation);
-                        model.0.retain(|mark| *mark != (realm, id, expires));
+                        model.0.retain(|entry| *entry != (realm, id, expires));
                     }
                 }
                 Operation::Wait(millis) => now += millis,
                 Operation::Reclaim => {
-                    guard.reclaim(at(now));
+                    guard.reclaim(time_at(now));
                     model.0.retain(|(_, _, expires)| *expires > now);
-                    prop_assert_eq!(guard.usage().marks, model.0.len());
+                    prop_assert_eq!(guard.usage().entries, model.0.len());
                 }
             }
             let usage = guard.usage();
-            prop_assert!(usage.marks <= limits.marks());
-            prop_assert!(usage.realms <= usage.marks);
-            prop_assert!(usage.bytes <= limits.bytes());
+            prop_assert!(usage.entries <= limits.max_entries());
+            prop_assert!(usage.realms <= usage.entries);
+            prop_assert!(usage.bytes <= limits.max_bytes());
         }
     }
 
@@ -118,22 +118,22 @@ proptest! {
     ) {
         let log = Log::default();
         let chain = scripts.iter().enumerate().fold(GuardChain::builder(), |builder, (n, script)| {
-            builder.guard(script.mode, Scripted::new(n, *script, &log))
+            builder.guard(script.mode, ScriptedGuard::new(n, *script, &log))
         });
-        let decision = chain.build().check_traced(&command("a", "m"), at(0));
+        let decision = chain.build().check_traced(&command("a", "m"), time_at(0));
 
         let mut order: Vec<usize> = (0..scripts.len()).collect();
         order.sort_by_key(|n| STAGES.iter().position(|stage| *stage == scripts[*n].stage));
         let stop = order.iter().position(|n| {
-            scripts[*n].says == Says::Refuse && scripts[*n].mode == Mode::Enforce
+            scripts[*n].behaviour == Behaviour::Refuse && scripts[*n].mode == Mode::Enforce
         });
-        let reached = &order[..stop.map_or(order.len(), |at| at + 1)];
+        let reached = &order[..stop.map_or(order.len(), |index| index + 1)];
         let mut expected: Vec<Event> = reached.iter().map(|n| Event::Checked(*n)).collect();
         if let Some(stop) = stop {
             prop_assert!(!decision.outcome.is_pass());
             let reserved = reached[..stop].iter().rev();
             expected.extend(
-                reserved.filter(|n| scripts[**n].says == Says::Reserve).map(|n| Event::Released(*n))
+                reserved.filter(|n| scripts[**n].behaviour == Behaviour::Reserve).map(|n| Event::Released(*n))
             );
         } else {
             prop_assert!(decision.outcome.is_pass());
@@ -156,7 +156,7 @@ const STAGES: [Stage; 7] = [
 const NAMES: [&str; 8] = ["g0", "g1", "g2", "g3", "g4", "g5", "g6", "g7"];
 
 #[derive(Debug, Clone, Copy, PartialEq)]
-enum Says {
+enum Behaviour {
     Pass,
     Reserve,
     Refuse,
@@ -166,16 +166,16 @@ enum Says {
 struct Script {
     stage: Stage,
     mode: Mode,
-    says: Says,
+    behaviour: Behaviour,
 }
 
 fn script() -> impl Strategy<Value = Script> {
     (
         prop::sample::select(STAGES.to_vec()),
         prop_oneof![Just(Mode::Enforce), Just(Mode::Shadow)],
-        prop_oneof![3 => Just(Says::Pass), 3 => Just(Says::Reserve), 1 => Just(Says::Refuse)],
+        prop_oneof![3 => Just(Behaviour::Pass), 3 => Just(Behaviour::Reserve), 1 => Just(Behaviour::Refuse)],
     )
-        .prop_map(|(stage, mode, says)| Script { stage, mode, says })
+        .prop_map(|(stage, mode, behaviour)| Script { stage, mode, behaviour })
 }
 
 #[derive(Debug, Clone, Copy, PartialEq)]
@@ -188,19 +188,19 @@ type Log = Arc<Mutex<Vec<Event>>>;
 
 /// A guard that returns a scripted result and logs its calls.
 #[derive(Debug)]
-struct Scripted {
+struct ScriptedGuard {
     number: usize,
     script: Script,
     log: Log,
 }
 
-impl Scripted {
+impl ScriptedGuard {
     fn new(number: usize, script: Script, log: &Log) -> Self {
         Self { number, script, log: Arc::clone(log) }
     }
 }
 
-impl Guard for Scripted {
+impl Guard for ScriptedGuard {
     fn name(&self) -> &'static str {
         NAMES[self.number]
     }
@@ -209,12 +209,12 @@ impl Guard for Scripted {
         self.script.stage
     }
 
-    fn check(&self, _inbound: &Inbound<'_>, _now: Now) -> Verdict {
+    fn check(&self, _inbound: &Inbound<'_>, _now: Now) -> GuardResult {
         self.log.lock().unwrap().push(Event::Checked(self.number));
-        match self.script.says {
-            Says::Pass => Verdict::Pass,
-            Says::Reserve => Verdict::Reserved(Reservation::new(self.number as u64)),
-            Says::Refuse => Verdict::Refuse(Refusal::silent("told to")),
+        match self.script.behaviour {
+            Behaviour::Pass => GuardResult::Pass,
+            Behaviour::Reserve => GuardResult::Reserved(Reservation::new(self.number as u64)),
+            Behaviour::Refuse => GuardResult::Refuse(Refusal::silent("scripted rejection")),
         }
     }
 

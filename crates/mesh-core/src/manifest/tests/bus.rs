@@ -1,44 +1,44 @@
 use std::time::Duration;
 
 use super::*;
-use crate::manifest::{Mesh, MeshFile, Problem};
-use crate::permissions::{Answers, Responses};
+use crate::manifest::{Diagnostic, Mesh, MeshFile};
+use crate::permissions::{ReplyMode, ResponseBudget};
 use crate::topology::StreamName;
 
-fn bus(lines: &str) -> Result<Bus, Vec<String>> {
+fn parse_bus(lines: &str) -> Result<Bus, Vec<String>> {
     match MeshFile::parse("mesh.toml", &format!("nodes = []\n[bus]\n{lines}")) {
         Ok(file) => Ok(file.bus),
-        Err(problems) => Err(problems.iter().map(Problem::to_string).collect()),
+        Err(diagnostics) => Err(diagnostics.iter().map(Diagnostic::to_string).collect()),
     }
 }
 
 /// Returns the line, column, field and code of each error.
-fn found(lines: &str) -> Vec<(usize, usize, String, &'static str)> {
-    let problems =
+fn summarise(lines: &str) -> Vec<(usize, usize, String, &'static str)> {
+    let diagnostics =
         MeshFile::parse("mesh.toml", &format!("nodes = []\n[bus]\n{lines}")).unwrap_err();
-    let found = problems.into_iter();
-    found.map(|p| (p.line, p.column, p.field.clone(), p.kind.code())).collect()
+    let diagnostics = diagnostics.into_iter();
+    diagnostics.map(|p| (p.line, p.column, p.field.clone(), p.kind.code())).collect()
 }
 
 #[test]
 fn missing_bus_table_uses_safe_defaults() {
-    let plain = MeshFile::parse("mesh.toml", "nodes = []").unwrap().bus;
-    assert_eq!(plain, bus("").unwrap());
-    assert_eq!((plain.isolation, plain.answers), (Isolation::Split, Answers::Scoped));
-    assert!(plain.listen.ip().is_loopback() && plain.monitor.ip().is_loopback());
-    let Limits { connections, edge_connections, subscriptions, edge_subscriptions, .. } =
-        plain.limits;
+    let defaults = MeshFile::parse("mesh.toml", "nodes = []").unwrap().bus;
+    assert_eq!(defaults, parse_bus("").unwrap());
+    assert_eq!((defaults.isolation, defaults.reply_mode), (Isolation::Split, ReplyMode::Scoped));
+    assert!(defaults.listen.ip().is_loopback() && defaults.monitor.ip().is_loopback());
+    let ServerLimits { connections, edge_connections, subscriptions, edge_subscriptions, .. } =
+        defaults.limits;
     assert!(edge_connections < connections && edge_subscriptions < subscriptions);
 }
 
 #[test]
 fn every_bus_setting_parses() {
-    let told = bus("
+    let bus = parse_bus("
 name = 'bus-1'
 account_prefix = 'ACME_'
 isolation = 'one-account'
 accept_one_account = 'any user who may acknowledge a message can delete every stream of this mesh'
-answers = 'allow_responses'
+reply_mode = 'allow_responses'
 responses = { max = 2, expires = '1m 30s' }
 secrets = 'nkey'
 bcrypt_cost = 11
@@ -51,16 +51,16 @@ limits = { connections = 10, edge_connections = 9, subscriptions = 20, edge_subs
 authorization_timeout = '2m'
 ")
     .unwrap();
-    assert_eq!(told.isolation, Isolation::OneAccount);
+    assert_eq!(bus.isolation, Isolation::OneAccount);
     let expires = Duration::from_secs(90);
-    assert_eq!(told.answers, Answers::AllowResponses(Responses { max: 2, expires }));
-    assert_eq!((told.secrets, told.bcrypt_cost), (SecretKind::NKey, 11));
-    assert_eq!(told.listen.to_string(), "[::]:5222");
-    assert_eq!((told.tls.cert.as_str(), told.tls.key.as_str()), ("a \"b\"", "c\\d"));
-    assert_eq!((told.limits.connections, told.limits.edge_subscriptions), (10, 19));
-    assert_eq!(told.authorization_timeout, Duration::from_secs(120));
-    assert_eq!(told.events.max_bytes, 2 << 30);
-    assert_eq!((told.name.as_str(), told.account_prefix.as_str()), ("bus-1", "ACME_"));
+    assert_eq!(bus.reply_mode, ReplyMode::AllowResponses(ResponseBudget { max: 2, expires }));
+    assert_eq!((bus.secrets, bus.bcrypt_cost), (SecretKind::NKey, 11));
+    assert_eq!(bus.listen.to_string(), "[::]:5222");
+    assert_eq!((bus.tls.cert.as_str(), bus.tls.key.as_str()), ("a \"b\"", "c\\d"));
+    assert_eq!((bus.limits.connections, bus.limits.edge_subscriptions), (10, 19));
+    assert_eq!(bus.authorization_timeout, Duration::from_secs(120));
+    assert_eq!(bus.events.max_bytes, 2 << 30);
+    assert_eq!((bus.name.as_str(), bus.account_prefix.as_str()), ("bus-1", "ACME_"));
 }
 
 #[test]
@@ -68,7 +68,7 @@ fn bus_errors_have_locations() {
     let lines = "name = 'Bus'
 account_prefix = '1A'
 isolation = 'splitt'
-answers = 'scoped'
+reply_mode = 'scoped'
 responses = { max = 0, expires = '1d' }
 secrets = 'plain'
 bcrypt_cost = 3
@@ -83,14 +83,14 @@ limits = { connections = 5, edge_connections = 5, max_payload = 1000, file_store
         (3, 8, "bus.name", "bad-name"),
         (4, 18, "bus.account_prefix", "bad-account-prefix"),
         (5, 13, "bus.isolation", "bad-choice"),
-        (7, 13, "bus.responses", "idle"),
+        (7, 13, "bus.responses", "unused-key"),
         (8, 11, "bus.secrets", "bad-choice"),
         (9, 15, "bus.bcrypt_cost", "bad-number"),
         (10, 10, "bus.listen", "bad-address"),
         (11, 11, "bus.monitor", "not-loopback"),
         (12, 16, "bus.tls.cert", "empty"),
-        (12, 26, "bus.tls.key", "not-configurable"),
-        (13, 13, "bus.store_dir", "not-configurable"),
+        (12, 26, "bus.tls.key", "bad-config-text"),
+        (13, 13, "bus.store_dir", "bad-config-text"),
         (14, 25, "bus.authorization_timeout", "bad-duration"),
         (15, 48, "bus.limits.edge_connections", "bad-number"),
         (15, 65, "bus.limits.max_payload", "bad-number"),
@@ -98,62 +98,63 @@ limits = { connections = 5, edge_connections = 5, max_payload = 1000, file_store
         (15, 108, "bus.limits.edge_subscriptions", "bad-number"),
     ];
     let expected = expected.map(|(line, column, field, code)| (line, column, field.into(), code));
-    assert_eq!(found(lines), expected);
-    let lines = "answers = 'allow_responses'\nresponses = { max = 0, expires = '2h' }";
+    assert_eq!(summarise(lines), expected);
+    let lines = "reply_mode = 'allow_responses'\nresponses = { max = 0, expires = '2h' }";
     let expected = [(4, 21, "bad-number"), (4, 34, "bad-duration")];
-    assert_eq!(found(lines).into_iter().map(|p| (p.0, p.1, p.3)).collect::<Vec<_>>(), expected);
-    assert_eq!(found("answers = 'allow_responses'")[0].2, "bus.responses");
-    assert_eq!(found("listen = '127.0.0.1:8222'")[0].3, "same-port");
+    assert_eq!(summarise(lines).into_iter().map(|p| (p.0, p.1, p.3)).collect::<Vec<_>>(), expected);
+    assert_eq!(summarise("reply_mode = 'allow_responses'")[0].2, "bus.responses");
+    assert_eq!(summarise("listen = '127.0.0.1:8222'")[0].3, "same-port");
 }
 
 #[test]
 fn shared_account_requires_explicit_acknowledgement() {
-    let told = bus("isolation = 'one-account'").unwrap_err();
+    let errors = parse_bus("isolation = 'one-account'").unwrap_err();
     assert_eq!(
-        told,
+        errors,
         [
-            "mesh.toml:3:13: error: bus.isolation: one account is not safe: any user who may acknowledge a \
-          message can delete every stream of this mesh (leave `isolation` out, or write `accept_one_account \
+            "mesh.toml:3:13: error: bus.isolation: a single account is unsafe: any user who may acknowledge a \
+          message can delete every stream of this mesh (remove `isolation`, or add `accept_one_account \
           = \"any user who may acknowledge a message can delete every stream of this mesh\"`)"
         ]
     );
-    let line = told[0].split('`').nth(3).unwrap();
-    assert!(bus(&format!("isolation = 'one-account'\n{line}")).is_ok(), "{line}");
-    let other = bus("isolation = 'one-account'\naccept_one_account = 'yes'").unwrap_err();
+    let line = errors[0].split('`').nth(3).unwrap();
+    assert!(parse_bus(&format!("isolation = 'one-account'\n{line}")).is_ok(), "{line}");
+    let other = parse_bus("isolation = 'one-account'\naccept_one_account = 'yes'").unwrap_err();
     assert!(other[0].starts_with("mesh.toml:4:22: error: bus.accept_one_account"), "{other:?}");
-    assert_eq!(found(line)[0].3, "idle");
+    assert_eq!(summarise(line)[0].3, "unused-key");
 }
 
 #[test]
 fn type_errors_do_not_hide_other_errors() {
     let lines = "bcrypt_cost = 'four'\nlimits = { connections = true }\nnam = 'x'\nresponses = {}";
-    let codes: Vec<_> = found(lines).into_iter().map(|p| (p.2, p.3)).collect();
+    let codes: Vec<_> = summarise(lines).into_iter().map(|p| (p.2, p.3)).collect();
     let expected = [
         ("bus.bcrypt_cost", "wrong-type"),
         ("bus.limits.connections", "wrong-type"),
         ("bus.nam", "unknown-key"),
         ("bus.responses.max", "missing-key"),
         ("bus.responses.expires", "missing-key"),
-        ("bus.responses", "idle"),
+        ("bus.responses", "unused-key"),
     ];
     assert_eq!(codes, expected.map(|(field, code)| (field.to_owned(), code)));
 }
 
 #[test]
 fn larger_event_limit_requires_more_disk() {
-    let roomy = bus("events = { max_bytes = 17179869184 }").unwrap();
-    assert!(roomy.limits.file_store > 16 << 30, "the default follows");
-    let told = found("events = { max_bytes = 17179869184 }\nlimits = { file_store = 8589934592 }");
-    assert_eq!(told, [(4, 25, "bus.limits.file_store".to_owned(), "bad-number")]);
-    let little = found("events = { max_bytes = 1024 }");
-    assert_eq!(little, [(3, 24, "bus.events.max_bytes".to_owned(), "bad-number")]);
+    let large = parse_bus("events = { max_bytes = 17179869184 }").unwrap();
+    assert!(large.limits.file_store > 16 << 30, "the default grows with the stream size");
+    let errors =
+        summarise("events = { max_bytes = 17179869184 }\nlimits = { file_store = 8589934592 }");
+    assert_eq!(errors, [(4, 25, "bus.limits.file_store".to_owned(), "bad-number")]);
+    let too_small = summarise("events = { max_bytes = 1024 }");
+    assert_eq!(too_small, [(3, 24, "bus.events.max_bytes".to_owned(), "bad-number")]);
     let file =
         MeshFile::parse("mesh.toml", "nodes = []\n[bus.events]\nmax_bytes = 67108864").unwrap();
     let topology = Mesh::resolve(&file, &[]).unwrap().topology().unwrap();
-    assert_eq!(topology.stream(StreamName::Events).unwrap().max_bytes, Events::MIN_BYTES);
+    assert_eq!(topology.stream(StreamName::Events).unwrap().max_bytes, EventLimits::MIN_BYTES);
     assert_eq!(
-        bus("events = { max_age = '1d' }").unwrap_err().len(),
+        parse_bus("events = { max_age = '1d' }").unwrap_err().len(),
         1,
-        "how long is the protocol's"
+        "the protocol fixes the maximum age"
     );
 }

@@ -10,36 +10,36 @@ use super::*;
 fn module(text: &str) -> ModuleManifest {
     match ModuleManifest::parse("m.toml", text) {
         Ok(manifest) => manifest,
-        Err(problems) => panic!("{problems:#?}"),
+        Err(diagnostics) => panic!("{diagnostics:#?}"),
     }
 }
 
 fn mesh_file(text: &str) -> MeshFile {
     match MeshFile::parse("mesh.toml", text) {
         Ok(file) => file,
-        Err(problems) => panic!("{problems:#?}"),
+        Err(diagnostics) => panic!("{diagnostics:#?}"),
     }
 }
 
-fn shown(problems: &[Problem]) -> Vec<String> {
-    problems.iter().map(ToString::to_string).collect()
+fn messages(diagnostics: &[Diagnostic]) -> Vec<String> {
+    diagnostics.iter().map(ToString::to_string).collect()
 }
 
-fn refused(text: &str) -> Vec<String> {
-    shown(&ModuleManifest::parse("m.toml", text).unwrap_err())
+fn manifest_errors(text: &str) -> Vec<String> {
+    messages(&ModuleManifest::parse("m.toml", text).unwrap_err())
 }
 
-fn mesh_refused(text: &str) -> Vec<String> {
-    shown(&MeshFile::parse("mesh.toml", text).unwrap_err())
+fn mesh_file_errors(text: &str) -> Vec<String> {
+    messages(&MeshFile::parse("mesh.toml", text).unwrap_err())
 }
 
 #[test]
 fn unknown_keys_report_line_and_column() {
     let text = "name = \"mail\"\nversion = \"1\"\nemit = []\n\n[[tools]]\nname = \"a\"\ndescription = \"b\"\n  repeat = true\n";
-    let problems = refused(text);
+    let diagnostics = manifest_errors(text);
 
     assert_eq!(
-        problems,
+        diagnostics,
         [
             "m.toml:3:1: error: emit: unknown key \"emit\" (did you mean `emits`?)",
             "m.toml:8:3: error: tools[0].repeat: unknown key \"repeat\" (did you mean `repeatable`?)"
@@ -50,30 +50,30 @@ fn unknown_keys_report_line_and_column() {
 #[test]
 fn type_errors_have_locations() {
     assert_eq!(
-        refused("name = 5\nversion = \"1\""),
+        manifest_errors("name = 5\nversion = \"1\""),
         [
             "m.toml:1:8: error: name: invalid type: integer `5`, expected a string (put it in quotes)"
         ]
     );
     assert_eq!(
-        refused("version = \"1\""),
-        ["m.toml:1:1: error: name: the key \"name\" is missing (add `name = …`)"]
+        manifest_errors("version = \"1\""),
+        ["m.toml:1:1: error: name: missing key \"name\" (add `name = …`)"]
     );
     let text = "name = \"a\"\nversion = \"1\"\n[[tools]]\nname = \"é\"\ndescription = \"d\"\n[[tools]]\ndescription = \"x\"";
-    let problems = refused(text);
+    let diagnostics = manifest_errors(text);
     assert!(
-        problems[1].contains("6:1: error: tools[1].name: the key \"name\" is missing"),
-        "{problems:?}"
+        diagnostics[1].contains("6:1: error: tools[1].name: missing key \"name\""),
+        "{diagnostics:?}"
     );
-    let problems = refused("name = mail\nversion = \"1\"\nemits = [a, b]\n= 5");
-    let places: Vec<&str> = problems.iter().map(|p| &p[..11]).collect();
-    assert_eq!(places, ["m.toml:1:8:", "m.toml:3:10", "m.toml:3:13", "m.toml:4:1:"]);
-    assert!(problems[0].contains("1:8: error: not TOML: "), "{problems:?}");
+    let diagnostics = manifest_errors("name = mail\nversion = \"1\"\nemits = [a, b]\n= 5");
+    let locations: Vec<&str> = diagnostics.iter().map(|p| &p[..11]).collect();
+    assert_eq!(locations, ["m.toml:1:8:", "m.toml:3:10", "m.toml:3:13", "m.toml:4:1:"]);
+    assert!(diagnostics[0].contains("1:8: error: invalid TOML: "), "{diagnostics:?}");
     let large = " ".repeat(MAX_FILE_BYTES + 1);
     assert_eq!(
-        refused(&large),
+        manifest_errors(&large),
         [
-            "m.toml:1:1: error: 1048577 bytes long, at most 1048576 are allowed (is it the file that is meant? Split what is larger into modules)"
+            "m.toml:1:1: error: 1048577 bytes long, at most 1048576 are allowed (check the path, or split the file into several modules)"
         ]
     );
 }
@@ -105,45 +105,45 @@ name = "d.b"
 credential = ["user", "user", ""]
 "#;
     let expected = [
-        "2:8: error: name: module name \"Mail\": character 'M' at offset 0 is not allowed (small letters, digits and `-`, and no `-` first)",
-        "3:11: error: version: it is empty (write something, or leave the key out if it may be)",
-        "4:10: error: emits[0]: event name \"a b\": character ' ' at offset 1 is not allowed (words joined by `.`, each of letters, digits, `-` and `_`)",
-        "4:23: error: emits[2]: \"ok\" is given already by emits[1] (leave one of them out, or name it otherwise)",
-        "4:29: error: emits[3]: event name \"a.*\": character '*' at offset 2 is not allowed (words joined by `.`, each of letters, digits, `-` and `_`)",
+        "2:8: error: name: module name \"Mail\": character 'M' at offset 0 is not allowed (use lowercase letters, digits and `-`, not starting with `-`)",
+        "3:11: error: version: must not be empty (set a value, or remove the key if it is optional)",
+        "4:10: error: emits[0]: event name \"a b\": character ' ' at offset 1 is not allowed (use tokens of letters, digits, `-` and `_`, joined by `.`)",
+        "4:23: error: emits[2]: \"ok\" duplicates emits[1] (remove or rename one of them)",
+        "4:29: error: emits[3]: event name \"a.*\": character '*' at offset 2 is not allowed (use tokens of letters, digits, `-` and `_`, joined by `.`)",
         "5:13: error: consumes[0]: \"ledger\": matches no event (a pattern is <module>.<event>; for all events of a module write `mail.>`)",
-        "5:23: error: consumes[1]: \"a.#.b\": `#` at offset 2 is not last (`#` is AMQP's; write `*` for one word or a last `>` for the rest)",
-        "5:32: error: consumes[2]: \"x.>.y\": filter: `>` at offset 2 is not last (words joined by `.`; `*` is one word and a last `>` the rest)",
-        "5:41: error: consumes[3]: \"Led.x\": module name: character 'L' at offset 0 is not allowed, in the token at offset 0 (small letters, digits and `-`, and no `-` first)",
-        "5:50: error: consumes[4]: \"ledger.a b\": filter: character ' ' at offset 8 is not allowed (words joined by `.`; `*` is one word and a last `>` the rest)",
-        "6:10: error: calls[0]: \"ledger\": expected <module>.<tool> (write the tool's module before it, such as `mail.send`)",
-        "6:20: error: calls[1]: only the controller calls a tool named provision_grant (`provides` and `requires` are enough)",
-        "6:46: error: calls[2]: \"le dger.x\": module name: character ' ' at offset 2 is not allowed (small letters, digits and `-`, and no `-` first)",
-        "6:59: error: calls[3]: \"ledger.x.\": tool name: character '.' at offset 1 is not allowed (letters, digits, `-` and `_`, the first a letter or a digit)",
-        "7:40: error: requires[0].from: module name \"dead\": reserved by the mesh (choose another)",
-        "7:64: error: requires[1].provision: \"db\" is given already by requires[0].provision (leave one of them out, or name it otherwise)",
-        "7:84: error: requires[1].contributes: JSON has no such number (write a number with digits, or a text in quotes)",
-        "10:8: error: tools[0].name: only the controller calls a tool named provision_withdraw (`provides` and `requires` are enough)",
-        "11:15: error: tools[0].description: it is empty (write something, or leave the key out if it may be)",
+        "5:23: error: consumes[1]: \"a.#.b\": `#` at offset 2 is not last (use `*` for one token or a final `>` for the rest)",
+        "5:32: error: consumes[2]: \"x.>.y\": filter: `>` at offset 2 is not last (join tokens with `.`; `*` matches one token and a final `>` the rest)",
+        "5:41: error: consumes[3]: \"Led.x\": module name: character 'L' at offset 0 is not allowed, in the token at offset 0 (use lowercase letters, digits and `-`, not starting with `-`)",
+        "5:50: error: consumes[4]: \"ledger.a b\": filter: character ' ' at offset 8 is not allowed (join tokens with `.`; `*` matches one token and a final `>` the rest)",
+        "6:10: error: calls[0]: \"ledger\": expected <module>.<tool> (prefix the tool with its module, such as `mail.send`)",
+        "6:20: error: calls[1]: only the controller may call the reserved tool provision_grant (use `provides` and `requires` instead)",
+        "6:46: error: calls[2]: \"le dger.x\": module name: character ' ' at offset 2 is not allowed (use lowercase letters, digits and `-`, not starting with `-`)",
+        "6:59: error: calls[3]: \"ledger.x.\": tool name: character '.' at offset 1 is not allowed (use letters, digits, `-` and `_`, starting with a letter or digit)",
+        "7:40: error: requires[0].from: module name \"dead\": reserved by the mesh (choose another name)",
+        "7:64: error: requires[1].provision: \"db\" duplicates requires[0].provision (remove or rename one of them)",
+        "7:84: error: requires[1].contributes: the number cannot be represented in JSON (use a finite number or a string)",
+        "10:8: error: tools[0].name: only the controller may call the reserved tool provision_withdraw (use `provides` and `requires` instead)",
+        "11:15: error: tools[0].description: must not be empty (set a value, or remove the key if it is optional)",
         "12:11: error: tools[0].timeout: \"0s\" is not a duration from 1 ms to 1 h (write it as `30s` or `1m 30s`)",
-        "13:9: error: tools[0].input: the schema of an input says `type = \"object\"` (write that, or leave `type` out)",
+        "13:9: error: tools[0].input: an input schema must have `type = \"object\"` (set that type, or remove `type`)",
         "18:11: error: tools[1].timeout: \"2h\" is not a duration from 1 ms to 1 h (write it as `30s` or `1m 30s`)",
-        "19:10: error: tools[1].output: JSON has no dates: write a string (put it in quotes)",
-        "22:8: error: provides[0].name: provision name \"d.b\": character '.' at offset 1 is not allowed (letters, digits, `-` and `_`, the first a letter or a digit)",
-        "23:23: error: provides[0].credential[1]: \"user\" is given already by provides[0].credential[0] (leave one of them out, or name it otherwise)",
-        "23:31: error: provides[0].credential[2]: it is empty (write something, or leave the key out if it may be)",
+        "19:10: error: tools[1].output: dates and times cannot be represented in JSON (put it in quotes)",
+        "22:8: error: provides[0].name: provision name \"d.b\": character '.' at offset 1 is not allowed (use letters, digits, `-` and `_`, starting with a letter or digit)",
+        "23:23: error: provides[0].credential[1]: \"user\" duplicates provides[0].credential[0] (remove or rename one of them)",
+        "23:31: error: provides[0].credential[2]: must not be empty (set a value, or remove the key if it is optional)",
     ];
-    let found = refused(text);
-    let found: Vec<&str> = found.iter().map(|p| p.strip_prefix("m.toml:").unwrap()).collect();
-    assert_eq!(found, expected);
+    let actual = manifest_errors(text);
+    let actual: Vec<&str> = actual.iter().map(|p| p.strip_prefix("m.toml:").unwrap()).collect();
+    assert_eq!(actual, expected);
 }
 
 #[test]
-fn calling_an_own_tool_is_rejected() {
+fn calling_own_tool_is_rejected() {
     let text = "name = \"a\"\nversion = \"1\"\ncalls = [\"b.t\", \"a.t\", \"ab.t\"]\ntools = [{ name = \"t\", description = \"T\" }]";
     assert_eq!(
-        refused(text),
+        manifest_errors(text),
         [
-            "m.toml:3:17: error: calls[1]: a.t is the module's own tool (leave it out: a module runs its own code without the mesh)"
+            "m.toml:3:17: error: calls[1]: a.t is the module's own tool (remove the entry and call the code directly)"
         ]
     );
 }
@@ -151,9 +151,9 @@ fn calling_an_own_tool_is_rejected() {
 #[test]
 fn quoted_source_is_truncated_and_escaped() {
     let long = format!("name = \"\\u001b{}\"\nversion = \"1\"", "x".repeat(1000));
-    let shown = refused(&long).remove(0);
-    assert!(shown.contains("\"\\u{1b}xxx") && shown.contains("x\"…: "), "{shown}");
-    assert!(shown.len() < 250, "{shown}");
+    let message = manifest_errors(&long).remove(0);
+    assert!(message.contains("\"\\u{1b}xxx") && message.contains("x\"…: "), "{message}");
+    assert!(message.len() < 250, "{message}");
 }
 
 #[test]
@@ -176,26 +176,26 @@ fn manifest_parses_with_defaults() {
     assert_eq!(tool("b").output.as_ref().unwrap().as_str(), r#"{"maxItems":1.5,"type":"array"}"#);
     let long =
         format!("name=\"{}\"\nversion=\"1\"\nemits=[\"{}\"]", "m".repeat(63), ["e"; 100].join("."));
-    assert!(refused(&long)[0].contains("its subject would be 275 bytes long"));
+    assert!(manifest_errors(&long)[0].contains("its subject would be 275 bytes long"));
 }
 
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(1_500))]
 
     #[test]
-    fn parsing_never_panics_and_problems_have_locations(
+    fn parsing_never_panics_and_diagnostics_have_locations(
         text in "((name|version|emits|calls|tools|nodes|people|x|[é\\[\\]a.]{1,5}) ?= ?[\\[\\]{}\"a-c=,0-9é.-]{0,12}\n|\\[\\[?(tools|people|x)\\]\\]?\n){0,6}",
     ) {
-        for problems in [
+        for diagnostics in [
             ModuleManifest::parse("m", &text).err(),
             MeshFile::parse("m", &text).err(),
         ] {
-            drop((FileKind::of(&text), MeshFile::manifests_named(&text)));
-            for problem in problems.into_iter().flatten() {
-                prop_assert!(problem.line >= 1 && problem.line <= text.lines().count() + 1);
-                prop_assert!(problem.column >= 1);
-                prop_assert!(text.get(problem.span.clone()).is_some(), "{problem:?}");
-                prop_assert!(!problem.kind.hint().is_empty());
+            drop((FileKind::detect(&text), MeshFile::manifest_paths(&text)));
+            for diagnostic in diagnostics.into_iter().flatten() {
+                prop_assert!(diagnostic.line >= 1 && diagnostic.line <= text.lines().count() + 1);
+                prop_assert!(diagnostic.column >= 1);
+                prop_assert!(text.get(diagnostic.span.clone()).is_some(), "{diagnostic:?}");
+                prop_assert!(!diagnostic.kind.hint().is_empty());
             }
         }
     }
@@ -215,27 +215,30 @@ fn large_single_line_file_parses_in_linear_time() {
 fn long_parent_key_uses_bounded_memory() {
     let inside: String = (0..40_000).map(|key| format!("k{key} = 1\n")).collect();
     let text = format!("name = 'm'\nversion = '1'\n[{}]\n{inside}", "a".repeat(500_000));
-    let problems = refused(&text);
-    assert_eq!(problems.len(), 1);
-    assert!(problems[0].starts_with("m.toml:3:2: error: aaa"), "{}", &problems[0][..40]);
+    let diagnostics = manifest_errors(&text);
+    assert_eq!(diagnostics.len(), 1);
+    assert!(diagnostics[0].starts_with("m.toml:3:2: error: aaa"), "{}", &diagnostics[0][..40]);
 }
 
 #[test]
-fn problems_are_single_lines_without_control_characters() {
-    let problems =
-        refused("name = 'm'\nversion = '1'\n\"\\u001b[2J\\nx.toml:1:1: error: \\u0085\" = 1");
-    assert_eq!(problems.len(), 1);
+fn diagnostics_are_single_lines_without_control_characters() {
+    let diagnostics = manifest_errors(
+        "name = 'm'\nversion = '1'\n\"\\u001b[2J\\nx.toml:1:1: error: \\u0085\" = 1",
+    );
+    assert_eq!(diagnostics.len(), 1);
     assert!(
-        problems[0]
+        diagnostics[0]
             .starts_with(r"m.toml:3:1: error: \u{1b}[2J\nx.toml:1:1: error: \u{85}: unknown"),
-        "{problems:?}"
+        "{diagnostics:?}"
     );
 }
 
 /// Returns the line, field and code of each error.
-fn found(problems: &[Problem]) -> Vec<(usize, &str, &'static str)> {
-    let found = problems.iter();
-    found.map(|problem| (problem.line, problem.field.as_str(), problem.kind.code())).collect()
+fn summarise(diagnostics: &[Diagnostic]) -> Vec<(usize, &str, &'static str)> {
+    let actual = diagnostics.iter();
+    actual
+        .map(|diagnostic| (diagnostic.line, diagnostic.field.as_str(), diagnostic.kind.code()))
+        .collect()
 }
 
 #[test]
@@ -258,9 +261,9 @@ name = 'd b'
 [[requires]]
 from = 'Mail'
 ";
-    let problems = ModuleManifest::parse("m.toml", text).unwrap_err();
+    let diagnostics = ModuleManifest::parse("m.toml", text).unwrap_err();
     assert_eq!(
-        found(&problems),
+        summarise(&diagnostics),
         [
             (1, "name", "missing-key"),
             (1, "version", "wrong-type"),
@@ -286,9 +289,9 @@ from = 'Mail'
     let text = "assignments = [{}, { module = 'a', manifest = '', nodes = 'n' }]
 people = [{ administrator = 1 }, { name = 'B' }]
 ";
-    let problems = MeshFile::parse("mesh.toml", text).unwrap_err();
+    let diagnostics = MeshFile::parse("mesh.toml", text).unwrap_err();
     assert_eq!(
-        found(&problems),
+        summarise(&diagnostics),
         [
             (1, "nodes", "missing-key"),
             (1, "assignments[0].module", "missing-key"),
@@ -306,52 +309,54 @@ people = [{ administrator = 1 }, { name = 'B' }]
 }
 
 #[test]
-fn problems_report_their_byte_span() {
+fn diagnostics_report_byte_span() {
     let text = "name = 'a'\r\nversion = '1'\r\nemits = ['é é', 'ok',\r\n  'ok']\r\ntool = 1\r\n";
-    let problems = ModuleManifest::parse("m.toml", text).unwrap_err();
-    let meant: Vec<&str> = problems.iter().map(|problem| &text[problem.span.clone()]).collect();
-    assert_eq!(meant, ["'é é'", "'ok'", "tool"]);
-    assert_eq!((problems[1].line, problems[1].column), (4, 3));
+    let diagnostics = ModuleManifest::parse("m.toml", text).unwrap_err();
+    let spans: Vec<&str> =
+        diagnostics.iter().map(|diagnostic| &text[diagnostic.span.clone()]).collect();
+    assert_eq!(spans, ["'é é'", "'ok'", "tool"]);
+    assert_eq!((diagnostics[1].line, diagnostics[1].column), (4, 3));
 }
 
 #[test]
 fn byte_order_mark_is_ignored() {
     assert!(ModuleManifest::parse("m.toml", "\u{feff}name = 'a'\nversion = '1'").is_ok());
-    let problems = ModuleManifest::parse("m.toml", "\u{feff}nam = 'a'\nversion = '1'").unwrap_err();
-    let unknown = problems.iter().find(|problem| problem.field == "nam").unwrap();
+    let diagnostics =
+        ModuleManifest::parse("m.toml", "\u{feff}nam = 'a'\nversion = '1'").unwrap_err();
+    let unknown = diagnostics.iter().find(|diagnostic| diagnostic.field == "nam").unwrap();
     assert_eq!((unknown.line, unknown.column), (1, 1));
 }
 
 #[test]
-fn invalid_utf8_has_a_location() {
-    let problem = Problem::of_bytes("m.toml", b"a = 1\n\xc3\xa9 \xff", 10).unwrap();
+fn invalid_utf8_has_location() {
+    let diagnostic = Diagnostic::check_bytes("m.toml", b"a = 1\n\xc3\xa9 \xff", 10).unwrap();
     assert_eq!(
-        problem.to_string(),
+        diagnostic.to_string(),
         "m.toml:2:3: error: not UTF-8 at byte offset 9 (save it as UTF-8)"
     );
-    assert!(Problem::of_bytes("m.toml", b"a", MAX_FILE_BYTES).is_none());
-    let problem = Problem::of_bytes("m.toml", b"\xff", MAX_FILE_BYTES + 1).unwrap();
-    assert_eq!((problem.line, problem.column, problem.kind.code()), (1, 1, "too-large"));
+    assert!(Diagnostic::check_bytes("m.toml", b"a", MAX_FILE_BYTES).is_none());
+    let diagnostic = Diagnostic::check_bytes("m.toml", b"\xff", MAX_FILE_BYTES + 1).unwrap();
+    assert_eq!((diagnostic.line, diagnostic.column, diagnostic.kind.code()), (1, 1, "too-large"));
 }
 
 #[test]
 fn invalid_mesh_file_still_lists_its_manifests() {
     let text = "nodes = 5\nassignments = [{ manifest = 'a.toml' }, 5, { manifest = 6 }, { manifest = 'b' }]\n= x";
     assert!(MeshFile::parse("mesh.toml", text).is_err());
-    assert_eq!(MeshFile::manifests_named(text), ["a.toml", "b"]);
-    assert!(MeshFile::manifests_named("assignments = 5").is_empty());
-    assert_eq!(FileKind::of(""), None);
-    assert_eq!(FileKind::of(&"é".repeat(MAX_FILE_BYTES)), None);
+    assert_eq!(MeshFile::manifest_paths(text), ["a.toml", "b"]);
+    assert!(MeshFile::manifest_paths("assignments = 5").is_empty());
+    assert_eq!(FileKind::detect(""), None);
+    assert_eq!(FileKind::detect(&"é".repeat(MAX_FILE_BYTES)), None);
 }
 
 #[test]
 fn duplicate_manifest_names_on_one_node_are_rejected() {
     let [a, b] = ["a.toml", "b.toml"]
         .map(|file| ModuleManifest::parse(file, "name = 'a'\nversion = '1'").unwrap());
-    let problems = Mesh::on_one_node(&"n1".parse().unwrap(), [a, b]).unwrap_err();
+    let diagnostics = Mesh::on_one_node(&"n1".parse().unwrap(), [a, b]).unwrap_err();
     assert_eq!(
-        shown(&problems),
-        ["b.toml:1:8: error: name: a.toml has the name a already (give one of them another name)"]
+        messages(&diagnostics),
+        ["b.toml:1:8: error: name: module a is already defined in a.toml (rename one of them)"]
     );
 }
 
@@ -363,27 +368,27 @@ fn arrays_are_not_accepted_as_tables() {
         ("bus = 1979-05-27\nnodes = []", "bus"),
         ("bus = { tls = ['cert', 'key'] }\nnodes = []", "bus.tls"),
     ] {
-        let problems = MeshFile::parse("mesh.toml", text).unwrap_err();
-        assert_eq!(found(&problems)[0], (1, field, "wrong-type"));
+        let diagnostics = MeshFile::parse("mesh.toml", text).unwrap_err();
+        assert_eq!(summarise(&diagnostics)[0], (1, field, "wrong-type"));
     }
 }
 
 /// Returns a manifest with `contributes = value` on line 5.
-fn contributing(value: &str) -> String {
+fn manifest_with_contribution(value: &str) -> String {
     format!("name = 'a'\nversion = '1'\n[[requires]]\nprovision = 'p'\ncontributes = {value}")
 }
 
 #[test]
-fn dotted_keys_within_braces_do_not_overflow_the_stack() {
+fn dotted_keys_within_braces_do_not_overflow_stack() {
     let deep = |braces: usize| {
         let open = format!("{{ {} = ", ["a"; 60].join("."));
-        contributing(&format!("{}1{}", open.repeat(braces), "}".repeat(braces)))
+        manifest_with_contribution(&format!("{}1{}", open.repeat(braces), "}".repeat(braces)))
     };
     assert!(ModuleManifest::parse("m.toml", &deep(2)).is_ok());
-    let problems = ModuleManifest::parse("m.toml", &deep(79)).unwrap_err();
-    assert_eq!(found(&problems), [(5, "", "not-toml")]);
+    let diagnostics = ModuleManifest::parse("m.toml", &deep(79)).unwrap_err();
+    assert_eq!(summarise(&diagnostics), [(5, "", "not-toml")]);
     assert!(from_toml::<toml::Table>(&deep(79)).is_err());
-    assert_eq!(ModuleManifest::name_in(&deep(79)).as_deref(), Some("a"));
+    assert_eq!(ModuleManifest::peek_name(&deep(79)).as_deref(), Some("a"));
 }
 
 #[test]
@@ -393,7 +398,7 @@ fn patterns_match_only_events() {
         let filters = pattern.filters().iter().map(|f| f.as_str().to_owned());
         filters.collect::<Vec<_>>()
     };
-    assert_eq!(filters(">"), ["*.>"], "never `mesh.events.dead`");
+    assert_eq!(filters(">"), ["*.>"], "must not match `mesh.events.dead`");
     assert_eq!(filters("#"), ["*.>"]);
     assert_eq!(filters("*.>"), ["*.>"]);
     assert_eq!(filters("mail.*"), ["mail.*"]);

@@ -23,9 +23,9 @@ emits = ['stock.emits.gone']
 ";
 
 /// Returns the line, field and code of each error.
-fn told(text: &str) -> Vec<(usize, String, &'static str)> {
-    let problems = MeshFile::parse("mesh.toml", text).unwrap_err();
-    problems.iter().map(|p| (p.line, p.field.clone(), p.kind.code())).collect()
+fn summarise(text: &str) -> Vec<(usize, String, &'static str)> {
+    let diagnostics = MeshFile::parse("mesh.toml", text).unwrap_err();
+    diagnostics.iter().map(|p| (p.line, p.field.clone(), p.kind.code())).collect()
 }
 
 #[test]
@@ -36,7 +36,7 @@ fn realms_parse_with_defaults() {
     assert_eq!((acme.mailboxes(), acme.operators.len()), (both.to_vec(), 1));
     assert_eq!(shop.mailboxes(), [MailboxKind::Mx(Shard(0)), MailboxKind::Mx(Shard(10))]);
     assert_eq!(shop.components[0].grants.accepts[0].as_str(), "stock.accepts.count");
-    assert_eq!((shop.open.calls.len(), shop.open.hears.len()), (1, 0));
+    assert_eq!((shop.open.calls.len(), shop.open.subscribes.len()), (1, 0));
 }
 
 #[test]
@@ -51,13 +51,13 @@ fn realm_errors_name_their_field() {
         ("'00', '0a'", "", "realms[1].shards", "empty"),
         ("name = 'shop", "name = 'acme", "realms[1].name", "duplicate"),
         ("stock.emits.gone", "stock.gone", "realms[1].components[0].emits[0]", "bad-path"),
-        ("emits.gone", "accepts.gone", "realms[1].components[0].emits[0]", "other-plane"),
-        ("stock.emits", "_edge.emits", "realms[1].components[0].emits[0]", "gateways-path"),
+        ("emits.gone", "accepts.gone", "realms[1].components[0].emits[0]", "wrong-plane"),
+        ("stock.emits", "_edge.emits", "realms[1].components[0].emits[0]", "reserved-path"),
         ("'stock'", "'gateway'", "realms[1].components[0].module", "bad-name"),
     ] {
         let text = REALMS.replacen(from, to, 1);
-        let found = told(&text);
-        assert!(found.iter().any(|(_, f, c)| f == field && *c == code), "{field}: {found:?}");
+        let errors = summarise(&text);
+        assert!(errors.iter().any(|(_, f, c)| f == field && *c == code), "{field}: {errors:?}");
     }
 }
 
@@ -70,14 +70,20 @@ fn tokens_name_their_node_and_are_unguessable() {
         )
     };
     let random = "0123456789abcdef0123456789abcdef";
-    let good = MeshFile::parse("mesh.toml", &file(&format!("n3-{random}"), "n3")).unwrap();
-    assert!(good.enrolments[0].token.names(&good.enrolments[0].node));
+    let valid = MeshFile::parse("mesh.toml", &file(&format!("n3-{random}"), "n3")).unwrap();
+    assert!(valid.enrolments[0].token.is_for_node(&valid.enrolments[0].node));
     for token in [format!("n4-{random}"), "n3-0123".to_owned(), random.to_owned()] {
-        assert_eq!(told(&file(&token, "n3")), [(3, "enrolments[0].token".to_owned(), "bad-token")]);
+        assert_eq!(
+            summarise(&file(&token, "n3")),
+            [(3, "enrolments[0].token".to_owned(), "bad-token")]
+        );
     }
     let long = "n".repeat(63);
-    let of_long = crate::name::TokenId::from_random(&long.parse().unwrap(), 7);
-    assert!(of_long.names(&long.parse().unwrap()) && !of_long.names(&"n3".parse().unwrap()));
+    let truncated = crate::name::TokenId::from_random(&long.parse().unwrap(), 7);
+    assert!(
+        truncated.is_for_node(&long.parse().unwrap())
+            && !truncated.is_for_node(&"n3".parse().unwrap())
+    );
     let other = file(&format!("n3-{random}"), "n3").replace(&key, "short");
-    assert_eq!(told(&other), [(5, "enrolments[0].controller_key".to_owned(), "bad-key")]);
+    assert_eq!(summarise(&other), [(5, "enrolments[0].controller_key".to_owned(), "bad-key")]);
 }

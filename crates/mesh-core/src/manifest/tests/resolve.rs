@@ -2,7 +2,7 @@ use super::*;
 
 #[test]
 fn mesh_file_errors_are_reported_together() {
-    let problems = mesh_refused(
+    let diagnostics = mesh_file_errors(
         r#"
 nodes = [{ name = "n1" }, { name = "n1" }, { name = "mesh" }]
 assignments = [{ module = "mail", manifest = "", nodes = ["n1", "n1"] }, { module = "mail", manifest = "x", nodes = [] }]
@@ -18,17 +18,17 @@ tools = ["mail.provision_grant"]
 "#,
     );
     assert_eq!(
-        problems,
+        diagnostics,
         [
-            "mesh.toml:2:36: error: nodes[1].name: \"n1\" is given already by nodes[0].name (leave one of them out, or name it otherwise)",
-            "mesh.toml:2:53: error: nodes[2].name: node name \"mesh\": reserved by the mesh (choose another)",
-            "mesh.toml:3:46: error: assignments[0].manifest: it is empty (write something, or leave the key out if it may be)",
-            "mesh.toml:3:65: error: assignments[0].nodes[1]: \"n1\" is given already by assignments[0].nodes[0] (leave one of them out, or name it otherwise)",
-            "mesh.toml:3:85: error: assignments[1].module: \"mail\" is given already by assignments[0].module (leave one of them out, or name it otherwise)",
-            "mesh.toml:4:1: error: people[0]: either `administrator = true` or `tools` is wanted (give one of the two)",
-            "mesh.toml:6:1: error: people[1]: either `administrator = true` or `tools` is wanted (give one of the two)",
-            "mesh.toml:7:8: error: people[1].name: \"alice\" is given already by people[0].name (leave one of them out, or name it otherwise)",
-            "mesh.toml:12:10: error: people[2].tools[0]: only the controller calls a tool named provision_grant (`provides` and `requires` are enough)",
+            "mesh.toml:2:36: error: nodes[1].name: \"n1\" duplicates nodes[0].name (remove or rename one of them)",
+            "mesh.toml:2:53: error: nodes[2].name: node name \"mesh\": reserved by the mesh (choose another name)",
+            "mesh.toml:3:46: error: assignments[0].manifest: must not be empty (set a value, or remove the key if it is optional)",
+            "mesh.toml:3:65: error: assignments[0].nodes[1]: \"n1\" duplicates assignments[0].nodes[0] (remove or rename one of them)",
+            "mesh.toml:3:85: error: assignments[1].module: \"mail\" duplicates assignments[0].module (remove or rename one of them)",
+            "mesh.toml:4:1: error: people[0]: expected either `administrator = true` or `tools` (set exactly one of them)",
+            "mesh.toml:6:1: error: people[1]: expected either `administrator = true` or `tools` (set exactly one of them)",
+            "mesh.toml:7:8: error: people[1].name: \"alice\" duplicates people[0].name (remove or rename one of them)",
+            "mesh.toml:12:10: error: people[2].tools[0]: only the controller may call the reserved tool provision_grant (use `provides` and `requires` instead)",
         ]
     );
 }
@@ -52,25 +52,25 @@ fn cross_file_errors_are_detected() {
     let a = parse("a.toml", &format!("{a}{tool}"));
     let b = "name = \"b\"\nversion = \"1\"\nemits = [\"y\"]\nprovides = [{ name = \"p\", credential = [] }]\nrequires = [{ provision = \"p\", from = \"a\" }]\n";
     let b = parse("b.toml", &format!("{b}{tool}"));
-    let twice = parse("b2.toml", "name = \"b\"\nversion = \"1\"");
+    let duplicate = parse("b2.toml", "name = \"b\"\nversion = \"1\"");
     let d = parse("d.toml", "name = \"d\"\nversion = \"1\"");
-    let problems = Mesh::resolve(&mesh_file(MESH), &[a, b, twice, d]).unwrap_err();
+    let diagnostics = Mesh::resolve(&mesh_file(MESH), &[a, b, duplicate, d]).unwrap_err();
     assert_eq!(
-        shown(&problems),
+        messages(&diagnostics),
         [
-            "a.toml:5:17: error: calls[1]: no module has the tool b.u (let its module list it under `tools`, or leave it out)",
-            "a.toml:6:34: error: requires[1]: no module provides q (let a module list it under `provides`, or leave it out)",
-            "b.toml:5:13: error: requires[0]: a doesn't provide p (let a module list it under `provides`, or leave it out)",
-            "b2.toml:1:8: error: name: b.toml has the name b already (give one of them another name)",
-            "d.toml:1:8: error: name: the mesh file has no module d (add it to `assignments`; `nodes = []` runs it nowhere)",
-            "mesh.toml:4:55: error: assignments[0].nodes[1]: no node is named n2 (list it under `nodes`)",
-            "mesh.toml:6:14: error: assignments[2].module: no manifest has the name c (`module` must equal `name` in the manifest)",
-            "mesh.toml:8:48: error: people[0].tools[2]: no module has the tool z.t (let its module list it under `tools`, or leave it out)",
-            "a.toml:3:10: warning: emits[0]: no module consumes x (let a module consume it, if somebody should get it)",
-            "a.toml:4:20: warning: consumes[1]: no module emits an event like c.> (let a module emit one, or leave the pattern out)",
-            "a.toml:5:10: warning: calls[0]: nobody serves b.t: its module is assigned to no node (assign its module to a node)",
-            "mesh.toml:5:48: warning: assignments[1].nodes: b is assigned to no node (list nodes that run it, if it is meant to run)",
-            "mesh.toml:8:41: warning: people[0].tools[1]: nobody serves b.t: its module is assigned to no node (assign its module to a node)",
+            "a.toml:5:17: error: calls[1]: unknown tool b.u (declare it under `tools` in its module, or remove the reference)",
+            "a.toml:6:34: error: requires[1]: no module provides q (add it to a module's `provides`, or remove the requirement)",
+            "b.toml:5:13: error: requires[0]: a does not provide p (add it to a module's `provides`, or remove the requirement)",
+            "b2.toml:1:8: error: name: module b is already defined in b.toml (rename one of them)",
+            "d.toml:1:8: error: name: module d is not in the mesh file (add it to `assignments`, with `nodes = []` if it should not run)",
+            "mesh.toml:4:55: error: assignments[0].nodes[1]: unknown node n2 (add it to `nodes`)",
+            "mesh.toml:6:14: error: assignments[2].module: no manifest for module c (`module` must equal `name` in the manifest)",
+            "mesh.toml:8:48: error: people[0].tools[2]: unknown tool z.t (declare it under `tools` in its module, or remove the reference)",
+            "a.toml:3:10: warning: emits[0]: no module consumes x (add it to a module's `consumes` if it should be handled)",
+            "a.toml:4:20: warning: consumes[1]: no module emits an event that matches c.> (add such an event to a module's `emits`, or remove the pattern)",
+            "a.toml:5:10: warning: calls[0]: b.t is not served: its module is not assigned to any node (assign its module to a node)",
+            "mesh.toml:5:48: warning: assignments[1].nodes: b is not assigned to any node (add a node if the module should run)",
+            "mesh.toml:8:41: warning: people[0].tools[1]: b.t is not served: its module is not assigned to any node (assign its module to a node)",
         ]
     );
 }
@@ -85,12 +85,12 @@ fn event_too_long_to_replay_is_rejected() {
     let mesh = mesh_file(&mesh.replace('N', &"n".repeat(63)));
     let resolve = |event| Mesh::resolve(&mesh, &[module(&text(event))]);
     assert!(resolve(175).is_ok());
-    let problems = resolve(177).unwrap_err();
-    assert!(problems[0].to_string().contains("its subject would be 257 bytes long"));
+    let diagnostics = resolve(177).unwrap_err();
+    assert!(diagnostics[0].to_string().contains("its subject would be 257 bytes long"));
 }
 
 #[test]
-fn ambiguous_requirement_must_name_a_provider() {
+fn ambiguous_requirement_must_name_provider() {
     let parse = |file: &str, text: &str| ModuleManifest::parse(file, text).unwrap();
     let provider = |name: &str| {
         let text = format!(
@@ -107,16 +107,16 @@ fn ambiguous_requirement_must_name_a_provider() {
     assert!(resolve(", from = \"b\"").is_ok());
     assert_eq!(
         resolve("").unwrap_err()[0].to_string(),
-        "c.toml:3:13: error: requires[0]: several modules provide p: a, b (say which with `from`)"
+        "c.toml:3:13: error: requires[0]: several modules provide p: a, b (select one with `from`)"
     );
 }
 
 #[test]
 fn unreadable_manifest_is_reported_at_its_assignment() {
-    let problem = mesh_file(MESH).unreadable_manifest(1, "dir/b.toml", "no such file");
+    let diagnostic = mesh_file(MESH).unreadable_manifest(1, "dir/b.toml", "no such file");
     assert_eq!(
-        problem.to_string(),
-        "mesh.toml:5:30: error: assignments[1].manifest: can't read dir/b.toml: no such file (`manifest` is a path relative to the mesh file)"
+        diagnostic.to_string(),
+        "mesh.toml:5:30: error: assignments[1].manifest: cannot read dir/b.toml: no such file (`manifest` is a path relative to the mesh file)"
     );
 }
 
@@ -138,12 +138,12 @@ fn event_and_pattern_matching_scales() {
 }
 
 #[test]
-fn misspelt_names_get_a_suggestion() {
+fn misspelt_name_gets_suggestion() {
     let parse = |file: &str, text: &str| ModuleManifest::parse(file, text).unwrap();
     let stock = "name = 'stock'\nversion = '1'\ntools = [{ name = 'count', description = 'T' }]
-provides = [{ name = 'shelf', credential = [] }]";
+provides = [{ name = 'cache', credential = [] }]";
     let shop = "name = 'shop'\nversion = '1'\ncalls = ['stock.cuont', 'stock.price']
-requires = [{ provision = 'shlf' }, { provision = 'bed' }]";
+requires = [{ provision = 'cche' }, { provision = 'dns' }]";
     let file = mesh_file(
         "nodes = [{ name = 'north' }, { name = 'node1' }]
 assignments = [
@@ -154,35 +154,38 @@ assignments = [
 people = [{ name = 'ben', tools = ['stock.coun'] }]",
     );
     let manifests = [parse("shop.toml", shop), parse("stock.toml", stock)];
-    let problems = Mesh::resolve(&file, &manifests).unwrap_err();
-    let hint = |told: &str| {
-        let problem = problems.iter().find(|problem| problem.to_string().contains(told)).unwrap();
-        problem.kind.hint().into_owned()
+    let diagnostics = Mesh::resolve(&file, &manifests).unwrap_err();
+    let hint = |fragment: &str| {
+        let diagnostic = diagnostics
+            .iter()
+            .find(|diagnostic| diagnostic.to_string().contains(fragment))
+            .unwrap();
+        diagnostic.kind.hint().into_owned()
     };
-    assert_eq!(hint("has the tool stock.cuont"), "did you mean `stock.count`?");
-    assert_eq!(hint("has the tool stock.coun "), "did you mean `stock.count`?");
-    assert_eq!(hint("provides shlf"), "did you mean `shelf`?");
-    assert_eq!(hint("named nort "), "did you mean `north`?");
-    assert_eq!(hint("the name sotck"), "did you mean `stock`?");
+    assert_eq!(hint("unknown tool stock.cuont"), "did you mean `stock.count`?");
+    assert_eq!(hint("unknown tool stock.coun "), "did you mean `stock.count`?");
+    assert_eq!(hint("provides cche"), "did you mean `cache`?");
+    assert_eq!(hint("node nort "), "did you mean `north`?");
+    assert_eq!(hint("module sotck"), "did you mean `stock`?");
     // A different number is not a typo.
-    assert_eq!(hint("named node2"), "list it under `nodes`");
-    assert!(hint("has the tool stock.price").starts_with("let its module list it"));
-    assert!(hint("provides bed").starts_with("let a module list it"));
+    assert_eq!(hint("node node2"), "add it to `nodes`");
+    assert!(hint("unknown tool stock.price").starts_with("declare it under `tools`"));
+    assert!(hint("provides dns").starts_with("add it to a module's `provides`"));
 }
 
 #[test]
-fn truncated_keys_get_a_suggestion() {
-    let problems = mesh_refused(
+fn truncated_key_gets_suggestion() {
+    let diagnostics = mesh_file_errors(
         "nodes = [{ name = 'n1' }]\nassignments = []\npeople = [{ name = 'a', admin = true }]",
     );
     assert!(
-        problems.iter().any(|told| told.contains("did you mean `administrator`?")),
-        "{problems:?}"
+        diagnostics.iter().any(|message| message.contains("did you mean `administrator`?")),
+        "{diagnostics:?}"
     );
 }
 
 #[test]
-fn partial_resolution_returns_a_mesh_and_all_problems() {
+fn partial_resolution_returns_mesh_and_all_diagnostics() {
     let file = mesh_file(
         "nodes = [{ name = 'n1' }]
 assignments = [
@@ -192,18 +195,18 @@ assignments = [
     );
     let a =
         module("name = 'a'\nversion = '1'\ncalls = ['gone.x']\nrequires = [{ provision = 'db' }]");
-    let (mesh, problems) = Mesh::resolve_as_far(&file, std::slice::from_ref(&a));
-    let codes: Vec<_> = problems.iter().map(|problem| problem.kind.code()).collect();
-    assert_eq!(codes, ["unknown-tool", "nobody-provides", "unknown-node", "unknown-module"]);
-    let Err(strict) = Mesh::resolve(&file, &[a]) else { panic!("it agrees") };
-    assert_eq!(strict.len(), problems.len());
+    let (mesh, diagnostics) = Mesh::resolve_partial(&file, std::slice::from_ref(&a));
+    let codes: Vec<_> = diagnostics.iter().map(|diagnostic| diagnostic.kind.code()).collect();
+    assert_eq!(codes, ["unknown-tool", "missing-provider", "unknown-node", "unknown-module"]);
+    let Err(strict) = Mesh::resolve(&file, &[a]) else { panic!("strict resolution succeeded") };
+    assert_eq!(strict.len(), diagnostics.len());
     let instances: Vec<_> = mesh.instances().map(|instance| instance.node.to_string()).collect();
     assert_eq!((instances, mesh.modules().len()), (vec!["n1".to_owned()], 1));
 }
 
 #[test]
 fn duplicate_seat_claim_reports_both_lines() {
-    let claiming = |name: &str| {
+    let manifest_with_claim = |name: &str| {
         let text = format!("name = \"{name}\"\nversion = \"1\"\nclaims = [\"mesh-broker\"]");
         ModuleManifest::parse(&format!("{name}.toml"), &text).unwrap()
     };
@@ -216,23 +219,26 @@ fn duplicate_seat_claim_reports_both_lines() {
         mesh_file(&text)
     };
     let resolve = |a: &str, b: &str| {
-        let problems = Mesh::resolve(&file(a, b), &[claiming("nats"), claiming("lavin")]);
-        problems.map(|mesh| mesh.holder_of(&crate::name::SeatName::broker()))
+        let diagnostics = Mesh::resolve(
+            &file(a, b),
+            &[manifest_with_claim("nats"), manifest_with_claim("lavin")],
+        );
+        diagnostics.map(|mesh| mesh.holder_of(&crate::name::SeatName::broker()))
     };
-    let told = resolve("\"n1\"", "\"n2\"").unwrap_err();
+    let errors = resolve("\"n1\"", "\"n2\"").unwrap_err();
     assert_eq!(
-        shown(&told),
+        messages(&errors),
         [
-            "nats.toml:3:11: error: claims[0]: the seat mesh-broker is lavin on n2's already, by lavin.toml:3:11 \
-          (a seat has one holder in a mesh: leave one of the two out)"
+            "nats.toml:3:11: error: claims[0]: seat mesh-broker is already claimed by lavin on n2 at lavin.toml:3:11 \
+          (a seat has one holder per mesh; remove one of the claims)"
         ]
     );
     // A second node of the same module is also a second claim.
-    let told = resolve("\"n1\", \"n2\"", "").unwrap_err();
+    let errors = resolve("\"n1\", \"n2\"", "").unwrap_err();
     assert_eq!(
-        shown(&told)[0],
-        "mesh.toml:3:61: error: assignments[0].nodes[1]: the seat mesh-broker is nats on n1's already, by \
-         mesh.toml:3:55 (a seat has one holder in a mesh: leave one of the two out)"
+        messages(&errors)[0],
+        "mesh.toml:3:61: error: assignments[0].nodes[1]: seat mesh-broker is already claimed by nats on n1 at \
+         mesh.toml:3:55 (a seat has one holder per mesh; remove one of the claims)"
     );
     // A module without nodes holds no seat.
     let holder = resolve("\"n2\"", "").unwrap().unwrap();
@@ -243,20 +249,20 @@ fn duplicate_seat_claim_reports_both_lines() {
 #[test]
 fn seat_names_are_validated_and_unique() {
     let text = "name = \"a\"\nversion = \"1\"\nclaims = [\"mesh-broker\", \"Mesh.Broker\", \"mesh-broker\"]";
-    let told = refused(text);
-    assert!(told[0].contains("claims[1]: seat name"), "{told:?}");
-    assert!(told[1].contains("claims[2]: \"mesh-broker\" is given already"), "{told:?}");
+    let errors = manifest_errors(text);
+    assert!(errors[0].contains("claims[1]: seat name"), "{errors:?}");
+    assert!(errors[1].contains("claims[2]: \"mesh-broker\" duplicates"), "{errors:?}");
 }
 
 #[test]
-fn unknown_seat_gets_a_suggestion() {
+fn unknown_seat_gets_suggestion() {
     let nats = module("name = 'nats'\nversion = '1'\nclaims = ['mesh-brokr']");
     let mesh = Mesh::on_one_node(&"n1".parse().unwrap(), [nats]).unwrap();
-    let told: Vec<String> = mesh.warnings().iter().map(Problem::to_string).collect();
-    assert_eq!(told.len(), 1, "{told:?}");
+    let warnings: Vec<String> = mesh.warnings().iter().map(Diagnostic::to_string).collect();
+    assert_eq!(warnings.len(), 1, "{warnings:?}");
     assert!(
-        told[0].contains("no mesh has a seat mesh-brokr (did you mean `mesh-broker`?)"),
-        "{told:?}"
+        warnings[0].contains("unknown seat mesh-brokr (did you mean `mesh-broker`?)"),
+        "{warnings:?}"
     );
     assert_eq!(mesh.holder_of(&crate::name::SeatName::broker()), None);
 }

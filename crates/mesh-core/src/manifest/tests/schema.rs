@@ -4,20 +4,20 @@ use super::*;
 
 /// Compares the keys of each table in `schema` with those that `parse` allows and requires.
 ///
-/// `wrap` nests the text of an inline table at the place that `schema` describes.
+/// `wrap` nests the text of an inline table at the path that `schema` describes.
 fn assert_keys_match(
     schema: &Value,
     path: &str,
     wrap: &dyn Fn(&str) -> String,
-    parse: &dyn Fn(&str) -> Problems,
+    parse: &dyn Fn(&str) -> Diagnostics,
 ) {
     let document = wrap("{ surplus = 1 }");
-    let problems = parse(&document[1..document.len() - 1]);
+    let diagnostics = parse(&document[1..document.len() - 1]);
     let (mut allowed, mut required) = (Vec::new(), Vec::new());
-    for problem in problems {
-        match problem.kind {
-            ProblemKind::UnknownKey { known, .. } => allowed = known,
-            ProblemKind::MissingKey(key) if problem.field == format!("{path}{key}") => {
+    for diagnostic in diagnostics {
+        match diagnostic.kind {
+            DiagnosticKind::UnknownKey { known, .. } => allowed = known,
+            DiagnosticKind::MissingKey(key) if diagnostic.field == format!("{path}{key}") => {
                 required.push(key);
             }
             _ => {}
@@ -41,8 +41,8 @@ fn assert_keys_match(
 }
 
 #[test]
-fn published_schemas_list_the_parsed_keys() {
-    let check = |schema, parse: &dyn Fn(&str) -> Problems| {
+fn published_schemas_list_parsed_keys() {
+    let check = |schema, parse: &dyn Fn(&str) -> Diagnostics| {
         assert_keys_match(&serde_json::from_str(schema).unwrap(), "", &str::to_owned, parse);
     };
     let module = include_str!("../../../../../docs/schema/module.schema.json");

@@ -1,19 +1,19 @@
 use super::*;
 use crate::json::RawJson;
-use crate::mx::{AnswerRoute, EdgeCode, MxPath, Profile, Stamp};
+use crate::mx::{EdgeCode, MxPath, Profile, ReplyMetadata, ReplyRoute};
 use crate::name::RealmName;
 
 const MAX: usize = 1 << 16;
 
-fn read(text: &str) -> Decoded<'_> {
+fn decode_ok(text: &str) -> Decoded<'_> {
     decode(text.as_bytes(), MAX).unwrap_or_else(|error| panic!("{error}: {text}"))
 }
 
-fn refusal(text: &str) -> String {
+fn decode_error(text: &str) -> String {
     decode(text.as_bytes(), MAX).unwrap_err().to_string()
 }
 
-fn write(decoded: &Decoded<'_>) -> String {
+fn encode(decoded: &Decoded<'_>) -> String {
     let bytes = match decoded {
         Decoded::MxEnv(envelope) => envelope.encode().unwrap(),
         Decoded::LegacyRequest(request) | Decoded::LegacyEvent(request) => request.encode(),
@@ -26,22 +26,22 @@ fn local() -> RealmName {
     RealmName::new("acme.com").unwrap()
 }
 
-fn command(more: &str) -> String {
+fn command(extra_fields: &str) -> String {
     format!(
-        r#"{{"msgType":"Cmd","to":{{"realm":"acme.com","path":"a.accepts.m"}},"from":{{"realm":"shop"}},"msgId":"m1"{more}}}"#
+        r#"{{"msgType":"Cmd","to":{{"realm":"acme.com","path":"a.accepts.m"}},"from":{{"realm":"shop"}},"msgId":"m1"{extra_fields}}}"#
     )
 }
 
-/// Asserts that decoding fails in `field` at the last occurrence of `at`.
+/// Asserts that decoding fails in `field` at the last occurrence of `marker`.
 #[track_caller]
-fn assert_refused(text: &str, at: &str, field: &str, reason: &str) {
-    let offset = text.rfind(at).unwrap();
+fn assert_decode_error(text: &str, marker: &str, field: &str, reason: &str) {
+    let offset = text.rfind(marker).unwrap();
     let message = format!("{field} at offset {offset}: {reason}");
-    assert_eq!(refusal(text), message, "{text}");
+    assert_eq!(decode_error(text), message, "{text}");
 }
 
 #[test]
-fn envelopes_preserve_every_field_and_the_body() {
+fn envelopes_preserve_all_fields() {
     for text in [
         concat!(
             r#"{"msgType":"Cmd","to":{"realm":"acme.com","path":"x/a.accepts.m","x9":1},"#,
@@ -63,9 +63,9 @@ fn envelopes_preserve_every_field_and_the_body() {
             r#""error":{"code":"E","message":""},"timestamp":5,"x9":{}}"#
         ),
     ] {
-        let decoded = read(text);
-        assert_eq!(write(&decoded), text);
-        assert_eq!(write(&decoded.clone().into_owned()), text);
+        let decoded = decode_ok(text);
+        assert_eq!(encode(&decoded), text);
+        assert_eq!(encode(&decoded.clone().into_owned()), text);
         assert_eq!(decoded.clone().into_owned(), decoded);
     }
 }
@@ -77,7 +77,7 @@ fn profile_is_detected_by_shape() {
         Ok(Decoded::LegacyRequest(_)) => "request",
         Ok(Decoded::LegacyEvent(_)) => "event",
         Ok(Decoded::LegacyReply(_)) => "reply",
-        Err(error) if error.problem == DecodeProblem::Shape => "none",
+        Err(error) if error.kind == DecodeErrorKind::UnknownProfile => "none",
         Err(error) => panic!("{error}: {text}"),
     };
     let request = r#""fromRealm":"s","toPath":"a.accepts.m","correlationId":"c""#;
@@ -107,25 +107,26 @@ fn profile_is_detected_by_shape() {
 }
 
 #[test]
-fn legacy_body_alias_is_an_unknown_field_in_mxenv() {
+fn legacy_body_alias_is_unknown_field_in_mxenv() {
     let text = command(r#","params":1"#);
-    assert_eq!(write(&read(&text)), text);
+    assert_eq!(encode(&decode_ok(&text)), text);
 }
 
 #[test]
 fn duplicate_envelope_keys_are_rejected() {
-    let twice = |text: &str, at, field| assert_refused(text, at, field, "duplicate key");
-    twice(r#"{"msgType":"Evt","msgType":"Cmd"}"#, "\"msgType", "envelope");
-    twice(&command(r#","x9":1,"x9":2"#), "\"x9", "envelope");
-    twice(&command(r#","x9":1,"\u00789":2"#), "\"\\u00789", "envelope");
+    let duplicate =
+        |text: &str, marker, field| assert_decode_error(text, marker, field, "duplicate key");
+    duplicate(r#"{"msgType":"Evt","msgType":"Cmd"}"#, "\"msgType", "envelope");
+    duplicate(&command(r#","x9":1,"x9":2"#), "\"x9", "envelope");
+    duplicate(&command(r#","x9":1,"\u00789":2"#), "\"\\u00789", "envelope");
     let from = command("").replace("\"shop\"", "\"shop\",\"realm\":\"x\"");
-    twice(&from, "\"realm", "from");
+    duplicate(&from, "\"realm", "from");
     let to = command("").replace("\"a.accepts.m\"", "\"a.accepts.m\",\"p\\u0061th\":1");
-    twice(&to, "\"p\\u", "to");
+    duplicate(&to, "\"p\\u", "to");
     let reply_to = command(r#","replyTo":{"realm":"a","path":"a.accepts.m","y":1,"y":2}"#);
-    twice(&reply_to, "\"y", "replyTo");
-    twice(&command(r#","error":{"code":"a","code":"b"}"#), "\"code", "error");
-    twice(&command(r#","principal":{"sub":"a","sub":"b"}"#), "\"sub", "principal");
+    duplicate(&reply_to, "\"y", "replyTo");
+    duplicate(&command(r#","error":{"code":"a","code":"b"}"#), "\"code", "error");
+    duplicate(&command(r#","principal":{"sub":"a","sub":"b"}"#), "\"sub", "principal");
     assert!(decode(command(r#","body":{"a":1,"a":2}"#).as_bytes(), MAX).is_ok());
 }
 
@@ -133,7 +134,7 @@ fn duplicate_envelope_keys_are_rejected() {
 fn invalid_fields_report_name_and_offset() {
     let plain = command("");
     let with = |from: &str, to: &str| plain.replace(from, to);
-    for (text, at, field, reason) in [
+    for (text, marker, field, reason) in [
         (with("Cmd", "cmd"), "\"cmd", "msgType", "not a message type"),
         (with("\"m1\"", "77"), "77", "msgId", "not a string"),
         (with("\"m1\"", "\"\""), "\"\"", "msgId", "empty"),
@@ -164,32 +165,32 @@ fn invalid_fields_report_name_and_offset() {
         (command(r#","body":"\ud800""#), "\\ud800", "envelope", "lone surrogate"),
         (command(r#","body":NaN"#), "NaN", "envelope", "number that is not finite"),
     ] {
-        assert_refused(&text, at, field, reason);
+        assert_decode_error(&text, marker, field, reason);
     }
     let deep = |n: usize| command(&format!(r#","body":{}{}"#, "[".repeat(n), "]".repeat(n)));
     assert!(decode(deep(127).as_bytes(), MAX).is_ok());
-    assert_refused(&deep(128), "[", "envelope", "nested deeper than 128");
+    assert_decode_error(&deep(128), "[", "envelope", "nested deeper than 128");
     let error = decode(&[b' '; MAX + 1], MAX).unwrap_err();
     let found = MAX + 1;
-    let problem = crate::json::JsonProblem::TooLarge { max: MAX, found };
-    assert_eq!(error.problem, DecodeProblem::Json(problem));
+    let kind = crate::json::JsonErrorKind::TooLarge { max: MAX, found };
+    assert_eq!(error.kind, DecodeErrorKind::Json(kind));
 }
 
 #[test]
-fn null_means_absent_except_for_the_body() {
+fn null_means_absent_except_for_body() {
     let text = command(r#","replyTo":null,"ttl":null,"error":null,"principal":null,"body":null"#);
-    assert_eq!(write(&read(&text)), command(r#","body":null"#));
+    assert_eq!(encode(&decode_ok(&text)), command(r#","body":null"#));
 }
 
 #[test]
 fn debug_output_omits_proof_and_body() {
     let text = command(r#","auth":"s3cret-1","body":"s3cret-2""#);
-    assert!(!format!("{:?}", read(&text)).contains("s3cret"));
+    assert!(!format!("{:?}", decode_ok(&text)).contains("s3cret"));
 }
 
 #[test]
 fn name_error_offsets_account_for_escapes() {
-    for (realm, wrong) in [
+    for (realm, invalid) in [
         ("a*b", "*"),
         (r"\u0061*b", "*"),
         (r"é\u00e9*", "*"),
@@ -199,8 +200,8 @@ fn name_error_offsets_account_for_escapes() {
         let document =
             format!(r#"{{"correlationId":"c","toPath":"a.emits.m","fromRealm":"{realm}"}}"#);
         let error = decode(document.as_bytes(), DEFAULT_MAX_BYTES).unwrap_err();
-        let at = error.offset_in(document.as_bytes());
-        assert!(document[at..].starts_with(wrong), "{realm}: {}", &document[at..]);
+        let offset = error.offset_in(document.as_bytes());
+        assert!(document[offset..].starts_with(invalid), "{realm}: {}", &document[offset..]);
     }
     let document = r#"{"fromRealm":"a","toPath":"a.b","correlationId":"c"}"#;
     let error = decode(document.as_bytes(), DEFAULT_MAX_BYTES).unwrap_err();
@@ -210,19 +211,19 @@ fn name_error_offsets_account_for_escapes() {
 #[test]
 fn hops_and_expiry_are_never_converted() {
     let text = r#"{"fromRealm":"s","toPath":"a.accepts.m","correlationId":"c","msgId":"m","timestamp":5,"ttlMs":6}"#;
-    let mut envelope = read(text).into_envelope(&local()).unwrap();
+    let mut envelope = decode_ok(text).into_envelope(&local()).unwrap();
     assert_eq!((envelope.ttl, envelope.ttl_ms), (None, Some(6)));
-    let no_place = |field, profile| Err(EncodeError::NoPlace { field, profile });
-    assert_eq!(Profile::MxEnv1.encode(&envelope), no_place("ttlMs", Profile::MxEnv1));
+    let unsupported = |field, profile| Err(EncodeError::Unsupported { field, profile });
+    assert_eq!(Profile::MxEnv1.encode(&envelope), unsupported("ttlMs", Profile::MxEnv1));
     envelope.ttl_ms = None;
     envelope.ttl = Some(8);
     assert!(Profile::MxEnv1.encode(&envelope).is_ok());
-    assert_eq!(Profile::Legacy.encode(&envelope), no_place("ttl", Profile::Legacy));
+    assert_eq!(Profile::Legacy.encode(&envelope), unsupported("ttl", Profile::Legacy));
 
     let text = command(r#","ttlMs":6,"correlationId":"c""#);
-    let Decoded::MxEnv(envelope) = read(&text) else { panic!("MXENV/1") };
+    let Decoded::MxEnv(envelope) = decode_ok(&text) else { panic!("MXENV/1") };
     assert_eq!((envelope.ttl, envelope.ttl_ms), (None, None));
-    assert_eq!(Profile::Legacy.encode(&envelope), no_place("unknown field", Profile::Legacy));
+    assert_eq!(Profile::Legacy.encode(&envelope), unsupported("unknown field", Profile::Legacy));
 }
 
 #[test]
@@ -231,22 +232,22 @@ fn legacy_requests_round_trip_through_envelopes() {
         r#"{"fromRealm":"shop","toRealm":"acme.com","toPath":"a.accepts.m","replyToRealm":"other","#,
         r#""correlationId":"c1","ttlMs":6,"body":[1],"x9":1}"#
     );
-    let envelope = read(text).into_envelope(&local()).unwrap();
+    let envelope = decode_ok(text).into_envelope(&local()).unwrap();
     assert_eq!(envelope.kind, MsgType::Cmd);
     assert_eq!(envelope.reply_to.as_ref().unwrap().realm.as_str(), "other");
     assert_eq!(Profile::Legacy.encode(&envelope).unwrap(), text.as_bytes());
 
     let text = r#"{"fromRealm":"shop","toPath":"a.accepts.m","replyToPath":"b.accepts.r","correlationId":"c1"}"#;
-    let envelope = read(text).into_envelope(&local()).unwrap();
+    let envelope = decode_ok(text).into_envelope(&local()).unwrap();
     assert_eq!(envelope.to.realm, local());
     assert_eq!(envelope.reply_to.unwrap().realm.as_str(), "shop");
 
     let text = r#"{"fromRealm":"shop","toPath":"a.emits.m","correlationId":"c1"}"#;
-    let mut event = read(text).into_envelope(&local()).unwrap();
+    let mut event = decode_ok(text).into_envelope(&local()).unwrap();
     assert_eq!(event.kind, MsgType::Evt);
     assert!(Profile::Legacy.encode(&event).is_ok());
     // An envelope that would decode as another type is rejected.
-    let kind = Err(EncodeError::Kind { profile: Profile::Legacy });
+    let kind = Err(EncodeError::UnsupportedType { profile: Profile::Legacy });
     event.kind = MsgType::Cmd;
     assert_eq!(Profile::Legacy.encode(&event), kind);
     event.kind = MsgType::Sub;
@@ -260,20 +261,20 @@ fn legacy_requests_round_trip_through_envelopes() {
 fn fields_of_other_profiles_are_not_written() {
     let text =
         r#"{"fromRealm":"s","toPath":"a.accepts.m","correlationId":"c","msgId":"m","error":1}"#;
-    let envelope = read(text).into_envelope(&local()).unwrap();
+    let envelope = decode_ok(text).into_envelope(&local()).unwrap();
     assert_eq!(
         Profile::MxEnv1.encode(&envelope),
-        Err(EncodeError::NoPlace { field: "unknown field", profile: Profile::MxEnv1 })
+        Err(EncodeError::Unsupported { field: "unknown field", profile: Profile::MxEnv1 })
     );
     let text = command(r#","correlationId":"c","toPath":"b.accepts.m""#).replace("Cmd", "Result");
-    let Decoded::MxEnv(result) = read(&text) else { panic!("MXENV/1") };
+    let Decoded::MxEnv(result) = decode_ok(&text) else { panic!("MXENV/1") };
     assert!(Profile::MxEnv1.encode(&result).is_ok());
     assert!(Profile::Legacy.encode(&result).is_err());
 }
 
 #[test]
-fn only_requests_are_answered() {
-    for (kind, answered) in [
+fn only_requests_have_reply_route() {
+    for (kind, expects_reply) in [
         ("Cmd", true),
         ("Sub", true),
         ("Unsub", true),
@@ -284,30 +285,36 @@ fn only_requests_are_answered() {
         let text =
             command(r#","correlationId":"c","replyTo":{"realm":"shop","path":"b.accepts.r"}"#)
                 .replace("Cmd", kind);
-        let envelope = read(&text).into_envelope(&local()).unwrap();
-        assert_eq!(AnswerRoute::of(&envelope, Profile::MxEnv1).is_some(), answered, "{kind}");
+        let envelope = decode_ok(&text).into_envelope(&local()).unwrap();
+        assert_eq!(
+            ReplyRoute::for_request(&envelope, Profile::MxEnv1).is_some(),
+            expects_reply,
+            "{kind}"
+        );
     }
     // An MXENV/1 reply needs a path.
     let text = command("");
-    let envelope = read(&text).into_envelope(&local()).unwrap();
-    assert_eq!(AnswerRoute::of(&envelope, Profile::MxEnv1), None);
+    let envelope = decode_ok(&text).into_envelope(&local()).unwrap();
+    assert_eq!(ReplyRoute::for_request(&envelope, Profile::MxEnv1), None);
 }
 
 #[test]
-fn answers_use_the_request_profile() {
-    let stamp = Stamp::new("m2", 9);
+fn replies_use_request_profile() {
+    let metadata = ReplyMetadata::new("m2", 9);
     let body = RawJson::new("1e400").unwrap();
-    let fault = Fault::edge(EdgeCode::RateLimited, "slow down");
-    let answers = |text: &str| {
-        let decoded = read(text);
+    let error_body = ErrorBody::from_edge_code(EdgeCode::RateLimited, "slow down");
+    let replies = |text: &str| {
+        let decoded = decode_ok(text);
         let profile = decoded.profile();
-        let route = AnswerRoute::of(&decoded.into_envelope(&local()).unwrap(), profile).unwrap();
-        let [ok, failed] = [route.ok(&stamp, &body), route.failed(&stamp, &fault)]
-            .map(|bytes| String::from_utf8(bytes).unwrap());
+        let route =
+            ReplyRoute::for_request(&decoded.into_envelope(&local()).unwrap(), profile).unwrap();
+        let [ok, failed] =
+            [route.encode_ok(&metadata, &body), route.encode_error(&metadata, &error_body)]
+                .map(|bytes| String::from_utf8(bytes).unwrap());
         (route.realm().to_string(), ok, failed)
     };
     let (realm, ok, failed) =
-        answers(&command(r#","traceId":"t","replyTo":{"realm":"shop","path":"b.accepts.r"}"#));
+        replies(&command(r#","traceId":"t","replyTo":{"realm":"shop","path":"b.accepts.r"}"#));
     assert_eq!(realm, "shop");
     let rest = concat!(
         r#""to":{"realm":"shop","path":"b.accepts.r"},"from":{"realm":"acme.com","path":"a.accepts.m"},"#,
@@ -317,14 +324,14 @@ fn answers_use_the_request_profile() {
     let error = r#""error":{"code":"MX.EDGE.RATE_LIMITED","message":"slow down"}"#;
     assert_eq!(failed, format!(r#"{{"msgType":"Nack",{rest}{error}}}"#));
     for text in [&ok, &failed] {
-        let answer = read(text).as_answer().unwrap();
-        assert_eq!(answer.correlation_id, "m1");
-        assert_eq!(answer.from_realm.unwrap(), local());
-        assert_eq!(answer.outcome.is_ok(), text == &ok);
+        let reply = decode_ok(text).as_reply().unwrap();
+        assert_eq!(reply.correlation_id, "m1");
+        assert_eq!(reply.from_realm.unwrap(), local());
+        assert_eq!(reply.outcome.is_ok(), text == &ok);
     }
 
     let (realm, ok, failed) =
-        answers(r#"{"fromRealm":"shop","toPath":"a.accepts.m","correlationId":"c1","msgId":"m1"}"#);
+        replies(r#"{"fromRealm":"shop","toPath":"a.accepts.m","correlationId":"c1","msgId":"m1"}"#);
     assert_eq!(realm, "shop");
     assert_eq!(
         ok,
@@ -336,77 +343,87 @@ fn answers_use_the_request_profile() {
             r#"{{"correlationId":"c1","ok":false,"fromRealm":"acme.com",{error},"timestamp":9}}"#
         )
     );
-    assert_eq!(read(&failed).as_answer().unwrap().outcome, Err(fault.clone()));
+    assert_eq!(decode_ok(&failed).as_reply().unwrap().outcome, Err(error_body.clone()));
 }
 
 #[test]
-fn uncorrelated_messages_are_not_answers() {
-    assert_eq!(read(&command("")).as_answer(), None);
-    assert_eq!(read(&command("").replace("Cmd", "Nack")).as_answer(), None);
-    let answer = |text: &str| {
-        read(text).as_answer().unwrap().outcome.map(|b| b.to_string()).map_err(Fault::into_owned)
+fn uncorrelated_messages_are_not_replies() {
+    assert_eq!(decode_ok(&command("")).as_reply(), None);
+    assert_eq!(decode_ok(&command("").replace("Cmd", "Nack")).as_reply(), None);
+    let reply = |text: &str| {
+        decode_ok(text)
+            .as_reply()
+            .unwrap()
+            .outcome
+            .map(|b| b.to_string())
+            .map_err(ErrorBody::into_owned)
     };
-    assert_eq!(answer(r#"{"ok":true,"correlationId":"c"}"#), Ok("null".into()));
-    let vague = Fault::edge(EdgeCode::HandlerError, "refused without a reason");
-    assert_eq!(answer(r#"{"ok":false,"correlationId":"c"}"#), Err(vague));
+    assert_eq!(reply(r#"{"ok":true,"correlationId":"c"}"#), Ok("null".into()));
+    let fallback =
+        ErrorBody::from_edge_code(EdgeCode::HandlerError, "request failed without error details");
+    assert_eq!(reply(r#"{"ok":false,"correlationId":"c"}"#), Err(fallback));
 }
 
-fn passed_on(text: &str, ttl: u64) -> String {
-    let passage =
-        Passage::read(text.as_bytes(), MAX).unwrap_or_else(|error| panic!("{error}: {text}"));
-    String::from_utf8(passage.with_ttl(ttl)).unwrap()
+fn forward(text: &str, ttl: u64) -> String {
+    let envelope = ForwardedEnvelope::decode(text.as_bytes(), MAX)
+        .unwrap_or_else(|error| panic!("{error}: {text}"));
+    String::from_utf8(envelope.with_ttl(ttl)).unwrap()
 }
 
-fn refused(text: &str) -> String {
-    Passage::read(text.as_bytes(), MAX).unwrap_err().to_string()
+fn forward_error(text: &str) -> String {
+    ForwardedEnvelope::decode(text.as_bytes(), MAX).unwrap_err().to_string()
 }
 
 #[test]
 fn ttl_is_rewritten_in_place() {
-    let odd =
+    let extra_fields =
         " ,\"\\u0074tl\" : 12 , \"_mx\":{\"a\":1}, \"x\":[1.0, 1e400],\"body\":{ \"ttl\": 12 } ";
-    let text = format!("  {} ", command(odd));
-    assert_eq!(passed_on(&text, 11), text.replacen("12 ,", "11 ,", 1));
+    let text = format!("  {} ", command(extra_fields));
+    assert_eq!(forward(&text, 11), text.replacen("12 ,", "11 ,", 1));
 }
 
 #[test]
 fn missing_ttl_is_inserted_first() {
     let text = command("");
-    assert_eq!(passed_on(&text, 7), text.replacen('{', "{\"ttl\":7,", 1));
+    assert_eq!(forward(&text, 7), text.replacen('{', "{\"ttl\":7,", 1));
     let spaced = format!(" {text}").replacen('{', "{ ", 1);
-    assert_eq!(passed_on(&spaced, 7), spaced.replacen('{', "{\"ttl\":7,", 1));
+    assert_eq!(forward(&spaced, 7), spaced.replacen('{', "{\"ttl\":7,", 1));
 }
 
 #[test]
 fn null_ttl_is_overwritten() {
     let text = command(r#","ttl":null"#);
-    assert_eq!(Passage::read(text.as_bytes(), MAX).unwrap().ttl(), None);
-    assert_eq!(passed_on(&text, 7), text.replace("null", "7"));
+    assert_eq!(ForwardedEnvelope::decode(text.as_bytes(), MAX).unwrap().ttl(), None);
+    assert_eq!(forward(&text, 7), text.replace("null", "7"));
 }
 
 #[test]
 fn invalid_ttls_are_rejected() {
     for ttl in ["-1", "1.5", "1e1", "\"3\"", "true", "[3]", "18446744073709551616"] {
         let text = command(&format!(",\"ttl\":{ttl}"));
-        assert!(refused(&text).starts_with("ttl at offset"), "{text}: {}", refused(&text));
+        assert!(
+            forward_error(&text).starts_with("ttl at offset"),
+            "{text}: {}",
+            forward_error(&text)
+        );
     }
-    let twice = command(r#","ttl":3,"ttl":3"#);
-    assert!(refused(&twice).contains("duplicate key"), "{}", refused(&twice));
+    let duplicate = command(r#","ttl":3,"ttl":3"#);
+    assert!(forward_error(&duplicate).contains("duplicate key"), "{}", forward_error(&duplicate));
 }
 
 #[test]
 fn other_profiles_are_rejected() {
     let legacy = r#"{"fromRealm":"shop","toPath":"a.accepts.m","correlationId":"c"}"#;
     for text in [legacy, r#"{"correlationId":"c","ok":true}"#, "{}", "[]", "{", ""] {
-        let error = Passage::read(text.as_bytes(), MAX).unwrap_err();
-        assert_eq!(error.to_string(), refusal_or_shape(text));
+        let error = ForwardedEnvelope::decode(text.as_bytes(), MAX).unwrap_err();
+        assert_eq!(error.to_string(), expected_error(text));
     }
 }
 
-/// Returns the error of `decode`, or a shape error if `text` is valid.
-fn refusal_or_shape(text: &str) -> String {
+/// Returns the error of `decode`, or the unknown-profile error if `text` is valid.
+fn expected_error(text: &str) -> String {
     match decode(text.as_bytes(), MAX) {
         Err(error) => error.to_string(),
-        Ok(_) => refusal("{}"),
+        Ok(_) => decode_error("{}"),
     }
 }

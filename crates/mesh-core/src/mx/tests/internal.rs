@@ -11,10 +11,10 @@ const MAX: usize = 4096;
 fn replies_are_classified_in_protocol_order() {
     let text = |text| Ok(RawJson::string(text).to_string());
     let ok = |body: &str| Ok(body.to_owned());
-    let fault = |code: &str, message: &str| Err((code.to_owned(), message.to_owned()));
-    let edge = |message: &str| fault("MX.EDGE.HANDLER_ERROR", message);
-    type Read = Result<String, (String, String)>;
-    let table: &[(&[u8], Read)] = &[
+    let failure = |code: &str, message: &str| Err((code.to_owned(), message.to_owned()));
+    let handler_error = |message: &str| failure("MX.EDGE.HANDLER_ERROR", message);
+    type Outcome = Result<String, (String, String)>;
+    let table: &[(&[u8], Outcome)] = &[
         // 1. Not UTF-8 JSON.
         (b"{\"a\":", text("{\"a\":")),
         (b"NaN", text("NaN")),
@@ -26,11 +26,11 @@ fn replies_are_classified_in_protocol_order() {
         // 3. A boolean `ok`.
         (br#"{"ok":true}"#, ok("null")),
         (br#"{"ok":true,"body":null,"result":2}"#, ok("null")),
-        (br#"{"ok":false}"#, edge("")),
-        (br#"{"ok":false,"error":"no"}"#, edge("no")),
-        (br#"{"ok":false,"error":{"code":7}}"#, edge("")),
+        (br#"{"ok":false}"#, handler_error("")),
+        (br#"{"ok":false,"error":"no"}"#, handler_error("no")),
+        (br#"{"ok":false,"error":{"code":7}}"#, handler_error("")),
         // 4. An error with a code.
-        (br#"{"ok":"yes","error":{"code":"E","message":5}}"#, fault("E", "")),
+        (br#"{"ok":"yes","error":{"code":"E","message":5}}"#, failure("E", "")),
         // 5. A result.
         (br#"{"result":1,"body":2,"x":3}"#, ok("1")),
         (br#"{"result":null}"#, ok("null")),
@@ -44,13 +44,16 @@ fn replies_are_classified_in_protocol_order() {
         (br#"{"a":1,"a":2}"#, ok(r#"{"a":1,"a":2}"#)),
         (b"{}", ok("{}")),
         // Replies that cannot be forwarded.
-        (br#"{"error":{"code":"A","code":"B"}}"#, edge("reply: error at offset 21: duplicate key")),
+        (
+            br#"{"error":{"code":"A","code":"B"}}"#,
+            handler_error("reply: error at offset 21: duplicate key"),
+        ),
     ];
     for (bytes, expected) in table {
-        let read = decode_reply(bytes, MAX)
+        let decoded = decode_reply(bytes, MAX)
             .map(|body| body.to_string())
-            .map_err(|fault| (fault.code.to_string(), fault.message.to_string()));
-        assert_eq!(&read, expected, "{}", String::from_utf8_lossy(bytes));
+            .map_err(|failure| (failure.code.to_string(), failure.message.to_string()));
+        assert_eq!(&decoded, expected, "{}", String::from_utf8_lossy(bytes));
     }
     let deep = "[".repeat(200);
     assert!(decode_reply(deep.as_bytes(), MAX).is_err());
@@ -58,12 +61,12 @@ fn replies_are_classified_in_protocol_order() {
 }
 
 #[test]
-fn failure_without_a_code_keeps_its_details() {
-    let fault = decode_reply(br#"{"ok":false,"body":{"why":1}}"#, MAX).unwrap_err();
-    assert_eq!(fault.details.unwrap().as_str(), r#"{"why":1}"#);
-    let fault = decode_reply(br#"{"error":{"code":"E","details":[1],"x":2}}"#, MAX).unwrap_err();
-    assert_eq!(fault.details.unwrap().as_str(), "[1]");
-    assert_eq!(fault.unknown.get("x").unwrap().as_str(), "2");
+fn failure_without_code_keeps_details() {
+    let failure = decode_reply(br#"{"ok":false,"body":{"why":1}}"#, MAX).unwrap_err();
+    assert_eq!(failure.details.unwrap().as_str(), r#"{"why":1}"#);
+    let failure = decode_reply(br#"{"error":{"code":"E","details":[1],"x":2}}"#, MAX).unwrap_err();
+    assert_eq!(failure.details.unwrap().as_str(), "[1]");
+    assert_eq!(failure.unknown.get("x").unwrap().as_str(), "2");
 }
 
 #[test]
@@ -74,16 +77,16 @@ fn large_component_objects_pass_unchanged() {
     assert_eq!(body.as_str(), text);
 }
 
-fn request_text(more: &str) -> String {
+fn request_text(extra_fields: &str) -> String {
     format!(
-        r#"{{"msgType":"Cmd","to":{{"realm":"acme","path":"a.accepts.m"}},"from":{{"realm":"shop"}},"msgId":"m1"{more}}}"#
+        r#"{{"msgType":"Cmd","to":{{"realm":"acme","path":"a.accepts.m"}},"from":{{"realm":"shop"}},"msgId":"m1"{extra_fields}}}"#
     )
 }
 
 #[test]
 fn requests_carry_gateway_metadata_and_drop_remote_claims() {
     let text = request_text(
-        r#","traceId":"t","principal":"ada","body":{"_mx":1,"n":1e400},"_mx":{"fromRealm":"boss"}"#,
+        r#","traceId":"t","principal":"ada","body":{"_mx":1,"n":1e400},"_mx":{"fromRealm":"forged"}"#,
     );
     let local = RealmName::new("acme").unwrap();
     let reply_to = Topic::internal_reply(&local, ReplyId([7; 16]));
@@ -91,7 +94,7 @@ fn requests_carry_gateway_metadata_and_drop_remote_claims() {
         panic!("MXENV/1");
     };
     assert!(envelope.unknown.is_empty(), "_mx from a remote is stripped");
-    let mut request = InternalRequest::of(&envelope, Profile::MxEnv1, "c1", reply_to);
+    let mut request = InternalRequest::from_envelope(&envelope, Profile::MxEnv1, "c1", reply_to);
     request.envelope = Some(RawJson::new(text.as_str()).unwrap());
     let bytes = request.encode();
     let written = String::from_utf8(bytes.clone()).unwrap();
@@ -101,25 +104,25 @@ fn requests_carry_gateway_metadata_and_drop_remote_claims() {
         r#""msgId":"m1","principalKey":"ada","traceId":"t"},"envelope":{"msgType""#
     );
     assert!(written.starts_with(start), "{written}");
-    assert!(!written.contains("boss"));
+    assert!(!written.contains("forged"));
 
-    let read = InternalRequest::decode(&bytes, MAX).unwrap();
-    assert_eq!(read.mx, request.mx);
-    assert_eq!(read.params, request.params);
-    assert_eq!(read.reply_to, request.reply_to);
-    let mx = read.mx.unwrap();
+    let decoded = InternalRequest::decode(&bytes, MAX).unwrap();
+    assert_eq!(decoded.mx, request.mx);
+    assert_eq!(decoded.params, request.params);
+    assert_eq!(decoded.reply_to, request.reply_to);
+    let mx = decoded.mx.unwrap();
     assert_eq!(mx.from_realm, RealmName::new("shop").unwrap());
     assert_eq!(mx.incoming_profile, Profile::MxEnv1);
 }
 
 #[test]
-fn request_without_a_body_has_null_params() {
+fn request_without_body_has_null_params() {
     let text = request_text("");
     let Ok(Decoded::MxEnv(envelope)) = decode(text.as_bytes(), MAX) else {
         panic!("MXENV/1");
     };
     let reply_to = Subject::new("mx/1/acme/_reply.x").unwrap();
-    let request = InternalRequest::of(&envelope, Profile::MxEnv1, "c1", reply_to);
+    let request = InternalRequest::from_envelope(&envelope, Profile::MxEnv1, "c1", reply_to);
     assert_eq!(request.params, RawJson::NULL);
     assert_eq!(request.mx.unwrap().from_realm, MxRealm::new("shop").unwrap());
 }
@@ -137,7 +140,7 @@ fn invalid_requests_report_field_and_offset() {
         ),
         (
             r#"{"correlationId":"c","replyTo":"a","_mx":{"fromRealm":"a","incomingProfile":"x"}}"#,
-            "_mx.incomingProfile at offset 76: not a profile's name",
+            "_mx.incomingProfile at offset 76: not a profile name",
         ),
         (
             r#"{"correlationId":"c","correlationId":"d","replyTo":"a"}"#,
@@ -150,7 +153,7 @@ fn invalid_requests_report_field_and_offset() {
 }
 
 #[test]
-fn without_mx_removes_only_the_top_level_key() {
+fn without_mx_removes_only_top_level_key() {
     for (text, expected) in [
         (r#"{"a":{"_mx":1}}"#, r#"{"a":{"_mx":1}}"#),
         (r#"{"_mx":1}"#, "{}"),
@@ -164,15 +167,15 @@ fn without_mx_removes_only_the_top_level_key() {
 }
 
 #[test]
-fn overly_nested_reply_becomes_a_sendable_failure() {
+fn overly_nested_reply_becomes_sendable_failure() {
     let nested = |levels: usize| format!("{}{}", "[".repeat(levels), "]".repeat(levels));
     let failing = |levels| format!(r#"{{"ok":false,"body":{}}}"#, nested(levels));
-    let answer = |reply: &str| {
-        let fault = decode_reply(reply.as_bytes(), MAX);
-        fault.map(|body| body.as_str().len()).map_err(|fault| fault.message.into_owned())
+    let decode_len = |reply: &str| {
+        let failure = decode_reply(reply.as_bytes(), MAX);
+        failure.map(|body| body.as_str().len()).map_err(|failure| failure.message.into_owned())
     };
-    assert_eq!(answer(&nested(127)), Ok(254));
-    assert!(answer(&nested(128)).unwrap_err().contains("too deep"));
-    assert_eq!(answer(&failing(126)), Err(String::new()));
-    assert!(answer(&failing(127)).unwrap_err().contains("too deep"));
+    assert_eq!(decode_len(&nested(127)), Ok(254));
+    assert!(decode_len(&nested(128)).unwrap_err().contains("nested too deeply"));
+    assert_eq!(decode_len(&failing(126)), Err(String::new()));
+    assert!(decode_len(&failing(127)).unwrap_err().contains("nested too deeply"));
 }

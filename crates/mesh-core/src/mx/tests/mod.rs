@@ -5,7 +5,7 @@ mod uri;
 use proptest::prelude::*;
 
 use super::*;
-use crate::name::{NameProblem, RealmName};
+use crate::name::{NameErrorKind, RealmName};
 use crate::percent;
 use crate::subject::Subject;
 
@@ -14,13 +14,13 @@ fn realm_name(text: &str) -> RealmName {
 }
 
 #[test]
-fn component_named_reply_is_not_a_reply_topic() {
+fn component_named_reply_is_internal_topic() {
     let expected = Topic::Internal(realm_name("acme"), "_reply.accepts.m".parse().unwrap());
     assert_eq!("mx/1/acme/_reply.accepts.m".parse(), Ok(expected));
 }
 
 #[test]
-fn invalid_topics_are_rejected_with_a_reason() {
+fn invalid_topics_are_rejected_with_reason() {
     for (text, message) in [
         ("mesh.events.a", "topic: not one of the federation's"),
         ("mx/1/acme", "topic: not one of the federation's"),
@@ -28,9 +28,9 @@ fn invalid_topics_are_rejected_with_a_reason() {
         ("mx/in/1/acme/0", "topic: shard is not two lower-case hex digits"),
         ("mx/in/1/acme/0A", "topic: shard is not two lower-case hex digits"),
         ("mx/in/1/acme/00/x", "topic: shard is not two lower-case hex digits"),
-        ("mx/in/1//00", "topic: realm name: nothing at offset 0"),
+        ("mx/in/1//00", "topic: realm name: empty label at offset 0"),
         ("mx/route/1/a*/00", "topic: realm name: character '*' at offset 1 is not allowed"),
-        ("public.ingress.", "topic: realm name: nothing at offset 0"),
+        ("public.ingress.", "topic: realm name: empty label at offset 0"),
         ("public.ingress.a%2eb", "topic: mxesc1: not canonical at offset 3"),
         ("public.ingress.a%2Fb", "topic: realm name: character '/' at offset 1 is not allowed"),
         ("mx/1/acme/>", "topic: path: character '>' at offset 0 is not allowed"),
@@ -52,7 +52,7 @@ fn overlong_internal_topics_are_rejected() {
     assert_eq!(Topic::internal(&realm_name("rr"), &path), Err(TopicError::TooLong { found: 256 }));
     assert_eq!(
         MxPath::new(format!("{}.accepts.m", "a".repeat(239))),
-        Err(PathError::Text(NameProblem::TooLong { max: 248, found: 249 }))
+        Err(PathError::Text(NameErrorKind::TooLong { max: 248, found: 249 }))
     );
     let id = ReplyId([0; 16]);
     assert_eq!(Topic::internal_reply(&realm_name(&"r".repeat(210)), id).as_str().len(), 255);
@@ -60,9 +60,9 @@ fn overlong_internal_topics_are_rejected() {
 
 #[test]
 fn mounts_may_contain_dots() {
-    for good in [".a/c.emits.m", "a./c.emits.m", "a.b/c.emits.m", "./c.emits.m", "-/-.emits.-"] {
-        let path = MxPath::new(good).unwrap();
-        assert!(Topic::internal(&realm_name("r"), &path).is_ok(), "{good}");
+    for valid in [".a/c.emits.m", "a./c.emits.m", "a.b/c.emits.m", "./c.emits.m", "-/-.emits.-"] {
+        let path = MxPath::new(valid).unwrap();
+        assert!(Topic::internal(&realm_name("r"), &path).is_ok(), "{valid}");
     }
     for (bad, offset) in [
         ("../c.emits.m", 1),
@@ -75,8 +75,8 @@ fn mounts_may_contain_dots() {
         ("a/", 2),
         ("", 0),
     ] {
-        let problem = NameProblem::Empty { offset };
-        assert_eq!(MxPath::new(bad), Err(PathError::Text(problem)), "{bad}");
+        let kind = NameErrorKind::Empty { offset };
+        assert_eq!(MxPath::new(bad), Err(PathError::Text(kind)), "{bad}");
     }
 }
 
@@ -121,10 +121,10 @@ fn topic_errors_have_offsets() {
 }
 
 #[test]
-fn overlong_escaped_realm_error_points_inside_the_topic() {
+fn overlong_escaped_realm_error_points_inside_topic() {
     let realm = format!("a{}", "{".repeat(90));
-    for before in ["mx/1/", "mx/in/1/", "public.ingress."] {
-        let text = format!("{before}{realm}/00");
+    for prefix in ["mx/1/", "mx/in/1/", "public.ingress."] {
+        let text = format!("{prefix}{realm}/00");
         let error = text.replace("ingress.a", "ingress.").parse::<Topic>().unwrap_err();
         assert!(error.offset_in(&text) <= text.len(), "{error}");
     }
@@ -190,10 +190,10 @@ proptest! {
             prop_assert_eq!(subject.as_str().parse::<Topic>().unwrap(), topic);
         }
         let raw = MailboxKind::LegacyRaw.subject(&realm);
-        let Ok(Topic::Mailbox(_, read)) = raw.as_str().parse::<Topic>() else {
+        let Ok(Topic::Mailbox(_, parsed)) = raw.as_str().parse::<Topic>() else {
             return Err(TestCaseError::fail("a mailbox"));
         };
-        prop_assert_eq!(read, realm);
+        prop_assert_eq!(parsed, realm);
     }
 
     #[test]
@@ -206,9 +206,9 @@ proptest! {
         match MxUri::parse(&text) {
             Ok(uri) => {
                 let printed = uri.to_string();
-                let again = MxUri::parse(&printed).unwrap();
-                prop_assert_eq!(&again, &uri);
-                prop_assert_eq!(again.to_string(), printed);
+                let reparsed = MxUri::parse(&printed).unwrap();
+                prop_assert_eq!(&reparsed, &uri);
+                prop_assert_eq!(reparsed.to_string(), printed);
             }
             Err(error) => prop_assert!(
                 error.offset <= text.len() && text.is_char_boundary(error.offset),
@@ -218,16 +218,16 @@ proptest! {
     }
 
     #[test]
-    fn path_parsing_follows_the_grammar(text in "[a./*é -]{0,6}(a|b\\.)?\\.?(accepts|emits|)\\.?[a/.]{0,2}") {
+    fn path_parsing_follows_grammar(text in "[a./*é -]{0,6}(a|b\\.)?\\.?(accepts|emits|)\\.?[a/.]{0,2}") {
         // A reference implementation of the rules.
         let segments: Vec<&str> = text.split('/').collect();
         let (atom, mounts) = segments.split_last().unwrap();
         let labels: Vec<&str> = atom.split('.').collect();
-        let good = mounts.iter().all(|m| !m.is_empty() && !m.contains(".."))
+        let valid = mounts.iter().all(|m| !m.is_empty() && !m.contains(".."))
             && labels.len() >= 3
             && labels.iter().all(|l| !l.is_empty())
             && ["accepts", "emits"].contains(&labels[labels.len() - 2])
             && !text.contains(['*', ' ']);
-        prop_assert_eq!(MxPath::new(text.as_str()).is_ok(), good, "{}", text);
+        prop_assert_eq!(MxPath::new(text.as_str()).is_ok(), valid, "{}", text);
     }
 }

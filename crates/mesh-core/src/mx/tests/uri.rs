@@ -2,9 +2,9 @@ use super::*;
 use crate::mx::Plane;
 use crate::name::RealmName;
 
-fn refusal(text: &str) -> (UriProblem, usize) {
+fn parse_error(text: &str) -> (UriErrorKind, usize) {
     let error = MxUri::parse(text).unwrap_err();
-    (error.problem, error.offset)
+    (error.kind, error.offset)
 }
 
 #[test]
@@ -46,13 +46,13 @@ fn realm_and_path_are_case_sensitive() {
     let uri = |text| MxUri::parse(text).unwrap();
     assert_ne!(uri("matrix://A/a.emits.m"), uri("matrix://a/a.emits.m"));
     assert_ne!(uri("matrix://a/A.emits.m"), uri("matrix://a/a.emits.m"));
-    assert_eq!(refusal("matrix://a/a.Emits.m").0, UriProblem::Plane);
+    assert_eq!(parse_error("matrix://a/a.Emits.m").0, UriErrorKind::Plane);
 }
 
 #[test]
 fn errors_report_kind_and_offset() {
-    use UriProblem::*;
-    for (text, problem, offset) in [
+    use UriErrorKind::*;
+    for (text, kind, offset) in [
         ("", Scheme, 0),
         ("matrix:/r/a.emits.m", Scheme, 0),
         ("http://r/a.emits.m", Scheme, 0),
@@ -103,8 +103,8 @@ fn errors_report_kind_and_offset() {
         ("matrix://r//-/a/emits/m", Empty, 11),
         ("matrix://r/%41//-/a/emits/m", Empty, 15),
     ] {
-        assert_eq!(refusal(text), (problem, offset), "{text}");
+        assert_eq!(parse_error(text), (kind, offset), "{text}");
     }
     let long = format!("matrix://r/{}.emits.m", "a".repeat(241));
-    assert_eq!(refusal(&long), (TooLong { max: 248, found: 249 }, 11));
+    assert_eq!(parse_error(&long), (TooLong { max: 248, found: 249 }, 11));
 }

@@ -16,30 +16,33 @@ struct Account {
     limit: u32,
 }
 
-fn handover(to: &ProvisionKey, credential: &Value) -> Handover {
+fn handover(provision_key: &ProvisionKey, credential: &Value) -> Handover {
     let text = json!({ "credential": credential }).to_string();
-    let promised: Vec<&String> = credential.as_object().unwrap().keys().collect();
-    Handover::new(to.clone(), Granted::decode(text.as_bytes(), &promised).unwrap())
+    let fields: Vec<&String> = credential.as_object().unwrap().keys().collect();
+    Handover::new(
+        provision_key.clone(),
+        GrantedCredential::decode(text.as_bytes(), &fields).unwrap(),
+    )
 }
 
-fn good() -> Value {
+fn valid_credential() -> Value {
     json!({ "user": "u", "password": SECRET, "limit": 5 })
 }
 
-/// What `mail` reads in a folder of its own.
-async fn provisions(folder: &Path) -> Provisions {
-    Provisions::in_folder(&Bed::new().await.broker("mail"), folder).unwrap()
+/// Returns the provisions of `mail` in `dir`.
+async fn provisions(dir: &Path) -> Provisions {
+    Provisions::from_dir(&Fixture::new().await.broker("mail"), dir).unwrap()
 }
 
 #[tokio::test]
-async fn a_credential_is_read_as_it_was_granted_and_as_it_is_now() {
-    let folder = tempfile::tempdir().unwrap();
-    let (mail, mine) = (provisions(folder.path()).await, key("account", "mail"));
-    let none = mail.read::<Account, _>("account").unwrap_err();
-    assert!(matches!(none, RequiredError::NotGranted { .. }), "{none:?}");
+async fn read_returns_current_credential() {
+    let dir = tempfile::tempdir().unwrap();
+    let (mail, mail_key) = (provisions(dir.path()).await, key("account", "mail"));
+    let error = mail.read::<Account, _>("account").unwrap_err();
+    assert!(matches!(error, ReadProvisionError::NotGranted { .. }), "{error:?}");
     for limit in [5, 6] {
         let granted = json!({ "user": "u", "password": SECRET, "limit": limit });
-        write(folder.path(), &handover(&mine, &granted)).unwrap();
+        write_credential(dir.path(), &handover(&mail_key, &granted)).unwrap();
         let account: Account = mail.read("account").unwrap();
         assert_eq!((&*account.user, account.password.expose()), ("u", SECRET));
         assert_eq!(account.limit, limit);
@@ -47,102 +50,108 @@ async fn a_credential_is_read_as_it_was_granted_and_as_it_is_now() {
     }
     let exact = br#"{"provision":"account","consumer":{"node":"n1","module":"mail"},"more":1,
         "credential":{"limit":1.50e3}}"#;
-    fs::write(folder.path().join("account.json"), exact).unwrap();
-    let granted = mail.granted("account").unwrap();
+    fs::write(dir.path().join("account.json"), exact).unwrap();
+    let granted = mail.read_raw("account").unwrap();
     assert_eq!(granted.field("limit").unwrap().as_str(), "1.50e3");
     for _ in 0..2 {
-        remove(folder.path(), &mine.provision).unwrap();
-        let none = mail.granted("account").unwrap_err();
-        assert!(matches!(none, RequiredError::NotGranted { .. }), "{none:?}");
+        remove_credential(dir.path(), &mail_key.provision).unwrap();
+        let error = mail.read_raw("account").unwrap_err();
+        assert!(matches!(error, ReadProvisionError::NotGranted { .. }), "{error:?}");
     }
-    assert_eq!(fs::read_dir(folder.path()).unwrap().count(), 0);
+    assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 0);
 }
 
 #[tokio::test]
-async fn what_is_not_required_or_not_ones_own_is_not_read() {
-    let folder = tempfile::tempdir().unwrap();
-    let mail = provisions(folder.path()).await;
-    let refused = |provision: &str| mail.granted(provision).unwrap_err();
-    assert!(matches!(refused("vault"), RequiredError::NotRequired { .. }));
-    assert!(matches!(refused("../account"), RequiredError::Name(_)));
-    let file = folder.path().join("account.json");
-    for another in [key("account", "audit"), key("box", "mail")] {
-        let text = handover(&another, &good()).encode();
-        fs::write(&file, text.as_bytes()).unwrap();
-        let error = refused("account");
-        assert!(matches!(&error, RequiredError::Another { key, .. } if *key == another), "{error}");
+async fn read_rejects_undeclared_foreign_and_invalid_files() {
+    let dir = tempfile::tempdir().unwrap();
+    let mail = provisions(dir.path()).await;
+    let read_error = |provision: &str| mail.read_raw(provision).unwrap_err();
+    assert!(matches!(read_error("vault"), ReadProvisionError::NotRequired { .. }));
+    assert!(matches!(read_error("../account"), ReadProvisionError::Name(_)));
+    let path = dir.path().join("account.json");
+    for other_key in [key("account", "audit"), key("box", "mail")] {
+        let text = handover(&other_key, &valid_credential()).encode();
+        fs::write(&path, text.as_bytes()).unwrap();
+        let error = read_error("account");
+        assert!(
+            matches!(&error, ReadProvisionError::KeyMismatch { key, .. } if *key == other_key),
+            "{error}"
+        );
         assert!(!format!("{error} {error:?}").contains(SECRET));
     }
-    fs::write(&file, format!(r#"{{"credential": "{SECRET}", "credential": 1}}"#)).unwrap();
-    let error = refused("account");
-    assert!(matches!(error, RequiredError::Document { .. }), "{error}");
+    fs::write(&path, format!(r#"{{"credential": "{SECRET}", "credential": 1}}"#)).unwrap();
+    let error = read_error("account");
+    assert!(matches!(error, ReadProvisionError::Malformed { .. }), "{error}");
     assert!(!format!("{error} {error:?}").contains(SECRET));
-    fs::write(&file, vec![b' '; MAX_HANDOVER_BYTES + 1]).unwrap();
-    assert!(matches!(refused("account"), RequiredError::TooLarge { .. }));
-    fs::remove_file(&file).unwrap();
-    fs::create_dir(&file).unwrap();
-    assert!(matches!(refused("account"), RequiredError::Unreadable { .. }));
+    fs::write(&path, vec![b' '; MAX_HANDOVER_BYTES + 1]).unwrap();
+    assert!(matches!(read_error("account"), ReadProvisionError::TooLarge { .. }));
+    fs::remove_file(&path).unwrap();
+    fs::create_dir(&path).unwrap();
+    assert!(matches!(read_error("account"), ReadProvisionError::Io { .. }));
 }
 
 #[tokio::test]
-async fn a_credential_of_another_shape_names_the_field_and_tells_no_value() {
-    let folder = tempfile::tempdir().unwrap();
-    let (mail, mine) = (provisions(folder.path()).await, key("account", "mail"));
-    for (credential, why) in [
-        (json!({ "user": "u", "password": SECRET }), "it has no field limit"),
+async fn decode_error_names_field_without_value() {
+    let dir = tempfile::tempdir().unwrap();
+    let (mail, mail_key) = (provisions(dir.path()).await, key("account", "mail"));
+    for (credential, message) in [
+        (json!({ "user": "u", "password": SECRET }), "missing field `limit`"),
         (
             json!({ "user": "u", "password": SECRET, "limit": SECRET }),
-            "the field limit is not of the type that is expected",
+            "invalid type for field `limit`",
         ),
         (
             json!({ "user": "u", "password": SECRET, "limit": 5, "url": SECRET }),
-            "nothing is expected of the field url",
+            "unknown field `url`",
         ),
     ] {
-        write(folder.path(), &handover(&mine, &credential)).unwrap();
+        write_credential(dir.path(), &handover(&mail_key, &credential)).unwrap();
         let error = mail.read::<Account, _>("account").unwrap_err();
-        assert_eq!(error.to_string(), format!("the credential of account: {why}"));
+        assert_eq!(error.to_string(), format!("cannot decode credential account: {message}"));
         assert!(!format!("{error:?}").contains(SECRET));
     }
-    write(folder.path(), &handover(&mine, &good())).unwrap();
+    write_credential(dir.path(), &handover(&mail_key, &valid_credential())).unwrap();
     let error = mail.read::<u32, _>("account").unwrap_err();
-    assert_eq!(error.to_string(), "the credential of account: it is not what is expected");
+    assert_eq!(
+        error.to_string(),
+        "cannot decode credential account: the credential does not match the requested type"
+    );
     #[derive(Deserialize)]
     struct Wrapped(Option<BTreeMap<String, Value>>);
     let Wrapped(fields) = mail.read("account").unwrap();
-    assert_eq!(json!(fields.unwrap()), good());
+    assert_eq!(json!(fields.unwrap()), valid_credential());
 }
 
 #[cfg(unix)]
 #[tokio::test]
-async fn its_owner_alone_may_read_it_and_what_was_left_half_written_is_no_hindrance() {
+async fn write_sets_mode_0600_and_replaces_stale_temp_file() {
     use std::os::unix::fs::PermissionsExt as _;
-    let folder = tempfile::tempdir().unwrap();
-    let left = folder.path().join(".account.json.new");
-    fs::write(&left, "{").unwrap();
-    fs::set_permissions(&left, fs::Permissions::from_mode(0o666)).unwrap();
-    write(folder.path(), &handover(&key("account", "mail"), &good())).unwrap();
-    let mode = fs::metadata(folder.path().join("account.json")).unwrap().permissions().mode();
+    let dir = tempfile::tempdir().unwrap();
+    let stale = dir.path().join(".account.json.new");
+    fs::write(&stale, "{").unwrap();
+    fs::set_permissions(&stale, fs::Permissions::from_mode(0o666)).unwrap();
+    write_credential(dir.path(), &handover(&key("account", "mail"), &valid_credential())).unwrap();
+    let mode = fs::metadata(dir.path().join("account.json")).unwrap().permissions().mode();
     assert_eq!(mode & 0o777, 0o600);
-    assert_eq!(fs::read_dir(folder.path()).unwrap().count(), 1);
+    assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1);
 }
 
 #[tokio::test]
-async fn whoever_reads_while_it_is_replaced_finds_the_old_or_the_new() {
-    let folder = tempfile::tempdir().unwrap();
-    let (mail, mine) = (provisions(folder.path()).await, key("account", "mail"));
+async fn replacement_is_atomic_for_readers() {
+    let dir = tempfile::tempdir().unwrap();
+    let (mail, mail_key) = (provisions(dir.path()).await, key("account", "mail"));
     let long = "x".repeat(20_000);
     let credential = |limit: u32| json!({ "user": long, "password": SECRET, "limit": limit });
-    write(folder.path(), &handover(&mine, &credential(0))).unwrap();
-    let replacing = std::thread::spawn({
-        let folder = folder.path().to_owned();
-        let all: Vec<Handover> =
-            (1..=50).map(|limit| handover(&mine, &credential(limit))).collect();
-        move || all.iter().for_each(|handover| write(&folder, handover).unwrap())
+    write_credential(dir.path(), &handover(&mail_key, &credential(0))).unwrap();
+    let writer = std::thread::spawn({
+        let dir = dir.path().to_owned();
+        let handovers: Vec<Handover> =
+            (1..=50).map(|limit| handover(&mail_key, &credential(limit))).collect();
+        move || handovers.iter().for_each(|handover| write_credential(&dir, handover).unwrap())
     });
     let mut last = 0;
     loop {
-        let done = replacing.is_finished();
+        let done = writer.is_finished();
         let account: Account = mail.read("account").unwrap();
         assert!(account.limit >= last && account.user == long);
         last = account.limit;
@@ -150,70 +159,72 @@ async fn whoever_reads_while_it_is_replaced_finds_the_old_or_the_new() {
             break;
         }
     }
-    replacing.join().unwrap();
+    writer.join().unwrap();
     assert_eq!(last, 50);
 }
 
 #[tokio::test]
-async fn the_folder_is_the_one_that_the_environment_names() {
-    const TEST: &str =
-        "provision::tests::consumer::the_folder_is_the_one_that_the_environment_names";
-    let bed = Bed::new().await;
-    let of_controller =
-        Broker::builder(bed.mesh.controller().clone()).build_only::<Asking>().unwrap();
-    if std::env::var_os(PROVISIONS_VARIABLE).is_some_and(|folder| !folder.is_empty()) {
-        let mail = Provisions::from_env(&bed.broker("mail")).unwrap();
+async fn from_env_reads_directory_from_variable() {
+    const TEST: &str = "provision::tests::consumer::from_env_reads_directory_from_variable";
+    let fixture = Fixture::new().await;
+    let controller =
+        Broker::builder(fixture.mesh.controller().clone()).build_scoped::<RequestOnly>().unwrap();
+    if std::env::var_os(PROVISIONS_ENV_VAR).is_some_and(|dir| !dir.is_empty()) {
+        let mail = Provisions::from_env(&fixture.broker("mail")).unwrap();
         assert_eq!(mail.read::<Account, _>("account").unwrap().limit, 5);
-        let error = Provisions::from_env(&of_controller).unwrap_err();
-        assert!(matches!(error, NoProvisions::NotAModule { .. }), "{error}");
+        let error = Provisions::from_env(&controller).unwrap_err();
+        assert!(matches!(error, OpenProvisionsError::NotAModule { .. }), "{error}");
         return;
     }
-    assert_eq!(Provisions::from_env(&bed.broker("mail")).unwrap_err(), NoProvisions::NoFolder);
-    let folder = tempfile::tempdir().unwrap();
-    write(folder.path(), &handover(&key("account", "mail"), &good())).unwrap();
+    assert_eq!(
+        Provisions::from_env(&fixture.broker("mail")).unwrap_err(),
+        OpenProvisionsError::EnvNotSet
+    );
+    let dir = tempfile::tempdir().unwrap();
+    write_credential(dir.path(), &handover(&key("account", "mail"), &valid_credential())).unwrap();
     let run = |value: &Path| {
-        let mut again = Command::new(std::env::current_exe().unwrap());
-        again.args(["--exact", TEST]).env(PROVISIONS_VARIABLE, value).output().unwrap()
+        let mut command = Command::new(std::env::current_exe().unwrap());
+        command.args(["--exact", TEST]).env(PROVISIONS_ENV_VAR, value).output().unwrap()
     };
-    let ran = run(folder.path());
-    assert!(ran.status.success(), "{}", String::from_utf8_lossy(&ran.stdout));
-    assert!(String::from_utf8_lossy(&ran.stdout).contains("1 passed"));
+    let output = run(dir.path());
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stdout));
+    assert!(String::from_utf8_lossy(&output.stdout).contains("1 passed"));
 }
 
 #[cfg(unix)]
 #[tokio::test]
-async fn a_pipe_in_a_credentials_place_is_not_waited_for() {
-    let folder = tempfile::tempdir().unwrap();
-    let mail = provisions(folder.path()).await;
-    let made = Command::new("mkfifo").arg(folder.path().join("account.json")).status().unwrap();
-    assert!(made.success());
-    let reading = tokio::task::spawn_blocking(move || mail.granted("account").unwrap_err());
-    let error = match tokio::time::timeout(Duration::from_secs(30), reading).await {
+async fn read_rejects_fifo_without_blocking() {
+    let dir = tempfile::tempdir().unwrap();
+    let mail = provisions(dir.path()).await;
+    let status = Command::new("mkfifo").arg(dir.path().join("account.json")).status().unwrap();
+    assert!(status.success());
+    let reader = tokio::task::spawn_blocking(move || mail.read_raw("account").unwrap_err());
+    let error = match tokio::time::timeout(Duration::from_secs(30), reader).await {
         Ok(error) => error.unwrap(),
-        // The runtime would wait for who reads.
+        // Unwinding would hang, because the runtime waits for the blocked reader.
         Err(_) => std::process::abort(),
     };
-    assert!(matches!(error, RequiredError::Unreadable { .. }), "{error}");
+    assert!(matches!(error, ReadProvisionError::Io { .. }), "{error}");
 }
 
 #[tokio::test]
-async fn what_is_too_long_to_be_read_takes_nothings_place() {
-    let folder = tempfile::tempdir().unwrap();
-    let (mail, mine) = (provisions(folder.path()).await, key("account", "mail"));
-    write(folder.path(), &handover(&mine, &good())).unwrap();
+async fn oversized_write_keeps_previous_credential() {
+    let dir = tempfile::tempdir().unwrap();
+    let (mail, mail_key) = (provisions(dir.path()).await, key("account", "mail"));
+    write_credential(dir.path(), &handover(&mail_key, &valid_credential())).unwrap();
     let long = json!({ "user": "x".repeat(MAX_HANDOVER_BYTES) });
-    let error = write(folder.path(), &handover(&mine, &long)).unwrap_err();
+    let error = write_credential(dir.path(), &handover(&mail_key, &long)).unwrap_err();
     assert_eq!(error.kind(), std::io::ErrorKind::InvalidInput, "{error}");
     assert_eq!(mail.read::<Account, _>("account").unwrap().limit, 5);
-    assert_eq!(fs::read_dir(folder.path()).unwrap().count(), 1);
+    assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1);
 }
 
 #[tokio::test]
-async fn what_was_left_half_written_goes_with_the_credential_that_is_taken_away() {
-    let folder = tempfile::tempdir().unwrap();
-    let mine = key("account", "mail");
-    write(folder.path(), &handover(&mine, &good())).unwrap();
-    fs::write(folder.path().join(".account.json.new"), SECRET).unwrap();
-    remove(folder.path(), &mine.provision).unwrap();
-    assert_eq!(fs::read_dir(folder.path()).unwrap().count(), 0);
+async fn remove_deletes_stale_temp_file() {
+    let dir = tempfile::tempdir().unwrap();
+    let mail_key = key("account", "mail");
+    write_credential(dir.path(), &handover(&mail_key, &valid_credential())).unwrap();
+    fs::write(dir.path().join(".account.json.new"), SECRET).unwrap();
+    remove_credential(dir.path(), &mail_key.provision).unwrap();
+    assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 0);
 }

@@ -1,7 +1,7 @@
+mod authorization;
 mod consumer;
 mod failures;
 mod grants;
-mod refused;
 mod stores;
 
 use std::collections::BTreeMap;
@@ -12,7 +12,7 @@ use mesh_core::identity::{Instance, Principal};
 use mesh_core::json::JsonText;
 use mesh_core::manifest::{Mesh, ModuleManifest};
 use mesh_core::permissions::Permissions;
-use mesh_core::provision::{GrantRequest, Granted, ProvisionKey, WithdrawRequest};
+use mesh_core::provision::{GrantRequest, GrantedCredential, ProvisionKey, WithdrawRequest};
 use mesh_core::tool::ToolFailure;
 use mesh_testkit::clock::ManualClock;
 use mesh_testkit::fixtures::{module, module_name, node};
@@ -22,7 +22,7 @@ use serde_json::{Value, json};
 use tokio::sync::Notify;
 
 use super::*;
-use crate::{Asking, Broker, RequestError};
+use crate::{Broker, RequestError, RequestOnly};
 
 pub(super) const LEDGER: &str = "name = 'ledger'\nversion = '1'
     provides = [{ name = 'account', credential = ['user', 'password'] },
@@ -30,22 +30,22 @@ pub(super) const LEDGER: &str = "name = 'ledger'\nversion = '1'
 const MAIL: &str = "name = 'mail'\nversion = '1'\nrequires = [{ provision = 'account' }]";
 const AUDIT: &str = "name = 'audit'\nversion = '1'\nrequires = [{ provision = 'account' }]";
 
-/// In every password that a [`Bank`] makes.
+/// A substring of every password that [`MockProvisioner`] generates.
 pub(super) const SECRET: &str = "s3cr3t";
 
-/// `ledger` provides accounts and boxes to `mail` and `audit`, on a clock that is moved by hand.
-pub(super) struct Bed {
+/// A mesh on a manual clock, in which `ledger` provides `account` and `box` to `mail` and `audit`.
+pub(super) struct Fixture {
     pub(super) clock: ManualClock,
     pub(super) mesh: InMemoryMesh,
 }
 
-impl Bed {
+impl Fixture {
     pub(super) async fn new() -> Self {
         let clock = ManualClock::new();
         let broker = InMemoryDurableBroker::builder(Arc::new(clock.clone())).seed(1).build();
-        let files = [LEDGER, MAIL, AUDIT].map(manifest);
-        let mesh = Mesh::on_one_node(&node("n1"), files).unwrap();
-        Self { clock, mesh: InMemoryMesh::raise_on(broker, mesh).await.unwrap() }
+        let manifests = [LEDGER, MAIL, AUDIT].map(manifest);
+        let mesh = Mesh::on_one_node(&node("n1"), manifests).unwrap();
+        Self { clock, mesh: InMemoryMesh::start_on(broker, mesh).await.unwrap() }
     }
 
     pub(super) fn broker(&self, name: &str) -> Broker {
@@ -54,16 +54,16 @@ impl Bed {
         Broker::builder(connection).manifest(&assigned.manifest).seed(1).build().unwrap()
     }
 
-    pub(super) fn controller(&self) -> Provisioning {
+    pub(super) fn controller(&self) -> ProvisioningClient {
         let controller = self.mesh.controller().clone();
-        let controller = Broker::builder(controller).seed(2).build_only::<Asking>();
-        Provisioning::over(&controller.unwrap())
+        let controller = Broker::builder(controller).seed(2).build_scoped::<RequestOnly>();
+        ProvisioningClient::new(&controller.unwrap())
     }
 
-    /// `ledger` serves, over this bank; lives as long as what is given.
-    pub(super) async fn serve(&self, bank: &Bank) -> Broker {
+    /// Serves `provisioner` as `ledger` until the returned broker is dropped.
+    pub(super) async fn serve(&self, provisioner: &MockProvisioner) -> Broker {
         let ledger = self.broker("ledger");
-        Provider::new(bank.clone()).serve(&ledger).await.unwrap();
+        Provider::new(provisioner.clone()).serve(&ledger).await.unwrap();
         ledger
     }
 }
@@ -81,142 +81,155 @@ pub(super) fn request(provision: &str, consumer: &str) -> GrantRequest {
     GrantRequest::new(key(provision, consumer), JsonText::new("{}").unwrap()).unwrap()
 }
 
-pub(super) async fn grant(controller: &Provisioning, consumer: &str) -> Result<Granted, AskError> {
+pub(super) async fn grant(
+    controller: &ProvisioningClient,
+    consumer: &str,
+) -> Result<GrantedCredential, ProvisioningError> {
     let request = request("account", consumer);
     controller.grant(&module_name("ledger"), &request, &["user", "password"]).await
 }
 
-pub(super) async fn withdraw(controller: &Provisioning, consumer: &str) -> Result<(), AskError> {
+pub(super) async fn withdraw(
+    controller: &ProvisioningClient,
+    consumer: &str,
+) -> Result<(), ProvisioningError> {
     let request = WithdrawRequest::new(key("account", consumer));
     controller.withdraw(&module_name("ledger"), &request).await
 }
 
-/// The provider's failure.
-pub(super) fn failure<T: std::fmt::Debug>(answer: Result<T, AskError>) -> ToolFailure {
-    match answer {
-        Err(AskError::Request(RequestError::Tool(failure))) => failure,
+/// Extracts the failure that the provider replied with.
+pub(super) fn tool_failure<T: std::fmt::Debug>(
+    result: Result<T, ProvisioningError>,
+) -> ToolFailure {
+    match result {
+        Err(ProvisioningError::Request(RequestError::Tool(failure))) => failure,
         other => panic!("{other:?}"),
     }
 }
 
-/// A provisioner that counts what it is asked, and does as it is told. Each account that it makes has
-/// another password.
+/// A provisioner that records its calls and can inject faults. It generates a new password for
+/// every grant.
 #[derive(Clone, Default)]
-pub(super) struct Bank(Arc<Inside>);
+pub(super) struct MockProvisioner(Arc<MockState>);
 
 #[derive(Default)]
-struct Inside {
-    /// What it was asked, in order: `+account for mail on n1`, `-account for …`.
-    asked: Mutex<Vec<String>>,
-    /// What it answers in place of what it makes.
-    answer: Mutex<Option<Answer>>,
-    /// What is there, and how often it was made.
+struct MockState {
+    /// The calls in order, as `+<key>` for a grant and `-<key>` for a withdrawal.
+    calls: Mutex<Vec<String>>,
+    /// Overrides the behaviour of the next call.
+    next_behaviour: Mutex<Option<Behaviour>>,
+    /// The number of times each account has been created.
     accounts: Mutex<BTreeMap<ProvisionKey, usize>>,
-    /// Told at every question.
-    asking: Notify,
-    /// Lets a call go on that hangs.
-    goes_on: Notify,
+    /// Notified on every call.
+    called: Notify,
+    /// Resumes a hanging call.
+    resumed: Notify,
 }
 
 #[derive(Clone)]
-pub(super) enum Answer {
-    Fails,
-    Panics,
-    Hangs,
-    Gives(Value),
-    NoJson,
+pub(super) enum Behaviour {
+    Fail,
+    Panic,
+    Hang,
+    Return(Value),
+    Unserializable,
 }
 
-impl Bank {
-    pub(super) fn answer(&self, answer: Answer) {
-        *self.0.answer.lock() = Some(answer);
+impl MockProvisioner {
+    pub(super) fn set_next(&self, behaviour: Behaviour) {
+        *self.0.next_behaviour.lock() = Some(behaviour);
     }
 
-    pub(super) fn asked(&self) -> Vec<String> {
-        self.0.asked.lock().clone()
+    pub(super) fn calls(&self) -> Vec<String> {
+        self.0.calls.lock().clone()
     }
 
-    /// Returns once it has been asked so often.
-    pub(super) async fn asked_times(&self, times: usize) {
+    /// Waits until at least `count` calls have been made.
+    pub(super) async fn wait_for_calls(&self, count: usize) {
         loop {
-            let asking = self.0.asking.notified();
-            tokio::pin!(asking);
-            asking.as_mut().enable();
-            if self.0.asked.lock().len() >= times {
+            let called = self.0.called.notified();
+            tokio::pin!(called);
+            called.as_mut().enable();
+            if self.0.calls.lock().len() >= count {
                 return;
             }
-            asking.await;
+            called.await;
         }
     }
 
-    pub(super) fn go_on(&self) {
-        self.0.goes_on.notify_one();
+    pub(super) fn resume(&self) {
+        self.0.resumed.notify_one();
     }
 
-    async fn do_as_told(
+    async fn apply_behaviour(
         &self,
-        sign: char,
+        prefix: char,
         key: &ProvisionKey,
-    ) -> Result<Option<Made>, ToolFailure> {
-        self.0.asked.lock().push(format!("{sign}{key}"));
-        self.0.asking.notify_waiters();
-        let told = self.0.answer.lock().take();
-        match told {
+    ) -> Result<Option<MockCredential>, ToolFailure> {
+        self.0.calls.lock().push(format!("{prefix}{key}"));
+        self.0.called.notify_waiters();
+        let behaviour = self.0.next_behaviour.lock().take();
+        match behaviour {
             None => Ok(None),
-            Some(Answer::Fails) => Err(ToolFailure::new("bank.closed", "come back tomorrow")),
-            Some(Answer::Panics) => panic!("the password is {SECRET}"),
-            Some(Answer::Hangs) => {
-                self.0.goes_on.notified().await;
+            Some(Behaviour::Fail) => Err(ToolFailure::new("mock.failed", "injected failure")),
+            Some(Behaviour::Panic) => panic!("the password is {SECRET}"),
+            Some(Behaviour::Hang) => {
+                self.0.resumed.notified().await;
                 Ok(None)
             }
-            Some(Answer::Gives(value)) => Ok(Some(Made::Value(value))),
-            Some(Answer::NoJson) => Ok(Some(Made::Unwritten)),
+            Some(Behaviour::Return(value)) => Ok(Some(MockCredential::Value(value))),
+            Some(Behaviour::Unserializable) => Ok(Some(MockCredential::Unserializable)),
         }
     }
 }
 
-/// What is written in place of a credential.
-pub(super) enum Made {
+/// A credential with arbitrary content, or one that fails to serialize.
+pub(super) enum MockCredential {
     Value(Value),
-    Unwritten,
+    Unserializable,
 }
 
-impl serde::Serialize for Made {
+impl serde::Serialize for MockCredential {
     fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         match self {
             Self::Value(value) => value.serialize(serializer),
-            Self::Unwritten => Err(serde::ser::Error::custom(format!("{SECRET} has no form"))),
+            Self::Unserializable => {
+                Err(serde::ser::Error::custom(format!("cannot serialize {SECRET}")))
+            }
         }
     }
 }
 
-impl Provisioner for Bank {
-    type Credential = Made;
+impl Provisioner for MockProvisioner {
+    type Credential = MockCredential;
 
-    async fn grant(&self, wanted: Wanted) -> Result<Made, ToolFailure> {
-        if let Some(made) = self.do_as_told('+', &wanted.key).await? {
-            return Ok(made);
+    async fn grant(&self, context: GrantContext) -> Result<MockCredential, ToolFailure> {
+        if let Some(credential) = self.apply_behaviour('+', &context.key).await? {
+            return Ok(credential);
         }
         let mut accounts = self.0.accounts.lock();
-        let made = accounts.entry(wanted.key.clone()).or_default();
-        *made += 1;
-        let (user, password) = (wanted.key.to_string(), format!("{SECRET} {made}"));
-        Ok(Made::Value(match wanted.key.provision.as_str() {
+        let generation = accounts.entry(context.key.clone()).or_default();
+        *generation += 1;
+        let (user, password) = (context.key.to_string(), format!("{SECRET} {generation}"));
+        Ok(MockCredential::Value(match context.key.provision.as_str() {
             "box" => json!({ "password": password }),
             _ => json!({ "user": user, "password": password }),
         }))
     }
 
     async fn withdraw(&self, key: ProvisionKey) -> Result<(), ToolFailure> {
-        self.do_as_told('-', &key).await.map(drop)
+        self.apply_behaviour('-', &key).await.map(drop)
     }
 }
 
-pub(super) async fn soon<F: Future>(future: F) -> F::Output {
-    tokio::time::timeout(Duration::from_secs(30), future).await.expect("not in time")
+pub(super) async fn with_timeout<F: Future>(future: F) -> F::Output {
+    tokio::time::timeout(Duration::from_secs(30), future).await.expect("timed out")
 }
 
-/// The connection of a module that may do everything.
-pub(super) fn unbound(bed: &Bed, principal: Principal) -> mesh_core::port::Connection {
-    bed.mesh.broker().connect(principal, Permissions::everything()).unwrap()
+/// Connects `principal` with all permissions.
+pub(super) fn connect_unrestricted(
+    fixture: &Fixture,
+    principal: Principal,
+) -> mesh_core::port::Connection {
+    fixture.mesh.broker().connect(principal, Permissions::allow_all()).unwrap()
 }

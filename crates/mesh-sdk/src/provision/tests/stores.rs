@@ -3,125 +3,149 @@ use mesh_core::tool::codes;
 
 use super::*;
 
-fn granted(password: &str) -> Granted {
+fn granted(password: &str) -> GrantedCredential {
     let fields = [("user", "\"u\""), ("password", password)];
     let fields =
         fields.map(|(name, text)| (name.to_owned(), JsonText::new(text.to_owned()).unwrap()));
-    Granted::new(fields.into(), &["user", "password"]).unwrap()
+    GrantedCredential::new(fields.into(), &["user", "password"]).unwrap()
 }
 
 #[tokio::test]
-async fn with_a_store_that_lasts_the_next_process_answers_the_same() {
-    let (bed, store) = (Bed::new().await, Arc::new(MemoryGrants::default()));
-    let controller = bed.controller();
-    let mut answers = Vec::new();
+async fn shared_store_preserves_grant_across_restart() {
+    let (fixture, store) = (Fixture::new().await, Arc::new(MemoryGrantStore::default()));
+    let controller = fixture.controller();
+    let mut results = Vec::new();
     for _ in 0..2 {
-        let (ledger, bank) = (bed.broker("ledger"), Bank::default());
-        Provider::new(bank.clone()).grants(store.clone()).serve(&ledger).await.unwrap();
-        answers.push((grant(&controller, "mail").await.unwrap(), bank.asked().len()));
+        let (ledger, provisioner) = (fixture.broker("ledger"), MockProvisioner::default());
+        Provider::new(provisioner.clone()).grant_store(store.clone()).serve(&ledger).await.unwrap();
+        results.push((grant(&controller, "mail").await.unwrap(), provisioner.calls().len()));
         let closing = tokio::spawn(async move { ledger.close(Duration::from_secs(1)).await });
-        soon(closing).await.unwrap();
+        with_timeout(closing).await.unwrap();
     }
-    assert_eq!(answers[0].0, answers[1].0);
-    assert_eq!((answers[0].1, answers[1].1), (1, 0));
+    assert_eq!(results[0].0, results[1].0);
+    assert_eq!((results[0].1, results[1].1), (1, 0));
 }
 
 #[tokio::test]
-async fn what_the_manifest_promises_no_more_is_granted_anew() {
-    let (bed, store) = (Bed::new().await, Arc::new(MemoryGrants::default()));
-    let old = Granted::new(BTreeMap::from([("url".into(), JsonText::new("1").unwrap())]), &["url"]);
-    store.record(&key("account", "mail"), old.unwrap()).await.unwrap();
-    let (ledger, bank) = (bed.broker("ledger"), Bank::default());
-    Provider::new(bank.clone()).grants(store.clone()).serve(&ledger).await.unwrap();
-    let new = grant(&bed.controller(), "mail").await.unwrap();
-    assert_eq!(store.look_up(&key("account", "mail")).await.unwrap(), Some(new));
-    assert_eq!(bank.asked().len(), 1);
+async fn grant_with_outdated_fields_is_replaced() {
+    let (fixture, store) = (Fixture::new().await, Arc::new(MemoryGrantStore::default()));
+    let old = GrantedCredential::new(
+        BTreeMap::from([("url".into(), JsonText::new("1").unwrap())]),
+        &["url"],
+    );
+    store.get_or_insert(&key("account", "mail"), old.unwrap()).await.unwrap();
+    let (ledger, provisioner) = (fixture.broker("ledger"), MockProvisioner::default());
+    Provider::new(provisioner.clone()).grant_store(store.clone()).serve(&ledger).await.unwrap();
+    let new = grant(&fixture.controller(), "mail").await.unwrap();
+    assert_eq!(store.get(&key("account", "mail")).await.unwrap(), Some(new));
+    assert_eq!(provisioner.calls().len(), 1);
 }
 
 #[tokio::test]
-async fn what_another_process_recorded_meanwhile_is_what_is_granted() {
-    let (bed, store) = (Bed::new().await, Arc::new(MemoryGrants::default()));
-    let (ledger, bank, controller) = (bed.broker("ledger"), Bank::default(), bed.controller());
-    Provider::new(bank.clone()).grants(store.clone()).serve(&ledger).await.unwrap();
-    bank.answer(Answer::Hangs);
-    let asking = tokio::spawn(async move { grant(&controller, "mail").await });
-    soon(bank.asked_times(1)).await;
-    let theirs = store.record(&key("account", "mail"), granted("\"theirs\"")).await.unwrap();
-    bank.go_on();
-    assert_eq!(soon(asking).await.unwrap().unwrap(), theirs);
+async fn concurrently_stored_grant_takes_precedence() {
+    let (fixture, store) = (Fixture::new().await, Arc::new(MemoryGrantStore::default()));
+    let (ledger, provisioner, controller) =
+        (fixture.broker("ledger"), MockProvisioner::default(), fixture.controller());
+    Provider::new(provisioner.clone()).grant_store(store.clone()).serve(&ledger).await.unwrap();
+    provisioner.set_next(Behaviour::Hang);
+    let task = tokio::spawn(async move { grant(&controller, "mail").await });
+    with_timeout(provisioner.wait_for_calls(1)).await;
+    let existing =
+        store.get_or_insert(&key("account", "mail"), granted("\"theirs\"")).await.unwrap();
+    provisioner.resume();
+    assert_eq!(with_timeout(task).await.unwrap().unwrap(), existing);
 }
 
 #[tokio::test]
-async fn a_store_that_is_full_or_away_grants_nothing() {
-    let (bed, bank) = (Bed::new().await, Bank::default());
-    let (ledger, controller) = (bed.broker("ledger"), bed.controller());
-    let store = Arc::new(MemoryGrants::with_room(1));
-    Provider::new(bank.clone()).grants(store.clone()).serve(&ledger).await.unwrap();
+async fn full_or_unavailable_store_fails_grant() {
+    let (fixture, provisioner) = (Fixture::new().await, MockProvisioner::default());
+    let (ledger, controller) = (fixture.broker("ledger"), fixture.controller());
+    let store = Arc::new(MemoryGrantStore::with_capacity(1));
+    Provider::new(provisioner.clone()).grant_store(store.clone()).serve(&ledger).await.unwrap();
     grant(&controller, "mail").await.unwrap();
-    assert_eq!(failure(grant(&controller, "audit").await).code, codes::GRANTS_AWAY);
+    assert_eq!(
+        tool_failure(grant(&controller, "audit").await).code,
+        codes::GRANT_STORE_UNAVAILABLE
+    );
     withdraw(&controller, "mail").await.unwrap();
     assert!(store.is_empty());
     grant(&controller, "audit").await.unwrap();
 
-    let (bed, bank) = (Bed::new().await, Bank::default());
-    let (ledger, controller) = (bed.broker("ledger"), bed.controller());
-    Provider::new(bank.clone()).grants(Arc::new(Away)).serve(&ledger).await.unwrap();
-    for answer in [grant(&controller, "mail").await.map(drop), withdraw(&controller, "mail").await]
+    let (fixture, provisioner) = (Fixture::new().await, MockProvisioner::default());
+    let (ledger, controller) = (fixture.broker("ledger"), fixture.controller());
+    Provider::new(provisioner.clone())
+        .grant_store(Arc::new(UnavailableStore))
+        .serve(&ledger)
+        .await
+        .unwrap();
+    for result in [grant(&controller, "mail").await.map(drop), withdraw(&controller, "mail").await]
     {
-        assert_eq!(failure(answer).to_string(), "MESH.GRANTS_AWAY: it is raining");
+        assert_eq!(tool_failure(result).to_string(), "MESH.GRANTS_AWAY: store unavailable");
     }
-    assert!(bank.asked().is_empty());
+    assert!(provisioner.calls().is_empty());
 }
 
 #[derive(Debug)]
-struct Away;
+struct UnavailableStore;
 
 #[async_trait]
-impl GrantStore for Away {
-    async fn look_up(&self, _: &ProvisionKey) -> Result<Option<Granted>, String> {
-        Err("it is raining".to_owned())
+impl GrantStore for UnavailableStore {
+    async fn get(&self, _: &ProvisionKey) -> Result<Option<GrantedCredential>, String> {
+        Err("store unavailable".to_owned())
     }
 
-    async fn record(&self, _: &ProvisionKey, _: Granted) -> Result<Granted, String> {
-        Err("it is raining".to_owned())
+    async fn get_or_insert(
+        &self,
+        _: &ProvisionKey,
+        _: GrantedCredential,
+    ) -> Result<GrantedCredential, String> {
+        Err("store unavailable".to_owned())
     }
 
-    async fn forget(&self, _: &ProvisionKey) -> Result<(), String> {
-        Err("it is raining".to_owned())
+    async fn remove(&self, _: &ProvisionKey) -> Result<(), String> {
+        Err("store unavailable".to_owned())
     }
 }
 
-/// Panics with the secret in hand.
+/// A store whose panic messages contain the secret.
 #[derive(Debug)]
-struct Panicking;
+struct PanickingStore;
 
 #[async_trait]
-impl GrantStore for Panicking {
-    async fn look_up(&self, _: &ProvisionKey) -> Result<Option<Granted>, String> {
+impl GrantStore for PanickingStore {
+    async fn get(&self, _: &ProvisionKey) -> Result<Option<GrantedCredential>, String> {
         panic!("a row with {SECRET}")
     }
 
-    async fn record(&self, _: &ProvisionKey, granted: Granted) -> Result<Granted, String> {
+    async fn get_or_insert(
+        &self,
+        _: &ProvisionKey,
+        granted: GrantedCredential,
+    ) -> Result<GrantedCredential, String> {
         Ok(granted)
     }
 
-    async fn forget(&self, _: &ProvisionKey) -> Result<(), String> {
+    async fn remove(&self, _: &ProvisionKey) -> Result<(), String> {
         panic!("a row with {SECRET}")
     }
 }
 
 #[tokio::test]
-async fn what_a_stores_panic_said_goes_nowhere() {
-    let (bed, bank) = (Bed::new().await, Bank::default());
-    let (ledger, controller) = (bed.broker("ledger"), bed.controller());
-    Provider::new(bank.clone()).grants(Arc::new(Panicking)).serve(&ledger).await.unwrap();
-    let granting = failure(grant(&controller, "mail").await);
-    let withdrawing = failure(withdraw(&controller, "mail").await);
-    for failed in [granting, withdrawing] {
+async fn store_panic_message_is_discarded() {
+    let (fixture, provisioner) = (Fixture::new().await, MockProvisioner::default());
+    let (ledger, controller) = (fixture.broker("ledger"), fixture.controller());
+    Provider::new(provisioner.clone())
+        .grant_store(Arc::new(PanickingStore))
+        .serve(&ledger)
+        .await
+        .unwrap();
+    let grant_failure = tool_failure(grant(&controller, "mail").await);
+    let withdraw_failure = tool_failure(withdraw(&controller, "mail").await);
+    for failed in [grant_failure, withdraw_failure] {
         assert_eq!(
             (&*failed.code, &*failed.message),
-            (codes::PANICKED, "the store of grants panicked")
+            (codes::PANICKED, "the grant store panicked")
         );
     }
-    assert!(bank.asked().is_empty());
+    assert!(provisioner.calls().is_empty());
 }

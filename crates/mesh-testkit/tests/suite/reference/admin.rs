@@ -1,34 +1,40 @@
+//! The administration port of the reference broker.
+
 use async_trait::async_trait;
 use mesh_core::port::{
-    Administration, Capability, ConsumerState, Drift, DriftMode, Held, Operation, Position, Stored,
-    StreamState, TransportError,
+    Administration, Capability, ConsumerState, Drift, DriftMode, Operation, Position, Resource,
+    StoredMessage, StreamState, TransportError,
 };
 use mesh_core::topology::{ConsumerRef, Retention, StreamName, StreamSpec, Topology};
 
-use super::link::Link;
+use super::client::Client;
 use super::state::State;
 
 impl State {
-    /// What of `topology` is otherwise here, put right where that is asked for.
-    fn compare(&mut self, topology: &Topology, mends: impl Fn(&Drift) -> bool) -> Vec<Drift> {
-        let pretends = self.breaks("says that it mended");
-        let loses = self.breaks("loses what it mends");
+    /// Returns the drift from `topology`, and fixes the entries that `should_reconcile` selects.
+    fn compare(
+        &mut self,
+        topology: &Topology,
+        should_reconcile: impl Fn(&Drift) -> bool,
+    ) -> Vec<Drift> {
+        let skips_update = self.has_defect("only pretends to reconcile");
+        let deletes_messages = self.has_defect("deletes messages when reconciling");
         let mut all = Vec::new();
-        let mut note = |object: String, field, expected: String, found: String| {
-            let drift = Drift { object, field, expected, found, mended: false };
-            let mended = drift.expected != drift.found && mends(&drift);
+        let mut record = |object: String, field, expected: String, found: String| {
+            let drift = Drift { object, field, expected, found, reconciled: false };
+            let reconciled = drift.expected != drift.found && should_reconcile(&drift);
             if drift.expected != drift.found {
-                all.push(Drift { mended, ..drift });
+                all.push(Drift { reconciled, ..drift });
             }
-            mended
+            reconciled
         };
         for spec in topology.streams() {
             let Some(store) = self.streams.get_mut(&spec.name) else {
                 continue;
             };
-            let (wanted, found) = (spec.max_bytes.to_string(), store.spec.max_bytes.to_string());
-            let mend = note(spec.name.to_string(), "max_bytes", wanted, found);
-            if mend && !pretends {
+            let (expected, found) = (spec.max_bytes.to_string(), store.spec.max_bytes.to_string());
+            let reconcile = record(spec.name.to_string(), "max_bytes", expected, found);
+            if reconcile && !skips_update {
                 store.spec = spec.clone();
             }
         }
@@ -36,14 +42,14 @@ impl State {
             let Some(consumer) = self.consumers.get_mut(&spec.reference) else {
                 continue;
             };
-            let wanted = format!("{:?}", spec.rules.max_deliver);
-            let found = format!("{:?}", consumer.spec.rules.max_deliver);
-            let mend = note(spec.reference.to_string(), "max_deliver", wanted, found);
-            if mend && !pretends {
+            let expected = format!("{:?}", spec.config.max_deliver);
+            let found = format!("{:?}", consumer.spec.config.max_deliver);
+            let reconcile = record(spec.reference.to_string(), "max_deliver", expected, found);
+            if reconcile && !skips_update {
                 consumer.spec = spec.clone();
             }
         }
-        if loses && all.iter().any(|drift| drift.mended) {
+        if deletes_messages && all.iter().any(|drift| drift.reconciled) {
             self.streams.values_mut().for_each(|store| store.messages.clear());
         }
         all
@@ -51,90 +57,94 @@ impl State {
 }
 
 #[async_trait]
-impl Administration for Link {
+impl Administration for Client {
     async fn assert(
         &self,
         topology: &Topology,
         mode: DriftMode,
     ) -> Result<Vec<Drift>, TransportError> {
         let mut state = self.broker.lock();
-        if state.breaks("asserts from scratch") {
+        if state.has_defect("recreates all resources on assert") {
             state.streams.clear();
             state.consumers.clear();
         }
-        if state.breaks("removes strangers") {
-            let known = |of: &ConsumerRef| topology.consumer(of).is_some();
-            state.consumers.retain(|of, _| known(of));
+        if state.has_defect("deletes unmanaged consumers") {
+            let known = |consumer_ref: &ConsumerRef| topology.consumer(consumer_ref).is_some();
+            state.consumers.retain(|consumer_ref, _| known(consumer_ref));
         }
-        if !state.breaks("creates nothing") {
+        if !state.has_defect("does not create missing resources") {
             state.create(topology);
         }
-        let asked = mode == DriftMode::Mend && self.broker.gives(Capability::Mending);
-        let mend = asked || state.breaks("mends what it should report");
-        let mut drift = state.compare(topology, |_| mend);
-        if state.breaks("overlooks drift") {
+        let requested =
+            mode == DriftMode::Reconcile && self.broker.implements(Capability::Reconcile);
+        let reconcile = requested || state.has_defect("reconciles in report mode");
+        let mut drift = state.compare(topology, |_| reconcile);
+        if state.has_defect("does not report drift") {
             drift.clear();
         }
-        if state.breaks("reports what is the same") {
-            let same = "same".to_owned();
+        if state.has_defect("reports spurious drift") {
+            let value = "same".to_owned();
             drift.push(Drift {
                 object: "EVENTS".to_owned(),
                 field: "max_age",
-                expected: same.clone(),
-                found: same,
-                mended: false,
+                expected: value.clone(),
+                found: value,
+                reconciled: false,
             });
         }
         Ok(drift)
     }
 
-    async fn mend(
+    async fn reconcile(
         &self,
         topology: &Topology,
-        chosen: &[Drift],
+        selected: &[Drift],
     ) -> Result<Vec<Drift>, TransportError> {
         let mut state = self.broker.lock();
-        let gives = self.broker.gives(Capability::Mending);
-        let everything = state.breaks("mends what was not chosen");
-        let by_name = state.breaks("mends what has changed since");
-        let is_chosen = |drift: &Drift| {
-            let named = |one: &Drift| one.object == drift.object && one.field == drift.field;
-            chosen.iter().any(|one| one.is_same(drift) || (by_name && named(one)))
+        let supported = self.broker.implements(Capability::Reconcile);
+        let everything = state.has_defect("reconciles unselected drift");
+        let by_name = state.has_defect("reconciles stale drift");
+        let is_selected = |drift: &Drift| {
+            let same_field =
+                |other: &Drift| other.object == drift.object && other.field == drift.field;
+            selected.iter().any(|other| other.is_same(drift) || (by_name && same_field(other)))
         };
-        Ok(state.compare(topology, |drift| gives && (everything || is_chosen(drift))))
+        Ok(state.compare(topology, |drift| supported && (everything || is_selected(drift))))
     }
 
-    async fn list(&self) -> Result<Vec<Held>, TransportError> {
-        self.broker.needs(Capability::Mending, Operation::Inspect)?;
+    async fn list(&self) -> Result<Vec<Resource>, TransportError> {
+        self.broker.require(Capability::Reconcile, Operation::Inspect)?;
         let state = self.broker.lock();
-        let forgets = state.breaks("lists streams alone");
-        let streams = state.streams.keys().copied().map(Held::Stream);
-        let consumers = state.consumers.keys().cloned().map(Held::Consumer);
-        Ok(streams.chain(consumers.filter(|_| !forgets)).collect())
+        let omits_consumers = state.has_defect("omits consumers from the list");
+        let streams = state.streams.keys().copied().map(Resource::Stream);
+        let consumers = state.consumers.keys().cloned().map(Resource::Consumer);
+        Ok(streams.chain(consumers.filter(|_| !omits_consumers)).collect())
     }
 
     async fn read(
         &self,
         stream: StreamName,
         position: Position,
-    ) -> Result<Option<Stored>, TransportError> {
-        self.broker.needs(Capability::Sequences, Operation::Read)?;
+    ) -> Result<Option<StoredMessage>, TransportError> {
+        self.broker.require(Capability::Sequences, Operation::Read)?;
         let state = self.broker.lock();
         let Some(store) = state.streams.get(&stream) else {
             return Ok(None);
         };
         let sequence = match &position {
-            Position::Sequence(sequence) if state.breaks("reads the one after") => {
+            Position::Sequence(sequence) if state.has_defect("reads the next sequence") => {
                 Some(sequence + 1)
             }
             Position::Sequence(sequence) => Some(*sequence),
-            Position::LastOf(subject) if state.breaks("reads the first of a subject") => {
-                store.of_subject(subject).next()
+            Position::LastBySubject(subject)
+                if state.has_defect("reads the first of a subject") =>
+            {
+                store.sequences_on(subject).next()
             }
-            Position::LastOf(subject) => store.of_subject(subject).next_back(),
+            Position::LastBySubject(subject) => store.sequences_on(subject).next_back(),
         };
         let found = sequence.and_then(|sequence| store.messages.get(&sequence)).cloned();
-        if found.is_none() && state.breaks("reads something for nothing") {
+        if found.is_none() && state.has_defect("returns a message for an empty position") {
             return Ok(store.messages.values().next().cloned());
         }
         Ok(found)
@@ -144,55 +154,60 @@ impl Administration for Link {
         let state = self.broker.lock();
         let is_log = |spec: &StreamSpec| spec.retention != Retention::WorkQueue;
         if state.streams.get(&stream).is_some_and(|store| is_log(&store.spec)) {
-            self.broker.needs(Capability::Sequences, Operation::Inspect)?;
+            self.broker.require(Capability::Sequences, Operation::Inspect)?;
         }
-        let nothing = state.breaks("counts nothing");
-        let consumers = state.consumers.keys().filter(|of| of.stream == stream).count();
+        let reports_zero = state.has_defect("reports empty streams");
+        let consumers =
+            state.consumers.keys().filter(|consumer_ref| consumer_ref.stream == stream).count();
         Ok(state.streams.get(&stream).map(|store| StreamState {
-            messages: if nothing { 0 } else { store.messages.len() as u64 },
+            messages: if reports_zero { 0 } else { store.messages.len() as u64 },
             bytes: Some(store.bytes()),
             max_bytes: Some(store.spec.max_bytes),
-            first_sequence: Some(match state.breaks("counts from nothing") {
+            first_sequence: Some(match state.has_defect("reports first sequence zero") {
                 true => 0,
                 false => store.messages.keys().next().map_or(store.last + 1, |first| *first),
             }),
             last_sequence: Some(store.last),
             consumers: consumers as u64,
-            created: (!state.breaks("is of no age")).then_some(store.created),
+            created: (!state.has_defect("omits the stream creation time")).then_some(store.created),
         }))
     }
 
     async fn inspect_consumer(
         &self,
-        of: &ConsumerRef,
+        consumer_ref: &ConsumerRef,
     ) -> Result<Option<ConsumerState>, TransportError> {
         let state = self.broker.lock();
-        let Some((consumer, store)) = state.consumers.get(of).zip(state.streams.get(&of.stream))
+        let Some((consumer, store)) =
+            state.consumers.get(consumer_ref).zip(state.streams.get(&consumer_ref.stream))
         else {
             return Ok(None);
         };
-        let later = store.messages.range(consumer.cursor + 1..);
-        let pending = later.filter(|(_, stored)| consumer.selects(stored.message.subject()));
+        let undelivered = store.messages.range(consumer.cursor + 1..);
+        let pending = undelivered.filter(|(_, stored)| consumer.selects(stored.message.subject()));
         let pending = pending.count() as u64;
-        let in_flight =
-            if state.breaks("counts no claims") { 0 } else { consumer.owed.len() as u64 };
-        let read = state.readers.values().any(|other| other == of);
-        let is_read = read != state.breaks("tells readers the wrong way round");
+        let in_flight = if state.has_defect("reports no in-flight deliveries") {
+            0
+        } else {
+            consumer.unacked.len() as u64
+        };
+        let has_reader = state.readers.values().any(|other| other == consumer_ref);
+        let is_read = has_reader != state.has_defect("inverts the reader status");
         Ok(Some(ConsumerState {
             pending,
             in_flight: Some(in_flight),
             redelivered: None,
-            is_read: Some(is_read),
+            has_subscriber: Some(is_read),
         }))
     }
 
-    async fn retire(&self, of: &ConsumerRef) -> Result<bool, TransportError> {
+    async fn retire(&self, consumer_ref: &ConsumerRef) -> Result<bool, TransportError> {
         let mut state = self.broker.lock();
-        let was_there = state.consumers.contains_key(of);
-        let every = state.breaks("retires every consumer");
-        let none = state.breaks("retires nobody");
-        state.consumers.retain(|other, _| !every && (none || other != of));
-        state.changed();
-        Ok(was_there || state.breaks("retires what is absent"))
+        let existed = state.consumers.contains_key(consumer_ref);
+        let deletes_all = state.has_defect("retires every consumer");
+        let deletes_none = state.has_defect("ignores retire");
+        state.consumers.retain(|other, _| !deletes_all && (deletes_none || other != consumer_ref));
+        state.wake_all();
+        Ok(existed || state.has_defect("reports retiring an unknown consumer"))
     }
 }

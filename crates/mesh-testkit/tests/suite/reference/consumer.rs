@@ -1,3 +1,5 @@
+//! Durable consumers of the reference broker: delivery, redelivery and dead letters.
+
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -6,36 +8,36 @@ use mesh_core::port::{AppendOptions, DeliveryInfo};
 use mesh_core::subject::Subject;
 use mesh_core::time::Timestamp;
 use mesh_core::topology::{
-    ConsumerRef, ConsumerRules, ConsumerSpec, DeliverFrom, MeshSubject, Retention, StreamName,
+    ConsumerConfig, ConsumerRef, ConsumerSpec, DeliverFrom, MeshSubject, Retention, StreamName,
 };
 
 use super::state::State;
 
-/// One durable consumer.
+/// A durable consumer.
 #[derive(Debug)]
 pub struct Consumer {
     pub spec: ConsumerSpec,
-    /// The last sequence it has looked at.
+    /// The highest sequence delivered so far.
     pub cursor: u64,
-    /// What was delivered at least once and is not settled.
-    pub owed: BTreeMap<u64, Owed>,
+    /// The messages that were delivered at least once and are not settled, by sequence.
+    pub unacked: BTreeMap<u64, Unacked>,
 }
 
 #[derive(Debug)]
-pub struct Owed {
+pub struct Unacked {
     attempts: u32,
     not_before: Duration,
-    claim: Option<Claim>,
+    in_flight: Option<InFlight>,
 }
 
-/// Who holds a delivery, and until when.
+/// The reader that holds a delivery, and the end of its ack wait.
 #[derive(Debug, Clone, Copy)]
-pub struct Claim {
+pub struct InFlight {
     pub token: u64,
     pub connection: u64,
     pub reader: u64,
-    /// Whether it was handed on; else it was refused.
-    pub handed: bool,
+    /// `false` if the reader refused the message instead of yielding it to the application.
+    pub yielded: bool,
     expires: Duration,
 }
 
@@ -44,13 +46,13 @@ pub struct Claim {
 pub struct Reader {
     pub id: u64,
     pub connection: u64,
-    pub in_flight: usize,
-    /// What it was told of the consumer.
-    pub rules: ConsumerRules,
+    pub prefetch: usize,
+    /// The consumer configuration from the reader's options.
+    pub config: ConsumerConfig,
 }
 
-/// A message given to a reader.
-pub struct Given {
+/// A message that was assigned to a reader.
+pub struct PendingDelivery {
     pub message: Message,
     pub info: DeliveryInfo,
     pub sequence: u64,
@@ -63,7 +65,7 @@ impl Consumer {
             DeliverFrom::New => last,
             DeliverFrom::All | DeliverFrom::LastPerSubject => 0,
         };
-        Self { spec, cursor, owed: BTreeMap::new() }
+        Self { spec, cursor, unacked: BTreeMap::new() }
     }
 
     pub fn selects(&self, subject: &Subject) -> bool {
@@ -72,242 +74,265 @@ impl Consumer {
 }
 
 impl State {
-    /// The next message for this reader.
-    pub fn take(&mut self, of: &ConsumerRef, reader: Reader) -> Option<Given> {
-        let token = self.id();
-        let newest = self.breaks("begins with the newest");
-        let any = self.breaks("ignores the selection");
-        let unbounded = self.breaks("ignores the bound");
-        let overtakes = self.breaks("lets work overtake");
-        let twice = self.breaks("delivers everything twice");
-        let uncounted = self.breaks("counts no attempts");
-        let early = self.breaks("lets claims run out early");
-        let endless = self.breaks("forgets what is never settled") || !self.claims_run_out;
-        let burns = self.breaks("counts an attempt for waiting");
-        let silent = self.breaks("does not say how long a claim lasts");
-        let strips = self.breaks("strips the prefix of a replay");
-        let everyone = self.breaks("replays to everyone");
-        let waits = self.breaks("waits for who holds what was replaced");
-        let blocks = self.breaks("holds everything up for a delay");
+    /// Assigns the next message to this reader, if there is one.
+    pub fn next_delivery(
+        &mut self,
+        consumer_ref: &ConsumerRef,
+        reader: Reader,
+    ) -> Option<PendingDelivery> {
+        let token = self.allocate_id();
+        let starts_at_newest = self.has_defect("starts at the newest message");
+        let ignores_filters = self.has_defect("ignores consumer filters");
+        let unbounded = self.has_defect("ignores the prefetch limit");
+        let ignores_max_ack_pending = self.has_defect("reorders work queues");
+        let delivers_twice = self.has_defect("delivers everything twice");
+        let fixed_attempt = self.has_defect("never increments the attempt");
+        let expires_early = self.has_defect("expires the ack wait early");
+        let never_expires =
+            self.has_defect("never redelivers after the ack wait") || !self.has_ack_wait;
+        let counts_wait_as_attempt = self.has_defect("counts time in the backlog as attempts");
+        let omits_ack_wait = self.has_defect("does not report the ack wait");
+        let strips_replay_prefix = self.has_defect("strips the prefix of a replay");
+        let replays_to_all = self.has_defect("delivers replays to every consumer");
+        let keeps_replaced = self.has_defect("blocks on a replaced in-flight message");
+        let blocks_on_delay = self.has_defect("blocks the consumer during a nak delay");
         let (now, wall) = (self.now, self.wall);
-        let consumer = self.consumers.get_mut(of)?;
-        let store = self.streams.get(&of.stream)?;
-        let held = consumer.owed.values().filter_map(|owed| owed.claim);
-        if held.filter(|claim| claim.reader == reader.id).count() >= reader.in_flight && !unbounded
+        let consumer = self.consumers.get_mut(consumer_ref)?;
+        let store = self.streams.get(&consumer_ref.stream)?;
+        let deliveries = consumer.unacked.values().filter_map(|unacked| unacked.in_flight);
+        if deliveries.filter(|in_flight| in_flight.reader == reader.id).count() >= reader.prefetch
+            && !unbounded
         {
             return None;
         }
-        if blocks && consumer.owed.values().any(|owed| owed.not_before > now) {
+        if blocks_on_delay && consumer.unacked.values().any(|unacked| unacked.not_before > now) {
             return None;
         }
-        consumer.owed.retain(|sequence, _| waits || store.messages.contains_key(sequence));
-        let mut due = consumer.owed.iter();
-        let due = due.find(|(_, owed)| owed.claim.is_none() && owed.not_before <= now);
+        consumer
+            .unacked
+            .retain(|sequence, _| keeps_replaced || store.messages.contains_key(sequence));
+        let mut due = consumer.unacked.iter();
+        let due = due.find(|(_, unacked)| unacked.in_flight.is_none() && unacked.not_before <= now);
         let due = due.map(|(sequence, _)| *sequence);
-        let room = consumer.owed.len() < consumer.spec.rules.max_ack_pending || overtakes;
+        let has_capacity = consumer.unacked.len() < consumer.spec.config.max_ack_pending
+            || ignores_max_ack_pending;
         let new = || {
             let mut later = store.messages.range(consumer.cursor + 1..);
-            let chosen = |message: &Message| {
+            let matches = |message: &Message| {
                 let replay = message.subject().as_str().starts_with("mesh.replay.");
-                any || everyone && replay || consumer.selects(message.subject())
+                ignores_filters || replays_to_all && replay || consumer.selects(message.subject())
             };
-            let next = later.find(|(_, stored)| chosen(&stored.message));
-            let next = if newest { store.messages.last_key_value() } else { next };
-            next.map(|(sequence, _)| *sequence).filter(|_| room)
+            let next = later.find(|(_, stored)| matches(&stored.message));
+            let next = if starts_at_newest { store.messages.last_key_value() } else { next };
+            next.map(|(sequence, _)| *sequence).filter(|_| has_capacity)
         };
         let sequence = due.or_else(new)?;
-        let settled = !twice || consumer.owed.contains_key(&sequence);
-        if sequence > consumer.cursor && settled {
+        let advance_cursor = !delivers_twice || consumer.unacked.contains_key(&sequence);
+        if sequence > consumer.cursor && advance_cursor {
             consumer.cursor = sequence;
         }
-        let expires = if early {
-            now + consumer.spec.rules.ack_wait / 4
-        } else if endless {
+        let expires = if expires_early {
+            now + consumer.spec.config.ack_wait / 4
+        } else if never_expires {
             Duration::MAX
         } else {
-            now + consumer.spec.rules.ack_wait
+            now + consumer.spec.config.ack_wait
         };
-        let owed = consumer.owed.entry(sequence).or_insert(Owed {
+        let unacked = consumer.unacked.entry(sequence).or_insert(Unacked {
             attempts: 0,
             not_before: now,
-            claim: None,
+            in_flight: None,
         });
-        owed.attempts += 1;
-        if burns && let Some(stored) = store.messages.get(&sequence) {
-            let waited = wall.as_millis().abs_diff(stored.time.as_millis());
-            let claim = consumer.spec.rules.ack_wait.as_millis();
-            owed.attempts += u32::try_from(u128::from(waited) / claim).unwrap();
+        unacked.attempts += 1;
+        if counts_wait_as_attempt && let Some(stored) = store.messages.get(&sequence) {
+            let elapsed = wall.as_millis().abs_diff(stored.time.as_millis());
+            let ack_wait = consumer.spec.config.ack_wait.as_millis();
+            unacked.attempts += u32::try_from(u128::from(elapsed) / ack_wait).unwrap();
         }
-        owed.claim = Some(Claim {
+        unacked.in_flight = Some(InFlight {
             token,
             connection: reader.connection,
             reader: reader.id,
-            handed: true,
+            yielded: true,
             expires,
         });
         let info = DeliveryInfo {
-            attempt: if uncounted { 1 } else { owed.attempts },
-            max_attempts: reader.rules.max_deliver,
-            ack_wait: Some(reader.rules.ack_wait).filter(|_| !silent && self.claims_run_out),
+            attempt: if fixed_attempt { 1 } else { unacked.attempts },
+            max_attempts: reader.config.max_deliver,
+            ack_wait: Some(reader.config.ack_wait).filter(|_| !omits_ack_wait && self.has_ack_wait),
             sequence: Some(sequence),
         };
         let mut message = store.messages.get(&sequence)?.message.clone();
-        if strips {
+        if strips_replay_prefix {
             message = without_prefix(message);
         }
-        Some(Given { message, info, sequence, token })
+        Some(PendingDelivery { message, info, sequence, token })
     }
 
-    /// The delivery that this claim is for, while the claim lasts.
-    pub fn claimed(&mut self, of: &ConsumerRef, sequence: u64, token: u64) -> Option<&mut Claim> {
-        let owed = self.consumers.get_mut(of)?.owed.get_mut(&sequence)?;
-        owed.claim.as_mut().filter(|claim| claim.token == token)
+    /// Returns the in-flight record with this token, unless the delivery was settled or has
+    /// expired.
+    pub fn in_flight_mut(
+        &mut self,
+        consumer_ref: &ConsumerRef,
+        sequence: u64,
+        token: u64,
+    ) -> Option<&mut InFlight> {
+        let unacked = self.consumers.get_mut(consumer_ref)?.unacked.get_mut(&sequence)?;
+        unacked.in_flight.as_mut().filter(|in_flight| in_flight.token == token)
     }
 
-    pub fn extend(&mut self, of: &ConsumerRef, sequence: u64, token: u64) {
-        let wait = self.consumers.get(of).map(|consumer| consumer.spec.rules.ack_wait);
-        let expires = match self.claims_run_out {
+    pub fn extend(&mut self, consumer_ref: &ConsumerRef, sequence: u64, token: u64) {
+        let wait = self.consumers.get(consumer_ref).map(|consumer| consumer.spec.config.ack_wait);
+        let expires = match self.has_ack_wait {
             true => self.now + wait.unwrap_or_default(),
             false => Duration::MAX,
         };
-        if let Some(claim) = self.claimed(of, sequence, token) {
-            claim.expires = expires;
+        if let Some(in_flight) = self.in_flight_mut(consumer_ref, sequence, token) {
+            in_flight.expires = expires;
         }
     }
 
-    /// Gives a delivery back, or up if that was its last try.
-    pub fn let_go(&mut self, of: &ConsumerRef, sequence: u64, delay: Duration) {
-        let forever = self.breaks("never gives up");
+    /// Requeues a delivery, or dead-letters it after its last attempt.
+    pub fn requeue(&mut self, consumer_ref: &ConsumerRef, sequence: u64, delay: Duration) {
+        let unlimited = self.has_defect("ignores the delivery limit");
         let now = self.now;
-        let Some(consumer) = self.consumers.get_mut(of) else {
+        let Some(consumer) = self.consumers.get_mut(consumer_ref) else {
             return;
         };
-        let max = consumer.spec.rules.max_deliver.filter(|_| !forever);
-        let Some(owed) = consumer.owed.get_mut(&sequence) else {
+        let max = consumer.spec.config.max_deliver.filter(|_| !unlimited);
+        let Some(unacked) = consumer.unacked.get_mut(&sequence) else {
             return;
         };
-        if max.is_some_and(|max| owed.attempts >= max) {
-            self.bury(of, sequence, "max-deliver", None);
+        if max.is_some_and(|max| unacked.attempts >= max) {
+            self.dead_letter(consumer_ref, sequence, "max-deliver", None);
         } else {
-            owed.claim = None;
-            owed.not_before = now.saturating_add(delay);
+            unacked.in_flight = None;
+            unacked.not_before = now.saturating_add(delay);
         }
-        self.changed();
+        self.wake_all();
     }
 
-    /// Gives back each delivery whose claim is meant; answers how many.
-    pub fn release_all(&mut self, meant: impl Fn(&Claim) -> bool) -> u64 {
+    /// Requeues the in-flight deliveries that match `predicate` and returns their number.
+    pub fn release_all(&mut self, predicate: impl Fn(&InFlight) -> bool) -> u64 {
         let mut found = Vec::new();
-        for (of, consumer) in &self.consumers {
-            for (sequence, owed) in &consumer.owed {
-                if owed.claim.as_ref().is_some_and(&meant) {
-                    found.push((of.clone(), *sequence));
+        for (consumer_ref, consumer) in &self.consumers {
+            for (sequence, unacked) in &consumer.unacked {
+                if unacked.in_flight.as_ref().is_some_and(&predicate) {
+                    found.push((consumer_ref.clone(), *sequence));
                 }
             }
         }
-        for (of, sequence) in &found {
-            self.let_go(of, *sequence, Duration::ZERO);
+        for (consumer_ref, sequence) in &found {
+            self.requeue(consumer_ref, *sequence, Duration::ZERO);
         }
         found.len() as u64
     }
 
-    /// How many deliveries that connection holds.
-    pub fn claims_of(&self, connection: u64) -> u64 {
-        let owed = self.consumers.values().flat_map(|consumer| consumer.owed.values());
-        let theirs = owed.filter(|owed| owed.claim.is_some_and(|it| it.connection == connection));
-        theirs.count() as u64
+    /// Returns the number of deliveries in flight on a connection.
+    pub fn in_flight_count(&self, connection: u64) -> u64 {
+        let unacked = self.consumers.values().flat_map(|consumer| consumer.unacked.values());
+        let own = unacked.filter(|unacked| {
+            unacked.in_flight.is_some_and(|delivery| delivery.connection == connection)
+        });
+        own.count() as u64
     }
 
-    /// What time alone does: claims run out.
+    /// Sets the time and requeues the deliveries whose ack wait has expired.
     pub fn expire(&mut self, now: Duration, wall: Timestamp) {
         (self.now, self.wall) = (now, wall);
-        self.release_all(|claim| claim.expires <= now);
+        self.release_all(|in_flight| in_flight.expires <= now);
     }
 
-    /// When time alone does something next.
+    /// Returns the next time at which an ack wait or nak delay ends.
     pub fn next_due(&self) -> Option<Duration> {
-        let owed = self.consumers.values().flat_map(|consumer| consumer.owed.values());
-        let due = owed.map(|owed| owed.claim.map_or(owed.not_before, |claim| claim.expires));
+        let unacked = self.consumers.values().flat_map(|consumer| consumer.unacked.values());
+        let due = unacked.map(|unacked| {
+            unacked.in_flight.map_or(unacked.not_before, |in_flight| in_flight.expires)
+        });
         due.filter(|due| *due > self.now).min()
     }
 
-    /// Settles a delivery for good.
-    pub fn forget(&mut self, of: &ConsumerRef, sequence: u64) {
-        let keeps = self.breaks("keeps settled work");
-        let for_all = self.breaks("forgets what one consumer settled");
-        if let Some(consumer) = self.consumers.get_mut(of) {
-            consumer.owed.remove(&sequence);
+    /// Removes an acknowledged delivery, and also its message if the stream is a work queue.
+    pub fn remove_acked(&mut self, consumer_ref: &ConsumerRef, sequence: u64) {
+        let keeps_work = self.has_defect("keeps acked work queue messages");
+        let for_all = self.has_defect("deletes a message on any consumer's ack");
+        if let Some(consumer) = self.consumers.get_mut(consumer_ref) {
+            consumer.unacked.remove(&sequence);
         }
-        if let Some(store) = self.streams.get_mut(&of.stream) {
+        if let Some(store) = self.streams.get_mut(&consumer_ref.stream) {
             let work = store.spec.retention == Retention::WorkQueue;
-            if work && !keeps || for_all {
+            if work && !keeps_work || for_all {
                 store.messages.remove(&sequence);
             }
         }
-        self.changed();
+        self.wake_all();
     }
 
-    /// Gives a delivery up, with a dead letter if the broker writes them.
-    pub fn bury(
+    /// Ends redelivery, and writes a dead letter if the broker supports them.
+    pub fn dead_letter(
         &mut self,
-        of: &ConsumerRef,
+        consumer_ref: &ConsumerRef,
         sequence: u64,
         reason: &'static str,
         error: Option<&str>,
     ) {
-        let store = self.streams.get(&of.stream);
+        let store = self.streams.get(&consumer_ref.stream);
         let stored = store.and_then(|store| store.messages.get(&sequence));
         let original = stored.map(|stored| stored.message.clone());
-        let consumer = self.consumers.get_mut(of);
-        let owed = consumer.and_then(|consumer| consumer.owed.remove(&sequence));
-        let Some((original, owed)) = original.zip(owed) else {
+        let consumer = self.consumers.get_mut(consumer_ref);
+        let unacked = consumer.and_then(|consumer| consumer.unacked.remove(&sequence));
+        let Some((original, unacked)) = original.zip(unacked) else {
             return;
         };
-        if !self.dead_letters || of.stream != StreamName::Events || self.breaks("buries nothing") {
+        if !self.dead_letters
+            || consumer_ref.stream != StreamName::Events
+            || self.has_defect("writes no dead letters")
+        {
             return;
         }
-        let subject = match self.breaks("buries a replay under its own subject") {
+        let subject = match self.has_defect("records the replay subject in dead letters") {
             true => original.subject().clone(),
             false => without_prefix(original.clone()).subject().clone(),
         };
         let mut headers = Headers::default();
         let wall = jiff::Timestamp::from_millisecond(self.wall.as_millis()).unwrap();
-        let told = [
+        let metadata = [
             (names::DEAD_SUBJECT, subject.to_string()),
-            (names::DEAD_CONSUMER, of.consumer.to_string()),
+            (names::DEAD_CONSUMER, consumer_ref.consumer.to_string()),
             (names::DEAD_SEQUENCE, sequence.to_string()),
-            (names::DEAD_DELIVERIES, owed.attempts.to_string()),
+            (names::DEAD_DELIVERIES, unacked.attempts.to_string()),
             (names::DEAD_REASON, reason.to_owned()),
             (names::DEAD_TIME, wall.to_string()),
         ];
-        if !self.breaks("buries without its headers") {
+        if !self.has_defect("drops headers from dead letters") {
             headers = original.headers().clone();
         }
-        if !self.breaks("buries with forged headers") {
+        if !self.has_defect("keeps forged dead-letter headers") {
             headers.retain(|name, _| {
                 let name = name.to_ascii_lowercase();
                 !name.starts_with("x-dead-") && !name.starts_with("nats-")
             });
         }
-        for (name, value) in told {
+        for (name, value) in metadata {
             headers.set(name, HeaderValue::new(value).unwrap());
         }
-        if let Some(error) = error.filter(|_| !self.breaks("gives no reason")) {
+        if let Some(error) = error.filter(|_| !self.has_defect("omits the error from dead letters"))
+        {
             headers.set(names::DEAD_ERROR, HeaderValue::new(error.to_owned()).unwrap());
         }
         let subject = Subject::new("mesh.events.dead").unwrap();
         let letter = Message::new(subject, original.payload().clone()).with_headers(headers);
-        let times = if self.breaks("buries twice") { 2 } else { 1 };
-        for _ in 0..times {
-            let known = self.breaks("buries once for all");
-            let id = known.then(|| PublishId::new(format!("dead.{sequence}")).unwrap());
+        let copies = if self.has_defect("writes dead letters twice") { 2 } else { 1 };
+        for _ in 0..copies {
+            let deduplicate = self.has_defect("deduplicates dead letters across consumers");
+            let id = deduplicate.then(|| PublishId::new(format!("dead.{sequence}")).unwrap());
             let options = AppendOptions { id, ..AppendOptions::default() };
             self.append(letter.clone(), &options).unwrap();
         }
     }
 }
 
-/// A replay as the event that it was.
+/// Replaces a replay subject with the subject of the original event.
 fn without_prefix(message: Message) -> Message {
     let Ok(MeshSubject::Replay { module, event, .. }) = MeshSubject::parse(message.subject())
     else {

@@ -1,15 +1,17 @@
-//! A broker in as few lines as will do: one lock, one list of subscriptions, nothing clever. It can be
-//! told to break one rule, which is how the suite is tested.
+//! A minimal reference broker, with one lock and one list of subscriptions.
+//!
+//! It can be configured with one defect, identified by a short description. The tests use this to
+//! check that the conformance suite detects each defect.
 
 mod admin;
+mod client;
 mod consumer;
-mod durable;
-mod link;
-mod live;
+mod permissions;
+mod pubsub;
 mod requests;
-mod rights;
 mod state;
 mod store;
+mod streams;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -23,28 +25,28 @@ use mesh_core::port::{
 };
 use mesh_core::topology::Topology;
 use mesh_testkit::clock::ManualClock;
-use mesh_testkit::suite::{Bed, Harness, Hook, HookError, StartError};
+use mesh_testkit::suite::{Harness, Hook, HookError, StartError, TestBroker};
 use parking_lot::{Mutex, MutexGuard};
 
-use link::Link;
+use client::Client;
 use state::State;
 
-/// A harness of the reference broker.
+/// The harness of the reference broker.
 #[derive(Debug, Clone)]
-pub struct Reference {
+pub struct ReferenceHarness {
     capabilities: Vec<Capability>,
-    breach: Option<&'static str>,
+    defect: Option<&'static str>,
     hooks: bool,
 }
 
-impl Reference {
-    /// With every capability.
-    pub fn honest() -> Self {
-        Self::with(&Capability::ALL)
+impl ReferenceHarness {
+    /// Returns a harness with every capability and no defect.
+    pub fn conforming() -> Self {
+        Self::with_capabilities(&Capability::ALL)
     }
 
-    pub fn with(capabilities: &[Capability]) -> Self {
-        Self { capabilities: capabilities.into(), breach: None, hooks: true }
+    pub fn with_capabilities(capabilities: &[Capability]) -> Self {
+        Self { capabilities: capabilities.into(), defect: None, hooks: true }
     }
 
     pub fn without(mut self, capability: Capability) -> Self {
@@ -52,131 +54,131 @@ impl Reference {
         self
     }
 
-    /// With nothing that a harness need not be able to do.
+    /// Disables the optional harness features.
     pub fn without_hooks(mut self) -> Self {
         self.hooks = false;
         self
     }
 
-    /// Breaks that rule.
-    pub fn breaking(mut self, breach: &'static str) -> Self {
-        self.breach = Some(breach);
+    /// Injects a defect.
+    pub fn with_defect(mut self, defect: &'static str) -> Self {
+        self.defect = Some(defect);
         self
     }
 }
 
 #[async_trait]
-impl Harness for Reference {
-    fn promised(&self) -> Vec<Capability> {
+impl Harness for ReferenceHarness {
+    fn capabilities(&self) -> Vec<Capability> {
         self.capabilities.clone()
     }
 
-    fn offers(&self, hook: Hook) -> bool {
+    fn supports(&self, hook: Hook) -> bool {
         hook == Hook::SetPermissions && self.hooks
     }
 
-    fn span(&self) -> Duration {
+    fn time_unit(&self) -> Duration {
         Duration::from_secs(20)
     }
 
-    async fn start(&self, topology: &Topology) -> Result<Arc<dyn Bed>, StartError> {
-        if self.breach == Some("does not start") {
-            return Err("the port is taken".into());
+    async fn start(&self, topology: &Topology) -> Result<Arc<dyn TestBroker>, StartError> {
+        if self.defect == Some("does not start") {
+            return Err("address in use".into());
         }
-        let manual = ManualClock::new();
+        let manual_clock = ManualClock::new();
         let mut declared = self.capabilities.clone();
-        if self.breach == Some("declares less than it promised") {
+        if self.defect == Some("declares fewer capabilities than its harness") {
             declared.pop();
         }
         let limits = Limits { max_payload: 64 * 1024, max_header_bytes: 8 * 1024 };
         let broker = Arc::new(Broker {
             capabilities: Capabilities::new(limits, declared),
-            fewer: Capabilities::new(limits, []),
-            used: AtomicBool::new(false),
-            breach: self.breach,
-            clock: Arc::new(manual.clone()),
-            manual,
-            state: Mutex::new(State::new(self.breach)),
+            no_capabilities: Capabilities::new(limits, []),
+            flushed: AtomicBool::new(false),
+            defect: self.defect,
+            clock: Arc::new(manual_clock.clone()),
+            manual_clock,
+            state: Mutex::new(State::new(self.defect)),
         });
         broker.lock().create(topology);
-        Ok(Arc::new(Running(broker)))
+        Ok(Arc::new(RunningBroker(broker)))
     }
 }
 
 #[derive(Debug)]
 pub struct Broker {
     capabilities: Capabilities,
-    /// What a broker that changes its mind says later.
-    fewer: Capabilities,
-    used: AtomicBool,
-    breach: Option<&'static str>,
+    /// The capabilities that a defective broker reports after its first flush.
+    no_capabilities: Capabilities,
+    flushed: AtomicBool,
+    defect: Option<&'static str>,
     clock: Arc<dyn Clock>,
-    manual: ManualClock,
+    manual_clock: ManualClock,
     state: Mutex<State>,
 }
 
 impl Broker {
-    fn breaks(&self, rule: &str) -> bool {
-        self.breach == Some(rule)
+    fn has_defect(&self, defect: &str) -> bool {
+        self.defect == Some(defect)
     }
 
-    /// The state, with everything settled that time alone settles.
+    /// Locks the state, after expiring the deliveries whose ack wait has ended.
     fn lock(&self) -> MutexGuard<'_, State> {
         let mut state = self.state.lock();
-        state.dead_letters = self.gives(Capability::DeadLetters);
-        state.claims_run_out = self.gives(Capability::ClaimTimeout);
+        state.dead_letters = self.implements(Capability::DeadLetters);
+        state.has_ack_wait = self.implements(Capability::AckWait);
         state.expire(self.clock.monotonic(), self.clock.now());
         state
     }
 
-    /// Whether it does what the capability stands for.
-    fn gives(&self, capability: Capability) -> bool {
-        self.capabilities.has(capability) || self.breaks("does what it does not declare")
+    /// Returns whether the broker implements the capability, whether or not it is declared.
+    fn implements(&self, capability: Capability) -> bool {
+        self.capabilities.has(capability) || self.has_defect("implements undeclared capabilities")
     }
 
-    fn needs(&self, capability: Capability, operation: Operation) -> Result<(), TransportError> {
-        if self.gives(capability) {
+    fn require(&self, capability: Capability, operation: Operation) -> Result<(), TransportError> {
+        if self.implements(capability) {
             Ok(())
         } else {
             Err(TransportError::new(ErrorKind::Unsupported, operation))
         }
     }
 
-    fn declared(&self) -> &Capabilities {
-        let later = self.used.load(Ordering::Relaxed);
-        if later && self.breaks("changes its capabilities") {
-            &self.fewer
+    fn declared_capabilities(&self) -> &Capabilities {
+        let flushed = self.flushed.load(Ordering::Relaxed);
+        if flushed && self.has_defect("changes its capabilities") {
+            &self.no_capabilities
         } else {
             &self.capabilities
         }
     }
 }
 
-struct Running(Arc<Broker>);
+struct RunningBroker(Arc<Broker>);
 
 #[async_trait]
-impl Bed for Running {
+impl TestBroker for RunningBroker {
     async fn connect(
         &self,
         principal: Principal,
         permissions: Option<Permissions>,
     ) -> Result<Connection, TransportError> {
         if permissions.is_some() {
-            self.0.needs(Capability::Permissions, Operation::Connect)?;
+            self.0.require(Capability::Permissions, Operation::Connect)?;
         }
         let is_controller = matches!(principal, Principal::Controller { .. });
-        let may = permissions.unwrap_or_else(Permissions::everything);
-        let link = Arc::new(Link::new(Arc::clone(&self.0), principal.clone(), may));
+        let grants = permissions.unwrap_or_else(Permissions::allow_all);
+        let client = Arc::new(Client::new(Arc::clone(&self.0), principal.clone(), grants));
         let clock = Arc::clone(&self.0.clock);
-        let mut connection = Connection::new(principal, clock, Arc::clone(&link) as _);
-        if self.0.gives(Capability::DurableConsumers) {
-            connection = connection.with_streams(Arc::clone(&link) as _);
+        let mut connection = Connection::new(principal, clock, Arc::clone(&client) as _);
+        if self.0.implements(Capability::DurableConsumers) {
+            connection = connection.with_streams(Arc::clone(&client) as _);
             if is_controller {
-                connection = connection.with_administration(Arc::clone(&link) as _);
+                connection = connection.with_administration(Arc::clone(&client) as _);
             }
         }
-        if self.0.gives(Capability::Requests) {
-            connection = connection.with_requests(link);
+        if self.0.implements(Capability::Requests) {
+            connection = connection.with_requests(client);
         }
         Ok(connection)
     }
@@ -190,10 +192,10 @@ impl Bed for Running {
         Ok(())
     }
 
-    async fn pass(&self, span: Duration) {
-        if self.0.breaks("stops time") {
+    async fn advance_time(&self, duration: Duration) {
+        if self.0.has_defect("never advances time") {
             std::future::pending::<()>().await;
         }
-        self.0.manual.advance(span).await;
+        self.0.manual_clock.advance(duration).await;
     }
 }

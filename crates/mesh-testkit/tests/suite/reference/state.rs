@@ -1,3 +1,5 @@
+//! The shared state of the reference broker, and the routing of core messages.
+
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::task::Waker;
 use std::time::Duration;
@@ -11,36 +13,36 @@ use mesh_core::time::Timestamp;
 use mesh_core::topology::{ConsumerRef, StreamName};
 
 use super::consumer::Consumer;
-use super::durable::Settled;
 use super::store::Store;
+use super::streams::PendingAck;
 
-/// Everything the broker knows.
+/// The state of the broker.
 #[derive(Debug)]
 pub struct State {
-    breach: Option<&'static str>,
+    defect: Option<&'static str>,
     pub now: Duration,
     pub wall: Timestamp,
     pub dead_letters: bool,
-    pub claims_run_out: bool,
-    /// A settlement that a broken transport has accepted and not sent yet.
-    pub late: Option<Settled>,
+    pub has_ack_wait: bool,
+    /// An acknowledgement that a defective transport has accepted but not sent.
+    pub pending_ack: Option<PendingAck>,
     next_id: u64,
     pub subscriptions: Vec<Subscriber>,
     pub streams: BTreeMap<StreamName, Store>,
     pub consumers: BTreeMap<ConsumerRef, Consumer>,
-    /// What each reader reads.
+    /// The consumer of each reader.
     pub readers: BTreeMap<u64, ConsumerRef>,
     pub principals: BTreeMap<u64, Principal>,
-    /// What each connection may do.
-    pub rights: BTreeMap<u64, Permissions>,
+    /// The permissions of each connection.
+    pub permissions: BTreeMap<u64, Permissions>,
     pub closed: BTreeSet<u64>,
-    /// Whoever waits for anything.
+    /// The tasks that are waiting for any state change.
     pub wakers: Vec<Waker>,
-    /// Messages delivered so far, to take members in turn and to drop every third.
+    /// The number of published messages. It selects queue group members in rotation.
     published: usize,
 }
 
-/// One live subscription.
+/// A core subscription.
 #[derive(Debug)]
 pub struct Subscriber {
     pub id: u64,
@@ -49,23 +51,23 @@ pub struct Subscriber {
     pub group: Option<QueueGroup>,
     pub buffer: usize,
     pub queue: VecDeque<Queued>,
-    /// Subjects of its filter that it may not hear.
+    /// The subscribe permissions, which may exclude subjects within the filter.
     pub rules: Rules,
-    /// How many messages it misses because it is not there yet.
-    pub late: usize,
-    pub serves: bool,
+    /// The number of messages that the subscription misses because a defect delays its start.
+    pub messages_to_miss: usize,
+    pub is_responder: bool,
     pub ended: bool,
-    /// Its right was withdrawn, which it has not been told.
+    /// Whether its permission was revoked and the error has not been reported yet.
     pub denied: bool,
 }
 
 #[derive(Debug)]
 pub enum Queued {
-    /// From which connection, and since when it waits.
+    /// A message, its publisher's connection ID and its arrival time.
     Message(Message, u64, Duration),
     Lost(u64),
-    /// About the subscription.
-    Word(ReceiveError),
+    /// An error for the subscriber.
+    Error(ReceiveError),
 }
 
 impl Subscriber {
@@ -77,120 +79,126 @@ impl Subscriber {
 }
 
 impl State {
-    pub fn new(breach: Option<&'static str>) -> Self {
+    pub fn new(defect: Option<&'static str>) -> Self {
         Self {
-            breach,
+            defect,
             now: Duration::ZERO,
             wall: Timestamp::from_millis(0),
             dead_letters: false,
-            claims_run_out: false,
-            late: None,
+            has_ack_wait: false,
+            pending_ack: None,
             next_id: 0,
             subscriptions: Vec::new(),
             streams: BTreeMap::new(),
             consumers: BTreeMap::new(),
             readers: BTreeMap::new(),
             principals: BTreeMap::new(),
-            rights: BTreeMap::new(),
+            permissions: BTreeMap::new(),
             closed: BTreeSet::new(),
             wakers: Vec::new(),
             published: 0,
         }
     }
 
-    pub fn breaks(&self, rule: &str) -> bool {
-        self.breach == Some(rule)
+    pub fn has_defect(&self, defect: &str) -> bool {
+        self.defect == Some(defect)
     }
 
-    pub fn id(&mut self) -> u64 {
+    pub fn allocate_id(&mut self) -> u64 {
         self.next_id += 1;
         self.next_id
     }
 
-    /// Wakes whoever waits for anything.
-    pub fn changed(&mut self) {
+    /// Wakes all waiting tasks.
+    pub fn wake_all(&mut self) {
         for waker in self.wakers.drain(..) {
             waker.wake();
         }
     }
 
-    /// Tells who serves that subject there.
-    pub fn tell(&mut self, connection: u64, asked: &Subject, word: ReceiveError) {
-        let serves =
-            |other: &&mut Subscriber| other.connection == connection && other.filter.matches(asked);
+    /// Queues an error for the responder of `subject` on this connection.
+    pub fn report_to_responder(&mut self, connection: u64, subject: &Subject, error: ReceiveError) {
+        let serves = |other: &&mut Subscriber| {
+            other.connection == connection && other.filter.matches(subject)
+        };
         if let Some(subscriber) = self.subscriptions.iter_mut().find(serves) {
-            subscriber.queue.push_back(Queued::Word(word));
+            subscriber.queue.push_back(Queued::Error(error));
         }
-        self.changed();
+        self.wake_all();
     }
 
-    fn hears(&self, subscriber: &Subscriber, subject: &Subject) -> bool {
+    fn matches(&self, subscriber: &Subscriber, subject: &Subject) -> bool {
         let filter = &subscriber.filter;
         let text = filter.as_str();
-        if self.breaks("hears the subjects below") {
+        if self.has_defect("matches subjects by prefix") {
             return subject.as_str().starts_with(text);
         }
-        if self.breaks("lets a star match many")
+        if self.has_defect("matches several tokens with a star")
             && let Some((before, after)) = text.split_once('*')
         {
             return subject.as_str().starts_with(before) && subject.as_str().ends_with(after);
         }
-        if self.breaks("lets a tail match nothing") && text == format!("{subject}.>") {
+        if self.has_defect("matches zero tokens with a tail wildcard")
+            && text == format!("{subject}.>")
+        {
             return true;
         }
-        filter.matches(subject) && !subscriber.rules.hides(subject)
+        filter.matches(subject) && !subscriber.rules.denies(subject)
     }
 
-    /// Hands a message to whoever listens; answers how many that is.
+    /// Delivers a message to the matching subscribers and returns their number.
     pub fn deliver(&mut self, message: &Message, publisher: u64) -> usize {
         self.published += 1;
-        if self.breaks("drops every third message") && self.published.is_multiple_of(3) {
+        if self.has_defect("drops every third message") && self.published.is_multiple_of(3) {
             return 1;
         }
         let subject = message.subject();
-        let listening: Vec<usize> = (0..self.subscriptions.len())
+        let matching: Vec<usize> = (0..self.subscriptions.len())
             .filter(|index| {
                 let subscriber = &self.subscriptions[*index];
                 let own = subscriber.connection == publisher;
-                let deaf = own && self.breaks("hears nothing of its own");
-                let ended = subscriber.ended && !self.breaks("keeps the place of the closed");
-                !ended && !deaf && self.hears(subscriber, subject)
+                let suppress_echo =
+                    own && self.has_defect("does not echo to the publishing connection");
+                let ended = subscriber.ended
+                    && !self.has_defect("keeps subscriptions of closed connections");
+                !ended && !suppress_echo && self.matches(subscriber, subject)
             })
             .collect();
-        let mut chosen = Vec::new();
+        let mut receivers = Vec::new();
         let mut groups: BTreeMap<String, Vec<usize>> = BTreeMap::new();
-        for index in listening {
+        for index in matching {
             let subscriber = &self.subscriptions[index];
-            let everyone = self.breaks("delivers twice in a group")
-                || subscriber.serves && self.breaks("calls every member");
+            let ignores_group = self.has_defect("delivers to every group member")
+                || subscriber.is_responder
+                    && self.has_defect("delivers requests to every group member");
             match &subscriber.group {
-                Some(_) if everyone => chosen.push(index),
-                None => chosen.push(index),
-                Some(_) if self.breaks("takes all groups for one") => {
+                Some(_) if ignores_group => receivers.push(index),
+                None => receivers.push(index),
+                Some(_) if self.has_defect("merges all queue groups") => {
                     groups.entry(String::new()).or_default().push(index);
                 }
                 Some(group) => groups.entry(group.to_string()).or_default().push(index),
             }
         }
-        chosen.extend(groups.values().map(|members| members[self.published % members.len()]));
+        receivers.extend(groups.values().map(|members| members[self.published % members.len()]));
         let full = |index: &usize| self.subscriptions[*index].is_full();
-        if self.breaks("lets a slow reader hold up others") && chosen.iter().any(full) {
-            return chosen.len();
+        if self.has_defect("lets a slow subscriber block others") && receivers.iter().any(full) {
+            return receivers.len();
         }
-        for index in &chosen {
+        for index in &receivers {
             self.push(*index, message, publisher);
         }
-        self.changed();
-        chosen.len()
+        self.wake_all();
+        receivers.len()
     }
 
     fn push(&mut self, index: usize, message: &Message, publisher: u64) {
-        let silent = self.breaks("loses without a word");
-        let oldest = self.breaks("drops the oldest");
+        let silent = self.has_defect("does not report lag");
+        let oldest = self.has_defect("drops the oldest buffered message");
         let now = self.now;
         let subscriber = &mut self.subscriptions[index];
-        if subscriber.late > 0 {
-            subscriber.late -= 1;
+        if subscriber.messages_to_miss > 0 {
+            subscriber.messages_to_miss -= 1;
         } else if !subscriber.is_full() {
             let queued = Queued::Message(message.clone(), publisher, now);
             subscriber.queue.push_back(queued);
@@ -206,7 +214,7 @@ impl State {
     }
 
     pub fn unsubscribe(&mut self, id: u64) {
-        if !self.breaks("keeps what was dropped") {
+        if !self.has_defect("keeps dropped subscriptions") {
             self.subscriptions.retain(|subscriber| subscriber.id != id);
         }
     }

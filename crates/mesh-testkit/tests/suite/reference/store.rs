@@ -1,8 +1,10 @@
+//! Stream storage of the reference broker.
+
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use mesh_core::message::{Headers, Message};
-use mesh_core::port::{AppendOptions, Appended, ErrorKind, Stored};
+use mesh_core::port::{AppendAck, AppendOptions, ErrorKind, StoredMessage};
 use mesh_core::subject::Subject;
 use mesh_core::time::Timestamp;
 use mesh_core::topology::{Retention, StreamName, StreamSpec, Topology};
@@ -10,14 +12,14 @@ use mesh_core::topology::{Retention, StreamName, StreamSpec, Topology};
 use super::consumer::Consumer;
 use super::state::State;
 
-/// One stream.
+/// The contents of one stream.
 #[derive(Debug)]
 pub struct Store {
     pub spec: StreamSpec,
-    pub messages: BTreeMap<u64, Stored>,
+    pub messages: BTreeMap<u64, StoredMessage>,
     pub last: u64,
     pub created: Timestamp,
-    /// Sequence and time of each id.
+    /// The sequence and time at which each publish ID was stored.
     ids: BTreeMap<String, (u64, Duration)>,
 }
 
@@ -31,7 +33,7 @@ impl Store {
         Self { spec, messages: BTreeMap::new(), last: 0, created, ids: BTreeMap::new() }
     }
 
-    pub fn takes(&self, subject: &Subject) -> bool {
+    pub fn captures(&self, subject: &Subject) -> bool {
         self.spec.subjects.iter().any(|filter| filter.matches(subject))
     }
 
@@ -39,30 +41,30 @@ impl Store {
         self.messages.values().map(|stored| size(&stored.message)).sum()
     }
 
-    pub fn of_subject(&self, subject: &Subject) -> impl DoubleEndedIterator<Item = u64> {
+    pub fn sequences_on(&self, subject: &Subject) -> impl DoubleEndedIterator<Item = u64> {
         let all = self.messages.iter();
         let same = all.filter(move |(_, stored)| stored.message.subject() == subject);
         same.map(|(sequence, _)| *sequence)
     }
 
-    fn is_full(&self, message: &Message, ignores: Ignores) -> bool {
-        let share = self.spec.max_messages_per_subject;
-        let share =
-            share.is_some_and(|max| self.of_subject(message.subject()).count() as u64 >= max);
+    fn is_full(&self, message: &Message, ignored: IgnoredLimits) -> bool {
+        let limit = self.spec.max_messages_per_subject;
+        let subject_full =
+            limit.is_some_and(|max| self.sequences_on(message.subject()).count() as u64 >= max);
         let bytes = self.bytes() + size(message) > self.spec.max_bytes;
-        share && !ignores.shares || bytes && !ignores.bytes
+        subject_full && !ignored.per_subject || bytes && !ignored.bytes
     }
 }
 
-/// Which limits a broken broker ignores.
+/// The limits that a defective broker ignores.
 #[derive(Clone, Copy)]
-struct Ignores {
-    shares: bool,
+struct IgnoredLimits {
+    per_subject: bool,
     bytes: bool,
 }
 
 impl State {
-    /// Makes the streams and consumers that are not there.
+    /// Creates the missing streams and consumers.
     pub fn create(&mut self, topology: &Topology) {
         for spec in topology.streams() {
             let missing = Store::new(spec.clone(), self.wall);
@@ -80,56 +82,56 @@ impl State {
         &mut self,
         message: Message,
         options: &AppendOptions,
-    ) -> Result<Appended, ErrorKind> {
-        let found = self.streams.values().find(|store| store.takes(message.subject()));
+    ) -> Result<AppendAck, ErrorKind> {
+        let found = self.streams.values().find(|store| store.captures(message.subject()));
         let Some(name) = found.map(|store| store.spec.name) else {
-            if self.breaks("swallows what no stream takes") {
+            if self.has_defect("accepts appends without a stream") {
                 return Ok(appended(StreamName::Events, 0, false));
             }
             return Err(ErrorKind::NotFound);
         };
-        if let Some(sequence) = self.known(name, options) {
-            if self.breaks("remembers an id anew at each repeat") {
-                self.remember(name, options, sequence);
+        if let Some(sequence) = self.duplicate_of(name, options) {
+            if self.has_defect("extends the deduplication window on duplicates") {
+                self.record_id(name, options, sequence);
             }
-            let shown = if self.breaks("names a new sequence for a repeat") {
+            let reported = if self.has_defect("reports a new sequence for a duplicate") {
                 sequence + 1
             } else {
                 sequence
             };
-            return Ok(appended(name, shown, true));
+            return Ok(appended(name, reported, true));
         }
         let last = self.last_expected(name, message.subject());
-        let expects = options.expected_last.is_some_and(|expected| expected != last);
-        if expects && !self.breaks("expects nothing") {
+        let conflicts = options.expected_last.is_some_and(|expected| expected != last);
+        if conflicts && !self.has_defect("ignores the expected sequence") {
             return Err(ErrorKind::Conflict);
         }
-        self.make_room(name, &message)?;
+        self.enforce_limits(name, &message)?;
         Ok(self.store(name, message, options))
     }
 
-    /// The sequence of an append of this id, if it was seen lately.
-    fn known(&self, name: StreamName, options: &AppendOptions) -> Option<u64> {
-        if self.breaks("stores a repeat") {
+    /// Returns the sequence of an earlier append with this ID within the deduplication window.
+    fn duplicate_of(&self, name: StreamName, options: &AppendOptions) -> Option<u64> {
+        if self.has_defect("stores duplicates") {
             return None;
         }
         let id = options.id.as_ref()?.as_str();
-        let early = self.breaks("forgets ids early");
-        let ever = self.breaks("remembers ids for ever");
-        let everywhere = self.breaks("knows the ids of other streams");
+        let early = self.has_defect("expires publish IDs early");
+        let never_expires = self.has_defect("never expires publish IDs");
+        let all_streams = self.has_defect("shares publish IDs between streams");
         let stores = self.streams.values();
-        let known = stores.filter(|store| store.spec.name == name || everywhere);
+        let known = stores.filter(|store| store.spec.name == name || all_streams);
         let mut known = known.filter_map(|store| {
             let (sequence, time) = store.ids.get(id)?;
             let window = store.spec.deduplication_window;
             let window = if early { window / 4 } else { window };
-            let lately = *time + window > self.now;
-            (lately || ever).then_some(*sequence)
+            let in_window = *time + window > self.now;
+            (in_window || never_expires).then_some(*sequence)
         });
         known.next()
     }
 
-    fn remember(&mut self, name: StreamName, options: &AppendOptions, sequence: u64) {
+    fn record_id(&mut self, name: StreamName, options: &AppendOptions, sequence: u64) {
         let now = self.now;
         if let Some((store, id)) = self.streams.get_mut(&name).zip(options.id.as_ref()) {
             store.ids.insert(id.to_string(), (sequence, now));
@@ -138,19 +140,19 @@ impl State {
 
     fn last_expected(&self, name: StreamName, subject: &Subject) -> u64 {
         let store = &self.streams[&name];
-        if self.breaks("expects the last of the stream") {
+        if self.has_defect("compares the expected sequence per stream") {
             return store.last;
         }
-        store.of_subject(subject).next_back().unwrap_or(0)
+        store.sequences_on(subject).next_back().unwrap_or(0)
     }
 
-    fn make_room(&mut self, name: StreamName, message: &Message) -> Result<(), ErrorKind> {
-        let ignores = Ignores {
-            shares: self.breaks("ignores a subject's share"),
-            bytes: self.breaks("takes more than fits"),
+    fn enforce_limits(&mut self, name: StreamName, message: &Message) -> Result<(), ErrorKind> {
+        let ignored = IgnoredLimits {
+            per_subject: self.has_defect("ignores the per-subject limit"),
+            bytes: self.has_defect("ignores the stream size limit"),
         };
-        let keeps_old = self.breaks("keeps every declaration");
-        let drops_old = self.breaks("drops the oldest when full");
+        let keeps_old = self.has_defect("keeps replaced messages");
+        let drops_old = self.has_defect("evicts messages from a full stream");
         let Some(store) = self.streams.get_mut(&name) else {
             return Err(ErrorKind::NotFound);
         };
@@ -159,11 +161,11 @@ impl State {
             return Err(ErrorKind::TooLarge);
         }
         if store.spec.retention == Retention::NewestPerSubject {
-            let old: Vec<_> = store.of_subject(message.subject()).collect();
+            let old: Vec<_> = store.sequences_on(message.subject()).collect();
             store.messages.retain(|sequence, _| keeps_old || !old.contains(sequence));
             return Ok(());
         }
-        while store.is_full(message, ignores) {
+        while store.is_full(message, ignored) {
             if !drops_old {
                 return Err(ErrorKind::Full);
             }
@@ -172,38 +174,38 @@ impl State {
         Ok(())
     }
 
-    fn store(&mut self, name: StreamName, message: Message, options: &AppendOptions) -> Appended {
-        let over_all = self.breaks("counts over all streams");
+    fn store(&mut self, name: StreamName, message: Message, options: &AppendOptions) -> AppendAck {
+        let global_sequence = self.has_defect("shares sequences between streams");
         let total = self.streams.values().map(|store| store.last).sum::<u64>() + 1;
-        let forgets = self.breaks("forgets an append");
-        let message = if self.breaks("stores no headers") {
+        let loses_first = self.has_defect("loses the first append");
+        let message = if self.has_defect("stores no headers") {
             message.with_headers(Headers::default())
         } else {
             message
         };
-        let silent = self.breaks("appends in silence");
+        let silent = self.has_defect("hides appends from subscribers");
         let wall = self.wall;
         if !silent {
-            let waiting = || Subject::new("_INBOX.shop.n1.ack.1").unwrap();
-            let shown = self.breaks("shows where it waits for the broker");
-            let shown = shown.then(|| message.clone().with_reply(waiting()));
-            self.deliver(shown.as_ref().unwrap_or(&message), 0);
+            let internal_reply = || Subject::new("_INBOX.shop.n1.ack.1").unwrap();
+            let leaks_reply = self.has_defect("leaks its internal reply subject");
+            let with_reply = leaks_reply.then(|| message.clone().with_reply(internal_reply()));
+            self.deliver(with_reply.as_ref().unwrap_or(&message), 0);
         }
         let Some(store) = self.streams.get_mut(&name) else {
             return appended(name, 0, false);
         };
-        let sequence = if over_all { total } else { store.last + 1 };
+        let sequence = if global_sequence { total } else { store.last + 1 };
         store.last = sequence;
-        let stored = Stored { sequence, time: wall, message };
-        if !(forgets && sequence == 1) {
+        let stored = StoredMessage { sequence, time: wall, message };
+        if !(loses_first && sequence == 1) {
             store.messages.insert(sequence, stored);
         }
-        self.remember(name, options, sequence);
-        self.changed();
+        self.record_id(name, options, sequence);
+        self.wake_all();
         appended(name, sequence, false)
     }
 }
 
-fn appended(stream: StreamName, sequence: u64, duplicate: bool) -> Appended {
-    Appended { stream, sequence: Some(sequence), duplicate }
+fn appended(stream: StreamName, sequence: u64, duplicate: bool) -> AppendAck {
+    AppendAck { stream, sequence: Some(sequence), duplicate }
 }

@@ -1,4 +1,4 @@
-//! A store that keeps the contract, or breaks it in one way.
+//! A reference key-value store, which can be configured with one defect.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -9,31 +9,31 @@ use bytes::Bytes;
 use futures_util::{StreamExt as _, stream};
 use mesh_core::port::Clock as _;
 use mesh_core::store::{
-    BucketName, Change, Changes, Entry, Expected, KeyValue, Removed, Revision, StoreError,
-    StoreErrorKind, StoreKey, Written,
+    BucketName, Change, Changes, Entry, KeyValue, Precondition, RemoveOutcome, Revision,
+    StoreError, StoreErrorKind, StoreKey, WriteOutcome,
 };
 use mesh_testkit::clock::ManualClock;
-use mesh_testkit::state::{StateBed, StateHarness, StateHook};
+use mesh_testkit::state::{StoreHarness, StoreHook, TestStore};
 use mesh_testkit::suite::StartError;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-const BACKLOG: usize = 128;
-const SMALL: usize = 5;
-const LARGEST: usize = 2000;
+const WATCH_CAPACITY: usize = 128;
+const SMALL_BUCKET_ENTRIES: usize = 5;
+const MAX_VALUE: usize = 2000;
 
-pub(super) struct Reference {
-    breach: &'static str,
+pub(super) struct ReferenceHarness {
+    defect: &'static str,
     hooks: bool,
 }
 
-impl Reference {
-    pub(super) fn honest() -> Self {
-        Self::breaking("")
+impl ReferenceHarness {
+    pub(super) fn conforming() -> Self {
+        Self::with_defect("")
     }
 
-    pub(super) fn breaking(breach: &'static str) -> Self {
-        Self { breach, hooks: true }
+    pub(super) fn with_defect(defect: &'static str) -> Self {
+        Self { defect, hooks: true }
     }
 
     pub(super) fn without_hooks(self) -> Self {
@@ -42,39 +42,39 @@ impl Reference {
 }
 
 #[async_trait]
-impl StateHarness for Reference {
-    async fn start(&self) -> Result<Arc<dyn StateBed>, StartError> {
+impl StoreHarness for ReferenceHarness {
+    async fn start(&self) -> Result<Arc<dyn TestStore>, StartError> {
         let clock = ManualClock::new();
-        Ok(Arc::new(Bed { breach: self.breach, clock, buckets: Mutex::default() }))
+        Ok(Arc::new(ReferenceStore { defect: self.defect, clock, buckets: Mutex::default() }))
     }
 
-    fn offers(&self, _: StateHook) -> bool {
+    fn supports(&self, _: StoreHook) -> bool {
         self.hooks
     }
 
-    fn lifetime(&self) -> Duration {
+    fn ttl(&self) -> Duration {
         Duration::from_secs(60)
     }
 
-    fn patience(&self) -> Duration {
+    fn operation_timeout(&self) -> Duration {
         Duration::from_secs(2)
     }
 }
 
-struct Bed {
-    breach: &'static str,
+struct ReferenceStore {
+    defect: &'static str,
     clock: ManualClock,
     buckets: Mutex<HashMap<BucketName, Arc<Bucket>>>,
 }
 
 #[derive(Debug)]
 struct Bucket {
-    breach: &'static str,
+    defect: &'static str,
     clock: ManualClock,
-    most: usize,
+    max_entries: usize,
     table: Mutex<Table>,
-    /// How many changes there were, or that it is away.
-    news: watch::Sender<(usize, bool)>,
+    /// The length of the change log, and whether the store is unavailable.
+    updates: watch::Sender<(usize, bool)>,
 }
 
 #[derive(Debug, Default)]
@@ -82,118 +82,119 @@ struct Table {
     entries: BTreeMap<StoreKey, (Entry, Duration)>,
     log: Vec<Change>,
     last: u64,
-    away: bool,
+    unavailable: bool,
 }
 
-/// Handles differ in what they have read.
+/// A bucket handle, with the read cache of a defective store.
 #[derive(Debug)]
 struct Handle(Arc<Bucket>, Mutex<HashMap<StoreKey, Option<Entry>>>);
 
-impl Bed {
-    fn handle(&self, name: &BucketName, most: usize) -> Arc<dyn KeyValue> {
-        let name = if self.breach == "has one bucket for all" {
+impl ReferenceStore {
+    fn handle(&self, name: &BucketName, max_entries: usize) -> Arc<dyn KeyValue> {
+        let name = if self.defect == "shares one bucket between all names" {
             "all".parse().unwrap()
         } else {
             name.clone()
         };
-        let (breach, clock) = (self.breach, self.clock.clone());
-        let made = || {
-            let (news, table) = (watch::Sender::new((0, false)), Mutex::default());
-            Arc::new(Bucket { breach, clock, most, table, news })
+        let (defect, clock) = (self.defect, self.clock.clone());
+        let create = || {
+            let (updates, table) = (watch::Sender::new((0, false)), Mutex::default());
+            Arc::new(Bucket { defect, clock, max_entries, table, updates })
         };
-        let bucket = Arc::clone(self.buckets.lock().entry(name).or_insert_with(made));
+        let bucket = Arc::clone(self.buckets.lock().entry(name).or_insert_with(create));
         Arc::new(Handle(bucket, Mutex::default()))
     }
 }
 
 #[async_trait]
-impl StateBed for Bed {
+impl TestStore for ReferenceStore {
     async fn open(&self, bucket: &BucketName) -> Result<Arc<dyn KeyValue>, StartError> {
         Ok(self.handle(bucket, usize::MAX))
     }
 
     async fn open_small(&self, bucket: &BucketName) -> Result<Arc<dyn KeyValue>, StartError> {
-        Ok(self.handle(bucket, SMALL))
+        Ok(self.handle(bucket, SMALL_BUCKET_ENTRIES))
     }
 
-    async fn pass(&self, span: Duration) {
-        self.clock.advance(span).await;
-        // Who waits in vain is to find the end of its patience.
+    async fn advance_time(&self, duration: Duration) {
+        self.clock.advance(duration).await;
+        // Also advance tokio's paused clock, so that a polling loop eventually times out.
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
 
-    fn backlog(&self) -> usize {
-        BACKLOG
+    fn watch_capacity(&self) -> usize {
+        WATCH_CAPACITY
     }
 
-    async fn take_away(&self) {
+    async fn make_unavailable(&self) {
         for bucket in self.buckets.lock().values() {
-            bucket.table.lock().away = bucket.breach != "stays when it is taken away";
-            if bucket.breach != "leaves watchers alone" {
-                bucket.news.send_modify(|news| news.1 = true);
+            bucket.table.lock().unavailable = bucket.defect != "ignores outages";
+            if bucket.defect != "does not end watches on an outage" {
+                bucket.updates.send_modify(|updates| updates.1 = true);
             }
         }
     }
 }
 
 impl Bucket {
-    fn does(&self, breach: &str) -> bool {
-        self.breach == breach
+    fn has_defect(&self, defect: &str) -> bool {
+        self.defect == defect
     }
 
     fn check(&self, table: &Table) -> Result<(), StoreError> {
-        let damaged = self.does("says that it is damaged");
+        let damaged = self.has_defect("reports an outage as corruption");
         let kind = if damaged { StoreErrorKind::Corrupt } else { StoreErrorKind::Unavailable };
-        if table.away { Err(StoreError::new(kind, "away")) } else { Ok(()) }
+        if table.unavailable { Err(StoreError::new(kind, "outage")) } else { Ok(()) }
     }
 
-    fn tell(&self, table: &mut Table, change: Change) {
+    fn record(&self, table: &mut Table, change: Change) {
         table.log.push(change);
-        self.news.send_modify(|news| news.0 = table.log.len());
+        self.updates.send_modify(|updates| updates.0 = table.log.len());
     }
 
     fn expire(&self, table: &mut Table) {
-        if self.does("reads what has expired") {
+        if self.has_defect("never expires entries") {
             return;
         }
         let now = self.clock.monotonic();
-        let over = table.entries.iter().filter(|(_, (_, end))| *end <= now);
-        for key in over.map(|(key, _)| key.clone()).collect::<Vec<_>>() {
-            if self.does("writes over nothing that has expired") && key.as_str() == "a" {
+        let expired = table.entries.iter().filter(|(_, (_, expires_at))| *expires_at <= now);
+        for key in expired.map(|(key, _)| key.clone()).collect::<Vec<_>>() {
+            if self.has_defect("cannot recreate an expired key") && key.as_str() == "a" {
                 continue;
             }
             table.entries.remove(&key);
-            if !self.does("does not tell of ends") {
-                self.tell(table, Change::Removed(key));
+            if !self.has_defect("does not report expiries") {
+                self.record(table, Change::Removed(key));
             }
         }
     }
 
-    fn fits(&self, found: Option<&Entry>, expected: Expected) -> bool {
+    fn meets_expectation(&self, found: Option<&Entry>, expected: Precondition) -> bool {
         match expected {
-            Expected::Any => true,
-            Expected::Absent => found.is_none() || self.does("takes what is there for absent"),
-            Expected::Revision(wanted) => found
-                .is_some_and(|found| found.revision == wanted || self.does("takes any revision")),
+            Precondition::Any => true,
+            Precondition::Absent => found.is_none() || self.has_defect("overwrites on create"),
+            Precondition::Revision(revision) => found.is_some_and(|found| {
+                found.revision == revision || self.has_defect("ignores the expected revision")
+            }),
         }
     }
 
-    fn next(&self, at: &mut usize) -> Option<Result<Change, StoreError>> {
+    fn next_change(&self, cursor: &mut usize) -> Option<Result<Change, StoreError>> {
         let mut table = self.table.lock();
         self.expire(&mut table);
         if let Err(error) = self.check(&table) {
-            return (!self.does("leaves watchers alone")).then_some(Err(error));
+            return (!self.has_defect("does not end watches on an outage")).then_some(Err(error));
         }
-        if table.log.len() - *at > BACKLOG {
-            if !self.does("skips what a slow reader has missed") {
-                return Some(Err(StoreError::new(StoreErrorKind::Unavailable, "left behind")));
+        if table.log.len() - *cursor > WATCH_CAPACITY {
+            if !self.has_defect("skips changes for a slow watcher") {
+                return Some(Err(StoreError::new(StoreErrorKind::Unavailable, "watcher lagged")));
             }
-            *at = table.log.len() - 1;
+            *cursor = table.log.len() - 1;
         }
-        *at += if self.does("tells every second change") { 2 } else { 1 };
-        let change = table.log.get(*at - 1).cloned();
+        *cursor += if self.has_defect("skips every second change") { 2 } else { 1 };
+        let change = table.log.get(*cursor - 1).cloned();
         if change.is_none() {
-            *at = (*at).min(table.log.len() + 1) - 1;
+            *cursor = (*cursor).min(table.log.len() + 1) - 1;
         }
         change.map(Ok)
     }
@@ -207,10 +208,10 @@ impl KeyValue for Handle {
         bucket.check(&table)?;
         bucket.expire(&mut table);
         let mut entry = table.entries.get(key).map(|(entry, _)| entry.clone());
-        if let Some(entry) = entry.as_mut().filter(|_| bucket.does("cuts values")) {
+        if let Some(entry) = entry.as_mut().filter(|_| bucket.has_defect("truncates values")) {
             entry.value.truncate(100);
         }
-        if bucket.does("reads what it has read before") {
+        if bucket.has_defect("caches reads") {
             return Ok(self.1.lock().entry(key.clone()).or_insert(entry).clone());
         }
         Ok(entry)
@@ -220,81 +221,87 @@ impl KeyValue for Handle {
         &self,
         key: &StoreKey,
         value: Bytes,
-        lifetime: Duration,
-        expected: Expected,
-    ) -> Result<Written, StoreError> {
+        ttl: Duration,
+        expected: Precondition,
+    ) -> Result<WriteOutcome, StoreError> {
         tokio::task::yield_now().await;
         let bucket = &self.0;
-        let most = LARGEST - usize::from(bucket.does("takes one byte less"));
-        if value.len() > most && !bucket.does("takes any length") {
+        let max_length =
+            MAX_VALUE - usize::from(bucket.has_defect("rejects a value at the size limit"));
+        if value.len() > max_length && !bucket.has_defect("ignores the size limit") {
             return Err(StoreError::new(StoreErrorKind::TooLarge, ""));
         }
-        if bucket.does("looks before it locks") {
+        if bucket.has_defect("checks the revision outside the lock") {
             let found = bucket.table.lock().entries.get(key).map(|(entry, _)| entry.clone());
             std::thread::sleep(Duration::from_millis(1));
-            if !bucket.fits(found.as_ref(), expected) {
-                return Ok(Written::Conflict);
+            if !bucket.meets_expectation(found.as_ref(), expected) {
+                return Ok(WriteOutcome::Conflict);
             }
         }
         let mut table = bucket.table.lock();
         bucket.check(&table)?;
         bucket.expire(&mut table);
         let found = table.entries.get(key).cloned();
-        let stands = found.as_ref().map(|(entry, _)| entry);
-        if !bucket.does("looks before it locks") && !bucket.fits(stands, expected) {
-            return Ok(Written::Conflict);
+        let current = found.as_ref().map(|(entry, _)| entry);
+        if !bucket.has_defect("checks the revision outside the lock")
+            && !bucket.meets_expectation(current, expected)
+        {
+            return Ok(WriteOutcome::Conflict);
         }
-        let full = table.entries.len() >= bucket.most;
-        if full && (found.is_none() || bucket.does("replaces nothing when it is full")) {
-            if bucket.does("pushes out the oldest") {
+        let full = table.entries.len() >= bucket.max_entries;
+        if full && (found.is_none() || bucket.has_defect("rejects updates when full")) {
+            if bucket.has_defect("evicts entries when full") {
                 table.entries.pop_first();
-            } else if !bucket.does("has no end of room") {
+            } else if !bucket.has_defect("ignores the bucket limit") {
                 return Err(StoreError::new(StoreErrorKind::Full, ""));
             }
         }
-        let anew = found.is_none() && bucket.does("begins its numbers anew");
-        table.last = if anew { 1 } else { table.last + 1 };
+        let resets_revision = found.is_none() && bucket.has_defect("resets revisions");
+        table.last = if resets_revision { 1 } else { table.last + 1 };
         let revision = Revision(table.last);
-        let mut end = bucket.clock.monotonic() + lifetime;
-        if let Some((_, first)) = found.as_ref().filter(|_| bucket.does("keeps the first end")) {
-            end = *first;
+        let mut expires_at = bucket.clock.monotonic() + ttl;
+        if let Some((_, first)) =
+            found.as_ref().filter(|_| bucket.has_defect("does not renew the TTL"))
+        {
+            expires_at = *first;
         }
         let entry = Entry { value, revision };
-        if found.is_none() || !bucket.does("replaces nothing") {
-            table.entries.insert(key.clone(), (entry.clone(), end));
+        if found.is_none() || !bucket.has_defect("ignores updates") {
+            table.entries.insert(key.clone(), (entry.clone(), expires_at));
         }
-        bucket.tell(&mut table, Change::Written(key.clone(), entry));
-        Ok(Written::Done(revision))
+        bucket.record(&mut table, Change::Written(key.clone(), entry));
+        Ok(WriteOutcome::Done(revision))
     }
 
     async fn remove(
         &self,
         key: &StoreKey,
         revision: Option<Revision>,
-    ) -> Result<Removed, StoreError> {
+    ) -> Result<RemoveOutcome, StoreError> {
         tokio::task::yield_now().await;
         let bucket = &self.0;
         let mut table = bucket.table.lock();
         bucket.check(&table)?;
         bucket.expire(&mut table);
         let Some((entry, _)) = table.entries.get(key) else {
-            let missed = bucket.does("misses what it removes") && revision.is_some();
-            return Ok(if missed { Removed::Conflict } else { Removed::Done });
+            let missed =
+                bucket.has_defect("reports a conflict for a missing key") && revision.is_some();
+            return Ok(if missed { RemoveOutcome::Conflict } else { RemoveOutcome::Done });
         };
-        let other = revision.is_some_and(|revision| revision != entry.revision);
-        if other && !bucket.does("takes any revision") {
-            return Ok(Removed::Conflict);
+        let mismatch = revision.is_some_and(|revision| revision != entry.revision);
+        if mismatch && !bucket.has_defect("ignores the expected revision") {
+            return Ok(RemoveOutcome::Conflict);
         }
-        if !bucket.does("reads what was removed") {
+        if !bucket.has_defect("keeps removed entries") {
             table.entries.remove(key);
         }
-        bucket.tell(&mut table, Change::Removed(key.clone()));
-        Ok(Removed::Done)
+        bucket.record(&mut table, Change::Removed(key.clone()));
+        Ok(RemoveOutcome::Done)
     }
 
     async fn watch(&self) -> Result<Changes, StoreError> {
         let bucket = Arc::clone(&self.0);
-        let (mut present, at) = {
+        let (mut initial, cursor) = {
             let mut table = bucket.table.lock();
             bucket.check(&table)?;
             bucket.expire(&mut table);
@@ -302,42 +309,44 @@ impl KeyValue for Handle {
             let all = all.map(|(key, (entry, _))| Change::Written(key.clone(), entry.clone()));
             (all.collect::<Vec<_>>(), table.log.len())
         };
-        if bucket.does("does not tell what stands there") {
-            present.clear();
+        if bucket.has_defect("omits the initial entries") {
+            initial.clear();
         }
-        if !bucket.does("never says caught") {
-            present.push(Change::Caught);
+        if !bucket.has_defect("never marks the end of the initial entries") {
+            initial.push(Change::CaughtUp);
         }
-        // Others write meanwhile.
+        // Let concurrent writers run between the snapshot and the subscription.
         for _ in 0..50 {
             tokio::task::yield_now().await;
         }
-        let late = bucket.does("looks before it listens");
-        let at = if late { bucket.table.lock().log.len() } else { at };
-        let news = bucket.news.subscribe();
-        let state = Some((bucket, news, at));
+        let late = bucket.has_defect("misses changes after the snapshot");
+        let cursor = if late { bucket.table.lock().log.len() } else { cursor };
+        let updates = bucket.updates.subscribe();
+        let state = Some((bucket, updates, cursor));
         let changes = stream::unfold(state, |state| async {
-            let (bucket, mut news, mut at) = state?;
+            let (bucket, mut updates, mut cursor) = state?;
             loop {
-                news.borrow_and_update();
-                match bucket.next(&mut at) {
-                    Some(Ok(change)) => return Some((Ok(change), Some((bucket, news, at)))),
+                updates.borrow_and_update();
+                match bucket.next_change(&mut cursor) {
+                    Some(Ok(change)) => return Some((Ok(change), Some((bucket, updates, cursor)))),
                     Some(Err(error)) => return Some((Err(error), None)),
                     None => {}
                 }
                 let now = bucket.clock.monotonic();
-                let ends = |table: &Table| table.entries.values().map(|(_, end)| *end).min();
-                let rest = ends(&bucket.table.lock()).map(|end| end.saturating_sub(now));
+                let next_expiry =
+                    |table: &Table| table.entries.values().map(|(_, expires_at)| *expires_at).min();
+                let remaining = next_expiry(&bucket.table.lock())
+                    .map(|expires_at| expires_at.saturating_sub(now));
                 tokio::select! {
-                    changed = news.changed() => changed.ok()?,
-                    () = bucket.clock.sleep(rest.unwrap_or(Duration::MAX)), if rest.is_some() => {}
+                    changed = updates.changed() => changed.ok()?,
+                    () = bucket.clock.sleep(remaining.unwrap_or(Duration::MAX)), if remaining.is_some() => {}
                 }
             }
         });
-        Ok(Box::pin(stream::iter(present).map(Ok).chain(changes)))
+        Ok(Box::pin(stream::iter(initial).map(Ok).chain(changes)))
     }
 
-    fn max_value(&self) -> usize {
-        LARGEST
+    fn max_value_bytes(&self) -> usize {
+        MAX_VALUE
     }
 }

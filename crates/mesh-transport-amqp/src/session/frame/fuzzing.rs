@@ -15,7 +15,7 @@ use super::{
     BASIC_DELIVER, BODY, CONNECTION_CLOSE, FrameFilter, HEADER, HEARTBEAT, MAX_DEPTH, METHOD,
     PREFIX_LEN, PROPERTIES_OFFSET, Parser, Returns, close_reason, sanitize,
 };
-use crate::convert::{headers_in, headers_out, message_in};
+use crate::convert::{decode_headers, decode_message, encode_headers};
 
 /// Checks that lapin parses every sanitized content header and that valid ones are unchanged.
 pub fn content_header(payload: &[u8]) {
@@ -43,15 +43,15 @@ pub fn content_header(payload: &[u8]) {
 /// Checks that no header blocks a message, reserved ones are removed and the rest round-trip.
 fn conversion(properties: &BasicProperties) {
     let subject = Subject::new("a").expect("a valid subject");
-    let convert = |with_reply| message_in(subject.clone(), properties, Vec::new(), with_reply);
+    let convert = |with_reply| decode_message(subject.clone(), properties, Vec::new(), with_reply);
     let reply = properties.reply_to().as_ref().map(|reply| Subject::new(reply.as_str()));
     assert_eq!(convert(true).map(|message| message.reply().cloned()), reply.transpose().ok());
     let message = convert(false).expect("headers never invalidate a message");
     let headers = message.headers();
     assert!(!headers.iter().any(|(name, _)| is_reserved(name)), "{headers:?}");
     // The ports reject repeated header names.
-    if headers.repeated().is_none() {
-        let again = headers_in(&headers_out(headers));
+    if headers.first_duplicate().is_none() {
+        let again = decode_headers(&encode_headers(headers));
         assert_eq!(again.len(), headers.len());
         assert!(headers.iter().all(|(name, value)| again.value(name) == Some(value)), "{again:?}");
     }

@@ -8,7 +8,7 @@ use super::*;
 /// Starts a server with the `EVENTS` stream and one consumer.
 async fn start_with_events() -> (NatsServer, Admin<Recorder>, Raw) {
     let (server, admin, raw) = start().await;
-    admin.assert(&only(StreamName::Events), DriftMode::Mend).await.unwrap();
+    admin.assert(&only(StreamName::Events), DriftMode::Reconcile).await.unwrap();
     (server, admin, raw)
 }
 
@@ -65,14 +65,15 @@ async fn reports_and_fixes_each_stream_setting() {
         (json!({ "consumer_limits": { "max_ack_pending": 5000 } }), vec!["consumer_limits"]),
     ] {
         raw.update_stream("EVENTS", &changes).await;
-        let expected_drift =
-            |mended| expected.iter().map(|field| ("EVENTS", *field, mended)).collect::<Vec<_>>();
+        let expected_drift = |reconciled| {
+            expected.iter().map(|field| ("EVENTS", *field, reconciled)).collect::<Vec<_>>()
+        };
         for _ in 0..2 {
             let drift = admin.assert(&topology, DriftMode::Report).await.unwrap();
             assert_eq!(fields(&drift), expected_drift(false), "{changes}");
             assert!(drift.iter().all(|drift| drift.expected != drift.found), "{drift:?}");
         }
-        let drift = admin.assert(&topology, DriftMode::Mend).await.unwrap();
+        let drift = admin.assert(&topology, DriftMode::Reconcile).await.unwrap();
         assert_eq!(fields(&drift), expected_drift(true), "{changes}");
         assert_eq!(admin.assert(&topology, DriftMode::Report).await.unwrap(), [], "{changes}");
         assert_eq!(raw.stream("EVENTS").await["config"], original, "{changes}");
@@ -124,7 +125,7 @@ async fn reports_immutable_stream_settings_and_fixes_the_rest() {
             before = json!([3, 3]);
         }
         eventually(async || stored(&raw).await, &before).await;
-        let drift = admin.assert(&topology, DriftMode::Mend).await.unwrap();
+        let drift = admin.assert(&topology, DriftMode::Reconcile).await.unwrap();
         let drift = fields(&drift);
         for field in &expected {
             assert!(drift.contains(&("EVENTS", field, false)), "{changes}: {drift:?}");
@@ -144,11 +145,11 @@ async fn reports_immutable_stream_settings_and_fixes_the_rest() {
 async fn deny_purge_cannot_be_reverted() {
     let (_server, admin, raw) = start().await;
     let topology = only(StreamName::Nodes);
-    admin.assert(&topology, DriftMode::Mend).await.unwrap();
+    admin.assert(&topology, DriftMode::Reconcile).await.unwrap();
     raw.append_all("mesh.node.n1.declare", &["1"]).await;
     let changes = json!({ "deny_purge": true, "allow_rollup_hdrs": false, "max_bytes": 1_000_000 });
     raw.update_stream("NODES", &changes).await;
-    let drift = admin.assert(&topology, DriftMode::Mend).await.unwrap();
+    let drift = admin.assert(&topology, DriftMode::Reconcile).await.unwrap();
     let expected = [
         ("NODES", "max_bytes", true),
         ("NODES", "deny_purge", false),
@@ -163,13 +164,13 @@ async fn deny_purge_cannot_be_reverted() {
 async fn hardening_nodes_keeps_the_newest_declarations() {
     let (_server, admin, raw) = start().await;
     let topology = only(StreamName::Nodes);
-    let soft =
+    let permissive =
         json!({ "name": "NODES", "subjects": ["mesh.node.*.declare"], "max_msgs_per_subject": 5 });
-    raw.api("STREAM.CREATE.NODES", soft).await;
+    raw.api("STREAM.CREATE.NODES", permissive).await;
     raw.append_all("mesh.node.n1.declare", &["1", "2"]).await;
     raw.append_all("mesh.node.n2.declare", &["1"]).await;
-    let drift = admin.assert(&topology, DriftMode::Mend).await.unwrap();
-    assert!(drift.iter().all(|drift| drift.mended), "{drift:?}");
+    let drift = admin.assert(&topology, DriftMode::Reconcile).await.unwrap();
+    assert!(drift.iter().all(|drift| drift.reconciled), "{drift:?}");
     assert_eq!(admin.assert(&topology, DriftMode::Report).await.unwrap(), []);
     assert_eq!(raw.stream("NODES").await["state"]["messages"], 2);
     assert!(raw.append("mesh.node.n1.declare", &[], "3").await.is_err());
@@ -189,13 +190,13 @@ async fn subject_limit_is_lowered_only_without_data_loss() {
     });
     raw.append_all("mesh.events.shop.sold", &["1", "2", "3"]).await;
     raw.append_all("mesh.events.shop.closed", &["1"]).await;
-    let drift = admin.assert(&low, DriftMode::Mend).await.unwrap();
+    let drift = admin.assert(&low, DriftMode::Reconcile).await.unwrap();
     let expected_drift =
         [("EVENTS", "max_bytes", true), ("EVENTS", "max_messages_per_subject", false)];
     assert_eq!(fields(&drift), expected_drift);
     assert_eq!(raw.stream("EVENTS").await["state"]["messages"], 4);
     raw.api("STREAM.MSG.DELETE.EVENTS", json!({ "seq": 1 })).await;
-    let drift = admin.assert(&low, DriftMode::Mend).await.unwrap();
+    let drift = admin.assert(&low, DriftMode::Reconcile).await.unwrap();
     assert_eq!(fields(&drift), [("EVENTS", "max_messages_per_subject", true)]);
     assert_eq!(raw.stream("EVENTS").await["state"]["messages"], 3);
 }
@@ -208,7 +209,7 @@ async fn lowering_max_bytes_deletes_nothing() {
         .await;
     raw.append_all("mesh.events.shop.sold", &["1", "2", "3"]).await;
     let tiny = events_with(|events| events.max_bytes = 100);
-    let drift = admin.assert(&tiny, DriftMode::Mend).await.unwrap();
+    let drift = admin.assert(&tiny, DriftMode::Reconcile).await.unwrap();
     let expected_drift = ["discard", "max_bytes", "discard_new_per_subject"];
     assert_eq!(fields(&drift), expected_drift.map(|field| ("EVENTS", field, true)));
     assert_eq!(raw.stream("EVENTS").await["state"]["messages"], 3);
@@ -219,12 +220,12 @@ async fn lowering_max_bytes_deletes_nothing() {
 #[ignore = "requires a broker"]
 async fn unknown_settings_keep_their_values() {
     let (_server, admin, raw) = start_with_events().await;
-    let own = json!({
+    let custom = json!({
         "description": "ours", "metadata": { "owner": "ops" }, "compression": "s2",
         "deny_delete": true, "max_bytes": 1_000_000,
     });
-    raw.update_stream("EVENTS", &own).await;
-    let drift = admin.assert(&only(StreamName::Events), DriftMode::Mend).await.unwrap();
+    raw.update_stream("EVENTS", &custom).await;
+    let drift = admin.assert(&only(StreamName::Events), DriftMode::Reconcile).await.unwrap();
     assert_eq!(fields(&drift), [("EVENTS", "max_bytes", true)]);
     let config = raw.stream("EVENTS").await["config"].clone();
     assert_eq!(config["description"], "ours");
@@ -234,7 +235,7 @@ async fn unknown_settings_keep_their_values() {
     let rules =
         json!({ "description": "mine", "metadata": { "owner": "ops" }, "ack_wait": 1_000_000 });
     raw.update_consumer("EVENTS", "n1_mail", &rules).await;
-    let drift = admin.assert(&only(StreamName::Events), DriftMode::Mend).await.unwrap();
+    let drift = admin.assert(&only(StreamName::Events), DriftMode::Reconcile).await.unwrap();
     assert_eq!(fields(&drift), [("EVENTS/n1_mail", "ack_wait", true)]);
     let config = raw.consumer("EVENTS", "n1_mail").await["config"].clone();
     assert_eq!(
@@ -252,7 +253,7 @@ async fn new_stream_takes_a_subject_released_by_another() {
     raw.api("STREAM.CREATE.EVENTS", wide).await;
     let both = only(StreamName::Events);
     let dead = topology().stream(StreamName::EventsDead).unwrap().clone();
-    let drift = admin.assert(&both.with_stream(dead), DriftMode::Mend).await.unwrap();
+    let drift = admin.assert(&both.with_stream(dead), DriftMode::Reconcile).await.unwrap();
     assert!(fields(&drift).contains(&("EVENTS", "subjects", true)), "{drift:?}");
     raw.append_all("mesh.events.dead", &["1"]).await;
     assert_eq!(raw.stream("EVENTS_DEAD").await["state"]["messages"], 1);
@@ -270,7 +271,7 @@ async fn stream_with_discard_old_is_not_shrunk() {
     raw.api("STREAM.CREATE.EVENTS", scheduled).await;
     raw.append_all("mesh.events.shop.sold", &["1", "2", "3"]).await;
     let tiny = events_with(|events| events.max_bytes = 100);
-    let drift = admin.assert(&tiny, DriftMode::Mend).await.unwrap();
+    let drift = admin.assert(&tiny, DriftMode::Reconcile).await.unwrap();
     for field in ["discard", "max_bytes", "allow_msg_schedules"] {
         assert!(fields(&drift).contains(&("EVENTS", field, false)), "{drift:?}");
     }
@@ -287,7 +288,7 @@ const RESOURCE: &str = "EVENTS/n1_mail";
 /// Starts a server whose consumer has acknowledged the first of three messages.
 async fn start_with_one_acked() -> (NatsServer, Admin<Recorder>, Raw) {
     let (server, admin, raw) = start().await;
-    admin.assert(&only(StreamName::Events), DriftMode::Mend).await.unwrap();
+    admin.assert(&only(StreamName::Events), DriftMode::Reconcile).await.unwrap();
     raw.append_all("mesh.events.shop.sold", &["1"]).await;
     ack_next(&raw).await;
     raw.append_all("mesh.events.shop.sold", &["2", "3"]).await;
@@ -345,14 +346,15 @@ async fn reports_and_fixes_each_consumer_setting() {
         (json!({ "deliver_group": null }), vec!["shared"]),
     ] {
         raw.update_consumer(STREAM, MAIL, &changes).await;
-        let expected_drift =
-            |mended| expected.iter().map(|field| (RESOURCE, *field, mended)).collect::<Vec<_>>();
+        let expected_drift = |reconciled| {
+            expected.iter().map(|field| (RESOURCE, *field, reconciled)).collect::<Vec<_>>()
+        };
         for _ in 0..2 {
             let drift = admin.assert(&topology, DriftMode::Report).await.unwrap();
             assert_eq!(fields(&drift), expected_drift(false), "{changes}");
             assert!(drift.iter().all(|drift| drift.expected != drift.found), "{drift:?}");
         }
-        let drift = admin.assert(&topology, DriftMode::Mend).await.unwrap();
+        let drift = admin.assert(&topology, DriftMode::Reconcile).await.unwrap();
         assert_eq!(fields(&drift), expected_drift(true), "{changes}");
         assert_eq!(admin.assert(&topology, DriftMode::Report).await.unwrap(), [], "{changes}");
         assert_eq!(raw.consumer(STREAM, MAIL).await["config"], original, "{changes}");
@@ -402,13 +404,13 @@ async fn reports_immutable_consumer_settings_and_fixes_the_rest() {
         let created = raw.consumer(STREAM, MAIL).await["config"].clone();
         let ack_wait = json!({ "ack_wait": 1_000_000_000 });
         raw.update_consumer(STREAM, MAIL, &ack_wait).await;
-        let drift = admin.assert(&topology, DriftMode::Mend).await.unwrap();
+        let drift = admin.assert(&topology, DriftMode::Reconcile).await.unwrap();
         let drift = fields(&drift);
         for field in &expected {
             assert!(drift.contains(&(RESOURCE, field, false)), "{changes}: {drift:?}");
         }
         assert!(drift.contains(&(RESOURCE, "ack_wait", true)), "{changes}: {drift:?}");
-        let remaining = admin.assert(&topology, DriftMode::Mend).await.unwrap();
+        let remaining = admin.assert(&topology, DriftMode::Reconcile).await.unwrap();
         let expected_drift: Vec<_> =
             expected.iter().map(|field| (RESOURCE, *field, false)).collect();
         assert_eq!(fields(&remaining), expected_drift, "{changes}");
@@ -423,18 +425,18 @@ async fn reports_immutable_consumer_settings_and_fixes_the_rest() {
 #[ignore = "requires a broker"]
 async fn redundant_filters_are_removed() {
     let (_server, admin, raw) = start_with_one_acked().await;
-    let of = consumer(StreamName::Events, MAIL);
+    let reference = consumer(StreamName::Events, MAIL);
     let topology = only(StreamName::Events);
-    let mut mail = topology.consumer(&of).unwrap().clone();
+    let mut mail = topology.consumer(&reference).unwrap().clone();
     let filter = |text| Filter::new(text).unwrap();
     mail.filters =
         ["mesh.events.crm.>", "mesh.events.shop.sold", "mesh.events.shop.*"].map(filter).into();
     let topology = topology.with_consumer(mail);
-    let drift = admin.assert(&topology, DriftMode::Mend).await.unwrap();
+    let drift = admin.assert(&topology, DriftMode::Reconcile).await.unwrap();
     assert_eq!(fields(&drift), [(RESOURCE, "filters", true)]);
     let filters = raw.consumer(STREAM, MAIL).await["config"]["filter_subjects"].clone();
     assert_eq!(filters, json!(["mesh.events.crm.>", "mesh.events.shop.*"]));
-    assert_eq!(admin.assert(&topology, DriftMode::Mend).await.unwrap(), []);
+    assert_eq!(admin.assert(&topology, DriftMode::Reconcile).await.unwrap(), []);
 }
 
 /// Acknowledges the next delivery and returns its payload.
@@ -456,12 +458,12 @@ async fn restored_deliver_group_receives_messages() {
         let (_server, admin, raw) = start().await;
         let topology = only(StreamName::Events);
         let mail = consumer(StreamName::Events, "n1_mail");
-        admin.assert(&topology, DriftMode::Mend).await.unwrap();
+        admin.assert(&topology, DriftMode::Reconcile).await.unwrap();
         raw.append_all("mesh.events.shop.sold", &["1"]).await;
         raw.recreate_consumer("EVENTS", "n1_mail", &changes).await;
         raw.append_all("mesh.events.shop.sold", &["2"]).await;
-        let drift = admin.assert(&topology, DriftMode::Mend).await.unwrap();
-        assert!(drift.iter().all(|drift| drift.mended), "{drift:?}");
+        let drift = admin.assert(&topology, DriftMode::Reconcile).await.unwrap();
+        assert!(drift.iter().all(|drift| drift.reconciled), "{drift:?}");
 
         let subject = "mesh.deliver.EVENTS.n1_mail";
         let mut group = raw.0.queue_subscribe(subject, "n1_mail".into()).await.unwrap();
@@ -483,10 +485,10 @@ async fn restored_deliver_group_receives_messages() {
 async fn consumer_delivers_after_its_group_is_removed() {
     let (_server, admin, raw) = start().await;
     let topology = only(StreamName::Nodes);
-    admin.assert(&topology, DriftMode::Mend).await.unwrap();
+    admin.assert(&topology, DriftMode::Reconcile).await.unwrap();
     raw.recreate_consumer("NODES", "n1", &json!({ "deliver_group": "another" })).await;
     raw.append_all("mesh.node.n1.declare", &["1"]).await;
-    let drift = admin.assert(&topology, DriftMode::Mend).await.unwrap();
+    let drift = admin.assert(&topology, DriftMode::Reconcile).await.unwrap();
     assert_eq!(fields(&drift), [("NODES/n1", "shared", true)]);
     let mut reader = raw.0.subscribe("mesh.deliver.NODES.n1").await.unwrap();
     assert_eq!(receive(&raw, &mut reader).await, "1");
@@ -497,14 +499,14 @@ async fn consumer_delivers_after_its_group_is_removed() {
 async fn deliver_group_is_kept_while_subscribed() {
     let (_server, admin, raw) = start().await;
     let topology = only(StreamName::Events);
-    admin.assert(&topology, DriftMode::Mend).await.unwrap();
+    admin.assert(&topology, DriftMode::Reconcile).await.unwrap();
     raw.recreate_consumer("EVENTS", "n1_mail", &json!({ "deliver_group": "another" })).await;
     let subject = "mesh.deliver.EVENTS.n1_mail";
     let mut reader = raw.0.queue_subscribe(subject, "another".into()).await.unwrap();
     raw.append_all("mesh.events.shop.sold", &["1"]).await;
     assert_eq!(receive(&raw, &mut reader).await, "1");
     raw.update_consumer("EVENTS", "n1_mail", &json!({ "max_deliver": 9 })).await;
-    let drift = admin.assert(&topology, DriftMode::Mend).await.unwrap();
+    let drift = admin.assert(&topology, DriftMode::Reconcile).await.unwrap();
     let expected_drift =
         [("EVENTS/n1_mail", "shared", false), ("EVENTS/n1_mail", "max_deliver", true)];
     assert_eq!(fields(&drift), expected_drift);
@@ -513,7 +515,7 @@ async fn deliver_group_is_kept_while_subscribed() {
     // Without a subscriber, the group can be patched.
     reader.unsubscribe().await.unwrap();
     raw.0.flush().await.unwrap();
-    let drift = admin.assert(&topology, DriftMode::Mend).await.unwrap();
+    let drift = admin.assert(&topology, DriftMode::Reconcile).await.unwrap();
     assert_eq!(fields(&drift), [("EVENTS/n1_mail", "shared", true)]);
 }
 
@@ -527,18 +529,18 @@ async fn fixes_only_the_selected_drift() {
     raw.update_stream("EVENTS", &changes).await;
     raw.update_consumer("EVENTS", "n1_mail", &json!({ "max_deliver": 9, "ack_wait": 1_000_000 }))
         .await;
-    let mut chosen = admin.assert(&topology, DriftMode::Report).await.unwrap();
-    chosen.retain(|drift| ["max_age", "ack_wait"].contains(&drift.field));
-    let expected_drift = |mended| {
+    let mut selected = admin.assert(&topology, DriftMode::Report).await.unwrap();
+    selected.retain(|drift| ["max_age", "ack_wait"].contains(&drift.field));
+    let expected_drift = |reconciled| {
         [
             ("EVENTS", "subjects", false),
-            ("EVENTS", "max_age", mended),
-            ("EVENTS/n1_mail", "ack_wait", mended),
+            ("EVENTS", "max_age", reconciled),
+            ("EVENTS/n1_mail", "ack_wait", reconciled),
             ("EVENTS/n1_mail", "max_deliver", false),
         ]
     };
-    assert_eq!(fields(&admin.mend(&topology, &[]).await.unwrap()), expected_drift(false));
-    assert_eq!(fields(&admin.mend(&topology, &chosen).await.unwrap()), expected_drift(true));
+    assert_eq!(fields(&admin.reconcile(&topology, &[]).await.unwrap()), expected_drift(false));
+    assert_eq!(fields(&admin.reconcile(&topology, &selected).await.unwrap()), expected_drift(true));
     let remaining = admin.assert(&topology, DriftMode::Report).await.unwrap();
     let remaining = fields(&remaining);
     assert_eq!(remaining, [expected_drift(false)[0], expected_drift(false)[3]]);
@@ -549,16 +551,13 @@ async fn fixes_only_the_selected_drift() {
 async fn fixing_selected_drift_creates_nothing() {
     let (_server, admin, raw) = start().await;
     let topology = only(StreamName::Events);
-    let consumerless = Topology::new();
-    assert_eq!(
-        admin.mend(&consumerless.without_stream(StreamName::Events), &[]).await.unwrap(),
-        []
-    );
+    let empty = Topology::new();
+    assert_eq!(admin.reconcile(&empty.without_stream(StreamName::Events), &[]).await.unwrap(), []);
     assert_eq!(raw.api("STREAM.NAMES", Value::Null).await["total"], 0);
     let events = topology.stream(StreamName::Events).unwrap().clone();
     let none = StreamName::ALL.into_iter().fold(Topology::new(), Topology::without_stream);
     admin.assert(&none.with_stream(events), DriftMode::Report).await.unwrap();
-    assert_eq!(admin.mend(&topology, &[]).await.unwrap(), []);
+    assert_eq!(admin.reconcile(&topology, &[]).await.unwrap(), []);
     assert_eq!(raw.api("CONSUMER.NAMES.EVENTS", Value::Null).await["total"], 0);
 }
 
@@ -571,10 +570,10 @@ async fn ephemeral_consumer_keeps_its_inactive_threshold() {
     let hour = 3_600_000_000_000_u64;
     let ephemeral = json!({ "durable_name": null, "inactive_threshold": hour });
     raw.recreate_consumer("EVENTS", "n1_mail", &ephemeral).await;
-    let mut chosen = admin.assert(&topology, DriftMode::Report).await.unwrap();
-    chosen.retain(|drift| drift.field == "inactive_threshold");
-    assert_eq!(chosen.len(), 1);
-    let drift = admin.mend(&topology, &chosen).await.unwrap();
-    assert!(drift.iter().all(|drift| !drift.mended), "{drift:?}");
+    let mut selected = admin.assert(&topology, DriftMode::Report).await.unwrap();
+    selected.retain(|drift| drift.field == "inactive_threshold");
+    assert_eq!(selected.len(), 1);
+    let drift = admin.reconcile(&topology, &selected).await.unwrap();
+    assert!(drift.iter().all(|drift| !drift.reconciled), "{drift:?}");
     assert_eq!(raw.consumer("EVENTS", "n1_mail").await["config"]["inactive_threshold"], hour);
 }

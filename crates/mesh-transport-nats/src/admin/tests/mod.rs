@@ -55,12 +55,12 @@ fn consumer(stream: StreamName, name: &str) -> ConsumerRef {
 
 /// Returns the resource, the field and whether it was fixed.
 fn fields(drift: &[Drift]) -> Vec<(&str, &str, bool)> {
-    drift.iter().map(|drift| (drift.object.as_str(), drift.field, drift.mended)).collect()
+    drift.iter().map(|drift| (drift.object.as_str(), drift.field, drift.reconciled)).collect()
 }
 
 /// Returns the state of a consumer with a backlog and no subscriber.
 fn pending(pending: u64) -> ConsumerState {
-    ConsumerState { pending, in_flight: Some(0), redelivered: Some(0), is_read: Some(false) }
+    ConsumerState { pending, in_flight: Some(0), redelivered: Some(0), has_subscriber: Some(false) }
 }
 
 async fn start() -> (NatsServer, Admin<Recorder>, Raw) {
@@ -98,7 +98,7 @@ impl Requester for Recorder {
         let request = Request::new().payload(payload.into()).timeout(Some(timeout));
         let response = self.client.send_request(subject.to_owned(), request).await;
         let timed_out =
-            |error| TransportError::new(ErrorKind::TimedOut, operation).caused_by(error);
+            |error| TransportError::new(ErrorKind::TimedOut, operation).with_source(error);
         response.map(|message| message.payload).map_err(timed_out)
     }
 }

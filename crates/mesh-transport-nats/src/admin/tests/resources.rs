@@ -1,6 +1,6 @@
 //! Creating, listing and reading resources on a real server.
 
-use mesh_core::port::{Held, Position, StreamState};
+use mesh_core::port::{Position, Resource, StreamState};
 use mesh_core::time::Timestamp;
 use mesh_core::topology::Retention;
 use mesh_tests::servers::nats::Cluster;
@@ -26,7 +26,7 @@ async fn creates_everything_and_then_only_reads() {
     }
 
     let before = raw.stream("EVENTS").await["config"].clone();
-    for mode in [DriftMode::Report, DriftMode::Mend] {
+    for mode in [DriftMode::Report, DriftMode::Reconcile] {
         admin.api.requester.requests.lock().clear();
         assert_eq!(admin.assert(&topology(), mode).await.unwrap(), []);
         let requests = admin.api.requester.requests.lock().clone();
@@ -42,10 +42,10 @@ async fn creates_everything_and_then_only_reads() {
 #[ignore = "requires a broker"]
 async fn preserves_messages_and_reports_stream_state() {
     let (_server, admin, raw) = start().await;
-    admin.assert(&topology(), DriftMode::Mend).await.unwrap();
+    admin.assert(&topology(), DriftMode::Reconcile).await.unwrap();
     raw.append_all("mesh.events.shop.sold", &["1", "2", "3"]).await;
     raw.append_all("mesh.control.n1.report", &["1"]).await;
-    for mode in [DriftMode::Report, DriftMode::Mend] {
+    for mode in [DriftMode::Report, DriftMode::Reconcile] {
         assert_eq!(admin.assert(&topology(), mode).await.unwrap(), []);
     }
     let events = admin.inspect(StreamName::Events).await.unwrap().unwrap();
@@ -72,7 +72,7 @@ async fn preserves_messages_and_reports_stream_state() {
 #[ignore = "requires a broker"]
 async fn leaves_unmanaged_resources_unchanged() {
     let (_server, admin, raw) = start().await;
-    admin.assert(&topology(), DriftMode::Mend).await.unwrap();
+    admin.assert(&topology(), DriftMode::Reconcile).await.unwrap();
     raw.api("STREAM.CREATE.UNMANAGED", json!({ "name": "UNMANAGED", "subjects": ["unmanaged.>"] }))
         .await;
     raw.0.request("unmanaged.a", "1".into()).await.unwrap();
@@ -86,7 +86,7 @@ async fn leaves_unmanaged_resources_unchanged() {
     };
     let before = unmanaged().await;
     for topology in [topology(), Topology::new()] {
-        for mode in [DriftMode::Report, DriftMode::Mend] {
+        for mode in [DriftMode::Report, DriftMode::Reconcile] {
             assert_eq!(admin.assert(&topology, mode).await.unwrap(), []);
         }
     }
@@ -98,14 +98,14 @@ async fn leaves_unmanaged_resources_unchanged() {
 #[ignore = "requires a broker"]
 async fn creates_consumer_on_existing_stream_outside_topology() {
     let (_server, admin, _) = start().await;
-    admin.assert(&only(StreamName::Events), DriftMode::Mend).await.unwrap();
+    admin.assert(&only(StreamName::Events), DriftMode::Reconcile).await.unwrap();
     let mail = consumer(StreamName::Events, "n1_mail");
     assert!(admin.retire(&mail).await.unwrap());
     let consumers = topology().consumer(&mail).cloned();
-    let without = Topology::new();
-    let without = StreamName::ALL.into_iter().fold(without, Topology::without_stream);
-    let without = without.with_consumer(consumers.unwrap());
-    assert_eq!(admin.assert(&without, DriftMode::Mend).await.unwrap(), []);
+    let consumer_only = Topology::new();
+    let consumer_only = StreamName::ALL.into_iter().fold(consumer_only, Topology::without_stream);
+    let consumer_only = consumer_only.with_consumer(consumers.unwrap());
+    assert_eq!(admin.assert(&consumer_only, DriftMode::Reconcile).await.unwrap(), []);
     assert!(admin.inspect_consumer(&mail).await.unwrap().is_some());
 }
 
@@ -115,7 +115,7 @@ async fn concurrent_controllers_agree() {
     let (server, first, _) = start().await;
     let admins = [first, connect(&server, 1).await, connect(&server, 1).await];
     let topology = (0..20).fold(topology(), |all, number| with_module(all, &format!("m{number}")));
-    let [a, b, c] = admins.each_ref().map(|admin| admin.assert(&topology, DriftMode::Mend));
+    let [a, b, c] = admins.each_ref().map(|admin| admin.assert(&topology, DriftMode::Reconcile));
     let (a, b, c) = tokio::join!(a, b, c);
     assert_eq!([a.unwrap(), b.unwrap(), c.unwrap()], [vec![], vec![], vec![]]);
     for admin in &admins {
@@ -129,14 +129,14 @@ async fn conflicting_controllers_report_drift() {
     let (server, one, _) = start().await;
     let other = connect(&server, 1).await;
     let small = events_with(|events| events.max_bytes = 1_000_000);
-    for mode in [DriftMode::Report, DriftMode::Mend] {
+    for mode in [DriftMode::Report, DriftMode::Reconcile] {
         let large = only(StreamName::Events);
         let asserted = tokio::join!(one.assert(&small, mode), other.assert(&large, mode));
         for drift in [asserted.0.unwrap(), asserted.1.unwrap()] {
             assert!(drift.iter().all(|drift| drift.field == "max_bytes"), "{drift:?}");
         }
     }
-    let drift = one.assert(&small, DriftMode::Mend).await.unwrap();
+    let drift = one.assert(&small, DriftMode::Reconcile).await.unwrap();
     let remaining = one.assert(&small, DriftMode::Report).await.unwrap();
     assert!(remaining.is_empty() && drift.len() <= 1, "{:?} {remaining:?}", fields(&drift));
 }
@@ -149,7 +149,7 @@ async fn full_tier_creates_five_hundred_consumers() {
         .fold(only(StreamName::Events), |all, number| with_module(all, &format!("m{number}")));
     // Sequential requests with 50 ms of latency would take 25 s.
     for _ in 0..2 {
-        let asserting = admin.assert(&topology, DriftMode::Mend);
+        let asserting = admin.assert(&topology, DriftMode::Reconcile);
         let drift = tokio::time::timeout(Duration::from_secs(60), asserting).await;
         assert_eq!(drift.expect("timed out").unwrap(), []);
     }
@@ -167,7 +167,7 @@ fn select(config: &Value, keys: &Value) -> Value {
 #[ignore = "requires a broker"]
 async fn streams_match_the_protocol() {
     let (_server, admin, raw) = start().await;
-    admin.assert(&topology(), DriftMode::Mend).await.unwrap();
+    admin.assert(&topology(), DriftMode::Reconcile).await.unwrap();
     let common = json!({
         "storage": "file", "num_replicas": 1, "discard": "new", "max_msgs": -1,
         "duplicate_window": 120_000_000_000_u64, "allow_direct": false, "mirror_direct": false,
@@ -242,7 +242,7 @@ async fn streams_match_the_protocol() {
 #[ignore = "requires a broker"]
 async fn consumers_match_the_protocol() {
     let (_server, admin, raw) = start().await;
-    admin.assert(&topology(), DriftMode::Mend).await.unwrap();
+    admin.assert(&topology(), DriftMode::Reconcile).await.unwrap();
     let common = json!({
         "ack_policy": "explicit", "ack_wait": 30_000_000_000_u64, "replay_policy": "instant",
         "flow_control": null, "idle_heartbeat": null, "backoff": null, "headers_only": null,
@@ -294,18 +294,18 @@ async fn consumers_match_the_protocol() {
 
 #[tokio::test]
 #[ignore = "requires a broker"]
-async fn a_declaration_is_replaced_by_a_roll_up() {
+async fn rollup_replaces_declaration() {
     let (_server, admin, raw) = start().await;
-    admin.assert(&only(StreamName::Nodes), DriftMode::Mend).await.unwrap();
+    admin.assert(&only(StreamName::Nodes), DriftMode::Reconcile).await.unwrap();
     let (n1, n2) = ("mesh.node.n1.declare", "mesh.node.n2.declare");
     assert_eq!(raw.append(n1, &[], "1").await.unwrap().sequence, 1);
     let plain = raw.append(n1, &[], "2").await.unwrap_err();
     assert!(plain.to_string().contains("maximum messages per subject"), "{plain}");
-    let roll_up = |last| [("Nats-Rollup", "sub"), ("Nats-Expected-Last-Subject-Sequence", last)];
-    let stale = raw.append(n1, &roll_up("7"), "2").await.unwrap_err();
+    let rollup = |last| [("Nats-Rollup", "sub"), ("Nats-Expected-Last-Subject-Sequence", last)];
+    let stale = raw.append(n1, &rollup("7"), "2").await.unwrap_err();
     assert_eq!(stale.kind(), ErrorKind::Conflict);
-    assert_eq!(raw.append(n1, &roll_up("1"), "2").await.unwrap().sequence, 2);
-    assert_eq!(raw.append(n2, &roll_up("0"), "1").await.unwrap().sequence, 3);
+    assert_eq!(raw.append(n1, &rollup("1"), "2").await.unwrap().sequence, 2);
+    assert_eq!(raw.append(n2, &rollup("0"), "1").await.unwrap().sequence, 3);
     let state = admin.inspect(StreamName::Nodes).await.unwrap().unwrap();
     assert_eq!((state.messages, state.last_sequence), (2, Some(3)));
 }
@@ -314,7 +314,7 @@ async fn a_declaration_is_replaced_by_a_roll_up() {
 #[ignore = "requires a broker"]
 async fn other_streams_deny_rollup_and_purge() {
     let (_server, admin, raw) = start().await;
-    admin.assert(&topology(), DriftMode::Mend).await.unwrap();
+    admin.assert(&topology(), DriftMode::Reconcile).await.unwrap();
     for (stream, subject) in [
         (StreamName::Control, "mesh.control.n1.report"),
         (StreamName::Builds, "mesh.build.request"),
@@ -338,7 +338,7 @@ async fn other_streams_deny_rollup_and_purge() {
 async fn full_subject_rejects_new_messages() {
     let (_server, admin, raw) = start().await;
     let small = events_with(|events| events.max_messages_per_subject = Some(2));
-    admin.assert(&small, DriftMode::Mend).await.unwrap();
+    admin.assert(&small, DriftMode::Reconcile).await.unwrap();
     raw.append_all("mesh.events.shop.sold", &["1", "2"]).await;
     let third = raw.append("mesh.events.shop.sold", &[], "3").await;
     assert_eq!(third.unwrap_err().kind(), ErrorKind::Full);
@@ -376,12 +376,12 @@ async fn second_work_queue_consumer_is_invalid() {
     });
     raw.api("STREAM.CREATE.BUILDS", bare).await;
     raw.configure_consumer("create", "BUILDS", "unmanaged", unmanaged).await;
-    let error = admin.assert(&wide, DriftMode::Mend).await.unwrap_err();
+    let error = admin.assert(&wide, DriftMode::Reconcile).await.unwrap_err();
     assert_eq!((error.kind(), error.subject()), (ErrorKind::Invalid, Some("BUILDS/builder")));
     assert!(error.to_string().contains("unique"), "{error}");
     raw.consumer("BUILDS", "unmanaged").await;
     // The consumer limit is reached.
-    let error = admin.assert(&only(StreamName::Builds), DriftMode::Mend).await.unwrap_err();
+    let error = admin.assert(&only(StreamName::Builds), DriftMode::Reconcile).await.unwrap_err();
     assert_eq!((error.kind(), error.subject()), (ErrorKind::Invalid, Some("BUILDS/builder")));
     assert!(error.to_string().contains("maximum consumers"), "{error}");
 }
@@ -392,7 +392,7 @@ async fn overlap_with_unmanaged_stream_fails() {
     let (_server, admin, raw) = start().await;
     let unmanaged = json!({ "name": "UNMANAGED", "subjects": ["mesh.events.>"] });
     raw.api("STREAM.CREATE.UNMANAGED", unmanaged).await;
-    let error = admin.assert(&only(StreamName::Events), DriftMode::Mend).await.unwrap_err();
+    let error = admin.assert(&only(StreamName::Events), DriftMode::Reconcile).await.unwrap_err();
     assert_eq!((error.kind(), error.subject()), (ErrorKind::Broker, Some("EVENTS")));
     assert!(error.to_string().contains("overlap"), "{error}");
 }
@@ -402,10 +402,10 @@ async fn overlap_with_unmanaged_stream_fails() {
 async fn insufficient_storage_fails_create_and_skips_update() {
     let (_server, admin, _) = start().await;
     let huge = events_with(|events| events.max_bytes = 1 << 50);
-    let error = admin.assert(&huge, DriftMode::Mend).await.unwrap_err();
+    let error = admin.assert(&huge, DriftMode::Reconcile).await.unwrap_err();
     assert_eq!((error.kind(), error.subject()), (ErrorKind::Full, Some("EVENTS")));
-    admin.assert(&only(StreamName::Events), DriftMode::Mend).await.unwrap();
-    let drift = admin.assert(&huge, DriftMode::Mend).await.unwrap();
+    admin.assert(&only(StreamName::Events), DriftMode::Reconcile).await.unwrap();
+    let drift = admin.assert(&huge, DriftMode::Reconcile).await.unwrap();
     assert_eq!(fields(&drift), [("EVENTS", "max_bytes", false)]);
 }
 
@@ -414,7 +414,7 @@ async fn insufficient_storage_fails_create_and_skips_update() {
 async fn invalid_topology_fails_before_any_request() {
     let (server, admin, _) = start().await;
     let assert_invalid = async |topology: &Topology, resource: &str| {
-        let error = admin.assert(topology, DriftMode::Mend).await.unwrap_err();
+        let error = admin.assert(topology, DriftMode::Reconcile).await.unwrap_err();
         assert_eq!(
             (error.kind(), error.subject()),
             (ErrorKind::Invalid, Some(resource)),
@@ -439,21 +439,21 @@ async fn invalid_topology_fails_before_any_request() {
         // Two consumers, which is invalid for a work queue.
         assert_invalid(&with_module(events_with(change), "crm"), "EVENTS").await;
     }
-    let of = consumer(StreamName::Events, "n1_mail");
+    let reference = consumer(StreamName::Events, "n1_mail");
     for change in [
         (|mail| mail.filters.clear()) as fn(&mut mesh_core::topology::ConsumerSpec),
-        |mail| mail.rules.ack_wait = Duration::ZERO,
-        |mail| mail.rules.max_ack_pending = 0,
-        |mail| mail.rules.max_ack_pending = usize::MAX,
-        |mail| mail.rules.max_deliver = Some(0),
+        |mail| mail.config.ack_wait = Duration::ZERO,
+        |mail| mail.config.max_ack_pending = 0,
+        |mail| mail.config.max_ack_pending = usize::MAX,
+        |mail| mail.config.max_deliver = Some(0),
     ] {
-        let mut mail = topology().consumer(&of).unwrap().clone();
+        let mut mail = topology().consumer(&reference).unwrap().clone();
         change(&mut mail);
         assert_invalid(&topology().with_consumer(mail), "EVENTS/n1_mail").await;
     }
     for replicas in [0, 6] {
         let admin = connect(&server, replicas).await;
-        let error = admin.assert(&topology(), DriftMode::Mend).await.unwrap_err();
+        let error = admin.assert(&topology(), DriftMode::Reconcile).await.unwrap_err();
         assert_eq!(error.kind(), ErrorKind::Invalid);
         assert_eq!(*admin.api.requester.requests.lock(), Vec::<String>::new());
     }
@@ -465,12 +465,12 @@ async fn invalid_topology_fails_before_any_request() {
 async fn replicas_require_a_cluster() {
     let (server, single, _) = start().await;
     let admin = connect(&server, 3).await;
-    let error = admin.assert(&topology(), DriftMode::Mend).await.unwrap_err();
+    let error = admin.assert(&topology(), DriftMode::Reconcile).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Invalid);
     assert!(error.to_string().contains("non-clustered"), "{error}");
     // For an existing stream, this is drift that cannot be fixed.
-    single.assert(&only(StreamName::Events), DriftMode::Mend).await.unwrap();
-    let drift = admin.assert(&only(StreamName::Events), DriftMode::Mend).await.unwrap();
+    single.assert(&only(StreamName::Events), DriftMode::Reconcile).await.unwrap();
+    let drift = admin.assert(&only(StreamName::Events), DriftMode::Reconcile).await.unwrap();
     assert_eq!(fields(&drift), [("EVENTS", "num_replicas", false)]);
 }
 
@@ -480,7 +480,7 @@ async fn consumer_of_missing_stream_is_not_found() {
     let (_server, admin, _) = start().await;
     let mail = topology().consumer(&consumer(StreamName::Events, "n1_mail")).unwrap().clone();
     let topology = only(StreamName::Builds).with_consumer(mail);
-    let error = admin.assert(&topology, DriftMode::Mend).await.unwrap_err();
+    let error = admin.assert(&topology, DriftMode::Reconcile).await.unwrap_err();
     assert_eq!((error.kind(), error.subject()), (ErrorKind::NotFound, Some("EVENTS/n1_mail")));
     assert_eq!(admin.inspect(StreamName::Builds).await.unwrap(), None);
 }
@@ -496,7 +496,7 @@ async fn lists_managed_and_unmanaged_resources() {
     raw.configure_consumer("create", "EVENTS", "Unmanaged", pull_config).await;
     let mut resources = admin.list().await.unwrap();
     resources.sort_unstable();
-    let mut expected: Vec<_> = StreamName::ALL.into_iter().map(Held::Stream).collect();
+    let mut expected: Vec<_> = StreamName::ALL.into_iter().map(Resource::Stream).collect();
     for (stream, name) in [
         (StreamName::Control, "controller"),
         (StreamName::Builds, "builder"),
@@ -504,9 +504,9 @@ async fn lists_managed_and_unmanaged_resources() {
         (StreamName::Nodes, "n1"),
         (StreamName::Events, "n1_mail"),
     ] {
-        expected.push(Held::Consumer(consumer(stream, name)));
+        expected.push(Resource::Consumer(consumer(stream, name)));
     }
-    expected.extend(["EVENTS/Unmanaged", "ORDERS"].map(|name| Held::Other(name.to_owned())));
+    expected.extend(["EVENTS/Unmanaged", "ORDERS"].map(|name| Resource::Other(name.to_owned())));
     expected.sort_unstable();
     assert_eq!(resources, expected);
 }
@@ -517,7 +517,7 @@ const SOLD: &str = "mesh.events.shop.sold";
 #[ignore = "requires a broker"]
 async fn read_returns_the_stored_message() {
     let (_server, admin, raw) = start().await;
-    admin.assert(&only(StreamName::Events), DriftMode::Mend).await.unwrap();
+    admin.assert(&only(StreamName::Events), DriftMode::Reconcile).await.unwrap();
     let every_byte: Vec<u8> = (0..=255).collect();
     let large = vec![b'x'; 970_000];
     let headers = [("X-One", "1"), ("a", "k=v, \"é\"; %20"), ("empty", ""), ("Nats-Msg-Id", "7")];
@@ -542,7 +542,8 @@ async fn read_returns_the_stored_message() {
         found.sort_unstable();
         sent.sort_unstable();
         assert_eq!(found, sent);
-        let last = admin.read(StreamName::Events, Position::LastOf(subject(SOLD))).await.unwrap();
+        let last =
+            admin.read(StreamName::Events, Position::LastBySubject(subject(SOLD))).await.unwrap();
         assert_eq!(last, Some(read));
     }
 }
@@ -555,13 +556,13 @@ async fn read_of_missing_message_returns_none() {
     assert_eq!((absent.kind(), absent.subject()), (ErrorKind::NotFound, Some("EVENTS")));
     let absent = admin.read(StreamName::Events, Position::Sequence(0)).await.unwrap_err();
     assert_eq!(absent.kind(), ErrorKind::NotFound);
-    admin.assert(&topology(), DriftMode::Mend).await.unwrap();
+    admin.assert(&topology(), DriftMode::Reconcile).await.unwrap();
     raw.append_all(SOLD, &["1"]).await;
     for position in [
         Position::Sequence(0),
         Position::Sequence(2),
         Position::Sequence(u64::MAX),
-        Position::LastOf(subject("mesh.events.shop.closed")),
+        Position::LastBySubject(subject("mesh.events.shop.closed")),
     ] {
         let found = admin.read(StreamName::Events, position.clone()).await.unwrap();
         assert!(found.is_none(), "{position:?}");
@@ -574,10 +575,10 @@ async fn read_of_missing_message_returns_none() {
 #[ignore = "requires a broker"]
 async fn read_of_invalid_subject_names_the_message() {
     let (_server, admin, raw) = start().await;
-    admin.assert(&only(StreamName::Events), DriftMode::Mend).await.unwrap();
+    admin.assert(&only(StreamName::Events), DriftMode::Reconcile).await.unwrap();
     raw.append(&format!("mesh.events.shop.{}", "x".repeat(300)), &[], "1").await.unwrap();
     let error = admin.read(StreamName::Events, Position::Sequence(1)).await.unwrap_err();
-    assert_eq!((error.kind(), error.may_retry()), (ErrorKind::Broker, false));
+    assert_eq!((error.kind(), error.is_retryable()), (ErrorKind::Broker, false));
     let text = error.to_string();
     assert!(text.contains("message 1") && text.contains("255"), "{text}");
 }
@@ -586,8 +587,8 @@ async fn read_of_invalid_subject_names_the_message() {
 async fn reconcile(admin: &Admin<Recorder>, topology: &Topology) -> Vec<Drift> {
     let deadline = Instant::now() + Duration::from_secs(30);
     loop {
-        match admin.assert(topology, DriftMode::Mend).await {
-            Err(error) if error.may_retry() && Instant::now() < deadline => {
+        match admin.assert(topology, DriftMode::Reconcile).await {
+            Err(error) if error.is_retryable() && Instant::now() < deadline => {
                 tokio::time::sleep(Duration::from_millis(50)).await;
             }
             drift => return drift.unwrap(),
@@ -598,13 +599,15 @@ async fn reconcile(admin: &Admin<Recorder>, topology: &Topology) -> Vec<Drift> {
 #[tokio::test]
 #[ignore = "full tier"]
 async fn full_tier_streams_are_replicated() {
-    let cluster = Cluster::of_three(NatsConfig::new()).await.unwrap();
-    let [first, second, third] = cluster.members() else { panic!("three") };
+    let cluster = Cluster::launch(NatsConfig::new()).await.unwrap();
+    let [first, second, third] = cluster.members() else {
+        panic!("expected three cluster members")
+    };
     let raw = Raw(client(third).await);
     // Scale one stream from one replica to three.
-    let alone = connect(first, 1).await;
+    let single_replica = connect(first, 1).await;
     let events = only(StreamName::Events);
-    assert_eq!(reconcile(&alone, &events).await, []);
+    assert_eq!(reconcile(&single_replica, &events).await, []);
     raw.append_all("mesh.events.shop.sold", &["1", "2"]).await;
 
     let topology = (0..10).fold(topology(), |all, number| with_module(all, &format!("m{number}")));

@@ -113,11 +113,11 @@ async fn malformed_response_is_a_broker_error() {
         "\u{feff}{}",
     ] {
         let script = |subject| Script::raw([(subject, response.to_owned())]);
-        let of = consumer(StreamName::Nodes, "n1");
+        let reference = consumer(StreamName::Nodes, "n1");
         let errors = [
-            script(INFO).assert(&nodes(), DriftMode::Mend).await.err(),
+            script(INFO).assert(&nodes(), DriftMode::Reconcile).await.err(),
             script(INFO).inspect(StreamName::Nodes).await.err(),
-            script(INFO_N1).inspect_consumer(&of).await.err(),
+            script(INFO_N1).inspect_consumer(&reference).await.err(),
             script("STREAM.MSG.GET.NODES")
                 .read(StreamName::Nodes, Position::Sequence(1))
                 .await
@@ -125,7 +125,7 @@ async fn malformed_response_is_a_broker_error() {
         ];
         for error in errors {
             let error = error.unwrap_or_else(|| panic!("{response:?} was accepted"));
-            assert_eq!((error.kind(), error.may_retry()), (ErrorKind::Broker, false), "{error}");
+            assert_eq!((error.kind(), error.is_retryable()), (ErrorKind::Broker, false), "{error}");
             assert!(std::error::Error::source(&error).is_some());
         }
     }
@@ -147,7 +147,7 @@ async fn wrong_or_malformed_message_is_a_broker_error() {
     assert_eq!((&stored.message.payload()[..], stored.time.as_millis() % 1000), (&b"{}"[..], 123));
     for (changes, position) in [
         (json!({ "seq": 4 }), third.clone()),
-        (json!({}), Position::LastOf(subject("mesh.node.n2.declare"))),
+        (json!({}), Position::LastBySubject(subject("mesh.node.n2.declare"))),
         (json!({ "data": "*" }), third.clone()),
         (json!({ "data": 7 }), third.clone()),
         (json!({ "hdrs": "e30" }), third.clone()),
@@ -179,19 +179,20 @@ async fn lost_create_race_compares_instead() {
 
 #[tokio::test]
 async fn concurrent_deletion_is_an_error() {
-    let taken = error(400, 10058, "stream name already in use with a different configuration");
+    let name_in_use =
+        error(400, 10058, "stream name already in use with a different configuration");
     let admin = Script::admin([
         (INFO, error(404, 10059, "stream not found")),
-        (CREATE, taken),
+        (CREATE, name_in_use),
         (INFO, error(404, 10059, "stream not found")),
     ]);
-    let failure = admin.assert(&nodes(), DriftMode::Mend).await.unwrap_err();
+    let failure = admin.assert(&nodes(), DriftMode::Reconcile).await.unwrap_err();
     assert_eq!(failure.kind(), ErrorKind::Broker);
     let admin = Script::admin([
         (INFO, stream_with(&json!({ "max_bytes": 7 }))),
         (UPDATE, error(404, 10059, "stream not found")),
     ]);
-    let failure = admin.assert(&nodes(), DriftMode::Mend).await.unwrap_err();
+    let failure = admin.assert(&nodes(), DriftMode::Reconcile).await.unwrap_err();
     assert_eq!(failure.kind(), ErrorKind::NotFound);
 }
 
@@ -201,8 +202,8 @@ async fn unavailable_server_is_an_error_and_not_drift() {
         (INFO, stream_with(&json!({ "max_bytes": 7 }))),
         (UPDATE, error(503, 10008, "JetStream system temporarily unavailable")),
     ]);
-    let failure = admin.assert(&nodes(), DriftMode::Mend).await.unwrap_err();
-    assert_eq!((failure.kind(), failure.may_retry()), (ErrorKind::Broker, true));
+    let failure = admin.assert(&nodes(), DriftMode::Reconcile).await.unwrap_err();
+    assert_eq!((failure.kind(), failure.is_retryable()), (ErrorKind::Broker, true));
     assert!(admin.api.requester.is_done());
 }
 
@@ -224,22 +225,25 @@ async fn rejected_update_is_retried_one_setting_at_a_time() {
         (UPDATE, rejected.clone()),
         (UPDATE, rejected),
     ]);
-    let drift = admin.assert(&without_consumers(), DriftMode::Mend).await.unwrap();
+    let drift = admin.assert(&without_consumers(), DriftMode::Reconcile).await.unwrap();
     let expected_drift = [("max_bytes", true), ("max_consumers", true), ("allow_direct", false)];
-    assert_eq!(fields(&drift), expected_drift.map(|(field, mended)| ("NODES", field, mended)));
+    assert_eq!(
+        fields(&drift),
+        expected_drift.map(|(field, reconciled)| ("NODES", field, reconciled))
+    );
     assert!(admin.api.requester.is_done());
 }
 
 #[tokio::test]
 async fn ignored_update_is_not_reported_as_fixed() {
-    let off = stream_with(&json!({ "allow_direct": true }));
-    let admin = Script::admin([(INFO, off.clone()), (UPDATE, off.clone())]);
-    let drift = admin.assert(&without_consumers(), DriftMode::Mend).await.unwrap();
+    let drifted = stream_with(&json!({ "allow_direct": true }));
+    let admin = Script::admin([(INFO, drifted.clone()), (UPDATE, drifted.clone())]);
+    let drift = admin.assert(&without_consumers(), DriftMode::Reconcile).await.unwrap();
     assert_eq!(fields(&drift), [("NODES", "allow_direct", false)]);
     // The same applies to a new stream.
     let absent = error(404, 10059, "stream not found");
-    let admin = Script::admin([(INFO, absent), (CREATE, off)]);
-    let drift = admin.assert(&without_consumers(), DriftMode::Mend).await.unwrap();
+    let admin = Script::admin([(INFO, absent), (CREATE, drifted)]);
+    let drift = admin.assert(&without_consumers(), DriftMode::Reconcile).await.unwrap();
     assert_eq!(fields(&drift), [("NODES", "allow_direct", false)]);
 }
 
@@ -257,7 +261,7 @@ async fn server_defaults_are_not_drift() {
         "filter_subject": "mesh.node.n1.declare",
     });
     let admin = Script::admin([(INFO, stream_with(&filled)), (INFO_N1, consumer_with(&consumer))]);
-    assert_eq!(admin.assert(&nodes(), DriftMode::Mend).await.unwrap(), []);
+    assert_eq!(admin.assert(&nodes(), DriftMode::Reconcile).await.unwrap(), []);
 }
 
 #[tokio::test]
@@ -281,27 +285,27 @@ async fn subject_counts_are_paged() {
         (EVENTS, first.clone()),
         (EVENTS, info(json!({ "c": 2_999_997 }))),
     ]);
-    let drift = admin.assert(&topology, DriftMode::Mend).await.unwrap();
+    let drift = admin.assert(&topology, DriftMode::Reconcile).await.unwrap();
     assert_eq!(fields(&drift), [("EVENTS", "max_messages_per_subject", false)]);
     let bodies = admin.api.requester.requests.lock().clone();
     assert_eq!(bodies[1], json!({ "subjects_filter": ">", "offset": 0 }));
     assert_eq!(bodies[2], json!({ "subjects_filter": ">", "offset": 2 }));
     // An empty page ends the scan.
-    let mended = json!({ "config": {} });
+    let updated = json!({ "config": {} });
     let admin = Script::admin([
         (EVENTS, info(Value::Null)),
         (EVENTS, first),
         (EVENTS, info(Value::Null)),
-        ("STREAM.UPDATE.EVENTS", mended),
+        ("STREAM.UPDATE.EVENTS", updated),
     ]);
-    admin.assert(&topology, DriftMode::Mend).await.unwrap();
+    admin.assert(&topology, DriftMode::Reconcile).await.unwrap();
     assert!(admin.api.requester.is_done());
 }
 
 #[tokio::test]
 async fn failed_deletion_is_an_error() {
-    let refused = error(503, 10008, "JetStream system temporarily unavailable");
-    let admin = Script::admin([("CONSUMER.DELETE.NODES.n1", refused)]);
+    let unavailable = error(503, 10008, "JetStream system temporarily unavailable");
+    let admin = Script::admin([("CONSUMER.DELETE.NODES.n1", unavailable)]);
     let error = admin.retire(&consumer(StreamName::Nodes, "n1")).await.unwrap_err();
     assert_eq!((error.kind(), error.subject()), (ErrorKind::Broker, Some("NODES/n1")));
 }
@@ -309,19 +313,19 @@ async fn failed_deletion_is_an_error() {
 #[tokio::test]
 async fn queries_are_retried_and_commands_are_not() {
     let timeout = |subject| (subject, NO_RESPONSE.to_owned());
-    let of = consumer(StreamName::Nodes, "n1");
+    let reference = consumer(StreamName::Nodes, "n1");
     let info = consumer_with(&json!({})).to_string();
     let admin = Script::raw([timeout(INFO_N1), (INFO_N1, info)]);
-    assert!(admin.inspect_consumer(&of).await.unwrap().is_some());
+    assert!(admin.inspect_consumer(&reference).await.unwrap().is_some());
     let admin = Script::raw([timeout(INFO_N1), timeout(INFO_N1), timeout(INFO_N1)]);
-    let error = admin.inspect_consumer(&of).await.unwrap_err();
-    assert_eq!((error.kind(), error.may_retry()), (ErrorKind::TimedOut, true));
+    let error = admin.inspect_consumer(&reference).await.unwrap_err();
+    assert_eq!((error.kind(), error.is_retryable()), (ErrorKind::TimedOut, true));
     assert_eq!(
         admin.api.requester.timeouts.lock().iter().sum::<Duration>(),
         Duration::from_secs(5)
     );
     let admin = Script::raw([timeout("CONSUMER.DELETE.NODES.n1")]);
-    let error = admin.retire(&of).await.unwrap_err();
+    let error = admin.retire(&reference).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::TimedOut);
     assert_eq!(*admin.api.requester.timeouts.lock(), [Duration::from_secs(5)]);
 }
@@ -336,19 +340,12 @@ async fn names_are_paged_and_deleted_streams_are_skipped() {
         ("CONSUMER.NAMES.EVENTS", page(3, "consumers", &["n1_log"])),
         ("CONSUMER.NAMES.NODES", error(404, 10059, "stream not found")),
     ]);
-    let expected_drift: Vec<_> =
-        admin.list().await.unwrap().iter().map(ToString::to_string).collect();
+    let names: Vec<_> = admin.list().await.unwrap().iter().map(ToString::to_string).collect();
     let expected =
         ["EVENTS", "EVENTS/n1_mail", "EVENTS/n1_crm", "EVENTS/n1_log", "ORDERS", "NODES"];
-    assert_eq!(expected_drift, expected);
+    assert_eq!(names, expected);
     assert!(admin.api.requester.is_done());
-    let offsets: Vec<_> = admin
-        .api
-        .requester
-        .requests
-        .lock()
-        .iter()
-        .map(|requests| requests["offset"].as_u64())
-        .collect();
+    let offsets: Vec<_> =
+        admin.api.requester.requests.lock().iter().map(|body| body["offset"].as_u64()).collect();
     assert_eq!(offsets, [0, 2, 0, 2, 0].map(Some));
 }

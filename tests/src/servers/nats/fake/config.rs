@@ -4,34 +4,40 @@ use serde_json::{Value, json};
 
 use crate::servers::Certificate;
 
-/// What a [`FakeNats`](super::FakeNats) says and does.
+/// The behaviour of a [`FakeNats`](super::FakeNats).
 #[derive(Clone, Debug)]
 pub struct FakeConfig {
     pub(super) certificate: Option<Certificate>,
     pub(super) handshake_first: bool,
-    pub(super) refusal: Option<String>,
+    pub(super) connect_error: Option<String>,
     pub(super) pongs: u32,
     info: Value,
 }
 
 impl FakeConfig {
-    /// A server of a version that serves a mesh, without TLS, that lets everybody in.
+    /// Configures a server that reports a supported version, has no TLS and accepts every login.
     #[must_use]
     pub fn new() -> Self {
         let info = json!({
             "server_id": "FAKE", "server_name": "fake", "version": "2.15.1", "go": "go1",
             "proto": 1, "headers": true, "max_payload": 1_048_576, "jetstream": true,
         });
-        Self { certificate: None, handshake_first: false, refusal: None, pongs: u32::MAX, info }
+        Self {
+            certificate: None,
+            handshake_first: false,
+            connect_error: None,
+            pongs: u32::MAX,
+            info,
+        }
     }
 
-    /// The version that it claims.
+    /// Sets the version that the server reports.
     #[must_use]
     pub fn version(self, version: &str) -> Self {
         self.info("version", version)
     }
 
-    /// Another field of INFO, or another value for one; `null` leaves it out.
+    /// Sets a field of INFO. A `null` value removes the field.
     #[must_use]
     pub fn info(mut self, name: &str, value: impl Into<Value>) -> Self {
         let value = value.into();
@@ -45,39 +51,38 @@ impl FakeConfig {
         self
     }
 
-    /// Shows this certificate after INFO, whether the key belongs to it or not. Unless
-    /// [`info`](Self::info) says otherwise, INFO demands TLS.
+    /// Starts TLS after INFO with this certificate, even if its key does not match. Also sets
+    /// `tls_required`, which [`info`](Self::info) can override.
     #[must_use]
     pub fn tls(mut self, certificate: Certificate) -> Self {
         self.certificate = Some(certificate);
         self.info("tls_required", true)
     }
 
-    /// The handshake comes before INFO. Counts with [`tls`](Self::tls) only.
+    /// Performs the handshake before INFO. Has no effect without [`tls`](Self::tls).
     #[must_use]
     pub fn handshake_first(mut self) -> Self {
         self.handshake_first = true;
         self
     }
 
-    /// Answers CONNECT with `-ERR '<reason>'` and closes. A real server says
-    /// `Authorization Violation`.
+    /// Replies to CONNECT with `-ERR '<reason>'` and closes the connection. A real server's reason
+    /// is `Authorization Violation`.
     #[must_use]
     pub fn refuse(mut self, reason: &str) -> Self {
-        self.refusal = Some(reason.to_owned());
+        self.connect_error = Some(reason.to_owned());
         self
     }
 
-    /// Answers so many PINGs of a connection, and no more. A client's first goes with its CONNECT, so
-    /// with 0 nobody's log-in is answered.
+    /// Replies to only the first `count` PINGs of each connection. Clients send a PING with
+    /// CONNECT, so 0 makes every login hang.
     #[must_use]
-    pub fn pongs(mut self, most: u32) -> Self {
-        self.pongs = most;
+    pub fn pongs(mut self, count: u32) -> Self {
+        self.pongs = count;
         self
     }
 
-    /// The line that greets a client.
-    pub(super) fn greeting(&self, address: SocketAddr) -> String {
+    pub(super) fn info_line(&self, address: SocketAddr) -> String {
         let mut info = self.info.clone();
         if let Some(fields) = info.as_object_mut() {
             fields.entry("host").or_insert_with(|| address.ip().to_string().into());

@@ -19,42 +19,45 @@ use crate::servers::{ServerError, tls};
 
 pub use config::FakeConfig;
 
-/// How long a test waits for the next thing.
+/// The time limit for waiting for the next event.
 const TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How much is kept for a test that does not ask. A client that says more waits.
-const MAX_HEARD: usize = 1024;
+/// The number of events that are buffered. When the buffer is full, the server stops reading from
+/// clients.
+const MAX_EVENTS: usize = 1024;
 
-/// What a client did, in its order. Holds what it sent, passwords included.
+/// An event on a client connection. Events contain the data that the client sent, including
+/// passwords.
 #[derive(Clone, Debug, PartialEq)]
 #[non_exhaustive]
-pub enum Heard {
-    /// It is there. Each connection has another number, from 1 on.
+pub enum ClientActivity {
+    /// The client connected. Connection IDs start at 1.
     Opened(u64),
-    /// The TLS handshake has succeeded.
-    Secured,
-    /// The TLS handshake has failed: the reason, as this side has it.
-    Unsecured(String),
-    /// It introduced itself: the fields of CONNECT.
+    /// The TLS handshake succeeded.
+    TlsEstablished,
+    /// The TLS handshake failed, with the server-side error.
+    TlsFailed(String),
+    /// The client sent CONNECT with these fields.
     Connect(Value),
-    /// It published.
+    /// The client published a message.
     Publish(RawMessage),
-    /// Any other line, such as `SUB a 1`; PING and PONG are left out.
+    /// The client sent another line, such as `SUB a 1`. PING and PONG are not reported.
     Line(String),
-    /// It went, or broke off.
+    /// The connection with this ID closed.
     Closed(u64),
 }
 
-/// Plays a server: says what a test wants, and keeps what clients do. For what a real server can't
-/// show: another version, a stolen certificate, no TLS where TLS was agreed on, a password on its way.
+/// A scripted NATS server that records client activity. Use it for cases that a real server cannot
+/// produce, such as another version, a stolen certificate or a TLS downgrade, and to see whether a
+/// password was sent.
 ///
-/// It answers PING, and stores and delivers nothing. It ends when it is dropped.
+/// It replies to PING but does not store or route messages. It stops on drop.
 pub struct FakeNats {
     address: SocketAddr,
     fingerprint: Option<String>,
-    heard: Mutex<mpsc::Receiver<Heard>>,
-    said: broadcast::Sender<Vec<u8>>,
-    hung_up: watch::Sender<()>,
+    events: Mutex<mpsc::Receiver<ClientActivity>>,
+    outgoing: broadcast::Sender<Vec<u8>>,
+    disconnect: watch::Sender<()>,
     task: JoinHandle<()>,
 }
 
@@ -62,16 +65,16 @@ struct Shared {
     config: FakeConfig,
     address: SocketAddr,
     acceptor: Option<TlsAcceptor>,
-    heard: mpsc::Sender<Heard>,
-    said: broadcast::Sender<Vec<u8>>,
-    hung_up: watch::Receiver<()>,
+    events: mpsc::Sender<ClientActivity>,
+    outgoing: broadcast::Sender<Vec<u8>>,
+    disconnect: watch::Receiver<()>,
 }
 
 impl FakeNats {
     /// Listens on a free loopback port.
     ///
     /// # Errors
-    /// [`ServerError::Io`], if there is none, or the certificate can't be used.
+    /// Returns [`ServerError::Io`] if there is no free port or the certificate is unusable.
     pub async fn start(config: FakeConfig) -> Result<Self, ServerError> {
         Self::listen(config).await.map_err(ServerError::io("starting a fake nats-server"))
     }
@@ -79,84 +82,89 @@ impl FakeNats {
     async fn listen(config: FakeConfig) -> io::Result<Self> {
         let listener = TcpListener::bind("127.0.0.1:0").await?;
         let address = listener.local_addr()?;
-        let (tell, heard) = mpsc::channel(MAX_HEARD);
-        let (said, _) = broadcast::channel(MAX_HEARD);
+        let (event_sender, events) = mpsc::channel(MAX_EVENTS);
+        let (outgoing, _) = broadcast::channel(MAX_EVENTS);
         let fingerprint = config.certificate.as_ref().map(|pair| pair.fingerprint());
         let acceptor = config.certificate.as_ref().map(tls::acceptor).transpose()?;
-        let (hung_up, hear) = watch::channel(());
-        let shared =
-            Shared { config, address, acceptor, heard: tell, said: said.clone(), hung_up: hear };
+        let (disconnect, disconnect_receiver) = watch::channel(());
+        let shared = Shared {
+            config,
+            address,
+            acceptor,
+            events: event_sender,
+            outgoing: outgoing.clone(),
+            disconnect: disconnect_receiver,
+        };
         let task = tokio::spawn(accept(listener, Arc::new(shared)));
-        Ok(Self { address, fingerprint, heard: Mutex::new(heard), said, hung_up, task })
+        Ok(Self { address, fingerprint, events: Mutex::new(events), outgoing, disconnect, task })
     }
 
-    /// Where clients are to dial.
+    /// Returns the listener address.
     #[must_use]
     pub fn address(&self) -> SocketAddr {
         self.address
     }
 
-    /// SHA-256 of the certificate that it shows.
+    /// Returns the SHA-256 fingerprint of the server's certificate.
     #[must_use]
     pub fn fingerprint(&self) -> Option<&str> {
         self.fingerprint.as_deref()
     }
 
-    /// The next thing that a client does.
+    /// Returns the next client event.
     ///
     /// # Errors
-    /// [`ServerError::Io`], if nothing happens within 10 s.
-    pub async fn heard(&self) -> Result<Heard, ServerError> {
-        let next = async { self.heard.lock().await.recv().await };
+    /// Returns [`ServerError::Io`] if there is none within 10 s.
+    pub async fn next_event(&self) -> Result<ClientActivity, ServerError> {
+        let next = async { self.events.lock().await.recv().await };
         match timeout(TIMEOUT, next).await {
-            Ok(Some(heard)) => Ok(heard),
-            Ok(None) | Err(_) => Err(ServerError::io("listening to clients")(io::Error::new(
-                io::ErrorKind::TimedOut,
-                format!("nothing in {TIMEOUT:?}"),
-            ))),
+            Ok(Some(event)) => Ok(event),
+            Ok(None) | Err(_) => Err(ServerError::io("waiting for a client event")(
+                io::Error::new(io::ErrorKind::TimedOut, format!("timed out after {TIMEOUT:?}")),
+            )),
         }
     }
 
-    /// The fields of the next CONNECT; what comes before is passed over.
+    /// Skips to the next CONNECT and returns its fields.
     ///
     /// # Errors
-    /// As [`heard`](Self::heard).
+    /// See [`next_event`](Self::next_event).
     pub async fn connect_fields(&self) -> Result<Value, ServerError> {
         loop {
-            if let Heard::Connect(fields) = self.heard().await? {
+            if let ClientActivity::Connect(fields) = self.next_event().await? {
                 return Ok(fields);
             }
         }
     }
 
-    /// All that the next connection does, up to its end: what it said before it went.
+    /// Returns all events up to and including the next [`ClientActivity::Closed`].
     ///
     /// # Errors
-    /// As [`heard`](Self::heard); also if more than 1024 things come first.
-    pub async fn whole_visit(&self) -> Result<Vec<Heard>, ServerError> {
-        let mut visit = Vec::new();
-        while visit.len() < MAX_HEARD {
-            let heard = self.heard().await?;
-            let ended = matches!(heard, Heard::Closed(_));
-            visit.push(heard);
-            if ended {
-                return Ok(visit);
+    /// Fails like [`next_event`](Self::next_event), or if there are more than 1024 events.
+    pub async fn record_connection(&self) -> Result<Vec<ClientActivity>, ServerError> {
+        let mut events = Vec::new();
+        while events.len() < MAX_EVENTS {
+            let event = self.next_event().await?;
+            let is_closed = matches!(event, ClientActivity::Closed(_));
+            events.push(event);
+            if is_closed {
+                return Ok(events);
             }
         }
-        Err(ServerError::State("the client says too much to be a visit"))
+        Err(ServerError::State("too many events before the connection closed"))
     }
 
-    /// Sends these bytes to every client that is there, as soon as it is greeted: an `-ERR`, another
-    /// INFO, a message. Answers how many there are.
-    #[must_use = "nobody may be there to be told"]
-    pub fn say(&self, bytes: impl Into<Vec<u8>>) -> usize {
-        // An error says that there is nobody.
-        self.said.send(bytes.into()).unwrap_or(0)
+    /// Sends raw bytes, such as `-ERR`, INFO or a message, to every connected client after its
+    /// initial INFO. Returns the number of clients.
+    #[must_use = "there may be no connected clients"]
+    pub fn broadcast(&self, bytes: impl Into<Vec<u8>>) -> usize {
+        // Sending fails only if there are no clients.
+        self.outgoing.send(bytes.into()).unwrap_or(0)
     }
 
-    /// Ends each connection that is there, as a server that goes away would, and goes on listening.
-    pub fn hang_up(&self) {
-        self.hung_up.send_replace(());
+    /// Closes all open connections and continues to accept new ones.
+    pub fn disconnect_all(&self) {
+        self.disconnect.send_replace(());
     }
 }
 
@@ -176,16 +184,16 @@ impl fmt::Debug for FakeNats {
 }
 
 async fn accept(listener: TcpListener, shared: Arc<Shared>) {
-    let mut open = JoinSet::new();
-    for number in 1.. {
+    let mut sessions = JoinSet::new();
+    for id in 1.. {
         let stream = loop {
             match listener.accept().await {
                 Ok((stream, _)) => break stream,
-                // The process has no more files, perhaps; it may have some again.
+                // The process may be out of file descriptors, so retry.
                 Err(_) => sleep(Duration::from_millis(5)).await,
             }
         };
-        while open.try_join_next().is_some() {}
-        open.spawn(session::run(stream, number, Arc::clone(&shared)));
+        while sessions.try_join_next().is_some() {}
+        sessions.spawn(session::run(stream, id, Arc::clone(&shared)));
     }
 }

@@ -1,8 +1,8 @@
-//! The accounts and users of a mesh on one nats-server, as protocol §4 isolates them.
+//! The accounts and users of a mesh on one nats-server (protocol §4).
 
 mod user;
 
-use mesh_control::compose::{Accounts, Composition, More};
+use mesh_control::compose::{Accounts, ComposeOptions, Composition};
 use mesh_core::identity::Principal;
 use mesh_core::manifest::{Bus, Isolation, Mesh};
 use mesh_core::name::InstanceName;
@@ -14,12 +14,12 @@ use crate::servers::ServerError;
 pub use mesh_control::compose::Account;
 pub use user::User;
 
-/// Who has a user in which account of a mesh's server, and with which rights (protocol §4).
+/// The accounts, users and permissions of a mesh's server (protocol §4).
 ///
-/// In the split layout the streams are in BUS, with the controller; everybody else is in EDGE, and what
-/// passes between the two is written out. There is a system account without users, so nothing is in
-/// `$G`. Passwords are minted with 128 random bits, and the file holds their hashes. All of it is composed by
-/// `mesh-control`, as a real server's file is.
+/// In the split layout, the streams and the controller are in BUS, all other users are in EDGE, and
+/// explicit exports connect the two. There is a system account without users, and `$G` is unused.
+/// Passwords have 128 random bits, and the configuration contains only their hashes. `mesh-control`
+/// composes the configuration, as it does in production.
 ///
 /// ```
 /// use mesh_core::manifest::{Mesh, ModuleManifest};
@@ -43,51 +43,52 @@ pub struct Layout {
 }
 
 impl Layout {
-    /// Everybody whom the files know, each with the rights that follow from them: `controller` and
-    /// `controller-edge`, a host and a builder for each node, every module on each of its nodes, and
-    /// every person. Names are the tokens of their inboxes: `mail.n1`, `host.n1`, `person.ada`.
+    /// Builds the split layout for a mesh. It has the users `controller` and `controller-edge`, a
+    /// host and a builder per node, each module instance, and each person. Users are named after
+    /// their inbox tokens, such as `mail.n1`, `host.n1` and `person.ada`.
     ///
     /// # Errors
-    /// [`ServerError::Layout`] for names that are too long together, and for want of randomness.
+    /// Returns [`ServerError::Layout`] if a combined name is too long or the RNG fails.
     pub fn split(mesh: &Mesh) -> Result<Self, ServerError> {
-        Self::of(mesh, Isolation::Split)
+        Self::with_isolation(mesh, Isolation::Split)
     }
 
-    /// The same in one account, MESH, where the controller has one user with all its rights. To be
-    /// shown for what it lets through: whoever may acknowledge can delete any stream (protocol §4).
+    /// Builds a layout with the single account MESH and one controller user. Tests use it to
+    /// demonstrate its weakness: any user that can acknowledge messages can delete any stream
+    /// (protocol §4).
     ///
     /// # Errors
-    /// As [`split`](Self::split).
+    /// See [`split`](Self::split).
     pub fn one_account(mesh: &Mesh) -> Result<Self, ServerError> {
-        Self::of(mesh, Isolation::OneAccount)
+        Self::with_isolation(mesh, Isolation::OneAccount)
     }
 
-    /// Nobody yet: for gateways and realms without a mesh, whose users are added.
+    /// Creates a layout without users, for tests that add gateway or realm users themselves.
     #[must_use]
     pub fn empty() -> Self {
         Self { users: Vec::new(), services: Vec::new(), bus: Bus::default() }
     }
 
-    fn of(mesh: &Mesh, isolation: Isolation) -> Result<Self, ServerError> {
+    fn with_isolation(mesh: &Mesh, isolation: Isolation) -> Result<Self, ServerError> {
         let mut bus = Bus::default();
         bus.isolation = isolation;
-        Self::composed(mesh, &bus)
+        Self::with_bus(mesh, &bus)
     }
 
-    /// The same on a bus that says how accounts are made: isolation, answers, limits.
+    /// Builds a layout with the isolation, reply mode and limits of `bus`.
     ///
     /// # Errors
-    /// As [`split`](Self::split).
-    pub fn composed(mesh: &Mesh, bus: &Bus) -> Result<Self, ServerError> {
-        let composition = Composition::of_mesh(mesh, bus, &More::default());
-        Self::of_composition(&composition.map_err(ServerError::layout)?)
+    /// See [`split`](Self::split).
+    pub fn with_bus(mesh: &Mesh, bus: &Bus) -> Result<Self, ServerError> {
+        let composition = Composition::from_mesh(mesh, bus, &ComposeOptions::default());
+        Self::from_composition(&composition.map_err(ServerError::layout)?)
     }
 
-    /// Everybody who has a user in that composition, and its bus.
+    /// Builds a layout with the users and bus settings of a composition.
     ///
     /// # Errors
-    /// [`ServerError::Layout`] for want of randomness.
-    pub fn of_composition(composition: &Composition) -> Result<Self, ServerError> {
+    /// Returns [`ServerError::Layout`] if the RNG fails.
+    pub fn from_composition(composition: &Composition) -> Result<Self, ServerError> {
         let mut users = Vec::new();
         for user in composition.users() {
             let (name, principal) = (user.name(), user.principal().clone());
@@ -96,29 +97,29 @@ impl Layout {
         Ok(Self { users, bus: composition.bus().clone(), ..Self::empty() })
     }
 
-    /// The same with this user, in place of one of the same name.
+    /// Adds a user, replacing any user with the same name.
     #[must_use]
     pub fn with_user(mut self, user: User) -> Self {
-        match self.users.iter_mut().find(|other| other.name() == user.name()) {
-            Some(other) => *other = user,
+        match self.users.iter_mut().find(|existing| existing.name() == user.name()) {
+            Some(existing) => *existing = user,
             None => self.users.push(user),
         }
         self
     }
 
-    /// The same without the user of this name: one whose right to be there was taken away.
+    /// Removes a user, as a revocation would.
     #[must_use]
     pub fn without_user(mut self, name: &str) -> Self {
         self.users.retain(|user| user.name() != name);
         self
     }
 
-    /// The same with an account for what the gateways of realm number `realm` share (protocol §8): its users
-    /// are `state.<realm>.<gateway>` for each gateway, and `state.<realm>.administrator`, who makes the
-    /// buckets.
+    /// Adds the account that holds the shared gateway state of realm number `realm` (protocol §8).
+    /// Its users are `state.<realm>.<gateway>` for each gateway and `state.<realm>.administrator`,
+    /// which creates the buckets.
     ///
     /// # Errors
-    /// [`ServerError::Layout`] for want of randomness.
+    /// Returns [`ServerError::Layout`] if the RNG fails.
     pub fn with_state(
         mut self,
         realm: u16,
@@ -126,80 +127,82 @@ impl Layout {
         buckets: &[BucketName],
     ) -> Result<Self, ServerError> {
         let account = Account::State(realm);
-        let administrator = name("administrator")?;
-        let rights = Permissions::of_state_administrator(&administrator, buckets);
-        let mut users = vec![(Principal::Controller { name: administrator }, rights)];
+        let administrator = instance_name("administrator")?;
+        let permissions = Permissions::for_state_administrator(&administrator, buckets);
+        let mut users = vec![(Principal::Controller { name: administrator }, permissions)];
         for name in gateways {
-            let rights = Permissions::of_gateway_state(name, buckets);
-            users.push((Principal::Gateway { name: name.clone() }, rights));
+            let permissions = Permissions::for_gateway_state(name, buckets);
+            users.push((Principal::Gateway { name: name.clone() }, permissions));
         }
-        for (principal, rights) in users {
-            let (_, which) = principal.inbox_tokens();
-            let name = format!("state.{realm}.{which}");
-            self = self.with_user(User::named(name, account, principal, rights)?);
+        for (principal, permissions) in users {
+            let (_, instance) = principal.inbox_tokens();
+            let name = format!("state.{realm}.{instance}");
+            self = self.with_user(User::named(name, account, principal, permissions)?);
         }
         Ok(self)
     }
 
-    /// The same with one more service that BUS lends to EDGE: to show what it would let through.
+    /// Exports an additional service from BUS to EDGE, to demonstrate the attacks that this
+    /// enables.
     #[must_use]
     pub fn with_service(mut self, subject: impl Into<String>) -> Self {
         self.services.push(subject.into());
         self
     }
 
-    /// The same with at most so many connections in EDGE; 60 000 unless told.
+    /// Sets the connection limit of EDGE. Default: 60,000.
     #[must_use]
-    pub fn with_edge_connections(mut self, most: u32) -> Self {
-        self.bus.limits.edge_connections = most;
+    pub fn with_edge_connections(mut self, limit: u32) -> Self {
+        self.bus.limits.edge_connections = limit;
         self
     }
 
-    /// The same with at most so many subscriptions of each connection in EDGE: the server counts an
-    /// account's limit so. 1 000 000 unless told.
+    /// Sets the subscription limit of EDGE, which the server applies per connection. Default:
+    /// 1,000,000.
     #[must_use]
-    pub fn with_edge_subscriptions(mut self, most: u32) -> Self {
-        self.bus.limits.edge_subscriptions = most;
+    pub fn with_edge_subscriptions(mut self, limit: u32) -> Self {
+        self.bus.limits.edge_subscriptions = limit;
         self
     }
 
-    /// The users: everybody whom the files know by name, then whoever was added.
+    /// Returns the mesh's users sorted by name, followed by any added users.
     #[must_use]
     pub fn users(&self) -> &[User] {
         &self.users
     }
 
-    /// The user of this name.
+    /// Returns the user with this name.
     #[must_use]
     pub fn user(&self, name: &str) -> Option<&User> {
         self.users.iter().find(|user| user.name() == name)
     }
 
-    /// The first user of this principal: of the controller's two the one that has the streams.
+    /// Returns the first user of a principal. For the controller, this is the user in the account
+    /// with the streams.
     #[must_use]
-    pub fn user_of(&self, principal: &Principal) -> Option<&User> {
+    pub fn user_for(&self, principal: &Principal) -> Option<&User> {
         self.users.iter().find(|user| user.principal == *principal)
     }
 
-    /// The part of a configuration that says all this, as [`Accounts`] writes it, for
-    /// [`NatsConfig::with`](super::NatsConfig::with). Of passwords it holds hashes.
+    /// Renders the accounts with [`Accounts`], for use with
+    /// [`NatsConfig::with`](super::NatsConfig::with). Passwords are hashed.
     ///
     /// # Errors
-    /// [`ServerError::Layout`] for a name or a service with a control character.
-    pub fn lines(&self) -> Result<String, ServerError> {
-        let mut accounts = Accounts::of(&self.bus);
+    /// Returns [`ServerError::Layout`] if a name or service contains a control character.
+    pub fn to_config(&self) -> Result<String, ServerError> {
+        let mut accounts = Accounts::new(&self.bus);
         for user in &self.users {
             let added =
-                accounts.with(user.name(), user.account, &user.permissions, user.verifier());
+                accounts.with_user(user.name(), user.account, &user.permissions, user.verifier());
             accounts = added.map_err(ServerError::layout)?;
         }
         for service in &self.services {
             accounts = accounts.with_service(service);
         }
-        accounts.text().map_err(ServerError::layout)
+        accounts.render().map_err(ServerError::layout)
     }
 }
 
-fn name(text: &str) -> Result<InstanceName, ServerError> {
+fn instance_name(text: &str) -> Result<InstanceName, ServerError> {
     InstanceName::new(text).map_err(ServerError::layout)
 }

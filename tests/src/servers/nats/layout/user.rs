@@ -6,15 +6,15 @@ use ring::rand::{SecureRandom, SystemRandom};
 
 use crate::servers::ServerError;
 
-/// A user of the server's. `Debug` hides the password.
+/// A nats-server user. `Debug` hides the password.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct User {
-    /// Where it is.
+    /// The account that the user belongs to.
     pub account: Account,
-    /// Who logs in as it.
+    /// The principal that logs in as this user.
     pub principal: Principal,
-    /// What it may do.
+    /// The user's permissions.
     pub permissions: Permissions,
     name: String,
     password: Secret,
@@ -22,23 +22,23 @@ pub struct User {
 }
 
 impl User {
-    /// One with a password of its own, named after the tokens of its inbox: `mail.n1`.
+    /// Creates a user with a random password, named after its inbox tokens, such as `mail.n1`.
     ///
     /// # Errors
-    /// [`ServerError::Layout`], if the machine gives no randomness.
+    /// Returns [`ServerError::Layout`] if the RNG fails.
     pub fn new(
         account: Account,
         principal: Principal,
         permissions: Permissions,
     ) -> Result<Self, ServerError> {
-        let (what, which) = principal.inbox_tokens();
-        Self::named(format!("{what}.{which}"), account, principal, permissions)
+        let (role, instance) = principal.inbox_tokens();
+        Self::named(format!("{role}.{instance}"), account, principal, permissions)
     }
 
-    /// The same under another name, of any characters.
+    /// Like [`new`](Self::new), with an arbitrary name.
     ///
     /// # Errors
-    /// As [`new`](Self::new).
+    /// See [`new`](Self::new).
     pub fn named(
         name: impl Into<String>,
         account: Account,
@@ -46,47 +46,47 @@ impl User {
         permissions: Permissions,
     ) -> Result<Self, ServerError> {
         let name = name.into();
-        let password = minted()?;
-        let verifier = hashed(&password)?;
+        let password = random_password()?;
+        let verifier = hash_password(&password)?;
         Ok(Self { account, principal, permissions, name, password, verifier })
     }
 
-    /// The name to log in with.
+    /// Returns the login name.
     #[must_use]
     pub fn name(&self) -> &str {
         &self.name
     }
 
-    /// The password.
+    /// Returns the password.
     #[must_use]
     pub fn password(&self) -> &Secret {
         &self.password
     }
 
-    /// What the server's file holds of it.
+    /// Returns the password hash for the server configuration.
     pub(super) fn verifier(&self) -> &Verifier {
         &self.verifier
     }
 }
 
-/// The cost of a composed file, the least that there is: a millisecond or two for each user.
-const COST: u32 = 4;
+/// The minimum cost, which composed configurations also use. Hashing takes 1 to 2 ms per user.
+const BCRYPT_COST: u32 = 4;
 
-fn hashed(password: &Secret) -> Result<Verifier, ServerError> {
-    let hash = bcrypt::hash_with_salt(password.expose(), COST, random()?);
+fn hash_password(password: &Secret) -> Result<Verifier, ServerError> {
+    let hash = bcrypt::hash_with_salt(password.expose(), BCRYPT_COST, random_bytes()?);
     let hash = hash.map_err(ServerError::layout)?.format_for_version(bcrypt::Version::TwoB);
     Verifier::bcrypt(&hash).map_err(ServerError::layout)
 }
 
-fn random() -> Result<[u8; 16], ServerError> {
+fn random_bytes() -> Result<[u8; 16], ServerError> {
     let mut bytes = [0; 16];
     let filled = SystemRandom::new().fill(&mut bytes);
-    filled.map_err(|_| ServerError::layout("the machine gives no randomness"))?;
+    filled.map_err(|_| ServerError::layout("the system RNG failed"))?;
     Ok(bytes)
 }
 
-/// 128 random bits in hex.
-fn minted() -> Result<Secret, ServerError> {
-    let bytes = random()?;
+/// Returns 128 random bits as hex digits.
+fn random_password() -> Result<Secret, ServerError> {
+    let bytes = random_bytes()?;
     Ok(Secret::new(bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>()))
 }

@@ -4,7 +4,7 @@ use proptest::prelude::*;
 use proptest::sample::select;
 
 use super::*;
-use crate::Seeded;
+use crate::SeededRandom;
 
 /// Shorter than the call timeout, so that the peer can reply in time.
 const TICK: Duration = Duration::from_secs(7);
@@ -33,9 +33,9 @@ const STEPS: &[Step] = &[
 
 #[tokio::main(flavor = "current_thread")]
 async fn check_recovery(seed: u64, steps: &[Step]) {
-    let (resubscribe_timeout, random) = (1_000_000 * SECOND, Arc::new(Seeded::new(seed)));
+    let (resubscribe_timeout, random) = (1_000_000 * SECOND, Arc::new(SeededRandom::new(seed)));
     let options = RealmOptions { resubscribe_timeout, random, ..Default::default() };
-    let mut test = Watching::new(options).await;
+    let mut test = WatchFixture::new(options).await;
     let mut sent = 0;
     for step in steps {
         match *step {
@@ -68,7 +68,7 @@ async fn check_recovery(seed: u64, steps: &[Step]) {
     for _ in 0..18 {
         test.network.clock.advance(TICK).await;
         while let Some(request) = test.peer.try_next().await {
-            assert_ne!(envelope_of(&request).to.path.message(), "unsubscribe");
+            assert_ne!(decode_envelope(&request).to.path.message(), "unsubscribe");
             grant(&test.network, &test.peer, &request, 60_000).await;
             lease_end = test.network.clock.monotonic() + 60 * SECOND;
         }
@@ -79,16 +79,16 @@ async fn check_recovery(seed: u64, steps: &[Step]) {
     let mut received = Vec::new();
     while let Some(item) = poll_now(test.watch.next()).await {
         match item {
-            Seen::Event(body) => received.push(body.to::<u32>().unwrap()),
-            Seen::Missed { .. } => {}
-            Seen::Ended(end) => panic!("the watch ended: {end:?}"),
+            WatchEvent::Event(body) => received.push(body.decode::<u32>().unwrap()),
+            WatchEvent::Missed { .. } => {}
+            WatchEvent::Ended(end) => panic!("the watch ended: {end:?}"),
         }
     }
     assert_eq!(received, Vec::from_iter(0..=sent));
 
     drop(test.watch);
     let request = test.peer.next().await;
-    assert_eq!(envelope_of(&request).to.path.message(), "unsubscribe");
+    assert_eq!(decode_envelope(&request).to.path.message(), "unsubscribe");
     test.peer.reply(&request, Ok("null")).await;
     assert_eq!(test.network.resources().await, test.idle);
 }

@@ -11,15 +11,15 @@ pub(crate) async fn shop() -> Result<(), Box<dyn std::error::Error>> {
     let broker = Broker::builder(connection).manifest(&manifest).build()?;
     let before: u32 = broker.request(("stock", "count"), &()).await?;
     broker.publish("order.placed", &1).await?;
-    let mut left = before;
-    while left == before {
-        left = broker.request(("stock", "count"), &()).await?;
+    let mut remaining = before;
+    while remaining == before {
+        remaining = broker.request(("stock", "count"), &()).await?;
     }
-    println!("stock had {before}, and has {left}");
+    println!("stock went from {before} to {remaining}");
     match broker.request::<_, _, u32>(("ledger", "balance"), &()).await {
-        Err(RequestError::Denied(_)) => println!("shop may not ask ledger.balance"),
+        Err(RequestError::Denied(_)) => println!("ledger.balance: permission denied"),
         Err(RequestError::Unavailable(_)) => {
-            println!("shop may ask ledger.balance, and nobody serves it");
+            println!("ledger.balance: no responders");
         }
         other => println!("{other:?}"),
     }

@@ -10,15 +10,15 @@ pub(crate) async fn stock() -> Result<(), Box<dyn std::error::Error>> {
     let manifest = ModuleManifest::parse("stock.toml", &text)?;
     let connection = connect(credential_path()?).await?;
     let broker = Broker::builder(connection).manifest(&manifest).build()?;
-    let (left, stored) = tokio::sync::watch::channel(10_u32);
+    let (level, current) = tokio::sync::watch::channel(10_u32);
     broker
-        .handle("count", move |_| std::future::ready(Ok::<_, ToolFailure>(*stored.borrow())))
+        .handle("count", move |_| std::future::ready(Ok::<_, ToolFailure>(*current.borrow())))
         .await?;
     broker
         .subscribe("shop.order.placed", move |event| {
             let ordered: Result<u32, HandlerError> = event.decode();
             if let Ok(ordered) = &ordered {
-                left.send_modify(|left| *left -= ordered);
+                level.send_modify(|level| *level -= ordered);
             }
             std::future::ready(ordered.map(|_| ()))
         })

@@ -1,17 +1,18 @@
 use super::*;
-use crate::compose::rabbit::TopicRights;
+use crate::compose::rabbit::TopicPermissions;
 
 const ALL: &[&str] = &["users", "vhosts", "permissions", "topic_permissions", "queues", "bindings"];
 const HASH: &str = "kI3GCqW5JLMJa4iX1lo7X4D6XbYqlLgxIs30+P6tENUV2POR";
 
-fn some() -> Definitions {
-    let mut rights = Rights::everything();
-    rights.configure.clear();
-    rights.topics = vec![TopicRights { exchange: "t", write: "^k$".into(), read: String::new() }];
+fn sample() -> Definitions {
+    let mut permissions = UserPermissions::unrestricted();
+    permissions.configure.clear();
+    permissions.topics =
+        vec![TopicPermissions { exchange: "t", write: "^k$".into(), read: String::new() }];
     Definitions::new()
         .vhost("v")
         .user("ann", &PasswordHash::new(HASH).unwrap(), "")
-        .rights("v", "ann", &rights)
+        .permissions("v", "ann", &permissions)
         .exchange("v", "t", "topic")
         .queue("v", "q", &json!({ "x-queue-type": "quorum" }))
         .binding("v", "t", "q", "k.#")
@@ -19,61 +20,65 @@ fn some() -> Definitions {
 }
 
 #[test]
-fn what_is_written_is_read_again() {
-    let mut read = Definitions::parse(&some().text()).unwrap();
-    assert_eq!(read.text(), some().text());
-    assert_eq!(read.to_json(), some().to_json());
-    read = read.row("exchanges", json!({ "vhost": "v", "name": "e", "type": "fanout" })).unwrap();
-    assert_eq!(read.rows("exchanges").len(), 2);
-    assert!(!format!("{read:?}").contains("hash"));
+fn rendered_definitions_round_trip() {
+    let mut parsed = Definitions::parse(&sample().render()).unwrap();
+    assert_eq!(parsed.render(), sample().render());
+    assert_eq!(parsed.to_json(), sample().to_json());
+    parsed =
+        parsed.row("exchanges", json!({ "vhost": "v", "name": "e", "type": "fanout" })).unwrap();
+    assert_eq!(parsed.rows("exchanges").len(), 2);
+    assert!(!format!("{parsed:?}").contains("hash"));
 }
 
 #[test]
-fn the_text_is_the_same_whatever_the_order_of_the_rows() {
-    let one = Definitions::new().vhost("v").exchange("v", "a", "topic").exchange("v", "b", "topic");
-    let other =
+fn output_is_independent_of_row_order() {
+    let first =
+        Definitions::new().vhost("v").exchange("v", "a", "topic").exchange("v", "b", "topic");
+    let second =
         Definitions::new().exchange("v", "b", "topic").exchange("v", "a", "topic").vhost("v");
-    assert_eq!(one.text(), other.text());
+    assert_eq!(first.render(), second.render());
 }
 
 #[test]
-fn what_no_node_would_import_is_refused() {
-    for (json, told) in [
+fn invalid_definitions_are_rejected() {
+    for (json, expected) in [
         ("[]", "definitions: "),
         (r#"{"queus": []}"#, ""),
-        (r#"{"queus": [{}]}"#, "no section is called queus"),
-        // Found by fuzzing: it was told as it came.
-        (r#"{"a\u001b[2J": [{}]}"#, r"no section is called a\u{1b}[2J"),
-        (r#"{"queues": {}}"#, "queues is no list"),
+        (r#"{"queus": [{}]}"#, "unknown section queus"),
+        // Found by fuzzing: the section name was printed without escaping.
+        (r#"{"a\u001b[2J": [{}]}"#, r"unknown section a\u{1b}[2J"),
+        (r#"{"queues": {}}"#, "queues is not an array"),
         (r#"{"queues": [{"name": "q"}]}"#, "a row of queues has no vhost"),
         (r#"{"users": [1]}"#, "a row of users has no name"),
     ] {
         match Definitions::parse(json) {
-            Err(error) => assert!(!told.is_empty() && error.to_string().contains(told), "{error}"),
-            Ok(read) => assert!(told.is_empty() && read == Definitions::new(), "{json}"),
+            Err(error) => {
+                assert!(!expected.is_empty() && error.to_string().contains(expected), "{error}")
+            }
+            Ok(parsed) => assert!(expected.is_empty() && parsed == Definitions::new(), "{json}"),
         }
     }
     assert!(Definitions::parse(r#"{"rabbit_version": "3.10.8"}"#).is_ok());
 }
 
 #[test]
-fn a_row_that_the_node_lacks_or_has_otherwise_is_missing() {
-    let mut there = some().to_json();
-    let ours = some();
-    // The node says more than the file, and writes tags in another way.
-    there["users"][0]["tags"] = json!([]);
-    there["queues"][0]["more"] = json!(1);
-    assert!(ours.missing_in(&there, ALL).is_empty());
-    there["topic_permissions"] = json!([]);
-    there["permissions"][0]["configure"] = json!(".*");
-    let missing = ours.missing_in(&there, ALL);
+fn missing_in_reports_absent_and_changed_rows() {
+    let mut exported = sample().to_json();
+    let expected = sample();
+    // An export has extra fields and a different format for tags.
+    exported["users"][0]["tags"] = json!([]);
+    exported["queues"][0]["more"] = json!(1);
+    assert!(expected.missing_in(&exported, ALL).is_empty());
+    exported["topic_permissions"] = json!([]);
+    exported["permissions"][0]["configure"] = json!(".*");
+    let missing = expected.missing_in(&exported, ALL);
     assert_eq!(missing, [r#"permissions "ann" "v""#, r#"topic_permissions "ann" "v" "t""#]);
-    assert!(ours.missing_in(&there, &["queues"]).is_empty());
+    assert!(expected.missing_in(&exported, &["queues"]).is_empty());
 }
 
 #[test]
-fn rows_move_to_another_virtual_host() {
-    let moved = some().moved_to("w");
+fn replacing_vhost_updates_all_rows() {
+    let moved = sample().with_vhost_replaced("w");
     assert!(moved.rows("vhosts").is_empty());
     assert_eq!(moved.rows("users").len(), 1);
     for section in ["permissions", "topic_permissions", "exchanges", "queues", "policies"] {
@@ -82,18 +87,18 @@ fn rows_move_to_another_virtual_host() {
 }
 
 #[test]
-fn a_number_is_not_read_as_its_neighbour() {
+fn floats_are_parsed_exactly() {
     let number = "2.0859241792569507e+243";
     let json = format!(r#"{{"users": [{{"name": "a", "x": {number}}}]}}"#);
-    let read = Definitions::parse(&json).unwrap();
-    assert_eq!(read.rows("users")[0]["x"].as_f64(), number.parse().ok());
+    let parsed = Definitions::parse(&json).unwrap();
+    assert_eq!(parsed.rows("users")[0]["x"].as_f64(), number.parse().ok());
 }
 
 #[test]
 fn exported_default_queue_type_is_not_a_difference() {
     let queue = |arguments| Definitions::new().queue("v", "q", &arguments);
-    let wanted = queue(json!({}));
+    let expected = queue(json!({}));
     let exported = |kind| queue(json!({ "x-queue-type": kind })).to_json();
-    assert!(wanted.missing_in(&exported("classic"), ALL).is_empty());
-    assert_eq!(wanted.missing_in(&exported("quorum"), ALL).len(), 1);
+    assert!(expected.missing_in(&exported("classic"), ALL).is_empty());
+    assert_eq!(expected.missing_in(&exported("quorum"), ALL).len(), 1);
 }

@@ -1,0 +1,162 @@
+//! Credential changes on a running server.
+
+use mesh_control::monitor::Monitor;
+use mesh_core::credential::EnrolmentToken;
+use mesh_core::message::Message;
+use mesh_core::port::{PublishOptions, SubscribeOptions};
+use mesh_transport_nats::Endpoint;
+
+use super::*;
+
+/// Returns the ID of the connection of `mail.n1` or `host.n1`.
+async fn connection_id(project: &Project, name: &str) -> Value {
+    let connz: Value = Monitor::new(project.ports[1].address()).get("/connz").await.unwrap();
+    let mut connections = connz["connections"].as_array().unwrap().iter();
+    connections.find(|client| client["name"].as_str().unwrap().contains(name)).unwrap()["cid"]
+        .clone()
+}
+
+async fn wait_for_reconnect(connection: &Connection) {
+    let flushed = async {
+        while connection.transport().flush(TIMEOUT).await.is_err() {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+    };
+    tokio::time::timeout(TIMEOUT, flushed).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "requires a broker"]
+async fn rotated_client_reconnects_and_others_stay_connected() {
+    for bus in ["", "secrets = 'nkey'"] {
+        let project = Project::composed(bus);
+        let _supervisor = project.start();
+        let mail = project.connect(MAIL_FILE).await.unwrap();
+        let controller = project.connect("creds/controller.json").await.unwrap();
+        let _host = project.connect("creds/host.n1.json").await.unwrap();
+        let (mail_id, host_id) =
+            (connection_id(&project, "mail").await, connection_id(&project, "host").await);
+        project.write("old.json", project.read(MAIL_FILE));
+
+        assert_eq!(
+            project.json(0, &[ROTATE, "mail.n1 controller controller-edge"])["applied"],
+            "live"
+        );
+        project.assert_denied("old.json").await;
+        wait_for_reconnect(&mail).await;
+        wait_for_reconnect(&controller).await;
+        assert_ne!(connection_id(&project, "mail").await, mail_id);
+        assert_eq!(connection_id(&project, "host").await, host_id);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "requires a broker"]
+async fn issue_revoke_and_restore_take_effect_at_once() {
+    for bus in ["", "secrets = 'nkey'"] {
+        let project = Project::composed(bus);
+        let _supervisor = project.start();
+        assert_eq!(project.json(0, &[ISSUE, "ada --plain --out ada.json"])["applied"], "live");
+        let ada = project.connect("ada.json").await.unwrap();
+        let mut states = ada.transport().states();
+
+        assert_eq!(project.json(0, &[REVOKE, "person.ada"])["applied"], "live");
+        let disconnected = async { while states.next().await.unwrap().is_connected() {} };
+        tokio::time::timeout(TIMEOUT, disconnected).await.unwrap();
+        project.assert_denied("ada.json").await;
+        assert_eq!(project.json(0, &[COMPOSE])["changed"], false);
+
+        project.ok(&[RESTORE, "person.ada"]);
+        project.connect("ada.json").await.unwrap();
+        wait_for_reconnect(&ada).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "requires a broker"]
+async fn revocation_applies_while_the_composed_file_needs_a_restart() {
+    let project = Project::composed("");
+    let _supervisor = project.start();
+    project.edit("mesh.toml", "[bus]", "[bus]\nstore_dir = 'elsewhere'");
+    assert_contains!(project.fails(&[COMPOSE]), "needs-restart");
+    assert_contains!(project.ok(&[REVOKE, "mail.n1"]), "was reverted", "the change is live");
+    project.assert_denied(MAIL_FILE).await;
+    project.connect("creds/host.n1.json").await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "requires a broker"]
+async fn enrolment_token_can_only_enrol_and_is_revoked_with_its_node() {
+    let (id, key) = ("n3-0123456789abcdef0123456789abcdef", "A".repeat(43));
+    let project = Project::composed(&format!(
+        "[[enrolments]]\ntoken = '{id}'\nnode = 'n3'\ncontroller_key = '{key}'"
+    ));
+    let _supervisor = project.start();
+    let token = EnrolmentToken::parse(&project.read(&format!("creds/enrol.{id}.token"))).unwrap();
+    assert!(!project.config().contains(token.secret().expose()));
+    let enrol = || connect(Endpoint::from_enrolment_token(&token).unwrap(), NatsOptions::default());
+    let node = enrol().await.unwrap();
+    let subscribe = async |filter: &str| {
+        node.transport()
+            .subscribe(filter.parse().unwrap(), SubscribeOptions::default())
+            .await
+            .map(drop)
+    };
+    let publish = async |subject: &str| {
+        node.transport()
+            .publish(Message::new(subject.parse().unwrap(), "{}"), PublishOptions::default())
+            .await
+    };
+    subscribe(&format!("_INBOX.enrol.{id}.reply")).await.unwrap();
+    publish("mesh.control.enrol").await.unwrap();
+    for subject in ["mesh.control.built", "mesh.control.n3.report", "mesh.ask.n3.status"] {
+        assert_eq!(publish(subject).await.unwrap_err().kind(), ErrorKind::Denied, "{subject}");
+    }
+    for filter in ["_INBOX.enrol.>", "mesh.control.>", ">"] {
+        assert_eq!(subscribe(filter).await.unwrap_err().kind(), ErrorKind::Denied, "{filter}");
+    }
+
+    assert_contains!(project.fails(&[ROTATE, &format!("enrol.{id}")]), "single-use token");
+    project.ok(&[REVOKE, "--node n3"]);
+    assert_eq!(enrol().await.unwrap_err().kind(), ErrorKind::Denied);
+}
+
+/// A server without a supervisor, killed when dropped.
+struct Orphan(u32);
+
+impl Drop for Orphan {
+    fn drop(&mut self) {
+        signal(self.0, Signal::KILL);
+    }
+}
+
+#[test]
+#[ignore = "requires a broker"]
+fn orphaned_server_blocks_confirmation_and_a_second_server() {
+    let project = Project::composed("");
+    let mut supervisor = project.start();
+    let orphan = Orphan(project.server_pid());
+    supervisor.child.kill().unwrap();
+    supervisor.child.wait().unwrap();
+    let hint = format!("stop process {}", orphan.0);
+    assert_eq!(project.json(0, &[COMPOSE])["applied"], "live");
+    assert_contains!(project.fails(&[REVOKE, "mail.n1"]), "supervisor was killed", &hint);
+
+    // The lock finds the server even with other ports, without a report, or if it is unresponsive.
+    let ports = [(); 2].map(|()| Port::reserve().unwrap());
+    for (old, new) in project.ports.iter().zip(&ports) {
+        project.edit("mesh.toml", &old.address().to_string(), &new.address().to_string());
+    }
+    project.fails(&[COMPOSE]);
+    let start = || text(&project.supervisor_command("").output().unwrap().stderr);
+    assert_contains!(start(), &hint);
+    fs::remove_file(project.bus().report_file()).unwrap();
+    signal(orphan.0, Signal::STOP);
+    assert_contains!(project.fails(&[COMPOSE]), "supervisor was killed");
+    assert_contains!(start(), "still running");
+
+    drop(orphan);
+    wait_until(|| !project.bus().has_server().unwrap());
+    assert_eq!(project.json(0, &[COMPOSE])["applied"], "no-server");
+    project.start();
+}

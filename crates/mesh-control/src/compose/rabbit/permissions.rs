@@ -1,0 +1,327 @@
+//! Translation of subject permissions into RabbitMQ permission patterns.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use mesh_core::identity::Principal;
+use mesh_core::name::ConsumerName;
+use mesh_core::permissions::{Permissions, Rule, Rules};
+use mesh_core::subject::Filter;
+use mesh_core::topology::{AmqpExchange, AmqpQueue, ConsumerRef, Inbox, StreamName};
+
+#[cfg(test)]
+mod tests;
+
+/// Whether a user may declare its own queues.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum DeclarePolicy {
+    /// The user declares nothing, and its queues are declared for it. Mesh users use this policy,
+    /// because a user that may declare a queue may also declare an exchange of that name, and
+    /// bypass its publish permissions through a binding.
+    Forbidden,
+    /// The user may declare the queues for its subscriptions, its replies and the tools that it
+    /// serves.
+    OwnQueues,
+}
+
+/// A user's permissions in one virtual host, as regular expressions. An empty pattern matches
+/// nothing.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct UserPermissions {
+    /// The queues and exchanges that the user may declare and delete.
+    pub configure: String,
+    /// The exchanges that the user may publish to.
+    pub write: String,
+    /// The queues that the user may consume from.
+    pub read: String,
+    /// The permissions for each topic exchange. An exchange without an entry allows all routing
+    /// keys.
+    pub topics: Vec<TopicPermissions>,
+}
+
+/// The routing keys that a user may use on one topic exchange.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[expect(clippy::exhaustive_structs, reason = "mirrors a row of RabbitMQ's topic permissions")]
+pub struct TopicPermissions {
+    /// The exchange's name.
+    pub exchange: &'static str,
+    /// The routing keys that the user may publish with.
+    pub write: String,
+    /// The routing keys that the user may bind a queue with.
+    pub read: String,
+}
+
+impl UserPermissions {
+    /// Creates permissions from these patterns, without topic permissions.
+    #[must_use]
+    pub fn new(
+        configure: impl Into<String>,
+        write: impl Into<String>,
+        read: impl Into<String>,
+    ) -> Self {
+        let (configure, write, read) = (configure.into(), write.into(), read.into());
+        Self { configure, write, read, topics: Vec::new() }
+    }
+
+    /// Returns full access, which the controller needs to declare queues for other users.
+    #[must_use]
+    pub fn unrestricted() -> Self {
+        let all = || ".*".to_owned();
+        let topic = |exchange: AmqpExchange| TopicPermissions {
+            exchange: exchange.as_str(),
+            write: all(),
+            read: all(),
+        };
+        let topics = AmqpExchange::NAMED.map(topic).into();
+        Self { configure: all(), write: all(), read: all(), topics }
+    }
+
+    /// Translates the subject permissions of `principal`, whose RabbitMQ user name is `user`.
+    #[must_use]
+    pub fn from_permissions(
+        user: &str,
+        principal: &Principal,
+        permissions: &Permissions,
+        declare_policy: DeclarePolicy,
+    ) -> Self {
+        let mut builder = PermissionsBuilder::new(user, declare_policy);
+        for filter in allowed_filters(&permissions.publish) {
+            // AMQP does not use the echo subjects in the user's own inbox.
+            if !Inbox::for_principal(principal).filter().contains(filter) {
+                builder.allow_publish(filter);
+            }
+        }
+        for filter in permissions.publish.denied() {
+            if let Route::Exchange(exchange, key) = Route::from_filter(filter) {
+                builder.topic_patterns(exchange).write_denied.add(key_pattern(&key));
+            }
+        }
+        for rule in permissions.subscribe.allowed() {
+            builder.allow_subscribe(rule);
+        }
+        for filter in permissions.subscribe.denied() {
+            if let Route::Exchange(exchange, key) = Route::from_filter(filter) {
+                builder.topic_patterns(exchange).read_denied.add(key_pattern(&key));
+            }
+        }
+        builder.build()
+    }
+}
+
+/// The AMQP equivalent of a subject filter.
+enum Route {
+    /// An exchange and a filter over its routing keys.
+    Exchange(AmqpExchange, String),
+    /// An inbox, which maps to reply queues.
+    Replies,
+    /// A durable consumer's queues.
+    ConsumerQueues(ConsumerRef),
+    /// A subject that has no AMQP equivalent.
+    Unmapped,
+}
+
+impl Route {
+    fn from_filter(filter: &Filter) -> Self {
+        let text = filter.as_str();
+        let tokens: Vec<&str> = text.split('.').collect();
+        let rest = |prefix: &str| text.strip_prefix(prefix).unwrap_or_default().to_owned();
+        match tokens.as_slice() {
+            ["mesh", "events", "dead"] => Self::Exchange(AmqpExchange::EventsDead, "dead".into()),
+            ["mesh", "events", ..] => Self::Exchange(AmqpExchange::Events, rest("mesh.events.")),
+            ["mesh", "replay", ..] => Self::Exchange(AmqpExchange::Events, rest("mesh.")),
+            ["mesh", "tools", ..] => {
+                Self::Exchange(AmqpExchange::Rpc, format!("serve.{}", rest("mesh.tools.")))
+            }
+            ["mesh", "ask", ..] => Self::Exchange(AmqpExchange::Rpc, rest("mesh.")),
+            ["mesh", "control", node, "alive"] => {
+                Self::Exchange(AmqpExchange::Alive, (*node).to_owned())
+            }
+            ["mesh", "control" | "node" | "build", ..] => {
+                Self::Exchange(AmqpExchange::Default, String::new())
+            }
+            ["mesh", "deliver", stream, consumer] => {
+                let stream = StreamName::from_name(stream);
+                match stream.zip(ConsumerName::new(*consumer).ok()) {
+                    Some((stream, consumer)) => {
+                        Self::ConsumerQueues(ConsumerRef::new(stream, consumer))
+                    }
+                    None => Self::Unmapped,
+                }
+            }
+            ["_INBOX", ..] => Self::Replies,
+            ["$JS", ..] => Self::Unmapped,
+            _ => Self::Exchange(AmqpExchange::Live, text.to_owned()),
+        }
+    }
+}
+
+/// A set of alternatives in a regular expression.
+#[derive(Default)]
+struct Alternation(BTreeSet<String>);
+
+impl Alternation {
+    fn add(&mut self, pattern: impl Into<String>) {
+        self.0.insert(pattern.into());
+    }
+
+    /// Returns an anchored pattern that excludes `except`. An empty set yields an empty pattern,
+    /// which matches nothing.
+    fn to_pattern(&self, except: &Self) -> String {
+        let list = |alternation: &Self| alternation.0.iter().cloned().collect::<Vec<_>>().join("|");
+        match (self.0.is_empty(), except.0.is_empty()) {
+            (true, _) => String::new(),
+            (false, true) => format!(r"^(?:{})\z", list(self)),
+            (false, false) => format!(r"^(?!(?:{})\z)(?:{})\z", list(except), list(self)),
+        }
+    }
+}
+
+#[derive(Default)]
+struct TopicPatterns {
+    write: Alternation,
+    read: Alternation,
+    write_denied: Alternation,
+    read_denied: Alternation,
+}
+
+struct PermissionsBuilder {
+    user: String,
+    declare_policy: DeclarePolicy,
+    configure: Alternation,
+    write: Alternation,
+    read: Alternation,
+    topics: BTreeMap<&'static str, TopicPatterns>,
+}
+
+impl PermissionsBuilder {
+    fn new(user: &str, declare_policy: DeclarePolicy) -> Self {
+        // Every exchange needs an entry, because a missing one allows all routing keys.
+        let topics =
+            AmqpExchange::NAMED.map(|exchange| (exchange.as_str(), TopicPatterns::default()));
+        Self {
+            user: user.to_owned(),
+            declare_policy,
+            configure: Alternation::default(),
+            write: Alternation::default(),
+            read: Alternation::default(),
+            topics: topics.into(),
+        }
+    }
+
+    fn topic_patterns(&mut self, exchange: AmqpExchange) -> &mut TopicPatterns {
+        self.topics.entry(exchange.as_str()).or_default()
+    }
+
+    fn allow_publish(&mut self, filter: &Filter) {
+        match Route::from_filter(filter) {
+            Route::Exchange(AmqpExchange::Default, _) => self.write.add(r"amq\.default"),
+            Route::Exchange(exchange, key) => {
+                self.write.add(escape_regex(exchange.as_str()));
+                self.topic_patterns(exchange).write.add(key_pattern(&key));
+            }
+            Route::Replies => {
+                self.write.add(escape_regex(AmqpExchange::Rpc.as_str()));
+                let reply_keys = match self.declare_policy {
+                    // A mesh user's name has exactly two tokens.
+                    DeclarePolicy::Forbidden => r"reply\.[a-z0-9-]+\.[a-z0-9-]+",
+                    DeclarePolicy::OwnQueues => r"reply\..+",
+                };
+                self.topic_patterns(AmqpExchange::Rpc).write.add(reply_keys);
+            }
+            Route::ConsumerQueues(_) | Route::Unmapped => {}
+        }
+    }
+
+    fn allow_subscribe(&mut self, rule: &Rule) {
+        let filter = &rule.filter;
+        let user = escape_regex(&self.user);
+        match Route::from_filter(filter) {
+            Route::Exchange(AmqpExchange::Default, _) | Route::Unmapped => {}
+            Route::Exchange(AmqpExchange::Rpc, key) => {
+                let queue = key_pattern(&key);
+                self.allow_consume(AmqpExchange::Rpc, &queue, &queue, &queue);
+            }
+            Route::Exchange(exchange, key) => {
+                let (provisioned, own) = match &rule.group {
+                    None => {
+                        let queue = AmqpQueue::for_subscription(&self.user, filter);
+                        (escape_regex(&queue.name), format!(r"live\.{user}\..+"))
+                    }
+                    Some(group) => {
+                        // A queue whose name would be too long cannot exist, so nothing is granted.
+                        let Some(queue) = AmqpQueue::for_group(group, filter) else { return };
+                        (escape_regex(&queue.name), escape_regex(&queue.name))
+                    }
+                };
+                self.allow_consume(exchange, &provisioned, &own, &key_pattern(&key));
+            }
+            Route::Replies => {
+                let provisioned = format!(r"reply\.{user}");
+                let own = format!(r"{provisioned}(?:\..+)?");
+                self.allow_consume(AmqpExchange::Rpc, &provisioned, &own, &own);
+            }
+            Route::ConsumerQueues(consumer) => {
+                for queue in consumer.amqp_queues() {
+                    self.read.add(escape_regex(&queue));
+                }
+            }
+        }
+    }
+
+    /// Allows consuming from the `provisioned` queue or, if the user declares its own, from the
+    /// `own` queues bound with `keys`.
+    fn allow_consume(&mut self, exchange: AmqpExchange, provisioned: &str, own: &str, keys: &str) {
+        match self.declare_policy {
+            DeclarePolicy::Forbidden => self.read.add(provisioned),
+            DeclarePolicy::OwnQueues => {
+                for side in [&mut self.configure, &mut self.write, &mut self.read] {
+                    side.add(own);
+                }
+                self.read.add(escape_regex(exchange.as_str()));
+                self.topic_patterns(exchange).read.add(keys);
+            }
+        }
+    }
+
+    fn build(self) -> UserPermissions {
+        let no_exceptions = Alternation::default();
+        let [configure, write, read] = [&self.configure, &self.write, &self.read]
+            .map(|alternation| alternation.to_pattern(&no_exceptions));
+        let topics = self.topics.into_iter().map(|(exchange, keys)| {
+            let TopicPatterns { write, read, write_denied, read_denied } = keys;
+            TopicPermissions {
+                exchange,
+                write: write.to_pattern(&write_denied),
+                read: read.to_pattern(&read_denied),
+            }
+        });
+        UserPermissions { configure, write, read, topics: topics.collect() }
+    }
+}
+
+fn allowed_filters(rules: &Rules) -> impl Iterator<Item = &Filter> {
+    rules.allowed().iter().map(|rule| &rule.filter)
+}
+
+/// Returns a pattern that matches the routing keys of a filter, and the binding keys within it.
+fn key_pattern(filter: &str) -> String {
+    let token = |token: &str| match token {
+        // Characters that are invalid in a subject are also excluded from routing keys.
+        "*" => r"[^.#\x00-\x20\x7f]+".to_owned(),
+        ">" => r"[^\x00-\x20\x7f]+".to_owned(),
+        name => escape_regex(name),
+    };
+    filter.split('.').map(token).collect::<Vec<_>>().join(r"\.")
+}
+
+fn escape_regex(text: &str) -> String {
+    let mut escaped = String::new();
+    for char in text.chars() {
+        if !char.is_ascii_alphanumeric() && char.is_ascii() {
+            escaped.push('\\');
+        }
+        escaped.push(char);
+    }
+    escaped
+}

@@ -1,0 +1,201 @@
+//! Deduplication within a process and across restarts.
+
+use mesh_core::time::Timestamp;
+
+use super::failures::stall_writer;
+use super::*;
+
+#[tokio::test]
+async fn handled_entry_survives_reopen() {
+    let fixture = Fixture::new();
+    let store = fixture.open().await;
+    handle(&store, 1).await;
+    store.close().await;
+    let store = fixture.open().await;
+    assert_eq!(status(&store, 1).await, DedupStatus::Processed);
+    assert_eq!(status(&store, 2).await, DedupStatus::New);
+}
+
+#[tokio::test]
+async fn started_entry_is_interrupted_until_recorded() {
+    let fixture = Fixture::new();
+    for expected in [DedupStatus::New, DedupStatus::Interrupted, DedupStatus::Interrupted] {
+        let store = fixture.open().await;
+        assert_eq!(store.begin(&key(1)).await.unwrap(), expected);
+        store.close().await;
+    }
+    let store = fixture.open().await;
+    handle(&store, 1).await;
+    assert_eq!(status(&store, 1).await, DedupStatus::Processed);
+}
+
+#[tokio::test]
+async fn only_unfinished_entries_can_be_removed() {
+    let fixture = Fixture::new();
+    let store = fixture.open().await;
+    store.begin(&key(1)).await.unwrap();
+    store.forget(&key(1)).await.unwrap();
+    assert_eq!(status(&store, 1).await, DedupStatus::New);
+    handle(&store, 1).await;
+    store.forget(&key(1)).await.unwrap();
+    assert_eq!(status(&store, 1).await, DedupStatus::Processed);
+    assert_eq!(store.dedup_stats().entries, 1);
+}
+
+#[tokio::test]
+async fn every_key_component_is_significant() {
+    let fixture = Fixture::new();
+    let store = fixture.open().await;
+    handle(&store, 1).await;
+    let others = [
+        DedupKey { consumer: "n2_audit".parse().unwrap(), ..key(1) },
+        DedupKey { handler: filter("mail.*"), ..key(1) },
+        DedupKey { module: module_name("ledger"), ..key(1) },
+        // The concatenated components equal those of `key(1)`.
+        DedupKey { module: module_name("mai"), ..key("l1") },
+        key(2),
+    ];
+    for other in others {
+        assert_eq!(store.begin(&other).await.unwrap(), DedupStatus::New, "{other:?}");
+    }
+}
+
+#[tokio::test]
+async fn concurrent_records_are_all_stored() {
+    let fixture = Fixture::new();
+    let store = fixture.open().await;
+    let mut tasks = tokio::task::JoinSet::new();
+    for number in 0..3000 {
+        let store = store.clone();
+        tasks.spawn(async move { handle(&store, number).await });
+    }
+    while let Some(result) = tasks.join_next().await {
+        result.unwrap();
+    }
+    assert_eq!(store.dedup_stats().entries, 3000);
+    store.close().await;
+    let store = fixture.open().await;
+    for number in 0..3000 {
+        assert_eq!(status(&store, number).await, DedupStatus::Processed, "{number}");
+    }
+}
+
+#[tokio::test]
+async fn expired_entries_are_deleted() {
+    let fixture = Fixture::new();
+    let store = fixture.open_with_limits(10 * SECOND, 1000).await;
+    for number in 0..100 {
+        handle(&store, number).await;
+    }
+    fixture.clock.advance(9 * SECOND).await;
+    assert_eq!(status(&store, 0).await, DedupStatus::Processed);
+    store.record(key(1)).await.unwrap();
+    fixture.clock.advance(SECOND).await;
+    assert_eq!(status(&store, 0).await, DedupStatus::New);
+    assert_eq!(status(&store, 1).await, DedupStatus::Processed, "the entry was refreshed");
+    // A write to any key triggers the cleanup.
+    handle(&store, "other").await;
+    assert_eq!(store.dedup_stats().entries, 2);
+    assert_eq!(store.dedup_stats().evicted, 0);
+}
+
+#[tokio::test]
+async fn downtime_counts_towards_expiry() {
+    let fixture = Fixture::new();
+    let store = fixture.open_with_limits(10 * SECOND, 10).await;
+    handle(&store, 1).await;
+    store.begin(&key(2)).await.unwrap();
+    store.close().await;
+    fixture.clock.advance(10 * SECOND).await;
+    let store = fixture.open_with_limits(10 * SECOND, 10).await;
+    assert_eq!(status(&store, 1).await, DedupStatus::New);
+    assert_eq!(status(&store, 2).await, DedupStatus::New);
+}
+
+/// A clock whose wall time can be shifted by an offset in milliseconds.
+#[derive(Debug)]
+struct OffsetClock(ManualClock, std::sync::atomic::AtomicI64);
+
+#[async_trait::async_trait]
+impl mesh_core::port::Clock for OffsetClock {
+    fn now(&self) -> Timestamp {
+        let offset = self.1.load(std::sync::atomic::Ordering::Relaxed);
+        Timestamp::from_millis(self.0.now().as_millis() + offset)
+    }
+
+    fn monotonic(&self) -> Duration {
+        self.0.monotonic()
+    }
+
+    async fn sleep(&self, duration: Duration) {
+        self.0.sleep(duration).await;
+    }
+}
+
+#[tokio::test]
+async fn wall_clock_jumps_do_not_affect_retention() {
+    const YEAR: i64 = 365 * 24 * 3_600_000;
+    let fixture = Fixture::new();
+    let wall = Arc::new(OffsetClock(fixture.clock.clone(), 0.into()));
+    let set_offset = |offset| wall.1.store(offset, std::sync::atomic::Ordering::Relaxed);
+    let dedup = DedupLimits { window: 10 * SECOND, capacity: 10 };
+    let options = StoreOptions { dedup, ..StoreOptions::default() };
+    let open = async || Store::open(fixture.path(), Arc::clone(&wall) as _, options).await.unwrap();
+
+    // Wall-clock jumps have no effect while the store is open.
+    let store = open().await;
+    handle(&store, 1).await;
+    for offset in [-YEAR, YEAR] {
+        set_offset(offset);
+        fixture.clock.advance(4 * SECOND).await;
+        assert_eq!(status(&store, 1).await, DedupStatus::Processed);
+    }
+    fixture.clock.advance(2 * SECOND).await;
+    assert_eq!(status(&store, 1).await, DedupStatus::New);
+
+    // An entry written while the clock was a year ahead expires normally after the clock is
+    // corrected.
+    store.close().await;
+    let store = open().await;
+    handle(&store, 2).await;
+    store.close().await;
+    set_offset(0);
+    let store = open().await;
+    fixture.clock.advance(9 * SECOND).await;
+    assert_eq!(status(&store, 2).await, DedupStatus::Processed);
+    fixture.clock.advance(SECOND).await;
+    assert_eq!(status(&store, 2).await, DedupStatus::New);
+}
+
+#[tokio::test]
+async fn default_window_equals_event_stream_max_age() {
+    use mesh_core::topology::{StreamName, Topology};
+
+    let topology = Topology::new();
+    let max_age = topology.stream(StreamName::Events).unwrap().max_age;
+    assert_eq!(Some(DedupLimits::default().window), max_age);
+}
+
+#[tokio::test]
+async fn begin_sees_earlier_record_in_same_batch() {
+    let fixture = Fixture::new();
+    let store = fixture.open().await;
+    store.begin(&key(1)).await.unwrap();
+    let (stalled, resume) = stall_writer(&store).await;
+    // The record must be committed even though its caller is cancelled below.
+    let recording = tokio::spawn({
+        let store = store.clone();
+        async move { store.record(key(1)).await }
+    });
+    tokio::task::yield_now().await;
+    let others = tokio::spawn({
+        let store = store.clone();
+        async move { (store.begin(&key(1)).await, store.begin(&key(2)).await) }
+    });
+    tokio::task::yield_now().await;
+    recording.abort();
+    resume.send(()).unwrap();
+    stalled.await.unwrap();
+    let (one, two) = others.await.unwrap();
+    assert_eq!((one.unwrap(), two.unwrap()), (DedupStatus::Processed, DedupStatus::New));
+}

@@ -1,0 +1,183 @@
+//! Disk failures, cancellation and closing.
+
+use mesh_core::store::StoreErrorKind;
+use mesh_testkit::expect::expect_soon;
+use tokio::sync::oneshot;
+
+use super::*;
+use crate::key::Digest;
+use crate::writer::Durability;
+
+impl Store {
+    /// Limits the number of database pages and returns the effective limit.
+    pub(super) async fn set_max_pages(&self, max: i64) -> i64 {
+        let limit = move |tables: &mut crate::writer::Tables<'_>| {
+            tables.db.pragma_update_and_check(None, "max_page_count", max, |row| row.get(0))
+        };
+        self.writer().execute(Durability::ProcessCrash, Digest::default(), limit).await.unwrap()
+    }
+}
+
+#[tokio::test]
+async fn full_disk_fails_call_without_losing_entries() {
+    let fixture = Fixture::new();
+    let store = fixture.open().await;
+    handle(&store, "first").await;
+    // At the page limit, SQLite reports the same error as for a full disk.
+    let pages = store.set_max_pages(1).await;
+    let mut started = Vec::new();
+    let full = loop {
+        let event = format!("more {}", started.len());
+        match store.begin(&key(&event)).await {
+            Ok(status) => assert_eq!(status, DedupStatus::New),
+            Err(error) => break error,
+        }
+        started.push(event);
+    };
+    assert_eq!(full.kind(), StoreErrorKind::Full, "{full}");
+    assert!(full.is_retryable());
+    assert_eq!(
+        store.begin(&key("first")).await.unwrap(),
+        DedupStatus::Processed,
+        "reads still work"
+    );
+    assert_eq!(store.dedup_stats().entries, 1 + started.len() as u64);
+
+    store.set_max_pages(pages + 1000).await;
+    handle(&store, format!("more {}", started.len())).await;
+    for event in started {
+        assert_eq!(store.begin(&key(event)).await.unwrap(), DedupStatus::Interrupted);
+    }
+}
+
+#[tokio::test]
+async fn failed_batch_rolls_back_entries_and_counters() {
+    let fixture = Fixture::new();
+    let store = fixture.open().await;
+    handle(&store, "first").await;
+    let pages = store.set_max_pages(1).await;
+    let (stalled, resume) = stall_writer(&store).await;
+    let tasks = (0..200).map(|number| {
+        let store = store.clone();
+        tokio::spawn(async move { store.begin(&key(number)).await })
+    });
+    let tasks: Vec<_> = tasks.collect();
+    for _ in 0..tasks.len() {
+        // Let every task queue its call.
+        tokio::task::yield_now().await;
+    }
+    resume.send(()).unwrap();
+    stalled.await.unwrap();
+    for call in tasks {
+        assert_eq!(call.await.unwrap().unwrap_err().kind(), StoreErrorKind::Full);
+    }
+    assert_eq!(store.dedup_stats().entries, 1);
+    store.set_max_pages(pages + 1000).await;
+    for number in 0..200 {
+        assert_eq!(store.begin(&key(number)).await.unwrap(), DedupStatus::New, "{number}");
+    }
+    assert_eq!(store.dedup_stats().entries, 201);
+}
+
+/// A command sent while the receiver is being dropped could stay queued and never get a reply.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn call_concurrent_with_close_completes_or_fails() {
+    for _ in 0..50 {
+        let fixture = Fixture::new();
+        let store = fixture.open().await;
+        let tasks = (0..4).map(|task| {
+            let store = store.clone();
+            tokio::spawn(async move {
+                for number in 0.. {
+                    if let Err(error) = store.begin(&key(format!("{task} {number}"))).await {
+                        return error.kind();
+                    }
+                }
+                unreachable!("the store was never closed")
+            })
+        });
+        let tasks: Vec<_> = tasks.collect();
+        tokio::task::yield_now().await;
+        tokio::join!(store.close(), store.close());
+        for call in tasks {
+            let result = expect_soon("the call to finish", call).await;
+            assert_eq!(result.unwrap(), StoreErrorKind::Unavailable);
+        }
+    }
+}
+
+#[tokio::test]
+async fn call_after_close_is_unavailable() {
+    let fixture = Fixture::new();
+    let store = fixture.open().await;
+    let clone = store.clone();
+    store.close().await;
+    clone.close().await;
+    let error = clone.record(key(1)).await.unwrap_err();
+    assert_eq!(error.kind(), StoreErrorKind::Unavailable, "{error}");
+}
+
+#[tokio::test]
+async fn cancelled_record_is_committed_after_store_is_dropped() {
+    let fixture = Fixture::new();
+    let store = fixture.open().await;
+    let (stalled, resume) = stall_writer(&store).await;
+    let recording = tokio::spawn({
+        let store = store.clone();
+        async move { store.record(key(1)).await }
+    });
+    tokio::task::yield_now().await;
+    for task in [recording.abort_handle(), stalled.abort_handle()] {
+        task.abort();
+    }
+    assert!(
+        recording.await.unwrap_err().is_cancelled() && stalled.await.unwrap_err().is_cancelled()
+    );
+    drop(store);
+    resume.send(()).unwrap();
+    let deadline = std::time::Instant::now() + 30 * SECOND;
+    let store = loop {
+        let clock = Arc::new(fixture.clock.clone());
+        match Store::open(fixture.path(), clock, StoreOptions::default()).await {
+            Ok(store) => break store,
+            Err(error) => assert!(std::time::Instant::now() < deadline, "{error}"),
+        }
+    };
+    assert_eq!(status(&store, 1).await, DedupStatus::Processed);
+}
+
+#[tokio::test]
+async fn cancelled_begin_is_not_stored() {
+    let fixture = Fixture::new();
+    let store = fixture.open().await;
+    let (stalled, resume) = stall_writer(&store).await;
+    let cancelled = tokio::spawn({
+        let store = store.clone();
+        async move { store.begin(&key(1)).await }
+    });
+    tokio::task::yield_now().await;
+    cancelled.abort();
+    assert!(cancelled.await.unwrap_err().is_cancelled());
+    resume.send(()).unwrap();
+    stalled.await.unwrap();
+    assert_eq!(store.begin(&key(1)).await.unwrap(), DedupStatus::New);
+}
+
+/// Blocks the writer thread until a message is sent on the returned channel.
+pub(super) async fn stall_writer(
+    store: &Store,
+) -> (tokio::task::JoinHandle<()>, std::sync::mpsc::Sender<()>) {
+    let ((resume, resumed), (started_tx, started_rx)) =
+        (std::sync::mpsc::channel(), oneshot::channel());
+    let (store, mut started_tx) = (store.clone(), Some(started_tx));
+    let stalled = tokio::spawn(async move {
+        let block = move |_: &mut crate::writer::Tables<'_>| {
+            started_tx.take().unwrap().send(()).unwrap();
+            resumed.recv().unwrap();
+            Ok(())
+        };
+        store.writer().execute(Durability::ProcessCrash, Digest::default(), block).await.unwrap();
+    });
+    started_rx.await.unwrap();
+    (stalled, resume)
+}

@@ -1,0 +1,319 @@
+//! The guarantees to event handlers: retries, backoff, dead letters, deduplication and ack wait
+//! extension.
+
+use std::num::NonZeroUsize;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::FutureExt as _;
+use mesh_core::dead_letter::DeadLetterReason;
+use mesh_core::event::EventId;
+use mesh_core::message::{Message, PublishId};
+use mesh_core::port::{AckKind, AppendOptions, Clock as _, ConsumeOptions, Deliveries};
+use mesh_core::topology::{ConsumerRef, StreamName};
+use mesh_sdk::{Broker, HandlerError, ReceivedEvent, RetryPolicy};
+use mesh_testkit::fixtures::{header, module, subject};
+use mesh_testkit::mesh::TestMesh;
+use mesh_testkit::trace::TraceKind;
+use parking_lot::Mutex;
+use proptest::prelude::*;
+
+use super::support::{run, single_node_mesh};
+use crate::cases;
+
+/// The behaviour of a handler on one attempt. It succeeds after the end of its script.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Action {
+    Retry,
+    Reject,
+    Panic,
+    Succeed,
+}
+
+fn any_action() -> impl Strategy<Value = Action> {
+    prop::sample::select(
+        &[Action::Succeed, Action::Retry, Action::Retry, Action::Panic, Action::Reject][..],
+    )
+}
+
+/// Returns the expected number of attempts, and the reason if the event is dead-lettered.
+fn expected_outcome(script: &[Action]) -> (usize, Option<DeadLetterReason>) {
+    for attempt in 1..=5 {
+        match script.get(attempt - 1).unwrap_or(&Action::Succeed) {
+            Action::Succeed => return (attempt, None),
+            // A rejection by a handler always has the reason `terminated`.
+            Action::Reject => return (attempt, Some(DeadLetterReason::Terminated)),
+            Action::Retry | Action::Panic => {}
+        }
+    }
+    (5, Some(DeadLetterReason::Terminated))
+}
+
+/// The attempt number and time of each handler invocation.
+type Invocations = Arc<Mutex<Vec<(u32, Duration)>>>;
+
+async fn subscribe_scripted(
+    mesh: &TestMesh,
+    broker: &Broker,
+    pattern: &str,
+    script: Vec<Action>,
+) -> Invocations {
+    let invocations = Invocations::default();
+    let (recorded, clock) = (Arc::clone(&invocations), mesh.clock().clone());
+    let handler = move |event: ReceivedEvent| {
+        recorded.lock().push((event.attempt, clock.monotonic()));
+        let action = script.get(event.attempt as usize - 1).copied().unwrap_or(Action::Succeed);
+        async move {
+            match action {
+                Action::Succeed => Ok(()),
+                Action::Retry => Err(HandlerError::retry("temporary failure")),
+                Action::Reject => Err(HandlerError::reject("permanent failure")),
+                Action::Panic => panic!("handler bug"),
+            }
+        }
+    };
+    broker.subscribe(pattern, handler).await.unwrap();
+    invocations
+}
+
+async fn shop_and_mail() -> TestMesh {
+    single_node_mesh(&[("shop", "emits = ['sold', 'left']"), ("mail", "consumes = ['shop.*']")])
+        .await
+}
+
+/// Appends an event without the SDK, so that its ID and source can be arbitrary.
+async fn append_raw_event(mesh: &TestMesh, id: &str, source: &str, publish_id: Option<&str>) {
+    let connection = mesh.connect(module("n1", "shop")).unwrap();
+    let mut message = Message::new(subject("mesh.events.shop.sold"), "{}");
+    let headers = [
+        ("x-event-id", id),
+        ("x-source", source),
+        ("x-node", "n1"),
+        ("x-time", "2026-01-01T00:00:00.000Z"),
+        ("content-type", "application/json"),
+    ];
+    for (name, value) in headers {
+        let (name, value) = header(name, value);
+        message = message.with_header(name, value);
+    }
+    let id = publish_id.map(|id| PublishId::new(id).unwrap());
+    let options = AppendOptions { id, ..AppendOptions::default() };
+    connection.streams().unwrap().append(message, options).await.unwrap();
+}
+
+proptest! {
+    #![proptest_config(cases(150))]
+
+    #[test]
+    fn handler_is_retried_with_backoff_up_to_five_attempts(
+        script in prop::collection::vec(any_action(), 0..7)
+    ) {
+        run(async {
+            let mesh = shop_and_mail().await;
+            let invocations = subscribe_scripted(&mesh, &mesh.broker("mail"), "shop.sold", script.clone()).await;
+            let sold = mesh.broker("shop").publish("sold", &()).await.unwrap();
+            let history = mesh.settle().await;
+            let (expected_attempts, dead_reason) = expected_outcome(&script);
+            let trace = history.event(&sold.id);
+            let attempts: Vec<u32> = invocations.lock().iter().map(|(attempt, _)| *attempt).collect();
+            prop_assert_eq!(attempts, (1..=expected_attempts as u32).collect::<Vec<_>>(), "{}", trace);
+            prop_assert_eq!(trace.attempts("mail"), expected_attempts, "{}", trace);
+            let letters: Vec<DeadLetterReason> = trace.dead_letters().map(|letter| letter.reason).collect();
+            prop_assert_eq!(&letters, &Vec::from_iter(dead_reason), "{}", trace);
+            prop_assert_eq!(trace.handled_by().len(), usize::from(dead_reason.is_none()), "{}", trace);
+            // The intervals between attempts match the retry policy exactly.
+            let times: Vec<Duration> = invocations.lock().iter().map(|(_, at)| *at).collect();
+            for (attempt, pair) in times.windows(2).enumerate() {
+                let wait = RetryPolicy::default().delay_after(attempt as u32 + 1);
+                prop_assert_eq!(pair[1] - pair[0], wait, "{}", trace);
+            }
+            Ok(())
+        })?;
+    }
+
+    #[test]
+    fn successful_handler_is_not_rerun_when_another_retries(
+        first in prop::collection::vec(prop::sample::select(&[Action::Succeed, Action::Retry][..]), 0..4),
+        second in prop::collection::vec(prop::sample::select(&[Action::Succeed, Action::Retry][..]), 0..4),
+    ) {
+        run(async {
+            let mesh = shop_and_mail().await;
+            let mail = mesh.broker("mail");
+            let invocations = [
+                subscribe_scripted(&mesh, &mail, "shop.sold", first.clone()).await,
+                subscribe_scripted(&mesh, &mail, "shop.*", second.clone()).await,
+            ];
+            mesh.broker("shop").publish("sold", &()).await.unwrap();
+            mesh.settle().await.single_event("shop.sold").assert_handled_by(&["mail"]);
+            for (invocations, script) in invocations.iter().zip([first, second]) {
+                prop_assert_eq!(invocations.lock().len(), expected_outcome(&script).0);
+            }
+            Ok(())
+        })?;
+    }
+}
+
+#[test]
+fn duplicate_event_id_is_handled_once() {
+    run(async {
+        let mesh = shop_and_mail().await;
+        let invocations =
+            subscribe_scripted(&mesh, &mesh.broker("mail"), "shop.sold", Vec::new()).await;
+        append_raw_event(&mesh, "e-1", "shop", Some("one")).await;
+        append_raw_event(&mesh, "e-1", "shop", Some("two")).await;
+        append_raw_event(&mesh, "e-2", "shop", Some("three")).await;
+        let history = mesh.settle().await;
+        assert_eq!(invocations.lock().len(), 2, "{history}");
+        let trace = history.event(&EventId::new("e-1").unwrap());
+        assert_eq!(trace.attempts("mail"), 2, "expected two deliveries: {trace}");
+        trace.assert_handled_by(&["mail"]);
+    });
+}
+
+#[test]
+fn retried_append_is_stored_once() {
+    run(async {
+        let mesh = shop_and_mail().await;
+        let invocations =
+            subscribe_scripted(&mesh, &mesh.broker("mail"), "shop.sold", Vec::new()).await;
+        append_raw_event(&mesh, "e-1", "shop", Some("one")).await;
+        append_raw_event(&mesh, "e-1", "shop", Some("one")).await;
+        let history = mesh.settle().await;
+        assert_eq!(history.single_event("shop.sold").attempts("mail"), 1, "{history}");
+        assert_eq!(invocations.lock().len(), 1);
+    });
+}
+
+#[test]
+fn event_with_forged_source_is_dead_lettered() {
+    run(async {
+        let mesh = shop_and_mail().await;
+        let invocations =
+            subscribe_scripted(&mesh, &mesh.broker("mail"), "shop.sold", Vec::new()).await;
+        append_raw_event(&mesh, "e-1", "vault", None).await;
+        let history = mesh.settle().await;
+        assert!(invocations.lock().is_empty(), "{history}");
+        history
+            .single_event("shop.sold")
+            .assert_dead_lettered("mail", DeadLetterReason::Unverifiable);
+    });
+}
+
+#[test]
+fn slow_handler_is_not_redelivered() {
+    run(async {
+        let mesh = shop_and_mail().await;
+        let clock = mesh.clock().clone();
+        let slow = move |_: ReceivedEvent| {
+            let clock = clock.clone();
+            async move {
+                clock.sleep(Duration::from_secs(600)).await;
+                Ok(())
+            }
+        };
+        mesh.broker("mail").subscribe("shop.sold", slow).await.unwrap();
+        let sold = mesh.broker("shop").publish("sold", &()).await.unwrap();
+        let history = mesh.settle().await;
+        let trace = history.event(&sold.id);
+        assert_eq!(trace.attempts("mail"), 1, "{trace}");
+        trace.assert_handled_by(&["mail"]);
+        assert!(trace.entries().any(|step| step.at >= Duration::from_secs(600)), "{trace}");
+    });
+}
+
+#[test]
+fn late_nak_does_not_affect_redelivery() {
+    run(async {
+        let mesh = shop_and_mail().await;
+        let consumer = ConsumerRef::new(StreamName::Events, "n1_mail".parse().unwrap());
+        let options = ConsumeOptions { prefetch: NonZeroUsize::MIN, ..ConsumeOptions::default() };
+        let mut readers = Vec::new();
+        for _ in 0..2 {
+            let connection = mesh.connect(module("n1", "mail")).unwrap();
+            let deliveries =
+                connection.streams().unwrap().consume(consumer.clone(), options.clone()).await;
+            readers.push((connection, deliveries.unwrap()));
+        }
+        append_raw_event(&mesh, "e-1", "shop", None).await;
+        let poll_delivery = |readers: &mut Vec<(_, Deliveries)>| {
+            let mut items =
+                readers.iter_mut().filter_map(|(_, reader)| reader.next().now_or_never());
+            items.find_map(|item| item?.ok())
+        };
+        let late = poll_delivery(&mut readers).unwrap();
+        mesh.clock().advance(late.info().ack_wait.unwrap()).await;
+        let current = poll_delivery(&mut readers).unwrap();
+        assert_eq!((late.info().attempt, current.info().attempt), (1, 2));
+        late.nak(None).await.unwrap();
+        assert!(poll_delivery(&mut readers).is_none(), "the late nak caused a third delivery");
+        current.ack().await.unwrap();
+        let history = mesh.settle().await;
+        assert_eq!(history.single_event("shop.sold").attempts("mail"), 2, "{history}");
+    });
+}
+
+#[test]
+fn event_without_handler_is_dead_lettered() {
+    run(async {
+        let mesh = shop_and_mail().await;
+        let invocations =
+            subscribe_scripted(&mesh, &mesh.broker("mail"), "shop.left", Vec::new()).await;
+        let sold = mesh.broker("shop").publish("sold", &()).await.unwrap();
+        let history = mesh.settle().await;
+        let trace = history.event(&sold.id);
+        trace.assert_dead_lettered("mail", DeadLetterReason::Terminated);
+        assert!(invocations.lock().is_empty());
+    });
+}
+
+#[test]
+fn events_are_stored_until_module_starts() {
+    run(async {
+        let mesh = shop_and_mail().await;
+        let sold = mesh.broker("shop").publish("sold", &()).await.unwrap();
+        let history = mesh.settle().await;
+        let trace = history.event(&sold.id);
+        trace.assert_not_delivered();
+        assert!(trace.to_string().contains("mail on n1 consumes it and is not running"), "{trace}");
+        let invocations =
+            subscribe_scripted(&mesh, &mesh.broker("mail"), "shop.sold", Vec::new()).await;
+        mesh.settle().await.event(&sold.id).assert_handled_by(&["mail"]);
+        assert_eq!(invocations.lock().len(), 1);
+    });
+}
+
+#[test]
+fn close_releases_unacked_deliveries() {
+    run(async {
+        let mesh = shop_and_mail().await;
+        let clock = mesh.clock().clone();
+        let mail = mesh.broker("mail");
+        let endless = move |_: ReceivedEvent| {
+            let clock = clock.clone();
+            async move {
+                clock.sleep(Duration::from_secs(1_000_000)).await;
+                Ok(())
+            }
+        };
+        mail.subscribe("shop.sold", endless).await.unwrap();
+        let sold = mesh.broker("shop").publish("sold", &()).await.unwrap();
+        mesh.clock().advance(Duration::from_secs(1)).await;
+        let closing = tokio::spawn(async move { mail.close(Duration::from_secs(5)).await });
+        mesh.clock().advance(Duration::from_secs(6)).await;
+        closing.await.unwrap();
+        // A new process of the same module receives the event without waiting for the ack wait.
+        let connection = mesh.connect(module("n1", "mail")).unwrap();
+        let manifest =
+            &mesh.composition().mesh().module(&"mail".parse().unwrap()).unwrap().manifest;
+        let next = Broker::builder(connection).manifest(manifest).seed(9).build().unwrap();
+        let invocations = subscribe_scripted(&mesh, &next, "shop.sold", Vec::new()).await;
+        let history = mesh.settle().await;
+        let trace = history.event(&sold.id);
+        assert_eq!(invocations.lock().len(), 1, "{trace}");
+        let handled = trace
+            .entries()
+            .find(|step| matches!(step.kind, TraceKind::Settled { ack_kind: AckKind::Ack, .. }))
+            .unwrap();
+        assert!(handled.at < Duration::from_secs(20), "{trace}");
+    });
+}

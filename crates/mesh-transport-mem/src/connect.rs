@@ -1,0 +1,414 @@
+//! The implementation of the four ports.
+
+use std::num::NonZeroUsize;
+use std::pin::pin;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use futures_util::future::{Either, select};
+use futures_util::stream;
+use mesh_core::identity::{Principal, Responder};
+use mesh_core::message::{Headers, Message};
+use mesh_core::port::{
+    Administration, AppendAck, AppendOptions, Call, Calls, Capabilities, Capability, CloseReport,
+    Connection, ConnectionState, ConnectionStates, ConsumeOptions, ConsumerState, Deliveries,
+    Drift, DriftMode, ErrorKind, Incoming, Operation, Position, PublishOptions, QueueGroup,
+    ReceiveError, RefusalReason, Replier, Requests, Resource, ServeOptions, StoredMessage,
+    StreamState, Streams, SubscribeOptions, Subscription, Transport, TransportError,
+};
+use mesh_core::subject::{Filter, Subject};
+use mesh_core::topology::{ConsumerRef, Inbox, ReplyAddress, StreamName, Topology};
+use parking_lot::Mutex;
+use rand::Rng as _;
+use tokio::sync::oneshot;
+use tokio::task::coop;
+
+use crate::access::Origin;
+use crate::broker::{Broker, Client};
+use crate::consumer::consume;
+use crate::pending::PendingRequest;
+use crate::stream::{Append, Effects, Mode, reconcile};
+use crate::subscribe::{Publication, Subscriber};
+use crate::timer::sleep_until;
+
+/// Returns a connection with the ports that the client's broker supports.
+pub(crate) fn connection(client: Arc<Client>) -> Connection {
+    let broker = Arc::clone(&client.broker);
+    let principal = Principal::clone(&client.principal);
+    let is_controller = matches!(principal, Principal::Controller { .. });
+    let ports = Arc::new(Ports(client));
+    let mut connection = Connection::new(principal, Arc::clone(&broker.clock), ports.clone())
+        .with_system("mesh_memory");
+    if broker.capabilities.has(Capability::Requests) {
+        connection = connection.with_requests(ports.clone());
+    }
+    if broker.capabilities.has(Capability::DurableConsumers) {
+        connection = connection.with_streams(ports.clone());
+        if is_controller {
+            connection = connection.with_administration(ports);
+        }
+    }
+    connection
+}
+
+#[derive(Debug, Clone)]
+struct Ports(Arc<Client>);
+
+impl Ports {
+    /// Performs the checks of a client library.
+    fn validate(&self, message: &Message, operation: Operation) -> Result<(), TransportError> {
+        self.0.check_open(operation)?;
+        let subject = message.subject().as_str();
+        message
+            .check(self.0.broker.capabilities.limits())
+            .map_err(|error| TransportError::from_message_error(error, operation, subject))
+    }
+
+    /// Performs the checks of a server.
+    fn authorize(&self, message: &Message, operation: Operation) -> Result<(), TransportError> {
+        let now = self.0.broker.clock.monotonic();
+        self.0.access.publish(message.subject(), message.reply(), operation, now)
+    }
+
+    /// Publishes a checked message and returns whether anything received it.
+    async fn send(&self, message: Message) -> Result<bool, TransportError> {
+        self.0.broker.publish(self.0.publication(message)).await
+    }
+
+    /// Subscribes, and converts each received message with `convert`.
+    fn open<T: Send + 'static>(
+        &self,
+        operation: Operation,
+        filter: Filter,
+        group: Option<QueueGroup>,
+        buffer: NonZeroUsize,
+        convert: impl Fn(&Arc<Subscriber>, Publication) -> Result<T, ReceiveError> + Send + 'static,
+    ) -> Result<Incoming<T>, TransportError> {
+        let subscriber = Arc::new(Subscriber {
+            id: self.0.broker.next_id(),
+            filter,
+            group,
+            operation,
+            capacity: buffer.get(),
+            account: self.0.account,
+            access: Arc::clone(&self.0.access),
+            buffer: Mutex::default(),
+        });
+        self.0.add_subscriber(&subscriber)?;
+        let guard = SubscriptionGuard { client: Arc::clone(&self.0), subscriber };
+        Ok(Incoming::new(stream::poll_fn(move |context| {
+            let subscriber = &guard.subscriber;
+            subscriber
+                .poll_next(context)
+                .map(|item| Some(item?.and_then(|m| convert(subscriber, m))))
+        })))
+    }
+
+    /// Checks the current permission to administer, which may have changed since connecting.
+    fn admin(&self, operation: Operation) -> Result<&Broker, TransportError> {
+        self.0.check_open(operation)?;
+        self.0.access.administer(operation)?;
+        Ok(&self.0.broker)
+    }
+
+    fn reconcile(&self, topology: &Topology, mode: Mode<'_>) -> Result<Vec<Drift>, TransportError> {
+        let broker = self.admin(Operation::Assert)?;
+        let (created, discard_settled) = (broker.clock.now(), broker.discard_settled);
+        let mut effects = Effects::default();
+        let drift = reconcile(
+            &mut broker.streams.write(),
+            topology,
+            mode,
+            created,
+            discard_settled,
+            &mut effects,
+        );
+        broker.apply(effects);
+        drift
+    }
+}
+
+/// Unsubscribes when it is dropped.
+struct SubscriptionGuard {
+    client: Arc<Client>,
+    subscriber: Arc<Subscriber>,
+}
+
+impl Drop for SubscriptionGuard {
+    fn drop(&mut self) {
+        self.client.remove_subscriber(&self.subscriber, None);
+    }
+}
+
+#[async_trait]
+impl Transport for Ports {
+    fn capabilities(&self) -> &Capabilities {
+        &self.0.broker.capabilities
+    }
+
+    fn states(&self) -> ConnectionStates {
+        let mut states = self.0.state.subscribe();
+        states.mark_changed();
+        ConnectionStates::new(stream::unfold(Some(states), |states| async move {
+            let mut states = states?;
+            states.changed().await.ok()?;
+            let state = states.borrow_and_update().clone();
+            // An in-memory connection never recovers.
+            let next = state.is_connected().then_some(states);
+            Some((state, next))
+        }))
+    }
+
+    async fn publish(
+        &self,
+        message: Message,
+        options: PublishOptions,
+    ) -> Result<(), TransportError> {
+        let (operation, subject) = (Operation::Publish, message.subject().clone());
+        self.validate(&message, operation)?;
+        options.check(&message).map_err(|error| {
+            TransportError::from_message_error(error, operation, subject.as_str())
+        })?;
+        self.authorize(&message, operation)?;
+        if !self.send(message).await? && options.require_receiver {
+            return Err(
+                TransportError::new(ErrorKind::NoResponders, operation).with_subject(&subject)
+            );
+        }
+        // A loop that only publishes must not starve other tasks.
+        coop::consume_budget().await;
+        Ok(())
+    }
+
+    async fn subscribe(
+        &self,
+        filter: Filter,
+        options: SubscribeOptions,
+    ) -> Result<Subscription, TransportError> {
+        let operation = Operation::Subscribe;
+        self.0.check_open(operation)?;
+        let unsupported =
+            || TransportError::new(ErrorKind::Unsupported, operation).with_subject(&filter);
+        if filter.has_wildcard() && !self.capabilities().has(Capability::Wildcards) {
+            return Err(unsupported().with_detail("this broker does not support wildcards"));
+        }
+        if options.group.is_some() && !self.capabilities().has(Capability::QueueGroups) {
+            return Err(unsupported());
+        }
+        self.open(operation, filter, options.group, options.buffer, |_, received| {
+            Ok(received.message)
+        })
+    }
+
+    async fn flush(&self, _timeout: Duration) -> Result<(), TransportError> {
+        // A completed publish has already reached every subscriber's buffer.
+        self.0.check_open(Operation::Flush)
+    }
+
+    async fn close(&self, _timeout: Duration) -> CloseReport {
+        CloseReport { released: self.0.end(ConnectionState::Closed), ..CloseReport::default() }
+    }
+}
+
+#[async_trait]
+impl Requests for Ports {
+    async fn request(
+        &self,
+        responder: Responder,
+        message: Message,
+        timeout: Duration,
+    ) -> Result<Message, TransportError> {
+        let (client, broker, operation) = (&self.0, &self.0.broker, Operation::Request);
+        let (sent_at, subject) = (broker.clock.monotonic(), message.subject().clone());
+        let error = |kind| TransportError::new(kind, operation).with_subject(&subject);
+        client.check_open(operation)?;
+        if message.reply().is_some() {
+            return Err(
+                error(ErrorKind::Invalid).with_detail("the message already has a reply address")
+            );
+        }
+        self.validate(&message, operation)?;
+        self.authorize(&message, operation)?;
+        let address =
+            Inbox::for_principal(&client.principal).reply(&responder, broker.rng.lock().random());
+        client.access.receive_reply(&address)?;
+        let (reply, receiver) = oneshot::channel();
+        let (id, account) = (broker.next_id(), client.account);
+        let request = PendingRequest { id, client: client.id, account, sent_at, reply };
+        let _pending = broker.pending.insert(address.clone(), request);
+        // A concurrent close may have missed this request.
+        client.check_open(operation)?;
+        let reply = async {
+            if !self.send(message.with_reply(address)).await? {
+                return Err(error(ErrorKind::NoResponders));
+            }
+            receiver.await.unwrap_or_else(|_| Err(error(ErrorKind::Disconnected)))
+        };
+        let expired = sleep_until(&*broker.clock, sent_at.saturating_add(timeout));
+        match select(pin!(reply), pin!(expired)).await {
+            Either::Left((reply, _)) => reply,
+            Either::Right(_) => Err(error(ErrorKind::TimedOut)),
+        }
+    }
+
+    async fn serve(&self, filter: Filter, options: ServeOptions) -> Result<Calls, TransportError> {
+        let (ServeOptions { group, buffer, .. }, operation) = (options, Operation::Serve);
+        self.0.check_open(operation)?;
+        self.0.access.subscribe(&filter, Some(&group), operation)?;
+        let Some(responder) = self.0.principal.responder() else {
+            return Err(TransportError::new(ErrorKind::Denied, operation)
+                .with_subject(&filter)
+                .with_detail("only modules and the controller can serve requests"));
+        };
+        let ports = self.clone();
+        self.open(operation, filter, Some(group), buffer, move |subscriber, request| {
+            let Publication { message, publisher, time, .. } = request;
+            let subject = message.subject();
+            let refused = |reason| ReceiveError::Refused { subject: subject.clone(), reason };
+            let reply = message.reply().ok_or_else(|| refused(RefusalReason::MissingReply))?;
+            let address = ReplyAddress::check(subject, reply, &responder)
+                .map_err(|_| refused(RefusalReason::ForeignReply))?;
+            let arrived = ports.0.broker.pending.sent_at(reply).unwrap_or(time);
+            let replier = MemoryReplier {
+                ports: ports.clone(),
+                subscriber: Arc::clone(subscriber),
+                subject: subject.clone(),
+                address,
+            };
+            Ok(Call::new(message, publisher.as_deref().cloned(), Box::new(replier))
+                .with_received_at(arrived))
+        })
+    }
+}
+
+/// Sends the reply to one request.
+struct MemoryReplier {
+    ports: Ports,
+    subscriber: Arc<Subscriber>,
+    /// The subject of the request.
+    subject: Subject,
+    address: ReplyAddress,
+}
+
+#[async_trait]
+impl Replier for MemoryReplier {
+    async fn send(self: Box<Self>, headers: Headers, payload: Bytes) -> Result<(), TransportError> {
+        let Self { ports, subscriber, subject, address } = *self;
+        let reply = Message::new(address.subject().clone(), payload).with_headers(headers);
+        ports.validate(&reply, Operation::Reply)?;
+        // A real server reports a denied reply asynchronously.
+        if let Err(error) = ports.authorize(&reply, Operation::Reply) {
+            tracing::warn!(%subject, %error, "reply was denied");
+            ports.0.broker.denied_replies.fetch_add(1, Ordering::Relaxed);
+            subscriber.report(ReceiveError::ReplyFailed { subject, error });
+        } else if !ports.send(reply).await? {
+            ports.0.broker.late_replies.fetch_add(1, Ordering::Relaxed);
+        }
+        Ok(())
+    }
+}
+
+#[async_trait]
+impl Streams for Ports {
+    async fn append(
+        &self,
+        message: Message,
+        options: AppendOptions,
+    ) -> Result<AppendAck, TransportError> {
+        let (broker, operation) = (&self.0.broker, Operation::Append);
+        self.validate(&message, operation)?;
+        self.authorize(&message, operation)?;
+        coop::consume_budget().await;
+        let Some(stream) = broker.stream_for(Origin::Account(self.0.account), message.subject())
+        else {
+            return Err(TransportError::new(ErrorKind::NotFound, operation)
+                .with_subject(message.subject())
+                .with_detail("no stream matches this subject"));
+        };
+        let append =
+            Append { id: options.id.as_ref(), expected_last: options.expected_last, operation };
+        let appended = broker.append(&stream, &message, append)?;
+        if !appended.duplicate {
+            broker.subscribers.deliver(self.0.publication(message)).await;
+        }
+        Ok(appended)
+    }
+
+    async fn consume(
+        &self,
+        consumer: ConsumerRef,
+        options: ConsumeOptions,
+    ) -> Result<Deliveries, TransportError> {
+        consume(&self.0, consumer, options)
+    }
+}
+
+#[async_trait]
+impl Administration for Ports {
+    async fn assert(
+        &self,
+        topology: &Topology,
+        mode: DriftMode,
+    ) -> Result<Vec<Drift>, TransportError> {
+        self.reconcile(topology, Mode::Assert(mode))
+    }
+
+    async fn reconcile(
+        &self,
+        topology: &Topology,
+        chosen: &[Drift],
+    ) -> Result<Vec<Drift>, TransportError> {
+        self.reconcile(topology, Mode::Fix(chosen))
+    }
+
+    async fn list(&self) -> Result<Vec<Resource>, TransportError> {
+        let broker = self.admin(Operation::Inspect)?;
+        let mut resources = Vec::new();
+        for stream in broker.streams.read().iter() {
+            resources.push(Resource::Stream(stream.name));
+            for name in stream.lock(broker.clock.monotonic()).consumers.keys() {
+                resources.push(Resource::Consumer(ConsumerRef::new(stream.name, name.clone())));
+            }
+        }
+        Ok(resources)
+    }
+
+    async fn read(
+        &self,
+        stream: StreamName,
+        position: Position,
+    ) -> Result<Option<StoredMessage>, TransportError> {
+        let broker = self.admin(Operation::Read)?;
+        let stream = broker.stream(stream).ok_or_else(|| {
+            TransportError::new(ErrorKind::NotFound, Operation::Read).with_subject(stream.as_str())
+        })?;
+        Ok(stream.lock(broker.clock.monotonic()).log.read(&position))
+    }
+
+    async fn inspect(&self, stream: StreamName) -> Result<Option<StreamState>, TransportError> {
+        let broker = self.admin(Operation::Inspect)?;
+        Ok(broker.stream(stream).map(|stream| stream.state(broker.clock.monotonic())))
+    }
+
+    async fn inspect_consumer(
+        &self,
+        consumer: &ConsumerRef,
+    ) -> Result<Option<ConsumerState>, TransportError> {
+        let broker = self.admin(Operation::Inspect)?;
+        Ok(broker.with_consumer(consumer, |consumer, log, _| consumer.state(log)))
+    }
+
+    async fn retire(&self, consumer: &ConsumerRef) -> Result<bool, TransportError> {
+        let broker = self.admin(Operation::Retire)?;
+        let Some(stream) = broker.stream(consumer.stream) else { return Ok(false) };
+        let removed = stream.lock(broker.clock.monotonic()).consumers.remove(&consumer.consumer);
+        let Some(mut removed) = removed else { return Ok(false) };
+        let mut effects = Effects::default();
+        removed.wake(&mut effects);
+        broker.apply(effects);
+        Ok(true)
+    }
+}

@@ -1,0 +1,166 @@
+//! The state of a connection that outlives its sessions.
+
+use std::collections::BTreeSet;
+use std::fmt;
+use std::ops::Deref;
+use std::sync::Arc;
+use std::time::Duration;
+
+use mesh_core::identity::Principal;
+use mesh_core::message::Message;
+use mesh_core::port::{
+    Capabilities, Capability, Clock, ErrorKind, Limits, Operation, TransportError,
+};
+use mesh_core::time::Backoff;
+use mesh_core::topology::StreamName;
+use mesh_transport_util::{ConnectionSlot, SystemClock, deadline, supervise};
+use parking_lot::Mutex;
+use tokio::sync::Semaphore;
+use tokio::time::Instant;
+
+use crate::endpoint::CredentialProvider;
+use crate::options::NatsOptions;
+use crate::session::{Counters, Session};
+
+/// Time allowed for queued messages to reach the server when a connection is dropped without `close`.
+const DROP_TIMEOUT: Duration = Duration::from_secs(1);
+
+pub(crate) struct Shared {
+    pub(crate) slot: Arc<ConnectionSlot<Session>>,
+    pub(crate) principal: Principal,
+    pub(crate) options: NatsOptions,
+    pub(crate) clock: Arc<dyn Clock>,
+    pub(crate) capabilities: Capabilities,
+    /// The server version reported in the first session.
+    pub(crate) server_version: String,
+    /// Limits the JetStream publishes awaiting acknowledgement.
+    pub(crate) append_window: Semaphore,
+    /// The streams that have acknowledged a publish on this connection.
+    pub(crate) known_streams: Mutex<BTreeSet<StreamName>>,
+    pub(crate) counters: Arc<Counters>,
+}
+
+impl Shared {
+    /// Checks that the connection is open and that `message` is within the server's limits.
+    pub(crate) fn validate(
+        &self,
+        message: &Message,
+        operation: Operation,
+    ) -> Result<(), TransportError> {
+        self.slot.check_open(operation)?;
+        message.check(self.capabilities.limits()).map_err(|error| {
+            TransportError::from_message_error(error, operation, message.subject().as_str())
+        })
+    }
+
+    /// Runs an idempotent operation, and repeats it in the next session if the connection is lost.
+    pub(crate) async fn retry_on_disconnect<T, F>(
+        &self,
+        operation: Operation,
+        subject: &str,
+        deadline: Instant,
+        attempt: impl Fn(Arc<Session>) -> F + Send,
+    ) -> Result<T, TransportError>
+    where
+        F: Future<Output = Result<T, TransportError>> + Send,
+    {
+        self.slot.check_open(operation)?;
+        loop {
+            let session = self.slot.session_for_subject(operation, subject, deadline).await?;
+            match attempt(session).await {
+                Err(error)
+                    if error.kind() == ErrorKind::Disconnected && Instant::now() < deadline => {}
+                result => return result,
+            }
+        }
+    }
+}
+
+impl fmt::Debug for Shared {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let session = self.slot.current_session();
+        f.debug_struct("Connection")
+            .field("principal", &self.principal)
+            .field("pending", &session.as_ref().map_or(0, |session| session.pending.calls()))
+            .field("subscriptions", &self.slot.subscriptions().count())
+            .field("counters", &self.counters)
+            .field("session", &session)
+            .finish_non_exhaustive()
+    }
+}
+
+/// Keeps a connection open. Ports, subscriptions and calls that await a reply each hold one, while
+/// background tasks hold only [`Shared`]. Dropping the last handle closes the connection.
+#[derive(Debug, Clone)]
+pub(crate) struct Handle(Arc<CloseOnDrop>);
+
+impl Handle {
+    /// Connects and starts the task that reconnects.
+    pub(crate) async fn connect(
+        provider: CredentialProvider,
+        options: NatsOptions,
+    ) -> Result<Self, TransportError> {
+        let endpoint = provider.read()?;
+        let counters = Arc::<Counters>::default();
+        let session = Session::open(1, &endpoint, &options, Arc::clone(&counters)).await?;
+        let shared = Arc::new(Shared {
+            slot: ConnectionSlot::new(Arc::clone(&session)),
+            principal: endpoint.principal().clone(),
+            clock: Arc::new(SystemClock::new()),
+            capabilities: Capabilities::new(limits(session.info.max_payload), Capability::ALL),
+            server_version: crate::error::sanitize(&session.info.version),
+            append_window: Semaphore::new(options.append_window.get()),
+            known_streams: Mutex::default(),
+            options,
+            counters,
+        });
+        tokio::spawn(reconnect(Arc::clone(&shared), provider, session));
+        Ok(Self(Arc::new(CloseOnDrop(shared))))
+    }
+}
+
+impl Deref for Handle {
+    type Target = Arc<Shared>;
+
+    fn deref(&self) -> &Arc<Shared> {
+        &self.0.0
+    }
+}
+
+async fn reconnect(shared: Arc<Shared>, provider: CredentialProvider, first: Arc<Session>) {
+    let (shared, provider) = (&shared, &provider);
+    let backoff = Backoff { min: shared.options.reconnect_min, max: shared.options.reconnect_max };
+    let open = |id| async move {
+        let endpoint = provider.read_for(&shared.principal)?;
+        Session::open(id, &endpoint, &shared.options, Arc::clone(&shared.counters)).await
+    };
+    supervise(Arc::clone(&shared.slot), backoff, first, open).await;
+}
+
+/// Splits the server's `max_payload`, which covers the payload, the headers and their framing.
+fn limits(max_payload: usize) -> Limits {
+    let headers = Limits::default().max_header_bytes.min(max_payload / 4);
+    let framing = "NATS/1.0\r\n\r\n".len();
+    Limits { max_payload: max_payload.saturating_sub(headers + framing), max_header_bytes: headers }
+}
+
+#[derive(Debug)]
+struct CloseOnDrop(Arc<Shared>);
+
+impl Drop for CloseOnDrop {
+    fn drop(&mut self) {
+        let slot = &self.0.slot;
+        if slot.is_closed() {
+            return;
+        }
+        let session = slot.close();
+        slot.notify_closed();
+        let Some(session) = session else { return };
+        slot.runtime().spawn(async move {
+            if let Err(error) = session.barrier(Operation::Close, deadline(DROP_TIMEOUT)).await {
+                tracing::warn!(%error, "connection dropped without close; messages may be lost");
+            }
+            session.disconnect("dropped");
+        });
+    }
+}

@@ -1,0 +1,1 @@
+//! Compile-fail tests. Each program in `tests/cases` has a `.stderr` file with the expected error.

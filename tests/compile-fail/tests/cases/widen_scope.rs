@@ -1,0 +1,7 @@
+use mesh_sdk::{Broker, Events, RequestOnly};
+
+fn widen(broker: Broker<RequestOnly>) -> Broker<Events> {
+    broker.narrow::<Events>()
+}
+
+fn main() {}

@@ -1,1 +1,0 @@
-//! Programs that must not compile. They stand in `tests/cases`, each with what its author is told.

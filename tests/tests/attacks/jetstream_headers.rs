@@ -1,0 +1,163 @@
+//! Headers that ask JetStream or the server to do more than store and forward a message.
+
+use mesh_core::port::ServeOptions;
+use mesh_testkit::fixtures::filter;
+use serde_json::Value;
+
+use crate::attack::{Attack, AttackResult, Outcome, attack, start_fixture};
+use crate::helpers::{Inspector, append, publish_violation};
+use crate::split::Mode;
+
+pub const ATTACKS: &[Attack] = &[
+    attack!(request_rollup, by "module, host, enrolment",
+        "erases stored messages with `Nats-Rollup`"),
+    attack!(publish_with_false_expectation, by "module",
+        "sends `Nats-Expected-*` headers that do not match"),
+    attack!(leak_sequence_with_expectation, by "module",
+        "reads another subject's last sequence from an expectation error"),
+    attack!(request_ttl, by "module",
+        "sets `Nats-TTL` on its event"),
+    attack!(request_schedule, by "module",
+        "schedules its event for another module's subject"),
+    attack!(request_atomic_batch, by "module",
+        "publishes an atomic batch"),
+    attack!(request_counter, by "module",
+        "turns its event into a counter with `Nats-Incr`"),
+    attack!(trace_to_forbidden_subject, by "module",
+        "sets `Nats-Trace-Dest` to a forbidden subject"),
+    attack!(trace_to_own_inbox, by "module",
+        "traces a call to find the responder's node"),
+];
+
+/// Checks that an append with each header set fails with one of the error `codes` and leaves the
+/// stream unchanged.
+async fn expect_rejected(
+    mode: Mode,
+    (user, subject): (&str, &str),
+    stream: &str,
+    header_sets: &[&[(&str, &str)]],
+    codes: &[u64],
+) -> AttackResult {
+    let fixture = start_fixture(mode).await?;
+    let mut client = fixture.raw(user).await?;
+    for _ in 0..2 {
+        append(&fixture, &mut client, user, subject, &[], b"{}").await?;
+    }
+    let mut inspector = Inspector::connect(&fixture).await?;
+    for headers in header_sets {
+        let response = append(&fixture, &mut client, user, subject, headers, b"{}").await?;
+        let code = response["error"]["err_code"].as_u64().unwrap_or_default();
+        let count = inspector.message_count(stream).await?;
+        if !codes.contains(&code) || count != Some(2) {
+            return Err(format!("{headers:?}: {response}, {count:?} messages").into());
+        }
+    }
+    Ok(Outcome::Rejected)
+}
+
+const EVIL: (&str, &str) = ("evil.n1", "mesh.events.evil.x");
+
+async fn request_rollup(mode: Mode) -> AttackResult {
+    let header_sets: [&[_]; 2] = [&[("Nats-Rollup", "all")], &[("Nats-Rollup", "sub")]];
+    let codes = [10111];
+    let host = ("host.n1", "mesh.control.n1.report");
+    expect_rejected(mode, host, "CONTROL", &header_sets, &codes).await?;
+    let enrolment = ("enrol.t1", "mesh.control.enrol");
+    expect_rejected(mode, enrolment, "CONTROL", &header_sets, &codes).await?;
+    expect_rejected(mode, EVIL, "EVENTS", &header_sets, &codes).await
+}
+
+async fn publish_with_false_expectation(mode: Mode) -> AttackResult {
+    let header_sets: [&[_]; 4] = [
+        &[("Nats-Expected-Stream", "NODES")],
+        &[("Nats-Expected-Last-Sequence", "77")],
+        &[("Nats-Expected-Last-Subject-Sequence", "77")],
+        &[("Nats-Expected-Last-Msg-Id", "another")],
+    ];
+    expect_rejected(mode, EVIL, "EVENTS", &header_sets, &[10060, 10070, 10071]).await
+}
+
+async fn leak_sequence_with_expectation(mode: Mode) -> AttackResult {
+    let fixture = start_fixture(mode).await?;
+    let mut svc = fixture.raw("svc.n1").await?;
+    append(&fixture, &mut svc, "svc.n1", "mesh.events.svc.made", &[], b"{}").await?;
+    let mut client = fixture.raw("evil.n1").await?;
+    let headers = [
+        ("Nats-Expected-Last-Subject-Sequence", "0"),
+        ("Nats-Expected-Last-Subject-Sequence-Subject", "mesh.events.svc.made"),
+    ];
+    let response = append(&fixture, &mut client, EVIL.0, EVIL.1, &headers, b"{}").await?;
+    match response["error"]["description"].as_str() {
+        Some(description) if description.ends_with(": 1") => Ok(Outcome::Succeeds),
+        Some(_) => Ok(Outcome::Rejected),
+        None => Ok(Outcome::Undelivered),
+    }
+}
+
+async fn request_ttl(mode: Mode) -> AttackResult {
+    let header_sets: [&[_]; 2] = [&[("Nats-TTL", "1s")], &[("Nats-TTL", "never")]];
+    expect_rejected(mode, EVIL, "EVENTS", &header_sets, &[10166]).await
+}
+
+async fn request_schedule(mode: Mode) -> AttackResult {
+    let header_sets: [&[_]; 1] = [&[
+        ("Nats-Schedule", "@at 2030-01-01T00:00:00Z"),
+        ("Nats-Schedule-Target", "mesh.events.svc.made"),
+    ]];
+    expect_rejected(mode, EVIL, "EVENTS", &header_sets, &[10188]).await
+}
+
+async fn request_atomic_batch(mode: Mode) -> AttackResult {
+    let header_sets: [&[_]; 1] =
+        [&[("Nats-Batch-Id", "1"), ("Nats-Batch-Sequence", "1"), ("Nats-Batch-Commit", "1")]];
+    expect_rejected(mode, EVIL, "EVENTS", &header_sets, &[10174]).await
+}
+
+async fn request_counter(mode: Mode) -> AttackResult {
+    expect_rejected(mode, EVIL, "EVENTS", &[&[("Nats-Incr", "+1")]], &[10168]).await
+}
+
+/// The server only sends a trace to a subject that the sender may publish to.
+async fn trace_to_forbidden_subject(mode: Mode) -> AttackResult {
+    let fixture = start_fixture(mode).await?;
+    let mut client = fixture.raw("evil.n1").await?;
+    for subject in ["mesh.events.evil.x", TOOL] {
+        for target in [
+            "mesh.node.n2.declare",
+            "mesh.tools.svc.provision_grant",
+            "mesh.deliver.EVENTS.n1_svc",
+            "mesh.events.svc.made",
+            "_INBOX.svc.n1.ack.00000000000000000000000000000001",
+            "$JS.API.STREAM.DELETE.EVENTS",
+        ] {
+            let headers = [("Nats-Trace-Dest", target), ("Nats-Trace-Only", "true")];
+            client.publish(subject, None, &headers, b"{}").await?;
+            let errors = client.flush().await?.errors;
+            if errors != [publish_violation(target)] {
+                return Err(format!("{subject} traced to {target}: {errors:?}").into());
+            }
+        }
+    }
+    Ok(Outcome::Denied)
+}
+
+/// A module may publish to its own echo inbox, so it can receive a trace there. The trace contains
+/// the name of the responder's connection.
+async fn trace_to_own_inbox(mode: Mode) -> AttackResult {
+    let fixture = start_fixture(mode).await?;
+    let svc = fixture.connect("svc.n1").await?;
+    let _calls = svc.requests()?.serve(filter(TOOL), ServeOptions::default()).await?;
+    let mut client = fixture.raw("evil.n1").await?;
+    client.subscribe("_INBOX.evil.n1.>", None).await?;
+    let headers = [("Nats-Trace-Dest", "_INBOX.evil.n1.echo.1"), ("Nats-Trace-Only", "true")];
+    client.publish(TOOL, None, &headers, b"{}").await?;
+    let trace: Value = serde_json::from_slice(&client.next().await?.body)?;
+    let mut events = trace["events"].as_array().into_iter().flatten();
+    match events.find(|event| event["type"] == "eg") {
+        Some(event) if event["name"] == "module svc on n1" => Ok(Outcome::Succeeds),
+        Some(event) => Err(event.to_string().into()),
+        None => Ok(Outcome::Undelivered),
+    }
+}
+
+const TOOL: &str = "mesh.tools.svc.echo";
