@@ -120,7 +120,7 @@ mod with_ruststream {
     use bytes::Bytes;
     use futures_util::{StreamExt, stream};
     use mesh_benches::amqp::EVENTS;
-    use mesh_benches::envelope::{id, ruststream_headers};
+    use mesh_benches::envelope::{random_id, ruststream_headers};
     use mesh_benches::runner::{Sample, Stopwatch};
     use ruststream::{Broker, OutgoingMessage, Publisher};
     use ruststream_lapin::{ConfirmsPublisher, LapinBroker, LapinPublish};

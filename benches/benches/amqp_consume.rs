@@ -76,8 +76,8 @@ async fn fill(publisher: Arc<LapinClient>, payload: bytes::Bytes, count: u32) {
     assert_eq!(events.buffer_unordered(256).count().await, count as usize);
 }
 
-/// Waits for the consumer to go, which requeues unacknowledged messages, and asserts that there are
-/// none.
+/// Waits until the consumer is cancelled, which requeues unacknowledged messages, and asserts that
+/// the queue is empty.
 fn assert_all_acked(fixture: &Fixture) {
     let deadline = Instant::now() + Duration::from_secs(10);
     while fixture.consumer_count(QUEUE) > 0 {
@@ -88,8 +88,8 @@ fn assert_all_acked(fixture: &Fixture) {
 
 async fn consume_with_mesh(connection: Connection, count: u32, prefetch: u16) -> Sample {
     let consumer = ConsumerRef::new(StreamName::Events, "n1_bench".parse().unwrap());
-    let in_flight = NonZeroUsize::new(prefetch.into()).unwrap();
-    let options = ConsumeOptions { prefetch: in_flight, ..ConsumeOptions::default() };
+    let prefetch = NonZeroUsize::new(prefetch.into()).unwrap();
+    let options = ConsumeOptions { prefetch, ..ConsumeOptions::default() };
     let streams = Arc::clone(connection.streams().unwrap());
     let stopwatch = Stopwatch::start();
     let mut deliveries = streams.consume(consumer, options).await.unwrap();

@@ -248,7 +248,7 @@ mod with_ruststream {
 
     use bytes::Bytes;
     use mesh_benches::amqp::RPC;
-    use mesh_benches::envelope::{id, ruststream_headers};
+    use mesh_benches::envelope::{random_id, ruststream_headers};
     use ruststream::{Broker, IncomingMessage, OutgoingMessage, RequestReply};
     use ruststream_lapin::{LapinBroker, LapinRequest, LapinRequester};
 

@@ -115,7 +115,7 @@ async fn append_with_async_nats(
 mod with_ruststream {
     use bytes::{Bytes, BytesMut};
     use futures_util::{StreamExt, stream};
-    use mesh_benches::envelope::{EVENT, id, ruststream_headers};
+    use mesh_benches::envelope::{EVENT, random_id, ruststream_headers};
     use mesh_benches::runner::{Sample, Stopwatch};
     use ruststream::{Broker, OutgoingMessage, Publisher};
     use ruststream_nats::{JetStreamOptions, JetStreamPublish, JetStreamPublisher, NatsBroker};

@@ -97,9 +97,9 @@ impl Fixture {
             "url": self.url(&user),
             "fingerprint": self.server.fingerprint(),
         });
-        let target =
+        let endpoint =
             Endpoint::from_credential(&Credential::parse(document.to_string()).unwrap()).unwrap();
-        self.run(connect(target, AmqpOptions::default())).unwrap()
+        self.run(connect(endpoint, AmqpOptions::default())).unwrap()
     }
 
     /// Connects the baseline client as `module` on node `n1`.
@@ -178,7 +178,7 @@ impl std::fmt::Debug for LapinClient {
 }
 
 async fn url(host: &VirtualHost, user: &str) -> String {
-    host.account(&Account::new(user, PASSWORD).all_rights()).await.unwrap();
+    host.account(&Account::new(user, PASSWORD).all_permissions()).await.unwrap();
     host.url_for(user, PASSWORD)
 }
 

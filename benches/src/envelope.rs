@@ -43,7 +43,7 @@ pub fn message(subject: &Subject, id: &str, payload: &Bytes) -> Message {
 pub fn ruststream_headers(id: &str) -> ruststream::HeaderMap {
     use ruststream::Str;
     let mut map = ruststream::HeaderMap::with_capacity(5);
-    map.insert(Str::from_static("x-event-id"), random_id.to_owned());
+    map.insert(Str::from_static("x-event-id"), id.to_owned());
     for (name, value) in FIXED_HEADERS {
         map.insert(Str::from_static(name), value);
     }

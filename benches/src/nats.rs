@@ -69,8 +69,9 @@ impl Fixture {
         let login = Login::new(USER, Secret::new(PASSWORD)).unwrap();
         let principal =
             Principal::Module { node: "n1".parse().unwrap(), module: module.parse().unwrap() };
-        let target = Endpoint::insecure_loopback(self.server.address(), login, principal).unwrap();
-        self.run(connect(target, NatsOptions::default())).unwrap()
+        let endpoint =
+            Endpoint::insecure_loopback(self.server.address(), login, principal).unwrap();
+        self.run(connect(endpoint, NatsOptions::default())).unwrap()
     }
 
     /// Connects the baseline client.
@@ -103,15 +104,15 @@ impl Fixture {
     #[must_use]
     pub fn new_consumer(&self, name: &str) -> ConsumerRef {
         let consumer = ConsumerRef::new(StreamName::Events, name.parse().unwrap());
-        let rules = ConsumerConfig::for_stream(StreamName::Events);
+        let defaults = ConsumerConfig::for_stream(StreamName::Events);
         let config = push::Config {
             durable_name: Some(name.to_owned()),
             deliver_subject: DeliverySubject::new(consumer.clone()).to_subject().to_string(),
             deliver_group: Some(name.to_owned()),
             ack_policy: AckPolicy::Explicit,
-            ack_wait: rules.ack_wait,
-            max_deliver: rules.max_deliver.map_or(-1, i64::from),
-            max_ack_pending: i64::try_from(rules.max_ack_pending).unwrap(),
+            ack_wait: defaults.ack_wait,
+            max_deliver: defaults.max_deliver.map_or(-1, i64::from),
+            max_ack_pending: i64::try_from(defaults.max_ack_pending).unwrap(),
             filter_subject: EVENT.to_owned(),
             ..Default::default()
         };

@@ -67,7 +67,7 @@ impl Fixture {
     /// Like [`new`](Self::new), on another node.
     pub async fn on(server: &RabbitServer) -> Self {
         let fixture = Self::empty(server).await;
-        fixture.add(account("n1.mail").all_rights()).await;
+        fixture.add(account("n1.mail").all_permissions()).await;
         fixture
     }
 
@@ -158,7 +158,7 @@ impl Fixture {
 
     /// Gives `user` all permissions and connects. The controller's user is `substrate`.
     pub async fn connect_new(&self, user: &str) -> Connection {
-        self.add(account(user).all_rights()).await;
+        self.add(account(user).all_permissions()).await;
         self.connect(user).await
     }
 }

@@ -9,7 +9,7 @@
 #![allow(missing_docs, reason = "not a published API")]
 
 pub mod amqp;
-pub mod amqp_target;
+pub mod amqp_endpoint;
 pub mod harness;
 pub mod health;
 pub mod servers;

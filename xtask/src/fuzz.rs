@@ -26,7 +26,7 @@ pub(crate) fn fuzz(arguments: &[&str]) -> Result {
              -max_total_time={seconds} -timeout=30 -rss_limit_mb=1024"
         );
         let mut fuzz = cargo_tool("fuzz", CARGO_FUZZ_VERSION, &arguments)?;
-        // Link-time optimization discards the coverage counters.
+        // Link-time optimisation discards the coverage counters.
         run(fuzz.env("CARGO_PROFILE_RELEASE_LTO", "off"))?;
     }
     Ok(())

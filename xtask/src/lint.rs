@@ -3,7 +3,7 @@
 use crate::Result;
 use crate::process::{cargo, output, run};
 
-/// Crates and what they must not depend on with their default features, directly or indirectly.
+/// Each crate's forbidden dependencies, direct or indirect, with its default features.
 /// `crates/mesh-core/clippy.toml` covers the standard library's clock and I/O.
 const FORBIDDEN_DEPENDENCIES: &[(&str, &[&str])] = &[
     (

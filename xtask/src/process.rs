@@ -42,7 +42,7 @@ pub(crate) fn cargo_tool(name: &str, version: &str, arguments: &str) -> Result<C
     let tools = root().join("target/tools");
     let program = tools.join(format!("bin/cargo-{name}"));
     if !program.exists() {
-        // These tools run for seconds, so optimizing them would cost more than it saves.
+        // These tools run for seconds, so optimising them would cost more than it saves.
         let install = format!("install --debug --locked cargo-{name}@{version} --root");
         run(cargo(&install).arg(tools).env("CARGO_PROFILE_DEV_DEBUG", "false"))?;
     }

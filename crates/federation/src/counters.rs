@@ -2,7 +2,7 @@
 
 /// Defines two structs from one list of fields: a public snapshot of the totals, and the atomic
 /// counters that the defining module increments.
-macro_rules! counted {
+macro_rules! define_counters {
     (
         $(#[$attribute:meta])*
         pub struct $totals:ident, pub(super) struct $atomics:ident {
@@ -36,7 +36,7 @@ macro_rules! counted {
     };
 }
 
-pub(crate) use counted;
+pub(crate) use define_counters;
 
 /// Adds one to `counter`.
 pub(crate) fn increment(counter: &std::sync::atomic::AtomicU64) {

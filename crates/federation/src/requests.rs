@@ -21,8 +21,7 @@ pub type Reply = Result<RawJson<'static>, ErrorBody<'static>>;
 ///
 /// The caller registers a request before sending it, and the gateway passes every incoming reply to
 /// [`complete`](Self::complete). A reply matches if it has the request's `correlationId` and names
-/// the
-/// realm that was called, in either profile.
+/// the realm that was called, in either profile.
 ///
 /// A legacy reply may omit its realm. It then matches by `correlationId` alone, but only a request
 /// that was sent in the legacy profile. Only the called realm knows that random ID, so it is as

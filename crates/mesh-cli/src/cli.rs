@@ -7,7 +7,8 @@ use crate::credential;
 use crate::shell::{EXIT_CODES, OutputOptions};
 use crate::{bus, check, demo, explain, federation, graph, manual, perm, simulate};
 
-/// Validate, inspect, simulate and operate a service mesh.
+/// Validate, inspect, simulate and operate a mesh: modules that exchange messages over NATS or
+/// RabbitMQ.
 #[derive(Debug, Parser)]
 #[command(name = "mesh", version, propagate_version = true, after_help = EXIT_CODES)]
 pub(crate) struct Cli {

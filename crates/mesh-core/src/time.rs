@@ -125,7 +125,7 @@ impl FromStr for Timestamp {
             _ => return Err(TimestampError::Syntax { expected: "`Z` or an offset", offset: zone }),
         };
         if end < text.len() {
-            return Err(TimestampError::Syntax { expected: "the end", offset: end });
+            return Err(TimestampError::Syntax { expected: "end of input", offset: end });
         }
         let local: DateTime = text[..seconds_end].parse().map_err(|_| TimestampError::Range)?;
         let seconds = local.duration_since(EPOCH).as_secs() - offset_minutes * 60;
@@ -260,7 +260,7 @@ mod tests {
             ("2026-03-01 10:00:00Z", syntax("`T`", 10)),
             ("2026-03-01T10:00:00", syntax("`Z` or an offset", 19)),
             ("2026-03-01T10:00:00.Z", syntax("a digit", 20)),
-            ("2026-03-01T10:00:00Z\n", syntax("the end", 20)),
+            ("2026-03-01T10:00:00Z\n", syntax("end of input", 20)),
             ("2026-03-01T10:00:00+0200", syntax("`:`", 22)),
             ("2025-02-29T10:00:00Z", Range),
             ("2026-03-01T24:00:00Z", Range),

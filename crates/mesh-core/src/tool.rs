@@ -106,7 +106,7 @@ impl ToolFailure {
             return None;
         }
         if let Ok(Body { error }) = crate::json::from_slice::<Body<Self>>(body) {
-            // The body is untrusted, so sanitize its code.
+            // The body is untrusted, so sanitise its code.
             return Some(Self { details: error.details, ..Self::new(error.code, error.message) });
         }
         Some(Self::new(code.unwrap_or_default(), line.unwrap_or_default()))

@@ -241,11 +241,11 @@ impl Dispatcher {
     }
 
     fn try_match(&self, handler: &Arc<Handler>, decoded: &DecodedEvent) -> Option<Match> {
-        let SubscribeOptions { pattern, key_fn: order } = &handler.options;
+        let SubscribeOptions { pattern, key_fn } = &handler.options;
         if !pattern.matches(&decoded.name) {
             return None;
         }
-        let ticket = order.as_ref().map(|key_fn| {
+        let ticket = key_fn.as_ref().map(|key_fn| {
             catch_unwind(AssertUnwindSafe(|| key_fn(&decoded.event)))
                 .map(|key| self.order.join((pattern.clone(), key)))
                 .map_err(|_| HandlerError::reject("the ordering key function panicked"))
@@ -541,10 +541,10 @@ impl Dispatcher {
             trace_id = Empty,
             span_id = Empty,
         );
-        let origin =
+        let context =
             HandlerContext { cause: Some(event.id().clone()), trace: event.trace().clone() };
         let call = async move { (handler.callback)(received).await };
-        self.observer.process(span, &handler.process_labels, origin, call).await
+        self.observer.process(span, &handler.process_labels, context, call).await
     }
 
     /// A store failure affects every event and tends to last, so it gets the longest retry delay.

@@ -45,18 +45,18 @@ pub use subscribe_options::SubscribeOptions;
 /// Re-export of `mesh-core`, which defines the types used in this crate's API.
 pub use mesh_core as core;
 
-/// Re-export of `mesh-transport-mem`. Requirement the `memory` feature.
+/// Re-export of `mesh-transport-mem`. Requires the `memory` feature.
 #[cfg(feature = "memory")]
 pub use mesh_transport_mem as memory;
 
-/// Re-export of `mesh-transport-nats`. Requirement the `nats` feature.
+/// Re-export of `mesh-transport-nats`. Requires the `nats` feature.
 #[cfg(feature = "nats")]
 pub use mesh_transport_nats as nats;
 
-/// Re-export of `mesh-transport-amqp`. Requirement the `amqp` feature.
+/// Re-export of `mesh-transport-amqp`. Requires the `amqp` feature.
 #[cfg(feature = "amqp")]
 pub use mesh_transport_amqp as amqp;
 
-/// Re-export of `mesh-store`. Requirement the `store` feature.
+/// Re-export of `mesh-store`. Requires the `store` feature.
 #[cfg(feature = "store")]
 pub use mesh_store as store;

@@ -52,7 +52,7 @@ impl ToolCall {
     /// Deserializes the input.
     ///
     /// # Errors
-    /// A [`ToolFailure`] with the code [`codes::BAD_REQUEST`].
+    /// Returns a [`ToolFailure`] with the code [`codes::BAD_REQUEST`].
     pub fn decode<T: DeserializeOwned>(&self) -> Result<T, ToolFailure> {
         self.input
             .decode()
@@ -83,7 +83,8 @@ impl<S: Has<Tools>> Broker<S> {
     /// is revoked, the SDK keeps trying to serve it, and [`health`](Self::health) reports the loss.
     ///
     /// # Errors
-    /// `Denied` if the manifest has no such tool, or [`HandleError::AlreadyServed`].
+    /// Returns a transport error of kind `Denied` if the manifest has no such tool, or
+    /// [`HandleError::AlreadyServed`] if the tool already has a handler.
     pub async fn handle<N, F, W, O>(&self, tool: N, handler: F) -> Result<(), HandleError>
     where
         N: TryInto<ToolName>,
@@ -288,11 +289,16 @@ impl Server {
     }
 }
 
-/// Only the controller may call the provisioning tools. The proof is either the authenticated
-/// caller or a reply address that the transport has checked.
-pub(crate) fn is_authorized(tool: &Subject, caller: Option<&Principal>, scoped: bool) -> bool {
+/// Returns whether `caller` may call `tool`. Only the controller may call the provisioning tools.
+/// If the broker does not authenticate callers, a reply address that the transport has checked
+/// (`scoped_replies`) proves the caller's identity instead.
+pub(crate) fn is_authorized(
+    tool: &Subject,
+    caller: Option<&Principal>,
+    scoped_replies: bool,
+) -> bool {
     !tool.tokens().last().is_some_and(is_reserved_tool)
-        || caller.map_or(scoped, |caller| matches!(caller, Principal::Controller { .. }))
+        || caller.map_or(scoped_replies, |caller| matches!(caller, Principal::Controller { .. }))
 }
 
 /// Reserves a tool's name while its server starts. Dropping it releases the name.

@@ -37,10 +37,10 @@ impl<S: Has<Events>> Broker<S> {
     /// [`health`](Self::health) reports the loss.
     ///
     /// # Errors
-    /// [`SubscribeError::NotConsumed`] if the manifest does not cover the pattern, or the
+    /// Returns [`SubscribeError::NotConsumed`] if the manifest does not cover the pattern, or the
     /// transport's error if the consumer cannot be read. The handler is then not registered. The
-    /// consumer may still start after a failed or cancelled call; its events wait 30 s for a handler
-    /// and are requeued, so call `subscribe` again.
+    /// consumer may still start after a failed or cancelled call; its events wait 30 s for a
+    /// handler and are requeued, so call `subscribe` again.
     pub async fn subscribe<P, F, W>(&self, pattern: P, handler: F) -> Result<(), SubscribeError>
     where
         P: TryInto<SubscribeOptions>,

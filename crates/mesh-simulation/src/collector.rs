@@ -33,7 +33,7 @@ pub(crate) struct Collector {
     confirmed: ExpiringSet,
     open_requests: u64,
     pub(crate) log: Option<EventLog>,
-    /// The scheduled times of the inputs being published. Their latency starts then.
+    /// The scheduled times of the events being published, from which their latency is measured.
     pub(crate) scheduled: HashMap<EventKey, Duration>,
 }
 

@@ -304,11 +304,11 @@ async fn apply(world: &World, controller: &Controller, action: MeshAction) {
             world.links_on(&node).iter().for_each(|link| link.crash())
         }
         MeshAction::RestartBroker => world.faults.restart(Duration::ZERO),
-        MeshAction::Partition { node, duration: span } => {
+        MeshAction::Partition { node, duration } => {
             for link in world.links_on(&node) {
-                link.partition(span);
+                link.partition(duration);
             }
-            world.trace(&Principal::Host { node }, TraceKind::Partitioned(span));
+            world.trace(&Principal::Host { node }, TraceKind::Partitioned(duration));
         }
         MeshAction::RestoreController => controller.restore(),
         MeshAction::Declare { node } => controller.declare(node, true).await,

@@ -132,7 +132,7 @@ pub enum TraceKind {
         /// The consumer's delivery limit.
         max_attempts: Option<u32>,
     },
-    /// A consumer acked, nakked or terminated a delivery.
+    /// A consumer sent an ack, a nak or a termination for a delivery.
     Settled {
         /// The delivery count, from 1.
         attempt: u32,

@@ -582,8 +582,8 @@ impl Fixture {
         consumer: &ConsumerRef,
         options: ConsumeOptions,
     ) -> TimedResult<Deliveries> {
-        let rules = options.config.or_else(|| consumer_config(&self.topology, consumer));
-        let options = ConsumeOptions { config: rules, ..options };
+        let config = options.config.or_else(|| consumer_config(&self.topology, consumer));
+        let options = ConsumeOptions { config, ..options };
         let consuming = connection.streams()?.consume(consumer.clone(), options);
         self.with_timeout("consume", consuming).await
     }
@@ -594,8 +594,8 @@ pub(crate) fn consumer_config(
     topology: &Topology,
     consumer: &ConsumerRef,
 ) -> Option<ConsumerConfig> {
-    let rules = topology.consumer(consumer)?.config;
-    (rules != ConsumerConfig::for_stream(consumer.stream)).then_some(rules)
+    let config = topology.consumer(consumer)?.config;
+    (config != ConsumerConfig::for_stream(consumer.stream)).then_some(config)
 }
 
 /// Fails the case unless `result` is an error of this kind.

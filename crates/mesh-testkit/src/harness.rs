@@ -24,11 +24,11 @@ pub type HookError = Box<dyn std::error::Error + Send + Sync>;
 pub enum Hook {
     /// [`TestBroker::set_permissions`].
     SetPermissions,
-    /// [`TestStore::open_small`](crate::state::TestStore::open_small).
+    /// [`TestStore::open_small`](crate::kv::TestStore::open_small).
     SmallBucket,
-    /// [`TestStore::watch_capacity`](crate::state::TestStore::watch_capacity).
+    /// [`TestStore::watch_capacity`](crate::kv::TestStore::watch_capacity).
     WatchCapacity,
-    /// [`TestStore::make_unavailable`](crate::state::TestStore::make_unavailable).
+    /// [`TestStore::make_unavailable`](crate::kv::TestStore::make_unavailable).
     Outage,
 }
 

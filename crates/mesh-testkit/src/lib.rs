@@ -6,9 +6,9 @@ pub mod differential;
 pub mod expect;
 pub mod fixtures;
 mod harness;
+pub mod kv;
 #[cfg(feature = "mesh")]
 pub mod mesh;
-pub mod state;
 pub mod strategies;
 pub mod suite;
 

@@ -66,7 +66,7 @@ fn select(harness: &dyn Harness, case: &Case) -> Result<(CaseFn, Outcome), Outco
         match (case.port.filter(lacks), case.required_capability.filter(lacks)) {
             // Without the port, only the case that tests its absence applies.
             (Some(port), _) => (port, case.fallback.filter(|_| case.required_capability.is_none())),
-            (None, Some(needs)) => (needs, case.fallback),
+            (None, Some(required)) => (required, case.fallback),
             (None, None) => {
                 let hook = case.hook.filter(|hook| !harness.supports(*hook));
                 return hook.map_or(Ok((case.run, Outcome::Passed)), |hook| {
@@ -187,7 +187,7 @@ impl Report {
     #[expect(clippy::panic, reason = "test assertion")]
     pub fn assert_passed(&self) {
         if self.failures().next().is_some() {
-            panic!("the transport violates its contract\n{self}");
+            panic!("conformance cases failed:\n{self}");
         }
     }
 }

@@ -50,8 +50,8 @@ fn small_alphabets_produce_both_matches_and_mismatches() {
         percent((few_bindings(), few_subjects()), |(binding, subject)| binding.matches(subject)),
         percent((rules(), few_subjects()), |(rules, subject)| rules.permits(subject)),
         percent((few_envelopes(), few_envelopes()), |(a, b)| a.replay_key() == b.replay_key()),
-        percent(mesh(), |text| has_consumer(&text.mesh)),
-        percent(mesh(), |text| text.mesh.modules().any(|m| !m.manifest.calls.is_empty())),
+        percent(mesh(), |generated| has_consumer(&generated.mesh)),
+        percent(mesh(), |generated| generated.mesh.modules().any(|m| !m.manifest.calls.is_empty())),
     ];
     assert!(shares.iter().all(|share| (2..99).contains(share)), "{shares:?}");
 }

@@ -247,11 +247,11 @@ async fn close(
     }
     // Remaining publishes have failed by now, but are counted only when their tasks run.
     let _ = timeout(CLOSE_GRACE, slot.in_flight().wait_until_idle()).await;
-    let InFlightCounts { completed: finished, lost } = slot.in_flight().counts().since(before);
+    let InFlightCounts { completed, lost } = slot.in_flight().counts().since(before);
     let lost = lost + unconfirmed_acks;
     if !complete || lost > 0 {
         tracing::warn!(lost, "connection closed with unconfirmed messages or acknowledgements");
     }
     slot.notify_closed();
-    CloseReport { flushed: finished, released, lost }
+    CloseReport { flushed: completed, released, lost }
 }

@@ -53,7 +53,7 @@ impl Requester {
                 .with_detail("the message already has a reply subject"));
         }
         let session = client.slot.session(REQUEST, deadline).await?;
-        let exchange = async {
+        let round_trip = async {
             let no_responders = || TransportError::new(ErrorKind::NoResponders, REQUEST);
             let route = AmqpRoute::for_subject(message.subject());
             let publication = publication(REQUEST, &session, &route, message)?;
@@ -93,7 +93,7 @@ impl Requester {
                     TransportError::new(ErrorKind::Broker, REQUEST).with_detail("malformed reply")
                 })
         };
-        session.with_deadline(REQUEST, deadline, exchange).await
+        session.with_deadline(REQUEST, deadline, round_trip).await
     }
 }
 
@@ -233,7 +233,7 @@ pub(crate) async fn serve(
     if handle.client.principal.responder().is_none() {
         return Err(TransportError::new(ErrorKind::Denied, operation)
             .with_subject(&filter)
-            .with_detail("only modules and the controller may serve requests"));
+            .with_detail("only modules and the controller can serve requests"));
     }
     // Callers look a tool's queue up by name, which is the same as its routing key.
     let queue = match filter.as_subject().filter(is_tool) {

@@ -146,7 +146,7 @@ impl Access {
         let group = shared.then(|| QueueGroup::for_consumer(&consumer.consumer));
         let delivery = DeliverySubject::new(consumer.clone()).to_subject().into();
         let allowed = self
-            .allows(|rules| rules.subscribe.permits_filter(&delivery, group.as_ref()))
+            .allows(|permissions| permissions.subscribe.permits_filter(&delivery, group.as_ref()))
             && self.may_acknowledge(consumer);
         allowed
             .then_some(())

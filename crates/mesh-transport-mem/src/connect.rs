@@ -1,4 +1,4 @@
-//! The implementation of the four ports.
+//! The implementations of `Transport`, `Requests`, `Streams` and `Administration`.
 
 use std::num::NonZeroUsize;
 use std::pin::pin;
@@ -114,7 +114,11 @@ impl Ports {
         Ok(&self.0.broker)
     }
 
-    fn reconcile(&self, topology: &Topology, mode: Mode<'_>) -> Result<Vec<Drift>, TransportError> {
+    fn apply_topology(
+        &self,
+        topology: &Topology,
+        mode: Mode<'_>,
+    ) -> Result<Vec<Drift>, TransportError> {
         let broker = self.admin(Operation::Assert)?;
         let (created, discard_settled) = (broker.clock.now(), broker.discard_settled);
         let mut effects = Effects::default();
@@ -353,15 +357,15 @@ impl Administration for Ports {
         topology: &Topology,
         mode: DriftMode,
     ) -> Result<Vec<Drift>, TransportError> {
-        self.reconcile(topology, Mode::Assert(mode))
+        self.apply_topology(topology, Mode::Assert(mode))
     }
 
     async fn reconcile(
         &self,
         topology: &Topology,
-        chosen: &[Drift],
+        selected: &[Drift],
     ) -> Result<Vec<Drift>, TransportError> {
-        self.reconcile(topology, Mode::Fix(chosen))
+        self.apply_topology(topology, Mode::Fix(selected))
     }
 
     async fn list(&self) -> Result<Vec<Resource>, TransportError> {

@@ -56,7 +56,7 @@ async fn run(shared: Arc<Shared>, consumers: Arc<Consumers>, deadline: Instant) 
     }
     let _ = timeout(GRACE_PERIOD, slot.in_flight().wait_until_idle()).await;
 
-    let InFlightCounts { completed: finished, mut lost } = slot.in_flight().counts().since(before);
+    let InFlightCounts { completed, mut lost } = slot.in_flight().counts().since(before);
     let acks: u64 = consumers.iter().map(|consumer| consumer.unconfirmed()).sum();
     lost += acks.saturating_sub(released);
     lost += shared.counters.unconfirmed.load(Ordering::Relaxed);
@@ -64,5 +64,5 @@ async fn run(shared: Arc<Shared>, consumers: Arc<Consumers>, deadline: Instant) 
         tracing::warn!(lost, "the connection closed before the server confirmed all messages");
     }
     slot.notify_closed();
-    CloseReport { flushed: finished, released, lost }
+    CloseReport { flushed: completed, released, lost }
 }

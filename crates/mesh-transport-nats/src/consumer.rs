@@ -260,7 +260,7 @@ impl Consumer {
 
     /// Parses the reply subject if it is an ack subject of this consumer. No other reply subject is
     /// ever published to (protocol §4).
-    fn ack_numbers(&self, message: &Message) -> Option<AckMetadata> {
+    fn ack_metadata(&self, message: &Message) -> Option<AckMetadata> {
         self.ack_prefix.parse(message.reply.as_ref()?)
     }
 
@@ -276,7 +276,7 @@ impl Consumer {
             let next =
                 pin!(unconstrained(poll_fn(|c| state.poll_subscriber(c)))).poll(&mut context);
             let Poll::Ready(message) = next else { break };
-            if self.ack_numbers(&message).is_some() {
+            if self.ack_metadata(&message).is_some() {
                 state.buffered.push_back((message, now));
             } else if state.errors.len() < MAX_ERRORS {
                 state.errors.push_back(refused(&message.subject, RefusalReason::ForeignAck));
@@ -285,7 +285,7 @@ impl Consumer {
             }
         }
         if discarded > 0 {
-            tracing::warn!(consumer = %self.reference, discarded, "discarded foreign messages");
+            tracing::warn!(consumer = %self.reference, discarded, "discarded messages that are not deliveries of this consumer");
         }
         if !state.buffered.is_empty() || !state.errors.is_empty() {
             wake(state);
@@ -338,7 +338,8 @@ impl Consumer {
         mut message: Message,
         state: &mut State,
     ) -> Result<Delivery, ReceiveError> {
-        let (Some(numbers), Some(ack_subject)) = (self.ack_numbers(&message), message.reply.take())
+        let (Some(metadata), Some(ack_subject)) =
+            (self.ack_metadata(&message), message.reply.take())
         else {
             return Err(refused(&message.subject, RefusalReason::ForeignAck));
         };
@@ -348,23 +349,23 @@ impl Consumer {
             let (subject, reason) = (message.subject().clone(), RefusalReason::UnexpectedSubject);
             return Err(ReceiveError::Refused { subject, reason });
         }
-        if numbers.stream_sequence > state.highest_sequence {
-            state.highest_sequence = numbers.stream_sequence;
+        if metadata.stream_sequence > state.highest_sequence {
+            state.highest_sequence = metadata.stream_sequence;
         } else {
             // A recreated stream reuses sequence numbers. An ack for the old message with this number
             // would acknowledge the new one.
             let is_stale = |old: AckMetadata| {
-                old.stream_sequence == numbers.stream_sequence && old.time != numbers.time
+                old.stream_sequence == metadata.stream_sequence && old.time != metadata.time
             };
             state
                 .unacked
                 .retain(|_, subject| !self.ack_prefix.parse(subject).is_some_and(is_stale));
         }
         let info = DeliveryInfo {
-            attempt: u32::try_from(numbers.delivered).unwrap_or(u32::MAX),
+            attempt: u32::try_from(metadata.delivered).unwrap_or(u32::MAX),
             max_attempts: self.config.max_deliver,
             ack_wait: Some(self.config.ack_wait),
-            sequence: Some(numbers.stream_sequence),
+            sequence: Some(metadata.stream_sequence),
         };
         state.next_delivery += 1;
         let id = state.next_delivery;
@@ -437,7 +438,7 @@ impl Consumer {
         {
             messages = subscriber.collect().await;
         }
-        messages.retain(|message| self.ack_numbers(message).is_some());
+        messages.retain(|message| self.ack_metadata(message).is_some());
         messages.extend(self.state.lock().buffered.drain(..).map(|(message, _)| message));
         self.finish_unsubscribing();
         self.requeue(messages.into_iter().filter_map(|m| Some((m.reply?, NAK))).collect())

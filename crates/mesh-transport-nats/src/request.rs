@@ -59,7 +59,7 @@ pub(crate) async fn serve(
     let decode = move |message| {
         let call = decoder.decode(message).and_then(|message| {
             let replier = NatsReplier {
-                to: check_reply(&message, &responder)?,
+                address: check_reply(&message, &responder)?,
                 request_subject: message.subject().clone(),
                 handle: connection.clone(),
                 calls: Weak::clone(&calls),
@@ -84,7 +84,7 @@ fn check_reply(message: &Message, responder: &Responder) -> Result<ReplyAddress,
 
 struct NatsReplier {
     handle: Handle,
-    to: ReplyAddress,
+    address: ReplyAddress,
     request_subject: Subject,
     /// Weak, because the queue owns the calls that own this.
     calls: Weak<Queue<Call>>,
@@ -93,9 +93,9 @@ struct NatsReplier {
 #[async_trait]
 impl Replier for NatsReplier {
     async fn send(self: Box<Self>, headers: Headers, payload: Bytes) -> Result<(), TransportError> {
-        let Self { handle, to, request_subject, calls } = *self;
+        let Self { handle, to: address, request_subject, calls } = *self;
         let operation = Operation::Reply;
-        let message = Message::new(to.subject().clone(), payload).with_headers(headers);
+        let message = Message::new(address.subject().clone(), payload).with_headers(headers);
         handle.validate(&message, operation)?;
         let in_flight = handle.slot.in_flight().begin();
         let sending = async {

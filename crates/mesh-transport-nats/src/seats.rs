@@ -24,6 +24,8 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Records the holder of each seat of the mesh. Requires the controller's credential.
 ///
+/// A seat is an exclusive role, such as being the mesh's broker. It has at most one holder.
+///
 /// ```no_run
 /// # async fn adopt() -> Result<(), Box<dyn std::error::Error>> {
 /// use mesh_core::name::SeatName;
@@ -163,8 +165,9 @@ impl NatsSeats {
     ) -> Result<String, TransportError> {
         let info = self.call(operation, subject, body).await?;
         let config = info.get("config");
-        let config =
-            config.ok_or_else(|| invalid_response(operation, subject.as_str(), "no config"))?;
+        let config = config.ok_or_else(|| {
+            invalid_response(operation, subject.as_str(), "the stream info has no config field")
+        })?;
         Ok(config["description"].as_str().unwrap_or_default().to_owned())
     }
 

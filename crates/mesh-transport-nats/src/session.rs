@@ -447,7 +447,7 @@ impl Events {
             ServerError::Denied(denial) => {
                 if !self.pending.deny(&denial, text) {
                     self.counters.unmatched_denials.fetch_add(1, Ordering::Relaxed);
-                    tracing::warn!(error = %text, "the server denied an operation that had returned");
+                    tracing::warn!(error = %text, "the server denied an operation after its call had returned");
                 }
             }
             ServerError::MaxSubscriptions => {

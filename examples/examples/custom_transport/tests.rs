@@ -1,6 +1,6 @@
 //! Faults that the conformance suite cannot inject: a broker that dies, a broker that sends invalid
 //! frames, and a client that stops reading.
-#![allow(clippy::unwrap_used, clippy::panic, reason = "helpers of tests fail the test")]
+#![allow(clippy::unwrap_used, clippy::panic, reason = "a failing helper fails the test")]
 
 mod broker;
 mod link;

@@ -55,8 +55,8 @@ async fn publish_all(events: &[&'static str], added_pattern: Option<&str>) -> Hi
 }
 
 fn each_event_reaches_exactly_its_consumers(events: &[&'static str]) -> Result<(), TestCaseError> {
-    let outcome = run(publish_all(events, None));
-    for trace in outcome.events(">") {
+    let history = run(publish_all(events, None));
+    for trace in history.events(">") {
         prop_assert_eq!(trace.handled_by(), trace.declared_consumers(), "{}", trace);
         prop_assert_eq!(trace.delivered_to(), trace.declared_consumers(), "{}", trace);
     }
@@ -92,8 +92,8 @@ fn handler_gets_five_attempts(succeeds_on: u32) -> Result<(), TestCaseError> {
         mail.subscribe("shop.order.placed", handler).await.unwrap_or_else(|e| panic!("{e}"));
         let placed = mesh.broker("shop").publish("order.placed", &()).await;
         let placed = placed.unwrap_or_else(|e| panic!("{e}"));
-        let outcome = mesh.settle().await;
-        let trace = outcome.event(&placed.id);
+        let history = mesh.settle().await;
+        let trace = history.event(&placed.id);
         prop_assert_eq!(trace.attempts("mail"), succeeds_on.min(5) as usize, "{}", trace);
         let dead: Vec<DeadLetterReason> =
             trace.dead_letters().map(|letter| letter.reason).collect();
@@ -106,9 +106,9 @@ fn handler_gets_five_attempts(succeeds_on: u32) -> Result<(), TestCaseError> {
 
 /// A false property: `shop.order.*` does not match `shop.order.placed.express`.
 fn audit_handles_every_order(events: &[&'static str]) -> Result<(), TestCaseError> {
-    let outcome = run(publish_all(events, None));
+    let history = run(publish_all(events, None));
     for event in EVENTS.iter().filter(|event| event.starts_with("order.")) {
-        for trace in outcome.events(&format!("shop.{event}")) {
+        for trace in history.events(&format!("shop.{event}")) {
             let handled =
                 trace.handled_by().iter().any(|instance| instance.module.as_str() == "audit");
             prop_assert!(handled, "{}", trace);

@@ -56,11 +56,11 @@ async fn order_is_handled_or_dead_lettered() {
     let bob = shop.publish("order.placed", "bob").await.unwrap();
     let no_address = shop.publish("order.placed", "").await.unwrap();
     assert!(shop.publish("order.cancelled", "bob").await.is_err());
-    let outcome = mesh.settle().await;
+    let history = mesh.settle().await;
 
-    outcome.event(&bob.id).assert_handled_by(&["mail"]);
-    outcome.event(&no_address.id).assert_dead_lettered("mail", DeadLetterReason::Terminated);
-    outcome.assert_denied("shop.order.cancelled");
+    history.event(&bob.id).assert_handled_by(&["mail"]);
+    history.event(&no_address.id).assert_dead_lettered("mail", DeadLetterReason::Terminated);
+    history.assert_denied("shop.order.cancelled");
     assert_eq!(*sent.lock(), ["bob"]);
 }
 
@@ -102,6 +102,6 @@ proptest! {
     #[test]
     fn durable_broker_matches_model(steps in model_operations(30)) {
         let checked = run(model::check(&DurableHarness, &steps));
-        checked.map_err(|divergence| TestCaseError::fail(divergence.to_string()))?;
+        checked.map_err(|difference| TestCaseError::fail(difference.to_string()))?;
     }
 }

@@ -54,11 +54,11 @@ const RESERVED_NODES: &str =
 /// Asserts that each name type accepts the text exactly if `$rule` holds, and that it round-trips.
 macro_rules! names {
     ($text:ident, $rule:expr; $($name:ident),*) => {$(
-        let read = $name::new($text);
-        if let Err(error) = &read {
+        let result = $name::new($text);
+        if let Err(error) = &result {
             assert_offset_in_input(error, error.kind.offset(), $text.as_bytes());
         }
-        if let Some(name) = assert_follows_rule($text, read, $rule) {
+        if let Some(name) = assert_follows_rule($text, result, $rule) {
             let json = serde_json::to_string(&name).expect("valid JSON");
             assert_round_trip(&name, &json, |json| serde_json::from_str::<$name>(json));
         }
@@ -178,12 +178,12 @@ fn escaping(text: &str) {
     let plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-_~%".contains(&byte);
     assert!(encoded.bytes().all(plain), "{encoded}");
     match escape::decode_canonical(&encoded) {
-        Ok(read) => assert_eq!(read, text),
+        Ok(decoded) => assert_eq!(decoded, text),
         Err(error) => assert!(text.is_empty(), "{error}"),
     }
     let canonical = escape::decode_canonical(text);
     match escape::decode(text) {
-        Ok(read) => assert_eq!(canonical.is_ok(), escape::encode(&read) == text),
+        Ok(decoded) => assert_eq!(canonical.is_ok(), escape::encode(&decoded) == text),
         Err(error) => {
             assert_offset_in_input(&error, error.offset(), text.as_bytes());
             assert_eq!(canonical, Err(error));

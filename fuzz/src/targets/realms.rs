@@ -31,9 +31,9 @@ pub(super) fn realms(input: &[u8]) {
 }
 
 fn document(bytes: &[u8]) {
-    let read = decode(bytes, usize::MAX);
+    let parsed = decode(bytes, usize::MAX);
     let forwarded = ForwardedEnvelope::decode(bytes, usize::MAX);
-    match &read {
+    match &parsed {
         Ok(decoded) => {
             assert!(serde_json::from_slice::<IgnoredAny>(bytes).is_ok());
             let again = encode(decoded);
@@ -51,11 +51,11 @@ fn document(bytes: &[u8]) {
     }
     match forwarded {
         Ok(forwarded) => {
-            assert_eq!(read.as_ref().ok(), Some(&Decoded::MxEnv(forwarded.envelope().clone())));
+            assert_eq!(parsed.as_ref().ok(), Some(&Decoded::MxEnv(forwarded.envelope().clone())));
             check_ttl_rewrite(&forwarded);
         }
         Err(error) => {
-            let legacy = read.is_ok_and(|read| !matches!(read, Decoded::MxEnv(_)));
+            let legacy = parsed.is_ok_and(|parsed| !matches!(parsed, Decoded::MxEnv(_)));
             assert!(legacy || decode(bytes, usize::MAX).is_err(), "{error}");
         }
     }
@@ -97,14 +97,14 @@ fn check_replies(decoded: &Decoded<'_>) {
     let meta = LocalMeta::from_envelope(&envelope, profile);
     assert_eq!(meta.from_realm, envelope.from.realm);
     let Some(route) = ReplyRoute::for_request(&envelope, profile) else { return };
-    let stamp = ReplyMetadata::new("m-2", 1_000);
-    let fault = ErrorBody::new("E", "m");
+    let metadata = ReplyMetadata::new("m-2", 1_000);
+    let error = ErrorBody::new("E", "m");
     for (bytes, is_ok) in [
-        (route.encode_ok(&stamp, &RawJson::NULL), true),
-        (route.encode_error(&stamp, &fault), false),
+        (route.encode_ok(&metadata, &RawJson::NULL), true),
+        (route.encode_error(&metadata, &error), false),
     ] {
-        let read = decode(&bytes, usize::MAX).expect("an envelope");
-        let reply = read.as_reply().expect("a reply");
+        let parsed = decode(&bytes, usize::MAX).expect("an envelope");
+        let reply = parsed.as_reply().expect("a reply");
         assert_eq!(
             (&*reply.correlation_id, reply.outcome.is_ok()),
             (route.correlation_id(), is_ok)
@@ -134,7 +134,7 @@ fn internal_request(bytes: &[u8]) {
             assert_eq!(RawJson::new(body.as_str()).as_ref(), Ok(&body));
         }
         Err(ErrorBody { details: Some(details), .. }) => assert!(details.fits_inside(2)),
-        Err(fault) => assert!(fault.code.len() <= bytes.len() + 64),
+        Err(error) => assert!(error.code.len() <= bytes.len() + 64),
     }
 }
 
@@ -152,15 +152,15 @@ fn is_realm(text: &str) -> bool {
 }
 
 fn realm(text: &str) {
-    let read = RealmName::new(text);
-    assert_eq!(read.is_ok(), is_realm(text), "{text:?} was parsed as {read:?}");
-    assert_eq!(MxRealm::new(text).map(|realm| realm.to_name()), read);
-    match read {
+    let parsed = RealmName::new(text);
+    assert_eq!(parsed.is_ok(), is_realm(text), "{text:?} was parsed as {parsed:?}");
+    assert_eq!(MxRealm::new(text).map(|realm| realm.to_name()), parsed);
+    match parsed {
         Ok(realm) => {
             for kind in [MailboxKind::Legacy, MailboxKind::LegacyRaw, MailboxKind::Mx(Shard(7))] {
                 let subject = kind.subject(&realm);
-                let read: Topic = subject.as_str().parse().expect("a topic");
-                let Topic::Mailbox(found, parsed_realm) = read else { panic!("{read:?}") };
+                let parsed: Topic = subject.as_str().parse().expect("a topic");
+                let Topic::Mailbox(found, parsed_realm) = parsed else { panic!("{parsed:?}") };
                 let unescaped = kind == MailboxKind::LegacyRaw && found == MailboxKind::Legacy;
                 assert!(found == kind || unescaped, "{subject}");
                 assert_eq!(parsed_realm, realm, "{subject}");
@@ -206,8 +206,8 @@ fn uri(text: &str) {
             assert_eq!(MxPath::new(uri.path().as_str()).as_ref(), Ok(uri.path()));
             let name = uri.realm().to_name();
             if let Ok(subject) = Topic::internal(&name, uri.path()) {
-                let read: Topic = subject.as_str().parse().expect("a topic");
-                assert_eq!(read, Topic::Internal(name, uri.path().clone().into_owned()));
+                let parsed: Topic = subject.as_str().parse().expect("a topic");
+                assert_eq!(parsed, Topic::Internal(name, uri.path().clone().into_owned()));
             }
         }
         Err(error) => {

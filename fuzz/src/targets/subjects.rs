@@ -55,14 +55,14 @@ fn parse_all(
 ) {
     let tokens = || text.split('.');
     let inner = |token: &str| tokens().rev().skip(1).any(|other| other == token);
-    macro_rules! read {
+    macro_rules! parse {
         ($kind:ident, $rule:expr, $into:ident) => {
-            let read = $kind::new(text);
-            assert_eq!(read.is_ok(), $rule, "{text:?} was parsed as {read:?}");
-            match read {
-                Ok(read) => {
-                    assert_eq!(read.as_str(), text);
-                    $into.push(read);
+            let result = $kind::new(text);
+            assert_eq!(result.is_ok(), $rule, "{text:?} was parsed as {result:?}");
+            match result {
+                Ok(value) => {
+                    assert_eq!(value.as_str(), text);
+                    $into.push(value);
                 }
                 Err(error) => assert_offset_in_input(&error, error.kind.offset(), text.as_bytes()),
             }
@@ -70,9 +70,9 @@ fn parse_all(
     }
     let address = is_address(text);
     let plain = address && !tokens().any(|token| matches!(token, "*" | ">"));
-    read!(Subject, plain, subjects);
-    read!(Filter, address && !inner(">"), filters);
-    read!(BindingPattern, address, bindings);
+    parse!(Subject, plain, subjects);
+    parse!(Filter, address && !inner(">"), filters);
+    parse!(BindingPattern, address, bindings);
 }
 
 /// A naive implementation of NATS matching.
@@ -113,10 +113,10 @@ fn binding_matches(binding: &BindingPattern, subject: &Subject) -> bool {
 /// A subject round-trips through every structured form that accepts it.
 fn check_subject_kinds(subject: &Subject) {
     match MeshSubject::parse(subject) {
-        Ok(read) => {
-            assert_eq!(read.to_subject().as_ref(), Ok(subject));
-            assert_eq!(MeshSubject::stream_for(subject), read.stream());
-            assert_eq!(AmqpRoute::for_subject(subject), read.to_amqp());
+        Ok(parsed) => {
+            assert_eq!(parsed.to_subject().as_ref(), Ok(subject));
+            assert_eq!(MeshSubject::stream_for(subject), parsed.stream());
+            assert_eq!(AmqpRoute::for_subject(subject), parsed.to_amqp());
         }
         Err(error) => {
             assert_offset_in_input(&error, error.offset().unwrap_or(0), subject.as_str().as_bytes())
@@ -129,30 +129,30 @@ fn check_subject_kinds(subject: &Subject) {
         assert_eq!(converted.as_ref(), Some(subject));
     }
     for exchange in AmqpExchange::NAMED {
-        if let Some(read) = AmqpRoute::subject(exchange, subject, None) {
-            let route = AmqpRoute::for_subject(&read);
-            assert_eq!(route.exchange, exchange, "{subject} was parsed as {read}");
+        if let Some(parsed) = AmqpRoute::subject(exchange, subject, None) {
+            let route = AmqpRoute::for_subject(&parsed);
+            assert_eq!(route.exchange, exchange, "{subject} was parsed as {parsed}");
             let dead = exchange == AmqpExchange::EventsDead;
-            assert!(dead || route.key == subject.as_str(), "{subject} was parsed as {read}");
+            assert!(dead || route.key == subject.as_str(), "{subject} was parsed as {parsed}");
         }
     }
-    if let Ok(read) = AckAddress::parse(subject) {
-        let numbers = AckPrefix::new(&read.consumer).parse(subject.as_str()).expect("numbers");
-        let again = read.to_subject(numbers.time);
-        assert_eq!(AckAddress::parse(&again).as_ref(), Ok(&read));
-        for filter in AckAddress::filters(&read.consumer) {
+    if let Ok(parsed) = AckAddress::parse(subject) {
+        let numbers = AckPrefix::new(&parsed.consumer).parse(subject.as_str()).expect("numbers");
+        let again = parsed.to_subject(numbers.time);
+        assert_eq!(AckAddress::parse(&again).as_ref(), Ok(&parsed));
+        for filter in AckAddress::filters(&parsed.consumer) {
             assert_eq!(filter.matches(subject), matches(&filter, subject));
         }
-        let allowed = AckAddress::filters(&read.consumer);
+        let allowed = AckAddress::filters(&parsed.consumer);
         let open = subject.tokens().count() == 11;
         assert!(open || allowed.iter().any(|filter| filter.matches(subject)), "{subject}");
         assert!(Inbox::is_reserved_reply(subject));
     }
-    if let Ok(read) = Advisory::parse(subject) {
-        assert_eq!(&read.to_subject(), subject);
+    if let Ok(parsed) = Advisory::parse(subject) {
+        assert_eq!(&parsed.to_subject(), subject);
     }
-    if let Ok(read) = DeliverySubject::parse(subject) {
-        assert_eq!(&read.to_subject(), subject);
+    if let Ok(parsed) = DeliverySubject::parse(subject) {
+        assert_eq!(&parsed.to_subject(), subject);
     }
     if let Ok(InboxAddress { owner, purpose, .. }) = InboxAddress::parse(subject) {
         let inbox = Inbox::for_principal(&owner);

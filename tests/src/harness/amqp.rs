@@ -1,5 +1,5 @@
 //! Runs the conformance suite on RabbitMQ. Each case gets a virtual host, and each principal that
-//! connects gets a user whose rights are derived from its permissions.
+//! connects gets a user with the equivalent RabbitMQ permissions.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -88,7 +88,7 @@ impl TestBroker for VhostBackend {
             None => {
                 let account = Account::new(user.clone(), password.clone());
                 let account = match &permissions {
-                    None => account.all_rights(),
+                    None => account.all_permissions(),
                     Some(permissions) => {
                         account.with_permissions(&principal, permissions, DeclarePolicy::OwnQueues)
                     }
@@ -98,12 +98,12 @@ impl TestBroker for VhostBackend {
             }
         }
         drop(users);
-        let target = crate::amqp_target::from_url(
+        let endpoint = crate::amqp_endpoint::from_url(
             &host.url_for(&user, &password),
             &self.server.fingerprint(),
             &principal,
         );
-        connect(target?, AmqpOptions::default()).await
+        connect(endpoint?, AmqpOptions::default()).await
     }
 
     async fn stop(&self) {

@@ -140,8 +140,8 @@ impl TestBroker for NatsBackend {
         };
         let password = password.ok_or_else(|| invalid(format!("no user {name}")))?;
         let login = Login::new(name, password).map_err(|error| invalid(error.to_string()))?;
-        let target = Endpoint::insecure_loopback(self.server.address(), login, principal)?;
-        connect(target, NatsOptions::default()).await
+        let endpoint = Endpoint::insecure_loopback(self.server.address(), login, principal)?;
+        connect(endpoint, NatsOptions::default()).await
     }
 
     async fn set_permissions(

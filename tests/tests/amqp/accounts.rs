@@ -73,10 +73,11 @@ async fn composed_fixture() -> Fixture {
 async fn hand_written_fixture() -> Fixture {
     let mut definitions: Value = serde_json::from_str(include_str!("definitions.json")).unwrap();
     let composed = definitions_for(&mesh()).to_json();
-    let known = composed["users"].as_array().unwrap();
+    let composed_users = composed["users"].as_array().unwrap();
     for user in definitions["users"].as_array_mut().unwrap() {
-        let same = known.iter().find(|other| other["name"] == user["name"]).unwrap();
-        user["password_hash"] = same["password_hash"].clone();
+        let composed_user =
+            composed_users.iter().find(|other| other["name"] == user["name"]).unwrap();
+        user["password_hash"] = composed_user["password_hash"].clone();
     }
     import(&Definitions::parse(&definitions.to_string()).unwrap()).await
 }
@@ -261,13 +262,13 @@ async fn check_declarations(
         controller.streams().unwrap().append(message, AppendOptions::default()).await.unwrap();
         let delivery = receive(&mut deliveries).await;
         let verified = Declaration::verify(delivery.message(), &node("n1"), &[key.verifying_key()]);
-        let edition = verified.map(|declaration| declaration.revision);
+        let revision = verified.map(|declaration| declaration.revision);
         assert_eq!(
-            edition.clone().map(|edition| edition.compare_to(newest)),
+            revision.clone().map(|revision| revision.compare_to(newest)),
             expected,
             "step {step}"
         );
-        newest = newest.max(edition.ok());
+        newest = newest.max(revision.ok());
         ack(delivery).await;
     }
 }
@@ -332,7 +333,7 @@ async fn full_tier_import_preserves_other_tenants_and_grants_only_declared_permi
     const OTHER_VHOST: &str = "shop";
     let existing = Definitions::new()
         .vhost(OTHER_VHOST)
-        .account(OTHER_VHOST, &account("clerk").all_rights())
+        .account(OTHER_VHOST, &account("clerk").all_permissions())
         .exchange(OTHER_VHOST, "orders", "topic")
         .queue(OTHER_VHOST, "orders.in", &json!({ "x-max-length": 10 }))
         .binding(OTHER_VHOST, "orders", "orders.in", "order.#")

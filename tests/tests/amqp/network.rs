@@ -207,7 +207,7 @@ async fn connection_closed_by_an_operator_is_reported_and_replaced() {
 async fn deleted_user_reconnects_with_a_new_credential() {
     let fixture = with_event_queue(Fixture::new().await).await;
     let user = format!("n1.deleted{}", std::process::id());
-    fixture.add(account(&user).all_rights()).await;
+    fixture.add(account(&user).all_permissions()).await;
     let current = Arc::new(Mutex::new(fixture.credential(&user)));
     let shared = Arc::clone(&current);
     let provider =

@@ -44,9 +44,9 @@ async fn full_tier_permission_patterns_match_the_grants() {
     let (mut total, mut allowed) = (0, 0);
     // Generate more meshes until enough checks are allowed.
     while total < MIN_CHECKS || (allowed <= 50 && total < 10 * MIN_CHECKS) {
-        let text = meshes().new_tree(&mut runner).unwrap().current();
-        let (fixture, checks) = (Fixture::empty(&server).await, build_checks(&text));
-        fixture.host.import(&definitions_for(&text.mesh)).await.unwrap();
+        let generated = meshes().new_tree(&mut runner).unwrap().current();
+        let (fixture, checks) = (Fixture::empty(&server).await, build_checks(&generated));
+        fixture.host.import(&definitions_for(&generated.mesh)).await.unwrap();
         for batch in checks.chunks(BATCH_SIZE) {
             for (check, actual) in
                 batch.iter().zip(decisions(&server, fixture.host.name(), batch).await)
@@ -54,7 +54,7 @@ async fn full_tier_permission_patterns_match_the_grants() {
                 assert_eq!(
                     actual, check.expected,
                     "{} {:?}\n{}",
-                    check.user, check.access, text.file.text
+                    check.user, check.access, generated.file.text
                 );
                 allowed += usize::from(actual);
             }
@@ -65,8 +65,8 @@ async fn full_tier_permission_patterns_match_the_grants() {
     assert!(allowed > 50, "{allowed} of {total} are allowed");
 }
 
-fn build_checks(text: &GeneratedMesh) -> Vec<Check> {
-    let mesh = &text.mesh;
+fn build_checks(generated: &GeneratedMesh) -> Vec<Check> {
+    let mesh = &generated.mesh;
     let modules = mesh
         .instances()
         .map(|instance| Principal::Module { node: instance.node, module: instance.module });
@@ -77,7 +77,7 @@ fn build_checks(text: &GeneratedMesh) -> Vec<Check> {
     let definitions = definitions_for(mesh);
     let parsed = Definitions::parse(&definitions.to_json().to_string()).unwrap();
     assert_eq!(parsed.findings(), []);
-    let (keys, queues) = names(text, &principals);
+    let (keys, queues) = names(generated, &principals);
     let mut checks = Vec::new();
     for principal in &principals {
         let permissions = mesh.permissions(principal).unwrap();
@@ -99,10 +99,10 @@ fn build_checks(text: &GeneratedMesh) -> Vec<Check> {
 
 /// Returns the routing keys and queue names of the mesh, and near misses.
 fn names(
-    text: &GeneratedMesh,
+    generated: &GeneratedMesh,
     principals: &[Principal],
 ) -> (BTreeSet<(&'static str, String)>, BTreeSet<String>) {
-    let mesh = &text.mesh;
+    let mesh = &generated.mesh;
     let mut keys = BTreeSet::new();
     let mut queues: BTreeSet<String> =
         ["control", "control.catchup", "builds", "mesh.events.dead"].map(String::from).into();
@@ -160,7 +160,7 @@ fn may_publish(
     principal: &Principal,
 ) -> bool {
     if exchange == AmqpExchange::Rpc && key.starts_with("reply.") {
-        let replies = permissions.publish.allowed().iter().any(|rule| {
+        let may_reply = permissions.publish.allowed().iter().any(|rule| {
             rule.filter.as_str().starts_with("_INBOX.")
                 && !Inbox::for_principal(principal).filter().contains(&rule.filter)
         });
@@ -169,7 +169,7 @@ fn may_publish(
             let is_valid_char = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-';
             !token.is_empty() && token.chars().all(is_valid_char)
         };
-        return replies && tokens.len() == 3 && tokens.iter().all(is_valid_token);
+        return may_reply && tokens.len() == 3 && tokens.iter().all(is_valid_token);
     }
     // A grant may also cover subjects that no module serves.
     let subject = match (exchange, key.split_once('.')) {
@@ -219,19 +219,19 @@ async fn decisions(server: &RabbitServer, vhost: &str, checks: &[Check]) -> Vec<
     }
     let expression = format!(
         "Host = {host}, \
-         Logged = fun(Name) -> {{ok, User}} = rabbit_access_control:check_user_login(Name, []), User end, \
-         May = fun(Check) -> try Check() of ok -> $y catch _:_ -> $n end end, \
-         One = fun({{Name, Kind, Right, Access, Key}}) -> \
-           User = Logged(Name), \
-           Of = fun(As) -> rabbit_misc:r(Host, As, Access) end, \
-           May(fun() -> \
-             ok = rabbit_access_control:check_resource_access(User, Of(Kind), Right, #{{}}), \
+         LogIn = fun(Name) -> {{ok, User}} = rabbit_access_control:check_user_login(Name, []), User end, \
+         Decide = fun(Check) -> try Check() of ok -> $y catch _:_ -> $n end end, \
+         Evaluate = fun({{UserName, Kind, Permission, Name, Key}}) -> \
+           User = LogIn(UserName), \
+           Resource = fun(Type) -> rabbit_misc:r(Host, Type, Name) end, \
+           Decide(fun() -> \
+             ok = rabbit_access_control:check_resource_access(User, Resource(Kind), Permission, #{{}}), \
              case Key of \
                none -> ok; \
-               _ -> ok = rabbit_access_control:check_topic_access(User, Of(topic), Right, \
+               _ -> ok = rabbit_access_control:check_topic_access(User, Resource(topic), Permission, \
                  #{{routing_key => Key, variable_map => #{{}}}}) \
              end end) end, \
-         lists:map(One, [{list}]).",
+         lists:map(Evaluate, [{list}]).",
         host = binary(vhost),
     );
     // The expression is too long for a command-line argument.

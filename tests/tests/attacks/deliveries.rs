@@ -164,9 +164,9 @@ async fn emit_with_status_line(mode: Mode) -> AttackResult {
             "NATS/1.0 {status}\r\nx-event-id: {id}\r\nx-source: evil\r\nx-node: n1\r\n\
              x-time: 2026-01-02T03:04:05.678Z\r\ncontent-type: application/json\r\n\r\n"
         );
-        let (head, frame) = (head.len(), format!("{head}{{}}"));
+        let (header_size, frame) = (head.len(), format!("{head}{{}}"));
         let size = frame.len();
-        client.send(format!("HPUB mesh.events.evil.x {head} {size}\r\n{frame}\r\n")).await?;
+        client.send(format!("HPUB mesh.events.evil.x {header_size} {size}\r\n{frame}\r\n")).await?;
         if next_event_id(&mut handled).await? != id {
             return Err("unexpected event".into());
         }

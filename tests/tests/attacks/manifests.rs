@@ -42,10 +42,10 @@ fn invalid_fields(
     let has_user = composition.users().iter().any(|user| user.name() == "rogue.n1");
     match (has_user, composition.rejected()) {
         (true, []) => Ok(None),
-        (false, [refused]) if refused.file == "rogue.toml" => Ok(Some(
-            refused.diagnostics.iter().map(|diagnostic| diagnostic.field.to_string()).collect(),
+        (false, [rejected]) if rejected.file == "rogue.toml" => Ok(Some(
+            rejected.diagnostics.iter().map(|diagnostic| diagnostic.field.to_string()).collect(),
         )),
-        (_, refused) => Err(format!("{refused:?}").into()),
+        (_, rejected) => Err(format!("{rejected:?}").into()),
     }
 }
 

@@ -149,7 +149,7 @@ async fn wrong_nkey_logins_fail_without_leaking_a_seed() {
         ComposedBus::start("[bus]\nsecrets = 'nkey'", None),
         ComposedBus::start("[bus]\nsecrets = 'nkey'", None)
     );
-    let target = |user: &str, seed_of: &Minted| {
+    let endpoint = |user: &str, seed_of: &Minted| {
         let url = bus
             .endpoint
             .url
@@ -161,9 +161,9 @@ async fn wrong_nkey_logins_fail_without_leaking_a_seed() {
         )
     };
     let (mail, unknown) = (&bus.secrets["mail.n1"], &other.secrets["mail.n1"]);
-    assert_eq!(target(mail.login().user(), unknown).unwrap_err(), EndpointError::SeedMismatch);
-    assert_eq!(target("mail.n1", mail).unwrap_err(), EndpointError::SeedAsPassword);
-    let error = connect(target(unknown.login().user(), unknown).unwrap(), NatsOptions::default())
+    assert_eq!(endpoint(mail.login().user(), unknown).unwrap_err(), EndpointError::SeedMismatch);
+    assert_eq!(endpoint("mail.n1", mail).unwrap_err(), EndpointError::SeedAsPassword);
+    let error = connect(endpoint(unknown.login().user(), unknown).unwrap(), NatsOptions::default())
         .await
         .unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Denied);

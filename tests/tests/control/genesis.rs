@@ -6,7 +6,7 @@ use mesh_control::genesis::{
 use mesh_core::port::{ConsumeOptions, ErrorKind, Resource};
 use mesh_core::topology::StreamName;
 use mesh_testkit::fixtures::{self, consumer};
-use mesh_tests::amqp_target;
+use mesh_tests::amqp_endpoint;
 use mesh_tests::servers::rabbit::{self, Account};
 use mesh_transport_amqp::{AmqpOptions, connect};
 use serde_json::{Value, json};
@@ -142,11 +142,11 @@ async fn managed_or_subscribed_consumer_is_not_retired() {
 async fn genesis_on_rabbitmq_reports_unsupported_checks() {
     let server = rabbit::shared().await.unwrap();
     let host = server.virtual_host().await.unwrap();
-    host.account(&Account::new("genesis", "password").all_rights()).await.unwrap();
+    host.account(&Account::new("genesis", "password").all_permissions()).await.unwrap();
     let url = host.url_for("genesis", "password");
-    let target =
-        amqp_target::from_url(&url, &server.fingerprint(), &fixtures::controller()).unwrap();
-    let controller = connect(target, AmqpOptions::default()).await.unwrap();
+    let endpoint =
+        amqp_endpoint::from_url(&url, &server.fingerprint(), &fixtures::controller()).unwrap();
+    let controller = connect(endpoint, AmqpOptions::default()).await.unwrap();
     let topology = topology();
     let genesis = Genesis::new(&topology);
 

@@ -71,14 +71,14 @@ async fn full_tier_reloads_lose_no_request_event_or_connection() {
     mail.subscribe("shop.sold", count).await.unwrap();
 
     let mut clients = JoinSet::new();
-    for reloads in [0_usize, 0, 0, 3, 3, 3] {
+    for reload_count in [0_usize, 0, 0, 3, 3, 3] {
         let (mail, shop, running) = (mail.clone(), shop.clone(), Arc::clone(&running));
         clients.spawn(async move {
             let mut published = Vec::new();
             while running.load(Ordering::Relaxed) {
                 assert_eq!(
-                    mail.request::<_, _, usize>(("shop", "echo"), &reloads).await.unwrap(),
-                    reloads
+                    mail.request::<_, _, usize>(("shop", "echo"), &reload_count).await.unwrap(),
+                    reload_count
                 );
                 published.push(shop.publish("sold", &1).await.unwrap().id);
                 sleep(Duration::from_millis(2)).await;

@@ -75,7 +75,6 @@ async fn rapid_changes_share_reloads_even_if_the_wall_clock_jumps() {
     assert!(bus.reloads()() as u128 <= started.elapsed().as_millis() / 250 + 2);
 }
 
-/// Case A12.
 #[tokio::test]
 async fn file_may_be_swapped_through_symlinks_removed_or_moved_with_its_directory() {
     let mut bus = SupervisedBus::started(layout()).await;
@@ -229,7 +228,7 @@ async fn insecure_modes_are_warnings() {
     assert!(warnings.contains("world-writable") && warnings.contains("TLS key"), "{warnings}");
 }
 
-/// A request that `shop` has received and not yet replied to (protocol §4, case A9).
+/// A request that `shop` has received and not yet replied to (protocol §4).
 struct OpenRequest {
     bus: SupervisedBus,
     responder: RawNats,

@@ -15,7 +15,7 @@ test_on!(all: only_owner_can_subscribe_to_mailbox, wildcard_subscriptions_are_re
 test_on!({ nats: Nats, amqp: AmqpMemoryBus }: gateways_share_their_realms_mailboxes);
 test_on!(
     { memory: Memory, nats: Nats, amqp: Amqp }:
-    local_request_returns_reply_fault_or_no_responders
+    local_request_returns_reply_error_or_no_responders
 );
 test_on!({ nats: Nats, amqp: Amqp }: component_can_use_only_its_own_paths);
 
@@ -108,7 +108,7 @@ async fn gateways_share_their_realms_mailboxes(backend: Backend) {
     }
 }
 
-async fn local_request_returns_reply_fault_or_no_responders(backend: Backend) {
+async fn local_request_returns_reply_error_or_no_responders(backend: Backend) {
     let plan = RealmPlan::new("acme.com")
         .accepts("app.accepts.echo")
         .accepts("app.accepts.fail")
@@ -130,8 +130,8 @@ async fn local_request_returns_reply_fault_or_no_responders(backend: Backend) {
     let body = RawJson::new(r#"{"n": 12.50, "big": 12345678901234567890}"#).unwrap();
     assert_eq!(client.request(&path("app.accepts.echo"), &body).await.unwrap(), body);
     let failed = client.request(&path("app.accepts.fail"), &body).await.unwrap_err();
-    let LocalError::Failed(fault) = failed else { panic!("{failed}") };
-    assert_eq!(fault.code, "app.CLOSED");
+    let LocalError::Failed(error_body) = failed else { panic!("{failed}") };
+    assert_eq!(error_body.code, "app.CLOSED");
     let error = client.request(&path("app.accepts.unserved"), &body).await.unwrap_err();
     assert!(matches!(error, LocalError::NoResponders { .. }), "{error}");
     assert_eq!(client.counts().pending, 0);

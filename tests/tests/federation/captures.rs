@@ -191,12 +191,12 @@ impl Fields {
         );
     }
 
-    fn fault(&mut self, fault: Option<&ErrorBody<'_>>) {
+    fn error_body(&mut self, error_body: Option<&ErrorBody<'_>>) {
         self.optional(
             "error",
-            fault.map(|fault| {
-                let mut error = json!({"code": fault.code, "message": fault.message});
-                if let Some(details) = &fault.details {
+            error_body.map(|error_body| {
+                let mut error = json!({"code": error_body.code, "message": error_body.message});
+                if let Some(details) = &error_body.details {
                     error["details"] = details.as_str().into();
                 }
                 error
@@ -217,7 +217,7 @@ impl Fields {
         self.optional("traceId", e.trace_id.as_deref());
         self.optional("principal", e.principal.as_ref().map(RawJson::as_str));
         self.optional("body", e.body.as_ref().map(RawJson::as_str));
-        self.fault(e.error.as_ref());
+        self.error_body(e.error.as_ref());
     }
 
     fn request(&mut self, kind: &str, r: &LegacyRequest<'_>) {
@@ -245,6 +245,6 @@ impl Fields {
         self.optional("fromRealm", r.from_realm.as_ref().map(|realm| realm.as_str()));
         self.optional("timestamp", r.timestamp);
         self.optional("body", r.body.as_ref().map(RawJson::as_str));
-        self.fault(r.error.as_ref());
+        self.error_body(r.error.as_ref());
     }
 }

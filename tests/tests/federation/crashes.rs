@@ -90,7 +90,7 @@ async fn watch_resumes_and_reports_gap(backend: Backend) {
                         notified = true;
                         gaps += 1;
                     }
-                    WatchEvent::Ended(stopped) => panic!("after crash {crash}: {stopped:?}"),
+                    WatchEvent::Ended(reason) => panic!("after crash {crash}: {reason:?}"),
                 }
             }
         };
@@ -105,14 +105,14 @@ async fn watch_resumes_and_reports_gap(backend: Backend) {
     watch.stop().await;
     wait_until("no lease", || async { facade.status().leases == 0 }).await;
     facade.close(TIMEOUT).await;
-    for home in [home, sink] {
+    for realm in [realm, sink] {
         wait_until("no pending requests", || async {
-            home.gateway.status().in_flight == 0
-                && home.client.pending_requests().counts().pending == 0
+            realm.gateway.status().in_flight == 0
+                && realm.client.pending_requests().counts().pending == 0
         })
         .await;
-        home.client.close(TIMEOUT).await;
-        home.gateway.close(TIMEOUT).await;
+        realm.client.close(TIMEOUT).await;
+        realm.gateway.close(TIMEOUT).await;
     }
 }
 
@@ -171,12 +171,12 @@ async fn every_request_gets_reply_despite_local_bus_kills(backend: Backend) {
         sent += done.unwrap();
     }
     wait_until("all replies", || async {
-        peer.inspect(|seen| seen.replies.len()) == sent as usize
+        peer.inspect(|traffic| traffic.replies.len()) == sent as usize
     })
     .await;
-    peer.inspect(|seen| {
-        let once = seen.replies.values().all(|(calls, _)| *calls == 1);
-        assert!(once, "{:?}", seen.replies);
+    peer.inspect(|traffic| {
+        let once = traffic.replies.values().all(|(calls, _)| *calls == 1);
+        assert!(once, "{:?}", traffic.replies);
     });
     assert!(handled.lock().values().all(|calls| *calls == 1));
     home.wait_healthy().await;
@@ -259,9 +259,9 @@ async fn every_call_completes_once_despite_backbone_kills(backend: Backend) {
     let counts = caller.client.pending_requests().counts();
     assert_eq!((counts.pending, counts.wrong_realm), (0, 0), "{counts:?}");
     assert!((replied..=replied + in_doubt).contains(&counts.matched), "{replied}: {counts:?}");
-    for home in [home, caller] {
-        wait_until("no pending requests", || async { home.gateway.status().in_flight == 0 }).await;
-        home.client.close(TIMEOUT).await;
-        home.gateway.close(TIMEOUT).await;
+    for realm in [realm, caller] {
+        wait_until("no pending requests", || async { realm.gateway.status().in_flight == 0 }).await;
+        realm.client.close(TIMEOUT).await;
+        realm.gateway.close(TIMEOUT).await;
     }
 }

@@ -65,8 +65,8 @@ impl Context {
         let envelope = request.into_envelope(&self.network.realm(1).name).unwrap();
         let route = ReplyRoute::for_request(&envelope, profile).unwrap();
         // A repeated ID would be dropped as a replay.
-        let stamp = ReplyMetadata::new(format!("reply to {}", route.correlation_id()), 0);
-        let bytes = route.encode_ok(&stamp, &RawJson::new("[1]").unwrap());
+        let metadata = ReplyMetadata::new(format!("reply to {}", route.correlation_id()), 0);
+        let bytes = route.encode_ok(&metadata, &RawJson::new("[1]").unwrap());
         peer.publish(route.realm(), mailbox_of(profile), bytes).await;
     }
 }

@@ -5,7 +5,7 @@ use std::fs;
 use std::path::Path;
 
 const DOCUMENT: &str = include_str!("../../../docs/federation.md");
-const HEADER: &str = "| | stops | does not stop | shown by |";
+const HEADER: &str = "| Control | Stops | Does not stop | Tests |";
 
 #[test]
 fn threat_table_names_existing_tests() {
@@ -43,8 +43,8 @@ fn collect_functions(dir: &Path, functions: &mut BTreeSet<String>) {
         } else if path.extension().is_some_and(|extension| extension == "rs") {
             let text = fs::read_to_string(&path).unwrap();
             functions.extend(text.split("fn ").skip(1).filter_map(|rest| {
-                let extension = rest.find(|c: char| !c.is_ascii_alphanumeric() && c != '_')?;
-                Some(rest[..extension].to_owned())
+                let end = rest.find(|c: char| !c.is_ascii_alphanumeric() && c != '_')?;
+                Some(rest[..end].to_owned())
             }));
         }
     }

@@ -168,8 +168,8 @@ async fn guards_drop_invalid_python_messages() {
 async fn rust_calls_python_in_both_profiles() {
     let (network, gateway, _facade) = start(&[PYTHON_REALM]).await;
     let mut python_realm = PythonRealm::start(network.nats(), "gateway.g1", PYTHON_REALM).await;
-    let fault = json!({ "code": "till.EMPTY", "message": "no change", "details": "{\"n\": 1.50}" });
-    for (path, behaviour) in [("till.accepts.pay", json!("echo")), ("till.accepts.change", fault)] {
+    let error = json!({ "code": "till.EMPTY", "message": "no change", "details": "{\"n\": 1.50}" });
+    for (path, behaviour) in [("till.accepts.pay", json!("echo")), ("till.accepts.change", error)] {
         python_realm.run(json!({ "do": "serve", "path": path, "how": behaviour })).await;
     }
     let body = RawJson::new(BODY).unwrap();

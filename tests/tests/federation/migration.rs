@@ -154,7 +154,7 @@ impl Traffic {
     }
 
     fn was_delivered(&self, id: &str) -> bool {
-        self.peers[2].inspect(|seen| seen.events.contains_key(id))
+        self.peers[2].inspect(|recorded| recorded.events.contains_key(id))
     }
 
     /// Stops the traffic, checks for duplicates and returns the lost IDs. After a `crash`, an
@@ -171,15 +171,15 @@ impl Traffic {
             assert_eq!(*count, 1, "duplicate handling of {id}");
         }
         for peer in &self.peers {
-            peer.inspect(|seen| {
-                for (id, (count, encodings)) in &seen.replies {
+            peer.inspect(|recorded| {
+                for (id, (count, encodings)) in &recorded.replies {
                     assert_eq!(encodings.len(), 1, "different replies to {id}");
                     assert!(crash || *count == 1, "{count} replies to {id}");
                 }
-                for (id, (count, _)) in &seen.requests {
+                for (id, (count, _)) in &recorded.requests {
                     assert_eq!(*count, 1, "duplicate request {id}");
                 }
-                for (id, count) in &seen.events {
+                for (id, count) in &recorded.events {
                     assert_eq!(*count, 1, "duplicate event {id}");
                 }
             });
@@ -209,9 +209,9 @@ async fn call(client: RealmClient, to: &str, id: String) -> bool {
 async fn emit(client: RealmClient, id: String) -> bool {
     let uri: MxUri<'static> = format!("matrix://{DUAL}/{EVENT_PATH}").parse().unwrap();
     let options = CallOptions { timeout: Some(REPLY_TIMEOUT), ..CallOptions::default() };
-    let emit = client.emit_to(&uri, &RawJson::string(&id), &options).await.is_ok();
+    let is_sent = client.emit_to(&uri, &RawJson::string(&id), &options).await.is_ok();
     tokio::task::yield_now().await;
-    emit
+    is_sent
 }
 
 async fn start(backend: Backend) -> Network {
@@ -229,8 +229,8 @@ async fn switching_profiles_under_load_loses_nothing(backend: Backend) {
     let traffic = Traffic::start(&network).await;
     let dual = &traffic.peers[2];
     let in_profile = |expected: Profile| {
-        dual.inspect(|seen| {
-            seen.requests.values().filter(|(_, profile)| *profile == expected).count()
+        dual.inspect(|recorded| {
+            recorded.requests.values().filter(|(_, profile)| *profile == expected).count()
         })
     };
     for switch in 0..mesh_tests::by_tier(6, 20) {

@@ -34,12 +34,12 @@ fn bucket() -> BucketName {
 }
 
 /// A gateway core whose replay entries are in a shared store.
-struct ReplayGuard {
+struct GuardedEdge {
     edge: Edge,
     clock: Arc<dyn Clock>,
 }
 
-impl ReplayGuard {
+impl GuardedEdge {
     fn new(store: impl KeyValue + 'static) -> Self {
         let clock: Arc<dyn Clock> = Arc::new(SystemClock::new());
         let (store, realm) = (Arc::new(store), realm("acme.com"));
@@ -62,11 +62,11 @@ impl ReplayGuard {
         let reply_path = MxPath::new("app.accepts.reply").unwrap();
         request.reply_to = Some(Party::new(&realm("shop"), Some(reply_path)).into_owned());
         let bytes = request.encode().unwrap();
-        let mut reaction = self.edge.receive(&bytes, MX, Now::from_clock(&*self.clock));
-        while let Action::AwaitGuard(waiting) = reaction {
-            reaction = waiting.run(&self.edge, &*self.clock).await;
+        let mut action = self.edge.receive(&bytes, MX, Now::from_clock(&*self.clock));
+        while let Action::AwaitGuard(waiting) = action {
+            action = waiting.run(&self.edge, &*self.clock).await;
         }
-        match reaction {
+        match action {
             Action::ForwardRequest(_) => "passed".to_owned(),
             Action::Drop(DroppedMessage { guard, reason, .. }) => {
                 format!("dropped by {guard}: {reason}")
@@ -107,9 +107,10 @@ impl Server {
         let user = self.layout.user(&format!("state.1.{name}")).unwrap();
         let login = Login::new(user.name(), user.password().clone()).unwrap();
         let principal = user.principal.clone();
-        let target = Endpoint::insecure_loopback(self.server.address(), login, principal).unwrap();
+        let endpoint =
+            Endpoint::insecure_loopback(self.server.address(), login, principal).unwrap();
         let options = NatsOptions { reconnect_max: Duration::from_millis(200), ..<_>::default() };
-        NatsKv::connect(target, options).await.unwrap().with_timeout(Duration::from_secs(1))
+        NatsKv::connect(endpoint, options).await.unwrap().with_timeout(Duration::from_secs(1))
     }
 
     async fn bucket(&self, user: &str) -> NatsBucket {
@@ -121,8 +122,8 @@ impl Server {
 async fn replay_is_detected_by_either_gateway() {
     let server = Server::start().await;
     let (one, two) = (
-        ReplayGuard::new(server.bucket("gw1").await),
-        ReplayGuard::new(server.bucket("gw2").await),
+        GuardedEdge::new(server.bucket("gw1").await),
+        GuardedEdge::new(server.bucket("gw2").await),
     );
     for (first, second, id) in [(&one, &two, "1"), (&two, &one, "2")] {
         assert_eq!(first.receive(id).await, "passed");
@@ -133,8 +134,8 @@ async fn replay_is_detected_by_either_gateway() {
     // Of two concurrent copies, exactly one passes.
     for id in 3..30 {
         let id = id.to_string();
-        let mut outcome = [one.receive(&id), two.receive(&id)].map(Box::pin);
-        let [first, second] = &mut outcome;
+        let mut attempts = [one.receive(&id), two.receive(&id)].map(Box::pin);
+        let [first, second] = &mut attempts;
         let (first, second) = tokio::join!(first, second);
         let mut outcomes = [first, second];
         outcomes.sort();
@@ -146,8 +147,8 @@ async fn replay_is_detected_by_either_gateway() {
 async fn replay_is_detected_after_server_and_gateway_restart() {
     let server = Server::start().await;
     let (one, two) = (
-        ReplayGuard::new(server.bucket("gw1").await),
-        ReplayGuard::new(server.bucket("gw2").await),
+        GuardedEdge::new(server.bucket("gw1").await),
+        GuardedEdge::new(server.bucket("gw2").await),
     );
     assert_eq!(one.receive("before").await, "passed");
     server.server.kill().unwrap();
@@ -169,7 +170,7 @@ async fn replay_is_detected_after_server_and_gateway_restart() {
     // A request that was refused during the outage can be retried once.
     assert_eq!(two.receive("meanwhile").await, "passed");
     drop(one);
-    let restarted = ReplayGuard::new(server.bucket("gw1").await);
+    let restarted = GuardedEdge::new(server.bucket("gw1").await);
     for id in ["before", "meanwhile"] {
         assert_eq!(restarted.receive(id).await, DUPLICATE, "{id}");
     }
@@ -212,9 +213,9 @@ async fn start_realms() -> (Network, Gateway) {
 
 async fn facade(network: &Network, name: &str, store: impl KeyValue + 'static) -> FederationFacade {
     let gateway = Some(name.to_owned());
-    let shared = FailoverOptions { gateway, lock_ttl: LOCK_TTL, ..FailoverOptions::default() };
+    let failover = FailoverOptions { gateway, lock_ttl: LOCK_TTL, ..FailoverOptions::default() };
     let options =
-        FederationOptions { store: Some(Arc::new(store)), failover: shared, ..Default::default() };
+        FederationOptions { store: Some(Arc::new(store)), failover, ..Default::default() };
     network.realm(0).facade(options).await
 }
 
@@ -246,7 +247,7 @@ async fn state_in_a_file_survives_a_restart() {
         let (file, clock) = (dir.path().join("state"), Arc::new(SystemClock::new()));
         let store = Store::open(file, clock, StoreOptions::default()).await.unwrap();
         let open = async || store.key_value(&bucket(), BucketOptions::default()).await.unwrap();
-        let (guard, sessions) = (ReplayGuard::new(open().await), directory(open().await).await);
+        let (guard, sessions) = (GuardedEdge::new(open().await), directory(open().await).await);
         let facade = facade(&network, "gw1", open().await).await;
         assert_eq!(guard.receive("1").await, if restarted { DUPLICATE } else { "passed" });
         if let Some(sink) = &mut sink {

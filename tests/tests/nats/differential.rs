@@ -12,7 +12,7 @@ use mesh_tests::harness::nats::NatsHarness;
 use proptest::prelude::*;
 use proptest::test_runner::{Config, RngSeed, TestRunner};
 
-#[expect(clippy::needless_pass_by_value, reason = "a closure")]
+#[expect(clippy::needless_pass_by_value, reason = "callers pass a closure")]
 fn check<T: Debug>(
     cases: u32,
     strategy: &impl Strategy<Value = Vec<T>>,

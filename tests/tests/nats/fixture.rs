@@ -254,8 +254,8 @@ impl Deref for Client {
 }
 
 impl Client {
-    pub(crate) async fn new(source: impl Into<CredentialProvider>, options: NatsOptions) -> Self {
-        let connection = connect(source, options).await.unwrap();
+    pub(crate) async fn new(provider: impl Into<CredentialProvider>, options: NatsOptions) -> Self {
+        let connection = connect(provider, options).await.unwrap();
         let mut changes = connection.transport().states();
         let states = Arc::new(Mutex::new(Vec::from_iter(changes.next().await)));
         let recorded = Arc::clone(&states);

@@ -69,8 +69,9 @@ async fn malformed_greeting_fails_without_panic() {
     .await;
 }
 
-/// Connects to a fake server that responds to barriers unless the flag is set. A new connection clears
-/// the flag.
+/// Connects to a fake server that responds to barriers, the round trips with which the adapter
+/// confirms its earlier commands. Setting the returned flag mutes the server until the next
+/// connection.
 async fn fake_session() -> (Arc<FakeNats>, Client, Arc<AtomicBool>) {
     let server = Arc::new(FakeNats::start(FakeConfig::new()).await.unwrap());
     let muted = Arc::new(AtomicBool::new(false));

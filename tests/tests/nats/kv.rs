@@ -16,7 +16,7 @@ use mesh_core::store::{
     StoreKey, WriteOutcome,
 };
 use mesh_testkit::fixtures::node;
-use mesh_testkit::state::{self, StoreHarness, StoreHook, TestStore};
+use mesh_testkit::kv::{self, StoreHarness, StoreHook, TestStore};
 use mesh_testkit::suite::StartError;
 use mesh_tests::servers::nats::{Account, Layout, NatsConfig, NatsServer, RawNats, User};
 use mesh_tests::servers::{Direction, Proxy};
@@ -70,13 +70,13 @@ impl KvServer {
 
     async fn from_layout(layout: Layout) -> Result<Self, StartError> {
         let config = NatsConfig::new().jetstream().with(layout.to_config()?);
-        let realms = Self { server: NatsServer::launch(config).await?, layout };
-        let administrator = realms.connect("state.1.administrator").await?;
+        let kv_server = Self { server: NatsServer::launch(config).await?, layout };
+        let administrator = kv_server.connect("state.1.administrator").await?;
         for name in ["one", "two"] {
             administrator.create(&bucket(name), BucketSettings::default()).await?;
         }
         administrator.create(&bucket("small"), small_settings()).await?;
-        Ok(realms)
+        Ok(kv_server)
     }
 
     async fn connect(&self, user: &str) -> Result<NatsKv, StartError> {
@@ -92,8 +92,8 @@ impl KvServer {
         let login = Login::new(user.name(), user.password().clone());
         let login = login.map_err(|error| error.to_string())?;
         let endpoint = Endpoint::insecure_loopback(address, login, user.principal.clone())?;
-        let state = NatsKv::connect(endpoint, NatsOptions::default()).await?;
-        Ok(state.with_backlog(BACKLOG).with_timeout(Duration::from_secs(3)))
+        let kv = NatsKv::connect(endpoint, NatsOptions::default()).await?;
+        Ok(kv.with_backlog(BACKLOG).with_timeout(Duration::from_secs(3)))
     }
 
     /// Opens a bucket on a new connection.
@@ -134,7 +134,7 @@ impl TestStore for KvServer {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn bucket_passes_the_conformance_suite() {
-    let report = state::run(&NatsHarness).await;
+    let report = kv::run(&NatsHarness).await;
     report.assert_passed();
     assert!(report.summary().starts_with("25 passed"), "{}", report.summary());
 }
@@ -184,14 +184,14 @@ async fn incompatible_bucket_cannot_be_opened() {
         "republish": { "src": "$KV.theirs.>", "dest": "mesh.state.theirs.>" },
     });
     let name: BucketName = bucket("theirs");
-    let state = server.connect("state.2.gw1").await.unwrap();
+    let kv = server.connect("state.2.gw1").await.unwrap();
     let encode = |config: serde_json::Value| config.to_string().into_bytes();
     let mut incompatible = compatible.clone();
     incompatible["discard"] = json!("old");
     let (subject, inbox) =
         ("$JS.API.STREAM.CREATE.KV_theirs", "_INBOX.controller.administrator.ack.1");
     administrator.request(subject, inbox, &[], &encode(incompatible)).await.unwrap();
-    let error = state.bucket(&name).await.unwrap_err();
+    let error = kv.bucket(&name).await.unwrap_err();
     let expected = "incompatible bucket: discard is \"old\", expected \"new\"";
     assert_eq!(error.to_string(), format!("store: failed ({expected})"));
 
@@ -219,9 +219,9 @@ impl Proxied {
     async fn open() -> Self {
         let server = KvServer::start().await.unwrap();
         let proxy = Proxy::start(server.server.address()).await.unwrap();
-        let state = server.connect_at("state.1.gw1", proxy.address()).await.unwrap();
+        let kv = server.connect_at("state.1.gw1", proxy.address()).await.unwrap();
         let proxied =
-            state.with_timeout(Duration::from_secs(30)).bucket(&bucket("one")).await.unwrap();
+            kv.with_timeout(Duration::from_secs(30)).bucket(&bucket("one")).await.unwrap();
         let direct = server.bucket("state.1.gw2", "one").await.unwrap();
         Self { server, proxy, proxied, direct }
     }
@@ -357,10 +357,10 @@ async fn entries_and_pending_calls_survive_a_restart() {
 #[tokio::test]
 async fn closed_connection_is_unavailable() {
     let fixture = Proxied::open().await;
-    let state = fixture.server.connect("state.1.gw1").await.unwrap();
-    let one = state.bucket(&bucket("one")).await.unwrap();
+    let kv = fixture.server.connect("state.1.gw1").await.unwrap();
+    let one = kv.bucket(&bucket("one")).await.unwrap();
     let mut changes = one.watch().await.unwrap();
-    state.close(Duration::from_secs(5)).await;
+    kv.close(Duration::from_secs(5)).await;
     let error = one.read(&key("a")).await.unwrap_err();
     assert_eq!(error.kind(), StoreErrorKind::Unavailable, "{error}");
     let mut last = None;

@@ -25,8 +25,8 @@ async fn concurrent_claims_produce_one_durable_holder() {
     assert_eq!(one.holder(&seat).await.unwrap(), None);
     let (first, second) = tokio::join!(one.take(&seat, "one"), other.take(&seat, "other"));
     let holder = match (first.unwrap(), second.unwrap()) {
-        (TakeOutcome::Acquired, TakeOutcome::AlreadyHeld(by)) if by == "one" => by,
-        (TakeOutcome::AlreadyHeld(by), TakeOutcome::Acquired) if by == "other" => by,
+        (TakeOutcome::Acquired, TakeOutcome::AlreadyHeld(name)) if name == "one" => name,
+        (TakeOutcome::AlreadyHeld(name), TakeOutcome::Acquired) if name == "other" => name,
         unexpected => panic!("{unexpected:?}"),
     };
     assert_eq!(one.holder(&seat).await.unwrap(), Some(holder.clone()));
@@ -56,7 +56,7 @@ async fn module_cannot_take_or_read_a_seat() {
 async fn released_seat_can_be_taken_again() {
     let server = server().await;
     let (seat, controller) = (SeatName::broker(), seats(&server, "controller").await);
-    let is_ours = |by: &str| by == "ours";
+    let is_ours = |name: &str| name == "ours";
     assert_eq!(controller.release(&seat, is_ours).await.unwrap(), ReleaseOutcome::NotHeld);
     assert_eq!(controller.take(&seat, "theirs").await.unwrap(), TakeOutcome::Acquired);
     let result = controller.release(&seat, is_ours).await.unwrap();
@@ -66,7 +66,7 @@ async fn released_seat_can_be_taken_again() {
     let mail = seats(&server, "mail.n1").await;
     assert!(mail.release(&seat, |_| true).await.is_err());
     assert_eq!(
-        controller.release(&seat, |by| by == "theirs").await.unwrap(),
+        controller.release(&seat, |name| name == "theirs").await.unwrap(),
         ReleaseOutcome::Released
     );
     assert_eq!(controller.holder(&seat).await.unwrap(), None);

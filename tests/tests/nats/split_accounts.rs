@@ -91,8 +91,8 @@ async fn tool_call_reports_each_outcome() {
         let svc = svc.clone();
         async move { with_timeout(svc.request::<_, _, Value>(("db", tool), &input)).await }
     };
-    let replied = send("drop", json!("table")).await.unwrap();
-    assert_eq!(replied, json!({ "dropped": "table" }));
+    let reply = send("drop", json!("table")).await.unwrap();
+    assert_eq!(reply, json!({ "dropped": "table" }));
 
     let failed = send("drop", json!("fail")).await.unwrap_err();
     assert!(matches!(&failed, RequestError::Tool(failure) if failure.code == "locked"), "{failed}");
@@ -128,7 +128,7 @@ async fn controller_requests_a_grant_from_a_provider() {
     let svc = module(&mesh, "svc.n1", &[]).await;
     let granting = svc.handle("provision_grant", |call: ToolCall| async move {
         let request: Value = call.decode()?;
-        Ok(json!({ "credential": { "of": request["consumer"]["module"] } }))
+        Ok(json!({ "credential": { "user": request["consumer"]["module"] } }))
     });
     with_timeout(granting).await.unwrap();
     let controller = mesh.connect("controller-edge").await.unwrap();
@@ -140,7 +140,7 @@ async fn controller_requests_a_grant_from_a_provider() {
     );
     let reply: Value =
         serde_json::from_slice(with_timeout(request).await.unwrap().payload()).unwrap();
-    assert_eq!(reply, json!({ "credential": { "of": "evil" } }));
+    assert_eq!(reply, json!({ "credential": { "user": "evil" } }));
 }
 
 /// Subscribes to `svc.made` and returns a channel of the events passed to `outcome`.
@@ -234,9 +234,9 @@ async fn event_stored_twice_is_handled_once() {
     .await;
     let svc = mesh.connect("svc.n1").await.unwrap();
     // The same event ID with different message IDs is stored twice.
-    for broker_id in ["first", "second"] {
+    for message_id in ["first", "second"] {
         let options = AppendOptions {
-            id: Some(PublishId::new(broker_id).unwrap()),
+            id: Some(PublishId::new(message_id).unwrap()),
             ..AppendOptions::default()
         };
         let appended = svc.streams().unwrap().append(event_with_id("same"), options).await.unwrap();
@@ -271,7 +271,7 @@ fn event_with_id(id: &str) -> Message {
 async fn rejected_event_is_dead_lettered_and_can_be_replayed() {
     for isolation in [Isolation::Split, Isolation::OneAccount] {
         let mesh = MeshFixture::start(Setup::scoped(isolation)).await.unwrap();
-        let _dead_letters = mesh.start_dead_letter_forwarder().await.unwrap();
+        let _forwarder = mesh.start_dead_letter_forwarder().await.unwrap();
         let (_n1, mut received) = subscribe_with(&mesh, "evil.n1", |event| {
             if event.replayed { Ok(()) } else { Err(HandlerError::reject("no such account")) }
         })
@@ -562,13 +562,13 @@ async fn modules_use_only_permitted_subscriptions_and_their_own_inboxes() {
     // Check the reply subjects.
     let inboxes = ["svc.n1", "db.n1", "evil.n1"]
         .map(|name| format!("{}.", Inbox::for_principal(&mesh.user(name).principal)));
-    let mut replied = 0;
+    let mut checked_replies = 0;
     for message in tap.flush().await.unwrap().messages {
         let Some(reply) = message.reply.filter(|reply| !reply.starts_with("$JS.ACK.")) else {
             continue;
         };
         assert!(inboxes.iter().any(|inbox| reply.starts_with(inbox)), "{reply}");
-        replied += 1;
+        checked_replies += 1;
     }
-    assert!(replied >= 3, "an append, a call and a consumer ping");
+    assert!(checked_replies >= 3, "an append, a call and a consumer ping");
 }

@@ -36,7 +36,7 @@ fn runner() -> TestRunner {
     TestRunner::new_with_rng(Config::default(), TestRng::from_seed(RngAlgorithm::ChaCha, &bytes))
 }
 
-fn act() -> impl Strategy<Value = Action> {
+fn any_action() -> impl Strategy<Value = Action> {
     let group = prop::sample::select(&["g", "h", "i", "_sys_"][..]);
     let group = group.prop_map(|name| QueueGroup::new(name).unwrap());
     let reply = prop::sample::select(&["a", "_R_.a", "$JS.ACK.a", "_GR_.a", "$JS.API.a"][..]);
@@ -133,13 +133,13 @@ async fn arbitrary_permissions_match_nats_server() {
     let mut report = ComparisonReport::default();
     for (name, granted) in &generated {
         let count = (checks() / 2).div_ceil(USERS);
-        let acts: Vec<Action> =
-            (0..count).map(|_| act().new_tree(&mut runner).unwrap().current()).collect();
-        let nats_decisions = nats.decide(name, &acts).await;
+        let actions: Vec<Action> =
+            (0..count).map(|_| any_action().new_tree(&mut runner).unwrap().current()).collect();
+        let nats_decisions = nats.decide(name, &actions).await;
         let connection = broker.connect(principal(name), granted.clone()).unwrap();
-        for (act, nats_decision) in acts.iter().zip(nats_decisions) {
-            let memory = to_decision(perform(&connection, act).await.map(drop));
-            let rules: Decision = match act {
+        for (action, nats_decision) in actions.iter().zip(nats_decisions) {
+            let memory = to_decision(perform(&connection, action).await.map(drop));
+            let rules: Decision = match action {
                 Action::Publish { subject, reply } => {
                     granted.check_publish(subject, reply.as_ref()).into()
                 }
@@ -147,7 +147,7 @@ async fn arbitrary_permissions_match_nats_server() {
                     granted.check_subscribe(filter, group.as_ref()).into()
                 }
             };
-            report.record(|| format!("{act} with {granted:?}"), [rules, memory, nats_decision]);
+            report.record(|| format!("{action} with {granted:?}"), [rules, memory, nats_decision]);
         }
         for _ in 0..SUBSCRIPTIONS_PER_USER {
             let filter = few_filters().new_tree(&mut runner).unwrap().current();

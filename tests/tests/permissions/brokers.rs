@@ -101,14 +101,15 @@ impl NatsBroker {
     }
 
     /// Performs each operation as `user` and returns the server's decisions.
-    pub async fn decide(&mut self, user: &str, acts: &[Action]) -> Vec<Decision> {
+    pub async fn decide(&mut self, user: &str, actions: &[Action]) -> Vec<Decision> {
         let client = self.client(user).await;
         let mut decisions = Vec::new();
-        for acts in acts.chunks(BATCH_SIZE) {
-            let lines: Vec<Vec<u8>> = acts.iter().map(encode).collect();
+        for actions in actions.chunks(BATCH_SIZE) {
+            let lines: Vec<Vec<u8>> = actions.iter().map(encode).collect();
             let outputs = client.send_each(&lines).await.unwrap();
-            decisions
-                .extend(outputs.iter().zip(acts).map(|(output, act)| parse_decision(output, act)));
+            decisions.extend(
+                outputs.iter().zip(actions).map(|(output, action)| parse_decision(output, action)),
+            );
         }
         decisions
     }
@@ -119,14 +120,14 @@ fn server_config(composition: &Composition, certificate: &Certificate) -> NatsCo
     let file = move |paths: &ServerPaths| {
         let text = |path: &Path| path.to_str().unwrap().to_owned();
         let (cert, key) = paths.certificate.as_ref().unwrap();
-        let environment = compose::ServerOverrides {
+        let overrides = compose::ServerOverrides {
             listen: Some(paths.client),
             monitor: Some(paths.monitoring),
             tls: Some((text(cert), text(key))),
             store_dir: Some(text(&paths.store)),
             ..compose::ServerOverrides::default()
         };
-        composition.render_nats(&SharedPassword, &environment).unwrap()
+        composition.render_nats(&SharedPassword, &overrides).unwrap()
     };
     NatsConfig::composed(file).tls(certificate.clone())
 }
@@ -143,8 +144,8 @@ pub fn accounts<'u>(
 }
 
 /// Encodes an operation. Subscriptions are cancelled immediately so that no messages arrive.
-fn encode(act: &Action) -> Vec<u8> {
-    let text = match act {
+fn encode(action: &Action) -> Vec<u8> {
+    let text = match action {
         Action::Publish { subject, reply: None } => format!("PUB {subject} 0\r\n\r\n"),
         Action::Publish { subject, reply: Some(reply) } => {
             format!("PUB {subject} {reply} 0\r\n\r\n")
@@ -157,14 +158,14 @@ fn encode(act: &Action) -> Vec<u8> {
     text.into_bytes()
 }
 
-fn parse_decision(output: &FlushOutput, act: &Action) -> Decision {
+fn parse_decision(output: &FlushOutput, action: &Action) -> Decision {
     match output.errors.as_slice() {
         [] => Decision::Allowed,
         [error] if error.starts_with("Permissions Violation for Publish with Reply of") => {
             Decision::ReservedReply
         }
         [error] if error.starts_with("Permissions Violation for") => Decision::Denied,
-        other => panic!("{act}: unexpected server errors {other:?}"),
+        other => panic!("{action}: unexpected server errors {other:?}"),
     }
 }
 
@@ -187,11 +188,11 @@ impl MemoryBroker {
     }
 
     /// Performs each operation as `user` and returns the broker's decisions.
-    pub async fn decide(&mut self, user: &str, acts: &[Action]) -> Vec<Decision> {
+    pub async fn decide(&mut self, user: &str, actions: &[Action]) -> Vec<Decision> {
         let connection = self.connection(user);
         let mut decisions = Vec::new();
-        for act in acts {
-            decisions.push(to_decision(perform(connection, act).await.map(drop)));
+        for action in actions {
+            decisions.push(to_decision(perform(connection, action).await.map(drop)));
         }
         decisions
     }
@@ -205,10 +206,10 @@ pub fn users(composition: &Composition) -> Vec<mesh_transport_mem::User> {
 
 pub async fn perform(
     connection: &Connection,
-    act: &Action,
+    action: &Action,
 ) -> Result<Option<Subscription>, TransportError> {
     let transport = connection.transport();
-    match act {
+    match action {
         Action::Publish { subject, reply } => {
             let message = Message::new(subject.clone(), "");
             let message = match reply {

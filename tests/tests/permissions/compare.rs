@@ -53,11 +53,11 @@ pub async fn compare(
         composition.users().iter().filter(|user| user.name() != "sys").collect();
     let mut report = ComparisonReport::default();
     for user in &users {
-        let mut acts = probes.own_grants(user, rng);
-        while acts.len() < total_checks.div_ceil(users.len()) {
-            acts.push(probes.next_probe(user, rng));
+        let mut actions = probes.own_grants(user, rng);
+        while actions.len() < total_checks.div_ceil(users.len()) {
+            actions.push(probes.next_probe(user, rng));
         }
-        report.merge(compare_user(nats, memory, mesh, user, &acts).await);
+        report.merge(compare_user(nats, memory, mesh, user, &actions).await);
     }
     report
 }
@@ -67,17 +67,17 @@ async fn compare_user(
     memory: &mut MemoryBroker,
     mesh: &MeshCase,
     user: &User,
-    acts: &[Action],
+    actions: &[Action],
 ) -> ComparisonReport {
-    let nats_decisions = nats.decide(user.name(), acts).await;
-    let memory_decisions = memory.decide(user.name(), acts).await;
+    let nats_decisions = nats.decide(user.name(), actions).await;
+    let memory_decisions = memory.decide(user.name(), actions).await;
     let mut report = ComparisonReport::default();
-    for ((act, nats_decision), memory_decision) in
-        acts.iter().zip(nats_decisions).zip(memory_decisions)
+    for ((action, nats_decision), memory_decision) in
+        actions.iter().zip(nats_decisions).zip(memory_decisions)
     {
-        let checker = can(&mesh.composition, user, act).decision.into();
+        let checker = can(&mesh.composition, user, action).decision.into();
         report.record(
-            || format!("{}: {act}", user.name()),
+            || format!("{}: {action}", user.name()),
             [checker, memory_decision, nats_decision],
         );
     }

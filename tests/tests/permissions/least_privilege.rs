@@ -8,7 +8,7 @@ use mesh_core::port::{Connection, DriftMode};
 use mesh_core::subject::{Filter, Subject};
 use mesh_core::topology::{Account, ConsumerRef, Topology};
 
-use super::brokers::{MemoryBroker, in_memory_user as to_memory_user};
+use super::brokers::{MemoryBroker, in_memory_user};
 use super::flow_runner::{Backend, run_flow};
 use super::flows::{self, Flow};
 use super::meshes::{MODES, MeshCase, MeshGenerator, Mode, SPLIT_RESPONSES, SPLIT_SCOPED, example};
@@ -20,7 +20,7 @@ const MESHES: usize = 12;
 #[derive(Debug, Clone, Copy)]
 pub enum Removal<'u> {
     /// A publish or subscribe allow rule.
-    Rule { side: Direction, rule: &'u Rule },
+    Rule { direction: Direction, rule: &'u Rule },
     /// The `allow_responses` permission.
     Responses,
 }
@@ -28,11 +28,11 @@ pub enum Removal<'u> {
 /// Returns the permissions of `user` without one grant.
 pub fn without(user: &User, removal: Removal<'_>) -> Permissions {
     let mut permissions = user.permissions();
-    let Removal::Rule { side, rule: removed } = removal else {
+    let Removal::Rule { direction, rule: removed } = removal else {
         assert!(permissions.responses.take().is_some(), "the user has no response permission");
         return permissions;
     };
-    let rules = match side {
+    let rules = match direction {
         Direction::Publish => &mut permissions.publish,
         Direction::Subscribe => &mut permissions.subscribe,
     };
@@ -50,7 +50,7 @@ pub fn without(user: &User, removal: Removal<'_>) -> Permissions {
 /// Returns the grants that can be removed from `user`.
 pub fn grants(user: &User) -> impl Iterator<Item = Removal<'_>> {
     let grants = user.grants().iter().filter(|grant| grant.effect == Effect::Allow);
-    let rules = grants.map(|grant| Removal::Rule { side: grant.direction, rule: &grant.rule });
+    let rules = grants.map(|grant| Removal::Rule { direction: grant.direction, rule: &grant.rule });
     rules.chain(user.responses().map(|_| Removal::Responses))
 }
 
@@ -115,7 +115,7 @@ async fn check_each_grant(case: &MeshCase) -> usize {
         for removal in grants(user) {
             let restricted = mesh_transport_mem::User {
                 permissions: without(user, removal),
-                ..to_memory_user(user).unwrap()
+                ..in_memory_user(user).unwrap()
             };
             let others = all_users.iter().filter(|other| other.name != user.name()).cloned();
             mesh.reload(others.chain([restricted])).unwrap();
@@ -237,7 +237,7 @@ async fn removing_unused_grant_breaks_no_flow() {
         topology: case.composition.topology().clone(),
     };
     let controller = case.composition.user("controller").unwrap();
-    let mut widened = to_memory_user(controller).unwrap();
+    let mut widened = in_memory_user(controller).unwrap();
     let unused = Filter::new("mesh.ask.>").unwrap();
     widened.permissions.publish = widened.permissions.publish.with_allowed([unused]);
     let flows = flows::declared(&case.composition, controller);
@@ -262,7 +262,7 @@ async fn removing_unused_response_grant_breaks_no_flow() {
     let idle = users.iter().find(|user| user.responses().is_none() && is_mesh_user(user)).unwrap();
     let flows = flows::declared(&case.composition, idle);
     for responses in [Some(budget), None] {
-        let mut user = to_memory_user(idle).unwrap();
+        let mut user = in_memory_user(idle).unwrap();
         user.permissions.responses = responses;
         backend.memory.mesh.reload([user]).unwrap();
         let connection = backend.memory.mesh.log_in(idle.name()).unwrap();

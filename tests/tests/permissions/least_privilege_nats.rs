@@ -41,8 +41,8 @@ async fn log_in(
     principal: Principal,
 ) -> Result<Connection, TransportError> {
     let login = Login::new(user, Secret::new(PASSWORD.to_owned())).unwrap();
-    let target = Endpoint::insecure_loopback(server.address(), login, principal)?;
-    connect(target, NatsOptions::default()).await
+    let endpoint = Endpoint::insecure_loopback(server.address(), login, principal)?;
+    connect(endpoint, NatsOptions::default()).await
 }
 
 #[async_trait]

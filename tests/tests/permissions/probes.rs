@@ -140,7 +140,7 @@ impl Probes {
     /// Returns a random operation.
     pub fn next_probe(&self, user: &User, rng: &mut StdRng) -> Action {
         loop {
-            let act = match rng.random_range(0..10) {
+            let action = match rng.random_range(0..10) {
                 0 => self.forbidden(rng),
                 1 => self.too_wide(rng),
                 2..=4 if !user.grants().is_empty() => {
@@ -148,24 +148,24 @@ impl Probes {
                     self.near_miss(grant.direction, &grant.rule, rng)
                 }
                 _ => {
-                    let (side, rule) = self.rules.choose(rng).unwrap();
+                    let (direction, rule) = self.rules.choose(rng).unwrap();
                     if rng.random_bool(0.5) {
-                        self.exact(*side, rule, rng)
+                        self.exact(*direction, rule, rng)
                     } else {
-                        self.near_miss(*side, rule, rng)
+                        self.near_miss(*direction, rule, rng)
                     }
                 }
             };
             // Retry if the result is not a valid subject, because the transport ports cannot
             // express it.
-            if let Some(act) = act {
-                return act;
+            if let Some(action) = action {
+                return action;
             }
         }
     }
 
-    fn exact(&self, side: Direction, rule: &Rule, rng: &mut StdRng) -> Option<Action> {
-        match side {
+    fn exact(&self, direction: Direction, rule: &Rule, rng: &mut StdRng) -> Option<Action> {
+        match direction {
             Direction::Publish => self.publish(&self.example_subject(&rule.filter, rng), rng),
             Direction::Subscribe => {
                 Some(Action::Subscribe { filter: rule.filter.clone(), group: rule.group.clone() })
@@ -173,14 +173,14 @@ impl Probes {
         }
     }
 
-    fn near_miss(&self, side: Direction, rule: &Rule, rng: &mut StdRng) -> Option<Action> {
+    fn near_miss(&self, direction: Direction, rule: &Rule, rng: &mut StdRng) -> Option<Action> {
         // Sometimes publish to a subscribe rule's subject, and vice versa.
-        let side = match side {
+        let direction = match direction {
             same if rng.random_bool(0.9) => same,
             Direction::Publish => Direction::Subscribe,
             Direction::Subscribe => Direction::Publish,
         };
-        match side {
+        match direction {
             Direction::Publish => {
                 let text = self.mutate(&self.example_subject(&rule.filter, rng), rng);
                 self.publish(&text, rng)

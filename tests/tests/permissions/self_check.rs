@@ -78,7 +78,7 @@ async fn extra_or_missing_grant_is_detected() {
         }
     };
     let changes: Vec<(&str, &str, Change)> = vec![
-        ("an event less", "mail.n1", Box::new(without_publish("missing event"))),
+        ("missing event", "mail.n1", Box::new(without_publish("mesh.events.mail.lost"))),
         (
             "wildcard over own events",
             "mail.n1",

@@ -91,10 +91,10 @@ proptest! {
 
     #[test]
     fn corrupt_credentials(
-        document in mutated_bytes(credential().prop_filter_map("never", |credential| {
+        document in mutated_bytes(credential().prop_filter_map("cannot be encoded", |credential| {
             Some(credential.to_document().ok()?.expose().as_bytes().to_vec())
         })),
-        token in mutated_bytes(enrolment_token().prop_filter_map("never", |token| {
+        token in mutated_bytes(enrolment_token().prop_filter_map("cannot be encoded", |token| {
             Some(token.to_text().ok()?.expose().as_bytes().to_vec())
         })),
         url in mutated_bytes(broker_url().prop_map(|url| url.expose().into_bytes())),

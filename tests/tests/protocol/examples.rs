@@ -47,7 +47,7 @@ fn example_mesh_uses_every_feature() {
     let mail = Principal::Module { node: "north".parse().unwrap(), module: module("mail") };
     assert!(mesh.may_call(&audit, &tool("ledger.balance")));
     assert!(!mesh.may_call(&mail, &tool("ledger.balance")));
-    assert!(mesh.may_call(&audit, &tool("the call is permitted")), "granted");
+    assert!(mesh.may_call(&audit, &tool("vault.open")), "the call is permitted");
     assert!(!mesh.is_served(&tool("vault.open")), "the tool has no responder");
 
     let person = |name: &str| Principal::Person { name: name.parse().unwrap() };

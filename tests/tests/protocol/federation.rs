@@ -82,9 +82,9 @@ proptest! {
         legacy in legacy_request(),
         local in realm_name(),
         body in raw_json(),
-        error in fault(),
+        error in error_body(),
     ) {
-        let stamp = ReplyMetadata::new("m", 1_700_000_000_000);
+        let metadata = ReplyMetadata::new("m", 1_700_000_000_000);
         let incoming = [
             (envelope, Profile::MxEnv1),
             (legacy.into_envelope(&local), Profile::Legacy),
@@ -96,7 +96,7 @@ proptest! {
                 continue;
             };
             prop_assert!(request.kind.expects_reply(), "unexpected reply route for a {}", request.kind);
-            let (success, failure) = (route.encode_ok(&stamp, &body), route.encode_error(&stamp, &error));
+            let (success, failure) = (route.encode_ok(&metadata, &body), route.encode_error(&metadata, &error));
             let (success, failure) = (parse(&success).as_reply().unwrap(), parse(&failure).as_reply().unwrap());
             let id = request.correlation_id.as_ref().or(request.msg_id.as_ref()).unwrap();
             prop_assert_eq!(&success.correlation_id, id);
@@ -107,7 +107,7 @@ proptest! {
     }
 
     #[test]
-    fn components_may_reply_with_any_value(body in raw_json(), error in fault()) {
+    fn components_may_reply_with_any_value(body in raw_json(), error in error_body()) {
         let ok = format!(r#"{{"ok":true,"body":{body}}}"#);
         prop_assert_eq!(decode_reply(ok.as_bytes(), DEFAULT_MAX_BYTES).unwrap(), body.borrowed());
         let result = format!(r#"{{"result":{body}}}"#);

@@ -20,7 +20,7 @@ proptest! {
     }
 
     #[test]
-    fn grants_have_exactly_the_declared_fields((granted, declared) in granted()) {
+    fn grants_have_exactly_the_declared_fields((granted, declared) in granted_credential()) {
         let body = granted.encode();
         prop_assert_eq!(GrantedCredential::decode(body.as_bytes(), &declared).unwrap(), granted);
         let mut extra = declared.clone();
@@ -32,7 +32,7 @@ proptest! {
     }
 
     #[test]
-    fn handed_over_credentials_match_the_grant(key in provision_key(), (granted, _) in granted()) {
+    fn handed_over_credentials_match_the_grant(key in provision_key(), (granted, _) in granted_credential()) {
         let handover = Handover::new(key, granted);
         let decoded = Handover::decode(handover.encode().as_bytes()).unwrap();
         prop_assert_eq!(decoded, handover);

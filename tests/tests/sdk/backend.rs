@@ -31,7 +31,7 @@ pub(crate) enum Server {
     Memory {
         mesh: InMemoryMesh,
         name: String,
-        _listening: Listener,
+        _listener: Listener,
     },
     /// The split layout, with the extra users `tap-bus` and `tap-edge` that may read everything.
     Nats(Box<MeshServer>),
@@ -71,8 +71,8 @@ impl Backend {
                 static COUNT: AtomicU32 = AtomicU32::new(0);
                 let name = format!("mesh-{}", COUNT.fetch_add(1, Ordering::Relaxed));
                 let mesh = InMemoryMesh::start(mesh.clone()).await.unwrap();
-                let listening = mesh.listen(Some(name.parse().unwrap())).unwrap();
-                Server::Memory { mesh, name, _listening: listening }
+                let listener = mesh.listen(Some(name.parse().unwrap())).unwrap();
+                Server::Memory { mesh, name, _listener: listener }
             }
             Kind::Nats => {
                 let mut layout = nats::Layout::split(&mesh).unwrap();

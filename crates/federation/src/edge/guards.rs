@@ -59,7 +59,7 @@ pub trait AsyncGuard: Send + Sync + fmt::Debug {
 /// Denies other realms access to internal paths, which have a segment that starts with `_`.
 ///
 /// The three lease commands of `_federation` are exempt (protocol §8). This guard runs before the
-/// policy and is always enforced.
+/// policy and is always enforced. Its name in decisions and counters is `closed`.
 #[derive(Debug, Clone, Copy, Default)]
 #[expect(clippy::exhaustive_structs, reason = "has no settings")]
 pub struct InternalPathGuard;

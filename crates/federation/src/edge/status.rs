@@ -12,11 +12,11 @@ use mesh_core::subject::Filter;
 use metrics::{Label, Unit, counter, describe_counter, describe_gauge, gauge};
 use parking_lot::Mutex;
 
-use crate::counters::counted;
+use crate::counters::define_counters;
 use crate::local::{RetryingSubscription, SubscriptionEvent};
 use crate::{PendingRequests, RequestCounts};
 
-counted! {
+define_counters! {
     /// Message totals since the gateway started.
     pub struct EdgeCounters, pub(super) struct Counters {
         /// Messages received from a mailbox.
@@ -251,6 +251,7 @@ fn metric_for(field: &'static str) -> (&'static str, Option<&'static str>) {
     };
     (metric, Some(outcome))
 }
+
 /// Reports a gateway's metrics. Labels never contain text chosen by another realm.
 #[derive(Debug)]
 pub(super) struct Metrics {

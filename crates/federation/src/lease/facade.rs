@@ -83,8 +83,8 @@ pub struct FederationOptions {
     /// Decides which realm may receive which events.
     ///
     /// Each `subscribe` and `refresh` is evaluated as an unauthenticated command from that realm to
-    /// the
-    /// source path. Without a policy, every realm may lease every source that is not closed.
+    /// the source path. Without a policy, every realm may lease every source that passes
+    /// [`check_source`](super::check_source).
     pub policy: Option<Arc<dyn Policy>>,
     /// The source of message IDs.
     pub random: Arc<dyn Random>,

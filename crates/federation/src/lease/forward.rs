@@ -16,7 +16,7 @@ use parking_lot::Mutex;
 
 use super::notice::{EndReason, Notice, NoticeKind, notice_path};
 use super::table::{Lease, LeaseId};
-use crate::counters::counted;
+use crate::counters::define_counters;
 use crate::event::{Event, EventError};
 use crate::outbox::{Backlog, Outbox, Sender};
 use crate::{Random, Sign};
@@ -26,7 +26,7 @@ const BACKOFF: Backoff = Backoff { min: Duration::from_millis(50), max: Duration
 /// The sender path of notices.
 const NOTICE_SOURCE: &str = "_federation.emits.lease-notice";
 
-counted! {
+define_counters! {
     /// The counters of a facade since it was started.
     pub struct FederationCounts, pub(super) struct Counts {
         /// Leases granted or extended by `subscribe`.

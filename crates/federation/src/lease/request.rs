@@ -159,7 +159,7 @@ pub(super) fn grant_reply(lease: &Lease, now: Now) -> RawJson<'static> {
         expires_at_ms: i64,
     }
     let expires_at_ms = lease.expires_at(now).as_millis();
-    // Serializing strings and integers cannot fail.
+    // Serialising strings and integers cannot fail.
     RawJson::from_serialize(&GrantReply { id: lease.id().to_string(), expires_at_ms })
         .unwrap_or(RawJson::NULL)
 }

@@ -58,7 +58,7 @@ pub(crate) struct LeaseService {
     pub(super) outbox: Arc<Outbox<SinkSender>>,
     pub(super) counts: Arc<Counts>,
     pub(super) state: Mutex<State>,
-    /// Serializes changes to a lease, so that the store and the table apply them in the same order.
+    /// Serialises changes to a lease, so that the store and the table apply them in the same order.
     pub(super) lease_locks: [tokio::sync::Mutex<()>; 64],
     pub(super) deadlines_changed: Notify,
     /// Whether another gateway was last seen to hold the forwarder lock.

@@ -118,7 +118,7 @@ impl LeaseStore {
             profile: lease.profile.name().to_owned(),
             expires_at_ms: lease.expires_at(now).as_millis(),
         };
-        // Serializing strings and integers cannot fail.
+        // Serialising strings and integers cannot fail.
         let value = serde_json::to_vec(&record).unwrap_or_default().into();
         let remaining =
             Duration::from_millis(lease.expiry_ms.saturating_sub(millis(now.monotonic)));

@@ -28,7 +28,7 @@ use super::handler::{Call, Handler};
 use super::subscription::{RetryingSubscription, SubscriptionEvent};
 use super::task::Task;
 use crate::Reply;
-use crate::counters::{counted, increment};
+use crate::counters::{define_counters, increment};
 
 /// Serves commands and publishes events for a realm's components (protocol §8). Clones share the
 /// host.
@@ -117,7 +117,7 @@ pub enum HostError {
     Transport(#[from] TransportError),
 }
 
-counted! {
+define_counters! {
     /// Totals for one command since it was registered.
     pub struct HostCounts, pub(super) struct HostCounters {
         /// Calls whose handler returned a body.

@@ -24,9 +24,10 @@ use crate::{Call, ComponentHost, HostError, Registration};
 /// | `_operator.accepts.evict` | `{id}` | `{ended}` |
 /// | `_operator.accepts.sessions` | `{from?, most?}` | `{sessions: [{principalKey, tabRealm, profile, expiresAtMs}], next?, total}` |
 ///
-/// A page has `most` entries: 100 by default and at most 500. `next` is the `from` of the following
-/// page, and is absent on the last page. If entries are added or removed between two requests, some
-/// may be skipped or listed twice.
+/// `from` is the offset of a page, and `most` is its size: 100 by default and at most 500. `next`
+/// is the `from` of the following page, and is absent on the last page. If entries are added or
+/// removed between two requests, some may be skipped or listed twice. `keeper` is the name of the
+/// gateway that forwards a lease's events.
 ///
 /// Other realms cannot use these commands, because gateways deny paths that start with `_`. A
 /// request that nevertheless carries a gateway's `_mx` is refused with `MX.EDGE.POLICY_DENIED`.
@@ -41,6 +42,7 @@ pub struct AdminApi {
 
 #[derive(Debug, Default, Deserialize)]
 struct PageRequest {
+    // The JSON keys are part of the wire format and must not change.
     #[serde(rename = "from")]
     offset: Option<usize>,
     #[serde(rename = "most")]
@@ -61,6 +63,7 @@ struct LeaseRow {
     sink_path: String,
     profile: &'static str,
     expires_at_ms: i64,
+    // The JSON key is part of the wire format and must not change.
     #[serde(rename = "keeper")]
     forwarder: String,
 }

@@ -9,7 +9,7 @@ use mesh_core::mx::{Envelope, MailboxKind, Profile};
 use mesh_core::port::{Capability, Connection, ErrorKind, PublishOptions};
 
 use super::error::RemoteError;
-use crate::counters::{counted, increment};
+use crate::counters::{define_counters, increment};
 use crate::{DirectErrorKind, DirectRoute, Sign};
 
 /// Sends envelopes to other realms, directly if possible and otherwise over the backbone
@@ -38,7 +38,7 @@ pub enum SendOutcome {
     InDoubt,
 }
 
-counted! {
+define_counters! {
     /// Message totals of a [`ResolvedClient`].
     pub struct SendCounts, pub(super) struct SendCounters {
         /// Messages delivered directly.

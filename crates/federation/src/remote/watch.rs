@@ -312,7 +312,8 @@ impl LeaseTask {
         loop {
             let lost_at = self.refresh_until_lost().await?;
             self.lease = None;
-            // The gap is reported at both ends, so that a reader that resynchronizes after the first
+            // The gap is reported at both ends, so that a reader that resynchronises after the
+            // first
             // report also learns about the events lost since.
             self.state.send_replace(State::Resubscribing);
             Gaps::record(&self.gaps, 0);
@@ -431,7 +432,7 @@ impl LeaseTask {
     ) -> impl Future<Output = Result<RawJson<'static>, RemoteError>> + Send + use<> {
         let (client, realm) = (self.client.clone(), self.uri.realm().clone());
         let path = path(format!("_federation.accepts.{command}"));
-        // Strings and integers always serialize.
+        // Serialising strings and integers cannot fail.
         let body = RawJson::from_serialize(params).unwrap_or(RawJson::NULL);
         let timeout = Some(client.0.options.timeout.min(self.duration / 3));
         let options = CallOptions { timeout, ..CallOptions::default() };

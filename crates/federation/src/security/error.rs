@@ -49,7 +49,7 @@ reasons! {
     /// `exp` is in the past.
     Expired = "expired", "token expired";
     /// `nbf` or `iat` is in the future.
-    NotYet = "not_yet_valid", "token not yet valid";
+    NotYetValid = "not_yet_valid", "token not yet valid";
     /// The time from `iat` to `exp` exceeds the maximum.
     Lifetime = "lifetime", "token lifetime too long";
     /// `mx.type` is not the `msgType`.

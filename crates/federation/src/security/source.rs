@@ -38,7 +38,7 @@ pub enum KeySourceError {
     #[error("failed to fetch keys: {0}")]
     Fetch(String),
     /// The fetched JWKS is invalid.
-    #[error("invalid keys: {0}")]
+    #[error("failed to load keys: {0}")]
     Keys(#[from] KeysError),
     /// A limit on fetches was reached.
     #[error("too many key fetches")]

@@ -208,7 +208,8 @@ fn hash_error(error: &ErrorBody<'_>) -> String {
 /// The replay window in seconds (protocol §8).
 const REPLAY_WINDOW: u64 = 300;
 
-/// The maximum token lifetime and the tolerated clock skew. Default: 4 min and 30 s.
+/// The maximum token lifetime (default: 4 min) and the tolerated clock skew, or leeway (default: 30
+/// s).
 ///
 /// A token is accepted from `iat − leeway` to `exp + leeway`. This period cannot exceed the replay
 /// window of five minutes, so a token never outlives its replay entry.
@@ -250,7 +251,7 @@ impl TokenLimits {
         let now = u64::try_from(now.as_millis()).unwrap_or(0) / 1000;
         let latest = now.saturating_add(self.leeway);
         if claims.iat > latest || claims.nbf.is_some_and(|nbf| nbf > latest) {
-            return Err(AuthError::NotYet);
+            return Err(AuthError::NotYetValid);
         }
         if now >= claims.exp.saturating_add(self.leeway) {
             return Err(AuthError::Expired);

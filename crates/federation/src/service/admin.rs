@@ -11,6 +11,8 @@
 //! | `watch` | `{uri, to}` | `{failed?}`; items follow on `watch.<to>.emits.line` |
 //! | `watching` | `{to}` | `{known}`; renews the watch |
 //! | `unwatch` | `{to}` | `{known}` |
+//!
+//! In the watch commands, `to` is the ID that the client chose for the watch.
 
 use std::collections::{BTreeMap, HashMap};
 use std::error::Error;
@@ -48,6 +50,9 @@ const WATCH_START_TIMEOUT: Duration = Duration::from_secs(15);
 const WATCH_LIFETIME: Duration = Duration::from_secs(30);
 const MAX_WATCHES: usize = 64;
 const PAGE_SIZE: usize = 500;
+
+// The JSON keys in this module (`ears`, `heard` and so on) are the admin API's wire format and must
+// not change. `#[serde(rename)]` maps them to the Rust names.
 
 /// The counters and subscriptions of a gateway.
 #[derive(Debug, Serialize, Deserialize)]
@@ -108,6 +113,7 @@ pub struct SubscriptionStatus {
     /// The subscribed topic or filter.
     pub topic: String,
     /// `backbone` or `local`.
+    // The renamed keys are part of the wire format and must not change.
     #[serde(rename = "on")]
     pub side: String,
     /// Whether the subscription is active.
@@ -254,6 +260,7 @@ pub enum FailureKind {
     /// The gateway has too many pending requests.
     Busy,
     /// The URI is not valid for the operation.
+    // The renamed value is part of the wire format and must not change.
     #[serde(rename = "asked")]
     InvalidUri,
     /// Any other failure.
@@ -296,6 +303,8 @@ pub enum WatchItem {
     /// The watch ended for this reason.
     Ended(String),
 }
+
+// The renamed keys of the following messages are part of the wire format and must not change.
 
 /// A watch item with its sequence number, starting at 1.
 #[derive(Serialize, Deserialize)]

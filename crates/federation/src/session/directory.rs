@@ -273,7 +273,7 @@ impl Record {
             profile: session.profile.name().to_owned(),
             expires_at_ms: session.expires_at(now).as_millis(),
         };
-        // Serializing strings and integers cannot fail.
+        // Serialising strings and integers cannot fail.
         serde_json::to_vec(&record).unwrap_or_default()
     }
 

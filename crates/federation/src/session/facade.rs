@@ -222,7 +222,7 @@ impl<'a> Tab<'a> {
 }
 
 fn encode(reply: &impl Serialize) -> RawJson<'static> {
-    // Serializing strings and integers cannot fail.
+    // Serialising strings and integers cannot fail.
     RawJson::from_serialize(reply).unwrap_or(RawJson::NULL)
 }
 

@@ -1,7 +1,8 @@
 //! Sessions: the realms in which a principal is present (protocol §8, SessionDirectory).
 //!
-//! [`SessionDirectory`] tracks and optionally persists sessions. [`SessionsFacade`] serves the
-//! session commands and pushes events to all tabs of a principal.
+//! Each such realm is called a *tab*, as in a browser tab. [`SessionDirectory`] tracks and
+//! optionally persists sessions. [`SessionsFacade`] serves the session commands and pushes events
+//! to all tabs of a principal.
 
 mod directory;
 pub(crate) mod facade;

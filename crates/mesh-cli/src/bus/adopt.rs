@@ -34,14 +34,14 @@ A new server for the mesh:
   mesh bus adopt --prepare --dir bus
   mesh perm compose --store secrets --out bus --credentials credentials
   mesh bus run --dir bus
-  mesh bus genesis --credential controller.json
-  mesh bus adopt --dir bus --credential controller.json
+  mesh bus genesis --credential credentials/controller.json
+  mesh bus adopt --dir bus --credential credentials/controller.json
 
 A shared server with its configuration in DIR and its monitoring port at 127.0.0.1:8222:
   mesh perm compose --store secrets --out unused.conf --credentials credentials --url URL --certificate FILE
   mesh bus adopt --prepare --dir DIR --into 127.0.0.1:8222 --store secrets
   (the owner adds the printed include line and reloads the server)
-  mesh bus adopt --dir DIR --into 127.0.0.1:8222 --credential controller.json
+  mesh bus adopt --dir DIR --into 127.0.0.1:8222 --credential credentials/controller.json
 
 Exit codes:
   0  success
@@ -58,7 +58,8 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 #[derive(Debug, Args)]
 #[command(after_help = AFTER_HELP)]
 pub(super) struct Adopt {
-    /// Run the preflight checks. With --into, also write the accounts for the owner to include.
+    /// Run the preflight checks. With --into, also write the accounts for the server's owner to
+    /// include.
     #[arg(long, conflicts_with = "verify")]
     prepare: bool,
     /// Check that the seat is claimed and the bus is unused.
@@ -69,16 +70,16 @@ pub(super) struct Adopt {
     release: bool,
     #[command(flatten)]
     controller: ControllerArgs,
-    /// The bus directory, or with --into the directory of the owner's configuration.
+    /// The bus directory or, with --into, the directory of the shared server's configuration.
     #[arg(long, value_name = "DIR")]
     dir: PathBuf,
-    /// The monitoring address of a shared nats-server.
+    /// Use an existing, shared nats-server, given by the address of its monitoring port.
     #[arg(long, value_name = "ADDRESS")]
     into: Option<SocketAddr>,
     /// The secret store. Required to write the accounts, or if the controller uses an NKey.
     #[arg(long, value_name = "DIR")]
     store: Option<PathBuf>,
-    /// The digest that `nats-server -t` prints for the owner's file, which the server must have loaded.
+    /// Check that the server has loaded the configuration with this digest, from `nats-server -t`.
     #[arg(long, value_name = "SHA256", requires = "into")]
     digest: Option<String>,
 }
@@ -334,7 +335,7 @@ impl<'a> Adoption<'a> {
         if let ReleaseOutcome::HeldByOther(other) = released.map_err(seat_failure)? {
             self.output.seat = Some(describe(&other));
             self.output.findings.push(Finding::new(
-                "not-ours",
+                "seat-taken",
                 "the seat has another holder",
                 "use the holder's mesh file",
             ));

@@ -30,7 +30,9 @@ Exit codes:
 
 /// Create the streams and consumers that the mesh files define.
 ///
-/// Drift is reported, and corrected only with --reconcile. Unmanaged resources are reported and kept.
+/// Settings that differ from the mesh files (drift) are reported, and corrected only with
+/// --reconcile. Streams and consumers that the files do not define are reported as unmanaged and
+/// kept.
 #[derive(Debug, Args)]
 #[command(after_help = AFTER_HELP)]
 pub(super) struct GenesisArgs {
@@ -57,7 +59,7 @@ pub(super) struct GenesisArgs {
 pub(super) struct ControllerArgs {
     #[command(flatten)]
     pub(super) mesh: MeshArgs,
-    /// The controller's credential file. Default: MESH_CREDENTIAL.
+    /// The controller's credential file. Default: the path in MESH_CREDENTIAL.
     #[arg(long, value_name = "FILE")]
     credential: Option<PathBuf>,
 }
@@ -88,7 +90,7 @@ pub(super) fn genesis_for(mesh: &Composition) -> Genesis<'_> {
     let invalid = mesh
         .rejected()
         .iter()
-        .filter_map(|refused| ModuleName::new(refused.module.as_deref()?).ok());
+        .filter_map(|rejected| ModuleName::new(rejected.module.as_deref()?).ok());
     Genesis::new(mesh.topology()).with_invalid_modules(invalid)
 }
 

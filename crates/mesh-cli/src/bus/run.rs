@@ -39,16 +39,19 @@ Exit codes:
   130  stopped by Ctrl-C
   If the server exits by itself, its exit code, or 128 plus the number of the signal.";
 
-/// Run a nats-server and reload it whenever its composed file changes.
+/// Run a nats-server and reload it whenever its configuration changes.
 ///
-/// A file that is invalid or needs a restart is reported and not applied. The server is never restarted.
+/// This supervisor watches the composed file, nats-server.conf, which `mesh perm compose` writes. A
+/// file that is invalid or needs a restart is reported and not applied. The server is never
+/// restarted.
 #[derive(Debug, Args)]
 #[command(after_help = AFTER_HELP)]
 pub(super) struct Run {
     /// The bus directory, which contains nats-server.conf.
     #[arg(long, value_name = "DIR")]
     dir: PathBuf,
-    /// The nats-server executable. Default: MESH_NATS_SERVER, or the first supported one in PATH.
+    /// The nats-server executable. Default: the path in MESH_NATS_SERVER, or the first supported
+    /// one in PATH.
     #[arg(long, value_name = "PATH")]
     server: Option<PathBuf>,
     /// How often to check the composed file for changes.
@@ -91,8 +94,8 @@ async fn supervise(settings: Settings, shell: &mut Shell) -> Result<Exit, Failur
     let supervised = async {
         let supervisor = tokio::select! {
             started = Supervisor::start(settings, Arc::new(SystemClock::new()), on_event) => started?,
-            stopped = signals.shutdown() => {
-                exit = stopped;
+            code = signals.shutdown() => {
+                exit = code;
                 return Ok(None);
             }
         };
@@ -104,8 +107,8 @@ async fn supervise(settings: Settings, shell: &mut Shell) -> Result<Exit, Failur
                 _ = lame_duck.recv() => Command::LameDuck,
                 signal = signals.next() => match signal {
                     SignalEvent::HangUp => Command::Reload,
-                    SignalEvent::Shutdown(stopped) => {
-                        exit = stopped;
+                    SignalEvent::Shutdown(code) => {
+                        exit = code;
                         Command::Stop
                     }
                 },

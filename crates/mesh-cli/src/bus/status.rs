@@ -31,10 +31,10 @@ Exit codes:
 pub(super) struct StatusArgs {
     #[command(flatten)]
     controller: ControllerArgs,
-    /// The bus directory. If given, checks that the server has loaded the composed file.
+    /// The bus directory. If given, checks that the server has loaded its nats-server.conf.
     #[arg(long, value_name = "DIR")]
     dir: Option<PathBuf>,
-    /// The server's monitoring address. Default: the one in the reload report or the mesh file.
+    /// The server's monitoring address. Default: the one in DIR/reload.json or in the mesh file.
     #[arg(long, value_name = "ADDRESS")]
     monitor: Option<SocketAddr>,
     /// Raise no alarm for dead letters from before this RFC 3339 time.
@@ -262,6 +262,7 @@ impl fmt::Display for Output {
         }
         match status.alarms.len() {
             0 => writeln!(f, "{GOOD}healthy{GOOD:#}"),
+            1 => writeln!(f, "{ERROR}unhealthy{ERROR:#}: 1 alarm"),
             count => writeln!(f, "{ERROR}unhealthy{ERROR:#}: {count} alarms"),
         }
     }

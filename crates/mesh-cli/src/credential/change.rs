@@ -31,7 +31,7 @@ const REVOKE_LOCK_TIMEOUT: Duration = Duration::from_secs(60);
 const ROTATE_HELP: &str = "\
 The new credentials are written to FILE.next and replace the old files after the server has
 reloaded. Clients that use an old secret are disconnected and reconnect with the new file. If the
-reload fails, the old secrets stay valid. If it is not awaited, the old files are kept as
+reload fails, the old secrets stay valid. With --no-wait or --store-only, the old files are kept as
 FILE.before. Running the command again resumes an interrupted rotation.";
 
 #[derive(Debug, Args)]
@@ -276,8 +276,9 @@ fn run_rotation(
 
 /// Revoke credentials and close their connections.
 ///
-/// The users are removed from the composed file as it is, so invalid mesh files and corrupt store
-/// records cannot block a revocation. They stay revoked until `restore` or `rotate` names them.
+/// The users are removed directly from the server's configuration, so invalid mesh files and
+/// corrupt store records cannot block a revocation. They stay revoked until `restore` or `rotate`
+/// names them.
 #[derive(Debug, Args)]
 pub(super) struct Revoke {
     #[command(flatten)]
@@ -447,7 +448,7 @@ impl fmt::Display for Report {
         if self.reverted {
             writeln!(
                 f,
-                "{WARNING}warning{WARNING:#}: the composed file was not live and was reverted"
+                "{WARNING}warning{WARNING:#}: the server had not loaded the composed file, so it was reverted"
             )?;
         }
         writeln!(f, "{}", self.applied)?;

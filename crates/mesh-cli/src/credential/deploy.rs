@@ -24,7 +24,7 @@ pub(super) struct StoreArgs {
     /// The secret store: a directory of mode 700.
     #[arg(long, value_name = "DIR")]
     pub(super) store: PathBuf,
-    /// The bus directory, which contains the composed file.
+    /// The bus directory, which contains nats-server.conf.
     #[arg(long, value_name = "DIR", required_unless_present = "store_only")]
     pub(super) bus: Option<PathBuf>,
     /// Change only the store, for a broker that has no bus directory.
@@ -90,7 +90,7 @@ impl fmt::Display for ApplyStatus {
         f.write_str(match self {
             Self::Live => "the change is live",
             Self::NoServer => "no server is running: the change takes effect when one starts",
-            Self::NotAwaited => "the reload was not awaited: check it with `mesh bus status`",
+            Self::NotAwaited => "did not wait for the reload: check it with `mesh bus status`",
             Self::StoreOnly => "only the store was changed: compose and apply the configuration",
         })
     }
@@ -195,7 +195,7 @@ pub(super) fn wait_for_reload(
             format!("{}: {}", report.outcome, report.error.unwrap_or_default())
         }
         ReloadStatus::Replaced => "another process replaced it".to_owned(),
-        ReloadStatus::TimedOut => format!("no report within {timeout:?}"),
+        ReloadStatus::TimedOut => format!("the supervisor reported no reload within {timeout:?}"),
         ReloadStatus::Orphaned(pid) => {
             let server =
                 pid.map_or_else(|| "the server".to_owned(), |pid| format!("process {pid}"));

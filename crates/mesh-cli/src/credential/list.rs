@@ -38,7 +38,7 @@ pub(super) fn run(args: &List, shell: &mut Shell) -> Result<Exit, Failure> {
         user: user.clone(),
         state: match (record.state, nats_mesh) {
             (State::Revoked, _) => "revoked",
-            (State::Left, _) => "left",
+            (State::Left, _) => "deactivated",
             _ if absent.contains(user) => "absent",
             (State::Minted, _) => "undelivered",
             (_, None) => "delivered",

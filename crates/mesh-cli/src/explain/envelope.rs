@@ -45,14 +45,14 @@ pub(crate) struct Envelope {
 enum Command {
     /// Show the fields of captured messages, and which guard would reject them.
     ///
-    /// Exits 1 if a message is invalid or would be rejected.
+    /// Exits with 1 if a message is invalid or would be rejected.
     Explain {
         #[command(flatten)]
         capture: CaptureArgs,
         /// Pass each envelope through the default guards of this realm.
         #[arg(long, value_name = "REALM")]
         realm: Option<RealmName>,
-        /// A path prefix that the realm's policy denies, such as `admin`. Can be repeated.
+        /// A path prefix that the realm's policy denies, such as `admin`. May be repeated.
         #[arg(long, value_name = "PATH", requires = "realm")]
         deny: Vec<String>,
     },

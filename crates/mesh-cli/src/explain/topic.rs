@@ -25,7 +25,8 @@ pub(crate) struct Topic {
 enum Command {
     /// Show the parts of a subject, routing key, topic or pattern, and its form on the other broker.
     ///
-    /// Exits 1 if the mesh does not use the name. `mesh perm who` lists the users of a subject.
+    /// Exits with 1 if the mesh does not use the name. `mesh perm who` lists the users of a
+    /// subject.
     Explain {
         /// For example mesh.events.mail.letter.sent, `mail.>` or mx/in/1/acme.com/00
         topic: String,

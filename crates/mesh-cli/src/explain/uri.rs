@@ -16,7 +16,7 @@ pub(crate) struct Uri {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Show the parts of a URI and the topics that it maps to. Exits 1 if it is invalid.
+    /// Show the parts of a URI and the topics that it maps to. Exits with 1 if it is invalid.
     Explain {
         /// The URI, such as matrix://acme.com/project/daemon.project.accepts.scan
         uri: String,

@@ -45,7 +45,8 @@ pub(super) enum Command {
         #[command(flatten)]
         gateway: GatewayArgs,
     },
-    /// Show a gateway's guard counters and subscriptions. Exits 1 if a subscription is inactive.
+    /// Show a gateway's guard counters and subscriptions. Exits with 1 if a subscription is
+    /// inactive.
     Guards {
         #[command(flatten)]
         gateway: GatewayArgs,
@@ -54,7 +55,7 @@ pub(super) enum Command {
 
 /// Call a command of another realm through this realm's gateway, and print the reply.
 ///
-/// Exits 1 if the other realm refuses the call.
+/// Exits with 1 if the other realm refuses the call.
 #[derive(Debug, Args)]
 pub(super) struct Call {
     /// The command, such as `matrix://shop.example/stock.accepts.count`.
@@ -76,10 +77,10 @@ pub(super) struct Call {
 
 /// Watch events of another realm through this realm's gateway, and print each as a line of JSON.
 ///
-/// Status lines start with `#`. Exits 1 if the other realm refuses or ends the watch.
+/// Status lines start with `#`. Exits with 1 if the other realm refuses or ends the watch.
 #[derive(Debug, Args)]
 pub(super) struct Watch {
-    /// The events, such as `matrix://shop.example/stock.emits.gone`.
+    /// The event to watch, such as `matrix://shop.example/stock.emits.gone`.
     #[arg(value_name = "URI")]
     uri: String,
     /// Exit after this many events.
@@ -210,9 +211,16 @@ fn call(args: &Call, shell: &mut Shell) -> Result<Exit, Failure> {
 }
 
 /// Returns a refusal by the other realm as regular output, and any other error as a failure.
-fn refusal(error: AdminError, uri: &str) -> Result<Output<RemoteFailure>, Failure> {
+fn refusal(error: AdminError, uri: &str) -> Result<Refusal, Failure> {
     match error {
-        AdminError::Remote(failure) if failure.kind == FailureKind::Refused => Ok(Output(failure)),
+        AdminError::Remote(RemoteFailure {
+            kind: FailureKind::Refused,
+            code,
+            message,
+            details,
+            retryable,
+            ..
+        }) => Ok(Refusal { code, message, details, retryable }),
         error => Err(Failure::from(error).with_location(uri)),
     }
 }
@@ -298,11 +306,22 @@ where
 #[serde(transparent)]
 struct Output<T>(T);
 
-impl fmt::Display for Output<RemoteFailure> {
+/// An error reply from the other realm.
+#[derive(Debug, Serialize)]
+struct Refusal {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    code: Option<String>,
+    message: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    details: Option<Box<RawValue>>,
+    retryable: bool,
+}
+
+impl fmt::Display for Refusal {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let code = Printable(self.0.code.as_deref().unwrap_or("refused"));
-        writeln!(f, "{ERROR}refused{ERROR:#}: {code}: {}", Printable(&self.0.message))?;
-        self.0.details.iter().try_for_each(|details| writeln!(f, "{}", json::compact(details)))
+        let code = Printable(self.code.as_deref().unwrap_or("refused"));
+        writeln!(f, "{ERROR}refused{ERROR:#}: {code}: {}", Printable(&self.message))?;
+        self.details.iter().try_for_each(|details| writeln!(f, "{}", json::compact(details)))
     }
 }
 
@@ -313,7 +332,7 @@ struct CallOutput<'a> {
     #[serde(skip_serializing_if = "Option::is_none")]
     reply: Option<Box<RawValue>>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    refused: Option<Output<RemoteFailure>>,
+    refused: Option<Refusal>,
 }
 
 impl CommandOutput for CallOutput<'_> {
@@ -331,7 +350,7 @@ impl fmt::Display for CallOutput<'_> {
 #[serde(tag = "kind", rename_all = "lowercase")]
 enum WatchOutput<'a> {
     Watching { uri: &'a str },
-    Refused { uri: &'a str, refused: Output<RemoteFailure> },
+    Refused { uri: &'a str, refused: Refusal },
     Event { body: Box<RawValue> },
     Missed { at_least: u64 },
     Ended { reason: String },

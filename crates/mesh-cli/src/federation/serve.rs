@@ -300,7 +300,10 @@ impl fmt::Display for ServeEvent {
                 Ok(())
             }
             Self::Unchanged => {
-                writeln!(f, "{WARNING}warning{WARNING:#}: reload failed; the rules are unchanged")
+                writeln!(
+                    f,
+                    "{WARNING}warning{WARNING:#}: reload failed; the previous configuration stays in use"
+                )
             }
             Self::Closed(report) => {
                 let ShutdownReport { finished, timed_out, abandoned, events_dropped, .. } = report;

@@ -125,8 +125,8 @@ struct GrantChange {
 }
 
 impl GrantChange {
-    fn new(step: &GrantDiff<'_>) -> Self {
-        let affects = step.gain.as_ref().map(|gain| {
+    fn new(change: &GrantDiff<'_>) -> Self {
+        let affects = change.gain.as_ref().map(|gain| {
             let example = match &gain.example {
                 Some(example) if example.as_str() == gain.within.as_str() => String::new(),
                 Some(example) => format!(", such as {example}"),
@@ -142,7 +142,7 @@ impl GrantChange {
                 }
             }
         });
-        Self { grant: GrantInfo::new(step.grant), affects }
+        Self { grant: GrantInfo::new(change.grant), affects }
     }
 }
 

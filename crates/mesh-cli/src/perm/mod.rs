@@ -21,9 +21,9 @@ pub(crate) struct Perm {
 enum Command {
     #[cfg(unix)]
     Compose(Box<compose::Compose>),
-    CanI(query::CanI),
+    CanI(query::CheckAccessArgs),
     Explain(query::Explain),
-    Who(query::WhoArgs),
+    Who(query::ListUsersArgs),
     Diff(diff::DiffArgs),
 }
 
@@ -31,9 +31,9 @@ pub(crate) fn run(args: &Perm, shell: &mut Shell) -> Result<Exit, Failure> {
     match &args.command {
         #[cfg(unix)]
         Command::Compose(args) => compose::run(args, shell),
-        Command::CanI(args) => query::can_i(args, shell),
+        Command::CanI(args) => query::check_access(args, shell),
         Command::Explain(args) => query::explain(args, shell),
-        Command::Who(args) => query::who(args, shell),
+        Command::Who(args) => query::list_users(args, shell),
         Command::Diff(args) => diff::run(args, shell),
     }
 }

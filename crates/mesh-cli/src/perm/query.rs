@@ -28,7 +28,7 @@ Exit codes:
 /// The result is computed from the mesh files, without a server or the secret store.
 #[derive(Debug, Args)]
 #[command(after_help = CAN_I_HELP)]
-pub(super) struct CanI {
+pub(super) struct CheckAccessArgs {
     /// The login name, such as mail.n1, host.n1, person.ada or controller.
     #[arg(value_name = "USER")]
     user: String,
@@ -54,8 +54,8 @@ enum ActionKind {
     Subscribe,
 }
 
-pub(super) fn can_i(args: &CanI, shell: &mut Shell) -> Result<Exit, Failure> {
-    let act = match (args.action, &args.reply, &args.group) {
+pub(super) fn check_access(args: &CheckAccessArgs, shell: &mut Shell) -> Result<Exit, Failure> {
+    let action = match (args.action, &args.reply, &args.group) {
         (ActionKind::Publish, reply, None) => Action::publish(&args.subject, reply.as_deref())?,
         (ActionKind::Subscribe, None, group) => Action::subscribe(&args.subject, group.as_deref())?,
         _ => {
@@ -66,7 +66,7 @@ pub(super) fn can_i(args: &CanI, shell: &mut Shell) -> Result<Exit, Failure> {
         }
     };
     let loaded = LoadedMesh::load(&args.mesh.path)?;
-    let check = Check::new(&loaded, find_user(&loaded, &args.user)?, &act);
+    let check = Check::new(&loaded, find_user(&loaded, &args.user)?, &action);
     let exit = if check.allowed { Exit::Success } else { Exit::Failed };
     shell
         .print(&Checks { checks: vec![check], invalid_manifests: loaded.manifest_errors() })
@@ -93,8 +93,9 @@ pub(super) fn explain(args: &Explain, shell: &mut Shell) -> Result<Exit, Failure
     let (user, invalid_manifests) = (find_user(&loaded, &args.user)?, loaded.manifest_errors());
     match filter {
         Some(filter) => {
-            let checks =
-                operations_on(user, &filter).map(|act| Check::new(&loaded, user, &act)).collect();
+            let checks = operations_on(user, &filter)
+                .map(|action| Check::new(&loaded, user, &action))
+                .collect();
             shell.print(&Checks { checks, invalid_manifests })?;
         }
         None => shell.print(&Permissions {
@@ -111,7 +112,7 @@ pub(super) fn explain(args: &Explain, shell: &mut Shell) -> Result<Exit, Failure
 
 /// List the users that may publish or subscribe to a subject.
 #[derive(Debug, Args)]
-pub(super) struct WhoArgs {
+pub(super) struct ListUsersArgs {
     /// A subject or wildcard pattern.
     #[arg(value_name = "SUBJECT")]
     subject: String,
@@ -119,17 +120,17 @@ pub(super) struct WhoArgs {
     mesh: MeshArgs,
 }
 
-pub(super) fn who(args: &WhoArgs, shell: &mut Shell) -> Result<Exit, Failure> {
+pub(super) fn list_users(args: &ListUsersArgs, shell: &mut Shell) -> Result<Exit, Failure> {
     let filter = Filter::new(args.subject.as_str()).map_err(ActionError::Subject)?;
     let loaded = LoadedMesh::load(&args.mesh.path)?;
     let mut checks = Vec::new();
     for user in loaded.mesh.users() {
         let permissions = user.permissions();
         // `can` examines every other user, so it runs only for those that are allowed.
-        let allowed =
-            operations_on(user, &filter).filter(|act| act.evaluate(&permissions).is_allowed());
-        checks.extend(allowed.map(|act| {
-            let check = Check::new(&loaded, user, &act);
+        let allowed = operations_on(user, &filter)
+            .filter(|action| action.evaluate(&permissions).is_allowed());
+        checks.extend(allowed.map(|action| {
+            let check = Check::new(&loaded, user, &action);
             let sources = check
                 .grants
                 .iter()
@@ -213,7 +214,7 @@ pub(super) fn describe_responses(ResponseBudget { max, expires }: ResponseBudget
 
 #[derive(Debug, Serialize)]
 pub(super) struct GrantInfo {
-    side: &'static str,
+    direction: &'static str,
     effect: &'static str,
     filter: String,
     group: Option<String>,
@@ -225,7 +226,7 @@ pub(super) struct GrantInfo {
 impl GrantInfo {
     pub(super) fn new(grant: &Grant) -> Self {
         Self {
-            side: if grant.direction == Direction::Publish { "publish" } else { "subscribe" },
+            direction: if grant.direction == Direction::Publish { "publish" } else { "subscribe" },
             effect: if grant.effect == Effect::Allow { "allow" } else { "deny" },
             filter: grant.rule.filter.to_string(),
             group: grant.rule.group.as_ref().map(ToString::to_string),
@@ -260,11 +261,11 @@ struct Check {
 }
 
 impl Check {
-    fn new(loaded: &LoadedMesh, user: &User, act: &Action) -> Self {
-        let decision = can(&loaded.mesh, user, act);
-        let notes: Vec<String> = decision.notes.iter().map(ToString::to_string).collect();
+    fn new(loaded: &LoadedMesh, user: &User, action: &Action) -> Self {
+        let explanation = can(&loaded.mesh, user, action);
+        let notes: Vec<String> = explanation.notes.iter().map(ToString::to_string).collect();
         let note = |text: &String| format!("{FAINT}note{FAINT:#}: {}", Printable(text));
-        let sources = decision.grants.iter().map(|grant| match &grant.source {
+        let sources = explanation.grants.iter().map(|grant| match &grant.source {
             GrantSource::Rule(_) => note(&GrantInfo::new(grant).explanation()),
             GrantSource::Field(line) => render_note(&SourceNote {
                 message: &grant.purpose(),
@@ -277,15 +278,15 @@ impl Check {
         });
         Self {
             user: user.name().to_owned(),
-            action: act.to_string(),
-            allowed: decision.is_allowed(),
-            decision: match decision.decision {
+            action: action.to_string(),
+            allowed: explanation.is_allowed(),
+            decision: match explanation.decision {
                 AccessDecision::Allowed => "allowed",
                 AccessDecision::NotAllowed => "not-granted",
                 AccessDecision::Denied => "denied",
                 AccessDecision::ReservedReply => "reserved-reply-subject",
             },
-            grants: decision.grants.iter().map(|grant| GrantInfo::new(grant)).collect(),
+            grants: explanation.grants.iter().map(|grant| GrantInfo::new(grant)).collect(),
             details: sources.chain(notes.iter().map(note)).collect(),
             notes,
         }
@@ -347,9 +348,9 @@ impl fmt::Display for Permissions<'_> {
             "{STRONG}{}{STRONG:#} in account {} {FAINT}({source}){FAINT:#}",
             self.user, self.account
         )?;
-        for side in ["publish", "subscribe"] {
-            writeln!(f, "\n{side}")?;
-            for grant in self.grants.iter().filter(|grant| grant.side == side) {
+        for direction in ["publish", "subscribe"] {
+            writeln!(f, "\n{direction}")?;
+            for grant in self.grants.iter().filter(|grant| grant.direction == direction) {
                 writeln!(
                     f,
                     "  {}\n      {FAINT}{}{FAINT:#}",

@@ -14,8 +14,8 @@ pub(crate) fn display_name(path: &Path) -> String {
     if path.as_os_str() == STDIN { "(stdin)".to_owned() } else { path.display().to_string() }
 }
 
-/// Reads a file, or stdin for `-`. Fail as soon as it exceeds `max_bytes`, so endless input is
-/// safe.
+/// Reads a file, or stdin for `-`. Fails as soon as the input exceeds `max_bytes`, even if it is
+/// endless.
 pub(crate) fn read(path: &Path, max_bytes: usize) -> Result<Vec<u8>, Failure> {
     let bytes = if path.as_os_str() == STDIN {
         read_at_most(io::stdin().lock(), max_bytes)

@@ -27,7 +27,7 @@ Exit codes:
   130  interrupted by Ctrl-C
 
 Environment:
-  MESH_LOG  log to stderr at a level (`debug`) or per module (`mesh_sdk=trace,warn`)
+  MESH_LOG  log to stderr at a level (`debug`) or per crate (`mesh_sdk=trace,warn`)
   NO_COLOR, CLICOLOR, CLICOLOR_FORCE, TERM=dumb  control colours unless --color is given";
 
 /// The exit status of a command.
@@ -128,10 +128,17 @@ impl Display for Note<'_> {
 #[derive(Debug, Clone, Copy, Default, Args)]
 pub(crate) struct OutputOptions {
     /// Print one JSON object per line. Errors go to stderr, also as JSON.
-    #[arg(long, global = true)]
+    #[arg(long, global = true, help_heading = "Global options")]
     json: bool,
     /// When to use colours.
-    #[arg(long, global = true, value_name = "WHEN", value_enum, default_value_t)]
+    #[arg(
+        long,
+        global = true,
+        help_heading = "Global options",
+        value_name = "WHEN",
+        value_enum,
+        default_value_t
+    )]
     color: clap::ColorChoice,
 }
 

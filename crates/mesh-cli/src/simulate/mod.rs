@@ -50,7 +50,7 @@ The fault file is TOML, with a seed, fault rules, and modules that are slow or f
 
 Exit codes:
   0  every consumer handled or dead-lettered every event
-  1  an event was refused, or an invariant was violated
+  1  an event was refused, an invariant was violated, or a manifest is invalid
   2  an input file is unreadable or invalid";
 
 /// Replay recorded events through a simulated mesh and report the outcome.
@@ -71,7 +71,7 @@ pub(crate) struct Simulate {
     /// The random seed. Default: the seed in the fault file.
     #[arg(long, value_name = "N")]
     seed: Option<u64>,
-    /// Try this many consecutive seeds, and shrink the first run that fails.
+    /// Try this many consecutive seeds, and shrink the first failing run to a minimal reproduction.
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..))]
     runs: u32,
     /// Skip invalid lines of the recording and list them.
@@ -80,7 +80,7 @@ pub(crate) struct Simulate {
     /// Write an SVG plot of latency and backlog over time.
     #[arg(long, value_name = "FILE")]
     plot: Option<PathBuf>,
-    /// With --runs: write the shrunk failure to this directory as events.ndjson and faults.toml.
+    /// With --runs, write the reproduction to this directory as events.ndjson and faults.toml.
     #[arg(long, value_name = "DIR")]
     repro_dir: Option<PathBuf>,
 }

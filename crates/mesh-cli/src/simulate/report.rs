@@ -118,7 +118,7 @@ impl Serialize for SimulationReport<'_> {
             "seed": report.seed,
             "runs": self.runs,
             "events": result.events,
-            "until_ms": millis(report.elapsed),
+            "elapsed_ms": millis(report.elapsed),
             "digest": report.digest.to_string(),
             "counts": {
                 "stored": report.counts.stored,

@@ -28,8 +28,8 @@ fn manifest(text: &str) -> ModuleManifest {
 }
 
 async fn connect_as(server: &MeshServer, user: &str) -> Connection {
-    let target = Endpoint::from_credential(&server.credential(user).unwrap()).unwrap();
-    connect(target, NatsOptions::default()).await.unwrap()
+    let endpoint = Endpoint::from_credential(&server.credential(user).unwrap()).unwrap();
+    connect(endpoint, NatsOptions::default()).await.unwrap()
 }
 
 async fn broker(server: &MeshServer, text: &str) -> Broker {

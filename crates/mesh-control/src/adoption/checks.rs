@@ -223,8 +223,8 @@ pub fn check_shared_server(
 
 /// Checks that rewriting the accounts file takes over no foreign account.
 ///
-/// An existing account is foreign if it is in `before`, or if it is not among the
-/// [`written`](super::AdoptionDir::account_names) names.
+/// An existing account is foreign if it is in the `before` snapshot, or if it is missing from
+/// `written`, the [names in the current accounts file](super::AdoptionDir::account_names).
 #[must_use]
 pub fn check_new_accounts(
     now: &Snapshot,
@@ -263,11 +263,11 @@ pub fn check_idle(snapshot: &Snapshot, accounts: &ManagedAccounts) -> Vec<Findin
     let missing = accounts.names.iter().filter(|name| !snapshot.accounts.contains(name));
     let hint = "include the mesh's accounts and reload the server";
     let mut findings: Vec<_> = missing
-        .map(|name| Finding::new("routed", format!("account {name} does not exist"), hint))
+        .map(|name| Finding::new("account-missing", format!("account {name} does not exist"), hint))
         .collect();
     let mut report_traffic = |message| {
         findings.push(Finding::new(
-            "routed",
+            "not-idle",
             message,
             "keep the mesh on its current broker for now",
         ));

@@ -56,7 +56,8 @@ impl Composition {
         let (mut errors, mut warnings) = (Vec::new(), Vec::new());
         for diagnostic in diagnostics {
             match &diagnostic.kind {
-                // A seat holder that is assigned twice is ambiguous.
+                // Fatal: if a seat holder is assigned to two nodes, neither instance can be
+                // preferred.
                 DiagnosticKind::UnknownNode { .. } | DiagnosticKind::SeatTaken { .. } => {
                     errors.push(diagnostic);
                 }
@@ -110,7 +111,7 @@ impl Composition {
         let duplicates = self.users.windows(2).filter(|pair| pair[0].name() == pair[1].name());
         let diagnostics = duplicates.filter_map(|pair| {
             let mut locations = [pair[0].location()?, pair[1].location()?];
-            locations.sort_by_key(|line| (line.line, line.column));
+            locations.sort_by_key(|location| (location.line, location.column));
             let (user, earlier) = (pair[0].name().to_owned(), locations[0].field.clone());
             let kind = DiagnosticKind::DuplicateUser { user, earlier };
             Some(Diagnostics::from(file.diagnostic(Severity::Error, &locations[1].field, kind)))
@@ -203,9 +204,10 @@ impl Composition {
         vhost: &str,
         hash: &dyn Fn(&str) -> Option<PasswordHash>,
     ) -> Result<Definitions, RabbitError> {
-        let mut host = VhostBuilder::new(vhost)?;
+        let mut builder = VhostBuilder::new(vhost)?;
         let mut missing = Vec::new();
-        // Realms have their own virtual hosts, tokens are NATS-only, and the controller is one user.
+        // Realms have their own virtual hosts, enrolment tokens work only on NATS, and the
+        // controller needs only one user.
         let local_users = self.users.iter().filter(|user| {
             let is_controller = matches!(user.principal(), Principal::Controller { .. });
             let is_excluded = user.account().is_federation()
@@ -218,7 +220,7 @@ impl Composition {
                 continue;
             };
             let principal = user.principal().clone();
-            host = host.user(match principal {
+            builder = builder.user(match principal {
                 Principal::Controller { .. } => VhostUser::controller(principal, hash),
                 _ => VhostUser::new(principal, user.permissions(), hash),
             })?;
@@ -226,7 +228,7 @@ impl Composition {
         if !missing.is_empty() {
             return Err(RabbitError::MissingHashes(missing));
         }
-        Ok(host.topology(&self.topology)?.definitions())
+        Ok(builder.topology(&self.topology)?.definitions())
     }
 }
 
@@ -235,9 +237,12 @@ fn reject_duplicate_claims(
     valid: &mut Vec<ModuleManifest>,
     diagnostics: &[Diagnostic],
 ) -> Vec<RejectedManifest> {
-    let claims = diagnostics.iter().filter(|p| matches!(p.kind, DiagnosticKind::SeatTaken { .. }));
+    let claims = diagnostics
+        .iter()
+        .filter(|diagnostic| matches!(diagnostic.kind, DiagnosticKind::SeatTaken { .. }));
     // Reversed, so that the first diagnostic of each file wins.
-    let claims: HashMap<&str, &Diagnostic> = claims.rev().map(|p| (&*p.file, p)).collect();
+    let claims: HashMap<&str, &Diagnostic> =
+        claims.rev().map(|claim| (&*claim.file, claim)).collect();
     let mut rejected = Vec::new();
     valid.retain(|manifest| {
         let Some(claim) = claims.get(manifest.file()) else { return true };

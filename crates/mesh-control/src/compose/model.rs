@@ -149,8 +149,8 @@ impl User {
     #[must_use]
     pub fn permissions(&self) -> Permissions {
         let grants = self.grants.iter();
-        let rights = grants.map(|grant| (grant.direction, grant.effect, grant.rule.clone()));
-        Permissions::from_rules(rights, self.responses)
+        let rules = grants.map(|grant| (grant.direction, grant.effect, grant.rule.clone()));
+        Permissions::from_rules(rules, self.responses)
     }
 }
 

@@ -165,7 +165,7 @@ fn quoted_address(address: SocketAddr) -> Result<String, ComposeError> {
     quoted("address", &address.to_string())
 }
 
-/// Resolves a relative path against `folder`, if it is set.
+/// Resolves a relative path against `base_dir`, if it is set.
 fn resolve(base_dir: Option<&str>, path: &str) -> String {
     match base_dir {
         Some(base_dir) if !path.starts_with('/') => {

@@ -9,7 +9,7 @@ use mesh_core::identity::Principal;
 use mesh_core::manifest::{AssignedModule, Bus, Component, Isolation, Mesh, MeshFile, Realm};
 use mesh_core::mx::{MailboxKind, MxPath, Shard, Topic};
 use mesh_core::name::{InstanceName, ModuleName, NodeName, PersonName, RealmName};
-use mesh_core::permissions::{Origin, Permissions, RealmGrants, ReplyMode, Rights};
+use mesh_core::permissions::{AnnotatedPermissions, Origin, Permissions, RealmGrants, ReplyMode};
 use mesh_core::port::QueueGroup;
 use mesh_core::subject::SubjectError;
 
@@ -30,12 +30,12 @@ pub(super) fn compose_users(
     };
     let mut users = controller_users(bus.isolation, &locator);
     for (index, node) in mesh.nodes().iter().enumerate() {
-        for (principal, rights) in [
-            (Principal::Host { node: node.clone() }, Rights::for_host(node)?),
-            (Principal::Builder { node: node.clone() }, Rights::for_builder(node)?),
+        for (principal, rules) in [
+            (Principal::Host { node: node.clone() }, AnnotatedPermissions::for_host(node)?),
+            (Principal::Builder { node: node.clone() }, AnnotatedPermissions::for_builder(node)?),
         ] {
             let location = locator.locate(format!("nodes[{index}].name"));
-            users.push(user(account, principal, &rights, Some(location), |field| {
+            users.push(user(account, principal, &rules, Some(location), |field| {
                 locator.locate(field)
             }));
         }
@@ -45,26 +45,25 @@ pub(super) fn compose_users(
     }
     for (name, access) in mesh.people() {
         let principal = Principal::Person { name: name.clone() };
-        let rights = Rights::for_person(name, &access.grants())?;
+        let rules = AnnotatedPermissions::for_person(name, &access.grants())?;
         let entry = locator.person_path(name);
         let location = locator.locate(format!("{entry}.name"));
         let locate = |field| locator.locate(format!("{entry}.{field}"));
-        users.push(user(account, principal, &rights, Some(location), locate));
+        users.push(user(account, principal, &rules, Some(location), locate));
     }
     users.append(&mut realm_users(mesh, &locator));
     for (index, enrolment) in mesh.file().enrolments.iter().enumerate() {
         let principal = Principal::Enrolment { token: enrolment.token.clone() };
-        let rights = Rights::for_enrolment(&enrolment.token);
+        let rules = AnnotatedPermissions::for_enrolment(&enrolment.token);
         let location = locator.locate(format!("enrolments[{index}].token"));
-        users
-            .push(user(account, principal, &rights, Some(location), |field| locator.locate(field)));
+        users.push(user(account, principal, &rules, Some(location), |field| locator.locate(field)));
     }
     for token in &options.enrolments {
-        let rights = Rights::for_enrolment(token);
+        let rules = AnnotatedPermissions::for_enrolment(token);
         let principal = Principal::Enrolment { token: token.clone() };
-        users.push(user(account, principal, &rights, None, |field| locator.locate(field)));
+        users.push(user(account, principal, &rules, None, |field| locator.locate(field)));
     }
-    users.extend(options.gateways.iter().map(|config| gateway_user(config, &locator)));
+    users.extend(options.gateways.iter().map(|gateway| gateway_user(gateway, &locator)));
     users.retain(|user| !options.revoked.contains(&user.name));
     users.sort_by(|a, b| a.name.cmp(&b.name));
     Ok(users)
@@ -72,18 +71,26 @@ pub(super) fn compose_users(
 
 /// Returns the controller's one or two users.
 fn controller_users(isolation: Isolation, locator: &Locator<'_>) -> Vec<User> {
-    let controller_user = |name: &str, account, rights: Rights| {
+    let controller_user = |name: &str, account, rules: AnnotatedPermissions| {
         let principal = Principal::Controller { name: InstanceName::default_name() };
-        let controller = user(account, principal, &rights, None, |field| locator.locate(field));
+        let controller = user(account, principal, &rules, None, |field| locator.locate(field));
         User { name: name.to_owned(), ..controller }
     };
     match isolation {
         Isolation::Split => vec![
-            controller_user("controller", Account::Bus, Rights::for_controller_bus()),
-            controller_user("controller-edge", Account::Edge, Rights::for_controller_edge()),
+            controller_user("controller", Account::Bus, AnnotatedPermissions::for_controller_bus()),
+            controller_user(
+                "controller-edge",
+                Account::Edge,
+                AnnotatedPermissions::for_controller_edge(),
+            ),
         ],
         Isolation::OneAccount => {
-            vec![controller_user("controller", Account::Mesh, Rights::for_controller())]
+            vec![controller_user(
+                "controller",
+                Account::Mesh,
+                AnnotatedPermissions::for_controller(),
+            )]
         }
     }
 }
@@ -106,9 +113,10 @@ fn module_users(
     nodes
         .map(|node| {
             let principal = Principal::Module { node: node.clone(), module: manifest.name.clone() };
-            let rights = Rights::for_module(node, &manifest.name, &grants, reply_mode)?;
+            let rules =
+                AnnotatedPermissions::for_module(node, &manifest.name, &grants, reply_mode)?;
             let location = locator.locate_instance(&manifest.name, node);
-            Ok(user(account, principal, &rights, Some(location), locate))
+            Ok(user(account, principal, &rules, Some(location), locate))
         })
         .collect()
 }
@@ -120,8 +128,8 @@ fn gateway_user(gateway: &Gateway, locator: &Locator<'_>) -> User {
         None => Permissions::for_gateway(name, realm, kinds, peers),
     };
     let principal = Principal::Gateway { name: name.clone() };
-    let rights = Rights::from_permissions(&permissions, GATEWAY_RULE);
-    user(Account::Backbone, principal, &rights, None, |field| locator.locate(field))
+    let rules = AnnotatedPermissions::from_permissions(&permissions, GATEWAY_RULE);
+    user(Account::Backbone, principal, &rules, None, |field| locator.locate(field))
 }
 
 /// Converts permissions to grants. A grant's source is the field that declares its subject filter,
@@ -132,12 +140,12 @@ fn grants_with_sources(
     locator: &Locator<'_>,
     declaring_fields: &HashMap<String, String>,
 ) -> Vec<Grant> {
-    let rights = Rights::from_permissions(permissions, rule);
-    let grants = rights.iter().map(|right| Grant {
-        direction: right.direction,
-        effect: right.effect,
-        rule: right.rule.clone(),
-        source: match declaring_fields.get(right.rule.filter.as_str()) {
+    let rules = AnnotatedPermissions::from_permissions(permissions, rule);
+    let grants = rules.iter().map(|entry| Grant {
+        direction: entry.direction,
+        effect: entry.effect,
+        rule: entry.rule.clone(),
+        source: match declaring_fields.get(entry.rule.filter.as_str()) {
             Some(field) => GrantSource::Field(locator.locate(field.clone())),
             None => GrantSource::Rule(rule),
         },
@@ -149,7 +157,7 @@ fn grants_with_sources(
 fn user(
     account: Account,
     principal: Principal,
-    rights: &Rights,
+    rules: &AnnotatedPermissions,
     location: Option<FieldLocation>,
     locate: impl Fn(String) -> FieldLocation,
 ) -> User {
@@ -159,13 +167,13 @@ fn user(
         Origin::Rule(rule) => GrantSource::Rule(rule),
         origin => GrantSource::Field(locate(origin.field().unwrap_or_default())),
     };
-    let grants = rights.iter().map(|right| Grant {
-        direction: right.direction,
-        effect: right.effect,
-        rule: right.rule.clone(),
-        source: to_source(right.origin),
+    let grants = rules.iter().map(|entry| Grant {
+        direction: entry.direction,
+        effect: entry.effect,
+        rule: entry.rule.clone(),
+        source: to_source(entry.origin),
     });
-    let (grants, responses) = (grants.collect(), rights.responses());
+    let (grants, responses) = (grants.collect(), rules.responses());
     User { name, account, principal, location, grants, responses }
 }
 
@@ -352,7 +360,7 @@ impl RealmUsers<'_> {
     }
 }
 
-/// The suffix of the kind in the name of a user inside a realm (protocol §8).
+/// The suffix that marks a user inside a realm, as in `gateway-inside.g1` (protocol §8).
 pub(crate) const REALM_SUFFIX: &str = "-inside";
 
 /// Returns the name of a user inside a realm.

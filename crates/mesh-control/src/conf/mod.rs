@@ -29,8 +29,8 @@ use crate::digest::Digest;
 /// let limit = conf.root().get("max_payload").map(|node| (node.line, &node.value));
 /// assert!(matches!(limit, Some((2, Value::Integer(1_048_576)))));
 /// // Comments and layout do not affect the digest.
-/// assert_eq!(conf.digest(), Conf::parse("max_payload = 1048576; listen:
-/// '127.0.0.1:4222'")?.digest());
+/// let reordered = Conf::parse("max_payload = 1048576; listen: '127.0.0.1:4222'")?;
+/// assert_eq!(conf.digest(), reordered.digest());
 /// # Ok(())
 /// # }
 /// ```

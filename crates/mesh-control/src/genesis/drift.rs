@@ -61,14 +61,14 @@ const STREAM_POLICIES: &[(&str, DriftPolicy)] = &[
     (
         "discard",
         NeedsApproval(
-            "a full stream now drops its oldest messages; afterwards it rejects publishers",
+            "once updated, a full stream rejects publishers instead of dropping its oldest messages",
             "check with `mesh bus status` that the stream is not full",
         ),
     ),
     (
         "discard_new_per_subject",
         NeedsApproval(
-            "a full subject now drops its oldest messages; afterwards it rejects publishers",
+            "once updated, a full subject rejects publishers instead of dropping its oldest messages",
             "check each subject's last message, which any plain publish could have replaced",
         ),
     ),
@@ -112,7 +112,10 @@ const CONSUMER_POLICIES: &[(&str, DriftPolicy)] = &[
     ("ack_policy", Immutable("it determines how messages are acknowledged", RECREATE_CONSUMER)),
     ("replay_policy", Immutable("the server cannot update it", RECREATE_CONSUMER)),
     ("durable_name", Immutable("an idle ephemeral consumer is deleted", RECREATE_CONSUMER)),
-    ("inactive_threshold", Safe("an ephemeral consumer keeps it: see `durable_name`")),
+    (
+        "inactive_threshold",
+        Safe("an ephemeral consumer always has this threshold: fix `durable_name` first"),
+    ),
     ("deliver_subject", Safe(STOP_SUBSCRIBERS)),
     ("shared", Safe(STOP_SUBSCRIBERS)),
     // Pending events that the manifest no longer consumes are dropped on purpose.
@@ -241,8 +244,8 @@ impl DriftReport {
     /// Applies the policy to a drifted setting without changing anything.
     pub(super) async fn assess(drift: &Drift, approved: bool, usage: &Usage<'_>) -> Self {
         let Drift { object, field, expected, found, .. } = drift.clone();
-        let approve = |first: &str| {
-            format!("{first} run genesis with `--reconcile --accept {object}.{field}`")
+        let approve = |preparation: &str| {
+            format!("{preparation} run genesis with `--reconcile --accept {object}.{field}`")
         };
         let safe =
             (DriftStatus::Reconcilable, None, "run `mesh bus genesis --reconcile`".to_owned());
@@ -307,13 +310,16 @@ impl Usage<'_> {
         let state = state.ok_or(UNKNOWN_USAGE)?;
         match (metric, spec.max_age) {
             (UsageMetric::Bytes, _) => match state.bytes.ok_or(UNKNOWN_USAGE)? {
-                bytes if bytes > spec.max_bytes => {
-                    Err(format!("{bytes} bytes are stored: publishers would be rejected"))
-                }
+                bytes if bytes > spec.max_bytes => Err(format!(
+                    "the stream holds {bytes} bytes, which exceeds the new limit, so publishers would be rejected"
+                )),
                 _ => Ok(()),
             },
             (UsageMetric::Consumers, _) if state.consumers > u64::from(spec.max_consumers) => {
-                Err(format!("there are {} consumers", state.consumers))
+                Err(format!(
+                    "the stream has {} consumers, which exceeds the new limit",
+                    state.consumers
+                ))
             }
             (UsageMetric::Age, Some(limit)) if state.messages > 0 => {
                 let (oldest, newest) = self.time_range(stream, &state).await?;
@@ -321,7 +327,7 @@ impl Usage<'_> {
                 if self.now.max(newest).saturating_since(oldest) < limit {
                     return Ok(());
                 }
-                Err(format!("messages since {oldest} are stored: the oldest would expire at once"))
+                Err(format!("the oldest message is from {oldest} and would expire immediately"))
             }
             _ => Ok(()),
         }

@@ -1,4 +1,4 @@
-//! Creation, reconciliation and inspection of a mesh's streams and consumers through the ports.
+//! Creation, reconciliation and inspection of a mesh's streams and consumers on any broker.
 //!
 //! [`Genesis`] creates the missing resources in an order that loses no message if it is
 //! interrupted, and reports drift according to each setting's [`DriftPolicy`]. [`Status`] is a

@@ -352,19 +352,19 @@ pub enum Pending {
 #[non_exhaustive]
 pub enum RetireError {
     /// The consumer is in the topology, so genesis would recreate it.
-    #[error("it is defined by the mesh files")]
+    #[error("the consumer is defined by the mesh files")]
     Managed,
     /// The consumer does not exist.
     #[error("no such consumer")]
     NotFound,
     /// The consumer has this many pending messages.
-    #[error("it has {0} pending messages")]
+    #[error("the consumer has {0} pending messages")]
     HasPending(u64),
     /// The broker does not report unacknowledged messages.
-    #[error("this broker does not report its unacknowledged messages")]
+    #[error("this broker does not report whether the consumer has unacknowledged messages")]
     PendingUnknown,
     /// The consumer has a subscriber.
-    #[error("it has a subscriber")]
+    #[error("the consumer has a subscriber")]
     HasSubscriber,
     /// The request to the broker failed.
     #[error(transparent)]

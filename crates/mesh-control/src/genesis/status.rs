@@ -83,9 +83,9 @@ impl Status {
             stream::iter(requests).buffered(CONCURRENT_REQUESTS).try_collect().await?;
         let dead_letters = DeadLetters::inspect(admin, ignore_dead_letters_before).await?;
 
-        let create =
+        let missing_alarm =
             |resource| Alarm::new(format!("{resource} is missing"), "run `mesh bus genesis`");
-        let mut alarms: Vec<Alarm> = report.missing.iter().map(create).collect();
+        let mut alarms: Vec<Alarm> = report.missing.iter().map(missing_alarm).collect();
         alarms.extend(streams.iter().filter_map(StreamStatus::alarm));
         alarms.extend(consumers.iter().filter_map(ConsumerStatus::alarm));
         if dead_letters.new > 0 {

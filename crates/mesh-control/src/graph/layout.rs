@@ -213,10 +213,10 @@ fn stack_in_columns(panels: &[Picture], columns: usize) -> (Vec<(u32, u32)>, u32
     let (mut heights, mut widths) = (vec![0_u32; columns], vec![0_u32; columns]);
     let mut stacked = Vec::new();
     for panel in panels {
-        let lowest = (0..columns).min_by_key(|column| heights[*column]).unwrap_or_default();
-        stacked.push((lowest, heights[lowest]));
-        heights[lowest] += panel.height + GAP;
-        widths[lowest] = widths[lowest].max(panel.width + GAP);
+        let shortest = (0..columns).min_by_key(|column| heights[*column]).unwrap_or_default();
+        stacked.push((shortest, heights[shortest]));
+        heights[shortest] += panel.height + GAP;
+        widths[shortest] = widths[shortest].max(panel.width + GAP);
     }
     let left = |column: usize| widths[..column].iter().sum();
     let positions = stacked.into_iter().map(|(column, y)| (left(column), y)).collect();

@@ -36,7 +36,7 @@ fn write(out: &mut String, graph: &Graph) -> fmt::Result {
         writeln!(out, "  end")?;
     }
     for (index, name) in graph.omitted.iter().enumerate() {
-        writeln!(out, "  x{index}[\"{}: manifest rejected\"]:::fault", Escaped(name))?;
+        writeln!(out, "  x{index}[\"{}: manifest rejected\"]:::error", Escaped(name))?;
     }
     for (index, link) in graph.links.iter().enumerate() {
         let ((open, close), class) = match link.kind {
@@ -44,7 +44,7 @@ fn write(out: &mut String, graph: &Graph) -> fmt::Result {
             LinkKind::Tool => (("{{", "}}"), "tool"),
             LinkKind::Provision => (("{", "}"), "provision"),
         };
-        let class = if link.missing_end().is_some() { "fault" } else { class };
+        let class = if link.missing_end().is_some() { "error" } else { class };
         writeln!(out, "  l{index}{open}\"{}\"{close}:::{class}", Escaped(&link.label()))?;
         // Events and provisions point from provider to user, and calls from caller to provider.
         let is_tool = link.kind == LinkKind::Tool;
@@ -62,7 +62,7 @@ fn write(out: &mut String, graph: &Graph) -> fmt::Result {
         }
     }
     for (class, color) in
-        [("event", "#0b62a4"), ("tool", "#1d7a37"), ("provision", "#7a3fa0"), ("fault", "#c01c1c")]
+        [("event", "#0b62a4"), ("tool", "#1d7a37"), ("provision", "#7a3fa0"), ("error", "#c01c1c")]
     {
         writeln!(out, "  classDef {class} stroke:{color},color:{color}")?;
     }

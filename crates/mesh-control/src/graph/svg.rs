@@ -7,12 +7,12 @@ use super::picture::{Element, Label, Picture, Shape, Style};
 
 /// The colours of each CSS class.
 const STYLESHEET: &str = "text{fill:#222}.title,.heading{font-weight:bold}.faint{fill:#767676}\
-    .event{fill:#0b62a4}.tool{fill:#1d7a37}.provision{fill:#7a3fa0}.fault{fill:#c01c1c}\
+    .event{fill:#0b62a4}.tool{fill:#1d7a37}.provision{fill:#7a3fa0}.error{fill:#c01c1c}\
     line{stroke-width:1.6}line.faint{stroke:#e3e3e3;stroke-width:1}\
     line.event{stroke:#0b62a4}line.tool{stroke:#1d7a37}line.provision{stroke:#7a3fa0}\
-    line.fault{stroke:#c01c1c;stroke-dasharray:4 3}\
+    line.error{stroke:#c01c1c;stroke-dasharray:4 3}\
     .open{fill:#fff;stroke-width:1.6}.open.event{stroke:#0b62a4}.open.tool{stroke:#1d7a37}\
-    .open.provision{stroke:#7a3fa0}.open.fault{stroke:#c01c1c}";
+    .open.provision{stroke:#7a3fa0}.open.error{stroke:#c01c1c}";
 
 impl Graph {
     /// Renders the graph as a self-contained SVG document, with a tooltip on each link.
@@ -128,7 +128,7 @@ fn css_class(style: Style) -> &'static str {
         Style::Event => "event",
         Style::Tool => "tool",
         Style::Provision => "provision",
-        Style::Error => "fault",
+        Style::Error => "error",
     }
 }
 

@@ -393,7 +393,7 @@ impl fmt::Display for Note {
         match self {
             Self::MayReply(ResponseBudget { max, expires }) => write!(
                 f,
-                "it may publish to any reply subject that it receives: {max} replies within {} s",
+                "it may publish to any reply subject that it receives, up to {max} per request within {} s",
                 expires.as_secs_f32()
             ),
             Self::Recipients(recipients) => recipients.fmt(f),

@@ -384,7 +384,7 @@ fn reply_mode_name(reply_mode: ReplyMode) -> String {
     match reply_mode {
         ReplyMode::Scoped => "scoped".to_owned(),
         ReplyMode::AllowResponses(ResponseBudget { max, expires }) => {
-            format!("allow_responses, {max} to each message within {expires:?}")
+            format!("allow_responses (up to {max} per request within {expires:?})")
         }
     }
 }

@@ -75,13 +75,13 @@ pub fn gains(old: &Permissions, new: &Permissions) -> Vec<Gain> {
     gains
 }
 
-/// The old and new permissions of one user, split by side and queue group.
+/// The old and new permissions of one user, split by direction and queue group.
 #[derive(Debug)]
 pub(super) struct Comparison {
     scopes: Vec<ScopeRules>,
 }
 
-/// The old and new rules for one side and queue group scope.
+/// The old and new rules for one direction and queue group scope.
 #[derive(Debug)]
 struct ScopeRules {
     direction: Direction,

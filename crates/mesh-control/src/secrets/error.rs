@@ -17,7 +17,8 @@ pub enum StoreError {
     /// The store's path is not a directory that only the current user can access.
     #[error("{}: {}", .0.display(), .1)]
     InsecureDirectory(PathBuf, String),
-    /// The described process has the store open.
+    /// Another process has the store open. Holds the store's path and a description of that
+    /// process.
     #[error("{}: locked by {}", .0.display(), .1)]
     Locked(PathBuf, String),
     /// A user's record is corrupt. No secret is generated in its place.

@@ -495,7 +495,7 @@ impl StoreId {
 
     fn parse(bytes: &[u8]) -> Result<Self, String> {
         let id = serde_json::from_slice(bytes).ok().filter(|id: &Self| id.format == Self::FORMAT);
-        id.ok_or_else(|| "invalid store ID: it is recreated if removed".to_owned())
+        id.ok_or_else(|| "invalid store ID file: remove it, and it will be recreated".to_owned())
     }
 }
 

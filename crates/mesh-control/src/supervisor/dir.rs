@@ -320,7 +320,8 @@ impl BusDir {
 
     /// Removes users from `running.conf` if no supervisor is running, and returns those it found.
     ///
-    /// Call it after writing the composed file, so that a supervisor that starts meanwhile sees that.
+    /// Call it after writing the composed file, so that a supervisor that starts in the meantime
+    /// loads a configuration without these users.
     ///
     /// # Errors
     /// Fails, leaving the file unchanged, if it is not in the composer's format.

@@ -1,4 +1,4 @@
-//! Checks that `nats-server -t` does not make.
+//! Safety checks that `nats-server -t` does not perform.
 //!
 //! The server accepts configurations that disable authentication, drop every client, send passwords
 //! in clear text, or change settings that a reload cannot apply.
@@ -24,9 +24,9 @@ pub(super) struct Lint {
 impl Lint {
     pub(super) fn check(root: &Map) -> Self {
         let mut lint = Self::default();
-        lint.listeners(root);
-        lint.accounts(root);
-        lint.storage(root);
+        lint.check_listeners(root);
+        lint.check_accounts(root);
+        lint.check_storage(root);
         let external =
             ["operator", "operators", "trusted", "trusted_keys", "resolver", "auth_callout"];
         lint.forbid(root, &external, "loads accounts from outside this file");
@@ -57,7 +57,7 @@ impl Lint {
         node
     }
 
-    fn listeners(&mut self, root: &Map) {
+    fn check_listeners(&mut self, root: &Map) {
         let address = |node: &Node| node.value.as_str()?.parse::<SocketAddr>().ok();
         let is_on = |node: &&Node| !matches!(node.value, Value::Bool(false));
         if let Some(listen) = self.require(root, "listen", "expected \"address:port\"") {
@@ -101,7 +101,7 @@ impl Lint {
         self.forbid(root, &aliases, "configures a listener besides `listen` and `http`");
     }
 
-    fn accounts(&mut self, root: &Map) {
+    fn check_accounts(&mut self, root: &Map) {
         const GLOBAL: &str = "admits users outside every account";
         self.forbid(
             root,
@@ -115,7 +115,7 @@ impl Lint {
                 self.error(node, format!("authorization {GLOBAL}; set only its timeout"));
             }
         }
-        self.no_aliases("the file", root, &[&["system_account", "system"]]);
+        self.forbid_aliases("the file", root, &[&["system_account", "system"]]);
         let system = root.get("system_account").and_then(|node| node.value.as_str());
         let Some(accounts) = self.require(root, "accounts", "clients are not authenticated") else {
             return;
@@ -132,7 +132,7 @@ impl Lint {
                 if users.is_empty() {
                     self.error(list, format!("account {name} has an empty list of users"));
                 }
-                users.iter().for_each(|user| self.user(user, system == Some(name)));
+                users.iter().for_each(|user| self.check_user(user, system == Some(name)));
                 user_count += users.len();
             }
         }
@@ -144,7 +144,7 @@ impl Lint {
         }
     }
 
-    fn user(&mut self, node: &Node, is_system: bool) {
+    fn check_user(&mut self, node: &Node, is_system: bool) {
         let Some(user) = node.value.as_map() else {
             return self.error(node, "a user must be a map");
         };
@@ -156,7 +156,7 @@ impl Lint {
         if text("password").or(text("pass")).is_some_and(|password| !is_bcrypt(password)) {
             self.warnings.push(format!("line {}: {name} has a plain-text password", node.line));
         }
-        self.no_aliases(
+        self.forbid_aliases(
             name,
             user,
             &[
@@ -170,7 +170,7 @@ impl Lint {
         }
         let permissions = block(user, "permissions").or(block(user, "permission"));
         if let Some(permissions) = permissions {
-            self.no_aliases(
+            self.forbid_aliases(
                 name,
                 permissions,
                 &[
@@ -180,19 +180,21 @@ impl Lint {
                 ],
             );
         }
-        for (side, alias) in [("publish", "pub"), ("subscribe", "sub")] {
-            let rules = permissions.and_then(|map| map.get(side).or(map.get(alias)));
+        for (direction, alias) in [("publish", "pub"), ("subscribe", "sub")] {
+            let rules = permissions.and_then(|map| map.get(direction).or(map.get(alias)));
             if !rules.is_some_and(|node| restricts(&node.value)) {
                 self.error(
                     node,
-                    format!("{name} may {side} to everything; use `deny: \">\"` to allow nothing"),
+                    format!(
+                        "{name} may {direction} to everything; use `deny: \">\"` to allow nothing"
+                    ),
                 );
             }
         }
     }
 
     /// Rejects a setting that is given under two names, of which the server picks one at random.
-    fn no_aliases(&mut self, owner: &str, map: &Map, settings: &[&[&str]]) {
+    fn forbid_aliases(&mut self, owner: &str, map: &Map, settings: &[&[&str]]) {
         for aliases in settings {
             let mut present = aliases.iter().filter_map(|alias| Some((alias, map.get(alias)?)));
             if let (Some((first, _)), Some((second, node))) = (present.next(), present.next()) {
@@ -204,7 +206,7 @@ impl Lint {
         }
     }
 
-    fn storage(&mut self, root: &Map) {
+    fn check_storage(&mut self, root: &Map) {
         let Some(node) = root.get("jetstream") else { return };
         if node.value.as_map().is_none_or(|map| map.get("store_dir").is_none()) {
             self.error(node, "jetstream has no store_dir, so streams go to a temporary directory");

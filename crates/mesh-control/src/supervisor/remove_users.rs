@@ -32,7 +32,7 @@ pub(super) fn remove_users(
             && line == "    ]\n"
             && dropped_lines.len() > dropped_before_account;
         if emptied && lines.next_if(|(next, _)| *next == "  }\n").is_some() {
-            // An empty user list is unsafe, so the account goes with its last user.
+            // An empty user list is unsafe, so the account is removed with its last user.
             output.truncate(account_start);
         } else if let Some(user) = user_in(line, "{ user: \"", "\", password: \"") {
             removed.insert(user.clone());
@@ -139,7 +139,7 @@ mod tests {
     }
 
     #[test]
-    fn account_goes_with_its_last_user_unless_it_has_other_settings() {
+    fn account_is_removed_with_last_user_unless_it_has_other_settings() {
         let two =
             file(&[ADA]).replace("}\n}\n", "}\n") + "  \"MORE\" {\n    users: [\n" + BOB + TAIL;
         assert_eq!(remove(&two, &["person.bob"]), Some((file(&[ADA]), 1)));

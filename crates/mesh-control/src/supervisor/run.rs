@@ -195,7 +195,9 @@ impl Config {
                 invalid(server_error.replace(&copy.display().to_string(), &name))
             })?;
         if digest != parsed.digest() {
-            return Err(invalid(located(&"nats-server parses it differently; use plain syntax")));
+            return Err(invalid(located(
+                &"nats-server and the supervisor parse this file differently; use only the syntax of composed files",
+            )));
         }
 
         let warnings = warnings.iter().map(|warning| located(warning)).collect();

@@ -1,7 +1,7 @@
 use proptest::prelude::*;
 
 use super::*;
-use crate::subject::tests::reference_matches as nats;
+use crate::subject::tests::reference_matches;
 use crate::subject::{Filter, Subject, SubjectErrorKind};
 
 /// A reference implementation of AMQP topic matching.
@@ -19,7 +19,7 @@ fn split(text: &str) -> Vec<&str> {
 }
 
 fn any_filter_matches(filters: &[Filter], subject: &str) -> bool {
-    filters.iter().any(|filter| nats(&split(filter.as_str()), &split(subject)))
+    filters.iter().any(|filter| reference_matches(&split(filter.as_str()), &split(subject)))
 }
 
 fn pattern(text: &str) -> BindingPattern {
@@ -47,7 +47,7 @@ fn check_to_filters(text: &str, subjects: &[String]) {
         }
         Err(error) => {
             let example = error.counter_example.as_str();
-            assert!(nats(&split(&error.nearest), &split(example)), "{error}");
+            assert!(reference_matches(&split(&error.nearest), &split(example)), "{error}");
             assert!(!amqp_matches(&words, &split(example)), "{error}");
             assert!(Filter::new(error.nearest.as_str()).is_ok(), "{error}");
             assert!(Subject::new(example).is_ok(), "{error}");
@@ -62,13 +62,13 @@ fn check_from_filter(text: &str, subjects: &[String]) {
         Ok(binding) => {
             for subject in subjects {
                 let actual = amqp_matches(&split(binding.as_str()), &split(subject));
-                assert_eq!(actual, nats(&tokens, &split(subject)), "{text} {subject}");
+                assert_eq!(actual, reference_matches(&tokens, &split(subject)), "{text} {subject}");
             }
         }
         Err(error) => {
             let example = error.counter_example.as_str();
             assert!(amqp_matches(&split(&error.nearest), &split(example)), "{error}");
-            assert!(!nats(&tokens, &split(example)), "{error}");
+            assert!(!reference_matches(&tokens, &split(example)), "{error}");
             assert!(BindingPattern::new(error.nearest.as_str()).is_ok(), "{error}");
             assert!(Subject::new(example).is_ok(), "{error}");
             assert_eq!(&text[error.offset..][..1], "#", "{error}");

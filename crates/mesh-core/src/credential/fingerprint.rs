@@ -15,13 +15,17 @@ pub struct Fingerprint([u8; 32]);
 #[non_exhaustive]
 pub enum FingerprintError {
     /// A character is neither a hexadecimal digit nor a colon between two bytes.
-    #[error("fingerprint: not a hexadecimal digit at offset {0}")]
+    #[error(
+        "expected a SHA-256 hash of 64 hexadecimal digits, but found another character at offset {0}"
+    )]
     Character(usize),
     /// The text has fewer than 64 digits.
-    #[error("fingerprint: fewer than 64 digits: the text ends at offset {0}")]
+    #[error("expected a SHA-256 hash of 64 hexadecimal digits, but the text ends at offset {0}")]
     TooShort(usize),
     /// The text continues after the 64th digit.
-    #[error("fingerprint: more than 64 digits: at offset {0}")]
+    #[error(
+        "expected a SHA-256 hash of 64 hexadecimal digits, but the text continues at offset {0}"
+    )]
     TooLong(usize),
 }
 

@@ -584,7 +584,7 @@ pub enum CredentialErrorKind {
     #[error("{0}")]
     Json(JsonError),
     /// The token is not valid base64url.
-    #[error("not base64url at offset {offset}")]
+    #[error("invalid base64url at offset {offset}")]
     Base64 {
         /// Byte offset in the token.
         offset: usize,
@@ -610,9 +610,11 @@ pub enum CredentialErrorKind {
     #[error("{0}")]
     Fingerprint(FingerprintError),
     /// Expected a scoped credential but found a bootstrap URL.
-    #[error("a bootstrap URL has no node or module")]
+    #[error(
+        "expected a scoped credential with a fingerprint and a principal, found only a broker URL"
+    )]
     Unscoped,
     /// Expected a bootstrap URL but found a scoped credential.
-    #[error("a scoped credential is not a bootstrap URL")]
+    #[error("expected a plain bootstrap URL, found a scoped credential")]
     Scoped,
 }

@@ -145,7 +145,7 @@ fn bootstrap_and_scoped_documents_are_distinct() {
 
 #[test]
 fn document_errors_report_field_and_offset() {
-    let expected = |what, offset| CredentialErrorKind::Expected { expected: what, offset };
+    let expected = |expected, offset| CredentialErrorKind::Expected { expected, offset };
     assert_eq!(parse_error(r#"{"node":1}"#), ("node", expected("a string", 8)));
     assert_eq!(
         parse_error(r#"{"kind":"root"}"#),

@@ -57,28 +57,28 @@ pub struct UrlError {
 #[non_exhaustive]
 pub enum UrlErrorKind {
     /// The scheme is not `amqps://`, `tls://`, `nats://` or `mem:`. TLS is mandatory.
-    #[error("the scheme is none of amqps://, tls://, nats://, mem:")]
+    #[error("unsupported scheme (expected amqps://, tls://, nats:// or mem:)")]
     Scheme,
     /// A space, control character or non-ASCII character.
-    #[error("a character that must be percent-encoded")]
+    #[error("space, control or non-ASCII character that is not percent-encoded")]
     Character,
     /// A `/ ? # @` in the user or password that is not percent-encoded.
-    #[error("a reserved character before the host must be percent-encoded")]
+    #[error("reserved character in the user or password (must be percent-encoded)")]
     Reserved,
     /// A `%` without two hexadecimal digits.
-    #[error("a `%` without two hexadecimal digits")]
+    #[error("invalid percent-encoding")]
     Escape,
     /// Percent-decoded bytes that are not UTF-8.
-    #[error("percent-encoded bytes that are not UTF-8")]
+    #[error("invalid UTF-8 after percent-decoding")]
     Utf8,
     /// A control character in the user, password or virtual host.
-    #[error("a control character")]
+    #[error("control character in the user, password or virtual host")]
     Control,
     /// The user is missing or empty.
-    #[error("no user")]
+    #[error("missing user")]
     User,
     /// The password is missing or empty.
-    #[error("no password")]
+    #[error("missing password")]
     Password,
     /// An invalid host name or address.
     #[error("invalid host")]
@@ -377,16 +377,15 @@ impl Host {
         if let Ok(address) = text.parse::<IpAddr>() {
             return Ok(Self(HostKind::Address(address)));
         }
-        let is_label = |is_label: &str| {
-            (1..=63).contains(&is_label.len())
-                && is_label.bytes().all(|b| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'_'))
+        let is_label = |label: &str| {
+            (1..=63).contains(&label.len())
+                && label.bytes().all(|b| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'_'))
         };
         // Resolvers treat a name that ends in a number as an address, and disagree on which.
-        let is_number =
-            |is_label: &str| match is_label.strip_prefix("0x").or(is_label.strip_prefix("0X")) {
-                Some(hex) => hex.bytes().all(|b| b.is_ascii_hexdigit()),
-                None => is_label.bytes().all(|b| b.is_ascii_digit()),
-            };
+        let is_number = |label: &str| match label.strip_prefix("0x").or(label.strip_prefix("0X")) {
+            Some(hex) => hex.bytes().all(|b| b.is_ascii_hexdigit()),
+            None => label.bytes().all(|b| b.is_ascii_digit()),
+        };
         let last = text.rsplit('.').next().unwrap_or_default();
         if text.len() > 253 || !text.split('.').all(is_label) || is_number(last) {
             return Err(UrlErrorKind::Host);

@@ -140,13 +140,13 @@ pub struct ExtraHeaders(Vec<(String, String)>);
 #[non_exhaustive]
 pub enum ExtraHeaderError {
     /// The name is empty, too long or not an RFC 9110 token.
-    #[error("header name: not allowed at offset {offset}")]
+    #[error("invalid header name at offset {offset}: expected 1 to 128 HTTP token characters")]
     Name {
         /// The byte offset of the error.
         offset: usize,
     },
     /// The name is reserved for an event field or for the broker.
-    #[error("header name: reserved")]
+    #[error("the header name is reserved for an event field or for the broker")]
     Reserved,
     /// An unencoded value contains CR, LF or NUL.
     #[error("header value: line break or NUL at offset {offset}")]

@@ -398,7 +398,7 @@ pub enum EventIdError {
         found: usize,
     },
     /// A byte that is not printable ASCII.
-    #[error("not printable at offset {offset}")]
+    #[error("expected printable ASCII at offset {offset}")]
     NotPrintable {
         /// The byte offset of the error.
         offset: usize,
@@ -480,10 +480,10 @@ pub enum EventErrorKind {
     #[error("missing")]
     Missing,
     /// The field occurs with conflicting values.
-    #[error("given twice with different values")]
+    #[error("repeated with conflicting values")]
     Conflict,
     /// A `%` without two hexadecimal digits.
-    #[error("bad percent-encoding at offset {offset}")]
+    #[error("invalid percent-encoding at offset {offset}")]
     Escape {
         /// Byte offset of the `%`.
         offset: usize,
@@ -501,7 +501,7 @@ pub enum EventErrorKind {
         offset: usize,
     },
     /// A header name is invalid.
-    #[error("not a header's name at offset {offset}")]
+    #[error("invalid header name at offset {offset}")]
     HeaderName {
         /// The byte offset of the error.
         offset: usize,
@@ -516,10 +516,10 @@ pub enum EventErrorKind {
     #[error("{0}")]
     Time(TimestampError),
     /// The content type is neither [`JSON`] nor [`STRUCTURED`].
-    #[error("not the content type of an event")]
+    #[error("expected application/json or application/vnd.mesh.event+json")]
     ContentType,
     /// A field of a structured body is not a string.
-    #[error("not a string, at offset {offset}")]
+    #[error("expected a string at offset {offset}")]
     NotString {
         /// Byte offset in the body.
         offset: usize,

@@ -47,7 +47,7 @@ fn lower_case_headers_take_precedence() {
 
 #[test]
 fn conflicting_duplicate_headers_are_rejected() {
-    let expected = "event: x-source: given twice with different values";
+    let expected = "event: x-source: repeated with conflicting values";
     assert_eq!(error_with(&[("x-source", "a"), ("x-source", "b")]), expected);
     assert_eq!(error_with(&[("X-Source", "a"), ("X-SOURCE", "b")]), expected);
     assert!(decode_with(&[("x-source", "a"), ("x-source", "a")]).is_ok());
@@ -67,9 +67,9 @@ fn conflicting_duplicate_headers_are_rejected() {
 fn invalid_values_report_header_and_offset() {
     for (header, value, message) in [
         ("x-event-id", "", "event: x-event-id: empty"),
-        ("x-event-id", "a%0", "event: x-event-id: bad percent-encoding at offset 1"),
+        ("x-event-id", "a%0", "event: x-event-id: invalid percent-encoding at offset 1"),
         ("x-event-id", "a%ff", "event: x-event-id: not UTF-8 at offset 1"),
-        ("x-event-id", "é", "event: x-event-id: not printable at offset 0"),
+        ("x-event-id", "é", "event: x-event-id: expected printable ASCII at offset 0"),
         (
             "x-source",
             "ma*l",
@@ -77,20 +77,24 @@ fn invalid_values_report_header_and_offset() {
         ),
         ("x-node", "enrol", "event: x-node: node name: reserved by the mesh"),
         ("x-time", "2026-01-01", "event: x-time: RFC 3339 time: expected `T` at offset 10"),
-        ("content-type", "text/plain", "event: content-type: not the content type of an event"),
+        (
+            "content-type",
+            "text/plain",
+            "event: content-type: expected application/json or application/vnd.mesh.event+json",
+        ),
         // A line break in a causation ID must not inject a header.
         (
             "x-causation-id",
             "x%0D%0Ax-source: root",
-            "event: x-causation-id: not printable at offset 1",
+            "event: x-causation-id: expected printable ASCII at offset 1",
         ),
         (
             "x-causation-id",
             "x\r\nx-source: root",
-            "event: x-causation-id: not printable at offset 1",
+            "event: x-causation-id: expected printable ASCII at offset 1",
         ),
-        ("x id", "1", "event: x id: not a header's name at offset 1"),
-        ("x-é", "1", "event: x-é: not a header's name at offset 2"),
+        ("x id", "1", "event: x id: invalid header name at offset 1"),
+        ("x-é", "1", "event: x-é: invalid header name at offset 2"),
         ("user-agent", "a\0", "event: user-agent: line break or NUL at offset 1"),
     ] {
         assert_eq!(error_with(&[(header, value)]), message);
@@ -173,7 +177,7 @@ fn structured_body_must_be_an_object_with_json_data() {
     assert_eq!(error("[]"), "event: body: JSON: expected an object at offset 0");
     assert_eq!(
         error(r#"{"data":1,"contentType":"text/plain"}"#),
-        "event: contentType: not the content type of an event"
+        "event: contentType: expected application/json or application/vnd.mesh.event+json"
     );
     let null =
         r#"{"id":"1","source":"mail","node":"n1","time":"2026-01-01T00:00:00Z","data":null}"#;

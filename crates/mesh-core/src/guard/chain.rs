@@ -79,8 +79,8 @@ impl GuardChain {
     }
 
     /// Returns a builder with the standard guards of protocol §8.
-    pub fn standard(guards: GuardConfig) -> ChainBuilder {
-        guards.into_builder()
+    pub fn standard(config: GuardConfig) -> ChainBuilder {
+        config.into_builder()
     }
 
     pub(super) fn new(guards: impl IntoIterator<Item = (Mode, Box<dyn Guard>)>) -> Self {

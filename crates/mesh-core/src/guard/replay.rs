@@ -40,7 +40,7 @@ pub struct ReplayGuard {
     rejected: [AtomicU64; 5],
 }
 
-/// The size and rejection counts of a [`ReplayGuard`] guard.
+/// The size and rejection counts of a [`ReplayGuard`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct ReplayUsage {

@@ -113,8 +113,7 @@ impl Guard for RelayGuard {
 /// A custom access policy for messages from other realms.
 ///
 /// The sender is only a claim unless the message is [`authenticated`](Inbound::authenticated).
-/// Require that
-/// before granting access by realm.
+/// Require authentication before granting access by realm.
 pub trait Policy: Send + Sync + fmt::Debug {
     /// Decides whether the message is allowed.
     fn decide(&self, inbound: &Inbound<'_>) -> PolicyDecision;

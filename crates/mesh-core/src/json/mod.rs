@@ -67,16 +67,16 @@ pub enum JsonErrorKind {
     #[error("not UTF-8")]
     NotUtf8,
     /// A byte-order mark before the document.
-    #[error("byte-order mark")]
+    #[error("unexpected byte-order mark")]
     ByteOrderMark,
     /// The document ends inside a value, or before one.
-    #[error("unexpected end")]
+    #[error("unexpected end of input")]
     UnexpectedEnd,
     /// An unexpected character.
     #[error("unexpected character")]
     Unexpected,
     /// Text after the value.
-    #[error("text after the value")]
+    #[error("trailing characters")]
     TrailingText,
     /// Containers are nested deeper than [`MAX_DEPTH`].
     #[error("nested deeper than {MAX_DEPTH}")]
@@ -85,16 +85,16 @@ pub enum JsonErrorKind {
     #[error("control character in a string")]
     ControlCharacter,
     /// An invalid escape sequence.
-    #[error("bad escape")]
+    #[error("invalid escape")]
     BadEscape,
     /// Half of a surrogate pair.
     #[error("lone surrogate")]
     LoneSurrogate,
     /// Digits that are not a JSON number: `01`, `1.`, `.5`, `1e`.
-    #[error("bad number")]
+    #[error("invalid number")]
     BadNumber,
     /// `NaN` or an infinity, which JSON does not have.
-    #[error("number that is not finite")]
+    #[error("non-finite number")]
     NotFinite,
     /// The value is not an object.
     #[error("expected an object")]

@@ -84,7 +84,7 @@ impl<'a, const N: usize> Fields<'a, N> {
     }
 }
 
-/// Unrecognized fields of an object, retained so that they can be forwarded.
+/// Unrecognised fields of an object, retained so that they can be forwarded.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct UnknownFields<'a>(Vec<(Cow<'a, str>, RawJson<'a>)>);
 

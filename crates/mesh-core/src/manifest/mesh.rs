@@ -10,7 +10,7 @@ use super::{
 use crate::identity::{Instance, Principal};
 use crate::name::{EventName, ModuleName, NodeName, PersonName, ProvisionName, ToolName};
 use crate::permissions::{
-    ModuleGrants, Permissions, PersonGrants, ReplyMode, ResponseBudget, Rights,
+    AnnotatedPermissions, ModuleGrants, Permissions, PersonGrants, ReplyMode, ResponseBudget,
 };
 use crate::provision::is_reserved_tool;
 use crate::subject::{Filter, Subject, SubjectError};
@@ -223,7 +223,8 @@ impl Mesh {
                 Some(assigned) if assigned.nodes.contains(node) => {
                     let reply_mode = assigned.manifest.reply_mode(self.bus().reply_mode);
                     let grants = assigned.manifest.grants();
-                    Ok(Rights::for_module(node, module, &grants, reply_mode)?.permissions())
+                    Ok(AnnotatedPermissions::for_module(node, module, &grants, reply_mode)?
+                        .permissions())
                 }
                 _ => Ok(Permissions::default()),
             },

@@ -21,7 +21,7 @@ impl Mesh {
     /// Returns every [`Diagnostic`], including warnings, if at least one is an error.
     pub fn resolve(file: &MeshFile, manifests: &[ModuleManifest]) -> Result<Self, Diagnostics> {
         let (mesh, diagnostics) = Self::assemble(file, manifests, true);
-        if diagnostics.iter().any(|p| p.severity == Severity::Error) {
+        if diagnostics.iter().any(|diagnostic| diagnostic.severity == Severity::Error) {
             return Err(Diagnostics(diagnostics));
         }
         Ok(Self { warnings: diagnostics, ..mesh })
@@ -75,7 +75,14 @@ impl Mesh {
         mesh.check_people(file, suggest, &mut diagnostics);
         mesh.check_seats(file, &mut diagnostics);
         diagnostics.sort_by(|a, b| {
-            let key = |p: &Diagnostic| (p.severity, Arc::clone(&p.file), p.line, p.column);
+            let key = |diagnostic: &Diagnostic| {
+                (
+                    diagnostic.severity,
+                    Arc::clone(&diagnostic.file),
+                    diagnostic.line,
+                    diagnostic.column,
+                )
+            };
             key(a).cmp(&key(b))
         });
         (mesh, diagnostics)

@@ -98,7 +98,7 @@ pub enum PathError {
     #[error("path: {0}")]
     Text(NameErrorKind),
     /// The plane is missing or is neither `accepts` nor `emits`.
-    #[error("path: no `accepts` or `emits` at offset {offset}")]
+    #[error("path: expected `accepts` or `emits` at offset {offset}")]
     Plane {
         /// Byte offset where the plane should begin.
         offset: usize,

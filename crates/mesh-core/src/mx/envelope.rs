@@ -598,8 +598,7 @@ impl<'a> ForwardedEnvelope<'a> {
     ///
     /// # Errors
     /// Returns the errors of [`decode`](super::decode), and [`DecodeErrorKind::UnknownProfile`] for
-    /// a
-    /// legacy envelope.
+    /// a legacy envelope.
     pub fn decode(bytes: &'a [u8], max_bytes: usize) -> Result<Self, DecodeError> {
         let root = RootFields::read(bytes, max_bytes)?;
         if !root.is_mxenv() {

@@ -225,7 +225,7 @@ fn interpret_reply(bytes: &[u8], max_bytes: usize) -> Result<RawJson<'_>, ErrorB
     }
 }
 
-/// The recognized keys of a reply.
+/// The recognised keys of a reply.
 #[derive(Debug, Default)]
 struct ReplyFields<'a> {
     ok: Option<Value<'a>>,

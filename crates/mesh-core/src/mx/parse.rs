@@ -245,7 +245,7 @@ impl<'a> Entry<'a> {
     }
 
     pub(super) fn number(self) -> Result<Option<u64>, DecodeError> {
-        self.map("a whole number", |value| value.text.parse().ok())
+        self.map("a non-negative integer", |value| value.text.parse().ok())
     }
 
     pub(super) fn bool(self) -> Result<Option<bool>, DecodeError> {
@@ -383,13 +383,13 @@ pub enum DecodeErrorKind {
     #[error("{0}")]
     Json(JsonErrorKind),
     /// The JSON matches no profile.
-    #[error("of no known profile")]
+    #[error("unsupported envelope format")]
     UnknownProfile,
     /// A required field is missing.
     #[error("missing")]
     Missing,
     /// A field has the wrong type.
-    #[error("not {expected}")]
+    #[error("expected {expected}")]
     Type {
         /// The expected type, such as `"a string"`.
         expected: &'static str,
@@ -398,7 +398,7 @@ pub enum DecodeErrorKind {
     #[error("empty")]
     Empty,
     /// `msgType` is not one of `Cmd`, `Evt`, `Result`, `Sub`, `Unsub` and `Nack`.
-    #[error("not a message type")]
+    #[error("unknown message type (expected Cmd, Evt, Result, Sub, Unsub or Nack)")]
     MsgType,
     /// An invalid realm. The offset is relative to the realm.
     #[error("realm: {0}")]
@@ -407,7 +407,7 @@ pub enum DecodeErrorKind {
     #[error("{0}")]
     Path(PathError),
     /// The value is not a valid subject.
-    #[error("not a subject")]
+    #[error("invalid subject")]
     Subject,
 }
 

@@ -66,7 +66,7 @@ pub struct ReplyId(pub [u8; 16]);
 #[non_exhaustive]
 pub enum TopicError {
     /// The prefix is unknown.
-    #[error("topic: not one of the federation's")]
+    #[error("topic: not a federation mailbox, path or router inbox")]
     Unknown,
     /// An invalid realm. The offset is relative to the realm.
     #[error("topic: {0}")]

@@ -19,7 +19,7 @@
 //! assert_eq!(segmented.to_string(), "matrix://acme.com/project/daemon.project.accepts.scan");
 //!
 //! let error = MxUri::parse("matrix://acme.com:80/a.accepts.b").unwrap_err();
-//! assert_eq!(error.to_string(), "MXURI: port at offset 17");
+//! assert_eq!(error.to_string(), "MXURI: unexpected port at offset 17");
 //! # Ok::<(), mesh_core::mx::UriError>(())
 //! ```
 
@@ -239,34 +239,34 @@ pub struct UriError {
 #[non_exhaustive]
 pub enum UriErrorKind {
     /// The scheme is not `matrix://`.
-    #[error("no `matrix://`")]
+    #[error("expected `matrix://`")]
     Scheme,
     /// The authority contains `@`.
-    #[error("user information")]
+    #[error("unexpected user information")]
     UserInfo,
     /// The authority contains `:`.
-    #[error("port")]
+    #[error("unexpected port")]
     Port,
     /// The URI has a query.
-    #[error("query")]
+    #[error("unexpected query")]
     Query,
     /// The URI has a fragment.
-    #[error("fragment")]
+    #[error("unexpected fragment")]
     Fragment,
     /// A segment, label, plane or message is empty or missing.
-    #[error("nothing")]
+    #[error("empty or missing segment")]
     Empty,
     /// A `%` is not followed by two hexadecimal digits.
-    #[error("bad escape")]
+    #[error("invalid percent-encoding")]
     BadEscape,
     /// The decoded bytes are not UTF-8.
-    #[error("escapes that are not UTF-8")]
+    #[error("invalid UTF-8 after percent-decoding")]
     NotUtf8,
     /// A forbidden character, escaped or not.
     #[error("character {0:?} not allowed")]
     Character(char),
     /// The plane is neither `accepts` nor `emits`.
-    #[error("no `accepts` or `emits`")]
+    #[error("expected `accepts` or `emits`")]
     Plane,
     /// The realm or the path is too long.
     #[error("too long ({found} bytes, at most {max})")]

@@ -14,13 +14,13 @@
 //! # Ok::<(), mesh_core::subject::SubjectError>(())
 //! ```
 
+mod annotated;
 mod principals;
-mod rights;
 mod rules;
 
 #[cfg(test)]
 mod tests;
 
+pub use annotated::{AnnotatedPermissions, AnnotatedRule, Direction, Effect, Origin};
 pub use principals::{ModuleGrants, PersonGrants, RealmGrants};
-pub use rights::{Direction, Effect, Origin, Right, Rights};
 pub use rules::{AccessDecision, Permissions, ReplyMode, ResponseBudget, Rule, Rules};

@@ -1,6 +1,6 @@
 //! The permissions of each kind of principal, including gateways and realm components.
 
-use super::{Permissions, ReplyMode, Rights, Rule, Rules};
+use super::{AnnotatedPermissions, Permissions, ReplyMode, Rule, Rules};
 use crate::identity::Principal;
 use crate::mx::{MailboxKind, MxPath, Shard, Topic, TopicError};
 use crate::name::{
@@ -36,7 +36,7 @@ pub enum PersonGrants {
 }
 
 impl Permissions {
-    /// Returns the permissions of [`Rights::for_module`] with scoped replies.
+    /// Returns the permissions of [`AnnotatedPermissions::for_module`] with scoped replies.
     ///
     /// # Errors
     /// Returns `TooLong` if the names together exceed the subject length.
@@ -45,56 +45,56 @@ impl Permissions {
         module: &ModuleName,
         grants: &ModuleGrants,
     ) -> Result<Self, SubjectError> {
-        let rights = Rights::for_module(node, module, grants, ReplyMode::Scoped)?;
-        Ok(rights.permissions())
+        let annotated = AnnotatedPermissions::for_module(node, module, grants, ReplyMode::Scoped)?;
+        Ok(annotated.permissions())
     }
 
-    /// Returns the permissions of [`Rights::of_host`].
+    /// Returns the permissions of [`AnnotatedPermissions::for_host`].
     ///
     /// # Errors
     /// Returns `TooLong` if the names together exceed the subject length.
     pub fn for_host(node: &NodeName) -> Result<Self, SubjectError> {
-        Ok(Rights::for_host(node)?.permissions())
+        Ok(AnnotatedPermissions::for_host(node)?.permissions())
     }
 
-    /// Returns the permissions of [`Rights::for_builder`].
+    /// Returns the permissions of [`AnnotatedPermissions::for_builder`].
     ///
     /// # Errors
     /// Returns `TooLong` if the names together exceed the subject length.
     pub fn for_builder(node: &NodeName) -> Result<Self, SubjectError> {
-        Ok(Rights::for_builder(node)?.permissions())
+        Ok(AnnotatedPermissions::for_builder(node)?.permissions())
     }
 
-    /// Returns the permissions of [`Rights::for_person`].
+    /// Returns the permissions of [`AnnotatedPermissions::for_person`].
     ///
     /// # Errors
     /// Returns `TooLong` if the names together exceed the subject length.
     pub fn for_person(name: &PersonName, grants: &PersonGrants) -> Result<Self, SubjectError> {
-        Ok(Rights::for_person(name, grants)?.permissions())
+        Ok(AnnotatedPermissions::for_person(name, grants)?.permissions())
     }
 
-    /// Returns the permissions of [`Rights::for_enrolment`].
+    /// Returns the permissions of [`AnnotatedPermissions::for_enrolment`].
     #[must_use]
     pub fn for_enrolment(token: &TokenId) -> Self {
-        Rights::for_enrolment(token).permissions()
+        AnnotatedPermissions::for_enrolment(token).permissions()
     }
 
-    /// Returns the permissions of [`Rights::of_controller`].
+    /// Returns the permissions of [`AnnotatedPermissions::for_controller`].
     #[must_use]
     pub fn for_controller() -> Self {
-        Rights::for_controller().permissions()
+        AnnotatedPermissions::for_controller().permissions()
     }
 
-    /// Returns the permissions of [`Rights::for_controller_bus`].
+    /// Returns the permissions of [`AnnotatedPermissions::for_controller_bus`].
     #[must_use]
     pub fn for_controller_bus() -> Self {
-        Rights::for_controller_bus().permissions()
+        AnnotatedPermissions::for_controller_bus().permissions()
     }
 
-    /// Returns the permissions of [`Rights::for_controller_edge`].
+    /// Returns the permissions of [`AnnotatedPermissions::for_controller_edge`].
     #[must_use]
     pub fn for_controller_edge() -> Self {
-        Rights::for_controller_edge().permissions()
+        AnnotatedPermissions::for_controller_edge().permissions()
     }
 
     /// Lets a gateway subscribe to its realm's backbone mailboxes and publish to those of its
@@ -240,8 +240,7 @@ impl Permissions {
 
     /// Returns a gateway's permissions on the internal bus: the `open` paths, the gateway's own
     /// commands, replies between replicas, and watches. Only `calls`, `emits` and `subscribes` of
-    /// `open`
-    /// matter.
+    /// `open` are used.
     ///
     /// # Errors
     /// Returns the errors of [`for_realm`](Self::for_realm).

@@ -37,11 +37,11 @@ impl Permissions {
     /// Builds permissions from rules and an `allow_responses` budget.
     #[must_use]
     pub fn from_rules(
-        rights: impl IntoIterator<Item = (Direction, Effect, Rule)>,
+        rules: impl IntoIterator<Item = (Direction, Effect, Rule)>,
         responses: Option<ResponseBudget>,
     ) -> Self {
         let mut permissions = Self { responses, ..Self::default() };
-        for (direction, effect, rule) in rights {
+        for (direction, effect, rule) in rules {
             permissions.add_rule(direction, effect, rule);
         }
         permissions

@@ -116,21 +116,21 @@ fn controller_users_share_only_their_inbox() {
 
 #[test]
 fn enrolment_users_can_only_enrol() {
-    let rules = Permissions::for_enrolment(&TokenId::new("t1").unwrap());
-    assert!(rules.publish.permits(&subject("mesh.control.enrol")));
-    assert!(!rules.publish.permits(&subject("mesh.control.built")));
-    assert!(rules.subscribe.permits_filter(&filter("_INBOX.enrol.t1.>"), None));
-    assert!(!rules.subscribe.permits_filter(&filter("_INBOX.enrol.t2.>"), None));
-    assert!(!rules.subscribe.permits_filter(&filter("mesh.deliver.NODES.n1"), None));
+    let permissions = Permissions::for_enrolment(&TokenId::new("t1").unwrap());
+    assert!(permissions.publish.permits(&subject("mesh.control.enrol")));
+    assert!(!permissions.publish.permits(&subject("mesh.control.built")));
+    assert!(permissions.subscribe.permits_filter(&filter("_INBOX.enrol.t1.>"), None));
+    assert!(!permissions.subscribe.permits_filter(&filter("_INBOX.enrol.t2.>"), None));
+    assert!(!permissions.subscribe.permits_filter(&filter("mesh.deliver.NODES.n1"), None));
 }
 
 #[test]
 fn host_is_limited_to_its_own_node() {
-    let rules = Permissions::for_host(&NodeName::new("n1").unwrap()).unwrap();
-    assert!(rules.publish.permits(&subject("mesh.ask.n1.status")));
-    assert!(!rules.publish.permits(&subject("mesh.ask.n2.status")));
-    assert!(rules.subscribe.permits_filter(&filter("mesh.deliver.NODES.n1"), None));
-    assert!(!rules.subscribe.permits_filter(&filter("mesh.deliver.NODES.n2"), None));
+    let permissions = Permissions::for_host(&NodeName::new("n1").unwrap()).unwrap();
+    assert!(permissions.publish.permits(&subject("mesh.ask.n1.status")));
+    assert!(!permissions.publish.permits(&subject("mesh.ask.n2.status")));
+    assert!(permissions.subscribe.permits_filter(&filter("mesh.deliver.NODES.n1"), None));
+    assert!(!permissions.subscribe.permits_filter(&filter("mesh.deliver.NODES.n2"), None));
 }
 
 #[test]
@@ -215,23 +215,23 @@ fn gateway_reads_its_mailboxes_and_writes_to_peers() {
     use crate::name::{InstanceName, RealmName};
 
     let realm = |name: &str| RealmName::new(name).unwrap();
-    let new = MailboxKind::Mx(Shard::default());
-    let rules = Permissions::for_gateway(
+    let mx_mailbox = MailboxKind::Mx(Shard::default());
+    let permissions = Permissions::for_gateway(
         &InstanceName::new("edge").unwrap(),
         &realm("home.org"),
-        &[MailboxKind::Legacy, new],
-        &[(realm("peer.org"), new)],
+        &[MailboxKind::Legacy, mx_mailbox],
+        &[(realm("peer.org"), mx_mailbox)],
     );
     for mailbox in ["public.ingress.home%2Eorg", "mx/in/1/home.org/00"] {
-        assert!(rules.subscribe.permits_filter(&filter(mailbox), None), "{mailbox}");
-        assert!(!rules.publish.permits(&subject(mailbox)), "{mailbox}");
+        assert!(permissions.subscribe.permits_filter(&filter(mailbox), None), "{mailbox}");
+        assert!(!permissions.publish.permits(&subject(mailbox)), "{mailbox}");
     }
-    assert!(rules.publish.permits(&subject("mx/in/1/peer.org/00")));
+    assert!(permissions.publish.permits(&subject("mx/in/1/peer.org/00")));
     for other in ["public.ingress.peer%2Eorg", "mx/in/1/third.org/00", "mesh.tools.mail.send"] {
-        assert!(!rules.publish.permits(&subject(other)), "{other}");
+        assert!(!permissions.publish.permits(&subject(other)), "{other}");
     }
     for other in ["mx/in/1/peer.org/00", ">", "public.ingress.*"] {
-        assert!(!rules.subscribe.permits_filter(&filter(other), None), "{other}");
+        assert!(!permissions.subscribe.permits_filter(&filter(other), None), "{other}");
     }
 }
 
@@ -287,20 +287,20 @@ fn router_reads_its_inbox_and_writes_to_neighbours_and_its_mailbox() {
     use crate::name::{InstanceName, RealmName};
 
     let realm = |name: &str| RealmName::new(name).unwrap();
-    let rules = Permissions::for_router(
+    let permissions = Permissions::for_router(
         &InstanceName::new("router").unwrap(),
         &realm("a.b"),
         &[realm("a"), realm("a.b.c")],
     );
     for allowed in ["mx/route/1/a/00", "mx/route/1/a.b.c/00", "mx/in/1/a.b/00"] {
-        assert!(rules.publish.permits(&subject(allowed)), "{allowed}");
-        assert!(!rules.subscribe.permits_filter(&filter(allowed), None), "{allowed}");
+        assert!(permissions.publish.permits(&subject(allowed)), "{allowed}");
+        assert!(!permissions.subscribe.permits_filter(&filter(allowed), None), "{allowed}");
     }
     for other in ["mx/route/1/a.b/00", "mx/route/1/z/00", "mx/in/1/a/00", "public.ingress.a%2Eb"] {
-        assert!(!rules.publish.permits(&subject(other)), "{other}");
+        assert!(!permissions.publish.permits(&subject(other)), "{other}");
     }
     let serve = QueueGroup::serve();
-    assert!(rules.subscribe.permits_filter(&filter("mx/route/1/a.b/00"), Some(&serve)));
+    assert!(permissions.subscribe.permits_filter(&filter("mx/route/1/a.b/00"), Some(&serve)));
 }
 
 #[test]
@@ -321,7 +321,7 @@ fn system_subjects_are_always_denied() {
 }
 
 #[test]
-fn module_rights_record_their_origin() {
+fn module_rules_record_their_origin() {
     let tool = |name: &str| ToolName::new(name).unwrap();
     let grants = ModuleGrants {
         emits: vec!["a".parse().unwrap(), "b".parse().unwrap()],
@@ -332,10 +332,11 @@ fn module_rights_record_their_origin() {
         provides: true,
     };
     let (node, module) = ("n1".parse().unwrap(), "mail".parse().unwrap());
-    let rights = Rights::for_module(&node, &module, &grants, ReplyMode::Scoped).unwrap();
+    let annotated =
+        AnnotatedPermissions::for_module(&node, &module, &grants, ReplyMode::Scoped).unwrap();
     let field = |filter: &str| {
-        let right = rights.iter().find(|right| right.rule.filter.as_str() == filter).unwrap();
-        right.origin.field()
+        let entry = annotated.iter().find(|entry| entry.rule.filter.as_str() == filter).unwrap();
+        entry.origin.field()
     };
     for (filter, expected) in [
         ("mesh.events.mail.b", Some("emits[1]")),
@@ -349,9 +350,13 @@ fn module_rights_record_their_origin() {
         assert_eq!(field(filter).as_deref(), expected, "{filter}");
     }
     assert!(
-        !rights.iter().any(|right| right.rule.filter.as_str().ends_with("vault.provision_grant"))
+        !annotated.iter().any(|entry| entry
+            .rule
+            .filter
+            .as_str()
+            .ends_with("vault.provision_grant"))
     );
-    assert_eq!(rights.permissions(), Permissions::for_module(&node, &module, &grants).unwrap());
+    assert_eq!(annotated.permissions(), Permissions::for_module(&node, &module, &grants).unwrap());
 }
 
 #[test]
@@ -360,7 +365,7 @@ fn response_budget_replaces_responder_inboxes() {
     let reply_mode = ReplyMode::AllowResponses(responses);
     let (node, module) = ("n1".parse().unwrap(), "mail".parse().unwrap());
     let permissions_for = |grants: &ModuleGrants| {
-        Rights::for_module(&node, &module, grants, reply_mode).unwrap().permissions()
+        AnnotatedPermissions::for_module(&node, &module, grants, reply_mode).unwrap().permissions()
     };
     let serves = ModuleGrants { provides: true, ..ModuleGrants::default() };
     assert_eq!(permissions_for(&serves).responses, Some(responses));
@@ -371,10 +376,10 @@ fn response_budget_replaces_responder_inboxes() {
 }
 
 #[test]
-fn rights_convert_to_equal_permissions() {
+fn annotation_preserves_permissions() {
     let name = PersonName::new("alice").unwrap();
     let person = Permissions::for_person(&name, &PersonGrants::Administrator).unwrap();
-    let rights = Rights::from_permissions(&person, "test rule");
-    assert!(rights.iter().all(|right| right.origin == Origin::Rule("test rule")));
-    assert_eq!(rights.permissions(), person);
+    let annotated = AnnotatedPermissions::from_permissions(&person, "test rule");
+    assert!(annotated.iter().all(|entry| entry.origin == Origin::Rule("test rule")));
+    assert_eq!(annotated.permissions(), person);
 }

@@ -167,8 +167,8 @@ impl TransportError {
 
     /// Sets a human-readable description, which must not contain secrets.
     #[must_use]
-    pub fn with_detail(mut self, with_detail: impl Into<Cow<'static, str>>) -> Self {
-        self.0.detail = with_detail.into();
+    pub fn with_detail(mut self, detail: impl Into<Cow<'static, str>>) -> Self {
+        self.0.detail = detail.into();
         self
     }
 

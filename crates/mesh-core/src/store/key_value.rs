@@ -46,7 +46,8 @@ pub trait KeyValue: Send + Sync + fmt::Debug {
     /// - `write_without_precondition_replaces_entry`.
     /// - `write_increases_revision`: revisions increase across the bucket, even after removal or
     ///   expiry.
-    /// - `write_has_one_winner_under_contention`: of concurrent writes with the same expectation, one
+    /// - `write_has_one_winner_under_contention`: of concurrent writes with the same precondition,
+    ///   one
     ///   succeeds.
     /// - `write_treats_expired_entry_as_absent`: an expired entry is absent.
     /// - `write_resets_lifetime`: the new lifetime applies, whether shorter or longer.
@@ -208,13 +209,13 @@ pub struct StoreKey(Arc<str>);
 #[non_exhaustive]
 pub enum StoreKeyError {
     /// The key or one of its dot-separated parts is empty.
-    #[error("store key: empty at byte {offset}")]
+    #[error("store key: empty token at offset {offset}")]
     Empty {
         /// The byte offset of the error.
         offset: usize,
     },
     /// A character is not allowed at this position.
-    #[error("store key: {found:?} at byte {offset} is not allowed")]
+    #[error("store key: character {found:?} at offset {offset} is not allowed")]
     Character {
         /// The character.
         found: char,
@@ -272,10 +273,10 @@ pub struct BucketName(Arc<str>);
 #[non_exhaustive]
 pub enum BucketNameError {
     /// The name is empty.
-    #[error("bucket: empty")]
+    #[error("bucket name: must not be empty")]
     Empty,
     /// A character is not allowed at this position.
-    #[error("bucket: {found:?} at byte {offset} is not allowed")]
+    #[error("bucket name: character {found:?} at offset {offset} is not allowed")]
     Character {
         /// The character.
         found: char,
@@ -283,7 +284,7 @@ pub enum BucketNameError {
         offset: usize,
     },
     /// The text is too long.
-    #[error("bucket: {found} bytes long, at most 63 are allowed")]
+    #[error("bucket name: {found} bytes long, at most 63 are allowed")]
     TooLong {
         /// The actual length in bytes.
         found: usize,

@@ -60,8 +60,7 @@ pub enum DedupStatus {
 pub trait DedupStore: Send + Sync + fmt::Debug {
     /// Returns the state of `key` and, unless it was processed, records that its handler starts.
     /// After a crash, the next call returns [`Interrupted`](DedupStatus::Interrupted). Volatile
-    /// stores
-    /// may skip that record.
+    /// stores may skip that record.
     ///
     /// # Errors
     /// Returns [`StoreError`] if the state is unknown. The handler must not run.

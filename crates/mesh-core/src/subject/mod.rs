@@ -316,7 +316,7 @@ pub enum SubjectErrorKind {
         offset: usize,
     },
     /// A subject contains a wildcard.
-    #[error("wildcard at offset {offset}")]
+    #[error("unexpected wildcard at offset {offset}")]
     Wildcard {
         /// Byte offset of the wildcard.
         offset: usize,

@@ -93,7 +93,7 @@ impl MeshSubjectError {
     pub fn offset(&self) -> Option<usize> {
         match self {
             Self::Unknown { .. } => None,
-            Self::Name { name_offset: at, error, .. } => Some(at + error.kind.offset()),
+            Self::Name { name_offset, error, .. } => Some(name_offset + error.kind.offset()),
         }
     }
 }

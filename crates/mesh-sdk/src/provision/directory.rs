@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use mesh_core::name::ProvisionName;
 use mesh_core::provision::{Handover, MAX_HANDOVER_BYTES};
 
-/// Where a provision's document is.
+/// Returns the path of a provision's credential file.
 pub(super) fn credential_path(dir: &Path, provision: &ProvisionName) -> PathBuf {
     dir.join(format!("{provision}.json"))
 }

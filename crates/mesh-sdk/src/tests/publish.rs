@@ -40,7 +40,7 @@ async fn event_published_by_a_handler_names_its_cause() {
 async fn invalid_publish_fails_and_stores_nothing() {
     let fixture = Fixture::new().await;
     let mail = &fixture.mail;
-    assert_error(mail.publish("stolen", &()).await, "denied");
+    assert_error(mail.publish("undeclared", &()).await, "denied");
     assert!(matches!(mail.publish("a b", &()).await, Err(PublishError::Name(_))));
     assert!(matches!(mail.publish("sent", &f64::NAN).await, Err(PublishError::Data(_))));
     assert_error(mail.publish("sent", &"x".repeat(2 << 20)).await, "too large");

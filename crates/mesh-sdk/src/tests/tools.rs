@@ -17,10 +17,10 @@ async fn serve(fixture: &Fixture) -> Recorder {
         assert_ne!(call.input.as_str(), r#""panic early""#);
         async move {
             match call.decode::<String>()?.as_str() {
-                "fail" => Err(ToolFailure::new("NO_SUCH_BOX", "there is no box 7")),
-                "fail at length" => Err(ToolFailure::new("LONG", "x".repeat(2 << 20))),
+                "fail" => Err(ToolFailure::new("NO_SUCH_MAILBOX", "mailbox 7 does not exist")),
+                "oversized failure" => Err(ToolFailure::new("LONG", "x".repeat(2 << 20))),
                 "time out" => Err(ToolFailure::new(codes::TIMED_OUT, "too late")),
-                "reply at length" => Ok("x".repeat(2 << 20)),
+                "oversized reply" => Ok("x".repeat(2 << 20)),
                 "panic" => panic!("injected panic"),
                 "hang" => pending().await,
                 other => Ok(other.to_owned()),
@@ -48,7 +48,7 @@ async fn tool_replies_and_knows_its_caller() {
     assert_eq!(send(&audit, "echo").await.unwrap(), json!("echo"));
     assert_eq!(callers.read(), ["module audit on n1"]);
     for _ in 0..2 {
-        assert_error(fixture.mail.handle("steal", ok).await, "denied");
+        assert_error(fixture.mail.handle("undeclared", ok).await, "denied");
     }
 }
 
@@ -57,14 +57,17 @@ async fn handler_failures_are_sent_to_the_caller() {
     let (fixture, audit) = Fixture::with_audit().await;
     serve(&fixture).await;
     for (input, code) in [
-        ("fail", "NO_SUCH_BOX"),
+        ("fail", "NO_SUCH_MAILBOX"),
         ("panic", codes::PANICKED),
         ("panic early", codes::PANICKED),
-        ("reply at length", codes::FAILED),
-        ("fail at length", "LONG"),
+        ("oversized reply", codes::FAILED),
+        ("oversized failure", "LONG"),
     ] {
         let reply = send(&audit, input).await;
-        assert!(matches!(&reply, Err(RequestError::Tool(it)) if it.code == code), "{reply:?}");
+        assert!(
+            matches!(&reply, Err(RequestError::Tool(error)) if error.code == code),
+            "{reply:?}"
+        );
     }
     let reply = fixture.raw_request(Message::new(tool("mail", "send"), "{")).await.unwrap();
     assert_eq!(failure(&reply).code, codes::BAD_REQUEST);

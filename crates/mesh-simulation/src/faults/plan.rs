@@ -484,8 +484,8 @@ struct RawPlan {
 impl TryFrom<RawPlan> for Plan {
     type Error = PlanError;
 
-    fn try_from(text: RawPlan) -> Result<Self, PlanError> {
-        Seed::plan(text.seed, text.rule)
+    fn try_from(raw: RawPlan) -> Result<Self, PlanError> {
+        Seed::plan(raw.seed, raw.rule)
     }
 }
 
@@ -567,21 +567,21 @@ impl RawRule {
 impl TryFrom<RawRule> for Rule {
     type Error = String;
 
-    fn try_from(mut text: RawRule) -> Result<Self, String> {
-        let rate = text.rate.unwrap_or(1.0);
+    fn try_from(mut raw: RawRule) -> Result<Self, String> {
+        let rate = raw.rate.unwrap_or(1.0);
         if !(0.0..=1.0).contains(&rate) {
             return Err(format!("`rate` is {rate}, expected 0 to 1"));
         }
         Ok(Self {
-            fault: text.take_fault()?,
-            id: text.id.unwrap_or(0),
-            on: text.on,
-            subject: text.subject,
-            principal: text.principal,
-            from: text.from.map_or(Duration::ZERO, |text| text.0),
-            to: text.to.map(|text| text.0),
-            skip: text.skip.unwrap_or(0),
-            times: text.times,
+            fault: raw.take_fault()?,
+            id: raw.id.unwrap_or(0),
+            on: raw.on,
+            subject: raw.subject,
+            principal: raw.principal,
+            from: raw.from.map_or(Duration::ZERO, |raw| raw.0),
+            to: raw.to.map(|raw| raw.0),
+            skip: raw.skip.unwrap_or(0),
+            times: raw.times,
             rate: Rate::millionths((rate * 1e6).round() as u32),
         })
     }
@@ -591,7 +591,7 @@ impl From<Rule> for RawRule {
     fn from(rule: Rule) -> Self {
         let nonzero =
             |duration: Duration| (!duration.is_zero()).then_some(DurationString(duration));
-        let mut text = Self {
+        let mut raw = Self {
             id: Some(rule.id),
             fault: rule.fault.to_string(),
             on: rule.on,
@@ -606,20 +606,20 @@ impl From<Rule> for RawRule {
         };
         match rule.fault {
             Fault::Drop | Fault::Unconfirmed | Fault::Crash => {}
-            Fault::Duplicate { copies } => text.copies = Some(copies),
+            Fault::Duplicate { copies } => raw.copies = Some(copies),
             Fault::Delay { by, jitter } => {
-                text.by = Some(DurationString(by));
-                text.jitter = nonzero(jitter);
+                raw.by = Some(DurationString(by));
+                raw.jitter = nonzero(jitter);
             }
             Fault::Reorder { behind, within } => {
-                text.behind = Some(behind);
-                text.within = Some(DurationString(within));
+                raw.behind = Some(behind);
+                raw.within = Some(DurationString(within));
             }
-            Fault::Slow { by } => text.by = Some(DurationString(by)),
-            Fault::Partition { duration } => text.duration = duration.map(DurationString),
-            Fault::Restart { duration } => text.duration = Some(DurationString(duration)),
+            Fault::Slow { by } => raw.by = Some(DurationString(by)),
+            Fault::Partition { duration } => raw.duration = duration.map(DurationString),
+            Fault::Restart { duration } => raw.duration = Some(DurationString(duration)),
         }
-        text
+        raw
     }
 }
 

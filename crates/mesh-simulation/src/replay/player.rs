@@ -63,7 +63,7 @@ pub enum ReplayError {
     Line(#[from] LineError),
     /// The progress callback returned `false`.
     #[error("the replay was cancelled")]
-    Stopped,
+    Cancelled,
 }
 
 /// The way in which a run failed.
@@ -160,7 +160,7 @@ impl<'a> Replay<'a> {
                 batched = 0;
                 simulation.advance(until);
                 if !on_progress(tracker.events) {
-                    return Err(ReplayError::Stopped);
+                    return Err(ReplayError::Cancelled);
                 }
             }
         }

@@ -324,7 +324,7 @@ impl fmt::Display for RecordedEvent {
                 (module.as_str(), event.as_str(), node.as_deref(), id.as_deref(), body)
             }
         };
-        // Whole milliseconds are whole numbers.
+        // The fraction is omitted for whole milliseconds.
         let micros = self.at.as_micros();
         write!(f, "{{\"at_ms\":{}", micros / 1000)?;
         if !micros.is_multiple_of(1000) {

@@ -75,10 +75,10 @@ impl Scenario {
     /// # Errors
     /// Fails on invalid syntax, an invalid rule or profile, or a duplicate module.
     pub fn from_toml(text: &str) -> Result<Self, PlanError> {
-        let text: RawScenario = mesh_core::manifest::from_toml(text).map_err(PlanError::new)?;
-        let plan = Seed::plan(text.seed, text.rules)?;
+        let raw: RawScenario = mesh_core::manifest::from_toml(raw).map_err(PlanError::new)?;
+        let plan = Seed::plan(raw.seed, raw.rules)?;
         let mut modules = Vec::new();
-        for module in text.modules {
+        for module in raw.modules {
             if modules.iter().any(|(name, _)| *name == module.name) {
                 let name = module.name;
                 return Err(PlanError::new(format!("duplicate module {name}")));
@@ -160,8 +160,8 @@ impl std::fmt::Display for Scenario {
             crash_before_ack_rate: nonzero(profile.crash_before_ack_rate),
         });
         let seed = Some(Seed::new(self.plan.seed()));
-        let text =
+        let raw =
             RawScenario { seed, rules: self.plan.rules().to_vec(), modules: modules.collect() };
-        f.write_str(toml::to_string(&text).map_err(|_| std::fmt::Error)?.trim_end())
+        f.write_str(toml::to_string(&raw).map_err(|_| std::fmt::Error)?.trim_end())
     }
 }

@@ -65,7 +65,7 @@ struct Shrinker<'a, 'w> {
     mesh: &'a Composition,
     seed: u64,
     failure: FailureKind,
-    /// How many runs there may be still.
+    /// The number of runs until the limit is reached.
     runs_left: u32,
     on_progress: &'w mut dyn FnMut(usize, usize) -> bool,
 }

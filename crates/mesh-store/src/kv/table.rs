@@ -11,7 +11,8 @@ use tokio::sync::broadcast;
 
 use super::BucketOptions;
 
-/// The tables added in schema version 2. `state_last` stores the last sequence number separately,
+/// The tables added in schema version 2. `state` holds the entries, and `ends` is an entry's expiry
+/// time. The single row of `state_last` holds the last sequence number and the time of that change,
 /// so that revisions are not reused after all entries have been deleted.
 pub(crate) const SCHEMA: &str = "CREATE TABLE state (
     bucket TEXT NOT NULL,
@@ -169,7 +170,7 @@ impl KvTable {
         now: i64,
     ) -> Result<Option<WriteOutcome>> {
         let (key, value, expires_at) = new;
-        let found = self.find_live(db, bucket, key, now)?;
+        let found = self.find_unexpired(db, bucket, key, now)?;
         let matches = match expected {
             Precondition::Any => true,
             Precondition::Absent => found.is_none(),
@@ -209,7 +210,7 @@ impl KvTable {
         expected: Option<Revision>,
         now: i64,
     ) -> Result<RemoveOutcome> {
-        let Some((found, length)) = self.find_live(db, bucket, key, now)? else {
+        let Some((found, length)) = self.find_unexpired(db, bucket, key, now)? else {
             return Ok(RemoveOutcome::Done);
         };
         if expected.is_some_and(|expected| expected != found) {
@@ -268,7 +269,7 @@ impl KvTable {
     }
 
     /// Returns the revision and value length of an entry. An expired entry is deleted instead.
-    fn find_live(
+    fn find_unexpired(
         &mut self,
         db: &Connection,
         bucket: &BucketName,

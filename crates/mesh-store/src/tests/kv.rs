@@ -8,7 +8,7 @@ use mesh_core::store::{
     BucketName, KeyValue, Precondition, RemoveOutcome, Revision, StoreErrorKind, StoreKey,
     WriteOutcome,
 };
-use mesh_testkit::state::{self, StoreHarness, StoreHook, TestStore};
+use mesh_testkit::kv::{self, StoreHarness, StoreHook, TestStore};
 use mesh_testkit::suite::StartError;
 use mesh_transport_util::SystemClock;
 
@@ -68,7 +68,7 @@ impl TestStore for StoreBackend {
 
 #[tokio::test]
 async fn bucket_passes_conformance_suite() {
-    let report = state::run(&SqliteHarness).await;
+    let report = kv::run(&SqliteHarness).await;
     report.assert_passed();
     assert_eq!(report.summary(), "25 passed, 0 unsupported, 0 skipped, 0 failed");
 }

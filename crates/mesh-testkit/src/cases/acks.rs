@@ -53,7 +53,7 @@ async fn consume_terminate_is_final(context: &Context<'_>) -> CaseResult {
     fixture.append_all(&["1"]).await?;
     let (mail, mut deliveries) = fixture.reader("mail").await?;
     let delivery = fixture.expect(&mut deliveries, "1").await?;
-    let terminating = delivery.terminate(Reason::new("no use"));
+    let terminating = delivery.terminate(Reason::new("rejected"));
     fixture.with_timeout("terminate", terminating).await??;
     expect_no_redelivery(&fixture, &mail, deliveries).await
 }

@@ -75,7 +75,7 @@ async fn assert_is_idempotent(context: &Context<'_>) -> CaseResult {
 fn ensure_both_drifted(drift: &[Drift], reconciled: bool) -> CaseResult {
     let mut objects: Vec<_> = drift.iter().map(|drift| drift.object.as_str()).collect();
     objects.sort_unstable();
-    ensure_eq!(objects, ["CONTROL", "drifted resources"], "what drifted");
+    ensure_eq!(objects, ["CONTROL", "EVENTS/n1_mail"], "drifted resources");
     for drift in drift {
         let is_complete = !drift.field.is_empty() && drift.expected != drift.found;
         ensure!(is_complete, "the drift entry describes no difference: {drift:?}");

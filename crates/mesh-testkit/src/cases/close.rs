@@ -179,7 +179,11 @@ async fn close_called_concurrently_counts_once(context: &Context<'_>) -> CaseRes
     fixture.publish_numbers(&shop, "test.a", SENT).await?;
     let report = close_concurrently(&fixture, &shop).await?;
     ensure_eq!(report.lost, 0, "total messages lost");
-    ensure!(report.flushed <= SENT, "{} of {SENT} finished", report.flushed);
+    ensure!(
+        report.flushed <= SENT,
+        "reported {} flushed messages, but {SENT} were sent",
+        report.flushed
+    );
     ensure_eq!(report.released, 0, "total deliveries released");
     fixture.receive_numbers(&mut subscription, SENT).await?;
     if context.has_capability(Capability::DurableConsumers) {

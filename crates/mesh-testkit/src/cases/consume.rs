@@ -179,8 +179,8 @@ async fn consume_ends_when_consumer_is_retired(context: &Context<'_>) -> CaseRes
     let fixture = context.start_durable().await?;
     let (_mail, mut deliveries) = fixture.reader("mail").await?;
     let administration = fixture.administration().await?;
-    let of_mail = event_consumer("mail");
-    let retiring = administration.retire(&of_mail);
+    let consumer_ref = event_consumer("mail");
+    let retiring = administration.retire(&consumer_ref);
     ensure!(fixture.with_timeout("retire", retiring).await??, "the consumer did not exist");
     match fixture.receive_error(&mut deliveries).await? {
         ReceiveError::Ended(error) if error.kind() == ErrorKind::NotFound => {}

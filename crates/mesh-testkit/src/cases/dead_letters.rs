@@ -216,7 +216,7 @@ async fn consume_dead_letters_include_handler_error(context: &Context<'_>) -> Ca
     }
     for (reason, kind) in [
         (Reason::new("no such account"), "terminated"),
-        (Reason::undecodable("no JSON"), "invalid JSON"),
+        (Reason::undecodable("no JSON"), "undecodable"),
     ] {
         let fixture = context.start_durable().await?;
         let (_controller, mut dead_letters) =

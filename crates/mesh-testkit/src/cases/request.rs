@@ -174,13 +174,13 @@ async fn request_without_reply_times_out(context: &Context<'_>) -> CaseResult {
     let fixture = &setup.fixture;
     let requesting = fixture.request(&setup.crm, send_request("1"), fixture.time_unit);
     let receiving = fixture.receive(&mut setup.calls);
-    let (response, unacked) =
+    let (response, call) =
         tokio::join!(fixture.await_advancing_time("a reply", requesting), receiving);
     let result = response??;
     let elapsed = clock.monotonic().saturating_sub(started_at);
     ensure_error(result, ErrorKind::TimedOut, "a request without a reply")?;
     ensure!(elapsed >= fixture.time_unit, "the request timed out early, after {elapsed:?}");
-    drop(unacked);
+    drop(call);
     Ok(())
 }
 
@@ -225,11 +225,11 @@ async fn request_correlates_concurrent_replies(context: &Context<'_>) -> CaseRes
     });
     let calls = &mut setup.calls;
     let replying = async {
-        let mut unacked = Vec::new();
+        let mut pending = Vec::new();
         for _ in 0..20 {
-            unacked.push(fixture.receive(calls).await?);
+            pending.push(fixture.receive(calls).await?);
         }
-        while let Some(call) = unacked.pop() {
+        while let Some(call) = pending.pop() {
             echo(call).await?;
         }
         Ok::<_, Failure>(())
@@ -244,10 +244,10 @@ async fn request_discards_late_reply(context: &Context<'_>) -> CaseResult {
     let fixture = &setup.fixture;
     let requesting = fixture.request(&setup.crm, send_request("early"), fixture.time_unit);
     let receiving = fixture.receive(&mut setup.calls);
-    let (response, unacked) =
+    let (response, call) =
         tokio::join!(fixture.await_advancing_time("a reply", requesting), receiving);
     ensure_error(response??, ErrorKind::TimedOut, "a request without a reply")?;
-    let late = unacked?;
+    let late = call?;
     let reply = setup
         .round_trip(send_request("next"), |next| async move {
             // The broker may or may not accept the late reply.

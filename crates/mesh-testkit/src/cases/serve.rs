@@ -313,7 +313,9 @@ async fn serve_reports_denied_reply(context: &Context<'_>) -> CaseResult {
                         error
                     }
                     other => {
-                        return Err(Failure::new(format!("expected a failed reply, got {other:?}")));
+                        return Err(Failure::new(format!(
+                            "expected a failed reply, got {other:?}"
+                        )));
                     }
                 },
             };

@@ -221,7 +221,7 @@ impl Fixture {
             loop {
                 let state = self.consumer_state(module).await?;
                 let state = state.ok_or_else(|| Failure::new("consumer not found"))?;
-                if state.has_subscriber.is_none_or(|is_read| is_read == expected) {
+                if state.has_subscriber.is_none_or(|has_subscriber| has_subscriber == expected) {
                     return Ok(());
                 }
                 tokio::time::sleep(Duration::from_millis(5)).await;
@@ -294,8 +294,8 @@ impl Fixture {
 
 /// Returns the options for reading the consumer of `module` after `topology` was asserted.
 pub(super) fn consume_options(topology: &Topology, module: &str) -> ConsumeOptions {
-    let rules = consumer_config(topology, &event_consumer(module));
-    ConsumeOptions { config: rules, ..ConsumeOptions::default() }
+    let config = consumer_config(topology, &event_consumer(module));
+    ConsumeOptions { config, ..ConsumeOptions::default() }
 }
 
 /// Returns the standard topology with one stream field and one consumer field changed.

@@ -738,8 +738,8 @@ impl DurableSession {
             return Ok(String::new());
         }
         let connection = self.fixture.connect(consumer.owner.clone(), None).await?;
-        let in_flight = NonZeroUsize::MIN.saturating_add(prefetch - 1);
-        let options = ConsumeOptions { prefetch: in_flight, ..ConsumeOptions::default() };
+        let prefetch = NonZeroUsize::MIN.saturating_add(prefetch - 1);
+        let options = ConsumeOptions { prefetch, ..ConsumeOptions::default() };
         let result =
             self.fixture.try_consume(&connection, &consumer.spec.reference, options).await?;
         if self.model.is_some() {

@@ -1,14 +1,13 @@
 //! Randomized testing of a broker against an oracle: either a second broker or the [`model`].
 //!
 //! [`compare`] and [`compare_core`] run the same operations on two brokers, usually an adapter and
-//! the
-//! in-memory durable broker. Results, deliveries, counts and dead letters must be equal. A difference is a
-//! bug in one of them, or unspecified behaviour that the port contract should document.
+//! the in-memory durable broker. Results, deliveries, counts and dead letters must be equal. A
+//! difference is a bug in one of them, or unspecified behaviour that the port contract should
+//! document.
 //!
-//! After each operation, both brokers are polled until they are idle and equal, or until the harness's
-//! [timeout](crate::suite::Harness::operation_timeout) expires. The contract leaves the following
-//! open, so it is not
-//! compared:
+//! After each operation, both brokers are polled until they are idle and equal, or until the
+//! harness's [timeout](crate::suite::Harness::operation_timeout) expires. The contract leaves the
+//! following open, so it is not compared:
 //!
 //! - which reader of a consumer or member of a queue group gets a message;
 //! - whether a subscriber receives an append that is rejected or a duplicate;

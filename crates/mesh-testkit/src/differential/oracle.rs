@@ -114,10 +114,10 @@ impl Model {
             "got sequence and attempt {found:?}, expected one of {due:?}"
         );
         let Some(consumer) = self.consumers.get_mut(&index) else { return Ok(()) };
-        let rules = consumer.spec.config;
+        let config = consumer.spec.config;
         ensure_eq!(
             (info.ack_wait, info.max_attempts),
-            (Some(rules.ack_wait), rules.max_deliver),
+            (Some(config.ack_wait), config.max_deliver),
             "limits"
         );
         let stream = self.streams.entry(consumer.spec.reference.stream).or_default();
@@ -125,7 +125,7 @@ impl Model {
         let expected = stream.messages.get(&sequence).map(content);
         ensure_eq!(Some(content(delivery.message())), expected, "message");
         consumer.cursor = consumer.cursor.max(sequence);
-        let deadline = self.now + rules.ack_wait;
+        let deadline = self.now + config.ack_wait;
         consumer.unacked.insert(sequence, Unacked { attempts, in_flight: true, deadline });
         Ok(())
     }

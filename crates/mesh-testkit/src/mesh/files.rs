@@ -45,9 +45,9 @@ pub(super) fn compose(
 ) -> Result<Composition, SetupError> {
     let composed =
         Composition::new(mesh, manifests, &ComposeOptions::default()).map_err(SetupError::Mesh)?;
-    let refused = composed.rejected().iter();
+    let rejected = composed.rejected().iter();
     let diagnostics: Vec<Diagnostic> =
-        refused.flat_map(|refused: &RejectedManifest| refused.diagnostics.clone()).collect();
+        rejected.flat_map(|manifest: &RejectedManifest| manifest.diagnostics.clone()).collect();
     if diagnostics.is_empty() { Ok(composed) } else { Err(SetupError::Manifests(diagnostics)) }
 }
 

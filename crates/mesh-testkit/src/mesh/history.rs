@@ -125,8 +125,8 @@ impl History {
     pub fn assert_no_failures(&self) {
         for entry in &self.entries {
             let ok = match &entry.kind {
-                TraceKind::Settled { ack_kind: verdict, error, .. } => {
-                    *verdict == AckKind::Ack && error.is_none()
+                TraceKind::Settled { ack_kind, error, .. } => {
+                    *ack_kind == AckKind::Ack && error.is_none()
                 }
                 TraceKind::RequestCompleted { outcome, .. } => {
                     matches!(outcome, RequestOutcome::Reply(None) | RequestOutcome::Cancelled)

@@ -67,17 +67,17 @@ pub(super) fn unknown_fields() -> impl Strategy<Value = UnknownFields<'static>> 
 }
 
 /// Generates error bodies, with either a component's error code or a gateway's.
-pub fn fault() -> impl Strategy<Value = ErrorBody<'static>> {
+pub fn error_body() -> impl Strategy<Value = ErrorBody<'static>> {
     let component_error =
         (text(0..=8), text(0..=16)).prop_map(|(code, message)| ErrorBody::new(code, message));
-    let edge = (select(EdgeCode::ALL), text(0..=16))
+    let gateway_error = (select(EdgeCode::ALL), text(0..=16))
         .prop_map(|(code, message)| ErrorBody::from_edge_code(code, message));
     let details = prop::option::of(non_null(shallow_json()));
-    let fault = prop_oneof![component_error, edge];
-    (fault, details, unknown_fields())
-        .prop_map(|(mut fault, details, unknown)| {
-            (fault.details, fault.unknown) = (details, unknown);
-            fault
+    let error = prop_oneof![component_error, gateway_error];
+    (error, details, unknown_fields())
+        .prop_map(|(mut error, details, unknown)| {
+            (error.details, error.unknown) = (details, unknown);
+            error
         })
         .boxed()
 }
@@ -120,7 +120,7 @@ pub fn envelope() -> impl Strategy<Value = Envelope<'static>> {
         prop::option::of(non_null(raw_json())),
         prop::option::of(raw_json()),
     );
-    let rest = (reply_to, prop::option::of(fault()), unknown_fields());
+    let rest = (reply_to, prop::option::of(error_body()), unknown_fields());
     let routing = (msg_type(), party(), address());
     (routing, ids, numbers, raw_fields, rest)
         .prop_map(|(routing, ids, numbers, raw_fields, rest)| {

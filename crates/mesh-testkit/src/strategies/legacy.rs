@@ -2,7 +2,7 @@ use mesh_core::mx::{LegacyReply, LegacyRequest, MxPath};
 use proptest::prelude::*;
 
 use super::envelopes::{id, realm, unknown_fields, unsigned};
-use super::{accepts_path, emits_path, envelope, fault, mx_path, mx_principal, raw_json};
+use super::{accepts_path, emits_path, envelope, error_body, mx_path, mx_principal, raw_json};
 
 /// Generates the fields that legacy requests and legacy events share.
 fn request_to(
@@ -53,7 +53,7 @@ pub fn legacy_reply() -> impl Strategy<Value = LegacyReply<'static>> {
     let parts = (
         prop::option::of(realm()),
         prop::option::of(raw_json()),
-        prop::option::of(fault()),
+        prop::option::of(error_body()),
         prop::option::of(unsigned()),
         unknown_fields(),
     );

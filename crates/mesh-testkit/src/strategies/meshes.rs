@@ -108,7 +108,7 @@ fn collect_by_module<'m, T: Clone + 'm, I: IntoIterator<Item = &'m T>>(
     let all = all.map(|(module, seed)| {
         select_items(seed)
             .into_iter()
-            .map(|seed| (module.clone(), seed.clone()))
+            .map(|item| (module.clone(), item.clone()))
             .collect::<Vec<_>>()
     });
     all.flatten().collect()
@@ -161,23 +161,20 @@ impl Catalogue {
         }
     }
 
-    fn selected_tools(&self, indexes: &[Index]) -> Vec<ToolRef> {
+    fn selected_tools(&self, indices: &[Index]) -> Vec<ToolRef> {
         if self.tools.is_empty() {
             return Vec::new();
         }
         let selected: BTreeSet<&ToolRef> =
-            indexes.iter().map(|index| index.get(&self.tools)).collect();
+            indices.iter().map(|index| index.get(&self.tools)).collect();
         selected.into_iter().cloned().collect()
     }
 
     /// Selects each provision at most once, and names its provider if there are several.
-    fn requirements(
-        &self,
-        dependencies: &[(Index, bool, Option<&'static str>)],
-    ) -> Vec<Requirement> {
+    fn requirements(&self, requires: &[(Index, bool, Option<&'static str>)]) -> Vec<Requirement> {
         let mut selected = BTreeMap::new();
         for (index, is_explicit, contributes) in
-            dependencies.iter().filter(|_| !self.provisions.is_empty())
+            requires.iter().filter(|_| !self.provisions.is_empty())
         {
             let (provision, from) = index.get(&self.provisions);
             let is_ambiguous =
@@ -192,7 +189,7 @@ impl Catalogue {
     }
 
     fn person(&self, name: &PersonName, access: Option<&[Index]>) -> Table {
-        let tools = access.map(|indexes| self.selected_tools(indexes));
+        let tools = access.map(|indices| self.selected_tools(indices));
         person(name.as_str(), tools.as_deref())
     }
 }

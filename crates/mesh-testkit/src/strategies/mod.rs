@@ -30,7 +30,7 @@ pub use credentials::{
     bootstrap_document, broker_host, broker_url, credential, enrolment_token, fingerprint,
     fingerprint_with_text, fingerprints, login,
 };
-pub use envelopes::{envelope, fault, few_envelopes, msg_type, mx_principal};
+pub use envelopes::{envelope, error_body, few_envelopes, msg_type, mx_principal};
 pub use events::{event, event_id, extra_headers, trace_context};
 pub use internal::internal_request;
 pub use legacy::{legacy_event, legacy_reply, legacy_request, mailbox_bytes};
@@ -46,7 +46,9 @@ pub use names::{
 pub use operations::{core_operations, durable_operations, expiring_operations, model_operations};
 pub use permissions::{permissions, rules};
 pub use plans::fault_plan;
-pub use provisions::{few_provision_keys, grant_request, granted, provision_key, withdraw_request};
+pub use provisions::{
+    few_provision_keys, grant_request, granted_credential, provision_key, withdraw_request,
+};
 pub use subjects::{few_filters, few_subjects, filter, subject, subject_and_filter};
 pub use texts::{json_object, json_text, raw_json, text, timestamp};
 pub use toml_text::TomlText;

@@ -45,8 +45,8 @@ pub fn withdraw_request() -> impl Strategy<Value = WithdrawRequest> {
     provision_key().prop_map(WithdrawRequest::new)
 }
 
-/// Generates a provider's grant and the credential fields that it declares.
-pub fn granted() -> impl Strategy<Value = (GrantedCredential, Vec<String>)> {
+/// Generates a granted credential and the names of the fields that its provider declares.
+pub fn granted_credential() -> impl Strategy<Value = (GrantedCredential, Vec<String>)> {
     let fields = prop::collection::btree_map(text(1..=8), shallow_json(), 0..=4);
     fields.prop_filter_map("always valid", |fields| {
         let fields = fields.into_iter();

@@ -4,5 +4,5 @@ mod conforming;
 mod coverage;
 mod defects;
 mod differential;
+mod kv;
 mod reference;
-mod state;

@@ -222,8 +222,9 @@ async fn log_in(
     // lapin runs this closure on its I/O thread and drops it when the thread exits.
     let connector = async move |_uri: AMQPUri, _runtime: _| {
         let _ = &running;
-        // lapin logs every channel error at ERROR level, although the caller receives it too.
-        // Disable logging for the rest of this thread's life.
+        // lapin logs the password at TRACE level, returned messages at WARN level, and every
+        // channel error at ERROR level, although the caller receives it too. Disable logging for
+        // the rest of this thread's life.
         std::mem::forget(tracing::dispatcher::set_default(&tracing::Dispatch::none()));
         let stream = stream.lock().take().map(AsyncTcpStream::Plain);
         stream.ok_or_else(|| io::Error::other("the stream was already used").into())

@@ -323,9 +323,13 @@ impl<'a> Parser<'a> {
         let mut correlation_id = None;
         for bit in (2..16).rev().filter(|bit| flags & (1 << bit) != 0) {
             match bit {
+                // headers
                 13 => Parser(self.long_string()?).table(0)?,
+                // delivery-mode, priority
                 12 | 11 => drop(self.take(1)?),
+                // timestamp
                 6 => drop(self.take(8)?),
+                // correlation-id
                 10 => {
                     let len = self.text()?.len();
                     let end = total - self.0.len();

@@ -51,7 +51,7 @@ async fn exchange_of_another_type_is_reported() {
 #[ignore = "requires a broker"]
 async fn denied_declaration_names_the_object() {
     let fixture = Fixture::new().await;
-    fixture.add(account("substrate").rights("", "", "")).await;
+    fixture.add(account("substrate").resource_permissions("", "", "")).await;
     let controller = fixture.connect("substrate").await;
     let result =
         controller.administration().unwrap().assert(&Topology::new(), DriftMode::Report).await;

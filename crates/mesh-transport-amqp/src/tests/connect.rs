@@ -239,7 +239,7 @@ async fn login_errors_are_classified() {
 async fn reserved_characters_in_a_login_reach_the_broker() {
     let fixture = Fixture::new().await;
     let password = "a#b/c:d@e%f g?é";
-    fixture.add(Account::new("m@x", password).all_rights()).await;
+    fixture.add(Account::new("m@x", password).all_permissions()).await;
     let endpoint = endpoint(&fixture.host.url_for("m@x", password), &fixture.fingerprint);
     let connection = connect(endpoint, AmqpOptions::default()).await.unwrap();
     let mut states = connection.transport().states();

@@ -55,7 +55,7 @@ struct RawClient {
 
 impl RawClient {
     async fn connect(fixture: &Fixture, user: &str) -> Self {
-        fixture.add(account(user).all_rights()).await;
+        fixture.add(account(user).all_permissions()).await;
         let session = session(fixture, user).await;
         let channel = session.consuming.channel(Operation::Publish, deadline()).await.unwrap();
         channel.confirm_select(ConfirmSelectOptions::default()).await.unwrap();

@@ -34,7 +34,7 @@ fn window(size: usize) -> AmqpOptions {
 #[ignore = "requires a broker"]
 async fn denied_publish_fails_alone() {
     let fixture = Fixture::new().await.with_exchanges().await;
-    let news = account("n1.news").rights("", "^mesh\\.events$", "");
+    let news = account("n1.news").resource_permissions("", "^mesh\\.events$", "");
     fixture.add(news.topic("mesh.events", "^news\\.", "")).await;
     let session = &*session(&fixture, "n1.news").await;
     let publishes = (0..150).map(async |number| {
@@ -282,7 +282,11 @@ async fn full_tier_endless_channel_errors_do_not_interrupt_receivers() {
     fixture.event_queue(json!({ "x-queue-type": "quorum" })).await;
     fixture.queue("serve.mail.idle", json!({})).await;
     fixture
-        .add(account("n1.news").rights(".*", ".*", ".*").topic("mesh.events", "^news\\.", ".*"))
+        .add(account("n1.news").resource_permissions(".*", ".*", ".*").topic(
+            "mesh.events",
+            "^news\\.",
+            ".*",
+        ))
         .await;
     let news = &fixture.connect("n1.news").await;
     let mut deliveries = consume(news, events_of("n1_mail")).await;

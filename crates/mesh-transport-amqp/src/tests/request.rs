@@ -23,7 +23,7 @@ async fn provision(fixture: &Fixture, queue: &str) {
 
 /// Reduces `n1.crm` to calling `tool` with a provisioned reply queue.
 async fn restricted_caller(fixture: &Fixture, tool: &str) -> Connection {
-    let crm = account("n1.crm").rights("", "^mesh\\.rpc$", "^reply\\.n1\\.crm$");
+    let crm = account("n1.crm").resource_permissions("", "^mesh\\.rpc$", "^reply\\.n1\\.crm$");
     fixture.add(crm.topic("mesh.rpc", format!("^serve\\.mail\\.{tool}$"), "")).await;
     provision(fixture, "reply.n1.crm").await;
     fixture.connect("n1.crm").await
@@ -180,7 +180,9 @@ async fn forbidden_request_is_denied_with_or_without_a_responder() {
 #[ignore = "requires a broker"]
 async fn serving_without_permission_to_declare_needs_a_provisioned_queue() {
     let (fixture, _, crm) = set_up().await;
-    fixture.add(account("n2.mail").rights("", "^mesh\\.rpc$", "^serve\\.mail\\.send$")).await;
+    fixture
+        .add(account("n2.mail").resource_permissions("", "^mesh\\.rpc$", "^serve\\.mail\\.send$"))
+        .await;
     let mail = fixture.connect("n2.mail").await;
     let error = expect_error(serve(&mail, TOOL).await, ErrorKind::Denied);
     assert_contains(&error, "serve.mail.send is not provisioned");

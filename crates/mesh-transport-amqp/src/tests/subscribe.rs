@@ -67,7 +67,8 @@ async fn deleted_queue_interrupts_only_its_subscription() {
 async fn provisioned_queue_has_one_consumer() {
     const QUEUE: &str = "live.n1.crm.test.a";
     let fixture = Fixture::new().await.with_exchanges().await;
-    let crm = account("n1.crm").rights("", "^mesh\\.live$", "^live\\.n1\\.crm\\.test\\.a$");
+    let crm =
+        account("n1.crm").resource_permissions("", "^mesh\\.live$", "^live\\.n1\\.crm\\.test\\.a$");
     fixture.add(crm.topic("mesh.live", "^test\\.a$", "")).await;
     let (first, second) = (fixture.connect("n1.crm").await, fixture.connect("n1.crm").await);
     let error = expect_error(subscribe(&first, "test.a").await, ErrorKind::Denied);
@@ -97,7 +98,7 @@ async fn denied_subscription_leaves_no_queue() {
     let fixture = Fixture::new().await.with_exchanges().await;
     let own = "^live\\.n1\\.crm\\..+$";
     let with_exchange = format!("{own}|^mesh\\.live$");
-    let crm = account("n1.crm").rights(own, &with_exchange, &with_exchange);
+    let crm = account("n1.crm").resource_permissions(own, &with_exchange, &with_exchange);
     fixture.add(crm.topic("mesh.live", "^test\\.a$", "^test\\.a$")).await;
     let crm = fixture.connect("n1.crm").await;
     let mut allowed = subscribe(&crm, "test.a").await.unwrap();

@@ -48,7 +48,11 @@ fn validate(topology: &Topology, existing: &[Arc<Stream>]) -> Result<(), Transpo
             others.filter(|(other, _)| *other != index).any(|(_, other)| other.contains(filter))
         });
         if filters.is_empty() || nested {
-            return reject(ErrorKind::Invalid, reference, "filters are empty or nested");
+            return reject(
+                ErrorKind::Invalid,
+                reference,
+                "the consumer has no filters, or one of its filters contains another",
+            );
         }
     }
     for stream in topology.streams() {
@@ -183,7 +187,7 @@ impl DriftCollector<'_> {
             let drift = self.drift(field, actual, desired);
             let reconciled = match self.mode {
                 Mode::Assert(mode) => mode == DriftMode::Reconcile,
-                Mode::Fix(selected) => selected.iter().any(|selected| selected.is_same(&drift)),
+                Mode::Fix(selected) => selected.iter().any(|other| other.is_same(&drift)),
             };
             if reconciled {
                 actual.clone_from(desired);

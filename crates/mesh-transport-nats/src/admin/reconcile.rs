@@ -114,8 +114,8 @@ async fn update_stream<R: Requester>(
     let resource = ResourceRef::Stream(spec.name);
     let mut changes = mode.select(spec.name.as_str(), settings, &info.config);
     // Lowering the per-subject limit deletes the oldest messages regardless of the discard policy,
-    // so it
-    // waits until no subject exceeds it. Messages published after this check are not covered.
+    // so the change is skipped while any subject exceeds the new limit. Messages published after
+    // this check are not covered.
     let limit = changes.iter().find(|s| s.key == MAX_PER_SUBJECT && s.lowers(&info.config));
     if let Some(limit) = limit.map(|setting| setting.desired_limit())
         && spec.retention != Retention::NewestPerSubject

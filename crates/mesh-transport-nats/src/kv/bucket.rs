@@ -149,7 +149,8 @@ impl KeyValue for NatsBucket {
         expected: Precondition,
     ) -> Result<WriteOutcome, StoreError> {
         if value.len() > self.max_value {
-            let detail = format!("{} bytes, at most {} are allowed", value.len(), self.max_value);
+            let detail =
+                format!("the value is {} bytes; the maximum is {}", value.len(), self.max_value);
             return Err(StoreError::new(StoreErrorKind::TooLarge, detail));
         }
         let before = Revision(self.latest_revision.load(Ordering::Relaxed));

@@ -7,7 +7,10 @@ use mesh_core::credential::{Fingerprint, Fingerprints};
 #[non_exhaustive]
 pub enum VerifyError {
     /// The server's certificate is not pinned.
-    #[error("the server's certificate has fingerprint {presented}, expected {}", list(pinned))]
+    #[error(
+        "the server's certificate has fingerprint {presented}, expected {}",
+        join_fingerprints(pinned)
+    )]
     Fingerprint {
         /// The SHA-256 fingerprint of the server's certificate.
         presented: Fingerprint,
@@ -26,7 +29,7 @@ pub enum VerifyError {
     },
 }
 
-fn list(pinned: &Fingerprints) -> String {
+fn join_fingerprints(pinned: &Fingerprints) -> String {
     let texts: Vec<_> = pinned.iter().map(ToString::to_string).collect();
     texts.join(" or ")
 }

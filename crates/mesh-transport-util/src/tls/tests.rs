@@ -198,11 +198,11 @@ fn successful_handshake_clears_previous_error() {
 
 #[test]
 fn rejects_malformed_certificate_even_if_pinned() {
-    let text = CertificateDer::from(b"not a certificate".to_vec());
-    let pin = Fingerprint::from_bytes(Sha256::digest(&text).into());
+    let malformed = CertificateDer::from(b"not a certificate".to_vec());
+    let pin = Fingerprint::from_bytes(Sha256::digest(&malformed).into());
     for version in VERSIONS {
         let pinned = client_config(&pin.into()).unwrap();
-        let server = server(text.clone(), &identity().key, version);
+        let server = server(malformed.clone(), &identity().key, version);
         handshake(&pinned.config, &server).unwrap_err();
         assert!(
             matches!(pinned.handshake.error(), Some(VerifyError::Signature { .. })),

@@ -25,7 +25,7 @@ pub(super) fn json() -> Vec<Vec<u8>> {
     seeds.extend(
         sample(8, any::withdraw_request()).iter().map(|request| text(request.encode().as_str())),
     );
-    for (key, (granted, _)) in sample(8, (any::provision_key(), any::granted())) {
+    for (key, (granted, _)) in sample(8, (any::provision_key(), any::granted_credential())) {
         seeds.push(text(granted.encode().as_str()));
         seeds.push(text(Handover::new(key, granted).encode().as_str()));
     }

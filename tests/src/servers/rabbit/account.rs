@@ -47,14 +47,14 @@ pub(super) fn random_secret() -> Result<String, ServerError> {
     Ok(bytes.iter().map(|byte| format!("{byte:02x}")).collect())
 }
 
-/// A RabbitMQ user and its rights in one virtual host. Rights are regular expressions, and an empty
-/// one matches nothing.
+/// A RabbitMQ user and its permissions in one virtual host. Permissions are regular expressions,
+/// and an empty one matches nothing.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Account {
     name: String,
     password: String,
     tags: String,
-    rights: Option<[String; 3]>,
+    resource_permissions: Option<[String; 3]>,
     topics: Vec<[String; 3]>,
 }
 
@@ -66,27 +66,27 @@ impl Account {
             name: name.into(),
             password: password.into(),
             tags: String::new(),
-            rights: None,
+            resource_permissions: None,
             topics: Vec::new(),
         }
     }
 
     /// Sets the configure, write and read patterns, which match queue and exchange names.
     #[must_use]
-    pub fn rights(
+    pub fn resource_permissions(
         mut self,
         configure: impl Into<String>,
         write: impl Into<String>,
         read: impl Into<String>,
     ) -> Self {
-        self.rights = Some([configure.into(), write.into(), read.into()]);
+        self.resource_permissions = Some([configure.into(), write.into(), read.into()]);
         self
     }
 
     /// Allows all operations on all resources.
     #[must_use]
-    pub fn all_rights(self) -> Self {
-        self.rights(".*", ".*", ".*")
+    pub fn all_permissions(self) -> Self {
+        self.resource_permissions(".*", ".*", ".*")
     }
 
     /// Restricts the routing keys for writing to and reading from a topic exchange. Exchanges
@@ -121,18 +121,18 @@ impl Account {
         &self.password
     }
 
-    /// Sets the rights that `permissions` give `principal`. The account name need not match the
-    /// principal.
+    /// Sets the RabbitMQ permissions that are equivalent to `permissions` for `principal`. The
+    /// account name need not match the principal.
     #[must_use]
     pub fn with_permissions(
         self,
         principal: &Principal,
         permissions: &Permissions,
-        declares: DeclarePolicy,
+        declare_policy: DeclarePolicy,
     ) -> Self {
         let UserPermissions { configure, write, read, topics, .. } =
-            UserPermissions::from_permissions(self.name(), principal, permissions, declares);
-        let account = self.rights(configure, write, read);
+            UserPermissions::from_permissions(self.name(), principal, permissions, declare_policy);
+        let account = self.resource_permissions(configure, write, read);
         topics
             .into_iter()
             .fold(account, |account, row| account.topic(row.exchange, row.write, row.read))
@@ -142,9 +142,9 @@ impl Account {
     pub(super) fn definitions(&self, vhost: &str) -> Definitions {
         let Self { name, password, tags, .. } = self;
         let mut definitions = Definitions::new().user(name, &user_hash(name, password), tags);
-        if let Some([configure, write, read]) = &self.rights {
-            let rights = UserPermissions::new(configure, write, read);
-            definitions = definitions.permissions(vhost, name, &rights);
+        if let Some([configure, write, read]) = &self.resource_permissions {
+            let resource_permissions = UserPermissions::new(configure, write, read);
+            definitions = definitions.permissions(vhost, name, &resource_permissions);
         }
         for [exchange, write, read] in &self.topics {
             definitions = definitions.topic_permissions(vhost, name, exchange, write, read);
@@ -171,7 +171,7 @@ impl fmt::Debug for Account {
         f.debug_struct("Account")
             .field("name", &self.name)
             .field("tags", &self.tags)
-            .field("rights", &self.rights)
+            .field("resource_permissions", &self.resource_permissions)
             .field("topics", &self.topics)
             .finish_non_exhaustive()
     }
@@ -195,8 +195,9 @@ mod tests {
     }
 
     #[test]
-    fn rows_contain_rights_but_not_password() {
-        let account = Account::new("n1.m1", "secret").rights("", "w", "r").topic("t", "k", "");
+    fn rows_contain_permissions_but_not_password() {
+        let account =
+            Account::new("n1.m1", "secret").resource_permissions("", "w", "r").topic("t", "k", "");
         let rows = account.rows("v");
         let sections: Vec<_> = rows.iter().map(|(section, _)| *section).collect();
         assert_eq!(sections, ["users", "permissions", "topic_permissions"]);

@@ -44,7 +44,7 @@ impl Definitions {
         Self(self.0.vhost(name))
     }
 
-    /// Adds an account with its rights in `vhost`.
+    /// Adds an account with its permissions in `vhost`.
     #[must_use]
     pub fn account(self, vhost: &str, account: &Account) -> Self {
         Self(self.0.merge(account.definitions(vhost)))

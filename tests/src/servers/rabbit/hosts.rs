@@ -57,7 +57,7 @@ impl VirtualHost {
         &self.management
     }
 
-    /// Adds an account to this virtual host, or updates its rights.
+    /// Adds an account to this virtual host, or updates its permissions.
     ///
     /// # Errors
     /// Returns [`ServerError::Rejected`] if the user exists with a different password, and
@@ -107,8 +107,9 @@ impl VirtualHost {
                 row["vhost"] = self.name.as_str().into();
             }
         }
-        let rights = [("permissions", "permissions"), ("topic_permissions", "topic-permissions")];
-        for (section, path) in rights {
+        let permission_sections =
+            [("permissions", "permissions"), ("topic_permissions", "topic-permissions")];
+        for (section, path) in permission_sections {
             exported[section] = self.management.get(&["vhosts", &self.name, path]).await?;
         }
         let sections = [VHOST_SECTIONS, &["permissions", "topic_permissions"]].concat();

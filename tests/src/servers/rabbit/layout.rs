@@ -90,7 +90,7 @@ impl User {
         Credential::new(self.principal.clone(), url, pinned).map_err(ServerError::layout)
     }
 
-    fn member(&self) -> VhostUser {
+    fn to_vhost_user(&self) -> VhostUser {
         let hash = user_hash(&self.name, &self.password);
         let principal = self.principal.clone();
         match &self.permissions {
@@ -209,7 +209,7 @@ impl Layout {
             }
             let mut host = VhostBuilder::new(vhost).map_err(ServerError::layout)?;
             for user in users {
-                host = host.user(user.member()).map_err(ServerError::layout)?;
+                host = host.user(user.to_vhost_user()).map_err(ServerError::layout)?;
             }
             if let Some(topology) = topology.filter(|_| vhost == Self::MESH) {
                 host = host.topology(topology).map_err(ServerError::layout)?;

@@ -168,7 +168,8 @@ impl RabbitServer {
         self.wait_until_ready(deadline).await?;
         if !self.state.lock().definitions_loaded {
             self.verify_definitions().await?;
-            // Load the definitions only once, or a restart would restore what a test has deleted.
+            // Load the definitions only once, or a restart would restore resources that a test
+            // deleted.
             self.paths.write_config(&self.config.render(&self.paths, false))?;
             self.state.lock().definitions_loaded = true;
         }

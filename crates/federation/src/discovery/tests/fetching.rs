@@ -202,7 +202,7 @@ fn invalid_options_are_rejected_at_startup() {
 /// the proxy variables set.
 #[tokio::test]
 async fn proxy_variables_are_ignored() {
-    const CHILD: &str = "MESH_FEDERATION_TEST_OF_PROXIES";
+    const CHILD: &str = "MESH_FEDERATION_PROXY_TEST_CHILD";
     let fixture = Fixture::new();
     if std::env::var_os(CHILD).is_some() {
         let (router, _) = fixed_response(acme_document().to_json());

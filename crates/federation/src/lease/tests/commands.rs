@@ -269,7 +269,7 @@ async fn policy_applies_to_subscribe_and_refresh() {
 }
 
 #[tokio::test]
-async fn review_evicts_leases_that_policy_denies() {
+async fn reapply_policy_evicts_denied_leases() {
     let fixture = Fixture::new();
     let policy = Arc::new(MutablePolicy::default());
     let options = FederationOptions { policy: Some(policy.clone()), ..Default::default() };

@@ -80,11 +80,10 @@ impl Model {
     fn grant(&mut self, request: &LeaseRequest) -> Result<Lease, LeaseRefusal> {
         let id = request.id();
         let LeaseRequest { source, sink_realm, sink_path, profile, duration } = request.clone();
-        let previous = self.leases.get(&id).map(|duration| duration.expiry_ms);
+        let previous = self.leases.get(&id).map(|lease| lease.expiry_ms);
         if previous.is_none() {
-            let in_realm =
-                self.leases.values().filter(|duration| duration.sink_realm == sink_realm);
-            let sources = self.leases.values().map(|duration| duration.source.as_str());
+            let in_realm = self.leases.values().filter(|lease| lease.sink_realm == sink_realm);
+            let sources = self.leases.values().map(|lease| lease.source.as_str());
             if in_realm.count() >= LIMITS.per_realm {
                 return Err(LeaseRefusal::RealmFull);
             }
@@ -96,9 +95,9 @@ impl Model {
             }
         }
         let expiry_ms = self.deadline(duration).max(previous.unwrap_or(0));
-        let duration = Lease { source, sink_realm, sink_path, profile, expiry_ms };
-        self.leases.insert(id, duration.clone());
-        Ok(duration)
+        let lease = Lease { source, sink_realm, sink_path, profile, expiry_ms };
+        self.leases.insert(id, lease.clone());
+        Ok(lease)
     }
 
     fn refresh(

@@ -176,9 +176,9 @@ async fn wrong_issuer_audience_or_id_is_rejected() {
     let guard = MxSec::new(realm("acme.com"), keys);
     assert_eq!(guard.authenticate(&envelope, NOW).await, Err(AuthError::Issuer));
     // An array is rejected even if it contains the expected value.
-    for list in ["iss", "aud", "jti"] {
-        let result = with_changed_claims(|c| c[list] = json!([c[list].clone()])).await;
-        assert_eq!(result, Err(AuthError::Malformed), "{list}");
+    for claim in ["iss", "aud", "jti"] {
+        let result = with_changed_claims(|c| c[claim] = json!([c[claim].clone()])).await;
+        assert_eq!(result, Err(AuthError::Malformed), "{claim}");
     }
     for missing in ["iss", "aud", "jti", "iat", "exp", "mx"] {
         let result =
@@ -203,19 +203,19 @@ async fn token_is_valid_only_within_its_lifetime() {
     let at = |seconds: i64| Timestamp::from_millis(NOW.as_millis() + seconds * 1000);
     let envelope = signed(&EDDSA);
     for (seconds, result) in [
-        (-31, Err(AuthError::NotYet)),
+        (-31, Err(AuthError::NotYetValid)),
         (-30, Ok(())),
         (0, Ok(())),
         (89, Ok(())),
         (90, Err(AuthError::Expired)),
         (1_000_000, Err(AuthError::Expired)),
-        (-1_000_000, Err(AuthError::NotYet)),
+        (-1_000_000, Err(AuthError::NotYetValid)),
     ] {
         assert_eq!(guard().authenticate(&envelope, at(seconds)).await, result, "{seconds} s");
     }
     assert_eq!(
         with_changed_claims(|c| c["nbf"] = (NOW_SECONDS + 31).into()).await,
-        Err(AuthError::NotYet)
+        Err(AuthError::NotYetValid)
     );
     assert_eq!(with_changed_claims(|c| c["nbf"] = (NOW_SECONDS + 30).into()).await, Ok(()));
     assert_eq!(with_changed_claims(|c| c["exp"] = (NOW_SECONDS + 240).into()).await, Ok(()));

@@ -2,7 +2,7 @@ use std::collections::HashMap;
 
 use mesh_core::store::BucketName;
 use mesh_testkit::clock::ManualClock;
-use mesh_testkit::state::{self, StoreHarness, StoreHook, TestStore};
+use mesh_testkit::kv::{self, StoreHarness, StoreHook, TestStore};
 use mesh_testkit::suite::StartError;
 
 use super::*;
@@ -131,7 +131,7 @@ impl TestStore for MemoryBackend {
 
 #[tokio::test]
 async fn passes_key_value_conformance_suite() {
-    let report = state::run(&MemoryHarness).await;
+    let report = kv::run(&MemoryHarness).await;
     report.assert_passed();
     assert_eq!(report.summary(), "23 passed, 0 unsupported, 2 skipped, 0 failed");
 }

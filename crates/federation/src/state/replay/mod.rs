@@ -80,9 +80,8 @@ impl Default for SharedReplayOptions {
 ///   that collides with another realm's entry, and needs about 2⁸⁰ attempts to find a collision
 ///   among its own.
 /// - An entry is written only if it is [absent](Precondition::Absent), so exactly one gateway
-///   accepts
-///   the message. If a later guard refuses the message, that revision is removed so that the sender
-///   can retry.
+///   accepts the message. If a later guard refuses the message, that revision is removed so that
+///   the sender can retry.
 /// - If the store fails or is full, the caller receives a retryable error by default
 ///   ([`OnStoreError`]), because a silent drop would lose the message as if it were a duplicate.
 ///   The gateway tracks up to 4,096 entries that failed calls may have left behind, and lets one
@@ -266,13 +265,14 @@ impl AsyncGuard for SharedReplayGuard {
 
 /// Returns the store key of a message's replay entry, or `None` if the message has no ID.
 fn key(realm: &RealmName, inbound: &Inbound<'_>) -> Option<StoreKey> {
-    let (space, id) = match inbound.replay_id()? {
+    // These labels are hashed into stored keys, so they must not change.
+    let (namespace, id) = match inbound.replay_id()? {
         ReplayId::Message(id) => ("message", id),
         ReplayId::Reply(id) => ("answer", id),
     };
     let mut hash = Sha256::new();
     // Realm names are never empty, so all messages without a sender share one namespace.
-    for part in ["mesh/replay/1", realm.as_str(), space, inbound.from_realm.unwrap_or(""), id] {
+    for part in ["mesh/replay/1", realm.as_str(), namespace, inbound.from_realm.unwrap_or(""), id] {
         // The length prefix distinguishes ("a", "bc") from ("ab", "c").
         hash.update((part.len() as u64).to_be_bytes());
         hash.update(part);

@@ -45,13 +45,13 @@ async fn seat_on_a_new_server_is_claimed_once() {
     adopt(&project, &claim, &["seat-taken"]);
     let mesh = project.edit("mesh.toml", "[bus]", "[bus]\nname = 'other'");
     adopt(&project, &claim, &["seat-taken"]);
-    adopt(&project, &release, &["not-ours"]);
+    adopt(&project, &release, &["seat-taken"]);
     project.write("mesh.toml", mesh);
     adopt(&project, &verify, &[]);
     assert_eq!(project.json(0, &[GENESIS, "--dry-run"])["unmanaged"], json!([]));
 
     let mail = project.connect(MAIL_FILE).await.unwrap();
-    assert_contains!(adopt(&project, &verify, &["routed"]), "is connected to EDGE");
+    assert_contains!(adopt(&project, &verify, &["not-idle"]), "is connected to EDGE");
     let event = Message::new("mesh.events.mail.lost".parse().unwrap(), "1");
     mail.streams().unwrap().append(event, AppendOptions::default()).await.unwrap();
     mail.transport().close(TIMEOUT).await;
@@ -60,7 +60,10 @@ async fn seat_on_a_new_server_is_claimed_once() {
     // Releasing is idempotent and changes only the seat.
     adopt(&project, &release, &[]);
     adopt(&project, &release, &[]);
-    assert_contains!(adopt(&project, &verify, &["routed", "no-seat"]), "BUS/EVENTS has received 1");
+    assert_contains!(
+        adopt(&project, &verify, &["not-idle", "no-seat"]),
+        "BUS/EVENTS has received 1"
+    );
     project.ok(&[GENESIS, "--dry-run"]);
 }
 
@@ -133,7 +136,7 @@ async fn shared_server_is_adopted_without_touching_other_accounts() {
     let owner_config = fs::read(shared.server.config_file()).unwrap();
     assert_contains!(shared.adopt("--prepare", &[]), "mesh-accounts.conf");
     assert_eq!(fs::read(shared.server.config_file()).unwrap(), owner_config);
-    shared.adopt("", &["digest", "routed", "routed"]);
+    shared.adopt("", &["digest", "account-missing", "account-missing"]);
 
     shared.reload(INCLUDE).await;
     shared.adopt(&format!("--digest sha256:{}", "0".repeat(64)), &["digest"]);
@@ -169,7 +172,10 @@ async fn realm_added_after_adoption_gets_an_account_unless_the_name_is_taken() {
 
     add_realm("acme");
     assert!(!shared.adopt("--prepare", &[]).contains("before-adoption"));
-    assert_contains!(shared.adopt("--verify", &["routed", "routed"]), "M_REALM0 does not exist");
+    assert_contains!(
+        shared.adopt("--verify", &["account-missing", "account-missing"]),
+        "M_REALM0 does not exist"
+    );
     shared.reload(&format!("M_REALM1 {{ users: [{{ user: a, password: a }}] }}\n{INCLUDE}")).await;
     shared.adopt("--verify", &[]);
 

@@ -84,7 +84,10 @@ async fn genesis_and_status_follow_the_mesh_files() {
     project.edit("mesh.toml", MAIL_ASSIGNMENT, "");
     wait_until(|| project.json(0, &[GENESIS])["unmanaged"][0]["pending"] == 1);
     let retire = "--retire EVENTS/n1_mail";
-    assert_contains!(project.run(1, &[GENESIS, retire]), "kept EVENTS/n1_mail: it has 1 pending");
+    assert_contains!(
+        project.run(1, &[GENESIS, retire]),
+        "kept EVENTS/n1_mail: the consumer has 1 pending"
+    );
     let report = project.json(0, &[GENESIS, retire, "--discard-pending"]);
     assert_eq!((&report["retired"][0]["discarded"], &report["unmanaged"]), (&json!(1), &json!([])));
 

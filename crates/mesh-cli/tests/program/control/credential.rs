@@ -146,7 +146,7 @@ fn issue_rejects_invalid_requests_without_a_change() {
 fn first_credential_is_withheld_until_the_reload() {
     let project = Project::composed("");
     let _supervisor = project.silent_supervisor();
-    assert_contains!(project.fails(&[ISSUE, ADA_PLAIN, "--timeout 10ms"]), "no report within 10ms");
+    assert_contains!(project.fails(&[ISSUE, ADA_PLAIN, "--timeout 10ms"]), "no reload within 10ms");
     assert!(!project.path("ada.json").exists());
     assert_eq!(project.json(0, &[ISSUE, ADA_PLAIN, "--no-wait"])["applied"], "not-awaited");
     assert!(project.accepts("ada.json"));

@@ -156,17 +156,17 @@ impl Definitions {
             rows.map(|row| row_key(row, fields)).collect()
         };
         let users = keys_in("users", &["name"]);
-        let hosts = keys_in("vhosts", &["name"]);
+        let vhosts = keys_in("vhosts", &["name"]);
         let queues = keys_in("queues", &["vhost", "name"]);
         let exchanges = keys_in("exchanges", &["vhost", "name"]);
         let references: [(&str, &str, &[&str], &BTreeSet<String>); 10] = [
             ("permissions", "user", &["user"], &users),
             ("topic_permissions", "user", &["user"], &users),
-            ("permissions", "virtual host", &["vhost"], &hosts),
-            ("topic_permissions", "virtual host", &["vhost"], &hosts),
-            ("policies", "virtual host", &["vhost"], &hosts),
-            ("queues", "virtual host", &["vhost"], &hosts),
-            ("exchanges", "virtual host", &["vhost"], &hosts),
+            ("permissions", "virtual host", &["vhost"], &vhosts),
+            ("topic_permissions", "virtual host", &["vhost"], &vhosts),
+            ("policies", "virtual host", &["vhost"], &vhosts),
+            ("queues", "virtual host", &["vhost"], &vhosts),
+            ("exchanges", "virtual host", &["vhost"], &vhosts),
             ("topic_permissions", "exchange", &["vhost", "exchange"], &exchanges),
             ("bindings", "exchange", &["vhost", "source"], &exchanges),
             ("bindings", "queue", &["vhost", "destination"], &queues),

@@ -275,8 +275,8 @@ impl PermissionsBuilder {
         match self.declare_policy {
             DeclarePolicy::Forbidden => self.read.add(provisioned),
             DeclarePolicy::OwnQueues => {
-                for side in [&mut self.configure, &mut self.write, &mut self.read] {
-                    side.add(own);
+                for permission in [&mut self.configure, &mut self.write, &mut self.read] {
+                    permission.add(own);
                 }
                 self.read.add(escape_regex(exchange.as_str()));
                 self.topic_patterns(exchange).read.add(keys);

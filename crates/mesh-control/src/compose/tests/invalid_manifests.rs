@@ -168,16 +168,16 @@ proptest! {
         let mut manifests: Vec<_> = generated.manifests.iter()
             .map(|m| (format!("files/modules/{}", m.value.file()), m.text.clone()))
             .collect();
-        let sources = |manifests: &[(String, String)]| -> Composition {
+        let compose_all = |manifests: &[(String, String)]| -> Composition {
             let manifests: Vec<_> =
                 manifests.iter().map(|(file, text)| Source { file, text }).collect();
             compose(&generated.file.text, &manifests)
         };
-        let complete = sources(&manifests);
+        let complete = compose_all(&manifests);
         let broken = index.index(manifests.len());
         let module = generated.manifests[broken].value.name.clone();
         manifests[broken].1 = invalid_text.to_owned();
-        let composed = sources(&manifests);
+        let composed = compose_all(&manifests);
         let other = |user: &&User| !user.name().starts_with(&format!("{module}."));
         let (after, before): (Vec<&User>, Vec<&User>) = (
             composed.users().iter().filter(other).collect(),

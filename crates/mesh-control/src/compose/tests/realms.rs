@@ -73,7 +73,7 @@ fn realm_grants_name_their_source_lines() {
         let user = composed.user(user).unwrap();
         let mut grants = user.grants().iter();
         match &grants.find(|grant| grant.rule.filter.as_str() == filter).unwrap().source {
-            GrantSource::Field(line) => line.field.clone(),
+            GrantSource::Field(location) => location.field.clone(),
             GrantSource::Rule(_) => String::new(),
         }
     };
@@ -84,8 +84,8 @@ fn realm_grants_name_their_source_lines() {
     let emits = source_field("stock-inside.n1", "mx/1/shop.example/stock.emits.gone");
     assert_eq!(emits, "realms[1].components[0].emits[0]");
     assert_eq!(source_field("stock-inside.n1", "mx/1/shop.example/_reply.*"), "");
-    let line = composed.user("person-inside.ann").unwrap().location().unwrap();
-    assert_eq!(line.field, "realms[0].operators[0]");
+    let location = composed.user("person-inside.ann").unwrap().location().unwrap();
+    assert_eq!(location.field, "realms[0].operators[0]");
 }
 
 #[test]

@@ -53,7 +53,7 @@ fn out_of_bounds(picture: &Picture) -> Vec<String> {
     for element in &picture.elements {
         let (points, margin) = match element {
             Element::Line { from, to, .. } => (vec![*from, *to], 1),
-            Element::Marker { position: at, .. } => (vec![*at], 8),
+            Element::Marker { position, .. } => (vec![*position], 8),
         };
         let fits = |(x, y): &(u32, u32)| {
             *x >= margin && *y >= margin && x + margin <= width && y + margin <= height

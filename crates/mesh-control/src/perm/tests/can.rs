@@ -165,7 +165,7 @@ fn allow_responses_is_noted_for_responders_only() {
     let action = Action::publish("mesh.node.n1.declare", None).unwrap();
     assert_eq!(
         explain(&mesh, "vault.n1", &action),
-        "no\n  it may publish to any reply subject that it receives: 1 replies within 1200 s"
+        "no\n  it may publish to any reply subject that it receives, up to 1 per request within 1200 s"
     );
     assert_eq!(explain(&mesh, "host.n1", &action), "no");
 }
@@ -178,6 +178,6 @@ fn invalid_action_reports_invalid_part() {
     assert!(matches!(Action::subscribe("a", Some("g g")), Err(ActionError::Group(_))));
     assert_eq!(
         Action::publish("a.*", None).unwrap_err().to_string(),
-        "invalid subject: wildcard at offset 2"
+        "invalid subject: unexpected wildcard at offset 2"
     );
 }

@@ -196,6 +196,9 @@ fn setting_changes_are_reported_and_public_listener_widens() {
     let limited = bus("reply_mode = 'allow_responses'\nresponses = { max = 1, expires = '1m' }");
     let (summary, widens) = summarize(&plain, &limited);
     let first = summary.lines().next().unwrap();
-    assert_eq!(first, "reply_mode: from scoped to allow_responses, 1 to each message within 60s");
+    assert_eq!(
+        first,
+        "reply_mode: from scoped to allow_responses (up to 1 per request within 60s)"
+    );
     assert!(widens && !summarize(&limited, &limited).1);
 }

@@ -4,10 +4,10 @@ use super::*;
 use crate::mx::{EdgeCode, MsgType};
 
 fn config() -> GuardConfig {
-    let mut guards = GuardConfig::new(realm("acme.com"), SECRET);
-    guards.policy = Some(Arc::new(PrefixDeny::new(["admin"])));
-    guards.rate.per_realm = Quota::new(2, 1).unwrap();
-    guards
+    let mut guard_config = GuardConfig::new(realm("acme.com"), SECRET);
+    guard_config.policy = Some(Arc::new(PrefixDeny::new(["admin"])));
+    guard_config.rate.per_realm = Quota::new(2, 1).unwrap();
+    guard_config
 }
 
 fn outcome(chain: &GuardChain, inbound: &Inbound<'_>, now: Now) -> String {
@@ -84,10 +84,10 @@ fn retry_after_nack_is_not_duplicate() {
 
 #[test]
 fn shadow_rejection_keeps_replay_entry() {
-    let mut guards = config();
-    guards.shadow = vec![Stage::Rate];
-    guards.rate.per_realm = Quota::new(1, 1).unwrap();
-    let chain = GuardChain::standard(guards).build();
+    let mut guard_config = config();
+    guard_config.shadow = vec![Stage::Rate];
+    guard_config.rate.per_realm = Quota::new(1, 1).unwrap();
+    let chain = GuardChain::standard(guard_config).build();
     assert_eq!(outcome(&chain, &command("a", "m-1"), time_at(0)), "pass");
     assert_eq!(outcome(&chain, &command("a", "m-2"), time_at(0)), "pass");
     assert_eq!(
@@ -101,9 +101,9 @@ fn shadow_rejection_keeps_replay_entry() {
 
 #[test]
 fn shadow_replay_guard_reserves_and_releases() {
-    let mut guards = config();
-    guards.shadow = vec![Stage::Replay];
-    let chain = GuardChain::standard(guards).build();
+    let mut guard_config = config();
+    guard_config.shadow = vec![Stage::Replay];
+    let chain = GuardChain::standard(guard_config).build();
     let mut denied = command("a", "m-1");
     denied.to_path = Some("admin.accepts.stop");
     let traced = chain.check_traced(&denied, time_at(0));
@@ -174,8 +174,8 @@ fn tracing_is_opt_in() {
 fn undecodable_messages_are_counted_separately() {
     let chain = GuardChain::standard(config()).build();
     for (bytes, expected) in [
-        (&b"{"[..], "drop by decode: envelope at offset 1: unexpected end"),
-        (b"{}", "drop by decode: envelope at offset 0: of no known profile"),
+        (&b"{"[..], "drop by decode: envelope at offset 1: unexpected end of input"),
+        (b"{}", "drop by decode: envelope at offset 0: unsupported envelope format"),
     ] {
         let error = crate::mx::decode(bytes, 1024).unwrap_err();
         assert_eq!(chain.undecodable(&error).outcome.to_string(), expected);

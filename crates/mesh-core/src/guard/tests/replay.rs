@@ -259,10 +259,10 @@ fn sizing_for_rates_is_capped_and_never_shrinks() {
 #[test]
 fn concurrent_duplicates_pass_exactly_once() {
     const IDS: usize = 2_000;
-    let mut guards = GuardConfig::new(realm("acme.com"), SECRET);
-    guards.rate.per_realm = Quota::new(u32::MAX, 1).unwrap();
-    guards.rate.total = None;
-    let chain = GuardChain::standard(guards).build();
+    let mut config = GuardConfig::new(realm("acme.com"), SECRET);
+    config.rate.per_realm = Quota::new(u32::MAX, 1).unwrap();
+    config.rate.total = None;
+    let chain = GuardChain::standard(config).build();
     let passed: Vec<AtomicUsize> = (0..IDS).map(|_| AtomicUsize::new(0)).collect();
     let start = Barrier::new(2);
     thread::scope(|scope| {

@@ -17,7 +17,9 @@ fn summarise(lines: &str) -> Vec<(usize, usize, String, &'static str)> {
     let diagnostics =
         MeshFile::parse("mesh.toml", &format!("nodes = []\n[bus]\n{lines}")).unwrap_err();
     let diagnostics = diagnostics.into_iter();
-    diagnostics.map(|p| (p.line, p.column, p.field.clone(), p.kind.code())).collect()
+    diagnostics
+        .map(|error| (error.line, error.column, error.field.clone(), error.kind.code()))
+        .collect()
 }
 
 #[test]
@@ -101,7 +103,10 @@ limits = { connections = 5, edge_connections = 5, max_payload = 1000, file_store
     assert_eq!(summarise(lines), expected);
     let lines = "reply_mode = 'allow_responses'\nresponses = { max = 0, expires = '2h' }";
     let expected = [(4, 21, "bad-number"), (4, 34, "bad-duration")];
-    assert_eq!(summarise(lines).into_iter().map(|p| (p.0, p.1, p.3)).collect::<Vec<_>>(), expected);
+    assert_eq!(
+        summarise(lines).into_iter().map(|error| (error.0, error.1, error.3)).collect::<Vec<_>>(),
+        expected
+    );
     assert_eq!(summarise("reply_mode = 'allow_responses'")[0].2, "bus.responses");
     assert_eq!(summarise("listen = '127.0.0.1:8222'")[0].3, "same-port");
 }
@@ -127,7 +132,7 @@ fn shared_account_requires_explicit_acknowledgement() {
 #[test]
 fn type_errors_do_not_hide_other_errors() {
     let lines = "bcrypt_cost = 'four'\nlimits = { connections = true }\nnam = 'x'\nresponses = {}";
-    let codes: Vec<_> = summarise(lines).into_iter().map(|p| (p.2, p.3)).collect();
+    let codes: Vec<_> = summarise(lines).into_iter().map(|error| (error.2, error.3)).collect();
     let expected = [
         ("bus.bcrypt_cost", "wrong-type"),
         ("bus.limits.connections", "wrong-type"),

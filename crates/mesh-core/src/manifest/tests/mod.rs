@@ -66,7 +66,7 @@ fn type_errors_have_locations() {
         "{diagnostics:?}"
     );
     let diagnostics = manifest_errors("name = mail\nversion = \"1\"\nemits = [a, b]\n= 5");
-    let locations: Vec<&str> = diagnostics.iter().map(|p| &p[..11]).collect();
+    let locations: Vec<&str> = diagnostics.iter().map(|message| &message[..11]).collect();
     assert_eq!(locations, ["m.toml:1:8:", "m.toml:3:10", "m.toml:3:13", "m.toml:4:1:"]);
     assert!(diagnostics[0].contains("1:8: error: invalid TOML: "), "{diagnostics:?}");
     let large = " ".repeat(MAX_FILE_BYTES + 1);
@@ -133,7 +133,8 @@ credential = ["user", "user", ""]
         "23:31: error: provides[0].credential[2]: must not be empty (set a value, or remove the key if it is optional)",
     ];
     let actual = manifest_errors(text);
-    let actual: Vec<&str> = actual.iter().map(|p| p.strip_prefix("m.toml:").unwrap()).collect();
+    let actual: Vec<&str> =
+        actual.iter().map(|message| message.strip_prefix("m.toml:").unwrap()).collect();
     assert_eq!(actual, expected);
 }
 

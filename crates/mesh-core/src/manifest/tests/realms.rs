@@ -25,7 +25,10 @@ emits = ['stock.emits.gone']
 /// Returns the line, field and code of each error.
 fn summarise(text: &str) -> Vec<(usize, String, &'static str)> {
     let diagnostics = MeshFile::parse("mesh.toml", text).unwrap_err();
-    diagnostics.iter().map(|p| (p.line, p.field.clone(), p.kind.code())).collect()
+    diagnostics
+        .iter()
+        .map(|diagnostic| (diagnostic.line, diagnostic.field.clone(), diagnostic.kind.code()))
+        .collect()
 }
 
 #[test]

@@ -135,13 +135,18 @@ fn invalid_fields_report_name_and_offset() {
     let plain = command("");
     let with = |from: &str, to: &str| plain.replace(from, to);
     for (text, marker, field, reason) in [
-        (with("Cmd", "cmd"), "\"cmd", "msgType", "not a message type"),
-        (with("\"m1\"", "77"), "77", "msgId", "not a string"),
+        (
+            with("Cmd", "cmd"),
+            "\"cmd",
+            "msgType",
+            "unknown message type (expected Cmd, Evt, Result, Sub, Unsub or Nack)",
+        ),
+        (with("\"m1\"", "77"), "77", "msgId", "expected a string"),
         (with("\"m1\"", "\"\""), "\"\"", "msgId", "empty"),
         (with("msgId", "msgid"), "{\"msgType", "msgId", "missing"),
         (with(r#""path":"a.accepts.m""#, r#""p":1"#), r#"{"realm":"acme"#, "to.path", "missing"),
         (with(r#""realm":"shop""#, ""), "{}", "from.realm", "missing"),
-        (with(r#"{"realm":"shop"}"#, "\"shop\""), "\"shop", "from", "not an object"),
+        (with(r#"{"realm":"shop"}"#, "\"shop\""), "\"shop", "from", "expected an object"),
         (
             with("a.accepts.m", "a.accepts.>"),
             "\"a.accepts",
@@ -155,15 +160,15 @@ fn invalid_fields_report_name_and_offset() {
             "realm: character '*' at offset 0 is not allowed",
         ),
         (command(r#","replyTo":{"realm":"x"}"#), r#"{"realm":"x""#, "replyTo.path", "missing"),
-        (command(r#","ttl":-1"#), "-1", "ttl", "not a whole number"),
-        (command(r#","ttl":1.5"#), "1.5", "ttl", "not a whole number"),
-        (command(r#","timestamp":"99""#), "\"99", "timestamp", "not a whole number"),
+        (command(r#","ttl":-1"#), "-1", "ttl", "expected a non-negative integer"),
+        (command(r#","ttl":1.5"#), "1.5", "ttl", "expected a non-negative integer"),
+        (command(r#","timestamp":"99""#), "\"99", "timestamp", "expected a non-negative integer"),
         (command(r#","error":{}"#), "{}", "error.code", "missing"),
         (command(" trailing"), "trailing", "envelope", "unexpected character"),
-        (format!("{plain} x"), "x", "envelope", "text after the value"),
-        (format!("\u{feff}{plain}"), "\u{feff}", "envelope", "byte-order mark"),
+        (format!("{plain} x"), "x", "envelope", "trailing characters"),
+        (format!("\u{feff}{plain}"), "\u{feff}", "envelope", "unexpected byte-order mark"),
         (command(r#","body":"\ud800""#), "\\ud800", "envelope", "lone surrogate"),
-        (command(r#","body":NaN"#), "NaN", "envelope", "number that is not finite"),
+        (command(r#","body":NaN"#), "NaN", "envelope", "non-finite number"),
     ] {
         assert_decode_error(&text, marker, field, reason);
     }
@@ -183,7 +188,7 @@ fn null_means_absent_except_for_body() {
 }
 
 #[test]
-fn debug_output_omits_proof_and_body() {
+fn debug_output_omits_auth_and_body() {
     let text = command(r#","auth":"s3cret-1","body":"s3cret-2""#);
     assert!(!format!("{:?}", decode_ok(&text)).contains("s3cret"));
 }

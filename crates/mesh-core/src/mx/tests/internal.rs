@@ -133,14 +133,14 @@ fn invalid_requests_report_field_and_offset() {
         ("[]", "request at offset 0: unexpected character"),
         (r#"{"replyTo":"a"}"#, "correlationId at offset 0: missing"),
         (r#"{"correlationId":"c"}"#, "replyTo at offset 0: missing"),
-        (r#"{"correlationId":"c","replyTo":"a.*"}"#, "replyTo at offset 31: not a subject"),
+        (r#"{"correlationId":"c","replyTo":"a.*"}"#, "replyTo at offset 31: invalid subject"),
         (
             r#"{"correlationId":"c","replyTo":"a","_mx":{"fromRealm":"a/b","incomingProfile":"legacy"}}"#,
             "_mx.fromRealm at offset 54: realm: character '/' at offset 1 is not allowed",
         ),
         (
             r#"{"correlationId":"c","replyTo":"a","_mx":{"fromRealm":"a","incomingProfile":"x"}}"#,
-            "_mx.incomingProfile at offset 76: not a profile name",
+            "_mx.incomingProfile at offset 76: expected a profile name",
         ),
         (
             r#"{"correlationId":"c","correlationId":"d","replyTo":"a"}"#,

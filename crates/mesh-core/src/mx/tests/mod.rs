@@ -22,9 +22,9 @@ fn component_named_reply_is_internal_topic() {
 #[test]
 fn invalid_topics_are_rejected_with_reason() {
     for (text, message) in [
-        ("mesh.events.a", "topic: not one of the federation's"),
-        ("mx/1/acme", "topic: not one of the federation's"),
-        ("mx/in/1/acme", "topic: not one of the federation's"),
+        ("mesh.events.a", "topic: not a federation mailbox, path or router inbox"),
+        ("mx/1/acme", "topic: not a federation mailbox, path or router inbox"),
+        ("mx/in/1/acme", "topic: not a federation mailbox, path or router inbox"),
         ("mx/in/1/acme/0", "topic: shard is not two lower-case hex digits"),
         ("mx/in/1/acme/0A", "topic: shard is not two lower-case hex digits"),
         ("mx/in/1/acme/00/x", "topic: shard is not two lower-case hex digits"),
@@ -34,7 +34,7 @@ fn invalid_topics_are_rejected_with_reason() {
         ("public.ingress.a%2eb", "topic: mxesc1: not canonical at offset 3"),
         ("public.ingress.a%2Fb", "topic: realm name: character '/' at offset 1 is not allowed"),
         ("mx/1/acme/>", "topic: path: character '>' at offset 0 is not allowed"),
-        ("mx/1/acme/a.m", "topic: path: no `accepts` or `emits` at offset 0"),
+        ("mx/1/acme/a.m", "topic: path: expected `accepts` or `emits` at offset 0"),
         ("mx/1/acme/_reply.x", "topic: reply id is not 32 lower-case hex digits"),
     ] {
         assert_eq!(text.parse::<Topic>().unwrap_err().to_string(), message, "{text}");

@@ -192,12 +192,12 @@ impl Administration for Client {
             consumer.unacked.len() as u64
         };
         let has_reader = state.readers.values().any(|other| other == consumer_ref);
-        let is_read = has_reader != state.has_defect("inverts the reader status");
+        let has_subscriber = has_reader != state.has_defect("inverts the reader status");
         Ok(Some(ConsumerState {
             pending,
             in_flight: Some(in_flight),
             redelivered: None,
-            has_subscriber: Some(is_read),
+            has_subscriber: Some(has_subscriber),
         }))
     }
 

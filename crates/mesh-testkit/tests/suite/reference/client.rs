@@ -108,10 +108,13 @@ impl Client {
                 if self.has_defect("accepts repeated headers") => {}
             Err(MessageError::BrokerHeader { .. })
                 if self.has_defect("accepts reserved headers") => {}
-            Err(kind) if kind.is_too_large() && self.has_defect("ignores size limits") => {}
-            Err(kind) => {
-                let error =
-                    TransportError::from_message_error(kind, operation, message.subject().as_str());
+            Err(error) if error.is_too_large() && self.has_defect("ignores size limits") => {}
+            Err(error) => {
+                let error = TransportError::from_message_error(
+                    error,
+                    operation,
+                    message.subject().as_str(),
+                );
                 if self.has_defect("delivers rejected messages") {
                     self.broker.lock().deliver(&message, self.id);
                 }

@@ -182,14 +182,14 @@ impl Transport for Client {
         if options.require_receiver {
             self.broker.require(Capability::ReceiverCheck, Operation::Publish)?;
         }
-        if let Err(kind) = options.check(&message)
+        if let Err(error) = options.check(&message)
             && !self.has_defect("accepts a reply address with require_receiver")
         {
             if self.has_defect("delivers rejected messages") {
                 self.send(message.clone());
             }
             let subject = message.subject().as_str();
-            return Err(TransportError::from_message_error(kind, Operation::Publish, subject));
+            return Err(TransportError::from_message_error(error, Operation::Publish, subject));
         }
         let message = self.validate(message, Operation::Publish)?;
         if self.deferred_denial.lock().is_some() {

@@ -232,9 +232,9 @@ async fn unknown_settings_keep_their_values() {
     assert_eq!(config["metadata"]["owner"], "ops");
     assert_eq!(config["compression"], "s2");
     assert_eq!(config["deny_delete"], true);
-    let rules =
+    let changes =
         json!({ "description": "mine", "metadata": { "owner": "ops" }, "ack_wait": 1_000_000 });
-    raw.update_consumer("EVENTS", "n1_mail", &rules).await;
+    raw.update_consumer("EVENTS", "n1_mail", &changes).await;
     let drift = admin.assert(&only(StreamName::Events), DriftMode::Reconcile).await.unwrap();
     assert_eq!(fields(&drift), [("EVENTS/n1_mail", "ack_wait", true)]);
     let config = raw.consumer("EVENTS", "n1_mail").await["config"].clone();
@@ -512,7 +512,7 @@ async fn deliver_group_is_kept_while_subscribed() {
     assert_eq!(fields(&drift), expected_drift);
     raw.append_all("mesh.events.shop.sold", &["2"]).await;
     assert_eq!(receive(&raw, &mut reader).await, "2");
-    // Without a subscriber, the group can be patched.
+    // Without a subscriber, the group can be changed.
     reader.unsubscribe().await.unwrap();
     raw.0.flush().await.unwrap();
     let drift = admin.assert(&topology, DriftMode::Reconcile).await.unwrap();

@@ -101,10 +101,10 @@ async fn creates_consumer_on_existing_stream_outside_topology() {
     admin.assert(&only(StreamName::Events), DriftMode::Reconcile).await.unwrap();
     let mail = consumer(StreamName::Events, "n1_mail");
     assert!(admin.retire(&mail).await.unwrap());
-    let consumers = topology().consumer(&mail).cloned();
+    let spec = topology().consumer(&mail).cloned();
     let consumer_only = Topology::new();
     let consumer_only = StreamName::ALL.into_iter().fold(consumer_only, Topology::without_stream);
-    let consumer_only = consumer_only.with_consumer(consumers.unwrap());
+    let consumer_only = consumer_only.with_consumer(spec.unwrap());
     assert_eq!(admin.assert(&consumer_only, DriftMode::Reconcile).await.unwrap(), []);
     assert!(admin.inspect_consumer(&mail).await.unwrap().is_some());
 }

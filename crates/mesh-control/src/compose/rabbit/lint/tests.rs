@@ -105,8 +105,8 @@ fn reports_unsafe_settings() {
     assert_eq!(found, ["n1.mail.events is not a quorum queue, so it has no delivery limit"]);
     let mut json = valid_definitions();
     let row = find_row(&mut json, "permissions", "n1.mail");
-    for side in ["configure", "write", "read"] {
-        row[side] = ".*".into();
+    for permission in ["configure", "write", "read"] {
+        row[permission] = ".*".into();
     }
     let found = findings(&json);
     assert!(

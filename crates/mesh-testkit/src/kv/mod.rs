@@ -6,7 +6,7 @@
 //!
 //! use async_trait::async_trait;
 //! use mesh_core::store::{BucketName, KeyValue};
-//! use mesh_testkit::state::{self, StoreHarness, TestStore};
+//! use mesh_testkit::kv::{self, StoreHarness, TestStore};
 //! use mesh_testkit::suite::{Outcome, StartError};
 //!
 //! struct MyHarness;
@@ -19,7 +19,7 @@
 //! }
 //!
 //! # tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(async {
-//! let report = state::run(&MyHarness).await;
+//! let report = kv::run(&MyHarness).await;
 //! let rows = report.rows().iter();
 //! let executed = rows.filter(|(_, outcome)| !matches!(outcome, Outcome::MissingHook(_)));
 //! assert_eq!(report.failures().count(), executed.count());
@@ -64,14 +64,14 @@ impl StoreCase {
 /// Declares a case named after its function: `case!(f)` or `case!(f, by Hook)`.
 macro_rules! case {
     ($run:ident) => {
-        $crate::state::StoreCase {
+        $crate::kv::StoreCase {
             name: stringify!($run),
             hook: None,
             run: |fixture| Box::pin($run(fixture)),
         }
     };
     ($run:ident, by $hook:ident) => {
-        $crate::state::StoreCase { hook: Some($crate::state::StoreHook::$hook), ..case!($run) }
+        $crate::kv::StoreCase { hook: Some($crate::kv::StoreHook::$hook), ..case!($run) }
     };
 }
 

@@ -1,4 +1,4 @@
-//! The rights of each kind of principal, with their origins (protocol §4).
+//! The permissions of each kind of principal, annotated with the origin of each rule (protocol §4).
 
 use super::{ModuleGrants, Permissions, PersonGrants, ReplyMode, ResponseBudget, Rule};
 use crate::identity::{Principal, Responder};
@@ -11,7 +11,7 @@ use crate::topology::{
     api_filter,
 };
 
-/// The operation that a right applies to.
+/// The operation that a rule applies to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Direction {
     /// Publishing.
@@ -20,7 +20,7 @@ pub enum Direction {
     Subscribe,
 }
 
-/// Whether a right allows or denies. A denial takes precedence.
+/// Whether a rule allows or denies. A denial takes precedence.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Effect {
     /// Allows the operation.
@@ -29,7 +29,7 @@ pub enum Effect {
     Deny,
 }
 
-/// The source of a right: a field of a manifest or mesh file, or the protocol.
+/// The source of a rule: a field of a manifest or mesh file, or the protocol.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum Origin {
@@ -68,58 +68,60 @@ impl Origin {
     }
 }
 
-/// A single right and its origin.
+/// An allow or deny rule with its origin.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Right {
-    /// Whether the right concerns publishing or subscribing.
+pub struct AnnotatedRule {
+    /// Whether the rule concerns publishing or subscribing.
     pub direction: Direction,
-    /// Whether the right allows or denies.
+    /// Whether the rule allows or denies.
     pub effect: Effect,
     /// The filter and queue group. A denial has no group.
     pub rule: Rule,
-    /// The field or protocol rule that the right comes from.
+    /// The field or protocol rule that this rule comes from.
     pub origin: Origin,
 }
 
-/// The rights of one account with their origins. See also [`permissions`](Self::permissions).
+/// The permissions of one user, with the origin of each rule. Use
+/// [`permissions`](Self::permissions) to get them without the origins.
 ///
 /// ```
-/// use mesh_core::permissions::{ModuleGrants, ReplyMode, Rights};
+/// use mesh_core::permissions::{AnnotatedPermissions, ModuleGrants, ReplyMode};
 ///
+/// let (node, module) = ("n1".parse()?, "mail".parse()?);
 /// let grants = ModuleGrants { emits: vec!["sent".parse()?], ..ModuleGrants::default() };
-/// let rights = Rights::for_module(&"n1".parse()?, &"mail".parse()?, &grants, ReplyMode::Scoped)?;
-/// let event = rights.iter().find(|right| right.rule.filter.as_str() == "mesh.events.mail.sent");
-/// assert_eq!(event.and_then(|right| right.origin.field()).as_deref(), Some("emits[0]"));
+/// let mail = AnnotatedPermissions::for_module(&node, &module, &grants, ReplyMode::Scoped)?;
+/// let event = mail.iter().find(|entry| entry.rule.filter.as_str() == "mesh.events.mail.sent");
+/// assert_eq!(event.and_then(|entry| entry.origin.field()).as_deref(), Some("emits[0]"));
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Rights {
-    list: Vec<Right>,
+pub struct AnnotatedPermissions {
+    list: Vec<AnnotatedRule>,
     responses: Option<ResponseBudget>,
 }
 
-impl Rights {
+impl AnnotatedPermissions {
     /// Attributes all of `permissions` to the protocol rule described by `description`.
     #[must_use]
     pub fn from_permissions(permissions: &Permissions, description: &'static str) -> Self {
-        let mut rights = Self { list: Vec::new(), responses: permissions.responses };
+        let mut annotated = Self { list: Vec::new(), responses: permissions.responses };
         let origin = Origin::Rule(description);
         for (direction, rules) in [
             (Direction::Publish, &permissions.publish),
             (Direction::Subscribe, &permissions.subscribe),
         ] {
             for rule in rules.allowed() {
-                rights.push(direction, Effect::Allow, rule.clone(), origin);
+                annotated.push(direction, Effect::Allow, rule.clone(), origin);
             }
             for filter in rules.denied() {
-                rights.push(direction, Effect::Deny, filter.clone().into(), origin);
+                annotated.push(direction, Effect::Deny, filter.clone().into(), origin);
             }
         }
-        rights
+        annotated
     }
 
-    /// Iterates over the rights.
-    pub fn iter(&self) -> std::slice::Iter<'_, Right> {
+    /// Iterates over the rules.
+    pub fn iter(&self) -> std::slice::Iter<'_, AnnotatedRule> {
         self.list.iter()
     }
 
@@ -132,17 +134,17 @@ impl Rights {
     /// Returns the permissions to configure on the broker.
     #[must_use]
     pub fn permissions(&self) -> Permissions {
-        let rights = self.list.iter();
-        let rights = rights.map(|right| (right.direction, right.effect, right.rule.clone()));
-        Permissions::from_rules(rights, self.responses)
+        let rules =
+            self.list.iter().map(|entry| (entry.direction, entry.effect, entry.rule.clone()));
+        Permissions::from_rules(rules, self.responses)
     }
 
-    /// Adds the rights of `other`.
+    /// Adds the rules of `other`.
     #[must_use]
     pub fn merge(mut self, other: Self) -> Self {
-        for right in other.list {
-            if !self.list.contains(&right) {
-                self.list.push(right);
+        for entry in other.list {
+            if !self.list.contains(&entry) {
+                self.list.push(entry);
             }
         }
         self.responses = self.responses.or(other.responses);
@@ -166,21 +168,21 @@ impl Rights {
     }
 
     fn push(&mut self, direction: Direction, effect: Effect, rule: Rule, origin: Origin) {
-        self.list.push(Right { direction, effect, rule, origin });
+        self.list.push(AnnotatedRule { direction, effect, rule, origin });
     }
 }
 
-impl IntoIterator for Rights {
-    type Item = Right;
-    type IntoIter = std::vec::IntoIter<Right>;
+impl IntoIterator for AnnotatedPermissions {
+    type Item = AnnotatedRule;
+    type IntoIter = std::vec::IntoIter<AnnotatedRule>;
     fn into_iter(self) -> Self::IntoIter {
         self.list.into_iter()
     }
 }
 
-impl<'a> IntoIterator for &'a Rights {
-    type Item = &'a Right;
-    type IntoIter = std::slice::Iter<'a, Right>;
+impl<'a> IntoIterator for &'a AnnotatedPermissions {
+    type Item = &'a AnnotatedRule;
+    type IntoIter = std::slice::Iter<'a, AnnotatedRule>;
     fn into_iter(self) -> Self::IntoIter {
         self.list.iter()
     }
@@ -208,8 +210,8 @@ const ADVISORIES: Origin = Origin::Rule("the controller consumes dead-letter adv
 const NODE_REPLIES: Origin = Origin::Rule("the controller serves node requests");
 const ENROLMENT_REPLIES: Origin = Origin::Rule("the controller replies to enrolments");
 
-impl Rights {
-    /// Returns the rights of a module instance. Provisioning tools in `calls` and `tools` are
+impl AnnotatedPermissions {
+    /// Returns the permissions of a module instance. Provisioning tools in `calls` and `tools` are
     /// ignored.
     ///
     /// # Errors
@@ -221,19 +223,19 @@ impl Rights {
         reply_mode: ReplyMode,
     ) -> Result<Self, SubjectError> {
         let principal = Principal::Module { node: node.clone(), module: module.clone() };
-        let mut rights = Self::with_inbox(&principal);
+        let mut annotated = Self::with_inbox(&principal);
         for (index, event) in grants.emits.iter().enumerate() {
             let event = MeshSubject::Event { module: module.clone(), event: event.clone() };
-            rights.allow_publish(event.to_subject()?.into(), Origin::Emits(index));
+            annotated.allow_publish(event.to_subject()?.into(), Origin::Emits(index));
         }
         let ordinary = |tool: &ToolName| !is_reserved_tool(tool.as_str());
         let calls = grants.calls.iter().enumerate();
         for (index, (other, tool)) in calls.filter(|(_, (_, tool))| ordinary(tool)) {
-            rights.allow_publish(tool_filter(other, tool)?, Origin::Calls(index));
+            annotated.allow_publish(tool_filter(other, tool)?, Origin::Calls(index));
         }
         if grants.consumes {
             let name = ConsumerName::for_module(node, module);
-            rights.allow_consume(
+            annotated.allow_consume(
                 ConsumerRef::new(StreamName::Events, name),
                 true,
                 Origin::Consumes,
@@ -255,135 +257,135 @@ impl Rights {
             match reply_mode {
                 ReplyMode::Scoped => {
                     let reply_filter = ReplyAddress::filter(&Responder::Module(module.clone()));
-                    rights.allow_publish(reply_filter, reply_origin);
+                    annotated.allow_publish(reply_filter, reply_origin);
                 }
-                ReplyMode::AllowResponses(responses) => rights.allow_responses(responses),
+                ReplyMode::AllowResponses(responses) => annotated.allow_responses(responses),
             }
         }
         for (tool, origin) in served {
             let filter = tool_filter(module, &tool)?;
-            rights.allow_subscribe(Rule { filter, group: Some(QueueGroup::serve()) }, origin);
+            annotated.allow_subscribe(Rule { filter, group: Some(QueueGroup::serve()) }, origin);
         }
-        Ok(rights)
+        Ok(annotated)
     }
 
-    /// Returns the rights of a node's host.
+    /// Returns the permissions of a node's host.
     ///
     /// # Errors
     /// Returns `TooLong` if the names together exceed the subject length.
     pub fn for_host(node: &NodeName) -> Result<Self, SubjectError> {
-        let mut rights = Self::with_inbox(&Principal::Host { node: node.clone() });
+        let mut annotated = Self::with_inbox(&Principal::Host { node: node.clone() });
         let report = MeshSubject::Report { node: node.clone() };
-        rights.allow_publish(report.to_subject()?.into(), REPORTS);
+        annotated.allow_publish(report.to_subject()?.into(), REPORTS);
         let alive = MeshSubject::Alive { node: node.clone() };
-        rights.allow_publish(alive.to_subject()?.into(), SEND_HEARTBEATS);
-        rights.allow_publish(Filter::new(format!("mesh.ask.{node}.*"))?, NODE_REQUESTS);
+        annotated.allow_publish(alive.to_subject()?.into(), SEND_HEARTBEATS);
+        annotated.allow_publish(Filter::new(format!("mesh.ask.{node}.*"))?, NODE_REQUESTS);
         let consumer = ConsumerRef::new(StreamName::Nodes, ConsumerName::for_node(node));
-        rights.allow_consume(consumer, false, READ_DECLARATIONS);
-        Ok(rights)
+        annotated.allow_consume(consumer, false, READ_DECLARATIONS);
+        Ok(annotated)
     }
 
-    /// Returns the rights of a node's builder.
+    /// Returns the permissions of a node's builder.
     ///
     /// # Errors
     /// Returns `TooLong` if the names together exceed the subject length.
     pub fn for_builder(node: &NodeName) -> Result<Self, SubjectError> {
-        let mut rights = Self::with_inbox(&Principal::Builder { node: node.clone() });
-        rights.allow_publish(MeshSubject::Built.to_subject()?.into(), BUILD_RESULTS);
+        let mut annotated = Self::with_inbox(&Principal::Builder { node: node.clone() });
+        annotated.allow_publish(MeshSubject::Built.to_subject()?.into(), BUILD_RESULTS);
         let consumer = ConsumerRef::new(StreamName::Builds, ConsumerName::from_checked("builder"));
-        rights.allow_consume(consumer, true, READ_BUILD_REQUESTS);
-        Ok(rights)
+        annotated.allow_consume(consumer, true, READ_BUILD_REQUESTS);
+        Ok(annotated)
     }
 
-    /// Returns the rights of a person. The provisioning tools are always denied.
+    /// Returns the permissions of a person. The provisioning tools are always denied.
     ///
     /// # Errors
     /// Returns `TooLong` if the names together exceed the subject length.
     pub fn for_person(name: &PersonName, grants: &PersonGrants) -> Result<Self, SubjectError> {
-        let mut rights = Self::with_inbox(&Principal::Person { name: name.clone() });
+        let mut annotated = Self::with_inbox(&Principal::Person { name: name.clone() });
         match grants {
             PersonGrants::Administrator => {
-                rights.allow_publish(Filter::new("mesh.tools.>")?, Origin::Administrator);
+                annotated.allow_publish(Filter::new("mesh.tools.>")?, Origin::Administrator);
             }
             PersonGrants::Tools(tools) => {
                 for (index, (module, tool)) in tools.iter().enumerate() {
-                    rights.allow_publish(tool_filter(module, tool)?, Origin::Tools(index));
+                    annotated.allow_publish(tool_filter(module, tool)?, Origin::Tools(index));
                 }
             }
         }
         for tool in [GRANT_TOOL, WITHDRAW_TOOL] {
-            rights.deny_publish(Filter::new(format!("mesh.tools.*.{tool}"))?, PROVISIONING);
+            annotated.deny_publish(Filter::new(format!("mesh.tools.*.{tool}"))?, PROVISIONING);
         }
-        Ok(rights)
+        Ok(annotated)
     }
 
-    /// Returns the rights of a token holder: the enrolment subject and an inbox.
+    /// Returns the permissions of a token holder: the enrolment subject and an inbox.
     #[must_use]
     pub fn for_enrolment(token: &TokenId) -> Self {
-        let mut rights = Self::with_inbox(&Principal::Enrolment { token: token.clone() });
-        rights.allow_publish(filter_from("mesh.control.enrol"), ENROLMENT);
-        rights
+        let mut annotated = Self::with_inbox(&Principal::Enrolment { token: token.clone() });
+        annotated.allow_publish(filter_from("mesh.control.enrol"), ENROLMENT);
+        annotated
     }
 
-    /// Returns the rights of both controller users, for brokers with a single account.
+    /// Returns the permissions of both controller users, for brokers with a single account.
     #[must_use]
     pub fn for_controller() -> Self {
         Self::for_controller_bus().merge(Self::for_controller_edge())
     }
 
-    /// Returns the rights of `controller` in the account BUS: declarations, build requests, dead
-    /// letters, replays and the JetStream API.
+    /// Returns the permissions of `controller` in the account BUS: declarations, build requests,
+    /// dead letters, replays and the JetStream API.
     #[must_use]
     pub fn for_controller_bus() -> Self {
-        let mut rights = Self::controller_base();
-        rights.allow_publish(filter_from("mesh.node.*.declare"), SEND_DECLARATIONS);
-        rights.allow_publish(filter_from("mesh.build.request"), SEND_BUILD_REQUESTS);
-        rights.allow_publish(filter_from("mesh.events.dead"), DEAD_LETTERS);
-        rights.allow_publish(filter_from("mesh.replay.>"), REPLAYS);
-        rights.allow_publish(api_filter(), SERVER_API);
-        rights.allow_subscribe(filter_from("mesh.control.*.alive"), READ_HEARTBEATS);
+        let mut annotated = Self::controller_base();
+        annotated.allow_publish(filter_from("mesh.node.*.declare"), SEND_DECLARATIONS);
+        annotated.allow_publish(filter_from("mesh.build.request"), SEND_BUILD_REQUESTS);
+        annotated.allow_publish(filter_from("mesh.events.dead"), DEAD_LETTERS);
+        annotated.allow_publish(filter_from("mesh.replay.>"), REPLAYS);
+        annotated.allow_publish(api_filter(), SERVER_API);
+        annotated.allow_subscribe(filter_from("mesh.control.*.alive"), READ_HEARTBEATS);
         for (stream, origin) in
             [(StreamName::Control, CONTROL_QUEUE), (StreamName::Advisories, ADVISORIES)]
         {
             let name = ConsumerName::from_checked("controller");
-            rights.allow_consume(ConsumerRef::new(stream, name), true, origin);
+            annotated.allow_consume(ConsumerRef::new(stream, name), true, origin);
         }
-        rights
+        annotated
     }
 
-    /// Returns the rights of `controller-edge` in the account EDGE: node requests, enrolment
+    /// Returns the permissions of `controller-edge` in the account EDGE: node requests, enrolment
     /// replies and provisioning. EDGE has no streams or API, so a forged reply address cannot reach
     /// them.
     #[must_use]
     pub fn for_controller_edge() -> Self {
-        let mut rights = Self::controller_base();
+        let mut annotated = Self::controller_base();
         for tool in [GRANT_TOOL, WITHDRAW_TOOL] {
-            rights.allow_publish(filter_from(&format!("mesh.tools.*.{tool}")), PROVISIONING);
+            annotated.allow_publish(filter_from(&format!("mesh.tools.*.{tool}")), PROVISIONING);
         }
-        rights.allow_publish(filter_from("_INBOX.host.*.controller.>"), NODE_REPLIES);
-        rights.allow_publish(filter_from("_INBOX.enrol.*.answer"), ENROLMENT_REPLIES);
+        annotated.allow_publish(filter_from("_INBOX.host.*.controller.>"), NODE_REPLIES);
+        annotated.allow_publish(filter_from("_INBOX.enrol.*.answer"), ENROLMENT_REPLIES);
         let group = QueueGroup::for_consumer(&ConsumerName::from_checked("controller"));
-        rights.allow_subscribe(
+        annotated.allow_subscribe(
             Rule { filter: filter_from("mesh.ask.*.*"), group: Some(group) },
             NODE_REPLIES,
         );
-        rights
+        annotated
     }
 
     fn controller_base() -> Self {
-        let mut rights = Self::default();
+        let mut annotated = Self::default();
         // The wildcard covers all controller instances.
-        rights.allow_publish(filter_from("_INBOX.controller.*.echo.>"), ECHO);
-        rights.allow_subscribe(filter_from("_INBOX.controller.>"), OWN_INBOX);
-        rights
+        annotated.allow_publish(filter_from("_INBOX.controller.*.echo.>"), ECHO);
+        annotated.allow_subscribe(filter_from("_INBOX.controller.>"), OWN_INBOX);
+        annotated
     }
 
     fn with_inbox(principal: &Principal) -> Self {
         let inbox = Inbox::for_principal(principal);
-        let mut rights = Self::default();
-        rights.allow_publish(inbox.echo_filter(), ECHO);
-        rights.allow_subscribe(inbox.filter(), OWN_INBOX);
-        rights
+        let mut annotated = Self::default();
+        annotated.allow_publish(inbox.echo_filter(), ECHO);
+        annotated.allow_subscribe(inbox.filter(), OWN_INBOX);
+        annotated
     }
 
     /// Allows a durable consumer's deliveries and both forms of its acknowledgements.

@@ -13,7 +13,7 @@ use mesh_core::store::{
     StoreError, StoreErrorKind, StoreKey, WriteOutcome,
 };
 use mesh_testkit::clock::ManualClock;
-use mesh_testkit::state::{StoreHarness, StoreHook, TestStore};
+use mesh_testkit::kv::{StoreHarness, StoreHook, TestStore};
 use mesh_testkit::suite::StartError;
 use parking_lot::Mutex;
 use tokio::sync::watch;
@@ -142,8 +142,8 @@ impl Bucket {
     }
 
     fn check(&self, table: &Table) -> Result<(), StoreError> {
-        let damaged = self.has_defect("reports an outage as corruption");
-        let kind = if damaged { StoreErrorKind::Corrupt } else { StoreErrorKind::Unavailable };
+        let is_corrupt = self.has_defect("reports an outage as corruption");
+        let kind = if is_corrupt { StoreErrorKind::Corrupt } else { StoreErrorKind::Unavailable };
         if table.unavailable { Err(StoreError::new(kind, "outage")) } else { Ok(()) }
     }
 
@@ -169,7 +169,7 @@ impl Bucket {
         }
     }
 
-    fn meets_expectation(&self, found: Option<&Entry>, expected: Precondition) -> bool {
+    fn meets_precondition(&self, found: Option<&Entry>, expected: Precondition) -> bool {
         match expected {
             Precondition::Any => true,
             Precondition::Absent => found.is_none() || self.has_defect("overwrites on create"),
@@ -234,7 +234,7 @@ impl KeyValue for Handle {
         if bucket.has_defect("checks the revision outside the lock") {
             let found = bucket.table.lock().entries.get(key).map(|(entry, _)| entry.clone());
             std::thread::sleep(Duration::from_millis(1));
-            if !bucket.meets_expectation(found.as_ref(), expected) {
+            if !bucket.meets_precondition(found.as_ref(), expected) {
                 return Ok(WriteOutcome::Conflict);
             }
         }
@@ -244,7 +244,7 @@ impl KeyValue for Handle {
         let found = table.entries.get(key).cloned();
         let current = found.as_ref().map(|(entry, _)| entry);
         if !bucket.has_defect("checks the revision outside the lock")
-            && !bucket.meets_expectation(current, expected)
+            && !bucket.meets_precondition(current, expected)
         {
             return Ok(WriteOutcome::Conflict);
         }

@@ -5,7 +5,7 @@ mod reference;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use mesh_testkit::state::{self, StoreHook};
+use mesh_testkit::kv::{self, StoreHook};
 use mesh_testkit::suite::Outcome;
 
 use reference::ReferenceHarness;
@@ -45,7 +45,7 @@ const DEFECTS: &[(&str, &str)] = &[
 
 #[tokio::test(start_paused = true)]
 async fn conforming_store_passes_every_case() {
-    let report = state::run(&ReferenceHarness::conforming()).await;
+    let report = kv::run(&ReferenceHarness::conforming()).await;
     report.assert_passed();
     assert_eq!(report.rows().len(), 25);
 }
@@ -54,15 +54,15 @@ async fn conforming_store_passes_every_case() {
 async fn each_defect_fails_its_case() {
     let mut undetected = Vec::new();
     for (name, defect) in DEFECTS {
-        let case = state::cases().find(|case| case.name() == *name).unwrap();
-        match state::run_case(&ReferenceHarness::with_defect(defect), &case).await {
+        let case = kv::cases().find(|case| case.name() == *name).unwrap();
+        match kv::run_case(&ReferenceHarness::with_defect(defect), &case).await {
             Outcome::Failed(cause) => println!("{name}: a store that {defect}\n    {cause}"),
             _ => undetected.push(format!("{name}: a store that {defect}")),
         }
     }
     assert!(undetected.is_empty(), "undetected defects:\n{}", undetected.join("\n"));
     let with_defect: BTreeSet<_> = DEFECTS.iter().map(|(name, _)| *name).collect();
-    let cases: BTreeSet<_> = state::cases().map(|case| case.name()).collect();
+    let cases: BTreeSet<_> = kv::cases().map(|case| case.name()).collect();
     assert_eq!(with_defect, cases, "every case needs a defect");
 }
 
@@ -100,13 +100,13 @@ fn cases_match_documented_guarantees() {
     let normalise = |text: &str| text.split_whitespace().collect::<Vec<_>>().join(" ");
     let documented: BTreeMap<_, _> =
         guarantees.iter().map(|(name, text)| (*name, hook(&normalise(text)))).collect();
-    let cases: BTreeMap<_, _> = state::cases().map(|case| (case.name(), case.hook())).collect();
+    let cases: BTreeMap<_, _> = kv::cases().map(|case| (case.name(), case.hook())).collect();
     assert_eq!(documented, cases);
 }
 
 #[tokio::test(start_paused = true)]
 async fn missing_hook_skips_dependent_cases() {
-    let report = state::run(&ReferenceHarness::conforming().without_hooks()).await;
+    let report = kv::run(&ReferenceHarness::conforming().without_hooks()).await;
     assert_eq!(report.summary(), "21 passed, 0 unsupported, 4 skipped, 0 failed");
     let outcome = report.outcome("write_to_full_bucket_fails").unwrap().to_string();
     assert_eq!(outcome, "skipped: the harness cannot limit the size of a bucket");

@@ -9,8 +9,8 @@ use mesh_core::store::{
 };
 
 use crate::context::{CaseResult, Failure, ensure, ensure_eq};
-use crate::state::fixture::{Bucket, StoreFixture, describe_change, expect_written, key, text};
-use crate::state::{StoreCase, case};
+use crate::kv::fixture::{Bucket, StoreFixture, describe_change, expect_written, key, text};
+use crate::kv::{StoreCase, case};
 
 pub(super) const CASES: &[StoreCase] = &[
     case!(read_returns_written_value),
@@ -100,12 +100,12 @@ async fn read_sees_write_from_other_handle(fixture: &StoreFixture) -> CaseResult
 }
 
 async fn read_is_scoped_to_bucket(fixture: &StoreFixture) -> CaseResult {
-    let (first_handle, two) =
+    let (first_bucket, second_bucket) =
         (fixture.open_bucket("one").await?, fixture.open_bucket("two").await?);
-    first_handle.put("a", "in one").await?;
-    ensure_eq!(two.text("a").await?, None, "the other bucket");
-    two.put("a", "in two").await?;
-    ensure_eq!(first_handle.text("a").await?.as_deref(), Some("in one"), "the first bucket");
+    first_bucket.put("a", "in one").await?;
+    ensure_eq!(second_bucket.text("a").await?, None, "the other bucket");
+    second_bucket.put("a", "in two").await?;
+    ensure_eq!(first_bucket.text("a").await?.as_deref(), Some("in one"), "the first bucket");
     Ok(())
 }
 
