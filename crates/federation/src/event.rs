@@ -37,7 +37,7 @@ impl Event<'_> {
     /// Encodes the event for the destination's mailbox: shard 00 for MXENV/1, or the mailbox with
     /// the escaped realm name for the legacy profile.
     pub(crate) fn to_message(
-        &self,
+        self,
         msg_id: &str,
         now: Timestamp,
         signer: Option<&dyn Sign>,

@@ -62,7 +62,7 @@ impl MeshFiles {
             match text {
                 Ok(text) => manifests.push((display_path, text)),
                 Err(cause) => {
-                    unreadable.push(file.unreadable_manifest(index, &display_path, &cause))
+                    unreadable.push(file.unreadable_manifest(index, &display_path, &cause));
                 }
             }
         }

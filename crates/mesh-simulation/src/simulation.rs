@@ -301,7 +301,7 @@ async fn apply(world: &World, controller: &Controller, action: MeshAction) {
     match action {
         MeshAction::CrashModule { node, module } => world.crash(&Instance { node, module }.into()),
         MeshAction::CrashNode { node } => {
-            world.links_on(&node).iter().for_each(|link| link.crash())
+            world.links_on(&node).iter().for_each(|link| link.crash());
         }
         MeshAction::RestartBroker => world.faults.restart(Duration::ZERO),
         MeshAction::Partition { node, duration } => {

@@ -93,7 +93,7 @@ struct NatsReplier {
 #[async_trait]
 impl Replier for NatsReplier {
     async fn send(self: Box<Self>, headers: Headers, payload: Bytes) -> Result<(), TransportError> {
-        let Self { handle, to: address, request_subject, calls } = *self;
+        let Self { handle, address, request_subject, calls } = *self;
         let operation = Operation::Reply;
         let message = Message::new(address.subject().clone(), payload).with_headers(headers);
         handle.validate(&message, operation)?;

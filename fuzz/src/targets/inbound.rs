@@ -107,7 +107,7 @@ impl Harness {
                 assert_valid_reply(&reply, &request.realm, request.mailbox);
             }
             ReplyOutcome::Late | ReplyOutcome::Unknown => {
-                assert!(request.completed, "a reply was lost")
+                assert!(request.completed, "a reply was lost");
             }
         }
     }

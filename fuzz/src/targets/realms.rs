@@ -186,7 +186,7 @@ fn path(text: &str) {
 fn topic(text: &str) {
     match text.parse::<Topic>() {
         Ok(topic) => {
-            assert_eq!(topic.subject().expect("a parsed topic fits in a subject").as_str(), text)
+            assert_eq!(topic.subject().expect("a parsed topic fits in a subject").as_str(), text);
         }
         Err(error) => assert_offset_in_input(&error, error.offset_in(text), text.as_bytes()),
     }

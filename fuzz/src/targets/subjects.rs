@@ -119,7 +119,11 @@ fn check_subject_kinds(subject: &Subject) {
             assert_eq!(AmqpRoute::for_subject(subject), parsed.to_amqp());
         }
         Err(error) => {
-            assert_offset_in_input(&error, error.offset().unwrap_or(0), subject.as_str().as_bytes())
+            assert_offset_in_input(
+                &error,
+                error.offset().unwrap_or(0),
+                subject.as_str().as_bytes(),
+            );
         }
     }
     let route = AmqpRoute::for_subject(subject);

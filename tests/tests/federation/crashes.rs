@@ -105,7 +105,7 @@ async fn watch_resumes_and_reports_gap(backend: Backend) {
     watch.stop().await;
     wait_until("no lease", || async { facade.status().leases == 0 }).await;
     facade.close(TIMEOUT).await;
-    for realm in [realm, sink] {
+    for realm in [home, sink] {
         wait_until("no pending requests", || async {
             realm.gateway.status().in_flight == 0
                 && realm.client.pending_requests().counts().pending == 0
@@ -259,7 +259,7 @@ async fn every_call_completes_once_despite_backbone_kills(backend: Backend) {
     let counts = caller.client.pending_requests().counts();
     assert_eq!((counts.pending, counts.wrong_realm), (0, 0), "{counts:?}");
     assert!((replied..=replied + in_doubt).contains(&counts.matched), "{replied}: {counts:?}");
-    for realm in [realm, caller] {
+    for realm in [home, caller] {
         wait_until("no pending requests", || async { realm.gateway.status().in_flight == 0 }).await;
         realm.client.close(TIMEOUT).await;
         realm.gateway.close(TIMEOUT).await;

@@ -63,7 +63,7 @@ pub fn declared(composition: &Composition, user: &User) -> Vec<Flow> {
             flows.push(Flow::Subscribe(reply, inbox));
         }
         Principal::Controller { .. } => {
-            add_controller_flows(composition, user.account(), &mut flows)
+            add_controller_flows(composition, user.account(), &mut flows);
         }
         // Gateways use the backbone, which is tested separately.
         Principal::Gateway { .. } => {}

@@ -72,7 +72,7 @@ async fn reconnect_rereads_the_credential_file(kind: Kind) {
     expect_working(1).await;
 
     let rotated = rotate(&mut backend).await;
-    wait_for_disconnect(&mail, "refused").await;
+    wait_for_disconnect(&mail, "rejected the login").await;
     backend.write("mail", &rotated);
     expect_working(2).await;
 

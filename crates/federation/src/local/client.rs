@@ -240,7 +240,7 @@ async fn read_replies(
         match replies.next().await {
             SubscriptionEvent::Message(message) => complete(&requests, &message, max_bytes),
             SubscriptionEvent::Gap(lost) => {
-                tracing::warn!(lost, "local replies may have been lost")
+                tracing::warn!(lost, "local replies may have been lost");
             }
             SubscriptionEvent::Lost(error) => {
                 active.send_replace(false);

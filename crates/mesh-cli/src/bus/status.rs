@@ -51,7 +51,7 @@ pub(super) fn run(args: &StatusArgs, shell: &mut Shell) -> Result<Exit, Failure>
             connect_broker(&args.controller.credential()?).await.inspect_err(|_| {
                 // The server's alarms may explain why the connection failed.
                 alarms.iter().for_each(|alarm| {
-                    shell.print_error(&Failure::new(&alarm.message, &alarm.hint))
+                    shell.print_error(&Failure::new(&alarm.message, &alarm.hint));
                 });
             })?;
         let mut status = Status::inspect(

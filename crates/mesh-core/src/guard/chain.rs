@@ -143,7 +143,7 @@ impl GuardChain {
         trace: &mut Trace,
     ) {
         self.release_all(inbound, reservations, |entry| {
-            trace.push(entry.step(StepResult::Released))
+            trace.push(entry.step(StepResult::Released));
         });
     }
 
@@ -235,7 +235,7 @@ impl GuardChain {
                     }
                     entry.refused.fetch_add(1, Ordering::Release);
                     self.release_all(inbound, reservations, |entry| {
-                        trace(entry, &|| StepResult::Released)
+                        trace(entry, &|| StepResult::Released);
                     });
                     let outcome = Outcome::from_refusal(entry.guard.name(), refusal, inbound.kind);
                     return (outcome, Reservations::default());

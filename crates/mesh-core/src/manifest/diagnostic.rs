@@ -284,7 +284,7 @@ diagnostic_kinds! {
     Empty => "empty", "set a value, or remove the key if it is optional";
     /// Two names differ only in case, `-` and `_`, and would collide in file names or metrics.
     #[error(
-        "{} differs from {} ({earlier}, line {line}) only in case, `-` and `_`",
+        "{} differs from {} at {earlier}, line {line}, only in case, `-` and `_`",
         quoted(value),
         quoted(other)
     )]

@@ -75,7 +75,7 @@ impl Scenario {
     /// # Errors
     /// Fails on invalid syntax, an invalid rule or profile, or a duplicate module.
     pub fn from_toml(text: &str) -> Result<Self, PlanError> {
-        let raw: RawScenario = mesh_core::manifest::from_toml(raw).map_err(PlanError::new)?;
+        let raw: RawScenario = mesh_core::manifest::from_toml(text).map_err(PlanError::new)?;
         let plan = Seed::plan(raw.seed, raw.rules)?;
         let mut modules = Vec::new();
         for module in raw.modules {

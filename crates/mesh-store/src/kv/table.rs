@@ -237,7 +237,7 @@ impl KvTable {
             match StoreKey::new(&key) {
                 Ok(key) => entries.push(Change::Written(key, entry_from_row(row, 1)?)),
                 Err(error) => {
-                    tracing::warn!(%bucket, %error, "skipping an entry with an invalid key")
+                    tracing::warn!(%bucket, %error, "skipping an entry with an invalid key");
                 }
             }
         }

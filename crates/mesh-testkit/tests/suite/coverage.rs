@@ -30,7 +30,7 @@ fn guarantees() -> BTreeMap<String, String> {
             // A list item continues on indented lines.
             match doc.strip_prefix("   ") {
                 Some(continuation) => {
-                    *guarantees.get_mut(name).unwrap() += &format!(" {continuation}")
+                    *guarantees.get_mut(name).unwrap() += &format!(" {continuation}");
                 }
                 None => last = None,
             }

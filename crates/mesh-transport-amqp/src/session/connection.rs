@@ -113,7 +113,8 @@ impl Connection {
     /// Opens a channel.
     ///
     /// lapin assigns the 2,047 channel IDs in rotation, but never clears the error of an ID whose
-    /// channel the broker closed. Such IDs are skipped, up to [`MAX_STALE_IDS`].
+    /// channel the broker closed. Such IDs are skipped, up to [`MAX_STALE_IDS`]. The connection is
+    /// then marked as closed, but its open channels keep working until it is dropped.
     pub(crate) async fn channel(
         &self,
         operation: Operation,
@@ -126,7 +127,6 @@ impl Connection {
                         if self.stale_ids.fetch_add(1, Ordering::Relaxed) >= MAX_STALE_IDS {
                             let reason = "the connection has run out of channel IDs";
                             self.status.close(disconnected(reason));
-                            self.abort();
                             return Err(io::Error::other(reason).into());
                         }
                     }

@@ -37,7 +37,7 @@ pub(crate) use status::{Cached, IsOpen, Status};
 const ELECTION_WINDOW: Duration = Duration::from_secs(30);
 
 /// The number of channel errors after which the auxiliary connection is opened.
-const AUXILIARY_THRESHOLD: u32 = 128;
+pub(crate) const AUXILIARY_THRESHOLD: u32 = 128;
 
 pub(crate) type Binding = (AmqpExchange, BindingPattern);
 
@@ -193,7 +193,8 @@ impl Session {
     where
         F: Future<Output = lapin::Result<T>>,
     {
-        let channel = self.expendable_channel(&self.consuming, operation, deadline).await?;
+        let (channel, _auxiliary) =
+            self.expendable_channel(&self.consuming, operation, deadline).await?;
         let result = self.call(operation, deadline, call(channel)).await;
         result.inspect_err(|error| self.record_error(error))
     }
@@ -231,18 +232,21 @@ impl Session {
 
     /// Opens a channel for a call that the broker may reject: on the auxiliary connection if that
     /// is in use, otherwise on `fallback`.
+    ///
+    /// Also returns the auxiliary connection, if the channel belongs to it. Hold it until the call
+    /// completes: the session may replace that connection at any time, which would close its socket.
     async fn expendable_channel(
         &self,
         fallback: &Connection,
         operation: Operation,
         deadline: Instant,
-    ) -> Result<Channel, TransportError> {
+    ) -> Result<(Channel, Option<Arc<Connection>>), TransportError> {
         if let Some(auxiliary) = self.auxiliary(operation, deadline).await
             && let Ok(channel) = auxiliary.channel(operation, deadline).await
         {
-            return Ok(channel);
+            return Ok((channel, Some(auxiliary)));
         }
-        fallback.channel(operation, deadline).await
+        Ok((fallback.channel(operation, deadline).await?, None))
     }
 
     fn record_error(&self, error: &TransportError) {

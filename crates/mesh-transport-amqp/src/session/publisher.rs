@@ -210,12 +210,12 @@ impl Session {
     ) -> Result<Confirmation, TransportError> {
         let _permit = self.publisher.trials.acquire().await.map_err(|_| closed_error(operation))?;
         let idle = self.publisher.idle_trial_channels.lock().pop();
-        let channel = match idle.filter(|channel| channel.is_open()) {
-            Some(channel) => channel,
+        let (channel, auxiliary) = match idle.filter(|channel| channel.is_open()) {
+            Some(channel) => (channel, None),
             None => {
-                let channel =
+                let (channel, auxiliary) =
                     self.expendable_channel(&self.publishing, operation, deadline).await?;
-                Arc::new(self.enable_confirms(channel, operation, deadline).await?)
+                (Arc::new(self.enable_confirms(channel, operation, deadline).await?), auxiliary)
             }
         };
         let confirmation = self
@@ -224,7 +224,10 @@ impl Session {
             .map_err(|error| self.status.convert(&error, operation))
             .inspect_err(|error| self.record_error(error))?;
         self.publisher.accept(&publication.route);
-        self.publisher.idle_trial_channels.lock().push(channel);
+        // A channel of the auxiliary connection could be closed in the middle of a later trial.
+        if auxiliary.is_none() {
+            self.publisher.idle_trial_channels.lock().push(channel);
+        }
         Ok(confirmation)
     }
 

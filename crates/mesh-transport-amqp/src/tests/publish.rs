@@ -8,7 +8,9 @@ use mesh_tests::by_tier;
 use mesh_tests::servers::{Direction, Proxy};
 
 use super::*;
-use crate::session::{Confirmation, Publication, correlation_id, declare_passive};
+use crate::session::{
+    AUXILIARY_THRESHOLD, Confirmation, Publication, correlation_id, declare_passive,
+};
 
 /// The number of channel IDs of a connection.
 const CHANNEL_IDS: usize = 2047;
@@ -273,6 +275,27 @@ async fn full_tier_stale_channel_ids_are_skipped_until_too_many() {
     }
     while look_up(&session, "missing").await.unwrap_err().kind() == ErrorKind::NotFound {}
     assert_contains(&wait(session.status.closed()).await, "run out of channel IDs");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "full tier"]
+async fn full_tier_call_survives_replacement_of_auxiliary_connection() {
+    let fixture = Fixture::new().await;
+    fixture.queue("q", json!({})).await;
+    let session = &session(&fixture, "n1.mail").await;
+    let cause_channel_errors = |count| async move {
+        for _ in 0..count {
+            let queue = session.queue_info(Operation::Inspect, deadline(), "missing").await;
+            assert!(queue.unwrap().is_none());
+        }
+    };
+    cause_channel_errors(AUXILIARY_THRESHOLD as usize).await;
+    let slow_call = |channel| async move {
+        cause_channel_errors(CHANNEL_IDS + 200).await;
+        declare_passive(&channel, "q").await
+    };
+    let deadline = deadline() + Duration::from_secs(120);
+    session.isolated(Operation::Inspect, deadline, slow_call).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -124,8 +124,8 @@ tools = [{ name = 'get_it', description = 'x' },
     assert_eq!(
         rejection_messages(&composed),
         [
-            "mail: modules/mail.toml:3:33: error: emits[2]: \"Letter_Sent\" differs from \"letter-sent\" (emits[0], line 3) only in case, `-` and `_`",
-            "mail: modules/mail.toml:5:51: error: tools[2].name: \"Get-It\" differs from \"get_it\" (tools[0].name, line 4) only in case, `-` and `_`",
+            "mail: modules/mail.toml:3:33: error: emits[2]: \"Letter_Sent\" differs from \"letter-sent\" at emits[0], line 3, only in case, `-` and `_`",
+            "mail: modules/mail.toml:5:51: error: tools[2].name: \"Get-It\" differs from \"get_it\" at tools[0].name, line 4, only in case, `-` and `_`",
         ]
     );
     assert!(composed.user("db.n1").is_some());
@@ -139,7 +139,7 @@ assignments = [
     let diagnostics = Composition::new(mesh, &[], &ComposeOptions::default()).unwrap_err();
     assert_eq!(
         diagnostics.to_string(),
-        "mesh.toml:4:51: error: assignments[1].nodes[0]: \"a-b_c\" differs from \"a_b-c\" (assignments[0].nodes[0], line 3) only in case, `-` and `_` (rename one of them)"
+        "mesh.toml:4:51: error: assignments[1].nodes[0]: \"a-b_c\" differs from \"a_b-c\" at assignments[0].nodes[0], line 3, only in case, `-` and `_` (rename one of them)"
     );
 }
 

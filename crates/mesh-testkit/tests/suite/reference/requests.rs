@@ -42,7 +42,7 @@ impl Replier for ReplySender {
                 self.client.broker.lock().deliver(&response, self.client.id);
             }
             Err(error) if error.kind() == ErrorKind::Denied => {
-                self.client.report_denied_reply(self.request_subject, error)
+                self.client.report_denied_reply(self.request_subject, error);
             }
             Err(error) => return Err(error),
         }

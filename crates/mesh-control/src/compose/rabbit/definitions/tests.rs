@@ -53,7 +53,7 @@ fn invalid_definitions_are_rejected() {
     ] {
         match Definitions::parse(json) {
             Err(error) => {
-                assert!(!expected.is_empty() && error.to_string().contains(expected), "{error}")
+                assert!(!expected.is_empty() && error.to_string().contains(expected), "{error}");
             }
             Ok(parsed) => assert!(expected.is_empty() && parsed == Definitions::new(), "{json}"),
         }
