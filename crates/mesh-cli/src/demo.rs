@@ -151,8 +151,7 @@ async fn run_scenarios() -> DemoResult<[Scenario; 5]> {
     let mut retry = Scenario::new("Retry", "a failed delivery is repeated after a delay");
     place_order(&shop, 2, &mut attempts, &mut retry).await?;
 
-    let mut dead =
-        Scenario::new("Dead letter", "a rejected event is kept for inspection and replay");
+    let mut dead = Scenario::new("Dead letter", "a rejected event is kept for inspection");
     place_order(&shop, 3, &mut attempts, &mut dead).await?;
     let letter = wait_for_dead_letter(&mesh).await?;
     let (subject, error) = letter.subject.zip(letter.error).ok_or("incomplete dead letter")?;

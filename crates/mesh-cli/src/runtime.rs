@@ -37,7 +37,7 @@ pub(crate) fn error_chain(error: &(dyn Error + 'static)) -> String {
     let mut cause = error.source();
     while let Some(error) = cause {
         let text = error.to_string();
-        if !message.contains(&text) {
+        if !message.to_lowercase().contains(&text.to_lowercase()) {
             message = format!("{message}: {text}");
         }
         cause = error.source();
@@ -69,6 +69,9 @@ pub(crate) async fn connect_broker(credential: &Path) -> Result<Connection, Fail
                  credential's fingerprint and password are current"
             }
         };
-        Failure::new(error_chain(&error), hint).with_location(credential.display())
+        let (message, path) = (error_chain(&error), credential.display().to_string());
+        let names_file = message.contains(&path);
+        let failure = Failure::new(message, hint);
+        if names_file { failure } else { failure.with_location(path) }
     })
 }

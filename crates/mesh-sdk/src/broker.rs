@@ -79,7 +79,7 @@ pub(crate) enum State {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct ShutdownReport {
-    /// Handlers that finished, and buffered messages that reached the broker.
+    /// Handlers that finished, and buffered messages that reached the server.
     pub finished: u64,
     /// Events and calls that were released unhandled. The events will be redelivered.
     pub released: u64,

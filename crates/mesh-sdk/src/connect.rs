@@ -22,7 +22,7 @@ pub enum ConnectError {
     /// The file contains a bootstrap URL, which has no identity and can only be used for enrolment
     /// (protocol §5).
     #[error(
-        "{}: expected a module or person credential, found a bootstrap URL",
+        "{}: expected a module or person credential, found only a broker URL",
         .path.display()
     )]
     Bootstrap {

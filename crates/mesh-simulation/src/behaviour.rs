@@ -35,7 +35,7 @@ pub enum HandlerInput {
 /// The actions of a simulated handler for one input.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
-pub struct Reaction {
+pub struct HandlerActions {
     /// How long the handler runs.
     pub handler_time: Duration,
     /// The outcome of the handler.
@@ -64,7 +64,7 @@ pub enum HandlerOutcome {
     CrashBeforeAck,
 }
 
-impl Reaction {
+impl HandlerActions {
     /// Creates a reaction that ends immediately with `outcome` and has no side effects.
     #[must_use]
     pub fn new(outcome: HandlerOutcome) -> Self {
@@ -73,14 +73,14 @@ impl Reaction {
     }
 }
 
-/// The handler logic of a simulated module: a function from an input to a [`Reaction`].
+/// The handler logic of a simulated module: a function from an input to a [`HandlerActions`].
 ///
 /// The function's random number generator depends only on the seed, the module instance, the input
 /// and the attempt, so other activity in the simulation does not affect it.
 #[derive(Clone)]
 pub struct Behaviour(Arc<ReactFn>);
 
-type ReactFn = dyn Fn(&HandlerInput, &mut Rng) -> Reaction + Send + Sync;
+type ReactFn = dyn Fn(&HandlerInput, &mut Rng) -> HandlerActions + Send + Sync;
 
 /// The run time and failure probabilities of a handler. Converts into a [`Behaviour`].
 ///
@@ -115,12 +115,12 @@ impl Default for HandlerProfile {
 impl Behaviour {
     /// Creates a behaviour that calls `react` for each input.
     pub fn from_fn(
-        react: impl Fn(&HandlerInput, &mut Rng) -> Reaction + Send + Sync + 'static,
+        react: impl Fn(&HandlerInput, &mut Rng) -> HandlerActions + Send + Sync + 'static,
     ) -> Self {
         Self(Arc::new(react))
     }
 
-    pub(crate) fn react(&self, input: &HandlerInput, rng: &mut Rng) -> Reaction {
+    pub(crate) fn react(&self, input: &HandlerInput, rng: &mut Rng) -> HandlerActions {
         (self.0)(input, rng)
     }
 }
@@ -160,7 +160,7 @@ impl TryFrom<HandlerProfile> for Behaviour {
                 }
                 roll -= rate;
             }
-            Reaction { handler_time, ..Reaction::new(outcome) }
+            HandlerActions { handler_time, ..HandlerActions::new(outcome) }
         }))
     }
 }

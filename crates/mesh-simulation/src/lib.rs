@@ -48,7 +48,7 @@ mod tests;
 
 #[cfg(feature = "simulator")]
 pub use {
-    behaviour::{Behaviour, HandlerInput, HandlerOutcome, HandlerProfile, Reaction},
+    behaviour::{Behaviour, HandlerActions, HandlerInput, HandlerOutcome, HandlerProfile},
     error::SimulationError,
     input::{MeshAction, ScheduledCall, ScheduledEvent},
     invariants::Invariant,

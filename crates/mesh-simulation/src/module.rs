@@ -25,7 +25,7 @@ use serde::de::IgnoredAny;
 use serde_json::value::RawValue;
 use tokio::task::{JoinHandle, JoinSet};
 
-use crate::behaviour::{Behaviour, HandlerInput, HandlerOutcome, Reaction};
+use crate::behaviour::{Behaviour, HandlerActions, HandlerInput, HandlerOutcome};
 use crate::faults::Link;
 use crate::input::{ScheduledCall, ScheduledEvent};
 use crate::rng::{Rng, derive_seed};
@@ -120,9 +120,9 @@ impl Module {
 
     /// Returns the reaction to an input. `key` identifies the input, so that its random values do not
     /// depend on other inputs.
-    fn react(&self, key: &str, input: &HandlerInput) -> Reaction {
+    fn react(&self, key: &str, input: &HandlerInput) -> HandlerActions {
         let Some(behaviour) = self.behaviour.lock().clone() else {
-            return Reaction::new(HandlerOutcome::Success);
+            return HandlerActions::new(HandlerOutcome::Success);
         };
         let seed = self.world.settings.seed;
         behaviour.react(input, &mut Rng::for_name(seed, format_args!("{} {key}", self.instance)))

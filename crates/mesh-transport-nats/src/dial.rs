@@ -22,7 +22,7 @@ use crate::error::sanitize;
 use crate::options::NatsOptions;
 use crate::server_error::ServerError;
 
-/// Older servers reject a node's second declaration (protocol §2).
+/// Older servers reject updates to a node's declaration (protocol §2).
 const MIN_VERSION: (u64, u64, u64) = (2, 14, 0);
 
 /// Connects once. The returned client never reconnects: its subscriptions end with the connection.

@@ -11,7 +11,7 @@ use mesh_core::topology::{ConsumerRef, MeshSubject, StreamName};
 /// An operation that a user must be able to perform.
 #[derive(Debug, Clone)]
 pub enum Flow {
-    /// Sends a message to its own inbox, as a round-trip barrier.
+    /// Sends a message to its own inbox to confirm its earlier messages.
     Echo,
     /// Appends a message to a stream.
     Append(Subject),

@@ -1,8 +1,10 @@
 //! Sessions: the realms in which a principal is present (protocol §8, SessionDirectory).
 //!
-//! Each such realm is called a *tab*, as in a browser tab. [`SessionDirectory`] tracks and
-//! optionally persists sessions. [`SessionsFacade`] serves the session commands and pushes events
-//! to all tabs of a principal.
+//! A client such as a browser tab can be a realm of its own, so the wire format calls the realm of a
+//! session its *tab* (`tabRealm`).
+//!
+//! [`SessionDirectory`] tracks and optionally persists sessions. [`SessionsFacade`] serves the
+//! session commands and pushes events to all sessions of a principal.
 
 mod directory;
 pub(crate) mod facade;

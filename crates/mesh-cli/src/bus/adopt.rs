@@ -39,6 +39,7 @@ A new server for the mesh:
 
 A shared server with its configuration in DIR and its monitoring port at 127.0.0.1:8222:
   mesh perm compose --store secrets --out unused.conf --credentials credentials --url URL --certificate FILE
+  (only the credentials are needed; discard unused.conf)
   mesh bus adopt --prepare --dir DIR --into 127.0.0.1:8222 --store secrets
   (the owner adds the printed include line and reloads the server)
   mesh bus adopt --dir DIR --into 127.0.0.1:8222 --credential credentials/controller.json

@@ -256,10 +256,13 @@ impl fmt::Display for Output {
         }
         write_notes(f, &self.report, self.warning)?;
         let (style, label) = if self.ok { (GOOD, "ok") } else { (ERROR, "failed") };
-        let (created, missing, drifted) = (created.len(), missing.len(), drift.len());
+        let reconciled =
+            drift.iter().filter(|drift| drift.status == DriftStatus::Reconciled).count();
+        let (created, missing, drifted) = (created.len(), missing.len(), drift.len() - reconciled);
         writeln!(
             f,
-            "{style}{label}{style:#}: {created} created, {existing} existing, {missing} missing, {drifted} drifted"
+            "{style}{label}{style:#}: {created} created, {existing} existing, {missing} missing, \
+             {reconciled} reconciled, {drifted} drifted"
         )
     }
 }

@@ -239,7 +239,11 @@ impl fmt::Display for Output {
             f,
             &"total",
             true,
-            &[(letters.count, " stored"), (letters.read, " read"), (unreadable, " unreadable")],
+            &[
+                (letters.count, " stored"),
+                (letters.read, " inspected"),
+                (unreadable, " unreadable"),
+            ],
         )?;
         for group in &letters.groups {
             writeln!(

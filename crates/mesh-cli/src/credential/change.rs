@@ -40,7 +40,7 @@ struct UserArgs {
     /// Login names, such as mail.n1, host.n1, person.ada or controller.
     #[arg(value_name = "USER")]
     users: Vec<UserName>,
-    /// Select a node's modules, host and builder. Revoking also includes its enrolment tokens.
+    /// Select every user of the mesh on this node. Revoking also includes its enrolment tokens.
     #[arg(long, value_name = "NODE")]
     node: Option<NodeName>,
 }
@@ -305,7 +305,10 @@ pub(super) fn revoke(args: &Revoke, shell: &mut Shell) -> Result<Exit, Failure> 
         .iter()
         .find(|user| matches!(store.principal(user), None | Some(Principal::Controller { .. })))
     {
-        let hint = "a person's user is person.NAME; the controller can only be rotated";
+        let hint = match store.principal(user) {
+            Some(_) => "the controller can only be rotated; use `mesh credential rotate`",
+            None => "users are MODULE.NODE, host.NODE, builder.NODE and person.NAME",
+        };
         return Err(Failure::new(format!("cannot revoke {user}"), hint));
     }
 

@@ -72,7 +72,8 @@ pub(crate) struct Compose {
     /// Replace existing credential files of users who get a new secret.
     #[arg(long, requires = "credentials")]
     replace: bool,
-    /// Bind the secret store to this mesh. Users not listed in the mesh file lose access.
+    /// Reuse a secret store that was created for another mesh. Users not listed in the mesh file
+    /// lose access.
     #[arg(long)]
     rebind_store: bool,
     #[command(flatten)]

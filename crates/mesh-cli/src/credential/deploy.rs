@@ -69,7 +69,8 @@ pub(super) struct DeployArgs {
     /// Compose even if some manifests are invalid. Those modules lose their accounts.
     #[arg(long)]
     skip_invalid: bool,
-    /// Bind the secret store to this mesh. Users not listed in the mesh file lose access.
+    /// Reuse a secret store that was created for another mesh. Users not listed in the mesh file
+    /// lose access.
     #[arg(long)]
     rebind_store: bool,
 }

@@ -43,7 +43,7 @@ pub(crate) struct Envelope {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Show the fields of captured messages, and which guard would reject them.
+    /// Show the fields of captured messages, and which gateway check would reject them.
     ///
     /// Exits with 1 if a message is invalid or would be rejected.
     Explain {

@@ -154,11 +154,11 @@ impl fmt::Display for SimulationReport<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (result, report) = (self.result, &self.result.report);
         let counts = &report.counts;
-        writeln!(
-            f,
-            "{STRONG}{} events, seed {}, run {}{STRONG:#}",
-            result.events, report.seed, self.runs
-        )?;
+        let runs = match self.runs {
+            1 => String::new(),
+            runs => format!(" (the last of {runs} runs)"),
+        };
+        writeln!(f, "{STRONG}{} events, seed {}{runs}{STRONG:#}", result.events, report.seed)?;
         write!(
             f,
             "{} stored, {} handled, {} redelivered, ",

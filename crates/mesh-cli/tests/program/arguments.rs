@@ -112,7 +112,7 @@ fn oversized_manifest_is_reported_by_perm_queries() {
 fn invalid_accept_is_rejected_before_connecting() {
     let dir = mesh_dir("arguments-accept");
     for (accept, expected) in [
-        ("EVENTS.retention", "retention never needs approval"),
+        ("EVENTS.retention", "cannot approve retention"),
         ("EVENTS.discards", "expected one of"),
         ("EVENT.discard", "the mesh has no stream or consumer EVENT"),
         ("EVENTS/n1_b.filters", "the mesh has no stream or consumer EVENTS/n1_b"),

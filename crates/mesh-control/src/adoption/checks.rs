@@ -49,7 +49,7 @@ pub struct ManagedAccounts {
 }
 
 impl ManagedAccounts {
-    /// Returns the bus's own accounts and those of `users`, which adds the accounts of realms.
+    /// Returns the accounts of the bus, plus the realm accounts that `users` belong to.
     #[must_use]
     pub fn new(bus: &Bus, users: &[User]) -> Self {
         let name = |account: Account| format!("{}{account}", bus.account_prefix.as_str());

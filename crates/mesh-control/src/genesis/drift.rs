@@ -181,8 +181,8 @@ pub enum ApprovalError {
     /// The topology has no such stream or consumer.
     #[error("the mesh has no stream or consumer {0}")]
     UnknownObject(String),
-    /// The setting never needs approval. Holds the setting and those that can.
-    #[error("{0} never needs approval: expected one of {1:?}")]
+    /// The setting cannot be approved. Holds its name and the settings that can.
+    #[error("cannot approve {0}: expected one of {1:?}")]
     UnknownField(String, Vec<&'static str>),
 }
 

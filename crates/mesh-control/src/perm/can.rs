@@ -398,7 +398,7 @@ impl fmt::Display for Note {
             ),
             Self::Recipients(recipients) => recipients.fmt(f),
             Self::MissingReplySubject => {
-                f.write_str("a request without a reply subject is not handled: pass --reply")
+                f.write_str("a tool call also needs a reply subject; check one with --reply")
             }
             Self::InvalidReply(error) => write!(f, "the responder ignores the request: {error}"),
             Self::ReplyNotSubscribable(reply) => {

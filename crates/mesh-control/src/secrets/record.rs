@@ -123,7 +123,7 @@ pub struct Record {
     pub next: Option<StoredVerifier>,
     /// The digest of the staged credential document, until the rotation is finished.
     pub document: Option<Fingerprint>,
-    /// The node with which the user was revoked, or `None` if the user was revoked by name.
+    /// The node whose revocation included this user, or `None` if the user was revoked by name.
     pub revoked_with: Option<NodeName>,
     /// Whether a name such as `stock-inside.n1` is a realm's user rather than a module's.
     /// `None` until the mesh files have been composed.

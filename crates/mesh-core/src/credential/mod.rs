@@ -561,7 +561,7 @@ fn type_error(field: &'static str, cause: ValueError) -> CredentialError {
 
 /// The error returned for an invalid credential, bootstrap URL or token. Never contains the input.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("credential: {field}: {kind}")]
+#[error("invalid {field}: {kind}")]
 #[non_exhaustive]
 pub struct CredentialError {
     /// The invalid field, or `"document"`.
@@ -604,12 +604,12 @@ pub enum CredentialErrorKind {
     #[error("{0}")]
     Name(NameError),
     /// The URL is invalid. The offset is relative to the URL.
-    #[error("{0}")]
+    #[error("{} at offset {}", .0.kind, .0.offset)]
     Url(UrlError),
     /// A fingerprint is invalid. The offset is relative to the fingerprint.
     #[error("{0}")]
     Fingerprint(FingerprintError),
-    /// Expected a scoped credential but found a bootstrap URL.
+    /// Expected a scoped credential but found only a broker URL.
     #[error(
         "expected a scoped credential with a fingerprint and a principal, found only a broker URL"
     )]

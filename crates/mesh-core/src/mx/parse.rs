@@ -383,7 +383,7 @@ pub enum DecodeErrorKind {
     #[error("{0}")]
     Json(JsonErrorKind),
     /// The JSON matches no profile.
-    #[error("unsupported envelope format")]
+    #[error("unsupported envelope format (expected `msgType` and `to`, or a legacy envelope)")]
     UnknownProfile,
     /// A required field is missing.
     #[error("missing")]

@@ -189,7 +189,9 @@ impl<'a> IntoIterator for &'a AnnotatedPermissions {
 }
 
 const OWN_INBOX: Origin = Origin::Rule("every user may subscribe to its own inbox");
-const ECHO: Origin = Origin::Rule("every user may publish to itself as a round-trip barrier");
+const ECHO: Origin = Origin::Rule(
+    "every user may publish to itself to confirm that the server has processed its messages",
+);
 const READ_DECLARATIONS: Origin = Origin::Rule("a host consumes its node's declarations");
 const REPORTS: Origin = Origin::Rule("a host publishes its node's reports");
 const SEND_HEARTBEATS: Origin = Origin::Rule("a host publishes its node's heartbeats");

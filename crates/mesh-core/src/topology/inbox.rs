@@ -67,7 +67,8 @@ impl Inbox {
         Subject::from_checked(format!("{}.ack.{random:032x}", self.0))
     }
 
-    /// Returns an address that the owner publishes to as a round-trip barrier.
+    /// Returns an echo address. A message that returns from it shows that the server has processed
+    /// the owner's earlier messages.
     #[must_use]
     pub fn echo(&self, random: u128) -> Subject {
         Subject::from_checked(format!("{}.echo.{random:032x}", self.0))

@@ -142,7 +142,7 @@ fn run_with(defect: Defect) -> Report {
         let crashes = matches!(input, HandlerInput::Event { attempt: 1, .. }) && rng.below(3) == 0;
         let outcome =
             if crashes { HandlerOutcome::CrashBeforeAck } else { HandlerOutcome::Success };
-        Reaction { handler_time: Duration::from_millis(300), ..Reaction::new(outcome) }
+        HandlerActions { handler_time: Duration::from_millis(300), ..HandlerActions::new(outcome) }
     });
     // A crash would requeue the delivery that this defect holds back.
     if defect != Defect::WithheldAck {

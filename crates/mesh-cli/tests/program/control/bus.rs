@@ -31,7 +31,7 @@ fn invalid_arguments_are_rejected_before_connecting() {
         ("--retire ORDERS/n1_a", "unknown stream"),
         ("--retire n1_a", "expected STREAM/CONSUMER"),
         ("--reconcile --accept EVENTS", "expected OBJECT.FIELD"),
-        ("--reconcile --accept EVENTS.retention", "never needs approval"),
+        ("--reconcile --accept EVENTS.retention", "cannot approve retention"),
         ("--accept EVENTS.discard", "--reconcile"),
         ("--dry-run --reconcile", "cannot be used with"),
         ("--discard-pending", "--retire"),

@@ -9,7 +9,7 @@ const GUIDE: &str = include_str!("../../../../../docs/permissions.md");
 /// Returns a project with the files from the guide.
 fn guide_project() -> Project {
     let project = Project::new("");
-    for block in GUIDE.split("```toml\n# ").skip(1) {
+    for block in GUIDE.split("```toml ").skip(1) {
         let (name, content) = block.split("```").next().unwrap().split_once('\n').unwrap();
         project.write(name, content);
     }

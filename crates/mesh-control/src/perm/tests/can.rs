@@ -55,7 +55,7 @@ fn tool_call_reports_recipients_and_reply_subject_errors() {
     assert_eq!(publishes("mail.n1", "mesh.tools.vault.open", Some(&reply)), yes);
     assert_eq!(
         publishes("mail.n1", "mesh.tools.vault.open", None),
-        format!("{yes}\n  a request without a reply subject is not handled: pass --reply")
+        format!("{yes}\n  a tool call also needs a reply subject; check one with --reply")
     );
     let other = format!("_INBOX.vault.n1.vault.{RANDOM}");
     assert_eq!(

@@ -175,7 +175,10 @@ fn undecodable_messages_are_counted_separately() {
     let chain = GuardChain::standard(config()).build();
     for (bytes, expected) in [
         (&b"{"[..], "drop by decode: envelope at offset 1: unexpected end of input"),
-        (b"{}", "drop by decode: envelope at offset 0: unsupported envelope format"),
+        (
+            b"{}",
+            "drop by decode: envelope at offset 0: unsupported envelope format (expected `msgType` and `to`, or a legacy envelope)",
+        ),
     ] {
         let error = crate::mx::decode(bytes, 1024).unwrap_err();
         assert_eq!(chain.undecodable(&error).outcome.to_string(), expected);

@@ -1,6 +1,6 @@
 use std::time::Duration;
 
-use mesh_core::manifest::ModuleManifest;
+use mesh_sdk::core::manifest::ModuleManifest;
 use mesh_sdk::{Broker, RequestError, connect, credential_path};
 
 /// Places an order, waits for the stock to drop, and calls a tool that it may not call.

@@ -1,7 +1,7 @@
 use std::time::Duration;
 
-use mesh_core::manifest::ModuleManifest;
-use mesh_core::tool::ToolFailure;
+use mesh_sdk::core::manifest::ModuleManifest;
+use mesh_sdk::core::tool::ToolFailure;
 use mesh_sdk::{Broker, HandlerError, connect, credential_path};
 
 /// Serves the stock level and lowers it for each order.
