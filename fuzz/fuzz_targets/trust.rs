@@ -1,3 +1,5 @@
+//! Runs the `trust` target under libFuzzer.
+
 #![no_main]
 
 libfuzzer_sys::fuzz_target!(|bytes: &[u8]| mesh_fuzz::targets::run("trust", bytes));

@@ -61,7 +61,8 @@ impl<T> FilterIndex<T> {
         Self::with_seed(0)
     }
 
-    /// Creates an empty index with the given hash seed. A random seed makes it hard to choose colliding tokens.
+    /// Creates an empty index with the given hash seed. A random seed makes it hard to choose
+    /// colliding tokens.
     #[must_use]
     pub fn with_seed(seed: u64) -> Self {
         Self { root: Node::new(FixedState::with_seed(seed)), filters: BTreeMap::new(), next_id: 0 }

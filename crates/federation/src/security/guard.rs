@@ -32,8 +32,8 @@ pub enum AuthRequirement {
 /// The MXSEC/1 guard (protocol §8), which silently drops messages that fail authentication.
 ///
 /// Results are counted as `authenticated` or under [`AuthError::name`]. Later guards see success as
-/// [`Inbound::authenticated`](mesh_core::guard::Inbound::authenticated). The replay guard runs next and prevents
-/// reuse of a token.
+/// [`Inbound::authenticated`](mesh_core::guard::Inbound::authenticated). The replay guard runs next
+/// and prevents reuse of a token.
 ///
 /// Legacy messages have no token. A realm that must authenticate can send them only after
 /// [`allow_legacy`](Self::allow_legacy). With [`AuthRequirement::Realms`], a legacy reply that

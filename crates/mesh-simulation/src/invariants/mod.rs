@@ -23,7 +23,8 @@ use crate::trace::{EventKey, RequestOutcome, TraceEvent, TraceKind};
 /// How long completed requests, crashes and injected duplicates are remembered. This bounds memory.
 const HISTORY: Duration = Duration::from_hours(1);
 
-/// A property of the trace. Each run has its own instance; see [`Settings::invariants`](crate::Settings::invariants).
+/// A property of the trace. Each run has its own instance; see
+/// [`Settings::invariants`](crate::Settings::invariants).
 pub trait Invariant: Send {
     /// Returns a short statement of the property.
     fn name(&self) -> &'static str;
