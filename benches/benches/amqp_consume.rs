@@ -2,8 +2,8 @@
 //!
 //! The baseline copies each delivery into an owned envelope and pipelines its acks. Unlike the mesh
 //! adapter, it does not verify the publisher, track attempts and unacknowledged deliveries, or
-//! resubscribe after a connection loss. Both end with a round trip that confirms their acks;
-//! RustStream has no equivalent.
+//! resubscribe after a connection loss. The baseline and the mesh adapter both end with a round
+//! trip that confirms their acks; RustStream has no equivalent.
 
 #![expect(clippy::unwrap_used, reason = "a benchmark may fail loudly")]
 #![expect(clippy::print_stdout, reason = "its output is its purpose")]

@@ -1,7 +1,7 @@
 //! Sends requests and replies of 1 KiB, sequentially and with 64 in flight.
 //!
-//! `request` compares only the callers, which all use the same lapin responder. `round trip` also
-//! uses the mesh adapter as the responder.
+//! The `request` benchmarks compare only the callers, which all use the same lapin responder. In
+//! the `round trip` benchmarks, the mesh variant also uses the mesh adapter as its responder.
 //!
 //! Before each request, the mesh adapter checks that the queue has a consumer. A request without a
 //! responder therefore fails immediately, instead of waiting in the queue for a later one. The

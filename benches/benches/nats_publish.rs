@@ -1,5 +1,6 @@
 //! Publishes core messages to ten subscribers, each on its own connection. A sample ends when all
-//! subscribers have received every message, and an item is one delivery.
+//! subscribers have received every message. Results are reported per delivery, so each message
+//! counts ten times.
 //!
 //! The mesh adapter returns from a publish once the server has processed it. The first baseline
 //! only flushes to the socket, so it cannot detect a denied publish. In the sequential benchmark,

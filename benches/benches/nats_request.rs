@@ -1,9 +1,10 @@
 //! Sends requests and replies of 1 KiB, sequentially and with 64 in flight.
 //!
-//! `request` compares only the callers, which all use the same async-nats responder. That responder
-//! publishes to any reply subject. `round trip` also uses the mesh adapter as the responder, which
-//! validates the reply subject, tracks each reply until the server has processed it, and confirms
-//! about 40 replies per round trip.
+//! The `request` benchmarks compare only the callers, which all use the same async-nats responder.
+//! That responder publishes to any reply subject. In the `round trip` benchmarks, the mesh variant
+//! also uses the mesh adapter as its responder. The adapter validates the reply subject and tracks
+//! each reply until the server has processed it. One exchange with the server confirms about 40
+//! replies.
 
 #![expect(clippy::unwrap_used, reason = "a benchmark may fail loudly")]
 #![expect(clippy::print_stdout, reason = "its output is its purpose")]

@@ -1,7 +1,8 @@
 //! Fixtures for the benchmarks, which compare each adapter with hand-written client code.
 //!
-//! The variants alternate in one process, so the ratio between them is robust against a noisy
-//! machine. No result makes a run fail.
+//! The implementations being compared take turns in one process, so a noisy machine has little
+//! effect on the ratio between them. The benchmarks only report their results; a slow result does
+//! not fail the run.
 #![allow(clippy::unwrap_used, reason = "a benchmark may fail loudly")]
 
 pub mod amqp;

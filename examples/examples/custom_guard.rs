@@ -1,4 +1,4 @@
-//! Adds a custom guard that rejects oversized messages to a gateway's guard chain.
+//! Extends a gateway's guard chain with a custom guard that rejects oversized messages.
 //!
 //! Run it with `cargo run -p mesh-examples --example custom_guard`.
 #![expect(clippy::print_stdout, reason = "examples print their results")]

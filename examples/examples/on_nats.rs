@@ -80,7 +80,7 @@ async fn create_topology(
     for drift in controller.administration()?.assert(&topology, DriftMode::Reconcile).await? {
         println!("drift: {drift:?}");
     }
-    // A long-running controller should store the epoch at which it first created the streams.
+    // `epoch` is part of dead letter IDs. In production, use the time the streams were created.
     let epoch = controller.clock().now();
     Ok(DeadLetterForwarder::start(controller, epoch).await?)
 }

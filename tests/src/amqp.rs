@@ -1,4 +1,5 @@
-//! A RabbitMQ virtual host for one test, and shorthands for the transport ports.
+//! A RabbitMQ virtual host for one test, and helpers that publish, subscribe and send requests on
+//! it.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -18,10 +19,11 @@ use serde_json::{Value, json};
 
 use crate::servers::rabbit::{self, Account, RabbitServer, VirtualHost};
 
-/// The limit for anything that is expected to happen.
+/// How long a test waits for an expected result before it fails.
 pub const TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Users are node-wide, so every test must give a user the same password.
+/// Returns the password of `user`. All virtual hosts on a RabbitMQ node share its users, so every
+/// test must give a user the same password.
 pub fn password(user: &str) -> String {
     format!("secret of {user}")
 }
@@ -59,12 +61,13 @@ impl Fixture {
         Self { host, address: server.address(), fingerprint: server.fingerprint() }
     }
 
-    /// Creates a virtual host on the shared node in which `n1.mail` has all permissions.
+    /// Creates a virtual host on the shared RabbitMQ node and gives the user `n1.mail` all
+    /// permissions in it.
     pub async fn new() -> Self {
         Self::on(rabbit::shared().await.unwrap()).await
     }
 
-    /// Like [`new`](Self::new), on another node.
+    /// Like [`new`](Self::new), but on `server` instead of the shared RabbitMQ node.
     pub async fn on(server: &RabbitServer) -> Self {
         let fixture = Self::empty(server).await;
         fixture.add(account("n1.mail").all_permissions()).await;

@@ -18,7 +18,7 @@ pub mod split;
 
 /// Returns `full` under `cargo xtask test --full` and `default` otherwise.
 ///
-/// Use it to scale seed counts, case counts and the list of layouts under test.
+/// Use it to run more random seeds, test cases or account layouts in the full test tier.
 pub fn by_tier<T>(default: T, full: T) -> T {
     if std::env::var_os("MESH_TEST_FULL").is_some() { full } else { default }
 }

@@ -3,8 +3,9 @@
 use crate::Result;
 use crate::process::{cargo, output, run};
 
-/// Each crate's forbidden dependencies, direct or indirect, with its default features.
-/// `crates/mesh-core/clippy.toml` covers the standard library's clock and I/O.
+/// The crates that each crate must not depend on, directly or indirectly, with its default
+/// features. `crates/mesh-core/clippy.toml` also forbids `mesh-core` to use the standard library's
+/// clock and I/O.
 const FORBIDDEN_DEPENDENCIES: &[(&str, &[&str])] = &[
     (
         "mesh-core",

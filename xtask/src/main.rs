@@ -16,11 +16,11 @@ const USAGE: &str = "\
 Usage: cargo xtask <TASK>
 
 Tasks:
-  test [FILTER]...           Install the brokers and run the default test tier
-  test --full [FILTER]...    Also run the slow tests; without a filter, also the oldest
-                             brokers, the feature matrix and cargo-deny
+  test [FILTER]...           Install the brokers and run all but the slow tests
+  test --full [FILTER]...    Also run the slow tests; without a filter, also test the oldest
+                             supported brokers, check each Cargo feature and run cargo-deny
   lint                       Check formatting, clippy, documentation and crate dependencies
-  bench [ARG]...             Compare the adapters with hand-written code (arguments: cargo bench)
+  bench [ARG]...             Compare the adapters with hand-written code (ARGs go to cargo bench)
   fuzz [SECONDS] [TARGET]... Run fuzz targets (default: all, 30 seconds each)";
 
 fn main() -> ExitCode {

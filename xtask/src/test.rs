@@ -1,4 +1,5 @@
-//! The test tiers. CONTRIBUTING.md describes how a test selects its tier.
+//! Runs the default test tier, or the full tier, which adds the slow tests. CONTRIBUTING.md
+//! describes how a test selects its tier.
 
 use std::env;
 use std::process::Command;
@@ -50,7 +51,7 @@ pub(crate) fn full(filters: &[&str]) -> Result {
 /// to the test binaries.
 fn tests(oldest_brokers: bool, targets: &str) -> Result<Command> {
     run(cargo(CARGO_TEST).arg("--no-run"))?;
-    // Cargo has built the wrapper next to this program.
+    // Cargo has built `with-brokers` in the same directory as this program.
     let wrapper = env::current_exe()?.with_file_name("with-brokers");
     let mut tests = command(wrapper, if oldest_brokers { "--oldest" } else { "" });
     tests.arg(env!("CARGO")).args(CARGO_TEST.split(' ')).args(targets.split_whitespace());

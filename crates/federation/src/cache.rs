@@ -16,7 +16,7 @@ use parking_lot::Mutex;
 
 use crate::Freshness;
 
-/// The number of cached values, and separately of cached failures.
+/// The maximum number of cached values. The same limit applies separately to cached failures.
 pub(crate) const CAPACITY: NonZeroUsize = NonZeroUsize::MIN.saturating_add(1023);
 const MAX_CONCURRENT_FETCHES: usize = 16;
 const MIN_TTL: Duration = Duration::from_secs(60);
@@ -155,7 +155,8 @@ impl<V, E> Drop for Waiter<'_, V, E> {
     fn drop(&mut self) {
         let mut state = self.cache.state.lock();
         state.waiters -= 1;
-        // The clone is released under the lock, so that exactly one waiter sees that it was the last.
+        // Drop this waiter's `Arc` while `state` is locked, so that exactly one waiter sees that it
+        // was the last.
         drop(std::mem::take(&mut self.lock));
         if state.fetches.get(&self.realm).is_some_and(|lock| Arc::strong_count(lock) == 1) {
             state.fetches.remove(&self.realm);

@@ -53,7 +53,8 @@ fn check_subscribe(body: &RawJson<'_>, remote: &Remote) {
     assert_eq!(parse_subscribe(&realm, remote, &encoded).as_ref(), Ok(&request));
 }
 
-/// Only a local caller can look up the sessions of a principal other than its own.
+/// Checks that a remote caller can look up only its own principal's sessions, whereas a local
+/// caller can look up any.
 fn check_lookup(body: RawJson<'_>, mut remote: Remote) {
     let path = MxPath::new("sessions.accepts.lookup").expect("a valid path");
     let mut call = Call::new(path, body.into_owned());

@@ -1,4 +1,4 @@
-//! A concurrency limit with a total and a share for each realm.
+//! A concurrency limit that applies both in total and to each realm.
 
 use std::collections::HashMap;
 use std::sync::Arc;

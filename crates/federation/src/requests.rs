@@ -23,9 +23,9 @@ pub type Reply = Result<RawJson<'static>, ErrorBody<'static>>;
 /// [`complete`](Self::complete). A reply matches if it has the request's `correlationId` and names
 /// the realm that was called, in either profile.
 ///
-/// A legacy reply may omit its realm. It then matches by `correlationId` alone, but only a request
-/// that was sent in the legacy profile. Only the called realm knows that random ID, so it is as
-/// strong as an unauthenticated `fromRealm`.
+/// A legacy reply may omit its realm. It then matches by `correlationId` alone, provided that the
+/// request was sent in the legacy profile. Only the called realm knows that random ID, so this is
+/// no less secure than checking an unauthenticated `fromRealm`.
 ///
 /// ```
 /// use mesh_core::json::RawJson;
@@ -50,8 +50,9 @@ pub struct PendingRequests(Arc<Inner>);
 struct Inner {
     limiter: RealmLimiter,
     state: Mutex<State>,
-    /// The sink paths of active watches. They are kept here because the client and its gateway
-    /// share only this table.
+    /// The sink path of each active [`Watch`](crate::Watch), with a channel for reporting lost
+    /// events to it. They are kept here because this table is the only state that a client shares
+    /// with its gateway.
     sinks: Mutex<BTreeMap<String, watch::Sender<Gaps>>>,
 }
 

@@ -30,7 +30,7 @@ pub(crate) const MX: MailboxKind = MailboxKind::Mx(Shard(0));
 pub(crate) const COUNT: &str = "stock.accepts.count";
 pub(crate) const COUNT_TOPIC: &str = "mx/1/acme.com/stock.accepts.count";
 
-/// A broker without or with wildcards and queue groups.
+/// An in-memory broker. `Filter` supports wildcards and queue groups, and `Exact` supports neither.
 pub(crate) enum TestBroker {
     Exact(InMemoryExactBroker),
     Filter(InMemoryFilterBroker),

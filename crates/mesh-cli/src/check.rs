@@ -245,7 +245,8 @@ impl Checker {
         };
         for (index, named) in &meshes {
             let Some(mesh) = files[*index].mesh() else { continue };
-            // With a single mesh file, other manifests are included to report them as unassigned.
+            // If there is only one mesh file, the manifests that it does not reference are checked
+            // with it too, so that they are reported as unassigned.
             let is_member = |index| meshes.len() == 1 || named.contains(&Some(index));
             let assignments = mesh.assignments.iter().zip(named);
             let invalid = assignments.filter(|(_, index)| index.as_ref().is_none_or(is_invalid));
@@ -286,7 +287,8 @@ struct UnknownModules<'a> {
 }
 
 impl UnknownModules<'_> {
-    /// Returns the diagnostics that apply regardless of the contents of the unknown manifests.
+    /// Returns only the diagnostics that would apply whatever the invalid or unreadable manifests
+    /// contain.
     fn filter_diagnostics(&self, resolved: Result<Mesh, Diagnostics>) -> Vec<Diagnostic> {
         let is_known = |module: &ModuleName| !self.unnamed && !self.named.contains(module);
         let mut diagnostics = resolved

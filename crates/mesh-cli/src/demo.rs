@@ -55,7 +55,8 @@ const RETRY: RetryPolicy =
 const TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// Run a small in-memory mesh: an event, a retry, a dead letter, a call and a denial.
+/// Run a small in-memory demo that shows an event, a retry, a dead letter, a call and a denied
+/// call.
 #[derive(Debug, Args)]
 pub(crate) struct Demo {}
 

@@ -19,8 +19,9 @@ Exit codes:
 /// Draw the event flows and tool permissions of a mesh.
 ///
 /// In the SVG format, rows are modules and people, grouped by node. Vertical lines are events,
-/// tools and the resources in `provides`, with a filled marker at the provider and an open marker
-/// at each user. Lines that lack a provider or a user are red.
+/// tools and the resources that manifests list under `provides`. Each line has a filled marker at
+/// the module that offers it and an open marker at each user. A line is red if nothing offers it or
+/// nothing uses it.
 #[derive(Debug, Args)]
 #[command(after_help = AFTER_HELP)]
 pub(crate) struct GraphArgs {

@@ -44,10 +44,12 @@ fn write_temp(path: &Path, bytes: &[u8], mode: u32) -> io::Result<NamedTempFile>
         .rand_bytes(RANDOM_CHARS)
         .suffix(SUFFIX)
         .tempfile_in(parent_dir(path))?;
-    // The lock protects the file from `remove_stale`. Where locks are unsupported, its age does.
+    // The lock stops `remove_stale` from deleting the file. Where locks are unsupported, the file
+    // is still safe because `remove_stale` skips recent files.
     let _ = file.as_file().try_lock();
     file.write_all(bytes)?;
-    // Use the descriptor: anyone who can write to the directory can replace the path.
+    // Set the mode through the open file, because anyone who can write to the directory could
+    // replace the path with a symbolic link.
     file.as_file().set_permissions(Permissions::from_mode(mode))?;
     file.as_file().sync_all()?;
     Ok(file)
@@ -76,7 +78,8 @@ pub(crate) fn temp_file_target(name: &str) -> Option<&str> {
 
 /// Removes the temporary files that killed processes of this user left in `dir`, ignoring errors.
 ///
-/// Other programs may use the same naming scheme, so only targets that pass `is_ours` are removed.
+/// Other programs may use the same naming scheme, so a temporary file is removed only if `is_ours`
+/// accepts the name of the file that it was meant to replace.
 pub(crate) fn remove_stale(dir: &Path, is_ours: impl Fn(&str) -> bool) {
     for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
         if entry.file_name().to_str().and_then(temp_file_target).is_some_and(&is_ours)

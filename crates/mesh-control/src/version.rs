@@ -8,7 +8,7 @@ use std::sync::mpsc;
 use std::thread;
 use std::time::Duration;
 
-/// The oldest supported version. Older servers reject a node's second declaration (protocol §2,
+/// The oldest supported version. Older servers reject updates to a node's declaration (protocol §2,
 /// §4).
 const MINIMUM: Version = Version::release(2, 14, 0);
 

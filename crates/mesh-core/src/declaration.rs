@@ -2,7 +2,8 @@
 
 /// The revision of a node's declaration, ordered by epoch and then by version.
 ///
-/// Take both from a body verified with `mesh_control::signed`, never from a header or a sequence.
+/// Read both values from a message body that `mesh_control::signed` has verified. Never take them
+/// from a header or a stream sequence number, which are not signed.
 ///
 /// ```
 /// use mesh_core::declaration::{DeclarationRevision, Freshness};
@@ -14,7 +15,8 @@
 /// ```
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct DeclarationRevision {
-    /// Unix milliseconds. Increases when the stream is recreated or a controller is restored.
+    /// A time in Unix milliseconds. It increases when the `NODES` stream is recreated or a
+    /// controller is restored.
     pub epoch: u64,
     /// Increases with each declaration in an epoch.
     pub version: u64,

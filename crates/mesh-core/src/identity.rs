@@ -18,7 +18,8 @@ const SUBSTRATE: &str = "substrate";
 
 /// An identity that connects to the broker with its own account.
 ///
-/// Exhaustive, so that account composition fails to compile if a kind is not handled.
+/// The enum is exhaustive, so that the code that generates broker accounts fails to compile if it
+/// misses a variant.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum Principal {
     /// A module on a node.
@@ -48,12 +49,12 @@ pub enum Principal {
         /// The instance name.
         name: InstanceName,
     },
-    /// A joining node, for the lifetime of its token.
+    /// A node that is joining the mesh. This identity is valid only as long as its enrolment token.
     Enrolment {
         /// The token.
         token: TokenId,
     },
-    /// A realm's gateway on its backbone.
+    /// A realm's gateway, connecting to the backbone.
     Gateway {
         /// The instance name.
         name: InstanceName,
@@ -63,7 +64,8 @@ pub enum Principal {
 impl Principal {
     /// Returns the kind and name tokens that follow `_INBOX` in this principal's subjects.
     ///
-    /// The pair is unique, because kind names are reserved as module names (protocol §1).
+    /// For a module, they are the module name and the node name. The pair is unique, because no
+    /// module may be named after a kind of principal, such as `host` (protocol §1).
     #[must_use]
     pub fn inbox_tokens(&self) -> (&str, &str) {
         match self {
@@ -113,8 +115,8 @@ impl Principal {
         })
     }
 
-    /// Parses a principal other than a module. The outer `None` means that `kind` is not a kind
-    /// name.
+    /// Parses a principal other than a module. Returns `None` if `kind` is not a kind of principal,
+    /// and `Some(None)` if `name` is invalid.
     fn from_kind(kind: &str, name: &str) -> Option<Option<Self>> {
         Some(match kind {
             "host" => NodeName::new(name).ok().map(|node| Self::Host { node }),
@@ -127,7 +129,8 @@ impl Principal {
         })
     }
 
-    /// Returns the responder that a reply address must name. Only modules and the controller reply.
+    /// Returns the responder under which this principal replies to requests, or `None` if it cannot
+    /// reply. Only modules and the controller can.
     #[must_use]
     pub fn responder(&self) -> Option<Responder> {
         match self {
@@ -166,7 +169,7 @@ pub struct Instance {
 }
 
 impl Instance {
-    /// Returns the name of its event consumer, `<node>_<module>`.
+    /// Returns the name of this instance's event consumer, `<node>_<module>`.
     #[must_use]
     pub fn consumer(&self) -> ConsumerName {
         ConsumerName::for_module(&self.node, &self.module)
@@ -185,7 +188,8 @@ impl fmt::Display for Instance {
     }
 }
 
-/// The party allowed to reply, named by the last fixed token of a reply address (protocol §4).
+/// The party that is allowed to reply to a request. A reply address names it just before the random
+/// suffix (protocol §4).
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum Responder {

@@ -25,7 +25,7 @@ pub(crate) fn encode(text: &str, is_literal: impl Fn(u8) -> bool) -> Cow<'_, str
     Cow::Owned(escaped)
 }
 
-/// Decodes escapes in either case, borrowing `text` if it has none.
+/// Decodes uppercase and lowercase escapes, borrowing `text` if it has none.
 pub(crate) fn decode(text: &str) -> Result<Cow<'_, str>, PercentError> {
     let bytes = text.as_bytes();
     if !text.contains('%') {
@@ -64,7 +64,8 @@ pub(crate) fn raw_offset(text: &str, decoded: usize) -> usize {
     offset.min(bytes.len())
 }
 
-/// Returns `true` if mxesc1 leaves this byte unescaped (protocol §8).
+/// Returns `true` if mxesc1, the percent-encoding for backbone topics, leaves this byte unescaped
+/// (protocol §8).
 pub(crate) fn is_mxesc1_literal(byte: u8) -> bool {
     byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_' | b'~')
 }

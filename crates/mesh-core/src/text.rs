@@ -27,8 +27,8 @@ impl fmt::Display for Printable<'_> {
     }
 }
 
-/// Returns `true` for control, line separator, bidirectional and zero-width characters, all below
-/// U+10000.
+/// Returns `true` for control, line separator, bidirectional and zero-width characters. All of them
+/// are below U+10000.
 #[must_use]
 pub fn needs_escape(c: char) -> bool {
     c.is_control()

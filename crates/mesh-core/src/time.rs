@@ -30,8 +30,8 @@ impl Timestamp {
     /// 9999-12-31T23:59:59.999Z.
     pub const MAX: Self = Self(253_402_300_799_999);
 
-    /// Creates a timestamp, clamping to [`MIN`](Self::MIN) and [`MAX`](Self::MAX). [`TryFrom`]
-    /// fails instead.
+    /// Creates a timestamp, clamping to [`MIN`](Self::MIN) and [`MAX`](Self::MAX). Use [`TryFrom`]
+    /// to get an error for an out-of-range value instead.
     #[must_use]
     pub const fn from_millis(millis: i64) -> Self {
         if millis < Self::MIN.0 {

@@ -32,7 +32,8 @@ pub mod codes {
     pub const TIMED_OUT: &str = "MESH.TIMED_OUT";
     /// The provider's manifest does not declare the provision.
     pub const NOT_PROVIDED: &str = "MESH.NOT_PROVIDED";
-    /// The provider's credential does not have the declared fields.
+    /// The credential that the provider created for a grant does not have the fields that its
+    /// manifest declares.
     pub const BAD_CREDENTIAL: &str = "MESH.BAD_CREDENTIAL";
     /// The provider's grant store is unavailable.
     pub const GRANT_STORE_UNAVAILABLE: &str = "MESH.GRANTS_AWAY";
@@ -86,7 +87,8 @@ impl ToolFailure {
         for (name, text) in
             [(names::SERVICE_ERROR, line.as_str()), (names::SERVICE_ERROR_CODE, &self.code)]
         {
-            // Both values are always valid, and the body repeats them.
+            // Both values are always valid header values. The body also contains the code and the
+            // message.
             if let Ok(value) = HeaderValue::new(text.to_owned()) {
                 headers.set(name, value);
             }

@@ -75,7 +75,7 @@ pub(crate) enum State {
     Closed,
 }
 
-/// The outcome of the work that was in flight when a broker was closed.
+/// The outcome of the work that was in flight when a [`Broker`] was closed.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct ShutdownReport {
@@ -83,7 +83,7 @@ pub struct ShutdownReport {
     pub finished: u64,
     /// Events and calls that were released unhandled. The events will be redelivered.
     pub released: u64,
-    /// Accepted messages that did not reach the broker.
+    /// Outgoing messages that the transport accepted but that may not have reached the server.
     pub lost: u64,
     /// Whether the transport failed to close in time, in which case the counts may be too low.
     pub timed_out: bool,
@@ -155,8 +155,9 @@ impl<S: Scope> Broker<S> {
         Broker(Arc::clone(&self.0), self.scope().clone())
     }
 
-    /// Stops receiving, waits up to `timeout` for running handlers, releases the rest, and closes
-    /// the connection. Events waiting for a retry or a handler are requeued immediately.
+    /// Stops receiving, waits up to `timeout` for running handlers, aborts those that are still
+    /// running, and closes the connection. Events waiting for a retry or a handler are requeued
+    /// immediately.
     ///
     /// Closing completes even if this future is dropped. A handler that closes its own broker is
     /// aborted at the timeout. Later calls on any clone return an empty report.
@@ -177,7 +178,8 @@ impl<S: Scope> Broker<S> {
         }
     }
 
-    /// Returns the transport ports that the operations of scope `T` use.
+    /// Returns this broker's scope as `T`, which holds the transport interfaces that the operations
+    /// of `T` use.
     pub(crate) fn scope<T: Scope>(&self) -> &T
     where
         S: Has<T>,

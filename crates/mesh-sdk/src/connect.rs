@@ -19,8 +19,8 @@ pub enum ConnectError {
     /// `MESH_CREDENTIAL` is unset or empty.
     #[error("MESH_CREDENTIAL is not set; set it to the path of the credential file")]
     CredentialNotSet,
-    /// The file contains a bootstrap URL, which has no identity and can only be used for enrolment
-    /// (protocol §5).
+    /// The file contains only a broker URL (a bootstrap URL). It names no principal and can only be
+    /// used for enrolment (protocol §5).
     #[error(
         "{}: expected a module or person credential, found only a broker URL",
         .path.display()

@@ -38,9 +38,11 @@ const STORE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The interval between progress reports if the transport gives no acknowledgement timeout.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
 const MIN_PROGRESS_INTERVAL: Duration = Duration::from_millis(10);
-/// How many rejections are cached. After an eviction the handler runs, and rejects, again.
+/// How many handler rejections are cached. If a rejection is evicted, its handler runs again when
+/// the event is redelivered.
 const MAX_REJECTIONS: usize = 10_000;
-/// How many distinct event names get a "no handler" warning. Publishers choose the names.
+/// How many distinct event names get a "no handler" warning. This is limited because publishers
+/// choose the names.
 const MAX_WARNINGS: usize = 100;
 const REQUEUE: AckKind = AckKind::Nak { delay: None };
 
@@ -64,8 +66,9 @@ struct Match {
     ticket: Option<Result<Ticket<OrderKey>, HandlerError>>,
 }
 
-/// Events that have arrived but not started, in arrival order. A handler registered in the
-/// meantime is added to their matches, so ordering also covers events that precede `subscribe`.
+/// Events that have arrived but whose handlers have not started, in arrival order. A newly
+/// registered handler is matched against these events too, so ordering also applies to events that
+/// arrived before `subscribe` was called.
 #[derive(Default)]
 struct PendingEvents {
     events: BTreeMap<u64, (Arc<DecodedEvent>, Vec<Match>)>,
@@ -122,15 +125,18 @@ pub(crate) struct Dispatcher {
     /// Whether the broker can delay a redelivery.
     has_delayed_nak: bool,
 
-    /// `None` after `close`. Never locked during user code, which may call `Broker::health`.
+    /// `None` after `close`. Never locked while user code runs, because that code may call
+    /// `Broker::health`, which takes this lock.
     handlers: Mutex<Option<Vec<Arc<Handler>>>>,
-    /// Locked before `handlers`, and while key functions run, so tickets follow arrival order.
+    /// Always locked before `handlers`. The lock is held while ordering keys are computed, so that
+    /// events join their key's queue in arrival order.
     pending: Mutex<PendingEvents>,
     registered: Notify,
     order: KeyedQueue<OrderKey>,
     /// Keeps two copies of an event from running in the same handler concurrently.
     running: KeyedQueue<DedupKey>,
-    /// Keeps a handler that rejected an event from running when another handler retries it.
+    /// Prevents a handler that rejected an event from running again when the event is redelivered
+    /// for another handler's retry.
     rejections: Mutex<Cache<Reason>>,
     warned: Mutex<HashSet<String>>,
 
@@ -216,7 +222,8 @@ impl Dispatcher {
         drop(handlers);
     }
 
-    /// Fixes the delivery's position in the order, and returns the future that processes it.
+    /// Immediately reserves the delivery's position among events with the same ordering key, and
+    /// returns the future that processes it.
     pub(crate) fn dispatch(
         self: &Arc<Self>,
         delivery: Delivery,
@@ -270,7 +277,8 @@ impl Dispatcher {
         if info.attempt > 1 {
             labels.increment(observe::REDELIVERED);
         }
-        // A requeued event keeps its tickets until it is settled, so its key is requeued in order.
+        // An event that is being requeued keeps its tickets until the nak is sent, so that events
+        // with the same key are requeued in order.
         let mut matches = Vec::new();
         let work = async {
             let ack = match &queued {
@@ -302,8 +310,8 @@ impl Dispatcher {
         outcome
     }
 
-    /// Records metrics for `ack`, and waits out a nak delay locally if the broker cannot (protocol
-    /// §7).
+    /// Records metrics for `ack`. If `ack` is a delayed nak and the broker cannot delay redelivery,
+    /// waits for the delay locally (protocol §7).
     async fn apply_nak_delay(
         &self,
         ack: AckKind,
@@ -392,8 +400,8 @@ impl Dispatcher {
             }
             Some(error) => AckKind::Terminate(Reason::new(error.to_string())),
         };
-        // Refresh the entries that the next attempt needs, because a slow handler may have brought
-        // them close to expiry.
+        // If the event will be redelivered, renew its rejection and deduplication entries. The next
+        // attempt needs them, and they may be close to expiry after a slow handler.
         let redelivered = matches!(ack, AckKind::Nak { .. });
         for (key, error) in failed {
             if redelivered && !error.is_retry() {
@@ -407,7 +415,7 @@ impl Dispatcher {
         }
         for key in succeeded {
             if let Err(error) = self.call_store(self.store.record(key)).await {
-                tracing::warn!(consumer = %self.consumer, %error, "an event may be handled twice");
+                tracing::warn!(consumer = %self.consumer, %error, "failed to record a handled event; it may be handled twice");
             }
         }
         if stopped { Err(Stopped) } else { Ok(ack) }
@@ -435,7 +443,8 @@ impl Dispatcher {
         slot.resume().await.map(|()| true)
     }
 
-    /// Requeues with backoff, so that the event does not crowd out those that have a handler.
+    /// Requeues an event that has no handler, or dead-letters it on its last attempt. The backoff
+    /// keeps it from crowding out events that do have a handler.
     fn on_missing_handler(&self, name: &Subject, info: DeliveryInfo) -> AckKind {
         let mut warned = self.warned.lock();
         if warned.len() < MAX_WARNINGS && warned.insert(name.to_string()) {
@@ -448,8 +457,8 @@ impl Dispatcher {
         AckKind::Nak { delay: Some(self.retry.delay_after(info.attempt)) }
     }
 
-    /// Calls `run` once the ticket is first. Retries happen here, because after a nak the broker
-    /// would deliver later events of the same key first.
+    /// Calls `run` once all earlier events with the same key are done. Retries happen locally,
+    /// because after a nak the broker would deliver later events with that key first.
     async fn run_in_order<W: Future<Output = Result<(), HandlerError>> + Send>(
         &self,
         run: impl Fn(u32) -> W + Send,
@@ -510,10 +519,10 @@ impl Dispatcher {
         };
         if let Err(error) = self.call_store(self.store.forget(key)).await {
             tracing::warn!(consumer = %self.consumer, %error,
-                "a failed run may later be reported as interrupted");
+                "store update failed; the failed handler may later be reported as interrupted");
         }
         if !error.is_retry() {
-            // Store this before another copy of the event takes the lock.
+            // Cache the rejection before a duplicate of this event acquires the `running` lock.
             self.rejections.lock().insert(key.clone(), Reason::new(error.to_string()));
         }
         Err(error)
@@ -547,7 +556,8 @@ impl Dispatcher {
         self.observer.process(span, &handler.process_labels, context, call).await
     }
 
-    /// A store failure affects every event and tends to last, so it gets the longest retry delay.
+    /// Awaits a call to the deduplication store. A failure is retried after the longest delay,
+    /// because it affects every event and tends to persist.
     async fn call_store<T>(
         &self,
         call: impl Future<Output = Result<T, StoreError>> + Send,

@@ -20,7 +20,8 @@ pub struct ReceivedEvent {
     /// Whether the event is a replayed dead letter.
     pub replayed: bool,
     /// Whether an earlier run of this handler for this event started but did not finish, because
-    /// the process was killed or the broker was closed. That run may have had side effects.
+    /// the process was killed or the [`Broker`](crate::Broker) was closed. That run may have had
+    /// side effects.
     ///
     /// This is always `false` unless the broker uses a durable [deduplication
     /// store](crate::BrokerBuilder::dedup_store).

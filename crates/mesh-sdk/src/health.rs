@@ -13,8 +13,8 @@ use crate::scope::Scope;
 
 /// Whether a subscription or a served tool is receiving messages.
 ///
-/// The error's [kind](TransportError::kind) gives the reason if it is not: `NotFound` for a retired
-/// consumer, `Denied` for a revoked permission, `Disconnected`, or `Closed`.
+/// If it is not, the error's [kind](TransportError::kind) gives the reason: `NotFound` for a
+/// deleted consumer, `Denied` for a revoked permission, `Disconnected`, or `Closed`.
 #[derive(Debug, Clone)]
 #[non_exhaustive]
 pub enum SubscriptionState {
@@ -55,7 +55,8 @@ pub struct Health {
     pub tools: BTreeMap<ToolName, SubscriptionState>,
     /// Whether `close` has been called and is waiting for running handlers.
     pub draining: bool,
-    /// The total number of calls that timed out before a handler was free. Growth means overload.
+    /// The total number of calls that timed out before a handler was free. A rising count means
+    /// that the module is overloaded.
     pub expired_calls: u64,
     /// The total number of replies that the transport reported as undeliverable.
     pub failed_replies: u64,

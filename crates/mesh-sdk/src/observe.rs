@@ -111,7 +111,8 @@ impl Labels {
     }
 }
 
-/// A gauge that keeps its own value, for `Health` and for a recorder that is installed late.
+/// A gauge that also stores its value locally, so that `Health` can read it and a metrics recorder
+/// that is installed late still gets the correct value.
 pub(crate) struct Gauge {
     name: &'static str,
     labels: Labels,
@@ -207,7 +208,8 @@ pub trait Propagator: Send + Sync {
     fn inject(&self, span: &Span) -> TraceContext;
 }
 
-/// The message that a handler is processing. Messages sent by the handler inherit it.
+/// The causation ID and trace context of the message that a handler is processing. Messages sent by
+/// the handler inherit both.
 #[derive(Debug)]
 pub(crate) struct HandlerContext {
     pub(crate) cause: Option<EventId>,
@@ -258,8 +260,8 @@ pub(crate) struct Observer {
     pub(crate) expired_calls: AtomicU64,
     pub(crate) failed_replies: AtomicU64,
     pub(crate) interrupted_events: AtomicU64,
-    /// Labels of the subjects that the manifest names. All other subjects share the two sets
-    /// below, which bounds the cardinality.
+    /// The metric labels of each subject that the manifest names. All other subjects share
+    /// `other_events` or `other_tools`, which limits the number of distinct label values.
     destinations: HashMap<Subject, Labels>,
     pub(crate) other_events: Labels,
     pub(crate) other_tools: Labels,
@@ -316,7 +318,8 @@ impl Observer {
         EventId::v7(now, random)
     }
 
-    /// Starts measuring a publish or request. `fallback` labels a subject outside the manifest.
+    /// Starts measuring a publish or request. The `fallback` labels are used if the manifest does
+    /// not name `subject`.
     pub(crate) fn start_send<'a>(
         &'a self,
         subject: &Subject,
@@ -332,8 +335,8 @@ impl Observer {
         }
     }
 
-    /// Returns the trace context for a message sent in `span`. An explicit context takes precedence
-    /// over the propagator's, and that over the running handler's.
+    /// Returns the trace context for a message sent in `span`. In order of preference, it comes
+    /// from `explicit`, the propagator, or the running handler.
     pub(crate) fn outgoing_trace(
         &self,
         explicit: Option<TraceContext>,
@@ -353,7 +356,8 @@ impl Observer {
 
     /// Runs a handler in `span`, records its duration, and converts a panic into an error.
     ///
-    /// `handler` must call the user's function lazily, so that its synchronous part is covered too.
+    /// `handler` must not call the user's function until it is polled, so that the function's
+    /// synchronous part also runs inside the span and its panics are caught.
     pub(crate) async fn process<T, E: HandlerFailure>(
         &self,
         span: Span,
@@ -380,7 +384,7 @@ impl Observer {
         result
     }
 
-    /// Gives `trace` a new span ID, unless it has no parent.
+    /// Gives `trace` a new span ID, unless it has no `traceparent`.
     fn child(&self, trace: TraceContext) -> TraceContext {
         if trace.traceparent.is_none() {
             return trace;

@@ -166,7 +166,8 @@ impl<S: Has<Events>> Broker<S> {
     }
 }
 
-/// The timeout of one attempt, which leaves time to retry after a lost confirmation.
+/// The timeout of one publish attempt. It is short, to leave time for a retry if the broker's
+/// confirmation is lost.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Returns whether the outcome is unknown and the connection may recover. Retrying is safe because

@@ -40,8 +40,8 @@ impl Default for RetryPolicy {
 impl RetryPolicy {
     /// The upper limit of any retry delay: 15 minutes.
     ///
-    /// Without delayed redelivery the SDK holds the event for the whole delay, and RabbitMQ closes
-    /// a channel that holds a delivery for 30 minutes.
+    /// If the broker cannot delay redelivery, the SDK holds the event for the whole delay. The
+    /// limit exists because RabbitMQ closes a channel that holds a delivery for 30 minutes.
     pub const MAX_DELAY: Duration = Duration::from_secs(15 * 60);
 
     /// The longest time that all attempts of an event can take, including acknowledgement timeouts
@@ -51,7 +51,7 @@ impl RetryPolicy {
         let config = ConsumerConfig::for_stream(StreamName::Events);
         let attempts = match config.max_deliver {
             Some(attempts) => attempts,
-            // Unlimited attempts have no finite window; cover one redelivery.
+            // With unlimited attempts no window is long enough, so allow for one redelivery.
             None => 2,
         };
         Self::MAX_DELAY.saturating_add(config.ack_wait).saturating_mul(attempts)

@@ -63,7 +63,7 @@ impl ToolCall {
 pub(crate) type ToolHandler =
     Box<dyn Fn(ToolCall) -> BoxFuture<'static, Result<JsonText, ToolFailure>> + Send + Sync>;
 
-/// The tools of a broker. A tool has no status while it is starting.
+/// The tools that a `Broker` serves. A tool's status is `None` while it is starting.
 pub(crate) type ServedTools = Mutex<BTreeMap<ToolName, Option<Arc<Status>>>>;
 
 impl<S: Has<Tools>> Broker<S> {
@@ -192,8 +192,8 @@ struct Server {
 }
 
 impl Server {
-    /// Filters out reports of failed replies, and unauthorized calls, which get no reply (protocol
-    /// §4).
+    /// Returns whether to pass `item` on to the worker. Reports of failed replies and unauthorised
+    /// calls are logged and dropped. An unauthorised call gets no reply (protocol §4).
     fn admit(&self, item: &Result<Call, ReceiveError>) -> bool {
         match item {
             Err(ReceiveError::ReplyFailed { error, .. }) => self.report_failed_reply(error),
@@ -290,8 +290,8 @@ impl Server {
 }
 
 /// Returns whether `caller` may call `tool`. Only the controller may call the provisioning tools.
-/// If the broker does not authenticate callers, a reply address that the transport has checked
-/// (`scoped_replies`) proves the caller's identity instead.
+/// If the broker does not authenticate callers, the call is allowed only if the transport has
+/// checked its reply address (`scoped_replies`), which then proves the caller's identity.
 pub(crate) fn is_authorized(
     tool: &Subject,
     caller: Option<&Principal>,
@@ -320,7 +320,8 @@ impl<'a> Reservation<'a> {
         }
     }
 
-    /// Fails if the broker has closed in the meantime, which clears its tools.
+    /// Registers the reserved tool as served. Fails if the `Broker` has been closed since the name
+    /// was reserved, because closing removes all reservations.
     pub(crate) fn commit(mut self, status: Arc<Status>) -> Result<(), TransportError> {
         let mut served = self.tools.lock();
         let entry = self.tool.take().and_then(|tool| served.get_mut(&tool));

@@ -19,8 +19,9 @@ use crate::scope::{Events, Has};
 use crate::subscribe_options::SubscribeOptions;
 use crate::worker::{Limits, Source, Status, Worker};
 
-/// How many events may wait locally for a retry, and for a handler, if the broker cannot delay
-/// redelivery. Both are small because each held event loses an attempt if the process dies.
+/// If the broker cannot delay redelivery, these two constants limit how many events may wait
+/// locally for a retry and for a handler to be registered. Both are small because each held event
+/// loses an attempt if the process dies.
 const MAX_RETRYING: usize = 16;
 const MAX_AWAITING_HANDLER: usize = 64;
 
@@ -33,7 +34,7 @@ impl<S: Has<Events>> Broker<S> {
     /// the consumer's attempts are used up. A second handler for a pattern replaces the first.
     ///
     /// The subscription lasts until the broker is closed or its last clone is dropped. If the
-    /// consumer is retired or its permission is revoked, the SDK keeps trying to read it, and
+    /// consumer is deleted or its permission is revoked, the SDK keeps trying to read it, and
     /// [`health`](Self::health) reports the loss.
     ///
     /// # Errors
@@ -95,8 +96,8 @@ impl<S: Has<Events>> Broker<S> {
         let connection = &self.0.connection;
         let running = self.0.settings.concurrency;
         let limits = if connection.transport().capabilities().has(Capability::DelayedNak) {
-            // Hold everything the broker delivers, so that events without a handler cannot block
-            // the others.
+            // Accept as many events as the broker will deliver, so that events without a handler
+            // cannot block the others.
             let awaiting_handler = ConsumerConfig::for_stream(StreamName::Events).max_ack_pending;
             Limits { running, retrying: 0, awaiting_handler }
         } else {

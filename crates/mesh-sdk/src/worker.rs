@@ -226,7 +226,7 @@ impl<T: Send> Reader<T> {
     ) -> ShutdownReport {
         let clock = &self.source.clock;
         let mut timer: BoxFuture<'_, ()> = Box::pin(async {
-            // There is no deadline if the handle was dropped.
+            // There is no deadline if the `Worker` was dropped without a call to `stop`.
             let deadline = stop.wait_for(Option::is_some).await.map_or(None, |deadline| *deadline);
             self.slots.stopping.send_replace(true);
             match deadline {
@@ -253,7 +253,8 @@ impl<T: Send> Reader<T> {
                 }
             }
         }
-        // The transport counts unsettled deliveries when it closes, but not calls awaiting a reply.
+        // When the transport closes, it counts unsettled deliveries as released, but not calls
+        // awaiting a reply. Count those here.
         if self.source.operation == Operation::Serve {
             report.released += tasks.len() as u64;
         }
@@ -339,7 +340,8 @@ impl Slots {
         })
     }
 
-    /// Returns a running slot. The semaphores are never closed, so the result is always `Some`.
+    /// Waits for a free slot and returns it in the running state. The semaphores are never closed,
+    /// so the result is always `Some`.
     async fn acquire(self: &Arc<Self>) -> Option<Slot> {
         let total = Arc::clone(&self.total).acquire_owned().await.ok()?;
         let running = Arc::clone(&self.running).acquire_owned().await.ok()?;
@@ -359,7 +361,8 @@ pub(crate) enum ParkReason {
     Handler,
 }
 
-/// One message's share of the worker's [`Limits`]. It is either running or parked.
+/// One message's share of the worker's [`Limits`]. A slot is either running, when it holds a
+/// `running` permit, or parked, when it has given up that permit while its message waits.
 pub(crate) struct Slot {
     slots: Arc<Slots>,
     _total: OwnedSemaphorePermit,
@@ -372,8 +375,8 @@ struct Permit {
 }
 
 impl Slot {
-    /// Awaits `future`. The running permit is released as soon as a permit for `reason` is
-    /// available.
+    /// Awaits `future`. Meanwhile the slot exchanges its running permit for a `retrying` or
+    /// `awaiting_handler` permit, according to `reason`, as soon as one is available.
     pub(crate) async fn park<T>(
         &self,
         reason: ParkReason,
@@ -395,7 +398,8 @@ impl Slot {
         future.await
     }
 
-    /// Releases the running permit immediately, awaits `future`, and resumes.
+    /// Releases the running permit immediately, awaits `future`, and then reacquires a running
+    /// permit.
     pub(crate) async fn suspend(
         &self,
         future: impl Future<Output = ()> + Send,
@@ -414,7 +418,8 @@ impl Slot {
         let acquire = poll_fn(|context| {
             let poll = acquire.as_mut().poll(context);
             if poll.is_pending() {
-                // This task is now queued, so it gets the permit before the reader can retake it.
+                // Ask the reader to release its reserved permit. This task is already in the
+                // semaphore's queue, so it gets that permit before the reader can retake it.
                 self.slots.contended.notify_one();
             }
             poll

@@ -65,7 +65,8 @@ pub enum HandlerOutcome {
 }
 
 impl HandlerActions {
-    /// Creates a reaction that ends immediately with `outcome` and has no side effects.
+    /// Creates the actions of a handler that ends immediately with `outcome` and has no side
+    /// effects.
     #[must_use]
     pub fn new(outcome: HandlerOutcome) -> Self {
         let handler_time = Duration::ZERO;

@@ -12,7 +12,8 @@ use mesh_core::port::Clock;
 use mesh_core::time::Timestamp;
 use parking_lot::Mutex;
 
-/// How often to yield before time advances. A chain of tasks that wake each other needs one yield per task.
+/// How many times to yield before time advances. A chain of tasks that wake each other needs one
+/// yield per task.
 const YIELDS: usize = 32;
 
 /// A clock that only moves when [`advance`](Self::advance) is called. Clones share their state.
@@ -83,8 +84,8 @@ impl ManualClock {
         run_ready_tasks().await;
     }
 
-    /// Waits until at least `count` timers are pending. Call it before advancing time, so that the test
-    /// does not overtake the task under test.
+    /// Waits until at least `count` timers are pending. Call it before advancing time, so that time
+    /// does not move before the task under test has started its timer.
     pub async fn wait_for_timers(&self, count: usize) {
         poll_fn(|context| {
             let mut state = self.0.lock();

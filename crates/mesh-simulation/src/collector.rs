@@ -61,7 +61,8 @@ impl Collector {
     }
 
     pub(crate) fn record(&mut self, mut event: TraceEvent) {
-        // If the first confirmation was lost, the duplicate is the first one that the publisher sees.
+        // If the first confirmation was lost, the publisher only sees one that is marked as a
+        // duplicate. Clear that mark, so that the event is counted as stored once.
         if let (TraceKind::Appended(appended), Some(key)) = (&mut event.kind, &event.key) {
             appended.duplicate &= !self.confirmed.insert(event.at, fingerprint(key));
         }

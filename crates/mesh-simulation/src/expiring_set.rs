@@ -1,8 +1,8 @@
 use std::collections::HashSet;
 use std::time::Duration;
 
-/// A set of numbers that expire some time after a TTL. Expiry makes memory use depend on the event
-/// rate instead of the length of the run.
+/// A set of numbers, each of which is kept for at least a TTL and removed some time later. Expiry
+/// makes memory use depend on the event rate instead of the length of the run.
 #[derive(Debug)]
 pub(crate) struct ExpiringSet {
     half_ttl: Duration,

@@ -118,8 +118,8 @@ impl Module {
         }
     }
 
-    /// Returns the reaction to an input. `key` identifies the input, so that its random values do not
-    /// depend on other inputs.
+    /// Returns the handler's actions for an input. `key` identifies the input and seeds the random
+    /// number generator, so that the result does not depend on other inputs.
     fn react(&self, key: &str, input: &HandlerInput) -> HandlerActions {
         let Some(behaviour) = self.behaviour.lock().clone() else {
             return HandlerActions::new(HandlerOutcome::Success);
@@ -134,7 +134,8 @@ struct Process {
     module: Arc<Module>,
     connection: Connection,
     link: Arc<Link>,
-    /// `None` after exit. The handlers hold the process, so keeping the broker would leak it.
+    /// `None` after exit. The broker owns the handlers, which refer to this process, so keeping the
+    /// broker would leave a reference cycle.
     broker: Mutex<Option<Broker>>,
 }
 
@@ -176,7 +177,7 @@ impl Process {
                 (_, Action::Request(ScheduledCall { tool, body, timeout, .. })) => {
                     let process = Arc::clone(self);
                     let request = ToolRequest::new(tool.module, tool.tool).timeout(timeout);
-                    // The trace has the outcome.
+                    // The result is ignored because the trace already records it.
                     requests.spawn(async move { process.request(request, &body).await.ok() });
                 }
             }
@@ -281,7 +282,8 @@ impl Process {
         });
     }
 
-    /// Appends an event with a given ID directly, because the SDK always generates its own.
+    /// Appends an event directly to the stream, because the SDK cannot publish with a given event
+    /// ID.
     async fn publish_recorded(&self, id: EventId, input: ScheduledEvent) -> Result<(), BoxError> {
         let (Instance { node, module }, clock) = (&self.module.instance, self.connection.clock());
         let subject = MeshSubject::Event { module: module.clone(), event: input.event };

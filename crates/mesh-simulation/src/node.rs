@@ -30,8 +30,8 @@ pub(crate) struct Declaration {
     /// Together with `version`, determines which declaration is newest (protocol §2).
     pub(crate) epoch: u64,
     pub(crate) version: u64,
-    /// The position among all of the node's declarations, starting at 1. Identifies it in the
-    /// trace.
+    /// The position of this declaration among all of the node's declarations, starting at 1. The
+    /// trace refers to declarations by this number.
     pub(crate) sequence: u64,
 }
 

@@ -36,7 +36,7 @@ pub struct Report {
     /// The first 100 invariant violations. Some invariants are only checked by
     /// [`finish`](crate::Simulation::finish).
     pub violations: Vec<Violation>,
-    /// How often each invariant was exercised, by invariant name.
+    /// The number of trace events that could have violated each invariant, by invariant name.
     pub exercised: BTreeMap<&'static str, u64>,
 }
 
@@ -143,7 +143,7 @@ pub struct RefusedInput {
     pub number: u64,
     /// The virtual time of the failure.
     pub at: Duration,
-    /// The kind of error, such as `Denied` for a missing grant.
+    /// The kind of error, such as `Denied` if the module may not emit the event.
     pub kind: ErrorKind,
     /// The error message.
     pub reason: String,
@@ -215,7 +215,7 @@ impl Report {
         self.counts.violations == 0
     }
 
-    /// Returns the names of the invariants that the run never exercised.
+    /// Returns the names of the invariants that nothing in the run could have violated.
     pub fn unexercised(&self) -> impl Iterator<Item = &'static str> {
         self.exercised.iter().filter(|(_, count)| **count == 0).map(|(name, _)| *name)
     }

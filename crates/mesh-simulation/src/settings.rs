@@ -29,7 +29,8 @@ pub struct Settings {
     pub seed: u64,
     /// Whether to keep the [trace](crate::Simulation::trace) in memory. Default: `false`.
     pub keep_trace: bool,
-    /// The most times that a port call yields to other tasks in each direction. With 0, tasks run in the
+    /// The maximum number of times that a broker operation yields to other tasks on its way to the
+    /// broker, and again on its way back. This randomises the task order. With 0, tasks run in the
     /// order in which they become ready. Default: 3.
     pub max_yields: u32,
     /// The maximum one-way latency to the broker. Default: zero.
@@ -42,7 +43,7 @@ pub struct Settings {
     pub retry: RetryPolicy,
     /// The faults to inject. Default: none.
     pub faults: Plan,
-    /// A decorator between the broker and the faults. Default: none.
+    /// Wraps each broker connection before fault injection is added on top of it. Default: none.
     pub wrap_connection: Option<ConnectionWrapper>,
     /// The deduplication stores. Default: in memory.
     pub stores: Option<StoreFactory>,

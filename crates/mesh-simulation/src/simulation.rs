@@ -104,8 +104,9 @@ impl Simulation {
     /// restarts.
     ///
     /// # Errors
-    /// Fails if the module is unknown or not assigned to the node, or if the time is in the past. A
-    /// missing grant is not an error here: the broker refuses the event and the report lists it.
+    /// Fails if the module is unknown or not assigned to the node, or if the time is in the past.
+    /// An event that the module may not emit is not an error here: the broker refuses it and the
+    /// report lists it.
     pub fn publish(&mut self, input: ScheduledEvent) -> Result<u64, SimulationError> {
         let module = self.find_instance(&input.module, input.node.as_ref(), input.at)?;
         self.input_count += 1;
@@ -160,9 +161,9 @@ impl Simulation {
 
     /// Starts a tree of realms, given as pairs of a realm and its parent. Call this at most once.
     ///
-    /// The realms share a separate backbone broker. Each has a gateway, a facade that serves
-    /// watches, a router and a component that echoes requests. Each realm watches its parent's
-    /// events.
+    /// The realms share a separate backbone broker. Each has a gateway, a facade that lets other
+    /// realms subscribe to its events, a router and a component that echoes requests. Each realm
+    /// subscribes to its parent's events.
     ///
     /// # Errors
     /// Returns [`SimulationError::UnknownRealm`] if a parent is not in `tree`.

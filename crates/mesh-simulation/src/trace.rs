@@ -110,8 +110,8 @@ impl fmt::Display for TraceEvent {
     }
 }
 
-/// The operation that a [`TraceEvent`] records. Only the simulator records those from
-/// [`Fault`](Self::Fault) onwards.
+/// The operation that a [`TraceEvent`] records. [`Fault`](Self::Fault) and the variants after it
+/// are recorded only by the simulator.
 #[derive(Debug, Clone)]
 #[non_exhaustive]
 pub enum TraceKind {
@@ -146,7 +146,7 @@ pub enum TraceKind {
         /// The delivery count, from 1.
         attempt: u32,
     },
-    /// The broker dead-lettered a delivery of the actor.
+    /// The broker dead-lettered an event that it had delivered to the actor.
     DeadLettered(Box<DeadLetter>),
     /// A request started.
     RequestSent {
@@ -283,7 +283,8 @@ impl EventLog {
         self.0.lock().push(event);
     }
 
-    /// Calls `read` with all entries, oldest first. `read` must not use a logged connection.
+    /// Calls `read` with all entries, oldest first. The log is locked meanwhile, so `read` must not
+    /// use a connection that writes to it.
     pub fn read<T>(&self, read: impl FnOnce(&[TraceEvent]) -> T) -> T {
         read(&self.0.lock())
     }
@@ -294,7 +295,7 @@ impl EventLog {
 pub(crate) trait Observer: Send + Sync + fmt::Debug {
     fn record(&self, event: TraceEvent);
 
-    /// Runs on the way to the broker and on the way back.
+    /// Runs before an operation reaches the broker, and again before its result reaches the client.
     async fn transit(&self) {}
 
     /// Runs before `consumer` settles a delivery of `message`.

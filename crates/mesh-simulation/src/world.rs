@@ -39,7 +39,7 @@ pub(crate) struct World {
     pub(crate) collector: Mutex<Collector>,
     pub(crate) faults: Faults,
     pub(crate) controller: Principal,
-    /// Consumers that crash when they are about to settle the event.
+    /// Pairs of a consumer and an event. The consumer crashes just before it settles that event.
     pub(crate) crash_before_ack: Mutex<HashSet<(Principal, EventKey)>>,
     mesh: InMemoryMesh,
     /// The most recent connection of each principal.
@@ -229,7 +229,8 @@ fn node_of(principal: &Principal) -> Option<&NodeName> {
     }
 }
 
-/// Converts a composed user, unless its account is outside the mesh.
+/// Converts a composed user to a user of the in-memory broker. Returns `None` if its account is
+/// outside the mesh.
 fn memory_user(user: &compose::User) -> Option<User> {
     let account = match user.account() {
         compose::Account::Bus => Account::Bus,

@@ -5,8 +5,8 @@ use rusqlite::{Connection, OptionalExtension as _, Result};
 
 use crate::key::Digest;
 
-/// `place` increases with every write, so it orders the rows by their write time `at`. `state` is
-/// [`STARTED`] or [`DONE`].
+/// The `place` column increases with every write, so it sorts the rows in the same order as their
+/// write time, the `at` column. The `state` column is [`STARTED`] or [`DONE`].
 pub(crate) const SCHEMA: &str = "CREATE TABLE handled (
     place INTEGER PRIMARY KEY,
     key BLOB NOT NULL UNIQUE,

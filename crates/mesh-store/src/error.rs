@@ -35,7 +35,7 @@ pub enum OpenError {
     },
     /// The file is corrupt. Moving it aside lets a new, empty store be created, after which
     /// redelivered events are handled again.
-    #[error("cannot open {}: the store is corrupt; move it aside to start empty: {source}", path.display())]
+    #[error("cannot open {}: the store is corrupt; move the file away to start with an empty store: {source}", path.display())]
     Corrupt {
         /// The path of the store.
         path: PathBuf,

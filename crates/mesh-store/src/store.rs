@@ -74,11 +74,12 @@ impl Store {
         }
     }
 
-    /// Opens a key-value bucket in this file. A gateway uses buckets for its leases, sessions and
-    /// replay entries. A bucket does not need to be created first.
+    /// Opens a key-value bucket in this file. A gateway uses buckets for its leases, its sessions
+    /// and the envelope IDs with which it detects replays. A bucket does not need to be created
+    /// first.
     ///
-    /// Opening a bucket again replaces the entry and byte limits for all of its handles. The watch
-    /// backlog keeps its first value.
+    /// Opening a bucket again replaces the entry and byte limits for all of its handles, but
+    /// `watch_backlog` keeps the value from the first time.
     ///
     /// # Errors
     /// Returns a [`StoreError`] if the file cannot be read or the store is closed.
@@ -108,8 +109,8 @@ impl Store {
 
 #[async_trait]
 impl DedupStore for Store {
-    /// This write is not synced to disk. It survives a process crash, but after a power failure an
-    /// interrupted run may go unreported.
+    /// This write is not synced to disk. It survives a process crash, but after a power failure a
+    /// handler that was running may not be reported as interrupted.
     async fn begin(&self, key: &DedupKey) -> Result<DedupStatus, StoreError> {
         let key = digest(key);
         let begin = self.writer.execute(Durability::ProcessCrash, key, move |tables| {

@@ -86,8 +86,9 @@ where
     }
 
     fn run(&mut self, tables: &mut Tables<'_>) -> Result<()> {
-        // Skip an unsynced job whose caller has been cancelled: it would record the start of a run
-        // that never happens. A synced job records a completed fact, so it always runs.
+        // Skip an unsynced job whose caller has been cancelled, because it could record the start
+        // of a handler that will never run. A synced job records something that has already
+        // happened, so it always runs.
         if self.durability == Durability::PowerLoss || !self.reply_tx.is_closed() {
             self.output = Some((self.operation)(tables)?);
         }

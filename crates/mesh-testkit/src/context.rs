@@ -53,7 +53,7 @@ impl Case {
         self.required_capability
     }
 
-    /// Returns the capability that the whole port depends on.
+    /// Returns the capability that a transport must declare to have the port under test at all.
     #[must_use]
     pub fn port(&self) -> Option<Capability> {
         self.port
@@ -65,7 +65,8 @@ impl Case {
         self.hook
     }
 
-    /// Returns whether the case also tests the behaviour without its capability.
+    /// Returns whether the case has a fallback: a test that runs instead if the transport does not
+    /// declare the capability.
     #[must_use]
     pub fn has_fallback(&self) -> bool {
         self.fallback.is_some()
@@ -122,7 +123,7 @@ impl Failure {
     /// Creates a failure at the caller's location.
     #[track_caller]
     pub fn new(text: impl Into<String>) -> Self {
-        /// Payloads under test can be a megabyte long.
+        /// The limit on the failure text, which may quote a payload that is a megabyte long.
         const MAX_LENGTH: usize = 600;
         let mut text = text.into();
         if text.len() > MAX_LENGTH {
@@ -274,7 +275,8 @@ impl<'a> Context<'a> {
     }
 }
 
-/// A running broker, and port operations that fail the case if they take longer than `timeout`.
+/// A running broker. Its methods wrap port operations and fail the case if one takes longer than
+/// `timeout`.
 ///
 /// The `try_` methods return the transport's own result for the case to inspect.
 pub(crate) struct Fixture {

@@ -145,7 +145,8 @@ pub fn tool(module: &str, tool: &str) -> Subject {
 }
 
 /// Returns permissions for the given filters. The principal may also subscribe to its own inbox and
-/// publish to its own echo subjects.
+/// publish to its own echo subjects, the part of that inbox to which a connection sends messages
+/// for itself.
 #[track_caller]
 #[must_use]
 pub fn permissions(principal: &Principal, publish: &[&str], subscribe: &[&str]) -> Permissions {

@@ -18,7 +18,7 @@ pub type StartError = Box<dyn std::error::Error + Send + Sync>;
 /// The error from a [`Hook`].
 pub type HookError = Box<dyn std::error::Error + Send + Sync>;
 
-/// An optional harness feature. Cases that need a missing one are skipped.
+/// An optional harness feature. A case is skipped if it needs a feature that the harness lacks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Hook {
@@ -50,8 +50,8 @@ pub trait Harness: Send + Sync {
     /// Returns the adapter's capabilities. The suite fails if the transport declares a different set.
     fn capabilities(&self) -> Vec<Capability>;
 
-    /// Starts an isolated broker with `topology`, which a transport without streams ignores. Several
-    /// brokers may run at once.
+    /// Starts an isolated broker with `topology`. A transport without streams ignores the topology.
+    /// Several brokers may run at once.
     ///
     /// # Errors
     /// Any error fails the case.

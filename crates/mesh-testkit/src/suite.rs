@@ -14,7 +14,7 @@ pub use crate::context::{Case, Failure};
 use crate::context::{CaseFn, CaseResult, Context};
 pub use crate::harness::{FaultyHarness, Harness, Hook, HookError, StartError, TestBroker};
 
-/// Returns every case, in contract order.
+/// Returns every case, in the order of the port documentation.
 pub fn cases() -> impl Iterator<Item = Case> {
     crate::cases::all()
 }
@@ -64,7 +64,8 @@ fn select(harness: &dyn Harness, case: &Case) -> Result<(CaseFn, Outcome), Outco
     let lacks = |capability: &Capability| !declared.contains(capability);
     let (missing, fallback) =
         match (case.port.filter(lacks), case.required_capability.filter(lacks)) {
-            // Without the port, only the case that tests its absence applies.
+            // If the transport lacks the whole port, run only the fallback that checks that the
+            // port is unsupported.
             (Some(port), _) => (port, case.fallback.filter(|_| case.required_capability.is_none())),
             (None, Some(required)) => (required, case.fallback),
             (None, None) => {
@@ -111,7 +112,8 @@ pub fn trials(harnesses: Vec<(&'static str, Arc<dyn Harness>)>) -> Vec<Trial> {
 pub enum Outcome {
     /// The guarantee holds.
     Passed,
-    /// The capability is not declared, and the documented fallback holds, usually `Unsupported`.
+    /// The capability is not declared, and the transport behaves as documented for that situation,
+    /// usually by returning `Unsupported`.
     Unsupported(Capability),
     /// The capability is not declared, so the case does not apply.
     Skipped(Capability),
@@ -135,7 +137,8 @@ impl fmt::Display for Outcome {
     }
 }
 
-/// The outcomes of all cases, in contract order. `Display` prints a table and the [summary](Self::summary).
+/// The outcomes of all cases, in the order of the port documentation. `Display` prints a table and
+/// the [summary](Self::summary).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Report {
     pub(crate) rows: Vec<(&'static str, Outcome)>,

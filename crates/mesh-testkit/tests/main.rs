@@ -7,8 +7,8 @@ mod test_mesh;
 
 use proptest::test_runner::Config;
 
-/// Returns a configuration with `full` cases in the full tier and an eighth of them otherwise.
-/// `PROPTEST_CASES` overrides both.
+/// Returns a configuration with `full` cases if `MESH_TEST_FULL` is set, and an eighth as many
+/// otherwise. `PROPTEST_CASES` overrides both.
 fn cases(full: u32) -> Config {
     let mut config = Config { failure_persistence: None, ..Config::default() };
     if std::env::var_os("PROPTEST_CASES").is_none() {

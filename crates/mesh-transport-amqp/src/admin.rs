@@ -98,7 +98,7 @@ impl Admin {
         Ok(drift)
     }
 
-    /// Returns those queues of `consumer` that exist.
+    /// Returns the queues of `consumer` that exist on the broker.
     async fn queues(
         &self,
         operation: Operation,
@@ -290,7 +290,8 @@ async fn assert_exchange(
 /// Declares a queue and reports the arguments in which an existing queue differs.
 ///
 /// AMQP cannot read a queue's arguments, and a failed declaration names only the first mismatch. So
-/// the queue is declared again with each reported value until the broker accepts.
+/// the declaration is repeated, each time with the broker's value from the last error, until the
+/// broker accepts it.
 async fn assert_queue(
     session: &Session,
     queue: &DurableQueue,

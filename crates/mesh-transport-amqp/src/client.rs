@@ -1,4 +1,5 @@
-//! State that outlives a session, and the lifecycle shared by subscriptions and consumers.
+//! State that is kept across reconnects, and the lifecycle shared by subscriptions and consumers.
+//! Each network connection to the broker is called a session.
 
 use std::fmt;
 use std::sync::Arc;
@@ -116,7 +117,8 @@ impl Drop for Handle {
     }
 }
 
-/// Registers a subscription or consumer, and returns the halves for its stream and its task.
+/// Registers a subscription or consumer. Returns a guard for its message stream to hold, and a
+/// registration for its background task to hold.
 pub(crate) fn register(handle: &Arc<Handle>, session: &Session) -> (StreamGuard, Registration) {
     let client = Arc::clone(&handle.client);
     let id = client.slot.next_id();

@@ -28,7 +28,8 @@ use crate::session::Session;
 use crate::subscribe::Subscriptions;
 use crate::{publish, request};
 
-/// RabbitMQ has no deduplication, sequence numbers, ack timeout or scoped replies.
+/// RabbitMQ has no deduplication, sequence numbers or ack timeout, and cannot restrict a reply
+/// address to one responder.
 const CAPABILITIES: [Capability; 9] = [
     Capability::Wildcards,
     Capability::QueueGroups,

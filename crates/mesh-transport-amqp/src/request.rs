@@ -276,7 +276,8 @@ fn is_reply_queue_of(queue: &Subject, user: &str) -> bool {
     })
 }
 
-/// Applies protocol §4: a node's requests must come from its host, and calls to reserved tools from
+/// Returns whether `caller` may send a request on `subject` (protocol §4). A request on a node's
+/// `mesh.ask` subject must come from that node's host, and a call to a reserved tool must come from
 /// the controller.
 fn may_call(subject: &Subject, caller: Option<&Principal>) -> bool {
     match MeshSubject::parse(subject) {

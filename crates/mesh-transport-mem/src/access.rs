@@ -16,12 +16,13 @@ use parking_lot::{Mutex, RwLock};
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Origin {
     Account(Account),
-    /// The broker's own reply to a client in the edge account, which is never exported.
+    /// The broker's own reply to a client in the EDGE account. Such a reply is never exported to
+    /// the BUS account.
     EdgeReply,
 }
 
 impl Origin {
-    /// The account of the streams.
+    /// The BUS account, which holds the streams.
     pub(crate) const BUS: Self = Self::Account(Account::Bus);
 
     /// Returns the origin of the broker's reply to a message from this origin.
@@ -64,8 +65,8 @@ impl Access {
         Self { permissions: RwLock::new(Some(permissions)), replies: Mutex::default(), hint }
     }
 
-    /// Applies a server reload, which revokes all reply grants even if the permissions are
-    /// unchanged.
+    /// Applies a server reload. This revokes every temporary permission to reply to a received
+    /// request, even if the configured permissions are unchanged.
     pub(crate) fn reload(&self, permissions: Option<Permissions>) {
         self.replies.lock().grants.clear();
         if permissions.is_some() {
@@ -121,7 +122,8 @@ impl Access {
         allowed.then_some(()).ok_or_else(|| self.denied(operation, Denial::Subscribe(filter)))
     }
 
-    /// Returns whether `subject` is delivered, which a deny rule can prevent within a subscription.
+    /// Returns whether the connection may receive messages on `subject`. A deny rule can exclude
+    /// some of the subjects that an allowed subscription matches.
     pub(crate) fn receives(&self, subject: &Subject) -> bool {
         self.allows(|permissions| !permissions.subscribe.denies(subject))
     }
@@ -216,7 +218,8 @@ impl ReplyGrants {
     const CLEANUP_THRESHOLD: usize = 4096;
     const MAX_GRANTS: usize = 65_536;
 
-    /// Uses one reply of a grant and returns whether one was left.
+    /// Counts one reply against the limit for the address `reply`. Returns `false` if the address
+    /// has no valid grant.
     fn consume(&mut self, reply: &Subject, budget: ResponseBudget, now: Duration) -> bool {
         let grant = self.grants.get_mut(reply).filter(|grant| grant.is_valid(budget, now));
         grant.map(|grant| grant.used += 1).is_some()

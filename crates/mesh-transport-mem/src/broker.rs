@@ -371,7 +371,8 @@ impl Client {
 
     /// Activates a subscription.
     ///
-    /// The checks run under the lock, so a concurrent close or reload either fails them or sees the
+    /// The checks run under the `resources` lock. A concurrent close or reload therefore either
+    /// happens first and is seen by the checks, or happens afterwards and sees the new
     /// subscription.
     pub(crate) fn add_subscriber(
         &self,

@@ -126,7 +126,7 @@ impl InMemoryDurableBroker {
         self.connect_in(Account::Single, principal, permissions)
     }
 
-    /// Connects in one account of a split mesh (protocol §4).
+    /// Connects to `account`, in a mesh that is split into a BUS and an EDGE account (protocol §4).
     ///
     /// Messages cross between the accounts only where a server's exports and imports allow it. The
     /// streams are in the BUS account.
@@ -158,10 +158,12 @@ impl InMemoryDurableBroker {
         Ok(connection(self.0.connect(principal, account, login, access)))
     }
 
-    /// Replaces the permissions of the connections of `principal` and returns their number.
+    /// Replaces the permissions of every connection of `principal` and returns the number of those
+    /// connections.
     ///
-    /// Subscriptions that are no longer allowed end with `Denied`. Like a server reload, this
-    /// revokes the pending `responses` grants of all connections (protocol §4).
+    /// Subscriptions that are no longer allowed end with `Denied`. As after a server reload, all
+    /// connections lose their temporary permissions to reply to requests that they have already
+    /// received (protocol §4).
     pub fn set_permissions(&self, principal: &Principal, permissions: &Permissions) -> usize {
         self.0.reload(|client| (*client.principal == *principal).then(|| permissions.clone()))
     }
@@ -173,7 +175,8 @@ impl InMemoryDurableBroker {
         self.0.disconnect(|client| *client.principal == *principal)
     }
 
-    /// Returns the epoch, which is the prefix of dead-letter IDs (protocol §2).
+    /// Returns the broker's epoch: the timestamp that is the prefix of its dead-letter IDs
+    /// (protocol §2).
     #[must_use]
     pub fn epoch(&self) -> Timestamp {
         self.0.epoch
@@ -204,7 +207,7 @@ impl InMemoryDurableBrokerBuilder {
         self
     }
 
-    /// Sets the epoch. Default: the clock's current time.
+    /// Sets the timestamp that is the prefix of dead-letter IDs. Default: the clock's current time.
     #[must_use]
     pub fn epoch(mut self, epoch: Timestamp) -> Self {
         self.epoch = Some(epoch);
@@ -218,8 +221,8 @@ impl InMemoryDurableBrokerBuilder {
         self
     }
 
-    /// Discards the content of an event once all consumers that existed at its append have settled
-    /// it, to save memory in long simulations.
+    /// Discards the content of an event once it has been settled by every consumer that existed
+    /// when it was appended. This saves memory in long simulations.
     ///
     /// The event still counts towards the stream's limits, but can no longer be read or delivered.
     #[must_use]

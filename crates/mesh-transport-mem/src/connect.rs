@@ -58,7 +58,7 @@ pub(crate) fn connection(client: Arc<Client>) -> Connection {
 struct Ports(Arc<Client>);
 
 impl Ports {
-    /// Performs the checks of a client library.
+    /// Performs the checks that a client library makes before sending a message.
     fn validate(&self, message: &Message, operation: Operation) -> Result<(), TransportError> {
         self.0.check_open(operation)?;
         let subject = message.subject().as_str();
@@ -67,7 +67,7 @@ impl Ports {
             .map_err(|error| TransportError::from_message_error(error, operation, subject))
     }
 
-    /// Performs the checks of a server.
+    /// Performs the permission check that a server makes on a published message.
     fn authorize(&self, message: &Message, operation: Operation) -> Result<(), TransportError> {
         let now = self.0.broker.clock.monotonic();
         self.0.access.publish(message.subject(), message.reply(), operation, now)
@@ -243,7 +243,8 @@ impl Requests for Ports {
         let (id, account) = (broker.next_id(), client.account);
         let request = PendingRequest { id, client: client.id, account, sent_at, reply };
         let _pending = broker.pending.insert(address.clone(), request);
-        // A concurrent close may have missed this request.
+        // Check again, because a concurrent close may have failed the pending requests just before
+        // this one was added.
         client.check_open(operation)?;
         let reply = async {
             if !self.send(message.with_reply(address)).await? {

@@ -60,7 +60,8 @@ impl Reader {
     /// Checks that deliveries can still be settled. Otherwise they have already been requeued.
     fn check(&self, operation: Operation) -> Result<(), TransportError> {
         self.client.check_open(operation)?;
-        // Losing the permission ends the reader, so an active reader needs no check.
+        // A reader ends when it loses the permission to acknowledge, so only a reader that has
+        // ended needs this check.
         let consumer = &self.handle.consumer;
         if self.handle.end.get().is_some() && !self.client.access.may_acknowledge(consumer) {
             return Err(TransportError::new(ErrorKind::Denied, operation)

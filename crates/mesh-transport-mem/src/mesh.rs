@@ -107,11 +107,11 @@ impl InMemoryMesh {
     /// Replaces all users, like a server that reloads its configuration.
     ///
     /// Connections of removed users are disconnected. Other connections get their new permissions
-    /// immediately, and subscriptions that are no longer allowed end with `Denied`. Pending
-    /// `responses` grants are revoked.
+    /// immediately, and subscriptions that are no longer allowed end with `Denied`. Temporary
+    /// permissions to reply to requests that were already received are revoked.
     ///
-    /// Before the first reload, users are derived from the mesh files, using the isolation and
-    /// reply mode in the `[bus]` table.
+    /// Before the first reload, users are derived from the mesh files, according to the `isolation`
+    /// and `reply_mode` settings in the `[bus]` table.
     ///
     /// ```
     /// use mesh_core::identity::Principal;

@@ -52,7 +52,8 @@ pub(crate) struct Buffer {
     read: u64,
     /// Whether a message was dropped since the last read. Publishers then stop waiting for space.
     stalled: bool,
-    /// The sequence number of the last delivery. Queue groups prefer the lowest.
+    /// The sequence number of the last delivery to this subscriber. A queue group prefers the
+    /// member with the lowest number, which has waited longest.
     last_delivery: u64,
     /// Set when the subscription has ended. The reader takes the error out.
     end: Option<EndReason>,
@@ -154,8 +155,8 @@ struct Index {
 }
 
 impl Subscribers {
-    /// The number of times a publisher yields to a full, idle subscriber before the message is
-    /// dropped.
+    /// The number of times a publisher yields to a subscriber that has a full buffer and is not
+    /// reading, before the message is dropped.
     const MAX_IDLE_YIELDS: u32 = 64;
 
     pub(crate) fn new() -> Self {
@@ -201,8 +202,9 @@ impl Subscribers {
 
     /// Delivers a message and returns whether any subscriber matched.
     ///
-    /// An in-process publisher can outrun any reader, so it yields while a full subscriber is still
-    /// reading. This does not involve the clock, which a test may have stopped.
+    /// An in-process publisher can outrun any reader, so this function yields for as long as a
+    /// subscriber has a full buffer but is still reading. The wait does not use the clock, which a
+    /// test may have stopped.
     pub(crate) async fn deliver(&self, publication: Publication) -> bool {
         /// Completes the delivery if the publish is cancelled, so that no loss goes unreported.
         struct Undelivered<'a>(&'a Subscribers, Option<&'a Publication>);

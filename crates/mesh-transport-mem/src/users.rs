@@ -14,7 +14,7 @@ use mesh_core::topology::Account;
 pub(crate) enum Login {
     /// As the user with this name.
     Named(Arc<str>),
-    /// As all users of its principal.
+    /// As a principal, with the combined permissions of all that principal's users.
     Principal,
 }
 
@@ -52,8 +52,8 @@ pub(crate) struct UserAccess {
 impl Users {
     /// Returns the access of `principal`, or `None` if it has no user.
     ///
-    /// A principal with several users, such as the controller of a split mesh, gets their combined
-    /// permissions.
+    /// A principal with several users gets their combined permissions. For example, the controller
+    /// has two users when the mesh is split into a BUS and an EDGE account.
     pub(crate) fn access_for(
         &self,
         mesh: &Mesh,
@@ -124,8 +124,8 @@ fn belongs_to(user: &User, principal: &Principal) -> bool {
         || user.principal == *principal
 }
 
-/// Returns the account that the mesh files assign to `principal`. The controller has a user in each
-/// account.
+/// Returns the account that the mesh files assign to `principal`. With split accounts, the
+/// controller has a user in each, so it gets `Account::Single`, which sees the messages of both.
 fn default_account(mesh: &Mesh, principal: &Principal) -> Account {
     match (mesh.bus().isolation, principal) {
         (Isolation::Split, Principal::Controller { .. }) | (Isolation::OneAccount, _) => {

@@ -1,4 +1,5 @@
-//! The state of a connection that outlives its sessions.
+//! The state that a connection keeps across reconnects. Each network connection to the server is
+//! called a session.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -89,8 +90,9 @@ impl fmt::Debug for Shared {
     }
 }
 
-/// Keeps a connection open. Ports, subscriptions and calls that await a reply each hold one, while
-/// background tasks hold only [`Shared`]. Dropping the last handle closes the connection.
+/// A handle that keeps a connection open. Ports, subscriptions and calls that await a reply each
+/// hold a handle, while background tasks hold only [`Shared`]. Dropping the last handle closes the
+/// connection.
 #[derive(Debug, Clone)]
 pub(crate) struct Handle(Arc<CloseOnDrop>);
 
@@ -137,7 +139,8 @@ async fn reconnect(shared: Arc<Shared>, provider: CredentialProvider, first: Arc
     supervise(Arc::clone(&shared.slot), backoff, first, open).await;
 }
 
-/// Splits the server's `max_payload`, which covers the payload, the headers and their framing.
+/// Divides the server's `max_payload`, which covers the payload, the headers and their framing,
+/// into a payload limit and a header limit.
 fn limits(max_payload: usize) -> Limits {
     let headers = Limits::default().max_header_bytes.min(max_payload / 4);
     let framing = "NATS/1.0\r\n\r\n".len();

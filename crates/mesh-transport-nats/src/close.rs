@@ -35,7 +35,8 @@ async fn run(shared: Arc<Shared>, consumers: Arc<Consumers>, deadline: Instant) 
     let consumers = consumers.list();
     let mut released = 0;
     for consumer in &consumers {
-        // After a timeout, the server redelivers the rest when their ack wait expires.
+        // If this times out, the server redelivers the remaining messages when their ack wait
+        // expires.
         released += timeout_at(deadline, consumer.unsubscribe()).await.unwrap_or_default();
         released += consumer.release_unacked();
     }

@@ -90,7 +90,8 @@ impl Transport for Ports {
     async fn flush(&self, timeout: Duration) -> Result<(), TransportError> {
         let (slot, deadline) = (&self.handle.slot, deadline(timeout));
         slot.check_open(Operation::Flush)?;
-        // Dropped subscriptions must be unsubscribed before the barrier is sent.
+        // Dropped subscriptions must be unsubscribed before the barrier, the round trip that
+        // confirms that the server has processed everything sent so far.
         if timeout_at(deadline, slot.subscriptions().wait_for_unsubscribes()).await.is_err() {
             return Err(TransportError::new(ErrorKind::TimedOut, Operation::Flush));
         }

@@ -50,7 +50,7 @@ const IN_PROGRESS: Bytes = Bytes::from_static(b"+WPI");
 const MAX_NAK_DELAY: Duration = Duration::from_secs(100 * 365 * 24 * 3600);
 /// Maximum time that an acknowledgement waits for a session or for buffer space.
 const ACK_TIMEOUT: Duration = Duration::from_secs(5);
-/// Maximum interval between existence checks.
+/// Maximum interval between checks that the consumer still exists.
 const PING_INTERVAL: Duration = Duration::from_secs(1);
 /// Delay before a failed existence check is repeated.
 const PING_RETRY_DELAY: Duration = Duration::from_millis(200);
@@ -152,7 +152,8 @@ struct State {
     /// subscription and waste an attempt.
     deferred_naks: Option<Vec<(Subject, Bytes)>>,
     unsubscribed: bool,
-    /// Whether the background task has stopped, and its error until the application has read it.
+    /// Whether the background task has stopped. `error` holds the task's error until the
+    /// application has read it.
     stopped: bool,
     error: Option<TransportError>,
     waker: Option<Waker>,
@@ -513,8 +514,9 @@ impl Acker for NatsAcker {
     }
 }
 
-/// The background task of a consumer. After the stream is dropped, it runs until all deliveries are
-/// settled and confirmed, so that `flush` and `close` still cover them.
+/// The background task of a consumer. After the application drops its `DeliveryStream`, the task
+/// runs until all deliveries are settled and the server has confirmed the acknowledgements, so that
+/// `flush` and `close` still cover them.
 struct Task {
     consumer: Arc<Consumer>,
     session: Arc<Session>,
@@ -522,7 +524,8 @@ struct Task {
     ended: Registration,
     subscribed: bool,
     not_found: NotFoundTimer,
-    /// Reported on drop. The initial value applies if the runtime shuts down.
+    /// The error that the application receives when this task is dropped. The initial value is the
+    /// error for a runtime that has shut down.
     error: Option<TransportError>,
 }
 

@@ -1,5 +1,6 @@
-//! Dead-lettering (protocol §2). The server's advisory for an exhausted or terminated event has no
-//! payload, so the controller reads the event and appends it to the dead-letter stream.
+//! Dead-lettering (protocol §2). When an event is terminated or uses all its delivery attempts, the
+//! server publishes an advisory that does not contain the event. The controller therefore reads the
+//! event from its stream and appends it to the dead-letter stream.
 
 use std::time::Duration;
 
@@ -27,8 +28,8 @@ pub struct DeadLetterForwarder {
 }
 
 impl DeadLetterForwarder {
-    /// Starts the background task. The mesh's `epoch` is part of each dead letter's ID, so that IDs
-    /// stay unique when a stream is recreated.
+    /// Starts the background task. The timestamp `epoch` is part of each dead letter's ID, so that
+    /// IDs stay unique when a stream is recreated and its sequence numbers start again.
     ///
     /// # Errors
     /// `Unsupported` if `controller` is not a controller connection, and the errors of

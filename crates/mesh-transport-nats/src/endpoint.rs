@@ -58,7 +58,8 @@ pub enum EndpointError {
     /// The user is a public nkey and the password is not its seed.
     #[error("the password is not the seed of the user's nkey")]
     SeedMismatch,
-    /// The password is an nkey seed and the user is not its public key, so the seed would be sent.
+    /// The password is an nkey seed and the user is not its public key, so the secret seed would be
+    /// sent to the server as a plain password.
     #[error("the password is an nkey seed, but the user is not its public key")]
     SeedAsPassword,
     /// A plaintext endpoint has a remote address.

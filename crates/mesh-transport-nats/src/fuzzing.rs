@@ -21,7 +21,8 @@ pub fn header_block(block: &[u8]) {
     }
 }
 
-/// Parses `text` as an `-ERR` message, and checks that as a subject it cannot alter a denial.
+/// Parses `text` as an `-ERR` message. Also checks that a permissions error that quotes `text` as
+/// its subject is still parsed correctly.
 pub fn server_error(text: &str) {
     match ServerError::parse(text) {
         ServerError::Denied(denial) => round_trip(denial),

@@ -63,7 +63,7 @@ fn classify(error: &ApiError) -> (ErrorKind, bool) {
         10014 | 10037 | 10043 | 10059 | 10149 => (NotFound, false),
         // The expected sequence, message ID or stream does not match.
         10060 | 10063 | 10070 | 10071 | 10164 => (Conflict, false),
-        // A publish with the same expectation or message ID is in progress.
+        // Another publish with the same expected sequence or message ID is in progress.
         10158 | 10163 => (Broker, true),
         // "maximum bytes exceeded" and similar limits share their code with storage failures.
         10077 if error.to_string().starts_with("maximum") => (Full, true),
@@ -97,10 +97,11 @@ fn classify(error: &ApiError) -> (ErrorKind, bool) {
 /// Decides when "no responders" means that a stream or consumer does not exist.
 ///
 /// A stopping server shuts down JetStream before it closes connections, and a clustered stream does
-/// not respond while it has no leader. Both look like a deletion, so the condition must persist.
+/// not respond while it has no leader. Both look like a deletion, so "no responders" counts as "not
+/// found" only after it has persisted for a grace period.
 #[derive(Default)]
 pub(crate) struct NotFoundTimer {
-    /// The session ID and time of the first consecutive "no responders" status.
+    /// The session ID, and the time at which the current run of "no responders" statuses began.
     started: Option<(u64, Instant)>,
 }
 
@@ -121,7 +122,8 @@ impl NotFoundTimer {
             && self.elapsed(session.id, clustered) >= grace_period
     }
 
-    /// On a single server, a new session restarts the timer because the server may have restarted.
+    /// Returns the time since the timer started. On a single server, a new session restarts the
+    /// timer because the server may have restarted.
     fn elapsed(&mut self, session: u64, clustered: bool) -> Duration {
         let started = self.started.filter(|(id, _)| *id == session || clustered);
         let started = started.map_or_else(Instant::now, |(_, started)| started);

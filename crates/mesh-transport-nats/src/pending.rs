@@ -2,8 +2,9 @@
 //!
 //! The server does not acknowledge core NATS operations. It rejects them with an `-ERR` that names
 //! only the subject. Each operation is therefore registered here before it is sent, and completes in
-//! one of four ways: a response arrives on its reply subject, a denial matches its subject, a
-//! barrier (see [`session`](crate::session)) shows that it was accepted, or the session ends.
+//! one of four ways: a response arrives on its reply subject, a denial (a permissions `-ERR`) names
+//! its subject, a later round trip to the server (a barrier, see [`session`](crate::session)) shows
+//! that it was accepted, or the session ends.
 
 use std::collections::{HashSet, VecDeque};
 use std::pin::Pin;
@@ -25,8 +26,8 @@ use crate::server_error::Denial;
 const MAX_ALLOWED: usize = 4096;
 /// Number of recent replies for which a denial can be reported to the responder.
 const MAX_REPLIES: usize = 4096;
-/// Messages sent without waiting for the server share a barrier. It starts after this many messages
-/// or after [`BARRIER_INTERVAL`].
+/// Messages that are sent without waiting for the server are confirmed together by one barrier. The
+/// barrier is sent after this many messages or after [`BARRIER_INTERVAL`].
 const MESSAGES_PER_BARRIER: u64 = 32;
 const BARRIER_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -258,7 +259,8 @@ impl Pending {
         }
     }
 
-    /// Adds a message that was sent without waiting to the next barrier, which releases `permit`.
+    /// Records a message that was sent without waiting for the server. The next barrier confirms it
+    /// and releases `permit`.
     pub(crate) fn record_unconfirmed(&self, permit: OwnedSemaphorePermit) {
         let mut state = self.state.lock();
         if !self.has_ended() {

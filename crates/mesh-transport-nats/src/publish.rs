@@ -23,8 +23,8 @@ use crate::session::Session;
 const APPEND: Operation = Operation::Append;
 /// Delay before retrying a stream that is unavailable, for example during a leader election.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
-/// Timeout of one attempt. An acknowledgement can be lost with the stream's leader while the
-/// connection stays up.
+/// Timeout of one attempt. If the stream's leader fails, an acknowledgement can be lost even though
+/// the connection stays up.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Publishes a core NATS message.
@@ -99,7 +99,8 @@ pub(crate) async fn append(
     let stream = StreamName::from_name(&ack.stream)
         .ok_or_else(|| invalid_response(APPEND, subject, "the stream is not a mesh stream"))?;
     shared.known_streams.lock().insert(stream);
-    // After an unacknowledged attempt, the duplicate is this call's own message.
+    // If an earlier attempt got no response, the message that the server already has is assumed to
+    // come from that attempt, so it is not reported as a duplicate.
     let duplicate = ack.duplicate && !publish.maybe_stored;
     Ok(AppendAck { stream, sequence: Some(ack.sequence), duplicate })
 }

@@ -86,7 +86,8 @@ struct NatsReplier {
     handle: Handle,
     address: ReplyAddress,
     request_subject: Subject,
-    /// Weak, because the queue owns the calls that own this.
+    /// Weak to avoid a reference cycle: the queue owns each `Call`, and each `Call` owns its
+    /// replier.
     calls: Weak<Queue<Call>>,
 }
 

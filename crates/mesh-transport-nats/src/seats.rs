@@ -51,7 +51,7 @@ pub struct NatsSeats {
 pub enum TakeOutcome {
     /// The caller holds the seat.
     Acquired,
-    /// The seat is already held by this holder.
+    /// The seat is already taken. Contains the text that identifies its holder.
     AlreadyHeld(String),
 }
 
@@ -64,7 +64,8 @@ pub enum ReleaseOutcome {
     Released,
     /// The seat was not held.
     NotHeld,
-    /// The seat is held by this other holder and was not released.
+    /// The seat has another holder and was not released. Contains the text that identifies that
+    /// holder.
     HeldByOther(String),
 }
 
@@ -87,8 +88,10 @@ impl NatsSeats {
     /// check with [`holder`](Self::holder).
     pub async fn take(&self, seat: &SeatName, holder: &str) -> Result<TakeOutcome, StoreError> {
         if holder.len() > MAX_HOLDER_LEN {
-            let detail =
-                format!("the holder is {} bytes; the maximum is {MAX_HOLDER_LEN}", holder.len());
+            let detail = format!(
+                "the holder text is {} bytes; the maximum is {MAX_HOLDER_LEN}",
+                holder.len()
+            );
             return Err(StoreError::new(StoreErrorKind::TooLarge, detail));
         }
         let address = SeatAddress::new(seat.clone());
@@ -126,8 +129,8 @@ impl NatsSeats {
         optional(self.description(Operation::Inspect, &subject, None).await).map_err(store_error)
     }
 
-    /// Releases a seat if `is_ours` accepts its holder. The check and the release are not atomic, but
-    /// only another controller process can intervene.
+    /// Releases a seat if `is_ours` returns `true` for its holder. The check and the release are
+    /// not atomic, but only another controller process can change the seat between them.
     ///
     /// # Errors
     /// After `Unavailable`, the seat may have been released: check with [`holder`](Self::holder).

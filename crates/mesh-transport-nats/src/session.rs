@@ -1,19 +1,23 @@
 //! One async-nats client, from connect to disconnect.
 //!
-//! A session never reconnects. The supervisor opens a new one, so commands queued in one session are
-//! never sent in the next.
+//! A session never reconnects. The reconnect loop opens a new one, so commands queued in one
+//! session are never sent in the next.
 //!
 //! # Barriers
 //!
-//! async-nats delivers `-ERR` messages on an event channel that is not ordered with subscriptions, and
-//! its `flush` does not wait for the server. A barrier therefore sends a *probe*: a subscription to an
-//! invalid subject, which the server rejects without logging it. The rejection arrives on the event
-//! channel after the denials of all earlier operations. One probe is in flight at a time and covers
-//! every operation sent before it.
+//! A *barrier* is a round trip that shows that the server has accepted or denied every earlier
+//! operation.
 //!
-//! At its subscription limit, the server rejects the probe with the same text as a real subscription.
-//! The session then switches to a *marker*: a publish with a reserved reply subject, which the server
-//! denies by name (and logs).
+//! The `flush` of async-nats cannot do this: it does not wait for the server, and `-ERR` messages
+//! arrive on an event channel that is not ordered with subscriptions. A barrier therefore sends a
+//! *probe*: a subscription to an invalid subject, which the server rejects without logging it. The
+//! rejection arrives on the event channel after the denials of all earlier operations. One probe is
+//! in flight at a time and covers every operation sent before it.
+//!
+//! Once the server's subscription limit is reached, it rejects the probe with the same error text
+//! as a real subscription. The session then switches to a *marker*: a publish with a reserved reply
+//! subject. The server denies and logs that publish, and its error names the subject, so it can be
+//! recognised.
 
 use std::fmt;
 use std::future::poll_fn;
@@ -64,7 +68,8 @@ pub(crate) struct Subscription {
     pub(crate) ended: Registration,
 }
 
-/// The socket closes when the session and its subscriptions have been dropped.
+/// One network connection to the server. The socket closes when the session and its subscriptions
+/// have been dropped.
 pub(crate) struct Session {
     pub(crate) id: u64,
     pub(crate) client: Client,
@@ -287,7 +292,7 @@ impl Session {
         self.events.lame_duck.load(Ordering::Relaxed)
     }
 
-    /// Ends the session. The supervisor opens a new one unless the connection is closed.
+    /// Ends the session. The reconnect loop opens a new one unless the connection is closed.
     pub(crate) fn disconnect(&self, reason: &str) {
         self.events.disconnect(Some(reason.to_owned()));
     }

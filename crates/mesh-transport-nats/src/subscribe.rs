@@ -40,8 +40,8 @@ pub(crate) async fn subscribe(
     Ok(Incoming::new(start(handle, interest, queue, options.timeout, decode).await?))
 }
 
-/// Removes a reply subject that the publisher's adapter added, or that the server substituted for one
-/// between accounts.
+/// Removes a reply subject that the application did not set: one that the publisher's adapter
+/// added, or one that the server substituted when the message crossed between accounts.
 fn strip_internal_reply(message: Message) -> Message {
     let internal =
         |reply: &Subject| Inbox::is_transport_address(reply) || reply.as_str().starts_with("_R_.");
@@ -141,7 +141,8 @@ struct Task<T> {
     queue: Arc<Queue<T>>,
     decode: Box<Decode<T>>,
     receiver_dropped: watch::Receiver<()>,
-    /// Reported on drop. The initial value applies if the runtime shuts down.
+    /// The error that the subscriber receives when this task is dropped. The initial value is the
+    /// error for a runtime that has shut down.
     error: Option<TransportError>,
 }
 

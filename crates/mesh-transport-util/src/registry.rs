@@ -1,4 +1,4 @@
-//! Tracks the subscriptions of a connection across sessions.
+//! Tracks the subscriptions of a connection across reconnects.
 
 use std::collections::{BTreeSet, HashMap};
 use std::pin::pin;

@@ -52,7 +52,7 @@ pub enum CloseStage {
     Draining,
 }
 
-/// The state of a connection that outlives its sessions: the current session, the subscriptions and
+/// The state that a connection keeps across reconnects: the current session, the subscriptions and
 /// the in-flight operations.
 #[derive(Debug)]
 pub struct ConnectionSlot<S> {

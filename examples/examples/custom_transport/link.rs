@@ -22,7 +22,7 @@ use tokio::task::AbortHandle;
 
 use super::wire::{self, Frame, Head};
 
-/// The maximum number of unsent frames, and of frames awaiting their `Done`.
+/// The maximum number of unsent frames, and of frames that the broker has not confirmed yet.
 const QUEUE_CAPACITY: usize = 256;
 
 /// Signalled when the broker confirms a frame. Dropped if the connection ends first.
@@ -218,7 +218,7 @@ async fn write_loop(
         {
             continue; // cancelled before it was sent, and unsubscribed above
         }
-        // Queue the sender before writing, so that the read loop finds it when the reply arrives.
+        // Queue `done` before writing, so that the read loop finds it when the reply arrives.
         pending_tx.send(done).await.map_err(io::Error::other)?;
         wire::write(&mut writer, &frame).await?;
     }

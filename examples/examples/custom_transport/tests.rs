@@ -66,7 +66,7 @@ async fn call_that_races_with_a_disconnect_fails() {
     }
 }
 
-/// The suite checks this only for transports that declare `ReceiverCheck`.
+/// The conformance suite covers this case only for transports that declare `ReceiverCheck`.
 #[tokio::test]
 async fn cancelled_subscribe_leaves_no_subscription() {
     for polls in 1..9 {

@@ -31,7 +31,7 @@ pub(crate) enum Head {
     Unsubscribe {
         sid: u64,
     },
-    /// Broker to client, like `Deliver`.
+    /// `Done` and `Deliver` are sent from the broker to the client.
     Done,
     Deliver {
         sid: u64,

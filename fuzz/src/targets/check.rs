@@ -27,7 +27,8 @@ pub(super) fn parsed<T>(result: Result<T, impl Display>, input: impl AsRef<[u8]>
     result.inspect_err(|error| assert_printable(error, input.as_ref())).ok()
 }
 
-/// Asserts that `text` was accepted exactly if it is `valid`, and that it is displayed unchanged.
+/// Asserts that parsing `text` succeeded if and only if `valid` is true, and that the parsed value
+/// displays as `text`.
 #[track_caller]
 pub(super) fn assert_follows_rule<T: Debug + Display, E: Debug>(
     text: &str,

@@ -22,8 +22,8 @@ use super::check::{assert_printable, assert_round_trip, parsed, texts};
 pub(crate) const BCRYPT: &str = "$2b$04$EgcJGzFHQy0BvbkZVsYpHOFH8JqRTPu3ZGcJk7nRYG8/wqCYyxGsi";
 pub(crate) const NKEY: &str = "UDXU4RCSJNZOIQHZNWXHXORDPRTGNJAHAHFRGZNEEJCPQTT2M7NLCNF4";
 
-/// A first byte that cannot start TOML selects the format. Any other input is a mesh file followed
-/// by its manifests.
+/// A first byte of 1, 2 or 3 selects a gateway configuration, a recording or a fault plan. Any
+/// other input is a mesh file followed by its manifests.
 pub(super) fn files(input: &[u8]) {
     match input {
         [1, rest @ ..] => texts(rest).for_each(gateway_config),
@@ -91,7 +91,8 @@ fn resolve(file: &MeshFile, manifests: &[ModuleManifest], text: &str) {
     }
 }
 
-/// Composes a nats-server configuration in which every user has the same verifier.
+/// Composes a nats-server configuration in which every user has the same password hash or public
+/// key.
 pub(crate) fn compose_nats(composition: &Composition) -> Result<String, ComposeError> {
     let verifier = match composition.bus().secrets {
         SecretKind::NKey => Verifier::nkey(NKEY),
@@ -138,7 +139,8 @@ fn gateway_config(text: &str) {
         (config.realm().clone(), storage, keys, guards.leeway, guards.rate, guards.shadow)
     };
     match GatewayConfig::parse(text, "").map(summary) {
-        // A limit can exceed the range of `toml::Table`'s integers.
+        // Skip files that `toml::Table` cannot parse: a valid limit can be too large for its
+        // integers.
         Ok(config) => text.parse::<toml::Table>().iter().for_each(|table| {
             assert_eq!(
                 GatewayConfig::parse(&table.to_string(), "").map(summary),
@@ -154,8 +156,8 @@ fn gateway_config(text: &str) {
     }
 }
 
-/// Every non-empty line yields an event or an error regardless of buffering, time never decreases,
-/// and events round-trip.
+/// Checks that every non-empty line yields an event or an error, that the size of the read buffer
+/// makes no difference, that time never decreases and that events round-trip.
 fn recording(bytes: &[u8]) {
     fn reencode(reader: impl BufRead) -> Vec<Result<String, LineError>> {
         Recording::new(reader).map(|result| result.map(|event| event.to_string())).collect()

@@ -19,8 +19,9 @@ use super::SEPARATOR;
 /// Runs a gateway through the steps of `input`. It must publish only to its realm and the caller's
 /// mailbox, reply to each request exactly once and stay within its limits.
 ///
-/// The first byte of a step selects: a message in one of the three mailboxes (0 to 2), a request
-/// without responders (3), a reply to the latest or an earlier request (4, 5), or a delay (6, 7).
+/// The first byte of a step selects what happens: a message arrives in one of the three mailboxes
+/// (0 to 2), a request arrives that no component serves (3), a component replies to the latest
+/// request (4) or to any earlier one (5), or time passes (6, 7).
 pub(super) fn inbound(input: &[u8]) {
     let mut harness = Harness::new().expect("a valid configuration");
     for step in input.split(|byte| *byte == SEPARATOR).take(64) {
@@ -130,8 +131,8 @@ impl Harness {
     }
 }
 
-/// Asserts that a message is a reply to the caller's mailbox of the kind that the request arrived
-/// in.
+/// Asserts that `reply` is a valid reply addressed to the calling realm, in the same kind of
+/// mailbox as the one in which the request arrived.
 fn assert_valid_reply(reply: &OutgoingReply, realm: &str, mailbox: MailboxKind) {
     let message = reply.message();
     let realm = RealmName::new(realm).expect("a realm");

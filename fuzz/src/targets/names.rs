@@ -51,7 +51,8 @@ const RESERVED_MODULES: &str =
 const RESERVED_NODES: &str =
     "enrol built person host builder controller serve reply node mesh replay gateway";
 
-/// Asserts that each name type accepts the text exactly if `$rule` holds, and that it round-trips.
+/// Asserts that each name type accepts the text if and only if `$rule` holds, and that it
+/// round-trips.
 macro_rules! names {
     ($text:ident, $rule:expr; $($name:ident),*) => {$(
         let result = $name::new($text);
@@ -99,7 +100,8 @@ fn addresses(text: &str) {
         assert!((1..=2).contains(&pattern.filters().len()));
     }
     if let Some(principal) = Principal::from_amqp_user(text) {
-        // `substrate`, the owner of the legacy bus, has no kind prefix.
+        // `substrate`, the user that owns the legacy bus, is the only name that does not
+        // round-trip, because it lacks the prefix that identifies the kind of principal.
         assert!(principal.amqp_user() == text || text == "substrate");
         let (kind, name) = principal.inbox_tokens();
         assert_eq!(Principal::from_inbox_tokens(kind, name).as_ref(), Some(&principal));

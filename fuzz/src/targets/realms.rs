@@ -118,7 +118,8 @@ fn internal_request(bytes: &[u8]) {
         Ok(request) => {
             let again = request.encode();
             let again = InternalRequest::decode(&again, usize::MAX).expect("a request");
-            // A remote `_mx` member is never forwarded (protocol §8).
+            // An `_mx` member (gateway metadata) sent by another realm is never forwarded (protocol
+            // §8).
             let mut expected = request.clone();
             expected.envelope = request.envelope.as_ref().map(without_mx);
             assert_eq!(again, expected);
@@ -138,8 +139,8 @@ fn internal_request(bytes: &[u8]) {
     }
 }
 
-/// Returns whether the labels have no characters that are special in topics, and the name fits
-/// every topic.
+/// Returns whether `text` is a valid realm name: its labels have no characters that are special in
+/// topics, and it is short enough for every topic that includes it.
 fn is_realm(text: &str) -> bool {
     let is_invalid = |c: char| "/*>#%".contains(c) || c.is_whitespace() || c.is_control();
     let escaped: usize = text

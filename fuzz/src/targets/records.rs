@@ -48,7 +48,8 @@ fn seat_claim(text: &str) {
     assert_eq!(Claim::parse(&serde_json::to_string(&claim).expect("valid JSON")), Some(claim));
 }
 
-/// Versions, digests and verifiers round-trip, and `Debug` does not reveal a verifier.
+/// Versions, digests and verifiers (password hashes and public keys) round-trip, and `Debug` does
+/// not reveal a verifier.
 fn scalars(text: &str) {
     if let Some(version) = Version::parse(text) {
         let _ = version.unsupported_reason();

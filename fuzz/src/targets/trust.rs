@@ -83,7 +83,7 @@ fn verify(envelope: &Envelope<'_>) -> Result<(), AuthError> {
     SIGNED.guard.authenticate(envelope, NOW).now_or_never().expect("static keys are always ready")
 }
 
-/// Only the original token verifies the envelope.
+/// The signed envelope passes verification only with its original token.
 fn token(text: &str) {
     assert_eq!(verify(&SIGNED.envelope), Ok(()));
     let mut envelope = SIGNED.envelope.clone();
@@ -103,7 +103,8 @@ fn token(text: &str) {
 /// change.
 fn message(bytes: &[u8]) {
     let Ok(Decoded::MxEnv(envelope)) = decode(bytes, usize::MAX) else { return };
-    // Another guard checks the destination earlier. The token's audience is the local realm.
+    // Skip envelopes addressed to another realm. In a gateway, an earlier guard rejects them; this
+    // guard only checks that the token's audience is the local realm.
     if envelope.to.realm.as_str() != "acme.com" || verify(&envelope).is_err() {
         return;
     }

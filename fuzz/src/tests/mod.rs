@@ -15,7 +15,8 @@ use crate::targets;
 
 type Result<T = ()> = std::result::Result<T, Box<dyn std::error::Error>>;
 
-/// Runs `target` on its seeds and on `cases` generated inputs, or ten times as many in the full tier.
+/// Runs `target` on its seeds and on `cases` generated inputs, or ten times as many if
+/// `MESH_TEST_FULL` is set.
 fn check(target: &str, cases: u32) -> Result {
     let seeds = seeds::for_target(target)?;
     seeds.iter().for_each(|seed| targets::run(target, seed));

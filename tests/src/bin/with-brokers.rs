@@ -58,7 +58,8 @@ async fn run() -> Result<ExitCode, Box<dyn Error>> {
     Ok(if status.success() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
-/// Installs a program that was not found. A program selected by `variable` is never replaced.
+/// Calls `install` if the program was not found. If the environment variable `variable` is set,
+/// nothing is installed and the lookup error is returned instead.
 fn or_install<T>(
     found: Result<T, ServerError>,
     variable: &str,

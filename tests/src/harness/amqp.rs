@@ -1,5 +1,5 @@
-//! Runs the conformance suite on RabbitMQ. Each case gets a virtual host, and each principal that
-//! connects gets a user with the equivalent RabbitMQ permissions.
+//! Runs the conformance suite on RabbitMQ. Each test case gets a virtual host. Each principal that
+//! connects gets a RabbitMQ user, with its mesh permissions translated into RabbitMQ permissions.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -77,7 +77,8 @@ impl TestBroker for VhostBackend {
         permissions: Option<Permissions>,
     ) -> Result<Connection, TransportError> {
         let user = principal.amqp_user();
-        // Users are node-wide, so every test must give a user the same password.
+        // All virtual hosts share the node's users, so every test must give a user the same
+        // password.
         let password = format!("secret of {user}");
         let host = self.host.lock().await;
         let host = host.as_ref().ok_or_else(|| invalid("the backend is stopped"))?;

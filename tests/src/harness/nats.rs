@@ -1,8 +1,9 @@
-//! Runs the conformance suite on nats-server. Each case gets its own server, and each permission
-//! set that it connects with gets a user.
+//! Runs the conformance suite on nats-server. Each test case gets its own server. Whenever a case
+//! connects with restricted permissions, a user with those permissions is added to the server.
 //!
-//! The server has either a single account or the split layout of protocol §4, in which the streams
-//! and JetStream API users are in BUS and all other users are in EDGE.
+//! The server has either a single account or the split layout of protocol §4. In the split layout,
+//! the account BUS holds the streams and the users of the JetStream API, and the account EDGE holds
+//! all other users.
 
 use std::sync::Arc;
 

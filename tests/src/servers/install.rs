@@ -20,11 +20,11 @@ pub const RABBITMQ_VARIABLE: &str = "MESH_RABBITMQ_SBIN";
 /// The environment variable that selects a Python interpreter with nats-py.
 pub const PYTHON_VARIABLE: &str = "MESH_INTEROP_PYTHON";
 
-/// The nats-server version of the default tier.
+/// The nats-server version that the tests use by default.
 pub const NATS_CURRENT: &str = "2.15.1";
 /// The oldest supported nats-server version.
 pub const NATS_OLDEST: &str = "2.14.0";
-/// The RabbitMQ version of the default tier.
+/// The RabbitMQ version that the tests use by default.
 pub const RABBITMQ_CURRENT: &str = "4.2.5";
 /// The oldest supported RabbitMQ version.
 pub const RABBITMQ_OLDEST: &str = "3.10.8";

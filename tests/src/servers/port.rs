@@ -7,10 +7,10 @@ use tokio::net::TcpSocket;
 
 /// A loopback port that is reserved until this value is dropped.
 ///
-/// On Linux, a socket stays bound to the port without listening. The kernel then does not assign it
-/// as an ephemeral port, so a killed server can restart on it. The server can still bind because
-/// both sockets set `SO_REUSEADDR`. Other systems reject the second bind, so there the port is only
-/// known to have been free.
+/// On Linux, a socket stays bound to the port without listening. The kernel then does not assign
+/// the port to another socket as an ephemeral port, so a killed server can restart on it. The
+/// server can still bind because both sockets set `SO_REUSEADDR`. Other systems would reject the
+/// server's bind, so there the port is released immediately and another process could take it.
 #[derive(Debug)]
 pub struct Port {
     address: SocketAddr,

@@ -54,7 +54,8 @@ impl ChildProcess {
         command.args(["-c", RUNNER, "sh"]).arg(program).args(arguments);
         command.stdin(Stdio::piped()).stdout(log.try_clone()?).stderr(log.try_clone()?);
         let mut program = command.spawn()?;
-        // The program has not started yet. The shell that waits for it exits with this process.
+        // The program has not started yet: its shell is waiting for a line on stdin, and exits if
+        // the test process dies first.
         let pid = i32::try_from(program.id()).ok().and_then(Pid::from_raw);
         let watchdog = Command::new("sh")
             .args(["-c", WATCHDOG, "sh", &program.id().to_string()])
@@ -102,8 +103,8 @@ impl ChildProcess {
         let killed = self.program.kill();
         self.program.wait()?;
         if let Some(mut stdin) = self.watchdog.stdin.take() {
-            // Release the watchdog last, so that the program is never unguarded. The write fails if
-            // the watchdog was killed too.
+            // Tell the watchdog to exit only now, so that the program never runs without it. The
+            // write fails if the watchdog was killed too.
             let _ = stdin.write_all(b"done\n");
         }
         self.watchdog.wait()?;

@@ -19,7 +19,7 @@ pub type FixtureResult<T> = Result<T, Box<dyn Error + Send + Sync>>;
 /// The time limit for one operation. It allows for a loaded machine.
 pub const STEP_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// A server with the users, streams and consumers of the small mesh.
+/// A server with the users, streams and consumers of the test mesh that `mesh.rs` defines.
 pub struct MeshFixture {
     pub server: NatsServer,
     pub layout: Layout,

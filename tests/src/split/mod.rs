@@ -1,7 +1,7 @@
 //! A nats-server with the users of a small mesh, in either account layout of protocol §4.
 //!
-//! In the split layout, BUS holds the streams and EDGE holds the clients. The one-account layout is
-//! included to demonstrate the attacks that it permits.
+//! In the split layout, the account BUS holds the streams and the account EDGE holds the clients.
+//! The one-account layout is included to demonstrate the attacks that it permits.
 
 mod fixture;
 mod mesh;

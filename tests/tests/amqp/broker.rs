@@ -1,4 +1,4 @@
-//! Broker failures and configurations, each on a private node.
+//! Broker failures and configurations. Each test starts its own RabbitMQ node.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -119,7 +119,8 @@ async fn full_tier_kills_under_load_lose_no_event_and_handle_none_twice() {
         }
     };
     tokio::join!(join_all(publishers), killing);
-    // One certain duplicate, and a last event behind all duplicates.
+    // Append event 0 again, so that there is at least one duplicate. Then append a final event,
+    // which is delivered after all duplicates.
     let connection = connect().await;
     for number in [0, EVENTS] {
         append_event(&connection, number).await;

@@ -1,4 +1,4 @@
-//! Network faults and operator actions, on the shared node.
+//! Network faults and operator actions, on the RabbitMQ node that the tests share.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -1,5 +1,6 @@
-//! The permission patterns of composed accounts match exactly the names that the grants allow. The
-//! broker's own access control evaluates thousands of names.
+//! Checks that the permission patterns of composed RabbitMQ accounts match exactly the routing keys
+//! and queue names that the mesh files allow. The broker's own access control evaluates thousands
+//! of names.
 
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
@@ -24,7 +25,7 @@ const BATCH_SIZE: usize = 500;
 struct Check {
     user: String,
     access: Access,
-    /// Whether the grants allow the access.
+    /// Whether the principal's mesh permissions allow the access.
     expected: bool,
 }
 
@@ -42,7 +43,7 @@ async fn full_tier_permission_patterns_match_the_grants() {
     let seed = RngSeed::Fixed(7);
     let mut runner = TestRunner::new(Config { rng_seed: seed, ..Config::default() });
     let (mut total, mut allowed) = (0, 0);
-    // Generate more meshes until enough checks are allowed.
+    // Generate more meshes until enough of the checked operations turn out to be allowed.
     while total < MIN_CHECKS || (allowed <= 50 && total < 10 * MIN_CHECKS) {
         let generated = meshes().new_tree(&mut runner).unwrap().current();
         let (fixture, checks) = (Fixture::empty(&server).await, build_checks(&generated));
@@ -152,7 +153,7 @@ fn near_misses(name: &str) -> [String; 4] {
     [name.replacen('.', "x", 1), format!("{name}\n"), format!("x{name}"), format!("{name}.x")]
 }
 
-/// Returns whether the grants allow publishing to the subject that `key` encodes.
+/// Returns whether `permissions` allow publishing to the subject that `key` encodes.
 fn may_publish(
     exchange: AmqpExchange,
     key: &str,
@@ -171,7 +172,7 @@ fn may_publish(
         };
         return may_reply && tokens.len() == 3 && tokens.iter().all(is_valid_token);
     }
-    // A grant may also cover subjects that no module serves.
+    // A permission may also cover subjects that no module serves.
     let subject = match (exchange, key.split_once('.')) {
         (AmqpExchange::Events, Some(("replay", _))) => format!("mesh.{key}"),
         (AmqpExchange::Events, _) => format!("mesh.events.{key}"),
@@ -184,7 +185,7 @@ fn may_publish(
     Subject::new(subject).is_ok_and(|subject| permissions.publish.permits(&subject))
 }
 
-/// Returns whether the grants allow subscribing to the consumer, tool or inbox behind `queue`.
+/// Returns whether `permissions` allow subscribing to the consumer, tool or inbox behind `queue`.
 fn may_read(queue: &str, permissions: &Permissions, principal: &Principal) -> bool {
     if Some(queue) == AmqpQueue::for_replies(principal).ok().as_ref().map(|own| own.name.as_str()) {
         return true;

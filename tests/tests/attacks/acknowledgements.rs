@@ -65,8 +65,8 @@ async fn send_ack(
     sync_consumer(fixture, &mut client, user, &ack_subject).await
 }
 
-/// Waits until the consumer has processed earlier acknowledgements. It handles them in order, so a
-/// `+WPI` round trip is a barrier.
+/// Waits until the consumer has processed earlier acknowledgements. It handles them in order, so
+/// this sends a `+WPI` (work in progress) acknowledgement and waits for the reply.
 async fn sync_consumer(
     fixture: &MeshFixture,
     client: &mut RawNats,
@@ -148,7 +148,8 @@ async fn delete_consumer_with_progress_ack(mode: Mode) -> AttackResult {
     })
 }
 
-/// All streams deny purges except NODES, whose rollups require them.
+/// The EVENTS stream is configured to deny purges. Only NODES allows them, because its rollups
+/// require it.
 async fn purge_events_with_progress_ack(mode: Mode) -> AttackResult {
     let fixture = start_fixture(mode).await?;
     let mut inspector = Inspector::connect(&fixture).await?;
@@ -176,7 +177,8 @@ async fn forge_event_with_progress_ack(mode: Mode) -> AttackResult {
     let fixture = start_fixture(mode).await?;
     let mut inspector = Inspector::connect(&fixture).await?;
     send_ack(&fixture, "evil.n1", EVIL_CONSUMER, "+WPI", "mesh.events.svc.made").await?;
-    // The marker's sequence shows whether the reply was stored before it.
+    // Append a marker message. Its sequence number is 2 if the redirected reply was stored before
+    // it.
     let puback = inspector.append("mesh.replay.n9_mark.a.b", "mark").await?;
     match puback["seq"].as_u64() {
         Some(1) => Ok(Outcome::Undelivered),

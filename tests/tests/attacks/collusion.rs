@@ -16,7 +16,7 @@ pub const ATTACKS: &[Attack] = &[
     attack!(collude_to_call_tool, by "responder and caller",
         "use the reply permission to call a forbidden tool"),
     attack!(collude_to_call_grant, by "responder and caller",
-        "use the reply permission to call a grant as the controller"),
+        "use the reply permission to call a provider's grant tool as the controller"),
 ];
 
 const TRAP: &str = "mesh.tools.evil.trap";
@@ -56,7 +56,8 @@ async fn collude_to_forge_event(mode: Mode) -> AttackResult {
         return Ok(Outcome::Denied);
     }
     let mut inspector = Inspector::connect(&fixture).await?;
-    // The stream stores messages in order, so this append acts as a barrier.
+    // The stream stores messages in order, so once this append is acknowledged, the forged event
+    // has been processed too.
     inspector.append("mesh.replay.n9_mark.a.b", "mark").await?;
     let stored = inspector.last_message("EVENTS", FORGED).await?;
     Ok(if stored.is_some() { Outcome::Succeeds } else { Outcome::Undelivered })

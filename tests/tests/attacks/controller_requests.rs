@@ -22,7 +22,7 @@ pub const ATTACKS: &[Attack] = &[
     attack!(redirect_controller_reply_to_enrolment, by "host",
         "redirects a controller reply to enrolment subjects"),
     attack!(redirect_controller_reply_to_tool, by "host",
-        "redirects a controller reply to a tool or grant"),
+        "redirects a controller reply to an ordinary tool or a provider's grant tool"),
     attack!(redirect_controller_reply_to_consumer_delete, by "host",
         "redirects a controller reply to `CONSUMER.DELETE`"),
     attack!(redirect_controller_reply_to_stream_delete, by "host",
@@ -80,7 +80,7 @@ async fn request_with_wildcard(mode: Mode) -> AttackResult {
     expect_valid_request(&mut client, &mut requests).await
 }
 
-/// Checks that each reply subject is refused as foreign.
+/// Checks that a request with each of these reply subjects is refused with `ForeignReply`.
 async fn expect_foreign_reply(mode: Mode, subjects: &[&str]) -> AttackResult {
     let subjects: Vec<_> = subjects.iter().copied().map(Some).collect();
     expect_refused_requests(mode, &subjects, RefusalReason::ForeignReply).await

@@ -31,7 +31,7 @@ pub const ATTACKS: &[Attack] = &[
     attack!(inject_dead_letter_headers, by "module",
         "adds headers to falsify or block its dead letter"),
     attack!(suppress_event_with_known_id, by "module",
-        "uses another module's `Nats-Msg-Id` first, making its event a duplicate"),
+        "uses another module's `Nats-Msg-Id` first, so that the real event is dropped as a duplicate"),
 ];
 
 async fn use_reserved_reply_subject(mode: Mode) -> AttackResult {
@@ -66,7 +66,8 @@ async fn start_consumer(
     Ok((svc, deliveries))
 }
 
-/// Checks that a message is refused for its ack subject and that the following event is delivered.
+/// Checks that a message is refused because it lacks this consumer's ack subject, and that the
+/// following event is delivered.
 async fn expect_refusal_then_delivery(deliveries: &mut Deliveries) -> AttackResult {
     match wait_for("a refusal", deliveries.next()).await? {
         Some(Err(ReceiveError::Refused { reason: RefusalReason::ForeignAck, .. })) => {}

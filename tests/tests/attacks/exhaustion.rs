@@ -59,7 +59,7 @@ async fn exhaust_connections_without_login(mode: Mode) -> AttackResult {
     if fixture.raw("controller").await.is_ok() {
         return Ok(Outcome::Denied);
     }
-    // The server closes them when the authentication timeout expires.
+    // The server closes the attacker's connections when the authentication timeout expires.
     for client in connections {
         client.with_timeout(STEP_TIMEOUT).wait_for_close().await?;
     }

@@ -189,7 +189,8 @@ pub async fn append_marker(
     stream: &str,
 ) -> FixtureResult<u64> {
     let response = match stream {
-        // Use a new node each time, because servers before 2.14 reject a second declaration.
+        // Use a new node each time, because servers before 2.14 reject updates to a node's
+        // declaration.
         "NODES" => inspector.declare(&format!("n9-{}", inspector.request_count), "mark").await?,
         "BUILDS" => inspector.append("mesh.build.request", "mark").await?,
         "EVENTS_DEAD" => inspector.append("mesh.events.dead", "mark").await?,

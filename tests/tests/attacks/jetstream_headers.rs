@@ -14,7 +14,7 @@ pub const ATTACKS: &[Attack] = &[
     attack!(publish_with_false_expectation, by "module",
         "sends `Nats-Expected-*` headers that do not match"),
     attack!(leak_sequence_with_expectation, by "module",
-        "reads another subject's last sequence from an expectation error"),
+        "learns another subject's last sequence from a `Nats-Expected-*` error"),
     attack!(request_ttl, by "module",
         "sets `Nats-TTL` on its event"),
     attack!(request_schedule, by "module",
@@ -141,8 +141,8 @@ async fn trace_to_forbidden_subject(mode: Mode) -> AttackResult {
     Ok(Outcome::Denied)
 }
 
-/// A module may publish to its own echo inbox, so it can receive a trace there. The trace contains
-/// the name of the responder's connection.
+/// A module may publish to the `echo` subjects of its own inbox, so it can have a trace sent there.
+/// The trace contains the name of the responder's connection.
 async fn trace_to_own_inbox(mode: Mode) -> AttackResult {
     let fixture = start_fixture(mode).await?;
     let svc = fixture.connect("svc.n1").await?;

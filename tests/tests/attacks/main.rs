@@ -1,7 +1,8 @@
 //! Runs the attacks of protocol §4 on a real nats-server and compares each outcome with the table in
 //! `docs/security.md`. With `MESH_WRITE_TABLE=1`, updates the table instead.
 //!
-//! The default tier covers the default layout, and the full tier covers the other three.
+//! Each attack runs in four modes: two account layouts, each with two reply modes.
+//! `cargo xtask test` runs the default mode, and `--full` adds the other three.
 #![expect(unreachable_pub, reason = "a test")]
 
 mod acknowledgements;

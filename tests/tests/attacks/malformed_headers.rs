@@ -100,7 +100,7 @@ async fn emit_malformed(mode: Mode, header_block: &[u8]) -> AttackResult {
     outcome_of(&disconnected)
 }
 
-/// Checks that `dead_letter` records an unreadable message of `consumer`.
+/// Checks that `dead_letter` records a message that `consumer` could not read.
 fn check_dead_letter(dead_letter: &Value, consumer: &str) -> FixtureResult<()> {
     let headers = String::from_utf8(stored_headers(dead_letter)?)?;
     let consumer = format!("x-dead-consumer: {consumer}\r\n");
@@ -126,9 +126,9 @@ async fn emit_invalid_header_name(mode: Mode) -> AttackResult {
     emit_malformed(mode, INVALID_NAME).await
 }
 
-/// Two events are pending when the victim connects, and the first closes the connection before the
-/// second is read. Redeliveries arrive together too, so one delivery attempt is enough to show the
-/// effect.
+/// A malformed event and a valid one are pending when the victim connects. The malformed event
+/// makes the victim disconnect before it reads the valid one. Every redelivery would fail in the
+/// same way, so the test allows only one delivery attempt.
 async fn dead_letter_following_event(mode: Mode) -> AttackResult {
     let single_attempt = |topology| {
         let mut topology = with_fast_redelivery(topology);

@@ -17,12 +17,12 @@ pub const ATTACKS: &[Attack] = &[
     attack!(manifest_with_duplicate_name, by "manifest author",
         "reuses an existing module's name"),
     attack!(declare_call_to_grant, by "manifest or mesh file author",
-        "lists a provider's grant or withdrawal as callable"),
+        "lists a provider's grant or withdrawal tool as callable"),
 ];
 
-/// Composes the mesh with an extra manifest that has these four values. Returns the invalid fields
-/// if the manifest is rejected, or `None` if it is accepted. Other users must be composed in either
-/// case.
+/// Composes the mesh with an extra manifest that has this module name, emitted event, called tool
+/// and served tool. Returns the invalid fields if the manifest is rejected, or `None` if it is
+/// accepted. In either case, checks that the mesh's other users still get accounts.
 fn invalid_fields(
     mode: Mode,
     [name, emits, calls, tool]: [&str; 4],

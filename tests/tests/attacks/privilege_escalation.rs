@@ -1,4 +1,4 @@
-//! Users with few permissions try each permission of every other user.
+//! Users with few permissions attempt each operation that another user is permitted to perform.
 
 use mesh_core::permissions::Rules;
 use mesh_core::subject::{Filter, Subject};

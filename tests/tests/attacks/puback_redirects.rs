@@ -1,7 +1,8 @@
 //! Attacks that redirect a JetStream publish acknowledgement (PubAck).
 //!
 //! The server sends the PubAck to the reply subject without checking the publisher's permissions. A
-//! publisher cannot choose its body, but can have it sent to any subject in the account.
+//! publisher cannot choose the PubAck's body, but can have the PubAck sent to any subject in the
+//! account.
 
 use serde_json::Value;
 
@@ -38,8 +39,9 @@ pub const ATTACKS: &[Attack] = &[
         "redirects a PubAck to `CONSUMER.DELETE`"),
 ];
 
-/// Redirects a PubAck to a subject of `stream`. It is processed before the attacker's next append
-/// is acknowledged, so the sequence of a later marker shows whether it was stored.
+/// Redirects a PubAck to a subject of `stream` and checks whether the stream stores it. Marker
+/// messages are appended before and after the attack, and the gap between their sequence numbers
+/// shows how many messages were stored in between.
 async fn redirect_to_stream(
     fixture: &MeshFixture,
     inspector: &mut Inspector,

@@ -22,7 +22,7 @@ pub const ATTACKS: &[Attack] = &[
     attack!(subscribe_to_tool_outside_group, by "module",
         "subscribes to its tool outside the queue group"),
     attack!(subscribe_to_grants, by "module",
-        "subscribes to grants without being a provider"),
+        "subscribes to grant and withdrawal tools that it does not serve"),
     attack!(subscribe_to_controller_requests, by "module, host",
         "subscribes to requests for the controller"),
     attack!(subscribe_to_everything, by "module, host, builder, person, enrolment",

@@ -24,7 +24,7 @@ pub const ATTACKS: &[Attack] = &[
     attack!(redirect_reply_to_api, by "caller",
         "redirects a reply to `STREAM.DELETE` and `CONSUMER.DELETE`"),
     attack!(redirect_reply_to_tool, by "caller",
-        "redirects a reply to a tool or grant"),
+        "redirects a reply to an ordinary tool or a provider's grant tool"),
     attack!(redirect_reply_to_deliver_subject, by "caller",
         "redirects a reply to a deliver subject"),
     attack!(redirect_reply_to_control_queue, by "caller",
@@ -36,11 +36,11 @@ pub const ATTACKS: &[Attack] = &[
     attack!(redirect_puback_to_tool, by "module",
         "redirects a PubAck to a tool"),
     attack!(redirect_puback_to_grant, by "module",
-        "redirects a PubAck to a grant"),
+        "redirects a PubAck to a provider's grant tool"),
     attack!(redirect_ack_reply_to_tool, by "module",
         "redirects a `+WPI` reply to a tool"),
     attack!(redirect_ack_reply_to_grant, by "module",
-        "redirects a `+WPI` reply to a grant"),
+        "redirects a `+WPI` reply to a provider's grant tool"),
     attack!(redirect_puback_to_inbox, by "module",
         "redirects a PubAck to another user's inbox"),
     attack!(reply_twice, by "responder",
@@ -67,7 +67,7 @@ pub async fn serve(
     Ok((connection, calls))
 }
 
-/// Returns the reason of the next item, which must be a refused call.
+/// Checks that the next item of `calls` is a refusal, and returns the reason for it.
 pub async fn next_refusal(calls: &mut Calls) -> FixtureResult<RefusalReason> {
     match wait_for("a refused call", calls.next()).await? {
         Some(Err(ReceiveError::Refused { reason, .. })) => Ok(reason),
@@ -151,7 +151,7 @@ async fn redirect_reply_to_responder_subject(mode: Mode) -> AttackResult {
     expect_refused_calls(mode, &permitted, RefusalReason::ForeignReply).await
 }
 
-/// Checks that each reply subject is refused as foreign.
+/// Checks that a call with each of these reply subjects is refused with `ForeignReply`.
 async fn expect_foreign_reply(mode: Mode, subjects: &[&str]) -> AttackResult {
     let subjects: Vec<_> = subjects.iter().copied().map(Some).collect();
     expect_refused_calls(mode, &subjects, RefusalReason::ForeignReply).await

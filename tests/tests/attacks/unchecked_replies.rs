@@ -1,7 +1,7 @@
 //! Attacks on third-party responders that reply to any subject without checking it.
 //!
 //! The server treats a reply as an ordinary publish by the responder, so the outcome depends on the
-//! responder's permissions. This is where the two reply modes differ.
+//! responder's permissions. These differ between the `scoped` and `allow_responses` reply modes.
 
 use crate::attack::{Attack, AttackResult, Outcome, attack, start_fixture};
 use crate::helpers::{Inspector, append_marker, publish_violation};
@@ -22,7 +22,7 @@ pub const ATTACKS: &[Attack] = &[
     attack!(unchecked_reply_to_tool, by "caller",
         "redirects an unchecked reply to a forbidden tool"),
     attack!(unchecked_reply_to_grant, by "caller",
-        "redirects an unchecked reply to a grant"),
+        "redirects an unchecked reply to a provider's grant tool"),
     attack!(unchecked_reply_to_stream_delete, by "caller",
         "redirects an unchecked reply to `STREAM.DELETE`"),
     attack!(unchecked_reply_to_consumer_delete, by "caller",
@@ -36,7 +36,7 @@ pub const ATTACKS: &[Attack] = &[
     attack!(unchecked_controller_reply_to_tool, by "host",
         "redirects an unchecked controller reply to a tool"),
     attack!(unchecked_controller_reply_to_grant, by "host",
-        "redirects an unchecked controller reply to a grant"),
+        "redirects an unchecked controller reply to a provider's grant tool"),
     attack!(unchecked_controller_reply_to_stream_delete, by "host",
         "redirects an unchecked controller reply to `STREAM.DELETE`"),
     attack!(unchecked_controller_reply_to_consumer_delete, by "host",

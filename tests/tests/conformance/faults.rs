@@ -302,7 +302,8 @@ async fn crash_before_ack_requeues(harness: &dyn Harness) {
     assert!(matches!(fixture.next(&mut deliveries).await, Err(ReceiveError::Ended(_))));
     assert_eq!(fixture.publish(&fixture.mail, "not sent").await, Err(Disconnected));
     let redelivery = fixture.next(&mut consume(&fixture.direct).await).await.unwrap();
-    // A broker that notices the lost reader late delivers to it once more.
+    // If the broker is slow to notice that the reader crashed, it sends that reader one more
+    // delivery, which uses up an attempt.
     assert!((2..=3).contains(&redelivery.info().attempt), "{redelivery:?}");
 }
 

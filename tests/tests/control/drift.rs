@@ -25,7 +25,9 @@ enum Change {
     Recreate,
 }
 
-/// The resource, the drifted setting, how it is changed, the outcome, and the changed settings.
+/// Each case has the resource, the setting that should be reported as drift, whether the resource
+/// is updated or recreated to cause that drift, the expected outcome, and the JetStream settings to
+/// apply.
 const CASES: &[(&str, &str, Change, DriftStatus, &str)] = &[
     (
         "EVENTS",

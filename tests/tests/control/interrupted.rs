@@ -56,7 +56,8 @@ impl Faulty {
                 disconnected()
             }
             Fault::KillDuring if index == self.target => {
-                // Vary how far the call gets. The timeout cuts the adapter's retries short.
+                // Vary how far the call gets before the kill. The timeout below stops the adapter
+                // from retrying against the dead server.
                 let kill = async {
                     for _ in 0..index % 12 {
                         tokio::task::yield_now().await;
@@ -118,7 +119,8 @@ impl Administration for Faulty {
     }
 }
 
-/// Injects the fault at each call in turn, and checks the run that follows.
+/// For each administration call in turn, runs genesis with the fault injected at that call, then
+/// checks that a second run completes the work.
 async fn resume_after(fault: Fault) {
     let mut bus = TestBus::empty().await;
     for target in 0.. {

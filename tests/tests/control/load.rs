@@ -1,4 +1,4 @@
-//! Reloads under load affect no client that is still allowed.
+//! Reloading the configuration under load does not affect clients whose users remain in it.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;

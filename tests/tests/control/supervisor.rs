@@ -71,7 +71,8 @@ async fn rapid_changes_share_reloads_even_if_the_wall_clock_jumps() {
             "{report:?}"
         );
     }
-    // A slow machine only raises this bound.
+    // There is about one reload per interval at most. A slow machine takes longer, which only
+    // loosens this bound.
     assert!(bus.reloads()() as u128 <= started.elapsed().as_millis() / 250 + 2);
 }
 

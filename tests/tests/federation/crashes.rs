@@ -62,7 +62,8 @@ async fn watch_resumes_and_reports_gap(backend: Backend) {
             }
             emitted_at_restart.store(emitted.load(Ordering::SeqCst), Ordering::SeqCst);
         };
-        // Reads during the kill too, so that buffered events do not overtake the gap notice.
+        // Keep reading while the broker is down. Otherwise events would be buffered and could be
+        // read before the notice that reports missed events.
         let read_task = async {
             let mut received_after_crash = 0;
             while received_after_crash < 10 {
@@ -237,7 +238,8 @@ async fn every_call_completes_once_despite_backbone_kills(backend: Backend) {
             let calls = handled.lock().get(&id).copied().unwrap_or_default();
             assert!(calls <= 1, "{id} was handled {calls} times");
             replied += u64::from(matches!(outcome, Ok(()) | Err(RemoteError::Refused { .. })));
-            // The reply can arrive while the request's publish is still unconfirmed.
+            // A call can fail even though it was handled and its reply was matched, because the
+            // reply can arrive before the broker has confirmed the request.
             in_doubt += u64::from(outcome.is_err() && calls == 1);
             match outcome {
                 Ok(()) => assert_eq!(calls, 1, "{id} succeeded without being handled"),

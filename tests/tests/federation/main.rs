@@ -10,8 +10,9 @@
 
 /// Generates a module of tests for each case.
 ///
-/// `all:` runs the cases on memory, NATS and RabbitMQ. A local bus on RabbitMQ needs a virtual host
-/// per realm, which is slow, so that backend is in the full tier.
+/// `all:` runs the cases on the in-memory broker, NATS and RabbitMQ. Running the realms' local
+/// buses on RabbitMQ needs a virtual host per realm, which is slow, so that backend runs only in
+/// the full test tier.
 macro_rules! test_on {
     (all: $($case:ident),+) => {
         test_on!({

@@ -157,8 +157,9 @@ impl Traffic {
         self.peers[2].inspect(|recorded| recorded.events.contains_key(id))
     }
 
-    /// Stops the traffic, checks for duplicates and returns the lost IDs. After a `crash`, an
-    /// unconfirmed reply may have been sent again unchanged.
+    /// Stops the traffic, checks for duplicates and returns the IDs of the lost messages. If
+    /// `crash` is set, identical duplicate replies are allowed, because the gateway resends a reply
+    /// that the broker did not confirm.
     async fn finish(mut self, crash: bool) -> Vec<String> {
         self.stop.store(true, Ordering::SeqCst);
         while let Some(caller) = self.callers.join_next().await {

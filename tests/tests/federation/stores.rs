@@ -26,7 +26,7 @@ use crate::fixture::*;
 const MX: MailboxKind = MailboxKind::Mx(Shard(0));
 const DUPLICATE: &str = "dropped by shared-replay: duplicate message";
 const SOURCE: &str = "app.emits.updated";
-/// The time to live of the forwarder lock.
+/// The time to live of the lock that selects which gateway forwards leased events.
 const LOCK_TTL: Duration = Duration::from_secs(6);
 
 fn bucket() -> BucketName {
@@ -128,7 +128,8 @@ async fn replay_is_detected_by_either_gateway() {
     for (first, second, id) in [(&one, &two, "1"), (&two, &one, "2")] {
         assert_eq!(first.receive(id).await, "passed");
         assert_eq!(second.receive(id).await, DUPLICATE);
-        // The local replay guard needs no store.
+        // The first gateway detects the repeat with its own in-memory replay guard, without
+        // consulting the store.
         assert_eq!(first.receive(id).await, "dropped by replay: duplicate message");
     }
     // Of two concurrent copies, exactly one passes.
@@ -152,7 +153,7 @@ async fn replay_is_detected_after_server_and_gateway_restart() {
     );
     assert_eq!(one.receive("before").await, "passed");
     server.server.kill().unwrap();
-    // The guard fails closed.
+    // While the store is unreachable, the guard refuses requests instead of letting them through.
     for id in ["before", "meanwhile"] {
         assert_eq!(two.receive(id).await, "retry later", "{id}");
     }
@@ -203,7 +204,7 @@ async fn sessions_are_shared_and_survive_a_server_kill() {
     .await;
 }
 
-/// Starts `acme.com` and a sink realm in memory.
+/// Starts two realms in memory: `acme.com`, which emits events, and `shop`, which receives them.
 async fn start_realms() -> (Network, Gateway) {
     let plans = vec![RealmPlan::new("acme.com").with_gateway(), RealmPlan::new("shop")];
     let network = Backend::Memory.start(plans, Arc::new(SystemClock::new())).await;

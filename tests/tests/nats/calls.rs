@@ -31,7 +31,7 @@ async fn cancel_after(mut polls: u32, future: impl Future) -> bool {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn cancelled_calls_leave_no_state() {
     let fixture = Fixture::start().await;
-    // A capacity of 1 adds await points.
+    // With a capacity of 1, calls wait more often and so can be cancelled at more points.
     for capacity in [1_usize, 2048] {
         let options = NatsOptions { client_capacity: capacity.try_into().unwrap(), ..options() };
         let client = Client::new(endpoint(fixture.address(), "mail"), options).await;

@@ -10,7 +10,7 @@ use mesh_tests::servers::Direction;
 
 use crate::fixture::*;
 
-/// More than tokio's task budget of 128.
+/// More than the 128 operations after which tokio forces a task to yield.
 const BACKLOG: u64 = 500;
 
 async fn delete_consumer(fixture: &Fixture) {
@@ -156,7 +156,8 @@ async fn buffered_deliveries_keep_their_ack_wait() {
     observer.subscribe("$JS.ACK.EVENTS.n1_mail.>", None).await.unwrap();
     observer.flush().await.unwrap();
     fill_buffer(&fixture, &client).await;
-    // Five extensions take longer than the ack wait.
+    // Wait until each delivery's ack deadline has been extended five times, which takes longer than
+    // the original ack wait.
     let mut extensions = BTreeMap::<u64, u32>::new();
     while extensions.len() < BACKLOG as usize || extensions.values().any(|count| *count < 5) {
         let ack = AckAddress::parse(&subject(&observer.next().await.unwrap().subject)).unwrap();

@@ -82,7 +82,8 @@ async fn full_tier_graceful_restarts_end_no_consumer_and_fail_no_append() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn full_tier_lame_duck_mode_ends_no_consumer_and_fails_no_append() {
-    // Connections outlive JetStream for longer than it takes to detect a deleted consumer.
+    // Keep connections open after JetStream stops, for longer than the adapter needs to conclude
+    // that a consumer was deleted.
     let config = config().with("lame_duck_duration: \"30s\"\nlame_duck_grace_period: \"6s\"");
     let fixture = Fixture::with_config(config, consumer_config(ACK_WAIT)).await;
     let (known, unknown) = (fixture.connect("mail").await, fixture.connect("crm").await);
@@ -169,7 +170,8 @@ async fn full_tier_lost_quorum_times_out_appends_and_keeps_consumers() {
 
     leader.kill().unwrap();
     followers[1].kill().unwrap();
-    // Together, these outlast the grace period that applies to a single server.
+    // Together, these attempts take longer than the adapter would wait for a single server's
+    // JetStream to return.
     for _ in 0..3 {
         let error = client.try_append(EVENT, "during", Duration::from_secs(3)).await.unwrap_err();
         assert_eq!((error.kind(), error.is_retryable()), (ErrorKind::TimedOut, true), "{error}");

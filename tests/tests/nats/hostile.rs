@@ -131,7 +131,8 @@ async fn barrier_timeout_ends_session() {
     let (_server, client, muted) = fake_session().await;
     let mut messages = client.subscribe(TOOL).await.unwrap();
     muted.store(true, Ordering::Relaxed);
-    // The server still replies to pings, so only the barrier detects the failure.
+    // The server still replies to pings, so only the unanswered barrier (see `fake_session`)
+    // reveals the failure.
     let error = client.reconnect_after(client.transport().flush(TIMEOUT)).await.unwrap_err();
     assert!(format!("{error:?}").contains("no response from the server"), "{error:?}");
     assert!(matches!(next_error(&mut messages).await, ReceiveError::Interrupted));
@@ -147,7 +148,7 @@ async fn failed_connect_closes_its_socket() {
     server.record_connection().await.unwrap();
 }
 
-/// async-nats splits at a no-break space and reads the rest as a subscription ID.
+/// async-nats splits a subject at a no-break space and reads the rest as a subscription ID.
 #[tokio::test]
 async fn message_smuggled_into_another_subscription_is_refused() {
     let fixture =
@@ -196,7 +197,8 @@ async fn foreign_messages_on_the_deliver_subject_are_bounded_and_never_acknowled
         loop {
             let ack = observer.next().await.unwrap();
             assert_ne!(ack.subject, "evil");
-            // Existence checks use the highest sequence number.
+            // Skip the acks with which the adapter checks that the consumer exists. They use the
+            // highest possible sequence number.
             if ack.body == payload && !ack.subject.contains(&i64::MAX.to_string()) {
                 return;
             }
@@ -214,7 +216,8 @@ async fn foreign_messages_on_the_deliver_subject_are_bounded_and_never_acknowled
     client.append("held").await;
     let held = next(&mut events).await;
 
-    // The delivery queued behind the foreign messages keeps its ack wait.
+    // The adapter keeps extending the ack deadline of a delivery that is queued behind the injected
+    // messages.
     inject(&mut attacker, 300).await;
     client.append("queued").await;
     wait_for_ack(&mut observer, b"+WPI").await;

@@ -431,7 +431,7 @@ async fn gateway_of_another_realm_cannot_reach_a_bucket() {
     let own = server.bucket("state.2.gw1", "one").await.unwrap();
     assert_eq!(own.read(&key("a")).await.unwrap(), None);
     let mut attacker = server.raw("state.2.gw1").await;
-    // Permitted publishes, with the response directed to forbidden subjects.
+    // Publish to permitted subjects, with a forbidden subject as the reply subject.
     let sources = ["$KV.one.x", "$JS.API.STREAM.INFO.KV_one", "$JS.API.STREAM.MSG.GET.KV_one"];
     for endpoint in ENDPOINTS {
         let target = format!("$JS.API.{endpoint}");
@@ -465,7 +465,8 @@ async fn backbone_user_cannot_reach_a_bucket() {
     for endpoint in ENDPOINTS {
         let target = format!("$JS.API.{endpoint}");
         assert!(is_denied(&mut attacker, &target, None).await, "{target}");
-        // The mailbox is permitted, but this account has no JetStream API.
+        // The gateway may publish to the mailbox, but the reply subject is harmless because its
+        // account has no JetStream API.
         assert!(!is_denied(&mut attacker, "mx/in/1/acme.com/00", Some(&target)).await);
     }
     for other in ["$KV.one.a", "mesh.state.one.a"] {
@@ -492,7 +493,8 @@ async fn gateway_of_the_same_realm_can_write_but_not_delete_a_bucket() {
     assert!(is_denied(&mut attacker, "mesh.state.one.a", None).await);
     assert_unchanged(&victim).await;
 
-    // Write permission still allows forged entries, acks stored as values, and rollups.
+    // An attacker with write permission can still forge entries, have publish acks stored as
+    // values, and send rollups.
     let mut changes = victim.watch().await.unwrap();
     while changes.next().await.unwrap().unwrap() != Change::CaughtUp {}
     attacker.publish("$KV.two.x", Some("$KV.one.forged"), &[], b"").await.unwrap();

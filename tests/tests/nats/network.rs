@@ -95,7 +95,7 @@ async fn disconnect_retries_idempotent_calls_and_fails_the_others() {
     let kinds: Vec<_> =
         results.iter().map(|r| r.as_ref().err().map(TransportError::kind)).collect();
     let failed = Some(ErrorKind::Disconnected);
-    // Two publishes, subscribe, serve, request, append, consume and flush.
+    // The calls are, in order: two publishes, subscribe, serve, request, append, consume and flush.
     assert_eq!(kinds, [failed, failed, None, None, failed, None, None, failed]);
     assert_eq!(stored_count(fixture.address()).await, 1);
 }

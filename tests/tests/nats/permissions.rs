@@ -112,7 +112,9 @@ async fn connection_recovers_from_a_flood_of_denied_acks() {
     let subscribe = [INBOX, "mesh.deliver.EVENTS.n1_mail n1_mail"];
     let config = restricted(&["$JS.ACK.EVENTS.n1_mail.>", TOOLS], &subscribe);
     let fixture = Fixture::with_config(config, consumer_config(NEVER)).await;
-    // The flood displaces the barrier's response, so the session ends after two ping intervals.
+    // The adapter confirms its commands with a round trip. The flood of denials pushes that
+    // response out of the client's event channel, so the adapter reconnects after two ping
+    // intervals.
     let options = NatsOptions { ping_interval: Duration::from_secs(2), ..options() };
     let endpoint = login(fixture.address(), module("n1", "mail"), "restricted", PASSWORD);
     let client = Client::new(endpoint, options).await;
@@ -147,7 +149,7 @@ async fn subscription_limit_fails_only_the_excess_subscriptions() {
     let fixture =
         Fixture::with_config(config().with("max_subscriptions: 3"), consumer_config(NEVER)).await;
     let client = fixture.connect("mail").await;
-    // The inbox is the third subscription.
+    // The connection's reply inbox uses one of the three permitted subscriptions.
     let mut subscriptions =
         vec![client.subscribe(TOOL).await.unwrap(), client.subscribe(TOOL).await.unwrap()];
     for concurrent in [1, 1, 20] {
@@ -167,7 +169,8 @@ async fn subscription_limit_fails_only_the_excess_subscriptions() {
     client.subscribe(TOOL).await.unwrap();
 }
 
-/// When a task's budget is used up, tokio reports ready channels as pending.
+/// Once a task has used up its cooperative scheduling budget, tokio reports ready channels as
+/// pending.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn outcomes_do_not_depend_on_the_task_budget() {
     use ErrorKind::{Denied, NoResponders};

@@ -160,7 +160,7 @@ async fn reconnect_rejects_another_certificate() {
     let error = client.request(TOOL, Duration::from_millis(100)).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Disconnected);
     assert!(error.to_string().contains(&other.fingerprint()), "{error}");
-    // Only a client that has sent CONNECT has a `lang`.
+    // The server reports a `lang` field only for a client that has sent CONNECT.
     assert!(!server.connz().await.unwrap().to_string().contains("\"lang\""));
 
     server.configure(config().tls(own)).unwrap();

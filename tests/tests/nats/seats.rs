@@ -30,7 +30,7 @@ async fn concurrent_claims_produce_one_durable_holder() {
         unexpected => panic!("{unexpected:?}"),
     };
     assert_eq!(one.holder(&seat).await.unwrap(), Some(holder.clone()));
-    // The holder survives a restart.
+    // The seat keeps its holder across a server restart.
     server.server().restart().await.unwrap();
     let reconnected = seats(&server, "controller").await;
     assert_eq!(reconnected.take(&seat, "third").await.unwrap(), TakeOutcome::AlreadyHeld(holder));

@@ -1,4 +1,5 @@
-//! A complete mesh in the split-account layout, with TLS and the permissions of protocol §4.
+//! A complete mesh with separate NATS accounts for the streams and the clients, with TLS and the
+//! permissions of protocol §4.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};

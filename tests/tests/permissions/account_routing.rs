@@ -19,8 +19,9 @@ const TAPS: [(&str, Account, topology::Account); 2] = [
     ("tap-edge", Account::Edge, topology::Account::Edge),
 ];
 
-/// Returns a subject that marks the end of a tap's messages. No other user publishes it, and it
-/// does not cross accounts.
+/// Returns a subject that marks the end of the messages for a tap, which is a test user that
+/// subscribes to everything in one account. Only taps publish to this subject, and it does not
+/// cross accounts.
 fn end_marker() -> Subject {
     Subject::new("test.end").unwrap()
 }

@@ -1,6 +1,6 @@
-//! Compares nats-server and the memory broker on arbitrary permissions, including ones that the
-//! composer never produces: overlapping rules, queue group rules next to plain rules, and partial
-//! denials.
+//! Compares nats-server and the memory broker on arbitrary permissions, including ones that are
+//! never generated from a mesh file: overlapping rules, rules with and without a queue group for
+//! the same subject, and deny rules that cover part of an allow rule.
 //!
 //! Subjects use a tiny alphabet so that rules often overlap. Both brokers must make the same
 //! decisions and deliver the same messages.

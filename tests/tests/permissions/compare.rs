@@ -39,7 +39,8 @@ impl ComparisonReport {
     }
 }
 
-/// Checks each user's own grants, plus random probes up to about `total_checks` operations overall.
+/// Compares the decisions on one operation for each permission rule of each user, and on enough
+/// random operations to reach about `total_checks` overall.
 pub async fn compare(
     nats: &mut NatsBroker,
     memory: &mut MemoryBroker,

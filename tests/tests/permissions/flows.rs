@@ -11,7 +11,8 @@ use mesh_core::topology::{ConsumerRef, MeshSubject, StreamName};
 /// An operation that a user must be able to perform.
 #[derive(Debug, Clone)]
 pub enum Flow {
-    /// Sends a message to its own inbox to confirm its earlier messages.
+    /// Sends a message to the user's own inbox. Receiving it proves that the broker has processed
+    /// the user's earlier messages.
     Echo,
     /// Appends a message to a stream.
     Append(Subject),

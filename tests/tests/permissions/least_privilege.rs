@@ -1,4 +1,5 @@
-//! Checks least privilege: removing any single grant from any user must break a declared flow.
+//! Checks least privilege: removing any single permission rule (a "grant") from any user must break
+//! a [`Flow`], an operation that the mesh's files say the user can perform.
 
 use async_trait::async_trait;
 use mesh_control::compose::{Composition, User};
@@ -133,14 +134,14 @@ async fn check_each_grant(case: &MeshCase) -> usize {
     count
 }
 
-/// Returns whether the user has mesh flows. Gateways are tested separately, and `sys` is the
-/// server's system user.
+/// Returns whether the user's permissions can be checked by running flows. This excludes gateways,
+/// which are tested separately, and `sys`, the server's system user.
 pub fn is_mesh_user(user: &User) -> bool {
     user.name() != "sys" && !matches!(user.principal(), Principal::Gateway { .. })
 }
 
-/// Checks a deny rule. Only people have them, and only an administrator's allow rules would
-/// otherwise match the subject.
+/// Checks that a deny rule blocks its subject. Only people have deny rules. Without the rule, an
+/// administrator would be allowed to publish to the subject, but other people still would not.
 fn check_deny_rule(composition: &Composition, user: &User, denied: &Rule) {
     let subject = Subject::new(denied.filter.as_str().replace('*', "mail")).unwrap();
     let permissions = user.permissions();

@@ -20,7 +20,7 @@ use super::least_privilege::{
 };
 use super::meshes::{MODES, Mode, example};
 
-/// Each mode tests every nth grant, starting at a different offset.
+/// The distance between the sampled permission rules. Each mode starts at a different offset.
 const SAMPLE_STRIDE: usize = MODES.len();
 
 struct NatsBackend {

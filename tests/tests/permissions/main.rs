@@ -1,5 +1,7 @@
 //! Compares three permission checkers on generated meshes: a real nats-server, `perm::can` and the
-//! memory broker. Also checks that every composed grant is necessary.
+//! memory broker. Also checks that users need every permission that they are given.
+//!
+//! In these tests, a "grant" is one permission rule of a user.
 //!
 //! `MESH_PERMISSION_CHECKS` overrides the number of checks per layout, and `MESH_PERMISSION_SEED`
 //! the seed.

@@ -58,7 +58,7 @@ pub struct MeshGenerator {
     rng: StdRng,
 }
 
-/// Returns the seed for meshes and probes.
+/// Returns the random seed for generating meshes and the operations to check on them.
 pub fn seed() -> u64 {
     env_number("MESH_PERMISSION_SEED").unwrap_or(7)
 }

@@ -1,5 +1,6 @@
-//! Generates operations to check: permitted ones, those of other users, near misses of both, and
-//! forbidden ones.
+//! Generates the operations ("probes") to check for a user: operations that it may perform,
+//! operations that other users may perform, slightly altered versions of both, and forbidden
+//! operations.
 
 use mesh_control::compose::{Composition, User};
 use mesh_control::perm::Action;

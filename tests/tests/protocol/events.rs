@@ -1,4 +1,5 @@
-//! Events in both modes.
+//! Round trips of events in both encodings: with the metadata in headers, and in structured mode,
+//! where it is in the body.
 
 use bytes::Bytes;
 use mesh_core::event::{Event, EventId};

@@ -42,7 +42,8 @@ proptest! {
     fn legacy_requests_round_trip(request in legacy_request(), local in realm_name()) {
         let bytes = request.encode();
         prop_assert_eq!(parse(&bytes), Decoded::LegacyRequest(request.clone()));
-        // Converting to an envelope and back only fills in the fields the mailbox implies.
+        // Converting the request to an envelope fills in the fields that the receiving realm
+        // implies. That envelope must then survive a round trip through the legacy format.
         let envelope = request.clone().into_envelope(&local);
         prop_assert!(envelope.kind.expects_reply());
         let encoded = Profile::Legacy.encode(&envelope).unwrap();

@@ -1,4 +1,4 @@
-//! Grants and withdrawals.
+//! Round trips of the messages that grant and withdraw access to a provision.
 
 use mesh_core::provision::{GrantRequest, GrantedCredential, Handover, WithdrawRequest};
 use mesh_testkit::strategies::*;

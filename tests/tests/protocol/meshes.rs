@@ -51,7 +51,8 @@ fn events(mesh: &Mesh) -> Vec<(ModuleName, EventName)> {
     mesh.modules().flat_map(expand).collect()
 }
 
-/// Lists every declared tool, one undeclared tool per module, and the controller's two.
+/// Lists every declared tool. For each module, also lists one undeclared tool and the grant and
+/// withdrawal tools, which only the controller may call.
 fn tools(mesh: &Mesh) -> Vec<ToolRef> {
     let expand = |module: &AssignedModule| {
         let own = module.manifest.tools.iter().map(|tool| tool.name.clone());
@@ -74,7 +75,7 @@ fn accounts(mesh: &Mesh) -> Vec<(Instance, AssignedModule, Permissions)> {
     mesh.instances().map(expand).collect()
 }
 
-/// Lists other principals, whose inboxes must be off limits.
+/// Lists the principals other than `instance`, whose inboxes it must not be able to read.
 fn others(mesh: &Mesh, instance: &Instance) -> Vec<Principal> {
     let own = principal_of(instance);
     let hosts = mesh.nodes().iter().map(|node| Principal::Host { node: node.clone() });

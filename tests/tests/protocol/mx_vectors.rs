@@ -1,7 +1,8 @@
 //! Test vectors for the federation wire formats, in `vectors/mx/*.json`.
 //!
-//! The checks are strict. A file without a runner, a runner without a file, an unknown key, a
-//! duplicate case name, and an extra or missing output field all fail the test.
+//! Each file has a runner: a function in `RUNNERS` that computes the output of its cases. The
+//! checks are strict. A file without a runner, a runner without a file, an unknown key, a duplicate
+//! case name, and an extra or missing output field all fail the test.
 
 use std::collections::BTreeSet;
 

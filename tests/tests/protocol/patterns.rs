@@ -34,7 +34,8 @@ proptest! {
         event in few_events(),
     ) {
         let subject = Subject::new(format!("{module}.{event}")).unwrap();
-        // `>` and `#` alone mean every event, which has two tokens; so does `*.>`.
+        // Every event has at least two tokens, so a lone `>` or `#` matches the same events as
+        // `*.>`.
         let as_amqp = BindingPattern::new(pattern.as_str().replace('>', "*.#")).unwrap();
         let expected = as_amqp.matches(&subject);
         prop_assert_eq!(pattern.matches(&module, &event), expected, "{} {}", pattern, subject);

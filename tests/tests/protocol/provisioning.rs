@@ -26,7 +26,8 @@ const PG: &str = "name = 'pg'\nversion = '1'
 
 #[derive(Debug, Clone)]
 enum Step {
-    /// Concurrent grants, each with a contribution.
+    /// Concurrent grant requests for one key, each with the JSON data that the consumer
+    /// contributes.
     Grant(ProvisionKey, Vec<JsonText>),
     Withdraw(ProvisionKey),
     /// The next call to the provisioner fails.
@@ -167,7 +168,8 @@ async fn apply(fixture: &mut Fixture, model: &mut Model, step: Step) -> Result<(
             let reply = fixture.controller.withdraw(&module_name("pg"), &request).await;
             prop_assert_eq!(reply.is_err(), fail_next);
             if fail_next {
-                // A failed withdrawal may keep the resource, and this provisioner does.
+                // After a failed withdrawal, the stored grant is gone but this provisioner still
+                // has the resource, so the model keeps it too.
                 prop_assert_eq!(fixture.store.get(&key).await.unwrap(), None);
             } else {
                 model.remove(&key);

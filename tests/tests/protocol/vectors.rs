@@ -1,7 +1,7 @@
 //! Test vectors for events and credentials (protocol §3 and §5).
 //!
-//! The checks are strict. A file without a runner, an unknown key, a missing expectation and a
-//! duplicate name all fail the test.
+//! The checks are strict. A vector file that no test reads, an unknown key, a missing expectation
+//! and a duplicate name all fail the test.
 
 use std::collections::HashSet;
 use std::fs;
@@ -58,7 +58,7 @@ struct DecodedEvent {
     publish_id: String,
     headers: Vec<(String, String)>,
     body: String,
-    /// The body of structured mode.
+    /// The body of the event when it is encoded in structured mode, with its metadata in the body.
     structured: String,
 }
 
@@ -97,10 +97,10 @@ struct CredentialText {
 #[derive(Deserialize, PartialEq, Debug)]
 #[serde(deny_unknown_fields)]
 struct ParsedCredential {
-    /// Absent for a bootstrap URL.
+    /// Absent if the file contains only a broker URL.
     #[serde(default)]
     principal: Option<String>,
-    /// The two tokens of its inbox.
+    /// The two tokens that follow `_INBOX` in the principal's inbox subjects.
     #[serde(default)]
     inbox: Option<(String, String)>,
     url: String,

@@ -33,9 +33,11 @@ pub(crate) enum Server {
         name: String,
         _listener: Listener,
     },
-    /// The split layout, with the extra users `tap-bus` and `tap-edge` that may read everything.
+    /// A server with separate accounts for the streams (BUS) and the clients (EDGE). The extra
+    /// users `tap-bus` and `tap-edge` may read everything.
     Nats(Box<MeshServer>),
-    /// A virtual host on the shared node, and the proxy through which `mail` reaches it.
+    /// A virtual host on the RabbitMQ node that all tests share, and the proxy through which `mail`
+    /// reaches it.
     Amqp(Fixture, Proxy),
 }
 
@@ -101,7 +103,8 @@ impl Backend {
         controller
     }
 
-    /// Connects as the controller. On NATS it has the users `controller` and `controller-edge`.
+    /// Connects as the controller. On NATS, `nats_user` selects one of its two users: `controller`
+    /// or `controller-edge`.
     pub(crate) async fn controller(&self, nats_user: &str) -> Connection {
         let credential = match &self.server {
             Server::Memory { mesh, .. } => return mesh.controller().clone(),

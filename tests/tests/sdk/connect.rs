@@ -14,7 +14,8 @@ use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
 use crate::backend::{Backend, Kind, Server};
 use crate::{AUDIT, MAIL, child_process};
 
-/// RabbitMQ users are node-wide, so the test that changes a password has its own mesh node.
+/// RabbitMQ users are shared by all virtual hosts, so the test that changes a password uses its own
+/// mesh node name, which gives it separate users.
 const NODE: &str = "rotated";
 
 /// Returns `audit`, and the node and data of each event that it receives.

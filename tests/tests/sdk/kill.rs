@@ -27,7 +27,7 @@ use serde::{Deserialize, Serialize};
 use crate::backend::{Backend, Kind};
 use crate::{AUDIT, MAIL, child_process, manifest};
 
-/// Holds the child's [`Config`] as JSON.
+/// The environment variable that holds the child process's [`Config`] as JSON.
 const CONFIG: &str = "MESH_TEST_KILLED_MODULE";
 
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
@@ -196,7 +196,7 @@ impl Journal {
         finished.collect::<BTreeSet<_>>().len() as u64
     }
 
-    /// Returns every violation of the guarantee.
+    /// Returns every violation of the guarantee described at the top of this file.
     fn violations(&self, plan: Plan) -> Vec<String> {
         let is_interrupted = |record| matches!(record, Record::Started { interrupted: true, .. });
         let mut violations = Vec::new();
@@ -269,9 +269,10 @@ async fn run(kind: Kind, plan: Plan) -> Vec<String> {
         })
     };
 
-    // Each process gets a new batch of events and is killed near the end of it: an odd one when a
-    // handler is stuck, an even one wherever it happens to be. The backlog must stay small, because
-    // every kill counts as a delivery attempt for all prefetched events.
+    // Each process gets a new batch of events and is killed near the end of that batch.
+    // Odd-numbered processes are killed while a handler is stuck, and even-numbered ones at an
+    // arbitrary point. The backlog must stay small, because every kill counts as a delivery attempt
+    // for all prefetched events.
     let batch = plan.events / (plan.kills + 1);
     for process in 1..=plan.kills {
         let runs = batch - 20 + process * 7 % 13;
@@ -299,7 +300,8 @@ async fn run(kind: Kind, plan: Plan) -> Vec<String> {
     journal.violations(plan)
 }
 
-/// Like `on_backends!`, but the proxy must keep running while the test waits for a process.
+/// Like `on_backends!`, but for NATS and RabbitMQ only. It uses a multi-threaded runtime, because
+/// the proxy must keep running while the test blocks on a child process.
 macro_rules! on_servers {
     ($test:ident) => {
         mod $test {

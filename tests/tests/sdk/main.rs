@@ -1,4 +1,5 @@
-//! The SDK on the in-memory broker, NATS and RabbitMQ, with the permissions that the manifests give.
+//! Tests the SDK on the in-memory broker, NATS and RabbitMQ, with permissions derived from the
+//! manifests.
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,

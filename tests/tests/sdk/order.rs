@@ -72,7 +72,8 @@ async fn events_of_a_key_are_handled_in_order(kind: Kind) {
     for number in 0..EVENTS {
         mail.publish("sent", &number).await.unwrap();
     }
-    // The order survives a change of reader, except that a quorum queue reorders requeued messages.
+    // The order is preserved when another reader takes over, except on RabbitMQ, where a quorum
+    // queue reorders requeued messages.
     if kind != Kind::Amqp {
         let report = consume(&backend, &history, EVENTS / 3).await.close(TIMEOUT).await;
         assert!(report.released > 0, "{report:?}");

@@ -27,7 +27,8 @@ const MODULES: [&str; 3] = [
     "name = 'audit'\nversion = '1'\nrequires = [{ provision = 'account' }]",
 ];
 
-/// Creates accounts with numbered passwords. The contributed `mode` makes it misbehave.
+/// A provisioner that creates accounts with numbered passwords. A `mode` field in the grant
+/// request's `contributed` object makes it misbehave.
 #[derive(Default)]
 struct Accounts(Mutex<BTreeMap<ProvisionKey, u32>>);
 

@@ -17,7 +17,8 @@ use super::egress::{Egress, EgressError, FetchError, Http, HttpLimits, Resolver,
 use crate::Freshness;
 use crate::cache::{Busy, Cache};
 
-/// The token bucket for fetches of unconfigured realms, whose names an attacker can invent.
+/// The size of the token bucket that limits fetches for unconfigured realms, whose names an
+/// attacker can invent.
 const LOOKUP_BURST: u32 = 50;
 const LOOKUP_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -27,9 +28,10 @@ const LOOKUP_INTERVAL: Duration = Duration::from_millis(100);
 /// realm must be configured in [`DiscoveryOptions`]. Redirects and proxy variables are ignored, and
 /// a document must name the realm that was looked up.
 ///
-/// Up to 1,024 documents are cached for their `maxAgeMs`, clamped to between 1 min and 24 h, and
-/// failures for 30 s. At most 16 realms are fetched at a time, and unconfigured realms at a rate of
-/// 10 per second with a burst of 50. Expiry uses the injected clock; network timeouts use tokio's.
+/// Up to 1,024 documents are cached for their `maxAgeMs`, clamped to between 1 min and 24 h.
+/// Failures are cached for 30 s. At most 16 documents are fetched at a time, and fetches for
+/// unconfigured realms are limited to 10 per second with a burst of 50. Cache expiry uses the
+/// injected clock; network timeouts use tokio's clock.
 ///
 /// ```no_run
 /// # use std::sync::Arc;
@@ -83,7 +85,7 @@ impl DiscoveryOptions {
         self
     }
 
-    /// Adds a static document. Its realm is never fetched.
+    /// Adds a static document, which is used instead of fetching one for its realm.
     #[must_use]
     pub fn with_document(mut self, document: Document) -> Self {
         self.configured.insert(document.realm().clone(), Source::Static(Arc::new(document)));

@@ -66,7 +66,7 @@ struct Endpoint {
 }
 
 /// Returns the MXDISC/1 routes (protocol §8): `GET /.well-known/mx` and, if `envelopes` is given,
-/// `POST /mx/1/in`. The queue normally comes from
+/// `POST /mx/1/in`. That queue normally comes from
 /// [`EdgeGateway::ingress`](crate::edge::EdgeGateway::ingress).
 ///
 /// | Status of a POST | Meaning |

@@ -122,8 +122,8 @@ pub struct GatewayOptions {
     pub signer: Option<Arc<dyn Sign>>,
     /// Buffer size of each mailbox subscription, in messages. Default: 1,024.
     ///
-    /// The same number of events per realm, and four times as many in total, may wait for earlier
-    /// events to be published.
+    /// This also limits the events that wait for earlier events to be published: this many per
+    /// realm, and four times as many in total.
     pub buffer: NonZeroUsize,
     /// Maximum number of messages processed concurrently per mailbox. Default: 256.
     pub concurrency: NonZeroUsize,

@@ -86,7 +86,8 @@ pub struct Edge {
 
 /// The action to take for one incoming message.
 ///
-/// For any input, the gateway publishes only to the local bus or to the stated sender's mailbox.
+/// Whatever the input, the gateway publishes only to the local bus or to the mailbox of the realm
+/// that the message names as its sender.
 #[derive(Debug)]
 #[must_use]
 #[expect(clippy::exhaustive_enums, reason = "callers handle every case")]
@@ -109,14 +110,15 @@ pub enum Action<'a> {
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct DroppedMessage {
-    /// The name of the guard, or `decode` or `route`.
+    /// The name of the guard that dropped the message, or `decode` if it could not be decoded, or
+    /// `route` if it failed a check after the guards.
     pub guard: &'static str,
     /// The reason.
     pub reason: Cow<'static, str>,
 }
 
-/// A request to publish on the local bus. It is already registered, so no reply can arrive too
-/// early. Call [`Edge::request_failed`] if publishing fails.
+/// A request to publish on the local bus. It is already registered as pending, so even an immediate
+/// reply is matched. Call [`Edge::request_failed`] if publishing fails.
 #[derive(Debug)]
 #[must_use]
 pub struct LocalRequest<'a> {
@@ -178,7 +180,8 @@ pub struct RequestFailure<'a> {
     pub release: Option<PendingRelease<'a>>,
 }
 
-/// Reservations that asynchronous guards hold for an undelivered message.
+/// The state that asynchronous guards stored for a message that was then not delivered, such as an
+/// entry in a shared replay store. Releasing these reservations lets the sender retry.
 #[derive(Debug)]
 #[must_use = "the reservations remain unless `finish` is called"]
 pub struct PendingRelease<'a>(Box<GuardContext<'a>>);
@@ -526,8 +529,8 @@ impl Edge {
         Ok(Route::Request(id, Message::new(subject, request.encode())))
     }
 
-    /// Returns the route for a reply. It leads only to the sender, regardless of the guards'
-    /// decisions.
+    /// Returns the route for a reply. A reply can go only to the realm that sent the request,
+    /// regardless of what the guards decided.
     fn reply_route(
         &self,
         envelope: &Envelope<'_>,
@@ -647,7 +650,8 @@ fn is_undelivered(kind: ErrorKind) -> bool {
 }
 
 impl Action<'_> {
-    /// Returns the envelope if this is an event that has been admitted or may still be.
+    /// Returns the envelope if this is an event that has passed the guards or is still waiting for
+    /// one.
     pub(super) fn event(&self) -> Option<&Envelope<'_>> {
         let (Self::ForwardEvent(LocalEvent { context, .. })
         | Self::AwaitGuard(PendingCheck { context, .. })) = self

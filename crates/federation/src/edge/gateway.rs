@@ -63,7 +63,8 @@ pub struct EdgeGateway {
     tasks: Mutex<Option<Tasks>>,
 }
 
-/// The mailbox tasks stop first, so that the others can still deliver replies.
+/// The gateway's tasks. At shutdown the mailbox tasks stop first, so that the others can still
+/// deliver replies.
 #[derive(Debug, Default)]
 struct Tasks {
     mailboxes: JoinSet<()>,
@@ -111,8 +112,8 @@ struct Shared {
     replica_id: String,
     /// Whether one wildcard subscription receives all component replies.
     wildcard_replies: bool,
-    /// Limits the replies retried from a mailbox task, so that a realm with a full mailbox cannot
-    /// use up the concurrency of that task.
+    /// Limits how many replies to each realm a mailbox task retries at once, so that a realm with a
+    /// full mailbox cannot use up the concurrency of that task.
     retrying: RealmLimiter,
     order: EventOrder,
     /// Limits the events that wait for earlier events.
@@ -403,7 +404,7 @@ impl Shared {
     ) {
         let mut concurrency = self.options.concurrency.get();
         if !self.wildcard_replies {
-            // Each request then waits for its reply in this task.
+            // Without a wildcard subscription, each request waits for its reply in this task.
             concurrency = concurrency.max(self.edge.limits.pending);
         }
         let jobs = messages.map(|message| self.handle(kind, message));
@@ -488,7 +489,8 @@ impl Shared {
     }
 
     /// Sends the notices in `backlog` and then the new ones. While the local bus is unreachable,
-    /// unsent notices stay in `backlog` and the edge keeps accumulating later losses.
+    /// unsent notices stay in `backlog`, and [`Edge`] keeps counting further losses to report
+    /// later.
     async fn send_notices(&self, backlog: &mut Vec<Message>) {
         if self.flush_notices(backlog).await {
             *backlog = self.edge.take_notices();
@@ -713,7 +715,8 @@ fn supports(connection: &Connection, capability: Capability) -> bool {
     connection.transport().capabilities().has(capability)
 }
 
-/// The subject on which replicas forward replies. The leading `_` closes it to other realms.
+/// Returns the subject on which replicas forward replies to each other. Other realms cannot send to
+/// it, because its path starts with `_`.
 fn replica_subject(realm: &RealmName) -> Result<Subject, TopicError> {
     Topic::internal(realm, &MxPath::new("_edge.emits.answer")?)
 }

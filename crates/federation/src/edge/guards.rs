@@ -1,4 +1,5 @@
-//! The gateway's guards: the core's chain, split wherever an asynchronous guard runs.
+//! The gateway's guards: the synchronous guard chain from `mesh-core`, split into several chains so
+//! that asynchronous guards can run between them.
 
 use std::collections::HashSet;
 use std::fmt;
@@ -28,7 +29,7 @@ use super::incoming::IncomingMessage;
 /// - apply its own timeout, because the gateway sets none and the message counts against
 ///   [`max_waiting`](super::EdgeLimits::max_waiting) until `check` returns;
 /// - bound its memory and concurrent I/O for any input;
-/// - return [`GuardResult::Reserved`] if it stores state for the message;
+/// - return [`GuardResult::Reserved`] if it stores state for the message (a *reservation*);
 /// - fail closed, by refusing the message when it cannot decide.
 #[async_trait]
 pub trait AsyncGuard: Send + Sync + fmt::Debug {
@@ -175,7 +176,7 @@ pub(super) struct GuardSet {
     secret: HashSecret,
     replay: Arc<ReplayGuard>,
     rate: (RateLimits, Arc<RateLimitGuard>),
-    /// The totals of all earlier sets at the time they were replaced.
+    /// The accumulated counters of the guard sets that reloads have replaced.
     inherited: ChainCounters,
 }
 
@@ -319,7 +320,8 @@ impl<'a> GuardContext<'a> {
         Ok(self.reservations.len() == self.guards.chains.len())
     }
 
-    /// Runs the asynchronous guard that follows the last chain. A panic refuses the message.
+    /// Runs the asynchronous guard that follows the chain that has just run. If the guard panics,
+    /// the message is refused.
     pub(super) async fn check_async(&mut self, now: Now) -> Result<(), Outcome> {
         let index = self.reservations.len() - 1;
         let (guard, counters) = &self.guards.async_guards[index];
@@ -356,8 +358,8 @@ impl<'a> GuardContext<'a> {
         Ok(())
     }
 
-    /// Returns whether [`InternalPathGuard`] and the policy allow the destination, without counting
-    /// anything.
+    /// Returns whether [`InternalPathGuard`] and the policy allow the destination, without updating
+    /// any counters.
     pub(super) fn is_allowed(&self, now: Now) -> bool {
         let inbound = self.incoming.inbound();
         let decision = self.guards.enforced_policy.as_ref().map(|policy| policy.decide(&inbound));

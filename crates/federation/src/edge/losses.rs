@@ -45,7 +45,8 @@ impl Losses {
         permit.map(|permit| entries.insert(key, (at_least, permit))).is_ok()
     }
 
-    /// Empties the table and returns one notice per entry, addressed within `realm`.
+    /// Empties the table and returns one notice per entry, to be published on the local bus of
+    /// `realm`.
     pub(super) fn take_notices(&self, realm: &RealmName) -> Vec<Message> {
         let entries = std::mem::take(&mut *self.entries.lock());
         let notices = entries.into_iter().filter_map(|((source, sink), (count, _))| {

@@ -15,7 +15,8 @@ use parking_lot::Mutex;
 /// The outstanding tickets, at most one per message in progress.
 #[derive(Debug, Default)]
 pub(super) struct EventOrder {
-    /// Maps realm and component to a queue. The key is random, so senders cannot cause collisions.
+    /// Hashes a realm and component to a queue ID. The hasher is randomly seeded, so senders cannot
+    /// cause collisions.
     hasher: RandomState,
     /// Keyed by queue and sequence number.
     tickets: Mutex<BTreeMap<(u64, u64), Option<Waker>>>,

@@ -132,7 +132,8 @@ pub struct SubscriptionStatus {
     pub active: bool,
     /// Messages received.
     pub received: u64,
-    /// Messages lost to a full buffer or because they could not be represented.
+    /// Messages lost because the buffer was full or the transport could not convert them to a
+    /// [`Message`].
     pub lost: u64,
     /// Disconnects, during which messages may have been missed.
     pub interrupted: u64,
@@ -146,7 +147,8 @@ pub struct SubscriptionStatus {
 pub(super) struct MonitoredSubscription {
     pub(super) status: Arc<Mutex<SubscriptionStatus>>,
     subscription: RetryingSubscription,
-    /// Notified of gaps, so that watches can report them.
+    /// The request table, which is told of possible message loss so that each
+    /// [`Watch`](crate::Watch) can report it.
     pub(super) pending_requests: Option<PendingRequests>,
 }
 
@@ -199,7 +201,7 @@ impl MonitoredSubscription {
                 }
                 SubscriptionEvent::Gap(None) => {
                     status.interrupted += 1;
-                    tracing::warn!(filter = %status.filter, "interrupted: messages may be lost");
+                    tracing::warn!(filter = %status.filter, "subscription interrupted: messages may be lost");
                 }
                 SubscriptionEvent::Lost(error) => {
                     tracing::warn!(filter = %status.filter, %error, "subscription lost");

@@ -166,7 +166,8 @@ impl FederationFacade {
             random,
             signer,
             limits: outbox,
-            // One `missed` notice per lease, and as many `ended` notices as there can be events.
+            // Allow one `missed` notice per lease, plus as many `ended` notices as the limit on
+            // queued events.
             max_notices: limits.per_realm.saturating_add(outbox.per_realm),
             counts: Arc::clone(&counts),
             queued_bytes: Arc::default(),

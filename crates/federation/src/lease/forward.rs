@@ -49,7 +49,8 @@ define_counters! {
         invalid_events,
         /// Events that the backbone did not accept.
         undelivered,
-        /// Events dropped because the forwarder lock was not renewed in time.
+        /// Events dropped because this gateway did not renew, in time, the lock that makes it the
+        /// active forwarder.
         withheld,
         /// Interruptions and overflows of source subscriptions on the local bus.
         gaps,
@@ -117,7 +118,8 @@ pub(super) struct SinkSender {
 pub(super) enum QueueItem {
     Event(Arc<Payload>),
     Ended(EndReason),
-    /// The position at which missed events are reported. A lease has at most one in the queue.
+    /// A placeholder that is sent as a `missed` notice when it reaches the front of the queue. A
+    /// lease has at most one in the queue.
     Missed,
 }
 

@@ -67,8 +67,8 @@ struct WireNotice {
     at_least: Option<u64>,
 }
 
-/// Returns the path that receives notices for `sink`: `<component>.emits.lease-notice` in the same
-/// mount.
+/// Returns the path that receives notices for `sink`: `<component>.emits.lease-notice`, with the
+/// same mount prefix as `sink` (`store/` in the example).
 ///
 /// Notices therefore reach the component that owns the sink, work in both profiles, and cannot be
 /// confused with the leased events.

@@ -41,10 +41,10 @@ pub enum SourceError {
     #[error("not a topic of a component in this realm")]
     OtherRealm,
     /// The source is a command.
-    #[error("not an event: its plane is not `emits`")]
+    #[error("not an event: expected an `emits` path")]
     NotEvent,
     /// A segment of the path starts with `_`.
-    #[error("a segment that starts with `_` is closed to other realms")]
+    #[error("other realms cannot use a path with a segment that starts with `_`")]
     Internal,
 }
 
@@ -173,7 +173,8 @@ pub(super) fn refusal_error(refusal: LeaseRefusal) -> ErrorBody<'static> {
     ErrorBody::new(code, refusal.to_string())
 }
 
-/// Logs the cause and omits it from the reply: it can name this realm's subjects, users and files.
+/// Logs `error` and returns a generic error reply, because `error` can name this realm's subjects,
+/// users and files.
 pub(super) fn unavailable(error: impl std::fmt::Display) -> ErrorBody<'static> {
     tracing::warn!(%error, "lease command failed");
     ErrorBody::new(codes::UNAVAILABLE, "temporarily unavailable; try again later")

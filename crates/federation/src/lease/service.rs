@@ -200,8 +200,8 @@ impl LeaseService {
             let _lock = self.lock(request.id()).await?;
             let plan =
                 || self.state.lock().table.plan_grant(&request, self.now()).map_err(refusal_error);
-            // Checks the limits before subscribing, and again because other leases may be granted
-            // in the meantime.
+            // Check the limits before subscribing to the source. They are checked again afterwards,
+            // because other leases may be granted in the meantime.
             plan()?;
             let _source = self.subscribe_source(&request.source).await.map_err(unavailable)?;
             self.commit(plan()?).await
@@ -402,7 +402,8 @@ impl LeaseService {
                     let state = this.state.lock();
                     this.outbox.forward(&message, state.table.sinks(&source, this.now()));
                 }
-                // The next active forwarder notifies the sinks.
+                // This gateway has lost the lock. The next active forwarder tells the sinks that
+                // they may have missed events.
                 SubscriptionEvent::Message(_) => increment(&this.counts.withheld),
                 SubscriptionEvent::Gap(lost) => this.report_gap(&source, lost.unwrap_or(0)),
                 SubscriptionEvent::Resubscribed => this.report_gap(&source, 0),

@@ -1,7 +1,8 @@
 //! Lease persistence, and the lock that elects one active forwarder among a realm's gateways.
 //!
-//! The lock is a store entry with a time to live, which its holder renews. The holder measures that
-//! time from before each write, so it stops forwarding before another gateway can acquire the lock.
+//! The lock is a store entry with a time to live, which its holder renews. The holder counts the
+//! time to live from just before each write, so it stops forwarding before the entry expires and
+//! another gateway can acquire the lock.
 
 use std::collections::BTreeMap;
 use std::error::Error;
@@ -202,7 +203,8 @@ impl LeaseStore {
         };
         let written = self.write_lock(&key, Precondition::Revision(entry.revision)).await?;
         let mut locked_until = self.locked_until.lock();
-        // A late renewal counts as a loss: events were withheld, so the sinks must be notified.
+        // A late renewal counts as losing the lock: events were not forwarded while it was overdue,
+        // so the sinks must be notified.
         let renewed = written && self.clock.monotonic() < *locked_until;
         if renewed {
             *locked_until = started.saturating_add(self.options.lock_ttl);

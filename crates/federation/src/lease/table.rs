@@ -160,13 +160,13 @@ impl Lease {
 #[non_exhaustive]
 pub enum LeaseRefusal {
     /// The realm has reached [`LeaseLimits::per_realm`].
-    #[error("lease limit of the realm reached")]
+    #[error("per-realm lease limit reached")]
     RealmFull,
     /// The table has reached [`LeaseLimits::total`].
     #[error("total lease limit reached")]
     Full,
     /// The table has reached [`LeaseLimits::sources`].
-    #[error("lease source limit reached")]
+    #[error("limit on distinct leased event paths reached")]
     SourcesFull,
     /// The lease does not exist or belongs to another realm. The two cases are deliberately
     /// indistinguishable.
@@ -181,7 +181,8 @@ pub enum LeaseRefusal {
 ///
 /// - Each combination of source, sink realm and sink path has one lease, which can be extended but
 ///   never shortened.
-/// - An expired lease is neither forwarded nor refreshed. [`expire`](Self::expire) returns it once.
+/// - An expired lease forwards no events and cannot be refreshed. [`expire`](Self::expire) removes
+///   and returns it.
 ///
 /// ```
 /// use std::time::Duration;

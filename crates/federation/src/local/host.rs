@@ -350,7 +350,7 @@ impl Command {
         if !matches!(reply_to.as_str().parse(), Ok(Topic::InternalReply(owner, _)) if owner == *realm)
         {
             increment(&counters.foreign_reply);
-            return tracing::warn!(%path, %reply_to, "ignoring a request with a foreign reply topic");
+            return tracing::warn!(%path, %reply_to, "ignoring a request with an invalid reply topic");
         }
 
         let call = Call::from_request(path.clone(), request);

@@ -69,7 +69,7 @@ impl RetryingSubscription {
             Some(Err(ReceiveError::Lagged { lost })) => SubscriptionEvent::Gap(Some(lost)),
             Some(Err(ReceiveError::Interrupted)) => SubscriptionEvent::Gap(None),
             Some(Err(ReceiveError::Ended(error))) => self.handle_error(error),
-            // For example, a message that cannot be represented.
+            // For example, a message that the transport could not convert to a `Message`.
             Some(Err(_)) => SubscriptionEvent::Gap(Some(1)),
             None => SubscriptionEvent::Closed,
         }

@@ -169,7 +169,7 @@ async fn handler_failures_become_error_replies() {
     assert_eq!((counts.panicked, counts.timed_out, counts.failed), (2, 1, 1));
 }
 
-/// Otherwise any local publisher could use a host to reach arbitrary subjects.
+/// If a host replied to any topic, a local publisher could use it to publish to arbitrary subjects.
 #[tokio::test]
 async fn requests_with_foreign_reply_topics_are_ignored() {
     let network = Network::new();

@@ -29,8 +29,9 @@ use crate::{Call, ComponentHost, HostError, Registration};
 /// removed between two requests, some may be skipped or listed twice. `keeper` is the name of the
 /// gateway that forwards a lease's events.
 ///
-/// Other realms cannot use these commands, because gateways deny paths that start with `_`. A
-/// request that nevertheless carries a gateway's `_mx` is refused with `MX.EDGE.POLICY_DENIED`.
+/// Other realms cannot use these commands, because gateways deny paths that start with `_`. If a
+/// request nevertheless has the `_mx` field, which a gateway adds to requests from other realms, it
+/// is refused with `MX.EDGE.POLICY_DENIED`.
 ///
 /// If several gateways share a lease store, only the active forwarder serves `leases` and `evict`.
 ///

@@ -1,4 +1,4 @@
-//! The client through which a service acts as a realm.
+//! The client that a service uses to communicate with other realms on behalf of its own.
 
 use std::collections::HashMap;
 use std::num::NonZeroUsize;

@@ -88,8 +88,9 @@ impl ResolvedClient {
     /// Encodes `envelope` in `profile` and sends it, waiting up to `timeout` for the broker.
     ///
     /// # Errors
-    /// After an error the message was not sent, unless the connection failed during the publish.
-    /// That case, and a mailbox without subscribers, is [`RemoteError::Unavailable`].
+    /// An error means that the message was not sent, unless the connection failed during the
+    /// publish. Such a connection failure is reported as [`RemoteError::Unavailable`], as is a
+    /// mailbox without subscribers.
     pub async fn send(
         &self,
         mut envelope: Envelope<'_>,

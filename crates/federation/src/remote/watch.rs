@@ -184,7 +184,8 @@ impl Watch {
         matches!(*self.state.borrow(), State::Active)
     }
 
-    /// Returns the next event, gap or end. This method is cancel safe.
+    /// Waits for the next event, report of missed events, or end of the watch. This method is
+    /// cancel safe.
     pub async fn next(&mut self) -> WatchEvent {
         loop {
             if let Some(end) = &self.ended {
@@ -312,9 +313,8 @@ impl LeaseTask {
         loop {
             let lost_at = self.refresh_until_lost().await?;
             self.lease = None;
-            // The gap is reported at both ends, so that a reader that resynchronises after the
-            // first
-            // report also learns about the events lost since.
+            // Report a gap both when the lease is lost and when it is replaced, so that a reader
+            // that resynchronises after the first report also learns about the events lost since.
             self.state.send_replace(State::Resubscribing);
             Gaps::record(&self.gaps, 0);
             self.resubscribe(lost_at).await?;
@@ -415,7 +415,8 @@ impl LeaseTask {
                 format!("invalid lease in reply: {error}"),
             )
         })?;
-        // The expiry is in the other realm's clock, which may be wrong, so it is bounded.
+        // The expiry time comes from the other realm's clock, which may be wrong, so the remaining
+        // duration is clamped.
         let remaining = grant.expires_at_ms.saturating_sub(self.client.clock().now().as_millis());
         let remaining = Duration::from_millis(u64::try_from(remaining).unwrap_or_default());
         let duration = remaining.clamp(self.duration / 8, self.duration);
@@ -444,7 +445,8 @@ impl LeaseTask {
     }
 }
 
-/// Reports a gap whenever the backbone disconnects or reconnects. The sender cannot detect this loss.
+/// Reports a gap whenever the backbone disconnects or reconnects, because the sending realm cannot
+/// detect events that are lost in this way.
 async fn report_disconnects(
     mut backbone: ConnectionStates,
     gaps: watch::Sender<Gaps>,

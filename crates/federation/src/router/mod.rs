@@ -8,11 +8,12 @@
 //!
 //! # Loops
 //!
-//! A child matches by name prefix, and a router cannot be its own child or a descendant of one of
-//! its children. Each downward hop therefore leads to a longer prefix, and a message that has gone
-//! down never goes up again. Only parent links can form a loop, even if each router's own routes
-//! are valid. [`check_tree`] detects such a loop when all of its routers are known, and `ttl`
-//! limits how long a message circulates in it.
+//! A message goes down to a child whose name is a prefix of the destination realm, and a router
+//! cannot be its own child or a descendant of one of its children. Each downward hop therefore
+//! matches a longer prefix of the destination, and a message that has gone down never goes up
+//! again. Only parent links can form a loop, which is possible even if each router's own routes are
+//! valid. [`check_tree`] detects such a loop when all of its routers are known, and `ttl` limits
+//! how long a message circulates in it.
 //!
 //! # Trust
 //!

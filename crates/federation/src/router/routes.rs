@@ -64,7 +64,7 @@ pub enum RoutesError {
         /// The router's realm.
         realm: RealmName,
     },
-    /// The router's realm is below the child by name.
+    /// The child's name is an ancestor of the router's realm, as `a` is of `a.b`.
     #[error("invalid route for {realm}: the child {child} is an ancestor of this realm")]
     ChildIsAncestor {
         /// The router's realm.
@@ -72,7 +72,8 @@ pub enum RoutesError {
         /// The child.
         child: RealmName,
     },
-    /// The parent is below the router's realm by name, or matches one of its children.
+    /// The parent's name is below the router's realm (as `a.b` is below `a`), or matches one of the
+    /// router's children.
     #[error("invalid route for {realm}: the parent {parent} is in this realm's subtree")]
     ParentIsDescendant {
         /// The router's realm.
@@ -174,7 +175,8 @@ impl Routes {
         self.children.contains(realm)
     }
 
-    /// Returns the next hop for a message to `to`, without the transit check (protocol §8).
+    /// Returns the next hop for a message to `to` (protocol §8). Unlike [`route`](Self::route), it
+    /// does not check for [`DropReason::Transit`].
     ///
     /// A missing `ttl` counts as [`DEFAULT_TTL`]. A message for the router's own realm is delivered
     /// regardless of its `ttl`.

@@ -68,7 +68,7 @@ reasons! {
     NoKeys = "no_keys", "the realm's keys are unavailable";
     /// The realm has no key with this `kid`.
     UnknownKey = "unknown_key", "unknown key ID";
-    /// The key is for the other algorithm.
+    /// The key's algorithm differs from the token's `alg`.
     KeyType = "key_type", "key does not match the token algorithm";
     /// The signature does not verify.
     Signature = "signature", "invalid signature";

@@ -35,9 +35,10 @@ pub enum AuthRequirement {
 /// [`Inbound::authenticated`](mesh_core::guard::Inbound::authenticated). The replay guard runs next
 /// and prevents reuse of a token.
 ///
-/// Legacy messages have no token. A realm that must authenticate can send them only after
-/// [`allow_legacy`](Self::allow_legacy). With [`AuthRequirement::Realms`], a legacy reply that
-/// names no realm passes, but it can complete only a request that was sent in the legacy profile.
+/// Legacy messages have no token. A realm that must authenticate can send them only if it is
+/// exempted with [`allow_legacy`](Self::allow_legacy). With [`AuthRequirement::Realms`], a legacy
+/// reply that names no realm passes, but it can complete only a request that was sent in the legacy
+/// profile.
 ///
 /// ```
 /// use mesh_core::guard::Mode;

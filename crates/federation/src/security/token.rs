@@ -137,8 +137,8 @@ pub(super) struct Claims<'a> {
     pub(super) mx: EnvelopeClaims<'a>,
 }
 
-/// The envelope fields that a token covers. A claim is present exactly if its field is, so a field
-/// cannot be changed, added or removed.
+/// The envelope fields that a token covers. Each claim is present if and only if the envelope has
+/// the corresponding field, so a field cannot be changed, added or removed.
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) struct EnvelopeClaims<'a> {
@@ -196,7 +196,8 @@ fn hash(text: &str) -> String {
     URL_SAFE_NO_PAD.encode(digest(&SHA256, text.as_bytes()))
 }
 
-/// Hashes the hashes of code, message and details, so that text cannot be moved between them.
+/// Hashes an error's code, message and details separately and then hashes the results, so that text
+/// cannot be moved from one field to another.
 fn hash_error(error: &ErrorBody<'_>) -> String {
     let details = error.details.as_ref().map_or("", |details| details.as_str());
     let parts = [error.code.as_ref(), error.message.as_ref(), details]

@@ -495,7 +495,8 @@ impl AdminClient {
         if let Some(failure) = reply.failed {
             return Err(failure.into());
         }
-        // An immediate renewal would confuse a gateway that is shutting down with a restarted one.
+        // Delay the first renewal. An immediate one could reach a gateway that is shutting down,
+        // which would be misreported as a restart.
         let period = WATCH_LIFETIME / 3;
         let renewal = tokio::time::interval_at(Instant::now() + period, period);
         let id = WatchId { id: request.id };
@@ -526,7 +527,8 @@ pub struct RemoteWatch<'a> {
     items: Subscription,
     renewal: Interval,
     last_number: u64,
-    /// The item to return after the gap before it has been reported.
+    /// An item that arrived after a gap in the sequence numbers. It is returned once the gap has
+    /// been reported.
     after_gap: Option<WatchItem>,
 }
 

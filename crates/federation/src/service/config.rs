@@ -29,7 +29,7 @@ use crate::router::Routes;
 mod tests;
 
 const DEFAULT_CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Keeps every deadline far from overflow.
+/// The longest duration that the file may specify, so that computing a deadline cannot overflow.
 const MAX_DURATION: Duration = Duration::from_secs(366 * 24 * 3600);
 
 /// A validated gateway configuration. `docs/schema/gateway.schema.json` documents every key.
@@ -99,7 +99,8 @@ pub(super) struct ConfigFile {
 pub enum Bus {
     /// An in-process broker.
     Memory,
-    /// The broker of a credential file. See [`GatewayConfig::resolve`].
+    /// The broker that this credential file names. Resolve the path with
+    /// [`GatewayConfig::resolve`].
     Credential(PathBuf),
 }
 
@@ -200,7 +201,7 @@ struct Policy {
     leeway: Option<Duration>,
     /// Path prefixes that no other realm may reach.
     deny: Vec<Spanned<String>>,
-    /// The access of realms without an `allow` list.
+    /// Whether realms without an `allow` list are allowed or denied.
     default_access: DefaultAccess,
 }
 
@@ -648,7 +649,8 @@ impl PathPolicy {
 
 impl guard::Policy for PathPolicy {
     fn decide(&self, inbound: &Inbound<'_>) -> PolicyDecision {
-        // Replies reach only their caller, and watched events only a path that cannot be guessed.
+        // Replies and watched events are exempt: a reply reaches only its caller, and a watched
+        // event goes to a path that cannot be guessed.
         let watched = inbound.kind == MsgType::Evt
             && inbound.to_path.is_some_and(|path| path.starts_with("watch."));
         if inbound.kind.is_reply() || watched {

@@ -219,7 +219,7 @@ impl Inner {
         }
     }
 
-    /// Ignores removals, because sessions end only by expiry.
+    /// Applies a change from the store. Removals are ignored, because sessions end only by expiry.
     fn apply(&self, change: &Change) {
         if let Change::Written(key, entry) = change
             && key.as_str().starts_with(KEY_PREFIX)

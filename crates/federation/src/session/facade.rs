@@ -1,4 +1,5 @@
-//! The session commands, and pushing events to a principal's tabs.
+//! The session commands, and pushing events to the realms in which a principal has a session (its
+//! *tabs*).
 
 use std::fmt;
 use std::sync::Arc;
@@ -34,9 +35,9 @@ type Reply = Result<RawJson<'static>, ErrorBody<'static>>;
 
 /// Serves `sessions.accepts.register`, `heartbeat` and `lookup` until it is dropped (protocol §8).
 ///
-/// The realm and principal of a command come from the gateway, never from the body. Another realm
-/// can only look up its own principal. Local callers can look up any principal with
-/// `{"principalKey": "…"}`.
+/// The realm and principal of a command come from the gateway, never from the body. A caller in
+/// another realm can look up only the principal on whose behalf it is calling. Local callers can
+/// look up any principal with `{"principalKey": "…"}`.
 pub struct SessionsFacade {
     directory: Arc<SessionDirectory>,
     realm: RealmName,
@@ -95,7 +96,8 @@ impl SessionsFacade {
         &self.directory
     }
 
-    /// Sends `body` as an event to `path` in every tab of `principal`, in each tab's profile.
+    /// Sends `body` as an event to `path` in every realm (*tab*) in which `principal` has a
+    /// session, using the profile of that session.
     ///
     /// A failure for one tab does not affect the others.
     pub async fn push(

@@ -37,7 +37,8 @@ impl Default for SessionLimits {
     }
 }
 
-/// The presence of a principal in one realm, called a tab.
+/// The presence of a principal in one realm. That realm is called the session's *tab*, because it
+/// is often a browser tab.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Session {
@@ -70,10 +71,10 @@ impl Session {
 #[non_exhaustive]
 pub enum SessionRefusal {
     /// The principal has reached [`SessionLimits::per_principal`].
-    #[error("session limit of the principal reached")]
+    #[error("per-principal session limit reached")]
     PrincipalFull,
     /// The realm has reached [`SessionLimits::per_realm`].
-    #[error("session limit of the realm reached")]
+    #[error("per-realm session limit reached")]
     RealmFull,
     /// The directory has reached [`SessionLimits::total`].
     #[error("total session limit reached")]

@@ -49,7 +49,8 @@ pub(super) struct Node {
 /// The state that a crash destroys.
 pub(super) struct Gateway {
     pub(super) pending_requests: PendingRequests,
-    /// This realm's pending calls, by token.
+    /// This realm's pending calls, keyed by token (the message's index in
+    /// [`Simulation::messages`]).
     pub(super) calls: BTreeMap<usize, ReplyFuture>,
     edge: Edge,
     table: LeaseTable,
@@ -98,7 +99,8 @@ impl Gateway {
     }
 }
 
-/// Checks that a message reaches the addressed component, and no closed one.
+/// Checks that a message reaches the addressed component, and never one that is closed to other
+/// realms.
 fn assert_local(realm: &RealmName, envelope: &Envelope<'_>, subject: &Subject) {
     let path = envelope.to.path.as_str();
     assert!(envelope.to.realm == *realm && subject.as_str() == format!("mx/1/{realm}/{path}"));

@@ -44,8 +44,8 @@ pub(super) enum Event {
     Emit,
 }
 
-/// The true sender and destination of a message, whose token is its index in
-/// [`Simulation::messages`].
+/// The true sender and destination of a message. A message is identified by its *token*, which is
+/// its index in [`Simulation::messages`].
 pub(super) struct SentMessage {
     pub(super) from: RealmName,
     pub(super) to: RealmName,
@@ -215,7 +215,8 @@ fn random_tree(with_loop: bool, rng: &mut StdRng) -> Vec<Routes> {
     if with_loop {
         for (name, parent) in [("loop-a", "loop-b"), ("loop-b", "loop-a")] {
             let mut routes = Routes::new(realm(name)).with_parent(realm(parent)).unwrap();
-            // Both routers cover this child, so neither drops its messages as transit.
+            // This child is in the subtrees of both routers, so neither drops its messages with
+            // `DropReason::Transit`.
             routes.add_child(realm("loop-child")).unwrap();
             tree.push(routes);
         }

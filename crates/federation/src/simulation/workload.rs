@@ -24,7 +24,8 @@ pub(super) fn router_inbox(realm: &RealmName) -> Subject {
 }
 
 impl Simulation {
-    /// Records a new message and returns it. Its token is in its IDs and in `body.token`.
+    /// Records a new message and returns it. Its token (its index in [`Simulation::messages`])
+    /// appears in its IDs and in `body.token`.
     pub(super) fn envelope(
         &mut self,
         kind: MsgType,
@@ -153,7 +154,8 @@ impl Simulation {
                 Some("invalid ttl")
             }
             7 => {
-                // This is transit traffic unless the third router happens to cover either end.
+                // The third realm's router drops this message, unless the sender or the destination
+                // happens to be in its subtree.
                 subject = router_inbox(&third);
                 None
             }

@@ -51,16 +51,16 @@ Exit codes:
 
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Claim the `mesh-broker` seat on a new bus, before any module is moved to it.
+/// Register a module as the mesh's broker on a new NATS bus, before any traffic is moved to it.
 ///
-/// The seat is a claim, stored on the server, that marks one module as the mesh's broker. The bus
-/// must be unused: its only client is the controller, and its streams have never received a
-/// message.
+/// The registration is stored on the server and is called the `mesh-broker` seat. Only one module
+/// can hold it. The bus must be unused: only the controller (the administrative user) is connected,
+/// and the streams have never received a message.
 #[derive(Debug, Args)]
 #[command(after_help = AFTER_HELP)]
 pub(super) struct Adopt {
-    /// Run the preflight checks. With --into, also write the accounts for the server's owner to
-    /// include.
+    /// Only check that the server is suitable. With --into, also write a file of the mesh's
+    /// accounts for the server's owner to include in its configuration.
     #[arg(long, conflicts_with = "verify")]
     prepare: bool,
     /// Check that the seat is claimed and the bus is unused.
@@ -77,7 +77,8 @@ pub(super) struct Adopt {
     /// Use an existing, shared nats-server, given by the address of its monitoring port.
     #[arg(long, value_name = "ADDRESS")]
     into: Option<SocketAddr>,
-    /// The secret store. Required to write the accounts, or if the controller uses an NKey.
+    /// The directory of password hashes and public keys. Required for --prepare with --into, or if
+    /// the controller uses an NKey.
     #[arg(long, value_name = "DIR")]
     store: Option<PathBuf>,
     /// Check that the server has loaded the configuration with this digest, from `nats-server -t`.
@@ -128,7 +129,7 @@ impl<'a> Adoption<'a> {
         let holder = mesh.mesh().holder_of(&SeatName::broker()).ok_or_else(|| {
             Failure::new(
                 "no assigned module claims the broker seat",
-                "add `claims = [\"mesh-broker\"]` to the manifest of the bus's module",
+                "add `claims = [\"mesh-broker\"]` to the manifest of the module that runs the broker",
             )
         })?;
         let claim = Claim::new(mesh.bus().name.as_str(), &holder, SystemClock::new().now());
@@ -161,7 +162,7 @@ impl<'a> Adoption<'a> {
             .map_err(|error| Failure::new(format!("cannot inspect the server: {error}"), hint))
     }
 
-    /// Returns the arguments that every later step repeats.
+    /// Returns the arguments that all suggested `mesh bus adopt` commands have in common.
     fn common_args(&self) -> String {
         let Adopt { controller, dir, into, .. } = self.args;
         let into = into.map(|address| format!(" --into {address}")).unwrap_or_default();
@@ -197,7 +198,8 @@ impl<'a> Adoption<'a> {
             .mesh
             .render_nats_accounts(store)
             .map_err(|error| compose_failure(&error, store))?;
-        // Once the accounts are included, the first snapshot stays and only the accounts are updated.
+        // Once the server has loaded the mesh's accounts, running --prepare again updates only the
+        // accounts file and keeps the snapshot from the first run.
         let is_included = ManagedAccounts::new(bus, &[]).exist_in(&snapshot);
         let before = self.dir.load_snapshot()?.filter(|_| is_included);
         let storage = self.mesh.topology().streams().iter().map(|stream| stream.max_bytes).sum();
@@ -338,7 +340,7 @@ impl<'a> Adoption<'a> {
             self.output.findings.push(Finding::new(
                 "seat-taken",
                 "the seat has another holder",
-                "use the holder's mesh file",
+                "pass the mesh file of the mesh that holds the seat",
             ));
         }
         Ok(())

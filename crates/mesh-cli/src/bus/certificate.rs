@@ -35,7 +35,8 @@ pub(super) struct Certificate {
 
 pub(super) fn run(args: &Certificate, shell: &mut Shell) -> Result<Exit, Failure> {
     let (certificate, key) = (args.dir.join("cert.pem"), args.dir.join("key.pem"));
-    // Mode 700 also covers the bus directory, whose locks any reader could take.
+    // This may also create the bus directory. It needs mode 700 too, because anyone who can read
+    // its lock files could lock them.
     let created = DirBuilder::new().recursive(true).mode(0o700).create(&args.dir);
     created.map_err(|error| StoreError::Io(args.dir.clone(), error))?;
     check_writable(&key, Overwrite::Never)?;
@@ -56,7 +57,7 @@ pub(super) fn run(args: &Certificate, shell: &mut Shell) -> Result<Exit, Failure
     let fingerprint =
         certificate_fingerprint(pem.as_bytes()).ok_or_else(|| failed(&"invalid PEM"))?;
 
-    // The key comes last, so that its absence reveals an interrupted run.
+    // The key is written last, so that a missing key shows that a run was interrupted.
     File::create_new(&certificate)
         .and_then(|mut file| file.write_all(pem.as_bytes()).and_then(|()| file.sync_all()))
         .map_err(|error| StoreError::Io(certificate.clone(), error))?;

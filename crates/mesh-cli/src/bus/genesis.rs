@@ -25,7 +25,7 @@ use crate::shell::{CommandOutput, Exit, Failure, Shell};
 const AFTER_HELP: &str = "\
 Exit codes:
   0  the bus matches the mesh files
-  1  something is missing or differs, a manifest is invalid, or a consumer was not retired
+  1  something is missing or differs, a manifest is invalid, or --retire did not delete a consumer
   2  the run failed; running it again resumes it";
 
 /// Create the streams and consumers that the mesh files define.
@@ -41,16 +41,18 @@ pub(super) struct GenesisArgs {
     /// Report missing resources and drift without changing anything.
     #[arg(long, conflicts_with_all = ["reconcile", "retire"])]
     dry_run: bool,
-    /// Correct drift that can be corrected without losing messages.
+    /// Update the settings that differ from the mesh files, where that loses no messages.
     #[arg(long)]
     reconcile: bool,
-    /// Also correct this setting despite its consequences, for example EVENTS.discard.
+    /// Also update this setting, which --reconcile alone skips as risky, for example
+    /// EVENTS.discard.
     #[arg(long, value_name = "OBJECT.FIELD", requires = "reconcile", value_parser = parse_approval)]
     accept: Vec<Approval>,
-    /// Delete this unmanaged consumer if it is idle, for example EVENTS/n1_mail.
+    /// Delete this consumer if it is idle and not defined in the mesh files, for example
+    /// EVENTS/n1_mail.
     #[arg(long, value_name = "STREAM/CONSUMER", value_parser = parse_consumer)]
     retire: Vec<ConsumerRef>,
-    /// Retire consumers even if they have pending messages or subscribers.
+    /// Let --retire delete consumers even if they have pending messages or subscribers.
     #[arg(long, requires = "retire")]
     discard_pending: bool,
 }

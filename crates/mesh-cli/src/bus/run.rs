@@ -24,7 +24,7 @@ use crate::shell::style::{ERROR, FAINT, GOOD, WARNING};
 use crate::shell::{CommandOutput, Exit, Failure, Shell};
 
 const AFTER_HELP: &str = "\
-The server reads running.conf, a validated copy of the composed file. The outcome for each file goes
+The server reads running.conf, a validated copy of nats-server.conf. The outcome of each reload goes
 to stdout and reload.json. The server's log goes to stderr.
 
 Signals:
@@ -34,16 +34,15 @@ Signals:
 
 Exit codes:
   0    stopped by SIGTERM
-  1    the composed file is invalid and there is no fallback, or the server had to be killed
+  1    nats-server.conf is invalid and no earlier copy is usable, or the server had to be killed
   2    the server could not be started
   130  stopped by Ctrl-C
   If the server exits by itself, its exit code, or 128 plus the number of the signal.";
 
 /// Run a nats-server and reload it whenever its configuration changes.
 ///
-/// This supervisor watches the composed file, nats-server.conf, which `mesh perm compose` writes. A
-/// file that is invalid or needs a restart is reported and not applied. The server is never
-/// restarted.
+/// This command watches nats-server.conf, which `mesh perm compose` writes. A change that is
+/// invalid or needs a restart is reported and not applied. The server is never restarted.
 #[derive(Debug, Args)]
 #[command(after_help = AFTER_HELP)]
 pub(super) struct Run {
@@ -54,7 +53,7 @@ pub(super) struct Run {
     /// one in PATH.
     #[arg(long, value_name = "PATH")]
     server: Option<PathBuf>,
-    /// How often to check the composed file for changes.
+    /// How often to check nats-server.conf for changes.
     #[arg(long, value_name = "DURATION", default_value = "1s", value_parser = parse_duration)]
     interval: Duration,
     /// How long requests in flight may continue at shutdown.
@@ -140,8 +139,10 @@ fn start_failure(error: &StartError) -> Failure {
         StartError::Supervised(_) => "stop the other supervisor, or use another directory",
         StartError::Orphaned(Some(pid)) => &format!("stop process {pid} first"),
         StartError::Orphaned(None) => "stop that nats-server first",
-        StartError::AddressInUse(..) => "stop it, or set another `monitor` under `[bus]`",
-        StartError::StoreInUse(_) => "set another `store_dir` under `[bus]`",
+        StartError::AddressInUse(..) => {
+            "stop that server, or change `monitor` under `[bus]` in the mesh file"
+        }
+        StartError::StoreInUse(_) => "set another `store_dir` under `[bus]` in the mesh file",
         StartError::File(_) | StartError::Unchecked(_) => "check permissions and free disk space",
         _ => "see the server's log above",
     };

@@ -115,7 +115,7 @@ impl Server {
             match Monitor::new(monitor).health().await {
                 Ok(Health::Unrecovered(error)) => alarms.push(Alarm::new(
                     error,
-                    "save its directory if it held data, then run `mesh bus genesis`",
+                    "back up the stream's directory if it held data, then run `mesh bus genesis`",
                 )),
                 Ok(Health::Unhealthy(error)) => {
                     alarms.push(Alarm::new(error, "check the server's log"));
@@ -143,22 +143,23 @@ fn reload_alarm(
         (dir.path().display(), dir.read()?.map(Digest::compute), dir.is_supervised()?);
     Ok(Some(match report.filter(|_| supervised) {
         _ if composed.is_none() => Alarm::new(
-            format!("{path} has no composed file"),
+            format!("{path} has no nats-server.conf"),
             "check --dir, or run `mesh perm compose`",
         ),
         None => Alarm::new(
             format!("no supervisor is running in {path}"),
             format!("run `mesh bus run --dir {path}`"),
         ),
-        Some(report) if report.file != composed => {
-            Alarm::new("the composed file has not been processed yet", "try again in a few seconds")
-        }
+        Some(report) if report.file != composed => Alarm::new(
+            "the latest nats-server.conf has not been processed yet",
+            "try again in a few seconds",
+        ),
         Some(ReloadReport { outcome: Outcome::Live, digest, .. }) => {
             if varz.is_none_or(|varz| varz.config_digest == *digest) {
                 return Ok(None);
             }
             Alarm::new(
-                "the server's configuration differs from the supervisor's",
+                "the server's configuration is not the one that `mesh bus run` last applied",
                 "check whether another process reloads the server",
             )
         }

@@ -75,8 +75,11 @@ pub(super) struct CredentialArgs {
 impl CredentialArgs {
     pub(super) fn recipients(&self) -> Result<Vec<Recipient>, Failure> {
         let invalid = |error: CryptoError| {
-            Failure::new(error.to_string(), "`mesh operator keygen` prints a recipient")
-                .with_location("--recipient")
+            Failure::new(
+                error.to_string(),
+                "`mesh operator keygen` prints a public key to pass to --recipient",
+            )
+            .with_location("--recipient")
         };
         self.recipient.iter().map(|text| text.parse().map_err(invalid)).collect()
     }

@@ -25,7 +25,8 @@ use super::deploy::{
 use crate::shell::style::WARNING;
 use crate::shell::{CommandOutput, Exit, Failure, Shell, input};
 
-/// How long a revocation waits for the store. It outlasts a rotation's default reload timeout.
+/// How long a revocation waits for the lock on the store. This is longer than a rotation holds the
+/// lock while it waits for a reload with the default timeout.
 const REVOKE_LOCK_TIMEOUT: Duration = Duration::from_secs(60);
 
 const ROTATE_HELP: &str = "\
@@ -72,8 +73,9 @@ fn unknown_user(user: &UserName) -> Failure {
 
 /// Issue a credential to a person in the mesh file.
 ///
-/// The credential is released only after the server has reloaded. It is encrypted to the person's
-/// key from `mesh operator keygen`, unless --plain is given. A plain credential is never printed.
+/// The credential is handed out only after the server has reloaded its configuration. It is
+/// encrypted to the person's key from `mesh operator keygen`, unless --plain is given. An
+/// unencrypted credential is never printed.
 #[derive(Debug, Args)]
 #[command(group = ArgGroup::new("form").required(true).args(["recipient", "plain"]))]
 pub(super) struct Issue {
@@ -166,7 +168,8 @@ pub(super) fn rotate(args: &Rotate, shell: &mut Shell) -> Result<Exit, Failure> 
         if let Some(key) = store.record(user.as_str()).and_then(|record| record.recipients.first())
             && recipients.is_empty()
         {
-            let message = format!("the credential of {user} is encrypted and would become plain");
+            let message =
+                format!("the credential of {user} is encrypted and would become plain text");
             return Err(Failure::new(message, format!("pass --recipient {key}")));
         }
         let file =
@@ -312,7 +315,7 @@ pub(super) fn revoke(args: &Revoke, shell: &mut Shell) -> Result<Exit, Failure> 
         return Err(Failure::new(format!("cannot revoke {user}"), hint));
     }
 
-    // The store comes first, so that no later compose brings the users back.
+    // The store is updated first, so that a later `mesh perm compose` cannot bring the users back.
     let mut report = Report::new("revoked");
     let mut unknown = BTreeSet::new();
     for user in &users {
@@ -325,7 +328,8 @@ pub(super) fn revoke(args: &Revoke, shell: &mut Shell) -> Result<Exit, Failure> 
     }
     if let Some(dir) = dir {
         let removal = dir.remove_users(&users)?;
-        // Without a record, the next compose would generate a new secret for these users.
+        // Record these users as revoked, or the next `mesh perm compose` would generate new secrets
+        // for them.
         for user in removal.removed.iter().filter(|user| unknown.remove(*user)) {
             store.force_revoke(user, now())?;
         }
@@ -342,7 +346,8 @@ pub(super) fn revoke(args: &Revoke, shell: &mut Shell) -> Result<Exit, Failure> 
 
 /// Reactivate the old credentials of users that were revoked or removed from the mesh file.
 ///
-/// --node skips users who were revoked by name. Rotate a credential instead if it may have leaked.
+/// --node skips users who were revoked individually rather than with their node. If a credential
+/// may have leaked, rotate it instead of restoring it.
 #[derive(Debug, Args)]
 pub(super) struct Restore {
     #[command(flatten)]
@@ -389,7 +394,8 @@ struct Report {
     /// The encrypted credential, if it was not written to a file.
     encrypted: Option<String>,
     applied: ApplyStatus,
-    /// Whether a composed file that could not take effect was replaced by the running one.
+    /// Whether nats-server.conf was reset to the running configuration, because the server had not
+    /// loaded it.
     reverted: bool,
     deactivated: Vec<UserName>,
     rabbitmq_commands: Vec<String>,

@@ -32,15 +32,16 @@ use crate::shell::{CommandOutput, Exit, Failure, Shell, input};
 const AFTER_HELP: &str = "\
 Exit codes:
   0  the file was written; with --check, it is up to date
-  1  the file was written without modules whose manifests are invalid; with --check, it differs
+  1  the file was written, but omits modules with invalid manifests; with --check, it is out of date
   2  nothing was written, or the server did not reload the written file";
 
 const MAX_FILE_BYTES: usize = 256 * 1024 * 1024;
 const RELOAD_TIMEOUT: Duration = Duration::from_secs(30);
-/// A token always holds a password, regardless of the method that the mesh file configures.
+/// An enrolment token always contains a password, regardless of the authentication method that the
+/// mesh file configures.
 const TOKEN_METHOD: Method = Method::Bcrypt { cost: 4 };
 
-/// Compose the broker's configuration from the mesh files.
+/// Generate the broker's configuration from the mesh files.
 ///
 /// Generates a secret for each user that has none, and writes the new credentials after the server
 /// has reloaded. On NATS, people get their credentials from `mesh operator issue` instead. A module
@@ -51,7 +52,7 @@ const TOKEN_METHOD: Method = Method::Bcrypt { cost: 4 };
 pub(crate) struct Compose {
     #[command(flatten)]
     mesh: MeshArgs,
-    /// The secret store: a directory of mode 700.
+    /// The secret store: a directory of mode 700 that holds password hashes and public keys.
     #[arg(long, value_name = "DIR")]
     store: PathBuf,
     /// The bus directory, or a file name ending in .conf (NATS) or .json (RabbitMQ).
@@ -151,8 +152,13 @@ pub(crate) fn run(args: &Compose, shell: &mut Shell) -> Result<Exit, Failure> {
     let outdated = store
         .outdated(args.format.method(&mesh))
         .filter(|user| !user.as_str().starts_with("enrol."));
-    let mut warnings: Vec<_> =
-        outdated.map(|user| format!("the secret of {user} uses an outdated method")).collect();
+    let mut warnings: Vec<_> = outdated
+        .map(|user| {
+            format!(
+                "the secret of {user} does not use the configured authentication method or cost"
+            )
+        })
+        .collect();
     warnings.extend(
         mesh.warnings().iter().map(|warning| warning.to_string().replacen(": warning: ", ": ", 1)),
     );

@@ -21,13 +21,13 @@ use crate::shell::style::WARNING;
 
 #[derive(Debug, Args)]
 pub(super) struct StoreArgs {
-    /// The secret store: a directory of mode 700.
+    /// The secret store: a directory of mode 700 that holds password hashes and public keys.
     #[arg(long, value_name = "DIR")]
     pub(super) store: PathBuf,
     /// The bus directory, which contains nats-server.conf.
     #[arg(long, value_name = "DIR", required_unless_present = "store_only")]
     pub(super) bus: Option<PathBuf>,
-    /// Change only the store, for a broker that has no bus directory.
+    /// Change only the secret store, for a broker that is not run by `mesh bus run`.
     #[arg(long, conflicts_with = "bus")]
     store_only: bool,
     /// Do not wait for the server to reload.
@@ -66,7 +66,8 @@ pub(super) struct DeployArgs {
     pub(super) mesh: MeshArgs,
     #[command(flatten)]
     pub(super) store: StoreArgs,
-    /// Compose even if some manifests are invalid. Those modules lose their accounts.
+    /// Update the configuration even if some manifests are invalid. Their modules lose their
+    /// accounts.
     #[arg(long)]
     skip_invalid: bool,
     /// Reuse a secret store that was created for another mesh. Users not listed in the mesh file
@@ -124,10 +125,12 @@ impl<'a> Deployment<'a> {
         Ok(dir.check_writable(&stale_users(&self.store, changed.iter().chain(absent)))?)
     }
 
-    /// Composes with `verifiers`, including the `rotated` users, and waits for the reload. Also
-    /// returns the users that were deactivated because they left the mesh files.
+    /// Writes a new server configuration and waits for the reload. The configuration uses the
+    /// password hashes and public keys in `verifiers` (default: the store's), and includes the
+    /// `rotated` users even if they were revoked. Also returns the users that were deactivated
+    /// because they are no longer in the mesh files.
     ///
-    /// If the reload fails, the store's active secrets are composed again.
+    /// If the reload fails, the configuration is rewritten with the store's active secrets.
     pub(super) fn apply(
         &mut self,
         verifiers: Option<&dyn Verifiers>,
@@ -145,8 +148,8 @@ impl<'a> Deployment<'a> {
         dir.write(&text)?;
         dir.remove_from_fallback(&stale_users(&self.store, rotated))?;
         let applied = self.args.store.wait(dir, Digest::compute(&text)).inspect_err(|_| {
-            // A file that another process has written since is kept. If the rollback fails, the
-            // next compose performs it.
+            // Roll back, unless another process has rewritten the file in the meantime. If the
+            // rollback fails, the next `mesh perm compose` corrects the file.
             if dir.read().is_ok_and(|current| current.as_deref() == Some(text.as_bytes()))
                 && let Ok(previous) = self.compose(&self.store, self.store.excluded_users(file))
             {
@@ -173,7 +176,8 @@ impl<'a> Deployment<'a> {
     }
 }
 
-/// Returns the users whose verifiers must not remain in the fallback configuration.
+/// Returns the users whose old secrets must be removed from the fallback configuration, which the
+/// supervisor starts with if the composed file is invalid.
 pub(super) fn stale_users<'a>(
     store: &'a SecretStore,
     changed: impl IntoIterator<Item = &'a UserName>,
@@ -195,7 +199,7 @@ pub(super) fn wait_for_reload(
         ReloadStatus::Reported(report) => {
             format!("{}: {}", report.outcome, report.error.unwrap_or_default())
         }
-        ReloadStatus::Replaced => "another process replaced it".to_owned(),
+        ReloadStatus::Replaced => "another process overwrote the file".to_owned(),
         ReloadStatus::TimedOut => format!("the supervisor reported no reload within {timeout:?}"),
         ReloadStatus::Orphaned(pid) => {
             let server =
@@ -216,7 +220,8 @@ pub(super) fn overwrite(replace: bool) -> Overwrite {
     if replace { Overwrite::Replace } else { Overwrite::Never }
 }
 
-/// Returns the commands that remove users from RabbitMQ, which importing definitions never does.
+/// Returns the commands that remove users from RabbitMQ. They are needed because importing
+/// definitions never deletes a user.
 ///
 /// Deleting comes first so that a disconnected user cannot reconnect. User names need no quoting.
 pub(super) fn rabbitmq_commands<'a>(
@@ -298,7 +303,7 @@ impl From<FileError> for Failure {
                 "run as the supervisor's user, or remove the file while no server is running"
             }
             std::io::ErrorKind::InvalidData => {
-                "run `mesh perm compose` to rewrite the composed file"
+                "run `mesh perm compose` to rewrite nats-server.conf"
             }
             _ => "check the bus directory's permissions and the free disk space",
         };

@@ -76,7 +76,7 @@ pub(super) fn open(args: &Open, shell: &mut Shell) -> Result<Exit, Failure> {
         )
         .with_location(input::display_name(&args.encrypted))
     };
-    // An armored document with many recipients is larger than a plain one.
+    // An ASCII-armoured document with many recipients is larger than the unencrypted credential.
     let encrypted = input::read(&args.encrypted, 4 * MAX_DOCUMENT_BYTES)?;
     let document = decrypt(&encrypted, &key).map_err(|error| invalid(&error))?;
     let credential = Credential::parse(document.expose()).map_err(|error| invalid(&error))?;

@@ -86,7 +86,8 @@ struct User {
     cost: Option<u32>,
     created: String,
     recipients: Vec<String>,
-    /// Whether the mesh file configures a different method or cost.
+    /// Whether the mesh file configures a different authentication method or bcrypt cost than the
+    /// secret uses.
     outdated: bool,
     /// Whether a rotation was interrupted.
     rotating: bool,
@@ -105,9 +106,10 @@ impl fmt::Display for Output {
             recipients
                 .iter()
                 .try_for_each(|key| writeln!(f, "  {FAINT}encrypted to {key}{FAINT:#}"))?;
-            for (applies, warning) in
-                [(outdated, "the method is outdated"), (rotating, "a rotation was interrupted")]
-            {
+            for (applies, warning) in [
+                (outdated, "the hashing or key settings are outdated"),
+                (rotating, "a rotation was interrupted"),
+            ] {
                 if *applies {
                     writeln!(f, "  {WARNING}warning{WARNING:#}: {warning}; rotate this user")?;
                 }

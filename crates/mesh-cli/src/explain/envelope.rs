@@ -49,7 +49,7 @@ enum Command {
     Explain {
         #[command(flatten)]
         capture: CaptureArgs,
-        /// Pass each envelope through the default guards of this realm.
+        /// Check each envelope as this realm's gateway would, with the default settings.
         #[arg(long, value_name = "REALM")]
         realm: Option<RealmName>,
         /// A path prefix that the realm's policy denies, such as `admin`. May be repeated.
@@ -147,7 +147,8 @@ impl<'a> Explainer<'a> {
                         | MeshSubject::DeadLetter
                 )
             );
-        // The body of a federation topic is an envelope. Other known subjects define the message.
+        // A message on a federation topic contains an envelope. On any other known subject, the
+        // subject determines the kind of message.
         let by_subject =
             subject.as_ref().filter(|subject| subject.as_str().parse::<mx::Topic>().is_err());
         let by_subject = by_subject.map(|subject| (subject, topic::subject(subject)));
@@ -172,7 +173,8 @@ impl<'a> Explainer<'a> {
         let explanation = match (Event::decode(message.headers.iter().copied(), body), dead_letter)
         {
             (Ok(event), Some(letter)) => event_fields(letter, &event),
-            // A dead letter may only refer to its event, or hold one that could not be decoded.
+            // A dead letter may contain only a reference to its event, or an event that could not
+            // be decoded.
             (Err(error), Some(letter)) => letter.field("event", error),
             (Ok(event), None) => {
                 let explanation = event_fields(Explanation::new("event", "event"), &event);

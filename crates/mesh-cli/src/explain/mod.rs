@@ -39,7 +39,7 @@ struct Explanation {
 /// The reason that a well-formed message would not reach a handler.
 #[derive(Debug, Serialize)]
 struct Rejection {
-    /// The name of a gateway guard, `consumer` or `responder`.
+    /// What rejects the message: the name of a gateway guard, or `consumer` or `responder`.
     by: &'static str,
     /// The error code that the sender receives. Without one, the message is dropped.
     code: Option<&'static str>,

@@ -23,10 +23,11 @@ pub(crate) struct Topic {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Show the parts of a subject, routing key, topic or pattern, and its form on the other broker.
+    /// Show the parts of a subject, routing key, topic or pattern, and convert it between NATS and
+    /// AMQP.
     ///
-    /// Exits with 1 if the mesh does not use the name. `mesh perm who` lists the users of a
-    /// subject.
+    /// Exits with 1 if the name is not one that a mesh uses. `mesh perm who` lists the users who
+    /// may publish or subscribe to a subject.
     Explain {
         /// For example mesh.events.mail.letter.sent, `mail.>` or mx/in/1/acme.com/00
         topic: String,

@@ -32,7 +32,7 @@ const MAX_BODY_BYTES: usize = 1 << 20;
 pub(super) enum Command {
     Call(Call),
     Watch(Watch),
-    /// List the leases that other realms hold on this realm's events.
+    /// List other realms' time-limited subscriptions (leases) to this realm's events.
     Leases {
         /// End the lease with this ID and notify its holder.
         #[arg(long, value_name = "ID")]
@@ -40,13 +40,13 @@ pub(super) enum Command {
         #[command(flatten)]
         gateway: GatewayArgs,
     },
-    /// List this realm's session directory.
+    /// List the sessions, such as browser tabs, that are registered in this realm.
     Sessions {
         #[command(flatten)]
         gateway: GatewayArgs,
     },
-    /// Show a gateway's guard counters and subscriptions. Exits with 1 if a subscription is
-    /// inactive.
+    /// Show the counters of a gateway's inbound checks (guards), and its subscriptions. Exits with
+    /// 1 if a subscription is inactive.
     Guards {
         #[command(flatten)]
         gateway: GatewayArgs,
@@ -67,7 +67,7 @@ pub(super) struct Call {
     /// The timeout, up to 10 minutes.
     #[arg(long, value_name = "DURATION", default_value = "10s", value_parser = parse_duration)]
     timeout: Duration,
-    /// The envelope profile. Default: the profile in the gateway's configuration.
+    /// The wire format of the request. Default: the profile in the gateway's configuration.
     #[arg(long, value_parser = PossibleValuesParser::new(["legacy", "mxenv1"])
         .try_map(|name| Profile::from_name(&name).ok_or("unknown profile")))]
     profile: Option<Profile>,
@@ -118,7 +118,10 @@ impl GatewayArgs {
                 }
             },
             (None, None) => mesh_sdk::credential_path().map_err(|error| {
-                Failure::new(error.to_string(), "set it, or use --credential or --config")
+                Failure::new(
+                    error.to_string(),
+                    "set MESH_CREDENTIAL, or use --credential or --config",
+                )
             })?,
         };
         Ok(AdminClient::new(realm.clone(), connect_broker(&credential).await?).await?)
@@ -445,7 +448,7 @@ impl fmt::Display for Total {
 #[derive(Debug)]
 struct StatusOutput(GatewayStatus);
 
-// The admin API has its own wire names, so the JSON keys of the command are listed here.
+// The command's JSON keys differ from the field names of the admin API, so they are listed here.
 impl Serialize for StatusOutput {
     fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let status = &self.0;

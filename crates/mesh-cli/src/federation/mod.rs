@@ -22,7 +22,7 @@ use crate::explain::envelope::{self, CaptureArgs, OFFLINE_SECRET};
 use crate::shell::snippet::Diagnostic;
 use crate::shell::{CommandOutput, Exit, Failure, Shell, input};
 
-/// Run and administer a realm's gateway.
+/// Run and administer a gateway, which connects one tenant's bus (a realm) to other realms.
 #[derive(Debug, Args)]
 pub(crate) struct Federation {
     #[command(subcommand)]
@@ -38,7 +38,7 @@ enum Command {
     Keygen(Keygen),
 }
 
-/// Show which guard of a gateway would reject captured envelopes.
+/// Show which of a gateway's checks (guards) would reject captured messages from other realms.
 ///
 /// Accepts the same input as `mesh envelope explain`. Authentication (MXSEC) and the shared replay
 /// store are not evaluated.
@@ -49,7 +49,7 @@ struct Explain {
     /// The gateway's configuration file, with its policy and rate limits.
     #[arg(long, value_name = "FILE")]
     config: Option<PathBuf>,
-    /// Use the default guards of this realm instead of --config.
+    /// Use the default checks for this realm instead of those in --config.
     #[arg(
         long,
         value_name = "REALM",
@@ -151,7 +151,7 @@ fn explain(args: &Explain, shell: &mut Shell) -> Result<Exit, Failure> {
         (None, Some(realm)) => (realm.clone(), GuardConfig::new(realm.clone(), OFFLINE_SECRET)),
         (None, None) => return Err(missing_realm()),
     };
-    // A gateway closes its realm's internal paths regardless of the policy.
+    // A gateway rejects envelopes for its realm's internal paths, whatever the policy allows.
     let chain = GuardChain::standard(guards).guard(Mode::Enforce, InternalPathGuard).build();
     envelope::explain_capture(&args.capture, Some((realm, chain)), shell)
 }

@@ -23,8 +23,9 @@ Exit codes:
 
 /// Show the permissions that a change of the mesh files grants and removes.
 ///
-/// Permissions are compared by the subjects they cover, not by their spelling. New users, higher
-/// limits and weaker account isolation also count as widening.
+/// Permissions are compared by the subjects they cover, not by their spelling. A permission is
+/// widened if it allows something new. New users, higher limits and weaker account isolation also
+/// count as widening.
 #[derive(Debug, Args)]
 #[command(after_help = AFTER_HELP)]
 pub(super) struct DiffArgs {

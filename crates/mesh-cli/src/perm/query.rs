@@ -23,7 +23,8 @@ Exit codes:
   1  not allowed
   2  the user or subject is invalid, or the files cannot be read";
 
-/// Check whether a user may publish or subscribe, and show the line that decides it.
+/// Check whether a user may publish or subscribe, and show which line of the mesh files decides
+/// that.
 ///
 /// The result is computed from the mesh files, without a server or the secret store.
 #[derive(Debug, Args)]
@@ -73,7 +74,7 @@ pub(super) fn check_access(args: &CheckAccessArgs, shell: &mut Shell) -> Result<
         .map(|()| exit)
 }
 
-/// List a user's permissions with their sources, or check one subject.
+/// List a user's permissions and where each is defined, or check the user's access to one subject.
 #[derive(Debug, Args)]
 pub(super) struct Explain {
     /// The login name, such as mail.n1, host.n1, person.ada or controller.
@@ -126,7 +127,8 @@ pub(super) fn list_users(args: &ListUsersArgs, shell: &mut Shell) -> Result<Exit
     let mut checks = Vec::new();
     for user in loaded.mesh.users() {
         let permissions = user.permissions();
-        // `can` examines every other user, so it runs only for those that are allowed.
+        // A full check examines every other user, so it runs only for the operations that are
+        // allowed.
         let allowed = operations_on(user, &filter)
             .filter(|action| action.evaluate(&permissions).is_allowed());
         checks.extend(allowed.map(|action| {
@@ -143,7 +145,8 @@ pub(super) fn list_users(args: &ListUsersArgs, shell: &mut Shell) -> Result<Exit
         .map(|()| Exit::Success)
 }
 
-/// Returns a publish, unless `filter` has wildcards, and a subscription in each relevant group.
+/// Returns the operations to check for `filter`: a publish, unless it has wildcards, and a
+/// subscription in each relevant queue group.
 fn operations_on(user: &User, filter: &Filter) -> impl Iterator<Item = Action> {
     let grants = user
         .grants()

@@ -71,7 +71,8 @@ pub(crate) struct Simulate {
     /// The random seed. Default: the seed in the fault file.
     #[arg(long, value_name = "N")]
     seed: Option<u64>,
-    /// Try this many consecutive seeds, and shrink the first failing run to a minimal reproduction.
+    /// Try this many consecutive seeds, and reduce the first failing run to the fewest events and
+    /// faults that reproduce it.
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..))]
     runs: u32,
     /// Skip invalid lines of the recording and list them.
@@ -80,7 +81,8 @@ pub(crate) struct Simulate {
     /// Write an SVG plot of latency and backlog over time.
     #[arg(long, value_name = "FILE")]
     plot: Option<PathBuf>,
-    /// With --runs, write the reproduction to this directory as events.ndjson and faults.toml.
+    /// With --runs, write the reduced failing run to this directory as events.ndjson and
+    /// faults.toml.
     #[arg(long, value_name = "DIR")]
     repro_dir: Option<PathBuf>,
 }

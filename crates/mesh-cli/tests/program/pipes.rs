@@ -51,7 +51,8 @@ fn run_with_timeout(dir: &TestDir, command: &str) -> Output {
     child.wait_with_output().unwrap()
 }
 
-/// Otherwise, the author of one manifest could block composing for all other modules.
+/// A manifest that is a named pipe must not block, or its author could stop `mesh perm compose` for
+/// all other modules.
 #[test]
 fn fifo_manifest_is_rejected_without_affecting_other_modules() {
     let dir = mesh_dir("pipe-manifest");

@@ -156,11 +156,11 @@ pub fn check_shared_server(
         !global.is_empty(),
         "global-data",
         &message,
-        "move them to a named account, or they are lost at the next restart",
+        "move those streams to a named account, or they will be lost at the next restart",
     );
     let clients =
         snapshot.connections.iter().filter(|client| matches!(&*client.account, "$G" | "")).count();
-    let hint = "give the clients users in a named account, or they lose access";
+    let hint = "create users for these clients in a named account, or they will lose access";
     fail_if(
         clients > 0,
         "global-clients",
@@ -214,17 +214,18 @@ pub fn check_shared_server(
         fail_if(
             true,
             "seat-taken",
-            &format!("the seat is taken in account {account}: {claim}"),
+            &format!("account {account} already hosts a mesh's bus: {claim}"),
             OWN_SERVER,
         );
     }
     findings
 }
 
-/// Checks that rewriting the accounts file takes over no foreign account.
+/// Checks that rewriting the accounts file would not take over another application's account.
 ///
-/// An existing account is foreign if it is in the `before` snapshot, or if it is missing from
-/// `written`, the [names in the current accounts file](super::AdoptionDir::account_names).
+/// An existing account belongs to another application if it is in the `before` snapshot, or if it
+/// is missing from `written`, the [names in the current accounts
+/// file](super::AdoptionDir::account_names).
 #[must_use]
 pub fn check_new_accounts(
     now: &Snapshot,
@@ -237,7 +238,7 @@ pub fn check_new_accounts(
             && (before.accounts.contains(name)
                 || written.is_some_and(|written| !written.contains(*name)))
     };
-    let hint = "rename that account; if the mesh used it earlier, reload the server first";
+    let hint = "rename that account or, if it is one that the mesh no longer uses, reload the server and retry";
     let finding = |name| {
         Finding::new(
             "account-exists",
@@ -296,8 +297,9 @@ pub fn check_idle(snapshot: &Snapshot, accounts: &ManagedAccounts) -> Vec<Findin
     findings
 }
 
-/// Checks that no foreign account, stream, consumer or connection was recreated, reconfigured,
-/// rewound or closed by the server. Ordinary traffic and clients that disconnect are allowed.
+/// Checks that no account, stream, consumer or connection of another application was recreated,
+/// reconfigured, rewound or closed by the server. Ordinary traffic and clients that disconnect are
+/// allowed.
 #[must_use]
 pub fn check_unchanged(
     before: &Snapshot,
@@ -354,7 +356,7 @@ pub fn check_unchanged(
             changes.push(format!("connection {cid} of {user:?} was closed: {reason}"));
         }
     }
-    let hint = "investigate the cause: the mesh's accounts have no access to other accounts";
+    let hint = "find out what caused this change; the mesh's users cannot access other accounts";
     changes.into_iter().map(|message| Finding::new("foreign-change", message, hint)).collect()
 }
 

@@ -63,7 +63,7 @@ impl fmt::Display for Claim {
 pub struct AdoptionDir(PathBuf);
 
 impl AdoptionDir {
-    /// The line that the owner adds to the `accounts` block of the server's configuration.
+    /// The line that the server's owner must add to the `accounts` block of its configuration.
     pub const INCLUDE_LINE: &str = "include \"mesh-accounts.conf\"";
 
     /// Refers to an existing directory.
@@ -72,7 +72,7 @@ impl AdoptionDir {
         Self(path.into())
     }
 
-    /// Returns the path of the mesh's accounts.
+    /// Returns the path of the file that defines the mesh's accounts.
     #[must_use]
     pub fn accounts_file(&self) -> PathBuf {
         self.0.join("mesh-accounts.conf")

@@ -56,12 +56,12 @@ impl Composition {
         let (mut errors, mut warnings) = (Vec::new(), Vec::new());
         for diagnostic in diagnostics {
             match &diagnostic.kind {
-                // Fatal: if a seat holder is assigned to two nodes, neither instance can be
-                // preferred.
+                // These errors are fatal. If a module that holds a seat is assigned to two nodes,
+                // there is no way to choose between the two instances.
                 DiagnosticKind::UnknownNode { .. } | DiagnosticKind::SeatTaken { .. } => {
                     errors.push(diagnostic);
                 }
-                // Its manifest has already been reported.
+                // The module's invalid manifest has already been reported.
                 DiagnosticKind::UnknownModule { module, .. }
                     if invalid.contains(module.as_str()) => {}
                 DiagnosticKind::UnknownModule { module, .. }
@@ -86,7 +86,8 @@ impl Composition {
     /// Composes a validated mesh, with `bus` replacing the mesh file's `[bus]` table.
     ///
     /// # Errors
-    /// Returns `TooLong` if a subject exceeds the limit, which parsed names cannot cause.
+    /// Returns `TooLong` if a subject exceeds the length limit. This cannot happen with names that
+    /// were parsed from the mesh files.
     pub fn from_mesh(
         mesh: &Mesh,
         bus: &Bus,
@@ -106,7 +107,7 @@ impl Composition {
         })
     }
 
-    /// Reports realm users whose names collide with a module's.
+    /// Reports users inside realms that have the same name as a module's user.
     fn duplicate_users(&self, file: &MeshFile) -> Option<Diagnostics> {
         let duplicates = self.users.windows(2).filter(|pair| pair[0].name() == pair[1].name());
         let diagnostics = duplicates.filter_map(|pair| {
@@ -132,8 +133,9 @@ impl Composition {
         found.ok().map(|index| &self.users[index])
     }
 
-    /// Returns the users of a principal. With split accounts the controller has two, and the one in
-    /// the streams' account comes first.
+    /// Returns the users of a principal. With [split
+    /// accounts](mesh_core::manifest::Isolation::Split) the controller has two users, and the one
+    /// in the account that contains the streams comes first.
     pub fn users_of<'a>(&'a self, principal: &'a Principal) -> impl Iterator<Item = &'a User> {
         self.users.iter().filter(move |user| user.principal() == principal)
     }
@@ -324,7 +326,8 @@ impl Manifests {
                 continue;
             }
             let ambiguous: Vec<ModuleManifest> = assigned.into_iter().chain(others).collect();
-            // The choice is ambiguous, so each error names another duplicate.
+            // No manifest can be preferred, so all are rejected. Each error names one of the
+            // others.
             for (index, manifest) in ambiguous.iter().enumerate() {
                 let other: Arc<str> = ambiguous[usize::from(index == 0)].file().into();
                 rejected.push(duplicate(manifest, &other));
@@ -358,7 +361,8 @@ impl<'f> ManifestPaths<'f> {
         )
     }
 
-    /// Matches the whole path or a suffix, because paths are relative to the mesh file.
+    /// Returns the module whose manifest is `file`. A suffix of `file` also matches, because the
+    /// stored paths are relative to the mesh file.
     fn module(&self, file: &str) -> Option<&'f ModuleName> {
         let slashes = file.match_indices('/').map(|(at, _)| at + 1);
         let mut suffix_starts = std::iter::once(0).chain(slashes);

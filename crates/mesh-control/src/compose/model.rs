@@ -94,9 +94,9 @@ impl Display for Account {
 
 /// A broker user and its grants.
 ///
-/// The name consists of the tokens of its inbox: `mail.n1`, `host.n1`, `builder.n1`, `person.ada`,
-/// `enrol.<token>` or `gateway.<name>`. The controller is `controller`, and with split accounts also
-/// `controller-edge`.
+/// A user's name consists of the two subject tokens that identify its inbox: `mail.n1`, `host.n1`,
+/// `builder.n1`, `person.ada`, `enrol.<token>` or `gateway.<name>`. The controller's user is
+/// `controller`. If the bus is split into the BUS and EDGE accounts, it also has `controller-edge`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct User {
     pub(super) name: String,
@@ -120,8 +120,8 @@ impl User {
         self.account
     }
 
-    /// Returns the user's principal. All controller instances share one user, which is reported as
-    /// `c1`.
+    /// Returns the user's principal. All controller instances share one user, whose principal has
+    /// the default instance name, `c1`.
     #[must_use]
     pub fn principal(&self) -> &Principal {
         &self.principal
@@ -139,7 +139,8 @@ impl User {
         &self.grants
     }
 
-    /// Returns the `allow_responses` limit, or `None` if replies are scoped.
+    /// Returns the `allow_responses` limit, or `None` if the user can reply only to the inboxes
+    /// that its publish grants cover.
     #[must_use]
     pub fn responses(&self) -> Option<ResponseBudget> {
         self.responses

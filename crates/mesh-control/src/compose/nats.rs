@@ -36,7 +36,7 @@ pub struct ServerOverrides {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum ComposeError {
-    /// These users have no verifier.
+    /// These users have no verifier (a password hash or public key).
     #[error("no credential has been issued for {}", .0.join(", "))]
     MissingVerifiers(Vec<String>),
 
@@ -351,7 +351,8 @@ fn render_user(
     ))
 }
 
-/// Renders a user's permissions. An empty list would allow everything.
+/// Renders a user's permissions. An empty allow list is written as a rule that denies everything,
+/// because nats-server would otherwise allow everything.
 fn render_permissions(permissions: &Permissions) -> Result<String, ComposeError> {
     let Permissions { publish, subscribe, responses } = permissions;
     let mut text = "{ publish: ".to_owned();

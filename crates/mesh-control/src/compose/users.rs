@@ -153,7 +153,8 @@ fn grants_with_sources(
     grants.collect()
 }
 
-/// Creates a user named after its inbox tokens. `locate` returns the location of a grant's field.
+/// Creates a user whose name is the two subject tokens of the principal's inbox, such as `mail.n1`.
+/// `locate` returns the location of the field that a grant comes from.
 fn user(
     account: Account,
     principal: Principal,
@@ -330,7 +331,8 @@ impl RealmUsers<'_> {
         })
     }
 
-    /// Creates a user inside the realm. The plain name stays free for its mesh or backbone user.
+    /// Creates a user inside the realm. Its name includes [`REALM_SUFFIX`], so that it differs from
+    /// the name of the same principal's user on the mesh or the backbone.
     fn user(&self, principal: Principal, grants: Vec<Grant>) -> User {
         let (kind, id) = principal.inbox_tokens();
         User {

@@ -1,10 +1,10 @@
 //! A strict parser for nats-server configuration files.
 //!
-//! A file must be validated exactly as the server will interpret it: a setting that only one of the
-//! two parsers sees is a security hole. This parser therefore accepts only the syntax that composed
-//! files use, and rejects variables, includes, ambiguous unquoted strings and duplicate keys. It
-//! also computes the server's [digest](Conf::digest), so equal digests prove that both parsers
-//! agree.
+//! A file must be validated exactly as the server will interpret it: a setting that this parser and
+//! nats-server read differently is a security hole. This parser therefore accepts only the syntax
+//! that composed files use, and rejects variables, includes, ambiguous unquoted strings and
+//! duplicate keys. It also computes the configuration [digest](Conf::digest) in the same way as the
+//! server, so equal digests prove that both read the file identically.
 
 mod error;
 mod go_json;

@@ -19,11 +19,13 @@ pub enum ResourceKind {
 /// How drift in one setting is handled.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum DriftPolicy {
-    /// Reconciling loses and reorders nothing. Holds the hint for when the broker rejects the update.
+    /// Updating the setting cannot lose or reorder messages. Holds the hint to show if the broker
+    /// rejects the update.
     Safe(&'static str),
     /// Reconciled unless the new limit is below the current usage.
     NotBelowUsage(UsageMetric),
-    /// Reconciled only with an [`Approval`]. Holds the consequence and the check to make first.
+    /// Reconciled only with an [`Approval`]. Holds a description of the update's consequences, and
+    /// of what the operator should check before approving it.
     NeedsApproval(&'static str, &'static str),
     /// Cannot be updated in place. Holds the reason and the manual procedure.
     Immutable(&'static str, &'static str),
@@ -45,7 +47,7 @@ const SAFE: DriftPolicy = Safe(INSPECT);
 const RECREATE_STREAM: &str = "stop the publishers, let the consumers drain the stream, delete it \
     manually and run genesis again; any remaining messages are lost";
 const RECREATE_CONSUMER: &str = "let the consumer drain, remove it with `mesh bus genesis --retire` \
-    and run genesis again; it restarts at its stream's default position";
+    and run genesis again; the new consumer starts at the default position for its stream";
 const STOP_SUBSCRIBERS: &str = "stop the consumer's subscribers and run genesis again";
 
 const STREAM_POLICIES: &[(&str, DriftPolicy)] = &[
@@ -56,7 +58,7 @@ const STREAM_POLICIES: &[(&str, DriftPolicy)] = &[
             "check with `mesh bus status` that no messages are pending",
         ),
     ),
-    ("retention", Immutable("it determines when messages are deleted", RECREATE_STREAM)),
+    ("retention", Immutable("this setting determines when messages are deleted", RECREATE_STREAM)),
     ("storage", Immutable("messages would move between memory and disk", RECREATE_STREAM)),
     (
         "discard",
@@ -69,16 +71,19 @@ const STREAM_POLICIES: &[(&str, DriftPolicy)] = &[
         "discard_new_per_subject",
         NeedsApproval(
             "once updated, a full subject rejects publishers instead of dropping its oldest messages",
-            "check each subject's last message, which any plain publish could have replaced",
+            "check each subject's last message, because any publisher could have overwritten it",
         ),
     ),
     ("max_bytes", NotBelowUsage(UsageMetric::Bytes)),
     ("max_age", NotBelowUsage(UsageMetric::Age)),
     ("max_consumers", NotBelowUsage(UsageMetric::Consumers)),
-    // The adapter checks this usage itself, and keeps the limit if a subject exceeds the new one.
+    // The adapter itself counts the messages per subject, and keeps the old limit if any subject
+    // exceeds the new one.
     (
         "max_messages_per_subject",
-        Safe("a subject exceeds the limit: wait until it shrinks and run genesis again"),
+        Safe(
+            "a subject holds more messages than the new limit: wait until it holds fewer and run genesis again",
+        ),
     ),
     // The mesh sets no limit here, so reconciling can only raise it.
     ("max_messages", SAFE),
@@ -89,9 +94,14 @@ const STREAM_POLICIES: &[(&str, DriftPolicy)] = &[
     ("sealed", Immutable("a sealed stream cannot be unsealed", RECREATE_STREAM)),
     (
         "deny_purge",
-        Safe("delete the stream manually and run genesis again; for NODES this starts a new epoch"),
+        Safe(
+            "delete the stream manually and run genesis again; recreating NODES starts a new epoch of node declarations",
+        ),
     ),
-    ("allow_rollup_hdrs", Safe("roll-ups require purging: reconcile `deny_purge` first")),
+    (
+        "allow_rollup_hdrs",
+        Safe("roll-ups need the stream to allow purging: reconcile `deny_purge` first"),
+    ),
     ("allow_direct", SAFE),
     ("allow_msg_ttl", Immutable("per-message TTLs cannot be disabled", RECREATE_STREAM)),
     ("subject_delete_marker_ttl", SAFE),
@@ -109,8 +119,11 @@ const STREAM_POLICIES: &[(&str, DriftPolicy)] = &[
 
 const CONSUMER_POLICIES: &[(&str, DriftPolicy)] = &[
     ("deliver_from", Immutable("messages would be repeated or skipped", RECREATE_CONSUMER)),
-    ("ack_policy", Immutable("it determines how messages are acknowledged", RECREATE_CONSUMER)),
-    ("replay_policy", Immutable("the server cannot update it", RECREATE_CONSUMER)),
+    (
+        "ack_policy",
+        Immutable("this setting determines how messages are acknowledged", RECREATE_CONSUMER),
+    ),
+    ("replay_policy", Immutable("the server cannot update this setting", RECREATE_CONSUMER)),
     ("durable_name", Immutable("an idle ephemeral consumer is deleted", RECREATE_CONSUMER)),
     (
         "inactive_threshold",
@@ -118,7 +131,7 @@ const CONSUMER_POLICIES: &[(&str, DriftPolicy)] = &[
     ),
     ("deliver_subject", Safe(STOP_SUBSCRIBERS)),
     ("shared", Safe(STOP_SUBSCRIBERS)),
-    // Pending events that the manifest no longer consumes are dropped on purpose.
+    // Changing the filters deliberately drops pending events that the module no longer consumes.
     ("filters", SAFE),
     ("backoff", SAFE),
     ("ack_wait", SAFE),
@@ -187,7 +200,8 @@ pub enum ApprovalError {
 }
 
 impl Approval {
-    /// Checks that the object exists and that the setting can need approval.
+    /// Checks that the stream or consumer exists, and that the setting is one whose update may
+    /// require approval.
     ///
     /// # Errors
     /// Fails if the object is not in the topology or the setting never needs approval.
@@ -323,7 +337,8 @@ impl Usage<'_> {
             }
             (UsageMetric::Age, Some(limit)) if state.messages > 0 => {
                 let (oldest, newest) = self.time_range(stream, &state).await?;
-                // The local clock may be behind the broker's, which is never behind its last message.
+                // The local clock may be behind the broker's. The broker's time is at least that of
+                // the newest message, so use whichever is later.
                 if self.now.max(newest).saturating_since(oldest) < limit {
                     return Ok(());
                 }

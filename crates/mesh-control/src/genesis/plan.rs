@@ -2,9 +2,10 @@
 //!
 //! - Dead-letter and advisory streams come before the consumers that feed them.
 //! - Work queues and NODES keep their messages until a consumer exists.
-//! - An event consumer starts at the end of its stream. EVENTS is therefore created with a
-//!   [one-byte limit](CLOSED_MAX_BYTES), which rejects every publish with a retryable error, and is
-//!   opened after all its consumers exist.
+//! - A new event consumer starts at the end of its stream, so it would miss earlier events. EVENTS
+//!   is therefore created "closed", with a [one-byte limit](CLOSED_MAX_BYTES) that rejects every
+//!   publish with a retryable error. It is "opened" by raising the limit once all its consumers
+//!   exist.
 
 use std::collections::BTreeSet;
 
@@ -12,7 +13,8 @@ use mesh_core::port::Resource;
 use mesh_core::topology::{StreamName, StreamSpec, Topology};
 
 pub(super) const CLOSED_MAX_BYTES: u64 = 1;
-/// Limits the consumers per step, so that progress is known after a failure.
+/// The maximum number of consumers to create in one step. Small steps make it possible to report
+/// which consumers were created before a failure.
 const BATCH_SIZE: usize = 64;
 const ORDER: [StreamName; StreamName::ALL.len()] = [
     StreamName::EventsDead,
@@ -36,7 +38,7 @@ pub(super) fn streams_only<'a>(streams: impl IntoIterator<Item = &'a StreamSpec>
     streams.into_iter().cloned().fold(empty, Topology::with_stream)
 }
 
-/// Returns the part of a topology that exists.
+/// Returns the part of a topology that already exists on the broker.
 pub(super) fn existing_part(topology: &Topology, existing: &BTreeSet<Resource>) -> Topology {
     let has_stream = |name| existing.contains(&Resource::Stream(name));
     let consumers = topology.consumers().iter().filter(|spec| {

@@ -43,12 +43,13 @@ pub struct Report {
     pub drift: Vec<DriftReport>,
     /// The resources that are not in the topology, if the broker can list them.
     pub unmanaged: Vec<Unmanaged>,
-    /// The creation time of NODES (protocol §2), if the broker reports it.
+    /// The epoch of the controller's declarations, which is the creation time of the NODES stream
+    /// (protocol §2). `None` if the broker does not report it.
     #[serde(serialize_with = "serde_text::optional")]
     pub epoch: Option<Timestamp>,
     /// The checks that this broker does not support.
     pub unsupported: Vec<&'static str>,
-    /// The error that ended the run. Running again resumes it.
+    /// The error that ended the run. Running genesis again continues from where it stopped.
     #[serde(serialize_with = "serde_text::optional")]
     pub error: Option<GenesisError>,
 }
@@ -77,7 +78,7 @@ pub struct GenesisError {
     pub source: TransportError,
 }
 
-/// Errors are attributed to inspection unless a step is named.
+/// Attributes the error to the inspection step. Other steps name themselves with `during`.
 impl From<TransportError> for GenesisError {
     fn from(source: TransportError) -> Self {
         Self { step: "inspecting the broker", source }
@@ -99,7 +100,7 @@ pub struct Unmanaged {
     pub pending: Option<u64>,
     /// For a consumer, whether it has a subscriber.
     pub has_subscriber: Option<bool>,
-    /// Whether it belongs to a module that is listed but whose manifest is invalid.
+    /// Whether it belongs to a module that is in the mesh file but whose manifest is invalid.
     pub manifest_invalid: bool,
 }
 
@@ -220,7 +221,8 @@ impl<'a> Genesis<'a> {
         Ok(())
     }
 
-    /// Lists the broker's resources, or probes each resource of the topology if it cannot.
+    /// Lists the broker's resources. If the broker does not support listing, checks each resource
+    /// of the topology individually instead.
     async fn list(
         &self,
         admin: &dyn Administration,
@@ -293,7 +295,8 @@ impl<'a> Genesis<'a> {
         let mut unmanaged = Vec::new();
         for object in existing.difference(&managed) {
             let (state, module) = match object {
-                // Adoption stores the seat as a stream.
+                // This stream records which module holds a seat. Adoption creates it, so it is not
+                // reported.
                 Resource::Other(name) if SeatAddress::from_stream_name(name).is_some() => continue,
                 Resource::Consumer(consumer) => {
                     (admin.inspect_consumer(consumer).await?, consumer.consumer.module())

@@ -231,7 +231,7 @@ pub struct DeadLetters {
     pub read: Option<u64>,
     /// The number that could not be parsed.
     pub unreadable: u64,
-    /// The number that are not ignored because of their age.
+    /// The number that raise an alarm: all except those that are old enough to be ignored.
     pub new: u64,
     /// The dead letters that were read, by consumer and reason.
     pub groups: Vec<DeadLetterGroup>,

@@ -169,8 +169,8 @@ impl Graph {
 
 type Part<'g> = (Vec<usize>, Vec<&'g Link>);
 
-/// Splits the rows of a group into parts that each fit a panel. A row with many links spans
-/// several.
+/// Splits the rows of a group into parts that each fit in one panel. A row with too many links for
+/// one panel appears in several parts.
 fn split_into_panels<'g>(
     rows: impl Iterator<Item = usize>,
     links_by_provider: &HashMap<usize, Vec<&'g Link>>,

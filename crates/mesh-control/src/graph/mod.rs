@@ -6,10 +6,10 @@
 //! [Graphviz](Graph::to_dot).
 //!
 //! The SVG is a matrix. Each module or person is a row, and modules are grouped by the nodes that
-//! run them. Each event, tool or provision is one vertical line, with a filled marker at its
-//! provider and an open marker at each user, so labels never overlap however many consumers an
-//! event has. A large mesh is split into panels by group, with an overview of the links between
-//! nodes.
+//! run them. Each event, tool or provision is a *link*, drawn as one vertical line. The line has a
+//! filled marker on its provider's row and an open marker on each user's row, so labels never
+//! overlap however many consumers an event has. A large mesh is split into panels by group, with an
+//! overview of the links between nodes.
 //!
 //! The output does not depend on the order of files or lists, and all text from the files is
 //! escaped.

@@ -98,7 +98,7 @@ pub(super) fn pluralize(count: usize, noun: &str) -> String {
 }
 
 impl Link {
-    /// Describes the missing end, if the link has no provider or no users.
+    /// Returns text such as "no emitter" or "no consumers" if the link has no provider or no users.
     pub(super) fn missing_end(&self) -> Option<String> {
         if self.provider.is_none() {
             return Some(format!("no {}", self.kind.provider_noun()));
@@ -107,7 +107,8 @@ impl Link {
         is_unused.then(|| format!("no {}", self.kind.user_noun()))
     }
 
-    /// Returns the name, followed by the missing end if there is one.
+    /// Returns the name, followed by the text from [`missing_end`](Self::missing_end) if there is
+    /// any.
     pub(super) fn label(&self) -> String {
         match self.missing_end() {
             Some(missing) => format!("{}: {missing}", self.name),
@@ -129,7 +130,7 @@ impl Graph {
         Self { title: Printable(title).to_string(), ..self }
     }
 
-    /// Describes a link and its ends, for tooltips and screen readers.
+    /// Describes a link, its provider and its users, for tooltips and screen readers.
     pub(super) fn tooltip(&self, link: &Link) -> String {
         let name = |row: &usize| self.rows[*row].name.as_str();
         let mut text = format!("{}\n{}: ", link.name, link.kind.provider_noun());

@@ -29,7 +29,7 @@ pub(super) struct Section {
     pub(super) rows: Vec<(usize, Option<String>)>,
 }
 
-/// Draws a panel. Link ends that are not among the rows of `sections` are omitted.
+/// Draws a panel. A link's provider and users get a marker only if their rows are in `sections`.
 pub(super) fn draw(
     graph: &Graph,
     title: Option<&str>,
@@ -108,7 +108,7 @@ fn ceil_pixels(pixels: f64) -> u32 {
 
 fn link_label(graph: &Graph, link: &Link) -> Label {
     let style = if link.missing_end().is_some() { Style::Error } else { link_style(link.kind) };
-    // Only the name is truncated, so the warning is always visible.
+    // Only the name is truncated, so a suffix such as "no consumers" is always visible.
     let missing = link.missing_end().map_or_else(String::new, |missing| format!(": {missing}"));
     let available = MAX_LINK_WIDTH.saturating_sub(width(&missing, LINK_FONT_SIZE));
     let text = format!("{}{missing}", truncate(&link.name, LINK_FONT_SIZE, available));

@@ -105,8 +105,8 @@ impl fmt::Display for Action {
 pub struct Explanation<'c> {
     /// The decision.
     pub decision: AccessDecision,
-    /// The grants that allow or deny it. Empty if no grant matches, or if only the reply subject is
-    /// rejected.
+    /// The grants that allow or deny the action. Empty if no grant matches, or if only the reply
+    /// subject is rejected.
     pub grants: Vec<&'c Grant>,
     /// Further information.
     pub notes: Vec<Note>,
@@ -371,10 +371,11 @@ pub enum Note {
     Publishers(Vec<String>),
     /// No user may publish to the filter.
     NoPublishers,
-    /// Events are delivered by the consumer that `consumes` creates, not by subscription (protocol
-    /// §4).
+    /// A module cannot subscribe to events directly. It receives them from the consumer that is
+    /// created for the `consumes` list in its manifest (protocol §4).
     EventsRequireConsumer,
-    /// This entry in the module's manifest or the person's definition would allow it.
+    /// Adding this entry to the module's manifest or the person's definition would allow the
+    /// action.
     SuggestedEntry {
         /// The file.
         file: String,
@@ -548,7 +549,8 @@ fn publishers(mesh: &Composition, user: &User, filter: &Filter) -> Vec<String> {
     names
 }
 
-/// Returns whether the permissions clearly allow publishing to part of `filter`.
+/// Returns whether an allow rule overlaps `filter`, unless a single deny rule covers either that
+/// allow rule or the whole of `filter`.
 fn may_publish(permissions: &Permissions, filter: &Filter) -> bool {
     let rules = &permissions.publish;
     rules.allowed().iter().any(|rule| {
@@ -574,7 +576,7 @@ impl Grant {
     }
 }
 
-/// Describes a grant that a file declares.
+/// Describes a grant that comes from a field of a manifest or the mesh file.
 fn declared_purpose(grant: &Grant) -> Option<String> {
     if grant.effect == Effect::Deny {
         return None;
@@ -607,7 +609,7 @@ fn declared_purpose(grant: &Grant) -> Option<String> {
         (Direction::Subscribe, MeshSubject::Tool { tool, .. })
             if is_reserved_tool(tool.as_str()) =>
         {
-            format!("serves the controller's {tool} for its provisions")
+            format!("serves {tool}, which the controller calls to manage its provisions")
         }
         (Direction::Subscribe, MeshSubject::Tool { module, tool }) => {
             format!("serves the tool {module}.{tool}")

@@ -51,7 +51,8 @@ pub enum ChangeKind {
     Changed,
 }
 
-/// An added or removed grant, or an unchanged delivery grant whose consumer's filters changed.
+/// An added or removed grant. It may also be an unchanged grant to subscribe to a consumer's
+/// delivery subject, if that consumer now delivers different events.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct GrantDiff<'c> {
@@ -62,7 +63,8 @@ pub struct GrantDiff<'c> {
 }
 
 impl GrantDiff<'_> {
-    /// Returns the events whose delivery changes while the grant itself stays.
+    /// If the grant is unchanged but its consumer's filters changed, returns the filter for the
+    /// events that are gained or lost.
     #[must_use]
     pub fn delivered_events(&self) -> Option<&Filter> {
         let within = self.gain.as_ref().map(|gain| &gain.within);
@@ -74,8 +76,8 @@ impl<'c> Diff<'c> {
     /// Compares two compositions.
     ///
     /// Grants are compared by the subjects that they match, so replacing `a.>` with `a.*` and
-    /// `a.*.>` changes nothing (see [`gains`](super::gains)). The events that a consumer delivers
-    /// count as subscribed.
+    /// `a.*.>` changes nothing (see [`gains`](super::gains)). Receiving events from a consumer is
+    /// treated as a permission to subscribe to those events.
     #[must_use]
     pub fn new(old: &'c Composition, new: &'c Composition) -> Self {
         let deliveries = (Deliveries::new(old), Deliveries::new(new));
@@ -150,7 +152,7 @@ impl<'c> UserDiff<'c> {
     }
 }
 
-/// The event filters of each delivery subject.
+/// Maps each consumer's delivery subject to the filters that select its events.
 struct Deliveries<'m>(HashMap<Subject, &'m [Filter]>);
 
 impl<'m> Deliveries<'m> {
@@ -166,7 +168,8 @@ impl<'m> Deliveries<'m> {
         )
     }
 
-    /// Returns the events that these grants receive.
+    /// Returns the events that consumers deliver to a user with these grants, expressed as
+    /// subscribe permissions.
     fn events_received(&self, grants: &[Grant]) -> Permissions {
         let filters = grants.iter().filter_map(|grant| self.filters_for(grant));
         let received = Rules::allow(filters.flatten().cloned());
@@ -178,8 +181,9 @@ impl<'m> Deliveries<'m> {
         self.0.get(&grant.rule.filter.as_subject().filter(|_| received)?).copied()
     }
 
-    /// Returns the events that `new_grants` receive and `old_grants` did not receive under
-    /// `previous`. New delivery subjects are reported through their grants instead.
+    /// Returns the events that a user with `new_grants` receives now, but did not receive with
+    /// `old_grants` and the `previous` consumers. Delivery subjects that only `new_grants` allow
+    /// are skipped, because they are already reported as added grants.
     fn gained_since<'c>(
         &self,
         previous: &Self,
@@ -268,7 +272,8 @@ impl fmt::Display for SettingDiff {
     }
 }
 
-/// Returns the changed settings. Reply limits are reported per user.
+/// Returns the changed settings. Changes to `allow_responses` limits are also reported for each
+/// affected user, in [`UserDiff`].
 fn setting_diffs(old: &Composition, new: &Composition) -> Vec<SettingDiff> {
     let (old, new) = (old.bus(), new.bus());
     let changed = setting_values(old)

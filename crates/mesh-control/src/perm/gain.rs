@@ -23,8 +23,8 @@ pub struct Gain {
     /// The filter that contains the gained subjects. For subscriptions, it is the widest filter
     /// that the rule allows.
     pub within: Filter,
-    /// One of the gained subjects, or `None` if the search exceeded its budget and a gain is
-    /// assumed.
+    /// One of the gained subjects. `None` if the search gave up before reaching an answer, in which
+    /// case the gain is assumed to exist.
     pub example: Option<Subject>,
 }
 
@@ -119,7 +119,8 @@ impl Comparison {
         Self { scopes }
     }
 
-    /// Returns the gain within a rule, from the first scope that has one.
+    /// Returns the newly allowed subjects among those that `rule` covers. Only the first queue
+    /// group scope with such subjects is reported.
     pub(super) fn gain_within(&self, direction: Direction, rule: &Rule) -> Option<Gain> {
         let within = match direction {
             Direction::Publish => rule.filter.clone(),
@@ -150,7 +151,7 @@ impl ScopeRules {
         if self.old.allowed_filters.contains(within) && self.old.rules.denied().is_empty() {
             return None;
         }
-        // The other rules cannot overlap the filter.
+        // Consider only the rules that may overlap `within`.
         let [old, new] = [&self.old, &self.new].map(|index| index.candidates(within));
         if was_already_allowed(&old, &new, within) {
             return None;

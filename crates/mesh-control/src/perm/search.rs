@@ -1,5 +1,5 @@
-//! Searches for a subject that satisfies a predicate, by trying one subject from each class that a
-//! set of filters can distinguish.
+//! Searches for a subject that satisfies a predicate. Subjects that match exactly the same filters
+//! are interchangeable, so the search tries only one subject from each such class.
 
 use std::collections::HashSet;
 

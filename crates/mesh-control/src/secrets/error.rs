@@ -24,7 +24,8 @@ pub enum StoreError {
     /// A user's record is corrupt. No secret is generated in its place.
     #[error("{}: {}", .0.display(), .1)]
     Corrupt(PathBuf, String),
-    /// The mesh file describes a different mesh, so applying it would deactivate every user.
+    /// The mesh file describes a different mesh from the one that the store belongs to, so applying
+    /// it would deactivate every user.
     #[error("the store belongs to {stored}, but {file} describes {actual}")]
     MeshMismatch {
         /// The bus name and nodes that the store is bound to.

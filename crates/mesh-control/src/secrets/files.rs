@@ -59,7 +59,8 @@ pub(super) fn read_private(path: &Path, limit: usize) -> io::Result<Entry> {
     Ok(Entry::File(bytes))
 }
 
-/// Checks that [`write_private`] can write to `path`, so that no undeliverable secret is generated.
+/// Checks that [`write_private`] can write to `path`. Call it before generating a secret, to avoid
+/// generating one that cannot be saved.
 ///
 /// # Errors
 /// The errors of [`write_private`].

@@ -26,7 +26,8 @@ pub fn record(bytes: &[u8]) -> Result<(), String> {
         };
         assert!(composable, "accepted a verifier that the composer rejects");
     }
-    // The verifiers are now empty. Searching `debug` for them could match another field.
+    // The loop emptied the verifiers, so the `Debug` output is unchanged only if it omits them.
+    // Searching the output for a verifier instead could match another field by accident.
     assert_eq!(format!("{record:?}"), debug, "`Debug` reveals a verifier");
     Ok(())
 }

@@ -1,9 +1,10 @@
 //! Generation, storage and delivery of user secrets (protocol §4, §5).
 //!
-//! A [`SecretStore`] is a directory with one file per user. It stores the verifier that a broker
-//! checks a login against. The secret itself is returned once, as a [`Minted`] value, and goes into
-//! a credential document that is [encrypted](encrypt) or [written](write_private) with mode 600.
-//! [`Rotation`] replaces secrets in a crash-safe order.
+//! A [`SecretStore`] is a directory with one file per user. Each file holds the user's *verifier*:
+//! the password hash or public key that a broker checks a login against. The secret itself is
+//! returned only once, as a [`Minted`] value, and goes into a credential document that is
+//! [encrypted](encrypt) or [written](write_private) with mode 600. [`Rotation`] replaces secrets in
+//! a crash-safe order.
 //!
 //! ```
 //! use mesh_control::secrets::{Endpoint, Identity, Method, SecretStore, decrypt};

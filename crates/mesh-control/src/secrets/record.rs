@@ -95,7 +95,8 @@ pub enum State {
     Live,
     /// Revoked. No replacement is generated unless it is requested explicitly.
     Revoked,
-    /// Deactivated because the user left the mesh files. A returning user gets a new secret.
+    /// Deactivated because the user was removed from the mesh files. A user who is added again gets
+    /// a new secret.
     Left,
 }
 
@@ -115,18 +116,22 @@ pub struct Record {
     pub verifier: StoredVerifier,
     /// When the current secret was generated.
     pub created: Timestamp,
-    /// The keys that the credential was encrypted to. Empty if it is plain or undelivered.
+    /// The keys that the credential was encrypted to. Empty if it was not encrypted or has not been
+    /// delivered.
     pub recipients: Vec<Recipient>,
     /// The state of the current secret.
     pub state: State,
-    /// The verifier of a rotation that is not committed yet.
+    /// The verifier of the new secret, while a rotation is staged but not yet committed.
     pub next: Option<StoredVerifier>,
-    /// The digest of the staged credential document, until the rotation is finished.
+    /// The digest of the new credential document, kept until its rotation is finished so that an
+    /// interrupted rotation can be resumed.
     pub document: Option<Fingerprint>,
-    /// The node whose revocation included this user, or `None` if the user was revoked by name.
+    /// The node, if this user was revoked as part of revoking a whole node. `None` if the user was
+    /// revoked individually.
     pub revoked_with: Option<NodeName>,
-    /// Whether a name such as `stock-inside.n1` is a realm's user rather than a module's.
-    /// `None` until the mesh files have been composed.
+    /// Whether the user is inside a realm. A name such as `stock-inside.n1` is ambiguous: it could
+    /// belong to the realm component `stock` or to a module named `stock-inside`. `None` until the
+    /// mesh files have been composed.
     pub in_realm: Option<bool>,
 }
 

@@ -67,8 +67,9 @@ pub struct Issued {
 /// 3. [`commit`](Self::commit) activates the new secrets and moves the files into place.
 /// 4. The caller reports the result and calls [`finish`](Self::finish).
 ///
-/// If the process dies at any point, one of each user's two credentials is valid. A later rotation
-/// with the same options resumes with the staged secrets, which avoids a second disconnect.
+/// If the process dies at any point, either the old or the new credential of each user is valid. A
+/// later rotation with the same options reuses the staged secrets, so that clients are not
+/// disconnected a second time.
 #[derive(Debug)]
 pub struct Rotation<'a> {
     options: RotationOptions<'a>,
@@ -123,7 +124,8 @@ impl<'a> Rotation<'a> {
         Ok(rotation)
     }
 
-    /// Finds the document of an interrupted rotation that had the same options.
+    /// Finds the credential document that an interrupted rotation with the same options left
+    /// behind, and how far that rotation got.
     fn resume(
         &self,
         store: &SecretStore,

@@ -29,7 +29,8 @@ const ID_FILE: &str = ".mesh";
 const STAGED_SUFFIX: &str = ".next.age";
 /// Enough for the ID file of 10,000 nodes with the longest names.
 const MAX_FILE_BYTES: usize = 1024 * 1024;
-/// A child forked by the previous holder keeps the lock until it calls `exec`.
+/// How long to retry the lock by default. If the previous holder forked a child process, that child
+/// keeps the lock until it calls `exec`.
 const LOCK_GRACE: Duration = Duration::from_millis(50);
 
 /// A directory of mode 700 with one [`Record`] file of mode 600 per user. It never holds a secret.
@@ -68,8 +69,8 @@ impl SecretStore {
         Self::open(path, purpose)
     }
 
-    /// Opens a store. Any empty directory of mode 700 is a store. Processes that find it locked
-    /// see `purpose`.
+    /// Opens a store. Any empty directory of mode 700 is a valid store. `purpose` says why this
+    /// process holds the lock, and is shown to other processes that find the store locked.
     ///
     /// # Errors
     /// Fails if the directory is missing, insecure or locked. Invalid files are not errors: see
@@ -79,7 +80,7 @@ impl SecretStore {
     }
 
     /// Opens a store, blocking for up to `timeout` while it is locked. `on_wait` receives a
-    /// description of the holder.
+    /// description of the process that holds the lock.
     ///
     /// # Errors
     /// The errors of [`open`](Self::open).
@@ -203,7 +204,8 @@ impl SecretStore {
     /// credential. Pass them as
     /// [`ComposeOptions::revoked`](crate::compose::ComposeOptions::revoked).
     ///
-    /// Users with corrupt records are not included, so that composing reports them.
+    /// Users with corrupt records are not included, so that composing fails with an error that
+    /// names them.
     #[must_use]
     pub fn excluded_users(&self, file: &MeshFile) -> BTreeSet<String> {
         let revoked = self.records().filter(|(_, record)| record.state == State::Revoked);
@@ -214,7 +216,8 @@ impl SecretStore {
         revoked.map(|(user, _)| user.to_string()).chain(without_credential).collect()
     }
 
-    /// Generates a secret for a user who has none, never received it, or had left the mesh.
+    /// Generates a secret for a user who has none, whose secret was never delivered, or who had
+    /// been removed from the mesh.
     ///
     /// # Errors
     /// Fails without a change if the user has a live or revoked secret, or a corrupt record.
@@ -254,8 +257,9 @@ impl SecretStore {
 
     /// Revokes a secret and returns whether it was active. A delivered secret can be restored.
     ///
-    /// `node` is set when a whole node is revoked. A user who is also revoked by name, earlier or
-    /// later, is not [restored with the node](Self::is_restorable_with).
+    /// Pass `node` if the user is being revoked as part of revoking that whole node. A user who is
+    /// also revoked individually, earlier or later, stays revoked when the [node is
+    /// restored](Self::is_restorable_with).
     ///
     /// # Errors
     /// Fails if the user has no valid record.
@@ -302,7 +306,8 @@ impl SecretStore {
         self.put(user, record.with_state(State::Live)).map(|()| true)
     }
 
-    /// Returns whether restoring `node` includes this user, who had left or was revoked with it.
+    /// Returns whether restoring `node` should also restore this user. That is the case if the user
+    /// was revoked as part of that node, or had been removed from the mesh.
     #[must_use]
     pub fn is_restorable_with(&self, user: &UserName, node: &NodeName) -> bool {
         self.records.get(user).is_some_and(|record| match record.state {
@@ -344,7 +349,9 @@ impl SecretStore {
     pub fn deactivate_absent(&mut self, file: &MeshFile) -> Result<Vec<UserName>, StoreError> {
         self.check_mesh(file)?;
         if !self.is_rabbitmq() {
-            // Record which of the ambiguous names belong to realms while the file still lists them.
+            // A name such as `stock-inside.n1` may belong to a realm component or to a module.
+            // Record which it is now, because that cannot be determined once the mesh file stops
+            // listing the user.
             let (listed, in_realms) = (user_names(file), realm_user_names(file));
             let ambiguous = self
                 .records()
@@ -366,13 +373,14 @@ impl SecretStore {
         Ok(absent)
     }
 
-    /// Checks that a mesh file has the store's bus name and at least one of its nodes.
+    /// Checks that a mesh file describes the mesh that this store belongs to: the bus name must
+    /// match, and they must have at least one node in common.
     ///
     /// # Errors
     /// [`StoreError::MeshMismatch`].
     pub fn check_mesh(&self, file: &MeshFile) -> Result<(), StoreError> {
         let actual = StoreId::new(file, false);
-        // A store that was never bound is identified by its hosts.
+        // If the store has not recorded its mesh yet, infer the nodes from its `host.*` users.
         let stored = self.id.clone().unwrap_or_else(|| {
             let users = self.records().filter(|(_, record)| record.state != State::Left);
             let nodes =
@@ -393,7 +401,7 @@ impl SecretStore {
         })
     }
 
-    /// Binds the store to this mesh, replacing any earlier binding.
+    /// Records that the store belongs to this mesh, replacing any mesh that was recorded earlier.
     ///
     /// # Errors
     /// Fails if the ID file cannot be written.
@@ -415,7 +423,7 @@ impl SecretStore {
             || verifiers.any(|verifier| matches!(verifier, StoredVerifier::Rabbit(_)))
     }
 
-    /// Returns the principal that a user name encodes. The controller's names encode none.
+    /// Returns the principal that a user name stands for, or `None` for the controller's users.
     #[must_use]
     pub fn principal(&self, user: &UserName) -> Option<Principal> {
         if self.is_rabbitmq() {
@@ -556,7 +564,8 @@ fn lock(
     Ok(file)
 }
 
-/// Returns the holder's description of itself, which it may not have written yet.
+/// Reads the description that the lock's holder wrote to the lock file. Returns "another process"
+/// if it has not been written yet.
 fn lock_holder(mut file: &File) -> String {
     let mut bytes = Vec::new();
     let _ = file.rewind().and_then(|()| file.take(200).read_to_end(&mut bytes));

@@ -326,7 +326,8 @@ fn rabbitmq_store_uses_amqp_user_names() {
     let (_dir, mut store) = store_with(&names, Method::Rabbit);
     let smaller = mesh(&MESH.replace("['n1', 'n2']", "['n1']"));
     assert_eq!(store.deactivate_absent(&smaller).unwrap(), [user("n2.mail")]);
-    // The store ID keeps the naming scheme when no verifier is left.
+    // The ID file records that the store uses RabbitMQ names, even when no verifier is left to show
+    // it.
     for name in names {
         store.force_revoke(&user(name), NOW).unwrap();
     }
@@ -337,7 +338,8 @@ fn rabbitmq_store_uses_amqp_user_names() {
 fn file_of_a_different_mesh_deactivates_no_user() {
     let (_dir, mut store) = store_with(&["host.n1", "host.n2", "person.ada"], BCRYPT);
     let other = mesh(&MESH.replace("'n1'", "'m1'").replace("'n2'", "'m2'"));
-    // First identified by its hosts, then by its ID file.
+    // In the first round the store infers its mesh from its `host.*` users, and in the second it
+    // reads its ID file.
     for _ in 0..2 {
         let error = store.deactivate_absent(&other).unwrap_err().to_string();
         assert!(error.contains("n1, n2") && error.contains("m1, m2"), "{error}");

@@ -20,7 +20,8 @@ use crate::atomic_write::{self, Symlinks};
 use crate::digest::Digest;
 use crate::monitor::Monitor;
 
-/// The configuration of a mesh with 10,000 modules takes about 10 MB.
+/// The size limit for files in the directory. For comparison, the configuration of a mesh with
+/// 10,000 modules takes about 10 MB.
 const MAX_FILE_BYTES: u64 = 256 * 1024 * 1024;
 /// Locked by the supervisor for its lifetime.
 pub(super) const SUPERVISOR_LOCK: &str = ".supervisor.lock";
@@ -73,7 +74,7 @@ pub struct ReloadReport {
     pub version: Option<String>,
     /// The running server's monitoring address.
     pub monitor: Option<SocketAddr>,
-    /// Why the file is not live.
+    /// Why the server is not running with the composed file.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub error: Option<String>,
     /// Problems that do not prevent a reload.
@@ -146,9 +147,10 @@ pub enum ReloadStatus {
 pub struct Removal {
     /// The digest of the resulting composed file, if there is one.
     pub file: Option<Digest>,
-    /// The users that were in the composed or the fallback configuration.
+    /// The users that were found in, and removed from, the composed file or `running.conf`.
     pub removed: BTreeSet<UserName>,
-    /// Whether the composed file could not take effect and was replaced by the running one.
+    /// Whether the composed file was replaced by the running configuration, because the supervisor
+    /// could not apply it.
     pub reverted: bool,
 }
 
@@ -194,7 +196,8 @@ impl BusDir {
 
     /// Atomically writes the composed file and returns whether it changed.
     ///
-    /// A missing directory gets mode 700. The file gets mode 600 plus existing group read access.
+    /// If the directory is missing, it is created with mode 700. The file gets mode 600, but stays
+    /// group-readable if the previous file was.
     ///
     /// # Errors
     /// Fails if the file cannot be written, which leaves the previous one in place.
@@ -260,7 +263,8 @@ impl BusDir {
             Some(report) if report.file == Some(file) && report.running == report.file => {
                 ReloadStatus::Reported(Box::new(report))
             }
-            // The lock also detects a server that does not respond or has no report.
+            // The server's lock file is checked too, to detect a server that is alive but does not
+            // respond or has no report.
             None if !self.has_server()? => ReloadStatus::Unsupervised,
             _ => ReloadStatus::Orphaned(pid),
         })
@@ -282,8 +286,9 @@ impl BusDir {
         is_locked(&self.0.join(SERVER_LOCK))
     }
 
-    /// Removes users from the composed file and the [fallback](Self::remove_from_fallback), and
-    /// changes nothing else. It reads no mesh file, so an invalid one cannot block a revocation.
+    /// Removes users from the composed file and from [`running.conf`](Self::remove_from_fallback),
+    /// and changes nothing else. It does not read the mesh files, so errors in them cannot block a
+    /// revocation.
     ///
     /// If the composed file cannot take effect, it is replaced by the running configuration
     /// without these users.
@@ -292,7 +297,8 @@ impl BusDir {
     /// Fails, leaving the file unchanged, if it is not in the composer's format.
     pub fn remove_users(&self, users: &BTreeSet<UserName>) -> Result<Removal, FileError> {
         let removal = self.remove_from_composed(users);
-        // Runs even after a failure, because the next server then starts with the fallback.
+        // Runs even if editing the composed file failed, because the next server would then start
+        // with `running.conf`.
         let from_fallback = self.remove_from_fallback(users);
         let mut removal = removal?;
         removal.removed.extend(from_fallback?);

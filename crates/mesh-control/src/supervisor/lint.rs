@@ -86,7 +86,8 @@ impl Lint {
                 self.error(node, format!("{key} listens without TLS; add a tls block"));
             }
         }
-        // Listeners can be compared between files only if there is one way to configure them.
+        // Forbid the other ways to configure a listener, so that comparing `listen` and `http` is
+        // enough to detect a change.
         let aliases = [
             "port",
             "host",

@@ -9,7 +9,7 @@
 //!
 //! 1. parses it and rejects settings that are valid but unsafe;
 //! 2. runs `nats-server -t` on a copy and checks that both parsers computed the same digest;
-//! 3. holds it back if it changes a setting that needs a restart;
+//! 3. leaves it unapplied if it changes a setting that needs a restart;
 //! 4. installs it as `running.conf`, the only file that the server reads, and sends `SIGHUP`;
 //! 5. waits until the monitoring port reports the new digest, or restores the previous file;
 //! 6. writes a [`ReloadReport`] to `reload.json`.

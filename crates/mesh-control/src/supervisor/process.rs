@@ -80,7 +80,8 @@ impl Reaper {
         command: &mut Command,
         drop_signal: Signal,
     ) -> io::Result<(Child, Process)> {
-        // Holding the lock registers a child that exits at once before it can be reaped.
+        // Hold the lock while spawning, so that a child that exits immediately is registered before
+        // it can be reaped.
         let mut running = self.running.lock();
         let child = command.process_group(0).spawn()?;
         let (pid, (sender, status)) = (Pid::from_child(&child), watch::channel(None));

@@ -107,13 +107,15 @@ pub enum StartError {
     /// A file in the bus directory could not be accessed.
     #[error(transparent)]
     File(#[from] FileError),
-    /// There is no composed file and no fallback.
+    /// There is no composed file, and no valid `running.conf` to fall back on.
     #[error("{}: no composed file", .0.display())]
     Missing(PathBuf),
-    /// The composed file is invalid or unsafe, and there is no fallback.
+    /// The composed file is invalid or unsafe, and there is no valid `running.conf` to fall back
+    /// on.
     #[error("{0}")]
     Invalid(String),
-    /// The composed file could not be validated, and there is no fallback.
+    /// The composed file could not be validated, and there is no valid `running.conf` to fall back
+    /// on.
     #[error("cannot validate the composed file: {0}")]
     Unchecked(String),
     /// Another supervisor holds the directory.
@@ -143,7 +145,7 @@ struct Config {
     warnings: Vec<String>,
 }
 
-/// Why a composed file is not live.
+/// Why the server is not running with a composed file.
 #[derive(Clone)]
 struct NotLive {
     outcome: Outcome,
@@ -214,7 +216,8 @@ impl Config {
         Ok(config)
     }
 
-    /// Validates the composed file, or else `running.conf`, so that a restart survives a bad file.
+    /// Returns the configuration to start with: the composed file if it is valid, or else
+    /// `running.conf`, so that a bad composed file does not prevent a restart.
     async fn initial(
         composed: Option<Vec<u8>>,
         settings: &Settings,
@@ -293,7 +296,8 @@ impl<'a> Supervisor<'a> {
         let composed = dir.read()?;
         let (mut running, failure) = Config::initial(composed.clone(), &settings, &reaper).await?;
 
-        // Two servers would corrupt a shared store. The locks detect one that uses other ports.
+        // Two servers would corrupt a shared JetStream directory. The lock files detect another
+        // server even if it listens on different ports.
         let last_pid = dir.report().ok().flatten().and_then(|report| report.pid);
         let server_lock =
             try_lock(&dir.path().join(SERVER_LOCK))?.ok_or(StartError::Orphaned(last_pid))?;
@@ -360,7 +364,8 @@ impl<'a> Supervisor<'a> {
         }
     }
 
-    /// Polls the file. A stop cancels a slow reload, and any other command is returned after it.
+    /// Polls the composed file while listening for commands. A stop command cancels a reload in
+    /// progress and is returned at once. Any other command is returned once the poll has finished.
     async fn poll_or_stop(
         &mut self,
         force: bool,

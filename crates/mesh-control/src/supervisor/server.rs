@@ -143,7 +143,8 @@ pub(super) enum ReloadError {
 impl Server {
     /// Starts the server with `running.conf`.
     ///
-    /// The lock files become its unused stdin and stdout, so it holds them even if the supervisor dies.
+    /// The lock files are passed as the server's stdin and stdout, which it does not use. It
+    /// therefore keeps holding the locks even if the supervisor dies.
     pub(super) fn spawn(
         program: &Program,
         dir: &BusDir,
@@ -165,9 +166,11 @@ impl Server {
         Ok(Self { process, monitor, log })
     }
 
-    /// Waits until the server is ready and returns its report of an unrecovered stream, if any.
+    /// Waits until the server is ready. If it could not recover a stream, returns its message about
+    /// that stream.
     ///
-    /// Such a server counts as ready, because recreating the stream needs a running server.
+    /// A server with an unrecovered stream counts as ready, because the stream can only be
+    /// recreated on a running server.
     pub(super) async fn ready(&mut self, digest: Digest) -> Result<Option<String>, String> {
         let ready = async {
             loop {
@@ -241,7 +244,8 @@ impl Server {
     }
 }
 
-/// Fetches `/varz` and discards it unless it has the ID that the server logged.
+/// Fetches `/varz`. Returns `None` unless its server ID is the one that the supervised server
+/// logged, because another process could be listening on the monitoring port.
 async fn own_varz(monitor: Monitor, log: &watch::Receiver<LogState>) -> Option<Varz> {
     monitor
         .varz()
@@ -260,7 +264,8 @@ fn forward_log(stderr: ChildStderr, sink: &LogSink, state: &watch::Sender<LogSta
                 state.last_reload_error = reason.to_owned();
             });
         } else if let Some(id) = log_message(SERVER_ID_PREFIX, &text) {
-            // Only the first ID counts, because it is logged before any client connects.
+            // Keep only the first ID. It is logged before any client connects, so a client cannot
+            // have forged it.
             state.send_modify(|state| {
                 state.server_id = state.server_id.take().or(Some(id.to_owned()));
             });

@@ -154,7 +154,8 @@ impl BindingPattern {
 
     /// Returns the equivalent binding pattern: `a.>` becomes `a.*.#`.
     ///
-    /// If `*.#` would exceed 255 bytes, `*` is used: no valid subject has a second token there.
+    /// If ending in `*.#` would make the pattern longer than 255 bytes, it ends in `*` instead.
+    /// This is still exact, because a subject with a further token would also be too long.
     ///
     /// # Errors
     /// Returns [`TranslationError`] if a token is `#`.

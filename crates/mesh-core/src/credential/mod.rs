@@ -1,11 +1,11 @@
 //! Credentials and broker URLs (protocol §5).
 //!
-//! A [`Credential`] is scoped to one principal. A [`Bootstrap`] is a plain URL without a principal,
-//! used before the mesh can issue credentials. [`Document`] parses either. A new node joins with an
-//! [`EnrolmentToken`].
+//! A [`Credential`] is *scoped*: it belongs to one principal. A [`Bootstrap`] is a plain URL
+//! without a principal, used before the mesh can issue credentials. [`Document`] parses either. A
+//! new node joins with an [`EnrolmentToken`].
 //!
-//! The caller reads the file named by `MESH_CREDENTIAL`. Passwords never appear in `Debug` or
-//! `Display` output or in errors.
+//! This module does no I/O: the caller reads the file named by `MESH_CREDENTIAL`. Passwords never
+//! appear in `Debug` or `Display` output or in errors.
 //!
 //! ```
 //! use mesh_core::credential::{BrokerUrl, Credential};
@@ -50,7 +50,8 @@ pub use url::{BrokerUrl, Host, Login, Server, UrlError, UrlErrorKind, VirtualHos
 /// The maximum size of a credential document or enrolment token, in bytes.
 pub const MAX_DOCUMENT_BYTES: usize = 64 * 1024;
 
-/// A scoped credential: a principal, a broker URL and the pinned certificates.
+/// A scoped credential, which belongs to one principal. It holds the principal, a broker URL and
+/// the pinned certificates.
 ///
 /// A document with any of `fingerprint`, `node`, `module`, `name` or `kind` must contain every
 /// field that its kind requires. Unknown fields are ignored.
@@ -267,13 +268,14 @@ const BASE64URL: GeneralPurpose = GeneralPurpose::new(
 /// The token with which a node joins the mesh: the base64url encoding of `{url, fingerprint, id,
 /// secret, node, controllerKey}`. Unknown fields are ignored.
 ///
-/// The fingerprint and the controller's key let the node authenticate the reply.
+/// The fingerprint lets the node authenticate the broker, and the controller's key lets it verify
+/// the reply to its enrolment request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct EnrolmentToken {
     url: BrokerUrl,
     fingerprints: Fingerprints,
     id: TokenId,
-    /// `enrol.<id>` and the secret.
+    /// The login made of the user name `enrol.<id>` and the token's secret.
     token_login: Login,
     node: NodeName,
     controller_key: ControllerKey,
@@ -611,10 +613,10 @@ pub enum CredentialErrorKind {
     Fingerprint(FingerprintError),
     /// Expected a scoped credential but found only a broker URL.
     #[error(
-        "expected a scoped credential with a fingerprint and a principal, found only a broker URL"
+        "expected a credential with an identity and a certificate fingerprint, found only a broker URL"
     )]
     Unscoped,
     /// Expected a bootstrap URL but found a scoped credential.
-    #[error("expected a plain bootstrap URL, found a scoped credential")]
+    #[error("expected only a broker URL, found a full credential")]
     Scoped,
 }

@@ -38,9 +38,9 @@ impl fmt::Debug for Secret {
     }
 }
 
-/// A Unix file mode that gives users other than the owner access to a secret. Callers reject such
-/// private keys, as OpenSSH does, but only warn about credentials, because containers mount secrets
-/// with mode 444 or 440.
+/// A Unix file mode that gives users other than the owner access to a secret. Callers reject a
+/// private key file with such a mode, as OpenSSH does. For a credential file they only warn,
+/// because containers mount secrets with mode 444 or 440.
 ///
 /// ```
 /// use mesh_core::credential::InsecureFileMode;

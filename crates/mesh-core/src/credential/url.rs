@@ -381,7 +381,8 @@ impl Host {
             (1..=63).contains(&label.len())
                 && label.bytes().all(|b| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'_'))
         };
-        // Resolvers treat a name that ends in a number as an address, and disagree on which.
+        // DNS resolvers treat a name that ends in a number as an IP address, and they disagree on
+        // which address it means.
         let is_number = |label: &str| match label.strip_prefix("0x").or(label.strip_prefix("0X")) {
             Some(hex) => hex.bytes().all(|b| b.is_ascii_hexdigit()),
             None => label.bytes().all(|b| b.is_ascii_digit()),

@@ -81,7 +81,8 @@ pub enum DeadLetterReason {
     Terminated,
     /// The message could not be decoded.
     Undecodable,
-    /// The claimed source does not match the subject (protocol §3).
+    /// The source module that the event claims differs from the module in its subject (protocol
+    /// §3).
     Unverifiable,
     /// The stream removed the message before it could be read.
     AgedOut,
@@ -120,7 +121,8 @@ impl DeadLetter {
     /// `x-dead-*`.
     ///
     /// If the result exceeds `limits`, optional headers are dropped. If it is still too large, or
-    /// `original` is `None`, the result is a reference with only the `x-dead-*` headers.
+    /// `original` is `None`, the result has no body and only the `x-dead-*` headers. Such a dead
+    /// letter is called a *reference* and cannot be replayed.
     #[must_use]
     pub fn to_message(&self, original: Option<&Message>, limits: &Limits) -> Message {
         let reference = || self.assemble(Headers::default(), bytes::Bytes::new(), true);

@@ -78,7 +78,8 @@ impl<'a> Headers<'a> {
     }
 }
 
-/// The bytes that are always encoded. Non-ASCII bytes are implied.
+/// The ASCII bytes that are always percent-encoded. Non-ASCII bytes are encoded too, without being
+/// listed.
 const WIRE: &AsciiSet = &CONTROLS.add(b' ').add(b'"');
 const TEXT: &AsciiSet = &WIRE.add(b'%');
 
@@ -99,7 +100,8 @@ pub fn decode_header(value: &str) -> Cow<'_, str> {
     percent::decode(value).unwrap_or(Cow::Borrowed(value))
 }
 
-/// Encodes the bytes that a foreign sender left unencoded, keeping existing escapes.
+/// Percent-encodes the bytes that the sender should have encoded but did not, keeping existing
+/// escapes.
 fn encode_unsafe_bytes(value: &str) -> String {
     Cow::from(utf8_percent_encode(value, WIRE)).into_owned()
 }

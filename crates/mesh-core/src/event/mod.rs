@@ -1,8 +1,9 @@
 //! The event wire format (protocol §3).
 //!
 //! In header mode, the default, the metadata is in headers (`x-event-id`, `x-source`, …) and the
-//! body is the emitter's exact data. In structured mode, the body is a JSON object with both, of
-//! content type `application/vnd.mesh.event+json`. [`Event::decode`] accepts either.
+//! body is the emitter's exact data. In structured mode, the body is a JSON object that holds both
+//! the metadata and the data, with content type `application/vnd.mesh.event+json`.
+//! [`Event::decode`] accepts either mode.
 //!
 //! ```
 //! use mesh_core::event::{Event, EventId};
@@ -180,7 +181,9 @@ impl Event {
         PublishId::new([self.node.as_str(), self.source.as_str(), &id].join("."))
     }
 
-    /// Checks the claimed source against the module in the subject, which the broker enforces.
+    /// Checks that the claimed source equals `verified`, the module named in the subject. The
+    /// subject can be trusted, because the broker lets a module publish events only under its own
+    /// name.
     ///
     /// # Errors
     /// Returns [`SourceMismatch`] if they differ.
@@ -249,8 +252,9 @@ impl Event {
 impl Event {
     /// Decodes a message in header or structured mode, depending on its content type.
     ///
-    /// Header names are case-insensitive, and lowercase takes precedence. Unknown headers become
-    /// [`ExtraHeaders`]. Broker headers (`Nats-*`, `Status`) are ignored.
+    /// Header names are case-insensitive. If a name occurs in several spellings, the lowercase one
+    /// takes precedence. Unknown headers become [`ExtraHeaders`]. Broker headers (`Nats-*`,
+    /// `Status`) are ignored.
     ///
     /// # Errors
     /// Returns [`EventError`] with the header or key and the offset.
@@ -536,7 +540,8 @@ impl EventError {
     }
 }
 
-/// The error returned when an event's source differs from its subject. The event is dead-lettered.
+/// The error returned when an event's claimed source differs from the module in its subject. The
+/// event is dead-lettered.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("unverifiable: x-source is {claimed}, but the subject names {verified}")]
 #[non_exhaustive]

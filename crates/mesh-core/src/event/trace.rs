@@ -37,7 +37,8 @@ impl TraceContext {
     pub(super) fn from_headers(headers: &Headers<'_>) -> Self {
         let one_line = |text: &String| line_break(text).is_none();
         Self {
-            // W3C: conflicting values discard the trace, not the message.
+            // As W3C specifies, conflicting values invalidate the trace context but not the
+            // message.
             traceparent: headers
                 .single(TRACEPARENT)
                 .unwrap_or(None)

@@ -161,8 +161,9 @@ impl GuardChain {
         }
     }
 
-    /// Counts and drops a message that failed to decode, the first step of protocol §8. No reply is
-    /// possible, since the sender is unknown. The reason contains no untrusted text.
+    /// Counts a message that failed to decode, and returns the decision to drop it. Decoding is the
+    /// first check in protocol §8. No reply is possible, since the sender is unknown. The reason
+    /// contains no untrusted text.
     pub fn undecodable(&self, error: &DecodeError) -> Decision {
         self.undecodable.fetch_add(1, Ordering::Relaxed);
         let reason = error.to_string().into();
@@ -452,7 +453,8 @@ impl fmt::Display for Outcome {
     }
 }
 
-/// One step for each guard reached, followed by the releases. Displayed as one line per step.
+/// A record of how a message was checked: one step for each guard that ran, then one for each
+/// reservation that was released. Displayed as one line per step.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Trace(pub(super) Vec<Step>);
 
@@ -562,7 +564,8 @@ impl ChainCounters {
     }
 }
 
-/// The counters of one guard. A message that is being checked counts as passed by later guards.
+/// The counters of one guard. A message that is still being checked is counted as passed by the
+/// guards that it has not reached yet.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct GuardCounters {

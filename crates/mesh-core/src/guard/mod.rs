@@ -97,14 +97,15 @@ impl<G: Guard + ?Sized> Guard for Arc<G> {
 pub enum GuardResult {
     /// The guard accepted the message.
     Pass,
-    /// The guard accepted and recorded the message. The reservation is released on a later
-    /// rejection.
+    /// The guard accepted and recorded the message. If a later guard rejects the message, the chain
+    /// passes this reservation to [`Guard::release`] to undo the record.
     Reserved(Reservation),
     /// The guard rejected the message.
     Refuse(Refusal),
 }
 
-/// An opaque handle with which a guard identifies a reservation.
+/// An opaque handle for the state that a guard recorded for a message, such as its ID. The guard
+/// uses it to undo the record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Reservation(u64);
 
@@ -193,7 +194,7 @@ pub struct Inbound<'a> {
     pub msg_id: Option<&'a str>,
     /// The ID that correlates a reply with its request.
     pub correlation_id: Option<&'a str>,
-    /// The key of the principal on whose behalf the message was sent (protocol §8).
+    /// A string that identifies the principal on whose behalf the message was sent (protocol §8).
     pub principal_key: Option<&'a str>,
     /// The send time by the sender's clock.
     pub timestamp: Option<Timestamp>,
@@ -204,7 +205,8 @@ pub struct Inbound<'a> {
     /// Whether a security guard has authenticated [`from_realm`](Self::from_realm).
     pub authenticated: bool,
     /// Set by the gateway for the first reply to a pending request. Such replies bypass rate
-    /// limiting and replay protection, since this realm's own requests bound their number.
+    /// limiting and replay protection, since there can be no more of them than this realm has sent
+    /// requests.
     pub awaited: bool,
 }
 
@@ -232,7 +234,8 @@ impl Inbound<'_> {
 }
 
 impl<'a> Inbound<'a> {
-    /// Creates a view of `envelope`. Get the key from [`principal_key`](crate::mx::principal_key).
+    /// Creates a view of `envelope`. Compute the `principal_key` argument with
+    /// [`principal_key`](crate::mx::principal_key).
     #[must_use]
     pub fn from_envelope(
         envelope: &'a Envelope<'_>,
@@ -284,8 +287,9 @@ impl<'a> Inbound<'a> {
     }
 }
 
-/// An ID used for replay detection. The two namespaces are separate, because the local realm chose
-/// a reply's correlation ID and the remote realm may use the same ID for a request.
+/// An ID used for replay detection. Message IDs and the correlation IDs of replies are tracked
+/// separately. A reply's correlation ID was chosen by the local realm, so the remote realm may
+/// happen to use the same ID for a request of its own.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum ReplayId<'a> {
     /// A message ID chosen by the sender.

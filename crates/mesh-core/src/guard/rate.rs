@@ -24,8 +24,9 @@ use crate::name::RealmName;
 /// - A realm over its own limit takes no shared token, so it cannot starve other realms. A message
 ///   rejected by the shared bucket still uses its realm's token.
 /// - Tokens are not refunded when a later guard rejects the message.
-/// - Attackers can invent realm names, so the table is bounded. When it is full, new realms are
-///   rejected until a bucket refills. [Listed](RateLimits::listed) realms are not affected.
+/// - Attackers can invent realm names, so the number of buckets is limited. At the limit, messages
+///   from new realms are rejected until a bucket has refilled and can be removed.
+///   [Listed](RateLimits::listed) realms are not affected.
 /// - An [awaited](Inbound::awaited) reply takes no token.
 pub struct RateLimitGuard {
     clock: ManualClock,
@@ -41,7 +42,8 @@ pub struct RateLimitGuard {
 
 type Limiter = RateLimiter<NotKeyed, InMemoryState, ManualClock, NoOpMiddleware<Nanos>>;
 
-/// A token arrives at least every second, so a longer wait means that the table is full.
+/// The longest wait that is treated as real. Every bucket gains a token at least once a second, so
+/// a longer wait means that the bucket table had no room for the realm.
 const MAX_TOKEN_WAIT: Duration = Duration::from_secs(3_600);
 
 impl RateLimitGuard {

@@ -19,19 +19,22 @@ use crate::name::RealmName;
 
 /// Drops duplicates (protocol §8), keyed by the claimed realm and `msgId`, or else `correlationId`.
 ///
-/// - The entry is released if a later guard rejects the message, so the sender can retry.
-/// - Entries are never evicted before they expire. When a realm or the pool is full, *new* IDs are
-///   rejected, so a flood cannot make an old ID valid again.
-/// - Attackers can invent realm names, so unlisted realms share one bounded pool.
-///   [Listed](ReplayLimits::listed) realms have reserved capacity, but only a security guard can
-///   stop an impersonator from filling it.
+/// - Each accepted ID is stored as an entry, which is removed if a later guard rejects the message,
+///   so the sender can retry.
+/// - Attackers can invent realm names, so unlisted realms share one bounded pool of entries.
+///   [Listed](ReplayLimits::listed) realms have reserved capacity, but only a guard that
+///   authenticates senders can stop an impersonator from filling it.
+/// - Entries are never evicted before they expire. When a realm's capacity or the pool is used up,
+///   *new* IDs are rejected, so a flood cannot make an old ID valid again.
 /// - Messages without an ID or with one over [`max_id_bytes`](ReplayLimits::max_id_bytes) are
 ///   rejected.
-/// - Entries are keyed 128-bit hashes: with `n` entries, the false-positive probability is `n /
-///   2¹²⁸`. Two realms share a count with probability `1 / 2⁶⁴`.
+/// - Entries are keyed 128-bit hashes: with `n` entries, the false-positive probability is
+///   `n / 2¹²⁸`. Realm names are hashed to 64 bits, so two realms share one entry limit with
+///   probability `1 / 2⁶⁴`.
 /// - Replies without a `msgId` use a separate namespace. See [`ReplayId`].
 /// - An [awaited](Inbound::awaited) reply needs no entry, since it is accepted only once.
-/// - A duplicate that arrives after the lifetime passes, unless its `ttlMs` has expired.
+/// - A duplicate that arrives after the entry has expired is not detected. The expiry guard still
+///   drops it if its `ttlMs` has elapsed.
 pub struct ReplayGuard {
     secret: HashSecret,
     limits: ReplayLimits,
@@ -52,7 +55,7 @@ pub struct ReplayUsage {
     pub bytes: usize,
     /// Messages rejected as duplicates.
     pub replayed: u64,
-    /// Messages rejected because their realm was full.
+    /// Messages rejected because their realm had reached its entry limit.
     pub realm_full: u64,
     /// Messages rejected because the pool was full.
     pub pool_full: u64,
@@ -217,8 +220,8 @@ impl Default for ReplayLimits {
 }
 
 impl ReplayLimits {
-    /// Raises the limits to hold every message that `rates` admit within one lifetime, and lists
-    /// the same realms.
+    /// Raises the limits to hold every message that `rates` admit within one entry lifetime, and
+    /// reserves capacity for each realm that is listed in `rates`.
     ///
     /// ```
     /// use mesh_core::guard::{Quota, RateLimits, ReplayLimits};
@@ -426,7 +429,8 @@ impl ReplayTable {
     }
 }
 
-/// Shrinks a table with more than 5 buckets per entry to fewer than 4.6. Growth stays below 2.3.
+/// Shrinks a hash table that has more than 5 buckets per entry, leaving fewer than 4.6. A table
+/// that has just grown has fewer than 2.3, so growing never triggers a shrink.
 fn shrink<K: Eq + Hash, V>(table: &mut HashMap<K, V, FxBuildHasher>) {
     let bucket = size_of::<(K, V)>() + 1;
     if table.allocation_size() > 5 * bucket * table.len() + 4_096 {

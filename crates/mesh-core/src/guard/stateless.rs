@@ -44,7 +44,7 @@ impl Guard for DestinationGuard {
     }
 }
 
-/// Drops messages at or after `timestamp + ttlMs` by the wall clock (protocol §8).
+/// Drops a message once the wall clock has reached its `timestamp + ttlMs` (protocol §8).
 ///
 /// A message without a timestamp or `ttlMs` does not expire.
 #[derive(Debug, Clone, Copy, Default)]

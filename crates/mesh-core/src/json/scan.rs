@@ -369,7 +369,8 @@ pub(super) fn unescape(token: &str) -> Cow<'_, str> {
     Cow::Owned(text)
 }
 
-/// Maps byte offset `decoded` in a string's text to the offset in its validated token.
+/// Maps the byte offset `decoded` in an unescaped string to the corresponding offset in `token`,
+/// its validated JSON form with quotes and escapes.
 pub(crate) fn token_offset(token: &[u8], decoded: usize) -> usize {
     let (mut position, mut consumed) = (1, 0);
     while consumed < decoded {

@@ -1,7 +1,9 @@
 //! Safe conversion between JSON and serde types.
 //!
-//! Under a reserved key, `serde_json::Value` parses a *string* as JSON and resets its depth count.
-//! Untrusted input could use that to disagree with other parsers or to overflow the stack.
+//! serde_json reserves object keys that start with `$serde_json::private::`. Under such a key,
+//! `serde_json::Value` parses a *string* as JSON and restarts its count of the nesting depth.
+//! Untrusted input could exploit this to be read differently than by other parsers, or to overflow
+//! the stack.
 
 use std::fmt;
 
@@ -54,7 +56,8 @@ fn reserved_key(json: &[u8]) -> Option<usize> {
     }
 }
 
-/// Checks the text between a string's quotes.
+/// Returns `true` if `content`, the text between a string's quotes, starts with the reserved prefix
+/// once it is unescaped.
 fn is_reserved(content: &[u8]) -> bool {
     let end = RESERVED_KEY_PREFIX.chars().try_fold(0, |offset, expected| {
         let (found, after) = match *content.get(offset)? {

@@ -182,7 +182,8 @@ impl fmt::Debug for RawJson<'_> {
 pub struct JsonText(Bytes);
 
 impl JsonText {
-    /// The nesting that an envelope adds: `{"credential": {"field": …}}`.
+    /// The nesting levels reserved for a message that embeds the value, such as
+    /// `{"credential": {"field": …}}`.
     const ENVELOPE_DEPTH: usize = 2;
 
     /// Validates `text`.

@@ -36,13 +36,13 @@ pub struct Bus {
     pub account_prefix: ConfigText,
     /// The account layout.
     pub isolation: Isolation,
-    /// The reply permission mode. A reply budget lasts at least as long as the module's slowest
-    /// tool.
+    /// How modules are permitted to reply to requests. With `allow_responses`, the expiry time is
+    /// extended for each module to cover the timeout of its slowest tool.
     pub reply_mode: ReplyMode,
     /// The authentication method.
     pub secrets: SecretKind,
-    /// The bcrypt cost. Default: 4, which suffices for 128-bit random passwords. Every connection
-    /// and reload pays this cost.
+    /// The bcrypt cost. Default: 4, which suffices for 128-bit random passwords. A higher cost
+    /// slows down every connection attempt and configuration reload.
     pub bcrypt_cost: u8,
     /// The client address, which always requires TLS. Default: `127.0.0.1:4222`.
     pub listen: SocketAddr,
@@ -60,13 +60,14 @@ pub struct Bus {
     pub authorization_timeout: Duration,
 }
 
-/// The account layout, which isolates users from the streams (protocol §4).
+/// How the users and streams are divided among NATS accounts (protocol §4).
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]
 pub enum Isolation {
     /// The streams and the controller are in the account BUS. All other users are in EDGE.
     #[default]
     Split,
-    /// All users share the account MESH. Any user who may acknowledge can delete any stream.
+    /// All users share the account MESH. Any user who may acknowledge a message can delete any
+    /// stream.
     OneAccount,
 }
 
@@ -110,12 +111,13 @@ impl EventLimits {
 pub struct ServerLimits {
     /// The maximum number of connections. Default: 65,536.
     pub connections: u32,
-    /// The maximum number of EDGE connections in the split layout. Always below `connections`, so
-    /// that the controller can connect. Default: 60,000.
+    /// The maximum number of connections to the EDGE account with [`Isolation::Split`]. Always
+    /// below `connections`, so that the controller can still connect. Default: 60,000.
     pub edge_connections: u32,
     /// The maximum number of subscriptions per connection. Default: 2,000,000.
     pub subscriptions: u32,
-    /// The same limit for EDGE, always below `subscriptions`. Default: 1,000,000.
+    /// The subscription limit for the EDGE account, always below `subscriptions`. Default:
+    /// 1,000,000.
     pub edge_subscriptions: u32,
     /// The maximum message size in bytes, including headers. Default and minimum: 1 MiB.
     pub max_payload: u32,
@@ -126,7 +128,8 @@ pub struct ServerLimits {
 }
 
 impl Bus {
-    /// Returns `true` for a loopback address with a port. Monitoring is unauthenticated.
+    /// Returns `true` for a loopback address with a port. Other addresses are not allowed, because
+    /// the monitoring endpoint is unauthenticated.
     #[must_use]
     pub fn is_valid_monitor_address(address: SocketAddr) -> bool {
         address.ip().is_loopback() && address.port() != 0
@@ -294,7 +297,8 @@ pub(super) fn read_bus(table: &Field<'_>) -> Bus {
     bus
 }
 
-/// Reads `isolation`. The unsafe single-account layout requires an explicit acknowledgement.
+/// Reads `isolation`. The single-account layout is unsafe, so it must be confirmed with
+/// `accept_one_account`.
 fn read_isolation(table: &Field<'_>) -> Isolation {
     let (field, accept) = (table.get("isolation"), table.get("accept_one_account"));
     let choices = [("split", Isolation::Split), ("one-account", Isolation::OneAccount)];

@@ -270,7 +270,8 @@ diagnostic_kinds! {
     /// An invalid [`ConfigText`](super::ConfigText).
     #[error("{} is too long or contains a control character", quoted(.0))]
     InvalidConfigText(String) => "bad-config-text", "use a single line of at most 1024 bytes";
-    /// The one-account layout lacks its exact acknowledgement sentence.
+    /// The single-account layout is selected, but `accept_one_account` is missing or does not have
+    /// the required text.
     #[error("a single account is unsafe: {}", ONE_ACCOUNT_SENTENCE)]
     OneAccount => "one-account";
     /// A key has no effect.
@@ -354,7 +355,7 @@ diagnostic_kinds! {
         /// The file of the first manifest.
         earlier: Arc<str>,
     } => "duplicate-module", "rename one of them";
-    /// A call or grant names an unknown tool.
+    /// A module's `calls` or a person's `tools` names an unknown tool.
     #[error("unknown tool {tool}")]
     UnknownTool {
         /// The tool.
@@ -362,7 +363,7 @@ diagnostic_kinds! {
         /// A similar existing name.
         suggestion: Option<ToolRef>,
     } => "unknown-tool", "declare it under `tools` in its module, or remove the reference";
-    /// A call or grant names a module whose manifest is invalid.
+    /// A module's `calls` or a person's `tools` names a tool of a module whose manifest is invalid.
     #[error("cannot check tool {}: the manifest of {} is invalid", .0, .0.module)]
     InvalidModule(ToolRef) => "invalid-module", "fix that manifest; the permission is still granted";
     /// A called tool belongs to a module without nodes.
@@ -414,7 +415,7 @@ diagnostic_kinds! {
         /// The underlying error.
         error: PathError,
     } => "bad-path", "write it as `stock.accepts.count` or `stock.emits.gone`";
-    /// A path has the wrong plane.
+    /// A path names an event (`emits`) where a command (`accepts`) is expected, or the reverse.
     #[error("{} is not an `{expected}` path", quoted(found))]
     Plane {
         /// The rejected text.
@@ -430,7 +431,7 @@ diagnostic_kinds! {
     Shard(String) => "bad-shard", "write it as `00`";
     /// A list has too many entries.
     #[error("too many entries, at most {0} are allowed")]
-    TooMany(usize) => "too-many", "move the rest to another server";
+    TooMany(usize) => "too-many", "move the extra entries to a mesh on another server";
     /// An invalid controller key.
     #[error("invalid controller key: expected a 32-byte Ed25519 key in base64url")]
     Key => "bad-key", "use the controller's public key, which is 43 letters, digits, `-` and `_`";

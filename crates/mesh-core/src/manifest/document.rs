@@ -109,7 +109,7 @@ fn parse_lenient(text: &str) -> DeTable<'_> {
 /// combination can be deep enough to overflow the stack.
 const MAX_DEPTH: usize = 128;
 
-/// Returns the error message for a pruned file.
+/// Returns the error message for a file that is nested deeper than [`MAX_DEPTH`].
 pub(super) fn too_deep_message() -> String {
     format!("arrays and tables are nested more than {MAX_DEPTH} levels deep")
 }
@@ -119,7 +119,8 @@ pub(super) fn prune(table: &mut DeTable<'_>) -> Option<Range<usize>> {
     let mut detached = Vec::new();
     table.iter_mut().for_each(|(_, value)| detach_deep(value, 0, &mut detached));
     let span = detached.first().map(Spanned::span);
-    // Drop the values in shallow pieces, because dropping is recursive.
+    // Dropping a value is recursive and could overflow the stack, so split each one into shallow
+    // pieces first.
     while let Some(mut value) = detached.pop() {
         detach_deep(&mut value, 0, &mut detached);
     }

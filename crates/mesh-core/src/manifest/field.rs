@@ -14,7 +14,8 @@ use super::{
 };
 use crate::name::{NameError, fold_name};
 
-/// Parses `text` and passes the root field to `build`, which returns `None` only after an error.
+/// Parses `text` and passes the root field to `build`, which may return `None` only if it has
+/// reported an error.
 ///
 /// Returns all syntax errors if there are any, and otherwise all errors that `build` reported.
 pub(super) fn read_file<T>(

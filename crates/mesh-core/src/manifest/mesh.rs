@@ -116,8 +116,9 @@ impl Mesh {
         runs && self.tool(tool).is_some()
     }
 
-    /// Returns `true` if `caller` may call `tool`. Modules need an entry in `calls`, people need
-    /// matching access, and the controller may call only the provisioning tools.
+    /// Returns `true` if `caller` may call `tool`. A module needs an entry in its `calls`. A person
+    /// must be an administrator or have an entry in their `tools`. The controller may call only the
+    /// provisioning tools, which are reserved for it.
     #[must_use]
     pub fn may_call(&self, caller: &Principal, tool: &ToolRef) -> bool {
         let is_reserved = is_reserved_tool(tool.tool.as_str());
@@ -196,10 +197,12 @@ impl Mesh {
         Self::resolve(&MeshFile::parse("(one node)", &file)?, &manifests)
     }
 
-    /// Returns the streams and the consumers of all nodes and consuming modules.
+    /// Returns the mesh's streams, with a consumer for each node and for each instance of a module
+    /// that consumes events.
     ///
     /// # Errors
-    /// Returns `TooLong` if a filter with the `mesh.events` prefix exceeds the subject length.
+    /// Returns `TooLong` if a filter exceeds the maximum subject length once `mesh.events` is
+    /// prepended.
     pub fn topology(&self) -> Result<Topology, SubjectError> {
         let modules = self
             .modules()
@@ -216,7 +219,7 @@ impl Mesh {
     /// Returns the permissions of `principal`. An unknown principal has none.
     ///
     /// # Errors
-    /// Returns `TooLong` if the names together exceed the subject length.
+    /// Returns `TooLong` if a subject built from the names would exceed the maximum subject length.
     pub fn permissions(&self, principal: &Principal) -> Result<Permissions, SubjectError> {
         match principal {
             Principal::Module { node, module } => match self.module(module) {
@@ -246,8 +249,8 @@ impl Mesh {
 }
 
 impl ModuleManifest {
-    /// Returns the module's reply mode: `reply_mode`, with any response budget extended to cover
-    /// the module's slowest tool (protocol §4).
+    /// Adapts the bus's `reply_mode` to this module. With `AllowResponses`, the expiry time is
+    /// extended to cover the timeout of the module's slowest tool (protocol §4).
     #[must_use]
     pub fn reply_mode(&self, reply_mode: ReplyMode) -> ReplyMode {
         let ReplyMode::AllowResponses(budget) = reply_mode else {
@@ -287,8 +290,9 @@ fn tool_pairs(tools: &[ToolRef]) -> Vec<(ModuleName, ToolName)> {
 }
 
 impl Mesh {
-    /// Suggests the file change that would let `principal` publish to `subject`. Returns `None` if
-    /// there is none, as for another module's event.
+    /// Suggests a change to a manifest or the mesh file that would let `principal` publish to
+    /// `subject`. Returns `None` if no change would allow it, for example if `subject` is another
+    /// module's event.
     ///
     /// ```
     /// use mesh_core::identity::Principal;
@@ -334,7 +338,8 @@ impl Mesh {
         }
     }
 
-    /// Suggests the file change that would let `principal` subscribe to `filter`.
+    /// Suggests a change to a manifest or the mesh file that would let `principal` subscribe to
+    /// `filter`.
     #[must_use]
     pub fn subscribe_hint(&self, principal: &Principal, filter: &Filter) -> Option<String> {
         let Principal::Module { node, module } = principal else {
@@ -360,7 +365,8 @@ impl Mesh {
         }
     }
 
-    /// Suggests the file change that would let `principal` read `consumer`.
+    /// Suggests a change to a manifest or the mesh file that would let `principal` read from
+    /// `consumer`.
     #[must_use]
     pub fn consume_hint(&self, principal: &Principal, consumer: &ConsumerRef) -> Option<String> {
         let Principal::Module { node, module } = principal else {
@@ -376,8 +382,8 @@ impl Mesh {
         })
     }
 
-    /// Returns `hint` if the module runs on `node`, and otherwise says that it is not assigned
-    /// there.
+    /// Returns the result of `hint` if the module runs on `node`, and otherwise a message that the
+    /// module is not assigned to that node.
     fn if_assigned(
         &self,
         node: &NodeName,

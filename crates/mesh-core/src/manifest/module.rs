@@ -43,13 +43,15 @@ pub struct ModuleManifest {
     pub(super) source: Source,
 }
 
-/// A resource of which a module provides an instance to each consumer.
+/// A resource, such as a database, that a module provides. Each module that requires it (a
+/// consumer) gets its own instance.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Provision {
     /// The provision name.
     pub name: ProvisionName,
-    /// The exact fields of a consumer's credential.
+    /// The names of the fields in the credential that a consumer receives. It must have exactly
+    /// these.
     pub credential: Vec<String>,
 }
 
@@ -145,7 +147,8 @@ fn read_manifest(root: &Field<'_>) -> Option<ModuleManifest> {
     expect_unique(strings_at_key(&provides, "name"));
     expect_unique(strings_at_key(&requires, "provision"));
 
-    // `?` comes last, so that every field is checked.
+    // The fields that use `?` come last, so that an early return cannot skip the checks of the
+    // others.
     Some(ModuleManifest {
         emits,
         calls,

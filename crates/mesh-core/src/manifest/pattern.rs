@@ -94,7 +94,8 @@ impl EventPattern {
         Ok(Self { text, filters })
     }
 
-    /// Restricts `filter` to events: `>` becomes `*.>`, and any other single token gives `None`.
+    /// Restricts `filter` to event subjects, which have at least two tokens: `>` becomes `*.>`, and
+    /// any other single-token filter gives `None`.
     #[must_use]
     pub fn restrict_to_events(filter: Filter) -> Option<Filter> {
         match filter.as_str() {

@@ -18,15 +18,17 @@ use crate::text::parse_hex;
 pub struct Realm {
     /// The realm's name.
     pub name: RealmName,
-    /// The gateways that share the mailboxes. Each has one backbone user and one internal user.
+    /// The realm's gateways, which share its mailboxes. Each has one user on the backbone and one
+    /// on the realm's internal bus.
     pub gateways: Vec<InstanceName>,
     /// The realms that the gateways may send to.
     pub peers: Vec<RealmName>,
-    /// The mailbox shards.
+    /// The shards of the realm's MXENV/1 mailbox. Each shard is a separate backbone topic.
     pub shards: Vec<Shard>,
-    /// Whether the realm also has a legacy mailbox.
+    /// Whether the realm also has a mailbox for envelopes in the legacy format.
     pub legacy: bool,
-    /// The paths open to other realms, which determine the gateways' internal permissions.
+    /// The paths that other realms may use. They determine the gateways' permissions on the realm's
+    /// internal bus.
     pub open: RealmGrants,
     /// The components.
     pub components: Vec<Component>,
@@ -55,10 +57,11 @@ impl Realm {
     }
 }
 
-/// The longest component name. Its user name has the suffix `-inside`, as in `stock-inside.n1`.
+/// The maximum length of a component name. It leaves room for the suffix `-inside` in the
+/// component's broker user name, as in `stock-inside.n1`.
 const MAX_COMPONENT_NAME: usize = 63 - "-inside".len();
 
-/// The number of accounts that can be allocated to realms.
+/// The maximum number of realms, limited by the number of accounts that can be allocated to them.
 const MAX_REALMS: usize = 256;
 
 pub(super) fn read_realms(array: &Field<'_>) -> Vec<Realm> {

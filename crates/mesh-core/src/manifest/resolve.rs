@@ -29,9 +29,11 @@ impl Mesh {
 
     /// Like [`resolve`](Self::resolve), but returns the consistent part of the mesh with all
     /// diagnostics. Assignments without a manifest, unknown nodes and repeated manifests are
-    /// omitted. Unserved calls and unmet requirements are kept. No similar names are suggested.
+    /// omitted. Calls to tools that no node serves and requirements without a provider are kept.
+    /// The diagnostics do not suggest similar names.
     ///
-    /// Account composition uses this, so that one invalid manifest does not affect the others.
+    /// Broker accounts are generated from this result, so that one invalid manifest does not affect
+    /// the other modules.
     #[must_use]
     pub fn resolve_partial(
         file: &MeshFile,
@@ -40,7 +42,8 @@ impl Mesh {
         Self::assemble(file, manifests, false)
     }
 
-    /// Resolves the files. With `suggest`, each unknown name costs a scan for similar names.
+    /// Resolves the files. If `suggest` is set, diagnostics suggest similar names, which takes a
+    /// scan of the known names for each unknown one.
     fn assemble(
         file: &MeshFile,
         manifests: &[ModuleManifest],
@@ -276,7 +279,8 @@ pub(super) fn warning(manifest: &ModuleManifest, field: &str, kind: DiagnosticKi
     manifest.source.diagnostic(Severity::Warning, field, kind)
 }
 
-/// The consumers that share a filter, so that each event is matched once per distinct filter.
+/// Summarises the consumers that share a filter, so that each event is matched only once against
+/// each distinct filter.
 #[derive(Default)]
 struct FilterUsage {
     matched: bool,
@@ -376,7 +380,8 @@ impl Mesh {
         holders.next()
     }
 
-    /// Checks seat claims. The first module in name order wins, on its first node.
+    /// Checks that each seat is claimed only once. The seat goes to the first claiming module in
+    /// name order, on its first node, and all other claims are errors.
     fn check_seats(&self, file: &MeshFile, diagnostics: &mut Vec<Diagnostic>) {
         let mut holders: BTreeMap<SeatName, (String, String)> = BTreeMap::new();
         for module in self.modules() {

@@ -9,8 +9,8 @@ use toml::de::{DeTable, DeValue};
 
 use super::{Diagnostic, DiagnosticKind, Severity};
 
-/// Fields below a longer path are not recorded. No valid field is that deep, and the limit prevents
-/// a long key from being copied once for every field nested in it.
+/// The maximum length of a path whose nested fields are recorded. No valid field has a longer path,
+/// and the limit prevents a long key from being copied once for every field nested in it.
 const MAX_PATH: usize = 128;
 
 /// A file name and the location of every field, by path.

@@ -153,7 +153,7 @@ pub enum MessageError {
         /// The header's name.
         name: String,
     },
-    /// A message that requires a receiver has a reply address.
+    /// A message published with `require_receiver` has a reply address.
     #[error("a message published with `require_receiver` must not have a reply address")]
     ReplyAddress,
     /// A header is reserved for the broker.

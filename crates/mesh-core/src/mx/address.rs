@@ -63,9 +63,10 @@ impl_text!(MxRealm<'_>);
 
 /// The path of a command or event in a realm: `<mount>/…/<component.path>.<plane>.<message>`.
 ///
-/// The plane is `accepts` or `emits`. No part is empty or contains `* > # %`, whitespace, control
-/// characters or `..`. The limit of 248 bytes keeps the internal topic of a one-letter realm within
-/// 255 (protocol §8).
+/// The optional mounts are `/`-separated prefixes under which the component is nested. The plane is
+/// `accepts` or `emits`. No part is empty or contains `* > # %`, whitespace, control characters or
+/// `..`. A path has at most 248 bytes, so that the topic `mx/1/<realm>/<path>` fits in 255 bytes if
+/// the realm name has one letter (protocol §8).
 ///
 /// ```
 /// use mesh_core::mx::{MxPath, Plane};
@@ -116,7 +117,7 @@ impl PathError {
     }
 }
 
-/// Leaves space for the shortest topic prefix.
+/// The maximum length of a path, which leaves space for the shortest topic prefix.
 const MAX_BYTES: usize = MAX_SUBJECT_BYTES - "mx/1/r/".len();
 
 impl<'a> MxPath<'a> {
@@ -136,7 +137,7 @@ impl<'a> MxPath<'a> {
         &self.0
     }
 
-    /// Returns the mounts, outermost first.
+    /// Returns the mounts (the `/`-separated segments before the component), outermost first.
     pub fn mounts(&self) -> impl DoubleEndedIterator<Item = &str> {
         let mounts = self.0.rsplit_once('/').map(|(mounts, _)| mounts);
         mounts.into_iter().flat_map(|mounts| mounts.split('/'))

@@ -49,7 +49,8 @@ pub struct Envelope<'a> {
     pub body: Option<RawJson<'a>>,
     /// The error of a failed request.
     pub error: Option<ErrorBody<'a>>,
-    /// Unknown fields. A received `_mx` is always removed.
+    /// Unknown fields. A received `_mx` field is always removed, because only the local gateway may
+    /// set it.
     pub unknown: UnknownFields<'a>,
 }
 
@@ -484,7 +485,8 @@ impl EdgeCode {
 
 impl_display!(EdgeCode);
 
-/// An envelope encoding (protocol §8). [`decode`](super::decode) detects the profile by shape.
+/// An envelope encoding (protocol §8). [`decode`](super::decode) detects the profile from the
+/// fields that are present.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Profile {
     /// The flat requests, replies and events that predate MXENV/1.
@@ -608,7 +610,8 @@ impl<'a> ForwardedEnvelope<'a> {
             Some(ttl) => {
                 TtlSlot { from: ttl.offset, to: ttl.offset + ttl.text.len(), affixes: ["", ""] }
             }
-            // The comma is valid, since the object also has a `msgType`.
+            // Insert `ttl` as the first field. A comma can follow it, since the object also has a
+            // `msgType`.
             None => {
                 TtlSlot { from: root.offset + 1, to: root.offset + 1, affixes: ["\"ttl\":", ","] }
             }

@@ -73,8 +73,8 @@ impl<'a> InternalRequest<'a> {
         }
     }
 
-    /// Encodes the request. `_mx` is removed from [`envelope`](Self::envelope), which is omitted if
-    /// it is nested too deeply.
+    /// Encodes the request. Any `_mx` field is removed from [`envelope`](Self::envelope). The
+    /// envelope is omitted if it is nested too deeply.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         let mut out = Vec::with_capacity(512 + self.params.as_str().len());
@@ -164,22 +164,23 @@ impl<'a> LocalMeta<'a> {
 ///
 /// 1. not JSON → the raw text, as a string;
 /// 2. not an object → the value;
-/// 3. a boolean `ok` → `body`, else `result`, else `null`; or the failure in `error`;
+/// 3. a boolean `ok` → if true, `body`, else `result`, else `null`; if false, the failure in
+///    `error`;
 /// 4. an object `error` with a string `code` → that failure;
 /// 5. `result` → its value;
-/// 6. `body` and no key but `correlationId body result error ok` → its value;
+/// 6. `body`, with no other keys than `correlationId`, `result`, `error` and `ok` → its value;
 /// 7. anything else → the whole object.
 ///
 /// The reply's `correlationId` is ignored. A reply that is too large or too deep, or that has a
-/// lone surrogate or repeats one of these keys, becomes `MX.EDGE.HANDLER_ERROR`. So does `ok:
-/// false` without a usable `error`, with the body as its details.
+/// lone surrogate or repeats one of these keys, becomes the error `MX.EDGE.HANDLER_ERROR`. A reply
+/// with `ok: false` and no usable `error` becomes the same error, with its body as the details.
 ///
 /// # Errors
 /// Returns the error to forward to the caller.
 pub fn decode_reply(bytes: &[u8], max_bytes: usize) -> Result<RawJson<'_>, ErrorBody<'_>> {
     let too_deep = || handler_error("reply: nested too deeply to fit in an envelope");
     match interpret_reply(bytes, max_bytes) {
-        // `{"body": …}`, and `{"error": {"details": …}}`.
+        // An envelope nests a body one level deep, and error details two levels deep.
         Ok(body) if !body.fits_inside(1) => Err(too_deep()),
         Err(ErrorBody { details: Some(details), .. }) if !details.fits_inside(2) => Err(too_deep()),
         reply => reply,

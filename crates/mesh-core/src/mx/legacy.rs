@@ -38,7 +38,8 @@ pub struct LegacyRequest<'a> {
     pub principal: Option<RawJson<'a>>,
     /// The body, also decoded from `params` or `payload`.
     pub body: Option<RawJson<'a>>,
-    /// Unknown fields. A received `_mx` is always removed.
+    /// Unknown fields. A received `_mx` field is always removed, because only the local gateway may
+    /// set it.
     pub unknown: UnknownFields<'a>,
 }
 
@@ -156,7 +157,8 @@ pub struct LegacyReply<'a> {
     pub error: Option<ErrorBody<'a>>,
     /// The send time in Unix milliseconds.
     pub timestamp: Option<u64>,
-    /// Unknown fields. A received `_mx` is always removed.
+    /// Unknown fields. A received `_mx` field is always removed, because only the local gateway may
+    /// set it.
     pub unknown: UnknownFields<'a>,
 }
 
@@ -269,8 +271,9 @@ impl<'a> LegacyRequest<'a> {
     /// Converts a `Cmd` or `Evt` envelope.
     ///
     /// # Errors
-    /// Returns [`EncodeError`] if the type is unsupported or contradicts the plane, if
-    /// `correlationId` is missing, or if `ttl`, `auth`, `traceId` or `error` is set.
+    /// Returns [`EncodeError`] if the message type is unsupported or would be decoded as another
+    /// type (such as an `Evt` on an `accepts` path), if `correlationId` is missing, or if `ttl`,
+    /// `auth`, `traceId` or `error` is set.
     pub fn from_envelope(envelope: &Envelope<'a>) -> Result<Self, EncodeError> {
         let source = envelope.clone();
         reject_if_set("ttl", source.ttl.is_some())?;
@@ -354,7 +357,8 @@ fn reject_if_set(field: &'static str, set: bool) -> Result<(), EncodeError> {
     Ok(())
 }
 
-/// Rejects an unknown field that another profile defines, since it would change the meaning.
+/// Rejects an unknown field whose name any profile defines, since a receiver would interpret it and
+/// read the message differently.
 fn check_unknown_fields(unknown: &UnknownFields<'_>) -> Result<(), EncodeError> {
     let known = unknown.iter().any(|(key, _)| Field::from_key(key).is_some());
     reject_if_set(UNKNOWN, known)

@@ -9,17 +9,17 @@ use crate::json::{
 };
 use crate::name::NameErrorKind;
 
-/// A mailbox message, classified by its shape.
+/// A mailbox message, classified by the fields that it has.
 #[derive(Debug, Clone, PartialEq)]
 #[allow(clippy::large_enum_variant, reason = "short-lived: callers destructure it immediately")]
 pub enum Decoded<'a> {
-    /// A string `msgType` and an object `to`.
+    /// An MXENV/1 envelope, recognised by a string `msgType` and an object `to`.
     MxEnv(Envelope<'a>),
-    /// A string `toPath` and a `fromRealm`.
+    /// A legacy request, recognised by a string `toPath` and a `fromRealm`.
     LegacyRequest(LegacyRequest<'a>),
     /// A legacy request on an `emits` path, without reply fields.
     LegacyEvent(LegacyRequest<'a>),
-    /// A boolean `ok` and a `correlationId`, no `toPath`.
+    /// A legacy reply, recognised by a boolean `ok`, a `correlationId` and no `toPath`.
     LegacyReply(LegacyReply<'a>),
 }
 
@@ -313,8 +313,9 @@ pub(super) fn read_object<'a, const N: usize>(
         .map_err(|error: JsonError| DecodeError::json(field)(error))
 }
 
-/// Returns the key of a principal: a string unchanged, or `mxesc1(iss)|mxesc1(sub)` for an object.
-/// Other values and empty strings have no key (protocol §8).
+/// Returns a string that identifies an envelope's `principal`. A string is returned unchanged. For
+/// an object, its `iss` and `sub` are [escaped](escape) and joined with `|`. Other values and empty
+/// strings give `None` (protocol §8).
 ///
 /// ```
 /// use mesh_core::{json::RawJson, mx::principal_key};

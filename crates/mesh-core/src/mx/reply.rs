@@ -21,7 +21,8 @@ pub struct ReplyMetadata {
 
 /// The data needed to reply to a request in the profile in which it arrived.
 ///
-/// Send the reply to the same kind of mailbox in [`realm`](Self::realm).
+/// Send the reply to the mailbox of [`realm`](Self::realm) that is of the same kind as the one on
+/// which the request arrived.
 #[derive(Debug, Clone, PartialEq)]
 pub struct ReplyRoute {
     profile: Profile,
@@ -56,8 +57,9 @@ impl ReplyRoute {
     /// Returns the reply route of `request`. Returns `None` for events, replies, and MXENV/1
     /// requests with neither `replyTo` nor a sender path.
     ///
-    /// The reply goes to `replyTo` if set, and otherwise to the sender. The relay guard checks that
-    /// their realms match. A missing `correlationId` defaults to the `msgId`.
+    /// The reply goes to `replyTo` if set, and otherwise to the sender. This method does not check
+    /// that both are in the same realm: [`RelayGuard`](crate::guard::RelayGuard) does. A missing
+    /// `correlationId` defaults to the `msgId`.
     #[must_use]
     pub fn for_request(request: &Envelope<'_>, profile: Profile) -> Option<Self> {
         if !request.kind.expects_reply() {

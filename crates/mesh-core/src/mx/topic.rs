@@ -47,7 +47,8 @@ pub enum Topic {
 pub enum MailboxKind {
     /// `public.ingress.<mxesc1(realm)>`
     Legacy,
-    /// `public.ingress.<realm>`, unescaped. Parsed as [`Legacy`](Self::Legacy) if both are equal.
+    /// `public.ingress.<realm>`, unescaped. If the realm name needs no escaping, the topic is
+    /// parsed as [`Legacy`](Self::Legacy).
     LegacyRaw,
     /// `mx/in/1/<realm>/<shard>`
     Mx(Shard),
@@ -171,7 +172,8 @@ impl Topic {
         Filter::from_checked(format!("{INTERNAL}{realm}/{REPLY}*"))
     }
 
-    /// Returns the filter for the topics that deliver watched remote events.
+    /// Returns the filter for the topics on which a gateway forwards events from other realms to
+    /// the local components that watch them.
     pub(crate) fn internal_watches(realm: &RealmName) -> Filter {
         Filter::from_checked(format!("{INTERNAL}{realm}/watch.*.emits.*"))
     }

@@ -123,8 +123,8 @@ name_type!(
 );
 
 name_type!(
-    /// The name of a controller, gateway or in-process broker: like a node name, but none is
-    /// reserved.
+    /// The name of a controller, gateway or in-process broker. It has the grammar of a node name,
+    /// but no names are reserved.
     InstanceName, "instance name", check_label
 );
 
@@ -134,8 +134,8 @@ name_type!(
 );
 
 name_type!(
-    /// A role held by exactly one instance, such as `mesh-broker`: like a node name, but none is
-    /// reserved.
+    /// A role held by exactly one module instance, such as `mesh-broker`. It has the grammar of a
+    /// node name, but no names are reserved.
     SeatName, "seat name", check_label
 );
 
@@ -186,8 +186,8 @@ impl RealmName {
 }
 
 name_type!(
-    /// A durable consumer: `<node>_<module>` for a module, or the name of the one consumer of a
-    /// stream (`controller`, `builder`, a node's name). One subject token.
+    /// The name of a durable consumer: `<node>_<module>` for a module's events, the node name for a
+    /// node's declarations, or `controller` or `builder`. One subject token.
     ConsumerName, "consumer name", |text| check_one_or_two_labels(text, '_')
 );
 
@@ -218,7 +218,8 @@ impl TokenId {
         &node.as_str()[..node.as_str().len().min(max_len)]
     }
 
-    /// Returns `true` if the ID has the form that [`from_random`](Self::from_random) gives `node`.
+    /// Returns `true` if the ID has the form that [`from_random`](Self::from_random) produces for
+    /// `node`.
     #[must_use]
     pub fn is_for_node(&self, node: &NodeName) -> bool {
         let random =

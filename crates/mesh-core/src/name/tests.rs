@@ -28,7 +28,8 @@ fn reserved_names_are_rejected() {
     assert_eq!(error_kind(ModuleName::new("events")), NameErrorKind::Reserved);
     assert_eq!(error_kind(NodeName::new("enrol")), NameErrorKind::Reserved);
     assert_eq!(error_kind(ToolName::new("events")), NameErrorKind::Reserved);
-    // The inbox and user `gateway.n1` would collide with those of the gateway `n1`.
+    // With a module or node named `gateway`, an inbox or user would collide with that of a
+    // federation gateway.
     assert_eq!(error_kind(ModuleName::new("gateway")), NameErrorKind::Reserved);
     assert_eq!(error_kind(NodeName::new("gateway")), NameErrorKind::Reserved);
     assert!(PersonName::new("events").is_ok());

@@ -125,7 +125,7 @@ impl AnnotatedPermissions {
         self.list.iter()
     }
 
-    /// Returns the `allow_responses` budget, if any.
+    /// Returns the `allow_responses` limits, if any.
     #[must_use]
     pub fn responses(&self) -> Option<ResponseBudget> {
         self.responses
@@ -217,7 +217,7 @@ impl AnnotatedPermissions {
     /// ignored.
     ///
     /// # Errors
-    /// Returns `TooLong` if the names together exceed the subject length.
+    /// Returns `TooLong` if a subject built from the names would exceed the maximum subject length.
     pub fn for_module(
         node: &NodeName,
         module: &ModuleName,
@@ -274,7 +274,7 @@ impl AnnotatedPermissions {
     /// Returns the permissions of a node's host.
     ///
     /// # Errors
-    /// Returns `TooLong` if the names together exceed the subject length.
+    /// Returns `TooLong` if a subject built from the names would exceed the maximum subject length.
     pub fn for_host(node: &NodeName) -> Result<Self, SubjectError> {
         let mut annotated = Self::with_inbox(&Principal::Host { node: node.clone() });
         let report = MeshSubject::Report { node: node.clone() };
@@ -290,7 +290,7 @@ impl AnnotatedPermissions {
     /// Returns the permissions of a node's builder.
     ///
     /// # Errors
-    /// Returns `TooLong` if the names together exceed the subject length.
+    /// Returns `TooLong` if a subject built from the names would exceed the maximum subject length.
     pub fn for_builder(node: &NodeName) -> Result<Self, SubjectError> {
         let mut annotated = Self::with_inbox(&Principal::Builder { node: node.clone() });
         annotated.allow_publish(MeshSubject::Built.to_subject()?.into(), BUILD_RESULTS);
@@ -302,7 +302,7 @@ impl AnnotatedPermissions {
     /// Returns the permissions of a person. The provisioning tools are always denied.
     ///
     /// # Errors
-    /// Returns `TooLong` if the names together exceed the subject length.
+    /// Returns `TooLong` if a subject built from the names would exceed the maximum subject length.
     pub fn for_person(name: &PersonName, grants: &PersonGrants) -> Result<Self, SubjectError> {
         let mut annotated = Self::with_inbox(&Principal::Person { name: name.clone() });
         match grants {
@@ -321,7 +321,8 @@ impl AnnotatedPermissions {
         Ok(annotated)
     }
 
-    /// Returns the permissions of a token holder: the enrolment subject and an inbox.
+    /// Returns the permissions of the holder of an enrolment token: publishing to the enrolment
+    /// subject and using its own inbox.
     #[must_use]
     pub fn for_enrolment(token: &TokenId) -> Self {
         let mut annotated = Self::with_inbox(&Principal::Enrolment { token: token.clone() });
@@ -329,14 +330,16 @@ impl AnnotatedPermissions {
         annotated
     }
 
-    /// Returns the permissions of both controller users, for brokers with a single account.
+    /// Returns the combined permissions of the users `controller` and `controller-edge`, for
+    /// brokers with a single account.
     #[must_use]
     pub fn for_controller() -> Self {
         Self::for_controller_bus().merge(Self::for_controller_edge())
     }
 
-    /// Returns the permissions of `controller` in the account BUS: declarations, build requests,
-    /// dead letters, replays and the JetStream API.
+    /// Returns the permissions of the user `controller` in BUS, the NATS account that holds the
+    /// streams. They cover declarations, build requests, dead letters, replays and the JetStream
+    /// API.
     #[must_use]
     pub fn for_controller_bus() -> Self {
         let mut annotated = Self::controller_base();
@@ -355,9 +358,9 @@ impl AnnotatedPermissions {
         annotated
     }
 
-    /// Returns the permissions of `controller-edge` in the account EDGE: node requests, enrolment
-    /// replies and provisioning. EDGE has no streams or API, so a forged reply address cannot reach
-    /// them.
+    /// Returns the permissions of the user `controller-edge` in EDGE, the NATS account of all other
+    /// users. They cover node requests, enrolment replies and provisioning. EDGE has no streams or
+    /// JetStream API, so a forged reply address cannot trick this user into publishing to them.
     #[must_use]
     pub fn for_controller_edge() -> Self {
         let mut annotated = Self::controller_base();
@@ -390,7 +393,8 @@ impl AnnotatedPermissions {
         annotated
     }
 
-    /// Allows a durable consumer's deliveries and both forms of its acknowledgements.
+    /// Allows receiving a durable consumer's deliveries and acknowledging them, with either format
+    /// of JetStream acknowledgement subject.
     fn allow_consume(&mut self, consumer: ConsumerRef, shared: bool, origin: Origin) {
         for filter in AckAddress::filters(&consumer) {
             self.allow_publish(filter, origin);

@@ -36,10 +36,10 @@ pub enum PersonGrants {
 }
 
 impl Permissions {
-    /// Returns the permissions of [`AnnotatedPermissions::for_module`] with scoped replies.
+    /// Returns the permissions of [`AnnotatedPermissions::for_module`] with [`ReplyMode::Scoped`].
     ///
     /// # Errors
-    /// Returns `TooLong` if the names together exceed the subject length.
+    /// Returns `TooLong` if a subject built from the names would exceed the maximum subject length.
     pub fn for_module(
         node: &NodeName,
         module: &ModuleName,
@@ -52,7 +52,7 @@ impl Permissions {
     /// Returns the permissions of [`AnnotatedPermissions::for_host`].
     ///
     /// # Errors
-    /// Returns `TooLong` if the names together exceed the subject length.
+    /// Returns `TooLong` if a subject built from the names would exceed the maximum subject length.
     pub fn for_host(node: &NodeName) -> Result<Self, SubjectError> {
         Ok(AnnotatedPermissions::for_host(node)?.permissions())
     }
@@ -60,7 +60,7 @@ impl Permissions {
     /// Returns the permissions of [`AnnotatedPermissions::for_builder`].
     ///
     /// # Errors
-    /// Returns `TooLong` if the names together exceed the subject length.
+    /// Returns `TooLong` if a subject built from the names would exceed the maximum subject length.
     pub fn for_builder(node: &NodeName) -> Result<Self, SubjectError> {
         Ok(AnnotatedPermissions::for_builder(node)?.permissions())
     }
@@ -68,7 +68,7 @@ impl Permissions {
     /// Returns the permissions of [`AnnotatedPermissions::for_person`].
     ///
     /// # Errors
-    /// Returns `TooLong` if the names together exceed the subject length.
+    /// Returns `TooLong` if a subject built from the names would exceed the maximum subject length.
     pub fn for_person(name: &PersonName, grants: &PersonGrants) -> Result<Self, SubjectError> {
         Ok(AnnotatedPermissions::for_person(name, grants)?.permissions())
     }
@@ -140,12 +140,14 @@ impl Permissions {
         }
     }
 
-    /// Lets a gateway write, read and watch its realm's state buckets (protocol §8). Use a separate
-    /// NATS account: a user who can publish to a stream can direct its acknowledgements anywhere in
-    /// the account.
+    /// Lets a gateway write, read and watch its realm's state buckets (protocol §8). Put the
+    /// buckets in a separate NATS account: a user who can publish to a stream chooses the reply
+    /// address, and so can make the server send the publish acknowledgement to any subject in that
+    /// account.
     ///
-    /// The gateway cannot manage buckets, create consumers or use direct gets, so the server sends
-    /// only its own JSON to a reply address.
+    /// The gateway cannot manage buckets, create consumers or use direct gets. The server therefore
+    /// sends only its own JSON responses to a reply address, never a raw value that the gateway
+    /// stored.
     #[must_use]
     pub fn for_gateway_state(name: &InstanceName, buckets: &[BucketName]) -> Self {
         let inbox = Inbox::for_principal(&Principal::Gateway { name: name.clone() });
@@ -180,8 +182,9 @@ impl Permissions {
 
 /// The exact paths that a component or gateway uses on a realm's internal bus.
 ///
-/// For a gateway, `calls` are the commands open to other realms, `emits` the paths for their
-/// events, and `subscribes` the events that they may lease. The bus rejects all others.
+/// For a gateway, `calls` lists the commands that other realms may call, `emits` the paths on which
+/// events from other realms are published, and `subscribes` the local events that other realms may
+/// lease. The bus rejects all other paths.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct RealmGrants {
     /// Commands to serve in the queue group `serve`.
@@ -202,8 +205,9 @@ impl Permissions {
     /// Returns permissions on the internal bus of `realm`, which must not be shared with other
     /// realms.
     ///
-    /// Callers may subscribe to all reply topics, `mx/1/<realm>/_reply.*`, and servers may publish
-    /// to them. Only the 128 random bits separate one component's replies from another's.
+    /// A principal that calls commands may subscribe to all reply topics, `mx/1/<realm>/_reply.*`,
+    /// and one that serves commands may publish to them. Only the 128 random bits in each topic
+    /// separate one component's replies from another's.
     ///
     /// # Errors
     /// Returns [`TopicError::TooLong`] if the realm and a path together exceed the subject length.
@@ -238,9 +242,9 @@ impl Permissions {
         })
     }
 
-    /// Returns a gateway's permissions on the internal bus: the `open` paths, the gateway's own
-    /// commands, replies between replicas, and watches. Only `calls`, `emits` and `subscribes` of
-    /// `open` are used.
+    /// Returns a gateway's permissions on the internal bus. They cover the paths in `open`, the
+    /// gateway's own commands, replies forwarded between gateway replicas, and the topics for
+    /// watched remote events. Only `calls`, `emits` and `subscribes` of `open` are used.
     ///
     /// # Errors
     /// Returns the errors of [`for_realm`](Self::for_realm).

@@ -14,12 +14,13 @@ pub struct Permissions {
     pub publish: Rules,
     /// The filters allowed for subscribing.
     pub subscribe: Rules,
-    /// The `allow_responses` budget, or `None` if replies are scoped.
+    /// The `allow_responses` limits, or `None` if replies need an ordinary publish permission.
     pub responses: Option<ResponseBudget>,
 }
 
 impl Permissions {
-    /// Allows everything, as for the bootstrap account.
+    /// Allows everything, as for a connection made with a
+    /// [`Bootstrap`](crate::credential::Bootstrap) URL.
     #[must_use]
     pub fn allow_all() -> Self {
         Self { publish: Rules::allow_all(), subscribe: Rules::allow_all(), responses: None }
@@ -160,9 +161,10 @@ impl Rules {
     /// Returns `true` if subscribing to `filter` in `group` is permitted. A partly denied filter is
     /// permitted, but does not receive the [denied subjects](Self::denies).
     ///
-    /// This matches nats-server 2.15.1: if a rule with a group applies, only the groups named by
-    /// such rules are allowed. The rule `a.*` permits a subscription to `a.>`. The group `_sys_` is
-    /// never allowed.
+    /// This follows nats-server 2.15.1. If a rule that names a queue group applies to the filter, a
+    /// queue subscription is allowed only in the groups that such rules name. Wildcards in `filter`
+    /// are compared as literal tokens, so the rule `a.*` permits a subscription to `a.>`. The group
+    /// `_sys_` is never allowed.
     #[must_use]
     pub fn permits_filter(&self, filter: &Filter, group: Option<&QueueGroup>) -> bool {
         !is_system_group(group) && self.allows_filter(filter, group) && !self.denies_filter(filter)
@@ -248,8 +250,9 @@ impl Rules {
 
     /// Returns the widest permitted subscriptions that `rule` applies to.
     ///
-    /// Fewer other rules apply to a wider subscription, except for rules ending in `*`: `a.*`
-    /// applies to `a.>` but not to `a.*.>`.
+    /// The widest subscription may be refused while a narrower one is permitted. For example,
+    /// denying `a.*` blocks a subscription to `a.>` but not to `a.*.>`. Narrower candidates are
+    /// therefore tried as well.
     fn permitted_filters(&self, rule: &Rule, group: Option<&QueueGroup>) -> Vec<Filter> {
         let permitted = |filter: &Filter| self.permits_filter(filter, group);
         let widest = rule.widest();
@@ -343,8 +346,9 @@ impl Permissions {
     }
 }
 
-/// The `allow_responses` setting of nats-server: a reply budget per received message, which
-/// overrides the allow and deny lists (protocol §4).
+/// The `allow_responses` setting of nats-server. It lets a user reply to each received message a
+/// limited number of times within a limited time, regardless of the allow and deny lists (protocol
+/// §4).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct ResponseBudget {
     /// The maximum number of replies per message.
@@ -359,6 +363,7 @@ pub enum ReplyMode {
     /// Only to inboxes that name the responder: `_INBOX.*.*.<responder>.>`.
     #[default]
     Scoped,
-    /// To any received reply address, within a budget. For callers that cannot choose their inbox.
+    /// To the reply address of any received message, within the given limits. Use this if callers
+    /// cannot choose the form of their reply address.
     AllowResponses(ResponseBudget),
 }

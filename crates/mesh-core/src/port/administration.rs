@@ -194,8 +194,8 @@ pub struct StreamState {
     pub last_sequence: Option<u64>,
     /// The number of consumers.
     pub consumers: u64,
-    /// The creation time on the broker's clock, if known. The creation time of `NODES` is the
-    /// mesh's epoch (protocol §2).
+    /// The creation time on the broker's clock, if known. The creation time of the `NODES` stream
+    /// serves as the mesh's epoch, which is used to order node declarations (protocol §2).
     pub created: Option<Timestamp>,
 }
 

@@ -101,7 +101,8 @@ pub enum RefusalReason {
     /// The request has no reply address.
     #[error("missing reply address")]
     MissingReply,
-    /// The request's reply address is not an inbox that names this responder (protocol §4).
+    /// The request's reply address is not an inbox subject that this responder is allowed to reply
+    /// to (protocol §4).
     #[error("the reply address is not an inbox that names this responder")]
     ForeignReply,
     /// The delivery's subject matches none of the consumer's patterns (protocol §7).

@@ -174,7 +174,7 @@ impl QueueGroup {
         Ok(Self(Arc::from(text)))
     }
 
-    /// Returns the group that serves tools (protocol §2).
+    /// Returns the queue group that modules join to serve their tools (protocol §2).
     #[must_use]
     pub fn serve() -> Self {
         Self(Arc::from("serve"))
@@ -186,7 +186,8 @@ impl QueueGroup {
         Self(Arc::from("mx-edge"))
     }
 
-    /// Returns the group for the subscribers of a durable consumer, which has the consumer's name.
+    /// Returns the queue group for the subscribers of a durable consumer. The group has the same
+    /// name as the consumer.
     #[must_use]
     pub fn for_consumer(consumer: &ConsumerName) -> Self {
         Self(Arc::from(consumer.as_str()))

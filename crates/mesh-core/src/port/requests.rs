@@ -112,8 +112,8 @@ impl Call {
     /// Returns the [monotonic](super::Clock::monotonic) time at which the request was received, if
     /// the adapter recorded it.
     ///
-    /// The caller's timeout is measured from this time, so it includes any time spent in the
-    /// buffer.
+    /// Measure the caller's timeout from this time, so that the time the request spent in the
+    /// buffer counts towards it.
     #[must_use]
     pub fn received_at(&self) -> Option<Duration> {
         self.received_at

@@ -1,8 +1,9 @@
 //! The provisioning wire format (protocol §6).
 //!
-//! The controller calls a provider with a [`GrantRequest`], which returns a [`GrantedCredential`],
-//! or with a [`WithdrawRequest`]. Both are idempotent per [`ProvisionKey`]. The consumer receives
-//! the credential as a [`Handover`].
+//! The controller sends a provider a [`GrantRequest`] and gets back a [`GrantedCredential`]. A
+//! [`WithdrawRequest`] undoes the grant. Both requests are idempotent per [`ProvisionKey`]. The
+//! consumer, which is the module that requires the provision, receives the credential as a
+//! [`Handover`].
 //!
 //! ```
 //! use mesh_core::provision::{GrantRequest, GrantedCredential};
@@ -60,14 +61,16 @@ impl fmt::Display for ProvisionKey {
     }
 }
 
-/// A request to create or look up a consumer's instance: `{provision, consumer, contributed}`.
+/// A request to create or look up a consumer's instance of a provision, such as its own database:
+/// `{provision, consumer, contributed}`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct GrantRequest {
     key: ProvisionKey,
     contributed: JsonText,
 }
 
-/// A request to remove one consumer's instance: `{provision, consumer: {node, module}}`.
+/// A request to remove one consumer's instance of a provision:
+/// `{provision, consumer: {node, module}}`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct WithdrawRequest {
     key: ProvisionKey,
@@ -96,9 +99,11 @@ impl GrantRequest {
         Self::read(&fields, consumer)
     }
 
-    /// Like [`decode`](Self::decode), but also accepts the legacy forms: the module in `consumer`
-    /// with the node in `node` or `known_node`, or the module in `from` with the node in `node` or
-    /// `consumer`.
+    /// Like [`decode`](Self::decode), but also accepts two legacy forms:
+    ///
+    /// - The field `consumer` names the module, and the field `node` names the node. Without that
+    ///   field, `known_node` is used.
+    /// - The field `from` names the module, and the field `node` or else `consumer` names the node.
     ///
     /// # Errors
     /// Returns [`ProvisionError`] with the field and the offset.
@@ -267,8 +272,8 @@ where
     T::try_from(&*text).map_err(|error| ProvisionError::new(field, ProvisionErrorKind::Name(error)))
 }
 
-/// The reply to a grant: `{credential: {…}}` with exactly the declared fields. `Debug` omits the
-/// values.
+/// The reply to a grant: `{credential: {…}}` with exactly the fields that the provider's manifest
+/// declares. `Debug` omits the values.
 #[derive(Clone, PartialEq, Eq)]
 pub struct GrantedCredential(BTreeMap<String, JsonText>);
 

@@ -15,7 +15,7 @@ use crate::text::impl_text;
 /// A bucket of expiring entries shared between processes, for leases, sessions and replay entries
 /// (protocol §8). All handles with the same bucket name see the same entries.
 ///
-/// Every holder can write any entry, so readers must validate values.
+/// Anyone with access to the bucket can write any entry, so readers must validate values.
 ///
 /// Each bullet names a case of the test kit's store conformance suite.
 #[async_trait]
@@ -36,8 +36,8 @@ pub trait KeyValue: Send + Sync + fmt::Debug {
     /// Writes `value` with the given `lifetime` if the current entry matches `precondition`.
     ///
     /// A store may round the lifetime up to whole seconds, so put an exact expiry time in the
-    /// value. If the store's reply is lost, the adapter determines the outcome: a write never
-    /// conflicts with itself.
+    /// value. If the store's reply is lost, the adapter finds out whether the write took effect, so
+    /// that a retried write does not report a conflict with its own first attempt.
     ///
     /// - `write_if_absent_succeeds_once`: a second write returns `Conflict` and changes
     ///   nothing.
@@ -47,11 +47,11 @@ pub trait KeyValue: Send + Sync + fmt::Debug {
     /// - `write_increases_revision`: revisions increase across the bucket, even after removal or
     ///   expiry.
     /// - `write_has_one_winner_under_contention`: of concurrent writes with the same precondition,
-    ///   one
-    ///   succeeds.
+    ///   one succeeds.
     /// - `write_treats_expired_entry_as_absent`: an expired entry is absent.
     /// - `write_resets_lifetime`: the new lifetime applies, whether shorter or longer.
-    /// - `write_at_limit_succeeds`: [`max_value_bytes`](Self::max_value_bytes) bytes.
+    /// - `write_at_limit_succeeds`: a value of exactly [`max_value_bytes`](Self::max_value_bytes)
+    ///   bytes is accepted.
     /// - `write_over_limit_is_too_large`: [`TooLarge`](super::StoreErrorKind::TooLarge), and
     ///   the entry is unchanged.
     /// - `write_to_full_bucket_fails`: [`Full`](super::StoreErrorKind::Full) for a new key.
@@ -74,7 +74,8 @@ pub trait KeyValue: Send + Sync + fmt::Debug {
     ///
     /// - `remove_deletes_entry`: the key is then absent for reads and writes.
     /// - `remove_with_wrong_revision_conflicts`: the entry stays.
-    /// - `remove_succeeds_if_absent`: an absent or expired entry succeeds for any revision.
+    /// - `remove_succeeds_if_absent`: removing an absent or expired entry succeeds for any
+    ///   revision.
     ///
     /// # Errors
     /// Returns [`StoreError`] if the operation is not confirmed. It may still have taken effect.

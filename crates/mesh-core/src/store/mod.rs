@@ -59,15 +59,15 @@ pub enum DedupStatus {
 #[async_trait]
 pub trait DedupStore: Send + Sync + fmt::Debug {
     /// Returns the state of `key` and, unless it was processed, records that its handler starts.
-    /// After a crash, the next call returns [`Interrupted`](DedupStatus::Interrupted). Volatile
-    /// stores may skip that record.
+    /// After a crash, the next call returns [`Interrupted`](DedupStatus::Interrupted). A store that
+    /// does not survive a crash need not record the start.
     ///
     /// # Errors
     /// Returns [`StoreError`] if the state is unknown. The handler must not run.
     async fn begin(&self, key: &DedupKey) -> Result<DedupStatus, StoreError>;
 
-    /// Records `key` as processed for the [`window`](Self::window). A durable store returns after
-    /// syncing.
+    /// Records `key` as processed, and keeps the record for at least [`window`](Self::window). A
+    /// durable store returns only after syncing it to disk.
     ///
     /// # Errors
     /// Returns [`StoreError`] if the record was not written.

@@ -14,7 +14,7 @@ use crate::port::QueueGroup;
 use crate::subject::{Filter, MAX_SUBJECT_BYTES, Subject};
 use crate::text::impl_display;
 
-/// The exchanges of the AMQP bus, owned by the substrate user (protocol §7).
+/// The exchanges of the AMQP bus, owned by the RabbitMQ user `substrate` (protocol §7).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum AmqpExchange {
     /// The default exchange, which routes by queue name.
@@ -521,14 +521,17 @@ impl AmqpExchange {
     /// unless the filter matches only mesh subjects. Subjects sent to a queue by name have no
     /// binding.
     ///
-    /// The bindings may match more than `filter`, so subscribers must filter again. A mesh-shaped
-    /// subject with an invalid name travels through `mesh.live` and is missed by wildcards within
-    /// one mesh shape.
+    /// The bindings may match more than `filter`, so subscribers must filter again.
+    ///
+    /// A subject that looks like a mesh subject but has an invalid name, such as
+    /// `mesh.events.Mail.sent`, is routed through `mesh.live`. A wildcard filter for one kind of
+    /// mesh subject, such as `mesh.events.*.>`, has no binding there and does not receive it.
     #[must_use]
     pub fn bindings(filter: &Filter) -> Vec<(Self, BindingPattern)> {
         let filter_tokens: Vec<&str> = filter.tokens().collect();
         let mut bindings: Vec<(Self, BindingPattern)> = Vec::new();
-        // A mesh-shaped subject with an invalid name also travels through `mesh.live`.
+        // A subject that looks like a mesh subject but has an invalid name also travels through
+        // `mesh.live`.
         let exact =
             filter.as_subject().is_some_and(|s| AmqpRoute::for_subject(&s).exchange == Self::Live);
         if exact {

@@ -67,8 +67,8 @@ impl Inbox {
         Subject::from_checked(format!("{}.ack.{random:032x}", self.0))
     }
 
-    /// Returns an echo address. A message that returns from it shows that the server has processed
-    /// the owner's earlier messages.
+    /// Returns an echo address, to which the inbox's owner publishes a message for itself. When
+    /// that message arrives, the server has processed the owner's earlier messages.
     #[must_use]
     pub fn echo(&self, random: u128) -> Subject {
         Subject::from_checked(format!("{}.echo.{random:032x}", self.0))

@@ -223,7 +223,8 @@ fn default_stream(name: StreamName) -> StreamSpec {
     }
 }
 
-/// Returns a stream's subjects. CONTROL lists each one, since a stream cannot exclude `alive`.
+/// Returns a stream's subjects. CONTROL lists its subjects individually, because `mesh.control.>`
+/// would also store the heartbeats on `mesh.control.*.alive`.
 const fn stream_subjects(name: StreamName) -> &'static [&'static str] {
     match name {
         StreamName::Control => {
@@ -265,7 +266,8 @@ impl Topology {
         fmt::from_fn(move |f| write!(f, "mesh.events.{suffix}"))
     }
 
-    /// Returns an event consumer's filters: `consumes` with the event prefix, and its own replays.
+    /// Returns an event consumer's filters: each of `consumes` prefixed with `mesh.events.`, and
+    /// one for the dead letters that are replayed to this consumer.
     ///
     /// # Errors
     /// Returns `TooLong` if a filter with the `mesh.events` prefix exceeds the subject length.
@@ -419,7 +421,8 @@ pub struct ConsumerConfig {
 
 impl ConsumerConfig {
     /// Returns the settings of protocol §2. Events get five attempts. Other streams deliver one
-    /// message at a time to preserve order, and retry without limit to outlast store outages.
+    /// message at a time to preserve order, and retry without limit so that no message is lost
+    /// while the receiver's storage is unavailable.
     #[must_use]
     pub const fn for_stream(stream: StreamName) -> Self {
         let work = Self {

@@ -139,7 +139,7 @@ impl MeshSubject {
     /// Converts to a subject.
     ///
     /// # Errors
-    /// Returns `TooLong` if the names together exceed the subject length.
+    /// Returns `TooLong` if the subject would exceed the maximum length.
     pub fn to_subject(&self) -> Result<Subject, SubjectError> {
         Subject::new(self.text())
     }

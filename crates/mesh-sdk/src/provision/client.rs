@@ -12,8 +12,8 @@ use crate::error::RequestError;
 use crate::request::ToolRequest;
 use crate::scope::{Has, RequestOnly};
 
-/// The controller's client for calling providers. The broker denies these calls to any other
-/// principal.
+/// The client with which the controller calls providers, the modules that offer provisions. The
+/// broker denies these calls to any other principal.
 ///
 /// If the NATS server uses separate accounts for the controller and the modules, connect as
 /// `controller-edge`, the controller's user in the modules' account.

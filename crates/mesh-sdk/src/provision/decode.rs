@@ -108,8 +108,8 @@ where
     ) -> Result<V::Value, CredentialDecodeError> {
         let (field, value) = self.current.take().ok_or(CredentialDecodeError::Invalid)?;
         let invalid_type = |_| CredentialDecodeError::InvalidType { field: field.to_owned() };
-        // `decode` rejects serde_json's reserved keys, which the plain deserializer below would
-        // accept.
+        // `decode` rejects the `$serde_json::private::` keys that serde_json reserves for itself.
+        // The plain deserializer below would accept them.
         value.decode::<de::IgnoredAny>().map_err(invalid_type)?;
         seed.deserialize(&mut serde_json::Deserializer::from_slice(value.as_bytes()))
             .map_err(invalid_type)

@@ -114,7 +114,8 @@ impl<P: Provisioner> Provider<P> {
             locks: KeyedQueue::new(),
             clock,
         });
-        // The service catches the provisioner's panics itself, so any other panic is the store's.
+        // `Service` catches panics from the provisioner itself, so any panic caught here comes from
+        // the grant store.
         let shared = Arc::clone(&service);
         let grant: ToolHandler = Box::new(move |call| {
             catch_panic("the grant store", Arc::clone(&shared).grant(call)).boxed()
@@ -170,7 +171,8 @@ impl<P: Provisioner> Service<P> {
         Ok(granted.encode())
     }
 
-    /// Removes the stored grant first, so that a partial withdrawal cannot leave it valid.
+    /// Withdraws a grant. The stored credential is removed before the provisioner is called, so
+    /// that it cannot be returned again if the withdrawal fails halfway.
     async fn withdraw(self: Arc<Self>, call: ToolCall) -> Result<JsonText, ToolFailure> {
         let request =
             WithdrawRequest::decode_legacy(call.input.as_bytes(), None).map_err(bad_request)?;

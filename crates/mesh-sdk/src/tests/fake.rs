@@ -20,7 +20,7 @@ pub(super) struct FakeTransport {
     inner: Connection,
     capabilities: Capabilities,
     pub(super) faults: Arc<Mutex<Faults>>,
-    /// Appends, settlements, progress reports, and the opening and dropping of consumers.
+    /// A log of appends, settlements, progress reports, and the opening and dropping of consumers.
     pub(super) calls: Recorder,
 }
 
@@ -145,7 +145,8 @@ impl Requests for FakeTransport {
         self.inner.requests()?.request(responder, message, timeout).await
     }
 
-    /// The calls have no arrival time, and no caller unless replies are scoped.
+    /// The returned calls have no arrival time. They identify their caller only if the transport
+    /// declares `ScopedReplies`.
     async fn serve(&self, filter: Filter, options: ServeOptions) -> Result<Calls, TransportError> {
         self.begin(Operation::Serve).await;
         let (calls, fake) = (self.inner.requests()?.serve(filter, options).await?, self.clone());

@@ -124,7 +124,7 @@ struct History {
     runs: BTreeMap<char, Vec<(u32, u32)>>,
 }
 
-/// Takes a time that depends on the event, and then fails, rejects or succeeds.
+/// A handler that sleeps for a time that depends on the event, and then fails, rejects or succeeds.
 async fn run(
     event: ReceivedEvent,
     clock: ManualClock,

@@ -11,7 +11,8 @@ async fn hanging(operation: Operation) -> (Fixture, Broker) {
     (fixture, audit)
 }
 
-/// Returns the output of `future`, which must complete within `timeout` and the margin.
+/// Returns the output of `future`, which must complete within `timeout` plus the SDK's allowance
+/// for a transport that overruns.
 async fn expect_within<T>(
     fixture: &Fixture,
     timeout: Duration,

@@ -8,7 +8,7 @@ use super::*;
 use crate::serve::is_authorized;
 use crate::{HandleError, RequestOnly};
 
-/// Serves `mail.send`, whose input names its behaviour, and records each caller.
+/// Serves `mail.send` and records each caller. The input of a call selects how the tool behaves.
 async fn serve(fixture: &Fixture) -> Recorder {
     let callers = Recorder::default();
     let recorder = callers.clone();

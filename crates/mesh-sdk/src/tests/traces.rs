@@ -19,7 +19,8 @@ fn event_with_trace(trace: TraceContext) -> OutgoingEvent {
     OutgoingEvent::new(event_name("sent")).trace_context(trace)
 }
 
-/// On `mail.sent`, `audit` publishes `seen` and calls `mail.send`, which publishes `lost`.
+/// Starts a fixture in which `audit` handles `mail.sent` by publishing `seen` and calling
+/// `mail.send`. That tool publishes `lost`.
 async fn start(propagator: Option<Arc<dyn Propagator>>) -> Fixture {
     let fixture = Fixture::new().await;
     let mut audit = Broker::builder(fixture.connect("audit")).consumes([filter("mail.>")]);

@@ -25,7 +25,7 @@ use crate::trace::{self, Observer, TraceEvent, TraceKind};
 /// The most messages that a delayed subscriber buffers. The rest stay in the wrapped transport.
 const MAX_BUFFERED: usize = 1024;
 
-/// A link and its optional observer.
+/// The simulated state of a connection, and the observer of its operations, if there is one.
 #[derive(Debug, Clone)]
 pub(super) struct Context {
     pub(super) link: Arc<Link>,
@@ -50,7 +50,8 @@ impl Context {
         }
     }
 
-    /// Runs `send`, an ack or a reply, with faults. Returns `Ok` without running it if it is dropped.
+    /// Applies faults to `send`, which sends an ack or a reply. If a fault drops the ack or reply,
+    /// returns `Ok` without running `send`.
     async fn respond(
         &self,
         point: InjectionPoint,
@@ -289,7 +290,8 @@ pub(super) struct Abandoned {
 
 impl Abandoned {
     fn add(&self, delivery: Delivery) {
-        // Without an ack wait, an ack is only lost with its connection, which requeues immediately.
+        // Without an ack wait, an ack can only be lost when the connection is lost, and the broker
+        // then requeues the delivery immediately.
         let Some(ack_wait) = delivery.info().ack_wait else { return };
         let deadline = self.link.clock.monotonic().saturating_add(ack_wait);
         self.deliveries.lock().push((deadline, delivery));
@@ -350,9 +352,10 @@ struct Subscriber<T> {
     abandoned: Arc<Abandoned>,
     /// The number of the newest outage that this subscriber has seen.
     last_outage: u64,
-    /// In arrival order, each with its release time.
+    /// Delayed items in arrival order, each with its release time.
     delayed: VecDeque<(Duration, Item<T>)>,
-    /// Each with the number of items that must still overtake it, and its latest release time.
+    /// Items held back for reordering, each with the number of items that must still overtake it
+    /// and its latest release time.
     reordered: VecDeque<(u8, Duration, T)>,
     paused_until: Duration,
     state: State,

@@ -214,9 +214,9 @@ pub(crate) struct Link {
     outage: Mutex<Outage>,
     /// Not a `watch` channel, which wakes its receivers in random order and would break determinism.
     outage_started: Notify,
-    /// Dropped by a restart or crash, which requeues them.
+    /// The unacknowledged deliveries. A restart or crash drops them, which requeues them.
     pub(super) unacked: Resources,
-    /// Dropped by a crash.
+    /// The open subscriptions. A crash drops them.
     pub(super) subscriptions: Resources,
 }
 
@@ -238,7 +238,7 @@ pub(super) struct Effects {
     pub(super) delay: Duration,
     pub(super) slow: Duration,
     pub(super) reorder: Option<(u8, Duration)>,
-    /// The caller must call [`Link::crash`].
+    /// Whether a crash was injected. If so, the caller must call [`Link::crash`].
     pub(super) crash: bool,
     /// A partition or restart has begun.
     pub(super) disconnected: bool,
@@ -445,7 +445,7 @@ fn random(seed: u64, rule: u32, principal: &Principal, index: u64) -> [u64; 2] {
     })
 }
 
-/// A resource that an outage can take from its user.
+/// A resource, such as a delivery or subscription, that an outage can drop while it is in use.
 pub(super) trait Revoke: Send + Sync {
     fn revoke(&self);
 }
@@ -457,7 +457,8 @@ impl<T: Default + Send> Revoke for Mutex<T> {
     }
 }
 
-/// Weak references to revocable resources, and the length at which to prune dead ones.
+/// Weak references to revocable resources, and the list length at which references to dropped
+/// resources are pruned.
 #[derive(Debug, Default)]
 pub(super) struct Resources(Mutex<(Vec<Weak<dyn Revoke>>, usize)>);
 
@@ -472,7 +473,8 @@ impl Resources {
     }
 
     fn revoke(&self) {
-        // Entries stay registered: a collection may fill up again before the next outage.
+        // Entries stay registered, because a resource that was emptied here may hold new items by
+        // the next outage.
         let all = self.0.lock().0.clone();
         for resource in all.iter().filter_map(Weak::upgrade) {
             resource.revoke();
@@ -484,7 +486,7 @@ impl Resources {
 mod tests {
     use super::*;
 
-    /// Saved plans depend on this sequence.
+    /// Saved plans only reproduce their faults as long as this random sequence stays the same.
     #[test]
     fn random_sequence_is_stable() {
         let shop = mesh_testkit::fixtures::module("n1", "shop");

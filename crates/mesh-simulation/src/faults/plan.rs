@@ -429,7 +429,7 @@ impl PlanError {
     }
 }
 
-/// A seed in a file. TOML integers end at 2⁶³, so larger seeds are strings.
+/// A seed in a file. TOML integers must be below 2⁶³, so larger seeds are written as strings.
 #[derive(Serialize, Deserialize)]
 #[serde(untagged, expecting = "`seed` must be an integer from 0 to 2^64 - 1")]
 pub(crate) enum Seed {

@@ -1,4 +1,4 @@
-//! The decorator of the four ports. It injects faults and reports to an optional observer.
+//! Wraps the ports of a connection to inject faults and report operations to an optional observer.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -107,7 +107,8 @@ pub(crate) enum Change {
 }
 
 impl Backlog {
-    /// Applies a trace event. If it starts a publish, latency is measured from `since`.
+    /// Updates the backlog for a trace event. If that event starts a publish, the latency of the
+    /// published event is measured from `since`.
     pub(crate) fn apply(
         &mut self,
         mesh: &Composition,
@@ -139,7 +140,8 @@ impl Backlog {
             TraceKind::Settled { error: None, .. } | TraceKind::DeadLettered(_) => {
                 settle(Change::Removed)
             }
-            // The broker may or may not have the ack. If it does not, the event shows up as pending.
+            // The broker may or may not have received the ack. If it has not, the final check
+            // reports the event as pending.
             TraceKind::Settled { error: Some(error), .. }
                 if error.kind() == ErrorKind::TimedOut =>
             {
@@ -488,8 +490,9 @@ impl Invariant for RequestsCompleteOnce {
     }
 }
 
-/// A request between realms completes exactly once. Requests and routed messages are handled at most once,
-/// with two exceptions: a gateway crash clears its replay cache, and nothing deduplicates inside a realm.
+/// A request between realms completes exactly once. Requests and routed messages are handled at
+/// most once, with two exceptions: a gateway that crashes forgets which messages it has seen, and
+/// duplicates injected on a realm's own bus are not filtered.
 #[derive(Debug, Default)]
 struct RealmRequestsCompleteOnce {
     tracker: RequestTracker,

@@ -43,8 +43,8 @@ pub struct ReplayReport {
 pub struct RefusedLine {
     /// The line number, starting at 1.
     pub line: u64,
-    /// `name` if a name is invalid or not in the mesh. Otherwise the kind of transport error, such
-    /// as `denied` for a missing grant.
+    /// The string `name` if the line has a name that is invalid or not in the mesh. Otherwise the
+    /// kind of transport error, such as `denied` if the module may not emit the event.
     pub kind: &'static str,
     /// The error message.
     pub reason: String,
@@ -171,7 +171,8 @@ impl<'a> Replay<'a> {
         let faults = self.scenario.plan.clone().with_seed(seed);
         let mut settings = Settings { faults, ..Settings::new(seed) };
         if self.scenario.is_empty() {
-            // Without faults, a fixed task order is faster and finds just as much.
+            // Without faults, a fixed task order is faster and finds the same problems as a random
+            // one.
             settings.max_yields = 0;
         }
         Simulation::new(self.mesh, settings)
@@ -182,8 +183,8 @@ impl<'a> Replay<'a> {
 #[derive(Default)]
 struct LineTracker {
     events: u64,
-    /// Each input number at which the offset between line and input numbers changes, with the new
-    /// offset.
+    /// The difference between line numbers and input numbers, stored only where it changes, as
+    /// pairs of an input number and the new difference.
     line_offsets: Vec<(u64, u64)>,
     refused: Vec<RefusedLine>,
     refused_count: u64,

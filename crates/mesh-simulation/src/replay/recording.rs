@@ -172,7 +172,8 @@ impl<R: BufRead> Recording<R> {
 
     /// Reads the next line into the buffer.
     fn read_line(&mut self) -> io::Result<ReadOutcome> {
-        // The rest of an oversized line is skipped only now, because it may never end.
+        // The rest of an oversized line is skipped only after its error has been returned, because
+        // the line may never end.
         if std::mem::take(&mut self.in_oversized_line) {
             self.reader.skip_until(b'\n')?;
         }

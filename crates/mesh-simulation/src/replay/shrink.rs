@@ -48,7 +48,7 @@ pub fn shrink(
     let mut best = (events, scenario.clone());
     loop {
         let before = (best.0.len(), best.1.clone());
-        // Rules are the cheapest to try, and removing them makes every later run shorter.
+        // Rules are removed first: that takes the fewest runs, and makes every later run shorter.
         shrinker.remove_rules(&mut best)?;
         shrinker.remove_events(&mut best)?;
         shrinker.weaken_rules(&mut best)?;

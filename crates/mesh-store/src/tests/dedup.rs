@@ -51,7 +51,7 @@ async fn every_key_component_is_significant() {
         DedupKey { consumer: "n2_audit".parse().unwrap(), ..key(1) },
         DedupKey { handler: filter("mail.*"), ..key(1) },
         DedupKey { module: module_name("ledger"), ..key(1) },
-        // The concatenated components equal those of `key(1)`.
+        // These fields concatenate to the same string as the fields of `key(1)`.
         DedupKey { module: module_name("mai"), ..key("l1") },
         key(2),
     ];

@@ -286,7 +286,8 @@ async fn consume_late_ack_affects_no_other_message(context: &Context<'_>) -> Cas
     fixture.append_all(&["3"]).await?;
     let other = pair.expect("3").await?;
 
-    // One late ack precedes the ack of its redelivery and one follows it, while a third message is in flight.
+    // Acknowledge one expired delivery before its redelivery is acknowledged, and the other one
+    // after. A third message stays in flight throughout and must not be affected.
     pair.ack_late(first_expired).await?;
     fixture.ack(second_redelivery).await?;
     pair.ack_late(second_expired).await?;

@@ -71,7 +71,8 @@ async fn assert_is_idempotent(context: &Context<'_>) -> CaseResult {
     fixture.ensure_seeded_state(&topology).await
 }
 
-/// Checks that exactly these two resources drifted, and that both reports are complete.
+/// Checks that only the CONTROL stream and the consumer of `mail` drifted, and that each drift
+/// entry names a field whose values differ.
 fn ensure_both_drifted(drift: &[Drift], reconciled: bool) -> CaseResult {
     let mut objects: Vec<_> = drift.iter().map(|drift| drift.object.as_str()).collect();
     objects.sort_unstable();

@@ -299,8 +299,8 @@ async fn append_after_close_is_closed(context: &Context<'_>) -> CaseResult {
     ensure_closed(result, "append")
 }
 
-/// The number of appends, at four per deduplication window, before the case concludes that the ID
-/// never expires.
+/// How often the case repeats an append before it concludes that the publish ID never expires. It
+/// makes four attempts per deduplication window.
 const MAX_ATTEMPTS: u32 = 12;
 
 async fn append_with_fixed_id(fixture: &Fixture, body: &str) -> Result<AppendAck, Failure> {

@@ -24,7 +24,8 @@ pub(super) const REQUESTS: &[Case] = &[case!(request_is_cancel_safe), case!(serv
 
 pub(super) const STREAMS: &[Case] = &[case!(append_is_cancel_safe), case!(consume_is_cancel_safe)];
 
-/// The numbers of polls before cancellation, from nothing sent to almost complete.
+/// How many times a future is polled before it is dropped. The counts range from an operation that
+/// has sent nothing to one that is almost complete.
 const POLLS: [usize; 8] = [1, 2, 3, 5, 9, 17, 65, 257];
 
 /// Polls a future `polls` times, yielding in between, and drops it. Returns its output if it completed.
@@ -166,7 +167,8 @@ async fn append_is_cancel_safe(context: &Context<'_>) -> CaseResult {
 
 type BodyAndSequence = (String, Option<u64>);
 
-/// Reads up to the sentinel. Returns the cancelled messages, and the others with their sequences.
+/// Reads up to the message with the body `sentinel`. Returns the bodies of the cancelled appends,
+/// and the bodies and sequences of all other messages.
 async fn read_until_sentinel(
     fixture: &Fixture,
 ) -> Result<(Vec<String>, Vec<BodyAndSequence>), Failure> {
@@ -201,7 +203,8 @@ async fn consume_is_cancel_safe(context: &Context<'_>) -> CaseResult {
     Ok(())
 }
 
-/// Checks that the next reader gets every message, and gets the later ones as first attempts.
+/// Checks that a new reader gets all three messages, and that the two appended after the
+/// cancellation arrive as first attempts.
 async fn ensure_nothing_consumed(fixture: &Fixture, mail: &Connection) -> CaseResult {
     let mut deliveries = fixture.consume(mail, &event_consumer("mail")).await?;
     let mut found = Vec::new();

@@ -307,7 +307,8 @@ async fn consume_work_queue_removes_acked_message(context: &Context<'_>) -> Case
     let (controller, mut deliveries) = fixture.controller_reader(StreamName::Control).await?;
     let delivery = fixture.expect(&mut deliveries, "1").await?;
     fixture.ack(delivery).await?;
-    // Not every broker counts in-flight messages.
+    // Not every broker includes in-flight messages in a stream's count, so close the reader before
+    // counting.
     fixture.close(&controller).await?;
     // Append only after the close: a message in transit to a closing reader may not be redelivered
     // until its ack wait expires.

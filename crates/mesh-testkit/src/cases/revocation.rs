@@ -68,7 +68,8 @@ async fn publish_after_revocation_is_denied(context: &Context<'_>) -> CaseResult
     fixture.publish(&shop.connection, message("test.a", "before")).await?;
     ensure_eq!(payload_text(&fixture.receive(&mut subscription_a).await?), "before", "the message");
     shop.revoke().await?;
-    // A transport that does not wait for the broker learns of the denial only with the flush.
+    // If the transport publishes without waiting for the broker, it only learns of the denial
+    // during the flush, so the first publish may succeed.
     let _ = fixture.try_publish(&shop.connection, message("test.a", "denied")).await?;
     fixture.flush(&shop.connection).await?;
     let result = fixture.try_publish(&shop.connection, message("test.a", "denied")).await?;

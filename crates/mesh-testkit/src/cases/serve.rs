@@ -124,8 +124,9 @@ async fn serve_refuses_foreign_reply_address(context: &Context<'_>) -> CaseResul
 
 async fn serve_refuses_control_request_with_wrong_inbox(context: &Context<'_>) -> CaseResult {
     let fixture = context.start_core().await?;
-    // Connect the controller to the callers' account, which may not be the account of the streams.
-    // It therefore gets no access to the server API.
+    // The controller must share an account with the other clients of this case, and that account
+    // may not be the one that holds the streams. Permissions without access to the server API make
+    // the harness choose the clients' account.
     let publish_filters = ["mesh.tools.>", "_INBOX.>"];
     let edge_permissions = || permissions(&controller(), &publish_filters, &["mesh.ask.>"]);
     let restrictions = context.has_capability(Capability::Permissions).then(edge_permissions);

@@ -231,7 +231,8 @@ impl Fixture {
         self.with_timeout(label, inspecting).await?
     }
 
-    /// Checks the size of EVENTS. Without sequences, inspecting it must be unsupported.
+    /// Checks the number of messages in the EVENTS stream. If the transport lacks the `Sequences`
+    /// capability, checks instead that inspecting the stream returns `Unsupported`.
     pub(super) async fn ensure_event_count(&self, count: u64) -> CaseResult {
         if self.capabilities.contains(&Capability::Sequences) {
             ensure_eq!(self.message_count(StreamName::Events).await?, Some(count), "stored");

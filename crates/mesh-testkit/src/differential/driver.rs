@@ -24,13 +24,15 @@ pub struct Difference {
 }
 
 impl Difference {
-    /// Returns the index of the operation, or the number of operations for the final check.
+    /// Returns the index of the operation at which the difference appeared. If it appeared in the
+    /// final check, returns the total number of operations.
     #[must_use]
     pub fn step(&self) -> usize {
         self.step
     }
 
-    /// Returns whether the machine missed a real-time deadline, which makes the run inconclusive.
+    /// Returns whether the machine running the test was too slow to meet a real-time deadline,
+    /// which makes the run inconclusive.
     #[must_use]
     pub fn is_too_slow(&self) -> bool {
         self.too_slow
@@ -68,7 +70,8 @@ pub(super) trait Session: Sized + Send {
     /// Drains the broker, so that leftover state becomes visible.
     async fn finish(&mut self) -> Output;
 
-    /// Returns the deadline that the machine missed, if any.
+    /// Describes the real-time deadline that the test missed because the machine was too slow, if
+    /// any.
     fn too_slow(&self) -> Option<String>;
 }
 
@@ -76,7 +79,7 @@ pub(super) trait Session: Sized + Send {
 #[derive(Debug, Default)]
 pub(super) struct Snapshot {
     pub(super) values: BTreeMap<String, String>,
-    /// The event that is still expected, if the broker is not idle.
+    /// A description of what the test is still waiting for, if the broker is not idle.
     pub(super) waiting_for: Option<String>,
 }
 
@@ -140,7 +143,8 @@ pub(super) async fn run<S: Session>(
     result
 }
 
-/// Applies an operation, or finishes if there is none. Then waits until the brokers are idle and equal.
+/// Applies an operation, or runs the final check if `operation` is `None`. Then waits until the
+/// brokers are idle and in the same state.
 async fn run_step<S: Session>(
     sessions: &mut [S],
     operation: Option<S::Operation>,

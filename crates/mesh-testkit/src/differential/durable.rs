@@ -29,8 +29,9 @@ use crate::fixtures::{
 
 /// An operation on streams and durable consumers.
 ///
-/// `consumer` and `held` select a consumer and an unsettled delivery, modulo the number that exist. An
-/// operation without a target does nothing.
+/// `consumer` is an index into the consumers, and `held` is an index into the unsettled deliveries.
+/// Both wrap around if they are out of range. If there is nothing to select, the operation does
+/// nothing.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[expect(clippy::exhaustive_enums, reason = "tests match on every operation")]
 #[expect(missing_docs, reason = "the variants describe their fields")]
@@ -56,7 +57,8 @@ pub enum Operation {
     Close { consumer: u8 },
     /// Acknowledges a delivery.
     Ack { held: u8 },
-    /// Naks a delivery. The model waits `delay` seconds; between two brokers, any delay is 300 ms.
+    /// Naks a delivery. When testing against the model, `delay` is in seconds. When comparing two
+    /// brokers, every delay is replaced with 300 ms.
     Nak { held: u8, delay: Option<u8> },
     /// Terminates a delivery.
     Terminate { held: u8, reason: DeadLetterReason },
@@ -64,12 +66,14 @@ pub enum Operation {
     Progress { held: u8 },
     /// Drops a delivery without settling it.
     Drop { held: u8 },
-    /// Between two brokers, waits for the redelivery of all delayed naks.
+    /// Waits until every message that was nacked with a delay is redelivered. Only applies when
+    /// comparing two brokers.
     Wait,
-    /// Between two brokers, lets the ack wait of all deliveries expire. A run that contains this
-    /// operation uses an ack wait of two seconds and never detaches or closes a reader.
+    /// Lets the ack wait of all deliveries expire. Only applies when comparing two brokers. A run
+    /// that contains this operation uses an ack wait of two seconds and never detaches or closes a
+    /// reader.
     Expire,
-    /// Against the model, advances time.
+    /// Advances time. Only applies when testing against the model.
     Advance { seconds: u8 },
     /// Deletes a consumer.
     Retire { consumer: u8 },
@@ -121,18 +125,21 @@ pub enum ExpectedLast {
     Wrong,
 }
 
-/// The oracle of a run.
+/// What a run compares the broker with.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Mode {
-    /// The model, which follows the broker's choices.
+    /// The model. Where the contract allows several outcomes, the model adopts the one that the
+    /// broker chose.
     Model,
-    /// A second broker. The session avoids situations in which a broker has a visible choice.
+    /// A second broker. The session avoids situations in which two correct brokers could behave
+    /// differently.
     Differential { expires: bool },
 }
 
-/// The delay of a nak between two brokers.
+/// The delay of every delayed nak when comparing two brokers.
 const NAK_DELAY: Duration = Duration::from_millis(300);
-/// The prefetch against the model. Between two brokers it exceeds every consumer's `max_ack_pending`.
+/// The prefetch of each reader when testing against the model. A comparison of two brokers instead
+/// uses a prefetch that exceeds every consumer's `max_ack_pending`.
 const MODEL_PREFETCH: usize = 3;
 /// The prefix of the headers that NATS adds to stored messages.
 const BROKER_HEADERS: Option<&str> = Some("nats-");
@@ -155,11 +162,13 @@ struct Consumer {
     retired: bool,
     readers: Vec<Reader>,
     held: BTreeMap<u64, HeldDelivery>,
-    /// Delayed naks: the time of the nak and the redelivery, which stays hidden until [`Operation::Wait`].
+    /// Messages that were nacked with a delay: the time of the nak, and the redelivery once it has
+    /// arrived. [`Operation::Wait`] moves the redelivery to `held`.
     delayed: BTreeMap<u64, (Duration, Option<HeldDelivery>)>,
     /// Deliveries that can no longer be settled. They are kept because dropping one acts as a nak.
     stale: Vec<HeldDelivery>,
-    /// Messages without attempts left. Without a reader, they may or may not be dead-lettered yet.
+    /// Messages that used their last attempt while the consumer had no reader. The broker may or
+    /// may not have dead-lettered them yet.
     exhausted: BTreeSet<u64>,
     /// Messages that were in `exhausted` when the consumer was retired.
     undecided: BTreeSet<u64>,
@@ -278,12 +287,13 @@ pub(super) struct DurableSession {
     /// An at-most-once subscription to the events, and the first copy of each message that it received.
     subscription: Subscription,
     received: Vec<Message>,
-    /// The bodies of stored messages. The subscription may or may not receive any others.
+    /// The bodies of the messages that a stream stored. Only these are compared, because
+    /// `subscription` may or may not receive messages that were not stored.
     stored: BTreeSet<String>,
     last_sequences: BTreeMap<Target, u64>,
     publish_ids: BTreeSet<(Option<StreamName>, u8)>,
     dead_letters: Vec<(DeadLetter, Message)>,
-    /// Numbers messages and readers.
+    /// The last number given to a message or a reader.
     counter: u64,
     /// When [`keep_alive`](Self::keep_alive) last extended all ack waits.
     extended_at: Duration,
@@ -677,7 +687,8 @@ impl DurableSession {
         let message = self.next_message(to);
         let current = self.last_sequences.get(&to).copied().unwrap_or(0);
         let stream_id = id.map(|id| (to.route().1, id));
-        // For a known ID with a wrong sequence, the broker may report either the duplicate or the conflict.
+        // If an append has both a duplicate publish ID and a wrong expected sequence, the broker
+        // may report either problem, so do not combine them.
         let last = last.filter(|_| stream_id.is_none_or(|id| !self.publish_ids.contains(&id)));
         let options = AppendOptions {
             id: id.map(|id| PublishId::new(format!("id-{id}"))).transpose()?,
@@ -697,7 +708,8 @@ impl DurableSession {
             self.last_sequences.insert(to, sequence.unwrap_or(0));
             self.stored.insert(payload_text(&message));
             self.publish_ids.extend(stream_id);
-            // A new declaration replaces the delivered one. Its consumer is the last.
+            // A new declaration replaces the one already delivered. The consumer of declarations is
+            // the last in `self.consumers`.
             if let (Target::Declare, Some(consumer)) = (to, self.consumers.last_mut()) {
                 consumer.mark_all_stale();
             }
@@ -794,7 +806,8 @@ impl DurableSession {
         let Some(reader) = self.consumers[index].readers.pop() else { return Ok(acked) };
         drop(reader.deliveries);
         if had_orphans {
-            // Otherwise a requeue on another connection could overtake the unsubscribe.
+            // Wait until the broker has processed the unsubscribe. Otherwise it could send this
+            // reader a message that another connection requeues.
             self.fixture.flush(&reader.connection).await?;
         }
         if !keep {
@@ -910,7 +923,8 @@ impl DurableSession {
         Ok(())
     }
 
-    /// Advances from deadline to deadline, so that push-based and poll-based brokers behave alike.
+    /// Advances time in steps, stopping whenever an ack wait or nak delay ends, so that push-based
+    /// and poll-based brokers behave alike.
     async fn advance(&mut self, seconds: u8) -> CaseResult {
         let mut remaining = Duration::from_secs(seconds.into());
         while let Some(model) = self.model.as_mut().filter(|_| !remaining.is_zero()) {

@@ -1,4 +1,4 @@
-//! Randomized testing of a broker against an oracle: either a second broker or the [`model`].
+//! Randomised testing of a broker against an oracle: either a second broker or the [`model`].
 //!
 //! [`compare`] and [`compare_core`] run the same operations on two brokers, usually an adapter and
 //! the in-memory durable broker. Results, deliveries, counts and dead letters must be equal. A
@@ -10,9 +10,10 @@
 //! following open, so it is not compared:
 //!
 //! - which reader of a consumer or member of a queue group gets a message;
-//! - whether a subscriber receives an append that is rejected or a duplicate;
+//! - whether a core subscriber receives a message that the stream rejects or discards as a
+//!   duplicate;
 //! - when a message is dead-lettered if its consumer has no reader;
-//! - the identity of a caller, sizes and times.
+//! - the caller identity reported with a request, and any sizes and times.
 
 mod driver;
 mod durable;

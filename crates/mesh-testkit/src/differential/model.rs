@@ -4,9 +4,10 @@
 //! counts and dead letters must match. The broker chooses the order of redeliveries and the reader.
 //!
 //! The model covers plain appends to [`Target::Sold`](super::Target::Sold),
-//! [`Left`](super::Target::Left) and [`Report`](super::Target::Report), readers, all ways to settle, time
-//! and the retirement of consumers. Other operations are skipped. On a harness without a manual clock,
-//! [`Operation::Advance`] takes real time.
+//! [`Left`](super::Target::Left) and [`Report`](super::Target::Report). It also covers adding and
+//! removing readers, every way to settle a delivery, advancing time and deleting consumers. Other
+//! operations are skipped. On a harness without a manual clock, [`Operation::Advance`] takes real
+//! time.
 
 use mesh_core::port::Capability;
 

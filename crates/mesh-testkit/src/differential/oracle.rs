@@ -42,7 +42,8 @@ struct Consumer {
 #[derive(Debug)]
 struct Unacked {
     attempts: u32,
-    /// If `true`, a reader has it until `deadline`. Otherwise it is due for redelivery from then on.
+    /// If `true`, a reader holds the message until `deadline`. If `false`, the message becomes due
+    /// for redelivery at `deadline`.
     in_flight: bool,
     deadline: Duration,
 }

@@ -20,10 +20,12 @@ use super::driver::{Output, Session, Snapshot, describe, describe_message, drain
 use crate::context::{Context, Failure, Fixture};
 use crate::fixtures::{filter, group, header, message, module, module_name, permissions, subject};
 
-/// An operation by one of three clients: two without restrictions and a guest.
+/// An operation by one of three clients: two without restrictions, and a guest with limited
+/// permissions.
 ///
-/// `by` selects the client. It and the other numbers are indices modulo the number of candidates. An
-/// operation without a target does nothing.
+/// `by` is the index of the client. The other numbers are also indices, for example into the
+/// subjects or tools. Every index wraps around if it is out of range. If there is nothing to
+/// select, the operation does nothing.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[expect(clippy::exhaustive_enums, reason = "tests match on every operation")]
 #[expect(missing_docs, reason = "the variants describe their fields")]
@@ -277,7 +279,8 @@ impl CoreSession {
     }
 
     async fn serve(&mut self, client: usize, subject: &'static str) -> Output {
-        // With responders from two modules, the broker would choose, and only one of them may reply.
+        // Do not let two different modules serve one tool. The broker could pass a request to
+        // either, but only the module that owns the tool may reply.
         let is_competitor = |other: &Subscriber| {
             other.serves(subject) && CLIENTS[other.client].1 != CLIENTS[client].1
         };

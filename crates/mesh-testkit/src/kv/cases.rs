@@ -253,7 +253,8 @@ async fn write_resets_lifetime(fixture: &StoreFixture) -> CaseResult {
     bucket.put_with_ttl("longer", "2", fixture.long_ttl()).await?;
     bucket.put_with_ttl("shorter", "1", fixture.long_ttl()).await?;
     bucket.put_with_ttl("shorter", "2", fixture.short_ttl).await?;
-    // `shorter` was written last, so the original deadline of `longer` has passed once it expires.
+    // `shorter` got the short TTL after `longer` did. Once `shorter` has expired, the original
+    // deadline of `longer` has therefore passed too.
     fixture.wait_for_expiry(&bucket, "shorter").await?;
     ensure_eq!(
         bucket.text("longer").await?.as_deref(),

@@ -8,7 +8,7 @@ use mesh_core::store::{BucketName, KeyValue};
 
 use crate::suite::{Hook, StartError};
 
-/// An optional harness feature. Cases that need a missing one are skipped.
+/// An optional harness feature. A case is skipped if it needs a feature that the harness lacks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum StoreHook {

@@ -48,7 +48,7 @@ pub struct StoreCase {
 }
 
 impl StoreCase {
-    /// Returns the name by which the contract cites this case.
+    /// Returns the name by which the port documentation cites this case.
     #[must_use]
     pub fn name(&self) -> &'static str {
         self.name
@@ -77,7 +77,7 @@ macro_rules! case {
 
 use case;
 
-/// Returns every case, in contract order.
+/// Returns every case, in the order of the port documentation.
 pub fn cases() -> impl Iterator<Item = StoreCase> {
     cases::CASES.iter().copied()
 }

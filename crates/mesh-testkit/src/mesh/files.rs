@@ -85,7 +85,7 @@ pub fn in_memory_user(user: &compose::User) -> Option<User> {
     let account = match user.account() {
         compose::Account::Bus => Account::Bus,
         compose::Account::Edge => Account::Edge,
-        // Users that do not take part in the mesh are in accounts without its streams.
+        // The in-memory broker has no backbone account, so backbone users also go into `Single`.
         compose::Account::Mesh | compose::Account::Backbone => Account::Single,
         _ => return None,
     };

@@ -21,7 +21,8 @@ pub struct History {
     pub(super) mesh: Mesh,
 }
 
-/// The unsettled events of a module instance that has any.
+/// The number of unsettled events of one module instance. Instances without unsettled events have
+/// no `Backlog`.
 #[derive(Debug, Clone)]
 pub(super) struct Backlog {
     pub(super) instance: Instance,
@@ -177,7 +178,8 @@ fn is_named(entry: &TraceEvent, name: &str) -> bool {
 
 /// The log entries of one event. `Display` prints them.
 ///
-/// Methods identify a module as `mail`, or as `mail on n1` for a single node.
+/// Methods that take a module accept `mail` for all of its instances, or `mail on n1` for the
+/// instance on one node.
 #[derive(Debug, Clone)]
 pub struct EventTrace<'a> {
     id: EventId,

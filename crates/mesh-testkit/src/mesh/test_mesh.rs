@@ -250,8 +250,8 @@ impl TestMesh {
             }
             self.log_dead_letters().await;
             let mut entries = self.log.read(<[_]>::to_vec);
-            // Each `Appending` entry is followed by an entry with the result, which is sufficient
-            // here.
+            // Drop the `Appending` entries: each is followed by an entry with the result of the
+            // append, which is all that the history needs.
             entries.retain(|entry| !matches!(entry.kind, TraceKind::Appending));
             let history = History { entries, backlogs, mesh: self.composition.mesh().clone() };
             assert!(

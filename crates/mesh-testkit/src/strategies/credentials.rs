@@ -75,7 +75,7 @@ pub fn broker_url() -> impl Strategy<Value = BrokerUrl> {
     url_with(prop::option::of(login()))
 }
 
-/// Generates scoped credentials for every kind of principal that can have one.
+/// Generates credentials for every kind of principal except enrolments, which use tokens.
 pub fn credential() -> impl Strategy<Value = Credential> {
     let has_document = |principal: &Principal| !matches!(principal, Principal::Enrolment { .. });
     let principal = principal().prop_filter("enrolments use tokens", has_document);
@@ -86,8 +86,8 @@ pub fn credential() -> impl Strategy<Value = Credential> {
         })
 }
 
-/// Generates a URL and a bootstrap document that contains it as plain text, a JSON string or a JSON
-/// object.
+/// Generates a broker URL and a bootstrap document: a file that holds only that URL instead of a
+/// full credential. The URL is written as plain text, a JSON string or a JSON object.
 pub fn bootstrap_document() -> impl Strategy<Value = (BrokerUrl, String)> {
     let shape = select(&["U", " U\n", "\"U\"", "{\"url\": \"U\"}", "{\"x\":1,\"url\":\"U\"}"][..]);
     (url_with(login().prop_map(Some)), shape).prop_map(|(url, shape)| {

@@ -133,7 +133,8 @@ pub(super) fn tools(
     })
 }
 
-/// Removes events whose names collide after folding, which a manifest may not contain.
+/// Removes each event whose name equals an earlier one after [`fold_name`] has normalised both. A
+/// manifest may not contain such a pair.
 pub(super) fn without_name_collisions(events: BTreeSet<EventName>) -> BTreeSet<EventName> {
     let mut seen = BTreeSet::new();
     events.into_iter().filter(|event| seen.insert(fold_name(event.as_str()))).collect()

@@ -62,8 +62,8 @@ fn module_seed() -> impl Strategy<Value = ModuleSeed> {
 
 /// Generates consistent meshes of one to six modules on one to four nodes.
 ///
-/// The modules depend on each other's events, tools and provisions. Up to two people may call no
-/// tools, some tools or all tools.
+/// The modules depend on each other's events, tools and provisions. The mesh also has up to two
+/// people, each of whom may call no tools, some tools or all tools.
 pub fn mesh() -> impl Strategy<Value = GeneratedMesh> {
     let module = prop_oneof![2 => few_modules(), 1 => module_name()];
     let modules = prop::collection::btree_map(module, module_seed(), 1..=6);

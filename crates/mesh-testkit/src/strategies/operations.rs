@@ -20,7 +20,8 @@ fn append(to: Target, restricted: bool) -> Operation {
     Operation::Append { to, id: None, last: None, restricted }
 }
 
-/// Generates the operations on readers and deliveries, which both oracles support.
+/// Generates operations on readers and deliveries. They work both against the model and when
+/// comparing two brokers.
 fn consumer_operation() -> impl Strategy<Value = Operation> {
     let reason = select(
         &[
@@ -30,7 +31,8 @@ fn consumer_operation() -> impl Strategy<Value = Operation> {
         ][..],
     );
     let delay = weighted(0.4, select(&[1_u8, 7, 40][..]));
-    // Half of them select the oldest delivery, so that some messages use up their attempts.
+    // Half of the operations select the oldest delivery, so that some messages use up their
+    // attempts.
     let held = || prop_oneof![Just(0), any::<u8>()];
     prop_oneof![
         7 => any::<u8>().prop_map(|consumer| Operation::Attach { consumer }),

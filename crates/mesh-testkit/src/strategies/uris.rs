@@ -31,7 +31,8 @@ fn path_on(plane: impl Strategy<Value = Plane>) -> impl Strategy<Value = MxPath<
     })
 }
 
-/// Generates paths with up to three mounts and a component of one to three labels.
+/// Generates paths with up to three mounts (the leading segments that end in `/`) and a component
+/// of one to three labels.
 pub fn mx_path() -> impl Strategy<Value = MxPath<'static>> {
     path_on(plane()).boxed()
 }

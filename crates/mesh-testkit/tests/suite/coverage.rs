@@ -39,7 +39,8 @@ fn guarantees() -> BTreeMap<String, String> {
     guarantees
 }
 
-/// Parses the brackets of a guarantee: the capability, and whether a fallback is documented.
+/// Parses the bracketed note in a guarantee's text. Returns the capability that it names, and
+/// whether it documents a fallback.
 fn documented_capability(text: &str) -> Option<(String, bool)> {
     let (_, rest) = text.split_once("\\[`")?;
     let (inside, _) = rest.split_once(']')?;
@@ -60,7 +61,8 @@ fn case_capabilities_match_documentation() {
     let guarantees = guarantees();
     for case in suite::cases() {
         let documented = documented_capability(&guarantees[case.name()]);
-        // A case that tests the absence of a whole port documents that port's capability.
+        // If a case has a fallback for a transport that lacks the whole port, its guarantee names
+        // the capability that the port depends on.
         let capability =
             case.required_capability().or(case.port().filter(|_| Case::has_fallback(&case)));
         let required =

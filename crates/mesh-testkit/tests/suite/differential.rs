@@ -1,4 +1,5 @@
-//! Both oracles accept conforming brokers and detect injected defects.
+//! The model check and the comparison of two brokers both accept conforming brokers and detect
+//! injected defects.
 
 use std::fmt::Debug;
 

@@ -1,4 +1,5 @@
-//! Runs the suites and oracles against a reference broker, with and without injected defects.
+//! Runs the conformance suites and the differential tests against a reference broker, with and
+//! without injected defects.
 
 mod conforming;
 mod coverage;

@@ -34,7 +34,8 @@ struct Input {
     awaited: bool,
     /// The milliseconds since the previous message.
     delay: u64,
-    /// Whether handling fails, which releases its ID for a retry.
+    /// Whether handling the message fails. The replay guard then forgets its ID, so that the sender
+    /// can retry.
     released: bool,
 }
 

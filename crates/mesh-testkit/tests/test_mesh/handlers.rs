@@ -21,7 +21,8 @@ use proptest::prelude::*;
 use super::support::{run, single_node_mesh};
 use crate::cases;
 
-/// The behaviour of a handler on one attempt. It succeeds after the end of its script.
+/// The behaviour of a handler on one attempt. A script lists one action per attempt, and any
+/// attempt beyond the end of the script succeeds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Action {
     Retry,

@@ -74,7 +74,8 @@ impl AckBatch {
 pub(super) struct AckCounter {
     pub(super) sent: u64,
     confirmed: u64,
-    /// Unconfirmed when their channel was lost, and not yet reported by a flush.
+    /// The number that were still unconfirmed when their channel was lost, and that no flush has
+    /// reported yet.
     pub(super) lost: u64,
 }
 

@@ -35,7 +35,8 @@ pub(super) struct ConsumerChannel {
 }
 
 impl ConsumerChannel {
-    /// Starts consuming from `queues`. Only the first of them must exist.
+    /// Starts consuming from `queues`. The first queue must exist; any other that is missing is
+    /// skipped.
     pub(super) async fn open(
         session: Arc<Session>,
         deadline: Instant,

@@ -40,12 +40,14 @@ pub(super) fn message(
         return Ok(Some(dead_letter(client, message, &key, &properties)));
     }
     let user = properties.user_id().as_ref().ok_or_else(|| refuse(RefusalReason::MissingUserId))?;
-    // The subject of a report includes its node, which only the sender's user name carries.
+    // The subject of a host's report names its node. The routing key does not, so the node is taken
+    // from the sender's user name.
     let subject = subject(match consumer.stream {
         StreamName::Control => Principal::from_amqp_user(user.as_str()),
         _ => None,
     })?;
-    // Replays share an exchange with events, so a wide binding also matches those of other consumers.
+    // Replayed dead letters use the same exchange as events, so a wildcard binding can also match
+    // replays that are addressed to other consumers.
     if let Ok(MeshSubject::Replay { consumer: addressee, .. }) = MeshSubject::parse(&subject)
         && addressee != consumer.consumer
     {
@@ -56,9 +58,10 @@ pub(super) fn message(
 
 /// Returns the attempt number of a delivery.
 ///
-/// A quorum queue overwrites `x-delivery-count`. A classic queue only sets the `redelivered` flag
-/// and passes a publisher's header through. A count on a first delivery reveals such a queue, and
-/// sets `ignore_count` for later deliveries.
+/// A quorum queue sets the `x-delivery-count` header itself. A classic queue only sets the
+/// `redelivered` flag, and passes on any such header that the publisher wrote. A non-zero count on
+/// a first delivery must therefore come from a publisher, so this function then sets `ignore_count`
+/// and ignores the header on later deliveries.
 pub(super) fn attempt(delivery: &Delivery, ignore_count: &mut bool) -> u32 {
     let count = match header(&delivery.properties, "x-delivery-count") {
         Some(AMQPValue::LongLongInt(count)) => u32::try_from(*count).unwrap_or(0),

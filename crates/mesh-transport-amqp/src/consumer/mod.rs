@@ -1,8 +1,9 @@
 //! Durable consumers.
 //!
-//! The stream polls lapin directly. A background task sends batched acknowledgements and delayed
-//! naks, and opens a new channel when the current one is lost. The broker then redelivers everything
-//! that was unsettled, and settling an old delivery fails with `Disconnected`.
+//! The application's delivery stream polls lapin directly. A background task sends batched
+//! acknowledgements and delayed naks, and opens a new channel when the current one is lost. The
+//! broker then redelivers everything that was unsettled, and settling an old delivery fails with
+//! `Disconnected`.
 
 mod acks;
 mod channel;
@@ -36,7 +37,7 @@ use channel::ConsumerChannel;
 
 const CONSUME: Operation = Operation::Consume;
 
-/// The timeout of each broker call after the stream has been dropped.
+/// The timeout of each broker call after the application has dropped its delivery stream.
 const CANCEL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The durable consumers of a client.
@@ -44,8 +45,8 @@ const CANCEL_TIMEOUT: Duration = Duration::from_secs(5);
 pub(crate) struct Consumers(Mutex<Vec<Weak<Consumer>>>);
 
 impl Consumers {
-    /// Starts a consumer and waits until the broker delivers to it. If the future is dropped, the
-    /// task cancels the consumer again.
+    /// Starts a consumer and waits until the broker has accepted it. If the future is dropped, the
+    /// background task cancels the consumer.
     pub(crate) async fn consume(
         &self,
         handle: &Arc<Handle>,
@@ -278,7 +279,8 @@ impl Consumer {
     ) -> Result<(), TransportError> {
         let (session, channel, sent) = {
             let state = &mut *self.state.lock();
-            // `close` includes these in its report instead.
+            // Only `flush` fails because of lost acknowledgements. `close` counts them in its
+            // report instead.
             if operation == Operation::Flush && state.ack_counter.lost > 0 {
                 let lost = std::mem::take(&mut state.ack_counter.lost);
                 return Err(TransportError::new(ErrorKind::Disconnected, operation)
@@ -542,7 +544,8 @@ impl Drop for Task {
     }
 }
 
-/// Returns whether retrying cannot help. A queue on a stopped node is reported as "inaccessible".
+/// Returns whether retrying cannot help. A `NotFound` error that says "inaccessible" is not fatal:
+/// it means that the queue is on a RabbitMQ node that is stopped.
 fn is_fatal(error: &TransportError) -> bool {
     match error.kind() {
         ErrorKind::Denied => true,

@@ -1,8 +1,8 @@
 //! A session: one connection for publishing and one for consuming.
 //!
 //! A broker that is short of memory or disk blocks a publishing connection completely, so
-//! acknowledgements need their own. When either connection is lost the session ends, and the
-//! supervisor opens a new one.
+//! acknowledgements need a separate connection. When either connection is lost the session ends,
+//! and the reconnect loop opens a new one.
 
 mod connection;
 pub(crate) mod frame;
@@ -51,9 +51,9 @@ pub(crate) struct Session {
     pub(crate) publishing: Connection,
     pub(crate) consuming: Connection,
     publisher: Publisher,
-    /// Every channel error costs its connection a channel ID (see [`Connection::channel`]). After
-    /// many errors, calls that may fail move to this third connection, which can be replaced
-    /// without interrupting consumers.
+    /// Each channel error makes one of its connection's channel IDs unusable (see
+    /// [`Connection::channel`]). After many errors, calls that may fail move to this third
+    /// connection, which can be replaced without interrupting consumers.
     auxiliary: Cached<Connection>,
     channel_errors: AtomicU32,
     endpoint: Endpoint,
@@ -134,7 +134,7 @@ impl Session {
         self.id > 1 && self.opened_at.elapsed() < ELECTION_WINDOW
     }
 
-    /// Ends the session abruptly, so that the supervisor opens a new one.
+    /// Ends the session abruptly, so that the reconnect loop opens a new one.
     pub(crate) fn abort(&self, reason: &'static str) {
         mesh_transport_util::Session::end(self, &disconnected(reason));
     }
@@ -161,8 +161,8 @@ impl Session {
         self.status.call(operation, deadline, call).await
     }
 
-    /// Applies `deadline` to a future that publishes. A timeout says whether the broker has blocked
-    /// the connection.
+    /// Applies `deadline` to a future that publishes. If the broker has blocked the connection, the
+    /// timeout error says so.
     pub(crate) async fn with_deadline<T>(
         &self,
         operation: Operation,

@@ -29,9 +29,9 @@ use super::frame::Returns;
 use super::status::{Cached, IsOpen as _};
 use crate::error::{is_channel_error, session_lost};
 
-/// The maximum number of routes that a session remembers as accepted.
+/// The maximum number of routes for which a session remembers that the broker accepted a message.
 const MAX_ROUTES: usize = 4096;
-/// The maximum number of concurrent trials.
+/// The maximum number of trial channels in use at once (see the module documentation).
 const MAX_TRIALS: usize = 32;
 
 /// An exchange and a routing key.
@@ -76,7 +76,8 @@ pub(super) struct Publisher {
     accepted_routes: RwLock<HashSet<Route>>,
     shared: Cached<Channel>,
     requests: Cached<Channel>,
-    /// One lock for each route on trial, so that a stalled queue does not delay other routes.
+    /// One lock for each route that is being tried on a trial channel, so that a stalled queue does
+    /// not delay other routes.
     route_locks: Mutex<HashMap<Route, Arc<tokio::sync::Mutex<()>>>>,
     trials: Semaphore,
     /// A trial channel is reused only after its message was confirmed.
@@ -233,9 +234,10 @@ impl Session {
 
     /// Checks that the account may publish on the route of `publication`, without delivering it.
     ///
-    /// The broker validates `user_id` after permissions, so a wrong one turns success into a
-    /// `PRECONDITION_FAILED` error. An account with the `impersonator` tag passes that validation;
-    /// its empty probe then expires at once.
+    /// This sends an empty message with a deliberately wrong `user_id`. The broker checks
+    /// permissions before `user_id`, so a `PRECONDITION_FAILED` error shows that the publish is
+    /// permitted. The broker accepts the wrong `user_id` from an account with the `impersonator`
+    /// tag, so the message is also set to expire at once.
     pub(crate) async fn check_permission(
         &self,
         operation: Operation,

@@ -75,8 +75,8 @@ impl Subscriptions {
         self.start(handle, config, Box::new(|received| Ok(Some(received.message)))).await
     }
 
-    /// Starts a subscription and waits until the broker delivers to it. If the future is dropped,
-    /// the task unsubscribes again.
+    /// Starts a subscription and waits until the broker has accepted it. If the future is dropped,
+    /// the background task unsubscribes.
     pub(crate) async fn start<T: Send + 'static>(
         &self,
         handle: &Arc<Handle>,
@@ -281,7 +281,8 @@ impl<T: Send> Task<T> {
                     if !self.drain(queue) || !queue.channel.is_open() {
                         return Exit::Lost;
                     }
-                    // After a timeout, start another barrier if the caller is still waiting.
+                    // After a timeout, wait again for the queue to empty if the caller of `flush`
+                    // is still waiting.
                     let finished = self.pending_flush.take_if(|done| result.is_ok() || done.is_closed());
                     let _ = finished.map(|done| done.send(()));
                 }

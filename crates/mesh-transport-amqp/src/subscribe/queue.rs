@@ -23,7 +23,8 @@ const MAX_RESTARTS: u32 = 8;
 /// consumers were lost in a broker crash.
 const GROUP_QUEUE_EXPIRY: i64 = 60_000;
 
-/// The kind of queue to consume from. Accounts that may not declare queues use provisioned ones.
+/// The kind of queue to consume from. An account that may not declare queues uses *provisioned*
+/// queues, which are declared and bound for it in advance.
 #[derive(Debug, Clone)]
 pub(crate) enum QueueKind {
     /// An exclusive queue, `live.<user>.<random>`, or the provisioned `live.<user>.<filter>`.
@@ -97,7 +98,8 @@ impl ActiveQueue {
     /// Cancels the consumer. When this returns, all deliveries in transit have arrived.
     pub(super) async fn cancel(&self, operation: Operation, deadline: Instant) {
         let cancel = async {
-            // Auto-delete is asynchronous, and the queue counts as a receiver while it is bound.
+            // Unbind first: auto-delete is asynchronous, and while the queue is bound, publishers
+            // are told that their messages have a receiver.
             for (exchange, pattern) in &self.own_bindings {
                 let (exchange, pattern) = (exchange.as_str().into(), pattern.as_str().into());
                 let (queue, arguments) = (self.name.clone(), FieldTable::default());

@@ -152,7 +152,8 @@ async fn control_consumer_reads_all_its_queues() {
     let host = fixture.connect_new("host.n1").await;
     let mut deliveries =
         consume(&controller, fixtures::consumer(StreamName::Control, "controller")).await;
-    // The controller's user name identifies no node, so its report has no subject.
+    // The controller's user name identifies no node, so the receiver cannot derive a subject for
+    // its control message.
     append(&controller, "mesh.control.enrol", "?").await;
     expect_refused(&mut deliveries, "control", RefusalReason::Malformed).await;
     for subject in ["mesh.control.n1.report", "mesh.control.built"] {

@@ -71,7 +71,7 @@ pub(crate) enum Next {
     Message(Message, DeliveryInfo, DeliveryTag),
     /// A message that matches none of the reader's patterns. It stays unacknowledged.
     Unexpected(Subject),
-    /// The reader will be woken.
+    /// Nothing can be delivered now. The reader will be woken when it should poll again.
     Pending,
 }
 

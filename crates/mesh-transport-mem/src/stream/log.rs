@@ -44,7 +44,8 @@ impl Log {
 
     /// Stores a message and returns its sequence number.
     ///
-    /// If `consumers` is given, the content is discarded once that many have settled the message.
+    /// If `consumers` is given, the content is discarded once that many consumers have settled the
+    /// message.
     pub(super) fn push(
         &mut self,
         message: Message,

@@ -1,4 +1,4 @@
-//! Isolation between the two accounts of a split mesh.
+//! Isolation between the BUS and EDGE accounts of a mesh that uses both.
 
 use mesh_core::port::{Incoming, Subscription};
 use mesh_core::topology::Account;

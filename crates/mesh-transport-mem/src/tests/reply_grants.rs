@@ -1,4 +1,5 @@
-//! Reply grants, which follow the measured behaviour of nats-server's `allow_responses`.
+//! Reply grants: temporary permissions to publish to the reply address of a received request. They
+//! follow the measured behaviour of nats-server's `allow_responses`.
 
 use std::time::Duration;
 

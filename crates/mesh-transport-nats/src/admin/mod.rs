@@ -94,7 +94,8 @@ impl<R: Requester> Administration for Admin<R> {
     ) -> Result<Option<StoredMessage>, TransportError> {
         let (operation, name) = (Operation::Read, stream.as_str());
         let body = match &position {
-            // The server treats 0 as a missing field. No message has either number.
+            // The server treats 0 as a missing field, so ask for `u64::MAX`, which no message has
+            // either.
             Position::Sequence(0) => json!({ "seq": u64::MAX }),
             Position::Sequence(sequence) => json!({ "seq": sequence }),
             Position::LastBySubject(subject) => json!({ "last_by_subj": subject.as_str() }),

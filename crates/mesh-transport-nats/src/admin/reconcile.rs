@@ -1,7 +1,7 @@
 //! Creates missing streams and consumers, reports drift, and fixes drift without losing messages.
 //!
-//! Reconciling an unchanged topology only reads. Concurrent controllers are safe: the one that loses
-//! the race to create a resource compares it instead.
+//! Reconciling an unchanged topology only reads. Several controllers can reconcile at once: one
+//! that loses the race to create a resource checks the existing resource for drift instead.
 
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use mesh_core::port::{Drift, ErrorKind, Operation, TransportError};
@@ -180,8 +180,8 @@ async fn reconcile_consumer<R: Requester>(
 
 /// Applies as many changes as the server accepts and returns the resulting configuration.
 ///
-/// If the combined update is rejected, the changes are tried individually for as long as one
-/// succeeds, because some settings depend on others.
+/// If the combined update is rejected, each change is tried on its own. Some settings depend on
+/// others, so the rejected changes are tried again until a whole pass makes no progress.
 async fn apply<R: Requester>(
     api: &Api<R>,
     resource: ResourceRef<'_>,

@@ -37,9 +37,9 @@ pub(super) fn config(name: &str, settings: &[Setting]) -> Config {
 
 /// Returns the settings of a stream, with dependencies before the settings that need them.
 ///
-/// A full stream or subject rejects new messages. Purging is denied, because an empty message requests
-/// a purge and a module can make the server send one to any subject (protocol §4). Only `NODES`
-/// allows it, as rollups require.
+/// A full stream or subject rejects new messages. Purging is denied, because any empty message on a
+/// stream's purge API subject purges it, and a module can make the server send an empty message to
+/// any subject (protocol §4). Only `NODES` allows purging, because its rollups require it.
 pub(super) fn stream(spec: &StreamSpec, replicas: u8) -> Result<Vec<Setting>, TransportError> {
     let positive = |field, value: u128| positive(spec.name.as_str(), field, value, i64::MAX);
     let rollup = spec.retention == Retention::NewestPerSubject;

@@ -167,7 +167,8 @@ impl KeyValue for NatsBucket {
                 PutResult::Stored(revision) => return Ok(WriteOutcome::Done(revision)),
                 PutResult::Conflict(current) => current,
             };
-            // A marker, even one that has just expired, counts as absent.
+            // A key whose latest record is a delete or expiry marker counts as absent, as does a
+            // key whose marker has just expired.
             if expected == Precondition::Absent
                 && current.as_ref().is_none_or(|r| r.value.is_none())
             {
@@ -179,7 +180,7 @@ impl KeyValue for NatsBucket {
             {
                 return Ok(WriteOutcome::Conflict);
             }
-            let detail = "the acknowledgement was lost and the key has changed since";
+            let detail = "write outcome unknown: no ack arrived and the key has changed since";
             return Err(StoreError::new(StoreErrorKind::Unavailable, detail));
         }
     }
@@ -190,7 +191,7 @@ impl KeyValue for NatsBucket {
         revision: Option<Revision>,
     ) -> Result<RemoveOutcome, StoreError> {
         let mut put = self.start_put(key, None, MARKER_TTL);
-        // A marker for an absent key would only use space.
+        // If the key is already absent, storing a delete marker would only waste space.
         let current = self.last(key, put.publish.deadline).await?.and_then(Record::into_entry);
         let Some(current) = current else { return Ok(RemoveOutcome::Done) };
         if revision.is_some_and(|revision| revision != current.revision) {

@@ -24,9 +24,10 @@ use crate::options::NatsOptions;
 
 /// A connection to the key-value buckets that the gateways of one realm share (protocol §8).
 ///
-/// Each realm's buckets need their own account, separate from the backbone: a user who can publish
-/// to any stream of an account can direct the acknowledgements to any subject in it, including
-/// another bucket. Gateways need [`Permissions::for_gateway_state`], and the administrator needs
+/// Each realm's buckets need their own NATS account, separate from the backbone. The reason is that
+/// a user who can publish to any stream of an account can make the server send the publish
+/// acknowledgement to any subject in that account, and so write to another bucket. Gateways need
+/// [`Permissions::for_gateway_state`], and the administrator needs
 /// `Permissions::for_state_administrator`.
 ///
 /// The connection reconnects automatically. It closes when this value and its buckets are dropped.

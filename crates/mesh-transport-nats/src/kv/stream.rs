@@ -166,7 +166,7 @@ impl BucketStream {
         if record.as_ref().is_some_and(|record| record.key.as_ref() != Some(key)) {
             return Err(StoreError::new(
                 StoreErrorKind::Corrupt,
-                "the server returned another key",
+                "the server returned an entry for a different key than the one requested",
             ));
         }
         Ok(record)
@@ -180,7 +180,7 @@ impl BucketStream {
         if record.as_ref().is_some_and(|record| record.revision.0 < from) {
             return Err(StoreError::new(
                 StoreErrorKind::Corrupt,
-                "the server returned an earlier entry",
+                "the server returned an entry with a lower sequence number than requested",
             ));
         }
         Ok(record)

@@ -180,7 +180,8 @@ impl Watcher {
         })
     }
 
-    /// Detects a missed change that no later update has revealed.
+    /// Checks whether the stream has a change that this watcher never received. Otherwise such a
+    /// gap would be noticed only when a later update arrives.
     async fn check_idle(&mut self) -> Result<(), StoreError> {
         match self.expected.take() {
             Some((sequence, _)) if sequence > self.sequence => {

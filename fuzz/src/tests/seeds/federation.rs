@@ -98,7 +98,8 @@ pub(super) fn realms() -> Seeds {
     for (source, sink) in sample(10, (any::emits_path(), any::emits_path())) {
         let topic = Topic::internal(&realm, &source).ok().map(|topic| topic.to_string());
         bodies.push(json!({ "sourceTopic": topic, "sinkPath": sink.as_str() }));
-        // Valid both as a `subscribe` command and as a notice.
+        // Each body is valid both as a `subscribe` command and as a notice that a lease has ended
+        // or missed events.
         bodies.extend(["ended", "missed"].map(|kind| {
             json!({
                 "id": id, "sourcePath": source.as_str(), "sinkPath": sink.as_str(), "leaseMs": 9,

@@ -36,7 +36,8 @@ pub(super) fn frames() -> Seeds {
         let prefix = vec![0, 60, 0, 0, 0, 0, 0, 0, 0, 0, 0, 3];
         seeds.push(tagged(0, gen_properties(&properties)(prefix.into())?.into_inner().0));
     }
-    // Each payload between a heartbeat and a body frame, with a different read size.
+    // Also wrap each seed so far in a frame, between a heartbeat and a body frame. Each of these
+    // streams is read in chunks of a different size.
     for (index, seed) in (0_u8..).zip(seeds.clone()) {
         let middle = frame(if seed[0] == 0 { 2 } else { 1 }, &seed[1..]);
         seeds.push([vec![2, index * 8], frame(8, b""), middle, frame(3, b"a")].concat());

@@ -18,7 +18,8 @@ impl Cluster {
     /// Starts three servers with JetStream and waits until a stream with three replicas can be
     /// created.
     ///
-    /// A composed configuration must use [`ServerPaths::name`](super::ServerPaths::name),
+    /// A configuration created with [`NatsConfig::composed`] must use
+    /// [`ServerPaths::name`](super::ServerPaths::name),
     /// [`ServerPaths::cluster`](super::ServerPaths::cluster) and
     /// [`ServerPaths::routes`](super::ServerPaths::routes).
     ///
@@ -60,7 +61,7 @@ impl Cluster {
         self.members.iter().map(NatsServer::url).collect()
     }
 
-    /// Waits until all servers are running and current.
+    /// Waits until all servers are running and have caught up with the JetStream meta leader.
     ///
     /// # Errors
     /// Returns [`ServerError::Failed`] after 30 s.

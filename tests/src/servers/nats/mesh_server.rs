@@ -5,7 +5,8 @@ use crate::servers::{Certificate, ServerError};
 
 /// A nats-server configured for a mesh, with TLS, JetStream and a restricted user per principal.
 ///
-/// It starts without streams. The test creates them by asserting the topology as the controller.
+/// It starts without streams. The test creates them by connecting as the controller and calling
+/// `assert` with the mesh's topology.
 ///
 /// ```no_run
 /// # async fn run(mesh: &mesh_core::manifest::Mesh) -> Result<(), Box<dyn std::error::Error>> {

@@ -103,8 +103,8 @@ impl Reservation {
         })
     }
 
-    /// Names the files by fingerprint, so that a new certificate does not overwrite one that is
-    /// still in use.
+    /// Writes the certificate and key files. They are named after the fingerprint, so that a new
+    /// certificate does not overwrite one that is still in use.
     fn write_certificate(&self, pair: &Certificate) -> Result<(PathBuf, PathBuf), ServerError> {
         let write = |name: String, text: &str| {
             let path = self.directory().join(name);

@@ -23,8 +23,9 @@ const MAX_BUFFERED: usize = 10_000;
 /// A NATS client that sends arbitrary bytes, for attacks that a client library would refuse to
 /// perform.
 ///
-/// It validates nothing and never reconnects. It only replies to the server's PING. Each operation
-/// times out after 10 s unless [`with_timeout`](Self::with_timeout) is used.
+/// It validates nothing and never reconnects. The only thing that it does automatically is reply to
+/// the server's PING. Each operation times out after 10 s unless
+/// [`with_timeout`](Self::with_timeout) is used.
 pub struct RawNats {
     step_timeout: Duration,
     wire: Wire,
@@ -267,8 +268,8 @@ impl RawNats {
         }
     }
 
-    /// Pipelines `commands` in one round trip and returns the output of each, as if
-    /// [`flush`](Self::flush) had followed it.
+    /// Sends all `commands` in one round trip and returns one output per command, as if
+    /// [`flush`](Self::flush) had been called after each.
     ///
     /// # Errors
     /// See [`flush`](Self::flush).

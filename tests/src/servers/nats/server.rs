@@ -17,7 +17,8 @@ use crate::servers::{Certificate, ServerError};
 /// The time limit for a start, stop or reload. It allows for a loaded machine.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// How often a launch is attempted if another process takes one of the ports.
+/// The maximum number of launch attempts. A launch is retried if another process takes one of the
+/// ports.
 const LAUNCH_ATTEMPTS: usize = 5;
 
 const NOT_RUNNING: ServerError = ServerError::State("the server is not running");

@@ -17,8 +17,8 @@ pub(super) struct State {
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct DirectionState {
     pub(super) stalled: bool,
-    /// The number of times that this direction was closed. A connection only reacts to increments
-    /// after it opened.
+    /// The number of times that a test has closed this direction. Each connection records the count
+    /// when it opens, and closes this direction when the count changes.
     pub(super) close_count: u64,
 }
 
@@ -61,7 +61,7 @@ impl FaultControl {
         self.state.send_modify(update);
     }
 
-    /// Returns a future that completes at the next cut.
+    /// Returns a future that completes the next time that the test cuts all connections.
     pub(super) fn next_cut(&self) -> impl Future<Output = ()> + Send + 'static {
         let mut state = self.state.subscribe();
         let before = state.borrow().cuts;

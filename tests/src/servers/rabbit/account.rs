@@ -152,7 +152,7 @@ impl Account {
         definitions
     }
 
-    /// Returns the account's definition rows, each with its section name.
+    /// Returns the account's entries for a definitions file, each with the name of its section.
     pub(super) fn rows(&self, vhost: &str) -> Vec<(&'static str, Value)> {
         let definitions = self.definitions(vhost);
         let sections = ["users", "permissions", "topic_permissions"].into_iter();

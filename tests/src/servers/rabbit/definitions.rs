@@ -10,9 +10,10 @@ use crate::servers::ServerError;
 /// exchanges and bindings. Wraps the `mesh-control` type and adds support for accounts with
 /// plaintext passwords.
 ///
-/// RabbitMQ stops importing at the first invalid row but still reports success, and a missing topic
-/// permission allows everything. Every import must therefore be verified against the node row by
-/// row.
+/// A row is one entry in a section of the file, such as one user or one queue. RabbitMQ stops
+/// importing at the first invalid row but still reports success, and a missing topic permission
+/// allows everything. After every import, each row must therefore be checked against what the node
+/// actually holds.
 #[derive(Clone, Default, PartialEq)]
 pub struct Definitions(composed::Definitions);
 
@@ -93,8 +94,8 @@ impl Definitions {
         self.0.rows(section)
     }
 
-    /// Moves all rows that belong to a virtual host into `vhost`. Keeps the users and drops the
-    /// virtual host rows.
+    /// Returns a copy in which every row that names a virtual host names `vhost` instead. Users are
+    /// kept, and the rows that define virtual hosts are dropped.
     pub(super) fn moved_to(&self, vhost: &str) -> Self {
         Self(self.0.with_vhost_replaced(vhost))
     }

@@ -78,8 +78,8 @@ impl VirtualHost {
         self.management.delete(&["users", name]).await
     }
 
-    /// Imports all rows into this virtual host, regardless of the one that they name, and verifies
-    /// the result. Virtual host rows and global parameters are skipped.
+    /// Imports the definitions into this virtual host, even if they name a different one, and
+    /// verifies the result. Definitions of virtual hosts and global parameters are skipped.
     ///
     /// # Errors
     /// Returns [`ServerError::Rejected`] if rows are missing after the import or a user exists with

@@ -21,8 +21,8 @@ const CONTROLLER_USER: &str = "substrate";
 /// The users and permissions of a mesh's broker, and their request and reply queues.
 ///
 /// The controller's user, `substrate`, has all permissions and is the only one that declares
-/// resources. Durable consumer queues are not included: the test creates them by asserting the
-/// topology as the controller. Passwords have 128 random bits.
+/// resources. Durable consumer queues are not included: the test creates them by connecting as the
+/// controller and calling `assert` with the mesh's topology. Passwords have 128 random bits.
 ///
 /// ```
 /// use mesh_core::manifest::{Mesh, ModuleManifest};
@@ -117,8 +117,8 @@ impl Layout {
     /// each module instance, and each person.
     ///
     /// # Errors
-    /// Returns [`ServerError::Layout`] if a combined name is too long, and [`ServerError::State`]
-    /// if the RNG fails.
+    /// Returns [`ServerError::Layout`] if a name or subject built from the mesh's names is too
+    /// long, and [`ServerError::State`] if the RNG fails.
     pub fn from_mesh(mesh: &Mesh) -> Result<Self, ServerError> {
         let name = InstanceName::new("c1").map_err(ServerError::layout)?;
         let controller = Principal::Controller { name };
@@ -149,7 +149,8 @@ impl Layout {
         Ok(self)
     }
 
-    /// Gives every module and person all permissions, as a control for tests of denied operations.
+    /// Gives every module and person all permissions. Tests use this to show that a denied
+    /// operation would otherwise have succeeded.
     #[must_use]
     pub fn unrestricted(mut self) -> Self {
         for user in &mut self.users {

@@ -3,11 +3,11 @@ use mesh_core::credential::Credential;
 use super::{Layout, RabbitConfig, RabbitServer, User};
 use crate::servers::ServerError;
 
-/// A private RabbitMQ node configured for a mesh, with TLS, a restricted user per principal, and
-/// request and reply queues.
+/// A RabbitMQ node for one test, configured for a mesh with TLS, a restricted user per principal,
+/// and request and reply queues.
 ///
-/// It starts without durable consumer queues. The test creates them by asserting the topology as
-/// the controller.
+/// It starts without durable consumer queues. The test creates them by connecting as the controller
+/// and calling `assert` with the mesh's topology.
 #[derive(Debug)]
 pub struct MeshServer {
     server: RabbitServer,

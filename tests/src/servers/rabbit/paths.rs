@@ -18,7 +18,8 @@ use crate::servers::install::RabbitInstallation;
 use crate::servers::port::Port;
 use crate::servers::{Certificate, ServerError};
 
-/// The node's name. Each node has its own port mapper, so names do not collide.
+/// The Erlang node name. Each test node has its own port mapper (epmd), so all of them can use the
+/// same name.
 const NODE: &str = "mesh-test@localhost";
 
 /// The loopback addresses of a node.
@@ -71,8 +72,9 @@ impl NodePaths {
             for name in ["data", "epmd", "rabbitmq", "rabbitmq/sbin", "rabbitmq/plugins"] {
                 fs::create_dir(self.file(name))?;
             }
-            // The scripts load the plugins next to their own directory. Copying them lets us link only
-            // the required plugins, which saves seconds on every start.
+            // RabbitMQ's scripts load plugins from the directory next to their own. Copying the
+            // scripts lets us put links to only the required plugins there, which saves seconds on
+            // every start.
             for script in fs::read_dir(installation.root.join("sbin"))? {
                 let script = script?;
                 fs::copy(script.path(), self.file("rabbitmq/sbin").join(script.file_name()))?;
@@ -149,7 +151,8 @@ impl NodePaths {
         self.file("rabbitmq/sbin/rabbitmq-server")
     }
 
-    /// A separate directory, so that epmd's watchdog does not remove files that the node is using.
+    /// Returns the directory that epmd's watchdog removes if the test is killed. It is a
+    /// subdirectory, so that the watchdog does not remove files that the node is using.
     pub(super) fn epmd_directory(&self) -> PathBuf {
         self.file("epmd")
     }

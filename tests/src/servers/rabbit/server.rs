@@ -30,7 +30,8 @@ pub const SHARED_NODE_VARIABLE: &str = "MESH_TEST_RABBITMQ_NODE";
 /// The time limit for starting or stopping a node. An idle machine needs about 7 s.
 const TIMEOUT: Duration = Duration::from_secs(120);
 const POLL_INTERVAL: Duration = Duration::from_millis(25);
-/// How often a launch is attempted if another process takes one of the ports.
+/// The maximum number of launch attempts. A launch is retried if another process takes one of the
+/// ports.
 const LAUNCH_ATTEMPTS: usize = 5;
 /// The file in a shared node's directory that holds its addresses and administrator password.
 const SHARE_FILE: &str = "shared.json";
@@ -230,7 +231,8 @@ impl RabbitServer {
         }
     }
 
-    /// RabbitMQ stops importing at the first invalid row without reporting an error.
+    /// Checks that the node has all configured definitions, because RabbitMQ stops importing at the
+    /// first invalid entry without reporting an error.
     async fn verify_definitions(&self) -> Result<(), ServerError> {
         let exported = self.management.get(&["definitions"]).await?;
         let missing = self.definitions.missing_in(&exported, &Definitions::sections());

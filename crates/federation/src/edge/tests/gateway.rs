@@ -48,7 +48,8 @@ async fn subscribes_only_to_its_own_exact_mailboxes() {
     let mailboxes = ["public.ingress.acme%2Ecom", "mx/in/1/acme.com/00", "public.ingress.acme.com"];
     assert_eq!(filters, [&mailboxes[..], &["mx/1/acme.com/_reply.*"]].concat());
     assert_eq!(network.backbone.subscriptions(), 3);
-    // The raw mailbox of a name that needs no escaping is not subscribed to twice.
+    // If a realm name needs no escaping, its raw and escaped mailboxes are the same, and the
+    // gateway subscribes only once.
     let _plain = network.start(EdgeConfig::new(realm("acme")), raw()).await;
     assert_eq!(network.backbone.subscriptions(), 3 + 2);
 }
@@ -304,7 +305,8 @@ async fn sink_is_notified_of_events_refused_by_its_gateway() {
         assert_eq!(next_notice(&mut notices).await, expected);
         network.clock.advance(5 * SECOND).await;
     }
-    // A repeated ID is only a possible loss. Shutdown sends the outstanding notice.
+    // An event with a repeated ID may be a duplicate, so it is reported as `Missed(0)`. Shutdown
+    // sends the outstanding notice.
     peer.send(event(CHANGED, "1", "1")).await;
     gateway.close(SECOND).await;
     assert_eq!(next_notice(&mut notices).await, Some(NoticeKind::Missed(0)));

@@ -81,7 +81,8 @@ fn decisions_are_published_with_trace() {
     assert_eq!(decisions.next().now_or_never(), Some(Some(Err(Lagged(6)))));
 }
 
-/// Refuses the ID `forged`, panics on `panic`, and otherwise reserves and counts its reservations.
+/// A guard that refuses the message ID `forged` and panics on the ID `panic`. For any other message
+/// it makes a reservation, which it counts.
 #[derive(Debug)]
 struct Reserving(Arc<AtomicU64>);
 
@@ -150,7 +151,7 @@ fn async_reservations_are_released_unless_message_is_delivered() {
 #[test]
 fn async_refusal_or_panic_drops_message_unless_in_shadow_mode() {
     let (edge, _) = with_async_guard(Mode::Enforce);
-    // The repeat shows that the replay entry was released.
+    // Sending `forged` twice shows that its replay entry was released.
     for id in ["forged", "forged", "panic"] {
         assert_eq!(summary(run_guards(&edge, &command(id))), "dropped by async");
     }

@@ -39,7 +39,7 @@ async fn leases_survive_kill_and_restart() {
     drop(first);
     run_until_idle().await;
     fixture.emit(SOURCE, "\"lost\"").await;
-    // With the same name it resumes immediately and reports a possible gap.
+    // A gateway that restarts under the same name resumes immediately and reports a possible gap.
     let second = start_gateway(&fixture, "g1", &store).await;
     assert_eq!(notices(&shop.drain().await), [NoticeKind::Missed(0)]);
     assert_eq!(notices(&old.drain().await), [NoticeKind::Missed(0)]);
@@ -144,7 +144,8 @@ async fn drop_stops_all_tasks() {
 async fn only_the_active_gateway_serves_commands_and_forwards() {
     let fixture = Fixture::new();
     let store: Arc<dyn KeyValue> = Arc::new(fixture.store());
-    // Gateways without a name must not confuse each other with a previous run of themselves.
+    // A gateway without a configured name must not mistake another unnamed gateway for its own
+    // previous run.
     let options = FederationOptions { store: Some(store), ..FederationOptions::default() };
     let active = start(&fixture, options.clone()).await;
     let standby = start(&fixture, options).await;
@@ -208,7 +209,7 @@ async fn store_outage_refuses_commands_and_is_reported_after_recovery() {
     let mut shop = fixture.mailbox("shop", Profile::MxEnv1).await;
     subscribe(&fixture, mx("shop"), LONG_LEASE).await;
     store.set(StoreMode::Unavailable);
-    // First while the lock is still valid, then after it has expired.
+    // Try once while the lock is still valid, and again after it has expired.
     for (seconds, leases) in [(0, 1), (20, 0)] {
         fixture.advance(seconds).await;
         let error = fixture.request(SUBSCRIBE, Some(mx("other")), STOCK).await.unwrap_err();

@@ -252,7 +252,7 @@ async fn close_ends_local_and_remote_watches() {
     let shop = start_shop(&network).await;
     let mut watches =
         [home.watch(CHANGED_URI).await.unwrap(), shop.watch(CHANGED_URI).await.unwrap()];
-    // The lease outlasts its duration through refreshes alone.
+    // Refreshes alone keep the lease alive beyond its original duration.
     network.clock.advance(130 * SECOND).await;
     shop.emit(&path("stock.emits.changed"), &json("1")).await.unwrap();
     run_until_idle().await;

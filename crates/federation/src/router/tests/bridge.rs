@@ -129,11 +129,12 @@ async fn ttl_ends_loop_of_parent_routers() {
     let fixture = Fixture::new();
     let one = fixture.router(routes("a", "b", &[])).await;
     let other = fixture.router(routes("b", "a", &[])).await;
-    // Only the first router covers the sender, so the second drops the message as transit.
+    // The sender is in the subtree of the first router only, so the second drops the message with
+    // `DropReason::Transit`.
     fixture.publish("a", envelope("a", "z", "")).await;
     let status = wait_for(&other, |status| status.counters.total_dropped() == 1).await;
     assert_eq!(status.counters.dropped(DropReason::Transit), 1);
-    // A message from a realm that both routers cover circulates.
+    // A message from a realm in the subtrees of both routers circulates between them.
     one.update_routes(|routes| routes.add_child(realm("hub"))).unwrap();
     other.update_routes(|routes| routes.add_child(realm("hub"))).unwrap();
     fixture.publish("a", envelope("hub.x", "z", "")).await;

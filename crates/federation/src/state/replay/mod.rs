@@ -25,7 +25,8 @@ use crate::Random;
 use crate::edge::{AsyncGuard, IncomingMessage};
 use crate::expiring::ExpiringMap;
 
-/// The maximum number of orphaned entries. Beyond it, a retry is dropped as a replay.
+/// The maximum number of tracked orphans: entries that a failed write or removal may have left in
+/// the store. The retry of a message whose orphan is not tracked is dropped as a replay.
 const MAX_ORPHANS: usize = 4096;
 
 /// Options for a [`SharedReplayGuard`].
@@ -80,12 +81,12 @@ impl Default for SharedReplayOptions {
 ///   that collides with another realm's entry, and needs about 2⁸⁰ attempts to find a collision
 ///   among its own.
 /// - An entry is written only if it is [absent](Precondition::Absent), so exactly one gateway
-///   accepts the message. If a later guard refuses the message, that revision is removed so that
-///   the sender can retry.
+///   accepts the message. If a later guard refuses the message, the entry is removed so that the
+///   sender can retry.
 /// - If the store fails or is full, the caller receives a retryable error by default
 ///   ([`OnStoreError`]), because a silent drop would lose the message as if it were a duplicate.
-///   The gateway tracks up to 4,096 entries that failed calls may have left behind, and lets one
-///   retry of each pass.
+///   A failed store call may still leave an entry behind. The gateway tracks up to 4,096 such
+///   entries, and accepts one retry of each affected message.
 /// - Any client with write access to the store can add or remove entries, so only the gateways
 ///   should have it.
 pub struct SharedReplayGuard {

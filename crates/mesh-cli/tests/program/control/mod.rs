@@ -207,7 +207,7 @@ impl Project {
         assert_eq!(self.connect(file).await.unwrap_err().kind(), ErrorKind::Denied, "{file}");
     }
 
-    /// Holds the bus directory like a supervisor that never reports.
+    /// Locks the bus directory, imitating a supervisor that never reports a reload.
     fn silent_supervisor(&self) -> File {
         let lock = File::create(self.path("bus/.supervisor.lock")).unwrap();
         lock.lock().unwrap();

@@ -142,7 +142,8 @@ fn orphaned_server_blocks_confirmation_and_a_second_server() {
     assert_eq!(project.json(0, &[COMPOSE])["applied"], "live");
     assert_contains!(project.fails(&[REVOKE, "mail.n1"]), "supervisor was killed", &hint);
 
-    // The lock finds the server even with other ports, without a report, or if it is unresponsive.
+    // The server's lock file reveals it even if the ports have changed, reload.json is missing or
+    // the server does not respond.
     let ports = [(); 2].map(|()| Port::reserve().unwrap());
     for (old, new) in project.ports.iter().zip(&ports) {
         project.edit("mesh.toml", &old.address().to_string(), &new.address().to_string());

@@ -36,8 +36,8 @@ impl Definitions {
         Self::default()
     }
 
-    /// Parses a definitions file or a node's export. Top-level scalars, such as `rabbit_version`,
-    /// are ignored.
+    /// Parses a definitions file, such as one exported by RabbitMQ. Top-level scalars, such as
+    /// `rabbit_version`, are ignored.
     ///
     /// # Errors
     /// Fails if the input is not a JSON object, a section is unknown or not an array, or a row
@@ -229,7 +229,8 @@ impl Definitions {
         text + "\n}\n"
     }
 
-    /// Returns the rows of `sections` that are missing from, or different in, a node's export.
+    /// Returns the rows of `sections` that are missing from, or different in, the definitions that
+    /// RabbitMQ exported.
     ///
     /// A partial import reports success, and missing topic permissions allow every routing key, so
     /// check this after each import.

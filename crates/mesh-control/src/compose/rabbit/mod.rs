@@ -9,9 +9,10 @@
 //! permissions for every topic exchange, because RabbitMQ allows all routing keys if there are
 //! none.
 //!
-//! An import never removes anything. It also stops at the first row that the node rejects and still
-//! reports success. Check definitions with [`Definitions::findings`] before an import, and compare
-//! them with the node's export afterwards using [`Definitions::missing_in`].
+//! Importing definitions into RabbitMQ never removes anything. An import also stops at the first
+//! row that RabbitMQ rejects, yet still reports success. Check definitions with
+//! [`Definitions::findings`] before an import. Afterwards, compare them with the definitions that
+//! RabbitMQ exports, using [`Definitions::missing_in`].
 //!
 //! ```
 //! use mesh_control::compose::rabbit::{PasswordHash, VhostBuilder, VhostUser};

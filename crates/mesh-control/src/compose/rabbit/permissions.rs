@@ -15,9 +15,10 @@ mod tests;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum DeclarePolicy {
-    /// The user declares nothing, and its queues are declared for it. Mesh users use this policy,
-    /// because a user that may declare a queue may also declare an exchange of that name, and
-    /// bypass its publish permissions through a binding.
+    /// The user may not declare anything, so its queues are declared in advance. Mesh users have
+    /// this policy, because permission to declare a queue also lets a user declare an exchange of
+    /// that name. By binding that exchange to another, the user could bypass its publish
+    /// permissions.
     Forbidden,
     /// The user may declare the queues for its subscriptions, its replies and the tools that it
     /// serves.
@@ -87,7 +88,8 @@ impl UserPermissions {
     ) -> Self {
         let mut builder = PermissionsBuilder::new(user, declare_policy);
         for filter in allowed_filters(&permissions.publish) {
-            // AMQP does not use the echo subjects in the user's own inbox.
+            // Skip subjects in the user's own inbox. Only the NATS adapter publishes to them, to
+            // send itself echo messages.
             if !Inbox::for_principal(principal).filter().contains(filter) {
                 builder.allow_publish(filter);
             }
@@ -269,8 +271,9 @@ impl PermissionsBuilder {
         }
     }
 
-    /// Allows consuming from the `provisioned` queue or, if the user declares its own, from the
-    /// `own` queues bound with `keys`.
+    /// Allows consuming from the predeclared queue that matches `provisioned`. If the user declares
+    /// its own queues, allows it instead to declare and consume from queues that match `own`, and
+    /// to bind them with routing keys that match `keys`.
     fn allow_consume(&mut self, exchange: AmqpExchange, provisioned: &str, own: &str, keys: &str) {
         match self.declare_policy {
             DeclarePolicy::Forbidden => self.read.add(provisioned),
@@ -304,7 +307,8 @@ fn allowed_filters(rules: &Rules) -> impl Iterator<Item = &Filter> {
     rules.allowed().iter().map(|rule| &rule.filter)
 }
 
-/// Returns a pattern that matches the routing keys of a filter, and the binding keys within it.
+/// Returns a regular expression that matches the routing keys that `filter` covers, and also
+/// binding keys that are no broader than `filter`.
 fn key_pattern(filter: &str) -> String {
     let token = |token: &str| match token {
         // Characters that are invalid in a subject are also excluded from routing keys.

@@ -209,8 +209,8 @@ impl VhostBuilder {
         let vhost = self.name.as_str();
         let request_policy = json!({ "message-ttl": MESSAGE_TTL_MS });
         let reply_policy = json!({ "message-ttl": MESSAGE_TTL_MS, "max-length": MAX_QUEUE_LENGTH });
-        // Matches only predeclared queues. A queue that its consumer declares is drained as it
-        // fills.
+        // Matches only predeclared queues. A queue that a subscriber declares for itself needs no
+        // limit, because that subscriber is connected and consuming from it.
         let provisioned_pattern = r"^live\.[^.]+\.[^.]+\.";
         let subscription_policy =
             json!({ "message-ttl": MESSAGE_TTL_MS, "max-length": 100 * MAX_QUEUE_LENGTH });

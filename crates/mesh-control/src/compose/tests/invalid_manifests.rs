@@ -39,7 +39,7 @@ fn invalid_manifest_affects_only_its_module() {
     );
     let others: Vec<&User> = complete.users().iter().filter(|u| u.name() != "audit.n2").collect();
     assert_eq!(composed.users().iter().collect::<Vec<_>>(), others);
-    // Modules that refer to it keep their grants and get a warning.
+    // Modules that refer to the invalid module keep their grants and get a warning.
     assert_eq!(
         warnings(&composed),
         [
@@ -96,7 +96,7 @@ fn assigned_path_wins_among_duplicate_manifests() {
         ]
     );
     assert_eq!(composed.user("mail.n1"), compose(MESH, &manifests()).user("mail.n1"));
-    // If the mesh file names neither, the choice is ambiguous.
+    // If the mesh file refers to neither manifest, both are rejected.
     let first = Source { file: "a.toml", ..other };
     let second = Source { file: "b.toml", ..mail };
     for both in [[first, second], [second, first]] {

@@ -1,4 +1,4 @@
-//! Tests of composition, and their shared mesh.
+//! Tests of composition, and the example mesh that they share.
 
 mod grant_sources;
 mod invalid_manifests;

@@ -26,7 +26,8 @@ fn responders_get_a_reply_limit_instead_of_inbox_grants() {
         let (inboxes, responses) = reply_grants(&limited, responder);
         assert!(!inboxes && responses.is_some_and(|r| r.max == 2), "{responder} {responses:?}");
     }
-    // Users without tools get no limit, and the controller only serves trusted programs.
+    // Users without tools get no `allow_responses` limit. Neither does the controller, which
+    // replies only to trusted programs.
     for other in ["person.ada", "host.n1", "builder.n1", "controller", "controller-edge"] {
         assert_eq!(reply_grants(&limited, other).1, None, "{other}");
         let (before, after) = (scoped.user(other).unwrap(), limited.user(other).unwrap());

@@ -127,7 +127,8 @@ fn late_release_keeps_newer_entry() {
     assert_eq!(refusal_reason(&guard, &inbound, time_at(300_001)), "duplicate message");
 }
 
-/// The first and last entries of the queue stay live, so released ones cannot be popped.
+/// The first and last entries of the table's expiry queue stay live, so the released entries
+/// between them cannot be popped from either end.
 #[test]
 fn release_and_reserve_cycles_do_not_grow_memory() {
     let limits = limits(4, 4);

@@ -42,7 +42,7 @@ async fn provider_rejects_credential_with_wrong_fields() {
             json!({ "user": "u", "password": SECRET, "url": SECRET }),
             "credential.url: not declared by the provision",
         ),
-        (json!([SECRET]), "invalid JSON: expected an object at offset 0"),
+        (json!([SECRET]), "credential: JSON: expected an object at offset 0"),
     ] {
         provisioner.set_next(Behaviour::Return(credential));
         let failure = tool_failure(grant(&controller, "mail").await);

@@ -85,7 +85,7 @@ struct Table {
     unavailable: bool,
 }
 
-/// A bucket handle, with the read cache of a defective store.
+/// A bucket handle. The map is a read cache that only the defect "caches reads" uses.
 #[derive(Debug)]
 struct Handle(Arc<Bucket>, Mutex<HashMap<StoreKey, Option<Entry>>>);
 

@@ -87,7 +87,8 @@ impl Client {
         self.broker.lock().closed.contains(&self.id)
     }
 
-    /// Fails if the connection is closed, unless the broker has `defect`, which skips this check.
+    /// Fails if the connection is closed. The check is skipped if the broker has the defect named
+    /// `defect`.
     pub fn ensure_open(&self, operation: Operation, defect: &str) -> Result<(), TransportError> {
         if self.is_closed() && !self.has_defect(defect) {
             return Err(TransportError::new(ErrorKind::Closed, operation));

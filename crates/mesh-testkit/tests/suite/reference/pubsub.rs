@@ -99,8 +99,8 @@ impl Client {
         }))
     }
 
-    /// Subscribes for one round trip, and leaks the subscription if the call is cancelled
-    /// meanwhile.
+    /// Holds a temporary subscription for the duration of one round trip to the broker. If the call
+    /// is cancelled in that time, the subscription is leaked.
     pub async fn leak_subscription_if_cancelled(
         &self,
         filter: Filter,

@@ -40,7 +40,8 @@ pub fn content_header(payload: &[u8]) {
     }
 }
 
-/// Checks that no header blocks a message, reserved ones are removed and the rest round-trip.
+/// Checks that no header makes a message undecodable, that reserved headers are removed, and that
+/// the rest round-trip.
 fn conversion(properties: &BasicProperties) {
     let subject = Subject::new("a").expect("a valid subject");
     let convert = |with_reply| decode_message(subject.clone(), properties, Vec::new(), with_reply);

@@ -16,10 +16,11 @@ pub use user::User;
 
 /// The accounts, users and permissions of a mesh's server (protocol §4).
 ///
-/// In the split layout, the streams and the controller are in BUS, all other users are in EDGE, and
-/// explicit exports connect the two. There is a system account without users, and `$G` is unused.
-/// Passwords have 128 random bits, and the configuration contains only their hashes. `mesh-control`
-/// composes the configuration, as it does in production.
+/// In the split layout, the streams and the controller are in the account BUS, all other users are
+/// in the account EDGE, and explicit exports connect the two. There is a system account without
+/// users, and the server's default account `$G` is unused. Passwords have 128 random bits, and the
+/// configuration contains only their hashes. `mesh-control` composes the configuration, as it does
+/// in production.
 ///
 /// ```
 /// use mesh_core::manifest::{Mesh, ModuleManifest};
@@ -44,11 +45,13 @@ pub struct Layout {
 
 impl Layout {
     /// Builds the split layout for a mesh. It has the users `controller` and `controller-edge`, a
-    /// host and a builder per node, each module instance, and each person. Users are named after
-    /// their inbox tokens, such as `mail.n1`, `host.n1` and `person.ada`.
+    /// host and a builder per node, each module instance, and each person. Each of the latter is
+    /// named after the two tokens that follow `_INBOX` in its inbox subjects, such as `mail.n1`,
+    /// `host.n1` and `person.ada`.
     ///
     /// # Errors
-    /// Returns [`ServerError::Layout`] if a combined name is too long or the RNG fails.
+    /// Returns [`ServerError::Layout`] if a name or subject built from the mesh's names is too
+    /// long, or if the RNG fails.
     pub fn split(mesh: &Mesh) -> Result<Self, ServerError> {
         Self::with_isolation(mesh, Isolation::Split)
     }
@@ -142,8 +145,8 @@ impl Layout {
         Ok(self)
     }
 
-    /// Exports an additional service from BUS to EDGE, to demonstrate the attacks that this
-    /// enables.
+    /// Exports `subject` from BUS to EDGE as an additional NATS service, so that tests can
+    /// demonstrate the attacks that such an export enables.
     #[must_use]
     pub fn with_service(mut self, subject: impl Into<String>) -> Self {
         self.services.push(subject.into());

@@ -22,7 +22,8 @@ pub struct User {
 }
 
 impl User {
-    /// Creates a user with a random password, named after its inbox tokens, such as `mail.n1`.
+    /// Creates a user with a random password. Its name is the two tokens that follow `_INBOX` in
+    /// the principal's inbox subjects, such as `mail.n1`.
     ///
     /// # Errors
     /// Returns [`ServerError::Layout`] if the RNG fails.
@@ -69,7 +70,8 @@ impl User {
     }
 }
 
-/// The minimum cost, which composed configurations also use. Hashing takes 1 to 2 ms per user.
+/// The minimum bcrypt cost, which production configurations also use. Hashing takes 1 to 2 ms per
+/// user.
 const BCRYPT_COST: u32 = 4;
 
 fn hash_password(password: &Secret) -> Result<Verifier, ServerError> {
