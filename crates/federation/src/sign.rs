@@ -1,4 +1,4 @@
-//! The port for signing outgoing envelopes.
+//! The trait for signing outgoing envelopes.
 
 use std::error::Error;
 use std::fmt;

@@ -30,7 +30,7 @@ pub enum EndpointError {
     #[error("the credential's URL is not amqps://")]
     NotAmqp,
     /// The URL lacks a user or a password. There is no fallback to `guest`.
-    #[error("the credential's URL has no user and password")]
+    #[error("the credential's URL must include a user and a password")]
     MissingLogin,
     /// The user name exceeds the 255 bytes that fit in the `user_id` property.
     #[error("the user name is {0} bytes; the maximum is 255")]

@@ -50,7 +50,7 @@ pub enum EndpointError {
     #[error("the credential's URL is neither tls:// nor nats://")]
     NotNats,
     /// The URL lacks a user or a password.
-    #[error("the credential's URL has no user and password")]
+    #[error("the credential's URL must include a user and a password")]
     MissingLogin,
     /// The user has the format of a public nkey but is not a valid user key.
     #[error("the user looks like a public nkey but is not a valid user key")]

@@ -166,7 +166,7 @@ pub enum LeaseRefusal {
     #[error("total lease limit reached")]
     Full,
     /// The table has reached [`LeaseLimits::sources`].
-    #[error("limit on distinct leased event paths reached")]
+    #[error("too many different events have leases")]
     SourcesFull,
     /// The lease does not exist or belongs to another realm. The two cases are deliberately
     /// indistinguishable.

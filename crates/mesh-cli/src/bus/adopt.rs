@@ -51,7 +51,7 @@ Exit codes:
 
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Register a module as the mesh's broker on a new NATS bus, before any traffic is moved to it.
+/// Record on an unused NATS server which module provides the bus.
 ///
 /// The registration is stored on the server and is called the `mesh-broker` seat. Only one module
 /// can hold it. The bus must be unused: only the controller (the administrative user) is connected,

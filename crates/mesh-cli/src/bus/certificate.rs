@@ -22,7 +22,8 @@ use crate::shell::{CommandOutput, Exit, Failure, Shell};
 /// Clients trust the certificate only through the fingerprint in their credentials.
 #[derive(Debug, Args)]
 pub(super) struct Certificate {
-    /// The directory for cert.pem and key.pem, usually BUS/tls. Existing files are not replaced.
+    /// The directory for cert.pem and key.pem, usually `tls` in the bus directory. Existing files
+    /// are not replaced.
     #[arg(value_name = "DIR")]
     dir: PathBuf,
     /// A host name or IP address for the certificate. May be repeated.

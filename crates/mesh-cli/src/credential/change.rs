@@ -41,7 +41,7 @@ struct UserArgs {
     /// Login names, such as mail.n1, host.n1, person.ada or controller.
     #[arg(value_name = "USER")]
     users: Vec<UserName>,
-    /// Select every user of the mesh on this node. Revoking also includes its enrolment tokens.
+    /// Select every user of the mesh on this node.
     #[arg(long, value_name = "NODE")]
     node: Option<NodeName>,
 }
@@ -278,6 +278,8 @@ fn run_rotation(
 }
 
 /// Revoke credentials and close their connections.
+///
+/// --node also revokes the node's enrolment tokens.
 ///
 /// The users are removed directly from the server's configuration, so invalid mesh files and
 /// corrupt store records cannot block a revocation. They stay revoked until `restore` or `rotate`

@@ -45,7 +45,7 @@ const TOKEN_METHOD: Method = Method::Bcrypt { cost: 4 };
 ///
 /// Generates a secret for each user that has none, and writes the new credentials after the server
 /// has reloaded. On NATS, people get their credentials from `mesh operator issue` instead. A module
-/// with an invalid manifest gets no account. Users that were removed from the mesh files are
+/// with an invalid manifest gets no user. Users that were removed from the mesh files are
 /// deactivated, unless --out names a file.
 #[derive(Debug, Args)]
 #[command(after_help = AFTER_HELP)]

@@ -66,8 +66,7 @@ pub(super) struct DeployArgs {
     pub(super) mesh: MeshArgs,
     #[command(flatten)]
     pub(super) store: StoreArgs,
-    /// Update the configuration even if some manifests are invalid. Their modules lose their
-    /// accounts.
+    /// Update the configuration even if some manifests are invalid. Their modules lose access.
     #[arg(long)]
     skip_invalid: bool,
     /// Reuse a secret store that was created for another mesh. Users not listed in the mesh file

@@ -21,7 +21,7 @@ pub(super) struct List {
     /// The secret store.
     #[arg(long, value_name = "DIR")]
     store: PathBuf,
-    /// Compare the store with this mesh file, to show missing accounts and outdated secrets.
+    /// Compare the store with this mesh file, to show missing users and outdated secrets.
     #[arg(long, value_name = "FILE")]
     mesh: Option<PathBuf>,
 }

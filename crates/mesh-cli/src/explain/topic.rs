@@ -31,7 +31,8 @@ enum Command {
     Explain {
         /// For example mesh.events.mail.letter.sent, `mail.>` or mx/in/1/acme.com/00
         topic: String,
-        /// Treat the argument as a routing key of this exchange, or with `default` as a queue name.
+        /// Treat the argument as a routing key of this exchange. Use `default` to treat it as a
+        /// queue name.
         #[arg(long, value_name = "NAME", value_parser = parse_exchange)]
         exchange: Option<AmqpExchange>,
     },

@@ -95,7 +95,7 @@ pub(super) struct GatewayArgs {
     /// The gateway's configuration file, which provides the realm and the credential.
     #[arg(long, value_name = "FILE")]
     config: Option<PathBuf>,
-    /// The realm. Default: the realm in --config.
+    /// The local realm. Default: the realm in --config.
     #[arg(long, value_name = "REALM")]
     realm: Option<RealmName>,
     /// A credential for the realm's local bus. Default: `local` in --config, then MESH_CREDENTIAL.

@@ -103,7 +103,7 @@ impl Lint {
     }
 
     fn check_accounts(&mut self, root: &Map) {
-        const GLOBAL: &str = "admits users outside every account";
+        const GLOBAL: &str = "admits clients to the global account ($G)";
         self.forbid(
             root,
             &["no_auth_user", "user", "username", "pass", "password", "token", "users"],

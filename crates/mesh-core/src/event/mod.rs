@@ -467,7 +467,7 @@ impl_text!(EventId, EventIdError);
 
 /// The error returned for an invalid event. The message is dead-lettered without a retry.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("event: {}: {kind}", Printable(.field))]
+#[error("invalid event: {}: {kind}", Printable(.field))]
 #[non_exhaustive]
 pub struct EventError {
     /// The header, the key of a structured body, or `"body"`.

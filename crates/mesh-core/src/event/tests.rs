@@ -47,7 +47,7 @@ fn lower_case_headers_take_precedence() {
 
 #[test]
 fn conflicting_duplicate_headers_are_rejected() {
-    let expected = "event: x-source: repeated with conflicting values";
+    let expected = "invalid event: x-source: repeated with conflicting values";
     assert_eq!(error_with(&[("x-source", "a"), ("x-source", "b")]), expected);
     assert_eq!(error_with(&[("X-Source", "a"), ("X-SOURCE", "b")]), expected);
     assert!(decode_with(&[("x-source", "a"), ("x-source", "a")]).is_ok());
@@ -66,36 +66,36 @@ fn conflicting_duplicate_headers_are_rejected() {
 #[test]
 fn invalid_values_report_header_and_offset() {
     for (header, value, message) in [
-        ("x-event-id", "", "event: x-event-id: empty"),
-        ("x-event-id", "a%0", "event: x-event-id: invalid percent-encoding at offset 1"),
-        ("x-event-id", "a%ff", "event: x-event-id: not UTF-8 at offset 1"),
-        ("x-event-id", "é", "event: x-event-id: expected printable ASCII at offset 0"),
+        ("x-event-id", "", "invalid event: x-event-id: empty"),
+        ("x-event-id", "a%0", "invalid event: x-event-id: invalid percent-encoding at offset 1"),
+        ("x-event-id", "a%ff", "invalid event: x-event-id: not UTF-8 at offset 1"),
+        ("x-event-id", "é", "invalid event: x-event-id: expected printable ASCII at offset 0"),
         (
             "x-source",
             "ma*l",
-            "event: x-source: module name: character '*' at offset 2 is not allowed",
+            "invalid event: x-source: module name: character '*' at offset 2 is not allowed",
         ),
-        ("x-node", "enrol", "event: x-node: node name: reserved by the mesh"),
-        ("x-time", "2026-01-01", "event: x-time: RFC 3339 time: expected `T` at offset 10"),
+        ("x-node", "enrol", "invalid event: x-node: node name: reserved by the mesh"),
+        ("x-time", "2026-01-01", "invalid event: x-time: RFC 3339 time: expected `T` at offset 10"),
         (
             "content-type",
             "text/plain",
-            "event: content-type: expected application/json or application/vnd.mesh.event+json",
+            "invalid event: content-type: expected application/json or application/vnd.mesh.event+json",
         ),
         // A line break in a causation ID must not inject a header.
         (
             "x-causation-id",
             "x%0D%0Ax-source: root",
-            "event: x-causation-id: expected printable ASCII at offset 1",
+            "invalid event: x-causation-id: expected printable ASCII at offset 1",
         ),
         (
             "x-causation-id",
             "x\r\nx-source: root",
-            "event: x-causation-id: expected printable ASCII at offset 1",
+            "invalid event: x-causation-id: expected printable ASCII at offset 1",
         ),
-        ("x id", "1", "event: x id: invalid header name at offset 1"),
-        ("x-é", "1", "event: x-é: invalid header name at offset 2"),
-        ("user-agent", "a\0", "event: user-agent: line break or NUL at offset 1"),
+        ("x id", "1", "invalid event: x id: invalid header name at offset 1"),
+        ("x-é", "1", "invalid event: x-é: invalid header name at offset 2"),
+        ("user-agent", "a\0", "invalid event: user-agent: line break or NUL at offset 1"),
     ] {
         assert_eq!(error_with(&[(header, value)]), message);
     }
@@ -174,10 +174,10 @@ fn structured_events_preserve_their_data() {
 #[test]
 fn structured_body_must_be_an_object_with_json_data() {
     let error = |body| decode(&[("content-type", STRUCTURED)], body).unwrap_err().to_string();
-    assert_eq!(error("[]"), "event: body: JSON: expected an object at offset 0");
+    assert_eq!(error("[]"), "invalid event: body: JSON: expected an object at offset 0");
     assert_eq!(
         error(r#"{"data":1,"contentType":"text/plain"}"#),
-        "event: contentType: expected application/json or application/vnd.mesh.event+json"
+        "invalid event: contentType: expected application/json or application/vnd.mesh.event+json"
     );
     let null =
         r#"{"id":"1","source":"mail","node":"n1","time":"2026-01-01T00:00:00Z","data":null}"#;

@@ -19,7 +19,7 @@
 //! assert_eq!(segmented.to_string(), "matrix://acme.com/project/daemon.project.accepts.scan");
 //!
 //! let error = MxUri::parse("matrix://acme.com:80/a.accepts.b").unwrap_err();
-//! assert_eq!(error.to_string(), "MXURI: unexpected port at offset 17");
+//! assert_eq!(error.to_string(), "invalid federation URI: unexpected port at offset 17");
 //! # Ok::<(), mesh_core::mx::UriError>(())
 //! ```
 
@@ -225,7 +225,7 @@ fn is_path_literal(byte: u8) -> bool {
 
 /// The error returned for an invalid [`MxUri`]. Never contains the input.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("MXURI: {kind} at offset {offset}")]
+#[error("invalid federation URI: {kind} at offset {offset}")]
 #[non_exhaustive]
 pub struct UriError {
     /// The kind of error.

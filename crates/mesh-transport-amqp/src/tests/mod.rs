@@ -1,4 +1,4 @@
-//! Tests against RabbitMQ and fake peers. The conformance suite covers the port contracts.
+//! Tests against RabbitMQ and fake peers. The conformance suite covers the transport traits.
 
 mod admin;
 mod connect;
@@ -90,7 +90,8 @@ fn table<const N: usize>(entries: [(&str, AMQPValue); N]) -> FieldTable {
     table
 }
 
-/// Connects as `n1.mail`. The fixture links another build of this crate, with its own options type.
+/// Connects as `n1.mail` with custom options. The fixture cannot accept them, because it links a
+/// separate build of this crate.
 async fn connect_with(
     fixture: &Fixture,
     address: std::net::SocketAddr,
