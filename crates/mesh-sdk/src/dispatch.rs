@@ -274,7 +274,7 @@ impl Dispatcher {
         let DestinationLabels { labels, receive_labels } =
             destination.map_or(&self.other_destination, |(_, destination)| destination);
         receive_labels.increment(observe::CONSUMED);
-        if info.attempt > 1 {
+        if info.delivery_count > 1 {
             labels.increment(observe::REDELIVERED);
         }
         // An event that is being requeued keeps its tickets until the nak is sent, so that events
@@ -377,7 +377,7 @@ impl Dispatcher {
             };
             let run = |attempt| self.run(handler, &key, ReceivedEvent { attempt, ..event.clone() });
             let result = match ticket {
-                None => Ok(run(info.attempt).await),
+                None => Ok(run(info.delivery_count).await),
                 Some(Ok(ticket)) => self.run_in_order(run, ticket, info, labels, slot).await,
                 Some(Err(error)) => Ok(Err(error.clone())),
             };
@@ -395,8 +395,8 @@ impl Dispatcher {
         let ack = match errors().find(|error| error.is_retry()).or_else(|| errors().next()) {
             _ if stopped => REQUEUE,
             None => AckKind::Ack,
-            Some(error) if error.is_retry() && !info.is_last_attempt() => {
-                AckKind::Nak { delay: Some(self.retry_delay(error, info.attempt)) }
+            Some(error) if error.is_retry() && !info.is_last_delivery() => {
+                AckKind::Nak { delay: Some(self.retry_delay(error, info.delivery_count)) }
             }
             Some(error) => AckKind::Terminate(Reason::new(error.to_string())),
         };
@@ -451,10 +451,10 @@ impl Dispatcher {
             tracing::warn!(consumer = %self.consumer, "no handler for {name}: each event is held \
                 for {HANDLER_TIMEOUT:?}, requeued, and dead-lettered after its last attempt");
         }
-        if info.is_last_attempt() {
+        if info.is_last_delivery() {
             return AckKind::Terminate(Reason::new(format!("no handler for {name}")));
         }
-        AckKind::Nak { delay: Some(self.retry.delay_after(info.attempt)) }
+        AckKind::Nak { delay: Some(self.retry.delay_after(info.delivery_count)) }
     }
 
     /// Calls `run` once all earlier events with the same key are done. Retries happen locally,
@@ -471,14 +471,14 @@ impl Dispatcher {
             let _ordering_blocked = self.ordering_blocked.enter();
             slot.suspend(ticket.wait()).await?;
         }
-        let mut attempt = info.attempt;
+        let mut attempt = info.delivery_count;
         loop {
             let running = run(attempt);
             let error = match running.await {
                 Err(error) if error.is_retry() => error,
                 result => return Ok(result),
             };
-            if info.max_attempts.is_some_and(|max| attempt >= max) {
+            if info.max_deliveries.is_some_and(|max| attempt >= max) {
                 return Ok(Err(HandlerError::reject(error.to_string())));
             }
             labels.increment(observe::RETRIES);
@@ -592,7 +592,7 @@ fn decode(delivery: &Delivery) -> Result<DecodedEvent, Reason> {
     let event = Event::decode(message.headers().iter(), message.payload().clone())
         .map_err(|error| undecodable(&error))?;
     event.verify_source(&module).map_err(|error| Reason::unverifiable(error.to_string()))?;
-    let attempt = delivery.info().attempt;
+    let attempt = delivery.info().delivery_count;
     Ok(DecodedEvent {
         name: Subject::new(format!("{module}.{name}")).map_err(|error| undecodable(&error))?,
         event: ReceivedEvent { module, name, event, attempt, replayed, interrupted: false },

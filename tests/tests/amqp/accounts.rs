@@ -130,7 +130,7 @@ async fn delivery_limit_produces_a_dead_letter() {
         append(&fixture.connect("n1.m1").await, HAPPENED, "poison").await;
         for attempt in 1..=attempts {
             let delivery = next(&mut deliveries, "poison").await;
-            assert_eq!(delivery.info().attempt, attempt);
+            assert_eq!(delivery.info().delivery_count, attempt);
             delivery.nak(None).await.unwrap();
         }
         let letter = DeadLetter::parse(next(&mut dead, "poison").await.message()).unwrap();

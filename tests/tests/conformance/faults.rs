@@ -158,7 +158,7 @@ impl Fixture {
         attempt: u32,
     ) -> Delivery {
         let delivery = self.next(deliveries).await.unwrap();
-        assert_eq!((body(delivery.message()), delivery.info().attempt), (expected, attempt));
+        assert_eq!((body(delivery.message()), delivery.info().delivery_count), (expected, attempt));
         delivery
     }
 
@@ -304,7 +304,7 @@ async fn crash_before_ack_requeues(harness: &dyn Harness) {
     let redelivery = fixture.next(&mut consume(&fixture.direct).await).await.unwrap();
     // If the broker is slow to notice that the reader crashed, it sends that reader one more
     // delivery, which uses up an attempt.
-    assert!((2..=3).contains(&redelivery.info().attempt), "{redelivery:?}");
+    assert!((2..=3).contains(&redelivery.info().delivery_count), "{redelivery:?}");
 }
 
 async fn repeated_append_with_id_is_stored_once(harness: &dyn Harness) {

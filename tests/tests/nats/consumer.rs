@@ -45,7 +45,7 @@ async fn assert_buffer_is_delivered_once(
 ) {
     for sequence in 1..=BACKLOG {
         let delivery = next(&mut events).await;
-        assert_eq!((delivery.info().sequence, delivery.info().attempt), (Some(sequence), 1));
+        assert_eq!((delivery.info().sequence, delivery.info().delivery_count), (Some(sequence), 1));
         delivery.ack().await.unwrap();
     }
     assert_eq!(fixture.backlog(client).await, 0);
@@ -111,7 +111,7 @@ async fn ack_lost_in_a_disconnect_causes_a_redelivery() {
     client.reconnect_after(disconnect).await;
     let delivery = next(&mut events).await;
     assert!(
-        payload_text(delivery.message()) == "lost-0" && delivery.info().attempt > 1,
+        payload_text(delivery.message()) == "lost-0" && delivery.info().delivery_count > 1,
         "{delivery:?}"
     );
     delivery.ack().await.unwrap();

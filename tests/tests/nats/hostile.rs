@@ -226,7 +226,10 @@ async fn foreign_messages_on_the_deliver_subject_are_bounded_and_never_acknowled
     assert_eq!(errors.filter(refused).count(), 256);
     held.ack().await.unwrap();
     let queued = next(&mut events).await;
-    assert_eq!((payload_text(queued.message()).as_str(), queued.info().attempt), ("queued", 1));
+    assert_eq!(
+        (payload_text(queued.message()).as_str(), queued.info().delivery_count),
+        ("queued", 1)
+    );
 
     inject(&mut attacker, 10).await;
     client.flush().await;

@@ -107,7 +107,7 @@ async fn consumer_survives_password_rotation_and_account_removal() {
         client.append(rotated).await;
         let delivery = next(&mut events).await;
         assert_eq!(
-            (payload_text(delivery.message()).as_str(), delivery.info().attempt),
+            (payload_text(delivery.message()).as_str(), delivery.info().delivery_count),
             (rotated, 1)
         );
         delivery.ack().await.unwrap();

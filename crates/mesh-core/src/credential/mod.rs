@@ -41,7 +41,7 @@ use serde::Serialize;
 
 use crate::identity::Principal;
 use crate::json::{JsonError, JsonErrorKind, JsonText, Members, ValueError, expect_string};
-use crate::name::{NameError, NodeName, TokenId};
+use crate::name::{InstanceName, NameError, NodeName, TokenId};
 
 pub use fingerprint::{Fingerprint, FingerprintError, Fingerprints};
 pub use secret::{InsecureFileMode, Secret};
@@ -60,6 +60,7 @@ pub struct Credential {
     principal: Principal,
     url: BrokerUrl,
     fingerprints: Fingerprints,
+    mesh: Option<InstanceName>,
 }
 
 /// An unscoped broker URL, used before the mesh can issue credentials. It has no principal.
@@ -123,7 +124,7 @@ impl Credential {
         url: BrokerUrl,
         fingerprints: Fingerprints,
     ) -> Result<Self, CredentialError> {
-        Ok(Self { principal, url: require_login(url)?, fingerprints })
+        Ok(Self { principal, url: require_login(url)?, fingerprints, mesh: None })
     }
 
     /// Parses a scoped credential document.
@@ -157,7 +158,21 @@ impl Credential {
                 return Err(fields.expected("kind", kinds));
             }
         };
-        Self::new(principal, fields.url()?, fields.fingerprints()?)
+        let mesh = fields.has("mesh").then(|| fields.name("mesh")).transpose()?;
+        Ok(Self { mesh, ..Self::new(principal, fields.url()?, fields.fingerprints()?)? })
+    }
+
+    /// Sets the [ID of the mesh](Self::mesh).
+    #[must_use]
+    pub fn with_mesh(self, mesh: InstanceName) -> Self {
+        Self { mesh: Some(mesh), ..self }
+    }
+
+    /// Returns the ID of the mesh that issued the credential, if it has one. The ID is random and
+    /// not secret. It separates the state of different meshes on one machine.
+    #[must_use]
+    pub fn mesh(&self) -> Option<&InstanceName> {
+        self.mesh.as_ref()
     }
 
     /// Returns the principal.
@@ -196,12 +211,15 @@ impl Credential {
             module: Option<&'a str>,
             #[serde(skip_serializing_if = "Option::is_none")]
             name: Option<&'a str>,
+            #[serde(skip_serializing_if = "Option::is_none")]
+            mesh: Option<&'a str>,
         }
         let (kind, name) = self.principal.inbox_tokens();
         let mut wire = Wire {
             kind: Some(kind),
             url: self.url.expose(),
             fingerprint: self.fingerprints.iter().map(ToString::to_string).collect(),
+            mesh: self.mesh.as_ref().map(InstanceName::as_str),
             ..Wire::default()
         };
         match &self.principal {

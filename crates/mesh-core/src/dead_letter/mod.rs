@@ -27,12 +27,14 @@
 //! assert_eq!(message.subject().as_str(), "mesh.events.dead");
 //! assert_eq!(DeadLetter::parse(&message)?, letter);
 //!
-//! let replay = DeadLetter::replay(&message)?;
+//! let replay = DeadLetter::replay(&message, 42)?;
 //! assert_eq!(replay.subject().as_str(), "mesh.replay.n1_audit.mail.sent");
 //! assert_eq!(replay.headers().value("x-event-id"), Some("e-1"));
 //! assert_eq!(replay.headers().value("x-dead-reason"), None);
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
+
+mod failure;
 
 #[cfg(test)]
 mod tests;
@@ -50,6 +52,8 @@ use crate::subject::{Subject, SubjectError};
 use crate::text::impl_display;
 use crate::time::Timestamp;
 use crate::topology::{ConsumerRef, MeshSubject, StreamName};
+
+pub use failure::{FailureRecord, FailureRecordError};
 
 /// The metadata of a dead-lettered delivery.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -75,9 +79,13 @@ pub struct DeadLetter {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum DeadLetterReason {
-    /// The consumer's maximum number of attempts was reached.
+    /// The broker's delivery limit was reached.
     MaxDeliver,
-    /// The handler terminated the delivery.
+    /// The handler failed on each of its `max_attempts` runs.
+    MaxAttempts,
+    /// The process died twice while it handled the event, the second time with no other event.
+    Crashed,
+    /// The handler rejected the event. On RabbitMQ, the SDK ended delivery for any reason.
     Terminated,
     /// The message could not be decoded.
     Undecodable,
@@ -89,14 +97,24 @@ pub enum DeadLetterReason {
 }
 
 impl DeadLetterReason {
-    const ALL: [Self; 5] =
-        [Self::MaxDeliver, Self::Terminated, Self::Undecodable, Self::Unverifiable, Self::AgedOut];
+    /// All reasons.
+    pub const ALL: [Self; 7] = [
+        Self::MaxDeliver,
+        Self::MaxAttempts,
+        Self::Crashed,
+        Self::Terminated,
+        Self::Undecodable,
+        Self::Unverifiable,
+        Self::AgedOut,
+    ];
 
     /// Returns the value of the `x-dead-reason` header.
     #[must_use]
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::MaxDeliver => "max-deliver",
+            Self::MaxAttempts => "max-attempts",
+            Self::Crashed => "crashed",
             Self::Terminated => "terminated",
             Self::Undecodable => "undecodable",
             Self::Unverifiable => "unverifiable",
@@ -191,8 +209,12 @@ impl DeadLetter {
             set_encoded(headers, names::DEAD_SUBJECT, subject.as_str());
         }
         set_encoded(headers, names::DEAD_CONSUMER, self.consumer.consumer.as_str());
-        let numbers =
-            [(names::DEAD_SEQUENCE, self.sequence), (names::DEAD_DELIVERIES, self.deliveries)];
+        let attempts = self.error.as_ref().and_then(Reason::attempts).filter(|_| with_error);
+        let numbers = [
+            (names::DEAD_SEQUENCE, self.sequence),
+            (names::DEAD_DELIVERIES, self.deliveries),
+            (names::DEAD_ATTEMPTS, attempts.map(u64::from)),
+        ];
         for (name, number) in numbers {
             if let Some(number) = number {
                 headers.set(name, number.into());
@@ -277,13 +299,15 @@ impl DeadLetter {
             .ok_or(DeadLetterError::Invalid(name))?;
         let (name, time) = text(names::DEAD_TIME)?;
         let time = time.parse().map_err(|_| DeadLetterError::Invalid(name))?;
+        let attempts = number(names::DEAD_ATTEMPTS)?.and_then(|count| u32::try_from(count).ok());
+        let error = optional(names::DEAD_ERROR)?.map(|(_, text)| Reason::new(text));
         Ok(Self {
             subject,
             consumer: ConsumerRef::new(StreamName::Events, consumer),
             sequence: number(names::DEAD_SEQUENCE)?,
             deliveries: number(names::DEAD_DELIVERIES)?,
             reason,
-            error: optional(names::DEAD_ERROR)?.map(|(_, text)| Reason::new(text)),
+            error: error.map(|error| attempts.into_iter().fold(error, Reason::with_attempts)),
             time,
         })
     }
@@ -311,9 +335,12 @@ impl DeadLetter {
     /// Builds a message that redelivers the event to the failed consumer only, on
     /// `mesh.replay.<consumer>.<module>.<event>`. The event's ID, body and headers are unchanged.
     ///
+    /// `replay_id` becomes the `x-replay-id` header. Subscribers count attempts per replay ID, so
+    /// each replay needs a new one.
+    ///
     /// # Errors
     /// Returns [`ReplayError`] if `dead` does not contain a complete event.
-    pub fn replay(dead: &Message) -> Result<Message, ReplayError> {
+    pub fn replay(dead: &Message, replay_id: u64) -> Result<Message, ReplayError> {
         let letter = Self::parse(dead)?;
         let Some(subject) = letter.subject else {
             return Err(ReplayError::Reference);
@@ -327,7 +354,10 @@ impl DeadLetter {
             return Err(ReplayError::Reference);
         }
         let replay = MeshSubject::Replay { consumer: letter.consumer.consumer, module, event };
-        Ok(Message::new(replay.to_subject()?, dead.payload().clone())
-            .with_headers(application_headers(dead)))
+        let replay_header = names::REPLAY_ID;
+        let mut headers =
+            filter_headers(dead, |name| !name.eq_ignore_ascii_case(replay_header.as_str()));
+        headers.set(replay_header, replay_id.into());
+        Ok(Message::new(replay.to_subject()?, dead.payload().clone()).with_headers(headers))
     }
 }

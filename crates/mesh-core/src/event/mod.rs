@@ -62,6 +62,10 @@ pub struct Event {
 }
 
 impl Event {
+    /// The maximum size of an event's data on every transport: 900 KiB. It leaves room for the
+    /// headers of the event and of its dead letter within nats-server's default limit of 1 MiB.
+    pub const MAX_DATA_BYTES: usize = 900 * 1024;
+
     /// Creates an event. `source` and `node` come from the emitter's credential.
     #[must_use]
     pub fn new(

@@ -103,6 +103,8 @@ pub struct EventLimits {
 impl EventLimits {
     /// The minimum stream size, which holds several dozen of the largest events.
     pub const MIN_BYTES: u64 = 64 * 1024 * 1024;
+    /// The upper limit of the maximum age: 90 days.
+    pub const MAX_AGE: Duration = Duration::from_secs(90 * 24 * 60 * 60);
 }
 
 /// Server and account limits.

@@ -33,6 +33,7 @@
 //! ```
 
 mod bus;
+mod delivery;
 mod diagnostic;
 mod document;
 mod field;
@@ -50,6 +51,7 @@ mod tests;
 pub use bus::{
     Bus, ConfigText, EventLimits, Isolation, ONE_ACCOUNT_SENTENCE, SecretKind, ServerLimits, Tls,
 };
+pub use delivery::{DeliverySettings, RetryPolicy};
 pub use diagnostic::{Diagnostic, DiagnosticKind, Diagnostics, Severity};
 pub use document::{FileKind, from_toml};
 pub use mesh::{AssignedModule, Mesh};

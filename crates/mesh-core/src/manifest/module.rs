@@ -11,7 +11,7 @@ use super::field::{
     Field, as_i64, expect_distinct_when_folded, expect_unique, read_file, strings, strings_at_key,
 };
 use super::source::Source;
-use super::{Diagnostic, DiagnosticKind, Diagnostics, EventPattern, Severity};
+use super::{DeliverySettings, Diagnostic, DiagnosticKind, Diagnostics, EventPattern, Severity};
 use crate::json::JsonText;
 use crate::name::{EventName, ModuleName, NameError, ProvisionName, SeatName, ToolName};
 use crate::provision::is_reserved_tool;
@@ -40,6 +40,8 @@ pub struct ModuleManifest {
     pub requires: Vec<Requirement>,
     /// The seats that the module claims. Each seat has one holder per mesh.
     pub claims: Vec<SeatName>,
+    /// The retry, timeout and flow-control settings of the module's event handlers.
+    pub delivery: DeliverySettings,
     pub(super) source: Source,
 }
 
@@ -157,6 +159,7 @@ fn read_manifest(root: &Field<'_>) -> Option<ModuleManifest> {
         provides: provides.iter().filter_map(read_provision).collect(),
         requires: requires.iter().filter_map(read_requirement).collect(),
         claims: root.get("claims").list(Field::parse),
+        delivery: DeliverySettings::default(),
         source: root.source(),
         name: name?,
         version: version?,

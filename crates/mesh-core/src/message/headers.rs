@@ -173,6 +173,10 @@ pub mod names {
         DEAD_SEQUENCE = "x-dead-sequence";
         /// The number of delivery attempts.
         DEAD_DELIVERIES = "x-dead-deliveries";
+        /// The number of times that the handler ran.
+        DEAD_ATTEMPTS = "x-dead-attempts";
+        /// Distinguishes the replays of a dead letter (protocol §2).
+        REPLAY_ID = "x-replay-id";
         /// `max-deliver`, `terminated`, `undecodable`, `unverifiable` or `aged-out`.
         DEAD_REASON = "x-dead-reason";
         /// The handler's error message, truncated.

@@ -1,10 +1,11 @@
+use std::collections::BTreeMap;
 use std::fmt;
 
 use async_trait::async_trait;
 
-use super::TransportError;
+use super::{ErrorKind, Operation, TransportError};
 use crate::message::Message;
-use crate::subject::Subject;
+use crate::subject::{Filter, Subject};
 use crate::time::Timestamp;
 use crate::topology::{ConsumerRef, StreamName, Topology};
 
@@ -58,6 +59,7 @@ pub trait Administration: Send + Sync + fmt::Debug {
     /// - `read_finds_message_by_sequence`: the message is returned as it was appended.
     ///   \[`Sequences`, else `Unsupported`]
     /// - `read_finds_last_message_by_subject`. \[`Sequences`]
+    /// - `read_finds_next_message`: removed messages and other subjects are skipped. \[`Sequences`]
     /// - `read_returns_none_if_absent`: the sequence number is not assigned yet, or the message was
     ///   removed. \[`Sequences`]
     async fn read(
@@ -90,6 +92,61 @@ pub trait Administration: Send + Sync + fmt::Debug {
     /// - `retire_removes_consumer`: other consumers are unaffected.
     /// - `retire_returns_false_if_absent`.
     async fn retire(&self, consumer: &ConsumerRef) -> Result<bool, TransportError>;
+
+    /// Deletes one stored message. Returns `true` if it existed.
+    ///
+    /// - `delete_removes_one_message`. \[`Sequences`, else `Unsupported`]
+    async fn delete(&self, _stream: StreamName, _sequence: u64) -> Result<bool, TransportError> {
+        Err(TransportError::new(ErrorKind::Unsupported, Operation::Delete))
+    }
+
+    /// Deletes the messages on `subject` whose sequence number is at most `through`, and returns
+    /// their number.
+    ///
+    /// - `purge_removes_messages_through_sequence`: later messages and other subjects are kept, and
+    ///   purging through 0 deletes nothing. \[`Sequences`, else `Unsupported`]
+    async fn purge(
+        &self,
+        _stream: StreamName,
+        _subject: &Subject,
+        _through: u64,
+    ) -> Result<u64, TransportError> {
+        Err(TransportError::new(ErrorKind::Unsupported, Operation::Purge))
+    }
+
+    /// Returns the number of stored messages on each subject of a stream.
+    ///
+    /// - `subjects_counts_stored_messages`. \[`Sequences`, else `Unsupported`]
+    async fn subjects(
+        &self,
+        _stream: StreamName,
+    ) -> Result<BTreeMap<Subject, u64>, TransportError> {
+        Err(TransportError::new(ErrorKind::Unsupported, Operation::Inspect))
+    }
+
+    /// Returns the ack floor of every consumer of a stream, including unmanaged consumers.
+    ///
+    /// - `ack_floor_stays_below_unsettled_messages`: it passes a message only once that message and
+    ///   all earlier ones of the consumer are settled. A new consumer's floor is just below its
+    ///   start. \[`Sequences`, else `Unsupported`]
+    async fn ack_floors(&self, _stream: StreamName) -> Result<Vec<AckFloor>, TransportError> {
+        Err(TransportError::new(ErrorKind::Unsupported, Operation::Inspect))
+    }
+}
+
+/// How far a consumer has settled its stream.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[expect(clippy::exhaustive_structs, reason = "adapters build it")]
+pub struct AckFloor {
+    /// The consumer: [`Resource::Consumer`], or [`Resource::Other`] if its name is not a valid mesh
+    /// consumer name.
+    pub consumer: Resource,
+    /// The consumer's filters on the broker. A consumer without filters has `>`.
+    pub filters: Vec<Filter>,
+    /// The consumer needs no message with this or a lower sequence number.
+    pub sequence: u64,
+    /// The time of the consumer's latest acknowledgement, if the broker reports it.
+    pub last_ack: Option<Timestamp>,
 }
 
 /// How [`Administration::assert`] handles drift.
@@ -163,6 +220,13 @@ pub enum Position {
     Sequence(u64),
     /// The last message on this subject.
     LastBySubject(Subject),
+    /// The first message that matches a filter, at or after a sequence number.
+    Next {
+        /// The lowest sequence number to consider.
+        from: u64,
+        /// The subjects to consider, or `None` for all.
+        filter: Option<Filter>,
+    },
 }
 
 /// A message read from a stream.
@@ -175,6 +239,8 @@ pub struct StoredMessage {
     pub time: Timestamp,
     /// The message.
     pub message: Message,
+    /// Whether the stored headers are invalid, in which case `message` has none.
+    pub malformed: bool,
 }
 
 /// The state of a stream, as reported by the broker.
@@ -187,6 +253,9 @@ pub struct StreamState {
     pub bytes: Option<u64>,
     /// The size limit in bytes, or `None` if there is no limit or the broker does not report it.
     pub max_bytes: Option<u64>,
+    /// The limit on messages per subject, or `None` if there is none or the broker does not report
+    /// it.
+    pub max_messages_per_subject: Option<u64>,
     /// The sequence number of the oldest message, if the broker assigns sequence numbers. For an
     /// empty stream, this is `last_sequence + 1`.
     pub first_sequence: Option<u64>,

@@ -4,6 +4,7 @@ use super::{
     Administration, Clock, ErrorKind, Operation, Requests, Streams, Transport, TransportError,
 };
 use crate::identity::Principal;
+use crate::store::DedupStore;
 
 /// A broker connection: the authenticated principal and the ports that the transport implements.
 ///
@@ -16,6 +17,7 @@ pub struct Connection {
     streams: Option<Arc<dyn Streams>>,
     requests: Option<Arc<dyn Requests>>,
     administration: Option<Arc<dyn Administration>>,
+    dedup_store: Option<Arc<dyn DedupStore>>,
     broker: Option<Arc<str>>,
     system: &'static str,
 }
@@ -31,6 +33,7 @@ impl Connection {
             streams: None,
             requests: None,
             administration: None,
+            dedup_store: None,
             broker: None,
             system: "mesh",
         }
@@ -55,6 +58,19 @@ impl Connection {
     pub fn with_administration(mut self, administration: Arc<dyn Administration>) -> Self {
         self.administration = Some(administration);
         self
+    }
+
+    /// Sets the store in which the principal records its handled events by default.
+    #[must_use]
+    pub fn with_dedup_store(mut self, store: Arc<dyn DedupStore>) -> Self {
+        self.dedup_store = Some(store);
+        self
+    }
+
+    /// Returns the store that was set with [`with_dedup_store`](Self::with_dedup_store).
+    #[must_use]
+    pub fn dedup_store(&self) -> Option<&Arc<dyn DedupStore>> {
+        self.dedup_store.as_ref()
     }
 
     /// Sets the broker's product name and version, such as `nats-server 2.15.1`.

@@ -24,11 +24,14 @@ pub struct Delivery {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[expect(clippy::exhaustive_structs, reason = "adapters build it")]
 pub struct DeliveryInfo {
-    /// The delivery attempt, starting at 1. It comes from the broker, never from a header that a
-    /// publisher can set. If the broker does not count attempts, this is a lower bound.
-    pub attempt: u32,
-    /// The maximum number of attempts, or `None` if unlimited.
-    pub max_attempts: Option<u32>,
+    /// How often the message has been delivered, starting at 1. It comes from the broker, never
+    /// from a header that a publisher can set. If the broker does not count deliveries, this is a
+    /// lower bound.
+    ///
+    /// It includes deliveries that never reached a handler, so it is not a count of failures.
+    pub delivery_count: u32,
+    /// The broker's delivery limit, or `None` if unlimited.
+    pub max_deliveries: Option<u32>,
     /// The time after which an unsettled message is redelivered
     /// ([`AckWait`](super::Capability::AckWait)). Call [`Delivery::progress`] well before it
     /// elapses.
@@ -38,10 +41,10 @@ pub struct DeliveryInfo {
 }
 
 impl DeliveryInfo {
-    /// Returns `true` if this is the last allowed attempt.
+    /// Returns `true` if the broker will not deliver the message again.
     #[must_use]
-    pub fn is_last_attempt(&self) -> bool {
-        self.max_attempts.is_some_and(|max| self.attempt >= max)
+    pub fn is_last_delivery(&self) -> bool {
+        self.max_deliveries.is_some_and(|max| self.delivery_count >= max)
     }
 }
 
@@ -70,6 +73,12 @@ pub trait Acker: Send + Sync {
     /// Reports that processing is in progress, which restarts the `ack_wait` timer.
     async fn progress(&self) -> Result<(), TransportError>;
 
+    /// Implements [`Delivery::record_failure`]. The default does nothing, which suits a broker that
+    /// dead-letters every terminated message reliably.
+    async fn record_failure(&self, _reason: &Reason) -> Result<(), TransportError> {
+        Ok(())
+    }
+
     /// Releases the message for redelivery. This is called from `Drop` and must not block.
     fn release(self: Box<Self>);
 }
@@ -93,10 +102,10 @@ impl Delivery {
         &self.info
     }
 
-    /// Returns `true` if this is the last allowed attempt.
+    /// Returns `true` if the broker will not deliver the message again.
     #[must_use]
-    pub fn is_last_attempt(&self) -> bool {
-        self.info.is_last_attempt()
+    pub fn is_last_delivery(&self) -> bool {
+        self.info.is_last_delivery()
     }
 
     /// Acknowledges the message as processed.
@@ -116,6 +125,21 @@ impl Delivery {
     /// transport's maximum. The message is then redelivered immediately.
     pub async fn nak(self, delay: Option<Duration>) -> Result<(), TransportError> {
         self.settle(AckKind::Nak { delay }).await
+    }
+
+    /// Makes sure that a following [`terminate`](Self::terminate) produces a dead letter.
+    ///
+    /// nats-server can drop its report of a terminated message. On NATS, this method therefore
+    /// stores a failure record and waits for the confirmation (protocol §2).
+    ///
+    /// # Errors
+    /// Fails if the record was not stored, for example with `Full` while maintenance is not running.
+    /// The delivery stays unsettled, so hold it and call this method again.
+    pub async fn record_failure(&self, reason: &Reason) -> Result<(), TransportError> {
+        match &self.acker {
+            Some(acker) => acker.record_failure(reason).await,
+            None => Ok(()),
+        }
     }
 
     /// Ends redelivery and, with [`DeadLetters`](super::Capability::DeadLetters), sends the message
@@ -177,12 +201,20 @@ impl fmt::Debug for Delivery {
 /// assert_eq!(Reason::new("no such\r\naccount").as_str(), "no such  account");
 /// ```
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Reason(String);
+pub struct Reason {
+    text: String,
+    attempts: Option<u32>,
+}
 
 impl Reason {
     const MAX_BYTES: usize = 512;
-    const UNDECODABLE: &str = DeadLetterReason::Undecodable.as_str();
-    const UNVERIFIABLE: &str = DeadLetterReason::Unverifiable.as_str();
+    /// The kinds that a subscriber can report. The others come from the broker.
+    const PREFIXES: [DeadLetterReason; 4] = [
+        DeadLetterReason::Undecodable,
+        DeadLetterReason::Unverifiable,
+        DeadLetterReason::MaxAttempts,
+        DeadLetterReason::Crashed,
+    ];
 
     /// Creates a reason from `text`, sanitising and truncating it.
     #[must_use]
@@ -196,44 +228,71 @@ impl Reason {
             reason.push(if c.is_control() { ' ' } else { c });
         }
         reason.truncate(reason.trim_end().len());
-        Self(reason)
+        Self { text: reason, attempts: None }
+    }
+
+    fn with_kind(kind: DeadLetterReason, text: &str) -> Self {
+        Self::new(format!("{kind}: {text}"))
     }
 
     /// Creates the reason for a message that cannot be decoded. Its [`kind`](Self::kind) is
     /// `undecodable`.
     #[must_use]
     pub fn undecodable(text: impl AsRef<str>) -> Self {
-        Self::new(format!("{}: {}", Self::UNDECODABLE, text.as_ref()))
+        Self::with_kind(DeadLetterReason::Undecodable, text.as_ref())
     }
 
     /// Creates the reason for a message whose sender cannot be verified. Its [`kind`](Self::kind)
     /// is `unverifiable`.
     #[must_use]
     pub fn unverifiable(text: impl AsRef<str>) -> Self {
-        Self::new(format!("{}: {}", Self::UNVERIFIABLE, text.as_ref()))
+        Self::with_kind(DeadLetterReason::Unverifiable, text.as_ref())
+    }
+
+    /// Creates the reason for an event whose handler failed on every attempt. Its
+    /// [`kind`](Self::kind) is `max-attempts`.
+    #[must_use]
+    pub fn max_attempts(text: impl AsRef<str>) -> Self {
+        Self::with_kind(DeadLetterReason::MaxAttempts, text.as_ref())
+    }
+
+    /// Creates the reason for an event whose handler kills the process. Its [`kind`](Self::kind) is
+    /// `crashed`.
+    #[must_use]
+    pub fn crashed(text: impl AsRef<str>) -> Self {
+        Self::with_kind(DeadLetterReason::Crashed, text.as_ref())
+    }
+
+    /// Sets the number of times that the handler ran.
+    #[must_use]
+    pub fn with_attempts(self, attempts: u32) -> Self {
+        Self { attempts: Some(attempts), ..self }
+    }
+
+    /// Returns the number of times that the handler ran, if it is known.
+    #[must_use]
+    pub fn attempts(&self) -> Option<u32> {
+        self.attempts
     }
 
     /// Returns the dead-letter reason. It is encoded as a prefix of the text, because the broker
     /// forwards only one string.
     #[must_use]
     pub fn kind(&self) -> DeadLetterReason {
-        let kind = self.0.split_once(':').map_or("", |(kind, _)| kind);
-        match kind {
-            Self::UNDECODABLE => DeadLetterReason::Undecodable,
-            Self::UNVERIFIABLE => DeadLetterReason::Unverifiable,
-            _ => DeadLetterReason::Terminated,
-        }
+        let prefix = self.text.split_once(':').map_or("", |(prefix, _)| prefix);
+        let kind = Self::PREFIXES.into_iter().find(|kind| kind.as_str() == prefix);
+        kind.unwrap_or(DeadLetterReason::Terminated)
     }
 
     /// Returns the text.
     #[must_use]
     pub fn as_str(&self) -> &str {
-        &self.0
+        &self.text
     }
 }
 
 impl fmt::Display for Reason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.pad(&self.0)
+        f.pad(&self.text)
     }
 }

@@ -118,6 +118,8 @@ pub enum Operation {
     Read,
     Inspect,
     Retire,
+    Delete,
+    Purge,
 }
 
 impl fmt::Display for Operation {
@@ -139,6 +141,8 @@ impl fmt::Display for Operation {
             Self::Read => "read",
             Self::Inspect => "inspect",
             Self::Retire => "retire",
+            Self::Delete => "delete",
+            Self::Purge => "purge",
         })
     }
 }

@@ -17,7 +17,8 @@ mod transport;
 mod tests;
 
 pub use administration::{
-    Administration, ConsumerState, Drift, DriftMode, Position, Resource, StoredMessage, StreamState,
+    AckFloor, Administration, ConsumerState, Drift, DriftMode, Position, Resource, StoredMessage,
+    StreamState,
 };
 pub use capabilities::{Capabilities, Capability, Limits};
 pub use clock::{Clock, timeout};

@@ -124,6 +124,13 @@ pub struct ConsumeOptions {
     pub patterns: Vec<Filter>,
     /// The maximum number of unsettled deliveries. Default: 50.
     pub prefetch: NonZeroUsize,
+    /// Whether to start by delivering one message at a time, for as long as the messages are
+    /// redeliveries. If one of them kills the process, the others then do not approach the broker's
+    /// delivery limit. Set it only for the first subscription of a process.
+    ///
+    /// It has no effect on a broker that limits unsettled deliveries per consumer instead of per
+    /// subscriber, such as NATS. Default: `false`.
+    pub isolate_redeliveries: bool,
     /// The configuration that the consumer was created with. Subscribers have no permission to
     /// query it from the broker. Default: [`ConsumerConfig::for_stream`].
     pub config: Option<ConsumerConfig>,
@@ -136,6 +143,7 @@ impl Default for ConsumeOptions {
         Self {
             patterns: Vec::new(),
             prefetch: nonzero(50),
+            isolate_redeliveries: false,
             config: None,
             timeout: Duration::from_secs(5),
         }

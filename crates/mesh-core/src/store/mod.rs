@@ -19,6 +19,7 @@ use async_trait::async_trait;
 use crate::event::EventId;
 use crate::name::{ConsumerName, ModuleName};
 use crate::subject::Filter;
+use crate::time::Timestamp;
 
 pub use key_value::{
     BucketName, BucketNameError, Change, Changes, Entry, KeyValue, Precondition, RemoveOutcome,
@@ -39,47 +40,109 @@ pub struct DedupKey {
     pub event: EventId,
 }
 
-/// The recorded state of a [`DedupKey`].
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum DedupStatus {
-    /// The handler has processed the event.
-    Processed,
-    /// The event is new, or its record has expired.
-    New,
-    /// The handler started, but no result was recorded because of a crash, a shutdown or a store
-    /// failure. It may have done some or all of its work.
-    Interrupted,
+/// Identifies the runs of one handler for one event.
+///
+/// A success is recorded for the [`DedupKey`]. Failures and interruptions are counted separately for
+/// the original event and for each replay, so a replayed dead letter starts with fresh attempts.
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+pub struct RunKey {
+    /// The handler and the event.
+    pub key: DedupKey,
+    /// The `x-replay-id` of a replayed dead letter, or `None` for the original event.
+    pub replay: Option<u64>,
 }
 
-/// A record of processed events, used to skip redeliveries (protocol §3).
+/// The unsuccessful runs of a [`RunKey`]. The default value describes a new event.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct RunHistory {
+    /// The number of runs that failed or timed out.
+    pub failures: u32,
+    /// The number of runs since the last failure whose process died.
+    pub interruptions: u32,
+    /// Whether a run since the last failure was cancelled by a shutdown.
+    pub cancelled: bool,
+    /// The latest failure.
+    pub last_failure: Option<RunFailure>,
+}
+
+/// A failed handler run.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct RunFailure {
+    /// The handler's error message, at most 512 bytes.
+    pub error: String,
+    /// The earliest time of the next run, or `None` if the handler rejected the event.
+    pub retry_at: Option<Timestamp>,
+}
+
+/// How a handler run ended.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum RunOutcome {
+    /// The handler processed the event.
+    Succeeded,
+    /// The handler returned an error, panicked or timed out.
+    Failed(RunFailure),
+    /// The handler was stopped by a shutdown. This uses no attempt.
+    Cancelled,
+}
+
+impl RunHistory {
+    /// Returns the history after a run with this outcome, or `None` after a success.
+    #[must_use]
+    pub fn after(self, outcome: RunOutcome) -> Option<Self> {
+        match outcome {
+            RunOutcome::Succeeded => None,
+            RunOutcome::Failed(failure) => Some(Self {
+                failures: self.failures.saturating_add(1),
+                last_failure: Some(failure),
+                ..Self::default()
+            }),
+            RunOutcome::Cancelled => Some(Self { cancelled: true, ..self }),
+        }
+    }
+}
+
+/// The result of [`DedupStore::begin`].
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum DedupStatus {
+    /// The run is recorded as started, and the handler may run.
+    Started,
+    /// The handler has processed the event.
+    Processed,
+    /// Another process that shares the store is running the handler for this event.
+    Running,
+    /// The history differs from the expected one, so no run was started.
+    Changed(RunHistory),
+}
+
+/// A record of handler runs, used to skip redeliveries, count attempts and identify an event that
+/// kills its process (protocol §3).
 ///
-/// Call [`begin`](Self::begin) before the handler, then [`record`](Self::record) on success or
-/// [`forget`](Self::forget) on failure, and settle the delivery last. If a call fails, the event is
-/// retried.
+/// Call [`begin`](Self::begin) before the handler and [`finish`](Self::finish) after it, and settle
+/// the delivery last. The store only keeps the record. The caller decides whether to retry.
 #[async_trait]
 pub trait DedupStore: Send + Sync + fmt::Debug {
-    /// Returns the state of `key` and, unless it was processed, records that its handler starts.
-    /// After a crash, the next call returns [`Interrupted`](DedupStatus::Interrupted). A store that
-    /// does not survive a crash need not record the start.
+    /// Records that this process starts a run, if the event is unprocessed and its history equals
+    /// `expected`.
+    ///
+    /// A run that another process started and never finished is [`Running`](DedupStatus::Running)
+    /// while that process lives. Afterwards it counts as one interruption. A run that this process
+    /// started counts as neither. A store that does not outlive its process need not record starts.
     ///
     /// # Errors
     /// Returns [`StoreError`] if the state is unknown. The handler must not run.
-    async fn begin(&self, key: &DedupKey) -> Result<DedupStatus, StoreError>;
+    async fn begin(&self, run: &RunKey, expected: &RunHistory) -> Result<DedupStatus, StoreError>;
 
-    /// Records `key` as processed, and keeps the record for at least [`window`](Self::window). A
-    /// durable store returns only after syncing it to disk.
+    /// Ends a run and updates its history as [`RunHistory::after`] does. A durable store syncs a
+    /// success to disk before it returns.
+    ///
+    /// [`Cancelled`](RunOutcome::Cancelled) has no effect on a run that this process has not
+    /// started.
     ///
     /// # Errors
-    /// Returns [`StoreError`] if the record was not written.
-    async fn record(&self, key: DedupKey) -> Result<(), StoreError>;
+    /// Returns [`StoreError`] if the outcome was not recorded.
+    async fn finish(&self, run: &RunKey, outcome: RunOutcome) -> Result<(), StoreError>;
 
-    /// Clears the start record after a failed handler. A key recorded as processed is unaffected.
-    ///
-    /// # Errors
-    /// Returns [`StoreError`] on failure. The next attempt may then be reported as interrupted.
-    async fn forget(&self, key: &DedupKey) -> Result<(), StoreError>;
-
-    /// Returns the minimum retention time of a record.
+    /// Returns how long a record is kept, unless the store reaches its capacity.
     fn window(&self) -> Duration;
 }
 

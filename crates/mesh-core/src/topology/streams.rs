@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::time::Duration;
 
+use crate::dead_letter::FailureRecord;
 use crate::name::{ConsumerName, ModuleName, NodeName};
 use crate::subject::{Filter, SubjectError, normalise};
 use crate::text::impl_display;
@@ -30,11 +31,8 @@ impl Topology {
     pub fn new() -> Self {
         let streams = StreamName::ALL.into_iter().map(default_stream).collect();
         let mut topology = Self { streams, consumers: Vec::new() };
-        for (stream, name) in [
-            (StreamName::Control, "controller"),
-            (StreamName::Builds, "builder"),
-            (StreamName::Advisories, "controller"),
-        ] {
+        for (stream, name) in [(StreamName::Control, "controller"), (StreamName::Builds, "builder")]
+        {
             let consumer = work_consumer(&topology, stream, name);
             topology = topology.with_consumer(consumer);
         }
@@ -219,7 +217,13 @@ fn default_stream(name: StreamName) -> StreamSpec {
         StreamName::EventsDead => {
             StreamSpec { max_age: Some(30 * DAY), max_message_bytes: None, ..spec }
         }
-        StreamName::Advisories => StreamSpec { max_age: Some(7 * DAY), ..spec },
+        // A consumer has three subjects here, so it can occupy at most 6 MiB.
+        StreamName::Advisories => StreamSpec {
+            retention: Retention::WorkQueue,
+            max_messages_per_subject: Some(1000),
+            max_message_bytes: Some(2048),
+            ..spec
+        },
     }
 }
 
@@ -237,6 +241,7 @@ const fn stream_subjects(name: StreamName) -> &'static [&'static str] {
         StreamName::Advisories => &[
             "$JS.EVENT.ADVISORY.CONSUMER.MAX_DELIVERIES.EVENTS.*",
             "$JS.EVENT.ADVISORY.CONSUMER.MSG_TERMINATED.EVENTS.*",
+            FailureRecord::SUBJECTS,
         ],
     }
 }
@@ -296,7 +301,8 @@ pub enum StreamName {
     Events,
     /// Dead letters: a small log.
     EventsDead,
-    /// The server's advisories for terminated and exhausted deliveries.
+    /// Failure records and the server's advisories, which maintenance turns into dead letters: a
+    /// work queue that is read directly.
     Advisories,
 }
 
@@ -411,7 +417,7 @@ pub struct ConsumerSpec {
 pub struct ConsumerConfig {
     /// The time after which an unsettled message is redelivered.
     pub ack_wait: Duration,
-    /// The maximum number of attempts, or `None` for no limit.
+    /// The maximum number of deliveries, or `None` for no limit.
     pub max_deliver: Option<u32>,
     /// The maximum number of unsettled deliveries across all subscribers.
     pub max_ack_pending: usize,
@@ -420,7 +426,8 @@ pub struct ConsumerConfig {
 }
 
 impl ConsumerConfig {
-    /// Returns the settings of protocol §2. Events get five attempts. Other streams deliver one
+    /// Returns the settings of protocol §2. The delivery limit of events is only a backstop, because
+    /// subscribers count attempts themselves. Other streams deliver one
     /// message at a time to preserve order, and retry without limit so that no message is lost
     /// while the receiver's storage is unavailable.
     #[must_use]
@@ -432,7 +439,7 @@ impl ConsumerConfig {
             shared: true,
         };
         match stream {
-            StreamName::Events => Self { max_deliver: Some(5), max_ack_pending: 1000, ..work },
+            StreamName::Events => Self { max_deliver: Some(100), max_ack_pending: 256, ..work },
             StreamName::Nodes => Self { shared: false, ..work },
             StreamName::Control
             | StreamName::Builds
@@ -451,6 +458,9 @@ pub enum DeliverFrom {
     New,
     /// The newest message of each subject.
     LastPerSubject,
+    /// The first message after this sequence number. Genesis uses it to recreate a deleted consumer.
+    /// Such a consumer does not differ from a topology that specifies [`New`](Self::New).
+    After(u64),
 }
 
 #[cfg(test)]

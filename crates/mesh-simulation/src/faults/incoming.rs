@@ -133,8 +133,8 @@ impl Inbound for Delivery {
 
     fn trace_kind(&self) -> TraceKind {
         TraceKind::Delivered {
-            attempt: self.info().attempt,
-            max_attempts: self.info().max_attempts,
+            attempt: self.info().delivery_count,
+            max_attempts: self.info().max_deliveries,
         }
     }
 
@@ -218,7 +218,7 @@ impl FaultyAcker {
             context: context.clone(),
             abandoned: Arc::clone(abandoned),
             message: delivery.message().clone(),
-            attempt: delivery.info().attempt,
+            attempt: delivery.info().delivery_count,
             original: None,
         }
     }

@@ -64,8 +64,8 @@ async fn consume_nak_redelivers(context: &Context<'_>) -> CaseResult {
     let (_mail, mut deliveries) = fixture.reader("mail").await?;
     for attempt in 1..=3 {
         let delivery = fixture.expect(&mut deliveries, "1").await?;
-        ensure_eq!(delivery.info().attempt, attempt, "attempt");
-        ensure_eq!(delivery.is_last_attempt(), attempt == 3, "the last attempt");
+        ensure_eq!(delivery.info().delivery_count, attempt, "attempt");
+        ensure_eq!(delivery.is_last_delivery(), attempt == 3, "the last attempt");
         if attempt < 3 {
             fixture.nak(delivery, None).await?;
         } else {
@@ -138,7 +138,7 @@ async fn consume_redelivers_after_ack_wait(context: &Context<'_>) -> CaseResult 
     let redelivery = fixture.expect_advancing_time(&mut deliveries, "1").await?;
     let elapsed = clock.monotonic().saturating_sub(started_at);
     ensure!(elapsed >= fixture.time_unit, "the ack wait expired early, after {elapsed:?}");
-    ensure_eq!(redelivery.info().attempt, 2, "attempt");
+    ensure_eq!(redelivery.info().delivery_count, 2, "attempt");
     fixture.ack(redelivery).await?;
     drop(unacked);
     fixture.expect_only_sentinel(&mut deliveries).await
@@ -199,7 +199,7 @@ async fn consume_buffering_uses_no_attempt(context: &Context<'_>) -> CaseResult 
     let mut found = Vec::new();
     let mut settle = async |delivery: Delivery| {
         let body = payload_text(delivery.message());
-        ensure_eq!(delivery.info().attempt, 1, format!("attempt of {body}"));
+        ensure_eq!(delivery.info().delivery_count, 1, format!("attempt of {body}"));
         found.push(body);
         fixture.ack(delivery).await
     };
@@ -262,7 +262,7 @@ impl ReaderPair<'_> {
         both.sort_by_key(|delivery| payload_text(delivery.message()));
         for (delivery, body) in both.iter().zip(bodies) {
             ensure_eq!(payload_text(delivery.message()), body, "the next deliveries");
-            ensure_eq!(delivery.info().attempt, attempt, format!("attempt of {body}"));
+            ensure_eq!(delivery.info().delivery_count, attempt, format!("attempt of {body}"));
         }
         Ok(both)
     }
@@ -297,7 +297,7 @@ async fn consume_late_ack_affects_no_other_message(context: &Context<'_>) -> Cas
     fixture.ack(redelivery).await?;
     fixture.nak(other, None).await?;
     let other = pair.expect("3").await?;
-    ensure_eq!(other.info().attempt, 2, "attempt of the unacknowledged message");
+    ensure_eq!(other.info().delivery_count, 2, "attempt of the unacknowledged message");
     fixture.ack(other).await?;
 
     // Slightly longer than the ack wait.
@@ -382,6 +382,6 @@ async fn consume_requeues_buffer_of_dropped_subscriber(context: &Context<'_>) ->
     fixture.expect_only_sentinel(&mut staying).await?;
     drop(unacked);
     let redelivery = fixture.expect(&mut staying, "1").await?;
-    ensure_eq!(redelivery.info().attempt, 2, "attempt");
+    ensure_eq!(redelivery.info().delivery_count, 2, "attempt");
     fixture.ack(redelivery).await
 }

@@ -212,7 +212,7 @@ async fn ensure_nothing_consumed(fixture: &Fixture, mail: &Connection) -> CaseRe
         let receiving = fixture.receive(&mut deliveries);
         let delivery = fixture.await_advancing_time("a delivery", receiving).await??;
         let body = payload_text(delivery.message());
-        let is_first_attempt = delivery.info().attempt == 1;
+        let is_first_attempt = delivery.info().delivery_count == 1;
         ensure!(
             is_first_attempt || body == "before",
             "{body} was delivered to the cancelled reader"

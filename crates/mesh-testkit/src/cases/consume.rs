@@ -41,8 +41,8 @@ async fn consume_delivers_backlog(context: &Context<'_>) -> CaseResult {
     let has_ack_wait = context.has_capability(Capability::AckWait);
     for number in 1..=3 {
         let delivery = fixture.expect(&mut deliveries, &number.to_string()).await?;
-        ensure_eq!(delivery.info().attempt, 1, "attempt");
-        ensure_eq!(delivery.info().max_attempts, Some(3), "max attempts");
+        ensure_eq!(delivery.info().delivery_count, 1, "attempt");
+        ensure_eq!(delivery.info().max_deliveries, Some(3), "max attempts");
         let ack_wait = has_ack_wait.then_some(context.time_unit());
         ensure_eq!(delivery.info().ack_wait, ack_wait, "ack wait");
         let sequence = has_sequences.then_some(number);
@@ -250,7 +250,7 @@ async fn consume_delivers_replay_only_to_target_consumer(context: &Context<'_>) 
         ensure_eq!(appended.stream, StreamName::Events, "stream");
         let delivery = fixture.receive(&mut readers[index]).await?;
         ensure_same_message(delivery.message(), &sent)?;
-        ensure_eq!(delivery.info().attempt, 1, "attempt");
+        ensure_eq!(delivery.info().delivery_count, 1, "attempt");
         fixture.ack(delivery).await?;
         fixture.append_all(&["sentinel"]).await?;
         for deliveries in &mut readers {
@@ -294,7 +294,7 @@ async fn consume_work_queue_preserves_order(context: &Context<'_>) -> CaseResult
         let delivery = fixture.expect_advancing_time(&mut deliveries, body).await?;
         fixture.nak(delivery, delay).await?;
         let again = fixture.expect_advancing_time(&mut deliveries, body).await?;
-        ensure_eq!(again.info().max_attempts, None, "max attempts");
+        ensure_eq!(again.info().max_deliveries, None, "max attempts");
         fixture.ack(again).await?;
     }
     let last = fixture.expect(&mut deliveries, "3").await?;

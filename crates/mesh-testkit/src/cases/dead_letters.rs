@@ -22,7 +22,7 @@ impl Fixture {
     async fn nak_all_attempts(&self, deliveries: &mut Deliveries, body: &str) -> CaseResult {
         for attempt in 1..=3 {
             let delivery = self.expect(deliveries, body).await?;
-            ensure_eq!(delivery.info().attempt, attempt, "attempt");
+            ensure_eq!(delivery.info().delivery_count, attempt, "attempt");
             self.nak(delivery, None).await?;
         }
         Ok(())
@@ -138,7 +138,7 @@ impl Fixture {
         let mut unacked = Vec::new();
         for attempt in 1..=3 {
             let delivery = self.expect_advancing_time(deliveries, "silent").await?;
-            ensure_eq!(delivery.info().attempt, attempt, "attempt");
+            ensure_eq!(delivery.info().delivery_count, attempt, "attempt");
             unacked.push(delivery);
         }
         let expected = ExpectedLetter {

@@ -200,7 +200,7 @@ impl Consumer {
             let (deliveries, open) = drain(&mut reader.deliveries, &mut self.errors);
             for delivery in deliveries {
                 let sequence = sequence_of(&delivery);
-                if delivery.info().attempt == 1
+                if delivery.info().delivery_count == 1
                     && std::mem::replace(&mut reader.newest, sequence) >= sequence
                 {
                     self.errors.push(format!("{sequence} arrived out of order"));
@@ -553,7 +553,7 @@ impl DurableSession {
     fn describe(&self, delivery: &Delivery) -> String {
         let (info, message) =
             (delivery.info(), describe_message(delivery.message(), BROKER_HEADERS));
-        let (attempt, max) = (info.attempt, info.max_attempts);
+        let (attempt, max) = (info.delivery_count, info.max_deliveries);
         let ack_wait = info.ack_wait.filter(|_| self.shared.contains(&Capability::AckWait));
         format!("{} attempt {attempt} of {max:?}, {ack_wait:?}: {message}", sequence_of(delivery))
     }
@@ -775,7 +775,7 @@ impl DurableSession {
             model.settle(index, sequence, ack_kind);
         }
         if matches!(ack_kind, AckKind::Nak { .. })
-            && held.0.is_last_attempt()
+            && held.0.is_last_delivery()
             && consumer.readers.is_empty()
         {
             consumer.exhausted.insert(sequence);
@@ -861,7 +861,7 @@ impl DurableSession {
         if let (Some(AckKind::Nak { delay: delay @ Some(_) }), None) = (&mut ack_kind, &self.model)
         {
             // After the last attempt, the broker may dead-letter before or after the delay.
-            *delay = Some(NAK_DELAY).filter(|_| !consumer.held[&sequence].0.is_last_attempt());
+            *delay = Some(NAK_DELAY).filter(|_| !consumer.held[&sequence].0.is_last_delivery());
             consumer.delayed.extend(delay.map(|_| (sequence, (now, None))));
         }
         let effect = ack_kind.clone().unwrap_or(AckKind::Nak { delay: None });

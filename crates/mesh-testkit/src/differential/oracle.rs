@@ -108,7 +108,7 @@ impl Model {
     /// Validates and records a delivery.
     pub(super) fn deliver(&mut self, index: usize, delivery: &Delivery) -> CaseResult {
         let (info, due) = (delivery.info(), self.due(index));
-        let (sequence, attempts) = (info.sequence.unwrap_or(0), info.attempt);
+        let (sequence, attempts) = (info.sequence.unwrap_or(0), info.delivery_count);
         let found = (sequence, attempts);
         ensure!(
             due.contains(&found),
@@ -117,7 +117,7 @@ impl Model {
         let Some(consumer) = self.consumers.get_mut(&index) else { return Ok(()) };
         let config = consumer.spec.config;
         ensure_eq!(
-            (info.ack_wait, info.max_attempts),
+            (info.ack_wait, info.max_deliveries),
             (Some(config.ack_wait), config.max_deliver),
             "limits"
         );

@@ -244,7 +244,7 @@ fn late_nak_does_not_affect_redelivery() {
         let late = poll_delivery(&mut readers).unwrap();
         mesh.clock().advance(late.info().ack_wait.unwrap()).await;
         let current = poll_delivery(&mut readers).unwrap();
-        assert_eq!((late.info().attempt, current.info().attempt), (1, 2));
+        assert_eq!((late.info().delivery_count, current.info().delivery_count), (1, 2));
         late.nak(None).await.unwrap();
         assert!(poll_delivery(&mut readers).is_none(), "the late nak caused a third delivery");
         current.ack().await.unwrap();

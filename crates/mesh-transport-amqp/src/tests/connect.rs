@@ -335,6 +335,6 @@ async fn receivers_survive_frames_that_lapin_cannot_parse() {
     // A message without a valid subject is reported to a consumer as lost. A subscription only
     // counts it and reports no error.
     assert!(matches!(receive_error(&mut deliveries).await, ReceiveError::Lagged { lost: 1 }));
-    assert_eq!(receive(&mut deliveries).await.info().attempt, 1);
+    assert_eq!(receive(&mut deliveries).await.info().delivery_count, 1);
     assert_eq!(receive(&mut subscription).await.subject().as_str(), "mesh.events.mail.sent");
 }

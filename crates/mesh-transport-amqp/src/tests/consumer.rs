@@ -175,7 +175,7 @@ async fn classic_queue_ignores_a_forged_delivery_count() {
     RawClient::connect(&fixture, "n1.mail").await.publish("mesh.events", "shop.sold", forged).await;
     for attempt in [1, 2, 2] {
         let delivery = next(&mut deliveries, "raw").await;
-        assert_eq!(delivery.info().attempt, attempt);
+        assert_eq!(delivery.info().delivery_count, attempt);
         delivery.nak(None).await.unwrap();
     }
 }
@@ -223,7 +223,7 @@ async fn lost_session_redelivers_and_close_reports_unconfirmed_acks() {
         redelivered = receive(&mut deliveries).await;
     }
     assert_eq!(
-        (&redelivered.message().payload()[..], redelivered.info().attempt),
+        (&redelivered.message().payload()[..], redelivered.info().delivery_count),
         (&b"held"[..], 2)
     );
     expect_error(stale.ack().await, ErrorKind::Disconnected);
@@ -243,7 +243,7 @@ async fn nak_delay_beyond_consumer_timeout_requeues_at_once() {
     for delay in [consumer_timeout, Duration::MAX] {
         expect_error(next(&mut deliveries, "1").await.nak(Some(delay)).await, ErrorKind::Invalid);
     }
-    assert_eq!(next(&mut deliveries, "1").await.info().attempt, 3);
+    assert_eq!(next(&mut deliveries, "1").await.info().delivery_count, 3);
 }
 
 #[tokio::test]

@@ -39,7 +39,10 @@ async fn content_is_discarded_after_all_consumers_settle() {
     first.nak(None).await.unwrap();
     assert_eq!(content(&fixture, 1).await.as_deref(), Some(&b"a"[..]));
     let redelivery = next(&mut store_deliveries).await;
-    assert_eq!((redelivery.info().attempt, &redelivery.message().payload()[..]), (2, &b"a"[..]));
+    assert_eq!(
+        (redelivery.info().delivery_count, &redelivery.message().payload()[..]),
+        (2, &b"a"[..])
+    );
     redelivery.ack().await.unwrap();
     assert_eq!(content(&fixture, 1).await, None);
     assert_eq!(content(&fixture, 2).await.as_deref(), Some(&b"b"[..]));

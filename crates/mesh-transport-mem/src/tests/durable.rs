@@ -134,7 +134,7 @@ async fn delayed_naks_do_not_leak_timers() {
     let _unacked = next(&mut deliveries).await;
     for attempt in 1..100 {
         let delivery = next(&mut deliveries).await;
-        assert_eq!(delivery.info().attempt, attempt);
+        assert_eq!(delivery.info().delivery_count, attempt);
         let delay = Duration::from_millis(10);
         delivery.nak(Some(delay)).await.unwrap();
         fixture.clock.advance(delay);

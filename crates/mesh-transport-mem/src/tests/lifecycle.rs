@@ -42,7 +42,7 @@ async fn disconnect_requeues_deliveries_and_is_reported() {
     assert_eq!(result.await.unwrap_err().kind(), ErrorKind::Disconnected);
 
     let mut other_deliveries = fixture.consume(&other, "n1_audit").await;
-    assert_eq!(next(&mut other_deliveries).await.info().attempt, 2);
+    assert_eq!(next(&mut other_deliveries).await.info().delivery_count, 2);
 }
 
 #[tokio::test]
@@ -106,7 +106,7 @@ async fn ack_from_deleted_consumer_does_not_affect_recreated_one() {
     assert_eq!(new.info().sequence, old.info().sequence);
     old.ack().await.unwrap();
     new.nak(None).await.unwrap();
-    assert_eq!(next(&mut deliveries).await.info().attempt, 2);
+    assert_eq!(next(&mut deliveries).await.info().delivery_count, 2);
 }
 
 #[test]
@@ -125,7 +125,8 @@ fn timer_restarts_on_runtime_of_next_connection() {
     second.block_on(async {
         let reader = fixture.connect("audit");
         let mut deliveries = fixture.consume(&reader, "n1_audit").await;
-        let reading = tokio::spawn(async move { next(&mut deliveries).await.info().attempt });
+        let reading =
+            tokio::spawn(async move { next(&mut deliveries).await.info().delivery_count });
         run_until_idle().await;
         fixture.clock.advance(Duration::from_secs(1));
         run_until_idle().await;

@@ -78,7 +78,7 @@ async fn revoking_permissions_ends_subscriptions_and_consumers() {
     // The connection stays open and can regain its permissions.
     fixture.broker.set_permissions(&module("audit"), &Permissions::allow_all());
     let mut deliveries = fixture.consume(&audit, "n1_audit").await;
-    assert_eq!(next(&mut deliveries).await.info().attempt, 2);
+    assert_eq!(next(&mut deliveries).await.info().delivery_count, 2);
 }
 
 #[tokio::test]

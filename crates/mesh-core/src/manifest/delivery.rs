@@ -1,0 +1,82 @@
+//! The `[delivery]` table of a module manifest.
+
+use std::time::Duration;
+
+use crate::time::Backoff;
+use crate::topology::{ConsumerConfig, StreamName};
+
+/// How a module's events are delivered and retried (protocol §3). All keys are optional.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct DeliverySettings {
+    /// The keys `max_attempts`, `initial_delay` and `max_delay`.
+    pub retry: RetryPolicy,
+    /// The maximum number of events that are delivered and not yet settled, including those that
+    /// wait for a retry. On NATS, all replicas of the module on a node share it. Default: 256.
+    pub max_in_flight: usize,
+    /// How long a handler may run before it is cancelled, which counts as a failure. Default: 5
+    /// minutes.
+    pub handler_timeout: Duration,
+}
+
+impl Default for DeliverySettings {
+    fn default() -> Self {
+        Self {
+            retry: RetryPolicy::default(),
+            max_in_flight: ConsumerConfig::for_stream(StreamName::Events).max_ack_pending,
+            handler_timeout: Duration::from_secs(5 * 60),
+        }
+    }
+}
+
+/// The number of attempts of an event, and the exponential backoff between them.
+///
+/// An attempt is a run of the handler. With the defaults, an event that keeps failing is
+/// dead-lettered after about six minutes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct RetryPolicy {
+    /// The number of failed runs after which an event is dead-lettered, from 1 to
+    /// [`MAX_ATTEMPTS`](Self::MAX_ATTEMPTS). Default: 10.
+    pub max_attempts: u32,
+    /// The delay after the first attempt. Default: 1 s.
+    pub initial_delay: Duration,
+    /// The maximum delay, at most [`MAX_DELAY`](Self::MAX_DELAY). Default: 2 minutes.
+    pub max_delay: Duration,
+}
+
+impl Default for RetryPolicy {
+    fn default() -> Self {
+        Self {
+            max_attempts: 10,
+            initial_delay: Duration::from_secs(1),
+            max_delay: Duration::from_secs(120),
+        }
+    }
+}
+
+impl RetryPolicy {
+    /// The upper limit of `max_attempts`. Each retry is a delivery, so this is half of the broker's
+    /// delivery limit.
+    pub const MAX_ATTEMPTS: u32 = 50;
+
+    /// The upper limit of any retry delay: 15 minutes. On RabbitMQ the subscriber holds the event
+    /// for the whole delay, and the broker closes a channel that holds a delivery for 30 minutes.
+    pub const MAX_DELAY: Duration = Duration::from_secs(15 * 60);
+
+    /// Returns the delay after attempt number `attempt`, counted from 1.
+    ///
+    /// ```
+    /// use mesh_core::manifest::RetryPolicy;
+    /// use std::time::Duration;
+    ///
+    /// let policy = RetryPolicy::default();
+    /// assert_eq!(policy.delay_after(1), Duration::from_secs(1));
+    /// assert_eq!(policy.delay_after(4), Duration::from_secs(8));
+    /// assert_eq!(policy.delay_after(99), Duration::from_secs(120));
+    /// ```
+    #[must_use]
+    pub fn delay_after(&self, attempt: u32) -> Duration {
+        Backoff { min: self.initial_delay, max: self.max_delay }
+            .max_delay(attempt.saturating_sub(1))
+    }
+}
