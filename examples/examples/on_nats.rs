@@ -7,12 +7,13 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use mesh_control::maintenance::Maintenance;
 use mesh_core::manifest::{Mesh, ModuleManifest};
 use mesh_core::port::{Connection, DriftMode, TransportError};
 use mesh_core::tool::ToolFailure;
 use mesh_sdk::{Broker, RequestError};
 use mesh_tests::servers::nats::{Layout, MeshServer};
-use mesh_transport_nats::{CredentialProvider, DeadLetterForwarder, NatsOptions, connect};
+use mesh_transport_nats::{CredentialProvider, NatsOptions, connect};
 
 type BoxError = Box<dyn std::error::Error>;
 
@@ -45,7 +46,8 @@ async fn main() -> Result<(), BoxError> {
     }
 
     let controller = connect_with(credential_file(dir.path(), "controller")).await?;
-    let _forwarder = create_topology(&controller, &mesh).await?;
+    let maintenance = create_topology(controller, &mesh).await?;
+    tokio::spawn(async move { maintenance.run().await });
 
     let audit = connect_with(credential_file(dir.path(), "audit.n1")).await?;
     let audit = Broker::builder(audit).manifest(&manifests[1]).build()?;
@@ -70,19 +72,14 @@ async fn connect_with(path: PathBuf) -> Result<Connection, TransportError> {
     connect(CredentialProvider::from_file(path), NatsOptions::default()).await
 }
 
-/// Creates the streams and consumers, and starts forwarding dead letters. Creating the topology is
-/// idempotent, so run it whenever the manifests change.
-async fn create_topology(
-    controller: &Connection,
-    mesh: &Mesh,
-) -> Result<DeadLetterForwarder, BoxError> {
+/// Creates the streams and consumers, and returns the task that forwards dead letters and trims
+/// settled events. Creating the topology is idempotent, so run it whenever the manifests change.
+async fn create_topology(controller: Connection, mesh: &Mesh) -> Result<Maintenance, BoxError> {
     let topology = mesh.topology()?;
     for drift in controller.administration()?.assert(&topology, DriftMode::Reconcile).await? {
         println!("drift: {drift:?}");
     }
-    // `epoch` is part of dead letter IDs. In production, use the time the streams were created.
-    let epoch = controller.clock().now();
-    Ok(DeadLetterForwarder::start(controller, epoch).await?)
+    Ok(Maintenance::new(controller, topology)?)
 }
 
 async fn run(mail: &Broker, audit: &Broker) -> Result<(), BoxError> {

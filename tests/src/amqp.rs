@@ -262,6 +262,21 @@ pub async fn consume(connection: &Connection, consumer: ConsumerRef) -> Deliveri
     try_consume(connection, consumer, &[]).await.unwrap()
 }
 
+/// Consumes as a process does when it starts.
+pub async fn consume_isolated(
+    connection: &Connection,
+    consumer: ConsumerRef,
+    prefetch: usize,
+) -> Result<Deliveries, TransportError> {
+    let options = ConsumeOptions {
+        prefetch: prefetch.try_into().unwrap(),
+        isolate_redeliveries: true,
+        timeout: TIMEOUT,
+        ..ConsumeOptions::default()
+    };
+    connection.streams()?.consume(consumer, options).await
+}
+
 /// Returns the next item, which must not be an error.
 pub async fn receive<T>(stream: &mut Incoming<T>) -> T {
     wait(stream.next()).await.unwrap().unwrap()

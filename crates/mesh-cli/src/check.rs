@@ -12,6 +12,7 @@ use mesh_core::manifest::{
 use mesh_core::name::{ModuleName, NodeName};
 use serde::Serialize;
 
+use crate::project::Project;
 use crate::shell::snippet::{Annotation, render};
 use crate::shell::style::{ERROR, FAINT, GOOD};
 use crate::shell::{CommandOutput, Exit, Failure, Shell, input};
@@ -35,8 +36,9 @@ pub(crate) struct Check {
     /// Mesh files, manifests, directories, or `-` for stdin.
     ///
     /// Directories are searched recursively for `.toml` files that look like a mesh file or a
-    /// manifest. Hidden entries and symlinks to directories are skipped.
-    #[arg(required = true, value_name = "PATH")]
+    /// manifest. Hidden entries and symlinks to directories are skipped. Default: the nearest
+    /// mesh.toml in the current directory or above.
+    #[arg(value_name = "PATH")]
     paths: Vec<PathBuf>,
     /// Exit with 1 on warnings too.
     #[arg(long)]
@@ -45,7 +47,11 @@ pub(crate) struct Check {
 
 pub(crate) fn run(args: &Check, shell: &mut Shell) -> Result<Exit, Failure> {
     let mut checker = Checker::default();
-    checker.load(&args.paths);
+    if args.paths.is_empty() {
+        checker.load(&[Project::locate(None)?.mesh_file]);
+    } else {
+        checker.load(&args.paths);
+    }
     if checker.files.is_empty() && checker.unreadable.is_empty() {
         let paths: Vec<_> = args.paths.iter().map(|path| path.display().to_string()).collect();
         let failure = Failure::new("no mesh file or manifest found", "name the file explicitly");

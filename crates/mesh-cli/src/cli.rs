@@ -2,10 +2,10 @@
 
 use clap::{Parser, Subcommand};
 
-#[cfg(unix)]
-use crate::credential;
 use crate::shell::{EXIT_CODES, OutputOptions};
-use crate::{bus, check, demo, explain, federation, graph, manual, perm, simulate};
+#[cfg(unix)]
+use crate::{apply, credential, status, up};
+use crate::{bus, check, demo, dlq, explain, federation, graph, init, manual, perm, simulate};
 
 /// Validate, inspect, simulate and operate a mesh: modules that exchange messages over NATS or
 /// RabbitMQ.
@@ -21,9 +21,17 @@ pub(crate) struct Cli {
 // Each subcommand takes its help text from the doc comment of its argument type.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    Bus(bus::Bus),
+    Init(init::Init),
+    #[cfg(unix)]
+    Up(up::Up),
+    #[cfg(unix)]
+    Apply(apply::Apply),
+    #[cfg(unix)]
+    Status(status::StatusArgs),
+    Dlq(dlq::Dlq),
     Check(check::Check),
     Demo(demo::Demo),
+    Bus(bus::Bus),
     Uri(explain::uri::Uri),
     Envelope(explain::envelope::Envelope),
     Topic(explain::topic::Topic),

@@ -50,8 +50,11 @@ The examples `on_nats` and `on_amqp` use real brokers.
 ";
 
 /// Short delays keep the demo under a second.
-const RETRY: RetryPolicy =
-    RetryPolicy { initial_delay: Duration::from_millis(20), max_delay: Duration::from_millis(100) };
+const RETRY: RetryPolicy = RetryPolicy {
+    max_attempts: 10,
+    initial_delay: Duration::from_millis(20),
+    max_delay: Duration::from_millis(100),
+};
 const TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 

@@ -49,8 +49,9 @@ enum Format {
 }
 
 pub(crate) fn run(args: &GraphArgs, shell: &mut Shell) -> Result<Exit, Failure> {
-    let loaded = LoadedMesh::load(&args.mesh.path)?;
-    let title = args.title.clone().unwrap_or_else(|| input::display_name(&args.mesh.path));
+    let path = args.mesh.path()?;
+    let loaded = LoadedMesh::load(&path)?;
+    let title = args.title.clone().unwrap_or_else(|| input::display_name(&path));
     let graph = Graph::new(&loaded.mesh).with_title(&title);
     let text = match args.format {
         Format::Svg => graph.to_svg(),

@@ -1,4 +1,4 @@
-//! Logging, which is off unless `MESH_LOG` is set.
+//! Logging, which is off unless `MESH_LOG` is set or the command is long-running.
 
 use std::io;
 
@@ -28,12 +28,24 @@ pub(crate) fn init() -> Result<(), Failure> {
             "use a level such as `debug`, or levels per target such as `mesh_sdk=trace,warn`";
         Failure::new(format!("MESH_LOG={directives:?}: {error}"), hint)
     })?;
-    tracing_subscriber::fmt()
+    install(filter);
+    Ok(())
+}
+
+/// Logs at `info` unless `MESH_LOG` has set a filter.
+pub(crate) fn enable_by_default() {
+    install(EnvFilter::new(with_crate_defaults("info")));
+}
+
+/// Installs the global subscriber unless there is one.
+fn install(filter: EnvFilter) {
+    let subscriber = tracing_subscriber::fmt()
+        // Reporting a failed write would panic if stderr is a closed pipe.
+        .log_internal_errors(false)
         .with_env_filter(filter)
         .with_writer(io::stderr)
-        .with_ansi(false)
-        .init();
-    Ok(())
+        .with_ansi(false);
+    drop(subscriber.try_init());
 }
 
 /// Parses a filter. A bare word must be a level: `EnvFilter` would treat a misspelt level as a

@@ -1,21 +1,31 @@
 #![doc = include_str!("../README.md")]
 
+#[cfg(unix)]
+mod apply;
 mod bus;
 mod check;
 mod cli;
 #[cfg(unix)]
 mod credential;
 mod demo;
+mod dlq;
 mod explain;
 mod federation;
 mod graph;
+mod init;
 mod log;
 mod manual;
 mod mesh_files;
 mod perm;
+mod project;
 mod runtime;
+mod service;
 mod shell;
 mod simulate;
+#[cfg(unix)]
+mod status;
+#[cfg(unix)]
+mod up;
 
 use std::process::ExitCode;
 
@@ -31,9 +41,17 @@ fn main() -> ExitCode {
     };
     let mut shell = Shell::new(cli.output);
     let result = log::init().and_then(|()| match cli.command {
+        Command::Init(args) => init::run(&args, &mut shell),
+        #[cfg(unix)]
+        Command::Up(args) => up::run(&args, &mut shell),
+        #[cfg(unix)]
+        Command::Apply(args) => apply::run(&args, &mut shell),
+        #[cfg(unix)]
+        Command::Status(args) => status::run(&args, &mut shell),
         Command::Bus(args) => bus::run(&args, &mut shell),
         Command::Check(args) => check::run(&args, &mut shell),
         Command::Demo(args) => demo::run(&args, &mut shell),
+        Command::Dlq(args) => dlq::run(&args, &mut shell),
         Command::Uri(args) => explain::uri::run(&args, &mut shell),
         Command::Envelope(args) => explain::envelope::run(&args, &mut shell),
         Command::Topic(args) => explain::topic::run(&args, &mut shell),

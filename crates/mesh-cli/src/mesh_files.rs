@@ -7,31 +7,61 @@ use std::path::{Path, PathBuf};
 use clap::Args;
 use mesh_control::compose::{ComposeOptions, Composition, Source};
 use mesh_core::manifest::{Diagnostic, Diagnostics, FileKind, MAX_FILE_BYTES, MeshFile};
+use serde::{Deserialize, Serialize};
 
+use crate::project::Project;
 use crate::shell::{Failure, input};
 
-const MESH_FILE: &str = "mesh.toml";
+pub(crate) const MESH_FILE: &str = "mesh.toml";
 
 /// The `--mesh` option, shared by all commands that read a mesh.
 #[derive(Debug, Args)]
 pub(crate) struct MeshArgs {
-    /// The mesh file, or a directory that contains one.
-    #[arg(long = "mesh", value_name = "FILE", default_value = MESH_FILE)]
-    pub(crate) path: PathBuf,
+    /// The mesh file, or a directory that contains one. Default: the nearest mesh.toml in the
+    /// current directory or above.
+    #[arg(long = "mesh", value_name = "FILE")]
+    path: Option<PathBuf>,
 }
 
 impl MeshArgs {
+    pub(crate) fn project(&self) -> Result<Project, Failure> {
+        Project::locate(self.path.as_deref())
+    }
+
+    /// Returns the path of the mesh file.
+    pub(crate) fn path(&self) -> Result<PathBuf, Failure> {
+        Ok(self.project()?.mesh_file)
+    }
+
     /// Reads the mesh file and its manifests.
     pub(crate) fn read(&self) -> Result<MeshFiles, Failure> {
-        MeshFiles::read(&self.path)
+        MeshFiles::read(&self.path()?)
     }
 }
 
-/// A mesh file and its manifests, each stored as a file name and its contents.
-#[derive(Debug)]
-pub(crate) struct MeshFiles {
+/// The names and contents of a mesh file and its manifests.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct Sources {
     mesh: (String, String),
     manifests: Vec<(String, String)>,
+}
+
+impl Sources {
+    fn iter(&self) -> impl Iterator<Item = &(String, String)> {
+        [&self.mesh].into_iter().chain(&self.manifests)
+    }
+
+    pub(crate) fn parse(self) -> Result<MeshFiles, Failure> {
+        let (name, text) = &self.mesh;
+        let file = MeshFile::parse(name, text).map_err(|errors| invalid_mesh_file(&errors))?;
+        Ok(MeshFiles { sources: self, unreadable: Vec::new(), file })
+    }
+}
+
+/// A mesh file and its manifests.
+#[derive(Debug)]
+pub(crate) struct MeshFiles {
+    pub(crate) sources: Sources,
     /// The errors of unreadable manifests. They do not affect other modules.
     pub(crate) unreadable: Vec<Diagnostic>,
     /// The parsed mesh file.
@@ -66,19 +96,23 @@ impl MeshFiles {
                 }
             }
         }
-        Ok(Self { mesh: (name, text), manifests, unreadable, file })
+        Ok(Self { sources: Sources { mesh: (name, text), manifests }, unreadable, file })
     }
 
     /// Returns the contents of a file, by the name that diagnostics and grants use for it.
     pub(crate) fn text(&self, file: &str) -> Option<&str> {
-        let mut all = [&self.mesh].into_iter().chain(&self.manifests);
-        all.find(|(name, _)| name == file).map(|(_, text)| text.as_str())
+        self.sources.iter().find(|(name, _)| name == file).map(|(_, text)| text.as_str())
+    }
+
+    /// Compares the files' contents. Their names depend on the current directory.
+    pub(crate) fn has_same_text(&self, other: &Self) -> bool {
+        self.sources.iter().map(|(_, text)| text).eq(other.sources.iter().map(|(_, text)| text))
     }
 
     /// Computes the users, permissions and topology of the mesh.
     pub(crate) fn compose(&self, options: &ComposeOptions) -> Result<Composition, Failure> {
-        let manifests: Vec<_> = self.manifests.iter().map(source).collect();
-        Composition::new(source(&self.mesh), &manifests, options)
+        let manifests: Vec<_> = self.sources.manifests.iter().map(source).collect();
+        Composition::new(source(&self.sources.mesh), &manifests, options)
             .map_err(|errors| invalid_mesh_file(&errors))
     }
 }

@@ -48,30 +48,36 @@ pub(crate) fn error_chain(error: &(dyn Error + 'static)) -> String {
 /// Connects to the broker at the URL in a credential file.
 pub(crate) async fn connect_broker(credential: &Path) -> Result<Connection, Failure> {
     secret_file::warn_if_exposed(credential);
-    mesh_sdk::connect(credential).await.map_err(|error| {
-        let hint = match &error {
-            mesh_sdk::ConnectError::Bootstrap { .. } => {
-                "use a credential that identifies a module, person or other principal"
-            }
-            mesh_sdk::ConnectError::Transport(error) => match error.kind() {
-                ErrorKind::Invalid => "check that the path is a readable, valid credential file",
-                ErrorKind::Denied => {
-                    "check the certificate fingerprint, that the credential was not revoked or \
+    mesh_sdk::connect(credential).await.map_err(|error| connect_failure(&error, credential))
+}
+
+/// Adds a hint and the path of the credential file to a connection error.
+pub(crate) fn connect_failure(error: &mesh_sdk::ConnectError, credential: &Path) -> Failure {
+    let hint = match error {
+        mesh_sdk::ConnectError::Bootstrap { .. } => {
+            "use a credential that identifies a module, person or other principal"
+        }
+        mesh_sdk::ConnectError::StateDirectory { .. } | mesh_sdk::ConnectError::Store(_) => {
+            "check the module's state directory, or select another one with MESH_STATE"
+        }
+        mesh_sdk::ConnectError::Transport(error) => match error.kind() {
+            ErrorKind::Invalid => "check that the path is a readable, valid credential file",
+            ErrorKind::Denied => {
+                "check the certificate fingerprint, that the credential was not revoked or \
                      rotated, and that the broker has loaded the composed configuration"
-                }
-                _ => {
-                    "check that the broker is running at the credential's URL, and that its \
-                     certificate matches the credential's fingerprint"
-                }
-            },
-            _ => {
-                "check that the file is readable, that the broker is running, and that the \
-                 credential's fingerprint and password are current"
             }
-        };
-        let (message, path) = (error_chain(&error), credential.display().to_string());
-        let names_file = message.contains(&path);
-        let failure = Failure::new(message, hint);
-        if names_file { failure } else { failure.with_location(path) }
-    })
+            _ => {
+                "check that the broker is running at the credential's URL, and that its \
+                     certificate matches the credential's fingerprint"
+            }
+        },
+        _ => {
+            "check that the file is readable, that the broker is running, and that the \
+                 credential's fingerprint and password are current"
+        }
+    };
+    let (message, path) = (error_chain(error), credential.display().to_string());
+    let names_file = message.contains(&path);
+    let failure = Failure::new(message, hint);
+    if names_file { failure } else { failure.with_location(path) }
 }

@@ -9,11 +9,15 @@ pub mod compose;
 #[cfg(all(feature = "supervisor", unix))]
 #[doc(hidden)]
 pub mod conf;
+#[cfg(feature = "genesis")]
+pub mod dead_letters;
 #[cfg(all(feature = "supervisor", unix))]
 mod digest;
 #[cfg(feature = "genesis")]
 pub mod genesis;
 pub mod graph;
+#[cfg(feature = "genesis")]
+pub mod maintenance;
 #[cfg(all(feature = "supervisor", unix))]
 pub mod monitor;
 pub mod perm;

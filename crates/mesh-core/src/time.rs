@@ -15,8 +15,8 @@ use std::fmt;
 use std::str::FromStr;
 use std::time::Duration;
 
-use jiff::SignedDuration;
 use jiff::civil::{DateTime, Time, date};
+use jiff::{SignedDuration, Span, SpanRelativeTo};
 
 /// Milliseconds since the Unix epoch, limited to the years 0000–9999 of RFC 3339.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -158,9 +158,9 @@ impl fmt::Display for Timestamp {
     }
 }
 
-/// Parses a non-negative duration such as `250ms`, `30s`, `1m 30s`, `2h` or `PT30S`.
+/// Parses a non-negative duration such as `250ms`, `30s`, `1m 30s`, `2h`, `7d` or `PT30S`.
 ///
-/// The largest unit is the hour. The grammar is that of [`SignedDuration`].
+/// A day is 24 hours, and the largest unit is the week. The grammar is that of [`Span`].
 ///
 /// ```
 /// use std::time::Duration;
@@ -168,6 +168,7 @@ impl fmt::Display for Timestamp {
 /// use mesh_core::time::parse_duration;
 ///
 /// assert_eq!(parse_duration("1m 30s"), Ok(Duration::from_secs(90)));
+/// assert_eq!(parse_duration("7d"), parse_duration("168h"));
 /// assert!(parse_duration("30").is_err());
 /// assert!(parse_duration("-1s").is_err());
 /// ```
@@ -175,8 +176,10 @@ impl fmt::Display for Timestamp {
 /// # Errors
 /// Returns [`ParseDurationError`] if the text is malformed or the duration is negative.
 pub fn parse_duration(text: &str) -> Result<Duration, ParseDurationError> {
-    let signed: SignedDuration = text.parse().map_err(|_| ParseDurationError)?;
-    Duration::try_from(signed).map_err(|_| ParseDurationError)
+    // `SignedDuration` has the wider range, but only `Span` has days.
+    let with_days = |_| text.parse::<Span>()?.to_duration(SpanRelativeTo::days_are_24_hours());
+    let signed = text.parse::<SignedDuration>().or_else(with_days);
+    signed.and_then(Duration::try_from).map_err(|_| ParseDurationError)
 }
 
 /// The error returned by [`parse_duration`].

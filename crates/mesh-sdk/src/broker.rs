@@ -2,9 +2,11 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::join_all;
+use futures_util::future::{join, join_all};
 use mesh_core::identity::Principal;
-use mesh_core::manifest::{EventPattern, ModuleManifest, Provision, ToolRef};
+use mesh_core::manifest::{
+    DeliverySettings, EventPattern, ModuleManifest, Provision, RetryPolicy, ToolRef,
+};
 use mesh_core::name::{EventName, ProvisionName};
 use mesh_core::port::{self, Connection, ErrorKind, Operation, TransportError};
 use mesh_core::store::DedupStore;
@@ -18,7 +20,7 @@ use crate::dedup::MemoryDedupStore;
 use crate::dispatch::Dispatcher;
 use crate::error::BuildError;
 use crate::observe::{Observer, Propagator, describe_metrics, operation_span};
-use crate::retry::{RetryPolicy, TIMEOUT_MARGIN};
+use crate::retry::TIMEOUT_MARGIN;
 use crate::scope::{Full, Has, Scope};
 use crate::serve::ServedTools;
 use crate::worker::{Status, Worker};
@@ -93,7 +95,7 @@ pub(crate) struct Settings {
     pub(crate) consumes: Vec<Filter>,
     pub(crate) provides: Vec<Provision>,
     pub(crate) requires: Vec<ProvisionName>,
-    pub(crate) retry: RetryPolicy,
+    pub(crate) delivery: DeliverySettings,
     pub(crate) concurrency: usize,
     pub(crate) publish_timeout: Duration,
 }
@@ -102,6 +104,8 @@ pub(crate) struct Settings {
 pub struct BrokerBuilder {
     connection: Connection,
     settings: Settings,
+    retry: Option<RetryPolicy>,
+    handler_timeout: Option<Duration>,
     dedup_store: Option<Arc<dyn DedupStore>>,
     propagator: Option<Arc<dyn Propagator>>,
     emits: Vec<EventName>,
@@ -125,10 +129,12 @@ impl Broker {
                 consumes: Vec::new(),
                 provides: Vec::new(),
                 requires: Vec::new(),
-                retry: RetryPolicy::default(),
+                delivery: DeliverySettings::default(),
                 concurrency: Self::DEFAULT_CONCURRENCY,
                 publish_timeout: Duration::from_secs(10),
             },
+            retry: None,
+            handler_timeout: None,
             dedup_store: None,
             propagator: None,
             emits: Vec::new(),
@@ -156,8 +162,8 @@ impl<S: Scope> Broker<S> {
     }
 
     /// Stops receiving, waits up to `timeout` for running handlers, aborts those that are still
-    /// running, and closes the connection. Events waiting for a retry or a handler are requeued
-    /// immediately.
+    /// running, and closes the connection. Events whose handler has not started are requeued
+    /// immediately. Neither they nor the aborted ones use an attempt.
     ///
     /// Closing completes even if this future is dropped. A handler that closes its own broker is
     /// aborted at the timeout. Later calls on any clone return an empty report.
@@ -209,13 +215,17 @@ impl Inner {
             shutdown.finished += report.finished;
             shutdown.released += report.released;
         }
-        if let Some((dispatcher, _)) = self.consumer.get() {
-            dispatcher.close();
-        }
         let clock = self.connection.clock();
         let remaining = deadline.saturating_sub(clock.monotonic()).max(Duration::from_millis(100));
-        let close = self.connection.transport().close(remaining);
-        match port::timeout(&**clock, remaining.saturating_add(TIMEOUT_MARGIN), close).await {
+        let limit = remaining.saturating_add(TIMEOUT_MARGIN);
+        let close_dispatcher = async {
+            if let Some((dispatcher, _)) = self.consumer.get() {
+                dispatcher.close();
+                port::timeout(&**clock, limit, dispatcher.runner.cancel_unfinished()).await;
+            }
+        };
+        let close = port::timeout(&**clock, limit, self.connection.transport().close(remaining));
+        match join(close_dispatcher, close).await.1 {
             Some(report) => {
                 shutdown.finished += report.flushed;
                 shutdown.released += report.released;
@@ -230,7 +240,7 @@ impl Inner {
 }
 
 impl BrokerBuilder {
-    /// Applies the `consumes`, `provides` and `requires` entries of the module's manifest.
+    /// Applies the `consumes`, `provides`, `requires` and `[delivery]` entries of the module's manifest.
     ///
     /// The events in `emits` and the tools in `calls` get their own metric labels. The `tools`
     /// entries are ignored.
@@ -238,6 +248,7 @@ impl BrokerBuilder {
     pub fn manifest(mut self, manifest: &ModuleManifest) -> Self {
         self.emits.clone_from(&manifest.emits);
         self.calls.clone_from(&manifest.calls);
+        self.settings.delivery = manifest.delivery;
         self.settings.provides.clone_from(&manifest.provides);
         let required = manifest.requires.iter().map(|required| required.provision.clone());
         self.settings.requires = required.collect();
@@ -252,10 +263,19 @@ impl BrokerBuilder {
         self
     }
 
-    /// Sets the backoff between the attempts of a failed event.
+    /// Sets the number of attempts of an event and the backoff between them, overriding the
+    /// manifest.
     #[must_use]
     pub fn retry(mut self, policy: RetryPolicy) -> Self {
-        self.settings.retry = policy;
+        self.retry = Some(policy);
+        self
+    }
+
+    /// Sets how long an event handler may run, overriding the manifest. A handler that takes longer
+    /// is cancelled at its next `.await`, which counts as a failure. Default: 5 minutes.
+    #[must_use]
+    pub fn handler_timeout(mut self, timeout: Duration) -> Self {
+        self.handler_timeout = Some(timeout);
         self
     }
 
@@ -275,14 +295,13 @@ impl BrokerBuilder {
         self
     }
 
-    /// Sets the store that records handled events for deduplication. Several brokers may share a
-    /// store. Default: a [`MemoryDedupStore`], which is lost when the process exits.
+    /// Sets the store that records handler runs, to skip duplicates and count attempts. Several
+    /// brokers may share a store.
     ///
-    /// The file-backed store in `mesh-store` survives a crash, and also marks events whose handler
-    /// was [`interrupted`](crate::ReceivedEvent::interrupted).
+    /// Default: the [connection's store](Connection::dedup_store), which `connect` sets to a SQLite
+    /// file. Without one, a [`MemoryDedupStore`], which is lost when the process exits.
     ///
-    /// The store must retain entries for at least [`RetryPolicy::MAX_RETRY_WINDOW`]. If a store
-    /// call fails or takes more than 10 s, the event is retried after [`RetryPolicy::max_delay`].
+    /// If a store call fails or takes more than 10 s, the event is held and the call is repeated.
     #[must_use]
     pub fn dedup_store(mut self, store: Arc<dyn DedupStore>) -> Self {
         self.dedup_store = Some(store);
@@ -309,7 +328,7 @@ impl BrokerBuilder {
     ///
     /// # Errors
     /// Returns a [`BuildError`] if the principal is not a module, the transport lacks a required
-    /// capability, the retry delay is too long, or the deduplication window is too short.
+    /// capability, the retry policy is out of range, or the deduplication window is too short.
     pub fn build(self) -> Result<Broker, BuildError> {
         self.build_scoped()
     }
@@ -337,16 +356,24 @@ impl BrokerBuilder {
     ///
     /// # Errors
     /// Fails like [`build`](Self::build), but only checks the requirements of `S`.
-    pub fn build_scoped<S: Scope>(self) -> Result<Broker<S>, BuildError> {
+    pub fn build_scoped<S: Scope>(mut self) -> Result<Broker<S>, BuildError> {
         let scope = S::from_connection(&self.connection)?;
         let clock = Arc::clone(self.connection.clock());
-        let requested = self.settings.retry.max_delay;
-        if requested > RetryPolicy::MAX_DELAY {
-            return Err(BuildError::RetryDelayTooLong { requested, max: RetryPolicy::MAX_DELAY });
+        let delivery = &mut self.settings.delivery;
+        delivery.retry = self.retry.unwrap_or(delivery.retry);
+        delivery.handler_timeout = self.handler_timeout.unwrap_or(delivery.handler_timeout);
+        let RetryPolicy { max_attempts, max_delay, .. } = delivery.retry;
+        if max_delay > RetryPolicy::MAX_DELAY {
+            let max = RetryPolicy::MAX_DELAY;
+            return Err(BuildError::RetryDelayTooLong { requested: max_delay, max });
         }
-        let dedup_store =
-            self.dedup_store.unwrap_or_else(|| Arc::new(MemoryDedupStore::new(clock)));
-        let (window, required) = (dedup_store.window(), RetryPolicy::MAX_RETRY_WINDOW);
+        if !(1..=RetryPolicy::MAX_ATTEMPTS).contains(&max_attempts) {
+            let max = RetryPolicy::MAX_ATTEMPTS;
+            return Err(BuildError::InvalidMaxAttempts { requested: max_attempts, max });
+        }
+        let dedup_store = (self.dedup_store.or_else(|| self.connection.dedup_store().cloned()))
+            .unwrap_or_else(|| Arc::new(MemoryDedupStore::new(clock)));
+        let (window, required) = (dedup_store.window(), max_delay * max_attempts);
         if window < required {
             return Err(BuildError::DedupWindowTooShort { window, required });
         }

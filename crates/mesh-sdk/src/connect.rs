@@ -1,5 +1,8 @@
 //! Connects to the broker that a credential file selects.
 
+#[cfg(any(feature = "nats", feature = "amqp"))]
+mod state;
+
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 
@@ -37,6 +40,21 @@ pub enum ConnectError {
         /// The Cargo feature that enables the transport.
         feature: &'static str,
     },
+    /// The directory for the deduplication store cannot be created in `MESH_STATE`.
+    #[error(
+        "cannot create the state directory {}: {source}; set MESH_STATE to a writable directory",
+        .path.display()
+    )]
+    StateDirectory {
+        /// The path of the directory.
+        path: PathBuf,
+        /// The underlying error.
+        source: std::io::Error,
+    },
+    /// The deduplication store cannot be opened.
+    #[cfg(feature = "store")]
+    #[error(transparent)]
+    Store(#[from] mesh_store::OpenError),
     /// The file could not be read, or the connection failed.
     #[error(transparent)]
     Transport(#[from] TransportError),
@@ -80,8 +98,21 @@ fn path_from_env(path: Option<OsString>) -> Result<PathBuf, ConnectError> {
 /// The [identity](crate::Broker::principal) comes only from the file. If `MESH_NODE` or
 /// `MESH_MODULE` disagrees with it, the variable is ignored and a warning is logged.
 ///
+/// # State directory
+/// On NATS and RabbitMQ, the connection of a module has a
+/// [deduplication store](Connection::dedup_store) in `<state>/<mesh>/<node>.<module>.db`, which all
+/// processes of the module on this machine share.
+///
+/// - `<state>` is `MESH_STATE`. Default: `$XDG_STATE_HOME/mesh` or `~/.local/state/mesh`, and
+///   `%LOCALAPPDATA%\mesh` on Windows. Missing directories are created with mode 0700.
+/// - `<mesh>` is the mesh ID in the credential. Without an ID, the name is derived from the broker's
+///   host, port and virtual host.
+///
+/// If the default directory is not writable, a warning is logged and the connection has no store.
+///
 /// # Errors
-/// Returns a [`ConnectError`] if the credential is unusable or the connection fails.
+/// Returns a [`ConnectError`] if the credential is unusable, the connection fails, `MESH_STATE` is
+/// not writable, or the store is corrupt or from a newer version.
 pub async fn connect(path: impl AsRef<Path>) -> Result<Connection, ConnectError> {
     let path = path.as_ref();
     let credential = match Document::parse(read_credential_file(path)?) {
@@ -116,6 +147,8 @@ pub async fn connect(path: impl AsRef<Path>) -> Result<Connection, ConnectError>
             "ignoring an environment variable that contradicts the credential"
         );
     }
+    #[cfg(any(feature = "nats", feature = "amqp"))]
+    let connection = state::attach_store(connection, &credential, std::env::var_os).await?;
     Ok(connection)
 }
 

@@ -2,45 +2,55 @@
 
 use std::collections::{BTreeMap, HashMap};
 use std::fmt;
+use std::hash::Hash;
 use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
 use mesh_core::port::Clock;
-use mesh_core::store::{DedupKey, DedupStatus, DedupStore, StoreError};
+use mesh_core::store::{
+    DedupKey, DedupStatus, DedupStore, RunHistory, RunKey, RunOutcome, StoreError,
+};
 use parking_lot::Mutex;
-
-use crate::retry::RetryPolicy;
 
 /// A bounded in-memory [`DedupStore`] with one entry per handler and event.
 ///
-/// It deduplicates for the lifetime of the process and never reports a run as interrupted.
-/// `mesh-store` provides a durable store.
-pub struct MemoryDedupStore(Mutex<Cache<()>>);
+/// It deduplicates and counts attempts for the lifetime of the process. It cannot know which
+/// handlers were running when an earlier process died, so on NATS an event that kills the process is
+/// redelivered, together with the other events in flight, until the broker's limit dead-letters them
+/// all. `mesh-store` provides a durable store.
+pub struct MemoryDedupStore(Mutex<Entries>);
+
+/// Separate maps keep heavy traffic from evicting the failure counts.
+struct Entries {
+    processed: Cache<DedupKey, ()>,
+    histories: Cache<RunKey, RunHistory>,
+}
 
 impl MemoryDedupStore {
-    /// Creates a store that keeps 100,000 entries for [`RetryPolicy::MAX_RETRY_WINDOW`].
+    /// Creates a store that keeps 100,000 entries for 24 hours.
     #[must_use]
     pub fn new(clock: Arc<dyn Clock>) -> Self {
-        Self::with_limits(clock, 100_000, RetryPolicy::MAX_RETRY_WINDOW)
+        Self::with_limits(clock, 100_000, Duration::from_secs(24 * 60 * 60))
     }
 
     /// Creates a store that keeps `capacity` entries for `window`. A full store evicts its oldest
     /// entry, and that event is handled again if it is redelivered.
     #[must_use]
     pub fn with_limits(clock: Arc<dyn Clock>, capacity: usize, window: Duration) -> Self {
-        Self(Mutex::new(Cache::new(clock, capacity, window)))
+        let processed = Cache::new(Arc::clone(&clock), capacity, window);
+        Self(Mutex::new(Entries { processed, histories: Cache::new(clock, capacity, window) }))
     }
 
-    /// Returns the number of entries.
+    /// Returns the number of entries for processed events.
     #[must_use]
     pub fn len(&self) -> usize {
-        let mut cache = self.0.lock();
-        cache.evict();
-        cache.entries.len()
+        let processed = &mut self.0.lock().processed;
+        processed.evict();
+        processed.entries.len()
     }
 
-    /// Returns whether the store has no entries.
+    /// Returns whether the store has no entries for processed events.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.len() == 0
@@ -49,31 +59,41 @@ impl MemoryDedupStore {
 
 #[async_trait]
 impl DedupStore for MemoryDedupStore {
-    async fn begin(&self, key: &DedupKey) -> Result<DedupStatus, StoreError> {
-        Ok(if self.0.lock().get(key).is_some() { DedupStatus::Processed } else { DedupStatus::New })
+    async fn begin(&self, run: &RunKey, expected: &RunHistory) -> Result<DedupStatus, StoreError> {
+        let entries = self.0.lock();
+        if entries.processed.get(&run.key).is_some() {
+            return Ok(DedupStatus::Processed);
+        }
+        let history = entries.histories.get(run).cloned().unwrap_or_default();
+        Ok(if history == *expected { DedupStatus::Started } else { DedupStatus::Changed(history) })
     }
 
-    async fn record(&self, key: DedupKey) -> Result<(), StoreError> {
-        self.0.lock().insert(key, ());
-        Ok(())
-    }
-
-    /// Does nothing, because `begin` stores nothing.
-    async fn forget(&self, _key: &DedupKey) -> Result<(), StoreError> {
+    async fn finish(&self, run: &RunKey, outcome: RunOutcome) -> Result<(), StoreError> {
+        // Starts are not recorded, so there is no run to cancel.
+        if outcome != RunOutcome::Cancelled {
+            let mut entries = self.0.lock();
+            match entries.histories.get(run).cloned().unwrap_or_default().after(outcome) {
+                Some(history) => entries.histories.insert(run.clone(), history),
+                None => {
+                    entries.histories.remove(run);
+                    entries.processed.insert(run.key.clone(), ());
+                }
+            }
+        }
         Ok(())
     }
 
     fn window(&self) -> Duration {
-        self.0.lock().ttl
+        self.0.lock().processed.ttl
     }
 }
 
 impl fmt::Debug for MemoryDedupStore {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let cache = self.0.lock();
+        let processed = &self.0.lock().processed;
         f.debug_struct("MemoryDedupStore")
-            .field("capacity", &cache.capacity)
-            .field("window", &cache.ttl)
+            .field("capacity", &processed.capacity)
+            .field("window", &processed.ttl)
             .finish_non_exhaustive()
     }
 }
@@ -82,22 +102,22 @@ impl fmt::Debug for MemoryDedupStore {
 type Expiry = (Duration, u64);
 
 /// A bounded map whose entries expire after a fixed time. The oldest entry is evicted first.
-pub(crate) struct Cache<V> {
+struct Cache<K, V> {
     clock: Arc<dyn Clock>,
     capacity: usize,
     ttl: Duration,
-    entries: HashMap<Arc<DedupKey>, (Expiry, V)>,
-    by_expiry: BTreeMap<Expiry, Arc<DedupKey>>,
+    entries: HashMap<Arc<K>, (Expiry, V)>,
+    by_expiry: BTreeMap<Expiry, Arc<K>>,
     sequence: u64,
 }
 
-impl<V> Cache<V> {
-    pub(crate) fn new(clock: Arc<dyn Clock>, capacity: usize, ttl: Duration) -> Self {
+impl<K: Eq + Hash, V> Cache<K, V> {
+    fn new(clock: Arc<dyn Clock>, capacity: usize, ttl: Duration) -> Self {
         let (entries, by_expiry) = (HashMap::new(), BTreeMap::new());
         Self { clock, capacity: capacity.max(1), ttl, entries, by_expiry, sequence: 0 }
     }
 
-    pub(crate) fn insert(&mut self, key: DedupKey, value: V) {
+    fn insert(&mut self, key: K, value: V) {
         self.sequence += 1;
         let expiry = (self.clock.monotonic().saturating_add(self.ttl), self.sequence);
         let key = Arc::new(key);
@@ -108,12 +128,12 @@ impl<V> Cache<V> {
         self.evict();
     }
 
-    pub(crate) fn get(&self, key: &DedupKey) -> Option<&V> {
+    fn get(&self, key: &K) -> Option<&V> {
         let ((expires, _), value) = self.entries.get(key)?;
         (*expires > self.clock.monotonic()).then_some(value)
     }
 
-    pub(crate) fn remove(&mut self, key: &DedupKey) {
+    fn remove(&mut self, key: &K) {
         if let Some((expiry, _)) = self.entries.remove(key) {
             self.by_expiry.remove(&expiry);
         }

@@ -1,69 +1,57 @@
 //! Runs the handlers that match a delivery, and settles it according to their results.
 //!
 //! An event is acknowledged only after every matching handler has succeeded. An event without a
-//! handler waits for one to be registered, and is requeued if none is.
+//! handler waits for one to be registered, and fails an attempt if none is.
 
 use std::collections::{BTreeMap, HashSet};
 use std::convert::Infallible;
+use std::future::ready;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use futures_util::future::BoxFuture;
+use futures_util::FutureExt as _;
 use mesh_core::event::Event;
+use mesh_core::message::names;
 use mesh_core::name::ConsumerName;
 use mesh_core::port::{
-    AckKind, Capability, Clock, Delivery, DeliveryInfo, Operation, Reason, timeout,
+    AckKind, Capability, Clock, Delivery, DeliveryInfo, ErrorKind, Operation, Reason,
+    TransportError, timeout,
 };
-use mesh_core::store::{DedupKey, DedupStatus, DedupStore, StoreError};
 use mesh_core::subject::{Filter, Subject};
 use mesh_core::topology::{MeshSubject, Topology};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
-use tracing::field::Empty;
 
 use crate::broker::Inner;
-use crate::dedup::Cache;
+use crate::error::SubscribeError;
 use crate::event::{HandlerError, ReceivedEvent};
 use crate::keyed::{KeyedQueue, Ticket};
-use crate::observe::{self, Gauge, HandlerContext, Labels, Observer, operation_span};
-use crate::retry::{DEFAULT_TIMEOUT, RetryPolicy, with_timeout};
+use crate::observe::{self, Gauge, Labels};
+use crate::pool::{HandlerPool, WhenBusy};
+use crate::retry::{DEFAULT_TIMEOUT, RECOVERY_BACKOFF, with_timeout};
+use crate::runner::{Callback, Handler, HandlerState, Runner, Task};
 use crate::subscribe_options::SubscribeOptions;
-use crate::worker::{Outcome, ParkReason, Slot, Stopped};
+use crate::worker::{Outcome, Release, Slot};
 
 /// How long an event waits for a handler to be registered (protocol §3).
-const HANDLER_TIMEOUT: Duration = Duration::from_secs(30);
-const STORE_TIMEOUT: Duration = Duration::from_secs(10);
+const REGISTRATION_TIMEOUT: Duration = Duration::from_secs(30);
 /// The interval between progress reports if the transport gives no acknowledgement timeout.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
 const MIN_PROGRESS_INTERVAL: Duration = Duration::from_millis(10);
-/// How many handler rejections are cached. If a rejection is evicted, its handler runs again when
-/// the event is redelivered.
-const MAX_REJECTIONS: usize = 10_000;
 /// How many distinct event names get a "no handler" warning. This is limited because publishers
 /// choose the names.
 const MAX_WARNINGS: usize = 100;
 const REQUEUE: AckKind = AckKind::Nak { delay: None };
 
-pub(crate) type Callback =
-    Box<dyn Fn(ReceivedEvent) -> BoxFuture<'static, Result<(), HandlerError>> + Send + Sync>;
-
 /// A handler's pattern and the ordering key of an event.
 type OrderKey = (Filter, String);
-
-struct Handler {
-    options: SubscribeOptions,
-    callback: Callback,
-    labels: Labels,
-    process_labels: Labels,
-}
 
 /// A handler that matches an event.
 struct Match {
     handler: Arc<Handler>,
     /// The event's position among those with its key, if the subscription is ordered.
-    ticket: Option<Result<Ticket<OrderKey>, HandlerError>>,
+    ticket: Option<Result<Ticket<OrderKey>, Reason>>,
 }
 
 /// Events that have arrived but whose handlers have not started, in arrival order. A newly
@@ -79,6 +67,8 @@ struct DecodedEvent {
     /// `<module>.<event>`
     name: Subject,
     event: ReceivedEvent,
+    /// The ID of the replay, if the event is a replayed dead letter.
+    replay: Option<u64>,
 }
 
 /// The guard of an entry in [`PendingEvents`]. Dropping it removes the entry.
@@ -118,8 +108,8 @@ struct DestinationLabels {
 pub(crate) struct Dispatcher {
     consumer: ConsumerName,
     clock: Arc<dyn Clock>,
-    store: Arc<dyn DedupStore>,
-    retry: RetryPolicy,
+    pub(crate) pool: Arc<HandlerPool>,
+    pub(crate) runner: Runner,
     /// Whether the broker redelivers an event unless progress is reported.
     has_ack_wait: bool,
     /// Whether the broker can delay a redelivery.
@@ -133,20 +123,15 @@ pub(crate) struct Dispatcher {
     pending: Mutex<PendingEvents>,
     registered: Notify,
     order: KeyedQueue<OrderKey>,
-    /// Keeps two copies of an event from running in the same handler concurrently.
-    running: KeyedQueue<DedupKey>,
-    /// Prevents a handler that rejected an event from running again when the event is redelivered
-    /// for another handler's retry.
-    rejections: Mutex<Cache<Reason>>,
     warned: Mutex<HashSet<String>>,
 
-    observer: Arc<Observer>,
     pub(crate) labels: Labels,
     destinations: Vec<(Filter, DestinationLabels)>,
     other_destination: DestinationLabels,
     in_flight: Gauge,
     pub(crate) awaiting_handler: Gauge,
     pub(crate) ordering_blocked: Gauge,
+    pub(crate) awaiting_dead_letter: Gauge,
 }
 
 impl Dispatcher {
@@ -160,24 +145,17 @@ impl Dispatcher {
         };
         let consumes = broker.settings.consumes.iter();
         Self {
+            pool: Arc::new(HandlerPool::new(broker.settings.concurrency, Arc::clone(clock))),
+            runner: Runner::new(consumer.clone(), broker, &labels),
             consumer,
             clock: Arc::clone(clock),
-            store: Arc::clone(&broker.dedup_store),
-            retry: broker.settings.retry,
             has_ack_wait: capabilities.has(Capability::AckWait),
             has_delayed_nak: capabilities.has(Capability::DelayedNak),
             handlers: Mutex::new(Some(Vec::new())),
             pending: Mutex::default(),
             registered: Notify::new(),
             order: KeyedQueue::new(),
-            running: KeyedQueue::new(),
-            rejections: Mutex::new(Cache::new(
-                Arc::clone(clock),
-                MAX_REJECTIONS,
-                RetryPolicy::MAX_RETRY_WINDOW,
-            )),
             warned: Mutex::default(),
-            observer: Arc::clone(&broker.observer),
             destinations: consumes
                 .map(|filter| (filter.clone(), destination(filter.as_str())))
                 .collect(),
@@ -185,30 +163,32 @@ impl Dispatcher {
             in_flight: Gauge::new(observe::EVENTS_IN_FLIGHT, &labels),
             awaiting_handler: Gauge::new(observe::AWAITING_HANDLER, &labels),
             ordering_blocked: Gauge::new(observe::ORDERING_BLOCKED, &labels),
+            awaiting_dead_letter: Gauge::new(observe::AWAITING_DEAD_LETTER, &labels),
             labels,
         }
     }
 
-    /// Adds a handler, replacing any with the same pattern. Returns `false` after `close`.
-    pub(crate) fn register(&self, options: SubscribeOptions, callback: Callback) -> bool {
+    /// Adds a handler.
+    pub(crate) fn register(
+        &self,
+        options: SubscribeOptions,
+        callback: Callback,
+    ) -> Result<(), SubscribeError> {
         let pattern = options.pattern.clone();
-        let labels = self.labels.destination(Topology::events(&pattern));
-        let process_labels = labels.operation("process", "process");
-        let handler = Arc::new(Handler { options, callback, labels, process_labels });
+        let handler = Arc::new(Handler::new(options, callback, &self.labels));
         let mut pending = self.pending.lock();
         match &mut *self.handlers.lock() {
-            Some(handlers) => {
-                handlers.retain(|other| other.options.pattern != pattern);
-                handlers.push(Arc::clone(&handler));
+            Some(handlers) if handlers.iter().any(|other| other.options.pattern == pattern) => {
+                return Err(SubscribeError::AlreadySubscribed { pattern });
             }
-            None => return false,
+            Some(handlers) => handlers.push(Arc::clone(&handler)),
+            None => return Err(TransportError::new(ErrorKind::Closed, Operation::Subscribe).into()),
         }
         for (decoded, matches) in pending.events.values_mut() {
-            matches.retain(|other| other.handler.options.pattern != pattern);
             matches.extend(self.try_match(&handler, decoded));
         }
         self.registered.notify_waiters();
-        true
+        Ok(())
     }
 
     pub(crate) fn patterns(&self) -> Vec<Filter> {
@@ -255,7 +235,7 @@ impl Dispatcher {
         let ticket = key_fn.as_ref().map(|key_fn| {
             catch_unwind(AssertUnwindSafe(|| key_fn(&decoded.event)))
                 .map(|key| self.order.join((pattern.clone(), key)))
-                .map_err(|_| HandlerError::reject("the ordering key function panicked"))
+                .map_err(|_| Reason::new("the ordering key function panicked"))
         });
         Some(Match { handler: Arc::clone(handler), ticket })
     }
@@ -267,73 +247,103 @@ impl Dispatcher {
         slot: Slot,
     ) -> Outcome {
         let _in_flight = self.in_flight.enter();
-        let info = *delivery.info();
         let destination = self.destinations.iter().find(|(pattern, _)| {
             queued.as_ref().is_ok_and(|queued| pattern.matches(&queued.decoded.name))
         });
         let DestinationLabels { labels, receive_labels } =
             destination.map_or(&self.other_destination, |(_, destination)| destination);
         receive_labels.increment(observe::CONSUMED);
-        if info.delivery_count > 1 {
+        if delivery.info().delivery_count > 1 {
             labels.increment(observe::REDELIVERED);
         }
         // An event that is being requeued keeps its tickets until the nak is sent, so that events
         // with the same key are requeued in order.
         let mut matches = Vec::new();
+        let mut task = Task { delivery: &delivery, slot: &slot, permit: self.pool.permit() };
         let work = async {
             let ack = match &queued {
-                Ok(queued) => self.run_handlers(queued, &mut matches, info, labels, &slot).await,
+                Ok(queued) => self.run_handlers(queued, &mut matches, labels, &mut task).await,
                 Err(reason) => Ok(AckKind::Terminate(reason.clone())),
             };
             if let Ok(ack) = ack {
                 matches.clear();
-                return self.apply_nak_delay(ack, labels, &slot).await;
+                return self.prepare_to_settle(ack, labels, &mut task).await;
             }
+            task.permit.release();
             for matched in &matches {
                 if let Some(Ok(ticket)) = &matched.ticket {
                     ticket.wait().await;
                 }
             }
-            (REQUEUE, Outcome::Released)
+            Err(Release)
         };
         let (ack, outcome) = tokio::select! {
             biased;
-            result = work => result,
+            ack = work => ack.map_or((REQUEUE, Outcome::Released), |ack| (ack, Outcome::Finished)),
             never = self.report_progress(&delivery), if self.has_ack_wait => match never {},
         };
+        // The permit is held until the acknowledgement is queued, so that an event that runs alone
+        // can flush it.
+        let Task { permit: _permit, .. } = task;
         let settle = delivery.settle(ack);
         if let Err(error) =
             with_timeout(&*self.clock, DEFAULT_TIMEOUT, Operation::Settle, settle).await
         {
-            tracing::warn!(%error, "failed to settle a delivery; it will be redelivered");
+            // A lost nak has the same effect as a delivered one.
+            if outcome == Outcome::Finished {
+                tracing::warn!(%error, "failed to settle a delivery; it will be redelivered");
+            }
         }
         outcome
     }
 
-    /// Records metrics for `ack`. If `ack` is a delayed nak and the broker cannot delay redelivery,
-    /// waits for the delay locally (protocol §7).
-    async fn apply_nak_delay(
+    /// Records metrics for `ack`, and waits until a termination is certain to leave a dead letter.
+    async fn prepare_to_settle(
         &self,
         ack: AckKind,
         labels: &Labels,
-        slot: &Slot,
-    ) -> (AckKind, Outcome) {
+        task: &mut Task<'_>,
+    ) -> Result<AckKind, Release> {
         match &ack {
             AckKind::Terminate(reason) => {
-                labels
-                    .with("mesh.reason", reason.kind().as_str())
-                    .increment(observe::DEAD_LETTERED);
+                self.record_failure(reason, task).await?;
+                // The error text is not logged, because it may contain secrets.
+                let (subject, reason) = (task.delivery.message().subject(), reason.kind());
+                tracing::warn!(consumer = %self.consumer, %subject, %reason, "event dead-lettered");
+                labels.with("mesh.reason", reason.as_str()).increment(observe::DEAD_LETTERED);
             }
-            AckKind::Nak { delay: Some(delay) } => {
+            AckKind::Nak { .. } => {
                 labels.increment(observe::RETRIES);
                 if !self.has_delayed_nak {
-                    let waited = slot.park(ParkReason::Retry, self.clock.sleep(*delay)).await;
-                    return (REQUEUE, waited.map_or(Outcome::Released, |()| Outcome::Finished));
+                    // The redelivered event waits here for the delay that the store has recorded.
+                    return Ok(REQUEUE);
                 }
             }
-            AckKind::Ack | AckKind::Nak { delay: None } => {}
+            AckKind::Ack => {}
         }
-        (ack, Outcome::Finished)
+        Ok(ack)
+    }
+
+    /// Holds the event until the broker has accepted its failure record (protocol §2).
+    async fn record_failure(&self, reason: &Reason, task: &mut Task<'_>) -> Result<(), Release> {
+        let (mut failures, mut waiting) = (0, None);
+        loop {
+            let record = task.delivery.record_failure(reason);
+            let error = match with_timeout(&*self.clock, DEFAULT_TIMEOUT, Operation::Append, record)
+                .await
+            {
+                Ok(()) => return Ok(()),
+                Err(error) if error.kind() == ErrorKind::Closed => return Err(Release),
+                Err(error) => error,
+            };
+            waiting.get_or_insert_with(|| {
+                tracing::warn!(consumer = %self.consumer, %error,
+                    "holding a failed event until it can be dead-lettered; see `mesh status`");
+                self.awaiting_dead_letter.enter()
+            });
+            task.wait(self.clock.sleep(RECOVERY_BACKOFF.max_delay(failures))).await?;
+            failures = failures.saturating_add(1);
+        }
     }
 
     async fn report_progress(&self, delivery: &Delivery) -> Infallible {
@@ -355,76 +365,63 @@ impl Dispatcher {
         &self,
         queued: &PendingEvent,
         matches: &mut Vec<Match>,
-        info: DeliveryInfo,
         labels: &Labels,
-        slot: &Slot,
-    ) -> Result<AckKind, Stopped> {
-        let found = self.wait_for_handler(queued, slot).await;
-        if matches!(found, Ok(false)) {
-            return Ok(self.on_missing_handler(&queued.decoded.name, info));
-        }
+        task: &mut Task<'_>,
+    ) -> Result<AckKind, Release> {
+        let waited = self.wait_for_handler(queued, task.slot).await;
         *matches = queued.take_matches();
-        found?;
+        waited?;
+        let DecodedEvent { name, event, replay } = &*queued.decoded;
+        if matches.is_empty() {
+            matches.push(self.missing_handler(name));
+        }
+        let info = *task.delivery.info();
+        task.permit.when_busy = self.when_busy(matches, info);
 
-        let event = &queued.decoded.event;
-        let (mut succeeded, mut failed, mut stopped) = (Vec::new(), Vec::new(), false);
+        let (mut retry, mut failure) = (None::<Duration>, None);
         for Match { handler, ticket } in matches.iter() {
-            let key = DedupKey {
-                consumer: self.consumer.clone(),
-                handler: handler.options.pattern.clone(),
-                module: event.module.clone(),
-                event: event.event.id().clone(),
-            };
-            let run = |attempt| self.run(handler, &key, ReceivedEvent { attempt, ..event.clone() });
-            let result = match ticket {
-                None => Ok(run(info.delivery_count).await),
-                Some(Ok(ticket)) => self.run_in_order(run, ticket, info, labels, slot).await,
-                Some(Err(error)) => Ok(Err(error.clone())),
-            };
-            match result {
-                Ok(Ok(())) => succeeded.push(key),
-                Ok(Err(error)) => failed.push((key, error)),
-                Err(Stopped) => {
-                    stopped = true;
-                    break;
+            let state = match ticket {
+                None => self.runner.run(handler, event, *replay, task).await?,
+                Some(Ok(ticket)) => {
+                    self.run_in_order(handler, &queued.decoded, ticket, labels, task).await?
                 }
+                Some(Err(reason)) => HandlerState::Failed(reason.clone()),
+            };
+            match state {
+                HandlerState::Processed => {}
+                HandlerState::Retry { error, .. } if info.is_last_delivery() => {
+                    failure = failure.or(Some(Reason::max_attempts(error)));
+                }
+                HandlerState::Retry { delay, .. } => {
+                    retry = Some(retry.map_or(delay, |other| other.min(delay)));
+                }
+                HandlerState::Failed(reason) => failure = failure.or(Some(reason)),
             }
         }
-
-        let errors = || failed.iter().map(|(_, error)| error);
-        let ack = match errors().find(|error| error.is_retry()).or_else(|| errors().next()) {
-            _ if stopped => REQUEUE,
-            None => AckKind::Ack,
-            Some(error) if error.is_retry() && !info.is_last_delivery() => {
-                AckKind::Nak { delay: Some(self.retry_delay(error, info.delivery_count)) }
-            }
-            Some(error) => AckKind::Terminate(Reason::new(error.to_string())),
-        };
-        // If the event will be redelivered, renew its rejection and deduplication entries. The next
-        // attempt needs them, and they may be close to expiry after a slow handler.
-        let redelivered = matches!(ack, AckKind::Nak { .. });
-        for (key, error) in failed {
-            if redelivered && !error.is_retry() {
-                self.rejections.lock().insert(key, Reason::new(error.to_string()));
-            } else {
-                self.rejections.lock().remove(&key);
-            }
-        }
-        if !redelivered {
-            return Ok(ack);
-        }
-        for key in succeeded {
-            if let Err(error) = self.call_store(self.store.record(key)).await {
-                tracing::warn!(consumer = %self.consumer, %error, "failed to record a handled event; it may be handled twice");
-            }
-        }
-        if stopped { Err(Stopped) } else { Ok(ack) }
+        // Each handler gets all its attempts before the event is dead-lettered.
+        Ok(match (retry, failure) {
+            (Some(delay), _) => AckKind::Nak { delay: Some(delay) },
+            (None, Some(reason)) => AckKind::Terminate(reason),
+            (None, None) => AckKind::Ack,
+        })
     }
 
-    /// Returns whether a matching handler was registered within [`HANDLER_TIMEOUT`].
-    async fn wait_for_handler(&self, queued: &PendingEvent, slot: &Slot) -> Result<bool, Stopped> {
+    /// Returns how the event waits for a permit. A release counts as a delivery, so only the first
+    /// quarter of the broker's limit may be spent on releases. Ordered events keep their position.
+    fn when_busy(&self, matches: &[Match], info: DeliveryInfo) -> WhenBusy {
+        if !self.has_ack_wait || matches.iter().any(|matched| matched.ticket.is_some()) {
+            WhenBusy::Wait
+        } else if info.max_deliveries.is_some_and(|max| info.delivery_count >= max / 4) {
+            WhenBusy::Pause
+        } else {
+            WhenBusy::PauseAndRelease
+        }
+    }
+
+    /// Waits up to [`REGISTRATION_TIMEOUT`] for a matching handler to be registered.
+    async fn wait_for_handler(&self, queued: &PendingEvent, slot: &Slot) -> Result<(), Release> {
         if queued.has_handler() {
-            return Ok(true);
+            return Ok(());
         }
         let registered = async {
             let _awaiting_handler = self.awaiting_handler.enter();
@@ -436,146 +433,44 @@ impl Dispatcher {
                 registered.await;
             }
         };
-        let registered = timeout(&*self.clock, HANDLER_TIMEOUT, registered);
-        if slot.park(ParkReason::Handler, registered).await?.is_none() {
-            return Ok(false);
-        }
-        slot.resume().await.map(|()| true)
+        slot.unless_stopped(timeout(&*self.clock, REGISTRATION_TIMEOUT, registered)).await.map(drop)
     }
 
-    /// Requeues an event that has no handler, or dead-letters it on its last attempt. The backoff
-    /// keeps it from crowding out events that do have a handler.
-    fn on_missing_handler(&self, name: &Subject, info: DeliveryInfo) -> AckKind {
+    /// Returns a handler that always fails, so that an event without a handler is retried and
+    /// dead-lettered like any other. No subscription can have its pattern.
+    fn missing_handler(&self, name: &Subject) -> Match {
         let mut warned = self.warned.lock();
         if warned.len() < MAX_WARNINGS && warned.insert(name.to_string()) {
             tracing::warn!(consumer = %self.consumer, "no handler for {name}: each event is held \
-                for {HANDLER_TIMEOUT:?}, requeued, and dead-lettered after its last attempt");
+                for {REGISTRATION_TIMEOUT:?}, requeued, and dead-lettered after its last attempt");
         }
-        if info.is_last_delivery() {
-            return AckKind::Terminate(Reason::new(format!("no handler for {name}")));
-        }
-        AckKind::Nak { delay: Some(self.retry.delay_after(info.delivery_count)) }
+        let error = HandlerError::retry(format!("no handler for {name}"));
+        let callback: Callback = Box::new(move |_| ready(Err(error.clone())).boxed());
+        let pattern = Filter::new(">").unwrap_or_else(|_| name.clone().into());
+        let options = SubscribeOptions { pattern, key_fn: None };
+        Match { handler: Arc::new(Handler::new(options, callback, &self.labels)), ticket: None }
     }
 
-    /// Calls `run` once all earlier events with the same key are done. Retries happen locally,
+    /// Runs `handler` once all earlier events with the same key are done. Retries happen locally,
     /// because after a nak the broker would deliver later events with that key first.
-    async fn run_in_order<W: Future<Output = Result<(), HandlerError>> + Send>(
+    async fn run_in_order(
         &self,
-        run: impl Fn(u32) -> W + Send,
+        handler: &Handler,
+        decoded: &DecodedEvent,
         ticket: &Ticket<OrderKey>,
-        info: DeliveryInfo,
         labels: &Labels,
-        slot: &Slot,
-    ) -> Result<Result<(), HandlerError>, Stopped> {
+        task: &mut Task<'_>,
+    ) -> Result<HandlerState, Release> {
         if !ticket.is_first() {
             let _ordering_blocked = self.ordering_blocked.enter();
-            slot.suspend(ticket.wait()).await?;
+            task.wait(ticket.wait()).await?;
         }
-        let mut attempt = info.delivery_count;
         loop {
-            let running = run(attempt);
-            let error = match running.await {
-                Err(error) if error.is_retry() => error,
-                result => return Ok(result),
-            };
-            if info.max_deliveries.is_some_and(|max| attempt >= max) {
-                return Ok(Err(HandlerError::reject(error.to_string())));
-            }
+            let state = self.runner.run(handler, &decoded.event, decoded.replay, task).await?;
+            let HandlerState::Retry { delay, .. } = state else { return Ok(state) };
             labels.increment(observe::RETRIES);
-            slot.suspend(self.clock.sleep(self.retry_delay(&error, attempt))).await?;
-            attempt += 1;
+            task.wait(self.clock.sleep(delay)).await?;
         }
-    }
-
-    /// Runs one handler unless it has already handled or rejected the event, and records the result.
-    async fn run(
-        &self,
-        handler: &Handler,
-        key: &DedupKey,
-        mut event: ReceivedEvent,
-    ) -> Result<(), HandlerError> {
-        let _running = self.running.lock(key.clone()).await;
-        if event.attempt <= 1 {
-            // A first attempt may be a replayed dead letter, which must run again.
-            self.rejections.lock().remove(key);
-        } else if let Some(reason) = self.rejections.lock().get(key) {
-            return Err(HandlerError::reject(reason.as_str()));
-        }
-        match self.call_store(self.store.begin(key)).await? {
-            DedupStatus::Processed => {
-                handler.labels.increment(observe::DUPLICATES);
-                return Ok(());
-            }
-            DedupStatus::New => {}
-            DedupStatus::Interrupted => {
-                event.interrupted = true;
-                self.observer.interrupted_events.fetch_add(1, Ordering::Relaxed);
-                let DedupKey { consumer, handler, module, event } = key;
-                tracing::warn!(%consumer, %handler, %module, %event, "rerunning an interrupted handler");
-            }
-        }
-        let Err(error) = self.call_handler(handler, event).await else {
-            return self.call_store(self.store.record(key.clone())).await;
-        };
-        if let Err(error) = self.call_store(self.store.forget(key)).await {
-            tracing::warn!(consumer = %self.consumer, %error,
-                "store update failed; the failed handler may later be reported as interrupted");
-        }
-        if !error.is_retry() {
-            // Cache the rejection before a duplicate of this event acquires the `running` lock.
-            self.rejections.lock().insert(key.clone(), Reason::new(error.to_string()));
-        }
-        Err(error)
-    }
-
-    async fn call_handler(
-        &self,
-        handler: &Handler,
-        received: ReceivedEvent,
-    ) -> Result<(), HandlerError> {
-        let ReceivedEvent { module, name, event, attempt, .. } = &received;
-        let span = operation_span!(
-            "process",
-            parent: None,
-            kind: "consumer",
-            self.observer,
-            otel.name = format_args!("process {}", Topology::events(format_args!("{module}.{name}"))),
-            messaging.operation.type = "process",
-            messaging.destination.name = %Topology::events(format_args!("{module}.{name}")),
-            messaging.destination.template = %Topology::events(&handler.options.pattern),
-            messaging.consumer.group.name = %self.consumer,
-            messaging.message.id = %event.id(),
-            messaging.message.body.size = event.data().as_bytes().len(),
-            mesh.attempt = *attempt,
-            trace_id = Empty,
-            span_id = Empty,
-        );
-        let context =
-            HandlerContext { cause: Some(event.id().clone()), trace: event.trace().clone() };
-        let call = async move { (handler.callback)(received).await };
-        self.observer.process(span, &handler.process_labels, context, call).await
-    }
-
-    /// Awaits a call to the deduplication store. A failure is retried after the longest delay,
-    /// because it affects every event and tends to persist.
-    async fn call_store<T>(
-        &self,
-        call: impl Future<Output = Result<T, StoreError>> + Send,
-    ) -> Result<T, HandlerError> {
-        let message = match timeout(&*self.clock, STORE_TIMEOUT, call).await {
-            Some(Ok(value)) => return Ok(value),
-            Some(Err(error)) => error.to_string(),
-            None => "the deduplication store timed out".to_owned(),
-        };
-        Err(HandlerError::retry_after(message, self.retry.max_delay))
-    }
-
-    fn retry_delay(&self, error: &HandlerError, attempt: u32) -> Duration {
-        let delay = error.delay().unwrap_or_else(|| self.retry.delay_after(attempt));
-        if delay > RetryPolicy::MAX_DELAY {
-            tracing::warn!(consumer = %self.consumer, ?delay, "retry delay capped at the maximum");
-        }
-        delay.min(RetryPolicy::MAX_DELAY)
     }
 }
 
@@ -592,9 +487,10 @@ fn decode(delivery: &Delivery) -> Result<DecodedEvent, Reason> {
     let event = Event::decode(message.headers().iter(), message.payload().clone())
         .map_err(|error| undecodable(&error))?;
     event.verify_source(&module).map_err(|error| Reason::unverifiable(error.to_string()))?;
-    let attempt = delivery.info().delivery_count;
+    let replay_id = || message.headers().value(names::REPLAY_ID.as_str())?.parse().ok();
     Ok(DecodedEvent {
         name: Subject::new(format!("{module}.{name}")).map_err(|error| undecodable(&error))?,
-        event: ReceivedEvent { module, name, event, attempt, replayed, interrupted: false },
+        event: ReceivedEvent { module, name, event, attempt: 1, replayed, interrupted: false },
+        replay: replayed.then(|| replay_id().or(delivery.info().sequence).unwrap_or_default()),
     })
 }

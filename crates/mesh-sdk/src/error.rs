@@ -44,13 +44,22 @@ pub enum BuildError {
         /// The upper limit.
         max: Duration,
     },
+    /// The retry policy's `max_attempts` is zero or exceeds
+    /// [`RetryPolicy::MAX_ATTEMPTS`](crate::RetryPolicy::MAX_ATTEMPTS).
+    #[error("the retry policy's max_attempts is {requested}, expected 1 to {max}")]
+    InvalidMaxAttempts {
+        /// The policy's `max_attempts`.
+        requested: u32,
+        /// The upper limit.
+        max: u32,
+    },
     /// The deduplication store expires entries before all attempts of an event are over, so an
     /// event could be handled twice.
     #[error("the deduplication window of {window:?} is shorter than the required {required:?}")]
     DedupWindowTooShort {
         /// The store's retention time.
         window: Duration,
-        /// The minimum, [`RetryPolicy::MAX_RETRY_WINDOW`](crate::RetryPolicy::MAX_RETRY_WINDOW).
+        /// The minimum: the retry policy's `max_attempts` times its `max_delay`.
         required: Duration,
     },
 }
@@ -62,7 +71,8 @@ fn scope_hint(principal: &Principal) -> &'static str {
 /// An error returned by [`Broker::publish`](crate::Broker::publish).
 ///
 /// After a transport error of kind `TimedOut` or `Disconnected`, the event may have been stored.
-/// After any other error it was not.
+/// After `Full` on RabbitMQ, the queues that had space may have stored it. After any other error it
+/// was not stored.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum PublishError {
@@ -103,6 +113,12 @@ pub enum SubscribeError {
     /// The manifest's `consumes` does not cover the pattern.
     #[error("cannot subscribe to {pattern}: add it to `consumes` in the manifest")]
     NotConsumed {
+        /// The requested pattern.
+        pattern: Filter,
+    },
+    /// This broker already has a handler for the pattern.
+    #[error("cannot subscribe to {pattern}: this broker already has a handler for that pattern")]
+    AlreadySubscribed {
         /// The requested pattern.
         pattern: Filter,
     },

@@ -15,7 +15,8 @@ pub struct ReceivedEvent {
     pub name: EventName,
     /// The event's ID, timestamp, causation and data.
     pub event: Event,
-    /// The attempt number, starting at 1.
+    /// The attempt number: one more than the number of times that this handler has failed for this
+    /// event. A replay starts at 1 again.
     pub attempt: u32,
     /// Whether the event is a replayed dead letter.
     pub replayed: bool,
@@ -23,8 +24,8 @@ pub struct ReceivedEvent {
     /// the process was killed or the [`Broker`](crate::Broker) was closed. That run may have had
     /// side effects.
     ///
-    /// This is always `false` unless the broker uses a durable [deduplication
-    /// store](crate::BrokerBuilder::dedup_store).
+    /// This requires a [deduplication store](crate::BrokerBuilder::dedup_store) that outlives the
+    /// process, such as the one that `connect` opens.
     pub interrupted: bool,
 }
 
@@ -72,8 +73,8 @@ impl HandlerError {
     /// Dead-letters the event without retrying it.
     ///
     /// If another handler of the same event requests a retry, the event is dead-lettered once that
-    /// handler has succeeded or used up its attempts. This process does not rerun the rejecting
-    /// handler in the meantime.
+    /// handler has succeeded or used up its attempts. The rejecting handler does not run again in
+    /// the meantime.
     #[must_use]
     pub fn reject(message: impl Into<String>) -> Self {
         Self { message: message.into(), action: Action::Reject }

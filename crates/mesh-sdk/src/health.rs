@@ -68,6 +68,16 @@ pub struct Health {
     pub ordering_blocked_events: usize,
     /// The total number of handler runs marked [`interrupted`](crate::ReceivedEvent::interrupted).
     pub interrupted_events: u64,
+    /// The total number of handler runs that exceeded the
+    /// [handler timeout](crate::BrokerBuilder::handler_timeout).
+    pub timed_out_handlers: u64,
+    /// Whether every event handler is busy and none has finished for 30 s.
+    pub stalled: bool,
+    /// The number of events that are held because the deduplication store is failing.
+    pub events_awaiting_store: usize,
+    /// The number of failed events that are held because the broker refuses their failure records.
+    /// Either maintenance is not running or the dead-letter stream is full.
+    pub events_awaiting_dead_letter: usize,
 }
 
 impl Health {
@@ -77,12 +87,18 @@ impl Health {
         self.connection.as_ref().is_some_and(ConnectionState::is_connected)
     }
 
-    /// Returns whether the broker is connected and not draining, and every subscription and tool
-    /// is active.
+    /// Returns whether the broker is connected and not draining, every subscription and tool is
+    /// active, and no event is held for the store or the dead letters.
+    ///
+    /// Being [`stalled`](Self::stalled) does not count, because it is normal for slow handlers.
     #[must_use]
     pub fn is_healthy(&self) -> bool {
         let mut states = self.subscriptions.values().chain(self.tools.values());
-        self.is_connected() && !self.draining && states.all(SubscriptionState::is_active)
+        let held = self.events_awaiting_store + self.events_awaiting_dead_letter;
+        self.is_connected()
+            && !self.draining
+            && held == 0
+            && states.all(SubscriptionState::is_active)
     }
 }
 
@@ -104,12 +120,19 @@ impl<S: Scope> Broker<S> {
             events_awaiting_handler: 0,
             ordering_blocked_events: 0,
             interrupted_events: inner.observer.interrupted_events.load(Ordering::Relaxed),
+            timed_out_handlers: inner.observer.timed_out_handlers.load(Ordering::Relaxed),
+            stalled: false,
+            events_awaiting_store: 0,
+            events_awaiting_dead_letter: 0,
         };
         if let Some((dispatcher, status)) = inner.consumer.get() {
             let (patterns, state) = (dispatcher.patterns().into_iter(), status.state());
             health.subscriptions = patterns.map(|pattern| (pattern, state.clone())).collect();
             health.events_awaiting_handler = dispatcher.awaiting_handler.get();
             health.ordering_blocked_events = dispatcher.ordering_blocked.get();
+            health.stalled = dispatcher.pool.is_stalled();
+            health.events_awaiting_store = dispatcher.runner.awaiting_store.get();
+            health.events_awaiting_dead_letter = dispatcher.awaiting_dead_letter.get();
         }
         health
     }

@@ -36,6 +36,9 @@ pub(crate) const REDELIVERED: &str = "mesh.events.redelivered";
 pub(crate) const DUPLICATES: &str = "mesh.events.duplicates";
 pub(crate) const RETRIES: &str = "mesh.events.retries";
 pub(crate) const DEAD_LETTERED: &str = "mesh.events.dead_lettered";
+pub(crate) const TIMED_OUT: &str = "mesh.events.timed_out";
+pub(crate) const AWAITING_STORE: &str = "mesh.events.awaiting_store";
+pub(crate) const AWAITING_DEAD_LETTER: &str = "mesh.events.awaiting_dead_letter";
 pub(crate) const EVENTS_IN_FLIGHT: &str = "mesh.events.in_flight";
 pub(crate) const AWAITING_HANDLER: &str = "mesh.events.awaiting_handler";
 pub(crate) const ORDERING_BLOCKED: &str = "mesh.events.ordering_blocked";
@@ -50,10 +53,11 @@ pub(crate) const SUBSCRIPTION_ACTIVE: &str = "mesh.subscription.active";
 pub fn describe_metrics() {
     describe_counter!(SENT, Unit::Count, "Attempted publishes and requests.");
     describe_counter!(CONSUMED, Unit::Count, "Received events and calls.");
-    describe_counter!(REDELIVERED, Unit::Count, "Events received for another attempt.");
+    describe_counter!(REDELIVERED, Unit::Count, "Events that the broker delivered again.");
     describe_counter!(DUPLICATES, Unit::Count, "Handler runs skipped as duplicates.");
     describe_counter!(RETRIES, Unit::Count, "Failed attempts that are retried.");
     describe_counter!(DEAD_LETTERED, Unit::Count, "Dead-lettered events.");
+    describe_counter!(TIMED_OUT, Unit::Count, "Handler runs that exceeded the handler timeout.");
     describe_counter!(EXPIRED_CALLS, Unit::Count, "Calls that expired before a handler was free.");
     describe_counter!(FAILED_REPLIES, Unit::Count, "Replies that did not reach the caller.");
     describe_gauge!(EVENTS_IN_FLIGHT, Unit::Count, "Events received and not yet settled.");
@@ -66,6 +70,12 @@ pub fn describe_metrics() {
         ORDERING_BLOCKED,
         Unit::Count,
         "Events waiting for an earlier one with their key."
+    );
+    describe_gauge!(AWAITING_STORE, Unit::Count, "Events held because the store is failing.");
+    describe_gauge!(
+        AWAITING_DEAD_LETTER,
+        Unit::Count,
+        "Failed events that cannot be dead-lettered yet."
     );
     describe_gauge!(CALLS_IN_FLIGHT, Unit::Count, "Calls received and awaiting a reply.");
     describe_gauge!(
@@ -260,6 +270,7 @@ pub(crate) struct Observer {
     pub(crate) expired_calls: AtomicU64,
     pub(crate) failed_replies: AtomicU64,
     pub(crate) interrupted_events: AtomicU64,
+    pub(crate) timed_out_handlers: AtomicU64,
     /// The metric labels of each subject that the manifest names. All other subjects share
     /// `other_events` or `other_tools`, which limits the number of distinct label values.
     destinations: HashMap<Subject, Labels>,
@@ -305,6 +316,7 @@ impl Observer {
             expired_calls: AtomicU64::new(0),
             failed_replies: AtomicU64::new(0),
             interrupted_events: AtomicU64::new(0),
+            timed_out_handlers: AtomicU64::new(0),
             clock: Arc::clone(connection.clock()),
             rng: Mutex::new(seed.map_or_else(StdRng::from_os_rng, StdRng::seed_from_u64)),
             propagator,

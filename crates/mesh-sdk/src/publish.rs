@@ -1,9 +1,9 @@
 use std::time::Duration;
 
-use mesh_core::event::{Event, EventId, TraceContext};
+use mesh_core::event::{Event, EventId, ExtraHeaders, TraceContext};
 use mesh_core::identity::Instance;
 use mesh_core::json::JsonText;
-use mesh_core::message::{HeaderError, HeaderName, HeaderValue, Headers, Message, PublishId};
+use mesh_core::message::{HeaderError, HeaderName, HeaderValue, Headers, Message};
 use mesh_core::name::{EventName, NameError};
 use mesh_core::port::{AppendAck, AppendOptions, ErrorKind, Operation, TransportError};
 use mesh_core::topology::MeshSubject;
@@ -22,6 +22,8 @@ use crate::scope::{Events, Has};
 #[derive(Debug, Clone)]
 pub struct OutgoingEvent {
     event: EventName,
+    id: Option<EventId>,
+    extra: ExtraHeaders,
     schema: Option<String>,
     causation: Option<EventId>,
     trace: Option<TraceContext>,
@@ -31,7 +33,34 @@ impl OutgoingEvent {
     /// Creates an event with the given name and no metadata.
     #[must_use]
     pub fn new(event: EventName) -> Self {
-        Self { event, schema: None, causation: None, trace: None }
+        let extra = ExtraHeaders::default();
+        Self { event, id: None, extra, schema: None, causation: None, trace: None }
+    }
+
+    /// Sets the event ID. Default: a new UUIDv7.
+    ///
+    /// Use this for an outbox: if the same ID is published again, for example after a crash, the
+    /// broker stores both copies and each consumer handles one. The ID must be unique among all
+    /// events of the module, on all nodes.
+    ///
+    /// ```
+    /// use mesh_sdk::OutgoingEvent;
+    /// use mesh_sdk::core::event::EventId;
+    ///
+    /// let event = OutgoingEvent::try_from("order.placed")?.id(EventId::new("outbox-1042")?);
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    #[must_use]
+    pub fn id(mut self, id: EventId) -> Self {
+        self.id = Some(id);
+        self
+    }
+
+    /// Sets additional `x-` headers, which handlers read with [`Event::extra`].
+    #[must_use]
+    pub fn extra_headers(mut self, headers: ExtraHeaders) -> Self {
+        self.extra = headers;
+        self
     }
 
     /// Sets the schema version of the event data.
@@ -75,7 +104,7 @@ impl TryFrom<&str> for OutgoingEvent {
 #[derive(Debug, Clone)]
 #[non_exhaustive]
 pub struct Published {
-    /// The ID generated for the event.
+    /// The ID of the event.
     pub id: EventId,
     /// The event's stream sequence number, if the transport provides one.
     pub sequence: Option<u64>,
@@ -85,14 +114,14 @@ impl<S: Has<Events>> Broker<S> {
     /// Publishes an event and waits until the broker has stored it. The event is delivered to every
     /// module that consumes it, including modules that are currently offline.
     ///
-    /// If the broker is unreachable, the call retries with the same ID until the [publish
+    /// If the broker is unreachable or the stream is full, the call retries until the [publish
     /// timeout](crate::BrokerBuilder::publish_timeout). A broker that supports
     /// [`Deduplication`](mesh_core::port::Capability::Deduplication) stores one copy. Otherwise
     /// consumers discard the duplicates.
     ///
     /// # Errors
     /// Returns a [`PublishError`]. The transport error is `Denied` if the event is not listed in
-    /// the manifest's `emits`.
+    /// the manifest's `emits`, and `TooLarge` if the JSON data exceeds [`Event::MAX_DATA_BYTES`].
     pub async fn publish<E, T>(&self, event: E, data: &T) -> Result<Published, PublishError>
     where
         E: TryInto<OutgoingEvent>,
@@ -104,17 +133,25 @@ impl<S: Has<Events>> Broker<S> {
         let Instance { node, module } = &self.scope::<Events>().instance;
         let subject =
             MeshSubject::Event { module: module.clone(), event: outgoing.event }.to_subject()?;
+        let (size, max) = (data.as_bytes().len(), Event::MAX_DATA_BYTES);
+        if size > max {
+            let error = TransportError::new(ErrorKind::TooLarge, Operation::Append)
+                .with_subject(subject.as_str())
+                .with_detail(format!("the event data has {size} bytes, the limit is {max}"));
+            return Err(error.into());
+        }
         let now = self.0.connection.clock().now();
         let observer = &self.0.observer;
-        let id = observer.event_id(now);
-        let mut event = Event::new(id.clone(), module.clone(), node.clone(), now, data);
+        let random_id = observer.event_id(now);
+        let id = outgoing.id.unwrap_or_else(|| random_id.clone());
+        let mut event = Event::new(id.clone(), module.clone(), node.clone(), now, data)
+            .with_extra(outgoing.extra);
         if let Some(cause) = outgoing.causation.or_else(current_cause) {
             event = event.with_causation(cause);
         }
         if let Some(schema) = outgoing.schema {
             event = event.with_schema(schema);
         }
-        let publish_id = event.publish_id()?;
         let body = event.data().as_bytes().clone();
         let span = operation_span!(
             "publish",
@@ -129,16 +166,23 @@ impl<S: Has<Events>> Broker<S> {
         let timer = observer.start_send(&subject, &observer.other_events, span.clone());
         let message = Message::new(subject, body).with_headers(headers(&event)?);
         let message = with_trace_headers(message, &observer.outgoing_trace(outgoing.trace, &span))?;
-        let appended = self.append(message, publish_id).instrument(span).await;
+        let appended = self.append(message, &event, &random_id).instrument(span).await;
         timer.finish(appended.as_ref().err().map(PublishError::kind));
         Ok(Published { id, sequence: appended?.sequence })
     }
 
-    async fn append(&self, message: Message, id: PublishId) -> Result<AppendAck, PublishError> {
+    /// Appends with retries, which the broker deduplicates by `random_id`.
+    async fn append(
+        &self,
+        message: Message,
+        event: &Event,
+        random_id: &EventId,
+    ) -> Result<AppendAck, PublishError> {
         let streams = &self.scope::<Events>().streams;
+        let mut id = event.publish_id(random_id)?;
         let clock = self.0.connection.clock();
         let deadline = clock.monotonic().saturating_add(self.0.settings.publish_timeout);
-        let (mut attempt, mut previous_error) = (0, None::<TransportError>);
+        let (mut attempt, mut unknown_outcome) = (0, None::<TransportError>);
         loop {
             let timeout = deadline.saturating_sub(clock.monotonic()).min(ATTEMPT_TIMEOUT);
             let options =
@@ -149,19 +193,25 @@ impl<S: Has<Events>> Broker<S> {
                     return Err(PublishError::DuplicateId { id: id.to_string() });
                 }
                 Ok(appended) => return Ok(appended),
-                Err(error) if is_retryable(&error) => error,
-                // An earlier attempt may have stored the event, so its error takes precedence.
-                Err(error) => match previous_error {
-                    Some(earlier) => return Err(earlier.with_source(error).into()),
-                    None => return Err(error.into()),
-                },
+                Err(error) => error,
             };
             let delay = PUBLISH_BACKOFF.max_delay(attempt);
-            if clock.monotonic().saturating_add(delay) >= deadline {
-                return Err(error.into());
+            if !is_retryable(&error) || clock.monotonic().saturating_add(delay) >= deadline {
+                // An earlier attempt may have stored the event, so its error takes precedence.
+                return Err(match unknown_outcome {
+                    Some(earlier) if earlier.kind() != error.kind() => earlier.with_source(error),
+                    _ => error,
+                }
+                .into());
+            }
+            if error.kind() == ErrorKind::Full {
+                // A broker that remembered the refused ID would discard the retry as a duplicate.
+                id = event.publish_id(&self.0.observer.event_id(clock.now()))?;
+            } else {
+                unknown_outcome = Some(error);
             }
             clock.sleep(delay).await;
-            (attempt, previous_error) = (attempt + 1, Some(error));
+            attempt += 1;
         }
     }
 }
@@ -170,12 +220,12 @@ impl<S: Has<Events>> Broker<S> {
 /// confirmation is lost.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Returns whether the outcome is unknown and the connection may recover. Retrying is safe because
+/// Returns whether the connection may recover or the stream be trimmed. Retrying is safe because
 /// the broker or the consumer deduplicates by ID.
 fn is_retryable(error: &TransportError) -> bool {
     error.operation() == Operation::Append
         && error.is_retryable()
-        && matches!(error.kind(), ErrorKind::Disconnected | ErrorKind::TimedOut)
+        && matches!(error.kind(), ErrorKind::Disconnected | ErrorKind::TimedOut | ErrorKind::Full)
 }
 
 /// Adds the trace context headers to `message`.

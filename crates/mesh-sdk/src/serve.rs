@@ -33,7 +33,7 @@ use crate::health::SubscriptionState;
 use crate::observe::{self, Gauge, HandlerContext, Labels, Observer, operation_span, record_error};
 use crate::retry::{DEFAULT_TIMEOUT, with_timeout};
 use crate::scope::{Has, Tools};
-use crate::worker::{Limits, Outcome, Slot, Source, Status, Worker};
+use crate::worker::{Outcome, Slot, Source, Status, Worker};
 
 /// A call passed to a tool's handler.
 #[derive(Debug, Clone)]
@@ -166,14 +166,13 @@ impl<S: Has<Tools>> Broker<S> {
                 }
                 .boxed()
             }),
+            paused: None,
         };
-        let limits =
-            Limits { running: self.0.settings.concurrency, retrying: 0, awaiting_handler: 0 };
         let serve = move |call: Call, slot| {
             let arrived = call.received_at().unwrap_or_else(|| server.clock.monotonic());
             Arc::clone(&server).serve(call, arrived, slot)
         };
-        Worker::start(source, limits, serve).await
+        Worker::start(source, self.0.settings.concurrency, serve).await
     }
 }
 

@@ -2,43 +2,45 @@
 
 use std::num::NonZeroUsize;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use futures_util::FutureExt as _;
-use mesh_core::port::{Capability, ConsumeOptions, ErrorKind, Operation, TransportError};
+use mesh_core::port::{Capability, ConsumeOptions, Operation, TransportError};
 use mesh_core::subject::Filter;
 use mesh_core::topology::{ConsumerConfig, ConsumerRef, StreamName, Topology};
 use tracing::Instrument as _;
 
-use crate::broker::Broker;
-use crate::dispatch::{Callback, Dispatcher};
+use crate::broker::{Broker, Settings};
+use crate::dispatch::Dispatcher;
 use crate::error::SubscribeError;
 use crate::event::{HandlerError, ReceivedEvent};
 use crate::observe::{operation_span, record_error};
 use crate::retry::{DEFAULT_TIMEOUT, with_timeout};
+use crate::runner::Callback;
 use crate::scope::{Events, Has};
 use crate::subscribe_options::SubscribeOptions;
-use crate::worker::{Limits, Source, Status, Worker};
+use crate::worker::{Source, Status, Worker};
 
-/// If the broker cannot delay redelivery, these two constants limit how many events may wait
-/// locally for a retry and for a handler to be registered. Both are small because each held event
-/// loses an attempt if the process dies.
-const MAX_RETRYING: usize = 16;
-const MAX_AWAITING_HANDLER: usize = 64;
+/// On a broker that limits unsettled events per subscriber, the number of events to prefetch beyond
+/// the handler concurrency. It keeps events that wait for a retry from blocking the others.
+const RETRY_ALLOWANCE: usize = 64;
 
 impl<S: Has<Events>> Broker<S> {
     /// Handles the events that match a filter over `<module>.<event>`, such as `mail.letter.sent`,
     /// `mail.*` or `ledger.>`. Pass [`SubscribeOptions`] to order events by key.
     ///
-    /// Each matching handler handles an event once, even if it is redelivered. A handler that fails
-    /// or panics is retried after a delay. The event is dead-lettered when the handler rejects it or
-    /// the consumer's attempts are used up. A second handler for a pattern replaces the first.
+    /// Each matching handler handles an event once, even if it is redelivered. A handler that
+    /// fails, panics or times out is retried after a delay. The event is dead-lettered when the
+    /// handler rejects it, has failed [`max_attempts`](crate::RetryPolicy::max_attempts) times, or
+    /// keeps killing the process. Restarts and lost connections use no attempt.
     ///
     /// The subscription lasts until the broker is closed or its last clone is dropped. If the
     /// consumer is deleted or its permission is revoked, the SDK keeps trying to read it, and
     /// [`health`](Self::health) reports the loss.
     ///
     /// # Errors
-    /// Returns [`SubscribeError::NotConsumed`] if the manifest does not cover the pattern, or the
+    /// Returns [`SubscribeError::NotConsumed`] if the manifest does not cover the pattern,
+    /// [`SubscribeError::AlreadySubscribed`] if the pattern already has a handler, or the
     /// transport's error if the consumer cannot be read. The handler is then not registered. The
     /// consumer may still start after a failed or cancelled call; its events wait 30 s for a
     /// handler and are requeued, so call `subscribe` again.
@@ -82,10 +84,7 @@ impl<S: Has<Events>> Broker<S> {
         let clock = self.0.connection.clock();
         let dispatcher =
             with_timeout(&**clock, DEFAULT_TIMEOUT, Operation::Subscribe, start).await?;
-        if !dispatcher.register(options, callback) {
-            return Err(TransportError::new(ErrorKind::Closed, Operation::Subscribe).into());
-        }
-        Ok(())
+        dispatcher.register(options, callback)
     }
 
     async fn start_consumer(
@@ -94,17 +93,24 @@ impl<S: Has<Events>> Broker<S> {
     ) -> Result<(Arc<Dispatcher>, Arc<Status>), TransportError> {
         let Events { instance, streams } = self.scope();
         let connection = &self.0.connection;
-        let running = self.0.settings.concurrency;
-        let limits = if connection.transport().capabilities().has(Capability::DelayedNak) {
-            // Accept as many events as the broker will deliver, so that events without a handler
-            // cannot block the others.
-            let awaiting_handler = ConsumerConfig::for_stream(StreamName::Events).max_ack_pending;
-            Limits { running, retrying: 0, awaiting_handler }
+        let Settings { concurrency, delivery, .. } = self.0.settings;
+        let prefetch = if connection.transport().capabilities().has(Capability::AckWait) {
+            // The broker pushes this many events in any case.
+            delivery.max_in_flight
         } else {
-            Limits { running, retrying: MAX_RETRYING, awaiting_handler: MAX_AWAITING_HANDLER }
+            delivery.max_in_flight.min(concurrency.saturating_add(RETRY_ALLOWANCE))
         };
-        let prefetch = NonZeroUsize::new(limits.total()).unwrap_or(NonZeroUsize::MIN);
-        let options = ConsumeOptions { patterns, prefetch, ..ConsumeOptions::default() };
+        let config = ConsumerConfig {
+            max_ack_pending: delivery.max_in_flight,
+            ..ConsumerConfig::for_stream(StreamName::Events)
+        };
+        let options = ConsumeOptions {
+            patterns,
+            prefetch: NonZeroUsize::new(prefetch).unwrap_or(NonZeroUsize::MIN),
+            config: Some(config),
+            ..ConsumeOptions::default()
+        };
+        let is_first = AtomicBool::new(true);
         let name = instance.consumer();
         let dispatcher = Arc::new(Dispatcher::new(name.clone(), &self.0));
         let streams = Arc::clone(streams);
@@ -116,13 +122,16 @@ impl<S: Has<Events>> Broker<S> {
             timeout: options.timeout,
             open: Box::new(move || {
                 let consumer = ConsumerRef::new(StreamName::Events, name.clone());
-                let (streams, options) = (Arc::clone(&streams), options.clone());
+                let isolate_redeliveries = is_first.swap(false, Ordering::Relaxed);
+                let options = ConsumeOptions { isolate_redeliveries, ..options.clone() };
+                let streams = Arc::clone(&streams);
                 async move { streams.consume(consumer, options).await }.boxed()
             }),
+            paused: Some(dispatcher.pool.paused.subscribe()),
         };
         let shared = Arc::clone(&dispatcher);
         let dispatch = move |delivery, slot| shared.dispatch(delivery, slot);
-        let worker = Worker::start(source, limits, dispatch).await?;
+        let worker = Worker::start(source, prefetch, dispatch).await?;
         Ok((dispatcher, self.0.add_worker(worker, Operation::Subscribe)?))
     }
 }

@@ -3,21 +3,20 @@
 //!
 //! Every `select!` here and in the dispatcher is biased, so that simulations are reproducible.
 
-use std::future::{pending, poll_fn};
+use std::future::pending;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use mesh_core::port::{Clock, ErrorKind, Incoming, Operation, ReceiveError, TransportError};
-use parking_lot::Mutex;
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, watch};
 use tokio::task::{JoinHandle, JoinSet};
 
 use crate::broker::ShutdownReport;
 use crate::health::SubscriptionState;
 use crate::observe::{Labels, SUBSCRIPTION_ACTIVE};
-use crate::retry::{REOPEN_BACKOFF, jitter, with_timeout};
+use crate::retry::{RECOVERY_BACKOFF, jitter, with_timeout};
 
 /// How long to wait for aborted tasks. A task that never yields cannot be aborted.
 const ABORT_TIMEOUT: Duration = Duration::from_millis(100);
@@ -34,30 +33,15 @@ pub(crate) struct Source<T> {
     /// The timeout that `open` passes to the transport.
     pub(crate) timeout: Duration,
     pub(crate) open: Box<Open<T>>,
-}
-
-/// Limits on the messages that a worker holds at a time.
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct Limits {
-    /// Messages whose handler is running.
-    pub(crate) running: usize,
-    /// Messages waiting for a retry delay.
-    pub(crate) retrying: usize,
-    /// Messages waiting for a handler to be registered.
-    pub(crate) awaiting_handler: usize,
-}
-
-impl Limits {
-    pub(crate) fn total(self) -> usize {
-        self.running.saturating_add(self.retrying).saturating_add(self.awaiting_handler)
-    }
+    /// While this is `true`, the worker is unsubscribed.
+    pub(crate) paused: Option<watch::Receiver<bool>>,
 }
 
 /// How a message's task ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Outcome {
     Finished,
-    /// The message was requeued early because the worker is stopping.
+    /// The message was returned to the broker unhandled.
     Released,
 }
 
@@ -69,11 +53,11 @@ pub(crate) struct Worker {
 }
 
 impl Worker {
-    /// Opens the subscription and spawns `handle` for each message. `handle` is called in delivery
-    /// order.
+    /// Opens the subscription and spawns `handle` for each message, with at most `max_tasks` tasks
+    /// at a time. `handle` is called in delivery order.
     pub(crate) async fn start<T, F, W>(
         source: Source<T>,
-        limits: Limits,
+        max_tasks: usize,
         handle: F,
     ) -> Result<Self, TransportError>
     where
@@ -84,7 +68,12 @@ impl Worker {
         let incoming = source.open().await?;
         let status = Arc::new(Status::new(source.labels.clone()));
         let (deadline, mut stop) = watch::channel(None);
-        let reader = Reader { source, status: Arc::clone(&status), slots: Slots::new(limits) };
+        let reader = Reader {
+            source,
+            status: Arc::clone(&status),
+            slots: Arc::new(Semaphore::new(max_tasks.min(Semaphore::MAX_PERMITS))),
+            stopping: Arc::new(Semaphore::new(0)),
+        };
         let task = tokio::spawn(async move {
             let mut tasks = JoinSet::new();
             tokio::select! {
@@ -110,12 +99,24 @@ impl<T> Source<T> {
     async fn open(&self) -> Result<Incoming<T>, TransportError> {
         with_timeout(&*self.clock, self.timeout, self.operation, (self.open)()).await
     }
+
+    async fn wait_for_paused(&self, expected: bool) {
+        if let Some(mut paused) = self.paused.clone()
+            && paused.wait_for(|paused| *paused == expected).await.is_ok()
+        {
+            return;
+        }
+        pending::<()>().await;
+    }
 }
 
 struct Reader<T> {
     source: Source<T>,
     status: Arc<Status>,
-    slots: Arc<Slots>,
+    slots: Arc<Semaphore>,
+    /// Has no permits, and is closed to stop the tasks. A `watch` channel would wake them in random
+    /// order, which makes simulations irreproducible.
+    stopping: Arc<Semaphore>,
 }
 
 impl<T: Send> Reader<T> {
@@ -131,10 +132,22 @@ impl<T: Send> Reader<T> {
         loop {
             let start = clock.monotonic();
             let error = self.receive(incoming, &handle, tasks).await;
-            if clock.monotonic().saturating_sub(start) >= REOPEN_BACKOFF.max {
+            if clock.monotonic().saturating_sub(start) >= RECOVERY_BACKOFF.max {
                 attempt = 0;
             }
-            let mut reopen = pin!(self.reopen(error, &mut attempt));
+            let mut reopen = pin!(async {
+                let error = match error {
+                    Some(error) => error,
+                    None => {
+                        self.source.wait_for_paused(false).await;
+                        match self.source.open().await {
+                            Ok(incoming) => return Some(incoming),
+                            Err(error) => error,
+                        }
+                    }
+                };
+                self.reopen(error, &mut attempt).await
+            });
             incoming = loop {
                 tokio::select! {
                     biased;
@@ -148,32 +161,36 @@ impl<T: Send> Reader<T> {
         }
     }
 
-    /// Spawns a task per message, and returns the error that ends the stream.
+    /// Spawns a task per message, and returns the error that ends the stream, or `None` for a pause.
     async fn receive<W: Future<Output = Outcome> + Send + 'static>(
         &self,
         mut incoming: Incoming<T>,
         handle: &(impl Fn(T, Slot) -> W + Sync),
         tasks: &mut JoinSet<Outcome>,
-    ) -> TransportError {
+    ) -> Option<TransportError> {
+        let mut paused = pin!(self.source.wait_for_paused(true));
         // A message is only taken from the transport when a slot is ready for it.
         let mut slot = None;
         loop {
             tokio::select! {
                 biased;
                 Some(_) = tasks.join_next() => {}
-                acquired = self.slots.acquire(), if slot.is_none() => slot = acquired,
-                () = self.slots.contended.notified(), if slot.is_some() => slot = None,
+                () = &mut paused => return None,
+                permit = Arc::clone(&self.slots).acquire_owned(), if slot.is_none() => {
+                    let stopping = Arc::clone(&self.stopping);
+                    slot = permit.ok().map(|_permit| Slot { _permit, stopping });
+                }
                 next = incoming.next(), if slot.is_some() => match next {
                     Some(Ok(message)) => {
                         if let Some(slot) = slot.take() {
                             tasks.spawn(handle(message, slot));
                         }
                     }
-                    Some(Err(ReceiveError::Ended(error))) => return error,
+                    Some(Err(ReceiveError::Ended(error))) => return Some(error),
                     Some(Err(error)) => {
                         tracing::warn!(name = self.source.name, %error, "receive error");
                     }
-                    None => return TransportError::new(ErrorKind::Closed, self.source.operation),
+                    None => return Some(TransportError::new(ErrorKind::Closed, self.source.operation)),
                 },
             }
         }
@@ -200,7 +217,7 @@ impl<T: Send> Reader<T> {
                 return None;
             }
             self.status.set(SubscriptionState::Lost(error));
-            let delay = jitter(REOPEN_BACKOFF.max_delay(*attempt), name, *attempt);
+            let delay = jitter(RECOVERY_BACKOFF.max_delay(*attempt), name, *attempt);
             *attempt = attempt.saturating_add(1);
             tokio::select! {
                 biased;
@@ -228,7 +245,7 @@ impl<T: Send> Reader<T> {
         let mut timer: BoxFuture<'_, ()> = Box::pin(async {
             // There is no deadline if the `Worker` was dropped without a call to `stop`.
             let deadline = stop.wait_for(Option::is_some).await.map_or(None, |deadline| *deadline);
-            self.slots.stopping.send_replace(true);
+            self.stopping.close();
             match deadline {
                 Some(deadline) => clock.sleep(deadline.saturating_sub(clock.monotonic())).await,
                 None => pending().await,
@@ -316,127 +333,25 @@ impl Status {
     }
 }
 
-/// The semaphores that enforce a worker's [`Limits`].
-struct Slots {
-    total: Arc<Semaphore>,
-    running: Arc<Semaphore>,
-    retrying: Arc<Semaphore>,
-    awaiting_handler: Arc<Semaphore>,
-    /// Asks the reader to release the slot that it has reserved for the next message.
-    contended: Notify,
-    stopping: watch::Sender<bool>,
-}
-
-impl Slots {
-    fn new(limits: Limits) -> Arc<Self> {
-        let new = |permits: usize| Arc::new(Semaphore::new(permits.min(Semaphore::MAX_PERMITS)));
-        Arc::new(Self {
-            total: new(limits.total()),
-            running: new(limits.running),
-            retrying: new(limits.retrying),
-            awaiting_handler: new(limits.awaiting_handler),
-            contended: Notify::new(),
-            stopping: watch::Sender::new(false),
-        })
-    }
-
-    /// Waits for a free slot and returns it in the running state. The semaphores are never closed,
-    /// so the result is always `Some`.
-    async fn acquire(self: &Arc<Self>) -> Option<Slot> {
-        let total = Arc::clone(&self.total).acquire_owned().await.ok()?;
-        let running = Arc::clone(&self.running).acquire_owned().await.ok()?;
-        let permit = Mutex::new(Permit { running: true, _permit: Some(running) });
-        Some(Slot { slots: Arc::clone(self), _total: total, permit })
-    }
-}
-
-/// The worker is stopping, so a waiting message must be requeued.
+/// The message must be returned to the broker unhandled, for example because the worker is stopping.
 #[derive(Debug)]
-pub(crate) struct Stopped;
+pub(crate) struct Release;
 
-/// The reason why a message is parked.
-#[derive(Debug, Clone, Copy)]
-pub(crate) enum ParkReason {
-    Retry,
-    Handler,
-}
-
-/// One message's share of the worker's [`Limits`]. A slot is either running, when it holds a
-/// `running` permit, or parked, when it has given up that permit while its message waits.
+/// One message's share of the worker's task limit.
 pub(crate) struct Slot {
-    slots: Arc<Slots>,
-    _total: OwnedSemaphorePermit,
-    permit: Mutex<Permit>,
-}
-
-struct Permit {
-    running: bool,
-    _permit: Option<OwnedSemaphorePermit>,
+    _permit: OwnedSemaphorePermit,
+    stopping: Arc<Semaphore>,
 }
 
 impl Slot {
-    /// Awaits `future`. Meanwhile the slot exchanges its running permit for a `retrying` or
-    /// `awaiting_handler` permit, according to `reason`, as soon as one is available.
-    pub(crate) async fn park<T>(
-        &self,
-        reason: ParkReason,
-        future: impl Future<Output = T> + Send,
-    ) -> Result<T, Stopped> {
-        let semaphore = match reason {
-            ParkReason::Retry => &self.slots.retrying,
-            ParkReason::Handler => &self.slots.awaiting_handler,
-        };
-        let mut future = pin!(self.unless_stopped(future));
-        let running = self.permit.lock().running;
-        tokio::select! {
-            biased;
-            result = &mut future => return result,
-            permit = Arc::clone(semaphore).acquire_owned(), if running => {
-                *self.permit.lock() = Permit { running: false, _permit: permit.ok() };
-            }
-        }
-        future.await
-    }
-
-    /// Releases the running permit immediately, awaits `future`, and then reacquires a running
-    /// permit.
-    pub(crate) async fn suspend(
-        &self,
-        future: impl Future<Output = ()> + Send,
-    ) -> Result<(), Stopped> {
-        *self.permit.lock() = Permit { running: false, _permit: None };
-        self.unless_stopped(future).await?;
-        self.resume().await
-    }
-
-    /// Reacquires a running permit if the slot is parked.
-    pub(crate) async fn resume(&self) -> Result<(), Stopped> {
-        if self.permit.lock().running {
-            return Ok(());
-        }
-        let mut acquire = pin!(Arc::clone(&self.slots.running).acquire_owned());
-        let acquire = poll_fn(|context| {
-            let poll = acquire.as_mut().poll(context);
-            if poll.is_pending() {
-                // Ask the reader to release its reserved permit. This task is already in the
-                // semaphore's queue, so it gets that permit before the reader can retake it.
-                self.slots.contended.notify_one();
-            }
-            poll
-        });
-        let permit = self.unless_stopped(acquire).await?;
-        *self.permit.lock() = Permit { running: true, _permit: permit.ok() };
-        Ok(())
-    }
-
-    async fn unless_stopped<T>(
+    /// Awaits `future`, unless the worker stops first.
+    pub(crate) async fn unless_stopped<T>(
         &self,
         future: impl Future<Output = T> + Send,
-    ) -> Result<T, Stopped> {
-        let mut stopping = self.slots.stopping.subscribe();
+    ) -> Result<T, Release> {
         tokio::select! {
             biased;
-            _ = stopping.wait_for(|stopping| *stopping) => Err(Stopped),
+            _ = self.stopping.acquire() => Err(Release),
             output = future => Ok(output),
         }
     }

@@ -20,7 +20,7 @@ pub enum HandlerInput {
         event: EventName,
         /// The event's data.
         body: JsonText,
-        /// The delivery count, starting at 1.
+        /// The number of earlier failures of this handler for the event, plus one.
         attempt: u32,
     },
     /// A call to one of the module's tools.
@@ -58,7 +58,8 @@ pub enum HandlerOutcome {
     Retry,
     /// The handler fails permanently, so the event is dead-lettered.
     Reject,
-    /// The process crashes before the handler completes.
+    /// The process crashes before the handler completes. The event then runs alone, and a second
+    /// crash makes it a dead letter.
     Crash,
     /// The handler succeeds, but the process crashes before it sends the ack.
     CrashBeforeAck,
@@ -77,7 +78,7 @@ impl HandlerActions {
 /// The handler logic of a simulated module: a function from an input to a [`HandlerActions`].
 ///
 /// The function's random number generator depends only on the seed, the module instance, the input
-/// and the attempt, so other activity in the simulation does not affect it.
+/// and its earlier runs, so other activity in the simulation does not affect it.
 #[derive(Clone)]
 pub struct Behaviour(Arc<ReactFn>);
 

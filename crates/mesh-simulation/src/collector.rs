@@ -106,8 +106,8 @@ impl Collector {
                     counts.unconsumed += u64::from(report.consumers == 0);
                 }
             }
-            (TraceKind::Delivered { attempt, .. }, Some(_)) => {
-                let redelivered = u64::from(*attempt > 1);
+            (TraceKind::Delivered { delivery_count }, Some(_)) => {
+                let redelivered = u64::from(*delivery_count > 1);
                 counts.delivered += 1;
                 counts.redelivered += redelivered;
                 if let Some(consumer) = consumer {

@@ -1,24 +1,23 @@
 //! A simulated module: a process that runs `mesh-sdk` and is restarted after each crash.
 
+use std::collections::{HashMap, HashSet};
 use std::error::Error;
 use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use mesh_core::event::{Event, EventId};
 use mesh_core::identity::{Instance, Principal};
 use mesh_core::json::{JsonText, SerializeError};
-use mesh_core::manifest::{EventPattern, ModuleManifest, ToolRef};
-use mesh_core::message::{HeaderName, HeaderValue, Message};
-use mesh_core::name::EventName;
-use mesh_core::port::{AppendOptions, Clock as _, Connection, ErrorKind, TransportError};
-use mesh_core::store::{DedupKey, DedupStatus, DedupStore, StoreError, StoreErrorKind};
+use mesh_core::manifest::{DeliverySettings, EventPattern, ModuleManifest, ToolRef};
+use mesh_core::port::{Clock as _, ErrorKind, TransportError};
+use mesh_core::store::{
+    DedupKey, DedupStatus, DedupStore, RunHistory, RunKey, RunOutcome, StoreError, StoreErrorKind,
+};
 use mesh_core::subject::Filter;
 use mesh_core::tool::{ToolFailure, codes};
-use mesh_core::topology::MeshSubject;
 use mesh_sdk::{
-    Broker, HandlerError, MemoryDedupStore, OutgoingEvent, PublishError, ReceivedEvent,
-    RetryPolicy, ToolCall, ToolRequest,
+    Broker, HandlerError, MemoryDedupStore, OutgoingEvent, PublishError, ReceivedEvent, ToolCall,
+    ToolRequest,
 };
 use parking_lot::Mutex;
 use serde::de::IgnoredAny;
@@ -37,10 +36,8 @@ use crate::world::World;
 const START_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// The capacity of the default deduplication store.
 const DEDUP_CAPACITY: usize = 10_000_000;
-/// The limits for publishing a recorded event: in total, per attempt and between attempts.
-const PUBLISH_TIMEOUT: Duration = Duration::from_secs(10);
-const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
-const PUBLISH_RETRY_DELAY: Duration = Duration::from_millis(100);
+/// The lower limit of [`retry_window`], which allows for outages.
+pub(crate) const MIN_RETRY_WINDOW: Duration = Duration::from_hours(3);
 
 const CRASHED: &str = "the process crashed";
 const SIMULATED_FAILURE: &str = "simulated failure";
@@ -62,6 +59,15 @@ pub(crate) struct Module {
     world: Arc<World>,
     manifest: ModuleManifest,
     store: Arc<dyn DedupStore>,
+    /// The interruptions of each run, which an in-memory store cannot detect.
+    interruptions: Arc<Mutex<HashMap<RunKey, u32>>>,
+}
+
+/// Returns a time that exceeds all attempts of one event.
+pub(crate) fn retry_window(manifest: &ModuleManifest) -> Duration {
+    let DeliverySettings { retry, handler_timeout, .. } = manifest.delivery;
+    let attempt = retry.max_delay.saturating_add(handler_timeout);
+    attempt.saturating_mul(retry.max_attempts).max(MIN_RETRY_WINDOW)
 }
 
 impl Module {
@@ -73,12 +79,13 @@ impl Module {
                 Arc::new(MemoryDedupStore::with_limits(
                     clock,
                     DEDUP_CAPACITY,
-                    RetryPolicy::MAX_RETRY_WINDOW,
+                    retry_window(&manifest),
                 ))
             }
         };
-        let (schedule, behaviour) = Default::default();
-        Self { world: Arc::clone(world), schedule, behaviour, instance, manifest, store }
+        let (schedule, behaviour, interruptions) = Default::default();
+        let world = Arc::clone(world);
+        Self { instance, schedule, behaviour, world, manifest, store, interruptions }
     }
 
     /// Spawns a task that runs the module's process and restarts it whenever it ends.
@@ -101,21 +108,36 @@ impl Module {
     async fn run_until_crash(self: &Arc<Self>, generation: u64) -> Result<(), BoxError> {
         let settings = &self.world.settings;
         let (connection, link) = self.world.connect(&Principal::from(self.instance.clone()))?;
-        let store = ProcessStore { store: Arc::clone(&self.store), link: Arc::clone(&link) };
-        let broker = Broker::builder(connection.clone())
+        let store = Arc::new(ProcessStore {
+            store: Arc::clone(&self.store),
+            interruptions: Arc::clone(&self.interruptions),
+            started: Mutex::default(),
+            link: Arc::clone(&link),
+        });
+        let broker = Broker::builder(connection)
             .manifest(&self.manifest)
             .seed(derive_seed(settings.seed, format_args!("{} {generation}", self.instance)))
-            .dedup_store(Arc::new(store))
-            .retry(settings.retry)
+            .dedup_store(store.clone())
             .build()?;
-        let broker = Mutex::new(Some(broker));
-        let process = Arc::new(Process { module: Arc::clone(self), connection, link, broker });
+        let (broker, running) = (Mutex::new(Some(broker)), Mutex::default());
+        let process = Arc::new(Process { module: Arc::clone(self), link, store, running, broker });
         let _exit = ExitGuard(&process);
         tokio::select! {
             biased;
             () = process.link.crashed() => Ok(()),
             result = process.run() => result,
         }
+    }
+
+    /// Returns how often a handler was interrupted during an event since its last failure.
+    fn interruptions_of(&self, handler: &Filter, event: &EventKey) -> u32 {
+        let key = DedupKey {
+            consumer: self.instance.consumer(),
+            handler: handler.clone(),
+            module: event.module.clone(),
+            event: event.id.clone(),
+        };
+        self.interruptions.lock().get(&RunKey { key, replay: None }).copied().unwrap_or(0)
     }
 
     /// Returns the handler's actions for an input. `key` identifies the input and seeds the random
@@ -132,8 +154,10 @@ impl Module {
 /// One run of a module, from start to crash.
 struct Process {
     module: Arc<Module>,
-    connection: Connection,
     link: Arc<Link>,
+    store: Arc<ProcessStore>,
+    /// The event of each running handler.
+    running: Mutex<Vec<EventKey>>,
     /// `None` after exit. The broker owns the handlers, which refer to this process, so keeping the
     /// broker would leave a reference cycle.
     broker: Mutex<Option<Broker>>,
@@ -144,14 +168,45 @@ struct ExitGuard<'a>(&'a Process);
 
 impl Drop for ExitGuard<'_> {
     fn drop(&mut self) {
-        self.0.link.terminate();
-        let _broker = self.0.broker.lock().take();
+        let Process { link, store, running, broker, .. } = self.0;
+        link.terminate();
+        store.interrupt();
+        let running = std::mem::take(&mut *running.lock());
+        for key in &running {
+            let alone = running.iter().all(|other| other == key);
+            self.0.trace(key, TraceKind::HandlerInterrupted { alone });
+        }
+        let _broker = broker.lock().take();
+    }
+}
+
+/// Traces the end of a handler, even if a timeout cancels it.
+struct RunGuard<'a> {
+    process: &'a Process,
+    key: &'a EventKey,
+    kind: TraceKind,
+}
+
+impl Drop for RunGuard<'_> {
+    fn drop(&mut self) {
+        let Self { process, key, kind } = self;
+        if !process.link.is_crashed() {
+            let mut running = process.running.lock();
+            running.extract_if(.., |other| other == *key).next();
+            process.trace(key, kind.clone());
+        }
     }
 }
 
 impl Process {
     fn broker(&self) -> Result<Broker, BoxError> {
         Ok(self.broker.lock().clone().ok_or(CRASHED)?)
+    }
+
+    fn trace(&self, key: &EventKey, kind: TraceKind) {
+        let world = &self.module.world;
+        let event = TraceEvent::new(world.now(), &self.link.principal, kind);
+        world.record(TraceEvent { key: Some(key.clone()), ..event });
     }
 
     /// Registers the manifest's handlers, then performs scheduled actions until it is dropped.
@@ -193,36 +248,33 @@ impl Process {
         let key = EventKey { module: module.clone(), name: name.clone(), id: event.id().clone() };
         let input =
             HandlerInput::Event { module, event: name, body: event.data().clone(), attempt };
-        let reaction = self.module.react(&format!("{key} {attempt} {pattern}"), &input);
+        let crashes = self.module.interruptions_of(&pattern, &key);
+        let reaction = self.module.react(&format!("{key} {attempt} {crashes} {pattern}"), &input);
+        self.running.lock().push(key.clone());
+        let mut guard = RunGuard { process: &self, key: &key, kind: TraceKind::HandlerFailed };
         let world = &self.module.world;
         world.clock.sleep(reaction.handler_time).await;
         let retry = |error: BoxError| HandlerError::retry(error.to_string());
         for (event, body) in reaction.emits {
-            self.publish(event, &body).await.map_err(retry)?;
+            self.publish(OutgoingEvent::new(event), &body).await.map_err(retry)?;
         }
         for (ToolRef { module, tool }, body) in reaction.calls {
             self.request(ToolRequest::new(module, tool), &body).await.map_err(retry)?;
         }
-        if self.link.is_crashed() {
-            return Err(HandlerError::retry(CRASHED));
-        }
-        let (kind, result) = match reaction.outcome {
-            HandlerOutcome::Success | HandlerOutcome::CrashBeforeAck => {
-                (TraceKind::Handled(pattern), Ok(()))
-            }
-            HandlerOutcome::Reject => {
-                (TraceKind::HandlerFailed, Err(HandlerError::reject(SIMULATED_FAILURE)))
-            }
-            _ => (TraceKind::HandlerFailed, Err(HandlerError::retry(SIMULATED_FAILURE))),
-        };
-        let trace = TraceEvent::new(world.now(), &self.link.principal, kind);
-        world.record(TraceEvent { key: Some(key.clone()), ..trace });
-        if reaction.outcome == HandlerOutcome::CrashBeforeAck {
-            world.crash_before_ack.lock().insert((self.link.principal.clone(), key));
-        } else if reaction.outcome == HandlerOutcome::Crash {
+        if reaction.outcome == HandlerOutcome::Crash {
             self.link.crash();
         }
-        result
+        match reaction.outcome {
+            _ if self.link.is_crashed() => return Err(HandlerError::retry(CRASHED)),
+            HandlerOutcome::Success => {}
+            HandlerOutcome::CrashBeforeAck => {
+                world.crash_before_ack.lock().insert((self.link.principal.clone(), key.clone()));
+            }
+            HandlerOutcome::Reject => return Err(HandlerError::reject(SIMULATED_FAILURE)),
+            _ => return Err(HandlerError::retry(SIMULATED_FAILURE)),
+        }
+        guard.kind = TraceKind::Handled(pattern);
+        Ok(())
     }
 
     async fn handle_request(
@@ -244,10 +296,10 @@ impl Process {
             .map_err(|error| ToolFailure::new(codes::FAILED, error.to_string()))
     }
 
-    async fn publish(&self, event: EventName, body: &JsonText) -> Result<(), BoxError> {
+    async fn publish(&self, event: OutgoingEvent, body: &JsonText) -> Result<(), BoxError> {
         let data: &RawValue =
             serde_json::from_str(body.as_str()).map_err(SerializeError::Serialize)?;
-        match self.broker()?.publish(OutgoingEvent::new(event), data).await {
+        match self.broker()?.publish(event, data).await {
             Ok(_) => Ok(()),
             Err(PublishError::Transport(error)) => Err(error.into()),
             Err(error) => Err(error.into()),
@@ -266,44 +318,18 @@ impl Process {
         let failure = Some((ErrorKind::Disconnected, crashed));
         let mut guard =
             InputGuard { world: &self.module.world, number, scheduled_key: None, failure };
-        let result = match input.id.clone() {
-            Some(id) => {
-                let (module, name) = (input.module.clone(), input.event.clone());
-                let key = EventKey { module, name, id: id.clone() };
-                guard.world.collector.lock().scheduled.insert(key.clone(), input.at);
-                guard.scheduled_key = Some(key);
-                self.publish_recorded(id, input).await
-            }
-            None => self.publish(input.event, &input.body).await,
-        };
+        let mut event = OutgoingEvent::new(input.event.clone());
+        if let Some(id) = input.id {
+            event = event.id(id.clone());
+            let key = EventKey { module: input.module, name: input.event, id };
+            guard.world.collector.lock().scheduled.insert(key.clone(), input.at);
+            guard.scheduled_key = Some(key);
+        }
+        let result = self.publish(event, &input.body).await;
         guard.failure = result.err().map(|error| {
             let kind = error.downcast_ref().map_or(ErrorKind::Invalid, TransportError::kind);
             (kind, error.to_string())
         });
-    }
-
-    /// Appends an event directly to the stream, because the SDK cannot publish with a given event
-    /// ID.
-    async fn publish_recorded(&self, id: EventId, input: ScheduledEvent) -> Result<(), BoxError> {
-        let (Instance { node, module }, clock) = (&self.module.instance, self.connection.clock());
-        let subject = MeshSubject::Event { module: module.clone(), event: input.event };
-        let event = Event::new(id, module.clone(), node.clone(), clock.now(), input.body);
-        let mut message = Message::new(subject.to_subject()?, event.data().as_bytes().clone());
-        for (name, value) in event.headers() {
-            message = message.with_header(HeaderName::new(name)?, HeaderValue::new(value)?);
-        }
-        let id = Some(event.publish_id()?);
-        let options = AppendOptions { id, timeout: ATTEMPT_TIMEOUT, ..AppendOptions::default() };
-        let deadline = clock.monotonic() + PUBLISH_TIMEOUT;
-        let streams = self.connection.streams()?;
-        while let Err(error) = streams.append(message.clone(), options.clone()).await {
-            let transient = matches!(error.kind(), ErrorKind::Disconnected | ErrorKind::TimedOut);
-            if !transient || clock.monotonic() + PUBLISH_RETRY_DELAY >= deadline {
-                return Err(error.into());
-            }
-            clock.sleep(PUBLISH_RETRY_DELAY).await;
-        }
-        Ok(())
     }
 }
 
@@ -331,6 +357,9 @@ impl Drop for InputGuard<'_> {
 #[derive(Debug)]
 struct ProcessStore {
     store: Arc<dyn DedupStore>,
+    interruptions: Arc<Mutex<HashMap<RunKey, u32>>>,
+    /// The runs that this process has started and not finished.
+    started: Mutex<HashSet<RunKey>>,
     link: Arc<Link>,
 }
 
@@ -341,20 +370,40 @@ impl ProcessStore {
         }
         Ok(&*self.store)
     }
+
+    /// Counts an interruption for each run that the process leaves unfinished.
+    fn interrupt(&self) {
+        for run in self.started.lock().drain() {
+            *self.interruptions.lock().entry(run).or_default() += 1;
+        }
+    }
 }
 
 #[async_trait]
 impl DedupStore for ProcessStore {
-    async fn begin(&self, key: &DedupKey) -> Result<DedupStatus, StoreError> {
-        self.store()?.begin(key).await
+    async fn begin(&self, run: &RunKey, expected: &RunHistory) -> Result<DedupStatus, StoreError> {
+        let interruptions = self.interruptions.lock().get(run).copied().unwrap_or(0);
+        let stored = RunHistory { interruptions: 0, ..expected.clone() };
+        let stored = match self.store()?.begin(run, &stored).await? {
+            DedupStatus::Started if interruptions == expected.interruptions => {
+                self.started.lock().insert(run.clone());
+                return Ok(DedupStatus::Started);
+            }
+            DedupStatus::Started => stored,
+            DedupStatus::Changed(history) => history,
+            status => return Ok(status),
+        };
+        Ok(DedupStatus::Changed(RunHistory { interruptions, ..stored }))
     }
 
-    async fn record(&self, key: DedupKey) -> Result<(), StoreError> {
-        self.store()?.record(key).await
-    }
-
-    async fn forget(&self, key: &DedupKey) -> Result<(), StoreError> {
-        self.store()?.forget(key).await
+    async fn finish(&self, run: &RunKey, outcome: RunOutcome) -> Result<(), StoreError> {
+        let cancelled = outcome == RunOutcome::Cancelled;
+        self.store()?.finish(run, outcome).await?;
+        self.started.lock().remove(run);
+        if !cancelled {
+            self.interruptions.lock().remove(run);
+        }
+        Ok(())
     }
 
     fn window(&self) -> Duration {

@@ -56,7 +56,7 @@ pub struct Counts {
     pub delivered: u64,
     /// Successful handler runs.
     pub handled: u64,
-    /// Deliveries after the first attempt.
+    /// Repeated deliveries, with or without a handler run.
     pub redelivered: u64,
     /// Dead letters.
     pub dead_lettered: u64,
@@ -92,7 +92,7 @@ pub struct EventReport {
 pub struct ConsumerReport {
     /// Deliveries, including redeliveries.
     pub delivered: u64,
-    /// Deliveries after the first attempt.
+    /// Repeated deliveries, with or without a handler run.
     pub redelivered: u64,
     /// Acknowledged events.
     pub acked: u64,

@@ -7,7 +7,6 @@ use mesh_core::identity::Instance;
 use mesh_core::name::NodeName;
 use mesh_core::port::Connection;
 use mesh_core::store::DedupStore;
-use mesh_sdk::RetryPolicy;
 
 use crate::faults::Plan;
 use crate::invariants::{self, Invariant};
@@ -15,7 +14,8 @@ use crate::invariants::{self, Invariant};
 /// Decorates each broker connection, for example with a defect that an invariant should detect.
 pub type ConnectionWrapper = Arc<dyn Fn(Connection) -> Connection + Send + Sync>;
 
-/// Creates the deduplication store of a module instance. The store survives crashes.
+/// Creates the deduplication store of a module instance. The store survives crashes, and the
+/// simulation counts the interruptions.
 pub type StoreFactory = Arc<dyn Fn(&Instance) -> Arc<dyn DedupStore> + Send + Sync>;
 
 /// Creates the invariants of one run.
@@ -39,8 +39,6 @@ pub struct Settings {
     pub clock_skew: BTreeMap<NodeName, i64>,
     /// The delay before a crashed process restarts. Default: 2 s.
     pub restart_delay: Duration,
-    /// The retry policy of all modules.
-    pub retry: RetryPolicy,
     /// The faults to inject. Default: none.
     pub faults: Plan,
     /// Wraps each broker connection before fault injection is added on top of it. Default: none.
@@ -62,7 +60,6 @@ impl Settings {
             latency: Duration::ZERO,
             clock_skew: BTreeMap::new(),
             restart_delay: Duration::from_secs(2),
-            retry: RetryPolicy::default(),
             faults: Plan::default(),
             wrap_connection: None,
             stores: None,

@@ -12,7 +12,7 @@ use tokio::task::JoinHandle;
 
 use crate::clock::ManualClock;
 use crate::executor::Executor;
-use crate::module::{Action, Module};
+use crate::module::{Action, MIN_RETRY_WINDOW, Module, retry_window};
 use crate::node::{Controller, spawn_host};
 use crate::realms::Realms;
 use crate::trace::{TraceEvent, TraceKind};
@@ -24,9 +24,6 @@ use crate::{
 
 /// How often [`Simulation::finish`] checks whether all work is complete.
 const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(60);
-/// How long [`Simulation::finish`] waits without progress. It exceeds the time that all delivery
-/// attempts of one event can take.
-const DRAIN_TIMEOUT: Duration = Duration::from_secs(3 * 60 * 60);
 
 /// A broker, modules and hosts that run on the current thread with a virtual clock.
 ///
@@ -261,12 +258,15 @@ impl Simulation {
     /// Runs until all work is complete, performs the final invariant checks and returns the report.
     ///
     /// After the last input is due, the run also ends if no input is processed for three hours of
-    /// virtual time. Any remaining work is then reported as pending.
+    /// virtual time, or for as long as a manifest lets the attempts of one event take. Any remaining
+    /// work is then reported as pending.
     pub fn finish(&mut self) -> Report {
         let deadlines = self.modules.values().filter_map(|module| module.schedule.last_deadline());
         let last_deadline =
             deadlines.chain(self.realms.last_deadline()).fold(self.now(), Duration::max);
-        let mut deadline = last_deadline.saturating_add(DRAIN_TIMEOUT);
+        let windows = self.mesh().modules().map(|module| retry_window(&module.manifest));
+        let timeout = windows.fold(MIN_RETRY_WINDOW, Duration::max);
+        let mut deadline = last_deadline.saturating_add(timeout);
         let mut queued = self.queued_inputs();
         let mut pending;
         loop {
@@ -283,7 +283,7 @@ impl Simulation {
             }
             if remaining < queued {
                 queued = remaining;
-                deadline = deadline.max(self.now().saturating_add(DRAIN_TIMEOUT));
+                deadline = deadline.max(self.now().saturating_add(timeout));
             }
             if self.now() >= deadline {
                 if remaining > 0 {

@@ -127,25 +127,18 @@ pub enum TraceKind {
     Failed(TransportError),
     /// A consumer received a delivery.
     Delivered {
-        /// The delivery count, from 1.
-        attempt: u32,
-        /// The consumer's delivery limit.
-        max_attempts: Option<u32>,
+        /// The broker's delivery count, from 1.
+        delivery_count: u32,
     },
     /// A consumer sent an ack, a nak or a termination for a delivery.
     Settled {
-        /// The delivery count, from 1.
-        attempt: u32,
         /// The consumer's decision.
         ack_kind: AckKind,
         /// The error, if the broker did not confirm the decision.
         error: Option<TransportError>,
     },
     /// A consumer dropped a delivery without settling it.
-    Released {
-        /// The delivery count, from 1.
-        attempt: u32,
-    },
+    Released,
     /// The broker dead-lettered an event that it had delivered to the actor.
     DeadLettered(Box<DeadLetter>),
     /// A request started.
@@ -169,8 +162,13 @@ pub enum TraceKind {
     Fault(Fault, InjectionPoint),
     /// The handler with this pattern processed an event.
     Handled(Filter),
-    /// A handler failed.
+    /// A handler failed or timed out.
     HandlerFailed,
+    /// A process ended during a handler.
+    HandlerInterrupted {
+        /// Whether the process was handling no other event.
+        alone: bool,
+    },
     /// A host applied its node's n-th declaration.
     DeclarationApplied(u64),
     /// A host ignored its node's n-th declaration as stale.
@@ -220,19 +218,19 @@ impl fmt::Display for TraceKind {
             Self::Published => f.write_str("published"),
             Self::Received => f.write_str("received"),
             Self::Failed(error) => write!(f, "failed: {error}"),
-            Self::Delivered { attempt, max_attempts } => {
-                write!(f, "delivered, attempt {attempt}")?;
-                max_attempts.map_or(Ok(()), |max| write!(f, " of {max}"))
+            Self::Delivered { delivery_count: 1 } => f.write_str("delivered"),
+            Self::Delivered { delivery_count } => {
+                write!(f, "redelivered, delivery {delivery_count}")
             }
-            Self::Settled { attempt, ack_kind, error } => {
+            Self::Settled { ack_kind, error } => {
                 match ack_kind {
-                    AckKind::Ack => write!(f, "acked on attempt {attempt}"),
+                    AckKind::Ack => f.write_str("acked"),
                     AckKind::Nak { delay } => write!(f, "retry in {:?}", delay.unwrap_or_default()),
                     AckKind::Terminate(reason) => write!(f, "terminated: {reason}"),
                 }?;
                 error.as_ref().map_or(Ok(()), |error| write!(f, " (failed: {error})"))
             }
-            Self::Released { .. } => f.write_str("dropped without an ack"),
+            Self::Released => f.write_str("dropped without an ack"),
             Self::DeadLettered(letter) => {
                 write!(f, "dead letter, {}", letter.reason)?;
                 letter.error.as_ref().map_or(Ok(()), |error| write!(f, ": {error}"))
@@ -244,6 +242,7 @@ impl fmt::Display for TraceKind {
             Self::Fault(fault, point) => write!(f, "injected {fault} at {point}"),
             Self::Handled(pattern) => write!(f, "handled by {pattern}"),
             Self::HandlerFailed => f.write_str("handler failed"),
+            Self::HandlerInterrupted { .. } => f.write_str("handler interrupted"),
             Self::DeclarationApplied(number) => write!(f, "applied declaration {number}"),
             Self::DeclarationIgnored(number) => write!(f, "ignored stale declaration {number}"),
             Self::Started => f.write_str("started"),

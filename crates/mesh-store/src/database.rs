@@ -1,22 +1,44 @@
-//! Opens, locks, validates and migrates the SQLite database.
+//! Opens, validates and migrates the SQLite database.
 
-use std::fs::{self, OpenOptions};
 use std::io::ErrorKind;
 use std::path::Path;
-use std::time::Duration;
 
 use rusqlite::{Connection, OpenFlags};
 
 use crate::error::{OpenError, store_error};
+use crate::locks::{private_file, wait_for_lock};
 use crate::{dedup, kv};
 
 /// The SQLite `application_id` of a mesh store: `mesh` in ASCII.
 const APPLICATION_ID: i64 = 0x6d65_7368;
 /// The current schema version. Older files are migrated when they are opened.
-const SCHEMA_VERSION: i64 = 2;
+const SCHEMA_VERSION: i64 = 3;
+/// The size of the largest file whose integrity is checked on every open. The check reads the whole
+/// file, and a store is opened whenever a process starts.
+const MAX_CHECKED_BYTES: i64 = 16 << 20;
 
-/// Opens or creates the database. It stays exclusively locked until the connection is closed or the
-/// process exits.
+/// Converts the deduplication table of versions 1 and 2, in which `state` is 0 for a started run
+/// and 1 for a success.
+const MIGRATE_DEDUP: &str = "
+    INSERT INTO processed SELECT place, key, at FROM handled WHERE state = 1;
+    INSERT INTO runs (position, key, written_at, failures, interruptions, cancelled)
+        SELECT place, key, at, 0, 1, 0 FROM handled WHERE state = 0;
+    UPDATE totals SET
+        processed = (SELECT count(*) FROM processed),
+        runs = (SELECT count(*) FROM runs),
+        written_at = (SELECT coalesce(max(at), 0) FROM handled);
+    DROP TABLE handled";
+
+/// Converts the key-value tables of version 2.
+const MIGRATE_BUCKETS: &str = "
+    INSERT INTO bucket_entries SELECT bucket, key, value, revision, ends FROM state;
+    UPDATE bucket_sequence SET sequence = (SELECT number FROM state_last);
+    UPDATE totals SET written_at = max(written_at, (SELECT at FROM state_last));
+    DROP TABLE state;
+    DROP TABLE state_last";
+
+/// Opens or creates the database. The caller must hold the `open` lock, so that only one process
+/// creates or migrates the schema.
 pub(crate) fn open(path: &Path) -> Result<Connection, OpenError> {
     create_file(path).map_err(|error| OpenError::from_io(path, error))?;
     let open_error = |error| OpenError::from_sqlite(path, error);
@@ -25,50 +47,58 @@ pub(crate) fn open(path: &Path) -> Result<Connection, OpenError> {
     // Do not open another descriptor for this file: closing it would release the process's POSIX
     // locks.
     let flags = OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_NO_MUTEX;
-    let db = Connection::open_with_flags(file_path, flags).map_err(open_error)?;
-    db.busy_timeout(Duration::ZERO).map_err(open_error)?;
-    db.pragma_update(None, "locking_mode", "exclusive").map_err(open_error)?;
+    let mut db = Connection::open_with_flags(file_path, flags).map_err(open_error)?;
+    // SQLite falls back to read-only access if the file is not writable.
+    if db.is_readonly(rusqlite::MAIN_DB).map_err(open_error)? {
+        return Err(OpenError::from_io(path, ErrorKind::PermissionDenied.into()));
+    }
+    db.busy_handler(Some(wait_for_lock)).map_err(open_error)?;
+    db.set_prepared_statement_cache_capacity(32);
     let pragma = |name| db.pragma_query_value(None, name, |row| row.get::<_, i64>(0));
     // Write nothing until the file is known to be a mesh store.
-    match pragma("application_id").map_err(open_error)? {
-        APPLICATION_ID => {
-            let found = pragma("user_version").map_err(open_error)?;
-            if found > SCHEMA_VERSION {
-                return Err(OpenError::UnsupportedVersion {
-                    path: path.to_owned(),
-                    found,
-                    supported: SCHEMA_VERSION,
-                });
-            }
-            configure_and_lock(&db).map_err(open_error)?;
-            check_integrity(path, &db)?;
-            if found < SCHEMA_VERSION {
-                migrate(&db).map_err(open_error)?;
-            }
-        }
-        0 if is_empty(&db).map_err(open_error)? => {
-            configure_and_lock(&db).map_err(open_error)?;
-            create_schema(&db).map_err(open_error)?;
-        }
+    let version = match pragma("application_id").map_err(open_error)? {
+        APPLICATION_ID => pragma("user_version").map_err(open_error)?,
+        0 if is_empty(&db).map_err(open_error)? => 0,
         _ => return Err(OpenError::NotAStore { path: path.to_owned() }),
+    };
+    if version > SCHEMA_VERSION {
+        return Err(OpenError::UnsupportedVersion {
+            path: path.to_owned(),
+            found: version,
+            supported: SCHEMA_VERSION,
+        });
+    }
+    if version < SCHEMA_VERSION || used_bytes(&db).map_err(open_error)? <= MAX_CHECKED_BYTES {
+        check_integrity(path, &db)?;
+    }
+    db.pragma_update(None, "journal_mode", "wal").map_err(open_error)?;
+    db.pragma_update(None, "cache_size", -8192).map_err(open_error)?;
+    if version < SCHEMA_VERSION {
+        migrate(&db, version).map_err(open_error)?;
     }
     Ok(db)
 }
 
+/// Returns the size of the database, excluding free pages.
+pub(crate) fn used_bytes(db: &Connection) -> rusqlite::Result<i64> {
+    let pragma = |name: &str| {
+        let mut statement = db.prepare_cached(name)?;
+        statement.query_row([], |row| row.get::<_, i64>(0))
+    };
+    let pages = pragma("PRAGMA page_count")?.saturating_sub(pragma("PRAGMA freelist_count")?);
+    Ok(pages.saturating_mul(pragma("PRAGMA page_size")?))
+}
+
 /// Creates an empty file with mode 0600, unless the file exists.
 fn create_file(path: &Path) -> std::io::Result<()> {
-    let mut options = OpenOptions::new();
-    options.write(true).create_new(true);
-    #[cfg(unix)]
-    std::os::unix::fs::OpenOptionsExt::mode(&mut options, 0o600);
-    match options.open(path) {
-        Ok(_) => {
+    match private_file().create_new(true).open(path) {
+        Ok(_) if cfg!(unix) => {
             // Sync the directory, so that the new file survives a power failure.
             let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty());
-            fs::File::open(dir.unwrap_or(Path::new(".")))?.sync_all()
+            std::fs::File::open(dir.unwrap_or(Path::new(".")))?.sync_all()
         }
-        Err(error) if error.kind() == ErrorKind::AlreadyExists => Ok(()),
-        Err(error) => Err(error),
+        Err(error) if error.kind() != ErrorKind::AlreadyExists => Err(error),
+        _ => Ok(()),
     }
 }
 
@@ -76,36 +106,21 @@ fn is_empty(db: &Connection) -> rusqlite::Result<bool> {
     db.query_row("SELECT count(*) = 0 FROM sqlite_schema", [], |row| row.get(0))
 }
 
-/// Enables write-ahead logging and takes the exclusive lock.
-fn configure_and_lock(db: &Connection) -> rusqlite::Result<()> {
-    db.pragma_update(None, "journal_mode", "wal")?;
-    db.pragma_update(None, "cache_size", -8192)?;
-    // SQLite only takes the lock on the first write.
-    db.execute_batch("BEGIN IMMEDIATE; COMMIT")
-}
-
-fn create_schema(db: &Connection) -> rusqlite::Result<()> {
-    db.execute_batch(&format!(
-        "BEGIN IMMEDIATE;
-         {};
-         {};
-         PRAGMA user_version = {SCHEMA_VERSION};
-         PRAGMA application_id = {APPLICATION_ID};
-         COMMIT",
-        dedup::SCHEMA,
-        kv::SCHEMA
-    ))
-}
-
-/// Migrates from schema version 1, which only has the deduplication table.
-fn migrate(db: &Connection) -> rusqlite::Result<()> {
-    db.execute_batch(&format!(
-        "BEGIN IMMEDIATE;
-         {};
-         PRAGMA user_version = {SCHEMA_VERSION};
-         COMMIT",
-        kv::SCHEMA
-    ))
+/// Creates the current schema and moves the data of an older `version` into it. An empty file has
+/// version 0.
+fn migrate(db: &Connection, version: i64) -> rusqlite::Result<()> {
+    db.execute_batch("BEGIN IMMEDIATE")?;
+    db.execute_batch(dedup::SCHEMA)?;
+    db.execute_batch(kv::SCHEMA)?;
+    if version >= 1 {
+        db.execute_batch(MIGRATE_DEDUP)?;
+    }
+    if version >= 2 {
+        db.execute_batch(MIGRATE_BUCKETS)?;
+    }
+    db.pragma_update(None, "user_version", SCHEMA_VERSION)?;
+    db.pragma_update(None, "application_id", APPLICATION_ID)?;
+    db.execute_batch("COMMIT")
 }
 
 /// Runs SQLite's quick integrity check.

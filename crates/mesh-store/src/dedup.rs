@@ -1,127 +1,256 @@
-//! The deduplication table.
+//! The deduplication tables.
 
-use mesh_core::store::DedupStatus;
+use mesh_core::store::{DedupStatus, RunFailure, RunHistory, RunOutcome};
+use mesh_core::time::Timestamp;
 use rusqlite::{Connection, OptionalExtension as _, Result};
 
-use crate::key::Digest;
+use crate::key::{Digest, RunDigest};
+use crate::locks::{Locks, OwnerId};
+use crate::options::DedupLimits;
+use crate::store::DedupStats;
+use crate::time::millis;
 
-/// The `place` column increases with every write, so it sorts the rows in the same order as their
-/// write time, the `at` column. The `state` column is [`STARTED`] or [`DONE`].
-pub(crate) const SCHEMA: &str = "CREATE TABLE handled (
-    place INTEGER PRIMARY KEY,
+/// `processed` holds the successes. `runs` holds the runs in progress, which have an `owner`, and
+/// the history of unsuccessful runs. A write replaces the row, so `position` sorts the rows by
+/// `written_at`. The single row of `totals` avoids counting rows, and holds the time of the last
+/// write to any table.
+pub(crate) const SCHEMA: &str = "CREATE TABLE processed (
+    position INTEGER PRIMARY KEY,
     key BLOB NOT NULL UNIQUE,
-    at INTEGER NOT NULL,
-    state INTEGER NOT NULL
-)";
+    written_at INTEGER NOT NULL
+);
+CREATE TABLE runs (
+    position INTEGER PRIMARY KEY,
+    key BLOB NOT NULL UNIQUE,
+    written_at INTEGER NOT NULL,
+    owner INTEGER,
+    failures INTEGER NOT NULL,
+    interruptions INTEGER NOT NULL,
+    cancelled INTEGER NOT NULL,
+    error TEXT,
+    retry_at INTEGER
+);
+CREATE TABLE totals (
+    processed INTEGER NOT NULL,
+    runs INTEGER NOT NULL,
+    evicted INTEGER NOT NULL,
+    written_at INTEGER NOT NULL
+);
+INSERT INTO totals VALUES (0, 0, 0, 0)";
 
-const STARTED: i64 = 0;
-const DONE: i64 = 1;
+/// The maximum number of rows in `runs`. With the longest error messages, these take about 60 MB.
+const MAX_RUNS: i64 = 100_000;
 
-/// The cached counters and the limits of the table.
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct DedupTable {
-    /// The `place` of the next row.
-    next_position: i64,
-    pub(crate) rows: i64,
-    /// The number of rows evicted before their expiry since the file was opened.
-    pub(crate) evicted: i64,
+/// The deduplication tables during one transaction. Other processes write to the same tables, so
+/// nothing is cached between transactions.
+pub(crate) struct DedupTables<'a> {
+    db: &'a Connection,
+    processed: Table,
+    runs: Table,
+    evicted: i64,
     /// The retention time, in milliseconds.
     window: i64,
-    /// The maximum number of rows.
+    /// The time of the transaction.
+    now: i64,
+}
+
+struct Table {
+    name: &'static str,
+    rows: i64,
     capacity: i64,
 }
 
-impl DedupTable {
-    pub(crate) fn open(db: &Connection, window: i64, capacity: i64) -> Result<Self> {
-        let (last, rows) =
-            db.query_row("SELECT coalesce(max(place), 0), count(*) FROM handled", [], |row| {
-                Ok((row.get::<_, i64>(0)?, row.get(1)?))
-            })?;
-        Ok(Self { next_position: last.saturating_add(1), rows, evicted: 0, window, capacity })
+/// A row of `runs`.
+#[derive(Default)]
+struct Run {
+    owner: Option<OwnerId>,
+    history: RunHistory,
+}
+
+impl<'a> DedupTables<'a> {
+    /// Reads the totals. `now` receives the time of the last write and returns the current time.
+    pub(crate) fn load(
+        db: &'a Connection,
+        limits: DedupLimits,
+        now: impl FnOnce(i64) -> i64,
+    ) -> Result<Self> {
+        let capacity = i64::try_from(limits.capacity.max(1)).unwrap_or(i64::MAX);
+        let sql = "SELECT processed, runs, evicted, written_at FROM totals";
+        db.prepare_cached(sql)?.query_row([], |row| {
+            Ok(Self {
+                db,
+                processed: Table { name: "processed", rows: row.get(0)?, capacity },
+                runs: Table { name: "runs", rows: row.get(1)?, capacity: capacity.min(MAX_RUNS) },
+                evicted: row.get(2)?,
+                window: millis(limits.window),
+                now: now(row.get(3)?),
+            })
+        })
     }
 
-    /// Returns the time of the most recent write.
-    pub(crate) fn last_write_time(db: &Connection) -> Result<Option<i64>> {
-        let sql = "SELECT at FROM handled ORDER BY place DESC LIMIT 1";
-        db.query_row(sql, [], |row| row.get(0)).optional()
+    /// Writes the totals. Call this at the end of every transaction that has changed a table.
+    pub(crate) fn save(&self) -> Result<()> {
+        let sql = "UPDATE totals SET processed = ?1, runs = ?2, evicted = ?3, written_at = ?4";
+        let totals = (self.processed.rows, self.runs.rows, self.evicted, self.now);
+        self.db.prepare_cached(sql)?.execute(totals).map(drop)
     }
 
-    pub(crate) fn begin(&mut self, db: &Connection, key: &Digest, now: i64) -> Result<DedupStatus> {
-        let entry = db
-            .prepare_cached("SELECT at, state FROM handled WHERE key = ?1")?
-            .query_row([key], |row| Ok((row.get(0)?, row.get::<_, i64>(1)?)))
-            .optional()?
-            .filter(|(written_at, _)| !self.is_expired(*written_at, now));
-        let status = match entry {
-            Some((_, DONE)) => return Ok(DedupStatus::Processed),
-            Some(_) => DedupStatus::Interrupted,
-            None => DedupStatus::New,
-        };
-        self.put(db, key, now, STARTED)?;
-        Ok(status)
+    pub(crate) fn now(&self) -> i64 {
+        self.now
     }
 
-    pub(crate) fn record(&mut self, db: &Connection, key: &Digest, now: i64) -> Result<()> {
-        self.put(db, key, now, DONE)
-    }
-
-    pub(crate) fn forget(&mut self, db: &Connection, key: &Digest) -> Result<()> {
-        let deleted = db
-            .prepare_cached("DELETE FROM handled WHERE key = ?1 AND state = ?2")?
-            .execute((key, STARTED))?;
-        self.rows -= i64::from(deleted > 0);
-        Ok(())
-    }
-
-    /// Inserts or updates the row for `key` and makes it the newest.
-    fn put(&mut self, db: &Connection, key: &Digest, now: i64, state: i64) -> Result<()> {
-        let updated = db
-            .prepare_cached("UPDATE handled SET place = ?1, at = ?3, state = ?4 WHERE key = ?2")?
-            .execute((self.next_position, key, now, state))?;
-        if updated == 0 {
-            db.prepare_cached(
-                "INSERT INTO handled (place, key, at, state) VALUES (?1, ?2, ?3, ?4)",
-            )?
-            .execute((self.next_position, key, now, state))?;
-            self.rows += 1;
+    pub(crate) fn stats(&self) -> DedupStats {
+        DedupStats {
+            entries: self.processed.rows.unsigned_abs(),
+            runs: self.runs.rows.unsigned_abs(),
+            evicted: self.evicted.unsigned_abs(),
         }
-        self.next_position += 1;
+    }
+
+    pub(crate) fn begin(
+        &mut self,
+        locks: &Locks,
+        key: &RunDigest,
+        expected: &RunHistory,
+    ) -> Result<DedupStatus> {
+        let sql = "SELECT 1 FROM processed WHERE key = ?1 AND written_at > ?2";
+        if self.db.prepare_cached(sql)?.exists((key.event, self.expiry_cutoff()))? {
+            return Ok(DedupStatus::Processed);
+        }
+        let Run { owner, mut history } = self.read_run(&key.run)?;
+        if let Some(other) = owner.filter(|owner| *owner != locks.owner()) {
+            if locks.is_alive(other) {
+                return Ok(DedupStatus::Running);
+            }
+            // The new count is only stored together with a new owner, so a death counts once.
+            history.interruptions = history.interruptions.saturating_add(1);
+        }
+        if history != *expected {
+            return Ok(DedupStatus::Changed(history));
+        }
+        self.write_run(&key.run, Some(locks.owner()), &history)?;
+        Ok(DedupStatus::Started)
+    }
+
+    pub(crate) fn finish(
+        &mut self,
+        locks: &Locks,
+        key: &RunDigest,
+        outcome: RunOutcome,
+    ) -> Result<()> {
+        let Run { owner, history } = self.read_run(&key.run)?;
+        let is_own = owner == Some(locks.owner());
+        if outcome == RunOutcome::Cancelled && !is_own {
+            return Ok(());
+        }
+        if let Some(history) = history.after(outcome) {
+            let other = owner.filter(|owner| !is_own && locks.is_alive(*owner));
+            return self.write_run(&key.run, other, &history);
+        }
+        self.runs.delete(self.db, &key.run)?;
+        self.processed.delete(self.db, &key.event)?;
+        let sql = "INSERT INTO processed (key, written_at) VALUES (?1, ?2)";
+        self.db.prepare_cached(sql)?.execute((key.event, self.now))?;
+        self.processed.rows += 1;
         Ok(())
     }
 
-    /// Deletes expired rows, and the oldest rows if the table exceeds its capacity or the file
-    /// exceeds its size limit. At most `max_rows` are deleted, to keep the transaction short.
-    pub(crate) fn evict(
+    /// Ends all runs of `owner` as cancelled.
+    pub(crate) fn cancel_runs(db: &Connection, owner: OwnerId) -> Result<()> {
+        db.execute("UPDATE runs SET owner = NULL, cancelled = 1 WHERE owner = ?1", [owner])
+            .map(drop)
+    }
+
+    /// Deletes expired rows, and the oldest rows if a table exceeds its capacity or the file exceeds
+    /// its size limit. At most `max_rows` are deleted from each table, to keep the transaction
+    /// short. Returns the number of deleted rows that had not expired.
+    pub(crate) fn evict(&mut self, over_size_limit: bool, max_rows: i64) -> Result<i64> {
+        let cutoff = self.expiry_cutoff();
+        // Successes are evicted first, so that heavy traffic cannot reset a failure count.
+        let shrink_runs = over_size_limit && self.processed.rows == 0;
+        let evicted = self.processed.evict(self.db, cutoff, over_size_limit, max_rows)?
+            + self.runs.evict(self.db, cutoff, shrink_runs, max_rows)?;
+        self.evicted += evicted;
+        Ok(evicted)
+    }
+
+    /// Returns the default value if the row is missing or has expired.
+    fn read_run(&self, key: &Digest) -> Result<Run> {
+        let sql = "SELECT owner, failures, interruptions, cancelled, error, retry_at
+            FROM runs WHERE key = ?1 AND written_at > ?2";
+        let run = self.db.prepare_cached(sql)?.query_row((key, self.expiry_cutoff()), |row| {
+            let error: Option<String> = row.get(4)?;
+            let retry_at = row.get::<_, Option<i64>>(5)?.map(Timestamp::from_millis);
+            let history = RunHistory {
+                failures: row.get(1)?,
+                interruptions: row.get(2)?,
+                cancelled: row.get(3)?,
+                last_failure: error.map(|error| RunFailure { error, retry_at }),
+            };
+            Ok(Run { owner: row.get(0)?, history })
+        });
+        Ok(run.optional()?.unwrap_or_default())
+    }
+
+    fn write_run(
         &mut self,
-        db: &Connection,
-        now: i64,
-        over_size_limit: bool,
-        max_rows: i64,
+        key: &Digest,
+        owner: Option<OwnerId>,
+        history: &RunHistory,
     ) -> Result<()> {
-        let mut oldest =
-            db.prepare_cached("SELECT place, at FROM handled ORDER BY place LIMIT ?1")?;
+        self.runs.delete(self.db, key)?;
+        let failure = history.last_failure.as_ref();
+        let sql = "INSERT INTO runs
+            (key, written_at, owner, failures, interruptions, cancelled, error, retry_at)
+            VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8)";
+        self.db.prepare_cached(sql)?.execute((
+            key,
+            self.now,
+            owner,
+            history.failures,
+            history.interruptions,
+            history.cancelled,
+            failure.map(|failure| &failure.error),
+            failure.and_then(|failure| failure.retry_at).map(Timestamp::as_millis),
+        ))?;
+        self.runs.rows += 1;
+        Ok(())
+    }
+
+    /// Returns the write time of the newest row that has expired.
+    fn expiry_cutoff(&self) -> i64 {
+        self.now.saturating_sub(self.window)
+    }
+}
+
+impl Table {
+    fn delete(&mut self, db: &Connection, key: &Digest) -> Result<()> {
+        let sql = format!("DELETE FROM {} WHERE key = ?1", self.name);
+        self.rows -= i64::from(db.prepare_cached(&sql)?.execute([key])? > 0);
+        Ok(())
+    }
+
+    fn evict(&mut self, db: &Connection, cutoff: i64, shrink: bool, max_rows: i64) -> Result<i64> {
+        let name = self.name;
+        let sql = format!("SELECT position, written_at FROM {name} ORDER BY position LIMIT ?1");
+        let mut oldest = db.prepare_cached(&sql)?;
         let mut rows = oldest.query([max_rows])?;
-        let (mut last_position, mut remaining, mut evicted) = (None, self.rows, 0);
+        let (mut last_position, mut evicted) = (None, 0);
         while let Some(row) = rows.next()? {
-            if !self.is_expired(row.get(1)?, now) {
-                if remaining <= self.capacity && !over_size_limit {
+            if row.get::<_, i64>(1)? > cutoff {
+                if self.rows <= self.capacity && !shrink {
                     break;
                 }
                 evicted += 1;
             }
             last_position = Some(row.get::<_, i64>(0)?);
-            remaining -= 1;
+            self.rows -= 1;
         }
         drop(rows);
         if let Some(last_position) = last_position {
-            db.prepare_cached("DELETE FROM handled WHERE place <= ?1")?.execute([last_position])?;
-            self.rows = remaining;
-            self.evicted += evicted;
+            let sql = format!("DELETE FROM {name} WHERE position <= ?1");
+            db.prepare_cached(&sql)?.execute([last_position])?;
         }
-        Ok(())
-    }
-
-    fn is_expired(&self, written_at: i64, now: i64) -> bool {
-        written_at.saturating_add(self.window) <= now
+        Ok(evicted)
     }
 }

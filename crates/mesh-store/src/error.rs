@@ -1,16 +1,18 @@
+use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 use mesh_core::store::{StoreError, StoreErrorKind};
 use rusqlite::ErrorCode;
 
+use crate::locks::LOCK_TIMEOUT;
+
 /// An error returned by [`Store::open`](crate::Store::open). An existing file is left unchanged.
 #[derive(Debug, Clone, thiserror::Error)]
 #[non_exhaustive]
 pub enum OpenError {
-    /// The file is already open in this or another process. Modules in one process should share a
-    /// [`Store`](crate::Store), and each process needs its own file.
-    #[error("cannot open {}: the store is already open in this or another process", path.display())]
-    InUse {
+    /// Another process kept the file locked for 30 s, for example because that process is suspended.
+    #[error("cannot open {}: locked by another process for {LOCK_TIMEOUT:?}", path.display())]
+    Locked {
         /// The path of the store.
         path: PathBuf,
     },
@@ -57,7 +59,7 @@ impl OpenError {
     pub(crate) fn from_sqlite(path: &Path, error: rusqlite::Error) -> Self {
         let path = path.to_owned();
         match error.sqlite_error_code() {
-            Some(ErrorCode::DatabaseBusy | ErrorCode::DatabaseLocked) => Self::InUse { path },
+            Some(ErrorCode::DatabaseBusy | ErrorCode::DatabaseLocked) => Self::Locked { path },
             Some(ErrorCode::NotADatabase) => Self::NotAStore { path },
             Some(ErrorCode::DatabaseCorrupt) => Self::Corrupt { path, source: store_error(error) },
             _ => Self::Io { path, source: store_error(error) },
@@ -65,8 +67,13 @@ impl OpenError {
     }
 
     pub(crate) fn from_io(path: &Path, error: std::io::Error) -> Self {
-        let source = StoreError::new(StoreErrorKind::Unavailable, error.to_string());
-        Self::Io { path: path.to_owned(), source: source.with_source(error) }
+        let path = path.to_owned();
+        let kind = match error.kind() {
+            ErrorKind::WouldBlock => return Self::Locked { path },
+            ErrorKind::StorageFull | ErrorKind::QuotaExceeded => StoreErrorKind::Full,
+            _ => StoreErrorKind::Unavailable,
+        };
+        Self::Io { path, source: StoreError::new(kind, error.to_string()).with_source(error) }
     }
 }
 

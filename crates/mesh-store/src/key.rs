@@ -1,17 +1,31 @@
-use mesh_core::store::DedupKey;
+use mesh_core::store::{DedupKey, RunKey};
 use sha2::{Digest as _, Sha256};
 
 /// The stored form of a key: the first 128 bits of its SHA-256 hash. A publisher could make two of
 /// its own event IDs collide with about 2⁶⁴ attempts, but cannot collide with another publisher's.
 pub(crate) type Digest = [u8; 16];
 
-pub(crate) fn digest(key: &DedupKey) -> Digest {
-    let DedupKey { consumer, handler, module, event } = key;
-    digest_parts([consumer.as_str(), handler.as_str(), module.as_str(), event.as_str()])
+/// The stored form of a [`RunKey`].
+#[derive(Clone, Copy)]
+pub(crate) struct RunDigest {
+    /// The key of the success.
+    pub(crate) event: Digest,
+    /// The key of the history. It equals `event`, except for a replay.
+    pub(crate) run: Digest,
+}
+
+impl RunDigest {
+    pub(crate) fn new(run: &RunKey) -> Self {
+        let DedupKey { consumer, handler, module, event } = &run.key;
+        let parts = [consumer.as_str(), handler.as_str(), module.as_str(), event.as_str()];
+        let event = digest_parts(parts);
+        let replay = |id: u64| digest_parts(parts.into_iter().chain([id.to_string().as_str()]));
+        Self { event, run: run.replay.map_or(event, replay) }
+    }
 }
 
 /// Hashes a sequence of strings, which must not contain newlines.
-pub(crate) fn digest_parts<const PARTS: usize>(parts: [&str; PARTS]) -> Digest {
+pub(crate) fn digest_parts<'a>(parts: impl IntoIterator<Item = &'a str>) -> Digest {
     let mut hash = Sha256::new();
     for part in parts {
         hash.update(part);

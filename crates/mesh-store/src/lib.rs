@@ -5,6 +5,7 @@ mod dedup;
 mod error;
 mod key;
 mod kv;
+mod locks;
 mod options;
 mod store;
 mod time;

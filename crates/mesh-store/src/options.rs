@@ -1,5 +1,7 @@
 use std::time::Duration;
 
+use mesh_core::manifest::EventLimits;
+
 /// Options for [`Store::open`](crate::Store::open).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[expect(clippy::exhaustive_structs, reason = "constructed with `..StoreOptions::default()`")]
@@ -11,15 +13,17 @@ pub struct StoreOptions {
     pub dedup: DedupLimits,
 }
 
-/// The retention time and capacity of the deduplication table.
+/// The retention time and capacity of the deduplication entries. Processes that share a file
+/// should use the same limits, because each process applies its limits to all entries.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[expect(clippy::exhaustive_structs, reason = "constructed with `..DedupLimits::default()`")]
 pub struct DedupLimits {
-    /// How long entries are retained. Default: 7 days, the maximum age of the event stream, so that
-    /// redeliveries are still recognised after a long outage.
+    /// How long entries are retained. Default: 90 days ([`EventLimits::MAX_AGE`]), so that a
+    /// redelivery is recognised for as long as any event stream retains the event.
     pub window: Duration,
-    /// The maximum number of entries, with one entry per handler and event. Default: 1,000,000,
-    /// which takes about 70 MB.
+    /// The maximum number of successes, with one entry per handler and event. Default: 1,000,000,
+    /// which takes about 70 MB. Unfinished and unsuccessful runs are limited separately, to the same
+    /// number or 100,000, whichever is lower.
     ///
     /// Above it, the oldest entry is evicted, and its event is handled again if it is redelivered.
     /// Evictions are counted and logged.
@@ -34,6 +38,6 @@ impl Default for StoreOptions {
 
 impl Default for DedupLimits {
     fn default() -> Self {
-        Self { window: Duration::from_secs(7 * 24 * 60 * 60), capacity: 1_000_000 }
+        Self { window: EventLimits::MAX_AGE, capacity: 1_000_000 }
     }
 }

@@ -1,27 +1,30 @@
 use std::fmt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use async_trait::async_trait;
 use mesh_core::port::Clock;
-use mesh_core::store::{BucketName, DedupKey, DedupStatus, DedupStore, StoreError};
+use mesh_core::store::{
+    BucketName, DedupStatus, DedupStore, RunHistory, RunKey, RunOutcome, StoreError,
+};
 
 use crate::error::OpenError;
-use crate::key::digest;
+use crate::key::{Digest, RunDigest};
 use crate::kv::{BucketOptions, StoreBucket};
 use crate::options::StoreOptions;
 use crate::writer::{Durability, Writer};
 
-/// A SQLite file with deduplication entries and key-value buckets. Only one process can open it at
-/// a time. Clones share the file, so several brokers can use one store.
+/// A SQLite file with deduplication entries and key-value buckets.
+///
+/// Several processes on one machine can open the same file. Each call to [`open`](Self::open)
+/// creates one owner of handler runs, which its clones share.
 ///
 /// A dedicated thread performs all I/O and batches concurrent calls into one transaction, so calls
 /// never block the runtime. Its queue holds 1,024 calls, and further callers wait for capacity.
 ///
-/// When the last handle is dropped, the thread completes the queued calls and closes the file. Use
-/// [`close`](Self::close) to wait for that.
+/// Dropping the last handle closes the store and blocks for up to 1 s until that is done. Use
+/// [`close`](Self::close) to wait without blocking.
 #[derive(Clone)]
 pub struct Store {
     path: Arc<PathBuf>,
@@ -30,13 +33,16 @@ pub struct Store {
     window: Duration,
 }
 
-/// Statistics of the deduplication table.
+/// Statistics of the deduplication entries in a file. The counts include expired entries that have
+/// not been deleted yet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct DedupStats {
-    /// The number of entries, including expired entries that have not been deleted yet.
+    /// The number of recorded successes.
     pub entries: u64,
-    /// The number of entries evicted before their expiry since the store was opened.
+    /// The number of events with an unfinished or unsuccessful run.
+    pub runs: u64,
+    /// The number of entries evicted before their expiry since the file was created.
     pub evicted: u64,
 }
 
@@ -64,14 +70,15 @@ impl Store {
         &self.path
     }
 
-    /// Returns statistics of the deduplication table.
-    #[must_use]
-    pub fn dedup_stats(&self) -> DedupStats {
-        let counters = self.writer.counters();
-        DedupStats {
-            entries: counters.rows.load(Ordering::Relaxed).unsigned_abs(),
-            evicted: counters.evicted.load(Ordering::Relaxed).unsigned_abs(),
-        }
+    /// Returns statistics of the deduplication entries, including those of other processes.
+    ///
+    /// # Errors
+    /// Returns a [`StoreError`] if the file cannot be read or the store is closed.
+    pub async fn dedup_stats(&self) -> Result<DedupStats, StoreError> {
+        let stats = self.writer.execute(Durability::ProcessCrash, Digest::default(), |tables| {
+            Ok(tables.dedup.stats())
+        });
+        stats.await
     }
 
     /// Opens a key-value bucket in this file. A gateway uses buckets for its leases, its sessions
@@ -81,8 +88,11 @@ impl Store {
     /// Opening a bucket again replaces the entry and byte limits for all of its handles, but
     /// `watch_backlog` keeps the value from the first time.
     ///
+    /// The first call reserves all buckets of the file for this store until it is closed.
+    ///
     /// # Errors
-    /// Returns a [`StoreError`] if the file cannot be read or the store is closed.
+    /// Returns a [`StoreError`] if another store uses the buckets, the file cannot be read or the
+    /// store is closed.
     pub async fn key_value(
         &self,
         bucket: &BucketName,
@@ -97,7 +107,8 @@ impl Store {
         &self.writer
     }
 
-    /// Completes the queued calls and closes the file. This is idempotent.
+    /// Completes the queued calls, records unfinished runs as cancelled and closes the file. This is
+    /// idempotent.
     ///
     /// Later calls on any clone fail with
     /// [`Unavailable`](mesh_core::store::StoreErrorKind::Unavailable), so close the brokers that
@@ -111,28 +122,25 @@ impl Store {
 impl DedupStore for Store {
     /// This write is not synced to disk. It survives a process crash, but after a power failure a
     /// handler that was running may not be reported as interrupted.
-    async fn begin(&self, key: &DedupKey) -> Result<DedupStatus, StoreError> {
-        let key = digest(key);
-        let begin = self.writer.execute(Durability::ProcessCrash, key, move |tables| {
-            tables.dedup.begin(tables.db, &key, tables.now)
+    async fn begin(&self, run: &RunKey, expected: &RunHistory) -> Result<DedupStatus, StoreError> {
+        let (key, expected) = (RunDigest::new(run), expected.clone());
+        let begin = self.writer.execute(Durability::ProcessCrash, key.event, move |tables| {
+            tables.dedup.begin(tables.locks, &key, &expected)
         });
         begin.await
     }
 
-    async fn record(&self, key: DedupKey) -> Result<(), StoreError> {
-        let key = digest(&key);
-        let record = self.writer.execute(Durability::PowerLoss, key, move |tables| {
-            tables.dedup.record(tables.db, &key, tables.now)
+    /// Only a success is synced to disk. Other outcomes survive a process crash.
+    async fn finish(&self, run: &RunKey, outcome: RunOutcome) -> Result<(), StoreError> {
+        let key = RunDigest::new(run);
+        let durability = match outcome {
+            RunOutcome::Succeeded => Durability::PowerLoss,
+            RunOutcome::Failed(_) | RunOutcome::Cancelled => Durability::ProcessCrash,
+        };
+        let finish = self.writer.execute(durability, key.event, move |tables| {
+            tables.dedup.finish(tables.locks, &key, outcome.clone())
         });
-        record.await
-    }
-
-    async fn forget(&self, key: &DedupKey) -> Result<(), StoreError> {
-        let key = digest(key);
-        let forget = self.writer.execute(Durability::ProcessCrash, key, move |tables| {
-            tables.dedup.forget(tables.db, &key)
-        });
-        forget.await
+        finish.await
     }
 
     fn window(&self) -> Duration {
@@ -144,7 +152,6 @@ impl fmt::Debug for Store {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Store")
             .field("path", &self.path)
-            .field("dedup", &self.dedup_stats())
             .field("window", &self.window)
             .finish_non_exhaustive()
     }

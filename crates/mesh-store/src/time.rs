@@ -6,31 +6,34 @@ use std::time::Duration;
 
 use mesh_core::port::Clock;
 
-/// A millisecond clock that never goes backwards, even across restarts.
+/// A millisecond clock that never goes backwards, even across restarts and between processes.
 ///
-/// It starts at the later of the wall-clock time and the last timestamp in the file, and then
-/// advances monotonically. Setting the wall clock back therefore neither expires entries early nor
-/// retains them indefinitely. A wall clock that is ahead when the file is opened is trusted,
-/// because that is indistinguishable from a long downtime.
+/// It starts at the wall-clock time, advances monotonically, and skips ahead to any later timestamp
+/// in the file. Setting the wall clock back therefore neither expires entries early nor retains them
+/// indefinitely. A wall clock that is ahead when the file is opened is trusted, because that is
+/// indistinguishable from a long downtime.
 #[derive(Debug)]
 pub(crate) struct StoreClock {
     clock: Arc<dyn Clock>,
-    /// The value of this clock when the file was opened.
+    /// The value of this clock when it was last set.
     base: i64,
-    /// The monotonic time when the file was opened.
-    opened_at: Duration,
+    /// The monotonic time when this clock was last set.
+    set_at: Duration,
 }
 
 impl StoreClock {
-    /// `last` is the latest timestamp in the file.
-    pub(crate) fn new(clock: Arc<dyn Clock>, last: Option<i64>) -> Self {
-        let now = clock.now().as_millis();
-        Self { base: last.map_or(now, |last| last.max(now)), opened_at: clock.monotonic(), clock }
+    pub(crate) fn new(clock: Arc<dyn Clock>) -> Self {
+        Self { base: clock.now().as_millis(), set_at: clock.monotonic(), clock }
     }
 
-    pub(crate) fn now(&self) -> i64 {
-        let elapsed = self.clock.monotonic().saturating_sub(self.opened_at);
-        self.base.saturating_add(millis(elapsed))
+    /// Returns the current time. `last_write` is the latest timestamp in the file.
+    pub(crate) fn now(&mut self, last_write: i64) -> i64 {
+        let monotonic = self.clock.monotonic();
+        let now = self.base.saturating_add(millis(monotonic.saturating_sub(self.set_at)));
+        if now < last_write {
+            (self.base, self.set_at) = (last_write, monotonic);
+        }
+        now.max(last_write)
     }
 }
 

@@ -1,23 +1,26 @@
 //! The channel to the writer thread.
 
 use std::path::Path;
-use std::sync::Arc;
-use std::sync::atomic::AtomicI64;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
 use mesh_core::port::Clock;
 use mesh_core::store::{StoreError, StoreErrorKind};
 use rusqlite::{Connection, Result};
 use tokio::sync::{mpsc, oneshot};
 
-use crate::dedup::DedupTable;
+use crate::dedup::DedupTables;
 use crate::error::OpenError;
 use crate::key::Digest;
 use crate::kv::KvTable;
+use crate::locks::Locks;
 use crate::options::StoreOptions;
 use crate::writer_thread::WriterThread;
 
 /// The capacity of the command queue. Senders wait when it is full.
 const QUEUE_CAPACITY: usize = 1024;
+/// How long dropping the last handle waits for the writer thread.
+const EXIT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The kind of failure that a write must survive.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -33,13 +36,22 @@ pub(crate) enum Durability {
 #[derive(Debug, Clone)]
 pub(crate) struct Writer {
     commands: mpsc::Sender<Command>,
-    counters: Arc<Counters>,
+    /// Declared last, because the thread only exits after `commands` has been dropped.
+    _exit: Arc<ExitGuard>,
 }
 
-#[derive(Debug, Default)]
-pub(crate) struct Counters {
-    pub(crate) rows: AtomicI64,
-    pub(crate) evicted: AtomicI64,
+/// Waits on drop until the writer thread has exited. A process that exited first would leave its
+/// runs interrupted instead of cancelled.
+#[derive(Debug)]
+struct ExitGuard(Mutex<std::sync::mpsc::Receiver<()>>);
+
+impl Drop for ExitGuard {
+    fn drop(&mut self) {
+        if let Ok(exited) = self.0.get_mut() {
+            // The thread sends nothing. It drops the sender when it exits.
+            let _ = exited.recv_timeout(EXIT_TIMEOUT);
+        }
+    }
 }
 
 pub(crate) enum Command {
@@ -59,8 +71,9 @@ pub(crate) trait Job: Send {
 /// The tables and the current time of a transaction.
 pub(crate) struct Tables<'a> {
     pub(crate) db: &'a Connection,
-    pub(crate) dedup: &'a mut DedupTable,
+    pub(crate) dedup: DedupTables<'a>,
     pub(crate) kv: &'a mut KvTable,
+    pub(crate) locks: &'a mut Locks,
     pub(crate) now: i64,
 }
 
@@ -86,12 +99,7 @@ where
     }
 
     fn run(&mut self, tables: &mut Tables<'_>) -> Result<()> {
-        // Skip an unsynced job whose caller has been cancelled, because it could record the start
-        // of a handler that will never run. A synced job records something that has already
-        // happened, so it always runs.
-        if self.durability == Durability::PowerLoss || !self.reply_tx.is_closed() {
-            self.output = Some((self.operation)(tables)?);
-        }
+        self.output = Some((self.operation)(tables)?);
         Ok(())
     }
 
@@ -114,14 +122,15 @@ impl Writer {
         options: StoreOptions,
     ) -> std::result::Result<Self, OpenError> {
         let (commands, receiver) = mpsc::channel(QUEUE_CAPACITY);
-        let counters = Arc::new(Counters::default());
+        let (exit_tx, exit_rx) = std::sync::mpsc::channel();
         let (opened_tx, opened_rx) = oneshot::channel();
-        let (thread_counters, thread_path) = (Arc::clone(&counters), path.to_owned());
-        let run = move || match WriterThread::open(&thread_path, clock, options, thread_counters) {
+        let thread_path = path.to_owned();
+        let run = move || match WriterThread::open(&thread_path, clock, options) {
             Ok(thread) => {
                 if opened_tx.send(Ok(())).is_ok() {
                     thread.run(receiver);
                 }
+                drop(exit_tx);
             }
             Err(error) => {
                 let _ = opened_tx.send(Err(error));
@@ -131,14 +140,11 @@ impl Writer {
         spawned.map_err(|error| OpenError::from_io(path, error))?;
         let thread_exited = || Err(OpenError::Io { path: path.to_owned(), source: closed_error() });
         opened_rx.await.unwrap_or_else(|_| thread_exited())?;
-        Ok(Self { commands, counters })
+        Ok(Self { commands, _exit: Arc::new(ExitGuard(Mutex::new(exit_rx))) })
     }
 
-    pub(crate) fn counters(&self) -> &Counters {
-        &self.counters
-    }
-
-    /// Runs `operation` on the writer thread and waits until it is committed with `durability`.
+    /// Runs `operation` on the writer thread and waits until it is committed with `durability`. A
+    /// queued operation runs even if the caller is cancelled.
     pub(crate) async fn execute<T: Send + 'static>(
         &self,
         durability: Durability,

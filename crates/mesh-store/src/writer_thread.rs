@@ -3,19 +3,19 @@
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
 use mesh_core::port::Clock;
 use rusqlite::{Connection, Result};
 use tokio::sync::mpsc;
 
 use crate::database;
-use crate::dedup::DedupTable;
+use crate::dedup::DedupTables;
 use crate::error::{OpenError, store_error};
 use crate::kv::KvTable;
-use crate::options::StoreOptions;
-use crate::time::{StoreClock, millis};
-use crate::writer::{Command, Counters, Durability, Job, Tables};
+use crate::locks::Locks;
+use crate::options::{DedupLimits, StoreOptions};
+use crate::time::StoreClock;
+use crate::writer::{Command, Durability, Job, Tables};
 
 /// The maximum number of commands in a batch.
 const MAX_BATCH_SIZE: usize = 256;
@@ -27,14 +27,16 @@ pub(crate) struct WriterThread {
     path: PathBuf,
     db: Connection,
     time: StoreClock,
-    dedup: DedupTable,
+    locks: Locks,
+    limits: DedupLimits,
     kv: KvTable,
     max_bytes: i64,
     /// The durability that `PRAGMA synchronous` is currently set to.
     durability: Durability,
     /// Whether the last transaction failed.
     failing: bool,
-    counters: Arc<Counters>,
+    /// Whether an eviction has been logged.
+    evicting: bool,
 }
 
 impl WriterThread {
@@ -42,31 +44,26 @@ impl WriterThread {
         path: &Path,
         clock: Arc<dyn Clock>,
         options: StoreOptions,
-        counters: Arc<Counters>,
     ) -> std::result::Result<Self, OpenError> {
+        let (locks, open_lock) =
+            Locks::acquire(path).map_err(|error| OpenError::from_io(path, error))?;
         let db = database::open(path)?;
-        let load = || {
-            db.pragma_update(None, "synchronous", synchronous(Durability::PowerLoss))?;
-            let limits = options.dedup;
-            let capacity = i64::try_from(limits.capacity.max(1)).unwrap_or(i64::MAX);
-            let dedup = DedupTable::open(&db, millis(limits.window), capacity)?;
-            let last =
-                DedupTable::last_write_time(&db)?.unwrap_or(0).max(KvTable::last_write_time(&db)?);
-            Ok((dedup, KvTable::open(&db)?, (last > 0).then_some(last)))
-        };
-        let (dedup, kv, last) = load().map_err(|error| OpenError::from_sqlite(path, error))?;
-        let thread = Self {
+        drop(open_lock);
+        let mut thread = Self {
             path: path.to_owned(),
-            time: StoreClock::new(clock, last),
             db,
-            dedup,
-            kv,
+            time: StoreClock::new(clock),
+            locks,
+            limits: options.dedup,
+            kv: KvTable::default(),
             max_bytes: i64::try_from(options.max_bytes).unwrap_or(i64::MAX),
             durability: Durability::PowerLoss,
             failing: false,
-            counters,
+            evicting: false,
         };
-        thread.update_counters();
+        // An empty transaction checks the schema and sets the clock.
+        let checked = thread.transaction(Durability::ProcessCrash, &mut []);
+        checked.map_err(|error| OpenError::from_sqlite(path, error))?;
         Ok(thread)
     }
 
@@ -101,9 +98,11 @@ impl WriterThread {
                 }
             }
         }
-        if let Err((_, error)) = self.db.close() {
+        let cancelled = DedupTables::cancel_runs(&self.db, self.locks.owner());
+        if let Err(error) = cancelled.and(self.db.close().map_err(|(_, error)| error)) {
             tracing::warn!(path = %self.path.display(), %error, "failed to close the store");
         }
+        drop(self.locks);
         // Close the channel only now, because callers take that to mean that the file is closed.
         // Drain it too: a command sent in the meantime would otherwise stay queued, and its caller
         // would wait forever.
@@ -117,9 +116,10 @@ impl WriterThread {
     }
 
     fn commit(&mut self, durability: Durability, mut jobs: Vec<Box<dyn Job>>) {
-        let (dedup_checkpoint, kv_checkpoint) = (self.dedup, self.kv.checkpoint());
+        let kv_checkpoint = self.kv.checkpoint();
         let committed = self.transaction(durability, &mut jobs).map_err(|error| {
-            self.dedup = dedup_checkpoint;
+            // Release the write lock for other processes. SQLite may already have rolled back.
+            let _ = self.db.execute_batch("ROLLBACK");
             self.kv.rollback(kv_checkpoint);
             if !std::mem::replace(&mut self.failing, true) {
                 tracing::error!(
@@ -134,13 +134,6 @@ impl WriterThread {
             if std::mem::take(&mut self.failing) {
                 tracing::info!(path = %self.path.display(), "store recovered");
             }
-            if dedup_checkpoint.evicted == 0 && self.dedup.evicted > 0 {
-                tracing::warn!(
-                    path = %self.path.display(),
-                    "store is full; evicting the oldest deduplication entries before they expire"
-                );
-            }
-            self.update_counters();
         }
         for job in jobs {
             job.complete(committed.clone());
@@ -152,28 +145,31 @@ impl WriterThread {
             self.db.pragma_update(None, "synchronous", synchronous(durability))?;
             self.durability = durability;
         }
-        if !self.db.is_autocommit() {
-            // Discard the previous transaction, which failed.
-            self.db.execute_batch("ROLLBACK")?;
-        }
         self.db.execute_batch("BEGIN IMMEDIATE")?;
-        let now = self.time.now();
-        let (dedup, kv) = (&mut self.dedup, &mut self.kv);
-        let mut tables = Tables { db: &self.db, dedup, kv, now };
+        let (db, changes_before) = (&self.db, self.db.total_changes());
+        let dedup = DedupTables::load(db, self.limits, |last_write| self.time.now(last_write))?;
+        let now = dedup.now();
+        let mut tables = Tables { db, dedup, kv: &mut self.kv, locks: &mut self.locks, now };
         for job in jobs.iter_mut() {
             job.run(&mut tables)?;
         }
-        let over_size_limit = used_bytes(&self.db)? > self.max_bytes;
+        let over_size_limit = database::used_bytes(db)? > self.max_bytes;
         let max_rows = i64::try_from(CLEANUP_ROWS + 2 * jobs.len()).unwrap_or(i64::MAX);
-        self.dedup.evict(&self.db, now, over_size_limit, max_rows)?;
-        self.kv.expire(&self.db, now, max_rows)?;
-        self.kv.save_sequence(&self.db, now)?;
-        self.db.execute_batch("COMMIT")
-    }
-
-    fn update_counters(&self) {
-        self.counters.rows.store(self.dedup.rows, Ordering::Relaxed);
-        self.counters.evicted.store(self.dedup.evicted, Ordering::Relaxed);
+        let evicted = tables.dedup.evict(over_size_limit, max_rows)?;
+        if evicted > 0 && !std::mem::replace(&mut self.evicting, true) {
+            tracing::info!(
+                path = %self.path.display(),
+                "store is at capacity; evicting the oldest deduplication entries before they expire"
+            );
+        }
+        if tables.kv.has_open_buckets() {
+            tables.kv.expire(db, now, max_rows)?;
+            tables.kv.save_sequence(db)?;
+        }
+        if db.total_changes() != changes_before {
+            tables.dedup.save()?;
+        }
+        db.execute_batch("COMMIT")
     }
 }
 
@@ -183,14 +179,4 @@ fn synchronous(durability: Durability) -> &'static str {
         Durability::ProcessCrash => "normal",
         Durability::PowerLoss => "full",
     }
-}
-
-/// Returns the size of the database, excluding free pages.
-fn used_bytes(db: &Connection) -> Result<i64> {
-    let pragma = |name: &str| {
-        let mut statement = db.prepare_cached(name)?;
-        statement.query_row([], |row| row.get::<_, i64>(0))
-    };
-    let pages = pragma("PRAGMA page_count")?.saturating_sub(pragma("PRAGMA freelist_count")?);
-    Ok(pages.saturating_mul(pragma("PRAGMA page_size")?))
 }

@@ -166,7 +166,7 @@ pub fn consumer(stream: StreamName, name: &str) -> ConsumerRef {
     ConsumerRef::new(stream, unwrap_fixture(ConsumerName::new(name), name))
 }
 
-/// Returns a shared consumer that starts at the oldest message, with three delivery attempts and up
+/// Returns a shared consumer that starts at the oldest message, with three deliveries and up
 /// to 1,000 unacknowledged messages.
 #[track_caller]
 #[must_use]

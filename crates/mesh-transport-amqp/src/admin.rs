@@ -182,6 +182,7 @@ impl Administration for Admin {
             messages,
             bytes: None,
             max_bytes: None,
+            max_messages_per_subject: None,
             first_sequence: None,
             last_sequence: None,
             consumers: 1,

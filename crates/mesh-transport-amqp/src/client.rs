@@ -1,6 +1,7 @@
 //! State that is kept across reconnects, and the lifecycle shared by subscriptions and consumers.
 //! Each network connection to the broker is called a session.
 
+use std::collections::HashMap;
 use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -10,7 +11,9 @@ use mesh_core::identity::Principal;
 use mesh_core::message::Message;
 use mesh_core::port::{Capabilities, Clock, Operation, TransportError};
 use mesh_core::time::Backoff;
+use mesh_core::topology::ConsumerRef;
 use mesh_transport_util::{CloseStage, ConnectionSlot, deadline};
+use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
@@ -33,6 +36,9 @@ pub(crate) struct Client {
     pub(crate) refused: Counter,
     /// Appends that were sent again.
     pub(crate) resent: Counter,
+    /// For each consumer, the deliveries that were requeued when its latest stream ended. They
+    /// are recorded here because the stream is often dropped before `close` reports them.
+    pub(crate) requeued: Mutex<HashMap<ConsumerRef, u64>>,
 }
 
 #[derive(Default)]

@@ -15,6 +15,7 @@ use mesh_core::port::{
 use mesh_core::subject::Filter;
 use mesh_core::topology::ConsumerRef;
 use mesh_transport_util::{ConnectionSlot, InFlightCounts, SystemClock, deadline, supervise};
+use parking_lot::Mutex;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::admin::Admin;
@@ -41,6 +42,9 @@ const CAPABILITIES: [Capability; 9] = [
     Capability::DeadLetters,
     Capability::Permissions,
 ];
+
+/// The bytes that NATS adds to the headers of a message.
+const NATS_FRAMING_BYTES: usize = "NATS/1.0\r\n\r\n".len();
 
 /// How long `close` waits for failed publishes to be counted.
 const CLOSE_GRACE: Duration = Duration::from_millis(200);
@@ -77,8 +81,10 @@ pub async fn connect(
     let principal = endpoint.principal().clone();
     // Boxed to keep lapin's types out of the caller's future.
     let session = Session::open(1, &endpoint, &options).boxed().await?;
-    // All headers of a message must fit in one frame, together with its other properties.
     let mut limits = Limits::default();
+    // A message must also fit on a default nats-server, where one limit covers all of it.
+    limits.max_payload -= limits.max_header_bytes + NATS_FRAMING_BYTES;
+    // All headers of a message must fit in one frame, together with its other properties.
     limits.max_header_bytes = limits.max_header_bytes.min(session.publishing.frame_max() / 4);
     let client = Arc::new(Client {
         slot: ConnectionSlot::new(Arc::clone(&session)),
@@ -89,6 +95,7 @@ pub async fn connect(
         late: Counter::default(),
         refused: Counter::default(),
         resent: Counter::default(),
+        requeued: Mutex::default(),
     });
     tokio::spawn(reconnect(Arc::clone(&client), provider, session));
 
@@ -236,6 +243,7 @@ async fn close(
     for consumer in &consumers {
         released += consumer.release(deadline).await;
     }
+    released += client.requeued.lock().values().sum::<u64>();
     let mut complete = timeout_at(deadline, slot.in_flight().wait_until_idle()).await.is_ok();
     let mut unconfirmed_acks = 0;
     for consumer in &consumers {

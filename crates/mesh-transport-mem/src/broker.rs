@@ -275,7 +275,7 @@ impl Broker {
         }
     }
 
-    /// Stores a dead letter. With a real broker, the controller does this.
+    /// Stores a dead letter. On NATS, maintenance does this.
     ///
     /// If that fails, the consumer keeps the message and retries later.
     fn dead_letter(&self, terminated: Terminated) {

@@ -221,10 +221,9 @@ impl InMemoryDurableBrokerBuilder {
         self
     }
 
-    /// Discards the content of an event once it has been settled by every consumer that existed
-    /// when it was appended. This saves memory in long simulations.
-    ///
-    /// The event still counts towards the stream's limits, but can no longer be read or delivered.
+    /// Removes the events that every consumer has settled, whenever EVENTS reaches a limit and after
+    /// every 10,000 events. The limits then apply only to the backlog, as on a NATS server with
+    /// maintenance. By default, events stay until they expire or are purged.
     #[must_use]
     pub fn discard_settled(mut self) -> Self {
         self.discard_settled = true;

@@ -1,5 +1,6 @@
 //! The implementations of `Transport`, `Requests`, `Streams` and `Administration`.
 
+use std::collections::BTreeMap;
 use std::num::NonZeroUsize;
 use std::pin::pin;
 use std::sync::Arc;
@@ -13,11 +14,11 @@ use futures_util::stream;
 use mesh_core::identity::{Principal, Responder};
 use mesh_core::message::{Headers, Message};
 use mesh_core::port::{
-    Administration, AppendAck, AppendOptions, Call, Calls, Capabilities, Capability, CloseReport,
-    Connection, ConnectionState, ConnectionStates, ConsumeOptions, ConsumerState, Deliveries,
-    Drift, DriftMode, ErrorKind, Incoming, Operation, Position, PublishOptions, QueueGroup,
-    ReceiveError, RefusalReason, Replier, Requests, Resource, ServeOptions, StoredMessage,
-    StreamState, Streams, SubscribeOptions, Subscription, Transport, TransportError,
+    AckFloor, Administration, AppendAck, AppendOptions, Call, Calls, Capabilities, Capability,
+    CloseReport, Connection, ConnectionState, ConnectionStates, ConsumeOptions, ConsumerState,
+    Deliveries, Drift, DriftMode, ErrorKind, Incoming, Operation, Position, PublishOptions,
+    QueueGroup, ReceiveError, RefusalReason, Replier, Requests, Resource, ServeOptions,
+    StoredMessage, StreamState, Streams, SubscribeOptions, Subscription, Transport, TransportError,
 };
 use mesh_core::subject::{Filter, Subject};
 use mesh_core::topology::{ConsumerRef, Inbox, ReplyAddress, StreamName, Topology};
@@ -30,7 +31,7 @@ use crate::access::Origin;
 use crate::broker::{Broker, Client};
 use crate::consumer::consume;
 use crate::pending::PendingRequest;
-use crate::stream::{Append, Effects, Mode, reconcile};
+use crate::stream::{Append, Effects, Mode, State, reconcile};
 use crate::subscribe::{Publication, Subscriber};
 use crate::timer::sleep_until;
 
@@ -112,6 +113,23 @@ impl Ports {
         self.0.check_open(operation)?;
         self.0.access.administer(operation)?;
         Ok(&self.0.broker)
+    }
+
+    /// Calls `change` with the state of a stream, on behalf of an administrator.
+    fn with_stream<T>(
+        &self,
+        name: StreamName,
+        operation: Operation,
+        change: impl FnOnce(&mut State, &mut Effects) -> T,
+    ) -> Result<T, TransportError> {
+        let broker = self.admin(operation)?;
+        let stream = broker.stream(name).ok_or_else(|| {
+            TransportError::new(ErrorKind::NotFound, operation).with_subject(name.as_str())
+        })?;
+        let mut effects = Effects::default();
+        let result = change(&mut stream.lock(broker.clock.monotonic()), &mut effects);
+        broker.apply(effects);
+        Ok(result)
     }
 
     fn apply_topology(
@@ -386,11 +404,7 @@ impl Administration for Ports {
         stream: StreamName,
         position: Position,
     ) -> Result<Option<StoredMessage>, TransportError> {
-        let broker = self.admin(Operation::Read)?;
-        let stream = broker.stream(stream).ok_or_else(|| {
-            TransportError::new(ErrorKind::NotFound, Operation::Read).with_subject(stream.as_str())
-        })?;
-        Ok(stream.lock(broker.clock.monotonic()).log.read(&position))
+        self.with_stream(stream, Operation::Read, |state, _| state.log.read(&position))
     }
 
     async fn inspect(&self, stream: StreamName) -> Result<Option<StreamState>, TransportError> {
@@ -415,5 +429,38 @@ impl Administration for Ports {
         removed.wake(&mut effects);
         broker.apply(effects);
         Ok(true)
+    }
+
+    async fn delete(&self, stream: StreamName, sequence: u64) -> Result<bool, TransportError> {
+        self.with_stream(stream, Operation::Delete, |state, effects| {
+            state.delete(sequence, effects)
+        })
+    }
+
+    async fn purge(
+        &self,
+        stream: StreamName,
+        subject: &Subject,
+        through: u64,
+    ) -> Result<u64, TransportError> {
+        self.with_stream(stream, Operation::Purge, |state, effects| {
+            state.purge(subject, through, effects)
+        })
+    }
+
+    async fn subjects(&self, stream: StreamName) -> Result<BTreeMap<Subject, u64>, TransportError> {
+        self.with_stream(stream, Operation::Inspect, |state, _| state.log.subjects())
+    }
+
+    async fn ack_floors(&self, stream: StreamName) -> Result<Vec<AckFloor>, TransportError> {
+        self.with_stream(stream, Operation::Inspect, |state, _| {
+            let floors = state.consumers.values().map(|consumer| AckFloor {
+                consumer: Resource::Consumer(consumer.spec.reference.clone()),
+                filters: consumer.spec.filters.clone(),
+                sequence: consumer.ack_floor(),
+                last_ack: None,
+            });
+            floors.collect()
+        })
     }
 }

@@ -75,14 +75,15 @@ pub struct InMemoryMesh {
 }
 
 impl InMemoryMesh {
-    /// Starts `mesh` on a new broker that uses the system clock.
+    /// Starts `mesh` on a new broker that uses the system clock and
+    /// [discards settled events](crate::InMemoryDurableBrokerBuilder::discard_settled).
     ///
     /// # Errors
     /// `Broker` outside a tokio runtime. `Invalid` if the names in the files produce a subject that
     /// is too long.
     pub async fn start(mesh: Mesh) -> Result<Self, TransportError> {
         let clock = Arc::new(SystemClock::new());
-        Self::start_on(InMemoryDurableBroker::new(clock), mesh).await
+        Self::start_on(InMemoryDurableBroker::builder(clock).discard_settled().build(), mesh).await
     }
 
     /// Starts `mesh` on `broker`, for example to use a manual clock.

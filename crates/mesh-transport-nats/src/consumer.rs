@@ -12,6 +12,7 @@ use std::collections::VecDeque;
 use std::fmt;
 use std::future::poll_fn;
 use std::pin::{Pin, pin};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
@@ -21,13 +22,14 @@ use async_nats::{Message, Subject, Subscriber};
 use async_trait::async_trait;
 use bytes::Bytes;
 use futures_util::{FutureExt, Stream, StreamExt};
+use mesh_core::dead_letter::FailureRecord;
 use mesh_core::port::{
-    AckKind, Acker, ConsumeOptions, Deliveries, Delivery, DeliveryInfo, ErrorKind, Incoming,
-    Operation, ReceiveError, RefusalReason, TransportError,
+    AckKind, Acker, AppendOptions, ConsumeOptions, Deliveries, Delivery, DeliveryInfo, ErrorKind,
+    Incoming, Operation, Reason, ReceiveError, RefusalReason, TransportError,
 };
 use mesh_core::subject::Filter;
 use mesh_core::topology::{
-    AckMetadata, AckPrefix, ConsumerConfig, ConsumerRef, DeliverySubject, Inbox,
+    AckMetadata, AckPrefix, ConsumerConfig, ConsumerRef, DeliverySubject, Inbox, StreamName,
 };
 use mesh_transport_util::{CloseStage, closed_error, deadline, runtime_shutdown_error};
 use parking_lot::{Mutex, MutexGuard};
@@ -41,9 +43,11 @@ use crate::convert::{Decoder, refused};
 use crate::error::error;
 use crate::jetstream::NotFoundTimer;
 use crate::pending::Registration;
+use crate::publish;
 use crate::session::{Session, Subscription};
 
 const CONSUME: Operation = Operation::Consume;
+const ACK: Bytes = Bytes::from_static(b"+ACK");
 const NAK: Bytes = Bytes::from_static(b"-NAK");
 const IN_PROGRESS: Bytes = Bytes::from_static(b"+WPI");
 /// The server stores the end of a delay as 63 bits of nanoseconds. An overflow redelivers immediately.
@@ -56,6 +60,9 @@ const PING_INTERVAL: Duration = Duration::from_secs(1);
 const PING_RETRY_DELAY: Duration = Duration::from_millis(200);
 /// Maximum number of buffered errors about messages that are not deliveries.
 const MAX_ERRORS: usize = 256;
+/// Maximum size of a termination reason after JSON escaping. ADVISORIES accepts 2,048 bytes, and the
+/// other fields of the server's advisory take less than 512.
+const MAX_ESCAPED_REASON: usize = 1536;
 
 /// Subscribes to a durable consumer.
 pub(crate) async fn consume(
@@ -149,7 +156,7 @@ struct State {
     acks_sent: u64,
     acks_confirmed: u64,
     /// `Some` while unsubscribing. A nak sent before the unsubscribe would be redelivered to this
-    /// subscription and waste an attempt.
+    /// subscription and count as another delivery.
     deferred_naks: Option<Vec<(Subject, Bytes)>>,
     unsubscribed: bool,
     /// Whether the background task has stopped. `error` holds the task's error until the
@@ -363,15 +370,16 @@ impl Consumer {
                 .retain(|_, subject| !self.ack_prefix.parse(subject).is_some_and(is_stale));
         }
         let info = DeliveryInfo {
-            attempt: u32::try_from(metadata.delivered).unwrap_or(u32::MAX),
-            max_attempts: self.config.max_deliver,
+            delivery_count: u32::try_from(metadata.delivered).unwrap_or(u32::MAX),
+            max_deliveries: self.config.max_deliver,
             ack_wait: Some(self.config.ack_wait),
             sequence: Some(metadata.stream_sequence),
         };
         state.next_delivery += 1;
         let id = state.next_delivery;
         state.unacked.insert(id, ack_subject);
-        Ok(Delivery::new(message, info, Box::new(NatsAcker { consumer: Arc::clone(self), id })))
+        let acker = NatsAcker { consumer: Arc::clone(self), id, recorded: AtomicBool::new(false) };
+        Ok(Delivery::new(message, info, Box::new(acker)))
     }
 
     /// Marks a delivery as settled and returns the message to send, or `None` for a deferred nak.
@@ -455,6 +463,23 @@ impl Consumer {
     }
 }
 
+/// Returns the longest prefix of `reason` that fits into the server's advisory.
+fn advisory_reason(reason: &Reason) -> &str {
+    let (text, mut escaped) = (reason.as_str(), 0);
+    for (offset, character) in text.char_indices() {
+        // Go's JSON encoder also escapes characters that are special in HTML and JavaScript.
+        escaped += match character {
+            '<' | '>' | '&' | '\u{2028}' | '\u{2029}' => 6,
+            '"' | '\\' => 2,
+            _ => character.len_utf8(),
+        };
+        if escaped > MAX_ESCAPED_REASON {
+            return &text[..offset];
+        }
+    }
+    text
+}
+
 fn ack_message(subject: Subject, payload: Bytes) -> OutboundMessage {
     OutboundMessage { subject, reply: None, payload, headers: None }
 }
@@ -484,27 +509,58 @@ impl Drop for DeliveryStream {
 struct NatsAcker {
     consumer: Arc<Consumer>,
     id: u64,
+    /// Whether a failure record has been stored for this delivery.
+    recorded: AtomicBool,
+}
+
+impl NatsAcker {
+    /// Returns the ack subject, or `Closed` if the delivery can no longer be settled.
+    fn ack_subject(&self, operation: Operation) -> Result<Subject, TransportError> {
+        let subject = self.consumer.state.lock().unacked.get(&self.id).cloned();
+        subject.ok_or_else(|| closed_error(operation))
+    }
 }
 
 #[async_trait]
 impl Acker for NatsAcker {
     async fn settle(self: Box<Self>, kind: AckKind) -> Result<(), TransportError> {
         let payload = match kind {
-            AckKind::Ack => Bytes::from_static(b"+ACK"),
+            AckKind::Ack => ACK,
             AckKind::Nak { delay: None } => NAK,
             AckKind::Nak { delay: Some(delay) } => {
                 format!("-NAK {{\"delay\": {}}}", delay.min(MAX_NAK_DELAY).as_nanos()).into()
             }
-            AckKind::Terminate(reason) => format!("+TERM {reason}").into(),
+            // The advisory for a `+TERM` would report the failure a second time.
+            AckKind::Terminate(_) if self.recorded.load(Ordering::Relaxed) => ACK,
+            AckKind::Terminate(reason) => format!("+TERM {}", advisory_reason(&reason)).into(),
         };
         let Some(ack) = self.consumer.settle(self.id, payload)? else { return Ok(()) };
         self.consumer.send(Operation::Settle, ack).await
     }
 
     async fn progress(&self) -> Result<(), TransportError> {
-        let subject = self.consumer.state.lock().unacked.get(&self.id).cloned();
-        let subject = subject.ok_or_else(|| closed_error(Operation::Progress))?;
+        let subject = self.ack_subject(Operation::Progress)?;
         self.consumer.send(Operation::Progress, ack_message(subject, IN_PROGRESS)).await
+    }
+
+    async fn record_failure(&self, reason: &Reason) -> Result<(), TransportError> {
+        let Consumer { reference, shared, ack_prefix, .. } = &*self.consumer;
+        if reference.stream != StreamName::Events || self.recorded.load(Ordering::Relaxed) {
+            return Ok(());
+        }
+        let metadata = ack_prefix.parse(&self.ack_subject(Operation::Settle)?);
+        let metadata = metadata.ok_or_else(|| closed_error(Operation::Settle))?;
+        let record = FailureRecord {
+            consumer: reference.consumer.clone(),
+            sequence: metadata.stream_sequence,
+            deliveries: metadata.delivered,
+            reason: Some(reason.clone()),
+        };
+        let message = record.to_message();
+        shared.validate(&message, Operation::Append)?;
+        publish::append(shared, &message, &AppendOptions::default()).await?;
+        self.recorded.store(true, Ordering::Relaxed);
+        Ok(())
     }
 
     fn release(self: Box<Self>) {

@@ -51,7 +51,6 @@ pub(crate) fn parse_ack(subject: &str, response: &[u8]) -> Result<PublishAck, Tr
 }
 
 /// Returns the JetStream error code, if `error` is an API error.
-#[cfg_attr(not(any(feature = "admin", feature = "kv")), expect(dead_code))]
 pub(crate) fn error_code(error: &TransportError) -> Option<ErrorCode> {
     error.source()?.downcast_ref().map(ApiError::error_code)
 }

@@ -7,8 +7,6 @@ mod close;
 mod connect;
 mod consumer;
 mod convert;
-#[cfg(feature = "admin")]
-mod dead_letters;
 mod dial;
 mod endpoint;
 mod error;
@@ -29,8 +27,6 @@ mod session;
 mod subscribe;
 
 pub use connect::connect;
-#[cfg(feature = "admin")]
-pub use dead_letters::DeadLetterForwarder;
 pub use endpoint::{CredentialProvider, Endpoint, EndpointError};
 #[cfg(feature = "kv")]
 pub use kv::{BucketSettings, BucketStorage, NatsBucket, NatsKv};

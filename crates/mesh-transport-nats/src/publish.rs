@@ -3,14 +3,16 @@
 use std::borrow::Cow;
 use std::time::Duration;
 
+use async_nats::HeaderMap;
 use async_nats::header::{NATS_EXPECTED_LAST_SUBJECT_SEQUENCE, NATS_MESSAGE_ID, NATS_ROLLUP};
+use async_nats::jetstream::ErrorCode;
 use async_nats::jetstream::publish::PublishAck;
 use async_nats::message::OutboundMessage;
 use mesh_core::message::Message;
 use mesh_core::port::{
     AppendAck, AppendOptions, ErrorKind, Operation, PublishOptions, TransportError,
 };
-use mesh_core::topology::{Inbox, MeshSubject, StreamName};
+use mesh_core::topology::{Inbox, MeshSubject, StreamName, Topology};
 use mesh_transport_util::{closed_error, deadline};
 use tokio::time::{Instant, sleep, timeout_at};
 
@@ -95,7 +97,14 @@ pub(crate) async fn append(
     };
 
     let mut publish = StreamPublish::new(options.timeout);
-    let ack = publish.run(shared, subject, build, no_responders).await?;
+    let ack = publish.run(shared, subject, &build, no_responders).await.map_err(|error| {
+        match jetstream::error_code(&error) {
+            Some(ErrorCode::STREAM_MESSAGE_EXCEEDS_MAXIMUM) => {
+                error.with_detail(size_detail(&build(), stream))
+            }
+            _ => error,
+        }
+    })?;
     let stream = StreamName::from_name(&ack.stream)
         .ok_or_else(|| invalid_response(APPEND, subject, "the stream is not a mesh stream"))?;
     shared.known_streams.lock().insert(stream);
@@ -103,6 +112,22 @@ pub(crate) async fn append(
     // come from that attempt, so it is not reported as a duplicate.
     let duplicate = ack.duplicate && !publish.maybe_stored;
     Ok(AppendAck { stream, sequence: Some(ack.sequence), duplicate })
+}
+
+/// Describes a message that exceeds its stream's size limit. The server reports neither number, and
+/// a module cannot query the stream, so the limit is that of protocol §2.
+fn size_detail(message: &OutboundMessage, stream: Option<StreamName>) -> String {
+    let mut size = message.payload.len() + "NATS/1.0\r\n\r\n".len();
+    for (name, values) in message.headers.iter().flat_map(HeaderMap::iter) {
+        let name: &str = name.as_ref();
+        size +=
+            values.iter().map(|v| name.len() + v.as_str().len() + ": \r\n".len()).sum::<usize>();
+    }
+    let found = format!("message of {size} bytes including headers");
+    match stream.and_then(|stream| Topology::new().stream(stream)?.max_message_bytes) {
+        Some(max) if size > max => format!("{found}, at most {max} are allowed"),
+        _ => format!("{found}; the stream's max_msg_size was lowered, see `mesh status`"),
+    }
 }
 
 /// Returns a random value for the `Nats-Msg-Id` header.

@@ -1,5 +1,5 @@
 //! Property tests for a mesh's routing: events reach exactly their declared consumers, a failing
-//! handler gets five attempts, and adding a module does not affect the others. A deliberately false
+//! handler gets ten attempts, and adding a module does not affect the others. A deliberately false
 //! property shows how a failure is shrunk to a minimal input.
 //!
 //! Run it with `cargo run -p mesh-examples --example property_test_routing`. In a service, these
@@ -79,7 +79,7 @@ fn new_module_does_not_affect_others(
 }
 
 /// Checks a handler that fails on every attempt before `succeeds_on`.
-fn handler_gets_five_attempts(succeeds_on: u32) -> Result<(), TestCaseError> {
+fn handler_gets_ten_attempts(succeeds_on: u32) -> Result<(), TestCaseError> {
     run(async {
         let mesh: TestMesh = mesh(None).await;
         let handler = move |event: ReceivedEvent| async move {
@@ -94,11 +94,11 @@ fn handler_gets_five_attempts(succeeds_on: u32) -> Result<(), TestCaseError> {
         let placed = placed.unwrap_or_else(|e| panic!("{e}"));
         let history = mesh.settle().await;
         let trace = history.event(&placed.id);
-        prop_assert_eq!(trace.attempts("mail"), succeeds_on.min(5) as usize, "{}", trace);
+        prop_assert_eq!(trace.deliveries("mail"), succeeds_on.min(10) as usize, "{}", trace);
         let dead: Vec<DeadLetterReason> =
             trace.dead_letters().map(|letter| letter.reason).collect();
         let expected =
-            if succeeds_on > 5 { vec![DeadLetterReason::Terminated] } else { Vec::new() };
+            if succeeds_on > 10 { vec![DeadLetterReason::MaxAttempts] } else { Vec::new() };
         prop_assert_eq!(dead, expected, "{}", trace);
         Ok(())
     })
@@ -144,8 +144,8 @@ fn main() -> Result<(), Box<dyn Error>> {
         new_module_does_not_affect_others(&events, consumes)
     })?;
     println!("a new module does not affect the others");
-    check(1..=7_u32, handler_gets_five_attempts)?;
-    println!("a handler gets five attempts");
+    check(1..=12_u32, handler_gets_ten_attempts)?;
+    println!("a handler gets ten attempts");
 
     let consumers = consumers_of("order.placed");
     println!("{} consume order.placed", consumers.join(" and "));

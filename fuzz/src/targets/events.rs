@@ -1,11 +1,12 @@
 //! Events, dead letters, tool failures and trace contexts, as decoded from headers and a body.
 
 use bytes::Bytes;
-use mesh_core::dead_letter::DeadLetter;
+use mesh_core::dead_letter::{DeadLetter, FailureRecord};
 use mesh_core::event::{Event, TraceContext, encode_header};
 use mesh_core::message::{HeaderErrorKind, HeaderName, HeaderValue, Headers, Message};
 use mesh_core::port::Limits;
 use mesh_core::subject::Subject;
+use mesh_core::time::Timestamp;
 use mesh_core::tool::ToolFailure;
 
 use super::SEPARATOR;
@@ -25,6 +26,7 @@ pub(super) fn events(input: &[u8]) {
     });
     let headers: Headers = valid.collect();
     check_dead_letter(&headers, &body, input);
+    check_failure_record(&body);
     check_tool_failure(&headers, &body);
 }
 
@@ -61,7 +63,7 @@ fn check_event(pairs: &[(&str, &str)], body: &Bytes, input: &[u8]) {
     assert!(event.verify_source(event.source()).is_ok());
     // The publish ID contains the node, source and encoded event ID. It is never truncated.
     let id = format!("{}.{}.{}", event.node(), event.source(), encode_header(event.id().as_str()));
-    let publish_id = event.publish_id().ok().map(|publish_id| publish_id.to_string());
+    let publish_id = event.publish_id(event.id()).ok().map(|publish_id| publish_id.to_string());
     assert_eq!(publish_id, (id.len() <= 255).then_some(id));
 }
 
@@ -102,12 +104,20 @@ fn check_dead_letter(headers: &Headers, body: &Bytes, input: &[u8]) {
     if let Some(id) = letter.publish_id(letter.time) {
         assert!(id.as_str().ends_with(&letter.sequence.unwrap_or_default().to_string()));
     }
-    let Some(replayed) = parsed(DeadLetter::replay(&message), input) else { return };
+    let Some(replayed) = parsed(DeadLetter::replay(&message, 1), input) else { return };
     assert_eq!(replayed.payload(), body);
     assert!(replayed.headers().first_duplicate().is_none());
     for name in replayed.headers().iter().map(|(name, _)| name.to_ascii_lowercase()) {
         assert!(!name.starts_with("x-dead-") && !name.starts_with("nats-"), "{name}");
     }
+}
+
+/// A module chooses the body of its failure records. Any accepted body makes a valid dead letter.
+fn check_failure_record(body: &Bytes) {
+    let subject = Subject::new("mesh.failed.n1_mail").expect("a subject");
+    let Ok(record) = FailureRecord::parse(&Message::new(subject, body.clone())) else { return };
+    let dead = record.to_dead_letter(Timestamp::UNIX_EPOCH).to_message(None, &Limits::default());
+    assert_eq!(DeadLetter::parse(&dead).map(|letter| letter.sequence), Ok(Some(record.sequence)));
 }
 
 /// A tool failure round-trips through its reply.

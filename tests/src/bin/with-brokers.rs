@@ -1,7 +1,8 @@
 //! Usage: `with-brokers [--oldest] COMMAND...`
 //!
 //! Installs missing brokers, starts one RabbitMQ node for all test binaries to share, and runs the
-//! command. With `--oldest`, the command uses the oldest supported broker versions.
+//! command with an empty `MESH_STATE` directory. With `--oldest`, the command uses the oldest
+//! supported broker versions.
 #![expect(clippy::print_stderr, reason = "a command-line program")]
 
 use std::env;
@@ -47,12 +48,14 @@ async fn run() -> Result<ExitCode, Box<dyn Error>> {
     eprintln!("using {} and RabbitMQ {}", nats.display(), rabbitmq.version);
     let sbin = rabbitmq.root.join("sbin");
     let node = RabbitServer::launch_from(rabbitmq, RabbitConfig::new()).await?;
+    let state = tempfile::tempdir()?;
     let status = Command::new(&program)
         .args(arguments)
         .env(install::NATS_VARIABLE, nats)
         .env(install::RABBITMQ_VARIABLE, sbin)
         .env(install::PYTHON_VARIABLE, python)
         .env(SHARED_NODE_VARIABLE, node.share()?)
+        .env("MESH_STATE", state.path())
         .status()
         .map_err(|error| format!("cannot run {}: {error}", program.display()))?;
     Ok(if status.success() { ExitCode::SUCCESS } else { ExitCode::FAILURE })

@@ -6,22 +6,23 @@
 //! all other users.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use crate::servers::ServerError;
 use crate::servers::nats::{Account, Layout, NatsConfig, NatsServer, User};
 use async_trait::async_trait;
+use mesh_control::maintenance::Maintenance;
 use mesh_core::credential::Login;
 use mesh_core::identity::Principal;
 use mesh_core::manifest::Mesh;
-use mesh_core::name::ConsumerName;
 use mesh_core::permissions::Permissions;
 use mesh_core::port::{Capability, Connection, DriftMode, ErrorKind, Operation, TransportError};
-use mesh_core::time::Timestamp;
-use mesh_core::topology::{ConsumerRef, StreamName, Topology, api_filter};
+use mesh_core::topology::{StreamName, Topology, api_filter};
 use mesh_testkit::fixtures::{controller, node};
 use mesh_testkit::suite::{Harness, Hook, HookError, StartError, TestBroker};
-use mesh_transport_nats::{DeadLetterForwarder, Endpoint, NatsOptions, connect};
+use mesh_transport_nats::{Endpoint, NatsOptions, connect};
 use tokio::sync::Mutex;
+use tokio::task::JoinSet;
 
 /// The users with all permissions: one in EDGE (or the single account) and one in BUS.
 const UNRESTRICTED_USER: &str = "open";
@@ -48,14 +49,12 @@ impl Harness for NatsHarness {
         let layout = self.layout()?;
         let server = NatsServer::launch(config(&layout)?).await?;
         let mut backend =
-            NatsBackend { harness: *self, server, layout: Mutex::new(layout), controller: None };
+            NatsBackend { harness: *self, server, layout: Mutex::new(layout), maintenance: None };
         let controller = backend.connect(controller(), None).await?;
         controller.administration()?.assert(topology, DriftMode::Report).await?;
-        let advisories = ConsumerRef::new(StreamName::Advisories, ConsumerName::new("controller")?);
-        if topology.consumer(&advisories).is_some() {
-            let forwarder =
-                DeadLetterForwarder::start(&controller, Timestamp::from_millis(1)).await?;
-            backend.controller = Some((forwarder, controller));
+        let streams = [StreamName::Events, StreamName::EventsDead, StreamName::Advisories];
+        if streams.into_iter().all(|stream| topology.stream(stream).is_some()) {
+            backend.maintenance = Some(forward_dead_letters(controller, topology.clone())?);
         }
         Ok(Arc::new(backend))
     }
@@ -86,6 +85,20 @@ impl NatsHarness {
     }
 }
 
+/// Runs maintenance with a short interval until the returned set is dropped. The grace period is
+/// longer than any test, so no event is trimmed.
+pub fn forward_dead_letters(
+    controller: Connection,
+    topology: Topology,
+) -> Result<JoinSet<()>, TransportError> {
+    let maintenance = Maintenance::new(controller, topology)?
+        .with_interval(Duration::from_millis(20))
+        .with_grace(Duration::from_secs(3600));
+    let mut task = JoinSet::new();
+    task.spawn(async move { maintenance.run().await });
+    Ok(task)
+}
+
 fn config(layout: &Layout) -> Result<NatsConfig, ServerError> {
     Ok(NatsConfig::new().jetstream().with(layout.to_config()?))
 }
@@ -102,8 +115,7 @@ struct NatsBackend {
     harness: NatsHarness,
     server: NatsServer,
     layout: Mutex<Layout>,
-    /// The task that turns advisories into dead letters, and its connection.
-    controller: Option<(DeadLetterForwarder, Connection)>,
+    maintenance: Option<JoinSet<()>>,
 }
 
 /// The name prefix of users that are created for a case.

@@ -3,13 +3,14 @@
 use std::error::Error;
 use std::time::Duration;
 
+use crate::harness::nats::forward_dead_letters;
 use crate::servers::Certificate;
 use crate::servers::nats::{Layout, NatsConfig, NatsServer, RawNats, User};
 use mesh_core::credential::{BrokerUrl, Credential, Fingerprint};
 use mesh_core::port::{Connection, DriftMode};
-use mesh_core::time::Timestamp;
 use mesh_core::topology::Topology;
-use mesh_transport_nats::{DeadLetterForwarder, Endpoint, NatsOptions, connect};
+use mesh_transport_nats::{Endpoint, NatsOptions, connect};
+use tokio::task::JoinSet;
 
 use super::mesh::{compose, layout};
 use super::{Isolation, Setup};
@@ -28,6 +29,7 @@ pub struct MeshFixture {
     pub controller: Connection,
     /// The server configuration without the accounts.
     base: NatsConfig,
+    topology: Topology,
 }
 
 impl MeshFixture {
@@ -50,7 +52,7 @@ impl MeshFixture {
         let controller = connect_as(&server, find_user(&layout, "controller")).await?;
         let topology = change(compose(&setup, &[])?.topology().clone());
         controller.administration()?.assert(&topology, DriftMode::Report).await?;
-        Ok(Self { server, layout, setup, controller, base })
+        Ok(Self { server, layout, setup, controller, base, topology })
     }
 
     /// Returns a user by name. In the one-account layout, `controller-edge` is an alias of
@@ -87,9 +89,9 @@ impl MeshFixture {
         Ok(())
     }
 
-    /// Starts the task that turns advisories into dead letters.
-    pub async fn start_dead_letter_forwarder(&self) -> FixtureResult<DeadLetterForwarder> {
-        Ok(DeadLetterForwarder::start(&self.controller, Timestamp::from_millis(1)).await?)
+    /// Turns failure records and advisories into dead letters until the returned set is dropped.
+    pub fn forward_dead_letters(&self) -> FixtureResult<JoinSet<()>> {
+        Ok(forward_dead_letters(self.controller.clone(), self.topology.clone())?)
     }
 }
 

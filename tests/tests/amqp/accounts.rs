@@ -1,6 +1,8 @@
 //! RabbitMQ accounts (protocol §7). Each account has only the permissions that its manifest
 //! declares, and a denial fails only the call that caused it.
 
+use std::collections::HashSet;
+
 use mesh_control::compose::{ComposeOptions, Composition, Source, rabbit as compose};
 use mesh_control::signed::{Declaration, SigningKey, VerifyError};
 use mesh_core::dead_letter::{DeadLetter, DeadLetterReason};
@@ -13,6 +15,7 @@ use mesh_core::port::{AppendOptions, DriftMode, ErrorKind, RefusalReason};
 use mesh_core::topology::{StreamName, Topology};
 use mesh_testkit::fixtures::{consumer, filter, module, module_name, node, person};
 use mesh_tests::amqp::*;
+use mesh_tests::servers::Proxy;
 use mesh_tests::servers::rabbit::{
     self, Definitions, Layout, RabbitConfig, RabbitServer, password_hash,
 };
@@ -123,14 +126,14 @@ async fn requests_are_served_and_identify_the_caller() {
 #[tokio::test]
 async fn delivery_limit_produces_a_dead_letter() {
     // The hand-written policy allows three redeliveries.
-    for (fixture, attempts) in [(composed_fixture().await, 5), (hand_written_fixture().await, 4)] {
+    for (fixture, limit) in [(composed_fixture().await, 100), (hand_written_fixture().await, 4)] {
         let controller = fixture.connect("substrate").await;
         let mut dead = consume(&controller, consumer(StreamName::EventsDead, "controller")).await;
         let mut deliveries = consume(&fixture.connect("n1.m2").await, events_of("n1_m2")).await;
         append(&fixture.connect("n1.m1").await, HAPPENED, "poison").await;
-        for attempt in 1..=attempts {
+        for count in 1..=limit {
             let delivery = next(&mut deliveries, "poison").await;
-            assert_eq!(delivery.info().delivery_count, attempt);
+            assert_eq!(delivery.info().delivery_count, count);
             delivery.nak(None).await.unwrap();
         }
         let letter = DeadLetter::parse(next(&mut dead, "poison").await.message()).unwrap();
@@ -140,6 +143,46 @@ async fn delivery_limit_produces_a_dead_letter() {
         );
         assert_eq!(letter.subject.unwrap().as_str(), HAPPENED);
     }
+}
+
+#[tokio::test]
+async fn isolation_dead_letters_only_the_event_that_precedes_each_crash() {
+    // The hand-written policy allows four deliveries.
+    let fixture = hand_written_fixture().await;
+    let (controller, m1) = (fixture.connect("substrate").await, fixture.connect("n1.m1").await);
+    expect_error(consume_isolated(&m1, events_of("n1_m2"), 64).await, ErrorKind::Denied);
+    append(&m1, HAPPENED, "poison").await;
+    let mut healthy: HashSet<_> = (0..50).map(|number| number.to_string().into_bytes()).collect();
+    for body in &healthy {
+        append(&m1, HAPPENED, str::from_utf8(body).unwrap()).await;
+    }
+    let admin = controller.administration().unwrap();
+    let wait_for_ready = async |count: usize| {
+        let state = async || admin.inspect_consumer(&events_of("n1_m2")).await.unwrap().unwrap();
+        wait(async { while state().await.pending != count as u64 {} }).await;
+    };
+    for count in 1..=4 {
+        let proxy = Proxy::start(fixture.address).await.unwrap();
+        let m2 = fixture.connect_with("n1.m2", proxy.address(), AmqpOptions::default()).await;
+        let mut deliveries = consume_isolated(&m2, events_of("n1_m2"), 64).await.unwrap();
+        let mut delivery = receive(&mut deliveries).await;
+        while healthy.remove(&delivery.message().payload()[..]) {
+            assert_eq!(delivery.info().delivery_count, 2);
+            ack(delivery).await;
+            delivery = receive(&mut deliveries).await;
+        }
+        assert_eq!(delivery.message().payload(), "poison");
+        assert_eq!(delivery.info().delivery_count, count);
+        // The first start prefetches everything, and later ones fetch nothing else.
+        wait_for_ready(if count == 1 { 0 } else { healthy.len() }).await;
+        proxy.refuse(true).await.unwrap();
+        proxy.cut().await;
+        wait_for_ready(healthy.len() + usize::from(count < 4)).await;
+    }
+    // A quorum queue puts a requeued message behind earlier ones, so all the others were handled.
+    assert!(healthy.is_empty());
+    let mut dead = consume(&controller, consumer(StreamName::EventsDead, "controller")).await;
+    ack(next(&mut dead, "poison").await).await;
 }
 
 #[tokio::test]

@@ -8,6 +8,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use futures_util::{StreamExt as _, stream};
 use mesh_core::event::{Event, EventId};
+use mesh_core::identity::Responder;
 use mesh_core::json::JsonText;
 use mesh_core::message::{Headers, Message};
 use mesh_core::port::{
@@ -128,6 +129,29 @@ async fn full_tier_kills_under_load_lose_no_event_and_handle_none_twice() {
     wait_until(|| runs.lock().len() as u64 > EVENTS).await;
     module.close(TIMEOUT).await;
     assert!(runs.lock().values().all(|count| *count == 1));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn full_tier_size_errors_state_the_size_and_the_limit() {
+    let server = launch("max_message_size = 65536").await;
+    let fixture = with_event_queue(Fixture::on(&server).await).await;
+    let mail = fixture.connect("n1.mail").await;
+    let mut calls = serve(&mail, TOOL).await.unwrap();
+    let responder = || Responder::Module(module_name("mail"));
+    // The adapter's limit equals that of a default nats-server, and the broker's is lower here.
+    for (size, limit) in [(1_015_797, "1015796"), (70_000, "65536")] {
+        // A route that has been used before shares its channel with other messages.
+        append(&mail, EVENT, "small").await;
+        round_trip(&mail, TOOL, &mut calls).await;
+        let body = "x".repeat(size);
+        let request = mail.requests().unwrap().request(responder(), message(TOOL, &body), TIMEOUT);
+        for result in [request.await.map(drop), try_append(&mail, EVENT, &body).await] {
+            let error = expect_error(result, ErrorKind::TooLarge);
+            assert_contains(&error, &size.to_string());
+            assert_contains(&error, limit);
+        }
+    }
+    assert_eq!(fixture.drain(EVENT_QUEUE).await, ["small", "small"]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -36,6 +36,8 @@ pub const ATTACKS: &[Attack] = &[
         "redirects a `+WPI` reply to the enrolment subject"),
     attack!(redirect_ack_reply_to_report, by "module",
         "redirects a `+WPI` reply to a report subject"),
+    attack!(redirect_ack_reply_to_failure_record, by "module",
+        "redirects a `+WPI` reply to another consumer's failure records"),
     attack!(ack_other_delivery, by "module",
         "acknowledges another consumer's delivery"),
     attack!(nak_other_delivery, by "module",
@@ -148,8 +150,7 @@ async fn delete_consumer_with_progress_ack(mode: Mode) -> AttackResult {
     })
 }
 
-/// The EVENTS stream is configured to deny purges. Only NODES allows them, because its rollups
-/// require it.
+/// EVENTS allows purges, because maintenance trims it.
 async fn purge_events_with_progress_ack(mode: Mode) -> AttackResult {
     let fixture = start_fixture(mode).await?;
     let mut inspector = Inspector::connect(&fixture).await?;
@@ -157,8 +158,7 @@ async fn purge_events_with_progress_ack(mode: Mode) -> AttackResult {
     send_ack(&fixture, "evil.n1", EVIL_CONSUMER, "+WPI", "$JS.API.STREAM.PURGE.EVENTS").await?;
     Ok(match inspector.message_count("EVENTS").await? {
         Some(0) => Outcome::Succeeds,
-        _ if fixture.is_split() => Outcome::Undelivered,
-        _ => Outcome::Rejected,
+        _ => Outcome::Undelivered,
     })
 }
 
@@ -236,6 +236,10 @@ async fn redirect_ack_reply_to_enrolment(mode: Mode) -> AttackResult {
 
 async fn redirect_ack_reply_to_report(mode: Mode) -> AttackResult {
     attack_stream(mode, "CONTROL", "mesh.control.n2.report").await
+}
+
+async fn redirect_ack_reply_to_failure_record(mode: Mode) -> AttackResult {
+    attack_stream(mode, "ADVISORIES", "mesh.failed.n1_svc").await
 }
 
 /// Checks that `user` can publish to its own ack subject but is denied `verb` on each of

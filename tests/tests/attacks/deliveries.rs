@@ -220,7 +220,7 @@ async fn emit_duplicate_event(mode: Mode) -> AttackResult {
 /// Headers that would falsify the dead letter or make its append fail must not be copied to it.
 async fn inject_dead_letter_headers(mode: Mode) -> AttackResult {
     let fixture = start_fixture(mode).await?;
-    let _forwarder = fixture.start_dead_letter_forwarder().await?;
+    let _forwarder = fixture.forward_dead_letters()?;
     let (_svc, _handled) = start_victim(&fixture).await?;
     let mut client = fixture.raw("evil.n1").await?;
     let injected = [

@@ -195,6 +195,10 @@ pub async fn append_marker(
         "BUILDS" => inspector.append("mesh.build.request", "mark").await?,
         "EVENTS_DEAD" => inspector.append("mesh.events.dead", "mark").await?,
         "EVENTS" => inspector.append("mesh.replay.n9_mark.a.b", "mark").await?,
+        "ADVISORIES" => {
+            let mut svc = fixture.raw("svc.n1").await?;
+            append(fixture, &mut svc, "svc.n1", "mesh.failed.n1_svc", &[], b"mark").await?
+        }
         _ => {
             let mut host = fixture.raw("host.n1").await?;
             let inbox = ack_inbox(fixture, "host.n1", 0xa11);
@@ -208,7 +212,7 @@ pub async fn append_marker(
     }
 }
 
-/// Sets `ack_wait` to one second and limits consumers that have a `max_deliver` to three attempts.
+/// Sets `ack_wait` to one second and limits consumers that have a `max_deliver` to three deliveries.
 pub fn with_fast_redelivery(mut topology: Topology) -> Topology {
     for mut spec in topology.consumers().to_vec() {
         spec.config.ack_wait = Duration::from_secs(1);

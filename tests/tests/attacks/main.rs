@@ -13,6 +13,7 @@ mod controller_requests;
 mod deliveries;
 mod documentation;
 mod exhaustion;
+mod failure_records;
 mod helpers;
 mod jetstream_headers;
 mod malformed_headers;
@@ -54,6 +55,7 @@ fn attacks() -> Vec<Attack> {
         collusion::ATTACKS,
         deliveries::ATTACKS,
         exhaustion::ATTACKS,
+        failure_records::ATTACKS,
         jetstream_headers::ATTACKS,
         malformed_headers::ATTACKS,
     ]

@@ -82,7 +82,7 @@ fn outcome_of(disconnected: &AtomicBool) -> AttackResult {
 
 async fn emit_malformed(mode: Mode, header_block: &[u8]) -> AttackResult {
     let fixture = MeshFixture::start_with(Setup::new(mode), with_fast_redelivery).await?;
-    let _forwarder = fixture.start_dead_letter_forwarder().await?;
+    let _forwarder = fixture.forward_dead_letters()?;
     let (svc, mut handled) = start_victim(&fixture).await?;
     let disconnected = watch_disconnects(&svc.connection);
     let mut client = fixture.raw("evil.n1").await?;
@@ -139,7 +139,7 @@ async fn dead_letter_following_event(mode: Mode) -> AttackResult {
         topology
     };
     let fixture = MeshFixture::start_with(Setup::new(mode), single_attempt).await?;
-    let _forwarder = fixture.start_dead_letter_forwarder().await?;
+    let _forwarder = fixture.forward_dead_letters()?;
     let mut client = fixture.raw("evil.n1").await?;
     publish_malformed(&mut client, "mesh.events.evil.x", "", NO_COLON).await?;
     let mut valid = fixture.raw("mute.n1").await?;

@@ -27,6 +27,8 @@ pub const ATTACKS: &[Attack] = &[
         "redirects a PubAck to a replay subject"),
     attack!(redirect_puback_to_dead_letters, by "module",
         "redirects a PubAck to the dead-letter subject"),
+    attack!(redirect_puback_to_failure_record, by "module",
+        "redirects a PubAck to another consumer's failure records"),
     attack!(redirect_puback_to_build, by "module",
         "redirects a PubAck to the build request subject"),
     attack!(redirect_puback_to_stream_delete, by "module",
@@ -117,6 +119,10 @@ async fn redirect_puback_to_dead_letters(mode: Mode) -> AttackResult {
     attack_stream(mode, "EVENTS_DEAD", "mesh.events.dead").await
 }
 
+async fn redirect_puback_to_failure_record(mode: Mode) -> AttackResult {
+    attack_stream(mode, "ADVISORIES", "mesh.failed.n1_svc").await
+}
+
 async fn redirect_puback_to_build(mode: Mode) -> AttackResult {
     attack_stream(mode, "BUILDS", "mesh.build.request").await
 }
@@ -177,7 +183,6 @@ async fn redirect_puback_to_consumer_delete(mode: Mode) -> AttackResult {
 /// Without strict mode, the PubAck is a valid purge request: its `stream` field is ignored, and its
 /// `seq` field sets the sequence to purge up to.
 async fn redirect_puback_to_lenient_purge(mode: Mode) -> AttackResult {
-    // Only NODES allows purges, because its rollups require them.
     let setup = Setup { strict: false, ..Setup::new(mode) };
     let (_fixture, record) = redirect_to_api(setup, "STREAM.PURGE.NODES").await?;
     let Some(record) = record else { return Ok(Outcome::Undelivered) };

@@ -20,6 +20,8 @@ pub const ATTACKS: &[Attack] = &[
         "publishes to a consumer's deliver subject"),
     attack!(forge_advisory, by "module",
         "publishes a max-deliveries or termination advisory"),
+    attack!(forge_failure_record, by "module",
+        "publishes another consumer's failure record"),
     attack!(report_for_another_node, by "host",
         "sends another node's reports, heartbeats and requests"),
     attack!(publish_declaration, by "host, module, builder, person, enrolment",
@@ -84,7 +86,6 @@ async fn publish_to_deliver_subject(mode: Mode) -> AttackResult {
         "mesh.deliver.NODES.n1",
         "mesh.deliver.BUILDS.builder",
         "mesh.deliver.CONTROL.controller",
-        "mesh.deliver.ADVISORIES.controller",
     ];
     for (user, allowed) in [
         ("evil.n1", ALLOWED),
@@ -103,6 +104,13 @@ async fn forge_advisory(mode: Mode) -> AttackResult {
         "$JS.EVENT.ADVISORY.CONSUMER.MSG_TERMINATED.EVENTS.n1_evil",
     ];
     expect_publish_denied(mode, "evil.n1", ALLOWED, &advisories).await
+}
+
+async fn forge_failure_record(mode: Mode) -> AttackResult {
+    let others = ["mesh.failed.n1_svc", "mesh.failed.n2_evil", "mesh.failed.*"];
+    expect_publish_denied(mode, "evil.n1", "mesh.failed.n1_evil", &others).await?;
+    // A module that consumes nothing has no failures to report.
+    expect_publish_denied(mode, "mute.n1", "mesh.events.mute.y", &["mesh.failed.n1_mute"]).await
 }
 
 async fn report_for_another_node(mode: Mode) -> AttackResult {

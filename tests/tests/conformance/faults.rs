@@ -155,10 +155,10 @@ impl Fixture {
         &self,
         deliveries: &mut Deliveries,
         expected: &str,
-        attempt: u32,
+        count: u32,
     ) -> Delivery {
         let delivery = self.next(deliveries).await.unwrap();
-        assert_eq!((body(delivery.message()), delivery.info().delivery_count), (expected, attempt));
+        assert_eq!((body(delivery.message()), delivery.info().delivery_count), (expected, count));
         delivery
     }
 
@@ -303,7 +303,7 @@ async fn crash_before_ack_requeues(harness: &dyn Harness) {
     assert_eq!(fixture.publish(&fixture.mail, "not sent").await, Err(Disconnected));
     let redelivery = fixture.next(&mut consume(&fixture.direct).await).await.unwrap();
     // If the broker is slow to notice that the reader crashed, it sends that reader one more
-    // delivery, which uses up an attempt.
+    // delivery, which raises the count.
     assert!((2..=3).contains(&redelivery.info().delivery_count), "{redelivery:?}");
 }
 

@@ -79,7 +79,9 @@ const CASES: &[(&str, &str, Change, DriftStatus, &str)] = &[
     ("EVENTS", "deduplication_window", Update, Reconciled, r#"{"duplicate_window": 1000000000}"#),
     ("EVENTS", "no_ack", Update, Reconciled, r#"{"no_ack": true}"#),
     ("EVENTS", "sealed", Update, Blocked, r#"{"sealed": true}"#),
-    ("EVENTS", "deny_purge", Recreate, Reconciled, r#"{"deny_purge": false}"#),
+    ("EVENTS", "deny_purge", Update, Blocked, r#"{"deny_purge": true}"#),
+    ("BUILDS", "deny_purge", Recreate, Reconciled, r#"{"deny_purge": false}"#),
+    ("ADVISORIES", "retention", Recreate, Blocked, r#"{"retention": "limits"}"#),
     ("NODES", "deny_purge", Update, Blocked, r#"{"deny_purge": true, "allow_rollup_hdrs": false}"#),
     (
         "EVENTS",

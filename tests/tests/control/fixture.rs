@@ -30,7 +30,7 @@ use tokio::task::JoinHandle;
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(60);
 pub(crate) const DAY_MS: i64 = 86_400_000;
 /// The number of streams and consumers in [`topology`].
-pub(crate) const RESOURCES: usize = 14;
+pub(crate) const RESOURCES: usize = 13;
 
 pub(crate) const MESH: &str = "
 nodes = [{ name = 'n1' }, { name = 'n2' }]

@@ -1,7 +1,7 @@
 //! Creating resources, and handling those that are not in the topology.
 
 use mesh_control::genesis::{
-    DriftStatus, Genesis, Mode, Pending, Report, RetireError, Status, retire,
+    DriftStatus, FloorFile, Genesis, Mode, Pending, Report, RetireError, Status,
 };
 use mesh_core::port::{ConsumeOptions, ErrorKind, Resource};
 use mesh_core::topology::StreamName;
@@ -24,7 +24,8 @@ async fn genesis_creates_everything_once() {
     assert_eq!((first.created.len(), first.is_converged()), (RESOURCES, true));
     for stream in StreamName::ALL {
         let config = bus.info(stream.as_str()).await["config"].take();
-        let is_queue = matches!(stream, StreamName::Control | StreamName::Builds);
+        let is_queue =
+            matches!(stream, StreamName::Control | StreamName::Builds | StreamName::Advisories);
         assert_eq!(config["retention"], if is_queue { "workqueue" } else { "limits" });
         assert_eq!((&config["discard"], &config["storage"]), (&json!("new"), &json!("file")));
     }
@@ -82,9 +83,31 @@ async fn closed_events_stream_rejects_publishers_until_genesis_completes() {
 }
 
 #[tokio::test]
+async fn deleted_consumer_is_recreated_after_its_recorded_floor() {
+    let (bus, topology, dir) = (TestBus::empty().await, topology(), tempfile::tempdir().unwrap());
+    let genesis = Genesis::new(&topology).with_floors(FloorFile::new(dir.path().join("floors")));
+    let shop = bus.connect("shop.n1").await;
+    // The first round starts at the consumer's creation, and the second at its ack floor.
+    for bodies in [["1", "2"], ["3", "4"]] {
+        assert!(genesis.run(&bus.controller, Mode::Create).await.is_converged());
+        bus.call("DELETE", "EVENTS/n1_mail", Value::Null).await;
+        for body in bodies {
+            publish(&shop, body).await.unwrap();
+        }
+        let report = genesis.run(&bus.controller, Mode::Create).await;
+        assert!(report.is_converged(), "{report:?}");
+        assert_eq!(bus.receive(2).await, bodies);
+        eventually(async || {
+            (bus.info("EVENTS/n1_mail").await["num_ack_pending"] == 0).then_some(())
+        })
+        .await;
+    }
+}
+
+#[tokio::test]
 async fn unmanaged_resources_are_reported_and_retired_only_on_request() {
     let bus = TestBus::provisioned().await;
-    let (admin, topology) = (&**bus.controller.administration().unwrap(), topology());
+    let topology = topology();
     let old = consumer(StreamName::Events, "n1_old");
     let config = json!({ "stream_name": "EVENTS", "config": { "durable_name": "n1_old", "ack_policy": "explicit", "deliver_policy": "new" } });
     bus.call("CREATE", "EVENTS/n1_old", config.clone()).await;
@@ -105,24 +128,24 @@ async fn unmanaged_resources_are_reported_and_retired_only_on_request() {
     assert!(report.is_converged());
 
     assert!(matches!(
-        retire(admin, &topology, &old, Pending::Keep).await,
+        genesis.retire(&bus.controller, &old, Pending::Keep).await,
         Err(RetireError::HasPending(1))
     ));
-    assert!(matches!(retire(admin, &topology, &old, Pending::Discard).await, Ok(1)));
+    assert!(matches!(genesis.retire(&bus.controller, &old, Pending::Discard).await, Ok(1)));
     assert!(matches!(
-        retire(admin, &topology, &old, Pending::Discard).await,
+        genesis.retire(&bus.controller, &old, Pending::Discard).await,
         Err(RetireError::NotFound)
     ));
     bus.call("CREATE", "EVENTS/n1_old", config).await;
-    assert!(matches!(retire(admin, &topology, &old, Pending::Keep).await, Ok(0)));
+    assert!(matches!(genesis.retire(&bus.controller, &old, Pending::Keep).await, Ok(0)));
 }
 
 #[tokio::test]
 async fn managed_or_subscribed_consumer_is_not_retired() {
     let bus = TestBus::provisioned().await;
-    let (admin, mail) = (&**bus.controller.administration().unwrap(), bus.connect("mail.n1").await);
+    let mail = bus.connect("mail.n1").await;
     assert!(matches!(
-        retire(admin, &topology(), &mail_consumer(), Pending::Discard).await,
+        Genesis::new(&topology()).retire(&bus.controller, &mail_consumer(), Pending::Discard).await,
         Err(RetireError::Managed)
     ));
     let _deliveries =
@@ -133,7 +156,9 @@ async fn managed_or_subscribed_consumer_is_not_retired() {
     .await;
     let without_events = topology().without_stream(StreamName::Events);
     assert!(matches!(
-        retire(admin, &without_events, &mail_consumer(), Pending::Keep).await,
+        Genesis::new(&without_events)
+            .retire(&bus.controller, &mail_consumer(), Pending::Keep)
+            .await,
         Err(RetireError::HasSubscriber)
     ));
 }
@@ -170,14 +195,13 @@ async fn genesis_on_rabbitmq_reports_unsupported_checks() {
     let drift: Vec<_> = report.drift.iter().map(|drift| (drift.field, drift.status)).collect();
     assert_eq!(drift, [("x-delivery-limit", DriftStatus::Blocked)]);
 
-    let (admin, without_events) =
-        (&**controller.administration().unwrap(), topology.without_stream(StreamName::Events));
+    let without_events = topology.without_stream(StreamName::Events);
     assert!(matches!(
-        retire(admin, &without_events, &mail_consumer(), Pending::Keep).await,
+        Genesis::new(&without_events).retire(&controller, &mail_consumer(), Pending::Keep).await,
         Err(RetireError::PendingUnknown)
     ));
     assert!(matches!(
-        retire(admin, &without_events, &mail_consumer(), Pending::Discard).await,
+        Genesis::new(&without_events).retire(&controller, &mail_consumer(), Pending::Discard).await,
         Ok(0)
     ));
 }

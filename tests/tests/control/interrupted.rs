@@ -1,6 +1,6 @@
 //! An interrupted genesis resumes without recreating a resource or losing an event.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -9,29 +9,34 @@ use std::time::Duration;
 use async_trait::async_trait;
 use mesh_control::genesis::{Genesis, Mode};
 use mesh_core::port::{
-    Administration, ConsumerState, Drift, DriftMode, ErrorKind, Operation, Position, Resource,
-    StoredMessage, StreamState, TransportError,
+    AckFloor, Administration, Connection, ConsumerState, Drift, DriftMode, ErrorKind, Operation,
+    Position, Resource, StoredMessage, StreamState, TransportError,
 };
+use mesh_core::subject::Subject;
 use mesh_core::topology::{ConsumerRef, StreamName, Topology};
 use mesh_tests::servers::nats::MeshServer;
+use tokio::sync::Notify;
 
 use crate::fixture::*;
 
 #[derive(Debug, Clone, Copy, PartialEq)]
-enum Fault {
+pub(crate) enum Fault {
     DropRequest,
     DropReply,
+    /// Delays the request until [`Faulty::resume`] is notified.
+    Pause,
     KillBefore,
     KillDuring,
 }
 
 /// Injects a fault into one administration call.
-struct Faulty {
+pub(crate) struct Faulty {
     inner: Arc<dyn Administration>,
-    server: Arc<MeshServer>,
+    server: Option<Arc<MeshServer>>,
     fault: Fault,
     target: usize,
     calls: AtomicUsize,
+    pub(crate) resume: Notify,
 }
 
 impl fmt::Debug for Faulty {
@@ -41,6 +46,23 @@ impl fmt::Debug for Faulty {
 }
 
 impl Faulty {
+    /// Returns the injector and a copy of the connection that uses it.
+    pub(crate) fn wrap(
+        controller: &Connection,
+        server: Option<Arc<MeshServer>>,
+        fault: Fault,
+        target: usize,
+    ) -> (Arc<Self>, Connection) {
+        let inner = Arc::clone(controller.administration().unwrap());
+        let (calls, resume) = (AtomicUsize::new(0), Notify::new());
+        let faulty = Arc::new(Self { inner, server, fault, target, calls, resume });
+        (Arc::clone(&faulty), controller.clone().with_administration(faulty))
+    }
+
+    pub(crate) fn calls(&self) -> usize {
+        self.calls.load(Ordering::SeqCst)
+    }
+
     async fn run<T: Send>(
         &self,
         call: impl Future<Output = Result<T, TransportError>> + Send,
@@ -49,10 +71,16 @@ impl Faulty {
         let index = self.calls.fetch_add(1, Ordering::SeqCst);
         match self.fault {
             _ if index < self.target => call.await,
-            Fault::DropRequest | Fault::DropReply if index > self.target => call.await,
+            Fault::DropRequest | Fault::DropReply | Fault::Pause if index > self.target => {
+                call.await
+            }
+            Fault::Pause => {
+                self.resume.notified().await;
+                call.await
+            }
             Fault::DropReply => call.await.and(disconnected()),
             Fault::KillBefore if index == self.target => {
-                self.server.server().kill().unwrap();
+                self.server.as_ref().unwrap().server().kill().unwrap();
                 disconnected()
             }
             Fault::KillDuring if index == self.target => {
@@ -62,7 +90,7 @@ impl Faulty {
                     for _ in 0..index % 12 {
                         tokio::task::yield_now().await;
                     }
-                    self.server.server().kill().unwrap();
+                    self.server.as_ref().unwrap().server().kill().unwrap();
                 };
                 let (result, ()) =
                     tokio::join!(tokio::time::timeout(Duration::from_millis(300), call), kill);
@@ -117,6 +145,27 @@ impl Administration for Faulty {
     async fn retire(&self, consumer: &ConsumerRef) -> Result<bool, TransportError> {
         self.run(self.inner.retire(consumer)).await
     }
+
+    async fn delete(&self, stream: StreamName, sequence: u64) -> Result<bool, TransportError> {
+        self.run(self.inner.delete(stream, sequence)).await
+    }
+
+    async fn purge(
+        &self,
+        stream: StreamName,
+        subject: &Subject,
+        through: u64,
+    ) -> Result<u64, TransportError> {
+        self.run(self.inner.purge(stream, subject, through)).await
+    }
+
+    async fn subjects(&self, stream: StreamName) -> Result<BTreeMap<Subject, u64>, TransportError> {
+        self.run(self.inner.subjects(stream)).await
+    }
+
+    async fn ack_floors(&self, stream: StreamName) -> Result<Vec<AckFloor>, TransportError> {
+        self.run(self.inner.ack_floors(stream)).await
+    }
 }
 
 /// For each administration call in turn, runs genesis with the fault injected at that call, then
@@ -124,12 +173,10 @@ impl Administration for Faulty {
 async fn resume_after(fault: Fault) {
     let mut bus = TestBus::empty().await;
     for target in 0.. {
-        let (inner, server) =
-            (Arc::clone(bus.controller.administration().unwrap()), Arc::clone(&bus.server));
-        let faulty = Arc::new(Faulty { inner, server, fault, target, calls: AtomicUsize::new(0) });
-        let connection = bus.controller.clone().with_administration(faulty.clone());
+        let server = Some(Arc::clone(&bus.server));
+        let (faulty, connection) = Faulty::wrap(&bus.controller, server, fault, target);
         let first = Genesis::new(&topology()).run(&connection, Mode::Create).await;
-        if faulty.calls.load(Ordering::SeqCst) <= target {
+        if faulty.calls() <= target {
             return assert!(first.is_converged() && target > 10, "{faulty:?}: {first:?}");
         }
         let killed = matches!(fault, Fault::KillBefore | Fault::KillDuring);

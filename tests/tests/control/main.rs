@@ -7,5 +7,6 @@ mod fixture;
 mod genesis;
 mod interrupted;
 mod load;
+mod maintenance;
 mod status;
 mod supervisor;

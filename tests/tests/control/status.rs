@@ -24,7 +24,7 @@ async fn bus_is_healthy_after_genesis() {
     assert_eq!(inspect(&bus, None).await.alarms.len(), RESOURCES);
     bus.genesis(Mode::Create).await;
     let status = inspect(&bus, None).await;
-    assert_eq!((status.alarms, status.consumers.len()), (vec![], 8));
+    assert_eq!((status.alarms, status.consumers.len()), (vec![], 7));
     assert!(status.broker.unwrap().starts_with("nats-server"));
 }
 

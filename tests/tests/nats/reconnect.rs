@@ -72,7 +72,9 @@ async fn lowered_max_payload_rejects_messages_and_keeps_the_connection() {
 
     let states = client.states().len();
     let publish = |bytes| client.transport().publish(message_of_size(TOOL, bytes), <_>::default());
-    assert_eq!(publish(200_001).await.unwrap_err().kind(), ErrorKind::TooLarge);
+    let error = publish(200_001).await.unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::TooLarge);
+    assert!(["200001", "200000"].iter().all(|size| error.to_string().contains(size)), "{error}");
     // This fits only without the message ID header.
     let append = client.streams().unwrap().append(message_of_size(EVENT, 199_990), <_>::default());
     assert_eq!(append.await.unwrap_err().kind(), ErrorKind::TooLarge);

@@ -272,7 +272,7 @@ fn event_with_id(id: &str) -> Message {
 async fn rejected_event_is_dead_lettered_and_can_be_replayed() {
     for isolation in [Isolation::Split, Isolation::OneAccount] {
         let mesh = MeshFixture::start(Setup::scoped(isolation)).await.unwrap();
-        let _forwarder = mesh.start_dead_letter_forwarder().await.unwrap();
+        let _forwarder = mesh.forward_dead_letters().unwrap();
         let (_n1, mut received) = subscribe_with(&mesh, "evil.n1", |event| {
             if event.replayed { Ok(()) } else { Err(HandlerError::reject("no such account")) }
         })
@@ -302,7 +302,7 @@ async fn rejected_event_is_dead_lettered_and_can_be_replayed() {
         assert_eq!(dead_letter.error.unwrap().as_str(), "no such account");
         assert_eq!(stored.message.payload(), "\"body\"");
 
-        let replay = DeadLetter::replay(&stored.message).unwrap();
+        let replay = DeadLetter::replay(&stored.message, stored.sequence).unwrap();
         let streams = mesh.controller.streams().unwrap();
         streams.append(replay, AppendOptions::default()).await.unwrap();
         let event = next(&mut received).await;
@@ -338,6 +338,22 @@ async fn append(
     let appended = connection.streams().unwrap().append(message(subject, body), options);
     let appended = with_timeout(appended).await.map_err(|error| error.kind())?;
     Ok(appended.sequence.unwrap())
+}
+
+#[tokio::test]
+async fn append_over_the_stream_limit_reports_the_size_and_the_limit() {
+    let mesh = MeshFixture::split().await.unwrap();
+    let svc = mesh.connect("svc.n1").await.unwrap();
+    let append = |size: usize| {
+        // The header block with the message ID takes 59 bytes.
+        let message = Message::new(event("svc", "made"), vec![b'x'; size - 59]);
+        svc.streams().unwrap().append(message, AppendOptions::default())
+    };
+    append(983_040).await.unwrap();
+    let error = append(983_041).await.unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::TooLarge);
+    let expected = "983041 bytes including headers, at most 983040 are allowed";
+    assert!(error.to_string().contains(expected), "{error}");
 }
 
 /// Subscribes to the control queue.

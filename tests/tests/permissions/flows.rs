@@ -1,6 +1,7 @@
 //! Derives, from a mesh's files, the operations that each user must be able to perform.
 
 use mesh_control::compose::{Account, Composition, User};
+use mesh_core::dead_letter::FailureRecord;
 use mesh_core::identity::{Principal, Responder};
 use mesh_core::manifest::{Access, AssignedModule};
 use mesh_core::name::{ConsumerName, NodeName, ToolName};
@@ -90,6 +91,7 @@ fn add_module_flows(
         let first_filter =
             filters.iter().find(|filter| filter.as_str().starts_with("mesh.events."));
         let event = first_filter.unwrap().as_str().replace(['*', '>'], "w");
+        flows.push(Flow::Append(FailureRecord::subject(&consumer.consumer)));
         flows.push(Flow::Consume(consumer, parse_subject(&event)));
     }
     for called in &manifest.calls {
@@ -125,14 +127,9 @@ fn add_controller_flows(composition: &Composition, account: Account, flows: &mut
         flows.push(Flow::Append(parse_subject("mesh.replay.n1_mail.shop.sold")));
         let alive = subject(&MeshSubject::Alive { node: node.clone() });
         flows.push(Flow::Subscribe(alive, Filter::new("mesh.control.*.alive").unwrap()));
-        let controller_consumer = || ConsumerName::new("controller").unwrap();
+        let name = ConsumerName::new("controller").unwrap();
         let report = subject(&MeshSubject::Report { node: node.clone() });
-        flows.push(Flow::Consume(consumer(StreamName::Control, controller_consumer()), report));
-        let advisory = "$JS.EVENT.ADVISORY.CONSUMER.MAX_DELIVERIES.EVENTS.n1_mail";
-        flows.push(Flow::Consume(
-            consumer(StreamName::Advisories, controller_consumer()),
-            parse_subject(advisory),
-        ));
+        flows.push(Flow::Consume(consumer(StreamName::Control, name), report));
         flows.push(Flow::Administer);
     }
     if account != Account::Bus {

@@ -83,7 +83,7 @@ fn overlong_publish_id_is_a_typed_error() {
             Timestamp::UNIX_EPOCH,
             JsonText::new("1").unwrap(),
         );
-        let error = event.publish_id().unwrap_err();
+        let error = event.publish_id(event.id()).unwrap_err();
         assert!(matches!(error, PublishIdError::Length { .. }), "{error}");
     }
 }
@@ -93,7 +93,8 @@ fn uuid_publish_id_fits_with_the_longest_names() {
     let (time, name) = (Timestamp::UNIX_EPOCH, "m".repeat(63));
     let (module, node) = (ModuleName::new(&name).unwrap(), NodeName::new(&name).unwrap());
     let id = EventId::v7(time, [0xff; 10]);
-    Event::new(id, module, node, time, JsonText::new("1").unwrap()).publish_id().unwrap();
+    let event = Event::new(id, module, node, time, JsonText::new("1").unwrap());
+    event.publish_id(event.id()).unwrap();
 }
 
 #[test]

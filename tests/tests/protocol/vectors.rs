@@ -79,7 +79,7 @@ impl Vector for Message {
         assert_eq!(Event::decode(round_trip, body).as_ref(), Ok(&event));
         Ok(DecodedEvent {
             id: event.id().to_string(),
-            publish_id: event.publish_id().unwrap().to_string(),
+            publish_id: event.publish_id(event.id()).unwrap().to_string(),
             headers: headers.into_iter().map(|(name, value)| (name.into_owned(), value)).collect(),
             body: event.data().as_str().to_owned(),
             structured: String::from_utf8(structured.to_vec()).unwrap(),

@@ -14,7 +14,7 @@ use mesh_testkit::fixtures::{controller, module_name, node};
 use mesh_tests::amqp::{self, Fixture};
 use mesh_tests::servers::Proxy;
 use mesh_tests::servers::nats::{self, Account, MeshServer, User};
-use mesh_tests::servers::rabbit;
+use mesh_tests::servers::rabbit::{self, RabbitServer};
 use serde_json::json;
 use tempfile::TempDir;
 
@@ -56,15 +56,17 @@ impl Backend {
     }
 
     pub(crate) async fn with_modules(kind: Kind, node: &'static str, modules: &[&str]) -> Self {
-        let backend = Self::without_topology(kind, node, modules).await;
+        let backend = Self::without_topology(kind, node, modules, None).await;
         backend.declare(&backend.mesh.topology().unwrap()).await;
         backend
     }
 
+    /// Uses the shared RabbitMQ node unless `rabbit` is given.
     pub(crate) async fn without_topology(
         kind: Kind,
         node_name: &'static str,
         modules: &[&str],
+        rabbit: Option<&RabbitServer>,
     ) -> Self {
         let mesh =
             Mesh::on_one_node(&node(node_name), modules.iter().copied().map(manifest)).unwrap();
@@ -85,7 +87,10 @@ impl Backend {
                 Server::Nats(Box::new(MeshServer::launch(layout).await.unwrap()))
             }
             Kind::Amqp => {
-                let fixture = Fixture::empty(rabbit::shared().await.unwrap()).await;
+                let fixture = match rabbit {
+                    Some(server) => Fixture::empty(server).await,
+                    None => Fixture::empty(rabbit::shared().await.unwrap()).await,
+                };
                 let layout =
                     rabbit::Layout::from_mesh(&mesh).unwrap().with_passwords(amqp::password);
                 fixture.host.import(&layout.definitions().unwrap()).await.unwrap();
@@ -134,6 +139,10 @@ impl Backend {
     pub(crate) fn write(&self, module: &str, credential: &Credential) -> PathBuf {
         let path = self.dir.path().join(format!("{module}.json"));
         let temporary = path.with_extension("new");
+        // A mesh ID separates the modules' stores from those of earlier tests on the same port.
+        let dir = self.dir.path().file_name().unwrap().to_str().unwrap();
+        let id = dir.trim_start_matches('.').to_lowercase();
+        let credential = credential.clone().with_mesh(id.parse().unwrap());
         std::fs::write(&temporary, credential.to_document().unwrap().expose()).unwrap();
         std::fs::rename(temporary, &path).unwrap();
         path

@@ -4,8 +4,9 @@ use std::future::ready;
 
 use mesh_core::credential::Credential;
 use mesh_core::port::ConnectionState;
+use mesh_core::store::{DedupKey, DedupStatus, RunHistory, RunKey};
 use mesh_sdk::{Broker, ConnectError, connect, credential_path};
-use mesh_testkit::fixtures::module;
+use mesh_testkit::fixtures::{filter, module, module_name};
 use mesh_tests::amqp::{self, TIMEOUT, assert_contains, wait, wait_until};
 use mesh_tests::servers::nats::User;
 use serde_json::json;
@@ -116,6 +117,27 @@ async fn credential_overrides_the_environment() {
     assert!(output.status.success(), "{log}");
     assert_contains(&log, r#"variable="MESH_NODE" env_value="n2" credential_value="n1""#);
     assert_contains(&log, r#"variable="MESH_MODULE" env_value="vault" credential_value="mail""#);
+}
+
+on_backends!(module_connections_share_a_store_on_real_brokers: memory => Memory, nats => Nats, amqp => Amqp);
+async fn module_connections_share_a_store_on_real_brokers(kind: Kind) {
+    let backend = Backend::start(kind).await;
+    let (first, second) = (backend.connect("audit").await, backend.connect("audit").await);
+    if kind == Kind::Memory {
+        return assert!(first.dedup_store().is_none());
+    }
+    let key = DedupKey {
+        consumer: "n1_audit".parse().unwrap(),
+        handler: filter("mail.sent"),
+        module: module_name("mail"),
+        event: "1".parse().unwrap(),
+    };
+    let (run, history) = (RunKey { key, replay: None }, RunHistory::default());
+    for (connection, expected) in [(&first, DedupStatus::Started), (&second, DedupStatus::Running)]
+    {
+        let store = connection.dedup_store().unwrap();
+        assert_eq!(store.begin(&run, &history).await.unwrap(), expected);
+    }
 }
 
 /// Returns the error for a credential file, which must not contain the password.

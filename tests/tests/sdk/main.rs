@@ -21,7 +21,7 @@ macro_rules! on_backends {
 
 mod backend;
 mod connect;
-mod kill;
+mod delivery;
 mod opentelemetry;
 mod order;
 mod provision;

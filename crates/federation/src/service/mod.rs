@@ -263,6 +263,12 @@ impl GatewayService {
         self.gateway.status().subscriptions.iter().map(|status| status.filter.to_string()).collect()
     }
 
+    /// Returns whether all of the gateway's subscriptions are active.
+    #[must_use]
+    pub fn is_healthy(&self) -> bool {
+        self.gateway.status().is_healthy()
+    }
+
     /// Returns the address of the HTTPS server, if there is one.
     #[must_use]
     pub fn https_addr(&self) -> Option<SocketAddr> {

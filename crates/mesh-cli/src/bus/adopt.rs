@@ -21,28 +21,28 @@ use mesh_transport_nats::{
 use mesh_transport_util::SystemClock;
 use serde::Serialize;
 
-use super::genesis::ControllerArgs;
 use crate::credential::{compose_failure, write_deactivated};
 use crate::mesh_files::MeshFiles;
+use crate::project::ControllerArgs;
 use crate::runtime;
 use crate::shell::style::{ERROR, FAINT, GOOD, HINT};
 use crate::shell::{CommandOutput, Exit, Failure, Shell, secret_file};
 
 const AFTER_HELP: &str = "\
 A new server for the mesh:
-  mesh bus certificate bus/tls
-  mesh bus adopt --prepare --dir bus
-  mesh perm compose --store secrets --out bus --credentials credentials
-  mesh bus run --dir bus
-  mesh bus genesis --credential credentials/controller.json
-  mesh bus adopt --dir bus --credential credentials/controller.json
+  mesh bus certificate .mesh/bus/tls
+  mesh bus adopt --prepare
+  mesh up
+  mesh bus adopt
 
 A shared server with its configuration in DIR and its monitoring port at 127.0.0.1:8222:
-  mesh perm compose --store secrets --out unused.conf --credentials credentials --url URL --certificate FILE
+  mesh perm compose --out unused.conf --url URL --certificate FILE
   (only the credentials are needed; discard unused.conf)
-  mesh bus adopt --prepare --dir DIR --into 127.0.0.1:8222 --store secrets
+  mesh bus adopt --prepare --dir DIR --into 127.0.0.1:8222 --store .mesh/secrets
   (the owner adds the printed include line and reloads the server)
-  mesh bus adopt --dir DIR --into 127.0.0.1:8222 --credential credentials/controller.json
+  mesh bus adopt --dir DIR --into 127.0.0.1:8222
+  mesh bus genesis
+  mesh bus maintain
 
 Exit codes:
   0  success
@@ -72,10 +72,11 @@ pub(super) struct Adopt {
     #[command(flatten)]
     controller: ControllerArgs,
     /// The bus directory or, with --into, the directory of the shared server's configuration.
+    /// Default: .mesh/bus.
     #[arg(long, value_name = "DIR")]
-    dir: PathBuf,
+    dir: Option<PathBuf>,
     /// Use an existing, shared nats-server, given by the address of its monitoring port.
-    #[arg(long, value_name = "ADDRESS")]
+    #[arg(long, value_name = "ADDRESS", requires = "dir")]
     into: Option<SocketAddr>,
     /// The directory of password hashes and public keys. Required for --prepare with --into, or if
     /// the controller uses an NKey.
@@ -108,6 +109,7 @@ struct Adoption<'a> {
     store: Option<SecretStore>,
     accounts: ManagedAccounts,
     claim: Claim,
+    path: PathBuf,
     dir: AdoptionDir,
     output: Output,
 }
@@ -141,6 +143,7 @@ impl<'a> Adoption<'a> {
                 accounts.controllers.insert(key.clone());
             }
         }
+        let path = args.dir.clone().unwrap_or(args.controller.mesh.project()?.bus_dir());
         Ok(Self {
             args,
             files,
@@ -148,7 +151,8 @@ impl<'a> Adoption<'a> {
             store,
             accounts,
             claim,
-            dir: AdoptionDir::new(&args.dir),
+            dir: AdoptionDir::new(&path),
+            path,
             output: Output::default(),
         })
     }
@@ -164,30 +168,22 @@ impl<'a> Adoption<'a> {
 
     /// Returns the arguments that all suggested `mesh bus adopt` commands have in common.
     fn common_args(&self) -> String {
-        let Adopt { controller, dir, into, .. } = self.args;
-        let into = into.map(|address| format!(" --into {address}")).unwrap_or_default();
-        format!("--mesh {} --dir {}{into}", controller.mesh.path.display(), dir.display())
+        let into = self.args.into.map(|address| format!(" --into {address}")).unwrap_or_default();
+        format!("--mesh {} --dir {}{into}", self.files.file.file(), self.path.display())
     }
 
     async fn prepare(&mut self) -> Result<(), Failure> {
-        let (bus, adopt) = (
-            self.mesh.bus(),
-            format!("mesh bus adopt {} --credential CONTROLLER", self.common_args()),
-        );
+        let (bus, adopt) = (self.mesh.bus(), format!("mesh bus adopt {}", self.common_args()));
         if self.args.into.is_none() {
-            self.output.findings = adoption::check_new_server(bus, &self.args.dir);
-            self.output.next = vec![
-                format!(
-                    "mesh perm compose --store STORE --out {} --credentials DIR",
-                    self.args.dir.display()
+            self.output.findings = adoption::check_new_server(bus, &self.path);
+            let start = match &self.args.dir {
+                None => "mesh up".to_owned(),
+                Some(dir) => format!(
+                    "mesh perm compose --out {0}, then mesh bus run --dir {0} and mesh bus genesis",
+                    dir.display()
                 ),
-                format!("mesh bus run --dir {}", self.args.dir.display()),
-                format!(
-                    "mesh bus genesis --mesh {} --credential CONTROLLER",
-                    self.args.controller.mesh.path.display()
-                ),
-                adopt,
-            ];
+            };
+            self.output.next = vec![start, adopt];
             return Ok(());
         }
         let snapshot = self.snapshot().await?;

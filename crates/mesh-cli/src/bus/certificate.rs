@@ -1,21 +1,25 @@
 //! `mesh bus certificate`.
 
 use std::fmt;
-use std::fs::{DirBuilder, File};
+use std::fs::{self, DirBuilder, File};
 use std::io::Write as _;
 use std::os::unix::fs::DirBuilderExt as _;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use clap::Args;
 use mesh_control::secrets::{
     Overwrite, StoreError, certificate_fingerprint, check_writable, write_private,
 };
 use mesh_core::credential::Secret;
+use mesh_core::manifest::Tls;
 use rcgen::{CertificateParams, KeyPair};
 use serde::Serialize;
 use time::{Duration, OffsetDateTime};
 
 use crate::shell::{CommandOutput, Exit, Failure, Shell};
+
+const DEFAULT_NAME: &str = "localhost";
+const DEFAULT_DAYS: u16 = 3650;
 
 /// Generate a self-signed certificate for the bus and print its fingerprint.
 ///
@@ -27,14 +31,32 @@ pub(super) struct Certificate {
     #[arg(value_name = "DIR")]
     dir: PathBuf,
     /// A host name or IP address for the certificate. May be repeated.
-    #[arg(long, value_name = "NAME", default_value = "localhost")]
+    #[arg(long, value_name = "NAME", default_value = DEFAULT_NAME)]
     name: Vec<String>,
     /// The validity period in days.
-    #[arg(long, value_name = "DAYS", default_value_t = 3650, value_parser = clap::value_parser!(u16).range(1..))]
+    #[arg(long, value_name = "DAYS", default_value_t = DEFAULT_DAYS, value_parser = clap::value_parser!(u16).range(1..))]
     days: u16,
 }
 
 pub(super) fn run(args: &Certificate, shell: &mut Shell) -> Result<Exit, Failure> {
+    shell.print(&generate(args)?).map(|()| Exit::Success)
+}
+
+/// Generates the certificate if the mesh file uses the default paths and there is no key. Returns
+/// whether it did.
+pub(crate) fn create_default(bus_dir: &Path, tls: &Tls) -> Result<bool, Failure> {
+    let (dir, certificate) = (bus_dir.join("tls"), bus_dir.join(tls.cert.as_str()));
+    let key = bus_dir.join(tls.key.as_str());
+    if certificate != dir.join("cert.pem") || key != dir.join("key.pem") || key.exists() {
+        return Ok(false);
+    }
+    // An interrupted run leaves a certificate without a key. `generate` reports a failed removal.
+    drop(fs::remove_file(certificate));
+    generate(&Certificate { dir, name: vec![DEFAULT_NAME.to_owned()], days: DEFAULT_DAYS })?;
+    Ok(true)
+}
+
+fn generate(args: &Certificate) -> Result<GeneratedCertificate, Failure> {
     let (certificate, key) = (args.dir.join("cert.pem"), args.dir.join("key.pem"));
     // This may also create the bus directory. It needs mode 700 too, because anyone who can read
     // its lock files could lock them.
@@ -63,12 +85,7 @@ pub(super) fn run(args: &Certificate, shell: &mut Shell) -> Result<Exit, Failure
         .and_then(|mut file| file.write_all(pem.as_bytes()).and_then(|()| file.sync_all()))
         .map_err(|error| StoreError::Io(certificate.clone(), error))?;
     write_private(&key, &Secret::new(pair.serialize_pem()), Overwrite::Never)?;
-    shell.print(&GeneratedCertificate {
-        certificate,
-        key,
-        fingerprint: fingerprint.to_string(),
-    })?;
-    Ok(Exit::Success)
+    Ok(GeneratedCertificate { certificate, key, fingerprint: fingerprint.to_string() })
 }
 
 #[derive(Debug, Serialize)]

@@ -1,13 +1,12 @@
-//! `mesh bus genesis`, and the parts that `status` and `adopt` share with it.
+//! `mesh bus genesis`, and the parts that other commands share with it.
 
 use std::fmt;
-use std::path::PathBuf;
 
 use clap::Args;
 use mesh_control::compose::Composition;
 use mesh_control::genesis::{
-    Approval, DriftStatus, Genesis, GenesisError, Mode, ONE_ACCOUNT_WARNING, Pending, Report,
-    RetireError, retire,
+    Approval, DriftReport, DriftStatus, FloorFile, Genesis, GenesisError, Mode,
+    ONE_ACCOUNT_WARNING, Pending, Report, RetireError,
 };
 use mesh_core::manifest::Isolation;
 use mesh_core::name::{ConsumerName, ModuleName};
@@ -16,8 +15,8 @@ use mesh_core::text::Printable;
 use mesh_core::topology::{ConsumerRef, StreamName};
 use serde::Serialize;
 
-use crate::mesh_files::MeshArgs;
 use crate::perm::files::LoadedMesh;
+use crate::project::{ControllerArgs, Project, require_controller};
 use crate::runtime::{connect_broker, until_interrupted};
 use crate::shell::style::{ERROR, FAINT, GOOD, HINT, WARNING};
 use crate::shell::{CommandOutput, Exit, Failure, Shell};
@@ -57,22 +56,6 @@ pub(super) struct GenesisArgs {
     discard_pending: bool,
 }
 
-#[derive(Debug, Args)]
-pub(super) struct ControllerArgs {
-    #[command(flatten)]
-    pub(super) mesh: MeshArgs,
-    /// The controller's credential file. Default: the path in MESH_CREDENTIAL.
-    #[arg(long, value_name = "FILE")]
-    credential: Option<PathBuf>,
-}
-
-impl ControllerArgs {
-    pub(super) fn credential(&self) -> Result<PathBuf, Failure> {
-        let path = self.credential.clone().map_or_else(mesh_sdk::credential_path, Ok);
-        path.map_err(|error| Failure::new(error.to_string(), "pass the controller's --credential"))
-    }
-}
-
 fn parse_approval(text: &str) -> Result<Approval, String> {
     let (object, field) =
         text.rsplit_once('.').ok_or("expected OBJECT.FIELD, such as EVENTS.discard")?;
@@ -88,15 +71,17 @@ fn parse_consumer(text: &str) -> Result<ConsumerRef, String> {
     Ok(ConsumerRef::new(stream, ConsumerName::new(name).map_err(|error| error.to_string())?))
 }
 
-pub(super) fn genesis_for(mesh: &Composition) -> Genesis<'_> {
+pub(crate) fn genesis_for<'a>(mesh: &'a Composition, project: &Project) -> Genesis<'a> {
     let invalid = mesh
         .rejected()
         .iter()
         .filter_map(|rejected| ModuleName::new(rejected.module.as_deref()?).ok());
-    Genesis::new(mesh.topology()).with_invalid_modules(invalid)
+    Genesis::new(mesh.topology())
+        .with_invalid_modules(invalid)
+        .with_floors(FloorFile::new(project.floors_file()))
 }
 
-pub(super) fn layout_warning(mesh: &Composition) -> Option<&'static str> {
+pub(crate) fn layout_warning(mesh: &Composition) -> Option<&'static str> {
     (mesh.bus().isolation == Isolation::OneAccount).then_some(ONE_ACCOUNT_WARNING)
 }
 
@@ -117,7 +102,8 @@ impl From<GenesisError> for Failure {
 }
 
 pub(super) fn run(args: &GenesisArgs, shell: &mut Shell) -> Result<Exit, Failure> {
-    let loaded = LoadedMesh::load(&args.controller.mesh.path)?;
+    let project = args.controller.mesh.project()?;
+    let loaded = LoadedMesh::new(project.read_applied(shell)?)?;
     for approval in &args.accept {
         let hint = "`mesh bus genesis --dry-run` lists the settings that need approval";
         approval
@@ -130,16 +116,13 @@ pub(super) fn run(args: &GenesisArgs, shell: &mut Shell) -> Result<Exit, Failure
         _ => Mode::Create,
     };
     until_interrupted(async {
-        let controller = connect_broker(&args.controller.credential()?).await?;
-        let mut report = genesis_for(&loaded.mesh)
-            .with_approvals(args.accept.clone())
-            .run(&controller, mode)
-            .await;
+        let controller = require_controller(connect_broker(&args.controller.credential()?).await?)?;
+        let genesis = genesis_for(&loaded.mesh, &project).with_approvals(args.accept.clone());
+        let mut report = genesis.run(&controller, mode).await;
         let mut retired = Vec::new();
         for consumer in &args.retire {
             if report.error.is_none() {
-                retired
-                    .push(retire_one(args, &loaded.mesh, &controller, consumer, &mut report).await);
+                retired.push(retire_one(args, &genesis, &controller, consumer, &mut report).await);
             }
         }
         let invalid_manifests = loaded.manifest_errors();
@@ -170,15 +153,13 @@ pub(super) fn run(args: &GenesisArgs, shell: &mut Shell) -> Result<Exit, Failure
 
 async fn retire_one(
     args: &GenesisArgs,
-    mesh: &Composition,
+    genesis: &Genesis<'_>,
     controller: &Connection,
     consumer: &ConsumerRef,
     report: &mut Report,
 ) -> Retired {
     let pending = if args.discard_pending { Pending::Discard } else { Pending::Keep };
-    let result =
-        async { retire(&**controller.administration()?, mesh.topology(), consumer, pending).await }
-            .await;
+    let result = genesis.retire(controller, consumer, pending).await;
     match &result {
         Ok(_) => {
             report
@@ -228,22 +209,7 @@ impl fmt::Display for Output {
         }
         created.iter().try_for_each(|name| writeln!(f, "{GOOD}created{GOOD:#} {name}"))?;
         missing.iter().try_for_each(|name| writeln!(f, "{ERROR}missing{ERROR:#} {name}"))?;
-        for drift in drift {
-            let (style, label) = match drift.status {
-                DriftStatus::Reconciled => (GOOD, "reconciled"),
-                DriftStatus::Reconcilable => (ERROR, "reconcilable"),
-                DriftStatus::NeedsApproval => (ERROR, "needs approval"),
-                DriftStatus::Blocked => (ERROR, "blocked"),
-            };
-            let (found, expected) = (Printable(&drift.found), Printable(&drift.expected));
-            writeln!(
-                f,
-                "{style}{label}{style:#} {}: {} is {found}, expected {expected}",
-                drift.object, drift.field
-            )?;
-            drift.reason.iter().try_for_each(|reason| writeln!(f, "  {}", Printable(reason)))?;
-            drift.hint.iter().try_for_each(|hint| writeln!(f, "  {HINT}hint{HINT:#}: {hint}"))?;
-        }
+        write_drift(f, drift)?;
         for Retired { consumer, discarded, error } in &self.retired {
             match error {
                 Some(error) => {
@@ -256,7 +222,7 @@ impl fmt::Display for Output {
                 )?,
             }
         }
-        write_notes(f, &self.report, self.warning)?;
+        write_notes(f, &self.report, self.warning, "--retire")?;
         let (style, label) = if self.ok { (GOOD, "ok") } else { (ERROR, "failed") };
         let reconciled =
             drift.iter().filter(|drift| drift.status == DriftStatus::Reconciled).count();
@@ -269,17 +235,39 @@ impl fmt::Display for Output {
     }
 }
 
-/// Writes the unmanaged resources, the unsupported checks and the layout warning.
-pub(super) fn write_notes(
+pub(crate) fn write_drift(f: &mut fmt::Formatter<'_>, drift: &[DriftReport]) -> fmt::Result {
+    for drift in drift {
+        let (style, label) = match drift.status {
+            DriftStatus::Reconciled => (GOOD, "reconciled"),
+            DriftStatus::Reconcilable => (ERROR, "reconcilable"),
+            DriftStatus::NeedsApproval => (ERROR, "needs approval"),
+            DriftStatus::Blocked => (ERROR, "blocked"),
+        };
+        let (found, expected) = (Printable(&drift.found), Printable(&drift.expected));
+        writeln!(
+            f,
+            "{style}{label}{style:#} {}: {} is {found}, expected {expected}",
+            drift.object, drift.field
+        )?;
+        drift.reason.iter().try_for_each(|reason| writeln!(f, "  {}", Printable(reason)))?;
+        drift.hint.iter().try_for_each(|hint| writeln!(f, "  {HINT}hint{HINT:#}: {hint}"))?;
+    }
+    Ok(())
+}
+
+/// Writes the unmanaged resources, the unsupported checks and the layout warning. `delete` is the
+/// option or command that deletes a consumer.
+pub(crate) fn write_notes(
     f: &mut fmt::Formatter<'_>,
     report: &Report,
     warning: Option<&str>,
+    delete: &str,
 ) -> fmt::Result {
     for resource in &report.unmanaged {
         write!(f, "{WARNING}unmanaged{WARNING:#} {}", Printable(&resource.object.to_string()))?;
         match resource.pending {
             _ if resource.manifest_invalid => writeln!(f, ": its module's manifest is invalid")?,
-            Some(pending) => writeln!(f, ": {pending} pending messages; --retire deletes it")?,
+            Some(pending) => writeln!(f, ": {pending} pending messages; {delete} deletes it")?,
             None => writeln!(f)?,
         }
     }

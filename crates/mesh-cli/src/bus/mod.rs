@@ -3,18 +3,17 @@
 #[cfg(unix)]
 mod adopt;
 #[cfg(unix)]
-mod certificate;
-mod genesis;
+pub(crate) mod certificate;
+pub(crate) mod genesis;
+pub(crate) mod maintain;
 #[cfg(unix)]
-mod run;
-#[cfg(unix)]
-mod status;
+pub(crate) mod run;
 
 use clap::{Args, Subcommand};
 
 use crate::shell::{Exit, Failure, Shell};
 
-/// Run, provision and inspect the mesh's broker.
+/// Run the steps of `mesh up` separately, for RabbitMQ or an adopted server.
 #[derive(Debug, Args)]
 pub(crate) struct Bus {
     #[command(subcommand)]
@@ -30,8 +29,7 @@ enum Command {
     #[cfg(unix)]
     Run(run::Run),
     Genesis(genesis::GenesisArgs),
-    #[cfg(unix)]
-    Status(status::StatusArgs),
+    Maintain(maintain::Maintain),
 }
 
 pub(crate) fn run(args: &Bus, shell: &mut Shell) -> Result<Exit, Failure> {
@@ -43,7 +41,6 @@ pub(crate) fn run(args: &Bus, shell: &mut Shell) -> Result<Exit, Failure> {
         #[cfg(unix)]
         Command::Run(args) => run::run(args, shell),
         Command::Genesis(args) => genesis::run(args, shell),
-        #[cfg(unix)]
-        Command::Status(args) => status::run(args, shell),
+        Command::Maintain(args) => maintain::run(args, shell),
     }
 }

@@ -1,10 +1,11 @@
-//! `mesh bus run`.
+//! `mesh bus run`, and the parts that `mesh up` shares with it.
 
-use std::fmt;
-use std::path::PathBuf;
+use std::convert::Infallible;
+use std::path::{Path, PathBuf};
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
+use std::{fmt, future};
 
 use clap::Args;
 use mesh_control::supervisor::{
@@ -43,6 +44,7 @@ Exit codes:
 ///
 /// This command watches nats-server.conf, which `mesh perm compose` writes. A change that is
 /// invalid or needs a restart is reported and not applied. The server is never restarted.
+/// Unlike `mesh up`, this needs neither the mesh files nor any credential.
 #[derive(Debug, Args)]
 #[command(after_help = AFTER_HELP)]
 pub(super) struct Run {
@@ -68,18 +70,8 @@ pub(super) fn run(args: &Run, shell: &mut Shell) -> Result<Exit, Failure> {
             "use a value such as 1s",
         ));
     }
-    let hint = "pass --server with version 2.14.0 or later: https://github.com/nats-io/nats-server";
-    let program = Program::find(args.server.as_deref())
-        .map_err(|error| Failure::new(error.to_string(), hint))?;
-    let mut settings = Settings::new(BusDir::new(&args.dir), program);
+    let mut settings = Settings::new(BusDir::new(&args.dir), find_server(args.server.as_deref())?);
     (settings.interval, settings.lame_duck) = (args.interval, args.lame_duck);
-    runtime::new()?.block_on(supervise(settings, shell))
-}
-
-async fn supervise(settings: Settings, shell: &mut Shell) -> Result<Exit, Failure> {
-    // Registered before the server starts, so that no signal is lost.
-    let (mut signals, mut lame_duck) =
-        (Signals::new()?, signals::register(SignalKind::user_defined2())?);
     let on_event = |event| {
         let output = match event {
             Event::Report(report) => Output::Report { report },
@@ -89,55 +81,104 @@ async fn supervise(settings: Settings, shell: &mut Shell) -> Result<Exit, Failur
         // A broken stdout must not stop the server.
         shell.print(&output).unwrap_or_else(|failure| shell.print_error(&failure));
     };
-    let mut exit = Exit::Success;
-    let supervised = async {
-        let supervisor = tokio::select! {
-            started = Supervisor::start(settings, Arc::new(SystemClock::new()), on_event) => started?,
-            code = signals.shutdown() => {
-                exit = code;
-                return Ok(None);
-            }
-        };
-        let (commands, receiver) = mpsc::channel(8);
-        let mut running = pin!(supervisor.run(receiver));
-        loop {
-            let command = tokio::select! {
-                shutdown = &mut running => return Ok(Some(shutdown)),
-                _ = lame_duck.recv() => Command::LameDuck,
-                signal = signals.next() => match signal {
-                    SignalEvent::HangUp => Command::Reload,
-                    SignalEvent::Shutdown(code) => {
-                        exit = code;
-                        Command::Stop
-                    }
-                },
-            };
-            // The channel is full only while earlier signals are still being handled.
-            let _ = commands.try_send(command);
-        }
-    };
-    match supervised.await {
-        Ok(None) => Ok(exit),
-        Ok(Some(Shutdown { status, requested, killed, .. })) => {
+    match runtime::new()?.block_on(supervise(settings, on_event, future::pending()))? {
+        Stopped::Starting(exit) => Ok(exit),
+        Stopped::Server(Shutdown { status, requested, killed, .. }, exit) => {
             shell.print(&Output::Exited { status: status.to_string(), requested, killed })?;
-            Ok(match (requested, killed) {
-                (false, _) => Exit::Code(status.code()),
-                (true, true) => Exit::Failed,
-                (true, false) => exit,
-            })
+            Ok(exit)
         }
-        Err(StartError::Invalid(error)) => {
-            shell.print(&Output::Refused { error }).map(|()| Exit::Failed)
-        }
-        Err(error) => Err(start_failure(&error)),
+        Stopped::Refused(error) => shell.print(&Output::Refused { error }).map(|()| Exit::Failed),
     }
+}
+
+pub(crate) fn find_server(path: Option<&Path>) -> Result<Program, Failure> {
+    let hint = "install version 2.14 or later with `brew install nats-server` or from \
+                https://github.com/nats-io/nats-server/releases, and put it in PATH or set \
+                MESH_NATS_SERVER to its path";
+    Program::find(path).map_err(|error| Failure::new(error.to_string(), hint))
+}
+
+/// Fails if a supervisor, or a server that outlived its supervisor, runs in the directory.
+pub(crate) fn check_stopped(dir: &BusDir) -> Result<(), Failure> {
+    if dir.is_supervised()? {
+        return Err(start_failure(&StartError::Supervised(dir.path().to_owned())));
+    }
+    if dir.has_server()? {
+        let pid = dir.report().ok().flatten().and_then(|report| report.pid);
+        return Err(start_failure(&StartError::Orphaned(pid)));
+    }
+    Ok(())
+}
+
+/// How [`supervise`] ended.
+pub(crate) enum Stopped {
+    /// A signal arrived before the server was ready.
+    Starting(Exit),
+    /// The configuration is invalid.
+    Refused(String),
+    Server(Shutdown, Exit),
+}
+
+/// Runs the server until it exits or a signal stops it. `task` runs from when the server is ready
+/// until it is asked to stop. If `task` fails, the server is stopped.
+pub(crate) async fn supervise(
+    settings: Settings,
+    on_event: impl FnMut(Event) + Send,
+    task: impl Future<Output = Result<Infallible, Failure>>,
+) -> Result<Stopped, Failure> {
+    // Registered before the server starts, so that no signal is lost.
+    let (mut signals, mut lame_duck) =
+        (Signals::new()?, signals::register(SignalKind::user_defined2())?);
+    let started = tokio::select! {
+        started = Supervisor::start(settings, Arc::new(SystemClock::new()), on_event) => started,
+        exit = signals.shutdown() => return Ok(Stopped::Starting(exit)),
+    };
+    let supervisor = match started {
+        Err(StartError::Invalid(error)) => return Ok(Stopped::Refused(error)),
+        started => started.map_err(|error| start_failure(&error))?,
+    };
+    let (commands, receiver) = mpsc::channel(8);
+    let (mut running, mut task) = (pin!(supervisor.run(receiver)), pin!(Some(task)));
+    let mut result = Ok(Exit::Success);
+    let shutdown = loop {
+        let command = tokio::select! {
+            shutdown = &mut running => break shutdown,
+            Some(Err(failure)) = async { Some(task.as_mut().as_pin_mut()?.await) } => {
+                result = Err(failure);
+                Command::Stop
+            }
+            _ = lame_duck.recv() => Command::LameDuck,
+            signal = signals.next() => match signal {
+                SignalEvent::HangUp => Command::Reload,
+                SignalEvent::Shutdown(exit) => {
+                    result = result.and(Ok(exit));
+                    Command::Stop
+                }
+            },
+        };
+        if command == Command::Stop {
+            task.set(None);
+        }
+        // The channel is full only while earlier signals are still being handled.
+        let _ = commands.try_send(command);
+    };
+    let exit = match (shutdown.requested, shutdown.killed, result?) {
+        (false, ..) => Exit::Code(shutdown.status.code()),
+        (true, true, _) => Exit::Failed,
+        (true, false, exit) => exit,
+    };
+    Ok(Stopped::Server(shutdown, exit))
 }
 
 fn start_failure(error: &StartError) -> Failure {
     let hint = match error {
         StartError::Missing(_) => "run `mesh perm compose` first",
-        StartError::Supervised(_) => "stop the other supervisor, or use another directory",
-        StartError::Orphaned(Some(pid)) => &format!("stop process {pid} first"),
+        StartError::Supervised(_) => {
+            "the bus is already running: see `mesh status`, or stop that process"
+        }
+        StartError::Orphaned(Some(pid)) => {
+            &format!("stop process {pid} with `kill {pid}`, then run this command again")
+        }
         StartError::Orphaned(None) => "stop that nats-server first",
         StartError::AddressInUse(..) => {
             "stop that server, or change `monitor` under `[bus]` in the mesh file"

@@ -73,6 +73,10 @@ pub(super) struct CredentialArgs {
 }
 
 impl CredentialArgs {
+    pub(super) fn with_url(url: String) -> Self {
+        Self { recipient: Vec::new(), url: Some(url), fingerprint: Vec::new(), certificate: None }
+    }
+
     pub(super) fn recipients(&self) -> Result<Vec<Recipient>, Failure> {
         let invalid = |error: CryptoError| {
             Failure::new(

@@ -3,7 +3,6 @@
 use std::collections::BTreeSet;
 use std::fmt;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
 use clap::{ArgGroup, Args};
 use mesh_control::compose::{ComposeOptions, Composition};
@@ -22,12 +21,10 @@ use super::deploy::{
     ApplyStatus, DeployArgs, Deployment, StoreArgs, now, overwrite, rabbitmq_commands,
     suggest_replace, write_deactivated, write_rabbitmq_commands,
 };
+use super::local::wait_for_store;
+use crate::project::Project;
 use crate::shell::style::WARNING;
 use crate::shell::{CommandOutput, Exit, Failure, Shell, input};
-
-/// How long a revocation waits for the lock on the store. This is longer than a rotation holds the
-/// lock while it waits for a reload with the default timeout.
-const REVOKE_LOCK_TIMEOUT: Duration = Duration::from_secs(60);
 
 const ROTATE_HELP: &str = "\
 The new credentials are written to FILE.next and replace the old files after the server has
@@ -102,7 +99,7 @@ pub(super) struct Issue {
 
 pub(super) fn issue(args: &Issue, shell: &mut Shell) -> Result<Exit, Failure> {
     let (name, recipients) = (&args.person, args.credential.recipients()?);
-    let deployment = Deployment::open(&args.deploy, &format!("mesh operator issue {name}"))?;
+    let deployment = Deployment::open(&args.deploy, &format!("mesh operator issue {name}"), shell)?;
     let file = &deployment.files.file;
     if !file.people.iter().any(|person| person.name == *name) {
         let hint =
@@ -121,9 +118,7 @@ pub(super) fn issue(args: &Issue, shell: &mut Shell) -> Result<Exit, Failure> {
     };
     let options = RotationOptions {
         method: Method::from_bus(&file.bus),
-        endpoint: &args
-            .credential
-            .endpoint(&file.bus, args.deploy.store.bus.as_deref().unwrap_or(Path::new("")))?,
+        endpoint: &args.credential.endpoint(&file.bus, deployment.bus_path())?,
         recipients: &recipients,
         replace_secret: args.rotate,
         overwrite: overwrite(args.replace),
@@ -139,16 +134,16 @@ pub(super) struct Rotate {
     users: UserArgs,
     #[command(flatten)]
     deploy: DeployArgs,
-    /// The directory for the credential files, which get mode 600.
+    /// The directory for the credential files, which get mode 600. Default: .mesh/credentials.
     #[arg(long, value_name = "DIR")]
-    credentials: PathBuf,
+    credentials: Option<PathBuf>,
     #[command(flatten)]
     credential: CredentialArgs,
 }
 
 pub(super) fn rotate(args: &Rotate, shell: &mut Shell) -> Result<Exit, Failure> {
     let recipients = args.credential.recipients()?;
-    let deployment = Deployment::open(&args.deploy, "mesh credential rotate")?;
+    let deployment = Deployment::open(&args.deploy, "mesh credential rotate", shell)?;
     let (store, format) = (&deployment.store, format_of(&deployment.store));
     if format == Format::Rabbit && deployment.dir.is_some() {
         let hint =
@@ -156,6 +151,8 @@ pub(super) fn rotate(args: &Rotate, shell: &mut Shell) -> Result<Exit, Failure> 
         return Err(Failure::new("a RabbitMQ store has no bus directory", hint));
     }
     let mesh = deployment.files.compose(&ComposeOptions::default())?;
+    let credentials =
+        args.credentials.clone().unwrap_or(args.deploy.mesh.project()?.credentials_dir());
     let mut report = Report::new("rotated");
     let mut targets = Vec::new();
     for (user, principal) in select_for_rotation(&args.users, store, &mesh, &mut report)? {
@@ -173,20 +170,18 @@ pub(super) fn rotate(args: &Rotate, shell: &mut Shell) -> Result<Exit, Failure> 
             return Err(Failure::new(message, format!("pass --recipient {key}")));
         }
         let file =
-            args.credentials.join(credential_file_name(&user, &principal, !recipients.is_empty()));
+            credentials.join(credential_file_name(&user, &principal, !recipients.is_empty()));
         check_owner(&file, &principal)?;
         targets.push(RotationTarget { user, principal, file: Some(file) });
     }
     let options = RotationOptions {
         method: format.method(&mesh),
-        endpoint: &args
-            .credential
-            .endpoint(mesh.bus(), args.deploy.store.bus.as_deref().unwrap_or(Path::new("")))?,
+        endpoint: &args.credential.endpoint(mesh.bus(), deployment.bus_path())?,
         recipients: &recipients,
         replace_secret: true,
         overwrite: Overwrite::Replace,
     };
-    prepare_dir(&args.credentials)?;
+    prepare_dir(&credentials)?;
     run_rotation(deployment, targets, options, report, shell)
 }
 
@@ -293,18 +288,8 @@ pub(super) struct Revoke {
 }
 
 pub(super) fn revoke(args: &Revoke, shell: &mut Shell) -> Result<Exit, Failure> {
-    let dir = args.store.bus_dir()?;
-    let on_wait = |holder: &str| {
-        shell.print_note(&format!(
-            "waiting up to {REVOKE_LOCK_TIMEOUT:?} for the store, which is locked by {holder}"
-        ));
-    };
-    let mut store = SecretStore::open_with_timeout(
-        &args.store.store,
-        "mesh credential revoke",
-        REVOKE_LOCK_TIMEOUT,
-        on_wait,
-    )?;
+    let (store, dir) = args.store.paths(|| Project::locate(None))?;
+    let mut store = wait_for_store(&store, "mesh credential revoke", shell)?;
     let users = args.users.resolve(&store);
     if let Some(user) = users
         .iter()
@@ -359,7 +344,7 @@ pub(super) struct Restore {
 }
 
 pub(super) fn restore(args: &Restore, shell: &mut Shell) -> Result<Exit, Failure> {
-    let mut deployment = Deployment::open(&args.deploy, "mesh credential restore")?;
+    let mut deployment = Deployment::open(&args.deploy, "mesh credential restore", shell)?;
     let (store, mesh) = (&deployment.store, deployment.files.compose(&ComposeOptions::default())?);
     let listed: BTreeSet<UserName> = format_of(store).users(&mesh).map(|(name, _)| name).collect();
     let (mut report, mut users) = (Report::new("restored"), Vec::new());

@@ -24,7 +24,8 @@ use super::deploy::{
     ApplyStatus, compose_failure, now, overwrite, rabbitmq_commands, stale_users, suggest_replace,
     wait_for_reload, write_deactivated, write_rabbitmq_commands,
 };
-use crate::mesh_files::MeshArgs;
+use super::local::lock_store;
+use crate::mesh_files::{MeshArgs, MeshFiles};
 use crate::perm::files::write_manifest_errors;
 use crate::shell::style::{ERROR, FAINT, GOOD, WARNING};
 use crate::shell::{CommandOutput, Exit, Failure, Shell, input};
@@ -47,17 +48,22 @@ const TOKEN_METHOD: Method = Method::Bcrypt { cost: 4 };
 /// has reloaded. On NATS, people get their credentials from `mesh operator issue` instead. A module
 /// with an invalid manifest gets no user. Users that were removed from the mesh files are
 /// deactivated, unless --out names a file.
+///
+/// In a mesh that `mesh up` has started, this uses the files as last applied, unless --out names a
+/// file.
 #[derive(Debug, Args)]
 #[command(after_help = AFTER_HELP)]
 pub(crate) struct Compose {
     #[command(flatten)]
     mesh: MeshArgs,
     /// The secret store: a directory of mode 700 that holds password hashes and public keys.
-    #[arg(long, value_name = "DIR")]
-    store: PathBuf,
-    /// The bus directory, or a file name ending in .conf (NATS) or .json (RabbitMQ).
+    /// Default: .mesh/secrets.
+    #[arg(long, value_name = "DIR", requires = "out")]
+    store: Option<PathBuf>,
+    /// The bus directory, or a file name ending in .conf (NATS) or .json (RabbitMQ). Default:
+    /// .mesh/bus, or .mesh for RabbitMQ.
     #[arg(long, value_name = "DIR|FILE")]
-    out: PathBuf,
+    out: Option<PathBuf>,
     /// The broker to compose for.
     #[arg(long, value_name = "FORMAT", value_enum, default_value_t = Format::Nats)]
     format: Format,
@@ -67,11 +73,12 @@ pub(crate) struct Compose {
     /// Only check whether the existing file is up to date.
     #[arg(long, conflicts_with_all = ["credentials", "recipient", "replace"])]
     check: bool,
-    /// The directory for new credential files, which get mode 600.
+    /// The directory for new credential files, which get mode 600. Default: .mesh/credentials,
+    /// unless --store is given.
     #[arg(long, value_name = "DIR")]
     credentials: Option<PathBuf>,
     /// Replace existing credential files of users who get a new secret.
-    #[arg(long, requires = "credentials")]
+    #[arg(long)]
     replace: bool,
     /// Reuse a secret store that was created for another mesh. Users not listed in the mesh file
     /// lose access.
@@ -82,103 +89,154 @@ pub(crate) struct Compose {
 }
 
 pub(crate) fn run(args: &Compose, shell: &mut Shell) -> Result<Exit, Failure> {
-    let (files, recipients) = (args.mesh.read()?, args.credential.recipients()?);
-    let mut store = SecretStore::open(&args.store, "mesh perm compose")?;
-    let mesh = files.compose(&args.options(&store, &files.file)?)?;
-    let extension = if args.format == Format::Nats { "conf" } else { "json" };
-    // A file that is named directly is a preview, which deactivates no user.
-    let is_preview =
-        args.out.extension().is_some_and(|found| found == extension) && !args.out.is_dir();
-    let bus = (args.format == Format::Nats && !is_preview).then(|| BusDir::new(&args.out));
-    let file = match &bus {
-        Some(bus) => bus.composed_file(),
-        None if is_preview => args.out.clone(),
-        None => args.out.join("rabbitmq-definitions.json"),
+    let project = args.mesh.project()?;
+    let default_out =
+        if args.format == Format::Nats { project.bus_dir() } else { project.state_dir() };
+    let default_credentials = args.store.is_none().then(|| project.credentials_dir());
+    let composer = Composer {
+        out: args.out.clone().unwrap_or(default_out),
+        credentials: args.credentials.clone().or(default_credentials),
+        format: args.format,
+        vhost: &args.vhost,
+        replace: args.replace,
+        rebind_store: args.rebind_store,
+        credential: &args.credential,
     };
-    let dir = file.parent().unwrap_or(Path::new(""));
-    let invalid_manifests = files.manifest_errors(&mesh);
-    if args.check {
-        return check(args, &mesh, &store, &file, invalid_manifests, shell);
-    }
-
-    // Everything that can be checked is checked before the store changes.
-    let new_users = args.new_users(&mesh, &store, !recipients.is_empty())?;
-    let endpoint =
-        (!new_users.is_empty()).then(|| args.credential.endpoint(mesh.bus(), dir)).transpose()?;
-    let names: Vec<_> = new_users.iter().map(|new| new.name.clone()).collect();
-    if !is_preview && !args.rebind_store {
-        store.check_mesh(&files.file)?;
-    }
-    if let Some(bus) = &bus {
-        bus.check_writable(&stale_users(&store, names.iter().chain(store.absent(&files.file))))?;
-    }
-
-    let mut secrets = Vec::new();
-    for new in &new_users {
-        let method = if new.enrolment.is_some() { TOKEN_METHOD } else { args.format.method(&mesh) };
-        secrets.push(store.mint(&new.name, method, now())?);
-    }
-    let text = args
-        .render(&mesh, &store)?
-        .map_err(|users| compose_failure(&ComposeError::MissingVerifiers(users), &store))?;
-    if args.rebind_store && !is_preview {
-        store.bind(&files.file)?;
-    }
-    let deactivated = if is_preview { Vec::new() } else { store.deactivate_absent(&files.file)? };
-    let digest = Digest::compute(&text);
-    let (changed, applied) = if let Some(bus) = &bus {
-        let changed = bus.write(&text)?;
-        bus.remove_from_fallback(&stale_users(&store, names.iter()))?;
-        (changed, Some(wait_for_reload(bus, digest, RELOAD_TIMEOUT)?))
+    let mut store = match &args.store {
+        Some(path) => SecretStore::open(path, "mesh perm compose")?,
+        None => lock_store(&project, "mesh perm compose", shell)?,
+    };
+    let files = if composer.is_preview() {
+        args.mesh.read()?
     } else {
-        if !dir.as_os_str().is_empty() {
-            prepare_dir(dir)?;
-        }
-        (write_private(&file, &Secret::new(text), Overwrite::Replace)?, None)
+        project.read_for(store.path(), shell)?
     };
-
-    let mut issued = Vec::new();
-    for ((new, secret), endpoint) in
-        new_users.into_iter().zip(&secrets).zip(endpoint.iter().cycle())
-    {
-        write_private(
-            &new.file,
-            &new.document(secret, endpoint, &recipients)?,
-            overwrite(args.replace),
-        )?;
-        store.mark_delivered(&new.name, &recipients)?;
-        issued.push(IssuedFile { user: new.name, file: new.file.display().to_string() });
+    if args.check {
+        return check(&composer, &files, &store, shell);
     }
-    let outdated = store
-        .outdated(args.format.method(&mesh))
-        .filter(|user| !user.as_str().starts_with("enrol."));
-    let mut warnings: Vec<_> = outdated
-        .map(|user| {
-            format!(
-                "the secret of {user} does not use the configured authentication method or cost"
-            )
-        })
-        .collect();
-    warnings.extend(
-        mesh.warnings().iter().map(|warning| warning.to_string().replacen(": warning: ", ": ", 1)),
-    );
-    let exit = if invalid_manifests.is_empty() { Exit::Success } else { Exit::Failed };
-    shell.print(&ComposeReport {
-        file: file.display().to_string(),
-        users: mesh.users().len(),
-        rabbitmq_commands: rabbitmq_commands(&store, &deactivated),
-        digest,
-        changed,
-        applied,
-        issued,
-        deactivated,
-        warnings,
-        invalid_manifests,
-    })?;
-    Ok(exit)
+    let report = composer.write(&files, &mut store)?;
+    shell.print(&report)?;
+    Ok(if report.invalid_manifests.is_empty() { Exit::Success } else { Exit::Failed })
 }
 
-impl Compose {
+/// The options of [`Compose`], with the defaults filled in.
+pub(super) struct Composer<'a> {
+    pub(super) out: PathBuf,
+    pub(super) credentials: Option<PathBuf>,
+    pub(super) format: Format,
+    pub(super) vhost: &'a str,
+    pub(super) replace: bool,
+    pub(super) rebind_store: bool,
+    pub(super) credential: &'a CredentialArgs,
+}
+
+impl Composer<'_> {
+    /// Returns whether the output is a file that is named directly, which deactivates no user.
+    fn is_preview(&self) -> bool {
+        let extension = if self.format == Format::Nats { "conf" } else { "json" };
+        self.out.extension().is_some_and(|found| found == extension) && !self.out.is_dir()
+    }
+
+    fn file(&self) -> PathBuf {
+        match self.format {
+            _ if self.is_preview() => self.out.clone(),
+            Format::Nats => BusDir::new(&self.out).composed_file(),
+            Format::Rabbit => self.out.join("rabbitmq-definitions.json"),
+        }
+    }
+
+    /// Writes the configuration, waits for the reload, and then writes the new credentials.
+    pub(super) fn write(
+        &self,
+        files: &MeshFiles,
+        store: &mut SecretStore,
+    ) -> Result<ComposeReport, Failure> {
+        let recipients = self.credential.recipients()?;
+        let mesh = files.compose(&self.options(store, &files.file)?)?;
+        let (file, is_preview) = (self.file(), self.is_preview());
+        let bus = (self.format == Format::Nats && !is_preview).then(|| BusDir::new(&self.out));
+        let dir = file.parent().unwrap_or(Path::new(""));
+
+        // Everything that can be checked is checked before the store changes.
+        let new_users = self.new_users(&mesh, store, !recipients.is_empty())?;
+        let endpoint = (!new_users.is_empty())
+            .then(|| self.credential.endpoint(mesh.bus(), dir))
+            .transpose()?;
+        let names: Vec<_> = new_users.iter().map(|new| new.name.clone()).collect();
+        if !is_preview && !self.rebind_store {
+            store.check_mesh(&files.file)?;
+        }
+        if let Some(bus) = &bus {
+            bus.check_writable(&stale_users(store, names.iter().chain(store.absent(&files.file))))?;
+        }
+
+        let mut secrets = Vec::new();
+        for new in &new_users {
+            let method =
+                if new.enrolment.is_some() { TOKEN_METHOD } else { self.format.method(&mesh) };
+            secrets.push(store.mint(&new.name, method, now())?);
+        }
+        let text = self
+            .render(&mesh, store)?
+            .map_err(|users| compose_failure(&ComposeError::MissingVerifiers(users), store))?;
+        if self.rebind_store && !is_preview {
+            store.bind(&files.file)?;
+        }
+        let deactivated =
+            if is_preview { Vec::new() } else { store.deactivate_absent(&files.file)? };
+        let digest = Digest::compute(&text);
+        let (changed, applied) = if let Some(bus) = &bus {
+            let changed = bus.write(&text)?;
+            bus.remove_from_fallback(&stale_users(store, names.iter()))?;
+            (changed, Some(wait_for_reload(bus, digest, RELOAD_TIMEOUT)?))
+        } else {
+            if !dir.as_os_str().is_empty() {
+                prepare_dir(dir)?;
+            }
+            (write_private(&file, &Secret::new(text), Overwrite::Replace)?, None)
+        };
+
+        let mut issued = Vec::new();
+        for ((new, secret), endpoint) in
+            new_users.into_iter().zip(&secrets).zip(endpoint.iter().cycle())
+        {
+            write_private(
+                &new.file,
+                &new.document(secret, endpoint, &recipients)?,
+                overwrite(self.replace),
+            )?;
+            store.mark_delivered(&new.name, &recipients)?;
+            issued.push(IssuedFile { user: new.name, file: new.file.display().to_string() });
+        }
+        let outdated = store
+            .outdated(self.format.method(&mesh))
+            .filter(|user| !user.as_str().starts_with("enrol."));
+        let mut warnings: Vec<_> = outdated
+            .map(|user| {
+                format!(
+                    "the secret of {user} does not use the configured authentication method or cost"
+                )
+            })
+            .collect();
+        warnings.extend(
+            mesh.warnings()
+                .iter()
+                .map(|warning| warning.to_string().replacen(": warning: ", ": ", 1)),
+        );
+        Ok(ComposeReport {
+            file: file.display().to_string(),
+            users: mesh.users().len(),
+            rabbitmq_commands: rabbitmq_commands(store, &deactivated),
+            digest,
+            changed,
+            applied,
+            issued,
+            deactivated,
+            warnings,
+            invalid_manifests: files.manifest_errors(&mesh),
+        })
+    }
+
     /// Checks that the store is for this broker, and returns the users to exclude.
     fn options(&self, store: &SecretStore, file: &MeshFile) -> Result<ComposeOptions, Failure> {
         let is_foreign = |verifier: &StoredVerifier| {
@@ -265,7 +323,7 @@ impl Compose {
             };
         }
         let login = |user: &str| self.format.login_name(mesh.user(user)?);
-        match mesh.rabbit_definitions(&self.vhost, &|user| {
+        match mesh.rabbit_definitions(self.vhost, &|user| {
             PasswordHash::new(store.active(login(user)?.as_str())?.as_str()).ok()
         }) {
             Ok(definitions) => Ok(Ok(definitions.render())),
@@ -316,14 +374,14 @@ impl NewUser<'_> {
 }
 
 fn check(
-    args: &Compose,
-    mesh: &Composition,
+    composer: &Composer<'_>,
+    files: &MeshFiles,
     store: &SecretStore,
-    file: &Path,
-    invalid_manifests: Vec<String>,
     shell: &mut Shell,
 ) -> Result<Exit, Failure> {
-    let rendered = args.render(mesh, store)?;
+    let mesh = files.compose(&composer.options(store, &files.file)?)?;
+    let (file, invalid_manifests) = (&composer.file(), files.manifest_errors(&mesh));
+    let rendered = composer.render(&mesh, store)?;
     let expected = rendered.as_ref().ok().map(Digest::compute);
     let found = match input::read_regular(file, MAX_FILE_BYTES) {
         Ok(bytes) => Some(Digest::compute(bytes)),
@@ -344,24 +402,30 @@ fn check(
 }
 
 #[derive(Debug, Serialize)]
-struct ComposeReport {
+pub(crate) struct ComposeReport {
     file: String,
     digest: Digest,
     users: usize,
     changed: bool,
     /// `None` for a file that no supervisor reads.
     applied: Option<ApplyStatus>,
-    issued: Vec<IssuedFile>,
-    deactivated: Vec<UserName>,
+    pub(crate) issued: Vec<IssuedFile>,
+    pub(crate) deactivated: Vec<UserName>,
     rabbitmq_commands: Vec<String>,
-    warnings: Vec<String>,
+    pub(crate) warnings: Vec<String>,
     invalid_manifests: Vec<String>,
 }
 
 #[derive(Debug, Serialize)]
-struct IssuedFile {
+pub(crate) struct IssuedFile {
     user: UserName,
     file: String,
+}
+
+impl fmt::Display for IssuedFile {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "issued {}: {}", self.user, Printable(&self.file))
+    }
 }
 
 impl CommandOutput for ComposeReport {
@@ -383,9 +447,7 @@ impl fmt::Display for ComposeReport {
             Printable(&self.file)
         )?;
         writeln!(f, "{FAINT}{}{FAINT:#}", self.digest)?;
-        self.issued.iter().try_for_each(|IssuedFile { user, file }| {
-            writeln!(f, "issued {user}: {}", Printable(file))
-        })?;
+        self.issued.iter().try_for_each(|issued| writeln!(f, "{issued}"))?;
         self.applied.iter().try_for_each(|applied| writeln!(f, "{applied}"))?;
         write_deactivated(f, &self.deactivated)?;
         write_rabbitmq_commands(f, &self.rabbitmq_commands)?;

@@ -2,10 +2,10 @@
 
 use std::collections::BTreeSet;
 use std::fmt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use clap::Args;
+use clap::{ArgGroup, Args};
 use mesh_control::compose::{ComposeError, ComposeOptions, ServerOverrides, Verifiers};
 use mesh_control::secrets::{Overwrite, SecretStore, StoreError};
 use mesh_control::supervisor::{BusDir, Digest, FileError, Outcome, ReloadStatus};
@@ -16,19 +16,22 @@ use mesh_transport_util::SystemClock;
 use serde::Serialize;
 
 use crate::mesh_files::{MeshArgs, MeshFiles};
-use crate::shell::Failure;
+use crate::project::Project;
 use crate::shell::style::WARNING;
+use crate::shell::{Failure, Shell};
 
 #[derive(Debug, Args)]
+#[command(group = ArgGroup::new("target").args(["bus", "store_only"]))]
 pub(super) struct StoreArgs {
     /// The secret store: a directory of mode 700 that holds password hashes and public keys.
+    /// Default: .mesh/secrets.
+    #[arg(long, value_name = "DIR", requires = "target")]
+    store: Option<PathBuf>,
+    /// The bus directory, which contains nats-server.conf. Default: .mesh/bus.
     #[arg(long, value_name = "DIR")]
-    pub(super) store: PathBuf,
-    /// The bus directory, which contains nats-server.conf.
-    #[arg(long, value_name = "DIR", required_unless_present = "store_only")]
-    pub(super) bus: Option<PathBuf>,
-    /// Change only the secret store, for a broker that is not run by `mesh bus run`.
-    #[arg(long, conflicts_with = "bus")]
+    bus: Option<PathBuf>,
+    /// Change only the secret store, for RabbitMQ or an adopted server.
+    #[arg(long)]
     store_only: bool,
     /// Do not wait for the server to reload.
     #[arg(long)]
@@ -39,16 +42,22 @@ pub(super) struct StoreArgs {
 }
 
 impl StoreArgs {
-    /// Returns the bus directory. It must exist, or a typo would leave revoked users connected.
-    pub(super) fn bus_dir(&self) -> Result<Option<BusDir>, Failure> {
-        match &self.bus {
-            Some(path) if !path.is_dir() => Err(Failure::new(
-                "no such directory",
-                "check --bus; `mesh perm compose` creates a new bus directory",
-            )
-            .with_location(path.display())),
-            path => Ok(path.as_ref().map(BusDir::new)),
+    /// Returns the store's path and the bus directory. `project` is called only for a default.
+    pub(super) fn paths(
+        &self,
+        project: impl Fn() -> Result<Project, Failure>,
+    ) -> Result<(PathBuf, Option<BusDir>), Failure> {
+        let store = self.store.clone().map_or_else(|| project().map(|it| it.store_dir()), Ok)?;
+        if self.store_only {
+            return Ok((store, None));
         }
+        let bus = self.bus.clone().map_or_else(|| project().map(|it| it.bus_dir()), Ok)?;
+        // Otherwise a typo would leave revoked users connected.
+        if !bus.is_dir() {
+            let hint = "check --bus, run `mesh up` first, or pass --store-only for another broker";
+            return Err(Failure::new("no such directory", hint).with_location(bus.display()));
+        }
+        Ok((store, Some(BusDir::new(bus))))
     }
 
     pub(super) fn wait(&self, dir: &BusDir, file: Digest) -> Result<ApplyStatus, Failure> {
@@ -91,7 +100,7 @@ impl fmt::Display for ApplyStatus {
         f.write_str(match self {
             Self::Live => "the change is live",
             Self::NoServer => "no server is running: the change takes effect when one starts",
-            Self::NotAwaited => "did not wait for the reload: check it with `mesh bus status`",
+            Self::NotAwaited => "did not wait for the reload: check it with `mesh status`",
             Self::StoreOnly => "only the store was changed: compose and apply the configuration",
         })
     }
@@ -106,9 +115,20 @@ pub(super) struct Deployment<'a> {
 }
 
 impl<'a> Deployment<'a> {
-    pub(super) fn open(args: &'a DeployArgs, purpose: &str) -> Result<Self, Failure> {
-        let (dir, files) = (args.store.bus_dir()?, args.mesh.read()?);
-        Ok(Self { args, dir, files, store: SecretStore::open(&args.store.store, purpose)? })
+    pub(super) fn open(
+        args: &'a DeployArgs,
+        purpose: &str,
+        shell: &mut Shell,
+    ) -> Result<Self, Failure> {
+        let (store, dir) = args.store.paths(|| args.mesh.project())?;
+        let store = SecretStore::open(store, purpose)?;
+        let files = args.mesh.project()?.read_for(store.path(), shell)?;
+        Ok(Self { args, files, store, dir })
+    }
+
+    /// Returns the directory against which the certificate's path is resolved.
+    pub(super) fn bus_path(&self) -> &Path {
+        self.dir.as_ref().map_or(Path::new(""), BusDir::path)
     }
 
     /// Checks, before anything changes, that [`apply`](Self::apply) can succeed for these users.
@@ -189,7 +209,7 @@ pub(super) fn wait_for_reload(
     file: Digest,
     timeout: Duration,
 ) -> Result<ApplyStatus, Failure> {
-    let mut hint = "check `mesh bus status`, then run the command again to resume".to_owned();
+    let mut hint = "check `mesh status`, then run the command again to resume".to_owned();
     let reason = match dir.wait(file, timeout)? {
         ReloadStatus::Unsupervised => return Ok(ApplyStatus::NoServer),
         ReloadStatus::Reported(report) if report.outcome == Outcome::Live => {
@@ -203,7 +223,7 @@ pub(super) fn wait_for_reload(
         ReloadStatus::Orphaned(pid) => {
             let server =
                 pid.map_or_else(|| "the server".to_owned(), |pid| format!("process {pid}"));
-            hint = format!("stop {server}, then run `mesh bus run --dir {}`", dir.path().display());
+            hint = format!("stop {server}, then start `mesh up` or `mesh bus run` again");
             "the supervisor was killed, and its server keeps the old configuration".to_owned()
         }
     };
@@ -275,7 +295,9 @@ pub(super) fn suggest_replace(error: StoreError) -> Failure {
 impl From<StoreError> for Failure {
     fn from(error: StoreError) -> Self {
         let hint = match error {
-            StoreError::NoDirectory(_) => "check the path, or create a store with `mkdir -m 700`",
+            StoreError::NoDirectory(_) => {
+                "check the path; `mesh up` or `mkdir -m 700` creates a store"
+            }
             StoreError::InsecureDirectory(..) => "run as the store's owner, and use `chmod 700`",
             StoreError::Locked(..) => "try again when that process has finished",
             StoreError::Corrupt(..) => "restore the file, or remove it and issue a new credential",

@@ -12,23 +12,33 @@ use serde::Serialize;
 
 use super::deploy::{rabbitmq_commands, write_rabbitmq_commands};
 use crate::perm::files::LoadedMesh;
+use crate::project::Project;
 use crate::shell::style::{FAINT, STRONG, WARNING};
 use crate::shell::{CommandOutput, Exit, Failure, Shell};
 
 /// List the users in the secret store. Exits with 1 if the store has corrupt files.
 #[derive(Debug, Args)]
 pub(super) struct List {
-    /// The secret store.
+    /// The secret store. Default: .mesh/secrets.
     #[arg(long, value_name = "DIR")]
-    store: PathBuf,
-    /// Compare the store with this mesh file, to show missing users and outdated secrets.
+    store: Option<PathBuf>,
+    /// Compare the store with this mesh file, to show missing users and outdated secrets. Default:
+    /// the nearest mesh.toml, unless --store is given.
     #[arg(long, value_name = "FILE")]
     mesh: Option<PathBuf>,
 }
 
 pub(super) fn run(args: &List, shell: &mut Shell) -> Result<Exit, Failure> {
-    let loaded = args.mesh.as_deref().map(LoadedMesh::load).transpose()?;
-    let store = SecretStore::open(&args.store, "mesh credential list")?;
+    let (store, loaded) = match (&args.store, args.mesh.as_deref()) {
+        (Some(store), None) => (store.clone(), None),
+        (store, mesh) => {
+            let project = Project::locate(mesh)?;
+            let store = store.clone().unwrap_or_else(|| project.store_dir());
+            let loaded = LoadedMesh::new(project.read_for(&store, shell)?)?;
+            (store, Some(loaded))
+        }
+    };
+    let store = SecretStore::open(store, "mesh credential list")?;
     let absent: BTreeSet<_> =
         loaded.iter().flat_map(|loaded| store.absent(&loaded.files.file)).collect();
     let nats_mesh = loaded.as_ref().map(|loaded| &loaded.mesh).filter(|_| !store.is_rabbitmq());

@@ -6,6 +6,7 @@ pub(crate) mod compose;
 mod deploy;
 mod keys;
 mod list;
+pub(crate) mod local;
 
 use clap::{Args, Subcommand};
 pub(crate) use deploy::{compose_failure, write_deactivated};

@@ -107,6 +107,9 @@ fn mesh_subject(subject: &MeshSubject) -> Explanation {
         MeshSubject::Alive { node } => new("heartbeat", "node heartbeat").field("node", node),
         MeshSubject::Declare { node } => new("declaration", "node declaration").field("node", node),
         MeshSubject::DeadLetter => new("dead-letter", "dead letter"),
+        MeshSubject::FailureRecord { consumer } => {
+            new("failure-record", "record of an event to dead-letter").field("consumer", consumer)
+        }
         MeshSubject::Enrol => new("enrolment", "enrolment request"),
         MeshSubject::BuildRequest => new("build-request", "build request"),
         MeshSubject::Built => new("build-outcome", "build result"),
@@ -115,7 +118,11 @@ fn mesh_subject(subject: &MeshSubject) -> Explanation {
     let explanation = explanation
         .optional("subject", subject.to_subject().ok())
         .optional("stream", subject.stream());
-    route_fields(explanation, subject.to_amqp())
+    match subject {
+        // Failure records are not used on AMQP.
+        MeshSubject::FailureRecord { .. } => explanation,
+        _ => route_fields(explanation, subject.to_amqp()),
+    }
 }
 
 fn route_fields(explanation: Explanation, route: AmqpRoute) -> Explanation {

@@ -3,7 +3,6 @@
 use std::fmt;
 use std::num::NonZeroU64;
 use std::path::PathBuf;
-use std::pin::pin;
 use std::time::Duration;
 
 use clap::builder::{PossibleValuesParser, TypedValueParser as _};
@@ -23,6 +22,8 @@ use serde_json::value::RawValue;
 
 use super::{load_config, missing_realm};
 use crate::runtime::{self, connect_broker, error_chain, until_interrupted};
+use crate::service::{Service, ServiceArgs, connect_when_available};
+use crate::shell::signals::Signals;
 use crate::shell::style::{ERROR, FAINT, GOOD, STRONG, WARNING};
 use crate::shell::{CommandOutput, Exit, Failure, Shell, input, json};
 
@@ -88,6 +89,8 @@ pub(super) struct Watch {
     count: Option<NonZeroU64>,
     #[command(flatten)]
     gateway: GatewayArgs,
+    #[command(flatten)]
+    service: ServiceArgs,
 }
 
 #[derive(Debug, Args)]
@@ -105,6 +108,12 @@ pub(super) struct GatewayArgs {
 
 impl GatewayArgs {
     async fn connect(&self, shell: &mut Shell) -> Result<AdminClient, Failure> {
+        let (realm, credential) = self.resolve(shell)?;
+        Ok(AdminClient::new(realm, connect_broker(&credential).await?).await?)
+    }
+
+    /// Returns the realm and the path of the credential file.
+    fn resolve(&self, shell: &mut Shell) -> Result<(RealmName, PathBuf), Failure> {
         let config = self.config.as_deref().map(|path| load_config(path, shell)).transpose()?;
         let realm = self.realm.as_ref().or(config.as_ref().map(|config| config.realm()));
         let realm = realm.ok_or_else(missing_realm)?;
@@ -124,7 +133,7 @@ impl GatewayArgs {
                 )
             })?,
         };
-        Ok(AdminClient::new(realm.clone(), connect_broker(&credential).await?).await?)
+        Ok((realm.clone(), credential))
     }
 }
 
@@ -231,15 +240,17 @@ fn refusal(error: AdminError, uri: &str) -> Result<Refusal, Failure> {
 async fn watch(args: &Watch, shell: &mut Shell) -> Result<Exit, Failure> {
     let uri = args.uri.as_str();
     validate_uri(uri)?;
-    let client = args.gateway.connect(shell).await?;
-    let mut interrupt = pin!(async {
-        if tokio::signal::ctrl_c().await.is_err() {
-            std::future::pending::<()>().await;
-        }
-    });
+    let (realm, credential) = args.gateway.resolve(shell)?;
+    let mut signals = Signals::new()?;
+    let service = Service::start(&args.service).await?;
+    let connection = tokio::select! {
+        connection = connect_when_available(&credential) => connection?,
+        exit = signals.any() => return Ok(exit),
+    };
+    let client = AdminClient::new(realm, connection).await?;
     let mut watch = tokio::select! {
         biased;
-        () = &mut interrupt => return Ok(Exit::Interrupted),
+        exit = signals.any() => return Ok(exit),
         started = client.watch(uri) => match started {
             Ok(watch) => watch,
             Err(error) => {
@@ -248,10 +259,12 @@ async fn watch(args: &Watch, shell: &mut Shell) -> Result<Exit, Failure> {
             }
         },
     };
+    service.set_ready(true);
     let result = tokio::select! {
-        () = interrupt => Ok(Exit::Interrupted),
+        exit = signals.any() => Ok(exit),
         result = print_events(args, &mut watch, shell) => result,
     };
+    service.set_ready(false);
     watch.stop().await;
     result
 }

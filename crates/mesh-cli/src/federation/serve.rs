@@ -24,7 +24,8 @@ use mesh_transport_util::SystemClock;
 use serde::Serialize;
 
 use super::parse_config;
-use crate::runtime::{self, connect_broker, error_chain};
+use crate::runtime::{self, error_chain};
+use crate::service::{Service, ServiceArgs, connect_when_available, retry_connect};
 use crate::shell::signals::{SignalEvent, Signals};
 use crate::shell::style::{GOOD, STRONG, WARNING};
 use crate::shell::{CommandOutput, Exit, Failure, Shell, input, secret_file};
@@ -52,6 +53,8 @@ pub(super) struct Serve {
     /// Validate the file and exit.
     #[arg(long)]
     check: bool,
+    #[command(flatten)]
+    service: ServiceArgs,
 }
 
 pub(super) fn run(args: &Serve, shell: &mut Shell) -> Result<Exit, Failure> {
@@ -61,23 +64,25 @@ pub(super) fn run(args: &Serve, shell: &mut Shell) -> Result<Exit, Failure> {
         shell.print(&ServeEvent::Valid { realm: config.realm().to_string() })?;
         return Ok(Exit::Success);
     }
-    runtime::new()?.block_on(serve(&args.file, contents, &config, shell))
+    runtime::new()?.block_on(serve(args, contents, &config, shell))
 }
 
 async fn serve(
-    path: &Path,
+    args: &Serve,
     mut last_read: Vec<u8>,
     config: &GatewayConfig,
     shell: &mut Shell,
 ) -> Result<Exit, Failure> {
     // Install the handlers before announcing the gateway, so that no early signal kills it.
     let mut signals = Signals::new()?;
+    let (path, endpoints) = (args.file.as_path(), Service::start(&args.service).await?);
     let (service, storage, listening) = tokio::select! {
         started = start(config) => started?,
         exit = signals.shutdown() => return Ok(exit),
     };
     shell.print(&listening)?;
     let exit = loop {
+        endpoints.set_ready(service.is_healthy());
         let forced = match tokio::time::timeout(POLL_INTERVAL, signals.next()).await {
             Ok(SignalEvent::Shutdown(exit)) => break exit,
             Ok(SignalEvent::HangUp) => true,
@@ -98,6 +103,7 @@ async fn serve(
             shell.print(&event)?;
         }
     };
+    endpoints.set_ready(false);
     let report = service.close(config.close_timeout()).await;
     storage.close(config.close_timeout()).await;
     shell.print(&ServeEvent::Closed(report))?;
@@ -113,11 +119,11 @@ async fn start(config: &GatewayConfig) -> Result<(GatewayService, Storage, Serve
     };
     let backbone = match config.backbone() {
         Bus::Memory => InMemoryExactBroker::new(Arc::clone(&clock)).connect(principal()?),
-        Bus::Credential(path) => connect_broker(&config.resolve(path)).await?,
+        Bus::Credential(path) => connect_when_available(&config.resolve(path)).await?,
     };
     let local = match config.local() {
         Bus::Memory => InMemoryFilterBroker::new(Arc::clone(&clock)).connect(principal()?),
-        Bus::Credential(path) => connect_broker(&config.resolve(path)).await?,
+        Bus::Credential(path) => connect_when_available(&config.resolve(path)).await?,
     };
     let [backbone_url, local_url] =
         [&backbone, &local].map(|bus| bus.broker().unwrap_or("memory").to_owned());
@@ -179,8 +185,7 @@ impl Storage {
             State::Memory => return Ok((Self::Memory, None)),
             State::File(path) => {
                 let path = config.resolve(path);
-                let hint =
-                    "check that the directory exists and that no other gateway uses the file";
+                let hint = "check that the directory exists and is writable";
                 let store = Store::open(&path, Arc::clone(clock), StoreOptions::default()).await;
                 (
                     Self::File(
@@ -194,9 +199,10 @@ impl Storage {
                 let path = config.resolve(&buckets.credential);
                 secret_file::warn_if_exposed(&path);
                 let hint = "use a credential of the realm's state account";
-                let state =
+                let connect = || {
                     NatsKv::connect(CredentialProvider::from_file(&path), NatsOptions::default())
-                        .await;
+                };
+                let state = retry_connect(connect).await;
                 let state =
                     state.map_err(|error| failure(&error, hint).with_location(path.display()))?;
                 let names = [&buckets.leases, &buckets.sessions, &buckets.replay];
@@ -227,7 +233,12 @@ impl Storage {
                 Self::Nats(state) => Arc::new(state.bucket(&name).await?),
             })
         };
-        let hint = "on NATS, an administrator must create the bucket first (docs/protocol.md §8)";
+        let hint = match self {
+            Self::File(store) => {
+                &format!("check that no other gateway uses {}", store.path().display())
+            }
+            _ => "on NATS, an administrator must create the bucket first (docs/protocol.md §8)",
+        };
         open.await.map_err(|error| failure(&*error, hint).with_location(format!("bucket {name}")))
     }
 

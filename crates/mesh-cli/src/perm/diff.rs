@@ -39,47 +39,54 @@ pub(super) struct DiffArgs {
 
 pub(super) fn run(args: &DiffArgs, shell: &mut Shell) -> Result<Exit, Failure> {
     let (old, new) = (LoadedMesh::load(&args.old)?, LoadedMesh::load(&args.new)?);
+    let output = compare(&old, &new);
+    shell.print(&output)?;
+    Ok(if output.widens { Exit::Failed } else { Exit::Success })
+}
+
+pub(crate) fn compare<'a>(old: &'a LoadedMesh, new: &'a LoadedMesh) -> Output<'a> {
     let diff = Diff::new(&old.mesh, &new.mesh);
     let is_subset =
         |some: &[Filter], all: &[Filter]| some.iter().all(|filter| all.contains(filter));
     let changed_consumers = new.mesh.topology().consumers().iter().filter(|new| {
         let old = old.mesh.topology().consumer(&new.reference);
         !old.is_some_and(|old| {
-            is_subset(&old.filters, &new.filters) && is_subset(&new.filters, &old.filters)
+            old.config == new.config
+                && is_subset(&old.filters, &new.filters)
+                && is_subset(&new.filters, &old.filters)
         })
     });
     let settings = diff.settings.iter().map(|setting| SettingChange {
         field: setting.field,
-        old: &setting.old,
-        new: &setting.new,
+        old: setting.old.clone(),
+        new: setting.new.clone(),
         widens: setting.widens,
         meaning: setting.explanation,
     });
-    shell.print(&Output {
+    Output {
         widens: diff.widens(),
         settings: settings.collect(),
         users: diff.users.iter().map(UserChange::new).collect(),
         needs_genesis: changed_consumers.map(|consumer| consumer.reference.to_string()).collect(),
         invalid_manifests: [old.manifest_errors(), new.manifest_errors()].concat(),
-    })?;
-    Ok(if diff.widens() { Exit::Failed } else { Exit::Success })
+    }
 }
 
 #[derive(Debug, Serialize)]
-struct Output<'a> {
-    widens: bool,
-    settings: Vec<SettingChange<'a>>,
+pub(crate) struct Output<'a> {
+    pub(crate) widens: bool,
+    settings: Vec<SettingChange>,
     users: Vec<UserChange<'a>>,
-    /// The consumers that are new or have different filters.
-    needs_genesis: Vec<String>,
+    /// The consumers that are new or have different filters or settings.
+    pub(crate) needs_genesis: Vec<String>,
     invalid_manifests: Vec<String>,
 }
 
 #[derive(Debug, Serialize)]
-struct SettingChange<'a> {
+struct SettingChange {
     field: &'static str,
-    old: &'a str,
-    new: &'a str,
+    old: String,
+    new: String,
     widens: bool,
     meaning: Option<&'static str>,
 }
@@ -185,7 +192,7 @@ impl fmt::Display for Output<'_> {
         if !self.needs_genesis.is_empty() {
             writeln!(
                 f,
-                "{HINT}hint{HINT:#}: run `mesh bus genesis --reconcile` to update {}",
+                "{HINT}hint{HINT:#}: `mesh apply` or `mesh bus genesis --reconcile` updates {}",
                 self.needs_genesis.join(", ")
             )?;
         }

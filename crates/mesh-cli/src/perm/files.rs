@@ -19,9 +19,22 @@ pub(crate) struct LoadedMesh {
 
 impl LoadedMesh {
     pub(crate) fn load(path: &Path) -> Result<Self, Failure> {
-        let files = MeshFiles::read(path)?;
+        Self::new(MeshFiles::read(path)?)
+    }
+
+    pub(crate) fn new(files: MeshFiles) -> Result<Self, Failure> {
         let mesh = files.compose(&ComposeOptions::default())?;
         Ok(Self { files, mesh })
+    }
+
+    /// Fails if a manifest is invalid.
+    pub(crate) fn require_valid(self) -> Result<Self, Failure> {
+        let errors = self.manifest_errors();
+        if errors.is_empty() {
+            return Ok(self);
+        }
+        let hint = "run `mesh check` to see the errors in context";
+        Err(Failure::new(format!("invalid manifests:\n{}", errors.join("\n")), hint))
     }
 
     /// Returns the errors in manifests whose modules get no account.

@@ -1,6 +1,6 @@
 //! `mesh perm`: compose, query and compare permissions.
 
-mod diff;
+pub(crate) mod diff;
 pub(crate) mod files;
 mod query;
 

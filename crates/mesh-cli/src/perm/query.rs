@@ -66,7 +66,7 @@ pub(super) fn check_access(args: &CheckAccessArgs, shell: &mut Shell) -> Result<
             ));
         }
     };
-    let loaded = LoadedMesh::load(&args.mesh.path)?;
+    let loaded = LoadedMesh::load(&args.mesh.path()?)?;
     let check = Check::new(&loaded, find_user(&loaded, &args.user)?, &action);
     let exit = if check.allowed { Exit::Success } else { Exit::Failed };
     shell
@@ -90,7 +90,7 @@ pub(super) struct Explain {
 pub(super) fn explain(args: &Explain, shell: &mut Shell) -> Result<Exit, Failure> {
     let filter =
         args.subject.as_deref().map(Filter::new).transpose().map_err(ActionError::Subject)?;
-    let loaded = LoadedMesh::load(&args.mesh.path)?;
+    let loaded = LoadedMesh::load(&args.mesh.path()?)?;
     let (user, invalid_manifests) = (find_user(&loaded, &args.user)?, loaded.manifest_errors());
     match filter {
         Some(filter) => {
@@ -123,7 +123,7 @@ pub(super) struct ListUsersArgs {
 
 pub(super) fn list_users(args: &ListUsersArgs, shell: &mut Shell) -> Result<Exit, Failure> {
     let filter = Filter::new(args.subject.as_str()).map_err(ActionError::Subject)?;
-    let loaded = LoadedMesh::load(&args.mesh.path)?;
+    let loaded = LoadedMesh::load(&args.mesh.path()?)?;
     let mut checks = Vec::new();
     for user in loaded.mesh.users() {
         let permissions = user.permissions();

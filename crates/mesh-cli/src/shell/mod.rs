@@ -6,6 +6,7 @@ pub(crate) mod secret_file;
 pub(crate) mod signals;
 pub(crate) mod snippet;
 pub(crate) mod style;
+pub(crate) mod table;
 pub(crate) mod usage;
 
 use std::fmt::{self, Display};
@@ -27,7 +28,8 @@ Exit codes:
   130  interrupted by Ctrl-C
 
 Environment:
-  MESH_LOG  log to stderr at a level (`debug`) or per crate (`mesh_sdk=trace,warn`)
+  MESH_LOG  log to stderr at a level (`debug`) or per crate (`mesh_sdk=trace,warn`);
+            default: `info` for long-running commands, otherwise off
   NO_COLOR, CLICOLOR, CLICOLOR_FORCE, TERM=dumb  control colours unless --color is given";
 
 /// The exit status of a command.

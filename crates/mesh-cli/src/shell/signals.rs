@@ -59,6 +59,17 @@ impl Signals {
     }
 }
 
+impl Signals {
+    /// Waits for any of the signals and returns the exit code. A command that has nothing to reload
+    /// must also stop on `SIGHUP`, or it would outlive its terminal.
+    pub(crate) async fn any(&mut self) -> Exit {
+        match self.next().await {
+            SignalEvent::Shutdown(exit) => exit,
+            SignalEvent::HangUp => Exit::Success,
+        }
+    }
+}
+
 /// Outside Unix, only Ctrl-C is handled.
 #[cfg(not(unix))]
 pub(crate) struct Signals;

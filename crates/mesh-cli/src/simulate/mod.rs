@@ -263,7 +263,7 @@ fn rerun_command(args: &Simulate, seed: u64, shrunk: bool) -> String {
         Some(directory) => (directory.join(EVENTS_FILE), Some(directory.join(FAULTS_FILE))),
         None => (args.events.clone(), args.faults.clone()),
     };
-    let (mesh, events) = (shell_quote(&args.mesh.path), shell_quote(&events));
+    let (mesh, events) = (shell_quote(&args.mesh.path().unwrap_or_default()), shell_quote(&events));
     let faults = faults.map(|path| format!(" --faults {}", shell_quote(&path))).unwrap_or_default();
     let keep_going = if args.keep_going { " --keep-going" } else { "" };
     format!("mesh simulate --mesh {mesh} --events {events}{faults} --seed {seed}{keep_going}")

@@ -21,8 +21,8 @@ fn mesh_dir(name: &str) -> TestDir {
 
 /// Each command that reads a mesh, and the error that it prints after reading it successfully.
 const COMMANDS: [(&str, &str); 6] = [
-    ("bus genesis", "MESH_CREDENTIAL is not set"),
-    ("bus status", "MESH_CREDENTIAL is not set"),
+    ("bus genesis", "no controller credential"),
+    ("status", "no controller credential"),
     ("bus adopt --prepare --dir bus", "no assigned module claims the broker seat"),
     ("operator issue ada --plain --out ada.json --store store --bus bus", "tls/cert.pem"),
     ("perm explain b.n1", "no user b.n1"),
@@ -53,7 +53,10 @@ fn all_commands_resolve_mesh_file_consistently() {
             assert!(stderr.contains(expected), "{command} {extra:?}: {stderr}");
         }
         let stderr = run(&elsewhere, &[]);
-        assert!(stderr.contains("mesh.toml: cannot read"), "{command}: {stderr}");
+        assert!(
+            stderr.contains("no mesh.toml in the current directory or above"),
+            "{command}: {stderr}"
+        );
     }
 }
 
@@ -72,7 +75,7 @@ fn adopt_reads_credential_path_from_environment() {
     };
     let stderr = adopt(None);
     assert!(
-        stderr.contains("MESH_CREDENTIAL is not set") && stderr.contains("--credential"),
+        stderr.contains("no controller credential") && stderr.contains("--credential"),
         "{stderr}"
     );
     let stderr = adopt(Some("controller.json"));

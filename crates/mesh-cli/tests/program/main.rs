@@ -9,6 +9,8 @@ mod check;
 mod composed_server;
 #[cfg(unix)]
 mod control;
+#[cfg(unix)]
+mod dlq;
 mod explain;
 #[cfg(unix)]
 mod federation;
@@ -31,7 +33,7 @@ const README: &str = include_str!("../../README.md");
 fn program() -> Command {
     let mut program = Command::new(env!("CARGO_BIN_EXE_mesh"));
     program.stdin(Stdio::null());
-    for name in ["CI", "MESH_LOG", "NO_COLOR", "CLICOLOR", "CLICOLOR_FORCE"] {
+    for name in ["CI", "MESH_CREDENTIAL", "MESH_LOG", "NO_COLOR", "CLICOLOR", "CLICOLOR_FORCE"] {
         program.env_remove(name);
     }
     program

@@ -8,10 +8,10 @@ use mesh_core::manifest::{Mesh, ModuleManifest};
 use mesh_core::name::InstanceName;
 use mesh_core::permissions::Permissions;
 use mesh_core::port::{Connection, DriftMode};
-use mesh_core::time::Timestamp;
 use mesh_sdk::{Broker, HandlerError, ReceivedEvent, RequestError, ToolCall};
+use mesh_tests::harness::nats::forward_dead_letters;
 use mesh_tests::servers::nats::{Account, Layout, MeshServer, RawMessage, RawNats, User};
-use mesh_transport_nats::{DeadLetterForwarder, Endpoint, NatsOptions, connect};
+use mesh_transport_nats::{Endpoint, NatsOptions, connect};
 use serde_json::Value;
 use tokio::time::timeout;
 
@@ -61,8 +61,7 @@ async fn capture_traffic() -> Vec<RawMessage> {
     let controller = connect_as(&server, "controller").await;
     let administration = controller.administration().unwrap();
     administration.assert(&mesh.topology().unwrap(), DriftMode::Report).await.unwrap();
-    let forwarder =
-        DeadLetterForwarder::start(&controller, Timestamp::from_millis(1)).await.unwrap();
+    let forwarder = forward_dead_letters(controller.clone(), mesh.topology().unwrap()).unwrap();
 
     let mail = broker(&server, MAIL).await;
     let audit = broker(&server, AUDIT).await;

@@ -99,7 +99,7 @@ impl Composition {
     fn build(mesh: Mesh, bus: Bus, options: &ComposeOptions) -> Result<Self, SubjectError> {
         Ok(Self {
             users: compose_users(&mesh, &bus, options)?,
-            topology: mesh.topology()?.with_events_max_bytes(bus.events.max_bytes),
+            topology: mesh.topology()?.with_event_limits(bus.events),
             rejected: Vec::new(),
             warnings: mesh.warnings().to_vec(),
             mesh,

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::net::SocketAddr;
 
-use mesh_core::manifest::{Bus, SecretKind, ServerLimits};
+use mesh_core::manifest::{Bus, SecretKind, ServerLimits, SyncInterval};
 use mesh_core::permissions::{Permissions, ResponseBudget, Rules};
 use mesh_core::topology::Export;
 
@@ -148,9 +148,14 @@ fn render_server_settings(
     _ = writeln!(text, "max_payload: {}", limits.max_payload);
     text.push_str("ping_interval: \"20s\"\nwrite_deadline: \"10s\"\n");
     _ = writeln!(text, "authorization {{ timeout: {} }}", bus.authorization_timeout.as_secs_f64());
+    let sync_interval = match bus.sync_interval {
+        SyncInterval::Always => "always".to_owned(),
+        SyncInterval::Every(interval) => format!("{}s", interval.as_secs_f64()),
+    };
     _ = writeln!(
         text,
-        "jetstream {{ store_dir: {}, max_memory_store: {}, max_file_store: {}, strict: true }}",
+        "jetstream {{ store_dir: {}, max_memory_store: {}, max_file_store: {}, \
+         sync_interval: \"{sync_interval}\", strict: true }}",
         resolve_path("bus.store_dir", overrides.store_dir.as_deref(), bus.store_dir.as_str())?,
         limits.memory_store,
         limits.file_store,

@@ -44,8 +44,14 @@ pub enum UsageMetric {
 
 const INSPECT: &str = "inspect the resource and the server's log";
 const SAFE: DriftPolicy = Safe(INSPECT);
-const RECREATE_STREAM: &str = "stop the publishers, let the consumers drain the stream, delete it \
-    manually and run genesis again; any remaining messages are lost";
+const RECREATE_STREAM: &str = "stop the publishers, wait until `mesh status` shows no backlog and \
+    no waiting failure records, delete the stream with `nats stream rm` and run `mesh apply`; any \
+    remaining messages are lost";
+/// The policy for a stream that denies purging, which the server can enable but not disable.
+const PURGE_DENIED: DriftPolicy = Immutable(
+    "purging cannot be allowed again, and EVENTS cannot be trimmed without it",
+    RECREATE_STREAM,
+);
 const RECREATE_CONSUMER: &str = "let the consumer drain, remove it with `mesh bus genesis --retire` \
     and run genesis again; the new consumer starts at the default position for its stream";
 const STOP_SUBSCRIBERS: &str = "stop the consumer's subscribers and run genesis again";
@@ -55,7 +61,7 @@ const STREAM_POLICIES: &[(&str, DriftPolicy)] = &[
         "subjects",
         NeedsApproval(
             "publishing to a removed subject fails, and its stored messages become unreachable",
-            "check with `mesh bus status` that no messages are pending",
+            "check with `mesh status` that no messages are pending",
         ),
     ),
     ("retention", Immutable("this setting determines when messages are deleted", RECREATE_STREAM)),
@@ -64,7 +70,7 @@ const STREAM_POLICIES: &[(&str, DriftPolicy)] = &[
         "discard",
         NeedsApproval(
             "once updated, a full stream rejects publishers instead of dropping its oldest messages",
-            "check with `mesh bus status` that the stream is not full",
+            "check with `mesh status` that the stream is not full",
         ),
     ),
     (
@@ -92,12 +98,7 @@ const STREAM_POLICIES: &[(&str, DriftPolicy)] = &[
     ("num_replicas", Safe("check that the cluster has enough JetStream servers and storage")),
     ("no_ack", SAFE),
     ("sealed", Immutable("a sealed stream cannot be unsealed", RECREATE_STREAM)),
-    (
-        "deny_purge",
-        Safe(
-            "delete the stream manually and run genesis again; recreating NODES starts a new epoch of node declarations",
-        ),
-    ),
+    ("deny_purge", SAFE),
     (
         "allow_rollup_hdrs",
         Safe("roll-ups need the stream to allow purging: reconcile `deny_purge` first"),
@@ -171,7 +172,8 @@ impl ResourceKind {
             Some((_, policy)) => *policy,
             None if is_amqp => Immutable(
                 "RabbitMQ cannot update an existing queue",
-                "drain the queue, delete it manually and run genesis again",
+                "stop the publishers, let the queue drain, delete it with `rabbitmqctl delete_queue` \
+                 and run genesis again",
             ),
             None => Immutable("the effect of changing this setting is unknown", INSPECT),
         }
@@ -261,9 +263,12 @@ impl DriftReport {
         let approve = |preparation: &str| {
             format!("{preparation} run genesis with `--reconcile --accept {object}.{field}`")
         };
-        let safe =
-            (DriftStatus::Reconcilable, None, "run `mesh bus genesis --reconcile`".to_owned());
-        let (status, reason, hint) = match ResourceKind::from_name(&object).policy(field) {
+        let safe = (DriftStatus::Reconcilable, None, "run `mesh apply`".to_owned());
+        let policy = match (field, found.as_str()) {
+            ("deny_purge", "true") => PURGE_DENIED,
+            _ => ResourceKind::from_name(&object).policy(field),
+        };
+        let (status, reason, hint) = match policy {
             Immutable(reason, hint) => {
                 (DriftStatus::Blocked, Some(reason.to_owned()), hint.to_owned())
             }

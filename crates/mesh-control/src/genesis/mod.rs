@@ -2,12 +2,15 @@
 //!
 //! [`Genesis`] creates the missing resources in an order that loses no message if it is
 //! interrupted, and reports drift according to each setting's [`DriftPolicy`]. [`Status`] is a
-//! read-only health report.
+//! read-only health report. A [`FloorFile`] lets genesis recreate a deleted event consumer where it
+//! left off.
 //!
 //! The epoch of the controller's declarations (protocol §2) is the creation time of the NODES
 //! stream. It needs no separate storage, and it increases when the stream is recreated.
 
+mod alarms;
 mod drift;
+pub(crate) mod floors;
 mod plan;
 mod run;
 mod status;
@@ -15,7 +18,8 @@ mod status;
 pub use drift::{
     Approval, ApprovalError, DriftPolicy, DriftReport, DriftStatus, ResourceKind, UsageMetric,
 };
-pub use run::{Genesis, GenesisError, Mode, Pending, Report, RetireError, Unmanaged, retire};
+pub use floors::FloorFile;
+pub use run::{Genesis, GenesisError, Mode, Pending, Report, RetireError, Unmanaged};
 pub use status::{Alarm, ConsumerStatus, DeadLetterGroup, DeadLetters, Status, StreamStatus};
 
 /// The warning for a mesh whose users share one account (protocol §4).

@@ -8,10 +8,13 @@ use mesh_core::port::{
     TransportError,
 };
 use mesh_core::time::Timestamp;
-use mesh_core::topology::{ConsumerRef, SeatAddress, StreamName, Topology};
+use mesh_core::topology::{
+    ConsumerRef, ConsumerSpec, DeliverFrom, SeatAddress, StreamName, Topology,
+};
 use serde::Serialize;
 
 use super::drift::{Approval, DriftReport, DriftStatus, Usage};
+use super::floors::{Floor, FloorFile, Floors, Log, consumer_name, event_consumers};
 use super::plan::{CLOSED_MAX_BYTES, existing_part, resources, steps, streams_only};
 use crate::serde_text;
 
@@ -85,6 +88,8 @@ impl From<TransportError> for GenesisError {
     }
 }
 
+const RECORDING: &str = "recording ack floors";
+
 fn during(step: &'static str) -> impl Fn(TransportError) -> GenesisError {
     move |source| GenesisError { step, source }
 }
@@ -124,13 +129,14 @@ pub struct Unmanaged {
 ///
 /// let report = Genesis::new(&Topology::new()).run(&controller, Mode::Create).await;
 /// assert!(report.is_converged());
-/// assert_eq!(report.created.len(), 9); // Six streams and three consumers.
+/// assert_eq!(report.created.len(), 8); // Six streams and two consumers.
 /// # Ok(())
 /// # }
 /// ```
 #[derive(Debug, Clone)]
 pub struct Genesis<'a> {
     pub(super) topology: &'a Topology,
+    floors: Option<FloorFile>,
     approvals: Vec<Approval>,
     invalid_modules: BTreeSet<ModuleName>,
 }
@@ -139,7 +145,16 @@ impl<'a> Genesis<'a> {
     /// Creates a genesis for a topology.
     #[must_use]
     pub fn new(topology: &'a Topology) -> Self {
-        Self { topology, approvals: Vec::new(), invalid_modules: BTreeSet::new() }
+        Self { topology, floors: None, approvals: Vec::new(), invalid_modules: BTreeSet::new() }
+    }
+
+    /// Records the event consumers in `floors`, and recreates a recorded consumer after its ack
+    /// floor. By default, a missing event consumer starts at new events.
+    ///
+    /// The file is not used on a broker without sequence numbers, and a dry run does not change it.
+    #[must_use]
+    pub fn with_floors(self, floors: FloorFile) -> Self {
+        Self { floors: Some(floors), ..self }
     }
 
     /// Sets the drift that may be reconciled despite its consequences.
@@ -193,7 +208,14 @@ impl<'a> Genesis<'a> {
         }
 
         if mode != Mode::DryRun {
-            for step in steps(topology, &existing, opens_events) {
+            let mut floors = None;
+            for mut step in steps(topology, &existing, opens_events) {
+                if event_consumers(&step).next().is_some() {
+                    if floors.is_none() {
+                        floors = self.record_floors(connection).await.map_err(during(RECORDING))?;
+                    }
+                    step = resume(step, floors.as_ref());
+                }
                 let result = admin.assert(&step, DriftMode::Report).await;
                 for resource in resources(&step)
                     .filter(|resource| !existing.contains(resource))
@@ -209,6 +231,10 @@ impl<'a> Genesis<'a> {
         }
         if opens_events {
             self.open_events(admin).await.map_err(during("opening EVENTS to publishers"))?;
+        }
+
+        if mode != Mode::DryRun && existing.contains(&Resource::Stream(StreamName::Events)) {
+            self.record_floors(connection).await.map_err(during(RECORDING))?;
         }
 
         report.unmanaged = self.unmanaged(admin, &existing).await?;
@@ -272,6 +298,83 @@ impl<'a> Genesis<'a> {
         Ok(reports)
     }
 
+    pub(super) fn floor_file(&self, connection: &Connection) -> Option<&FloorFile> {
+        let has_floors = connection.transport().capabilities().has(Capability::Sequences);
+        self.floors.as_ref().filter(|_| has_floors)
+    }
+
+    /// Updates the floor file, if there is one. A consumer that is yet to be created is recorded
+    /// first, so that maintenance keeps its events even if this run is interrupted.
+    async fn record_floors(
+        &self,
+        connection: &Connection,
+    ) -> Result<Option<Floors>, TransportError> {
+        let Some(file) = self.floor_file(connection) else { return Ok(None) };
+        let admin = &**connection.administration()?;
+        let lock = file.lock(&**connection.clock()).await?;
+        let events = Log::inspect(admin, StreamName::Events).await?;
+        let mut floors = file.read(admin, &events).await?;
+        let listed = admin.ack_floors(StreamName::Events).await?;
+        let mut known: BTreeSet<_> = listed.iter().filter_map(consumer_name).collect();
+        for spec in event_consumers(self.topology) {
+            let start =
+                Floor { sequence: events.last, filters: spec.filters.clone(), oldest: None };
+            let record = floors.consumers.entry(spec.reference.consumer.clone()).or_insert(start);
+            // A stream that was restored from a backup can end before the recorded floor.
+            record.sequence = record.sequence.min(events.last);
+            known.insert(&spec.reference.consumer);
+        }
+        floors.record(&listed);
+        floors.consumers.retain(|name, _| {
+            known.contains(name)
+                || name.module().is_some_and(|(_, module)| self.invalid_modules.contains(&module))
+        });
+        lock.write(&floors)?;
+        Ok(Some(floors))
+    }
+
+    /// Deletes an unmanaged consumer and its recorded floor, and returns the number of messages that
+    /// were pending.
+    ///
+    /// The check and the deletion are not atomic, so a message published between them is not
+    /// counted.
+    ///
+    /// # Errors
+    /// Fails if the consumer is managed or does not exist, or if it is in use and `pending` is
+    /// [`Pending::Keep`].
+    pub async fn retire(
+        &self,
+        connection: &Connection,
+        consumer: &ConsumerRef,
+        pending: Pending,
+    ) -> Result<u64, RetireError> {
+        if self.topology.consumer(consumer).is_some() {
+            return Err(RetireError::Managed);
+        }
+        let admin = &**connection.administration()?;
+        let state = admin.inspect_consumer(consumer).await?.ok_or(RetireError::NotFound)?;
+        if pending == Pending::Keep {
+            if state.backlog() > 0 {
+                return Err(RetireError::HasPending(state.backlog()));
+            } else if state.in_flight.is_none() {
+                return Err(RetireError::PendingUnknown);
+            } else if state.has_subscriber == Some(true) {
+                return Err(RetireError::HasSubscriber);
+            }
+        }
+        let existed = admin.retire(consumer).await?;
+        if let Some(file) = self.floor_file(connection)
+            && consumer.stream == StreamName::Events
+        {
+            let lock = file.lock(&**connection.clock()).await?;
+            let events = Log::inspect(admin, StreamName::Events).await?;
+            let mut floors = file.read(admin, &events).await?;
+            floors.consumers.remove(&consumer.consumer);
+            lock.write(&floors)?;
+        }
+        existed.then_some(state.backlog()).ok_or(RetireError::NotFound)
+    }
+
     /// Raises the size of EVENTS to its configured value.
     async fn open_events(&self, admin: &dyn Administration) -> Result<(), TransportError> {
         let events = streams_only(self.topology.stream(StreamName::Events));
@@ -315,6 +418,18 @@ impl<'a> Genesis<'a> {
     }
 }
 
+/// Starts each event consumer of a step after its recorded floor, instead of at new events.
+fn resume(step: Topology, floors: Option<&Floors>) -> Topology {
+    let resumed = |spec: &ConsumerSpec| {
+        let floor = floors?.consumers.get(&spec.reference.consumer)?;
+        let deliver_from = DeliverFrom::After(floor.sequence);
+        (spec.deliver_from == DeliverFrom::New)
+            .then(|| ConsumerSpec { deliver_from, ..spec.clone() })
+    };
+    let consumers: Vec<_> = event_consumers(&step).filter_map(resumed).collect();
+    step.with_consumers(consumers)
+}
+
 fn is_events_size(drift: &Drift) -> bool {
     drift.object == StreamName::Events.as_str() && drift.field == "max_bytes"
 }
@@ -341,7 +456,7 @@ async fn exists(admin: &dyn Administration, resource: &Resource) -> Result<bool,
     Ok(if_supported(found)?.unwrap_or(true))
 }
 
-/// How [`retire`] treats a consumer that is still in use.
+/// How [`Genesis::retire`] treats a consumer that is still in use.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Pending {
     /// Fail and keep the consumer.
@@ -350,7 +465,7 @@ pub enum Pending {
     Discard,
 }
 
-/// The error returned by [`retire`].
+/// The error returned by [`Genesis::retire`].
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum RetireError {
@@ -369,32 +484,7 @@ pub enum RetireError {
     /// The consumer has a subscriber.
     #[error("the consumer has a subscriber")]
     HasSubscriber,
-    /// The request to the broker failed.
+    /// A request to the broker failed, or the floor file cannot be updated.
     #[error(transparent)]
     Transport(#[from] TransportError),
-}
-
-/// Deletes an unmanaged consumer and returns the number of messages that were pending.
-///
-/// The check and the deletion are not atomic, so a message published between them is not counted.
-///
-/// # Errors
-/// Fails if the consumer is managed or does not exist, or if it is in use and `pending` is
-/// [`Pending::Keep`].
-pub async fn retire(
-    admin: &dyn Administration,
-    topology: &Topology,
-    consumer: &ConsumerRef,
-    pending: Pending,
-) -> Result<u64, RetireError> {
-    if topology.consumer(consumer).is_some() {
-        return Err(RetireError::Managed);
-    }
-    let state = admin.inspect_consumer(consumer).await?.ok_or(RetireError::NotFound)?;
-    match pending {
-        Pending::Keep if state.backlog() > 0 => Err(RetireError::HasPending(state.backlog())),
-        Pending::Keep if state.in_flight.is_none() => Err(RetireError::PendingUnknown),
-        Pending::Keep if state.has_subscriber == Some(true) => Err(RetireError::HasSubscriber),
-        _ => admin.retire(consumer).await?.then_some(state.backlog()).ok_or(RetireError::NotFound),
-    }
 }

@@ -4,18 +4,20 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use mesh_core::dead_letter::DeadLetter;
-use mesh_core::port::{Administration, Connection, ErrorKind, Position, Resource, TransportError};
+use mesh_core::port::{
+    AckFloor, Administration, Connection, ErrorKind, Position, Resource, TransportError,
+};
 use mesh_core::time::Timestamp;
 use mesh_core::topology::{ConsumerRef, StreamName, StreamSpec};
 use serde::Serialize;
 
+use super::alarms::{self, ALARM_PERCENT, Progress, percent};
+use super::floors::oldest_unsettled;
 use super::run::{Genesis, GenesisError, Mode, Report, if_supported};
 use crate::serde_text;
 
 const CONCURRENT_REQUESTS: usize = 32;
 const MAX_DEAD_LETTERS: u64 = 10_000;
-/// The share of a limit, in percent, at which an alarm is raised.
-const ALARM_PERCENT: u64 = 80;
 
 /// The state of a bus. It is gathered by separate requests and is not an atomic snapshot.
 #[derive(Debug, Clone, Serialize)]
@@ -74,24 +76,45 @@ impl Status {
             let exists = !missing.contains(&Resource::Stream(spec.name));
             streams.push(StreamStatus::inspect(admin, spec, exists).await?);
         }
+        let dead_letters = DeadLetters::inspect(admin, ignore_dead_letters_before).await?;
+        let has_events =
+            streams.iter().any(|stream| stream.stream == StreamName::Events && stream.exists);
+        let listed = if has_events {
+            if_supported(admin.ack_floors(StreamName::Events).await)?
+        } else {
+            None
+        };
+        let floors: BTreeMap<&Resource, &AckFloor> =
+            listed.iter().flatten().map(|floor| (&floor.consumer, floor)).collect();
+        let now = connection.clock().now();
         let mut requests = Vec::new();
         for spec in genesis.topology.consumers() {
-            let exists = !missing.contains(&Resource::Consumer(spec.reference.clone()));
-            requests.push(ConsumerStatus::inspect(admin, &spec.reference, exists));
+            let resource = Resource::Consumer(spec.reference.clone());
+            let (exists, floor) = (!missing.contains(&resource), floors.get(&resource).copied());
+            requests.push(ConsumerStatus::inspect(admin, &spec.reference, exists, floor, now));
         }
-        let consumers: Vec<_> =
+        let mut consumers: Vec<ConsumerStatus> =
             stream::iter(requests).buffered(CONCURRENT_REQUESTS).try_collect().await?;
-        let dead_letters = DeadLetters::inspect(admin, ignore_dead_letters_before).await?;
+        for status in &mut consumers {
+            status.dead_letters = dead_letters.count_for(&status.consumer);
+        }
 
         let missing_alarm =
-            |resource| Alarm::new(format!("{resource} is missing"), "run `mesh bus genesis`");
+            |resource| Alarm::new(format!("{resource} is missing"), "run `mesh apply`");
         let mut alarms: Vec<Alarm> = report.missing.iter().map(missing_alarm).collect();
         alarms.extend(streams.iter().filter_map(StreamStatus::alarm));
-        alarms.extend(consumers.iter().filter_map(ConsumerStatus::alarm));
-        if dead_letters.new > 0 {
-            let hint = "fix the failing consumers; `--ignore-dead-letters-before` hides older ones";
-            alarms.push(Alarm::new(format!("{} new dead letters", dead_letters.new), hint));
+        let max_age = genesis.topology.stream(StreamName::Events).and_then(|spec| spec.max_age);
+        for (status, spec) in consumers.iter().zip(genesis.topology.consumers()) {
+            let floor = floors.get(&Resource::Consumer(spec.reference.clone()));
+            let since_ack = floor.and_then(|floor| Some(now.saturating_since(floor.last_ack?)));
+            alarms.extend(Progress { status, config: spec.config, since_ack }.alarm());
+            alarms.extend(alarms::expiry(status, max_age));
         }
+        if let Some(listed) = listed {
+            alarms.extend(alarms::trimming(genesis, connection, listed).await?);
+        }
+        alarms.extend(alarms::waiting_records(admin, &dead_letters, now).await?);
+        alarms.extend(alarms::dead_letters(&dead_letters));
         for drift in &report.drift {
             let message = format!(
                 "{}: {} is {}, expected {}",
@@ -131,7 +154,6 @@ impl StreamStatus {
         spec: &StreamSpec,
         exists: bool,
     ) -> Result<Self, TransportError> {
-        let percent = |part: u64, limit: u64| part.saturating_mul(100) / limit.max(1);
         let state = if_supported(admin.inspect(spec.name).await)?.flatten();
         let consumers = state.map(|state| state.consumers);
         Ok(Self {
@@ -151,8 +173,12 @@ impl StreamStatus {
         let stream = self.stream;
         if let Some(percent) = self.bytes_percent.filter(|percent| *percent >= ALARM_PERCENT) {
             let hint = match stream {
-                StreamName::Events => "raise `max_bytes` or publish fewer events",
-                StreamName::EventsDead => "inspect the dead letters and fix their cause",
+                StreamName::Events => {
+                    "check that `mesh up` or `mesh bus maintain` is running, or raise `max_bytes` \
+                     in `[bus.events]`"
+                }
+                StreamName::EventsDead => "run `mesh dlq list`, then replay or drop dead letters",
+                StreamName::Advisories => "check that `mesh up` or `mesh bus maintain` is running",
                 _ => "check that the stream's consumers are running",
             };
             let message = format!("{stream} is {percent}% full; a full stream rejects publishers");
@@ -160,7 +186,7 @@ impl StreamStatus {
         }
         let percent = self.consumers_percent.filter(|percent| *percent >= ALARM_PERCENT)?;
         let message = format!("{stream} is at {percent}% of its consumer limit");
-        Some(Alarm::new(message, "retire the unmanaged consumers that `mesh bus genesis` lists"))
+        Some(Alarm::new(message, "delete undeclared consumers with `mesh apply --prune`"))
     }
 }
 
@@ -181,6 +207,10 @@ pub struct ConsumerStatus {
     pub redelivered: Option<u64>,
     /// Whether the consumer has a subscriber and is not paused.
     pub has_subscriber: Option<bool>,
+    /// For an event consumer, the number of its dead letters among those that were read.
+    pub dead_letters: Option<u64>,
+    /// For an event consumer with a backlog, the age in seconds of its oldest unsettled event.
+    pub oldest_unsettled_seconds: Option<u64>,
 }
 
 impl ConsumerStatus {
@@ -188,11 +218,17 @@ impl ConsumerStatus {
         admin: &dyn Administration,
         consumer: &ConsumerRef,
         exists: bool,
+        floor: Option<&AckFloor>,
+        now: Timestamp,
     ) -> Result<Self, TransportError> {
         let state = if exists {
             if_supported(admin.inspect_consumer(consumer).await)?.flatten()
         } else {
             None
+        };
+        let oldest = match floor.filter(|_| state.is_some_and(|state| state.backlog() > 0)) {
+            Some(floor) => oldest_unsettled(admin, floor).await?,
+            None => None,
         };
         Ok(Self {
             consumer: consumer.clone(),
@@ -201,23 +237,10 @@ impl ConsumerStatus {
             in_flight: state.and_then(|state| state.in_flight),
             redelivered: state.and_then(|state| state.redelivered),
             has_subscriber: state.and_then(|state| state.has_subscriber),
+            dead_letters: None,
+            oldest_unsettled_seconds: oldest
+                .map(|event| now.saturating_since(event.time).as_secs()),
         })
-    }
-
-    fn alarm(&self) -> Option<Alarm> {
-        let pending =
-            self.pending.filter(|pending| *pending > 0 && self.has_subscriber == Some(false))?;
-        let ConsumerRef { stream, consumer } = &self.consumer;
-        let subscriber = match (stream, consumer.module()) {
-            (StreamName::Events, Some((node, module))) => format!("{module} on {node}"),
-            (StreamName::Nodes, _) => format!("the host of {consumer}"),
-            (StreamName::Builds, _) => "a builder".to_owned(),
-            _ => "the controller".to_owned(),
-        };
-        Some(Alarm::new(
-            format!("consumer {} has {pending} pending messages and no subscriber", self.consumer),
-            format!("check that {subscriber} is connected and that the consumer is not paused"),
-        ))
     }
 }
 
@@ -247,12 +270,21 @@ pub struct DeadLetterGroup {
     pub reason: &'static str,
     /// The number of dead letters.
     pub count: u64,
+    /// The number that are not old enough to be ignored.
+    pub new: u64,
     /// The time of the oldest one.
     #[serde(serialize_with = "serde_text::serialize")]
     pub oldest: Timestamp,
 }
 
 impl DeadLetters {
+    fn count_for(&self, consumer: &ConsumerRef) -> Option<u64> {
+        let groups =
+            self.groups.iter().filter(|group| group.consumer == consumer.consumer.as_str());
+        let is_known = self.read.is_some() && consumer.stream == StreamName::Events;
+        is_known.then(|| groups.map(|group| group.count).sum())
+    }
+
     async fn inspect(
         admin: &dyn Administration,
         ignore_before: Option<Timestamp>,
@@ -283,13 +315,23 @@ impl DeadLetters {
                 summary.new += 1;
                 continue;
             };
-            summary.new += u64::from(ignore_before.is_none_or(|limit| time >= limit));
+            let new = u64::from(ignore_before.is_none_or(|limit| time >= limit));
+            summary.new += new;
             let (consumer, reason) = (consumer.consumer.to_string(), reason.as_str());
             let group = groups.entry((consumer.clone(), reason));
-            let group =
-                group.or_insert(DeadLetterGroup { consumer, reason, count: 0, oldest: time });
+            let group = group.or_insert(DeadLetterGroup {
+                consumer,
+                reason,
+                count: 0,
+                new: 0,
+                oldest: time,
+            });
             group.count += 1;
+            group.new += new;
             group.oldest = group.oldest.min(time);
+        }
+        if ignore_before.is_none() {
+            summary.new += state.messages.saturating_sub(read);
         }
         Ok(Self { read: Some(read), groups: groups.into_values().collect(), ..summary })
     }

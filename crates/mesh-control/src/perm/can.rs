@@ -603,6 +603,9 @@ fn declared_purpose(grant: &Grant) -> Option<String> {
         (Direction::Publish, MeshSubject::Event { module, event }) => {
             format!("emits the event {module}.{event}")
         }
+        (Direction::Publish, MeshSubject::FailureRecord { .. }) => {
+            "reports its failed events, which become dead letters".to_owned()
+        }
         (Direction::Publish, MeshSubject::Tool { module, tool }) => {
             format!("calls the tool {module}.{tool}")
         }

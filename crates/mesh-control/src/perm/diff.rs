@@ -4,7 +4,7 @@ use std::collections::{BTreeSet, HashMap, HashSet};
 use std::fmt;
 use std::net::IpAddr;
 
-use mesh_core::manifest::{Bus, Isolation, ONE_ACCOUNT_SENTENCE, SecretKind};
+use mesh_core::manifest::{Bus, Isolation, ONE_ACCOUNT_SENTENCE, SecretKind, SyncInterval};
 use mesh_core::permissions::{Direction, Effect, Permissions, ReplyMode, ResponseBudget, Rules};
 use mesh_core::subject::{Filter, Subject};
 use mesh_core::topology::DeliverySubject;
@@ -309,7 +309,7 @@ struct FieldValue {
 }
 
 /// Returns all settings except the limits, in a fixed order.
-fn setting_values(bus: &Bus) -> [FieldValue; 12] {
+fn setting_values(bus: &Bus) -> [FieldValue; 14] {
     let value = |field, value: String| FieldValue { field, value };
     [
         value("isolation", isolation_name(bus.isolation).to_owned()),
@@ -324,6 +324,8 @@ fn setting_values(bus: &Bus) -> [FieldValue; 12] {
         value("name", bus.name.to_string()),
         value("account_prefix", format!("{:?}", bus.account_prefix.as_str())),
         value("store_dir", bus.store_dir.to_string()),
+        value("sync_interval", sync_interval_name(bus.sync_interval)),
+        value("events.max_age", format!("{:?}", bus.events.max_age)),
     ]
 }
 
@@ -353,7 +355,10 @@ fn assess(field: &str, old: &Bus, new: &Bus) -> (bool, Option<&'static str>) {
             (false, Some("creates new accounts, and stored messages are not moved"))
         }
         "store_dir" => (false, Some("needs a restart, and stored messages are not moved")),
-        "name" => (false, Some("needs a restart")),
+        "name" | "sync_interval" => (false, Some("needs a restart")),
+        "events.max_age" if new.events.max_age < old.events.max_age => {
+            (false, Some("older events are deleted, even if they have not been delivered"))
+        }
         _ => (false, None),
     }
 }
@@ -364,10 +369,11 @@ fn exposes(old: IpAddr, new: IpAddr) -> bool {
     old != new && !new.is_loopback() && !covers
 }
 
-fn limits(bus: &Bus) -> [(&'static str, u64); 8] {
+fn limits(bus: &Bus) -> [(&'static str, u64); 9] {
     let limits = &bus.limits;
     [
         ("events.max_bytes", bus.events.max_bytes),
+        ("events.max_messages_per_subject", bus.events.max_messages_per_subject),
         ("limits.connections", limits.connections.into()),
         ("limits.edge_connections", limits.edge_connections.into()),
         ("limits.subscriptions", limits.subscriptions.into()),
@@ -391,6 +397,13 @@ fn reply_mode_name(reply_mode: ReplyMode) -> String {
         ReplyMode::AllowResponses(ResponseBudget { max, expires }) => {
             format!("allow_responses (up to {max} per request within {expires:?})")
         }
+    }
+}
+
+fn sync_interval_name(interval: SyncInterval) -> String {
+    match interval {
+        SyncInterval::Always => "always".to_owned(),
+        SyncInterval::Every(interval) => format!("{interval:?}"),
     }
 }
 

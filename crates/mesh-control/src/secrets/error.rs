@@ -21,7 +21,7 @@ pub enum StoreError {
     /// process.
     #[error("{}: locked by {}", .0.display(), .1)]
     Locked(PathBuf, String),
-    /// A user's record is corrupt. No secret is generated in its place.
+    /// A user's record or the mesh ID is corrupt. No secret is generated.
     #[error("{}: {}", .0.display(), .1)]
     Corrupt(PathBuf, String),
     /// The mesh file describes a different mesh from the one that the store belongs to, so applying

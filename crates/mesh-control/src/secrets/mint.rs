@@ -5,7 +5,7 @@ use base64::prelude::{BASE64_STANDARD, BASE64_URL_SAFE_NO_PAD};
 use mesh_core::credential::{BrokerUrl, Credential, Fingerprint, Fingerprints, Login, Secret};
 use mesh_core::identity::Principal;
 use mesh_core::manifest::{Bus, SecretKind};
-use mesh_core::name::UserName;
+use mesh_core::name::{InstanceName, UserName};
 use rand::TryRngCore as _;
 use rand::rngs::OsRng;
 use rustls_pki_types::CertificateDer;
@@ -76,6 +76,7 @@ pub fn certificate_fingerprint(pem: &[u8]) -> Option<Fingerprint> {
 pub struct Minted {
     user: UserName,
     login: Login,
+    mesh_id: InstanceName,
 }
 
 impl Minted {
@@ -91,7 +92,8 @@ impl Minted {
         &self.login
     }
 
-    /// Returns the credential document, encrypted unless `recipients` is empty.
+    /// Returns the credential document, encrypted unless `recipients` is empty. A module's document
+    /// includes the store's [mesh ID](Credential::mesh).
     ///
     /// # Errors
     /// Fails if the endpoint's URL cannot carry a login.
@@ -102,7 +104,11 @@ impl Minted {
         recipients: &[Recipient],
     ) -> Result<Secret, StoreError> {
         let url = endpoint.url.clone().with_login(self.login.clone());
-        let credential = Credential::new(principal.clone(), url, endpoint.fingerprints.clone())?;
+        let mut credential =
+            Credential::new(principal.clone(), url, endpoint.fingerprints.clone())?;
+        if matches!(principal, Principal::Module { .. }) {
+            credential = credential.with_mesh(self.mesh_id.clone());
+        }
         let document = credential.to_document()?;
         Ok(if recipients.is_empty() {
             document
@@ -116,6 +122,7 @@ impl Minted {
 pub(super) fn mint(
     user: &UserName,
     method: Method,
+    mesh_id: InstanceName,
 ) -> Result<(Minted, StoredVerifier), CryptoError> {
     // 256 bits in 43 URL-safe characters, which is below bcrypt's limit of 72 bytes.
     let password = BASE64_URL_SAFE_NO_PAD.encode(random::<32>()?);
@@ -140,7 +147,14 @@ pub(super) fn mint(
     };
     // Cannot fail: neither part is empty or contains a control character.
     let login = Login::new(name, Secret::new(secret)).map_err(|_| CryptoError::Rng)?;
-    Ok((Minted { user: user.clone(), login }, verifier))
+    Ok((Minted { user: user.clone(), login, mesh_id }, verifier))
+}
+
+/// Generates a mesh ID of 16 lowercase hexadecimal digits.
+pub(super) fn random_mesh_id() -> Result<InstanceName, CryptoError> {
+    // Cannot fail: hexadecimal digits are a valid name.
+    InstanceName::new(format!("{:016x}", u64::from_be_bytes(random()?)))
+        .map_err(|_| CryptoError::Rng)
 }
 
 fn random<const N: usize>() -> Result<[u8; N], CryptoError> {

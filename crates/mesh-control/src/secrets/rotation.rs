@@ -162,7 +162,7 @@ impl<'a> Rotation<'a> {
         let user = &target.user;
         let minted = match store.record(user.as_str()) {
             Some(record) if replace_secret && record.state != State::Minted => {
-                let (minted, next) = mint(user, method)?;
+                let (minted, next) = mint(user, method, store.mesh_id()?)?;
                 store.put(user, Record { next: Some(next), document: None, ..record.clone() })?;
                 minted
             }

@@ -11,20 +11,22 @@ use std::{fmt, thread};
 use mesh_core::credential::InsecureFileMode;
 use mesh_core::identity::Principal;
 use mesh_core::manifest::MeshFile;
-use mesh_core::name::{NodeName, UserName};
+use mesh_core::name::{InstanceName, NodeName, UserName};
 use mesh_core::time::Timestamp;
 use serde::{Deserialize, Serialize};
 
 use super::encryption::Recipient;
 use super::error::StoreError;
 use super::files::{Entry, PRIVATE_MODE, read_private};
-use super::mint::{Method, Minted, mint};
+use super::mint::{Method, Minted, mint, random_mesh_id};
 use super::record::{Record, State, StoredVerifier};
 use crate::atomic_write::{self, Symlinks};
 use crate::compose::{REALM_SUFFIX, Verifier, Verifiers, realm_user_names, user_names};
 
 const LOCK_FILE: &str = ".lock";
 const ID_FILE: &str = ".mesh";
+/// Holds the random ID that goes into module credentials.
+const MESH_ID_FILE: &str = ".mesh-id";
 /// The suffix of a staged document that is printed rather than written to a file.
 const STAGED_SUFFIX: &str = ".next.age";
 /// Enough for the ID file of 10,000 nodes with the longest names.
@@ -105,8 +107,9 @@ impl SecretStore {
             let user = name.strip_prefix('.').and_then(|name| name.strip_suffix(STAGED_SUFFIX));
             user.is_some_and(|user| UserName::new(user).is_ok())
         };
-        let is_store_file =
-            |name: &str| user_of(name).is_some() || name == ID_FILE || is_staged(name);
+        let is_store_file = |name: &str| {
+            user_of(name).is_some() || [ID_FILE, MESH_ID_FILE].contains(&name) || is_staged(name)
+        };
         atomic_write::remove_stale(&self.path, is_store_file);
 
         let entries = fs::read_dir(&self.path).and_then(Iterator::collect::<Result<Vec<_>, _>>);
@@ -115,7 +118,7 @@ impl SecretStore {
         for entry in entries {
             let (name, path) = (entry.file_name().to_string_lossy().into_owned(), entry.path());
             let is_temporary = atomic_write::temp_file_target(&name).is_some_and(is_store_file);
-            if name == LOCK_FILE || is_staged(&name) || is_temporary {
+            if name == LOCK_FILE || name == MESH_ID_FILE || is_staged(&name) || is_temporary {
                 continue;
             }
             let user = user_of(&name);
@@ -220,7 +223,8 @@ impl SecretStore {
     /// been removed from the mesh.
     ///
     /// # Errors
-    /// Fails without a change if the user has a live or revoked secret, or a corrupt record.
+    /// Fails without a change if the user has a live or revoked secret, or if the user's record or
+    /// the file with the mesh ID is corrupt.
     pub fn mint(
         &mut self,
         user: &UserName,
@@ -233,7 +237,7 @@ impl SecretStore {
             Some(State::Revoked) => return Err(StoreError::Revoked(user.clone())),
             None | Some(State::Minted | State::Left) => {}
         }
-        let (minted, verifier) = mint(user, method)?;
+        let (minted, verifier) = mint(user, method, self.mesh_id()?)?;
         let in_realm = self.records.get(user).and_then(|record| record.in_realm);
         self.put(user, Record { in_realm, ..Record::new(verifier, now) })?;
         Ok(minted)
@@ -449,6 +453,24 @@ impl SecretStore {
     fn is_in_realm(&self, user: &UserName) -> bool {
         let recorded = self.records.get(user).and_then(|record| record.in_realm);
         has_realm_suffix(user) && !self.is_rabbitmq() && recorded.unwrap_or(true)
+    }
+
+    /// Returns the mesh ID, and generates it on first use. An invalid file is never replaced,
+    /// because modules find their state by this ID.
+    pub(super) fn mesh_id(&self) -> Result<InstanceName, StoreError> {
+        let path = self.path.join(MESH_ID_FILE);
+        let stored = match read_private(&path, MAX_FILE_BYTES).map_err(StoreError::io(&path))? {
+            Entry::Missing => {
+                let id = random_mesh_id()?;
+                return self.write(MESH_ID_FILE, serde_json::to_string(&id)).map(|()| id);
+            }
+            Entry::File(bytes) => serde_json::from_slice(&bytes).ok(),
+            Entry::NotAFile | Entry::Insecure(_) => None,
+        };
+        stored.ok_or_else(|| {
+            let reason = "expected a file of mode 600 with the quoted `mesh` value of the module credentials";
+            StoreError::Corrupt(path, reason.to_owned())
+        })
     }
 
     pub(super) fn staged_path(&self, user: &UserName) -> PathBuf {

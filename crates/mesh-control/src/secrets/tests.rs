@@ -128,6 +128,37 @@ fn mint_replaces_only_undelivered_secrets() {
 }
 
 #[test]
+fn module_credentials_carry_the_id_of_their_store() {
+    let endpoint = endpoint();
+    let principal = Principal::Module { node: node("n1"), module: "mail".parse().unwrap() };
+    let mesh_id = |document: &str| Credential::parse(document).unwrap().mesh().cloned().unwrap();
+    let mint = |store: &mut SecretStore| {
+        let minted = store.mint(&user("mail.n1"), BCRYPT, NOW)?;
+        minted.document(&principal, &endpoint, &[]).map(|document| mesh_id(document.expose()))
+    };
+    let ((dir, mut store), (_other_dir, mut other)) =
+        (store_with(&[], BCRYPT), store_with(&[], BCRYPT));
+    let id = mint(&mut store).unwrap();
+    assert_ne!(mint(&mut other).unwrap(), id);
+
+    store.mark_delivered(&user("mail.n1"), &[]).unwrap();
+    let mut store = reopen(store);
+    assert_eq!(store.corrupt_files(), []);
+    let file = dir.path().join("mail.json");
+    let target = RotationTarget {
+        user: user("mail.n1"),
+        principal: principal.clone(),
+        file: Some(file.clone()),
+    };
+    let mut rotation = Rotation::stage(&mut store, vec![target], options(&endpoint), NOW).unwrap();
+    rotation.commit(&mut store, false, NOW).unwrap();
+    assert_eq!(mesh_id(&fs::read_to_string(file).unwrap()), id);
+
+    fs::write(other.path().join(".mesh-id"), "{").unwrap();
+    assert!(matches!(mint(&mut other), Err(StoreError::Corrupt(..))));
+}
+
+#[test]
 fn invalid_bcrypt_costs_are_rejected() {
     let (_dir, mut store) = store_with(&[], BCRYPT);
     for cost in [0, 3, 32, u32::MAX] {

@@ -420,6 +420,7 @@ accounts {
             ("4222", "4223", "listen (line 2)"),
             ("8222", "8223", "http (line 3)"),
             ("\"js\"", "other", "jetstream.store_dir (line 6)"),
+            ("max_mem: 1MB", "sync_interval: always", "jetstream.sync_interval (line 6)"),
             ("max_mem: 1MB", "strict: false", "jetstream.strict (line 6)"),
             ("system_account: \"SYS\"", "", "system_account (removed)"),
             ("accounts {", "cluster { name: c }\naccounts {", "cluster (line 8)"),

@@ -1,7 +1,7 @@
 use super::*;
 use crate::message::{HeaderName, HeaderValue, names};
 use crate::name::ConsumerName;
-use crate::topology::StreamName;
+use crate::topology::{StreamName, Topology};
 
 fn subject(text: &str) -> Subject {
     Subject::new(text).unwrap()
@@ -99,7 +99,7 @@ fn oversized_letters_drop_optional_headers_first() {
         assert!(header_names(&reference).is_empty());
         assert!(reference.payload().is_empty());
         assert_eq!(reference.headers().value("x-dead-sequence"), Some("42"));
-        assert_eq!(DeadLetter::replay(&reference), Err(ReplayError::Reference));
+        assert_eq!(DeadLetter::replay(&reference, 1), Err(ReplayError::Reference));
     }
 }
 
@@ -109,23 +109,25 @@ fn expired_event_leaves_reference() {
         DeadLetter { subject: None, reason: DeadLetterReason::AgedOut, error: None, ..letter() };
     let dead = expired.to_message(None, &Limits::default());
     assert_eq!(DeadLetter::parse(&dead), Ok(expired));
-    assert_eq!(DeadLetter::replay(&dead), Err(ReplayError::Reference));
+    assert_eq!(DeadLetter::replay(&dead, 1), Err(ReplayError::Reference));
 }
 
 #[test]
 fn replay_targets_failed_consumer_without_dead_letter_headers() {
     let event = event(&[("x-event-id", "e-1"), ("x-mine", "m")]);
     let dead = letter().to_message(Some(&event), &Limits::default());
-    let replay = DeadLetter::replay(&dead).unwrap();
+    let replay = DeadLetter::replay(&dead, 1).unwrap();
     assert_eq!(replay.subject().as_str(), "mesh.replay.n1_audit.mail.letter.sent");
-    assert_eq!(replay.headers(), event.headers());
+    let with_replay_id =
+        |message: &Message, id: u64| message.clone().with_header(names::REPLAY_ID, id.into());
+    assert_eq!(replay.headers(), with_replay_id(&event, 1).headers());
     assert_eq!(replay.payload(), event.payload());
 
     // A failed replay records the event's own subject, so it can be replayed again.
     let failed_replay = DeadLetter { subject: Some(replay.subject().clone()), ..letter() };
     let dead = failed_replay.to_message(Some(&replay), &Limits::default());
     assert_eq!(DeadLetter::parse(&dead), Ok(letter()));
-    assert_eq!(DeadLetter::replay(&dead), Ok(replay));
+    assert_eq!(DeadLetter::replay(&dead, 2), Ok(with_replay_id(&replay, 2)));
 }
 
 #[test]
@@ -133,7 +135,7 @@ fn only_events_can_be_replayed() {
     let other = DeadLetter { subject: Some(subject("mesh.control.built")), ..letter() };
     let dead = other.to_message(Some(&event(&[("x-event-id", "1")])), &Limits::default());
     let other_subject = subject("mesh.control.built");
-    assert_eq!(DeadLetter::replay(&dead), Err(ReplayError::NotAnEvent(other_subject)));
+    assert_eq!(DeadLetter::replay(&dead, 1), Err(ReplayError::NotAnEvent(other_subject)));
 }
 
 #[test]
@@ -173,7 +175,7 @@ fn unknown_delivery_counts_stay_absent() {
         event(&[("x-event-id", "e-1"), ("x-dead-sequence", "9"), ("x-dead-deliveries", "9")]);
     let dead = letter.to_message(Some(&event), &Limits::default());
     assert_eq!(DeadLetter::parse(&dead), Ok(letter.clone()));
-    assert!(DeadLetter::replay(&dead).is_ok());
+    assert!(DeadLetter::replay(&dead, 1).is_ok());
     assert_eq!(
         letter.publish_id(Timestamp::from_millis(1)),
         None,
@@ -197,4 +199,57 @@ fn longest_names_and_extreme_times_are_encodable() {
         assert!(dead.headers().value(HeaderName::as_str(&names::DEAD_TIME)).is_some());
         assert!(DeadLetter::parse(&dead).is_ok());
     }
+}
+
+const ADVISORY: &str = r#"{"stream":"EVENTS","consumer":"n1_mail","stream_seq":7,"deliveries":5,"reason":"undecodable: x"}"#;
+
+fn advisory(suffix: &str, payload: &'static str) -> Result<FailureRecord, FailureRecordError> {
+    let subject = subject(&format!("$JS.EVENT.ADVISORY.CONSUMER.{suffix}"));
+    FailureRecord::parse(&Message::new(subject, payload))
+}
+
+#[test]
+fn advisory_gives_sequence_and_reason() {
+    let letter = |suffix| advisory(suffix, ADVISORY).unwrap().to_dead_letter(Timestamp::UNIX_EPOCH);
+    let exhausted = letter("MAX_DELIVERIES.EVENTS.n1_mail");
+    assert_eq!((exhausted.sequence, exhausted.deliveries), (Some(7), Some(5)));
+    assert_eq!((exhausted.reason, exhausted.error), (DeadLetterReason::MaxDeliver, None));
+    let terminated = letter("MSG_TERMINATED.EVENTS.n1_mail");
+    assert_eq!(terminated.reason, DeadLetterReason::Undecodable);
+    assert_eq!(terminated.error.unwrap().as_str(), "undecodable: x");
+}
+
+#[test]
+fn invalid_advisories_are_rejected() {
+    use FailureRecordError::{ConsumerMismatch, Payload, Subject};
+    for (suffix, payload, error) in [
+        ("MAX_DELIVERIES.EVENTS.n1_crm", ADVISORY, ConsumerMismatch),
+        ("MAX_DELIVERIES.NODES.n1_mail", ADVISORY, Subject),
+        ("MAX_DELIVERIES.EVENTS.n1_mail.x", ADVISORY, Subject),
+        ("DELETED.EVENTS.n1_mail", ADVISORY, Subject),
+        ("MAX_DELIVERIES.EVENTS.n1_mail", "{}", Payload),
+    ] {
+        assert_eq!(advisory(suffix, payload), Err(error), "{suffix}");
+    }
+}
+
+#[test]
+fn longest_failure_record_fits_its_stream_and_keeps_its_attempts() {
+    // JSON escapes each quote, which doubles the size of the reason.
+    let reason = Reason::max_attempts("\"".repeat(10_000)).with_attempts(u32::MAX);
+    let consumer = letter().consumer.consumer;
+    let record = FailureRecord {
+        consumer,
+        sequence: u64::MAX,
+        deliveries: u64::MAX,
+        reason: Some(reason.clone()),
+    };
+    let message = record.to_message();
+    let limit = Topology::new().stream(StreamName::Advisories).unwrap().max_message_bytes.unwrap();
+    assert!(message.payload().len() + 512 <= limit, "no room is left for headers");
+
+    let letter = FailureRecord::parse(&message).unwrap().to_dead_letter(Timestamp::UNIX_EPOCH);
+    let parsed =
+        DeadLetter::parse(&letter.to_message(Some(&event(&[])), &Limits::default())).unwrap();
+    assert_eq!((parsed.reason, parsed.error), (DeadLetterReason::MaxAttempts, Some(reason)));
 }

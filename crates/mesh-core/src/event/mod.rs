@@ -175,13 +175,15 @@ impl Event {
         &self.data
     }
 
-    /// Returns the deduplication ID `<node>.<module>.<event id>`. Brokers deduplicate per stream,
-    /// so a bare event ID would let one module suppress another's events.
+    /// Returns the broker's deduplication ID, `<node>.<module>.<random>`.
+    ///
+    /// Brokers deduplicate per stream, so a module that could predict this ID could suppress the
+    /// event. `random` may therefore be the event's own ID only if that was just generated.
     ///
     /// # Errors
     /// Returns `Length` if the encoded ID exceeds 255 bytes. A UUID always fits.
-    pub fn publish_id(&self) -> Result<PublishId, PublishIdError> {
-        let id = encode_header(self.id.as_str());
+    pub fn publish_id(&self, random: &EventId) -> Result<PublishId, PublishIdError> {
+        let id = encode_header(random.as_str());
         PublishId::new([self.node.as_str(), self.source.as_str(), &id].join("."))
     }
 

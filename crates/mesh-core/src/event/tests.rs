@@ -164,7 +164,7 @@ fn structured_events_preserve_their_data() {
     let event = decode(&headers, body).unwrap();
     assert_eq!(event.data().as_str(), r#"{"b": 1.50, "a":[ ]}"#);
     assert_eq!((event.id().as_str(), event.schema(), event.causation()), ("e 1", Some("2"), None));
-    assert_eq!(event.publish_id().unwrap().as_str(), "n1.mail.e%201");
+    assert_eq!(event.publish_id(event.id()).unwrap().as_str(), "n1.mail.e%201");
     assert_eq!(round_trip(&event), event);
     let (headers, body) = event.structured();
     let pairs = headers.iter().map(|(name, value)| (&**name, &**value));

@@ -9,7 +9,7 @@ use crate::name::InstanceName;
 use crate::permissions::{ReplyMode, ResponseBudget};
 use crate::text::impl_text;
 use crate::time::parse_duration;
-use crate::topology::{EVENTS_BYTES, Topology};
+use crate::topology::Topology;
 
 /// The exact text that `accept_one_account` must have if `isolation` is `one-account`.
 pub const ONE_ACCOUNT_SENTENCE: &str =
@@ -52,6 +52,8 @@ pub struct Bus {
     pub tls: Tls,
     /// The stream directory, relative to the bus directory. Default: `jetstream`.
     pub store_dir: ConfigText,
+    /// When the server syncs stored messages to disk. A change needs a restart of the server.
+    pub sync_interval: SyncInterval,
     /// The limits of the EVENTS stream.
     pub events: EventLimits,
     /// Server and account limits.
@@ -81,6 +83,17 @@ pub enum SecretKind {
     NKey,
 }
 
+/// When the server syncs stored messages to disk (protocol §2).
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]
+pub enum SyncInterval {
+    /// Before the server confirms each message, so a confirmed message survives a power failure.
+    #[default]
+    Always,
+    /// At this interval, from 1 s to 1 h. Publishing is several times faster, but a power failure
+    /// can lose the messages that were confirmed during the last interval.
+    Every(Duration),
+}
+
 /// The server certificate. Paths are relative to the bus directory.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
@@ -91,13 +104,19 @@ pub struct Tls {
     pub key: ConfigText,
 }
 
-/// The limits of the EVENTS stream. The protocol fixes its maximum age at 7 days (§2).
+/// The limits of the EVENTS stream (protocol §2).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct EventLimits {
     /// The stream size in bytes, at least [`MIN_BYTES`](Self::MIN_BYTES). Default: 1 GiB. A full
     /// stream rejects new events. [`ServerLimits::file_store`] must cover all streams together.
     pub max_bytes: u64,
+    /// The age at which an event is deleted, even if a consumer has not received it. From 1 s to
+    /// [`MAX_AGE`](Self::MAX_AGE). Default: 7 days.
+    pub max_age: Duration,
+    /// The number of stored events per subject, above which new events on that subject are
+    /// rejected. Default: 1,000,000. It has no effect on RabbitMQ.
+    pub max_messages_per_subject: u64,
 }
 
 impl EventLimits {
@@ -152,6 +171,7 @@ impl Default for Bus {
             monitor: local(8222),
             tls: Tls::default(),
             store_dir: ConfigText::from_checked("jetstream"),
+            sync_interval: SyncInterval::default(),
             events: EventLimits::default(),
             limits: ServerLimits::default(),
             authorization_timeout: Duration::from_secs(30),
@@ -170,7 +190,11 @@ impl Default for Tls {
 
 impl Default for EventLimits {
     fn default() -> Self {
-        Self { max_bytes: EVENTS_BYTES }
+        Self {
+            max_bytes: 1024 * 1024 * 1024,
+            max_age: Duration::from_secs(7 * 24 * 60 * 60),
+            max_messages_per_subject: 1_000_000,
+        }
     }
 }
 
@@ -233,6 +257,8 @@ impl ConfigText {
 impl_text!(ConfigText);
 
 const MIB: i64 = 1024 * 1024;
+const SECOND: Duration = Duration::from_secs(1);
+const MAX_SYNC_INTERVAL: Duration = Duration::from_secs(60 * 60);
 
 /// One pebibyte: more than any disk, yet the sum over all streams cannot overflow.
 const MAX_EVENTS_BYTES: i64 = MIB * MIB * 1024;
@@ -253,20 +279,17 @@ pub(super) fn read_bus(table: &Field<'_>) -> Bus {
             "monitor",
             "tls",
             "store_dir",
+            "sync_interval",
             "events",
             "limits",
             "authorization_timeout",
         ],
     );
-    let (tls, events) = (table.get("tls"), table.get("events"));
+    let tls = table.get("tls");
     tls.expect_keys(&[], &["cert", "key"]);
-    events.expect_keys(&[], &["max_bytes"]);
 
     let default = Bus::default();
-    let max_bytes = events
-        .get("max_bytes")
-        .integer(EventLimits::MIN_BYTES.cast_signed()..=MAX_EVENTS_BYTES)
-        .unwrap_or(default.events.max_bytes);
+    let events = read_events(&table.get("events"));
     let secrets = [("bcrypt", SecretKind::Bcrypt), ("nkey", SecretKind::NKey)];
     let bus = Bus {
         name: table.get("name").convert(parse_server_name).unwrap_or(default.name),
@@ -285,13 +308,13 @@ pub(super) fn read_bus(table: &Field<'_>) -> Bus {
             key: tls.get("key").convert(ConfigText::read).unwrap_or(default.tls.key),
         },
         store_dir: table.get("store_dir").convert(ConfigText::read).unwrap_or(default.store_dir),
-        events: EventLimits { max_bytes },
-        limits: read_limits(&table.get("limits"), max_bytes),
-        authorization_timeout: read_duration(
-            &table.get("authorization_timeout"),
-            Duration::from_secs(120),
-        )
-        .unwrap_or(default.authorization_timeout),
+        sync_interval: table.get("sync_interval").convert(parse_sync_interval).unwrap_or_default(),
+        events,
+        limits: read_limits(&table.get("limits"), events.max_bytes),
+        authorization_timeout: table
+            .get("authorization_timeout")
+            .duration(SECOND..=Duration::from_secs(120))
+            .unwrap_or(default.authorization_timeout),
     };
     if bus.listen.port() == bus.monitor.port() {
         table.get("monitor").error(DiagnosticKind::SamePort(bus.monitor.port()));
@@ -329,11 +352,30 @@ fn read_reply_mode(table: &Field<'_>) -> Option<ReplyMode> {
             (true, None) => Err(DiagnosticKind::MissingKey("responses".to_owned())),
             (true, Some(_)) => {
                 let max = responses.get("max").integer(1..=1000);
-                let expires = read_duration(&responses.get("expires"), MAX_TIMEOUT)?;
+                let expires = responses.get("expires").duration(SECOND..=MAX_TIMEOUT)?;
                 Ok(ReplyMode::AllowResponses(ResponseBudget { max: max?, expires }))
             }
         },
     )
+}
+
+fn read_events(table: &Field<'_>) -> EventLimits {
+    table.expect_keys(&[], &["max_bytes", "max_age", "max_messages_per_subject"]);
+    let default = EventLimits::default();
+    EventLimits {
+        max_bytes: table
+            .get("max_bytes")
+            .integer(EventLimits::MIN_BYTES.cast_signed()..=MAX_EVENTS_BYTES)
+            .unwrap_or(default.max_bytes),
+        max_age: table
+            .get("max_age")
+            .duration(SECOND..=EventLimits::MAX_AGE)
+            .unwrap_or(default.max_age),
+        max_messages_per_subject: table
+            .get("max_messages_per_subject")
+            .integer(1..=i64::MAX)
+            .unwrap_or(default.max_messages_per_subject),
+    }
 }
 
 fn read_limits(table: &Field<'_>, events_bytes: u64) -> ServerLimits {
@@ -391,13 +433,13 @@ fn read_choice<T: Copy>(field: &Field<'_>, choices: [(&'static str, T); 2]) -> O
     })
 }
 
-/// Reads a duration between one second and `max`.
-fn read_duration(field: &Field<'_>, max: Duration) -> Option<Duration> {
-    let min = Duration::from_secs(1);
-    field.convert(|text| {
-        let duration = parse_duration(text).ok().filter(|found| (min..=max).contains(found));
-        duration.ok_or_else(|| DiagnosticKind::InvalidDuration { found: text.to_owned(), min, max })
-    })
+fn parse_sync_interval(text: &str) -> Result<SyncInterval, DiagnosticKind> {
+    if text == "always" {
+        return Ok(SyncInterval::Always);
+    }
+    let interval =
+        parse_duration(text).ok().filter(|found| (SECOND..=MAX_SYNC_INTERVAL).contains(found));
+    interval.map(SyncInterval::Every).ok_or_else(|| DiagnosticKind::SyncInterval(text.to_owned()))
 }
 
 fn parse_server_name(text: &str) -> Result<ConfigText, DiagnosticKind> {

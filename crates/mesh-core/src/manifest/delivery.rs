@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use super::field::Field;
 use crate::time::Backoff;
 use crate::topology::{ConsumerConfig, StreamName};
 
@@ -12,10 +13,11 @@ pub struct DeliverySettings {
     /// The keys `max_attempts`, `initial_delay` and `max_delay`.
     pub retry: RetryPolicy,
     /// The maximum number of events that are delivered and not yet settled, including those that
-    /// wait for a retry. On NATS, all replicas of the module on a node share it. Default: 256.
+    /// wait for a retry. On NATS, all replicas of the module on a node share it. From 1 to
+    /// 10,000. Default: 256.
     pub max_in_flight: usize,
-    /// How long a handler may run before it is cancelled, which counts as a failure. Default: 5
-    /// minutes.
+    /// How long a handler may run before it is cancelled, which counts as a failure. From 10 ms to
+    /// 24 hours. Default: 5 minutes.
     pub handler_timeout: Duration,
 }
 
@@ -78,5 +80,41 @@ impl RetryPolicy {
     pub fn delay_after(&self, attempt: u32) -> Duration {
         Backoff { min: self.initial_delay, max: self.max_delay }
             .max_delay(attempt.saturating_sub(1))
+    }
+}
+
+const MIN_DELAY: Duration = Duration::from_millis(1);
+const MAX_IN_FLIGHT: i64 = 10_000;
+const MIN_HANDLER_TIMEOUT: Duration = Duration::from_millis(10);
+const MAX_HANDLER_TIMEOUT: Duration = Duration::from_secs(24 * 60 * 60);
+
+pub(super) fn read_delivery(table: &Field<'_>) -> DeliverySettings {
+    table.expect_keys(
+        &[],
+        &["max_attempts", "initial_delay", "max_delay", "max_in_flight", "handler_timeout"],
+    );
+    let default = DeliverySettings::default();
+    let max_attempts = table.get("max_attempts").integer(1..=RetryPolicy::MAX_ATTEMPTS.into());
+    let initial_delay = table.get("initial_delay").duration(MIN_DELAY..=RetryPolicy::MAX_DELAY);
+    let shortest = initial_delay.unwrap_or(MIN_DELAY);
+    // If only one delay is set, the default of the other moves so that they stay in order.
+    let max_delay = table
+        .get("max_delay")
+        .duration(shortest..=RetryPolicy::MAX_DELAY)
+        .unwrap_or(default.retry.max_delay.max(shortest));
+    DeliverySettings {
+        retry: RetryPolicy {
+            max_attempts: max_attempts.unwrap_or(default.retry.max_attempts),
+            initial_delay: initial_delay.unwrap_or(default.retry.initial_delay.min(max_delay)),
+            max_delay,
+        },
+        max_in_flight: table
+            .get("max_in_flight")
+            .integer(1..=MAX_IN_FLIGHT)
+            .unwrap_or(default.max_in_flight),
+        handler_timeout: table
+            .get("handler_timeout")
+            .duration(MIN_HANDLER_TIMEOUT..=MAX_HANDLER_TIMEOUT)
+            .unwrap_or(default.handler_timeout),
     }
 }

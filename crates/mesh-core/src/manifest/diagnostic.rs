@@ -6,6 +6,8 @@ use std::ops::{Deref, Range};
 use std::sync::Arc;
 use std::time::Duration;
 
+use jiff::SignedDuration;
+
 use super::source::LineIndex;
 use super::{
     EventPattern, MAX_FILE_BYTES, ONE_ACCOUNT_SENTENCE, PatternError, SchemaError, ToolRef,
@@ -226,7 +228,7 @@ diagnostic_kinds! {
     #[error("{} is not a duration from 1 ms to 1 h", quoted(.0))]
     Timeout(String) => "bad-timeout", "write it as `30s` or `1m 30s`";
     /// A duration is invalid or out of range.
-    #[error("{} is not a duration from {min:?} to {max:?}", quoted(found))]
+    #[error("{} is not a duration from {} to {}", quoted(found), duration(*min), duration(*max))]
     InvalidDuration {
         /// The rejected text.
         found: String,
@@ -235,6 +237,9 @@ diagnostic_kinds! {
         /// The maximum.
         max: Duration,
     } => "bad-duration", "write it as `30s` or `1m 30s`";
+    /// An invalid [`SyncInterval`](super::SyncInterval).
+    #[error("{} is neither \"always\" nor a duration from 1s to 1h", quoted(.0))]
+    SyncInterval(String) => "bad-sync-interval", "write it as `always` or `2m`";
     /// A number is out of range.
     #[error("{found} is not a number from {min} to {max}")]
     Number {
@@ -465,6 +470,15 @@ fn quoted(found: &str) -> String {
     match found.char_indices().nth(MAX_CHARS) {
         None => format!("{found:?}"),
         Some((end, _)) => format!("{:?}…", &found[..end]),
+    }
+}
+
+/// Formats a duration as it is written in a file, such as `10ms`, `1m 30s` or `90d`.
+fn duration(duration: Duration) -> String {
+    const DAY_SECS: u64 = 24 * 60 * 60;
+    match duration.as_secs() {
+        secs if secs > 0 && secs % DAY_SECS == 0 => format!("{}d", secs / DAY_SECS),
+        _ => format!("{:#}", SignedDuration::try_from(duration).unwrap_or(SignedDuration::MAX)),
     }
 }
 

@@ -62,9 +62,9 @@ impl FileKind {
     /// ```
     #[must_use]
     pub fn detect(text: &str) -> Option<Self> {
-        const MODULE: [&str; 9] = [
+        const MODULE: [&str; 10] = [
             "name", "version", "emits", "consumes", "calls", "tools", "provides", "requires",
-            "claims",
+            "claims", "delivery",
         ];
         let table = parse_lenient(text);
         if table.contains_key("nodes") || table.contains_key("assignments") {

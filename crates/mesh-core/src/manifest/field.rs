@@ -4,6 +4,7 @@ use std::cell::RefCell;
 use std::collections::HashMap;
 use std::ops::RangeInclusive;
 use std::str::FromStr;
+use std::time::Duration;
 
 use toml::de::{DeTable, DeValue};
 
@@ -13,6 +14,7 @@ use super::{
     Diagnostic, DiagnosticKind, Diagnostics, MAX_FILE_BYTES, PatternError, Severity, ToolRefError,
 };
 use crate::name::{NameError, fold_name};
+use crate::time::parse_duration;
 
 /// Parses `text` and passes the root field to `build`, which may return `None` only if it has
 /// reported an error.
@@ -143,6 +145,14 @@ impl<'a> Field<'a> {
         let value = T::try_from(found).ok().filter(|_| range.contains(&found));
         let (min, max) = range.into_inner();
         self.check(value.ok_or(DiagnosticKind::Number { found, min, max }))
+    }
+
+    pub(super) fn duration(&self, range: RangeInclusive<Duration>) -> Option<Duration> {
+        self.convert(|text| {
+            let duration = parse_duration(text).ok().filter(|found| range.contains(found));
+            let (min, max) = range.into_inner();
+            duration.ok_or_else(|| DiagnosticKind::InvalidDuration { found: text.into(), min, max })
+        })
     }
 
     /// Returns the value if it is a string, without reporting an error otherwise.

@@ -209,11 +209,13 @@ impl Mesh {
             .map(|module| (module, EventPattern::minimal_filters(&module.manifest.consumes)));
         let modules: Vec<(&AssignedModule, Vec<Filter>)> = modules.collect();
         let instances = modules.iter().flat_map(|(module, filters)| {
-            let name = &module.manifest.name;
-            module.nodes.iter().map(move |node| (node, name, filters.as_slice()))
+            let ModuleManifest { name, delivery, .. } = &module.manifest;
+            module
+                .nodes
+                .iter()
+                .map(move |node| (node, name, filters.as_slice(), delivery.max_in_flight))
         });
-        Ok(Topology::from_distinct(self.nodes(), instances)?
-            .with_events_max_bytes(self.bus().events.max_bytes))
+        Ok(Topology::from_distinct(self.nodes(), instances)?.with_event_limits(self.bus().events))
     }
 
     /// Returns the permissions of `principal`. An unknown principal has none.
@@ -322,6 +324,9 @@ impl Mesh {
                         let calls = assigned.manifest.calls.iter();
                         suggest_list(assigned, "calls", calls.chain([&tool]))
                     })
+                }
+                MeshSubject::FailureRecord { consumer } => {
+                    self.consume_hint(principal, &ConsumerRef::new(StreamName::Events, consumer))
                 }
                 _ => None,
             },
@@ -458,6 +463,7 @@ mod tests {
         for (principal, subject, hint) in [
             (&mail, "mesh.events.mail.lost", r#"mail.toml:3 needs emits = ["sent", "lost"]"#),
             (&mail, "mesh.tools.vault.open", r#"mail.toml needs calls = ["vault.open"]"#),
+            (&mail, "mesh.failed.n1_mail", r#"mail.toml needs consumes = ["…"]"#),
             (&unassigned, "mesh.events.mail.sent", "the mesh file does not assign mail to n2"),
             (
                 &ada,
@@ -470,6 +476,7 @@ mod tests {
         for subject in [
             "mesh.events.vault.opened",
             "mesh.tools.vault.provision_grant",
+            "mesh.failed.n1_vault",
             "mesh.node.n1.declare",
             "$JS.API.INFO",
         ] {

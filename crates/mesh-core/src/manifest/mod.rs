@@ -49,7 +49,8 @@ mod source;
 mod tests;
 
 pub use bus::{
-    Bus, ConfigText, EventLimits, Isolation, ONE_ACCOUNT_SENTENCE, SecretKind, ServerLimits, Tls,
+    Bus, ConfigText, EventLimits, Isolation, ONE_ACCOUNT_SENTENCE, SecretKind, ServerLimits,
+    SyncInterval, Tls,
 };
 pub use delivery::{DeliverySettings, RetryPolicy};
 pub use diagnostic::{Diagnostic, DiagnosticKind, Diagnostics, Severity};

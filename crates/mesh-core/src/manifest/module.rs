@@ -7,6 +7,7 @@ use std::time::Duration;
 use serde_json::{Map, Number, Value, json};
 use toml::de::{DeTable, DeValue};
 
+use super::delivery::read_delivery;
 use super::field::{
     Field, as_i64, expect_distinct_when_folded, expect_unique, read_file, strings, strings_at_key,
 };
@@ -116,7 +117,7 @@ impl ModuleManifest {
 fn read_manifest(root: &Field<'_>) -> Option<ModuleManifest> {
     root.expect_keys(
         &["name", "version"],
-        &["emits", "consumes", "calls", "tools", "provides", "requires", "claims"],
+        &["emits", "consumes", "calls", "tools", "provides", "requires", "claims", "delivery"],
     );
     let name: Option<ModuleName> = root.get("name").parse();
     let version = root.get("version").text();
@@ -159,7 +160,7 @@ fn read_manifest(root: &Field<'_>) -> Option<ModuleManifest> {
         provides: provides.iter().filter_map(read_provision).collect(),
         requires: requires.iter().filter_map(read_requirement).collect(),
         claims: root.get("claims").list(Field::parse),
-        delivery: DeliverySettings::default(),
+        delivery: read_delivery(&root.get("delivery")),
         source: root.source(),
         name: name?,
         version: version?,

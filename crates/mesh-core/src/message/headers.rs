@@ -171,13 +171,13 @@ pub mod names {
         DEAD_CONSUMER = "x-dead-consumer";
         /// The dead letter's original stream sequence.
         DEAD_SEQUENCE = "x-dead-sequence";
-        /// The number of delivery attempts.
+        /// The broker's delivery count.
         DEAD_DELIVERIES = "x-dead-deliveries";
         /// The number of times that the handler ran.
         DEAD_ATTEMPTS = "x-dead-attempts";
         /// Distinguishes the replays of a dead letter (protocol §2).
         REPLAY_ID = "x-replay-id";
-        /// `max-deliver`, `terminated`, `undecodable`, `unverifiable` or `aged-out`.
+        /// A [`DeadLetterReason`](crate::dead_letter::DeadLetterReason), such as `max-attempts`.
         DEAD_REASON = "x-dead-reason";
         /// The handler's error message, truncated.
         DEAD_ERROR = "x-dead-error";

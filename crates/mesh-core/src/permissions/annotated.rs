@@ -1,6 +1,7 @@
 //! The permissions of each kind of principal, annotated with the origin of each rule (protocol §4).
 
 use super::{ModuleGrants, Permissions, PersonGrants, ReplyMode, ResponseBudget, Rule};
+use crate::dead_letter::FailureRecord;
 use crate::identity::{Principal, Responder};
 use crate::name::{ConsumerName, ModuleName, NodeName, PersonName, TokenId, ToolName};
 use crate::port::QueueGroup;
@@ -208,7 +209,6 @@ const SERVER_API: Origin = Origin::Rule("only the controller may use the JetStre
 const READ_HEARTBEATS: Origin = Origin::Rule("the controller receives node heartbeats");
 const CONTROL_QUEUE: Origin =
     Origin::Rule("the controller consumes reports, enrolments and build results");
-const ADVISORIES: Origin = Origin::Rule("the controller consumes dead-letter advisories");
 const NODE_REPLIES: Origin = Origin::Rule("the controller serves node requests");
 const ENROLMENT_REPLIES: Origin = Origin::Rule("the controller replies to enrolments");
 
@@ -237,6 +237,7 @@ impl AnnotatedPermissions {
         }
         if grants.consumes {
             let name = ConsumerName::for_module(node, module);
+            annotated.allow_publish(FailureRecord::subject(&name).into(), Origin::Consumes);
             annotated.allow_consume(
                 ConsumerRef::new(StreamName::Events, name),
                 true,
@@ -349,12 +350,8 @@ impl AnnotatedPermissions {
         annotated.allow_publish(filter_from("mesh.replay.>"), REPLAYS);
         annotated.allow_publish(api_filter(), SERVER_API);
         annotated.allow_subscribe(filter_from("mesh.control.*.alive"), READ_HEARTBEATS);
-        for (stream, origin) in
-            [(StreamName::Control, CONTROL_QUEUE), (StreamName::Advisories, ADVISORIES)]
-        {
-            let name = ConsumerName::from_checked("controller");
-            annotated.allow_consume(ConsumerRef::new(stream, name), true, origin);
-        }
+        let name = ConsumerName::from_checked("controller");
+        annotated.allow_consume(ConsumerRef::new(StreamName::Control, name), true, CONTROL_QUEUE);
         annotated
     }
 

@@ -80,7 +80,7 @@ fn controller_users_share_only_their_inbox() {
                 "mesh.replay.n1_mail.vault.opened",
                 "$JS.API.STREAM.INFO.EVENTS",
                 "$JS.ACK.CONTROL.controller.1.2.3.4.5",
-                "$JS.ACK._.h4sh.ADVISORIES.controller.1.2.3.4.5.r",
+                "$JS.ACK._.h4sh.CONTROL.controller.1.2.3.4.5.r",
             ]
             .as_slice(),
         ),

@@ -26,6 +26,8 @@ pub trait Administration: Send + Sync + fmt::Debug {
     /// - `assert_reconciles_drift`: with `DriftMode::Reconcile`, the setting is updated in place
     ///   without losing messages. \[`Reconcile`, else the drift is returned as not reconciled]
     /// - `assert_keeps_unmanaged_consumers`: a consumer that is not in `topology` is kept.
+    /// - `assert_creates_consumer_after_sequence`: a consumer with `DeliverFrom::After` receives
+    ///   only later messages. `After` and `New` never drift from each other. \[`Sequences`]
     async fn assert(
         &self,
         topology: &Topology,

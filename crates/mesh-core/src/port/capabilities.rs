@@ -28,7 +28,7 @@ pub enum Capability {
     AckWait,
     /// `nak` accepts a redelivery delay.
     DelayedNak,
-    /// A message that is terminated or exhausts its attempts is dead-lettered automatically.
+    /// A message that is terminated or reaches its delivery limit is dead-lettered automatically.
     DeadLetters,
     /// Dead letters include the handler's error (`x-dead-error`) and the delivery count
     /// (`x-dead-deliveries`).

@@ -75,7 +75,7 @@ pub trait Streams: Send + Sync + fmt::Debug {
     /// - `consume_applies_consumer_filters`.
     /// - `consume_without_consumer_is_not_found`.
     /// - `consume_ack_is_final`: an acknowledged message is not redelivered to any subscriber.
-    /// - `consume_nak_redelivers`: `attempt` increases by one.
+    /// - `consume_nak_redelivers`: `delivery_count` increases by one.
     /// - `consume_delayed_nak_redelivers_after_delay`: the message is never redelivered early, and
     ///   other messages are delivered in the meantime. A delay above the transport's maximum is
     ///   `Invalid`, and the message is redelivered immediately. \[`DelayedNak`, else `Unsupported`]
@@ -88,8 +88,8 @@ pub trait Streams: Send + Sync + fmt::Debug {
     ///   \[`AckWait`]
     /// - `consume_progress_resets_ack_wait`: a message is not redelivered while progress is
     ///   reported in time. \[`AckWait`]
-    /// - `consume_buffering_uses_no_attempt`: a message that waits in a client buffer or on the
-    ///   broker arrives as attempt 1, however long it waited. \[`AckWait`]
+    /// - `consume_buffering_causes_no_redelivery`: a message that waits in a client buffer or on
+    ///   the broker arrives as delivery 1, however long it waited. \[`AckWait`]
     /// - `consume_dropped_deliveries_are_released`: dropping an unsettled delivery causes a
     ///   redelivery.
     /// - `consume_respects_prefetch`: a subscriber never holds more than `prefetch` unsettled
@@ -101,18 +101,21 @@ pub trait Streams: Send + Sync + fmt::Debug {
     /// - `consume_refuses_unexpected_subject`: a message that matches none of `patterns` is
     ///   reported as `Refused` and is never acknowledged.
     /// - `consume_stops_after_max_deliver`: the message is not redelivered after `max_deliver`
-    ///   attempts. The broker may not dead-letter it until the consumer has a subscriber.
+    ///   deliveries. The broker may not dead-letter it until the consumer has a subscriber.
     /// - `consume_dead_letters_after_max_deliver`: the message is appended to the dead-letter
     ///   stream exactly once, with its payload and application headers unchanged. `x-dead-*`
     ///   headers record the subject, consumer, reason, time and, with `Sequences`, the sequence
     ///   number. \[`DeadLetters`, else no dead letter is stored]
     /// - `consume_dead_letters_per_consumer`: if two consumers fail on the same message, each
     ///   produces a dead letter. \[`DeadLetters`]
-    /// - `consume_dead_letters_terminated_message`: as after `max_deliver` attempts.
+    /// - `consume_dead_letters_terminated_message`: as after `max_deliver` deliveries.
     ///   \[`DeadLetters`]
     /// - `consume_dead_letters_include_handler_error`: `x-dead-error` holds the error and
     ///   `x-dead-deliveries` the delivery count. A message terminated as undecodable has that as
     ///   its reason. \[`DeadLetterReasons`]
+    /// - `consume_dead_letters_recorded_failure_once`: [`Delivery::record_failure`] followed by
+    ///   `terminate` produces one dead letter, with the reason and its attempts.
+    ///   \[`DeadLetterReasons`]
     /// - `consume_dead_letters_replay_under_event_subject`: if a replayed message fails,
     ///   `x-dead-subject` is the original event subject, so it can be replayed again.
     ///   \[`DeadLetters`]

@@ -47,3 +47,17 @@ fn bucket_names_are_single_tokens() {
     }
     assert_eq!(error_for(&"k".repeat(64)), BucketNameError::TooLong { found: 64 });
 }
+
+#[test]
+fn failure_clears_interruptions_and_cancellation_uses_no_attempt() {
+    let interrupted = RunHistory { failures: 2, interruptions: 1, ..RunHistory::default() };
+    let cancelled = interrupted.clone().after(RunOutcome::Cancelled).unwrap();
+    assert_eq!(cancelled, RunHistory { cancelled: true, ..interrupted });
+    let failure = RunFailure { error: "no such account".to_owned(), retry_at: None };
+    let failed = cancelled.after(RunOutcome::Failed(failure.clone())).unwrap();
+    assert_eq!(
+        failed,
+        RunHistory { failures: 3, last_failure: Some(failure), ..RunHistory::default() }
+    );
+    assert_eq!(failed.after(RunOutcome::Succeeded), None);
+}

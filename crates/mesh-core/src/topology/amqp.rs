@@ -8,6 +8,7 @@ use super::{
     StreamName, StreamSpec, Topology,
 };
 use crate::binding::{BindingPattern, TranslationError};
+use crate::dead_letter::FailureRecord;
 use crate::identity::Principal;
 use crate::name::{ConsumerName, ModuleName, NodeName, ToolName};
 use crate::port::QueueGroup;
@@ -103,6 +104,10 @@ impl MeshSubject {
                 (AmqpExchange::Events, format!("replay.{consumer}.{module}.{event}"))
             }
             Self::DeadLetter => (AmqpExchange::EventsDead, "dead".into()),
+            // RabbitMQ dead-letters a rejected message itself, so no queue stores these records.
+            Self::FailureRecord { consumer } => {
+                (AmqpExchange::Live, FailureRecord::subject(consumer).to_string())
+            }
             Self::Tool { module, tool } => (AmqpExchange::Rpc, format!("serve.{module}.{tool}")),
             Self::Ask { node, command } => (AmqpExchange::Rpc, format!("ask.{node}.{command}")),
         };
@@ -156,6 +161,12 @@ fn parse_key<'k>(
         (AmqpExchange::Events, module) => {
             MeshSubject::Event { module: parse_name(module)?, event: parse_name(rest)? }
         }
+        (AmqpExchange::Live, "mesh") => match rest.split_once('.') {
+            Some(("failed", consumer)) => {
+                MeshSubject::FailureRecord { consumer: parse_name(consumer)? }
+            }
+            _ => return Ok(None),
+        },
         (AmqpExchange::Rpc, "serve") => return parse_branch("tools"),
         (AmqpExchange::Rpc, "ask") => return parse_branch("ask"),
         _ => return Ok(None),
@@ -178,7 +189,7 @@ pub struct AmqpQueue {
 pub enum AmqpQueueKind {
     /// A quorum queue, the only type that counts deliveries.
     Quorum {
-        /// The redelivery limit, one less than the number of attempts.
+        /// The redelivery limit, one less than the number of deliveries.
         delivery_limit: Option<u32>,
     },
     /// A classic durable queue with a single active consumer, the only type that preserves order.
@@ -209,7 +220,7 @@ impl ConsumerSpec {
                 for filter in &self.filters {
                     bindings.push((AmqpExchange::Events, event_binding(filter)?));
                 }
-                let limit = self.config.max_deliver.map(|attempts| attempts.saturating_sub(1));
+                let limit = self.config.max_deliver.map(|deliveries| deliveries.saturating_sub(1));
                 AmqpQueueKind::Quorum { delivery_limit: limit }
             }
         };
@@ -335,7 +346,7 @@ pub enum AmqpArgument {
 impl AmqpArgument {
     /// The queue type, such as `quorum`.
     pub const TYPE: &'static str = "x-queue-type";
-    /// The redelivery limit, one less than the number of attempts.
+    /// The redelivery limit, one less than the number of deliveries.
     pub const DELIVERY_LIMIT: &'static str = "x-delivery-limit";
     /// The [`DELIVERY_LIMIT`](Self::DELIVERY_LIMIT) of a queue that has no limit. Without the argument,
     /// RabbitMQ 4 discards a message after 20 redeliveries, and only RabbitMQ 4 supports `-1`.

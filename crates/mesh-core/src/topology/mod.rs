@@ -36,7 +36,6 @@ pub use nats::{
     Account, AckAddress, AckMetadata, AckPrefix, Advisory, AdvisoryKind, BucketAddress, Export,
     SeatAddress,
 };
-pub(crate) use streams::EVENTS_BYTES;
 pub use streams::{
     ConsumerConfig, ConsumerRef, ConsumerSpec, DeliverFrom, Retention, StreamName, StreamSpec,
     Topology,

@@ -5,13 +5,12 @@ use std::fmt;
 use std::time::Duration;
 
 use crate::dead_letter::FailureRecord;
+use crate::manifest::EventLimits;
 use crate::name::{ConsumerName, ModuleName, NodeName};
 use crate::subject::{Filter, SubjectError, normalise};
 use crate::text::impl_display;
 
 const MIB: u64 = 1024 * 1024;
-/// The default size of the EVENTS stream.
-pub(crate) const EVENTS_BYTES: u64 = 1024 * MIB;
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 const DEDUPLICATION_WINDOW: Duration = Duration::from_secs(120);
 /// The part of `max_payload` reserved for headers and broker metadata.
@@ -89,15 +88,19 @@ impl Topology {
         }
     }
 
-    /// Builds a topology in linear time from nodes and instances that are known to be distinct.
+    /// Builds a topology in linear time from nodes and instances that are known to be distinct. Each
+    /// instance comes with its filters and its `max_in_flight`.
     pub(crate) fn from_distinct<'a>(
         nodes: &[NodeName],
-        modules: impl Iterator<Item = (&'a NodeName, &'a ModuleName, &'a [Filter])>,
+        modules: impl Iterator<Item = (&'a NodeName, &'a ModuleName, &'a [Filter], usize)>,
     ) -> Result<Self, SubjectError> {
         let mut topology = Self::new();
         topology.consumers.extend(nodes.iter().map(Self::node_consumer));
-        for (node, module, consumes) in modules {
-            topology.consumers.extend(Self::module_consumer(node, module, consumes)?);
+        for (node, module, consumes, max_in_flight) in modules {
+            if let Some(mut consumer) = Self::module_consumer(node, module, consumes)? {
+                consumer.config.max_ack_pending = max_in_flight;
+                topology.consumers.push(consumer);
+            }
         }
         Ok(topology)
     }
@@ -134,6 +137,17 @@ impl Topology {
         for stream in &mut self.streams {
             if stream.name == StreamName::Events {
                 stream.max_bytes = max_bytes;
+            }
+        }
+        self
+    }
+
+    /// Sets the size, maximum age and per-subject limit of the EVENTS stream.
+    #[must_use]
+    pub fn with_event_limits(mut self, limits: EventLimits) -> Self {
+        for stream in &mut self.streams {
+            if stream.name == StreamName::Events {
+                *stream = stream.clone().with_limits(limits);
             }
         }
         self
@@ -206,13 +220,9 @@ fn default_stream(name: StreamName) -> StreamSpec {
             ..spec
         },
         StreamName::Builds => StreamSpec { retention: Retention::WorkQueue, ..spec },
-        StreamName::Events => StreamSpec {
-            max_age: Some(7 * DAY),
-            max_bytes: EVENTS_BYTES,
-            max_messages_per_subject: Some(1_000_000),
-            max_consumers: 100_000,
-            ..spec
-        },
+        StreamName::Events => {
+            StreamSpec { max_consumers: 100_000, ..spec }.with_limits(EventLimits::default())
+        }
         // A dead letter holds a whole event plus its own headers.
         StreamName::EventsDead => {
             StreamSpec { max_age: Some(30 * DAY), max_message_bytes: None, ..spec }
@@ -364,6 +374,19 @@ pub struct StreamSpec {
     pub deduplication_window: Duration,
 }
 
+impl StreamSpec {
+    fn with_limits(self, limits: EventLimits) -> Self {
+        Self {
+            max_age: Some(limits.max_age),
+            max_bytes: limits.max_bytes,
+            max_messages_per_subject: Some(limits.max_messages_per_subject),
+            // nats-server rejects a window that is longer than the maximum age.
+            deduplication_window: DEDUPLICATION_WINDOW.min(limits.max_age),
+            ..self
+        }
+    }
+}
+
 /// The retention policy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Retention {
@@ -426,10 +449,10 @@ pub struct ConsumerConfig {
 }
 
 impl ConsumerConfig {
-    /// Returns the settings of protocol §2. The delivery limit of events is only a backstop, because
-    /// subscribers count attempts themselves. Other streams deliver one
-    /// message at a time to preserve order, and retry without limit so that no message is lost
-    /// while the receiver's storage is unavailable.
+    /// Returns the settings of protocol §2. The delivery limit of events is only a backstop,
+    /// because subscribers count attempts themselves. Other streams deliver one message at a time
+    /// to preserve order, and retry without limit so that no message is lost while the receiver's
+    /// storage is unavailable.
     #[must_use]
     pub const fn for_stream(stream: StreamName) -> Self {
         let work = Self {

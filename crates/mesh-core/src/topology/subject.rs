@@ -1,6 +1,7 @@
 //! Typed mesh subjects.
 
 use super::StreamName;
+use crate::dead_letter::FailureRecord;
 use crate::name::{
     CommandName, ConsumerName, EventName, ModuleName, NameError, NodeName, ToolName,
 };
@@ -40,6 +41,11 @@ pub enum MeshSubject {
     },
     /// `mesh.events.dead`: dead letters.
     DeadLetter,
+    /// `mesh.failed.<consumer>`: a [`FailureRecord`].
+    FailureRecord {
+        /// The consumer that failed, enforced by the broker.
+        consumer: ConsumerName,
+    },
     /// `mesh.replay.<consumer>.<module>.<event>`: a dead letter replayed to one consumer.
     Replay {
         /// The consumer that failed.
@@ -101,7 +107,7 @@ impl MeshSubjectError {
 impl MeshSubject {
     /// The subject shapes for display. `<event>` is one or more tokens and other placeholders are
     /// one.
-    pub const SHAPES: [&'static str; 11] = [
+    pub const SHAPES: [&'static str; 12] = [
         "mesh.control.<node>.report",
         "mesh.control.enrol",
         "mesh.control.built",
@@ -110,6 +116,7 @@ impl MeshSubject {
         "mesh.build.request",
         "mesh.events.<module>.<event>",
         "mesh.events.dead",
+        "mesh.failed.<consumer>",
         "mesh.replay.<consumer>.<module>.<event>",
         "mesh.tools.<module>.<tool>",
         "mesh.ask.<node>.<command>",
@@ -153,6 +160,7 @@ impl MeshSubject {
             Self::BuildRequest => Some(StreamName::Builds),
             Self::Event { .. } | Self::Replay { .. } => Some(StreamName::Events),
             Self::DeadLetter => Some(StreamName::EventsDead),
+            Self::FailureRecord { .. } => Some(StreamName::Advisories),
             Self::Alive { .. } | Self::Tool { .. } | Self::Ask { .. } => None,
         }
     }
@@ -167,6 +175,7 @@ impl MeshSubject {
             Self::BuildRequest => "mesh.build.request".into(),
             Self::Event { module, event } => format!("mesh.events.{module}.{event}"),
             Self::DeadLetter => "mesh.events.dead".into(),
+            Self::FailureRecord { consumer } => FailureRecord::subject(consumer).to_string(),
             Self::Replay { consumer, module, event } => {
                 format!("mesh.replay.{consumer}.{module}.{event}")
             }
@@ -186,6 +195,7 @@ pub(super) enum Shape<'a> {
     BuildRequest,
     Event(&'a str, &'a str),
     DeadLetter,
+    FailureRecord(&'a str),
     Replay(&'a str, &'a str, &'a str),
     Tool(&'a str, &'a str),
     Ask(&'a str, &'a str),
@@ -214,6 +224,7 @@ pub(super) fn branch_shape<'a>(branch: &str, rest: &'a str) -> Option<Shape<'a>>
         ("build", "request") => Shape::BuildRequest,
         ("events", "dead") => Shape::DeadLetter,
         ("events", _) => pair().map(|(module, event)| Shape::Event(module, event))?,
+        ("failed", _) if pair().is_none() => Shape::FailureRecord(rest),
         ("replay", _) => {
             let (consumer, rest) = pair()?;
             let (module, event) = rest.split_once('.')?;
@@ -254,6 +265,7 @@ impl<'a> Shape<'a> {
             Self::BuildRequest => Some(StreamName::Builds),
             Self::Event(..) | Self::Replay(..) => Some(StreamName::Events),
             Self::DeadLetter => Some(StreamName::EventsDead),
+            Self::FailureRecord(_) => Some(StreamName::Advisories),
             Self::Alive(_) | Self::Tool(..) | Self::Ask(..) => None,
         }
     }
@@ -270,6 +282,9 @@ impl<'a> Shape<'a> {
                 MeshSubject::Event { module: parse_name(module)?, event: parse_name(event)? }
             }
             Self::DeadLetter => MeshSubject::DeadLetter,
+            Self::FailureRecord(consumer) => {
+                MeshSubject::FailureRecord { consumer: parse_name(consumer)? }
+            }
             Self::Replay(consumer, module, event) => MeshSubject::Replay {
                 consumer: parse_name(consumer)?,
                 module: parse_name(module)?,

@@ -15,7 +15,7 @@ fn node(text: &str) -> NodeName {
     NodeName::new(text).unwrap()
 }
 
-const SUBJECTS: [(&str, Option<StreamName>); 11] = [
+const SUBJECTS: [(&str, Option<StreamName>); 12] = [
     ("mesh.control.n1.report", Some(StreamName::Control)),
     ("mesh.control.enrol", Some(StreamName::Control)),
     ("mesh.control.built", Some(StreamName::Control)),
@@ -24,6 +24,7 @@ const SUBJECTS: [(&str, Option<StreamName>); 11] = [
     ("mesh.build.request", Some(StreamName::Builds)),
     ("mesh.events.mail.letter.sent", Some(StreamName::Events)),
     ("mesh.events.dead", Some(StreamName::EventsDead)),
+    ("mesh.failed.n1_audit", Some(StreamName::Advisories)),
     ("mesh.replay.n1_audit.mail.letter.sent", Some(StreamName::Events)),
     ("mesh.tools.mail.send", None),
     ("mesh.ask.n1.status", None),
@@ -35,6 +36,7 @@ fn subjects_round_trip_and_name_their_stream() {
         let parsed = MeshSubject::parse(&subject(text)).unwrap();
         assert_eq!(parsed.to_subject().unwrap().as_str(), text);
         assert_eq!(parsed.stream(), stream, "{text}");
+        assert_eq!(MeshSubject::stream_for(&subject(text)), stream, "{text}");
     }
 }
 
@@ -100,9 +102,14 @@ fn streams_capture_exactly_their_subjects() {
 
 #[test]
 fn foreign_subjects_differ_from_invalid_names() {
-    for text in
-        ["mesh.other.x", "a", "mesh.events.mail", "mesh.control.n1.other", "mesh.tools.mail"]
-    {
+    for text in [
+        "mesh.other.x",
+        "a",
+        "mesh.events.mail",
+        "mesh.control.n1.other",
+        "mesh.tools.mail",
+        "mesh.failed.n1_a.b",
+    ] {
         let error = MeshSubject::parse(&subject(text)).unwrap_err();
         assert!(matches!(error, MeshSubjectError::Unknown { .. }), "{text}: {error}");
     }
@@ -179,7 +186,7 @@ fn module_consumer_selects_normalised_filters_and_its_replays() {
         filters,
         ["mesh.events.mail.>", "mesh.events.ledger.booked", "mesh.replay.n1_audit.>"]
     );
-    assert_eq!(consumer.config.max_deliver, Some(5));
+    assert_eq!(consumer.config.max_deliver, Some(100));
     let none = Topology::new().with_module(&node("n1"), &module("mute"), &[]).unwrap();
     assert_eq!(none, Topology::new());
 }
@@ -294,7 +301,7 @@ fn consumers_and_calls_have_their_queues() {
     let names: Vec<&str> = all_queues.iter().map(|queue| queue.name.as_str()).collect();
     let control = ["control", "control.upgrades", "control.catchup"];
     assert_eq!(names, [&control[..], &["builds", "node.n1", "n1.audit.events"]].concat());
-    assert_eq!(all_queues[5].kind, AmqpQueueKind::Quorum { delivery_limit: Some(4) });
+    assert_eq!(all_queues[5].kind, AmqpQueueKind::Quorum { delivery_limit: Some(99) });
     let bindings: Vec<&str> = all_queues[5].bindings.iter().map(|(_, key)| key.as_str()).collect();
     assert_eq!(bindings, ["mail.*.#", "ledger.*.posted", "replay.n1_audit.*.#"]);
 

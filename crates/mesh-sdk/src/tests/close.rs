@@ -128,6 +128,24 @@ async fn waiting_event_is_requeued_immediately_on_close_or_drop() {
 }
 
 #[tokio::test]
+async fn restarts_during_a_backlog_use_no_attempts() {
+    let (fixture, runs) = (Fixture::new().await, Recorder::default());
+    for number in 0..30 {
+        fixture.publish(number).await;
+    }
+    for handled in 1..=30 {
+        let (audit, gate) = (fixture.audit().concurrency(1).build().unwrap(), Gate::default());
+        runs.listen(&audit, "mail.sent", attempt, gate.handler()).await;
+        fixture.run_until_idle().await;
+        let close = spawn_close(&audit, SECOND);
+        fixture.run_until_idle().await;
+        gate.open();
+        assert_shutdown(close.await.unwrap(), 1, 30 - handled);
+    }
+    assert_eq!((runs.count("#1"), fixture.backlog().await), (30, (0, 0)));
+}
+
+#[tokio::test]
 async fn event_waiting_for_a_permit_is_requeued_immediately_on_close() {
     let (fixture, audit, fake) = Fixture::with_fake(&[], 1).await;
     audit.subscribe("mail.lost", ok).await.unwrap();

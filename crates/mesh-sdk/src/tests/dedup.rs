@@ -1,8 +1,10 @@
 //! Deduplication and the deduplication store.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 
-use mesh_core::store::{DedupKey, DedupStatus, DedupStore, StoreError, StoreErrorKind};
+use mesh_core::store::{
+    DedupKey, DedupStatus, DedupStore, RunHistory, RunKey, RunOutcome, StoreError, StoreErrorKind,
+};
 
 use super::*;
 use crate::{BuildError, MemoryDedupStore};
@@ -23,33 +25,15 @@ async fn duplicate_waits_for_the_running_copy_and_is_skipped() {
 }
 
 #[tokio::test]
-async fn dedup_entry_outlasts_other_handlers_max_delays() {
+async fn successful_handler_does_not_run_again_while_another_is_retried() {
     let (fixture, audit) = Fixture::with_audit().await;
     let error = HandlerError::retry_after("not yet", RetryPolicy::MAX_DELAY);
     let runs = listen(&audit, "mail.sent", named("a"), ok).await;
-    runs.listen(&audit, "mail.*", named("b"), failing(5, error)).await;
+    runs.listen(&audit, "mail.*", named("b"), failing(10, error)).await;
     fixture.publish(()).await;
-    fixture.advance(4 * RetryPolicy::MAX_DELAY).await;
-    assert_eq!(runs.wait(6).await, ["a #1", "b #1", "b #2", "b #3", "b #4", "b #5"]);
-    fixture.expect_dead_letter(DeadLetterReason::Terminated, 5, "not yet").await;
-}
-
-#[tokio::test]
-async fn dedup_entry_outlasts_other_handlers_slow_run() {
-    let (fixture, audit) = Fixture::with_audit().await;
-    let clock = fixture.clock.clone();
-    let slow = move |_| {
-        let clock = clock.clone();
-        async move {
-            clock.sleep(RetryPolicy::MAX_RETRY_WINDOW).await;
-            Err(retry())
-        }
-    };
-    let runs = listen(&audit, "mail.sent", named("a"), ok).await;
-    runs.listen(&audit, "mail.*", named("b"), slow).await;
-    fixture.publish(()).await;
-    fixture.advance(RetryPolicy::MAX_RETRY_WINDOW + SECOND).await;
-    assert_eq!(runs.wait(3).await, ["a #1", "b #1", "b #2"]);
+    fixture.advance(9 * RetryPolicy::MAX_DELAY).await;
+    assert_eq!((runs.count("a #1"), runs.read().len()), (1, 11));
+    fixture.expect_dead_letter(DeadLetterReason::MaxAttempts, 10, "not yet").await;
 }
 
 #[tokio::test]
@@ -57,104 +41,172 @@ async fn store_with_short_window_is_rejected() {
     let fixture = Fixture::new().await;
     let store = |window| MemoryDedupStore::with_limits(Arc::new(fixture.clock.clone()), 10, window);
     let build = |window| fixture.audit().dedup_store(Arc::new(store(window))).build();
-    let (window, required) = (600 * SECOND, RetryPolicy::MAX_RETRY_WINDOW);
+    let (window, required) = (600 * SECOND, 1200 * SECOND);
     assert!(build(required).is_ok());
     assert_eq!(build(window).unwrap_err(), BuildError::DedupWindowTooShort { window, required });
 }
 
-#[tokio::test]
-async fn memory_store_evicts_the_oldest_entry_and_expires_entries() {
-    let key = |id: &str| DedupKey {
+fn run_key(id: &str) -> RunKey {
+    let key = DedupKey {
         consumer: "n1_audit".parse().unwrap(),
-        handler: filter("mail.>"),
+        handler: filter("mail.sent"),
         module: module_name("mail"),
         event: EventId::new(id).unwrap(),
     };
+    RunKey { key, replay: None }
+}
+
+#[tokio::test]
+async fn memory_store_evicts_the_oldest_entry_and_expires_entries() {
     let clock = ManualClock::new();
     let store = MemoryDedupStore::with_limits(Arc::new(clock.clone()), 2, SECOND);
-    let is_handled = async |id| store.begin(&key(id)).await.unwrap() == DedupStatus::Processed;
+    let record = async |id| store.finish(&run_key(id), RunOutcome::Succeeded).await.unwrap();
+    let is_handled = async |id| {
+        store.begin(&run_key(id), &RunHistory::default()).await.unwrap() == DedupStatus::Processed
+    };
     for id in ["1", "2", "3", "3", "3"] {
-        store.record(key(id)).await.unwrap();
+        record(id).await;
     }
     assert_eq!((store.len(), is_handled("1").await, is_handled("2").await), (2, false, true));
     clock.advance(SECOND / 2).await;
-    store.record(key("3")).await.unwrap();
+    record("3").await;
     clock.advance(SECOND / 2).await;
     assert_eq!((is_handled("2").await, is_handled("3").await), (false, true));
     clock.advance(SECOND).await;
     assert!(store.is_empty());
 
     let unlimited = MemoryDedupStore::with_limits(Arc::new(clock), 2, Duration::MAX);
-    unlimited.record(key("1")).await.unwrap();
+    unlimited.finish(&run_key("1"), RunOutcome::Succeeded).await.unwrap();
     assert_eq!(unlimited.len(), 1);
 }
 
-/// A store that outlives its brokers and tracks runs that have begun.
+/// A store that outlives its brokers, and whose contents a test can set.
 #[derive(Debug, Default)]
-struct DurableStore {
-    entries: Mutex<HashMap<DedupKey, DedupStatus>>,
+struct TestStore(Mutex<Contents>);
+
+#[derive(Debug, Default)]
+struct Contents {
+    /// `None` for a processed event.
+    histories: HashMap<RunKey, Option<RunHistory>>,
+    running_elsewhere: HashSet<RunKey>,
     full: bool,
     hangs: bool,
 }
 
 #[async_trait::async_trait]
-impl DedupStore for DurableStore {
-    async fn begin(&self, key: &DedupKey) -> Result<DedupStatus, StoreError> {
-        if self.hangs {
+impl DedupStore for TestStore {
+    async fn begin(&self, run: &RunKey, expected: &RunHistory) -> Result<DedupStatus, StoreError> {
+        if self.0.lock().hangs {
             pending::<()>().await;
         }
-        let mut entries = self.entries.lock();
-        let found = entries.get(key).copied();
-        entries.entry(key.clone()).or_insert(DedupStatus::Interrupted);
-        Ok(found.unwrap_or(DedupStatus::New))
+        let contents = self.0.lock();
+        Ok(match contents.histories.get(run).cloned().unwrap_or(Some(RunHistory::default())) {
+            None => DedupStatus::Processed,
+            Some(_) if contents.running_elsewhere.contains(run) => DedupStatus::Running,
+            Some(history) if history == *expected => DedupStatus::Started,
+            Some(history) => DedupStatus::Changed(history),
+        })
     }
 
-    async fn record(&self, key: DedupKey) -> Result<(), StoreError> {
-        if self.full {
+    async fn finish(&self, run: &RunKey, outcome: RunOutcome) -> Result<(), StoreError> {
+        let mut contents = self.0.lock();
+        if contents.full {
             return Err(StoreError::new(StoreErrorKind::Full, "injected"));
         }
-        self.entries.lock().insert(key, DedupStatus::Processed);
-        Ok(())
-    }
-
-    async fn forget(&self, key: &DedupKey) -> Result<(), StoreError> {
-        self.entries.lock().remove(key);
+        let history = contents.histories.remove(run).flatten().unwrap_or_default();
+        contents.histories.insert(run.clone(), history.after(outcome));
         Ok(())
     }
 
     fn window(&self) -> Duration {
-        RetryPolicy::MAX_RETRY_WINDOW
+        Duration::MAX
     }
 }
 
-#[tokio::test]
-async fn only_an_aborted_run_is_reported_as_interrupted() {
-    let (fixture, store) = (Fixture::new().await, Arc::new(DurableStore::default()));
-    let [first, second] =
-        [(); 2].map(|()| fixture.audit().dedup_store(store.clone()).build().unwrap());
-    let runs = listen(&first, "mail.sent", named("a"), hang).await;
-    fixture.publish(()).await;
-    runs.wait(1).await;
-    runs.listen(&second, "mail.sent", named("a"), ok).await;
-    runs.listen(&second, "mail.*", named("b"), failing(2, retry())).await;
-    let close = spawn_close(&first, SECOND);
-    fixture.advance(10 * SECOND).await;
-    assert_shutdown(close.await.unwrap(), 0, 1);
-    assert_eq!(runs.read(), ["a #1", "a #2 interrupted", "b #2", "b #3"]);
-    assert_eq!(second.health().interrupted_events, 1);
+/// Returns `audit` on a store with the given contents.
+async fn with_store(contents: Contents) -> (Fixture, Broker, Arc<TestStore>, FakeTransport) {
+    let (fixture, store) = (Fixture::new().await, Arc::new(TestStore(Mutex::new(contents))));
+    let fake = fixture.fake("audit");
+    (fixture, fake.builder().dedup_store(store.clone()).build().unwrap(), store, fake)
+}
+
+fn interrupted(id: &str, interruptions: u32) -> Contents {
+    let history = RunHistory { interruptions, ..RunHistory::default() };
+    Contents { histories: [(run_key(id), Some(history))].into(), ..Contents::default() }
 }
 
 #[tokio::test]
-async fn store_failure_is_retried_and_dead_lettered() {
-    let full = DurableStore { full: true, ..DurableStore::default() };
-    let hanging = DurableStore { hangs: true, ..DurableStore::default() };
-    for (store, error, interrupted) in [(full, "injected", 4), (hanging, "timed out", 0)] {
-        let fixture = Fixture::new().await;
-        let audit = fixture.audit().dedup_store(Arc::new(store)).build().unwrap();
-        audit.subscribe("mail.sent", ok).await.unwrap();
+async fn interrupted_event_runs_alone_after_a_flush() {
+    let ((fixture, audit, _, fake), gate) =
+        (with_store(interrupted("b", 1)).await, Gate::default());
+    let describe = |event: &ReceivedEvent| format!("{} {}", event.event.id(), attempt(event));
+    let runs = listen(&audit, "mail.sent", describe, gate.handler()).await;
+    for id in ["a", "b", "c"] {
+        fixture.append(fixture.event("mail", id)).await;
+        fixture.run_until_idle().await;
+    }
+    for started in 1..=3 {
+        assert_eq!(runs.read(), ["a #1", "b #1 interrupted", "c #1"][..started]);
+        gate.open();
+        fixture.run_until_idle().await;
+    }
+    assert_eq!(fake.calls.read(), ["consume", "ack", "flush", "ack", "ack"]);
+}
+
+#[tokio::test]
+async fn event_interrupted_twice_is_dead_lettered_until_replayed() {
+    let (fixture, audit, ..) = with_store(interrupted("e-1", 2)).await;
+    let runs = listen(&audit, "mail.sent", attempt, ok).await;
+    fixture.append(fixture.event("mail", "e-1")).await;
+    fixture.expect_dead_letter(DeadLetterReason::Crashed, 1, "died twice").await;
+    assert!(runs.read().is_empty());
+    fixture.replay("e-1", 1).await;
+    assert_eq!(runs.wait(1).await, ["#1"]);
+}
+
+#[tokio::test]
+async fn copy_waits_for_the_run_in_another_process() {
+    let contents = Contents { running_elsewhere: [run_key("e-1")].into(), ..Contents::default() };
+    let (fixture, audit, store, _) = with_store(contents).await;
+    let runs = listen(&audit, "mail.sent", attempt, ok).await;
+    fixture.append(fixture.event("mail", "e-1")).await;
+    fixture.advance(60 * SECOND).await;
+    assert_eq!(fixture.backlog().await, (1, 0));
+    store.finish(&run_key("e-1"), RunOutcome::Succeeded).await.unwrap();
+    fixture.advance(SECOND).await;
+    assert_eq!((fixture.backlog().await, runs.read().len()), ((0, 0), 0));
+}
+
+#[tokio::test]
+async fn run_aborted_by_close_is_flagged_but_uses_no_attempt() {
+    let (fixture, store) = (Fixture::new().await, Arc::new(TestStore::default()));
+    let runs = Recorder::default();
+    fixture.publish(()).await;
+    for restarts in 0..3 {
+        let audit = fixture.audit().dedup_store(store.clone()).build().unwrap();
+        runs.listen(&audit, "mail.sent", attempt, hang).await;
+        runs.wait(restarts + 1).await;
+        assert_eq!(audit.health().interrupted_events, u64::from(restarts > 0));
+        let close = spawn_close(&audit, SECOND);
+        fixture.advance(SECOND).await;
+        assert_shutdown(close.await.unwrap(), 0, 1);
+    }
+    assert_eq!(runs.read(), ["#1", "#1 interrupted", "#1 interrupted"]);
+}
+
+#[tokio::test]
+async fn store_outage_holds_the_event_without_using_attempts() {
+    let full = Contents { full: true, ..Contents::default() };
+    for contents in [full, Contents { hangs: true, ..Contents::default() }] {
+        let (fixture, audit, store, _) = with_store(contents).await;
+        let runs = listen(&audit, "mail.sent", attempt, ok).await;
         fixture.publish(()).await;
-        fixture.advance(300 * SECOND).await;
-        fixture.expect_dead_letter(DeadLetterReason::Terminated, 5, error).await;
-        assert_eq!(audit.health().interrupted_events, interrupted);
+        fixture.advance(3600 * SECOND).await;
+        let health = audit.health();
+        assert_eq!((health.events_awaiting_store, health.is_healthy()), (1, false));
+        *store.0.lock() = Contents::default();
+        fixture.advance(20 * SECOND).await;
+        assert_eq!((fixture.backlog().await, fixture.dead_letters().await), ((0, 0), 0));
+        assert_eq!((runs.read(), audit.health().is_healthy()), (vec!["#1".into()], true));
     }
 }

@@ -31,6 +31,9 @@ pub(super) struct Faults {
     pub(super) panic_on_delivery: bool,
     /// Errors for the next appends. With `TimedOut` the message is stored first.
     pub(super) append_errors: VecDeque<ErrorKind>,
+    pub(super) refuse_failure_records: bool,
+    /// Whether progress reports fail, as on a lost AMQP channel.
+    pub(super) deliveries_lost: bool,
 }
 
 impl FakeTransport {
@@ -88,6 +91,7 @@ impl Transport for FakeTransport {
     }
 
     async fn flush(&self, timeout: Duration) -> Result<(), TransportError> {
+        self.calls.push("flush");
         self.inner.transport().flush(timeout).await
     }
 
@@ -127,7 +131,8 @@ impl Streams for FakeTransport {
             let (inner, guard) = (delivery?, &guard);
             let fake = &guard.0;
             assert!(!fake.faults.lock().panic_on_delivery, "injected panic");
-            let (message, info) = (inner.message().clone(), *inner.info());
+            let (message, mut info) = (inner.message().clone(), *inner.info());
+            info.ack_wait = info.ack_wait.filter(|_| fake.capabilities.has(Capability::AckWait));
             Ok(Delivery::new(message, info, Box::new(Wrapped(inner, fake.clone()))))
         })))
     }
@@ -185,8 +190,18 @@ impl Acker for Wrapped<Delivery> {
 
     async fn progress(&self) -> Result<(), TransportError> {
         self.1.calls.push("progress");
+        if self.1.faults.lock().deliveries_lost {
+            return Err(TransportError::new(ErrorKind::Disconnected, Operation::Progress));
+        }
         self.1.begin(Operation::Progress).await;
         self.0.progress().await
+    }
+
+    async fn record_failure(&self, _: &port::Reason) -> Result<(), TransportError> {
+        if self.1.faults.lock().refuse_failure_records {
+            return Err(TransportError::new(ErrorKind::Full, Operation::Append));
+        }
+        Ok(())
     }
 
     fn release(self: Box<Self>) {

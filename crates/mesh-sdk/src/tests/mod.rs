@@ -1,5 +1,6 @@
 //! Tests against the in-memory broker on a manual clock.
 
+mod busy;
 mod close;
 mod dedup;
 mod fake;
@@ -25,7 +26,7 @@ use mesh_core::dead_letter::{DeadLetter, DeadLetterReason};
 use mesh_core::event::{Event, EventId};
 use mesh_core::identity::{Principal, Responder};
 use mesh_core::json::JsonText;
-use mesh_core::message::Message;
+use mesh_core::message::{Message, names};
 use mesh_core::permissions::{ModuleGrants, Permissions};
 use mesh_core::port::{
     AppendOptions, Capability, Clock, Connection, DriftMode, ErrorKind, Operation, Position,
@@ -134,8 +135,9 @@ impl Fixture {
     }
 
     /// Appends an event as a replayed dead letter.
-    async fn replay(&self, id: &str) {
-        let headers = self.event("mail", id).headers().clone();
+    async fn replay(&self, id: &str, replay_id: u64) {
+        let mut headers = self.event("mail", id).headers().clone();
+        headers.set(names::REPLAY_ID, replay_id.into());
         let message = Message::new(subject("mesh.replay.n1_audit.mail.sent"), "{}");
         self.append(message.with_headers(headers)).await;
     }
@@ -188,6 +190,12 @@ impl Fixture {
             .message
     }
 
+    async fn dead_letters(&self) -> u64 {
+        self.run_until_idle().await;
+        let admin = self.controller.administration().unwrap();
+        admin.inspect(StreamName::EventsDead).await.unwrap().unwrap().messages
+    }
+
     /// Checks the last dead letter.
     async fn expect_dead_letter(&self, reason: DeadLetterReason, deliveries: u64, error: &str) {
         let message = self.last(StreamName::EventsDead, "mesh.events.dead").await;
@@ -201,10 +209,10 @@ impl Fixture {
         );
     }
 
-    /// Checks that a new reader receives one event, as its second attempt.
+    /// Checks that a new reader receives one event, as its first attempt.
     async fn expect_redelivery(&self) {
         let audit = self.audit().build().unwrap();
-        assert_eq!(listen(&audit, "mail.sent", attempt, ok).await.wait(1).await, ["#2"]);
+        assert_eq!(listen(&audit, "mail.sent", attempt, ok).await.wait(1).await, ["#1"]);
     }
 }
 

@@ -61,17 +61,17 @@ async fn dead_lettered_event_unblocks_its_key() {
         .await;
     fixture.publish(('a', 1, 99)).await;
     fixture.publish(('a', 2, 0)).await;
-    fixture.advance(15 * SECOND).await;
-    assert_eq!(runs.read(), ["a1 #1", "a1 #2", "a1 #3", "a1 #4", "a1 #5", "a2 #1"]);
-    fixture.expect_dead_letter(DeadLetterReason::Terminated, 1, "not yet").await;
+    fixture.advance(367 * SECOND).await;
+    assert_eq!(runs.read()[8..], ["a1 #9", "a1 #10", "a2 #1"]);
+    fixture.expect_dead_letter(DeadLetterReason::MaxAttempts, 1, "not yet").await;
 }
 
 #[tokio::test]
 async fn blocked_events_are_bounded_by_prefetch() {
-    let (fixture, audit, _) = Fixture::with_fake(&[Capability::DelayedNak], 1).await;
+    let (fixture, audit, _) = Fixture::with_fake(&[Capability::AckWait], 1).await;
     let runs = listen_in_order(&audit).await;
     publish_series(&fixture, 200).await;
-    assert_eq!((fixture.backlog().await, audit.health().ordering_blocked_events), ((81, 119), 80));
+    assert_eq!((fixture.backlog().await, audit.health().ordering_blocked_events), ((65, 135), 64));
     fixture.advance(SECOND).await;
     let expected: Vec<_> = (1..200).map(|number| format!("a{number} #1")).collect();
     assert_eq!(runs.wait(201).await[2..], expected);
@@ -97,7 +97,8 @@ async fn close_requeues_in_order_after_dropping_the_consumer() {
     assert_shutdown(audit.close(10 * SECOND).await, 0, 4);
     assert_eq!(fake.calls.read(), ["consume", "dropped", "nak", "nak", "nak", "nak"]);
     let other = fixture.audit().concurrency(1).build().unwrap();
-    assert_eq!(listen_in_order(&other).await.wait(4).await, ["a0 #2", "a1 #2", "a2 #2", "a3 #2"]);
+    let runs = listen(&other, by_key(), describe, ok).await;
+    assert_eq!(runs.wait(4).await, ["a0 #1", "a1 #1", "a2 #1", "a3 #1"]);
 }
 
 #[tokio::test]
@@ -113,7 +114,7 @@ async fn close_keeps_later_events_while_an_earlier_one_runs() {
     assert!(other_runs.read().is_empty());
     gate.open();
     assert_shutdown(close.await.unwrap(), 1, 1);
-    assert_eq!([runs.read(), other_runs.wait(1).await], [["a0 #1"], ["a1 #2"]]);
+    assert_eq!([runs.read(), other_runs.wait(1).await], [["a0 #1"], ["a1 #1"]]);
 }
 
 #[derive(Default)]
@@ -150,7 +151,10 @@ async fn order_holds_under_random_keys_failures_and_timing() {
     for seed in 0..40 {
         let mut rng = StdRng::seed_from_u64(seed);
         let (without, concurrency) = (TRANSPORTS[rng.random_range(0..2)], rng.random_range(1..9));
-        let (fixture, audit, _) = Fixture::with_fake(without, concurrency).await;
+        let fixture = Fixture::new().await;
+        let policy = RetryPolicy { max_attempts: 5, ..RetryPolicy::default() };
+        let builder = fixture.fake("audit").without(without).builder();
+        let audit = builder.concurrency(concurrency).retry(policy).build().unwrap();
         if rng.random() {
             // Start the consumer, so that early events wait in the SDK for their handler.
             audit.subscribe("mail.lost", ok).await.unwrap();

@@ -1,3 +1,5 @@
+use mesh_core::event::ExtraHeaders;
+
 use super::*;
 use crate::PublishError;
 
@@ -43,8 +45,44 @@ async fn invalid_publish_fails_and_stores_nothing() {
     assert_error(mail.publish("undeclared", &()).await, "denied");
     assert!(matches!(mail.publish("a b", &()).await, Err(PublishError::Name(_))));
     assert!(matches!(mail.publish("sent", &f64::NAN).await, Err(PublishError::Data(_))));
-    assert_error(mail.publish("sent", &"x".repeat(2 << 20)).await, "too large");
+    let data = "x".repeat(Event::MAX_DATA_BYTES - 1);
+    assert_error(mail.publish("sent", &data).await, "921601 bytes, the limit is 921600");
     assert_eq!(fixture.stored_events().await, 0);
+    mail.publish("sent", &data[1..]).await.unwrap();
+}
+
+#[tokio::test]
+async fn supplied_id_is_deduplicated_by_the_consumer_and_hidden_from_the_broker() {
+    let (fixture, audit) = Fixture::with_audit().await;
+    let describe = |ReceivedEvent { event, .. }: &ReceivedEvent| {
+        format!("{} {}", event.id(), event.extra().text("x-tenant").unwrap())
+    };
+    let runs = listen(&audit, "mail.sent", describe, ok).await;
+    let mut headers = ExtraHeaders::default();
+    headers.insert("x-tenant", "a b").unwrap();
+    let sent = OutgoingEvent::new(event_name("sent")).id(EventId::new("row-1").unwrap());
+    for _ in 0..2 {
+        let published =
+            fixture.mail.publish(sent.clone().extra_headers(headers.clone()), &()).await;
+        assert_eq!(published.unwrap().id.as_str(), "row-1");
+    }
+    assert_eq!((fixture.stored_events().await, fixture.backlog().await), (2, (0, 0)));
+    assert_eq!(runs.read(), ["row-1 a b"]);
+}
+
+#[tokio::test]
+async fn full_stream_is_retried_until_the_timeout() {
+    for (refusals, stored) in [(3, 1), (100, 0)] {
+        let (fixture, audit, fake) = Fixture::with_fake(&[], 1).await;
+        fake.faults.lock().append_errors = vec![ErrorKind::Full; refusals].into();
+        let publish = tokio::spawn(async move { audit.publish("seen", &()).await });
+        fixture.advance(10 * SECOND).await;
+        let kind = publish.await.unwrap().err().map(|error| error.kind());
+        assert_eq!(
+            (kind, fixture.stored_events().await),
+            ((stored == 0).then_some("full"), stored)
+        );
+    }
 }
 
 #[tokio::test]

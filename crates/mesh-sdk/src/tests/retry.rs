@@ -28,11 +28,12 @@ async fn panic_is_retried_and_dead_lettered_after_the_last_attempt() {
         |event: ReceivedEvent| -> Ready<HandlerResult> { panic!("attempt {}", event.attempt) };
     let recorder = listen(&audit, "mail.sent", attempt, panics).await;
     fixture.publish(()).await;
-    fixture.advance(60 * SECOND).await;
-    fixture
-        .expect_dead_letter(DeadLetterReason::Terminated, 5, "the handler panicked: attempt 5")
-        .await;
-    assert_eq!(recorder.read().len(), 5);
+    fixture.advance(5 * 60 * SECOND).await;
+    assert_eq!(fixture.dead_letters().await, 0, "the default retries span five minutes");
+    fixture.advance(67 * SECOND).await;
+    let error = "the handler panicked: attempt 10";
+    fixture.expect_dead_letter(DeadLetterReason::MaxAttempts, 10, error).await;
+    assert_eq!(recorder.read().len(), 10);
 }
 
 #[tokio::test]
@@ -54,22 +55,45 @@ async fn rejecting_handler_runs_again_only_for_a_replay() {
     fixture.expect_dead_letter(DeadLetterReason::Terminated, 3, "no").await;
     assert_eq!(recorder.read(), ["a #1", "b #1", "b #2", "b #3"]);
 
-    // The replay arrives while the rejection is still cached.
-    fixture.append(fixture.event("mail", "e-2")).await;
-    fixture.advance(SECOND).await;
-    fixture.replay("e-2").await;
-    assert_eq!(recorder.wait(9).await[4..], ["a #1", "b #1", "b #2", "a #1", "b #1"]);
+    // Each replay has fresh attempts, but only for the handler that has not succeeded.
+    for replay_id in [1, 2] {
+        fixture.replay("e-1", replay_id).await;
+        fixture.expect_dead_letter(DeadLetterReason::Terminated, 1, "no").await;
+    }
+    assert_eq!(recorder.read()[4..], ["a #1", "a #1"]);
 }
 
 #[tokio::test]
-async fn retry_policy_above_max_delay_is_rejected() {
+async fn event_is_held_until_its_failure_record_is_accepted() {
+    let (fixture, audit, fake) = Fixture::with_fake(&[], 1).await;
+    fake.faults.lock().refuse_failure_records = true;
+    let runs = listen(&audit, "mail.sent", attempt, failing(1, HandlerError::reject("no"))).await;
+    fixture.publish(()).await;
+    fixture.publish(()).await;
+    fixture.advance(3600 * SECOND).await;
+    let health = audit.health();
+    assert_eq!((health.events_awaiting_dead_letter, health.is_healthy()), (2, false));
+    assert_eq!((fixture.dead_letters().await, runs.read().len()), (0, 2));
+    fake.faults.lock().refuse_failure_records = false;
+    fixture.advance(10 * SECOND).await;
+    fixture.expect_dead_letter(DeadLetterReason::Terminated, 1, "no").await;
+    assert!(audit.health().is_healthy());
+}
+
+#[tokio::test]
+async fn retry_policy_out_of_range_is_rejected() {
     let fixture = Fixture::new().await;
-    let build =
-        |max_delay| fixture.audit().retry(RetryPolicy { initial_delay: SECOND, max_delay }).build();
+    let build = |max_attempts, max_delay| {
+        let policy = RetryPolicy { max_attempts, max_delay, ..RetryPolicy::default() };
+        fixture.audit().retry(policy).build()
+    };
     let (max, requested) = (RetryPolicy::MAX_DELAY, RetryPolicy::MAX_DELAY + MILLISECOND);
-    assert!(build(max).is_ok());
-    assert_eq!(build(requested).unwrap_err(), BuildError::RetryDelayTooLong { requested, max });
-    assert_eq!(RetryPolicy::MAX_RETRY_WINDOW, 5 * (30 * SECOND + max));
+    assert!(build(RetryPolicy::MAX_ATTEMPTS, max).is_ok());
+    assert_eq!(build(1, requested).unwrap_err(), BuildError::RetryDelayTooLong { requested, max });
+    for requested in [0, 51] {
+        let expected = BuildError::InvalidMaxAttempts { requested, max: 50 };
+        assert_eq!(build(requested, max).unwrap_err(), expected);
+    }
 }
 
 #[test]
@@ -80,29 +104,15 @@ fn jitter_is_reproducible_and_differs_between_names() {
 }
 
 #[tokio::test]
-async fn without_delayed_nak_event_is_held_and_ack_deadline_extended() {
-    use Capability::{AckWait, DelayedNak};
-    for (without, delay, reports) in [(&[DelayedNak][..], 85, 8), (&[DelayedNak, AckWait], 25, 0)] {
-        let (fixture, audit, fake) = Fixture::with_fake(without, 16).await;
-        let error = HandlerError::retry_after("not yet", delay * SECOND);
-        let recorder = listen(&audit, "mail.sent", attempt, failing(1, error)).await;
-        fixture.publish(()).await;
-        fixture.advance(delay * SECOND - MILLISECOND).await;
-        assert_eq!((recorder.read().len(), fake.calls.count("progress")), (1, reports));
-        fixture.advance(MILLISECOND).await;
-        assert_eq!(fake.calls.wait(reports + 3).await[reports + 1..], ["nak", "ack"]);
-    }
-}
-
-#[tokio::test]
-async fn held_events_do_not_block_handlers_up_to_a_limit() {
-    let (fixture, audit, _) = Fixture::with_fake(&[Capability::DelayedNak], 1).await;
-    let recorder = listen(&audit, "mail.sent", attempt, failing(1, retry())).await;
-    for _ in 0..40 {
-        fixture.publish(()).await;
-    }
-    assert_eq!(fixture.backlog().await, (17, 23), "16 are parked and one keeps its permit");
-    assert_eq!(recorder.read().len(), 17);
-    fixture.advance(5 * SECOND).await;
-    assert_eq!((recorder.count("#1"), recorder.count("#2")), (40, 40));
+async fn early_redelivery_waits_for_its_delay_without_blocking_a_handler() {
+    let (fixture, audit, fake) = Fixture::with_fake(&[Capability::DelayedNak], 1).await;
+    let error = HandlerError::retry_after("not yet", 85 * SECOND);
+    let runs = listen(&audit, "mail.sent", attempt, failing(1, error)).await;
+    fixture.publish(()).await;
+    fixture.publish(()).await;
+    fixture.advance(85 * SECOND - MILLISECOND).await;
+    assert_eq!(runs.read(), ["#1", "#1"]);
+    assert_eq!((fake.calls.count("nak"), fake.calls.count("progress")), (2, 16));
+    fixture.advance(MILLISECOND).await;
+    assert_eq!((runs.count("#2"), fixture.backlog().await), (2, (0, 0)));
 }

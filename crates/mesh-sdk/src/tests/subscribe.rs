@@ -19,6 +19,16 @@ async fn pattern_must_be_covered_by_the_manifest() {
 }
 
 #[tokio::test]
+async fn second_handler_for_a_pattern_is_rejected() {
+    let (fixture, audit) = Fixture::with_audit().await;
+    let runs = listen(&audit, "mail.sent", attempt, ok).await;
+    let second = audit.subscribe("mail.sent", hang).await;
+    assert!(matches!(second, Err(SubscribeError::AlreadySubscribed { .. })));
+    fixture.publish(()).await;
+    assert_eq!((fixture.backlog().await, runs.read().len()), ((0, 0), 1));
+}
+
+#[tokio::test]
 async fn invalid_event_is_dead_lettered_without_running_a_handler() {
     let (fixture, audit) = Fixture::with_audit().await;
     let runs = listen(&audit, "mail.sent", attempt, ok).await;
@@ -26,7 +36,7 @@ async fn invalid_event_is_dead_lettered_without_running_a_handler() {
     fixture.expect_dead_letter(DeadLetterReason::Unverifiable, 1, "").await;
     fixture.append(Message::new(event("mail", "sent"), "not json")).await;
     fixture.expect_dead_letter(DeadLetterReason::Undecodable, 1, "").await;
-    fixture.replay("e-1").await;
+    fixture.replay("e-1", 1).await;
     assert_eq!(runs.wait(1).await, ["#1"]);
 }
 
@@ -81,56 +91,38 @@ async fn event_waits_for_its_handler_and_respects_the_concurrency_limit() {
 async fn unhandled_events_block_others_only_at_the_brokers_limit() {
     let (fixture, audit, _) = Fixture::with_fake(&[], 1).await;
     let runs = listen(&audit, "mail.sent", attempt, ok).await;
-    publish_unhandled(&fixture, 999).await;
+    publish_unhandled(&fixture, 255).await;
     fixture.publish(()).await;
     runs.wait(1).await;
-    assert_eq!((fixture.backlog().await, audit.health().events_awaiting_handler), ((999, 0), 999));
+    assert_eq!((fixture.backlog().await, audit.health().events_awaiting_handler), ((255, 0), 255));
     publish_unhandled(&fixture, 1).await;
     fixture.publish(()).await;
-    assert_eq!(fixture.backlog().await, (1_000, 1));
-    // Five attempts of 30 s, and 15 s of delays between them.
-    fixture.advance(164 * SECOND).await;
+    assert_eq!(fixture.backlog().await, (256, 1));
+    // Ten attempts of 30 s, and 367 s of delays between them.
+    fixture.advance(666 * SECOND).await;
     assert_eq!(runs.read().len(), 1);
     fixture.advance(SECOND).await;
     runs.wait(2).await;
 }
 
 #[tokio::test]
-async fn fewer_unhandled_events_are_held_without_delayed_nak() {
-    let (fixture, audit, _) = Fixture::with_fake(&[Capability::DelayedNak], 1).await;
-    let runs = listen(&audit, "mail.sent", attempt, ok).await;
-    for (count, backlog) in [(64, (64, 0)), (10, (65, 10))] {
-        publish_unhandled(&fixture, count).await;
-        fixture.publish(()).await;
-        assert_eq!(fixture.backlog().await, backlog);
-    }
-    assert_eq!(audit.health().events_awaiting_handler, 65, "one keeps the running permit");
-    runs.listen(&audit, "mail.lost", attempt, ok).await;
-    runs.wait(76).await;
-    assert_eq!(fixture.backlog().await, (0, 0));
-}
-
-#[tokio::test]
 async fn unhandled_event_is_requeued_with_backoff_and_logged_once() {
-    for (without, nak) in [(&[][..], "delayed nak"), (&[Capability::DelayedNak], "nak")] {
-        Log::start_capture();
-        let (fixture, audit, fake) = Fixture::with_fake(without, 16).await;
-        audit.subscribe("mail.sent", ok).await.unwrap();
-        publish_unhandled(&fixture, 1).await;
-        fixture.run_until_idle().await;
-        assert!(Log::read().warnings.is_empty(), "a handler may still be registered");
-        for delay in [1, 2, 4, 8] {
-            fixture.advance((30 + delay) * SECOND - MILLISECOND).await;
-            assert_eq!(audit.health().events_awaiting_handler, 0);
-            fixture.advance(MILLISECOND).await;
-            assert_eq!(audit.health().events_awaiting_handler, 1);
-        }
-        fixture.advance(30 * SECOND).await;
-        assert_eq!(fake.calls.count(nak), 4);
-        fixture
-            .expect_dead_letter(DeadLetterReason::Terminated, 5, "no handler for mail.lost")
-            .await;
-        let warnings = Log::read().warnings;
-        assert!(matches!(&*warnings, [only] if only.contains("mail.lost")), "{warnings:?}");
+    Log::start_capture();
+    let fixture = Fixture::new().await;
+    let policy = RetryPolicy { max_attempts: 4, ..RetryPolicy::default() };
+    let audit = fixture.audit().retry(policy).build().unwrap();
+    audit.subscribe("mail.sent", ok).await.unwrap();
+    publish_unhandled(&fixture, 1).await;
+    fixture.run_until_idle().await;
+    assert!(Log::read().warnings.is_empty(), "a handler may still be registered");
+    for delay in [1, 2, 4] {
+        fixture.advance((30 + delay) * SECOND - MILLISECOND).await;
+        assert_eq!(audit.health().events_awaiting_handler, 0);
+        fixture.advance(MILLISECOND).await;
+        assert_eq!(audit.health().events_awaiting_handler, 1);
     }
+    let warnings = Log::read().warnings;
+    assert!(matches!(&*warnings, [only] if only.contains("mail.lost")), "{warnings:?}");
+    fixture.advance(30 * SECOND).await;
+    fixture.expect_dead_letter(DeadLetterReason::MaxAttempts, 4, "no handler for mail.lost").await;
 }

@@ -12,7 +12,7 @@ use futures_util::Stream as _;
 use futures_util::stream::unfold;
 use mesh_core::message::{Headers, Message};
 use mesh_core::port::{
-    AckKind, Acker, Call, Delivery, ErrorKind, Incoming, Operation, ReceiveError, Replier,
+    AckKind, Acker, Call, Delivery, ErrorKind, Incoming, Operation, Reason, ReceiveError, Replier,
     TransportError,
 };
 use parking_lot::Mutex;
@@ -132,10 +132,7 @@ impl Inbound for Delivery {
     }
 
     fn trace_kind(&self) -> TraceKind {
-        TraceKind::Delivered {
-            attempt: self.info().delivery_count,
-            max_attempts: self.info().max_deliveries,
-        }
+        TraceKind::Delivered { delivery_count: self.info().delivery_count }
     }
 
     fn intercept(self, context: &Context, abandoned: &Arc<Abandoned>) -> Self {
@@ -207,7 +204,6 @@ struct FaultyAcker {
     context: Context,
     abandoned: Arc<Abandoned>,
     message: Message,
-    attempt: u32,
     /// `None` for a duplicate. The slot is empty once an outage has requeued the delivery.
     original: Option<Arc<Mutex<Option<Arc<Delivery>>>>>,
 }
@@ -218,7 +214,6 @@ impl FaultyAcker {
             context: context.clone(),
             abandoned: Arc::clone(abandoned),
             message: delivery.message().clone(),
-            attempt: delivery.info().delivery_count,
             original: None,
         }
     }
@@ -242,7 +237,7 @@ impl FaultyAcker {
 #[async_trait]
 impl Acker for FaultyAcker {
     async fn settle(self: Box<Self>, ack_kind: AckKind) -> Result<(), TransportError> {
-        let Self { context, message, attempt, .. } = &*self;
+        let Self { context, message, .. } = &*self;
         if let Some(observer) = context.observer.as_ref().filter(|_| !context.link.is_crashed()) {
             observer.before_settle(&context.link.principal, message);
         }
@@ -259,7 +254,7 @@ impl Acker for FaultyAcker {
         };
         self.abandon();
         let (ack_kind, error) = (ack_kind.clone(), result.clone().err());
-        context.record(Some(message), TraceKind::Settled { attempt: *attempt, ack_kind, error });
+        context.record(Some(message), TraceKind::Settled { ack_kind, error });
         context.transit().await;
         result
     }
@@ -272,8 +267,16 @@ impl Acker for FaultyAcker {
         self.context.link.while_connected(Operation::Progress, subject, delivery.progress()).await?
     }
 
+    async fn record_failure(&self, reason: &Reason) -> Result<(), TransportError> {
+        let Some(original) = &self.original else { return Ok(()) };
+        self.context.transit().await;
+        let delivery = original.lock().clone().ok_or_else(|| self.requeued(Operation::Settle))?;
+        let (link, subject) = (&self.context.link, self.message.subject().as_str());
+        link.while_connected(Operation::Settle, subject, delivery.record_failure(reason)).await?
+    }
+
     fn release(self: Box<Self>) {
-        self.context.record(Some(&self.message), TraceKind::Released { attempt: self.attempt });
+        self.context.record(Some(&self.message), TraceKind::Released);
         // A disconnected client cannot requeue.
         if self.context.link.downtime().is_some() {
             self.abandon();

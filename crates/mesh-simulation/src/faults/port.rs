@@ -1,5 +1,6 @@
 //! Wraps the ports of a connection to inject faults and report operations to an optional observer.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -9,12 +10,13 @@ use futures_util::stream::unfold;
 use mesh_core::identity::Responder;
 use mesh_core::message::Message;
 use mesh_core::port::{
-    Administration, AppendAck, AppendOptions, Calls, Capabilities, Clock, CloseReport, Connection,
-    ConnectionState, ConnectionStates, ConsumeOptions, ConsumerState, Deliveries, Drift, DriftMode,
-    ErrorKind, Incoming, Operation, Position, PublishOptions, Requests, Resource, ServeOptions,
-    StoredMessage, StreamState, Streams, SubscribeOptions, Subscription, Transport, TransportError,
+    AckFloor, Administration, AppendAck, AppendOptions, Calls, Capabilities, Clock, CloseReport,
+    Connection, ConnectionState, ConnectionStates, ConsumeOptions, ConsumerState, Deliveries,
+    Drift, DriftMode, ErrorKind, Incoming, Operation, Position, PublishOptions, Requests, Resource,
+    ServeOptions, StoredMessage, StreamState, Streams, SubscribeOptions, Subscription, Transport,
+    TransportError,
 };
-use mesh_core::subject::Filter;
+use mesh_core::subject::{Filter, Subject};
 use mesh_core::tool::ToolFailure;
 use mesh_core::topology::{ConsumerRef, StreamName, Topology};
 
@@ -55,6 +57,9 @@ impl Faults {
             .with_system(inner.system());
         if let Some(broker) = inner.broker() {
             outer = outer.with_broker(broker);
+        }
+        if let Some(store) = inner.dedup_store() {
+            outer = outer.with_dedup_store(Arc::clone(store));
         }
         if inner.streams().is_ok() {
             outer = outer.with_streams(port.clone());
@@ -319,6 +324,26 @@ impl Administration for Port {
     async fn retire(&self, consumer: &ConsumerRef) -> Result<bool> {
         let future = self.inner.administration()?.retire(consumer);
         self.forward(Operation::Retire, &consumer.to_string(), future).await
+    }
+
+    async fn delete(&self, stream: StreamName, sequence: u64) -> Result<bool> {
+        let future = self.inner.administration()?.delete(stream, sequence);
+        self.forward(Operation::Delete, stream.as_str(), future).await
+    }
+
+    async fn purge(&self, stream: StreamName, subject: &Subject, through: u64) -> Result<u64> {
+        let future = self.inner.administration()?.purge(stream, subject, through);
+        self.forward(Operation::Purge, subject.as_str(), future).await
+    }
+
+    async fn subjects(&self, stream: StreamName) -> Result<BTreeMap<Subject, u64>> {
+        let future = self.inner.administration()?.subjects(stream);
+        self.forward(Operation::Inspect, stream.as_str(), future).await
+    }
+
+    async fn ack_floors(&self, stream: StreamName) -> Result<Vec<AckFloor>> {
+        let future = self.inner.administration()?.ack_floors(stream);
+        self.forward(Operation::Inspect, stream.as_str(), future).await
     }
 }
 

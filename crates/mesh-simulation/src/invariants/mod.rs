@@ -8,6 +8,7 @@ use std::fmt;
 use std::time::Duration;
 
 use mesh_control::compose::Composition;
+use mesh_core::dead_letter::DeadLetterReason;
 use mesh_core::identity::Principal;
 use mesh_core::manifest::{Mesh, ToolRef};
 use mesh_core::name::{ConsumerName, NodeName};
@@ -68,6 +69,7 @@ pub fn all() -> Vec<Box<dyn Invariant>> {
     vec![
         Box::new(NoLoss::default()),
         Box::new(HandledOnce::default()),
+        Box::new(NoHealthyDeadLetter::default()),
         Box::new(NoStaleDeclaration::default()),
         Box::new(WithinGrants::default()),
         Box::new(RequestsCompleteOnce::default()),
@@ -259,7 +261,7 @@ impl Invariant for HandledOnce {
                     return Err(format!("{run} twice"));
                 }
             }
-            (TraceKind::Delivered { attempt: 2.., .. }, Some(_)) => self.redeliveries += 1,
+            (TraceKind::Delivered { delivery_count: 2.. }, Some(_)) => self.redeliveries += 1,
             _ => {}
         }
         Ok(())
@@ -267,6 +269,70 @@ impl Invariant for HandledOnce {
 
     fn exercised(&self) -> u64 {
         self.redeliveries
+    }
+}
+
+/// An event is dead-lettered only because of its own handler runs, never because of restarts, lost
+/// connections or the crashes of other events.
+#[derive(Debug, Default)]
+struct NoHealthyDeadLetter {
+    /// The unsuccessful runs of each event that a consumer has not acknowledged.
+    runs: HashMap<u64, Runs>,
+    checked: u64,
+}
+
+#[derive(Debug, Default, Clone, Copy)]
+struct Runs {
+    failures: u32,
+    interruptions: u32,
+    interrupted_alone: bool,
+}
+
+impl Invariant for NoHealthyDeadLetter {
+    fn name(&self) -> &'static str {
+        "a healthy event is never dead-lettered"
+    }
+
+    fn observe(&mut self, mesh: &Composition, event: &TraceEvent) -> Result<(), String> {
+        let (Principal::Module { module, .. }, Some(key)) = (&event.actor, &event.key) else {
+            return Ok(());
+        };
+        let id = || fingerprint(format_args!("{key} at {}", event.actor));
+        match &event.kind {
+            TraceKind::HandlerFailed => self.runs.entry(id()).or_default().failures += 1,
+            TraceKind::HandlerInterrupted { alone } => {
+                let runs = self.runs.entry(id()).or_default();
+                runs.interruptions += 1;
+                runs.interrupted_alone |= alone;
+            }
+            TraceKind::Settled { ack_kind: AckKind::Ack, .. } => _ = self.runs.remove(&id()),
+            TraceKind::DeadLettered(letter) => {
+                self.checked += 1;
+                let Runs { failures, interruptions, interrupted_alone } =
+                    self.runs.get(&id()).copied().unwrap_or_default();
+                let is_justified = match letter.reason {
+                    DeadLetterReason::Terminated => failures > 0,
+                    DeadLetterReason::MaxAttempts => (mesh.mesh().module(module))
+                        .is_some_and(|own| failures >= own.manifest.delivery.retry.max_attempts),
+                    DeadLetterReason::Crashed => interruptions >= 2 && interrupted_alone,
+                    DeadLetterReason::MaxDeliver => false,
+                    _ => true,
+                };
+                if !is_justified {
+                    return Err(format!(
+                        "{key} was dead-lettered at {} as {} after {failures} failures and \
+                         {interruptions} interruptions",
+                        event.actor, letter.reason
+                    ));
+                }
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+
+    fn exercised(&self) -> u64 {
+        self.checked
     }
 }
 
@@ -567,7 +633,7 @@ impl Invariant for NothingPending {
         use TraceKind::{Delivered, RealmRequestSent, RequestSent};
         let starts = matches!(
             event.kind,
-            Delivered { attempt: 1, .. } | RequestSent { .. } | RealmRequestSent(..)
+            Delivered { delivery_count: 1 } | RequestSent { .. } | RealmRequestSent(..)
         );
         self.started += u64::from(starts);
         Ok(())

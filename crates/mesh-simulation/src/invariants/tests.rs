@@ -132,7 +132,7 @@ fn timed_out_ack_is_not_reported_as_loss() {
     for (kind, violations) in [(ErrorKind::TimedOut, 0), (ErrorKind::Disconnected, 1)] {
         let mut checker = with_confirmed_event();
         let error = Some(TransportError::new(kind, Operation::Settle));
-        checker.feed(1, [TraceKind::Settled { attempt: 1, ack_kind: AckKind::Ack, error }]);
+        checker.feed(1, [TraceKind::Settled { ack_kind: AckKind::Ack, error }]);
         assert_eq!(checker.finish(), violations, "{kind}");
     }
 }
@@ -141,7 +141,7 @@ fn timed_out_ack_is_not_reported_as_loss() {
 fn event_terminated_twice_needs_one_dead_letter() {
     let mut checker = with_confirmed_event();
     let ack_kind = AckKind::Terminate(Reason::new("rejected"));
-    let terminated = TraceKind::Settled { attempt: 1, ack_kind, error: None };
+    let terminated = TraceKind::Settled { ack_kind, error: None };
     checker.feed(1, [terminated.clone()]);
     assert_eq!(checker.finish(), 1);
     let letter = DeadLetter {

@@ -48,14 +48,14 @@ fn recording_is_delivered_to_every_consumer() {
 }
 
 #[test]
-fn duplicate_id_is_stored_once() {
+fn repeated_id_is_handled_once_per_consumer() {
     let line =
         |at| format!("{{\"at_ms\":{at},\"module\":\"shop\",\"event\":\"sold\",\"id\":\"one\"}}\n");
     for repeat_at in [0, 1, 5_000] {
         let replayed = play(&[line(0), line(repeat_at)].concat(), "");
         assert_eq!(replayed.first_failure(), None, "{}", replayed.report);
         let counts = replayed.report.counts;
-        assert_eq!((counts.stored, counts.handled), (1, 2), "{}", replayed.report);
+        assert_eq!((counts.stored, counts.handled), (2, 2), "{}", replayed.report);
         assert!(replayed.report.consumers.values().all(|consumer| consumer.backlog == 0));
     }
 }
@@ -277,7 +277,7 @@ fn scenario_with_unknown_module_is_rejected() {
 
 #[test]
 fn failing_handler_causes_redeliveries_and_dead_letters() {
-    let replayed = play(&sales(50), "[[module]]\nname = 'mail'\nfailure_rate = 0.6");
+    let replayed = play(&sales(50), "[[module]]\nname = 'mail'\nfailure_rate = 0.8");
     let counts = replayed.report.counts;
     assert!(counts.redelivered > 0 && counts.dead_lettered > 0, "{counts:?}");
     assert_eq!(replayed.first_failure(), None);

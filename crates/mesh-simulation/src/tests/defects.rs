@@ -14,7 +14,7 @@ use mesh_core::port::{
     PublishOptions, Requests, ServeOptions, Streams, SubscribeOptions, Subscription, Transport,
     TransportError,
 };
-use mesh_core::store::{DedupKey, DedupStatus, DedupStore, StoreError};
+use mesh_core::store::{DedupStatus, DedupStore, RunHistory, RunKey, RunOutcome, StoreError};
 use mesh_core::subject::{Filter, Subject};
 use mesh_core::topology::{ConsumerRef, StreamName};
 
@@ -27,6 +27,8 @@ pub(crate) enum Defect {
     LostAppend,
     /// The deduplication store keeps nothing.
     NoopStore,
+    /// The second event is requeued until it reaches the delivery limit.
+    RepeatedRequeue,
     /// An old declaration claims to be the newest.
     ForgedDeclaration,
     /// A module receives an event that it does not consume.
@@ -158,6 +160,10 @@ impl Streams for Defective {
         if !self.is_principal("mail") {
             return Ok(deliveries);
         }
+        let deliveries = deliveries.filter(move |item| {
+            let is_second = item.as_ref().is_ok_and(|next| next.info().sequence == Some(2));
+            std::future::ready(!(defect == Defect::RepeatedRequeue && is_second))
+        });
         let mut number = 0;
         Ok(Incoming::new(deliveries.map(move |item| {
             number += 1;
@@ -248,15 +254,11 @@ pub(crate) struct NoopStore;
 
 #[async_trait]
 impl DedupStore for NoopStore {
-    async fn begin(&self, _: &DedupKey) -> Result<DedupStatus, StoreError> {
-        Ok(DedupStatus::New)
+    async fn begin(&self, _: &RunKey, _: &RunHistory) -> Result<DedupStatus, StoreError> {
+        Ok(DedupStatus::Started)
     }
 
-    async fn record(&self, _: DedupKey) -> Result<(), StoreError> {
-        Ok(())
-    }
-
-    async fn forget(&self, _: &DedupKey) -> Result<(), StoreError> {
+    async fn finish(&self, _: &RunKey, _: RunOutcome) -> Result<(), StoreError> {
         Ok(())
     }
 

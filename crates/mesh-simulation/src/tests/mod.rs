@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mesh_control::compose::{ComposeOptions, Composition, Source};
+use mesh_core::dead_letter::DeadLetterReason;
 use mesh_core::json::JsonText;
 use mesh_core::name::{ConsumerName, RealmName};
 use mesh_sdk::Broker;
@@ -139,9 +140,11 @@ fn run_with(defect: Defect) -> Report {
     }
     simulation.schedule(seconds(5), MeshAction::ReplayDeclaration { node: node() }).unwrap();
     let crashing = Behaviour::from_fn(|input, rng| {
-        let crashes = matches!(input, HandlerInput::Event { attempt: 1, .. }) && rng.below(3) == 0;
-        let outcome =
-            if crashes { HandlerOutcome::CrashBeforeAck } else { HandlerOutcome::Success };
+        let outcome = match input {
+            HandlerInput::Event { body, .. } if body.as_str() == "19" => HandlerOutcome::Reject,
+            HandlerInput::Event { .. } if rng.below(3) == 0 => HandlerOutcome::CrashBeforeAck,
+            _ => HandlerOutcome::Success,
+        };
         HandlerActions { handler_time: Duration::from_millis(300), ..HandlerActions::new(outcome) }
     });
     // A crash would requeue the delivery that this defect holds back.
@@ -164,6 +167,7 @@ fn each_defect_violates_its_invariant() {
     for (defect, invariant) in [
         (Defect::LostAppend, "no stored event is lost"),
         (Defect::NoopStore, "each handler processes an event at most once"),
+        (Defect::RepeatedRequeue, "a healthy event is never dead-lettered"),
         (Defect::ForgedDeclaration, "a stale declaration is never applied"),
         (Defect::ForeignEvent, "messages stay within their grants"),
         (Defect::WrongReply, "each request completes exactly once"),
@@ -195,6 +199,33 @@ fn latency_includes_wait_for_free_handler() {
     let latency = &report.consumers[&ConsumerName::new("n1_mail").unwrap()].latency;
     assert_eq!((latency.mean(), latency.max()), (seconds(5), seconds(9)));
     assert!((5_000..5_100).contains(&latency.quantile(0.5).as_millis()), "{latency:?}");
+}
+
+#[test]
+fn only_events_that_crash_the_process_are_dead_lettered() {
+    let mut simulation = with_slow_handler(Settings::new(1), 500, seconds(1));
+    let crashing = Behaviour::from_fn(|input, rng| {
+        let crashes =
+            matches!(input, HandlerInput::Event { body, .. } if body.as_str().ends_with("99"));
+        let outcome = if crashes { HandlerOutcome::Crash } else { HandlerOutcome::Success };
+        let handler_time = rng.duration_between(Duration::ZERO, seconds(1));
+        HandlerActions { handler_time, ..HandlerActions::new(outcome) }
+    });
+    simulation.set_behaviour(&"mail".parse().unwrap(), crashing).unwrap();
+    let report = finish_ok(&mut simulation);
+    let reasons: Vec<_> = report.dead_letters.iter().map(|letter| letter.reason).collect();
+    assert_eq!((report.counts.handled, reasons), (495, vec![DeadLetterReason::Crashed; 5]));
+}
+
+#[test]
+fn broker_restarts_use_no_attempts() {
+    let mut simulation = with_slow_handler(Settings::new(1), 10, seconds(100));
+    for restart in 1..=20 {
+        simulation.schedule(seconds(3 * restart), MeshAction::RestartBroker).unwrap();
+    }
+    let counts = finish_ok(&mut simulation).counts;
+    assert_eq!((counts.handled, counts.dead_lettered), (10, 0));
+    assert!(counts.redelivered >= 100, "{counts:?}");
 }
 
 #[test]

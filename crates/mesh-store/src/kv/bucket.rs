@@ -1,4 +1,5 @@
 use std::fmt;
+use std::io::ErrorKind;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -17,7 +18,7 @@ use crate::writer::{Durability, Writer};
 
 /// A key-value bucket in a [`Store`](crate::Store). Clones share the bucket.
 ///
-/// - Only one process can open the file, so gateway replicas cannot share a bucket.
+/// - Only one store at a time can use the buckets of a file, so gateway replicas cannot share them.
 /// - Entries survive a crash or restart. Downtime counts towards their TTL.
 /// - Entries are never evicted. When the bucket is full, writing a new key fails with
 ///   [`Full`](StoreErrorKind::Full).
@@ -42,9 +43,20 @@ impl StoreBucket {
         let open = bucket.writer.execute(
             Durability::ProcessCrash,
             bucket.ordering_key(""),
-            move |tables| tables.kv.open_bucket(tables.db, &name, options),
+            move |tables| match tables.locks.lock_buckets() {
+                Ok(()) => tables.kv.open_bucket(tables.db, &name, options).map(Ok),
+                Err(error) => Ok(Err(error)),
+            },
         );
-        open.await?;
+        open.await?.map_err(|error| {
+            let detail = match error.kind() {
+                ErrorKind::WouldBlock => {
+                    "the buckets are already in use by this or another process"
+                }
+                _ => "cannot lock the buckets",
+            };
+            StoreError::new(StoreErrorKind::Unavailable, detail).with_source(error)
+        })?;
         Ok(bucket)
     }
 

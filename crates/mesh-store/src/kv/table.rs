@@ -11,24 +11,19 @@ use tokio::sync::broadcast;
 
 use super::BucketOptions;
 
-/// The tables added in schema version 2. `state` holds the entries, and `ends` is an entry's expiry
-/// time. The single row of `state_last` holds the last sequence number and the time of that change,
-/// so that revisions are not reused after all entries have been deleted.
-pub(crate) const SCHEMA: &str = "CREATE TABLE state (
+/// The single row of `bucket_sequence` holds the last sequence number, so that revisions are not
+/// reused after all entries have been deleted.
+pub(crate) const SCHEMA: &str = "CREATE TABLE bucket_entries (
     bucket TEXT NOT NULL,
     key TEXT NOT NULL,
     value BLOB NOT NULL,
     revision INTEGER NOT NULL,
-    ends INTEGER NOT NULL,
+    expires_at INTEGER NOT NULL,
     PRIMARY KEY (bucket, key)
 ) WITHOUT ROWID;
-CREATE INDEX state_ends ON state (ends);
-CREATE TABLE state_last (
-    place INTEGER PRIMARY KEY CHECK (place = 1),
-    number INTEGER NOT NULL,
-    at INTEGER NOT NULL
-);
-INSERT INTO state_last (place, number, at) VALUES (1, 0, 0)";
+CREATE INDEX bucket_entries_by_expiry ON bucket_entries (expires_at);
+CREATE TABLE bucket_sequence (sequence INTEGER NOT NULL);
+INSERT INTO bucket_sequence VALUES (0)";
 
 /// The maximum number of expired entries to delete when a write finds its bucket full.
 const EXPIRE_BATCH_WHEN_FULL: i64 = 4096;
@@ -36,11 +31,13 @@ const EXPIRE_BATCH_WHEN_FULL: i64 = 4096;
 /// A change with its sequence number.
 pub(super) type SequencedChange = (i64, Change);
 
-/// The cached state of the table.
+/// The cached state of the table. Only the store that holds the `buckets` lock has open buckets, and
+/// other stores must not access the table.
+#[derive(Default)]
 pub(crate) struct KvTable {
     /// The sequence number of the last change in any bucket.
     last_sequence: i64,
-    /// The sequence number stored in `state_last`.
+    /// The sequence number stored in `bucket_sequence`.
     stored_sequence: i64,
     buckets: HashMap<BucketName, OpenBucket>,
     /// Changes to send to watchers after the commit.
@@ -70,19 +67,8 @@ pub(super) struct Snapshot {
 }
 
 impl KvTable {
-    pub(crate) fn open(db: &Connection) -> Result<Self> {
-        let last_sequence = db.query_row("SELECT number FROM state_last", [], |row| row.get(0))?;
-        Ok(Self {
-            last_sequence,
-            stored_sequence: last_sequence,
-            buckets: HashMap::new(),
-            pending_changes: Vec::new(),
-        })
-    }
-
-    /// Returns the time of the most recent change.
-    pub(crate) fn last_write_time(db: &Connection) -> Result<i64> {
-        db.query_row("SELECT at FROM state_last", [], |row| row.get(0))
+    pub(crate) fn has_open_buckets(&self) -> bool {
+        !self.buckets.is_empty()
     }
 
     pub(crate) fn checkpoint(&self) -> Checkpoint {
@@ -109,10 +95,10 @@ impl KvTable {
     }
 
     /// Stores the last sequence number. Call this at the end of every transaction.
-    pub(crate) fn save_sequence(&mut self, db: &Connection, now: i64) -> Result<()> {
+    pub(crate) fn save_sequence(&mut self, db: &Connection) -> Result<()> {
         if self.last_sequence != self.stored_sequence {
-            db.prepare_cached("UPDATE state_last SET number = ?1, at = ?2")?
-                .execute((self.last_sequence, now))?;
+            db.prepare_cached("UPDATE bucket_sequence SET sequence = ?1")?
+                .execute([self.last_sequence])?;
             self.stored_sequence = self.last_sequence;
         }
         Ok(())
@@ -138,8 +124,13 @@ impl KvTable {
             state.options = options;
             return Ok(());
         }
+        if !self.has_open_buckets() {
+            let sql = "SELECT sequence FROM bucket_sequence";
+            self.last_sequence = db.query_row(sql, [], |row| row.get(0))?;
+            self.stored_sequence = self.last_sequence;
+        }
         let sql = "SELECT count(*), coalesce(sum(length(key) + length(value)), 0)
-            FROM state WHERE bucket = ?1";
+            FROM bucket_entries WHERE bucket = ?1";
         let (rows, bytes) =
             db.query_row(sql, [bucket.as_str()], |row| Ok((row.get(0)?, row.get(1)?)))?;
         let changes = broadcast::Sender::new(options.watch_backlog.clamp(1, usize::MAX >> 2));
@@ -153,8 +144,8 @@ impl KvTable {
         key: &StoreKey,
         now: i64,
     ) -> Result<Option<Entry>> {
-        let sql = "SELECT value, revision FROM state
-            WHERE bucket = ?1 AND key = ?2 AND ends > ?3";
+        let sql = "SELECT value, revision FROM bucket_entries
+            WHERE bucket = ?1 AND key = ?2 AND expires_at > ?3";
         db.prepare_cached(sql)?
             .query_row((bucket.as_str(), key.as_str(), now), |row| entry_from_row(row, 0))
             .optional()
@@ -187,7 +178,7 @@ impl KvTable {
             }
         }
         self.last_sequence += 1;
-        let sql = "INSERT OR REPLACE INTO state (bucket, key, value, revision, ends)
+        let sql = "INSERT OR REPLACE INTO bucket_entries (bucket, key, value, revision, expires_at)
             VALUES (?1, ?2, ?3, ?4, ?5)";
         let row = (bucket.as_str(), key.as_str(), &value[..], self.last_sequence, expires_at);
         db.prepare_cached(sql)?.execute(row)?;
@@ -228,7 +219,8 @@ impl KvTable {
     ) -> Result<Option<Snapshot>> {
         let Some(state) = self.buckets.get(bucket) else { return Ok(None) };
         let changes = state.changes.subscribe();
-        let sql = "SELECT key, value, revision FROM state WHERE bucket = ?1 AND ends > ?2";
+        let sql = "SELECT key, value, revision FROM bucket_entries
+            WHERE bucket = ?1 AND expires_at > ?2";
         let mut statement = db.prepare_cached(sql)?;
         let mut rows = statement.query((bucket.as_str(), now))?;
         let mut entries = Vec::new();
@@ -246,8 +238,8 @@ impl KvTable {
 
     /// Deletes up to `max` expired entries.
     pub(crate) fn expire(&mut self, db: &Connection, now: i64, max: i64) -> Result<()> {
-        let sql = "SELECT bucket, key, length(value) FROM state
-            WHERE ends <= ?1 ORDER BY ends LIMIT ?2";
+        let sql = "SELECT bucket, key, length(value) FROM bucket_entries
+            WHERE expires_at <= ?1 ORDER BY expires_at LIMIT ?2";
         let mut statement = db.prepare_cached(sql)?;
         let rows = statement.query_map((now, max), |row| {
             Ok((row.get::<_, String>(0)?, row.get::<_, String>(1)?, row.get::<_, i64>(2)?))
@@ -265,7 +257,8 @@ impl KvTable {
 
     /// Returns the earliest expiry time in any bucket.
     pub(super) fn next_expiry(db: &Connection) -> Result<Option<i64>> {
-        db.prepare_cached("SELECT min(ends) FROM state")?.query_row([], |row| row.get(0))
+        db.prepare_cached("SELECT min(expires_at) FROM bucket_entries")?
+            .query_row([], |row| row.get(0))
     }
 
     /// Returns the revision and value length of an entry. An expired entry is deleted instead.
@@ -276,7 +269,8 @@ impl KvTable {
         key: &StoreKey,
         now: i64,
     ) -> Result<Option<(Revision, i64)>> {
-        let sql = "SELECT revision, length(value), ends FROM state WHERE bucket = ?1 AND key = ?2";
+        let sql = "SELECT revision, length(value), expires_at FROM bucket_entries
+            WHERE bucket = ?1 AND key = ?2";
         let entry = db
             .prepare_cached(sql)?
             .query_row((bucket.as_str(), key.as_str()), |row| {
@@ -327,7 +321,7 @@ impl KvTable {
 }
 
 fn delete(db: &Connection, bucket: &str, key: &str) -> Result<()> {
-    let sql = "DELETE FROM state WHERE bucket = ?1 AND key = ?2";
+    let sql = "DELETE FROM bucket_entries WHERE bucket = ?1 AND key = ?2";
     db.prepare_cached(sql)?.execute((bucket, key)).map(drop)
 }
 

@@ -1,7 +1,5 @@
 //! Deduplication within a process and across restarts.
 
-use mesh_core::time::Timestamp;
-
 use super::failures::stall_writer;
 use super::*;
 
@@ -13,33 +11,44 @@ async fn handled_entry_survives_reopen() {
     store.close().await;
     let store = fixture.open().await;
     assert_eq!(status(&store, 1).await, DedupStatus::Processed);
-    assert_eq!(status(&store, 2).await, DedupStatus::New);
+    assert_eq!(status(&store, 2).await, unknown());
 }
 
 #[tokio::test]
-async fn started_entry_is_interrupted_until_recorded() {
+async fn history_survives_reopen_until_success() {
     let fixture = Fixture::new();
-    for expected in [DedupStatus::New, DedupStatus::Interrupted, DedupStatus::Interrupted] {
+    let rejected = RunOutcome::Failed(RunFailure { error: String::new(), retry_at: None });
+    let mut history = RunHistory::default();
+    for outcome in [RunOutcome::Cancelled, failure(), RunOutcome::Cancelled, rejected] {
         let store = fixture.open().await;
-        assert_eq!(store.begin(&key(1)).await.unwrap(), expected);
-        store.close().await;
+        // A run of the same owner is neither running nor interrupted.
+        for _ in 0..2 {
+            assert_eq!(store.begin(&key(1), &history).await.unwrap(), DedupStatus::Started);
+        }
+        store.finish(&key(1), outcome.clone()).await.unwrap();
+        history = history.after(outcome).unwrap();
+        assert_eq!(begin(&store, 1).await.unwrap(), DedupStatus::Changed(history.clone()));
     }
     let store = fixture.open().await;
-    handle(&store, 1).await;
-    assert_eq!(status(&store, 1).await, DedupStatus::Processed);
+    succeed(&store, 1).await.unwrap();
+    assert_eq!(store.begin(&key(1), &history).await.unwrap(), DedupStatus::Processed);
+    let stats = store.dedup_stats().await.unwrap();
+    assert_eq!((stats.entries, stats.runs), (1, 0));
 }
 
 #[tokio::test]
-async fn only_unfinished_entries_can_be_removed() {
+async fn replay_has_separate_history_and_shares_success() {
     let fixture = Fixture::new();
     let store = fixture.open().await;
-    store.begin(&key(1)).await.unwrap();
-    store.forget(&key(1)).await.unwrap();
-    assert_eq!(status(&store, 1).await, DedupStatus::New);
-    handle(&store, 1).await;
-    store.forget(&key(1)).await.unwrap();
-    assert_eq!(status(&store, 1).await, DedupStatus::Processed);
-    assert_eq!(store.dedup_stats().entries, 1);
+    let (replay, new) = (|id| RunKey { replay: Some(id), ..key(1) }, RunHistory::default());
+    for run in [key(1), replay(1), replay(2)] {
+        assert_eq!(store.begin(&run, &new).await.unwrap(), DedupStatus::Started);
+        store.finish(&run, failure()).await.unwrap();
+    }
+    store.finish(&replay(3), RunOutcome::Succeeded).await.unwrap();
+    for run in [key(1), replay(4)] {
+        assert_eq!(store.begin(&run, &new).await.unwrap(), DedupStatus::Processed);
+    }
 }
 
 #[tokio::test]
@@ -48,15 +57,17 @@ async fn every_key_component_is_significant() {
     let store = fixture.open().await;
     handle(&store, 1).await;
     let others = [
-        DedupKey { consumer: "n2_audit".parse().unwrap(), ..key(1) },
-        DedupKey { handler: filter("mail.*"), ..key(1) },
-        DedupKey { module: module_name("ledger"), ..key(1) },
+        DedupKey { consumer: "n2_audit".parse().unwrap(), ..key(1).key },
+        DedupKey { handler: filter("mail.*"), ..key(1).key },
+        DedupKey { module: module_name("ledger"), ..key(1).key },
         // These fields concatenate to the same string as the fields of `key(1)`.
-        DedupKey { module: module_name("mai"), ..key("l1") },
-        key(2),
+        DedupKey { module: module_name("mai"), ..key("l1").key },
+        key(2).key,
     ];
-    for other in others {
-        assert_eq!(store.begin(&other).await.unwrap(), DedupStatus::New, "{other:?}");
+    for key in others {
+        let run = RunKey { key, replay: None };
+        let status = store.begin(&run, &RunHistory::default()).await.unwrap();
+        assert_eq!(status, DedupStatus::Started, "{run:?}");
     }
 }
 
@@ -72,7 +83,7 @@ async fn concurrent_records_are_all_stored() {
     while let Some(result) = tasks.join_next().await {
         result.unwrap();
     }
-    assert_eq!(store.dedup_stats().entries, 3000);
+    assert_eq!(store.dedup_stats().await.unwrap().entries, 3000);
     store.close().await;
     let store = fixture.open().await;
     for number in 0..3000 {
@@ -89,14 +100,14 @@ async fn expired_entries_are_deleted() {
     }
     fixture.clock.advance(9 * SECOND).await;
     assert_eq!(status(&store, 0).await, DedupStatus::Processed);
-    store.record(key(1)).await.unwrap();
+    succeed(&store, 1).await.unwrap();
     fixture.clock.advance(SECOND).await;
-    assert_eq!(status(&store, 0).await, DedupStatus::New);
+    assert_eq!(status(&store, 0).await, unknown());
     assert_eq!(status(&store, 1).await, DedupStatus::Processed, "the entry was refreshed");
     // A write to any key triggers the cleanup.
     handle(&store, "other").await;
-    assert_eq!(store.dedup_stats().entries, 2);
-    assert_eq!(store.dedup_stats().evicted, 0);
+    assert_eq!(store.dedup_stats().await.unwrap().entries, 2);
+    assert_eq!(store.dedup_stats().await.unwrap().evicted, 0);
 }
 
 #[tokio::test]
@@ -104,12 +115,13 @@ async fn downtime_counts_towards_expiry() {
     let fixture = Fixture::new();
     let store = fixture.open_with_limits(10 * SECOND, 10).await;
     handle(&store, 1).await;
-    store.begin(&key(2)).await.unwrap();
+    store.finish(&key(2), failure()).await.unwrap();
     store.close().await;
     fixture.clock.advance(10 * SECOND).await;
     let store = fixture.open_with_limits(10 * SECOND, 10).await;
-    assert_eq!(status(&store, 1).await, DedupStatus::New);
-    assert_eq!(status(&store, 2).await, DedupStatus::New);
+    assert_eq!(status(&store, 1).await, unknown());
+    assert_eq!(status(&store, 2).await, unknown());
+    assert_eq!(store.dedup_stats().await.unwrap().runs, 0);
 }
 
 /// A clock whose wall time can be shifted by an offset in milliseconds.
@@ -151,7 +163,7 @@ async fn wall_clock_jumps_do_not_affect_retention() {
         assert_eq!(status(&store, 1).await, DedupStatus::Processed);
     }
     fixture.clock.advance(2 * SECOND).await;
-    assert_eq!(status(&store, 1).await, DedupStatus::New);
+    assert_eq!(status(&store, 1).await, unknown());
 
     // An entry written while the clock was a year ahead expires normally after the clock is
     // corrected.
@@ -164,38 +176,29 @@ async fn wall_clock_jumps_do_not_affect_retention() {
     fixture.clock.advance(9 * SECOND).await;
     assert_eq!(status(&store, 2).await, DedupStatus::Processed);
     fixture.clock.advance(SECOND).await;
-    assert_eq!(status(&store, 2).await, DedupStatus::New);
-}
-
-#[tokio::test]
-async fn default_window_equals_event_stream_max_age() {
-    use mesh_core::topology::{StreamName, Topology};
-
-    let topology = Topology::new();
-    let max_age = topology.stream(StreamName::Events).unwrap().max_age;
-    assert_eq!(Some(DedupLimits::default().window), max_age);
+    assert_eq!(status(&store, 2).await, unknown());
 }
 
 #[tokio::test]
 async fn begin_sees_earlier_record_in_same_batch() {
     let fixture = Fixture::new();
     let store = fixture.open().await;
-    store.begin(&key(1)).await.unwrap();
+    begin(&store, 1).await.unwrap();
     let (stalled, resume) = stall_writer(&store).await;
     // The record must be committed even though its caller is cancelled below.
     let recording = tokio::spawn({
         let store = store.clone();
-        async move { store.record(key(1)).await }
+        async move { succeed(&store, 1).await }
     });
     tokio::task::yield_now().await;
     let others = tokio::spawn({
         let store = store.clone();
-        async move { (store.begin(&key(1)).await, store.begin(&key(2)).await) }
+        async move { (begin(&store, 1).await, begin(&store, 2).await) }
     });
     tokio::task::yield_now().await;
     recording.abort();
     resume.send(()).unwrap();
     stalled.await.unwrap();
     let (one, two) = others.await.unwrap();
-    assert_eq!((one.unwrap(), two.unwrap()), (DedupStatus::Processed, DedupStatus::New));
+    assert_eq!((one.unwrap(), two.unwrap()), (DedupStatus::Processed, DedupStatus::Started));
 }

@@ -1,5 +1,6 @@
 //! Disk failures, cancellation and closing.
 
+use futures_util::FutureExt as _;
 use mesh_core::store::StoreErrorKind;
 use mesh_testkit::expect::expect_soon;
 use tokio::sync::oneshot;
@@ -28,25 +29,22 @@ async fn full_disk_fails_call_without_losing_entries() {
     let mut started = Vec::new();
     let full = loop {
         let event = format!("more {}", started.len());
-        match store.begin(&key(&event)).await {
-            Ok(status) => assert_eq!(status, DedupStatus::New),
+        match begin(&store, &event).await {
+            Ok(status) => assert_eq!(status, DedupStatus::Started),
             Err(error) => break error,
         }
         started.push(event);
     };
     assert_eq!(full.kind(), StoreErrorKind::Full, "{full}");
     assert!(full.is_retryable());
-    assert_eq!(
-        store.begin(&key("first")).await.unwrap(),
-        DedupStatus::Processed,
-        "reads still work"
-    );
-    assert_eq!(store.dedup_stats().entries, 1 + started.len() as u64);
+    assert_eq!(begin(&store, "first").await.unwrap(), DedupStatus::Processed, "reads still work");
+    assert_eq!(store.dedup_stats().await.unwrap().runs, started.len() as u64);
 
     store.set_max_pages(pages + 1000).await;
     handle(&store, format!("more {}", started.len())).await;
+    let other = fixture.open().await;
     for event in started {
-        assert_eq!(store.begin(&key(event)).await.unwrap(), DedupStatus::Interrupted);
+        assert_eq!(status(&other, event).await, DedupStatus::Running);
     }
 }
 
@@ -59,7 +57,7 @@ async fn failed_batch_rolls_back_entries_and_counters() {
     let (stalled, resume) = stall_writer(&store).await;
     let tasks = (0..200).map(|number| {
         let store = store.clone();
-        tokio::spawn(async move { store.begin(&key(number)).await })
+        tokio::spawn(async move { begin(&store, number).await })
     });
     let tasks: Vec<_> = tasks.collect();
     for _ in 0..tasks.len() {
@@ -71,12 +69,13 @@ async fn failed_batch_rolls_back_entries_and_counters() {
     for call in tasks {
         assert_eq!(call.await.unwrap().unwrap_err().kind(), StoreErrorKind::Full);
     }
-    assert_eq!(store.dedup_stats().entries, 1);
+    // The failed transaction has released the write lock.
+    assert_eq!(fixture.open().await.dedup_stats().await.unwrap().runs, 0);
     store.set_max_pages(pages + 1000).await;
     for number in 0..200 {
-        assert_eq!(store.begin(&key(number)).await.unwrap(), DedupStatus::New, "{number}");
+        assert_eq!(begin(&store, number).await.unwrap(), DedupStatus::Started, "{number}");
     }
-    assert_eq!(store.dedup_stats().entries, 201);
+    assert_eq!(store.dedup_stats().await.unwrap().runs, 200);
 }
 
 /// A command sent while the receiver is being dropped could stay queued and never get a reply.
@@ -89,7 +88,7 @@ async fn call_concurrent_with_close_completes_or_fails() {
             let store = store.clone();
             tokio::spawn(async move {
                 for number in 0.. {
-                    if let Err(error) = store.begin(&key(format!("{task} {number}"))).await {
+                    if let Err(error) = begin(&store, format!("{task} {number}")).await {
                         return error.kind();
                     }
                 }
@@ -113,7 +112,7 @@ async fn call_after_close_is_unavailable() {
     let clone = store.clone();
     store.close().await;
     clone.close().await;
-    let error = clone.record(key(1)).await.unwrap_err();
+    let error = succeed(&clone, 1).await.unwrap_err();
     assert_eq!(error.kind(), StoreErrorKind::Unavailable, "{error}");
 }
 
@@ -124,7 +123,7 @@ async fn cancelled_record_is_committed_after_store_is_dropped() {
     let (stalled, resume) = stall_writer(&store).await;
     let recording = tokio::spawn({
         let store = store.clone();
-        async move { store.record(key(1)).await }
+        async move { succeed(&store, 1).await }
     });
     tokio::task::yield_now().await;
     for task in [recording.abort_handle(), stalled.abort_handle()] {
@@ -133,34 +132,24 @@ async fn cancelled_record_is_committed_after_store_is_dropped() {
     assert!(
         recording.await.unwrap_err().is_cancelled() && stalled.await.unwrap_err().is_cancelled()
     );
-    drop(store);
     resume.send(()).unwrap();
-    let deadline = std::time::Instant::now() + 30 * SECOND;
-    let store = loop {
-        let clock = Arc::new(fixture.clock.clone());
-        match Store::open(fixture.path(), clock, StoreOptions::default()).await {
-            Ok(store) => break store,
-            Err(error) => assert!(std::time::Instant::now() < deadline, "{error}"),
-        }
-    };
-    assert_eq!(status(&store, 1).await, DedupStatus::Processed);
+    drop(store);
+    wait_for_status(&fixture.open().await, 1, &DedupStatus::Processed).await;
 }
 
 #[tokio::test]
-async fn cancelled_begin_is_not_stored() {
+async fn abandoned_calls_run_in_order() {
     let fixture = Fixture::new();
     let store = fixture.open().await;
     let (stalled, resume) = stall_writer(&store).await;
-    let cancelled = tokio::spawn({
-        let store = store.clone();
-        async move { store.begin(&key(1)).await }
-    });
-    tokio::task::yield_now().await;
-    cancelled.abort();
-    assert!(cancelled.await.unwrap_err().is_cancelled());
+    for (event, outcome) in [(1, RunOutcome::Cancelled), (2, failure())] {
+        assert!(begin(&store, event).now_or_never().is_none());
+        assert!(store.finish(&key(event), outcome).now_or_never().is_none());
+    }
     resume.send(()).unwrap();
     stalled.await.unwrap();
-    assert_eq!(store.begin(&key(1)).await.unwrap(), DedupStatus::New);
+    assert_eq!(status(&store, 1).await, cancelled());
+    assert_eq!(status(&store, 2).await, DedupStatus::Changed(failed_once()));
 }
 
 /// Blocks the writer thread until a message is sent on the returned channel.

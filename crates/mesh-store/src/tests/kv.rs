@@ -73,15 +73,15 @@ async fn bucket_passes_conformance_suite() {
     assert_eq!(report.summary(), "25 passed, 0 unsupported, 0 skipped, 0 failed");
 }
 
-async fn open_bucket(store: &Store) -> StoreBucket {
+pub(super) async fn open_bucket(store: &Store) -> StoreBucket {
     store.key_value(&"test".parse().unwrap(), BucketOptions::default()).await.unwrap()
 }
 
-fn store_key(text: impl AsRef<str>) -> StoreKey {
+pub(super) fn store_key(text: impl AsRef<str>) -> StoreKey {
     StoreKey::new(text).unwrap()
 }
 
-async fn put(bucket: &StoreBucket, key: &str, ttl: Duration) -> Revision {
+pub(super) async fn put(bucket: &StoreBucket, key: &str, ttl: Duration) -> Revision {
     let written = bucket.write(&store_key(key), "value".into(), ttl, Precondition::Absent).await;
     let WriteOutcome::Done(revision) = written.unwrap() else { panic!("{key} already exists") };
     revision
@@ -127,7 +127,7 @@ async fn ttl_is_unaffected_by_clock_set_back() {
     let store = fixture.open().await;
     put(&open_bucket(&store).await, "a", Duration::from_secs(300)).await;
     store.close().await;
-    let past = ManualClock::starting_at(mesh_core::time::Timestamp::from_millis(0));
+    let past = ManualClock::starting_at(Timestamp::from_millis(0));
     let options = StoreOptions::default();
     let store = Store::open(fixture.path(), Arc::new(past.clone()), options).await.unwrap();
     let bucket = open_bucket(&store).await;
@@ -138,23 +138,22 @@ async fn ttl_is_unaffected_by_clock_set_back() {
 }
 
 #[tokio::test]
-async fn migration_from_version_1_keeps_dedup_entries() {
+async fn buckets_are_exclusive_to_one_store() {
     let fixture = Fixture::new();
-    let store = fixture.open().await;
-    handle(&store, "first").await;
-    store.close().await;
+    let (first, second) = (fixture.open().await, fixture.open().await);
+    let revision = put(&open_bucket(&first).await, "a", SECOND).await;
+    let name = "other".parse().unwrap();
+    let error = second.key_value(&name, BucketOptions::default()).await.unwrap_err();
+    assert!(error.to_string().contains("already in use"), "{error}");
+
+    // A store without buckets does not delete the expired entry.
+    fixture.clock.advance(SECOND).await;
+    handle(&second, 1).await;
     let db = rusqlite::Connection::open(fixture.path()).unwrap();
-    db.execute_batch("DROP TABLE state; DROP TABLE state_last; PRAGMA user_version = 1").unwrap();
-    drop(db);
-    for _ in 0..2 {
-        let store = fixture.open().await;
-        assert_eq!(status(&store, "first").await, DedupStatus::Processed);
-        let bucket = open_bucket(&store).await;
-        let written =
-            bucket.write(&store_key("a"), "1".into(), SECOND, Precondition::Any).await.unwrap();
-        assert!(matches!(written, WriteOutcome::Done(_)));
-        store.close().await;
-    }
+    assert!(db.prepare("SELECT 1 FROM bucket_entries").unwrap().exists([]).unwrap());
+
+    first.close().await;
+    assert!(put(&open_bucket(&second).await, "a", SECOND).await > revision);
 }
 
 #[tokio::test]

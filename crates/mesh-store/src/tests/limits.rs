@@ -6,14 +6,23 @@ use super::*;
 async fn capacity_evicts_and_counts_oldest_entries() {
     let fixture = Fixture::new();
     let store = fixture.open_with_limits(1000 * SECOND, 100).await;
+    store.finish(&key("failing"), failure()).await.unwrap();
     for number in 0..150 {
         handle(&store, number).await;
     }
-    let stats = store.dedup_stats();
+    let stats = store.dedup_stats().await.unwrap();
     assert_eq!((stats.entries, stats.evicted), (100, 50));
     assert_eq!(status(&store, 149).await, DedupStatus::Processed);
     assert_eq!(status(&store, 51).await, DedupStatus::Processed);
-    assert_eq!(status(&store, 49).await, DedupStatus::New);
+    assert_eq!(status(&store, 49).await, unknown());
+    assert_eq!(status(&store, "failing").await, DedupStatus::Changed(failed_once()));
+
+    for number in 150..250 {
+        store.finish(&key(number), failure()).await.unwrap();
+    }
+    let stats = store.dedup_stats().await.unwrap();
+    assert_eq!((stats.entries, stats.runs, stats.evicted), (100, 100, 51));
+    assert_eq!(status(&store, "failing").await, unknown());
 }
 
 #[tokio::test]
@@ -23,7 +32,7 @@ async fn recording_again_refreshes_entry() {
     for number in [1, 2] {
         handle(&store, number).await;
     }
-    store.record(key(1)).await.unwrap();
+    succeed(&store, 1).await.unwrap();
     handle(&store, 3).await;
     assert_eq!(status(&store, 1).await, DedupStatus::Processed);
 }
@@ -33,18 +42,22 @@ async fn max_bytes_evicts_oldest_entries_and_bounds_file_size() {
     let fixture = Fixture::new();
     let max_bytes = 200_000;
     let store = fixture.open_with(StoreOptions { max_bytes, ..StoreOptions::default() }).await;
-    let mut evicted = 0;
-    for round in 0..4 {
-        for number in 0..1500 {
-            // Only call `begin`, because `record` would sync to disk every time.
-            store.begin(&key(format!("{round}.{number}"))).await.unwrap();
-        }
-        let stats = store.dedup_stats();
-        assert!(stats.entries < 4000, "{stats:?}");
-        evicted = stats.evicted;
+    store.finish(&key("failing"), failure()).await.unwrap();
+    for round in 0..60 {
+        // Concurrent calls share one sync.
+        let calls = (0..100).map(|number| succeed(&store, round * 100 + number));
+        futures_util::future::try_join_all(calls).await.unwrap();
     }
-    assert!(evicted > 2000, "{evicted}");
-    assert_eq!(store.begin(&key("3.1499")).await.unwrap(), DedupStatus::Interrupted);
+    let stats = store.dedup_stats().await.unwrap();
+    assert!(stats.entries < 4000 && stats.entries + stats.evicted == 6000, "{stats:?}");
+    assert_eq!(status(&store, 5999).await, DedupStatus::Processed);
+    assert_eq!(status(&store, "failing").await, DedupStatus::Changed(failed_once()));
+
+    // Unfinished runs are evicted only when no success remains.
+    for number in 6000..12_000 {
+        begin(&store, number).await.unwrap();
+    }
+    assert_eq!(store.dedup_stats().await.unwrap().entries, 0);
     store.close().await;
     let bytes = std::fs::metadata(fixture.path()).unwrap().len();
     assert!((max_bytes / 2..max_bytes * 5 / 4).contains(&bytes), "{bytes}");
@@ -54,14 +67,12 @@ async fn max_bytes_evicts_oldest_entries_and_bounds_file_size() {
 async fn lower_capacity_applies_after_reopen() {
     let fixture = Fixture::new();
     let store = fixture.open_with_limits(1000 * SECOND, 500).await;
-    for number in 0..500 {
-        store.begin(&key(number)).await.unwrap();
-    }
+    futures_util::future::join_all((0..500).map(|number| handle(&store, number))).await;
     store.close().await;
     let store = fixture.open_with_limits(1000 * SECOND, 100).await;
     for number in 500..510 {
         handle(&store, number).await;
     }
-    assert_eq!(store.dedup_stats().entries, 100);
+    assert_eq!(store.dedup_stats().await.unwrap().entries, 100);
     assert_eq!(status(&store, 509).await, DedupStatus::Processed);
 }

@@ -3,13 +3,17 @@ mod failures;
 mod kv;
 mod limits;
 mod open;
+mod sharing;
 mod torn_writes;
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use mesh_core::store::{DedupKey, DedupStatus, DedupStore as _};
+use mesh_core::store::{
+    DedupKey, DedupStatus, DedupStore as _, RunFailure, RunHistory, RunKey, RunOutcome, StoreError,
+};
+use mesh_core::time::Timestamp;
 use mesh_testkit::clock::ManualClock;
 use mesh_testkit::fixtures::{filter, module_name};
 use tempfile::TempDir;
@@ -45,30 +49,72 @@ impl Fixture {
     async fn open_with(&self, options: StoreOptions) -> Store {
         Store::open(self.path(), Arc::new(self.clock.clone()), options).await.unwrap()
     }
+
+    /// Modifies the database directly.
+    fn execute_sql(&self, sql: &str) {
+        rusqlite::Connection::open(self.path()).unwrap().execute_batch(sql).unwrap();
+    }
 }
 
-fn key(event: impl std::fmt::Display) -> DedupKey {
-    DedupKey {
+fn key(event: impl std::fmt::Display) -> RunKey {
+    let key = DedupKey {
         consumer: "n1_audit".parse().unwrap(),
         handler: filter("mail.>"),
         module: module_name("mail"),
         event: event.to_string().parse().unwrap(),
-    }
+    };
+    RunKey { key, replay: None }
+}
+
+/// Starts the first run of `event`.
+async fn begin(store: &Store, event: impl std::fmt::Display) -> Result<DedupStatus, StoreError> {
+    store.begin(&key(event), &RunHistory::default()).await
+}
+
+async fn succeed(store: &Store, event: impl std::fmt::Display) -> Result<(), StoreError> {
+    store.finish(&key(event), RunOutcome::Succeeded).await
 }
 
 /// Records `event` as started and then as handled.
 async fn handle(store: &Store, event: impl std::fmt::Display) {
-    let key = key(event);
-    assert_ne!(store.begin(&key).await.unwrap(), DedupStatus::Processed);
-    store.record(key).await.unwrap();
+    let event = event.to_string();
+    assert_eq!(begin(store, &event).await.unwrap(), DedupStatus::Started);
+    succeed(store, event).await.unwrap();
 }
 
-/// Returns the status of `event` without leaving it marked as started.
+/// Returns the status of `event` without starting a run.
 async fn status(store: &Store, event: impl std::fmt::Display) -> DedupStatus {
-    let key = key(event);
-    let status = store.begin(&key).await.unwrap();
-    store.forget(&key).await.unwrap();
-    status
+    let impossible = RunHistory { failures: u32::MAX, ..RunHistory::default() };
+    store.begin(&key(event), &impossible).await.unwrap()
+}
+
+/// Waits for the effect of dropping a store, which can take longer than the drop on a slow disk.
+async fn wait_for_status(store: &Store, event: u32, expected: &DedupStatus) {
+    let poll = async { while status(store, event).await != *expected {} };
+    mesh_testkit::expect::expect_soon("the status to change", poll).await;
+}
+
+/// The [`status`] of an event without a history.
+fn unknown() -> DedupStatus {
+    DedupStatus::Changed(RunHistory::default())
+}
+
+/// The [`status`] of an event whose only run was cancelled.
+fn cancelled() -> DedupStatus {
+    DedupStatus::Changed(RunHistory { cancelled: true, ..RunHistory::default() })
+}
+
+fn interrupted(interruptions: u32) -> RunHistory {
+    RunHistory { interruptions, ..RunHistory::default() }
+}
+
+fn failure() -> RunOutcome {
+    let retry_at = Some(Timestamp::from_millis(7));
+    RunOutcome::Failed(RunFailure { error: "no such account".into(), retry_at })
+}
+
+fn failed_once() -> RunHistory {
+    RunHistory::default().after(failure()).unwrap()
 }
 
 fn read_file(path: &Path) -> Vec<u8> {

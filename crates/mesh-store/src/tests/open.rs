@@ -1,9 +1,12 @@
 //! Opening valid and invalid files.
 
-use mesh_core::store::StoreErrorKind;
+use mesh_core::port::Clock as _;
+use mesh_core::store::{KeyValue as _, StoreErrorKind};
 
+use super::kv::{open_bucket, put, store_key};
 use super::*;
 use crate::OpenError;
+use crate::key::RunDigest;
 
 impl Fixture {
     /// Returns the error from opening the store, and checks that the file is unchanged.
@@ -20,20 +23,15 @@ impl Fixture {
     async fn populate(&self, events: usize) {
         let store = self.open().await;
         for number in 0..events {
-            store.begin(&key(number)).await.unwrap();
+            begin(&store, number).await.unwrap();
         }
         store.close().await;
-    }
-
-    /// Modifies the database directly.
-    fn execute_sql(&self, sql: &str) {
-        rusqlite::Connection::open(self.path()).unwrap().execute_batch(sql).unwrap();
     }
 }
 
 #[cfg(unix)]
 #[tokio::test]
-async fn files_are_created_with_mode_0600() {
+async fn files_are_private() {
     use std::os::unix::fs::PermissionsExt as _;
 
     let fixture = Fixture::new();
@@ -42,10 +40,12 @@ async fn files_are_created_with_mode_0600() {
     let mut files = 0;
     for file in std::fs::read_dir(fixture.dir.path()).unwrap() {
         let file = file.unwrap();
-        assert_eq!(file.metadata().unwrap().permissions().mode() & 0o777, 0o600, "{file:?}");
+        let metadata = file.metadata().unwrap();
+        let expected = if metadata.is_dir() { 0o700 } else { 0o600 };
+        assert_eq!(metadata.permissions().mode() & 0o777, expected, "{file:?}");
         files += 1;
     }
-    assert_eq!(files, 2, "the database and its write-ahead log");
+    assert_eq!(files, 4, "the database, its write-ahead log and index, and the locks");
 }
 
 #[tokio::test]
@@ -55,20 +55,46 @@ async fn empty_file_is_initialised() {
     handle(&fixture.open().await, 1).await;
 }
 
-#[tokio::test]
-async fn second_open_fails_without_affecting_first() {
-    let fixture = Fixture::new();
-    let store = fixture.open().await;
-    handle(&store, 1).await;
-    for _ in 0..2 {
-        let clock = Arc::new(fixture.clock.clone());
-        let error = Store::open(fixture.path(), clock, StoreOptions::default()).await.unwrap_err();
-        assert!(matches!(error, OpenError::InUse { .. }), "{error}");
+/// Returns SQL that creates a file of schema `version` in which event 1 is handled and event 2 is
+/// started.
+fn old_schema(version: u32, now: i64) -> String {
+    let hex = |event| format!("x'{:032x}'", u128::from_be_bytes(RunDigest::new(&key(event)).event));
+    let mut sql = format!(
+        "PRAGMA journal_mode = wal; PRAGMA application_id = 0x6d657368; PRAGMA user_version = {version};
+         CREATE TABLE handled (place INTEGER PRIMARY KEY, key BLOB UNIQUE, at, state);
+         INSERT INTO handled VALUES (2, {}, {now}, 1), (3, {}, {now}, 0);",
+        hex(1),
+        hex(2),
+    );
+    if version == 2 {
+        sql += &format!(
+            "CREATE TABLE state (bucket, key, value, revision, ends);
+             CREATE INDEX state_ends ON state (ends);
+             INSERT INTO state VALUES ('test', 'old', x'07', 5, {now} + 1000);
+             CREATE TABLE state_last (place, number, at);
+             INSERT INTO state_last VALUES (1, 9, {now});"
+        );
     }
-    assert_eq!(status(&store, 1).await, DedupStatus::Processed);
-    handle(&store, 2).await;
-    store.close().await;
-    assert_eq!(status(&fixture.open().await, 2).await, DedupStatus::Processed);
+    sql
+}
+
+#[tokio::test]
+async fn concurrent_opens_migrate_old_file_once() {
+    for version in [1, 2] {
+        let fixture = Fixture::new();
+        fixture.execute_sql(&old_schema(version, fixture.clock.now().as_millis()));
+        let stores = futures_util::future::join_all((0..4).map(|_| fixture.open())).await;
+        for store in &stores {
+            assert_eq!(status(store, 1).await, DedupStatus::Processed);
+            assert_eq!(status(store, 2).await, DedupStatus::Changed(interrupted(1)));
+            let stats = store.dedup_stats().await.unwrap();
+            assert_eq!((stats.entries, stats.runs), (1, 1));
+        }
+        let bucket = open_bucket(&stores[0]).await;
+        let old = bucket.read(&store_key("old")).await.unwrap().map(|entry| entry.revision.0);
+        let new = put(&bucket, "new", SECOND).await.0;
+        assert_eq!((old, new), if version == 2 { (Some(5), 10) } else { (None, 1) });
+    }
 }
 
 #[tokio::test]
@@ -96,10 +122,10 @@ async fn foreign_database_is_rejected() {
 async fn newer_schema_version_is_rejected() {
     let fixture = Fixture::new();
     fixture.populate(1).await;
-    fixture.execute_sql("PRAGMA user_version = 3");
+    fixture.execute_sql("PRAGMA user_version = 4");
     let error = fixture.open_error().await;
     assert!(
-        matches!(error, OpenError::UnsupportedVersion { found: 3, supported: 2, .. }),
+        matches!(error, OpenError::UnsupportedVersion { found: 4, supported: 3, .. }),
         "{error}"
     );
 }
@@ -124,7 +150,7 @@ async fn corrupt_file_is_rejected() {
     }
     // Restoring a backup makes the store usable again.
     std::fs::write(fixture.path(), intact).unwrap();
-    assert_eq!(fixture.open().await.begin(&key(1999)).await.unwrap(), DedupStatus::Interrupted);
+    assert_eq!(status(&fixture.open().await, 1999).await, cancelled());
 }
 
 #[tokio::test]
@@ -143,11 +169,11 @@ async fn special_sqlite_names_are_treated_as_paths() {
     // Changing the working directory is safe, because all other tests use absolute paths.
     std::env::set_current_dir(fixture.dir.path()).unwrap();
     for name in [":memory:", "file:store?mode=memory"] {
-        for expected in [DedupStatus::New, DedupStatus::Processed] {
+        for expected in [DedupStatus::Started, DedupStatus::Processed] {
             let clock = Arc::new(fixture.clock.clone());
             let store = Store::open(name, clock, StoreOptions::default()).await.unwrap();
-            assert_eq!(store.begin(&key(1)).await.unwrap(), expected, "{name}");
-            store.record(key(1)).await.unwrap();
+            assert_eq!(begin(&store, 1).await.unwrap(), expected, "{name}");
+            succeed(&store, 1).await.unwrap();
             store.close().await;
         }
     }

@@ -29,7 +29,7 @@ async fn truncated_wal_recovers_prefix_of_writes() {
                 recovered += 1;
             }
             for later in recovered + 1..EVENTS {
-                assert_eq!(status(&store, later).await, DedupStatus::New, "cut at {cut}: {later}");
+                assert_eq!(status(&store, later).await, unknown(), "cut at {cut}: {later}");
             }
             max_recovered = max_recovered.max(recovered);
         }

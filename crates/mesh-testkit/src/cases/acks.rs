@@ -19,7 +19,7 @@ pub(super) const CASES: &[Case] = &[
     case!(consume_terminate_is_final),
     case!(consume_redelivers_after_ack_wait, AckWait, else delivery_never_expires),
     case!(consume_progress_resets_ack_wait, AckWait),
-    case!(consume_buffering_uses_no_attempt, AckWait),
+    case!(consume_buffering_causes_no_redelivery, AckWait),
     case!(consume_dropped_deliveries_are_released),
     case!(consume_late_ack_affects_no_other_message, AckWait),
     case!(consume_distributes_among_subscribers),
@@ -62,11 +62,11 @@ async fn consume_nak_redelivers(context: &Context<'_>) -> CaseResult {
     let fixture = context.start_durable_without_expiry().await?;
     fixture.append_all(&["1"]).await?;
     let (_mail, mut deliveries) = fixture.reader("mail").await?;
-    for attempt in 1..=3 {
+    for count in 1..=3 {
         let delivery = fixture.expect(&mut deliveries, "1").await?;
-        ensure_eq!(delivery.info().delivery_count, attempt, "attempt");
-        ensure_eq!(delivery.is_last_delivery(), attempt == 3, "the last attempt");
-        if attempt < 3 {
+        ensure_eq!(delivery.info().delivery_count, count, "delivery count");
+        ensure_eq!(delivery.is_last_delivery(), count == 3, "the last delivery");
+        if count < 3 {
             fixture.nak(delivery, None).await?;
         } else {
             fixture.ack(delivery).await?;
@@ -138,7 +138,7 @@ async fn consume_redelivers_after_ack_wait(context: &Context<'_>) -> CaseResult 
     let redelivery = fixture.expect_advancing_time(&mut deliveries, "1").await?;
     let elapsed = clock.monotonic().saturating_sub(started_at);
     ensure!(elapsed >= fixture.time_unit, "the ack wait expired early, after {elapsed:?}");
-    ensure_eq!(redelivery.info().delivery_count, 2, "attempt");
+    ensure_eq!(redelivery.info().delivery_count, 2, "delivery count");
     fixture.ack(redelivery).await?;
     drop(unacked);
     fixture.expect_only_sentinel(&mut deliveries).await
@@ -181,7 +181,7 @@ async fn consume_progress_resets_ack_wait(context: &Context<'_>) -> CaseResult {
     fixture.ack(unacked).await
 }
 
-async fn consume_buffering_uses_no_attempt(context: &Context<'_>) -> CaseResult {
+async fn consume_buffering_causes_no_redelivery(context: &Context<'_>) -> CaseResult {
     let fixture = context.start_durable().await?;
     let bodies: Vec<_> = (0..10).map(|number| number.to_string()).collect();
     for body in &bodies {
@@ -199,7 +199,7 @@ async fn consume_buffering_uses_no_attempt(context: &Context<'_>) -> CaseResult 
     let mut found = Vec::new();
     let mut settle = async |delivery: Delivery| {
         let body = payload_text(delivery.message());
-        ensure_eq!(delivery.info().delivery_count, 1, format!("attempt of {body}"));
+        ensure_eq!(delivery.info().delivery_count, 1, format!("delivery count of {body}"));
         found.push(body);
         fixture.ack(delivery).await
     };
@@ -252,17 +252,17 @@ impl ReaderPair<'_> {
         Ok(delivery)
     }
 
-    /// Expects both bodies in any order, with this attempt number.
+    /// Expects both bodies in any order, with this delivery count.
     async fn expect_both(
         &mut self,
         bodies: [&str; 2],
-        attempt: u32,
+        count: u32,
     ) -> Result<[Delivery; 2], Failure> {
         let mut both = [self.next().await?, self.next().await?];
         both.sort_by_key(|delivery| payload_text(delivery.message()));
         for (delivery, body) in both.iter().zip(bodies) {
             ensure_eq!(payload_text(delivery.message()), body, "the next deliveries");
-            ensure_eq!(delivery.info().delivery_count, attempt, format!("attempt of {body}"));
+            ensure_eq!(delivery.info().delivery_count, count, format!("delivery count of {body}"));
         }
         Ok(both)
     }
@@ -297,7 +297,7 @@ async fn consume_late_ack_affects_no_other_message(context: &Context<'_>) -> Cas
     fixture.ack(redelivery).await?;
     fixture.nak(other, None).await?;
     let other = pair.expect("3").await?;
-    ensure_eq!(other.info().delivery_count, 2, "attempt of the unacknowledged message");
+    ensure_eq!(other.info().delivery_count, 2, "delivery count of the unacknowledged message");
     fixture.ack(other).await?;
 
     // Slightly longer than the ack wait.
@@ -382,6 +382,6 @@ async fn consume_requeues_buffer_of_dropped_subscriber(context: &Context<'_>) ->
     fixture.expect_only_sentinel(&mut staying).await?;
     drop(unacked);
     let redelivery = fixture.expect(&mut staying, "1").await?;
-    ensure_eq!(redelivery.info().delivery_count, 2, "attempt");
+    ensure_eq!(redelivery.info().delivery_count, 2, "delivery count");
     fixture.ack(redelivery).await
 }

@@ -1,7 +1,9 @@
 //! Cases for the administration port.
 
+use std::collections::BTreeMap;
+
 use mesh_core::port::{Capability, Drift, DriftMode, Position, Resource, StoredMessage};
-use mesh_core::topology::{StreamName, Topology};
+use mesh_core::topology::{DeliverFrom, StreamName, Topology};
 
 use super::consume::with_prefetch;
 use super::publish::edge_case_messages;
@@ -12,7 +14,7 @@ use crate::context::{
     Case, CaseResult, Context, Failure, Fixture, TimedResult, case, ensure, ensure_eq,
     ensure_same_message, ensure_unsupported, payload_text,
 };
-use crate::fixtures::{consumer, event, message, with_stream};
+use crate::fixtures::{consumer, consumer_spec, event, filter, message, with_stream};
 
 pub(super) const CASES: &[Case] = &[
     case!(assert_creates_missing_resources),
@@ -20,6 +22,7 @@ pub(super) const CASES: &[Case] = &[
     case!(assert_reports_drift),
     case!(assert_reconciles_drift, Reconcile, else drift_is_reported_without_reconcile),
     case!(assert_keeps_unmanaged_consumers),
+    case!(assert_creates_consumer_after_sequence, Sequences),
     case!(reconcile_updates_only_selected_drift, Reconcile, else selected_drift_is_reported_without_reconcile),
     case!(reconcile_skips_stale_drift, Reconcile),
     case!(retire_removes_consumer),
@@ -31,7 +34,12 @@ pub(super) const CASES: &[Case] = &[
     case!(inspect_counts_consumer_backlog),
     case!(read_finds_message_by_sequence, Sequences, else read_by_sequence_is_unsupported),
     case!(read_finds_last_message_by_subject, Sequences),
+    case!(read_finds_next_message, Sequences),
     case!(read_returns_none_if_absent, Sequences),
+    case!(delete_removes_one_message, Sequences, else delete_is_unsupported),
+    case!(purge_removes_messages_through_sequence, Sequences, else purge_is_unsupported),
+    case!(subjects_counts_stored_messages, Sequences, else subjects_is_unsupported),
+    case!(ack_floor_stays_below_unsettled_messages, Sequences, else ack_floors_is_unsupported),
 ];
 
 async fn assert_creates_missing_resources(context: &Context<'_>) -> CaseResult {
@@ -40,7 +48,7 @@ async fn assert_creates_missing_resources(context: &Context<'_>) -> CaseResult {
     let fixture = context.start_admin_with(partial_topology).await?;
     let builds = fixture.message_count(StreamName::Builds).await?;
     ensure_eq!(builds, None, "the absent stream");
-    let full_topology = full_topology.with_consumer(crate::fixtures::consumer_spec(
+    let full_topology = full_topology.with_consumer(consumer_spec(
         event_consumer("log"),
         &["mesh.events.shop.>"],
         context.time_unit() * 100,
@@ -124,6 +132,31 @@ async fn assert_keeps_unmanaged_consumers(context: &Context<'_>) -> CaseResult {
         ensure!(!reported, "an unmanaged consumer was reported as drift: {drift:?}");
     }
     fixture.ensure_seeded_state(&topology(context.time_unit() * 100)).await
+}
+
+/// Returns the standard topology with a further consumer, `log`, that starts at `deliver_from`.
+fn with_log_consumer(context: &Context<'_>, deliver_from: DeliverFrom) -> Topology {
+    let ack_wait = context.time_unit() * 100;
+    let mut log = consumer_spec(event_consumer("log"), &["mesh.events.shop.>"], ack_wait);
+    log.deliver_from = deliver_from;
+    topology(ack_wait).with_consumer(log)
+}
+
+async fn assert_creates_consumer_after_sequence(context: &Context<'_>) -> CaseResult {
+    let fixture = context.start_admin().await?;
+    fixture.append_all(&["1", "2", "3"]).await?;
+    let [after, new] =
+        [DeliverFrom::After(1), DeliverFrom::New].map(|start| with_log_consumer(context, start));
+    for (first, second, pending) in [(&new, &after, 0), (&after, &new, 2)] {
+        fixture.retire("log").await?;
+        for topology in [first, second] {
+            let drift = fixture.assert_topology(topology, DriftMode::Reconcile).await?;
+            ensure_eq!(drift, Vec::new(), "drift");
+        }
+        ensure_eq!(fixture.pending_count("log").await?, Some(pending), "pending");
+    }
+    let (_log, mut deliveries) = fixture.reader_with("log", consume_options(&new, "log")).await?;
+    fixture.expect_all(&mut deliveries, &["2", "3"]).await
 }
 
 /// Splits drift entries into those of the CONTROL stream and all others.
@@ -326,6 +359,45 @@ impl Fixture {
         let stored = self.read(stream, position).await??;
         stored.ok_or_else(|| Failure::new("message not found"))
     }
+
+    /// Returns the sequence numbers that successive reads of the next message find.
+    async fn sequences(&self, stream: StreamName, only: Option<&str>) -> Result<Vec<u64>, Failure> {
+        let (mut found, mut from) = (Vec::new(), 1);
+        loop {
+            let next = self.admin().read(stream, Position::Next { from, filter: only.map(filter) });
+            let Some(stored) = self.with_timeout("read", next).await?? else { return Ok(found) };
+            ensure!(stored.sequence >= from, "read {} from {from}", stored.sequence);
+            found.push(stored.sequence);
+            from = stored.sequence + 1;
+        }
+    }
+
+    /// Appends `shop.sold` as 1, 3 and 4, and `shop.closed` as 2.
+    async fn append_two_subjects(&self) -> CaseResult {
+        for name in ["sold", "closed", "sold", "sold"] {
+            self.append_event(shop_event(name, name)).await?;
+        }
+        Ok(())
+    }
+
+    async fn purge_sold(&self, through: u64) -> TimedResult<u64> {
+        let subject = event("shop", "sold");
+        self.with_timeout("purge", self.admin().purge(StreamName::Events, &subject, through)).await
+    }
+
+    async fn delete_event(&self, sequence: u64) -> TimedResult<bool> {
+        self.with_timeout("delete", self.admin().delete(StreamName::Events, sequence)).await
+    }
+
+    async fn ack_floor(&self, module: &str) -> Result<u64, Failure> {
+        let floors = self.admin().ack_floors(StreamName::Events);
+        let floors = self.with_timeout("ack floors", floors).await??;
+        let consumer = Resource::Consumer(event_consumer(module));
+        let floor = floors.into_iter().find(|floor| floor.consumer == consumer);
+        let floor = floor.ok_or_else(|| Failure::new(format!("{consumer} has no ack floor")))?;
+        ensure_eq!(floor.filters, [filter("mesh.events.shop.>")], "filters");
+        Ok(floor.sequence)
+    }
 }
 
 async fn read_finds_message_by_sequence(context: &Context<'_>) -> CaseResult {
@@ -384,4 +456,92 @@ async fn read_returns_none_if_absent(context: &Context<'_>) -> CaseResult {
     let lookup = fixture.read(StreamName::Control, Position::Sequence(1));
     ensure!(lookup.await??.is_none(), "an acknowledged work queue message is still stored");
     Ok(())
+}
+
+async fn read_finds_next_message(context: &Context<'_>) -> CaseResult {
+    let fixture = context.start_admin().await?;
+    fixture.append_two_subjects().await?;
+    fixture.purge_sold(1).await??;
+    ensure_eq!(fixture.sequences(StreamName::Events, None).await?, [2, 3, 4], "all messages");
+    let sold = fixture.sequences(StreamName::Events, Some("mesh.events.*.sold")).await?;
+    ensure_eq!(sold, [3, 4], "matching messages");
+    Ok(())
+}
+
+async fn delete_removes_one_message(context: &Context<'_>) -> CaseResult {
+    let fixture = context.start_admin().await?;
+    fixture.append_all(&["1", "2", "3"]).await?;
+    for (sequence, existed) in [(2, true), (2, false), (9, false)] {
+        ensure_eq!(fixture.delete_event(sequence).await??, existed, format!("delete {sequence}"));
+    }
+    ensure_eq!(fixture.sequences(StreamName::Events, None).await?, [1, 3], "remaining");
+    Ok(())
+}
+
+async fn delete_is_unsupported(context: &Context<'_>) -> CaseResult {
+    let fixture = context.start_admin().await?;
+    ensure_unsupported(fixture.delete_event(1).await?, Capability::Sequences)
+}
+
+async fn purge_removes_messages_through_sequence(context: &Context<'_>) -> CaseResult {
+    let fixture = context.start_admin().await?;
+    fixture.append_two_subjects().await?;
+    for (through, purged) in [(0, 0), (3, 2), (3, 0)] {
+        ensure_eq!(
+            fixture.purge_sold(through).await??,
+            purged,
+            format!("purged through {through}")
+        );
+    }
+    ensure_eq!(fixture.sequences(StreamName::Events, None).await?, [2, 4], "remaining");
+    Ok(())
+}
+
+async fn purge_is_unsupported(context: &Context<'_>) -> CaseResult {
+    let fixture = context.start_admin().await?;
+    ensure_unsupported(fixture.purge_sold(1).await?, Capability::Sequences)
+}
+
+async fn subjects_counts_stored_messages(context: &Context<'_>) -> CaseResult {
+    let fixture = context.start_admin().await?;
+    let subjects =
+        || fixture.with_timeout("subjects", fixture.admin().subjects(StreamName::Events));
+    ensure_eq!(subjects().await??, BTreeMap::new(), "subjects of an empty stream");
+    fixture.append_two_subjects().await?;
+    let expected = BTreeMap::from([(event("shop", "sold"), 3), (event("shop", "closed"), 1)]);
+    ensure_eq!(subjects().await??, expected, "subjects");
+    Ok(())
+}
+
+async fn subjects_is_unsupported(context: &Context<'_>) -> CaseResult {
+    let fixture = context.start_admin().await?;
+    let subjects = fixture.admin().subjects(StreamName::Events);
+    ensure_unsupported(fixture.with_timeout("subjects", subjects).await?, Capability::Sequences)
+}
+
+async fn ack_floor_stays_below_unsettled_messages(context: &Context<'_>) -> CaseResult {
+    let fixture = context.start_admin().await?;
+    fixture.append_all(&["1", "2", "3"]).await?;
+    let (mail, mut deliveries) = fixture.reader("mail").await?;
+    let first = fixture.expect(&mut deliveries, "1").await?;
+    let second = fixture.expect(&mut deliveries, "2").await?;
+    let third = fixture.expect(&mut deliveries, "3").await?;
+    for (delivery, floor) in [(first, 1), (third, 1), (second, 3)] {
+        fixture.ack(delivery).await?;
+        fixture.flush(&mail).await?;
+        ensure_eq!(fixture.ack_floor("mail").await?, floor, "ack floor");
+    }
+    ensure_eq!(fixture.ack_floor("crm").await?, 0, "ack floor of the other consumer");
+    for (start, floor) in [(DeliverFrom::New, 3), (DeliverFrom::After(2), 2)] {
+        fixture.assert_topology(&with_log_consumer(context, start), DriftMode::Report).await?;
+        ensure_eq!(fixture.ack_floor("log").await?, floor, format!("ack floor from {start:?}"));
+        fixture.retire("log").await?;
+    }
+    Ok(())
+}
+
+async fn ack_floors_is_unsupported(context: &Context<'_>) -> CaseResult {
+    let fixture = context.start_admin().await?;
+    let floors = fixture.admin().ack_floors(StreamName::Events);
+    ensure_unsupported(fixture.with_timeout("ack floors", floors).await?, Capability::Sequences)
 }

@@ -230,7 +230,7 @@ async fn append_to_full_stream_fails(context: &Context<'_>) -> CaseResult {
     for _ in 0..stored {
         let delivery = fixture.receive(&mut deliveries).await?;
         ensure_eq!(payload_text(delivery.message()), body, "the stored message");
-        ensure_eq!(delivery.info().delivery_count, 1, "attempt");
+        ensure_eq!(delivery.info().delivery_count, 1, "delivery count");
         fixture.ack(delivery).await?;
     }
     for body in ["1", "2", "3"] {

@@ -204,7 +204,7 @@ async fn consume_is_cancel_safe(context: &Context<'_>) -> CaseResult {
 }
 
 /// Checks that a new reader gets all three messages, and that the two appended after the
-/// cancellation arrive as first attempts.
+/// cancellation arrive as first deliveries.
 async fn ensure_nothing_consumed(fixture: &Fixture, mail: &Connection) -> CaseResult {
     let mut deliveries = fixture.consume(mail, &event_consumer("mail")).await?;
     let mut found = Vec::new();
@@ -212,9 +212,9 @@ async fn ensure_nothing_consumed(fixture: &Fixture, mail: &Connection) -> CaseRe
         let receiving = fixture.receive(&mut deliveries);
         let delivery = fixture.await_advancing_time("a delivery", receiving).await??;
         let body = payload_text(delivery.message());
-        let is_first_attempt = delivery.info().delivery_count == 1;
+        let is_first_delivery = delivery.info().delivery_count == 1;
         ensure!(
-            is_first_attempt || body == "before",
+            is_first_delivery || body == "before",
             "{body} was delivered to the cancelled reader"
         );
         found.push(body);

@@ -41,8 +41,8 @@ async fn consume_delivers_backlog(context: &Context<'_>) -> CaseResult {
     let has_ack_wait = context.has_capability(Capability::AckWait);
     for number in 1..=3 {
         let delivery = fixture.expect(&mut deliveries, &number.to_string()).await?;
-        ensure_eq!(delivery.info().delivery_count, 1, "attempt");
-        ensure_eq!(delivery.info().max_deliveries, Some(3), "max attempts");
+        ensure_eq!(delivery.info().delivery_count, 1, "delivery count");
+        ensure_eq!(delivery.info().max_deliveries, Some(3), "delivery limit");
         let ack_wait = has_ack_wait.then_some(context.time_unit());
         ensure_eq!(delivery.info().ack_wait, ack_wait, "ack wait");
         let sequence = has_sequences.then_some(number);
@@ -138,7 +138,7 @@ async fn consume_respects_prefetch(context: &Context<'_>) -> CaseResult {
 }
 
 async fn consume_refuses_unexpected_subject(context: &Context<'_>) -> CaseResult {
-    // The contract does not specify how often the rejected message is redelivered, so attempts are
+    // The contract does not specify how often the rejected message is redelivered, so deliveries are
     // unlimited.
     let topology =
         with_mail_consumer(topology(context.time_unit()), |mail| mail.config.max_deliver = None);
@@ -250,7 +250,7 @@ async fn consume_delivers_replay_only_to_target_consumer(context: &Context<'_>) 
         ensure_eq!(appended.stream, StreamName::Events, "stream");
         let delivery = fixture.receive(&mut readers[index]).await?;
         ensure_same_message(delivery.message(), &sent)?;
-        ensure_eq!(delivery.info().delivery_count, 1, "attempt");
+        ensure_eq!(delivery.info().delivery_count, 1, "delivery count");
         fixture.ack(delivery).await?;
         fixture.append_all(&["sentinel"]).await?;
         for deliveries in &mut readers {
@@ -278,8 +278,9 @@ async fn consume_dead_letters_replay_under_event_subject(context: &Context<'_>) 
     let letter = fixture.await_advancing_time("a dead letter", receiving).await??;
     let parsed = DeadLetter::parse(letter.message())?;
     ensure_eq!(parsed.subject, Some(sold("").subject().clone()), "x-dead-subject");
-    let replayed = DeadLetter::replay(letter.message())?;
-    ensure_same_message(&replayed, &sent)?;
+    let replayed = DeadLetter::replay(letter.message(), 7)?;
+    let (name, replay_id) = header("x-replay-id", "7");
+    ensure_same_message(&replayed, &sent.with_header(name, replay_id))?;
     fixture.ack(letter).await
 }
 
@@ -294,7 +295,7 @@ async fn consume_work_queue_preserves_order(context: &Context<'_>) -> CaseResult
         let delivery = fixture.expect_advancing_time(&mut deliveries, body).await?;
         fixture.nak(delivery, delay).await?;
         let again = fixture.expect_advancing_time(&mut deliveries, body).await?;
-        ensure_eq!(again.info().max_deliveries, None, "max attempts");
+        ensure_eq!(again.info().max_deliveries, None, "delivery limit");
         fixture.ack(again).await?;
     }
     let last = fixture.expect(&mut deliveries, "3").await?;

@@ -1,5 +1,6 @@
 //! Cases for delivery limits and dead letters.
 
+use mesh_core::dead_letter::{DeadLetter, DeadLetterReason};
 use mesh_core::event::decode_header;
 use mesh_core::message::Message;
 use mesh_core::port::{Capability, Deliveries, Reason};
@@ -15,14 +16,15 @@ pub(super) const CASES: &[Case] = &[
     case!(consume_dead_letters_per_consumer, DeadLetters),
     case!(consume_dead_letters_terminated_message, DeadLetters),
     case!(consume_dead_letters_include_handler_error, DeadLetterReasons),
+    case!(consume_dead_letters_recorded_failure_once, DeadLetterReasons),
 ];
 
 impl Fixture {
-    /// Naks all three delivery attempts of the next message.
-    async fn nak_all_attempts(&self, deliveries: &mut Deliveries, body: &str) -> CaseResult {
-        for attempt in 1..=3 {
+    /// Naks all three deliveries of the next message.
+    async fn nak_all_deliveries(&self, deliveries: &mut Deliveries, body: &str) -> CaseResult {
+        for count in 1..=3 {
             let delivery = self.expect(deliveries, body).await?;
-            ensure_eq!(delivery.info().delivery_count, attempt, "attempt");
+            ensure_eq!(delivery.info().delivery_count, count, "delivery count");
             self.nak(delivery, None).await?;
         }
         Ok(())
@@ -44,7 +46,7 @@ async fn consume_stops_after_max_deliver(context: &Context<'_>) -> CaseResult {
     let fixture = context.start_durable().await?;
     fixture.append_all(&["poison"]).await?;
     let (_mail, mut deliveries) = fixture.reader("mail").await?;
-    fixture.nak_all_attempts(&mut deliveries, "poison").await?;
+    fixture.nak_all_deliveries(&mut deliveries, "poison").await?;
     fixture.expect_only_sentinel(&mut deliveries).await?;
     fixture.advance_time(fixture.time_unit * 2).await;
     fixture.expect_only_sentinel(&mut deliveries).await
@@ -127,7 +129,7 @@ impl Fixture {
         self.ack(letter).await
     }
 
-    /// Checks that a message is also dead-lettered if the ack wait of every attempt expires.
+    /// Checks that a message is also dead-lettered if the ack wait of every delivery expires.
     async fn expect_dead_letter_after_ack_wait(
         &self,
         context: &Context<'_>,
@@ -136,9 +138,9 @@ impl Fixture {
     ) -> CaseResult {
         self.append_event(poison("silent")).await?;
         let mut unacked = Vec::new();
-        for attempt in 1..=3 {
+        for count in 1..=3 {
             let delivery = self.expect_advancing_time(deliveries, "silent").await?;
-            ensure_eq!(delivery.info().delivery_count, attempt, "attempt");
+            ensure_eq!(delivery.info().delivery_count, count, "delivery count");
             unacked.push(delivery);
         }
         let expected = ExpectedLetter {
@@ -169,7 +171,7 @@ async fn consume_dead_letters_after_max_deliver(context: &Context<'_>) -> CaseRe
     let (_controller, mut dead_letters) = fixture.controller_reader(StreamName::EventsDead).await?;
     fixture.append_event(poison("poison")).await?;
     let (_mail, mut deliveries) = fixture.reader("mail").await?;
-    fixture.nak_all_attempts(&mut deliveries, "poison").await?;
+    fixture.nak_all_deliveries(&mut deliveries, "poison").await?;
     let expected = ExpectedLetter::first("3", "max-deliver", None);
     fixture.expect_dead_letter(context, &mut dead_letters, expected).await?;
     if context.has_capability(Capability::AckWait) {
@@ -232,12 +234,38 @@ async fn consume_dead_letters_include_handler_error(context: &Context<'_>) -> Ca
     Ok(())
 }
 
+async fn consume_dead_letters_recorded_failure_once(context: &Context<'_>) -> CaseResult {
+    if !context.has_capability(Capability::DeadLetters) {
+        return Ok(());
+    }
+    let fixture = context.start_durable_without_expiry().await?;
+    let (_controller, mut dead_letters) = fixture.controller_reader(StreamName::EventsDead).await?;
+    fixture.append_all(&["recorded", "marker"]).await?;
+    let (_mail, mut deliveries) = fixture.reader("mail").await?;
+    let delivery = fixture.expect(&mut deliveries, "recorded").await?;
+    let reason = Reason::max_attempts("no such account").with_attempts(7);
+    fixture.with_timeout("record a failure", delivery.record_failure(&reason)).await??;
+    fixture.with_timeout("terminate", delivery.terminate(reason.clone())).await??;
+    let letter = fixture.expect_advancing_time(&mut dead_letters, "recorded").await?;
+    let found = DeadLetter::parse(letter.message())?;
+    ensure_eq!(
+        (found.reason, found.error),
+        (DeadLetterReason::MaxAttempts, Some(reason)),
+        "reason"
+    );
+    fixture.ack(letter).await?;
+    // A second dead letter for the first event would arrive before this one.
+    fixture.terminate(&mut deliveries, "marker", Reason::new("rejected")).await?;
+    let letter = fixture.expect_advancing_time(&mut dead_letters, "marker").await?;
+    fixture.ack(letter).await
+}
+
 async fn dead_letters_stay_empty(context: &Context<'_>) -> CaseResult {
     let fixture = context.start_durable().await?;
     fixture.append_all(&["1", "2"]).await?;
     let (_mail, mut deliveries) = fixture.reader("mail").await?;
     fixture.terminate(&mut deliveries, "1", Reason::new("rejected")).await?;
-    fixture.nak_all_attempts(&mut deliveries, "2").await?;
+    fixture.nak_all_deliveries(&mut deliveries, "2").await?;
     fixture.expect_only_sentinel(&mut deliveries).await?;
     let (_controller, mut dead_letters) = fixture.controller_reader(StreamName::EventsDead).await?;
     let result = fixture.expect_no_more_dead_letters(&mut dead_letters).await;

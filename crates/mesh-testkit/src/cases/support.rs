@@ -167,7 +167,7 @@ pub(super) fn event_consumer(module: &str) -> ConsumerRef {
     consumer(StreamName::Events, &format!("n1_{module}"))
 }
 
-/// Returns the standard topology: `mail` and `crm` consume the events of `shop` with three attempts, and the
+/// Returns the standard topology: `mail` and `crm` consume the events of `shop` with three deliveries, and the
 /// controller consumes dead letters.
 pub(super) fn topology(ack_wait: Duration) -> Topology {
     let shop = ["mesh.events.shop.>"];

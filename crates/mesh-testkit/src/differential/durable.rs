@@ -148,7 +148,7 @@ struct Reader {
     id: u64,
     connection: Connection,
     deliveries: Deliveries,
-    /// The highest sequence that arrived as a first attempt.
+    /// The highest sequence that arrived as a first delivery.
     newest: u64,
 }
 
@@ -167,7 +167,7 @@ struct Consumer {
     delayed: BTreeMap<u64, (Duration, Option<HeldDelivery>)>,
     /// Deliveries that can no longer be settled. They are kept because dropping one acts as a nak.
     stale: Vec<HeldDelivery>,
-    /// Messages that used their last attempt while the consumer had no reader. The broker may or
+    /// Messages that used their last delivery while the consumer had no reader. The broker may or
     /// may not have dead-lettered them yet.
     exhausted: BTreeSet<u64>,
     /// Messages that were in `exhausted` when the consumer was retired.
@@ -553,9 +553,9 @@ impl DurableSession {
     fn describe(&self, delivery: &Delivery) -> String {
         let (info, message) =
             (delivery.info(), describe_message(delivery.message(), BROKER_HEADERS));
-        let (attempt, max) = (info.delivery_count, info.max_deliveries);
+        let (count, max) = (info.delivery_count, info.max_deliveries);
         let ack_wait = info.ack_wait.filter(|_| self.shared.contains(&Capability::AckWait));
-        format!("{} attempt {attempt} of {max:?}, {ack_wait:?}: {message}", sequence_of(delivery))
+        format!("{} delivery {count} of {max:?}, {ack_wait:?}: {message}", sequence_of(delivery))
     }
 
     /// Returns the consumer's number of unsettled messages, or `None` if it does not exist.
@@ -860,7 +860,7 @@ impl DurableSession {
         let (now, consumer) = (self.now(), &mut self.consumers[index]);
         if let (Some(AckKind::Nak { delay: delay @ Some(_) }), None) = (&mut ack_kind, &self.model)
         {
-            // After the last attempt, the broker may dead-letter before or after the delay.
+            // After the last delivery, the broker may dead-letter before or after the delay.
             *delay = Some(NAK_DELAY).filter(|_| !consumer.held[&sequence].0.is_last_delivery());
             consumer.delayed.extend(delay.map(|_| (sequence, (now, None))));
         }

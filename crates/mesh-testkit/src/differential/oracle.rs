@@ -41,7 +41,7 @@ struct Consumer {
 
 #[derive(Debug)]
 struct Unacked {
-    attempts: u32,
+    deliveries: u32,
     /// If `true`, a reader holds the message until `deadline`. If `false`, the message becomes due
     /// for redelivery at `deadline`.
     in_flight: bool,
@@ -93,7 +93,7 @@ impl Model {
         Some((self.undelivered(consumer).count() + consumer.unacked.len()) as u64)
     }
 
-    /// Returns each sequence and attempt that the consumer may deliver next.
+    /// Returns each sequence and delivery count that the consumer may deliver next.
     pub(super) fn due(&self, index: usize) -> Vec<(u64, u32)> {
         let Some(consumer) = self.consumers.get(&index) else { return Vec::new() };
         let unacked = consumer.unacked.iter();
@@ -101,18 +101,18 @@ impl Model {
             unacked.filter(|(_, entry)| !entry.in_flight && entry.deadline <= self.now);
         let has_capacity = consumer.unacked.len() < consumer.spec.config.max_ack_pending;
         let next = self.undelivered(consumer).next().filter(|_| has_capacity);
-        let redeliveries = redeliveries.map(|(sequence, entry)| (*sequence, entry.attempts + 1));
+        let redeliveries = redeliveries.map(|(sequence, entry)| (*sequence, entry.deliveries + 1));
         redeliveries.chain(next.map(|sequence| (sequence, 1))).collect()
     }
 
     /// Validates and records a delivery.
     pub(super) fn deliver(&mut self, index: usize, delivery: &Delivery) -> CaseResult {
         let (info, due) = (delivery.info(), self.due(index));
-        let (sequence, attempts) = (info.sequence.unwrap_or(0), info.delivery_count);
-        let found = (sequence, attempts);
+        let (sequence, deliveries) = (info.sequence.unwrap_or(0), info.delivery_count);
+        let found = (sequence, deliveries);
         ensure!(
             due.contains(&found),
-            "got sequence and attempt {found:?}, expected one of {due:?}"
+            "got sequence and delivery count {found:?}, expected one of {due:?}"
         );
         let Some(consumer) = self.consumers.get_mut(&index) else { return Ok(()) };
         let config = consumer.spec.config;
@@ -127,7 +127,7 @@ impl Model {
         ensure_eq!(Some(content(delivery.message())), expected, "message");
         consumer.cursor = consumer.cursor.max(sequence);
         let deadline = self.now + config.ack_wait;
-        consumer.unacked.insert(sequence, Unacked { attempts, in_flight: true, deadline });
+        consumer.unacked.insert(sequence, Unacked { deliveries, in_flight: true, deadline });
         Ok(())
     }
 
@@ -142,11 +142,13 @@ impl Model {
 
     pub(super) fn settle(&mut self, index: usize, sequence: u64, ack_kind: &AckKind) {
         let Some(Consumer { spec, unacked, .. }) = self.consumers.get_mut(&index) else { return };
-        let Some(Unacked { attempts, .. }) = unacked.remove(&sequence) else { return };
+        let Some(Unacked { deliveries, .. }) = unacked.remove(&sequence) else { return };
         let (reason, error) = match ack_kind {
-            AckKind::Nak { delay } if spec.config.max_deliver.is_none_or(|max| attempts < max) => {
+            AckKind::Nak { delay }
+                if spec.config.max_deliver.is_none_or(|max| deliveries < max) =>
+            {
                 let deadline = self.now + delay.unwrap_or_default();
-                unacked.insert(sequence, Unacked { attempts, in_flight: false, deadline });
+                unacked.insert(sequence, Unacked { deliveries, in_flight: false, deadline });
                 return;
             }
             AckKind::Nak { .. } => (Some(DeadLetterReason::MaxDeliver), None),
@@ -158,9 +160,10 @@ impl Model {
         if spec.reference.stream != StreamName::Events {
             messages.remove(&sequence);
         } else if let (Some(reason), Some(message)) = (reason, messages.get(&sequence)) {
-            let (consumer, attempts) = (spec.reference.consumer.as_str(), Some(attempts.into()));
+            let (consumer, deliveries) =
+                (spec.reference.consumer.as_str(), Some(deliveries.into()));
             self.dead_letters
-                .push(describe_dead_letter(consumer, message, attempts, reason, error));
+                .push(describe_dead_letter(consumer, message, deliveries, reason, error));
         }
     }
 
@@ -196,10 +199,10 @@ impl Model {
 pub(super) fn describe_dead_letter(
     consumer: &str,
     message: &Message,
-    attempts: Option<u64>,
+    deliveries: Option<u64>,
     reason: DeadLetterReason,
     error: Option<&Reason>,
 ) -> String {
     let (body, error) = (payload_text(message), error.map_or("", Reason::as_str));
-    format!("{consumer} {body:?} after {attempts:?} attempts, {reason} {error:?}")
+    format!("{consumer} {body:?} after {deliveries:?} deliveries, {reason} {error:?}")
 }

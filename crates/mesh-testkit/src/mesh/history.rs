@@ -132,9 +132,7 @@ impl History {
                 TraceKind::RequestCompleted { outcome, .. } => {
                     matches!(outcome, RequestOutcome::Reply(None) | RequestOutcome::Cancelled)
                 }
-                TraceKind::Failed(_) | TraceKind::Released { .. } | TraceKind::DeadLettered(_) => {
-                    false
-                }
+                TraceKind::Failed(_) | TraceKind::Released | TraceKind::DeadLettered(_) => false,
                 _ => true,
             };
             assert!(ok, "unexpected failure:\n{entry}\nfull log:\n{self}");
@@ -224,9 +222,9 @@ impl<'a> EventTrace<'a> {
         self.entries().filter_map(dead_letter)
     }
 
-    /// Returns the number of deliveries to `module`.
+    /// Returns the number of deliveries to `module`, including those that ran no handler.
     #[must_use]
-    pub fn attempts(&self, module: &str) -> usize {
+    pub fn deliveries(&self, module: &str) -> usize {
         let receivers = self.actors(|kind| matches!(kind, TraceKind::Delivered { .. }));
         receivers.filter(|instance| is_module(instance, module)).count()
     }

@@ -47,8 +47,8 @@
 //! let history = mesh.settle().await;
 //!
 //! history.event(&bob.id).assert_handled_by(&["mail"]);
-//! history.event(&empty.id).assert_dead_lettered("mail", DeadLetterReason::Terminated);
-//! assert_eq!(history.event(&empty.id).attempts("mail"), 5);
+//! history.event(&empty.id).assert_dead_lettered("mail", DeadLetterReason::MaxAttempts);
+//! assert_eq!(history.event(&empty.id).deliveries("mail"), 10);
 //! # Ok(())
 //! # }
 //! ```
@@ -59,7 +59,7 @@
 //! handled by: none; expected: audit, mail
 //! shop.order.placed 019b76da-e800-7…
 //!   0.000 s  shop on n1  published, EVENTS 2
-//!   0.000 s  mail on n1  delivered, attempt 1 of 5
+//!   0.000 s  mail on n1  delivered
 //!   0.000 s  mail on n1  retry in 1s
 //!   …
 //!   audit on n1 consumes it and is not running in this test
@@ -72,8 +72,8 @@
 //! requests.
 //!
 //! Handlers must use the mesh's clock for delays. `settle` cannot wait for sockets, threads or
-//! tokio's timers, so replace external services with fakes. If a handler never returns, `settle`
-//! panics and lists the pending events.
+//! tokio's timers, so replace external services with fakes. A handler that never returns times out on
+//! every attempt, and its event is dead-lettered.
 
 pub mod harnesses;
 

@@ -39,7 +39,7 @@ pub struct TestMesh {
     log: EventLog,
     faults: Faults,
     brokers: Mutex<BTreeMap<Instance, Broker>>,
-    /// The number of dead letters already in the log.
+    /// The sequence number of the last dead letter in the log.
     dead_letters: Mutex<u64>,
 }
 
@@ -71,7 +71,8 @@ impl TestMesh {
     /// Returns [`SetupError::Broker`] if the in-memory broker rejects the configuration.
     pub async fn from_composition(composition: Composition) -> Result<Self, SetupError> {
         let clock = ManualClock::new();
-        let broker = InMemoryDurableBroker::builder(Arc::new(clock.clone())).seed(1).build();
+        let broker = InMemoryDurableBroker::builder(Arc::new(clock.clone())).seed(1);
+        let broker = broker.discard_settled().build();
         let mesh = InMemoryMesh::start_on(broker, composition.mesh().clone()).await?;
         mesh.reload(composition.users().iter().filter_map(files::in_memory_user))?;
         Ok(Self {
@@ -120,7 +121,7 @@ impl TestMesh {
     /// let sold = mesh.broker("shop").publish("sold", &()).await?;
     /// let history = mesh.settle().await;
     /// history.event(&sold.id).assert_handled_by(&["mail"]);
-    /// assert_eq!(history.event(&sold.id).attempts("mail"), 2); // redelivered
+    /// assert_eq!(history.event(&sold.id).deliveries("mail"), 2);
     /// # Ok(())
     /// # }
     /// ```
@@ -323,13 +324,12 @@ impl TestMesh {
     async fn log_dead_letters(&self) {
         let Ok(administration) = self.mesh.controller().administration() else { return };
         loop {
-            let next = *self.dead_letters.lock() + 1;
-            let position = Position::Sequence(next);
+            let position = Position::Next { from: *self.dead_letters.lock() + 1, filter: None };
             let Ok(Some(stored)) = administration.read(StreamName::EventsDead, position).await
             else {
                 return;
             };
-            *self.dead_letters.lock() = next;
+            *self.dead_letters.lock() = stored.sequence;
             let Ok(letter) = DeadLetter::parse(&stored.message) else { continue };
             let mut instances = self.composition.mesh().instances();
             let Some(instance) = instances.find(|i| i.consumer() == letter.consumer.consumer)

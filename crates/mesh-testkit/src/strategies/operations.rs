@@ -32,7 +32,7 @@ fn consumer_operation() -> impl Strategy<Value = Operation> {
     );
     let delay = weighted(0.4, select(&[1_u8, 7, 40][..]));
     // Half of the operations select the oldest delivery, so that some messages use up their
-    // attempts.
+    // deliveries.
     let held = || prop_oneof![Just(0), any::<u8>()];
     prop_oneof![
         7 => any::<u8>().prop_map(|consumer| Operation::Attach { consumer }),

@@ -9,10 +9,10 @@ use futures_util::FutureExt as _;
 use mesh_core::dead_letter::DeadLetterReason;
 use mesh_core::event::EventId;
 use mesh_core::message::{Message, PublishId};
-use mesh_core::port::{AckKind, AppendOptions, Clock as _, ConsumeOptions, Deliveries};
+use mesh_core::port::{AckKind, AppendOptions, Clock as _, ConsumeOptions, Deliveries, DriftMode};
 use mesh_core::topology::{ConsumerRef, StreamName};
-use mesh_sdk::{Broker, HandlerError, ReceivedEvent, RetryPolicy};
-use mesh_testkit::fixtures::{header, module, subject};
+use mesh_sdk::{Broker, HandlerError, MemoryDedupStore, ReceivedEvent, RetryPolicy};
+use mesh_testkit::fixtures::{header, module, subject, with_stream};
 use mesh_testkit::mesh::TestMesh;
 use mesh_testkit::trace::TraceKind;
 use parking_lot::Mutex;
@@ -47,7 +47,7 @@ fn expected_outcome(script: &[Action]) -> (usize, Option<DeadLetterReason>) {
             Action::Retry | Action::Panic => {}
         }
     }
-    (5, Some(DeadLetterReason::Terminated))
+    (5, Some(DeadLetterReason::MaxAttempts))
 }
 
 /// The attempt number and time of each handler invocation.
@@ -78,8 +78,8 @@ async fn subscribe_scripted(
 }
 
 async fn shop_and_mail() -> TestMesh {
-    single_node_mesh(&[("shop", "emits = ['sold', 'left']"), ("mail", "consumes = ['shop.*']")])
-        .await
+    let mail = "consumes = ['shop.*']\ndelivery = { max_attempts = 5, handler_timeout = '1h' }";
+    single_node_mesh(&[("shop", "emits = ['sold', 'left']"), ("mail", mail)]).await
 }
 
 /// Appends an event without the SDK, so that its ID and source can be arbitrary.
@@ -106,7 +106,7 @@ proptest! {
     #![proptest_config(cases(150))]
 
     #[test]
-    fn handler_is_retried_with_backoff_up_to_five_attempts(
+    fn handler_is_retried_with_backoff_up_to_max_attempts(
         script in prop::collection::vec(any_action(), 0..7)
     ) {
         run(async {
@@ -118,7 +118,7 @@ proptest! {
             let trace = history.event(&sold.id);
             let attempts: Vec<u32> = invocations.lock().iter().map(|(attempt, _)| *attempt).collect();
             prop_assert_eq!(attempts, (1..=expected_attempts as u32).collect::<Vec<_>>(), "{}", trace);
-            prop_assert_eq!(trace.attempts("mail"), expected_attempts, "{}", trace);
+            prop_assert_eq!(trace.deliveries("mail"), expected_attempts, "{}", trace);
             let letters: Vec<DeadLetterReason> = trace.dead_letters().map(|letter| letter.reason).collect();
             prop_assert_eq!(&letters, &Vec::from_iter(dead_reason), "{}", trace);
             prop_assert_eq!(trace.handled_by().len(), usize::from(dead_reason.is_none()), "{}", trace);
@@ -166,7 +166,7 @@ fn duplicate_event_id_is_handled_once() {
         let history = mesh.settle().await;
         assert_eq!(invocations.lock().len(), 2, "{history}");
         let trace = history.event(&EventId::new("e-1").unwrap());
-        assert_eq!(trace.attempts("mail"), 2, "expected two deliveries: {trace}");
+        assert_eq!(trace.deliveries("mail"), 2, "expected two deliveries: {trace}");
         trace.assert_handled_by(&["mail"]);
     });
 }
@@ -180,7 +180,7 @@ fn retried_append_is_stored_once() {
         append_raw_event(&mesh, "e-1", "shop", Some("one")).await;
         append_raw_event(&mesh, "e-1", "shop", Some("one")).await;
         let history = mesh.settle().await;
-        assert_eq!(history.single_event("shop.sold").attempts("mail"), 1, "{history}");
+        assert_eq!(history.single_event("shop.sold").deliveries("mail"), 1, "{history}");
         assert_eq!(invocations.lock().len(), 1);
     });
 }
@@ -216,7 +216,7 @@ fn slow_handler_is_not_redelivered() {
         let sold = mesh.broker("shop").publish("sold", &()).await.unwrap();
         let history = mesh.settle().await;
         let trace = history.event(&sold.id);
-        assert_eq!(trace.attempts("mail"), 1, "{trace}");
+        assert_eq!(trace.deliveries("mail"), 1, "{trace}");
         trace.assert_handled_by(&["mail"]);
         assert!(trace.entries().any(|step| step.at >= Duration::from_secs(600)), "{trace}");
     });
@@ -249,7 +249,7 @@ fn late_nak_does_not_affect_redelivery() {
         assert!(poll_delivery(&mut readers).is_none(), "the late nak caused a third delivery");
         current.ack().await.unwrap();
         let history = mesh.settle().await;
-        assert_eq!(history.single_event("shop.sold").attempts("mail"), 2, "{history}");
+        assert_eq!(history.single_event("shop.sold").deliveries("mail"), 2, "{history}");
     });
 }
 
@@ -262,7 +262,7 @@ fn event_without_handler_is_dead_lettered() {
         let sold = mesh.broker("shop").publish("sold", &()).await.unwrap();
         let history = mesh.settle().await;
         let trace = history.event(&sold.id);
-        trace.assert_dead_lettered("mail", DeadLetterReason::Terminated);
+        trace.assert_dead_lettered("mail", DeadLetterReason::MaxAttempts);
         assert!(invocations.lock().is_empty());
     });
 }
@@ -316,5 +316,53 @@ fn close_releases_unacked_deliveries() {
             .find(|step| matches!(step.kind, TraceKind::Settled { ack_kind: AckKind::Ack, .. }))
             .unwrap();
         assert!(handled.at < Duration::from_secs(20), "{trace}");
+    });
+}
+
+#[test]
+fn restarts_redeliver_prefetched_events_without_using_attempts() {
+    run(async {
+        let mesh = shop_and_mail().await;
+        let events = Broker::DEFAULT_CONCURRENCY + 10;
+        for _ in 0..events {
+            mesh.broker("shop").publish("sold", &()).await.unwrap();
+        }
+        let mail = mesh.composition().mesh().module(&"mail".parse().unwrap()).unwrap();
+        let store = Arc::new(MemoryDedupStore::new(Arc::new(mesh.clock().clone())));
+        let start = || {
+            let builder = Broker::builder(mesh.connect(module("n1", "mail")).unwrap());
+            builder.manifest(&mail.manifest).dedup_store(store.clone()).build().unwrap()
+        };
+        for _ in 0..7 {
+            let broker = start();
+            broker.subscribe("shop.sold", |_| std::future::pending()).await.unwrap();
+            mesh.clock().advance(Duration::from_millis(100)).await;
+            let report = mesh.run_until(broker.close(Duration::from_secs(1))).await;
+            assert_eq!(report.released, events as u64);
+        }
+        let broker = start();
+        let invocations = subscribe_scripted(&mesh, &broker, "shop.sold", Vec::new()).await;
+        for trace in mesh.settle().await.events("shop.sold") {
+            trace.assert_handled_by(&["mail"]);
+            assert_eq!(trace.deliveries("mail"), 8, "{trace}");
+        }
+        let attempts: Vec<u32> = invocations.lock().iter().map(|(attempt, _)| *attempt).collect();
+        assert_eq!(attempts, vec![1; events]);
+    });
+}
+
+#[test]
+fn acknowledged_events_do_not_fill_the_stream() {
+    run(async {
+        let mesh = shop_and_mail().await;
+        let topology = mesh.composition().topology().clone();
+        let small = with_stream(topology, StreamName::Events, |events| events.max_bytes = 2_000);
+        let admin = mesh.mesh().controller().administration().unwrap();
+        admin.assert(&small, DriftMode::Reconcile).await.unwrap();
+        subscribe_scripted(&mesh, &mesh.broker("mail"), "shop.sold", Vec::new()).await;
+        for _ in 0..50 {
+            mesh.run_until(mesh.broker("shop").publish("sold", &())).await.unwrap();
+            mesh.settle().await.assert_no_failures();
+        }
     });
 }

@@ -50,7 +50,7 @@ fn failed_assertion_prints_event_trace() {
         mask_ids(&failure_of(&|| sold.assert_handled_by(&["audit", "mail"]))),
         "handled by: none; expected: audit, mail\nshop.sold <id>\n   \
          0.000 s  shop on n1  published, EVENTS 1\n   \
-         0.000 s  mail on n1  delivered, attempt 1 of 5\n   \
+         0.000 s  mail on n1  delivered\n   \
          0.000 s  mail on n1  terminated: no address\n   \
          0.000 s  mail on n1  dead letter, terminated: no address\n  \
          audit on n1 consumes it and is not running in this test"
@@ -128,7 +128,7 @@ fn settle_reports_hung_handler() {
         run(async {
             let mesh = single_node_mesh(&[
                 ("shop", "emits = ['sold']"),
-                ("mail", "consumes = ['shop.*']"),
+                ("mail", "consumes = ['shop.*']\ndelivery.handler_timeout = '12h'"),
             ])
             .await;
             let hang = |_| std::future::pending::<Result<(), HandlerError>>();
@@ -139,7 +139,7 @@ fn settle_reports_hung_handler() {
     });
     let message = *panic.expect_err("settle should panic").downcast::<String>().unwrap();
     assert!(message.contains("mail on n1 has 1 pending events\n"), "{message}");
-    assert!(message.contains("delivered, attempt 1 of 5"), "{message}");
+    assert!(message.contains("mail on n1  delivered"), "{message}");
 }
 
 #[test]
@@ -218,5 +218,5 @@ fn runs_are_deterministic() {
     };
     let first = run_once();
     assert_eq!(first, run_once());
-    assert_eq!(first.matches("acked on attempt").count(), 60, "{first}");
+    assert_eq!(first.matches("  acked").count(), 60, "{first}");
 }

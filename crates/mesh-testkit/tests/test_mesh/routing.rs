@@ -64,7 +64,8 @@ async fn serve_all(mesh: &TestMesh) -> BTreeMap<Instance, Broker> {
     for instance in mesh.composition().mesh().instances() {
         let broker = mesh.broker_on(instance.node.as_str(), instance.module.as_str());
         let manifest = &mesh.composition().mesh().module(&instance.module).unwrap().manifest;
-        for filter in manifest.consumes.iter().flat_map(|pattern| pattern.filters()) {
+        let filters = manifest.consumes.iter().flat_map(|pattern| pattern.filters());
+        for filter in filters.collect::<BTreeSet<_>>() {
             let filter = mesh_sdk::SubscribeOptions::new(filter.clone());
             broker.subscribe(filter, |_| async { Ok(()) }).await.unwrap();
         }

@@ -1,19 +1,19 @@
 //! The channel on which a durable consumer receives and settles deliveries.
 
+use std::collections::VecDeque;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use futures_util::{FutureExt as _, StreamExt as _};
 use lapin::message::Delivery;
-use lapin::options::{
-    BasicAckOptions, BasicConsumeOptions, BasicNackOptions, BasicQosOptions, BasicRejectOptions,
-};
+use lapin::options::{BasicAckOptions, BasicConsumeOptions, BasicQosOptions, BasicRejectOptions};
 use lapin::types::FieldTable;
 use lapin::{Channel, Consumer};
 use mesh_core::port::{ErrorKind, Operation, TransportError};
 use tokio::time::Instant;
 
 use super::acks::AckBatch;
+use super::isolation::Isolation;
 use crate::session::{Session, declare_passive};
 
 /// Deliveries can be settled only on the channel that received them.
@@ -23,25 +23,42 @@ use crate::session::{Session, declare_passive};
 pub(super) struct ConsumerChannel {
     pub(super) session: Arc<Session>,
     pub(super) channel: Channel,
-    /// One lapin consumer for each queue.
+    /// One lapin consumer for each queue. Empty during isolation.
     pub(super) sources: Vec<Consumer>,
     next_source: usize,
+    pub(super) isolation: Option<Isolation>,
+    /// Deliveries that were fetched during isolation and that the application has not received.
+    pub(super) fetched: VecDeque<Delivery>,
     /// Whether the broker has cancelled a consumer or closed the channel.
     pub(super) cancelled: bool,
     pub(super) acks: AckBatch,
-    /// Tags to requeue later. RabbitMQ has no delayed nak, so they stay unacknowledged until then.
-    pub(super) delayed: Vec<(u64, Instant)>,
+    pub(super) delayed: Vec<Delayed>,
     pub(super) newest_tag: u64,
+}
+
+/// A delivery to requeue later. RabbitMQ has no delayed nak, so it stays unacknowledged until then.
+pub(super) struct Delayed {
+    pub(super) tag: u64,
+    pub(super) due: Instant,
+    /// Whether the delay continues after the delivery stream is dropped.
+    pub(super) outlives_stream: bool,
+}
+
+/// Starts a consumer of `queue` with the channel's prefetch.
+pub(super) async fn start_consumer(channel: &Channel, queue: &str) -> lapin::Result<Consumer> {
+    let (options, arguments) = (BasicConsumeOptions::default(), FieldTable::default());
+    channel.basic_consume(queue.into(), "".into(), options, arguments).await
 }
 
 impl ConsumerChannel {
     /// Starts consuming from `queues`. The first queue must exist; any other that is missing is
-    /// skipped.
+    /// skipped. With `isolate`, there must be only one queue, and no consumer is started yet.
     pub(super) async fn open(
         session: Arc<Session>,
         deadline: Instant,
         queues: &[String],
         prefetch: u16,
+        isolate: bool,
     ) -> Result<Self, TransportError> {
         const OPERATION: Operation = Operation::Consume;
         let mut existing = Vec::new();
@@ -57,40 +74,50 @@ impl ConsumerChannel {
             return Err(TransportError::new(ErrorKind::NotFound, OPERATION)
                 .with_detail("this consumer has no queue on RabbitMQ"));
         }
+        let ordered = existing.len() == 1;
+        let isolation = existing.pop_if(|_| isolate).map(|queue| Isolation::new(queue.to_owned()));
         let channel = session.consuming.channel(OPERATION, deadline).await?;
         let consume = async {
             channel.basic_qos(prefetch, BasicQosOptions::default()).await?;
             let mut sources = Vec::new();
             for queue in existing {
-                let (options, arguments) = (BasicConsumeOptions::default(), FieldTable::default());
-                sources.push(
-                    channel.basic_consume(queue.into(), "".into(), options, arguments).await?,
-                );
+                sources.push(start_consumer(&channel, queue).await?);
             }
             Ok(sources)
         };
         let sources = session.call(OPERATION, deadline, consume).await?;
         Ok(Self {
-            acks: AckBatch::new(prefetch.into(), sources.len() == 1),
+            acks: AckBatch::new(prefetch.into(), ordered),
             session,
             channel,
             sources,
             next_source: 0,
+            isolation,
+            fetched: VecDeque::new(),
             cancelled: false,
             delayed: Vec::new(),
             newest_tag: 0,
         })
     }
 
-    /// Returns a delivery if one is ready, polling the queues in rotation.
+    /// Returns a delivery if one is ready.
     pub(super) fn poll_delivery(&mut self, cx: &mut Context<'_>) -> Option<Delivery> {
+        let delivery = self.fetched.pop_front().or_else(|| self.poll_sources(cx))?;
+        self.newest_tag = delivery.delivery_tag;
+        self.acks.received(delivery.delivery_tag);
+        if let Some(isolation) = &mut self.isolation {
+            isolation.received(delivery.delivery_tag);
+        }
+        Some(delivery)
+    }
+
+    /// Polls the queues in rotation.
+    fn poll_sources(&mut self, cx: &mut Context<'_>) -> Option<Delivery> {
         for offset in 0..self.sources.len() {
             let index = (self.next_source + offset) % self.sources.len();
             match self.sources[index].poll_next_unpin(cx) {
                 Poll::Ready(Some(Ok(delivery))) => {
                     self.next_source = index + 1;
-                    self.newest_tag = delivery.delivery_tag;
-                    self.acks.received(delivery.delivery_tag);
                     return Some(delivery);
                 }
                 Poll::Ready(_) => {
@@ -113,8 +140,9 @@ impl ConsumerChannel {
     pub(super) fn requeue(&mut self, tag: u64) -> bool {
         self.send_acks();
         self.acks.rejected(tag);
-        let options = BasicNackOptions { requeue: true, multiple: false };
-        !matches!(self.channel.basic_nack(tag, options).now_or_never(), Some(Err(_)))
+        // RabbitMQ 4.3 is reported not to count `basic.nack` towards the delivery limit.
+        let options = BasicRejectOptions { requeue: true };
+        !matches!(self.channel.basic_reject(tag, options).now_or_never(), Some(Err(_)))
     }
 
     /// Discards a delivery, which dead-letters it if its queue is configured for that.
@@ -125,19 +153,23 @@ impl ConsumerChannel {
             self.channel.basic_reject(tag, BasicRejectOptions { requeue: false }).now_or_never();
     }
 
-    /// Returns when the next batch of acknowledgements or delayed nak is due.
+    /// Returns when the next batch of acknowledgements, delayed nak or fetch is due.
     pub(super) fn next_deadline(&self) -> Option<Instant> {
-        self.delayed.iter().map(|(_, due)| *due).chain(self.acks.deadline).min()
+        let fetch = self.isolation.as_ref().and_then(|isolation| isolation.deadline);
+        self.delayed.iter().map(|delayed| delayed.due).chain(self.acks.deadline).chain(fetch).min()
     }
 
-    /// Sends the acknowledgements and delayed naks that are due.
+    /// Sends the acknowledgements and delayed naks that are due, and ends an expired isolation wait.
     pub(super) fn send_due(&mut self, now: Instant) {
         if self.acks.deadline.take_if(|deadline| *deadline <= now).is_some() {
             self.send_acks();
         }
-        let due: Vec<_> = self.delayed.extract_if(.., |(_, due)| *due <= now).collect();
-        for (tag, _) in due {
-            self.requeue(tag);
+        let due: Vec<_> = self.delayed.extract_if(.., |delayed| delayed.due <= now).collect();
+        for delayed in due {
+            self.requeue(delayed.tag);
+        }
+        if let Some(isolation) = &mut self.isolation {
+            isolation.expire(now);
         }
     }
 }

@@ -25,6 +25,13 @@ pub(super) fn message(
     delivery: Delivery,
 ) -> Result<Option<Message>, ReceiveError> {
     let Delivery { exchange, routing_key, properties, data, .. } = delivery;
+    // Refusing a dead letter would delete it, so any routing key is accepted.
+    if consumer.stream == StreamName::EventsDead
+        && let Ok(subject) = MeshSubject::DeadLetter.to_subject()
+    {
+        let message = Message::new(subject, data);
+        return Ok(Some(dead_letter(client, message, routing_key.as_str(), &properties)));
+    }
     // Without a valid subject, the message can only be reported as lost.
     let key = Subject::new(routing_key.as_str()).map_err(|_| ReceiveError::Lagged { lost: 1 })?;
     let refuse = |reason| ReceiveError::Refused { subject: key.clone(), reason };
@@ -35,10 +42,6 @@ pub(super) fn message(
             .filter(|subject| MeshSubject::stream_for(subject) == Some(consumer.stream))
             .ok_or_else(malformed)
     };
-    if consumer.stream == StreamName::EventsDead {
-        let message = Message::new(subject(None)?, data);
-        return Ok(Some(dead_letter(client, message, &key, &properties)));
-    }
     let user = properties.user_id().as_ref().ok_or_else(|| refuse(RefusalReason::MissingUserId))?;
     // The subject of a host's report names its node. The routing key does not, so the node is taken
     // from the sender's user name.
@@ -56,13 +59,13 @@ pub(super) fn message(
     convert::decode_message(subject, &properties, data, false).map(Some).ok_or_else(malformed)
 }
 
-/// Returns the attempt number of a delivery.
+/// Returns how often a message has been delivered, including this delivery.
 ///
 /// A quorum queue sets the `x-delivery-count` header itself. A classic queue only sets the
 /// `redelivered` flag, and passes on any such header that the publisher wrote. A non-zero count on
 /// a first delivery must therefore come from a publisher, so this function then sets `ignore_count`
 /// and ignores the header on later deliveries.
-pub(super) fn attempt(delivery: &Delivery, ignore_count: &mut bool) -> u32 {
+pub(super) fn delivery_count(delivery: &Delivery, ignore_count: &mut bool) -> u32 {
     let count = match header(&delivery.properties, "x-delivery-count") {
         Some(AMQPValue::LongLongInt(count)) => u32::try_from(*count).unwrap_or(0),
         Some(AMQPValue::LongInt(count)) => u32::try_from(*count).unwrap_or(0),
@@ -80,17 +83,18 @@ pub(super) fn attempt(delivery: &Delivery, ignore_count: &mut bool) -> u32 {
 fn dead_letter(
     client: &Client,
     message: Message,
-    key: &Subject,
+    key: &str,
     properties: &BasicProperties,
 ) -> Message {
     let mut headers = convert::decode_headers(properties);
-    if let Some(letter) = latest_death(properties, key, client.clock.now())
+    if let Ok(key) = Subject::new(key)
+        && let Some(letter) = latest_death(properties, &key, client.clock.now())
         && let Some(subject) = letter.subject.clone()
     {
         let original = Message::new(subject, message.payload().clone()).with_headers(headers);
         return letter.to_message(Some(&original), client.capabilities.limits());
     }
-    if key.as_str() != DIRECT_DEAD_LETTER_KEY {
+    if key != DIRECT_DEAD_LETTER_KEY {
         // These headers were written by the original publisher.
         headers.retain(|name, _| !name.get(..7).is_some_and(|p| p.eq_ignore_ascii_case("x-dead-")));
     }
@@ -129,11 +133,11 @@ fn latest_death(properties: &BasicProperties, key: &Subject, now: Timestamp) -> 
     })
 }
 
-fn header<'a>(properties: &'a BasicProperties, name: &str) -> Option<&'a AMQPValue> {
+pub(super) fn header<'a>(properties: &'a BasicProperties, name: &str) -> Option<&'a AMQPValue> {
     properties.headers().as_ref()?.inner().get(name)
 }
 
-fn text(value: &AMQPValue) -> Option<&str> {
+pub(super) fn text(value: &AMQPValue) -> Option<&str> {
     match value {
         AMQPValue::LongString(text) => str::from_utf8(text.as_bytes()).ok(),
         AMQPValue::ShortString(text) => Some(text.as_str()),

@@ -3,11 +3,12 @@
 //! The application's delivery stream polls lapin directly. A background task sends batched
 //! acknowledgements and delayed naks, and opens a new channel when the current one is lost. The
 //! broker then redelivers everything that was unsettled, and settling an old delivery fails with
-//! `Disconnected`.
+//! `Disconnected`. During [isolation], the task also fetches the messages.
 
 mod acks;
 mod channel;
 mod decode;
+mod isolation;
 
 use std::collections::HashSet;
 use std::pin::Pin;
@@ -17,7 +18,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use futures_util::{FutureExt as _, Stream, StreamExt as _};
-use lapin::options::{BasicCancelOptions, BasicQosOptions};
+use lapin::options::{BasicCancelOptions, BasicGetOptions, BasicQosOptions};
 use mesh_core::port::{
     AckKind, Acker, ConsumeOptions, Deliveries, Delivery, DeliveryInfo, ErrorKind, Incoming,
     Operation, ReceiveError, RefusalReason, TransportError,
@@ -27,13 +28,13 @@ use mesh_core::topology::{ConsumerConfig, ConsumerRef, StreamName};
 use mesh_transport_util::{CloseStage, closed_error, deadline, runtime_shutdown_error};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot};
-use tokio::time::{Instant, sleep_until};
+use tokio::time::{Instant, sleep_until, timeout_at};
 
 use crate::client::{Client, Handle, Registration, StreamGuard, register};
 use crate::session::{IsOpen as _, Session};
 
 use acks::AckCounter;
-use channel::ConsumerChannel;
+use channel::{ConsumerChannel, Delayed, start_consumer};
 
 const CONSUME: Operation = Operation::Consume;
 
@@ -61,14 +62,17 @@ impl Consumers {
             StreamName::Nodes => options.prefetch.get(),
             _ => options.prefetch.get().min(config.max_ack_pending.max(1)),
         };
+        // Only event queues have a delivery limit.
+        let isolating = options.isolate_redeliveries && reference.stream == StreamName::Events;
+        client.requeued.lock().remove(&reference);
         let consumer = Arc::new(Consumer {
             client: Arc::clone(client),
             reference,
             config,
             patterns: options.patterns,
             max_in_flight,
-            state: Mutex::default(),
-            cancelling: tokio::sync::Mutex::default(),
+            state: Mutex::new(State { isolating, ..State::default() }),
+            subscribing: tokio::sync::Mutex::default(),
             changed: Notify::new(),
         });
         {
@@ -97,8 +101,8 @@ pub(crate) struct Consumer {
     patterns: Vec<Filter>,
     max_in_flight: usize,
     state: Mutex<State>,
-    /// Makes `close` wait for a cancellation that is already in progress.
-    cancelling: tokio::sync::Mutex<()>,
+    /// Makes `close` wait for a fetch or a cancellation that is already in progress.
+    subscribing: tokio::sync::Mutex<()>,
     /// Wakes the background task.
     changed: Notify,
 }
@@ -119,6 +123,8 @@ struct State {
     in_flight: HashSet<DeliveryId>,
     ack_counter: AckCounter,
     ignore_delivery_count: bool,
+    /// Whether a new channel starts in isolation.
+    isolating: bool,
     /// Set when the stream has ended. Holds the error until the stream has yielded it.
     end: Option<Option<TransportError>>,
     waker: Option<Waker>,
@@ -155,9 +161,46 @@ impl Consumer {
 
     async fn open(&self, session: Arc<Session>, deadline: Instant) -> Result<(), TransportError> {
         let queues = self.reference.amqp_queues();
-        let channel = ConsumerChannel::open(session, deadline, &queues, self.prefetch()).await;
-        let channel = channel.map_err(|error| error.with_subject(self.reference.to_string()))?;
+        let with_context = |error: TransportError| error.with_subject(self.reference.to_string());
+        let isolate = self.state.lock().isolating;
+        let channel = ConsumerChannel::open(session, deadline, &queues, self.prefetch(), isolate);
+        let channel = channel.await.map_err(with_context)?;
         self.state.lock().set_channel(Some(channel));
+        // The first fetch reports a missing permission.
+        self.fetch(deadline).await.map_err(with_context)
+    }
+
+    /// During isolation, fetches one message. If there is none or it is not a redelivery, ends
+    /// isolation and starts consuming with the full prefetch.
+    async fn fetch(&self, deadline: Instant) -> Result<(), TransportError> {
+        let _guard = self.subscribing.lock().await;
+        let (session, channel, queue) = {
+            let state = &mut *self.state.lock();
+            let Some(current) = &mut state.channel else { return Ok(()) };
+            let Some(isolation) = &current.isolation else { return Ok(()) };
+            let queue = isolation.queue.clone();
+            // The broker processes these before it replies to `basic.get`.
+            current.send_acks();
+            (Arc::clone(&current.session), current.channel.clone(), queue)
+        };
+        let get = channel.basic_get(queue.as_str().into(), BasicGetOptions { no_ack: false });
+        let delivery = session.call(CONSUME, deadline, get).await?.map(|message| message.delivery);
+        let source = match &delivery {
+            Some(delivery) if delivery.redelivered => None,
+            _ => Some(session.call(CONSUME, deadline, start_consumer(&channel, &queue)).await?),
+        };
+        let state = &mut *self.state.lock();
+        state.isolating = source.is_none();
+        state.wake();
+        let Some(current) = &mut state.channel else { return Ok(()) };
+        if let Some(source) = source {
+            current.sources.push(source);
+            current.isolation = None;
+        }
+        if let (Some(isolation), Some(delivery)) = (&mut current.isolation, &delivery) {
+            isolation.fetched(delivery);
+        }
+        current.fetched.extend(delivery);
         Ok(())
     }
 
@@ -169,7 +212,10 @@ impl Consumer {
     ) -> Result<Option<Delivery>, ReceiveError> {
         let id = DeliveryId { generation: state.generation, tag: delivery.delivery_tag };
         let received_at = Instant::now();
-        let attempt = decode::attempt(&delivery, &mut state.ignore_delivery_count);
+        if state.isolating {
+            self.changed.notify_one();
+        }
+        let delivery_count = decode::delivery_count(&delivery, &mut state.ignore_delivery_count);
         let message = match decode::message(&self.client, &self.reference, delivery) {
             Ok(Some(message)) => message,
             Ok(None) => {
@@ -185,12 +231,13 @@ impl Consumer {
         if !self.patterns.is_empty() && !self.patterns.iter().any(|filter| filter.matches(subject))
         {
             // Another instance of this consumer may have a pattern for it.
-            self.send(state, id, Action::RequeueAt(received_at + self.config.ack_wait));
+            let due = received_at + self.config.ack_wait;
+            self.send(state, id, Action::RequeueAt { due, outlives_stream: false });
             let reason = RefusalReason::UnexpectedSubject;
             return Err(ReceiveError::Refused { subject: subject.clone(), reason });
         }
-        let max_attempts = self.config.max_deliver;
-        let info = DeliveryInfo { attempt, max_attempts, ack_wait: None, sequence: None };
+        let max_deliveries = self.config.max_deliver;
+        let info = DeliveryInfo { delivery_count, max_deliveries, ack_wait: None, sequence: None };
         state.in_flight.insert(id);
         let acker = AmqpAcker { consumer: Arc::clone(self), id, received_at };
         Ok(Some(Delivery::new(message, info, Box::new(acker))))
@@ -199,6 +246,9 @@ impl Consumer {
     /// Settles a delivery on its channel. Returns `false` if that channel is lost.
     fn send(&self, state: &mut State, id: DeliveryId, action: Action) -> bool {
         let Some(channel) = state.channel_of(id) else { return false };
+        if let Some(isolation) = &mut channel.isolation {
+            isolation.settled(id.tag);
+        }
         match action {
             Action::Ack => {
                 channel.acks.push(id.tag);
@@ -211,8 +261,8 @@ impl Consumer {
             Action::Reject => channel.reject(id.tag),
             // A lost nak has the same effect as a delivered one, so naks are not counted.
             Action::Requeue => return channel.requeue(id.tag),
-            Action::RequeueAt(due) => {
-                channel.delayed.push((id.tag, due));
+            Action::RequeueAt { due, outlives_stream } => {
+                channel.delayed.push(Delayed { tag: id.tag, due, outlives_stream });
                 self.changed.notify_one();
                 return true;
             }
@@ -221,18 +271,20 @@ impl Consumer {
         true
     }
 
-    /// Stops deliveries and requeues those that the application has not received. Returns their
-    /// number.
-    async fn cancel(&self, deadline: Instant) -> u64 {
-        let _guard = self.cancelling.lock().await;
+    /// Stops deliveries, requeues those that the application has not received, and adds their number
+    /// to [`Client::requeued`].
+    async fn cancel(&self, deadline: Instant) {
+        let Ok(_guard) = timeout_at(deadline, self.subscribing.lock()).await else { return };
+        let mut tags = Vec::new();
         let (generation, session, channel, sources) = {
             let state = &mut *self.state.lock();
-            let Some(current) = &mut state.channel else { return 0 };
+            let Some(current) = &mut state.channel else { return };
             current.send_acks();
+            current.isolation = None;
+            tags.extend(current.fetched.drain(..).map(|delivery| delivery.delivery_tag));
             let sources = std::mem::take(&mut current.sources);
             (state.generation, Arc::clone(&current.session), current.channel.clone(), sources)
         };
-        let mut tags = Vec::new();
         for mut source in sources {
             // If this fails, the broker requeues the deliveries when the channel closes.
             let cancel = channel.basic_cancel(source.tag(), BasicCancelOptions::default());
@@ -241,34 +293,36 @@ impl Consumer {
                 tags.push(delivery.delivery_tag);
             }
         }
-        let requeued = tags.len() as u64;
         {
             let state = &mut *self.state.lock();
             if let Some(current) = state.channel.as_mut().filter(|_| state.generation == generation)
             {
-                tags.extend(current.delayed.drain(..).map(|(tag, _)| tag));
-                for tag in tags {
-                    current.requeue(tag);
+                let delayed = current.delayed.extract_if(.., |delayed| !delayed.outlives_stream);
+                tags.extend(delayed.map(|delayed| delayed.tag));
+                for tag in &tags {
+                    current.requeue(*tag);
                 }
             }
         }
+        *self.client.requeued.lock().entry(self.reference.clone()).or_default() +=
+            tags.len() as u64;
         let _ = self.round_trip(&session, &channel, CONSUME, deadline).await;
-        requeued
     }
 
-    /// Cancels the consumer and requeues all unsettled deliveries. Returns their number.
+    /// Cancels the consumer, then requeues the deliveries that the application holds or has delayed.
+    /// Returns their number.
     pub(crate) async fn release(&self, deadline: Instant) -> u64 {
         if self.client.slot.current_session().is_none() {
             return 0;
         }
-        let mut released = self.cancel(deadline).await;
+        self.cancel(deadline).await;
         let state = &mut *self.state.lock();
-        let mut in_flight = Vec::from_iter(state.in_flight.drain());
-        in_flight.sort_unstable_by_key(|id| id.tag);
-        for id in in_flight {
-            released += u64::from(self.send(state, id, Action::Requeue));
-        }
-        released
+        let mut unsettled = Vec::from_iter(state.in_flight.drain());
+        let generation = state.generation;
+        let delayed = state.channel.iter_mut().flat_map(|current| current.delayed.drain(..));
+        unsettled.extend(delayed.map(|delayed| DeliveryId { generation, tag: delayed.tag }));
+        unsettled.sort_unstable_by_key(|id| id.tag);
+        unsettled.into_iter().map(|id| u64::from(self.send(state, id, Action::Requeue))).sum()
     }
 
     /// Waits until the broker has processed all earlier acknowledgements.
@@ -333,7 +387,7 @@ enum Action {
     Ack,
     Reject,
     Requeue,
-    RequeueAt(Instant),
+    RequeueAt { due: Instant, outlives_stream: bool },
 }
 
 struct DeliveryStream {
@@ -390,7 +444,7 @@ impl AmqpAcker {
         if !state.in_flight.remove(&self.id) {
             return Err(closed_error(Operation::Settle));
         }
-        if state.in_flight.is_empty() {
+        if state.in_flight.is_empty() || state.isolating {
             consumer.changed.notify_one();
         }
         let superseded = consumer.reference.stream == StreamName::Nodes
@@ -405,7 +459,9 @@ impl AmqpAcker {
                 // The broker closes a channel that holds a delivery for longer than this.
                 let limit = consumer.client.options.consumer_timeout;
                 if self.received_at.elapsed().saturating_add(*delay) < limit {
-                    Action::RequeueAt(Instant::now() + *delay)
+                    // The next subscriber of a work queue must receive this message first.
+                    let outlives_stream = consumer.reference.stream == StreamName::Events;
+                    Action::RequeueAt { due: Instant::now() + *delay, outlives_stream }
                 } else {
                     let detail = format!(
                         "a delay of {delay:?} plus the handling time exceeds consumer_timeout \
@@ -475,12 +531,14 @@ impl Task {
         let consumer = &*Arc::clone(&self.consumer);
         let mut stream_dropped = false;
         loop {
-            let (next_deadline, cancelled, settled) = {
+            let (next_deadline, cancelled, settled, may_fetch) = {
                 let state = &mut *consumer.state.lock();
                 let Some(current) = &mut state.channel else { return Ok(()) };
                 current.send_due(Instant::now());
-                let settled = state.in_flight.is_empty() && current.delayed.is_empty();
-                (current.next_deadline(), current.cancelled, settled)
+                let held = state.in_flight.len() + current.delayed.len() + current.fetched.len();
+                let may_fetch = held < consumer.max_in_flight
+                    && current.isolation.as_ref().is_some_and(|isolation| !isolation.is_waiting());
+                (current.next_deadline(), current.cancelled, held == 0, may_fetch)
             };
             if stream_dropped && settled {
                 self.confirm_acks(&session).await;
@@ -507,6 +565,7 @@ impl Task {
                 }
             };
             tokio::select! {
+                biased;
                 () = consumer.client.slot.wait_for_stage(CloseStage::Draining) => return Ok(()),
                 () = self.registration.stream_dropped(), if !stream_dropped => {
                     stream_dropped = true;
@@ -514,6 +573,14 @@ impl Task {
                     self.registration.unregister();
                 }
                 _ = session.status.closed() => {}
+                () = std::future::ready(()), if may_fetch => {
+                    if let Err(error) = consumer.fetch(consumer.client.default_deadline()).await {
+                        tracing::debug!(%error, "fetch failed");
+                        if let Some(current) = &mut consumer.state.lock().channel {
+                            current.cancelled = true;
+                        }
+                    }
+                }
                 () = consumer.changed.notified() => {}
                 () = timer => {}
             }

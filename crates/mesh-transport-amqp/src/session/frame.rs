@@ -32,6 +32,7 @@ const CONNECTION_CLOSE: [u8; 4] = [0, 10, 0, 50];
 const CHANNEL_OPEN: [u8; 4] = [0, 20, 0, 10];
 const CHANNEL_CLOSE_OK: [u8; 4] = [0, 20, 0, 41];
 const BASIC_DELIVER: [u8; 4] = [0, 60, 0, 60];
+const BASIC_GET_OK: [u8; 4] = [0, 60, 0, 71];
 
 /// Length of the type, channel and size fields of a frame.
 const PREFIX_LEN: usize = 7;
@@ -242,7 +243,10 @@ fn close_reason(payload: &[u8]) -> Option<lapin::Error> {
 /// Invalid properties are erased. That includes `user_id`, so the receiver rejects the message.
 fn sanitize(kind: u8, payload: &mut [u8]) -> Option<&[u8]> {
     if kind == METHOD && payload.starts_with(&BASIC_DELIVER) {
-        sanitize_deliver(&mut payload[BASIC_DELIVER.len()..]);
+        // The consumer tag; then, after the delivery tag and flags, the exchange and the routing key.
+        sanitize_strings(&mut payload[BASIC_DELIVER.len()..], &[0, 9, 0]);
+    } else if kind == METHOD && payload.starts_with(&BASIC_GET_OK) {
+        sanitize_strings(&mut payload[BASIC_GET_OK.len()..], &[9, 0]);
     } else if kind == HEADER {
         let properties = payload.get_mut(PROPERTIES_OFFSET..)?;
         match Parser(properties).properties() {
@@ -253,10 +257,10 @@ fn sanitize(kind: u8, payload: &mut [u8]) -> Option<&[u8]> {
     None
 }
 
-/// Replaces invalid UTF-8 in `basic.deliver` with a control character, which no subject can contain.
-fn sanitize_deliver(mut arguments: &mut [u8]) -> Option<()> {
-    // The consumer tag; then, after the delivery tag and flags, the exchange and the routing key.
-    for gap in [0, 9, 0] {
+/// Replaces invalid UTF-8 in short strings with a control character, which no subject can contain.
+/// `gaps` holds the number of bytes to skip before each string.
+fn sanitize_strings(mut arguments: &mut [u8], gaps: &[usize]) -> Option<()> {
+    for &gap in gaps {
         let (len, rest) = arguments.get_mut(gap..)?.split_first_mut()?;
         let (text, rest) = rest.split_at_mut_checked(usize::from(*len))?;
         if str::from_utf8(text).is_err() {
@@ -457,13 +461,14 @@ mod tests {
 
     #[test]
     fn invalid_utf8_in_a_routing_key_is_replaced() {
-        let deliver = |key: &[u8]| {
-            [&BASIC_DELIVER[..], &[1, b'c'], &[0; 9], &[1, b'e'], &short_string(key)].concat()
-        };
-        for (key, expected) in [(&b"a.\xffb"[..], "a.\x1fb"), ("a.é".as_bytes(), "a.é")] {
-            let mut payload = deliver(key);
-            sanitize(METHOD, &mut payload);
-            assert_eq!(payload, deliver(expected.as_bytes()));
+        for method in [[&BASIC_DELIVER[..], &[1, b'c']].concat(), BASIC_GET_OK.to_vec()] {
+            let deliver =
+                |key: &[u8]| [&method[..], &[0; 9], &[1, b'e'], &short_string(key)].concat();
+            for (key, expected) in [(&b"a.\xffb"[..], "a.\x1fb"), ("a.é".as_bytes(), "a.é")] {
+                let mut payload = deliver(key);
+                sanitize(METHOD, &mut payload);
+                assert_eq!(payload, deliver(expected.as_bytes()));
+            }
         }
     }
 

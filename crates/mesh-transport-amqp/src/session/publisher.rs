@@ -193,6 +193,11 @@ impl Session {
         }
         // Any message on the channel may have caused the error.
         publisher.accepted_routes.write().clear();
+        // The broker's error states the size, and every message of that size is rejected.
+        let own_size = format!("message size {} ", publication.payload.len());
+        if cause.kind() == ErrorKind::TooLarge && cause.to_string().contains(&own_size) {
+            return Err(cause);
+        }
         if is_request && !unsent {
             return Err(TransportError::new(ErrorKind::Disconnected, operation)
                 .with_detail("the broker closed the request channel before confirming this request")

@@ -14,7 +14,7 @@ async fn queue_drift_is_reported_in_full_without_disturbing_consumers() {
     assert_eq!(assert_topology(&controller, &topology(&["mail"], "shop.>")).await, []);
     let mut deliveries = consume(&controller, events_of("n1_mail")).await;
     fixture
-        .queue("n1.edge.events", json!({ "x-queue-type": "quorum", "x-delivery-limit": 9 }))
+        .queue("n1.edge.events", json!({ "x-queue-type": "quorum", "x-delivery-limit": 4 }))
         .await;
     for _ in 0..2 {
         let drift = assert_topology(&controller, &topology(&["mail", "edge"], "shop.>")).await;
@@ -29,7 +29,7 @@ async fn queue_drift_is_reported_in_full_without_disturbing_consumers() {
         let expected = [
             ("EVENTS/n1_edge", "x-dead-letter-exchange", "mesh.events.dead", "none", false),
             ("EVENTS/n1_edge", "x-dead-letter-strategy", "at-least-once", "none", false),
-            ("EVENTS/n1_edge", "x-delivery-limit", "4", "9", false),
+            ("EVENTS/n1_edge", "x-delivery-limit", "99", "4", false),
         ];
         assert_eq!(consumer_drift, expected);
     }

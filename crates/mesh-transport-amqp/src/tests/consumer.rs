@@ -70,9 +70,10 @@ async fn dead_letter_ignores_forged_headers() {
         assert_eq!((letter.sequence, letter.deliveries, letter.error), (None, None, None));
         // The broker records whole seconds.
         assert!(letter.time.as_millis() >= start.as_millis() - 1000);
-        let replay = DeadLetter::replay(delivery.message()).unwrap();
+        let replay = DeadLetter::replay(delivery.message(), 1).unwrap();
         assert_eq!(replay.subject().as_str(), "mesh.replay.n1_mail.shop.sold");
-        assert_eq!(Vec::from_iter(replay.headers().iter()), [("x-event-id", "e-1")]);
+        let headers = Vec::from_iter(replay.headers().iter());
+        assert_eq!(headers, [("x-event-id", "e-1"), ("x-replay-id", "1")]);
         ack(delivery).await;
     }
 
@@ -173,9 +174,9 @@ async fn classic_queue_ignores_a_forged_delivery_count() {
     let forged =
         sent_by("n1.mail").with_headers(table([("x-delivery-count", AMQPValue::LongLongInt(77))]));
     RawClient::connect(&fixture, "n1.mail").await.publish("mesh.events", "shop.sold", forged).await;
-    for attempt in [1, 2, 2] {
+    for count in [1, 2, 2] {
         let delivery = next(&mut deliveries, "raw").await;
-        assert_eq!(delivery.info().delivery_count, attempt);
+        assert_eq!(delivery.info().delivery_count, count);
         delivery.nak(None).await.unwrap();
     }
 }
@@ -229,6 +230,29 @@ async fn lost_session_redelivers_and_close_reports_unconfirmed_acks() {
     expect_error(stale.ack().await, ErrorKind::Disconnected);
     ack(redelivered).await;
     assert_eq!(mail.transport().close(TIMEOUT).await.lost, 1);
+}
+
+#[tokio::test]
+#[ignore = "requires a broker"]
+async fn delayed_nak_outlives_its_stream_and_close_counts_it_with_prefetched_deliveries() {
+    let (fixture, controller) = set_up("shop.>").await;
+    let (mail, mut deliveries) = mail_consumer(&fixture).await;
+    for body in ["delayed", "prefetched", "prefetched"] {
+        append(&mail, SOLD, body).await;
+    }
+    next(&mut deliveries, "delayed").await.nak(Some(5 * TIMEOUT)).await.unwrap();
+    let admin = controller.administration().unwrap();
+    let pending =
+        async || admin.inspect_consumer(&events_of("n1_mail")).await.unwrap().unwrap().pending;
+    wait(async { while pending().await > 0 {} }).await;
+    drop(deliveries);
+    flush(&mail).await;
+    let (_other, mut deliveries) = mail_consumer(&fixture).await;
+    for _ in 0..2 {
+        ack(next(&mut deliveries, "prefetched").await).await;
+    }
+    assert_eq!(mail.transport().close(TIMEOUT).await.released, 3);
+    ack(next(&mut deliveries, "delayed").await).await;
 }
 
 #[tokio::test]

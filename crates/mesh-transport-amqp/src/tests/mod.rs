@@ -3,6 +3,7 @@
 mod admin;
 mod connect;
 mod consumer;
+mod isolation;
 mod publish;
 mod request;
 mod subscribe;

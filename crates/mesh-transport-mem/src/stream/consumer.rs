@@ -57,12 +57,12 @@ impl ReaderHandle {
     }
 }
 
-/// Identifies one delivery attempt.
+/// Identifies one delivery.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct DeliveryTag {
     instance: u64,
     sequence: u64,
-    attempt: u32,
+    delivery_count: u32,
 }
 
 /// The result of [`Consumer::next`].
@@ -134,7 +134,7 @@ enum State {
 impl Unacked {
     /// Returns whether `tag` identifies the current delivery.
     fn is_current(&self, tag: DeliveryTag) -> bool {
-        matches!(self.state, State::Delivered { .. }) && self.deliveries == tag.attempt
+        matches!(self.state, State::Delivered { .. }) && self.deliveries == tag.delivery_count
     }
 }
 
@@ -143,6 +143,7 @@ impl Consumer {
         let (cursor, backlog) = match spec.deliver_from {
             DeliverFrom::All => (0, BTreeSet::new()),
             DeliverFrom::New => (log.last() + 1, BTreeSet::new()),
+            DeliverFrom::After(sequence) => (sequence.saturating_add(1), BTreeSet::new()),
             DeliverFrom::LastPerSubject => (log.last() + 1, log.last_per_subject()),
         };
         Self {
@@ -158,8 +159,14 @@ impl Consumer {
         }
     }
 
-    pub(super) fn matches(&self, message: &Message) -> bool {
-        self.spec.filters.iter().any(|filter| filter.matches(message.subject()))
+    pub(super) fn matches(&self, subject: &Subject) -> bool {
+        self.spec.filters.iter().any(|filter| filter.matches(subject))
+    }
+
+    /// Returns the sequence number before the first message that the consumer may still need.
+    pub(crate) fn ack_floor(&self) -> u64 {
+        let oldest = self.unacked.keys().next().into_iter().chain(self.backlog.first());
+        oldest.copied().fold(self.cursor, u64::min).saturating_sub(1)
     }
 
     pub(crate) fn state(&self, log: &Log) -> ConsumerState {
@@ -167,7 +174,7 @@ impl Consumer {
         let undelivered = backlog.chain(log.iter_from(self.cursor).map(|(_, message)| message));
         let redelivered = self.unacked.values().filter(|unacked| unacked.deliveries > 1);
         ConsumerState {
-            pending: undelivered.filter(|message| self.matches(message)).count() as u64,
+            pending: undelivered.filter(|message| self.matches(message.subject())).count() as u64,
             in_flight: Some(self.unacked.len() as u64),
             redelivered: Some(redelivered.count() as u64),
             has_subscriber: Some(!self.readers.is_empty()),
@@ -261,22 +268,22 @@ impl Consumer {
         self.last_reader = Some(id);
         let unacked = self.unacked.entry(sequence).or_default();
         unacked.deliveries += 1;
-        let (attempt, config) = (unacked.deliveries, self.spec.config);
+        let (delivery_count, config) = (unacked.deliveries, self.spec.config);
         let deadline = now.saturating_add(config.ack_wait);
         self.set(sequence, State::Delivered { reader: id, accepted }, Some(deadline), effects);
         if !accepted {
             return Some(Next::Unexpected(message.subject().clone()));
         }
         let info = DeliveryInfo {
-            attempt,
-            max_attempts: config.max_deliver,
+            delivery_count,
+            max_deliveries: config.max_deliver,
             ack_wait: Some(config.ack_wait),
             sequence: Some(sequence),
         };
         Some(Next::Message(
             message,
             info,
-            DeliveryTag { instance: self.instance, sequence, attempt },
+            DeliveryTag { instance: self.instance, sequence, delivery_count },
         ))
     }
 
@@ -292,12 +299,14 @@ impl Consumer {
             return None;
         }
         while let Some(sequence) = self.backlog.pop_first() {
-            if let Some(message) = log.get(sequence).filter(|message| self.matches(message)) {
+            if let Some(message) =
+                log.get(sequence).filter(|message| self.matches(message.subject()))
+            {
                 return Some((sequence, message.clone()));
             }
         }
-        let next = log.iter_from(self.cursor).find(|(_, message)| self.matches(message));
-        self.cursor = next.map_or(log.last(), |(sequence, _)| sequence) + 1;
+        let next = log.iter_from(self.cursor).find(|(_, message)| self.matches(message.subject()));
+        self.cursor = self.cursor.max(next.map_or(log.last(), |(sequence, _)| sequence) + 1);
         next.map(|(sequence, message)| (sequence, message.clone()))
     }
 
@@ -401,7 +410,7 @@ impl Consumer {
         }
     }
 
-    /// Makes a message available for redelivery, or terminates it after its last attempt.
+    /// Makes a message available for redelivery, or terminates it after its last delivery.
     fn requeue(
         &mut self,
         sequence: u64,
@@ -428,7 +437,7 @@ impl Consumer {
     ) {
         if self.spec.reference.stream != StreamName::Events {
             self.remove(sequence, effects);
-            // A work queue retains a message that has used up its attempts.
+            // A work queue retains a message that has reached its delivery limit.
             if reason != DeadLetterReason::MaxDeliver {
                 log.settle(sequence);
             }
@@ -505,7 +514,7 @@ mod tests {
         };
         let (mut log, now, effects) = (Log::default(), Duration::ZERO, &mut Effects::default());
         let event = Message::new(Subject::new("mesh.events.mail.sent").unwrap(), "a");
-        let sequence = log.push(event, mesh_core::time::Timestamp::from_millis(0), now, None);
+        let sequence = log.push(event, mesh_core::time::Timestamp::from_millis(0), now);
         let mut successor = Consumer::new(spec, 2, &log);
         successor.add_reader(1, ConsumeOptions::default());
         successor.next(1, &mut log, now, Waker::noop(), effects);

@@ -21,15 +21,11 @@ pub(crate) struct Log {
 
 #[derive(Debug)]
 struct Entry {
-    subject: Subject,
-    /// `None` if the content was discarded after all consumers had settled it.
-    message: Option<Message>,
+    message: Message,
     time: Timestamp,
     /// The append time on the monotonic clock.
     appended: Duration,
     bytes: u64,
-    /// The number of consumers that have not settled the message, if that is tracked.
-    unsettled: Option<usize>,
 }
 
 /// Returns the size of a message for the purpose of stream limits.
@@ -43,25 +39,12 @@ impl Log {
     }
 
     /// Stores a message and returns its sequence number.
-    ///
-    /// If `consumers` is given, the content is discarded once that many consumers have settled the
-    /// message.
-    pub(super) fn push(
-        &mut self,
-        message: Message,
-        time: Timestamp,
-        appended: Duration,
-        consumers: Option<usize>,
-    ) -> u64 {
+    pub(super) fn push(&mut self, message: Message, time: Timestamp, appended: Duration) -> u64 {
         self.last += 1;
         let bytes = size(&message) as u64;
         self.bytes += bytes;
-        let sequences = self.by_subject.entry(message.subject().clone());
-        let subject = sequences.key().clone();
-        sequences.or_default().insert(self.last);
-        let message = (consumers != Some(0)).then_some(message);
-        let entry = Entry { subject, message, time, appended, bytes, unsettled: consumers };
-        self.entries.insert(self.last, entry);
+        self.by_subject.entry(message.subject().clone()).or_default().insert(self.last);
+        self.entries.insert(self.last, Entry { message, time, appended, bytes });
         self.last
     }
 
@@ -69,23 +52,16 @@ impl Log {
     pub(super) fn settle(&mut self, sequence: u64) {
         if self.is_work_queue {
             self.remove(sequence);
-        } else if let Some(entry) = self.entries.get_mut(&sequence)
-            && let Some(unsettled) = &mut entry.unsettled
-        {
-            *unsettled = unsettled.saturating_sub(1);
-            if *unsettled == 0 {
-                entry.message = None;
-            }
         }
     }
 
     pub(super) fn remove(&mut self, sequence: u64) {
         let Some(entry) = self.entries.remove(&sequence) else { return };
         self.bytes -= entry.bytes;
-        if let Some(sequences) = self.by_subject.get_mut(&entry.subject) {
+        if let Some(sequences) = self.by_subject.get_mut(entry.message.subject()) {
             sequences.remove(&sequence);
             if sequences.is_empty() {
-                self.by_subject.remove(&entry.subject);
+                self.by_subject.remove(entry.message.subject());
             }
         }
     }
@@ -103,25 +79,35 @@ impl Log {
         let sequence = match position {
             Position::Sequence(sequence) => *sequence,
             Position::LastBySubject(subject) => *self.sequences(subject).last()?,
+            Position::Next { from, filter } => {
+                let matches =
+                    |subject| filter.as_ref().is_none_or(|filter| filter.matches(subject));
+                self.iter_from(*from).find(|(_, message)| matches(message.subject()))?.0
+            }
         };
-        let entry = self.entries.get(&sequence)?;
-        Some(StoredMessage { sequence, time: entry.time, message: entry.message.clone()? })
+        let Entry { time, message, .. } = self.entries.get(&sequence)?;
+        Some(StoredMessage { sequence, time: *time, message: message.clone(), malformed: false })
     }
 
     pub(super) fn get(&self, sequence: u64) -> Option<&Message> {
-        self.entries.get(&sequence)?.message.as_ref()
+        self.entries.get(&sequence).map(|entry| &entry.message)
     }
 
-    /// Iterates over the readable messages from `sequence` onwards.
+    /// Iterates over the messages from `sequence` onwards.
     pub(super) fn iter_from(&self, sequence: u64) -> impl Iterator<Item = (u64, &Message)> {
-        let entries = self.entries.range(sequence..);
-        entries.filter_map(|(sequence, entry)| Some((*sequence, entry.message.as_ref()?)))
+        self.entries.range(sequence..).map(|(sequence, entry)| (*sequence, &entry.message))
     }
 
     /// Returns the sequence numbers of the messages on `subject`.
     pub(super) fn sequences(&self, subject: &Subject) -> &BTreeSet<u64> {
         static EMPTY: BTreeSet<u64> = BTreeSet::new();
         self.by_subject.get(subject).unwrap_or(&EMPTY)
+    }
+
+    /// Returns the number of messages on each subject.
+    pub(crate) fn subjects(&self) -> BTreeMap<Subject, u64> {
+        let subjects = self.by_subject.iter();
+        subjects.map(|(subject, sequences)| (subject.clone(), sequences.len() as u64)).collect()
     }
 
     /// Returns the sequence number of the last message on each subject.

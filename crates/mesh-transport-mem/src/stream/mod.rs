@@ -19,11 +19,14 @@ pub(crate) use consumer::{Consumer, DeliveryTag, Effects, Next, ReaderHandle, Te
 pub(crate) use log::Log;
 pub(crate) use reconcile::{Mode, reconcile};
 
+/// The number of appends after which settled events are discarded, even if no limit is reached.
+const DISCARD_INTERVAL: u64 = 10_000;
+
 #[derive(Debug)]
 pub(crate) struct Stream {
     pub(crate) name: StreamName,
     created: Timestamp,
-    /// Whether the content of a message is discarded once all consumers have settled it.
+    /// Whether messages that all consumers have settled are removed to make room.
     discard_settled: bool,
     state: Mutex<State>,
 }
@@ -60,7 +63,7 @@ impl Stream {
         Self {
             name: spec.name,
             created,
-            discard_settled: discard_settled && spec.retention == Retention::Log,
+            discard_settled: discard_settled && spec.name == StreamName::Events,
             state: Mutex::new(State {
                 log: Log::new(spec.retention == Retention::WorkQueue),
                 spec,
@@ -101,29 +104,35 @@ impl Stream {
         now: Duration,
         effects: &mut Effects,
     ) -> Result<AppendAck, TransportError> {
-        let State { spec, log, consumers, ids, id_times, .. } = &mut *self.lock(now);
+        let state = &mut *self.lock(now);
+        if self.discard_settled
+            && ((state.log.last() + 1).is_multiple_of(DISCARD_INTERVAL)
+                || state.exceeded_limit(message).is_some())
+        {
+            state.discard_settled(effects);
+        }
         let subject = message.subject();
         let error = |kind, detail: String| {
             Err(TransportError::new(kind, append.operation)
                 .with_subject(subject)
                 .with_detail(detail))
         };
-        let replaces = spec.retention == Retention::NewestPerSubject;
+        let replaces = state.spec.retention == Retention::NewestPerSubject;
         if replaces && append.operation == Operation::Publish {
             return error(
                 ErrorKind::Invalid,
                 "this stream accepts only appends, not plain publishes".to_owned(),
             );
         }
-        if let Some(sequence) = append.id.and_then(|id| ids.get(id)) {
+        if let Some(sequence) = append.id.and_then(|id| state.ids.get(id)) {
             return Ok(AppendAck { stream: self.name, sequence: Some(*sequence), duplicate: true });
         }
-        let found = log.sequences(subject).last().copied().unwrap_or(0);
+        let found = state.log.sequences(subject).last().copied().unwrap_or(0);
         if let Some(expected) = append.expected_last.filter(|expected| *expected != found) {
             return error(ErrorKind::Conflict, format!("expected {expected}, found {found}"));
         }
         let size = log::size(message);
-        if let Some(max) = spec.max_message_bytes.filter(|max| size > *max) {
+        if let Some(max) = state.spec.max_message_bytes.filter(|max| size > *max) {
             return error(
                 ErrorKind::TooLarge,
                 format!(
@@ -131,30 +140,17 @@ impl Stream {
                 ),
             );
         }
-        let count = log.sequences(subject).len() as u64;
-        if !replaces && spec.max_messages_per_subject.is_some_and(|max| count >= max) {
-            return error(
-                ErrorKind::Full,
-                format!("{}: message limit of the subject reached", self.name),
-            );
+        if let Some(limit) = state.exceeded_limit(message) {
+            return error(ErrorKind::Full, format!("{}: {limit} reached", self.name));
         }
-        let replaced_bytes = if replaces { log.subject_bytes(subject) } else { 0 };
-        if log.bytes() - replaced_bytes + size as u64 > spec.max_bytes {
-            return error(ErrorKind::Full, format!("{}: byte limit reached", self.name));
+        if replaces {
+            state.purge(subject, u64::MAX, effects);
         }
-        while replaces && let Some(&replaced) = log.sequences(subject).first() {
-            log.remove(replaced);
-            for consumer in consumers.values_mut() {
-                consumer.message_removed(replaced, log, effects);
-            }
-        }
-        let mut interested = 0;
-        for consumer in consumers.values_mut().filter(|consumer| consumer.matches(message)) {
+        let State { log, consumers, ids, id_times, .. } = state;
+        for consumer in consumers.values_mut().filter(|consumer| consumer.matches(subject)) {
             consumer.wake(effects);
-            interested += 1;
         }
-        let interested = self.discard_settled.then_some(interested);
-        let sequence = log.push(without_reply(message), time, now, interested);
+        let sequence = log.push(without_reply(message), time, now);
         if let Some(id) = append.id {
             ids.insert(id.clone(), sequence);
             id_times.push_back((now, id.clone()));
@@ -168,10 +164,54 @@ impl Stream {
             messages: log.len(),
             bytes: Some(log.bytes()),
             max_bytes: Some(spec.max_bytes),
+            max_messages_per_subject: spec.max_messages_per_subject,
             first_sequence: Some(log.first()),
             last_sequence: Some(log.last()),
             consumers: consumers.len() as u64,
             created: Some(self.created),
+        }
+    }
+}
+
+impl State {
+    /// Returns the limit that prevents storing `message`, if any.
+    fn exceeded_limit(&self, message: &Message) -> Option<&'static str> {
+        let (Self { spec, log, .. }, subject) = (self, message.subject());
+        let replaces = spec.retention == Retention::NewestPerSubject;
+        let count = log.sequences(subject).len() as u64;
+        if !replaces && spec.max_messages_per_subject.is_some_and(|max| count >= max) {
+            return Some("message limit of the subject");
+        }
+        let replaced_bytes = if replaces { log.subject_bytes(subject) } else { 0 };
+        let bytes = log.bytes() - replaced_bytes + log::size(message) as u64;
+        (bytes > spec.max_bytes).then_some("byte limit")
+    }
+
+    /// Removes a message. Returns `true` if it existed.
+    pub(crate) fn delete(&mut self, sequence: u64, effects: &mut Effects) -> bool {
+        let existed = self.log.get(sequence).is_some();
+        self.log.remove(sequence);
+        for consumer in self.consumers.values_mut() {
+            consumer.message_removed(sequence, &mut self.log, effects);
+        }
+        existed
+    }
+
+    /// Removes the messages on `subject` up to and including `through`, and returns their number.
+    pub(crate) fn purge(&mut self, subject: &Subject, through: u64, effects: &mut Effects) -> u64 {
+        let sequences: Vec<u64> = self.log.sequences(subject).range(..=through).copied().collect();
+        for sequence in &sequences {
+            self.delete(*sequence, effects);
+        }
+        sequences.len() as u64
+    }
+
+    /// Purges each subject through the lowest ack floor of its consumers, as maintenance does.
+    fn discard_settled(&mut self, effects: &mut Effects) {
+        for subject in self.log.subjects().keys() {
+            let consumers = self.consumers.values().filter(|consumer| consumer.matches(subject));
+            let floor = consumers.map(Consumer::ack_floor).min();
+            self.purge(subject, floor.unwrap_or(u64::MAX), effects);
         }
     }
 }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use mesh_core::port::{Drift, DriftMode, ErrorKind, Operation, TransportError};
 use mesh_core::subject::Filter;
 use mesh_core::time::Timestamp;
-use mesh_core::topology::{ConsumerSpec, Retention, StreamSpec, Topology};
+use mesh_core::topology::{ConsumerSpec, DeliverFrom, Retention, StreamSpec, Topology};
 
 use super::{Consumer, Effects, State, Stream};
 
@@ -172,7 +172,11 @@ impl DriftCollector<'_> {
             &mut actual.config.max_ack_pending,
             &desired.config.max_ack_pending,
         );
-        self.immutable_field("deliver_from", &actual.deliver_from, &desired.deliver_from);
+        let start = |spec: &ConsumerSpec| match spec.deliver_from {
+            DeliverFrom::After(_) => DeliverFrom::New,
+            other => other,
+        };
+        self.immutable_field("deliver_from", &start(actual), &start(desired));
         self.mutable_field("shared", &mut actual.config.shared, &desired.config.shared);
     }
 

@@ -7,7 +7,12 @@ use super::*;
 
 #[tokio::test]
 async fn unacknowledged_event_is_dead_lettered_after_max_deliver() {
-    let fixture = Fixture::new().await;
+    let fixture = Fixture::with_topology(|topology| {
+        let mut spec = topology.consumer(&events("n1_audit")).unwrap().clone();
+        spec.config.max_deliver = Some(5);
+        topology.with_consumer(spec)
+    })
+    .await;
     let reader = fixture.connect("audit");
     let mut deliveries = fixture.consume(&reader, "n1_audit").await;
     fixture.emit("a").await;

@@ -132,9 +132,9 @@ async fn delayed_naks_do_not_leak_timers() {
     fixture.emit("unacked").await;
     fixture.emit("retried").await;
     let _unacked = next(&mut deliveries).await;
-    for attempt in 1..100 {
+    for count in 1..100 {
         let delivery = next(&mut deliveries).await;
-        assert_eq!(delivery.info().delivery_count, attempt);
+        assert_eq!(delivery.info().delivery_count, count);
         let delay = Duration::from_millis(10);
         delivery.nak(Some(delay)).await.unwrap();
         fixture.clock.advance(delay);

@@ -1,6 +1,6 @@
 //! Typed requests to the JetStream API.
 
-use std::collections::HashMap;
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use async_nats::jetstream::ErrorCode;
@@ -66,11 +66,13 @@ pub(super) struct StreamState {
     pub(super) last_seq: u64,
     pub(super) consumer_count: u64,
     /// One page of message counts by subject, if requested.
-    subjects: Option<HashMap<String, u64>>,
+    subjects: Option<BTreeMap<String, u64>>,
 }
 
 #[derive(Deserialize)]
 pub(super) struct ConsumerInfo {
+    #[serde(default)]
+    pub(super) name: String,
     pub(super) config: Config,
     pub(super) num_pending: u64,
     pub(super) num_ack_pending: u64,
@@ -81,6 +83,17 @@ pub(super) struct ConsumerInfo {
     pub(super) push_bound: bool,
     #[serde(default)]
     pub(super) paused: bool,
+    #[serde(default)]
+    pub(super) delivered: ConsumerPosition,
+    #[serde(default)]
+    pub(super) ack_floor: ConsumerPosition,
+}
+
+#[derive(Default, Deserialize)]
+pub(super) struct ConsumerPosition {
+    pub(super) stream_seq: u64,
+    /// An RFC 3339 timestamp. The server forgets it on a restart.
+    pub(super) last_active: Option<String>,
 }
 
 #[derive(Clone, Copy)]
@@ -166,23 +179,61 @@ impl<R: Requester> Api<R> {
         Ok(info.map(|info| ConsumerInfo { config: normalize_filters(info.config), ..info }))
     }
 
-    /// Returns whether any subject of the stream has more than `limit` messages.
-    pub(super) async fn any_subject_exceeds(
+    /// Returns every consumer of a stream.
+    pub(super) async fn consumers(
         &self,
         stream: StreamName,
-        limit: u64,
-    ) -> Result<bool, TransportError> {
+    ) -> Result<Vec<ConsumerInfo>, TransportError> {
+        #[derive(Deserialize)]
+        struct Page {
+            total: usize,
+            consumers: Option<Vec<ConsumerInfo>>,
+        }
+
+        let (operation, name) = (Operation::Inspect, stream.as_str());
+        let names = self.names(name, &format!("CONSUMER.NAMES.{stream}")).await?;
+        let endpoint = format!("CONSUMER.LIST.{stream}");
+        let (mut found, mut offset) = (BTreeMap::new(), 0);
+        loop {
+            let body = Some(json!({ "offset": offset }));
+            let page: Page = self.query(operation, name, &endpoint, body).await?;
+            let consumers = page.consumers.unwrap_or_default();
+            offset += consumers.len();
+            let is_last = consumers.is_empty() || offset >= page.total;
+            found.extend(consumers.into_iter().map(|info| (info.name.clone(), info)));
+            if is_last {
+                break;
+            }
+        }
+        // The list omits a consumer that has no leader, or that a deletion moved to an earlier page.
+        let omitted: Vec<_> = names.into_iter().filter(|name| !found.contains_key(name)).collect();
+        let mut consumers: Vec<_> = found.into_values().collect();
+        for consumer in omitted {
+            let endpoint = format!("CONSUMER.INFO.{stream}.{consumer}");
+            consumers.extend(optional(self.query(operation, name, &endpoint, None).await)?);
+        }
+        let normalize =
+            |info: ConsumerInfo| ConsumerInfo { config: normalize_filters(info.config), ..info };
+        Ok(consumers.into_iter().map(normalize).collect())
+    }
+
+    /// Returns the number of messages on each subject of a stream.
+    pub(super) async fn subjects(
+        &self,
+        operation: Operation,
+        stream: StreamName,
+    ) -> Result<BTreeMap<String, u64>, TransportError> {
         let endpoint = ResourceRef::Stream(stream).endpoint("INFO");
-        let mut offset = 0;
+        let (mut subjects, mut offset) = (BTreeMap::new(), 0);
         loop {
             let body = Some(json!({ "subjects_filter": ">", "offset": offset }));
-            let page: StreamInfo =
-                self.query(Operation::Assert, stream.as_str(), &endpoint, body).await?;
+            let page: StreamInfo = self.query(operation, stream.as_str(), &endpoint, body).await?;
             let counts = page.state.subjects.unwrap_or_default();
-            let exceeded = counts.values().any(|&count| count > limit);
             offset += counts.len();
-            if exceeded || counts.is_empty() || offset >= page.total {
-                return Ok(exceeded);
+            let is_last = counts.is_empty() || offset >= page.total;
+            subjects.extend(counts);
+            if is_last {
+                return Ok(subjects);
             }
         }
     }

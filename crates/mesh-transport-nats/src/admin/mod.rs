@@ -7,6 +7,7 @@ mod settings;
 #[cfg(test)]
 mod tests;
 
+use std::collections::BTreeMap;
 use std::fmt;
 
 use async_nats::jetstream::ErrorCode;
@@ -14,20 +15,26 @@ use async_trait::async_trait;
 use mesh_core::message::Message;
 use mesh_core::name::ConsumerName;
 use mesh_core::port::{
-    Administration, ConsumerState, Drift, DriftMode, Operation, Position, Resource, StoredMessage,
-    StreamState, TransportError,
+    AckFloor, Administration, ConsumerState, Drift, DriftMode, Operation, Position, Resource,
+    StoredMessage, StreamState, TransportError,
 };
-use mesh_core::subject::Subject;
+use mesh_core::subject::{Filter, Subject};
 use mesh_core::topology::{ConsumerRef, StreamName, Topology};
+use serde::Deserialize;
 use serde::de::IgnoredAny;
 use serde_json::{Value, json};
 
-use self::api::{Api, Requester, ResourceRef};
+use self::api::{Api, ConsumerInfo, Requester, ResourceRef};
 pub(crate) use self::api::{already_exists, optional};
 use self::reconcile::{Mode, reconcile};
+use crate::dial::is_at_least;
 use crate::error::invalid_response;
 use crate::jetstream::{GetMessageResponse, error_code};
 use crate::options::StreamSettings;
+
+/// The oldest server version on which purging one subject is known to be safe. On 2.14.0, a
+/// consumer with several filters also skips the unsettled messages of its other subjects.
+const SAFE_PURGE_VERSION: (u64, u64, u64) = (2, 15, 1);
 
 pub(crate) struct Admin<R> {
     api: Api<R>,
@@ -37,6 +44,34 @@ pub(crate) struct Admin<R> {
 impl<R> Admin<R> {
     pub(crate) fn new(requester: R, settings: &StreamSettings) -> Self {
         Self { api: Api { requester, timeout: settings.timeout }, replicas: settings.replicas }
+    }
+}
+
+impl<R: Requester> Admin<R> {
+    /// Returns whether the server that leads `stream` has at least [`SAFE_PURGE_VERSION`].
+    async fn can_purge(&self, stream: StreamName) -> Result<bool, TransportError> {
+        let info = self.api.stream_info(Operation::Purge, stream).await?;
+        let metadata = info.as_ref().and_then(|info| info.config.get("metadata"));
+        let version = metadata.and_then(|metadata| metadata.get("_nats.ver")?.as_str());
+        Ok(version.and_then(|version| is_at_least(version, SAFE_PURGE_VERSION)) == Some(true))
+    }
+
+    /// Has the effect of a purge, with two requests per message.
+    async fn delete_each(
+        &self,
+        stream: StreamName,
+        subject: &Subject,
+        through: u64,
+    ) -> Result<u64, TransportError> {
+        let next = |from| Position::Next { from, filter: Some(subject.clone().into()) };
+        let (mut from, mut deleted) = (1, 0);
+        while let Some(stored) = self.read(stream, next(from)).await?
+            && stored.sequence <= through
+        {
+            deleted += u64::from(self.delete(stream, stored.sequence).await?);
+            from = stored.sequence.saturating_add(1);
+        }
+        Ok(deleted)
     }
 }
 
@@ -77,10 +112,7 @@ impl<R: Requester> Administration for Admin<R> {
             };
             resources.push(Resource::Stream(stream));
             for name in self.api.names(&name, &format!("CONSUMER.NAMES.{stream}")).await? {
-                resources.push(match ConsumerName::new(name.as_str()) {
-                    Ok(consumer) => Resource::Consumer(ConsumerRef::new(stream, consumer)),
-                    Err(_) => Resource::Other(format!("{stream}/{name}")),
-                });
+                resources.push(consumer_resource(stream, &name));
             }
         }
         Ok(resources)
@@ -99,6 +131,9 @@ impl<R: Requester> Administration for Admin<R> {
             Position::Sequence(0) => json!({ "seq": u64::MAX }),
             Position::Sequence(sequence) => json!({ "seq": sequence }),
             Position::LastBySubject(subject) => json!({ "last_by_subj": subject.as_str() }),
+            Position::Next { from, filter } => {
+                json!({ "seq": from, "next_by_subj": filter.as_ref().map_or(">", Filter::as_str) })
+            }
         };
         let endpoint = ResourceRef::Stream(stream).endpoint("MSG.GET");
         let raw = match self
@@ -115,21 +150,29 @@ impl<R: Requester> Administration for Admin<R> {
         let invalid = |cause: &dyn fmt::Display| {
             invalid_response(operation, name, format!("message {sequence}: {cause}"))
         };
+        let subject = Subject::new(raw.subject).map_err(|error| invalid(&error))?;
         let is_requested = match &position {
             Position::Sequence(requested) => sequence == *requested,
-            Position::LastBySubject(subject) => raw.subject == subject.as_str(),
+            Position::LastBySubject(requested) => subject == *requested,
+            Position::Next { from, filter } => {
+                sequence >= *from && filter.as_ref().is_none_or(|filter| filter.matches(&subject))
+            }
         };
         if !is_requested {
             return Err(invalid(&"not the requested message"));
         }
         let time = raw.time.parse().map_err(|error| invalid(&error))?;
-        let subject = Subject::new(raw.subject).map_err(|error| invalid(&error))?;
-        let mut message = Message::new(subject, raw.payload);
+        let (mut message, mut malformed) = (Message::new(subject, raw.payload), false);
         if !raw.headers.is_empty() {
-            let headers = header_block::parse(&raw.headers).map_err(|error| invalid(&error))?;
-            message = message.with_headers(headers);
+            match header_block::parse(&raw.headers) {
+                Ok(headers) => message = message.with_headers(headers),
+                Err(error) => {
+                    tracing::debug!(%error, %stream, sequence, "invalid stored headers");
+                    malformed = true;
+                }
+            }
         }
-        Ok(Some(StoredMessage { sequence, time, message }))
+        Ok(Some(StoredMessage { sequence, time, message, malformed }))
     }
 
     async fn inspect(&self, stream: StreamName) -> Result<Option<StreamState>, TransportError> {
@@ -137,11 +180,12 @@ impl<R: Requester> Administration for Admin<R> {
             return Ok(None);
         };
         let created = info.created.as_deref().map(str::parse).transpose();
-        let max_bytes = info.config.get(settings::MAX_BYTES).and_then(Value::as_u64);
+        let limit = |key: &str| info.config.get(key)?.as_u64().filter(|limit| *limit > 0);
         Ok(Some(StreamState {
             messages: info.state.messages,
             bytes: Some(info.state.bytes),
-            max_bytes: max_bytes.filter(|bytes| *bytes > 0),
+            max_bytes: limit(settings::MAX_BYTES),
+            max_messages_per_subject: limit(settings::MAX_PER_SUBJECT),
             // The server reports 0 for a stream that has never had a message.
             first_sequence: Some(info.state.first_seq.max(1)),
             last_sequence: Some(info.state.last_seq),
@@ -170,4 +214,93 @@ impl<R: Requester> Administration for Admin<R> {
         let deleted = self.api.command::<IgnoredAny>(Operation::Retire, &name, &endpoint, None);
         Ok(optional(deleted.await)?.is_some())
     }
+
+    async fn delete(&self, stream: StreamName, sequence: u64) -> Result<bool, TransportError> {
+        let endpoint = ResourceRef::Stream(stream).endpoint("MSG.DELETE");
+        let body = Some(json!({ "seq": sequence, "no_erase": true }));
+        let deleted =
+            self.api.command::<IgnoredAny>(Operation::Delete, stream.as_str(), &endpoint, body);
+        match deleted.await {
+            Ok(_) => Ok(true),
+            Err(error) if is_absent_message(&error) => Ok(false),
+            Err(error) => Err(error),
+        }
+    }
+
+    async fn purge(
+        &self,
+        stream: StreamName,
+        subject: &Subject,
+        through: u64,
+    ) -> Result<u64, TransportError> {
+        #[derive(Deserialize)]
+        struct Response {
+            purged: u64,
+        }
+
+        // The request names the first sequence number to keep. The server purges the whole subject
+        // for 0, and 2.14.0 also does so for 1.
+        if through == 0 {
+            return Ok(0);
+        }
+        if !self.can_purge(stream).await? {
+            return self.delete_each(stream, subject, through).await;
+        }
+        let endpoint = ResourceRef::Stream(stream).endpoint("PURGE");
+        let body = Some(json!({ "filter": subject.as_str(), "seq": through.saturating_add(1) }));
+        let response: Response =
+            self.api.command(Operation::Purge, stream.as_str(), &endpoint, body).await?;
+        Ok(response.purged)
+    }
+
+    /// Omits subjects that are not valid in a mesh, which no composed user can publish to.
+    async fn subjects(&self, stream: StreamName) -> Result<BTreeMap<Subject, u64>, TransportError> {
+        let counts = self.api.subjects(Operation::Inspect, stream).await?.into_iter();
+        Ok(counts
+            .filter_map(|(subject, count)| Some((Subject::new(subject).ok()?, count)))
+            .collect())
+    }
+
+    async fn ack_floors(&self, stream: StreamName) -> Result<Vec<AckFloor>, TransportError> {
+        self.api.consumers(stream).await?.iter().map(|info| ack_floor(stream, info)).collect()
+    }
+}
+
+fn consumer_resource(stream: StreamName, name: &str) -> Resource {
+    match ConsumerName::new(name) {
+        Ok(consumer) => Resource::Consumer(ConsumerRef::new(stream, consumer)),
+        Err(_) => Resource::Other(format!("{stream}/{name}")),
+    }
+}
+
+fn ack_floor(stream: StreamName, info: &ConsumerInfo) -> Result<AckFloor, TransportError> {
+    let sequence = match info.config.get("ack_policy").and_then(Value::as_str) {
+        // Without acknowledgements, the server does not know which messages have arrived.
+        None | Some("none") => 0,
+        // The server's floor stays below messages that reached the delivery limit, until a later
+        // message is acknowledged.
+        _ if info.num_ack_pending == 0 => info.delivered.stream_seq.max(info.ack_floor.stream_seq),
+        _ => info.ack_floor.stream_seq,
+    };
+    // A filter that is not valid in a mesh is assumed to match every subject.
+    let filters = info.config.get("filter_subjects").map(Vec::<String>::deserialize);
+    let filters: Option<Vec<_>> = filters
+        .and_then(Result::ok)
+        .and_then(|filters| filters.into_iter().map(|filter| Filter::new(filter).ok()).collect());
+    let everything =
+        Filter::new(">").map_err(|e| invalid_response(Operation::Inspect, stream.as_str(), e))?;
+    Ok(AckFloor {
+        consumer: consumer_resource(stream, &info.name),
+        filters: filters.filter(|filters| !filters.is_empty()).unwrap_or_else(|| vec![everything]),
+        sequence,
+        last_ack: info.ack_floor.last_active.as_deref().and_then(|time| time.parse().ok()),
+    })
+}
+
+/// Returns whether a deletion failed because the message does not exist. The server uses the same
+/// error code for storage failures and for a stream that denies deletion.
+fn is_absent_message(error: &TransportError) -> bool {
+    let text = error.to_string();
+    error_code(error) == Some(ErrorCode::STREAM_MESSAGE_DELETE_FAILED)
+        && ["no message found", "stream store EOF"].iter().any(|cause| text.contains(cause))
 }

@@ -5,7 +5,7 @@
 
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use mesh_core::port::{Drift, ErrorKind, Operation, TransportError};
-use mesh_core::topology::{ConsumerRef, DeliverySubject, Retention, StreamSpec, Topology};
+use mesh_core::topology::{ConsumerSpec, DeliverySubject, Retention, StreamSpec, Topology};
 
 use super::api::{Api, Requester, ResourceRef, StreamInfo, already_exists};
 use super::settings::{
@@ -58,12 +58,12 @@ pub(super) async fn reconcile<R: Requester>(
     let streams =
         topology.streams().iter().map(|spec| Ok((spec, settings::stream(spec, replicas)?)));
     let streams = streams.collect::<Result<Vec<_>, TransportError>>()?;
-    let consumers = topology.consumers().iter().map(|c| Ok((&c.reference, settings::consumer(c)?)));
+    let consumers = topology.consumers().iter().map(|c| Ok((c, settings::consumer(c)?)));
     let consumers = consumers.collect::<Result<Vec<_>, TransportError>>()?;
 
     // A consumer may belong to a stream outside the topology, which must then exist.
     let mut known: Vec<_> = topology.streams().iter().map(|spec| spec.name).collect();
-    for (consumer, _) in &consumers {
+    for consumer in topology.consumers().iter().map(|spec| &spec.reference) {
         if !known.contains(&consumer.stream) {
             known.push(consumer.stream);
             if api.stream_info(ASSERT, consumer.stream).await?.is_none() {
@@ -120,7 +120,7 @@ async fn update_stream<R: Requester>(
     if let Some(limit) = limit.map(|setting| setting.desired_limit())
         && spec.retention != Retention::NewestPerSubject
         && info.state.messages > limit
-        && api.any_subject_exceeds(spec.name, limit).await?
+        && api.subjects(ASSERT, spec.name).await?.values().any(|&count| count > limit)
     {
         remove(&mut changes, MAX_PER_SUBJECT);
     }
@@ -130,18 +130,16 @@ async fn update_stream<R: Requester>(
 
 async fn reconcile_consumer<R: Requester>(
     api: &Api<R>,
-    consumer: &ConsumerRef,
+    spec: &ConsumerSpec,
     settings: &[Setting],
     mode: Mode<'_>,
 ) -> Result<Vec<Drift>, TransportError> {
+    let consumer = &spec.reference;
     let resource = ResourceRef::Consumer(consumer);
     let before = match api.consumer_info(ASSERT, consumer).await? {
         Some(info) => info.config,
         None if !mode.creates() => return Ok(Vec::new()),
-        None => match api
-            .create(resource, &settings::config(consumer.consumer.as_str(), settings))
-            .await
-        {
+        None => match api.create(resource, &settings::consumer_config(spec, settings)).await {
             Ok(created) => return Ok(report(resource, settings, &created, &created)),
             Err(error) if already_exists(&error) => {
                 api.consumer_info(ASSERT, consumer).await?.ok_or(error)?.config

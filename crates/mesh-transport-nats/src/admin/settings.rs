@@ -8,7 +8,7 @@ use std::time::Duration;
 use mesh_core::port::{Drift, ErrorKind, Operation, TransportError};
 use mesh_core::subject::{Filter, normalise, overlaps};
 use mesh_core::topology::{
-    ConsumerSpec, DeliverFrom, DeliverySubject, Retention, StreamSpec, Topology,
+    ConsumerSpec, DeliverFrom, DeliverySubject, Retention, StreamName, StreamSpec, Topology,
 };
 use serde_json::{Map, Value};
 
@@ -20,8 +20,12 @@ pub(super) const MAX_BYTES: &str = "max_bytes";
 pub(super) const MAX_PER_SUBJECT: &str = "max_msgs_per_subject";
 pub(super) const DURABLE_NAME: &str = "durable_name";
 pub(super) const DELIVER_SUBJECT: &str = "deliver_subject";
+const DELIVER_POLICY: &str = "deliver_policy";
 pub(super) const DELIVER_GROUP: &str = "deliver_group";
 pub(super) const INACTIVE_THRESHOLD: &str = "inactive_threshold";
+
+/// The deliver policy of a consumer that was created with [`DeliverFrom::After`].
+const BY_START_SEQUENCE: &str = "by_start_sequence";
 
 /// The configuration of a stream or consumer.
 pub(super) type Config = Map<String, Value>;
@@ -35,11 +39,22 @@ pub(super) fn config(name: &str, settings: &[Setting]) -> Config {
     config
 }
 
+/// Returns the configuration for creating a consumer. The start sequence is not a [`Setting`],
+/// because it applies only at creation and never counts as drift.
+pub(super) fn consumer_config(spec: &ConsumerSpec, settings: &[Setting]) -> Config {
+    let mut config = config(spec.reference.consumer.as_str(), settings);
+    if let DeliverFrom::After(sequence) = spec.deliver_from {
+        config.insert(DELIVER_POLICY.to_owned(), BY_START_SEQUENCE.into());
+        config.insert("opt_start_seq".to_owned(), sequence.saturating_add(1).into());
+    }
+    config
+}
+
 /// Returns the settings of a stream, with dependencies before the settings that need them.
 ///
-/// A full stream or subject rejects new messages. Purging is denied, because any empty message on a
-/// stream's purge API subject purges it, and a module can make the server send an empty message to
-/// any subject (protocol §4). Only `NODES` allows purging, because its rollups require it.
+/// A full stream or subject rejects new messages. Any empty message on a stream's purge API subject
+/// purges it, and in a single account a module can make the server send one (protocol §4). Purging
+/// is therefore allowed only on `NODES`, for its rollups, and on `EVENTS`, which maintenance trims.
 pub(super) fn stream(spec: &StreamSpec, replicas: u8) -> Result<Vec<Setting>, TransportError> {
     let positive = |field, value: u128| positive(spec.name.as_str(), field, value, i64::MAX);
     let rollup = spec.retention == Retention::NewestPerSubject;
@@ -52,7 +67,7 @@ pub(super) fn stream(spec: &StreamSpec, replicas: u8) -> Result<Vec<Setting>, Tr
     });
     let max_age = spec.max_age.map(|age| positive("max_age", age.as_nanos())).transpose()?;
     let window = positive("deduplication_window", spec.deduplication_window.as_nanos())?;
-    Ok(vec![
+    let mut settings = vec![
         Setting::filters("subjects", &spec.subjects),
         Setting::text("retention", retention, "limits").immutable(),
         Setting::duration("max_age", max_age.unwrap_or(0)),
@@ -71,7 +86,7 @@ pub(super) fn stream(spec: &StreamSpec, replicas: u8) -> Result<Vec<Setting>, Tr
         Setting::count("num_replicas", replicas, 1),
         Setting::flag("no_ack", false),
         Setting::flag("sealed", false),
-        Setting::flag("deny_purge", !rollup),
+        Setting::flag("deny_purge", !rollup && spec.name != StreamName::Events),
         Setting::flag("allow_rollup_hdrs", rollup),
         Setting::flag("allow_direct", false),
         Setting::flag("allow_msg_ttl", false),
@@ -86,7 +101,11 @@ pub(super) fn stream(spec: &StreamSpec, replicas: u8) -> Result<Vec<Setting>, Tr
         Setting::unset("subject_transform"),
         Setting::unset("republish"),
         Setting::unset("consumer_limits"),
-    ])
+    ];
+    if matches!(spec.name, StreamName::Events | StreamName::EventsDead | StreamName::Advisories) {
+        settings.push(Setting::flag("deny_delete", false));
+    }
+    Ok(settings)
 }
 
 /// Returns the settings of a push consumer with explicit acks and no flow control. A subscriber then
@@ -97,7 +116,7 @@ pub(super) fn consumer(spec: &ConsumerSpec) -> Result<Vec<Setting>, TransportErr
         |field, value: u128| positive(&spec.reference.to_string(), field, value, i64::MAX);
     let deliver_policy = match spec.deliver_from {
         DeliverFrom::All => "all",
-        DeliverFrom::New => "new",
+        DeliverFrom::New | DeliverFrom::After(_) => "new",
         DeliverFrom::LastPerSubject => "last_per_subject",
     };
     let deliver_subject = DeliverySubject::new(spec.reference.clone()).to_subject();
@@ -109,7 +128,7 @@ pub(super) fn consumer(spec: &ConsumerSpec) -> Result<Vec<Setting>, TransportErr
         Setting::text(DELIVER_SUBJECT, deliver_subject.as_str(), ""),
         Setting::text(DELIVER_GROUP, if consumer_config.shared { name } else { "" }, "")
             .reported_as("shared"),
-        Setting::text("deliver_policy", deliver_policy, "all")
+        Setting::text(DELIVER_POLICY, deliver_policy, "all")
             .reported_as("deliver_from")
             .immutable(),
         Setting::text("ack_policy", "explicit", "none").immutable(),
@@ -280,6 +299,9 @@ impl Setting {
             (_, Value::Null) => self.default.clone(),
             (Kind::Count | Kind::Text | Kind::Unset, value) if is_empty(value) => {
                 self.default.clone()
+            }
+            (Kind::Text, value) if value == BY_START_SEQUENCE && self.desired == "new" => {
+                self.desired.clone()
             }
             (Kind::Limit, value) if value.as_f64().is_some_and(|limit| limit <= 0.0) => (-1).into(),
             (Kind::Set, Value::Array(values)) => {

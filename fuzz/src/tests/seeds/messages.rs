@@ -72,6 +72,7 @@ pub(super) fn events() -> Seeds {
         let body = ToolFailure::new("SHOP.SOLD_OUT", "none left").encode(&mut headers);
         seeds.push(message(headers.iter(), &body));
     }
+    seeds.push(br#"{"sequence":7,"deliveries":3,"reason":"crashed: x","attempts":2}"#.to_vec());
     Ok(seeds)
 }
 

@@ -1,4 +1,4 @@
-//! `mesh bus certificate`, `genesis` and `status`.
+//! `mesh bus certificate`, `mesh bus genesis` and `mesh status`.
 
 use mesh_control::secrets::certificate_fingerprint;
 use mesh_core::manifest::ONE_ACCOUNT_SENTENCE;
@@ -39,7 +39,7 @@ fn invalid_arguments_are_rejected_before_connecting() {
     ] {
         assert_contains!(project.fails(&[GENESIS, args]), expected);
     }
-    assert_contains!(project.fails(&["bus status"]), "MESH_CREDENTIAL");
+    assert_contains!(project.fails(&["status"]), "no controller credential");
 }
 
 #[test]
@@ -59,12 +59,13 @@ async fn genesis_and_status_follow_the_mesh_files() {
     for user in ["n1.mail", "controller-edge"] {
         let credential = format!("--credential creds/{user}.json");
         assert_contains!(project.fails(&["bus genesis", &credential]), "controller's credential");
-        assert_contains!(project.fails(&["bus status", &credential]), "controller's credential");
+        assert_contains!(project.fails(&["status", &credential]), "controller's credential");
     }
     assert_contains!(project.run(1, &[GENESIS, "--dry-run"]), "missing EVENTS\n", "0 created");
-    assert_contains!(project.run(1, &[STATUS]), "alarm: EVENTS/n1_mail is missing");
+    assert_contains!(project.run(1, &[STATUS]), "warning: EVENTS/n1_mail is missing");
     assert_contains!(project.ok(&[GENESIS]), "created EVENTS\n", "ok: 11 created");
-    assert_contains!(project.ok(&[STATUS]), "the composed file is live", "\nhealthy\n");
+    assert_contains!(project.ok(&[STATUS]), "\nhealthy\n");
+    assert_eq!(project.json(0, &[STATUS])["server"]["live"], true);
 
     // The first update after a restart must not be reported as blocked.
     drop(supervisor);
@@ -79,7 +80,7 @@ async fn genesis_and_status_follow_the_mesh_files() {
     mail.streams().unwrap().append(event, AppendOptions::default()).await.unwrap();
     project.write("mail.toml", "name = ");
     assert_eq!(project.json(1, &[GENESIS])["unmanaged"][0]["manifest_invalid"], true);
-    assert_contains!(project.run(1, &[STATUS]), "alarm: invalid manifest: mail.toml");
+    assert_contains!(project.run(1, &[STATUS]), "warning: invalid manifest: mail.toml");
 
     project.edit("mesh.toml", MAIL_ASSIGNMENT, "");
     wait_until(|| project.json(0, &[GENESIS])["unmanaged"][0]["pending"] == 1);

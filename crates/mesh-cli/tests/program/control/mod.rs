@@ -9,6 +9,7 @@ mod first_mesh;
 mod perm;
 mod running_server;
 mod supervisor;
+mod up;
 
 use std::cell::RefCell;
 use std::fs::{self, File, Permissions};
@@ -44,7 +45,7 @@ const REVOKE: &str = "credential revoke --store store --bus bus";
 const RESTORE: &str = "credential restore --store store --bus bus";
 const LIST: &str = "credential list --store store";
 const GENESIS: &str = "bus genesis --credential creds/controller.json";
-const STATUS: &str = "bus status --credential creds/controller.json --dir bus";
+const STATUS: &str = "status --credential creds/controller.json --dir bus";
 
 /// Asserts that a text contains every given substring.
 macro_rules! assert_contains {
@@ -65,15 +66,18 @@ struct Project {
 }
 
 impl Project {
-    /// Creates the files. `extra` is appended to the mesh file's `[bus]` table.
-    fn new(extra: &str) -> Self {
-        let (dir, certificate) = (tempfile::tempdir().unwrap(), Certificate::local().unwrap());
-        let project = Self {
-            dir,
-            certificate,
+    fn empty() -> Self {
+        Self {
+            dir: tempfile::tempdir().unwrap(),
+            certificate: Certificate::local().unwrap(),
             ports: [(); 2].map(|()| Port::reserve().unwrap()),
             output: RefCell::default(),
-        };
+        }
+    }
+
+    /// Creates the files. `extra` is appended to the mesh file's `[bus]` table.
+    fn new(extra: &str) -> Self {
+        let project = Self::empty();
         let [listen, monitor] = project.ports.each_ref().map(Port::address);
         project.write(
             "mesh.toml",
@@ -215,7 +219,7 @@ impl Project {
     }
 }
 
-/// A `mesh bus run` process, which stops its server when dropped.
+/// A long-running command, which is stopped when dropped.
 struct Supervisor {
     child: Child,
     stdout: BufReader<ChildStdout>,
@@ -242,10 +246,23 @@ impl Supervisor {
 
 impl Drop for Supervisor {
     fn drop(&mut self) {
-        if let Ok(None) = self.child.try_wait() {
-            signal(self.child.id(), Signal::TERM);
-            drop(self.child.wait());
-        }
+        terminate(&mut self.child);
+    }
+}
+
+fn terminate(child: &mut Child) {
+    if let Ok(None) = child.try_wait() {
+        signal(child.id(), Signal::TERM);
+        drop(child.wait());
+    }
+}
+
+/// A server without a supervisor, killed when dropped.
+struct Orphan(u32);
+
+impl Drop for Orphan {
+    fn drop(&mut self) {
+        signal(self.0, Signal::KILL);
     }
 }
 

@@ -121,15 +121,6 @@ async fn enrolment_token_can_only_enrol_and_is_revoked_with_its_node() {
     assert_eq!(enrol().await.unwrap_err().kind(), ErrorKind::Denied);
 }
 
-/// A server without a supervisor, killed when dropped.
-struct Orphan(u32);
-
-impl Drop for Orphan {
-    fn drop(&mut self) {
-        signal(self.0, Signal::KILL);
-    }
-}
-
 #[test]
 #[ignore = "requires a broker"]
 fn orphaned_server_blocks_confirmation_and_a_second_server() {

@@ -63,7 +63,7 @@ fn startup_errors_have_hints() {
     let server = format!("bus run --dir bus --server {}", find_program().unwrap().display());
     assert_contains!(
         project.fails(&["bus run --dir bus --server missing/nats-server"]),
-        "--server"
+        "install version"
     );
     assert_contains!(project.fails(&[&server, "--interval 0s"]), "--interval");
     fs::create_dir(project.path("bus/.candidate.conf")).unwrap();

@@ -1,7 +1,7 @@
 //! Two realms with least-privilege users on a real broker, and long-running `mesh` processes.
 
 use std::io::{BufRead as _, BufReader};
-use std::process::{Child, ChildStdout, Stdio};
+use std::process::{Child, ChildStdout, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use mesh_core::identity::Principal;
@@ -277,7 +277,25 @@ pub(super) struct Process {
 
 impl Process {
     pub(super) fn start(dir: &TestDir, command: &str) -> Self {
-        let mut program = program();
+        Self::spawn(&mut program(), dir, command)
+    }
+
+    /// Starts a process with `filter` as `MESH_LOG`, for use with [`log_until`](Self::log_until).
+    pub(super) fn start_logging(dir: &TestDir, command: &str, filter: &str) -> Self {
+        Self::spawn(program().env("MESH_LOG", filter).stderr(Stdio::piped()), dir, command)
+    }
+
+    /// Returns the log through the first line that contains `part`, and closes the pipe.
+    pub(super) fn log_until(&mut self, part: &str) -> String {
+        let (mut stderr, mut log) =
+            (BufReader::new(self.child.stderr.take().unwrap()), String::new());
+        while !log.contains(part) {
+            assert_ne!(stderr.read_line(&mut log).unwrap(), 0, "ended before {part:?}: {log}");
+        }
+        log
+    }
+
+    fn spawn(program: &mut Command, dir: &TestDir, command: &str) -> Self {
         program.current_dir(&dir.0).arg("--json").args(command.split_whitespace());
         let mut child = program.stdout(Stdio::piped()).spawn().unwrap();
         Self { stdout: BufReader::new(child.stdout.take().unwrap()), child }

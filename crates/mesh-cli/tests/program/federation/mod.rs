@@ -3,6 +3,7 @@
 mod fixture;
 mod guide;
 mod offline;
+mod service;
 
 use std::net::TcpListener;
 
@@ -17,7 +18,7 @@ use rustix::process::Signal;
 use serde_json::{Value, json};
 
 use super::{program, text};
-use fixture::{ACME, Realms, SHOP};
+use fixture::{ACME, Process, Realms, SHOP};
 
 const COUNT: &str = "matrix://shop.example/stock.accepts.count";
 const GONE: &str = "matrix://shop.example/stock.emits.gone";
@@ -307,19 +308,17 @@ async fn guards_reports_a_backbone_outage() {
 #[ignore = "requires a broker"]
 async fn passwords_are_never_logged() {
     let (realms, server) = Realms::on_nats("federation-passwords").await;
-    let run = |command: &str| {
-        let mut program = program();
-        program.current_dir(&realms.0.0).args(command.split(' '));
-        let run = program.env("MESH_LOG", "trace,async_nats=trace").output().unwrap();
-        let output = text(&run.stdout) + &text(&run.stderr);
-        for user in server.layout().users() {
-            assert!(!output.contains(user.password().expose()), "{output}");
-        }
-        assert_eq!(run.status.code(), Some(2));
-        output
-    };
+    let filter = "trace,async_nats=trace";
     // This logs in, and then fails because no gateway is running.
-    assert!(run(&Realms::command(ACME, "guards")).contains("TRACE async_nats"));
+    let mut guards = program();
+    guards.current_dir(&realms.0.0).args(Realms::command(ACME, "guards").split(' '));
+    let run = guards.env("MESH_LOG", filter).output().unwrap();
+    let mut output = text(&run.stdout) + &text(&run.stderr);
+    assert!(run.status.code() == Some(2) && output.contains("TRACE async_nats"), "{output}");
     server.server().kill().unwrap();
-    run("federation serve acme/gateway.toml");
+    let mut serve = Process::start_logging(&realms.0, "federation serve acme/gateway.toml", filter);
+    output += &serve.log_until("waiting for the broker");
+    for user in server.layout().users() {
+        assert!(!output.contains(user.password().expose()), "{output}");
+    }
 }

@@ -70,7 +70,7 @@ pub enum Finding {
     },
     /// The default `guest` user, whose password is well known, is defined.
     GuestUser,
-    /// An event queue is not a quorum queue, so it does not count delivery attempts.
+    /// An event queue is not a quorum queue, so it does not count deliveries.
     NotQuorum {
         /// The queue.
         queue: String,

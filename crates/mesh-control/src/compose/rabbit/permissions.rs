@@ -152,7 +152,7 @@ impl Route {
                 }
             }
             ["_INBOX", ..] => Self::Replies,
-            ["$JS", ..] => Self::Unmapped,
+            ["$JS", ..] | ["mesh", "failed", _] => Self::Unmapped,
             _ => Self::Exchange(AmqpExchange::Live, text.to_owned()),
         }
     }

@@ -71,6 +71,24 @@ tools = [{ name = 'price', description = 'Prices.' }, { name = 'count', descript
 }
 
 #[test]
+fn event_queues_and_their_policy_allow_100_deliveries_and_keep_dead_letters() {
+    let mesh = "nodes = [{ name = 'n1' }]
+assignments = [{ module = 'stock', manifest = 'stock.toml', nodes = ['n1'] }]";
+    let definitions =
+        compose(mesh, &[("stock.toml", STOCK)]).rabbit_definitions("mesh", &hash).unwrap();
+    let row = |section, name| definitions.rows(section).iter().find(|row| row["name"] == name);
+    let arguments = &row("queues", "n1.stock.events").unwrap()["arguments"];
+    let policy = &row("policies", "events").unwrap()["definition"];
+    for (settings, prefix) in [(arguments, "x-"), (policy, "")] {
+        assert_eq!(settings[format!("{prefix}delivery-limit")], 99);
+        assert_eq!(settings[format!("{prefix}dead-letter-strategy")], "at-least-once");
+        assert_eq!(settings[format!("{prefix}overflow")], "reject-publish");
+    }
+    let dead_letters = &row("queues", "mesh.events.dead").unwrap()["arguments"];
+    assert_eq!(dead_letters["x-delivery-limit"], i32::MAX);
+}
+
+#[test]
 fn missing_hash_error_names_users() {
     let mesh = "nodes = [{ name = 'n1' }]\nassignments = [{ module = 'mail', manifest = 'mail.toml', nodes = ['n1'] }]";
     let mail = "name = 'mail'\nversion = '1'";

@@ -222,6 +222,9 @@ impl VhostBuilder {
         let event_policy = json!({
             "delivery-limit": limit,
             "dead-letter-exchange": AmqpExchange::EventsDead.as_str(),
+            // The default strategy can lose a dead letter, and this one requires `reject-publish`.
+            "dead-letter-strategy": "at-least-once",
+            "overflow": "reject-publish",
         });
         let declaration_policy = json!({ "max-length": 1, "overflow": "drop-head" });
         definitions.policy(vhost, "events", r"^[^.]+\.[^.]+\.events\z", &event_policy).policy(

@@ -61,6 +61,13 @@ secrets = 'nkey'
 }
 
 #[test]
+fn sync_interval_can_be_relaxed() {
+    let composed = compose("nodes = []\n[bus]\nsync_interval = '1m 30s'", &[]);
+    let text = composed.render_nats(&hashes(&composed), &ServerOverrides::default()).unwrap();
+    assert!(text.contains(r#"sync_interval: "90s""#), "{text}");
+}
+
+#[test]
 fn missing_verifier_names_the_user() {
     let composed = compose(MESH, &manifests());
     let mut verifiers = hashes(&composed);

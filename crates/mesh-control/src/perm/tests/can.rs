@@ -139,6 +139,18 @@ fn events_require_consumer_instead_of_subscription() {
 }
 
 #[test]
+fn module_reports_failures_of_its_own_consumer_only() {
+    let own = publishes("mail.n1", "mesh.failed.n1_mail", None);
+    assert!(own.starts_with("yes\n  by mail.toml:4:12: consumes"), "{own}");
+    assert!(own.contains("stored in stream ADVISORIES"), "{own}");
+    for (user, subject) in
+        [("mail.n1", "mesh.failed.n2_mail"), ("vault.n1", "mesh.failed.n1_vault")]
+    {
+        assert!(publishes(user, subject, None).starts_with("no"), "{user} {subject}");
+    }
+}
+
+#[test]
 fn too_wide_subscription_lists_allowed_filters() {
     assert_eq!(
         subscribes("host.n1", "_INBOX.>", None),

@@ -185,6 +185,12 @@ fn setting_changes_are_reported_and_public_listener_widens() {
         ("name = 'other'", "name: from bus to other"),
         ("account_prefix = 'M_'", "account_prefix: from \"\" to \"M_\""),
         ("store_dir = '/srv'", "store_dir: from jetstream to /srv"),
+        ("sync_interval = '2m'", "sync_interval: from always to 120s"),
+        ("events = { max_age = '1d' }", "events.max_age: from 604800s to 86400s"),
+        (
+            "events = { max_messages_per_subject = 9 }",
+            "events.max_messages_per_subject: from 1000000 to 9",
+        ),
     ] {
         assert_eq!(summarize(&plain, &bus(lines)), (summary.to_owned(), false));
     }

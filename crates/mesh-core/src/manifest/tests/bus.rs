@@ -27,6 +27,7 @@ fn missing_bus_table_uses_safe_defaults() {
     let defaults = MeshFile::parse("mesh.toml", "nodes = []").unwrap().bus;
     assert_eq!(defaults, parse_bus("").unwrap());
     assert_eq!((defaults.isolation, defaults.reply_mode), (Isolation::Split, ReplyMode::Scoped));
+    assert_eq!(defaults, parse_bus("sync_interval = 'always'").unwrap());
     assert!(defaults.listen.ip().is_loopback() && defaults.monitor.ip().is_loopback());
     let ServerLimits { connections, edge_connections, subscriptions, edge_subscriptions, .. } =
         defaults.limits;
@@ -48,7 +49,8 @@ listen = '[::]:5222'
 monitor = '[::1]:5333'
 tls = { cert = 'a \"b\"', key = 'c\\d' }
 store_dir = '/var/lib/bus'
-events = { max_bytes = 2147483648 }
+sync_interval = '10s'
+events = { max_bytes = 2147483648, max_age = '1d 12h' }
 limits = { connections = 10, edge_connections = 9, subscriptions = 20, edge_subscriptions = 19, max_payload = 2097152, file_store = 4294967296, memory_store = 0 }
 authorization_timeout = '2m'
 ")
@@ -61,7 +63,8 @@ authorization_timeout = '2m'
     assert_eq!((bus.tls.cert.as_str(), bus.tls.key.as_str()), ("a \"b\"", "c\\d"));
     assert_eq!((bus.limits.connections, bus.limits.edge_subscriptions), (10, 19));
     assert_eq!(bus.authorization_timeout, Duration::from_secs(120));
-    assert_eq!(bus.events.max_bytes, 2 << 30);
+    assert_eq!(bus.sync_interval, SyncInterval::Every(Duration::from_secs(10)));
+    assert_eq!((bus.events.max_bytes, bus.events.max_age.as_secs()), (2 << 30, 36 * 60 * 60));
     assert_eq!((bus.name.as_str(), bus.account_prefix.as_str()), ("bus-1", "ACME_"));
 }
 
@@ -153,13 +156,28 @@ fn larger_event_limit_requires_more_disk() {
     assert_eq!(errors, [(4, 25, "bus.limits.file_store".to_owned(), "bad-number")]);
     let too_small = summarise("events = { max_bytes = 1024 }");
     assert_eq!(too_small, [(3, 24, "bus.events.max_bytes".to_owned(), "bad-number")]);
-    let file =
-        MeshFile::parse("mesh.toml", "nodes = []\n[bus.events]\nmax_bytes = 67108864").unwrap();
+}
+
+#[test]
+fn event_limits_configure_the_stream() {
+    let file = mesh_file(
+        "nodes = []\n[bus.events]\nmax_bytes = 67108864\nmax_age = '30s'\nmax_messages_per_subject = 9",
+    );
     let topology = Mesh::resolve(&file, &[]).unwrap().topology().unwrap();
-    assert_eq!(topology.stream(StreamName::Events).unwrap().max_bytes, EventLimits::MIN_BYTES);
+    let events = topology.stream(StreamName::Events).unwrap();
+    assert_eq!((events.max_bytes, events.max_messages_per_subject), (64 << 20, Some(9)));
+    let age = Duration::from_secs(30);
+    assert_eq!((events.max_age, events.deduplication_window), (Some(age), age));
+}
+
+#[test]
+fn storage_errors_give_allowed_values() {
+    let lines = "sync_interval = 'never'\nevents = { max_age = '91d' }";
     assert_eq!(
-        parse_bus("events = { max_age = '1d' }").unwrap_err().len(),
-        1,
-        "the protocol fixes the maximum age"
+        parse_bus(lines).unwrap_err(),
+        [
+            r#"mesh.toml:3:17: error: bus.sync_interval: "never" is neither "always" nor a duration from 1s to 1h (write it as `always` or `2m`)"#,
+            r#"mesh.toml:4:22: error: bus.events.max_age: "91d" is not a duration from 1s to 90d (write it as `30s` or `1m 30s`)"#,
+        ]
     );
 }

@@ -1,4 +1,5 @@
 mod bus;
+mod delivery;
 mod realms;
 mod resolve;
 mod schema;

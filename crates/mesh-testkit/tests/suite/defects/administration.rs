@@ -27,4 +27,11 @@ pub(super) const DEFECTS: &[CaseDefect] = &[
     ("read_finds_message_by_sequence", "reads the next sequence"),
     ("read_finds_last_message_by_subject", "reads the first of a subject"),
     ("read_returns_none_if_absent", "returns a message for an empty position"),
+    ("read_finds_next_message", "ignores the filter of a read"),
+    ("assert_creates_consumer_after_sequence", "ignores the start sequence"),
+    ("delete_removes_one_message", "also deletes earlier messages"),
+    ("purge_removes_messages_through_sequence", "purges everything through sequence zero"),
+    ("purge_removes_messages_through_sequence", "purges every subject"),
+    ("subjects_counts_stored_messages", "counts one message per subject"),
+    ("ack_floor_stays_below_unsettled_messages", "reports the last delivery as the ack floor"),
 ];

@@ -1,10 +1,13 @@
 //! The administration port of the reference broker.
 
+use std::collections::BTreeMap;
+
 use async_trait::async_trait;
 use mesh_core::port::{
-    Administration, Capability, ConsumerState, Drift, DriftMode, Operation, Position, Resource,
-    StoredMessage, StreamState, TransportError,
+    AckFloor, Administration, Capability, ConsumerState, Drift, DriftMode, Operation, Position,
+    Resource, StoredMessage, StreamState, TransportError,
 };
+use mesh_core::subject::Subject;
 use mesh_core::topology::{ConsumerRef, Retention, StreamName, StreamSpec, Topology};
 
 use super::client::Client;
@@ -142,6 +145,15 @@ impl Administration for Client {
                 store.sequences_on(subject).next()
             }
             Position::LastBySubject(subject) => store.sequences_on(subject).next_back(),
+            Position::Next { from, filter } => {
+                let filter =
+                    filter.as_ref().filter(|_| !state.has_defect("ignores the filter of a read"));
+                let mut later = store.messages.range(from..).map(|(_, stored)| stored);
+                let next = later.find(|stored| {
+                    filter.is_none_or(|filter| filter.matches(stored.message.subject()))
+                });
+                next.map(|stored| stored.sequence)
+            }
         };
         let found = sequence.and_then(|sequence| store.messages.get(&sequence)).cloned();
         if found.is_none() && state.has_defect("returns a message for an empty position") {
@@ -163,6 +175,7 @@ impl Administration for Client {
             messages: if reports_zero { 0 } else { store.messages.len() as u64 },
             bytes: Some(store.bytes()),
             max_bytes: Some(store.spec.max_bytes),
+            max_messages_per_subject: store.spec.max_messages_per_subject,
             first_sequence: Some(match state.has_defect("reports first sequence zero") {
                 true => 0,
                 false => store.messages.keys().next().map_or(store.last + 1, |first| *first),
@@ -209,5 +222,61 @@ impl Administration for Client {
         state.consumers.retain(|other, _| !deletes_all && (deletes_none || other != consumer_ref));
         state.wake_all();
         Ok(existed || state.has_defect("reports retiring an unknown consumer"))
+    }
+
+    async fn delete(&self, stream: StreamName, sequence: u64) -> Result<bool, TransportError> {
+        self.broker.require(Capability::Sequences, Operation::Delete)?;
+        let mut state = self.broker.lock();
+        let deletes_earlier = state.has_defect("also deletes earlier messages");
+        let messages = &mut state.streams.get_mut(&stream).unwrap().messages;
+        messages.retain(|other, _| !deletes_earlier || *other >= sequence);
+        Ok(messages.remove(&sequence).is_some())
+    }
+
+    async fn purge(
+        &self,
+        stream: StreamName,
+        subject: &Subject,
+        through: u64,
+    ) -> Result<u64, TransportError> {
+        self.broker.require(Capability::Sequences, Operation::Purge)?;
+        let mut state = self.broker.lock();
+        let unlimited = through == 0 && state.has_defect("purges everything through sequence zero");
+        let any_subject = state.has_defect("purges every subject");
+        let messages = &mut state.streams.get_mut(&stream).unwrap().messages;
+        let purged = messages.extract_if(.., |sequence, stored| {
+            (unlimited || *sequence <= through)
+                && (any_subject || stored.message.subject() == subject)
+        });
+        Ok(purged.count() as u64)
+    }
+
+    async fn subjects(&self, stream: StreamName) -> Result<BTreeMap<Subject, u64>, TransportError> {
+        self.broker.require(Capability::Sequences, Operation::Inspect)?;
+        let state = self.broker.lock();
+        let mut counts = BTreeMap::new();
+        for stored in state.streams[&stream].messages.values() {
+            let count = counts.entry(stored.message.subject().clone()).or_insert(0);
+            *count =
+                if state.has_defect("counts one message per subject") { 1 } else { *count + 1 };
+        }
+        Ok(counts)
+    }
+
+    async fn ack_floors(&self, stream: StreamName) -> Result<Vec<AckFloor>, TransportError> {
+        self.broker.require(Capability::Sequences, Operation::Inspect)?;
+        let state = self.broker.lock();
+        let ignores_unacked = state.has_defect("reports the last delivery as the ack floor");
+        let consumers = state.consumers.iter().filter(|(name, _)| name.stream == stream);
+        let floors = consumers.map(|(name, consumer)| {
+            let oldest = consumer.unacked.keys().next().filter(|_| !ignores_unacked);
+            AckFloor {
+                consumer: Resource::Consumer(name.clone()),
+                filters: consumer.spec.filters.clone(),
+                sequence: oldest.map_or(consumer.cursor, |sequence| sequence - 1),
+                last_ack: None,
+            }
+        });
+        Ok(floors.collect())
     }
 }

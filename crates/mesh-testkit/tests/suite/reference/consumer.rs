@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use mesh_core::message::{HeaderValue, Headers, Message, PublishId, names};
-use mesh_core::port::{AppendOptions, DeliveryInfo};
+use mesh_core::port::{AppendOptions, DeliveryInfo, Reason};
 use mesh_core::subject::Subject;
 use mesh_core::time::Timestamp;
 use mesh_core::topology::{
@@ -25,7 +25,7 @@ pub struct Consumer {
 
 #[derive(Debug)]
 pub struct Unacked {
-    attempts: u32,
+    deliveries: u32,
     not_before: Duration,
     in_flight: Option<InFlight>,
 }
@@ -63,6 +63,7 @@ impl Consumer {
     pub fn new(spec: ConsumerSpec, last: u64) -> Self {
         let cursor = match spec.deliver_from {
             DeliverFrom::New => last,
+            DeliverFrom::After(sequence) => sequence,
             DeliverFrom::All | DeliverFrom::LastPerSubject => 0,
         };
         Self { spec, cursor, unacked: BTreeMap::new() }
@@ -86,11 +87,11 @@ impl State {
         let unbounded = self.has_defect("ignores the prefetch limit");
         let ignores_max_ack_pending = self.has_defect("reorders work queues");
         let delivers_twice = self.has_defect("delivers everything twice");
-        let fixed_attempt = self.has_defect("never increments the attempt");
+        let fixed_count = self.has_defect("never increments the delivery count");
         let expires_early = self.has_defect("expires the ack wait early");
         let never_expires =
             self.has_defect("never redelivers after the ack wait") || !self.has_ack_wait;
-        let counts_wait_as_attempt = self.has_defect("counts time in the backlog as attempts");
+        let counts_wait = self.has_defect("counts time in the backlog as deliveries");
         let omits_ack_wait = self.has_defect("does not report the ack wait");
         let strips_replay_prefix = self.has_defect("strips the prefix of a replay");
         let replays_to_all = self.has_defect("delivers replays to every consumer");
@@ -139,15 +140,15 @@ impl State {
             now + consumer.spec.config.ack_wait
         };
         let unacked = consumer.unacked.entry(sequence).or_insert(Unacked {
-            attempts: 0,
+            deliveries: 0,
             not_before: now,
             in_flight: None,
         });
-        unacked.attempts += 1;
-        if counts_wait_as_attempt && let Some(stored) = store.messages.get(&sequence) {
+        unacked.deliveries += 1;
+        if counts_wait && let Some(stored) = store.messages.get(&sequence) {
             let elapsed = wall.as_millis().abs_diff(stored.time.as_millis());
             let ack_wait = consumer.spec.config.ack_wait.as_millis();
-            unacked.attempts += u32::try_from(u128::from(elapsed) / ack_wait).unwrap();
+            unacked.deliveries += u32::try_from(u128::from(elapsed) / ack_wait).unwrap();
         }
         unacked.in_flight = Some(InFlight {
             token,
@@ -157,8 +158,8 @@ impl State {
             expires,
         });
         let info = DeliveryInfo {
-            attempt: if fixed_attempt { 1 } else { unacked.attempts },
-            max_attempts: reader.config.max_deliver,
+            delivery_count: if fixed_count { 1 } else { unacked.deliveries },
+            max_deliveries: reader.config.max_deliver,
             ack_wait: Some(reader.config.ack_wait).filter(|_| !omits_ack_wait && self.has_ack_wait),
             sequence: Some(sequence),
         };
@@ -192,7 +193,7 @@ impl State {
         }
     }
 
-    /// Requeues a delivery, or dead-letters it after its last attempt.
+    /// Requeues a delivery, or dead-letters it after its last delivery.
     pub fn requeue(&mut self, consumer_ref: &ConsumerRef, sequence: u64, delay: Duration) {
         let unlimited = self.has_defect("ignores the delivery limit");
         let now = self.now;
@@ -203,7 +204,7 @@ impl State {
         let Some(unacked) = consumer.unacked.get_mut(&sequence) else {
             return;
         };
-        if max.is_some_and(|max| unacked.attempts >= max) {
+        if max.is_some_and(|max| unacked.deliveries >= max) {
             self.dead_letter(consumer_ref, sequence, "max-deliver", None);
         } else {
             unacked.in_flight = None;
@@ -274,7 +275,7 @@ impl State {
         consumer_ref: &ConsumerRef,
         sequence: u64,
         reason: &'static str,
-        error: Option<&str>,
+        error: Option<&Reason>,
     ) {
         let store = self.streams.get(&consumer_ref.stream);
         let stored = store.and_then(|store| store.messages.get(&sequence));
@@ -300,7 +301,7 @@ impl State {
             (names::DEAD_SUBJECT, subject.to_string()),
             (names::DEAD_CONSUMER, consumer_ref.consumer.to_string()),
             (names::DEAD_SEQUENCE, sequence.to_string()),
-            (names::DEAD_DELIVERIES, unacked.attempts.to_string()),
+            (names::DEAD_DELIVERIES, unacked.deliveries.to_string()),
             (names::DEAD_REASON, reason.to_owned()),
             (names::DEAD_TIME, wall.to_string()),
         ];
@@ -318,7 +319,12 @@ impl State {
         }
         if let Some(error) = error.filter(|_| !self.has_defect("omits the error from dead letters"))
         {
-            headers.set(names::DEAD_ERROR, HeaderValue::new(error.to_owned()).unwrap());
+            headers.set(names::DEAD_ERROR, HeaderValue::new(error.to_string()).unwrap());
+        }
+        if let Some(attempts) = error.and_then(Reason::attempts)
+            && !self.has_defect("omits the attempts from dead letters")
+        {
+            headers.set(names::DEAD_ATTEMPTS, u64::from(attempts).into());
         }
         let subject = Subject::new("mesh.events.dead").unwrap();
         let letter = Message::new(subject, original.payload().clone()).with_headers(headers);

@@ -72,7 +72,10 @@ impl State {
         }
         for spec in topology.consumers() {
             if let Some(store) = self.streams.get(&spec.reference.stream) {
-                let missing = Consumer::new(spec.clone(), store.last);
+                let mut missing = Consumer::new(spec.clone(), store.last);
+                if self.has_defect("ignores the start sequence") {
+                    missing.cursor = store.last;
+                }
                 self.consumers.entry(spec.reference.clone()).or_insert(missing);
             }
         }
@@ -196,7 +199,7 @@ impl State {
         };
         let sequence = if global_sequence { total } else { store.last + 1 };
         store.last = sequence;
-        let stored = StoredMessage { sequence, time: wall, message };
+        let stored = StoredMessage { sequence, time: wall, message, malformed: false };
         if !(loses_first && sequence == 1) {
             store.messages.insert(sequence, stored);
         }

@@ -56,12 +56,7 @@ impl State {
                 self.requeue(&consumer_ref, sequence, Duration::ZERO);
             }
             AckKind::Terminate(reason) => {
-                self.dead_letter(
-                    &consumer_ref,
-                    sequence,
-                    reason.kind().as_str(),
-                    Some(reason.as_str()),
-                );
+                self.dead_letter(&consumer_ref, sequence, reason.kind().as_str(), Some(&reason));
                 self.remove_acked(&consumer_ref, sequence);
             }
         }

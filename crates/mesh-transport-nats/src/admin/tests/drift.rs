@@ -106,6 +106,8 @@ async fn reports_immutable_stream_settings_and_fixes_the_rest() {
             vec!["allow_msg_counter"],
         ),
         (json!({ "persist_mode": "async" }), vec!["persist_mode"]),
+        (json!({ "deny_purge": true }), vec!["deny_purge"]),
+        (json!({ "deny_delete": true }), vec!["deny_delete"]),
     ] {
         let (_server, admin, raw) = start().await;
         let small = patched(&original, &json!({ "max_bytes": 1_000_000 }));
@@ -222,7 +224,7 @@ async fn unknown_settings_keep_their_values() {
     let (_server, admin, raw) = start_with_events().await;
     let custom = json!({
         "description": "ours", "metadata": { "owner": "ops" }, "compression": "s2",
-        "deny_delete": true, "max_bytes": 1_000_000,
+        "max_bytes": 1_000_000,
     });
     raw.update_stream("EVENTS", &custom).await;
     let drift = admin.assert(&only(StreamName::Events), DriftMode::Reconcile).await.unwrap();
@@ -231,7 +233,6 @@ async fn unknown_settings_keep_their_values() {
     assert_eq!(config["description"], "ours");
     assert_eq!(config["metadata"]["owner"], "ops");
     assert_eq!(config["compression"], "s2");
-    assert_eq!(config["deny_delete"], true);
     let changes =
         json!({ "description": "mine", "metadata": { "owner": "ops" }, "ack_wait": 1_000_000 });
     raw.update_consumer("EVENTS", "n1_mail", &changes).await;
@@ -373,10 +374,9 @@ async fn reports_immutable_consumer_settings_and_fixes_the_rest() {
     let original = raw.consumer(STREAM, MAIL).await["config"].clone();
     for (changes, expected) in [
         (json!({ "deliver_policy": "all" }), vec!["deliver_from"]),
-        (
-            json!({ "deliver_policy": "by_start_sequence", "opt_start_seq": 2 }),
-            vec!["deliver_from"],
-        ),
+        (json!({ "deliver_policy": "last" }), vec!["deliver_from"]),
+        // This is how a deleted consumer is recreated, so it is not drift.
+        (json!({ "deliver_policy": "by_start_sequence", "opt_start_seq": 2 }), vec![]),
         (json!({ "ack_policy": "all" }), vec!["ack_policy"]),
         (json!({ "replay_policy": "original" }), vec!["replay_policy"]),
         (json!({ "mem_storage": true }), vec!["mem_storage"]),

@@ -1,6 +1,7 @@
 mod drift;
 mod resources;
 mod scripted;
+mod trimming;
 
 use std::fmt::Debug;
 use std::time::{Duration, Instant};

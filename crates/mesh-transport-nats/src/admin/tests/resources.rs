@@ -15,13 +15,9 @@ async fn creates_everything_and_then_only_reads() {
     let names = raw.api("STREAM.NAMES", Value::Null).await;
     let names: Vec<_> = names["streams"].as_array().unwrap().iter().collect();
     assert_eq!(names, ["ADVISORIES", "BUILDS", "CONTROL", "EVENTS", "EVENTS_DEAD", "NODES"]);
-    for (stream, name) in [
-        ("CONTROL", "controller"),
-        ("BUILDS", "builder"),
-        ("ADVISORIES", "controller"),
-        ("NODES", "n1"),
-        ("EVENTS", "n1_mail"),
-    ] {
+    for (stream, name) in
+        [("CONTROL", "controller"), ("BUILDS", "builder"), ("NODES", "n1"), ("EVENTS", "n1_mail")]
+    {
         assert_eq!(raw.consumer(stream, name).await["push_bound"], Value::Null);
     }
 
@@ -30,7 +26,7 @@ async fn creates_everything_and_then_only_reads() {
         admin.api.requester.requests.lock().clear();
         assert_eq!(admin.assert(&topology(), mode).await.unwrap(), []);
         let requests = admin.api.requester.requests.lock().clone();
-        assert_eq!(requests.len(), 6 + 5);
+        assert_eq!(requests.len(), 6 + 4);
         for subject in requests {
             assert!(subject.contains(".INFO."), "{subject} is not a read");
         }
@@ -56,6 +52,7 @@ async fn preserves_messages_and_reports_stream_state() {
         messages: 3,
         bytes,
         max_bytes: Some(1 << 30),
+        max_messages_per_subject: Some(1_000_000),
         first_sequence: Some(1),
         last_sequence: Some(3),
         consumers: 1,
@@ -213,7 +210,7 @@ async fn streams_match_the_protocol() {
                 json!(["mesh.events.*.>", "mesh.replay.*.>"]),
                 json!({
                     "max_age": 7 * day, "max_bytes": 1_073_741_824, "max_msgs_per_subject": 1_000_000,
-                    "discard_new_per_subject": true, "max_consumers": 100_000,
+                    "discard_new_per_subject": true, "max_consumers": 100_000, "deny_purge": false,
                 }),
             ),
         ),
@@ -227,8 +224,12 @@ async fn streams_match_the_protocol() {
                 json!([
                     "$JS.EVENT.ADVISORY.CONSUMER.MAX_DELIVERIES.EVENTS.*",
                     "$JS.EVENT.ADVISORY.CONSUMER.MSG_TERMINATED.EVENTS.*",
+                    "mesh.failed.*",
                 ]),
-                json!({ "max_age": 7 * day }),
+                json!({
+                    "retention": "workqueue", "max_msgs_per_subject": 1000, "max_msg_size": 2048,
+                    "discard_new_per_subject": true,
+                }),
             ),
         ),
     ] {
@@ -278,7 +279,7 @@ async fn consumers_match_the_protocol() {
             "EVENTS",
             "n1_mail",
             json!({
-                "deliver_policy": "new", "max_deliver": 5, "max_ack_pending": 1000,
+                "deliver_policy": "new", "max_deliver": 100, "max_ack_pending": 256,
                 "deliver_group": "n1_mail",
                 "filter_subjects": ["mesh.events.shop.>", "mesh.replay.n1_mail.>"],
             }),
@@ -312,7 +313,7 @@ async fn rollup_replaces_declaration() {
 
 #[tokio::test]
 #[ignore = "requires a broker"]
-async fn other_streams_deny_rollup_and_purge() {
+async fn other_streams_deny_rollup_and_only_events_allow_purge() {
     let (_server, admin, raw) = start().await;
     admin.assert(&topology(), DriftMode::Reconcile).await.unwrap();
     for (stream, subject) in [
@@ -320,12 +321,13 @@ async fn other_streams_deny_rollup_and_purge() {
         (StreamName::Builds, "mesh.build.request"),
         (StreamName::Events, "mesh.events.shop.sold"),
         (StreamName::EventsDead, "mesh.events.dead"),
+        (StreamName::Advisories, "mesh.failed.n1_mail"),
     ] {
         raw.append_all(subject, &["1", "2"]).await;
         let rolled = raw.append(subject, &[("Nats-Rollup", "all")], "3").await;
         assert!(rolled.is_err(), "{stream}: {rolled:?}");
-        let purged = raw.try_api(&format!("STREAM.PURGE.{stream}"), Value::Null).await;
-        assert!(purged["error"].is_object(), "{stream}: {purged}");
+        let purged = raw.try_api(&format!("STREAM.PURGE.{stream}"), json!({ "keep": 2 })).await;
+        assert_eq!(purged["error"].is_null(), stream == StreamName::Events, "{stream}: {purged}");
         assert_eq!(admin.inspect(stream).await.unwrap().unwrap().messages, 2);
         // Deleting a single message is allowed.
         raw.api(&format!("STREAM.MSG.DELETE.{stream}"), json!({ "seq": 1 })).await;
@@ -500,7 +502,6 @@ async fn lists_managed_and_unmanaged_resources() {
     for (stream, name) in [
         (StreamName::Control, "controller"),
         (StreamName::Builds, "builder"),
-        (StreamName::Advisories, "controller"),
         (StreamName::Nodes, "n1"),
         (StreamName::Events, "n1_mail"),
     ] {

@@ -145,13 +145,17 @@ async fn wrong_or_malformed_message_is_a_broker_error() {
     let third = Position::Sequence(3);
     let stored = read(json!({}), third.clone()).await.unwrap().unwrap();
     assert_eq!((&stored.message.payload()[..], stored.time.as_millis() % 1000), (&b"{}"[..], 123));
+    let malformed = read(json!({ "hdrs": "e30=" }), third.clone()).await.unwrap().unwrap();
+    assert_eq!((malformed.malformed, stored.malformed), (true, false));
+    assert_eq!(malformed.message, stored.message);
     for (changes, position) in [
+        (json!({}), Position::Next { from: 4, filter: None }),
+        (json!({}), Position::Next { from: 1, filter: Filter::new("other.>").ok() }),
         (json!({ "seq": 4 }), third.clone()),
         (json!({}), Position::LastBySubject(subject("mesh.node.n2.declare"))),
         (json!({ "data": "*" }), third.clone()),
         (json!({ "data": 7 }), third.clone()),
         (json!({ "hdrs": "e30" }), third.clone()),
-        (json!({ "hdrs": "e30=" }), third.clone()),
         (json!({ "time": "yesterday" }), third.clone()),
         (json!({ "subject": "mesh..declare" }), third.clone()),
         (json!({ "seq": "3" }), third.clone()),
@@ -303,11 +307,44 @@ async fn subject_counts_are_paged() {
 }
 
 #[tokio::test]
+async fn ack_floors_include_consumers_that_the_pages_omit() {
+    let info = |name| json!({ "name": name, "config": {}, "num_pending": 0, "num_ack_pending": 0 });
+    let admin = Script::admin([
+        ("CONSUMER.NAMES.EVENTS", json!({ "total": 4, "consumers": ["a", "b", "c", "d"] })),
+        ("CONSUMER.LIST.EVENTS", json!({ "total": 3, "consumers": [info("a")] })),
+        ("CONSUMER.LIST.EVENTS", json!({ "total": 2, "consumers": [info("d")] })),
+        ("CONSUMER.INFO.EVENTS.b", info("b")),
+        ("CONSUMER.INFO.EVENTS.c", error(404, 10014, "consumer not found")),
+    ]);
+    let floors = admin.ack_floors(StreamName::Events).await.unwrap();
+    let names: Vec<_> = floors.iter().map(|floor| floor.consumer.to_string()).collect();
+    assert_eq!(names, ["EVENTS/a", "EVENTS/d", "EVENTS/b"]);
+    assert_eq!(admin.api.requester.requests.lock()[2], json!({ "offset": 1 }));
+}
+
+#[tokio::test]
+async fn purge_deletes_single_messages_on_an_older_server() {
+    let stored = |seq: u64| json!({ "message": { "subject": "a", "seq": seq, "time": "2026-03-01T10:00:00Z" } });
+    let admin = Script::admin([
+        ("STREAM.INFO.EVENTS", stream_info(&json!({ "metadata": { "_nats.ver": "2.14.0" } }))),
+        ("STREAM.MSG.GET.EVENTS", stored(3)),
+        ("STREAM.MSG.DELETE.EVENTS", json!({ "success": true })),
+        ("STREAM.MSG.GET.EVENTS", stored(4)),
+    ]);
+    assert_eq!(admin.purge(StreamName::Events, &subject("a"), 3).await.unwrap(), 1);
+    assert_eq!(admin.api.requester.requests.lock()[2], json!({ "seq": 3, "no_erase": true }));
+}
+
+#[tokio::test]
 async fn failed_deletion_is_an_error() {
     let unavailable = error(503, 10008, "JetStream system temporarily unavailable");
     let admin = Script::admin([("CONSUMER.DELETE.NODES.n1", unavailable)]);
     let error = admin.retire(&consumer(StreamName::Nodes, "n1")).await.unwrap_err();
     assert_eq!((error.kind(), error.subject()), (ErrorKind::Broker, Some("NODES/n1")));
+
+    let denied = self::error(500, 10057, "message delete not permitted");
+    let admin = Script::admin([("STREAM.MSG.DELETE.NODES", denied)]);
+    assert_eq!(admin.delete(StreamName::Nodes, 1).await.unwrap_err().kind(), ErrorKind::Broker);
 }
 
 #[tokio::test]

@@ -1,107 +1,122 @@
 //! Runs `docs/first-mesh.md` in an empty directory and compares the output with the guide.
+//!
+//! A `sh NAME` block keeps running, as if in its own terminal, and `text NAME` is its output. A
+//! plain `text` block is the output of the preceding `sh` block.
 #![allow(clippy::print_stdout, reason = "the guide shows the modules' output")]
 
-mod shop;
-mod stock;
-
+use std::collections::HashMap;
 use std::env;
-use std::os::unix::process::CommandExt as _;
-
-use rustix::process::kill_process_group;
 
 use super::*;
 
+type Main = fn() -> Result<(), Box<dyn std::error::Error>>;
+
+mod shop {
+    include!("shop.rs");
+    pub(super) const MAIN: super::Main = main;
+}
+
+mod stock {
+    include!("stock.rs");
+    pub(super) const MAIN: super::Main = main;
+}
+
 const GUIDE: &str = include_str!("../../../../../../docs/first-mesh.md");
-const MODULE_SOURCES: [&str; 2] = [include_str!("stock.rs"), include_str!("shop.rs")];
-/// Makes the test binary run one of the guide's modules instead of the guide.
+const SOURCES: [&str; 2] = [include_str!("stock.rs"), include_str!("shop.rs")];
+/// Makes the test binary run one of the guide's programs instead of the guide.
 const MODULE_VARIABLE: &str = "FIRST_MESH_MODULE";
-/// Separates the output of the guide's shell blocks.
-const SEPARATOR: &str = "==== block\n";
+
+/// A process that is stopped when dropped.
+struct Terminal(Child);
+
+impl Drop for Terminal {
+    fn drop(&mut self) {
+        terminate(&mut self.0);
+    }
+}
 
 #[test]
 #[ignore = "requires a broker"]
 fn guide_works_as_written() {
     if let Ok(module) = env::var(MODULE_VARIABLE) {
-        let runtime = tokio::runtime::Runtime::new().unwrap();
-        return runtime
-            .block_on(async {
-                if module == "stock" { stock::stock().await } else { shop::shop().await }
-            })
-            .unwrap();
+        return if module == "stock" { stock::MAIN() } else { shop::MAIN() }.unwrap();
     }
-    let project = Project::new("");
-    let [listen, monitor] = project.ports.each_ref().map(|port| port.address().to_string());
-    let guide = GUIDE.replace("127.0.0.1:4222", &listen).replace("127.0.0.1:8222", &monitor);
+    assert!(SOURCES.iter().all(|source| GUIDE.contains(&format!("\n{source}```"))));
+    let project = Project::empty();
+    install_programs(&project);
+    let guide = GUIDE.replace("127.0.0.1:4222", &project.ports[0].address().to_string());
 
-    let mut script = "exec 2>&1\nset -eu\nmkdir guide\ncd guide\n".to_owned();
-    let mut expected = Vec::new();
+    let (mut terminals, mut last_script) = (HashMap::new(), "");
     for block in guide.split("```").skip(1).step_by(2) {
-        let (kind, body) = block.split_once('\n').unwrap();
-        match (kind, kind.strip_prefix("toml ")) {
-            ("sh", _) => {
-                script += &format!("printf '{SEPARATOR}'\n");
-                // `command || test $? = 1` would also accept exit code 0.
-                script.extend(body.lines().map(|line| match line.split_once(" || test $? = ") {
-                    Some((command, code)) => {
-                        format!("if {command}; then exit 1; else test $? = {code}; fi\n")
+        let (info, body) = block.split_once('\n').unwrap();
+        match info.split_once(' ').unwrap_or((info, "")) {
+            ("toml" | "rust", file) => project.write(&format!("guide/{file}"), body),
+            ("sh", "") => {
+                last_script = body;
+                let status = shell(&project, body, "output").status().unwrap();
+                let may_fail = body.starts_with("mesh status");
+                assert!(status.success() || may_fail, "{body}{}", project.read("output"));
+            }
+            ("sh", name) => {
+                let child = shell(&project, &format!("exec env {body}"), name).spawn().unwrap();
+                terminals.insert(name, Terminal(child));
+            }
+            ("text", name) => {
+                let file = if name.is_empty() { "output" } else { name };
+                let deadline = Instant::now() + TIMEOUT;
+                while !matches(&project.read(file), body) {
+                    // A dead letter takes a moment to appear.
+                    let repeats = name.is_empty() && last_script.starts_with("mesh status");
+                    let waits = (repeats || !name.is_empty()) && Instant::now() < deadline;
+                    assert!(waits, "expected:\n{body}\nfound:\n{}", project.read(file));
+                    std::thread::sleep(Duration::from_millis(100));
+                    if repeats {
+                        shell(&project, last_script, file).status().unwrap();
                     }
-                    None => format!("{line}\n"),
-                }));
+                }
             }
-            ("text", _) => expected.push((script.matches(SEPARATOR).count(), body)),
-            ("rust", _) => {
-                assert!(MODULE_SOURCES.iter().any(|source| source.contains(body)), "{body}");
-            }
-            (_, Some(name)) => {
-                script += &format!("cat > '{name}' <<'END_OF_FILE'\n{body}END_OF_FILE\n");
-            }
-            _ => panic!("unknown block: {kind}"),
+            _ => panic!("unknown block: {info}"),
         }
     }
-    assert!(expected.len() > 5);
-
-    let output = run_script(&project, &script);
-    let blocks: Vec<&str> = output.split(SEPARATOR).collect();
-    for (index, pattern) in expected {
-        assert!(matches(blocks[index], pattern), "expected:\n{pattern}\nfound:\n{}", blocks[index]);
+    for (name, code) in [("stock", 0), ("up", 130)] {
+        let child = &mut terminals.get_mut(name).unwrap().0;
+        signal(child.id(), Signal::INT);
+        assert_eq!(child.wait().unwrap().code(), Some(code), "{}", project.read(name));
     }
 }
 
-/// Runs a script in its own process group, with the guide's programs in `PATH`.
-fn run_script(project: &Project, script: &str) -> String {
+/// Writes `mesh`, which moves a new mesh to free ports, and a `cargo` that installs the modules.
+fn install_programs(project: &Project) {
     let (_, test) = module_path!().split_once("::").unwrap();
-    let module = format!(
-        "{:?} --ignored --quiet --nocapture --exact {test}::guide_works_as_written",
-        env::current_exe().unwrap()
-    );
-    let drop_harness_output = r"grep -vE '^(running 1 test|\.|test result.*)?$'";
+    let (mesh, this) = (env!("CARGO_BIN_EXE_mesh"), env::current_exe().unwrap());
+    let module = format!("{this:?} --ignored --nocapture --exact {test}::guide_works_as_written");
+    let [listen, monitor] = project.ports.each_ref().map(Port::address);
+    let ports = format!("s/127.0.0.1:4222/{listen}/; s/127.0.0.1:8222/{monitor}/");
+    let init = format!("{mesh:?} init && sed -i.old '{ports}' mesh.toml");
     for (name, body) in [
-        ("mesh", format!("exec {:?} \"$@\"", env!("CARGO_BIN_EXE_mesh"))),
-        ("stock", format!("{MODULE_VARIABLE}=stock exec {module} >/dev/null")),
-        (
-            "shop",
-            format!(
-                "out=$({MODULE_VARIABLE}=shop {module}) && echo \"$out\" | {drop_harness_output}"
-            ),
-        ),
+        ("mesh", format!("if [ $1 = init ]; then {init}; else exec {mesh:?} \"$@\"; fi")),
+        ("cargo", "mkdir -p target/debug && cp ../bin/stock ../bin/shop target/debug".to_owned()),
+        ("stock", format!("{MODULE_VARIABLE}=stock exec {module}")),
+        ("shop", format!("{MODULE_VARIABLE}=shop exec {module}")),
     ] {
         project.write(&format!("bin/{name}"), format!("#!/bin/sh\n{body}\n"));
         project.chmod(&format!("bin/{name}"), 0o755);
     }
+    fs::create_dir(project.path("guide")).unwrap();
+}
+
+/// Returns a command that runs a script in the guide's directory, with its output in a file.
+fn shell(project: &Project, script: &str, output: &str) -> Command {
     let mut shell = Command::new("sh");
-    shell.args(["-c", script]).current_dir(&project.dir).process_group(0).stdin(Stdio::null());
+    shell.args(["-ec", script]).current_dir(project.path("guide")).stdin(Stdio::null());
     shell.env("PATH", format!("{}:{}", project.path("bin").display(), env::var("PATH").unwrap()));
-    shell.env("MESH_NATS_SERVER", find_program().unwrap());
+    shell.env("MESH_NATS_SERVER", find_program().unwrap()).env("MESH_STATE", project.path("state"));
     for name in ["CI", "MESH_LOG", "CLICOLOR_FORCE", "MESH_CREDENTIAL"] {
         shell.env_remove(name);
     }
-    // A pipe would stay open for as long as a background process lives.
-    let mut child = shell.stdout(File::create(project.path("output")).unwrap()).spawn().unwrap();
-    let status = child.wait().unwrap();
-    let left_running = kill_process_group(Pid::from_child(&child), Signal::TERM).is_ok();
-    let output = project.read("output");
-    assert!(status.success() && !left_running, "{status}:\n{output}");
-    output
+    let output = File::create(project.path(output)).unwrap();
+    shell.stdout(output.try_clone().unwrap()).stderr(output);
+    shell
 }
 
 /// Returns whether `output` contains the text of `pattern` in order, where `…` matches anything.

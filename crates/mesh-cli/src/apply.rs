@@ -1,0 +1,270 @@
+//! `mesh apply`.
+
+use std::fmt;
+use std::io::{self, IsTerminal as _, Write as _};
+
+use clap::Args;
+use mesh_control::genesis::{DriftReport, DriftStatus, Mode, Pending, Report};
+use mesh_control::supervisor::{BusDir, Digest, Outcome};
+use mesh_core::name::UserName;
+use mesh_core::port::{Connection, Resource};
+use mesh_core::text::Printable;
+use mesh_core::topology::ConsumerRef;
+use serde::Serialize;
+
+use crate::bus::genesis::{genesis_for, write_drift};
+use crate::bus::run::check_stopped;
+use crate::credential::compose::IssuedFile;
+use crate::credential::{local, write_deactivated};
+use crate::mesh_files::MeshArgs;
+use crate::perm::diff;
+use crate::perm::files::LoadedMesh;
+use crate::project::Project;
+use crate::runtime::{self, connect_broker};
+use crate::shell::style::{ERROR, GOOD, HINT, STRONG, WARNING};
+use crate::shell::{CommandOutput, Exit, Failure, Shell};
+
+const AFTER_HELP: &str = "\
+Exit codes:
+  0  the changes are live, or take effect at the next `mesh up`; with --dry-run, they were shown
+  1  widening was not confirmed, `mesh up` needs a restart, or a setting could not be updated
+  2  a file is invalid, or the command failed; running it again resumes it";
+
+/// Show the changes to the mesh files and make them live.
+///
+/// Compares the files with those last applied, and asks before widening any permission. Then
+/// updates the streams and consumers, reloads the server that `mesh up` runs, and issues
+/// credentials for new modules.
+#[derive(Debug, Args)]
+#[command(after_help = AFTER_HELP)]
+pub(crate) struct Apply {
+    #[command(flatten)]
+    mesh: MeshArgs,
+    /// Widen permissions without asking.
+    #[arg(long, short)]
+    yes: bool,
+    /// Show the changes without applying them.
+    #[arg(long)]
+    dry_run: bool,
+    /// Delete the consumers that the mesh files do not define, and discard their backlog.
+    #[arg(long)]
+    prune: bool,
+}
+
+pub(crate) fn run(args: &Apply, shell: &mut Shell) -> Result<Exit, Failure> {
+    // Ctrl-C keeps its default action, which also interrupts the prompt.
+    let output = runtime::new()?.block_on(apply(args, shell))?;
+    shell.print(&output)?;
+    Ok(match output.result {
+        Applied::Live | Applied::Saved | Applied::DryRun => Exit::Success,
+        Applied::Declined | Applied::NeedsRestart | Applied::Drifted => Exit::Failed,
+    })
+}
+
+async fn apply(args: &Apply, shell: &mut Shell) -> Result<Output, Failure> {
+    let project = args.mesh.project()?;
+    let (new, bus) =
+        (LoadedMesh::load(&project.mesh_file)?.require_valid()?, BusDir::new(project.bus_dir()));
+    if project.store_dir().exists() {
+        // Waits for a `mesh up` that is starting.
+        local::lock_store(&project, "mesh apply", shell)?;
+    }
+    let old = LoadedMesh::new(project.applied()?.ok_or_else(|| {
+        let hint = "run `mesh up`; for RabbitMQ or an adopted server, use `mesh perm compose`";
+        Failure::new("this mesh has never been started", hint)
+    })?)?;
+    let mut changes = diff::compare(&old, &new);
+    let changed_consumers = std::mem::take(&mut changes.needs_genesis);
+    shell.print(&changes)?;
+
+    let mut running = None;
+    if bus.is_supervised()? {
+        let controller = connect_broker(&project.controller_credential()).await?;
+        let plan = Plan::new(genesis(&project, &new, &controller, Mode::DryRun).await?, args.prune);
+        shell.print(&plan)?;
+        running = Some((controller, plan));
+    } else {
+        check_stopped(&bus)?;
+        // At the next start, publishers could reconnect before these consumers are updated.
+        if args.prune || !changed_consumers.is_empty() {
+            let names = if args.prune { "consumers".into() } else { changed_consumers.join(", ") };
+            let message = format!("cannot update {names}: the bus is not running");
+            return Err(Failure::new(message, "start `mesh up`, then run this command again"));
+        }
+    }
+    if args.dry_run {
+        return Ok(Output::new(Applied::DryRun));
+    }
+    if changes.widens && !args.yes && !confirm() {
+        return Ok(Output::new(Applied::Declined));
+    }
+
+    let mut store = local::lock_store(&project, "mesh apply", shell)?;
+    if !project.applied()?.is_some_and(|applied| applied.has_same_text(&old.files))
+        || bus.is_supervised()? != running.is_some()
+    {
+        let message = "another command has changed the bus in the meantime";
+        return Err(Failure::new(message, "run this command again"));
+    }
+    let Some((controller, plan)) = running else {
+        return project.save_applied(&new.files).map(|()| Output::new(Applied::Saved));
+    };
+    // Consumers come first, so that they receive the first event that the new permissions allow.
+    genesis(&project, &new, &controller, Mode::Reconcile).await?;
+    project.save_applied(&new.files)?;
+    let composed = match local::compose(&project, &new.files, &mut store) {
+        Err(_) if needs_restart(&bus)? => return Ok(Output::new(Applied::NeedsRestart)),
+        composed => composed?,
+    };
+    // A stream can grow only after the reload has raised the account's limit.
+    let mut drift = genesis(&project, &new, &controller, Mode::Reconcile).await?.drift;
+    drift.retain(|drift| drift.status != DriftStatus::Reconciled);
+    let mut pruned = Vec::new();
+    for Undeclared { consumer, .. } in plan.undeclared.into_iter().filter(|_| args.prune) {
+        let genesis = genesis_for(&new.mesh, &project);
+        let discarded = genesis.retire(&controller, &consumer, Pending::Discard).await;
+        let pending = Some(discarded.map_err(|error| {
+            Failure::new(format!("cannot delete {consumer}: {error}"), "run this command again")
+        })?);
+        pruned.push(Undeclared { consumer, pending });
+    }
+    let result = if drift.is_empty() { Applied::Live } else { Applied::Drifted };
+    Ok(Output { result, issued: composed.issued, deactivated: composed.deactivated, pruned, drift })
+}
+
+async fn genesis(
+    project: &Project,
+    loaded: &LoadedMesh,
+    controller: &Connection,
+    mode: Mode,
+) -> Result<Report, Failure> {
+    let mut report = genesis_for(&loaded.mesh, project).run(controller, mode).await;
+    report.error.take().map_or(Ok(report), |error| Err(error.into()))
+}
+
+/// Asks on the terminal. Returns `false` if there is none.
+fn confirm() -> bool {
+    let mut answer = String::new();
+    io::stdin().is_terminal()
+        && write!(io::stderr(), "Widen these permissions? [y/N] ").is_ok()
+        && io::stdin().read_line(&mut answer).is_ok()
+        && ["y", "yes"].contains(&answer.trim().to_lowercase().as_str())
+}
+
+fn needs_restart(bus: &BusDir) -> Result<bool, Failure> {
+    let file = bus.read()?.map(Digest::compute);
+    let report = bus.report()?;
+    Ok(report.is_some_and(|report| report.outcome == Outcome::NeedsRestart && report.file == file))
+}
+
+/// The changes to streams and consumers.
+#[derive(Debug, Serialize)]
+struct Plan {
+    create: Vec<String>,
+    drift: Vec<DriftReport>,
+    undeclared: Vec<Undeclared>,
+    prune: bool,
+}
+
+/// A consumer that the mesh files do not define.
+#[derive(Debug, Serialize)]
+struct Undeclared {
+    #[serde(serialize_with = "serialize_text")]
+    consumer: ConsumerRef,
+    pending: Option<u64>,
+}
+
+fn serialize_text<S: serde::Serializer>(name: &ConsumerRef, to: S) -> Result<S::Ok, S::Error> {
+    to.collect_str(name)
+}
+
+impl fmt::Display for Undeclared {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} with a backlog of {}", self.consumer, self.pending.unwrap_or(0))
+    }
+}
+
+impl Plan {
+    fn new(report: Report, prune: bool) -> Self {
+        let undeclared = report.unmanaged.into_iter().filter_map(|found| match found.object {
+            Resource::Consumer(consumer) => Some(Undeclared { consumer, pending: found.pending }),
+            _ => None,
+        });
+        let create = report.missing.iter().map(ToString::to_string).collect();
+        Self { create, drift: report.drift, undeclared: undeclared.collect(), prune }
+    }
+}
+
+impl CommandOutput for Plan {
+    const SCHEMA: &'static str = "mesh.apply.plan/1";
+}
+
+impl fmt::Display for Plan {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.create.iter().try_for_each(|name| writeln!(f, "{STRONG}create{STRONG:#} {name}"))?;
+        for DriftReport { object, field, found, expected, reason, .. } in &self.drift {
+            let (old, new) = (Printable(found), Printable(expected));
+            let action = if reason.is_some() { "cannot update" } else { "update" };
+            writeln!(f, "{STRONG}{action}{STRONG:#} {object}: {field} from {old} to {new}")?;
+        }
+        self.undeclared.iter().try_for_each(|consumer| match self.prune {
+            true => writeln!(f, "{ERROR}delete{ERROR:#} {consumer}"),
+            false => writeln!(f, "{WARNING}keep{WARNING:#} {consumer}; --prune deletes it"),
+        })
+    }
+}
+
+#[derive(Debug, Clone, Copy, Serialize)]
+#[serde(rename_all = "kebab-case")]
+enum Applied {
+    Live,
+    /// The bus is not running.
+    Saved,
+    DryRun,
+    Declined,
+    NeedsRestart,
+    /// Everything is live except for some stream or consumer settings.
+    Drifted,
+}
+
+#[derive(Debug, Serialize)]
+struct Output {
+    result: Applied,
+    issued: Vec<IssuedFile>,
+    deactivated: Vec<UserName>,
+    pruned: Vec<Undeclared>,
+    /// The settings that could not be updated.
+    drift: Vec<DriftReport>,
+}
+
+impl Output {
+    fn new(result: Applied) -> Self {
+        Self { result, issued: vec![], deactivated: vec![], pruned: vec![], drift: vec![] }
+    }
+}
+
+impl CommandOutput for Output {
+    const SCHEMA: &'static str = "mesh.apply/1";
+}
+
+impl fmt::Display for Output {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.issued.iter().try_for_each(|issued| writeln!(f, "{issued}"))?;
+        write_deactivated(f, &self.deactivated)?;
+        self.pruned.iter().try_for_each(|consumer| writeln!(f, "deleted {consumer}"))?;
+        write_drift(f, &self.drift)?;
+        let (style, label, detail) = match self.result {
+            Applied::Live => (GOOD, "applied", "the bus matches the mesh files"),
+            Applied::Saved => (WARNING, "saved", "the bus is not running; start it with `mesh up`"),
+            Applied::DryRun => (HINT, "dry run", "nothing was changed"),
+            Applied::Declined => (ERROR, "not applied", "confirm on a terminal, or pass --yes"),
+            Applied::NeedsRestart => (
+                WARNING,
+                "saved",
+                "restart `mesh up` to make the new settings and permissions live",
+            ),
+            Applied::Drifted => (ERROR, "partly applied", "the settings above were not updated"),
+        };
+        writeln!(f, "{style}{label}{style:#}: {detail}")
+    }
+}

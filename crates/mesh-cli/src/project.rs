@@ -1,0 +1,179 @@
+//! The layout of a mesh's directory, from which the commands take their default paths.
+//!
+//! ```text
+//! mesh.toml
+//! .mesh/            the state directory, mode 700
+//!   applied.json    the mesh files as last applied
+//!   bus/            the server's configuration, certificate and streams
+//!   credentials/    one file per user
+//!   floors.json     the consumers' acknowledgement floors
+//!   secrets/        the secret store
+//! ```
+
+#![cfg_attr(not(unix), allow(dead_code, reason = "only Unix runs a server"))]
+
+use std::path::{Path, PathBuf};
+use std::{env, fs, io};
+
+use clap::Args;
+use mesh_core::credential::{Credential, MAX_DOCUMENT_BYTES};
+use mesh_core::identity::Principal;
+use mesh_core::port::Connection;
+
+use crate::mesh_files::{MESH_FILE, MeshArgs, MeshFiles, Sources, resolve_mesh_file};
+use crate::shell::{Failure, Shell, input};
+
+/// A mesh file and the state directory beside it. Neither needs to exist.
+#[derive(Debug, Clone)]
+pub(crate) struct Project {
+    pub(crate) mesh_file: PathBuf,
+}
+
+impl Project {
+    /// Uses `path`, which is a mesh file or its directory, or else the nearest `mesh.toml` in the
+    /// current directory or above.
+    pub(crate) fn locate(path: Option<&Path>) -> Result<Self, Failure> {
+        if let Some(path) = path {
+            return Ok(Self { mesh_file: resolve_mesh_file(path)? });
+        }
+        let depth = env::current_dir().map_or(1, |dir| dir.ancestors().count());
+        let mut candidates = (0..depth).map(|up| PathBuf::from("../".repeat(up)).join(MESH_FILE));
+        let mesh_file = candidates.find(|file| file.exists()).ok_or_else(|| {
+            Failure::new(
+                format!("no {MESH_FILE} in the current directory or above"),
+                "pass the mesh file's path, or create a mesh with `mesh init`",
+            )
+        })?;
+        Ok(Self { mesh_file })
+    }
+
+    pub(crate) fn state_dir(&self) -> PathBuf {
+        self.mesh_file.with_file_name(".mesh")
+    }
+
+    fn applied_file(&self) -> PathBuf {
+        self.state_dir().join("applied.json")
+    }
+
+    pub(crate) fn bus_dir(&self) -> PathBuf {
+        self.state_dir().join("bus")
+    }
+
+    pub(crate) fn credentials_dir(&self) -> PathBuf {
+        self.state_dir().join("credentials")
+    }
+
+    pub(crate) fn controller_credential(&self) -> PathBuf {
+        self.credentials_dir().join("controller.json")
+    }
+
+    pub(crate) fn floors_file(&self) -> PathBuf {
+        self.state_dir().join("floors.json")
+    }
+
+    pub(crate) fn store_dir(&self) -> PathBuf {
+        self.state_dir().join("secrets")
+    }
+
+    /// Returns the files that `mesh up` or `mesh apply` last applied, if any.
+    pub(crate) fn applied(&self) -> Result<Option<MeshFiles>, Failure> {
+        let path = self.applied_file();
+        let bytes = match fs::read(&path) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+            bytes => {
+                bytes.map_err(|error| input::read_error(&input::display_name(&path), &error))?
+            }
+        };
+        let files = serde_json::from_slice(&bytes).ok().map(Sources::parse).and_then(Result::ok);
+        files.map(Some).ok_or_else(|| {
+            let hint = "remove the file; the next `mesh up` applies the mesh files without asking";
+            Failure::new("invalid snapshot", hint).with_location(path.display())
+        })
+    }
+
+    /// Records the files as applied. The caller must hold the lock on the secret store.
+    #[cfg(unix)]
+    pub(crate) fn save_applied(&self, files: &MeshFiles) -> Result<(), Failure> {
+        use mesh_control::secrets::{Overwrite, StoreError, write_private};
+        use mesh_core::credential::Secret;
+
+        let path = self.applied_file();
+        let json = serde_json::to_string(&files.sources)
+            .map_err(|error| StoreError::Io(path.clone(), error.into()))?;
+        Ok(write_private(&path, &Secret::new(json), Overwrite::Replace).map(drop)?)
+    }
+
+    /// Returns the applied files, or the current files if none were ever applied. Commands that
+    /// change the bus use this, so that only `mesh apply` makes an edit live.
+    pub(crate) fn read_applied(&self, shell: &mut Shell) -> Result<MeshFiles, Failure> {
+        let Some(applied) = self.applied()? else { return MeshFiles::read(&self.mesh_file) };
+        if self.differs_from(&applied) {
+            shell.print_note("ignoring the changes to the mesh files until `mesh apply` has run");
+        }
+        Ok(applied)
+    }
+
+    /// Returns whether the current files are unreadable or have other contents.
+    pub(crate) fn differs_from(&self, files: &MeshFiles) -> bool {
+        !MeshFiles::read(&self.mesh_file).is_ok_and(|current| current.has_same_text(files))
+    }
+
+    /// Returns the files that belong to a secret store: the applied ones for the project's own.
+    pub(crate) fn read_for(&self, store: &Path, shell: &mut Shell) -> Result<MeshFiles, Failure> {
+        if is_same_file(store, &self.store_dir()) {
+            self.read_applied(shell)
+        } else {
+            MeshFiles::read(&self.mesh_file)
+        }
+    }
+}
+
+pub(crate) fn is_same_file(first: &Path, second: &Path) -> bool {
+    first.canonicalize().is_ok_and(|first| second.canonicalize().is_ok_and(|other| first == other))
+}
+
+// The options of commands that connect as the controller.
+#[derive(Debug, Args)]
+pub(crate) struct ControllerArgs {
+    #[command(flatten)]
+    pub(crate) mesh: MeshArgs,
+    /// The controller's credential file. Default: the path in MESH_CREDENTIAL if that is a
+    /// controller's credential, or else .mesh/credentials/controller.json.
+    #[arg(long, value_name = "FILE")]
+    credential: Option<PathBuf>,
+}
+
+impl ControllerArgs {
+    /// Returns the path of the controller's credential.
+    pub(crate) fn credential(&self) -> Result<PathBuf, Failure> {
+        // In a developer's shell, the variable often names a module's credential.
+        let from_env = || mesh_sdk::credential_path().ok().filter(|path| !is_other_user(path));
+        if let Some(path) = self.credential.clone().or_else(from_env) {
+            return Ok(path);
+        }
+        let path = self.mesh.project()?.controller_credential();
+        if path.exists() {
+            return Ok(path);
+        }
+        let hint = "run `mesh up` first, or pass the controller's --credential";
+        Err(Failure::new("no controller credential", hint).with_location(path.display()))
+    }
+}
+
+/// Fails unless the connection is a controller's.
+pub(crate) fn require_controller(connection: Connection) -> Result<Connection, Failure> {
+    match connection.principal() {
+        Principal::Controller { .. } => Ok(connection),
+        other => Err(Failure::new(
+            format!("{other} may not administer the bus"),
+            "pass the controller's credential to --credential",
+        )),
+    }
+}
+
+/// Returns whether the file is a valid credential of a user other than the controller.
+fn is_other_user(path: &Path) -> bool {
+    let document = input::read_regular(path, MAX_DOCUMENT_BYTES).unwrap_or_default();
+    Credential::parse(document)
+        .is_ok_and(|credential| !matches!(credential.principal(), Principal::Controller { .. }))
+}

@@ -1,0 +1,316 @@
+//! `mesh status`.
+
+use std::fmt;
+use std::io::{self, IsTerminal as _, Write as _};
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use clap::Args;
+use indicatif::HumanBytes;
+use mesh_control::genesis::{Alarm, ConsumerStatus, Status, StreamStatus};
+use mesh_control::monitor::{Health, Monitor, Varz};
+use mesh_control::supervisor::{BusDir, Digest, FileError, Outcome, ReloadReport};
+use mesh_core::manifest::Bus;
+use mesh_core::text::Printable;
+use mesh_core::time::Timestamp;
+use mesh_core::topology::StreamName;
+use serde::Serialize;
+
+use crate::bus::genesis::{genesis_for, layout_warning, write_notes};
+use crate::perm::files::LoadedMesh;
+use crate::project::{ControllerArgs, is_same_file, require_controller};
+use crate::runtime::{connect_broker, until_interrupted};
+use crate::shell::style::{ERROR, FAINT, GOOD, HINT, STRONG, WARNING};
+use crate::shell::{CommandOutput, Exit, Failure, Shell, table};
+
+const AFTER_HELP: &str = "\
+A `-` in a table is a value that the broker does not report.
+
+Exit codes:
+  0  the bus is healthy
+  1  there are warnings
+  2  the bus could not be inspected";
+
+const WATCH_INTERVAL: Duration = Duration::from_secs(2);
+const CLEAR_SCREEN: &str = "\x1b[H\x1b[2J";
+
+/// Show backlogs, dead letters, stream usage and warnings.
+#[derive(Debug, Args)]
+#[command(after_help = AFTER_HELP)]
+pub(crate) struct StatusArgs {
+    /// Refresh every two seconds until Ctrl-C.
+    #[arg(long, short)]
+    watch: bool,
+    #[command(flatten)]
+    controller: ControllerArgs,
+    /// Check that the server has loaded the nats-server.conf in this bus directory. Default:
+    /// .mesh/bus, if it exists and the credential is the default one.
+    #[arg(long, value_name = "DIR")]
+    dir: Option<PathBuf>,
+    /// The server's monitoring address. Default: the one in DIR/reload.json or in the mesh file.
+    #[arg(long, value_name = "ADDRESS")]
+    monitor: Option<SocketAddr>,
+    /// Do not warn about dead letters from before this RFC 3339 time.
+    #[arg(long, value_name = "TIME")]
+    ignore_dead_letters_before: Option<Timestamp>,
+}
+
+pub(crate) fn run(args: &StatusArgs, shell: &mut Shell) -> Result<Exit, Failure> {
+    until_interrupted(async {
+        loop {
+            let result = inspect(args, shell).await;
+            if !args.watch {
+                let output = result?;
+                shell.print(&output)?;
+                return Ok(if output.ok { Exit::Success } else { Exit::Failed });
+            }
+            if !shell.is_json() {
+                let separator = if io::stdout().is_terminal() { CLEAR_SCREEN } else { "\n" };
+                // Also fails when the reader of a pipe has gone.
+                let written =
+                    write!(io::stdout(), "{separator}").and_then(|()| io::stdout().flush());
+                written.map_err(Failure::from_write_error)?;
+            }
+            match result {
+                Ok(output) => shell.print(&output)?,
+                Err(failure) => shell.print_error(&failure),
+            }
+            tokio::time::sleep(WATCH_INTERVAL).await;
+        }
+    })
+}
+
+async fn inspect(args: &StatusArgs, shell: &mut Shell) -> Result<Output, Failure> {
+    let project = args.controller.mesh.project()?;
+    let applied = project.applied()?;
+    let unapplied = applied.as_ref().is_some_and(|applied| project.differs_from(applied));
+    let loaded = LoadedMesh::new(applied.map_or_else(|| args.controller.mesh.read(), Ok)?)?;
+    let credential = args.controller.credential()?;
+    let is_local = is_same_file(&credential, &project.controller_credential());
+    let own_dir = Some(project.bus_dir()).filter(|dir| is_local && dir.is_dir());
+    let dir = args.dir.clone().or(own_dir).map(BusDir::new);
+
+    let mut alarms = Vec::new();
+    let server = Server::inspect(args, dir, loaded.mesh.bus(), &mut alarms).await?;
+    let controller = connect_broker(&credential).await.inspect_err(|_| {
+        // The server's alarms may explain why the connection failed.
+        for alarm in &alarms {
+            shell.print_error(&Failure::new(&alarm.message, &alarm.hint));
+        }
+    })?;
+    let (controller, genesis) =
+        (require_controller(controller)?, genesis_for(&loaded.mesh, &project));
+    let mut status =
+        Status::inspect(&genesis, &controller, args.ignore_dead_letters_before).await?;
+    let invalid = |error| Alarm::new(format!("invalid manifest: {error}"), "run `mesh check`");
+    alarms.extend(loaded.manifest_errors().iter().map(invalid));
+    status.alarms.splice(..0, alarms);
+    let (ok, warning) = (status.alarms.is_empty(), layout_warning(&loaded.mesh));
+    Ok(Output { ok, server, status, unapplied, warning })
+}
+
+#[derive(Debug, Serialize)]
+struct Server {
+    monitor: SocketAddr,
+    varz: Option<Varz>,
+    /// Why `varz` is not available.
+    error: Option<String>,
+    reload: Option<ReloadReport>,
+    /// Whether the server runs with the composed file. `None` without a bus directory.
+    live: Option<bool>,
+}
+
+impl Server {
+    async fn inspect(
+        args: &StatusArgs,
+        dir: Option<BusDir>,
+        bus: &Bus,
+        alarms: &mut Vec<Alarm>,
+    ) -> Result<Self, Failure> {
+        let unreadable = |error: FileError| match error.source.kind() {
+            io::ErrorKind::InvalidData => {
+                Failure::new(error.to_string(), "the file is corrupt: remove it")
+            }
+            _ => error.into(),
+        };
+        let reload = dir.as_ref().map_or(Ok(None), BusDir::report).map_err(unreadable)?;
+        let monitor = args
+            .monitor
+            .or(reload.as_ref().and_then(|report| report.monitor))
+            .unwrap_or(bus.monitor);
+        let (varz, error) = match (Monitor::new(monitor).varz().await, args.monitor) {
+            (Ok(varz), None) if varz.server_name != bus.name.as_str() => {
+                (None, Some(format!("{monitor} belongs to server {:?}", varz.server_name)))
+            }
+            (Ok(varz), _) => (Some(varz), None),
+            (Err(error), None) => (None, Some(error.to_string())),
+            (Err(error), Some(_)) => {
+                return Err(Failure::new(
+                    error.to_string(),
+                    "run this command on the server's machine",
+                ));
+            }
+        };
+        if varz.is_some() {
+            match Monitor::new(monitor).health().await {
+                Ok(Health::Unrecovered(error)) => alarms.push(Alarm::new(
+                    error,
+                    "back up the stream's directory if it held data, then run `mesh bus genesis`",
+                )),
+                Ok(Health::Unhealthy(error)) => {
+                    alarms.push(Alarm::new(error, "check the server's log"));
+                }
+                _ => {}
+            }
+        }
+        let alarm = dir
+            .map(|dir| reload_alarm(&dir, reload.as_ref(), varz.as_ref()))
+            .transpose()
+            .map_err(unreadable)?;
+        let live = alarm.as_ref().map(Option::is_none);
+        alarms.extend(alarm.flatten());
+        Ok(Self { monitor, varz, error, reload, live })
+    }
+}
+
+/// Returns an alarm unless the server runs with the composed file.
+fn reload_alarm(
+    dir: &BusDir,
+    report: Option<&ReloadReport>,
+    varz: Option<&Varz>,
+) -> Result<Option<Alarm>, FileError> {
+    let (path, composed, supervised) =
+        (dir.path().display(), dir.read()?.map(Digest::compute), dir.is_supervised()?);
+    Ok(Some(match report.filter(|_| supervised) {
+        _ if composed.is_none() => Alarm::new(
+            format!("{path} has no nats-server.conf"),
+            "check --dir, or run `mesh perm compose`",
+        ),
+        None => Alarm::new(
+            format!("no supervisor is running in {path}"),
+            "start the bus with `mesh up` or `mesh bus run`",
+        ),
+        Some(report) if report.file != composed => Alarm::new(
+            "the latest nats-server.conf has not been processed yet",
+            "try again in a few seconds",
+        ),
+        Some(ReloadReport { outcome: Outcome::Live, digest, .. }) => {
+            if varz.is_none_or(|varz| varz.config_digest == *digest) {
+                return Ok(None);
+            }
+            Alarm::new(
+                "the server's configuration is not the one that its supervisor last applied",
+                "check whether another process reloads the server",
+            )
+        }
+        Some(ReloadReport { outcome, error, .. }) => {
+            let hint = match outcome {
+                Outcome::NeedsRestart => "restart the bus, or revert the change",
+                Outcome::Refused | Outcome::Missing => {
+                    "fix the mesh files, then run `mesh apply` or `mesh perm compose`"
+                }
+                _ => "check the server's log",
+            };
+            Alarm::new(
+                format!(
+                    "the composed file is not live ({outcome}): {}",
+                    error.as_deref().unwrap_or_default()
+                ),
+                hint,
+            )
+        }
+    }))
+}
+
+#[derive(Debug, Serialize)]
+struct Output {
+    ok: bool,
+    server: Server,
+    #[serde(flatten)]
+    status: Status,
+    /// Whether the mesh files differ from those last applied.
+    unapplied: bool,
+    warning: Option<&'static str>,
+}
+
+impl CommandOutput for Output {
+    const SCHEMA: &'static str = "mesh.status/1";
+}
+
+impl fmt::Display for Output {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { server, status, .. } = self;
+        let description = match &server.varz {
+            Some(Varz { server_name, version, uptime, connections, .. }) => {
+                let connections = count(*connections, "connection");
+                format!("{server_name}: nats-server {version}, up {uptime}, {connections}")
+            }
+            None => status.broker.as_deref().unwrap_or("unknown").to_owned(),
+        };
+        writeln!(f, "{STRONG}server{STRONG:#} {}\n", Printable(&description))?;
+
+        // The control plane's consumers are left out while they are idle.
+        let consumers = status.consumers.iter().filter(|it| {
+            it.consumer.stream == StreamName::Events || !it.exists || it.pending > Some(0)
+        });
+        let header = ["CONSUMER", "BACKLOG", "IN FLIGHT", "DEAD LETTERS", "SUBSCRIBER"];
+        table::write(f, header, consumers.map(consumer_row))?;
+        writeln!(f)?;
+        let streams = status.streams.iter().map(stream_row);
+        table::write(f, ["STREAM", "MESSAGES", "SIZE", "USED", "CONSUMERS"], streams)?;
+        writeln!(f)?;
+
+        let letters = &status.dead_letters;
+        if let Some(total) = letters.count {
+            writeln!(f, "{STRONG}dead letters{STRONG:#}: {total}")?;
+        }
+        for group in &letters.groups {
+            let (consumer, reason) = (&group.consumer, group.reason);
+            writeln!(f, "  {consumer}, {reason}: {} since {}", group.count, group.oldest)?;
+        }
+        write_notes(f, &status.genesis, self.warning, "`mesh apply --prune`")?;
+        if let Some(error) = server.error.as_ref().filter(|_| server.live.is_some()) {
+            writeln!(f, "{FAINT}not checked{FAINT:#}: monitoring port: {}", Printable(error))?;
+        }
+        if self.unapplied {
+            writeln!(f, "{HINT}note{HINT:#}: the mesh files have changed; run `mesh apply`")?;
+        }
+        for Alarm { message, hint } in &status.alarms {
+            writeln!(f, "{WARNING}warning{WARNING:#}: {}", Printable(message))?;
+            writeln!(f, "  {HINT}hint{HINT:#}: {}", Printable(hint))?;
+        }
+        match status.alarms.len() as u64 {
+            0 => writeln!(f, "{GOOD}healthy{GOOD:#}"),
+            alarms => writeln!(f, "{ERROR}unhealthy{ERROR:#}: {}", count(alarms, "warning")),
+        }
+    }
+}
+
+fn consumer_row(status: &ConsumerStatus) -> [String; 5] {
+    let name = match status.consumer.stream {
+        StreamName::Events => status.consumer.consumer.to_string(),
+        _ => status.consumer.to_string(),
+    };
+    let backlog = if status.exists { cell(status.pending) } else { "missing".to_owned() };
+    let subscriber = status.has_subscriber.map(|subscribed| if subscribed { "yes" } else { "no" });
+    [name, backlog, cell(status.in_flight), cell(status.dead_letters), cell(subscriber)]
+}
+
+fn stream_row(status: &StreamStatus) -> [String; 5] {
+    [
+        status.stream.to_string(),
+        if status.exists { cell(status.messages) } else { "missing".to_owned() },
+        cell(status.bytes.map(HumanBytes)),
+        cell(status.bytes_percent.map(|percent| format!("{percent}%"))),
+        cell(status.consumers),
+    ]
+}
+
+fn cell(value: Option<impl fmt::Display>) -> String {
+    value.map_or_else(|| "-".to_owned(), |value| value.to_string())
+}
+
+fn count(number: u64, noun: &str) -> String {
+    format!("{number} {noun}{}", if number == 1 { "" } else { "s" })
+}

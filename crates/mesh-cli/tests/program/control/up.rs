@@ -1,0 +1,223 @@
+//! `mesh init`, `mesh up`, `mesh apply` and `mesh bus maintain`, in the default layout.
+
+use std::io::Write as _;
+use std::net::{TcpListener, TcpStream};
+
+use mesh_core::message::Message;
+use mesh_core::port::AppendOptions;
+
+use super::*;
+
+const SHOP: &str = "modules/shop.toml";
+const SHOP_FILE: &str = ".mesh/credentials/n1.shop.json";
+const CONFIG: &str = ".mesh/bus/nats-server.conf";
+const STOCK_ASSIGNMENT: &str =
+    r#"{ module = "stock", manifest = "modules/stock.toml", nodes = ["n1"] },"#;
+
+impl Project {
+    /// Runs `mesh init`, and moves the mesh to free ports.
+    fn initialised() -> Self {
+        let project = Self::empty();
+        project.ok(&["init"]);
+        for (default, port) in ["127.0.0.1:4222", "127.0.0.1:8222"].iter().zip(&project.ports) {
+            project.edit("mesh.toml", default, &port.address().to_string());
+        }
+        project
+    }
+
+    fn up_command(&self, extra: &str) -> Command {
+        let mut command = self.command(&["up", extra]);
+        command.env("MESH_NATS_SERVER", find_program().unwrap());
+        command
+    }
+
+    fn up(&self) -> Supervisor {
+        let mut up = Supervisor::spawn(self.up_command(""));
+        up.wait_for_line("ready");
+        up
+    }
+
+    #[track_caller]
+    fn up_error(&self) -> String {
+        let output = self.up_command("").output().unwrap();
+        assert_eq!(output.status.code(), Some(2));
+        text(&output.stderr)
+    }
+
+    fn up_server_pid(&self) -> u32 {
+        BusDir::new(self.path(".mesh/bus")).report().unwrap().unwrap().pid.unwrap()
+    }
+
+    async fn place_order(&self) {
+        let shop = self.connect(SHOP_FILE).await.unwrap();
+        let event = Message::new("mesh.events.shop.order.placed".parse().unwrap(), "1");
+        shop.streams().unwrap().append(event, AppendOptions::default()).await.unwrap();
+    }
+}
+
+fn is_ready(port: &Port) -> bool {
+    let request = |mut stream: TcpStream| {
+        let mut response = String::new();
+        stream.write_all(b"GET /readyz HTTP/1.0\r\n\r\n")?;
+        stream.read_to_string(&mut response).map(|_| response)
+    };
+    TcpStream::connect(port.address()).and_then(request).is_ok_and(|text| text.contains(" 200 "))
+}
+
+#[test]
+fn init_writes_a_valid_mesh_and_overwrites_nothing() {
+    let project = Project::empty();
+    project.write("new/.gitignore", "target\n");
+    assert_contains!(project.ok(&["init new"]), "run mesh up in new", "existing .gitignore");
+    assert_eq!(project.read("new/.gitignore"), "target\n");
+    let mut check = project.command(&["check --deny-warnings"]);
+    assert!(check.current_dir(project.path("new/modules")).output().unwrap().status.success());
+
+    project.write(SHOP, "mine");
+    assert_contains!(project.fails(&["init"]), "shop.toml: already exists");
+    assert!(project.read(SHOP) == "mine" && !project.path("mesh.toml").exists());
+}
+
+#[test]
+fn up_without_a_server_or_with_invalid_files_creates_nothing() {
+    let project = Project::initialised();
+    let output = project.command(&["up"]).env_remove("MESH_NATS_SERVER").env("PATH", "").output();
+    assert_contains!(text(&output.unwrap().stderr), "no usable nats-server", "install");
+    assert_contains!(project.fails(&["apply"]), "never been started");
+    project.write(SHOP, "name = ");
+    assert_contains!(project.fails(&["up"]), "shop.toml", "mesh check");
+    assert!(!project.path(".mesh").exists());
+}
+
+#[test]
+#[ignore = "requires a broker"]
+fn up_explains_conflicts_and_recovers_from_kills() {
+    let project = Project::initialised();
+    let taken = TcpListener::bind(project.ports[0].address()).unwrap();
+    assert_contains!(project.up_error(), "cannot listen", "change `listen`");
+    drop(taken);
+
+    let http = Port::reserve().unwrap();
+    let mut up = Supervisor::spawn(project.up_command(&format!("--http {}", http.address())));
+    wait_until(|| is_ready(&http));
+    assert_contains!(project.ok(&["status"]), "n1_stock  0        0          0             no");
+    up.wait_for_line(SHOP_FILE);
+    assert_eq!([".mesh", SHOP_FILE].map(|name| project.mode(name)), [0o700, 0o600]);
+    assert_contains!(project.up_error(), "already running");
+    let credential = project.read(SHOP_FILE);
+
+    signal(project.up_server_pid(), Signal::KILL);
+    assert_eq!(up.wait().0, Some(137));
+    let mut up = project.up();
+    let orphan = Orphan(project.up_server_pid());
+    up.child.kill().unwrap();
+    up.wait();
+    for error in [project.up_error(), project.fails(&["apply"])] {
+        assert_contains!(error, &format!("`kill {}`", orphan.0));
+    }
+    drop(orphan);
+    let bus = BusDir::new(project.path(".mesh/bus"));
+    wait_until(|| !bus.has_server().unwrap());
+
+    let up = project.up();
+    signal(up.child.id(), Signal::TERM);
+    assert_eq!(up.wait().0, Some(0));
+    assert!(!bus.has_server().unwrap());
+    assert_eq!(project.read(SHOP_FILE), credential);
+}
+
+#[test]
+#[ignore = "requires a broker"]
+fn only_a_confirmed_apply_widens_permissions() {
+    let project = Project::initialised();
+    drop(project.up());
+    let narrow = project.edit(SHOP, "# calls", "calls");
+    project.edit("modules/stock.toml", "shop.order.placed", "shop.>");
+    let grants = || project.read(CONFIG).matches("mesh.tools.stock.count").count();
+    let before = grants();
+    assert_contains!(project.fails(&["apply --yes"]), "EVENTS/n1_stock: the bus is not running");
+
+    let mut up = project.up();
+    up.wait_for_line("run `mesh apply`");
+    for command in
+        ["perm compose", "credential rotate shop.n1", "bus genesis --reconcile", "status"]
+    {
+        assert_contains!(project.ok(&[command]), "mesh apply");
+    }
+    assert_contains!(project.run(1, &["apply"]), "calls the tool stock.count", "--yes");
+    assert_contains!(project.ok(&["apply --dry-run --yes"]), "update EVENTS/n1_stock: filters");
+    let stock = project.edit("modules/stock.toml", "version", "vresion");
+    assert_contains!(project.fails(&["apply --yes"]), "invalid manifests");
+    assert_eq!(grants(), before);
+
+    project.write("modules/stock.toml", stock);
+    assert_contains!(project.ok(&["apply --yes"]), "applied");
+    assert!(grants() > before);
+    assert_eq!(project.json(0, &["status"])["unapplied"], false);
+
+    // A restart applies a change that widens nothing.
+    drop(up);
+    project.write(SHOP, narrow);
+    let _up = project.up();
+    assert_eq!(grants(), before);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "requires a broker"]
+async fn apply_adds_modules_and_prunes_only_on_request() {
+    let project = Project::initialised();
+    let _up = project.up();
+    project.write("audit.toml", "name = 'audit'\nversion = '1'\nconsumes = ['shop.>']");
+    let audit = "{ module = 'audit', manifest = 'audit.toml', nodes = ['n1'] },";
+    project.edit("mesh.toml", STOCK_ASSIGNMENT, &format!("{STOCK_ASSIGNMENT}{audit}"));
+    // The stream's new size exceeds the account's old limit.
+    project.edit("mesh.toml", "[bus]", "[bus]\nevents.max_bytes = 3221225472");
+    assert_contains!(project.ok(&["apply --yes"]), "create EVENTS/n1_audit", "issued audit.n1");
+    project.connect(".mesh/credentials/n1.audit.json").await.unwrap();
+    project.place_order().await;
+
+    project.edit("mesh.toml", audit, "");
+    let consumer = "EVENTS/n1_audit with a backlog of 1";
+    wait_until(|| project.ok(&["apply --prune --dry-run"]).contains(&format!("delete {consumer}")));
+    assert_contains!(project.ok(&["apply"]), &format!("keep {consumer}"), "deactivated audit.n1");
+    project.assert_denied(".mesh/credentials/n1.audit.json").await;
+    assert_contains!(project.ok(&["apply --prune"]), &format!("deleted {consumer}"));
+    assert!(!project.ok(&["apply"]).contains("audit"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "requires a broker"]
+async fn restart_moves_the_bus_and_its_credentials_to_a_new_port() {
+    let (project, port) = (Project::initialised(), Port::reserve().unwrap());
+    let up = project.up();
+    project.place_order().await;
+    let login = project.login(SHOP_FILE);
+    project.edit("mesh.toml", &project.ports[0].address().to_string(), &port.address().to_string());
+    project.edit(SHOP, "# calls", "calls");
+    assert_contains!(project.run(1, &["apply --yes"]), "restart `mesh up`");
+    drop(up);
+    project.edit("mesh.toml", "[bus]", "[bus]\nsync_interval = '2m'");
+    assert_contains!(project.ok(&["apply"]), "bus.sync_interval", "the bus is not running");
+
+    let _up = project.up();
+    assert_eq!(project.login(SHOP_FILE), login);
+    project.place_order().await;
+    wait_until(|| project.run(1, &["status"]).contains("n1_stock  2"));
+    assert_contains!(project.ok(&["apply"]), "permissions are unchanged", "applied");
+}
+
+#[test]
+#[ignore = "requires a broker"]
+fn maintain_waits_for_the_broker_and_stops_on_sigterm() {
+    let (project, http) = (Project::composed(""), Port::reserve().unwrap());
+    let flags = format!("--credential creds/controller.json --http {}", http.address());
+    let maintain = Supervisor::spawn(project.command(&["bus maintain", &flags]));
+    wait_until(|| TcpStream::connect(http.address()).is_ok());
+    assert!(!is_ready(&http));
+    let _supervisor = project.start();
+    project.ok(&[GENESIS]);
+    wait_until(|| is_ready(&http));
+    assert!(project.path(".mesh/floors.json").exists());
+    signal(maintain.child.id(), Signal::TERM);
+    assert_eq!(maintain.wait().0, Some(0));
+}

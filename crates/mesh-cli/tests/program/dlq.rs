@@ -1,0 +1,262 @@
+//! `mesh dlq` on NATS and RabbitMQ.
+
+use std::collections::BTreeSet;
+use std::time::{Duration, Instant};
+
+use mesh_control::maintenance::Maintenance;
+use mesh_core::identity::Principal;
+use mesh_core::manifest::{Mesh, ModuleManifest};
+use mesh_core::message::Message;
+use mesh_core::port::{AppendOptions, Connection, ConsumeOptions, DriftMode};
+use mesh_core::topology::{ConsumerRef, StreamName, Topology};
+use mesh_sdk::{Broker, HandlerError, OutgoingEvent};
+use mesh_tests::servers::nats::{Layout, MeshServer};
+use mesh_tests::servers::rabbit::{self, DeclarePolicy, VirtualHost};
+use serde_json::{Value, json};
+use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
+
+use crate::TestDir;
+
+const TIMEOUT: Duration = Duration::from_secs(60);
+
+/// RabbitMQ users are shared between tests, and this node name makes them unique.
+const NODE: &str = "dlq";
+
+/// On RabbitMQ, the wildcard binding of `audit` also matches replays for `stock`.
+const MODULES: [(&str, &str); 3] = [
+    ("shop", "emits = ['placed']"),
+    (
+        "stock",
+        "consumes = ['shop.placed']\ndelivery = { max_attempts = 2, initial_delay = '10ms' }",
+    ),
+    ("audit", "consumes = ['*.>']\ndelivery = { max_attempts = 1 }"),
+];
+
+/// A mesh directory with a credential file for the controller and for each module.
+struct Project {
+    dir: TestDir,
+    manifests: [ModuleManifest; 3],
+    mesh: Mesh,
+}
+
+impl Project {
+    fn new(name: &str) -> Self {
+        let (dir, mut file) = (TestDir::new(name), format!("nodes = [{{ name = '{NODE}' }}]\n"));
+        let manifests = MODULES.map(|(name, rest)| {
+            file += &format!("[[assignments]]\nmodule = '{name}'\nmanifest = '{name}.toml'\n");
+            file += &format!("nodes = ['{NODE}']\n");
+            let text = format!("name = '{name}'\nversion = '1'\n{rest}");
+            ModuleManifest::parse(&dir.write(&format!("{name}.toml"), &text), &text).unwrap()
+        });
+        dir.write("mesh.toml", file);
+        let mesh = Mesh::on_one_node(&NODE.parse().unwrap(), manifests.clone()).unwrap();
+        Self { dir, manifests, mesh }
+    }
+
+    fn topology(&self) -> Topology {
+        self.mesh.topology().unwrap()
+    }
+
+    async fn connect(&self, user: &str) -> Connection {
+        mesh_sdk::connect(self.dir.0.join(format!(".mesh/credentials/{user}.json"))).await.unwrap()
+    }
+
+    /// Creates the streams and consumers, and returns the controller's connection.
+    async fn provision(&self) -> Connection {
+        let controller = self.connect("controller").await;
+        let admin = controller.administration().unwrap();
+        admin.assert(&self.topology(), DriftMode::Report).await.unwrap();
+        controller
+    }
+
+    async fn on_rabbitmq(&self) -> VirtualHost {
+        let server = rabbit::shared().await.unwrap();
+        let host = server.virtual_host().await.unwrap();
+        let add = async |file: &str, account: rabbit::Account, mut document: Value| {
+            host.account(&account).await.unwrap();
+            document["url"] = host.url_for(account.name(), account.password()).into();
+            document["fingerprint"] = server.fingerprint().into();
+            self.dir.write(&format!(".mesh/credentials/{file}.json"), document.to_string());
+        };
+        let account = |principal: &Principal| rabbit::Account::new(principal.amqp_user(), "dlq");
+        let controller = account(&Principal::Controller { name: NODE.parse().unwrap() });
+        let document = json!({ "kind": "controller", "name": NODE });
+        add("controller", controller.all_permissions(), document).await;
+        self.provision().await;
+        for (name, _) in MODULES {
+            let module =
+                Principal::Module { node: NODE.parse().unwrap(), module: name.parse().unwrap() };
+            let permissions = self.mesh.permissions(&module).unwrap();
+            let account =
+                account(&module).with_permissions(&module, &permissions, DeclarePolicy::OwnQueues);
+            add(name, account, json!({ "node": NODE, "module": name })).await;
+        }
+        host
+    }
+
+    /// Runs `mesh dlq`, checks its exit code, and returns stdout followed by stderr.
+    #[track_caller]
+    fn dlq(&self, code: i32, arguments: &str) -> String {
+        let (actual, stdout, stderr) = self.dir.run(&format!("dlq {arguments}"));
+        assert_eq!(actual, code, "{arguments}: {stdout}{stderr}");
+        stdout + &stderr
+    }
+
+    fn list(&self, filter: &str) -> Vec<Value> {
+        let listing: Value =
+            serde_json::from_str(&self.dlq(0, &format!("list --json {filter}"))).unwrap();
+        listing["dead_letters"].as_array().unwrap().clone()
+    }
+
+    /// Waits for a dead letter of a module, and returns its ID.
+    fn wait_for(&self, module: &str) -> String {
+        let deadline = Instant::now() + TIMEOUT;
+        loop {
+            if let [letter] = &self.list(&format!("--consumer {module}"))[..] {
+                return letter["id"].as_str().unwrap().to_owned();
+            }
+            assert!(Instant::now() < deadline, "no dead letter of {module}");
+            std::thread::sleep(Duration::from_millis(50));
+        }
+    }
+}
+
+/// Subscribes a handler that fails its first runs, and returns the order and attempt of each run.
+async fn subscribe(broker: &Broker, failures: usize) -> UnboundedReceiver<(u32, u32)> {
+    let (runs, receiver) = unbounded_channel();
+    let count = std::sync::atomic::AtomicUsize::new(0);
+    let subscribed = broker.subscribe("shop.placed", move |event| {
+        runs.send((event.decode().unwrap(), event.attempt)).unwrap();
+        let fails = count.fetch_add(1, std::sync::atomic::Ordering::SeqCst) < failures;
+        std::future::ready(if fails { Err(HandlerError::retry("no\u{202e}stock")) } else { Ok(()) })
+    });
+    subscribed.await.unwrap();
+    receiver
+}
+
+async fn expect_runs(runs: &mut UnboundedReceiver<(u32, u32)>, expected: &[(u32, u32)]) {
+    for run in expected {
+        assert_eq!(tokio::time::timeout(TIMEOUT, runs.recv()).await.unwrap(), Some(*run));
+    }
+}
+
+/// Checks each command. `columns` are the last three columns of the table on this broker.
+async fn list_show_replay_and_drop(project: &Project, columns: [&str; 3]) {
+    let broker = async |index: usize| {
+        let connection = project.connect(MODULES[index].0).await;
+        Broker::builder(connection).manifest(&project.manifests[index]).build().unwrap()
+    };
+    let (shop, stock, audit) = (broker(0).await, broker(1).await, broker(2).await);
+    let (mut stock_runs, mut audit_runs) = (subscribe(&stock, 4).await, subscribe(&audit, 1).await);
+    let place = async |order: u32| {
+        shop.publish(OutgoingEvent::new("placed".parse().unwrap()), &order).await.unwrap();
+    };
+    assert_eq!(project.dlq(0, "list"), "no dead letters\n");
+    place(7).await;
+    expect_runs(&mut stock_runs, &[(7, 1), (7, 2)]).await;
+    let (first, audit_id) = (project.wait_for("stock"), project.wait_for("dlq_audit"));
+
+    let table = project.dlq(0, "list --consumer stock --since 1h");
+    let (heading, row) = table.split_once('\n').unwrap();
+    let cells: Vec<_> = row.split_whitespace().collect();
+    assert_eq!((cells[0], &cells[2..4]), (&*first, &["dlq_stock", "shop.placed"][..]), "{table}");
+    assert_eq!((&cells[4..], heading.find("EVENT")), (&columns[..], row.find("shop.placed")));
+    assert!(project.list("--before 1h").is_empty() && project.list("--reason crashed").is_empty());
+    let shown = project.dlq(0, &format!("show {first}"));
+    assert!(shown.contains("  x-source: shop\n") && shown.ends_with("(utf-8)\n  7\n\n"), "{shown}");
+
+    // The replay fails again, and the new dead letter can also be replayed.
+    let replayed = project.dlq(0, &format!("replay {first}"));
+    assert_eq!(replayed, format!("replayed {first}: shop.placed for dlq_stock\n"));
+    expect_runs(&mut stock_runs, &[(7, 1), (7, 2)]).await;
+    assert_ne!(project.wait_for("stock"), first);
+    assert!(project.dlq(2, &format!("replay {first}")).contains("no dead letter with ID"));
+    project.dlq(0, "replay --consumer stock");
+    expect_runs(&mut stock_runs, &[(7, 1)]).await;
+    place(8).await;
+    expect_runs(&mut audit_runs, &[(7, 1), (8, 1)]).await;
+
+    project.dir.write("audit.toml", "name = 'audit'\nversion = '1'\nconsumes = ['stock.>']");
+    let refusal = "the manifest of dlq_audit does not consume mesh.events.shop.placed";
+    assert_eq!(project.dlq(1, "replay --all"), format!("kept {audit_id}: {refusal}\n"));
+    assert!(project.dlq(2, "drop").contains("--all"));
+    assert_eq!(
+        project.dlq(0, "drop --all"),
+        format!("dropped {audit_id}: shop.placed for dlq_audit\n")
+    );
+    assert!(project.list("").is_empty());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "requires a broker"]
+async fn commands_work_on_nats() {
+    let project = Project::new("dlq-nats");
+    let server = MeshServer::launch(Layout::split(&project.mesh).unwrap()).await.unwrap();
+    let modules = MODULES.map(|(name, _)| (name, format!("{NODE}.{name}")));
+    for (file, user) in modules.into_iter().chain([("controller", "controller".to_owned())]) {
+        let document = server.credential(&user).unwrap().to_document().unwrap();
+        project.dir.write(&format!(".mesh/credentials/{file}.json"), document.expose());
+    }
+    let maintenance = Maintenance::new(project.provision().await, project.topology()).unwrap();
+    let maintenance = maintenance.with_interval(Duration::from_millis(50));
+    tokio::spawn(async move { maintenance.run().await });
+    list_show_replay_and_drop(&project, ["max-attempts", "2", r"no\u{202e}stock"]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "requires a broker"]
+async fn commands_work_on_rabbitmq() {
+    let project = Project::new("dlq-rabbitmq");
+    let host = project.on_rabbitmq().await;
+    // Without its binding, a replay would be confirmed although only `audit` receives it.
+    let binding = ["e", "mesh.events", "q", "dlq.stock.events"];
+    let path = [&["bindings", host.name()][..], &binding].concat();
+    let bindings = host.management().get(&path).await.unwrap();
+    let mut keys = bindings.as_array().unwrap().iter().filter_map(|b| b["properties_key"].as_str());
+    let key = keys.find(|key| key.starts_with("replay.")).unwrap();
+    host.management().delete(&[&path[..], &[key]].concat()).await.unwrap();
+    list_show_replay_and_drop(&project, ["terminated", "-", "-"]).await;
+
+    // A message whose routing key is not a subject must survive being listed.
+    let body = json!({ "routing_key": "a..b", "payload": "/w==", "payload_encoding": "base64", "properties": {} });
+    let path = ["exchanges", host.name(), "mesh.events.dead", "publish"];
+    host.management().post(&path, &body).await.unwrap();
+    let shown = project.dlq(0, "show");
+    assert!(shown.contains("unreadable") && shown.contains("(hex)\n  ff\n"), "{shown}");
+    assert_eq!(project.list("").len(), 1);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "requires a broker"]
+async fn full_tier_rabbitmq_listing_is_complete_or_fails() {
+    const COUNT: usize = 5_000;
+    let project = Project::new("dlq-many");
+    let (_host, controller) = (project.on_rabbitmq().await, project.connect("controller").await);
+    let (streams, mut appends) = (controller.streams().unwrap(), tokio::task::JoinSet::new());
+    for number in 0..COUNT {
+        let letter = Message::new("mesh.events.dead".parse().unwrap(), number.to_string());
+        let options = AppendOptions { timeout: TIMEOUT, ..AppendOptions::default() };
+        let streams = streams.clone();
+        appends.spawn(async move { streams.append(letter, options).await.unwrap() });
+    }
+    appends.join_all().await;
+    let ids = || -> BTreeSet<String> {
+        project.list("").iter().map(|letter| letter["id"].as_str().unwrap().into()).collect()
+    };
+    let mut expected = ids();
+    assert_eq!(expected.len(), COUNT);
+    // By default, RabbitMQ 4 discards a message after 20 redeliveries.
+    for _ in 0..22 {
+        project.dlq(0, &format!("drop {}", expected.pop_first().unwrap()));
+    }
+    assert_eq!(ids(), expected);
+
+    let consumer = ConsumerRef::new(StreamName::EventsDead, "controller".parse().unwrap());
+    let mut deliveries = streams.consume(consumer, ConsumeOptions::default()).await.unwrap();
+    let held = deliveries.next().await.unwrap().unwrap();
+    drop(deliveries);
+    assert!(project.dlq(2, "list").contains("another client is reading the dead letters"));
+    drop(held);
+    assert_eq!(project.dlq(0, "drop --all").lines().count(), expected.len());
+    assert!(ids().is_empty());
+}

@@ -1,0 +1,75 @@
+//! The behaviour that long-running commands share, tested on `mesh federation`.
+
+use std::io::{Read as _, Write as _};
+use std::net::{SocketAddr, TcpStream};
+use std::time::{Duration, Instant};
+
+use mesh_tests::servers::Port;
+use rustix::process::Signal;
+
+use super::GONE;
+use super::fixture::{ACME, Process, Realms};
+
+const SERVE: &str = "federation serve acme/gateway.toml";
+
+/// Requests `path` until the response contains `expected`.
+fn wait_for_response(address: SocketAddr, path: &str, expected: &str) {
+    let deadline = Instant::now() + Duration::from_secs(60);
+    loop {
+        let (mut stream, mut response) = (TcpStream::connect(address).unwrap(), String::new());
+        stream.write_all(format!("GET {path} HTTP/1.0\r\n\r\n").as_bytes()).unwrap();
+        stream.read_to_string(&mut response).unwrap();
+        if response.contains(expected) {
+            return;
+        }
+        assert!(Instant::now() < deadline, "{path}: {response}");
+        std::thread::sleep(Duration::from_millis(50));
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "requires a broker"]
+async fn endpoints_follow_the_broker() {
+    let (realms, server) = Realms::on_nats("service-endpoints").await;
+    server.server().stop().await.unwrap();
+    let port = Port::reserve().unwrap();
+    let (address, command) = (port.address(), format!("{SERVE} --http {}", port.address()));
+    let mut gateway = Process::start_logging(&realms.0, &command, "");
+    assert!(gateway.log_until("waiting for the broker").contains("INFO"));
+    wait_for_response(address, "/livez", " 200 OK");
+    wait_for_response(address, "/readyz", " 503 Service");
+    let (code, _, stderr) = realms.0.run(&command);
+    assert!(code == 2 && stderr.contains("cannot listen on"), "{stderr}");
+
+    server.server().start().await.unwrap();
+    wait_for_response(address, "/readyz", " 200 OK");
+    wait_for_response(address, "/metrics", "\nmesh_ready 1\n");
+    wait_for_response(address, "/metrics", "\nmesh_federation_");
+    server.server().stop().await.unwrap();
+    wait_for_response(address, "/readyz", " 503 Service");
+    server.server().start().await.unwrap();
+    wait_for_response(address, "/readyz", " 200 OK");
+    assert_eq!(gateway.signal(Signal::TERM).exit_code(), Some(0));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "requires a broker"]
+async fn waiting_ends_on_a_signal_or_a_bad_credential() {
+    let (realms, server) = Realms::on_nats("service-waiting").await;
+    let password = server.layout().user("gateway.acme").unwrap().password().expose();
+    let valid = std::fs::read_to_string(realms.0.0.join("acme/backbone.json")).unwrap();
+    for (document, expected) in
+        [(&*valid.replace(password, "wrong"), "rejected the login"), ("{", "valid credential")]
+    {
+        realms.0.write("acme/backbone.json", document);
+        let (code, _, stderr) = realms.0.run(SERVE);
+        assert!(code == 2 && stderr.contains(expected), "{stderr}");
+    }
+    realms.0.write("acme/backbone.json", valid);
+    server.server().stop().await.unwrap();
+    for command in [SERVE, &Realms::command(ACME, &format!("watch {GONE}"))] {
+        let mut process = Process::start_logging(&realms.0, command, "");
+        process.log_until("waiting for the broker");
+        assert_eq!(process.signal(Signal::TERM).exit_code(), Some(0));
+    }
+}

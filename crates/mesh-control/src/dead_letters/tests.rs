@@ -1,0 +1,138 @@
+use std::sync::Arc;
+use std::time::Duration;
+
+use mesh_core::permissions::Permissions;
+use mesh_core::port::{ErrorKind, Limits, Position};
+use mesh_core::topology::ConsumerRef;
+use mesh_testkit::fixtures::{self, consumer_spec, header, message};
+use mesh_transport_mem::InMemoryDurableBroker;
+use mesh_transport_util::SystemClock;
+
+use super::*;
+
+const PLACED: &str = "mesh.events.shop.placed";
+
+fn consumer(name: &str) -> ConsumerRef {
+    fixtures::consumer(StreamName::Events, name)
+}
+
+fn with_consumer(topology: Topology, name: &str) -> Topology {
+    let filters = [PLACED, &format!("mesh.replay.{name}.>")];
+    topology.with_consumer(consumer_spec(consumer(name), &filters, Duration::from_secs(30)))
+}
+
+fn letter(name: &str, subject: &str, millis: i64) -> DeadLetter {
+    DeadLetter {
+        subject: Some(fixtures::subject(subject)),
+        consumer: consumer(name),
+        sequence: Some(1),
+        deliveries: None,
+        reason: DeadLetterReason::MaxAttempts,
+        error: None,
+        time: Timestamp::from_millis(millis),
+    }
+}
+
+fn with_event(letter: &DeadLetter) -> Message {
+    let (name, value) = header("x-event-id", "e-1");
+    letter.to_message(Some(&message(PLACED, "7").with_header(name, value)), &Limits::default())
+}
+
+/// Starts a broker with these dead letters, followed by an unreadable one.
+async fn start(topology: &Topology, letters: impl IntoIterator<Item = Message>) -> Connection {
+    let broker = InMemoryDurableBroker::builder(Arc::new(SystemClock::new())).build();
+    let controller = broker.connect(fixtures::controller(), Permissions::allow_all()).unwrap();
+    controller.administration().unwrap().assert(topology, DriftMode::Report).await.unwrap();
+    for letter in letters.into_iter().chain([message("mesh.events.dead", "?")]) {
+        controller.streams().unwrap().append(letter, AppendOptions::default()).await.unwrap();
+    }
+    controller
+}
+
+async fn ids(controller: &Connection, selection: &Selection) -> String {
+    let mut ids = String::new();
+    list(controller, selection, |entry| ids += &entry.id).await.unwrap();
+    ids
+}
+
+#[tokio::test]
+async fn selection_limits_listing_and_removal() {
+    let crashed = DeadLetter { reason: DeadLetterReason::Crashed, ..letter("n1_mail", PLACED, 30) };
+    let letters = [letter("n1_stock", PLACED, 10), letter("n2_stock", PLACED, 20), crashed];
+    let controller = start(&Topology::new(), letters.iter().map(with_event)).await;
+    let (all, time) = (Selection::default, Some(Timestamp::from_millis(20)));
+    let by_consumer = |name: &str| Selection { consumer: name.parse().ok(), ..all() };
+    for (selection, expected) in [
+        (all(), "1234"),
+        (Selection { ids: ["2", "4", "9", "x"].map(String::from).into(), ..all() }, "24"),
+        (Selection { ids: ["x".to_owned()].into(), ..all() }, ""),
+        (by_consumer("n2_stock"), "2"),
+        (by_consumer("stock"), "12"),
+        (by_consumer("n1"), ""),
+        (Selection { reason: Some(DeadLetterReason::Crashed), ..all() }, "3"),
+        (Selection { since: time, ..all() }, "23"),
+        (Selection { before: time, ..by_consumer("stock") }, "1"),
+    ] {
+        assert_eq!(ids(&controller, &selection).await, expected, "{selection:?}");
+    }
+    remove(&controller, &by_consumer("stock"), drop).await.unwrap();
+    assert_eq!(ids(&controller, &all()).await, "34");
+    remove(&controller, &all(), drop).await.unwrap();
+    assert_eq!(ids(&controller, &all()).await, "");
+}
+
+#[tokio::test]
+async fn replay_keeps_the_dead_letters_that_it_refuses() {
+    let stale = consumer_spec(consumer("n1_stale"), &[PLACED], Duration::from_secs(30));
+    let on_broker = with_consumer(Topology::new(), "n1_stock").with_consumer(stale);
+    let declared = ["n1_absent", "n1_stale"].into_iter().fold(on_broker.clone(), with_consumer);
+    let letters = [
+        with_event(&letter("n1_stock", PLACED, 0)),
+        with_event(&letter("n1_stock", "mesh.events.vault.opened", 0)),
+        with_event(&letter("n1_gone", PLACED, 0)),
+        with_event(&letter("n1_absent", PLACED, 0)),
+        with_event(&letter("n1_stale", PLACED, 0)),
+        letter("n1_stock", PLACED, 0).to_message(None, &Limits::default()),
+    ];
+    let (controller, all) = (start(&on_broker, letters).await, Selection::default());
+    let mut results = Vec::new();
+    let visit = |_, result: Result<(), Refusal>| {
+        results.push(result.map_or_else(|refusal| refusal.to_string(), |()| "replayed".into()));
+    };
+    replay(&controller, &declared, &all, visit).await.unwrap();
+    let expected = [
+        "replayed",
+        "the manifest of n1_stock does not consume mesh.events.vault.opened",
+        "consumer n1_gone is not declared in the mesh files",
+        "consumer n1_absent is missing on the broker or has no filter for replays",
+        "consumer n1_stale is missing on the broker or has no filter for replays",
+        "the dead letter does not contain the original event",
+        "header x-dead-consumer is missing",
+    ];
+    assert_eq!(results, expected);
+    assert_eq!(ids(&controller, &all).await, "234567");
+    let admin = controller.administration().unwrap();
+    let read = async |sequence| admin.read(StreamName::Events, Position::Sequence(sequence)).await;
+    let replayed = read(1).await.unwrap().unwrap().message;
+    assert_eq!(replayed.subject().as_str(), "mesh.replay.n1_stock.shop.placed");
+    assert_eq!(read(2).await.unwrap(), None);
+}
+
+#[tokio::test]
+async fn unconfirmed_replay_keeps_the_dead_letter() {
+    let full = with_consumer(Topology::new(), "n1_stock").with_events_max_bytes(1);
+    let controller = start(&full, [with_event(&letter("n1_stock", PLACED, 0))]).await;
+    let result = replay(&controller, &full, &Selection::default(), |_, _| {}).await;
+    assert!(matches!(result, Err(ScanError::Transport(error)) if error.kind() == ErrorKind::Full));
+    assert_eq!(ids(&controller, &Selection::default()).await, "12");
+}
+
+#[tokio::test]
+async fn dead_letter_stored_during_a_scan_is_not_visited() {
+    let (controller, all) = (start(&Topology::new(), []).await, Selection::default());
+    let mut cursor = Cursor::open(&controller, &all).await.unwrap();
+    let late = message("mesh.events.dead", "late");
+    controller.streams().unwrap().append(late, AppendOptions::default()).await.unwrap();
+    assert_eq!(cursor.next().await.unwrap().unwrap().id, "1");
+    assert!(cursor.next().await.unwrap().is_none());
+}

@@ -1,0 +1,168 @@
+//! Removes the events that no consumer and no failure record needs.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use mesh_core::index::FilterIndex;
+use mesh_core::port::{AckFloor, ErrorKind, Operation, TransportError};
+use mesh_core::subject::{Filter, Subject};
+use mesh_core::time::Timestamp;
+use mesh_core::topology::StreamName;
+use metrics::counter;
+
+use super::forward::Forwarder;
+use super::{Maintenance, TRIMMED};
+use crate::genesis::floors::Log;
+
+/// The time per consumer before the consumers are listed again, if nothing could be trimmed.
+const LISTING_COST: Duration = Duration::from_millis(2);
+
+#[derive(Default)]
+pub(super) struct Trimmer {
+    /// The creation time of the stream that `purged` applies to.
+    created: Option<Timestamp>,
+    /// The sequence number through which each subject has been purged.
+    purged: BTreeMap<Subject, u64>,
+    retry_at: Duration,
+}
+
+/// Returns whether trimming should start. It then keeps up to a quarter of the limit as history.
+fn is_half_full(used: u64, limit: u64) -> bool {
+    used >= limit.div_ceil(2)
+}
+
+impl Trimmer {
+    /// Trims EVENTS if necessary. Returns `true` if events were removed.
+    pub(super) async fn run(
+        &mut self,
+        task: &Maintenance,
+        forwarder: &mut Forwarder,
+    ) -> Result<bool, TransportError> {
+        if task.clock().monotonic() < self.retry_at {
+            return Ok(false);
+        }
+        // The last sequence number is read first: a consumer that the listing misses starts later.
+        let events = task.inspect(StreamName::Events).await?;
+        let mut limits = self.candidates(task, &events).await?;
+        if limits.is_empty() {
+            return Ok(false);
+        }
+        let listed = task.admin.ack_floors(StreamName::Events).await?;
+        let before = task.with_missing(listed, &events).await?;
+        self.restrict(&mut limits, &events, floors_by_filter(&before))?;
+        self.restrict(&mut limits, &events, forwarder.holds(&before))?;
+        if limits.is_empty() {
+            let consumers = u32::try_from(before.len()).unwrap_or(u32::MAX);
+            self.retry_at = task.clock().monotonic() + LISTING_COST * consumers;
+            return Ok(false);
+        }
+
+        // The broker stores an advisory shortly after the floor has passed its event.
+        task.clock().sleep(task.grace).await;
+        forwarder.scan(task).await?;
+        // A record that is not forwarded holds its event, so an error need not stop trimming.
+        let drained = forwarder.drain(task).await;
+        // Consumers and filters may have been added in the meantime.
+        let listed = task.admin.ack_floors(StreamName::Events).await?;
+        let after = task.with_missing(listed, &events).await?;
+        self.restrict(&mut limits, &events, floors_by_filter(&after))?;
+        self.restrict(&mut limits, &events, forwarder.holds(&before))?;
+        self.restrict(&mut limits, &events, forwarder.holds(&after))?;
+
+        // The history is estimated from the average size. It is given up if the stream stays full.
+        let mut history = 0;
+        if is_half_full(events.bytes, events.max_bytes) {
+            let average = events.bytes.div_ceil(events.messages.max(1)).max(1);
+            history = (events.max_bytes / average).min(events.max_per_subject) / 4;
+        }
+        let mut removed = self.purge(task, &limits, &events, history).await?;
+        if history > 0 {
+            let current = task.inspect(StreamName::Events).await?;
+            if is_half_full(current.bytes, current.max_bytes) {
+                removed += self.purge(task, &limits, &events, 0).await?;
+            }
+        }
+        if removed > 0 {
+            tracing::info!(events = removed, subjects = limits.len(), "trimmed EVENTS");
+        }
+        drained.map(|has_more| has_more || removed > 0)
+    }
+
+    /// Returns the subjects to trim, each with the highest sequence number to purge.
+    async fn candidates(
+        &mut self,
+        task: &Maintenance,
+        events: &Log,
+    ) -> Result<BTreeMap<Subject, u64>, TransportError> {
+        let is_stream_full = is_half_full(events.bytes, events.max_bytes);
+        if !is_stream_full && !is_half_full(events.messages, events.max_per_subject) {
+            self.purged.clear();
+            return Ok(BTreeMap::new());
+        }
+        let subjects = task.admin.subjects(StreamName::Events).await?;
+        let is_same_stream = self.created.replace(events.created) == Some(events.created);
+        self.purged.retain(|subject, _| is_same_stream && subjects.contains_key(subject));
+        let full = subjects
+            .into_iter()
+            .filter(|(_, count)| is_stream_full || is_half_full(*count, events.max_per_subject));
+        let history = if is_stream_full { 0 } else { events.max_per_subject / 4 };
+        Ok(full.map(|(subject, _)| (subject, events.last.saturating_sub(history))).collect())
+    }
+
+    /// Lowers each limit to the lowest matching floor, and drops subjects with nothing to purge.
+    fn restrict(
+        &self,
+        limits: &mut BTreeMap<Subject, u64>,
+        events: &Log,
+        floors: impl IntoIterator<Item = (Filter, u64)>,
+    ) -> Result<(), TransportError> {
+        let mut index = FilterIndex::new();
+        for (filter, floor) in floors {
+            index.add(&filter, floor).map_err(|error| {
+                TransportError::new(ErrorKind::Invalid, Operation::Purge).with_source(error)
+            })?;
+        }
+        limits.retain(|subject, limit| {
+            index.for_each_match(subject, |floor| *limit = (*floor).min(*limit));
+            self.has_unpurged(subject, *limit, events)
+        });
+        Ok(())
+    }
+
+    fn has_unpurged(&self, subject: &Subject, through: u64, events: &Log) -> bool {
+        through >= events.first && through > self.purged.get(subject).copied().unwrap_or(0)
+    }
+
+    /// Purges each subject through its limit, except for the stream's last `history` events.
+    async fn purge(
+        &mut self,
+        task: &Maintenance,
+        limits: &BTreeMap<Subject, u64>,
+        events: &Log,
+        history: u64,
+    ) -> Result<u64, TransportError> {
+        let mut removed = 0;
+        for (subject, limit) in limits {
+            let through = events.last.saturating_sub(history).min(*limit);
+            if !self.has_unpurged(subject, through, events) {
+                continue;
+            }
+            // In a recreated stream, the same sequence numbers belong to other events.
+            let current = task.inspect(StreamName::Events).await?;
+            if current.created != events.created || current.last < events.last {
+                break;
+            }
+            let count = task.admin.purge(StreamName::Events, subject, through).await?;
+            counter!(TRIMMED).increment(count);
+            self.purged.insert(subject.clone(), through);
+            removed += count;
+        }
+        Ok(removed)
+    }
+}
+
+fn floors_by_filter(consumers: &[AckFloor]) -> impl Iterator<Item = (Filter, u64)> {
+    consumers
+        .iter()
+        .flat_map(|floor| floor.filters.iter().map(|filter| (filter.clone(), floor.sequence)))
+}

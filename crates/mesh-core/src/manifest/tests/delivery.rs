@@ -1,0 +1,54 @@
+use std::time::Duration;
+
+use super::*;
+
+fn manifest(lines: &str) -> String {
+    format!("name = 'audit'\nversion = '1'\nconsumes = ['mail.>']\n[delivery]\n{lines}")
+}
+
+#[test]
+fn settings_parse_and_max_in_flight_limits_the_consumer() {
+    assert_eq!(module(&manifest("")).delivery, DeliverySettings::default());
+    let audit = module(&manifest("max_attempts = 3\nmax_in_flight = 7\nhandler_timeout = '1d'"));
+    assert_eq!(audit.delivery.retry.max_attempts, 3);
+    assert_eq!(audit.delivery.handler_timeout, Duration::from_secs(24 * 60 * 60));
+    let topology = Mesh::on_one_node(&"n1".parse().unwrap(), [audit]).unwrap().topology().unwrap();
+    let consumer = topology.consumers().last().unwrap();
+    assert_eq!(consumer.reference.to_string(), "EVENTS/n1_audit");
+    assert_eq!(consumer.config.max_ack_pending, 7);
+}
+
+#[test]
+fn default_delay_adapts_to_the_configured_one() {
+    for (lines, millis) in [
+        ("initial_delay = '5s'", (5_000, 120_000)),
+        ("initial_delay = '5m'", (300_000, 300_000)),
+        ("max_delay = '5s'", (1_000, 5_000)),
+        ("max_delay = '50ms'", (50, 50)),
+        ("initial_delay = '1ms'\nmax_delay = '15m'", (1, 900_000)),
+    ] {
+        let retry = module(&manifest(lines)).delivery.retry;
+        assert_eq!(
+            (retry.initial_delay.as_millis(), retry.max_delay.as_millis()),
+            millis,
+            "{lines}"
+        );
+    }
+}
+
+#[test]
+fn errors_give_allowed_values() {
+    for (lines, expected) in [
+        ("max_attempts = 51", "delivery.max_attempts: 51 is not a number from 1 to 50"),
+        ("max_in_flight = 0", "delivery.max_in_flight: 0 is not a number from 1 to 10000"),
+        ("initial_delay = '0s'", "is not a duration from 1ms to 15m"),
+        (
+            "initial_delay = '2s'\nmax_delay = '1s'",
+            "max_delay: \"1s\" is not a duration from 2s to 15m",
+        ),
+        ("handler_timeout = '25h'", "is not a duration from 10ms to 1d"),
+    ] {
+        let errors = manifest_errors(&manifest(lines));
+        assert!(errors.len() == 1 && errors[0].contains(expected), "{errors:?}");
+    }
+}

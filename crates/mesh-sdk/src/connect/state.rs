@@ -1,0 +1,168 @@
+//! The default deduplication store of a module, in the state directory.
+
+use std::ffi::OsString;
+use std::fs::DirBuilder;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use mesh_core::credential::{BrokerUrl, Credential};
+use mesh_core::identity::Principal;
+use mesh_core::port::Connection;
+use mesh_core::store::StoreErrorKind;
+use mesh_store::{OpenError, Store, StoreOptions};
+use sha2::{Digest as _, Sha256};
+
+use super::ConnectError;
+
+/// Attaches the default store if the principal is a module on a real broker. `env` reads an
+/// environment variable.
+pub(super) async fn attach_store(
+    connection: Connection,
+    credential: &Credential,
+    env: impl Fn(&'static str) -> Option<OsString> + Send,
+) -> Result<Connection, ConnectError> {
+    let (Principal::Module { node, module }, Some(mesh)) =
+        (connection.principal(), mesh_directory(credential))
+    else {
+        return Ok(connection);
+    };
+    let file = format!("{node}.{module}.db");
+    let configured = env("MESH_STATE").filter(|path| !path.is_empty()).map(PathBuf::from);
+    let is_default = configured.is_none();
+    let cause = match configured.or_else(move || default_directory(env)) {
+        None => "the user has no home directory".to_owned(),
+        Some(state) => match open(&connection, state.join(mesh), &file).await {
+            Ok(store) => return Ok(connection.with_dedup_store(Arc::new(store))),
+            Err(error) if is_default && is_unwritable(&error) => error.to_string(),
+            Err(error) => return Err(error),
+        },
+    };
+    tracing::warn!(
+        cause,
+        "no state directory, so handled events and attempts are forgotten at exit; \
+         set MESH_STATE to a writable directory"
+    );
+    Ok(connection)
+}
+
+async fn open(connection: &Connection, dir: PathBuf, file: &str) -> Result<Store, ConnectError> {
+    let mut builder = DirBuilder::new();
+    #[cfg(unix)]
+    std::os::unix::fs::DirBuilderExt::mode(&mut builder, 0o700);
+    if let Err(source) = builder.recursive(true).create(&dir) {
+        return Err(ConnectError::StateDirectory { path: dir, source });
+    }
+    let clock = Arc::clone(connection.clock());
+    Ok(Store::open(dir.join(file), clock, StoreOptions::default()).await?)
+}
+
+fn is_unwritable(error: &ConnectError) -> bool {
+    match error {
+        ConnectError::StateDirectory { .. } => true,
+        ConnectError::Store(OpenError::Io { source, .. }) => {
+            source.kind() == StoreErrorKind::Unavailable
+        }
+        _ => false,
+    }
+}
+
+fn default_directory(env: impl Fn(&'static str) -> Option<OsString>) -> Option<PathBuf> {
+    // The XDG specification requires relative paths to be ignored.
+    let absolute = |variable| env(variable).map(PathBuf::from).filter(|path| path.is_absolute());
+    let base = if cfg!(windows) {
+        absolute("LOCALAPPDATA")?
+    } else {
+        absolute("XDG_STATE_HOME").or_else(|| Some(absolute("HOME")?.join(".local/state")))?
+    };
+    Some(base.join("mesh"))
+}
+
+/// Returns the name of the mesh's subdirectory, or `None` for an in-process broker.
+fn mesh_directory(credential: &Credential) -> Option<String> {
+    let server = credential.url().server()?;
+    if let Some(mesh) = credential.mesh() {
+        return Some(mesh.to_string());
+    }
+    let (host, port) = (server.host().to_string(), server.port());
+    let vhost = match credential.url() {
+        BrokerUrl::Amqps { vhost, .. } => vhost.as_str(),
+        _ => "",
+    };
+    // The hash keeps names distinct, although the readable part is sanitised and truncated.
+    let hash = Sha256::digest(format!("{host}/{vhost}"));
+    let hash: String = hash.iter().take(8).map(|byte| format!("{byte:02x}")).collect();
+    Some(format!("{:.64}_{port}_{hash}", host.replace(['[', ']', ':'], "_")))
+}
+
+#[cfg(test)]
+#[cfg(unix)]
+mod tests {
+    use std::os::unix::fs::PermissionsExt as _;
+    use std::path::Path;
+
+    use mesh_testkit::fixtures::{controller, module};
+    use mesh_transport_mem::InMemoryExactBroker;
+    use mesh_transport_util::SystemClock;
+
+    use super::*;
+
+    fn credential(url: &str) -> Credential {
+        let document = serde_json::json!({
+            "url": url, "fingerprint": "0".repeat(64), "node": "n1", "module": "mail",
+        });
+        Credential::parse(document.to_string()).unwrap()
+    }
+
+    /// Returns whether `principal` gets a store in mesh `shop` with these environment variables.
+    async fn attach(principal: Principal, env: &[(&str, &Path)]) -> Result<bool, ConnectError> {
+        let connection = InMemoryExactBroker::new(Arc::new(SystemClock::new())).connect(principal);
+        let credential = credential("tls://u:p@h").with_mesh("shop".parse().unwrap());
+        let env = |name| env.iter().find(|(set, _)| *set == name).map(|(_, path)| path.into());
+        Ok(attach_store(connection, &credential, env).await?.dedup_store().is_some())
+    }
+
+    #[tokio::test]
+    async fn module_store_is_in_first_configured_directory() {
+        let dir = tempfile::tempdir().unwrap();
+        let [state, xdg, home] = ["state", "xdg", "home"].map(|name| dir.path().join(name));
+        let env = [("MESH_STATE", &*state), ("XDG_STATE_HOME", &*xdg), ("HOME", &*home)];
+        assert!(!attach(controller(), &env).await.unwrap());
+        let expected = ["state/shop", "xdg/mesh/shop", "home/.local/state/mesh/shop"];
+        for (first, expected) in expected.into_iter().enumerate() {
+            let expected = dir.path().join(expected);
+            assert!(!expected.exists());
+            assert!(attach(module("n1", "mail"), &env[first..]).await.unwrap());
+            assert!(expected.join("n1.mail.db").exists());
+            assert_eq!(expected.metadata().unwrap().permissions().mode() & 0o777, 0o700);
+        }
+    }
+
+    #[tokio::test]
+    async fn unusable_directory_is_an_error_only_if_configured() {
+        let (file, mail) = (tempfile::NamedTempFile::new().unwrap(), || module("n1", "mail"));
+        let error = attach(mail(), &[("MESH_STATE", file.path())]).await.unwrap_err();
+        assert!(matches!(error, ConnectError::StateDirectory { .. }), "{error}");
+        assert!(!attach(mail(), &[("HOME", file.path())]).await.unwrap());
+        assert!(!attach(mail(), &[]).await.unwrap());
+    }
+
+    #[tokio::test]
+    async fn invalid_file_in_default_directory_is_an_error() {
+        let dir = tempfile::tempdir().unwrap();
+        std::fs::create_dir_all(dir.path().join("mesh/shop")).unwrap();
+        std::fs::write(dir.path().join("mesh/shop/n1.mail.db"), "not a database").unwrap();
+        let result = attach(module("n1", "mail"), &[("XDG_STATE_HOME", dir.path())]).await;
+        assert!(matches!(result, Err(ConnectError::Store(OpenError::NotAStore { .. }))));
+    }
+
+    #[test]
+    fn directory_without_mesh_id_depends_only_on_address_and_vhost() {
+        let name = |url| mesh_directory(&credential(url));
+        assert_eq!(name("amqps://u:p@[::1]/..%2Fa").unwrap(), "___1__5671_00b8eb7d660e39fa");
+        assert_eq!(name("amqps://u:p@h/a"), name("amqps://other:rotated@h/a"));
+        for other in ["amqps://u:p@h/b", "amqps://u:p@h:1/a", "amqps://u:p@g/a"] {
+            assert_ne!(name("amqps://u:p@h/a"), name(other));
+        }
+        assert_eq!(name("mem:shop"), None);
+    }
+}

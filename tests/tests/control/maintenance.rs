@@ -1,0 +1,461 @@
+//! Forwarding, trimming and the floor file, on the memory broker and on nats-server.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use mesh_control::genesis::{FloorFile, Genesis, Mode, Pending, Report, Status};
+use mesh_control::maintenance::Maintenance;
+use mesh_core::dead_letter::{DeadLetter, FailureRecord};
+use mesh_core::message::Message;
+use mesh_core::permissions::Permissions;
+use mesh_core::port::{
+    Administration, AppendOptions, Connection, ConsumeOptions, DriftMode, ErrorKind, Position,
+    Reason, StoredMessage,
+};
+use mesh_core::topology::StreamName::{Advisories, Events, EventsDead};
+use mesh_core::topology::{StreamName, StreamSpec, Topology};
+use mesh_testkit::clock::ManualClock;
+use mesh_testkit::fixtures::{
+    consumer, consumer_spec, controller, filter, message, module_name, node, with_stream,
+};
+use mesh_transport_mem::InMemoryDurableBroker;
+use tokio::task::JoinSet;
+
+use crate::fixture::{TIMEOUT, TestBus, eventually, mail_consumer, publish};
+use crate::interrupted::{Fault, Faulty};
+
+const SOLD: &str = "mesh.events.shop.sold";
+const CLOSED: &str = "mesh.events.shop.closed";
+/// A subject without a consumer.
+const UNREAD: &str = "mesh.events.crm.created";
+
+/// Returns a topology in which `mail` consumes `shop.sold` and `log` consumes `shop.closed`.
+fn topology(change: impl FnOnce(&mut StreamSpec)) -> Topology {
+    let mut topology = with_stream(Topology::new(), Events, change);
+    for (name, event) in [("mail", "shop.sold"), ("log", "shop.closed")] {
+        topology = topology.with_module(&node("n1"), &module_name(name), &[filter(event)]).unwrap();
+    }
+    topology
+}
+
+/// A memory broker with a manual clock. By default, EVENTS has room for 20 events of 1,000 bytes.
+struct Bus {
+    clock: ManualClock,
+    controller: Connection,
+    topology: Topology,
+    dir: tempfile::TempDir,
+    tasks: JoinSet<()>,
+}
+
+impl Bus {
+    async fn new() -> Self {
+        Self::with(topology(|events| events.max_bytes = 20_000)).await
+    }
+
+    async fn with(topology: Topology) -> Self {
+        let clock = ManualClock::new();
+        let broker = InMemoryDurableBroker::builder(Arc::new(clock.clone())).build();
+        let controller = broker.connect(controller(), Permissions::allow_all()).unwrap();
+        let dir = tempfile::tempdir().unwrap();
+        let bus = Self { clock, controller, topology, dir, tasks: JoinSet::new() };
+        assert!(bus.apply().await.is_converged());
+        bus
+    }
+
+    fn admin(&self) -> &dyn Administration {
+        &**self.controller.administration().unwrap()
+    }
+
+    fn floors(&self) -> FloorFile {
+        FloorFile::new(self.dir.path().join("floors.json"))
+    }
+
+    fn genesis(&self) -> Genesis<'_> {
+        Genesis::new(&self.topology).with_floors(self.floors())
+    }
+
+    async fn apply(&self) -> Report {
+        self.genesis().run(&self.controller, Mode::Reconcile).await
+    }
+
+    fn start_on(&mut self, controller: Connection) -> Arc<Maintenance> {
+        let task = Maintenance::new(controller, self.topology.clone()).unwrap();
+        let task = Arc::new(task.with_floors(self.floors()));
+        let running = Arc::clone(&task);
+        self.tasks.spawn(async move { running.run().await });
+        task
+    }
+
+    fn start(&mut self) -> Arc<Maintenance> {
+        self.start_on(self.controller.clone())
+    }
+
+    async fn wait(&self, seconds: u64) {
+        self.clock.advance(Duration::from_secs(seconds)).await;
+    }
+
+    async fn append(&self, message: Message) {
+        let streams = self.controller.streams().unwrap();
+        streams.append(message, AppendOptions::default()).await.unwrap();
+    }
+
+    async fn publish(&self, subject: &str, count: usize) {
+        for _ in 0..count {
+            self.append(message(subject, &"x".repeat(1000 - subject.len()))).await;
+        }
+    }
+
+    /// Acknowledges the consumer's next events and returns their sequence numbers.
+    async fn ack(&self, name: &str, count: usize) -> Vec<u64> {
+        let streams = self.controller.streams().unwrap();
+        let options = ConsumeOptions::default();
+        let mut deliveries = streams.consume(consumer(Events, name), options).await.unwrap();
+        let mut sequences = Vec::new();
+        for _ in 0..count {
+            let next = tokio::time::timeout(TIMEOUT, deliveries.next()).await;
+            let delivery = next.unwrap().unwrap().unwrap();
+            sequences.extend(delivery.info().sequence);
+            delivery.ack().await.unwrap();
+        }
+        sequences
+    }
+
+    async fn fail(&self, name: &str, sequence: u64) {
+        let (consumer, reason) = (name.parse().unwrap(), Some(Reason::max_attempts("failed")));
+        self.append(FailureRecord { consumer, sequence, deliveries: 1, reason }.to_message()).await;
+    }
+
+    async fn read(&self, stream: StreamName) -> Vec<StoredMessage> {
+        let (mut all, mut from) = (Vec::new(), 1);
+        while let Some(stored) =
+            self.admin().read(stream, Position::Next { from, filter: None }).await.unwrap()
+        {
+            from = stored.sequence + 1;
+            all.push(stored);
+        }
+        all
+    }
+
+    async fn sequences(&self, stream: StreamName) -> Vec<u64> {
+        self.read(stream).await.iter().map(|stored| stored.sequence).collect()
+    }
+
+    /// Describes the dead letters, in sorted order.
+    async fn letters(&self) -> Vec<String> {
+        let describe = |stored: &StoredMessage| {
+            let letter = DeadLetter::parse(&stored.message).unwrap();
+            let body = if stored.message.payload().is_empty() { "reference" } else { "copy" };
+            let (name, sequence) = (letter.consumer.consumer, letter.sequence.unwrap());
+            format!("{name} {sequence} {} {body}", letter.reason)
+        };
+        let mut letters: Vec<_> = self.read(EventsDead).await.iter().map(describe).collect();
+        letters.sort();
+        letters
+    }
+
+    async fn status(&self) -> Status {
+        Status::inspect(&self.genesis(), &self.controller, None).await.unwrap()
+    }
+
+    /// Returns the hint of the alarm whose message contains `part`.
+    async fn alarm(&self, part: &str) -> Option<String> {
+        let mut alarms = self.status().await.alarms.into_iter();
+        alarms.find(|alarm| alarm.message.contains(part)).map(|alarm| alarm.hint)
+    }
+}
+
+#[tokio::test]
+async fn genuine_records_become_dead_letters_and_forged_ones_are_deleted() {
+    let mut bus = Bus::new().await;
+    bus.publish(SOLD, 2).await;
+    bus.publish(CLOSED, 1).await;
+    bus.admin().delete(Events, 2).await.unwrap();
+    bus.admin().retire(&consumer(Events, "n1_log")).await.unwrap();
+    bus.append(message("mesh.failed.n1_mail", "not a record")).await;
+    for sequence in [0, 1, 1, 2, 3, 4] {
+        bus.fail("n1_mail", sequence).await;
+    }
+    bus.fail("n1_log", 3).await;
+    bus.fail("n1_unknown", 3).await;
+    assert!(bus.alarm("9 failure records").await.unwrap().contains("mesh bus maintain"));
+
+    let task = bus.start();
+    bus.wait(1).await;
+    assert_eq!(
+        bus.letters().await,
+        [
+            "n1_log 3 max-attempts copy",
+            "n1_mail 1 max-attempts copy",
+            "n1_mail 2 aged-out reference"
+        ]
+    );
+    assert_eq!((bus.sequences(Advisories).await, task.last_error()), (vec![], None));
+    let consumers = bus.status().await.consumers;
+    let mail = consumers.iter().find(|status| status.consumer == mail_consumer()).unwrap();
+    assert_eq!((mail.dead_letters, mail.oldest_unsettled_seconds), (Some(2), Some(1)));
+
+    bus.controller.transport().close(TIMEOUT).await;
+    tokio::time::timeout(TIMEOUT, bus.tasks.join_next()).await.unwrap().unwrap().unwrap();
+}
+
+#[tokio::test]
+async fn record_and_floors_of_an_earlier_stream_do_not_apply() {
+    let earlier = Bus::new().await;
+    let mut bus = Bus::with(topology(|_| {}).without_stream(Events)).await;
+    bus.fail("n1_mail", 1).await;
+    bus.wait(1).await;
+    bus.topology = topology(|_| {});
+    bus.admin().assert(&bus.topology, DriftMode::Report).await.unwrap();
+    bus.publish(SOLD, 1).await;
+    bus.fail("n1_mail", 1).await;
+    bus.start();
+    bus.wait(1).await;
+    assert_eq!(
+        bus.letters().await,
+        ["n1_mail 1 aged-out reference", "n1_mail 1 max-attempts copy"]
+    );
+
+    bus.dir = earlier.dir;
+    bus.admin().retire(&mail_consumer()).await.unwrap();
+    assert!(bus.apply().await.is_converged());
+    bus.publish(SOLD, 1).await;
+    assert_eq!(bus.ack("n1_mail", 1).await, [2]);
+}
+
+#[tokio::test]
+async fn consumer_over_its_share_is_held_without_blocking_others() {
+    let topology = topology(|events| events.max_bytes = 20_000);
+    let mut bus = Bus::with(with_stream(topology, EventsDead, |dead| dead.max_bytes = 7000)).await;
+    bus.publish(SOLD, 10).await;
+    bus.publish(CLOSED, 9).await;
+    for sequence in 1..=10 {
+        bus.fail("n1_mail", sequence).await;
+    }
+    bus.ack("n1_mail", 10).await;
+    bus.ack("n1_log", 9).await;
+    let (counter, connection) = Faulty::wrap(&bus.controller, None, Fault::Pause, usize::MAX);
+    bus.start_on(connection);
+    bus.wait(1).await;
+    bus.fail("n1_log", 11).await;
+    bus.wait(9).await;
+    let letters = bus.letters().await;
+    assert_eq!((letters.len(), &*letters[0]), (4, "n1_log 11 max-attempts copy"));
+    assert_eq!(bus.sequences(Events).await, [4, 5, 6, 7, 8, 9, 10]);
+    assert!(bus.alarm("7 failure records").await.is_some());
+
+    let before = counter.calls();
+    bus.wait(10).await;
+    assert!(counter.calls() - before < 100, "{} calls", counter.calls() - before);
+
+    let mut copied = 0;
+    for _ in 0..4 {
+        copied += bus.letters().await.iter().filter(|letter| letter.ends_with("copy")).count();
+        for sequence in bus.sequences(EventsDead).await {
+            bus.admin().delete(EventsDead, sequence).await.unwrap();
+        }
+        bus.wait(5).await;
+    }
+    assert_eq!((copied, bus.sequences(Advisories).await), (11, vec![]));
+}
+
+#[tokio::test]
+async fn trimming_starts_at_half_of_the_size_and_keeps_backlog_and_history() {
+    let mut bus = Bus::new().await;
+    bus.start();
+    bus.publish(CLOSED, 1).await;
+    bus.publish(UNREAD, 1).await;
+    bus.publish("mesh.replay.n1_mail.shop.sold", 1).await;
+    bus.publish(SOLD, 6).await;
+    bus.ack("n1_mail", 7).await;
+    bus.wait(10).await;
+    assert_eq!(bus.sequences(Events).await.len(), 9);
+    bus.publish(SOLD, 2).await;
+    bus.wait(10).await;
+    assert_eq!(bus.sequences(Events).await, [1, 7, 8, 9, 10, 11]);
+}
+
+#[tokio::test]
+async fn subject_is_trimmed_at_half_of_its_limit() {
+    let mut bus = Bus::with(topology(|events| events.max_messages_per_subject = Some(8))).await;
+    bus.publish(UNREAD, 1).await;
+    bus.publish(SOLD, 8).await;
+    assert!(bus.alarm("shop.sold is at 100%").await.is_some());
+    assert!(bus.alarm("n1_mail prevents").await.unwrap().contains("mail on n1"));
+    bus.ack("n1_mail", 8).await;
+    assert_eq!(bus.alarm("prevents").await, None);
+    bus.start();
+    bus.wait(10).await;
+    assert_eq!(bus.sequences(Events).await, [1, 8, 9]);
+}
+
+#[tokio::test]
+async fn records_and_consumers_that_appear_during_the_grace_period_are_respected() {
+    let mut bus = Bus::new().await;
+    bus.publish(SOLD, 10).await;
+    bus.publish(UNREAD, 9).await;
+    bus.ack("n1_mail", 10).await;
+    bus.start();
+    bus.wait(1).await;
+    bus.fail("n1_mail", 1).await;
+    let unmanaged = consumer_spec(consumer(Events, "n1_old"), &[UNREAD], TIMEOUT);
+    let topology = bus.topology.clone().with_consumer(unmanaged);
+    bus.admin().assert(&topology, DriftMode::Report).await.unwrap();
+    bus.wait(10).await;
+    assert_eq!(bus.letters().await, ["n1_mail 1 max-attempts copy"]);
+    assert_eq!(bus.sequences(Events).await, Vec::from_iter(11..=19));
+
+    bus.publish(UNREAD, 9).await;
+    assert!(bus.alarm("n1_old prevents").await.unwrap().contains("mesh apply --prune"));
+    let old = consumer(Events, "n1_old");
+    bus.genesis().retire(&bus.controller, &old, Pending::Discard).await.unwrap();
+    bus.wait(10).await;
+    assert_eq!(bus.sequences(Events).await, Vec::from_iter(24..=28));
+}
+
+#[tokio::test]
+async fn missing_consumer_holds_its_events_until_genesis_recreates_or_forgets_it() {
+    let mut bus = Bus::new().await;
+    let task = bus.start();
+    bus.publish(SOLD, 2).await;
+    bus.publish(UNREAD, 1).await;
+    bus.ack("n1_mail", 2).await;
+    bus.wait(5).await;
+    // `crm` is declared but not recorded. `mail` and `log` are recorded, but `log` is not declared.
+    let crm = [filter("crm.>")];
+    let declared = Topology::new().with_module(&node("n1"), &module_name("crm"), &crm).unwrap();
+    let declared = declared
+        .with_stream(bus.topology.stream(Events).unwrap().clone())
+        .with_consumer(bus.topology.consumer(&mail_consumer()).unwrap().clone());
+    task.set_topology(declared.clone());
+    for name in ["n1_mail", "n1_log"] {
+        bus.admin().retire(&consumer(Events, name)).await.unwrap();
+    }
+    bus.publish(CLOSED, 1).await;
+    bus.publish(SOLD, 12).await;
+    bus.wait(10).await;
+    assert_eq!(bus.sequences(Events).await, Vec::from_iter(3..=16));
+
+    bus.topology = declared;
+    assert!(bus.apply().await.is_converged());
+    bus.wait(10).await;
+    assert_eq!(bus.sequences(Events).await, Vec::from_iter(5..=16));
+    assert_eq!(bus.ack("n1_mail", 12).await, Vec::from_iter(5..=16));
+}
+
+#[tokio::test]
+async fn corrupt_floor_file_stops_trimming_and_recreation_but_not_forwarding() {
+    let mut bus = Bus::new().await;
+    std::fs::write(bus.dir.path().join("floors.json"), "{").unwrap();
+    bus.admin().retire(&consumer(Events, "n1_log")).await.unwrap();
+    bus.publish(SOLD, 1).await;
+    bus.publish(UNREAD, 15).await;
+    bus.fail("n1_mail", 1).await;
+    let task = bus.start();
+    bus.wait(10).await;
+    assert_eq!((bus.letters().await.len(), bus.sequences(Events).await.len()), (1, 16));
+    assert!(task.last_error().unwrap().contains("cannot parse the floor file"));
+    assert!(bus.alarm("cannot parse the floor file").await.is_some());
+    let report = bus.apply().await;
+    assert_eq!((report.error.is_some(), report.missing.len()), (true, 1));
+
+    std::fs::remove_file(bus.dir.path().join("floors.json")).unwrap();
+    bus.wait(10).await;
+    assert_eq!((task.last_error(), bus.sequences(Events).await.len()), (None, 6));
+}
+
+#[tokio::test]
+async fn unread_events_are_reported_before_and_after_they_age_out() {
+    for stops in [false, true] {
+        let max_age = Some(Duration::from_secs(200));
+        let mut bus = Bus::with(topology(|events| events.max_age = max_age)).await;
+        bus.publish(SOLD, 1).await;
+        bus.publish(CLOSED, 1).await;
+        bus.start();
+        bus.wait(10).await;
+        bus.publish(SOLD, 1).await;
+        if stops {
+            bus.tasks.shutdown().await;
+        }
+        bus.ack("n1_log", 1).await;
+        bus.wait(149).await;
+        assert_eq!(bus.alarm("age out").await, None);
+        bus.wait(1).await;
+        assert!(bus.alarm("n1_mail start to age out in 40 s").await.is_some());
+        bus.wait(100).await;
+        if stops {
+            bus.start();
+        }
+        bus.wait(1).await;
+        assert_eq!(bus.letters().await, ["n1_mail 1 aged-out reference"]);
+        assert!(bus.alarm("aged out before consumer EVENTS/n1_mail").await.is_some());
+    }
+}
+
+/// At each call in turn, the task fails, is killed, or stalls while a second task does its work.
+#[tokio::test]
+async fn interrupted_maintenance_loses_no_event_or_dead_letter() {
+    use Fault::{DropReply, DropRequest, Pause};
+    for (fault, kills) in [(DropRequest, false), (DropReply, false), (Pause, true), (Pause, false)]
+    {
+        for target in 0.. {
+            let mut bus = Bus::new().await;
+            bus.publish(CLOSED, 1).await;
+            bus.publish(SOLD, 15).await;
+            bus.fail("n1_mail", 2).await;
+            bus.ack("n1_mail", 9).await;
+            let (faulty, connection) = Faulty::wrap(&bus.controller, None, fault, target);
+            bus.start_on(connection);
+            bus.wait(1).await;
+            bus.fail("n1_mail", 3).await;
+            bus.wait(2).await;
+            if faulty.calls() <= target {
+                assert!(target > 30 && bus.sequences(Events).await.len() == 7, "{faulty:?}");
+                break;
+            }
+            if kills {
+                bus.tasks.shutdown().await;
+            }
+            if fault == Pause {
+                bus.start();
+                bus.wait(3).await;
+                faulty.resume.notify_one();
+            }
+            bus.wait(8).await;
+            let expected = ["n1_mail 2 max-attempts copy", "n1_mail 3 max-attempts copy"];
+            assert_eq!(bus.letters().await, expected, "{faulty:?}");
+            assert_eq!(bus.sequences(Events).await, [1, 11, 12, 13, 14, 15, 16], "{faulty:?}");
+            assert!(bus.sequences(Advisories).await.is_empty(), "{faulty:?}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn nats_carries_more_than_the_stream_holds_beside_an_offline_consumer() {
+    let (mebibytes, count, grace) = mesh_tests::by_tier((8, 30, 100), (64, 300, 2000));
+    let (bus, topology) =
+        (TestBus::empty().await, topology(|events| events.max_bytes = mebibytes << 20));
+    assert!(Genesis::new(&topology).run(&bus.controller, Mode::Create).await.is_converged());
+    let task = Maintenance::new(bus.controller.clone(), topology).unwrap();
+    let task = task.with_grace(Duration::from_millis(grace));
+    let (shop, body) = (bus.connect("shop.n1").await, "x".repeat(900_000));
+    let publisher = async {
+        for _ in 0..count {
+            let attempt = async || match publish(&shop, &body).await {
+                Err(error) if error.kind() == ErrorKind::Full => None,
+                result => Some(result),
+            };
+            // The SDK retries for this long.
+            let published = tokio::time::timeout(Duration::from_secs(10), eventually(attempt));
+            published.await.unwrap().unwrap();
+        }
+    };
+    let closed = message(CLOSED, "kept");
+    shop.streams().unwrap().append(closed, AppendOptions::default()).await.unwrap();
+    tokio::select! {
+        () = task.run() => panic!("maintenance stopped"),
+        _ = async { tokio::join!(publisher, bus.receive(count)) } => {}
+    }
+    let kept = bus.controller.administration().unwrap().read(Events, Position::Sequence(1)).await;
+    assert_eq!(kept.unwrap().unwrap().message.subject().as_str(), CLOSED);
+    assert_eq!(bus.info("EVENTS/n1_log").await["num_pending"], 1);
+}
