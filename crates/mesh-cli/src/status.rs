@@ -32,6 +32,7 @@ Exit codes:
   1  there are warnings
   2  the bus could not be inspected";
 
+const START_HINT: &str = "start the bus with `mesh up` or `mesh bus run`";
 const WATCH_INTERVAL: Duration = Duration::from_secs(2);
 const CLEAR_SCREEN: &str = "\x1b[H\x1b[2J";
 
@@ -92,12 +93,16 @@ async fn inspect(args: &StatusArgs, shell: &mut Shell) -> Result<Output, Failure
     let dir = args.dir.clone().or(own_dir).map(BusDir::new);
 
     let mut alarms = Vec::new();
-    let server = Server::inspect(args, dir, loaded.mesh.bus(), &mut alarms).await?;
-    let controller = connect_broker(&credential).await.inspect_err(|_| {
+    let server = Server::inspect(args, dir.as_ref(), loaded.mesh.bus(), &mut alarms).await?;
+    let controller = connect_broker(&credential).await.map_err(|failure| {
+        if dir.is_some_and(|dir| dir.has_server().is_ok_and(|running| !running)) {
+            return Failure::new("the bus is not running", START_HINT);
+        }
         // The server's alarms may explain why the connection failed.
         for alarm in &alarms {
             shell.print_error(&Failure::new(&alarm.message, &alarm.hint));
         }
+        failure
     })?;
     let (controller, genesis) =
         (require_controller(controller)?, genesis_for(&loaded.mesh, &project));
@@ -124,7 +129,7 @@ struct Server {
 impl Server {
     async fn inspect(
         args: &StatusArgs,
-        dir: Option<BusDir>,
+        dir: Option<&BusDir>,
         bus: &Bus,
         alarms: &mut Vec<Alarm>,
     ) -> Result<Self, Failure> {
@@ -134,7 +139,7 @@ impl Server {
             }
             _ => error.into(),
         };
-        let reload = dir.as_ref().map_or(Ok(None), BusDir::report).map_err(unreadable)?;
+        let reload = dir.map_or(Ok(None), BusDir::report).map_err(unreadable)?;
         let monitor = args
             .monitor
             .or(reload.as_ref().and_then(|report| report.monitor))
@@ -165,7 +170,7 @@ impl Server {
             }
         }
         let alarm = dir
-            .map(|dir| reload_alarm(&dir, reload.as_ref(), varz.as_ref()))
+            .map(|dir| reload_alarm(dir, reload.as_ref(), varz.as_ref()))
             .transpose()
             .map_err(unreadable)?;
         let live = alarm.as_ref().map(Option::is_none);
@@ -187,10 +192,7 @@ fn reload_alarm(
             format!("{path} has no nats-server.conf"),
             "check --dir, or run `mesh perm compose`",
         ),
-        None => Alarm::new(
-            format!("no supervisor is running in {path}"),
-            "start the bus with `mesh up` or `mesh bus run`",
-        ),
+        None => Alarm::new(format!("no supervisor is running in {path}"), START_HINT),
         Some(report) if report.file != composed => Alarm::new(
             "the latest nats-server.conf has not been processed yet",
             "try again in a few seconds",

@@ -142,11 +142,13 @@ fn prepare(
 fn log_server_line(line: &[u8]) {
     let line = String::from_utf8_lossy(line);
     // The format is `[pid] date time [level] message`.
-    let parts = line.split_once(" [").and_then(|(_, rest)| rest.trim_end().split_once("] "));
-    let (level, message) = parts.unwrap_or_else(|| ("ERR", line.trim_end()));
-    let message = Printable(message);
+    let parts = line.split_once(" [").and_then(|(_, rest)| rest.split_once(']'));
+    let (level, message) = parts.unwrap_or(("ERR", &line));
+    // The supervisor's own probes fail until the server is ready.
+    let is_probe = message.starts_with(" Healthcheck failed");
+    let message = Printable(message.trim());
     match level {
-        "WRN" => tracing::warn!(target: "nats_server", "{message}"),
+        "WRN" if !is_probe => tracing::warn!(target: "nats_server", "{message}"),
         "ERR" | "FTL" => tracing::error!(target: "nats_server", "{message}"),
         _ => tracing::debug!(target: "nats_server", "{message}"),
     }

@@ -142,16 +142,14 @@ async fn spoof_event_source(mode: Mode) -> AttackResult {
     if next_event_id(&mut handled).await? != "valid" {
         return Ok(Outcome::Succeeds);
     }
-    // The termination advisory contains the reason.
-    let advisory_subject = "$JS.EVENT.ADVISORY.CONSUMER.MSG_TERMINATED.EVENTS.n1_svc";
     let mut inspector = Inspector::connect(&fixture).await?;
-    let advisory = poll_until("an advisory", async || {
-        inspector.last_message("ADVISORIES", advisory_subject).await
+    let record = poll_until("a failure record", async || {
+        inspector.last_message("ADVISORIES", "mesh.failed.n1_svc").await
     })
     .await?;
-    match serde_json::from_slice::<Value>(&stored_body(&advisory)?)?["reason"].as_str() {
+    match serde_json::from_slice::<Value>(&stored_body(&record)?)?["reason"].as_str() {
         Some(reason) if reason.starts_with("unverifiable:") => Ok(Outcome::Ignored),
-        other => Err(format!("unexpected termination reason {other:?}").into()),
+        other => Err(format!("unexpected failure reason {other:?}").into()),
     }
 }
 

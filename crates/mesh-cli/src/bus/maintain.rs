@@ -54,7 +54,7 @@ pub(crate) async fn run_until_closed(
     project: &Project,
     controller: Connection,
     mut loaded: LoadedMesh,
-    on_health: impl Fn(bool),
+    on_health: impl Fn(bool) + Send + Sync,
 ) -> Result<Infallible, Failure> {
     let maintenance = Maintenance::new(controller, loaded.mesh.topology().clone())
         .map_err(|error| Failure::new(error.to_string(), "run this command only for NATS"))?

@@ -4,6 +4,7 @@ use std::fmt;
 use std::path::Path;
 
 use mesh_control::compose::{ComposeOptions, Composition};
+use mesh_core::manifest::Mesh;
 use mesh_core::text::Printable;
 
 use crate::mesh_files::MeshFiles;
@@ -27,9 +28,16 @@ impl LoadedMesh {
         Ok(Self { files, mesh })
     }
 
-    /// Fails if a manifest is invalid.
+    /// Fails if `mesh check` would report an error.
     pub(crate) fn require_valid(self) -> Result<Self, Failure> {
-        let errors = self.manifest_errors();
+        let mut errors = self.manifest_errors();
+        if errors.is_empty() {
+            // Composing tolerates errors between files, such as a call to an unknown tool.
+            let modules = self.mesh.mesh().modules();
+            let manifests: Vec<_> = modules.map(|module| module.manifest.clone()).collect();
+            let resolved = Mesh::resolve(&self.files.file, &manifests);
+            errors.extend(resolved.err().map(|errors| errors.to_string()));
+        }
         if errors.is_empty() {
             return Ok(self);
         }

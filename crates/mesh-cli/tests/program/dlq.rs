@@ -155,6 +155,8 @@ async fn list_show_replay_and_drop(project: &Project, columns: [&str; 3]) {
     place(7).await;
     expect_runs(&mut stock_runs, &[(7, 1), (7, 2)]).await;
     let (first, audit_id) = (project.wait_for("stock"), project.wait_for("dlq_audit"));
+    let (code, status, errors) = project.dir.run("status");
+    assert!(code == 1 && status.contains("dead letters: 2\n"), "{status}{errors}");
 
     let table = project.dlq(0, "list --consumer stock --since 1h");
     let (heading, row) = table.split_once('\n').unwrap();
@@ -192,7 +194,7 @@ async fn list_show_replay_and_drop(project: &Project, columns: [&str; 3]) {
 async fn commands_work_on_nats() {
     let project = Project::new("dlq-nats");
     let server = MeshServer::launch(Layout::split(&project.mesh).unwrap()).await.unwrap();
-    let modules = MODULES.map(|(name, _)| (name, format!("{NODE}.{name}")));
+    let modules = MODULES.map(|(name, _)| (name, format!("{name}.{NODE}")));
     for (file, user) in modules.into_iter().chain([("controller", "controller".to_owned())]) {
         let document = server.credential(&user).unwrap().to_document().unwrap();
         project.dir.write(&format!(".mesh/credentials/{file}.json"), document.expose());
@@ -250,6 +252,15 @@ async fn full_tier_rabbitmq_listing_is_complete_or_fails() {
         project.dlq(0, &format!("drop {}", expected.pop_first().unwrap()));
     }
     assert_eq!(ids(), expected);
+
+    // Listings that start together may each receive a part of the queue.
+    std::thread::scope(|scope| {
+        for listing in [(); 3].map(|()| scope.spawn(|| project.dir.run("dlq list"))) {
+            let (code, stdout, stderr) = listing.join().unwrap();
+            let is_complete = stdout.lines().count() == 1 + expected.len();
+            assert_eq!(code, if is_complete { 0 } else { 2 }, "{stderr}");
+        }
+    });
 
     let consumer = ConsumerRef::new(StreamName::EventsDead, "controller".parse().unwrap());
     let mut deliveries = streams.consume(consumer, ConsumeOptions::default()).await.unwrap();

@@ -144,7 +144,7 @@ async fn captured_traffic_is_explained() {
         "reply",
         "acknowledgement",
         "confirmation",
-        "advisory",
+        "failure-record",
         "api",
     ] {
         assert!(kinds.contains(&kind.into()), "{kind} in {kinds:?}");

@@ -82,7 +82,7 @@ impl FloorFile {
         let deadline = clock.monotonic() + LOCK_TIMEOUT;
         loop {
             match lock.try_lock() {
-                Ok(()) => return Ok(FloorLock { file: self, _lock: lock }),
+                Ok(()) => return Ok(FloorLock { file: self, lock }),
                 Err(TryLockError::WouldBlock) if clock.monotonic() < deadline => {
                     clock.sleep(LOCK_RETRY).await;
                 }
@@ -109,7 +109,14 @@ impl FloorFile {
 /// Exclusive access to a [`FloorFile`], until dropped.
 pub(crate) struct FloorLock<'a> {
     pub(crate) file: &'a FloorFile,
-    _lock: File,
+    lock: File,
+}
+
+impl Drop for FloorLock<'_> {
+    fn drop(&mut self) {
+        // Closing the file is not enough while a child process that is starting shares it.
+        drop(self.lock.unlock());
+    }
 }
 
 impl FloorLock<'_> {

@@ -301,6 +301,10 @@ fn ack_floor(stream: StreamName, info: &ConsumerInfo) -> Result<AckFloor, Transp
 /// error code for storage failures and for a stream that denies deletion.
 fn is_absent_message(error: &TransportError) -> bool {
     let text = error.to_string();
-    error_code(error) == Some(ErrorCode::STREAM_MESSAGE_DELETE_FAILED)
-        && ["no message found", "stream store EOF"].iter().any(|cause| text.contains(cause))
+    let names_absence = ["no message found", "stream store EOF"].iter().any(|c| text.contains(c));
+    match error_code(error) {
+        Some(ErrorCode::SEQUENCE_NOT_FOUND) => true,
+        Some(ErrorCode::STREAM_MESSAGE_DELETE_FAILED) => names_absence,
+        _ => false,
+    }
 }

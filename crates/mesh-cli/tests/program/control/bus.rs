@@ -63,7 +63,7 @@ async fn genesis_and_status_follow_the_mesh_files() {
     }
     assert_contains!(project.run(1, &[GENESIS, "--dry-run"]), "missing EVENTS\n", "0 created");
     assert_contains!(project.run(1, &[STATUS]), "warning: EVENTS/n1_mail is missing");
-    assert_contains!(project.ok(&[GENESIS]), "created EVENTS\n", "ok: 11 created");
+    assert_contains!(project.ok(&[GENESIS]), "created EVENTS\n", "ok: 10 created");
     assert_contains!(project.ok(&[STATUS]), "\nhealthy\n");
     assert_eq!(project.json(0, &[STATUS])["server"]["live"], true);
 

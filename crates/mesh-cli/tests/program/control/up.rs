@@ -119,7 +119,9 @@ fn up_explains_conflicts_and_recovers_from_kills() {
     let bus = BusDir::new(project.path(".mesh/bus"));
     wait_until(|| !bus.has_server().unwrap());
 
+    let mut watch = Supervisor::spawn(project.command(&["status --watch"]));
     let up = project.up();
+    watch.wait_for_line("healthy");
     signal(up.child.id(), Signal::TERM);
     assert_eq!(up.wait().0, Some(0));
     assert!(!bus.has_server().unwrap());
@@ -146,11 +148,13 @@ fn only_a_confirmed_apply_widens_permissions() {
     }
     assert_contains!(project.run(1, &["apply"]), "calls the tool stock.count", "--yes");
     assert_contains!(project.ok(&["apply --dry-run --yes"]), "update EVENTS/n1_stock: filters");
-    let stock = project.edit("modules/stock.toml", "version", "vresion");
-    assert_contains!(project.fails(&["apply --yes"]), "invalid manifests");
+    for (valid, invalid) in [("version", "vresion"), ("\"count\"", "\"renamed\"")] {
+        let stock = project.edit("modules/stock.toml", valid, invalid);
+        assert_contains!(project.fails(&["apply --yes"]), "invalid manifests");
+        project.write("modules/stock.toml", stock);
+    }
     assert_eq!(grants(), before);
 
-    project.write("modules/stock.toml", stock);
     assert_contains!(project.ok(&["apply --yes"]), "applied");
     assert!(grants() > before);
     assert_eq!(project.json(0, &["status"])["unapplied"], false);

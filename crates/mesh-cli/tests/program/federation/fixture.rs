@@ -277,7 +277,7 @@ pub(super) struct Process {
 
 impl Process {
     pub(super) fn start(dir: &TestDir, command: &str) -> Self {
-        Self::spawn(&mut program(), dir, command)
+        Self::spawn(program().env("MESH_LOG", "error"), dir, command)
     }
 
     /// Starts a process with `filter` as `MESH_LOG`, for use with [`log_until`](Self::log_until).

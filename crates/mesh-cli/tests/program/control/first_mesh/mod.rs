@@ -83,6 +83,8 @@ fn guide_works_as_written() {
         signal(child.id(), Signal::INT);
         assert_eq!(child.wait().unwrap().code(), Some(code), "{}", project.read(name));
     }
+    let log = project.read("up");
+    assert!(!log.contains(" [INF]") && log.lines().count() < 30, "{log}");
 }
 
 /// Writes `mesh`, which moves a new mesh to free ports, and a `cargo` that installs the modules.
