@@ -22,20 +22,14 @@ pub(crate) fn default(filters: &[&str]) -> Result {
     timed(tests.args(["--skip", "full_tier"]).args(filters))
 }
 
-/// Runs both tiers. Without `filters`, also checks the oldest brokers, features and dependencies.
+/// Runs both tiers. Without `filters`, also checks the oldest RabbitMQ, features and dependencies.
 pub(crate) fn full(filters: &[&str]) -> Result {
     timed(tests(false, "")?.env("MESH_TEST_FULL", "1").args(filters))?;
     if !filters.is_empty() {
         return Ok(());
     }
-    let broker_tests = "--test conformance --test amqp --test attacks";
-    // nats-server 2.14.0 accepts a `$GR.` reply subject, which two tests expect it to deny.
-    let skipped = [
-        "full_tier",
-        "use_reserved_reply_subject",
-        "nats::publish_with_reserved_reply_address_is_denied",
-    ];
-    timed(tests(true, broker_tests)?.args(skipped.iter().flat_map(|name| ["--skip", name])))?;
+    let broker_tests = "--test conformance --test amqp";
+    timed(tests(true, broker_tests)?.args(["--skip", "full_tier"]))?;
 
     let each_feature = "clippy --each-feature --ignore-private --workspace --locked -- -D warnings";
     run(&mut cargo_tool("hack", "0.6.45", each_feature)?)?;

@@ -85,7 +85,7 @@ pub(crate) fn run(args: &Up, shell: &mut Shell) -> Result<Exit, Failure> {
         service.set_ready(true);
         // A broken stdout must not stop the server.
         drop(shell.print(&Ready::new(&project, &loaded, needs_apply)));
-        maintain::run_until_closed(&project, controller, loaded, |_| {}).await
+        maintain::run_until_closed(&project, controller, loaded, |ok| service.set_ready(ok)).await
     };
     match runtime.block_on(run::supervise(settings, log_event, serve))? {
         Stopped::Refused(error) => Err(Failure::new(error, "fix `[bus]` in the mesh file")),

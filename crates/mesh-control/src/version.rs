@@ -8,9 +8,8 @@ use std::sync::mpsc;
 use std::thread;
 use std::time::Duration;
 
-/// The oldest supported version. Older servers reject updates to a node's declaration (protocol §2,
-/// §4).
-const MINIMUM: Version = Version::release(2, 14, 0);
+/// The oldest supported version. Older servers can lose unacknowledged events (decision 13).
+const MINIMUM: Version = Version::release(2, 15, 0);
 
 /// A nats-server version. A pre-release sorts before the corresponding release.
 ///
@@ -125,10 +124,10 @@ mod tests {
 
     #[test]
     fn versions_below_minimum_are_unsupported() {
-        for old in ["2.9.10", "2.10.26", "2.11.15", "2.12.6", "2.12.8", "2.14.0-RC.1", "1.4.1"] {
+        for old in ["2.9.10", "2.10.26", "2.11.15", "2.12.6", "2.14.6", "2.15.0-RC.1", "1.4.1"] {
             assert!(is_unsupported(old), "{old}");
         }
-        for new in ["2.14.0", "2.14.6", "2.15.1", "2.16.0-RC.1", "3.0.0"] {
+        for new in ["2.15.0", "2.15.1", "2.16.0-RC.1", "3.0.0"] {
             assert!(!is_unsupported(new), "{new}");
         }
     }
@@ -136,6 +135,6 @@ mod tests {
     #[test]
     fn unsupported_reason_names_actual_and_minimum_version() {
         let reason = Version::parse("nats-server: v2.9.10").unwrap().unsupported_reason().unwrap();
-        assert!(reason.contains("2.9.10") && reason.contains("2.14.0"));
+        assert!(reason.contains("2.9.10") && reason.contains("2.15.0"));
     }
 }

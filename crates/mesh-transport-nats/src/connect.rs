@@ -30,7 +30,7 @@ use crate::{close, consumer, publish, request, subscribe};
 /// # Errors
 /// - `Denied` if the certificate is not pinned or authentication fails.
 /// - `TimedOut` or `Disconnected` if the server is unreachable.
-/// - `Unsupported` if the server is older than 2.14.0.
+/// - `Unsupported` if the server is older than 2.15.0.
 /// - `Invalid` if the options or the credential are invalid.
 pub async fn connect(
     provider: impl Into<CredentialProvider>,

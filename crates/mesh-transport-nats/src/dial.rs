@@ -22,8 +22,8 @@ use crate::error::sanitize;
 use crate::options::NatsOptions;
 use crate::server_error::ServerError;
 
-/// Older servers reject updates to a node's declaration (protocol §2).
-const MIN_VERSION: (u64, u64, u64) = (2, 14, 0);
+/// Older servers can lose unacknowledged events (decision 13).
+const MIN_VERSION: (u64, u64, u64) = (2, 15, 0);
 
 /// Connects once. The returned client never reconnects: its subscriptions end with the connection.
 ///
@@ -96,26 +96,19 @@ async fn connect_once(options: ConnectOptions, server: &str) -> Result<Client, C
 }
 
 fn check_version(text: &str) -> Result<(), String> {
-    let supported = is_at_least(text, MIN_VERSION);
-    let text = sanitize(text);
-    match supported {
-        Some(true) => Ok(()),
-        Some(false) => {
-            Err(format!("the server is nats-server {text}; 2.14.0 or newer is required"))
-        }
-        None => Err(format!("cannot parse server version {text:?}")),
-    }
-}
-
-/// Returns whether a server version is `minimum` or newer, or `None` if it cannot be parsed.
-pub(crate) fn is_at_least(text: &str, minimum: (u64, u64, u64)) -> Option<bool> {
     let release = text.strip_prefix('v').unwrap_or(text).split('+').next().unwrap_or_default();
     let (numbers, prerelease) =
         release.split_once('-').map_or((release, false), |(n, _)| (n, true));
     let numbers: Vec<_> = numbers.split('.').map(|number| number.parse::<u64>().ok()).collect();
-    let [Some(major), Some(minor), Some(patch)] = numbers[..] else { return None };
+    let text = sanitize(text);
+    let [Some(major), Some(minor), Some(patch)] = numbers[..] else {
+        return Err(format!("cannot parse server version {text:?}"));
+    };
     let version = (major, minor, patch);
-    Some(version > minimum || version == minimum && !prerelease)
+    if version < MIN_VERSION || version == MIN_VERSION && prerelease {
+        return Err(format!("the server is nats-server {text}; 2.15.0 or newer is required"));
+    }
+    Ok(())
 }
 
 /// The context needed to explain a failed connection attempt.

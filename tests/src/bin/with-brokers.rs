@@ -2,7 +2,7 @@
 //!
 //! Installs missing brokers, starts one RabbitMQ node for all test binaries to share, and runs the
 //! command with an empty `MESH_STATE` directory. With `--oldest`, the command uses the oldest
-//! supported broker versions.
+//! supported RabbitMQ.
 #![expect(clippy::print_stderr, reason = "a command-line program")]
 
 use std::env;
@@ -27,20 +27,15 @@ async fn run() -> Result<ExitCode, Box<dyn Error>> {
     let oldest = arguments.next_if(|argument| argument == "--oldest").is_some();
     let program = arguments.next().ok_or("usage: with-brokers [--oldest] COMMAND...")?;
 
-    let (nats, rabbitmq) = if oldest {
-        (
-            install::install_nats_server(install::NATS_OLDEST)?,
-            RabbitInstallation::install(install::RABBITMQ_OLDEST)?,
-        )
+    let nats = or_install(install::find_nats_server(), install::NATS_VARIABLE, || {
+        install::install_nats_server(install::NATS_CURRENT)
+    })?;
+    let rabbitmq = if oldest {
+        RabbitInstallation::install(install::RABBITMQ_OLDEST)?
     } else {
-        (
-            or_install(install::find_nats_server(), install::NATS_VARIABLE, || {
-                install::install_nats_server(install::NATS_CURRENT)
-            })?,
-            or_install(RabbitInstallation::find(), install::RABBITMQ_VARIABLE, || {
-                RabbitInstallation::install(install::RABBITMQ_CURRENT)
-            })?,
-        )
+        or_install(RabbitInstallation::find(), install::RABBITMQ_VARIABLE, || {
+            RabbitInstallation::install(install::RABBITMQ_CURRENT)
+        })?
     };
     let python =
         or_install(install::find_python(), install::PYTHON_VARIABLE, install::install_python)?;

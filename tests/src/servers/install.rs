@@ -22,8 +22,6 @@ pub const PYTHON_VARIABLE: &str = "MESH_INTEROP_PYTHON";
 
 /// The nats-server version that the tests use by default.
 pub const NATS_CURRENT: &str = "2.15.1";
-/// The oldest supported nats-server version.
-pub const NATS_OLDEST: &str = "2.14.0";
 /// The RabbitMQ version that the tests use by default.
 pub const RABBITMQ_CURRENT: &str = "4.2.5";
 /// The oldest supported RabbitMQ version.

@@ -92,7 +92,7 @@ pub(super) fn run(args: &Run, shell: &mut Shell) -> Result<Exit, Failure> {
 }
 
 pub(crate) fn find_server(path: Option<&Path>) -> Result<Program, Failure> {
-    let hint = "install version 2.14 or later with `brew install nats-server` or from \
+    let hint = "install version 2.15 or later with `brew install nats-server` or from \
                 https://github.com/nats-io/nats-server/releases, and put it in PATH or set \
                 MESH_NATS_SERVER to its path";
     Program::find(path).map_err(|error| Failure::new(error.to_string(), hint))

@@ -42,11 +42,7 @@ impl FloorFile {
     }
 
     /// Reads the records that apply to `events`.
-    pub(crate) async fn read(
-        &self,
-        admin: &dyn Administration,
-        events: &Log,
-    ) -> Result<Floors, TransportError> {
+    pub(crate) fn read(&self, events: &Log) -> Result<Floors, TransportError> {
         let empty = Floors::new(events.created);
         let bytes = match fs::read(&self.path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(empty),
@@ -56,16 +52,7 @@ impl FloorFile {
             let hint = "restore the file, or remove it to start missing consumers at new events";
             self.error("parse", &io::Error::other(format!("{error}; {hint}")))
         })?;
-        if floors.stream_created == events.created {
-            return Ok(floors);
-        }
-        // Before 2.14.6, nats-server can report a later creation time after a restart. A message
-        // from before that time proves that the stream is still the same.
-        let oldest = admin.read(StreamName::Events, Position::Next { from: 1, filter: None });
-        if oldest.await?.is_some_and(|oldest| oldest.time < events.created) {
-            return Ok(Floors { consumers: floors.consumers, ..empty });
-        }
-        Ok(empty)
+        Ok(if floors.stream_created == events.created { floors } else { empty })
     }
 
     /// Waits for exclusive access. An update must hold the lock from before its first request to

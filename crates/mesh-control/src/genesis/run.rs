@@ -313,7 +313,7 @@ impl<'a> Genesis<'a> {
         let admin = &**connection.administration()?;
         let lock = file.lock(&**connection.clock()).await?;
         let events = Log::inspect(admin, StreamName::Events).await?;
-        let mut floors = file.read(admin, &events).await?;
+        let mut floors = file.read(&events)?;
         let listed = admin.ack_floors(StreamName::Events).await?;
         let mut known: BTreeSet<_> = listed.iter().filter_map(consumer_name).collect();
         for spec in event_consumers(self.topology) {
@@ -368,7 +368,7 @@ impl<'a> Genesis<'a> {
         {
             let lock = file.lock(&**connection.clock()).await?;
             let events = Log::inspect(admin, StreamName::Events).await?;
-            let mut floors = file.read(admin, &events).await?;
+            let mut floors = file.read(&events)?;
             floors.consumers.remove(&consumer.consumer);
             lock.write(&floors)?;
         }

@@ -172,10 +172,7 @@ impl Forwarder {
             return Ok(true);
         }
 
-        // The event's time matters too, because a server before 2.14.6 can report a later creation
-        // time after a restart.
-        let is_stale = entry.time < events.created
-            && event.as_ref().is_none_or(|event| event.time >= events.created);
+        let is_stale = entry.time < events.created;
         let event = event.filter(|_| !is_stale);
         let is_genuine = match &event {
             Some(_) if entry.subject.is_some() => true,

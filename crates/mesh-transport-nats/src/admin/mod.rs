@@ -27,14 +27,9 @@ use serde_json::{Value, json};
 use self::api::{Api, ConsumerInfo, Requester, ResourceRef};
 pub(crate) use self::api::{already_exists, optional};
 use self::reconcile::{Mode, reconcile};
-use crate::dial::is_at_least;
 use crate::error::invalid_response;
 use crate::jetstream::{GetMessageResponse, error_code};
 use crate::options::StreamSettings;
-
-/// The oldest server version on which purging one subject is known to be safe. On 2.14.0, a
-/// consumer with several filters also skips the unsettled messages of its other subjects.
-const SAFE_PURGE_VERSION: (u64, u64, u64) = (2, 15, 1);
 
 pub(crate) struct Admin<R> {
     api: Api<R>,
@@ -44,34 +39,6 @@ pub(crate) struct Admin<R> {
 impl<R> Admin<R> {
     pub(crate) fn new(requester: R, settings: &StreamSettings) -> Self {
         Self { api: Api { requester, timeout: settings.timeout }, replicas: settings.replicas }
-    }
-}
-
-impl<R: Requester> Admin<R> {
-    /// Returns whether the server that leads `stream` has at least [`SAFE_PURGE_VERSION`].
-    async fn can_purge(&self, stream: StreamName) -> Result<bool, TransportError> {
-        let info = self.api.stream_info(Operation::Purge, stream).await?;
-        let metadata = info.as_ref().and_then(|info| info.config.get("metadata"));
-        let version = metadata.and_then(|metadata| metadata.get("_nats.ver")?.as_str());
-        Ok(version.and_then(|version| is_at_least(version, SAFE_PURGE_VERSION)) == Some(true))
-    }
-
-    /// Has the effect of a purge, with two requests per message.
-    async fn delete_each(
-        &self,
-        stream: StreamName,
-        subject: &Subject,
-        through: u64,
-    ) -> Result<u64, TransportError> {
-        let next = |from| Position::Next { from, filter: Some(subject.clone().into()) };
-        let (mut from, mut deleted) = (1, 0);
-        while let Some(stored) = self.read(stream, next(from)).await?
-            && stored.sequence <= through
-        {
-            deleted += u64::from(self.delete(stream, stored.sequence).await?);
-            from = stored.sequence.saturating_add(1);
-        }
-        Ok(deleted)
     }
 }
 
@@ -239,12 +206,9 @@ impl<R: Requester> Administration for Admin<R> {
         }
 
         // The request names the first sequence number to keep. The server purges the whole subject
-        // for 0, and 2.14.0 also does so for 1.
+        // for 0.
         if through == 0 {
             return Ok(0);
-        }
-        if !self.can_purge(stream).await? {
-            return self.delete_each(stream, subject, through).await;
         }
         let endpoint = ResourceRef::Stream(stream).endpoint("PURGE");
         let body = Some(json!({ "filter": subject.as_str(), "seq": through.saturating_add(1) }));

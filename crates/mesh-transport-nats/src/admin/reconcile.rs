@@ -244,7 +244,7 @@ fn report(
     for Drift { object, field, expected, found, .. } in
         drift.iter().filter(|drift| drift.reconciled)
     {
-        tracing::info!(%object, field, %expected, %found, "fixed a drifted setting");
+        tracing::debug!(%object, field, %expected, %found, "fixed a drifted setting");
     }
     drift
 }

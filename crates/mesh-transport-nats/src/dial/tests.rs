@@ -165,10 +165,10 @@ async fn refused_connection_is_retryable() {
 
 #[tokio::test]
 async fn rejects_old_servers() {
-    for version in ["2.14.0", "2.14.1-RC.1", "2.14.0+ds1-1", "v2.14.10", "3.0.0-preview.1"] {
+    for version in ["2.15.0", "2.15.1-RC.1", "2.15.0+ds1-1", "v2.15.10", "3.0.0-preview.1"] {
         assert_eq!(check_version(version), Ok(()), "{version}");
     }
-    for version in ["1.99.99", "2.13.0", "2.14.0-RC.1", "", "2.15", "2.15.x", "2.15.6.1", "latest"]
+    for version in ["1.99.99", "2.14.6", "2.15.0-RC.1", "", "2.15", "2.15.x", "2.15.6.1", "latest"]
     {
         assert!(check_version(version).unwrap_err().contains(version), "{version}");
     }

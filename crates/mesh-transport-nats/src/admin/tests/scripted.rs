@@ -323,19 +323,6 @@ async fn ack_floors_include_consumers_that_the_pages_omit() {
 }
 
 #[tokio::test]
-async fn purge_deletes_single_messages_on_an_older_server() {
-    let stored = |seq: u64| json!({ "message": { "subject": "a", "seq": seq, "time": "2026-03-01T10:00:00Z" } });
-    let admin = Script::admin([
-        ("STREAM.INFO.EVENTS", stream_info(&json!({ "metadata": { "_nats.ver": "2.14.0" } }))),
-        ("STREAM.MSG.GET.EVENTS", stored(3)),
-        ("STREAM.MSG.DELETE.EVENTS", json!({ "success": true })),
-        ("STREAM.MSG.GET.EVENTS", stored(4)),
-    ]);
-    assert_eq!(admin.purge(StreamName::Events, &subject("a"), 3).await.unwrap(), 1);
-    assert_eq!(admin.api.requester.requests.lock()[2], json!({ "seq": 3, "no_erase": true }));
-}
-
-#[tokio::test]
 async fn failed_deletion_is_an_error() {
     let unavailable = error(503, 10008, "JetStream system temporarily unavailable");
     let admin = Script::admin([("CONSUMER.DELETE.NODES.n1", unavailable)]);

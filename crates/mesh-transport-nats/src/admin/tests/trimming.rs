@@ -56,7 +56,7 @@ async fn ack_floors_of_unmanaged_consumers_are_conservative() {
     }
 }
 
-/// A purge request to nats-server 2.14.0 fails this test.
+/// nats-server 2.14 fails this test.
 #[tokio::test]
 #[ignore = "requires a broker"]
 async fn purge_keeps_the_backlog_of_other_subjects() {
