@@ -4,7 +4,7 @@ use std::fmt;
 use std::io::{self, IsTerminal as _, Write as _};
 
 use clap::Args;
-use mesh_control::genesis::{DriftReport, DriftStatus, Mode, Pending, Report};
+use mesh_control::genesis::{Approval, DriftReport, DriftStatus, Mode, Pending, Report};
 use mesh_control::supervisor::{BusDir, Digest, Outcome};
 use mesh_core::name::UserName;
 use mesh_core::port::{Connection, Resource};
@@ -27,7 +27,8 @@ use crate::shell::{CommandOutput, Exit, Failure, Shell};
 const AFTER_HELP: &str = "\
 Exit codes:
   0  the changes are live, or take effect at the next `mesh up`; with --dry-run, they were shown
-  1  widening was not confirmed, `mesh up` needs a restart, or a setting could not be updated
+  1  widening was not confirmed, a backlog needs --prune, `mesh up` needs a restart, or a
+     setting could not be updated
   2  a file is invalid, or the command failed; running it again resumes it";
 
 /// Show the changes to the mesh files and make them live.
@@ -46,7 +47,8 @@ pub(crate) struct Apply {
     /// Show the changes without applying them.
     #[arg(long)]
     dry_run: bool,
-    /// Delete the consumers that the mesh files do not define, and discard their backlog.
+    /// Delete the consumers that the mesh files do not define, and discard the backlog of those
+    /// and of patterns that were removed from `consumes`.
     #[arg(long)]
     prune: bool,
 }
@@ -57,7 +59,9 @@ pub(crate) fn run(args: &Apply, shell: &mut Shell) -> Result<Exit, Failure> {
     shell.print(&output)?;
     Ok(match output.result {
         Applied::Live | Applied::Saved | Applied::DryRun => Exit::Success,
-        Applied::Declined | Applied::NeedsRestart | Applied::Drifted => Exit::Failed,
+        Applied::Declined | Applied::NeedsPrune | Applied::NeedsRestart | Applied::Drifted => {
+            Exit::Failed
+        }
     })
 }
 
@@ -76,11 +80,15 @@ async fn apply(args: &Apply, shell: &mut Shell) -> Result<Output, Failure> {
     let mut changes = diff::compare(&old, &new);
     let changed_consumers = std::mem::take(&mut changes.needs_genesis);
     shell.print(&changes)?;
+    for note in notes(&old, &new) {
+        shell.print_note(&note);
+    }
 
     let mut running = None;
     if bus.is_supervised()? {
         let controller = connect_broker(&project.controller_credential()).await?;
-        let plan = Plan::new(genesis(&project, &new, &controller, Mode::DryRun).await?, args.prune);
+        let plan =
+            Plan::new(genesis(&project, &new, &controller, Mode::DryRun, &[]).await?, args.prune);
         shell.print(&plan)?;
         running = Some((controller, plan));
     } else {
@@ -94,6 +102,10 @@ async fn apply(args: &Apply, shell: &mut Shell) -> Result<Output, Failure> {
     }
     if args.dry_run {
         return Ok(Output::new(Applied::DryRun));
+    }
+    let approvals = running.as_ref().map(|(_, plan)| plan.dropped_backlogs()).unwrap_or_default();
+    if !approvals.is_empty() && !args.prune {
+        return Ok(Output::new(Applied::NeedsPrune));
     }
     if changes.widens && !args.yes && !confirm() {
         return Ok(Output::new(Applied::Declined));
@@ -110,14 +122,16 @@ async fn apply(args: &Apply, shell: &mut Shell) -> Result<Output, Failure> {
         return project.save_applied(&new.files).map(|()| Output::new(Applied::Saved));
     };
     // Consumers come first, so that they receive the first event that the new permissions allow.
-    genesis(&project, &new, &controller, Mode::Reconcile).await?;
-    project.save_applied(&new.files)?;
+    genesis(&project, &new, &controller, Mode::Reconcile, &approvals).await?;
     let composed = match local::compose(&project, &new.files, &mut store) {
-        Err(_) if needs_restart(&bus)? => return Ok(Output::new(Applied::NeedsRestart)),
-        composed => composed?,
+        Err(_) if needs_restart(&bus)? => None,
+        composed => Some(composed?),
     };
+    // Saved after the reload, so that `mesh status` reports an interrupted run as unapplied.
+    project.save_applied(&new.files)?;
+    let Some(composed) = composed else { return Ok(Output::new(Applied::NeedsRestart)) };
     // A stream can grow only after the reload has raised the account's limit.
-    let mut drift = genesis(&project, &new, &controller, Mode::Reconcile).await?.drift;
+    let mut drift = genesis(&project, &new, &controller, Mode::Reconcile, &[]).await?.drift;
     drift.retain(|drift| drift.status != DriftStatus::Reconciled);
     let mut pruned = Vec::new();
     for Undeclared { consumer, .. } in plan.undeclared.into_iter().filter(|_| args.prune) {
@@ -137,9 +151,29 @@ async fn genesis(
     loaded: &LoadedMesh,
     controller: &Connection,
     mode: Mode,
+    approvals: &[Approval],
 ) -> Result<Report, Failure> {
-    let mut report = genesis_for(&loaded.mesh, project).run(controller, mode).await;
+    let genesis = genesis_for(&loaded.mesh, project).with_approvals(approvals.to_vec());
+    let mut report = genesis.run(controller, mode).await;
     report.error.take().map_or(Ok(report), |error| Err(error.into()))
+}
+
+/// Returns the warnings of `mesh check`, and the modules that must be restarted.
+fn notes(old: &LoadedMesh, new: &LoadedMesh) -> Vec<String> {
+    let mut notes: Vec<_> = new.mesh.mesh().warnings().iter().map(ToString::to_string).collect();
+    for manifest in new.mesh.mesh().modules().map(|module| &module.manifest) {
+        let name = &manifest.name;
+        let Some(before) = old.mesh.mesh().module(name) else { continue };
+        if before.manifest.consumes != manifest.consumes {
+            notes.push(format!(
+                "restart {name} with its new manifest; events that the running one does not \
+                 consume wait, and can block the others"
+            ));
+        } else if before.manifest.delivery != manifest.delivery {
+            notes.push(format!("restart {name} to use its new `[delivery]` settings"));
+        }
+    }
+    notes
 }
 
 /// Asks on the terminal. Returns `false` if there is none.
@@ -193,6 +227,18 @@ impl Plan {
         let create = report.missing.iter().map(ToString::to_string).collect();
         Self { create, drift: report.drift, undeclared: undeclared.collect(), prune }
     }
+
+    /// Returns the filter changes that would drop unacknowledged events.
+    fn dropped_backlogs(&self) -> Vec<Approval> {
+        let dropping = self.drift.iter().filter(|drift| drops_backlog(drift));
+        dropping
+            .map(|drift| Approval { object: drift.object.clone(), field: drift.field.into() })
+            .collect()
+    }
+}
+
+fn drops_backlog(drift: &DriftReport) -> bool {
+    drift.field == "filters" && drift.status == DriftStatus::NeedsApproval
 }
 
 impl CommandOutput for Plan {
@@ -202,10 +248,15 @@ impl CommandOutput for Plan {
 impl fmt::Display for Plan {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.create.iter().try_for_each(|name| writeln!(f, "{STRONG}create{STRONG:#} {name}"))?;
-        for DriftReport { object, field, found, expected, reason, .. } in &self.drift {
+        for drift @ DriftReport { object, field, found, expected, reason, .. } in &self.drift {
             let (old, new) = (Printable(found), Printable(expected));
-            let action = if reason.is_some() { "cannot update" } else { "update" };
+            let action = if reason.is_none() || self.prune && drops_backlog(drift) {
+                "update"
+            } else {
+                "cannot update"
+            };
             writeln!(f, "{STRONG}{action}{STRONG:#} {object}: {field} from {old} to {new}")?;
+            reason.iter().try_for_each(|reason| writeln!(f, "  {}", Printable(reason)))?;
         }
         self.undeclared.iter().try_for_each(|consumer| match self.prune {
             true => writeln!(f, "{ERROR}delete{ERROR:#} {consumer}"),
@@ -222,6 +273,8 @@ enum Applied {
     Saved,
     DryRun,
     Declined,
+    /// A pattern that was removed from `consumes` has a backlog.
+    NeedsPrune,
     NeedsRestart,
     /// Everything is live except for some stream or consumer settings.
     Drifted,
@@ -258,6 +311,9 @@ impl fmt::Display for Output {
             Applied::Saved => (WARNING, "saved", "the bus is not running; start it with `mesh up`"),
             Applied::DryRun => (HINT, "dry run", "nothing was changed"),
             Applied::Declined => (ERROR, "not applied", "confirm on a terminal, or pass --yes"),
+            Applied::NeedsPrune => {
+                (ERROR, "not applied", "let the backlog drain, or pass --prune to discard it")
+            }
             Applied::NeedsRestart => (
                 WARNING,
                 "saved",

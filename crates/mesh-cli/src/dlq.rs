@@ -8,7 +8,7 @@ use clap::builder::{PossibleValuesParser, TypedValueParser as _};
 use clap::{Args, Subcommand};
 use mesh_control::dead_letters::{self, Entry, Refusal, ScanError, Selection};
 use mesh_core::dead_letter::DeadLetterReason;
-use mesh_core::name::ConsumerName;
+use mesh_core::name::{ConsumerName, NameError};
 use mesh_core::port::{Clock as _, Connection, ErrorKind, Reason};
 use mesh_core::text::Printable;
 use mesh_core::time::{Timestamp, parse_duration};
@@ -57,8 +57,8 @@ struct SelectArgs {
     /// Only the dead letters with these IDs, which `mesh dlq list` prints.
     #[arg(value_name = "ID")]
     ids: Vec<String>,
-    /// Only those of this consumer (n1_stock), or of this module on any node (stock).
-    #[arg(long, value_name = "NAME")]
+    /// Only those of this consumer (n1_stock or stock.n1), or of this module on any node (stock).
+    #[arg(long, value_name = "NAME", value_parser = parse_consumer)]
     consumer: Option<ConsumerName>,
     /// Only those with this reason. RabbitMQ records terminated, max-deliver or aged-out.
     #[arg(long, value_parser = PossibleValuesParser::new(DeadLetterReason::ALL.map(DeadLetterReason::as_str))
@@ -81,6 +81,13 @@ struct ChangeArgs {
     /// Select all dead letters. Required if there is no ID and no filter.
     #[arg(long, conflicts_with_all = ["ids", "consumer", "reason", "since", "before"])]
     all: bool,
+}
+
+fn parse_consumer(text: &str) -> Result<ConsumerName, NameError> {
+    match text.split_once('.') {
+        Some((module, node)) => Ok(ConsumerName::for_module(&node.parse()?, &module.parse()?)),
+        None => text.parse(),
+    }
 }
 
 fn parse_reason(name: &str) -> Result<DeadLetterReason, &'static str> {
@@ -208,6 +215,10 @@ impl From<ScanError> for Failure {
             ScanError::Missing => "run `mesh up` or `mesh bus genesis` first",
             ScanError::Transport(error) => match error.kind() {
                 ErrorKind::Denied | ErrorKind::Unsupported => "use the controller's credential",
+                ErrorKind::Full => {
+                    "a replay needs space: raise the limits under `[bus.events]`, run `mesh apply`, \
+                     then run this command again"
+                }
                 _ => "check `mesh status`, then run the command again",
             },
             _ => "wait until other `mesh dlq` commands have ended, then run the command again",

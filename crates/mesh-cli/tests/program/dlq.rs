@@ -173,7 +173,7 @@ async fn list_show_replay_and_drop(project: &Project, columns: [&str; 3]) {
     expect_runs(&mut stock_runs, &[(7, 1), (7, 2)]).await;
     assert_ne!(project.wait_for("stock"), first);
     assert!(project.dlq(2, &format!("replay {first}")).contains("no dead letter with ID"));
-    project.dlq(0, "replay --consumer stock");
+    project.dlq(0, "replay --consumer stock.dlq");
     expect_runs(&mut stock_runs, &[(7, 1)]).await;
     place(8).await;
     expect_runs(&mut audit_runs, &[(7, 1), (8, 1)]).await;

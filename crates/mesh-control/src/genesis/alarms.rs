@@ -61,7 +61,10 @@ impl Progress<'_> {
         }
         let seconds = status.oldest_unsettled_seconds?;
         let age = Duration::from_secs(seconds);
-        let hint = format!("check the log of {subscriber} for failing or hung handlers");
+        let hint = format!(
+            "check the log of {subscriber} for failing or hung handlers, and that it runs the \
+             current manifest"
+        );
         if in_flight >= config.max_ack_pending as u64 && age >= config.ack_wait && !is_busy {
             let message = format!(
                 "consumer {consumer} is making no progress: {in_flight} unacknowledged events fill \

@@ -1,11 +1,13 @@
 //! The policy for settings that differ from the topology.
 
-use mesh_core::port::{Administration, Drift, Position, StreamState};
+use mesh_core::port::{Administration, Drift, Position, StreamState, TransportError};
+use mesh_core::subject::{Filter, Subject};
 use mesh_core::time::Timestamp;
 use mesh_core::topology::{StreamName, Topology};
 use serde::Serialize;
 
 use self::DriftPolicy::{Immutable, NeedsApproval, NotBelowUsage, Safe};
+use super::floors::{consumer_name, event_consumers};
 
 /// The kind of resource that a setting belongs to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -40,6 +42,8 @@ pub enum UsageMetric {
     Age,
     /// The number of consumers.
     Consumers,
+    /// The unsettled events that a consumer's new filters no longer match.
+    Backlog,
 }
 
 const INSPECT: &str = "inspect the resource and the server's log";
@@ -132,8 +136,7 @@ const CONSUMER_POLICIES: &[(&str, DriftPolicy)] = &[
     ),
     ("deliver_subject", Safe(STOP_SUBSCRIBERS)),
     ("shared", Safe(STOP_SUBSCRIBERS)),
-    // Changing the filters deliberately drops pending events that the module no longer consumes.
-    ("filters", SAFE),
+    ("filters", NotBelowUsage(UsageMetric::Backlog)),
     ("backoff", SAFE),
     ("ack_wait", SAFE),
     ("max_deliver", SAFE),
@@ -282,7 +285,11 @@ impl DriftReport {
                 Err(reason) => (
                     DriftStatus::NeedsApproval,
                     Some(reason),
-                    approve("wait for usage to drop, raise the limit, or"),
+                    if metric == UsageMetric::Backlog {
+                        "let the module handle them first, or discard them with `mesh apply --prune`".to_owned()
+                    } else {
+                        approve("wait for usage to drop, raise the limit, or")
+                    },
                 ),
             },
             Safe(_) | NeedsApproval(..) | NotBelowUsage(_) => safe,
@@ -323,6 +330,14 @@ const UNKNOWN_USAGE: &str = "the current usage cannot be determined";
 impl Usage<'_> {
     /// Fails with a reason if the usage exceeds the configured limit or is unknown.
     async fn check(&self, metric: UsageMetric, object: &str) -> Result<(), String> {
+        if metric == UsageMetric::Backlog {
+            return match self.dropped_subject(object).await.map_err(|error| error.to_string())? {
+                Some(subject) => {
+                    Err(format!("unacknowledged events on {subject} would be dropped"))
+                }
+                None => Ok(()),
+            };
+        }
         let stream = StreamName::from_name(object).ok_or(UNKNOWN_USAGE)?;
         let spec = self.topology.stream(stream).ok_or(UNKNOWN_USAGE)?;
         let state = self.admin.inspect(stream).await.map_err(|error| error.to_string())?;
@@ -351,6 +366,29 @@ impl Usage<'_> {
             }
             _ => Ok(()),
         }
+    }
+
+    /// Returns a subject with unsettled events that the consumer's new filters do not match.
+    async fn dropped_subject(&self, consumer: &str) -> Result<Option<Subject>, TransportError> {
+        let spec =
+            event_consumers(self.topology).find(|spec| spec.reference.to_string() == consumer);
+        let Some(spec) = spec else { return Ok(None) };
+        let floors = self.admin.ack_floors(StreamName::Events).await?;
+        let floor =
+            floors.iter().find(|floor| consumer_name(floor) == Some(&spec.reference.consumer));
+        let Some(floor) = floor else { return Ok(None) };
+        for subject in self.admin.subjects(StreamName::Events).await?.into_keys() {
+            let matches =
+                |filters: &[Filter]| filters.iter().any(|filter| filter.matches(&subject));
+            if matches(&floor.filters) && !matches(&spec.filters) {
+                let last =
+                    self.admin.read(StreamName::Events, Position::LastBySubject(subject.clone()));
+                if last.await?.is_some_and(|last| last.sequence > floor.sequence) {
+                    return Ok(Some(subject));
+                }
+            }
+        }
+        Ok(None)
     }
 
     /// Returns the times of the first and last message of a stream that is not empty.

@@ -3,7 +3,6 @@ use std::sync::Arc;
 use mesh_core::credential::Fingerprints;
 use rustls::ClientConfig;
 use rustls::client::Resumption;
-use rustls::crypto::ring::default_provider;
 use rustls::version::{TLS12, TLS13};
 
 use crate::tls::{LastHandshake, PinnedVerifier};
@@ -36,7 +35,8 @@ pub enum TlsError {
 /// # Errors
 /// Fails if the crypto provider does not support these TLS versions.
 pub fn client_config(pinned: &Fingerprints) -> Result<PinnedConfig, TlsError> {
-    let provider = Arc::new(default_provider());
+    #[allow(deprecated, reason = "newer rustls versions warn that ring is not post-quantum")]
+    let provider = Arc::new(rustls::crypto::ring::default_provider());
     let verifier = PinnedVerifier::new(pinned.clone(), &provider);
     let handshake = verifier.last_handshake();
     let mut config = ClientConfig::builder_with_provider(provider)

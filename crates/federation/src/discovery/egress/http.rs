@@ -9,7 +9,6 @@ use std::time::Duration;
 use async_trait::async_trait;
 use bytes::Bytes;
 use reqwest::header::CONTENT_TYPE;
-use rustls::crypto::ring::default_provider;
 use rustls::{ClientConfig, RootCertStore};
 use url::Url;
 
@@ -126,7 +125,9 @@ impl Http {
         roots: RootCertStore,
         limits: HttpLimits,
     ) -> Option<Self> {
-        let tls = ClientConfig::builder_with_provider(Arc::new(default_provider()))
+        #[allow(deprecated, reason = "newer rustls versions warn that ring is not post-quantum")]
+        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let tls = ClientConfig::builder_with_provider(provider)
             .with_safe_default_protocol_versions()
             .ok()?
             .with_root_certificates(roots)

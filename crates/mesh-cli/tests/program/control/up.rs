@@ -180,6 +180,15 @@ async fn apply_adds_modules_and_prunes_only_on_request() {
     project.connect(".mesh/credentials/n1.audit.json").await.unwrap();
     project.place_order().await;
 
+    // A misspelt pattern must not discard the backlog of the correct one.
+    project.edit("modules/stock.toml", "shop.order.placed", "shop.order.plcaed");
+    let refused = project.command(&["apply --yes"]).output().unwrap();
+    assert_eq!(refused.status.code(), Some(1));
+    assert_contains!(text(&refused.stdout), "shop.order.placed would be dropped", "--prune");
+    assert_contains!(text(&refused.stderr), "stock.toml", "warning", "restart stock");
+    assert_contains!(project.run(1, &["status"]), "n1_stock  1");
+    assert_contains!(project.ok(&["apply --yes --prune"]), "applied");
+
     project.edit("mesh.toml", audit, "");
     let consumer = "EVENTS/n1_audit with a backlog of 1";
     wait_until(|| project.ok(&["apply --prune --dry-run"]).contains(&format!("delete {consumer}")));
