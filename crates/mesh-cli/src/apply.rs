@@ -6,6 +6,7 @@ use std::io::{self, IsTerminal as _, Write as _};
 use clap::Args;
 use mesh_control::genesis::{Approval, DriftReport, DriftStatus, Mode, Pending, Report};
 use mesh_control::supervisor::{BusDir, Digest, Outcome};
+use mesh_core::manifest::Mesh;
 use mesh_core::name::UserName;
 use mesh_core::port::{Connection, Resource};
 use mesh_core::text::Printable;
@@ -160,7 +161,8 @@ async fn genesis(
 
 /// Returns the warnings of `mesh check`, and the modules that must be restarted.
 fn notes(old: &LoadedMesh, new: &LoadedMesh) -> Vec<String> {
-    let mut notes: Vec<_> = new.mesh.mesh().warnings().iter().map(ToString::to_string).collect();
+    let warnings = |mesh: Mesh| mesh.warnings().iter().map(ToString::to_string).collect();
+    let mut notes: Vec<_> = new.resolve().map(warnings).unwrap_or_default();
     for manifest in new.mesh.mesh().modules().map(|module| &module.manifest) {
         let name = &manifest.name;
         let Some(before) = old.mesh.mesh().module(name) else { continue };

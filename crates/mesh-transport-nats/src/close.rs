@@ -33,12 +33,14 @@ async fn run(shared: Arc<Shared>, consumers: Arc<Consumers>, deadline: Instant) 
     }
     let before = slot.in_flight().finished_counts();
     let consumers = consumers.list();
-    let mut released = 0;
+    let (mut naks, mut released) = (0, 0);
     for consumer in &consumers {
         // If this times out, the server redelivers the remaining messages when their ack wait
         // expires.
-        released += timeout_at(deadline, consumer.unsubscribe()).await.unwrap_or_default();
-        released += consumer.release_unacked();
+        naks += timeout_at(deadline, consumer.unsubscribe()).await.unwrap_or_default();
+        let unacked = consumer.release_unacked();
+        naks += unacked;
+        released += unacked + consumer.requeued();
     }
     let _ = timeout_at(deadline, slot.in_flight().wait_until_idle()).await;
     if let Some(session) = slot.current_session() {
@@ -59,7 +61,7 @@ async fn run(shared: Arc<Shared>, consumers: Arc<Consumers>, deadline: Instant) 
 
     let InFlightCounts { completed, mut lost } = slot.in_flight().counts().since(before);
     let acks: u64 = consumers.iter().map(|consumer| consumer.unconfirmed()).sum();
-    lost += acks.saturating_sub(released);
+    lost += acks.saturating_sub(naks);
     lost += shared.counters.unconfirmed.load(Ordering::Relaxed);
     if lost > 0 {
         tracing::warn!(lost, "the connection closed before the server confirmed all messages");

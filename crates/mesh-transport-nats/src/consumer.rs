@@ -159,6 +159,8 @@ struct State {
     /// subscription and count as another delivery.
     deferred_naks: Option<Vec<(Subject, Bytes)>>,
     unsubscribed: bool,
+    /// The number of buffered deliveries that were requeued by unsubscribing.
+    requeued: u64,
     /// Whether the background task has stopped. `error` holds the task's error until the
     /// application has read it.
     stopped: bool,
@@ -450,7 +452,16 @@ impl Consumer {
         messages.retain(|message| self.ack_metadata(message).is_some());
         messages.extend(self.state.lock().buffered.drain(..).map(|(message, _)| message));
         self.finish_unsubscribing();
-        self.requeue(messages.into_iter().filter_map(|m| Some((m.reply?, NAK))).collect())
+        let naks = messages.into_iter().filter_map(|message| Some((message.reply?, NAK)));
+        let count = self.requeue(naks.collect());
+        self.state.lock().requeued += count;
+        count
+    }
+
+    /// Returns the total of [`unsubscribe`](Self::unsubscribe), which also runs when the application
+    /// drops the stream.
+    pub(crate) fn requeued(&self) -> u64 {
+        self.state.lock().requeued
     }
 
     fn finish_unsubscribing(self: &Arc<Self>) {

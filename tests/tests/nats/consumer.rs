@@ -52,6 +52,18 @@ async fn assert_buffer_is_delivered_once(
 }
 
 #[tokio::test]
+async fn close_counts_the_buffer_of_a_dropped_stream_as_released() {
+    let fixture = Fixture::start().await;
+    let client = fixture.connect("mail").await;
+    let mut events = client.consume(fixture.consumer_config, 1).await;
+    fill_buffer(&fixture, &client).await;
+    let _held = next(&mut events).await;
+    drop(events);
+    client.flush().await;
+    assert_eq!(client.close().await.released, BACKLOG);
+}
+
+#[tokio::test]
 async fn deleting_the_stream_ends_the_consumer_with_not_found() {
     let fixture = Fixture::start().await;
     let client = fixture.connect("mail").await;

@@ -4,7 +4,7 @@ use std::fmt;
 use std::path::Path;
 
 use mesh_control::compose::{ComposeOptions, Composition};
-use mesh_core::manifest::Mesh;
+use mesh_core::manifest::{Diagnostics, Mesh};
 use mesh_core::text::Printable;
 
 use crate::mesh_files::MeshFiles;
@@ -33,16 +33,20 @@ impl LoadedMesh {
         let mut errors = self.manifest_errors();
         if errors.is_empty() {
             // Composing tolerates errors between files, such as a call to an unknown tool.
-            let modules = self.mesh.mesh().modules();
-            let manifests: Vec<_> = modules.map(|module| module.manifest.clone()).collect();
-            let resolved = Mesh::resolve(&self.files.file, &manifests);
-            errors.extend(resolved.err().map(|errors| errors.to_string()));
+            errors.extend(self.resolve().err().map(|errors| errors.to_string()));
         }
         if errors.is_empty() {
             return Ok(self);
         }
         let hint = "run `mesh check` to see the errors in context";
         Err(Failure::new(format!("invalid manifests:\n{}", errors.join("\n")), hint))
+    }
+
+    /// Checks the files against each other, as `mesh check` does.
+    pub(crate) fn resolve(&self) -> Result<Mesh, Diagnostics> {
+        let modules = self.mesh.mesh().modules();
+        let manifests: Vec<_> = modules.map(|module| module.manifest.clone()).collect();
+        Mesh::resolve(&self.files.file, &manifests)
     }
 
     /// Returns the errors in manifests whose modules get no account.

@@ -9,6 +9,7 @@ use std::time::Duration;
 use mesh_core::dead_letter::DeadLetterReason;
 use mesh_core::event::Event;
 use mesh_core::topology::StreamName;
+use mesh_sdk::Broker;
 use mesh_tests::amqp::assert_contains;
 use mesh_tests::servers::rabbit::{RabbitConfig, RabbitServer};
 use serde_json::json;
@@ -52,10 +53,12 @@ async fn clean_restarts_use_no_attempts(kind: Kind) {
     fixture.publish(500, 0, |_| Work::Take(0)).await;
     for restart in 0..6 {
         let process = fixture.spawn(slowed_by(Duration::from_millis(500)));
-        fixture.run_until_started(process).await;
-        let report = fixture.stop().await;
         // On RabbitMQ, later processes fetch the released events one at a time.
-        if kind == Kind::Nats || restart == 0 {
+        let prefetches = kind == Kind::Nats || restart == 0;
+        let runs = if prefetches { Broker::DEFAULT_CONCURRENCY + 1 } else { 1 };
+        fixture.run_until(|journal| journal.started_by.get(&process) >= Some(&runs)).await;
+        let report = fixture.stop().await;
+        if prefetches {
             assert!(matches!(report, Some(Record::Closed { released: 1.., .. })), "{report:?}");
         }
     }
