@@ -55,13 +55,18 @@ impl Project {
     }
 }
 
-fn is_ready(port: &Port) -> bool {
+/// Returns the HTTP response, which is empty if the request fails.
+fn get(port: &Port, path: &str) -> String {
     let request = |mut stream: TcpStream| {
         let mut response = String::new();
-        stream.write_all(b"GET /readyz HTTP/1.0\r\n\r\n")?;
+        stream.write_all(format!("GET {path} HTTP/1.0\r\n\r\n").as_bytes())?;
         stream.read_to_string(&mut response).map(|_| response)
     };
-    TcpStream::connect(port.address()).and_then(request).is_ok_and(|text| text.contains(" 200 "))
+    TcpStream::connect(port.address()).and_then(request).unwrap_or_default()
+}
+
+fn is_ready(port: &Port) -> bool {
+    get(port, "/readyz").contains(" 200 ")
 }
 
 #[test]
@@ -126,6 +131,14 @@ fn up_explains_conflicts_and_recovers_from_kills() {
     assert_eq!(up.wait().0, Some(0));
     assert!(!bus.has_server().unwrap());
     assert_eq!(project.read(SHOP_FILE), credential);
+}
+
+#[test]
+#[ignore = "requires a broker"]
+fn server_syncs_every_write_by_default() {
+    let project = Project::initialised();
+    let _up = project.up();
+    assert_contains!(get(&project.ports[1], "/varz").replace(' ', ""), r#""sync_always":true"#);
 }
 
 #[test]
