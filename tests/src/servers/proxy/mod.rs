@@ -3,6 +3,7 @@ mod forward;
 
 use std::fmt;
 use std::net::SocketAddr;
+use std::os::fd::{AsFd as _, OwnedFd};
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -50,7 +51,7 @@ pub struct Traffic {
 pub struct Proxy {
     port: Port,
     shared: Arc<Shared>,
-    listener_task: tokio::sync::Mutex<Option<JoinHandle<()>>>,
+    listener_task: tokio::sync::Mutex<Option<(JoinHandle<()>, OwnedFd)>>,
 }
 
 struct Shared {
@@ -93,15 +94,21 @@ impl Proxy {
     pub async fn refuse(&self, refused: bool) -> Result<(), ServerError> {
         let mut listener_task = self.listener_task.lock().await;
         if refused {
-            if let Some(task) = listener_task.take() {
+            if let Some((task, socket)) = listener_task.take() {
                 task.abort();
                 // Wait for the task to drop its listener.
                 let _ = task.await;
+                // A process that another test is spawning has a copy of the socket until it calls
+                // `exec`, so closing the socket is not enough.
+                let _ = std::net::TcpStream::from(socket).shutdown(std::net::Shutdown::Both);
             }
         } else if listener_task.is_none() {
             let listener =
                 listen(self.address()).map_err(ServerError::io("binding the proxy listener"))?;
-            *listener_task = Some(tokio::spawn(accept(listener, Arc::clone(&self.shared))));
+            let socket = listener.as_fd().try_clone_to_owned();
+            let socket = socket.map_err(ServerError::io("duplicating the proxy listener"))?;
+            *listener_task =
+                Some((tokio::spawn(accept(listener, Arc::clone(&self.shared))), socket));
         }
         Ok(())
     }
@@ -157,7 +164,7 @@ impl Proxy {
 
 impl Drop for Proxy {
     fn drop(&mut self) {
-        if let Some(task) = self.listener_task.get_mut().take() {
+        if let Some((task, _)) = self.listener_task.get_mut().take() {
             task.abort();
         }
         self.shared.tasks.lock().abort_all();
